@@ -25,11 +25,11 @@ use vela_codec::hot::{AckView, MetadataView, SendView};
 use vela_proto::base_command::Type;
 use vela_proto::{BaseCommand, CommandAck, CommandSend, MessageIdData, MessageMetadata};
 
-type Outcome<T = ()> = Result<T, Box<dyn Error>>;
+type ExampleResult<T = ()> = Result<T, Box<dyn Error>>;
 
 const ROUNDS: usize = 7;
 
-fn main() -> Outcome {
+fn main() -> ExampleResult {
     println!(
         "{:40} {:>10} {:>10} {:>6}",
         "ns of CPU", "own", "package", "ratio"
@@ -40,7 +40,7 @@ fn main() -> Outcome {
     exporter()
 }
 
-fn cpu_ns(work: impl FnOnce() -> Outcome) -> Outcome<f64> {
+fn cpu_ns(work: impl FnOnce() -> ExampleResult) -> ExampleResult<f64> {
     let now = || ClockId::CLOCK_THREAD_CPUTIME_ID.now().map(Duration::from);
     let start = now()?;
     work()?;
@@ -56,9 +56,9 @@ fn median(mut rounds: [f64; ROUNDS]) -> f64 {
 fn compare(
     name: &str,
     count: u32,
-    mut own: impl FnMut(u32) -> Outcome,
-    mut package: impl FnMut(u32) -> Outcome,
-) -> Outcome {
+    mut own: impl FnMut(u32) -> ExampleResult,
+    mut package: impl FnMut(u32) -> ExampleResult,
+) -> ExampleResult {
     let (mut ours, mut theirs) = ([0.0; ROUNDS], [0.0; ROUNDS]);
     for (our, their) in ours.iter_mut().zip(&mut theirs) {
         *our = cpu_ns(|| own(count))?;
@@ -71,7 +71,9 @@ fn compare(
 
 /// Returns a closure that repeats `operation` and keeps the compiler from optimizing the result
 /// away.
-fn repeated<T>(mut operation: impl FnMut(u32) -> Outcome<T>) -> impl FnMut(u32) -> Outcome {
+fn repeated<T>(
+    mut operation: impl FnMut(u32) -> ExampleResult<T>,
+) -> impl FnMut(u32) -> ExampleResult {
     move |count| {
         for index in 0..count {
             black_box(&operation(index)?);
@@ -81,7 +83,7 @@ fn repeated<T>(mut operation: impl FnMut(u32) -> Outcome<T>) -> impl FnMut(u32) 
 }
 
 /// Measures an idle event loop iteration, which only sleeps until the next tick.
-fn tick() -> Outcome {
+fn tick() -> ExampleResult {
     const TICK: Duration = Duration::from_millis(2);
     let (ring, timeout) = (IoUring::new(8)?, Timespec::from(TICK));
     let wait = SubmitArgs::new().timespec(&timeout);
@@ -112,8 +114,8 @@ fn tick() -> Outcome {
 fn parser<M: Message + Default>(
     name: &str,
     message: &M,
-    own: impl Fn(&[u8]) -> Outcome,
-) -> Outcome {
+    own: impl Fn(&[u8]) -> ExampleResult,
+) -> ExampleResult {
     let bytes = Bytes::from_static(message.encode_to_vec().leak());
     compare(
         name,
@@ -128,7 +130,7 @@ fn parser<M: Message + Default>(
     )
 }
 
-fn parsers() -> Outcome {
+fn parsers() -> ExampleResult {
     let send = CommandSend {
         producer_id: 7,
         sequence_id: 1_000_000,
@@ -181,7 +183,7 @@ fn parsers() -> Outcome {
 
 /// Compares the broker's histogram with hdrhistogram. Both cover the same range with the same
 /// precision (power-of-two buckets).
-fn histograms() -> Outcome {
+fn histograms() -> ExampleResult {
     let mut own = Histogram::default();
     let mut package = hdrhistogram::Histogram::<u64>::new_with_max(1 << 24, 0)?;
     let value = |index: u32| u64::from(index.wrapping_mul(0x9e37_79b9) >> (8 + index % 16));
@@ -201,7 +203,7 @@ fn histograms() -> Outcome {
 ///
 /// This is the crate's best case: names and labels are shared, the series are registered
 /// beforehand, and the rendered text is not kept.
-fn exporter() -> Outcome {
+fn exporter() -> ExampleResult {
     const TOPICS: u32 = 5000;
     const SERIES: u32 = 60;
     let before = peak_kib()?;
@@ -239,7 +241,7 @@ fn exporter() -> Outcome {
     Ok(())
 }
 
-fn peak_kib() -> Outcome<f64> {
+fn peak_kib() -> ExampleResult<f64> {
     let status = std::fs::read_to_string("/proc/self/status")?;
     let value = status
         .split_whitespace()

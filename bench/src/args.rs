@@ -8,7 +8,7 @@ use vela_client::cli::Security;
 use vela_input::{Unit, bytes_within, seconds};
 
 use crate::connection::host_of;
-use crate::error::Failure;
+use crate::error::BenchError;
 use crate::measure::parse_cpus;
 use crate::message::HEADER_LEN;
 use crate::scenario::{Overrides, SubscriptionType};
@@ -22,13 +22,13 @@ use crate::scenario::{Overrides, SubscriptionType};
 /// Sizes accept a unit (64K, 1MiB; powers of 1024), and so do times (500ms, 30s, 5min).
 #[derive(Debug, Parser)]
 #[command(name = "vela-bench", version)]
-pub(crate) struct Cli {
+pub(crate) struct BenchCli {
     #[command(subcommand)]
-    pub(crate) command: Command,
+    pub(crate) command: BenchCommand,
 }
 
 #[derive(Debug, Subcommand)]
-pub(crate) enum Command {
+pub(crate) enum BenchCommand {
     /// Run a benchmark scenario: generate load, measure, verify the messages and write a result
     /// file
     Run(Box<RunArgs>),
@@ -54,13 +54,13 @@ pub(crate) enum Command {
     Proxy(crate::proxy::ProxyArgs),
 }
 
-impl Command {
+impl BenchCommand {
     /// Returns the arguments that identify the broker, or `None` if the command has no such
     /// arguments.
     pub(crate) fn target(&self) -> Option<&TargetArgs> {
         match self {
             Self::Run(args) => match &args.own {
-                Some(OwnScenario::Scheduled(args)) => Some(&args.target),
+                Some(StandaloneScenario::Scheduled(args)) => Some(&args.target),
                 None => Some(&args.target),
             },
             Self::Publish(args) => Some(&args.target),
@@ -85,7 +85,7 @@ pub(crate) struct TargetArgs {
     /// CPUs that this program may use, such as 1 or 0,2-3, with one executor thread on each
     /// [default: one executor, inherited affinity]
     #[arg(long, value_name = "LIST", value_parser = cpus)]
-    pub(crate) cpu: Option<Cpus>,
+    pub(crate) cpu: Option<CpuList>,
     /// Print one line of JSON instead of a table
     #[arg(long)]
     pub(crate) json: bool,
@@ -94,7 +94,7 @@ pub(crate) struct TargetArgs {
 impl TargetArgs {
     /// Returns the CPUs given with `--cpu`.
     pub(crate) fn cpus(&self) -> Option<Vec<usize>> {
-        self.cpu.as_ref().map(|Cpus(list)| list.clone())
+        self.cpu.as_ref().map(|CpuList(list)| list.clone())
     }
 }
 
@@ -129,7 +129,7 @@ pub(crate) struct TimeArgs {
 
 // Scenarios that have their own flags and their own report format.
 #[derive(Debug, Clone, Subcommand)]
-pub(crate) enum OwnScenario {
+pub(crate) enum StandaloneScenario {
     #[command(about = crate::scheduled::ABOUT)]
     Scheduled(crate::scheduled::ScheduledArgs),
 }
@@ -138,7 +138,7 @@ pub(crate) enum OwnScenario {
 #[command(subcommand_negates_reqs = true, args_conflicts_with_subcommands = true)]
 pub(crate) struct RunArgs {
     #[command(subcommand)]
-    pub(crate) own: Option<OwnScenario>,
+    pub(crate) own: Option<StandaloneScenario>,
     /// Name of a built-in scenario
     #[arg(value_name = "SCENARIO", required_unless_present_any = ["file", "list"], conflicts_with = "file")]
     pub(crate) scenario: Option<String>,
@@ -314,7 +314,7 @@ pub(crate) struct SinkArgs {
     pub(crate) port: u16,
     /// CPUs that the sink may use, such as 1 or 0,2-3 [default: inherited affinity]
     #[arg(long, value_name = "LIST", value_parser = cpus)]
-    pub(crate) cpu: Option<Cpus>,
+    pub(crate) cpu: Option<CpuList>,
 }
 
 #[derive(Debug, Clone, Args)]
@@ -324,7 +324,7 @@ pub(crate) struct FloorArgs {
     pub(crate) port: u16,
     /// CPU that the server runs on [default: inherited affinity]
     #[arg(long, value_name = "LIST", value_parser = cpus)]
-    pub(crate) cpu: Option<Cpus>,
+    pub(crate) cpu: Option<CpuList>,
     /// Interval in microseconds at which connections are polled under light load; 0 reacts to every
     /// event
     #[arg(long, default_value_t = 2000, value_name = "MICROSECONDS", value_parser = clap::value_parser!(u64).range(0..=1_000_000))]
@@ -344,10 +344,10 @@ fn url(text: &str) -> Result<String, String> {
 
 /// A list of CPU numbers.
 #[derive(Debug, Clone)]
-pub(crate) struct Cpus(pub(crate) Vec<usize>);
+pub(crate) struct CpuList(pub(crate) Vec<usize>);
 
-fn cpus(text: &str) -> Result<Cpus, String> {
-    parse_cpus(text).map(Cpus).map_err(|Failure(why)| why)
+fn cpus(text: &str) -> Result<CpuList, String> {
+    parse_cpus(text).map(CpuList).map_err(|BenchError(why)| why)
 }
 
 /// Parses a number of microseconds, or a time with a unit that equals a whole number of
@@ -370,21 +370,21 @@ mod tests {
 
     #[test]
     fn arguments_are_consistent() {
-        Cli::command().debug_assert();
+        BenchCli::command().debug_assert();
     }
 
     #[test]
     fn a_payload_too_small_for_its_header_is_refused() {
-        assert!(Cli::try_parse_from(["vela-bench", "publish", "--size", "39"]).is_err());
-        assert!(Cli::try_parse_from(["vela-bench", "publish", "--size", "40"]).is_ok());
+        assert!(BenchCli::try_parse_from(["vela-bench", "publish", "--size", "39"]).is_err());
+        assert!(BenchCli::try_parse_from(["vela-bench", "publish", "--size", "40"]).is_ok());
     }
 
     #[test]
     fn sizes_and_times_take_units_and_plain_numbers_count_as_before() {
         let publish = |line: &str| {
             let words = ["vela-bench", "publish"].into_iter().chain(line.split(' '));
-            match Cli::try_parse_from(words).map(|cli| cli.command) {
-                Ok(Command::Publish(args)) => Ok((args.size, args.tick_us, args.time.warmup)),
+            match BenchCli::try_parse_from(words).map(|cli| cli.command) {
+                Ok(BenchCommand::Publish(args)) => Ok((args.size, args.tick_us, args.time.warmup)),
                 Ok(_) => unreachable!(),
                 Err(error) => Err(error.to_string()),
             }
@@ -407,8 +407,9 @@ mod tests {
             assert!(error.contains(part), "{error}");
         }
         let run = "run iot --size 1K --stalled-bytes 64K --tick-us 1ms --duration 2min";
-        let cli = Cli::try_parse_from(["vela-bench"].into_iter().chain(run.split(' '))).unwrap();
-        let Command::Run(args) = cli.command else {
+        let cli =
+            BenchCli::try_parse_from(["vela-bench"].into_iter().chain(run.split(' '))).unwrap();
+        let BenchCommand::Run(args) = cli.command else {
             unreachable!()
         };
         let mut settings = Settings::default();

@@ -16,9 +16,9 @@ use vela_proto::{
 };
 
 use crate::credentials;
-use crate::error::{Context as _, Failure, Result, fail};
-use crate::transport::Transport;
-use crate::wire::{Input, RawFrame};
+use crate::error::{BenchError, BenchErrorContext as _, Result, fail};
+use crate::transport::OptionalTlsLayer;
+use crate::wire::{FrameInputBuffer, RawFrame};
 
 const TLS_SCHEME: &str = "pulsar+ssl://";
 /// The Pulsar protocol version sent in CONNECT.
@@ -30,7 +30,7 @@ const MAX_REDIRECTS: usize = 20;
 
 /// The resolved address of a broker.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub(crate) struct Address {
+pub(crate) struct ResolvedBrokerAddress {
     pub(crate) socket: SocketAddr,
     /// With TLS, the host name that the broker's certificate must match.
     pub(crate) tls_host: Option<String>,
@@ -39,7 +39,7 @@ pub(crate) struct Address {
     pub(crate) behind_proxy: Option<String>,
 }
 
-impl Address {
+impl ResolvedBrokerAddress {
     /// Resolves a URL such as `pulsar://localhost:6650`.
     pub(crate) fn resolve(url: &str) -> Result<Self> {
         let Some(host) = host_of(url) else {
@@ -51,7 +51,7 @@ impl Address {
             .to_socket_addrs()
             .context(|| format!("cannot resolve the address of {url}"))?
             .next()
-            .ok_or_else(|| Failure(format!("the host of {url} has no address")))?;
+            .ok_or_else(|| BenchError(format!("the host of {url} has no address")))?;
         let tls_host = host
             .rsplit_once(':')
             .filter(|_| url.starts_with(TLS_SCHEME));
@@ -75,16 +75,16 @@ pub(crate) fn host_of(url: &str) -> Option<&str> {
 
 /// A blocking connection to a broker.
 #[derive(Debug)]
-pub(crate) struct Connection {
+pub(crate) struct BlockingConnection {
     pub(crate) stream: TcpStream,
-    pub(crate) transport: Transport,
-    pub(crate) input: Input,
+    pub(crate) transport: OptionalTlsLayer,
+    pub(crate) input: FrameInputBuffer,
     next_request: u64,
 }
 
-impl Connection {
+impl BlockingConnection {
     /// Opens the socket without sending CONNECT. `input` is the read size in bytes.
-    pub(crate) fn dial(address: &Address, input: usize) -> Result<Self> {
+    pub(crate) fn dial(address: &ResolvedBrokerAddress, input: usize) -> Result<Self> {
         let mut stream = TcpStream::connect(address.socket)
             .context(|| format!("cannot connect to {}", address.socket))?;
         stream
@@ -92,19 +92,19 @@ impl Connection {
             .and_then(|()| stream.set_read_timeout(Some(REQUEST_TIMEOUT)))
             .context(|| format!("cannot set up the socket to {}", address.socket))?;
         let transport = match &address.tls_host {
-            Some(host) => Transport::tls(&mut stream, host)?,
-            None => Transport::default(),
+            Some(host) => OptionalTlsLayer::tls(&mut stream, host)?,
+            None => OptionalTlsLayer::default(),
         };
         Ok(Self {
             stream,
             transport,
-            input: Input::new(input),
+            input: FrameInputBuffer::new(input),
             next_request: 1,
         })
     }
 
     /// Opens the socket and performs the CONNECT handshake.
-    pub(crate) fn open(address: &Address, input: usize) -> Result<Self> {
+    pub(crate) fn open(address: &ResolvedBrokerAddress, input: usize) -> Result<Self> {
         let mut connection = Self::dial(address, input)?;
         connection.send(&connect(address.behind_proxy.clone())?)?;
         connection.await_connected()?;
@@ -122,7 +122,11 @@ impl Connection {
 
     /// Looks up the address of the broker that serves `topic`, following redirects. `from` is this
     /// connection's address.
-    pub(crate) fn lookup(&mut self, from: &Address, topic: &str) -> Result<Address> {
+    pub(crate) fn lookup(
+        &mut self,
+        from: &ResolvedBrokerAddress,
+        topic: &str,
+    ) -> Result<ResolvedBrokerAddress> {
         let mut from = from.clone();
         let mut other: Option<Self> = None;
         let mut authoritative = false;
@@ -159,15 +163,15 @@ impl Connection {
                     ));
                 }
                 LookupType::Connect if found.proxy_through_service_url() => {
-                    return Ok(Address {
+                    return Ok(ResolvedBrokerAddress {
                         behind_proxy: host_of(url).map(Into::into),
                         ..from
                     });
                 }
-                LookupType::Connect => return Address::resolve(url),
+                LookupType::Connect => return ResolvedBrokerAddress::resolve(url),
                 LookupType::Redirect => {
                     authoritative = found.authoritative();
-                    from = Address::resolve(url)?;
+                    from = ResolvedBrokerAddress::resolve(url)?;
                     other = Some(Self::open(&from, 4096)?);
                 }
             }

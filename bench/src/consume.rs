@@ -4,15 +4,15 @@
 use serde::Serialize;
 
 use crate::args::ConsumeArgs;
-use crate::engine::{self, Spec};
+use crate::engine::{self, BenchRunSpec};
 use crate::error::Result;
-use crate::measure::{Cost, LatencySummary};
-use crate::observer::Sources;
-use crate::progress::Progress;
-use crate::report::{PerMillion, Report, Table, Work};
+use crate::measure::{LatencySummary, RunResourceUsage};
+use crate::observer::BrokerStatsSources;
+use crate::progress::RunProgressDisplay;
+use crate::report::{CpuPerMillionMessages, MeasuredThroughput, PrintableReport, ReportTable};
 use crate::scenario::{Settings, SubscriptionType};
-use crate::setup::Place;
-use crate::verify::Verification;
+use crate::setup::BenchRunTarget;
+use crate::verify::VerificationResults;
 
 /// The result of a consuming run.
 #[derive(Debug, Clone, Serialize)]
@@ -22,18 +22,18 @@ pub(crate) struct ConsumeReport {
     fault: Option<String>,
     topics: u32,
     consumers: usize,
-    work: Work,
-    cpu_seconds_per_million: PerMillion,
-    cost: Cost,
+    work: MeasuredThroughput,
+    cpu_seconds_per_million: CpuPerMillionMessages,
+    cost: RunResourceUsage,
     /// Number of messages received during the whole run.
     received: u64,
-    verification: Verification,
+    verification: VerificationResults,
     /// Time from send to delivery. Only meaningful for messages that were sent on this machine.
     age_us: LatencySummary,
 }
 
-impl Report for ConsumeReport {
-    fn rows(&self, table: &mut Table) {
+impl PrintableReport for ConsumeReport {
+    fn rows(&self, table: &mut ReportTable) {
         table.verdict(self.fault.as_deref());
         table.row(
             "load",
@@ -60,7 +60,7 @@ pub(crate) fn run(args: &ConsumeArgs) -> Result<bool> {
 /// Consumes messages and returns the measurements.
 fn measured(args: &ConsumeArgs) -> Result<ConsumeReport> {
     let subscription = &args.subscription;
-    let spec = Spec {
+    let spec = BenchRunSpec {
         settings: Settings {
             topics: args.topic.topics,
             topic_prefix: args.topic.topic_prefix.clone(),
@@ -80,7 +80,7 @@ fn measured(args: &ConsumeArgs) -> Result<ConsumeReport> {
             expect_redelivered: true,
             ..Settings::default()
         },
-        place: Place {
+        place: BenchRunTarget {
             url: args.target.url.clone(),
             run: 0,
             subscription: subscription.subscription.clone(),
@@ -94,13 +94,13 @@ fn measured(args: &ConsumeArgs) -> Result<ConsumeReport> {
             || subscription.subscription_type == SubscriptionType::Exclusive,
         unsubscribe: args.unsubscribe,
         cpus: args.target.cpus(),
-        sources: Sources {
+        sources: BrokerStatsSources {
             pid: args.target.broker_pid,
-            ..Sources::default()
+            ..BrokerStatsSources::default()
         },
         interruptible: false,
     };
-    let outcome = engine::run(&spec, &mut Progress::quiet())?;
+    let outcome = engine::run(&spec, &mut RunProgressDisplay::quiet())?;
     let cost = outcome.cost;
     let (from, to) = (outcome.from.counts, outcome.to.counts);
     let messages = to.received - from.received;
@@ -110,12 +110,12 @@ fn measured(args: &ConsumeArgs) -> Result<ConsumeReport> {
         fault: outcome.faults.into_iter().next(),
         topics: args.topic.topics,
         consumers: outcome.consumers,
-        work: Work::new(
+        work: MeasuredThroughput::new(
             messages,
             (to.payload_bytes - from.payload_bytes) as f64,
             &cost,
         ),
-        cpu_seconds_per_million: PerMillion::new(messages, &cost),
+        cpu_seconds_per_million: CpuPerMillionMessages::new(messages, &cost),
         cost,
         received: outcome.end.counts.received,
         verification: outcome.verification,

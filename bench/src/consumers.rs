@@ -13,17 +13,20 @@ use vela_codec::{decode_command, encode};
 use vela_proto::MessageIdData;
 use vela_proto::base_command::Type;
 
-use self::consumer::{Consumer, end, flow, new_ack};
+use self::consumer::{LoadConsumer, end, flow, new_ack};
 use crate::connection::describe;
 use crate::credentials;
-use crate::error::{Context as _, Result, fail};
-use crate::links::Links;
-use crate::measure::Recorder;
-use crate::message::{Header, Payload};
+use crate::error::{BenchErrorContext as _, Result, fail};
+use crate::links::LoadConnections;
+use crate::measure::RunLatencyRecorder;
+use crate::message::{BenchPayloadHeader, ParsedBenchPayload};
 use crate::scenario::Settings;
-use crate::setup::{ConsumerPart, Plan};
-use crate::verify::{Book, Kind, Offence, Seen, Verification};
-use crate::wire::{Delivery, RawFrame};
+use crate::setup::{AssignedConsumer, PreparedWorkload};
+use crate::verify::{
+    DeliveryOrderStatus, DeliverySequenceTracker, DeliveryViolation, DeliveryViolationKind,
+    VerificationResults,
+};
+use crate::wire::{ParsedMessageCommand, RawFrame};
 
 /// Maximum time for which acknowledgments are grouped before being sent, in nanoseconds.
 const ACK_EVERY: u64 = 100_000_000;
@@ -32,8 +35,8 @@ const TICK_EVERY: u64 = 10_000_000;
 
 /// One subscription of one topic.
 #[derive(Debug)]
-struct Subscribed {
-    book: Book,
+struct VerifiedSubscription {
+    book: DeliverySequenceTracker,
     topic: u32,
     subscription: u32,
     slow: bool,
@@ -41,7 +44,7 @@ struct Subscribed {
 
 /// Message counts, summed over all consumers of an executor.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize)]
-pub(crate) struct Counts {
+pub(crate) struct DeliveredMessageCounts {
     /// Number of distinct messages of this run that were delivered.
     pub(crate) received: u64,
     /// Number of messages delivered to subscriptions that are not deliberately slow.
@@ -52,7 +55,7 @@ pub(crate) struct Counts {
 
 /// Settings shared by all consumers of a run.
 #[derive(Debug, Clone)]
-pub(crate) struct Conduct {
+pub(crate) struct LoadConsumerSettings {
     /// If set, only messages that carry this run id are counted.
     pub(crate) run: Option<u32>,
     pub(crate) ordered: bool,
@@ -66,8 +69,8 @@ pub(crate) struct Conduct {
     pub(crate) slow_rate: u64,
 }
 
-impl Conduct {
-    pub(crate) fn new(settings: &Settings, plan: &Plan, run: Option<u32>) -> Self {
+impl LoadConsumerSettings {
+    pub(crate) fn new(settings: &Settings, plan: &PreparedWorkload, run: Option<u32>) -> Self {
         Self {
             run,
             ordered: settings.ordered(),
@@ -82,21 +85,21 @@ impl Conduct {
 }
 
 /// All consumers of an executor. A consumer's id is its index in `consumers`.
-pub(crate) struct Consumers {
-    consumers: Vec<Consumer>,
-    subscribed: Vec<Subscribed>,
-    conduct: Conduct,
-    pub(crate) counts: Counts,
+pub(crate) struct LoadConsumers {
+    consumers: Vec<LoadConsumer>,
+    subscribed: Vec<VerifiedSubscription>,
+    conduct: LoadConsumerSettings,
+    pub(crate) counts: DeliveredMessageCounts,
     /// Latencies from a message's send time (or scheduled send time) to its delivery.
-    pub(crate) latencies: Recorder,
-    pub(crate) verification: Verification,
+    pub(crate) latencies: RunLatencyRecorder,
+    pub(crate) verification: VerificationResults,
     began: u64,
     next_tick: u64,
 }
 
-impl Consumers {
-    pub(crate) fn new(parts: &[ConsumerPart], conduct: Conduct) -> Result<Self> {
-        let mut subscribed: Vec<Subscribed> = Vec::new();
+impl LoadConsumers {
+    pub(crate) fn new(parts: &[AssignedConsumer], conduct: LoadConsumerSettings) -> Result<Self> {
+        let mut subscribed: Vec<VerifiedSubscription> = Vec::new();
         let mut known = rustc_hash::FxHashMap::default();
         let mut consumers = Vec::with_capacity(parts.len());
         for (part, id) in parts.iter().zip(0..) {
@@ -104,15 +107,15 @@ impl Consumers {
             let book = *known
                 .entry((part.topic, part.subscription))
                 .or_insert_with(|| {
-                    subscribed.push(Subscribed {
-                        book: Book::new(conduct.run.is_none()),
+                    subscribed.push(VerifiedSubscription {
+                        book: DeliverySequenceTracker::new(conduct.run.is_none()),
                         topic: part.topic,
                         subscription: part.subscription,
                         slow,
                     });
                     subscribed.len() - 1
                 });
-            consumers.push(Consumer {
+            consumers.push(LoadConsumer {
                 link: part.link,
                 book,
                 owed: 0,
@@ -128,16 +131,16 @@ impl Consumers {
             consumers,
             subscribed,
             conduct,
-            counts: Counts::default(),
-            latencies: Recorder::new()?,
-            verification: Verification::default(),
+            counts: DeliveredMessageCounts::default(),
+            latencies: RunLatencyRecorder::new()?,
+            verification: VerificationResults::default(),
             began: 0,
             next_tick: 0,
         })
     }
 
     /// Sends each consumer's initial FLOW permits.
-    pub(crate) fn begin(&mut self, links: &mut Links, now: u64) {
+    pub(crate) fn begin(&mut self, links: &mut LoadConnections, now: u64) {
         self.began = now;
         for (id, consumer) in self.consumers.iter_mut().enumerate() {
             if let Some(out) = links.output(consumer.link) {
@@ -170,7 +173,7 @@ impl Consumers {
         out: &mut BytesMut,
         now: u64,
     ) -> Result<()> {
-        if let Some(delivery) = Delivery::parse(frame.command) {
+        if let Some(delivery) = ParsedMessageCommand::parse(frame.command) {
             return self.deliver(&delivery, frame.rest, out, now);
         }
         let command = decode_command(frame.command)
@@ -192,7 +195,7 @@ impl Consumers {
 
     /// Sends the grouped acknowledgments that are due, and the permits that the rate of slow
     /// consumers now allows.
-    pub(crate) fn tick(&mut self, links: &mut Links, now: u64) {
+    pub(crate) fn tick(&mut self, links: &mut LoadConnections, now: u64) {
         if now < self.next_tick {
             return;
         }
@@ -218,7 +221,7 @@ impl Consumers {
     /// closes all but the last consumer of each subscription. Once these are closed, another call
     /// closes the last consumers, which also delete their subscriptions if `unsubscribe` is set.
     /// Returns `true` once both steps have been sent.
-    pub(crate) fn close(&mut self, links: &mut Links, unsubscribe: bool) -> bool {
+    pub(crate) fn close(&mut self, links: &mut LoadConnections, unsubscribe: bool) -> bool {
         let mut last = vec![None; self.subscribed.len()];
         for (id, consumer) in self.consumers.iter().enumerate() {
             if let Some(last) = last.get_mut(consumer.book) {
@@ -267,8 +270,13 @@ impl Consumers {
             let missing = self.missing_inside();
             if missing > 0 {
                 self.verification.lost += missing;
-                let offence =
-                    self.offence(Kind::Lost, 0, None, None, "between others of their devices");
+                let offence = self.offence(
+                    DeliveryViolationKind::Lost,
+                    0,
+                    None,
+                    None,
+                    "between others of their devices",
+                );
                 self.verification.name(|| offence);
             }
             return;
@@ -285,7 +293,13 @@ impl Consumers {
                 if missing > 0 {
                     self.verification.lost += missing;
                     let why = format!("{missing} of {settled} missing");
-                    let offence = self.offence(Kind::Lost, book, Some((device, first)), None, &why);
+                    let offence = self.offence(
+                        DeliveryViolationKind::Lost,
+                        book,
+                        Some((device, first)),
+                        None,
+                        &why,
+                    );
                     self.verification.name(|| offence);
                 }
             }
@@ -294,7 +308,7 @@ impl Consumers {
 
     fn deliver(
         &mut self,
-        delivery: &Delivery,
+        delivery: &ParsedMessageCommand,
         entry: &[u8],
         out: &mut BytesMut,
         now: u64,
@@ -338,7 +352,13 @@ impl Consumers {
     }
 
     /// Verifies an entry and returns the number of messages in it.
-    fn entry(&mut self, book: usize, delivery: &Delivery, bytes: &[u8], now: u64) -> u64 {
+    fn entry(
+        &mut self,
+        book: usize,
+        delivery: &ParsedMessageCommand,
+        bytes: &[u8],
+        now: u64,
+    ) -> u64 {
         let altered =
             |what: String| format!("message {}:{}: {what}", delivery.ledger, delivery.entry);
         let entry = match Entry::parse(bytes) {
@@ -350,9 +370,11 @@ impl Consumers {
         };
         if let Err(error) = entry.verify_checksum() {
             // The payload header may still be intact and identify the device that sent the message.
-            let header = match Payload::read(entry.payload) {
-                Payload::Whole(header) | Payload::Altered(header) => Some(header),
-                Payload::Short => None,
+            let header = match ParsedBenchPayload::read(entry.payload) {
+                ParsedBenchPayload::Whole(header) | ParsedBenchPayload::Altered(header) => {
+                    Some(header)
+                }
+                ParsedBenchPayload::Short => None,
             };
             self.corrupt(book, header, &altered(error.to_string()));
             return 1;
@@ -396,25 +418,25 @@ impl Consumers {
         payload: &[u8],
         redelivered: bool,
         now: u64,
-        delivery: &Delivery,
+        delivery: &ParsedMessageCommand,
     ) {
-        let header = match Payload::read(payload) {
-            Payload::Whole(header) if header.sequence == sequence => header,
-            Payload::Whole(header) => {
+        let header = match ParsedBenchPayload::read(payload) {
+            ParsedBenchPayload::Whole(header) if header.sequence == sequence => header,
+            ParsedBenchPayload::Whole(header) => {
                 let what = format!(
                     "the metadata has sequence id {sequence}, the payload {}",
                     header.sequence
                 );
                 return self.corrupt(book, Some(header), &what);
             }
-            Payload::Altered(header) => {
+            ParsedBenchPayload::Altered(header) => {
                 let what = format!(
                     "message {}:{}: the payload's checksum is wrong",
                     delivery.ledger, delivery.entry
                 );
                 return self.corrupt(book, Some(header), &what);
             }
-            Payload::Short => {
+            ParsedBenchPayload::Short => {
                 let what = format!(
                     "message {}:{}: {} bytes",
                     delivery.ledger,
@@ -438,19 +460,25 @@ impl Consumers {
             .book
             .enter((header.run, header.device), header.device_sequence);
         let offence = match seen {
-            Seen::Next => None,
+            DeliveryOrderStatus::Next => None,
             // A gap in the sequence. Whether the skipped messages are lost or only late is decided
             // later.
-            Seen::Ahead(_) => None,
-            Seen::Late(expected) if self.conduct.ordered => Some((Kind::OutOfOrder, expected)),
-            Seen::Late(_) => None,
-            Seen::Again(expected) if redelivered => Some((Kind::Redelivered, expected)),
-            Seen::Again(expected) => Some((Kind::Duplicate, expected)),
+            DeliveryOrderStatus::Ahead(_) => None,
+            DeliveryOrderStatus::Late(expected) if self.conduct.ordered => {
+                Some((DeliveryViolationKind::OutOfOrder, expected))
+            }
+            DeliveryOrderStatus::Late(_) => None,
+            DeliveryOrderStatus::Again(expected) if redelivered => {
+                Some((DeliveryViolationKind::Redelivered, expected))
+            }
+            DeliveryOrderStatus::Again(expected) => {
+                Some((DeliveryViolationKind::Duplicate, expected))
+            }
         };
         if let Some((kind, expected)) = offence {
             match kind {
-                Kind::OutOfOrder => self.verification.out_of_order += 1,
-                Kind::Duplicate => self.verification.duplicates += 1,
+                DeliveryViolationKind::OutOfOrder => self.verification.out_of_order += 1,
+                DeliveryViolationKind::Duplicate => self.verification.duplicates += 1,
                 _ => {}
             }
             let device = Some((header.device, Some(header.device_sequence)));
@@ -458,10 +486,16 @@ impl Consumers {
             self.verification.name(|| offence);
         } else if redelivered {
             let device = Some((header.device, Some(header.device_sequence)));
-            let offence = self.offence(Kind::Redelivered, book, device, None, &position(delivery));
+            let offence = self.offence(
+                DeliveryViolationKind::Redelivered,
+                book,
+                device,
+                None,
+                &position(delivery),
+            );
             self.verification.name(|| offence);
         }
-        if matches!(seen, Seen::Again(_)) {
+        if matches!(seen, DeliveryOrderStatus::Again(_)) {
             return;
         }
         self.counts.received += 1;
@@ -475,7 +509,7 @@ impl Consumers {
 
     /// Counts a corrupt message. If its header is plausible, the message counts as delivered, so
     /// that it is not also reported as lost.
-    fn corrupt(&mut self, book: usize, header: Option<Header>, what: &str) {
+    fn corrupt(&mut self, book: usize, header: Option<BenchPayloadHeader>, what: &str) {
         self.verification.checked += 1;
         self.verification.corrupt += 1;
         let believable = header.filter(|header| {
@@ -492,23 +526,23 @@ impl Consumers {
             self.counts.received += 1;
         }
         let device = believable.map(|header| (header.device, Some(header.device_sequence)));
-        let offence = self.offence(Kind::Corrupt, book, device, None, what);
+        let offence = self.offence(DeliveryViolationKind::Corrupt, book, device, None, what);
         self.verification.name(|| offence);
     }
 
     fn offence(
         &self,
-        kind: Kind,
+        kind: DeliveryViolationKind,
         book: usize,
         device: Option<(u32, Option<u64>)>,
         expected: Option<u64>,
         detail: &str,
-    ) -> Offence {
+    ) -> DeliveryViolation {
         let (topic, subscription) = match self.subscribed.get(book) {
             Some(each) => (each.topic as usize, each.subscription as usize),
             None => (usize::MAX, usize::MAX),
         };
-        Offence {
+        DeliveryViolation {
             kind,
             topic: self.conduct.topics.get(topic).cloned().unwrap_or_default(),
             subscription: self.conduct.subscriptions.get(subscription).cloned(),
@@ -520,7 +554,7 @@ impl Consumers {
     }
 }
 
-fn position(delivery: &Delivery) -> String {
+fn position(delivery: &ParsedMessageCommand) -> String {
     format!("message {}:{}", delivery.ledger, delivery.entry)
 }
 

@@ -12,7 +12,7 @@ use vela_codec::encode;
 use vela_proto::base_command::Type;
 use vela_proto::{AuthData, BaseCommand, CommandAuthResponse};
 
-use crate::error::{Context as _, Result, fail};
+use crate::error::{BenchErrorContext as _, Result, fail};
 
 static TLS: OnceLock<Arc<ClientConfig>> = OnceLock::new();
 static AUTH: OnceLock<(Box<dyn AuthProvider>, Runtime)> = OnceLock::new();

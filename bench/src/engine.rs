@@ -9,17 +9,25 @@ use std::sync::mpsc::{self, Receiver, RecvTimeoutError};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, SystemTime};
 
-use self::ending::Signals;
-use crate::consumers::{Conduct, Counts};
-use crate::error::{Failure, Result, fail};
-use crate::links::Woken;
-use crate::measure::{self, Cost, Latencies, RssSummary, monotonic_ns, ns, own_cpu_seconds};
-use crate::observer::{Look, Metrics, Observer, Scraper, Sources};
-use crate::progress::Progress;
+use self::ending::StopSignalFlags;
+use crate::consumers::{DeliveredMessageCounts, LoadConsumerSettings};
+use crate::error::{BenchError, Result, fail};
+use crate::links::ReadyConnectionQueue;
+use crate::measure::{
+    self, RssSummary, RunLatencyHistogram, RunResourceUsage, monotonic_ns, ns, own_cpu_seconds,
+};
+use crate::observer::{
+    BrokerMetricsScraper, BrokerStatsSources, BrokerUsageObserver, BrokerUsageSample,
+    PublishBufferMetrics,
+};
+use crate::progress::RunProgressDisplay;
 use crate::scenario::Settings;
-use crate::setup::{self, Place, Plan};
-use crate::verify::Verification;
-use crate::worker::{self, Control, Done, Gauges, Interval, Order, Parcel, Ties};
+use crate::setup::{self, BenchRunTarget, PreparedWorkload};
+use crate::verify::VerificationResults;
+use crate::worker::{
+    self, AssignmentHandoff, ExecutorChannels, ExecutorCounters, ExecutorResults, ExecutorSettings,
+    IntervalLatencies, SharedRunControl,
+};
 
 const SECOND: u64 = 1_000_000_000;
 /// An executor whose thread has not started within this time is replaced.
@@ -37,9 +45,9 @@ const LEAD: u64 = 5_000_000;
 
 /// The full specification of a benchmark run.
 #[derive(Debug, Clone)]
-pub(crate) struct Spec {
+pub(crate) struct BenchRunSpec {
     pub(crate) settings: Settings,
-    pub(crate) place: Place,
+    pub(crate) place: BenchRunTarget,
     /// Whether to count every delivered message, not only the messages that this run published.
     pub(crate) any_run: bool,
     /// Stop after this many deliveries instead of after a duration.
@@ -51,7 +59,7 @@ pub(crate) struct Spec {
     pub(crate) unsubscribe: bool,
     /// The CPUs that each get one executor thread. `None` starts a single unpinned executor.
     pub(crate) cpus: Option<Vec<usize>>,
-    pub(crate) sources: Sources,
+    pub(crate) sources: BrokerStatsSources,
     /// Whether to handle signals. SIGINT and SIGTERM then stop the load instead of the process, and
     /// the results so far are reported. SIGUSR1 ends the measurement window, and the run stays
     /// valid.
@@ -61,7 +69,7 @@ pub(crate) struct Spec {
 /// The phase of a benchmark run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize)]
 #[serde(rename_all = "snake_case")]
-pub(crate) enum Phase {
+pub(crate) enum BenchRunPhase {
     Warmup,
     Measured,
     Drain,
@@ -69,24 +77,24 @@ pub(crate) enum Phase {
 
 /// A snapshot of the run's counters.
 #[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct Mark {
+pub(crate) struct RunCounterSnapshot {
     /// Time of the snapshot, in nanoseconds of the monotonic clock.
     pub(crate) at: u64,
     pub(crate) sent: u64,
     pub(crate) settled: u64,
-    pub(crate) counts: Counts,
+    pub(crate) counts: DeliveredMessageCounts,
     outstanding: u64,
     undelivered: u64,
     own_cpu: f64,
-    look: Look,
+    look: BrokerUsageSample,
 }
 
 /// The measurements for one second of the run.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Sample {
+pub(crate) struct PerSecondSample {
     /// End of the sampled second, in seconds since the load started.
     pub(crate) t: f64,
-    pub(crate) phase: Phase,
+    pub(crate) phase: BenchRunPhase,
     pub(crate) sent_per_second: f64,
     pub(crate) published_per_second: f64,
     pub(crate) delivered_per_second: f64,
@@ -94,13 +102,13 @@ pub(crate) struct Sample {
     pub(crate) backlog: u64,
     pub(crate) broker_cpu_cores: Option<f64>,
     pub(crate) broker_rss: Option<u64>,
-    pub(crate) metrics: Metrics,
+    pub(crate) metrics: PublishBufferMetrics,
     pub(crate) own_cpu_cores: f64,
 }
 
 /// How long the consumers took to catch up.
 #[derive(Debug, Clone, Copy, PartialEq, serde::Serialize)]
-pub(crate) struct Drain {
+pub(crate) struct BacklogDrainStats {
     pub(crate) messages: u64,
     pub(crate) seconds: f64,
     pub(crate) messages_per_second: f64,
@@ -108,7 +116,7 @@ pub(crate) struct Drain {
 
 /// The results of a benchmark run.
 #[derive(Debug)]
-pub(crate) struct Outcome {
+pub(crate) struct BenchRunOutcome {
     pub(crate) producers: usize,
     pub(crate) consumers: usize,
     /// Wall-clock time at which the load started.
@@ -117,36 +125,36 @@ pub(crate) struct Outcome {
     pub(crate) start_ns: u64,
     /// Counter snapshots at the start (`from`) and end (`to`) of the measurement window, and at the
     /// end of the run (`end`).
-    pub(crate) from: Mark,
-    pub(crate) to: Mark,
-    pub(crate) end: Mark,
-    pub(crate) cost: Cost,
-    pub(crate) publish: Latencies,
-    pub(crate) delivery: Latencies,
+    pub(crate) from: RunCounterSnapshot,
+    pub(crate) to: RunCounterSnapshot,
+    pub(crate) end: RunCounterSnapshot,
+    pub(crate) cost: RunResourceUsage,
+    pub(crate) publish: RunLatencyHistogram,
+    pub(crate) delivery: RunLatencyHistogram,
     /// Publish and delivery latencies for each second of the load.
-    pub(crate) intervals: BTreeMap<u64, (Latencies, Latencies)>,
-    pub(crate) samples: Vec<Sample>,
-    pub(crate) drain: Option<Drain>,
+    pub(crate) intervals: BTreeMap<u64, (RunLatencyHistogram, RunLatencyHistogram)>,
+    pub(crate) samples: Vec<PerSecondSample>,
+    pub(crate) drain: Option<BacklogDrainStats>,
     /// Maximum delay between the scheduled and the actual send time of a message in the measurement
     /// window, in nanoseconds.
     pub(crate) late_max: u64,
     /// Number of messages that were due in the measurement window but never sent.
     pub(crate) unsent: u64,
-    pub(crate) verification: Verification,
+    pub(crate) verification: VerificationResults,
     pub(crate) interrupted: bool,
     /// The reasons why the run is invalid. Empty for a valid run.
     pub(crate) faults: Vec<String>,
 }
 
-impl Spec {
-    fn order(&self, plan: &Plan) -> Order {
+impl BenchRunSpec {
+    fn order(&self, plan: &PreparedWorkload) -> ExecutorSettings {
         let settings = &self.settings;
         let run = (!self.any_run).then_some(self.place.run);
         let paced = settings.rate > 0 || settings.clients == 0;
         let per_tick = settings.rate * u64::from(settings.tick_us) / 1_000_000;
-        Order {
+        ExecutorSettings {
             cpu: None,
-            conduct: Conduct::new(settings, plan, run),
+            conduct: LoadConsumerSettings::new(settings, plan, run),
             batch: settings.batch,
             rate: settings.rate,
             has_backlog: settings.backlog > 0,
@@ -165,48 +173,51 @@ impl Spec {
     }
 }
 
-struct Executor {
-    gauges: Arc<Gauges>,
-    woken: Arc<Woken>,
-    parcel: Parcel,
-    order: Order,
-    ties: Ties,
+struct LoadExecutorHandle {
+    gauges: Arc<ExecutorCounters>,
+    woken: Arc<ReadyConnectionQueue>,
+    parcel: AssignmentHandoff,
+    order: ExecutorSettings,
+    ties: ExecutorChannels,
     /// The executor's number of event loop iterations at the last check, and the time at which that
     /// number last increased.
     turns: (u64, u64),
 }
 
-struct Run<'a> {
-    spec: &'a Spec,
-    signals: Signals,
-    control: Arc<Control>,
-    executors: Vec<Executor>,
-    done: Receiver<Result<Done>>,
-    results: Vec<Done>,
+struct BenchRunCoordinator<'a> {
+    spec: &'a BenchRunSpec,
+    signals: StopSignalFlags,
+    control: Arc<SharedRunControl>,
+    executors: Vec<LoadExecutorHandle>,
+    done: Receiver<Result<ExecutorResults>>,
+    results: Vec<ExecutorResults>,
     finished: usize,
-    intervals_from: Receiver<Interval>,
-    intervals: BTreeMap<u64, (Latencies, Latencies)>,
-    observer: Observer,
-    scraper: Option<Scraper>,
+    intervals_from: Receiver<IntervalLatencies>,
+    intervals: BTreeMap<u64, (RunLatencyHistogram, RunLatencyHistogram)>,
+    observer: BrokerUsageObserver,
+    scraper: Option<BrokerMetricsScraper>,
     rss: Vec<u64>,
-    samples: Vec<Sample>,
+    samples: Vec<PerSecondSample>,
 }
 
 /// Executes a benchmark run.
 ///
 /// # Errors
 /// If the run cannot be set up. Later failures are reported in the returned outcome.
-pub(crate) fn run(spec: &Spec, progress: &mut Progress) -> Result<Outcome> {
+pub(crate) fn run(
+    spec: &BenchRunSpec,
+    progress: &mut RunProgressDisplay,
+) -> Result<BenchRunOutcome> {
     spec.settings.check()?;
     if let Some(cpus) = &spec.cpus {
         measure::pin(cpus)?;
     }
-    let observer = Observer::new(spec.sources.clone())?;
+    let observer = BrokerUsageObserver::new(spec.sources.clone())?;
     let scraper = spec
         .sources
         .metrics_url
         .as_deref()
-        .map(Scraper::start)
+        .map(BrokerMetricsScraper::start)
         .transpose()?;
     progress.note("opening connections");
     let mut plan = setup::open(
@@ -215,23 +226,23 @@ pub(crate) fn run(spec: &Spec, progress: &mut Progress) -> Result<Outcome> {
         spec.cpus.as_ref().map_or(1, Vec::len),
     )?;
     let order = spec.order(&plan);
-    let control = Arc::new(Control::default());
+    let control = Arc::new(SharedRunControl::default());
     let (intervals, intervals_from) = mpsc::channel();
     let (done_to, done) = mpsc::channel();
     let mut executors = Vec::new();
     for (i, part) in std::mem::take(&mut plan.parts).into_iter().enumerate() {
-        let ties = Ties {
+        let ties = ExecutorChannels {
             control: Arc::clone(&control),
-            gauges: Arc::new(Gauges::default()),
-            woken: Arc::new(Woken::default()),
+            gauges: Arc::new(ExecutorCounters::default()),
+            woken: Arc::new(ReadyConnectionQueue::default()),
             intervals: intervals.clone(),
             done: done_to.clone(),
         };
-        executors.push(Executor {
+        executors.push(LoadExecutorHandle {
             gauges: Arc::clone(&ties.gauges),
             woken: Arc::clone(&ties.woken),
             parcel: Arc::new(Mutex::new(Some(part))),
-            order: Order {
+            order: ExecutorSettings {
                 cpu: spec.cpus.as_ref().and_then(|cpus| cpus.get(i).copied()),
                 ..order.clone()
             },
@@ -239,10 +250,10 @@ pub(crate) fn run(spec: &Spec, progress: &mut Progress) -> Result<Outcome> {
             turns: (0, monotonic_ns()),
         });
     }
-    let run = Run {
+    let run = BenchRunCoordinator {
         spec,
         // Signals are handled only from here on, because there were no results to report earlier.
-        signals: Signals::new(spec.interruptible)?,
+        signals: StopSignalFlags::new(spec.interruptible)?,
         control,
         executors,
         done,
@@ -258,8 +269,12 @@ pub(crate) fn run(spec: &Spec, progress: &mut Progress) -> Result<Outcome> {
     run.carry_out(&plan, progress)
 }
 
-impl Run<'_> {
-    fn carry_out(mut self, plan: &Plan, progress: &mut Progress) -> Result<Outcome> {
+impl BenchRunCoordinator<'_> {
+    fn carry_out(
+        mut self,
+        plan: &PreparedWorkload,
+        progress: &mut RunProgressDisplay,
+    ) -> Result<BenchRunOutcome> {
         for executor in &self.executors {
             worker::spawn(
                 Arc::clone(&executor.parcel),
@@ -286,7 +301,8 @@ impl Run<'_> {
         self.control.to.store(to, Relaxed);
         self.control.start.store(start, Relaxed);
         let mut interrupted = false;
-        let (mut begun, mut ended): (Option<Mark>, Option<Mark>) = (None, None);
+        let (mut begun, mut ended): (Option<RunCounterSnapshot>, Option<RunCounterSnapshot>) =
+            (None, None);
         let mut last = self.mark(true);
         let mut next_second = start + SECOND;
         let mut moved = (0, start);
@@ -314,9 +330,9 @@ impl Run<'_> {
                 let mark = self.mark(true);
                 let phase = match now {
                     // Classify the second that has just ended by its midpoint.
-                    now if now - SECOND / 2 < from => Phase::Warmup,
-                    now if now - SECOND / 2 < to => Phase::Measured,
-                    _ => Phase::Drain,
+                    now if now - SECOND / 2 < from => BenchRunPhase::Warmup,
+                    now if now - SECOND / 2 < to => BenchRunPhase::Measured,
+                    _ => BenchRunPhase::Drain,
                 };
                 self.sample(start, phase, &last, &mark);
                 last = mark;
@@ -348,7 +364,7 @@ impl Run<'_> {
     }
 
     /// Waits until every executor has started and the initial backlog, if any, has been published.
-    fn await_ready(&mut self, progress: &mut Progress) -> Result<()> {
+    fn await_ready(&mut self, progress: &mut RunProgressDisplay) -> Result<()> {
         let mut asked = monotonic_ns();
         let mut said = asked;
         while self.finished == 0
@@ -423,7 +439,7 @@ impl Run<'_> {
                     Ok(())
                 }
             };
-            if let Err(Failure(fault)) = added {
+            if let Err(BenchError(fault)) = added {
                 self.control.fail(fault);
             }
         }
@@ -445,18 +461,18 @@ impl Run<'_> {
 
     /// Takes a snapshot of all executors' counters. With `look`, also samples the broker's CPU time
     /// and memory.
-    fn mark(&mut self, look: bool) -> Mark {
-        let mut mark = Mark {
+    fn mark(&mut self, look: bool) -> RunCounterSnapshot {
+        let mut mark = RunCounterSnapshot {
             own_cpu: own_cpu_seconds(),
-            ..Mark::default()
+            ..RunCounterSnapshot::default()
         };
         if look {
             match self.observer.look() {
                 Ok(look) => mark.look = look,
-                Err(Failure(fault)) => self.control.fail(fault),
+                Err(BenchError(fault)) => self.control.fail(fault),
             }
         }
-        for Executor { gauges, .. } in &self.executors {
+        for LoadExecutorHandle { gauges, .. } in &self.executors {
             mark.sent += gauges.sent.load(Relaxed);
             mark.settled += gauges.settled.load(Relaxed);
             mark.counts.received += gauges.received.load(Relaxed);
@@ -469,13 +485,19 @@ impl Run<'_> {
         mark
     }
 
-    fn sample(&mut self, start: u64, phase: Phase, before: &Mark, mark: &Mark) {
+    fn sample(
+        &mut self,
+        start: u64,
+        phase: BenchRunPhase,
+        before: &RunCounterSnapshot,
+        mark: &RunCounterSnapshot,
+    ) {
         let seconds = ((mark.at - before.at) as f64 / 1e9).max(1e-9);
         let per_second = |now: u64, before: u64| now.saturating_sub(before) as f64 / seconds;
-        if phase == Phase::Measured {
+        if phase == BenchRunPhase::Measured {
             self.rss.extend(mark.look.rss);
         }
-        self.samples.push(Sample {
+        self.samples.push(PerSecondSample {
             t: mark.at.saturating_sub(start) as f64 / 1e9,
             phase,
             sent_per_second: per_second(mark.sent, before.sent),
@@ -491,7 +513,7 @@ impl Run<'_> {
             metrics: self
                 .scraper
                 .as_ref()
-                .and_then(Scraper::take)
+                .and_then(BrokerMetricsScraper::take)
                 .unwrap_or_default(),
             own_cpu_cores: (mark.own_cpu - before.own_cpu) / seconds,
         });
@@ -499,14 +521,15 @@ impl Run<'_> {
 
     fn outcome(
         mut self,
-        plan: &Plan,
+        plan: &PreparedWorkload,
         (started, start_ns): (SystemTime, u64),
-        (from, to, end): (Mark, Mark, Mark),
-        drain: Option<Drain>,
+        (from, to, end): (RunCounterSnapshot, RunCounterSnapshot, RunCounterSnapshot),
+        drain: Option<BacklogDrainStats>,
         interrupted: bool,
-    ) -> Result<Outcome> {
-        let (mut publish, mut delivery) = (Latencies::new()?, Latencies::new()?);
-        let mut verification = Verification::default();
+    ) -> Result<BenchRunOutcome> {
+        let (mut publish, mut delivery) =
+            (RunLatencyHistogram::new()?, RunLatencyHistogram::new()?);
+        let mut verification = VerificationResults::default();
         let (mut late_max, mut unsent) = (0, 0);
         for done in self.results {
             publish.add(&done.publish)?;
@@ -524,7 +547,7 @@ impl Run<'_> {
         faults.extend(verification.faults(self.spec.settings.expect_redelivered));
         self.rss.extend(from.look.rss);
         self.rss.extend(to.look.rss);
-        let cost = Cost {
+        let cost = RunResourceUsage {
             seconds: (to.at - from.at) as f64 / 1e9,
             own_cpu_seconds: to.own_cpu - from.own_cpu,
             broker_cpu_seconds: match (from.look.cpu_seconds, to.look.cpu_seconds) {
@@ -533,7 +556,7 @@ impl Run<'_> {
             },
             broker_rss: RssSummary::of(self.rss),
         };
-        Ok(Outcome {
+        Ok(BenchRunOutcome {
             producers: plan.producers,
             consumers: plan.consumers,
             started,

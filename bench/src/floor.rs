@@ -21,8 +21,8 @@ use std::io::Write as _;
 use std::time::Duration;
 
 use crate::args::FloorArgs;
-use crate::error::{Context as _, Result};
-use crate::floor::log::Log;
+use crate::error::{BenchErrorContext as _, Result};
+use crate::floor::log::BaselineLog;
 use crate::{measure, sink};
 
 /// Runs the baseline server until the process is terminated.
@@ -30,9 +30,10 @@ pub(crate) fn run(args: &FloorArgs) -> Result<()> {
     measure::pin_to(args.cpu.as_ref())?;
     // Best effort: most workloads use few connections.
     let _ = measure::raise_open_files(20_000);
-    let log = args.log.as_deref().map(Log::create).transpose()?;
+    let log = args.log.as_deref().map(BaselineLog::create).transpose()?;
     let (listener, url) = sink::bind(args.port)?;
-    let mut turns = turns::Turns::new(listener, &url, log, Duration::from_micros(args.tick_us))?;
+    let mut turns =
+        turns::BaselineEventLoop::new(listener, &url, log, Duration::from_micros(args.tick_us))?;
     println!("floor is ready: {url}");
     std::io::stdout()
         .flush()

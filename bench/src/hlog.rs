@@ -8,15 +8,15 @@ use std::time::{Duration, SystemTime};
 use hdrhistogram::serialization::V2DeflateSerializer;
 use hdrhistogram::serialization::interval_log::{IntervalLogWriterBuilder, Tag};
 
-use crate::error::{Context as _, Failure, Result};
-use crate::measure::Latencies;
+use crate::error::{BenchError, BenchErrorContext as _, Result};
+use crate::measure::RunLatencyHistogram;
 
 /// Divisor that converts the log's maximum values from nanoseconds to milliseconds.
 const SHOWN_IN: f64 = 1e6;
 
 /// Selects publish latencies or delivery latencies.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Side {
+pub(crate) enum LatencyKind {
     Publish,
     Delivery,
 }
@@ -25,8 +25,8 @@ pub(crate) enum Side {
 /// `warmup`, and intervals from second `to` on `drain`.
 pub(crate) fn write<W: Write>(
     out: &mut W,
-    side: Side,
-    intervals: &BTreeMap<u64, (Latencies, Latencies)>,
+    side: LatencyKind,
+    intervals: &BTreeMap<u64, (RunLatencyHistogram, RunLatencyHistogram)>,
     started: SystemTime,
     (from, to): (f64, f64),
 ) -> Result<()> {
@@ -45,8 +45,8 @@ pub(crate) fn write<W: Write>(
         .context(doing)?;
     for (&second, (publish, delivery)) in intervals {
         let histogram = match side {
-            Side::Publish => publish.histogram(),
-            Side::Delivery => delivery.histogram(),
+            LatencyKind::Publish => publish.histogram(),
+            LatencyKind::Delivery => delivery.histogram(),
         };
         let tag = match second as f64 {
             begin if begin + 0.5 < from => Some("warmup"),
@@ -59,7 +59,7 @@ pub(crate) fn write<W: Write>(
             Duration::from_secs(1),
             tag.and_then(Tag::new),
         )
-        .map_err(|error| Failure(format!("cannot write the HdrHistogram log: {error:?}")))?;
+        .map_err(|error| BenchError(format!("cannot write the HdrHistogram log: {error:?}")))?;
     }
     Ok(())
 }
@@ -77,13 +77,23 @@ mod tests {
     fn the_log_is_read_back_with_its_tags_and_values() {
         let mut intervals = BTreeMap::new();
         for second in 0..4 {
-            let (mut publish, delivery) = (Latencies::new().unwrap(), Latencies::new().unwrap());
+            let (mut publish, delivery) = (
+                RunLatencyHistogram::new().unwrap(),
+                RunLatencyHistogram::new().unwrap(),
+            );
             publish.record(1_000_000 * (second + 1), 10);
             intervals.insert(second, (publish, delivery));
         }
         let mut log = Vec::new();
         let started = SystemTime::UNIX_EPOCH + Duration::from_secs(1_700_000_000);
-        write(&mut log, Side::Publish, &intervals, started, (1.0, 3.0)).unwrap();
+        write(
+            &mut log,
+            LatencyKind::Publish,
+            &intervals,
+            started,
+            (1.0, 3.0),
+        )
+        .unwrap();
         let mut seen = Vec::new();
         for entry in IntervalLogIterator::new(&log) {
             match entry.unwrap() {

@@ -5,12 +5,12 @@ use vela_codec::{decode_command, encode};
 use vela_proto::base_command::Type;
 
 use crate::args::IdleArgs;
-use crate::connection::{Address, Connection, connect};
+use crate::connection::{BlockingConnection, ResolvedBrokerAddress, connect};
 use crate::credentials;
-use crate::error::{Context as _, Result};
+use crate::error::{BenchErrorContext as _, Result};
 use crate::measure::{self, monotonic_ns, ns};
-use crate::net::Net;
-use crate::report::{Report, Table, grouped, mebibytes};
+use crate::net::EpollConnectionSet;
+use crate::report::{PrintableReport, ReportTable, grouped, mebibytes};
 
 /// Number of concurrent handshakes, small enough for the backlog of any listening socket.
 const AT_A_TIME: usize = 100;
@@ -44,8 +44,8 @@ struct IdleRss {
     per_connection: f64,
 }
 
-impl Report for IdleReport {
-    fn rows(&self, table: &mut Table) {
+impl PrintableReport for IdleReport {
+    fn rows(&self, table: &mut ReportTable) {
         table.verdict(self.fault.as_deref());
         table.row("connections", grouped(self.connections as f64));
         table.row("connected in", format!("{:.2} s", self.connect_seconds));
@@ -69,7 +69,7 @@ impl Report for IdleReport {
 }
 
 /// Keeps the connections alive until the time `until`, and returns the number of PINGs received.
-fn hold(net: &mut Net, until: u64) -> Result<u64> {
+fn hold(net: &mut EpollConnectionSet, until: u64) -> Result<u64> {
     let mut pings = 0;
     while monotonic_ns() < until {
         let left = until.saturating_sub(monotonic_ns()).min(1_000_000_000);
@@ -94,19 +94,19 @@ pub(crate) fn run(args: &IdleArgs) -> Result<bool> {
     measure::pin_to(args.target.cpu.as_ref())?;
     let wanted = args.connections as usize;
     measure::raise_open_files(wanted as u64 + 64)?;
-    let address = Address::resolve(&args.target.url)?;
+    let address = ResolvedBrokerAddress::resolve(&args.target.url)?;
     let pid = args.target.broker_pid;
     let rss = || pid.map(measure::rss).transpose();
 
     let before = rss()?;
     let start = monotonic_ns();
-    let mut net = Net::new()?;
+    let mut net = EpollConnectionSet::new()?;
     let mut opened = 0;
     while opened < wanted {
         let mut batch = Vec::with_capacity(AT_A_TIME);
         for _ in 0..AT_A_TIME.min(wanted - opened) {
             let doing = || format!("connection {} of {wanted}", opened + batch.len() + 1);
-            let mut connection = Connection::dial(&address, INPUT).context(doing)?;
+            let mut connection = BlockingConnection::dial(&address, INPUT).context(doing)?;
             connection.send(&connect(None)?).context(doing)?;
             batch.push(connection);
         }

@@ -6,7 +6,7 @@
 //! iteration (turn). A *cold* connection is armed: glommio polls its socket through io_uring and
 //! wakes the task with the connection's index. Under rate-limited load, connections stay hot and
 //! the loop iterates once per tick, so that many messages share the cost of an iteration (about 30
-//! us with glommio's timers). See [`Links::turn`] and [`Links::wait`].
+//! us with glommio's timers). See [`LoadConnections::turn`] and [`LoadConnections::wait`].
 
 use std::future::poll_fn;
 use std::net::TcpStream;
@@ -21,19 +21,19 @@ use glommio::timer::Timer;
 use rustix::io::Errno;
 use rustix::net::{RecvFlags, SendFlags, recv, send};
 
-use crate::connection::Connection;
-use crate::error::{Context as _, Result};
+use crate::connection::BlockingConnection;
+use crate::error::{BenchErrorContext as _, Result};
 use crate::measure::monotonic_ns;
-use crate::transport::Transport;
-use crate::wire::{Input, RawFrame};
+use crate::transport::OptionalTlsLayer;
+use crate::wire::{FrameInputBuffer, RawFrame};
 
-struct Link {
+struct LoadConnection {
     /// The socket, used for nonblocking reads and writes.
     socket: TcpStream,
     /// A duplicate of the socket, used to wait for readiness.
     stream: glommio::net::TcpStream,
-    transport: Transport,
-    input: Input,
+    transport: OptionalTlsLayer,
+    input: FrameInputBuffer,
     output: BytesMut,
     /// Whether the connection is in the list of connections with pending output.
     dirty: bool,
@@ -48,12 +48,12 @@ struct Link {
 /// The connections that glommio has reported ready since the last event loop iteration, and the
 /// waker of the task that serves them.
 #[derive(Debug, Default)]
-pub(crate) struct Woken {
+pub(crate) struct ReadyConnectionQueue {
     links: Mutex<Vec<usize>>,
     task: Mutex<Option<Waker>>,
 }
 
-impl Woken {
+impl ReadyConnectionQueue {
     /// Wakes the executor's task so that it rechecks its state. Callable from any thread.
     pub(crate) fn wake(&self) {
         if let Some(waker) = &*self.task.lock().unwrap_or_else(PoisonError::into_inner) {
@@ -88,12 +88,12 @@ impl Woken {
     }
 }
 
-struct LinkWaker {
+struct LoadConnectionWaker {
     index: usize,
-    woken: Arc<Woken>,
+    woken: Arc<ReadyConnectionQueue>,
 }
 
-impl Wake for LinkWaker {
+impl Wake for LoadConnectionWaker {
     fn wake(self: Arc<Self>) {
         self.woken.push(self.index);
     }
@@ -105,7 +105,7 @@ impl Wake for LinkWaker {
 
 /// The result of one pass over the connections.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Turn {
+pub(crate) struct ReadPassResult {
     /// Bytes read.
     pub(crate) read: usize,
     /// Number of connections that are still polled (hot). If nonzero, the caller must schedule the
@@ -114,19 +114,19 @@ pub(crate) struct Turn {
 }
 
 /// The connections of an executor, indexed in the order in which they were added.
-pub(crate) struct Links {
-    links: Vec<Option<Link>>,
+pub(crate) struct LoadConnections {
+    links: Vec<Option<LoadConnection>>,
     hot: Vec<usize>,
     dirty: Vec<usize>,
     /// Scratch list of connection indexes, reused by each call of `turn`.
     turn: Vec<usize>,
-    woken: Arc<Woken>,
+    woken: Arc<ReadyConnectionQueue>,
     /// The closed connections, each with the reason.
     pub(crate) closed: Vec<(usize, String)>,
 }
 
-impl Links {
-    pub(crate) fn new(woken: Arc<Woken>) -> Self {
+impl LoadConnections {
+    pub(crate) fn new(woken: Arc<ReadyConnectionQueue>) -> Self {
         Self {
             links: Vec::new(),
             hot: Vec::new(),
@@ -139,13 +139,13 @@ impl Links {
 
     /// Takes ownership of a connection and returns its index. Must be called inside a glommio
     /// executor.
-    pub(crate) fn add(&mut self, connection: Connection) -> Result<usize> {
+    pub(crate) fn add(&mut self, connection: BlockingConnection) -> Result<usize> {
         let index = self.links.len();
         let doing = || format!("cannot set up connection {index}");
         let socket = connection.stream;
         socket.set_nonblocking(true).context(doing)?;
         let stream = socket2::Socket::from(socket.try_clone().context(doing)?);
-        self.links.push(Some(Link {
+        self.links.push(Some(LoadConnection {
             socket,
             stream: stream.into(),
             transport: connection.transport,
@@ -155,7 +155,7 @@ impl Links {
             blocked: false,
             hot: true,
             empty: 0,
-            waker: Waker::from(Arc::new(LinkWaker {
+            waker: Waker::from(Arc::new(LoadConnectionWaker {
                 index,
                 woken: Arc::clone(&self.woken),
             })),
@@ -164,7 +164,7 @@ impl Links {
         Ok(index)
     }
 
-    /// Returns a connection's output buffer for appending. The next [`Links::flush`] writes it.
+    /// Returns a connection's output buffer for appending. The next [`LoadConnections::flush`] writes it.
     pub(crate) fn output(&mut self, index: usize) -> Option<&mut BytesMut> {
         let link = self.links.get_mut(index)?.as_mut()?;
         if !link.dirty {
@@ -204,7 +204,7 @@ impl Links {
         &mut self,
         patience: u32,
         mut handle: impl FnMut(usize, RawFrame<'_>, &mut BytesMut, u64) -> Result<()>,
-    ) -> Result<Turn> {
+    ) -> Result<ReadPassResult> {
         let mut turn = std::mem::take(&mut self.turn);
         self.woken.take(&mut turn);
         for index in turn.drain(..) {
@@ -237,7 +237,7 @@ impl Links {
         }
         turn.clear();
         self.turn = turn;
-        result.map(|()| Turn {
+        result.map(|()| ReadPassResult {
             read,
             hot: self.hot.len(),
         })

@@ -53,7 +53,7 @@ use std::process::ExitCode;
 
 use clap::Parser as _;
 
-use crate::args::{Cli, Command, OwnScenario};
+use crate::args::{BenchCli, BenchCommand, StandaloneScenario};
 
 /// Exit code: the run could not be carried out.
 const FAILED: u8 = 1;
@@ -67,7 +67,7 @@ fn main() -> ExitCode {
         eprintln!("vela-bench: {error}");
         return ExitCode::from(FAILED);
     }
-    let cli = Cli::parse();
+    let cli = BenchCli::parse();
     if let Some(target) = cli.command.target()
         && let Err(failure) = credentials::install(&target.security)
     {
@@ -75,8 +75,8 @@ fn main() -> ExitCode {
         return ExitCode::from(WRONG);
     }
     let result = match &cli.command {
-        Command::Run(args) => match &args.own {
-            Some(OwnScenario::Scheduled(args)) => scheduled::run(args),
+        BenchCommand::Run(args) => match &args.own {
+            Some(StandaloneScenario::Scheduled(args)) => scheduled::run(args),
             None => match run::read(args) {
                 Ok((name, settings)) => run::run(args, name, settings),
                 Err(failure) => {
@@ -85,15 +85,15 @@ fn main() -> ExitCode {
                 }
             },
         },
-        Command::Publish(args) => publish::run(args),
-        Command::Consume(args) => consume::run(args),
-        Command::Transactions(args) => transactions::run(args),
-        Command::Idle(args) => idle::run(args),
-        Command::Start(args) => start::run(args),
-        Command::Sink(args) => sink::run(args).map(|()| true),
-        Command::Floor(args) => floor::run(args).map(|()| true),
-        Command::Report(args) => report_page::run(args).map(|()| true),
-        Command::Proxy(args) => proxy::run(args).map(|()| true),
+        BenchCommand::Publish(args) => publish::run(args),
+        BenchCommand::Consume(args) => consume::run(args),
+        BenchCommand::Transactions(args) => transactions::run(args),
+        BenchCommand::Idle(args) => idle::run(args),
+        BenchCommand::Start(args) => start::run(args),
+        BenchCommand::Sink(args) => sink::run(args).map(|()| true),
+        BenchCommand::Floor(args) => floor::run(args).map(|()| true),
+        BenchCommand::Report(args) => report_page::run(args).map(|()| true),
+        BenchCommand::Proxy(args) => proxy::run(args).map(|()| true),
     };
     match result {
         Ok(true) => ExitCode::SUCCESS,

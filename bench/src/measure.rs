@@ -12,8 +12,8 @@ use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
 use rustix::time::{ClockId, clock_gettime};
 use serde::Serialize;
 
-use crate::args::Cpus;
-use crate::error::{Context as _, Failure, Result, fail};
+use crate::args::CpuList;
+use crate::error::{BenchError, BenchErrorContext as _, Result, fail};
 
 /// Largest recordable latency in nanoseconds. Larger values are clamped to it.
 const LATENCY_MAX: u64 = 600_000_000_000;
@@ -58,7 +58,7 @@ pub(crate) fn cpu_seconds(pid: u32) -> Result<(f64, u64)> {
         .and_then(|clock| clock.now())
         .context(doing)?;
     let started = start_time(&read_proc(pid, "stat")?)
-        .ok_or_else(|| Failure(format!("/proc/{pid}/stat is unreadable")))?;
+        .ok_or_else(|| BenchError(format!("/proc/{pid}/stat is unreadable")))?;
     Ok((Duration::from(used).as_secs_f64(), started))
 }
 
@@ -73,7 +73,7 @@ fn start_time(stat: &str) -> Option<u64> {
 pub(crate) fn rss(pid: u32) -> Result<u64> {
     let text = read_proc(pid, "status")?;
     status_bytes(&text, "VmRSS:")
-        .ok_or_else(|| Failure(format!("/proc/{pid}/status has no VmRSS: did it exit?")))
+        .ok_or_else(|| BenchError(format!("/proc/{pid}/status has no VmRSS: did it exit?")))
 }
 
 /// Largest resident memory of this process so far, in bytes.
@@ -120,7 +120,7 @@ impl RssSummary {
 
 /// CPU and memory usage during the measurement window.
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]
-pub(crate) struct Cost {
+pub(crate) struct RunResourceUsage {
     /// Length of the measurement window in seconds.
     pub(crate) seconds: f64,
     /// CPU seconds that the load generator used in the measurement window.
@@ -147,9 +147,9 @@ pub(crate) struct LatencySummary {
 
 /// Collects latencies with three significant digits.
 #[derive(Debug)]
-pub(crate) struct Latencies(Histogram<u64>);
+pub(crate) struct RunLatencyHistogram(Histogram<u64>);
 
-impl Latencies {
+impl RunLatencyHistogram {
     pub(crate) fn new() -> Result<Self> {
         Histogram::new_with_bounds(1, LATENCY_MAX, 3)
             .map(Self)
@@ -209,22 +209,22 @@ impl Latencies {
 /// Records the publish or delivery latencies of a run, separately for messages inside and outside
 /// the measurement window.
 #[derive(Debug)]
-pub(crate) struct Recorder {
-    /// Latencies of the measurement window, up to the last [`Recorder::take`].
-    total: Latencies,
-    inside: Latencies,
-    outside: Latencies,
+pub(crate) struct RunLatencyRecorder {
+    /// Latencies of the measurement window, up to the last [`RunLatencyRecorder::take`].
+    total: RunLatencyHistogram,
+    inside: RunLatencyHistogram,
+    outside: RunLatencyHistogram,
     /// The measurement window in monotonic nanoseconds. A message belongs to it by its scheduled or
     /// actual send time.
     pub(crate) measured: Range<u64>,
 }
 
-impl Recorder {
+impl RunLatencyRecorder {
     pub(crate) fn new() -> Result<Self> {
         Ok(Self {
-            total: Latencies::new()?,
-            inside: Latencies::new()?,
-            outside: Latencies::new()?,
+            total: RunLatencyHistogram::new()?,
+            inside: RunLatencyHistogram::new()?,
+            outside: RunLatencyHistogram::new()?,
             measured: 0..0,
         })
     }
@@ -242,7 +242,7 @@ impl Recorder {
 
     /// Removes and returns all latencies recorded since the last call, both inside and outside the
     /// measurement window.
-    pub(crate) fn take(&mut self) -> Result<Latencies> {
+    pub(crate) fn take(&mut self) -> Result<RunLatencyHistogram> {
         let mut taken = self.inside.take();
         self.total.add(&taken)?;
         if !self.outside.is_empty() {
@@ -260,7 +260,7 @@ impl Recorder {
     }
 
     /// Returns all latencies of the measurement window.
-    pub(crate) fn total(mut self) -> Result<Latencies> {
+    pub(crate) fn total(mut self) -> Result<RunLatencyHistogram> {
         self.take()?;
         Ok(self.total)
     }
@@ -277,8 +277,8 @@ pub(crate) fn pin(cpus: &[usize]) -> Result<()> {
 }
 
 /// Pins this thread to the given CPUs, if any.
-pub(crate) fn pin_to(cpus: Option<&Cpus>) -> Result<()> {
-    cpus.map_or(Ok(()), |Cpus(list)| pin(list))
+pub(crate) fn pin_to(cpus: Option<&CpuList>) -> Result<()> {
+    cpus.map_or(Ok(()), |CpuList(list)| pin(list))
 }
 
 /// Returns the CPUs that this process may use, excluding CPUs to which a thread of process `pid` is
@@ -408,7 +408,7 @@ mod tests {
 
     #[test]
     fn a_latency_is_recorded_once_and_the_window_counts_its_own() {
-        let mut recorder = Recorder::new().unwrap();
+        let mut recorder = RunLatencyRecorder::new().unwrap();
         recorder.measured = 1000..2000;
         recorder.record(999, 5999, 1);
         recorder.record(1000, 7000, 2);

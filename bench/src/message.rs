@@ -14,7 +14,7 @@ use vela_proto::base_command::Type;
 use vela_proto::prost::Message as _;
 use vela_proto::{BaseCommand, CommandSend, MessageMetadata, SingleMessageMetadata};
 
-use crate::error::{Context as _, Result};
+use crate::error::{BenchErrorContext as _, Result};
 
 /// Size of the payload header in bytes, which is also the minimum payload size.
 pub(crate) const HEADER_LEN: usize = 40;
@@ -38,7 +38,7 @@ const COMBINE_FROM: usize = 512;
 
 /// The header of a payload.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Header {
+pub(crate) struct BenchPayloadHeader {
     /// When the message was sent, or was due, in nanoseconds of the sending machine's monotonic clock.
     pub(crate) time: u64,
     pub(crate) sequence: u64,
@@ -51,18 +51,18 @@ pub(crate) struct Header {
 
 /// The result of parsing and verifying a received payload.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Payload {
-    Whole(Header),
+pub(crate) enum ParsedBenchPayload {
+    Whole(BenchPayloadHeader),
     /// The checksum does not match, so the header may be corrupt too.
-    Altered(Header),
+    Altered(BenchPayloadHeader),
     /// Too short for a header.
     Short,
 }
 
-impl Payload {
+impl ParsedBenchPayload {
     /// Reads a payload and verifies its checksum.
     pub(crate) fn read(payload: &[u8]) -> Self {
-        let Some((header, sum, rest)) = Header::split(payload) else {
+        let Some((header, sum, rest)) = BenchPayloadHeader::split(payload) else {
             return Self::Short;
         };
         let head = payload.get(..HEAD_LEN).unwrap_or_default();
@@ -74,7 +74,7 @@ impl Payload {
     }
 }
 
-impl Header {
+impl BenchPayloadHeader {
     /// Splits a payload into its header, its checksum and the remaining bytes.
     fn split(payload: &[u8]) -> Option<(Self, u32, &[u8])> {
         let (time, rest) = payload.split_first_chunk()?;
@@ -121,19 +121,19 @@ pub(crate) fn key(device: u32) -> [u8; KEY_LEN] {
 /// The constant bytes that follow the header in all payloads of one size, with their precomputed
 /// checksum.
 #[derive(Debug)]
-pub(crate) struct Body {
+pub(crate) struct PayloadFiller {
     bytes: Vec<u8>,
     crc: u32,
-    shift: Shift,
+    shift: CrcShiftTable,
 }
 
-impl Body {
+impl PayloadFiller {
     /// Creates the body for payloads of `size` bytes. `size` must be at least [`HEADER_LEN`].
     pub(crate) fn new(size: usize) -> Self {
         let bytes = pattern(size.saturating_sub(HEADER_LEN));
         Self {
             crc: checksum::crc32c(&bytes),
-            shift: Shift::new(bytes.len()),
+            shift: CrcShiftTable::new(bytes.len()),
             bytes,
         }
     }
@@ -155,7 +155,7 @@ fn pattern(len: usize) -> Vec<u8> {
 
 /// Offsets of the fields of one message that are patched for each send.
 #[derive(Debug, Clone, Copy)]
-struct Slot {
+struct MessagePatchOffsets {
     /// Offset of the sequence id in `SingleMessageMetadata`. Only set in a batch.
     single_sequence: Option<usize>,
     key: Option<usize>,
@@ -164,7 +164,7 @@ struct Slot {
 
 /// A pre-encoded SEND frame of one producer, which is patched for each send.
 #[derive(Debug)]
-pub(crate) struct Template {
+pub(crate) struct SendFrameTemplate {
     frame: Vec<u8>,
     /// Offsets of the first message's four-byte sequence id. `last_sequence` has those of the last
     /// message in a batch.
@@ -173,16 +173,16 @@ pub(crate) struct Template {
     publish_time: usize,
     metadata_key: Option<usize>,
     checksum: usize,
-    slots: Vec<Slot>,
+    slots: Vec<MessagePatchOffsets>,
     /// Offset of the last message's body, if the body is long enough to use its precomputed
     /// checksum.
     tail: Option<usize>,
-    body: Arc<Body>,
+    body: Arc<PayloadFiller>,
     run: u32,
     producer: u32,
 }
 
-impl Template {
+impl SendFrameTemplate {
     /// Encodes a SEND frame with `batch` messages, which have a key if `keyed` is set.
     ///
     /// # Errors
@@ -191,7 +191,7 @@ impl Template {
         producer_id: u64,
         producer_name: &str,
         (run, producer): (u32, u32),
-        body: &Arc<Body>,
+        body: &Arc<PayloadFiller>,
         batch: usize,
         keyed: bool,
         now_ms: u64,
@@ -275,7 +275,7 @@ impl Template {
             .map(|i| {
                 if batched {
                     let at = body_at + i * (4 + single_len + size);
-                    Slot {
+                    MessagePatchOffsets {
                         // Field order in SingleMessageMetadata: 2 partition_key, 3 payload_size, 8
                         // sequence_id (last).
                         single_sequence: Some(at + 4 + single_len - 4),
@@ -283,7 +283,7 @@ impl Template {
                         header: at + 4 + single_len,
                     }
                 } else {
-                    Slot {
+                    MessagePatchOffsets {
                         single_sequence: None,
                         key: None,
                         header: body_at,
@@ -345,7 +345,7 @@ impl Template {
             if let Some(at) = slot.key {
                 patch(&mut self.frame, at, key(device));
             }
-            let head = Header {
+            let head = BenchPayloadHeader {
                 time,
                 sequence,
                 run: self.run,
@@ -409,17 +409,17 @@ fn varint_len(value: u64) -> usize {
 
 /// Lookup tables that advance a CRC-32C over a fixed number of appended bytes, for combining
 /// checksums. The map is linear, so there is one table per CRC byte.
-struct Shift([[u32; 256]; 4]);
+struct CrcShiftTable([[u32; 256]; 4]);
 
-impl std::fmt::Debug for Shift {
+impl std::fmt::Debug for CrcShiftTable {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str("Shift")
     }
 }
 
-impl Shift {
+impl CrcShiftTable {
     /// Builds the tables for `len` appended bytes. This takes tens of milliseconds, so all
-    /// producers share the tables of their [`Body`].
+    /// producers share the tables of their [`PayloadFiller`].
     fn new(len: usize) -> Self {
         let mut tables = [[0; 256]; 4];
         for (position, table) in tables.iter_mut().enumerate() {
@@ -449,22 +449,28 @@ mod tests {
     use vela_codec::entry::Entry;
 
     use super::*;
-    use crate::wire::Input;
+    use crate::wire::FrameInputBuffer;
 
-    fn frame_of(template: &mut Template, sequence: u64) -> (BaseCommand, Vec<u8>) {
+    fn frame_of(template: &mut SendFrameTemplate, sequence: u64) -> (BaseCommand, Vec<u8>) {
         let mut out = BytesMut::new();
         template.write(sequence, 1_800_000_000_123, 77, (1234, 5), &mut out);
         assert_eq!(out.len(), template.len());
-        let mut input = Input::new(out.len());
+        let mut input = FrameInputBuffer::new(out.len());
         input.space()[..out.len()].copy_from_slice(&out);
         input.filled(out.len());
         let frame = input.next().unwrap().unwrap();
         (decode_command(frame.command).unwrap(), frame.rest.to_vec())
     }
 
-    fn template(producer_id: u64, name: &str, size: usize, batch: usize, keyed: bool) -> Template {
-        let body = Arc::new(Body::new(size));
-        Template::new(
+    fn template(
+        producer_id: u64,
+        name: &str,
+        size: usize,
+        batch: usize,
+        keyed: bool,
+    ) -> SendFrameTemplate {
+        let body = Arc::new(PayloadFiller::new(size));
+        SendFrameTemplate::new(
             producer_id,
             name,
             (9, 4),
@@ -476,8 +482,8 @@ mod tests {
         .unwrap()
     }
 
-    fn header(sequence: u64, device_sequence: u64) -> Header {
-        Header {
+    fn header(sequence: u64, device_sequence: u64) -> BenchPayloadHeader {
+        BenchPayloadHeader {
             time: 77,
             sequence,
             run: 9,
@@ -508,8 +514,8 @@ mod tests {
                     let wanted = keyed.then_some("d0001234");
                     assert_eq!(metadata.partition_key.as_deref(), wanted);
                     assert_eq!(entry.payload.len(), size);
-                    let found = Payload::read(entry.payload);
-                    assert_eq!(found, Payload::Whole(header(sequence, 5)));
+                    let found = ParsedBenchPayload::read(entry.payload);
+                    assert_eq!(found, ParsedBenchPayload::Whole(header(sequence, 5)));
                 }
             }
         }
@@ -541,8 +547,8 @@ mod tests {
             for (message, i) in messages.iter().zip(0..) {
                 assert_eq!(message.metadata.sequence_id, Some(first + i));
                 assert_eq!(message.metadata.partition_key.as_deref(), wanted);
-                let found = Payload::read(message.payload);
-                assert_eq!(found, Payload::Whole(header(first + i, 5 + i)));
+                let found = ParsedBenchPayload::read(message.payload);
+                assert_eq!(found, ParsedBenchPayload::Whole(header(first + i, 5 + i)));
             }
         }
     }
@@ -555,13 +561,25 @@ mod tests {
         for at in 0..payload.len() {
             payload[at] ^= 1;
             assert!(
-                matches!(Payload::read(&payload), Payload::Altered(_)),
+                matches!(
+                    ParsedBenchPayload::read(&payload),
+                    ParsedBenchPayload::Altered(_)
+                ),
                 "{at}"
             );
             payload[at] ^= 1;
         }
-        assert!(matches!(Payload::read(&payload), Payload::Whole(_)));
-        assert!(matches!(Payload::read(&payload[..99]), Payload::Altered(_)));
-        assert_eq!(Payload::read(&payload[..HEADER_LEN - 1]), Payload::Short);
+        assert!(matches!(
+            ParsedBenchPayload::read(&payload),
+            ParsedBenchPayload::Whole(_)
+        ));
+        assert!(matches!(
+            ParsedBenchPayload::read(&payload[..99]),
+            ParsedBenchPayload::Altered(_)
+        ));
+        assert_eq!(
+            ParsedBenchPayload::read(&payload[..HEADER_LEN - 1]),
+            ParsedBenchPayload::Short
+        );
     }
 }

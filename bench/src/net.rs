@@ -10,11 +10,11 @@ use rustix::event::epoll::{self, EventData, EventFlags};
 use rustix::io::Errno;
 use rustix::net::{RecvFlags, SendFlags, recv, send};
 
-use crate::connection::Connection;
-use crate::error::{Context as _, Result};
+use crate::connection::BlockingConnection;
+use crate::error::{BenchErrorContext as _, Result};
 use crate::measure::monotonic_ns;
-use crate::transport::Transport;
-use crate::wire::{Input, RawFrame};
+use crate::transport::OptionalTlsLayer;
+use crate::wire::{FrameInputBuffer, RawFrame};
 
 /// Initial size of a socket read in bytes.
 pub(crate) const READ_SIZE: usize = 16 * 1024;
@@ -23,10 +23,10 @@ const EVENTS: usize = 1024;
 /// The epoll token of the listening socket.
 const LISTENER: u64 = u64::MAX;
 
-struct Link {
+struct EpollConnection {
     stream: TcpStream,
-    transport: Transport,
-    input: Input,
+    transport: OptionalTlsLayer,
+    input: FrameInputBuffer,
     output: BytesMut,
     /// Whether the connection is in the list of connections with pending output.
     dirty: bool,
@@ -35,17 +35,17 @@ struct Link {
 }
 
 /// A set of connections on epoll, indexed in the order in which they were added or accepted.
-pub(crate) struct Net {
+pub(crate) struct EpollConnectionSet {
     epoll: OwnedFd,
     events: Vec<epoll::Event>,
-    links: Vec<Option<Link>>,
+    links: Vec<Option<EpollConnection>>,
     dirty: Vec<usize>,
     listener: Option<TcpListener>,
     /// The connections closed since the caller last drained this list, each with the reason.
     pub(crate) closed: Vec<(usize, String)>,
 }
 
-impl Net {
+impl EpollConnectionSet {
     pub(crate) fn new() -> Result<Self> {
         Ok(Self {
             epoll: epoll::create(epoll::CreateFlags::CLOEXEC)
@@ -59,7 +59,7 @@ impl Net {
     }
 
     /// Takes ownership of a connection and returns its index.
-    pub(crate) fn add(&mut self, connection: Connection) -> Result<usize> {
+    pub(crate) fn add(&mut self, connection: BlockingConnection) -> Result<usize> {
         self.add_stream(connection.stream, connection.transport, connection.input)
     }
 
@@ -131,15 +131,15 @@ impl Net {
     fn add_stream(
         &mut self,
         stream: TcpStream,
-        transport: Transport,
-        input: Input,
+        transport: OptionalTlsLayer,
+        input: FrameInputBuffer,
     ) -> Result<usize> {
         let index = self.links.len();
         stream
             .set_nonblocking(true)
             .context(|| format!("cannot set up connection {index}"))?;
         self.watch(&stream, index as u64)?;
-        self.links.push(Some(Link {
+        self.links.push(Some(EpollConnection {
             stream,
             transport,
             input,
@@ -166,7 +166,11 @@ impl Net {
             let _ = stream.set_nodelay(true);
             // A socket that cannot be registered with epoll is dropped, so the peer sees the
             // connection close.
-            let _ = self.add_stream(stream, Transport::default(), Input::new(READ_SIZE));
+            let _ = self.add_stream(
+                stream,
+                OptionalTlsLayer::default(),
+                FrameInputBuffer::new(READ_SIZE),
+            );
         }
     }
 

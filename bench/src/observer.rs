@@ -12,7 +12,7 @@ use tokio_rustls::rustls::crypto::ring;
 use ureq::Agent;
 use ureq::tls::TlsConfig;
 
-use crate::error::{Context as _, Result, fail};
+use crate::error::{BenchErrorContext as _, Result, fail};
 use crate::measure::{cpu_seconds, rss};
 
 /// The metric for the buffer memory retained by publishes in progress, in bytes (PIP-442).
@@ -27,7 +27,7 @@ const MAX_PAGE: u64 = 64 << 20;
 
 /// The sources from which the broker's CPU time, memory and metrics are read.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Sources {
+pub(crate) struct BrokerStatsSources {
     pub(crate) pid: Option<u32>,
     pub(crate) cgroup: Option<PathBuf>,
     pub(crate) metrics_url: Option<String>,
@@ -35,7 +35,7 @@ pub(crate) struct Sources {
 
 /// A sample of the broker's resource usage. Unavailable values are `None`.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
-pub(crate) struct Look {
+pub(crate) struct BrokerUsageSample {
     /// Cumulative CPU seconds.
     pub(crate) cpu_seconds: Option<f64>,
     /// Resident memory in bytes.
@@ -44,18 +44,18 @@ pub(crate) struct Look {
 
 /// Samples the broker's CPU time and memory, and detects a restart of the broker.
 #[derive(Debug)]
-pub(crate) struct Observer {
-    sources: Sources,
+pub(crate) struct BrokerUsageObserver {
+    sources: BrokerStatsSources,
     started: Option<u64>,
     last_cpu: f64,
 }
 
-impl Observer {
+impl BrokerUsageObserver {
     /// Creates an observer and takes a first sample.
     ///
     /// # Errors
     /// If a source cannot be read.
-    pub(crate) fn new(sources: Sources) -> Result<Self> {
+    pub(crate) fn new(sources: BrokerStatsSources) -> Result<Self> {
         let mut observer = Self {
             sources,
             started: None,
@@ -69,7 +69,7 @@ impl Observer {
     ///
     /// # Errors
     /// If the broker has restarted or exited.
-    pub(crate) fn look(&mut self) -> Result<Look> {
+    pub(crate) fn look(&mut self) -> Result<BrokerUsageSample> {
         let of_process = match self.sources.pid {
             None => None,
             Some(pid) => {
@@ -95,7 +95,7 @@ impl Observer {
             }
             self.last_cpu = cpu;
         }
-        Ok(Look {
+        Ok(BrokerUsageSample {
             cpu_seconds,
             rss: of_process.map(|(_, rss)| rss),
         })
@@ -130,12 +130,12 @@ fn usage_seconds(stat: &str) -> Option<f64> {
 
 /// The values of the broker's two publish buffer metrics.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
-pub(crate) struct Metrics {
+pub(crate) struct PublishBufferMetrics {
     pub(crate) retained: Option<f64>,
     pub(crate) throttled: Option<f64>,
 }
 
-impl Metrics {
+impl PublishBufferMetrics {
     /// Parses Prometheus text. If a metric has several series, `retained` is their sum and
     /// `throttled` their maximum.
     fn parse(page: &str) -> Self {
@@ -160,13 +160,13 @@ impl Metrics {
 /// Scrapes the broker's metrics once per second on a dedicated thread, so that a slow response does
 /// not delay the run.
 #[derive(Debug)]
-pub(crate) struct Scraper {
-    latest: Arc<Mutex<Option<Metrics>>>,
+pub(crate) struct BrokerMetricsScraper {
+    latest: Arc<Mutex<Option<PublishBufferMetrics>>>,
     end: Option<Sender<()>>,
     thread: Option<JoinHandle<()>>,
 }
 
-impl Scraper {
+impl BrokerMetricsScraper {
     /// Scrapes the metrics once, then starts the scraper thread.
     ///
     /// # Errors
@@ -189,7 +189,7 @@ impl Scraper {
 
     /// Returns the latest metrics, or `None` if there has been no successful scrape since the last
     /// call.
-    pub(crate) fn take(&self) -> Option<Metrics> {
+    pub(crate) fn take(&self) -> Option<PublishBufferMetrics> {
         self.latest
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
@@ -197,7 +197,7 @@ impl Scraper {
     }
 }
 
-impl Drop for Scraper {
+impl Drop for BrokerMetricsScraper {
     fn drop(&mut self) {
         drop(self.end.take());
         if let Some(thread) = self.thread.take() {
@@ -207,7 +207,7 @@ impl Drop for Scraper {
     }
 }
 
-fn scrape(url: &str, latest: &Mutex<Option<Metrics>>, ended: &Receiver<()>) {
+fn scrape(url: &str, latest: &Mutex<Option<PublishBufferMetrics>>, ended: &Receiver<()>) {
     while let Err(RecvTimeoutError::Timeout) = ended.recv_timeout(Duration::from_secs(1)) {
         // A failed scrape yields no sample.
         let seen = fetch(url).ok();
@@ -215,7 +215,7 @@ fn scrape(url: &str, latest: &Mutex<Option<Metrics>>, ended: &Receiver<()>) {
     }
 }
 
-fn fetch(url: &str) -> Result<Metrics> {
+fn fetch(url: &str) -> Result<PublishBufferMetrics> {
     let doing = || format!("cannot read the metrics at {url}");
     // Without a crypto provider, ureq panics on HTTPS, including after a redirect.
     let tls =
@@ -232,7 +232,7 @@ fn fetch(url: &str) -> Result<Metrics> {
     let mut body = answer.into_body().into_reader().take(MAX_PAGE);
     let mut page = Vec::new();
     body.read_to_end(&mut page).context(doing)?;
-    Ok(Metrics::parse(&String::from_utf8_lossy(&page)))
+    Ok(PublishBufferMetrics::parse(&String::from_utf8_lossy(&page)))
 }
 
 #[cfg(test)]
@@ -251,12 +251,15 @@ mod tests {
 
     #[test]
     fn metrics_are_summed_and_absent_ones_are_not_zero() {
-        let expected = Metrics {
+        let expected = PublishBufferMetrics {
             retained: Some(125.0),
             throttled: Some(1.0),
         };
-        assert_eq!(Metrics::parse(PAGE), expected);
-        assert_eq!(Metrics::parse("other 1\n"), Metrics::default());
+        assert_eq!(PublishBufferMetrics::parse(PAGE), expected);
+        assert_eq!(
+            PublishBufferMetrics::parse("other 1\n"),
+            PublishBufferMetrics::default()
+        );
     }
 
     #[test]
@@ -291,9 +294,9 @@ mod tests {
             fs::write(directory.path().join("cpu.stat"), text).unwrap();
         };
         usage(1_500_000);
-        let mut observer = Observer::new(Sources {
+        let mut observer = BrokerUsageObserver::new(BrokerStatsSources {
             cgroup: Some(directory.path().into()),
-            ..Sources::default()
+            ..BrokerStatsSources::default()
         })
         .unwrap();
         usage(2_500_000);
@@ -308,9 +311,9 @@ mod tests {
             .arg("600")
             .spawn()
             .unwrap();
-        let mut observer = Observer::new(Sources {
+        let mut observer = BrokerUsageObserver::new(BrokerStatsSources {
             pid: Some(child.id()),
-            ..Sources::default()
+            ..BrokerStatsSources::default()
         })
         .unwrap();
         assert!(observer.look().unwrap().rss.is_some());

@@ -7,7 +7,7 @@ use vela_codec::hot::ReceiptView;
 
 /// An incorrect send receipt, which makes the run invalid.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
-pub(crate) enum Mismatch {
+pub(crate) enum ReceiptMismatch {
     /// No send with this sequence id is outstanding: its receipt has already arrived, or it was
     /// never sent.
     #[error("a receipt for sequence id {got} came when {expected} was the oldest outstanding")]
@@ -29,7 +29,7 @@ pub(crate) enum Mismatch {
 
 /// A send that has no receipt yet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Sent {
+pub(crate) struct OutstandingSend {
     /// The scheduled or actual send time, in monotonic nanoseconds.
     pub(crate) time: u64,
     /// Index of the simulated device that sent the message.
@@ -40,19 +40,19 @@ pub(crate) struct Sent {
 
 /// The result of matching one receipt with the outstanding sends.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(crate) struct Settlement {
+pub(crate) struct ReceiptMatch {
     /// Earlier sends that have no receipt. The broker responds in order, so their receipts count as
     /// missing.
-    pub(crate) skipped: Vec<Sent>,
-    pub(crate) settled: Option<Sent>,
-    pub(crate) mismatch: Option<Mismatch>,
+    pub(crate) skipped: Vec<OutstandingSend>,
+    pub(crate) settled: Option<OutstandingSend>,
+    pub(crate) mismatch: Option<ReceiptMismatch>,
 }
 
 /// The outstanding sends of one producer. The caller bounds their number by its send window.
 #[derive(Debug)]
-pub(crate) struct Pending {
+pub(crate) struct OutstandingSendQueue {
     /// The outstanding sends, oldest first.
-    sends: VecDeque<Sent>,
+    sends: VecDeque<OutstandingSend>,
     /// Sequence id of the oldest outstanding send.
     oldest: u64,
     /// Number of sequence ids that each send uses, which is its batch size.
@@ -60,7 +60,7 @@ pub(crate) struct Pending {
     last_position: Option<(u64, u64)>,
 }
 
-impl Pending {
+impl OutstandingSendQueue {
     /// Creates an empty queue. The first send has sequence id `first`, and each send uses `step`
     /// ids (at least 1).
     pub(crate) fn new(first: u64, step: u64) -> Self {
@@ -72,31 +72,31 @@ impl Pending {
         }
     }
 
-    pub(crate) fn push(&mut self, sent: Sent) {
+    pub(crate) fn push(&mut self, sent: OutstandingSend) {
         self.sends.push_back(sent);
     }
 
     /// Iterates over the outstanding sends, oldest first.
-    pub(crate) fn iter(&self) -> impl Iterator<Item = &Sent> {
+    pub(crate) fn iter(&self) -> impl Iterator<Item = &OutstandingSend> {
         self.sends.iter()
     }
 
     /// Matches a receipt with its send, which should be the oldest outstanding send.
-    pub(crate) fn settle(&mut self, receipt: &ReceiptView) -> Settlement {
+    pub(crate) fn settle(&mut self, receipt: &ReceiptView) -> ReceiptMatch {
         let (got, expected) = (receipt.sequence_id, self.oldest);
-        let mut settlement = Settlement::default();
+        let mut settlement = ReceiptMatch::default();
         if got != expected {
             let ahead = got.wrapping_sub(expected);
             let at = (ahead / self.step) as usize;
             if got < expected || ahead % self.step != 0 || at >= self.sends.len() {
-                settlement.mismatch = Some(Mismatch::Unexpected { expected, got });
+                settlement.mismatch = Some(ReceiptMismatch::Unexpected { expected, got });
                 return settlement;
             }
             settlement.skipped = self.sends.drain(..at).collect();
         }
         settlement.settled = self.sends.pop_front();
         if settlement.settled.is_none() {
-            settlement.mismatch = Some(Mismatch::Unexpected { expected, got });
+            settlement.mismatch = Some(ReceiptMismatch::Unexpected { expected, got });
             return settlement;
         }
         self.oldest = got + self.step;
@@ -104,9 +104,9 @@ impl Pending {
             .message_id
             .filter(|position| *position != (u64::MAX, u64::MAX));
         settlement.mismatch = match position {
-            None => Some(Mismatch::NotStored { got }),
+            None => Some(ReceiptMismatch::NotStored { got }),
             Some((ledger, entry)) if self.last_position >= position => {
-                Some(Mismatch::PositionWentBack {
+                Some(ReceiptMismatch::PositionWentBack {
                     sequence_id: got,
                     ledger,
                     entry,
@@ -132,31 +132,31 @@ mod tests {
         }
     }
 
-    fn sent(time: u64) -> Sent {
-        Sent {
+    fn sent(time: u64) -> OutstandingSend {
+        OutstandingSend {
             time,
             device: 3,
             device_sequence: time,
         }
     }
 
-    fn pending(first: u64, step: u64, sends: u64) -> Pending {
-        let mut pending = Pending::new(first, step);
+    fn pending(first: u64, step: u64, sends: u64) -> OutstandingSendQueue {
+        let mut pending = OutstandingSendQueue::new(first, step);
         (0..sends).for_each(|i| pending.push(sent(i)));
         pending
     }
 
-    fn right(time: u64) -> Settlement {
-        Settlement {
+    fn right(time: u64) -> ReceiptMatch {
+        ReceiptMatch {
             settled: Some(sent(time)),
-            ..Settlement::default()
+            ..ReceiptMatch::default()
         }
     }
 
-    fn unexpected(expected: u64, got: u64) -> Settlement {
-        Settlement {
-            mismatch: Some(Mismatch::Unexpected { expected, got }),
-            ..Settlement::default()
+    fn unexpected(expected: u64, got: u64) -> ReceiptMatch {
+        ReceiptMatch {
+            mismatch: Some(ReceiptMismatch::Unexpected { expected, got }),
+            ..ReceiptMatch::default()
         }
     }
 
@@ -202,7 +202,10 @@ mod tests {
     fn a_message_that_was_not_stored_is_no_success() {
         let mut pending = pending(0, 1, 2);
         let settlement = pending.settle(&receipt(0, u64::MAX, u64::MAX));
-        assert_eq!(settlement.mismatch, Some(Mismatch::NotStored { got: 0 }));
+        assert_eq!(
+            settlement.mismatch,
+            Some(ReceiptMismatch::NotStored { got: 0 })
+        );
         let without = ReceiptView {
             producer_id: 0,
             sequence_id: 1,
@@ -210,7 +213,10 @@ mod tests {
             highest_sequence_id: 0,
         };
         let settlement = pending.settle(&without);
-        assert_eq!(settlement.mismatch, Some(Mismatch::NotStored { got: 1 }));
+        assert_eq!(
+            settlement.mismatch,
+            Some(ReceiptMismatch::NotStored { got: 1 })
+        );
     }
 
     #[test]
@@ -219,7 +225,7 @@ mod tests {
         assert_eq!(pending.settle(&receipt(0, 1, 5)).mismatch, None);
         assert!(matches!(
             pending.settle(&receipt(1, 1, 5)).mismatch,
-            Some(Mismatch::PositionWentBack { .. })
+            Some(ReceiptMismatch::PositionWentBack { .. })
         ));
         assert_eq!(pending.settle(&receipt(2, 2, 0)).mismatch, None);
     }

@@ -3,8 +3,8 @@
 
 use std::io::{IsTerminal as _, Write as _};
 
-use crate::engine::{Phase, Sample};
-use crate::measure::Latencies;
+use crate::engine::{BenchRunPhase, PerSecondSample};
+use crate::measure::RunLatencyHistogram;
 use crate::report::{grouped, mebibytes, time};
 
 /// Width of the progress bar in characters.
@@ -14,7 +14,7 @@ const LINE_EVERY: u32 = 10;
 
 /// The progress of a run.
 #[derive(Debug)]
-pub(crate) struct Progress {
+pub(crate) struct RunProgressDisplay {
     terminal: bool,
     quiet: bool,
     /// Length of the line currently displayed, which the next line must overwrite.
@@ -22,7 +22,7 @@ pub(crate) struct Progress {
     seconds: u32,
 }
 
-impl Progress {
+impl RunProgressDisplay {
     /// Returns a progress display that prints nothing.
     pub(crate) fn quiet() -> Self {
         Self {
@@ -53,9 +53,9 @@ impl Progress {
     /// window, in nanoseconds since the load started.
     pub(crate) fn second(
         &mut self,
-        sample: &Sample,
+        sample: &PerSecondSample,
         window: (u64, u64),
-        latest: Option<&(Latencies, Latencies)>,
+        latest: Option<&(RunLatencyHistogram, RunLatencyHistogram)>,
     ) {
         self.seconds += 1;
         if !self.terminal && self.seconds % LINE_EVERY != 1 {
@@ -89,9 +89,9 @@ impl Progress {
 }
 
 fn line(
-    sample: &Sample,
+    sample: &PerSecondSample,
     (from, to): (u64, u64),
-    latest: Option<&(Latencies, Latencies)>,
+    latest: Option<&(RunLatencyHistogram, RunLatencyHistogram)>,
 ) -> String {
     let (from, to) = (from as f64 / 1e9, to as f64 / 1e9);
     let known_end = to < 1e9;
@@ -101,12 +101,12 @@ fn line(
         String::new()
     };
     let phase = match sample.phase {
-        Phase::Warmup => format!("warm-up {:.0}/{from:.0} s", sample.t),
-        Phase::Measured if known_end => {
+        BenchRunPhase::Warmup => format!("warm-up {:.0}/{from:.0} s", sample.t),
+        BenchRunPhase::Measured if known_end => {
             format!("measured {:.0}/{:.0} s", sample.t - from, to - from)
         }
-        Phase::Measured => format!("{:.0} s", sample.t),
-        Phase::Drain => "draining".into(),
+        BenchRunPhase::Measured => format!("{:.0} s", sample.t),
+        BenchRunPhase::Drain => "draining".into(),
     };
     let mut text = format!(
         "{bar}{phase}  out {}/s  in {}/s",
@@ -114,7 +114,7 @@ fn line(
         grouped(sample.delivered_per_second)
     );
     if let Some((publish, delivery)) = latest {
-        let p99 = |latencies: &Latencies| time(latencies.summary().p99);
+        let p99 = |latencies: &RunLatencyHistogram| time(latencies.summary().p99);
         text += &format!("  p99 {} / {}", p99(publish), p99(delivery));
     }
     if sample.backlog > 100_000 {
@@ -137,13 +137,13 @@ fn bar(part: f64) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::observer::Metrics;
+    use crate::observer::PublishBufferMetrics;
 
     #[test]
     fn a_second_is_one_line_without_control_characters() {
-        let sample = Sample {
+        let sample = PerSecondSample {
             t: 30.0,
-            phase: Phase::Measured,
+            phase: BenchRunPhase::Measured,
             sent_per_second: 20_000.0,
             published_per_second: 20_000.0,
             delivered_per_second: 19_999.0,
@@ -151,7 +151,7 @@ mod tests {
             backlog: 200_000,
             broker_cpu_cores: Some(0.5),
             broker_rss: Some(83 << 20),
-            metrics: Metrics::default(),
+            metrics: PublishBufferMetrics::default(),
             own_cpu_cores: 0.2,
         };
         let text = line(&sample, (20_000_000_000, 80_000_000_000), None);

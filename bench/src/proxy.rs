@@ -16,12 +16,12 @@ use clap::Args;
 use vela_codec::{decode_command, encode};
 use vela_proto::base_command::Type;
 
-use self::fault::{FaultArgs, Faults, Link};
-use crate::connection::Address;
-use crate::error::{Context as _, Result};
+use self::fault::{ConnectionFaultState, FaultArgs, FrameFaultSelector};
+use crate::connection::ResolvedBrokerAddress;
+use crate::error::{BenchErrorContext as _, Result};
 use crate::net::READ_SIZE;
 use crate::sink;
-use crate::wire::{Input, RawFrame};
+use crate::wire::{FrameInputBuffer, RawFrame};
 
 /// Maximum number of injected faults that are printed. Later faults are injected silently.
 const TOLD_MAX: u64 = 1000;
@@ -39,13 +39,13 @@ pub(crate) struct ProxyArgs {
 }
 
 /// State shared by all connections of the proxy.
-struct Shared {
+struct FaultProxyState {
     url: String,
-    faults: Mutex<Faults>,
+    faults: Mutex<FrameFaultSelector>,
     told: Mutex<u64>,
 }
 
-impl Shared {
+impl FaultProxyState {
     fn tell(&self, done: Option<String>) {
         if let Some(done) = done {
             let mut told = lock(&self.told);
@@ -58,15 +58,15 @@ impl Shared {
 }
 
 /// A client connection and its corresponding connection to the broker.
-struct Pair {
+struct ProxiedConnection {
     client: TcpStream,
     broker: TcpStream,
     /// The connection's fault state. The lock is held while writing to the client, so that the two
     /// threads do not interleave frames.
-    link: Mutex<Link>,
+    link: Mutex<ConnectionFaultState>,
 }
 
-impl Pair {
+impl ProxiedConnection {
     /// Shuts down both sockets, so that the end of one direction also ends the other.
     fn end(&self, result: Result<()>) {
         if let Err(failure) = result {
@@ -78,7 +78,7 @@ impl Pair {
         }
     }
 
-    fn broker_to_client(&self, shared: &Shared) -> Result<()> {
+    fn broker_to_client(&self, shared: &FaultProxyState) -> Result<()> {
         pass(&self.broker, |frames| {
             let mut out = BytesMut::new();
             let mut link = lock(&self.link);
@@ -94,7 +94,7 @@ impl Pair {
         })
     }
 
-    fn client_to_broker(&self, shared: &Shared) -> Result<()> {
+    fn client_to_broker(&self, shared: &FaultProxyState) -> Result<()> {
         pass(&self.client, |frames| {
             let (mut out, mut back) = (BytesMut::new(), BytesMut::new());
             while let Some(frame) = frames.next()? {
@@ -119,15 +119,15 @@ impl Pair {
 
 /// Runs the proxy until the process is terminated.
 pub(crate) fn run(args: &ProxyArgs) -> Result<()> {
-    let broker = Address::resolve(&args.to)?;
+    let broker = ResolvedBrokerAddress::resolve(&args.to)?;
     if broker.tls_host.is_some() {
         return crate::error::fail("the proxy does not speak TLS: --to must be pulsar://HOST:PORT");
     }
     let (listener, url) = sink::bind(args.port)?;
     println!("proxy is ready: {url}");
-    let shared = Arc::new(Shared {
+    let shared = Arc::new(FaultProxyState {
         url,
-        faults: Mutex::new(Faults::new(args.faults)),
+        faults: Mutex::new(FrameFaultSelector::new(args.faults)),
         told: Mutex::new(0),
     });
     loop {
@@ -141,7 +141,11 @@ pub(crate) fn run(args: &ProxyArgs) -> Result<()> {
     }
 }
 
-fn join(client: TcpStream, to: &Address, shared: &Arc<Shared>) -> Result<()> {
+fn join(
+    client: TcpStream,
+    to: &ResolvedBrokerAddress,
+    shared: &Arc<FaultProxyState>,
+) -> Result<()> {
     let broker = TcpStream::connect(to.socket)
         .context(|| format!("cannot connect to the broker at {}", to.socket))?;
     for socket in [&client, &broker] {
@@ -149,12 +153,15 @@ fn join(client: TcpStream, to: &Address, shared: &Arc<Shared>) -> Result<()> {
             .set_nodelay(true)
             .context(|| "cannot set up a connection".into())?;
     }
-    let pair = Arc::new(Pair {
+    let pair = Arc::new(ProxiedConnection {
         client,
         broker,
-        link: Mutex::new(Link::default()),
+        link: Mutex::new(ConnectionFaultState::default()),
     });
-    for direction in [Pair::broker_to_client, Pair::client_to_broker] {
+    for direction in [
+        ProxiedConnection::broker_to_client,
+        ProxiedConnection::client_to_broker,
+    ] {
         let (pair, shared) = (Arc::clone(&pair), Arc::clone(shared));
         thread::spawn(move || pair.end(direction(&pair, &shared)));
     }
@@ -163,8 +170,11 @@ fn join(client: TcpStream, to: &Address, shared: &Arc<Shared>) -> Result<()> {
 
 /// Reads until the end of the stream. After each read, calls `whole` to consume the complete
 /// frames.
-fn pass(mut from: &TcpStream, mut whole: impl FnMut(&mut Input) -> Result<()>) -> Result<()> {
-    let mut input = Input::new(READ_SIZE);
+fn pass(
+    mut from: &TcpStream,
+    mut whole: impl FnMut(&mut FrameInputBuffer) -> Result<()>,
+) -> Result<()> {
+    let mut input = FrameInputBuffer::new(READ_SIZE);
     loop {
         match from.read(input.space()) {
             Ok(0) => return Ok(()),

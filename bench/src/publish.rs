@@ -4,15 +4,17 @@
 use serde::Serialize;
 
 use crate::args::PublishArgs;
-use crate::engine::{self, Outcome, Spec};
+use crate::engine::{self, BenchRunOutcome, BenchRunSpec};
 use crate::error::Result;
-use crate::measure::{Cost, LatencySummary, monotonic_ns};
-use crate::observer::Sources;
-use crate::progress::Progress;
-use crate::report::{PerMillion, Report, Table, Work, grouped};
+use crate::measure::{LatencySummary, RunResourceUsage, monotonic_ns};
+use crate::observer::BrokerStatsSources;
+use crate::progress::RunProgressDisplay;
+use crate::report::{
+    CpuPerMillionMessages, MeasuredThroughput, PrintableReport, ReportTable, grouped,
+};
 use crate::scenario::Settings;
-use crate::setup::Place;
-use crate::verify::Verification;
+use crate::setup::BenchRunTarget;
+use crate::verify::VerificationResults;
 
 /// The result of a publishing run.
 #[derive(Debug, Clone, Serialize)]
@@ -28,28 +30,28 @@ pub(crate) struct PublishReport {
     batch: u32,
     rate: Option<u64>,
     /// Throughput of the messages that got a receipt in the measurement window.
-    pub(crate) work: Work,
-    cpu_seconds_per_million: PerMillion,
-    cost: Cost,
+    pub(crate) work: MeasuredThroughput,
+    cpu_seconds_per_million: CpuPerMillionMessages,
+    cost: RunResourceUsage,
     /// Latency from send (with a rate, from the scheduled send time) to receipt, for the messages
     /// of the measurement window.
     pub(crate) receipt_us: LatencySummary,
-    delivered: Option<Delivered>,
-    verification: Verification,
+    delivered: Option<DeliveryReport>,
+    verification: VerificationResults,
 }
 
 /// The consumer results of `publish --consume`.
 #[derive(Debug, Clone, Serialize)]
-struct Delivered {
+struct DeliveryReport {
     consumers: usize,
     /// Messages delivered in the measured window.
-    work: Work,
+    work: MeasuredThroughput,
     /// Latency from send (with a rate, from the scheduled send time) to delivery.
     delivery_us: LatencySummary,
 }
 
-impl Report for PublishReport {
-    fn rows(&self, table: &mut Table) {
+impl PrintableReport for PublishReport {
+    fn rows(&self, table: &mut ReportTable) {
         table.verdict(self.fault.as_deref());
         let rate = self.rate.map_or_else(
             || "as fast as the window allows".into(),
@@ -93,7 +95,7 @@ pub(crate) fn run_id() -> u32 {
 }
 
 /// Builds the run specification from the command-line flags.
-fn spec(args: &PublishArgs) -> Spec {
+fn spec(args: &PublishArgs) -> BenchRunSpec {
     let settings = Settings {
         topics: args.topic.topics,
         topic_prefix: args.topic.topic_prefix.clone(),
@@ -116,9 +118,9 @@ fn spec(args: &PublishArgs) -> Spec {
         expect_redelivered: true,
         ..Settings::default()
     };
-    Spec {
+    BenchRunSpec {
         settings,
-        place: Place {
+        place: BenchRunTarget {
             url: args.target.url.clone(),
             run: run_id(),
             subscription: args.subscription.subscription.clone(),
@@ -129,9 +131,9 @@ fn spec(args: &PublishArgs) -> Spec {
         complete: true,
         unsubscribe: true,
         cpus: args.target.cpus(),
-        sources: Sources {
+        sources: BrokerStatsSources {
             pid: args.target.broker_pid,
-            ..Sources::default()
+            ..BrokerStatsSources::default()
         },
         interruptible: false,
     }
@@ -139,11 +141,11 @@ fn spec(args: &PublishArgs) -> Spec {
 
 /// Publishes messages and returns the measurements.
 pub(crate) fn measured(args: &PublishArgs) -> Result<PublishReport> {
-    let outcome = engine::run(&spec(args), &mut Progress::quiet())?;
+    let outcome = engine::run(&spec(args), &mut RunProgressDisplay::quiet())?;
     Ok(report(args, outcome))
 }
 
-fn report(args: &PublishArgs, outcome: Outcome) -> PublishReport {
+fn report(args: &PublishArgs, outcome: BenchRunOutcome) -> PublishReport {
     let cost = outcome.cost;
     let (from, to) = (outcome.from, outcome.to);
     let messages = to.settled - from.settled;
@@ -158,12 +160,12 @@ fn report(args: &PublishArgs, outcome: Outcome) -> PublishReport {
         window: args.window,
         batch: args.batch,
         rate: args.rate,
-        work: Work::new(messages, messages as f64 * f64::from(args.size), &cost),
-        cpu_seconds_per_million: PerMillion::new(messages, &cost),
+        work: MeasuredThroughput::new(messages, messages as f64 * f64::from(args.size), &cost),
+        cpu_seconds_per_million: CpuPerMillionMessages::new(messages, &cost),
         receipt_us: outcome.publish.summary(),
-        delivered: args.consume.then(|| Delivered {
+        delivered: args.consume.then(|| DeliveryReport {
             consumers: outcome.consumers,
-            work: Work::new(
+            work: MeasuredThroughput::new(
                 to.counts.timely - from.counts.timely,
                 (to.counts.payload_bytes - from.counts.payload_bytes) as f64,
                 &cost,

@@ -10,14 +10,14 @@ use vela_proto::base_command::Type;
 
 use crate::connection::describe;
 use crate::credentials;
-use crate::error::{Context as _, Result, fail};
-use crate::links::Links;
-use crate::measure::{Recorder, monotonic_ns, unix_ms};
-use crate::message::{FIRST_SEQUENCE, LAST_SEQUENCE, Template};
-use crate::pending::{Pending, Sent};
-use crate::schedule::Schedule;
-use crate::setup::{DevicePart, ProducerPart};
-use crate::verify::{Kind, Offence, Verification};
+use crate::error::{BenchErrorContext as _, Result, fail};
+use crate::links::LoadConnections;
+use crate::measure::{RunLatencyRecorder, monotonic_ns, unix_ms};
+use crate::message::{FIRST_SEQUENCE, LAST_SEQUENCE, SendFrameTemplate};
+use crate::pending::{OutstandingSend, OutstandingSendQueue};
+use crate::schedule::FixedRateSchedule;
+use crate::setup::{AssignedDevice, AssignedProducer};
+use crate::verify::{DeliveryViolation, DeliveryViolationKind, VerificationResults};
 use crate::wire::RawFrame;
 
 /// Bytes of unwritten output above which a connection accepts no more sends, because the broker is
@@ -29,16 +29,16 @@ const SENDS_PER_LOOK: u32 = 32;
 /// sending pauses.
 const MAX_SKIPPED: usize = 256;
 
-struct Producer {
+struct LoadProducer {
     /// Index of the connection.
     link: usize,
-    template: Template,
-    pending: Pending,
+    template: SendFrameTemplate,
+    pending: OutstandingSendQueue,
     next_sequence: u64,
     topic: u32,
 }
 
-struct Device {
+struct SimulatedDevice {
     producer: u32,
     id: u32,
     /// Number of messages sent, which is also the next message's sequence number.
@@ -49,7 +49,7 @@ struct Device {
 
 /// The rule that limits how fast messages are sent.
 #[derive(Debug, Clone)]
-pub(crate) enum Pace {
+pub(crate) enum LoadPacingMode {
     /// Send nothing.
     Stopped,
     /// Send as fast as the window of outstanding sends allows.
@@ -57,19 +57,19 @@ pub(crate) enum Pace {
     /// Send this many more messages, as fast as the window allows.
     Backlog(u64),
     /// Send messages at the fixed rate of the schedule.
-    Rate(Schedule),
+    Rate(FixedRateSchedule),
 }
 
 /// All producers of an executor. A producer's id is its index in `producers`.
-pub(crate) struct Publisher {
-    producers: Vec<Producer>,
-    devices: Vec<Device>,
+pub(crate) struct LoadPublisher {
+    producers: Vec<LoadProducer>,
+    devices: Vec<SimulatedDevice>,
     topics: Arc<[String]>,
     /// Index of the device that sends next.
     turn: usize,
     window: usize,
     batch: u64,
-    pub(crate) pace: Pace,
+    pub(crate) pace: LoadPacingMode,
     /// Messages scheduled at or after this time are not sent.
     last_due: u64,
     /// Number of messages that were due but never sent.
@@ -81,17 +81,17 @@ pub(crate) struct Publisher {
     /// Number of messages that have a receipt.
     pub(crate) settled: u64,
     /// Latencies from a message's send time (or scheduled send time) to its receipt.
-    pub(crate) latencies: Recorder,
+    pub(crate) latencies: RunLatencyRecorder,
     /// Maximum delay between the scheduled and the actual send time of a message in the measurement
     /// window, in nanoseconds.
     pub(crate) late_max: u64,
-    pub(crate) verification: Verification,
+    pub(crate) verification: VerificationResults,
 }
 
-impl Publisher {
+impl LoadPublisher {
     pub(crate) fn new(
-        producers: Vec<ProducerPart>,
-        devices: &[DevicePart],
+        producers: Vec<AssignedProducer>,
+        devices: &[AssignedDevice],
         topics: Arc<[String]>,
         window: usize,
         batch: u32,
@@ -99,17 +99,17 @@ impl Publisher {
         let batch = u64::from(batch);
         let producers = producers
             .into_iter()
-            .map(|part| Producer {
+            .map(|part| LoadProducer {
                 link: part.link,
                 template: part.template,
-                pending: Pending::new(FIRST_SEQUENCE, batch),
+                pending: OutstandingSendQueue::new(FIRST_SEQUENCE, batch),
                 next_sequence: FIRST_SEQUENCE,
                 topic: part.topic,
             })
             .collect();
         let devices = devices
             .iter()
-            .map(|part| Device {
+            .map(|part| SimulatedDevice {
                 producer: part.producer,
                 id: part.id,
                 sent: 0,
@@ -123,15 +123,15 @@ impl Publisher {
             turn: 0,
             window,
             batch,
-            pace: Pace::Stopped,
+            pace: LoadPacingMode::Stopped,
             last_due: u64::MAX,
             unsent: 0,
             outstanding: 0,
             sent: 0,
             settled: 0,
-            latencies: Recorder::new()?,
+            latencies: RunLatencyRecorder::new()?,
             late_max: 0,
-            verification: Verification::default(),
+            verification: VerificationResults::default(),
         })
     }
 
@@ -140,7 +140,7 @@ impl Publisher {
     ///
     /// # Errors
     /// If a producer has used up its sequence ids, or a connection is closed.
-    pub(crate) fn fill(&mut self, links: &mut Links) -> Result<usize> {
+    pub(crate) fn fill(&mut self, links: &mut LoadConnections) -> Result<usize> {
         let mut now = monotonic_ns();
         let mut now_ms = unix_ms();
         let mut looks = SENDS_PER_LOOK;
@@ -169,14 +169,18 @@ impl Publisher {
                 ));
             }
             let time = match &mut self.pace {
-                Pace::Stopped | Pace::Backlog(0) => break,
-                Pace::Window => now,
-                Pace::Backlog(left) => {
+                LoadPacingMode::Stopped | LoadPacingMode::Backlog(0) => break,
+                LoadPacingMode::Window => now,
+                LoadPacingMode::Backlog(left) => {
                     *left = left.saturating_sub(self.batch);
                     now
                 }
-                Pace::Rate(schedule) if schedule.group_due(self.batch) >= self.last_due => break,
-                Pace::Rate(schedule) => match schedule.take_group(self.batch, now) {
+                LoadPacingMode::Rate(schedule)
+                    if schedule.group_due(self.batch) >= self.last_due =>
+                {
+                    break;
+                }
+                LoadPacingMode::Rate(schedule) => match schedule.take_group(self.batch, now) {
                     Some(due) => due,
                     None => break,
                 },
@@ -189,7 +193,7 @@ impl Publisher {
                 .template
                 .write(producer.next_sequence, now_ms, time, message, out);
             producer.next_sequence += self.batch;
-            producer.pending.push(Sent {
+            producer.pending.push(OutstandingSend {
                 time,
                 device: self.turn as u32,
                 device_sequence: device.sent,
@@ -247,7 +251,7 @@ impl Publisher {
         if let Some(mismatch) = settlement.mismatch {
             self.verification.wrong_receipts += 1;
             let offence = self.offence(
-                Kind::WrongReceipt,
+                DeliveryViolationKind::WrongReceipt,
                 topic,
                 settlement.settled,
                 &mismatch.to_string(),
@@ -261,7 +265,7 @@ impl Publisher {
     /// full.
     pub(crate) fn next_due(&self) -> Option<u64> {
         match &self.pace {
-            Pace::Rate(schedule) if self.outstanding < self.window => {
+            LoadPacingMode::Rate(schedule) if self.outstanding < self.window => {
                 Some(schedule.group_due(self.batch)).filter(|due| *due < self.last_due)
             }
             _ => None,
@@ -272,25 +276,25 @@ impl Publisher {
     /// skipping them would hide the highest latencies.
     pub(crate) fn finish(&mut self, end: u64) {
         match &self.pace {
-            Pace::Rate(_) => self.last_due = end,
-            _ => self.pace = Pace::Stopped,
+            LoadPacingMode::Rate(_) => self.last_due = end,
+            _ => self.pace = LoadPacingMode::Stopped,
         }
     }
 
     /// Returns whether a message that was due before the end of the load is still unsent.
     pub(crate) fn is_behind(&self) -> bool {
         match &self.pace {
-            Pace::Rate(schedule) => schedule.group_due(self.batch) < self.last_due,
+            LoadPacingMode::Rate(schedule) => schedule.group_due(self.batch) < self.last_due,
             _ => false,
         }
     }
 
     /// Stops sending, and counts the messages that were already due as unsent.
     pub(crate) fn stop(&mut self) {
-        if let Pace::Rate(schedule) = &self.pace {
+        if let LoadPacingMode::Rate(schedule) = &self.pace {
             self.unsent += schedule.left_before(self.last_due.min(monotonic_ns()));
         }
-        self.pace = Pace::Stopped;
+        self.pace = LoadPacingMode::Stopped;
     }
 
     /// Returns each device's id, its number of messages with a receipt, and its topic.
@@ -317,15 +321,21 @@ impl Publisher {
         self.outstanding = 0;
     }
 
-    fn unanswered(&mut self, topic: u32, sent: Sent, why: &str) {
+    fn unanswered(&mut self, topic: u32, sent: OutstandingSend, why: &str) {
         self.verification.unanswered += self.batch;
-        let offence = self.offence(Kind::Unanswered, topic, Some(sent), why);
+        let offence = self.offence(DeliveryViolationKind::Unanswered, topic, Some(sent), why);
         self.verification.name(|| offence);
     }
 
-    fn offence(&self, kind: Kind, topic: u32, sent: Option<Sent>, why: &str) -> Offence {
+    fn offence(
+        &self,
+        kind: DeliveryViolationKind,
+        topic: u32,
+        sent: Option<OutstandingSend>,
+        why: &str,
+    ) -> DeliveryViolation {
         let device = sent.and_then(|sent| self.devices.get(sent.device as usize));
-        Offence {
+        DeliveryViolation {
             kind,
             topic: self.topics.get(topic as usize).cloned().unwrap_or_default(),
             subscription: None,

@@ -2,12 +2,12 @@
 
 use serde::Serialize;
 
-use crate::error::{Context as _, Result};
-use crate::measure::{Cost, LatencySummary};
+use crate::error::{BenchErrorContext as _, Result};
+use crate::measure::{LatencySummary, RunResourceUsage};
 
 /// A result that can be printed as a table or as JSON.
-pub(crate) trait Report: Serialize {
-    fn rows(&self, table: &mut Table);
+pub(crate) trait PrintableReport: Serialize {
+    fn rows(&self, table: &mut ReportTable);
 
     fn print(&self, json: bool) -> Result<()> {
         if json {
@@ -16,7 +16,7 @@ pub(crate) trait Report: Serialize {
                 serde_json::to_string(self).context(|| "cannot write the report".into())?
             );
         } else {
-            let mut table = Table::default();
+            let mut table = ReportTable::default();
             self.rows(&mut table);
             print!("{}", table.text());
         }
@@ -26,9 +26,9 @@ pub(crate) trait Report: Serialize {
 
 /// A two-column text table of names and values.
 #[derive(Debug, Default)]
-pub(crate) struct Table(Vec<(String, String)>);
+pub(crate) struct ReportTable(Vec<(String, String)>);
 
-impl Table {
+impl ReportTable {
     pub(crate) fn row(&mut self, name: impl Into<String>, value: impl Into<String>) {
         self.0.push((name.into(), value.into()));
     }
@@ -40,13 +40,13 @@ impl Table {
     }
 
     /// Adds rows for the message count and the throughput.
-    pub(crate) fn work(&mut self, work: &Work) {
+    pub(crate) fn work(&mut self, work: &MeasuredThroughput) {
         self.row("messages", grouped(work.messages as f64));
         self.row("messages/s", grouped(work.messages_per_second));
         self.row("payload MB/s", format!("{:.1}", work.megabytes_per_second));
     }
 
-    pub(crate) fn cost(&mut self, cost: &Cost, per_million: PerMillion) {
+    pub(crate) fn cost(&mut self, cost: &RunResourceUsage, per_million: CpuPerMillionMessages) {
         self.row("measured seconds", format!("{:.3}", cost.seconds));
         let share = |seconds: f64| 100.0 * seconds / cost.seconds.max(1e-9);
         if let (Some(cpu), Some(million)) = (cost.broker_cpu_seconds, per_million.broker) {
@@ -101,15 +101,15 @@ impl Table {
 
 /// The message count and throughput of the measurement window.
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]
-pub(crate) struct Work {
+pub(crate) struct MeasuredThroughput {
     pub(crate) messages: u64,
     pub(crate) messages_per_second: f64,
     /// Payload throughput, with 10^6 bytes per megabyte.
     pub(crate) megabytes_per_second: f64,
 }
 
-impl Work {
-    pub(crate) fn new(messages: u64, payload_bytes: f64, cost: &Cost) -> Self {
+impl MeasuredThroughput {
+    pub(crate) fn new(messages: u64, payload_bytes: f64, cost: &RunResourceUsage) -> Self {
         let seconds = cost.seconds.max(1e-9);
         Self {
             messages,
@@ -121,13 +121,13 @@ impl Work {
 
 /// CPU seconds per million messages.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Serialize)]
-pub(crate) struct PerMillion {
+pub(crate) struct CpuPerMillionMessages {
     pub(crate) broker: Option<f64>,
     pub(crate) own: f64,
 }
 
-impl PerMillion {
-    pub(crate) fn new(messages: u64, cost: &Cost) -> Self {
+impl CpuPerMillionMessages {
+    pub(crate) fn new(messages: u64, cost: &RunResourceUsage) -> Self {
         let each = |seconds: f64| seconds * 1e6 / messages.max(1) as f64;
         Self {
             broker: cost.broker_cpu_seconds.map(each),
@@ -180,15 +180,15 @@ mod tests {
 
     #[test]
     fn costs_are_per_million_messages() {
-        let cost = Cost {
+        let cost = RunResourceUsage {
             seconds: 2.0,
             own_cpu_seconds: 1.0,
             broker_cpu_seconds: Some(1.5),
             broker_rss: None,
         };
-        let per = PerMillion::new(500_000, &cost);
+        let per = CpuPerMillionMessages::new(500_000, &cost);
         assert_eq!((per.own, per.broker), (2.0, Some(3.0)));
-        let work = Work::new(500_000, 5e6, &cost);
+        let work = MeasuredThroughput::new(500_000, 5e6, &cost);
         assert_eq!(
             (work.messages_per_second, work.megabytes_per_second),
             (250_000.0, 2.5)

@@ -13,7 +13,7 @@ use std::path::PathBuf;
 
 use clap::Args;
 
-use crate::error::{Context as _, Result};
+use crate::error::{BenchErrorContext as _, Result};
 
 #[derive(Debug, Clone, Args)]
 pub(crate) struct ReportArgs {

@@ -4,12 +4,12 @@ use std::time::SystemTime;
 
 use serde::Serialize;
 
-use crate::engine::{Drain, Outcome, Phase, Spec};
-use crate::error::{Context as _, Result};
-use crate::measure::{Latencies, RssSummary, own_rss_max};
-use crate::report::{Report, Table, grouped, mebibytes, time};
+use crate::engine::{BacklogDrainStats, BenchRunOutcome, BenchRunPhase, BenchRunSpec};
+use crate::error::{BenchErrorContext as _, Result};
+use crate::measure::{RssSummary, RunLatencyHistogram, own_rss_max};
+use crate::report::{PrintableReport, ReportTable, grouped, mebibytes, time};
 use crate::scenario::Settings;
-use crate::verify::Verification;
+use crate::verify::VerificationResults;
 
 /// Schema version of the result file.
 const SCHEMA: u32 = 1;
@@ -21,7 +21,7 @@ const LATE: u64 = 1_000_000_000;
 
 /// Latencies in microseconds.
 #[derive(Debug, Clone, Serialize)]
-pub(crate) struct Latency {
+pub(crate) struct LatencyPercentiles {
     pub(crate) count: u64,
     mean: f64,
     pub(crate) p50: f64,
@@ -33,8 +33,8 @@ pub(crate) struct Latency {
     pub(crate) max: f64,
 }
 
-impl Latency {
-    fn of(latencies: &Latencies) -> Option<Self> {
+impl LatencyPercentiles {
+    fn of(latencies: &RunLatencyHistogram) -> Option<Self> {
         let summary = latencies.summary();
         (summary.messages > 0).then_some(Self {
             count: summary.messages,
@@ -52,29 +52,29 @@ impl Latency {
 
 /// Throughput and latency of publishing or of delivery in the measurement window.
 #[derive(Debug, Clone, Serialize)]
-pub(crate) struct Side {
+pub(crate) struct ThroughputAndLatency {
     pub(crate) messages: u64,
     pub(crate) messages_per_second: f64,
     megabytes_per_second: f64,
-    pub(crate) latency_us: Option<Latency>,
+    pub(crate) latency_us: Option<LatencyPercentiles>,
 }
 
-impl Side {
-    fn new(messages: u64, bytes: f64, seconds: f64, latencies: &Latencies) -> Self {
+impl ThroughputAndLatency {
+    fn new(messages: u64, bytes: f64, seconds: f64, latencies: &RunLatencyHistogram) -> Self {
         let seconds = seconds.max(1e-9);
         Self {
             messages,
             messages_per_second: messages as f64 / seconds,
             megabytes_per_second: bytes / 1e6 / seconds,
-            latency_us: Latency::of(latencies),
+            latency_us: LatencyPercentiles::of(latencies),
         }
     }
 }
 
 #[derive(Debug, Clone, Serialize)]
-struct Publish {
+struct PublishResultStats {
     #[serde(flatten)]
-    side: Side,
+    side: ThroughputAndLatency,
     sent: u64,
     acknowledged: u64,
     unsent: u64,
@@ -83,14 +83,14 @@ struct Publish {
 
 /// Summary of a broker gauge that was sampled once per second.
 #[derive(Debug, Clone, Serialize)]
-struct Gauge {
+struct GaugeSummary {
     max: f64,
     median: f64,
     last: f64,
     samples: usize,
 }
 
-impl Gauge {
+impl GaugeSummary {
     fn of(mut values: Vec<f64>) -> Option<Self> {
         let last = *values.last()?;
         values.sort_by(f64::total_cmp);
@@ -104,40 +104,40 @@ impl Gauge {
 }
 
 #[derive(Debug, Clone, Serialize)]
-struct Throttled {
+struct ThrottleSampleStats {
     samples: usize,
     nonzero: usize,
 }
 
 #[derive(Debug, Clone, Serialize)]
-struct Broker {
+struct BrokerResourceUsage {
     pid: Option<u32>,
     cgroup: Option<String>,
     cpu_seconds: Option<f64>,
     cpu_seconds_per_million: Option<f64>,
     cpu_cores: Option<f64>,
     rss: Option<RssSummary>,
-    retained: Option<Gauge>,
-    throttled: Option<Throttled>,
+    retained: Option<GaugeSummary>,
+    throttled: Option<ThrottleSampleStats>,
 }
 
 #[derive(Debug, Clone, Serialize)]
-struct Own {
+struct LoadGeneratorUsage {
     cpu_seconds: f64,
     cpu_seconds_per_million: Option<f64>,
     rss_max: Option<u64>,
 }
 
 #[derive(Debug, Clone, Serialize)]
-struct Saturation {
+struct SaturationVerdict {
     rate_reached: Option<f64>,
     saturated: Option<bool>,
 }
 
 #[derive(Debug, Clone, Serialize)]
-struct Second {
+struct PerSecondResult {
     t: f64,
-    phase: Phase,
+    phase: BenchRunPhase,
     sent_per_second: f64,
     published_per_second: f64,
     delivered_per_second: f64,
@@ -173,33 +173,39 @@ pub(crate) struct RunResult {
     interrupted: bool,
     pub(crate) faults: Vec<String>,
     seconds: f64,
-    publish: Publish,
-    delivery: Option<Side>,
-    drain: Option<Drain>,
-    verification: Verification,
-    broker: Broker,
-    own: Own,
-    saturation: Saturation,
-    series: Vec<Second>,
+    publish: PublishResultStats,
+    delivery: Option<ThroughputAndLatency>,
+    drain: Option<BacklogDrainStats>,
+    verification: VerificationResults,
+    broker: BrokerResourceUsage,
+    own: LoadGeneratorUsage,
+    saturation: SaturationVerdict,
+    series: Vec<PerSecondResult>,
 }
 
 /// The scenario name and the optional label of a run.
 #[derive(Debug, Clone)]
-pub(crate) struct Names {
+pub(crate) struct RunLabels {
     pub(crate) scenario: String,
     pub(crate) label: Option<String>,
 }
 
 impl RunResult {
-    pub(crate) fn new(spec: &Spec, names: Names, outcome: &Outcome) -> Result<Self> {
+    pub(crate) fn new(
+        spec: &BenchRunSpec,
+        names: RunLabels,
+        outcome: &BenchRunOutcome,
+    ) -> Result<Self> {
         let settings = &spec.settings;
         let (from, to, cost) = (&outcome.from, &outcome.to, &outcome.cost);
         let published = to.settled - from.settled;
         let publish_bytes = published as f64 * f64::from(settings.size);
-        let publish = Side::new(published, publish_bytes, cost.seconds, &outcome.publish);
+        let publish =
+            ThroughputAndLatency::new(published, publish_bytes, cost.seconds, &outcome.publish);
         let delivered = to.counts.timely - from.counts.timely;
         let delivered_bytes = (to.counts.payload_bytes - from.counts.payload_bytes) as f64;
-        let delivery = Side::new(delivered, delivered_bytes, cost.seconds, &outcome.delivery);
+        let delivery =
+            ThroughputAndLatency::new(delivered, delivered_bytes, cost.seconds, &outcome.delivery);
         // CPU cost is per published message, or per delivered message if nothing was published.
         let messages = if published > 0 { published } else { delivered };
         let million = |seconds: f64| (messages > 0).then(|| seconds * 1e6 / messages as f64);
@@ -207,7 +213,7 @@ impl RunResult {
             outcome
                 .samples
                 .iter()
-                .filter(|sample| sample.phase == Phase::Measured)
+                .filter(|sample| sample.phase == BenchRunPhase::Measured)
         };
         let throttled: Vec<_> = measured()
             .filter_map(|sample| sample.metrics.throttled)
@@ -230,7 +236,7 @@ impl RunResult {
             interrupted: outcome.interrupted,
             faults: outcome.faults.clone(),
             seconds: cost.seconds,
-            publish: Publish {
+            publish: PublishResultStats {
                 side: publish,
                 sent: outcome.end.sent,
                 acknowledged: outcome.end.settled,
@@ -240,7 +246,7 @@ impl RunResult {
             delivery: (settings.subscriptions > 0).then_some(delivery),
             drain: outcome.drain,
             verification: outcome.verification.clone(),
-            broker: Broker {
+            broker: BrokerResourceUsage {
                 pid: spec.sources.pid,
                 cgroup: spec
                     .sources
@@ -253,22 +259,22 @@ impl RunResult {
                     .broker_cpu_seconds
                     .map(|cpu| cpu / cost.seconds.max(1e-9)),
                 rss: cost.broker_rss.clone(),
-                retained: Gauge::of(
+                retained: GaugeSummary::of(
                     measured()
                         .filter_map(|sample| sample.metrics.retained)
                         .collect(),
                 ),
-                throttled: (!throttled.is_empty()).then(|| Throttled {
+                throttled: (!throttled.is_empty()).then(|| ThrottleSampleStats {
                     samples: throttled.len(),
                     nonzero: throttled.iter().filter(|value| **value > 0.0).count(),
                 }),
             },
-            own: Own {
+            own: LoadGeneratorUsage {
                 cpu_seconds: cost.own_cpu_seconds,
                 cpu_seconds_per_million: million(cost.own_cpu_seconds),
                 rss_max: own_rss_max(),
             },
-            saturation: Saturation {
+            saturation: SaturationVerdict {
                 rate_reached: reached,
                 saturated: reached.map(|reached| reached < REACHED || late),
             },
@@ -277,7 +283,7 @@ impl RunResult {
     }
 }
 
-fn series(outcome: &Outcome) -> Vec<Second> {
+fn series(outcome: &BenchRunOutcome) -> Vec<PerSecondResult> {
     outcome
         .samples
         .iter()
@@ -286,9 +292,9 @@ fn series(outcome: &Outcome) -> Vec<Second> {
             let interval = outcome
                 .intervals
                 .get(&((sample.t.round() as u64).saturating_sub(1)));
-            let publish = interval.and_then(|(publish, _)| Latency::of(publish));
-            let delivery = interval.and_then(|(_, delivery)| Latency::of(delivery));
-            Second {
+            let publish = interval.and_then(|(publish, _)| LatencyPercentiles::of(publish));
+            let delivery = interval.and_then(|(_, delivery)| LatencyPercentiles::of(delivery));
+            PerSecondResult {
                 t: sample.t,
                 phase: sample.phase,
                 sent_per_second: sample.sent_per_second,
@@ -312,8 +318,8 @@ fn series(outcome: &Outcome) -> Vec<Second> {
         .collect()
 }
 
-impl Report for RunResult {
-    fn rows(&self, table: &mut Table) {
+impl PrintableReport for RunResult {
+    fn rows(&self, table: &mut ReportTable) {
         match self.faults.split_first() {
             None => table.verdict(None),
             Some((first, rest)) => {
@@ -324,7 +330,7 @@ impl Report for RunResult {
             }
         }
         table.row("scenario", self.scenario.clone());
-        let side = |table: &mut Table, name: &str, side: &Side| {
+        let side = |table: &mut ReportTable, name: &str, side: &ThroughputAndLatency| {
             table.row(
                 format!("{name}/s"),
                 format!(
@@ -475,12 +481,12 @@ mod tests {
 
     #[test]
     fn a_gauge_that_was_not_seen_is_none() {
-        assert!(Gauge::of(Vec::new()).is_none());
-        let gauge = Gauge::of(vec![3.0, 1.0, 2.0]).unwrap();
+        assert!(GaugeSummary::of(Vec::new()).is_none());
+        let gauge = GaugeSummary::of(vec![3.0, 1.0, 2.0]).unwrap();
         assert_eq!(
             (gauge.max, gauge.median, gauge.last, gauge.samples),
             (3.0, 2.0, 2.0, 3)
         );
-        assert!(Latency::of(&Latencies::new().unwrap()).is_none());
+        assert!(LatencyPercentiles::of(&RunLatencyHistogram::new().unwrap()).is_none());
     }
 }

@@ -8,17 +8,17 @@ use std::path::Path;
 use vela_input::read_text;
 
 use crate::args::RunArgs;
-use crate::engine::{self, Outcome, Spec};
-use crate::error::{Context as _, Result, fail};
-use crate::hlog::{self, Side};
+use crate::engine::{self, BenchRunOutcome, BenchRunSpec};
+use crate::error::{BenchErrorContext as _, Result, fail};
+use crate::hlog::{self, LatencyKind};
 use crate::measure;
-use crate::observer::Sources;
-use crate::progress::Progress;
+use crate::observer::BrokerStatsSources;
+use crate::progress::RunProgressDisplay;
 use crate::publish::run_id;
-use crate::report::Report as _;
-use crate::result::{Names, RunResult};
+use crate::report::PrintableReport as _;
+use crate::result::{RunLabels, RunResult};
 use crate::scenario::{BUILT_IN, Settings};
-use crate::setup::Place;
+use crate::setup::BenchRunTarget;
 
 /// Maximum number of executor threads when `--cpu` is not given.
 const EXECUTORS: usize = 4;
@@ -84,9 +84,9 @@ pub(crate) fn run(args: &RunArgs, name: String, mut settings: Settings) -> Resul
         cpus.truncate(EXECUTORS);
         cpus
     });
-    let spec = Spec {
+    let spec = BenchRunSpec {
         settings,
-        place: Place {
+        place: BenchRunTarget {
             url: args.target.url.clone(),
             run,
             subscription: "vela-bench".into(),
@@ -97,7 +97,7 @@ pub(crate) fn run(args: &RunArgs, name: String, mut settings: Settings) -> Resul
         complete: true,
         unsubscribe: true,
         cpus: (!cpus.is_empty()).then_some(cpus),
-        sources: Sources {
+        sources: BrokerStatsSources {
             pid: args.target.broker_pid,
             cgroup: args.broker_cgroup.clone(),
             metrics_url: args.metrics_url.clone(),
@@ -105,12 +105,12 @@ pub(crate) fn run(args: &RunArgs, name: String, mut settings: Settings) -> Resul
         interruptible: true,
     };
     let mut progress = if args.quiet {
-        Progress::quiet()
+        RunProgressDisplay::quiet()
     } else {
-        Progress::new()
+        RunProgressDisplay::new()
     };
     let outcome = engine::run(&spec, &mut progress)?;
-    let names = Names {
+    let names = RunLabels {
         scenario: name,
         label: args.label.clone(),
     };
@@ -122,19 +122,19 @@ pub(crate) fn run(args: &RunArgs, name: String, mut settings: Settings) -> Resul
         fs::write(path, text).context(|| format!("cannot write {}", path.display()))?;
     }
     if let Some(prefix) = &args.hdr {
-        write_log(prefix, Side::Publish, &outcome)?;
+        write_log(prefix, LatencyKind::Publish, &outcome)?;
         if spec.settings.subscriptions > 0 {
-            write_log(prefix, Side::Delivery, &outcome)?;
+            write_log(prefix, LatencyKind::Delivery, &outcome)?;
         }
     }
     result.print(args.target.json)?;
     Ok(result.valid)
 }
 
-fn write_log(prefix: &Path, side: Side, outcome: &Outcome) -> Result<()> {
+fn write_log(prefix: &Path, side: LatencyKind, outcome: &BenchRunOutcome) -> Result<()> {
     let suffix = match side {
-        Side::Publish => ".publish.hlog",
-        Side::Delivery => ".delivery.hlog",
+        LatencyKind::Publish => ".publish.hlog",
+        LatencyKind::Delivery => ".delivery.hlog",
     };
     let mut path = prefix.as_os_str().to_owned();
     path.push(suffix);

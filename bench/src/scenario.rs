@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 use vela_input::{bytes, seconds};
 
 use crate::args::micros;
-use crate::error::{Context as _, Result, fail};
+use crate::error::{BenchErrorContext as _, Result, fail};
 use crate::message::{HEADER_LEN, MAX_DEVICES};
 
 /// The built-in scenarios, as (name, TOML text).

@@ -7,7 +7,7 @@
 
 /// Generates the due times of events at a fixed rate, in nanoseconds and without rounding drift.
 #[derive(Debug, Clone)]
-pub(crate) struct Schedule {
+pub(crate) struct FixedRateSchedule {
     /// Number of events per 1000 seconds.
     rate: u64,
     next: u64,
@@ -15,7 +15,7 @@ pub(crate) struct Schedule {
     fraction: u64,
 }
 
-impl Schedule {
+impl FixedRateSchedule {
     /// Creates a schedule of `rate` events per second, beginning at `start`.
     #[cfg(test)]
     pub(crate) fn new(start: u64, rate: u64) -> Self {
@@ -78,12 +78,12 @@ impl Schedule {
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
-    use crate::measure::Latencies;
+    use crate::measure::RunLatencyHistogram;
 
     #[test]
     fn a_second_holds_exactly_the_rate() {
         for rate in [1, 3, 7, 999, 1_000_003, 100_000_000] {
-            let mut schedule = Schedule::new(5, rate);
+            let mut schedule = FixedRateSchedule::new(5, rate);
             let mut taken = 0;
             while schedule.take(5 + 999_999_999).is_some() {
                 taken += 1;
@@ -96,7 +96,7 @@ mod tests {
     #[test]
     fn shares_add_up() {
         let mut parts: Vec<_> = [1, 2, 4]
-            .map(|part| Schedule::share(0, 20_000, part, 7))
+            .map(|part| FixedRateSchedule::share(0, 20_000, part, 7))
             .into();
         let taken: usize = parts
             .iter_mut()
@@ -107,7 +107,7 @@ mod tests {
 
     #[test]
     fn what_is_left_is_what_would_be_taken() {
-        let mut schedule = Schedule::new(0, 20_000);
+        let mut schedule = FixedRateSchedule::new(0, 20_000);
         for end in [0, 1, 49_999, 50_000, 50_001, 1_000_000] {
             let mut ahead = schedule.clone();
             let taken = std::iter::from_fn(|| ahead.take(end.max(1) - 1)).count() as u64;
@@ -123,7 +123,7 @@ mod tests {
 
     #[test]
     fn groups_are_due_with_their_last_event() {
-        let mut schedule = Schedule::new(0, 1000);
+        let mut schedule = FixedRateSchedule::new(0, 1000);
         assert_eq!(schedule.group_due(10), 9_000_000);
         assert_eq!(schedule.take_group(10, 8_999_999), None);
         assert_eq!(schedule.take_group(10, 9_000_000), Some(9_000_000));
@@ -138,8 +138,11 @@ mod tests {
     fn messages_due_in_a_pause_count_their_wait() {
         const MS: u64 = 1_000_000;
         let pause = 5_000 * MS..6_000 * MS;
-        let mut schedule = Schedule::new(0, 1000);
-        let (mut corrected, mut naive) = (Latencies::new().unwrap(), Latencies::new().unwrap());
+        let mut schedule = FixedRateSchedule::new(0, 1000);
+        let (mut corrected, mut naive) = (
+            RunLatencyHistogram::new().unwrap(),
+            RunLatencyHistogram::new().unwrap(),
+        );
         let mut now = 0;
         while now < 10_000 * MS {
             // The window is 1: the next message is sent only after the previous response.

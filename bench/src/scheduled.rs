@@ -17,14 +17,14 @@ use serde::Serialize;
 use vela_input::{bytes_within, seconds};
 
 use crate::args::TargetArgs;
-use crate::connection::{Address, Connection};
+use crate::connection::{BlockingConnection, ResolvedBrokerAddress};
 use crate::error::{Result, fail};
 use crate::measure::{self, LatencySummary, unix_ms};
 use crate::publish::run_id;
-use crate::report::{Report, Table, grouped};
-use consumer::Consumer;
-use tally::{Counts, Tally};
-use timetable::Timetable;
+use crate::report::{PrintableReport, ReportTable, grouped};
+use consumer::ScheduledRunConsumer;
+use tally::{ScheduledDeliveryCounts, ScheduledDeliveryVerifier};
+use timetable::DeliveryTimetable;
 
 pub(crate) const ABOUT: &str =
     "A job queue: how late scheduled messages come while many others wait";
@@ -62,7 +62,7 @@ pub(crate) struct ScheduledArgs {
 
 /// State shared between the publishing thread and the consuming thread.
 #[derive(Default)]
-struct Shared {
+struct ScheduledRunProgress {
     /// Number of ordinary (not scheduled) messages delivered so far.
     plain: AtomicU64,
     has_ended: AtomicBool,
@@ -75,15 +75,15 @@ struct ScheduledReport {
     fault: Option<String>,
     waiting: u64,
     publish_seconds: f64,
-    verification: Counts,
+    verification: ScheduledDeliveryCounts,
     lateness_us: LatencySummary,
     broker_cpu_seconds_per_million: Option<f64>,
     own_cpu_seconds: f64,
     own_rss_max: Option<u64>,
 }
 
-impl Report for ScheduledReport {
-    fn rows(&self, table: &mut Table) {
+impl PrintableReport for ScheduledReport {
+    fn rows(&self, table: &mut ReportTable) {
         let counts = &self.verification;
         table.verdict(self.fault.as_deref());
         table.row("published in", format!("{:.1} s", self.publish_seconds));
@@ -112,11 +112,11 @@ pub(crate) fn run(args: &ScheduledArgs) -> Result<bool> {
     let run = run_id();
     let new_topic = || format!("persistent://public/default/vela-bench-{run:08x}");
     let topic = args.topic.clone().unwrap_or_else(new_topic);
-    let service = Address::resolve(&args.target.url)?;
-    let address = Connection::open(&service, 4096)?.lookup(&service, &topic)?;
-    let mut consumer = Consumer::open(&address, &topic)?;
+    let service = ResolvedBrokerAddress::resolve(&args.target.url)?;
+    let address = BlockingConnection::open(&service, 4096)?.lookup(&service, &topic)?;
+    let mut consumer = ScheduledRunConsumer::open(&address, &topic)?;
     let began = unix_ms();
-    let timetable = Timetable {
+    let timetable = DeliveryTimetable {
         run,
         due: args.due,
         waiting: args.waiting,
@@ -124,7 +124,10 @@ pub(crate) fn run(args: &ScheduledArgs) -> Result<bool> {
         first_ms: began + millis(args.lead),
         size: args.size as usize,
     };
-    let (mut tally, shared) = (Tally::new(timetable, millis(args.tick))?, Shared::default());
+    let (mut tally, shared) = (
+        ScheduledDeliveryVerifier::new(timetable, millis(args.tick))?,
+        ScheduledRunProgress::default(),
+    );
     let (published, consumed) = std::thread::scope(|scope| {
         let publisher = scope.spawn(|| {
             producer::publish(&address, &topic, timetable, &shared, millis(args.patience))

@@ -14,10 +14,10 @@ use vela_proto::base_command::Type;
 use vela_proto::command_subscribe::{InitialPosition, SubType};
 use vela_proto::{BaseCommand, CommandSend};
 
-use crate::connection::{Address, Connection};
-use crate::error::{Context as _, Failure, Result};
+use crate::connection::{BlockingConnection, ResolvedBrokerAddress};
+use crate::error::{BenchError, BenchErrorContext as _, Result};
 use crate::measure::{self, unix_ms};
-use crate::message::{Body, Template};
+use crate::message::{PayloadFiller, SendFrameTemplate};
 use crate::scenario::{Settings, SubscriptionType};
 
 /// Initial size of a socket read in bytes.
@@ -27,7 +27,7 @@ const STALLED_INPUT: usize = 256;
 
 /// The broker URL, run id and subscription options of a run.
 #[derive(Debug, Clone)]
-pub(crate) struct Place {
+pub(crate) struct BenchRunTarget {
     pub(crate) url: String,
     /// Identifies the messages of this run. Consumers ignore messages of other runs.
     pub(crate) run: u32,
@@ -39,15 +39,15 @@ pub(crate) struct Place {
 
 /// A producer assigned to an executor. Its index in the executor's list is its producer id.
 #[derive(Debug)]
-pub(crate) struct ProducerPart {
+pub(crate) struct AssignedProducer {
     pub(crate) link: usize,
-    pub(crate) template: Template,
+    pub(crate) template: SendFrameTemplate,
     pub(crate) topic: u32,
 }
 
 /// A simulated device (message key) assigned to an executor.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct DevicePart {
+pub(crate) struct AssignedDevice {
     /// Index of the device's producer within the executor.
     pub(crate) producer: u32,
     /// The device's number, unique within the run.
@@ -56,7 +56,7 @@ pub(crate) struct DevicePart {
 
 /// A consumer assigned to an executor. Its index in the executor's list is its consumer id.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct ConsumerPart {
+pub(crate) struct AssignedConsumer {
     pub(crate) link: usize,
     pub(crate) topic: u32,
     pub(crate) subscription: u32,
@@ -64,11 +64,11 @@ pub(crate) struct ConsumerPart {
 
 /// The connections and the share of the workload assigned to one executor.
 #[derive(Debug, Default)]
-pub(crate) struct Part {
-    pub(crate) connections: Vec<Connection>,
-    pub(crate) producers: Vec<ProducerPart>,
-    pub(crate) devices: Vec<DevicePart>,
-    pub(crate) consumers: Vec<ConsumerPart>,
+pub(crate) struct ExecutorAssignment {
+    pub(crate) connections: Vec<BlockingConnection>,
+    pub(crate) producers: Vec<AssignedProducer>,
+    pub(crate) devices: Vec<AssignedDevice>,
+    pub(crate) consumers: Vec<AssignedConsumer>,
     /// The executor's share of the window of outstanding sends.
     pub(crate) window: usize,
     /// The executor's share of the backlog to publish, in messages.
@@ -81,8 +81,8 @@ pub(crate) struct Part {
 
 /// The opened connections, producers and consumers of a run, divided among the executors.
 #[derive(Debug)]
-pub(crate) struct Plan {
-    pub(crate) parts: Vec<Part>,
+pub(crate) struct PreparedWorkload {
+    pub(crate) parts: Vec<ExecutorAssignment>,
     /// Total number of producers.
     pub(crate) producers: usize,
     /// Total number of consumers.
@@ -110,19 +110,19 @@ fn devices(settings: &Settings) -> Vec<(u32, u32)> {
 
 /// The publishing client or consuming application that a connection belongs to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-enum Owner {
+enum LoadConnectionOwner {
     Client(u32),
     Application(u32),
 }
 
-struct Opener<'a> {
+struct WorkloadBuilder<'a> {
     settings: &'a Settings,
-    place: &'a Place,
-    parts: Vec<Part>,
-    links: HashMap<(usize, Owner, Address), usize>,
+    place: &'a BenchRunTarget,
+    parts: Vec<ExecutorAssignment>,
+    links: HashMap<(usize, LoadConnectionOwner, ResolvedBrokerAddress), usize>,
 }
 
-impl Opener<'_> {
+impl WorkloadBuilder<'_> {
     /// Returns the index of the executor that serves a topic.
     fn part_of(&self, topic: u32) -> usize {
         topic as usize % self.parts.len().max(1)
@@ -133,17 +133,18 @@ impl Opener<'_> {
     fn connection(
         &mut self,
         topic: u32,
-        owner: Owner,
-        address: &Address,
-    ) -> Result<(&mut Part, usize)> {
+        owner: LoadConnectionOwner,
+        address: &ResolvedBrokerAddress,
+    ) -> Result<(&mut ExecutorAssignment, usize)> {
         let at = self.part_of(topic);
         let Some(part) = self.parts.get_mut(at) else {
-            return Err(Failure("no executor".into()));
+            return Err(BenchError("no executor".into()));
         };
         let link = match self.links.get(&(at, owner, address.clone())) {
             Some(&link) => link,
             None => {
-                part.connections.push(Connection::open(address, READ_SIZE)?);
+                part.connections
+                    .push(BlockingConnection::open(address, READ_SIZE)?);
                 let link = part.connections.len() - 1;
                 self.links.insert((at, owner, address.clone()), link);
                 link
@@ -152,7 +153,11 @@ impl Opener<'_> {
         Ok((part, link))
     }
 
-    fn consumers(&mut self, topics: &[(Address, String)], subscriptions: &[String]) -> Result<()> {
+    fn consumers(
+        &mut self,
+        topics: &[(ResolvedBrokerAddress, String)],
+        subscriptions: &[String],
+    ) -> Result<()> {
         let (settings, place) = (self.settings, self.place);
         let kind = match settings.subscription_type {
             SubscriptionType::Exclusive => SubType::Exclusive,
@@ -175,13 +180,13 @@ impl Opener<'_> {
                         applications => ordinal * u64::from(applications) / all.max(1),
                     };
                     ordinal += 1;
-                    let owner = Owner::Application(application as u32);
+                    let owner = LoadConnectionOwner::Application(application as u32);
                     let (part, link) = self.connection(t as u32, owner, address)?;
                     let id = part.consumers.len() as u64;
                     if let Some(connection) = part.connections.get_mut(link) {
                         connection.subscribe(topic, subscription, kind, position, id)?;
                     }
-                    part.consumers.push(ConsumerPart {
+                    part.consumers.push(AssignedConsumer {
                         link,
                         topic: t as u32,
                         subscription: s as u32,
@@ -192,17 +197,17 @@ impl Opener<'_> {
         Ok(())
     }
 
-    fn producers(&mut self, topics: &[(Address, String)]) -> Result<()> {
+    fn producers(&mut self, topics: &[(ResolvedBrokerAddress, String)]) -> Result<()> {
         let settings = self.settings;
         let run = self.place.run;
-        let body = Arc::new(Body::new(settings.size as usize));
+        let body = Arc::new(PayloadFiller::new(settings.size as usize));
         let mut known: HashMap<(u32, u32), u32> = HashMap::new();
         for ((client, t), id) in devices(settings).into_iter().zip(0..) {
             let Some((address, topic)) = topics.get(t as usize) else {
                 continue;
             };
             let producers = known.len() as u32;
-            let (part, link) = self.connection(t, Owner::Client(client), address)?;
+            let (part, link) = self.connection(t, LoadConnectionOwner::Client(client), address)?;
             let producer = match known.get(&(client, t)) {
                 Some(&producer) => producer,
                 None => {
@@ -211,9 +216,9 @@ impl Opener<'_> {
                         Some(connection) => connection.producer(topic, producer.into())?,
                         None => continue,
                     };
-                    part.producers.push(ProducerPart {
+                    part.producers.push(AssignedProducer {
                         link,
-                        template: Template::new(
+                        template: SendFrameTemplate::new(
                             producer.into(),
                             &name,
                             (run, producers),
@@ -228,7 +233,7 @@ impl Opener<'_> {
                     producer
                 }
             };
-            part.devices.push(DevicePart { producer, id });
+            part.devices.push(AssignedDevice { producer, id });
         }
         Ok(())
     }
@@ -236,7 +241,11 @@ impl Opener<'_> {
 
 /// Opens all connections, then subscribes, then creates the producers, so that every published
 /// message is delivered.
-pub(crate) fn open(settings: &Settings, place: &Place, executors: usize) -> Result<Plan> {
+pub(crate) fn open(
+    settings: &Settings,
+    place: &BenchRunTarget,
+    executors: usize,
+) -> Result<PreparedWorkload> {
     let topics = settings.topics as usize;
     let sockets = u64::from(settings.clients.max(1)) * executors as u64
         + u64::from(settings.stalled_connections)
@@ -249,8 +258,8 @@ pub(crate) fn open(settings: &Settings, place: &Place, executors: usize) -> Resu
     // Each load connection uses two file descriptors, because glommio gets a duplicate.
     measure::raise_open_files(2 * sockets + 128)?;
 
-    let service = Address::resolve(&place.url)?;
-    let mut seeker = Connection::open(&service, 4096)?;
+    let service = ResolvedBrokerAddress::resolve(&place.url)?;
+    let mut seeker = BlockingConnection::open(&service, 4096)?;
     let names = (settings.first_topic as usize..)
         .take(topics)
         .map(|i| format!("{}-{i}", settings.topic_prefix));
@@ -263,11 +272,11 @@ pub(crate) fn open(settings: &Settings, place: &Place, executors: usize) -> Resu
             .map(|s| format!("{}-{s}", place.subscription))
             .collect(),
     };
-    let mut opener = Opener {
+    let mut opener = WorkloadBuilder {
         settings,
         place,
         parts: (0..executors.clamp(1, topics.len().max(1)))
-            .map(|_| Part::default())
+            .map(|_| ExecutorAssignment::default())
             .collect(),
         links: HashMap::new(),
     };
@@ -294,7 +303,7 @@ pub(crate) fn open(settings: &Settings, place: &Place, executors: usize) -> Resu
             })
             .collect()
     })?;
-    Ok(Plan {
+    Ok(PreparedWorkload {
         producers: parts.iter().map(|part| part.producers.len()).sum(),
         consumers: parts.iter().map(|part| part.consumers.len()).sum(),
         parts,
@@ -306,8 +315,8 @@ pub(crate) fn open(settings: &Settings, place: &Place, executors: usize) -> Resu
 
 /// Opens a connection with a producer, sends the first `bytes` bytes of a SEND frame, and never
 /// sends the rest.
-fn stall(address: &Address, topic: &str, bytes: usize) -> Result<TcpStream> {
-    let mut connection = Connection::open(address, STALLED_INPUT)?;
+fn stall(address: &ResolvedBrokerAddress, topic: &str, bytes: usize) -> Result<TcpStream> {
+    let mut connection = BlockingConnection::open(address, STALLED_INPUT)?;
     connection.producer(topic, 0)?;
     let send = BaseCommand {
         r#type: Type::Send as i32,

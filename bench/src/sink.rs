@@ -11,9 +11,9 @@ use vela_proto::base_command::Type;
 
 use crate::answers;
 use crate::args::SinkArgs;
-use crate::error::{Context as _, Result, fail};
+use crate::error::{BenchErrorContext as _, Result, fail};
 use crate::measure;
-use crate::net::Net;
+use crate::net::EpollConnectionSet;
 use crate::wire::RawFrame;
 
 /// Timeout of one wait for socket events, in nanoseconds.
@@ -43,7 +43,7 @@ pub(crate) fn bind(port: u16) -> Result<(TcpListener, String)> {
 
 /// Serves connections forever. An unsupported command stops the sink with an error.
 pub(crate) fn serve(listener: TcpListener, url: &str) -> Result<()> {
-    let mut net = Net::new()?;
+    let mut net = EpollConnectionSet::new()?;
     net.listen(listener)?;
     let mut entry = 0;
     loop {

@@ -10,10 +10,10 @@ use rustix::process::{Pid, Signal, kill_process};
 use serde::Serialize;
 
 use crate::args::StartArgs;
-use crate::connection::{Address, Connection};
-use crate::error::{Context as _, Failure, Result, fail};
+use crate::connection::{BlockingConnection, ResolvedBrokerAddress};
+use crate::error::{BenchError, BenchErrorContext as _, Result, fail};
 use crate::measure::{self, median};
-use crate::report::{Report, Table, mebibytes};
+use crate::report::{PrintableReport, ReportTable, mebibytes};
 
 /// The prefix of the line that the broker prints when it is ready. The URL follows.
 const READY: &str = "vela is ready: ";
@@ -28,12 +28,12 @@ struct StartReport {
     stop_ms: f64,
     idle_rss: u64,
     /// The measurements of each start, in order.
-    each: Vec<Run>,
+    each: Vec<StartupMeasurement>,
 }
 
 /// The measurements of one broker start.
 #[derive(Debug, Clone, Copy, Serialize)]
-struct Run {
+struct StartupMeasurement {
     /// Time from exec until the broker prints its ready line.
     ready_ms: f64,
     /// Time from exec until the response to CONNECT.
@@ -44,8 +44,8 @@ struct Run {
     idle_rss: u64,
 }
 
-impl Report for StartReport {
-    fn rows(&self, table: &mut Table) {
+impl PrintableReport for StartReport {
+    fn rows(&self, table: &mut ReportTable) {
         table.row("starts", format!("{} (medians)", self.runs));
         table.row("exec to ready line", format!("{:.1} ms", self.ready_ms));
         table.row("exec to CONNECTED", format!("{:.1} ms", self.connected_ms));
@@ -59,7 +59,9 @@ pub(crate) fn run(args: &StartArgs) -> Result<bool> {
     let each = (0..args.runs)
         .map(|_| one(args))
         .collect::<Result<Vec<_>>>()?;
-    let of = |value: fn(&Run) -> f64| median(&mut each.iter().map(value).collect::<Vec<_>>());
+    let of = |value: fn(&StartupMeasurement) -> f64| {
+        median(&mut each.iter().map(value).collect::<Vec<_>>())
+    };
     let report = StartReport {
         kind: "start",
         runs: each.len(),
@@ -74,9 +76,9 @@ pub(crate) fn run(args: &StartArgs) -> Result<bool> {
 }
 
 /// A broker child process that is killed on drop.
-struct Broker(Child);
+struct BrokerChildProcess(Child);
 
-impl Drop for Broker {
+impl Drop for BrokerChildProcess {
     fn drop(&mut self) {
         // Usually the process has already exited and been reaped, so errors are ignored.
         let _ = self.0.kill();
@@ -84,7 +86,7 @@ impl Drop for Broker {
     }
 }
 
-fn one(args: &StartArgs) -> Result<Run> {
+fn one(args: &StartArgs) -> Result<StartupMeasurement> {
     let program = args.exec.display();
     let data = tempfile::Builder::new()
         .prefix("vela-bench-")
@@ -106,18 +108,18 @@ fn one(args: &StartArgs) -> Result<Run> {
     let child = command
         .spawn()
         .context(|| format!("cannot start {program}"))?;
-    let mut broker = Broker(child);
+    let mut broker = BrokerChildProcess(child);
     let patience = Duration::from_secs_f64(args.patience);
     let url = await_ready(&mut broker, patience).context(|| program.to_string())?;
     let ready_ms = milliseconds(began);
-    let connection = Connection::open(&Address::resolve(&url)?, 4096)?;
+    let connection = BlockingConnection::open(&ResolvedBrokerAddress::resolve(&url)?, 4096)?;
     let connected_ms = milliseconds(began);
     drop(connection);
     thread::sleep(Duration::from_secs_f64(args.settle));
     let idle_rss = measure::rss(broker.0.id())?;
     let stopping = Instant::now();
     stop(&mut broker, patience).context(|| program.to_string())?;
-    Ok(Run {
+    Ok(StartupMeasurement {
         ready_ms,
         connected_ms,
         stop_ms: milliseconds(stopping),
@@ -131,7 +133,7 @@ fn milliseconds(since: Instant) -> f64 {
 
 /// Waits for the broker's ready line and returns its URL. A thread keeps draining the output, so
 /// that the broker never blocks on a full pipe.
-fn await_ready(broker: &mut Broker, patience: Duration) -> Result<String> {
+fn await_ready(broker: &mut BrokerChildProcess, patience: Duration) -> Result<String> {
     let Some(output) = broker.0.stdout.take() else {
         return fail("its output cannot be read");
     };
@@ -146,7 +148,7 @@ fn await_ready(broker: &mut Broker, patience: Duration) -> Result<String> {
         }
     });
     receiver.recv_timeout(patience).map_err(|error| {
-        Failure(match error {
+        BenchError(match error {
             mpsc::RecvTimeoutError::Timeout => {
                 format!("no line '{READY}pulsar://...' within {patience:?}")
             }
@@ -163,7 +165,7 @@ fn url_of(line: &str) -> Option<&str> {
         .find(|word| word.starts_with("pulsar://"))
 }
 
-fn stop(broker: &mut Broker, patience: Duration) -> Result<()> {
+fn stop(broker: &mut BrokerChildProcess, patience: Duration) -> Result<()> {
     kill_process(Pid::from_child(&broker.0), Signal::TERM)
         .context(|| "cannot be stopped".into())?;
     let until = Instant::now() + patience;

@@ -13,7 +13,7 @@ use tokio::task::JoinSet;
 use vela_client::message::millis_of;
 use vela_client::{Client, Consumer, Message, Producer, SubscriptionType};
 
-use crate::error::{Context as _, Result, fail};
+use crate::error::{BenchErrorContext as _, Result, fail};
 
 /// Number of input messages that are published ahead of a worker's consumption.
 const AHEAD: u64 = 100;
@@ -91,7 +91,7 @@ async fn measure(
     let mut workers = Vec::new();
     for number in 0..count {
         let topic = format!("{prefix}-{number}");
-        workers.push(Worker {
+        workers.push(TransactionLoadWorker {
             number,
             inputs: subscribe(&client, &topic).await?,
             feeder: client.producer(&topic).batching(false).build().await?,
@@ -144,14 +144,14 @@ async fn subscribe(client: &Client, topic: &str) -> vela_client::Result<Consumer
         .await
 }
 
-struct Worker {
+struct TransactionLoadWorker {
     number: u16,
     inputs: Consumer<Bytes>,
     feeder: Producer<Bytes>,
     outputs: Producer<Bytes>,
 }
 
-struct Tally {
+struct TransactionWorkerStats {
     /// The commit latencies of the measurement window.
     commits: Vec<Duration>,
     /// Number of committed transactions, including the warm-up.
@@ -160,8 +160,12 @@ struct Tally {
     in_order: bool,
 }
 
-impl Worker {
-    async fn run(self, begin: Instant, end: Instant) -> vela_client::Result<Tally> {
+impl TransactionLoadWorker {
+    async fn run(
+        self,
+        begin: Instant,
+        end: Instant,
+    ) -> vela_client::Result<TransactionWorkerStats> {
         for sequence in 0..AHEAD {
             self.feeder.send(self.payload(sequence)).await?.detach();
         }
@@ -192,7 +196,7 @@ impl Worker {
         }
         self.feeder.close().await?;
         self.inputs.unsubscribe().await?;
-        Ok(Tally {
+        Ok(TransactionWorkerStats {
             commits,
             committed,
             in_order,

@@ -9,23 +9,23 @@ use tokio_rustls::rustls::ClientConnection;
 use tokio_rustls::rustls::pki_types::ServerName;
 
 use crate::credentials;
-use crate::error::{Context as _, Result};
-use crate::wire::{BUSY_MAX, Input};
+use crate::error::{BenchErrorContext as _, Result};
+use crate::wire::{BUSY_MAX, FrameInputBuffer};
 
 /// Initial size of a read in bytes. It doubles whenever a read fills the buffer.
 const FIRST_READ: usize = 1024;
 
 #[derive(Debug, Default)]
-pub(crate) struct Transport(Option<Box<Tls>>);
+pub(crate) struct OptionalTlsLayer(Option<Box<BenchTlsSession>>);
 
 #[derive(Debug)]
-struct Tls {
+struct BenchTlsSession {
     session: ClientConnection,
     received: Vec<u8>,
     unsent: BytesMut,
 }
 
-impl Transport {
+impl OptionalTlsLayer {
     /// Performs the TLS handshake with `host` over a blocking socket.
     pub(crate) fn tls(stream: &mut TcpStream, host: &str) -> Result<Self> {
         let doing = || format!("no TLS session with {host}");
@@ -36,7 +36,7 @@ impl Transport {
         while session.is_handshaking() {
             session.complete_io(stream).context(doing)?;
         }
-        Ok(Self(Some(Box::new(Tls {
+        Ok(Self(Some(Box::new(BenchTlsSession {
             session,
             received: vec![0; FIRST_READ],
             unsent: BytesMut::new(),
@@ -44,7 +44,7 @@ impl Transport {
     }
 
     /// Returns the buffer for the next socket read, which is never empty.
-    pub(crate) fn space<'a>(&'a mut self, input: &'a mut Input) -> &'a mut [u8] {
+    pub(crate) fn space<'a>(&'a mut self, input: &'a mut FrameInputBuffer) -> &'a mut [u8] {
         match &mut self.0 {
             Some(tls) => &mut tls.received,
             None => input.space(),
@@ -53,7 +53,7 @@ impl Transport {
 
     /// Processes the `n` bytes that were read into the buffer from `space`, decrypting them with
     /// TLS.
-    pub(crate) fn filled(&mut self, input: &mut Input, n: usize) -> Result<()> {
+    pub(crate) fn filled(&mut self, input: &mut FrameInputBuffer, n: usize) -> Result<()> {
         match &mut self.0 {
             Some(tls) => tls.decrypt(input, n).context(|| "TLS failed".into())?,
             None => input.filled(n),
@@ -84,8 +84,8 @@ impl Transport {
     }
 }
 
-impl Tls {
-    fn decrypt(&mut self, input: &mut Input, n: usize) -> io::Result<()> {
+impl BenchTlsSession {
+    fn decrypt(&mut self, input: &mut FrameInputBuffer, n: usize) -> io::Result<()> {
         let mut records = self.received.get(..n).unwrap_or_default();
         while !records.is_empty() && self.session.read_tls(&mut records)? > 0 {
             self.session

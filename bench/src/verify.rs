@@ -8,8 +8,8 @@ use rustc_hash::FxHashMap;
 use serde::ser::SerializeMap;
 use serde::{Serialize, Serializer};
 
-use crate::engine::Spec;
-use crate::report::Table;
+use crate::engine::BenchRunSpec;
+use crate::report::ReportTable;
 
 /// Maximum number of violations that are reported with topic, device and sequence number. All
 /// violations are counted.
@@ -21,7 +21,7 @@ const MAX_GAPS: usize = 4096;
 /// The kinds of violation that verification detects.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
-pub(crate) enum Kind {
+pub(crate) enum DeliveryViolationKind {
     Duplicate,
     Lost,
     OutOfOrder,
@@ -33,8 +33,8 @@ pub(crate) enum Kind {
 
 /// One violation of the delivery or receipt guarantees.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub(crate) struct Offence {
-    pub(crate) kind: Kind,
+pub(crate) struct DeliveryViolation {
+    pub(crate) kind: DeliveryViolationKind,
     pub(crate) topic: String,
     pub(crate) subscription: Option<String>,
     pub(crate) device: Option<u32>,
@@ -45,7 +45,7 @@ pub(crate) struct Offence {
 
 /// The verification counts of a whole run, and the details of the first violations.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct Verification {
+pub(crate) struct VerificationResults {
     /// Number of deliveries that were verified.
     pub(crate) checked: u64,
     pub(crate) duplicates: u64,
@@ -60,14 +60,14 @@ pub(crate) struct Verification {
     /// Number of messages left in the subscription by other runs. They are acknowledged but not
     /// counted as received.
     pub(crate) foreign: u64,
-    pub(crate) offences: Vec<Offence>,
+    pub(crate) offences: Vec<DeliveryViolation>,
     /// The names of the checks that the run could not perform.
     pub(crate) skipped: Vec<&'static str>,
 }
 
 /// Serializes the count of a skipped check as `null`, because 0 would suggest that the check
 /// passed.
-impl Serialize for Verification {
+impl Serialize for VerificationResults {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let mut map = serializer.serialize_map(None)?;
         map.serialize_entry("checked", &self.checked)?;
@@ -81,7 +81,7 @@ impl Serialize for Verification {
     }
 }
 
-impl Verification {
+impl VerificationResults {
     fn checks(&self) -> [(&'static str, u64); 6] {
         [
             ("duplicates", self.duplicates),
@@ -95,7 +95,7 @@ impl Verification {
 
     /// Records at the end of a run which checks were not performed. An aborted run cannot
     /// distinguish lost messages from messages in flight.
-    pub(crate) fn note_skipped(&mut self, spec: &Spec, publishes: bool, is_aborted: bool) {
+    pub(crate) fn note_skipped(&mut self, spec: &BenchRunSpec, publishes: bool, is_aborted: bool) {
         let receives = self.checked > 0;
         let is_made = |name| match name {
             "lost" => receives && spec.complete && !is_aborted,
@@ -112,7 +112,7 @@ impl Verification {
     }
 
     /// Adds a row that names the skipped checks, if there are any.
-    pub(crate) fn show_skipped(&self, table: &mut Table) {
+    pub(crate) fn show_skipped(&self, table: &mut ReportTable) {
         if !self.skipped.is_empty() {
             table.row("not checked", self.skipped.join(", "));
         }
@@ -120,7 +120,7 @@ impl Verification {
 
     /// Stores the details of a violation, unless [`NAMED`] are already stored. The caller has
     /// already counted it.
-    pub(crate) fn name(&mut self, offence: impl FnOnce() -> Offence) {
+    pub(crate) fn name(&mut self, offence: impl FnOnce() -> DeliveryViolation) {
         if self.offences.len() < NAMED {
             self.offences.push(offence());
         }
@@ -152,27 +152,35 @@ impl Verification {
         [
             (
                 self.duplicates,
-                Kind::Duplicate,
+                DeliveryViolationKind::Duplicate,
                 "delivered twice without being marked as redelivered",
             ),
-            (self.lost, Kind::Lost, "acknowledged and not delivered"),
+            (
+                self.lost,
+                DeliveryViolationKind::Lost,
+                "acknowledged and not delivered",
+            ),
             (
                 self.out_of_order,
-                Kind::OutOfOrder,
+                DeliveryViolationKind::OutOfOrder,
                 "delivered out of order",
             ),
-            (self.corrupt, Kind::Corrupt, "altered"),
+            (self.corrupt, DeliveryViolationKind::Corrupt, "altered"),
             (
                 self.unanswered,
-                Kind::Unanswered,
+                DeliveryViolationKind::Unanswered,
                 "sent and never answered: their receipts are missing",
             ),
             (
                 self.wrong_receipts,
-                Kind::WrongReceipt,
+                DeliveryViolationKind::WrongReceipt,
                 "receipts that match no outstanding send",
             ),
-            (redelivered, Kind::Redelivered, "redelivered"),
+            (
+                redelivered,
+                DeliveryViolationKind::Redelivered,
+                "redelivered",
+            ),
         ]
         .into_iter()
         .filter(|(count, ..)| *count > 0)
@@ -187,7 +195,7 @@ impl Verification {
     }
 }
 
-impl Offence {
+impl DeliveryViolation {
     /// Describes the violation for the report.
     pub(crate) fn text(&self) -> String {
         let mut text = format!("topic {}", self.topic);
@@ -215,7 +223,7 @@ pub(crate) type DeviceKey = (u32, u32);
 
 /// The classification of a delivery relative to the earlier deliveries of its device.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Seen {
+pub(crate) enum DeliveryOrderStatus {
     /// The message has the device's next expected sequence number.
     Next,
     /// A new message that skips ahead. The value is the first missing sequence number.
@@ -227,7 +235,7 @@ pub(crate) enum Seen {
 }
 
 #[derive(Debug, Default)]
-struct Device {
+struct DeviceSequenceState {
     first: u64,
     next: u64,
     received: u64,
@@ -237,13 +245,13 @@ struct Device {
 
 /// Tracks the sequence numbers that one subscription has received from each device.
 #[derive(Debug, Default)]
-pub(crate) struct Book {
-    devices: FxHashMap<DeviceKey, Device>,
+pub(crate) struct DeliverySequenceTracker {
+    devices: FxHashMap<DeviceKey, DeviceSequenceState>,
     /// Whether a device's sequence starts at its first received message instead of at 0.
     begins_anywhere: bool,
 }
 
-impl Book {
+impl DeliverySequenceTracker {
     /// Creates a tracker that expects each device to start at sequence 0, or at any sequence if
     /// `begins_anywhere` is set.
     pub(crate) fn new(begins_anywhere: bool) -> Self {
@@ -254,21 +262,21 @@ impl Book {
     }
 
     /// Records a delivery and classifies it as in order, ahead, late or duplicate.
-    pub(crate) fn enter(&mut self, key: DeviceKey, sequence: u64) -> Seen {
+    pub(crate) fn enter(&mut self, key: DeviceKey, sequence: u64) -> DeliveryOrderStatus {
         let begins_anywhere = self.begins_anywhere;
         let device = self.devices.entry(key).or_insert_with(|| {
             let first = if begins_anywhere { sequence } else { 0 };
-            Device {
+            DeviceSequenceState {
                 first,
                 next: first,
-                ..Device::default()
+                ..DeviceSequenceState::default()
             }
         });
         let expected = device.next;
         if sequence == expected {
             device.next += 1;
             device.received += 1;
-            return Seen::Next;
+            return DeliveryOrderStatus::Next;
         }
         if sequence > expected {
             if device.gaps.len() >= MAX_GAPS {
@@ -277,14 +285,14 @@ impl Book {
             device.gaps.push((expected, sequence));
             device.next = sequence + 1;
             device.received += 1;
-            return Seen::Ahead(expected);
+            return DeliveryOrderStatus::Ahead(expected);
         }
         let at = device
             .gaps
             .iter()
             .position(|&(from, to)| (from..to).contains(&sequence));
         let Some(at) = at else {
-            return Seen::Again(expected);
+            return DeliveryOrderStatus::Again(expected);
         };
         let (from, to) = device.gaps.remove(at);
         if sequence + 1 < to {
@@ -294,7 +302,7 @@ impl Book {
             device.gaps.insert(at, (from, sequence));
         }
         device.received += 1;
-        Seen::Late(expected)
+        DeliveryOrderStatus::Late(expected)
     }
 
     /// Returns whether `sequence` is the device's next expected number. This decides whether the
@@ -336,8 +344,8 @@ mod tests {
 
     const DEVICE: DeviceKey = (1, 7);
 
-    fn entered(sequences: &[u64]) -> (Book, Vec<Seen>) {
-        let mut book = Book::new(false);
+    fn entered(sequences: &[u64]) -> (DeliverySequenceTracker, Vec<DeliveryOrderStatus>) {
+        let mut book = DeliverySequenceTracker::new(false);
         let seen = sequences.iter().map(|&s| book.enter(DEVICE, s)).collect();
         (book, seen)
     }
@@ -345,7 +353,7 @@ mod tests {
     #[test]
     fn complete_and_in_order_is_right() {
         let (book, seen) = entered(&[0, 1, 2]);
-        assert_eq!(seen, [Seen::Next; 3]);
+        assert_eq!(seen, [DeliveryOrderStatus::Next; 3]);
         assert_eq!(book.missing(DEVICE, 3), (0, None));
         assert_eq!(book.missing((1, 8), 0), (0, None));
     }
@@ -356,11 +364,11 @@ mod tests {
         assert_eq!(
             seen,
             [
-                Seen::Next,
-                Seen::Again(1),
-                Seen::Next,
-                Seen::Next,
-                Seen::Again(3)
+                DeliveryOrderStatus::Next,
+                DeliveryOrderStatus::Again(1),
+                DeliveryOrderStatus::Next,
+                DeliveryOrderStatus::Next,
+                DeliveryOrderStatus::Again(3)
             ]
         );
         assert_eq!(book.missing(DEVICE, 3), (0, None));
@@ -372,12 +380,12 @@ mod tests {
         assert_eq!(
             seen,
             [
-                Seen::Next,
-                Seen::Ahead(1),
-                Seen::Late(5),
-                Seen::Again(5),
-                Seen::Late(5),
-                Seen::Late(5)
+                DeliveryOrderStatus::Next,
+                DeliveryOrderStatus::Ahead(1),
+                DeliveryOrderStatus::Late(5),
+                DeliveryOrderStatus::Again(5),
+                DeliveryOrderStatus::Late(5),
+                DeliveryOrderStatus::Late(5)
             ]
         );
         assert_eq!(
@@ -391,47 +399,53 @@ mod tests {
         assert_eq!(entered(&[1, 2]).0.missing(DEVICE, 3), (1, Some(0)));
         assert_eq!(entered(&[0, 2]).0.missing(DEVICE, 3), (1, Some(1)));
         assert_eq!(entered(&[0, 1]).0.missing(DEVICE, 3), (1, Some(2)));
-        assert_eq!(Book::new(false).missing(DEVICE, 3), (3, Some(0)));
+        assert_eq!(
+            DeliverySequenceTracker::new(false).missing(DEVICE, 3),
+            (3, Some(0))
+        );
         assert_eq!(entered(&[0, 3, 5]).0.missing_inside(), 3);
     }
 
     #[test]
     fn a_reader_from_the_middle_misses_only_what_lies_between() {
-        let mut book = Book::new(true);
-        assert_eq!(book.enter(DEVICE, 100), Seen::Next);
-        assert_eq!(book.enter(DEVICE, 102), Seen::Ahead(101));
+        let mut book = DeliverySequenceTracker::new(true);
+        assert_eq!(book.enter(DEVICE, 100), DeliveryOrderStatus::Next);
+        assert_eq!(book.enter(DEVICE, 102), DeliveryOrderStatus::Ahead(101));
         assert_eq!(book.missing_inside(), 1);
     }
 
     #[test]
     fn gaps_are_bounded() {
-        let mut book = Book::new(false);
+        let mut book = DeliverySequenceTracker::new(false);
         for i in 0..3 * MAX_GAPS as u64 {
             book.enter(DEVICE, 2 * i + 1);
         }
         assert_eq!(book.missing_inside(), 3 * MAX_GAPS as u64);
-        assert_eq!(book.enter(DEVICE, 0), Seen::Again(6 * MAX_GAPS as u64));
+        assert_eq!(
+            book.enter(DEVICE, 0),
+            DeliveryOrderStatus::Again(6 * MAX_GAPS as u64)
+        );
     }
 
     #[test]
     fn every_kind_makes_a_run_invalid_and_names_its_first() {
-        let mut all = Verification {
+        let mut all = VerificationResults {
             redelivered: 1,
-            ..Verification::default()
+            ..VerificationResults::default()
         };
         assert!(all.faults(true).is_empty());
         assert_eq!(all.faults(false).len(), 1);
-        all = Verification {
+        all = VerificationResults {
             duplicates: 1,
             lost: 2,
             out_of_order: 3,
             corrupt: 4,
             unanswered: 5,
             wrong_receipts: 6,
-            ..Verification::default()
+            ..VerificationResults::default()
         };
-        all.name(|| Offence {
-            kind: Kind::Lost,
+        all.name(|| DeliveryViolation {
+            kind: DeliveryViolationKind::Lost,
             topic: "t-3".into(),
             subscription: Some("s".into()),
             device: Some(41),

@@ -31,7 +31,7 @@ impl RawFrame<'_> {
 
 /// A connection's buffer of received bytes that have not yet been consumed.
 #[derive(Debug)]
-pub(crate) struct Input {
+pub(crate) struct FrameInputBuffer {
     buffer: Vec<u8>,
     capacity: usize,
     start: usize,
@@ -40,7 +40,7 @@ pub(crate) struct Input {
     busy: bool,
 }
 
-impl Input {
+impl FrameInputBuffer {
     /// Creates a buffer that initially reads `capacity` bytes at a time and grows for busy
     /// connections and long frames. Nothing is allocated before the first read.
     pub(crate) fn new(capacity: usize) -> Self {
@@ -111,7 +111,7 @@ fn split_u32(bytes: &[u8]) -> Option<(usize, &[u8])> {
 
 /// The fields of a MESSAGE command that the load generator needs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Delivery {
+pub(crate) struct ParsedMessageCommand {
     pub(crate) consumer_id: u64,
     pub(crate) ledger: u64,
     pub(crate) entry: u64,
@@ -120,7 +120,7 @@ pub(crate) struct Delivery {
     pub(crate) permits: Option<u64>,
 }
 
-impl Delivery {
+impl ParsedMessageCommand {
     /// Reads an encoded `BaseCommand`; `None` if it is no well-formed MESSAGE.
     pub(crate) fn parse(command: &[u8]) -> Option<Self> {
         let (view, redelivery_count) = MessageView::parse_with_redelivery_count(command).ok()?;
@@ -144,8 +144,8 @@ mod tests {
 
     use super::*;
 
-    fn input_of(bytes: &[u8]) -> Input {
-        let mut input = Input::new(16);
+    fn input_of(bytes: &[u8]) -> FrameInputBuffer {
+        let mut input = FrameInputBuffer::new(16);
         let mut rest = bytes;
         while !rest.is_empty() {
             let space = input.space();
@@ -191,7 +191,7 @@ mod tests {
         out.extend_from_slice(b"abc");
         let mut input = input_of(&out);
         let frame = input.next().unwrap().unwrap();
-        let delivery = Delivery::parse(frame.command).unwrap();
+        let delivery = ParsedMessageCommand::parse(frame.command).unwrap();
         assert_eq!(
             (delivery.consumer_id, delivery.ledger, delivery.entry),
             (2, 7, 1 << 40)
@@ -220,7 +220,7 @@ mod tests {
             encode::send_receipt(&mut bytes, 1, sequence, 0, 5, sequence);
         }
         for piece in [1, 3, 7, 64, 4096] {
-            let (mut input, mut seen) = (Input::new(32), 0);
+            let (mut input, mut seen) = (FrameInputBuffer::new(32), 0);
             for chunk in bytes.chunks(piece) {
                 let mut rest = chunk;
                 while !rest.is_empty() {

@@ -14,14 +14,14 @@ use std::time::Duration;
 use glommio::timer::Timer;
 use glommio::{LocalExecutorBuilder, Placement};
 
-use crate::consumers::{Conduct, Consumers};
-use crate::error::{Context as _, Failure, Result, fail};
-use crate::links::{Links, Woken};
-use crate::measure::{self, Latencies, monotonic_ns};
-use crate::publisher::{Pace, Publisher};
-use crate::schedule::Schedule;
-use crate::setup::Part;
-use crate::verify::Verification;
+use crate::consumers::{LoadConsumerSettings, LoadConsumers};
+use crate::error::{BenchError, BenchErrorContext as _, Result, fail};
+use crate::links::{LoadConnections, ReadyConnectionQueue};
+use crate::measure::{self, RunLatencyHistogram, monotonic_ns};
+use crate::publisher::{LoadPacingMode, LoadPublisher};
+use crate::schedule::FixedRateSchedule;
+use crate::setup::ExecutorAssignment;
+use crate::verify::VerificationResults;
 
 /// A preemption interval that never expires, since the executor has only one task.
 const NEVER: Duration = Duration::from_secs(30 * 24 * 3600);
@@ -46,7 +46,7 @@ const CLOSE_PATIENCE: u64 = 5_000_000_000;
 
 /// The run's schedule and abort flag, shared by all executors.
 #[derive(Debug, Default)]
-pub(crate) struct Control {
+pub(crate) struct SharedRunControl {
     /// Start time of the load in monotonic nanoseconds; 0 until the start is decided.
     pub(crate) start: AtomicU64,
     /// Start time of the measurement window in monotonic nanoseconds.
@@ -58,7 +58,7 @@ pub(crate) struct Control {
     fault: Mutex<Option<String>>,
 }
 
-impl Control {
+impl SharedRunControl {
     /// Aborts the run. Only the first reason is kept.
     pub(crate) fn fail(&self, reason: String) {
         let mut fault = self.fault.lock().unwrap_or_else(PoisonError::into_inner);
@@ -77,7 +77,7 @@ impl Control {
 
 /// Live counters that an executor publishes to the coordinating thread.
 #[derive(Debug, Default)]
-pub(crate) struct Gauges {
+pub(crate) struct ExecutorCounters {
     pub(crate) sent: AtomicU64,
     pub(crate) settled: AtomicU64,
     pub(crate) received: AtomicU64,
@@ -95,18 +95,18 @@ pub(crate) struct Gauges {
 
 /// The latencies of the publishes and deliveries that completed within one second of the load.
 #[derive(Debug)]
-pub(crate) struct Interval {
+pub(crate) struct IntervalLatencies {
     /// Index of the second, counted from the start of the load.
     pub(crate) second: u64,
-    pub(crate) publish: Latencies,
-    pub(crate) delivery: Latencies,
+    pub(crate) publish: RunLatencyHistogram,
+    pub(crate) delivery: RunLatencyHistogram,
 }
 
 /// The settings of an executor, apart from its assigned connections and workload.
 #[derive(Debug, Clone)]
-pub(crate) struct Order {
+pub(crate) struct ExecutorSettings {
     pub(crate) cpu: Option<usize>,
-    pub(crate) conduct: Conduct,
+    pub(crate) conduct: LoadConsumerSettings,
     pub(crate) batch: u32,
     /// Messages per second of the whole run; 0 means as fast as the send window allows.
     pub(crate) rate: u64,
@@ -127,30 +127,34 @@ pub(crate) struct Order {
 
 /// The final results of one executor.
 #[derive(Debug)]
-pub(crate) struct Done {
-    pub(crate) publish: Latencies,
-    pub(crate) delivery: Latencies,
+pub(crate) struct ExecutorResults {
+    pub(crate) publish: RunLatencyHistogram,
+    pub(crate) delivery: RunLatencyHistogram,
     pub(crate) late_max: u64,
     pub(crate) unsent: u64,
-    pub(crate) verification: Verification,
+    pub(crate) verification: VerificationResults,
 }
 
 /// Holds an executor's assignment until its task takes it. If the executor parks before running its
 /// task, the assignment remains available for a replacement.
-pub(crate) type Parcel = Arc<Mutex<Option<Part>>>;
+pub(crate) type AssignmentHandoff = Arc<Mutex<Option<ExecutorAssignment>>>;
 
 /// The shared state and channels between an executor and the coordinating thread.
 #[derive(Debug, Clone)]
-pub(crate) struct Ties {
-    pub(crate) control: Arc<Control>,
-    pub(crate) gauges: Arc<Gauges>,
-    pub(crate) woken: Arc<Woken>,
-    pub(crate) intervals: mpsc::Sender<Interval>,
-    pub(crate) done: mpsc::Sender<Result<Done>>,
+pub(crate) struct ExecutorChannels {
+    pub(crate) control: Arc<SharedRunControl>,
+    pub(crate) gauges: Arc<ExecutorCounters>,
+    pub(crate) woken: Arc<ReadyConnectionQueue>,
+    pub(crate) intervals: mpsc::Sender<IntervalLatencies>,
+    pub(crate) done: mpsc::Sender<Result<ExecutorResults>>,
 }
 
 /// Starts an executor's thread. Its result or error is sent through `ties.done`.
-pub(crate) fn spawn(parcel: Parcel, order: Order, ties: Ties) -> Result<JoinHandle<()>> {
+pub(crate) fn spawn(
+    parcel: AssignmentHandoff,
+    order: ExecutorSettings,
+    ties: ExecutorChannels,
+) -> Result<JoinHandle<()>> {
     std::thread::Builder::new()
         .name("vela-bench-load".into())
         .spawn(move || {
@@ -169,7 +173,7 @@ pub(crate) fn spawn(parcel: Parcel, order: Order, ties: Ties) -> Result<JoinHand
             let executor = match executor {
                 Ok(executor) => executor,
                 Err(error) => {
-                    let failure = Failure(format!(
+                    let failure = BenchError(format!(
                         "cannot make an executor: {error}; io_uring must be allowed and `ulimit -l` be at least 512 KiB"
                     ));
                     ties.control.fail(failure.0.clone());
@@ -197,7 +201,7 @@ pub(crate) fn spawn(parcel: Parcel, order: Order, ties: Ties) -> Result<JoinHand
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Phase {
+enum ExecutorPhase {
     /// Publishing the initial backlog, or waiting for the start time.
     Fill,
     Load,
@@ -205,12 +209,12 @@ enum Phase {
     Drain,
 }
 
-struct Worker<'a> {
-    order: &'a Order,
-    ties: &'a Ties,
-    links: Links,
-    publisher: Publisher,
-    consumers: Consumers,
+struct LoadWorker<'a> {
+    order: &'a ExecutorSettings,
+    ties: &'a ExecutorChannels,
+    links: LoadConnections,
+    publisher: LoadPublisher,
+    consumers: LoadConsumers,
     /// For each connection, whether it carries consumers.
     consuming: Vec<bool>,
     share: (u64, u64),
@@ -218,15 +222,19 @@ struct Worker<'a> {
     /// Maximum number of messages that this executor publishes; 0 means no limit.
     messages: u64,
     subscriptions: u64,
-    phase: Phase,
+    phase: ExecutorPhase,
     start: u64,
     second: u64,
     /// The number of receipts plus deliveries, and the time at which that number last changed.
     progress: (u64, u64),
 }
 
-async fn work(part: Part, order: &Order, ties: &Ties) -> Result<Done> {
-    let mut links = Links::new(Arc::clone(&ties.woken));
+async fn work(
+    part: ExecutorAssignment,
+    order: &ExecutorSettings,
+    ties: &ExecutorChannels,
+) -> Result<ExecutorResults> {
+    let mut links = LoadConnections::new(Arc::clone(&ties.woken));
     let mut consuming = vec![false; part.connections.len()];
     for consumer in &part.consumers {
         if let Some(consuming) = consuming.get_mut(consumer.link) {
@@ -238,7 +246,7 @@ async fn work(part: Part, order: &Order, ties: &Ties) -> Result<Done> {
     }
     let topics = Arc::clone(&order.conduct.topics);
     let consumes = !part.consumers.is_empty();
-    let mut publisher = Publisher::new(
+    let mut publisher = LoadPublisher::new(
         part.producers,
         &part.devices,
         topics,
@@ -246,14 +254,14 @@ async fn work(part: Part, order: &Order, ties: &Ties) -> Result<Done> {
         order.batch,
     )?;
     if order.has_backlog {
-        publisher.pace = Pace::Backlog(part.backlog);
+        publisher.pace = LoadPacingMode::Backlog(part.backlog);
     }
-    let mut worker = Worker {
+    let mut worker = LoadWorker {
         order,
         ties,
         links,
         publisher,
-        consumers: Consumers::new(&part.consumers, order.conduct.clone())?,
+        consumers: LoadConsumers::new(&part.consumers, order.conduct.clone())?,
         consuming,
         share: part.share,
         window: part.window,
@@ -263,14 +271,14 @@ async fn work(part: Part, order: &Order, ties: &Ties) -> Result<Done> {
         } else {
             0
         },
-        phase: Phase::Fill,
+        phase: ExecutorPhase::Fill,
         start: 0,
         second: 0,
         progress: (0, monotonic_ns()),
     };
     // After a failure, the results so far are still reported, but messages in flight are not
     // counted as lost.
-    if let Err(Failure(fault)) = worker.serve().await {
+    if let Err(BenchError(fault)) = worker.serve().await {
         ties.control.fail(fault);
     }
     if !ties.control.abort.load(Relaxed) {
@@ -280,14 +288,14 @@ async fn work(part: Part, order: &Order, ties: &Ties) -> Result<Done> {
                 .consumers
                 .count_lost(worker.publisher.settled_devices());
         }
-        if consumes && let Err(Failure(fault)) = worker.end().await {
+        if consumes && let Err(BenchError(fault)) = worker.end().await {
             ties.control.fail(fault);
         }
     }
     worker.send_interval()?;
     let mut verification = worker.publisher.verification;
     verification.add(worker.consumers.verification);
-    Ok(Done {
+    Ok(ExecutorResults {
         publish: worker.publisher.latencies.total()?,
         delivery: worker.consumers.latencies.total()?,
         late_max: worker.publisher.late_max,
@@ -296,7 +304,7 @@ async fn work(part: Part, order: &Order, ties: &Ties) -> Result<Done> {
     })
 }
 
-impl Worker<'_> {
+impl LoadWorker<'_> {
     /// Runs the event loop until all messages are sent, confirmed and delivered, or until the run
     /// times out or is aborted.
     async fn serve(&mut self) -> Result<()> {
@@ -325,8 +333,8 @@ impl Worker<'_> {
                 return fail(format!("connection {index} ended: {reason}"));
             }
             let tick = match self.phase {
-                Phase::Load => self.order.tick,
-                Phase::Fill | Phase::Drain => 0,
+                ExecutorPhase::Load => self.order.tick,
+                ExecutorPhase::Fill | ExecutorPhase::Drain => 0,
             };
             if turn.read >= BUSY || (tick == 0 && turn.read + sends > 0) {
                 arm = false;
@@ -359,7 +367,7 @@ impl Worker<'_> {
         if let Some(due) = self.publisher.next_due() {
             next = next.min(due);
         }
-        if self.phase == Phase::Fill {
+        if self.phase == ExecutorPhase::Fill {
             let start = self.ties.control.start.load(Relaxed);
             if start > 0 {
                 next = next.min(start);
@@ -377,8 +385,8 @@ impl Worker<'_> {
             self.progress = (moved, now);
         }
         match self.phase {
-            Phase::Fill => {
-                if let Pace::Backlog(0) | Pace::Stopped = self.publisher.pace
+            ExecutorPhase::Fill => {
+                if let LoadPacingMode::Backlog(0) | LoadPacingMode::Stopped = self.publisher.pace
                     && self.publisher.outstanding == 0
                 {
                     self.ties.gauges.ready.store(true, Relaxed);
@@ -389,7 +397,7 @@ impl Worker<'_> {
                     self.progress.1 = now;
                 }
             }
-            Phase::Load => {
+            ExecutorPhase::Load => {
                 self.send_interval_if_due(now)?;
                 if self.order.has_backlog
                     && self.ties.gauges.caught_up.load(Relaxed) == 0
@@ -403,12 +411,12 @@ impl Worker<'_> {
                     measured.end = to.min(measured.end);
                     self.publisher.finish(to);
                     self.consumers.catch_up();
-                    self.phase = Phase::Drain;
+                    self.phase = ExecutorPhase::Drain;
                 }
             }
-            Phase::Drain => self.send_interval_if_due(now)?,
+            ExecutorPhase::Drain => self.send_interval_if_due(now)?,
         }
-        if self.phase == Phase::Drain
+        if self.phase == ExecutorPhase::Drain
             && now > control.to.load(Relaxed) + LAST_SENDS
             && self.publisher.is_behind()
         {
@@ -416,14 +424,14 @@ impl Worker<'_> {
         }
         let outstanding = self.publisher.outstanding > 0 || self.publisher.is_behind();
         let missing = match (self.phase, self.order.conduct.run) {
-            (Phase::Fill, _) => 0,
+            (ExecutorPhase::Fill, _) => 0,
             // A consumer of other runs' messages does not know how many were sent, so it only
             // checks for gaps at the end.
-            (Phase::Drain, None) if self.order.complete => self.consumers.missing_inside(),
+            (ExecutorPhase::Drain, None) if self.order.complete => self.consumers.missing_inside(),
             (_, None) => 0,
             (_, Some(_)) => undelivered,
         };
-        if self.phase == Phase::Drain && !outstanding && missing == 0 {
+        if self.phase == ExecutorPhase::Drain && !outstanding && missing == 0 {
             return Ok(true);
         }
         Ok((outstanding || missing > 0) && now > self.progress.1 + self.order.patience)
@@ -445,12 +453,17 @@ impl Worker<'_> {
         let control = &self.ties.control;
         let measured = control.from.load(Relaxed)..control.to.load(Relaxed);
         self.start = start;
-        self.phase = Phase::Load;
+        self.phase = ExecutorPhase::Load;
         self.publisher.pace = match self.order.rate {
-            0 if self.order.has_backlog => Pace::Stopped,
-            0 if self.messages > 0 => Pace::Backlog(self.messages),
-            0 => Pace::Window,
-            rate => Pace::Rate(Schedule::share(start, rate, self.share.0, self.share.1)),
+            0 if self.order.has_backlog => LoadPacingMode::Stopped,
+            0 if self.messages > 0 => LoadPacingMode::Backlog(self.messages),
+            0 => LoadPacingMode::Window,
+            rate => LoadPacingMode::Rate(FixedRateSchedule::share(
+                start,
+                rate,
+                self.share.0,
+                self.share.1,
+            )),
         };
         self.publisher.latencies.forget();
         self.publisher.latencies.measured = measured.clone();
@@ -473,10 +486,10 @@ impl Worker<'_> {
     }
 
     fn send_interval(&mut self) -> Result<()> {
-        if self.phase == Phase::Fill {
+        if self.phase == ExecutorPhase::Fill {
             return Ok(());
         }
-        let interval = Interval {
+        let interval = IntervalLatencies {
             second: self.second,
             publish: self.publisher.latencies.take()?,
             delivery: self.consumers.latencies.take()?,

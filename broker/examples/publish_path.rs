@@ -27,24 +27,24 @@ use std::io::IoSlice;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use vela_broker::engine::{
-    ConnId, Engine, EngineConfig, Metadata, Now, ReadRule, ServiceAddress, Settings,
+    ConnId, CoreMetadataCache, Engine, EngineConfig, Now, ServiceAddress, Settings, SocketReadMode,
 };
-use vela_broker::engine::{CoreEngine as _, Output as _};
+use vela_broker::engine::{ConnectionOutput as _, CoreEngine as _};
 use vela_broker::store::log::{ShardConfig, ShardLog, ShardState};
 use vela_broker::store::wal::{Wal, WalEvent};
 use vela_codec::{Accounting, Cumulation, FrameDecoder, IN_PLACE_MIN, Sizes};
 use vela_limiter::{BufferMemory, MemoryLimiter, Mode, over_share};
 use vela_proto::command_subscribe::SubType;
 use vela_simulator::client::say;
-use vela_test_support::memory::{MemoryOptions, MemoryWal};
+use vela_test_support::memory::{MemoryWal, MemoryWalOptions};
 
 /// Limit on retained receive memory, in bytes. This benchmark stays far below it.
 const LIMIT: i64 = 256 << 20;
 
 /// Reports receive buffer allocations to the memory limiter, as the real runtime does.
-struct Counted(Arc<MemoryLimiter>);
+struct LimiterAccounting(Arc<MemoryLimiter>);
 
-impl Accounting for Counted {
+impl Accounting for LimiterAccounting {
     fn allocated(&self, bytes: usize) {
         self.0.allocated(bytes);
     }
@@ -54,7 +54,7 @@ impl Accounting for Counted {
     }
 }
 
-struct Driver {
+struct PublishPathDriver {
     engine: Engine,
     wal: MemoryWal,
     conn: ConnId,
@@ -72,16 +72,16 @@ struct Driver {
     events: Vec<WalEvent>,
 }
 
-impl Driver {
+impl PublishPathDriver {
     fn new(mode: Mode, read_max: usize) -> Self {
         let memory = Arc::new(BufferMemory::new(2 * LIMIT as u64));
         let limiter = Arc::new(MemoryLimiter::new(mode, LIMIT, memory));
         let accounting = limiter
             .counts()
-            .then(|| Arc::new(Counted(Arc::clone(&limiter))) as Arc<dyn Accounting>);
-        let wal = MemoryWal::new(0, 1, MemoryOptions::default(), None);
+            .then(|| Arc::new(LimiterAccounting(Arc::clone(&limiter))) as Arc<dyn Accounting>);
+        let wal = MemoryWal::new(0, 1, MemoryWalOptions::default(), None);
         let shard = ShardConfig::default();
-        let mut metadata = Metadata::default();
+        let mut metadata = CoreMetadataCache::default();
         metadata.apply(
             "namespace/public/default",
             Some(&Bytes::from_static(b"{}")),
@@ -141,7 +141,7 @@ impl Driver {
     /// Performs one read, following the same rules as the real runtime. Returns the number of bytes
     /// read.
     fn read(&mut self, bytes: &[u8]) -> usize {
-        assert_eq!(self.engine.read_rule(self.conn), ReadRule::Read);
+        assert_eq!(self.engine.read_rule(self.conn), SocketReadMode::Read);
         assert!(self.engine.wants_frames(self.conn));
         let tight = self.limiter.is_throttled()
             || self.limiter.is_crowded()
@@ -249,14 +249,14 @@ impl Driver {
 /// The function whose instructions are counted: receives each of `calls` completely, including all
 /// resulting work.
 #[inline(never)]
-fn publish_all(driver: &mut Driver, calls: &[Bytes]) {
+fn publish_all(driver: &mut PublishPathDriver, calls: &[Bytes]) {
     for frames in calls {
         driver.receive(frames);
     }
 }
 
 /// Creates a scalable topic with the subscription `s`, and returns its only segment.
-fn scalable(driver: &mut Driver) -> &'static str {
+fn scalable(driver: &mut PublishPathDriver) -> &'static str {
     let record = vela_broker::engine::scalable::ScalableTopic::new(1, 4, 0).write();
     let subscription = Bytes::from_static(br#"{"since":0,"queue":false}"#);
     let engine = &mut driver.engine;
@@ -269,7 +269,12 @@ fn scalable(driver: &mut Driver) -> &'static str {
 }
 
 /// Subscribes, and publishes `count` messages for delivery. Returns the first message's position.
-fn subscribe(driver: &mut Driver, topic: &str, sub_type: SubType, count: usize) -> (u64, u64) {
+fn subscribe(
+    driver: &mut PublishPathDriver,
+    topic: &str,
+    sub_type: SubType,
+    count: usize,
+) -> (u64, u64) {
     let mut subscribe = say::subscribe(topic, "s", false, 1, 2);
     subscribe.sub_type = sub_type as i32;
     driver.receive(&say::bytes(&say::subscribe_command(subscribe)));
@@ -315,7 +320,7 @@ fn main() {
         "COUNT is a multiple of {per_call} for {input}"
     );
 
-    let mut driver = Driver::new(mode, read_max);
+    let mut driver = PublishPathDriver::new(mode, read_max);
     let topic = match input.as_str() {
         "segment" => scalable(&mut driver),
         _ => "persistent://public/default/counted",
@@ -372,7 +377,7 @@ fn main() {
 
 /// A copy of `publish_all` for the warm-up, under a name whose instructions are not counted.
 #[inline(never)]
-fn publish_all_warm(driver: &mut Driver, calls: &[Bytes]) {
+fn publish_all_warm(driver: &mut PublishPathDriver, calls: &[Bytes]) {
     for frames in calls {
         driver.receive(frames);
     }

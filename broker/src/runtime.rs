@@ -9,7 +9,7 @@ pub use crate::offline::{
 };
 pub use vela_runtime::StartError;
 #[doc(hidden)]
-pub use vela_security::handshakes::Handshaker;
+pub use vela_security::handshakes::TlsHandshaker;
 #[doc(hidden)]
 pub use vela_security::unauthenticated::UnauthenticatedCounts;
 #[doc(hidden)]

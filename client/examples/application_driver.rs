@@ -20,11 +20,11 @@ use vela_client::{
 };
 
 type Result<T> = std::result::Result<T, Box<dyn std::error::Error + Send + Sync>>;
-type Shared = Arc<dyn Any + Send + Sync>;
+type DriverHandle = Arc<dyn Any + Send + Sync>;
 
 #[derive(Deserialize, Default)]
 #[serde(default)]
-struct Request {
+struct DriverRequest {
     id: u64,
     op: String,
     handle: u64,
@@ -34,7 +34,7 @@ struct Request {
     kind: String,
     how: String,
     options: BTreeMap<String, Value>,
-    messages: Vec<Letter>,
+    messages: Vec<MessageToSend>,
     tokens: Vec<usize>,
     most: usize,
     gap: u64,
@@ -42,7 +42,7 @@ struct Request {
 }
 
 #[derive(Deserialize)]
-struct Letter {
+struct MessageToSend {
     payload: String,
     key: String,
     properties: BTreeMap<String, String>,
@@ -225,7 +225,7 @@ fn reader_option(
     })
 }
 
-async fn open(client: &Client, request: &Request) -> Result<Shared> {
+async fn open(client: &Client, request: &DriverRequest) -> Result<DriverHandle> {
     let topic = request
         .options
         .get("topic")
@@ -239,13 +239,13 @@ async fn open(client: &Client, request: &Request) -> Result<Shared> {
         }
         "reader" => {
             let builder = options.try_fold(client.reader(topic), reader_option)?;
-            Source::Reader(builder.build().await?)
+            ConsumerOrReader::Reader(builder.build().await?)
         }
         _ => {
             let builder = options.try_fold(client.consumer(), consumer_option)?;
             let consumer = builder.build().await?;
             consumer.resume();
-            Source::Consumer(consumer, Vec::new())
+            ConsumerOrReader::Consumer(consumer, Vec::new())
         }
     };
     Ok(Arc::new(Mutex::new(source)))
@@ -253,7 +253,7 @@ async fn open(client: &Client, request: &Request) -> Result<Shared> {
 
 async fn send(
     producer: &Producer<Bytes>,
-    request: &Request,
+    request: &DriverRequest,
     transaction: Option<&Transaction>,
 ) -> Result<Value> {
     let mut receipts = Vec::new();
@@ -285,14 +285,14 @@ async fn send(
     Ok(errors.into())
 }
 
-enum Source {
+enum ConsumerOrReader {
     /// A consumer and the messages that it has received. Requests refer to a message by its index
     /// (token).
     Consumer(Consumer<Bytes>, Vec<Message<Bytes>>),
     Reader(Reader<Bytes>),
 }
 
-impl Source {
+impl ConsumerOrReader {
     async fn next(&mut self) -> Result<Value> {
         let (message, token) = match self {
             Self::Consumer(it, kept) => (it.receive().await?, kept.len()),
@@ -315,7 +315,7 @@ impl Source {
 
     async fn serve(
         &mut self,
-        request: &Request,
+        request: &DriverRequest,
         transaction: Option<&Transaction>,
     ) -> Result<Value> {
         match (request.op.as_str(), self) {
@@ -356,8 +356,11 @@ impl Source {
     }
 }
 
-async fn serve(handles: &Mutex<HashMap<u64, Shared>>, request: &Request) -> Result<Value> {
-    fn cast<T: 'static>(handle: &Option<Shared>) -> Result<&T> {
+async fn serve(
+    handles: &Mutex<HashMap<u64, DriverHandle>>,
+    request: &DriverRequest,
+) -> Result<Value> {
+    fn cast<T: 'static>(handle: &Option<DriverHandle>) -> Result<&T> {
         Ok(handle
             .as_ref()
             .and_then(|it| it.downcast_ref())
@@ -371,10 +374,10 @@ async fn serve(handles: &Mutex<HashMap<u64, Shared>>, request: &Request) -> Resu
     }
     drop(table);
     let transaction = cast(&transaction).ok();
-    if let Ok(source) = cast::<Mutex<Source>>(&target) {
+    if let Ok(source) = cast::<Mutex<ConsumerOrReader>>(&target) {
         return source.lock().await.serve(request, transaction).await;
     }
-    let mut created: Option<Shared> = None;
+    let mut created: Option<DriverHandle> = None;
     match request.op.as_str() {
         "connect" => created = Some(Arc::new(Client::builder(&request.url).build().await?)),
         "open" => created = Some(open(cast(&client)?, request).await?),
@@ -403,7 +406,7 @@ fn main() -> Result<()> {
     let runtime = tokio::runtime::Runtime::new()?;
     let handles = Arc::new(Mutex::default());
     for line in std::io::stdin().lines() {
-        let request: Request = serde_json::from_str(&line?)?;
+        let request: DriverRequest = serde_json::from_str(&line?)?;
         let handles = Arc::clone(&handles);
         runtime.spawn(async move {
             let answer = match serve(&handles, &request).await {

@@ -91,9 +91,9 @@ pub fn may_block(what: &'static str) -> Result<()> {
     Ok(())
 }
 
-struct Unpark(Thread);
+struct UnparkThreadWaker(Thread);
 
-impl Wake for Unpark {
+impl Wake for UnparkThreadWaker {
     fn wake(self: Arc<Self>) {
         self.0.unpark();
     }
@@ -103,7 +103,7 @@ impl Wake for Unpark {
 /// for work done on other threads.
 pub(crate) fn block_on<F: Future>(future: F) -> F::Output {
     let mut future = pin!(future);
-    let waker = Waker::from(Arc::new(Unpark(thread::current())));
+    let waker = Waker::from(Arc::new(UnparkThreadWaker(thread::current())));
     let mut context = Context::from_waker(&waker);
     loop {
         if let Poll::Ready(output) = future.as_mut().poll(&mut context) {
@@ -126,16 +126,16 @@ pub fn in_client_task() -> bool {
     DEPTH.get() > 0
 }
 
-struct Depth;
+struct ClientTaskGuard;
 
-impl Depth {
+impl ClientTaskGuard {
     fn enter() -> Self {
         DEPTH.set(DEPTH.get() + 1);
         Self
     }
 }
 
-impl Drop for Depth {
+impl Drop for ClientTaskGuard {
     fn drop(&mut self) {
         DEPTH.set(DEPTH.get().saturating_sub(1));
     }
@@ -143,7 +143,7 @@ impl Drop for Depth {
 
 /// Runs a closure as one of the client's internal tasks. See [`in_client_task`].
 pub fn client_task<R>(run: impl FnOnce() -> R) -> R {
-    let _depth = Depth::enter();
+    let _depth = ClientTaskGuard::enter();
     run()
 }
 
@@ -162,7 +162,7 @@ impl<F: Future> Future for AsClientTask<F> {
     type Output = F::Output;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<F::Output> {
-        let _depth = Depth::enter();
+        let _depth = ClientTaskGuard::enter();
         self.0.as_mut().poll(context)
     }
 }

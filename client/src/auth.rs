@@ -55,7 +55,7 @@ impl AuthProvider for Box<dyn AuthProvider> {
 }
 
 /// The source from which a token is read.
-enum Source {
+enum AuthTokenSource {
     Text(String),
     Env(String),
     File(PathBuf),
@@ -63,33 +63,33 @@ enum Source {
 }
 
 /// The `token` authentication method: a JSON Web Token, or any other token that the broker accepts.
-pub struct Token(Source);
+pub struct Token(AuthTokenSource);
 
 impl Token {
     /// Uses the given token.
     #[must_use]
     pub fn new(token: impl Into<String>) -> Self {
-        Self(Source::Text(token.into()))
+        Self(AuthTokenSource::Text(token.into()))
     }
 
     /// Reads the token from an environment variable.
     #[must_use]
     pub fn from_env(name: impl Into<String>) -> Self {
-        Self(Source::Env(name.into()))
+        Self(AuthTokenSource::Env(name.into()))
     }
 
     /// Reads the token from a file. The file is read on every use, so that the token can be
     /// rotated.
     #[must_use]
     pub fn from_file(path: impl Into<PathBuf>) -> Self {
-        Self(Source::File(path.into()))
+        Self(AuthTokenSource::File(path.into()))
     }
 
     /// Gets the token from a function, which is called for every connection and must not block for
     /// long.
     #[must_use]
     pub fn from_fn(call: impl Fn() -> Result<String> + Send + Sync + 'static) -> Self {
-        Self(Source::Call(Box::new(call)))
+        Self(AuthTokenSource::Call(Box::new(call)))
     }
 
     /// Parses the notation of Pulsar's tools: `token:TEXT`, `file:///PATH`, `env:NAME`, or the
@@ -112,16 +112,16 @@ impl Token {
 
     fn read(&self) -> Result<String> {
         match &self.0 {
-            Source::Text(token) => Ok(token.clone()),
-            Source::Env(name) => stored(
+            AuthTokenSource::Text(token) => Ok(token.clone()),
+            AuthTokenSource::Env(name) => stored(
                 format_args!("environment variable {name}"),
                 std::env::var(name),
             ),
-            Source::File(path) => stored(
+            AuthTokenSource::File(path) => stored(
                 format_args!("file {}", path.display()),
                 vela_input::read_text(path),
             ),
-            Source::Call(call) => call(),
+            AuthTokenSource::Call(call) => call(),
         }
     }
 }
@@ -153,10 +153,10 @@ impl fmt::Debug for Token {
     /// Formats the token's source without revealing the token.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.0 {
-            Source::Text(_) => f.write_str("Token(..)"),
-            Source::Env(name) => write!(f, "Token(env {name})"),
-            Source::File(path) => write!(f, "Token(file {})", path.display()),
-            Source::Call(_) => f.write_str("Token(fn)"),
+            AuthTokenSource::Text(_) => f.write_str("Token(..)"),
+            AuthTokenSource::Env(name) => write!(f, "Token(env {name})"),
+            AuthTokenSource::File(path) => write!(f, "Token(file {})", path.display()),
+            AuthTokenSource::Call(_) => f.write_str("Token(fn)"),
         }
     }
 }

@@ -19,9 +19,9 @@ use tokio::runtime::{Builder, Handle, Runtime};
 /// The tokio runtime owned by a blocking client. It shuts down in the background, so it can be
 /// dropped in an async context.
 #[derive(Debug)]
-struct Own(Option<Runtime>);
+struct OwnedTokioRuntime(Option<Runtime>);
 
-impl Drop for Own {
+impl Drop for OwnedTokioRuntime {
     fn drop(&mut self) {
         if let Some(runtime) = self.0.take() {
             runtime.shutdown_background();
@@ -31,13 +31,13 @@ impl Drop for Own {
 
 /// The runtime on which blocking calls run their futures.
 #[derive(Debug, Clone)]
-struct Place {
+struct BlockingRuntimeHandle {
     handle: Handle,
     /// Keeps an owned runtime alive for as long as any handle uses it.
-    _own: Option<Arc<Own>>,
+    _own: Option<Arc<OwnedTokioRuntime>>,
 }
 
-impl Place {
+impl BlockingRuntimeHandle {
     fn wait<T>(&self, what: &'static str, future: impl Future<Output = Result<T>>) -> Result<T> {
         may_block(what)?;
         self.handle.block_on(future)
@@ -48,7 +48,7 @@ impl Place {
 #[derive(Debug, Clone)]
 pub struct Client {
     client: crate::Client,
-    place: Place,
+    place: BlockingRuntimeHandle,
 }
 
 impl Client {
@@ -69,9 +69,9 @@ impl Client {
         })?;
         let handle = runtime.handle().clone();
         let client = builder.build_on(handle.clone())?;
-        let place = Place {
+        let place = BlockingRuntimeHandle {
             handle,
-            _own: Some(Arc::new(Own(Some(runtime)))),
+            _own: Some(Arc::new(OwnedTokioRuntime(Some(runtime)))),
         };
         Ok(Self { client, place })
     }
@@ -80,7 +80,7 @@ impl Client {
     /// driven by another thread.
     #[must_use]
     pub fn on(client: crate::Client, runtime: Handle) -> Self {
-        let place = Place {
+        let place = BlockingRuntimeHandle {
             handle: runtime,
             _own: None,
         };
@@ -172,7 +172,7 @@ impl Client {
 #[derive(Debug)]
 pub struct Producer<T> {
     producer: crate::Producer<T>,
-    place: Place,
+    place: BlockingRuntimeHandle,
 }
 
 impl<T> Clone for Producer<T> {
@@ -251,7 +251,7 @@ impl<T: 'static> Producer<T> {
 #[derive(Debug, Clone)]
 pub struct Transaction {
     transaction: crate::Transaction,
-    place: Place,
+    place: BlockingRuntimeHandle,
 }
 
 impl Transaction {
@@ -332,7 +332,7 @@ impl Transaction {
 #[derive(Debug)]
 pub struct Consumer<T> {
     consumer: crate::Consumer<T>,
-    place: Place,
+    place: BlockingRuntimeHandle,
 }
 
 impl<T> Clone for Consumer<T> {
@@ -424,7 +424,7 @@ impl<T: 'static> Consumer<T> {
 #[derive(Debug)]
 pub struct Reader<T> {
     reader: crate::Reader<T>,
-    place: Place,
+    place: BlockingRuntimeHandle,
 }
 
 impl<T: 'static> Reader<T> {

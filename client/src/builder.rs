@@ -12,10 +12,10 @@ use crate::core::consumer::{
     ConsumerConfig, CryptoFailureAction, DeadLetterPolicy, KeySharedPolicy, RedeliveryBackoff,
     SubscriptionType,
 };
-use crate::dead_letter::{DeadLetters, GivingUp, default_topic};
+use crate::dead_letter::{DeadLetterPublisher, PublishingDeadLetterSink, default_topic};
 use crate::error::{Error, Result};
 use crate::id::{InitialPosition, StartPosition};
-use crate::multi::{Parts, watch_partitions};
+use crate::multi::{PartitionConsumerSet, watch_partitions};
 use crate::part::DeadLetterSink;
 use crate::pattern::{RegexSubscriptionMode, TopicPattern, keep, reconcile};
 use crate::queue::add_topic;
@@ -64,7 +64,7 @@ impl<S: Into<String>> IntoTopics for Vec<S> {
 
 /// The settings of a [`ConsumerBuilder`] that do not depend on the schema's value type.
 #[derive(Debug, Clone)]
-pub(crate) struct Settings {
+pub(crate) struct ConsumerBuilderSettings {
     pub(crate) config: ConsumerConfig,
     pub(crate) topics: Vec<String>,
     pub(crate) pattern: Option<String>,
@@ -79,7 +79,7 @@ pub(crate) struct Settings {
 pub struct ConsumerBuilder<T> {
     pub(crate) client: Client,
     schema: Arc<dyn Schema<Value = T>>,
-    pub(crate) settings: Settings,
+    pub(crate) settings: ConsumerBuilderSettings,
 }
 
 impl ConsumerBuilder<Bytes> {
@@ -87,7 +87,7 @@ impl ConsumerBuilder<Bytes> {
         Self {
             client,
             schema: Arc::new(crate::schema::Bytes),
-            settings: Settings {
+            settings: ConsumerBuilderSettings {
                 config: ConsumerConfig::new("", ""),
                 topics: Vec::new(),
                 pattern: None,
@@ -463,11 +463,11 @@ impl<T: 'static> ConsumerBuilder<T> {
             .config
             .dead_letter
             .clone()
-            .map(|policy| Arc::new(DeadLetters::new(client, &subscription, policy)));
+            .map(|policy| Arc::new(DeadLetterPublisher::new(client, &subscription, policy)));
         let sink = letters
             .clone()
-            .map(|letters| Arc::new(GivingUp(letters)) as Arc<dyn DeadLetterSink>);
-        let parts = Arc::new(Parts::new(
+            .map(|letters| Arc::new(PublishingDeadLetterSink(letters)) as Arc<dyn DeadLetterSink>);
+        let parts = Arc::new(PartitionConsumerSet::new(
             client,
             settings.config.clone(),
             settings.max_total_queue,

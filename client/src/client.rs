@@ -12,7 +12,7 @@ use vela_proto::command_get_topics_of_namespace::Mode;
 
 use crate::auth::AuthProvider;
 use crate::core::{Answer, BackoffConfig, Machine, MachineConfig};
-use crate::driver::{Parts, Shared};
+use crate::driver::{ClientDriver, ClientDriverParams};
 use crate::error::{Error, Result};
 use crate::message::millis_of;
 use crate::net;
@@ -40,16 +40,16 @@ pub(crate) const MAX_PARTITIONS: u32 = 65_536;
 /// ```
 #[derive(Clone)]
 pub struct Client {
-    guard: Arc<Guard>,
+    guard: Arc<ClientCloseGuard>,
 }
 
 /// Closes the client when the last handle is dropped. The client's internal tasks hold only
 /// `shared`, so they do not keep the client open.
-pub(crate) struct Guard {
-    pub(crate) shared: Arc<Shared>,
+pub(crate) struct ClientCloseGuard {
+    pub(crate) shared: Arc<ClientDriver>,
 }
 
-impl Drop for Guard {
+impl Drop for ClientCloseGuard {
     fn drop(&mut self) {
         self.shared.close();
     }
@@ -229,7 +229,7 @@ impl Client {
         self.shared().close();
     }
 
-    pub(crate) fn shared(&self) -> &Arc<Shared> {
+    pub(crate) fn shared(&self) -> &Arc<ClientDriver> {
         &self.guard.shared
     }
 }
@@ -252,7 +252,7 @@ pub struct ClientBuilder {
     auth: Option<Arc<dyn AuthProvider>>,
     tls: Option<TlsOptions>,
     seed: Option<u64>,
-    connection: Option<net::Provided>,
+    connection: Option<net::ProvidedConnection>,
     other_brokers: Option<Arc<dyn net::OtherBrokers>>,
 }
 
@@ -351,7 +351,10 @@ impl ClientBuilder {
         reader: impl AsyncRead + Send + Unpin + 'static,
         writer: impl AsyncWrite + Send + Unpin + 'static,
     ) -> Self {
-        self.connection = Some(net::Provided::new(Box::new(reader), Box::new(writer)));
+        self.connection = Some(net::ProvidedConnection::new(
+            Box::new(reader),
+            Box::new(writer),
+        ));
         self
     }
 
@@ -414,7 +417,7 @@ impl ClientBuilder {
             provided.others = Some((machine.service_url(), Arc::clone(&others)));
             machine.broker_of = Some(Box::new(move |topic| others.broker_of(topic)));
         }
-        let parts = Parts {
+        let parts = ClientDriverParams {
             machine,
             provided: self.connection,
             memory: MemoryLimit::new(self.memory_limit),
@@ -423,8 +426,8 @@ impl ClientBuilder {
             connection_timeout,
             seed,
         };
-        let shared = Shared::start(runtime, parts);
-        let guard = Arc::new(Guard { shared });
+        let shared = ClientDriver::start(runtime, parts);
+        let guard = Arc::new(ClientCloseGuard { shared });
         Ok(Client { guard })
     }
 }

@@ -13,15 +13,15 @@ use bytes::Bytes;
 use futures_core::Stream;
 use tokio::task::AbortHandle;
 
-use crate::builder::Settings;
+use crate::builder::ConsumerBuilderSettings;
 use crate::client::Client;
 use crate::core::consumer::{ConsumerAnswer, ConsumerStats, ReceivedMessage};
-use crate::dead_letter::DeadLetters;
+use crate::dead_letter::DeadLetterPublisher;
 use crate::error::{Error, Result};
 use crate::id::{MessageId, StartPosition};
 use crate::message::{AsMessageId, Message};
-use crate::multi::Parts;
-use crate::part::Part;
+use crate::multi::PartitionConsumerSet;
+use crate::part::PartitionConsumer;
 use crate::schema::Schema;
 
 /// Total payload size in bytes at which [`Consumer::batch_receive`] stops collecting messages.
@@ -30,9 +30,9 @@ const BATCH_RECEIVE_BYTES: usize = 10 << 20;
 /// The part of a consumer that does not depend on the schema's value type.
 pub(crate) struct ConsumerCore {
     pub(crate) client: Client,
-    pub(crate) parts: Arc<Parts>,
-    pub(crate) settings: Settings,
-    pub(crate) letters: Option<Arc<DeadLetters>>,
+    pub(crate) parts: Arc<PartitionConsumerSet>,
+    pub(crate) settings: ConsumerBuilderSettings,
+    pub(crate) letters: Option<Arc<DeadLetterPublisher>>,
     pub(crate) tasks: Vec<AbortHandle>,
 }
 
@@ -51,7 +51,7 @@ impl ConsumerCore {
             .poll_take(context, || self.parts.try_take())
     }
 
-    fn part(&self, message: &impl AsMessageId) -> Result<Arc<Part>> {
+    fn part(&self, message: &impl AsMessageId) -> Result<Arc<PartitionConsumer>> {
         self.parts.of(&message.message_id(), message.topic_name())
     }
 
@@ -59,8 +59,8 @@ impl ConsumerCore {
     pub(crate) fn by_part<M: AsMessageId>(
         &self,
         messages: impl IntoIterator<Item = M>,
-    ) -> Result<Vec<(Arc<Part>, Vec<MessageId>)>> {
-        let mut parts: Vec<(Arc<Part>, Vec<MessageId>)> = Vec::new();
+    ) -> Result<Vec<(Arc<PartitionConsumer>, Vec<MessageId>)>> {
+        let mut parts: Vec<(Arc<PartitionConsumer>, Vec<MessageId>)> = Vec::new();
         for message in messages {
             let part = self.part(&message)?;
             let id = message.message_id();
@@ -118,7 +118,7 @@ impl ConsumerCore {
     }
 }
 
-type Next<T> = Pin<Box<dyn Future<Output = Result<Message<T>>> + Send>>;
+type NextMessageFuture<T> = Pin<Box<dyn Future<Output = Result<Message<T>>> + Send>>;
 
 /// Receives the messages of a subscription. Clones refer to the same consumer, which is closed when
 /// the last clone is dropped.
@@ -129,7 +129,7 @@ pub struct Consumer<T> {
     pub(crate) schema: Arc<dyn Schema<Value = T>>,
     /// The pending future of the stream's next message, while that message's schema is being
     /// fetched.
-    next: Mutex<Option<Next<T>>>,
+    next: Mutex<Option<NextMessageFuture<T>>>,
 }
 
 impl<T: 'static> Consumer<T> {
@@ -490,7 +490,8 @@ where
                     }
                     this.core.parts.inbox().put_back(message);
                     let consumer = this.clone();
-                    let next: Next<T> = Box::pin(async move { consumer.receive().await });
+                    let next: NextMessageFuture<T> =
+                        Box::pin(async move { consumer.receive().await });
                     this.next = Mutex::new(Some(next));
                 }
             }

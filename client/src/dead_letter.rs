@@ -15,9 +15,9 @@ use crate::core::consumer::{
     DeadLetterPolicy, REAL_TOPIC, ReceivedMessage, origin_properties, reconsume_times,
 };
 use crate::error::{Error, Result};
-use crate::forward::{Encoded, copy_of, version_of};
-use crate::message::{Letter, millis_of};
-use crate::part::{DeadLetterSink, Part};
+use crate::forward::{PreEncodedSchema, copy_of, version_of};
+use crate::message::{MessageWithRawStrings, millis_of};
+use crate::part::{DeadLetterSink, PartitionConsumer};
 use crate::producer::Producer;
 use crate::topic::TopicName;
 
@@ -26,17 +26,17 @@ use crate::topic::TopicName;
 const PAUSE: Duration = Duration::from_secs(1);
 
 /// Sends messages to the dead-letter and the retry topic of one subscription.
-pub(crate) struct DeadLetters {
+pub(crate) struct DeadLetterPublisher {
     client: Client,
     subscription: String,
     policy: DeadLetterPolicy,
     /// The open producers. A failure to open a producer is not cached.
-    producers: tokio::sync::Mutex<HashMap<Route, Producer<Bytes>>>,
+    producers: tokio::sync::Mutex<HashMap<DeadLetterProducerKey, Producer<Bytes>>>,
 }
 
 /// The key of a cached producer: the destination topic, and the source topic and version of the
 /// message's schema.
-type Route = (String, Option<(TopicName, Bytes)>);
+type DeadLetterProducerKey = (String, Option<(TopicName, Bytes)>);
 
 /// Returns the default name of the dead-letter or retry topic for `topic`. It is always an ordinary
 /// topic, never a scalable one.
@@ -44,7 +44,7 @@ pub(crate) fn default_topic(topic: &TopicName, subscription: &str, suffix: &str)
     format!("{}-{subscription}-{suffix}", topic.base().ordinary())
 }
 
-impl DeadLetters {
+impl DeadLetterPublisher {
     pub(crate) fn new(client: &Client, subscription: &str, policy: DeadLetterPolicy) -> Self {
         Self {
             client: client.clone(),
@@ -84,7 +84,7 @@ impl DeadLetters {
                 None => builder,
             }
         };
-        let opened = match Encoded::like(&self.client, message).await {
+        let opened = match PreEncodedSchema::like(&self.client, message).await {
             Ok(schema) => builder().schema(schema).build().await,
             Err(error) => Err(error),
         };
@@ -97,7 +97,12 @@ impl DeadLetters {
         }
     }
 
-    async fn send(&self, topic: String, message: &ReceivedMessage, letter: Letter) -> Result<()> {
+    async fn send(
+        &self,
+        topic: String,
+        message: &ReceivedMessage,
+        letter: MessageWithRawStrings,
+    ) -> Result<()> {
         let source = TopicName::of_source(&message.topic)?.base();
         let key = (topic, version_of(message).map(|version| (source, version)));
         let receipt = {
@@ -124,7 +129,7 @@ impl DeadLetters {
         message: &ReceivedMessage,
         reconsumed: Option<u32>,
         delay: Option<Duration>,
-    ) -> Letter {
+    ) -> MessageWithRawStrings {
         let millis = delay.map(|d| u64::try_from(d.as_millis()).unwrap_or(u64::MAX));
         let properties = origin_properties(message, &self.subscription, reconsumed, millis);
         let mut letter = copy_of(message, properties);
@@ -163,12 +168,12 @@ impl DeadLetters {
 }
 
 /// The sink through which per-partition consumers publish their dead letters.
-pub(crate) struct GivingUp(pub(crate) Arc<DeadLetters>);
+pub(crate) struct PublishingDeadLetterSink(pub(crate) Arc<DeadLetterPublisher>);
 
-impl DeadLetterSink for GivingUp {
+impl DeadLetterSink for PublishingDeadLetterSink {
     /// Publishes and then acknowledges the messages in a background task. They stay unacknowledged
     /// until then, so the broker's limit on unacknowledged messages bounds this work.
-    fn give_up(&self, part: &Arc<Part>, messages: Vec<ReceivedMessage>) {
+    fn give_up(&self, part: &Arc<PartitionConsumer>, messages: Vec<ReceivedMessage>) {
         let (letters, part) = (Arc::clone(&self.0), Arc::downgrade(part));
         let runtime = letters.client.shared().runtime.clone();
         runtime.spawn(as_client_task(async move {

@@ -40,29 +40,29 @@ pub(crate) trait ConsumerSink: Send + Sync {
 }
 
 /// An update from a topic list watcher, or the error that ended it.
-pub(crate) type Watched = Result<TopicsChanged>;
+pub(crate) type TopicWatchUpdate = Result<TopicsChanged>;
 
 /// The client's state machine, and the recipients of its events.
-pub(crate) struct Inner {
+pub(crate) struct LockedClientState {
     pub(crate) machine: Machine<SendTicket>,
     pub(crate) calls: FxHashMap<CallKey, oneshot::Sender<Result<Answer>>>,
     pub(crate) producers: FxHashMap<ProducerKey, watch::Sender<ProducerState>>,
     pub(crate) flushes: FxHashMap<(ProducerKey, u64), oneshot::Sender<()>>,
     pub(crate) consumers: FxHashMap<ConsumerKey, Arc<dyn ConsumerSink>>,
-    pub(crate) watches: FxHashMap<WatchKey, mpsc::Sender<Watched>>,
-    conns: FxHashMap<ConnKey, Arc<net::Wakers>>,
+    pub(crate) watches: FxHashMap<WatchKey, mpsc::Sender<TopicWatchUpdate>>,
+    conns: FxHashMap<ConnKey, Arc<net::ConnectionTaskSignals>>,
     /// The queue of the callback task. It is filled under the lock, which preserves the state
     /// machine's order. Queued sends keep their memory reservations, so the memory limit bounds it.
-    callbacks: mpsc::UnboundedSender<Completion>,
+    callbacks: mpsc::UnboundedSender<SendOrFlushCompletion>,
 }
 
 /// Completed sends, or a completed flush, whose callers must be notified.
-enum Completion {
+enum SendOrFlushCompletion {
     Sends(SendsDone<SendTicket>),
     Flush(oneshot::Sender<()>),
 }
 
-impl Completion {
+impl SendOrFlushCompletion {
     /// Returns whether the completion must run on the callback task, because it has callbacks or
     /// must follow earlier callbacks.
     fn is_ordered(&self) -> bool {
@@ -84,31 +84,31 @@ impl Completion {
 }
 
 /// An action to perform after the state machine's lock is released.
-enum Action {
-    Finish(Completion),
+enum ClientDriverAction {
+    Finish(SendOrFlushCompletion),
     /// Drop completed sends because the callback task has exited. A callback may own a producer, so
     /// it must not be dropped under the lock.
     Discard(SendsDone<SendTicket>),
-    Transmit(Arc<net::Wakers>),
-    Connect(ConnKey, String, Arc<net::Wakers>),
-    Disconnect(Arc<net::Wakers>, String),
+    Transmit(Arc<net::ConnectionTaskSignals>),
+    Connect(ConnKey, String, Arc<net::ConnectionTaskSignals>),
+    Disconnect(Arc<net::ConnectionTaskSignals>, String),
     Refused,
     Authenticate(ConnKey, Option<Bytes>),
     Answer(oneshot::Sender<Result<Answer>>, Result<Answer>),
     Consumer(Arc<dyn ConsumerSink>, ConsumerEvent),
     ConsumerFailed(Arc<dyn ConsumerSink>, Error),
-    Watch(mpsc::Sender<Watched>, Watched),
+    Watch(mpsc::Sender<TopicWatchUpdate>, TopicWatchUpdate),
 }
 
 /// The state shared by all handles and tasks of one client.
-pub(crate) struct Shared {
-    inner: Mutex<Inner>,
+pub(crate) struct ClientDriver {
+    inner: Mutex<LockedClientState>,
     start: Instant,
     pub(crate) memory: MemoryLimit,
     pub(crate) runtime: Handle,
     pub(crate) auth: Option<Arc<dyn AuthProvider>>,
     pub(crate) tls: Option<Connector>,
-    pub(crate) provided: Option<net::Provided>,
+    pub(crate) provided: Option<net::ProvidedConnection>,
     pub(crate) connection_timeout: Duration,
     pub(crate) seed: AtomicU64,
     /// The number of transaction coordinators, fetched when the first transaction begins.
@@ -121,23 +121,23 @@ pub(crate) struct Shared {
     closed: AtomicBool,
 }
 
-/// The arguments of [`Shared::start`].
-pub(crate) struct Parts {
+/// The arguments of [`ClientDriver::start`].
+pub(crate) struct ClientDriverParams {
     pub(crate) machine: Machine<SendTicket>,
     pub(crate) memory: MemoryLimit,
     pub(crate) auth: Option<Arc<dyn AuthProvider>>,
     pub(crate) tls: Option<Connector>,
-    pub(crate) provided: Option<net::Provided>,
+    pub(crate) provided: Option<net::ProvidedConnection>,
     pub(crate) connection_timeout: Duration,
     pub(crate) seed: u64,
 }
 
-impl Shared {
+impl ClientDriver {
     /// Starts the client's tasks on this runtime.
-    pub(crate) fn start(runtime: Handle, parts: Parts) -> Arc<Self> {
-        let (callbacks, mut ended) = mpsc::unbounded_channel::<Completion>();
+    pub(crate) fn start(runtime: Handle, parts: ClientDriverParams) -> Arc<Self> {
+        let (callbacks, mut ended) = mpsc::unbounded_channel::<SendOrFlushCompletion>();
         let shared = Arc::new(Self {
-            inner: Mutex::new(Inner {
+            inner: Mutex::new(LockedClientState {
                 machine: parts.machine,
                 calls: FxHashMap::default(),
                 producers: FxHashMap::default(),
@@ -161,7 +161,7 @@ impl Shared {
             sweep: AtomicBool::new(false),
             closed: AtomicBool::new(false),
         });
-        runtime.spawn(keep_time(EndOfTime(Arc::clone(&shared))));
+        runtime.spawn(keep_time(RuntimeShutdownGuard(Arc::clone(&shared))));
         runtime.spawn(async move {
             while let Some(completion) = ended.recv().await {
                 client_task(|| completion.finish());
@@ -177,14 +177,17 @@ impl Shared {
 
     /// Runs `run` with the state machine locked, then performs the resulting actions after
     /// unlocking.
-    pub(crate) fn with<R>(self: &Arc<Self>, run: impl FnOnce(&mut Inner, Nanos) -> R) -> R {
+    pub(crate) fn with<R>(
+        self: &Arc<Self>,
+        run: impl FnOnce(&mut LockedClientState, Nanos) -> R,
+    ) -> R {
         let mut actions = Vec::new();
         let (result, due) = {
             let mut inner = self.lock();
             let now = self.now();
             let result = run(&mut inner, now);
             if std::mem::take(&mut inner.machine.is_refused) {
-                actions.push(Action::Refused);
+                actions.push(ClientDriverAction::Refused);
             }
             inner.collect(&mut actions);
             (result, inner.machine.poll_timeout())
@@ -255,7 +258,7 @@ impl Shared {
 
     /// Locks the state machine, ignoring poisoning. Continuing after a panic is preferred to
     /// failing every later call.
-    fn lock(&self) -> MutexGuard<'_, Inner> {
+    fn lock(&self) -> MutexGuard<'_, LockedClientState> {
         self.inner.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -267,32 +270,34 @@ impl Shared {
         }
     }
 
-    fn carry_out(self: &Arc<Self>, actions: Vec<Action>) {
+    fn carry_out(self: &Arc<Self>, actions: Vec<ClientDriverAction>) {
         for action in actions {
             match action {
-                Action::Finish(completion) => completion.finish(),
-                Action::Discard(done) => done
+                ClientDriverAction::Finish(completion) => completion.finish(),
+                ClientDriverAction::Discard(done) => done
                     .each()
                     .filter(|(ticket, _)| !ticket.has_callback())
                     .for_each(|(ticket, result)| ticket.finish(result)),
-                Action::Transmit(wakers) => wakers.output.notify_one(),
-                Action::Connect(conn, url, wakers) => {
+                ClientDriverAction::Transmit(wakers) => wakers.output.notify_one(),
+                ClientDriverAction::Connect(conn, url, wakers) => {
                     let shared = Arc::clone(self);
                     self.runtime.spawn(net::run(shared, conn, url, wakers));
                 }
-                Action::Disconnect(wakers, why) => {
+                ClientDriverAction::Disconnect(wakers, why) => {
                     tracing::debug!(%why, "connection closed");
                     wakers.close();
                 }
-                Action::Refused => self.auth.iter().for_each(|it| it.refused()),
-                Action::Authenticate(conn, challenge) => self.authenticate(conn, challenge),
+                ClientDriverAction::Refused => self.auth.iter().for_each(|it| it.refused()),
+                ClientDriverAction::Authenticate(conn, challenge) => {
+                    self.authenticate(conn, challenge)
+                }
                 // The caller may have stopped waiting, so a send error is ignored.
-                Action::Answer(sender, result) => drop(sender.send(result)),
-                Action::Consumer(sink, event) => sink.event(event),
-                Action::ConsumerFailed(sink, error) => sink.failed(error),
+                ClientDriverAction::Answer(sender, result) => drop(sender.send(result)),
+                ClientDriverAction::Consumer(sink, event) => sink.event(event),
+                ClientDriverAction::ConsumerFailed(sink, error) => sink.failed(error),
                 // If the channel is full, drop the update. The periodic poll of the topic list
                 // finds the change.
-                Action::Watch(sender, what) => drop(sender.try_send(what)),
+                ClientDriverAction::Watch(sender, what) => drop(sender.try_send(what)),
             }
         }
     }
@@ -318,30 +323,34 @@ impl Shared {
     }
 }
 
-impl fmt::Debug for Shared {
+impl fmt::Debug for ClientDriver {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Client").finish_non_exhaustive()
     }
 }
 
-impl Inner {
+impl LockedClientState {
     /// Drains the state machine's events and converts each into an action for its recipient.
-    fn collect(&mut self, actions: &mut Vec<Action>) {
+    fn collect(&mut self, actions: &mut Vec<ClientDriverAction>) {
         while let Some(event) = self.machine.poll_event() {
             let action = match event {
-                Event::Sends(done) => self.complete(Completion::Sends(done)),
-                Event::Transmit { conn } => self.conns.get(&conn).cloned().map(Action::Transmit),
+                Event::Sends(done) => self.complete(SendOrFlushCompletion::Sends(done)),
+                Event::Transmit { conn } => self
+                    .conns
+                    .get(&conn)
+                    .cloned()
+                    .map(ClientDriverAction::Transmit),
                 Event::Connect { conn, url } => {
-                    let wakers = Arc::new(net::Wakers::default());
+                    let wakers = Arc::new(net::ConnectionTaskSignals::default());
                     self.conns.insert(conn, Arc::clone(&wakers));
-                    Some(Action::Connect(conn, url, wakers))
+                    Some(ClientDriverAction::Connect(conn, url, wakers))
                 }
                 Event::Disconnect { conn, why } => self
                     .conns
                     .remove(&conn)
-                    .map(|wakers| Action::Disconnect(wakers, why)),
+                    .map(|wakers| ClientDriverAction::Disconnect(wakers, why)),
                 Event::Authenticate { conn, challenge } => {
-                    Some(Action::Authenticate(conn, challenge))
+                    Some(ClientDriverAction::Authenticate(conn, challenge))
                 }
                 Event::ProducerOpened {
                     producer,
@@ -372,32 +381,32 @@ impl Inner {
                     None
                 }
                 Event::Flushed { producer, flush } => (self.flushes.remove(&(producer, flush)))
-                    .and_then(|sender| self.complete(Completion::Flush(sender))),
+                    .and_then(|sender| self.complete(SendOrFlushCompletion::Flush(sender))),
                 Event::Answer { call, result } => self
                     .calls
                     .remove(&call)
-                    .map(|sender| Action::Answer(sender, result)),
+                    .map(|sender| ClientDriverAction::Answer(sender, result)),
                 Event::Consumer { consumer, event } => {
                     let sink = if matches!(event, ConsumerEvent::Closed) {
                         self.consumers.remove(&consumer)
                     } else {
                         self.consumers.get(&consumer).cloned()
                     };
-                    sink.map(|sink| Action::Consumer(sink, event))
+                    sink.map(|sink| ClientDriverAction::Consumer(sink, event))
                 }
                 Event::ConsumerFailed { consumer, error } => self
                     .consumers
                     .remove(&consumer)
-                    .map(|sink| Action::ConsumerFailed(sink, error)),
+                    .map(|sink| ClientDriverAction::ConsumerFailed(sink, error)),
                 Event::Topics { watch, change } => self
                     .watches
                     .get(&watch)
                     .cloned()
-                    .map(|sender| Action::Watch(sender, Ok(change))),
+                    .map(|sender| ClientDriverAction::Watch(sender, Ok(change))),
                 Event::WatchFailed { watch, error } => self
                     .watches
                     .remove(&watch)
-                    .map(|sender| Action::Watch(sender, Err(error))),
+                    .map(|sender| ClientDriverAction::Watch(sender, Err(error))),
             };
             actions.extend(action);
         }
@@ -405,13 +414,13 @@ impl Inner {
 
     /// Queues a completion for the callback task, or returns the action to perform after the lock
     /// is released.
-    fn complete(&self, completion: Completion) -> Option<Action> {
+    fn complete(&self, completion: SendOrFlushCompletion) -> Option<ClientDriverAction> {
         if !completion.is_ordered() {
-            return Some(Action::Finish(completion));
+            return Some(ClientDriverAction::Finish(completion));
         }
         Some(match self.callbacks.send(completion).err()?.0 {
-            Completion::Sends(done) => Action::Discard(done),
-            flush @ Completion::Flush(_) => Action::Finish(flush),
+            SendOrFlushCompletion::Sends(done) => ClientDriverAction::Discard(done),
+            flush @ SendOrFlushCompletion::Flush(_) => ClientDriverAction::Finish(flush),
         })
     }
 
@@ -423,16 +432,16 @@ impl Inner {
 
 /// Closes the client when its runtime shuts down. Otherwise callers on other threads would wait
 /// forever for a client that nothing drives.
-struct EndOfTime(Arc<Shared>);
+struct RuntimeShutdownGuard(Arc<ClientDriver>);
 
-impl Drop for EndOfTime {
+impl Drop for RuntimeShutdownGuard {
     fn drop(&mut self) {
         self.0.close();
     }
 }
 
 /// The timer task, which calls the state machine when its next deadline is reached.
-async fn keep_time(end: EndOfTime) {
+async fn keep_time(end: RuntimeShutdownGuard) {
     let shared = &end.0;
     while !shared.is_closed() {
         let due = shared.armed.load(Ordering::Acquire);

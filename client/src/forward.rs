@@ -2,13 +2,13 @@
 
 use bytes::Bytes;
 
-use crate::message::{Letter, key_of};
+use crate::message::{MessageWithRawStrings, key_of};
 use crate::{Client, OutgoingMessage, ReceivedMessage, Result, Schema, SchemaInfo};
 
 /// A pass-through schema for payloads that are already encoded.
-pub(crate) struct Encoded(pub(crate) Option<SchemaInfo>);
+pub(crate) struct PreEncodedSchema(pub(crate) Option<SchemaInfo>);
 
-impl Encoded {
+impl PreEncodedSchema {
     /// Fetches the schema that `message` was written with, if it has a schema version.
     pub(crate) async fn like(client: &Client, message: &ReceivedMessage) -> Result<Self> {
         let Some(version) = version_of(message) else {
@@ -19,7 +19,7 @@ impl Encoded {
     }
 }
 
-impl Schema for Encoded {
+impl Schema for PreEncodedSchema {
     type Value = Bytes;
 
     fn info(&self) -> Option<SchemaInfo> {
@@ -43,7 +43,10 @@ pub(crate) fn version_of(message: &ReceivedMessage) -> Option<Bytes> {
 
 /// Copies a message, replacing its properties. A non-UTF-8 property keeps its original bytes if it
 /// stays at the same index.
-pub(crate) fn copy_of(message: &ReceivedMessage, properties: Vec<vela_proto::KeyValue>) -> Letter {
+pub(crate) fn copy_of(
+    message: &ReceivedMessage,
+    properties: Vec<vela_proto::KeyValue>,
+) -> MessageWithRawStrings {
     let pairs = properties.into_iter().map(|pair| (pair.key, pair.value));
     let outgoing = OutgoingMessage {
         payload: message.payload.clone(),
@@ -55,7 +58,7 @@ pub(crate) fn copy_of(message: &ReceivedMessage, properties: Vec<vela_proto::Key
         ..OutgoingMessage::default()
     };
     match message.strings() {
-        Some(strings) => Letter::new(outgoing, strings),
+        Some(strings) => MessageWithRawStrings::new(outgoing, strings),
         None => outgoing.into(),
     }
 }

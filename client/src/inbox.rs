@@ -11,13 +11,13 @@ use std::task::{Context, Poll, Waker};
 
 use crate::core::consumer::ReceivedMessage;
 use crate::error::{Error, Result};
-use crate::part::Part;
+use crate::part::PartitionConsumer;
 
 #[derive(Default)]
-struct State {
+struct ConsumerInboxState {
     /// The per-partition consumers that have messages, each listed once, in the order in which they
     /// are served.
-    ready: VecDeque<Arc<Part>>,
+    ready: VecDeque<Arc<PartitionConsumer>>,
     /// Messages that were put back while their schema was being fetched.
     stash: VecDeque<ReceivedMessage>,
     /// The wakers of the tasks that wait for a message.
@@ -27,16 +27,16 @@ struct State {
 }
 
 #[derive(Default)]
-pub(crate) struct Inbox {
-    state: Mutex<State>,
+pub(crate) struct ConsumerInbox {
+    state: Mutex<ConsumerInboxState>,
 }
 
-impl Inbox {
-    fn lock(&self) -> MutexGuard<'_, State> {
+impl ConsumerInbox {
+    fn lock(&self) -> MutexGuard<'_, ConsumerInboxState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn wake(mut state: MutexGuard<'_, State>) {
+    fn wake(mut state: MutexGuard<'_, ConsumerInboxState>) {
         let wakers = std::mem::take(&mut state.wakers);
         drop(state);
         for waker in wakers {
@@ -45,7 +45,7 @@ impl Inbox {
     }
 
     /// Marks a per-partition consumer as having messages, and wakes the waiting receivers.
-    pub(crate) fn ready(&self, part: &Arc<Part>) {
+    pub(crate) fn ready(&self, part: &Arc<PartitionConsumer>) {
         if !part.listed.swap(true, Ordering::AcqRel) {
             let mut state = self.lock();
             state.ready.push_back(Arc::clone(part));

@@ -114,19 +114,19 @@ pub struct Outgoing<T> {
 }
 
 /// An encoded outgoing message, plus its raw strings if any is not valid UTF-8.
-pub(crate) struct Letter {
+pub(crate) struct MessageWithRawStrings {
     pub(crate) message: OutgoingMessage,
     pub(crate) strings: Option<Box<Strings>>,
 }
 
-impl From<OutgoingMessage> for Letter {
+impl From<OutgoingMessage> for MessageWithRawStrings {
     fn from(message: OutgoingMessage) -> Self {
         let strings = None;
         Self { message, strings }
     }
 }
 
-impl Letter {
+impl MessageWithRawStrings {
     /// Pairs a message with the raw bytes of its key and properties. Where the message's text no longer matches `strings`, the text takes
     /// precedence.
     pub(crate) fn new(message: OutgoingMessage, strings: &Strings) -> Self {
@@ -288,7 +288,7 @@ impl<T> Outgoing<T> {
         self.replicate_to(["__local__"])
     }
 
-    pub(crate) fn into_letter<S>(mut self, schema: &S) -> Result<Letter>
+    pub(crate) fn into_letter<S>(mut self, schema: &S) -> Result<MessageWithRawStrings>
     where
         S: Schema<Value = T> + ?Sized,
     {
@@ -297,7 +297,7 @@ impl<T> Outgoing<T> {
         if strings == Strings::default() {
             return Ok(message.into());
         }
-        Ok(Letter::new(message, &strings))
+        Ok(MessageWithRawStrings::new(message, &strings))
     }
 
     /// Encodes the value with `schema`. This runs on the sender's task, so the sender bears the cost and is charged the encoded size.
@@ -322,10 +322,10 @@ impl<T> From<T> for Outgoing<T> {
 
 /// A received message with a value of type `T`, which is decoded on first access. Clones share the message.
 pub struct Message<T> {
-    inner: Arc<Inner<T>>,
+    inner: Arc<LazilyDecodedMessage<T>>,
 }
 
-struct Inner<T> {
+struct LazilyDecodedMessage<T> {
     message: ReceivedMessage,
     schema: Arc<dyn Schema<Value = T>>,
     value: OnceLock<Result<T>>,
@@ -345,7 +345,7 @@ impl<T: 'static> Message<T> {
     pub fn new(message: ReceivedMessage, schema: Arc<dyn Schema<Value = T>>) -> Self {
         let value = OnceLock::new();
         Self {
-            inner: Arc::new(Inner {
+            inner: Arc::new(LazilyDecodedMessage {
                 message,
                 schema,
                 value,

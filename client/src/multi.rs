@@ -7,26 +7,26 @@ use std::time::Duration;
 
 use crate::client::Client;
 use crate::core::consumer::{ConsumerConfig, ReceivedMessage};
-use crate::core::layout::{MANAGED, Segment};
+use crate::core::layout::{MANAGED, ScalableTopicSegment};
 use crate::error::{Error, Result};
 use crate::id::{MessageId, StartPosition};
-use crate::inbox::Inbox;
-use crate::part::{DeadLetterSink, Part};
+use crate::inbox::ConsumerInbox;
+use crate::part::{DeadLetterSink, PartitionConsumer};
 use crate::topic::TopicName;
 
 /// Minimum interval between two polls for new partitions or topics.
 pub(crate) const SHORTEST_PERIOD: Duration = Duration::from_millis(10);
 
 /// A consumer's internal per-topic or per-partition consumers, keyed by name.
-pub(crate) struct Parts {
+pub(crate) struct PartitionConsumerSet {
     client: Client,
     /// The settings shared by all internal consumers.
     config: ConsumerConfig,
     /// Maximum total number of messages in all receiver queues.
     max_total_queue: u32,
-    inbox: Arc<Inbox>,
+    inbox: Arc<ConsumerInbox>,
     dead_letters: Option<Arc<dyn DeadLetterSink>>,
-    parts: RwLock<BTreeMap<Arc<str>, Arc<Part>>>,
+    parts: RwLock<BTreeMap<Arc<str>, Arc<PartitionConsumer>>>,
     /// The subscribed topics by name, each with its number of partitions.
     topics: RwLock<BTreeMap<String, u32>>,
     /// Whether the failure of one internal consumer ends the whole consumer.
@@ -38,7 +38,7 @@ pub(crate) struct Parts {
     has_scalable: AtomicBool,
 }
 
-impl Parts {
+impl PartitionConsumerSet {
     pub(crate) fn new(
         client: &Client,
         config: ConsumerConfig,
@@ -61,7 +61,7 @@ impl Parts {
         }
     }
 
-    pub(crate) fn inbox(&self) -> &Arc<Inbox> {
+    pub(crate) fn inbox(&self) -> &Arc<ConsumerInbox> {
         &self.inbox
     }
 
@@ -69,7 +69,7 @@ impl Parts {
         &self.config
     }
 
-    pub(crate) fn all(&self) -> Vec<Arc<Part>> {
+    pub(crate) fn all(&self) -> Vec<Arc<PartitionConsumer>> {
         let parts = self.parts.read().unwrap_or_else(PoisonError::into_inner);
         parts.values().cloned().collect()
     }
@@ -126,7 +126,7 @@ impl Parts {
                 // at the earliest message.
                 config.start = StartPosition::Earliest;
             }
-            let part = Part::open(
+            let part = PartitionConsumer::open(
                 &self.client,
                 config,
                 &self.inbox,
@@ -180,9 +180,9 @@ impl Parts {
     /// end the whole consumer.
     pub(crate) fn add_segments(
         &self,
-        segments: &[&Segment],
+        segments: &[&ScalableTopicSegment],
         later: bool,
-    ) -> Result<Vec<Arc<Part>>> {
+    ) -> Result<Vec<Arc<PartitionConsumer>>> {
         // Open them under the lock, so that a concurrent acknowledgment, pause or close sees every
         // open part.
         let mut parts = self.parts.write().unwrap_or_else(PoisonError::into_inner);
@@ -201,7 +201,7 @@ impl Parts {
                 config.properties.push(vela_proto::KeyValue { key, value });
             }
             let letters = self.dead_letters.clone();
-            let part = Part::open(&self.client, config, &self.inbox, false, letters)?;
+            let part = PartitionConsumer::open(&self.client, config, &self.inbox, false, letters)?;
             parts.insert(Arc::clone(&part.topic), Arc::clone(&part));
             opened.push(part);
         }
@@ -243,7 +243,7 @@ impl Parts {
 
     /// Removes and closes all internal consumers of a topic.
     pub(crate) fn remove(&self, topic: &TopicName) {
-        let gone: Vec<Arc<Part>> = {
+        let gone: Vec<Arc<PartitionConsumer>> = {
             let mut parts = self.parts.write().unwrap_or_else(PoisonError::into_inner);
             let base = |part: &str| TopicName::parse(part).map(|name| name.base());
             let names: Vec<Arc<str>> = parts
@@ -278,7 +278,7 @@ impl Parts {
     }
 
     /// Returns the internal consumer that delivered a message.
-    pub(crate) fn of(&self, id: &MessageId, topic: Option<&str>) -> Result<Arc<Part>> {
+    pub(crate) fn of(&self, id: &MessageId, topic: Option<&str>) -> Result<Arc<PartitionConsumer>> {
         let parts = self.parts.read().unwrap_or_else(PoisonError::into_inner);
         if let Some(topic) = topic {
             return parts.get(topic).cloned().ok_or_else(|| Error::Config {
@@ -318,7 +318,10 @@ impl Parts {
 }
 
 /// Spawns a task that polls for new partitions every `period`, until the consumer is dropped.
-pub(crate) fn watch_partitions(parts: &Arc<Parts>, period: Duration) -> tokio::task::AbortHandle {
+pub(crate) fn watch_partitions(
+    parts: &Arc<PartitionConsumerSet>,
+    period: Duration,
+) -> tokio::task::AbortHandle {
     let watched = Arc::downgrade(parts);
     let task = async move {
         loop {

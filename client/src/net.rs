@@ -12,7 +12,7 @@ use tokio::sync::Notify;
 use vela_codec::{Cumulation, FrameDecoder, Sizes};
 
 use crate::core::ConnKey;
-use crate::driver::Shared;
+use crate::driver::ClientDriver;
 use crate::error::{Error, Result};
 
 /// Number of bytes collected for one write. The last buffer may exceed this limit.
@@ -28,11 +28,12 @@ const MAX_FRAME: usize = 256 * 1024 * 1024;
 /// frame size, they exceed [`MAX_FRAME`].
 const TLS_ALERT: [u8; 2] = [0x15, 0x03];
 
-pub(crate) type Reader = Box<dyn AsyncRead + Send + Unpin>;
-pub(crate) type Writer = Box<dyn AsyncWrite + Send + Unpin>;
+pub(crate) type BoxedReadHalf = Box<dyn AsyncRead + Send + Unpin>;
+pub(crate) type BoxedWriteHalf = Box<dyn AsyncWrite + Send + Unpin>;
 
 /// A future that opens a stream to a broker and yields its read half and write half.
-pub type StreamFuture<'a> = Pin<Box<dyn Future<Output = io::Result<(Reader, Writer)>> + Send + 'a>>;
+pub type StreamFuture<'a> =
+    Pin<Box<dyn Future<Output = io::Result<(BoxedReadHalf, BoxedWriteHalf)>> + Send + 'a>>;
 
 /// Provides streams to additional brokers for
 /// [`ClientBuilder::other_brokers`](crate::ClientBuilder::other_brokers).
@@ -45,14 +46,14 @@ pub trait OtherBrokers: Send + Sync {
 }
 
 /// A connection that the application has supplied to the client.
-pub(crate) struct Provided {
-    stream: Mutex<Option<(Reader, Writer)>>,
+pub(crate) struct ProvidedConnection {
+    stream: Mutex<Option<(BoxedReadHalf, BoxedWriteHalf)>>,
     /// The placeholder URL of the supplied stream, and the provider of streams for all other URLs.
     pub(crate) others: Option<(String, Arc<dyn OtherBrokers>)>,
 }
 
-impl Provided {
-    pub(crate) fn new(reader: Reader, writer: Writer) -> Self {
+impl ProvidedConnection {
+    pub(crate) fn new(reader: BoxedReadHalf, writer: BoxedWriteHalf) -> Self {
         Self {
             stream: Mutex::new(Some((reader, writer))),
             others: None,
@@ -65,7 +66,7 @@ impl Provided {
         (url != own).then_some(&**others)
     }
 
-    async fn open(&self, url: &str) -> Result<(Reader, Writer)> {
+    async fn open(&self, url: &str) -> Result<(BoxedReadHalf, BoxedWriteHalf)> {
         if let Some(others) = self.other(url) {
             let opened = others.open(url).await;
             return opened.map_err(|error| Error::Connection(error.to_string()));
@@ -77,14 +78,14 @@ impl Provided {
 
 /// The notifications for a connection's reader and writer tasks.
 #[derive(Default)]
-pub(crate) struct Wakers {
+pub(crate) struct ConnectionTaskSignals {
     /// Signals the writer task that there is output.
     pub(crate) output: Notify,
     ended: Notify,
     closed: AtomicBool,
 }
 
-impl Wakers {
+impl ConnectionTaskSignals {
     /// Stops the connection's reader and writer tasks.
     pub(crate) fn close(&self) {
         self.closed.store(true, Ordering::Release);
@@ -99,7 +100,12 @@ impl Wakers {
 
 /// Runs a connection: connects, reads and writes until it ends, and then reports the loss to the
 /// state machine.
-pub(crate) async fn run(shared: Arc<Shared>, conn: ConnKey, url: String, wakers: Arc<Wakers>) {
+pub(crate) async fn run(
+    shared: Arc<ClientDriver>,
+    conn: ConnKey,
+    url: String,
+    wakers: Arc<ConnectionTaskSignals>,
+) {
     let connecting = tokio::time::timeout(shared.connection_timeout, connect(&shared, &url));
     let mut expects_tls = false;
     let why = match connecting.await {
@@ -144,7 +150,10 @@ pub(crate) async fn run(shared: Arc<Shared>, conn: ConnKey, url: String, wakers:
     }
 }
 
-pub(crate) async fn connect(shared: &Shared, url: &str) -> Result<(Reader, Writer)> {
+pub(crate) async fn connect(
+    shared: &ClientDriver,
+    url: &str,
+) -> Result<(BoxedReadHalf, BoxedWriteHalf)> {
     if let Some(provided) = &shared.provided {
         return provided.open(url).await;
     }
@@ -155,7 +164,11 @@ pub(crate) async fn connect(shared: &Shared, url: &str) -> Result<(Reader, Write
 }
 
 /// Opens a TCP stream to `host:port`, using the client's TLS settings if `secure` is set.
-pub(crate) async fn open(shared: &Shared, address: &str, secure: bool) -> Result<(Reader, Writer)> {
+pub(crate) async fn open(
+    shared: &ClientDriver,
+    address: &str,
+    secure: bool,
+) -> Result<(BoxedReadHalf, BoxedWriteHalf)> {
     let fault = |error: io::Error| Error::Connection(error.to_string());
     let stream = TcpStream::connect(address).await.map_err(fault)?;
     stream.set_nodelay(true).map_err(fault)?;
@@ -171,7 +184,7 @@ pub(crate) async fn open(shared: &Shared, address: &str, secure: bool) -> Result
     Ok((Box::new(reader), Box::new(writer)))
 }
 
-async fn read(shared: &Arc<Shared>, conn: ConnKey, mut reader: Reader) -> Result<()> {
+async fn read(shared: &Arc<ClientDriver>, conn: ConnKey, mut reader: BoxedReadHalf) -> Result<()> {
     let fault = |error: io::Error| Error::Connection(error.to_string());
     let mut decoder = FrameDecoder::new(MAX_FRAME);
     let mut cumulation = Cumulation::new(Sizes::default(), None);
@@ -220,7 +233,12 @@ async fn read(shared: &Arc<Shared>, conn: ConnKey, mut reader: Reader) -> Result
     }
 }
 
-async fn write(shared: Arc<Shared>, conn: ConnKey, mut writer: Writer, wakers: Arc<Wakers>) {
+async fn write(
+    shared: Arc<ClientDriver>,
+    conn: ConnKey,
+    mut writer: BoxedWriteHalf,
+    wakers: Arc<ConnectionTaskSignals>,
+) {
     let mut pieces = Vec::new();
     while !wakers.is_closed() {
         let some = shared.with(|inner, _| inner.machine.transmit(conn, WRITE_BYTES, &mut pieces));
@@ -244,13 +262,13 @@ async fn write(shared: Arc<Shared>, conn: ConnKey, mut writer: Writer, wakers: A
 }
 
 /// Waits until the connection is closed, ignoring notifications of new output.
-async fn closed(wakers: &Wakers) {
+async fn closed(wakers: &ConnectionTaskSignals) {
     while !wakers.is_closed() {
         wakers.output.notified().await;
     }
 }
 
-async fn write_all(writer: &mut Writer, pieces: &mut [Bytes]) -> io::Result<()> {
+async fn write_all(writer: &mut BoxedWriteHalf, pieces: &mut [Bytes]) -> io::Result<()> {
     let mut first = 0;
     while first < pieces.len() {
         let rest = pieces.get(first..).unwrap_or_default();

@@ -14,11 +14,11 @@ use crate::core::{ConsumerKey, ConsumerWire, Nanos};
 use crate::driver::ConsumerSink;
 use crate::error::{Error, Result};
 use crate::id::MessageId;
-use crate::inbox::Inbox;
+use crate::inbox::ConsumerInbox;
 
 /// The lifecycle state of a single-partition consumer.
 #[derive(Debug, Clone)]
-pub(crate) enum PartState {
+pub(crate) enum PartitionConsumerState {
     Opening,
     Open,
     Ended(Error),
@@ -26,34 +26,34 @@ pub(crate) enum PartState {
 
 /// Receives the messages that a consumer hands over for the dead-letter topic.
 pub(crate) trait DeadLetterSink: Send + Sync {
-    fn give_up(&self, part: &Arc<Part>, messages: Vec<ReceivedMessage>);
+    fn give_up(&self, part: &Arc<PartitionConsumer>, messages: Vec<ReceivedMessage>);
 }
 
-type Answers = HashMap<Call, oneshot::Sender<Result<ConsumerAnswer>>>;
+type PendingConsumerCalls = HashMap<Call, oneshot::Sender<Result<ConsumerAnswer>>>;
 
 /// A consumer of one topic or partition.
-pub(crate) struct Part {
+pub(crate) struct PartitionConsumer {
     client: Client,
     key: OnceLock<ConsumerKey>,
     pub(crate) topic: Arc<str>,
     /// Whether this consumer is in its inbox's list of consumers that have messages.
     pub(crate) listed: AtomicBool,
-    inbox: Arc<Inbox>,
+    inbox: Arc<ConsumerInbox>,
     /// Whether this consumer's failure ends the whole multi-topic consumer.
     essential: bool,
-    state: watch::Sender<PartState>,
+    state: watch::Sender<PartitionConsumerState>,
     active: AtomicBool,
     end_of_topic: AtomicBool,
-    answers: Mutex<Answers>,
+    answers: Mutex<PendingConsumerCalls>,
     next_call: AtomicU64,
     dead_letters: Option<Arc<dyn DeadLetterSink>>,
 }
 
 /// Forwards the state machine's events to a single-partition consumer. The reference is weak, so it
 /// does not keep that consumer alive.
-struct Sink(Weak<Part>);
+struct PartitionConsumerSink(Weak<PartitionConsumer>);
 
-impl ConsumerSink for Sink {
+impl ConsumerSink for PartitionConsumerSink {
     fn event(&self, event: ConsumerEvent) {
         if let Some(part) = self.0.upgrade() {
             part.event(event);
@@ -67,12 +67,12 @@ impl ConsumerSink for Sink {
     }
 }
 
-impl Part {
+impl PartitionConsumer {
     /// Opens a consumer in the state machine. [`ready`](Self::ready) waits until it is subscribed.
     pub(crate) fn open(
         client: &Client,
         config: ConsumerConfig,
-        inbox: &Arc<Inbox>,
+        inbox: &Arc<ConsumerInbox>,
         essential: bool,
         dead_letters: Option<Arc<dyn DeadLetterSink>>,
     ) -> Result<Arc<Self>> {
@@ -84,14 +84,14 @@ impl Part {
             listed: AtomicBool::new(false),
             inbox: Arc::clone(inbox),
             essential,
-            state: watch::Sender::new(PartState::Opening),
+            state: watch::Sender::new(PartitionConsumerState::Opening),
             active: AtomicBool::new(false),
             end_of_topic: AtomicBool::new(false),
             answers: Mutex::new(HashMap::new()),
             next_call: AtomicU64::new(0),
             dead_letters,
         });
-        let sink: Arc<dyn ConsumerSink> = Arc::new(Sink(Arc::downgrade(&part)));
+        let sink: Arc<dyn ConsumerSink> = Arc::new(PartitionConsumerSink(Arc::downgrade(&part)));
         shared.with(|inner, now| {
             if shared.is_closed() {
                 return;
@@ -111,9 +111,9 @@ impl Part {
         match event {
             ConsumerEvent::Subscribed { .. } => {
                 self.state.send_if_modified(|state| {
-                    let opening = matches!(state, PartState::Opening);
+                    let opening = matches!(state, PartitionConsumerState::Opening);
                     if opening {
-                        *state = PartState::Open;
+                        *state = PartitionConsumerState::Open;
                     }
                     opening
                 });
@@ -143,7 +143,8 @@ impl Part {
     }
 
     fn end(&self, error: Error) {
-        self.state.send_replace(PartState::Ended(error.clone()));
+        self.state
+            .send_replace(PartitionConsumerState::Ended(error.clone()));
         let waiting = std::mem::take(&mut *self.lock_answers());
         for (_, answer) in waiting {
             let _ = answer.send(Err(error.clone()));
@@ -153,7 +154,7 @@ impl Part {
         }
     }
 
-    fn lock_answers(&self) -> std::sync::MutexGuard<'_, Answers> {
+    fn lock_answers(&self) -> std::sync::MutexGuard<'_, PendingConsumerCalls> {
         self.answers.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -161,10 +162,10 @@ impl Part {
     pub(crate) async fn ready(&self) -> Result<()> {
         let mut state = self.state.subscribe();
         let known = state
-            .wait_for(|state| !matches!(state, PartState::Opening))
+            .wait_for(|state| !matches!(state, PartitionConsumerState::Opening))
             .await;
         match known.as_deref() {
-            Ok(PartState::Ended(error)) => Err(error.clone()),
+            Ok(PartitionConsumerState::Ended(error)) => Err(error.clone()),
             Ok(_) => Ok(()),
             Err(_) => Err(Error::Closed("the client")),
         }
@@ -173,7 +174,7 @@ impl Part {
     /// Returns the reason why the consumer has ended, if it has.
     pub(crate) fn ended(&self) -> Option<Error> {
         match &*self.state.borrow() {
-            PartState::Ended(error) => Some(error.clone()),
+            PartitionConsumerState::Ended(error) => Some(error.clone()),
             _ => None,
         }
     }
@@ -264,7 +265,7 @@ impl Part {
     }
 }
 
-impl Drop for Part {
+impl Drop for PartitionConsumer {
     fn drop(&mut self) {
         // Close the consumer without waiting for the response.
         self.with(|consumer, now, wire| consumer.close(now, Call::MAX, wire));

@@ -13,8 +13,8 @@ use crate::client::Client;
 use crate::core::{ProducerConfig, Refused};
 use crate::error::{Error, Result};
 use crate::message::OutgoingMessage;
-use crate::producer::Opened;
-use crate::producer_builder::Settings;
+use crate::producer::SingleProducerHandle;
+use crate::producer_builder::ProducerBuilderSettings;
 use crate::routing::Router;
 use crate::send::SendTicket;
 use crate::topic::TopicName;
@@ -23,25 +23,25 @@ use crate::topic::TopicName;
 /// partition.
 const ATTEMPTS: usize = 3;
 
-struct Inner {
+struct PartitionedProducerState {
     client: Client,
     topic: TopicName,
-    settings: Settings,
+    settings: ProducerBuilderSettings,
     /// The producer of each partition. `None` if it has not been started yet or has failed.
-    partitions: RwLock<Vec<Option<Arc<Opened>>>>,
+    partitions: RwLock<Vec<Option<Arc<SingleProducerHandle>>>>,
     router: Mutex<Router>,
 }
 
-pub(crate) struct Partitioned {
-    inner: Arc<Inner>,
+pub(crate) struct PartitionedProducer {
+    inner: Arc<PartitionedProducerState>,
     updates: Option<AbortHandle>,
 }
 
-impl Partitioned {
+impl PartitionedProducer {
     pub(crate) fn new(
         client: &Client,
         topic: &TopicName,
-        settings: Settings,
+        settings: ProducerBuilderSettings,
         partitions: u32,
     ) -> Result<Self> {
         let delay = settings.config.batching.map(|b| b.max_publish_delay);
@@ -49,7 +49,7 @@ impl Partitioned {
         let seed = (client.shared().draw() & u64::from(u32::MAX)) as u32;
         let router = Router::new(settings.routing.clone(), settings.hashing, delay, seed);
         let interval = settings.auto_update_partitions;
-        let inner = Arc::new(Inner {
+        let inner = Arc::new(PartitionedProducerState {
             client: client.clone(),
             topic: topic.clone(),
             settings,
@@ -101,7 +101,7 @@ impl Partitioned {
     }
 
     /// Returns the producer of a partition, opening a new one if there is none or it has failed.
-    pub(crate) fn producer_of(&self, partition: u32) -> Result<Arc<Opened>> {
+    pub(crate) fn producer_of(&self, partition: u32) -> Result<Arc<SingleProducerHandle>> {
         self.inner.partition(partition)
     }
 
@@ -191,16 +191,16 @@ impl Partitioned {
         u32::try_from(partitions.len()).unwrap_or(u32::MAX)
     }
 
-    pub(crate) fn first(&self) -> Option<Arc<Opened>> {
+    pub(crate) fn first(&self) -> Option<Arc<SingleProducerHandle>> {
         self.opened().into_iter().next()
     }
 
-    pub(crate) fn opened(&self) -> Vec<Arc<Opened>> {
+    pub(crate) fn opened(&self) -> Vec<Arc<SingleProducerHandle>> {
         self.inner.read().iter().flatten().cloned().collect()
     }
 }
 
-impl Drop for Partitioned {
+impl Drop for PartitionedProducer {
     fn drop(&mut self) {
         if let Some(updates) = &self.updates {
             updates.abort();
@@ -208,22 +208,22 @@ impl Drop for Partitioned {
     }
 }
 
-impl Inner {
-    fn read(&self) -> std::sync::RwLockReadGuard<'_, Vec<Option<Arc<Opened>>>> {
+impl PartitionedProducerState {
+    fn read(&self) -> std::sync::RwLockReadGuard<'_, Vec<Option<Arc<SingleProducerHandle>>>> {
         self.partitions
             .read()
             .unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Opens the producer of a partition.
-    fn open(&self, partition: u32) -> Result<Arc<Opened>> {
+    fn open(&self, partition: u32) -> Result<Arc<SingleProducerHandle>> {
         let config = ProducerConfig {
             topic: self.topic.partition(partition).as_str().to_owned(),
             partition: i32::try_from(partition).unwrap_or(-1),
             admitted_upstream: true,
             ..self.settings.config.clone()
         };
-        Opened::new(&self.client, config).map(Arc::new)
+        SingleProducerHandle::new(&self.client, config).map(Arc::new)
     }
 
     /// Extends the list of partitions to `count`, opening their producers unless they start lazily.
@@ -260,7 +260,7 @@ impl Inner {
     }
 
     /// Returns the producer of a partition, opening a new one if there is none or it has failed.
-    fn partition(&self, partition: u32) -> Result<Arc<Opened>> {
+    fn partition(&self, partition: u32) -> Result<Arc<SingleProducerHandle>> {
         let at = partition as usize;
         let there = self.read().get(at).cloned().flatten();
         if let Some(opened) = there
@@ -287,7 +287,7 @@ impl Inner {
     }
 
     /// Removes a failed partition producer, so that the next send opens a new one.
-    fn forget(&self, partition: u32, ended: &Arc<Opened>) {
+    fn forget(&self, partition: u32, ended: &Arc<SingleProducerHandle>) {
         let mut partitions = self
             .partitions
             .write()

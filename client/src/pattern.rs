@@ -13,9 +13,9 @@ use vela_proto::command_get_topics_of_namespace::Mode;
 
 use crate::client::Client;
 use crate::core::{TopicsChanged, WatchKey};
-use crate::driver::Watched;
+use crate::driver::TopicWatchUpdate;
 use crate::error::{Error, Result};
-use crate::multi::{Parts, SHORTEST_PERIOD};
+use crate::multi::{PartitionConsumerSet, SHORTEST_PERIOD};
 use crate::topic::TopicName;
 
 /// The kinds of topics that a pattern consumer subscribes to.
@@ -114,7 +114,7 @@ impl TopicPattern {
 /// Subscribes to newly matching topics, and closes the consumers of topics that no longer exist.
 pub(crate) async fn reconcile(
     client: &Client,
-    parts: &Parts,
+    parts: &PartitionConsumerSet,
     pattern: &TopicPattern,
     later: bool,
 ) -> Result<()> {
@@ -130,7 +130,11 @@ pub(crate) async fn reconcile(
 }
 
 /// Subscribes to each topic, continuing after a failure. Returns the last error.
-async fn add(parts: &Parts, topics: impl Iterator<Item = &String>, later: bool) -> Result<()> {
+async fn add(
+    parts: &PartitionConsumerSet,
+    topics: impl Iterator<Item = &String>,
+    later: bool,
+) -> Result<()> {
     let mut result = Ok(());
     for topic in topics {
         let topic = TopicName::parse(topic)?;
@@ -146,7 +150,7 @@ async fn add(parts: &Parts, topics: impl Iterator<Item = &String>, later: bool) 
 /// dropped.
 pub(crate) fn keep(
     client: &Client,
-    parts: &Arc<Parts>,
+    parts: &Arc<PartitionConsumerSet>,
     pattern: TopicPattern,
     period: Duration,
 ) -> tokio::task::AbortHandle {
@@ -192,7 +196,7 @@ pub(crate) fn keep(
 
 async fn poll(
     client: &Client,
-    watched: &std::sync::Weak<Parts>,
+    watched: &std::sync::Weak<PartitionConsumerSet>,
     pattern: &TopicPattern,
     period: Duration,
 ) {
@@ -213,9 +217,9 @@ async fn poll(
 const MAX_CHANGES: usize = 1_024;
 
 /// Closes the topic list watcher when its task ends.
-struct Watch(Client, WatchKey);
+struct TopicWatchGuard(Client, WatchKey);
 
-impl Drop for Watch {
+impl Drop for TopicWatchGuard {
     fn drop(&mut self) {
         let key = self.1;
         self.0.shared().with(|inner, now| {
@@ -226,7 +230,10 @@ impl Drop for Watch {
 }
 
 /// Starts a topic list watcher. Returns the channel of its updates and a guard that closes it.
-fn watch(client: &Client, pattern: &TopicPattern) -> (mpsc::Receiver<Watched>, Option<Watch>) {
+fn watch(
+    client: &Client,
+    pattern: &TopicPattern,
+) -> (mpsc::Receiver<TopicWatchUpdate>, Option<TopicWatchGuard>) {
     let (sender, changes) = mpsc::channel(MAX_CHANGES);
     if pattern.mode != RegexSubscriptionMode::PersistentOnly {
         // Brokers watch only persistent topics.
@@ -240,7 +247,7 @@ fn watch(client: &Client, pattern: &TopicPattern) -> (mpsc::Receiver<Watched>, O
         inner.watches.insert(key, sender);
         key
     });
-    (changes, Some(Watch(client.clone(), key)))
+    (changes, Some(TopicWatchGuard(client.clone(), key)))
 }
 
 #[cfg(test)]

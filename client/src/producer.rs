@@ -12,10 +12,12 @@ use crate::core::{ProducerConfig, ProducerKey};
 use crate::encryption::Encryption;
 use crate::error::{Error, Result};
 use crate::id::MessageId;
-use crate::message::{Letter, Outgoing, OutgoingMessage};
-use crate::partitioned::Partitioned;
+use crate::message::{MessageWithRawStrings, Outgoing, OutgoingMessage};
+use crate::partitioned::PartitionedProducer;
 use crate::schema::Schema;
-use crate::send::{Admitted, Done, Promise, SendFuture, SendTicket};
+use crate::send::{
+    AdmittedSendResources, SendFuture, SendResultPromise, SendResultReceiver, SendTicket,
+};
 use crate::sink::ProducerSink;
 use crate::topic::TopicName;
 
@@ -32,13 +34,13 @@ pub(crate) enum ProducerState {
 }
 
 /// The async handle of one producer in the client's state machine.
-pub(crate) struct Opened {
+pub(crate) struct SingleProducerHandle {
     client: Client,
     pub(crate) key: ProducerKey,
     pub(crate) state: watch::Receiver<ProducerState>,
 }
 
-impl Opened {
+impl SingleProducerHandle {
     pub(crate) fn new(client: &Client, config: ProducerConfig) -> Result<Self> {
         let shared = client.shared();
         let (sender, state) = watch::channel(ProducerState::Opening);
@@ -110,24 +112,24 @@ impl Opened {
     }
 }
 
-impl Drop for Opened {
+impl Drop for SingleProducerHandle {
     fn drop(&mut self) {
         let shared = self.client.shared();
         shared.with(|inner, now| inner.machine.retire_producer(now, self.key));
     }
 }
 
-pub(crate) enum Target {
+pub(crate) enum ProducerBackend {
     /// A non-partitioned topic, or a scalable topic, whose segments the state machine manages.
-    Single(Opened),
-    Partitioned(Partitioned),
+    Single(SingleProducerHandle),
+    Partitioned(PartitionedProducer),
 }
 
 /// The part of a producer that does not depend on the schema's value type.
 pub(crate) struct ProducerCore {
     pub(crate) client: Client,
     pub(crate) topic: TopicName,
-    pub(crate) target: Target,
+    pub(crate) target: ProducerBackend,
     /// A semaphore with one permit per message allowed by `max_pending_messages`.
     pub(crate) places: Option<Arc<Semaphore>>,
     pub(crate) limit: usize,
@@ -137,7 +139,11 @@ pub(crate) struct ProducerCore {
 impl ProducerCore {
     /// Reserves memory and a pending-message slot for a send. This runs on the caller's task,
     /// before any lock or queue is involved.
-    pub(crate) async fn admit(&self, letter: &Letter, may_wait: bool) -> Result<Admitted> {
+    pub(crate) async fn admit(
+        &self,
+        letter: &MessageWithRawStrings,
+        may_wait: bool,
+    ) -> Result<AdmittedSendResources> {
         let bytes = charge(letter.message.payload.len());
         let reservation = admit(self.client.memory(), bytes, may_wait).await?;
         let place = match &self.places {
@@ -151,11 +157,15 @@ impl ProducerCore {
                 Err(_) => return Err(self.queue_is_full()),
             },
         };
-        Ok(Admitted { reservation, place })
+        Ok(AdmittedSendResources { reservation, place })
     }
 
     /// Like `admit`, but blocks the calling thread.
-    fn admit_blocking(&self, letter: &Letter, may_wait: bool) -> Result<Admitted> {
+    fn admit_blocking(
+        &self,
+        letter: &MessageWithRawStrings,
+        may_wait: bool,
+    ) -> Result<AdmittedSendResources> {
         let bytes = charge(letter.message.payload.len());
         let reservation = admit_blocking(self.client.memory(), bytes, may_wait)?;
         let place = match &self.places {
@@ -170,7 +180,7 @@ impl ProducerCore {
                 Err(_) => return Err(self.queue_is_full()),
             },
         };
-        Ok(Admitted { reservation, place })
+        Ok(AdmittedSendResources { reservation, place })
     }
 
     fn queue_is_full(&self) -> Error {
@@ -181,74 +191,85 @@ impl ProducerCore {
 
     fn queue(&self, message: OutgoingMessage, ticket: SendTicket) -> Result<()> {
         match &self.target {
-            Target::Single(opened) => opened.send(message, ticket),
-            Target::Partitioned(partitioned) => partitioned.send(message, ticket),
+            ProducerBackend::Single(opened) => opened.send(message, ticket),
+            ProducerBackend::Partitioned(partitioned) => partitioned.send(message, ticket),
         }
     }
 
-    fn promise(&self, letter: Letter, admitted: Admitted) -> Result<SendFuture> {
+    fn promise(
+        &self,
+        letter: MessageWithRawStrings,
+        admitted: AdmittedSendResources,
+    ) -> Result<SendFuture> {
         self.promise_encrypted(letter, admitted, None)
     }
 
     pub(crate) fn promise_encrypted(
         &self,
-        letter: Letter,
-        admitted: Admitted,
+        letter: MessageWithRawStrings,
+        admitted: AdmittedSendResources,
         encryption: Option<Box<Encryption>>,
     ) -> Result<SendFuture> {
-        let promise = Arc::new(Promise::default());
-        let mut ticket =
-            SendTicket::new(admitted, Done::Future(Arc::clone(&promise)), letter.strings);
+        let promise = Arc::new(SendResultPromise::default());
+        let mut ticket = SendTicket::new(
+            admitted,
+            SendResultReceiver::Future(Arc::clone(&promise)),
+            letter.strings,
+        );
         ticket.encryption = encryption;
         self.queue(letter.message, ticket)?;
         Ok(SendFuture::new(promise, self.client.clone()))
     }
 
-    pub(crate) async fn send(&self, letter: Letter) -> Result<SendFuture> {
+    pub(crate) async fn send(&self, letter: MessageWithRawStrings) -> Result<SendFuture> {
         let admitted = self.admit(&letter, self.block).await?;
         self.promise(letter, admitted)
     }
 
     /// Sends a message even if the memory limit is reached, while still charging it. For sends that
     /// release memory elsewhere.
-    fn send_accounted(&self, letter: Letter) -> Result<SendFuture> {
+    fn send_accounted(&self, letter: MessageWithRawStrings) -> Result<SendFuture> {
         let bytes = charge(letter.message.payload.len());
         let reservation = self.client.memory().force_reserve(bytes);
         let place = None;
-        self.promise(letter, Admitted { reservation, place })
+        self.promise(letter, AdmittedSendResources { reservation, place })
     }
 
-    pub(crate) fn try_send(&self, letter: Letter) -> Result<SendFuture> {
+    pub(crate) fn try_send(&self, letter: MessageWithRawStrings) -> Result<SendFuture> {
         let admitted = self.admit_blocking(&letter, false)?;
         self.promise(letter, admitted)
     }
 
-    pub(crate) fn send_blocking(&self, letter: Letter) -> Result<SendFuture> {
+    pub(crate) fn send_blocking(&self, letter: MessageWithRawStrings) -> Result<SendFuture> {
         let admitted = self.admit_blocking(&letter, self.block)?;
         self.promise(letter, admitted)
     }
 
     fn send_with(
         &self,
-        letter: Letter,
+        letter: MessageWithRawStrings,
         callback: Box<dyn FnOnce(Result<MessageId>) + Send>,
     ) -> Result<()> {
         let admitted = self.admit_blocking(&letter, self.block)?;
-        let ticket = SendTicket::new(admitted, Done::Callback(callback), letter.strings);
+        let ticket = SendTicket::new(
+            admitted,
+            SendResultReceiver::Callback(callback),
+            letter.strings,
+        );
         self.queue(letter.message, ticket)
     }
 
     async fn flush(&self) -> Result<()> {
         match &self.target {
-            Target::Single(opened) => opened.flush().await,
-            Target::Partitioned(partitioned) => partitioned.flush().await,
+            ProducerBackend::Single(opened) => opened.flush().await,
+            ProducerBackend::Partitioned(partitioned) => partitioned.flush().await,
         }
     }
 
     async fn close(&self) {
         match &self.target {
-            Target::Single(opened) => opened.close().await,
-            Target::Partitioned(partitioned) => partitioned.close().await,
+            ProducerBackend::Single(opened) => opened.close().await,
+            ProducerBackend::Partitioned(partitioned) => partitioned.close().await,
         }
     }
 }
@@ -305,7 +326,7 @@ impl<T: 'static> Producer<T> {
 
     /// Sends an already encoded dead letter. It is charged to the memory limit but never rejected
     /// by it.
-    pub(crate) fn send_accounted(&self, letter: Letter) -> Result<SendFuture> {
+    pub(crate) fn send_accounted(&self, letter: MessageWithRawStrings) -> Result<SendFuture> {
         self.core.send_accounted(letter)
     }
 
@@ -362,13 +383,13 @@ impl<T: 'static> Producer<T> {
     /// partition's producer.
     #[must_use]
     pub fn name(&self) -> String {
-        let name = |opened: &Opened| match &*opened.state.borrow() {
+        let name = |opened: &SingleProducerHandle| match &*opened.state.borrow() {
             ProducerState::Open { name, .. } => name.to_string(),
             _ => String::new(),
         };
         match &self.core.target {
-            Target::Single(opened) => name(opened),
-            Target::Partitioned(partitioned) => {
+            ProducerBackend::Single(opened) => name(opened),
+            ProducerBackend::Partitioned(partitioned) => {
                 partitioned.first().as_deref().map(name).unwrap_or_default()
             }
         }
@@ -379,11 +400,11 @@ impl<T: 'static> Producer<T> {
     #[must_use]
     pub fn schema_version(&self) -> Bytes {
         match &self.core.target {
-            Target::Single(opened) => match &*opened.state.borrow() {
+            ProducerBackend::Single(opened) => match &*opened.state.borrow() {
                 ProducerState::Open { schema_version, .. } => schema_version.clone(),
                 _ => Bytes::new(),
             },
-            Target::Partitioned(_) => Bytes::new(),
+            ProducerBackend::Partitioned(_) => Bytes::new(),
         }
     }
 
@@ -392,19 +413,19 @@ impl<T: 'static> Producer<T> {
     #[must_use]
     pub fn last_sequence_id(&self) -> i64 {
         let shared = self.core.client.shared();
-        let at_open = |opened: &Opened| match &*opened.state.borrow() {
+        let at_open = |opened: &SingleProducerHandle| match &*opened.state.borrow() {
             ProducerState::Open {
                 last_sequence_id, ..
             } => *last_sequence_id,
             _ => -1,
         };
-        let last = |opened: &Opened| {
+        let last = |opened: &SingleProducerHandle| {
             let now = shared.look(|machine| machine.last_sequence_id(opened.key));
             now.max(at_open(opened))
         };
         match &self.core.target {
-            Target::Single(opened) => last(opened),
-            Target::Partitioned(partitioned) => {
+            ProducerBackend::Single(opened) => last(opened),
+            ProducerBackend::Partitioned(partitioned) => {
                 let all = partitioned.opened();
                 all.iter().map(|opened| last(opened)).max().unwrap_or(-1)
             }
@@ -416,11 +437,12 @@ impl<T: 'static> Producer<T> {
     #[must_use]
     pub fn is_connected(&self) -> bool {
         let shared = self.core.client.shared();
-        let connected =
-            |opened: &Opened| shared.look(|machine| machine.is_producer_connected(opened.key));
+        let connected = |opened: &SingleProducerHandle| {
+            shared.look(|machine| machine.is_producer_connected(opened.key))
+        };
         match &self.core.target {
-            Target::Single(opened) => connected(opened),
-            Target::Partitioned(partitioned) => {
+            ProducerBackend::Single(opened) => connected(opened),
+            ProducerBackend::Partitioned(partitioned) => {
                 partitioned.opened().iter().all(|opened| connected(opened))
             }
         }
@@ -432,10 +454,11 @@ impl<T: 'static> Producer<T> {
     #[must_use]
     pub fn last_refusal(&self) -> Option<Error> {
         let shared = self.core.client.shared();
-        let refusal = |opened: &Opened| shared.look(|machine| machine.last_refusal(opened.key));
+        let refusal =
+            |opened: &SingleProducerHandle| shared.look(|machine| machine.last_refusal(opened.key));
         match &self.core.target {
-            Target::Single(opened) => refusal(opened),
-            Target::Partitioned(partitioned) => partitioned
+            ProducerBackend::Single(opened) => refusal(opened),
+            ProducerBackend::Partitioned(partitioned) => partitioned
                 .opened()
                 .iter()
                 .find_map(|opened| refusal(opened)),
@@ -446,12 +469,12 @@ impl<T: 'static> Producer<T> {
     #[must_use]
     pub fn partitions(&self) -> u32 {
         match &self.core.target {
-            Target::Single(_) => 0,
-            Target::Partitioned(partitioned) => partitioned.count(),
+            ProducerBackend::Single(_) => 0,
+            ProducerBackend::Partitioned(partitioned) => partitioned.count(),
         }
     }
 
-    /// Returns a [`Sink`](futures_sink::Sink) of messages that allows up to `room` pending sends.
+    /// Returns a [`PartitionConsumerSink`](futures_sink::PartitionConsumerSink) of messages that allows up to `room` pending sends.
     /// Flushing it waits for all receipts.
     #[must_use]
     pub fn sink(&self, room: usize) -> ProducerSink<T> {
@@ -464,7 +487,7 @@ impl<T: 'static> Producer<T> {
         &self.core.client
     }
 
-    pub(crate) fn encode(&self, message: impl Into<Outgoing<T>>) -> Result<Letter> {
+    pub(crate) fn encode(&self, message: impl Into<Outgoing<T>>) -> Result<MessageWithRawStrings> {
         message.into().into_letter(&*self.schema)
     }
 }

@@ -11,8 +11,8 @@ use vela_proto::CompressionType;
 use crate::client::{Client, nanos};
 use crate::core::{AccessMode, Batching, ProducerConfig};
 use crate::error::{Error, Result};
-use crate::partitioned::Partitioned;
-use crate::producer::{Opened, Producer, ProducerCore, Target};
+use crate::partitioned::PartitionedProducer;
+use crate::producer::{Producer, ProducerBackend, ProducerCore, SingleProducerHandle};
 use crate::routing::{HashingScheme, RoutingMode};
 use crate::schema::Schema;
 use crate::topic::TopicName;
@@ -22,12 +22,12 @@ pub struct ProducerBuilder<T> {
     client: Client,
     topic: String,
     schema: Arc<dyn Schema<Value = T>>,
-    pub(crate) settings: Settings,
+    pub(crate) settings: ProducerBuilderSettings,
 }
 
 /// The settings of a [`ProducerBuilder`] that do not depend on the schema's value type.
 #[derive(Debug, Clone)]
-pub(crate) struct Settings {
+pub(crate) struct ProducerBuilderSettings {
     pub(crate) config: ProducerConfig,
     pub(crate) max_pending_messages: usize,
     pub(crate) block_if_queue_full: bool,
@@ -39,7 +39,7 @@ pub(crate) struct Settings {
 
 impl ProducerBuilder<Bytes> {
     pub(crate) fn new(client: Client, topic: String) -> Self {
-        let settings = Settings {
+        let settings = ProducerBuilderSettings {
             config: ProducerConfig::new(""),
             max_pending_messages: 0,
             block_if_queue_full: true,
@@ -258,9 +258,9 @@ impl<T: 'static> ProducerBuilder<T> {
                     .unwrap_or(-1),
                 ..self.settings.config.clone()
             };
-            Target::Single(Opened::new(&self.client, config)?)
+            ProducerBackend::Single(SingleProducerHandle::new(&self.client, config)?)
         } else {
-            Target::Partitioned(Partitioned::new(
+            ProducerBackend::Partitioned(PartitionedProducer::new(
                 &self.client,
                 &topic,
                 self.settings.clone(),
@@ -278,8 +278,8 @@ impl<T: 'static> ProducerBuilder<T> {
             block: self.settings.block_if_queue_full,
         });
         match &core.target {
-            Target::Single(opened) => opened.ready().await?,
-            Target::Partitioned(partitioned) => partitioned.ready().await?,
+            ProducerBackend::Single(opened) => opened.ready().await?,
+            ProducerBackend::Partitioned(partitioned) => partitioned.ready().await?,
         }
         Ok(Producer {
             core,

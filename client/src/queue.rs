@@ -12,10 +12,10 @@ use vela_proto::ServerError;
 use crate::client::Client;
 use crate::core::WatchKey;
 use crate::core::consumer::{ConsumerConfig, SubscriptionType};
-use crate::driver::Watched;
+use crate::driver::TopicWatchUpdate;
 use crate::error::{Error, Result};
-use crate::multi::Parts;
-use crate::part::Part;
+use crate::multi::PartitionConsumerSet;
+use crate::part::PartitionConsumer;
 use crate::topic::TopicName;
 
 /// Interval between checks for segments whose consumers have failed.
@@ -26,10 +26,10 @@ const RETRY_PERIOD: Duration = Duration::from_secs(1);
 const MAX_NOTICES: usize = 16;
 
 /// Keeps a consumer's internal consumers in sync with the segments of one scalable topic.
-struct Follower {
+struct SegmentLayoutFollower {
     client: Client,
     session: WatchKey,
-    notices: mpsc::Receiver<Watched>,
+    notices: mpsc::Receiver<TopicWatchUpdate>,
     /// The names of the segments that have an internal consumer.
     open: BTreeSet<String>,
     /// The highest layout epoch seen so far.
@@ -40,7 +40,7 @@ struct Follower {
 /// topic, returns the task that follows its layout.
 pub(crate) async fn add_topic(
     client: &Client,
-    parts: &Arc<Parts>,
+    parts: &Arc<PartitionConsumerSet>,
     topic: &TopicName,
 ) -> Result<Option<AbortHandle>> {
     if !topic.is_scalable() {
@@ -50,7 +50,7 @@ pub(crate) async fn add_topic(
     if !parts.add_scalable(topic) {
         return Ok(None);
     }
-    let mut follower = Follower::start(client, topic)?;
+    let mut follower = SegmentLayoutFollower::start(client, topic)?;
     follower.changed().await?;
     for part in follower.update(parts, false)? {
         match part.ready().await {
@@ -82,7 +82,7 @@ fn check(config: &ConsumerConfig, topic: &TopicName) -> Result<()> {
     })
 }
 
-impl Follower {
+impl SegmentLayoutFollower {
     fn start(client: &Client, topic: &TopicName) -> Result<Self> {
         let (shared, (sender, notices)) = (client.shared(), mpsc::channel(MAX_NOTICES));
         let session = shared.with(|inner, now| {
@@ -107,7 +107,7 @@ impl Follower {
         notice.ok_or(Error::Closed("the scalable topic"))?.map(drop)
     }
 
-    async fn run(mut self, parts: Weak<Parts>) {
+    async fn run(mut self, parts: Weak<PartitionConsumerSet>) {
         loop {
             let notice = tokio::time::timeout(RETRY_PERIOD, self.changed()).await;
             let Some(parts) = parts.upgrade() else {
@@ -126,7 +126,7 @@ impl Follower {
 
     /// Removes failed segment consumers so that the next update reopens them, and refreshes the
     /// layout to check that the topic still exists.
-    fn forget_ended(&mut self, parts: &Parts) {
+    fn forget_ended(&mut self, parts: &PartitionConsumerSet) {
         for part in parts.all() {
             if let Some(error) = part.ended()
                 && self.open.remove(&*part.topic)
@@ -142,7 +142,11 @@ impl Follower {
 
     /// Applies the latest layout and returns the newly opened segment consumers. With `later`, they
     /// start at the earliest message.
-    fn update(&mut self, parts: &Parts, later: bool) -> Result<Vec<Arc<Part>>> {
+    fn update(
+        &mut self,
+        parts: &PartitionConsumerSet,
+        later: bool,
+    ) -> Result<Vec<Arc<PartitionConsumer>>> {
         let Some(layout) = self
             .client
             .shared()
@@ -173,7 +177,7 @@ impl Follower {
     }
 }
 
-impl Drop for Follower {
+impl Drop for SegmentLayoutFollower {
     fn drop(&mut self) {
         self.client.shared().with(|inner, _| {
             inner.watches.remove(&self.session);

@@ -17,30 +17,30 @@ use crate::core::{Ticket, TransactionId};
 use crate::encryption::Encryption;
 use crate::error::Result;
 use crate::id::MessageId;
-use crate::transaction::Step;
+use crate::transaction::TransactionOpGuard;
 
 /// The resources that admission control reserved for a send: memory, and a `max_pending_messages`
 /// slot.
-pub(crate) struct Admitted {
+pub(crate) struct AdmittedSendResources {
     pub(crate) reservation: Reservation,
     pub(crate) place: Option<OwnedSemaphorePermit>,
 }
 
 /// The slot in which a send's result is stored for its [`SendFuture`].
 #[derive(Default)]
-pub(crate) struct Promise {
+pub(crate) struct SendResultPromise {
     gone: AtomicBool,
-    cell: Mutex<Cell>,
+    cell: Mutex<SendResultSlot>,
 }
 
 #[derive(Default)]
-struct Cell {
+struct SendResultSlot {
     result: Option<Result<MessageId>>,
     waker: Option<Waker>,
 }
 
-pub(crate) enum Done {
-    Future(Arc<Promise>),
+pub(crate) enum SendResultReceiver {
+    Future(Arc<SendResultPromise>),
     Callback(Box<dyn FnOnce(Result<MessageId>) + Send>),
 }
 
@@ -48,17 +48,21 @@ pub(crate) enum Done {
 pub(crate) struct SendTicket {
     reservation: Option<Reservation>,
     place: Option<OwnedSemaphorePermit>,
-    done: Done,
+    done: SendResultReceiver,
     /// The message's raw strings, if any is not valid UTF-8.
     strings: Option<Box<Strings>>,
     pub(crate) encryption: Option<Box<Encryption>>,
     /// Set for a transactional send, so that the transaction can wait for its result.
-    pub(crate) step: Option<Box<Step>>,
+    pub(crate) step: Option<Box<TransactionOpGuard>>,
 }
 
 impl SendTicket {
     /// Creates the ticket of an admitted send, whose result is reported through `done`.
-    pub(crate) fn new(admitted: Admitted, done: Done, strings: Option<Box<Strings>>) -> Self {
+    pub(crate) fn new(
+        admitted: AdmittedSendResources,
+        done: SendResultReceiver,
+        strings: Option<Box<Strings>>,
+    ) -> Self {
         Self {
             reservation: Some(admitted.reservation),
             place: admitted.place,
@@ -70,7 +74,7 @@ impl SendTicket {
     }
 
     pub(crate) fn has_callback(&self) -> bool {
-        matches!(self.done, Done::Callback(_))
+        matches!(self.done, SendResultReceiver::Callback(_))
     }
 
     /// Completes the send: first releases its reserved resources, then notifies the caller.
@@ -87,8 +91,8 @@ impl SendTicket {
             step.finish(&result);
         }
         match done {
-            Done::Callback(callback) => callback(result),
-            Done::Future(promise) => {
+            SendResultReceiver::Callback(callback) => callback(result),
+            SendResultReceiver::Future(promise) => {
                 let waker = {
                     let mut cell = promise.cell.lock().unwrap_or_else(PoisonError::into_inner);
                     cell.result = Some(result);
@@ -105,8 +109,10 @@ impl SendTicket {
 impl Ticket for SendTicket {
     fn abandoned(&self) -> bool {
         match &self.done {
-            Done::Future(promise) => self.step.is_none() && promise.gone.load(Ordering::Acquire),
-            Done::Callback(_) => false,
+            SendResultReceiver::Future(promise) => {
+                self.step.is_none() && promise.gone.load(Ordering::Acquire)
+            }
+            SendResultReceiver::Callback(_) => false,
         }
     }
 
@@ -130,13 +136,13 @@ impl Ticket for SendTicket {
 /// it, call [`detach`](Self::detach).
 #[must_use = "dropping a receipt gives up a message that is not on its way yet: await or detach it"]
 pub struct SendFuture {
-    promise: Arc<Promise>,
+    promise: Arc<SendResultPromise>,
     client: Client,
     done: bool,
 }
 
 impl SendFuture {
-    pub(crate) fn new(promise: Arc<Promise>, client: Client) -> Self {
+    pub(crate) fn new(promise: Arc<SendResultPromise>, client: Client) -> Self {
         let done = false;
         Self {
             promise,

@@ -1,4 +1,4 @@
-//! A producer as a [`Sink`].
+//! A producer as a [`PartitionConsumerSink`].
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -14,7 +14,7 @@ use crate::message::Outgoing;
 use crate::producer::Producer;
 use crate::send::SendFuture;
 
-type Admission = Pin<Box<dyn Future<Output = Result<SendFuture>> + Send>>;
+type SendAdmissionFuture = Pin<Box<dyn Future<Output = Result<SendFuture>> + Send>>;
 
 /// A sink that sends each message through a producer; see [`Producer::sink`]. It is ready for the
 /// next message once the previous one is admitted and fewer than `room` sends are pending. It fails
@@ -22,7 +22,7 @@ type Admission = Pin<Box<dyn Future<Output = Result<SendFuture>> + Send>>;
 pub struct ProducerSink<T> {
     producer: Producer<T>,
     room: usize,
-    admission: Option<Admission>,
+    admission: Option<SendAdmissionFuture>,
     /// The receipts of the pending sends, in send order.
     receipts: VecDeque<SendFuture>,
 }

@@ -22,14 +22,14 @@ use tokio_rustls::rustls::{
 /// The client's TLS settings: trusted certificates, client certificate and verification options.
 #[derive(Debug, Clone)]
 pub struct TlsOptions {
-    roots: Roots,
+    roots: TlsTrustRootSource,
     client: Option<(PathBuf, PathBuf)>,
     verify_hostname: bool,
     allow_insecure: bool,
 }
 
 #[derive(Debug, Clone)]
-enum Roots {
+enum TlsTrustRootSource {
     Public,
     File(PathBuf),
     Pem(Vec<u8>),
@@ -39,7 +39,7 @@ impl Default for TlsOptions {
     /// Trusts Mozilla's public certificate authorities and verifies host names.
     fn default() -> Self {
         Self {
-            roots: Roots::Public,
+            roots: TlsTrustRootSource::Public,
             client: None,
             verify_hostname: true,
             allow_insecure: false,
@@ -58,14 +58,14 @@ impl TlsOptions {
     /// (`tlsTrustCertsFilePath`).
     #[must_use]
     pub fn trust_certs_file(mut self, path: impl Into<PathBuf>) -> Self {
-        self.roots = Roots::File(path.into());
+        self.roots = TlsTrustRootSource::File(path.into());
         self
     }
 
     /// Trusts the certificates in the given PEM data instead of the public authorities.
     #[must_use]
     pub fn trust_certs_pem(mut self, pem: impl Into<Vec<u8>>) -> Self {
-        self.roots = Roots::Pem(pem.into());
+        self.roots = TlsTrustRootSource::Pem(pem.into());
         self
     }
 
@@ -120,7 +120,10 @@ impl TlsOptions {
             Some(verifier) if self.verify_hostname => builder.with_webpki_verifier(verifier),
             inner => builder
                 .dangerous()
-                .with_custom_certificate_verifier(Arc::new(Lenient { inner, provider })),
+                .with_custom_certificate_verifier(Arc::new(LenientCertVerifier {
+                    inner,
+                    provider,
+                })),
         };
         let config = match &self.client {
             None => builder.with_no_client_auth(),
@@ -141,12 +144,12 @@ impl TlsOptions {
         let mut store = RootCertStore::empty();
         let certificates = match &self.roots {
             _ if self.allow_insecure => return Ok(store),
-            Roots::Public => {
+            TlsTrustRootSource::Public => {
                 store.extend(webpki_roots::TLS_SERVER_ROOTS.iter().cloned());
                 return Ok(store);
             }
-            Roots::File(path) => read_certificates(path)?,
-            Roots::Pem(pem) => CertificateDer::pem_slice_iter(pem)
+            TlsTrustRootSource::File(path) => read_certificates(path)?,
+            TlsTrustRootSource::Pem(pem) => CertificateDer::pem_slice_iter(pem)
                 .collect::<std::result::Result<_, _>>()
                 .map_err(|error| Error::Tls(format!("the trusted certificates: {error}")))?,
         };
@@ -216,12 +219,12 @@ impl fmt::Debug for Connector {
 /// A certificate verifier that ignores host name mismatches, or accepts any certificate if `inner`
 /// is `None`. Handshake signatures are always checked.
 #[derive(Debug)]
-struct Lenient {
+struct LenientCertVerifier {
     inner: Option<Arc<WebPkiServerVerifier>>,
     provider: Arc<CryptoProvider>,
 }
 
-impl ServerCertVerifier for Lenient {
+impl ServerCertVerifier for LenientCertVerifier {
     fn verify_server_cert(
         &self,
         certificate: &CertificateDer<'_>,

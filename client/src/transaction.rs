@@ -14,9 +14,9 @@ use crate::consumer::Consumer;
 use crate::core::{Answer, COORDINATOR_TOPIC, ProducerKey, TransactionId, TransactionRequest};
 use crate::error::{Error, Result};
 use crate::message::{AsMessageId, Outgoing};
-use crate::part::Part;
-use crate::producer::{Producer, Target};
-use crate::send::{Done, Promise, SendFuture, SendTicket};
+use crate::part::PartitionConsumer;
+use crate::producer::{Producer, ProducerBackend};
+use crate::send::{SendFuture, SendResultPromise, SendResultReceiver, SendTicket};
 
 /// Maximum number of messages in one transactional ACK.
 const MAX_IDS: usize = 1000;
@@ -95,7 +95,7 @@ impl Client {
 
 /// The progress of a transaction's sends and acknowledgments.
 #[derive(Default)]
-struct Progress {
+struct TransactionProgress {
     unanswered: usize,
     /// The first error of any send or acknowledgment in the transaction.
     failure: Option<Error>,
@@ -105,19 +105,19 @@ struct Progress {
 
 /// A guard for a pending send or acknowledgment in a transaction. Dropping it without a result
 /// counts as a failure.
-pub(crate) struct Step {
+pub(crate) struct TransactionOpGuard {
     pub(crate) transaction: TransactionId,
-    progress: watch::Sender<Progress>,
+    progress: watch::Sender<TransactionProgress>,
     result: Result<()>,
 }
 
-impl Step {
+impl TransactionOpGuard {
     pub(crate) fn finish<T>(mut self, result: &Result<T>) {
         self.result = result.as_ref().map(drop).map_err(Error::clone);
     }
 }
 
-impl Drop for Step {
+impl Drop for TransactionOpGuard {
     fn drop(&mut self) {
         self.progress.send_modify(|progress| {
             progress.unanswered -= 1;
@@ -130,18 +130,18 @@ impl Drop for Step {
 
 /// A participant of a transaction: a topic for sends, or a topic and subscription for
 /// acknowledgments.
-type Participant = (Arc<str>, Option<String>);
+type ClientTxnParticipant = (Arc<str>, Option<String>);
 
 /// The topics, subscriptions, producers and consumers involved in a transaction.
 #[derive(Default)]
-struct Members {
+struct TransactionMembers {
     /// The participants. Each cell is set once the coordinator has confirmed the participant.
-    added: HashMap<Participant, Arc<OnceCell<TransactionId>>>,
+    added: HashMap<ClientTxnParticipant, Arc<OnceCell<TransactionId>>>,
     /// The producers that may have an open batch with this transaction's messages.
     producers: HashSet<ProducerKey>,
     /// The consumers of Exclusive and Failover subscriptions, which must request redelivery after
     /// an abort.
-    ordered: Vec<Weak<Part>>,
+    ordered: Vec<Weak<PartitionConsumer>>,
 }
 
 /// A group of sends and acknowledgments that take effect together on commit, or not at all. Clones
@@ -169,8 +169,8 @@ pub struct Transaction {
     client: Client,
     id: TransactionId,
     deadline: Option<Instant>,
-    progress: watch::Sender<Progress>,
-    members: Arc<Mutex<Members>>,
+    progress: watch::Sender<TransactionProgress>,
+    members: Arc<Mutex<TransactionMembers>>,
 }
 
 impl Transaction {
@@ -215,8 +215,8 @@ impl Transaction {
         let admitted = core.admit(&letter, core.block).await?;
         let partition;
         let (topic, opened) = match &core.target {
-            Target::Single(opened) => (core.topic.shared(), opened),
-            Target::Partitioned(partitioned) => {
+            ProducerBackend::Single(opened) => (core.topic.shared(), opened),
+            ProducerBackend::Partitioned(partitioned) => {
                 let index = partitioned.route(&letter.message)?;
                 partition = partitioned.producer_of(index)?;
                 // Opening the producer may create the partition, which must exist before it is
@@ -226,9 +226,12 @@ impl Transaction {
             }
         };
         self.add((topic, None)).await?;
-        let promise = Arc::new(Promise::default());
-        let mut ticket =
-            SendTicket::new(admitted, Done::Future(Arc::clone(&promise)), letter.strings);
+        let promise = Arc::new(SendResultPromise::default());
+        let mut ticket = SendTicket::new(
+            admitted,
+            SendResultReceiver::Future(Arc::clone(&promise)),
+            letter.strings,
+        );
         ticket.step = Some(Box::new(self.count_step()));
         opened.send(letter.message, ticket)?;
         self.members().producers.insert(opened.key);
@@ -397,7 +400,7 @@ impl Transaction {
     }
 
     /// Registers a new send or acknowledgment, if the transaction is still open.
-    fn step(&self) -> Result<Step> {
+    fn step(&self) -> Result<TransactionOpGuard> {
         // Count the operation before checking the state, so that a concurrent commit either rejects
         // it or waits for it.
         let step = self.count_step();
@@ -416,10 +419,10 @@ impl Transaction {
         Ok(step)
     }
 
-    fn count_step(&self) -> Step {
+    fn count_step(&self) -> TransactionOpGuard {
         self.progress
             .send_modify(|progress| progress.unanswered += 1);
-        Step {
+        TransactionOpGuard {
             transaction: self.id,
             progress: self.progress.clone(),
             result: Err(Error::Closed(
@@ -430,7 +433,7 @@ impl Transaction {
 
     /// Adds a topic or subscription to the transaction at the coordinator, unless it was already
     /// added.
-    async fn add(&self, participant: Participant) -> Result<()> {
+    async fn add(&self, participant: ClientTxnParticipant) -> Result<()> {
         let (topic, subscription) = participant.clone();
         if topic.starts_with("non-persistent://") {
             return Err(Error::Transaction(format!("{topic} is not persistent")));
@@ -447,7 +450,7 @@ impl Transaction {
         added.get_or_try_init(ask).await.map(drop)
     }
 
-    fn members(&self) -> MutexGuard<'_, Members> {
+    fn members(&self) -> MutexGuard<'_, TransactionMembers> {
         self.members.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -10,7 +10,7 @@ use vela_proto::{SingleMessageMetadata, tables};
 
 use crate::required::decode_single;
 use crate::weight::abridge;
-use crate::wire::{LEN, Malformed, NESTING, Reader, VARINT, key};
+use crate::wire::{LEN, Malformed, NESTING, ProtobufWireReader, VARINT, key};
 
 /// An error from reading a malformed batch, or from adding a message to a full batch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
@@ -141,7 +141,7 @@ impl<'a> Iterator for BatchReader<'a> {
 pub(crate) fn split_message(batch: &[u8]) -> Option<(&[u8], &[u8])> {
     let (size, rest) = batch.split_first_chunk()?;
     let (metadata, rest) = rest.split_at_checked(u32::from_be_bytes(*size) as usize)?;
-    let after = Single::read(metadata).and_then(|single| rest.get(single.size..));
+    let after = BatchedMessageFields::read(metadata).and_then(|single| rest.get(single.size..));
     Some((metadata, after.unwrap_or_default()))
 }
 
@@ -160,7 +160,7 @@ pub fn sequence_ids(payload: &[u8], count: i32) -> Option<RangeInclusive<i64>> {
     for _ in 0..count {
         let (size, after) = rest.split_first_chunk()?;
         let (metadata, after) = after.split_at_checked(u32::from_be_bytes(*size) as usize)?;
-        let single = Single::read(metadata)?;
+        let single = BatchedMessageFields::read(metadata)?;
         rest = after.get(single.size..)?;
         let id = single.id?;
         match first {
@@ -185,27 +185,27 @@ pub fn all_sequence_ids(mut payload: &[u8], count: i32) -> Option<Vec<i64>> {
     let next = |_| {
         let metadata;
         (metadata, payload) = split_message(payload)?;
-        Single::read(metadata)?.id
+        BatchedMessageFields::read(metadata)?.id
     };
     (0..count).map(next).collect()
 }
 
 /// The metadata fields of a batched message that [`sequence_ids`] needs.
-struct Single<'a> {
+struct BatchedMessageFields<'a> {
     size: usize,
     id: Option<i64>,
     /// The key by which clients batch: the ordering key, or else the partition key.
     key: Option<&'a [u8]>,
 }
 
-impl<'a> Single<'a> {
+impl<'a> BatchedMessageFields<'a> {
     fn read(metadata: &'a [u8]) -> Option<Self> {
         const PARTITION_KEY: u32 = key(2, LEN);
         const PAYLOAD_SIZE: u32 = key(3, VARINT);
         const ORDERING_KEY: u32 = key(7, LEN);
         const SEQUENCE_ID: u32 = key(8, VARINT);
 
-        let mut reader = Reader::new(metadata);
+        let mut reader = ProtobufWireReader::new(metadata);
         let (mut size, mut id, mut partition, mut ordering) = (None, None, None, None);
         while let Some(key) = reader.key().ok()? {
             match key {
@@ -216,7 +216,7 @@ impl<'a> Single<'a> {
                 other => reader.skip(other, NESTING).ok()?,
             }
         }
-        Some(Single {
+        Some(BatchedMessageFields {
             size: usize::try_from(size?).ok()?,
             id,
             key: ordering.or(partition),

@@ -66,7 +66,7 @@ pub fn decompress(
         CompressionType::None => None,
         CompressionType::Lz4 => lz4_flex::block::decompress_into(payload, &mut out).ok(),
         CompressionType::Zlib => {
-            let mut stream = zlib::Inflater::new(payload);
+            let mut stream = zlib::ZlibInflater::new(payload);
             // Try to read one more byte, to detect a stream that is longer than announced.
             let whole = stream
                 .read_exact(&mut out)

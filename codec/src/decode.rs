@@ -170,7 +170,7 @@ impl fmt::Debug for Frame {
 ///
 /// The announced size is untrusted, so it is not allocated in advance. The buffer grows with the received bytes, to at most twice their
 /// size, unless [`FrameDecoder::reserve_frame`] is called.
-struct Partial {
+struct PartialFrameBuffer {
     /// The frame's buffer, with a capacity of at most `total` bytes.
     root: Root,
     /// The frame's `total_size`.
@@ -180,7 +180,7 @@ struct Partial {
     command_checked: bool,
 }
 
-impl Partial {
+impl PartialFrameBuffer {
     fn new(total: usize, arrived: usize, accounting: Option<Arc<dyn Accounting>>) -> Self {
         Self {
             root: Root::untouched(partial_capacity(total, arrived), accounting),
@@ -258,7 +258,7 @@ pub struct FrameDecoder {
     head_len: usize,
     /// `total_size` of the frame whose body is next in `input`.
     total_size: Option<usize>,
-    partial: Option<Box<Partial>>,
+    partial: Option<Box<PartialFrameBuffer>>,
     failed: Option<Box<FrameError>>,
     accounting: Option<Arc<dyn Accounting>>,
 }
@@ -316,13 +316,15 @@ impl FrameDecoder {
     /// buffer has to grow, so a caller that limits memory checks it before reading.
     #[must_use]
     pub fn next_capacity(&self) -> Option<usize> {
-        self.partial.as_deref().map(Partial::next_capacity)
+        self.partial
+            .as_deref()
+            .map(PartialFrameBuffer::next_capacity)
     }
 
     /// Returns the number of bytes still missing from the frame being assembled, if its size is known.
     #[must_use]
     pub fn missing(&self) -> Option<usize> {
-        self.partial.as_deref().map(Partial::missing)
+        self.partial.as_deref().map(PartialFrameBuffer::missing)
     }
 
     /// Records that `n` bytes were read into the buffer from [`space`](Self::space).
@@ -373,10 +375,10 @@ impl FrameDecoder {
         if let Some(error) = &self.failed {
             return Err(**error);
         }
-        let result = self.cut();
+        let result = self.split_next_frame();
         match &result {
             Ok(Some(_)) => {}
-            Ok(None) => self.let_go_of_empty_input(),
+            Ok(None) => self.release_empty_input(),
             Err(error) => self.fail(*error),
         }
         result
@@ -399,7 +401,8 @@ impl FrameDecoder {
             if self.input.len() >= total_size {
                 return; // A whole frame waits to be taken.
             }
-            let mut partial = Partial::new(total_size, self.input.len(), self.accounting.clone());
+            let mut partial =
+                PartialFrameBuffer::new(total_size, self.input.len(), self.accounting.clone());
             partial.fill(&self.input);
             self.partial = Some(Box::new(partial));
             self.total_size = None;
@@ -407,7 +410,7 @@ impl FrameDecoder {
         } else if self.head_len + self.input.len() < SIZE_FIELD {
             self.fill_head();
         }
-        self.let_go_of_empty_input();
+        self.release_empty_input();
     }
 
     /// Moves the undecoded input out of the shared receive buffer into an allocation of exactly its size. Use this for a connection whose
@@ -462,7 +465,7 @@ impl FrameDecoder {
             && self.input.is_empty()
     }
 
-    fn cut(&mut self) -> Result<Option<Frame>, FrameError> {
+    fn split_next_frame(&mut self) -> Result<Option<Frame>, FrameError> {
         if let Some(partial) = &mut self.partial {
             let n = partial.take(&self.input, self.accounting.as_ref());
             self.input.advance(n);
@@ -543,7 +546,7 @@ impl FrameDecoder {
     }
 
     /// Drops the input if it is empty, because even an empty slice keeps its allocation alive.
-    fn let_go_of_empty_input(&mut self) {
+    fn release_empty_input(&mut self) {
         if self.input.is_empty() {
             self.input = Bytes::new();
             self.input_root = 0;

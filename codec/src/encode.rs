@@ -242,13 +242,18 @@ fn size(len: usize) -> u32 {
 /// Appends a frame's size fields and command envelope, and returns a writer for the `len` bytes of
 /// the command's body.
 #[inline(always)]
-fn body(out: &mut BytesMut, command_type: Type, len: usize, rest_len: usize) -> Fields<'_> {
+fn body(
+    out: &mut BytesMut,
+    command_type: Type,
+    len: usize,
+    rest_len: usize,
+) -> CommandFieldWriter<'_> {
     let number = command_type as u64;
     let key = number << 3 | 2;
     let command_len = uint_len(number) + varint_len(key) + varint_len(len as u64) + len;
     let start = out.len();
     out.resize(start + SIZES_LEN + command_len, 0);
-    let mut fields = Fields(out.split_at_mut(start).1);
+    let mut fields = CommandFieldWriter(out.split_at_mut(start).1);
     fields.0.put_slice(&sizes(command_len, rest_len));
     fields.uint(1, number);
     fields.varint(key);
@@ -260,9 +265,9 @@ fn body(out: &mut BytesMut, command_type: Type, len: usize, rest_len: usize) -> 
 /// registers, unlike the length of a `BytesMut`.
 ///
 /// All field numbers are below 16, so each key is one byte.
-struct Fields<'a>(&'a mut [u8]);
+struct CommandFieldWriter<'a>(&'a mut [u8]);
 
-impl Fields<'_> {
+impl CommandFieldWriter<'_> {
     #[inline(always)]
     fn varint(&mut self, value: u64) {
         varint(&mut self.0, value);

@@ -19,7 +19,7 @@ use crate::checksum;
 use crate::compress::decompress;
 use crate::hot::MetadataView;
 use crate::required::decode_metadata;
-use crate::wire::{self, LEN, Malformed, NESTING, Reader};
+use crate::wire::{self, LEN, Malformed, NESTING, ProtobufWireReader};
 
 /// The magic number that precedes an entry's checksum.
 pub const MAGIC_CHECKSUM: u16 = 0x0e01;
@@ -282,7 +282,7 @@ pub fn broker_metadata_len(entry: &[u8]) -> usize {
 /// Iterates over all occurrences of a length-delimited field in an encoded message, stopping at the
 /// first malformed byte.
 fn fields(message: &[u8], number: u32) -> impl Iterator<Item = &[u8]> {
-    let mut reader = Reader::new(message);
+    let mut reader = ProtobufWireReader::new(message);
     std::iter::from_fn(move || {
         loop {
             match reader.key().ok()?? {

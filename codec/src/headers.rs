@@ -6,7 +6,7 @@ use prost::encoding::encode_varint;
 
 use crate::batch::split_message;
 use crate::entry::{self, Entry};
-use crate::wire::{LEN, NESTING, Reader, VARINT, key};
+use crate::wire::{LEN, NESTING, ProtobufWireReader, VARINT, key};
 
 /// Maximum number of properties read per message. A message with more is treated as unreadable.
 const PROPERTIES_MAX: usize = 4096;
@@ -26,20 +26,20 @@ pub struct Headers<'a> {
 }
 
 /// The protobuf keys of the relevant fields in `MessageMetadata` or `SingleMessageMetadata`.
-struct Layout {
+struct MetadataFieldKeys {
     properties: u32,
     key: u32,
     event_time: u32,
     sequence_id: u32,
 }
 
-const ENTRY: Layout = Layout {
+const ENTRY: MetadataFieldKeys = MetadataFieldKeys {
     properties: key(4, LEN),
     key: key(6, LEN),
     event_time: key(12, VARINT),
     sequence_id: key(2, VARINT),
 };
-const BATCHED: Layout = Layout {
+const BATCHED: MetadataFieldKeys = MetadataFieldKeys {
     properties: key(1, LEN),
     key: key(2, LEN),
     event_time: key(5, VARINT),
@@ -59,10 +59,10 @@ impl<'a> Headers<'a> {
         self.read(&BATCHED, metadata).map(|()| rest)
     }
 
-    fn read(&mut self, layout: &Layout, metadata: &'a [u8]) -> Option<()> {
+    fn read(&mut self, layout: &MetadataFieldKeys, metadata: &'a [u8]) -> Option<()> {
         self.properties.clear();
         (self.key, self.event_time, self.sequence_id) = (None, 0, 0);
-        let mut reader = Reader::new(metadata);
+        let mut reader = ProtobufWireReader::new(metadata);
         while let Some(field) = reader.key().ok()? {
             if field == layout.properties {
                 let pair = read_pair(reader.bytes().ok()?)?;
@@ -84,7 +84,7 @@ impl<'a> Headers<'a> {
 fn read_pair(pair: &[u8]) -> Option<(&[u8], &[u8])> {
     const NAME: u32 = key(1, LEN);
     const VALUE: u32 = key(2, LEN);
-    let (mut reader, mut name, mut value) = (Reader::new(pair), None, None);
+    let (mut reader, mut name, mut value) = (ProtobufWireReader::new(pair), None, None);
     while let Some(field) = reader.key().ok()? {
         match field {
             NAME => name = Some(reader.bytes().ok()?),
@@ -117,7 +117,10 @@ pub fn excerpt(
         }
     }
     let mut rest = Entry::parse(stored).ok()?.metadata?;
-    let (mut reader, mut metadata) = (Reader::new(rest), Vec::with_capacity(rest.len() + 8));
+    let (mut reader, mut metadata) = (
+        ProtobufWireReader::new(rest),
+        Vec::with_capacity(rest.len() + 8),
+    );
     while let Some(field) = reader.key().ok()? {
         reader.skip(field, NESTING).ok()?;
         let encoded = rest.split_off(..rest.len() - reader.rest().len())?;

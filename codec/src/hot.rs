@@ -17,7 +17,7 @@ use vela_proto::base_command::Type;
 use vela_proto::tables;
 
 use crate::required::{MISSING_TYPE, TYPE_KEY, check_field, check_seen, read_type};
-use crate::wire::{LEN, Malformed, NESTING, Reader, VARINT, key};
+use crate::wire::{LEN, Malformed, NESTING, ProtobufWireReader, VARINT, key};
 
 /// Returns the type of an encoded command.
 ///
@@ -27,7 +27,7 @@ use crate::wire::{LEN, Malformed, NESTING, Reader, VARINT, key};
 /// If the type is absent or unknown, or the bytes before it are malformed.
 #[inline]
 pub fn command_type(command: &[u8]) -> Result<Type, Malformed> {
-    let mut reader = Reader::new(command);
+    let mut reader = ProtobufWireReader::new(command);
     while let Some(key) = reader.key()? {
         if key == TYPE_KEY {
             return read_type(&mut reader);
@@ -42,13 +42,13 @@ pub fn command_type(command: &[u8]) -> Result<Type, Malformed> {
 ///
 /// A body can occur several times, because protobuf merges repeated occurrences of a message field.
 #[inline]
-fn envelope<'a>(
+fn walk_base_command<'a>(
     command: &'a [u8],
     expected: Type,
     mut body: impl FnMut(&'a [u8]) -> Result<(), Malformed>,
 ) -> Result<(), Malformed> {
     let body_key = key(expected as u32, LEN);
-    let mut reader = Reader::new(command);
+    let mut reader = ProtobufWireReader::new(command);
     let mut command_type = None;
     let mut present = false;
     while let Some(key) = reader.key()? {
@@ -127,8 +127,8 @@ impl SendView {
             has_message_id: false,
         };
         let (mut least, mut most) = (false, false);
-        envelope(command, Type::Send, |body| {
-            let mut reader = Reader::new(body);
+        walk_base_command(command, Type::Send, |body| {
+            let mut reader = ProtobufWireReader::new(body);
             let mut seen = 0;
             while let Some(key) = reader.key()? {
                 match key {
@@ -187,8 +187,8 @@ impl FlowView {
             consumer_id: 0,
             permits: 0,
         };
-        envelope(command, Type::Flow, |body| {
-            let mut reader = Reader::new(body);
+        walk_base_command(command, Type::Flow, |body| {
+            let mut reader = ProtobufWireReader::new(body);
             let mut seen = 0;
             while let Some(key) = reader.key()? {
                 match key {

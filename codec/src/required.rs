@@ -4,8 +4,8 @@ use vela_proto::base_command::Type;
 use vela_proto::tables::{self, Kind, Message};
 use vela_proto::{BaseCommand, MessageMetadata, SingleMessageMetadata};
 
-use crate::text::{bodies, exact, legible};
-use crate::wire::{FIXED64, LEN, Malformed, NESTING, Reader, VARINT};
+use crate::text::{bodies, exact, with_utf8_strings};
+use crate::wire::{FIXED64, LEN, Malformed, NESTING, ProtobufWireReader, VARINT};
 
 /// Decodes a complete command.
 ///
@@ -64,7 +64,8 @@ fn decode_checked<M: prost::Message + Default>(
     M::decode(bytes).or_else(|_| {
         // Decode from a slice, so that retained fields are copied and do not keep the whole command
         // alive.
-        let mut whole = M::decode(&*legible(message, bytes)?).map_err(|_| Malformed::Truncated)?;
+        let mut whole =
+            M::decode(&*with_utf8_strings(message, bytes)?).map_err(|_| Malformed::Truncated)?;
         keep(&mut whole)?;
         Ok(whole)
     })
@@ -80,7 +81,7 @@ pub fn check(message: &'static Message, bytes: &[u8]) -> Result<(), Malformed> {
 }
 
 pub(crate) fn check_command(command: &[u8]) -> Result<(), Malformed> {
-    let mut reader = Reader::new(command);
+    let mut reader = ProtobufWireReader::new(command);
     let mut command_type = None;
     // Bit n is set if field n is present. The schema's field numbers end at 82.
     let mut present = 0u128;
@@ -114,7 +115,7 @@ pub(crate) const MISSING_TYPE: Malformed = Malformed::Missing {
 
 /// Reads the value of `BaseCommand.type`, whose key was just read.
 #[inline]
-pub(crate) fn read_type(reader: &mut Reader<'_>) -> Result<Type, Malformed> {
+pub(crate) fn read_type(reader: &mut ProtobufWireReader<'_>) -> Result<Type, Malformed> {
     let value = reader.varint()? as i32;
     Type::try_from(value).map_err(|_| Malformed::UnknownEnum {
         message: "BaseCommand",
@@ -124,7 +125,7 @@ pub(crate) fn read_type(reader: &mut Reader<'_>) -> Result<Type, Malformed> {
 }
 
 fn check_message(message: &'static Message, bytes: &[u8], nesting: u32) -> Result<(), Malformed> {
-    let mut reader = Reader::new(bytes);
+    let mut reader = ProtobufWireReader::new(bytes);
     let mut seen = 0;
     while let Some(key) = reader.key()? {
         seen |= check_field(message, key, &mut reader, nesting)?;
@@ -160,7 +161,7 @@ fn missing(message: &'static Message, seen: u64) -> Malformed {
 pub(crate) fn check_field(
     message: &'static Message,
     key: u32,
-    reader: &mut Reader<'_>,
+    reader: &mut ProtobufWireReader<'_>,
     nesting: u32,
 ) -> Result<u64, Malformed> {
     let Some(field) = message.field(key >> 3) else {
@@ -183,7 +184,7 @@ pub(crate) fn check_field(
             }
         }
         (Kind::Varint | Kind::Enum(_), LEN) if field.repeated => {
-            let mut packed = Reader::new(reader.bytes()?);
+            let mut packed = ProtobufWireReader::new(reader.bytes()?);
             while !packed.is_empty() {
                 packed.varint()?;
             }

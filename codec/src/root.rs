@@ -17,14 +17,14 @@ pub trait Accounting: Send + Sync {
 }
 
 /// The allocation behind a [`Root`]. Its `Drop` is the only place that reports the memory as freed.
-struct Memory {
+struct AccountedAllocation {
     /// The buffer, whose whole capacity is accounted. The bytes beyond its length have not been
     /// touched yet.
     data: Vec<u8>,
     accounting: Option<Arc<dyn Accounting>>,
 }
 
-impl Drop for Memory {
+impl Drop for AccountedAllocation {
     fn drop(&mut self) {
         if let Some(accounting) = &self.accounting {
             accounting.released(self.data.capacity());
@@ -33,9 +33,9 @@ impl Drop for Memory {
 }
 
 /// The owner of a [`Bytes`] value, which keeps the allocation alive for all its slices.
-struct Hold(Arc<Memory>);
+struct AllocationSliceOwner(Arc<AccountedAllocation>);
 
-impl AsRef<[u8]> for Hold {
+impl AsRef<[u8]> for AllocationSliceOwner {
     fn as_ref(&self) -> &[u8] {
         &self.0.data
     }
@@ -47,7 +47,7 @@ impl AsRef<[u8]> for Hold {
 /// The whole *capacity* is accounted, not only the filled part, because that is the memory in use.
 /// It is added on allocation, and subtracted when the `Root` and its last slice have been dropped.
 pub struct Root {
-    memory: Arc<Memory>,
+    memory: Arc<AccountedAllocation>,
 }
 
 impl Root {
@@ -68,7 +68,7 @@ impl Root {
             accounting.allocated(data.capacity());
         }
         Self {
-            memory: Arc::new(Memory { data, accounting }),
+            memory: Arc::new(AccountedAllocation { data, accounting }),
         }
     }
 
@@ -107,7 +107,7 @@ impl Root {
     /// one small allocation, and slicing the result costs none.
     #[must_use]
     pub fn slice(&self, len: usize) -> Bytes {
-        let mut bytes = Bytes::from_owner(Hold(Arc::clone(&self.memory)));
+        let mut bytes = Bytes::from_owner(AllocationSliceOwner(Arc::clone(&self.memory)));
         bytes.truncate(len);
         bytes
     }

@@ -15,7 +15,7 @@ use vela_proto::tables::{Kind, Message};
 use vela_proto::{Exact, Strings};
 
 use crate::encode::varint;
-use crate::wire::{LEN, Malformed, NESTING, Reader, key};
+use crate::wire::{LEN, Malformed, NESTING, ProtobufWireReader, key};
 
 /// The character that precedes the two hexadecimal digits of an escaped byte.
 const MARK: char = char::REPLACEMENT_CHARACTER;
@@ -58,9 +58,12 @@ fn put_hex(out: &mut String, bytes: &[u8]) {
 /// Re-encodes a message with its strings converted to valid UTF-8, so that `prost` can decode it.
 /// The caller must have validated the message, which also bounds its nesting depth.
 #[cold]
-pub(crate) fn legible(message: &'static Message, bytes: &[u8]) -> Result<BytesMut, Malformed> {
+pub(crate) fn with_utf8_strings(
+    message: &'static Message,
+    bytes: &[u8],
+) -> Result<BytesMut, Malformed> {
     let mut out = BytesMut::with_capacity(bytes.len() + 64);
-    let mut reader = Reader::new(bytes);
+    let mut reader = ProtobufWireReader::new(bytes);
     loop {
         let field = reader.rest();
         let Some(key) = reader.key()? else {
@@ -72,7 +75,7 @@ pub(crate) fn legible(message: &'static Message, bytes: &[u8]) -> Result<BytesMu
                 put(&mut out, key, text(reader.bytes()?).as_bytes());
             }
             Some(Kind::Message(nested)) if key & 7 == LEN => {
-                put(&mut out, key, &legible(nested, reader.bytes()?)?);
+                put(&mut out, key, &with_utf8_strings(nested, reader.bytes()?)?);
             }
             _ => {
                 reader.skip(key, NESTING)?;
@@ -87,7 +90,7 @@ pub(crate) fn legible(message: &'static Message, bytes: &[u8]) -> Result<BytesMu
 /// the type's value.
 pub(crate) fn bodies(command: &[u8], of: Type) -> Result<Vec<&[u8]>, Malformed> {
     let mut found = Vec::new();
-    let mut reader = Reader::new(command);
+    let mut reader = ProtobufWireReader::new(command);
     while let Some(next) = reader.key()? {
         if next == key(of as u32, LEN) {
             found.push(reader.bytes()?);
@@ -105,7 +108,7 @@ pub(crate) fn exact<'a, const NAME: u32, const KEY: u32, const PROPERTIES: u32>(
 ) -> Result<Exact<NAME, KEY, PROPERTIES>, Malformed> {
     let mut strings = Strings::default();
     for part in parts {
-        let mut reader = Reader::new(part);
+        let mut reader = ProtobufWireReader::new(part);
         while let Some(next) = reader.key()? {
             if next & 7 != LEN {
                 reader.skip(next, NESTING)?;
@@ -130,7 +133,7 @@ pub(crate) fn exact<'a, const NAME: u32, const KEY: u32, const PROPERTIES: u32>(
 /// Parses an encoded `KeyValue` into the raw bytes of its key and value.
 fn pair(bytes: &[u8]) -> Result<(Bytes, Bytes), Malformed> {
     let (mut name, mut value) = (Bytes::new(), Bytes::new());
-    let mut reader = Reader::new(bytes);
+    let mut reader = ProtobufWireReader::new(bytes);
     while let Some(next) = reader.key()? {
         if next == key(1, LEN) {
             name = Bytes::copy_from_slice(reader.bytes()?);

@@ -12,7 +12,7 @@ use vela_proto::tables::{self, Kind, Message};
 
 use crate::batch::split_message;
 use crate::encode::varint;
-use crate::wire::{LEN, Malformed, NESTING, Reader};
+use crate::wire::{LEN, Malformed, NESTING, ProtobufWireReader};
 
 /// Overhead in bytes of a decoded string or nested message: its slot in a growing list, and the
 /// allocator's header.
@@ -63,8 +63,11 @@ pub(crate) fn abridge<'a>(
     if weigh(message, bytes)? <= most {
         return Ok(Cow::Borrowed(bytes));
     }
-    let (mut reader, mut kept, mut weights) =
-        (Reader::new(bytes), BytesMut::new(), BTreeMap::new());
+    let (mut reader, mut kept, mut weights) = (
+        ProtobufWireReader::new(bytes),
+        BytesMut::new(),
+        BTreeMap::new(),
+    );
     loop {
         let start = reader.rest();
         let Some(key) = reader.key()? else {
@@ -91,14 +94,18 @@ pub(crate) fn abridge<'a>(
 /// Estimates a message's decoded size. The recursion is bounded, because the metadata schemas are
 /// not recursive.
 fn weigh(message: &Message, bytes: &[u8]) -> Result<usize, Malformed> {
-    let (mut reader, mut sum) = (Reader::new(bytes), 0);
+    let (mut reader, mut sum) = (ProtobufWireReader::new(bytes), 0);
     while let Some(key) = reader.key()? {
         sum += weigh_field(message, key, &mut reader)?;
     }
     Ok(sum)
 }
 
-fn weigh_field(message: &Message, key: u32, reader: &mut Reader<'_>) -> Result<usize, Malformed> {
+fn weigh_field(
+    message: &Message,
+    key: u32,
+    reader: &mut ProtobufWireReader<'_>,
+) -> Result<usize, Malformed> {
     let field = message.field(key >> 3);
     let Some(field) = field.filter(|_| key & 7 == LEN) else {
         reader.skip(key, NESTING)?;

@@ -73,11 +73,11 @@ pub(crate) const fn key(number: u32, wire_type: u32) -> u32 {
 
 /// A cursor over the unread bytes of an encoded protobuf message.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Reader<'a> {
+pub(crate) struct ProtobufWireReader<'a> {
     rest: &'a [u8],
 }
 
-impl<'a> Reader<'a> {
+impl<'a> ProtobufWireReader<'a> {
     #[inline]
     pub(crate) fn new(message: &'a [u8]) -> Self {
         Self { rest: message }

@@ -17,8 +17,8 @@ use std::sync::atomic::{AtomicI64, Ordering::Relaxed};
 
 pub use self::charge::Charge;
 pub use self::kind::Kind;
-use self::owner::Holdings;
 pub use self::owner::Owner;
+use self::owner::OwnerUsageSketch;
 pub use self::promise::Promise;
 use crate::shares::is_small;
 
@@ -76,9 +76,9 @@ impl std::error::Error for OutOfMemory {}
 /// A signed byte counter that reads as at least 0. A charge and its release on another thread may
 /// be observed in either order.
 #[derive(Default)]
-struct Counter(AtomicI64);
+struct SignedByteCounter(AtomicI64);
 
-impl Counter {
+impl SignedByteCounter {
     fn get(&self) -> u64 {
         u64::try_from(self.0.load(Relaxed)).unwrap_or(0)
     }
@@ -97,24 +97,24 @@ fn signed(bytes: u64) -> i64 {
 }
 
 #[derive(Default)]
-struct Counters {
-    limit: Counter,
-    buffer_budget: Counter,
+struct MemoryAccountCounters {
+    limit: SignedByteCounter,
+    buffer_budget: SignedByteCounter,
     /// The sum of `kinds`.
-    used: Counter,
+    used: SignedByteCounter,
     /// The sum of the kinds that are persisted, and that a checkpoint therefore copies.
-    stored: Counter,
-    promised: Counter,
-    output: Counter,
-    kinds: [Counter; Kind::ALL.len()],
-    refusals: [Counter; Kind::ALL.len()],
-    owners: Holdings,
+    stored: SignedByteCounter,
+    promised: SignedByteCounter,
+    output: SignedByteCounter,
+    kinds: [SignedByteCounter; Kind::ALL.len()],
+    refusals: [SignedByteCounter; Kind::ALL.len()],
+    owners: OwnerUsageSketch,
 }
 
 /// A handle to the broker-wide memory account. All sizes are in bytes. The default is a new account
 /// without a limit.
 #[derive(Clone, Default)]
-pub struct Account(Arc<Counters>);
+pub struct Account(Arc<MemoryAccountCounters>);
 
 impl fmt::Debug for Account {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -192,20 +192,26 @@ impl Account {
     /// Returns the bytes charged for `kind`.
     #[must_use]
     pub fn held(&self, kind: Kind) -> u64 {
-        self.0.kinds.get(kind as usize).map_or(0, Counter::get)
+        self.0
+            .kinds
+            .get(kind as usize)
+            .map_or(0, SignedByteCounter::get)
     }
 
     /// Returns the bytes charged to `owner`. Hash collisions can occasionally inflate the result.
     #[must_use]
     pub fn held_by(&self, owner: Owner) -> u64 {
         let counters = self.0.owners.counters(owner);
-        counters.map(Counter::get).min().unwrap_or(0)
+        counters.map(SignedByteCounter::get).min().unwrap_or(0)
     }
 
     /// Returns the number of rejected requests for memory of `kind`.
     #[must_use]
     pub fn refusals(&self, kind: Kind) -> u64 {
-        self.0.refusals.get(kind as usize).map_or(0, Counter::get)
+        self.0
+            .refusals
+            .get(kind as usize)
+            .map_or(0, SignedByteCounter::get)
     }
 
     /// Returns the headroom, the distance between the full mark and the limit. It is a quarter of a

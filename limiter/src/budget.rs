@@ -16,7 +16,7 @@ pub enum Admission {
 }
 
 #[derive(Clone, Copy, Debug, Default)]
-struct Account {
+struct BudgetReservation {
     granted: u64,
     wanted: u64,
     /// Whether the owner holds, or waits for, memory for only the first part of a frame.
@@ -26,9 +26,9 @@ struct Account {
 /// A queue of waiting owners with their tenants. It is round-robin between tenants and FIFO within
 /// a tenant.
 #[derive(Debug)]
-struct Queue<O>(VecDeque<(O, Owner)>);
+struct TenantFairQueue<O>(VecDeque<(O, Owner)>);
 
-impl<O: Copy + Ord> Queue<O> {
+impl<O: Copy + Ord> TenantFairQueue<O> {
     /// Queues an owner fairly. A tenant's n-th request goes before the first request that comes
     /// after the n-th of its own tenant.
     fn insert(&mut self, owner: O, tenant: Owner) {
@@ -80,11 +80,11 @@ pub struct Budget<O> {
     used: u64,
     /// The part of `used` held by owners that have reserved only the first part of a frame.
     partial: u64,
-    accounts: BTreeMap<O, Account>,
+    accounts: BTreeMap<O, BudgetReservation>,
     /// Owners with a reservation that wait for more.
-    growing: Queue<O>,
+    growing: TenantFairQueue<O>,
     /// Waiting owners that have no reservation yet.
-    fresh: Queue<O>,
+    fresh: TenantFairQueue<O>,
     /// The owner that is allowed to exceed the limit until it releases its reservation.
     favourite: Option<O>,
 }
@@ -98,8 +98,8 @@ impl<O: Copy + Ord> Budget<O> {
             used: 0,
             partial: 0,
             accounts: BTreeMap::new(),
-            growing: Queue(VecDeque::new()),
-            fresh: Queue(VecDeque::new()),
+            growing: TenantFairQueue(VecDeque::new()),
+            fresh: TenantFairQueue(VecDeque::new()),
             favourite: None,
         }
     }

@@ -11,7 +11,7 @@ pub enum Holder {
     /// Log blocks that are being written to disk.
     Log,
     /// Memory kept only for speed: committed log blocks cached for reads, and idle blocks kept for
-    /// reuse. It is evicted under memory pressure. A slice of a receive buffer counts as `Inbound`
+    /// reuse. It is evicted under memory pressure. A slice of a receive buffer counts as `ConnInboundMemory`
     /// instead, so that it is not counted twice.
     Cache,
     /// Bytes queued for sockets, if they are separate copies and not slices of other buffers.
@@ -47,9 +47,9 @@ impl Holder {
 /// A byte counter on its own cache line, which avoids false sharing between cores.
 #[derive(Debug)]
 #[repr(align(128))]
-struct Bytes(AtomicI64);
+struct PaddedByteCounter(AtomicI64);
 
-impl Bytes {
+impl PaddedByteCounter {
     fn new() -> Self {
         Self(AtomicI64::new(0))
     }
@@ -65,11 +65,11 @@ impl Bytes {
 /// (`--buffer-memory`).
 #[derive(Debug)]
 pub struct BufferMemory {
-    inbound: Bytes,
-    log: Bytes,
-    cache: Bytes,
-    outbound: Bytes,
-    tls: Bytes,
+    inbound: PaddedByteCounter,
+    log: PaddedByteCounter,
+    cache: PaddedByteCounter,
+    outbound: PaddedByteCounter,
+    tls: PaddedByteCounter,
     budget: AtomicU64,
 }
 
@@ -79,11 +79,11 @@ impl BufferMemory {
     #[must_use]
     pub fn new(budget: u64) -> Self {
         Self {
-            inbound: Bytes::new(),
-            log: Bytes::new(),
-            cache: Bytes::new(),
-            outbound: Bytes::new(),
-            tls: Bytes::new(),
+            inbound: PaddedByteCounter::new(),
+            log: PaddedByteCounter::new(),
+            cache: PaddedByteCounter::new(),
+            outbound: PaddedByteCounter::new(),
+            tls: PaddedByteCounter::new(),
             budget: AtomicU64::new(budget),
         }
     }
@@ -179,7 +179,7 @@ impl BufferMemory {
         self.inbound.0.fetch_add(0, Ordering::AcqRel)
     }
 
-    fn counter(&self, holder: Holder) -> &Bytes {
+    fn counter(&self, holder: Holder) -> &PaddedByteCounter {
         match holder {
             Holder::Inbound => &self.inbound,
             Holder::Log => &self.log,

@@ -7,13 +7,13 @@ use crate::sync::Mutex;
 use std::fmt;
 use std::sync::{Arc, PoisonError, Weak};
 
-struct Entry {
+struct LimiterListenerEntry {
     pending: Pending,
     wake: Box<dyn Fn() + Send + Sync>,
 }
 
 /// A core's registration for notifications. Dropping it unregisters the core.
-pub struct Listener(Arc<Entry>);
+pub struct Listener(Arc<LimiterListenerEntry>);
 
 impl Listener {
     /// Clears the notification. The core must call this *before* it reads the state. Returns `true`
@@ -38,11 +38,11 @@ impl fmt::Debug for Listener {
 /// The registered listeners. The lock protects only the list, and is taken to register a listener
 /// or to copy the list after a state change. It is never taken on a message's path, or held while a
 /// listener is called.
-pub(crate) struct Listeners {
-    list: Mutex<Vec<Weak<Entry>>>,
+pub(crate) struct LimiterListenerList {
+    list: Mutex<Vec<Weak<LimiterListenerEntry>>>,
 }
 
-impl Listeners {
+impl LimiterListenerList {
     pub(crate) fn new() -> Self {
         Self {
             list: Mutex::new(Vec::new()),
@@ -53,7 +53,7 @@ impl Listeners {
     /// change is then either in the list that the change copies, or reads the state after the
     /// change.
     pub(crate) fn register(&self, wake: Box<dyn Fn() + Send + Sync>) -> Listener {
-        let entry = Arc::new(Entry {
+        let entry = Arc::new(LimiterListenerEntry {
             pending: Pending::new(),
             wake,
         });
@@ -78,13 +78,13 @@ impl Listeners {
     }
 }
 
-impl fmt::Debug for Listeners {
+impl fmt::Debug for LimiterListenerList {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Listeners").finish_non_exhaustive()
     }
 }
 
-fn notify(entry: &Entry) {
+fn notify(entry: &LimiterListenerEntry) {
     if entry.pending.raise() {
         (entry.wake)();
     }

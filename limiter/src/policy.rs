@@ -12,7 +12,7 @@
 //! more than relaxed ones.
 
 use crate::memory::{BufferMemory, Holder};
-use crate::notify::{Listener, Listeners};
+use crate::notify::{LimiterListenerList, Listener};
 use crate::sync::{AtomicU64, Ordering};
 use std::fmt;
 use std::str::FromStr;
@@ -223,14 +223,14 @@ pub struct Transitions {
 }
 
 #[derive(Debug)]
-struct Counts {
+struct TransitionCounters {
     throttled: AtomicU64,
     cleared: AtomicU64,
     activated: AtomicU64,
     stood_down: AtomicU64,
 }
 
-impl Counts {
+impl TransitionCounters {
     fn new() -> Self {
         Self {
             throttled: AtomicU64::new(0),
@@ -266,8 +266,8 @@ impl Counts {
 pub struct MemoryLimiter {
     memory: Arc<BufferMemory>,
     word: AtomicU64,
-    listeners: Listeners,
-    counts: Counts,
+    listeners: LimiterListenerList,
+    counts: TransitionCounters,
 }
 
 impl MemoryLimiter {
@@ -287,8 +287,8 @@ impl MemoryLimiter {
         Self {
             word: AtomicU64::new(state.pack()),
             memory,
-            listeners: Listeners::new(),
-            counts: Counts::new(),
+            listeners: LimiterListenerList::new(),
+            counts: TransitionCounters::new(),
         }
     }
 
@@ -381,7 +381,7 @@ impl MemoryLimiter {
     }
 
     /// Re-evaluates the pressure on the buffer memory budget. Call this after any holder other than
-    /// `Inbound` has allocated or released memory. It usually costs only a few loads.
+    /// `ConnInboundMemory` has allocated or released memory. It usually costs only a few loads.
     #[inline]
     pub fn reconsider(&self) {
         let word = self.word.load(Ordering::Relaxed);

@@ -35,42 +35,42 @@ pub struct Full {
     pub wanted: u64,
 }
 
-struct Waiter {
+struct ReservationWaiter {
     ticket: u64,
     bytes: u64,
     waker: Waker,
 }
 
 #[derive(Default)]
-struct Queue {
+struct ReservationWaitQueue {
     next_ticket: u64,
     /// The waiters in arrival order, and so in ascending ticket order.
-    waiting: VecDeque<Waiter>,
+    waiting: VecDeque<ReservationWaiter>,
     /// The tickets of waiters that have been granted memory but not polled since.
     granted: BTreeSet<u64>,
 }
 
-struct Inner {
+struct MemoryLimitState {
     limit: u64,
     state: AtomicU64,
     peak: AtomicU64,
-    queue: Mutex<Queue>,
+    queue: Mutex<ReservationWaitQueue>,
 }
 
 /// A byte limit with FIFO reservations. Clones share the same limit.
 #[derive(Clone)]
-pub struct MemoryLimit(Arc<Inner>);
+pub struct MemoryLimit(Arc<MemoryLimitState>);
 
 impl MemoryLimit {
     /// Creates a limit of `limit` bytes; 0 means no limit.
     #[must_use]
     pub fn new(limit: u64) -> Self {
         let limit = if limit == 0 { u64::MAX } else { limit };
-        Self(Arc::new(Inner {
+        Self(Arc::new(MemoryLimitState {
             limit,
             state: AtomicU64::new(0),
             peak: AtomicU64::new(0),
-            queue: Mutex::new(Queue::default()),
+            queue: Mutex::new(ReservationWaitQueue::default()),
         }))
     }
 
@@ -136,7 +136,7 @@ impl MemoryLimit {
         Reserve {
             limit: self.clone(),
             bytes: bytes.min(LARGEST),
-            place: Place::New,
+            place: ReserveFutureState::New,
         }
     }
 
@@ -166,8 +166,8 @@ impl fmt::Debug for MemoryLimit {
     }
 }
 
-impl Inner {
-    fn lock(&self) -> impl std::ops::DerefMut<Target = Queue> + '_ {
+impl MemoryLimitState {
+    fn lock(&self) -> impl std::ops::DerefMut<Target = ReservationWaitQueue> + '_ {
         self.queue.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -193,7 +193,7 @@ impl Inner {
     /// Grants the requests at the front of the queue that fit, and clears `WAITING` once the queue
     /// is empty. The caller holds the lock, and must release it before calling the returned wakers,
     /// which can run arbitrary code.
-    fn grant(&self, queue: &mut Queue) -> Vec<Waker> {
+    fn grant(&self, queue: &mut ReservationWaitQueue) -> Vec<Waker> {
         let mut wakers = Vec::new();
         while let Some(first) = queue.waiting.front() {
             let bytes = first.bytes;
@@ -262,7 +262,7 @@ impl fmt::Debug for Reservation {
     }
 }
 
-enum Place {
+enum ReserveFutureState {
     New,
     Queued(u64),
     Done,
@@ -273,7 +273,7 @@ enum Place {
 pub struct Reserve {
     limit: MemoryLimit,
     bytes: u64,
-    place: Place,
+    place: ReserveFutureState,
 }
 
 impl Future for Reserve {
@@ -283,16 +283,16 @@ impl Future for Reserve {
         let this = &mut *self;
         let inner = &*this.limit.0;
         match this.place {
-            Place::New => {
+            ReserveFutureState::New => {
                 if let Ok(reservation) = this.limit.try_reserve(this.bytes) {
-                    this.place = Place::Done;
+                    this.place = ReserveFutureState::Done;
                     return Poll::Ready(reservation);
                 }
                 let (ticket, wakers, granted) = {
                     let mut queue = inner.lock();
                     let ticket = queue.next_ticket;
                     queue.next_ticket += 1;
-                    queue.waiting.push_back(Waiter {
+                    queue.waiting.push_back(ReservationWaiter {
                         ticket,
                         bytes: this.bytes,
                         waker: context.waker().clone(),
@@ -305,9 +305,9 @@ impl Future for Reserve {
                     (ticket, wakers, granted)
                 };
                 this.place = if granted {
-                    Place::Done
+                    ReserveFutureState::Done
                 } else {
-                    Place::Queued(ticket)
+                    ReserveFutureState::Queued(ticket)
                 };
                 wake(wakers);
                 if granted {
@@ -315,11 +315,11 @@ impl Future for Reserve {
                 }
                 Poll::Pending
             }
-            Place::Queued(ticket) => {
+            ReserveFutureState::Queued(ticket) => {
                 let mut queue = inner.lock();
                 if queue.granted.remove(&ticket) {
                     drop(queue);
-                    this.place = Place::Done;
+                    this.place = ReserveFutureState::Done;
                     return Poll::Ready(this.limit.reservation(this.bytes));
                 }
                 if let Ok(at) = queue.waiting.binary_search_by_key(&ticket, |w| w.ticket)
@@ -330,14 +330,14 @@ impl Future for Reserve {
                 Poll::Pending
             }
             // Polled after it was ready, which the contract of futures forbids.
-            Place::Done => Poll::Pending,
+            ReserveFutureState::Done => Poll::Pending,
         }
     }
 }
 
 impl Drop for Reserve {
     fn drop(&mut self) {
-        let Place::Queued(ticket) = self.place else {
+        let ReserveFutureState::Queued(ticket) = self.place else {
             return;
         };
         let inner = &*self.limit.0;

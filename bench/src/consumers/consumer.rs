@@ -7,7 +7,7 @@ use vela_proto::command_ack::AckType;
 use vela_proto::{BaseCommand, CommandAck, CommandCloseConsumer, CommandFlow, CommandUnsubscribe};
 
 #[derive(Debug)]
-pub(super) struct Consumer {
+pub(super) struct LoadConsumer {
     /// Index of the connection.
     pub(super) link: usize,
     /// Index of the subscription's verification state.
@@ -25,7 +25,7 @@ pub(super) struct Consumer {
     pub(super) closed: bool,
 }
 
-impl Consumer {
+impl LoadConsumer {
     pub(super) fn acks(&self) -> usize {
         self.ack.ack.as_ref().map_or(0, |ack| ack.message_id.len())
     }

@@ -6,8 +6,8 @@ use vela_codec::encode::{MessageHead, message_head};
 use vela_proto::BaseCommand;
 
 use super::*;
-use crate::message::{Body, FIRST_SEQUENCE, Template};
-use crate::wire::Input;
+use crate::message::{FIRST_SEQUENCE, PayloadFiller, SendFrameTemplate};
+use crate::wire::FrameInputBuffer;
 
 const SIZE: usize = 100;
 const RUN: u32 = 1;
@@ -15,8 +15,8 @@ const RUN: u32 = 1;
 /// metadata, but the last byte is always payload.
 const LAST: usize = 1;
 
-fn conduct(ordered: bool) -> Conduct {
-    Conduct {
+fn conduct(ordered: bool) -> LoadConsumerSettings {
+    LoadConsumerSettings {
         run: Some(RUN),
         ordered,
         queue: 10,
@@ -28,25 +28,25 @@ fn conduct(ordered: bool) -> Conduct {
     }
 }
 
-fn consumer(topic: u32, subscription: u32) -> ConsumerPart {
-    ConsumerPart {
+fn consumer(topic: u32, subscription: u32) -> AssignedConsumer {
+    AssignedConsumer {
         link: 0,
         topic,
         subscription,
     }
 }
 
-fn consumers(ordered: bool, parts: &[ConsumerPart]) -> Consumers {
-    let mut all = Consumers::new(parts, conduct(ordered)).unwrap();
+fn consumers(ordered: bool, parts: &[AssignedConsumer]) -> LoadConsumers {
+    let mut all = LoadConsumers::new(parts, conduct(ordered)).unwrap();
     all.latencies.measured = 1000..1001;
     all
 }
 
 /// Encodes an entry with one message of a device, or with a batch of `batch` messages.
 fn entry(run: u32, (device, sequence): (u32, u64), batch: usize) -> Vec<u8> {
-    let body = Arc::new(Body::new(SIZE));
+    let body = Arc::new(PayloadFiller::new(SIZE));
     let mut out = BytesMut::new();
-    Template::new(0, "p", (run, 0), &body, batch, true, 1_700_000_000_000)
+    SendFrameTemplate::new(0, "p", (run, 0), &body, batch, true, 1_700_000_000_000)
         .unwrap()
         .write(
             FIRST_SEQUENCE + sequence,
@@ -60,7 +60,7 @@ fn entry(run: u32, (device, sequence): (u32, u64), batch: usize) -> Vec<u8> {
 
 /// Delivers an entry to a consumer and returns the commands that the consumer sends in response.
 fn deliver(
-    all: &mut Consumers,
+    all: &mut LoadConsumers,
     id: u64,
     position: u64,
     redelivered: u32,
@@ -95,7 +95,7 @@ fn deliver(
 }
 
 fn frames(bytes: &[u8]) -> Vec<(Vec<u8>, Vec<u8>)> {
-    let mut input = Input::new(bytes.len().max(1));
+    let mut input = FrameInputBuffer::new(bytes.len().max(1));
     input.space()[..bytes.len()].copy_from_slice(bytes);
     input.filled(bytes.len());
     let mut frames = Vec::new();
@@ -106,7 +106,7 @@ fn frames(bytes: &[u8]) -> Vec<(Vec<u8>, Vec<u8>)> {
 }
 
 /// Delivers a device's messages in this order to the first consumer.
-fn sequences(all: &mut Consumers, device: u32, sequences: &[u64]) {
+fn sequences(all: &mut LoadConsumers, device: u32, sequences: &[u64]) {
     for &sequence in sequences {
         deliver(all, 0, sequence, 0, &entry(RUN, (device, sequence), 1));
     }
@@ -150,7 +150,7 @@ fn a_lost_message_is_named() {
     let offence = &all.verification.offences[0];
     assert_eq!(
         (offence.kind, offence.device, offence.sequence),
-        (Kind::Lost, Some(7), Some(2))
+        (DeliveryViolationKind::Lost, Some(7), Some(2))
     );
     assert_eq!(
         (offence.topic.as_str(), offence.subscription.as_deref()),
@@ -237,7 +237,7 @@ fn altered_bytes_are_noticed_with_and_without_the_checksum_of_the_entry() {
     let offence = &all.verification.offences[0];
     assert_eq!(
         (offence.kind, offence.device, offence.sequence),
-        (Kind::Corrupt, Some(7), Some(0))
+        (DeliveryViolationKind::Corrupt, Some(7), Some(0))
     );
     // Without the entry's magic number and checksum, only the payload's own checksum can detect the
     // corruption.

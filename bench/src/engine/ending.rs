@@ -6,19 +6,19 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
 use signal_hook::consts::{SIGINT, SIGTERM, SIGUSR1};
 
-use super::{Drain, Run};
-use crate::error::{Context as _, Result};
+use super::{BacklogDrainStats, BenchRunCoordinator};
+use crate::error::{BenchErrorContext as _, Result};
 use crate::measure::ns;
 use crate::scenario::Settings;
 
 /// Flags that record which Unix signals have been received.
 #[derive(Default)]
-pub(super) struct Signals {
+pub(super) struct StopSignalFlags {
     interrupt: Arc<AtomicBool>,
     finish: Arc<AtomicBool>,
 }
 
-impl Signals {
+impl StopSignalFlags {
     /// Registers the signal handlers if `handled` is set. Otherwise signals keep their default
     /// action and the flags are never set.
     pub(super) fn new(handled: bool) -> Result<Self> {
@@ -41,7 +41,7 @@ impl Signals {
     }
 }
 
-impl Run<'_> {
+impl BenchRunCoordinator<'_> {
     /// Returns the time at which the measurement ends, if the run must end before its duration is
     /// over.
     pub(super) fn early_end(&self, now: u64, moved: &mut (u64, u64)) -> Option<u64> {
@@ -85,7 +85,7 @@ impl Run<'_> {
 
     /// Returns the time and throughput with which the consumers drained the backlog, or `None` if
     /// there was none or it is not drained.
-    pub(super) fn drained(&self, start: u64, settings: &Settings) -> Option<Drain> {
+    pub(super) fn drained(&self, start: u64, settings: &Settings) -> Option<BacklogDrainStats> {
         let caught_up = self
             .executors
             .iter()
@@ -98,7 +98,7 @@ impl Run<'_> {
         let seconds = at.saturating_sub(start) as f64 / 1e9;
         let behind = settings.rate as f64 * seconds;
         let messages = (settings.backlog as f64 + behind) * f64::from(settings.subscriptions);
-        Some(Drain {
+        Some(BacklogDrainStats {
             messages: messages as u64,
             seconds,
             messages_per_second: messages / seconds.max(1e-9),

@@ -9,7 +9,7 @@ use std::rc::Rc;
 
 use rustix::fs::{OFlags, fcntl_getfl, fcntl_setfl};
 
-use crate::error::{Context as _, Result};
+use crate::error::{BenchErrorContext as _, Result};
 
 /// Size of the log file in bytes.
 const FILE: u64 = 256 << 20;
@@ -22,7 +22,7 @@ const HEAD: usize = 16;
 
 /// The data needed to send an entry's receipt once the entry is on disk.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Record {
+pub(super) struct BaselineReceipt {
     pub(super) connection: usize,
     pub(super) producer_id: u64,
     pub(super) sequence_id: u64,
@@ -32,20 +32,20 @@ pub(super) struct Record {
 
 /// Entries that are written together.
 #[derive(Debug, Default)]
-pub(super) struct Block {
+pub(super) struct BaselineLogBlock {
     /// Zero-initialized buffer, over-allocated so that the data can start at a multiple of
     /// [`ALIGN`].
     bytes: Vec<u8>,
     start: usize,
     used: usize,
-    records: Vec<(Record, usize, usize)>,
+    records: Vec<(BaselineReceipt, usize, usize)>,
     /// Offset of the block in the log file.
     pub(super) offset: u64,
     /// Sequence number of the block.
     pub(super) number: u64,
 }
 
-impl Block {
+impl BaselineLogBlock {
     fn append(&mut self, connection: usize, kind: u8, bytes: &[u8]) -> usize {
         let need = self.used + HEAD + bytes.len();
         if self.bytes.len() < self.start + need.next_multiple_of(ALIGN) {
@@ -86,7 +86,7 @@ impl Block {
     }
 
     /// Returns the block's entries in arrival order.
-    pub(super) fn entries(&self) -> impl Iterator<Item = (&Record, &[u8])> {
+    pub(super) fn entries(&self) -> impl Iterator<Item = (&BaselineReceipt, &[u8])> {
         self.records
             .iter()
             .map(|(record, at, len)| (record, self.bytes.get(*at..at + len).unwrap_or_default()))
@@ -99,21 +99,21 @@ const CROWDED: usize = 64;
 /// Maximum number of block writes in flight. The next block fills while earlier ones are written.
 const DEPTH: usize = 2;
 
-pub(super) struct Log {
+pub(super) struct BaselineLog {
     pub(super) file: Rc<File>,
     at: u64,
     number: u64,
-    open: Block,
+    open: BaselineLogBlock,
     /// Full blocks that have not yet been submitted for writing.
-    full: VecDeque<Block>,
+    full: VecDeque<BaselineLogBlock>,
     /// One slot per submitted block, in log order, which becomes `Some` when the block is on disk.
     /// The first slot is block number `first`.
-    flying: VecDeque<Option<Block>>,
+    flying: VecDeque<Option<BaselineLogBlock>>,
     first: u64,
-    spare: Vec<Block>,
+    spare: Vec<BaselineLogBlock>,
 }
 
-impl Log {
+impl BaselineLog {
     /// Creates an unnamed log file and fills it with zeros, so that later writes change no file
     /// metadata.
     pub(super) fn create(directory: &Path) -> Result<Self> {
@@ -139,7 +139,7 @@ impl Log {
             file: Rc::new(file),
             at: 0,
             number: 0,
-            open: Block::default(),
+            open: BaselineLogBlock::default(),
             full: VecDeque::new(),
             flying: VecDeque::new(),
             first: 0,
@@ -148,7 +148,7 @@ impl Log {
     }
 
     /// Appends an entry, whose receipt is sent once it is on disk.
-    pub(super) fn publish(&mut self, record: Record, entry: &[u8]) {
+    pub(super) fn publish(&mut self, record: BaselineReceipt, entry: &[u8]) {
         let at = self.open.append(record.connection, 0, entry);
         self.open.records.push((record, at, entry.len()));
         self.seal_if_full();
@@ -173,7 +173,7 @@ impl Log {
 
     /// Returns the next block to write, if another write may start. Called at the end of an event
     /// loop iteration.
-    pub(super) fn next(&mut self) -> Option<Block> {
+    pub(super) fn next(&mut self) -> Option<BaselineLogBlock> {
         if self.flying.len() >= DEPTH {
             return None;
         }
@@ -199,7 +199,7 @@ impl Log {
     }
 
     /// Records that a block is on disk.
-    pub(super) fn written(&mut self, block: Block) {
+    pub(super) fn written(&mut self, block: BaselineLogBlock) {
         let index = (block.number - self.first) as usize;
         if let Some(place) = self.flying.get_mut(index) {
             *place = Some(block);
@@ -207,7 +207,7 @@ impl Log {
     }
 
     /// Removes and returns the oldest submitted block, if it is on disk.
-    pub(super) fn durable(&mut self) -> Option<Block> {
+    pub(super) fn durable(&mut self) -> Option<BaselineLogBlock> {
         let block = self.flying.front_mut()?.take()?;
         self.flying.pop_front();
         self.first += 1;
@@ -215,7 +215,7 @@ impl Log {
     }
 
     /// Recycles a block's buffer for new entries.
-    pub(super) fn reuse(&mut self, mut block: Block) {
+    pub(super) fn reuse(&mut self, mut block: BaselineLogBlock) {
         // The buffer is not cleared. Stale bytes are harmless, because the entry lengths determine
         // where the last entry ends.
         block.used = 0;
@@ -229,8 +229,8 @@ mod tests {
     #![allow(clippy::unwrap_used, clippy::indexing_slicing)]
     use super::*;
 
-    fn record(sequence_id: u64) -> Record {
-        Record {
+    fn record(sequence_id: u64) -> BaselineReceipt {
+        BaselineReceipt {
             connection: 1,
             producer_id: 2,
             sequence_id,
@@ -239,13 +239,13 @@ mod tests {
         }
     }
 
-    fn sequences(block: &Block) -> Vec<u64> {
+    fn sequences(block: &BaselineLogBlock) -> Vec<u64> {
         block.entries().map(|(it, _)| it.sequence_id).collect()
     }
 
     #[test]
     fn blocks_are_answered_in_the_order_of_the_log() {
-        let mut log = Log::over(tempfile::tempfile().unwrap());
+        let mut log = BaselineLog::over(tempfile::tempfile().unwrap());
         let mut blocks = Vec::new();
         for sequence in 0..3 {
             log.publish(record(sequence), &[7; 5000]);
@@ -269,7 +269,7 @@ mod tests {
 
     #[test]
     fn acknowledgments_alone_are_not_written_until_there_are_many() {
-        let mut log = Log::over(tempfile::tempfile().unwrap());
+        let mut log = BaselineLog::over(tempfile::tempfile().unwrap());
         log.acknowledge(1, &[1; 100]);
         assert!(log.next().is_none());
         log.acknowledge(1, &[1; BLOCK]);
@@ -278,7 +278,7 @@ mod tests {
 
     #[test]
     fn a_block_is_whole_pages_and_keeps_what_it_holds_when_it_grows() {
-        let mut block = Block::default();
+        let mut block = BaselineLogBlock::default();
         for (n, len) in [(1, 100), (2, 3 * BLOCK), (3, 1)] {
             let at = block.append(1, 0, &vec![n; len]);
             block.records.push((record(n.into()), at, len));

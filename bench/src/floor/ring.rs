@@ -19,21 +19,21 @@ use rustix::io::Errno;
 use rustix::net::{RecvFlags, SendFlags};
 use slab::Slab;
 
-use crate::floor::log::Block;
-use crate::wire::Input;
+use crate::floor::log::BaselineLogBlock;
+use crate::wire::FrameInputBuffer;
 
 /// Size of the submission queue. More requests are submitted in several batches.
 const ENTRIES: u32 = 1024;
 
 /// An io_uring request, which owns the resources that the kernel needs for it.
 #[derive(Debug)]
-pub(super) enum Request {
+pub(super) enum UringRequest {
     Accept(Rc<TcpListener>),
     /// Receives into the free space of `input`. With `wait`, the request completes only when data
     /// is available.
     Receive {
         socket: Rc<TcpStream>,
-        input: Input,
+        input: FrameInputBuffer,
         wait: bool,
     },
     /// Sends all of `output`.
@@ -44,28 +44,28 @@ pub(super) enum Request {
     /// Writes a block to the log. The block is durable when the request completes.
     Write {
         file: Rc<File>,
-        block: Block,
+        block: BaselineLogBlock,
     },
 }
 
 /// A completed request, with the id that the caller gave it.
 #[derive(Debug)]
-pub(super) struct Done {
+pub(super) struct UringCompletion {
     pub(super) id: usize,
-    pub(super) request: Request,
-    /// Number of bytes transferred. Meaningless for [`Request::Accept`].
+    pub(super) request: UringRequest,
+    /// Number of bytes transferred. Meaningless for [`UringRequest::Accept`].
     pub(super) result: Result<usize, Errno>,
-    /// The new connection of a [`Request::Accept`].
+    /// The new connection of a [`UringRequest::Accept`].
     pub(super) accepted: Option<TcpStream>,
 }
 
-pub(super) struct Ring {
+pub(super) struct BaselineUring {
     ring: IoUring,
     /// In-flight requests, keyed by their io_uring `user_data`.
-    flying: Slab<(usize, Request)>,
+    flying: Slab<(usize, UringRequest)>,
 }
 
-impl Ring {
+impl BaselineUring {
     pub(super) fn new() -> io::Result<Self> {
         let mut builder = IoUring::builder();
         builder.setup_cqsize(16 * ENTRIES);
@@ -85,8 +85,8 @@ impl Ring {
         })
     }
 
-    /// Queues a request for `id`. The next [`Ring::enter`] submits it.
-    pub(super) fn push(&mut self, id: usize, request: Request) -> io::Result<()> {
+    /// Queues a request for `id`. The next [`BaselineUring::enter`] submits it.
+    pub(super) fn push(&mut self, id: usize, request: UringRequest) -> io::Result<()> {
         if self.ring.submission().is_full() {
             self.enter(0, Duration::ZERO)?;
         }
@@ -94,13 +94,13 @@ impl Ring {
         let number = slot.key() as u64;
         let (_, request) = slot.insert((id, request));
         let entry = match request {
-            Request::Accept(listener) => opcode::Accept::new(
+            UringRequest::Accept(listener) => opcode::Accept::new(
                 Fd(listener.as_raw_fd()),
                 std::ptr::null_mut(),
                 std::ptr::null_mut(),
             )
             .build(),
-            Request::Receive {
+            UringRequest::Receive {
                 socket,
                 input,
                 wait,
@@ -118,7 +118,7 @@ impl Ring {
                 .flags(flags.bits() as i32)
                 .build()
             }
-            Request::Send { socket, output } => opcode::Send::new(
+            UringRequest::Send { socket, output } => opcode::Send::new(
                 Fd(socket.as_raw_fd()),
                 output.as_ptr(),
                 u32::try_from(output.len()).unwrap_or(u32::MAX),
@@ -127,7 +127,7 @@ impl Ring {
             // again.
             .flags((SendFlags::NOSIGNAL.bits() | RecvFlags::WAITALL.bits()) as i32)
             .build(),
-            Request::Write { file, block } => {
+            UringRequest::Write { file, block } => {
                 let bytes = block.padded();
                 opcode::Write::new(
                     Fd(file.as_raw_fd()),
@@ -165,7 +165,7 @@ impl Ring {
     }
 
     /// Returns the next completed request, if any.
-    pub(super) fn next(&mut self) -> Option<Done> {
+    pub(super) fn next(&mut self) -> Option<UringCompletion> {
         let completion = self.ring.completion().next()?;
         let (id, request) = self
             .flying
@@ -175,14 +175,14 @@ impl Ring {
             code => Err(Errno::from_raw_os_error(-code)),
         };
         let accepted = match (&request, result) {
-            (Request::Accept(_), Ok(descriptor)) => {
+            (UringRequest::Accept(_), Ok(descriptor)) => {
                 // SAFETY: the kernel opened the descriptor for this request, whose completion is taken once, here.
                 let owned = unsafe { OwnedFd::from_raw_fd(descriptor as i32) };
                 Some(owned.into())
             }
             _ => None,
         };
-        Some(Done {
+        Some(UringCompletion {
             id,
             request,
             result,
@@ -191,7 +191,7 @@ impl Ring {
     }
 }
 
-impl Drop for Ring {
+impl Drop for BaselineUring {
     fn drop(&mut self) {
         // The kernel may write to these buffers after the ring's descriptor is closed.
         std::mem::forget(std::mem::take(&mut self.flying));

@@ -11,8 +11,8 @@ use vela_codec::{decode_command, hot};
 use vela_proto::base_command::Type;
 
 use crate::answers;
-use crate::error::{Context as _, Result, fail};
-use crate::floor::log::Record;
+use crate::error::{BenchErrorContext as _, Result, fail};
+use crate::floor::log::BaselineReceipt;
 use crate::wire::RawFrame;
 
 /// Maximum total bytes queued for consumers without permits. Exceeding it ends the run: the
@@ -21,14 +21,14 @@ const WAITING: usize = 1 << 30;
 
 /// The output buffers of all connections.
 #[derive(Debug, Default)]
-pub(super) struct Outputs {
+pub(super) struct ConnectionOutputBuffers {
     /// Indexed by connection; `None` for a closed connection.
     outputs: Vec<Option<BytesMut>>,
     /// Connections that have pending output.
     pub(super) dirty: Vec<usize>,
 }
 
-impl Outputs {
+impl ConnectionOutputBuffers {
     /// Registers a new connection and returns its index, which is never reused.
     pub(super) fn open(&mut self) -> usize {
         self.outputs.push(Some(BytesMut::new()));
@@ -59,7 +59,7 @@ impl Outputs {
 }
 
 #[derive(Debug)]
-struct Consumer {
+struct BaselineConsumer {
     connection: usize,
     id: u64,
     permits: i64,
@@ -68,38 +68,38 @@ struct Consumer {
 }
 
 #[derive(Debug)]
-struct Subscription {
+struct BaselineSubscription {
     name: String,
-    consumers: Vec<Consumer>,
+    consumers: Vec<BaselineConsumer>,
 }
 
 #[derive(Debug, Default)]
-struct Topic {
+struct BaselineTopic {
     entries: u64,
-    subscriptions: Vec<Subscription>,
+    subscriptions: Vec<BaselineSubscription>,
 }
 
 /// The work that remains for the caller after a frame was handled.
-pub(super) enum Outcome<'a> {
+pub(super) enum BaselineFrameAction<'a> {
     Done,
-    /// An entry to pass to [`Topics::publish`] once it is durable.
-    Publish(Record, &'a [u8]),
+    /// An entry to pass to [`BaselineTopics::publish`] once it is durable.
+    Publish(BaselineReceipt, &'a [u8]),
     Acknowledge(&'a [u8]),
 }
 
-pub(super) struct Topics {
+pub(super) struct BaselineTopics {
     url: String,
     names: FxHashMap<String, usize>,
-    topics: Vec<Topic>,
+    topics: Vec<BaselineTopic>,
     /// The topic index of each producer, keyed by connection and producer id.
     producers: FxHashMap<(usize, u64), usize>,
     /// The topic and subscription indexes of each consumer, keyed by connection and consumer id.
     consumers: FxHashMap<(usize, u64), (usize, usize)>,
     waiting: usize,
-    pub(super) outputs: Outputs,
+    pub(super) outputs: ConnectionOutputBuffers,
 }
 
-impl Topics {
+impl BaselineTopics {
     pub(super) fn new(url: &str) -> Self {
         Self {
             url: url.to_owned(),
@@ -108,7 +108,7 @@ impl Topics {
             producers: FxHashMap::default(),
             consumers: FxHashMap::default(),
             waiting: 0,
-            outputs: Outputs::default(),
+            outputs: ConnectionOutputBuffers::default(),
         }
     }
 
@@ -120,35 +120,35 @@ impl Topics {
         &mut self,
         connection: usize,
         frame: RawFrame<'a>,
-    ) -> Result<Outcome<'a>> {
+    ) -> Result<BaselineFrameAction<'a>> {
         let damaged = || "a damaged command".into();
         match hot::command_type(frame.command).context(damaged)? {
             Type::Send => {
                 let send = SendView::parse(frame.command).context(damaged)?;
-                let record = Record {
+                let record = BaselineReceipt {
                     connection,
                     producer_id: send.producer_id,
                     sequence_id: send.sequence_id,
                     highest_sequence_id: send.highest_sequence_id.unwrap_or(u64::MAX),
                     messages: u32::try_from(send.num_messages).unwrap_or(1),
                 };
-                return Ok(Outcome::Publish(record, frame.rest));
+                return Ok(BaselineFrameAction::Publish(record, frame.rest));
             }
-            Type::Ack => return Ok(Outcome::Acknowledge(frame.command)),
+            Type::Ack => return Ok(BaselineFrameAction::Acknowledge(frame.command)),
             Type::Flow => {
                 let flow = FlowView::parse(frame.command).context(damaged)?;
                 self.flow(connection, flow);
             }
             _ => self.command(connection, frame.command)?,
         }
-        Ok(Outcome::Done)
+        Ok(BaselineFrameAction::Done)
     }
 
     /// Sends the receipt for an entry, and delivers the entry to each subscription of its topic.
     ///
     /// # Errors
     /// If too many bytes are queued for consumers.
-    pub(super) fn publish(&mut self, record: &Record, entry: &[u8]) -> Result<()> {
+    pub(super) fn publish(&mut self, record: &BaselineReceipt, entry: &[u8]) -> Result<()> {
         let producer = (record.connection, record.producer_id);
         let Some(&number) = self.producers.get(&producer) else {
             return Ok(());
@@ -256,7 +256,7 @@ impl Topics {
         }
         let request = if let Some(subscribe) = &command.subscribe {
             let number = self.topic(&subscribe.topic);
-            let consumer = Consumer {
+            let consumer = BaselineConsumer {
                 connection,
                 id: subscribe.consumer_id,
                 permits: 0,
@@ -291,13 +291,13 @@ impl Topics {
         if let Some(&number) = self.names.get(name) {
             return number;
         }
-        self.topics.push(Topic::default());
+        self.topics.push(BaselineTopic::default());
         let number = self.topics.len() - 1;
         self.names.insert(name.to_owned(), number);
         number
     }
 
-    fn subscribe(&mut self, topic: usize, name: &str, consumer: Consumer) -> usize {
+    fn subscribe(&mut self, topic: usize, name: &str, consumer: BaselineConsumer) -> usize {
         let Some(topic) = self.topics.get_mut(topic) else {
             return 0;
         };
@@ -306,7 +306,7 @@ impl Topics {
             .iter_mut()
             .position(|it| it.name == name);
         let number = known.unwrap_or_else(|| {
-            topic.subscriptions.push(Subscription {
+            topic.subscriptions.push(BaselineSubscription {
                 name: name.to_owned(),
                 consumers: Vec::new(),
             });
@@ -343,10 +343,10 @@ impl Topics {
     }
 }
 
-impl Consumer {
+impl BaselineConsumer {
     fn deliver(
         &mut self,
-        outputs: &mut Outputs,
+        outputs: &mut ConnectionOutputBuffers,
         (ledger, entry): (u64, u64),
         messages: u32,
         bytes: &[u8],

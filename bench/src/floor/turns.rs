@@ -8,12 +8,12 @@ use std::time::Duration;
 use bytes::{Buf as _, BytesMut};
 use rustix::io::Errno;
 
-use crate::error::{Context as _, Failure, Result, fail};
-use crate::floor::log::Log;
-use crate::floor::ring::{Request, Ring};
-use crate::floor::topics::{Outcome, Topics};
+use crate::error::{BenchError, BenchErrorContext as _, Result, fail};
+use crate::floor::log::BaselineLog;
+use crate::floor::ring::{BaselineUring, UringRequest};
+use crate::floor::topics::{BaselineFrameAction, BaselineTopics};
 use crate::measure::monotonic_ns;
-use crate::wire::Input;
+use crate::wire::FrameInputBuffer;
 
 /// Initial size of a socket read in bytes.
 const READ_SIZE: usize = 16 * 1024;
@@ -27,7 +27,7 @@ const LONG: Duration = Duration::from_secs(3600);
 /// The id of io_uring requests that belong to no connection (accepts and log writes).
 const OURS: usize = usize::MAX;
 
-struct Link {
+struct BaselineConnection {
     socket: Rc<TcpStream>,
     /// The bytes to send. Empty while an in-flight send request owns the buffer.
     output: BytesMut,
@@ -35,37 +35,37 @@ struct Link {
     quiet: u32,
 }
 
-pub(super) struct Turns {
-    ring: Ring,
-    topics: Topics,
-    log: Option<Log>,
-    links: Vec<Option<Link>>,
+pub(super) struct BaselineEventLoop {
+    ring: BaselineUring,
+    topics: BaselineTopics,
+    log: Option<BaselineLog>,
+    links: Vec<Option<BaselineConnection>>,
     /// Connections without an in-flight receive request, with their input buffers.
-    resting: Vec<(usize, Input)>,
+    resting: Vec<(usize, FrameInputBuffer)>,
     /// The polling interval; zero disables ticks.
     tick: Duration,
-    /// Number of queued sends, which complete immediately. The next [`Ring::enter`] waits for one
+    /// Number of queued sends, which complete immediately. The next [`BaselineUring::enter`] waits for one
     /// completion beyond them.
     sends: usize,
     /// Bytes read since the last tick.
     read: usize,
 }
 
-impl Turns {
+impl BaselineEventLoop {
     pub(super) fn new(
         listener: TcpListener,
         url: &str,
-        log: Option<Log>,
+        log: Option<BaselineLog>,
         tick: Duration,
     ) -> Result<Self> {
-        let mut ring = Ring::new().context(|| {
+        let mut ring = BaselineUring::new().context(|| {
             "cannot make an io_uring (this machine or container may forbid it)".into()
         })?;
-        ring.push(OURS, Request::Accept(Rc::new(listener)))
+        ring.push(OURS, UringRequest::Accept(Rc::new(listener)))
             .context(|| "cannot accept connections".into())?;
         Ok(Self {
             ring,
-            topics: Topics::new(url),
+            topics: BaselineTopics::new(url),
             log,
             links: Vec::new(),
             resting: Vec::new(),
@@ -123,7 +123,7 @@ impl Turns {
             .context(|| "the io_uring has failed".into())
     }
 
-    fn push(&mut self, id: usize, request: Request) -> Result<()> {
+    fn push(&mut self, id: usize, request: UringRequest) -> Result<()> {
         self.ring
             .push(id, request)
             .context(|| "the io_uring has failed".into())
@@ -132,7 +132,7 @@ impl Turns {
     /// Queues a receive request for each connection that has none and whose number of empty ticks
     /// satisfies `which`.
     fn receive(&mut self, which: impl Fn(u32) -> bool, wait: bool) -> Result<()> {
-        if self.log.as_ref().is_some_and(Log::is_crowded) {
+        if self.log.as_ref().is_some_and(BaselineLog::is_crowded) {
             return Ok(());
         }
         let resting = std::mem::take(&mut self.resting);
@@ -142,7 +142,7 @@ impl Turns {
             };
             if which(link.quiet) {
                 let socket = Rc::clone(&link.socket);
-                let request = Request::Receive {
+                let request = UringRequest::Receive {
                     socket,
                     input,
                     wait,
@@ -160,15 +160,15 @@ impl Turns {
         while let Some(done) = self.ring.next() {
             let (id, result) = (done.id, done.result);
             match done.request {
-                Request::Accept(listener) => {
+                UringRequest::Accept(listener) => {
                     if let Some(socket) = done.accepted {
                         self.open(socket)?;
                     }
-                    self.push(OURS, Request::Accept(listener))?;
+                    self.push(OURS, UringRequest::Accept(listener))?;
                 }
-                Request::Receive { input, .. } => self.received(id, input, result)?,
-                Request::Send { output, .. } => self.sent(id, output, result)?,
-                Request::Write { block, .. } => {
+                UringRequest::Receive { input, .. } => self.received(id, input, result)?,
+                UringRequest::Send { output, .. } => self.sent(id, output, result)?,
+                UringRequest::Write { block, .. } => {
                     let wanted = block.padded().len();
                     match result {
                         Ok(n) if n == wanted => {}
@@ -193,20 +193,20 @@ impl Turns {
             .set_nodelay(true)
             .context(|| "cannot set up a connection".into())?;
         let id = self.topics.outputs.open();
-        self.links.push(Some(Link {
+        self.links.push(Some(BaselineConnection {
             socket: Rc::new(socket),
             output: BytesMut::new(),
             sending: false,
             quiet: QUIET,
         }));
-        self.resting.push((id, Input::new(READ_SIZE)));
+        self.resting.push((id, FrameInputBuffer::new(READ_SIZE)));
         Ok(())
     }
 
     fn received(
         &mut self,
         id: usize,
-        mut input: Input,
+        mut input: FrameInputBuffer,
         result: std::result::Result<usize, Errno>,
     ) -> Result<()> {
         let Some(Some(link)) = self.links.get_mut(id) else {
@@ -219,7 +219,7 @@ impl Turns {
                 self.read += n;
                 input.filled(n);
                 self.frames(id, &mut input)
-                    .map_err(|Failure(why)| Failure(format!("connection {id}: {why}")))?;
+                    .map_err(|BenchError(why)| BenchError(format!("connection {id}: {why}")))?;
             }
             Err(Errno::AGAIN | Errno::INTR) => link.quiet += 1,
             Err(_) => return self.close(id),
@@ -228,13 +228,19 @@ impl Turns {
         Ok(())
     }
 
-    fn frames(&mut self, id: usize, input: &mut Input) -> Result<()> {
+    fn frames(&mut self, id: usize, input: &mut FrameInputBuffer) -> Result<()> {
         while let Some(frame) = input.next()? {
             match (self.topics.frame(id, frame)?, &mut self.log) {
-                (Outcome::Publish(record, entry), Some(log)) => log.publish(record, entry),
-                (Outcome::Publish(record, entry), None) => self.topics.publish(&record, entry)?,
-                (Outcome::Acknowledge(command), Some(log)) => log.acknowledge(id, command),
-                (Outcome::Acknowledge(_), None) | (Outcome::Done, _) => {}
+                (BaselineFrameAction::Publish(record, entry), Some(log)) => {
+                    log.publish(record, entry)
+                }
+                (BaselineFrameAction::Publish(record, entry), None) => {
+                    self.topics.publish(&record, entry)?
+                }
+                (BaselineFrameAction::Acknowledge(command), Some(log)) => {
+                    log.acknowledge(id, command)
+                }
+                (BaselineFrameAction::Acknowledge(_), None) | (BaselineFrameAction::Done, _) => {}
             }
         }
         Ok(())
@@ -254,7 +260,7 @@ impl Turns {
         while let Some(block) = log.next() {
             let file = Rc::clone(&log.file);
             self.ring
-                .push(OURS, Request::Write { file, block })
+                .push(OURS, UringRequest::Write { file, block })
                 .context(|| "the io_uring has failed".into())?;
         }
         Ok(())
@@ -285,7 +291,7 @@ impl Turns {
             return Ok(());
         }
         link.sending = true;
-        let request = Request::Send {
+        let request = UringRequest::Send {
             socket: Rc::clone(&link.socket),
             output: std::mem::take(&mut link.output),
         };

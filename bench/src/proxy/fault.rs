@@ -11,7 +11,7 @@ use vela_codec::entry::Entry;
 use vela_codec::hot::{ReceiptView, SendView};
 use vela_proto::base_command::Type;
 
-use crate::wire::{Delivery, RawFrame};
+use crate::wire::{ParsedMessageCommand, RawFrame};
 
 /// The faults to inject. Each N counts the frames of one type over all connections of the proxy,
 /// starting at 1.
@@ -46,13 +46,13 @@ pub(crate) struct FaultArgs {
 /// The fault settings and the frame counters that select frames, shared by all connections of a
 /// proxy.
 #[derive(Debug)]
-pub(crate) struct Faults {
+pub(crate) struct FrameFaultSelector {
     args: FaultArgs,
     messages: u64,
     sends: u64,
 }
 
-impl Faults {
+impl FrameFaultSelector {
     pub(crate) fn new(args: FaultArgs) -> Self {
         Self {
             args,
@@ -73,8 +73,8 @@ impl Faults {
 
 /// The fault injection state of one proxied connection.
 #[derive(Debug, Default)]
-pub(crate) struct Link {
-    held: Option<Held>,
+pub(crate) struct ConnectionFaultState {
+    held: Option<ReorderedMessageFrame>,
     /// The sequence ids of each producer's SENDs without a receipt, in order, with `true` for
     /// dropped SENDs. Only tracked with `--drop-send`. The client's send window bounds their
     /// number.
@@ -86,18 +86,18 @@ pub(crate) struct Link {
 /// A MESSAGE that is delayed until the next MESSAGE with its key. Only one is delayed at a time. If
 /// no such MESSAGE follows, it is lost.
 #[derive(Debug)]
-struct Held {
+struct ReorderedMessageFrame {
     frame: Vec<u8>,
     key: Vec<u8>,
 }
 
-impl Link {
+impl ConnectionFaultState {
     /// Forwards a frame from the broker to the client. Returns a description of the injected fault,
     /// if any.
     pub(crate) fn relay_to_client(
         &mut self,
         frame: RawFrame<'_>,
-        faults: &mut Faults,
+        faults: &mut FrameFaultSelector,
         out: &mut BytesMut,
     ) -> Option<String> {
         if frame.type_is(Type::Message) {
@@ -119,7 +119,7 @@ impl Link {
     pub(crate) fn relay_send(
         &mut self,
         frame: RawFrame<'_>,
-        faults: &mut Faults,
+        faults: &mut FrameFaultSelector,
         out: &mut BytesMut,
         back: &mut BytesMut,
     ) -> Option<String> {
@@ -148,13 +148,13 @@ impl Link {
     fn message(
         &mut self,
         frame: RawFrame<'_>,
-        faults: &mut Faults,
+        faults: &mut FrameFaultSelector,
         out: &mut BytesMut,
     ) -> Option<String> {
         faults.messages += 1;
         let (args, count) = (faults.args, faults.messages);
         let what = || {
-            let place = Delivery::parse(frame.command)
+            let place = ParsedMessageCommand::parse(frame.command)
                 .map(|delivery| {
                     format!(
                         ", entry {}:{} to consumer {}",
@@ -172,7 +172,7 @@ impl Link {
             if let Some(key) = key(frame.rest) {
                 let mut whole = BytesMut::new();
                 append(frame, &mut whole);
-                self.held = Some(Held {
+                self.held = Some(ReorderedMessageFrame {
                     frame: whole.to_vec(),
                     key,
                 });

@@ -5,7 +5,7 @@ use vela_proto::prost::Message as _;
 use vela_proto::{BaseCommand, CommandSend, MessageMetadata};
 
 use super::*;
-use crate::wire::Input;
+use crate::wire::FrameInputBuffer;
 
 /// Encodes a MESSAGE frame with a key and a payload.
 fn message(key: &str, payload: &[u8]) -> Vec<u8> {
@@ -55,7 +55,7 @@ fn receipt(producer_id: u64, sequence_id: u64) -> Vec<u8> {
 }
 
 fn frames(bytes: &[u8]) -> Vec<(Vec<u8>, Vec<u8>)> {
-    let mut input = Input::new(bytes.len().max(16));
+    let mut input = FrameInputBuffer::new(bytes.len().max(16));
     let space = input.space();
     space[..bytes.len()].copy_from_slice(bytes);
     input.filled(bytes.len());
@@ -68,7 +68,11 @@ fn frames(bytes: &[u8]) -> Vec<(Vec<u8>, Vec<u8>)> {
 
 /// Passes the broker's frames through the proxy and returns the frames that the client receives.
 fn deliver(args: FaultArgs, sent: &[Vec<u8>]) -> Vec<Vec<u8>> {
-    let (mut faults, mut link, mut out) = (Faults::new(args), Link::default(), BytesMut::new());
+    let (mut faults, mut link, mut out) = (
+        FrameFaultSelector::new(args),
+        ConnectionFaultState::default(),
+        BytesMut::new(),
+    );
     for (command, rest) in frames(&sent.concat()) {
         let frame = RawFrame {
             command: &command,
@@ -101,8 +105,8 @@ fn text(payloads: &[Vec<u8>]) -> String {
 fn without_faults_frames_pass_byte_by_byte() {
     let sent = letters();
     let (mut faults, mut link, mut out) = (
-        Faults::new(FaultArgs::default()),
-        Link::default(),
+        FrameFaultSelector::new(FaultArgs::default()),
+        ConnectionFaultState::default(),
         BytesMut::new(),
     );
     for (command, rest) in frames(&sent.concat()) {
@@ -153,7 +157,11 @@ fn an_altered_byte_keeps_the_old_checksum_or_gets_a_right_one() {
             recompute_checksum,
             ..FaultArgs::default()
         };
-        let (mut faults, mut link, mut out) = (Faults::new(flip), Link::default(), BytesMut::new());
+        let (mut faults, mut link, mut out) = (
+            FrameFaultSelector::new(flip),
+            ConnectionFaultState::default(),
+            BytesMut::new(),
+        );
         let (command, rest) = frames(&message("x", b"abc")).remove(0);
         let frame = RawFrame {
             command: &command,
@@ -173,7 +181,10 @@ fn a_swallowed_send_gets_its_receipt_in_its_turn() {
         drop_send: Some(2),
         ..FaultArgs::default()
     };
-    let (mut faults, mut link) = (Faults::new(args), Link::default());
+    let (mut faults, mut link) = (
+        FrameFaultSelector::new(args),
+        ConnectionFaultState::default(),
+    );
     let (mut to_broker, mut to_client) = (BytesMut::new(), BytesMut::new());
     for sequence in 0..3 {
         let (command, rest) = frames(&send(5, sequence)).remove(0);
@@ -206,7 +217,10 @@ fn a_swallowed_send_with_nothing_in_front_is_answered_at_once() {
         drop_send: Some(1),
         ..FaultArgs::default()
     };
-    let (mut faults, mut link) = (Faults::new(args), Link::default());
+    let (mut faults, mut link) = (
+        FrameFaultSelector::new(args),
+        ConnectionFaultState::default(),
+    );
     let (mut to_broker, mut to_client) = (BytesMut::new(), BytesMut::new());
     let (command, rest) = frames(&send(5, 8)).remove(0);
     let frame = RawFrame {

@@ -14,10 +14,10 @@ use vela_proto::{
 };
 
 use super::*;
-use crate::args::{Cli, Command};
+use crate::args::{BenchCli, BenchCommand};
 use crate::sink;
-use crate::verify::Kind;
-use crate::wire::Input;
+use crate::verify::DeliveryViolationKind;
+use crate::wire::FrameInputBuffer;
 use vela_proto::BaseCommand;
 
 fn arguments(url: &str, more: &[&str]) -> PublishArgs {
@@ -36,8 +36,8 @@ fn arguments(url: &str, more: &[&str]) -> PublishArgs {
         words.extend(["--patience", "60"]);
     }
     words.extend(more);
-    match Cli::try_parse_from(words).unwrap().command {
-        Command::Publish(args) => args,
+    match BenchCli::try_parse_from(words).unwrap().command {
+        BenchCommand::Publish(args) => args,
         _ => panic!("not a publish"),
     }
 }
@@ -114,7 +114,7 @@ fn start_wrong(wrong: Wrong) -> String {
 }
 
 fn answer_wrongly(mut stream: TcpStream, url: &str, wrong: Wrong) {
-    let (mut input, mut sends) = (Input::new(65_536), 0);
+    let (mut input, mut sends) = (FrameInputBuffer::new(65_536), 0);
     loop {
         let n = stream.read(input.space()).unwrap();
         if n == 0 {
@@ -216,7 +216,7 @@ fn a_missing_receipt_is_named_by_topic_device_and_sequence() {
         report.verification.offences.into_iter().next()
     });
     let offence = offence.unwrap();
-    assert_eq!(offence.kind, Kind::Unanswered);
+    assert_eq!(offence.kind, DeliveryViolationKind::Unanswered);
     assert!(offence.topic.ends_with("vela-bench-0"), "{offence:?}");
     assert_eq!((offence.device, offence.sequence), (Some(0), Some(99)));
 }

@@ -8,8 +8,8 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::html::grouped;
-use super::model::{Report, Run, Sample};
-use crate::error::{Context as _, Result, fail};
+use super::model::{HtmlReportData, ReportedRun, TimeSeriesSample};
+use crate::error::{BenchErrorContext as _, Result, fail};
 
 /// The supported schema version of result files.
 const SCHEMA: u64 = 1;
@@ -31,22 +31,22 @@ struct ResultFile {
     valid: bool,
     interrupted: bool,
     faults: Vec<String>,
-    publish: Side,
-    delivery: Option<Side>,
-    broker: Broker,
-    own: Own,
+    publish: StoredThroughputStats,
+    delivery: Option<StoredThroughputStats>,
+    broker: StoredBrokerUsage,
+    own: StoredGeneratorUsage,
     #[serde(default)]
-    series: Vec<Second>,
+    series: Vec<StoredSecondSample>,
 }
 
 #[derive(Debug, Deserialize)]
-struct Side {
+struct StoredThroughputStats {
     messages_per_second: f64,
-    latency_us: Option<Latency>,
+    latency_us: Option<StoredLatencyStats>,
 }
 
 #[derive(Debug, Deserialize)]
-struct Latency {
+struct StoredLatencyStats {
     p50: f64,
     p75: f64,
     p90: f64,
@@ -57,7 +57,7 @@ struct Latency {
     count: f64,
 }
 
-impl Latency {
+impl StoredLatencyStats {
     /// Returns (percentile, milliseconds) points. The maximum latency is plotted at the percentile
     /// of the slowest message.
     fn curve(&self) -> Vec<(f64, f64)> {
@@ -80,29 +80,29 @@ impl Latency {
 }
 
 #[derive(Debug, Deserialize)]
-struct Broker {
+struct StoredBrokerUsage {
     cpu_seconds_per_million: Option<f64>,
-    rss: Option<Most>,
-    throttled: Option<Throttled>,
+    rss: Option<StoredPeakValue>,
+    throttled: Option<StoredThrottleStats>,
 }
 
 #[derive(Debug, Deserialize)]
-struct Most {
+struct StoredPeakValue {
     max: Option<f64>,
 }
 
 #[derive(Debug, Deserialize)]
-struct Throttled {
+struct StoredThrottleStats {
     nonzero: Option<f64>,
 }
 
 #[derive(Debug, Deserialize)]
-struct Own {
+struct StoredGeneratorUsage {
     cpu_seconds_per_million: Option<f64>,
 }
 
 #[derive(Debug, Deserialize)]
-struct Second {
+struct StoredSecondSample {
     t: f64,
     published_per_second: Option<f64>,
     delivered_per_second: Option<f64>,
@@ -139,13 +139,13 @@ impl ResultFile {
             .filter(|rate| *rate > 0.0)
     }
 
-    fn run(&self, variant: String, path: &Path) -> Run {
+    fn run(&self, variant: String, path: &Path) -> ReportedRun {
         let publish = self.publish.latency_us.as_ref();
         let delivery = self
             .delivery
             .as_ref()
             .and_then(|side| side.latency_us.as_ref());
-        let ms = |latency: Option<&Latency>, pick: fn(&Latency) -> f64| {
+        let ms = |latency: Option<&StoredLatencyStats>, pick: fn(&StoredLatencyStats) -> f64| {
             latency.map(|l| pick(l) / 1000.0)
         };
         let figures = [
@@ -163,12 +163,12 @@ impl ResultFile {
                 self.broker.throttled.as_ref().and_then(|t| t.nonzero),
             ),
         ];
-        let curve = |side: &str, latency: Option<&Latency>| {
+        let curve = |side: &str, latency: Option<&StoredLatencyStats>| {
             let log = path.with_extension(format!("{side}.hlog"));
             super::hlog::curve(&log)
-                .unwrap_or_else(|| latency.map(Latency::curve).unwrap_or_default())
+                .unwrap_or_else(|| latency.map(StoredLatencyStats::curve).unwrap_or_default())
         };
-        Run {
+        ReportedRun {
             variant,
             rate: self.rate(),
             figures: figures
@@ -177,16 +177,16 @@ impl ResultFile {
                 .collect(),
             publish: curve("publish", publish),
             delivery: curve("delivery", delivery),
-            samples: self.series.iter().map(Second::sample).collect(),
+            samples: self.series.iter().map(StoredSecondSample::sample).collect(),
             warmup: self.settings.get("warmup").and_then(Value::as_f64),
             saturated: String::new(),
         }
     }
 }
 
-impl Second {
-    fn sample(&self) -> Sample {
-        Sample {
+impl StoredSecondSample {
+    fn sample(&self) -> TimeSeriesSample {
+        TimeSeriesSample {
             time: self.t,
             published: self.published_per_second,
             delivered: self.delivered_per_second,
@@ -201,31 +201,31 @@ impl Second {
 
 /// The summary file that `scripts/compare` writes.
 #[derive(Debug, Deserialize)]
-struct Comparison {
+struct ComparisonResults {
     scenario: String,
     complete: bool,
     planned_runs: usize,
     saturation_p99_ms: f64,
-    cells: Vec<Cell>,
-    runs: Vec<Listed>,
+    cells: Vec<ComparisonCell>,
+    runs: Vec<ComparisonRunEntry>,
     manifest: Value,
 }
 
 #[derive(Debug, Deserialize)]
-struct Cell {
+struct ComparisonCell {
     variant: String,
     rate: Option<f64>,
     valid: usize,
-    saturated: Saturated,
+    saturated: SaturatedRunSummary,
 }
 
 #[derive(Debug, Deserialize)]
-struct Saturated {
+struct SaturatedRunSummary {
     runs: usize,
     sides: Vec<String>,
 }
 
-impl Cell {
+impl ComparisonCell {
     /// Returns which sides were saturated, with the number of affected runs unless all were. Empty
     /// if neither side was saturated.
     fn saturation(&self) -> String {
@@ -238,7 +238,7 @@ impl Cell {
 }
 
 #[derive(Debug, Deserialize)]
-struct Listed {
+struct ComparisonRunEntry {
     variant: String,
     rate: Option<f64>,
     repetition: u32,
@@ -254,7 +254,7 @@ struct Listed {
 ///
 /// # Errors
 /// If there are no results, or a file is unreadable or not a result file.
-pub(crate) fn read(paths: &[PathBuf]) -> Result<Report> {
+pub(crate) fn read(paths: &[PathBuf]) -> Result<HtmlReportData> {
     if let [directory] = paths
         && directory.join(COMPARISON).exists()
     {
@@ -296,8 +296,8 @@ fn results_in(directory: &Path) -> Result<Vec<PathBuf>> {
     Ok(files)
 }
 
-fn single(files: &[PathBuf]) -> Result<Report> {
-    let mut report = Report::default();
+fn single(files: &[PathBuf]) -> Result<HtmlReportData> {
+    let mut report = HtmlReportData::default();
     let mut scenarios: Vec<String> = Vec::new();
     let mut manifest = Vec::new();
     for path in files {
@@ -338,14 +338,14 @@ fn reason(faults: &[String]) -> String {
     }
 }
 
-fn comparison(directory: &Path) -> Result<Report> {
+fn comparison(directory: &Path) -> Result<HtmlReportData> {
     let path = directory.join(COMPARISON);
-    let whole: Comparison = serde_json::from_value(json_of(&path)?)
+    let whole: ComparisonResults = serde_json::from_value(json_of(&path)?)
         .context(|| format!("cannot read {}", path.display()))?;
-    let mut report = Report {
+    let mut report = HtmlReportData {
         title: whole.scenario,
         facts: facts(&whole.manifest),
-        ..Report::default()
+        ..HtmlReportData::default()
     };
     for listed in &whole.runs {
         let at = match listed.rate {
@@ -369,7 +369,7 @@ fn comparison(directory: &Path) -> Result<Report> {
             .cells
             .iter()
             .find(|cell| cell.variant == listed.variant && cell.rate == listed.rate)
-            .map(Cell::saturation)
+            .map(ComparisonCell::saturation)
             .unwrap_or_default();
         report.runs.push(run);
     }

@@ -4,11 +4,11 @@ use serde_json::Value;
 
 /// The complete content of an HTML report.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Report {
+pub(crate) struct HtmlReportData {
     pub(crate) title: String,
     /// Labelled facts about the runs, such as their date, machine and program version.
     pub(crate) facts: Vec<(String, String)>,
-    pub(crate) runs: Vec<Run>,
+    pub(crate) runs: Vec<ReportedRun>,
     /// The name of each excluded run and the reason for excluding it.
     pub(crate) excluded: Vec<(String, String)>,
     /// Notes that the reader needs to interpret the figures.
@@ -18,7 +18,7 @@ pub(crate) struct Report {
 
 /// One valid benchmark run.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Run {
+pub(crate) struct ReportedRun {
     pub(crate) variant: String,
     /// The offered rate in messages per second. `None` means as fast as the send window allows.
     pub(crate) rate: Option<f64>,
@@ -27,14 +27,14 @@ pub(crate) struct Run {
     /// The publish latency curve as ascending (percentile from 0 to 100, milliseconds) points.
     pub(crate) publish: Vec<(f64, f64)>,
     pub(crate) delivery: Vec<(f64, f64)>,
-    pub(crate) samples: Vec<Sample>,
+    pub(crate) samples: Vec<TimeSeriesSample>,
     /// Seconds of load before the measurement window.
     pub(crate) warmup: Option<f64>,
     /// Describes which side, such as the broker, was saturated. Empty if none was.
     pub(crate) saturated: String,
 }
 
-impl Run {
+impl ReportedRun {
     pub(crate) fn figure(&self, name: &str) -> Option<f64> {
         self.figures
             .iter()
@@ -45,7 +45,7 @@ impl Run {
 
 /// The measurements for one second of a run.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
-pub(crate) struct Sample {
+pub(crate) struct TimeSeriesSample {
     /// Seconds since the first sample.
     pub(crate) time: f64,
     pub(crate) published: Option<f64>,
@@ -76,13 +76,13 @@ pub(crate) const FIGURES: [(&str, &str, &str, f64, usize); 10] = [
 
 /// The median, minimum and maximum of a set of values.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub(crate) struct Spread {
+pub(crate) struct MedianAndRange {
     pub(crate) median: f64,
     pub(crate) low: f64,
     pub(crate) high: f64,
 }
 
-impl Spread {
+impl MedianAndRange {
     /// Computes the median, minimum and maximum. Returns `None` if there are no values.
     pub(crate) fn of(values: impl Iterator<Item = f64>) -> Option<Self> {
         let mut sorted: Vec<_> = values.collect();
@@ -97,7 +97,7 @@ impl Spread {
     }
 }
 
-impl Report {
+impl HtmlReportData {
     /// Returns the names of the compared variants, in the order of their first run.
     pub(crate) fn variants(&self) -> Vec<&str> {
         let mut names: Vec<&str> = Vec::new();
@@ -117,7 +117,11 @@ impl Report {
         rates
     }
 
-    pub(crate) fn of(&self, variant: &str, rate: Option<f64>) -> impl Iterator<Item = &Run> {
+    pub(crate) fn of(
+        &self,
+        variant: &str,
+        rate: Option<f64>,
+    ) -> impl Iterator<Item = &ReportedRun> {
         self.runs
             .iter()
             .filter(move |run| run.variant == variant && run.rate == rate)
@@ -144,7 +148,7 @@ mod tests {
 
     #[test]
     fn medians_of_odd_and_even_counts() {
-        let spread = |values: &[f64]| Spread::of(values.iter().copied());
+        let spread = |values: &[f64]| MedianAndRange::of(values.iter().copied());
         assert_eq!(spread(&[3.0, 1.0, 2.0]).unwrap().median, 2.0);
         let even = spread(&[4.0, 1.0, 2.0, 3.0]).unwrap();
         assert_eq!((even.median, even.low, even.high), (2.5, 1.0, 4.0));
@@ -162,13 +166,13 @@ mod tests {
 
     #[test]
     fn rates_ascend_with_the_unbounded_one_last() {
-        let run = |rate| Run {
+        let run = |rate| ReportedRun {
             rate,
-            ..Run::default()
+            ..ReportedRun::default()
         };
-        let report = Report {
+        let report = HtmlReportData {
             runs: vec![run(None), run(Some(2.0)), run(Some(1.0)), run(Some(2.0))],
-            ..Report::default()
+            ..HtmlReportData::default()
         };
         assert_eq!(report.rates(), [Some(1.0), Some(2.0), None]);
     }

@@ -1,8 +1,10 @@
 //! Renders the report as one HTML file without external resources.
 
 use super::html::{escape, grouped, table};
-use super::model::{FIGURES, Report, Run, Sample, Spread, latency_at};
-use super::svg::{Band, Line, Plot, Scale, number};
+use super::model::{
+    FIGURES, HtmlReportData, MedianAndRange, ReportedRun, TimeSeriesSample, latency_at,
+};
+use super::svg::{AxisScale, PlotBand, PlotLine, SvgPlot, number};
 
 /// Number of line styles (colour and dash pattern) in the style sheet. Further variants reuse them.
 const STYLES: usize = 6;
@@ -11,8 +13,13 @@ const MARKED: [f64; 5] = [50.0, 90.0, 99.0, 99.9, 99.99];
 
 /// A quantity that is plotted over time: title, unit, divisor, and a function that reads it from a
 /// sample.
-type Measure = (&'static str, &'static str, f64, fn(&Sample) -> Option<f64>);
-const MEASURES: [Measure; 5] = [
+type TimeSeriesSpec = (
+    &'static str,
+    &'static str,
+    f64,
+    fn(&TimeSeriesSample) -> Option<f64>,
+);
+const MEASURES: [TimeSeriesSpec; 5] = [
     ("Throughput", "msg/s", 1.0, |sample| {
         sample.delivered.or(sample.published)
     }),
@@ -32,10 +39,10 @@ const MEASURES: [Measure; 5] = [
 ];
 
 /// A function that selects a run's publish or delivery latency curve.
-type Curve = fn(&Run) -> &[(f64, f64)];
+type LatencyCurveSelector = fn(&ReportedRun) -> &[(f64, f64)];
 
 /// Renders the complete HTML page.
-pub(crate) fn page(report: &Report) -> String {
+pub(crate) fn page(report: &HtmlReportData) -> String {
     let title = escape(&report.title);
     let mut body = format!(
         "<header><h1>{title}</h1><p class=\"lead\">{}</p></header><main>",
@@ -67,7 +74,7 @@ pub(crate) fn page(report: &Report) -> String {
     )
 }
 
-fn lead(report: &Report) -> String {
+fn lead(report: &HtmlReportData) -> String {
     let runs = match report.runs.len() {
         1 => "one valid run".to_owned(),
         count => format!("{count} valid runs"),
@@ -84,7 +91,7 @@ fn lead(report: &Report) -> String {
     format!("{} · {runs}{left_out}{began}", report.variants().join(", "))
 }
 
-fn excluded(report: &Report) -> String {
+fn excluded(report: &HtmlReportData) -> String {
     if report.excluded.is_empty() {
         return String::new();
     }
@@ -112,7 +119,7 @@ fn at(rate: Option<f64>) -> String {
 }
 
 /// Renders the results table for one rate, with a row per figure and a column per variant.
-fn figures(report: &Report, rate: Option<f64>) -> String {
+fn figures(report: &HtmlReportData, rate: Option<f64>) -> String {
     let variants: Vec<_> = report
         .variants()
         .into_iter()
@@ -125,7 +132,9 @@ fn figures(report: &Report, rate: Option<f64>) -> String {
     for (name, title, unit, divisor, digits) in FIGURES {
         let cells: Vec<_> = variants
             .iter()
-            .map(|variant| Spread::of(report.of(variant, rate).filter_map(|run| run.figure(name))))
+            .map(|variant| {
+                MedianAndRange::of(report.of(variant, rate).filter_map(|run| run.figure(name)))
+            })
             .collect();
         if cells.iter().all(Option::is_none) {
             continue;
@@ -172,7 +181,7 @@ fn figures(report: &Report, rate: Option<f64>) -> String {
     table(&at(rate), &rows)
 }
 
-fn value(spread: Spread, divisor: f64, digits: usize) -> String {
+fn value(spread: MedianAndRange, divisor: f64, digits: usize) -> String {
     let [median, low, high] =
         [spread.median, spread.low, spread.high].map(|value| grouped(value / divisor, digits));
     if low == high {
@@ -182,7 +191,7 @@ fn value(spread: Spread, divisor: f64, digits: usize) -> String {
     }
 }
 
-fn legend(report: &Report) -> String {
+fn legend(report: &HtmlReportData) -> String {
     let variants = report.variants();
     if variants.len() < 2 {
         return String::new();
@@ -201,8 +210,8 @@ fn legend(report: &Report) -> String {
     format!("<ul class=\"legend\" aria-label=\"Lines\">{items}</ul>")
 }
 
-fn latencies(report: &Report, rate: Option<f64>, number: usize) -> String {
-    let sides: [(&str, &str, Curve); 2] = [
+fn latencies(report: &HtmlReportData, rate: Option<f64>, number: usize) -> String {
+    let sides: [(&str, &str, LatencyCurveSelector); 2] = [
         (
             "publish",
             "Publish: from when a message was due to its receipt",
@@ -226,8 +235,8 @@ fn latencies(report: &Report, rate: Option<f64>, number: usize) -> String {
         return String::new();
     }
     // The publish and delivery plots share their scales, so that they can be compared visually.
-    let x = Scale::Percentile(last.clamp(90.0, 99.9999));
-    let y = Scale::log_over(all().map(|(_, ms)| *ms));
+    let x = AxisScale::Percentile(last.clamp(90.0, 99.9999));
+    let y = AxisScale::log_over(all().map(|(_, ms)| *ms));
     let mut plots = String::new();
     for (name, title, curve) in sides {
         plots += &latency_plot(
@@ -247,12 +256,12 @@ fn latencies(report: &Report, rate: Option<f64>, number: usize) -> String {
 }
 
 fn latency_plot(
-    report: &Report,
+    report: &HtmlReportData,
     rate: Option<f64>,
     id: &str,
     title: &str,
-    curve: Curve,
-    (x, y): (Scale, Scale),
+    curve: LatencyCurveSelector,
+    (x, y): (AxisScale, AxisScale),
 ) -> String {
     let (mut lines, mut bands, mut said) = (Vec::new(), Vec::new(), Vec::new());
     let mut rows = vec![vec!["Percentile".to_owned()]];
@@ -268,7 +277,7 @@ fn latency_plot(
             .filter(|points| !points.is_empty())
             .collect();
         let at = |percentile: f64| {
-            Spread::of(
+            MedianAndRange::of(
                 curves
                     .iter()
                     .filter_map(|points| latency_at(points, percentile)),
@@ -324,12 +333,12 @@ fn latency_plot(
                 .iter()
                 .map(|(percentile, spread)| (*percentile, spread.low, spread.high))
                 .collect();
-            bands.push(Band {
+            bands.push(PlotBand {
                 style: i % STYLES,
                 points,
             });
         }
-        lines.push(Line {
+        lines.push(PlotLine {
             style: i % STYLES,
             light: false,
             marks,
@@ -343,7 +352,7 @@ fn latency_plot(
         return String::new();
     }
     let (short, long) = title.split_once(": ").unwrap_or((title, ""));
-    let plot = Plot {
+    let plot = SvgPlot {
         id: id.to_owned(),
         title: format!("{short} latency by percentile"),
         description: format!("{}.", said.join("; ")),
@@ -366,7 +375,7 @@ fn latency_plot(
 
 /// Renders a grid of time-series plots with a row per quantity and a column per variant. The plots
 /// of a row share their scales.
-fn over_time(report: &Report, rate: Option<f64>, section: usize) -> String {
+fn over_time(report: &HtmlReportData, rate: Option<f64>, section: usize) -> String {
     let of_rate = || report.runs.iter().filter(move |run| run.rate == rate);
     let end = of_rate()
         .flat_map(|run| run.samples.iter().map(|sample| sample.time))
@@ -392,7 +401,7 @@ fn over_time(report: &Report, rate: Option<f64>, section: usize) -> String {
             out += &format!("<h3>{title}</h3><p class=\"soft\">Not observed in any sample.</p>");
             continue;
         }
-        let y = Scale::linear_over(values());
+        let y = AxisScale::linear_over(values());
         let mut plots = String::new();
         for (i, variant) in report.variants().into_iter().enumerate() {
             plots += &time_plot(
@@ -412,12 +421,12 @@ fn over_time(report: &Report, rate: Option<f64>, section: usize) -> String {
 }
 
 fn time_plot(
-    report: &Report,
+    report: &HtmlReportData,
     rate: Option<f64>,
     variant: &str,
-    (title, unit, divisor, pick): Measure,
+    (title, unit, divisor, pick): TimeSeriesSpec,
     id: &str,
-    (style, end, y): (usize, f64, Scale),
+    (style, end, y): (usize, f64, AxisScale),
 ) -> String {
     let series: Vec<Vec<(f64, f64)>> = report
         .of(variant, rate)
@@ -428,14 +437,14 @@ fn time_plot(
                 .collect()
         })
         .collect();
-    let Some(spread) = Spread::of(series.iter().flatten().map(|(_, value)| *value)) else {
+    let Some(spread) = MedianAndRange::of(series.iter().flatten().map(|(_, value)| *value)) else {
         return format!(
             "<figure><figcaption>{}</figcaption><p class=\"soft\">Not measured.</p></figure>",
             escape(variant)
         );
     };
     let several = series.len() > 1;
-    let plot = Plot {
+    let plot = SvgPlot {
         id: id.to_owned(),
         title: format!("{variant}: {title} over time"),
         description: format!(
@@ -446,14 +455,14 @@ fn time_plot(
         ),
         width: 270.0,
         height: 140.0,
-        x: Scale::linear_over(std::iter::once(end)),
+        x: AxisScale::linear_over(std::iter::once(end)),
         y,
         x_name: "seconds".into(),
         y_name: String::new(),
         bands: Vec::new(),
         lines: series
             .into_iter()
-            .map(|points| Line {
+            .map(|points| PlotLine {
                 style,
                 light: several,
                 marks: Vec::new(),
@@ -474,7 +483,7 @@ fn time_plot(
     )
 }
 
-fn manifest(report: &Report) -> String {
+fn manifest(report: &HtmlReportData) -> String {
     let facts: String = report
         .facts
         .iter()

@@ -13,7 +13,7 @@ const BOTTOM: f64 = 34.0;
 
 /// The mapping from values to positions on an axis.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub(crate) enum Scale {
+pub(crate) enum AxisScale {
     /// A linear scale from the first value to the second.
     Linear(f64, f64),
     /// A logarithmic scale between two positive values.
@@ -23,7 +23,7 @@ pub(crate) enum Scale {
     Percentile(f64),
 }
 
-impl Scale {
+impl AxisScale {
     /// Returns a linear scale from 0 to a round number that covers all values.
     pub(crate) fn linear_over(values: impl Iterator<Item = f64>) -> Self {
         let most = values.fold(0.0, f64::max);
@@ -99,7 +99,7 @@ impl Scale {
     }
 }
 
-impl Scale {
+impl AxisScale {
     /// Returns the values of the minor grid lines: 2, 3, 4 and so on times each power of ten.
     fn minor(self) -> Vec<f64> {
         match self {
@@ -155,7 +155,7 @@ pub(crate) fn number(value: f64) -> String {
 
 /// A line of a plot. `style` is the index of its colour and dash pattern in the page's palette.
 #[derive(Debug, Clone)]
-pub(crate) struct Line {
+pub(crate) struct PlotLine {
     pub(crate) style: usize,
     /// Whether the line is drawn faintly, because it is one of several runs of the same variant.
     pub(crate) light: bool,
@@ -166,7 +166,7 @@ pub(crate) struct Line {
 
 /// A shaded area between a lower and an upper line.
 #[derive(Debug, Clone)]
-pub(crate) struct Band {
+pub(crate) struct PlotBand {
     pub(crate) style: usize,
     /// The points as (x, minimum, maximum).
     pub(crate) points: Vec<(f64, f64, f64)>,
@@ -174,7 +174,7 @@ pub(crate) struct Band {
 
 /// A plot with its axes, lines and shaded bands.
 #[derive(Debug, Clone)]
-pub(crate) struct Plot {
+pub(crate) struct SvgPlot {
     /// An id that is unique within the page, used for references inside the SVG.
     pub(crate) id: String,
     pub(crate) title: String,
@@ -182,17 +182,17 @@ pub(crate) struct Plot {
     pub(crate) description: String,
     pub(crate) width: f64,
     pub(crate) height: f64,
-    pub(crate) x: Scale,
-    pub(crate) y: Scale,
+    pub(crate) x: AxisScale,
+    pub(crate) y: AxisScale,
     pub(crate) x_name: String,
     pub(crate) y_name: String,
-    pub(crate) bands: Vec<Band>,
-    pub(crate) lines: Vec<Line>,
+    pub(crate) bands: Vec<PlotBand>,
+    pub(crate) lines: Vec<PlotLine>,
     /// A labelled vertical line, such as the start of the measurement window.
     pub(crate) marker: Option<(f64, String)>,
 }
 
-impl Plot {
+impl SvgPlot {
     fn at(&self, x: f64, y: f64) -> (f64, f64) {
         (
             LEFT + self.x.place(x) * (self.width - LEFT - RIGHT),
@@ -276,7 +276,7 @@ impl Plot {
         );
     }
 
-    fn line(&self, line: &Line, out: &mut String) {
+    fn line(&self, line: &PlotLine, out: &mut String) {
         let Some(path) = self.path(line.points.iter().copied()) else {
             return;
         };
@@ -297,7 +297,7 @@ impl Plot {
         }
     }
 
-    fn band(&self, band: &Band, out: &mut String) {
+    fn band(&self, band: &PlotBand, out: &mut String) {
         let upper = band.points.iter().map(|&(x, _, high)| (x, high));
         let lower = band.points.iter().rev().map(|&(x, low, _)| (x, low));
         if let Some(path) = self.path(upper.chain(lower)) {
@@ -322,7 +322,7 @@ mod tests {
 
     #[test]
     fn each_nine_takes_the_same_room() {
-        let scale = Scale::Percentile(99.99);
+        let scale = AxisScale::Percentile(99.99);
         for (percentile, place) in [
             (0.0, 0.0),
             (90.0, 0.25),
@@ -342,10 +342,10 @@ mod tests {
 
     #[test]
     fn decades_take_the_same_room_and_nothing_leaves_the_plot() {
-        let scale = Scale::log_over([0.3, 40.0].into_iter());
-        assert_eq!(scale, Scale::Log(0.2, 50.0));
-        assert!((Scale::Log(0.1, 100.0).place(1.0) - 1.0 / 3.0).abs() < 1e-9);
-        let names = |scale: Scale| {
+        let scale = AxisScale::log_over([0.3, 40.0].into_iter());
+        assert_eq!(scale, AxisScale::Log(0.2, 50.0));
+        assert!((AxisScale::Log(0.1, 100.0).place(1.0) - 1.0 / 3.0).abs() < 1e-9);
+        let names = |scale: AxisScale| {
             scale
                 .ticks()
                 .into_iter()
@@ -353,28 +353,34 @@ mod tests {
                 .collect::<Vec<_>>()
                 .join(" ")
         };
-        assert_eq!(names(Scale::Log(0.5, 20.0)), "0.5 1 2 5 10 20");
-        assert_eq!(names(Scale::Log(0.2, 5000.0)), "1 10 100 1k");
+        assert_eq!(names(AxisScale::Log(0.5, 20.0)), "0.5 1 2 5 10 20");
+        assert_eq!(names(AxisScale::Log(0.2, 5000.0)), "1 10 100 1k");
         for (value, place) in [(0.0, 0.0), (-5.0, 0.0), (1e9, 1.0), (f64::NAN, 0.0)] {
             assert_eq!(scale.place(value), place, "{value}");
         }
-        assert_eq!(Scale::log_over([10.0].into_iter()), Scale::Log(10.0, 100.0));
-        assert_eq!(Scale::log_over(std::iter::empty()), Scale::Log(0.1, 10.0));
+        assert_eq!(
+            AxisScale::log_over([10.0].into_iter()),
+            AxisScale::Log(10.0, 100.0)
+        );
+        assert_eq!(
+            AxisScale::log_over(std::iter::empty()),
+            AxisScale::Log(0.1, 10.0)
+        );
     }
 
     #[test]
     fn linear_axes_end_at_round_numbers() {
         assert_eq!(
-            Scale::linear_over([19_800.0].into_iter()),
-            Scale::Linear(0.0, 20_000.0)
+            AxisScale::linear_over([19_800.0].into_iter()),
+            AxisScale::Linear(0.0, 20_000.0)
         );
         assert_eq!(
-            Scale::linear_over([0.97].into_iter()),
-            Scale::Linear(0.0, 1.0)
+            AxisScale::linear_over([0.97].into_iter()),
+            AxisScale::Linear(0.0, 1.0)
         );
         assert_eq!(
-            Scale::linear_over([0.0].into_iter()),
-            Scale::Linear(0.0, 1.0)
+            AxisScale::linear_over([0.0].into_iter()),
+            AxisScale::Linear(0.0, 1.0)
         );
     }
 
@@ -398,14 +404,14 @@ mod tests {
 
     #[test]
     fn names_cannot_break_the_page() {
-        let plot = Plot {
+        let plot = SvgPlot {
             id: "p".into(),
             title: "<b>&\"".into(),
             description: "a < b".into(),
             width: 360.0,
             height: 200.0,
-            x: Scale::Linear(0.0, 1.0),
-            y: Scale::Linear(0.0, 1.0),
+            x: AxisScale::Linear(0.0, 1.0),
+            y: AxisScale::Linear(0.0, 1.0),
             x_name: "s".into(),
             y_name: "<script>".into(),
             bands: Vec::new(),

@@ -10,13 +10,13 @@ use vela_proto::{
     BaseCommand, CommandAck, CommandCloseConsumer, CommandFlow, CommandUnsubscribe, MessageIdData,
 };
 
-use super::tally::Tally;
-use super::timetable::Timetable;
-use super::{ScheduledArgs, Shared, millis};
-use crate::connection::{Address, Connection, REQUEST_TIMEOUT, describe};
+use super::tally::ScheduledDeliveryVerifier;
+use super::timetable::DeliveryTimetable;
+use super::{ScheduledArgs, ScheduledRunProgress, millis};
+use crate::connection::{BlockingConnection, REQUEST_TIMEOUT, ResolvedBrokerAddress, describe};
 use crate::error::{Result, fail};
 use crate::measure::{cpu_seconds, unix_ms};
-use crate::wire::{BUSY_MAX, Delivery};
+use crate::wire::{BUSY_MAX, ParsedMessageCommand};
 
 const PERMITS: u32 = 10_000;
 /// Acknowledgments are grouped as Pulsar clients do: up to this many messages, or for `ACK_MS`
@@ -24,14 +24,14 @@ const PERMITS: u32 = 10_000;
 const ACK_GROUP: usize = 1000;
 const ACK_MS: u64 = 100;
 
-pub(super) struct Consumer {
-    connection: Connection,
+pub(super) struct ScheduledRunConsumer {
+    connection: BlockingConnection,
     unacknowledged: Vec<MessageIdData>,
 }
 
-impl Consumer {
-    pub(super) fn open(address: &Address, topic: &str) -> Result<Self> {
-        let mut connection = Connection::open(address, BUSY_MAX)?;
+impl ScheduledRunConsumer {
+    pub(super) fn open(address: &ResolvedBrokerAddress, topic: &str) -> Result<Self> {
+        let mut connection = BlockingConnection::open(address, BUSY_MAX)?;
         connection.subscribe(
             topic,
             "vela-bench",
@@ -52,9 +52,9 @@ impl Consumer {
     pub(super) fn run(
         &mut self,
         args: &ScheduledArgs,
-        timetable: Timetable,
-        tally: &mut Tally,
-        shared: &Shared,
+        timetable: DeliveryTimetable,
+        tally: &mut ScheduledDeliveryVerifier,
+        shared: &ScheduledRunProgress,
     ) -> Result<Option<f64>> {
         let broker_cpu = || args.target.broker_pid.map(cpu_seconds).transpose();
         let (mut cpu_before, mut acknowledged_ms, mut progress_ms) = (None, 0, unix_ms());
@@ -83,10 +83,10 @@ impl Consumer {
             .map(|(before, after)| after.0 - before.0))
     }
 
-    fn receive(&mut self, tally: &mut Tally) -> Result<()> {
+    fn receive(&mut self, tally: &mut ScheduledDeliveryVerifier) -> Result<()> {
         let mut read_ms = None;
         self.connection.poll(|frame| {
-            let Some(delivery) = Delivery::parse(frame.command) else {
+            let Some(delivery) = ParsedMessageCommand::parse(frame.command) else {
                 return false;
             };
             let entry = Entry::parse(frame.rest).ok();

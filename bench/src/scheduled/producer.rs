@@ -9,9 +9,9 @@ use vela_codec::{encode, entry};
 use vela_proto::base_command::Type;
 use vela_proto::{BaseCommand, CommandSend, MessageMetadata};
 
-use super::Shared;
-use super::timetable::Timetable;
-use crate::connection::{Address, Connection};
+use super::ScheduledRunProgress;
+use super::timetable::DeliveryTimetable;
+use crate::connection::{BlockingConnection, ResolvedBrokerAddress};
 use crate::error::{Result, fail};
 use crate::measure::unix_ms;
 use crate::wire::BUSY_MAX;
@@ -27,14 +27,14 @@ const WRITE_BYTES: usize = 64 << 10;
 
 /// Publishes all messages. Returns when all have receipts, or when the consumer has given up.
 pub(super) fn publish(
-    address: &Address,
+    address: &ResolvedBrokerAddress,
     topic: &str,
-    timetable: Timetable,
-    shared: &Shared,
+    timetable: DeliveryTimetable,
+    shared: &ScheduledRunProgress,
     patience_ms: u64,
 ) -> Result<()> {
-    let mut connection = Connection::open(address, BUSY_MAX)?;
-    let mut encoder = Encoder::default();
+    let mut connection = BlockingConnection::open(address, BUSY_MAX)?;
+    let mut encoder = ScheduledSendEncoder::default();
     encoder.command.set_type(Type::Send);
     encoder.metadata.producer_name = connection.producer(topic, 0)?;
     connection.wait_at_most(Duration::from_millis(5))?;
@@ -73,15 +73,15 @@ pub(super) fn publish(
 
 /// Encodes SEND frames, reusing its buffers between messages.
 #[derive(Default)]
-struct Encoder {
+struct ScheduledSendEncoder {
     command: BaseCommand,
     metadata: MessageMetadata,
     payload: Vec<u8>,
     entry: BytesMut,
 }
 
-impl Encoder {
-    fn send(&mut self, timetable: &Timetable, number: u64, out: &mut BytesMut) {
+impl ScheduledSendEncoder {
+    fn send(&mut self, timetable: &DeliveryTimetable, number: u64, out: &mut BytesMut) {
         let due_ms = timetable.write(number, &mut self.payload);
         self.metadata.deliver_at_time = due_ms.map(u64::cast_signed);
         self.metadata.sequence_id = number;

@@ -2,12 +2,12 @@
 
 use serde::Serialize;
 
-use super::timetable::{Header, Timetable};
+use super::timetable::{DeliveryTimetable, ScheduledPayloadHeader};
 use crate::error::Result;
-use crate::measure::{Latencies, LatencySummary};
+use crate::measure::{LatencySummary, RunLatencyHistogram};
 
 #[derive(Debug, Default, Serialize)]
-pub(super) struct Counts {
+pub(super) struct ScheduledDeliveryCounts {
     pub(super) plain: u64,
     pub(super) due: u64,
     pub(super) early_max_ms: u64,
@@ -20,35 +20,35 @@ pub(super) struct Counts {
     foreign: u64,
 }
 
-pub(super) struct Tally {
-    timetable: Timetable,
+pub(super) struct ScheduledDeliveryVerifier {
+    timetable: DeliveryTimetable,
     tick_ms: u64,
     /// A bitmap of the messages that have been delivered.
     seen: Vec<u64>,
     expected: Vec<u8>,
-    counts: Counts,
-    lateness: Latencies,
+    counts: ScheduledDeliveryCounts,
+    lateness: RunLatencyHistogram,
 }
 
-impl Tally {
-    pub(super) fn new(timetable: Timetable, tick_ms: u64) -> Result<Self> {
+impl ScheduledDeliveryVerifier {
+    pub(super) fn new(timetable: DeliveryTimetable, tick_ms: u64) -> Result<Self> {
         Ok(Self {
             timetable,
             tick_ms,
             seen: vec![0; timetable.messages().div_ceil(64) as usize],
             expected: Vec::new(),
-            counts: Counts::default(),
-            lateness: Latencies::new()?,
+            counts: ScheduledDeliveryCounts::default(),
+            lateness: RunLatencyHistogram::new()?,
         })
     }
 
     pub(super) fn record(&mut self, payload: &[u8], now_ms: u64) {
         let counts = &mut self.counts;
-        let Some(Header {
+        let Some(ScheduledPayloadHeader {
             run,
             number,
             due_ms,
-        }) = Header::parse(payload)
+        }) = ScheduledPayloadHeader::parse(payload)
         else {
             counts.corrupt += 1;
             return;
@@ -96,9 +96,9 @@ impl Tally {
 
     /// Returns the counts, the distribution of delivery lateness, and the reason why the run is
     /// invalid, if any.
-    pub(super) fn finish(mut self) -> (Counts, LatencySummary, Option<String>) {
+    pub(super) fn finish(mut self) -> (ScheduledDeliveryCounts, LatencySummary, Option<String>) {
         self.counts.lost = self.missing();
-        let Counts {
+        let ScheduledDeliveryCounts {
             early,
             lost,
             duplicates,
@@ -129,7 +129,7 @@ mod tests {
         };
         let mut deliveries: Vec<_> = (0..table.messages()).map(delivery).collect();
         spoil(&mut deliveries);
-        let mut tally = Tally::new(table, 100).unwrap();
+        let mut tally = ScheduledDeliveryVerifier::new(table, 100).unwrap();
         for (payload, now_ms) in deliveries {
             tally.record(&payload, now_ms);
         }

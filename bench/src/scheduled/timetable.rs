@@ -11,7 +11,7 @@ const WEEK_MS: u64 = 7 * 86_400_000;
 const MIXER: u64 = 0x9e37_79b9_7f4a_7c15;
 
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Timetable {
+pub(super) struct DeliveryTimetable {
     pub(super) run: u32,
     pub(super) due: u64,
     pub(super) waiting: u64,
@@ -21,14 +21,14 @@ pub(super) struct Timetable {
     pub(super) size: usize,
 }
 
-pub(super) struct Header {
+pub(super) struct ScheduledPayloadHeader {
     pub(super) run: u32,
     pub(super) number: u64,
     /// The Unix time in milliseconds at which the message is due, or 0 if it is not scheduled.
     pub(super) due_ms: u64,
 }
 
-impl Header {
+impl ScheduledPayloadHeader {
     pub(super) fn parse(mut payload: &[u8]) -> Option<Self> {
         Some(Self {
             run: payload.try_get_u32().ok()?,
@@ -38,7 +38,7 @@ impl Header {
     }
 }
 
-impl Timetable {
+impl DeliveryTimetable {
     pub(super) fn scheduled(&self) -> u64 {
         self.due + self.waiting
     }
@@ -90,8 +90,8 @@ impl Timetable {
 pub(super) mod tests {
     use super::*;
 
-    pub(crate) fn timetable(due: u64, waiting: u64) -> Timetable {
-        Timetable {
+    pub(crate) fn timetable(due: u64, waiting: u64) -> DeliveryTimetable {
+        DeliveryTimetable {
             run: 7,
             due,
             waiting,

@@ -43,7 +43,7 @@ fn is_ignored(definition: &Definition, value: &str) -> bool {
 
 /// The file line or environment variable in which a value was found.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum ValueOrigin {
+enum ConfValueOrigin {
     Line(usize),
     Variable,
 }
@@ -53,7 +53,7 @@ enum ValueOrigin {
 #[derive(Debug, Clone, Default)]
 pub struct Conf {
     file: String,
-    values: BTreeMap<String, (String, ValueOrigin)>,
+    values: BTreeMap<String, (String, ConfValueOrigin)>,
 }
 
 impl Conf {
@@ -74,13 +74,13 @@ impl Conf {
             let found = properties(&text)
                 .map_err(|(line, fault)| format!("line {line} of {}: {fault}", conf.file))?;
             for each in found {
-                let found = (each.value, ValueOrigin::Line(each.line));
+                let found = (each.value, ConfValueOrigin::Line(each.line));
                 conf.values.insert(each.name, found);
             }
         }
         for (name, value) in variables {
             if let Some(name) = name.strip_prefix(PREFIX) {
-                let found = (value.trim().to_owned(), ValueOrigin::Variable);
+                let found = (value.trim().to_owned(), ConfValueOrigin::Variable);
                 conf.values.insert(name.to_owned(), found);
             }
         }
@@ -91,8 +91,8 @@ impl Conf {
     pub(super) fn get(&self, definition: &Definition) -> Option<(&str, Source)> {
         let (value, origin) = self.values.get(definition.name)?;
         let source = match origin {
-            ValueOrigin::Line(_) => Source::File,
-            ValueOrigin::Variable => Source::Environment,
+            ConfValueOrigin::Line(_) => Source::File,
+            ConfValueOrigin::Variable => Source::Environment,
         };
         let none = value.is_empty() || NO_VALUES.contains(&(definition.name, value));
         // In a file without a certificate, a TLS port of 0 or -1 means that TLS is disabled.
@@ -115,7 +115,7 @@ impl Conf {
     /// Describes where the value of `name` was found, for messages to the operator.
     pub(super) fn origin(&self, name: &str) -> String {
         match self.values.get(name) {
-            Some((_, ValueOrigin::Line(line))) => format!("line {line} of {}", self.file),
+            Some((_, ConfValueOrigin::Line(line))) => format!("line {line} of {}", self.file),
             _ => format!("environment variable {PREFIX}{name}"),
         }
     }

@@ -2,11 +2,11 @@
 //! for hundreds of messages. A core or the HTTP thread gets the socket once the handshake is
 //! complete.
 //!
-//! [`Unauthenticated`](crate::unauthenticated::Unauthenticated) limits the number and duration of
+//! [`UnauthenticatedRegistry`](crate::unauthenticated::UnauthenticatedRegistry) limits the number and duration of
 //! handshakes.
 
-use super::unauthenticated::{Pending, source_of};
-use crate::tls::{Tls, TlsSession};
+use super::unauthenticated::{UnauthenticatedSlot, source_of};
+use crate::tls::{ServerTlsContext, TlsSession};
 use std::hash::{BuildHasher, RandomState};
 use std::io;
 use std::net::{SocketAddr, TcpStream};
@@ -26,22 +26,22 @@ const QUEUES: usize = 256;
 
 /// The TLS handshake threads. Dropping this value closes the connections whose handshakes are in
 /// progress.
-pub struct Handshakes {
+pub struct TlsHandshakeThreads {
     runtime: Runtime,
     /// The handle through which other threads submit handshakes.
-    pub handshaker: Arc<Handshaker>,
+    pub handshaker: Arc<TlsHandshaker>,
 }
 
 #[derive(Copy, Clone, Hash)]
-enum Protocol {
+enum HandshakeProtocol {
     Binary,
     Https,
 }
 
 /// A handle for running TLS handshakes on the handshake threads.
-pub struct Handshaker {
+pub struct TlsHandshaker {
     runtime: Handle,
-    tls: Arc<Tls>,
+    tls: Arc<ServerTlsContext>,
     limiter: Arc<MemoryLimiter>,
     /// Each queue has a permit per thread, so that clients that share one address can use all
     /// threads.
@@ -49,9 +49,13 @@ pub struct Handshaker {
     hasher: RandomState,
 }
 
-impl Handshakes {
+impl TlsHandshakeThreads {
     /// Starts the handshake threads, which also reload the certificates periodically.
-    pub fn start(tls: Arc<Tls>, limiter: Arc<MemoryLimiter>, cores: u16) -> io::Result<Self> {
+    pub fn start(
+        tls: Arc<ServerTlsContext>,
+        limiter: Arc<MemoryLimiter>,
+        cores: u16,
+    ) -> io::Result<Self> {
         let threads = cores.div_ceil(CORES_PER_THREAD).max(1).into();
         let runtime = Builder::new_multi_thread()
             .worker_threads(threads)
@@ -61,14 +65,14 @@ impl Handshakes {
             .global_queue_interval(1)
             .event_interval(8)
             .on_thread_start(|| {
-                vela_system::give_way_to_cores(vela_system::Niceness::Unauthenticated)
+                vela_system::lower_thread_priority(vela_system::ThreadNiceness::Unauthenticated)
             })
             .enable_io()
             .enable_time()
             .build()?;
         runtime.spawn(vela_system::stalls::heartbeat());
         runtime.spawn(refresh(Arc::clone(&tls)));
-        let handshaker = Arc::new(Handshaker {
+        let handshaker = Arc::new(TlsHandshaker {
             runtime: runtime.handle().clone(),
             tls,
             limiter,
@@ -87,17 +91,17 @@ impl Handshakes {
     }
 }
 
-impl Handshaker {
+impl TlsHandshaker {
     /// Performs the TLS handshake of a binary protocol connection. Returns `None` if it fails. Must
-    /// be run through [`Handshakes::spawn`].
+    /// be run through [`TlsHandshakeThreads::spawn`].
     pub async fn binary(
         &self,
         socket: &Arc<TcpStream>,
         peer: SocketAddr,
-        pending: Option<&Pending>,
+        pending: Option<&UnauthenticatedSlot>,
     ) -> Option<Box<TlsSession>> {
         let outcome = self
-            .handshake(Protocol::Binary, socket, peer, pending)
+            .handshake(HandshakeProtocol::Binary, socket, peer, pending)
             .await;
         self.tls.note_handshake(peer, outcome.as_ref().err());
         outcome.ok()
@@ -115,7 +119,9 @@ impl Handshaker {
         let runtime = self.runtime.clone();
         let handshake = async move {
             let (_permit, socket) = (permit, Arc::new(socket));
-            let outcome = self.handshake(Protocol::Https, &socket, peer, None).await;
+            let outcome = self
+                .handshake(HandshakeProtocol::Https, &socket, peer, None)
+                .await;
             self.tls.note_handshake(peer, outcome.as_ref().err());
             Arc::into_inner(socket).zip(outcome.ok())
         };
@@ -127,10 +133,10 @@ impl Handshaker {
 
     async fn handshake(
         &self,
-        protocol: Protocol,
+        protocol: HandshakeProtocol,
         stream: &Arc<TcpStream>,
         peer: SocketAddr,
-        pending: Option<&Pending>,
+        pending: Option<&UnauthenticatedSlot>,
     ) -> io::Result<Box<TlsSession>> {
         // Include the protocol in the hash, so that HTTPS health probes are not delayed by a flood
         // of binary protocol clients from the same address.
@@ -141,8 +147,8 @@ impl Handshaker {
         )]
         let queue = &self.queues[hash as usize % QUEUES];
         let config = match protocol {
-            Protocol::Binary => self.tls.binary(),
-            Protocol::Https => self.tls.web(),
+            HandshakeProtocol::Binary => self.tls.binary(),
+            HandshakeProtocol::Https => self.tls.web(),
         };
         let socket = register(Arc::clone(stream))?;
         let mut session = Box::new(TlsSession::new(config, Arc::clone(&self.limiter))?);
@@ -155,7 +161,7 @@ impl Handshaker {
             // missed.
             socket.ready(interest).await?.clear_ready();
             let _turn = queue.acquire().await;
-            if pending.is_some_and(Pending::is_evicted) {
+            if pending.is_some_and(UnauthenticatedSlot::is_evicted) {
                 return Err(io::ErrorKind::ConnectionAborted.into());
             }
             // Yields with the permit held, so that handshakes from this address queue up and other
@@ -169,7 +175,7 @@ impl Handshaker {
     }
 }
 
-async fn refresh(tls: Arc<Tls>) {
+async fn refresh(tls: Arc<ServerTlsContext>) {
     while let Some(interval) = tls.refresh_interval() {
         tokio::time::sleep(interval).await;
         let tls = Arc::clone(&tls);

@@ -1,8 +1,8 @@
 //! A simulated token provider. A token is `ROLE`, or `ROLE@EXPIRY` in milliseconds of the wall clock. The token `wrong`
 //! is refused, and `unavailable` cannot be verified.
 
-use vela_engine::authentication::{AuthError, Credentials, Identity};
-use vela_engine::{CoreEngine as _, ToCore};
+use vela_engine::authentication::{AuthError, Credentials, VerifiedIdentity};
+use vela_engine::{CoreEngine as _, CoreMessage};
 
 use super::World;
 
@@ -15,14 +15,14 @@ impl World {
                 verify(&request.credentials, self.now.wall_ms),
             );
             let core = &mut self.cores[usize::from(session.core)];
-            let mail = vec![ToCore::Authenticated { session, outcome }.into()];
+            let mail = vec![CoreMessage::Authenticated { session, outcome }.into()];
             core.engine.mail(session.core, mail, self.now);
             core.awake = true;
         }
     }
 }
 
-fn verify(credentials: &Credentials, wall_ms: u64) -> Result<Identity, AuthError> {
+fn verify(credentials: &Credentials, wall_ms: u64) -> Result<VerifiedIdentity, AuthError> {
     let token = String::from_utf8_lossy(&credentials.data);
     let (role, expiry) = token.split_once('@').unwrap_or((&token, ""));
     let expires_ms = expiry.parse().ok();
@@ -32,7 +32,7 @@ fn verify(credentials: &Credentials, wall_ms: u64) -> Result<Identity, AuthError
         _ if credentials.method != "token" || expires_ms.is_some_and(|at| at <= wall_ms) => {
             Err(AuthError::Refused)
         }
-        _ => Ok(Identity {
+        _ => Ok(VerifiedIdentity {
             role: role.into(),
             expires_ms,
         }),

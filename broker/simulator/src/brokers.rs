@@ -10,11 +10,11 @@ use std::sync::Arc;
 use std::sync::mpsc::{Receiver, TryRecvError};
 
 use bytes::Bytes;
-use vela_engine::admin::calls::{Call, Outcome, Question};
-use vela_engine::admin::{Answer, Request, TopicRequest};
-use vela_engine::cluster::{ClusterMap, Peer, Placement};
+use vela_engine::admin::calls::{PeerCall, PeerQuery, PeerQueryResult};
+use vela_engine::admin::{AdminRequest, AdminResponse, TopicRequest};
+use vela_engine::cluster::{ClusterBroker, ClusterMap, ShardOwnerInfo};
 use vela_engine::name::TopicName;
-use vela_engine::watch::Tally;
+use vela_engine::watch::TopicSetDigest;
 use vela_engine::{CoreEngine as _, CoreId};
 use vela_test_support::memory::MemoryDisk;
 
@@ -22,19 +22,19 @@ use crate::rng::Rng;
 use crate::{World, WorldConfig};
 
 /// The state of one core's communication with the rest of the cluster.
-struct Link {
+struct CoreClusterLink {
     broker: usize,
     core: CoreId,
     /// The cluster maps that have not been delivered to the core yet.
     maps: VecDeque<Arc<ClusterMap>>,
-    fetch: Receiver<Answer>,
-    calls: Vec<Call>,
+    fetch: Receiver<AdminResponse>,
+    calls: Vec<PeerCall>,
     /// The calls that were forwarded to a topic, by call id.
-    passed_on: Vec<(u64, Receiver<Answer>)>,
+    passed_on: Vec<(u64, Receiver<AdminResponse>)>,
 }
 
 /// A cluster of simulated brokers. A broker's id is its index, and its host name is `bINDEX`.
-pub struct Brokers {
+pub struct MultiBrokerWorld {
     pub worlds: Vec<World>,
     /// Shards stay unloaded while this is set.
     pub loading_paused: bool,
@@ -42,7 +42,7 @@ pub struct Brokers {
     pub lists: u64,
     map: ClusterMap,
     dead: Vec<bool>,
-    links: Vec<Link>,
+    links: Vec<CoreClusterLink>,
     /// The broker that has each shard's disk.
     holders: Vec<Option<usize>>,
     /// The disks of the shards that no broker has loaded.
@@ -51,10 +51,10 @@ pub struct Brokers {
     epoch: u64,
 }
 
-impl Brokers {
+impl MultiBrokerWorld {
     /// Creates a cluster of `count` brokers, with the shards assigned round robin.
-    pub fn new(count: usize, config: &WorldConfig) -> Brokers {
-        let mut brokers = Brokers {
+    pub fn new(count: usize, config: &WorldConfig) -> MultiBrokerWorld {
+        let mut brokers = MultiBrokerWorld {
             worlds: Vec::new(),
             loading_paused: false,
             lists: 0,
@@ -69,7 +69,10 @@ impl Brokers {
         for shard in 0..config.shards {
             let owner = Some(u64::from(shard) % count as u64);
             let (next, epoch) = (None, 1);
-            brokers.map.shards.push(Placement { owner, next, epoch });
+            brokers
+                .map
+                .shards
+                .push(ShardOwnerInfo { owner, next, epoch });
         }
         for _ in 0..count {
             let disks = brokers.start(config.clone());
@@ -96,11 +99,11 @@ impl Brokers {
     fn start(&mut self, mut config: WorldConfig) -> Vec<MemoryDisk> {
         let broker = self.worlds.len();
         config.service.advertised = Some(format!("b{broker}"));
-        self.map.brokers.push(Peer {
+        self.map.brokers.push(ClusterBroker {
             id: broker as u64,
             name: format!("b{broker}:8080"),
             service: config.service.clone(),
-            ..Peer::default()
+            ..ClusterBroker::default()
         });
         let mut world = World::new(config);
         for (key, value) in &self.metadata {
@@ -110,18 +113,21 @@ impl Brokers {
         let (shards, now) = (0..world.config.shards, world.now);
         for shard in shards.clone() {
             let core = world.routing.owner(shard);
-            world.engine_mut(core).release(shard, None, now).unwrap();
+            world
+                .engine_mut(core)
+                .release_shard(shard, None, now)
+                .unwrap();
         }
         world.run_until_idle();
         let disks = shards.map(|shard| world.give_up(shard)).collect();
         for core in 0..world.config.cores {
             let map = Arc::new(self.map_of(broker));
             world.engine_mut(core).cluster_changed(map, now);
-            self.links.push(Link {
+            self.links.push(CoreClusterLink {
                 broker,
                 core,
                 maps: VecDeque::new(),
-                fetch: world.request(core, Request::NextCalls),
+                fetch: world.request(core, AdminRequest::NextCalls),
                 calls: Vec::new(),
                 passed_on: Vec::new(),
             });
@@ -148,7 +154,7 @@ impl Brokers {
         }
     }
 
-    pub fn placement(&self, shard: u32) -> Placement {
+    pub fn placement(&self, shard: u32) -> ShardOwnerInfo {
         self.map.placement(shard)
     }
 
@@ -318,13 +324,13 @@ impl Brokers {
         if world.routing.is_here(shard) {
             let (core, now) = (world.routing.owner(shard), world.now);
             let engine = &mut world.cores[usize::from(core)].engine;
-            let begun = engine.release(shard, placement.next, now).is_ok();
+            let begun = engine.release_shard(shard, placement.next, now).is_ok();
             world.cores[usize::from(core)].awake |= begun;
             return begun;
         }
         self.disks.insert(shard, world.give_up(shard));
         *holder = None;
-        self.map.shards[shard as usize] = Placement {
+        self.map.shards[shard as usize] = ShardOwnerInfo {
             owner: placement.next,
             next: None,
             epoch: placement.epoch + 1,
@@ -338,17 +344,17 @@ impl Brokers {
     fn answer_calls(&mut self, index: usize) -> bool {
         let link = &mut self.links[index];
         let (broker, core, mut busy) = (link.broker, link.core, false);
-        if let Ok(Answer::Calls(calls)) = link.fetch.try_recv() {
+        if let Ok(AdminResponse::Calls(calls)) = link.fetch.try_recv() {
             link.calls.extend(calls);
-            link.fetch = self.worlds[broker].request(core, Request::NextCalls);
+            link.fetch = self.worlds[broker].request(core, AdminRequest::NextCalls);
             busy = true;
         }
-        for Call { id, question } in std::mem::take(&mut link.calls) {
+        for PeerCall { id, question } in std::mem::take(&mut link.calls) {
             let outcome = match &question {
-                Question::Exists(topic) => self.exists(topic),
-                Question::Topics(namespace) => self.topics(namespace),
-                Question::Tallies(namespaces) => Some(self.tallies(broker, namespaces)),
-                Question::Topic(name, request) => match self.pass_on(name, request) {
+                PeerQuery::Exists(topic) => self.exists(topic),
+                PeerQuery::Topics(namespace) => self.topics(namespace),
+                PeerQuery::Tallies(namespaces) => Some(self.tallies(broker, namespaces)),
+                PeerQuery::Topic(name, request) => match self.pass_on(name, request) {
                     Some(answer) => {
                         self.links[index].passed_on.push((id, answer));
                         busy = true;
@@ -359,22 +365,24 @@ impl Brokers {
             };
             match outcome {
                 Some(outcome) => {
-                    self.worlds[broker].request(core, Request::CallDone { id, outcome });
+                    self.worlds[broker].request(core, AdminRequest::CallDone { id, outcome });
                     busy = true;
                 }
-                None => self.links[index].calls.push(Call { id, question }),
+                None => self.links[index].calls.push(PeerCall { id, question }),
             }
         }
         for (id, answer) in std::mem::take(&mut self.links[index].passed_on) {
             let outcome = match answer.try_recv() {
-                Ok(answer) => Outcome::Answer(Box::new(answer)),
-                Err(TryRecvError::Disconnected) => Outcome::Failed("The broker is gone".into()),
+                Ok(answer) => PeerQueryResult::Answer(Box::new(answer)),
+                Err(TryRecvError::Disconnected) => {
+                    PeerQueryResult::Failed("The broker is gone".into())
+                }
                 Err(TryRecvError::Empty) => {
                     self.links[index].passed_on.push((id, answer));
                     continue;
                 }
             };
-            self.worlds[broker].request(core, Request::CallDone { id, outcome });
+            self.worlds[broker].request(core, AdminRequest::CallDone { id, outcome });
             busy = true;
         }
         busy
@@ -382,15 +390,19 @@ impl Brokers {
 
     /// Forwards a request to its topic. Returns `None` if the topic's shard is not being served
     /// now.
-    fn pass_on(&mut self, name: &TopicName, request: &TopicRequest) -> Option<Receiver<Answer>> {
+    fn pass_on(
+        &mut self,
+        name: &TopicName,
+        request: &TopicRequest,
+    ) -> Option<Receiver<AdminResponse>> {
         let (broker, core) = self.home(name.shard(self.holders.len() as u32))?;
         let (name, request) = (name.clone(), request.clone());
-        Some(self.worlds[broker].request(core, Request::Topic { name, request }))
+        Some(self.worlds[broker].request(core, AdminRequest::Topic { name, request }))
     }
 
     /// Sends a request that needs no disk access to a core. Returns the response, or `None` if the
     /// request has to wait.
-    fn ask(&mut self, broker: usize, core: CoreId, request: Request) -> Option<Answer> {
+    fn ask(&mut self, broker: usize, core: CoreId, request: AdminRequest) -> Option<AdminResponse> {
         let world = &mut self.worlds[broker];
         let answer = world.request(core, request);
         let (now, engine) = (world.now, &mut world.cores[usize::from(core)].engine);
@@ -408,31 +420,34 @@ impl Brokers {
         Some((broker, self.worlds[broker].routing.owner(shard)))
     }
 
-    fn exists(&mut self, topic: &TopicName) -> Option<Outcome> {
+    fn exists(&mut self, topic: &TopicName) -> Option<PeerQueryResult> {
         let (broker, core) = self.home(topic.shard(self.holders.len() as u32))?;
         let (name, request) = (topic.clone(), TopicRequest::Clients);
-        let answer = self.ask(broker, core, Request::Topic { name, request })?;
-        Some(Outcome::Exists(!matches!(answer, Answer::NoTopic)))
+        let answer = self.ask(broker, core, AdminRequest::Topic { name, request })?;
+        Some(PeerQueryResult::Exists(!matches!(
+            answer,
+            AdminResponse::NoTopic
+        )))
     }
 
-    fn topics(&mut self, namespace: &str) -> Option<Outcome> {
+    fn topics(&mut self, namespace: &str) -> Option<PeerQueryResult> {
         let shards = 0..self.holders.len() as u32;
         let homes: Option<Vec<_>> = shards.map(|shard| self.home(shard)).collect();
         let mut names = Vec::new();
         for (shard, (broker, core)) in (0..).zip(homes?) {
             let (shards, namespace) = (vec![shard], Some(namespace.to_owned()));
-            match self.ask(broker, core, Request::Inventory { shards, namespace })? {
-                Answer::Inventory(mut found) => names.extend(found.pop()?.topics),
+            match self.ask(broker, core, AdminRequest::Inventory { shards, namespace })? {
+                AdminResponse::Inventory(mut found) => names.extend(found.pop()?.topics),
                 other => panic!("{other:?}"),
             }
         }
         names.sort();
         self.lists += 1;
-        Some(Outcome::Topics(names))
+        Some(PeerQueryResult::Topics(names))
     }
 
-    fn tallies(&mut self, asker: usize, namespaces: &[String]) -> Outcome {
-        let mut all = vec![Tally::default(); namespaces.len()];
+    fn tallies(&mut self, asker: usize, namespaces: &[String]) -> PeerQueryResult {
+        let mut all = vec![TopicSetDigest::default(); namespaces.len()];
         let members: Vec<usize> = self
             .map
             .brokers
@@ -441,10 +456,11 @@ impl Brokers {
             .collect();
         for broker in members.into_iter().filter(|broker| *broker != asker) {
             if self.dead[broker] {
-                return Outcome::Failed(format!("Broker b{broker} cannot be reached"));
+                return PeerQueryResult::Failed(format!("Broker b{broker} cannot be reached"));
             }
             let namespaces = namespaces.to_vec();
-            let Some(Answer::Tallies(own)) = self.ask(broker, 0, Request::Tallies { namespaces })
+            let Some(AdminResponse::Tallies(own)) =
+                self.ask(broker, 0, AdminRequest::Tallies { namespaces })
             else {
                 panic!("broker {broker} has no tallies");
             };
@@ -452,6 +468,6 @@ impl Brokers {
                 *sum = sum.plus(own);
             }
         }
-        Outcome::Tallies(all)
+        PeerQueryResult::Tallies(all)
     }
 }

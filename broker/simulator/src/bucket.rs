@@ -9,7 +9,7 @@ use std::rc::{Rc, Weak};
 use std::task::{Poll, Waker};
 
 use bytes::Bytes;
-use vela_backup::{Bucket, Clock, Error, WHOLE_MAX};
+use vela_backup::{Bucket, Clock, ObjectStoreError, WHOLE_MAX};
 
 use crate::rng::Rng;
 
@@ -22,13 +22,13 @@ const SILENCE_MS: u64 = 10_000;
 /// A request that has timed out takes effect within this many milliseconds, if at all.
 pub const LATE_MS: u64 = 15_000;
 
-enum Event {
+enum ScheduledEvent {
     Wake(Waker),
-    Effect(Box<dyn FnOnce(&Store)>),
+    Effect(Box<dyn FnOnce(&SimulatedObjectStore)>),
 }
 
 /// A simulated object store, with the virtual clock and the queue of scheduled events.
-pub struct Store {
+pub struct SimulatedObjectStore {
     pub objects: RefCell<BTreeMap<String, Bytes>>,
     /// Objects that arrived after their sender had timed out or had been replaced.
     pub strays: RefCell<BTreeSet<String>>,
@@ -44,15 +44,15 @@ pub struct Store {
     pub rng: RefCell<Rng>,
     /// The separate stores for a cluster's `journalUrl`, by URL. They use only `objects` and
     /// `away_until`, and have no clock of their own.
-    pub others: RefCell<BTreeMap<String, Rc<Store>>>,
+    pub others: RefCell<BTreeMap<String, Rc<SimulatedObjectStore>>>,
     /// The main store that lists this store in its `others`.
-    storage: RefCell<Weak<Store>>,
+    storage: RefCell<Weak<SimulatedObjectStore>>,
     now: Cell<u64>,
-    events: RefCell<BTreeMap<(u64, u64), Event>>,
+    events: RefCell<BTreeMap<(u64, u64), ScheduledEvent>>,
     serial: Cell<u64>,
 }
 
-impl Store {
+impl SimulatedObjectStore {
     pub fn new(seed: u64) -> Rc<Self> {
         Rc::new(Self {
             objects: RefCell::default(),
@@ -99,7 +99,7 @@ impl Store {
         self.now() < self.not_found_until.get() && self.below(2) == 0
     }
 
-    fn schedule(&self, at: u64, event: Event) {
+    fn schedule(&self, at: u64, event: ScheduledEvent) {
         self.serial.update(|serial| serial + 1);
         let key = (at, self.serial.get());
         self.events.borrow_mut().insert(key, event);
@@ -107,18 +107,18 @@ impl Store {
 
     /// Schedules `effect` to run at virtual time `at`.
     pub fn at(&self, at: u64, effect: impl FnOnce() + 'static) {
-        self.schedule(at, Event::Effect(Box::new(|_| effect())));
+        self.schedule(at, ScheduledEvent::Effect(Box::new(|_| effect())));
     }
 
     /// Schedules a task to be woken at virtual time `at`.
     pub fn wake_at(&self, at: u64, waker: &Waker) {
-        self.schedule(at, Event::Wake(waker.clone()));
+        self.schedule(at, ScheduledEvent::Wake(waker.clone()));
     }
 
     /// An object, or a range of it. As in S3, a range may end after the object, and must begin within it.
-    pub fn get(&self, name: &str, range: Option<Range<u64>>) -> Result<Bytes, Error> {
+    pub fn get(&self, name: &str, range: Option<Range<u64>>) -> Result<Bytes, ObjectStoreError> {
         let object = self.objects.borrow().get(name).cloned();
-        let object = object.ok_or_else(|| Error::Absent(name.into()))?;
+        let object = object.ok_or_else(|| ObjectStoreError::Absent(name.into()))?;
         let Some(range) = range else {
             return Ok(object);
         };
@@ -128,11 +128,15 @@ impl Store {
     }
 
     /// Reads an object for a request, with the size limit of the real client.
-    pub(crate) fn answer_get(&self, name: &str, range: Option<Range<u64>>) -> Result<Bytes, Error> {
+    pub(crate) fn answer_get(
+        &self,
+        name: &str,
+        range: Option<Range<u64>>,
+    ) -> Result<Bytes, ObjectStoreError> {
         let is_whole = range.is_none();
         let bytes = self.get(name, range)?;
         match is_whole && bytes.len() as u64 > WHOLE_MAX {
-            true => Err(Error::Damaged(name.into())),
+            true => Err(ObjectStoreError::Damaged(name.into())),
             false => Ok(bytes),
         }
     }
@@ -149,16 +153,22 @@ impl Store {
         drop(events);
         self.now.set(at);
         match event {
-            Event::Wake(waker) => waker.wake(),
-            Event::Effect(effect) => effect(self),
+            ScheduledEvent::Wake(waker) => waker.wake(),
+            ScheduledEvent::Effect(effect) => effect(self),
         }
         true
     }
 
-    fn put(&self, name: String, data: Bytes, only_new: bool, sent: u64) -> Result<(), Error> {
+    fn put(
+        &self,
+        name: String,
+        data: Bytes,
+        only_new: bool,
+        sent: u64,
+    ) -> Result<(), ObjectStoreError> {
         let mut objects = self.objects.borrow_mut();
         match objects.get(&name) {
-            Some(_) if only_new => return Err(Error::Exists(name)),
+            Some(_) if only_new => return Err(ObjectStoreError::Exists(name)),
             Some(old) => assert!(
                 *old == data || vela_backup::object::decode(&name, 0, old).is_err(),
                 "{name} is written again with other bytes"
@@ -179,7 +189,7 @@ impl Store {
 
 /// The simulated network conditions between one machine and the bucket.
 #[derive(Default)]
-pub struct Route {
+pub struct BucketNetworkPath {
     /// The extra latency of each request, in milliseconds.
     pub delay_ms: Cell<u64>,
     /// The bandwidth that all uploads share; 0 means unlimited.
@@ -194,7 +204,7 @@ pub struct Route {
     free_ms: Cell<u64>,
 }
 
-impl Route {
+impl BucketNetworkPath {
     pub fn heal(&self) {
         self.delay_ms.set(0);
         self.bytes_per_second.set(0);
@@ -203,12 +213,12 @@ impl Route {
     }
 
     /// Simulates the transfer of a request with a body of `bytes` bytes to the bucket.
-    pub async fn carry(&self, clock: &impl Clock, mut bytes: u64) -> Result<(), Error> {
+    pub async fn carry(&self, clock: &impl Clock, mut bytes: u64) -> Result<(), ObjectStoreError> {
         self.uploads.update(|count| count + u64::from(bytes > 0));
         if self.has_dead_pool.get() || (bytes > 0 && self.loses_uploads.get()) {
             clock.sleep(SILENCE_MS).await;
             self.has_dead_pool.set(false);
-            return Err(Error::Failed("no answer".into()));
+            return Err(ObjectStoreError::Failed("no answer".into()));
         }
         while let (1.., rate @ 1..) = (bytes, self.bytes_per_second.get()) {
             let (step, now) = (bytes.min(rate), clock.now_ms());
@@ -224,19 +234,19 @@ impl Route {
 
 /// A process's client for the simulated bucket.
 #[derive(Clone)]
-pub struct Link {
-    pub store: Rc<Store>,
+pub struct SimulatedBucketClient {
+    pub store: Rc<SimulatedObjectStore>,
     /// Whether requests take no time and never fail. Used by the invariant checks.
     pub is_direct: bool,
 }
 
-impl Link {
+impl SimulatedBucketClient {
     /// Performs a request with simulated latency and faults. The effect happens even if the process
     /// is killed meanwhile.
     async fn request<T: 'static>(
         &self,
-        effect: impl FnOnce(&Store) -> Result<T, Error> + 'static,
-    ) -> Result<T, Error> {
+        effect: impl FnOnce(&SimulatedObjectStore) -> Result<T, ObjectStoreError> + 'static,
+    ) -> Result<T, ObjectStoreError> {
         let store = &self.store;
         if self.is_direct {
             return effect(store);
@@ -253,17 +263,20 @@ impl Link {
         let outcome = Rc::new(Cell::new(None));
         if fault != Some(0) {
             let answer = Rc::clone(&outcome);
-            let effect = move |store: &Store| answer.set(Some(effect(store)));
-            store.schedule(store.now() + delay, Event::Effect(Box::new(effect)));
+            let effect = move |store: &SimulatedObjectStore| answer.set(Some(effect(store)));
+            store.schedule(
+                store.now() + delay,
+                ScheduledEvent::Effect(Box::new(effect)),
+            );
         }
         let wait = fault.map_or(delay + 1 + store.below(60), |_| TIMEOUT_MS);
         self.sleep(wait).await;
         let answer = outcome.take().filter(|_| fault.is_none());
-        answer.unwrap_or_else(|| Err(Error::Failed("no answer".into())))
+        answer.unwrap_or_else(|| Err(ObjectStoreError::Failed("no answer".into())))
     }
 }
 
-impl Clock for Link {
+impl Clock for SimulatedBucketClient {
     fn now_ms(&self) -> u64 {
         self.store.now()
     }
@@ -279,7 +292,8 @@ impl Clock for Link {
                 return Poll::Ready(());
             }
             if !std::mem::replace(&mut is_set, true) {
-                self.store.schedule(until, Event::Wake(cx.waker().clone()));
+                self.store
+                    .schedule(until, ScheduledEvent::Wake(cx.waker().clone()));
             }
             Poll::Pending
         })
@@ -287,23 +301,23 @@ impl Clock for Link {
     }
 }
 
-impl Bucket for Link {
-    fn open(&self, url: &str) -> Result<Self, Error> {
+impl Bucket for SimulatedBucketClient {
+    fn open(&self, url: &str) -> Result<Self, ObjectStoreError> {
         let (store, is_direct) = (self.store.open(url), self.is_direct || !url.is_empty());
         Ok(Self { store, is_direct })
     }
 
-    async fn put(&self, name: &str, data: Bytes, only_new: bool) -> Result<(), Error> {
+    async fn put(&self, name: &str, data: Bytes, only_new: bool) -> Result<(), ObjectStoreError> {
         let (name, sent) = (name.to_owned(), self.store.now());
         self.request(move |store| store.put(name, data, only_new, sent))
             .await
     }
 
-    async fn get(&self, name: &str, range: Option<Range<u64>>) -> Result<Bytes, Error> {
+    async fn get(&self, name: &str, range: Option<Range<u64>>) -> Result<Bytes, ObjectStoreError> {
         let name = name.to_owned();
         let is_misrouted = !self.is_direct && self.store.is_misrouted();
-        let get = move |store: &Store| match is_misrouted {
-            true => Err(Error::Absent(name)),
+        let get = move |store: &SimulatedObjectStore| match is_misrouted {
+            true => Err(ObjectStoreError::Absent(name)),
             false => store.answer_get(&name, range),
         };
         let (bytes, one_in) = (self.request(get).await?, self.store.fault_one_in.get());
@@ -315,9 +329,13 @@ impl Bucket for Link {
         Ok(garbled.into())
     }
 
-    async fn list(&self, folder: &str, found: &mut dyn FnMut(&str)) -> Result<(), Error> {
+    async fn list(
+        &self,
+        folder: &str,
+        found: &mut dyn FnMut(&str),
+    ) -> Result<(), ObjectStoreError> {
         let prefix = format!("{folder}/");
-        let list = move |store: &Store| {
+        let list = move |store: &SimulatedObjectStore| {
             let objects = store.objects.borrow();
             let names = objects.keys().filter(|it| it.starts_with(&prefix));
             Ok(names.rev().cloned().collect::<Vec<_>>())
@@ -326,15 +344,15 @@ impl Bucket for Link {
         Ok(())
     }
 
-    async fn has(&self, name: &str) -> Result<bool, Error> {
+    async fn has(&self, name: &str) -> Result<bool, ObjectStoreError> {
         let name = name.to_owned();
         self.request(move |store| Ok(store.objects.borrow().contains_key(&name)))
             .await
     }
 
-    async fn delete(&self, names: &[String]) -> Result<(), Error> {
+    async fn delete(&self, names: &[String]) -> Result<(), ObjectStoreError> {
         let names = names.to_vec();
-        let delete = move |store: &Store| {
+        let delete = move |store: &SimulatedObjectStore| {
             for name in names.into_iter().filter(|_| !store.is_misrouted()) {
                 assert!(!name.starts_with("writers/"), "the fence {name} is deleted");
                 store.objects.borrow_mut().remove(&name);

@@ -8,11 +8,11 @@ use vela_engine::CoreId;
 use vela_proto::command_subscribe::SubType;
 use vela_proto::{self as proto, BaseCommand, base_command::Type};
 
-use super::{Incoming, Peer, World};
+use super::{ConnectionHandle, IncomingFrame, World};
 
 /// A message as a consumer sees it.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Got {
+pub struct DeliveredTestMessage {
     pub consumer: u64,
     pub ledger: u64,
     pub entry: u64,
@@ -25,14 +25,14 @@ pub struct Got {
     pub batch: Option<i32>,
 }
 
-impl Got {
+impl DeliveredTestMessage {
     /// Reads a MESSAGE and checks its checksum.
-    pub fn from(incoming: &Incoming) -> Option<Got> {
+    pub fn from(incoming: &IncomingFrame) -> Option<DeliveredTestMessage> {
         let message = incoming.command.message.as_ref()?;
         let entry = entry::Entry::parse(&incoming.rest).unwrap();
         entry.verify_checksum().unwrap();
         let metadata = entry.decode_metadata().unwrap();
-        Some(Got {
+        Some(DeliveredTestMessage {
             consumer: message.consumer_id,
             ledger: message.message_id.ledger_id,
             entry: message.message_id.entry_id,
@@ -56,22 +56,22 @@ impl Got {
 
 /// A client with one connection.
 #[derive(Clone, Debug)]
-pub struct Client {
-    pub peer: Peer,
+pub struct ScriptedClient {
+    pub peer: ConnectionHandle,
     next_request: u64,
     /// Frames that were received and that the test has not taken yet.
-    pub inbox: Vec<Incoming>,
+    pub inbox: Vec<IncomingFrame>,
 }
 
-impl Client {
+impl ScriptedClient {
     /// A connection that has sent nothing yet.
-    pub fn open(world: &mut World, core: CoreId) -> Client {
-        Client::of(world.open(core))
+    pub fn open(world: &mut World, core: CoreId) -> ScriptedClient {
+        ScriptedClient::of(world.open(core))
     }
 
     /// Wraps an existing connection that has sent nothing yet.
-    pub fn of(peer: Peer) -> Client {
-        Client {
+    pub fn of(peer: ConnectionHandle) -> ScriptedClient {
+        ScriptedClient {
             peer,
             next_request: 1,
             inbox: Vec::new(),
@@ -79,13 +79,13 @@ impl Client {
     }
 
     /// Connects to a core and completes the CONNECT handshake.
-    pub fn connect(world: &mut World, core: CoreId) -> Client {
-        Client::connect_as(world, core, "test")
+    pub fn connect(world: &mut World, core: CoreId) -> ScriptedClient {
+        ScriptedClient::connect_as(world, core, "test")
     }
 
     /// Connects with this client version.
-    pub fn connect_as(world: &mut World, core: CoreId, version: &str) -> Client {
-        Client::connect_with(world, core, &say::connect_as(version))
+    pub fn connect_as(world: &mut World, core: CoreId, version: &str) -> ScriptedClient {
+        ScriptedClient::connect_with(world, core, &say::connect_as(version))
     }
 
     /// The next request id.
@@ -106,7 +106,7 @@ impl Client {
 
     /// Runs until idle, then removes and returns the first frame of this type from anywhere in the
     /// inbox.
-    pub fn expect(&mut self, world: &mut World, kind: Type) -> Incoming {
+    pub fn expect(&mut self, world: &mut World, kind: Type) -> IncomingFrame {
         self.settle(world);
         match self
             .inbox
@@ -119,7 +119,7 @@ impl Client {
     }
 
     /// Runs until idle, then removes and returns the first frame in the inbox.
-    pub fn next(&mut self, world: &mut World) -> Incoming {
+    pub fn next(&mut self, world: &mut World) -> IncomingFrame {
         self.settle(world);
         assert!(!self.inbox.is_empty(), "nothing was received");
         self.inbox.remove(0)
@@ -208,18 +208,24 @@ impl Client {
     }
 
     /// Removes and returns all received messages, in order. Other frames stay in the inbox.
-    pub fn messages(&mut self, world: &mut World) -> Vec<Got> {
+    pub fn messages(&mut self, world: &mut World) -> Vec<DeliveredTestMessage> {
         self.settle(world);
         let (messages, rest) = std::mem::take(&mut self.inbox)
             .into_iter()
             .partition(|i| i.command.message.is_some());
         self.inbox = rest;
-        messages.iter().filter_map(Got::from).collect()
+        messages
+            .iter()
+            .filter_map(DeliveredTestMessage::from)
+            .collect()
     }
 
     /// Removes all received messages and returns their payloads.
     pub fn texts(&mut self, world: &mut World) -> Vec<String> {
-        self.messages(world).iter().map(Got::text).collect()
+        self.messages(world)
+            .iter()
+            .map(DeliveredTestMessage::text)
+            .collect()
     }
 
     /// Sends an ACK with a request id and checks that it succeeds.
@@ -263,16 +269,16 @@ impl Client {
     }
 
     /// Connects to a core with this CONNECT command.
-    pub fn connect_with(world: &mut World, core: CoreId, connect: &BaseCommand) -> Client {
-        let mut client = Client::open(world, core);
+    pub fn connect_with(world: &mut World, core: CoreId, connect: &BaseCommand) -> ScriptedClient {
+        let mut client = ScriptedClient::open(world, core);
         client.say(world, connect);
         client.expect(world, Type::Connected);
         client
     }
 
     /// Connects to a core and opens producer 1 on the topic.
-    pub fn producing(world: &mut World, core: CoreId, topic: &str) -> Client {
-        let mut client = Client::connect(world, core);
+    pub fn producing(world: &mut World, core: CoreId, topic: &str) -> ScriptedClient {
+        let mut client = ScriptedClient::connect(world, core);
         client.producer(world, topic, 1);
         client
     }
@@ -283,7 +289,7 @@ impl Client {
         self.listen(world);
     }
 
-    /// Like [`Client::settle`]; returns the kinds of all frames in the inbox.
+    /// Like [`ScriptedClient::settle`]; returns the kinds of all frames in the inbox.
     pub fn settled_kinds(&mut self, world: &mut World) -> Vec<Type> {
         self.settle(world);
         self.kinds()
@@ -327,7 +333,7 @@ impl Client {
         sequence_ids.for_each(|sequence_id| self.send(world, 1, sequence_id, text));
     }
 
-    /// Like [`Client::send_many`], but waits for the receipt of each message.
+    /// Like [`ScriptedClient::send_many`], but waits for the receipt of each message.
     pub fn publish_many(
         &mut self,
         world: &mut World,
@@ -397,13 +403,18 @@ impl Client {
         self.flow(world, id, permits);
     }
 
-    /// Grants permits, and returns [`Client::messages`].
-    pub fn receive(&mut self, world: &mut World, consumer: u64, permits: u32) -> Vec<Got> {
+    /// Grants permits, and returns [`ScriptedClient::messages`].
+    pub fn receive(
+        &mut self,
+        world: &mut World,
+        consumer: u64,
+        permits: u32,
+    ) -> Vec<DeliveredTestMessage> {
         self.flow(world, consumer, permits);
         self.messages(world)
     }
 
-    /// Grants permits, and returns [`Client::texts`].
+    /// Grants permits, and returns [`ScriptedClient::texts`].
     pub fn receive_texts(&mut self, world: &mut World, consumer: u64, permits: u32) -> Vec<String> {
         self.flow(world, consumer, permits);
         self.texts(world)
@@ -416,11 +427,11 @@ impl Client {
     }
 
     /// Acknowledges these messages individually, in one request.
-    pub fn ack_all(&mut self, world: &mut World, consumer: u64, messages: &[Got]) {
+    pub fn ack_all(&mut self, world: &mut World, consumer: u64, messages: &[DeliveredTestMessage]) {
         self.ack(
             world,
             consumer,
-            messages.iter().map(Got::id).collect(),
+            messages.iter().map(DeliveredTestMessage::id).collect(),
             false,
         );
     }

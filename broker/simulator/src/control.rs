@@ -10,46 +10,47 @@ use bytes::Bytes;
 use futures_channel::oneshot;
 use futures_util::future::BoxFuture;
 use vela_config::Settings;
-use vela_control::forward::{InventoryCall, ShardCall};
+use vela_control::forward::{ForwardedShardRequest, ListShardTopicsRequest};
 use vela_control::host::{
-    CallError, CallLimits, Guard, MemoryLease, MetadataStore, ShardLinks, Versioned,
+    BrokerCallError, CallLimits, MemoryLease, MetadataStore, OpaqueLockGuard,
+    ShardRequestTransport, VersionedBytes,
 };
-use vela_control::jobs::JobReport;
-use vela_control::{Control, ErrorKind, Host, Result};
-use vela_engine::admin::{Answer, Request, ShardInventory};
+use vela_control::jobs::BackgroundJobReport;
+use vela_control::{ControlErrorKind, ControlPlane, ControlPlaneHost, Result};
+use vela_engine::admin::{AdminRequest, AdminResponse, ShardInventory};
 use vela_engine::cluster::{BrokerId, ClusterMap};
 use vela_engine::{CoreId, Now};
 use vela_limiter::Owner;
 use vela_log::Format;
 
 use crate::World;
-use crate::isolated::{AnyBytes, Isolated};
+use crate::isolated::{IsolatedHost, UnlimitedMemoryLease};
 
-type Step = Box<dyn FnOnce(&mut World) + Send>;
+type QueuedWorldStep = Box<dyn FnOnce(&mut World) + Send>;
 
-struct Queues {
+struct WorldHostQueues {
     now: Mutex<Now>,
     format: Format,
-    steps: Mutex<VecDeque<Step>>,
+    steps: Mutex<VecDeque<QueuedWorldStep>>,
     spawned: Mutex<Vec<BoxFuture<'static, ()>>>,
 }
 
-type WorldHost = Isolated<Queues>;
+type WorldControlHost = IsolatedHost<WorldHostQueues>;
 
 /// Runs an admin call. `goes_on` is called before each of its steps; if it returns `false`, the
 /// call is dropped as in a crash.
 pub fn call<T>(
     world: &mut World,
-    work: impl AsyncFnOnce(&Control) -> T,
+    work: impl AsyncFnOnce(&ControlPlane) -> T,
     mut goes_on: impl FnMut(&mut World) -> bool,
 ) -> Option<T> {
-    let host = Arc::new(Isolated(Queues {
+    let host = Arc::new(IsolatedHost(WorldHostQueues {
         now: Mutex::new(world.now),
         format: world.config.format.unwrap_or_default(),
         steps: Mutex::default(),
         spawned: Mutex::default(),
     }));
-    let control = Control::new(
+    let control = ControlPlane::new(
         host.clone(),
         world.routing.clone(),
         world.account(),
@@ -75,30 +76,30 @@ pub fn call<T>(
     panic!("an admin call does not end");
 }
 
-impl WorldHost {
+impl WorldControlHost {
     async fn step<T: Send + 'static>(
         &self,
         step: impl FnOnce(&mut World) -> T + Send + 'static,
     ) -> T {
         let (sender, outcome) = oneshot::channel();
-        let step: Step = Box::new(|world| drop(sender.send(step(world))));
+        let step: QueuedWorldStep = Box::new(|world| drop(sender.send(step(world))));
         self.0.steps.lock().unwrap().push_back(step);
         outcome.await.unwrap()
     }
 }
 
-fn stored(world: &World, key: &str) -> Option<Versioned> {
+fn stored(world: &World, key: &str) -> Option<VersionedBytes> {
     let (value, version) = world.versioned_metadata().get(key)?.clone();
-    Some(Versioned { value, version })
+    Some(VersionedBytes { value, version })
 }
 
 #[async_trait]
-impl MetadataStore for WorldHost {
-    async fn get(&self, key: String) -> Result<Option<Versioned>> {
+impl MetadataStore for WorldControlHost {
+    async fn get(&self, key: String) -> Result<Option<VersionedBytes>> {
         Ok(self.step(move |world| stored(world, &key)).await)
     }
 
-    async fn list(&self, prefix: String, _: bool) -> Result<Vec<(String, Versioned)>> {
+    async fn list(&self, prefix: String, _: bool) -> Result<Vec<(String, VersionedBytes)>> {
         let list = move |world: &mut World| {
             let keys = world
                 .versioned_metadata()
@@ -127,7 +128,7 @@ impl MetadataStore for WorldHost {
     }
 
     /// Does nothing, because only one admin call runs at a time.
-    async fn lock(&self) -> Result<Guard> {
+    async fn lock(&self) -> Result<OpaqueLockGuard> {
         Ok(Box::new(()))
     }
 
@@ -137,7 +138,7 @@ impl MetadataStore for WorldHost {
 }
 
 #[async_trait]
-impl ShardLinks for WorldHost {
+impl ShardRequestTransport for WorldControlHost {
     fn map(&self) -> Option<Arc<ClusterMap>> {
         None
     }
@@ -146,12 +147,17 @@ impl ShardLinks for WorldHost {
         std::future::pending().await
     }
 
-    async fn ask_core(&self, core: CoreId, request: Request, _: CallLimits) -> Result<Answer> {
+    async fn ask_core(
+        &self,
+        core: CoreId,
+        request: AdminRequest,
+        _: CallLimits,
+    ) -> Result<AdminResponse> {
         let answer = self.tell_core(core, request).await;
-        answer.ok_or_else(|| ErrorKind::OutcomeUnknown.with("The core did not answer"))
+        answer.ok_or_else(|| ControlErrorKind::OutcomeUnknown.with("The core did not answer"))
     }
 
-    async fn tell_core(&self, core: CoreId, request: Request) -> Option<Answer> {
+    async fn tell_core(&self, core: CoreId, request: AdminRequest) -> Option<AdminResponse> {
         self.step(move |world| world.request(core, request))
             .await
             .try_recv()
@@ -161,18 +167,18 @@ impl ShardLinks for WorldHost {
     async fn call_shard(
         &self,
         _: BrokerId,
-        _: &ShardCall,
+        _: &ForwardedShardRequest,
         _: CallLimits,
-    ) -> Result<Answer, CallError> {
+    ) -> Result<AdminResponse, BrokerCallError> {
         panic!("a single broker calls another")
     }
 
     async fn call_inventory(
         &self,
         _: BrokerId,
-        _: &InventoryCall,
+        _: &ListShardTopicsRequest,
         _: CallLimits,
-    ) -> Result<Vec<ShardInventory>, CallError> {
+    ) -> Result<Vec<ShardInventory>, BrokerCallError> {
         panic!("a single broker calls another")
     }
 
@@ -181,7 +187,7 @@ impl ShardLinks for WorldHost {
         _: BrokerId,
         _: &[String],
         _: CallLimits,
-    ) -> Result<Vec<(u32, u32)>, CallError> {
+    ) -> Result<Vec<(u32, u32)>, BrokerCallError> {
         panic!("a single broker calls another")
     }
 
@@ -191,7 +197,7 @@ impl ShardLinks for WorldHost {
 }
 
 #[async_trait]
-impl Host for WorldHost {
+impl ControlPlaneHost for WorldControlHost {
     fn now_ms(&self) -> u64 {
         self.0.now.lock().unwrap().ms
     }
@@ -227,12 +233,12 @@ impl Host for WorldHost {
     }
 
     async fn lease(&self, _: Owner, _: u64) -> Box<dyn MemoryLease> {
-        Box::new(AnyBytes)
+        Box::new(UnlimitedMemoryLease)
     }
 
-    async fn list_place(&self, _: Owner) -> Guard {
+    async fn list_place(&self, _: Owner) -> OpaqueLockGuard {
         Box::new(())
     }
 
-    fn report(&self, _: JobReport) {}
+    fn report(&self, _: BackgroundJobReport) {}
 }

@@ -3,15 +3,15 @@
 
 use std::io::IoSlice;
 use std::sync::Arc;
-use vela_engine::{CoreEngine as _, Output as _};
+use vela_engine::{ConnectionOutput as _, CoreEngine as _};
 
 use bytes::{Buf, Bytes, BytesMut};
 use vela_codec::{Accounting, decode_command};
-use vela_engine::{ConnId, CoreId, ReadRule};
+use vela_engine::{ConnId, CoreId, SocketReadMode};
 
-use vela_test_support::memory::Lane;
+use vela_test_support::memory::BackgroundWorkKind;
 
-use super::{Fault, Incoming, Peer, Step, World};
+use super::{ConnectionHandle, IncomingFrame, PlantedFault, SimulationStep, World};
 
 /// Number of bytes up to which a connection paused by a rate limit is still read ahead, as in the
 /// real runtime.
@@ -19,7 +19,7 @@ const READ_AHEAD: usize = 64 * 1024;
 
 impl World {
     /// Returns all steps that could happen next.
-    pub fn steps(&mut self) -> Vec<Step> {
+    pub fn steps(&mut self) -> Vec<SimulationStep> {
         let mut steps = Vec::new();
         for (index, conn) in self.conns.iter_mut().enumerate() {
             if !conn.open {
@@ -27,40 +27,40 @@ impl World {
             }
             let engine = &mut self.cores[usize::from(conn.core)].engine;
             if conn.close_asked {
-                steps.push(Step::Close(Peer(index)));
+                steps.push(SimulationStep::Close(ConnectionHandle(index)));
                 continue;
             }
             if !conn.frames.is_empty() && !conn.left_over && engine.wants_frames(conn.id) {
-                steps.push(Step::Frames(Peer(index)));
+                steps.push(SimulationStep::Frames(ConnectionHandle(index)));
             } else if !conn.to_broker.is_empty() && !conn.asleep {
                 let queued = conn.frames.iter().map(vela_codec::Frame::len);
                 let read = match engine.read_rule(conn.id) {
-                    ReadRule::Read => conn.frames.is_empty() && engine.wants_frames(conn.id),
-                    ReadRule::Ahead => queued.sum::<usize>() < READ_AHEAD,
-                    ReadRule::Stop => false,
+                    SocketReadMode::Read => conn.frames.is_empty() && engine.wants_frames(conn.id),
+                    SocketReadMode::Ahead => queued.sum::<usize>() < READ_AHEAD,
+                    SocketReadMode::Stop => false,
                 };
                 if read {
-                    steps.push(Step::Read(Peer(index)));
+                    steps.push(SimulationStep::Read(ConnectionHandle(index)));
                 } else {
                     conn.asleep = true;
                 }
             }
             if conn.dirty && !conn.stuck {
-                steps.push(Step::Output(Peer(index)));
+                steps.push(SimulationStep::Output(ConnectionHandle(index)));
             }
         }
         let cores = self.config.cores;
         for core in 0..cores {
             let state = &self.cores[usize::from(core)];
             if state.awake || state.engine.next_wakeup() == Some(0) {
-                steps.push(Step::Turn(core));
+                steps.push(SimulationStep::Turn(core));
             }
             if self.metadata.has_changes_for(core) {
-                steps.push(Step::Notice(core));
+                steps.push(SimulationStep::Notice(core));
             }
             for to in 0..cores {
                 if !self.mail[usize::from(core * cores + to)].is_empty() {
-                    steps.push(Step::Mail(core, to));
+                    steps.push(SimulationStep::Mail(core, to));
                 }
             }
         }
@@ -69,31 +69,31 @@ impl World {
     }
 
     /// Performs one step. `size` limits the bytes that a read or an output step moves.
-    pub fn apply(&mut self, step: Step, size: usize) {
+    pub fn apply(&mut self, step: SimulationStep, size: usize) {
         self.step_count += 1;
         match step {
-            Step::Read(peer) => self.read(peer, size),
-            Step::Frames(peer) => self.hand_frames(peer),
-            Step::Turn(core) => self.turn(core),
-            Step::Mail(from, to) => self.deliver(from, to),
-            Step::Output(peer) => self.write_out(peer, size),
-            Step::Close(peer) => {
+            SimulationStep::Read(peer) => self.read(peer, size),
+            SimulationStep::Frames(peer) => self.hand_frames(peer),
+            SimulationStep::Turn(core) => self.turn(core),
+            SimulationStep::Mail(from, to) => self.deliver(from, to),
+            SimulationStep::Output(peer) => self.write_out(peer, size),
+            SimulationStep::Close(peer) => {
                 self.write_out(peer, size);
                 self.hang_up(peer);
             }
-            Step::Write(shard) => self.complete_write(shard, 0),
-            Step::WriteYounger(shard) => self.complete_write(shard, 1),
-            Step::ReadBack(shard) => self.complete_read(shard),
-            Step::Sort(shard) => self.step_job(shard, Lane::Sort),
-            Step::Merge(shard) => self.step_job(shard, Lane::Merge),
-            Step::Checkpoint(shard) => self.complete_checkpoint(shard),
-            Step::Arrive(shard) => self.arrive(shard),
-            Step::Metadata => self.answer_metadata(),
-            Step::Notice(core) => self.deliver_changes(core, 1),
+            SimulationStep::Write(shard) => self.complete_write(shard, 0),
+            SimulationStep::WriteYounger(shard) => self.complete_write(shard, 1),
+            SimulationStep::ReadBack(shard) => self.complete_read(shard),
+            SimulationStep::Sort(shard) => self.step_job(shard, BackgroundWorkKind::Sort),
+            SimulationStep::Merge(shard) => self.step_job(shard, BackgroundWorkKind::Merge),
+            SimulationStep::Checkpoint(shard) => self.complete_checkpoint(shard),
+            SimulationStep::Arrive(shard) => self.arrive(shard),
+            SimulationStep::Metadata => self.answer_metadata(),
+            SimulationStep::Notice(core) => self.deliver_changes(core, 1),
         }
         // Moving a connection triggers neither of these steps, so the simulation still becomes
         // idle.
-        if matches!(step, Step::Read(_) | Step::Write(_)) {
+        if matches!(step, SimulationStep::Read(_) | SimulationStep::Write(_)) {
             self.move_at_random();
         }
     }
@@ -126,19 +126,20 @@ impl World {
     }
 
     /// Whether a listed step is still possible after the steps before it.
-    fn is_possible(&mut self, step: Step) -> bool {
+    fn is_possible(&mut self, step: SimulationStep) -> bool {
         match step {
-            Step::Read(peer) | Step::Frames(peer) | Step::Output(peer) | Step::Close(peer) => {
-                self.conns[peer.0].open
-            }
+            SimulationStep::Read(peer)
+            | SimulationStep::Frames(peer)
+            | SimulationStep::Output(peer)
+            | SimulationStep::Close(peer) => self.conns[peer.0].open,
             // Complete writes oldest first: a test that does not choose the steps expects the
             // normal order.
-            Step::WriteYounger(_) => false,
+            SimulationStep::WriteYounger(_) => false,
             _ => true,
         }
     }
 
-    fn read(&mut self, peer: Peer, size: usize) {
+    fn read(&mut self, peer: ConnectionHandle, size: usize) {
         let accounting: Arc<dyn Accounting> = self.retained.clone();
         let conn = &mut self.conns[peer.0];
         let cumulation = &mut self.cores[usize::from(conn.core)].cumulation;
@@ -174,7 +175,7 @@ impl World {
     }
 
     /// Hands decoded frames to the session while it takes them. The remaining frames are compacted.
-    fn hand_frames(&mut self, peer: Peer) {
+    fn hand_frames(&mut self, peer: ConnectionHandle) {
         let accounting: Arc<dyn Accounting> = self.retained.clone();
         let now = self.now;
         let conn = &mut self.conns[peer.0];
@@ -183,7 +184,7 @@ impl World {
             && let Some(frame) = conn.frames.pop_front()
         {
             self.chances += 1;
-            if self.config.fault == Fault::LeakRoot && self.chances.is_multiple_of(64) {
+            if self.config.fault == PlantedFault::LeakRoot && self.chances.is_multiple_of(64) {
                 self.struck += 1;
                 self.leaked.push(frame.clone());
             }
@@ -216,7 +217,7 @@ impl World {
         }
     }
 
-    fn write_out(&mut self, peer: Peer, size: usize) {
+    fn write_out(&mut self, peer: ConnectionHandle, size: usize) {
         let now = self.now;
         let conn = &mut self.conns[peer.0];
         let engine = &mut self.cores[usize::from(conn.core)].engine;
@@ -249,7 +250,7 @@ impl World {
                 }
                 let command =
                     decode_command(frame.command()).expect("the broker's commands are whole");
-                conn.received.push_back(Incoming {
+                conn.received.push_back(IncomingFrame {
                     command,
                     rest: Bytes::copy_from_slice(frame.rest()),
                 });
@@ -265,7 +266,7 @@ impl World {
 
     fn turn(&mut self, index: CoreId) {
         let mut now = self.now;
-        if self.config.fault == Fault::EarlyDelayed {
+        if self.config.fault == PlantedFault::EarlyDelayed {
             now.wall_ms += 2_000;
         }
         let core = &mut self.cores[usize::from(index)];
@@ -290,7 +291,8 @@ impl World {
         }
         for (id, core) in effects.traffic {
             let peer = self.peer_of(index, id);
-            self.traffic.extend(peer.map(|peer| (Peer(peer), core)));
+            self.traffic
+                .extend(peer.map(|peer| (ConnectionHandle(peer), core)));
         }
         for id in effects.dirty {
             if let Some(peer) = self.peer_of(index, id) {

@@ -1,12 +1,12 @@
 //! Faults that are planted to check that the tests find them.
 
-use vela_engine::{Message, ToSession, ToTopic};
+use vela_engine::{EngineMessage, SessionMessage, TopicCommand};
 
 use super::World;
 
 /// A fault injected between the engine and its environment. The production code is unaware of it.
 #[derive(Copy, Clone, Eq, PartialEq, Debug, Default)]
-pub enum Fault {
+pub enum PlantedFault {
     #[default]
     None,
     /// Blocks are reported as committed when they are submitted, not when they are written.
@@ -36,14 +36,14 @@ pub enum Fault {
 }
 
 impl World {
-    pub(super) fn spoil_mail(&mut self, batch: &mut Vec<Message>) {
+    pub(super) fn spoil_mail(&mut self, batch: &mut Vec<EngineMessage>) {
         match self.config.fault {
-            Fault::DropRelease | Fault::DropWritten => {
-                let releases = self.config.fault == Fault::DropRelease;
+            PlantedFault::DropRelease | PlantedFault::DropWritten => {
+                let releases = self.config.fault == PlantedFault::DropRelease;
                 batch.retain(|message| {
                     let hit = match message {
-                        Message::Session(ToSession::Release { .. }) => releases,
-                        Message::Topic(_, ToTopic::Written { .. }) => !releases,
+                        EngineMessage::Session(SessionMessage::Release { .. }) => releases,
+                        EngineMessage::Topic(_, TopicCommand::Written { .. }) => !releases,
                         _ => false,
                     };
                     self.chances += u64::from(hit);
@@ -52,7 +52,9 @@ impl World {
                     !drop
                 });
             }
-            Fault::DoubleReceipt | Fault::DoubleWritten | Fault::DoubleRelease => {
+            PlantedFault::DoubleReceipt
+            | PlantedFault::DoubleWritten
+            | PlantedFault::DoubleRelease => {
                 let fault = self.config.fault;
                 for at in (0..batch.len()).rev() {
                     let Some(again) = again(&batch[at], fault) else {
@@ -65,12 +67,12 @@ impl World {
                     }
                 }
             }
-            Fault::DoubleFlow | Fault::DropFlow | Fault::StaleFlow => {
+            PlantedFault::DoubleFlow | PlantedFault::DropFlow | PlantedFault::StaleFlow => {
                 let mail = std::mem::take(batch);
                 for message in mail {
-                    let Message::Topic(
+                    let EngineMessage::Topic(
                         shard,
-                        ToTopic::Flow {
+                        TopicCommand::Flow {
                             mut client,
                             permits,
                         },
@@ -83,19 +85,20 @@ impl World {
                     let hit = self.chances.is_multiple_of(3);
                     self.struck += u64::from(hit);
                     let copies = match self.config.fault {
-                        Fault::DoubleFlow if hit => 2,
-                        Fault::DropFlow if hit => 0,
+                        PlantedFault::DoubleFlow if hit => 2,
+                        PlantedFault::DropFlow if hit => 0,
                         _ => 1,
                     };
-                    if self.config.fault == Fault::StaleFlow && hit {
+                    if self.config.fault == PlantedFault::StaleFlow && hit {
                         client.incarnation += 1;
                     }
-                    let flows = (0..copies)
-                        .map(|_| Message::Topic(shard, ToTopic::Flow { client, permits }));
+                    let flows = (0..copies).map(|_| {
+                        EngineMessage::Topic(shard, TopicCommand::Flow { client, permits })
+                    });
                     batch.extend(flows);
                 }
             }
-            Fault::ReorderMail if batch.len() > 1 => {
+            PlantedFault::ReorderMail if batch.len() > 1 => {
                 self.chances += 1;
                 if self.chances.is_multiple_of(3) {
                     let at = (self.chances as usize / 3) % (batch.len() - 1);
@@ -109,23 +112,28 @@ impl World {
 }
 
 /// Returns a copy of the message if it is of the kind that `fault` duplicates.
-fn again(message: &Message, fault: Fault) -> Option<Message> {
+fn again(message: &EngineMessage, fault: PlantedFault) -> Option<EngineMessage> {
     match message {
-        Message::Session(ToSession::Receipts { client, run }) if fault == Fault::DoubleReceipt => {
+        EngineMessage::Session(SessionMessage::Receipts { client, run })
+            if fault == PlantedFault::DoubleReceipt =>
+        {
             let (client, run) = (*client, run.clone());
-            Some(ToSession::Receipts { client, run }.into())
+            Some(SessionMessage::Receipts { client, run }.into())
         }
-        Message::Session(ToSession::Release { session, reason })
-            if fault == Fault::DoubleRelease =>
+        EngineMessage::Session(SessionMessage::Release { session, reason })
+            if fault == PlantedFault::DoubleRelease =>
         {
             let (session, reason) = (*session, *reason);
-            Some(ToSession::Release { session, reason }.into())
+            Some(SessionMessage::Release { session, reason }.into())
         }
-        Message::Topic(shard, ToTopic::Written { client, bytes })
-            if fault == Fault::DoubleWritten =>
+        EngineMessage::Topic(shard, TopicCommand::Written { client, bytes })
+            if fault == PlantedFault::DoubleWritten =>
         {
             let (client, bytes) = (*client, *bytes);
-            Some(Message::Topic(*shard, ToTopic::Written { client, bytes }))
+            Some(EngineMessage::Topic(
+                *shard,
+                TopicCommand::Written { client, bytes },
+            ))
         }
         _ => None,
     }

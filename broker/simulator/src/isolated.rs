@@ -1,19 +1,19 @@
 //! Code shared by the simulator's hosts for the control plane.
 
 use async_trait::async_trait;
-use vela_control::host::{EventProducer, MemoryLease, OtherClusters};
+use vela_control::host::{MemoryLease, PolicyEventProducer, RemoteClusterAccess};
 use vela_control::migration::MigrationPlan;
-use vela_control::{Control, ErrorKind, Result};
+use vela_control::{ControlErrorKind, ControlPlane, Result};
 use vela_engine::name::TopicName;
-use vela_metadata::Document;
+use vela_metadata::JsonDocument;
 
 /// A control plane host that cannot call the admin API of other clusters.
-pub(crate) struct Isolated<T>(pub(crate) T);
+pub(crate) struct IsolatedHost<T>(pub(crate) T);
 
 /// A memory lease that grants any amount.
-pub(crate) struct AnyBytes;
+pub(crate) struct UnlimitedMemoryLease;
 
-impl MemoryLease for AnyBytes {
+impl MemoryLease for UnlimitedMemoryLease {
     fn grow_to(&mut self, _: u64) -> Result<()> {
         Ok(())
     }
@@ -23,38 +23,42 @@ impl MemoryLease for AnyBytes {
 
 /// A simulated control plane has no route to other clusters.
 fn away<T>() -> Result<T> {
-    Err(ErrorKind::Unavailable.with("The other cluster is away"))
+    Err(ControlErrorKind::Unavailable.with("The other cluster is away"))
 }
 
 #[async_trait]
-impl<T: Sync> OtherClusters for Isolated<T> {
-    async fn partitions(&self, _: &Control, _: &str, _: &TopicName) -> Result<Option<u32>> {
+impl<T: Sync> RemoteClusterAccess for IsolatedHost<T> {
+    async fn partitions(&self, _: &ControlPlane, _: &str, _: &TopicName) -> Result<Option<u32>> {
         away()
     }
 
-    async fn incarnation(&self, _: &Control, _: &str, _: &str) -> Result<Option<u64>> {
+    async fn incarnation(&self, _: &ControlPlane, _: &str, _: &str) -> Result<Option<u64>> {
         away()
     }
 
-    async fn make_topic(&self, _: &Control, _: &str, _: &TopicName, _: u32) -> Result<()> {
+    async fn make_topic(&self, _: &ControlPlane, _: &str, _: &TopicName, _: u32) -> Result<()> {
         away()
     }
 
     async fn copy_namespace(
         &self,
-        _: &Control,
+        _: &ControlPlane,
         _: &MigrationPlan,
         _: &str,
-        _: &Document,
+        _: &JsonDocument,
     ) -> Result<()> {
         away()
     }
 
-    async fn copy_topics(&self, _: &Control, _: &MigrationPlan, _: &str) -> Result<()> {
+    async fn copy_topics(&self, _: &ControlPlane, _: &MigrationPlan, _: &str) -> Result<()> {
         away()
     }
 
-    async fn open_events(&self, _: &TopicName, _: &'static [u8]) -> Result<Box<dyn EventProducer>> {
+    async fn open_events(
+        &self,
+        _: &TopicName,
+        _: &'static [u8],
+    ) -> Result<Box<dyn PolicyEventProducer>> {
         away()
     }
 }

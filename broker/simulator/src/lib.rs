@@ -43,15 +43,17 @@ use std::sync::atomic::{AtomicI64, Ordering};
 
 use bytes::{Bytes, BytesMut};
 use vela_codec::{Accounting, Cumulation, Frame, FrameDecoder, Sizes};
-use vela_engine::admin::{Answer, Request, Responder, TopicRequest};
-use vela_engine::{ConnId, CoreId, Engine, Message, Now, ServiceAddress, Settings, ToCore};
-use vela_log::idle::Packing;
+use vela_engine::admin::{AdminRequest, AdminResponder, AdminResponse, TopicRequest};
+use vela_engine::{
+    ConnId, CoreId, CoreMessage, Engine, EngineMessage, Now, ServiceAddress, Settings,
+};
+use vela_log::idle::TopicPackingLimits;
 use vela_log::{Position, ShardConfig, ShardState};
 use vela_proto::BaseCommand;
-use vela_test_support::memory::{MemoryOptions, MemoryWal};
+use vela_test_support::memory::{MemoryWal, MemoryWalOptions};
 
-pub use self::faults::Fault;
-use self::storage::Shard;
+pub use self::faults::PlantedFault;
+use self::storage::SimulatedShardLog;
 
 /// The root of the repository, for tests that read sources and documents.
 pub fn repository() -> &'static std::path::Path {
@@ -61,13 +63,13 @@ pub fn repository() -> &'static std::path::Path {
 
 /// Counts the allocated bytes of receive buffers, at the point of allocation.
 #[derive(Default, Debug)]
-pub struct Retained {
+pub struct ReceiveMemoryCounter {
     bytes: AtomicI64,
     /// The total bytes ever allocated.
     total: AtomicI64,
 }
 
-impl Retained {
+impl ReceiveMemoryCounter {
     /// Returns the bytes that are currently allocated.
     pub fn bytes(&self) -> i64 {
         self.bytes.load(Ordering::Relaxed)
@@ -79,7 +81,7 @@ impl Retained {
     }
 }
 
-impl Accounting for Retained {
+impl Accounting for ReceiveMemoryCounter {
     fn allocated(&self, bytes: usize) {
         self.bytes.fetch_add(bytes as i64, Ordering::Relaxed);
         self.total.fetch_add(bytes as i64, Ordering::Relaxed);
@@ -102,12 +104,12 @@ pub struct WorldConfig {
     pub shard: ShardConfig,
     /// The window and the interval of [`Engine::pace_writes`].
     pub write_pace: (usize, u64),
-    pub wal: MemoryOptions,
+    pub wal: MemoryWalOptions,
     /// Selects which topics are packed (kept in compact idle form) when the broker starts.
-    pub packing: Packing,
+    pub packing: TopicPackingLimits,
     pub sizes: Sizes,
     pub namespaces: Vec<String>,
-    pub fault: Fault,
+    pub fault: PlantedFault,
     /// The storage format that is passed to the engines at each start.
     pub format: Option<vela_log::Format>,
     /// Whether the engine's invariants are checked after every event loop iteration, which takes
@@ -136,11 +138,11 @@ impl Default for WorldConfig {
                 outline_bytes: 1 << 20,
                 ..ShardConfig::default()
             },
-            wal: MemoryOptions::default(),
-            packing: Packing::within(u64::MAX, 1),
+            wal: MemoryWalOptions::default(),
+            packing: TopicPackingLimits::within(u64::MAX, 1),
             sizes: Sizes::default(),
             namespaces: vec!["public/default".into()],
-            fault: Fault::None,
+            fault: PlantedFault::None,
             format: None,
             audits: true,
             keeps: |_| true,
@@ -154,18 +156,18 @@ impl Default for WorldConfig {
 
 /// A handle to a simulated connection, valid for the lifetime of its [`World`].
 #[derive(Copy, Clone, Eq, PartialEq, Ord, PartialOrd, Hash, Debug)]
-pub struct Peer(pub usize);
+pub struct ConnectionHandle(pub usize);
 
 /// One frame from the broker.
 #[derive(Clone, Debug)]
-pub struct Incoming {
+pub struct IncomingFrame {
     pub command: BaseCommand,
     /// The bytes after the command: for a MESSAGE, the entry.
     pub rest: Bytes,
 }
 
 /// Both ends of a simulated connection.
-pub struct Conn {
+pub struct SimulatedConnection {
     pub core: CoreId,
     pub id: ConnId,
     /// Bytes that the client has sent and the broker has not read.
@@ -175,7 +177,7 @@ pub struct Conn {
     frames: VecDeque<Frame>,
     from_broker: FrameDecoder,
     /// Frames that the client has received and the test has not taken.
-    pub received: VecDeque<Incoming>,
+    pub received: VecDeque<IncomingFrame>,
     /// The received bytes, for a client that decodes frames itself.
     raw: Option<BytesMut>,
     /// Whether the engine has reported pending output.
@@ -192,29 +194,29 @@ pub struct Conn {
     pub stuck: bool,
 }
 
-struct Core {
+struct SimulatedCore {
     engine: Engine,
     cumulation: Cumulation,
     /// Whether anything has happened since the core's last event loop iteration.
     awake: bool,
-    driver: vela_driver::Driver<storage::SimulatedWal, metadata::Channel>,
+    driver: vela_driver::StorageDriver<storage::SimulatedWal, metadata::WorldMetadataChannel>,
 }
 
 /// An event that can happen next in the simulation.
 #[derive(Copy, Clone, Eq, PartialEq, Ord, PartialOrd, Debug)]
-pub enum Step {
+pub enum SimulationStep {
     /// The broker reads a socket.
-    Read(Peer),
+    Read(ConnectionHandle),
     /// Queued frames are handed to their session.
-    Frames(Peer),
+    Frames(ConnectionHandle),
     /// A core finishes an event loop iteration.
     Turn(CoreId),
     /// A batch of messages from the first core arrives at the second.
     Mail(CoreId, CoreId),
     /// Output goes to a client.
-    Output(Peer),
+    Output(ConnectionHandle),
     /// A connection is closed at the engine's request.
-    Close(Peer),
+    Close(ConnectionHandle),
     /// The oldest pending write of a shard completes.
     Write(u32),
     /// A later write of a shard completes before the oldest one.
@@ -238,18 +240,18 @@ pub enum Step {
 /// A simulated broker together with its clients' connections, disks, metadata store and clock.
 pub struct World {
     pub config: WorldConfig,
-    pub retained: Arc<Retained>,
+    pub retained: Arc<ReceiveMemoryCounter>,
     pub now: Now,
-    pub conns: Vec<Conn>,
+    pub conns: Vec<SimulatedConnection>,
     pub epoch: u64,
     pub routing: Arc<vela_engine::RoutingTable>,
     account: vela_limiter::Account,
-    cores: Vec<Core>,
-    shards: Vec<Shard>,
+    cores: Vec<SimulatedCore>,
+    shards: Vec<SimulatedShardLog>,
     /// The messages in transit between cores, indexed by `from * cores + to`. Each inner vector is
     /// the batch from one event loop iteration.
-    mail: Vec<VecDeque<Vec<Message>>>,
-    metadata: metadata::Store,
+    mail: Vec<VecDeque<Vec<EngineMessage>>>,
+    metadata: metadata::SimulatedMetadataStore,
     leaked: Vec<Frame>,
     /// The number of events that the injected fault could have affected.
     chances: u64,
@@ -269,7 +271,7 @@ pub struct World {
     /// The number of connections that have moved to another core.
     pub connection_moves: u64,
     /// The engines' reports of the core that each connection's traffic goes to.
-    pub traffic: Vec<(Peer, CoreId)>,
+    pub traffic: Vec<(ConnectionHandle, CoreId)>,
     /// The number of steps performed.
     pub step_count: u64,
     /// The number of log segments deleted.
@@ -282,8 +284,8 @@ pub struct World {
 impl World {
     /// A new broker with empty shards.
     pub fn new(config: WorldConfig) -> World {
-        let retained = Arc::new(Retained::default());
-        let mut metadata = metadata::Store::default();
+        let retained = Arc::new(ReceiveMemoryCounter::default());
+        let mut metadata = metadata::SimulatedMetadataStore::default();
         for namespace in &config.namespaces {
             metadata.set(&format!("namespace/{namespace}"), Some("{}".into()));
         }
@@ -295,7 +297,7 @@ impl World {
             account: vela_limiter::Account::default(),
             cores: Vec::new(),
             shards: (0..config.shards)
-                .map(|shard| Shard::new(MemoryWal::new(shard, 1, options, None)))
+                .map(|shard| SimulatedShardLog::new(MemoryWal::new(shard, 1, options, None)))
                 .collect(),
             epoch: 1,
             retained,
@@ -325,19 +327,19 @@ impl World {
     }
 
     /// Opens a client connection to a core.
-    pub fn open(&mut self, core: CoreId) -> Peer {
+    pub fn open(&mut self, core: CoreId) -> ConnectionHandle {
         let local = SocketAddr::from(([127, 0, 0, 1], self.config.service.port));
         self.open_at(core, local)
     }
 
     /// Opens a client connection to a core, at the broker address `local`.
-    pub fn open_at(&mut self, core: CoreId, local: SocketAddr) -> Peer {
+    pub fn open_at(&mut self, core: CoreId, local: SocketAddr) -> ConnectionHandle {
         let peer = SocketAddr::from(([127, 0, 0, 1], 40_000 + (self.conns.len() % 20_000) as u16));
         let now = self.now;
         let engine = &mut self.cores[usize::from(core)].engine;
         let id = engine.accept(peer, local, now);
         let max = engine.max_frame();
-        self.conns.push(Conn {
+        self.conns.push(SimulatedConnection {
             core,
             id,
             to_broker: BytesMut::new(),
@@ -353,18 +355,18 @@ impl World {
             open: true,
             stuck: false,
         });
-        Peer(self.conns.len() - 1)
+        ConnectionHandle(self.conns.len() - 1)
     }
 
     /// The client sends bytes; the broker reads them later.
-    pub fn feed(&mut self, peer: Peer, bytes: &[u8]) {
+    pub fn feed(&mut self, peer: ConnectionHandle, bytes: &[u8]) {
         if self.conns[peer.0].open {
             self.conns[peer.0].to_broker.extend_from_slice(bytes);
         }
     }
 
     /// The client disconnects; the bytes that the broker has not read are lost.
-    pub fn cut(&mut self, peer: Peer) {
+    pub fn cut(&mut self, peer: ConnectionHandle) {
         let conn = &mut self.conns[peer.0];
         if conn.open {
             conn.to_broker.clear();
@@ -373,7 +375,7 @@ impl World {
     }
 
     /// The broker closes a connection.
-    pub fn hang_up(&mut self, peer: Peer) {
+    pub fn hang_up(&mut self, peer: ConnectionHandle) {
         let now = self.now;
         let conn = &mut self.conns[peer.0];
         conn.open = false;
@@ -387,27 +389,27 @@ impl World {
     }
 
     /// Takes everything that a client has received.
-    pub fn take(&mut self, peer: Peer) -> Vec<Incoming> {
+    pub fn take(&mut self, peer: ConnectionHandle) -> Vec<IncomingFrame> {
         self.conns[peer.0].received.drain(..).collect()
     }
 
     /// Whether the broker considers the connection open.
-    pub fn is_open(&self, peer: Peer) -> bool {
+    pub fn is_open(&self, peer: ConnectionHandle) -> bool {
         self.conns[peer.0].open
     }
 
     /// Bytes that the client has sent and the broker has not read.
-    pub fn unread(&self, peer: Peer) -> usize {
+    pub fn unread(&self, peer: ConnectionHandle) -> usize {
         self.conns[peer.0].to_broker.len()
     }
 
     /// Decoded frames that wait for a session.
-    pub fn waiting_frames(&self, peer: Peer) -> usize {
+    pub fn waiting_frames(&self, peer: ConnectionHandle) -> usize {
         self.conns[peer.0].frames.len()
     }
 
     /// Returns the bytes of a connection's output that have not been sent to the client.
-    pub fn output_len(&mut self, peer: Peer) -> usize {
+    pub fn output_len(&mut self, peer: ConnectionHandle) -> usize {
         let conn = &self.conns[peer.0];
         if !conn.open {
             return 0;
@@ -418,7 +420,7 @@ impl World {
             .map_or(0, |out| out.len())
     }
 
-    pub fn wants_frames(&mut self, peer: Peer) -> bool {
+    pub fn wants_frames(&mut self, peer: ConnectionHandle) -> bool {
         let conn = &self.conns[peer.0];
         conn.open
             && self.cores[usize::from(conn.core)]
@@ -428,7 +430,7 @@ impl World {
 
     /// Tells the keep-alive check not to count a connection's silence, as the real runtime does
     /// while the socket may hold unread data.
-    pub fn excuse(&mut self, peer: Peer) {
+    pub fn excuse(&mut self, peer: ConnectionHandle) {
         let conn = &self.conns[peer.0];
         self.cores[usize::from(conn.core)]
             .engine
@@ -484,16 +486,16 @@ impl World {
     /// Terminates a topic and runs until idle. Returns its last position, or the refusal.
     pub fn terminate(&mut self, topic: &str) -> Option<Result<Position, String>> {
         Some(match self.ask(topic, TopicRequest::Terminate)? {
-            Answer::Id { position, .. } => Ok(position),
+            AdminResponse::Id { position, .. } => Ok(position),
             refusal => Err(format!("{refusal:?}")),
         })
     }
 
     /// Sends an admin request to a core, as HTTP does, without waiting.
-    pub fn request(&mut self, core: CoreId, request: Request) -> Receiver<Answer> {
+    pub fn request(&mut self, core: CoreId, request: AdminRequest) -> Receiver<AdminResponse> {
         let (sender, receiver) = channel();
-        let message = ToCore::Admin {
-            responder: Responder::new(move |answer| drop(sender.send(answer))),
+        let message = CoreMessage::Admin {
+            responder: AdminResponder::new(move |answer| drop(sender.send(answer))),
             request: Box::new(request),
         };
         let now = self.now;
@@ -502,14 +504,14 @@ impl World {
     }
 
     /// Sends a request about a topic to the core that owns it.
-    pub fn request_topic(&mut self, topic: &str, request: TopicRequest) -> Receiver<Answer> {
+    pub fn request_topic(&mut self, topic: &str, request: TopicRequest) -> Receiver<AdminResponse> {
         let (core, _) = self.home(topic);
         let name = vela_engine::name::TopicName::parse(topic).unwrap();
-        self.request(core, Request::Topic { name, request })
+        self.request(core, AdminRequest::Topic { name, request })
     }
 
     /// Sends a request about a topic and runs until idle. `None` if there was no answer.
-    pub fn ask(&mut self, topic: &str, request: TopicRequest) -> Option<Answer> {
+    pub fn ask(&mut self, topic: &str, request: TopicRequest) -> Option<AdminResponse> {
         let answer = self.request_topic(topic, request);
         self.run_until_idle();
         answer.try_recv().ok()

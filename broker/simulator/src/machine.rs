@@ -4,16 +4,16 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use vela_codec::{Accounting, Cumulation, FrameDecoder};
-use vela_driver::Driver;
+use vela_driver::StorageDriver;
 use vela_engine::{CoreEngine as _, Engine, EngineConfig};
 use vela_log::recover::recover_shard_packing;
-use vela_log::wal::{Recovery, Space, Wal, WalError};
-use vela_log::{LedgerIds, Record, ShardLog, ShardState};
+use vela_log::wal::{DiskSpaceState, Wal, WalError, WalRecovery};
+use vela_log::{LedgerIdAllocator, LogRecord, ShardLog, ShardState};
 use vela_metadata::Table;
-use vela_test_support::memory::Kept;
+use vela_test_support::memory::TornWrite;
 
-use super::replay::Replay;
-use super::{Core, Shard, World};
+use super::replay::LogReplayChecker;
+use super::{SimulatedCore, SimulatedShardLog, World};
 
 /// Number of ledger ids that a shard reserves at startup. Kept small so that tests exhaust the
 /// reservation.
@@ -41,7 +41,7 @@ impl World {
             let key = Table::Ledgers.key(shard);
             let stored = self.metadata(&key);
             let (ids, mark) =
-                LedgerIds::begin(shard, self.config.shards, stored.as_deref(), 1, RESERVED);
+                LedgerIdAllocator::begin(shard, self.config.shards, stored.as_deref(), 1, RESERVED);
             self.metadata.set(&key, Some(mark));
             log.ids = ids;
             shards[usize::from(self.routing.owner(shard))].push((shard, log, state));
@@ -69,11 +69,11 @@ impl World {
                 if let Some(format) = self.config.format {
                     engine.format_raised(format, self.now);
                 }
-                Core {
+                SimulatedCore {
                     engine,
                     cumulation: Cumulation::new(self.config.sizes, Some(accounting.clone())),
                     awake: false,
-                    driver: Driver::new(self.logs_of(core), Default::default()),
+                    driver: StorageDriver::new(self.logs_of(core), Default::default()),
                 }
             })
             .collect();
@@ -81,14 +81,14 @@ impl World {
 
     /// The machine crashes, and the broker restarts on what the disks kept. `keep` says for each shard and block what
     /// is left of an incomplete write. Every connection is closed.
-    pub fn crash(&mut self, keep: impl FnMut(u32, u64) -> Kept) {
+    pub fn crash(&mut self, keep: impl FnMut(u32, u64) -> TornWrite) {
         self.crash_and_alter(keep, |_| {});
     }
 
     /// Crashes and restarts the broker, applying `alter` to each shard's recovered state.
     pub fn crash_and_alter(
         &mut self,
-        mut keep: impl FnMut(u32, u64) -> Kept,
+        mut keep: impl FnMut(u32, u64) -> TornWrite,
         alter: impl Fn(&mut ShardState),
     ) {
         for conn in &mut self.conns {
@@ -124,8 +124,8 @@ impl World {
             wal.read_directories(&mut state)
                 .expect("catalogs can be read");
             alter(&mut state);
-            *shard = Shard::new(wal);
-            shard.replay = Replay::new(&state, &shard.wal);
+            *shard = SimulatedShardLog::new(wal);
+            shard.replay = LogReplayChecker::new(&state, &shard.wal);
             states.push(state);
         }
         self.start(states);
@@ -145,7 +145,7 @@ impl World {
             self.engine_mut(core).checkpoint();
         }
         self.run_until_idle();
-        self.crash(|_, _| Kept::Nothing);
+        self.crash(|_, _| TornWrite::Nothing);
     }
 
     /// Makes the next write of a shard fail, permanently or until [`Self::free_disk`] is called.
@@ -165,7 +165,7 @@ impl World {
 
     /// Returns whether a shard's disk is full and rejects writes.
     pub fn disk_full(&self, shard: u32) -> bool {
-        self.shards[shard as usize].wal.space() == Space::Full
+        self.shards[shard as usize].wal.space() == DiskSpaceState::Full
     }
 
     /// Makes the next write of a shard fail with a permanent I/O error.
@@ -177,7 +177,7 @@ impl World {
 }
 
 /// Prints a log's records if `VELA_SIM_DUMP` is set, to debug a failed recovery.
-fn dump(recovery: &mut Recovery) {
+fn dump(recovery: &mut WalRecovery) {
     let Some(upto) = std::env::var_os("VELA_SIM_DUMP")
         .map(|_| recovery.checkpoint.as_ref().map_or(0, |c| c.upto))
     else {
@@ -187,8 +187,8 @@ fn dump(recovery: &mut Recovery) {
     for block in recovery.blocks(1).flatten() {
         println!("block {} of epoch {}", block.seq(), block.header().epoch);
         for (offset, body) in block.records() {
-            match Record::decode(&block.bytes()[body]) {
-                Ok(Record::Entry {
+            match LogRecord::decode(&block.bytes()[body]) {
+                Ok(LogRecord::Entry {
                     topic,
                     ledger,
                     entry,

@@ -3,58 +3,60 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
-use vela_driver::metadata::{Change, Reply, Request, Transport};
-use vela_engine::{CoreId, Metadata, MetadataToken, WriteError};
+use vela_driver::metadata::{
+    MetadataStoreChange, MetadataStoreReply, MetadataStoreRequest, MetadataTransport,
+};
+use vela_engine::{CoreId, CoreMetadataCache, MetadataToken, MetadataWriteError};
 use vela_metadata::Table;
 
 use super::World;
 
 /// A key and its new value.
-type Notification = (String, Option<Bytes>);
+type MetadataNotification = (String, Option<Bytes>);
 
 /// One core's connection to the metadata store: its outgoing requests, and the replies and changes
 /// that have arrived.
 #[derive(Default)]
-pub(super) struct Channel {
-    pub(super) requests: Vec<Request>,
-    replies: Vec<Reply>,
-    changes: Vec<Notification>,
+pub(super) struct WorldMetadataChannel {
+    pub(super) requests: Vec<MetadataStoreRequest>,
+    replies: Vec<MetadataStoreReply>,
+    changes: Vec<MetadataNotification>,
 }
 
-impl Transport for Channel {
-    fn send(&mut self, request: Request) -> Result<(), String> {
+impl MetadataTransport for WorldMetadataChannel {
+    fn send(&mut self, request: MetadataStoreRequest) -> Result<(), String> {
         self.requests.push(request);
         Ok(())
     }
 
-    fn take_replies(&mut self, replies: &mut Vec<Reply>) {
+    fn take_replies(&mut self, replies: &mut Vec<MetadataStoreReply>) {
         replies.append(&mut self.replies);
     }
 
-    fn take_changes(&mut self, mut apply: impl FnMut(Change<'_>)) {
+    fn take_changes(&mut self, mut apply: impl FnMut(MetadataStoreChange<'_>)) {
         for (key, value) in self.changes.drain(..) {
-            apply(Change::Key(&key, value.as_ref()));
+            apply(MetadataStoreChange::Key(&key, value.as_ref()));
         }
     }
 }
 
 #[derive(Default)]
-pub(super) struct Store {
+pub(super) struct SimulatedMetadataStore {
     /// The value and version of each key.
     entries: BTreeMap<String, (Bytes, u64)>,
     /// The newest version. No version is used twice.
     revision: u64,
-    pub(super) requests: VecDeque<(CoreId, Request)>,
+    pub(super) requests: VecDeque<(CoreId, MetadataStoreRequest)>,
     /// Changes in transit, by core.
-    changes: Vec<VecDeque<Notification>>,
+    changes: Vec<VecDeque<MetadataNotification>>,
 }
 
-impl Store {
+impl SimulatedMetadataStore {
     /// Drops everything in transit, and returns the metadata that engines start with.
-    pub(super) fn start(&mut self, cores: CoreId, cluster: &str) -> Metadata {
+    pub(super) fn start(&mut self, cores: CoreId, cluster: &str) -> CoreMetadataCache {
         self.requests.clear();
         self.changes = vec![VecDeque::new(); cores.into()];
-        let mut metadata = Metadata::default();
+        let mut metadata = CoreMetadataCache::default();
         for (key, (value, _)) in &self.entries {
             if Table::loaded().any(|table| table.has(key)) {
                 metadata.apply(key, Some(value), cluster);
@@ -79,23 +81,25 @@ impl Store {
         !self.changes[usize::from(core)].is_empty()
     }
 
-    fn run(&mut self, request: Request) -> Reply {
+    fn run(&mut self, request: MetadataStoreRequest) -> MetadataStoreReply {
         match request {
-            Request::Sync => Reply::Sync(true),
-            Request::Read(token, key) => Reply::Read(token, Ok(self.entries.get(&key).cloned())),
-            Request::List(shard, token, prefix) => {
+            MetadataStoreRequest::Sync => MetadataStoreReply::Sync(true),
+            MetadataStoreRequest::Read(token, key) => {
+                MetadataStoreReply::Read(token, Ok(self.entries.get(&key).cloned()))
+            }
+            MetadataStoreRequest::List(shard, token, prefix) => {
                 let keys = self.entries.range(prefix.clone()..).map(|it| it.0.clone());
                 let keys = keys.take_while(|key| key.starts_with(&prefix));
-                Reply::List(shard, token, Ok(keys.collect()))
+                MetadataStoreReply::List(shard, token, Ok(keys.collect()))
             }
-            Request::Write(write) => {
+            MetadataStoreRequest::Write(write) => {
                 let version = self.entries.get(&write.key).map_or(0, |entry| entry.1);
                 let done = write.expected.is_none_or(|expected| expected == version)
                     && (write.value.is_some() || version != 0);
                 if done {
                     self.set(&write.key, write.value);
                 }
-                Reply::Write(write.token, Ok(done))
+                MetadataStoreReply::Write(write.token, Ok(done))
             }
         }
     }
@@ -132,31 +136,37 @@ impl World {
 
     /// Runs until a write reaches the metadata store, and fails that write with `error`.
     pub fn fail_next_write(&mut self, error: &str) {
-        self.end_next_write(WriteError::Failed(error.into()));
+        self.end_next_write(MetadataWriteError::Failed(error.into()));
     }
 
     /// Like [`Self::fail_next_write`], with any kind of write error.
-    pub fn end_next_write(&mut self, error: WriteError) {
-        self.run_except(|step| *step == super::Step::Metadata);
-        let Some((core, Request::Write(write))) = self.metadata.requests.pop_front() else {
+    pub fn end_next_write(&mut self, error: MetadataWriteError) {
+        self.run_except(|step| *step == super::SimulationStep::Metadata);
+        let Some((core, MetadataStoreRequest::Write(write))) = self.metadata.requests.pop_front()
+        else {
             panic!("no write waits for the metadata store");
         };
         let channel = &mut self.cores[usize::from(core)].driver.metadata.transport;
-        channel.replies.push(Reply::Write(write.token, Err(error)));
+        channel
+            .replies
+            .push(MetadataStoreReply::Write(write.token, Err(error)));
         self.poll_storage(core);
     }
 
     /// Whether a change of this key is on its way to the metadata store.
     pub fn stores(&self, key: &str) -> bool {
         let mut requests = self.metadata.requests.iter();
-        requests.any(|(_, request)| matches!(request, Request::Write(write) if write.key == key))
+        requests.any(|(_, request)| matches!(request, MetadataStoreRequest::Write(write) if write.key == key))
     }
 
     /// Runs the oldest request. Its reply arrives together with all earlier changes.
     pub(super) fn answer_metadata(&mut self) {
         if let Some((core, request)) = self.metadata.requests.pop_front() {
             let reply = self.metadata.run(request);
-            if matches!(reply, Reply::Write(MetadataToken::Definition(..), Ok(true))) {
+            if matches!(
+                reply,
+                MetadataStoreReply::Write(MetadataToken::Definition(..), Ok(true))
+            ) {
                 (0..self.config.cores).for_each(|each| self.deliver_changes(each, usize::MAX));
             }
             let channel = &mut self.cores[usize::from(core)].driver.metadata.transport;

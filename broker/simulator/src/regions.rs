@@ -7,13 +7,16 @@ use std::sync::mpsc::{Receiver, TryRecvError};
 use bytes::BytesMut;
 use vela_engine::CoreId;
 use vela_engine::admin::replication::LOCAL_ADDRESS;
-use vela_engine::admin::{Answer, Request};
-use vela_replication::{Action, Config, LinkId, Pump, Target};
-use vela_test_support::memory::Kept;
+use vela_engine::admin::{AdminRequest, AdminResponse};
+use vela_replication::{
+    ReplicationConnId, ReplicationIoAction, ReplicationPump, ReplicationPumpConfig,
+    TargetClusterConfig,
+};
+use vela_test_support::memory::TornWrite;
 
 use crate::rng::Rng;
 use crate::scenario::NAMESPACE;
-use crate::{Peer, World, WorldConfig};
+use crate::{ConnectionHandle, World, WorldConfig};
 
 /// The name of each region's cluster.
 pub const NAMES: [&str; 3] = ["a", "b", "c"];
@@ -21,37 +24,38 @@ pub const NAMES: [&str; 3] = ["a", "b", "c"];
 const TRANSFER_MAX: usize = 256 << 10;
 
 /// A replication sender's connection, to its own broker or to another region's.
-struct Link {
+struct PumpConnection {
     to: usize,
-    peer: Peer,
+    peer: ConnectionHandle,
     unsent: BytesMut,
     /// Whether the connection silently drops all data, without either end being notified.
     is_silent: bool,
 }
 
 /// A region's in-memory replication state, which a crash discards along with the engines.
-struct Process {
-    pump: Pump,
-    links: BTreeMap<LinkId, Link>,
+struct RegionProcess {
+    pump: ReplicationPump,
+    links: BTreeMap<ReplicationConnId, PumpConnection>,
     /// The pending request for replication work on each core.
-    feeds: Vec<Receiver<Answer>>,
+    feeds: Vec<Receiver<AdminResponse>>,
 }
 
-impl Process {
+impl RegionProcess {
     fn start(world: &mut World, regions: usize) -> Self {
         let own = world.config.settings.cluster_name.clone();
-        let mut pump = Pump::new(Config {
+        let mut pump = ReplicationPump::new(ReplicationPumpConfig {
             cluster: own.clone(),
             account: world.account(),
         });
         for name in NAMES[..regions].iter().filter(|it| **it != own) {
-            let target = Target {
+            let target = TargetClusterConfig {
                 urls: vec![format!("pulsar://{name}:6650")],
                 listener: None,
             };
             pump.set_target(name, Some(target), world.now);
         }
-        let feeds = (0..world.config.cores).map(|core| world.request(core, Request::NextWanted));
+        let feeds =
+            (0..world.config.cores).map(|core| world.request(core, AdminRequest::NextWanted));
         Self {
             pump,
             links: BTreeMap::new(),
@@ -61,9 +65,9 @@ impl Process {
 }
 
 /// Regions among which `public/default` is replicated.
-pub struct Regions {
+pub struct SimulatedRegions {
     worlds: Vec<World>,
-    processes: Vec<Process>,
+    processes: Vec<RegionProcess>,
     unreachable: BTreeSet<(usize, usize)>,
 }
 
@@ -76,11 +80,11 @@ fn empty_world(region: usize, regions: usize, mut config: WorldConfig) -> World 
     world
 }
 
-impl Regions {
+impl SimulatedRegions {
     pub fn new(count: usize, config: &WorldConfig) -> Self {
         let mut worlds =
             Vec::from_iter((0..count).map(|it| empty_world(it, count, config.clone())));
-        let processes = worlds.iter_mut().map(|it| Process::start(it, count));
+        let processes = worlds.iter_mut().map(|it| RegionProcess::start(it, count));
         Self {
             processes: processes.collect(),
             worlds,
@@ -93,7 +97,7 @@ impl Regions {
     }
 
     /// Returns the connections from the replication sender of region `from` to region `to`.
-    pub fn links(&self, from: usize, to: usize) -> Vec<LinkId> {
+    pub fn links(&self, from: usize, to: usize) -> Vec<ReplicationConnId> {
         let links = self.processes[from].links.iter();
         Vec::from_iter(links.filter(|(_, it)| it.to == to).map(|(id, _)| *id))
     }
@@ -127,10 +131,10 @@ impl Regions {
 
     /// Crashes a region's broker, like [`World::crash`]. The other brokers keep their ends of its
     /// replication connections open, and still read the data that has arrived.
-    pub fn crash(&mut self, region: usize, keep: impl FnMut(u32, u64) -> Kept) {
+    pub fn crash(&mut self, region: usize, keep: impl FnMut(u32, u64) -> TornWrite) {
         let count = self.worlds.len();
         self.worlds[region].crash(keep);
-        self.processes[region] = Process::start(&mut self.worlds[region], count);
+        self.processes[region] = RegionProcess::start(&mut self.worlds[region], count);
     }
 
     /// Replaces a region's broker with a new one that has no data.
@@ -142,7 +146,7 @@ impl Regions {
         };
         (0..count).for_each(|from| self.cut(from, region));
         self.worlds[region] = empty_world(region, count, config);
-        self.processes[region] = Process::start(&mut self.worlds[region], count);
+        self.processes[region] = RegionProcess::start(&mut self.worlds[region], count);
     }
 
     pub fn advance(&mut self, ms: u64) {
@@ -215,14 +219,16 @@ impl Regions {
         let mut has_answers = false;
         for (core, feed) in (0..).zip(&mut process.feeds) {
             let wanted = match feed.try_recv() {
-                Ok(Answer::Wanted(wanted)) => wanted,
+                Ok(AdminResponse::Wanted(wanted)) => wanted,
                 Err(TryRecvError::Empty) => continue,
                 other => panic!("the request for work ends with {other:?}"),
             };
             for it in wanted {
-                process.pump.want(it.topic, &it.cluster, world.now);
+                process
+                    .pump
+                    .start_replicator(it.topic, &it.cluster, world.now);
             }
-            *feed = world.request(core, Request::NextWanted);
+            *feed = world.request(core, AdminRequest::NextWanted);
             has_answers = true;
         }
         has_answers
@@ -230,8 +236,14 @@ impl Regions {
 
     /// Transfers at most `write` and `read` bytes on a connection. Returns whether the replication
     /// sender was notified of anything.
-    fn transfer(&mut self, region: usize, id: LinkId, write: usize, read: usize) -> bool {
-        let (now, Process { pump, links, .. }) =
+    fn transfer(
+        &mut self,
+        region: usize,
+        id: ReplicationConnId,
+        write: usize,
+        read: usize,
+    ) -> bool {
+        let (now, RegionProcess { pump, links, .. }) =
             (self.worlds[region].now, &mut self.processes[region]);
         let Some(link) = links.get_mut(&id).filter(|it| !it.is_silent) else {
             return false;
@@ -255,40 +267,42 @@ impl Regions {
         write > 0 || read > 0 || !conn.open
     }
 
-    fn carry_out(&mut self, region: usize, action: Action) {
+    fn carry_out(&mut self, region: usize, action: ReplicationIoAction) {
         let (now, process) = (self.worlds[region].now, &mut self.processes[region]);
         let reach = |cluster: &str| {
             let to = NAMES.iter().position(|it| *it == cluster);
             to.filter(|to| !self.unreachable.contains(&(region, *to)))
         };
         match action {
-            Action::OpenLocal { link } => self.open(region, link, region),
-            Action::Dial { link, cluster, .. } => match reach(&cluster) {
+            ReplicationIoAction::OpenLocal { link } => self.open(region, link, region),
+            ReplicationIoAction::Dial { link, cluster, .. } => match reach(&cluster) {
                 Some(to) => self.open(region, link, to),
                 None => process.pump.closed(link, "no route", now),
             },
-            Action::Refused { .. } => {}
-            Action::Authenticate { link, .. } => process.pump.authenticated(link, None),
-            Action::Write { link, bytes } => {
+            ReplicationIoAction::Refused { .. } => {}
+            ReplicationIoAction::Authenticate { link, .. } => {
+                process.pump.authenticated(link, None)
+            }
+            ReplicationIoAction::Write { link, bytes } => {
                 if let Some(link) = process.links.get_mut(&link) {
                     link.unsent.extend_from_slice(&bytes);
                 }
             }
-            Action::Close { link } => self.close(region, link),
+            ReplicationIoAction::Close { link } => self.close(region, link),
             // The target creates the topic for the producer.
-            Action::CheckTopic { check, cluster, .. } => {
+            ReplicationIoAction::CheckTopic { check, cluster, .. } => {
                 let result = reach(&cluster).map(drop).ok_or_else(|| "no route".into());
                 process.pump.checked(check, result, now);
             }
-            Action::Report(report) => {
+            ReplicationIoAction::Report(report) => {
                 let world = &mut self.worlds[region];
                 let core = world.routing.route(&report.topic).core;
-                drop(world.request(core, Request::ReplicatorState(report)));
+                drop(world.request(core, AdminRequest::ReplicatorState(report)));
             }
         }
     }
 
-    fn open(&mut self, region: usize, id: LinkId, to: usize) {
+    fn open(&mut self, region: usize, id: ReplicationConnId, to: usize) {
         let world = &mut self.worlds[to];
         let core = (id.0 % u64::from(world.config.cores)) as CoreId;
         let peer = match to == region {
@@ -296,7 +310,7 @@ impl Regions {
             false => world.open(core),
         };
         world.conns[peer.0].raw = Some(BytesMut::new());
-        let link = Link {
+        let link = PumpConnection {
             to,
             peer,
             unsent: BytesMut::new(),
@@ -307,7 +321,7 @@ impl Regions {
         process.pump.opened(id, None, self.worlds[region].now);
     }
 
-    fn close(&mut self, region: usize, id: LinkId) {
+    fn close(&mut self, region: usize, id: ReplicationConnId) {
         let link = self.processes[region].links.remove(&id);
         if let Some(link) = link.filter(|it| !it.is_silent) {
             self.worlds[link.to].cut(link.peer);

@@ -5,12 +5,12 @@ use std::collections::{BTreeMap, VecDeque};
 
 use vela_log::block::Block;
 use vela_log::catalog::CatalogChange;
-use vela_log::{Record, ShardState, TopicId, TopicState, checkpoint};
+use vela_log::{LogRecord, ShardState, TopicId, TopicState, checkpoint};
 use vela_test_support::memory::MemoryWal;
 
 /// One shard's log, replayed up to the last checkpoint. All topics are kept fully loaded here.
 #[derive(Clone, Default)]
-pub(super) struct Replay {
+pub(super) struct LogReplayChecker {
     state: ShardState,
     /// The expected states of the idle topics that are stored in catalog files.
     stored: BTreeMap<TopicId, TopicState>,
@@ -18,7 +18,7 @@ pub(super) struct Replay {
     pub(super) blocks: VecDeque<Block>,
 }
 
-impl Replay {
+impl LogReplayChecker {
     /// Creates the replay from the state that startup recovered from `wal`.
     pub(super) fn new(started: &ShardState, wal: &MemoryWal) -> Self {
         let mut state = started.clone();
@@ -38,7 +38,7 @@ impl Replay {
         while let Some(block) = self.blocks.pop_front_if(|block| block.seq() <= upto) {
             for (offset, body) in block.records() {
                 self.apply(
-                    Record::decode(&block.bytes()[body]).unwrap(),
+                    LogRecord::decode(&block.bytes()[body]).unwrap(),
                     block.seq(),
                     offset,
                 );
@@ -46,10 +46,10 @@ impl Replay {
         }
     }
 
-    fn apply(&mut self, record: Record<'_>, seq: u64, offset: u32) {
+    fn apply(&mut self, record: LogRecord<'_>, seq: u64, offset: u32) {
         let mut expected = None;
         match record {
-            Record::Catalogs { change } => {
+            LogRecord::Catalogs { change } => {
                 let added = CatalogChange::decode(change).unwrap().added;
                 for id in added.into_iter().flat_map(|it| it.live) {
                     assert!(self.state.has_topic(id), "the deleted topic {id} is stored");
@@ -59,15 +59,16 @@ impl Replay {
                     }
                 }
             }
-            Record::TopicLoaded { state, .. } if vela_log::idle::parts::is_unfinished(state) => {}
-            Record::TopicLoaded { topic, .. } => {
+            LogRecord::TopicLoaded { state, .. } if vela_log::idle::parts::is_unfinished(state) => {
+            }
+            LogRecord::TopicLoaded { topic, .. } => {
                 assert!(
                     self.state.tables.is_stored(topic),
                     "topic {topic} is loaded twice"
                 );
                 expected = self.stored.remove(&topic);
             }
-            Record::TopicDeleted { topic } => _ = self.stored.remove(&topic),
+            LogRecord::TopicDeleted { topic } => _ = self.stored.remove(&topic),
             _ => {}
         }
         self.state.apply(record, seq, offset).unwrap();

@@ -3,15 +3,15 @@
 
 use std::sync::Arc;
 
-use vela_engine::admin::{Answer, InternalStats, TopicRequest, TopicStats};
-use vela_engine::lapses::Lapse;
+use vela_engine::admin::{AdminResponse, InternalStats, TopicRequest, TopicStats};
+use vela_engine::lapses::DroppedGuarantee;
 use vela_engine::{CoreEngine as _, CoreId, Settings};
 use vela_log::TopicState;
-use vela_test_support::memory::Kept;
+use vela_test_support::memory::TornWrite;
 
-use crate::client::Client;
+use crate::client::ScriptedClient;
 use crate::rng::Rng;
-use crate::{Step, World, WorldConfig};
+use crate::{SimulationStep, World, WorldConfig};
 
 /// The metadata key of the policies of `public/default`.
 pub const NAMESPACE: &str = "namespace/public/default";
@@ -56,14 +56,14 @@ impl World {
 
     /// Returns the world together with the name of a topic on core `home` and a client connected to
     /// core 0.
-    pub fn with_client(mut self, home: CoreId) -> (World, String, Client) {
+    pub fn with_client(mut self, home: CoreId) -> (World, String, ScriptedClient) {
         let topic = self.topic_on(home, "t");
-        let client = Client::connect(&mut self, 0);
+        let client = ScriptedClient::connect(&mut self, 0);
         (self, topic, client)
     }
 
     /// Like [`World::with_client`], and the client has opened producer 1 on the topic.
-    pub fn with_producer(self, home: CoreId) -> (World, String, Client) {
+    pub fn with_producer(self, home: CoreId) -> (World, String, ScriptedClient) {
         let (mut world, topic, mut client) = self.with_client(home);
         client.producer(&mut world, &topic, 1);
         (world, topic, client)
@@ -91,7 +91,7 @@ impl World {
     }
 
     /// Runs steps until only those for which `held` returns `true` are left.
-    pub fn run_except(&mut self, held: impl Fn(&Step) -> bool) {
+    pub fn run_except(&mut self, held: impl Fn(&SimulationStep) -> bool) {
         for _ in 0..1_000_000 {
             let Some(step) = self.steps().into_iter().find(|step| !held(step)) else {
                 return;
@@ -121,7 +121,7 @@ impl World {
     pub fn restart_or_crash(&mut self, clean: bool) {
         match clean {
             true => self.restart(),
-            false => self.crash(|_, _| Kept::Nothing),
+            false => self.crash(|_, _| TornWrite::Nothing),
         }
     }
 
@@ -129,7 +129,7 @@ impl World {
     #[track_caller]
     pub fn expect_done(&mut self, topic: &str, request: TopicRequest) {
         let answer = self.ask(topic, request);
-        assert!(matches!(answer, Some(Answer::Done)), "{answer:?}");
+        assert!(matches!(answer, Some(AdminResponse::Done)), "{answer:?}");
     }
 
     /// Returns a topic's state as replayed from the log, without asking the engine. Requires
@@ -149,7 +149,7 @@ impl World {
 
     /// Returns how often, on all cores together, the guarantee `lapse` was given up at a resource
     /// limit.
-    pub fn lapses(&self, lapse: Lapse) -> u64 {
+    pub fn lapses(&self, lapse: DroppedGuarantee) -> u64 {
         let stats = self.cores.iter().map(|core| core.engine.stats());
         stats.map(|it| it.counters.lapses.count(lapse)).sum()
     }
@@ -157,7 +157,7 @@ impl World {
     /// The `stats` of the admin API.
     pub fn stats(&mut self, topic: &str) -> TopicStats {
         match self.ask(topic, TopicRequest::Stats { oldest: false }) {
-            Some(Answer::Stats(stats)) => *stats,
+            Some(AdminResponse::Stats(stats)) => *stats,
             other => panic!("{other:?}"),
         }
     }
@@ -165,7 +165,7 @@ impl World {
     /// The `internalStats` of the admin API.
     pub fn internal_stats(&mut self, topic: &str) -> InternalStats {
         match self.ask(topic, TopicRequest::InternalStats) {
-            Some(Answer::Internal(stats)) => *stats,
+            Some(AdminResponse::Internal(stats)) => *stats,
             other => panic!("{other:?}"),
         }
     }

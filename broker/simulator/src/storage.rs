@@ -8,43 +8,43 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use vela_driver::{Logs, MovingShard, ShardIo, ShardSet};
+use vela_driver::{CoreShardLogs, MovingShard, ShardIo, ShardSet};
 use vela_engine::CoreId;
 use vela_log::block::Block;
-use vela_log::sorted::{FileId, Work};
-use vela_log::wal::{Offloadable, Segment, Space, Wal, WalError, WalEvent};
-use vela_test_support::memory::{Lane, MemoryOptions, MemoryWal};
+use vela_log::sorted::{BackgroundWork, ShardFileId};
+use vela_log::wal::{DiskSpaceState, OffloadCandidates, Wal, WalError, WalEvent, WalSegment};
+use vela_test_support::memory::{BackgroundWorkKind, MemoryWal, MemoryWalOptions};
 
-use super::replay::Replay;
-use super::{Fault, Step, World, WorldConfig};
+use super::replay::LogReplayChecker;
+use super::{PlantedFault, SimulationStep, World, WorldConfig};
 
 /// The simulator's side of a shard's log.
-pub(super) struct Shard {
+pub(super) struct SimulatedShardLog {
     pub(super) wal: MemoryWal,
-    state: Rc<WalState>,
-    pub(super) replay: Replay,
+    state: Rc<ObservedWalState>,
+    pub(super) replay: LogReplayChecker,
     /// The shard while it is between two cores, and the core that it goes to.
     moving: Option<(CoreId, MovingShard<SimulatedWal>)>,
 }
 
 /// The state that the simulator observes from the driver's calls on a log.
 #[derive(Default)]
-struct WalState {
+struct ObservedWalState {
     reads: Cell<usize>,
     checkpoint: Cell<bool>,
     /// The log has failed permanently.
     failed: Cell<bool>,
     /// The number of log segments deleted since the simulator last collected this count.
     dropped: Cell<u64>,
-    offloadable: RefCell<Offloadable>,
+    offloadable: RefCell<OffloadCandidates>,
 }
 
-impl Shard {
-    pub(super) fn new(wal: MemoryWal) -> Shard {
-        Shard {
+impl SimulatedShardLog {
+    pub(super) fn new(wal: MemoryWal) -> SimulatedShardLog {
+        SimulatedShardLog {
             wal,
             state: Rc::default(),
-            replay: Replay::default(),
+            replay: LogReplayChecker::default(),
             moving: None,
         }
     }
@@ -52,12 +52,12 @@ impl Shard {
 
 /// Returns the options for a simulated log. As in the real runtime, the log accepts all bytes that
 /// its shard may have in flight.
-pub(super) fn wal_options(config: &WorldConfig) -> MemoryOptions {
+pub(super) fn wal_options(config: &WorldConfig) -> MemoryWalOptions {
     let in_flight = match config.fault {
-        Fault::ReceiptBeforeSync => usize::MAX / 2,
+        PlantedFault::ReceiptBeforeSync => usize::MAX / 2,
         _ => config.shard.in_flight_bytes_max(),
     };
-    MemoryOptions {
+    MemoryWalOptions {
         uncommitted_bytes_max: config.wal.uncommitted_bytes_max.max(in_flight),
         ..config.wal
     }
@@ -66,15 +66,16 @@ pub(super) fn wal_options(config: &WorldConfig) -> MemoryOptions {
 /// The driver's side of a shard's log.
 pub(super) struct SimulatedWal {
     wal: MemoryWal,
-    state: Rc<WalState>,
-    /// With [`Fault::ReceiptBeforeSync`]: the last block that was reported as committed.
+    state: Rc<ObservedWalState>,
+    /// With [`PlantedFault::ReceiptBeforeSync`]: the last block that was reported as committed.
     reported_early: Option<u64>,
 }
 
 impl Wal for SimulatedWal {
     fn poll(&mut self, events: &mut Vec<WalEvent>) {
         self.wal.poll(events);
-        let is_fatal = |event: &_| matches!(event, WalEvent::Failed { error } if !error.heals());
+        let is_fatal =
+            |event: &_| matches!(event, WalEvent::Failed { error } if !error.is_transient());
         if events.iter().any(is_fatal) {
             self.state.failed.set(true);
         }
@@ -113,13 +114,13 @@ impl Wal for SimulatedWal {
         Ok(())
     }
 
-    fn begin(&mut self, work: Work) {
+    fn begin(&mut self, work: BackgroundWork) {
         self.wal.begin(work);
     }
-    fn offloadable(&mut self, files: Offloadable) {
+    fn offloadable(&mut self, files: OffloadCandidates) {
         self.state.offloadable.replace(files);
     }
-    fn drop_files(&mut self, files: Vec<FileId>) {
+    fn drop_files(&mut self, files: Vec<ShardFileId>) {
         self.wal.drop_files(files);
     }
     fn committed(&self) -> u64 {
@@ -146,10 +147,10 @@ impl Wal for SimulatedWal {
     fn block_len_max(&self) -> usize {
         self.wal.block_len_max()
     }
-    fn space(&self) -> Space {
+    fn space(&self) -> DiskSpaceState {
         self.wal.space()
     }
-    fn segments(&self) -> Vec<Segment> {
+    fn segments(&self) -> Vec<WalSegment> {
         self.wal.segments()
     }
     fn close(&mut self) -> Result<(), WalError> {
@@ -159,7 +160,7 @@ impl Wal for SimulatedWal {
 
 impl World {
     /// Returns the files that the shard last reported to its log as ready for offloading.
-    pub fn offloadable(&self, shard: u32) -> Offloadable {
+    pub fn offloadable(&self, shard: u32) -> OffloadCandidates {
         self.shards[shard as usize]
             .state
             .offloadable
@@ -168,10 +169,10 @@ impl World {
     }
 
     /// The logs that a core starts with.
-    pub(super) fn logs_of(&self, core: CoreId) -> Logs<SimulatedWal> {
+    pub(super) fn logs_of(&self, core: CoreId) -> CoreShardLogs<SimulatedWal> {
         let count = self.config.shards;
-        let mut logs = Logs::new(count, Arc::new(ShardSet::new(count)));
-        let lies = self.config.fault == Fault::ReceiptBeforeSync;
+        let mut logs = CoreShardLogs::new(count, Arc::new(ShardSet::new(count)));
+        let lies = self.config.fault == PlantedFault::ReceiptBeforeSync;
         let shards = self.shards.iter();
         for shard in shards.filter(|shard| self.routing.owner(shard.wal.shard()) == core) {
             logs.insert(ShardIo::new(SimulatedWal {
@@ -183,26 +184,40 @@ impl World {
         logs
     }
 
-    pub(super) fn storage_steps(&self, steps: &mut Vec<Step>) {
+    pub(super) fn storage_steps(&self, steps: &mut Vec<SimulationStep>) {
         for (
             index,
-            Shard {
+            SimulatedShardLog {
                 wal, state, moving, ..
             },
         ) in (0..).zip(&self.shards)
         {
-            if !state.failed.get() && !self.disk_paused && wal.space() != Space::Full {
-                let writes = [Step::Write(index), Step::WriteYounger(index)];
+            if !state.failed.get() && !self.disk_paused && wal.space() != DiskSpaceState::Full {
+                let writes = [
+                    SimulationStep::Write(index),
+                    SimulationStep::WriteYounger(index),
+                ];
                 steps.extend(writes.into_iter().take(wal.pending_writes().len()));
             }
-            let reads = state.reads.get() > 0 || wal.has_work(Lane::Read);
-            steps.extend((reads && !self.reads_paused).then_some(Step::ReadBack(index)));
-            steps.extend(wal.has_work(Lane::Sort).then_some(Step::Sort(index)));
-            steps.extend(wal.has_work(Lane::Merge).then_some(Step::Merge(index)));
-            steps.extend(state.checkpoint.get().then_some(Step::Checkpoint(index)));
-            steps.extend(moving.is_some().then_some(Step::Arrive(index)));
+            let reads = state.reads.get() > 0 || wal.has_work(BackgroundWorkKind::Read);
+            steps.extend((reads && !self.reads_paused).then_some(SimulationStep::ReadBack(index)));
+            steps.extend(
+                wal.has_work(BackgroundWorkKind::Sort)
+                    .then_some(SimulationStep::Sort(index)),
+            );
+            steps.extend(
+                wal.has_work(BackgroundWorkKind::Merge)
+                    .then_some(SimulationStep::Merge(index)),
+            );
+            steps.extend(
+                state
+                    .checkpoint
+                    .get()
+                    .then_some(SimulationStep::Checkpoint(index)),
+            );
+            steps.extend(moving.is_some().then_some(SimulationStep::Arrive(index)));
         }
-        steps.extend((!self.metadata.requests.is_empty()).then_some(Step::Metadata));
+        steps.extend((!self.metadata.requests.is_empty()).then_some(SimulationStep::Metadata));
     }
 
     /// Lets a core's driver carry out the storage effects of the core's event loop iteration.
@@ -218,7 +233,7 @@ impl World {
                 self.shards[*shard as usize].replay.check(bytes);
             }
         }
-        if self.config.fault == Fault::ReceiptBeforeSync {
+        if self.config.fault == PlantedFault::ReceiptBeforeSync {
             self.struck += effects.writes.len() as u64;
         }
         let worked = core.driver.carry_out(&mut core.engine, self.now);
@@ -242,7 +257,7 @@ impl World {
     }
 
     /// Starts moving a shard to core `to`. The shard drains on its current core, and reaches the
-    /// new core with [`Step::Arrive`].
+    /// new core with [`SimulationStep::Arrive`].
     ///
     /// # Errors
     /// The engine rejects the move: the shard is already moving, its log is stuck, or there is no
@@ -282,23 +297,23 @@ impl World {
     }
 
     pub(super) fn complete_read(&mut self, shard: u32) {
-        let Shard { wal, state, .. } = &self.shards[shard as usize];
+        let SimulatedShardLog { wal, state, .. } = &self.shards[shard as usize];
         if wal.complete_read() {
             state.reads.update(|reads| reads - 1);
-        } else if !wal.step_work(Lane::Read) {
+        } else if !wal.step_work(BackgroundWorkKind::Read) {
             return;
         }
         self.reads_done += 1;
         self.wake_log(shard);
     }
 
-    pub(super) fn step_job(&mut self, shard: u32, lane: Lane) {
+    pub(super) fn step_job(&mut self, shard: u32, lane: BackgroundWorkKind) {
         self.wal(shard).step_work(lane);
         self.wake_log(shard);
     }
 
     pub(super) fn complete_checkpoint(&mut self, shard: u32) {
-        let Shard { wal, state, .. } = &self.shards[shard as usize];
+        let SimulatedShardLog { wal, state, .. } = &self.shards[shard as usize];
         if wal.complete_checkpoint() {
             state.checkpoint.set(false);
             self.checkpoints_done += 1;

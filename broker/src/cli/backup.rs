@@ -4,8 +4,8 @@ use std::error::Error;
 
 use clap::{Arg, ArgMatches};
 use jiff::{Span, SpanRelativeTo, Timestamp};
-use vela_backup_io::{Error as BucketError, Mode};
-use vela_cluster_io::copy::At;
+use vela_backup_io::{ObjectStoreError as BucketError, RestoreMode};
+use vela_cluster_io::copy::RestoreTimeArg;
 use vela_config::Settings;
 
 use super::dry_run;
@@ -39,8 +39,8 @@ pub(super) fn at() -> Arg {
         .value_parser(|text: &str| parse_time(text, Timestamp::now()))
 }
 
-pub(super) fn given_at(flags: &ArgMatches) -> Option<At> {
-    Some(At {
+pub(super) fn given_at(flags: &ArgMatches) -> Option<RestoreTimeArg> {
+    Some(RestoreTimeArg {
         text: flags
             .get_raw("at")?
             .next_back()?
@@ -70,15 +70,19 @@ fn explain(error: BucketError) -> String {
     }
 }
 
-fn plan_restore(settings: &Settings, at: Option<u64>, mode: Mode) -> Result<String, BucketError> {
+fn plan_restore(
+    settings: &Settings,
+    at: Option<u64>,
+    mode: RestoreMode,
+) -> Result<String, BucketError> {
     let restore = vela_backup_io::check_restore(settings, at, mode)?;
     let files = restore.catalog.shards.iter().flat_map(|it| &it.files);
     let bytes = size(files.map(|it| it.bytes()).sum());
     let effect = match mode {
-        Mode::TakeOver { .. } => {
+        RestoreMode::TakeOver { .. } => {
             format!("fetch up to {bytes}, and take over the prefix from its broker")
         }
-        Mode::Copy | Mode::Salvage => format!("and fetch {bytes}"),
+        RestoreMode::Copy | RestoreMode::Salvage => format!("and fetch {bytes}"),
     };
     let (dir, as_of) = (&settings.data_dir, time(restore.id.wall_ms));
     let mut plan = format!("This would restore {dir} as of {as_of}, {effect}.");
@@ -90,9 +94,9 @@ fn plan_restore(settings: &Settings, at: Option<u64>, mode: Mode) -> Result<Stri
 
 pub(super) fn restore(settings: &Settings, flags: &ArgMatches) -> Result<bool, Box<dyn Error>> {
     let mode = match flags.get_flag("copy") {
-        _ if flags.get_flag("salvage") => Mode::Salvage,
-        true => Mode::Copy,
-        false => Mode::TakeOver {
+        _ if flags.get_flag("salvage") => RestoreMode::Salvage,
+        true => RestoreMode::Copy,
+        false => RestoreMode::TakeOver {
             force: flags.get_flag("force"),
         },
     };
@@ -116,14 +120,14 @@ pub(super) fn restore(settings: &Settings, flags: &ArgMatches) -> Result<bool, B
         )?;
     }
     say(match mode {
-        Mode::Copy => {
+        RestoreMode::Copy => {
             "Start the broker on it without --storage-url, or with a new prefix.\n\
             If the original still replicates, start the copy with --replication-enabled=false, or it sends to the same targets."
         }
-        Mode::Salvage => {
+        RestoreMode::Salvage => {
             "Run `vela repair` on it, and start the broker without --storage-url or with a new prefix."
         }
-        Mode::TakeOver { .. } => "Start the broker on it with the same --storage-url.",
+        RestoreMode::TakeOver { .. } => "Start the broker on it with the same --storage-url.",
     })?;
     say(
         "Settings, certificates and the keys in the folder `auth` are not part of a backup. Put them back before the start.",

@@ -5,7 +5,7 @@ use std::error::Error;
 
 use clap::{Arg, ArgAction, ArgMatches, Command};
 use vela_base::counted;
-use vela_cluster::restore::{Request, Restored};
+use vela_cluster::restore::{ClusterRestoreOutcome, ClusterRestoreRequest};
 use vela_config::Settings;
 use vela_metadata::Table;
 
@@ -82,7 +82,7 @@ pub(super) fn command() -> Command {
 }
 
 #[derive(Debug, Eq, PartialEq)]
-enum Plan<'a> {
+enum RestoreKind<'a> {
     /// Restore a data directory from a single broker's backup.
     Backup,
     /// Restore a cluster in place, rebuilding its metadata store from its bucket.
@@ -100,30 +100,30 @@ fn plan<'a>(
     outer: &ArgMatches,
     flags: &'a ArgMatches,
     is_cluster: bool,
-) -> Result<Plan<'a>, &'static str> {
+) -> Result<RestoreKind<'a>, &'static str> {
     let names = |setting| flags.contains_id(setting) || outer.contains_id(setting);
     let (force, salvage) = (flags.get_flag("force"), flags.get_flag("salvage"));
     let wants_directory = names("dataDir") || flags.get_flag("copy");
     match flags.get_one::<String>("to") {
-        Some(url) if settings.is_cluster() => Ok(Plan::Cluster(url)),
+        Some(url) if settings.is_cluster() => Ok(RestoreKind::Cluster(url)),
         Some(_) => {
             Err("--to makes a new cluster: name its metadata store with --metadata-store-url")
         }
         None if !is_cluster && force && salvage => {
             Err("--salvage cannot be used with --force: a salvaged copy does not replace a broker")
         }
-        None if !is_cluster => Ok(Plan::Backup),
+        None if !is_cluster => Ok(RestoreKind::Backup),
         None if wants_directory && names("metadataStoreUrl") => Err(
             "--data-dir and --copy make a single broker, and --metadata-store-url restores the cluster: give only one",
         ),
         None if wants_directory && (force || salvage) => {
             Err("--force and --salvage do not apply to a directory that is made from a cluster")
         }
-        None if wants_directory => Ok(Plan::Directory),
+        None if wants_directory => Ok(RestoreKind::Directory),
         None if flags.contains_id("at") => Err(
             "a cluster cannot go back in time in place: add --to URL for a new cluster, or use --data-dir for a single broker",
         ),
-        None if settings.is_cluster() => Ok(Plan::InPlace),
+        None if settings.is_cluster() => Ok(RestoreKind::InPlace),
         None => Err(
             "this is the bucket of a cluster: add --metadata-store-url to restore it, or --data-dir \
              to make a single broker of it",
@@ -146,10 +146,10 @@ pub(super) fn run(
         flags,
         vela_cluster_io::is_cluster_prefix(settings)?,
     )? {
-        Plan::Backup => backup::restore(settings, flags),
-        Plan::InPlace => in_place(settings, flags),
-        Plan::Directory => copy(settings, flags, None),
-        Plan::Cluster(url) => copy(settings, flags, Some(url)),
+        RestoreKind::Backup => backup::restore(settings, flags),
+        RestoreKind::InPlace => in_place(settings, flags),
+        RestoreKind::Directory => copy(settings, flags, None),
+        RestoreKind::Cluster(url) => copy(settings, flags, Some(url)),
     }
 }
 
@@ -183,11 +183,11 @@ fn list(settings: &Settings) -> Result<bool, Box<dyn Error>> {
 }
 
 fn in_place(settings: &Settings, flags: &ArgMatches) -> Result<bool, Box<dyn Error>> {
-    let request = Request {
+    let request = ClusterRestoreRequest {
         name_key: Some(Table::Cluster.key(&settings.cluster_name)),
         force: flags.get_flag("force"),
         salvage: flags.get_flag("salvage"),
-        ..Request::default()
+        ..ClusterRestoreRequest::default()
     };
     if dry_run::is_set(flags) {
         let keys = counted(
@@ -202,15 +202,15 @@ fn in_place(settings: &Settings, flags: &ArgMatches) -> Result<bool, Box<dyn Err
         return Ok(true);
     }
     let restored = vela_cluster_io::restore(settings, request).map_err(|error| match error {
-        vela_backup_io::Error::Refused(text) => text,
+        vela_backup_io::ObjectStoreError::Refused(text) => text,
         error => format!("{error}. Remove the cause and run the command again"),
     })?;
     report(&restored).iter().try_for_each(|line| say(line))?;
     Ok(restored.waiting.is_empty())
 }
 
-fn report(restored: &Restored) -> Vec<String> {
-    let Restored {
+fn report(restored: &ClusterRestoreOutcome) -> Vec<String> {
+    let ClusterRestoreOutcome {
         journals,
         shards,
         keys,

@@ -13,19 +13,19 @@ use std::process;
 use std::time::Duration;
 
 use clap::{ArgMatches, Args, Command, FromArgMatches};
-use vela_cluster_io::copy::At;
+use vela_cluster_io::copy::RestoreTimeArg;
 use vela_config::Settings;
 use vela_engine::name::TopicName;
 
-use self::points::Points;
-use self::search::Request;
+use self::points::UndeletePointReader;
+use self::search::UndeleteRequest;
 use super::backup::{self, time};
 use super::manage::report;
 use super::repair::{progress, say};
-use super::web_client::WebClient;
-use crate::offline::excerpt::{Excerpt, PrivateBroker};
+use super::web_client::BrokerHttpClient;
+use crate::offline::excerpt::{PrivateBroker, RestorePointExcerpt};
 
-type Outcome<T> = Result<T, Box<dyn Error>>;
+type UndeleteResult<T> = Result<T, Box<dyn Error>>;
 
 /// The flags that are shown in this command's help.
 pub(super) const SHOWN: &[&str] = &[
@@ -54,12 +54,12 @@ const REQUEST: &str = "request";
 const COPIED: &str = "copied";
 
 const INCOMPLETE: &str = "not everything was restored; the same command continues the restore";
-/// The exit code of `vela-client copy` for [`Copied::WithOmissions`].
+/// The exit code of `vela-client copy` for [`UndeleteCopyOutcome::WithOmissions`].
 const HAS_OMISSIONS: i32 = 3;
 
 /// The outcome of copying topics to the running broker, ordered from best to worst.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Copied {
+enum UndeleteCopyOutcome {
     Everything,
     /// The target broker's policies rejected or discarded some messages.
     WithOmissions,
@@ -67,7 +67,7 @@ enum Copied {
 }
 
 #[derive(Args)]
-struct Undelete {
+struct UndeleteArgs {
     /// A topic, or TENANT/NAMESPACE to restore the namespace's deleted topics
     #[arg(value_parser = full_name)]
     name: String,
@@ -92,7 +92,7 @@ struct Undelete {
     #[arg(long)]
     dry_run: bool,
     #[command(flatten)]
-    connection: WebClient,
+    connection: BrokerHttpClient,
 }
 
 fn is_namespace(name: &str) -> bool {
@@ -116,7 +116,7 @@ fn full_name(text: &str) -> Result<String, &'static str> {
 pub(super) fn command() -> Command {
     let at = backup::at()
         .help("Restore the state of this time or age, such as 2026-03-01T14:30:00Z or 10m, instead of that before the last deletion");
-    Undelete::augment_args(Command::new("undelete"))
+    UndeleteArgs::augment_args(Command::new("undelete"))
         .arg(at)
         .about("Restore a deleted topic or namespace from the bucket at --storage-url")
         .after_help(
@@ -126,8 +126,8 @@ pub(super) fn command() -> Command {
 }
 
 /// Runs `vela undelete`. Returns whether everything was restored.
-pub(super) fn run(settings: &Settings, flags: &ArgMatches) -> Outcome<bool> {
-    let it = Undelete::from_arg_matches(flags)?;
+pub(super) fn run(settings: &Settings, flags: &ArgMatches) -> UndeleteResult<bool> {
+    let it = UndeleteArgs::from_arg_matches(flags)?;
     if it.republish && is_namespace(&it.name) {
         return Err("--republish takes a topic, not a namespace".into());
     }
@@ -138,29 +138,31 @@ pub(super) fn run(settings: &Settings, flags: &ArgMatches) -> Outcome<bool> {
         .map_err(|error| format!("--work-dir {}: {error}", it.work_dir.display()))?;
     it.fetch(settings, backup::given_at(flags).as_ref())?;
     let is_recorded = it.work_dir.join(REQUEST).try_exists()?;
-    let mut worst = Copied::Everything;
+    let mut worst = UndeleteCopyOutcome::Everything;
     for data in it.excerpts()? {
         let command = it.copy_command()?;
-        let broker = Excerpt::new(settings, &data)?.serve()?;
+        let broker = RestorePointExcerpt::new(settings, &data)?.serve()?;
         let copied = copy_from(&broker, command);
         broker.stop()?;
         let copied = copied?;
-        if !is_recorded || (!it.dry_run && copied != Copied::Unfinished) {
+        if !is_recorded || (!it.dry_run && copied != UndeleteCopyOutcome::Unfinished) {
             fs::remove_dir_all(data)?;
         }
         worst = worst.max(copied);
     }
     match (worst, it.dry_run) {
-        (Copied::Unfinished, true) => return Err("not everything would be restored".into()),
-        (Copied::Unfinished, false) => return Err(INCOMPLETE.into()),
+        (UndeleteCopyOutcome::Unfinished, true) => {
+            return Err("not everything would be restored".into());
+        }
+        (UndeleteCopyOutcome::Unfinished, false) => return Err(INCOMPLETE.into()),
         (_, true) => {}
-        (Copied::WithOmissions, false) => say(&format!(
+        (UndeleteCopyOutcome::WithOmissions, false) => say(&format!(
             "Only a part of {} is restored, because of a quota, a TTL or its retention.",
             it.target_name()
         ))?,
-        (Copied::Everything, false) => say(&format!("{} is back.", it.target_name()))?,
+        (UndeleteCopyOutcome::Everything, false) => say(&format!("{} is back.", it.target_name()))?,
     }
-    Ok(worst == Copied::Everything)
+    Ok(worst == UndeleteCopyOutcome::Everything)
 }
 
 fn lock(dir: &Path) -> std::io::Result<File> {
@@ -172,7 +174,7 @@ fn lock(dir: &Path) -> std::io::Result<File> {
     Ok(handle)
 }
 
-impl Undelete {
+impl UndeleteArgs {
     /// Returns the name under which the topic or namespace is restored.
     fn target_name(&self) -> String {
         match (&self.to_namespace, self.name.splitn(5, '/').nth(4)) {
@@ -183,7 +185,7 @@ impl Undelete {
     }
 
     /// Returns the fetched data directories that are still to be copied, one per restore point.
-    fn excerpts(&self) -> Outcome<Vec<PathBuf>> {
+    fn excerpts(&self) -> UndeleteResult<Vec<PathBuf>> {
         let mut found = Vec::new();
         for entry in fs::read_dir(&self.work_dir)? {
             let name = entry?.file_name();
@@ -203,7 +205,7 @@ impl Undelete {
 
     /// Fetches the topics from the bucket, unless an earlier run already did. Fetching again could
     /// differ, because `--at 10m` would now select another restore point.
-    fn fetch(&self, settings: &Settings, at: Option<&At>) -> Outcome<()> {
+    fn fetch(&self, settings: &Settings, at: Option<&RestoreTimeArg>) -> UndeleteResult<()> {
         let (name, file) = (&self.name, self.work_dir.join(REQUEST));
         let request = format!(
             "{name} at {}, backlog only: {}\n",
@@ -218,7 +220,7 @@ impl Undelete {
             };
         }
         self.excerpts()?.iter().try_for_each(fs::remove_dir_all)?;
-        let search = Request {
+        let search = UndeleteRequest {
             name,
             is_namespace: is_namespace(name),
             at_ms: at.map(|it| it.wall_ms),
@@ -227,13 +229,17 @@ impl Undelete {
                     && at.is_some()
                     && self.to_namespace.as_ref().is_some_and(|it| it != name)),
         };
-        for selection in search.select(&mut Points::list(settings, &self.connection, name)?)? {
+        for selection in search.select(&mut UndeletePointReader::list(
+            settings,
+            &self.connection,
+            name,
+        )?)? {
             let (data, as_of) = (
                 self.work_dir.join(format!("{DATA}@{}", selection.wall_ms)),
                 time(selection.wall_ms),
             );
             DirBuilder::new().mode(0o700).create(&data)?;
-            Excerpt::new(settings, &data)?.fetch(settings, selection, &progress())?;
+            RestorePointExcerpt::new(settings, &data)?.fetch(settings, selection, &progress())?;
             match self.dry_run {
                 true => report(&format!("This would append {name} as of {as_of}.")),
                 false => say(&format!("Appending {name} as of {as_of}."))?,
@@ -248,7 +254,7 @@ impl Undelete {
     }
 
     /// Builds the `vela-client copy` command with all arguments except the source broker.
-    fn copy_command(&self) -> Outcome<process::Command> {
+    fn copy_command(&self) -> UndeleteResult<process::Command> {
         let program = std::env::current_exe()?.with_file_name("vela-client");
         if !program.try_exists()? {
             return Err(format!("it needs the program {}", program.display()).into());
@@ -280,19 +286,22 @@ impl Undelete {
     }
 }
 
-fn copy_from(broker: &PrivateBroker, mut command: process::Command) -> Outcome<Copied> {
+fn copy_from(
+    broker: &PrivateBroker,
+    mut command: process::Command,
+) -> UndeleteResult<UndeleteCopyOutcome> {
     command.args(["--url", &broker.url, "--admin-url", &broker.admin_url]);
     let mut copy = command
         .env("PULSAR_TOKEN", fs::read_to_string(&broker.token)?)
         .spawn()?;
     loop {
         match copy.try_wait()? {
-            Some(status) if status.success() => return Ok(Copied::Everything),
+            Some(status) if status.success() => return Ok(UndeleteCopyOutcome::Everything),
             Some(status) if status.code() == Some(HAS_OMISSIONS) => {
-                return Ok(Copied::WithOmissions);
+                return Ok(UndeleteCopyOutcome::WithOmissions);
             }
             Some(_) if broker.has_stopped() => return Err(INCOMPLETE.into()),
-            Some(_) => return Ok(Copied::Unfinished),
+            Some(_) => return Ok(UndeleteCopyOutcome::Unfinished),
             None if broker.has_stopped() => copy.kill()?,
             None => {}
         }

@@ -7,7 +7,7 @@ use clap::{ArgMatches, Args, Command, FromArgMatches};
 use serde_json::Value;
 
 use super::repair::{ask, say};
-use super::web_client::WebClient;
+use super::web_client::BrokerHttpClient;
 
 const PATH: &str = "/admin/v2/brokers/storage-format";
 
@@ -17,7 +17,7 @@ const PATH: &str = "/admin/v2/brokers/storage-format";
 #[command(
     after_help = "Exit code: 0 if it is done (or, with --dry-run, possible), 1 if it was declined, 2 if it could not be done."
 )]
-struct Upgrade {
+struct UpgradeArgs {
     /// Only show the storage format, and whether it can be upgraded
     #[arg(long)]
     dry_run: bool,
@@ -25,11 +25,11 @@ struct Upgrade {
     #[arg(long)]
     yes: bool,
     #[command(flatten, next_help_heading = "Connection")]
-    connection: WebClient,
+    connection: BrokerHttpClient,
 }
 
 pub(super) fn command() -> Command {
-    Upgrade::augment_args(Command::new("upgrade"))
+    UpgradeArgs::augment_args(Command::new("upgrade"))
 }
 
 /// Runs `vela upgrade`. Returns false if the user declined.
@@ -37,11 +37,11 @@ pub(super) fn run(outer: &ArgMatches, flags: &ArgMatches) -> Result<bool, Box<dy
     if outer.args_present() {
         return Err("it takes no settings; name the running broker with --admin-url".into());
     }
-    let Upgrade {
+    let UpgradeArgs {
         dry_run,
         yes,
         connection,
-    } = Upgrade::from_arg_matches(flags)?;
+    } = UpgradeArgs::from_arg_matches(flags)?;
     let url = connection.url();
     let sentence = |status: &Value| {
         let sentence = status.get("sentence").and_then(Value::as_str);

@@ -31,7 +31,7 @@ pub(super) fn encoded(text: &str) -> impl Display {
 
 // Does not derive `Debug`, because the struct holds secrets.
 #[derive(Args)]
-pub(super) struct WebClient {
+pub(super) struct BrokerHttpClient {
     /// The broker's web port: http://HOST:PORT or https://HOST:PORT
     #[arg(long, alias = "url", value_name = "URL", value_parser = web_url)]
     #[arg(env = "PULSAR_WEB_URL", default_value = "http://127.0.0.1:8080")]
@@ -63,7 +63,7 @@ fn web_url(text: &str) -> Result<String, &'static str> {
     }
 }
 
-impl WebClient {
+impl BrokerHttpClient {
     /// Sends a GET request and returns the JSON of a successful response, or `null` if the body is
     /// not JSON.
     pub(super) fn get<'a>(

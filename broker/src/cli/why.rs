@@ -1,6 +1,6 @@
 //! `vela why`: asks a running broker why its clients are waiting, and prints the diagnosis.
 
-use super::web_client::{WebClient, encoded};
+use super::web_client::{BrokerHttpClient, encoded};
 use clap::{ArgMatches, Args, Command, FromArgMatches};
 use serde_json::Value;
 use std::io::{ErrorKind, Write};
@@ -9,7 +9,7 @@ use vela_engine::name::TopicName;
 
 /// Ask a running broker or cluster why producers, consumers or subscriptions are waiting
 #[derive(Args)]
-struct Why {
+struct WhyArgs {
     /// Show only this tenant. Defaults to the tenant that your role administers
     #[arg(long, value_name = "NAME", conflicts_with = "memory")]
     tenant: Option<String>,
@@ -35,17 +35,17 @@ struct Why {
     #[arg(long)]
     json: bool,
     #[command(flatten, next_help_heading = "Connection")]
-    connection: WebClient,
+    connection: BrokerHttpClient,
 }
 
 pub(super) fn command() -> Command {
-    Why::augment_args(Command::new("why"))
+    WhyArgs::augment_args(Command::new("why"))
 }
 
 /// Runs `vela why`. Succeeds whenever the broker returns a diagnosis, regardless of its findings.
 #[must_use]
 pub fn run(matches: &ArgMatches) -> ExitCode {
-    let why = Why::from_arg_matches(matches).unwrap_or_else(|error| error.exit());
+    let why = WhyArgs::from_arg_matches(matches).unwrap_or_else(|error| error.exit());
     let printed = why
         .ask()
         .and_then(|text| match writeln!(std::io::stdout(), "{text}") {
@@ -61,7 +61,7 @@ pub fn run(matches: &ArgMatches) -> ExitCode {
     }
 }
 
-impl Why {
+impl WhyArgs {
     /// Returns the tenant to query if the role is not allowed to diagnose the whole broker.
     fn administered_tenant(&self) -> Result<Option<String>, String> {
         let access = self

@@ -5,7 +5,7 @@ use std::path::Path;
 
 use vela_config::Settings;
 use vela_config::record::Allowance;
-use vela_log_io::meta::Meta;
+use vela_log_io::meta::LocalMetadataStore;
 use vela_metadata::Table;
 use vela_system::wall_ms;
 

@@ -6,15 +6,17 @@ use std::path::Path;
 
 use bytes::Bytes;
 use jiff::Timestamp;
-use vela_cluster_io::copy::{self, At, Copied, Destination, NewCluster, Source};
+use vela_cluster_io::copy::{
+    self, ClusterCopyOutcome, CopyDestination, RestorePointSource, RestoreTimeArg, TargetCluster,
+};
 use vela_config::Settings;
 use vela_engine::name::shard_of_stored;
 use vela_log_io::file::FileWal;
-use vela_log_io::lock::Filling;
-use vela_log_io::meta::{self, Contents, Versioned};
-use vela_log_io::reshard::Progress;
+use vela_log_io::lock::CopyTargetDir;
+use vela_log_io::meta::{self, MetadataContents, VersionedValue};
+use vela_log_io::reshard::CopyProgressCallback;
 use vela_metadata::keys::LEDGER_FLOOR;
-use vela_runtime::Volume;
+use vela_runtime::DataVolume;
 
 use super::migrate::{copied_keys, find_cluster, of_command, open_cluster};
 use super::reshard::copy_options;
@@ -27,12 +29,12 @@ use super::reshard::copy_options;
 /// fails.
 pub fn copy_to_directory(
     settings: &Settings,
-    at: Option<&At>,
-    progress: Progress<'_>,
+    at: Option<&RestoreTimeArg>,
+    progress: CopyProgressCallback<'_>,
 ) -> Result<Vec<String>, Box<dyn Error>> {
     let path = Path::new(&settings.data_dir);
-    let filling = Filling::lock(path)?;
-    let source = Source::open(settings, at, filling.token().unwrap_or_default())?;
+    let filling = CopyTargetDir::lock(path)?;
+    let source = RestorePointSource::open(settings, at, filling.token().unwrap_or_default())?;
     let shards = directory_shards(settings)?;
     let copied = fill(settings, filling, &source, shards, &|_| true, progress)?;
     let start = "Start a broker on it without metadataStoreUrl and journalUrl, and without storageUrl or with a new prefix.";
@@ -43,19 +45,19 @@ pub fn copy_to_directory(
 /// selects.
 pub(super) fn fill(
     settings: &Settings,
-    filling: Filling,
-    source: &Source,
+    filling: CopyTargetDir,
+    source: &RestorePointSource,
     shards: u32,
     is_wanted: &dyn Fn(&str) -> bool,
-    progress: Progress<'_>,
-) -> Result<Copied, Box<dyn Error>> {
+    progress: CopyProgressCallback<'_>,
+) -> Result<ClusterCopyOutcome, Box<dyn Error>> {
     let dir = filling.begin(&[&source.token, shards.to_string().as_bytes()].concat())?;
     tracing::info!("copying the restore point of {}", time(source));
     vela_runtime::raise_open_files();
     let epochs = (0..shards).filter_map(|shard| FileWal::last_epoch(&dir, shard));
     let epoch = epochs.fold(source.floors.epoch, u64::max) + 2;
     let options = copy_options(settings, Path::new(&settings.data_dir), shards)?;
-    let to = Destination::Directory(&dir, source.format(), [epoch - 1, epoch], &options);
+    let to = CopyDestination::Directory(&dir, source.format(), [epoch - 1, epoch], &options);
     let copied = source.copy(
         shards,
         &|name| is_wanted(name).then(|| shard_of_stored(name, shards)),
@@ -65,8 +67,8 @@ pub(super) fn fill(
 
     let mut keys = copied_keys(restored_keys(&source.metadata, source.floors.ledger), false);
     keys.push((LEDGER_FLOOR.into(), source.floors.ledger.to_string().into()));
-    let entry = |(key, value)| (key, Versioned { value, version: 1 });
-    let contents = Contents {
+    let entry = |(key, value)| (key, VersionedValue { value, version: 1 });
+    let contents = MetadataContents {
         entries: keys.into_iter().map(entry).collect(),
         epoch,
         revision: 0,
@@ -85,16 +87,16 @@ pub(super) fn fill(
 /// write fails.
 pub fn copy_to_cluster(
     settings: &Settings,
-    at: Option<&At>,
+    at: Option<&RestoreTimeArg>,
     to: &str,
-    progress: Progress<'_>,
+    progress: CopyProgressCallback<'_>,
 ) -> Result<Vec<String>, Box<dyn Error>> {
     let new = &new_cluster(settings, to)?;
-    let source = Source::open(settings, at, &copy::unfinished_copy(new)?)?;
+    let source = RestorePointSource::open(settings, at, &copy::unfinished_copy(new)?)?;
     source.refuse_overlap(new)?;
     copy::refuse_foreign_objects(new)?;
     let metadata = &copied_keys(restored_keys(&source.metadata, source.floors.ledger), true);
-    let cluster = NewCluster {
+    let cluster = TargetCluster {
         settings: new,
         record: open_cluster(new, source.format(), source.cluster_shards(), metadata)?,
         token: source.token.clone(),
@@ -105,7 +107,12 @@ pub fn copy_to_cluster(
     tracing::info!("copying the restore point of {}", time(&source));
     let shards = cluster.record.shards;
     let shard_of = |name: &str| Some(shard_of_stored(name, shards));
-    let copied = source.copy(shards, &shard_of, Destination::Cluster(&cluster), progress)?;
+    let copied = source.copy(
+        shards,
+        &shard_of,
+        CopyDestination::Cluster(&cluster),
+        progress,
+    )?;
     let start = format!("Start its brokers with --storage-url {to} and this --metadata-store-url.");
     Ok(report(&source, to, shards, &copied, &start))
 }
@@ -113,20 +120,21 @@ pub fn copy_to_cluster(
 /// Describes what [`copy_to_cluster`] would do, or [`copy_to_directory`] if `to` is `None`.
 pub(crate) fn plan_copy(
     settings: &Settings,
-    at: Option<&At>,
+    at: Option<&RestoreTimeArg>,
     to: Option<&str>,
 ) -> Result<String, Box<dyn Error>> {
     let (source, shards) = match to {
         None => {
-            let token = Filling::check(Path::new(&settings.data_dir))?;
+            let token = CopyTargetDir::check(Path::new(&settings.data_dir))?;
             (
-                Source::open(settings, at, &token)?,
+                RestorePointSource::open(settings, at, &token)?,
                 directory_shards(settings)?,
             )
         }
         Some(to) => {
             let new = &new_cluster(settings, to)?;
-            let source = Source::open(settings, at, &copy::check_unfinished_copy(new)?)?;
+            let source =
+                RestorePointSource::open(settings, at, &copy::check_unfinished_copy(new)?)?;
             source.refuse_overlap(new)?;
             copy::refuse_foreign_objects(new)?;
             let keys = copied_keys(restored_keys(&source.metadata, source.floors.ledger), true);
@@ -148,7 +156,7 @@ pub(crate) fn plan_copy(
 fn directory_shards(settings: &Settings) -> Result<u32, Box<dyn Error>> {
     let cores = u16::try_from(vela_runtime::cpus(settings.cores)?.len()).unwrap_or(u16::MAX);
     Ok(match settings.shards {
-        0 => Volume::of(Path::new(&settings.data_dir)).shards(cores),
+        0 => DataVolume::of(Path::new(&settings.data_dir)).shards(cores),
         asked => asked,
     })
 }
@@ -168,16 +176,16 @@ fn new_cluster(settings: &Settings, to: &str) -> Result<Settings, Box<dyn Error>
     Ok(new)
 }
 
-fn time(source: &Source) -> String {
+fn time(source: &RestorePointSource) -> String {
     let time = Timestamp::from_millisecond(source.id.wall_ms.cast_signed());
     time.map_or_else(|_| source.id.to_string(), |time| format!("{time:.3}"))
 }
 
 fn report(
-    source: &Source,
+    source: &RestorePointSource,
     target: &str,
     shards: u32,
-    Copied { summary, .. }: &Copied,
+    ClusterCopyOutcome { summary, .. }: &ClusterCopyOutcome,
     start: &str,
 ) -> Vec<String> {
     let (time, entries, copied) = (time(source), summary.entries, summary.copied);

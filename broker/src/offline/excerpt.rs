@@ -7,17 +7,17 @@ use std::path::{Path, PathBuf};
 use std::thread::JoinHandle;
 
 use bytes::Bytes;
-use vela_cluster_io::copy::{At, Source};
+use vela_cluster_io::copy::{RestorePointSource, RestoreTimeArg};
 use vela_config::{Definition, Effective, Settings};
 use vela_engine::admin::transactions::COORDINATOR_TOPIC;
 use vela_engine::name::topic_of_stored;
-use vela_log_io::lock::{AUTH_FOLDER, Filling};
-use vela_log_io::reshard::Progress;
+use vela_log_io::lock::{AUTH_FOLDER, CopyTargetDir};
+use vela_log_io::reshard::CopyProgressCallback;
 use vela_metadata::Table;
 use vela_runtime::StartError;
 use vela_security::authentication::bootstrap;
 
-type Outcome<T> = Result<T, Box<dyn Error>>;
+type ExcerptResult<T> = Result<T, Box<dyn Error>>;
 
 /// The private broker's settings: only this process can authenticate, nothing is replicated, and no
 /// message expires.
@@ -46,7 +46,7 @@ const INHERITED: [&str; 4] = ["clusterName", "maxMessageSize", "memoryLimit", "i
 
 /// The topics selected from one restore point.
 #[derive(Default)]
-pub(crate) struct Selection {
+pub(crate) struct RestorePointSelection {
     /// The restore point's time, in milliseconds since the Unix epoch.
     pub(crate) wall_ms: u64,
     /// The full names of the selected partitions and non-partitioned topics.
@@ -56,17 +56,17 @@ pub(crate) struct Selection {
 }
 
 /// Opens the restore point with this timestamp.
-pub(crate) fn open_point(settings: &Settings, wall_ms: u64) -> Outcome<Source> {
+pub(crate) fn open_point(settings: &Settings, wall_ms: u64) -> ExcerptResult<RestorePointSource> {
     let text = wall_ms.to_string();
-    Source::open(settings, Some(&At { text, wall_ms }), &[])
+    RestorePointSource::open(settings, Some(&RestoreTimeArg { text, wall_ms }), &[])
 }
 
 /// A temporary data directory with selected topics from a restore point, represented by its broker
 /// settings.
-pub(crate) struct Excerpt(Effective);
+pub(crate) struct RestorePointExcerpt(Effective);
 
-impl Excerpt {
-    pub(crate) fn new(operator: &Settings, dir: &Path) -> Outcome<Self> {
+impl RestorePointExcerpt {
+    pub(crate) fn new(operator: &Settings, dir: &Path) -> ExcerptResult<Self> {
         let value = |it: &'static Definition| match it.name {
             "dataDir" => Some(dir.display().to_string()),
             name if INHERITED.contains(&name) => Some(it.get(operator)),
@@ -85,11 +85,11 @@ impl Excerpt {
     pub(crate) fn fetch(
         &self,
         operator: &Settings,
-        selection: Selection,
-        progress: Progress<'_>,
-    ) -> Outcome<()> {
+        selection: RestorePointSelection,
+        progress: CopyProgressCallback<'_>,
+    ) -> ExcerptResult<()> {
         let settings = &self.0.settings;
-        let filling = Filling::lock(Path::new(&settings.data_dir))?;
+        let filling = CopyTargetDir::lock(Path::new(&settings.data_dir))?;
         let mut source = open_point(operator, selection.wall_ms)?;
         let cluster = Table::Cluster.key(&settings.cluster_name);
         // Keep only the system keys. In particular, drop the settings and any unfinished operations
@@ -121,7 +121,7 @@ impl Excerpt {
     }
 
     /// Starts a private broker on the data directory, in this process.
-    pub(crate) fn serve(mut self) -> Outcome<PrivateBroker> {
+    pub(crate) fn serve(mut self) -> ExcerptResult<PrivateBroker> {
         let auth = std::path::absolute(&self.0.settings.data_dir)?.join(AUTH_FOLDER);
         // Create the `auth` folder: without it, bootstrap would leave authentication disabled for a
         // directory that has data.
@@ -165,7 +165,7 @@ impl PrivateBroker {
         self.thread.is_finished()
     }
 
-    pub(crate) fn stop(self) -> Outcome<()> {
+    pub(crate) fn stop(self) -> ExcerptResult<()> {
         if !self.has_stopped() {
             signal_hook::low_level::raise(signal_hook::consts::SIGTERM)?;
         }
@@ -173,7 +173,7 @@ impl PrivateBroker {
     }
 }
 
-fn join(thread: JoinHandle<Result<bool, StartError>>) -> Outcome<()> {
+fn join(thread: JoinHandle<Result<bool, StartError>>) -> ExcerptResult<()> {
     thread
         .join()
         .map_err(|_| "the temporary broker has panicked")??;

@@ -8,13 +8,13 @@ use bytes::Bytes;
 use vela_base::format::Format;
 use vela_cluster::format::ClusterRecord;
 use vela_cluster::import::{EXISTS, check_metadata};
-use vela_cluster_io::copy::NewCluster;
+use vela_cluster_io::copy::TargetCluster;
 use vela_config::Settings;
 use vela_config::record::Record;
 use vela_engine::name::shard_of_stored;
 use vela_log_io::lock::{AUTH_FOLDER, DataDir};
-use vela_log_io::meta::{Meta, Versioned};
-use vela_log_io::reshard::{Plan, staging};
+use vela_log_io::meta::{LocalMetadataStore, VersionedValue};
+use vela_log_io::reshard::{ReshardPlan, staging};
 use vela_metadata::keys::{Table, is_copied};
 use vela_schema::{SchemaId, SchemaRecord};
 
@@ -44,11 +44,11 @@ pub fn migrate(settings: &Settings) -> Result<String, Box<dyn Error>> {
         return Err(EXISTS.into());
     }
     let shards = record.shards;
-    let plan = Plan::of_directory(&data, bucket.as_ref(), shards, &|name| {
+    let plan = ReshardPlan::of_directory(&data, bucket.as_ref(), shards, &|name| {
         shard_of_stored(name, shards)
     })?;
     let (token, floors) = plan.begin(&data, &mut meta)?;
-    let cluster = NewCluster {
+    let cluster = TargetCluster {
         settings,
         record,
         token,
@@ -90,7 +90,7 @@ pub(crate) fn plan_migration(settings: &Settings) -> Result<String, Box<dyn Erro
         return Err(EXISTS.into());
     }
     let shard_of = |name: &str| shard_of_stored(name, record.shards);
-    let plan = Plan::of_directory(&data, bucket.as_ref(), record.shards, &shard_of)?;
+    let plan = ReshardPlan::of_directory(&data, bucket.as_ref(), record.shards, &shard_of)?;
     Ok(format!(
         "This would copy {} and {} keys of metadata from {dir} into a new cluster with {}.",
         vela_base::counted(plan.topic_count(), "topic"),
@@ -111,7 +111,7 @@ fn with_own_bucket(settings: &Settings, data: &DataDir) -> Settings {
 /// Converts the directory's `stored` keys to the new cluster's metadata.
 fn migrated_keys(
     data: &DataDir,
-    stored: impl IntoIterator<Item = (String, Versioned)>,
+    stored: impl IntoIterator<Item = (String, VersionedValue)>,
 ) -> Vec<(String, Bytes)> {
     let keys = stored.into_iter().map(|(key, it)| (key, it.value));
     let mut keys = split_schemas(keys, data.format());

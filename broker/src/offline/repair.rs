@@ -10,16 +10,16 @@ use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use self::metadata::Metadata;
+use self::metadata::MetadataStoreCheck;
 pub(crate) use self::metadata::namespace_keys;
 use vela_config::Settings;
 use vela_engine::name::{COMPANION_PREFIX, shard_of_stored};
 use vela_engine::unclaimed_views;
 use vela_log::TopicState;
 use vela_log::summary::COMPACTION_CURSOR;
-use vela_log_io::file::{keep, shard_dir};
+use vela_log_io::file::{preserve_in_folder, shard_dir};
 use vela_log_io::lock::DataDir;
-use vela_log_io::repair::{self, Checked, Context, Lost, Report};
+use vela_log_io::repair::{self, CheckedShardDir, LostEntryRange, RepairContext, ShardCheckReport};
 use vela_log_io::reshard::staging;
 use vela_system::wall_ms;
 
@@ -37,9 +37,9 @@ pub struct Examined {
     data: DataDir,
     /// A description of the damage to the `format` file, if any.
     format: Option<String>,
-    metadata: Metadata,
+    metadata: MetadataStoreCheck,
     /// The shards that need repair. For undamaged shards, only the counts are kept.
-    damaged: Vec<(u32, Checked)>,
+    damaged: Vec<(u32, CheckedShardDir)>,
     notes: Vec<String>,
     is_bucket_lost: bool,
     topics: usize,
@@ -78,7 +78,7 @@ pub(crate) fn examine_with(
     let bucket = vela_backup_io::offloaded_or_lost(settings, &data, is_bucket_lost)?;
     let memory = vela_backup_io::command_memory(settings);
     let mut examined = Examined {
-        metadata: Metadata::inspect(path, &settings.cluster_name)?,
+        metadata: MetadataStoreCheck::inspect(path, &settings.cluster_name)?,
         format,
         damaged: Vec::new(),
         notes: Vec::new(),
@@ -161,10 +161,10 @@ fn with_context<T>(
     shards: u32,
     memory: u64,
     progress: Progress<'_>,
-    work: impl FnOnce(&Context<'_>) -> T,
+    work: impl FnOnce(&RepairContext<'_>) -> T,
 ) -> T {
     let name = format!("shard {shard}");
-    work(&Context {
+    work(&RepairContext {
         now_ms: wall_ms(),
         memory,
         shard_of: &|topic| shard_of_stored(topic, shards),
@@ -223,7 +223,7 @@ impl Examined {
             .map_err(|error| format!("{}: {error}", path.join(ASIDE).display()))?;
         staging::discard(&self.data)?;
         if self.format.is_some() {
-            keep(&path.join("format"), &aside)?;
+            preserve_in_folder(&path.join("format"), &aside)?;
         }
         self.data.store_format()?;
         // Repair the metadata store first, so that no log ever has an epoch that the store has not
@@ -240,7 +240,7 @@ impl Examined {
 }
 
 /// Formats a shard's report, with one line per finding.
-pub(crate) fn lines(shard: u32, report: &Report) -> Vec<String> {
+pub(crate) fn lines(shard: u32, report: &ShardCheckReport) -> Vec<String> {
     let damage = report.damage.iter().map(|what| format!("damaged: {what}"));
     let changes = (report.changes.iter()).map(|what| format!("change: shard {shard}: {what}"));
     damage
@@ -250,8 +250,10 @@ pub(crate) fn lines(shard: u32, report: &Report) -> Vec<String> {
 }
 
 /// Formats the number of lost entries, for the last line of a report.
-pub(crate) fn lost_entries<'a>(mut reports: impl Iterator<Item = &'a Report> + Clone) -> String {
-    let known: u64 = reports.clone().map(Report::lost_entries).sum();
+pub(crate) fn lost_entries<'a>(
+    mut reports: impl Iterator<Item = &'a ShardCheckReport> + Clone,
+) -> String {
+    let known: u64 = reports.clone().map(ShardCheckReport::lost_entries).sum();
     match (known, reports.any(|it| it.may_lose_more)) {
         (_, false) => known.to_string(),
         (0, true) => "unknown".into(),
@@ -259,7 +261,7 @@ pub(crate) fn lost_entries<'a>(mut reports: impl Iterator<Item = &'a Report> + C
     }
 }
 
-fn describe(lost: &Lost) -> String {
+fn describe(lost: &LostEntryRange) -> String {
     let view = lost.topic.strip_prefix(COMPANION_PREFIX);
     let topic = match view.and_then(|rest| rest.split_once('/')) {
         Some((_, topic)) => format!("the compacted view of {topic}"),

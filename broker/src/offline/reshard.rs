@@ -9,10 +9,10 @@ use std::time::{Duration, Instant};
 use vela_config::Settings;
 use vela_engine::name::shard_of_stored;
 use vela_log::REMEDY;
-use vela_log_io::file::{DiskThreads, FileOptions, FileWal};
+use vela_log_io::file::{DiskThreads, FileWal, FileWalOptions};
 use vela_log_io::lock::{DataDir, DataDirError};
-use vela_log_io::meta::{self, Contents, RedbMeta};
-use vela_log_io::reshard::{Plan, Summary, staging};
+use vela_log_io::meta::{self, MetadataContents, RedbMetadataStore};
+use vela_log_io::reshard::{ReshardPlan, ReshardSummary, staging};
 use vela_runtime::{check_epoch, segment_bytes, shard_config, wal_options};
 
 /// The interval between progress log lines.
@@ -34,8 +34,9 @@ pub fn reshard(settings: &Settings) -> Result<String, Box<dyn Error>> {
     let (mut meta, options) = (open_metadata(&data)?, copy_options(settings, path, shards)?);
     let bucket = vela_backup_io::offloaded(settings, &data)?;
     let shard_of = |name: &str| shard_of_stored(name, shards);
-    let plan = Plan::of_directory(&data, bucket.as_ref(), shards, &shard_of)?;
-    let Summary { entries, copied } = plan.replace(data, &mut meta, &options, &log_progress())?;
+    let plan = ReshardPlan::of_directory(&data, bucket.as_ref(), shards, &shard_of)?;
+    let ReshardSummary { entries, copied } =
+        plan.replace(data, &mut meta, &options, &log_progress())?;
     Ok(format!(
         "{} has {number} instead of {before}: {entries} entries, {copied} copied by this run",
         path.display()
@@ -56,7 +57,7 @@ pub(crate) fn plan_reshard(settings: &Settings) -> Result<String, Box<dyn Error>
     inspect_metadata(&data)?;
     let bucket = vela_backup_io::offloaded(settings, &data)?;
     let shard_of = |name: &str| shard_of_stored(name, shards);
-    let plan = Plan::of_directory(&data, bucket.as_ref(), shards, &shard_of)?;
+    let plan = ReshardPlan::of_directory(&data, bucket.as_ref(), shards, &shard_of)?;
     staging::check(&data)?;
     let topics = vela_base::counted(plan.topic_count(), "topic");
     Ok(format!(
@@ -89,7 +90,7 @@ pub(crate) fn inspect_directory(path: &Path) -> Result<DataDir, Box<dyn Error>> 
 
 /// Reads the metadata store for a dry run. [`open_metadata`] cannot be used, because opening the
 /// store writes to its files.
-pub(super) fn inspect_metadata(data: &DataDir) -> Result<Contents, Box<dyn Error>> {
+pub(super) fn inspect_metadata(data: &DataDir) -> Result<MetadataContents, Box<dyn Error>> {
     let file = data.path().join("meta.redb");
     let Some(contents) = meta::inspect(&file)?.contents.filter(|_| file.exists()) else {
         return Err(format!("{} is damaged or missing. {REMEDY}", file.display()).into());
@@ -112,8 +113,8 @@ pub(super) fn open_directory(path: &Path, shards: u32) -> Result<DataDir, Box<dy
     Ok(DataDir::open(path, None, shards)?)
 }
 
-pub(super) fn open_metadata(data: &DataDir) -> Result<RedbMeta, Box<dyn Error>> {
-    let meta = RedbMeta::open(&data.path().join("meta.redb"))?;
+pub(super) fn open_metadata(data: &DataDir) -> Result<RedbMetadataStore, Box<dyn Error>> {
+    let meta = RedbMetadataStore::open(&data.path().join("meta.redb"))?;
     check_epoch(&meta, data)?;
     Ok(meta)
 }
@@ -133,9 +134,9 @@ pub(super) fn copy_options(
     settings: &Settings,
     path: &Path,
     shards: u32,
-) -> Result<FileOptions, Box<dyn Error>> {
+) -> Result<FileWalOptions, Box<dyn Error>> {
     let config = shard_config(settings, shards);
-    Ok(FileOptions {
+    Ok(FileWalOptions {
         segment_bytes: segment_bytes(settings, path, shards, &config),
         threads: Some(DiskThreads::start(
             || {},

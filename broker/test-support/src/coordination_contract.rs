@@ -7,20 +7,23 @@ use std::pin::pin;
 
 use bytes::Bytes;
 use futures_util::future::{Either, join_all, select};
-use vela_cluster::store::{Check, CoordinationStore, Entry, Op, StoreError, TRANSACTION_OPS_MAX};
-use vela_cluster::{ENTRY_BYTES_MAX, Signal};
+use vela_cluster::store::{
+    CoordinationStore, KeyValueEntry, MetadataTxnCheck, MetadataTxnOp, StoreError,
+    TRANSACTION_OPS_MAX,
+};
+use vela_cluster::{ENTRY_BYTES_MAX, LocalNotify};
 
-type Keys = BTreeMap<String, Entry>;
+type WatchedKeys = BTreeMap<String, KeyValueEntry>;
 
-fn put(key: &str, value: &str) -> Op {
-    Op::Put(key.into(), value.to_owned().into(), None)
+fn put(key: &str, value: &str) -> MetadataTxnOp {
+    MetadataTxnOp::Put(key.into(), value.to_owned().into(), None)
 }
 
-struct Trial<'a, E> {
+struct StoreConformanceTest<'a, E> {
     store: &'a E,
     /// The keys as reported by a watch.
-    watched: RefCell<Keys>,
-    changed: Signal,
+    watched: RefCell<WatchedKeys>,
+    changed: LocalNotify,
     broken: RefCell<Vec<&'static str>>,
 }
 
@@ -30,16 +33,16 @@ struct Trial<'a, E> {
 /// # Errors
 /// Returns the error of a failed request.
 pub async fn violations(store: &impl CoordinationStore) -> Result<Vec<&'static str>, StoreError> {
-    let trial = Trial {
+    let trial = StoreConformanceTest {
         store,
         watched: RefCell::default(),
-        changed: Signal::default(),
+        changed: LocalNotify::default(),
         broken: RefCell::default(),
     };
     let (_, mut revision) = store.read("").await?;
     trial.expect(revision > 0, "an empty store has a revision");
     let from = revision + 1;
-    let mut apply = |entries: Vec<Entry>| {
+    let mut apply = |entries: Vec<KeyValueEntry>| {
         let (mut keys, least) = (trial.watched.borrow_mut(), revision + 1);
         for entry in entries {
             trial.expect(
@@ -50,7 +53,7 @@ pub async fn violations(store: &impl CoordinationStore) -> Result<Vec<&'static s
             keys.insert(entry.key.clone(), entry);
         }
         keys.retain(|_, it| it.value.is_some());
-        let value = |key| keys.get(key).map(|it: &Entry| &it.value);
+        let value = |key| keys.get(key).map(|it: &KeyValueEntry| &it.value);
         trial.expect(
             value("pair/a") == value("pair/b"),
             "a watch shows whole transactions",
@@ -72,16 +75,16 @@ pub async fn violations(store: &impl CoordinationStore) -> Result<Vec<&'static s
     }
 }
 
-impl<E: CoordinationStore> Trial<'_, E> {
+impl<E: CoordinationStore> StoreConformanceTest<'_, E> {
     fn expect(&self, holds: bool, promise: &'static str) {
         self.broken.borrow_mut().extend((!holds).then_some(promise));
     }
 
-    async fn until(&self, holds: impl Fn(&Keys) -> bool) {
+    async fn until(&self, holds: impl Fn(&WatchedKeys) -> bool) {
         self.changed.until(|| holds(&self.watched.borrow())).await;
     }
 
-    async fn write(&self, ops: &[Op]) -> Result<u64, StoreError> {
+    async fn write(&self, ops: &[MetadataTxnOp]) -> Result<u64, StoreError> {
         Ok(self.store.commit(&[], ops).await?.unwrap_or(0))
     }
 
@@ -98,32 +101,35 @@ impl<E: CoordinationStore> Trial<'_, E> {
 
     async fn transactions(&self) -> Result<(), StoreError> {
         let first = self.write(&[put("empty", ""), put("gone", "1")]).await?;
-        let second = self.write(&[Op::Delete("gone".into())]).await?;
+        let second = self.write(&[MetadataTxnOp::Delete("gone".into())]).await?;
         self.expect(second == first + 1, "a change takes the next revision");
         self.expect(
-            self.write(&[Op::Delete("gone".into())]).await? == second,
+            self.write(&[MetadataTxnOp::Delete("gone".into())]).await? == second,
             "a needless deletion takes none",
         );
         for (check, holds) in [
-            (Check::Revision("empty".into(), first), true),
-            (Check::Revision("empty".into(), second), false),
-            (Check::Revision("empty".into(), 0), false),
-            (Check::Exists("empty".into()), true),
-            (Check::Revision("gone".into(), 0), true),
-            (Check::Revision("gone".into(), second), false),
-            (Check::Exists("gone".into()), false),
+            (MetadataTxnCheck::Revision("empty".into(), first), true),
+            (MetadataTxnCheck::Revision("empty".into(), second), false),
+            (MetadataTxnCheck::Revision("empty".into(), 0), false),
+            (MetadataTxnCheck::Exists("empty".into()), true),
+            (MetadataTxnCheck::Revision("gone".into(), 0), true),
+            (MetadataTxnCheck::Revision("gone".into(), second), false),
+            (MetadataTxnCheck::Exists("gone".into()), false),
         ] {
             let ops = Vec::from_iter((!holds).then(|| put("never", "")));
             let outcome = self
                 .store
-                .commit(&[Check::Revision("never".into(), 0), check], &ops)
+                .commit(
+                    &[MetadataTxnCheck::Revision("never".into(), 0), check],
+                    &ops,
+                )
                 .await?;
             self.expect(
                 outcome == holds.then_some(second),
                 "a transaction needs all its checks",
             );
         }
-        let empty = Entry {
+        let empty = KeyValueEntry {
             key: "empty".into(),
             value: Some(Bytes::new()),
             revision: first,
@@ -165,7 +171,7 @@ impl<E: CoordinationStore> Trial<'_, E> {
             let attempt = async |rival| {
                 let (value, unchanged) = (
                     format!("{round} {rival}"),
-                    Check::Revision("pair/a".into(), revision),
+                    MetadataTxnCheck::Revision("pair/a".into(), revision),
                 );
                 self.store
                     .commit(
@@ -186,7 +192,7 @@ impl<E: CoordinationStore> Trial<'_, E> {
     async fn leases(&self) -> Result<(), StoreError> {
         let store = self.store;
         let (long, short) = (store.grant(600).await?, store.grant(3).await?);
-        let leased = |key: &str, lease| Op::Put(key.into(), Bytes::new(), Some(lease));
+        let leased = |key: &str, lease| MetadataTxnOp::Put(key.into(), Bytes::new(), Some(lease));
         self.write(&[
             leased("l/short", short),
             leased("l/long", long),

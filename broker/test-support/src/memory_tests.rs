@@ -1,6 +1,6 @@
 use bytes::Bytes;
 use vela_log::block::{Block, BlockBuilder, BufferPool, FRAME_LEN, HEADER_LEN};
-use vela_log::wal::{Space, Wal, WalError};
+use vela_log::wal::{DiskSpaceState, Wal, WalError};
 
 use crate::memory::*;
 
@@ -16,7 +16,7 @@ fn put(wal: &mut MemoryWal, bodies: &[&[u8]]) {
     wal.submit(block(wal, bodies)).unwrap();
 }
 
-fn wal(options: MemoryOptions) -> MemoryWal {
+fn wal(options: MemoryWalOptions) -> MemoryWal {
     MemoryWal::new(0, 1, options, None)
 }
 
@@ -28,7 +28,7 @@ fn events(wal: &mut MemoryWal) -> Vec<String> {
 
 #[test]
 fn nothing_is_committed_across_a_gap() {
-    let mut w = wal(MemoryOptions::default());
+    let mut w = wal(MemoryWalOptions::default());
     put(&mut w, &[b"a"]);
     put(&mut w, &[b"b"]);
     put(&mut w, &[b"c"]);
@@ -42,7 +42,7 @@ fn nothing_is_committed_across_a_gap() {
 
 #[test]
 fn numbers_and_bounds_are_enforced() {
-    let mut w = wal(MemoryOptions {
+    let mut w = wal(MemoryWalOptions {
         uncommitted_bytes_max: 8192,
         reads_max: 1,
         segment_bytes: 8192,
@@ -72,13 +72,13 @@ fn numbers_and_bounds_are_enforced() {
 
 #[test]
 fn a_crash_keeps_what_was_committed_and_cuts_the_rest_at_a_record() {
-    let mut w = wal(MemoryOptions::default());
+    let mut w = wal(MemoryWalOptions::default());
     put(&mut w, &[b"a"]);
     w.complete_all();
     put(&mut w, &[&[1; 3000], &[2; 3000]]);
     put(&mut w, &[b"c"]);
     w.complete_at(1);
-    let disk = w.crash(|_| Kept::Prefix(HEADER_LEN + FRAME_LEN + 3000 + 50));
+    let disk = w.crash(|_| TornWrite::Prefix(HEADER_LEN + FRAME_LEN + 3000 + 50));
     let (mut again, mut recovery) = disk.reopen(2, None).unwrap();
     assert_eq!(
         (recovery.last_seq, recovery.torn.as_ref().unwrap().seq),
@@ -90,18 +90,18 @@ fn a_crash_keeps_what_was_committed_and_cuts_the_rest_at_a_record() {
     assert_eq!(again.next_seq(), 3);
     put(&mut again, &[b"d"]);
     again.complete_all();
-    let (_, recovery) = again.crash(|_| Kept::Nothing).reopen(3, None).unwrap();
+    let (_, recovery) = again.crash(|_| TornWrite::Nothing).reopen(3, None).unwrap();
     assert_eq!((recovery.last_seq, recovery.torn), (3, None));
 }
 
 #[test]
 fn damage_in_a_durable_block_stops_the_opening() {
-    let mut w = wal(MemoryOptions::default());
+    let mut w = wal(MemoryWalOptions::default());
     put(&mut w, &[b"a"]);
     w.complete_all();
     put(&mut w, &[b"b"]);
     w.complete_all();
-    let mut disk = w.crash(|_| Kept::Nothing);
+    let mut disk = w.crash(|_| TornWrite::Nothing);
     let bytes = disk.block_mut(1).unwrap();
     *bytes = bytes.slice(..70);
     assert!(matches!(
@@ -112,12 +112,12 @@ fn damage_in_a_durable_block_stops_the_opening() {
 
 #[test]
 fn a_full_disk_holds_blocks_until_retry_and_other_errors_are_final() {
-    let mut w = wal(MemoryOptions::default());
+    let mut w = wal(MemoryWalOptions::default());
     put(&mut w, &[b"a"]);
     w.fail_next(WalError::Full("test".into()));
     w.complete_one();
     assert!(!w.complete_one());
-    assert_eq!((w.committed(), w.space()), (0, Space::Full));
+    assert_eq!((w.committed(), w.space()), (0, DiskSpaceState::Full));
     w.retry();
     w.complete_one();
     assert_eq!(w.committed(), 1);
@@ -133,9 +133,9 @@ fn a_full_disk_holds_blocks_until_retry_and_other_errors_are_final() {
 
 #[test]
 fn dropped_segments_are_stepped_over() {
-    let mut w = wal(MemoryOptions {
+    let mut w = wal(MemoryWalOptions {
         segment_bytes: 8192,
-        ..MemoryOptions::default()
+        ..MemoryWalOptions::default()
     });
     for _ in 0..8 {
         put(&mut w, &[b"x"]);
@@ -147,7 +147,7 @@ fn dropped_segments_are_stepped_over() {
     w.put_checkpoint(9, 8, Bytes::from_static(b"state"))
         .unwrap();
     w.complete_all();
-    let disk = w.crash(|_| Kept::Nothing);
+    let disk = w.crash(|_| TornWrite::Nothing);
     assert!(matches!(
         disk.clone().reopen(1, None),
         Err(WalError::Fenced)

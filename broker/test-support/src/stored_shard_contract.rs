@@ -2,9 +2,9 @@
 //! implementation.
 
 use vela_log::RecoverError;
-use vela_log::repair::{Context, check};
-use vela_log::sorted::FileId;
-use vela_log::stored::{Blocks, StoredShard, recover};
+use vela_log::repair::{RepairContext, check};
+use vela_log::sorted::ShardFileId;
+use vela_log::stored::{StoredShard, VerifiedBlockReader, recover};
 use vela_log::wal::WalError;
 
 /// Checks a small, undamaged shard against the `StoredShard` contract, and returns a description of
@@ -16,7 +16,7 @@ pub async fn violations(stored: &impl StoredShard) -> Result<Vec<String>, Recove
     let ((state, last), inventory) = (recover(stored).await?, stored.inventory());
     let (spans, listed) = (&inventory.spans, stored.table_files().await?);
     let mut broken = Vec::new();
-    let mut blocks = Blocks::new(stored);
+    let mut blocks = VerifiedBlockReader::new(stored);
     for span in spans.iter().rev() {
         for seq in span.seqs().chain([span.first_seq]) {
             blocks.get(seq).await?;
@@ -31,13 +31,13 @@ pub async fn violations(stored: &impl StoredShard) -> Result<Vec<String>, Recove
             ));
         }
     }
-    for file in [FileId::segment(1 << 62), FileId::index(1 << 42)] {
+    for file in [ShardFileId::segment(1 << 62), ShardFileId::index(1 << 42)] {
         let read = stored.read(file, 0, 1).await?;
         if stored.size(file).await?.is_some() || !read.bytes.is_empty() || read.damage.is_none() {
             broken.push(format!("the missing {file} is empty and damaged"));
         }
     }
-    let cx = Context {
+    let cx = RepairContext {
         now_ms: 0,
         memory: 0,
         shard_of: &|_| inventory.shard,
@@ -70,7 +70,7 @@ pub async fn violations(stored: &impl StoredShard) -> Result<Vec<String>, Recove
 
 /// Returns whether reads within a file, across its end and past its end are consistent with its
 /// size and with each other.
-async fn reads_right(stored: &impl StoredShard, file: FileId) -> Result<bool, WalError> {
+async fn reads_right(stored: &impl StoredShard, file: ShardFileId) -> Result<bool, WalError> {
     let size = stored.size(file).await?.unwrap_or(0) as usize;
     let whole = stored.read(file, 0, size + 1).await?.bytes;
     if size == 0 || whole.len() != size {

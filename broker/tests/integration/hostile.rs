@@ -5,10 +5,10 @@
 mod fuzz;
 
 use bytes::BytesMut;
-use vela_engine::admin::{Answer, CursorTarget, SubscriptionRequest, TopicRequest};
+use vela_engine::admin::{AdminResponse, CursorTarget, SubscriptionRequest, TopicRequest};
 use vela_log::Position;
 use vela_proto::{self as proto, ServerError, base_command::Type};
-use vela_simulator::client::{Client, say};
+use vela_simulator::client::{ScriptedClient, say};
 use vela_simulator::{World, WorldConfig};
 
 const TOPIC: &str = "persistent://public/default/t";
@@ -28,7 +28,7 @@ fn unlimited() -> World {
 #[test]
 fn batches_that_claim_too_much_are_counted() {
     let mut world = unlimited();
-    let mut client = Client::connect(&mut world, 0);
+    let mut client = ScriptedClient::connect(&mut world, 0);
     client.producer(&mut world, TOPIC, 1);
     client.subscribe(&mut world, TOPIC, "s", true, 1);
     for _ in 0..8 {
@@ -55,7 +55,7 @@ fn batches_that_claim_too_much_are_counted() {
 #[test]
 fn long_names_are_refused() {
     let mut world = world();
-    let mut client = Client::connect(&mut world, 0);
+    let mut client = ScriptedClient::connect(&mut world, 0);
     let long = "n".repeat(4097);
     client.say(&mut world, &say::producer(TOPIC, 1, 10, Some(&long)));
     let (error, text) = client.error(&mut world, 10);
@@ -84,9 +84,9 @@ fn long_names_are_refused() {
 #[test]
 fn acks_behind_an_opening_are_bounded() {
     let mut world = world();
-    let mut holder = Client::connect(&mut world, 0);
+    let mut holder = ScriptedClient::connect(&mut world, 0);
     holder.subscribe(&mut world, TOPIC, "s", false, 1);
-    let mut late = Client::connect(&mut world, 1);
+    let mut late = ScriptedClient::connect(&mut world, 1);
     let request = say::subscribe(TOPIC, "s", false, 1, 7);
     late.say(&mut world, &say::subscribe_command(request));
     late.say(
@@ -110,10 +110,10 @@ fn acks_behind_an_opening_are_bounded() {
 #[test]
 fn sends_behind_an_opening_that_is_taken_back_are_answered() {
     let mut world = world();
-    let mut holder = Client::connect(&mut world, 0);
+    let mut holder = ScriptedClient::connect(&mut world, 0);
     holder.say(&mut world, &say::producer(TOPIC, 1, 1, Some("name")));
     holder.expect(&mut world, Type::ProducerSuccess);
-    let mut late = Client::connect(&mut world, 1);
+    let mut late = ScriptedClient::connect(&mut world, 1);
     for round in 0..3_u64 {
         late.say(
             &mut world,
@@ -139,7 +139,7 @@ fn sends_behind_an_opening_that_is_taken_back_are_answered() {
 #[test]
 fn lists_of_topics_are_answered_one_by_one() {
     let mut world = world();
-    let mut client = Client::connect(&mut world, 0);
+    let mut client = ScriptedClient::connect(&mut world, 0);
     for i in 0..500 {
         let topic = format!("t{i}-{}", "y".repeat(4000));
         client.say(&mut world, &say::producer(&topic, i, i, None));
@@ -180,7 +180,7 @@ fn lists_of_topics_are_answered_one_by_one() {
 #[test]
 fn many_consumers_of_a_peer_that_does_not_read_share_its_window() {
     let mut world = world();
-    let mut client = Client::connect(&mut world, 0);
+    let mut client = ScriptedClient::connect(&mut world, 0);
     client.producer(&mut world, TOPIC, 1);
     let text = "z".repeat(4000);
     for sequence in 0..400 {
@@ -209,7 +209,7 @@ fn many_consumers_of_a_peer_that_does_not_read_share_its_window() {
 #[test]
 fn wide_ack_sets_are_refused() {
     let mut world = unlimited();
-    let mut client = Client::connect(&mut world, 0);
+    let mut client = ScriptedClient::connect(&mut world, 0);
     client.producer(&mut world, TOPIC, 1);
     client.subscribe(&mut world, TOPIC, "s", true, 1);
     client.flow(&mut world, 1, 1);
@@ -233,7 +233,7 @@ fn wide_ack_sets_are_refused() {
 #[test]
 fn many_wide_ack_sets_survive_a_restart() {
     let mut world = unlimited();
-    let mut client = Client::connect(&mut world, 0);
+    let mut client = ScriptedClient::connect(&mut world, 0);
     client.producer(&mut world, TOPIC, 1);
     client.subscribe(&mut world, TOPIC, "s", true, 1);
     let count = 1000_u64;
@@ -252,9 +252,9 @@ fn many_wide_ack_sets_survive_a_restart() {
     assert_eq!(ids.len() as u64, count);
     // The ack sets fit in one frame, but take 8 MiB as 64-bit words.
     client.ack(&mut world, 1, ids, false);
-    world.crash(|_, _| vela_test_support::memory::Kept::Nothing);
+    world.crash(|_, _| vela_test_support::memory::TornWrite::Nothing);
     world.restart();
-    let mut client = Client::connect(&mut world, 0);
+    let mut client = ScriptedClient::connect(&mut world, 0);
     client.subscribe(&mut world, TOPIC, "s", true, 1);
     client.flow(&mut world, 1, 10_000_000);
     let got = client.messages(&mut world);
@@ -266,7 +266,7 @@ fn many_wide_ack_sets_survive_a_restart() {
 #[test]
 fn answers_that_wait_for_the_disk_are_bounded() {
     let mut world = world();
-    let mut client = Client::connect(&mut world, 0);
+    let mut client = ScriptedClient::connect(&mut world, 0);
     client.producer(&mut world, TOPIC, 1);
     client.subscribe(&mut world, TOPIC, "s", true, 1);
     world.disk_paused = true;
@@ -297,7 +297,7 @@ fn answers_that_wait_for_the_disk_are_bounded() {
 #[test]
 fn a_cursor_does_not_go_into_a_batch_that_claims_too_much() {
     let mut world = world();
-    let mut client = Client::connect(&mut world, 0);
+    let mut client = ScriptedClient::connect(&mut world, 0);
     client.producer(&mut world, TOPIC, 1);
     client.subscribe(&mut world, TOPIC, "s", true, 1);
     client.flow(&mut world, 1, 1000);
@@ -320,10 +320,10 @@ fn a_cursor_does_not_go_into_a_batch_that_claims_too_much() {
         )
     };
     let honest = reset(&ids[0]);
-    assert!(matches!(honest, Some(Answer::Done)), "{honest:?}");
+    assert!(matches!(honest, Some(AdminResponse::Done)), "{honest:?}");
     let refused = reset(&ids[1]);
     assert!(
-        matches!(&refused, Some(Answer::TooLarge(text)) if text.contains("65536")),
+        matches!(&refused, Some(AdminResponse::TooLarge(text)) if text.contains("65536")),
         "{refused:?}"
     );
 }

@@ -9,7 +9,7 @@ const FRESH: Duration = Duration::from_secs(1);
 /// Time to wait after a failed renewal before contacting the issuer again.
 const RETRY: Duration = Duration::from_secs(5);
 
-pub(super) struct Cached {
+pub(super) struct CachedOAuthToken {
     pub(super) token: Bytes,
     asked_at: Instant,
     lifetime: Duration,
@@ -17,7 +17,7 @@ pub(super) struct Cached {
     failed_at: Option<Instant>,
 }
 
-impl Cached {
+impl CachedOAuthToken {
     pub(super) fn new(token: Bytes, asked_at: Instant, lifetime: Option<Duration>) -> Self {
         Self {
             token,
@@ -68,7 +68,7 @@ mod tests {
             (2, false, true, (false, false)),
         ] {
             let mut cached =
-                Cached::new(Bytes::new(), Instant::now(), Some(Duration::from_secs(100)));
+                CachedOAuthToken::new(Bytes::new(), Instant::now(), Some(Duration::from_secs(100)));
             cached.is_refused = is_refused;
             let now = cached.asked_at + Duration::from_secs(second);
             let found = (

@@ -1,6 +1,6 @@
 //! The client credentials grant of OAuth 2.0 (RFC 6749, 4.4), with the token endpoint found by OpenID discovery.
 
-use super::cache::Cached;
+use super::cache::CachedOAuthToken;
 use super::{AuthFuture, AuthProvider};
 use crate::{Error, Result};
 use base64::prelude::{BASE64_STANDARD, Engine};
@@ -28,14 +28,14 @@ const MAX_ANSWER: u64 = 1 << 20;
 /// New connections share a token for half of its lifetime. A challenge or rejection by the broker
 /// fetches a new token. While the issuer is unavailable, the last token is used until it expires.
 pub struct OAuth2 {
-    grant: Grant,
+    grant: ClientCredentialsGrant,
     /// The cached token. The lock is held during a fetch, so that connections opened together cause
     /// only one request.
-    cached: Mutex<Option<Cached>>,
+    cached: Mutex<Option<CachedOAuthToken>>,
 }
 
 #[derive(Clone)]
-struct Grant {
+struct ClientCredentialsGrant {
     issuer_url: String,
     client_id: String,
     client_secret: String,
@@ -48,7 +48,7 @@ impl OAuth2 {
     /// Creates a provider that fetches tokens from the issuer at `issuer_url`.
     #[must_use]
     pub fn new(issuer_url: &str, client_id: &str, client_secret: &str) -> Self {
-        let grant = Grant {
+        let grant = ClientCredentialsGrant {
             issuer_url: issuer_url.trim_end_matches('/').to_owned(),
             client_id: client_id.to_owned(),
             client_secret: client_secret.to_owned(),
@@ -122,8 +122,8 @@ impl OAuth2 {
     }
 }
 
-impl Grant {
-    fn fetch(&self) -> Result<Cached> {
+impl ClientCredentialsGrant {
+    fn fetch(&self) -> Result<CachedOAuthToken> {
         let agent = self.agent()?;
         let url = format!("{}/.well-known/openid-configuration", self.issuer_url);
         let metadata = document(&url, agent.get(&url).call())?;
@@ -157,7 +157,7 @@ impl Grant {
         let answer = document(url, answer)?;
         let lifetime = answer.get("expires_in").and_then(Value::as_u64);
         let token = field(url, &answer, "access_token")?.to_owned().into();
-        Ok(Cached::new(
+        Ok(CachedOAuthToken::new(
             token,
             asked_at,
             lifetime.map(Duration::from_secs),
@@ -241,7 +241,7 @@ impl AuthProvider for OAuth2 {
     fn refused(&self) {
         // If the cache is locked, a new token is already being fetched.
         if let Ok(mut cached) = self.cached.try_lock() {
-            cached.iter_mut().for_each(Cached::refuse);
+            cached.iter_mut().for_each(CachedOAuthToken::refuse);
         }
     }
 }

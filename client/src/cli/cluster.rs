@@ -1,10 +1,10 @@
 //! Access to a cluster from the `copy` and `replay` commands: its service URLs, its credentials and
 //! its admin API.
 
-use super::fault::{Fault, Result};
+use super::fault::{ClusterOperationError, Result};
 use crate::Client;
 use crate::cli::args::Connection;
-use crate::cli::{Failure, connect};
+use crate::cli::{CliExitError, connect};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use bytes::Bytes;
@@ -21,7 +21,7 @@ const ANSWER_MAX: usize = 256 << 20;
 /// Maximum number of redirects that a lookup or an HTTP request follows.
 pub(super) const REDIRECTS_MAX: usize = 20;
 
-pub(super) struct Cluster {
+pub(super) struct CliClusterClient {
     /// The cluster's name in error messages, such as "source".
     pub(super) role: &'static str,
     pub(super) client: Client,
@@ -33,16 +33,16 @@ pub(super) struct Cluster {
     admin: String,
 }
 
-impl Cluster {
+impl CliClusterClient {
     pub(super) async fn new(
         role: &'static str,
         connection: &Connection,
         admin: &str,
         timeout: Duration,
-    ) -> std::result::Result<Self, Failure> {
+    ) -> std::result::Result<Self, CliExitError> {
         let uri = admin.parse::<Uri>().unwrap_or_default();
         if !matches!(uri.scheme_str(), Some("http" | "https")) {
-            return Err(Failure::usage(format!(
+            return Err(CliExitError::usage(format!(
                 "the admin URL of the {role} is {admin:?}; expected http://HOST:PORT or https://HOST:PORT"
             )));
         }
@@ -90,8 +90,11 @@ impl Cluster {
         if body.is_empty() {
             return Ok(None);
         }
-        serde_json::from_slice(&body)
-            .map_err(|error| Fault::permanent(error).at(path).at(self.role))
+        serde_json::from_slice(&body).map_err(|error| {
+            ClusterOperationError::permanent(error)
+                .at(path)
+                .at(self.role)
+        })
     }
 
     /// Creates a resource with PUT, and succeeds if it already exists.
@@ -150,7 +153,7 @@ impl Cluster {
                         .chars()
                         .take(300)
                         .collect();
-                    return Err(Fault {
+                    return Err(ClusterOperationError {
                         text: format!("{place}: {status} {reason}"),
                         transient: status.is_server_error()
                             || status == StatusCode::TOO_MANY_REQUESTS,
@@ -158,16 +161,16 @@ impl Cluster {
                 }
             }
         }
-        Err(Fault::transient("too many redirects").at(place))
+        Err(ClusterOperationError::transient("too many redirects").at(place))
     }
 
-    pub(super) fn timed_out(&self) -> Fault {
+    pub(super) fn timed_out(&self) -> ClusterOperationError {
         let limit = humantime::format_duration(self.timeout);
-        Fault::transient(format!("no answer within {limit} (--operation-timeout)"))
+        ClusterOperationError::transient(format!("no answer within {limit} (--operation-timeout)"))
     }
 
     async fn exchange(&self, method: &Method, url: &str, body: &Value) -> Result<Response<Bytes>> {
-        let uri: Uri = url.parse().map_err(Fault::permanent)?;
+        let uri: Uri = url.parse().map_err(ClusterOperationError::permanent)?;
         let secure = uri.scheme_str() == Some("https");
         let port = uri.port_u16().unwrap_or(if secure { 443 } else { 80 });
         let address = format!("{}:{port}", uri.host().unwrap_or_default());
@@ -186,24 +189,24 @@ impl Cluster {
         };
         let request = request
             .body(Full::new(Bytes::from(body)))
-            .map_err(Fault::permanent)?;
+            .map_err(ClusterOperationError::permanent)?;
         let (reader, writer) = crate::net::open(self.client.shared(), &address, secure).await?;
         let stream = TokioIo::new(tokio::io::join(reader, writer));
         let (mut sender, connection) = hyper::client::conn::http1::handshake(stream)
             .await
-            .map_err(Fault::transient)?;
+            .map_err(ClusterOperationError::transient)?;
         // The connection task ends when `sender` is dropped. Its errors also surface through the
         // request.
         tokio::spawn(connection);
         let (head, body) = sender
             .send_request(request)
             .await
-            .map_err(Fault::transient)?
+            .map_err(ClusterOperationError::transient)?
             .into_parts();
         let body = Limited::new(body, ANSWER_MAX)
             .collect()
             .await
-            .map_err(Fault::transient)?;
+            .map_err(ClusterOperationError::transient)?;
         Ok(Response::from_parts(head, body.to_bytes()))
     }
 

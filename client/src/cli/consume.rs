@@ -2,9 +2,9 @@
 
 use super::args::{Connection, Consume, Kind, Read, Receive};
 use super::output::show;
-use super::progress::{Pace, Progress};
-use super::value::AsBytes;
-use super::{Failure, Interrupt, connect};
+use super::progress::{CliProgressReporter, MessageRatePacer};
+use super::value::CliBytesSchema;
+use super::{CliExitError, InterruptListener, connect};
 use crate::message::Message;
 use crate::topic::SCALABLE;
 use crate::{Consumer, Reader, StartPosition, SubscriptionType};
@@ -24,8 +24,8 @@ const UNFLUSHED_BYTES: usize = 64 << 10;
 pub(super) async fn consume(
     connection: &Connection,
     arguments: &Consume,
-    mut interrupt: Interrupt,
-) -> Result<(), Failure> {
+    mut interrupt: InterruptListener,
+) -> Result<(), CliExitError> {
     let client = connect(connection).await?;
     let usual = match arguments
         .topic
@@ -37,7 +37,7 @@ pub(super) async fn consume(
     };
     let mut builder = client
         .consumer()
-        .schema(AsBytes::of(&arguments.receive.schema)?)
+        .schema(CliBytesSchema::of(&arguments.receive.schema)?)
         .subscription(&arguments.subscription_name)
         .subscription_type(match arguments.subscription_type.unwrap_or(usual) {
             Kind::Exclusive => SubscriptionType::Exclusive,
@@ -77,8 +77,8 @@ pub(super) async fn consume(
 pub(super) async fn read(
     connection: &Connection,
     arguments: &Read,
-    mut interrupt: Interrupt,
-) -> Result<(), Failure> {
+    mut interrupt: InterruptListener,
+) -> Result<(), CliExitError> {
     let start = match (
         arguments.start_publish_time,
         arguments.start_message_id.as_str(),
@@ -89,14 +89,14 @@ pub(super) async fn read(
         (None, id) => StartPosition::Message {
             id: id
                 .parse()
-                .map_err(|error: crate::Error| Failure::usage(error.to_string()))?,
+                .map_err(|error: crate::Error| CliExitError::usage(error.to_string()))?,
             inclusive: arguments.start_message_id_inclusive,
         },
     };
     let client = connect(connection).await?;
     let builder = client
         .reader(&arguments.topic)
-        .schema(AsBytes::of(&arguments.receive.schema)?)
+        .schema(CliBytesSchema::of(&arguments.receive.schema)?)
         .receiver_queue_size(arguments.receive.receiver_queue_size)
         .start(start);
     let opening = async {
@@ -116,7 +116,7 @@ pub(super) async fn read(
     let Some(reader) = interrupt.unless(opening).await else {
         return Ok(());
     };
-    let mut source = Reading {
+    let mut source = ReaderMessageSource {
         reader: reader?,
         until_end: arguments.until_end,
     };
@@ -135,23 +135,23 @@ pub(super) async fn read(
 }
 
 /// A source of messages: a consumer or a reader.
-trait Source {
+trait CliMessageSource {
     /// Returns the next message, or `None` if there are no more.
     fn next(&mut self) -> impl Future<Output = crate::Result<Option<Message<Bytes>>>>;
 }
 
-impl Source for &Consumer<Bytes> {
+impl CliMessageSource for &Consumer<Bytes> {
     async fn next(&mut self) -> crate::Result<Option<Message<Bytes>>> {
         self.receive().await.map(Some)
     }
 }
 
-struct Reading {
+struct ReaderMessageSource {
     reader: Reader<Bytes>,
     until_end: bool,
 }
 
-impl Source for Reading {
+impl CliMessageSource for ReaderMessageSource {
     async fn next(&mut self) -> crate::Result<Option<Message<Bytes>>> {
         if self.until_end && !self.reader.has_message_available().await? {
             return Ok(None);
@@ -163,23 +163,23 @@ impl Source for Reading {
 async fn receive(
     connection: &Connection,
     arguments: &Receive,
-    interrupt: Interrupt,
-    source: &mut impl Source,
+    interrupt: InterruptListener,
+    source: &mut impl CliMessageSource,
     acknowledger: Option<&Consumer<Bytes>>,
     verb: &'static str,
-) -> Result<(), Failure> {
-    let mut receiving = Receiving {
+) -> Result<(), CliExitError> {
+    let mut receiving = CliReceiveLoop {
         connection,
         arguments,
         interrupt,
-        out: Printer {
+        out: AckingMessagePrinter {
             writer: BufWriter::new(std::io::stdout()),
             acknowledger,
             unflushed: Vec::new(),
             unflushed_bytes: 0,
         },
-        progress: Progress::new(verb, connection.quiet, connection.json),
-        pace: Pace::new(arguments.rate),
+        progress: CliProgressReporter::new(verb, connection.quiet, connection.json),
+        pace: MessageRatePacer::new(arguments.rate),
     };
     let ended = receiving.run(source).await;
     let flushed = receiving.out.flush().await;
@@ -189,16 +189,16 @@ async fn receive(
 }
 
 /// Prints messages to standard output, and acknowledges each only after its text has been flushed.
-struct Printer<'a> {
+struct AckingMessagePrinter<'a> {
     writer: BufWriter<Stdout>,
     acknowledger: Option<&'a Consumer<Bytes>>,
     unflushed: Vec<Message<Bytes>>,
     unflushed_bytes: usize,
 }
 
-impl Printer<'_> {
+impl AckingMessagePrinter<'_> {
     /// Keeps a message whose text is buffered, so that it can be acknowledged after the next flush.
-    async fn hold(&mut self, message: Message<Bytes>) -> Result<(), Failure> {
+    async fn hold(&mut self, message: Message<Bytes>) -> Result<(), CliExitError> {
         self.unflushed_bytes += message.payload().len();
         self.unflushed.push(message);
         if self.unflushed.len() >= UNFLUSHED_MESSAGES || self.unflushed_bytes >= UNFLUSHED_BYTES {
@@ -207,7 +207,7 @@ impl Printer<'_> {
         Ok(())
     }
 
-    async fn flush(&mut self) -> Result<(), Failure> {
+    async fn flush(&mut self) -> Result<(), CliExitError> {
         self.writer.flush()?;
         let written = std::mem::take(&mut self.unflushed);
         self.unflushed_bytes = 0;
@@ -218,17 +218,17 @@ impl Printer<'_> {
     }
 }
 
-struct Receiving<'a> {
+struct CliReceiveLoop<'a> {
     connection: &'a Connection,
     arguments: &'a Receive,
-    interrupt: Interrupt,
-    out: Printer<'a>,
-    progress: Progress,
-    pace: Pace,
+    interrupt: InterruptListener,
+    out: AckingMessagePrinter<'a>,
+    progress: CliProgressReporter,
+    pace: MessageRatePacer,
 }
 
-impl Receiving<'_> {
-    async fn run(&mut self, source: &mut impl Source) -> Result<(), Failure> {
+impl CliReceiveLoop<'_> {
+    async fn run(&mut self, source: &mut impl CliMessageSource) -> Result<(), CliExitError> {
         while self.arguments.num == 0 || self.progress.messages < self.arguments.num {
             if let Some(at) = self.pace.next() {
                 self.out.flush().await?;
@@ -258,7 +258,10 @@ impl Receiving<'_> {
 
     /// Waits for the next message, flushing the output and printing progress in the meantime.
     /// Returns `None` at the end of the source or on an interrupt.
-    async fn next(&mut self, source: &mut impl Source) -> Result<Option<Message<Bytes>>, Failure> {
+    async fn next(
+        &mut self,
+        source: &mut impl CliMessageSource,
+    ) -> Result<Option<Message<Bytes>>, CliExitError> {
         let Self {
             interrupt,
             out,
@@ -287,7 +290,7 @@ impl Receiving<'_> {
                 let left = limit.saturating_sub(waited.elapsed());
                 if left.is_zero() {
                     let limit = humantime::format_duration(limit);
-                    return Err(Failure::new(format!("no message came within {limit}")));
+                    return Err(CliExitError::new(format!("no message came within {limit}")));
                 }
                 patience = patience.min(left);
             }

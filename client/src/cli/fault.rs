@@ -1,20 +1,20 @@
 //! The error type for operations on a cluster, which records whether a retry may succeed.
 
 use crate::Error;
-use crate::cli::Failure;
+use crate::cli::CliExitError;
 use crate::core::lookup::is_retriable;
 use std::fmt::Display;
 
-pub(super) type Result<T> = std::result::Result<T, Fault>;
+pub(super) type Result<T> = std::result::Result<T, ClusterOperationError>;
 
 #[derive(Debug)]
-pub(super) struct Fault {
+pub(super) struct ClusterOperationError {
     pub(super) text: String,
     /// Whether a retry may succeed.
     pub(super) transient: bool,
 }
 
-impl Fault {
+impl ClusterOperationError {
     pub(super) fn permanent(text: impl Display) -> Self {
         Self {
             text: text.to_string(),
@@ -36,7 +36,7 @@ impl Fault {
     }
 }
 
-impl From<Error> for Fault {
+impl From<Error> for ClusterOperationError {
     fn from(error: Error) -> Self {
         Self {
             text: error.to_string(),
@@ -45,8 +45,8 @@ impl From<Error> for Fault {
     }
 }
 
-impl From<Fault> for Failure {
-    fn from(fault: Fault) -> Self {
+impl From<ClusterOperationError> for CliExitError {
+    fn from(fault: ClusterOperationError) -> Self {
         Self::new(fault.text)
     }
 }

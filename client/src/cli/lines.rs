@@ -12,7 +12,7 @@ use vela_input::Encoding;
 const LONGEST: usize = 64 << 20;
 
 /// An asynchronous line reader.
-pub(super) struct Lines<R> {
+pub(super) struct InputLineReader<R> {
     input: R,
     encoding: Encoding,
     /// Number of lines read so far. `empty` counts those that were empty.
@@ -24,7 +24,7 @@ pub(super) struct Lines<R> {
     rest: Vec<Vec<u8>>,
 }
 
-impl<R: AsyncBufRead + Unpin> Lines<R> {
+impl<R: AsyncBufRead + Unpin> InputLineReader<R> {
     pub(super) fn new(input: R) -> Self {
         Self {
             input,
@@ -151,7 +151,7 @@ mod tests {
             .build()
             .unwrap();
         runtime.block_on(async {
-            let mut lines = Lines::new(BufReader::with_capacity(buffer, bytes));
+            let mut lines = InputLineReader::new(BufReader::with_capacity(buffer, bytes));
             lines.longest = 1000;
             let mut found = Vec::new();
             while let Some(line) = lines.next().await.map_err(|error| error.to_string())? {

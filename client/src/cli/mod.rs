@@ -51,7 +51,7 @@ pub fn main() -> ExitCode {
             runtime.shutdown_background();
             ended
         }
-        Err(error) => Err(Failure::new(format!("no runtime: {error}"))),
+        Err(error) => Err(CliExitError::new(format!("no runtime: {error}"))),
     };
     match ended {
         Ok(()) => ExitCode::SUCCESS,
@@ -63,12 +63,12 @@ pub fn main() -> ExitCode {
 }
 
 /// A fatal error of the program, with its message and exit code.
-struct Failure {
+struct CliExitError {
     text: String,
     code: u8,
 }
 
-impl Failure {
+impl CliExitError {
     fn new(text: impl Into<String>) -> Self {
         Self {
             text: text.into(),
@@ -84,7 +84,7 @@ impl Failure {
     }
 }
 
-impl From<Error> for Failure {
+impl From<Error> for CliExitError {
     fn from(error: Error) -> Self {
         match error {
             // An invalid topic, URL or setting is a usage error.
@@ -94,14 +94,14 @@ impl From<Error> for Failure {
     }
 }
 
-impl From<std::io::Error> for Failure {
+impl From<std::io::Error> for CliExitError {
     fn from(error: std::io::Error) -> Self {
         Self::new(error.to_string())
     }
 }
 
-async fn run(arguments: Arguments) -> Result<(), Failure> {
-    let interrupt = Interrupt::listen();
+async fn run(arguments: Arguments) -> Result<(), CliExitError> {
+    let interrupt = InterruptListener::listen();
     let connection = &arguments.connection;
     match &arguments.command {
         Command::Produce(produce) => produce::run(connection, produce, interrupt).await,
@@ -127,9 +127,9 @@ async fn connect(connection: &Connection) -> Result<Client> {
 
 /// Reports the first SIGINT or SIGTERM, for a graceful shutdown. A second signal exits the process
 /// immediately.
-struct Interrupt(watch::Receiver<bool>);
+struct InterruptListener(watch::Receiver<bool>);
 
-impl Interrupt {
+impl InterruptListener {
     fn listen() -> Self {
         let (told, heard) = watch::channel(false);
         tokio::spawn(async move {

@@ -1,10 +1,10 @@
 //! The `produce` command of `vela-client`.
 
 use super::args::{Compression, Connection, Produce};
-use super::lines::Lines;
-use super::progress::{Pace, Progress};
-use super::value::AsBytes;
-use super::{Failure, Interrupt, connect};
+use super::lines::InputLineReader;
+use super::progress::{CliProgressReporter, MessageRatePacer};
+use super::value::CliBytesSchema;
+use super::{CliExitError, InterruptListener, connect};
 use crate::message::Outgoing;
 use crate::{Client, CompressionType, Producer, SendFuture};
 use bytes::Bytes;
@@ -25,14 +25,14 @@ const LONGEST_SIZE: usize = 1 << 30;
 pub(super) async fn run(
     connection: &Connection,
     arguments: &Produce,
-    mut interrupt: Interrupt,
-) -> Result<(), Failure> {
+    mut interrupt: InterruptListener,
+) -> Result<(), CliExitError> {
     if arguments.messages.is_empty()
         && arguments.files.is_empty()
         && !arguments.lines
         && arguments.size.is_none()
     {
-        return Err(Failure::usage(
+        return Err(CliExitError::usage(
             "nothing to send: give --messages, --files, --lines or --size",
         ));
     }
@@ -43,7 +43,7 @@ pub(super) async fn run(
     };
     let producer = producer?;
     let (receipts, waiting) = mpsc::channel(RECEIPTS);
-    let progress = Progress::new("produced", connection.quiet, connection.json);
+    let progress = CliProgressReporter::new("produced", connection.quiet, connection.json);
     let counting = tokio::spawn(count(waiting, progress));
     let sent = send_all(
         &producer,
@@ -61,7 +61,7 @@ pub(super) async fn run(
     }
     let (progress, first_failure) = counting
         .await
-        .map_err(|error| Failure::new(error.to_string()))?;
+        .map_err(|error| CliExitError::new(error.to_string()))?;
     progress.finish(interrupt.came());
     let refusal = producer.last_refusal();
     let cause = refusal.map_or(String::new(), |error| format!(". Before that: {error}"));
@@ -70,7 +70,7 @@ pub(super) async fn run(
     }
     sent?;
     match first_failure {
-        Some(error) if !interrupt.came() => Err(Failure::new(format!(
+        Some(error) if !interrupt.came() => Err(CliExitError::new(format!(
             "{} messages failed; the first: {error}{cause}",
             progress.failed
         ))),
@@ -81,7 +81,7 @@ pub(super) async fn run(
 async fn producer(client: &Client, arguments: &Produce) -> crate::Result<Producer<Bytes>> {
     let mut builder = client
         .producer(&arguments.topic)
-        .schema(AsBytes::of(&arguments.schema)?)
+        .schema(CliBytesSchema::of(&arguments.schema)?)
         .send_timeout(arguments.send_timeout)
         .block_if_queue_full(!arguments.fail_fast)
         .compression(match arguments.compression {
@@ -108,8 +108,8 @@ async fn producer(client: &Client, arguments: &Produce) -> crate::Result<Produce
 /// Awaits the receipts in send order, and returns the progress counters and the first failure.
 async fn count(
     mut receipts: mpsc::Receiver<(SendFuture, usize)>,
-    mut progress: Progress,
-) -> (Progress, Option<crate::Error>) {
+    mut progress: CliProgressReporter,
+) -> (CliProgressReporter, Option<crate::Error>) {
     let mut first_failure = None;
     let mut tick = tokio::time::interval(Duration::from_secs(1));
     let mut pending: VecDeque<(SendFuture, usize)> = VecDeque::new();
@@ -146,28 +146,28 @@ async fn count(
     (progress, first_failure)
 }
 
-struct Sender<'a> {
+struct CliMessageSender<'a> {
     producer: &'a Producer<Bytes>,
     arguments: &'a Produce,
     receipts: &'a mpsc::Sender<(SendFuture, usize)>,
-    interrupt: &'a mut Interrupt,
-    pace: Pace,
+    interrupt: &'a mut InterruptListener,
+    pace: MessageRatePacer,
     number: u64,
     quiet: bool,
 }
 
 /// Whether to continue sending.
-enum Next {
+enum SendLoopControl {
     Go,
     Stop,
 }
 
-impl Sender<'_> {
-    async fn send(&mut self, payload: Bytes) -> Result<Next, Failure> {
+impl CliMessageSender<'_> {
+    async fn send(&mut self, payload: Bytes) -> Result<SendLoopControl, CliExitError> {
         if let Some(at) = self.pace.next() {
             let sleep = tokio::time::sleep_until(at.into());
             if self.interrupt.unless(sleep).await.is_none() {
-                return Ok(Next::Stop);
+                return Ok(SendLoopControl::Stop);
             }
         }
         let bytes = payload.len();
@@ -181,12 +181,12 @@ impl Sender<'_> {
         }
         self.number += 1;
         let Some(receipt) = self.interrupt.unless(self.producer.send(message)).await else {
-            return Ok(Next::Stop);
+            return Ok(SendLoopControl::Stop);
         };
         let queued = self.receipts.send((receipt?, bytes));
         match self.interrupt.unless(queued).await {
-            Some(Ok(())) => Ok(Next::Go),
-            _ => Ok(Next::Stop),
+            Some(Ok(())) => Ok(SendLoopControl::Go),
+            _ => Ok(SendLoopControl::Stop),
         }
     }
 
@@ -195,25 +195,28 @@ impl Sender<'_> {
         &mut self,
         name: &str,
         input: impl AsyncBufRead + Unpin,
-    ) -> Result<Next, Failure> {
-        let mut lines = Lines::new(input);
+    ) -> Result<SendLoopControl, CliExitError> {
+        let mut lines = InputLineReader::new(input);
         loop {
             let Some(read) = self.interrupt.unless(lines.next()).await else {
-                return Ok(Next::Stop);
+                return Ok(SendLoopControl::Stop);
             };
-            let read = read.map_err(|error| Failure::new(format!("{name}: {error}")))?;
+            let read = read.map_err(|error| CliExitError::new(format!("{name}: {error}")))?;
             let Some(line) = read else {
                 break;
             };
             if line.is_empty() && self.arguments.skip_empty_lines {
                 continue;
             }
-            let sent = self.send(line.into()).await.map_err(|failure| Failure {
-                text: format!("{name}: line {}: {}", lines.number, failure.text),
-                ..failure
-            });
-            if matches!(sent?, Next::Stop) {
-                return Ok(Next::Stop);
+            let sent = self
+                .send(line.into())
+                .await
+                .map_err(|failure| CliExitError {
+                    text: format!("{name}: line {}: {}", lines.number, failure.text),
+                    ..failure
+                });
+            if matches!(sent?, SendLoopControl::Stop) {
+                return Ok(SendLoopControl::Stop);
             }
         }
         if lines.empty > 0 && !self.arguments.skip_empty_lines && !self.quiet {
@@ -223,7 +226,7 @@ impl Sender<'_> {
                 lines.empty
             );
         }
-        Ok(Next::Go)
+        Ok(SendLoopControl::Go)
     }
 }
 
@@ -231,9 +234,9 @@ async fn send_all(
     producer: &Producer<Bytes>,
     arguments: &Produce,
     receipts: &mpsc::Sender<(SendFuture, usize)>,
-    interrupt: &mut Interrupt,
+    interrupt: &mut InterruptListener,
     quiet: bool,
-) -> Result<(), Failure> {
+) -> Result<(), CliExitError> {
     let mut payloads: Vec<Bytes> = arguments
         .messages
         .iter()
@@ -242,7 +245,7 @@ async fn send_all(
         .collect();
     if let Some(size) = arguments.size {
         if size > LONGEST_SIZE {
-            return Err(Failure::usage(format!(
+            return Err(CliExitError::usage(format!(
                 "--size {size}: at most {LONGEST_SIZE} bytes are allowed, and no broker accepts more; use a smaller size"
             )));
         }
@@ -258,12 +261,12 @@ async fn send_all(
             );
         }
     }
-    let mut sender = Sender {
+    let mut sender = CliMessageSender {
         producer,
         arguments,
         receipts,
         interrupt,
-        pace: Pace::new(arguments.rate),
+        pace: MessageRatePacer::new(arguments.rate),
         number: 0,
         quiet,
     };
@@ -274,7 +277,7 @@ async fn send_all(
                 .map_err(|error| of_file(path, &error))?;
             let name = path.display().to_string();
             let sent = sender.send_lines(&name, BufReader::new(file)).await?;
-            if matches!(sent, Next::Stop) {
+            if matches!(sent, SendLoopControl::Stop) {
                 return Ok(());
             }
         }
@@ -282,7 +285,7 @@ async fn send_all(
             let input = BufReader::new(tokio::io::stdin());
             if matches!(
                 sender.send_lines("standard input", input).await?,
-                Next::Stop
+                SendLoopControl::Stop
             ) {
                 return Ok(());
             }
@@ -292,7 +295,7 @@ async fn send_all(
     while !payloads.is_empty() && (arguments.num_produce == 0 || round < arguments.num_produce) {
         round += 1;
         for payload in &payloads {
-            if matches!(sender.send(payload.clone()).await?, Next::Stop) {
+            if matches!(sender.send(payload.clone()).await?, SendLoopControl::Stop) {
                 return Ok(());
             }
         }
@@ -300,6 +303,6 @@ async fn send_all(
     Ok(())
 }
 
-fn of_file(path: &Path, error: &std::io::Error) -> Failure {
-    Failure::new(format!("{}: {error}", path.display()))
+fn of_file(path: &Path, error: &std::io::Error) -> CliExitError {
+    CliExitError::new(format!("{}: {error}", path.display()))
 }

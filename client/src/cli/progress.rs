@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 const EVERY: Duration = Duration::from_secs(1);
 
 /// Counts messages and prints the progress once per second.
-pub(super) struct Progress {
+pub(super) struct CliProgressReporter {
     verb: &'static str,
     quiet: bool,
     json: bool,
@@ -23,7 +23,7 @@ pub(super) struct Progress {
     pub(super) failed: u64,
 }
 
-impl Progress {
+impl CliProgressReporter {
     pub(super) fn new(verb: &'static str, quiet: bool, json: bool) -> Self {
         let now = Instant::now();
         Self {
@@ -122,13 +122,13 @@ fn rates(messages: u64, bytes: u64, passed: Duration) -> String {
 }
 
 /// Paces messages at a fixed rate per second. A rate of 0 disables pacing.
-pub(super) struct Pace {
+pub(super) struct MessageRatePacer {
     interval: Option<Duration>,
     begun: Instant,
     count: u32,
 }
 
-impl Pace {
+impl MessageRatePacer {
     pub(super) fn new(rate: f64) -> Self {
         let interval =
             (rate > 0.0).then(|| Duration::try_from_secs_f64(1.0 / rate).unwrap_or(Duration::MAX));

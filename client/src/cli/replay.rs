@@ -2,8 +2,8 @@
 //! confirmation, and sends them back to their original topics.
 
 use super::args::Connection;
-use super::cluster::Cluster;
-use super::{Failure, Interrupt};
+use super::cluster::CliClusterClient;
+use super::{CliExitError, InterruptListener};
 use crate::replay::{Plan, Replay, Selection};
 use crate::{MessageId, TopicName};
 use clap::Args;
@@ -40,10 +40,10 @@ pub struct ReplayLetters {
 pub(super) async fn run(
     connection: &Connection,
     arguments: &ReplayLetters,
-    mut interrupt: Interrupt,
-) -> Result<(), Failure> {
+    mut interrupt: InterruptListener,
+) -> Result<(), CliExitError> {
     let prepared = interrupt.unless(prepare(connection, arguments)).await;
-    let plan = prepared.ok_or_else(|| Failure::new("interrupted; nothing was sent"))??;
+    let plan = prepared.ok_or_else(|| CliExitError::new("interrupted; nothing was sent"))??;
     if arguments.dry_run {
         return Ok(());
     }
@@ -65,25 +65,25 @@ pub(super) async fn run(
     let has_more = goes_on? || replay.has_more();
     replay.close().await?;
     if has_more {
-        return Err(Failure::new(
+        return Err(CliExitError::new(
             "the replay is not complete; the same command continues it",
         ));
     }
     match failed {
         0 => Ok(()),
-        _ => Err(Failure::new(format!("{failed} not replayed"))),
+        _ => Err(CliExitError::new(format!("{failed} not replayed"))),
     }
 }
 
-async fn prepare(connection: &Connection, arguments: &ReplayLetters) -> Result<Plan, Failure> {
+async fn prepare(connection: &Connection, arguments: &ReplayLetters) -> Result<Plan, CliExitError> {
     let timeout = connection.operation_timeout;
-    let broker = Cluster::new("broker", connection, &arguments.admin_url, timeout).await?;
+    let broker = CliClusterClient::new("broker", connection, &arguments.admin_url, timeout).await?;
     let (topic, name) = (&arguments.topic, &arguments.subscription_name);
     // Require an existing subscription. A mistyped name would create a new one and replay
     // everything that the topic retains.
     let known = subscriptions(&broker, topic).await?;
     if !known.contains(name) {
-        return Err(Failure::new(format!(
+        return Err(CliExitError::new(format!(
             "{topic} has no subscription {name:?}; its subscriptions are {known:?}"
         )));
     }
@@ -110,21 +110,26 @@ async fn prepare(connection: &Connection, arguments: &ReplayLetters) -> Result<P
     Ok(plan)
 }
 
-async fn subscriptions(broker: &Cluster, topic: &TopicName) -> Result<Vec<String>, Failure> {
+async fn subscriptions(
+    broker: &CliClusterClient,
+    topic: &TopicName,
+) -> Result<Vec<String>, CliExitError> {
     let path = format!("{}/subscriptions", topic.rest_path());
     let names: Option<Vec<String>> = broker.get(&path).await?;
-    let mut names = names.ok_or_else(|| Failure::new(format!("{topic} does not exist")))?;
+    let mut names = names.ok_or_else(|| CliExitError::new(format!("{topic} does not exist")))?;
     names.sort_unstable();
     Ok(names)
 }
 
-async fn confirm() -> Result<(), Failure> {
+async fn confirm() -> Result<(), CliExitError> {
     write!(io::stderr(), "Send them? [y/N] ")?;
     let (mut input, mut answer) = (BufReader::new(tokio::io::stdin().take(80)), String::new());
     input.read_line(&mut answer).await?;
     match answer.trim().to_lowercase().as_str() {
         "y" | "yes" => Ok(()),
-        _ => Err(Failure::new("nothing was sent; answer y, or pass --yes")),
+        _ => Err(CliExitError::new(
+            "nothing was sent; answer y, or pass --yes",
+        )),
     }
 }
 

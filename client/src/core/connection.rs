@@ -7,7 +7,7 @@ use vela_codec::{FrameDecoder, encode};
 use vela_proto::base_command::Type;
 use vela_proto::{BaseCommand, CommandAuthResponse, CommandConnect, FeatureFlags};
 
-use super::lookup::Owner;
+use super::lookup::ConnectionUser;
 use super::{AuthData, MachineConfig, Nanos, ProducerKey};
 
 /// The protocol version that the client speaks, which is that of Pulsar 3 and later.
@@ -33,7 +33,7 @@ const COPY_BELOW: usize = 4 * 1024;
 
 /// The pending output of a connection.
 #[derive(Debug, Default)]
-pub(crate) struct Output {
+pub(crate) struct ClientOutputQueue {
     chunks: VecDeque<Bytes>,
     tail: BytesMut,
     len: usize,
@@ -43,7 +43,7 @@ pub(crate) struct Output {
     told: bool,
 }
 
-impl Output {
+impl ClientOutputQueue {
     pub(crate) fn command(&mut self, command: &BaseCommand) {
         let before = self.tail.len();
         encode::command(command, &mut self.tail);
@@ -108,7 +108,7 @@ impl Output {
 
 /// The key of a pooled connection. Producers and consumers with the same key share the connection.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub(crate) struct Address {
+pub(crate) struct ConnectionPoolKey {
     /// The URL that the socket connects to.
     pub(crate) url: String,
     /// The broker behind a proxy, as `host:port`.
@@ -118,7 +118,7 @@ pub(crate) struct Address {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum State {
+pub(crate) enum ClientConnectionState {
     /// The socket is being connected.
     Connecting,
     /// CONNECT has been sent, or is waiting for its credentials.
@@ -126,13 +126,13 @@ pub(crate) enum State {
     Ready,
 }
 
-pub(crate) struct Connection {
-    pub(crate) address: Address,
-    pub(crate) state: State,
+pub(crate) struct PooledBrokerConnection {
+    pub(crate) address: ConnectionPoolKey,
+    pub(crate) state: ClientConnectionState,
     pub(crate) decoder: FrameDecoder,
-    pub(crate) output: Output,
+    pub(crate) output: ClientOutputQueue,
     /// The producers, consumers and requests that wait for the connection to become ready.
-    pub(crate) waiters: Vec<Owner>,
+    pub(crate) waiters: Vec<ConnectionUser>,
     /// Producers whose sends wait for space in the output buffer, in the order in which they are
     /// served.
     pub(crate) blocked: VecDeque<ProducerKey>,
@@ -151,19 +151,19 @@ pub(crate) struct Connection {
 }
 
 /// The action required when a connection's timer fires.
-pub(crate) enum Overdue {
+pub(crate) enum ConnectionTimerAction {
     Nothing,
     Ping,
     Dead(&'static str),
 }
 
-impl Connection {
-    pub(crate) fn new(now: Nanos, address: Address) -> Self {
+impl PooledBrokerConnection {
+    pub(crate) fn new(now: Nanos, address: ConnectionPoolKey) -> Self {
         Self {
             address,
-            state: State::Connecting,
+            state: ClientConnectionState::Connecting,
             decoder: FrameDecoder::new(MAX_FRAME),
-            output: Output::default(),
+            output: ClientOutputQueue::default(),
             waiters: Vec::new(),
             blocked: VecDeque::new(),
             protocol_version: 0,
@@ -189,7 +189,7 @@ impl Connection {
     }
 
     pub(crate) fn poll_timeout(&self, config: &MachineConfig) -> Nanos {
-        if self.state != State::Ready {
+        if self.state != ClientConnectionState::Ready {
             return self.started.saturating_add(config.connection_timeout);
         }
         let intervals = if self.pinged { 2 } else { 1 };
@@ -197,19 +197,23 @@ impl Connection {
             .saturating_add(config.keep_alive_interval.saturating_mul(intervals))
     }
 
-    pub(crate) fn handle_timeout(&mut self, now: Nanos, config: &MachineConfig) -> Overdue {
+    pub(crate) fn handle_timeout(
+        &mut self,
+        now: Nanos,
+        config: &MachineConfig,
+    ) -> ConnectionTimerAction {
         if self.poll_timeout(config) > now {
-            Overdue::Nothing
-        } else if self.state != State::Ready {
-            Overdue::Dead("no CONNECTED within connection_timeout")
+            ConnectionTimerAction::Nothing
+        } else if self.state != ClientConnectionState::Ready {
+            ConnectionTimerAction::Dead("no CONNECTED within connection_timeout")
         } else if self.pinged {
-            Overdue::Dead("no answer to PING within keep_alive_interval")
+            ConnectionTimerAction::Dead("no answer to PING within keep_alive_interval")
         } else {
             self.pinged = true;
             let mut ping = BytesMut::new();
             encode::ping(&mut ping);
             self.output.push_command(ping.freeze());
-            Overdue::Ping
+            ConnectionTimerAction::Ping
         }
     }
 
@@ -241,7 +245,7 @@ impl Connection {
             connect: Some(connect),
             ..base(Type::Connect)
         });
-        self.state = State::Handshake;
+        self.state = ClientConnectionState::Handshake;
         self.said_hello = true;
     }
 

@@ -18,7 +18,7 @@ const MAX_SEGMENTS: usize = 65_536;
 pub(crate) const MANAGED: (&str, &str) = ("__pulsar.v5.managed", "true");
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Segment {
+pub(crate) struct ScalableTopicSegment {
     pub(crate) id: u64,
     /// The segment's topic name for PRODUCER and SUBSCRIBE.
     pub(crate) topic: String,
@@ -31,7 +31,7 @@ pub(crate) struct Segment {
     range: RangeInclusive<u32>,
 }
 
-impl Segment {
+impl ScalableTopicSegment {
     fn new(path: &str, info: SegmentInfoProto) -> Self {
         let (id, start, end) = (info.segment_id, info.hash_start, info.hash_end);
         let is_legacy = info.legacy_topic_name.is_some();
@@ -57,14 +57,14 @@ impl Segment {
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct Layout {
+pub(crate) struct ClientSegmentLayout {
     pub(crate) epoch: u64,
     /// The active segments, sorted by hash range, or by partition number if they are partitions.
-    pub(crate) active: Vec<Segment>,
-    pub(crate) sealed: Vec<Segment>,
+    pub(crate) active: Vec<ScalableTopicSegment>,
+    pub(crate) sealed: Vec<ScalableTopicSegment>,
 }
 
-impl Layout {
+impl ClientSegmentLayout {
     /// Builds a layout from the broker's segment graph.
     ///
     /// # Errors
@@ -80,8 +80,8 @@ impl Layout {
         let (mut active, mut sealed) = (Vec::new(), Vec::new());
         for info in dag.segments {
             match info.state == SegmentState::Active as i32 {
-                true => active.push(Segment::new(path, info)),
-                false => sealed.push(Segment::new(path, info)),
+                true => active.push(ScalableTopicSegment::new(path, info)),
+                false => sealed.push(ScalableTopicSegment::new(path, info)),
             }
         }
         active.sort_by_key(|it| (*it.range.start(), it.id));
@@ -102,7 +102,7 @@ impl Layout {
         })
     }
 
-    pub(crate) fn segments(&self) -> impl Iterator<Item = &Segment> {
+    pub(crate) fn segments(&self) -> impl Iterator<Item = &ScalableTopicSegment> {
         self.sealed.iter().chain(&self.active)
     }
 
@@ -135,7 +135,7 @@ impl Layout {
         {
             None => hash,
             Some(segment) if segment.is_legacy => turn,
-            Some(Segment { range, .. }) => {
+            Some(ScalableTopicSegment { range, .. }) => {
                 (range.start() + hash % (range.end() - range.start() + 1)) << 16
             }
         }

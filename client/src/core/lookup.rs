@@ -8,7 +8,7 @@ use vela_proto::ServerError;
 
 /// A producer, consumer, watcher, request or layout session that needs a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub(crate) enum Owner {
+pub(crate) enum ConnectionUser {
     Producer(ProducerKey),
     Consumer(ConsumerKey),
     Watch(WatchKey),
@@ -18,7 +18,7 @@ pub(crate) enum Owner {
 
 /// The command to send on a connection once it is ready.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Step {
+pub(crate) enum StepAfterConnect {
     /// Send LOOKUP.
     Lookup { authoritative: bool, redirects: u32 },
     /// Send PRODUCER, SUBSCRIBE, or the request itself.
@@ -27,11 +27,14 @@ pub(crate) enum Step {
 
 /// The current stage of looking up a broker, connecting to it and opening there.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Place {
+pub(crate) enum BrokerAttachStage {
     /// Not connected. A new attempt starts at time `at`.
     Retry { at: Nanos },
     /// Waiting for the connection to become ready.
-    Connecting { conn: ConnKey, step: Step },
+    Connecting {
+        conn: ConnKey,
+        step: StepAfterConnect,
+    },
     /// Waiting for the response to LOOKUP.
     LookingUp { conn: ConnKey, redirects: u32 },
     /// Waiting for the response to PRODUCER, SUBSCRIBE, or the request itself.
@@ -44,8 +47,8 @@ pub(crate) enum Place {
 
 /// The lookup, connection and retry state of one producer, consumer, watcher or request.
 #[derive(Debug)]
-pub(crate) struct Way {
-    pub(crate) place: Place,
+pub(crate) struct BrokerAttachState {
+    pub(crate) place: BrokerAttachStage,
     pub(crate) backoff: Backoff,
     /// Whether opening has succeeded before. If so, reconnection is retried without a time limit.
     pub(crate) established: bool,
@@ -64,10 +67,10 @@ pub(crate) struct Way {
     pub(crate) armed: Nanos,
 }
 
-impl Way {
+impl BrokerAttachState {
     pub(crate) fn new(backoff: BackoffConfig, now: Nanos, timeout: Nanos) -> Self {
         Self {
-            place: Place::Retry { at: now },
+            place: BrokerAttachStage::Retry { at: now },
             backoff: Backoff::new(backoff),
             established: false,
             give_up_at: now.saturating_add(timeout),
@@ -82,18 +85,18 @@ impl Way {
     /// Returns the connection that is in use or being waited for.
     pub(crate) fn conn(&self) -> Option<ConnKey> {
         match self.place {
-            Place::Retry { .. } => None,
-            Place::Connecting { conn, .. }
-            | Place::LookingUp { conn, .. }
-            | Place::Opening { conn }
-            | Place::Queued { conn }
-            | Place::Attached { conn } => Some(conn),
+            BrokerAttachStage::Retry { .. } => None,
+            BrokerAttachStage::Connecting { conn, .. }
+            | BrokerAttachStage::LookingUp { conn, .. }
+            | BrokerAttachStage::Opening { conn }
+            | BrokerAttachStage::Queued { conn }
+            | BrokerAttachStage::Attached { conn } => Some(conn),
         }
     }
 
     pub(crate) fn attached(&self) -> Option<ConnKey> {
         match self.place {
-            Place::Attached { conn } => Some(conn),
+            BrokerAttachStage::Attached { conn } => Some(conn),
             _ => None,
         }
     }
@@ -101,12 +104,16 @@ impl Way {
     /// Returns whether the first opening is in progress, and so is subject to the operation
     /// timeout.
     fn is_limited(&self) -> bool {
-        !self.established && !matches!(self.place, Place::Queued { .. } | Place::Attached { .. })
+        !self.established
+            && !matches!(
+                self.place,
+                BrokerAttachStage::Queued { .. } | BrokerAttachStage::Attached { .. }
+            )
     }
 
     pub(crate) fn poll_timeout(&self) -> Option<Nanos> {
         let retry = match self.place {
-            Place::Retry { at } => Some(at),
+            BrokerAttachStage::Retry { at } => Some(at),
             _ => None,
         };
         let limit = self.is_limited().then_some(self.give_up_at);
@@ -123,7 +130,7 @@ impl Way {
 
     /// Records a successful opening on `conn`, and resets the backoff.
     pub(crate) fn succeeded(&mut self, conn: ConnKey) {
-        self.place = Place::Attached { conn };
+        self.place = BrokerAttachStage::Attached { conn };
         self.established = true;
         self.last_error = None;
         self.backoff.reset();

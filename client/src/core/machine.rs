@@ -20,16 +20,19 @@ use rustc_hash::FxHashMap;
 use vela_codec::{Frame, Received};
 
 use super::backoff::Rng;
-use super::connection::{Address, Connection, MAX_UNSENT_COMMANDS, Overdue, State};
+use super::connection::{
+    ClientConnectionState, ConnectionPoolKey, ConnectionTimerAction, MAX_UNSENT_COMMANDS,
+    PooledBrokerConnection,
+};
 use super::event::Event;
-use super::lookup::{Owner, Way};
-use super::requests::{Request, Requests};
+use super::lookup::{BrokerAttachState, ConnectionUser};
+use super::requests::{ClientRequestTracker, PendingRequestKind};
 use super::{
     AuthData, CallKey, ConnKey, ConsumerKey, MILLIS, MachineConfig, Nanos, ProducerKey, Ticket,
     WatchKey,
 };
 use crate::error::{Error, Result};
-use calls::{Call, Watch};
+use calls::{ClientTopicListWatcher, PendingBrokerQuery};
 use consumers::ConsumerSlot;
 pub use consumers::ConsumerWire;
 use layouts::LayoutSession;
@@ -39,9 +42,9 @@ pub(crate) use scalable::no_transactions;
 
 /// The object that a timer belongs to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Timer {
+enum ClientTimerTarget {
     Conn(ConnKey),
-    Way(Owner),
+    Way(ConnectionUser),
     Producer(ProducerKey),
     Consumer(ConsumerKey),
     Scalable(ProducerKey),
@@ -49,7 +52,7 @@ enum Timer {
 
 /// The heap of pending timers. Each owner remembers its earliest deadline, and stale timers are
 /// ignored when they fire.
-type Timers = BinaryHeap<Reverse<(Nanos, Timer)>>;
+type ClientTimerHeap = BinaryHeap<Reverse<(Nanos, ClientTimerTarget)>>;
 
 /// The state machine of the whole client, without IO. `S` is the ticket attached to each send.
 pub struct Machine<S> {
@@ -60,32 +63,32 @@ pub struct Machine<S> {
     next_key: u64,
     /// Selects the service URL in use, modulo the number of URLs.
     service: usize,
-    conns: FxHashMap<ConnKey, Connection>,
-    pool: FxHashMap<Address, ConnKey>,
-    requests: Requests,
+    conns: FxHashMap<ConnKey, PooledBrokerConnection>,
+    pool: FxHashMap<ConnectionPoolKey, ConnKey>,
+    requests: ClientRequestTracker,
     producers: FxHashMap<ProducerKey, ProducerSlot<S>>,
     consumers: FxHashMap<ConsumerKey, ConsumerSlot>,
-    calls: FxHashMap<CallKey, Call>,
-    watches: FxHashMap<WatchKey, Watch>,
+    calls: FxHashMap<CallKey, PendingBrokerQuery>,
+    watches: FxHashMap<WatchKey, ClientTopicListWatcher>,
     layouts: FxHashMap<WatchKey, LayoutSession>,
     /// The producers of scalable topics. Their per-segment producers are in `producers`.
     scalable: FxHashMap<ProducerKey, Box<ScalableProducer<S>>>,
     /// The connection on which each transaction coordinator has responded, keyed by coordinator id.
     coordinators: FxHashMap<u64, ConnKey>,
-    timers: Timers,
+    timers: ClientTimerHeap,
     events: VecDeque<Event<S>>,
     /// Whether the client uses a single connection, to a broker that serves all topics.
     pub(crate) single_connection: bool,
     /// With `single_connection`: returns the broker of a topic that is served elsewhere. Each such
     /// broker also gets one connection.
-    pub(crate) broker_of: Option<BrokerOf>,
+    pub(crate) broker_of: Option<TopicBrokerResolver>,
     /// Whether new consumers decode batches and decompress payloads lazily.
     pub(crate) unpacks_lazily: bool,
     /// Whether a broker has rejected the credentials since the driver last cleared this flag.
     pub(crate) is_refused: bool,
 }
 
-type BrokerOf = Box<dyn Fn(&str) -> Option<String> + Send + Sync>;
+type TopicBrokerResolver = Box<dyn Fn(&str) -> Option<String> + Send + Sync>;
 
 impl<S: Ticket> Machine<S> {
     /// Creates the state machine of a client without connections.
@@ -101,7 +104,7 @@ impl<S: Ticket> Machine<S> {
             service: 0,
             conns: FxHashMap::default(),
             pool: FxHashMap::default(),
-            requests: Requests::new(config.operation_timeout),
+            requests: ClientRequestTracker::new(config.operation_timeout),
             producers: FxHashMap::default(),
             consumers: FxHashMap::default(),
             calls: FxHashMap::default(),
@@ -131,7 +134,7 @@ impl<S: Ticket> Machine<S> {
             return;
         };
         connection.heard(now);
-        connection.state = State::Handshake;
+        connection.state = ClientConnectionState::Handshake;
         if self.config.authentication {
             connection.authenticating = true;
             let challenge = None;
@@ -139,7 +142,7 @@ impl<S: Ticket> Machine<S> {
                 .push_back(Event::Authenticate { conn, challenge });
         } else {
             connection.hello(&self.config, None);
-            self.tell(conn);
+            self.notify_output(conn);
         }
     }
 
@@ -155,18 +158,18 @@ impl<S: Ticket> Machine<S> {
             Ok(auth) => connection.hello(&self.config, Some(auth)),
             Err(error) => return self.disconnect(now, conn, error),
         }
-        self.tell(conn);
+        self.notify_output(conn);
     }
 
     /// Reports that a connection could not be established or was lost.
     pub fn connection_lost(&mut self, now: Nanos, conn: ConnKey, why: impl Into<String>) {
-        self.lose(now, conn, &Error::Connection(why.into()));
+        self.handle_connection_loss(now, conn, &Error::Connection(why.into()));
     }
 
     /// Like [`connection_lost`](Self::connection_lost), for an error that is not retriable.
     /// Producers and consumers that have never been opened fail immediately.
     pub(crate) fn connection_refused(&mut self, now: Nanos, conn: ConnKey, error: &Error) {
-        self.lose(now, conn, error);
+        self.handle_connection_loss(now, conn, error);
     }
 
     /// Processes bytes received on a connection.
@@ -215,11 +218,11 @@ impl<S: Ticket> Machine<S> {
             && let Some(Reverse((at, timer))) = self.timers.pop()
         {
             match timer {
-                Timer::Conn(conn) => self.conn_timeout(now, at, conn),
-                Timer::Way(owner) => self.way_timeout(now, at, owner),
-                Timer::Producer(producer) => self.producer_timeout(now, at, producer),
-                Timer::Consumer(consumer) => self.consumer_timeout(now, at, consumer),
-                Timer::Scalable(key) => {
+                ClientTimerTarget::Conn(conn) => self.conn_timeout(now, at, conn),
+                ClientTimerTarget::Way(owner) => self.way_timeout(now, at, owner),
+                ClientTimerTarget::Producer(producer) => self.producer_timeout(now, at, producer),
+                ClientTimerTarget::Consumer(consumer) => self.consumer_timeout(now, at, consumer),
+                ClientTimerTarget::Scalable(key) => {
                     self.with_scalable(key, |it, machine| it.handle_timeout(machine, now, at));
                 }
             }
@@ -229,7 +232,7 @@ impl<S: Ticket> Machine<S> {
                 what: "an answer of the broker",
                 millis: self.config.operation_timeout / MILLIS,
             };
-            if let Request::Consumer(consumer) = request {
+            if let PendingRequestKind::Consumer(consumer) = request {
                 self.consumer_answered(now, consumer, id, Err(error));
             } else {
                 self.request_failed(now, conn, request, error, true);
@@ -297,14 +300,14 @@ impl<S: Ticket> Machine<S> {
     pub(crate) fn keep_alive(&mut self, now: Nanos) {
         let mut ready = Vec::new();
         for (conn, connection) in &mut self.conns {
-            if connection.state == State::Ready {
+            if connection.state == ClientConnectionState::Ready {
                 connection.heard(now);
                 connection.pong();
                 ready.push(*conn);
             }
         }
         for conn in ready {
-            self.tell(conn);
+            self.notify_output(conn);
         }
     }
 
@@ -359,7 +362,7 @@ impl<S: Ticket> Machine<S> {
     }
 
     /// Emits [`Event::Transmit`] if the connection has output that has not been announced.
-    fn tell(&mut self, conn: ConnKey) {
+    fn notify_output(&mut self, conn: ConnKey) {
         if let Some(connection) = self.conns.get_mut(&conn)
             && connection.output.tell()
         {
@@ -385,7 +388,7 @@ impl<S: Ticket> Machine<S> {
                 Error::Protocol(why) => Error::Connection(why),
                 error => error,
             };
-            self.lose(now, conn, &error);
+            self.handle_connection_loss(now, conn, &error);
         }
     }
 
@@ -397,11 +400,11 @@ impl<S: Ticket> Machine<S> {
             connection.armed = Nanos::MAX;
         }
         match connection.handle_timeout(now, &self.config) {
-            Overdue::Dead(why) => {
+            ConnectionTimerAction::Dead(why) => {
                 return self.disconnect(now, conn, Error::Connection(why.into()));
             }
-            Overdue::Ping => self.tell(conn),
-            Overdue::Nothing => {}
+            ConnectionTimerAction::Ping => self.notify_output(conn),
+            ConnectionTimerAction::Nothing => {}
         }
         self.arm_conn(conn);
     }
@@ -413,7 +416,7 @@ impl<S: Ticket> Machine<S> {
                 &mut self.timers,
                 &mut connection.armed,
                 Some(due),
-                Timer::Conn(conn),
+                ClientTimerTarget::Conn(conn),
             );
         }
     }
@@ -422,40 +425,47 @@ impl<S: Ticket> Machine<S> {
         &mut self,
         now: Nanos,
         conn: ConnKey,
-        request: Request,
+        request: PendingRequestKind,
         error: Error,
         timed_out: bool,
     ) {
         match request {
-            Request::Lookup(owner) => self.way_failed(now, owner, error),
-            Request::Open(owner) => {
-                if let (Owner::Producer(producer), true) = (owner, timed_out) {
+            PendingRequestKind::Lookup(owner) => self.attach_failed(now, owner, error),
+            PendingRequestKind::Open(owner) => {
+                if let (ConnectionUser::Producer(producer), true) = (owner, timed_out) {
                     // The broker may still create the producer after the timeout, so close it.
-                    self.say_close_producer(now, conn, producer, Request::Ignored);
+                    self.send_close_producer(now, conn, producer, PendingRequestKind::Ignored);
                 }
-                self.way_failed(now, owner, error);
+                self.attach_failed(now, owner, error);
             }
-            Request::CloseProducer(producer) => self.producer_closed(producer),
-            Request::ReopenProducer(producer) => {
-                self.way_failed(now, Owner::Producer(producer), error);
+            PendingRequestKind::CloseProducer(producer) => self.producer_closed(producer),
+            PendingRequestKind::ReopenProducer(producer) => {
+                self.attach_failed(now, ConnectionUser::Producer(producer), error);
             }
-            Request::Consumer(_) | Request::Ignored => {}
+            PendingRequestKind::Consumer(_) | PendingRequestKind::Ignored => {}
         }
     }
 
-    fn way(&mut self, owner: Owner) -> Option<&mut Way> {
+    fn way(&mut self, owner: ConnectionUser) -> Option<&mut BrokerAttachState> {
         match owner {
-            Owner::Producer(key) => self.producers.get_mut(&key).map(|slot| &mut slot.way),
-            Owner::Call(key) => self.calls.get_mut(&key).map(|call| &mut call.way),
-            Owner::Watch(key) => self.watches.get_mut(&key).map(|watch| &mut watch.way),
-            Owner::Layout(key) => self.layouts.get_mut(&key).map(|session| &mut session.way),
-            Owner::Consumer(key) => self.consumers.get_mut(&key).map(|slot| &mut slot.way),
+            ConnectionUser::Producer(key) => self.producers.get_mut(&key).map(|slot| &mut slot.way),
+            ConnectionUser::Call(key) => self.calls.get_mut(&key).map(|call| &mut call.way),
+            ConnectionUser::Watch(key) => self.watches.get_mut(&key).map(|watch| &mut watch.way),
+            ConnectionUser::Layout(key) => {
+                self.layouts.get_mut(&key).map(|session| &mut session.way)
+            }
+            ConnectionUser::Consumer(key) => self.consumers.get_mut(&key).map(|slot| &mut slot.way),
         }
     }
 }
 
 /// Sets a timer for `due`, unless the owner already has an earlier timer (`armed`).
-fn arm(timers: &mut Timers, armed: &mut Nanos, due: Option<Nanos>, timer: Timer) {
+fn arm(
+    timers: &mut ClientTimerHeap,
+    armed: &mut Nanos,
+    due: Option<Nanos>,
+    timer: ClientTimerTarget,
+) {
     if let Some(due) = due
         && due < *armed
     {

@@ -4,16 +4,16 @@ use std::collections::VecDeque;
 
 use rustc_hash::FxHashMap;
 
-use super::lookup::Owner;
+use super::lookup::ConnectionUser;
 use super::{ConnKey, ConsumerKey, Nanos, ProducerKey};
 
 /// The purpose and the owner of a pending request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Request {
+pub(crate) enum PendingRequestKind {
     /// A topic lookup.
-    Lookup(Owner),
+    Lookup(ConnectionUser),
     /// A command that opens a producer or watcher, or a one-off request.
-    Open(Owner),
+    Open(ConnectionUser),
     /// A CLOSE_PRODUCER that closes the producer permanently.
     CloseProducer(ProducerKey),
     /// A CLOSE_PRODUCER after which the producer is reopened.
@@ -25,8 +25,8 @@ pub(crate) enum Request {
 }
 
 #[derive(Debug)]
-struct Waiting {
-    request: Request,
+struct PendingClientRequest {
+    request: PendingRequestKind,
     conn: ConnKey,
     /// The time at which the request times out; 0 means never.
     deadline: Nanos,
@@ -34,14 +34,14 @@ struct Waiting {
 
 /// All pending requests of the client. They share one timeout, so the oldest request expires first.
 #[derive(Debug)]
-pub(crate) struct Requests {
+pub(crate) struct ClientRequestTracker {
     timeout: Nanos,
     next: u64,
-    waiting: FxHashMap<u64, Waiting>,
+    waiting: FxHashMap<u64, PendingClientRequest>,
     order: VecDeque<(Nanos, u64)>,
 }
 
-impl Requests {
+impl ClientRequestTracker {
     pub(crate) fn new(timeout: Nanos) -> Self {
         Self {
             timeout,
@@ -52,12 +52,12 @@ impl Requests {
     }
 
     /// Registers a request and returns its new request id.
-    pub(crate) fn add(&mut self, now: Nanos, conn: ConnKey, request: Request) -> u64 {
+    pub(crate) fn add(&mut self, now: Nanos, conn: ConnKey, request: PendingRequestKind) -> u64 {
         let (id, deadline) = (self.next, now.saturating_add(self.timeout));
         self.next += 1;
         self.waiting.insert(
             id,
-            Waiting {
+            PendingClientRequest {
                 request,
                 conn,
                 deadline,
@@ -68,7 +68,7 @@ impl Requests {
     }
 
     /// Removes and returns the request that a response on `conn` refers to.
-    pub(crate) fn take(&mut self, conn: ConnKey, id: u64) -> Option<Request> {
+    pub(crate) fn take(&mut self, conn: ConnKey, id: u64) -> Option<PendingRequestKind> {
         if self.waiting.get(&id)?.conn != conn {
             return None;
         }
@@ -79,11 +79,11 @@ impl Requests {
 
     /// Registers a request again without a timeout, after an interim response announced that a
     /// final one will follow.
-    pub(crate) fn keep(&mut self, conn: ConnKey, id: u64, request: Request) {
+    pub(crate) fn keep(&mut self, conn: ConnKey, id: u64, request: PendingRequestKind) {
         let deadline = 0;
         self.waiting.insert(
             id,
-            Waiting {
+            PendingClientRequest {
                 request,
                 conn,
                 deadline,
@@ -92,12 +92,12 @@ impl Requests {
     }
 
     /// Removes the requests for which `which` returns `true`.
-    pub(crate) fn forget(&mut self, which: impl Fn(Request) -> bool) {
+    pub(crate) fn forget(&mut self, which: impl Fn(PendingRequestKind) -> bool) {
         self.waiting.retain(|_, waiting| !which(waiting.request));
     }
 
     /// Removes and returns the requests of a lost connection, in the order in which they were sent.
-    pub(crate) fn lost(&mut self, conn: ConnKey) -> Vec<(u64, Request)> {
+    pub(crate) fn lost(&mut self, conn: ConnKey) -> Vec<(u64, PendingRequestKind)> {
         let mut lost: Vec<_> = self
             .waiting
             .extract_if(|_, waiting| waiting.conn == conn)
@@ -109,7 +109,7 @@ impl Requests {
     }
 
     /// Removes and returns the next request that has timed out.
-    pub(crate) fn overdue(&mut self, now: Nanos) -> Option<(u64, ConnKey, Request)> {
+    pub(crate) fn overdue(&mut self, now: Nanos) -> Option<(u64, ConnKey, PendingRequestKind)> {
         while let Some(&(deadline, id)) = self.order.front()
             && deadline <= now
         {
@@ -150,10 +150,10 @@ mod tests {
     #[test]
     fn answers_find_their_requests_and_the_rest_times_out() {
         let (one, other) = (ConnKey(1), ConnKey(2));
-        let mut requests = Requests::new(100);
-        let first = requests.add(0, one, Request::Consumer(ConsumerKey(1)));
-        let second = requests.add(10, one, Request::CloseProducer(ProducerKey(2)));
-        let third = requests.add(20, other, Request::Ignored);
+        let mut requests = ClientRequestTracker::new(100);
+        let first = requests.add(0, one, PendingRequestKind::Consumer(ConsumerKey(1)));
+        let second = requests.add(10, one, PendingRequestKind::CloseProducer(ProducerKey(2)));
+        let third = requests.add(20, other, PendingRequestKind::Ignored);
         assert_eq!(
             requests.take(other, first),
             None,
@@ -161,27 +161,36 @@ mod tests {
         );
         assert_eq!(
             requests.take(one, first),
-            Some(Request::Consumer(ConsumerKey(1)))
+            Some(PendingRequestKind::Consumer(ConsumerKey(1)))
         );
         assert_eq!(requests.take(one, first), None, "only once");
         assert_eq!(requests.poll_timeout(), Some(110));
         assert_eq!(requests.overdue(109), None);
         assert_eq!(
             requests.overdue(110),
-            Some((second, one, Request::CloseProducer(ProducerKey(2))))
+            Some((
+                second,
+                one,
+                PendingRequestKind::CloseProducer(ProducerKey(2))
+            ))
         );
-        assert_eq!(requests.lost(other), vec![(third, Request::Ignored)]);
+        assert_eq!(
+            requests.lost(other),
+            vec![(third, PendingRequestKind::Ignored)]
+        );
         assert_eq!(requests.poll_timeout(), None);
     }
 
     #[test]
     fn what_is_kept_has_no_time() {
         let conn = ConnKey(1);
-        let mut requests = Requests::new(100);
-        let id = requests.add(0, conn, Request::Ignored);
-        let request = requests.take(conn, id).unwrap_or(Request::Ignored);
+        let mut requests = ClientRequestTracker::new(100);
+        let id = requests.add(0, conn, PendingRequestKind::Ignored);
+        let request = requests
+            .take(conn, id)
+            .unwrap_or(PendingRequestKind::Ignored);
         requests.keep(conn, id, request);
         assert_eq!(requests.overdue(1_000), None);
-        assert_eq!(requests.take(conn, id), Some(Request::Ignored));
+        assert_eq!(requests.take(conn, id), Some(PendingRequestKind::Ignored));
     }
 }

@@ -19,7 +19,7 @@ const SILENCE: Duration = Duration::from_secs(2);
 /// How long to wait for a dead letter that is known to exist. After two such waits, the pass fails.
 const PATIENCE: Duration = Duration::from_secs(30);
 
-pub(super) struct Backlog {
+pub(super) struct DeadLetterBacklogReader {
     consumer: Consumer<Bytes>,
     partition: i32,
     /// The last message of the pass. Without a batch index, it refers to the whole entry.
@@ -30,7 +30,7 @@ pub(super) struct Backlog {
     has_ended: bool,
 }
 
-impl Backlog {
+impl DeadLetterBacklogReader {
     /// Subscribes exclusively, so that dead letters arrive in order and two replays cannot send the
     /// same messages.
     pub(super) async fn open(

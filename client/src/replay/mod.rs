@@ -17,16 +17,16 @@ pub use selection::Selection;
 use std::collections::BTreeMap;
 
 use crate::{MessageId, Result, SendFuture};
-use backlog::Backlog;
-use outlets::Outlets;
-use plan::Extent;
+use backlog::DeadLetterBacklogReader;
+use outlets::ReplayProducers;
+use plan::PartitionReplayRange;
 
 /// Executes a [`Plan`], one group (window) of dead letters at a time.
 pub struct Replay {
     plan: Plan,
-    outlets: Outlets,
+    outlets: ReplayProducers,
     /// The partition that is being read.
-    current: Option<(Extent, Backlog)>,
+    current: Option<(PartitionReplayRange, DeadLetterBacklogReader)>,
     replayed: u64,
     has_more: bool,
 }
@@ -36,7 +36,7 @@ impl Replay {
     #[must_use]
     pub fn new(plan: Plan) -> Self {
         Self {
-            outlets: Outlets::new(plan.client.clone()),
+            outlets: ReplayProducers::new(plan.client.clone()),
             current: None,
             replayed: 0,
             has_more: plan.is_at_limit(),
@@ -57,7 +57,8 @@ impl Replay {
                     return Ok(false);
                 };
                 let (client, selection) = (&self.plan.client, &self.plan.selection);
-                let mut backlog = Backlog::open(client, selection, &extent.partition).await?;
+                let mut backlog =
+                    DeadLetterBacklogReader::open(client, selection, &extent.partition).await?;
                 backlog.expect_through(extent.last_chosen);
                 (extent, backlog)
             }
@@ -81,7 +82,7 @@ impl Replay {
     /// Publishes up to one window of dead letters. Returns `false` at the end of the partition.
     async fn send(
         &mut self,
-        backlog: &mut Backlog,
+        backlog: &mut DeadLetterBacklogReader,
         receipts: &mut Vec<(MessageId, SendFuture)>,
     ) -> Result<bool> {
         for _ in 0..self.plan.selection.window {
@@ -103,7 +104,7 @@ impl Replay {
     /// failed.
     async fn settle(
         &mut self,
-        backlog: &Backlog,
+        backlog: &DeadLetterBacklogReader,
         receipts: Vec<(MessageId, SendFuture)>,
     ) -> Result<()> {
         let (mut stored, mut outcome) = (Vec::new(), Ok(()));

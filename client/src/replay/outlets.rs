@@ -9,8 +9,8 @@ use crate::core::consumer::{
     DELAY_TIME, ORIGIN_MESSAGE_ID, ORIGIN_MESSAGE_IDY_TIME, REAL_SUBSCRIPTION, REAL_TOPIC,
     RECONSUMETIMES,
 };
-use crate::forward::{Encoded, copy_of, version_of};
-use crate::message::Letter;
+use crate::forward::{PreEncodedSchema, copy_of, version_of};
+use crate::message::MessageWithRawStrings;
 use crate::{
     Client, Encryption, Error, Producer, ReceivedMessage, Result, SchemaInfo, SendFuture, TopicName,
 };
@@ -34,14 +34,14 @@ const SCHEMA_BYTES_MAX: usize = 1 << 20;
 
 /// One producer per target topic, which keeps that topic's messages in order. A message with
 /// another schema replaces the producer.
-pub(super) struct Outlets {
+pub(super) struct ReplayProducers {
     client: Client,
-    open: HashMap<TopicName, Outlet>,
+    open: HashMap<TopicName, ReplayTargetProducer>,
     /// Total schema size of the producers opened since all producers were last closed.
     schema_bytes: usize,
 }
 
-struct Outlet {
+struct ReplayTargetProducer {
     /// The producer's schema version, as numbered in the dead-letter topic.
     version: Option<Bytes>,
     /// The producer, or the cached error from opening it, so that opening is not retried for each
@@ -49,7 +49,7 @@ struct Outlet {
     producer: Result<Producer<Bytes>>,
 }
 
-impl Outlets {
+impl ReplayProducers {
     pub(super) fn new(client: Client) -> Self {
         let open = HashMap::new();
         Self {
@@ -103,7 +103,7 @@ impl Outlets {
         let opened = self.connect(target, letter).await;
         let producer = opened.clone();
         self.open
-            .insert(target.clone(), Outlet { version, producer });
+            .insert(target.clone(), ReplayTargetProducer { version, producer });
         opened
     }
 
@@ -112,7 +112,7 @@ impl Outlets {
         target: &TopicName,
         letter: &ReceivedMessage,
     ) -> Result<Producer<Bytes>> {
-        let mut schema = Encoded::like(&self.client, letter).await?;
+        let mut schema = PreEncodedSchema::like(&self.client, letter).await?;
         if schema.0.is_none() {
             schema = self.only_schema_of(target).await?;
         }
@@ -124,16 +124,16 @@ impl Outlets {
 
     /// Returns the topic's schema if it has only ever had one version. This is the only way to
     /// infer the schema of dead letters from a schemaless consumer, such as a WebSocket client.
-    async fn only_schema_of(&self, topic: &TopicName) -> Result<Encoded> {
+    async fn only_schema_of(&self, topic: &TopicName) -> Result<PreEncodedSchema> {
         match self.client.schema(topic.as_str(), None).await {
             Ok((info, version)) => {
                 let is_first = version.iter().all(|&byte| byte == 0);
-                Ok(Encoded(is_first.then_some(info)))
+                Ok(PreEncodedSchema(is_first.then_some(info)))
             }
             Err(Error::Broker {
                 code: ServerError::TopicNotFound,
                 ..
-            }) => Ok(Encoded(None)),
+            }) => Ok(PreEncodedSchema(None)),
             Err(error) => Err(error),
         }
     }
@@ -144,7 +144,7 @@ fn bytes_of(schema: &SchemaInfo) -> usize {
     schema.name.len() + schema.data.len() + schema.properties.iter().map(property).sum::<usize>()
 }
 
-fn unmarked(letter: &ReceivedMessage) -> Letter {
+fn unmarked(letter: &ReceivedMessage) -> MessageWithRawStrings {
     let is_own = |name: &[u8]| MARKS.iter().all(|mark| mark.as_bytes() != name);
     let mut copy = copy_of(letter, letter.properties().to_vec());
     let properties = &mut copy.message.properties;

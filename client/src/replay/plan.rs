@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use vela_proto::ServerError;
 
 use super::Selection;
-use super::backlog::Backlog;
+use super::backlog::DeadLetterBacklogReader;
 use crate::{Client, Error, MessageId, ReceivedMessage, Result, TopicName};
 
 /// Maximum number of target topics and partitions in one replay. Dead letters for further targets
@@ -19,7 +19,7 @@ const REASONS_MAX: usize = 100;
 const REASON_LEN: usize = 500;
 
 /// The range of one partition of the dead-letter topic that is replayed.
-pub(super) struct Extent {
+pub(super) struct PartitionReplayRange {
     pub(super) partition: TopicName,
     pub(super) last_chosen: MessageId,
     /// The partition's last entry at the time of planning.
@@ -30,7 +30,7 @@ pub(super) struct Extent {
 pub struct Plan {
     pub(super) client: Client,
     pub(super) selection: Selection,
-    pub(super) extents: VecDeque<Extent>,
+    pub(super) extents: VecDeque<PartitionReplayRange>,
     targets: BTreeMap<TopicName, u64>,
     left: BTreeMap<String, u64>,
     /// The explicitly selected message ids that have not been read yet.
@@ -74,7 +74,8 @@ impl Plan {
         if self.is_at_limit() || self.has_all_chosen() {
             return Ok(());
         }
-        let mut backlog = Backlog::open(&self.client, &self.selection, &partition).await?;
+        let mut backlog =
+            DeadLetterBacklogReader::open(&self.client, &self.selection, &partition).await?;
         let mut last_chosen = None;
         while !self.is_at_limit() {
             let Some(letter) = backlog.next().await? else {
@@ -90,11 +91,12 @@ impl Plan {
                 break;
             }
         }
-        self.extents.extend(last_chosen.map(|last_chosen| Extent {
-            partition,
-            last_chosen,
-            end: backlog.end(),
-        }));
+        self.extents
+            .extend(last_chosen.map(|last_chosen| PartitionReplayRange {
+                partition,
+                last_chosen,
+                end: backlog.end(),
+            }));
         backlog.close().await
     }
 

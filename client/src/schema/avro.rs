@@ -20,20 +20,20 @@ use std::sync::{Arc, PoisonError, RwLock};
 pub struct Avro<T> {
     info: SchemaInfo,
     reader: Definition,
-    writers: RwLock<Writers>,
+    writers: RwLock<WriterSchemaCache>,
     values: PhantomData<fn() -> T>,
 }
 
 /// A cache of the writer schemas seen so far, by topic and version. A topic has at most about a
 /// thousand versions.
 #[derive(Default)]
-struct Writers {
-    by_topic: HashMap<Box<str>, Versions>,
+struct WriterSchemaCache {
+    by_topic: HashMap<Box<str>, AvroSchemasByVersion>,
     /// The parsed schemas keyed by their text, so that topics with the same definition share one.
     by_text: HashMap<Box<str>, Arc<Definition>>,
 }
 
-type Versions = HashMap<Box<[u8]>, Arc<Definition>>;
+type AvroSchemasByVersion = HashMap<Box<[u8]>, Arc<Definition>>;
 
 /// The cache key for schema versions registered without a topic, which apply to all topics.
 const ANY_TOPIC: &str = "";

@@ -6,7 +6,7 @@ use std::io::Read;
 use vela_proto::CompressionType;
 
 use super::CompressError;
-use super::zlib::Inflater;
+use super::zlib::ZlibInflater;
 
 /// A payload of up to this many uncompressed bytes is decompressed at once instead of being
 /// streamed.
@@ -64,7 +64,7 @@ impl<'a> Stream<'a> {
     pub fn reader(&self) -> std::io::Result<Box<dyn Read + Send + 'a>> {
         Ok(match self.compression {
             CompressionType::Zstd => Box::new(zstd::Decoder::with_buffer(self.payload)?),
-            _ => Box::new(Inflater::new(self.payload)),
+            _ => Box::new(ZlibInflater::new(self.payload)),
         })
     }
 

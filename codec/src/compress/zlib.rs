@@ -10,19 +10,19 @@ const FLUSH_MARK: [u8; 4] = [0, 0, 0xff, 0xff];
 
 /// Decompresses a ZLIB stream that is either finished or only flushed. The readers of `flate2`
 /// reject the latter as truncated.
-pub(super) struct Inflater<'a> {
+pub(super) struct ZlibInflater<'a> {
     payload: &'a [u8],
     state: Decompress,
 }
 
-impl<'a> Inflater<'a> {
+impl<'a> ZlibInflater<'a> {
     pub(super) fn new(payload: &'a [u8]) -> Self {
         let state = Decompress::new(true);
         Self { payload, state }
     }
 }
 
-impl Read for Inflater<'_> {
+impl Read for ZlibInflater<'_> {
     fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
         loop {
             let (consumed, before) = (self.state.total_in(), self.state.total_out());

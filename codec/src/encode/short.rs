@@ -19,14 +19,14 @@ pub(super) fn frame(
     out: &mut BytesMut,
     command_type: Type,
     rest_len: usize,
-    write: impl FnOnce(&mut Fields<'_>),
+    write: impl FnOnce(&mut ShortFieldWriter<'_>),
 ) {
     let start = out.len();
     out.extend_from_slice(&[0; SHORT_ROOM]);
     let Some(bytes) = out.last_chunk_mut() else {
         unreachable!("the room was just added");
     };
-    let mut fields = Fields {
+    let mut fields = ShortFieldWriter {
         bytes,
         len: SIZES_LEN,
     };
@@ -39,12 +39,12 @@ pub(super) fn frame(
 }
 
 /// A writer of protobuf fields with numbers below 16 into a fixed-size buffer.
-pub(super) struct Fields<'a> {
+pub(super) struct ShortFieldWriter<'a> {
     bytes: &'a mut [u8; SHORT_ROOM],
     len: usize,
 }
 
-impl Fields<'_> {
+impl ShortFieldWriter<'_> {
     #[inline(always)]
     pub(super) fn uint(&mut self, field: u8, mut value: u64) {
         self.push(field << 3);

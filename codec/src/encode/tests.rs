@@ -271,7 +271,7 @@ fn numbers_of_every_width_are_written_as_protobuf_does() {
     for bit in 0..64 {
         for value in [1 << bit, (1 << bit) - 1, u64::MAX >> bit] {
             let (mut ours, mut theirs) = (vec![0; super::uint_len(value)], Vec::new());
-            super::Fields(&mut ours).uint(5, value);
+            super::CommandFieldWriter(&mut ours).uint(5, value);
             prost::encoding::uint64::encode(5, &value, &mut theirs);
             assert_eq!(ours, theirs, "{value}");
         }

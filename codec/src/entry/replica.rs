@@ -2,7 +2,7 @@
 
 use super::fields;
 use crate::encode::varint;
-use crate::wire::{LEN, Malformed, NESTING, Reader, VARINT, key};
+use crate::wire::{LEN, Malformed, NESTING, ProtobufWireReader, VARINT, key};
 
 /// The property that a replicator appends to each entry: `ledger:entry` in the source cluster.
 pub const SOURCE_POSITION: &str = "__MSG_PROP_REPL_SOURCE_POSITION";
@@ -56,7 +56,7 @@ impl Replica<'_> {
     /// # Errors
     /// If a field of `original` is malformed.
     pub fn write_metadata(&self, original: &[u8], out: &mut Vec<u8>) -> Result<(), Malformed> {
-        let mut reader = Reader::new(original);
+        let mut reader = ProtobufWireReader::new(original);
         // Both slices extend to the end of `original`. `kept` starts at the first byte not yet
         // copied, and `field` at the current field.
         let (mut kept, mut field) = (original, original);

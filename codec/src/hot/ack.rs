@@ -5,9 +5,9 @@ use vela_proto::base_command::Type;
 use vela_proto::command_ack::AckType;
 use vela_proto::tables;
 
-use super::{FIRST, IN_BODY, SECOND, envelope};
+use super::{FIRST, IN_BODY, SECOND, walk_base_command};
 use crate::required::{check_field, check_seen};
-use crate::wire::{LEN, Malformed, NESTING, Reader, VARINT, key};
+use crate::wire::{LEN, Malformed, NESTING, ProtobufWireReader, VARINT, key};
 
 /// The protobuf key of `BaseCommand.ack`.
 const ACK: u32 = key(Type::Ack as u32, LEN);
@@ -57,8 +57,8 @@ impl<'a> AckView<'a> {
             ids: 0,
         };
         let (mut least, mut most) = (false, false);
-        envelope(command, Type::Ack, |body| {
-            let mut reader = Reader::new(body);
+        walk_base_command(command, Type::Ack, |body| {
+            let mut reader = ProtobufWireReader::new(body);
             let mut seen = 0;
             while let Some(key) = reader.key()? {
                 match key {
@@ -114,8 +114,8 @@ impl<'a> AckView<'a> {
     #[must_use]
     pub fn ids(&self) -> AckIds<'a> {
         AckIds {
-            command: Reader::new(self.command),
-            body: Reader::new(&[]),
+            command: ProtobufWireReader::new(self.command),
+            body: ProtobufWireReader::new(&[]),
             left: self.ids,
         }
     }
@@ -135,15 +135,15 @@ const BATCH_SIZE: u32 = key(6, VARINT);
 /// Returns both values.
 #[inline(always)]
 fn plain_id(id: &[u8]) -> Option<(u64, u64)> {
-    let mut reader = Reader::new(id.strip_prefix(&[LEDGER as u8])?);
+    let mut reader = ProtobufWireReader::new(id.strip_prefix(&[LEDGER as u8])?);
     let ledger = reader.varint().ok()?;
-    let mut reader = Reader::new(reader.rest().strip_prefix(&[ENTRY as u8])?);
+    let mut reader = ProtobufWireReader::new(reader.rest().strip_prefix(&[ENTRY as u8])?);
     let entry = reader.varint().ok()?;
     reader.is_empty().then_some((ledger, entry))
 }
 
 fn check_id(id: &[u8]) -> Result<(), Malformed> {
-    let mut reader = Reader::new(id);
+    let mut reader = ProtobufWireReader::new(id);
     let mut seen = 0;
     while let Some(key) = reader.key()? {
         match key {
@@ -204,7 +204,7 @@ impl<'a> AckId<'a> {
     }
 
     fn fill(&mut self, id: &'a [u8]) -> Result<(), Malformed> {
-        let mut reader = Reader::new(id);
+        let mut reader = ProtobufWireReader::new(id);
         while let Some(key) = reader.key()? {
             match key {
                 LEDGER => self.ledger = reader.varint()?,
@@ -226,8 +226,8 @@ impl<'a> AckId<'a> {
 /// An iterator over the message ids of an ACK.
 #[derive(Debug, Clone)]
 pub struct AckIds<'a> {
-    command: Reader<'a>,
-    body: Reader<'a>,
+    command: ProtobufWireReader<'a>,
+    body: ProtobufWireReader<'a>,
     left: usize,
 }
 
@@ -249,8 +249,8 @@ impl AckMark {
         let (read, rest) = command.split_at(command.len().saturating_sub(self.command));
         let (_, body) = read.split_at(read.len().saturating_sub(self.body));
         AckIds {
-            command: Reader::new(rest),
-            body: Reader::new(body),
+            command: ProtobufWireReader::new(rest),
+            body: ProtobufWireReader::new(body),
             left: self.left,
         }
     }
@@ -278,7 +278,7 @@ impl<'a> AckIds<'a> {
             }
             match self.command.key()? {
                 None => return Ok(None),
-                Some(ACK) => self.body = Reader::new(self.command.bytes()?),
+                Some(ACK) => self.body = ProtobufWireReader::new(self.command.bytes()?),
                 Some(key) => self.command.skip(key, NESTING)?,
             }
         }
@@ -323,8 +323,8 @@ impl<'a> AckSet<'a> {
     #[must_use]
     pub fn iter(&self) -> AckSetWords<'a> {
         AckSetWords {
-            id: Reader::new(self.id),
-            packed: Reader::new(&[]),
+            id: ProtobufWireReader::new(self.id),
+            packed: ProtobufWireReader::new(&[]),
         }
     }
 }
@@ -341,8 +341,8 @@ impl<'a> IntoIterator for AckSet<'a> {
 /// An iterator over the words of an [`AckSet`].
 #[derive(Debug, Clone)]
 pub struct AckSetWords<'a> {
-    id: Reader<'a>,
-    packed: Reader<'a>,
+    id: ProtobufWireReader<'a>,
+    packed: ProtobufWireReader<'a>,
 }
 
 impl AckSetWords<'_> {
@@ -354,7 +354,7 @@ impl AckSetWords<'_> {
             match self.id.key()? {
                 None => return Ok(None),
                 Some(ACK_SET) => return self.id.varint().map(|word| Some(word as i64)),
-                Some(ACK_SET_PACKED) => self.packed = Reader::new(self.id.bytes()?),
+                Some(ACK_SET_PACKED) => self.packed = ProtobufWireReader::new(self.id.bytes()?),
                 Some(key) => self.id.skip(key, NESTING)?,
             }
         }

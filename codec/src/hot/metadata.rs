@@ -4,7 +4,7 @@ use vela_proto::tables;
 
 use super::{FIRST, SECOND, THIRD};
 use crate::required::{check_field, check_seen};
-use crate::wire::{LEN, Malformed, NESTING, Reader, VARINT, key};
+use crate::wire::{LEN, Malformed, NESTING, ProtobufWireReader, VARINT, key};
 
 /// The protobuf keys of `MessageMetadata`.
 const PRODUCER_NAME: u32 = key(1, LEN);
@@ -99,7 +99,7 @@ impl<'a> MetadataView<'a> {
     #[inline(always)]
     pub fn parse_inline(metadata: &'a [u8]) -> Result<Self, Malformed> {
         let mut view = Self::default();
-        let mut reader = Reader::new(metadata);
+        let mut reader = ProtobufWireReader::new(metadata);
         let (mut seen, mut least, mut most) = (0, false, false);
         while let Some(key) = reader.key()? {
             match key {
@@ -156,7 +156,7 @@ impl<'a> MetadataView<'a> {
 /// the `MessageMetadata`. It is not part of [`MetadataView`], because few subscriptions need it.
 #[must_use]
 pub fn entry_hash_min(metadata: &[u8]) -> Option<u32> {
-    let (mut reader, mut found) = (Reader::new(metadata), None);
+    let (mut reader, mut found) = (ProtobufWireReader::new(metadata), None);
     while let Some(key) = reader.key().ok()? {
         match key {
             ENTRY_HASH_MIN => found = Some(reader.varint().ok()? as u32),

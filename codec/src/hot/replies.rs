@@ -3,9 +3,9 @@
 use vela_proto::base_command::Type;
 use vela_proto::tables;
 
-use super::{FIRST, IN_BODY, SECOND, envelope};
+use super::{FIRST, IN_BODY, SECOND, walk_base_command};
 use crate::required::{check_field, check_seen};
-use crate::wire::{LEN, Malformed, Reader, VARINT, key};
+use crate::wire::{LEN, Malformed, ProtobufWireReader, VARINT, key};
 
 /// A MESSAGE command.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -38,8 +38,8 @@ impl MessageView {
         const CONSUMER_EPOCH: u32 = key(5, VARINT);
         const PERMITS: u32 = key(6, VARINT);
         let (mut view, mut redelivery_count) = (Self::default(), 0);
-        envelope(command, Type::Message, |body| {
-            let mut reader = Reader::new(body);
+        walk_base_command(command, Type::Message, |body| {
+            let mut reader = ProtobufWireReader::new(body);
             let mut seen = 0;
             while let Some(key) = reader.key()? {
                 match key {
@@ -89,8 +89,8 @@ impl ReceiptView {
         const MESSAGE_ID: u32 = key(3, LEN);
         const HIGHEST_SEQUENCE_ID: u32 = key(4, VARINT);
         let mut view = Self::default();
-        envelope(command, Type::SendReceipt, |body| {
-            let mut reader = Reader::new(body);
+        walk_base_command(command, Type::SendReceipt, |body| {
+            let mut reader = ProtobufWireReader::new(body);
             let mut seen = 0;
             while let Some(key) = reader.key()? {
                 match key {
@@ -118,7 +118,7 @@ impl ReceiptView {
 fn message_id(encoded: &[u8]) -> Result<(u64, u64), Malformed> {
     const LEDGER: u32 = key(1, VARINT);
     const ENTRY: u32 = key(2, VARINT);
-    let mut reader = Reader::new(encoded);
+    let mut reader = ProtobufWireReader::new(encoded);
     let (mut ledger, mut entry, mut seen) = (0, 0, 0);
     while let Some(key) = reader.key()? {
         match key {

@@ -13,7 +13,7 @@ use vela_proto::*;
 use super::*;
 use crate::encode::varint;
 use crate::testing::frame;
-use crate::text::{legible, text};
+use crate::text::{text, with_utf8_strings};
 use crate::{decode_command, decode_metadata};
 
 /// Returns whether the error is of a kind that `prost` does not detect, such as a missing required
@@ -33,7 +33,7 @@ fn by_prost<M: prost::Message + Default>(
     message: &'static tables::Message,
     bytes: &[u8],
 ) -> Result<M, Malformed> {
-    let text = legible(message, bytes)?;
+    let text = with_utf8_strings(message, bytes)?;
     M::decode(&*text).map_err(|_| Malformed::Truncated)
 }
 

@@ -1,8 +1,8 @@
 //! The owners that memory is charged to, and the bytes that each holds.
 
-use super::Counter;
+use super::SignedByteCounter;
 
-/// Number of counters in each of the two rows of [`Holdings`].
+/// Number of counters in each of the two rows of [`OwnerUsageSketch`].
 const COLUMNS: usize = 1024;
 
 /// The tenant, role or client address that memory is charged to, represented by a hash of its name.
@@ -43,16 +43,20 @@ impl Owner {
 
 /// The bytes charged to each owner, as a fixed-size, lock-free count-min sketch. An owner's total
 /// is overestimated only if it shares both of its counters with other owners.
-pub(super) struct Holdings(Box<[Counter]>);
+pub(super) struct OwnerUsageSketch(Box<[SignedByteCounter]>);
 
-impl Default for Holdings {
+impl Default for OwnerUsageSketch {
     fn default() -> Self {
-        Self((0..2 * COLUMNS).map(|_| Counter::default()).collect())
+        Self(
+            (0..2 * COLUMNS)
+                .map(|_| SignedByteCounter::default())
+                .collect(),
+        )
     }
 }
 
-impl Holdings {
-    pub(super) fn counters(&self, owner: Owner) -> impl Iterator<Item = &Counter> {
+impl OwnerUsageSketch {
+    pub(super) fn counters(&self, owner: Owner) -> impl Iterator<Item = &SignedByteCounter> {
         let hash = owner.0 as usize;
         let places = [hash % COLUMNS, COLUMNS + (hash >> 16) % COLUMNS];
         let places = places.into_iter().filter(move |_| owner != Owner::BROKER);

@@ -1,7 +1,7 @@
 //! Avro definitions: parsing, equality and compatibility. The input is two definitions with a zero byte between them.
 
 use bytes::Bytes;
-use vela_schema::{Put, Schema, SchemaType, Strategy, Versions};
+use vela_schema::{Schema, SchemaPutOutcome, SchemaType, SchemaVersions, Strategy};
 
 /// Registers the first definition, then the second.
 pub fn run(data: &[u8]) {
@@ -11,7 +11,7 @@ pub fn run(data: &[u8]) {
         properties: Vec::new(),
     });
     let Some(old) = schemas.next() else { return };
-    let mut versions = Versions::default();
+    let mut versions = SchemaVersions::default();
     if versions.put(old.clone(), Strategy::Full, 0).is_err() {
         return;
     }
@@ -30,9 +30,9 @@ pub fn run(data: &[u8]) {
     };
     let backward = new.check(&old, Strategy::Backward).is_ok();
     assert_eq!(backward, old.check(&new, Strategy::Forward).is_ok());
-    if let Ok(Put::Added(version)) = versions.put(new.clone(), Strategy::Full, 0) {
+    if let Ok(SchemaPutOutcome::Added(version)) = versions.put(new.clone(), Strategy::Full, 0) {
         assert!(backward);
         assert_eq!(versions.find(&new), Some(version));
     }
-    assert_eq!(Versions::read(versions.write()), Ok(versions));
+    assert_eq!(SchemaVersions::read(versions.write()), Ok(versions));
 }

@@ -34,7 +34,7 @@ fn query(topic: &TopicState) {
         }
     }
     let mut plan = Vec::new();
-    ledgers.plan(topic.id, u64::MAX, usize::MAX, &mut plan);
+    ledgers.plan_sort(topic.id, u64::MAX, usize::MAX, &mut plan);
     assert_eq!(plan.len(), ledgers.extents());
     assert_eq!(ledgers.sorted_bytes() > 0, ledgers.last_sorted().is_some());
     for cursor in topic.cursors.values() {
@@ -44,8 +44,8 @@ fn query(topic: &TopicState) {
         // The next entry must not be acknowledged before it is published.
         assert!(cursor.acks.mark_delete() <= ledgers.end());
     }
-    if let Some(through) = ledgers.trimmable(topic.slowest()) {
+    if let Some(through) = ledgers.last_trimmable_ledger(topic.slowest_mark_delete()) {
         topic.clone().trim(through);
     }
-    topic.clone().trim_entries(topic.slowest());
+    topic.clone().trim_entries(topic.slowest_mark_delete());
 }

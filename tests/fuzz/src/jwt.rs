@@ -11,7 +11,7 @@ use serde_json::Value;
 use tokio::runtime::{Builder, Runtime};
 use vela_broker::authentication::Authenticator;
 use vela_broker::config::{Settings, definition};
-use vela_broker::engine::authentication::{Credentials, Identity};
+use vela_broker::engine::authentication::{Credentials, VerifiedIdentity};
 
 const KEY: [u8; 32] = [1; 32];
 const OTHER_KEY: [u8; 32] = [2; 32];
@@ -67,7 +67,7 @@ fn sign(header: &[u8], claims: &[u8], key: &[u8]) -> Vec<u8> {
     format!("{message}.{}", encode(signature.as_ref())).into_bytes()
 }
 
-fn verify(token: &[u8]) -> Option<Identity> {
+fn verify(token: &[u8]) -> Option<VerifiedIdentity> {
     let (authenticator, runtime) = &*PROVIDER;
     let presented = [Credentials {
         method: "token".into(),

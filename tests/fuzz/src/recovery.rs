@@ -2,7 +2,7 @@
 //! block. The blocks are built here, so their checksums are valid.
 
 use vela_broker::store::block::{BLOCK_LEN_MAX, Block, BlockBuilder, BufferPool};
-use vela_broker::store::log::{Record, recover};
+use vela_broker::store::log::{LogRecord, recover};
 
 use super::checkpoint::{check_state, encode};
 
@@ -28,8 +28,8 @@ fn blocks(mut data: &[u8]) -> Vec<Block> {
     while !data.is_empty() {
         let mut builder = BlockBuilder::new(&pool, BLOCK_LEN_MAX);
         while let Some(body) = next_record(&mut data) {
-            if let Ok(record) = Record::decode(body) {
-                assert_eq!(Record::decode(&record.to_vec()), Ok(record));
+            if let Ok(record) = LogRecord::decode(body) {
+                assert_eq!(LogRecord::decode(&record.to_vec()), Ok(record));
             }
             builder.append(&[body]).unwrap();
         }

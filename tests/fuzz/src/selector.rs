@@ -1,7 +1,7 @@
 //! A selector, and after a line break the batch that it is applied to.
 
 use vela_codec::headers::Headers;
-use vela_selector::{Budget, Selector};
+use vela_selector::{EvaluationBudget, Selector};
 
 /// No message matches both a selector and its negation.
 pub fn run(data: &[u8]) {
@@ -22,7 +22,8 @@ pub fn run(data: &[u8]) {
         (b"d_jsmtype", b"double"),
     ];
     while let Some(batch) = rest {
-        let matches = |it: &Selector| it.matches(&message, &mut Budget::default()) == Some(true);
+        let matches =
+            |it: &Selector| it.matches(&message, &mut EvaluationBudget::default()) == Some(true);
         assert!(!(matches(&selector) && negation.iter().flatten().any(matches)));
         rest = message.read_batched(batch);
     }

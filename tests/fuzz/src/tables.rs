@@ -8,7 +8,8 @@ use bytes::Bytes;
 use vela_broker::store::block::PAGE;
 use vela_broker::store::log::Position;
 use vela_broker::store::log::sorted::{
-    Disk, FileId, Found, PageCache, Query, Rows, Table, Target, complete, entries_of,
+    IndexPageCache, IndexRowReader, ShardFileAccess, ShardFileId, SortedTable, TableQuery,
+    TableQueryResult, TableQueryTarget, entries_of, run_to_completion,
 };
 use vela_broker::store::wal::WalError;
 
@@ -26,27 +27,27 @@ struct Files {
     index: Bytes,
 }
 
-impl Disk for Files {
+impl ShardFileAccess for Files {
     fn shard(&self) -> u32 {
         0
     }
 
-    async fn read(&self, file: FileId, offset: u64, len: usize) -> Result<Bytes, WalError> {
-        let is_index = file == FileId::index(TABLE);
+    async fn read(&self, file: ShardFileId, offset: u64, len: usize) -> Result<Bytes, WalError> {
+        let is_index = file == ShardFileId::index(TABLE);
         let bytes = if is_index { &self.index } else { &self.records };
         let start = bytes.len().min(usize::try_from(offset).unwrap());
         Ok(bytes.slice(start..bytes.len().min(start + len)))
     }
 
-    async fn append(&self, file: FileId, _: u64, _: &[u8]) -> Result<(), WalError> {
+    async fn append(&self, file: ShardFileId, _: u64, _: &[u8]) -> Result<(), WalError> {
         panic!("a read writes to {file}");
     }
 
-    async fn finish(&self, file: FileId) -> Result<(), WalError> {
+    async fn finish(&self, file: ShardFileId) -> Result<(), WalError> {
         panic!("a read writes to {file}");
     }
 
-    fn damage(&self, file: FileId, offset: u64, what: &str) -> WalError {
+    fn damage(&self, file: ShardFileId, offset: u64, what: &str) -> WalError {
         WalError::Corrupt {
             file: file.to_string().into(),
             offset,
@@ -61,7 +62,7 @@ impl Disk for Files {
 pub fn run(mut data: &[u8]) {
     let records = records(&mut data);
     let index = index(data);
-    let table = Arc::new(Table {
+    let table = Arc::new(SortedTable {
         id: TABLE,
         sorts: (1, 1),
         level: 0,
@@ -69,21 +70,21 @@ pub fn run(mut data: &[u8]) {
         sources: Vec::new(),
         schedule: Default::default(),
     });
-    let (files, pages) = (Files { records, index }, PageCache::new(2 * PAGE));
-    let (mut rows, mut all) = (Rows::new(&table), Vec::new());
-    while let Some(row) = complete(rows.next(&files)).unwrap() {
+    let (files, pages) = (Files { records, index }, IndexPageCache::new(2 * PAGE));
+    let (mut rows, mut all) = (IndexRowReader::new(&table), Vec::new());
+    while let Some(row) = run_to_completion(rows.next(&files)).unwrap() {
         assert!(entries_of(&row, &files.records).all(|entry| row.holds(entry.topic, entry.at)));
         all.push(row);
     }
     for row in all.iter().take(SEARCHED_MAX) {
         for target in [
-            Target::Entry(row.start()),
-            Target::Entry(row.end().before()),
-            Target::Byte(row.ledger, row.before),
-            Target::Published(row.published_ms.saturating_add(1)),
-            Target::Stored(row.stored_ms.saturating_add(1)),
+            TableQueryTarget::Entry(row.start()),
+            TableQueryTarget::Entry(row.end().before()),
+            TableQueryTarget::Byte(row.ledger, row.before),
+            TableQueryTarget::Published(row.published_ms.saturating_add(1)),
+            TableQueryTarget::Stored(row.stored_ms.saturating_add(1)),
         ] {
-            let query = Query {
+            let query = TableQuery {
                 topic: row.topic,
                 target,
                 floor: Position::EARLIEST,
@@ -91,8 +92,12 @@ pub fn run(mut data: &[u8]) {
                 guess: 0,
                 ahead: PAGE,
             };
-            if let (Target::Entry(at), Ok(found)) = (target, complete(query.run(&files, &pages))) {
-                assert!(matches!(found, Found::Entries(entries) if entries.get(at).is_some()));
+            if let (TableQueryTarget::Entry(at), Ok(found)) =
+                (target, run_to_completion(query.run(&files, &pages)))
+            {
+                assert!(
+                    matches!(found, TableQueryResult::Entries(entries) if entries.get(at).is_some())
+                );
             }
         }
     }

@@ -8,14 +8,14 @@ use vela_engine::principal::Principal;
 /// The sender of an admin request. The default value stands for the broker itself, when it
 /// completes an interrupted call.
 #[derive(Default)]
-pub struct Actor {
+pub struct AdminCaller {
     /// The authenticated identity, or `None` if authentication is disabled.
     pub principal: Option<Principal>,
     /// The client's network address.
     pub peer: Option<SocketAddr>,
 }
 
-impl Actor {
+impl AdminCaller {
     /// Returns the client's role, and the proxy's role if the request came through a proxy.
     pub fn roles(&self) -> (Option<&str>, Option<&str>) {
         let principal = self.principal.as_ref();

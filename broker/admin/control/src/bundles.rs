@@ -2,11 +2,11 @@
 //! bundle boundaries change.
 
 use crate::topic_list::{TopicList, WITH_SEGMENTS};
-use crate::{Control, Result, error};
+use crate::{ControlPlane, Result, error};
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
 use vela_engine::admin::TopicRequest;
-use vela_metadata::Document;
+use vela_metadata::JsonDocument;
 
 /// Number of bundles of a namespace whose stored policies specify none.
 const BUNDLES: u64 = 4;
@@ -16,7 +16,7 @@ pub(crate) const BUNDLES_MAX: u64 = 1 << 16;
 
 /// Sets the bundles of a new namespace, using the number in its policies or else the broker's
 /// default.
-pub(crate) fn set_bundles(stored: &mut Document, default: i64) -> Result<()> {
+pub(crate) fn set_bundles(stored: &mut JsonDocument, default: i64) -> Result<()> {
     let given = stored.get("bundles");
     let count = match given.and_then(|bundles| bundles.get("numBundles")?.as_i64()) {
         None if given.is_some_and(|bundles| bundles.get("boundaries").is_some()) => return Ok(()),
@@ -46,7 +46,7 @@ fn even(count: u64) -> Vec<String> {
 }
 
 /// Returns the boundaries of a namespace's bundles.
-pub fn boundaries(stored: &Document) -> Vec<String> {
+pub fn boundaries(stored: &JsonDocument) -> Vec<String> {
     let bounds = stored.get("bundles").and_then(|b| b.get("boundaries"));
     let bounds = bounds
         .and_then(Value::as_array)
@@ -73,7 +73,11 @@ pub fn bundle_of(boundaries: &[String], topic: &str) -> String {
 }
 
 /// Lists the topics in one bundle of the namespace `full` (`tenant/namespace`).
-pub async fn topics_of_bundle(control: &Control, full: &str, bundle: &str) -> Result<TopicList> {
+pub async fn topics_of_bundle(
+    control: &ControlPlane,
+    full: &str,
+    bundle: &str,
+) -> Result<TopicList> {
     let stored = control.store.namespace(full).await?;
     let stored = stored.ok_or_else(|| error::not_found("Namespace does not exist"))?;
     let bounds = boundaries(&stored);
@@ -98,7 +102,7 @@ pub async fn topics_of_bundle(control: &Control, full: &str, bundle: &str) -> Re
 }
 
 /// Selects the hash values at which a bundle is split.
-pub enum SplitAlgorithm {
+pub enum BundleSplitAlgorithm {
     /// Split in the middle of the bundle's hash range.
     Middle,
     /// Split so that each new bundle gets half of the topics.
@@ -107,7 +111,7 @@ pub enum SplitAlgorithm {
     Positions(Vec<i64>),
 }
 
-impl SplitAlgorithm {
+impl BundleSplitAlgorithm {
     /// Returns the split points for the bundle from `low` to `high`, which contains `topics`.
     async fn positions(self, low: i64, high: i64, mut topics: TopicList) -> Result<Vec<i64>> {
         let middle = vec![i64::midpoint(low, high)];
@@ -133,10 +137,10 @@ impl SplitAlgorithm {
 
 /// Splits a bundle of `tenant/namespace`.
 pub async fn split(
-    control: &Control,
+    control: &ControlPlane,
     full: &str,
     bundle: &str,
-    algorithm: SplitAlgorithm,
+    algorithm: BundleSplitAlgorithm,
     unload: bool,
 ) -> Result<()> {
     let changing = control.lock().await?;

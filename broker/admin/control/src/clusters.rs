@@ -1,24 +1,24 @@
 //! Admin operations on cluster metadata and failure domains.
 
 use crate::geo::lists;
-use crate::intents::{Intent, Scope, Turn};
+use crate::intents::{AdminOperationIntent, AdminOperationScope, ScopedMetadataLock};
 use crate::store::document;
-use crate::{Control, ControlError, Refusal, Result, error};
+use crate::{AdminRejection, ControlError, ControlPlane, Result, error};
 use serde_json::{Map, Value, json};
 use std::collections::BTreeSet;
-use vela_metadata::{Document, Table};
+use vela_metadata::{JsonDocument, Table};
 
 /// Error message for a cluster that does not exist.
 pub const NO_CLUSTER: &str = "Cluster does not exist";
 
 /// Returns a cluster's stored metadata. Fails if the cluster does not exist.
-pub async fn load(control: &Control, name: &str) -> Result<Map<String, Value>> {
+pub async fn load(control: &ControlPlane, name: &str) -> Result<Map<String, Value>> {
     let found = control.store.document(Table::Cluster.key(name)).await?;
     found.ok_or_else(|| error::not_found(NO_CLUSTER))
 }
 
 /// Fails with `refusal` if the cluster does not exist.
-pub async fn known(control: &Control, name: &str, refusal: Refusal) -> Result<()> {
+pub async fn known(control: &ControlPlane, name: &str, refusal: AdminRejection) -> Result<()> {
     match control.store.get(Table::Cluster.key(name)).await? {
         Some(_) => Ok(()),
         None => Err(refusal.with(NO_CLUSTER)),
@@ -26,10 +26,10 @@ pub async fn known(control: &Control, name: &str, refusal: Refusal) -> Result<()
 }
 
 /// Stores the metadata of a new cluster.
-pub async fn create(control: &Control, name: &str, data: Document) -> Result<()> {
+pub async fn create(control: &ControlPlane, name: &str, data: JsonDocument) -> Result<()> {
     let text = Value::Object(data).to_string();
     let key = Table::Cluster.key(name);
-    let _turn = Turn::take(control, Scope::cluster(name)).await?;
+    let _turn = ScopedMetadataLock::take(control, AdminOperationScope::cluster(name)).await?;
     if !control.store.put(key, text, Some(0)).await? {
         return Err(error::conflict("Cluster already exists"));
     }
@@ -38,9 +38,9 @@ pub async fn create(control: &Control, name: &str, data: Document) -> Result<()>
 
 /// Replaces a cluster's metadata with the result of `change`.
 pub async fn update<E: From<ControlError>>(
-    control: &Control,
+    control: &ControlPlane,
     name: &str,
-    change: impl FnOnce(Document) -> Result<Document, E>,
+    change: impl FnOnce(JsonDocument) -> Result<JsonDocument, E>,
 ) -> Result<(), E> {
     let _changing = control.lock().await?;
     let data = change(load(control, name).await?)?;
@@ -49,17 +49,21 @@ pub async fn update<E: From<ControlError>>(
 }
 
 /// Deletes a cluster. Fails if any namespace or topic is replicated to that cluster.
-pub async fn delete(control: &Control, name: String) -> Result<()> {
-    let turn = Turn::take(control, Scope::cluster(&name)).await?;
-    known(control, &name, Refusal::Missing).await?;
+pub async fn delete(control: &ControlPlane, name: String) -> Result<()> {
+    let turn = ScopedMetadataLock::take(control, AdminOperationScope::cluster(&name)).await?;
+    known(control, &name, AdminRejection::Missing).await?;
     if let Some(text) = lists::find_use(control, "", |cluster| cluster == name).await? {
         return Err(error::precondition(&format!("Cluster not empty: {text}")));
     }
-    turn.run(Intent::DeleteCluster(name)).await
+    turn.run(AdminOperationIntent::DeleteCluster(name)).await
 }
 
 /// Sets or removes the list of a cluster's peers.
-pub async fn set_peers(control: &Control, name: &str, peers: Option<Vec<String>>) -> Result<()> {
+pub async fn set_peers(
+    control: &ControlPlane,
+    name: &str,
+    peers: Option<Vec<String>>,
+) -> Result<()> {
     let _changing = control.lock().await?;
     let known = control.store.names(Table::Cluster.all()).await?;
     for peer in peers.iter().flatten() {
@@ -83,7 +87,7 @@ pub async fn set_peers(control: &Control, name: &str, peers: Option<Vec<String>>
 
 /// Fails if any of `brokers` already belongs to another failure domain of the cluster.
 async fn check_unassigned(
-    control: &Control,
+    control: &ControlPlane,
     cluster: &str,
     domain: &str,
     brokers: &[String],
@@ -107,13 +111,13 @@ async fn check_unassigned(
 
 /// Sets the brokers of a failure domain.
 pub async fn set_domain(
-    control: &Control,
+    control: &ControlPlane,
     name: &str,
     domain: &str,
     brokers: &[String],
 ) -> Result<()> {
     let _changing = control.lock().await?;
-    known(control, name, Refusal::Precondition).await?;
+    known(control, name, AdminRejection::Precondition).await?;
     check_unassigned(control, name, domain, brokers).await?;
     let text = json!({ "brokers": brokers }).to_string();
     control

@@ -1,10 +1,10 @@
-//! [`Control`], the control plane handle that every admin call uses.
+//! [`ControlPlane`], the control plane handle that every admin call uses.
 
 use crate::cores::CoreClient;
-use crate::host::{Guard, MemoryLease};
-use crate::signal::Signal;
-use crate::store::StoreClient;
-use crate::{Host, Result, error};
+use crate::host::{MemoryLease, OpaqueLockGuard};
+use crate::signal::JobWakeupSignal;
+use crate::store::MetadataStoreClient;
+use crate::{ControlPlaneHost, Result, error};
 use futures_channel::oneshot;
 use futures_util::future::BoxFuture;
 use std::sync::Arc;
@@ -17,34 +17,34 @@ use vela_limiter::{Account, Owner};
 
 /// Handle to one broker's control plane. Clones share the same state.
 #[derive(Clone)]
-pub struct Control {
+pub struct ControlPlane {
     /// Client for requests to the cores (engine threads) of this and other brokers.
     pub cores: CoreClient,
     /// Client of the metadata store.
-    pub store: StoreClient,
+    pub store: MetadataStoreClient,
     /// The broker-wide memory account.
     pub account: Account,
     /// The name of the cluster.
     pub cluster: Arc<str>,
-    pub(crate) host: Arc<dyn Host>,
+    pub(crate) host: Arc<dyn ControlPlaneHost>,
     /// Signaled when an admin call has failed and may have left an unfinished operation (intent) in
     /// the metadata store.
-    pub(crate) interrupted: Arc<Signal>,
+    pub(crate) interrupted: Arc<JobWakeupSignal>,
     /// Signaled when an admin call has requested or canceled a migration.
-    pub(crate) migration_changed: Arc<Signal>,
+    pub(crate) migration_changed: Arc<JobWakeupSignal>,
 }
 
-impl Control {
+impl ControlPlane {
     /// Creates the handle. `timeout` limits each request to a shard.
     pub fn new(
-        host: Arc<dyn Host>,
+        host: Arc<dyn ControlPlaneHost>,
         routing: Arc<RoutingTable>,
         account: Account,
         timeout: Duration,
     ) -> Self {
         Self {
             cores: CoreClient::new(Arc::clone(&host), routing, timeout),
-            store: StoreClient::new(Arc::clone(&host), account.clone()),
+            store: MetadataStoreClient::new(Arc::clone(&host), account.clone()),
             cluster: host.settings().cluster_name.as_str().into(),
             account,
             host,
@@ -87,7 +87,7 @@ impl Control {
             .await;
     }
 
-    pub(crate) async fn lock(&self) -> Result<Guard> {
+    pub(crate) async fn lock(&self) -> Result<OpaqueLockGuard> {
         self.host.lock().await
     }
 

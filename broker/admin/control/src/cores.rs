@@ -3,7 +3,7 @@
 
 use crate::forward::{self, IntentFence, ShardRequest};
 use crate::host::CallLimits;
-use crate::{ControlError, ErrorKind, Host, Result, error};
+use crate::{ControlError, ControlErrorKind, ControlPlaneHost, Result, error};
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
 use std::collections::BTreeMap;
@@ -11,7 +11,9 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 use vela_engine::RoutingTable;
-use vela_engine::admin::{Answer, NameRange, Request, ShardInventory, TopicRequest};
+use vela_engine::admin::{
+    AdminRequest, AdminResponse, ShardInventory, TopicNameRange, TopicRequest,
+};
 use vela_engine::message::CoreId;
 use vela_engine::name::TopicName;
 use vela_limiter::Owner;
@@ -27,13 +29,13 @@ const FIRST_WINDOW: usize = 16;
 const RETRY_MS: u64 = 5;
 
 fn failed(text: &str) -> ControlError {
-    ErrorKind::Failed.with(text)
+    ControlErrorKind::Failed.with(text)
 }
 
 /// Sends requests to the cores (engine threads), limiting their concurrency and duration.
 #[derive(Clone)]
 pub struct CoreClient {
-    pub(crate) host: Arc<dyn Host>,
+    pub(crate) host: Arc<dyn ControlPlaneHost>,
     /// Maps each shard to a core of this broker.
     pub routing: Arc<RoutingTable>,
     /// The owner whose share of the common resource pools is charged for the requests.
@@ -46,7 +48,11 @@ pub struct CoreClient {
 }
 
 impl CoreClient {
-    pub(crate) fn new(host: Arc<dyn Host>, routing: Arc<RoutingTable>, timeout: Duration) -> Self {
+    pub(crate) fn new(
+        host: Arc<dyn ControlPlaneHost>,
+        routing: Arc<RoutingTable>,
+        timeout: Duration,
+    ) -> Self {
         Self {
             host,
             routing,
@@ -71,17 +77,17 @@ impl CoreClient {
     }
 
     /// Sends a request to the core that owns a topic.
-    pub async fn ask(&self, name: &TopicName, request: TopicRequest) -> Result<Answer> {
+    pub async fn ask(&self, name: &TopicName, request: TopicRequest) -> Result<AdminResponse> {
         let name = name.clone();
         let core = self.core_of(&name);
         let asks_existence = matches!(request, TopicRequest::Clients);
         match self
-            .ask_core(core, Request::Topic { name, request })
+            .ask_core(core, AdminRequest::Topic { name, request })
             .await?
         {
             // The topic's shard is damaged. Return an error, so that callers do not conclude that
             // the topic is missing.
-            Answer::Failed(text) if asks_existence => Err(failed(&text)),
+            AdminResponse::Failed(text) if asks_existence => Err(failed(&text)),
             answer => Ok(answer),
         }
     }
@@ -94,15 +100,15 @@ impl CoreClient {
     /// Returns whether a non-partitioned topic or a partition with exactly this name exists.
     pub async fn exists(&self, name: &TopicName) -> Result<bool> {
         match self.ask(name, TopicRequest::Clients).await? {
-            Answer::Clients { .. } => Ok(true),
-            Answer::NoTopic => Ok(false),
-            other => Err(error::of_answer(name, "", other)),
+            AdminResponse::Clients { .. } => Ok(true),
+            AdminResponse::NoTopic => Ok(false),
+            other => Err(error::from_topic_answer(name, "", other)),
         }
     }
 
     /// Sends a request to one core and waits for the response. In a cluster, a request about a
     /// single shard goes to the core that owns the shard, on any broker.
-    pub async fn ask_core(&self, core: CoreId, request: Request) -> Result<Answer> {
+    pub async fn ask_core(&self, core: CoreId, request: AdminRequest) -> Result<AdminResponse> {
         let request = match self.host.map() {
             None => request,
             Some(_) => match ShardRequest::of(request) {
@@ -114,9 +120,12 @@ impl CoreClient {
     }
 
     /// Sends several requests concurrently. The answers are in the order of the requests.
-    pub async fn ask_all(&self, requests: Vec<(CoreId, Request)>) -> Result<Vec<Answer>> {
+    pub async fn ask_all(
+        &self,
+        requests: Vec<(CoreId, AdminRequest)>,
+    ) -> Result<Vec<AdminResponse>> {
         let mut running = FuturesUnordered::new();
-        let mut answers: Vec<Option<Answer>> = requests.iter().map(|_| None).collect();
+        let mut answers: Vec<Option<AdminResponse>> = requests.iter().map(|_| None).collect();
         let (mut requests, mut window) = (requests.into_iter().enumerate(), FIRST_WINDOW);
         let widest = self.host.map().map_or(LOCAL_WINDOW, |_| WINDOW);
         loop {
@@ -141,7 +150,10 @@ impl CoreClient {
 
     /// Sends a request to every core, and retries until no shard moved during the attempt, so that
     /// the responses cover each shard exactly once. Fails if shards keep moving until the timeout.
-    async fn ask_every_shard(&self, request: impl Fn() -> Request) -> Result<Vec<Answer>> {
+    async fn ask_every_shard(
+        &self,
+        request: impl Fn() -> AdminRequest,
+    ) -> Result<Vec<AdminResponse>> {
         let deadline = self.limits().deadline_ms;
         while self.host.now_ms() < deadline {
             if let Some(version) = self.routing.version() {
@@ -178,11 +190,11 @@ impl CoreClient {
         &self,
         names: &'a [TopicName],
         request: impl Fn() -> TopicRequest,
-    ) -> Result<Vec<(&'a TopicName, Answer)>> {
+    ) -> Result<Vec<(&'a TopicName, AdminResponse)>> {
         let requests = names.iter().map(|name| {
             let core = self.core_of(name);
             let (name, request) = (name.clone(), request());
-            (core, Request::Topic { name, request })
+            (core, AdminRequest::Topic { name, request })
         });
         let answers = self.ask_all(requests.collect()).await?;
         Ok(names.iter().zip(answers).collect())
@@ -193,19 +205,19 @@ impl CoreClient {
     pub(crate) async fn inventory(
         &self,
         namespace: &str,
-        range: &NameRange,
+        range: &TopicNameRange,
     ) -> Result<Vec<ShardInventory>> {
         if self.host.map().is_some() {
             return forward::inventory(self, namespace, range).await;
         }
-        let request = || Request::InventoryPage {
+        let request = || AdminRequest::InventoryPage {
             shards: (0..self.routing.shards()).collect(),
             range: range.clone(),
         };
         let mut shards = Vec::new();
         for answer in self.ask_every_shard(request).await? {
             match answer {
-                Answer::Inventory(more) => shards.extend(more),
+                AdminResponse::Inventory(more) => shards.extend(more),
                 other => return Err(error::unexpected(&other)),
             }
         }
@@ -215,12 +227,12 @@ impl CoreClient {
     /// Fails if a shard is damaged, because topic lists would omit that shard's topics.
     pub async fn check_shards(&self, namespace: &str) -> Result<()> {
         if self.host.map().is_some() {
-            let shards = forward::inventory(self, namespace, &NameRange::default()).await?;
+            let shards = forward::inventory(self, namespace, &TopicNameRange::default()).await?;
             let damage = shards.into_iter().find_map(|shard| shard.damage);
             return damage.map_or(Ok(()), |text| Err(failed(&text)));
         }
-        for answer in self.ask_every_shard(|| Request::CheckShards).await? {
-            if let Answer::Failed(text) = answer {
+        for answer in self.ask_every_shard(|| AdminRequest::CheckShards).await? {
+            if let AdminResponse::Failed(text) = answer {
                 return Err(failed(&text));
             }
         }
@@ -243,14 +255,14 @@ impl CoreClient {
         let requests = by_shard.into_values().filter_map(|names| {
             let core = self.core_of(names.first()?);
             let properties = properties.to_vec();
-            Some((core, Request::Create { names, properties }))
+            Some((core, AdminRequest::Create { names, properties }))
         });
         let mut before = Vec::new();
         for answer in self.ask_all(requests.collect()).await? {
             match answer {
-                Answer::Created { existed } => before.extend(existed),
-                Answer::Crowded(text) => return Err(error::unavailable(&text)),
-                Answer::Failed(text) => return Err(error::internal(&text)),
+                AdminResponse::Created { existed } => before.extend(existed),
+                AdminResponse::Crowded(text) => return Err(error::unavailable(&text)),
+                AdminResponse::Failed(text) => return Err(error::internal(&text)),
                 other => return Err(error::unexpected(&other)),
             }
         }
@@ -265,8 +277,8 @@ impl CoreClient {
     ) -> Result<()> {
         for (name, answer) in self.ask_topics(names, request).await? {
             match answer {
-                Answer::Done | Answer::NoTopic => {}
-                other => return Err(error::of_answer(name, "", other)),
+                AdminResponse::Done | AdminResponse::NoTopic => {}
+                other => return Err(error::from_topic_answer(name, "", other)),
             }
         }
         Ok(())

@@ -1,33 +1,33 @@
 //! The steps that delete a topic, a namespace or a tenant. The operation is stored first (as an
 //! intent), so that it can be resumed after a crash.
 
-use crate::intents::{Intent, Turn};
-use crate::names::{self, NameKind};
+use crate::intents::{AdminOperationIntent, ScopedMetadataLock};
+use crate::names::{self, TopicNameKind};
 use crate::partitioned::partition_names;
 use crate::topic_list::{TopicList, WITH_SEGMENTS, is_system, parsed};
-use crate::{Control, Result, error, scalable};
+use crate::{ControlPlane, Result, error, scalable};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use vela_engine::admin::transactions::{
-    COORDINATORS, TransactionAnswer, TransactionRequest, coordinator_topic,
+    COORDINATORS, TransactionRequest, TransactionResponse, coordinator_topic,
 };
-use vela_engine::admin::{Answer, TopicRequest};
+use vela_engine::admin::{AdminResponse, TopicRequest};
 use vela_engine::metadata::global::is_events_topic;
-use vela_engine::metadata::{ClosedTopic, Metadata};
+use vela_engine::metadata::{ClosedTopic, CoreMetadataCache};
 use vela_engine::name::TopicName;
 use vela_metadata::Table;
-use vela_metadata::keys::{self, DOMAINS, KeySet};
+use vela_metadata::keys::{self, DOMAINS, MetadataKeySet};
 use vela_schema::SchemaId;
 
 /// The precondition for deleting a topic.
 #[derive(Clone, Copy, Serialize, Deserialize)]
-pub(crate) enum When {
+pub(crate) enum DeletionCondition {
     Always,
     NoClients,
     NoPartitions,
 }
 
-impl When {
+impl DeletionCondition {
     pub(crate) fn of(force: bool) -> Self {
         if force { Self::Always } else { Self::NoClients }
     }
@@ -39,14 +39,14 @@ pub(crate) struct TopicDeletion {
     pub(crate) topic: TopicName,
     /// Number of partitions, or `None` if the topic is not partitioned.
     pub(crate) partitions: Option<u32>,
-    pub(crate) when: When,
+    pub(crate) when: DeletionCondition,
 }
 
 impl TopicDeletion {
-    pub(crate) async fn run(self, control: &Control, turn: Turn) -> Result<()> {
+    pub(crate) async fn run(self, control: &ControlPlane, turn: ScopedMetadataLock) -> Result<()> {
         // Check first: a rejected deletion should not close the topic to clients, even briefly.
         check_clients(control, &self.names(), self.when).await?;
-        turn.run(Intent::DeleteTopic(self)).await
+        turn.run(AdminOperationIntent::DeleteTopic(self)).await
     }
 
     pub(crate) fn closed(&self) -> ClosedTopic {
@@ -61,7 +61,7 @@ impl TopicDeletion {
         }
     }
 
-    pub(crate) async fn carry_out(&self, control: &Control) -> Result<()> {
+    pub(crate) async fn carry_out(&self, control: &ControlPlane) -> Result<()> {
         // The topic is now closed to clients, so the results of these checks stay valid. A lookup
         // may have arrived just before it was closed.
         scalable::refuse_taken(control, &self.topic).await?;
@@ -70,7 +70,7 @@ impl TopicDeletion {
         }
         check_clients(control, &self.names(), self.when).await?;
         if let Some(count) = self.partitions {
-            let (key, _) = Metadata::partitioned_entry(&self.topic, count);
+            let (key, _) = CoreMetadataCache::partitioned_entry(&self.topic, count);
             control.store.delete(key).await?;
         }
         delete_topics(control, &self.names()).await?;
@@ -80,12 +80,12 @@ impl TopicDeletion {
         if self.partitions.is_some()
             && let Ok(twin) = TopicName::parse(self.topic.path())
             && twin != self.topic
-            && let NameKind::Absent = names::resolve(control, &twin).await?
+            && let TopicNameKind::Absent = names::resolve(control, &twin).await?
         {
             let schema = SchemaId::of(&twin);
             doomed.extend([
-                KeySet::One(schema.key()),
-                KeySet::Below(schema.version_prefix()),
+                MetadataKeySet::One(schema.key()),
+                MetadataKeySet::Below(schema.version_prefix()),
             ]);
         }
         control.store.delete_all(doomed).await
@@ -94,9 +94,9 @@ impl TopicDeletion {
 
 /// Fails if any of the topics does not meet the deletion precondition `when`.
 pub(crate) async fn check_clients(
-    control: &Control,
+    control: &ControlPlane,
     names: &[TopicName],
-    when: When,
+    when: DeletionCondition,
 ) -> Result<()> {
     for (name, answer) in control
         .cores
@@ -104,28 +104,28 @@ pub(crate) async fn check_clients(
         .await?
     {
         match (when, answer) {
-            (_, Answer::NoTopic)
-            | (When::Always, Answer::Clients { .. })
+            (_, AdminResponse::NoTopic)
+            | (DeletionCondition::Always, AdminResponse::Clients { .. })
             | (
-                When::NoClients,
-                Answer::Clients {
+                DeletionCondition::NoClients,
+                AdminResponse::Clients {
                     producers: 0,
                     consumers: 0,
                 },
             ) => {}
-            (_, other) => return Err(error::of_answer(name, "", other)),
+            (_, other) => return Err(error::from_topic_answer(name, "", other)),
         }
     }
     Ok(())
 }
 
-pub(crate) async fn delete_topics(control: &Control, names: &[TopicName]) -> Result<()> {
+pub(crate) async fn delete_topics(control: &ControlPlane, names: &[TopicName]) -> Result<()> {
     let request = || TopicRequest::Delete { force: true };
     control.cores.change_topics(names, request).await
 }
 
 /// Fails if the namespace cannot be deleted.
-pub(crate) async fn check_namespace(control: &Control, name: &str, force: bool) -> Result<()> {
+pub(crate) async fn check_namespace(control: &ControlPlane, name: &str, force: bool) -> Result<()> {
     control.cores.check_shards(name).await?;
     check_coordinators(control, name).await?;
     if !force && !is_empty(control, name).await? {
@@ -137,25 +137,28 @@ pub(crate) async fn check_namespace(control: &Control, name: &str, force: bool) 
 /// Rejects deleting the transaction coordinators' namespace once any coordinator has opened a
 /// transaction. The coordinator topics also reject deletion, but only after the rest of the
 /// namespace has been deleted.
-async fn check_coordinators(control: &Control, namespace: &str) -> Result<()> {
+async fn check_coordinators(control: &ControlPlane, namespace: &str) -> Result<()> {
     let names = (0..COORDINATORS).filter_map(|id| coordinator_topic(id.into()));
     let names = Vec::from_iter(names.filter(|name| name.namespace() == namespace));
     let request = || TopicRequest::Transaction(TransactionRequest::DescribeCoordinator);
     for (name, answer) in control.cores.ask_topics(&names, request).await? {
         match answer {
-            Answer::Transaction(TransactionAnswer::Coordinator(stats)) if stats.last > 0 => {
+            AdminResponse::Transaction(TransactionResponse::Coordinator(stats))
+                if stats.last > 0 =>
+            {
                 return Err(error::not_allowed(&format!(
                     "Namespace {namespace} stores transaction outcomes, and cannot be deleted"
                 )));
             }
-            Answer::Transaction(TransactionAnswer::Coordinator(_)) | Answer::NoTopic => {}
-            other => return Err(error::of_answer(name, "", other)),
+            AdminResponse::Transaction(TransactionResponse::Coordinator(_))
+            | AdminResponse::NoTopic => {}
+            other => return Err(error::from_topic_answer(name, "", other)),
         }
     }
     Ok(())
 }
 
-async fn is_empty(control: &Control, name: &str) -> Result<bool> {
+async fn is_empty(control: &ControlPlane, name: &str) -> Result<bool> {
     for domain in DOMAINS {
         let partitioned = control.store.partitioned_of(domain, name).await?;
         if !parsed(&partitioned).iter().all(is_events_topic) {
@@ -181,7 +184,7 @@ async fn is_empty(control: &Control, name: &str) -> Result<bool> {
 
 /// Deletes a namespace. With `force`, also deletes its topics.
 pub(crate) async fn namespace(
-    control: &Control,
+    control: &ControlPlane,
     name: &str,
     force: bool,
     is_resumed: bool,
@@ -220,7 +223,7 @@ pub(crate) async fn namespace(
 /// once its pending topic creations in the namespace have finished and, for a persistent name, once
 /// its log is committed. A shard that no broker can load (stuck) has no pending work and is
 /// skipped.
-async fn await_shards(control: &Control, domain: &str, namespace: &str) -> Result<()> {
+async fn await_shards(control: &ControlPlane, domain: &str, namespace: &str) -> Result<()> {
     let (routing, mut seen) = (&control.cores.routing, BTreeSet::new());
     let name =
         |number| TopicName::parse(&format!("{domain}://{namespace}/__deleted_{number}")).ok();
@@ -234,7 +237,7 @@ async fn await_shards(control: &Control, domain: &str, namespace: &str) -> Resul
 }
 
 /// Returns a tenant's namespaces, as `tenant/namespace`.
-pub(crate) async fn namespaces_of(control: &Control, tenant: &str) -> Result<Vec<String>> {
+pub(crate) async fn namespaces_of(control: &ControlPlane, tenant: &str) -> Result<Vec<String>> {
     let names = control.store.names(&Table::Namespace.below(tenant)).await?;
     Ok(names
         .iter()
@@ -243,7 +246,7 @@ pub(crate) async fn namespaces_of(control: &Control, tenant: &str) -> Result<Vec
 }
 
 /// Deletes a tenant with all its namespaces and topics.
-pub(crate) async fn tenant(control: &Control, name: &str, is_resumed: bool) -> Result<()> {
+pub(crate) async fn tenant(control: &ControlPlane, name: &str, is_resumed: bool) -> Result<()> {
     for each in namespaces_of(control, name).await? {
         namespace(control, &each, true, is_resumed).await?;
     }

@@ -5,15 +5,15 @@
 //! results are sent back to the core as separate requests.
 
 use crate::host::CallLimits;
-use crate::signal::before;
+use crate::signal::run_until;
 use crate::topic_list::TopicList;
-use crate::{Control, ErrorKind, Host, Result, error, names};
+use crate::{ControlErrorKind, ControlPlane, ControlPlaneHost, Result, error, names};
 use futures_util::future::join_all;
-use vela_engine::admin::calls::{Call, Outcome, Question, WAIT_MS};
-use vela_engine::admin::{Answer, Request, TopicRequest};
+use vela_engine::admin::calls::{PeerCall, PeerQuery, PeerQueryResult, WAIT_MS};
+use vela_engine::admin::{AdminRequest, AdminResponse, TopicRequest};
 use vela_engine::cost::owner_of;
 use vela_engine::message::CoreId;
-use vela_engine::watch::Tally;
+use vela_engine::watch::TopicSetDigest;
 use vela_limiter::Owner;
 use vela_metadata::keys::DOMAINS;
 
@@ -25,7 +25,7 @@ const RETRY_MS: u64 = 20;
 
 /// Spawns a task per core that executes the core's queries to other brokers until the core stops.
 /// Does nothing on a single broker.
-pub fn serve_cores(control: &Control) {
+pub fn serve_cores(control: &ControlPlane) {
     for core in control.cores.ids().filter(|_| control.host.map().is_some()) {
         control
             .host
@@ -33,8 +33,10 @@ pub fn serve_cores(control: &Control) {
     }
 }
 
-async fn serve_core(control: Control, core: CoreId) {
-    while let Some(Answer::Calls(calls)) = control.host.tell_core(core, Request::NextCalls).await {
+async fn serve_core(control: ControlPlane, core: CoreId) {
+    while let Some(AdminResponse::Calls(calls)) =
+        control.host.tell_core(core, AdminRequest::NextCalls).await
+    {
         for call in calls {
             control
                 .host
@@ -43,7 +45,7 @@ async fn serve_core(control: Control, core: CoreId) {
     }
 }
 
-async fn carry_out(control: Control, core: CoreId, Call { id, question }: Call) {
+async fn carry_out(control: ControlPlane, core: CoreId, PeerCall { id, question }: PeerCall) {
     let mut last = "Other brokers have not answered in time; try again".to_owned();
     let attempts = async {
         loop {
@@ -54,7 +56,7 @@ async fn carry_out(control: Control, core: CoreId, Call { id, question }: Call) 
             last = error.to_string();
             if !matches!(
                 error.kind(),
-                ErrorKind::Unavailable | ErrorKind::OutcomeUnknown
+                ControlErrorKind::Unavailable | ControlErrorKind::OutcomeUnknown
             ) {
                 return None;
             }
@@ -62,41 +64,41 @@ async fn carry_out(control: Control, core: CoreId, Call { id, question }: Call) 
         }
     };
     // Time out before the core does, so that the client receives the actual error.
-    let outcome = before(control.host.sleep(WAIT_MS - 1000), attempts)
+    let outcome = run_until(control.host.sleep(WAIT_MS - 1000), attempts)
         .await
         .flatten();
-    let outcome = outcome.unwrap_or(Outcome::Failed(last));
+    let outcome = outcome.unwrap_or(PeerQueryResult::Failed(last));
     control
         .host
-        .tell_core(core, Request::CallDone { id, outcome })
+        .tell_core(core, AdminRequest::CallDone { id, outcome })
         .await;
 }
 
-async fn attempt(control: &Control, question: &Question) -> Result<Outcome> {
+async fn attempt(control: &ControlPlane, question: &PeerQuery) -> Result<PeerQueryResult> {
     Ok(match question {
-        Question::Exists(name) => Outcome::Exists(control.cores.exists(name).await?),
-        Question::Topics(namespace) => {
+        PeerQuery::Exists(name) => PeerQueryResult::Exists(control.cores.exists(name).await?),
+        PeerQuery::Topics(namespace) => {
             let _place = control.host.list_place(owner_of(namespace)).await;
-            Outcome::Topics(
+            PeerQueryResult::Topics(
                 TopicList::new(control, namespace, &DOMAINS)
                     .collect()
                     .await?,
             )
         }
-        Question::Topic(name, TopicRequest::Define(definition)) => {
-            Outcome::Answer(Box::new(names::ask_owner(control, name, definition).await?))
+        PeerQuery::Topic(name, TopicRequest::Define(definition)) => {
+            PeerQueryResult::Answer(Box::new(names::ask_owner(control, name, definition).await?))
         }
-        Question::Topic(name, request) => {
-            Outcome::Answer(Box::new(control.cores.ask(name, request.clone()).await?))
+        PeerQuery::Topic(name, request) => {
+            PeerQueryResult::Answer(Box::new(control.cores.ask(name, request.clone()).await?))
         }
-        Question::Tallies(namespaces) => tallies_of_peers(&*control.host, namespaces).await,
+        PeerQuery::Tallies(namespaces) => tallies_of_peers(&*control.host, namespaces).await,
     })
 }
 
-async fn tallies_of_peers(host: &dyn Host, namespaces: &[String]) -> Outcome {
+async fn tallies_of_peers(host: &dyn ControlPlaneHost, namespaces: &[String]) -> PeerQueryResult {
     let (map, mut all) = (
         host.map().unwrap_or_default(),
-        vec![Tally::default(); namespaces.len()],
+        vec![TopicSetDigest::default(); namespaces.len()],
     );
     let limits = CallLimits {
         owner: Owner::BROKER,
@@ -107,24 +109,29 @@ async fn tallies_of_peers(host: &dyn Host, namespaces: &[String]) -> Outcome {
     for answer in join_all(calls).await {
         let tallies = match answer {
             Ok(tallies) => tallies,
-            Err(error) => return Outcome::Failed(error.to_string()),
+            Err(error) => return PeerQueryResult::Failed(error.to_string()),
         };
         for (total, (count, sum)) in all.iter_mut().zip(tallies) {
-            *total = total.plus(Tally { count, sum });
+            *total = total.plus(TopicSetDigest { count, sum });
         }
     }
-    Outcome::Tallies(all)
+    PeerQueryResult::Tallies(all)
 }
 
 /// Returns the topic count and checksum (tally) of each namespace on this broker. Any core can
 /// respond, because each core has the tallies of all cores.
-pub async fn own_tallies(control: &Control, namespaces: Vec<String>) -> Result<Vec<(u32, u32)>> {
+pub async fn own_tallies(
+    control: &ControlPlane,
+    namespaces: Vec<String>,
+) -> Result<Vec<(u32, u32)>> {
     match control
         .cores
-        .ask_core(0, Request::Tallies { namespaces })
+        .ask_core(0, AdminRequest::Tallies { namespaces })
         .await?
     {
-        Answer::Tallies(tallies) => Ok(tallies.iter().map(|it| (it.count, it.sum)).collect()),
+        AdminResponse::Tallies(tallies) => {
+            Ok(tallies.iter().map(|it| (it.count, it.sum)).collect())
+        }
         other => Err(error::unexpected(&other)),
     }
 }

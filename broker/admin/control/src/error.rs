@@ -1,7 +1,7 @@
 //! Control plane errors, classified by how the caller should react.
 
-use vela_engine::admin::Answer;
-use vela_engine::name::{Domain, TopicName};
+use vela_engine::admin::AdminResponse;
+use vela_engine::name::{TopicDomain, TopicName};
 use vela_limiter::OutOfMemory;
 
 /// The result of a control plane call.
@@ -9,7 +9,7 @@ pub type Result<T, E = ControlError> = std::result::Result<T, E>;
 
 /// The reason why an admin call is rejected. Retrying the same call would fail again.
 #[derive(Copy, Clone, Eq, PartialEq, Debug)]
-pub enum Refusal {
+pub enum AdminRejection {
     /// The request is malformed.
     Invalid,
     /// The request names a resource, such as a cluster, that the tenant may not use.
@@ -30,10 +30,10 @@ pub enum Refusal {
 
 /// The category of a control plane error, which determines how the caller should react.
 #[derive(Copy, Clone, Eq, PartialEq, Debug)]
-pub enum ErrorKind {
+pub enum ControlErrorKind {
     /// The call was rejected, and retrying will not help. A stored multi-step operation (intent) is
     /// abandoned.
-    Refused(Refusal),
+    Refused(AdminRejection),
     /// A temporary failure. The caller should retry.
     Unavailable,
     /// The request may have been executed, or may still be executed later.
@@ -54,11 +54,11 @@ pub enum ErrorKind {
 #[derive(Clone, Debug, thiserror::Error)]
 #[error("{text}")]
 pub struct ControlError {
-    kind: ErrorKind,
+    kind: ControlErrorKind,
     text: String,
 }
 
-impl ErrorKind {
+impl ControlErrorKind {
     /// Creates an error of this kind with a human-readable message.
     pub fn with(self, text: &str) -> ControlError {
         ControlError {
@@ -68,22 +68,22 @@ impl ErrorKind {
     }
 }
 
-impl Refusal {
+impl AdminRejection {
     /// Creates an error for this rejection reason with a human-readable message.
     pub fn with(self, text: &str) -> ControlError {
-        ErrorKind::Refused(self).with(text)
+        ControlErrorKind::Refused(self).with(text)
     }
 }
 
 impl ControlError {
     /// Returns the error's category.
-    pub fn kind(&self) -> ErrorKind {
+    pub fn kind(&self) -> ControlErrorKind {
         self.kind
     }
 
     /// Returns whether the call was rejected, so that a retry would fail the same way.
     pub fn is_refusal(&self) -> bool {
-        matches!(self.kind, ErrorKind::Refused(_))
+        matches!(self.kind, ControlErrorKind::Refused(_))
     }
 }
 
@@ -95,7 +95,7 @@ impl From<OutOfMemory> for ControlError {
 
 /// Treats a rejection as success. Used for the broker's own background changes, where a rejection
 /// means that the change is no longer needed.
-pub(crate) fn unless_refused(outcome: Result<()>) -> Result<()> {
+pub(crate) fn ignore_rejection(outcome: Result<()>) -> Result<()> {
     match outcome {
         Err(error) if error.is_refusal() => {
             tracing::debug!(%error, "a change is no longer needed");
@@ -106,31 +106,31 @@ pub(crate) fn unless_refused(outcome: Result<()>) -> Result<()> {
 }
 
 pub(crate) fn invalid(text: &str) -> ControlError {
-    Refusal::Invalid.with(text)
+    AdminRejection::Invalid.with(text)
 }
 
 pub(crate) fn not_found(text: &str) -> ControlError {
-    Refusal::Missing.with(text)
+    AdminRejection::Missing.with(text)
 }
 
 pub(crate) fn not_allowed(text: &str) -> ControlError {
-    Refusal::NotAllowed.with(text)
+    AdminRejection::NotAllowed.with(text)
 }
 
 pub(crate) fn conflict(text: &str) -> ControlError {
-    Refusal::Conflict.with(text)
+    AdminRejection::Conflict.with(text)
 }
 
 pub(crate) fn precondition(text: &str) -> ControlError {
-    Refusal::Precondition.with(text)
+    AdminRejection::Precondition.with(text)
 }
 
 pub(crate) fn unavailable(text: &str) -> ControlError {
-    ErrorKind::Unavailable.with(text)
+    ControlErrorKind::Unavailable.with(text)
 }
 
 pub(crate) fn internal(text: &str) -> ControlError {
-    ErrorKind::Internal.with(text)
+    ControlErrorKind::Internal.with(text)
 }
 
 pub(crate) fn exists() -> ControlError {
@@ -148,7 +148,7 @@ pub fn shards_moving() -> ControlError {
 }
 
 /// Returns the error for a response that does not match its request.
-pub fn unexpected(answer: &Answer) -> ControlError {
+pub fn unexpected(answer: &AdminResponse) -> ControlError {
     internal(&format!("unexpected answer {answer:?}"))
 }
 
@@ -158,36 +158,42 @@ pub fn missing(topic: &str) -> ControlError {
 }
 
 /// Converts a core's error response about a topic to a [`ControlError`].
-pub fn of_answer(name: &TopicName, subscription: &str, answer: Answer) -> ControlError {
+pub fn from_topic_answer(
+    name: &TopicName,
+    subscription: &str,
+    answer: AdminResponse,
+) -> ControlError {
     match answer {
-        Answer::NoTopic => missing(name.as_str()),
-        Answer::NoSubscription => not_found(&format!(
+        AdminResponse::NoTopic => missing(name.as_str()),
+        AdminResponse::NoSubscription => not_found(&format!(
             "Subscription {subscription} not found for topic {name}"
         )),
-        Answer::Failed(text) => internal(&text),
-        Answer::NotAllowed(text) => not_allowed(&text),
-        Answer::TooLarge(text) => Refusal::TooLarge.with(&text),
-        Answer::Crowded(text) => unavailable(&text),
-        Answer::Conflict(text) => conflict(&text),
-        Answer::Busy { subscription } => conflict(&format!(
+        AdminResponse::Failed(text) => internal(&text),
+        AdminResponse::NotAllowed(text) => not_allowed(&text),
+        AdminResponse::TooLarge(text) => AdminRejection::TooLarge.with(&text),
+        AdminResponse::Crowded(text) => unavailable(&text),
+        AdminResponse::Conflict(text) => conflict(&text),
+        AdminResponse::Busy { subscription } => conflict(&format!(
             "The cursor of subscription {subscription} of topic {name} is being moved; try again"
         )),
         // The double space matches Pulsar's message.
-        Answer::NothingToExpire { subscription } => conflict(&format!(
+        AdminResponse::NothingToExpire { subscription } => conflict(&format!(
             "Expire message by timestamp not issued on topic {name} for subscription {subscription} due to ongoing \
              message expiration not finished or subscription almost catch  up. If it's performed on a partitioned \
              topic operation might succeeded on other partitions, please check stats of individual partition."
         )),
-        Answer::Clients {
+        AdminResponse::Clients {
             producers,
             consumers,
         } => {
             let all = producers + consumers;
             precondition(&match name.domain() {
-                Domain::Persistent => format!(
+                TopicDomain::Persistent => format!(
                     "Topic has {all} clients connected Including {consumers} consumers, {producers} producers, and 0 replicators."
                 ),
-                Domain::NonPersistent => format!("Topic has {all} connected producers/consumers"),
+                TopicDomain::NonPersistent => {
+                    format!("Topic has {all} connected producers/consumers")
+                }
             })
         }
         other => unexpected(&other),

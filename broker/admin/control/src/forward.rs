@@ -2,15 +2,17 @@
 //! while the shard has no owner, and is retried if the shard moves.
 
 use crate::cores::CoreClient;
-use crate::host::{CallError, CallLimits};
-use crate::signal::before;
-use crate::{Control, ErrorKind, Result, error};
+use crate::host::{BrokerCallError, CallLimits};
+use crate::signal::run_until;
+use crate::{ControlErrorKind, ControlPlane, Result, error};
 use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use vela_engine::admin::{Answer, NameRange, Request, ShardInventory, TopicRequest};
-use vela_engine::cluster::{BrokerId, ClusterMap, Peer};
+use vela_engine::admin::{
+    AdminRequest, AdminResponse, ShardInventory, TopicNameRange, TopicRequest,
+};
+use vela_engine::cluster::{BrokerId, ClusterBroker, ClusterMap};
 use vela_engine::message::CoreId;
 use vela_engine::metadata::intent_id;
 use vela_engine::name::TopicName;
@@ -19,33 +21,33 @@ use vela_engine::name::TopicName;
 /// ends the delay early.
 const RETRY_MS: u64 = 50;
 
-/// The variants of [`Request`] that concern one shard.
+/// The variants of [`AdminRequest`] that concern one shard.
 #[derive(Clone, Serialize, Deserialize)]
 pub enum ShardRequest {
-    /// See [`Request::Topic`].
+    /// See [`AdminRequest::Topic`].
     Topic(TopicName, TopicRequest),
-    /// See [`Request::Create`].
+    /// See [`AdminRequest::Create`].
     Create(Vec<TopicName>, Vec<(String, String)>),
-    /// See [`Request::MoveShard`].
+    /// See [`AdminRequest::MoveShard`].
     MoveToCore(u32, CoreId),
 }
 
 impl ShardRequest {
     /// Converts a single-shard request. Any other request is returned unchanged as the error.
-    pub(crate) fn of(request: Request) -> Result<Self, Box<Request>> {
+    pub(crate) fn of(request: AdminRequest) -> Result<Self, Box<AdminRequest>> {
         match request {
-            Request::Topic { name, request } => Ok(Self::Topic(name, request)),
-            Request::Create { names, properties } => Ok(Self::Create(names, properties)),
-            Request::MoveShard { shard, to } => Ok(Self::MoveToCore(shard, to)),
+            AdminRequest::Topic { name, request } => Ok(Self::Topic(name, request)),
+            AdminRequest::Create { names, properties } => Ok(Self::Create(names, properties)),
+            AdminRequest::MoveShard { shard, to } => Ok(Self::MoveToCore(shard, to)),
             other => Err(Box::new(other)),
         }
     }
 
-    fn into_request(self) -> Request {
+    fn into_request(self) -> AdminRequest {
         match self {
-            Self::Topic(name, request) => Request::Topic { name, request },
-            Self::Create(names, properties) => Request::Create { names, properties },
-            Self::MoveToCore(shard, to) => Request::MoveShard { shard, to },
+            Self::Topic(name, request) => AdminRequest::Topic { name, request },
+            Self::Create(names, properties) => AdminRequest::Create { names, properties },
+            Self::MoveToCore(shard, to) => AdminRequest::MoveShard { shard, to },
         }
     }
 
@@ -87,7 +89,7 @@ impl IntentFence {
 
 /// A request to the owner of a shard.
 #[derive(Clone, Serialize, Deserialize)]
-pub struct ShardCall {
+pub struct ForwardedShardRequest {
     /// The request to execute on the shard.
     pub request: ShardRequest,
     /// The stored multi-step operation (intent) that this request is a step of, if any.
@@ -96,13 +98,13 @@ pub struct ShardCall {
 
 /// Retry state of a shard request. Retries continue until a deadline, each using the latest cluster
 /// map.
-struct Attempts<'a> {
+struct ShardRequestRetries<'a> {
     cores: &'a CoreClient,
     map: Arc<ClusterMap>,
     limits: CallLimits,
 }
 
-impl<'a> Attempts<'a> {
+impl<'a> ShardRequestRetries<'a> {
     fn new(cores: &'a CoreClient) -> Self {
         Self {
             cores,
@@ -113,7 +115,7 @@ impl<'a> Attempts<'a> {
 
     fn refuse_stuck(&self, shard: u32) -> Result<()> {
         let refusal = self.cores.routing.stuck_refusal(shard);
-        refusal.map_or(Ok(()), |text| Err(ErrorKind::Stuck.with(&text)))
+        refusal.map_or(Ok(()), |text| Err(ControlErrorKind::Stuck.with(&text)))
     }
 
     /// Waits until the next retry, or fails at the deadline. `why` describes the last attempt's
@@ -127,31 +129,31 @@ impl<'a> Attempts<'a> {
                 "Shard {shard} has not been available for {seconds} s. {why}; see `vela why`"
             )));
         }
-        before(host.sleep(RETRY_MS), host.map_changed(&self.map)).await;
+        run_until(host.sleep(RETRY_MS), host.map_changed(&self.map)).await;
         self.map = host.map().unwrap_or_default();
         Ok(())
     }
 }
 
 /// Returns the live broker that owns a shard, if any.
-pub fn owner(map: &ClusterMap, shard: u32) -> Option<&Peer> {
+pub fn owner(map: &ClusterMap, shard: u32) -> Option<&ClusterBroker> {
     map.peer(map.placement(shard).owner?)
 }
 
 const NO_OWNER: &str = "No broker has taken it over";
 
-fn not_loaded(peer: &Peer) -> String {
+fn not_loaded(peer: &ClusterBroker) -> String {
     format!("Broker {} has not loaded it", peer.name)
 }
 
 /// Returns the broker that serves a topic, or `None` if that is this broker. Waits while the
 /// topic's shard is moving instead of failing, because clients back off longer after each failure.
-pub async fn locate(control: &Control, topic: &TopicName) -> Result<Option<Peer>> {
+pub async fn locate(control: &ControlPlane, topic: &TopicName) -> Result<Option<ClusterBroker>> {
     if control.host.map().is_none() {
         return Ok(None);
     }
     let shard = topic.shard(control.cores.routing.shards());
-    let mut attempts = Attempts::new(&control.cores);
+    let mut attempts = ShardRequestRetries::new(&control.cores);
     loop {
         attempts.refuse_stuck(shard)?;
         let map = Arc::clone(&attempts.map);
@@ -165,14 +167,14 @@ pub async fn locate(control: &Control, topic: &TopicName) -> Result<Option<Peer>
 }
 
 /// Sends a request to the shard's owner and returns the response, which is never
-/// [`Answer::NotOwner`].
-pub(crate) async fn ask(cores: &CoreClient, request: ShardRequest) -> Result<Answer> {
+/// [`AdminResponse::NotOwner`].
+pub(crate) async fn ask(cores: &CoreClient, request: ShardRequest) -> Result<AdminResponse> {
     let (shard, only_reads) = (request.shard(cores.routing.shards()), request.only_reads());
-    let call = ShardCall {
+    let call = ForwardedShardRequest {
         request,
         fence: cores.fence.clone(),
     };
-    let mut attempts = Attempts::new(cores);
+    let mut attempts = ShardRequestRetries::new(cores);
     loop {
         let (map, limits) = (Arc::clone(&attempts.map), attempts.limits);
         let Some(owner) = owner(&map, shard) else {
@@ -184,48 +186,54 @@ pub(crate) async fn ask(cores: &CoreClient, request: ShardRequest) -> Result<Ans
             false => cores.host.call_shard(owner.id, &call, limits).await,
         };
         let why = match outcome {
-            Ok(Answer::NotOwner)
+            Ok(AdminResponse::NotOwner)
                 if let Some(fence) = &call.fence
                     && fence.current_id(cores).await?.is_none() =>
             {
-                return Err(ErrorKind::OutcomeUnknown.with("Another broker has completed the call"));
+                return Err(
+                    ControlErrorKind::OutcomeUnknown.with("Another broker has completed the call")
+                );
             }
-            Ok(Answer::NotOwner) => not_loaded(owner),
+            Ok(AdminResponse::NotOwner) => not_loaded(owner),
             Ok(answer) => return Ok(answer),
-            Err(CallError::NotSent(why)) => why,
-            Err(CallError::Lost(why)) if only_reads => why,
-            Err(CallError::Lost(why)) => {
+            Err(BrokerCallError::NotSent(why)) => why,
+            Err(BrokerCallError::Lost(why)) if only_reads => why,
+            Err(BrokerCallError::Lost(why)) => {
                 let text = format!("{why}; whether a change was made is not known");
-                return Err(ErrorKind::OutcomeUnknown.with(&text));
+                return Err(ControlErrorKind::OutcomeUnknown.with(&text));
             }
-            Err(CallError::Answered(error))
-                if only_reads && error.kind() == ErrorKind::Unavailable =>
+            Err(BrokerCallError::Answered(error))
+                if only_reads && error.kind() == ControlErrorKind::Unavailable =>
             {
                 error.to_string()
             }
-            Err(CallError::Answered(error)) => return Err(error),
+            Err(BrokerCallError::Answered(error)) => return Err(error),
         };
         attempts.pause(shard, &why).await?;
     }
 }
 
-async fn ask_here(cores: &CoreClient, call: ShardCall, limits: CallLimits) -> Result<Answer> {
+async fn ask_here(
+    cores: &CoreClient,
+    call: ForwardedShardRequest,
+    limits: CallLimits,
+) -> Result<AdminResponse> {
     let shard = call.request.shard(cores.routing.shards());
     let mut request = call.request.into_request();
     if let Some(fence) = call.fence {
         let Some(intent) = fence.current_id(cores).await? else {
-            return Ok(Answer::NotOwner);
+            return Ok(AdminResponse::NotOwner);
         };
         // The core checks the intent again, because this thread may stall. Cores do not know key
         // versions, so the intent is identified by id.
-        request = Request::Fenced {
+        request = AdminRequest::Fenced {
             intent,
             request: Box::new(request),
         };
     }
     // A request that waited in a core for its shard to load would block requests for other shards.
     if !cores.routing.is_here(shard) {
-        return Ok(Answer::NotOwner);
+        return Ok(AdminResponse::NotOwner);
     }
     cores
         .host
@@ -234,17 +242,17 @@ async fn ask_here(cores: &CoreClient, call: ShardCall, limits: CallLimits) -> Re
 }
 
 /// Handles a shard request forwarded by another broker.
-pub async fn answer(cores: &CoreClient, call: ShardCall) -> Result<Answer> {
+pub async fn answer(cores: &CoreClient, call: ForwardedShardRequest) -> Result<AdminResponse> {
     ask_here(cores, call, cores.limits()).await
 }
 
 /// A request to list the topics of a namespace in the given shards.
 #[derive(Clone, Serialize, Deserialize)]
-pub struct InventoryCall {
+pub struct ListShardTopicsRequest {
     shards: Vec<u32>,
     namespace: Option<String>,
     /// The range of names to list. Brokers of earlier versions neither send nor honor this field.
-    range: Option<NameRange>,
+    range: Option<TopicNameRange>,
 }
 
 /// Returns the topic listing of every shard in the cluster exactly once, as reported by the shard's
@@ -253,10 +261,10 @@ pub(crate) async fn inventory(
     cores: &CoreClient,
 
     namespace: &str,
-    range: &NameRange,
+    range: &TopicNameRange,
 ) -> Result<Vec<ShardInventory>> {
     let mut missing: BTreeSet<u32> = (0..cores.routing.shards()).collect();
-    let (mut attempts, mut whole) = (Attempts::new(cores), Vec::new());
+    let (mut attempts, mut whole) = (ShardRequestRetries::new(cores), Vec::new());
     loop {
         let (map, limits) = (Arc::clone(&attempts.map), attempts.limits);
         let mut by_owner: BTreeMap<BrokerId, Vec<u32>> = BTreeMap::new();
@@ -268,7 +276,7 @@ pub(crate) async fn inventory(
         let me = map.me;
         let asked = by_owner.into_iter().map(|(id, shards)| async move {
             let (namespace, range) = (Some(namespace.to_owned()), Some(range.clone()));
-            let wanted = InventoryCall {
+            let wanted = ListShardTopicsRequest {
                 shards,
                 namespace,
                 range,
@@ -307,25 +315,25 @@ pub(crate) async fn inventory(
 /// known to contain no topics of the namespace.
 pub async fn own_inventory(
     cores: &CoreClient,
-    InventoryCall {
+    ListShardTopicsRequest {
         shards,
         namespace,
         range,
-    }: InventoryCall,
+    }: ListShardTopicsRequest,
 ) -> Result<Vec<ShardInventory>> {
     let limits = cores.limits();
     let asked = cores.ids().map(|core| {
         let (shards, namespace) = (shards.clone(), namespace.clone());
         let request = match range.clone() {
-            Some(range) => Request::InventoryPage { shards, range },
-            None => Request::Inventory { shards, namespace },
+            Some(range) => AdminRequest::InventoryPage { shards, range },
+            None => AdminRequest::Inventory { shards, namespace },
         };
         cores.host.ask_core(core, request, limits)
     });
     let mut all = Vec::new();
     for answer in join_all(asked).await {
         match answer? {
-            Answer::Inventory(more) => all.extend(more),
+            AdminResponse::Inventory(more) => all.extend(more),
             other => return Err(error::unexpected(&other)),
         }
     }
@@ -335,7 +343,7 @@ pub async fn own_inventory(
         let end = cores
             .host
             .sleep(limits.deadline_ms.saturating_sub(cores.host.now_ms()));
-        let empty = before(end, cores.host.stuck_without(namespace)).await;
+        let empty = run_until(end, cores.host.stuck_without(namespace)).await;
         // Without a response, the unloadable shards stay missing from the result, which makes the
         // listing fail.
         for shard in empty.into_iter().flatten().flatten() {

@@ -1,25 +1,25 @@
 //! Traits through which the control plane accesses time, metadata, cores and other brokers. All
 //! times are in milliseconds.
 
-use crate::forward::{InventoryCall, ShardCall};
-use crate::jobs::JobReport;
+use crate::forward::{ForwardedShardRequest, ListShardTopicsRequest};
+use crate::jobs::BackgroundJobReport;
 use crate::migration::MigrationPlan;
-use crate::{Control, ControlError, ErrorKind, Result};
+use crate::{ControlError, ControlErrorKind, ControlPlane, Result};
 use async_trait::async_trait;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use std::sync::Arc;
 use vela_base::format::Format;
 use vela_config::Settings;
-use vela_engine::admin::{Answer, Request, ShardInventory};
+use vela_engine::admin::{AdminRequest, AdminResponse, ShardInventory};
 use vela_engine::cluster::{BrokerId, ClusterMap};
 use vela_engine::message::CoreId;
 use vela_engine::name::TopicName;
 use vela_limiter::Owner;
-use vela_metadata::Document;
+use vela_metadata::JsonDocument;
 
 /// An opaque guard that holds a lock or another resource until it is dropped.
-pub type Guard = Box<dyn Send + Sync>;
+pub type OpaqueLockGuard = Box<dyn Send + Sync>;
 
 /// A memory reservation, charged to the broker's memory account until it is dropped.
 pub trait MemoryLease: Send + Sync {
@@ -31,7 +31,7 @@ pub trait MemoryLease: Send + Sync {
 
 /// A metadata store value with its version. Version 0 stands for a key that does not exist.
 #[derive(Clone, Debug)]
-pub struct Versioned {
+pub struct VersionedBytes {
     /// The stored bytes.
     pub value: Bytes,
     /// The key's version, which changes with each write.
@@ -42,10 +42,14 @@ pub struct Versioned {
 #[async_trait]
 pub trait MetadataStore {
     /// Returns the value of a key, if it exists.
-    async fn get(&self, key: String) -> Result<Option<Versioned>>;
+    async fn get(&self, key: String) -> Result<Option<VersionedBytes>>;
     /// Lists the keys that start with `prefix`, in order. The values may be empty unless
     /// `with_values` is set.
-    async fn list(&self, prefix: String, with_values: bool) -> Result<Vec<(String, Versioned)>>;
+    async fn list(
+        &self,
+        prefix: String,
+        with_values: bool,
+    ) -> Result<Vec<(String, VersionedBytes)>>;
     /// Writes a key, and returns the new version once every core has applied the change. Returns
     /// `None` if the key does not have the `expected` version.
     async fn put(&self, key: String, value: Bytes, expected: Option<u64>) -> Result<Option<u64>>;
@@ -54,14 +58,14 @@ pub trait MetadataStore {
     async fn delete(&self, key: String) -> Result<bool>;
     /// Acquires the lock that serializes metadata changes. Later reads see all writes of earlier
     /// lock holders. In a cluster the lock may expire early, and the holder's writes then fail.
-    async fn lock(&self) -> Result<Guard>;
+    async fn lock(&self) -> Result<OpaqueLockGuard>;
     /// Upgrades the storage format version.
     async fn upgrade(&self) -> Result<(), String>;
 }
 
 /// The failure of a call to another broker. Each message is a sentence that names that broker.
 #[derive(Debug, thiserror::Error)]
-pub enum CallError {
+pub enum BrokerCallError {
     /// The other broker did not receive the call.
     #[error("{0}")]
     NotSent(String),
@@ -73,12 +77,12 @@ pub enum CallError {
     Answered(ControlError),
 }
 
-impl From<CallError> for ControlError {
-    fn from(error: CallError) -> Self {
+impl From<BrokerCallError> for ControlError {
+    fn from(error: BrokerCallError) -> Self {
         match error {
-            CallError::NotSent(text) => ErrorKind::Unavailable.with(&text),
-            CallError::Lost(text) => ErrorKind::OutcomeUnknown.with(&text),
-            CallError::Answered(error) => error,
+            BrokerCallError::NotSent(text) => ControlErrorKind::Unavailable.with(&text),
+            BrokerCallError::Lost(text) => ControlErrorKind::OutcomeUnknown.with(&text),
+            BrokerCallError::Answered(error) => error,
         }
     }
 }
@@ -89,44 +93,49 @@ impl From<CallError> for ControlError {
 pub struct CallLimits {
     /// The owner that is charged for the request: a tenant, or the broker itself.
     pub owner: Owner,
-    /// The deadline, on the monotonic clock of [`Host::now_ms`].
+    /// The deadline, on the monotonic clock of [`ControlPlaneHost::now_ms`].
     pub deadline_ms: u64,
 }
 
 /// Transport for requests to this broker's cores and to other brokers. Each method makes one
 /// attempt, without retries.
 #[async_trait]
-pub trait ShardLinks {
+pub trait ShardRequestTransport {
     /// Returns the cluster map (the brokers and their shards), or `None` on a single broker.
     fn map(&self) -> Option<Arc<ClusterMap>>;
     /// Waits until the cluster map differs from `from`.
     async fn map_changed(&self, from: &Arc<ClusterMap>);
     /// Sends a request to a core and returns the response.
-    async fn ask_core(&self, core: CoreId, request: Request, limits: CallLimits) -> Result<Answer>;
+    async fn ask_core(
+        &self,
+        core: CoreId,
+        request: AdminRequest,
+        limits: CallLimits,
+    ) -> Result<AdminResponse>;
     /// Sends a request to a core without a deadline or resource limits. Returns `None` if the core
     /// has stopped.
-    async fn tell_core(&self, core: CoreId, request: Request) -> Option<Answer>;
+    async fn tell_core(&self, core: CoreId, request: AdminRequest) -> Option<AdminResponse>;
     /// Asks broker `to` to run [`answer`](crate::forward::answer).
     async fn call_shard(
         &self,
         to: BrokerId,
-        call: &ShardCall,
+        call: &ForwardedShardRequest,
         limits: CallLimits,
-    ) -> Result<Answer, CallError>;
+    ) -> Result<AdminResponse, BrokerCallError>;
     /// Asks broker `to` to run [`own_inventory`](crate::forward::own_inventory).
     async fn call_inventory(
         &self,
         to: BrokerId,
-        wanted: &InventoryCall,
+        wanted: &ListShardTopicsRequest,
         limits: CallLimits,
-    ) -> Result<Vec<ShardInventory>, CallError>;
+    ) -> Result<Vec<ShardInventory>, BrokerCallError>;
     /// Asks broker `to` to run [`own_tallies`](crate::engine_calls::own_tallies).
     async fn call_tallies(
         &self,
         to: BrokerId,
         namespaces: &[String],
         limits: CallLimits,
-    ) -> Result<Vec<(u32, u32)>, CallError>;
+    ) -> Result<Vec<(u32, u32)>, BrokerCallError>;
     /// Returns the shards that this broker cannot load, but that are known to contain no topics of
     /// `namespace`.
     async fn stuck_without(&self, namespace: String) -> Result<Vec<u32>, String>;
@@ -135,12 +144,12 @@ pub trait ShardLinks {
 /// Access to remote clusters, which may run Apache Pulsar, through their admin API or through
 /// replication.
 #[async_trait]
-pub trait OtherClusters {
+pub trait RemoteClusterAccess {
     /// Returns a topic's partition count on a remote cluster, or `None` if the topic does not exist
     /// there.
     async fn partitions(
         &self,
-        control: &Control,
+        control: &ControlPlane,
         cluster: &str,
         topic: &TopicName,
     ) -> Result<Option<u32>>;
@@ -148,7 +157,7 @@ pub trait OtherClusters {
     /// `None` if the namespace is missing or has no such id.
     async fn incarnation(
         &self,
-        control: &Control,
+        control: &ControlPlane,
         cluster: &str,
         namespace: &str,
     ) -> Result<Option<u64>>;
@@ -157,7 +166,7 @@ pub trait OtherClusters {
     /// topic.
     async fn make_topic(
         &self,
-        control: &Control,
+        control: &ControlPlane,
         cluster: &str,
         topic: &TopicName,
         partitions: u32,
@@ -166,31 +175,38 @@ pub trait OtherClusters {
     /// migration.
     async fn copy_namespace(
         &self,
-        control: &Control,
+        control: &ControlPlane,
         plan: &MigrationPlan,
         name: &str,
-        policies: &Document,
+        policies: &JsonDocument,
     ) -> Result<()>;
     /// Creates the namespace's topics and subscriptions on the target cluster of a migration.
-    async fn copy_topics(&self, control: &Control, plan: &MigrationPlan, name: &str) -> Result<()>;
+    async fn copy_topics(
+        &self,
+        control: &ControlPlane,
+        plan: &MigrationPlan,
+        name: &str,
+    ) -> Result<()>;
     /// Opens a producer with an Avro schema on a topic of the local cluster.
     async fn open_events(
         &self,
         topic: &TopicName,
         schema: &'static [u8],
-    ) -> Result<Box<dyn EventProducer>>;
+    ) -> Result<Box<dyn PolicyEventProducer>>;
 }
 
 /// A producer of topic policy events, which are replicated to other clusters.
 #[async_trait]
-pub trait EventProducer: Send + Sync {
+pub trait PolicyEventProducer: Send + Sync {
     /// Publishes an event and waits until it is stored.
     async fn send(&self, key: String, payload: Bytes, event_ms: u64) -> Result<()>;
 }
 
 /// The environment in which the control plane runs: clocks, tasks, settings and memory.
 #[async_trait]
-pub trait Host: MetadataStore + ShardLinks + OtherClusters + Send + Sync {
+pub trait ControlPlaneHost:
+    MetadataStore + ShardRequestTransport + RemoteClusterAccess + Send + Sync
+{
     /// Returns the monotonic time in milliseconds.
     fn now_ms(&self) -> u64;
     /// Returns milliseconds since the Unix epoch. Correctness must not depend on this clock.
@@ -210,7 +226,7 @@ pub trait Host: MetadataStore + ShardLinks + OtherClusters + Send + Sync {
     async fn lease(&self, owner: Owner, bytes: u64) -> Box<dyn MemoryLease>;
     /// Waits for a permit to collect a topic list for a core. The number of concurrent collections
     /// is limited.
-    async fn list_place(&self, owner: Owner) -> Guard;
+    async fn list_place(&self, owner: Owner) -> OpaqueLockGuard;
     /// Records a background job's latest results for diagnostics.
-    fn report(&self, report: JobReport);
+    fn report(&self, report: BackgroundJobReport);
 }

@@ -3,24 +3,24 @@
 //! their cores; this task deletes the topic's metadata, policies and schema.
 
 use crate::cores::CoreClient;
-use crate::deletion::{TopicDeletion, When};
+use crate::deletion::{DeletionCondition, TopicDeletion};
 use crate::geo::lists;
-use crate::intents::{Intent, Scope, Turn};
+use crate::intents::{AdminOperationIntent, AdminOperationScope, ScopedMetadataLock};
 use crate::partitioned::partition_names;
-use crate::{Control, Result, error, scalable};
+use crate::{ControlPlane, Result, error, scalable};
 use std::collections::BTreeMap;
 use std::time::Duration;
-use vela_engine::admin::{Answer, TopicRequest};
+use vela_engine::admin::{AdminResponse, TopicRequest};
 use vela_engine::metadata::PartitionedTopic;
-use vela_engine::name::{Domain, TopicName};
+use vela_engine::name::{TopicDomain, TopicName};
 use vela_metadata::Table;
 
 /// The partitioned topics that had no partitions at the last scan, each with its metadata version.
-type Idle = BTreeMap<String, u64>;
+type EmptyPartitionedTopics = BTreeMap<String, u64>;
 
 /// Periodically deletes partitioned topics that have no partitions left, until the broker stops.
-pub(crate) async fn watch(control: Control) {
-    let mut idle = Idle::new();
+pub(crate) async fn watch(control: ControlPlane) {
+    let mut idle = EmptyPartitionedTopics::new();
     loop {
         let every = control
             .settings()
@@ -41,7 +41,7 @@ pub(crate) async fn watch(control: Control) {
     }
 }
 
-async fn scan(control: &Control, idle: &mut Idle) -> Result<()> {
+async fn scan(control: &ControlPlane, idle: &mut EmptyPartitionedTopics) -> Result<()> {
     let before = std::mem::take(idle);
     for (key, stored) in control
         .store
@@ -55,7 +55,7 @@ async fn scan(control: &Control, idle: &mut Idle) -> Result<()> {
         let Some(topic) = PartitionedTopic::read(&stored.value) else {
             continue;
         };
-        if name.domain() != Domain::Persistent
+        if name.domain() != TopicDomain::Persistent
             || topic.unfinished
             || scalable::is_taken(control, &name).await?
             || has_partitions(&control.cores, &name, topic.count).await?
@@ -67,7 +67,7 @@ async fn scan(control: &Control, idle: &mut Idle) -> Result<()> {
             idle.insert(name.to_string(), stored.version);
             continue;
         }
-        let turn = Turn::take(control, Scope::topic(&name)).await?;
+        let turn = ScopedMetadataLock::take(control, AdminOperationScope::topic(&name)).await?;
         if control
             .store
             .partitions(&name)
@@ -80,9 +80,9 @@ async fn scan(control: &Control, idle: &mut Idle) -> Result<()> {
         let deletion = TopicDeletion {
             topic: name,
             partitions: Some(topic.count),
-            when: When::NoPartitions,
+            when: DeletionCondition::NoPartitions,
         };
-        error::unless_refused(turn.run(Intent::DeleteTopic(deletion)).await)?;
+        error::ignore_rejection(turn.run(AdminOperationIntent::DeleteTopic(deletion)).await)?;
     }
     Ok(())
 }
@@ -90,6 +90,6 @@ async fn scan(control: &Control, idle: &mut Idle) -> Result<()> {
 async fn has_partitions(cores: &CoreClient, name: &TopicName, count: u32) -> Result<bool> {
     let names = partition_names(name, count);
     let answers = cores.ask_topics(&names, || TopicRequest::Clients).await?;
-    let exists = |(_, answer): &(_, Answer)| !matches!(answer, Answer::NoTopic);
+    let exists = |(_, answer): &(_, AdminResponse)| !matches!(answer, AdminResponse::NoTopic);
     Ok(answers.iter().any(exists))
 }

@@ -1,25 +1,27 @@
 //! The control plane's background jobs.
 
-use crate::geo::{self, Unconfirmed};
-use crate::{Control, engine_calls, inactive_partitioned, intents, migration, packages, scalable};
+use crate::geo::{self, UnconfirmedClusterLists};
+use crate::{
+    ControlPlane, engine_calls, inactive_partitioned, intents, migration, packages, scalable,
+};
 use futures_util::future::BoxFuture;
 use std::collections::BTreeMap;
 
 /// The results of a background job's latest run, kept for diagnostics.
-pub enum JobReport {
+pub enum BackgroundJobReport {
     /// The error of each scalable topic that could not be checked, by topic path.
     Unscaled(BTreeMap<String, String>),
     /// The replication cluster lists that are stored but inactive.
-    Unconfirmed(Unconfirmed),
+    Unconfirmed(UnconfirmedClusterLists),
     /// The namespaces that could not exchange their global policies.
-    Exchange(Failures),
+    Exchange(NamespaceFailures),
     /// The namespaces that could not be migrated.
-    Migration(Failures),
+    Migration(NamespaceFailures),
 }
 
 /// Summary of the namespaces that failed in one run of a background job.
 #[derive(Clone, Default)]
-pub struct Failures {
+pub struct NamespaceFailures {
     /// Number of failed namespaces.
     pub count: usize,
     /// The alphabetically first failed namespace, with its error. The other failures are only
@@ -27,7 +29,7 @@ pub struct Failures {
     pub first: Option<(String, String)>,
 }
 
-impl Failures {
+impl NamespaceFailures {
     pub(crate) fn add(&mut self, namespace: &str, error: String) {
         self.count += 1;
         let failure = (namespace.to_owned(), error);
@@ -38,7 +40,7 @@ impl Failures {
 /// Starts all background jobs. Before each run, a job checks whether this broker is the leader, and
 /// no job keeps state that a new leader would need. Each job is a separate task, so that an
 /// unavailable remote cluster does not delay a segment split.
-pub fn start(control: &Control) {
+pub fn start(control: &ControlPlane) {
     engine_calls::serve_cores(control);
     let jobs: [BoxFuture<'static, ()>; 7] = [
         Box::pin(intents::watch(control.clone())),

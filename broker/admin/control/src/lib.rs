@@ -1,6 +1,6 @@
 //! The control plane: admin operations that modify state, the leader's background jobs, and the
 //! forwarding of requests to shard owners. The crate does no IO and reads no clock itself. The HTTP
-//! thread and the simulator each run it by implementing [`Host`].
+//! thread and the simulator each run it by implementing [`ControlPlaneHost`].
 //!
 //! This crate is internal: any release may change its API.
 
@@ -37,6 +37,6 @@ pub mod tenants;
 pub mod topic_list;
 pub mod topics;
 
-pub use self::control::Control;
-pub use self::error::{ControlError, ErrorKind, Refusal, Result};
-pub use self::host::Host;
+pub use self::control::ControlPlane;
+pub use self::error::{AdminRejection, ControlError, ControlErrorKind, Result};
+pub use self::host::ControlPlaneHost;

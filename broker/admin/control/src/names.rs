@@ -1,59 +1,59 @@
 //! Resolves a topic name to its kind. The shard that owns a name ensures that the name has only one
 //! kind.
 
-use crate::partitioned::Partitions;
-use crate::{Control, ErrorKind, Result, error, scalable};
-use vela_engine::admin::{Answer, Definition, TopicRequest};
+use crate::partitioned::StoredPartitionedTopic;
+use crate::{ControlErrorKind, ControlPlane, Result, error, scalable};
+use vela_engine::admin::{AdminResponse, TopicDefinition, TopicRequest};
 use vela_engine::name::TopicName;
 
 /// The kind of topic that a name refers to.
 #[derive(Debug)]
-pub enum NameKind {
+pub enum TopicNameKind {
     /// No topic has this name.
     Absent,
     /// A non-partitioned topic, or a single partition.
     Plain,
     /// A partitioned topic.
-    Partitioned(Partitions),
+    Partitioned(StoredPartitionedTopic),
     /// A scalable topic, or a partition of the topic that it was migrated from.
     Scalable,
 }
 
 /// Returns the kind of topic that `name` currently refers to.
-pub async fn resolve(control: &Control, name: &TopicName) -> Result<NameKind> {
+pub async fn resolve(control: &ControlPlane, name: &TopicName) -> Result<TopicNameKind> {
     Ok(if scalable::is_taken(control, name).await? {
-        NameKind::Scalable
+        TopicNameKind::Scalable
     } else if let Some(partitions) = control.store.partitions(name).await? {
-        NameKind::Partitioned(partitions)
+        TopicNameKind::Partitioned(partitions)
     } else if control.cores.exists(name).await? {
-        NameKind::Plain
+        TopicNameKind::Plain
     } else {
-        NameKind::Absent
+        TopicNameKind::Absent
     })
 }
 
 /// Registers an unused name as a partitioned or scalable topic. Returns false if a client took the
 /// name first.
 pub(crate) async fn define(
-    control: &Control,
+    control: &ControlPlane,
     name: &TopicName,
-    definition: Definition,
+    definition: TopicDefinition,
 ) -> Result<bool> {
     let (key, value) = definition.entry(name);
     control.store.admit(&key, &value).await?;
     match ask_owner(control, name, &definition).await? {
-        Answer::Done => Ok(true),
-        Answer::Exists => Ok(false),
-        other => Err(error::of_answer(name, "", other)),
+        AdminResponse::Done => Ok(true),
+        AdminResponse::Exists => Ok(false),
+        other => Err(error::from_topic_answer(name, "", other)),
     }
 }
 
 /// Sends a topic definition to the shard that owns `name`, and returns the shard's response.
 pub(crate) async fn ask_owner(
-    control: &Control,
+    control: &ControlPlane,
     name: &TopicName,
-    definition: &Definition,
-) -> Result<Answer> {
+    definition: &TopicDefinition,
+) -> Result<AdminResponse> {
     match control
         .cores
         .ask(name, TopicRequest::Define(definition.clone()))
@@ -61,15 +61,15 @@ pub(crate) async fn ask_owner(
     {
         // The shard's broker runs an earlier version that cannot reserve names, so write the
         // definition directly.
-        Err(error) if error.kind() == ErrorKind::Incompatible => {
+        Err(error) if error.kind() == ControlErrorKind::Incompatible => {
             let (key, value) = definition.entry(name);
-            let is_stored = matches!(resolve(control, name).await?, NameKind::Absent)
+            let is_stored = matches!(resolve(control, name).await?, TopicNameKind::Absent)
                 && control.store.namespace(name.namespace()).await?.is_some()
                 && control.host.put(key, value, Some(0)).await?.is_some();
             Ok(if is_stored {
-                Answer::Done
+                AdminResponse::Done
             } else {
-                Answer::Exists
+                AdminResponse::Exists
             })
         }
         outcome => outcome,

@@ -1,22 +1,22 @@
 //! Creating and deleting namespaces.
 
-use crate::audit::Actor;
+use crate::audit::AdminCaller;
 use crate::bundles::set_bundles;
 use crate::deletion::check_namespace;
 use crate::geo::{events, lists};
-use crate::intents::{Intent, Scope, Turn};
+use crate::intents::{AdminOperationIntent, AdminOperationScope, ScopedMetadataLock};
 use crate::permissions::{self, change_topic_permissions};
-use crate::{Control, Result, error, policies};
+use crate::{ControlPlane, Result, error, policies};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use vela_engine::authorization::permissions::AUTH_POLICIES;
 use vela_engine::metadata::cluster_list::OF_NAMESPACE;
 use vela_engine::name::TopicName;
-use vela_metadata::policy::{AutoCreation, namespace};
-use vela_metadata::{Document, Table};
+use vela_metadata::policy::{TopicAutoCreation, namespace};
+use vela_metadata::{JsonDocument, Table};
 
 /// Returns the auto-creation policy that applies to `topic` if it does not exist.
-pub async fn auto_creation(control: &Control, topic: &TopicName) -> Result<AutoCreation> {
+pub async fn auto_creation(control: &ControlPlane, topic: &TopicName) -> Result<TopicAutoCreation> {
     let stored = control.store.namespace_of(topic).await?;
     let settings = control.settings();
     let most = u32::try_from(settings.max_num_partitions_per_partitioned_topic).unwrap_or(0);
@@ -26,14 +26,14 @@ pub async fn auto_creation(control: &Control, topic: &TopicName) -> Result<AutoC
 
 /// Creates `tenant/namespace` with already parsed policies and a list of replication clusters.
 pub async fn create(
-    control: &Control,
-    actor: Actor,
+    control: &ControlPlane,
+    actor: AdminCaller,
     name: &str,
-    mut stored: Document,
+    mut stored: JsonDocument,
     clusters: &[String],
 ) -> Result<()> {
     let (tenant, _) = name.split_once('/').unwrap_or_default();
-    let turn = Turn::take(control, Scope::named(name)).await?;
+    let turn = ScopedMetadataLock::take(control, AdminOperationScope::named(name)).await?;
     let Some(owner) = control.store.tenant(tenant).await? else {
         return Err(error::not_found("Tenant does not exist"));
     };
@@ -71,7 +71,7 @@ pub async fn create(
         actor,
     };
     if !call.of_topics.is_empty() {
-        return turn.run(Intent::CreateNamespace(call)).await;
+        return turn.run(AdminOperationIntent::CreateNamespace(call)).await;
     }
     call.carry_out(control).await
 }
@@ -80,16 +80,16 @@ pub async fn create(
 #[derive(Serialize, Deserialize)]
 pub(crate) struct NewNamespace {
     name: String,
-    policies: Document,
+    policies: JsonDocument,
     /// Permissions (actions by role) of the namespace's topics. Each topic's permissions are stored
     /// under a separate key.
-    of_topics: Vec<(TopicName, Document)>,
+    of_topics: Vec<(TopicName, JsonDocument)>,
     #[serde(skip)]
-    actor: Actor,
+    actor: AdminCaller,
 }
 
 impl NewNamespace {
-    pub(crate) async fn carry_out(&self, control: &Control) -> Result<()> {
+    pub(crate) async fn carry_out(&self, control: &ControlPlane) -> Result<()> {
         let (name, actor) = (&self.name, &self.actor);
         let (key, text) = (Table::Namespace.key(name), json!(self.policies).to_string());
         // The write fails only if an earlier attempt already stored the namespace.
@@ -107,13 +107,13 @@ impl NewNamespace {
             );
             events::expect_first(control, name).await?;
             let auth = self.policies.get(AUTH_POLICIES).and_then(Value::as_object);
-            let none = Document::new();
+            let none = JsonDocument::new();
             for (part, granted) in auth.into_iter().flatten() {
                 actor.log_changes(part, name, &none, granted.as_object().unwrap_or(&none));
             }
         }
         for (topic, given) in &self.of_topics {
-            let change = |by_role: &mut Document| by_role.clone_from(given);
+            let change = |by_role: &mut JsonDocument| by_role.clone_from(given);
             change_topic_permissions(&control.store, actor, topic, change).await?;
         }
         Ok(())
@@ -121,14 +121,14 @@ impl NewNamespace {
 }
 
 /// Deletes `tenant/namespace`. With `force`, also deletes its topics.
-pub async fn delete(control: &Control, full: String, force: bool) -> Result<()> {
+pub async fn delete(control: &ControlPlane, full: String, force: bool) -> Result<()> {
     if force && !control.settings().force_delete_namespace_allowed {
         return Err(error::not_allowed(
             "Broker doesn't allow forced deletion of namespaces",
         ));
     }
 
-    let turn = Turn::for_deletion(control, Scope::named(&full)).await?;
+    let turn = ScopedMetadataLock::for_deletion(control, AdminOperationScope::named(&full)).await?;
     let Some(stored) = control.store.document(Table::Namespace.key(&full)).await? else {
         return Err(error::not_found(&format!(
             "Namespace {full} does not exist."
@@ -142,6 +142,6 @@ pub async fn delete(control: &Control, full: String, force: bool) -> Result<()> 
         )));
     }
     check_namespace(control, &full, force).await?;
-    turn.run(Intent::DeleteNamespace { name: full, force })
+    turn.run(AdminOperationIntent::DeleteNamespace { name: full, force })
         .await
 }

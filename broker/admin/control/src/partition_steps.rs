@@ -2,16 +2,16 @@
 //! an intent), so that it can be resumed after a crash.
 
 use crate::cores::CoreClient;
-use crate::intents::{Intent, Scope, Turn};
+use crate::intents::{AdminOperationIntent, AdminOperationScope, ScopedMetadataLock};
 use crate::partitioned::partition_names;
 use crate::subscriptions::cursor_at;
-use crate::{Control, Result, error, names};
+use crate::{ControlPlane, Result, error, names};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
-use vela_engine::admin::{Answer, Definition, SubscriptionRequest, TopicRequest};
+use vela_engine::admin::{AdminResponse, SubscriptionRequest, TopicDefinition, TopicRequest};
 use vela_engine::cost;
 use vela_engine::metadata::{ClosedTopic, PartitionedTopic};
-use vela_engine::name::{Domain, TopicName};
+use vela_engine::name::{TopicDomain, TopicName};
 use vela_limiter::{Kind, Owner};
 use vela_log::Position;
 use vela_metadata::Table;
@@ -19,7 +19,7 @@ use vela_metadata::Table;
 /// The stored operation that sets a topic's partition count and copies the first partition's
 /// subscriptions to all other partitions.
 #[derive(Serialize, Deserialize)]
-pub(crate) struct Partitioning {
+pub(crate) struct PartitionCountChange {
     topic: TopicName,
     /// The previous partition count, or 0 for a new topic.
     before: u32,
@@ -31,7 +31,7 @@ pub(crate) struct Partitioning {
     existed: BTreeSet<i32>,
 }
 
-impl Partitioning {
+impl PartitionCountChange {
     pub(crate) fn create(topic: &TopicName, wanted: PartitionedTopic) -> Self {
         Self {
             properties: wanted.properties,
@@ -49,10 +49,14 @@ impl Partitioning {
         }
     }
 
-    pub(crate) async fn run(mut self, control: &Control, turn: Turn) -> Result<()> {
+    pub(crate) async fn run(
+        mut self,
+        control: &ControlPlane,
+        turn: ScopedMetadataLock,
+    ) -> Result<()> {
         // Non-persistent partitions are created by their first client, so storing the count is the
         // only step.
-        if self.topic.domain() == Domain::NonPersistent {
+        if self.topic.domain() == TopicDomain::NonPersistent {
             self.store_count(control).await?;
             return Ok(());
         }
@@ -66,24 +70,24 @@ impl Partitioning {
             let request = || TopicRequest::Clients;
             for (name, answer) in control.cores.ask_topics(&names, request).await? {
                 match answer {
-                    Answer::NoTopic => continue,
-                    Answer::Clients { .. } => self.existed.insert(name.partition()),
-                    other => return Err(error::of_answer(name, "", other)),
+                    AdminResponse::NoTopic => continue,
+                    AdminResponse::Clients { .. } => self.existed.insert(name.partition()),
+                    other => return Err(error::from_topic_answer(name, "", other)),
                 };
             }
         }
         self.admit(control).await?;
-        turn.run(Intent::Partition(self)).await
+        turn.run(AdminOperationIntent::Partition(self)).await
     }
 
     /// Fails unless there is enough memory for all new partitions and for the subscriptions that
     /// existing partitions lack.
-    async fn admit(&self, control: &Control) -> Result<()> {
+    async fn admit(&self, control: &ControlPlane) -> Result<()> {
         let (mut wanted, mut each) = (0, 0);
         let names = partition_names(&self.topic, self.before);
         let request = TopicRequest::Stats { oldest: false };
         if let Some(first) = names.first()
-            && let Answer::Stats(stats) = control.cores.ask(first, request).await?
+            && let AdminResponse::Stats(stats) = control.cores.ask(first, request).await?
         {
             for (name, stats) in stats.subscriptions.iter().filter(|(_, it)| it.durable) {
                 wanted += 1;
@@ -94,7 +98,8 @@ impl Partitioning {
         let mut bytes = new * (cost::TOPIC + 2 * self.topic.as_str().len() as u64 + each);
         // Estimate the missing subscriptions of all old partitions from the last partition.
         if let Some(last) = names.last().filter(|_| wanted > 0)
-            && let Answer::Names(has) = control.cores.ask(last, TopicRequest::Subscriptions).await?
+            && let AdminResponse::Names(has) =
+                control.cores.ask(last, TopicRequest::Subscriptions).await?
         {
             bytes +=
                 each / wanted * wanted.saturating_sub(has.len() as u64) * self.existed.len() as u64;
@@ -102,7 +107,7 @@ impl Partitioning {
         self.admit_bytes(control, bytes)
     }
 
-    fn admit_bytes(&self, control: &Control, bytes: u64) -> Result<()> {
+    fn admit_bytes(&self, control: &ControlPlane, bytes: u64) -> Result<()> {
         // Double the estimate, to cover the copy in a checkpoint and unaccounted overhead.
         let admitted =
             control
@@ -121,7 +126,7 @@ impl Partitioning {
         })
     }
 
-    pub(crate) async fn carry_out(&self, control: &Control) -> Result<()> {
+    pub(crate) async fn carry_out(&self, control: &ControlPlane) -> Result<()> {
         self.store_count(control).await?;
         let names = partition_names(&self.topic, self.count);
         control.cores.create_topics(names.clone(), &[]).await?;
@@ -129,7 +134,7 @@ impl Partitioning {
     }
 
     /// Stores the partition count. Fails if a client has taken the topic name in the meantime.
-    async fn store_count(&self, control: &Control) -> Result<()> {
+    async fn store_count(&self, control: &ControlPlane) -> Result<()> {
         let topic = |properties| PartitionedTopic {
             count: self.count,
             properties,
@@ -137,7 +142,7 @@ impl Partitioning {
         };
         let mut stored = control.store.partitions(&self.topic).await?;
         if stored.is_none() && self.before == 0 {
-            let definition = Definition::Partitioned(topic(self.properties.clone()).write());
+            let definition = TopicDefinition::Partitioned(topic(self.properties.clone()).write());
             if names::define(control, &self.topic, definition).await? {
                 return Ok(());
             }
@@ -173,9 +178,9 @@ async fn copy_subscriptions(
     };
     let request = TopicRequest::Stats { oldest: false };
     let mut wanted = match cores.ask(first, request).await? {
-        Answer::Stats(stats) => stats.subscriptions,
-        Answer::NoTopic => return Ok(()),
-        other => return Err(error::of_answer(first, "", other)),
+        AdminResponse::Stats(stats) => stats.subscriptions,
+        AdminResponse::NoTopic => return Ok(()),
+        other => return Err(error::from_topic_answer(first, "", other)),
     };
     wanted.retain(|_, stats| stats.durable);
     let is_old = |name: &TopicName| existed.contains(&name.partition());
@@ -192,13 +197,13 @@ async fn copy_subscriptions(
             };
             for (name, answer) in cores.ask_topics(names, request).await? {
                 match answer {
-                    Answer::Done | Answer::Exists | Answer::NoTopic => {}
+                    AdminResponse::Done | AdminResponse::Exists | AdminResponse::NoTopic => {}
                     // The partition has reached its subscription limit. That is no reason to roll
                     // back the new partitions.
-                    Answer::Conflict(text) => {
+                    AdminResponse::Conflict(text) => {
                         tracing::warn!(%name, %subscription, %text, "a partition lacks a subscription of its topic");
                     }
-                    other => return Err(error::of_answer(name, &subscription, other)),
+                    other => return Err(error::from_topic_answer(name, &subscription, other)),
                 }
             }
         }
@@ -211,7 +216,7 @@ async fn copy_subscriptions(
 
 /// Completes the creation of partitioned topics that an older release (without stored intents)
 /// marked as `unfinished`.
-pub(crate) async fn adopt_unfinished(control: &Control) -> Result<()> {
+pub(crate) async fn adopt_unfinished(control: &ControlPlane) -> Result<()> {
     for (key, stored) in control.store.list(Table::Partitioned.all().into()).await? {
         let full = Table::Partitioned.topic(&key).unwrap_or_default();
         if PartitionedTopic::read(&stored.value).is_some_and(|topic| topic.unfinished)
@@ -219,7 +224,7 @@ pub(crate) async fn adopt_unfinished(control: &Control) -> Result<()> {
         {
             adopt(
                 control,
-                Turn::take(control, Scope::topic(&name)).await?,
+                ScopedMetadataLock::take(control, AdminOperationScope::topic(&name)).await?,
                 &name,
             )
             .await?;
@@ -230,12 +235,16 @@ pub(crate) async fn adopt_unfinished(control: &Control) -> Result<()> {
 
 /// Completes one partitioned topic that is marked as `unfinished`. The mark does not say which
 /// partitions are new, so all are treated as new and no subscription skips a message.
-pub(crate) async fn adopt(control: &Control, turn: Turn, name: &TopicName) -> Result<()> {
+pub(crate) async fn adopt(
+    control: &ControlPlane,
+    turn: ScopedMetadataLock,
+    name: &TopicName,
+) -> Result<()> {
     if let Some(stored) = control.store.partitions(name).await?
         && stored.topic.unfinished
     {
-        let call = Partitioning::create(name, stored.topic);
-        error::unless_refused(turn.run(Intent::Partition(call)).await)?;
+        let call = PartitionCountChange::create(name, stored.topic);
+        error::ignore_rejection(turn.run(AdminOperationIntent::Partition(call)).await)?;
     }
     Ok(())
 }

@@ -1,16 +1,16 @@
 //! Partitioned topics. The partition count and properties are in the metadata store, and the
 //! partitions are topics on the cores.
 
-use crate::deletion::{TopicDeletion, When};
+use crate::deletion::{DeletionCondition, TopicDeletion};
 use crate::geo::{events, lists, remote_topics};
-use crate::intents::{Scope, Turn};
-use crate::names::{self, NameKind};
+use crate::intents::{AdminOperationScope, ScopedMetadataLock};
+use crate::names::{self, TopicNameKind};
 use crate::namespaces::auto_creation;
-use crate::partition_steps::{Partitioning, adopt};
+use crate::partition_steps::{PartitionCountChange, adopt};
 use crate::topics::is_full;
-use crate::{Control, Refusal, Result, error, scalable};
+use crate::{AdminRejection, ControlPlane, Result, error, scalable};
 use vela_engine::TOO_MANY;
-use vela_engine::admin::Definition;
+use vela_engine::admin::TopicDefinition;
 use vela_engine::metadata::{PartitionedTopic, may_be_partitioned};
 use vela_engine::name::TopicName;
 
@@ -31,14 +31,14 @@ pub fn partition_names(base: &TopicName, count: u32) -> Vec<TopicName> {
 
 /// The stored metadata of a partitioned topic, with its version.
 #[derive(Debug, Clone)]
-pub struct Partitions {
+pub struct StoredPartitionedTopic {
     /// The partition count and topic properties.
     pub topic: PartitionedTopic,
     /// The version of the metadata key.
     pub version: u64,
 }
 
-impl Partitions {
+impl StoredPartitionedTopic {
     /// Returns the names of the partitions.
     pub fn names(&self, base: &TopicName) -> Vec<TopicName> {
         partition_names(base, self.topic.count)
@@ -46,13 +46,13 @@ impl Partitions {
 }
 
 /// Returns `maxNumPartitionsPerPartitionedTopic`, or `None` if that limit is disabled.
-pub fn configured_max_partitions(control: &Control) -> Option<u32> {
+pub fn configured_max_partitions(control: &ControlPlane) -> Option<u32> {
     let most = control.settings().max_num_partitions_per_partitioned_topic;
     u32::try_from(most).ok().filter(|most| *most > 0)
 }
 
 /// Returns the maximum partition count that a request may set.
-pub fn max_partitions(control: &Control) -> u32 {
+pub fn max_partitions(control: &ControlPlane) -> u32 {
     let most = configured_max_partitions(control);
     most.map_or(PARTITIONS_MAX, |most| most.min(PARTITIONS_MAX))
 }
@@ -70,16 +70,16 @@ pub fn check_name(name: &TopicName) -> Result<()> {
 /// PARTITIONED_METADATA request does. Each partition is created by its first client. Returns `None`
 /// if the topic is not partitioned. `when_full` is the error to return at `maxTopicsPerNamespace`.
 pub async fn partitions_on_first_use(
-    control: &Control,
+    control: &ControlPlane,
     name: &TopicName,
-    when_full: Refusal,
-) -> Result<Option<Partitions>> {
+    when_full: AdminRejection,
+) -> Result<Option<StoredPartitionedTopic>> {
     let creation = auto_creation(control, name).await?;
     if !creation.allowed || creation.partitions == 0 || !may_be_partitioned(name) {
         return Ok(None);
     }
-    let _turn = Turn::take(control, Scope::topic(name)).await?;
-    if let NameKind::Absent = names::resolve(control, name).await? {
+    let _turn = ScopedMetadataLock::take(control, AdminOperationScope::topic(name)).await?;
+    if let TopicNameKind::Absent = names::resolve(control, name).await? {
         // The namespace may have been deleted while this request waited for the lock.
         if control.store.namespace(name.namespace()).await?.is_none() {
             return Err(error::missing(name.as_str()));
@@ -92,7 +92,7 @@ pub async fn partitions_on_first_use(
             ..PartitionedTopic::default()
         };
         // If a binary protocol client created the topic first, that topic is returned.
-        names::define(control, name, Definition::Partitioned(topic.write())).await?;
+        names::define(control, name, TopicDefinition::Partitioned(topic.write())).await?;
     }
     control.store.partitions(name).await
 }
@@ -100,35 +100,45 @@ pub async fn partitions_on_first_use(
 /// Creates a partitioned topic. Unless `is_local` is set, also creates the topic on the clusters to
 /// which it is replicated.
 pub async fn create(
-    control: &Control,
+    control: &ControlPlane,
     name: &TopicName,
     topic: PartitionedTopic,
     is_local: bool,
 ) -> Result<()> {
-    let (turn, count) = (Turn::of_topic(control, name).await?, topic.count);
+    let (turn, count) = (
+        ScopedMetadataLock::of_topic(control, name).await?,
+        topic.count,
+    );
     match names::resolve(control, name).await? {
-        NameKind::Absent => {}
-        NameKind::Plain => return Err(error::exists()),
-        NameKind::Partitioned(_) => {
+        TopicNameKind::Absent => {}
+        TopicNameKind::Plain => return Err(error::exists()),
+        TopicNameKind::Partitioned(_) => {
             return adopt(control, turn, name).await.and(Err(error::exists()));
         }
-        NameKind::Scalable => return Err(scalable::taken(name)),
+        TopicNameKind::Scalable => return Err(scalable::taken(name)),
     }
     if is_full(control, name, count).await? {
         return Err(error::precondition(TOO_MANY));
     }
-    Partitioning::create(name, topic).run(control, turn).await?;
+    PartitionCountChange::create(name, topic)
+        .run(control, turn)
+        .await?;
     events::follow_created(control, name).await?;
     if !is_local {
-        remote_topics::spread(control, name, count).await?;
+        remote_topics::create_on_remote_clusters(control, name, count).await?;
     }
     Ok(())
 }
 
 /// Increases a topic's partition count. Unless `is_local` is set, also does so on the clusters to
 /// which the topic is replicated.
-pub async fn grow(control: &Control, name: &TopicName, wanted: u32, is_local: bool) -> Result<()> {
-    let turn = Turn::take(control, Scope::topic(name)).await?;
+pub async fn grow(
+    control: &ControlPlane,
+    name: &TopicName,
+    wanted: u32,
+    is_local: bool,
+) -> Result<()> {
+    let turn = ScopedMetadataLock::take(control, AdminOperationScope::topic(name)).await?;
     scalable::refuse_taken(control, name).await?;
     // A namespace that is being deleted still has its partitioned topics for a moment.
     let namespace = control.store.namespace(name.namespace()).await?;
@@ -137,7 +147,7 @@ pub async fn grow(control: &Control, name: &TopicName, wanted: u32, is_local: bo
         return Err(error::conflict(&text));
     };
     let now = stored.topic.count;
-    let refuse = |text: String| Refusal::Unprocessable.with(&text);
+    let refuse = |text: String| AdminRejection::Unprocessable.with(&text);
     if wanted < now {
         return Err(refuse(format!(
             "Desired partitions {wanted} can't be less than the current partitions {now}."
@@ -149,18 +159,18 @@ pub async fn grow(control: &Control, name: &TopicName, wanted: u32, is_local: bo
             "Desired partitions {wanted} can't be greater than the maximum partitions per topic {most}."
         )));
     }
-    Partitioning::grow(name, now, wanted)
+    PartitionCountChange::grow(name, now, wanted)
         .run(control, turn)
         .await?;
     if !is_local {
-        remote_topics::spread(control, name, wanted).await?;
+        remote_topics::create_on_remote_clusters(control, name, wanted).await?;
     }
     Ok(())
 }
 
 /// Creates the partitions that were deleted, or that no client has used yet.
-pub async fn create_missed(control: &Control, name: &TopicName) -> Result<()> {
-    let turn = Turn::of_topic(control, name).await?;
+pub async fn create_missed(control: &ControlPlane, name: &TopicName) -> Result<()> {
+    let turn = ScopedMetadataLock::of_topic(control, name).await?;
     scalable::refuse_taken(control, name).await?;
 
     let Some(stored) = control.store.partitions(name).await? else {
@@ -169,24 +179,26 @@ pub async fn create_missed(control: &Control, name: &TopicName) -> Result<()> {
         )));
     };
     let count = stored.topic.count;
-    Partitioning::grow(name, count, count)
+    PartitionCountChange::grow(name, count, count)
         .run(control, turn)
         .await
 }
 
 /// Deletes a partitioned topic. With `force`, deletes it even if it has clients or is replicated.
-pub async fn delete(control: &Control, name: &TopicName, force: bool) -> Result<()> {
-    let turn = Turn::of_topic(control, name).await?;
+pub async fn delete(control: &ControlPlane, name: &TopicName, force: bool) -> Result<()> {
+    let turn = ScopedMetadataLock::of_topic(control, name).await?;
     let count = match names::resolve(control, name).await? {
-        NameKind::Partitioned(partitions) => partitions.topic.count,
-        NameKind::Scalable => return Err(scalable::taken(name)),
-        NameKind::Plain | NameKind::Absent if name.partition() >= 0 => return check_name(name),
-        NameKind::Plain => {
+        TopicNameKind::Partitioned(partitions) => partitions.topic.count,
+        TopicNameKind::Scalable => return Err(scalable::taken(name)),
+        TopicNameKind::Plain | TopicNameKind::Absent if name.partition() >= 0 => {
+            return check_name(name);
+        }
+        TopicNameKind::Plain => {
             return Err(error::conflict(&format!(
                 "{name} is a non-partitioned topic. Instead of calling delete-partitioned-topic please call delete."
             )));
         }
-        NameKind::Absent => return Err(error::not_found(&format!("Topic {name} not found."))),
+        TopicNameKind::Absent => return Err(error::not_found(&format!("Topic {name} not found."))),
     };
     if !force {
         lists::check_deletion(control, name).await?;
@@ -194,14 +206,14 @@ pub async fn delete(control: &Control, name: &TopicName, force: bool) -> Result<
     let deletion = TopicDeletion {
         topic: name.clone(),
         partitions: Some(count),
-        when: When::of(force),
+        when: DeletionCondition::of(force),
     };
     deletion.run(control, turn).await
 }
 
 /// Sets or removes properties of a partitioned topic. A `None` value removes the property.
 pub async fn set_properties(
-    control: &Control,
+    control: &ControlPlane,
     name: &TopicName,
     changes: Vec<(String, Option<String>)>,
 ) -> Result<()> {

@@ -1,29 +1,29 @@
 //! Granting and revoking permissions of namespaces, subscriptions and topics.
 
-use crate::audit::Actor;
-use crate::intents::{Intent, Scope, Turn};
+use crate::audit::AdminCaller;
+use crate::intents::{AdminOperationIntent, AdminOperationScope, ScopedMetadataLock};
 use crate::policies::topic_policies;
-use crate::store::{StoreClient, document};
-use crate::{Control, Result, error};
+use crate::store::{MetadataStoreClient, document};
+use crate::{ControlPlane, Result, error};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use std::collections::BTreeMap;
 use vela_engine::authorization::permissions::{AUTH_POLICIES, DESTINATION_AUTH};
 use vela_engine::metadata::topic_policies_key;
 use vela_engine::name::TopicName;
-use vela_metadata::Document;
+use vela_metadata::JsonDocument;
 
 /// Removes and returns the JSON object in `field` of `parent`, or an empty object if there is none.
-pub fn take(parent: &mut Document, field: &str) -> Document {
+pub fn take(parent: &mut JsonDocument, field: &str) -> JsonDocument {
     match parent.remove(field) {
         Some(Value::Object(object)) => object,
-        _ => Document::new(),
+        _ => JsonDocument::new(),
     }
 }
 
 /// Modifies the JSON object in `field` of `parent`, and removes the field if the object ends up
 /// empty.
-pub fn edit(parent: &mut Document, field: &str, change: impl FnOnce(&mut Document)) {
+pub fn edit(parent: &mut JsonDocument, field: &str, change: impl FnOnce(&mut JsonDocument)) {
     let mut object = take(parent, field);
     change(&mut object);
     if !object.is_empty() {
@@ -32,7 +32,7 @@ pub fn edit(parent: &mut Document, field: &str, change: impl FnOnce(&mut Documen
 }
 
 /// Replaces a role's actions, or removes the role if `actions` is `None`.
-pub fn assign(by_role: &mut Document, role: &str, actions: Option<Value>) {
+pub fn assign(by_role: &mut JsonDocument, role: &str, actions: Option<Value>) {
     match actions {
         Some(actions) => by_role.insert(role.to_owned(), actions),
         None => by_role.remove(role),
@@ -43,9 +43,9 @@ pub fn assign(by_role: &mut Document, role: &str, actions: Option<Value>) {
 /// returns them by topic.
 pub(crate) fn take_of_topics(
     namespace: &str,
-    policies: &mut Document,
-) -> Vec<(TopicName, Document)> {
-    let mut by_name = Document::new();
+    policies: &mut JsonDocument,
+) -> Vec<(TopicName, JsonDocument)> {
+    let mut by_name = JsonDocument::new();
     edit(policies, AUTH_POLICIES, |auth| {
         by_name = take(auth, DESTINATION_AUTH)
     });
@@ -60,18 +60,18 @@ pub(crate) fn take_of_topics(
 
 /// Modifies one permission table (`part`) of `tenant/namespace`.
 pub async fn change_permissions(
-    control: &Control,
-    actor: &Actor,
+    control: &ControlPlane,
+    actor: &AdminCaller,
     name: &str,
     part: &str,
-    change: impl Fn(&mut Document),
+    change: impl Fn(&mut JsonDocument),
 ) -> Result<()> {
     let _changing = control.lock().await?;
     let mut policies = control.store.policies_of(name).await?;
     let before = take(&mut take(&mut policies, AUTH_POLICIES), part);
     let mut after = before.clone();
     change(&mut after);
-    let apply = |policies: &mut Document| {
+    let apply = |policies: &mut JsonDocument| {
         edit(policies, AUTH_POLICIES, |auth| {
             edit(auth, part, |table| table.clone_from(&after))
         });
@@ -83,10 +83,10 @@ pub async fn change_permissions(
 
 /// Modifies a topic's permissions (actions by role). The caller must hold the metadata lock.
 pub(crate) async fn change_topic_permissions(
-    store: &StoreClient,
-    actor: &Actor,
+    store: &MetadataStoreClient,
+    actor: &AdminCaller,
     topic: &TopicName,
-    change: impl FnOnce(&mut Document),
+    change: impl FnOnce(&mut JsonDocument),
 ) -> Result<()> {
     let key = topic_policies_key(topic);
     let found = store.get(key.clone()).await?;
@@ -112,7 +112,7 @@ pub(crate) async fn change_topic_permissions(
 
 /// Returns the policy document that holds a topic's permissions. The topic must exist, unless
 /// `allowAclChangesOnNonExistentTopics` is set.
-pub async fn topic_document(control: &Control, name: &TopicName) -> Result<Document> {
+pub async fn topic_document(control: &ControlPlane, name: &TopicName) -> Result<JsonDocument> {
     if !control.settings().allow_acl_changes_on_non_existent_topics {
         return Ok(topic_policies(control, name).await?.0);
     }
@@ -127,7 +127,7 @@ pub async fn topic_document(control: &Control, name: &TopicName) -> Result<Docum
 
 /// Fails unless the topic exists or has stored permissions. A non-persistent topic does not survive
 /// a restart, but its permissions do.
-async fn check_revocable(control: &Control, name: &TopicName) -> Result<()> {
+async fn check_revocable(control: &ControlPlane, name: &TopicName) -> Result<()> {
     let key = topic_policies_key(name);
     let stored = control.store.document(key).await?.unwrap_or_default();
     if granted_on(name, stored).is_empty() {
@@ -137,11 +137,11 @@ async fn check_revocable(control: &Control, name: &TopicName) -> Result<()> {
 }
 
 /// Returns the actions by role that `document` grants on exactly this topic name.
-pub fn granted_on(topic: &TopicName, mut document: Document) -> Document {
+pub fn granted_on(topic: &TopicName, mut document: JsonDocument) -> JsonDocument {
     take(&mut take(&mut document, DESTINATION_AUTH), topic.as_str())
 }
 
-async fn check_changeable(control: &Control, topic: &TopicName, grants: bool) -> Result<()> {
+async fn check_changeable(control: &ControlPlane, topic: &TopicName, grants: bool) -> Result<()> {
     match grants {
         true => topic_document(control, topic).await.map(drop),
         false => check_revocable(control, topic).await,
@@ -150,8 +150,8 @@ async fn check_changeable(control: &Control, topic: &TopicName, grants: bool) ->
 
 /// Replaces a role's actions on a topic, or revokes them if `actions` is `None`.
 pub async fn set_on_topic(
-    control: &Control,
-    actor: &Actor,
+    control: &ControlPlane,
+    actor: &AdminCaller,
     topic: &TopicName,
     role: &str,
     actions: Option<Value>,
@@ -167,9 +167,9 @@ pub async fn set_on_topic(
 /// Grants or revokes actions by role on several topics of one namespace. Either all topics are
 /// changed or none.
 pub async fn set_on_topics(
-    control: &Control,
-    actor: Actor,
-    by_topic: BTreeMap<TopicName, Document>,
+    control: &ControlPlane,
+    actor: AdminCaller,
+    by_topic: BTreeMap<TopicName, JsonDocument>,
     grants: bool,
 ) -> Result<()> {
     let Some(namespace) = by_topic.keys().next().map(TopicName::namespace) else {
@@ -180,12 +180,12 @@ pub async fn set_on_topics(
             "The namespace should be the same for all topics: send one request for each",
         ));
     }
-    let turn = Turn::take(control, Scope::named(namespace)).await?;
+    let turn = ScopedMetadataLock::take(control, AdminOperationScope::named(namespace)).await?;
     for topic in by_topic.keys() {
         check_changeable(control, topic, grants).await?;
     }
     let by_topic = by_topic.into_iter().collect();
-    turn.run(Intent::Grant(TopicGrants {
+    turn.run(AdminOperationIntent::Grant(TopicGrants {
         by_topic,
         grants,
         actor,
@@ -196,16 +196,16 @@ pub async fn set_on_topics(
 /// The stored operation that grants or revokes permissions on several topics.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct TopicGrants {
-    by_topic: Vec<(TopicName, Document)>,
+    by_topic: Vec<(TopicName, JsonDocument)>,
     pub(crate) grants: bool,
     #[serde(skip)]
-    actor: Actor,
+    actor: AdminCaller,
 }
 
 impl TopicGrants {
-    pub(crate) async fn carry_out(&self, control: &Control) -> Result<()> {
+    pub(crate) async fn carry_out(&self, control: &ControlPlane) -> Result<()> {
         for (topic, given) in &self.by_topic {
-            let change = |by_role: &mut Document| {
+            let change = |by_role: &mut JsonDocument| {
                 for (role, actions) in given {
                     assign(by_role, role, self.grants.then(|| actions.clone()));
                 }

@@ -2,24 +2,24 @@
 //! their values.
 
 use crate::geo::events;
-use crate::names::{self, NameKind};
+use crate::names::{self, TopicNameKind};
 use crate::store::{TRIES, document};
-use crate::{Control, ControlError, Result, error};
+use crate::{ControlError, ControlPlane, Result, error};
 use serde_json::Value;
 use vela_engine::authorization::permissions::DESTINATION_AUTH;
 use vela_engine::metadata::topic_policies_key;
 use vela_engine::name::TopicName;
-use vela_metadata::Document;
+use vela_metadata::JsonDocument;
 use vela_metadata::policy::topic::{GLOBAL, PolicyScope};
-use vela_metadata::policy::{Policy, PolicyLevel, PolicySources};
+use vela_metadata::policy::{PolicyDefinition, PolicyLevel, PolicySources};
 
 /// Modifies the policies of `tenant/namespace`. `absent` is the error message for a namespace that
 /// is missing or being deleted.
 pub async fn change_namespace<E: From<ControlError>>(
-    control: &Control,
+    control: &ControlPlane,
     name: &str,
     absent: &str,
-    change: impl Fn(&mut Document) -> Result<(), E>,
+    change: impl Fn(&mut JsonDocument) -> Result<(), E>,
 ) -> Result<(), E> {
     let _changing = control.lock().await?;
     control
@@ -34,11 +34,14 @@ pub async fn change_namespace<E: From<ControlError>>(
 }
 
 /// Returns a topic's policy document and its version. Fails if the topic does not exist.
-pub async fn topic_policies(control: &Control, name: &TopicName) -> Result<(Document, u64)> {
+pub async fn topic_policies(
+    control: &ControlPlane,
+    name: &TopicName,
+) -> Result<(JsonDocument, u64)> {
     let exists = match names::resolve(control, name).await? {
-        NameKind::Absent => false,
-        NameKind::Plain | NameKind::Partitioned(_) => true,
-        NameKind::Scalable => name.partition() < 0 || control.cores.exists(name).await?,
+        TopicNameKind::Absent => false,
+        TopicNameKind::Plain | TopicNameKind::Partitioned(_) => true,
+        TopicNameKind::Scalable => name.partition() < 0 || control.cores.exists(name).await?,
     };
     if !exists {
         return Err(error::missing(name.as_str()));
@@ -48,7 +51,7 @@ pub async fn topic_policies(control: &Control, name: &TopicName) -> Result<(Docu
 }
 
 /// Returns the maximum number of subscriptions of a topic. 0 means unlimited.
-pub(crate) async fn max_subscriptions(control: &Control, name: &TopicName) -> Result<u64> {
+pub(crate) async fn max_subscriptions(control: &ControlPlane, name: &TopicName) -> Result<u64> {
     let sources = PolicySources {
         topic: &PolicyScope::Local.applied(topic_policies(control, name).await?.0),
         namespace: &control.store.namespace_of(name).await?,
@@ -59,10 +62,10 @@ pub(crate) async fn max_subscriptions(control: &Control, name: &TopicName) -> Re
 
 /// Modifies a topic's local or global policies, depending on `scope`.
 pub async fn change_topic<E: From<ControlError>>(
-    control: &Control,
+    control: &ControlPlane,
     name: &TopicName,
     scope: PolicyScope,
-    change: impl Fn(&mut Document, &PolicySources<'_>) -> Result<(), E>,
+    change: impl Fn(&mut JsonDocument, &PolicySources<'_>) -> Result<(), E>,
 ) -> Result<(), E> {
     let _changing = control.lock().await?;
     change_locked_topic(control, name, scope, change).await
@@ -72,10 +75,10 @@ pub async fn change_topic<E: From<ControlError>>(
 /// document is kept until the topic or all its policies are deleted, as in Pulsar, where a GET
 /// distinguishes empty from absent.
 pub(crate) async fn change_locked_topic<E: From<ControlError>>(
-    control: &Control,
+    control: &ControlPlane,
     name: &TopicName,
     scope: PolicyScope,
-    change: impl Fn(&mut Document, &PolicySources<'_>) -> Result<(), E>,
+    change: impl Fn(&mut JsonDocument, &PolicySources<'_>) -> Result<(), E>,
 ) -> Result<(), E> {
     let namespace = control.store.namespace_of(name).await?;
     for _ in 0..TRIES {
@@ -104,7 +107,7 @@ pub(crate) async fn change_locked_topic<E: From<ControlError>>(
 }
 
 /// Removes a topic's local and global policies, but keeps its permissions.
-pub async fn remove_all(control: &Control, name: &TopicName) -> Result<()> {
+pub async fn remove_all(control: &ControlPlane, name: &TopicName) -> Result<()> {
     let _changing = control.lock().await?;
     let (mut own, _) = topic_policies(control, name).await?;
     if own.remove(GLOBAL).is_some() {
@@ -130,7 +133,12 @@ pub fn warn_of_no_effect(of: &str, policy: &str, reason: &str) {
 }
 
 /// Warns if the policy that was set on the namespace or topic `of` has no effect.
-pub fn warn_if_inert(control: &Control, of: &str, policy: &Policy, level: PolicyLevel) {
+pub fn warn_if_inert(
+    control: &ControlPlane,
+    of: &str,
+    policy: &PolicyDefinition,
+    level: PolicyLevel,
+) {
     let name = policy.name(level);
     let has_bucket = control.settings().storage_url.is_some();
     let reason = match (policy.inert, name.starts_with("offload")) {
@@ -146,13 +154,13 @@ pub fn warn_if_inert(control: &Control, of: &str, policy: &Policy, level: Policy
 
 /// Logs a warning for each policy of a new namespace that has no effect in Vela. Empty values are
 /// ignored, because admin clients send them for unset policies.
-pub(crate) fn warn_of_document(control: &Control, of: &str, policies: &Document) {
+pub(crate) fn warn_of_document(control: &ControlPlane, of: &str, policies: &JsonDocument) {
     let is_set = |value: &Value| match value {
         Value::Object(members) => !members.is_empty(),
         Value::Array(items) => !items.is_empty(),
         other => other == true || other.as_u64() > Some(0),
     };
-    for (policy, place) in Policy::all(PolicyLevel::Namespace) {
+    for (policy, place) in PolicyDefinition::all(PolicyLevel::Namespace) {
         if policies.get(place.field).is_some_and(is_set) {
             warn_if_inert(control, of, policy, PolicyLevel::Namespace);
         }

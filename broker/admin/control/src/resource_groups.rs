@@ -1,10 +1,10 @@
 //! Resource groups: rate limits that several namespaces share.
 
-use crate::host::Versioned;
+use crate::host::VersionedBytes;
 use crate::store::document;
-use crate::{Control, Result, error, policies};
+use crate::{ControlPlane, Result, error, policies};
 use serde_json::Value;
-use vela_metadata::{Document, Table};
+use vela_metadata::{JsonDocument, Table};
 
 /// The namespace policy field that names the namespace's resource group.
 pub const GROUP: &str = "resource_group_name";
@@ -13,19 +13,19 @@ pub const GROUP: &str = "resource_group_name";
 pub const NO_GROUP: &str = "ResourceGroup does not exist";
 
 /// Assigns `tenant/namespace` to a resource group.
-pub async fn join(control: &Control, name: &str, group: &str) -> Result<()> {
+pub async fn join(control: &ControlPlane, name: &str, group: &str) -> Result<()> {
     let _changing = control.lock().await?;
     let found = control.store.get(Table::ResourceGroup.key(group)).await?;
     found.ok_or_else(|| error::precondition(NO_GROUP))?;
-    let join = |policies: &mut Document| {
+    let join = |policies: &mut JsonDocument| {
         policies.insert(GROUP.to_owned(), Value::from(group));
     };
     control.store.change_policies(name, join).await
 }
 
 /// Removes `tenant/namespace` from its resource group.
-pub async fn leave(control: &Control, name: &str) -> Result<()> {
-    let leave = |policies: &mut Document| {
+pub async fn leave(control: &ControlPlane, name: &str) -> Result<()> {
+    let leave = |policies: &mut JsonDocument| {
         policies.remove(GROUP);
         Ok(())
     };
@@ -34,7 +34,7 @@ pub async fn leave(control: &Control, name: &str) -> Result<()> {
 
 /// Creates a resource group, or updates the given rate limits of an existing group.
 pub async fn set(
-    control: &Control,
+    control: &ControlPlane,
     group: &str,
     changes: Vec<(&'static str, Option<i64>)>,
 ) -> Result<()> {
@@ -59,11 +59,12 @@ pub async fn set(
 }
 
 /// Deletes a resource group. Fails if a namespace still uses the group.
-pub async fn delete(control: &Control, group: &str) -> Result<()> {
+pub async fn delete(control: &ControlPlane, group: &str) -> Result<()> {
     let _changing = control.lock().await?;
     let namespaces = control.store.list(Table::Namespace.all().into()).await?;
-    let uses =
-        |stored: &Versioned| document(stored).get(GROUP).and_then(Value::as_str) == Some(group);
+    let uses = |stored: &VersionedBytes| {
+        document(stored).get(GROUP).and_then(Value::as_str) == Some(group)
+    };
     if namespaces.iter().any(|(_, stored)| uses(stored)) {
         return Err(error::precondition("ResourceGroup is in use"));
     }

@@ -1,16 +1,16 @@
 //! Reads and writes schemas in the metadata store. The cores also modify schemas, so writes are
 //! conditional on the key's version and need no lock.
 
-use crate::store::StoreClient;
-use crate::{Control, ControlError, Result, error};
-use vela_schema::{SchemaError, SchemaId, SchemaRecord, StoredSchema, Versions};
+use crate::store::MetadataStoreClient;
+use crate::{ControlError, ControlPlane, Result, error};
+use vela_schema::{SchemaError, SchemaId, SchemaRecord, SchemaVersions, StoredSchema};
 
 fn unreadable(error: SchemaError) -> ControlError {
     error::internal(&error.to_string())
 }
 
 /// Returns a schema's record and the version of its key in the metadata store.
-pub async fn read_record(store: &StoreClient, id: SchemaId) -> Result<(SchemaRecord, u64)> {
+pub async fn read_record(store: &MetadataStoreClient, id: SchemaId) -> Result<(SchemaRecord, u64)> {
     let found = store.get(id.key()).await?;
     let (value, stored) = found.map(|it| (it.value, it.version)).unwrap_or_default();
     Ok((SchemaRecord::read(id, value).map_err(unreadable)?, stored))
@@ -18,7 +18,7 @@ pub async fn read_record(store: &StoreClient, id: SchemaId) -> Result<(SchemaRec
 
 /// Returns one version of a schema, even if that version is deleted.
 pub async fn read_version(
-    store: &StoreClient,
+    store: &MetadataStoreClient,
     record: &SchemaRecord,
     version: u64,
 ) -> Result<Option<StoredSchema>> {
@@ -33,15 +33,15 @@ pub async fn read_version(
 /// Stores the schema versions `to`. Returns false if another writer has changed the record since
 /// key version `stored`.
 pub async fn save(
-    control: &Control,
+    control: &ControlPlane,
     record: &SchemaRecord,
     stored: u64,
-    to: &Versions,
+    to: &SchemaVersions,
 ) -> Result<bool> {
     let change = record.change(to, stored, control.format());
     // Skip the memory check for a deletion, which only moves schema versions to other keys.
     let store = match to.latest().is_none() && !change.copies.is_empty() {
-        true => control.store.admitted(),
+        true => control.store.without_memory_check(),
         false => control.store.clone(),
     };
     for (key, value) in change.copies {
@@ -57,7 +57,7 @@ pub async fn save(
 
 /// Deletes the schema version keys left over from erased records. Keys of a new record, which a
 /// producer may have started in the meantime, are kept.
-pub async fn delete_leftovers(store: &StoreClient, id: &SchemaId) -> Result<()> {
+pub async fn delete_leftovers(store: &MetadataStoreClient, id: &SchemaId) -> Result<()> {
     let prefix = id.version_prefix();
     let names = store.names(&prefix).await?;
     let (record, stored) = read_record(store, id.clone()).await?;

@@ -9,12 +9,12 @@ use std::task::Poll;
 
 /// Wakes a single waiting task. A signal raised while the task is not waiting is remembered.
 #[derive(Default)]
-pub(crate) struct Signal {
+pub(crate) struct JobWakeupSignal {
     is_raised: AtomicBool,
     waker: AtomicWaker,
 }
 
-impl Signal {
+impl JobWakeupSignal {
     pub(crate) fn raise(&self) {
         self.is_raised.store(true, Ordering::Release);
         self.waker.wake();
@@ -33,7 +33,7 @@ impl Signal {
 }
 
 /// Returns the result of `work`, or `None` if `end` completes first.
-pub(crate) async fn before<T>(
+pub(crate) async fn run_until<T>(
     end: impl Future<Output = ()>,
     work: impl Future<Output = T>,
 ) -> Option<T> {

@@ -1,17 +1,17 @@
 //! The client of the metadata store.
 
-use crate::host::Versioned;
-use crate::partitioned::Partitions;
-use crate::{ControlError, ErrorKind, Host, Refusal, Result, error};
+use crate::host::VersionedBytes;
+use crate::partitioned::StoredPartitionedTopic;
+use crate::{AdminRejection, ControlError, ControlErrorKind, ControlPlaneHost, Result, error};
 use bytes::Bytes;
 use futures_util::future::try_join_all;
 use serde_json::{Map, Value};
 use std::sync::Arc;
-use vela_engine::metadata::{Metadata, PartitionedTopic, footprint};
+use vela_engine::metadata::{CoreMetadataCache, PartitionedTopic, footprint};
 use vela_engine::name::TopicName;
 use vela_limiter::Account;
-use vela_metadata::keys::KeySet;
-use vela_metadata::{Document, Table};
+use vela_metadata::keys::MetadataKeySet;
+use vela_metadata::{JsonDocument, Table};
 
 /// Maximum number of attempts of a conditional write that conflicts with other writers.
 pub(crate) const TRIES: usize = 16;
@@ -24,16 +24,16 @@ pub const NO_NAMESPACE: &str = "Namespace does not exist";
 /// Reads and writes the metadata store, both as raw keys and as the JSON documents that several
 /// admin resources share.
 #[derive(Clone)]
-pub struct StoreClient {
-    host: Arc<dyn Host>,
+pub struct MetadataStoreClient {
+    host: Arc<dyn ControlPlaneHost>,
     account: Account,
     /// True if writes skip the memory check, because the whole operation has already passed that
     /// check.
     is_admitted: bool,
 }
 
-impl StoreClient {
-    pub(crate) fn new(host: Arc<dyn Host>, account: Account) -> Self {
+impl MetadataStoreClient {
+    pub(crate) fn new(host: Arc<dyn ControlPlaneHost>, account: Account) -> Self {
         Self {
             host,
             account,
@@ -42,7 +42,7 @@ impl StoreClient {
     }
 
     /// Returns a client whose writes are never rejected for lack of memory.
-    pub(crate) fn admitted(&self) -> Self {
+    pub(crate) fn without_memory_check(&self) -> Self {
         Self {
             is_admitted: true,
             ..self.clone()
@@ -50,12 +50,12 @@ impl StoreClient {
     }
 
     /// Returns the value of a key, if it exists.
-    pub async fn get(&self, key: String) -> Result<Option<Versioned>> {
+    pub async fn get(&self, key: String) -> Result<Option<VersionedBytes>> {
         self.host.get(key).await
     }
 
     /// Returns all keys that start with `prefix`, with their values.
-    pub async fn list(&self, prefix: String) -> Result<Vec<(String, Versioned)>> {
+    pub async fn list(&self, prefix: String) -> Result<Vec<(String, VersionedBytes)>> {
         self.host.list(prefix, true).await
     }
 
@@ -94,26 +94,28 @@ impl StoreClient {
     }
 
     /// Returns the keys in `keys` that exist in the store.
-    pub(crate) async fn existing(&self, keys: KeySet) -> Result<Vec<String>> {
+    pub(crate) async fn existing(&self, keys: MetadataKeySet) -> Result<Vec<String>> {
         let found = match keys {
-            KeySet::One(key) => self
+            MetadataKeySet::One(key) => self
                 .get(key.clone())
                 .await
                 .map(|it| Vec::from_iter(it.map(|_| key))),
-            KeySet::Below(prefix) => {
+            MetadataKeySet::Below(prefix) => {
                 let found = self.host.list(prefix, false).await;
                 found.map(|all| all.into_iter().map(|(key, _)| key).collect())
             }
         };
         match found {
             // The store rejects lookups of keys that are too long. No such key can exist.
-            Err(error) if error.kind() == ErrorKind::Refused(Refusal::TooLarge) => Ok(Vec::new()),
+            Err(error) if error.kind() == ControlErrorKind::Refused(AdminRejection::TooLarge) => {
+                Ok(Vec::new())
+            }
             found => found,
         }
     }
 
     /// Deletes the given sets of keys, in order.
-    pub(crate) async fn delete_all(&self, sets: Vec<KeySet>) -> Result<()> {
+    pub(crate) async fn delete_all(&self, sets: Vec<MetadataKeySet>) -> Result<()> {
         for keys in sets {
             for some in self.existing(keys).await?.chunks(AT_ONCE) {
                 try_join_all(Vec::from_iter(
@@ -131,7 +133,7 @@ impl StoreClient {
         &self,
         name: &str,
         absent: &str,
-        change: impl Fn(&mut Document) -> Result<(), E>,
+        change: impl Fn(&mut JsonDocument) -> Result<(), E>,
     ) -> Result<(), E> {
         let key = Table::Namespace.key(name);
         for _ in 0..TRIES {
@@ -153,9 +155,9 @@ impl StoreClient {
     pub(crate) async fn change_policies(
         &self,
         name: &str,
-        change: impl Fn(&mut Document),
+        change: impl Fn(&mut JsonDocument),
     ) -> Result<()> {
-        let change = |policies: &mut Document| {
+        let change = |policies: &mut JsonDocument| {
             change(policies);
             Ok(())
         };
@@ -163,31 +165,31 @@ impl StoreClient {
     }
 
     /// Returns the policies of `tenant/namespace`. Fails if the namespace does not exist.
-    pub async fn policies_of(&self, name: &str) -> Result<Document> {
+    pub async fn policies_of(&self, name: &str) -> Result<JsonDocument> {
         self.namespace(name)
             .await?
             .ok_or_else(|| error::not_found(NO_NAMESPACE))
     }
 
     /// Like [`Self::policies_of`], with the tenant and the namespace as separate arguments.
-    pub async fn policies(&self, tenant: &str, name: &str) -> Result<Document> {
+    pub async fn policies(&self, tenant: &str, name: &str) -> Result<JsonDocument> {
         self.policies_of(&format!("{tenant}/{name}")).await
     }
 
     /// Returns the JSON object stored under a key, if the key exists.
-    pub async fn document(&self, key: String) -> Result<Option<Document>> {
+    pub async fn document(&self, key: String) -> Result<Option<JsonDocument>> {
         Ok(self.get(key).await?.as_ref().map(document))
     }
 
     /// Writes a JSON object to a key, without a version check.
-    pub(crate) async fn set(&self, key: String, document: Document) -> Result<bool> {
+    pub(crate) async fn set(&self, key: String, document: JsonDocument) -> Result<bool> {
         self.put(key, Value::Object(document).to_string(), None)
             .await
     }
 
     /// Returns the policies of a topic's namespace, or empty policies if the namespace is missing
     /// or being deleted.
-    pub async fn namespace_of(&self, topic: &TopicName) -> Result<Document> {
+    pub async fn namespace_of(&self, topic: &TopicName) -> Result<JsonDocument> {
         Ok(self.namespace(topic.namespace()).await?.unwrap_or_default())
     }
 
@@ -198,7 +200,7 @@ impl StoreClient {
 
     /// Returns the policies of `tenant/namespace`, or `None` if the namespace is missing or being
     /// deleted.
-    pub async fn namespace(&self, name: &str) -> Result<Option<Document>> {
+    pub async fn namespace(&self, name: &str) -> Result<Option<JsonDocument>> {
         let stored = self.document(Table::Namespace.key(name)).await?;
         Ok(stored.filter(|stored| stored.get("deleted") != Some(&Value::Bool(true))))
     }
@@ -223,7 +225,7 @@ impl StoreClient {
     }
 
     /// Returns the metadata of the partitioned topic `name`, if there is one.
-    pub async fn partitions(&self, name: &TopicName) -> Result<Option<Partitions>> {
+    pub async fn partitions(&self, name: &TopicName) -> Result<Option<StoredPartitionedTopic>> {
         self.partitions_of(name.as_str()).await
     }
 
@@ -236,11 +238,11 @@ impl StoreClient {
         names.ok_or_else(|| error::missing(name.as_str()))
     }
 
-    async fn partitions_of(&self, full: &str) -> Result<Option<Partitions>> {
+    async fn partitions_of(&self, full: &str) -> Result<Option<StoredPartitionedTopic>> {
         let key = Table::Partitioned.topic_key(full);
         let found = self.get(key).await?;
         Ok(found.and_then(|stored| {
-            Some(Partitions {
+            Some(StoredPartitionedTopic {
                 topic: PartitionedTopic::read(&stored.value)?,
                 version: stored.version,
             })
@@ -249,7 +251,7 @@ impl StoreClient {
 
     /// Returns the partitioned topic of which `name` is a partition, based on the name's
     /// `-partition-N` suffix.
-    pub async fn parent(&self, name: &TopicName) -> Result<Option<Partitions>> {
+    pub async fn parent(&self, name: &TopicName) -> Result<Option<StoredPartitionedTopic>> {
         if name.partition() < 0 {
             return Ok(None);
         }
@@ -258,7 +260,7 @@ impl StoreClient {
 
     /// Returns whether `name` is a partition whose index is beyond its topic's partition count.
     /// Such a partition is never created.
-    pub async fn is_beyond(&self, name: &TopicName) -> Result<bool> {
+    pub async fn is_partition_out_of_range(&self, name: &TopicName) -> Result<bool> {
         let parent = self.parent(name).await?;
         Ok(parent
             .is_some_and(|parent| i64::from(name.partition()) >= i64::from(parent.topic.count)))
@@ -270,7 +272,7 @@ impl StoreClient {
         topic: &PartitionedTopic,
         expected: u64,
     ) -> Result<bool> {
-        let (key, _) = Metadata::partitioned_entry(name, topic.count);
+        let (key, _) = CoreMetadataCache::partitioned_entry(name, topic.count);
         self.put(key, topic.write(), Some(expected)).await
     }
 
@@ -283,7 +285,7 @@ impl StoreClient {
 }
 
 /// Parses a stored value as a JSON object. Returns an empty object for any other value.
-pub fn document(stored: &Versioned) -> Map<String, Value> {
+pub fn document(stored: &VersionedBytes) -> Map<String, Value> {
     match serde_json::from_slice(&stored.value) {
         Ok(Value::Object(document)) => document,
         _ => Map::new(),

@@ -1,12 +1,12 @@
 //! Creating subscriptions of ordinary topics.
 
 use crate::cores::CoreClient;
-use crate::intents::{CallEnd, Intent, Turn};
+use crate::intents::{AdminOperationIntent, AdminOperationResult, ScopedMetadataLock};
 use crate::namespaces::auto_creation;
 use crate::partitioned::partitions_on_first_use;
-use crate::{Control, Refusal, Result, error};
+use crate::{AdminRejection, ControlPlane, Result, error};
 use serde::{Deserialize, Serialize};
-use vela_engine::admin::{Answer, CursorTarget, SubscriptionRequest, TopicRequest};
+use vela_engine::admin::{AdminResponse, CursorTarget, SubscriptionRequest, TopicRequest};
 use vela_engine::name::TopicName;
 use vela_log::Position;
 
@@ -40,20 +40,21 @@ pub struct NewSubscription {
 
 impl NewSubscription {
     /// Creates the subscription, and also its topic if auto-creation is allowed.
-    pub async fn create(self, control: &Control) -> Result<()> {
+    pub async fn create(self, control: &ControlPlane) -> Result<()> {
         let (store, topic) = (&control.store, &self.topic);
         if store.partitions(topic).await?.is_some()
-            || partitions_on_first_use(control, topic, Refusal::Precondition)
+            || partitions_on_first_use(control, topic, AdminRejection::Precondition)
                 .await?
                 .is_some()
         {
-            let turn = Turn::of_topic(control, topic).await?;
-            return turn.run(Intent::Subscribe(self)).await;
+            let turn = ScopedMetadataLock::of_topic(control, topic).await?;
+            return turn.run(AdminOperationIntent::Subscribe(self)).await;
         }
-        let create_topic = store.parent(topic).await?.is_some() && !store.is_beyond(topic).await?
+        let create_topic = store.parent(topic).await?.is_some()
+            && !store.is_partition_out_of_range(topic).await?
             || topic.partition() < 0 && auto_creation(control, topic).await?.allowed;
         let answer = control.cores.ask(topic, self.request(create_topic)).await?;
-        if self.replicated && matches!(answer, Answer::Done) {
+        if self.replicated && matches!(answer, AdminResponse::Done) {
             replicate(&control.cores, std::slice::from_ref(topic), &self.name).await?;
         }
         self.outcome(vec![(topic, answer)])
@@ -61,7 +62,7 @@ impl NewSubscription {
 
     /// Creates the subscription on all partitions. If a partition rejects the request, that error
     /// is the operation's result.
-    pub(crate) async fn carry_out(&self, control: &Control) -> Result<CallEnd> {
+    pub(crate) async fn carry_out(&self, control: &ControlPlane) -> Result<AdminOperationResult> {
         let names = control.store.partition_names(&self.topic).await?;
         let answers = control
             .cores
@@ -84,18 +85,18 @@ impl NewSubscription {
         }
     }
 
-    fn outcome(&self, answers: Vec<(&TopicName, Answer)>) -> Result<()> {
+    fn outcome(&self, answers: Vec<(&TopicName, AdminResponse)>) -> Result<()> {
         let (mut created, mut existed) = (false, false);
         for (name, answer) in answers {
             match answer {
-                Answer::Done => created = true,
-                Answer::Exists => existed = true,
-                Answer::NoTopic => {
+                AdminResponse::Done => created = true,
+                AdminResponse::Exists => existed = true,
+                AdminResponse::NoTopic => {
                     return Err(error::precondition(
                         "Topic does not exist and cannot be auto-created",
                     ));
                 }
-                other => return Err(error::of_answer(name, &self.name, other)),
+                other => return Err(error::from_topic_answer(name, &self.name, other)),
             }
         }
         if existed && !created {
@@ -118,8 +119,11 @@ pub(crate) async fn replicate(
     };
     for (name, answer) in cores.ask_topics(topics, request).await? {
         match answer {
-            Answer::Done | Answer::NoTopic | Answer::NoSubscription | Answer::NotAllowed(_) => {}
-            other => return Err(error::of_answer(name, subscription, other)),
+            AdminResponse::Done
+            | AdminResponse::NoTopic
+            | AdminResponse::NoSubscription
+            | AdminResponse::NotAllowed(_) => {}
+            other => return Err(error::from_topic_answer(name, subscription, other)),
         }
     }
     Ok(())

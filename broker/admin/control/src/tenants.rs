@@ -1,14 +1,14 @@
 //! Creating, changing and deleting tenants.
 
-use crate::audit::Actor;
+use crate::audit::AdminCaller;
 use crate::deletion::{check_namespace, namespaces_of};
 use crate::geo::lists;
-use crate::intents::{Intent, Scope, Turn};
-use crate::{Control, Result, error};
+use crate::intents::{AdminOperationIntent, AdminOperationScope, ScopedMetadataLock};
+use crate::{ControlPlane, Result, error};
 use serde_json::{Map, Value};
-use vela_metadata::{Document, Table};
+use vela_metadata::{JsonDocument, Table};
 
-async fn check_clusters(control: &Control, tenant: &Document) -> Result<()> {
+async fn check_clusters(control: &ControlPlane, tenant: &JsonDocument) -> Result<()> {
     let known = control.store.names(Table::Cluster.all()).await?;
     match lists::names(tenant.get("allowedClusters"))
         .iter()
@@ -20,8 +20,13 @@ async fn check_clusters(control: &Control, tenant: &Document) -> Result<()> {
 }
 
 /// Creates a tenant with its admin roles and allowed clusters.
-pub async fn create(control: &Control, actor: &Actor, name: &str, stored: Document) -> Result<()> {
-    let _turn = Turn::take(control, Scope::named(name)).await?;
+pub async fn create(
+    control: &ControlPlane,
+    actor: &AdminCaller,
+    name: &str,
+    stored: JsonDocument,
+) -> Result<()> {
+    let _turn = ScopedMetadataLock::take(control, AdminOperationScope::named(name)).await?;
     check_clusters(control, &stored).await?;
     let text = Value::Object(stored.clone()).to_string();
     let key = Table::Tenant.key(name);
@@ -33,7 +38,12 @@ pub async fn create(control: &Control, actor: &Actor, name: &str, stored: Docume
 }
 
 /// Replaces a tenant's admin roles and allowed clusters.
-pub async fn update(control: &Control, actor: &Actor, name: &str, stored: Document) -> Result<()> {
+pub async fn update(
+    control: &ControlPlane,
+    actor: &AdminCaller,
+    name: &str,
+    stored: JsonDocument,
+) -> Result<()> {
     let _changing = control.lock().await?;
     check_clusters(control, &stored).await?;
     let Some(before) = control.store.tenant(name).await? else {
@@ -51,13 +61,13 @@ pub async fn update(control: &Control, actor: &Actor, name: &str, stored: Docume
 }
 
 /// Deletes a tenant. With `force`, also deletes its namespaces.
-pub async fn delete(control: &Control, name: String, force: bool) -> Result<()> {
+pub async fn delete(control: &ControlPlane, name: String, force: bool) -> Result<()> {
     if force && !control.settings().force_delete_tenant_allowed {
         return Err(error::not_allowed(
             "Broker doesn't allow forced deletion of tenants",
         ));
     }
-    let turn = Turn::for_deletion(control, Scope::named(&name)).await?;
+    let turn = ScopedMetadataLock::for_deletion(control, AdminOperationScope::named(&name)).await?;
     if control.store.tenant(&name).await?.is_none() {
         return Err(error::not_found("Tenant doesn't exist"));
     }
@@ -71,5 +81,5 @@ pub async fn delete(control: &Control, name: String, force: bool) -> Result<()> 
     for namespace in &namespaces {
         check_namespace(control, namespace, true).await?;
     }
-    turn.run(Intent::DeleteTenant(name)).await
+    turn.run(AdminOperationIntent::DeleteTenant(name)).await
 }

@@ -6,9 +6,9 @@
 
 use crate::bundles::bundle_of;
 use crate::host::MemoryLease;
-use crate::{Control, Result};
+use crate::{ControlPlane, Result};
 use vela_engine::admin::transactions::COORDINATOR_TOPIC;
-use vela_engine::admin::{NameRange, ShardInventory, TopicRequest};
+use vela_engine::admin::{ShardInventory, TopicNameRange, TopicRequest};
 use vela_engine::name::TopicName;
 
 /// The topic domain used in the names of scalable topic segments. Topic lists returned to clients
@@ -22,10 +22,10 @@ const PAGE_BYTES: usize = 512 << 10;
 
 /// A paged iterator over a namespace's topics. Names are sorted within each domain.
 pub struct TopicList {
-    control: Control,
+    control: ControlPlane,
     namespace: String,
     /// The remaining name range of each unfinished domain, in reverse order.
-    ranges: Vec<NameRange>,
+    ranges: Vec<TopicNameRange>,
     /// Optional filter: the namespace's bundle boundaries, and the one bundle to list.
     bundle: Option<(Vec<String>, String)>,
     /// The memory reservation for the page last returned to the caller.
@@ -34,8 +34,8 @@ pub struct TopicList {
 
 impl TopicList {
     /// Lists the topics of `tenant/namespace` in the given domains.
-    pub fn new(control: &Control, namespace: &str, domains: &[&str]) -> Self {
-        let range = |domain| NameRange {
+    pub fn new(control: &ControlPlane, namespace: &str, domains: &[&str]) -> Self {
+        let range = |domain| TopicNameRange {
             prefix: format!("{domain}://{namespace}/"),
             after: String::new(),
             bytes: PAGE_BYTES.div_ceil(control.cores.routing.shards() as usize),
@@ -50,7 +50,7 @@ impl TopicList {
     }
 
     /// Lists the segments of one scalable topic.
-    pub(crate) fn segments_of(control: &Control, topic: &TopicName) -> Self {
+    pub(crate) fn segments_of(control: &ControlPlane, topic: &TopicName) -> Self {
         Self {
             namespace: topic.namespace().to_owned(),
             ..Self::new(control, topic.path(), &[SEGMENTS])
@@ -145,12 +145,12 @@ pub fn is_system(full: &str) -> bool {
 }
 
 fn size(names: &[String]) -> usize {
-    names.iter().map(|name| NameRange::cost(name)).sum()
+    names.iter().map(|name| TopicNameRange::cost(name)).sum()
 }
 
 /// Merges the shards' pages into a sorted list, cut off at the first name after which some shard
 /// may have more. Also returns that cutoff name, if there is one.
-fn merge(mut shards: Vec<ShardInventory>, range: &NameRange) -> (Vec<String>, Option<String>) {
+fn merge(mut shards: Vec<ShardInventory>, range: &TopicNameRange) -> (Vec<String>, Option<String>) {
     for shard in &mut shards {
         // A broker of an earlier version sends the whole namespace.
         shard
@@ -173,10 +173,10 @@ mod tests {
 
     #[test]
     fn a_page_ends_where_the_first_shard_may_have_more() {
-        let range = NameRange {
+        let range = TopicNameRange {
             prefix: "p".into(),
             after: "p1".into(),
-            bytes: 2 * NameRange::cost("p1"),
+            bytes: 2 * TopicNameRange::cost("p1"),
         };
         let shard = |names: &str| ShardInventory {
             shard: 0,

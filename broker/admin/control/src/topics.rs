@@ -1,14 +1,14 @@
 //! Creating, deleting and terminating topics.
 
-use crate::deletion::{TopicDeletion, When};
+use crate::deletion::{DeletionCondition, TopicDeletion};
 use crate::geo::{events, lists, remote_topics};
-use crate::intents::{CallEnd, Intent, Turn};
+use crate::intents::{AdminOperationIntent, AdminOperationResult, ScopedMetadataLock};
 use crate::topic_list::TopicList;
-use crate::{Control, Result, error, scalable};
+use crate::{ControlPlane, Result, error, scalable};
 use std::collections::BTreeSet;
 use vela_engine::TOO_MANY;
-use vela_engine::admin::{Answer, SkippedId, SubscriptionRequest, TopicRequest};
-use vela_engine::name::{Domain, TopicName};
+use vela_engine::admin::{AdminResponse, SkippedMessageId, SubscriptionRequest, TopicRequest};
+use vela_engine::name::{TopicDomain, TopicName};
 use vela_engine::watch::is_system_topic;
 use vela_log::Position;
 use vela_metadata::Table;
@@ -18,12 +18,12 @@ use vela_metadata::policy::namespace::applied;
 /// Returns whether `more` new topics would exceed the topic limit of `name`'s namespace. Returns
 /// false if `name` already exists. As in Pulsar, non-persistent topics do not count, but
 /// partitioned non-persistent topics are still rejected at the limit.
-pub async fn is_full(control: &Control, name: &TopicName, more: u32) -> Result<bool> {
+pub async fn is_full(control: &ControlPlane, name: &TopicName, more: u32) -> Result<bool> {
     let namespace = control.store.namespace_of(name).await?;
     let limit = u64::from(applied(&namespace, &control.settings()).max_topics);
     if limit == 0
         || is_system_topic(name.local())
-        || name.domain() == Domain::NonPersistent && more == 1
+        || name.domain() == TopicDomain::NonPersistent && more == 1
     {
         return Ok(false);
     }
@@ -48,11 +48,11 @@ pub async fn is_full(control: &Control, name: &TopicName, more: u32) -> Result<b
 
 /// Creates a non-partitioned topic, or a missing partition.
 pub async fn create(
-    control: &Control,
+    control: &ControlPlane,
     name: &TopicName,
     properties: &[(String, String)],
 ) -> Result<()> {
-    let turn = Turn::of_topic(control, name).await?;
+    let turn = ScopedMetadataLock::of_topic(control, name).await?;
     scalable::refuse_taken(control, name).await?;
     if control.store.partitions(name).await?.is_some() {
         return Err(error::exists());
@@ -89,13 +89,13 @@ pub async fn create(
     }
     drop(turn);
     events::follow_created(control, name).await?;
-    remote_topics::spread(control, name, 0).await?;
+    remote_topics::create_on_remote_clusters(control, name, 0).await?;
     Ok(())
 }
 
 /// Deletes a non-partitioned topic or a partition. With `force`, deletes it even if it has clients
 /// or is replicated.
-pub async fn delete(control: &Control, name: &TopicName, force: bool) -> Result<()> {
+pub async fn delete(control: &ControlPlane, name: &TopicName, force: bool) -> Result<()> {
     scalable::refuse_taken(control, name).await?;
     if control.store.partitions(name).await?.is_some() {
         let text = format!(
@@ -112,13 +112,13 @@ pub async fn delete(control: &Control, name: &TopicName, force: bool) -> Result<
     }
     // As in Pulsar, the topic's schemas and policies are deleted too, regardless of `deleteSchema`.
     if name.partition() < 0 && has_metadata(control, name).await? {
-        let turn = Turn::of_topic(control, name).await?;
+        let turn = ScopedMetadataLock::of_topic(control, name).await?;
         scalable::refuse_taken(control, name).await?;
         if control.cores.exists(name).await? {
             let deletion = TopicDeletion {
                 topic: name.clone(),
                 partitions: None,
-                when: When::of(force),
+                when: DeletionCondition::of(force),
             };
             return deletion.run(control, turn).await;
         }
@@ -128,17 +128,17 @@ pub async fn delete(control: &Control, name: &TopicName, force: bool) -> Result<
         .ask(name, TopicRequest::Delete { force })
         .await?
     {
-        Answer::Done => Ok(()),
+        AdminResponse::Done => Ok(()),
         // As in Pulsar, deleting a missing non-persistent topic succeeds, because such a topic
         // stores nothing.
-        Answer::NoTopic if name.domain() == Domain::NonPersistent => Ok(()),
-        other => Err(error::of_answer(name, "", other)),
+        AdminResponse::NoTopic if name.domain() == TopicDomain::NonPersistent => Ok(()),
+        other => Err(error::from_topic_answer(name, "", other)),
     }
 }
 
 /// Returns whether a topic has keys in the metadata store. A topic without keys can be deleted in a
 /// single step.
-async fn has_metadata(control: &Control, name: &TopicName) -> Result<bool> {
+async fn has_metadata(control: &ControlPlane, name: &TopicName) -> Result<bool> {
     for keys in keys::of_topic(name.as_str()) {
         if !control.store.existing(keys).await?.is_empty() {
             return Ok(true);
@@ -148,22 +148,29 @@ async fn has_metadata(control: &Control, name: &TopicName) -> Result<bool> {
 }
 
 /// Terminates all partitions, and returns the last position of each.
-pub async fn terminate_partitions(control: &Control, name: &TopicName) -> Result<Vec<Position>> {
-    let turn = Turn::of_topic(control, name).await?;
-    turn.run_for_answer(Intent::Terminate(name.clone())).await
+pub async fn terminate_partitions(
+    control: &ControlPlane,
+    name: &TopicName,
+) -> Result<Vec<Position>> {
+    let turn = ScopedMetadataLock::of_topic(control, name).await?;
+    turn.run_for_answer(AdminOperationIntent::Terminate(name.clone()))
+        .await
 }
 
 /// Terminates each partition of a topic. Any response from a partition, even an error, finishes the
 /// operation.
-pub(crate) async fn terminate_all(control: &Control, topic: &TopicName) -> Result<CallEnd> {
+pub(crate) async fn terminate_all(
+    control: &ControlPlane,
+    topic: &TopicName,
+) -> Result<AdminOperationResult> {
     let names = control.store.partition_names(topic).await?;
     let answers = control
         .cores
         .ask_topics(&names, || TopicRequest::Terminate)
         .await?;
     let last = answers.into_iter().map(|(name, answer)| match answer {
-        Answer::Id { position, .. } => Ok(position),
-        other => Err(error::of_answer(name, "", other)),
+        AdminResponse::Id { position, .. } => Ok(position),
+        other => Err(error::from_topic_answer(name, "", other)),
     });
     Ok(last.collect())
 }
@@ -171,7 +178,7 @@ pub(crate) async fn terminate_all(control: &Control, topic: &TopicName) -> Resul
 /// Rejects cursor changes that address a scalable topic by its ordinary name, because that name
 /// reaches only the segments that the topic was migrated from.
 pub async fn check_change(
-    control: &Control,
+    control: &ControlPlane,
     name: &TopicName,
     request: &TopicRequest,
 ) -> Result<()> {
@@ -204,7 +211,11 @@ pub async fn check_change(
 
 /// Accepts only message ids from the segments that a scalable topic was migrated from. An id from a
 /// later segment could be mistaken for an already acknowledged id there.
-async fn check_ids(control: &Control, name: &TopicName, ids: &[SkippedId]) -> Result<()> {
+async fn check_ids(
+    control: &ControlPlane,
+    name: &TopicName,
+    ids: &[SkippedMessageId],
+) -> Result<()> {
     if !scalable::is_taken(control, name).await? {
         return Ok(());
     }
@@ -213,8 +224,8 @@ async fn check_ids(control: &Control, name: &TopicName, ids: &[SkippedId]) -> Re
         let request = TopicRequest::Entry(id.position);
         if ledgers.insert(id.position.ledger) {
             match control.cores.ask(name, request).await? {
-                Answer::Entry { .. } => {}
-                Answer::Crowded(text) => return Err(error::unavailable(&text)),
+                AdminResponse::Entry { .. } => {}
+                AdminResponse::Crowded(text) => return Err(error::unavailable(&text)),
                 _ => return Err(scalable::taken(name)),
             }
         }

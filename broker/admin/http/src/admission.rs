@@ -4,7 +4,7 @@
 
 use crate::body::{PARSED_FACTOR, RequestBody};
 use crate::cluster::sync_metadata;
-use crate::pool::{Lease, MemoryPool};
+use crate::pool::{HttpMemoryLease, MemoryPool};
 use crate::response::{self, ApiError};
 use crate::{ApiResult, ApiState};
 use axum::body::{Body, HttpBody};
@@ -44,10 +44,10 @@ const STORED_FACTOR: u64 = 8;
 
 /// Request extension that holds the unread part of the request body.
 #[derive(Clone, Default)]
-pub(super) struct Unread(Arc<Mutex<Body>>);
+pub(super) struct UnreadRequestBody(Arc<Mutex<Body>>);
 
 /// Extracts the unread body. The body is empty except in handlers of streamed routes.
-impl<S: Sync> FromRequestParts<S> for Unread {
+impl<S: Sync> FromRequestParts<S> for UnreadRequestBody {
     type Rejection = Infallible;
 
     async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, Infallible> {
@@ -55,7 +55,7 @@ impl<S: Sync> FromRequestParts<S> for Unread {
     }
 }
 
-impl Unread {
+impl UnreadRequestBody {
     /// Returns the body length in bytes, if the client declared it.
     pub(super) async fn length(&self) -> Option<u64> {
         self.0.lock().await.size_hint().exact()
@@ -97,7 +97,7 @@ pub(super) async fn withhold_body(api: ApiState, mut request: Request, next: Nex
     if request.body().is_end_stream() {
         return next.run(request).await;
     }
-    let unread = Unread(Arc::new(Mutex::new(std::mem::take(request.body_mut()))));
+    let unread = UnreadRequestBody(Arc::new(Mutex::new(std::mem::take(request.body_mut()))));
     request.extensions_mut().insert(unread.clone());
     let response = next.run(request).await;
     let settings = api.settings();
@@ -176,7 +176,7 @@ pub(super) async fn admit(
         return Ok(run_streamed(&api, parts, next).await);
     }
     let mut _lease = None;
-    if let Some(Unread(body)) = parts.extensions.remove() {
+    if let Some(UnreadRequestBody(body)) = parts.extensions.remove() {
         let factor = match operation {
             Operation::Produce => TEXT_FACTOR,
             _ => PARSED_FACTOR,
@@ -212,7 +212,7 @@ fn may_rest_on_metadata(status: StatusCode) -> bool {
 /// Runs a handler that reads the body itself. The client is authorized, so any unread rest is
 /// discarded without a size limit (only a timeout), which lets the client see an error response.
 async fn run_streamed(api: &ApiState, parts: Parts, next: Next) -> Response {
-    let Unread(body) = parts.extensions.get().cloned().unwrap_or_default();
+    let UnreadRequestBody(body) = parts.extensions.get().cloned().unwrap_or_default();
     let response = next.run(Request::from_parts(parts, Body::empty())).await;
     let idle = Duration::from_millis(api.settings().http_server_idle_timeout);
     let rest = std::mem::take(&mut *body.lock().await);
@@ -227,7 +227,7 @@ async fn read(
     owner: Owner,
     body: &mut Body,
     factor: u64,
-) -> Result<(Vec<u8>, Lease), ApiError> {
+) -> Result<(Vec<u8>, HttpMemoryLease), ApiError> {
     let settings = api.settings();
     let most = settings.http_max_request_size;
     let idle = Duration::from_millis(settings.http_server_idle_timeout);
@@ -323,19 +323,19 @@ pub(super) async fn charged<F: Future<Output = Response>>(
 }
 
 /// Wraps `bytes` so that the memory reservation is held until the bytes are written and dropped.
-pub(super) fn leased(bytes: Bytes, lease: Arc<Lease>) -> Bytes {
-    Bytes::from_owner(Leased {
+pub(super) fn leased(bytes: Bytes, lease: Arc<HttpMemoryLease>) -> Bytes {
+    Bytes::from_owner(MemoryLeasedBytes {
         bytes,
         _lease: lease,
     })
 }
 
-struct Leased {
+struct MemoryLeasedBytes {
     bytes: Bytes,
-    _lease: Arc<Lease>,
+    _lease: Arc<HttpMemoryLease>,
 }
 
-impl AsRef<[u8]> for Leased {
+impl AsRef<[u8]> for MemoryLeasedBytes {
     fn as_ref(&self) -> &[u8] {
         &self.bytes
     }

@@ -25,16 +25,16 @@ const PART_CAPACITY: usize = PART_BYTES + PART_BYTES / 8;
 const PARTS: usize = 3;
 
 /// A lazy JSON value, whose array items and object members are generated during serialization.
-pub(super) enum Json<'a> {
+pub(super) enum LazyJson<'a> {
     Value(Value),
-    Array(Box<dyn Iterator<Item = Json<'a>> + Send + 'a>),
-    Object(Box<dyn Iterator<Item = (String, Json<'a>)> + Send + 'a>),
+    Array(Box<dyn Iterator<Item = LazyJson<'a>> + Send + 'a>),
+    Object(Box<dyn Iterator<Item = (String, LazyJson<'a>)> + Send + 'a>),
 }
 
 /// A JSON object with a fixed set of members, whose values may be large and lazily generated.
-pub(super) struct Members<'a>(BTreeMap<String, Json<'a>>);
+pub(super) struct LazyJsonObject<'a>(BTreeMap<String, LazyJson<'a>>);
 
-impl<'a> Json<'a> {
+impl<'a> LazyJson<'a> {
     pub(super) fn array<T: Into<Self> + 'a>(items: impl Iterator<Item = T> + Send + 'a) -> Self {
         Self::Array(Box::new(items.map(Into::into)))
     }
@@ -53,19 +53,19 @@ impl<'a> Json<'a> {
     }
 }
 
-impl From<Value> for Json<'_> {
+impl From<Value> for LazyJson<'_> {
     fn from(value: Value) -> Self {
         Self::Value(value)
     }
 }
 
-impl<'a> From<Members<'a>> for Json<'a> {
-    fn from(members: Members<'a>) -> Self {
+impl<'a> From<LazyJsonObject<'a>> for LazyJson<'a> {
+    fn from(members: LazyJsonObject<'a>) -> Self {
         Self::Object(Box::new(members.0.into_iter()))
     }
 }
 
-impl<'a> Members<'a> {
+impl<'a> LazyJsonObject<'a> {
     /// Takes the members of a JSON object. Any other JSON value gives no members.
     pub(super) fn of(object: impl Into<Value>) -> Self {
         let members = match object.into() {
@@ -80,7 +80,7 @@ impl<'a> Members<'a> {
         )
     }
 
-    pub(super) fn with(mut self, name: &str, value: impl Into<Json<'a>>) -> Self {
+    pub(super) fn with(mut self, name: &str, value: impl Into<LazyJson<'a>>) -> Self {
         self.0.insert(name.to_owned(), value.into());
         self
     }
@@ -92,7 +92,7 @@ impl<'a> Members<'a> {
 }
 
 /// Serializes one JSON value into the chunks of a streamed response.
-pub(super) struct Writer {
+pub(super) struct JsonStreamWriter {
     part: Vec<u8>,
     parts: mpsc::Sender<Vec<u8>>,
     /// The closing brackets of the arrays and objects that are open.
@@ -100,7 +100,7 @@ pub(super) struct Writer {
     needs_comma: bool,
 }
 
-impl Writer {
+impl JsonStreamWriter {
     fn separate(&mut self) {
         if std::mem::take(&mut self.needs_comma) {
             self.part.push(b',');
@@ -141,24 +141,27 @@ impl Writer {
     }
 
     /// Writes a JSON value, waiting whenever the client has not yet read earlier chunks.
-    pub(super) fn write<'a, 'v: 'a>(&'a mut self, value: impl Into<Json<'v>>) -> BoxFuture<'a, ()> {
+    pub(super) fn write<'a, 'v: 'a>(
+        &'a mut self,
+        value: impl Into<LazyJson<'v>>,
+    ) -> BoxFuture<'a, ()> {
         Box::pin(self.write_json(value.into()))
     }
 
-    async fn write_json(&mut self, value: Json<'_>) {
+    async fn write_json(&mut self, value: LazyJson<'_>) {
         match value {
-            Json::Value(value) => {
+            LazyJson::Value(value) => {
                 self.put(&value);
                 self.needs_comma = true;
             }
-            Json::Array(items) => {
+            LazyJson::Array(items) => {
                 self.open_array();
                 for item in items {
                     self.write(item).await;
                 }
                 self.close();
             }
-            Json::Object(members) => {
+            LazyJson::Object(members) => {
                 self.open_object();
                 for (name, value) in members {
                     self.name(&name);
@@ -185,12 +188,15 @@ impl Writer {
 /// Returns a 200 response with the JSON that `write` produces. If `write` fails before the first
 /// chunk is sent, its error becomes the response. After that, a failure closes the connection
 /// without the final chunk, so that no client mistakes the response for complete.
-pub(super) async fn stream<F>(api: &ApiState, write: impl FnOnce(Writer) -> F) -> ApiResult
+pub(super) async fn stream<F>(
+    api: &ApiState,
+    write: impl FnOnce(JsonStreamWriter) -> F,
+) -> ApiResult
 where
-    F: Future<Output = Result<Writer, ApiError>> + Send + 'static,
+    F: Future<Output = Result<JsonStreamWriter, ApiError>> + Send + 'static,
 {
     let (parts, mut written) = mpsc::channel(1);
-    let writing = write(Writer {
+    let writing = write(JsonStreamWriter {
         part: Vec::new(),
         parts,
         open: Vec::new(),
@@ -235,7 +241,7 @@ async fn last_part(mut task: JoinSet<Result<Vec<u8>, ApiError>>) -> Result<Vec<u
 pub(super) async fn of<T: Send + 'static>(
     api: &ApiState,
     data: T,
-    json: impl FnOnce(&T) -> Json<'_> + Send + 'static,
+    json: impl FnOnce(&T) -> LazyJson<'_> + Send + 'static,
 ) -> ApiResult {
     stream(api, |mut out| async move {
         let writing = out.write(json(&data));

@@ -7,7 +7,7 @@ use axum::middleware::Next;
 use axum::response::Response;
 use std::convert::Infallible;
 use std::net::SocketAddr;
-use vela_control::audit::Actor;
+use vela_control::audit::AdminCaller;
 
 /// Maximum number of characters of a path and query in a log line. The rest is truncated.
 const PATH_MAX: usize = 8192;
@@ -17,7 +17,7 @@ const PATH_MAX: usize = 8192;
 /// The line is logged before the change, so a crash or disconnect cannot lose it, and its timestamp
 /// can be used for a point-in-time restore. Bodies are not logged, because some contain
 /// credentials.
-pub(super) async fn log_call(actor: Actor, request: Request, next: Next) -> Response {
+pub(super) async fn log_call(actor: AdminCaller, request: Request, next: Next) -> Response {
     let path = request.uri().path_and_query().map_or("", |it| it.as_str());
     let (method, path) = (request.method().clone(), format!("{path:.PATH_MAX$}"));
     let ((by, proxy), peer) = (actor.roles(), actor.peer.map(tracing::field::display));
@@ -30,12 +30,12 @@ pub(super) async fn log_call(actor: Actor, request: Request, next: Next) -> Resp
     response
 }
 
-impl FromRequestParts<ApiState> for Actor {
+impl FromRequestParts<ApiState> for AdminCaller {
     type Rejection = Infallible;
 
     async fn from_request_parts(parts: &mut Parts, _: &ApiState) -> Result<Self, Infallible> {
         let peer = parts.extensions.get::<ConnectInfo<SocketAddr>>();
-        Ok(Actor {
+        Ok(AdminCaller {
             principal: parts.extensions.get().cloned(),
             peer: peer.map(|peer| peer.0),
         })

@@ -3,7 +3,7 @@
 
 use crate::ApiState;
 use crate::admission::{discard, role_of};
-use crate::params::Params;
+use crate::params::QueryParams;
 use crate::response::{self, ApiError};
 use crate::server::{ConnectionPermit, PendingLogin};
 use axum::body::Body;
@@ -29,7 +29,7 @@ const DRAIN_TIME: Duration = Duration::from_secs(2);
 /// Request extension with the expiry time of the request's credentials, in milliseconds since the
 /// Unix epoch.
 #[derive(Clone, Copy)]
-pub(super) struct Expiry(pub(super) u64);
+pub(super) struct CredentialExpiry(pub(super) u64);
 
 /// Authentication middleware for all routes. Runs before the request body is read.
 pub(super) async fn authenticate(api: ApiState, request: Request, next: Next) -> Response {
@@ -79,8 +79,8 @@ async fn principal(
     authenticator: &Authenticator,
     settings: &Settings,
     request: &Parts,
-) -> Result<(Principal, Option<Expiry>), ApiError> {
-    let unauthorized = |text| response::page_of(StatusCode::UNAUTHORIZED, text);
+) -> Result<(Principal, Option<CredentialExpiry>), ApiError> {
+    let unauthorized = |text| response::error_page(StatusCode::UNAUTHORIZED, text);
     let mut presented = credentials(request);
     let named = header(request, "x-pulsar-auth-method-name");
     match named.or_else(|| query_token(request).map(|_| "token")) {
@@ -107,7 +107,7 @@ async fn principal(
         header(request, "x-original-principal").filter(|original| **original != *identity.role);
     let proxies = authenticator.proxy_roles();
     let principal = proxies.principal(identity.role, original.map(Into::into));
-    principal.map(|principal| (principal, identity.expires_ms.map(Expiry))).ok_or_else(|| {
+    principal.map(|principal| (principal, identity.expires_ms.map(CredentialExpiry))).ok_or_else(|| {
         let text = "Invalid roles: a proxy role must name its client in X-Original-Principal, and no other role may";
         response::reason(StatusCode::UNAUTHORIZED, text).into()
     })
@@ -119,7 +119,7 @@ fn query_token(request: &Parts) -> Option<Vec<u8>> {
     if !request.uri.path().starts_with("/ws/") || header(request, "authorization").is_some() {
         return None;
     }
-    let params = Params::parse(request.uri.query()?);
+    let params = QueryParams::parse(request.uri.query()?);
     let token = params.get("token").filter(|token| !token.is_empty())?;
     Some(token.strip_prefix("Bearer ").unwrap_or(token).into())
 }

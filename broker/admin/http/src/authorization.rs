@@ -2,7 +2,7 @@
 //! there is no cache to go stale.
 
 use crate::cluster::sync_metadata;
-use crate::params::Params;
+use crate::params::QueryParams;
 use crate::response::{self, ApiError};
 use crate::target::{self, is_coordinator};
 use crate::{ApiResult, ApiState};
@@ -10,7 +10,7 @@ use axum::extract::{FromRequestParts, Path, Request, State};
 use axum::http::StatusCode;
 use axum::middleware::Next;
 use std::collections::HashMap;
-use vela_engine::authorization::{Authorizer, Operation, Permissions, Resource};
+use vela_engine::authorization::{Authorizer, Operation, ProtectedResource, RolePermissions};
 use vela_engine::metadata::topic_policies_key;
 use vela_engine::name::TopicName;
 use vela_engine::principal::Principal;
@@ -49,12 +49,12 @@ pub(super) async fn guard(
     if only_looks && !shows_secrets && authorizer.may_look(parts.extensions.get()) {
         // `checkAllowAutoCreation` lets a partition count query create the topic, so such a request
         // is not read-only.
-        let params = Params::from_request_parts(&mut parts, &api).await;
+        let params = QueryParams::from_request_parts(&mut parts, &api).await;
         if params.is_ok_and(|it| !it.flag("checkAllowAutoCreation")) {
             return Ok(next.run(Request::from_parts(parts, body)).await);
         }
     }
-    let resource = Resource {
+    let resource = ProtectedResource {
         tenant,
         namespace: &namespace,
         topic: topic.as_ref(),
@@ -83,7 +83,7 @@ pub(super) async fn authorize(
     api: &ApiState,
     principal: Option<&Principal>,
     operation: Operation,
-    resource: Resource<'_>,
+    resource: ProtectedResource<'_>,
 ) -> Result<(), ApiError> {
     let Some(authorizer) = Authorizer::of(&api.settings()) else {
         return Ok(());
@@ -98,7 +98,7 @@ async fn decide(
     authorizer: &Authorizer,
     principal: Option<&Principal>,
     operation: Operation,
-    resource: Resource<'_>,
+    resource: ProtectedResource<'_>,
 ) -> Result<(), ApiError> {
     let attempt = || check_stored(api, authorizer, principal, operation, resource);
     let outcome = attempt().await;
@@ -113,7 +113,7 @@ async fn check_stored(
     authorizer: &Authorizer,
     principal: Option<&Principal>,
     operation: Operation,
-    resource: Resource<'_>,
+    resource: ProtectedResource<'_>,
 ) -> Result<(), ApiError> {
     // Check from the widest scope to the narrowest, until one allows the operation. The namespace
     // must be loaded before the topic, because its subscription permissions restrict what the topic
@@ -125,7 +125,7 @@ async fn check_stored(
         resource.topic.map(topic_policies_key),
     ];
     let mut keys = keys.into_iter().flatten();
-    let mut permissions = Permissions::default();
+    let mut permissions = RolePermissions::default();
     while let Err(reason) = authorizer.check(&permissions, principal, operation, resource) {
         let Some(key) = keys.next() else {
             tracing::debug!(?reason, "request refused");

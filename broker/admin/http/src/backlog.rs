@@ -4,7 +4,7 @@
 use crate::body::RequestBody;
 use crate::response::{self, ApiError, no_content};
 use crate::routes::Operation::{ClearNamespace, ReadMessages, UseSubscription};
-use crate::routes::{Routes, post, put};
+use crate::routes::{AuthorizedRoutes, post, put};
 use crate::subscriptions::cursor_target;
 use crate::target::{self, TopicTarget, about};
 use crate::{ApiResult, ApiState};
@@ -17,14 +17,14 @@ use vela_control::bundles::topics_of_bundle;
 use vela_control::scalable::subscriptions::unsubscribe_namespace;
 use vela_control::subscriptions::CONNECTED;
 use vela_control::topic_list::{TopicList, WITH_SEGMENTS};
-use vela_engine::admin::{Answer, SubscriptionRequest, TopicRequest};
+use vela_engine::admin::{AdminResponse, SubscriptionRequest, TopicRequest};
 use vela_engine::metadata::global::is_events_topic;
 use vela_log::Position;
 
 type PathParams = HashMap<String, String>;
 
-pub(super) fn topic_routes(base: &str) -> Routes {
-    Routes::under(&format!("{base}/{{topic}}"))
+pub(super) fn topic_routes(base: &str) -> AuthorizedRoutes {
+    AuthorizedRoutes::under(&format!("{base}/{{topic}}"))
         .route("/backlogSize", put(ReadMessages, size).read_only())
         .route(
             "/subscription/{subscription}/analyzeBacklog",
@@ -32,11 +32,11 @@ pub(super) fn topic_routes(base: &str) -> Routes {
         )
 }
 
-pub(super) fn namespace_routes() -> Routes {
-    let mut router = Routes::new();
+pub(super) fn namespace_routes() -> AuthorizedRoutes {
+    let mut router = AuthorizedRoutes::new();
     for bundle in ["", "/{bundle}"] {
         let base = format!("/admin/v2/namespaces/{{tenant}}/{{namespace}}{bundle}");
-        let routes = Routes::under(&base)
+        let routes = AuthorizedRoutes::under(&base)
             .route("/clearBacklog", post(ClearNamespace, clear))
             .route("/clearBacklog/{subscription}", post(ClearNamespace, clear))
             .route(
@@ -57,19 +57,20 @@ fn position(body: &RequestBody) -> Result<Position, ApiError> {
 
 async fn size(api: ApiState, target: TopicTarget, body: RequestBody) -> ApiResult {
     let request = TopicRequest::BacklogSize(position(&body)?);
-    target.one("calculate backlog size is not allowed for partitioned-topic")?;
+    target.reject_partitioned("calculate backlog size is not allowed for partitioned-topic")?;
     match api.cores.ask(&target.name, request).await? {
-        Answer::Size(bytes) => Ok(response::value(&bytes.into())),
+        AdminResponse::Size(bytes) => Ok(response::value(&bytes.into())),
         other => Err(target.error(other)),
     }
 }
 
 async fn analyze(api: ApiState, target: TopicTarget, body: RequestBody) -> ApiResult {
     let request = SubscriptionRequest::Analyze(position(&body)?);
-    target
-        .one("Analyze backlog on a partitioned topic is not allowed: name one of its partitions")?;
+    target.reject_partitioned(
+        "Analyze backlog on a partitioned topic is not allowed: name one of its partitions",
+    )?;
     let found = match api.cores.ask(&target.name, about(&target, request)).await? {
-        Answer::Backlog(found) => found,
+        AdminResponse::Backlog(found) => found,
         other => return Err(target.error(other)),
     };
     // Marker entries count as accepted by the filter. If message selectors are disabled, so do all
@@ -143,11 +144,15 @@ async fn change_all(
         for (name, answer) in api.cores.ask_topics(&names, &request).await? {
             match answer {
                 // `NotAllowed`: the topic is non-persistent, and has no backlog.
-                Answer::Done | Answer::NoTopic | Answer::NoSubscription | Answer::NotAllowed(_) => {
+                AdminResponse::Done
+                | AdminResponse::NoTopic
+                | AdminResponse::NoSubscription
+                | AdminResponse::NotAllowed(_) => {}
+                AdminResponse::Clients { .. } => {
+                    outcome = Err(response::precondition_failed(CONNECTED))
                 }
-                Answer::Clients { .. } => outcome = Err(response::failed(CONNECTED)),
                 // The deletion from a scalable topic was already rejected above.
-                Answer::Conflict(_) if outcome.is_err() => {}
+                AdminResponse::Conflict(_) if outcome.is_err() => {}
                 other => outcome = Err(target::error(name, part("subscription"), other)),
             }
         }

@@ -1,8 +1,8 @@
 //! Parses JSON request bodies, as leniently as Pulsar does.
 
 use crate::ApiState;
-use crate::given::{Given, Object};
-use crate::pool::Lease;
+use crate::given::{RawJson, RawJsonObject};
+use crate::pool::HttpMemoryLease;
 use crate::response::{self, ApiError, malformed};
 use axum::body::Bytes;
 use axum::extract::FromRequestParts;
@@ -13,7 +13,7 @@ use serde_json::{Map, Value};
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::sync::OnceLock;
-use vela_metadata::policy::{self, Policy, PolicyError, PolicyLevel};
+use vela_metadata::policy::{self, PolicyDefinition, PolicyError, PolicyLevel};
 
 /// Maximum memory that an admin call reserves for parsed data, as a multiple of the body size. A
 /// [`document`] that needs more than that plus [`DOCUMENT_BYTES`] is rejected with 413.
@@ -65,7 +65,7 @@ impl RequestBody {
     ///
     /// # Errors
     /// 415 if the content type is not JSON, 400 if the body is not valid JSON.
-    pub(super) fn json(&self) -> Result<Given<'_>, ApiError> {
+    pub(super) fn json(&self) -> Result<RawJson<'_>, ApiError> {
         let (declared, bytes) = (self.content_type(), &self.bytes);
         let is_json = declared.is_some_and(|kind| {
             kind.split(';')
@@ -76,14 +76,14 @@ impl RequestBody {
             return Err(StatusCode::UNSUPPORTED_MEDIA_TYPE.into_response().into());
         }
         if bytes.iter().all(u8::is_ascii_whitespace) {
-            return Ok(Given::NULL);
+            return Ok(RawJson::NULL);
         }
         self.parse()
     }
 
     /// Parses the body as JSON regardless of its content type. Accepts a byte order mark and
     /// UTF-16, which text editors may produce.
-    pub(super) fn parse(&self) -> Result<Given<'_>, ApiError> {
+    pub(super) fn parse(&self) -> Result<RawJson<'_>, ApiError> {
         let text = self
             .text
             .get_or_init(|| vela_input::text(self.bytes.to_vec()));
@@ -92,12 +92,12 @@ impl RequestBody {
 }
 
 /// Parses `text` as JSON. Fails with 400 if it is invalid.
-pub(super) fn parse(text: &str) -> Result<Given<'_>, ApiError> {
-    Given::parse(text).map_err(|error| malformed(&error.to_string()).into())
+pub(super) fn parse(text: &str) -> Result<RawJson<'_>, ApiError> {
+    RawJson::parse(text).map_err(|error| malformed(&error.to_string()).into())
 }
 
 /// Returns `value` as a JSON object. Fails with 400 for any other type.
-pub(super) fn object<'a>(value: Given<'a>, what: &str) -> Result<Object<'a>, ApiError> {
+pub(super) fn object<'a>(value: RawJson<'a>, what: &str) -> Result<RawJsonObject<'a>, ApiError> {
     value
         .object()
         .ok_or_else(|| malformed(&format!("{what} must be a JSON object")).into())
@@ -105,7 +105,7 @@ pub(super) fn object<'a>(value: Given<'a>, what: &str) -> Result<Object<'a>, Api
 
 /// Builds a JSON tree from part of a request body; no other function does so. Fails with 413 unless
 /// `fits` is true.
-fn tree(value: Given<'_>, fits: bool, what: &str) -> Result<Value, ApiError> {
+fn tree(value: RawJson<'_>, fits: bool, what: &str) -> Result<Value, ApiError> {
     fits.then(|| value.tree()).flatten().ok_or_else(|| {
         let text = format!("{what} has so many small objects that it would take over {PARSED_FACTOR} times its size in memory");
         response::reason(StatusCode::PAYLOAD_TOO_LARGE, &text).into()
@@ -118,7 +118,7 @@ fn tree(value: Given<'_>, fits: bool, what: &str) -> Result<Value, ApiError> {
 /// # Errors
 /// 413 if the tree would need more than [`PARSED_FACTOR`] times the text's size, which no valid
 /// value of such a type does.
-pub(super) fn document(value: Given<'_>, what: &str) -> Result<Value, ApiError> {
+pub(super) fn document(value: RawJson<'_>, what: &str) -> Result<Value, ApiError> {
     tree(value, value.excess(PARSED_FACTOR) <= DOCUMENT_BYTES, what)
 }
 
@@ -130,10 +130,10 @@ pub(super) fn document(value: Given<'_>, what: &str) -> Result<Value, ApiError> 
 /// broker is currently short of memory.
 pub(super) fn documents(
     api: &ApiState,
-    value: Given<'_>,
+    value: RawJson<'_>,
     names: &[&str],
     what: &str,
-) -> Result<(Map<String, Value>, Lease), ApiError> {
+) -> Result<(Map<String, Value>, HttpMemoryLease), ApiError> {
     object(value, what)?;
     let members = value.members().into_iter().flatten();
     let (mut known, mut lease, mut excess) = (Map::new(), api.bodies.empty(api.owner()), 0);
@@ -151,8 +151,8 @@ pub(super) fn documents(
 /// Parses a policy value for the namespace or topic `owner`. Returns the value to store, or `None`
 /// to remove the policy. Unknown members are skipped without using memory.
 pub(super) fn policy(
-    value: Given<'_>,
-    policy: &Policy,
+    value: RawJson<'_>,
+    policy: &PolicyDefinition,
     level: PolicyLevel,
     owner: &str,
 ) -> Result<Option<Value>, ApiError> {
@@ -171,9 +171,9 @@ impl From<PolicyError> for ApiError {
         match error {
             PolicyError::Malformed(text) => malformed(&text).into(),
             PolicyError::Invalid(text) => response::invalid(&text),
-            PolicyError::Precondition(text) => response::failed(&text),
+            PolicyError::Precondition(text) => response::precondition_failed(&text),
             PolicyError::UnknownType => {
-                response::page_of(StatusCode::INTERNAL_SERVER_ERROR, "Request failed.").into()
+                response::error_page(StatusCode::INTERNAL_SERVER_ERROR, "Request failed.").into()
             }
         }
     }
@@ -181,26 +181,30 @@ impl From<PolicyError> for ApiError {
 
 /// Parses an integer in any [spelling](policy::integer) that Pulsar accepts. Fails with 400
 /// otherwise.
-pub(super) fn integer(value: Given<'_>, what: &str) -> Result<i64, ApiError> {
+pub(super) fn integer(value: RawJson<'_>, what: &str) -> Result<i64, ApiError> {
     let number = value.scalar().as_ref().and_then(policy::integer);
     number.ok_or_else(|| malformed(&format!("{what} must be a whole number, not {value}")).into())
 }
 
 /// Returns an integer field of an object, or `default` if the field is absent.
-pub(super) fn number(fields: &Object<'_>, name: &str, default: i64) -> Result<i64, ApiError> {
+pub(super) fn number(
+    fields: &RawJsonObject<'_>,
+    name: &str,
+    default: i64,
+) -> Result<i64, ApiError> {
     fields
         .get(name)
         .map_or(Ok(default), |value| integer(value, name))
 }
 
 /// Parses a boolean. As in Pulsar, any nonzero number is true. Fails with 400 for other values.
-pub(super) fn boolean(value: Given<'_>, what: &str) -> Result<bool, ApiError> {
+pub(super) fn boolean(value: RawJson<'_>, what: &str) -> Result<bool, ApiError> {
     let truth = value.scalar().as_ref().and_then(policy::boolean);
     truth.ok_or_else(|| malformed(&format!("{what} must be true or false, not {value}")).into())
 }
 
 /// Parses a list of strings, with `null` as the empty list. Fails with 400 for other values.
-pub(super) fn strings(value: Given<'_>, what: &str) -> Result<Vec<String>, ApiError> {
+pub(super) fn strings(value: RawJson<'_>, what: &str) -> Result<Vec<String>, ApiError> {
     if value.is_null() {
         return Ok(Vec::new());
     }
@@ -211,14 +215,14 @@ pub(super) fn strings(value: Given<'_>, what: &str) -> Result<Vec<String>, ApiEr
 }
 
 /// Like [`strings`], but removes duplicates and keeps the order.
-pub(super) fn string_set(value: Given<'_>, what: &str) -> Result<Vec<String>, ApiError> {
+pub(super) fn string_set(value: RawJson<'_>, what: &str) -> Result<Vec<String>, ApiError> {
     let (mut texts, mut seen) = (strings(value, what)?, BTreeSet::new());
     texts.retain(|text| seen.insert(text.clone()));
     Ok(texts)
 }
 
 /// Parses an object of strings, with `null` as the empty map. Fails with 400 for other values.
-pub(super) fn string_map(value: Given<'_>) -> Result<BTreeMap<String, String>, ApiError> {
+pub(super) fn string_map(value: RawJson<'_>) -> Result<BTreeMap<String, String>, ApiError> {
     if value.is_null() {
         return Ok(BTreeMap::new());
     }
@@ -228,7 +232,7 @@ pub(super) fn string_map(value: Given<'_>) -> Result<BTreeMap<String, String>, A
 
 /// Converts an object of strings, numbers and booleans to a string map. Members that are `null` are
 /// omitted.
-pub(super) fn texts_by_name(value: Given<'_>) -> Option<BTreeMap<String, String>> {
+pub(super) fn texts_by_name(value: RawJson<'_>) -> Option<BTreeMap<String, String>> {
     let mut map = BTreeMap::new();
     for (name, value) in value.members()? {
         match value.is_null() {

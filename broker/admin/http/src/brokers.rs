@@ -3,21 +3,21 @@
 use crate::cluster::placement::owned_namespaces;
 use crate::response::{self, ApiError};
 use crate::routes::Operation::{ManageBroker, ReadVersion};
-use crate::routes::{Routes, get};
-use crate::urls::Urls;
+use crate::routes::{AuthorizedRoutes, get};
+use crate::urls::BrokerUrls;
 use crate::{ApiResult, ApiState};
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::IntoResponse;
 use serde_json::json;
 use tokio::time::Instant;
 use vela_config::Value;
-use vela_engine::admin::Request;
+use vela_engine::admin::AdminRequest;
 
 /// Name of the inter-broker call that makes a peer check its backlog quotas.
 pub(super) const CHECK_QUOTAS: &str = "check-quotas";
 
-pub(super) fn routes() -> Routes {
-    Routes::under("/admin/v2/brokers")
+pub(super) fn routes() -> AuthorizedRoutes {
+    AuthorizedRoutes::under("/admin/v2/brokers")
         .route("", get(ManageBroker, list))
         .route("/{cluster}", get(ManageBroker, list))
         .route(
@@ -41,7 +41,7 @@ async fn list(api: ApiState, headers: HeaderMap) -> ApiResult {
     Ok(response::value(&match &api.peers {
         Some(peers) => peers
             .cluster
-            .now()
+            .current_map()
             .brokers
             .iter()
             .map(|it| it.name.as_str())
@@ -63,15 +63,18 @@ async fn check_quotas(api: ApiState) -> ApiResult {
 }
 
 pub(super) async fn check_own_quotas(api: &ApiState) -> Result<(), ApiError> {
-    let requests = api.cores.ids().map(|core| (core, Request::CheckQuotas));
+    let requests = api
+        .cores
+        .ids()
+        .map(|core| (core, AdminRequest::CheckQuotas));
     api.cores.ask_all(requests.collect()).await?;
     Ok(())
 }
 
 async fn leader(api: ApiState, headers: HeaderMap) -> ApiResult {
-    let map = api.peers.as_ref().map(|peers| peers.cluster.now());
+    let map = api.peers.as_ref().map(|peers| peers.cluster.current_map());
     let oldest = map.as_ref().and_then(|map| map.brokers.first());
-    let urls = oldest.map_or_else(|| api.urls(&headers), Urls::of_peer);
+    let urls = oldest.map_or_else(|| api.urls(&headers), BrokerUrls::of_peer);
     Ok(response::value(&json!({
         "serviceUrl": urls.https.or(urls.http),
         "brokerId": urls.broker_id,

@@ -2,23 +2,23 @@
 //! configure replication to them.
 
 use crate::body::{self, RequestBody};
-use crate::given::Given;
-use crate::pool::Lease;
+use crate::given::RawJson;
+use crate::pool::HttpMemoryLease;
 use crate::response::{self, ApiError, invalid, no_content, not_found, ok};
 use crate::routes::Operation::ManageBroker;
-use crate::routes::{Routes, get};
+use crate::routes::{AuthorizedRoutes, get};
 use crate::{ApiResult, ApiState};
 use axum::extract::Path;
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::IntoResponse;
 use serde_json::{Map, Value};
-use vela_control::Refusal;
+use vela_control::AdminRejection;
 use vela_control::clusters::{self, known, load};
 use vela_control::store::document;
 use vela_metadata::Table;
 
-pub(super) fn routes() -> Routes {
-    Routes::under("/admin/v2/clusters")
+pub(super) fn routes() -> AuthorizedRoutes {
+    AuthorizedRoutes::under("/admin/v2/clusters")
         .route("", get(ManageBroker, list))
         .route(
             "/{cluster}",
@@ -141,8 +141,8 @@ async fn cluster(api: ApiState, Path(name): Path<String>, headers: HeaderMap) ->
 /// Validates the cluster data in a request body, and returns the fields to store.
 pub(super) fn checked(
     api: &ApiState,
-    body: Given<'_>,
-) -> Result<(Map<String, Value>, Lease), ApiError> {
+    body: RawJson<'_>,
+) -> Result<(Map<String, Value>, HttpMemoryLease), ApiError> {
     if body.is_null() {
         return Err(invalid("cluster data is required"));
     }
@@ -191,7 +191,7 @@ async fn create(api: ApiState, Path(name): Path<String>, body: RequestBody) -> A
     let (mut data, _lease) = checked(&api, body)?;
     unmask(&mut data, Map::new())?;
     if !response::is_name(&name) {
-        return Err(response::failed("Cluster name is not valid"));
+        return Err(response::precondition_failed("Cluster name is not valid"));
     }
     ok(clusters::create(&api, &name, data).await)
 }
@@ -223,7 +223,7 @@ async fn set_peers(api: ApiState, Path(name): Path<String>, body: RequestBody) -
 }
 
 async fn domains(api: ApiState, Path(name): Path<String>) -> ApiResult {
-    known(&api, &name, Refusal::Missing).await?;
+    known(&api, &name, AdminRejection::Missing).await?;
     let prefix = Table::FailureDomain.below(&name);
     let found = api.store.list(prefix.clone()).await?;
     let domains: Map<String, Value> = found
@@ -243,7 +243,7 @@ fn no_domain(cluster: &str, domain: &str) -> ApiError {
 }
 
 async fn domain(api: ApiState, Path((name, domain)): Path<(String, String)>) -> ApiResult {
-    known(&api, &name, Refusal::Precondition).await?;
+    known(&api, &name, AdminRejection::Precondition).await?;
     let key = Table::FailureDomain.key(format!("{name}/{domain}"));
     let found = api.store.document(key).await?;
     let stored = found.ok_or_else(|| no_domain(&name, &domain))?;
@@ -261,7 +261,7 @@ async fn set_domain(
 }
 
 async fn remove_domain(api: ApiState, Path((name, domain)): Path<(String, String)>) -> ApiResult {
-    known(&api, &name, Refusal::Precondition).await?;
+    known(&api, &name, AdminRejection::Precondition).await?;
     if !api
         .store
         .delete(Table::FailureDomain.key(format!("{name}/{domain}")))

@@ -1,15 +1,15 @@
 //! `.../{topic}/compaction`: starts a compaction, and reports the outcome of the last one.
 
 use crate::routes::Operation::MaintainTopic;
-use crate::routes::{Routes, get};
+use crate::routes::{AuthorizedRoutes, get};
 use crate::target::TopicTarget;
 use crate::topics::change;
 use crate::{ApiResult, ApiState, response};
 use serde_json::{Value, json};
-use vela_engine::admin::{Answer, CompactionStats, CompactionStatus, TopicRequest};
+use vela_engine::admin::{AdminResponse, CompactionStats, CompactionStatus, TopicRequest};
 
-pub(super) fn routes(base: &str) -> Routes {
-    Routes::new().route(
+pub(super) fn routes(base: &str) -> AuthorizedRoutes {
+    AuthorizedRoutes::new().route(
         &format!("{base}/{{topic}}/compaction"),
         get(MaintainTopic, status).put(MaintainTopic, start),
     )
@@ -26,11 +26,11 @@ async fn status(api: ApiState, target: TopicTarget) -> ApiResult {
     let (names, request) = (target.topics(), || TopicRequest::CompactionStatus);
     for (_, answer) in api.cores.ask_topics(&names, request).await? {
         all.push(match answer {
-            Answer::Compaction(CompactionStatus::Running) => (0, "RUNNING", String::new()),
-            Answer::Compaction(CompactionStatus::Failed(error)) => (1, "ERROR", error),
-            Answer::Compaction(CompactionStatus::NotRun) => (2, "NOT_RUN", String::new()),
-            Answer::Compaction(CompactionStatus::Succeeded) => (3, "SUCCESS", String::new()),
-            Answer::NoTopic => continue,
+            AdminResponse::Compaction(CompactionStatus::Running) => (0, "RUNNING", String::new()),
+            AdminResponse::Compaction(CompactionStatus::Failed(error)) => (1, "ERROR", error),
+            AdminResponse::Compaction(CompactionStatus::NotRun) => (2, "NOT_RUN", String::new()),
+            AdminResponse::Compaction(CompactionStatus::Succeeded) => (3, "SUCCESS", String::new()),
+            AdminResponse::NoTopic => continue,
             other => return Err(target.error(other)),
         });
     }

@@ -2,20 +2,20 @@
 //! at runtime.
 
 use crate::routes::Operation::ManageBroker;
-use crate::routes::{Routes, delete, get, post};
+use crate::routes::{AuthorizedRoutes, delete, get, post};
 use crate::{ApiResult, ApiState, response};
 use axum::extract::Path;
 use axum::http::StatusCode;
 use axum::response::IntoResponse;
 use serde_json::Value;
 use vela_config::{DEFINITIONS, Settings, definition};
-use vela_control::audit::Actor;
+use vela_control::audit::AdminCaller;
 use vela_control::configuration::set_dynamic;
 
 const SUPER_USERS: &str = "superUserRoles";
 
-pub(super) fn routes() -> Routes {
-    Routes::under("/admin/v2/brokers/configuration")
+pub(super) fn routes() -> AuthorizedRoutes {
+    AuthorizedRoutes::under("/admin/v2/brokers/configuration")
         .route("", get(ManageBroker, names))
         .route("/values", get(ManageBroker, values))
         .route("/runtime", get(ManageBroker, runtime))
@@ -58,15 +58,17 @@ fn is_dynamic(name: &str) -> bool {
 /// effect.
 async fn set(
     api: ApiState,
-    actor: Actor,
+    actor: AdminCaller,
     Path((name, value)): Path<(String, String)>,
 ) -> ApiResult {
     let Some(definition) = definition(&name).filter(|definition| definition.dynamic) else {
-        return Err(response::failed("Can't update non-dynamic configuration"));
+        return Err(response::precondition_failed(
+            "Can't update non-dynamic configuration",
+        ));
     };
     let mut settings = Settings::clone(&api.settings());
     if !definition.set(&mut settings, &value) {
-        return Err(response::failed(&format!(
+        return Err(response::precondition_failed(&format!(
             "{name} cannot be \"{value:.64}\": allowed is {}; it stays {:?}",
             definition.allowed(),
             definition.get(&settings)
@@ -75,7 +77,7 @@ async fn set(
     // Reject an empty list: the override survives restarts and takes precedence over the flag, so
     // no role could ever undo it.
     if name == SUPER_USERS && value.split(',').all(|role| role.trim().is_empty()) {
-        return Err(response::failed(
+        return Err(response::precondition_failed(
             "superUserRoles must name at least one role",
         ));
     }
@@ -86,9 +88,11 @@ async fn set(
     Ok(StatusCode::OK.into_response())
 }
 
-async fn unset(api: ApiState, actor: Actor, Path(name): Path<String>) -> ApiResult {
+async fn unset(api: ApiState, actor: AdminCaller, Path(name): Path<String>) -> ApiResult {
     if !is_dynamic(&name) {
-        return Err(response::failed("Can't delete non-dynamic configuration"));
+        return Err(response::precondition_failed(
+            "Can't delete non-dynamic configuration",
+        ));
     }
     if set_dynamic(&api, &name, None).await? && name == SUPER_USERS {
         actor.log("configuration", &api.cluster, &name, None);

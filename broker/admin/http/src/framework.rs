@@ -1,6 +1,6 @@
 //! Emulates the behavior of Pulsar's web framework: path normalization, OPTIONS and error pages.
 
-use crate::response::{JSON, PageMessage, reason};
+use crate::response::{ErrorPageMessage, JSON, reason};
 use crate::{ApiState, functions_worker, gateway, path_encoding, pulsar_paths};
 use axum::Extension;
 use axum::extract::Request;
@@ -11,7 +11,7 @@ use serde_json::json;
 
 /// Marks the response to a request that matched no route.
 #[derive(Clone)]
-struct Unrouted;
+struct NoRouteMarker;
 
 /// Handles requests for paths that match no route.
 pub(super) async fn unrouted(api: ApiState, uri: Uri) -> Response {
@@ -27,7 +27,7 @@ pub(super) async fn unrouted(api: ApiState, uri: Uri) -> Response {
         );
         return reason(StatusCode::NOT_IMPLEMENTED, &text);
     }
-    (StatusCode::NOT_FOUND, Extension(Unrouted)).into_response()
+    (StatusCode::NOT_FOUND, Extension(NoRouteMarker)).into_response()
 }
 
 fn not_served(method: &Method, path: &str) -> Response {
@@ -61,7 +61,7 @@ pub(super) async fn wrap(mut request: Request, next: Next) -> Response {
     let mut response = next.run(request).await;
     let status = response.status();
     let bare = !response.headers().contains_key(header::CONTENT_TYPE);
-    let unrouted = response.extensions().get::<Unrouted>().is_some();
+    let unrouted = response.extensions().get::<NoRouteMarker>().is_some();
     if unrouted || bare && status == StatusCode::METHOD_NOT_ALLOWED {
         if pulsar_paths::knows(&method, &path) {
             return not_served(&method, &path);
@@ -90,7 +90,7 @@ pub(super) async fn wrap(mut request: Request, next: Next) -> Response {
     if bare && (status.is_client_error() || status.is_server_error()) {
         let message = response
             .extensions()
-            .get::<PageMessage>()
+            .get::<ErrorPageMessage>()
             .map(|message| message.0.clone());
         return page(status, message.as_deref(), &method, &accept, &url);
     }
@@ -122,11 +122,11 @@ fn normalize(request: &mut Request) -> Result<(), StatusCode> {
     Ok(())
 }
 
-/// The `Accept` header. Quality values are ignored.
-struct Accept(Option<String>);
+/// The `AcceptHeader` header. Quality values are ignored.
+struct AcceptHeader(Option<String>);
 
-fn accepted(headers: &HeaderMap) -> Accept {
-    Accept(
+fn accepted(headers: &HeaderMap) -> AcceptHeader {
+    AcceptHeader(
         headers
             .get(header::ACCEPT)
             .and_then(|accept| accept.to_str().ok())
@@ -134,7 +134,7 @@ fn accepted(headers: &HeaderMap) -> Accept {
     )
 }
 
-impl Accept {
+impl AcceptHeader {
     fn takes(&self, kind: &str) -> bool {
         let Some(accept) = &self.0 else {
             return true;
@@ -154,7 +154,7 @@ impl Accept {
 }
 
 /// Returns 405 with the allowed methods, or 200 with those methods for an OPTIONS request.
-fn not_allowed(response: Response, method: &Method, accept: &Accept, url: &str) -> Response {
+fn not_allowed(response: Response, method: &Method, accept: &AcceptHeader, url: &str) -> Response {
     let allow = response
         .headers()
         .get(header::ALLOW)
@@ -190,7 +190,7 @@ fn page(
     status: StatusCode,
     message: Option<&str>,
     method: &Method,
-    accept: &Accept,
+    accept: &AcceptHeader,
     url: &str,
 ) -> Response {
     if !matches!(*method, Method::GET | Method::HEAD | Method::POST) {

@@ -4,11 +4,11 @@
 //! broker's. Each call uses its own connection, and both bodies are streamed. A redirect to another
 //! worker is returned to the client.
 
-use crate::admission::{Unread, next_piece};
-use crate::cluster::handshake::{Fault, trusted};
+use crate::admission::{UnreadRequestBody, next_piece};
+use crate::cluster::handshake::{BoxedError, trusted};
 use crate::response::{self, ApiError};
 use crate::routes::Operation::CallFunctionsWorker as Call;
-use crate::routes::{Routes, get};
+use crate::routes::{AuthorizedRoutes, get};
 use crate::{ApiResult, ApiState, params};
 use axum::body::Body;
 use axum::http::request::Parts;
@@ -24,7 +24,7 @@ use tokio::sync::oneshot;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 use vela_config::Settings;
-use vela_net::Dialer;
+use vela_net::TcpDialer;
 
 /// The functions worker's resources under `/admin`. `pulsar-admin` uses the singular forms.
 const RESOURCES: [&str; 8] = [
@@ -79,29 +79,31 @@ pub(super) fn serves(path: &str) -> bool {
 }
 
 /// Returns the proxy routes, or no routes if `functionWorkerWebServiceURL` is not set.
-pub(super) fn routes(settings: &Settings) -> Routes {
+pub(super) fn routes(settings: &Settings) -> AuthorizedRoutes {
     if settings.function_worker_web_service_url.is_none() {
-        return Routes::new();
+        return AuthorizedRoutes::new();
     }
     // Earlier versions ignored this setting, so an invalid value must not prevent startup.
-    if let Err(error) = Worker::of(settings) {
+    if let Err(error) = FunctionsWorkerEndpoint::of(settings) {
         tracing::error!("calls for functions will fail: {error}");
     }
-    RESOURCES.iter().fold(Routes::new(), |routes, resource| {
-        let methods = get(Call, forward)
-            .put(Call, forward)
-            .post(Call, forward)
-            .delete(Call, forward);
-        routes.route(&format!("/admin/{resource}/{{*rest}}"), methods.streamed())
-    })
+    RESOURCES
+        .iter()
+        .fold(AuthorizedRoutes::new(), |routes, resource| {
+            let methods = get(Call, forward)
+                .put(Call, forward)
+                .post(Call, forward)
+                .delete(Call, forward);
+            routes.route(&format!("/admin/{resource}/{{*rest}}"), methods.streamed())
+        })
 }
 
-struct Worker {
+struct FunctionsWorkerEndpoint {
     authority: Authority,
     has_tls: bool,
 }
 
-impl Worker {
+impl FunctionsWorkerEndpoint {
     fn of(settings: &Settings) -> Result<Self, &'static str> {
         let parse = |text: &str| {
             let url = text.parse::<Uri>().ok().filter(|url| url.path() == "/")?;
@@ -122,18 +124,18 @@ impl Worker {
         worker.ok_or("functionWorkerWebServiceURL must be http://HOST:PORT or https://HOST:PORT")
     }
 
-    async fn connect(&self, settings: &Settings) -> Result<Connection, Fault> {
+    async fn connect(&self, settings: &Settings) -> Result<FunctionsWorkerConnection, BoxedError> {
         let host = self.authority.host().trim_matches(['[', ']']);
         let port = self
             .authority
             .port_u16()
             .unwrap_or(if self.has_tls { 443 } else { 80 });
-        let socket = Dialer::new(host, port).connect().await?;
+        let socket = TcpDialer::new(host, port).connect().await?;
         if !self.has_tls {
-            return Connection::over(socket).await;
+            return FunctionsWorkerConnection::over(socket).await;
         }
         let tls = trusted(settings).connector()?;
-        Connection::over(tls.connect(socket, host).await?).await
+        FunctionsWorkerConnection::over(tls.connect(socket, host).await?).await
     }
 
     fn failure(&self, status: StatusCode, error: &dyn std::error::Error) -> ApiError {
@@ -149,17 +151,17 @@ impl Worker {
 }
 
 /// An HTTP connection to the functions worker. Dropping this value closes the socket.
-struct Connection {
+struct FunctionsWorkerConnection {
     sender: SendRequest<Body>,
     /// The task that drives the connection. Its error is not read here, because the same failure
     /// surfaces in the call or the response body.
     _task: JoinSet<hyper::Result<()>>,
 }
 
-impl Connection {
+impl FunctionsWorkerConnection {
     async fn over(
         stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
-    ) -> Result<Self, Fault> {
+    ) -> Result<Self, BoxedError> {
         let (sender, task) = http1::Builder::new()
             .max_buf_size(BUFFER_BYTES)
             .handshake(TokioIo::new(stream))
@@ -199,11 +201,11 @@ fn check(call: &Parts) -> Result<(), ApiError> {
 /// because an ended body would make a partial upload look complete.
 async fn request(
     api: &ApiState,
-    worker: &Worker,
+    worker: &FunctionsWorkerEndpoint,
     call: Parts,
-    body: Unread,
+    body: UnreadRequestBody,
     answered: oneshot::Receiver<()>,
-) -> Result<Request<Body>, Fault> {
+) -> Result<Request<Body>, BoxedError> {
     let length = body.length().await;
     let pieces = stream::unfold(
         (body.pieces(api).boxed(), answered),
@@ -233,12 +235,12 @@ async fn request(
     Ok(request)
 }
 
-async fn forward(api: ApiState, body: Unread, call: Parts) -> ApiResult {
+async fn forward(api: ApiState, body: UnreadRequestBody, call: Parts) -> ApiResult {
     check(&call)?;
     let settings = api.settings();
     let idle = Duration::from_millis(settings.http_server_idle_timeout);
-    let worker =
-        Worker::of(&settings).map_err(|text| response::reason(StatusCode::BAD_GATEWAY, text))?;
+    let worker = FunctionsWorkerEndpoint::of(&settings)
+        .map_err(|text| response::reason(StatusCode::BAD_GATEWAY, text))?;
     let busy = |_| response::unavailable("Too many calls wait for the functions worker; try again");
     let place = timeout(idle, api.worker_calls.take(api.owner()))
         .await
@@ -250,7 +252,7 @@ async fn forward(api: ApiState, body: Unread, call: Parts) -> ApiResult {
         let mut connection = timeout(CONNECT_TIMEOUT, worker.connect(&settings)).await??;
         let request = request(&api, &worker, call, body, answered).await?;
         let answer = connection.sender.send_request(request).await?;
-        Ok::<_, Fault>((answer.into_parts(), connection))
+        Ok::<_, BoxedError>((answer.into_parts(), connection))
     };
     let ((head, body), connection) = timeout(Duration::from_secs(ANSWER_SECONDS), exchange)
         .await

@@ -20,21 +20,21 @@ const ITEM_BYTES: usize = 32;
 
 /// The unparsed text of one valid JSON value, without surrounding whitespace.
 #[derive(Clone, Copy)]
-pub(super) struct Given<'a>(&'a str);
+pub(super) struct RawJson<'a>(&'a str);
 
-impl Default for Given<'_> {
+impl Default for RawJson<'_> {
     fn default() -> Self {
         Self::NULL
     }
 }
 
-impl<'a> Given<'a> {
+impl<'a> RawJson<'a> {
     pub(super) const NULL: Self = Self("null");
 
     /// Validates `text` as JSON. Accepts and rejects the same inputs as parsing into a tree, with
     /// the same errors.
     pub(super) fn parse(text: &'a str) -> serde_json::Result<Self> {
-        serde_json::from_str::<TreeSize>(text)?;
+        serde_json::from_str::<JsonTreeSize>(text)?;
         Ok(Self(text.trim()))
     }
 
@@ -65,20 +65,23 @@ impl<'a> Given<'a> {
     }
 
     /// Returns an iterator over the items, or `None` if the value is not an array.
-    pub(super) fn items(self) -> Option<Items<'a>> {
-        self.0.strip_prefix('[').map(Items)
+    pub(super) fn items(self) -> Option<RawJsonItems<'a>> {
+        self.0.strip_prefix('[').map(RawJsonItems)
     }
 
     /// Returns an iterator over an object's members, in text order. If a name is repeated, its last
     /// value is the effective one.
-    pub(super) fn members(self) -> Option<Members<'a>> {
-        self.0.strip_prefix('{').map(Items).map(Members)
+    pub(super) fn members(self) -> Option<RawJsonMembers<'a>> {
+        self.0
+            .strip_prefix('{')
+            .map(RawJsonItems)
+            .map(RawJsonMembers)
     }
 
-    pub(super) fn object(self) -> Option<Object<'a>> {
+    pub(super) fn object(self) -> Option<RawJsonObject<'a>> {
         let mut rest = self.members()?;
         let first = rest.by_ref().take(INDEXED).collect();
-        Some(Object { first, rest })
+        Some(RawJsonObject { first, rest })
     }
 
     /// Returns the member `name`, or `null` if the member is absent or the value is not an object.
@@ -91,7 +94,7 @@ impl<'a> Given<'a> {
     /// Returns the number of bytes by which the parsed tree would exceed `factor` times the text's
     /// size.
     pub(super) fn excess(self, factor: u64) -> u64 {
-        let bytes = self.read().map_or(0, |TreeSize(bytes)| bytes as u64);
+        let bytes = self.read().map_or(0, |JsonTreeSize(bytes)| bytes as u64);
         bytes.saturating_sub(self.0.len() as u64 * factor)
     }
 
@@ -106,7 +109,7 @@ impl<'a> Given<'a> {
 }
 
 /// Formats the value for error messages, truncating long arrays and objects.
-impl fmt::Display for Given<'_> {
+impl fmt::Display for RawJson<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let short = || Some(self).filter(|it| it.0.len() <= QUOTED)?.read();
         match self.scalar().or_else(short) {
@@ -118,12 +121,12 @@ impl fmt::Display for Given<'_> {
 
 /// Iterator over the remaining items of an array, or over an object's alternating names and values.
 #[derive(Clone)]
-pub(super) struct Items<'a>(&'a str);
+pub(super) struct RawJsonItems<'a>(&'a str);
 
-impl<'a> Iterator for Items<'a> {
-    type Item = Given<'a>;
+impl<'a> Iterator for RawJsonItems<'a> {
+    type Item = RawJson<'a>;
 
-    fn next(&mut self) -> Option<Given<'a>> {
+    fn next(&mut self) -> Option<RawJson<'a>> {
         let rest = self.0.trim_start_matches([',', ':', ' ', '\t', '\n', '\r']);
         if rest.starts_with([']', '}']) {
             return None;
@@ -133,57 +136,57 @@ impl<'a> Iterator for Items<'a> {
             .ok()?
             .get();
         self.0 = rest.get(value.len()..)?;
-        Some(Given(value))
+        Some(RawJson(value))
     }
 }
 
 /// Iterator over the remaining members of an object.
 #[derive(Clone)]
-pub(super) struct Members<'a>(Items<'a>);
+pub(super) struct RawJsonMembers<'a>(RawJsonItems<'a>);
 
-impl<'a> Iterator for Members<'a> {
-    type Item = (Cow<'a, str>, Given<'a>);
+impl<'a> Iterator for RawJsonMembers<'a> {
+    type Item = (Cow<'a, str>, RawJson<'a>);
 
     fn next(&mut self) -> Option<Self::Item> {
         Some((self.0.next()?.text()?, self.0.next()?))
     }
 }
 
-impl<'a> Members<'a> {
-    fn last_named(self, name: &str) -> Option<Given<'a>> {
+impl<'a> RawJsonMembers<'a> {
+    fn last_named(self, name: &str) -> Option<RawJson<'a>> {
         Some(self.filter(|(known, _)| known == name).last()?.1)
     }
 }
 
 /// An unparsed JSON object, indexed for looking up several members.
-pub(super) struct Object<'a> {
-    first: Vec<(Cow<'a, str>, Given<'a>)>,
-    rest: Members<'a>,
+pub(super) struct RawJsonObject<'a> {
+    first: Vec<(Cow<'a, str>, RawJson<'a>)>,
+    rest: RawJsonMembers<'a>,
 }
 
-impl<'a> Object<'a> {
+impl<'a> RawJsonObject<'a> {
     /// Returns the member `name`, even if its value is `null`.
-    pub(super) fn member(&self, name: &str) -> Option<Given<'a>> {
+    pub(super) fn member(&self, name: &str) -> Option<RawJson<'a>> {
         let indexed = || Some(self.first.iter().rfind(|(known, _)| known == name)?.1);
         self.rest.clone().last_named(name).or_else(indexed)
     }
 
     /// Returns the member `name`, treating `null` as absent.
-    pub(super) fn get(&self, name: &str) -> Option<Given<'a>> {
+    pub(super) fn get(&self, name: &str) -> Option<RawJson<'a>> {
         self.member(name).filter(|value| !value.is_null())
     }
 }
 
 /// The estimated memory in bytes that a JSON value would use as a parsed tree.
-struct TreeSize(usize);
+struct JsonTreeSize(usize);
 
-impl<'de> Deserialize<'de> for TreeSize {
+impl<'de> Deserialize<'de> for JsonTreeSize {
     fn deserialize<D: Deserializer<'de>>(input: D) -> Result<Self, D::Error> {
         input.deserialize_any(Self(0))
     }
 }
 
-impl<'de> Visitor<'de> for TreeSize {
+impl<'de> Visitor<'de> for JsonTreeSize {
     type Value = Self;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -236,7 +239,7 @@ impl<'de> Visitor<'de> for TreeSize {
 mod tests {
     use super::*;
 
-    fn rebuilt(given: Given<'_>) -> Value {
+    fn rebuilt(given: RawJson<'_>) -> Value {
         match (given.items(), given.members().zip(given.object())) {
             (Some(items), _) => items.map(rebuilt).collect(),
             (_, Some((members, object))) => members
@@ -262,7 +265,7 @@ mod tests {
             for text in (0..=text.len()).filter_map(|end| text.get(..end)) {
                 let tree = serde_json::from_str::<Value>(text).map_err(|error| error.to_string());
                 assert_eq!(
-                    Given::parse(text)
+                    RawJson::parse(text)
                         .map(rebuilt)
                         .map_err(|error| error.to_string()),
                     tree,

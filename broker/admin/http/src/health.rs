@@ -4,13 +4,13 @@
 //! In a cluster, the journal is checked instead of the disk. etcd is not checked, because a broker
 //! can serve its shards without it.
 
-use crate::params::Params;
-use crate::{ApiState, CoreSample, Sample, response};
+use crate::params::QueryParams;
+use crate::{ApiState, BrokerStateSample, CoreSample, response};
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use std::path::Path;
 use std::time::{Duration, Instant};
-use vela_cluster::Status;
+use vela_cluster::ClusterNodeStatus;
 use vela_engine::{ShardHealth, ShardStats};
 use vela_log_io::meta::MetaError;
 
@@ -19,7 +19,7 @@ const HUNG: Duration = Duration::from_secs(30);
 
 /// The capacity of the volume that holds the data directory.
 #[derive(Debug, Clone, Copy)]
-pub struct DiskSample {
+pub struct DiskCapacitySample {
     /// Total size of the volume, in bytes.
     pub size: u64,
     /// Approximate number of bytes that can still be published before publishes are rejected.
@@ -28,7 +28,7 @@ pub struct DiskSample {
 
 /// Selects the storage failures that a health check reports.
 #[derive(Clone, Copy, PartialEq)]
-enum CheckScope {
+enum HealthCheckScope {
     All,
     /// All failures except those of the bucket and damaged data. A restart would fix neither, and
     /// would interrupt the other shards.
@@ -56,7 +56,7 @@ pub(super) fn shard_failure(core: &CoreSample, shard: &ShardStats) -> Option<&'s
 
 /// Returns the reason why the metadata store accepts no writes. A full disk is not reported as a
 /// failure.
-pub(super) fn metadata_failure(sample: &Sample) -> Option<&'static str> {
+pub(super) fn metadata_failure(sample: &BrokerStateSample) -> Option<&'static str> {
     match sample.metadata.failure {
         None | Some(MetaError::Full(_)) => {
             is_hung(sample.metadata.busy_since).then_some("an operation hangs")
@@ -69,12 +69,16 @@ pub(super) fn metadata_failure(sample: &Sample) -> Option<&'static str> {
 
 /// Returns the first storage failure, if any. The text contains no file paths, because
 /// `/status.html` is public.
-async fn storage_failure(api: &ApiState, sample: &Sample, scope: CheckScope) -> Option<String> {
-    if scope == CheckScope::None {
+async fn storage_failure(
+    api: &ApiState,
+    sample: &BrokerStateSample,
+    scope: HealthCheckScope,
+) -> Option<String> {
+    if scope == HealthCheckScope::None {
         return None;
     }
     if let Some(stall) =
-        (sample.stalls.iter()).find(|it| scope == CheckScope::All || it.is_of_thread())
+        (sample.stalls.iter()).find(|it| scope == HealthCheckScope::All || it.is_of_thread())
     {
         return Some(stall.to_string());
     }
@@ -84,7 +88,7 @@ async fn storage_failure(api: &ApiState, sample: &Sample, scope: CheckScope) -> 
             // slow.
             let is_for_journal = api.peers.is_some() && shard.state == ShardHealth::Writable;
             if let Some(why) = shard_failure(core, shard).filter(|_| !is_for_journal)
-                && (scope == CheckScope::All || shard.state != ShardHealth::Damaged)
+                && (scope == HealthCheckScope::All || shard.state != ShardHealth::Damaged)
             {
                 return Some(format!(
                     "Shard {} does not accept writes: {why}",
@@ -98,7 +102,7 @@ async fn storage_failure(api: &ApiState, sample: &Sample, scope: CheckScope) -> 
             Ok(status) => node_failure(&status, scope),
             Err(why) => Some(format!("The broker cannot store messages: {why}")),
         },
-        None if scope != CheckScope::All
+        None if scope != HealthCheckScope::All
             && matches!(sample.metadata.failure, Some(MetaError::Damaged(_))) =>
         {
             None
@@ -110,8 +114,8 @@ async fn storage_failure(api: &ApiState, sample: &Sample, scope: CheckScope) -> 
 
 /// Returns a failure of the journal or of loading a shard. Bucket failures are no reason to
 /// restart, because they affect all brokers and each write is retried until it succeeds.
-fn node_failure(status: &Status, scope: CheckScope) -> Option<String> {
-    if scope != CheckScope::All {
+fn node_failure(status: &ClusterNodeStatus, scope: HealthCheckScope) -> Option<String> {
+    if scope != HealthCheckScope::All {
         return None;
     }
     if Duration::from_millis(status.journal_stalled_ms) >= HUNG || status.journal_error.is_some() {
@@ -122,8 +126,8 @@ fn node_failure(status: &Status, scope: CheckScope) -> Option<String> {
 }
 
 /// Returns the storage status as JSON, for the web UI's overview.
-pub(super) async fn storage(api: &ApiState, sample: &Sample) -> serde_json::Value {
-    let failure = storage_failure(api, sample, CheckScope::All).await;
+pub(super) async fn storage(api: &ApiState, sample: &BrokerStateSample) -> serde_json::Value {
+    let failure = storage_failure(api, sample, HealthCheckScope::All).await;
     let bucket = sample.bucket.as_ref().filter(|it| !it.is_passive);
     let shards = sample.cores.iter().flat_map(|core| &core.engine.shards);
     serde_json::json!({
@@ -131,14 +135,14 @@ pub(super) async fn storage(api: &ApiState, sample: &Sample) -> serde_json::Valu
         "size": sample.disk.map(|disk| disk.size),
         "room": sample.disk.map(|disk| disk.room),
         "failure": failure,
-        "backupLagMs": bucket.map(vela_object_store::Status::lag_ms),
+        "backupLagMs": bucket.map(vela_object_store::BucketStatus::lag_ms),
         "backupFailure": bucket.and_then(|it| it.failure.as_ref()),
         "offloaded": bucket.filter(|_| api.peers.is_none()).map(|it| it.offloaded_bytes),
     })
 }
 
 /// Returns the error response if the broker is unhealthy, or `None` if it is healthy.
-async fn failure_response(api: &ApiState, scope: CheckScope) -> Option<Response> {
+async fn failure_response(api: &ApiState, scope: HealthCheckScope) -> Option<Response> {
     let sample = api.broker.sample();
     if !sample.ready {
         return Some(response::reason(
@@ -154,7 +158,7 @@ async fn failure_response(api: &ApiState, scope: CheckScope) -> Option<Response>
 }
 
 pub(super) async fn health(api: ApiState) -> Response {
-    failure_response(&api, CheckScope::All)
+    failure_response(&api, HealthCheckScope::All)
         .await
         .unwrap_or_else(|| response::text("ok".to_owned()))
 }
@@ -164,7 +168,7 @@ pub(super) async fn health(api: ApiState) -> Response {
 ///
 /// The `probe` parameter names a Kubernetes probe. Such probes are more lenient, because they must
 /// not cut clients off from the shards that still work.
-pub(super) async fn status(api: ApiState, params: Params) -> Response {
+pub(super) async fn status(api: ApiState, params: QueryParams) -> Response {
     let settings = api.settings();
     let file = settings.status_file_path.as_deref();
     if params.get("probe") != Some("liveness") && file.is_some_and(|file| !Path::new(file).exists())
@@ -183,9 +187,9 @@ pub(super) async fn status(api: ApiState, params: Params) -> Response {
         );
     }
     let scope = match params.get("probe") {
-        Some("startup" | "readiness") => CheckScope::None,
-        Some("liveness") => CheckScope::Restartable,
-        _ => CheckScope::All,
+        Some("startup" | "readiness") => HealthCheckScope::None,
+        Some("liveness") => HealthCheckScope::Restartable,
+        _ => HealthCheckScope::All,
     };
     failure_response(&api, scope)
         .await
@@ -208,7 +212,7 @@ pub(super) async fn ready(api: ApiState) -> Response {
 mod tests {
     #![allow(clippy::unwrap_used, clippy::indexing_slicing)]
 
-    use super::super::WriteSample;
+    use super::super::LogWriteHistograms;
     use super::super::tests::Http;
     use super::*;
 
@@ -248,9 +252,9 @@ mod tests {
             (ShardHealth::Damaged, None, [500, 500, 200, 200, 200]),
         ] {
             http.fake.change(|sample| {
-                let writes = WriteSample {
+                let writes = LogWriteHistograms {
                     waiting_since,
-                    ..WriteSample::default()
+                    ..LogWriteHistograms::default()
                 };
                 sample.cores[1].writes = vec![(3, writes)];
                 sample.cores[1].engine.shards = vec![ShardStats {
@@ -270,14 +274,14 @@ mod tests {
 
     #[test]
     fn a_stall_fails_health_and_only_that_of_a_thread_fails_liveness() {
-        use vela_system::stalls::{Stall, Subject};
+        use vela_system::stalls::{DetectedStall, StallSubject};
         let http = Http::new();
         for (subject, expected) in [
-            (Subject::Shard(3, "A read"), [500, 500, 200, 200, 200]),
-            (Subject::Thread("vela-disk".into()), FAILING),
+            (StallSubject::Shard(3, "A read"), [500, 500, 200, 200, 200]),
+            (StallSubject::Thread("vela-disk".into()), FAILING),
         ] {
             http.fake.change(|sample| {
-                sample.stalls = vec![Stall {
+                sample.stalls = vec![DetectedStall {
                     subject,
                     seconds: 61,
                 }]
@@ -294,10 +298,10 @@ mod tests {
 
     #[test]
     fn an_outage_of_a_shared_service_is_no_reason_to_restart() {
-        let fails = |change: fn(&mut Status)| {
-            let mut status = Status::default();
+        let fails = |change: fn(&mut ClusterNodeStatus)| {
+            let mut status = ClusterNodeStatus::default();
             change(&mut status);
-            [CheckScope::All, CheckScope::Restartable]
+            [HealthCheckScope::All, HealthCheckScope::Restartable]
                 .map(|scope| node_failure(&status, scope).is_some())
         };
         assert_eq!(

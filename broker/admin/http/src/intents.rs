@@ -4,7 +4,7 @@ use crate::{ApiResult, ApiState};
 use axum::extract::{FromRequestParts, Path, Request};
 use axum::middleware::Next;
 use std::collections::HashMap;
-use vela_control::intents::Scope;
+use vela_control::intents::AdminOperationScope;
 use vela_engine::name::TopicName;
 
 /// Middleware for every modifying handler. First completes any interrupted operation that affects
@@ -21,15 +21,20 @@ pub(super) async fn complete_first(api: ApiState, request: Request, next: Next) 
 
 /// Returns the most specific resource (topic, namespace, tenant or cluster) named by a route's path
 /// parameters.
-fn scope_of(path: &HashMap<String, String>) -> Option<Scope> {
+fn scope_of(path: &HashMap<String, String>) -> Option<AdminOperationScope> {
     let Some(tenant) = path.get("tenant") else {
-        return path.get("cluster").map(|name| Scope::cluster(name));
+        return path
+            .get("cluster")
+            .map(|name| AdminOperationScope::cluster(name));
     };
     let Some(namespace) = path.get("namespace") else {
-        return Some(Scope::named(tenant));
+        return Some(AdminOperationScope::named(tenant));
     };
     let namespace = format!("{tenant}/{namespace}");
     let parse = |local| TopicName::parse(&format!("persistent://{namespace}/{local}")).ok();
     let topic = path.get("topic").and_then(parse);
-    Some(topic.map_or_else(|| Scope::named(&namespace), |name| Scope::topic(&name)))
+    Some(topic.map_or_else(
+        || AdminOperationScope::named(&namespace),
+        |name| AdminOperationScope::topic(&name),
+    ))
 }

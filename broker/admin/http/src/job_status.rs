@@ -2,33 +2,33 @@
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use vela_control::geo::Unconfirmed;
-use vela_control::jobs::{Failures, JobReport};
+use vela_control::geo::UnconfirmedClusterLists;
+use vela_control::jobs::{BackgroundJobReport, NamespaceFailures};
 
-/// The latest [`JobReport`] of each kind. All fields except `unconfirmed` are populated only on the
+/// The latest [`BackgroundJobReport`] of each kind. All fields except `unconfirmed` are populated only on the
 /// leader.
 #[derive(Default)]
-pub(super) struct LastReports {
+pub(super) struct LatestJobReports {
     pub(super) unscaled: BTreeMap<String, String>,
-    pub(super) unconfirmed: Unconfirmed,
-    pub(super) exchange: Failures,
-    pub(super) migration: Failures,
+    pub(super) unconfirmed: UnconfirmedClusterLists,
+    pub(super) exchange: NamespaceFailures,
+    pub(super) migration: NamespaceFailures,
 }
 
 #[derive(Clone, Default)]
-pub(super) struct JobStatus(Arc<Mutex<LastReports>>);
+pub(super) struct BackgroundJobStatus(Arc<Mutex<LatestJobReports>>);
 
-impl JobStatus {
-    pub(super) fn last(&self) -> MutexGuard<'_, LastReports> {
+impl BackgroundJobStatus {
+    pub(super) fn last(&self) -> MutexGuard<'_, LatestJobReports> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(super) fn note(&self, report: JobReport) {
+    pub(super) fn note(&self, report: BackgroundJobReport) {
         match report {
-            JobReport::Unscaled(topics) => self.last().unscaled = topics,
-            JobReport::Unconfirmed(lists) => self.last().unconfirmed = lists,
-            JobReport::Exchange(failures) => self.last().exchange = failures,
-            JobReport::Migration(failures) => self.last().migration = failures,
+            BackgroundJobReport::Unscaled(topics) => self.last().unscaled = topics,
+            BackgroundJobReport::Unconfirmed(lists) => self.last().unconfirmed = lists,
+            BackgroundJobReport::Exchange(failures) => self.last().exchange = failures,
+            BackgroundJobReport::Migration(failures) => self.last().migration = failures,
         }
     }
 }

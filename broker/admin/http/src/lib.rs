@@ -2,7 +2,7 @@
 //! checks, metrics and the web UI.
 //!
 //! The server runs on its own thread, so that requests take no time from the cores. It accesses the
-//! rest of the broker only through the [`Broker`] trait.
+//! rest of the broker only through the [`HttpBrokerAccess`] trait.
 //!
 //! This crate is internal: any release may change its API.
 
@@ -79,12 +79,12 @@ mod upgrade;
 mod urls;
 mod write_timeout;
 
-use self::cluster::peers::Peers;
+use self::cluster::peers::PeerBrokerClient;
 use self::health::{health, ready, status};
-use self::metrics::Metrics;
-use self::pool::{MemoryPool, Pool};
+use self::metrics::MetricsExporter;
+use self::pool::{FairPermitPool, MemoryPool};
 use self::routes::Operation::{ManageBroker, Public, ReadMetrics, ReadVersion};
-use self::routes::{Routes, get};
+use self::routes::{AuthorizedRoutes, get};
 use axum::extract::FromRequestParts;
 use axum::http::Extensions;
 use axum::http::request::Parts;
@@ -101,26 +101,26 @@ use tokio::sync::oneshot;
 use tokio::task::JoinSet;
 use vela_config::Settings;
 use vela_config::endpoints::Listeners;
-use vela_control::Control;
-use vela_engine::admin::{Request, Responder};
+use vela_control::ControlPlane;
+use vela_engine::admin::{AdminRequest, AdminResponder};
 use vela_engine::message::CoreId;
 use vela_limiter::{Account, MemoryLimiter};
 use vela_log_io::meta::{MetaError, MetaRequest, MetaResult};
 use vela_security::authentication::Authenticator;
-use vela_security::handshakes::Handshaker;
-use vela_system::sockets::SocketBudget;
+use vela_security::handshakes::TlsHandshaker;
+use vela_system::sockets::SocketBufferBudget;
 use vela_system::wall_ms;
 
-pub use self::cluster::Cluster;
-pub use self::gateway::Dialer;
-pub use self::health::DiskSample;
-pub use self::metrics::histograms::{TurnSample, WriteSample};
-pub use self::sample::{CoreSample, MemorySample, Sample};
-pub use self::upgrade::Directory;
+pub use self::cluster::ClusterContext;
+pub use self::gateway::GatewayCoreDialer;
+pub use self::health::DiskCapacitySample;
+pub use self::metrics::histograms::{EventLoopHistograms, LogWriteHistograms};
+pub use self::sample::{BrokerStateSample, CoreSample, MemorySample};
+pub use self::upgrade::DataDirectoryFormat;
 
 /// A snapshot of the broker's settings.
 #[derive(Debug, Clone)]
-pub struct Configuration {
+pub struct SettingsSnapshot {
     /// The settings in effect.
     pub settings: Arc<Settings>,
     /// The dynamic overrides by setting name, exactly as they were submitted.
@@ -129,7 +129,7 @@ pub struct Configuration {
 
 /// Information about the broker's build and settings, determined at startup.
 #[derive(Debug, Clone, Default)]
-pub struct Startup {
+pub struct BrokerStartupInfo {
     /// The Git commit of the build; empty if unknown.
     pub commit: &'static str,
     /// The settings that are compared with those of other brokers.
@@ -141,13 +141,13 @@ pub struct Startup {
 
 /// The HTTP server's interface to the rest of the broker. The methods are called on the HTTP
 /// thread, and must not block.
-pub trait Broker: Send + Sync + 'static {
+pub trait HttpBrokerAccess: Send + Sync + 'static {
     /// Returns a snapshot of the broker's current state and metrics.
-    fn sample(&self) -> Sample;
+    fn sample(&self) -> BrokerStateSample;
     /// Returns the current settings.
-    fn configuration(&self) -> Configuration;
+    fn configuration(&self) -> SettingsSnapshot;
     /// Returns the build and settings information determined at startup.
-    fn startup(&self) -> Arc<Startup> {
+    fn startup(&self) -> Arc<BrokerStartupInfo> {
         Arc::default()
     }
     /// Returns the authentication providers, or `None` if authentication is disabled.
@@ -168,7 +168,7 @@ pub trait Broker: Send + Sync + 'static {
         Ok(())
     }
     /// Returns the routing table and the addresses advertised to clients.
-    fn topology(&self) -> Topology;
+    fn topology(&self) -> BrokerTopology;
     /// Returns the limiter that tracks buffer memory.
     fn limiter(&self) -> Arc<MemoryLimiter>;
     /// Returns the broker-wide memory account.
@@ -176,11 +176,11 @@ pub trait Broker: Send + Sync + 'static {
         Account::default()
     }
     /// Returns the memory budget for kernel socket buffers.
-    fn sockets(&self) -> Arc<SocketBudget> {
-        SocketBudget::new(self.account())
+    fn sockets(&self) -> Arc<SocketBufferBudget> {
+        SocketBufferBudget::new(self.account())
     }
     /// Returns the dialer that opens binary protocol connections to the cores. Called once.
-    fn dialer(&self) -> Box<dyn Dialer>;
+    fn dialer(&self) -> Box<dyn GatewayCoreDialer>;
     /// Sends a request to a core. `responder` is called once, on a core's thread.
     ///
     /// # Errors
@@ -188,22 +188,22 @@ pub trait Broker: Send + Sync + 'static {
     fn ask(
         &self,
         core: CoreId,
-        responder: Responder,
-        request: Box<Request>,
-    ) -> Result<(), (Responder, Box<Request>)>;
+        responder: AdminResponder,
+        request: Box<AdminRequest>,
+    ) -> Result<(), (AdminResponder, Box<AdminRequest>)>;
     /// Returns the cluster that the broker belongs to, or `None` for a single broker. Called once.
-    fn cluster(&self) -> Option<Cluster> {
+    fn cluster(&self) -> Option<ClusterContext> {
         None
     }
     /// Returns the data directory, or `None` in a cluster or after the broker has stopped.
-    fn directory(&self) -> Option<Arc<dyn Directory>> {
+    fn directory(&self) -> Option<Arc<dyn DataDirectoryFormat>> {
         None
     }
 }
 
 /// The routing table and the addresses advertised to clients.
 #[derive(Debug, Clone, Default)]
-pub struct Topology {
+pub struct BrokerTopology {
     /// Which core owns which shard.
     pub routing: Arc<vela_engine::RoutingTable>,
     /// Host name or address advertised to clients. `None` means the address that the client already
@@ -233,33 +233,36 @@ type ApiResult = Result<Response, response::ApiError>;
 /// The state that every handler and middleware receives.
 #[derive(Clone)]
 struct ApiState {
-    broker: Arc<dyn Broker>,
-    control: Control,
+    broker: Arc<dyn HttpBrokerAccess>,
+    control: ControlPlane,
     /// Client for calls to the other brokers. `None` on a single broker.
-    peers: Option<Arc<Peers>>,
-    metrics: Arc<Metrics>,
-    diagnostics: Arc<diagnosis::Diagnostics>,
-    gateway: Arc<gateway::Gateway>,
-    jobs: job_status::JobStatus,
+    peers: Option<Arc<PeerBrokerClient>>,
+    metrics: Arc<MetricsExporter>,
+    diagnostics: Arc<diagnosis::DiagnosticsState>,
+    gateway: Arc<gateway::MessagingGateway>,
+    jobs: job_status::BackgroundJobStatus,
     /// Limits concurrent message searches from the web UI.
-    searches: Pool,
+    searches: FairPermitPool,
     /// Memory pool for request bodies and the data parsed from them.
     bodies: MemoryPool,
     /// Memory pool for responses and the data that they are built from.
     answers: MemoryPool,
-    transfers: packages::Transfers,
+    transfers: packages::PackageTransferPools,
     /// Limits calls proxied to the functions worker. The worker calls back into the broker while
     /// these calls wait, so they share no pool with other requests.
-    worker_calls: Pool,
+    worker_calls: FairPermitPool,
     worker_memory: MemoryPool,
     /// Attached to responses whose header names must have Pulsar's case.
     header_case: Arc<Extensions>,
 }
 
 impl ApiState {
-    fn new(broker: Arc<dyn Broker>, timeout: Duration, header_case: Extensions) -> Self {
-        let host = Arc::new(host::WebHost::new(Arc::clone(&broker), timeout));
-        let control = Control::new(
+    fn new(broker: Arc<dyn HttpBrokerAccess>, timeout: Duration, header_case: Extensions) -> Self {
+        let host = Arc::new(host::HttpControlPlaneHost::new(
+            Arc::clone(&broker),
+            timeout,
+        ));
+        let control = ControlPlane::new(
             host.clone(),
             broker.topology().routing,
             broker.account(),
@@ -268,26 +271,26 @@ impl ApiState {
         Self {
             bodies: MemoryPool::new(&control.account),
             answers: host.answers.clone(),
-            transfers: packages::Transfers::new(&control.account),
-            worker_calls: Pool::new(functions_worker::CALLS),
+            transfers: packages::PackageTransferPools::new(&control.account),
+            worker_calls: FairPermitPool::new(functions_worker::CALLS),
             worker_memory: MemoryPool::new(&control.account),
-            metrics: Arc::new(Metrics::new(&control.cluster)),
+            metrics: Arc::new(MetricsExporter::new(&control.cluster)),
             gateway: Arc::clone(&host.gateway),
             peers: host.peers.clone(),
             jobs: host.jobs.clone(),
             broker,
             control,
             diagnostics: Arc::default(),
-            searches: Pool::new(page::SEARCHES as u64),
+            searches: FairPermitPool::new(page::SEARCHES as u64),
             header_case: Arc::new(header_case),
         }
     }
 }
 
 impl std::ops::Deref for ApiState {
-    type Target = Control;
+    type Target = ControlPlane;
 
-    fn deref(&self) -> &Control {
+    fn deref(&self) -> &ControlPlane {
         &self.control
     }
 }
@@ -306,7 +309,7 @@ impl FromRequestParts<ApiState> for ApiState {
 
 /// The running HTTP server. Dropping it stops the server.
 #[derive(Debug)]
-pub struct Server {
+pub struct HttpServerHandle {
     /// One stop signal per port. The server thread is not joined, because idle keep-alive
     /// connections would delay a graceful shutdown. The thread ends with the process.
     _stop: Vec<oneshot::Sender<()>>,
@@ -317,22 +320,25 @@ pub struct WebPort {
     /// The listening socket.
     pub listener: TcpListener,
     /// Performs the TLS handshakes, if the port is for HTTPS.
-    pub tls: Option<Arc<Handshaker>>,
+    pub tls: Option<Arc<TlsHandshaker>>,
 }
 
 /// Serves HTTP on all `ports`, whose listeners must be non-blocking.
 ///
 /// # Errors
 /// Fails if the thread or its event loop cannot be created.
-pub fn start(ports: Vec<WebPort>, broker: Arc<dyn Broker>) -> io::Result<Server> {
+pub fn start(
+    ports: Vec<WebPort>,
+    broker: Arc<dyn HttpBrokerAccess>,
+) -> io::Result<HttpServerHandle> {
     start_with(ports, broker, host::TIMEOUT)
 }
 
 fn start_with(
     ports: Vec<WebPort>,
-    broker: Arc<dyn Broker>,
+    broker: Arc<dyn HttpBrokerAccess>,
     timeout: Duration,
-) -> io::Result<Server> {
+) -> io::Result<HttpServerHandle> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_io()
         .enable_time()
@@ -355,7 +361,7 @@ fn start_with(
     std::thread::Builder::new()
         .name("vela-http".to_owned())
         .spawn(move || {
-            vela_system::give_way_to_cores(vela_system::Niceness::Http);
+            vela_system::lower_thread_priority(vela_system::ThreadNiceness::Http);
             runtime.block_on(async {
                 tokio::spawn(cluster::settings::watch(api.clone()));
                 tokio::spawn(vela_system::stalls::heartbeat());
@@ -372,11 +378,11 @@ fn start_with(
                 served.join_all().await;
             });
         })?;
-    Ok(Server { _stop: stop })
+    Ok(HttpServerHandle { _stop: stop })
 }
 
-fn resources(is_cluster: bool) -> Routes {
-    let mut resources = Routes::new()
+fn resources(is_cluster: bool) -> AuthorizedRoutes {
+    let mut resources = AuthorizedRoutes::new()
         .route("/admin/v2/brokers/health", get(ManageBroker, health))
         .route("/admin/v2/brokers/ready", get(ReadVersion, ready))
         .route(

@@ -1,11 +1,11 @@
 //! `/lookup/v2/topic`: HTTP lookup of the broker that serves a topic.
 
-use crate::params::Params;
+use crate::params::QueryParams;
 use crate::response::{self, ApiError};
 use crate::routes::Operation::{ListTopics, Lookup};
-use crate::routes::{Routes, get};
+use crate::routes::{AuthorizedRoutes, get};
 use crate::target::{TopicTarget, is_coordinator};
-use crate::urls::Urls;
+use crate::urls::BrokerUrls;
 use crate::{ApiResult, ApiState, LocalPort};
 use axum::Extension;
 use axum::http::{HeaderMap, header};
@@ -15,12 +15,12 @@ use vela_config::endpoints::{HTTP, HTTPS, PULSAR, PULSAR_TLS};
 use vela_control::bundles::{boundaries, bundle_of};
 use vela_control::forward;
 use vela_control::namespaces::auto_creation;
-use vela_engine::admin::{Answer, TopicRequest};
+use vela_engine::admin::{AdminResponse, TopicRequest};
 
 const LISTENER: &str = "x-pulsar-listenername";
 
-pub(super) fn routes() -> Routes {
-    Routes::under("/lookup/v2/topic/{domain}/{tenant}/{namespace}/{topic}")
+pub(super) fn routes() -> AuthorizedRoutes {
+    AuthorizedRoutes::under("/lookup/v2/topic/{domain}/{tenant}/{namespace}/{topic}")
         .route("", get(Lookup, lookup))
         .route("/bundle", get(ListTopics, bundle))
 }
@@ -32,7 +32,7 @@ async fn lookup(
     api: ApiState,
     Extension(LocalPort(port)): Extension<LocalPort>,
     target: TopicTarget,
-    params: Params,
+    params: QueryParams,
     headers: HeaderMap,
 ) -> ApiResult {
     let urls = api.urls(&headers);
@@ -55,7 +55,7 @@ async fn lookup(
     check_exists(&api, &target).await?;
     let owner = forward::locate(&api, name).await?;
     let (urls, listeners) = match &owner {
-        Some(owner) => (Urls::of_peer(owner), &owner.service.listeners),
+        Some(owner) => (BrokerUrls::of_peer(owner), &owner.service.listeners),
         None => (urls, &topology.listeners),
     };
     if let (Some(owner), Err(text)) = (&owner, listeners.find(listener, port)) {
@@ -109,8 +109,8 @@ async fn check_exists(api: &ApiState, target: &TopicTarget) -> Result<(), ApiErr
     let creatable = auto_creation(api, name).await?.allowed;
     if target.partitions.is_none()
         && (!creatable && api.store.parent(name).await?.is_none()
-            || api.store.is_beyond(name).await?)
-        && let Answer::NoTopic = api.cores.ask(name, TopicRequest::Clients).await?
+            || api.store.is_partition_out_of_range(name).await?)
+        && let AdminResponse::NoTopic = api.cores.ask(name, TopicRequest::Clients).await?
     {
         let text = format!("Topic not found {name}");
         return Err(response::not_found(&text));

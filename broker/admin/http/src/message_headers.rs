@@ -7,7 +7,7 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use prost::Message;
 use serde_json::{Map, Value};
-use vela_engine::admin::transactions::EntryState;
+use vela_engine::admin::transactions::EntryTransactionState;
 use vela_log::Position;
 use vela_proto::{BrokerEntryMetadata, CompressionType, MessageMetadata};
 
@@ -23,14 +23,14 @@ pub(super) struct StoredMessage<'a> {
     pub(super) broker_metadata: BrokerEntryMetadata,
     /// Size of the stored payload, in bytes.
     pub(super) size: usize,
-    pub(super) transaction: EntryState,
+    pub(super) transaction: EntryTransactionState,
 }
 
 impl StoredMessage<'_> {
     /// Returns `value` as a header value if the message belongs to a transaction. The entry state
     /// is checked too, because the Go client puts no transaction id in the metadata.
     fn in_transaction(&self, value: bool) -> Option<String> {
-        let EntryState {
+        let EntryTransactionState {
             is_aborted,
             is_open,
             ..
@@ -40,10 +40,10 @@ impl StoredMessage<'_> {
     }
 }
 
-type Header = (&'static str, fn(&StoredMessage<'_>) -> Option<String>);
+type MessageHeaderSpec = (&'static str, fn(&StoredMessage<'_>) -> Option<String>);
 
 /// The message headers, in Pulsar's order. A field that the producer did not set gets no header.
-const HEADERS: [Header; 37] = [
+const HEADERS: [MessageHeaderSpec; 37] = [
     ("Message-ID", |message| Some(message.position.to_string())),
     ("Broker-Entry-METADATA-timestamp", |message| {
         message.broker_metadata.broker_timestamp.map(time)
@@ -223,7 +223,7 @@ mod tests {
             position,
             metadata,
             size,
-            transaction: EntryState::default(),
+            transaction: EntryTransactionState::default(),
         };
         add(&mut headers, &message);
         headers

@@ -3,17 +3,17 @@
 //!
 //! Each step is one request for the n-th entry, so the search keeps no state in a core.
 
-use crate::params::Params;
+use crate::params::QueryParams;
 use crate::response::{self, ApiError};
 use crate::routes::Operation::Lookup;
-use crate::routes::{Routes, get};
+use crate::routes::{AuthorizedRoutes, get};
 use crate::target::TopicTarget;
 use crate::{ApiResult, ApiState, topics};
 use axum::http::StatusCode;
 use std::ops::RangeInclusive;
 use vela_codec::entry::Entry;
 use vela_config::Interceptors;
-use vela_engine::admin::{Answer, TopicRequest};
+use vela_engine::admin::{AdminResponse, TopicRequest};
 use vela_log::Position;
 
 /// Maximum number of search attempts per request. A search is repeated if entries were deleted in
@@ -22,11 +22,11 @@ const TRIES: usize = 4;
 /// Maximum number of consecutive marker entries that one search step skips.
 const MARKERS_MAX: u64 = 64;
 
-pub(super) fn routes(base: &str) -> Routes {
-    Routes::under(base).route("/{topic}/getMessageIdByIndex", get(Lookup, id_by_index))
+pub(super) fn routes(base: &str) -> AuthorizedRoutes {
+    AuthorizedRoutes::under(base).route("/{topic}/getMessageIdByIndex", get(Lookup, id_by_index))
 }
 
-struct Probe {
+struct IndexSearchProbe {
     /// The entry's 1-based number within the topic.
     number: u64,
     position: Position,
@@ -40,16 +40,16 @@ async fn probe(
     api: &ApiState,
     target: &TopicTarget,
     number: u64,
-) -> Result<Option<Probe>, ApiError> {
+) -> Result<Option<IndexSearchProbe>, ApiError> {
     for number in number..number + MARKERS_MAX {
         let request = TopicRequest::Examine {
             earliest: true,
             number,
         };
         let (position, data) = match api.cores.ask(&target.name, request).await? {
-            Answer::Entry { position, data } => (position, data),
+            AdminResponse::Entry { position, data } => (position, data),
             // A table merge may have removed the entry from storage.
-            Answer::NoMessage => continue,
+            AdminResponse::NoMessage => continue,
             other => return Err(target.error(other)),
         };
         // Skip an entry without metadata: a repair replaces a lost entry with an empty one.
@@ -70,7 +70,7 @@ async fn probe(
                 .decode_broker_metadata()
                 .and_then(|stored| stored.index);
             let indexes = last.map(|last| last.saturating_sub(others.into())..=last);
-            return Ok(Some(Probe {
+            return Ok(Some(IndexSearchProbe {
                 number,
                 position,
                 indexes,
@@ -91,19 +91,19 @@ async fn search(
         .ask(&target.name, TopicRequest::InternalStats)
         .await?
     {
-        Answer::Internal(stats) => stats.entries,
+        AdminResponse::Internal(stats) => stats.entries,
         other => return Err(target.error(other)),
     };
     let (mut low, mut high) = (1, entries + 1);
     while low < high {
         let middle = u64::midpoint(low, high);
         match probe(api, target, middle).await? {
-            Some(Probe {
+            Some(IndexSearchProbe {
                 position,
                 indexes: Some(indexes),
                 ..
             }) if indexes.contains(&index) => return Ok(Some(position)),
-            Some(Probe {
+            Some(IndexSearchProbe {
                 number, indexes, ..
             }) if indexes.as_ref().is_none_or(|found| *found.end() < index) => {
                 low = number + 1;
@@ -114,9 +114,9 @@ async fn search(
     Ok(None)
 }
 
-async fn id_by_index(api: ApiState, target: TopicTarget, params: Params) -> ApiResult {
+async fn id_by_index(api: ApiState, target: TopicTarget, params: QueryParams) -> ApiResult {
     if !Interceptors::of(&api.settings()).index {
-        return Err(response::failed(
+        return Err(response::precondition_failed(
             "GetMessageIDByIndex is not allowed when broker entry metadata is disabled",
         ));
     }
@@ -124,7 +124,7 @@ async fn id_by_index(api: ApiState, target: TopicTarget, params: Params) -> ApiR
         let text = "GetMessageIDByIndex on a non-persistent topic is not allowed";
         return Ok(response::reason(StatusCode::NOT_ACCEPTABLE, text));
     }
-    target.one(
+    target.reject_partitioned(
         "GetMessageIDByIndex on a partitioned topic is not allowed: name one of its partitions",
     )?;
     let Some(index) = params

@@ -1,19 +1,19 @@
 //! Reading single messages of a topic: peek, examine, and get by id.
 
 use crate::message_headers::{self, StoredMessage};
-use crate::params::Params;
-use crate::pool::Lease;
+use crate::params::QueryParams;
+use crate::pool::HttpMemoryLease;
 use crate::response::{self, ApiError};
 use crate::routes::Operation::ReadMessages;
-use crate::routes::{Routes, get};
+use crate::routes::{AuthorizedRoutes, get};
 use crate::target::{TopicTarget, about};
 use crate::{ApiResult, ApiState, transactions};
 use axum::http::{StatusCode, header};
 use axum::response::IntoResponse;
 use vela_codec::entry::Entry;
 use vela_codec::{compress, weight};
-use vela_engine::admin::transactions::EntryState;
-use vela_engine::admin::{Answer, SubscriptionRequest, TopicRequest};
+use vela_engine::admin::transactions::EntryTransactionState;
+use vela_engine::admin::{AdminResponse, SubscriptionRequest, TopicRequest};
 use vela_log::Position;
 use vela_proto::CompressionType;
 
@@ -23,8 +23,8 @@ const PAYLOAD_MAX: usize = 64 << 20;
 /// header.
 const METADATA_COPIES: usize = 6;
 
-pub(super) fn routes(base: &str) -> Routes {
-    Routes::under(&format!("{base}/{{topic}}"))
+pub(super) fn routes(base: &str) -> AuthorizedRoutes {
+    AuthorizedRoutes::under(&format!("{base}/{{topic}}"))
         .route(
             "/subscription/{subscription}/position/{position}",
             get(ReadMessages, peek).with_effect(),
@@ -35,7 +35,7 @@ pub(super) fn routes(base: &str) -> Routes {
 
 async fn peek(api: ApiState, target: TopicTarget) -> ApiResult {
     let number: i32 = target.number("position")?;
-    target.one("Peek messages on a partitioned topic is not allowed")?;
+    target.reject_partitioned("Peek messages on a partitioned topic is not allowed")?;
     if number < 1 {
         return Ok(response::internal(
             "messages are counted from 1: the position must be 1 or more",
@@ -45,8 +45,8 @@ async fn peek(api: ApiState, target: TopicTarget) -> ApiResult {
     fetch(&api, &target, about(&target, request), "Message not found").await
 }
 
-async fn examine(api: ApiState, target: TopicTarget, params: Params) -> ApiResult {
-    target.one("Examine messages on a partitioned topic is not allowed, please try examine message on specific topic partition")?;
+async fn examine(api: ApiState, target: TopicTarget, params: QueryParams) -> ApiResult {
+    target.reject_partitioned("Examine messages on a partitioned topic is not allowed, please try examine message on specific topic partition")?;
     let number = params.get("messagePosition").unwrap_or("1").parse::<i64>();
     let number = number.map_err(|_| response::bare(StatusCode::NOT_FOUND))?;
     let request = TopicRequest::Examine {
@@ -59,7 +59,7 @@ async fn examine(api: ApiState, target: TopicTarget, params: Params) -> ApiResul
 
 async fn by_id(api: ApiState, target: TopicTarget) -> ApiResult {
     let position = Position::new(target.number("ledger")?, target.number("entry")?);
-    target.one("GetMessageById is not allowed on partitioned-topic")?;
+    target.reject_partitioned("GetMessageById is not allowed on partitioned-topic")?;
     let request = TopicRequest::Entry(position);
     fetch(&api, &target, request, "Message id not found").await
 }
@@ -74,11 +74,11 @@ async fn fetch(
     let largest = api.answers.size().min(api.settings().max_message_size);
     let lease = api.answers.reserve(api.owner(), largest).await?;
     match api.cores.ask(&target.name, request).await? {
-        Answer::Entry { position, data } => {
+        AdminResponse::Entry { position, data } => {
             let state = transactions::entry_state(api, target, position, None, None).await?;
             message(api, position, &data, state, lease)
         }
-        Answer::NoMessage => Err(response::not_found(none)),
+        AdminResponse::NoMessage => Err(response::not_found(none)),
         other => Err(target.error(other)),
     }
 }
@@ -89,8 +89,8 @@ fn message(
     api: &ApiState,
     position: Position,
     data: &[u8],
-    transaction: EntryState,
-    mut lease: Lease,
+    transaction: EntryTransactionState,
+    mut lease: HttpMemoryLease,
 ) -> ApiResult {
     let broken = || -> ApiError {
         let text = format!("the metadata of message {position} cannot be read");

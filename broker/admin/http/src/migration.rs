@@ -1,10 +1,10 @@
 //! The routes that migrate running clients to another cluster (PIP-188).
 
 use crate::body::{self, RequestBody};
-use crate::params::Params;
+use crate::params::QueryParams;
 use crate::response::{self, invalid, no_content, not_found, ok};
 use crate::routes::Operation::ManageBroker;
-use crate::routes::{Routes, get, post};
+use crate::routes::{AuthorizedRoutes, get, post};
 use crate::target::NamespacePath;
 use crate::{ApiResult, ApiState, clusters};
 use axum::extract::Path;
@@ -21,8 +21,8 @@ const URLS: [&str; 4] = [
 /// Maximum length of a target cluster URL, in bytes. Longer URLs are rejected.
 const URL_MAX: usize = 2048;
 
-pub(super) fn routes() -> Routes {
-    Routes::under("/admin/v2")
+pub(super) fn routes() -> AuthorizedRoutes {
+    AuthorizedRoutes::under("/admin/v2")
         .route(
             "/clusters/{cluster}/migrate",
             get(ManageBroker, show_plan).post(ManageBroker, set_plan),
@@ -47,7 +47,7 @@ async fn show_plan(api: ApiState, Path(cluster): Path<String>) -> ApiResult {
 async fn set_plan(
     api: ApiState,
     Path(cluster): Path<String>,
-    params: Params,
+    params: QueryParams,
     body: RequestBody,
 ) -> ApiResult {
     let body = body.json()?;

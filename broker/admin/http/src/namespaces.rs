@@ -2,17 +2,17 @@
 //! `policies`.
 
 use crate::body::{self, RequestBody};
-use crate::params::Params;
+use crate::params::QueryParams;
 use crate::permissions::show_with_permissions;
 use crate::response::{self, no_content, not_found};
 use crate::routes::Operation::{ListTopics, ManageNamespaces, ManagePolicies, UnloadNamespace};
-use crate::routes::{Routes, get, put};
+use crate::routes::{AuthorizedRoutes, get, put};
 use crate::target::NamespacePath;
 use crate::{ApiResult, ApiState, topic_list};
 use axum::extract::Path;
 use axum::http::StatusCode;
 use serde_json::{Value, json};
-use vela_control::audit::Actor;
+use vela_control::audit::AdminCaller;
 use vela_control::bundles::{boundaries, topics_of_bundle};
 use vela_control::namespaces;
 use vela_control::topic_list::{TopicList, WITH_SEGMENTS};
@@ -20,10 +20,10 @@ use vela_engine::admin::TopicRequest;
 use vela_engine::metadata::cluster_list::OF_NAMESPACE;
 use vela_metadata::keys::DOMAINS;
 use vela_metadata::policy::namespace;
-use vela_metadata::{Document, Table};
+use vela_metadata::{JsonDocument, Table};
 
-pub(super) fn routes() -> Routes {
-    Routes::under("/admin/v2/namespaces/{tenant}")
+pub(super) fn routes() -> AuthorizedRoutes {
+    AuthorizedRoutes::under("/admin/v2/namespaces/{tenant}")
         .route("", get(ManageNamespaces, list))
         .route(
             "/{namespace}",
@@ -41,7 +41,7 @@ pub(super) fn routes() -> Routes {
 }
 
 /// Returns the default values of a namespace's policies document.
-fn defaults(cluster: &str) -> Document {
+fn defaults(cluster: &str) -> JsonDocument {
     let defaults = json!({
         "replication_clusters": [cluster],
         "allowed_clusters": [],
@@ -68,7 +68,7 @@ fn defaults(cluster: &str) -> Document {
     });
     match defaults {
         Value::Object(defaults) => defaults,
-        _ => Document::new(),
+        _ => JsonDocument::new(),
     }
 }
 
@@ -93,17 +93,17 @@ async fn policies(api: ApiState, Path((tenant, name)): NamespacePath) -> ApiResu
 
 async fn create(
     api: ApiState,
-    actor: Actor,
+    actor: AdminCaller,
     Path((tenant, name)): NamespacePath,
     body: RequestBody,
 ) -> ApiResult {
     let body = body.json()?;
     let (mut stored, _lease) = match body.is_null() {
-        true => (Document::new(), api.bodies.empty(api.owner())),
+        true => (JsonDocument::new(), api.bodies.empty(api.owner())),
         false => body::documents(&api, body, &namespace::fields(), "policies")?,
     };
     if !response::is_name(&tenant) || !response::is_name(&name) {
-        return Err(response::failed("Namespace name is not valid"));
+        return Err(response::precondition_failed("Namespace name is not valid"));
     }
     stored.remove("deleted");
     let name = format!("{tenant}/{name}");
@@ -112,11 +112,19 @@ async fn create(
     no_content(namespaces::create(&api, actor, &name, stored, &clusters).await)
 }
 
-async fn remove(api: ApiState, Path((tenant, name)): NamespacePath, params: Params) -> ApiResult {
+async fn remove(
+    api: ApiState,
+    Path((tenant, name)): NamespacePath,
+    params: QueryParams,
+) -> ApiResult {
     no_content(namespaces::delete(&api, format!("{tenant}/{name}"), params.flag("force")).await)
 }
 
-async fn topics(api: ApiState, Path((tenant, name)): NamespacePath, params: Params) -> ApiResult {
+async fn topics(
+    api: ApiState,
+    Path((tenant, name)): NamespacePath,
+    params: QueryParams,
+) -> ApiResult {
     let domains: &[&str] = match params.get("mode").unwrap_or("PERSISTENT") {
         "PERSISTENT" => &["persistent"],
         "NON_PERSISTENT" => &["non-persistent"],
@@ -134,7 +142,7 @@ async fn bundles(api: ApiState, Path((tenant, name)): NamespacePath) -> ApiResul
     Ok(response::value(&bundles_json(&stored)))
 }
 
-fn bundles_json(stored: &Document) -> Value {
+fn bundles_json(stored: &JsonDocument) -> Value {
     let bounds = boundaries(stored);
     let count = bounds.len().saturating_sub(1);
     json!({ "boundaries": bounds, "numBundles": count })
@@ -149,7 +157,7 @@ async fn unload(api: ApiState, Path((tenant, name)): NamespacePath) -> ApiResult
 async fn unload_bundle(
     api: ApiState,
     Path((tenant, name, bundle)): Path<(String, String, String)>,
-    params: Params,
+    params: QueryParams,
 ) -> ApiResult {
     let full = format!("{tenant}/{name}");
     let topics = || topics_of_bundle(&api, &full, &bundle);

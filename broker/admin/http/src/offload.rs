@@ -6,17 +6,17 @@
 
 use crate::body::{self, RequestBody};
 use crate::routes::Operation::MaintainTopic;
-use crate::routes::{Routes, get};
+use crate::routes::{AuthorizedRoutes, get};
 use crate::target::TopicTarget;
 use crate::{ApiResult, ApiState, response, topics};
 use axum::http::StatusCode;
 use axum::response::IntoResponse;
 use serde_json::json;
-use vela_engine::admin::{Answer, OffloadStatus, TopicRequest};
+use vela_engine::admin::{AdminResponse, OffloadStatus, TopicRequest};
 use vela_log::Position;
 
-pub(super) fn routes(base: &str) -> Routes {
-    Routes::under(base).route(
+pub(super) fn routes(base: &str) -> AuthorizedRoutes {
+    AuthorizedRoutes::under(base).route(
         "/{topic}/offload",
         get(MaintainTopic, status).put(MaintainTopic, start),
     )
@@ -56,12 +56,12 @@ async fn statuses(
     let (names, request) = (target.topics(), || TopicRequest::OffloadStatus);
     for (_, answer) in api.cores.ask_topics(&names, request).await? {
         match answer {
-            Answer::Offload(_) if api.peers.is_some() => {
+            AdminResponse::Offload(_) if api.peers.is_some() => {
                 all.push(OffloadStatus::Succeeded(Position::LATEST))
             }
-            Answer::Offload(status) => all.push(status),
+            AdminResponse::Offload(status) => all.push(status),
             // Skip a missing partition: partitions are created by their first client.
-            Answer::NoTopic if target.partitions.is_some() => {}
+            AdminResponse::NoTopic if target.partitions.is_some() => {}
             other => return Err(target.error(other)),
         }
     }

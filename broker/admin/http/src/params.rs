@@ -8,9 +8,9 @@ use std::convert::Infallible;
 
 /// Query parameters by name. If a name is repeated, the first value is used.
 #[derive(Debug, Default)]
-pub(super) struct Params(HashMap<String, String>);
+pub(super) struct QueryParams(HashMap<String, String>);
 
-impl Params {
+impl QueryParams {
     pub(super) fn parse(query: &str) -> Self {
         let mut params = HashMap::new();
         for pair in query.split('&').filter(|pair| !pair.is_empty()) {
@@ -41,7 +41,7 @@ impl Params {
     }
 }
 
-impl<S: Sync> FromRequestParts<S> for Params {
+impl<S: Sync> FromRequestParts<S> for QueryParams {
     type Rejection = Infallible;
 
     async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, Infallible> {
@@ -87,7 +87,7 @@ mod tests {
 
     #[test]
     fn forms_are_decoded() {
-        let params = Params::parse("a=1%2F2+3&b&c=%zz&d=5%+5&a=9&force=TRUE");
+        let params = QueryParams::parse("a=1%2F2+3&b&c=%zz&d=5%+5&a=9&force=TRUE");
         assert_eq!(params.get("a"), Some("1/2 3"));
         assert_eq!(params.get("b"), Some(""));
         assert_eq!(params.get("c"), Some("%zz"));

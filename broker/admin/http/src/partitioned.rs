@@ -1,27 +1,27 @@
 //! The routes of partitioned topics.
 
 use crate::body::{self, RequestBody};
-use crate::params::Params;
+use crate::params::QueryParams;
 use crate::response::{self, ApiError, no_content};
 use crate::routes::Operation::{Lookup, ManageTopics};
-use crate::routes::{Routes, get, post};
-use crate::target::{TopicTarget, UncheckedTarget, is_coordinator};
+use crate::routes::{AuthorizedRoutes, get, post};
+use crate::target::{TopicTarget, UncheckedTopicTarget, is_coordinator};
 use crate::{ApiResult, ApiState};
 use axum::http::StatusCode;
 use serde_json::{Map, Value};
-use vela_control::Refusal;
+use vela_control::AdminRejection;
 use vela_control::namespaces::auto_creation;
 use vela_control::partitioned::{
-    self, Partitions, check_name, configured_max_partitions, max_partitions,
+    self, StoredPartitionedTopic, check_name, configured_max_partitions, max_partitions,
     partitions_on_first_use,
 };
 use vela_engine::admin::transactions::COORDINATORS;
-use vela_engine::admin::{Answer, TopicRequest};
+use vela_engine::admin::{AdminResponse, TopicRequest};
 use vela_engine::metadata::PartitionedTopic;
 use vela_engine::name::TopicName;
 
-pub(super) fn routes(base: &str) -> Routes {
-    Routes::under(&format!("{base}/{{topic}}"))
+pub(super) fn routes(base: &str) -> AuthorizedRoutes {
+    AuthorizedRoutes::under(&format!("{base}/{{topic}}"))
         .route(
             "/partitions",
             get(Lookup, partitions)
@@ -45,7 +45,7 @@ pub(super) fn check_default_partitions(
 }
 
 /// Converts partitioned topic metadata to the admin API's JSON.
-pub(super) fn metadata_json(stored: &Partitions) -> Value {
+pub(super) fn metadata_json(stored: &StoredPartitionedTopic) -> Value {
     let mut metadata = Map::new();
     metadata.insert("partitions".into(), stored.topic.count.into());
     metadata.insert("deleted".into(), false.into());
@@ -58,8 +58,8 @@ pub(super) fn metadata_json(stored: &Partitions) -> Value {
 
 /// Returns synthetic partition metadata if `name` is the transaction coordinators' topic, which has
 /// no stored metadata.
-fn of_coordinators(api: &ApiState, name: &TopicName) -> Option<Partitions> {
-    is_coordinator(api, name).then(|| Partitions {
+fn of_coordinators(api: &ApiState, name: &TopicName) -> Option<StoredPartitionedTopic> {
+    is_coordinator(api, name).then(|| StoredPartitionedTopic {
         topic: PartitionedTopic {
             count: if name.partition() < 0 {
                 COORDINATORS
@@ -72,28 +72,28 @@ fn of_coordinators(api: &ApiState, name: &TopicName) -> Option<Partitions> {
     })
 }
 
-async fn partitions(api: ApiState, target: TopicTarget, params: Params) -> ApiResult {
+async fn partitions(api: ApiState, target: TopicTarget, params: QueryParams) -> ApiResult {
     let coordinators = of_coordinators(&api, &target.name);
     if let Some(partitions) = coordinators.as_ref().or(target.partitions.as_ref()) {
         return Ok(response::value(&metadata_json(partitions)));
     }
-    let plain = Partitions {
+    let plain = StoredPartitionedTopic {
         topic: PartitionedTopic::default(),
         version: 0,
     };
     match api.cores.ask(&target.name, TopicRequest::Clients).await? {
-        Answer::Clients { .. } => return Ok(response::value(&metadata_json(&plain))),
-        Answer::NoTopic => {}
+        AdminResponse::Clients { .. } => return Ok(response::value(&metadata_json(&plain))),
+        AdminResponse::NoTopic => {}
         other => return Err(target.error(other)),
     }
     let creation = auto_creation(&api, &target.name).await?;
-    if api.store.is_beyond(&target.name).await? {
+    if api.store.is_partition_out_of_range(&target.name).await? {
         return Err(target.missing());
     }
     if !(params.flag("checkAllowAutoCreation") && creation.allowed) {
         return Err(target.missing());
     }
-    let created = partitions_on_first_use(&api, &target.name, Refusal::Conflict).await?;
+    let created = partitions_on_first_use(&api, &target.name, AdminRejection::Conflict).await?;
     Ok(response::value(&metadata_json(&created.unwrap_or(plain))))
 }
 
@@ -142,7 +142,7 @@ fn check_count(count: u32, most: u32) -> Result<(), ApiError> {
 async fn create(
     api: ApiState,
     target: TopicTarget,
-    params: Params,
+    params: QueryParams,
     body: RequestBody,
 ) -> ApiResult {
     let topic = wanted(&body)?;
@@ -161,8 +161,8 @@ async fn create(
 
 async fn update(
     api: ApiState,
-    UncheckedTarget(target): UncheckedTarget,
-    params: Params,
+    UncheckedTopicTarget(target): UncheckedTopicTarget,
+    params: QueryParams,
     body: RequestBody,
 ) -> ApiResult {
     let wanted = wanted(&body)?.count;
@@ -181,6 +181,6 @@ async fn create_missed(api: ApiState, target: TopicTarget) -> ApiResult {
     no_content(partitioned::create_missed(&api, &target.name).await)
 }
 
-async fn remove(api: ApiState, target: TopicTarget, params: Params) -> ApiResult {
+async fn remove(api: ApiState, target: TopicTarget, params: QueryParams) -> ApiResult {
     no_content(partitioned::delete(&api, &target.name, params.flag("force")).await)
 }

@@ -8,7 +8,7 @@ use crate::params::{decode, encode, unescape};
 
 /// The number of times that a name in a path is encoded.
 #[derive(Clone, Copy, Debug)]
-enum Encoded {
+enum PathNameEncoding {
     /// Form-encoded.
     Once,
     /// Form-encoded, and then percent-encoded.
@@ -17,7 +17,7 @@ enum Encoded {
 
 /// Returns the indexes of the path segments that are topic or subscription names, each with its
 /// encoding.
-fn names(segments: &[&str]) -> Vec<(usize, Encoded)> {
+fn names(segments: &[&str]) -> Vec<(usize, PathNameEncoding)> {
     match segments {
         [
             "",
@@ -26,19 +26,27 @@ fn names(segments: &[&str]) -> Vec<(usize, Encoded)> {
             "persistent" | "non-persistent",
             path @ ..,
         ] => match path {
-            [_, _, _, "subscription", _, ..] => vec![(6, Encoded::Once), (8, Encoded::Twice)],
-            [_, _, _, _, "dispatchRate"] => vec![(6, Encoded::Once), (7, Encoded::Once)],
-            [_, _, _, ..] => vec![(6, Encoded::Once)],
+            [_, _, _, "subscription", _, ..] => {
+                vec![(6, PathNameEncoding::Once), (8, PathNameEncoding::Twice)]
+            }
+            [_, _, _, _, "dispatchRate"] => {
+                vec![(6, PathNameEncoding::Once), (7, PathNameEncoding::Once)]
+            }
+            [_, _, _, ..] => vec![(6, PathNameEncoding::Once)],
             _ => Vec::new(),
         },
         // The name of a scalable topic's subscription is only percent-encoded.
-        ["", "admin", "v2", "schemas" | "scalable", _, _, _, ..] => vec![(6, Encoded::Once)],
-        ["", "admin", "v3", "transactions", _, _, _, _, ..] => vec![(7, Encoded::Once)],
-        ["", "lookup", "v2", "topic", _, _, _, _, ..] => vec![(7, Encoded::Once)],
-        ["", "topics", _, _, _, _, ..] => vec![(5, Encoded::Once)],
-        ["", "ws", "v2", _, _, _, _, _] => vec![(7, Encoded::Once)],
-        ["", "ws", "v2", _, _, _, _, _, _] => vec![(7, Encoded::Once), (8, Encoded::Once)],
-        ["", "ws", "v3", _, _] => vec![(4, Encoded::Once)],
+        ["", "admin", "v2", "schemas" | "scalable", _, _, _, ..] => {
+            vec![(6, PathNameEncoding::Once)]
+        }
+        ["", "admin", "v3", "transactions", _, _, _, _, ..] => vec![(7, PathNameEncoding::Once)],
+        ["", "lookup", "v2", "topic", _, _, _, _, ..] => vec![(7, PathNameEncoding::Once)],
+        ["", "topics", _, _, _, _, ..] => vec![(5, PathNameEncoding::Once)],
+        ["", "ws", "v2", _, _, _, _, _] => vec![(7, PathNameEncoding::Once)],
+        ["", "ws", "v2", _, _, _, _, _, _] => {
+            vec![(7, PathNameEncoding::Once), (8, PathNameEncoding::Once)]
+        }
+        ["", "ws", "v3", _, _] => vec![(4, PathNameEncoding::Once)],
         _ => Vec::new(),
     }
 }
@@ -52,10 +60,10 @@ pub(super) fn plain(path: &str) -> Option<String> {
     for (index, encoded) in names {
         let segment = segments.get(index).copied().unwrap_or_default();
         let name = match encoded {
-            Encoded::Once => decode(segment),
+            PathNameEncoding::Once => decode(segment),
             // Some tools encode the name only once. An invalid escape therefore stays as it is:
             // `50%25` is `50%`.
-            Encoded::Twice => decode(&String::from_utf8(unescape(segment, false)).ok()?),
+            PathNameEncoding::Twice => decode(&String::from_utf8(unescape(segment, false)).ok()?),
         };
         written.push((index, encode(&name).replace('+', "%20")));
     }

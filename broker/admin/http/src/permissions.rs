@@ -1,29 +1,29 @@
 //! Granting, revoking and showing permissions of namespaces, subscriptions and topics.
 
-use crate::answer::{self, Json, Members};
+use crate::answer::{self, LazyJson, LazyJsonObject};
 use crate::authorization::authorize;
 use crate::body::{self, RequestBody};
-use crate::given::Given;
-use crate::params::Params;
+use crate::given::RawJson;
+use crate::params::QueryParams;
 use crate::response::{self, ApiError, no_content};
-use crate::routes::{Operation, Routes, delete, get, post};
+use crate::routes::{AuthorizedRoutes, Operation, delete, get, post};
 use crate::target::{NamespacePath, TopicTarget};
 use crate::{ApiResult, ApiState};
 use axum::extract::Path;
 use axum::http::StatusCode;
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
-use vela_control::audit::Actor;
+use vela_control::audit::AdminCaller;
 use vela_control::permissions::{
     assign, change_permissions, granted_on, set_on_topic, set_on_topics, take, topic_document,
 };
 use vela_control::store::document;
-use vela_engine::authorization::Resource;
+use vela_engine::authorization::ProtectedResource;
 use vela_engine::authorization::permissions::{
     AUTH_POLICIES, DESTINATION_AUTH, NAMESPACE_AUTH, SUBSCRIPTION_ROLES,
 };
 use vela_engine::name::TopicName;
-use vela_metadata::{Document, Table};
+use vela_metadata::{JsonDocument, Table};
 
 /// Maximum number of permission entries in one multi-topic request. Larger requests get 413,
 /// because other changes are blocked while the request is stored.
@@ -39,7 +39,7 @@ const ACTIONS: [&str; 6] = [
 
 type NamespaceItemPath = Path<(String, String, String)>;
 
-pub(super) fn routes() -> Routes {
+pub(super) fn routes() -> AuthorizedRoutes {
     let at =
         |path: &str| format!("/admin/v2/namespaces/{{tenant}}/{{namespace}}/permissions{path}");
     let (manage, submit) = (
@@ -48,7 +48,7 @@ pub(super) fn routes() -> Routes {
     );
     let show = |part| move |api, name| show(api, name, part);
     let batch = |grants| move |api, who, body| batch(api, who, body, grants);
-    Routes::new()
+    AuthorizedRoutes::new()
         .route(&at(""), get(manage, show(NAMESPACE_AUTH)))
         .route(&at("/{role}"), post(manage, grant).delete(manage, revoke))
         .route(&at("/subscription"), get(manage, show(SUBSCRIPTION_ROLES)))
@@ -70,13 +70,15 @@ pub(super) fn routes() -> Routes {
         )
 }
 
-pub(super) fn topic_routes(base: &str) -> Routes {
+pub(super) fn topic_routes(base: &str) -> AuthorizedRoutes {
     let at = |path: &str| format!("{base}/{{topic}}/permissions{path}");
     let manage = Operation::ManageTopicPermissions;
-    Routes::new().route(&at(""), get(manage, show_topic)).route(
-        &at("/{role}"),
-        post(manage, grant_topic).delete(manage, revoke_topic),
-    )
+    AuthorizedRoutes::new()
+        .route(&at(""), get(manage, show_topic))
+        .route(
+            &at("/{role}"),
+            post(manage, grant_topic).delete(manage, revoke_topic),
+        )
 }
 
 fn distinct(actions: impl Iterator<Item = Value>) -> Value {
@@ -87,7 +89,7 @@ fn distinct(actions: impl Iterator<Item = Value>) -> Value {
 }
 
 /// Parses a list of actions into their stored form. As in Pulsar, an unknown action becomes `null`.
-fn actions(given: Given<'_>) -> Result<Value, ApiError> {
+fn actions(given: RawJson<'_>) -> Result<Value, ApiError> {
     let known = |action: String| Value::from(ACTIONS.contains(&action.as_str()).then_some(action));
     Ok(distinct(
         body::strings(given, "permissions")?.into_iter().map(known),
@@ -99,7 +101,7 @@ fn actions(given: Given<'_>) -> Result<Value, ApiError> {
 pub(super) async fn show_with_permissions(
     api: &ApiState,
     namespace: &str,
-    mut policies: Document,
+    mut policies: JsonDocument,
 ) -> ApiResult {
     let (mut of_topics, mut lease) = (Vec::new(), api.answers.empty(api.owner()));
     for domain in ["non-persistent", "persistent"] {
@@ -113,14 +115,17 @@ pub(super) async fn show_with_permissions(
     lease.grow_to(sizes.sum::<usize>() as u64)?;
     let mut auth = take(&mut policies, AUTH_POLICIES);
     for part in [NAMESPACE_AUTH, SUBSCRIPTION_ROLES] {
-        auth.entry(part).or_insert_with(|| Document::new().into());
+        auth.entry(part)
+            .or_insert_with(|| JsonDocument::new().into());
     }
     answer::of(api, (of_topics, lease), |(of_topics, _)| {
         let by_name = of_topics
             .iter()
             .flat_map(|it| take(&mut document(it), DESTINATION_AUTH));
-        let auth = Members::of(auth).with(DESTINATION_AUTH, Json::object(by_name));
-        Members::of(policies).with(AUTH_POLICIES, auth).into()
+        let auth = LazyJsonObject::of(auth).with(DESTINATION_AUTH, LazyJson::object(by_name));
+        LazyJsonObject::of(policies)
+            .with(AUTH_POLICIES, auth)
+            .into()
     })
     .await
 }
@@ -133,35 +138,35 @@ async fn show(api: ApiState, Path((tenant, name)): NamespacePath, part: &'static
 
 async fn grant(
     api: ApiState,
-    actor: Actor,
+    actor: AdminCaller,
     Path((tenant, name, role)): NamespaceItemPath,
     body: RequestBody,
 ) -> ApiResult {
     let actions = actions(body.json()?)?;
-    let change = |by_role: &mut Document| assign(by_role, &role, Some(actions.clone()));
+    let change = |by_role: &mut JsonDocument| assign(by_role, &role, Some(actions.clone()));
     let full = format!("{tenant}/{name}");
     no_content(change_permissions(&api, &actor, &full, NAMESPACE_AUTH, change).await)
 }
 
 async fn revoke(
     api: ApiState,
-    actor: Actor,
+    actor: AdminCaller,
     Path((tenant, name, role)): NamespaceItemPath,
 ) -> ApiResult {
-    let change = |by_role: &mut Document| assign(by_role, &role, None);
+    let change = |by_role: &mut JsonDocument| assign(by_role, &role, None);
     let full = format!("{tenant}/{name}");
     no_content(change_permissions(&api, &actor, &full, NAMESPACE_AUTH, change).await)
 }
 
 async fn grant_subscription(
     api: ApiState,
-    actor: Actor,
+    actor: AdminCaller,
     Path((tenant, name, subscription)): NamespaceItemPath,
     body: RequestBody,
 ) -> ApiResult {
     let roles = body::strings(body.json()?, "roles")?;
     let roles = distinct(roles.into_iter().map(Value::from));
-    let change = |reserved: &mut Document| {
+    let change = |reserved: &mut JsonDocument| {
         reserved.insert(subscription.clone(), roles.clone());
     };
     let full = format!("{tenant}/{name}");
@@ -170,10 +175,10 @@ async fn grant_subscription(
 
 async fn revoke_subscription(
     api: ApiState,
-    actor: Actor,
+    actor: AdminCaller,
     Path((tenant, name, subscription, role)): Path<(String, String, String, String)>,
 ) -> ApiResult {
-    let change = |reserved: &mut Document| {
+    let change = |reserved: &mut JsonDocument| {
         if let Some(Value::Array(roles)) = reserved.get_mut(&subscription) {
             roles.retain(|listed| *listed != role);
             if roles.is_empty() {
@@ -187,7 +192,7 @@ async fn revoke_subscription(
 
 /// Returns all permissions that apply to a topic, including the namespace's. With `onlyOwn`, which
 /// the web UI uses, returns only the permissions granted on exactly this topic name.
-async fn show_topic(api: ApiState, target: TopicTarget, params: Params) -> ApiResult {
+async fn show_topic(api: ApiState, target: TopicTarget, params: QueryParams) -> ApiResult {
     let name = &target.name;
     let mut own = topic_document(&api, name).await?;
     if params.flag("onlyOwn") {
@@ -207,7 +212,7 @@ async fn show_topic(api: ApiState, target: TopicTarget, params: Params) -> ApiRe
 
 async fn grant_topic(
     api: ApiState,
-    actor: Actor,
+    actor: AdminCaller,
     target: TopicTarget,
     body: RequestBody,
 ) -> ApiResult {
@@ -217,19 +222,19 @@ async fn grant_topic(
             &api,
             &actor,
             &target.name,
-            target.part("role"),
+            target.path_param("role"),
             Some(actions),
         )
         .await,
     )
 }
 
-async fn revoke_topic(api: ApiState, actor: Actor, target: TopicTarget) -> ApiResult {
-    no_content(set_on_topic(&api, &actor, &target.name, target.part("role"), None).await)
+async fn revoke_topic(api: ApiState, actor: AdminCaller, target: TopicTarget) -> ApiResult {
+    no_content(set_on_topic(&api, &actor, &target.name, target.path_param("role"), None).await)
 }
 
 /// Parses `[{"topic":...,"role":...,"actions":[...]}]` into a map from topic to actions by role.
-fn read_batch(body: Given<'_>) -> Result<BTreeMap<TopicName, Document>, ApiError> {
+fn read_batch(body: RawJson<'_>) -> Result<BTreeMap<TopicName, JsonDocument>, ApiError> {
     let wrong =
         || response::malformed("the body must be a list of objects with topic, role and actions");
     let entries = body.items().ok_or_else(wrong)?;
@@ -240,12 +245,12 @@ fn read_batch(body: Given<'_>) -> Result<BTreeMap<TopicName, Document>, ApiError
         );
         return Err(response::reason(StatusCode::PAYLOAD_TOO_LARGE, &text).into());
     }
-    let mut by_topic: BTreeMap<TopicName, Document> = BTreeMap::new();
+    let mut by_topic: BTreeMap<TopicName, JsonDocument> = BTreeMap::new();
     for entry in entries {
         let text = |field| entry.field(field).text();
         let (topic, role) = text("topic").zip(text("role")).ok_or_else(wrong)?;
-        let topic =
-            TopicName::parse(&topic).map_err(|error| response::failed(&error.to_string()))?;
+        let topic = TopicName::parse(&topic)
+            .map_err(|error| response::precondition_failed(&error.to_string()))?;
         let actions = actions(entry.field("actions"))?;
         assign(by_topic.entry(topic).or_default(), &role, Some(actions));
     }
@@ -254,11 +259,11 @@ fn read_batch(body: Given<'_>) -> Result<BTreeMap<TopicName, Document>, ApiError
 
 /// Grants or revokes permissions on several topics of one namespace. Nothing is changed unless all
 /// topics pass the checks.
-async fn batch(api: ApiState, actor: Actor, body: RequestBody, grants: bool) -> ApiResult {
+async fn batch(api: ApiState, actor: AdminCaller, body: RequestBody, grants: bool) -> ApiResult {
     let by_topic = read_batch(body.json()?)?;
     for topic in by_topic.keys() {
         let operation = Operation::ManageTopicPermissions;
-        let resource = Resource::topic(topic, None);
+        let resource = ProtectedResource::topic(topic, None);
         authorize(&api, actor.principal.as_ref(), operation, resource).await?;
     }
     no_content(set_on_topics(&api, actor, by_topic, grants).await)

@@ -25,31 +25,31 @@ const SMALL_BYTES: u64 = 16 << 10;
 const FLOOR_BYTES: u64 = 2 << 20;
 
 /// One owner's wait queue. The task that holds the mutex is at the head of the queue.
-type Queue = tokio::sync::Mutex<()>;
+type OwnerWaitQueue = tokio::sync::Mutex<()>;
 
 /// A handle to a pool of permits that is shared fairly between owners.
 #[derive(Clone)]
-pub(super) struct Pool(Arc<Shared>);
+pub(super) struct FairPermitPool(Arc<PermitPoolInner>);
 
-struct Shared {
+struct PermitPoolInner {
     common: u64,
-    state: Mutex<State>,
+    state: Mutex<PermitPoolState>,
     released: Notify,
 }
 
-struct State {
+struct PermitPoolState {
     shares: Shares<Owner>,
-    queues: BTreeMap<Owner, Weak<Queue>>,
+    queues: BTreeMap<Owner, Weak<OwnerWaitQueue>>,
 }
 
 /// Permits taken from a pool, which are returned when this value is dropped.
-pub(super) struct Permit {
-    pool: Pool,
+pub(super) struct FairPoolPermit {
+    pool: FairPermitPool,
     owner: Owner,
     amount: u64,
 }
 
-impl Pool {
+impl FairPermitPool {
     /// Creates a pool with `common` permits for any owner, plus a quarter reserved for owners that
     /// hold few permits.
     pub(super) fn new(common: u64) -> Self {
@@ -64,19 +64,19 @@ impl Pool {
 
     fn of(common: u64, reserve: u64) -> Self {
         let (shares, queues) = (Shares::new(common, reserve), BTreeMap::new());
-        Self(Arc::new(Shared {
+        Self(Arc::new(PermitPoolInner {
             common,
-            state: Mutex::new(State { shares, queues }),
+            state: Mutex::new(PermitPoolState { shares, queues }),
             released: Notify::new(),
         }))
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
+    fn state(&self) -> MutexGuard<'_, PermitPoolState> {
         self.0.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn empty(&self, owner: Owner) -> Permit {
-        Permit {
+    fn empty(&self, owner: Owner) -> FairPoolPermit {
+        FairPoolPermit {
             pool: self.clone(),
             owner,
             amount: 0,
@@ -84,17 +84,17 @@ impl Pool {
     }
 
     /// Takes a permit if the owner can get one without waiting.
-    pub(super) fn try_take(&self, owner: Owner) -> Option<Permit> {
+    pub(super) fn try_take(&self, owner: Owner) -> Option<FairPoolPermit> {
         let mut permit = self.empty(owner);
         permit.try_grow_to(1).then_some(permit)
     }
 
     /// Waits for a permit.
-    pub(super) async fn take(&self, owner: Owner) -> Permit {
+    pub(super) async fn take(&self, owner: Owner) -> FairPoolPermit {
         self.take_many(owner, 1).await
     }
 
-    async fn take_many(&self, owner: Owner, amount: u64) -> Permit {
+    async fn take_many(&self, owner: Owner, amount: u64) -> FairPoolPermit {
         let mut permit = self.empty(owner);
         if permit.try_grow_to(amount) {
             return permit;
@@ -110,7 +110,7 @@ impl Pool {
         }
     }
 
-    fn queue(&self, owner: Owner) -> Arc<Queue> {
+    fn queue(&self, owner: Owner) -> Arc<OwnerWaitQueue> {
         let queues = &mut self.state().queues;
         queues
             .get(&owner)
@@ -124,7 +124,7 @@ impl Pool {
     }
 }
 
-impl Permit {
+impl FairPoolPermit {
     /// Tries to grow to `amount` permits. An empty permit does not jump ahead of the same owner's
     /// waiting requests.
     fn try_grow_to(&mut self, amount: u64) -> bool {
@@ -160,7 +160,7 @@ impl Permit {
     }
 }
 
-impl Drop for Permit {
+impl Drop for FairPoolPermit {
     fn drop(&mut self) {
         self.shrink_to(0);
     }
@@ -170,24 +170,24 @@ impl Drop for Permit {
 /// requests. Only the account rejects them.
 #[derive(Clone)]
 pub(super) struct MemoryPool {
-    pool: Pool,
+    pool: FairPermitPool,
     account: Account,
 }
 
 /// A memory reservation, released when this value is dropped. Bytes beyond the pool's capacity are
 /// charged only to the account.
-pub(super) struct Lease {
+pub(super) struct HttpMemoryLease {
     // Declared first so that it is dropped first: a task woken by the released permit must also
     // find the memory free in the account.
     charge: Charge,
-    permit: Permit,
+    permit: FairPoolPermit,
     account: Account,
 }
 
 impl MemoryPool {
     pub(super) fn new(account: &Account) -> Self {
         Self {
-            pool: Pool::new(account.part(MEMORY_DIVISOR, MEMORY_MAX)),
+            pool: FairPermitPool::new(account.part(MEMORY_DIVISOR, MEMORY_MAX)),
             account: account.clone(),
         }
     }
@@ -198,8 +198,8 @@ impl MemoryPool {
     }
 
     /// Returns an empty reservation.
-    pub(super) fn empty(&self, owner: Owner) -> Lease {
-        Lease {
+    pub(super) fn empty(&self, owner: Owner) -> HttpMemoryLease {
+        HttpMemoryLease {
             charge: self.account.charge(Kind::Web, owner, 0),
             permit: self.pool.empty(owner),
             account: self.account.clone(),
@@ -210,14 +210,18 @@ impl MemoryPool {
     ///
     /// # Errors
     /// Fails if the broker does not have enough memory.
-    pub(super) async fn reserve(&self, owner: Owner, bytes: u64) -> Result<Lease, ControlError> {
+    pub(super) async fn reserve(
+        &self,
+        owner: Owner,
+        bytes: u64,
+    ) -> Result<HttpMemoryLease, ControlError> {
         let mut lease = self.wait(owner, bytes).await;
         lease.grow_to(bytes)?;
         Ok(lease)
     }
 
     /// Waits up to [`PATIENCE_SECONDS`] for pool capacity. Nothing is charged to the account yet.
-    pub(super) async fn wait(&self, owner: Owner, bytes: u64) -> Lease {
+    pub(super) async fn wait(&self, owner: Owner, bytes: u64) -> HttpMemoryLease {
         let mut lease = self.empty(owner);
         let patience = Duration::from_secs(PATIENCE_SECONDS);
         if bytes > SMALL_BYTES
@@ -230,7 +234,7 @@ impl MemoryPool {
     }
 }
 
-impl Lease {
+impl HttpMemoryLease {
     /// Grows the reservation only if both the pool and the account have capacity now.
     pub(super) fn try_grow_to(&mut self, bytes: u64) -> bool {
         (bytes <= SMALL_BYTES || self.permit.try_grow_to(bytes)) && self.grow_to(bytes).is_ok()
@@ -263,13 +267,13 @@ impl Lease {
     }
 }
 
-impl MemoryLease for Lease {
+impl MemoryLease for HttpMemoryLease {
     fn grow_to(&mut self, bytes: u64) -> Result<(), ControlError> {
-        Lease::grow_to(self, bytes)
+        HttpMemoryLease::grow_to(self, bytes)
     }
 
     fn set(&mut self, bytes: u64) {
-        Lease::set(self, bytes);
+        HttpMemoryLease::set(self, bytes);
     }
 }
 
@@ -281,7 +285,7 @@ mod tests {
 
     #[test]
     fn a_newcomer_passes_the_queue_of_an_owner_that_has_filled_the_pool() {
-        let (pool, greedy) = (Pool::new(4), Owner::role("greedy"));
+        let (pool, greedy) = (FairPermitPool::new(4), Owner::role("greedy"));
         let mut held: Vec<_> = std::iter::from_fn(|| pool.try_take(greedy)).collect();
         assert_eq!(held.len(), 4);
         let [mut first, mut second] = [(); 2].map(|()| Box::pin(pool.take(greedy)));
@@ -308,7 +312,7 @@ mod tests {
         assert!(lease.try_grow_to(FLOOR_BYTES));
         assert_eq!(
             lease.grow_to(FLOOR_BYTES + 1).unwrap_err().kind(),
-            vela_control::ErrorKind::Unavailable
+            vela_control::ControlErrorKind::Unavailable
         );
         assert_eq!(account.held(Kind::Web), FLOOR_BYTES);
         drop(lease);

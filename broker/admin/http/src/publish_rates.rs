@@ -1,10 +1,10 @@
 //! The routes for resource groups: rate limits that several namespaces share.
 
 use crate::body::{RequestBody, object};
-use crate::given::Given;
-use crate::response::{self, ApiError, failed, is_name, no_content, not_found};
+use crate::given::RawJson;
+use crate::response::{self, ApiError, is_name, no_content, not_found, precondition_failed};
 use crate::routes::Operation::{ManageBroker, ManagePolicies};
-use crate::routes::{Routes, get, post};
+use crate::routes::{AuthorizedRoutes, get, post};
 use crate::target::NamespacePath;
 use crate::{ApiResult, ApiState};
 use axum::extract::Path;
@@ -22,14 +22,14 @@ const RESOURCE_GROUP_RATES: [NumberField; 4] = [
     ("dispatchRateInBytes", 64),
 ];
 
-pub(super) fn routes() -> Routes {
-    let of_namespace = Routes::under("/admin/v2/namespaces/{tenant}/{namespace}")
+pub(super) fn routes() -> AuthorizedRoutes {
+    let of_namespace = AuthorizedRoutes::under("/admin/v2/namespaces/{tenant}/{namespace}")
         .route(
             "/resourcegroup",
             get(ManagePolicies, group_of).delete(ManagePolicies, leave_group),
         )
         .route("/resourcegroup/{group}", post(ManagePolicies, join_group));
-    let of_groups = Routes::under("/admin/v2/resourcegroups")
+    let of_groups = AuthorizedRoutes::under("/admin/v2/resourcegroups")
         .route("", get(ManageBroker, groups))
         .route(
             "/{group}",
@@ -41,7 +41,7 @@ pub(super) fn routes() -> Routes {
 }
 
 /// Parses an integer field of the given width. Returns `None` for `null`.
-fn number(value: Given<'_>, (name, bits): NumberField) -> Result<Option<i64>, ApiError> {
+fn number(value: RawJson<'_>, (name, bits): NumberField) -> Result<Option<i64>, ApiError> {
     let text = || format!("{name} must be a {bits}-bit integer, not {value}");
     let number = value
         .scalar()
@@ -81,7 +81,7 @@ async fn group(api: ApiState, Path(group): Path<String>) -> ApiResult {
 /// new group.
 async fn set_group(api: ApiState, Path(group): Path<String>, body: RequestBody) -> ApiResult {
     if !is_name(&group) {
-        return Err(failed("Invalid resource group name"));
+        return Err(precondition_failed("Invalid resource group name"));
     }
     let body = body.json()?;
     let given = object(body, "a resource group")?;

@@ -4,7 +4,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 use vela_codec::entry::Entry;
 use vela_control::cores::CoreClient;
-use vela_engine::admin::{Answer, TopicRequest};
+use vela_engine::admin::{AdminResponse, TopicRequest};
 use vela_engine::name::TopicName;
 
 /// Time that a response waits for entries that are optional.
@@ -23,7 +23,7 @@ pub(super) async fn publish_time(
         return None;
     }
     match tokio::time::timeout_at(deadline, cores.ask(name, request)).await {
-        Ok(Ok(Answer::Entry { data, .. })) => {
+        Ok(Ok(AdminResponse::Entry { data, .. })) => {
             Some(Entry::parse(&data).ok()?.metadata_view()?.publish_time)
         }
         _ => None,

@@ -2,11 +2,11 @@
 //! stats, and accounts for their memory.
 
 use crate::ApiState;
-use crate::pool::Lease;
+use crate::pool::HttpMemoryLease;
 use crate::response::ApiError;
 use futures_util::{StreamExt, stream};
 use vela_control::ControlError;
-use vela_engine::admin::{Answer, ConsumerStats, InternalStats, TopicRequest, TopicStats};
+use vela_engine::admin::{AdminResponse, ConsumerStats, InternalStats, TopicRequest, TopicStats};
 use vela_engine::name::TopicName;
 
 /// Maximum number of concurrent requests to cores per call.
@@ -23,7 +23,7 @@ pub(super) async fn ask(
     api: &ApiState,
     names: &[TopicName],
     requests: &[TopicRequest],
-) -> Result<(Vec<Answer>, Lease), ApiError> {
+) -> Result<(Vec<AdminResponse>, HttpMemoryLease), ApiError> {
     let (pool, count) = (&api.answers, names.len() * requests.len());
     let (mut lease, mut has_waited) = (pool.empty(api.owner()), false);
     'again: loop {
@@ -53,9 +53,9 @@ pub(super) async fn ask_one(
     api: &ApiState,
     name: &TopicName,
     request: TopicRequest,
-) -> Result<(Answer, Lease), ApiError> {
+) -> Result<(AdminResponse, HttpMemoryLease), ApiError> {
     let (mut answers, lease) = ask(api, std::slice::from_ref(name), &[request]).await?;
-    let missing = || Answer::Failed("the topic has not answered".into());
+    let missing = || AdminResponse::Failed("the topic has not answered".into());
     Ok((answers.pop().unwrap_or_else(missing), lease))
 }
 
@@ -64,7 +64,7 @@ fn answers<'a>(
     api: &'a ApiState,
     names: &'a [TopicName],
     requests: &'a [TopicRequest],
-) -> stream::BoxStream<'a, (usize, Result<Answer, ControlError>)> {
+) -> stream::BoxStream<'a, (usize, Result<AdminResponse, ControlError>)> {
     let asked = names
         .iter()
         .flat_map(move |name| requests.iter().map(move |request| (name, request)));
@@ -76,12 +76,12 @@ fn answers<'a>(
     stream::iter(asked).buffer_unordered(AT_ONCE).boxed()
 }
 
-fn size(answer: &Answer) -> usize {
-    size_of::<Answer>()
+fn size(answer: &AdminResponse) -> usize {
+    size_of::<AdminResponse>()
         + match answer {
-            Answer::Stats(stats) => stats_size(stats),
-            Answer::Internal(stats) => internal_size(stats),
-            Answer::Names(names) => names.iter().map(|name| entry(name, &())).sum(),
+            AdminResponse::Stats(stats) => stats_size(stats),
+            AdminResponse::Internal(stats) => internal_size(stats),
+            AdminResponse::Names(names) => names.iter().map(|name| entry(name, &())).sum(),
             _ => 0,
         }
 }

@@ -5,9 +5,9 @@ use axum::Extension;
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use serde_json::{Value, json};
-use vela_control::host::CallError;
-use vela_control::{ControlError, ErrorKind, Refusal};
-use vela_engine::admin::Answer;
+use vela_control::host::BrokerCallError;
+use vela_control::{AdminRejection, ControlError, ControlErrorKind};
+use vela_engine::admin::AdminResponse;
 
 /// The response to a request that failed.
 pub(super) struct ApiError(Box<Response>);
@@ -91,7 +91,7 @@ pub(super) fn malformed(message: &str) -> Response {
 }
 
 /// Returns a 412 error with a reason.
-pub(super) fn failed(text: &str) -> ApiError {
+pub(super) fn precondition_failed(text: &str) -> ApiError {
     reason(StatusCode::PRECONDITION_FAILED, text).into()
 }
 
@@ -108,11 +108,11 @@ pub(super) fn bare(status: StatusCode) -> Response {
 
 /// Response extension that holds the message for the error page.
 #[derive(Clone)]
-pub(super) struct PageMessage(pub(super) String);
+pub(super) struct ErrorPageMessage(pub(super) String);
 
 /// Returns an error status for which the middleware adds an error page with `message`.
-pub(super) fn page_of(status: StatusCode, message: &str) -> Response {
-    (status, Extension(PageMessage(message.to_owned()))).into_response()
+pub(super) fn error_page(status: StatusCode, message: &str) -> Response {
+    (status, Extension(ErrorPageMessage(message.to_owned()))).into_response()
 }
 
 /// Returns a 404 error with a reason.
@@ -159,39 +159,51 @@ pub(crate) async fn status_and_text(error: ApiError) -> (StatusCode, String) {
 
 /// Maps control plane error kinds to HTTP statuses. If two kinds share a status, a calling broker
 /// decodes that status as the first kind.
-const STATUSES: [(ErrorKind, StatusCode); 14] = [
+const STATUSES: [(ControlErrorKind, StatusCode); 14] = [
     (
-        ErrorKind::Refused(Refusal::Invalid),
+        ControlErrorKind::Refused(AdminRejection::Invalid),
         StatusCode::BAD_REQUEST,
     ),
     (
-        ErrorKind::Refused(Refusal::Forbidden),
+        ControlErrorKind::Refused(AdminRejection::Forbidden),
         StatusCode::FORBIDDEN,
     ),
-    (ErrorKind::Refused(Refusal::Missing), StatusCode::NOT_FOUND),
     (
-        ErrorKind::Refused(Refusal::NotAllowed),
+        ControlErrorKind::Refused(AdminRejection::Missing),
+        StatusCode::NOT_FOUND,
+    ),
+    (
+        ControlErrorKind::Refused(AdminRejection::NotAllowed),
         StatusCode::METHOD_NOT_ALLOWED,
     ),
-    (ErrorKind::Refused(Refusal::Conflict), StatusCode::CONFLICT),
     (
-        ErrorKind::Refused(Refusal::Precondition),
+        ControlErrorKind::Refused(AdminRejection::Conflict),
+        StatusCode::CONFLICT,
+    ),
+    (
+        ControlErrorKind::Refused(AdminRejection::Precondition),
         StatusCode::PRECONDITION_FAILED,
     ),
     (
-        ErrorKind::Refused(Refusal::TooLarge),
+        ControlErrorKind::Refused(AdminRejection::TooLarge),
         StatusCode::PAYLOAD_TOO_LARGE,
     ),
     (
-        ErrorKind::Refused(Refusal::Unprocessable),
+        ControlErrorKind::Refused(AdminRejection::Unprocessable),
         StatusCode::UNPROCESSABLE_ENTITY,
     ),
-    (ErrorKind::Unavailable, StatusCode::SERVICE_UNAVAILABLE),
-    (ErrorKind::Stuck, StatusCode::SERVICE_UNAVAILABLE),
-    (ErrorKind::OutcomeUnknown, StatusCode::GATEWAY_TIMEOUT),
-    (ErrorKind::Failed, StatusCode::INTERNAL_SERVER_ERROR),
-    (ErrorKind::Incompatible, StatusCode::BAD_GATEWAY),
-    (ErrorKind::Unsupported, StatusCode::NOT_IMPLEMENTED),
+    (
+        ControlErrorKind::Unavailable,
+        StatusCode::SERVICE_UNAVAILABLE,
+    ),
+    (ControlErrorKind::Stuck, StatusCode::SERVICE_UNAVAILABLE),
+    (
+        ControlErrorKind::OutcomeUnknown,
+        StatusCode::GATEWAY_TIMEOUT,
+    ),
+    (ControlErrorKind::Failed, StatusCode::INTERNAL_SERVER_ERROR),
+    (ControlErrorKind::Incompatible, StatusCode::BAD_GATEWAY),
+    (ControlErrorKind::Unsupported, StatusCode::NOT_IMPLEMENTED),
 ];
 
 impl From<ControlError> for ApiError {
@@ -203,16 +215,16 @@ impl From<ControlError> for ApiError {
     }
 }
 
-impl From<CallError> for ApiError {
-    fn from(error: CallError) -> Self {
+impl From<BrokerCallError> for ApiError {
+    fn from(error: BrokerCallError) -> Self {
         ControlError::from(error).into()
     }
 }
 
 /// Converts the status of another broker's response back to an error kind.
-pub(super) fn error_kind(status: StatusCode) -> ErrorKind {
+pub(super) fn error_kind(status: StatusCode) -> ControlErrorKind {
     let found = STATUSES.iter().find(|(_, known)| *known == status);
-    found.map_or(ErrorKind::Failed, |(kind, _)| *kind)
+    found.map_or(ControlErrorKind::Failed, |(kind, _)| *kind)
 }
 
 /// Returns 204 if the call succeeded, or else its error.
@@ -230,6 +242,6 @@ pub(super) fn ok(outcome: Result<(), impl Into<ApiError>>) -> Result<Response, A
 }
 
 /// Returns 500 for a core's response that does not match its request.
-pub(super) fn unexpected(answer: &Answer) -> ApiError {
+pub(super) fn unexpected(answer: &AdminResponse) -> ApiError {
     vela_control::error::unexpected(answer).into()
 }

@@ -56,7 +56,7 @@ struct MethodRoute {
 impl MethodRoute {
     /// Returns whether `readOnlyRoles` may use the route. Routes that expose function code are
     /// excluded.
-    fn only_looks(&self) -> bool {
+    fn allows_read_only_roles(&self) -> bool {
         use Operation::{
             CallFunctionsWorker, ManagePackages, OpenConsumerSocket, OpenMultiTopicSocket,
             OpenProducerSocket, Produce,
@@ -73,18 +73,18 @@ impl MethodRoute {
 }
 
 /// The handlers of one path, by HTTP method.
-pub(super) struct Methods(Vec<MethodRoute>);
+pub(super) struct MethodHandlers(Vec<MethodRoute>);
 
 macro_rules! methods {
     ($($name:ident $method:literal),+) => { $(
         pub(super) fn $name<T>(
             operation: Operation,
             handler: impl Handler<T, ApiState, Future = ResponseFuture>,
-        ) -> Methods {
-            Methods(Vec::new()).$name(operation, handler)
+        ) -> MethodHandlers {
+            MethodHandlers(Vec::new()).$name(operation, handler)
         }
 
-        impl Methods {
+        impl MethodHandlers {
             pub(super) fn $name<T>(
                 mut self,
                 operation: Operation,
@@ -101,7 +101,7 @@ macro_rules! methods {
 
 methods!(get "GET", put "PUT", post "POST", delete "DELETE");
 
-impl Methods {
+impl MethodHandlers {
     /// Marks these methods as read-only: they take a body only to describe a query.
     pub(super) fn read_only(mut self) -> Self {
         self.0.iter_mut().for_each(|route| route.is_change = false);
@@ -114,7 +114,7 @@ impl Methods {
         self
     }
 
-    /// Marks these methods as streaming: they read an [`admission::Unread`] body in chunks, and do
+    /// Marks these methods as streaming: they read an [`admission::UnreadRequestBody`] body in chunks, and do
     /// their own memory accounting.
     pub(super) fn streamed(mut self) -> Self {
         self.0.iter_mut().for_each(|route| route.is_streamed = true);
@@ -124,12 +124,12 @@ impl Methods {
 
 /// A set of paths with their handlers. The path parameters `{tenant}`, `{namespace}`, `{topic}` and
 /// `{subscription}` name the resource on which the operation is authorized.
-pub(super) struct Routes {
+pub(super) struct AuthorizedRoutes {
     prefix: String,
-    paths: Vec<(String, Methods)>,
+    paths: Vec<(String, MethodHandlers)>,
 }
 
-impl Routes {
+impl AuthorizedRoutes {
     pub(super) fn new() -> Self {
         Self::under("")
     }
@@ -142,7 +142,7 @@ impl Routes {
         }
     }
 
-    pub(super) fn route(mut self, path: &str, methods: Methods) -> Self {
+    pub(super) fn route(mut self, path: &str, methods: MethodHandlers) -> Self {
         self.paths.push((format!("{}{path}", self.prefix), methods));
         self
     }
@@ -164,7 +164,7 @@ impl Routes {
             let guarded = methods.0.into_iter().map(|route| {
                 let state = (api.clone(), route.operation, route.is_streamed);
                 let admit = from_fn_with_state(state, admission::admit);
-                let state = (api.clone(), route.operation, route.only_looks());
+                let state = (api.clone(), route.operation, route.allows_read_only_roles());
                 let guard = from_fn_with_state(state, authorization::guard);
                 if !route.is_change {
                     return route.handler.route_layer((guard, admit));

@@ -1,6 +1,6 @@
 //! The runtime's state snapshots, used for metrics, health checks and the web UI's overview.
 
-use crate::{DiskSample, TurnSample, WriteSample};
+use crate::{DiskCapacitySample, EventLoopHistograms, LogWriteHistograms};
 use vela_engine::EngineStats;
 use vela_log_io::meta::MetaStatus;
 use vela_security::tls::TlsCounts;
@@ -16,9 +16,9 @@ pub struct CoreSample {
     /// Whether the core is stalled now.
     pub stalled: bool,
     /// Histograms of the duration and size of the core's event loop iterations.
-    pub turn_sample: TurnSample,
+    pub turn_sample: EventLoopHistograms,
     /// Log write statistics for each of the core's shards.
-    pub writes: Vec<(u32, WriteSample)>,
+    pub writes: Vec<(u32, LogWriteHistograms)>,
     /// Number of message batches queued in the core's mailbox.
     pub mailbox_depth: u64,
     /// Number of open connections.
@@ -71,7 +71,7 @@ pub struct MemorySample {
 
 /// A snapshot of the broker's state.
 #[derive(Debug, Clone, Default)]
-pub struct Sample {
+pub struct BrokerStateSample {
     /// Whether the broker accepts connections.
     pub ready: bool,
     /// The Git commit of the build; empty if unknown.
@@ -85,11 +85,11 @@ pub struct Sample {
     /// The status of the metadata store.
     pub metadata: MetaStatus,
     /// The capacity of the data directory's volume, if the volume reports it.
-    pub disk: Option<DiskSample>,
+    pub disk: Option<DiskCapacitySample>,
     /// The status of backup and offloading, if the broker has a bucket.
-    pub bucket: Option<vela_object_store::Status>,
+    pub bucket: Option<vela_object_store::BucketStatus>,
     /// The reads, writes, jobs and threads that have made no progress for a minute.
-    pub stalls: Vec<vela_system::stalls::Stall>,
+    pub stalls: Vec<vela_system::stalls::DetectedStall>,
     /// The metrics of all cores, indexed by core number.
     pub cores: Vec<CoreSample>,
 }

@@ -1,12 +1,12 @@
 //! `GET {subscription}/scheduled`: the number of delayed entries due within each time interval, and
 //! the next entries due.
 
-use crate::params::Params;
+use crate::params::QueryParams;
 use crate::response::{self, ApiError};
 use crate::target::{self, TopicTarget, about};
 use crate::{ApiResult, ApiState, wall_ms};
 use serde_json::{Value, json};
-use vela_engine::admin::{Answer, Scheduled, SubscriptionRequest};
+use vela_engine::admin::{AdminResponse, DelayedEntrySummary, SubscriptionRequest};
 use vela_engine::name::TopicName;
 
 /// Maximum number of values in the `within` parameter. More are rejected with 400.
@@ -19,11 +19,15 @@ const PARTITIONS_MAX: usize = 1024;
 /// Memory reserved for one partition's response, enough for the maximum `within` and `next`.
 const ANSWER_BYTES: usize = 4 << 10;
 
-pub(super) async fn look_ahead(api: ApiState, target: TopicTarget, params: Params) -> ApiResult {
+pub(super) async fn look_ahead(
+    api: ApiState,
+    target: TopicTarget,
+    params: QueryParams,
+) -> ApiResult {
     let (within, next) = read_query(&params)?;
     let names = target.topics();
     if names.len() > PARTITIONS_MAX {
-        return Err(response::failed(&format!(
+        return Err(response::precondition_failed(&format!(
             "At most {PARTITIONS_MAX} partitions are counted together, and this topic has {}; choose one of them",
             names.len()
         )));
@@ -41,14 +45,21 @@ pub(super) async fn look_ahead(api: ApiState, target: TopicTarget, params: Param
     let mut parts = Vec::new();
     for (name, answer) in api.cores.ask_topics(&names, request).await? {
         match answer {
-            Answer::Scheduled(part) => parts.push((name, part)),
+            AdminResponse::Scheduled(part) => parts.push((name, part)),
             // The subscription may exist on only some partitions.
-            Answer::NoTopic | Answer::NoSubscription if target.partitions.is_some() => {}
-            other => return Err(target::error(name, target.part("subscription"), other)),
+            AdminResponse::NoTopic | AdminResponse::NoSubscription
+                if target.partitions.is_some() => {}
+            other => {
+                return Err(target::error(
+                    name,
+                    target.path_param("subscription"),
+                    other,
+                ));
+            }
         }
     }
     if parts.is_empty() {
-        return Err(target.error(Answer::NoSubscription));
+        return Err(target.error(AdminResponse::NoSubscription));
     }
     let due = (0..=within.len()).map(|index| {
         let counts = parts.iter().filter_map(|(_, part)| part.counts.get(index));
@@ -62,7 +73,7 @@ pub(super) async fn look_ahead(api: ApiState, target: TopicTarget, params: Param
     })))
 }
 
-fn earliest(parts: &[(&TopicName, Scheduled)], count: usize) -> Value {
+fn earliest(parts: &[(&TopicName, DelayedEntrySummary)], count: usize) -> Value {
     let mut found = Vec::new();
     for (name, part) in parts {
         found.extend(part.next.iter().map(|entry| (*entry, name.as_str())));
@@ -75,7 +86,7 @@ fn earliest(parts: &[(&TopicName, Scheduled)], count: usize) -> Value {
 }
 
 /// Parses the query parameters `within` (seconds from now) and `next`.
-fn read_query(params: &Params) -> Result<(Vec<u32>, u32), ApiError> {
+fn read_query(params: &QueryParams) -> Result<(Vec<u32>, u32), ApiError> {
     let times = params.get("within").unwrap_or("60,3600,86400").split(',');
     let within: Option<Vec<u32>> = times.map(|it| it.trim().parse().ok()).collect();
     let within = within

@@ -3,10 +3,10 @@
 //! schema get the same version.
 
 use crate::body::{self, RequestBody};
-use crate::params::Params;
+use crate::params::QueryParams;
 use crate::response::{self, ApiError};
 use crate::routes::Operation::{AddSchema, ManageSchemas, ReadSchema};
-use crate::routes::{Routes, get, post};
+use crate::routes::{AuthorizedRoutes, get, post};
 use crate::{ApiResult, ApiState, wall_ms};
 use axum::extract::Path;
 use axum::http::StatusCode;
@@ -15,19 +15,20 @@ use serde_json::{Map, Value, json};
 use std::collections::HashMap;
 use vela_control::error;
 use vela_control::schemas::{delete_leftovers, read_record, read_version, save};
-use vela_control::store::StoreClient;
+use vela_control::store::MetadataStoreClient;
 use vela_engine::name::TopicName;
 use vela_metadata::Table;
 use vela_metadata::policy::PolicySources;
 use vela_schema::{
-    Put, Schema, SchemaError, SchemaId, SchemaRecord, SchemaType, StoredSchema, Strategy, Versions,
+    Schema, SchemaError, SchemaId, SchemaPutOutcome, SchemaRecord, SchemaType, SchemaVersions,
+    StoredSchema, Strategy,
 };
 
 /// Maximum number of attempts of a conditional write that conflicts with other writers.
 const TRIES: usize = 8;
 
-pub(super) fn routes() -> Routes {
-    Routes::under("/admin/v2/schemas/{tenant}/{namespace}/{topic}")
+pub(super) fn routes() -> AuthorizedRoutes {
+    AuthorizedRoutes::under("/admin/v2/schemas/{tenant}/{namespace}/{topic}")
         .route(
             "/schema",
             get(ReadSchema, newest)
@@ -60,14 +61,14 @@ fn unreadable(error: SchemaError) -> ApiError {
 
 /// Loads a topic's schema record, which includes the latest schema version.
 async fn load(
-    store: &StoreClient,
+    store: &MetadataStoreClient,
     path: &HashMap<String, String>,
 ) -> Result<TopicSchemas, ApiError> {
     let part = |name: &str| path.get(name).map(String::as_str).unwrap_or_default();
     let namespace = format!("{}/{}", part("tenant"), part("namespace"));
     let full = format!("persistent://{namespace}/{}", part("topic"));
-    let name =
-        TopicName::parse_public(&full).map_err(|_| response::failed("Topic name is not valid"))?;
+    let name = TopicName::parse_public(&full)
+        .map_err(|_| response::precondition_failed("Topic name is not valid"))?;
     let (record, stored) = read_record(store, SchemaId::of(&name)).await?;
     Ok(TopicSchemas {
         namespace,
@@ -78,7 +79,7 @@ async fn load(
 
 /// Loads all schema versions since the schema was last deleted.
 async fn load_all(
-    store: &StoreClient,
+    store: &MetadataStoreClient,
     path: &HashMap<String, String>,
 ) -> Result<TopicSchemas, ApiError> {
     let mut found = load(store, path).await?;
@@ -91,7 +92,7 @@ async fn load_all(
 
 /// Returns the policies of the topic's namespace. Fails with 404 if the namespace does not exist.
 async fn namespace_of(
-    store: &StoreClient,
+    store: &MetadataStoreClient,
     found: &TopicSchemas,
 ) -> Result<Map<String, Value>, ApiError> {
     let policies = store.namespace(&found.namespace).await?;
@@ -174,7 +175,7 @@ struct UploadedSchema {
 
 impl UploadedSchema {
     /// Rejects a `BYTES` schema after any other schema, unless the strategy allows every change.
-    fn check(&self, versions: &Versions, strategy: Strategy) -> Result<(), SchemaError> {
+    fn check(&self, versions: &SchemaVersions, strategy: Strategy) -> Result<(), SchemaError> {
         match versions.latest() {
             Some(latest) if self.bytes && strategy != Strategy::AlwaysCompatible => {
                 Err(SchemaError::Incompatible(format!(
@@ -227,7 +228,7 @@ fn refused(error: &SchemaError) -> Response {
             return response::reason(StatusCode::PRECONDITION_FAILED, &error.to_string());
         }
     };
-    response::page_of(status, &error.to_string())
+    response::error_page(status, &error.to_string())
 }
 
 async fn add(api: ApiState, Path(path): PathParams, body: RequestBody) -> ApiResult {
@@ -243,7 +244,7 @@ async fn add(api: ApiState, Path(path): PathParams, body: RequestBody) -> ApiRes
             Err(error) => return Ok(refused(&error)),
         };
         let done = json!({ "version": { "version": put.version() } });
-        if matches!(put, Put::Exists(_))
+        if matches!(put, SchemaPutOutcome::Exists(_))
             || save(&api, &found.record, found.stored, &versions).await?
         {
             return Ok(response::value(&done));
@@ -252,7 +253,7 @@ async fn add(api: ApiState, Path(path): PathParams, body: RequestBody) -> ApiRes
     Err(error::concurrent_modification().into())
 }
 
-async fn remove(api: ApiState, Path(path): PathParams, params: Params) -> ApiResult {
+async fn remove(api: ApiState, Path(path): PathParams, params: QueryParams) -> ApiResult {
     for _ in 0..TRIES {
         let found = load(&api.store, &path).await?;
         // A deletion writes a record too, so require the namespace if no record exists yet. A

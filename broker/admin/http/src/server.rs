@@ -5,9 +5,9 @@
 //! read its response is disconnected after `httpServerIdleTimeout`.
 
 use crate::ApiState;
-use crate::pool::{Permit, Pool};
+use crate::pool::{FairPermitPool, FairPoolPermit};
 use crate::socket::BudgetedSocket;
-use crate::spare::{SILENT_SPARES, SPARE_CONNECTIONS, Spare, WAITING_SPARES};
+use crate::spare::{SILENT_SPARES, SPARE_CONNECTIONS, SpareConnection, WAITING_SPARES};
 use crate::write_timeout::WriteTimeout;
 use axum::Router;
 use axum::extract::{ConnectInfo, Request};
@@ -29,10 +29,12 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, oneshot, watch};
 use vela_engine::principal::PeerCertificate;
 use vela_limiter::{Account, Charge, Kind, Level, Owner};
-use vela_security::handshakes::Handshaker;
+use vela_security::handshakes::TlsHandshaker;
 use vela_security::tls::TlsStream;
-use vela_security::unauthenticated::{Pending, TIMEOUT as HANDSHAKE_TIMEOUT, Unauthenticated};
-use vela_system::sockets::SocketBudget;
+use vela_security::unauthenticated::{
+    TIMEOUT as HANDSHAKE_TIMEOUT, UnauthenticatedRegistry, UnauthenticatedSlot,
+};
+use vela_system::sockets::SocketBufferBudget;
 
 /// Memory charged per connection for its buffers and task, and (`TLS_BYTES`) in addition for TLS.
 const CONNECTION_BYTES: u64 = 32 << 10;
@@ -63,21 +65,21 @@ pub(super) struct HttpLimits {
     permits: Arc<Semaphore>,
     spare: Arc<Semaphore>,
     waiting_spares: Arc<Semaphore>,
-    silent_spares: Arc<Unauthenticated>,
+    silent_spares: Arc<UnauthenticatedRegistry>,
     borrowed: Arc<Semaphore>,
-    silent_borrowers: Arc<Unauthenticated>,
+    silent_borrowers: Arc<UnauthenticatedRegistry>,
     /// A permit for each closed connection whose client is still reading the end of a response.
     lingering: Arc<Semaphore>,
-    sockets: Arc<SocketBudget>,
+    sockets: Arc<SocketBufferBudget>,
     scarce: Arc<Semaphore>,
     /// Limits the authenticated connections per role. A connection counts toward the role of its
     /// first request.
-    roles: Pool,
+    roles: FairPermitPool,
     account: Account,
     /// Unauthenticated connections get at most half of the permits, so that a permit is left for
     /// the next client.
-    unauthenticated: Arc<Unauthenticated>,
-    scarce_unauthenticated: Arc<Unauthenticated>,
+    unauthenticated: Arc<UnauthenticatedRegistry>,
+    scarce_unauthenticated: Arc<UnauthenticatedRegistry>,
     authentication: bool,
     header: usize,
     idle: Duration,
@@ -101,16 +103,16 @@ impl HttpLimits {
             } else {
                 WAITING_SPARES
             })),
-            silent_spares: Unauthenticated::new(settings, SILENT_SPARES),
+            silent_spares: UnauthenticatedRegistry::new(settings, SILENT_SPARES),
             borrowed: Arc::new(Semaphore::new(BORROWED_DESCRIPTORS)),
-            silent_borrowers: Unauthenticated::new(settings, BORROWED_DESCRIPTORS - 1),
+            silent_borrowers: UnauthenticatedRegistry::new(settings, BORROWED_DESCRIPTORS - 1),
             lingering: Arc::new(Semaphore::new(connections)),
             sockets: api.broker.sockets(),
             scarce: Arc::new(Semaphore::new(SCARCE_CONNECTIONS)),
-            roles: Pool::within(connections as u64),
+            roles: FairPermitPool::within(connections as u64),
             account: api.account.clone(),
-            unauthenticated: Unauthenticated::new(settings, connections / 2),
-            scarce_unauthenticated: Unauthenticated::new(
+            unauthenticated: UnauthenticatedRegistry::new(settings, connections / 2),
+            scarce_unauthenticated: UnauthenticatedRegistry::new(
                 settings,
                 SCARCE_UNAUTHENTICATED.min(connections / 4),
             ),
@@ -139,7 +141,11 @@ impl HttpLimits {
 
     /// Returns the group in which a new connection can be evicted until it sends its first request,
     /// if any.
-    fn silent(&self, spare: Option<&Spare>, is_scarce: bool) -> Option<&Arc<Unauthenticated>> {
+    fn silent(
+        &self,
+        spare: Option<&SpareConnection>,
+        is_scarce: bool,
+    ) -> Option<&Arc<UnauthenticatedRegistry>> {
         match spare {
             Some(spare) if spare.is_borrowed => Some(&self.silent_borrowers),
             Some(_) => Some(&self.silent_spares),
@@ -147,7 +153,7 @@ impl HttpLimits {
         }
     }
 
-    fn unauthenticated(&self, is_scarce: bool) -> &Arc<Unauthenticated> {
+    fn unauthenticated(&self, is_scarce: bool) -> &Arc<UnauthenticatedRegistry> {
         match is_scarce {
             true => &self.scarce_unauthenticated,
             false => &self.unauthenticated,
@@ -159,7 +165,12 @@ impl HttpLimits {
     async fn accept(
         &self,
         listener: &TcpListener,
-    ) -> Option<(TcpStream, SocketAddr, OwnedSemaphorePermit, Option<Spare>)> {
+    ) -> Option<(
+        TcpStream,
+        SocketAddr,
+        OwnedSemaphorePermit,
+        Option<SpareConnection>,
+    )> {
         let (permit, is_spare) = tokio::select! {
             biased;
             permit = Arc::clone(&self.permits).acquire_owned() => (permit.ok()?, false),
@@ -175,7 +186,7 @@ impl HttpLimits {
             false if is_spare => take(&self.permits).map_or((permit, true), |it| (it, false)),
             false => (permit, false),
         };
-        let spare = is_spare.then(|| Spare {
+        let spare = is_spare.then(|| SpareConnection {
             regular: Arc::clone(&self.permits),
             waiting: Arc::clone(&self.waiting_spares),
             is_borrowed,
@@ -187,7 +198,7 @@ impl HttpLimits {
 /// Serves connections until `stop` is sent or dropped.
 pub(super) async fn serve(
     listener: TcpListener,
-    tls: Option<Arc<Handshaker>>,
+    tls: Option<Arc<TlsHandshaker>>,
     app: Router,
     limits: HttpLimits,
     stop: oneshot::Receiver<()>,
@@ -206,7 +217,7 @@ pub(super) async fn serve(
             continue;
         };
         let evicted = Arc::new(Notify::new());
-        let register = |others: &Arc<Unauthenticated>| {
+        let register = |others: &Arc<UnauthenticatedRegistry>| {
             let evicted = Arc::clone(&evicted);
             others.admit(peer.ip(), move || evicted.notify_one())
         };
@@ -259,22 +270,22 @@ pub(super) async fn serve(
 /// Request extension that holds the connection's permit under the connection limit. A WebSocket
 /// keeps the permit after the upgrade.
 #[derive(Clone)]
-pub(super) struct ConnectionPermit(Arc<Place>);
+pub(super) struct ConnectionPermit(Arc<HttpConnectionSlot>);
 
-struct Place {
+struct HttpConnectionSlot {
     permit: Mutex<Arc<OwnedSemaphorePermit>>,
     _charge: Charge,
-    roles: Pool,
+    roles: FairPermitPool,
     /// The connection's permit within its role's share. Set by the first authenticated request, to
     /// `None` if the role's share is used up.
-    share: OnceLock<Option<Permit>>,
+    share: OnceLock<Option<FairPoolPermit>>,
     exceeded: Notify,
 }
 
 impl ConnectionPermit {
     fn new(limits: &HttpLimits, permit: OwnedSemaphorePermit, has_tls: bool) -> Self {
         let bytes = CONNECTION_BYTES + if has_tls { TLS_BYTES } else { 0 };
-        Self(Arc::new(Place {
+        Self(Arc::new(HttpConnectionSlot {
             permit: Mutex::new(Arc::new(permit)),
             _charge: limits.account.charge(Kind::Web, Owner::BROKER, bytes),
             roles: limits.roles.clone(),
@@ -333,7 +344,7 @@ async fn keeps_others_out(permit: Option<&OwnedSemaphorePermit>) {
 
 /// Request extension that holds the connection's entry in the list of unauthenticated connections.
 #[derive(Clone)]
-pub(super) struct PendingLogin(Arc<Mutex<Option<Pending>>>);
+pub(super) struct PendingLogin(Arc<Mutex<Option<UnauthenticatedSlot>>>);
 
 impl PendingLogin {
     /// Marks the connection as authenticated, so that it is no longer evicted to make room for new
@@ -354,7 +365,7 @@ impl PendingLogin {
 struct HttpConnection {
     peer: SocketAddr,
     permit: ConnectionPermit,
-    spare: Option<Spare>,
+    spare: Option<SpareConnection>,
     /// Whether the connection was accepted while memory was full, as one of the
     /// [`SCARCE_CONNECTIONS`].
     is_scarce: bool,
@@ -368,7 +379,7 @@ struct HttpConnection {
 }
 
 impl HttpConnection {
-    async fn run(self, socket: TcpStream, tls: Option<Arc<Handshaker>>) {
+    async fn run(self, socket: TcpStream, tls: Option<Arc<TlsHandshaker>>) {
         // The write timeout ends when this function returns. An upgraded socket outlives the
         // function, and WebSockets and peer connections have their own timeouts.
         let idle = Arc::new(self.limits.idle);

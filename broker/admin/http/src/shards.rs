@@ -4,16 +4,16 @@
 use crate::cluster::placement;
 use crate::response::{self, ApiError, unexpected};
 use crate::routes::Operation::ManageBroker;
-use crate::routes::{Routes, get, post};
+use crate::routes::{AuthorizedRoutes, get, post};
 use crate::{ApiResult, ApiState};
 use axum::extract::Path;
 use axum::http::StatusCode;
 use axum::response::IntoResponse;
 use serde_json::json;
-use vela_engine::admin::{Answer, Request};
+use vela_engine::admin::{AdminRequest, AdminResponse};
 
-pub(super) fn routes() -> Routes {
-    Routes::under("/admin/v2/brokers/shards")
+pub(super) fn routes() -> AuthorizedRoutes {
+    AuthorizedRoutes::under("/admin/v2/brokers/shards")
         .route("", get(ManageBroker, list))
         .route("/{shard}/core/{core}", post(ManageBroker, begin_move))
 }
@@ -56,11 +56,11 @@ async fn begin_move(api: ApiState, Path((shard, core)): Path<(String, String)>) 
         );
         return Err(response::not_found(&text));
     };
-    let (owner, request) = (routing.owner(shard), Request::MoveShard { shard, to });
+    let (owner, request) = (routing.owner(shard), AdminRequest::MoveShard { shard, to });
     match api.cores.ask_core(owner, request).await? {
-        Answer::Done if is_here && owner == to => Ok(StatusCode::NO_CONTENT.into_response()),
-        Answer::Done => Ok(StatusCode::ACCEPTED.into_response()),
-        Answer::Conflict(text) => Err(response::conflict(&text)),
+        AdminResponse::Done if is_here && owner == to => Ok(StatusCode::NO_CONTENT.into_response()),
+        AdminResponse::Done => Ok(StatusCode::ACCEPTED.into_response()),
+        AdminResponse::Conflict(text) => Err(response::conflict(&text)),
         other => Err(unexpected(&other)),
     }
 }

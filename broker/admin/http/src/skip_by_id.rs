@@ -2,7 +2,7 @@
 //! cancels scheduled messages.
 
 use crate::body::{self, RequestBody};
-use crate::given::Given;
+use crate::given::RawJson;
 use crate::response::{self, ApiError};
 use crate::target::{self, TopicTarget, about};
 use crate::{ApiResult, ApiState};
@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 use vela_client::MessageId;
 use vela_control::partitioned::partition;
 use vela_control::topics;
-use vela_engine::admin::{Answer, Request, SkippedId, SubscriptionRequest};
+use vela_engine::admin::{AdminRequest, AdminResponse, SkippedMessageId, SubscriptionRequest};
 use vela_engine::name::TopicName;
 use vela_log::Position;
 
@@ -21,10 +21,10 @@ use vela_log::Position;
 const IDS_MAX: usize = 1000;
 
 pub(super) async fn skip(api: ApiState, target: TopicTarget, body: RequestBody) -> ApiResult {
-    let mut by_partition = BTreeMap::<i32, Vec<SkippedId>>::new();
+    let mut by_partition = BTreeMap::<i32, Vec<SkippedMessageId>>::new();
     for id in read_ids(body.json()?)? {
         let ids = by_partition.entry(id.partition).or_default();
-        ids.push(SkippedId {
+        ids.push(SkippedMessageId {
             position: position((id.ledger, id.entry))?,
             batch_index: u32::try_from(id.batch_index).ok(),
             first_chunk: id.first_chunk.map(position).transpose()?,
@@ -36,12 +36,19 @@ pub(super) async fn skip(api: ApiState, target: TopicTarget, body: RequestBody) 
         let request = about(&target, SubscriptionRequest::SkipIds(ids));
         topics::check_change(&api, &name, &request).await?;
         names.push(name.clone());
-        requests.push((api.cores.core_of(&name), Request::Topic { name, request }));
+        requests.push((
+            api.cores.core_of(&name),
+            AdminRequest::Topic { name, request },
+        ));
     }
     let answers = api.cores.ask_all(requests).await?;
     for (name, answer) in names.iter().zip(answers) {
-        if !matches!(answer, Answer::Done) {
-            return Err(target::error(name, target.part("subscription"), answer));
+        if !matches!(answer, AdminResponse::Done) {
+            return Err(target::error(
+                name,
+                target.path_param("subscription"),
+                answer,
+            ));
         }
     }
     Ok(StatusCode::NO_CONTENT.into_response())
@@ -60,7 +67,9 @@ fn topic_of(target: &TopicTarget, index: i32) -> Result<TopicName, ApiError> {
             )));
         }
     };
-    found.ok_or_else(|| response::failed(&format!("Topic {name} has no partition {index}")))
+    found.ok_or_else(|| {
+        response::precondition_failed(&format!("Topic {name} has no partition {index}"))
+    })
 }
 
 fn position((ledger, entry): (u64, u64)) -> Result<Position, ApiError> {
@@ -74,7 +83,7 @@ fn position((ledger, entry): (u64, u64)) -> Result<Position, ApiError> {
 
 /// Parses the message ids from the body, which is either a list or an object with `messageIds`.
 /// Each id's format is detected automatically, so the `type` member is ignored.
-fn read_ids(body: Given<'_>) -> Result<Vec<MessageId>, ApiError> {
+fn read_ids(body: RawJson<'_>) -> Result<Vec<MessageId>, ApiError> {
     let list = body.items().or_else(|| body.field("messageIds").items());
     let ids = list.into_iter().flatten().take(IDS_MAX + 1).map(read_id);
     let ids: Vec<_> = ids.collect::<Result<_, _>>()?;
@@ -90,7 +99,7 @@ fn read_ids(body: Given<'_>) -> Result<Vec<MessageId>, ApiError> {
     }
 }
 
-fn read_id(item: Given<'_>) -> Result<MessageId, ApiError> {
+fn read_id(item: RawJson<'_>) -> Result<MessageId, ApiError> {
     if let Some(text) = item.text() {
         let bytes = BASE64_STANDARD.decode(&*text).ok();
         let id = bytes.and_then(|bytes| MessageId::from_bytes(&bytes).ok());

@@ -11,16 +11,16 @@ use tokio::io::{AsyncRead, AsyncWrite, Interest, ReadBuf};
 use tokio::net::TcpStream;
 use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
-use vela_system::sockets::{SocketBudget, SocketShare};
+use vela_system::sockets::{SocketBudgetShare, SocketBufferBudget};
 
 pub(crate) struct BudgetedSocket {
     stream: Arc<TcpStream>,
-    share: SocketShare,
+    share: SocketBudgetShare,
     lingering: Option<(Arc<Semaphore>, Duration)>,
 }
 
 impl BudgetedSocket {
-    pub(crate) fn new(stream: TcpStream, budget: &Arc<SocketBudget>) -> Self {
+    pub(crate) fn new(stream: TcpStream, budget: &Arc<SocketBufferBudget>) -> Self {
         let stream = Arc::new(stream);
         let share = budget.register(stream.clone());
         Self {

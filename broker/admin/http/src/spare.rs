@@ -25,7 +25,7 @@ pub(super) const WAITING_SPARES: usize = 64;
 
 /// Request extension that marks a request on a spare connection.
 #[derive(Clone)]
-pub(super) struct Spare {
+pub(super) struct SpareConnection {
     /// The permits of the regular connections, and of the [`WAITING_SPARES`].
     pub(super) regular: Arc<Semaphore>,
     pub(super) waiting: Arc<Semaphore>,
@@ -39,7 +39,7 @@ pub(super) struct Spare {
 pub(super) async fn admit(request: Request, next: Next) -> Response {
     let extensions = request.extensions();
     if let Some((spare, connection)) = extensions
-        .get::<Spare>()
+        .get::<SpareConnection>()
         .zip(extensions.get::<ConnectionPermit>())
         && request.uri().path() != "/status.html"
     {

@@ -1,14 +1,14 @@
 //! The subscriptions of a topic: creating, listing, deleting, and moving their cursors.
 
-use crate::answer::{self, Json};
+use crate::answer::{self, LazyJson};
 use crate::body::{self, RequestBody};
-use crate::given::Given;
-use crate::params::Params;
+use crate::given::RawJson;
+use crate::params::QueryParams;
 use crate::response::{self, ApiError, no_content};
 use crate::routes::Operation::{
     ListSubscriptions, ReadMessages, UseAllSubscriptions, UseSubscription,
 };
-use crate::routes::{Routes, get, post, put};
+use crate::routes::{AuthorizedRoutes, get, post, put};
 use crate::target::{self, TopicTarget, about};
 use crate::topics::change;
 use crate::{ApiResult, ApiState, reports, scheduled, skip_by_id, wall_ms};
@@ -17,15 +17,15 @@ use axum::response::IntoResponse;
 use serde_json::{Map, Value};
 use std::collections::BTreeSet;
 use vela_control::subscriptions::{CONNECTED, NewSubscription, cursor_at};
-use vela_engine::admin::{Answer, CursorTarget, SubscriptionRequest, TopicRequest};
+use vela_engine::admin::{AdminResponse, CursorTarget, SubscriptionRequest, TopicRequest};
 use vela_log::Position;
 
 /// Maximum size of a subscription's properties in bytes, the same as in the binary protocol.
 const PROPERTIES_MAX: usize = 64 << 10;
 
-pub(super) fn routes(base: &str) -> Routes {
+pub(super) fn routes(base: &str) -> AuthorizedRoutes {
     let one = format!("{base}/{{topic}}/subscription/{{subscription}}");
-    let of_one = Routes::under(&one)
+    let of_one = AuthorizedRoutes::under(&one)
         .route(
             "",
             put(UseSubscription, create).delete(UseSubscription, remove),
@@ -45,7 +45,7 @@ pub(super) fn routes(base: &str) -> Routes {
         )
         .route("/expireMessages", post(UseSubscription, expire_to))
         .route("/expireMessages/{seconds}", post(UseSubscription, expire));
-    Routes::under(&format!("{base}/{{topic}}"))
+    AuthorizedRoutes::under(&format!("{base}/{{topic}}"))
         .route("/subscriptions", get(ListSubscriptions, list))
         .merge(of_one)
         .route(
@@ -72,30 +72,30 @@ async fn list(api: ApiState, target: TopicTarget) -> ApiResult {
     let mut all = BTreeSet::new();
     for (name, answer) in names.iter().zip(answers) {
         match answer {
-            Answer::Names(subscriptions) => all.extend(subscriptions),
-            Answer::NoTopic if target.partitions.is_some() => {}
+            AdminResponse::Names(subscriptions) => all.extend(subscriptions),
+            AdminResponse::NoTopic if target.partitions.is_some() => {}
             other => return Err(target::error(name, "", other)),
         }
     }
     answer::of(&api, (all, lease), |(all, _)| {
-        Json::array(all.iter().map(|name| Value::from(name.as_str())))
+        LazyJson::array(all.iter().map(|name| Value::from(name.as_str())))
     })
     .await
 }
 
 /// A cursor position and subscription properties, as given in a request body.
-type CursorBody<'a> = (CursorTarget, Given<'a>);
+type CursorRequestBody<'a> = (CursorTarget, RawJson<'a>);
 
 /// Parses the cursor position and the subscription properties in a request body. Returns `None` for
 /// an empty body.
 ///
 /// # Errors
 /// 400 if the body is malformed.
-pub(super) fn cursor_target(body: Given<'_>) -> Result<Option<CursorBody<'_>>, ApiError> {
+pub(super) fn cursor_target(body: RawJson<'_>) -> Result<Option<CursorRequestBody<'_>>, ApiError> {
     match (body.text().as_deref(), body.object()) {
         _ if body.is_null() => Ok(None),
-        (Some("latest"), _) => Ok(Some((cursor_at(Position::LATEST), Given::NULL))),
-        (Some("earliest"), _) => Ok(Some((cursor_at(Position::EARLIEST), Given::NULL))),
+        (Some("latest"), _) => Ok(Some((cursor_at(Position::LATEST), RawJson::NULL))),
+        (Some("earliest"), _) => Ok(Some((cursor_at(Position::EARLIEST), RawJson::NULL))),
         (Some(text), _) => Err(response::malformed(&format!(
             "Invalid value {text} for the position. Allowed values are [latest, earliest]"
         ))
@@ -106,7 +106,7 @@ pub(super) fn cursor_target(body: Given<'_>) -> Result<Option<CursorBody<'_>>, A
                 cursor_at(Position::new(number("ledgerId", 0)?, number("entryId", 0)?));
             target.batch_index = i32::try_from(number("batchIndex", -1)?).unwrap_or(-1);
             target.excluded =
-                fields.get("excluded").and_then(Given::scalar) == Some(Value::Bool(true));
+                fields.get("excluded").and_then(RawJson::scalar) == Some(Value::Bool(true));
             if target.position.is_excerpt() {
                 // The id refers to a batch filtered by a selector, so its batch index counts only
                 // one consumer's matches. Skip no message of that batch.
@@ -125,12 +125,12 @@ pub(super) fn cursor_target(body: Given<'_>) -> Result<Option<CursorBody<'_>>, A
 async fn create(
     api: ApiState,
     target: TopicTarget,
-    params: Params,
+    params: QueryParams,
     body: RequestBody,
 ) -> ApiResult {
     let body = body.json()?;
     let latest = cursor_at(Position::LATEST);
-    let (at, properties) = cursor_target(body)?.unwrap_or((latest, Given::NULL));
+    let (at, properties) = cursor_target(body)?.unwrap_or((latest, RawJson::NULL));
     if !target.is_persistent() {
         return Ok(response::reason(
             StatusCode::BAD_REQUEST,
@@ -138,7 +138,10 @@ async fn create(
         ));
     }
     let properties = checked_properties(&api, properties)?;
-    let (topic, name) = (target.name.clone(), target.part("subscription").to_owned());
+    let (topic, name) = (
+        target.name.clone(),
+        target.path_param("subscription").to_owned(),
+    );
     let call = NewSubscription {
         topic,
         name,
@@ -149,7 +152,7 @@ async fn create(
     no_content(call.create(&api).await)
 }
 
-async fn remove(api: ApiState, target: TopicTarget, params: Params) -> ApiResult {
+async fn remove(api: ApiState, target: TopicTarget, params: QueryParams) -> ApiResult {
     let force = params.flag("force");
     let names = target.topics();
     let request = || about(&target, SubscriptionRequest::Delete { force });
@@ -158,12 +161,20 @@ async fn remove(api: ApiState, target: TopicTarget, params: Params) -> ApiResult
     let mut missing = None;
     for (name, answer) in answers {
         match answer {
-            Answer::Done => deleted = true,
-            Answer::Clients { .. } => return Err(response::failed(CONNECTED)),
-            Answer::NoTopic | Answer::NoSubscription if target.partitions.is_some() => {
+            AdminResponse::Done => deleted = true,
+            AdminResponse::Clients { .. } => return Err(response::precondition_failed(CONNECTED)),
+            AdminResponse::NoTopic | AdminResponse::NoSubscription
+                if target.partitions.is_some() =>
+            {
                 missing = Some(answer);
             }
-            other => return Err(target::error(name, target.part("subscription"), other)),
+            other => {
+                return Err(target::error(
+                    name,
+                    target.path_param("subscription"),
+                    other,
+                ));
+            }
         }
     }
     match missing {
@@ -178,7 +189,7 @@ async fn skip_all(api: ApiState, target: TopicTarget) -> ApiResult {
 
 async fn skip(api: ApiState, target: TopicTarget) -> ApiResult {
     let count: i32 = target.number("count")?;
-    target.one("Skip messages on a partitioned topic is not allowed")?;
+    target.reject_partitioned("Skip messages on a partitioned topic is not allowed")?;
     let count = u64::try_from(count).unwrap_or(0);
     change_subscription(&api, &target, || SubscriptionRequest::Skip(count)).await
 }
@@ -191,7 +202,7 @@ async fn reset_to_time(api: ApiState, target: TopicTarget) -> ApiResult {
 
 async fn reset_to(api: ApiState, target: TopicTarget, body: RequestBody) -> ApiResult {
     let body = body.json()?;
-    target.one("Reset-cursor at position is not allowed for partitioned-topic")?;
+    target.reject_partitioned("Reset-cursor at position is not allowed for partitioned-topic")?;
     let Some((at, _)) = cursor_target(body)? else {
         return Ok(response::internal("the request specifies no position"));
     };
@@ -219,7 +230,8 @@ async fn expire_all(api: ApiState, target: TopicTarget) -> ApiResult {
 
 async fn expire_to(api: ApiState, target: TopicTarget, body: RequestBody) -> ApiResult {
     let body = body.json()?;
-    target.one("Expire message at position is not supported for partitioned-topic")?;
+    target
+        .reject_partitioned("Expire message at position is not supported for partitioned-topic")?;
     let Some((at, _)) = cursor_target(body)? else {
         return Ok(response::internal("the request specifies no position"));
     };
@@ -232,11 +244,17 @@ async fn properties(api: ApiState, target: TopicTarget) -> ApiResult {
     let mut all = Map::new();
     for (name, answer) in api.cores.ask_topics(&names, request).await? {
         match answer {
-            Answer::Properties(properties) => {
+            AdminResponse::Properties(properties) => {
                 let properties = properties.into_iter();
                 all.extend(properties.map(|(key, value)| (key, Value::from(value))));
             }
-            other => return Err(target::error(name, target.part("subscription"), other)),
+            other => {
+                return Err(target::error(
+                    name,
+                    target.path_param("subscription"),
+                    other,
+                ));
+            }
         }
     }
     Ok(response::value(&Value::Object(all)))
@@ -254,8 +272,14 @@ async fn replicated(api: ApiState, target: TopicTarget) -> ApiResult {
     let mut all = Map::new();
     for (name, answer) in api.cores.ask_topics(&names, request).await? {
         match answer {
-            Answer::Replicated(on) => _ = all.insert(name.as_str().to_owned(), on.into()),
-            other => return Err(target::error(name, target.part("subscription"), other)),
+            AdminResponse::Replicated(on) => _ = all.insert(name.as_str().to_owned(), on.into()),
+            other => {
+                return Err(target::error(
+                    name,
+                    target.path_param("subscription"),
+                    other,
+                ));
+            }
         }
     }
     Ok(response::value(&Value::Object(all)))
@@ -268,7 +292,7 @@ async fn set_replicated(api: ApiState, target: TopicTarget, body: RequestBody) -
 
 fn checked_properties(
     api: &ApiState,
-    object: Given<'_>,
+    object: RawJson<'_>,
 ) -> Result<Vec<(String, String)>, ApiError> {
     let properties: Vec<_> = body::string_map(object)?.into_iter().collect();
     let enabled = api
@@ -277,12 +301,12 @@ fn checked_properties(
         .0
         .iter()
         .any(|it| it == "jms");
-    vela_selector::Filter::read(&properties, enabled)
+    vela_selector::JmsMessageFilter::read(&properties, enabled)
         .map_err(|it| response::invalid(&format!("In jms.selector {it}")))?;
     let size = |(key, value): &(String, String)| key.len() + value.len();
     let size: usize = properties.iter().map(size).sum();
     if size > PROPERTIES_MAX {
-        return Err(response::failed(&format!(
+        return Err(response::precondition_failed(&format!(
             "The properties of a subscription may have at most {PROPERTIES_MAX} bytes, these have {size}"
         )));
     }

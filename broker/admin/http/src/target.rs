@@ -7,10 +7,10 @@ use axum::extract::{FromRequestParts, Path};
 use axum::http::StatusCode;
 use axum::http::request::Parts;
 use std::collections::HashMap;
-use vela_control::partitioned::Partitions;
+use vela_control::partitioned::StoredPartitionedTopic;
 use vela_engine::admin::transactions::{COORDINATOR_TOPIC, COORDINATORS};
-use vela_engine::admin::{Answer, SubscriptionRequest, TopicRequest};
-use vela_engine::name::{Domain, TopicName};
+use vela_engine::admin::{AdminResponse, SubscriptionRequest, TopicRequest};
+use vela_engine::name::{TopicDomain, TopicName};
 
 /// Maximum length of a subscription name in bytes, the same as in the binary protocol.
 const SUBSCRIPTION_MAX: usize = 4096;
@@ -36,7 +36,7 @@ pub(super) struct NamespaceTarget {
 pub(super) struct TopicTarget {
     pub(super) name: TopicName,
     /// The partition metadata, if the topic is partitioned.
-    pub(super) partitions: Option<Partitions>,
+    pub(super) partitions: Option<StoredPartitionedTopic>,
     /// All parameters of the path.
     pub(super) path: HashMap<String, String>,
 }
@@ -64,12 +64,12 @@ impl NamespaceTarget {
             .map_err(|_| ApiError::from(response::bare(StatusCode::NOT_FOUND)))?;
         // Only lookup routes have the domain as a path parameter, so only there can it be invalid.
         let domain = domain(parts, &path).ok_or_else(|| {
-            response::page_of(StatusCode::INTERNAL_SERVER_ERROR, "Request failed.")
+            response::error_page(StatusCode::INTERNAL_SERVER_ERROR, "Request failed.")
         })?;
         let part = |name: &str| path.get(name).map(String::as_str).unwrap_or_default();
         let (tenant, namespace) = (part("tenant"), part("namespace"));
         if !response::is_name(tenant) || !response::is_name(namespace) {
-            return Err(response::failed("Namespace name is not valid"));
+            return Err(response::precondition_failed("Namespace name is not valid"));
         }
         let namespace = format!("{tenant}/{namespace}");
         Ok(Self {
@@ -101,14 +101,16 @@ impl FromRequestParts<ApiState> for TopicTarget {
 }
 
 /// Extractor for the topic in a request path that does not require the namespace to exist.
-pub(super) struct UncheckedTarget(pub(super) TopicTarget);
+pub(super) struct UncheckedTopicTarget(pub(super) TopicTarget);
 
-impl FromRequestParts<ApiState> for UncheckedTarget {
+impl FromRequestParts<ApiState> for UncheckedTopicTarget {
     type Rejection = ApiError;
 
     async fn from_request_parts(parts: &mut Parts, api: &ApiState) -> Result<Self, ApiError> {
         let namespace = NamespaceTarget::read(parts, api).await?;
-        TopicTarget::at(namespace, api).await.map(UncheckedTarget)
+        TopicTarget::at(namespace, api)
+            .await
+            .map(UncheckedTopicTarget)
     }
 }
 
@@ -124,10 +126,10 @@ impl TopicTarget {
         let name = TopicName::parse_public(&full)
             .ok()
             .filter(|_| !local.contains('/'))
-            .ok_or_else(|| response::failed("Topic name is not valid"))?;
+            .ok_or_else(|| response::precondition_failed("Topic name is not valid"))?;
         let subscription = path.get("subscription").map_or(0, String::len);
         if subscription > SUBSCRIPTION_MAX {
-            return Err(response::failed(&format!(
+            return Err(response::precondition_failed(&format!(
                 "A subscription's name may have at most {SUBSCRIPTION_MAX} bytes, this one has {subscription}"
             )));
         }
@@ -140,19 +142,19 @@ impl TopicTarget {
     }
 
     /// Returns a path parameter, or an empty string if it is absent.
-    pub(super) fn part(&self, name: &str) -> &str {
+    pub(super) fn path_param(&self, name: &str) -> &str {
         self.path.get(name).map(String::as_str).unwrap_or_default()
     }
 
     /// Parses a numeric path parameter. Fails with 404 if it is not a number, because Pulsar then
     /// matches no route.
     pub(super) fn number<T: std::str::FromStr>(&self, name: &str) -> Result<T, ApiError> {
-        let number = self.part(name).parse();
+        let number = self.path_param(name).parse();
         number.map_err(|_| response::bare(StatusCode::NOT_FOUND).into())
     }
 
     pub(super) fn is_persistent(&self) -> bool {
-        self.name.domain() == Domain::Persistent
+        self.name.domain() == TopicDomain::Persistent
     }
 
     /// Returns the topics that hold the messages: the partitions, or the topic itself.
@@ -164,7 +166,7 @@ impl TopicTarget {
     }
 
     /// Fails with 405 and the message `what` if the topic is partitioned.
-    pub(super) fn one(&self, what: &str) -> Result<(), ApiError> {
+    pub(super) fn reject_partitioned(&self, what: &str) -> Result<(), ApiError> {
         if self.partitions.is_none() {
             return Ok(());
         }
@@ -177,8 +179,8 @@ impl TopicTarget {
     }
 
     /// Converts a core's response that the handler did not expect to an HTTP error.
-    pub(super) fn error(&self, answer: Answer) -> ApiError {
-        error(&self.name, self.part("subscription"), answer)
+    pub(super) fn error(&self, answer: AdminResponse) -> ApiError {
+        error(&self.name, self.path_param("subscription"), answer)
     }
 }
 
@@ -187,14 +189,14 @@ pub(super) fn missing(topic: &str) -> ApiError {
 }
 
 /// Converts a core's error response about a topic to an HTTP error.
-pub(super) fn error(name: &TopicName, subscription: &str, answer: Answer) -> ApiError {
-    vela_control::error::of_answer(name, subscription, answer).into()
+pub(super) fn error(name: &TopicName, subscription: &str, answer: AdminResponse) -> ApiError {
+    vela_control::error::from_topic_answer(name, subscription, answer).into()
 }
 
 /// Wraps `request` so that it addresses the subscription named in the path.
 pub(super) fn about(target: &TopicTarget, request: SubscriptionRequest) -> TopicRequest {
     TopicRequest::Subscription {
-        name: target.part("subscription").to_owned(),
+        name: target.path_param("subscription").to_owned(),
         request,
     }
 }

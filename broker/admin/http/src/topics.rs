@@ -1,12 +1,12 @@
 //! `/admin/v2/persistent` and `/admin/v2/non-persistent`: operations on whole topics.
 
 use crate::body::{self, RequestBody};
-use crate::params::Params;
+use crate::params::QueryParams;
 use crate::response::{self, ApiError, no_content};
 use crate::routes::Operation::{
     InspectTopic, ListTopics, MaintainTopic, ManageProperties, ManageTopics, ReadMessages,
 };
-use crate::routes::{Routes, delete, get, post, put};
+use crate::routes::{AuthorizedRoutes, delete, get, post, put};
 use crate::target::{self, NamespaceTarget, TopicTarget};
 use crate::{ApiResult, ApiState, topic_list};
 use axum::http::StatusCode;
@@ -14,11 +14,11 @@ use axum::response::{IntoResponse, Response};
 use serde_json::{Value, json};
 use vela_control::topic_list::TopicList;
 use vela_control::{partitioned, topics};
-use vela_engine::admin::{Answer, TopicRequest};
+use vela_engine::admin::{AdminResponse, TopicRequest};
 use vela_log::Position;
 
-pub(super) fn routes(base: &str) -> Routes {
-    Routes::under(base)
+pub(super) fn routes(base: &str) -> AuthorizedRoutes {
+    AuthorizedRoutes::under(base)
         .route("", get(ListTopics, list))
         .route("/partitioned", get(ListTopics, list_partitioned))
         .route(
@@ -46,7 +46,7 @@ pub(super) fn routes(base: &str) -> Routes {
         )
 }
 
-async fn list(api: ApiState, target: NamespaceTarget, params: Params) -> ApiResult {
+async fn list(api: ApiState, target: NamespaceTarget, params: QueryParams) -> ApiResult {
     let topics = TopicList::new(&api, &target.namespace, &[target.domain]);
     topic_list::respond(&api, topics, params.flag("includeSystemTopic")).await
 }
@@ -62,7 +62,7 @@ async fn create(api: ApiState, target: TopicTarget, body: RequestBody) -> ApiRes
     no_content(topics::create(&api, &target.name, &properties).await)
 }
 
-async fn remove(api: ApiState, target: TopicTarget, params: Params) -> ApiResult {
+async fn remove(api: ApiState, target: TopicTarget, params: QueryParams) -> ApiResult {
     no_content(topics::delete(&api, &target.name, params.flag("force")).await)
 }
 
@@ -78,10 +78,16 @@ pub(super) async fn change(
     let names = target.topics();
     for (name, answer) in api.cores.ask_topics(&names, request).await? {
         match answer {
-            Answer::Done => {}
+            AdminResponse::Done => {}
             // Skip a missing partition: partitions are created by their first client.
-            Answer::NoTopic if target.partitions.is_some() => {}
-            other => return Err(target::error(name, target.part("subscription"), other)),
+            AdminResponse::NoTopic if target.partitions.is_some() => {}
+            other => {
+                return Err(target::error(
+                    name,
+                    target.path_param("subscription"),
+                    other,
+                ));
+            }
         }
     }
     Ok(StatusCode::NO_CONTENT.into_response())
@@ -93,7 +99,7 @@ async fn unload(api: ApiState, target: TopicTarget) -> ApiResult {
 
 async fn truncate(api: ApiState, target: TopicTarget) -> ApiResult {
     if !target.is_persistent() {
-        return Err(response::failed(
+        return Err(response::precondition_failed(
             "A non-persistent topic cannot be truncated",
         ));
     }
@@ -114,9 +120,9 @@ async fn terminate(api: ApiState, target: TopicTarget) -> ApiResult {
         let text = "Need to provide a persistent topic name";
         return Ok(response::reason(StatusCode::NOT_ACCEPTABLE, text));
     }
-    target.one("Termination of a partitioned topic is not allowed")?;
+    target.reject_partitioned("Termination of a partitioned topic is not allowed")?;
     match api.cores.ask(&target.name, TopicRequest::Terminate).await? {
-        Answer::Id { position, .. } => {
+        AdminResponse::Id { position, .. } => {
             let partition = target.name.partition();
             Ok(response::value(&id(position, partition, None)))
         }
@@ -170,7 +176,7 @@ async fn answer_id(
         return Err(target.missing());
     }
     match api.cores.ask(&target.name, request).await? {
-        Answer::Id { position, batch } => {
+        AdminResponse::Id { position, batch } => {
             let partition = target.name.partition();
             Ok(response::value(&id(position, partition, batch)))
         }
@@ -188,7 +194,7 @@ async fn message_id(api: ApiState, target: TopicTarget) -> ApiResult {
     if time <= 0 && target.is_persistent() && target.partitions.is_none() {
         // A timestamp of 0 or less is before every message, so return the earliest position.
         return match api.cores.ask(&target.name, TopicRequest::Clients).await? {
-            Answer::Clients { .. } => Ok(response::value(&id(Position::EARLIEST, -1, None))),
+            AdminResponse::Clients { .. } => Ok(response::value(&id(Position::EARLIEST, -1, None))),
             other => Err(target.error(other)),
         };
     }
@@ -205,7 +211,7 @@ async fn properties(api: ApiState, target: TopicTarget) -> ApiResult {
     }
     let request = TopicRequest::Properties;
     match api.cores.ask(&target.name, request).await? {
-        Answer::Properties(properties) => Ok(response::value(&Value::from_iter(properties))),
+        AdminResponse::Properties(properties) => Ok(response::value(&Value::from_iter(properties))),
         other => Err(target.error(other)),
     }
 }
@@ -217,7 +223,7 @@ async fn set_properties(api: ApiState, target: TopicTarget, body: RequestBody) -
     store_properties(&api, &target, changes.collect()).await
 }
 
-async fn remove_property(api: ApiState, target: TopicTarget, params: Params) -> ApiResult {
+async fn remove_property(api: ApiState, target: TopicTarget, params: QueryParams) -> ApiResult {
     let key = params.get("key").unwrap_or_default().to_owned();
     store_properties(&api, &target, vec![(key, None)]).await
 }
@@ -230,7 +236,7 @@ async fn store_properties(
     if target.partitions.is_none() {
         let request = TopicRequest::SetProperties(changes);
         return match api.cores.ask(&target.name, request).await? {
-            Answer::Done => Ok(StatusCode::NO_CONTENT.into_response()),
+            AdminResponse::Done => Ok(StatusCode::NO_CONTENT.into_response()),
             other => Err(target.error(other)),
         };
     }

@@ -2,7 +2,7 @@
 //! binary. The files contain no broker data, so they need no authentication.
 
 use crate::response;
-use crate::routes::{Operation, Routes, get};
+use crate::routes::{AuthorizedRoutes, Operation, get};
 use axum::extract::Path;
 use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::{IntoResponse, Response};
@@ -32,8 +32,8 @@ const ASSETS: &[(&str, &str, &str)] = assets! {
         "topic.js", "topics.js", "traffic.js", "upgrade.js", "why.js", "widgets.js";
 };
 
-pub(super) fn routes() -> Routes {
-    Routes::new()
+pub(super) fn routes() -> AuthorizedRoutes {
+    AuthorizedRoutes::new()
         .route("/", get(Operation::Public, index))
         .route("/ui/{file}", get(Operation::Public, asset))
 }

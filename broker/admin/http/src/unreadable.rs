@@ -1,10 +1,10 @@
 //! `.../giveUpUnreadable`: reads the stored entries of topics, and marks damaged or missing entries
 //! as lost, so that subscriptions skip them.
 
-use crate::params::Params;
+use crate::params::QueryParams;
 use crate::response::{self, ApiError};
 use crate::routes::Operation::{MaintainTopic, ManageBroker};
-use crate::routes::{Routes, post};
+use crate::routes::{AuthorizedRoutes, post};
 use crate::target::{self, TopicTarget};
 use crate::{ApiResult, ApiState};
 use axum::extract::Path;
@@ -13,12 +13,12 @@ use futures_util::{StreamExt, stream};
 use serde_json::{Value, json};
 use std::time::Duration;
 use tokio::time::Instant;
-use vela_control::ErrorKind;
+use vela_control::ControlErrorKind;
 use vela_control::topic_list::{SEGMENTS, TopicList};
-use vela_engine::admin::{Answer, TopicRequest, Unreadable, UnreadableSearch};
-use vela_engine::name::{Domain, TopicName};
+use vela_engine::admin::{AdminResponse, TopicRequest, UnreadableSearch, UnreadableSearchResult};
+use vela_engine::name::{TopicDomain, TopicName};
 use vela_log::Position;
-use vela_log::given_up::{self, Run};
+use vela_log::given_up::{self, SkippedEntryRange};
 use vela_metadata::Table;
 
 /// Number of topics that one request reads concurrently.
@@ -31,8 +31,8 @@ const PATIENCE: Duration = Duration::from_secs(15);
 /// Delay before retrying a scan step.
 const RETRY: Duration = Duration::from_millis(100);
 
-pub(super) fn routes() -> Routes {
-    Routes::under("/admin/v2")
+pub(super) fn routes() -> AuthorizedRoutes {
+    AuthorizedRoutes::under("/admin/v2")
         .route(
             "/persistent/{tenant}/{namespace}/{topic}/giveUpUnreadable",
             post(MaintainTopic, of_topic),
@@ -44,12 +44,12 @@ pub(super) fn routes() -> Routes {
         .route("/brokers/giveUpUnreadable", post(ManageBroker, of_all))
 }
 
-async fn of_topic(api: ApiState, target: TopicTarget, params: Params) -> ApiResult {
-    let mut call = Call::new(&params)?;
+async fn of_topic(api: ApiState, target: TopicTarget, params: QueryParams) -> ApiResult {
+    let mut call = GiveUpUnreadableCall::new(&params)?;
     if target.partitions.is_none()
         && matches!(
             api.cores.ask(&target.name, TopicRequest::Clients).await?,
-            Answer::NoTopic
+            AdminResponse::NoTopic
         )
     {
         return Err(target.missing());
@@ -61,13 +61,13 @@ async fn of_topic(api: ApiState, target: TopicTarget, params: Params) -> ApiResu
 async fn of_namespace(
     api: ApiState,
     Path((tenant, name)): Path<(String, String)>,
-    params: Params,
+    params: QueryParams,
 ) -> ApiResult {
     api.store.policies(&tenant, &name).await?;
     of_namespaces(&api, vec![format!("{tenant}/{name}")], &params).await
 }
 
-async fn of_all(api: ApiState, params: Params) -> ApiResult {
+async fn of_all(api: ApiState, params: QueryParams) -> ApiResult {
     of_namespaces(
         &api,
         api.store.names(Table::Namespace.all()).await?,
@@ -76,8 +76,8 @@ async fn of_all(api: ApiState, params: Params) -> ApiResult {
     .await
 }
 
-async fn of_namespaces(api: &ApiState, namespaces: Vec<String>, params: &Params) -> ApiResult {
-    let mut call = Call::new(params)?;
+async fn of_namespaces(api: &ApiState, namespaces: Vec<String>, params: &QueryParams) -> ApiResult {
+    let mut call = GiveUpUnreadableCall::new(params)?;
     for namespace in namespaces {
         let visited = async {
             api.cores.check_shards(&namespace).await?;
@@ -95,15 +95,15 @@ async fn of_namespaces(api: &ApiState, namespaces: Vec<String>, params: &Params)
 
 /// The parameters and results of one `giveUpUnreadable` request. A failure on one topic does not
 /// stop the other topics.
-struct Call {
+struct GiveUpUnreadableCall {
     search: UnreadableSearch,
     entries: u64,
     ranges: Vec<Value>,
     failure: Option<ApiError>,
 }
 
-impl Call {
-    fn new(params: &Params) -> Result<Self, ApiError> {
+impl GiveUpUnreadableCall {
+    fn new(params: &QueryParams) -> Result<Self, ApiError> {
         // Reject unknown parameters, so that a mistyped `dryRun` cannot cause entries to be given
         // up.
         if let Some(name) = params.other_than(&["dryRun", "from", "to", "authoritative"]) {
@@ -142,10 +142,13 @@ impl Call {
     }
 
     async fn visit(&mut self, api: &ApiState, mut names: Vec<TopicName>) {
-        names.retain(|name| name.domain() == Domain::Persistent);
+        names.retain(|name| name.domain() == TopicDomain::Persistent);
         let search = self.search;
         let topics = stream::iter(names).map(|name| async move {
-            let mut found = [Found::default(), Found::default()];
+            let mut found = [
+                FoundUnreadableEntries::default(),
+                FoundUnreadableEntries::default(),
+            ];
             let [in_log, in_view] = &mut found;
             let mut outcome = in_log.search(api, &name, search).await;
             if outcome.is_ok() {
@@ -195,12 +198,12 @@ impl Call {
 
 /// The unreadable entries found in one topic, or in its compacted view.
 #[derive(Default)]
-struct Found {
+struct FoundUnreadableEntries {
     entries: u64,
-    runs: Vec<Run>,
+    runs: Vec<SkippedEntryRange>,
 }
 
-impl Found {
+impl FoundUnreadableEntries {
     async fn search(
         &mut self,
         api: &ApiState,
@@ -209,20 +212,20 @@ impl Found {
     ) -> Result<(), ApiError> {
         let mut deadline = Instant::now() + PATIENCE;
         while Instant::now() < deadline {
-            let Unreadable {
+            let UnreadableSearchResult {
                 runs,
                 next,
                 obstacle,
             } = match api.cores.ask(name, TopicRequest::Unreadable(search)).await {
-                Ok(Answer::Unreadable(step)) => *step,
-                Ok(Answer::NoTopic) => return Ok(()),
+                Ok(AdminResponse::Unreadable(step)) => *step,
+                Ok(AdminResponse::NoTopic) => return Ok(()),
                 // The topic's shard is moving, so retry.
-                Ok(Answer::Crowded(_)) => {
+                Ok(AdminResponse::Crowded(_)) => {
                     tokio::time::sleep(RETRY).await;
                     continue;
                 }
                 Ok(other) => return Err(target::error(name, "", other)),
-                Err(error) if error.kind() == ErrorKind::OutcomeUnknown => continue,
+                Err(error) if error.kind() == ControlErrorKind::OutcomeUnknown => continue,
                 Err(error) => return Err(error.into()),
             };
             for run in runs {

@@ -4,21 +4,22 @@
 
 use crate::response::{self, not_found};
 use crate::routes::Operation::ManageBroker;
-use crate::routes::{Routes, get};
+use crate::routes::{AuthorizedRoutes, get};
 use crate::{ApiResult, ApiState};
 use axum::extract::Path;
 use serde_json::json;
 use std::collections::HashMap;
 use vela_metadata::Table;
 
-pub(super) fn routes() -> Routes {
-    Routes::new().route("/admin/v2/bookies/racks-info", get(ManageBroker, racks))
+pub(super) fn routes() -> AuthorizedRoutes {
+    AuthorizedRoutes::new().route("/admin/v2/bookies/racks-info", get(ManageBroker, racks))
 }
 
 /// Returns the isolation policy routes for a single broker. A cluster has its own versions in
 /// `cluster::placement`.
-pub(super) fn isolation_routes() -> Routes {
-    let isolation = Routes::under("/admin/v2/clusters/{cluster}/namespaceIsolationPolicies");
+pub(super) fn isolation_routes() -> AuthorizedRoutes {
+    let isolation =
+        AuthorizedRoutes::under("/admin/v2/clusters/{cluster}/namespaceIsolationPolicies");
     let paths = ["", "/{policy}", "/brokers", "/brokers/{broker}"];
     paths.into_iter().fold(isolation, |routes, path| {
         routes.route(path, get(ManageBroker, isolation_policies))

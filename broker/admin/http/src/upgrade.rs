@@ -3,7 +3,7 @@
 
 use crate::response::{self, ApiError};
 use crate::routes::Operation::ManageBroker;
-use crate::routes::{Routes, get, post};
+use crate::routes::{AuthorizedRoutes, get, post};
 use crate::{ApiResult, ApiState};
 use serde::Serialize;
 use std::sync::Arc;
@@ -11,7 +11,7 @@ use vela_base::format::Format;
 use vela_control::configuration::raise_format;
 
 /// Access to the storage format of a single broker's data directory.
-pub trait Directory: Send + Sync {
+pub trait DataDirectoryFormat: Send + Sync {
     /// Returns the data directory's storage format version.
     fn format(&self) -> Format;
     /// Upgrades the data directory to the newest storage format. Blocks on disk IO.
@@ -24,7 +24,7 @@ pub trait Directory: Send + Sync {
 /// The storage format status, as returned by the admin API.
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
-pub(crate) struct FormatStatus {
+pub(crate) struct StorageFormatStatus {
     format: u32,
     newest: u32,
     can_go_back: bool,
@@ -33,7 +33,7 @@ pub(crate) struct FormatStatus {
     sentence: String,
 }
 
-impl FormatStatus {
+impl StorageFormatStatus {
     pub(crate) async fn read(api: &ApiState) -> Result<Self, ApiError> {
         let (format, obstacle) = match &api.peers {
             Some(peers) => {
@@ -63,22 +63,22 @@ impl FormatStatus {
     }
 }
 
-pub(super) fn routes() -> Routes {
-    Routes::under("/admin/v2/brokers/storage-format")
+pub(super) fn routes() -> AuthorizedRoutes {
+    AuthorizedRoutes::under("/admin/v2/brokers/storage-format")
         .route("", get(ManageBroker, show))
         .route("/upgrade", post(ManageBroker, upgrade))
 }
 
-fn directory(api: &ApiState) -> Result<Arc<dyn Directory>, ApiError> {
+fn directory(api: &ApiState) -> Result<Arc<dyn DataDirectoryFormat>, ApiError> {
     (api.broker.directory()).ok_or_else(|| response::unavailable("The broker is stopping"))
 }
 
 async fn show(api: ApiState) -> ApiResult {
-    response::json(&FormatStatus::read(&api).await?)
+    response::json(&StorageFormatStatus::read(&api).await?)
 }
 
 async fn upgrade(api: ApiState) -> ApiResult {
-    if let Some(obstacle) = FormatStatus::read(&api).await?.obstacle {
+    if let Some(obstacle) = StorageFormatStatus::read(&api).await?.obstacle {
         let text = format!("The format cannot be raised yet: {obstacle}");
         return Err(response::conflict(&text));
     }

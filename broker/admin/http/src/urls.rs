@@ -3,12 +3,12 @@
 use crate::ApiState;
 use axum::http::{HeaderMap, header};
 use vela_config::endpoints::{HTTP, HTTPS, PULSAR, PULSAR_TLS, authority, url};
-use vela_engine::cluster::Peer;
+use vela_engine::cluster::ClusterBroker;
 use vela_engine::message::CoreId;
 
 /// The URLs at which one client can reach a broker. A disabled port has no URL.
 #[derive(Debug, Clone)]
-pub(super) struct Urls {
+pub(super) struct BrokerUrls {
     /// The broker id in Pulsar's format: host and HTTP port.
     pub(super) broker_id: String,
     pub(super) http: Option<String>,
@@ -19,12 +19,12 @@ pub(super) struct Urls {
     core_ports: Vec<u16>,
 }
 
-impl Urls {
+impl BrokerUrls {
     /// Returns another broker's URLs. They point to its shared port, because only that broker knows
     /// which of its cores owns a topic.
-    pub(super) fn of_peer(peer: &Peer) -> Self {
+    pub(super) fn of_peer(peer: &ClusterBroker) -> Self {
         let host = peer.service.advertised.clone().unwrap_or_default();
-        Urls {
+        BrokerUrls {
             broker_id: peer.name.clone(),
             http: url(HTTP, &host, peer.web_port),
             https: url(HTTPS, &host, peer.web_port_tls),
@@ -48,7 +48,7 @@ impl Urls {
 impl ApiState {
     /// Returns this broker's URLs, using the advertised address or else the address that the client
     /// connected to.
-    pub(super) fn urls(&self, headers: &HeaderMap) -> Urls {
+    pub(super) fn urls(&self, headers: &HeaderMap) -> BrokerUrls {
         let topology = self.broker.topology();
         let host = match &topology.advertised {
             Some(host) => host.clone(),
@@ -63,7 +63,7 @@ impl ApiState {
             0 => topology.web_port_tls,
             port => port,
         };
-        Urls {
+        BrokerUrls {
             broker_id: authority(&host, id_port),
             http: url(HTTP, &host, topology.web_port),
             https: url(HTTPS, &host, topology.web_port_tls),

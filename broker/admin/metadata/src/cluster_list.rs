@@ -16,14 +16,14 @@ pub const CONFIRMED: &str = "confirmed_clusters";
 
 /// A stored list of replication clusters.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ClusterList {
+pub struct ReplicationClusterList {
     /// The cluster names, sorted and without duplicates.
     names: Vec<String>,
     /// The subset of `names` that is also in the validated copy.
     confirmed: Vec<String>,
 }
 
-impl ClusterList {
+impl ReplicationClusterList {
     /// Reads the cluster list from a namespace's policies.
     pub fn of_namespace(policies: &Map<String, Value>) -> Option<Self> {
         Self::read(policies, OF_NAMESPACE)

@@ -8,7 +8,7 @@ pub const DOMAINS: [&str; 2] = ["persistent", "non-persistent"];
 
 /// The kind of resource that a table's keys belong to, which determines how their names start.
 #[derive(Copy, Clone, Eq, PartialEq, Debug)]
-pub enum KeyOwner {
+pub enum MetadataKeyOwner {
     /// The keys belong to the installation as a whole.
     Broker,
     /// The key belongs to an admin operation. Its name starts with the operation's tenant, if there
@@ -35,7 +35,7 @@ pub enum KeyOwner {
 /// Where a table's keys are held in memory, which determines whether they are charged to the memory
 /// account.
 #[derive(Copy, Clone, Eq, PartialEq, Debug)]
-pub enum KeyResidence {
+pub enum KeyMemoryResidence {
     /// The keys are loaded into each core's metadata replica at startup. They are charged.
     Cores,
     /// The keys are read on demand, but all at once. They are charged.
@@ -47,7 +47,7 @@ pub enum KeyResidence {
 
 /// Whether `vela migrate` and `vela copy` copy a table's keys.
 #[derive(Eq, PartialEq)]
-enum OnCopy {
+enum KeyCopyBehavior {
     Copied,
     /// The keys are not copied, because they are valid only for the source.
     LeftBehind,
@@ -74,22 +74,22 @@ macro_rules! tables {
             }
 
             /// Returns the kind of resource that this table's keys belong to.
-            pub const fn owner(self) -> KeyOwner {
+            pub const fn owner(self) -> MetadataKeyOwner {
                 match self {
-                    $(Self::$name => KeyOwner::$owner,)*
+                    $(Self::$name => MetadataKeyOwner::$owner,)*
                 }
             }
 
             /// Returns where this table's keys are held in memory.
-            pub const fn residence(self) -> KeyResidence {
+            pub const fn residence(self) -> KeyMemoryResidence {
                 match self {
-                    $(Self::$name => KeyResidence::$residence,)*
+                    $(Self::$name => KeyMemoryResidence::$residence,)*
                 }
             }
 
-            const fn on_copy(self) -> OnCopy {
+            const fn on_copy(self) -> KeyCopyBehavior {
                 match self {
-                    $(Self::$name => OnCopy::$copy,)*
+                    $(Self::$name => KeyCopyBehavior::$copy,)*
                 }
             }
         }
@@ -162,7 +162,7 @@ impl Table {
     /// Returns the tables that are loaded into each core's metadata replica at startup.
     pub fn loaded() -> impl Iterator<Item = Table> {
         let all = Self::ALL.iter().copied();
-        all.filter(|table| table.residence() == KeyResidence::Cores)
+        all.filter(|table| table.residence() == KeyMemoryResidence::Cores)
     }
 
     /// Returns the full key for `name` in this table.
@@ -170,7 +170,7 @@ impl Table {
         format!("{}{name}", self.all())
     }
 
-    /// Returns the key for a full topic name, in a table whose owner is [`KeyOwner::Topic`].
+    /// Returns the key for a full topic name, in a table whose owner is [`MetadataKeyOwner::Topic`].
     pub fn topic_key(self, topic: &str) -> String {
         self.key(topic.replacen("://", "/", 1))
     }
@@ -203,7 +203,7 @@ pub const LEDGER_FLOOR: &str = "ledgers/floor";
 /// Returns whether `key` is included in a copy of the installation. Unknown keys from a later
 /// release are included.
 pub fn is_copied(key: &str) -> bool {
-    Table::of(key).is_none_or(|(table, _)| table.on_copy() == OnCopy::Copied)
+    Table::of(key).is_none_or(|(table, _)| table.on_copy() == KeyCopyBehavior::Copied)
 }
 
 /// Returns the tenant that is charged for a key's memory, or `None` if only super users or the
@@ -212,66 +212,70 @@ pub fn charged_tenant(key: &str) -> Option<&str> {
     let (table, name) = Table::of(key)?;
     let mut parts = name.split('/');
     match table.owner() {
-        KeyOwner::Broker | KeyOwner::Cluster | KeyOwner::BelowCluster | KeyOwner::Tenant => None,
-        KeyOwner::Call
-        | KeyOwner::Namespace
-        | KeyOwner::BelowNamespace
-        | KeyOwner::Path
-        | KeyOwner::BelowPath => parts.next(),
-        KeyOwner::Topic => parts.nth(1),
+        MetadataKeyOwner::Broker
+        | MetadataKeyOwner::Cluster
+        | MetadataKeyOwner::BelowCluster
+        | MetadataKeyOwner::Tenant => None,
+        MetadataKeyOwner::Call
+        | MetadataKeyOwner::Namespace
+        | MetadataKeyOwner::BelowNamespace
+        | MetadataKeyOwner::Path
+        | MetadataKeyOwner::BelowPath => parts.next(),
+        MetadataKeyOwner::Topic => parts.nth(1),
     }
 }
 
 /// A set of metadata keys within one table.
 #[derive(Clone, Eq, PartialEq, Debug)]
-pub enum KeySet {
+pub enum MetadataKeySet {
     /// A single key.
     One(String),
     /// All keys that start with this prefix.
     Below(String),
 }
 
-fn collect<S: IntoIterator<Item = KeySet>>(of: impl Fn(Table) -> S) -> Vec<KeySet> {
+fn collect<S: IntoIterator<Item = MetadataKeySet>>(of: impl Fn(Table) -> S) -> Vec<MetadataKeySet> {
     Table::ALL.iter().copied().flat_map(of).collect()
 }
 
 /// Returns the keys to delete with a topic, given its full name without a partition suffix. A
 /// scalable topic's layout comes last, because the layout prevents an ordinary topic from taking
 /// the name.
-pub fn of_topic(topic: &str) -> Vec<KeySet> {
+pub fn of_topic(topic: &str) -> Vec<MetadataKeySet> {
     let path = topic.strip_prefix("persistent://");
     collect(|table| match table.owner() {
-        KeyOwner::Topic => Some(KeySet::One(table.topic_key(topic))),
-        KeyOwner::Path => Some(KeySet::One(table.key(path?))),
-        KeyOwner::BelowPath => Some(KeySet::Below(table.below(path?))),
+        MetadataKeyOwner::Topic => Some(MetadataKeySet::One(table.topic_key(topic))),
+        MetadataKeyOwner::Path => Some(MetadataKeySet::One(table.key(path?))),
+        MetadataKeyOwner::BelowPath => Some(MetadataKeySet::Below(table.below(path?))),
         _ => None,
     })
 }
 
 /// Returns the keys in `table` that belong to the topics and packages of `tenant/namespace`.
-pub fn in_namespace(table: Table, namespace: &str) -> Vec<KeySet> {
-    let of_domain = |domain| KeySet::Below(table.below(format_args!("{domain}/{namespace}")));
+pub fn in_namespace(table: Table, namespace: &str) -> Vec<MetadataKeySet> {
+    let of_domain =
+        |domain| MetadataKeySet::Below(table.below(format_args!("{domain}/{namespace}")));
     match table.owner() {
-        KeyOwner::Topic => DOMAINS.map(of_domain).into(),
-        KeyOwner::BelowNamespace | KeyOwner::Path | KeyOwner::BelowPath => {
-            vec![KeySet::Below(table.below(namespace))]
+        MetadataKeyOwner::Topic => DOMAINS.map(of_domain).into(),
+        MetadataKeyOwner::BelowNamespace | MetadataKeyOwner::Path | MetadataKeyOwner::BelowPath => {
+            vec![MetadataKeySet::Below(table.below(namespace))]
         }
         _ => Vec::new(),
     }
 }
 
 /// Returns the keys to delete with a namespace. The namespace's own key comes last.
-pub fn of_namespace(namespace: &str) -> Vec<KeySet> {
+pub fn of_namespace(namespace: &str) -> Vec<MetadataKeySet> {
     let mut all = collect(|table| in_namespace(table, namespace));
-    all.push(KeySet::One(Table::Namespace.key(namespace)));
+    all.push(MetadataKeySet::One(Table::Namespace.key(namespace)));
     all
 }
 
 /// Returns the keys to delete with a cluster. The cluster's own key comes last.
-pub fn of_cluster(cluster: &str) -> Vec<KeySet> {
+pub fn of_cluster(cluster: &str) -> Vec<MetadataKeySet> {
     collect(|table| match table.owner() {
-        KeyOwner::Cluster => Some(KeySet::One(table.key(cluster))),
-        KeyOwner::BelowCluster => Some(KeySet::Below(table.below(cluster))),
+        MetadataKeyOwner::Cluster => Some(MetadataKeySet::One(table.key(cluster))),
+        MetadataKeyOwner::BelowCluster => Some(MetadataKeySet::Below(table.below(cluster))),
         _ => None,
     })
 }
@@ -316,7 +320,7 @@ mod tests {
 
     #[test]
     fn a_schema_goes_with_the_persistent_topic_alone() {
-        let schema = KeySet::One("schema/t/n/x".into());
+        let schema = MetadataKeySet::One("schema/t/n/x".into());
         assert!(of_topic("persistent://t/n/x").contains(&schema));
         assert!(!of_topic("non-persistent://t/n/x").contains(&schema));
     }
@@ -328,7 +332,7 @@ mod tests {
             (of_namespace("t/n"), "namespace/t/n"),
             (of_cluster("c"), "cluster/c"),
         ] {
-            assert_eq!(keys.last(), Some(&KeySet::One(last.into())));
+            assert_eq!(keys.last(), Some(&MetadataKeySet::One(last.into())));
         }
     }
 }

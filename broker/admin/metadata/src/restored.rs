@@ -3,7 +3,7 @@
 
 use serde_json::{Value, json};
 
-use crate::{Document, Table};
+use crate::{JsonDocument, Table};
 
 /// The namespace field by which other clusters detect that the namespace was restored or recreated.
 pub const INCARNATION: &str = "incarnation";
@@ -15,7 +15,7 @@ pub fn value(key: &str, stored: &[u8], floor: u64) -> Option<String> {
         return None;
     };
     // Leave an unparsable value unchanged, for a later repair.
-    let mut document: Document = serde_json::from_slice(stored).ok()?;
+    let mut document: JsonDocument = serde_json::from_slice(stored).ok()?;
     if table == Table::Namespace {
         document.remove(INCARNATION)?;
     } else {

@@ -11,33 +11,33 @@ use std::os::unix::fs::FileExt;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use vela_object_store::Error;
-use vela_object_store::cache::{Medium, Slots};
-use vela_object_store::object::{CHUNK_BYTES, Chunk, stored_len};
-use vela_object_store_io::{Report, blocking};
+use vela_object_store::ObjectStoreError;
+use vela_object_store::cache::{CacheFileSlots, ChunkCacheStorage};
+use vela_object_store::object::{CHUNK_BYTES, ObjectChunk, stored_len};
+use vela_object_store_io::{BucketStatusHandle, blocking};
 
 const SLOT_BYTES: u64 = stored_len(CHUNK_BYTES);
 
 /// On-disk cache for chunks of offloaded files: one file divided into fixed-size slots.
-pub(crate) struct CacheFile {
+pub(crate) struct OffloadCacheFile {
     file: Arc<File>,
     /// Disk space in bytes that the cache leaves free, because offloading needs it when the disk is
     /// full.
     headroom: u64,
     is_cramped: Cell<bool>,
-    slots: RefCell<Slots>,
+    slots: RefCell<CacheFileSlots>,
     /// Whether a failed cache write has already been logged.
     cannot_cache: Cell<bool>,
-    report: Report,
+    report: BucketStatusHandle,
 }
 
-impl CacheFile {
-    pub(crate) fn new(file: File, bytes: u64, headroom: u64, report: Report) -> Self {
+impl OffloadCacheFile {
+    pub(crate) fn new(file: File, bytes: u64, headroom: u64, report: BucketStatusHandle) -> Self {
         Self {
             file: Arc::new(file),
             headroom,
             is_cramped: Cell::new(false),
-            slots: RefCell::new(Slots::new((bytes / SLOT_BYTES) as usize)),
+            slots: RefCell::new(CacheFileSlots::new((bytes / SLOT_BYTES) as usize)),
             cannot_cache: Cell::new(false),
             report,
         }
@@ -50,15 +50,16 @@ impl CacheFile {
 
     /// Reads `range` from the slot that held `chunk` when the call began. Returns `None` on a cache
     /// miss or a read error.
-    pub(crate) async fn read(&self, chunk: Chunk, range: Range<u64>) -> Option<Vec<u8>> {
+    pub(crate) async fn read(&self, chunk: ObjectChunk, range: Range<u64>) -> Option<Vec<u8>> {
         let (slot, file) = (self.slots.borrow().find(&chunk)?, Arc::clone(&self.file));
         let read = blocking(move || {
             let mut bytes = vec![0; (range.end - range.start) as usize];
             let offset = slot as u64 * SLOT_BYTES + range.start;
             file.read_exact_at(&mut bytes, offset).map(|()| bytes)
         });
-        let warn =
-            |error: &Error| tracing::warn!("the cache of offloaded files cannot be read: {error}");
+        let warn = |error: &ObjectStoreError| {
+            tracing::warn!("the cache of offloaded files cannot be read: {error}")
+        };
         read.await.inspect_err(warn).ok()
     }
 
@@ -80,12 +81,12 @@ impl CacheFile {
     }
 }
 
-impl Medium<Chunk> for CacheFile {
-    fn contains(&self, chunk: &Chunk) -> bool {
+impl ChunkCacheStorage<ObjectChunk> for OffloadCacheFile {
+    fn contains(&self, chunk: &ObjectChunk) -> bool {
         self.slots.borrow().find(chunk).is_some()
     }
 
-    async fn keep(&self, chunk: Chunk, stored: Bytes) {
+    async fn keep(&self, chunk: ObjectChunk, stored: Bytes) {
         let (Some(slot), file) = (self.take_slot(), Arc::clone(&self.file)) else {
             return;
         };

@@ -1,17 +1,17 @@
 //! `vela check --storage-url`: reads every object of a restore point, and replays its logs. It writes nothing to the bucket.
 
-use vela_backup::Error;
+use vela_backup::ObjectStoreError;
 use vela_config::Settings;
-use vela_log::repair::{self, Context, Report};
-use vela_log::sorted::complete;
+use vela_log::repair::{self, RepairContext, ShardCheckReport};
+use vela_log::sorted::run_to_completion;
 use vela_log::stored::StoredShard;
-use vela_object_store_io::local;
+use vela_object_store_io::local_error;
 
-use crate::{Progress, StoredPoint};
+use crate::{OpenRestorePoint, ProgressCallback};
 
 /// The result of checking a restore point.
 #[derive(Debug, Default)]
-pub struct Checked {
+pub struct RestorePointCheck {
     /// The time of the restore point in milliseconds since the Unix epoch, or 0 if the point cannot
     /// be read.
     pub wall_ms: u64,
@@ -30,8 +30,8 @@ pub struct Checked {
 pub fn check(
     settings: &Settings,
     at: Option<u64>,
-    progress: Progress<'_>,
-) -> Result<Checked, Error> {
+    progress: ProgressCallback<'_>,
+) -> Result<RestorePointCheck, ObjectStoreError> {
     check_with(settings, at, progress, &mut |_, _| {})
 }
 
@@ -43,24 +43,25 @@ pub fn check(
 pub fn check_with(
     settings: &Settings,
     at: Option<u64>,
-    progress: Progress<'_>,
-    damaged: &mut dyn FnMut(u32, Report),
-) -> Result<Checked, Error> {
-    let mut checked = Checked::default();
-    let Some(point) = checked.note(StoredPoint::open(settings, at))? else {
+    progress: ProgressCallback<'_>,
+    damaged: &mut dyn FnMut(u32, ShardCheckReport),
+) -> Result<RestorePointCheck, ObjectStoreError> {
+    let mut checked = RestorePointCheck::default();
+    let Some(point) = checked.note(OpenRestorePoint::open(settings, at))? else {
         return Ok(checked);
     };
     checked.wall_ms = point.restore.id.wall_ms;
     checked.bytes = point.restore.catalog.runs().map(|run| run.bytes).sum();
     checked.note(point.metadata())?;
     for shard in 0..point.restore.catalog.shards.len() as u32 {
-        let cx = Context {
+        let cx = RepairContext {
             now_ms: checked.wall_ms,
             memory: crate::command_memory(settings),
             shard_of: &|_| shard,
             progress: &|work, done, all| progress(&format!("shard {shard}, {work}"), done, all),
         };
-        let mut report = complete(check_shard(&point.shard(shard).map_err(local)?, &cx))?;
+        let mut report =
+            run_to_completion(check_shard(&point.shard(shard).map_err(local_error)?, &cx))?;
         checked.entries += report.entries;
         if !report.is_sound() {
             let unexplained = || format!("the log of shard {shard} cannot be replayed");
@@ -74,11 +75,15 @@ pub fn check_with(
     Ok(checked)
 }
 
-impl Checked {
+impl RestorePointCheck {
     /// Records a missing or damaged object in `damage` and returns `None` for it. Other results
     /// pass through.
-    fn note<T>(&mut self, outcome: Result<T, Error>) -> Result<Option<T>, Error> {
-        if let Err(error @ (Error::Absent(_) | Error::Damaged(_))) = &outcome {
+    fn note<T>(
+        &mut self,
+        outcome: Result<T, ObjectStoreError>,
+    ) -> Result<Option<T>, ObjectStoreError> {
+        if let Err(error @ (ObjectStoreError::Absent(_) | ObjectStoreError::Damaged(_))) = &outcome
+        {
             self.damage.push(error.to_string());
             return Ok(None);
         }
@@ -86,11 +91,14 @@ impl Checked {
     }
 }
 
-async fn check_shard(stored: &impl StoredShard, cx: &Context<'_>) -> Result<Report, Error> {
-    let mut report = repair::check(stored, cx).await.map_err(local)?.report;
+async fn check_shard(
+    stored: &impl StoredShard,
+    cx: &RepairContext<'_>,
+) -> Result<ShardCheckReport, ObjectStoreError> {
+    let mut report = repair::check(stored, cx).await.map_err(local_error)?.report;
     // A restore also downloads files that no table references, so verify every table file.
-    for file in stored.table_files().await.map_err(local)? {
-        for what in stored.verify(file).await.map_err(local)? {
+    for file in stored.table_files().await.map_err(local_error)? {
+        for what in stored.verify(file).await.map_err(local_error)? {
             let line = format!("{}: {what}", stored.name(file));
             if !report.damage.contains(&line) {
                 report.damage.push(line);

@@ -17,18 +17,18 @@ mod service;
 mod source;
 mod stored;
 
-pub use vela_backup::Error;
-pub use vela_object_store_io::{Objects, Report, connect, run};
+pub use vela_backup::ObjectStoreError;
+pub use vela_object_store_io::{BucketStatusHandle, ObjectStoreBucket, connect, run};
 
-pub use self::check::{Checked, check, check_with};
+pub use self::check::{RestorePointCheck, check, check_with};
 pub use self::relocate::{check_relocation, relocate};
-pub use self::restore::{Mode, Restored, check_restore, list, restore};
-pub use self::service::{Limits, Service};
-pub use self::source::MetaHandle;
-pub use self::stored::{StoredPoint, offloaded, offloaded_or_lost};
+pub use self::restore::{RestoreMode, RestoreSummary, check_restore, list, restore};
+pub use self::service::{BackupLimits, BackupService};
+pub use self::source::MetadataStoreHandle;
+pub use self::stored::{OpenRestorePoint, offloaded, offloaded_or_lost};
 
 /// Progress callback. Receives a description of the work, the bytes done and the total bytes.
-pub type Progress<'a> = &'a dyn Fn(&str, u64, u64);
+pub type ProgressCallback<'a> = &'a dyn Fn(&str, u64, u64);
 
 /// Returns the memory budget of an offline command in bytes: `memoryLimit` if set, otherwise the
 /// machine's memory, or `u64::MAX` if that is unknown.

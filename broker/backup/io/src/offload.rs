@@ -7,13 +7,15 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use tokio::task::spawn_local;
-use vela_backup::format::File;
-use vela_backup::{Client, Error, Fence, Pressure, Volume};
+use vela_backup::format::BackupFile;
+use vela_backup::{
+    BackupWriterFence, BucketClient, DiskPressure, ObjectStoreError, OffloadThresholds,
+};
 use vela_base::invariant::invariant;
-use vela_log_io::file::Mirror;
-use vela_object_store_io::{Objects, local};
+use vela_log_io::file::LogBackupTracker;
+use vela_object_store_io::{ObjectStoreBucket, local_error};
 
-use crate::source::Broker;
+use crate::source::BrokerBackupSource;
 
 /// Interval between checks of the free disk space, with (`BUSY_STEP`) and without (`CALM_STEP`)
 /// disk pressure.
@@ -24,8 +26,9 @@ const RETRY: Duration = Duration::from_secs(2);
 
 /// Returns the total and free bytes of the volume that holds `dir`. A volume that reports no size
 /// is treated as unlimited.
-pub(crate) fn room(dir: &Path) -> Result<(u64, u64), Error> {
-    let found = rustix::fs::statvfs(dir).map_err(|e| local(format!("{}: {e}", dir.display())))?;
+pub(crate) fn room(dir: &Path) -> Result<(u64, u64), ObjectStoreError> {
+    let found =
+        rustix::fs::statvfs(dir).map_err(|e| local_error(format!("{}: {e}", dir.display())))?;
     Ok(match found.f_blocks.saturating_mul(found.f_frsize) {
         0 => (u64::MAX, u64::MAX),
         size => (size, found.f_bavail.saturating_mul(found.f_frsize)),
@@ -35,10 +38,10 @@ pub(crate) fn room(dir: &Path) -> Result<(u64, u64), Error> {
 /// Runs the disk monitor loop forever. Files are offloaded only after the broker has claimed the
 /// bucket and set `fence`.
 pub(crate) async fn watch<T>(
-    client: &Rc<Client<Objects>>,
-    broker: &Rc<Broker>,
-    fence: &Cell<Option<Fence>>,
-    volume: Volume,
+    client: &Rc<BucketClient<ObjectStoreBucket>>,
+    broker: &Rc<BrokerBackupSource>,
+    fence: &Cell<Option<BackupWriterFence>>,
+    volume: OffloadThresholds,
     cache_bytes: u64,
 ) -> T {
     let mut has_warned = false;
@@ -80,9 +83,9 @@ pub(crate) async fn watch<T>(
             if std::mem::replace(&mut status.offloaded_bytes, offloaded) < offloaded {
                 status.progress_ms = status.now_ms;
             }
-            status.holds_publishes = pressure == Pressure::Hold;
+            status.holds_publishes = pressure == DiskPressure::Hold;
         });
-        let is_calm = pressure < Pressure::Hurry;
+        let is_calm = pressure < DiskPressure::Hurry;
         tokio::time::sleep(if is_calm { CALM_STEP } else { BUSY_STEP }).await;
     }
 }
@@ -90,11 +93,11 @@ pub(crate) async fn watch<T>(
 /// Removes the local copy of an uploaded file after verifying that its objects are still in the
 /// bucket.
 async fn leave(
-    client: &Client<Objects>,
-    broker: &Broker,
-    fence: Fence,
-    (shard, mirror): (u32, &Mirror),
-    file: File,
+    client: &BucketClient<ObjectStoreBucket>,
+    broker: &BrokerBackupSource,
+    fence: BackupWriterFence,
+    (shard, mirror): (u32, &LogBackupTracker),
+    file: BackupFile,
 ) {
     if !invariant!(
         file.bytes() > 0,

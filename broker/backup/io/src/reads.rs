@@ -10,16 +10,16 @@ use bytes::Bytes;
 use futures_util::future::{LocalBoxFuture, try_join_all};
 use tokio::task::spawn_local;
 use tokio::time::timeout;
-use vela_log::sorted::FileId;
-use vela_log_io::file::RemoteRead;
-use vela_object_store::cache::{Origin, ReadAhead, ReadCache};
-use vela_object_store::object::Chunk;
-use vela_object_store::salvage::Losses;
-use vela_object_store::{Client, Error};
-use vela_object_store_io::Objects;
+use vela_log::sorted::ShardFileId;
+use vela_log_io::file::OffloadedReadRequest;
+use vela_object_store::cache::{ChunkReadCache, ChunkSource, ReadAheadTracker};
+use vela_object_store::object::ObjectChunk;
+use vela_object_store::salvage::DamagedObjectTracker;
+use vela_object_store::{BucketClient, ObjectStoreError};
+use vela_object_store_io::ObjectStoreBucket;
 use vela_system::RateLimitedWarning;
 
-use crate::cache_file::CacheFile;
+use crate::cache_file::OffloadCacheFile;
 
 /// Timeout for reading an offloaded file. It is short because the read occupies a slot that reads
 /// of local files also need. The requests to the bucket continue after the timeout.
@@ -28,41 +28,41 @@ const READ_WAIT: Duration = Duration::from_secs(5);
 const FAIL_FOR: Duration = Duration::from_secs(1);
 
 /// Serves reads of offloaded files from the on-disk cache or the bucket.
-pub(crate) struct Reads {
-    client: Rc<Client<Objects>>,
-    cache: Rc<ReadCache<Chunk, CacheFile>>,
+pub(crate) struct OffloadReadService {
+    client: Rc<BucketClient<ObjectStoreBucket>>,
+    cache: Rc<ChunkReadCache<ObjectChunk, OffloadCacheFile>>,
     /// Set while reads are failing: the earliest time for the next request to the bucket, and the
     /// last error.
-    failure: RefCell<Option<(Instant, Error)>>,
+    failure: RefCell<Option<(Instant, ObjectStoreError)>>,
     complaint: RefCell<RateLimitedWarning>,
-    losses: Losses,
+    losses: DamagedObjectTracker,
 }
 
-impl Reads {
+impl OffloadReadService {
     pub(crate) fn new(
-        client: Rc<Client<Objects>>,
+        client: Rc<BucketClient<ObjectStoreBucket>>,
         file: File,
         cache_bytes: u64,
         headroom: u64,
         loads_max: usize,
     ) -> Rc<Self> {
-        let file = CacheFile::new(file, cache_bytes, headroom, client.0.report());
+        let file = OffloadCacheFile::new(file, cache_bytes, headroom, client.0.report());
         Rc::new(Self {
             client,
-            cache: ReadCache::new(file, ReadAhead::new(cache_bytes), loads_max),
+            cache: ChunkReadCache::new(file, ReadAheadTracker::new(cache_bytes), loads_max),
             failure: RefCell::default(),
             complaint: RefCell::default(),
-            losses: Losses::default(),
+            losses: DamagedObjectTracker::default(),
         })
     }
 
     /// Serves one read of an offloaded file and sends the result to `read.done`.
-    pub(crate) async fn serve(self: Rc<Self>, read: RemoteRead) {
+    pub(crate) async fn serve(self: Rc<Self>, read: OffloadedReadRequest) {
         let parts = read.file.chunks(read.range.clone()).into_iter();
         let parts = parts.map(|(at, chunk)| {
             let end = (read.range.end - at).min(chunk.len);
             self.remains(
-                FileId(read.file.id),
+                ShardFileId(read.file.id),
                 chunk,
                 read.range.start.saturating_sub(at)..end,
             )
@@ -78,7 +78,7 @@ impl Reads {
         drop(read.done.send(bytes.map_err(|error| error.to_string())));
     }
 
-    fn read_ahead(self: &Rc<Self>, read: &RemoteRead) {
+    fn read_ahead(self: &Rc<Self>, read: &OffloadedReadRequest) {
         let (next, end) = (read.next.as_deref(), read.range.end);
         let next_id = next.map(|file| file.id);
         let (file, range) = ((read.file.id, read.file.bytes()), read.range.clone());
@@ -95,14 +95,14 @@ impl Reads {
     /// The caller uses the record checksums to find the intact records.
     async fn remains(
         self: &Rc<Self>,
-        file: FileId,
-        chunk: Chunk,
+        file: ShardFileId,
+        chunk: ObjectChunk,
         range: Range<u64>,
-    ) -> Result<Bytes, Error> {
+    ) -> Result<Bytes, ObjectStoreError> {
         let name = chunk.object.to_string();
         if !self.losses.has(&name) || self.failure.borrow().is_some() {
             match self.part(chunk, range.clone()).await {
-                Err(Error::Absent(_) | Error::Damaged(_)) => {}
+                Err(ObjectStoreError::Absent(_) | ObjectStoreError::Damaged(_)) => {}
                 outcome => return outcome,
             }
         }
@@ -125,7 +125,11 @@ impl Reads {
 
     /// Reads and verifies a range of a chunk's content, from the cache if possible and otherwise
     /// from the bucket.
-    async fn part(self: &Rc<Self>, chunk: Chunk, range: Range<u64>) -> Result<Bytes, Error> {
+    async fn part(
+        self: &Rc<Self>,
+        chunk: ObjectChunk,
+        range: Range<u64>,
+    ) -> Result<Bytes, ObjectStoreError> {
         let frames = chunk.around(&range);
         let wanted = range.end - range.start;
         let source = self.cache.choose((chunk, chunk.len), (frames, wanted));
@@ -149,7 +153,7 @@ impl Reads {
 
     /// Fetches the checksummed frames of a chunk from the bucket. Fails fast after a recent
     /// failure.
-    async fn fetch(self: &Rc<Self>, chunk: Chunk) -> Result<Bytes, Error> {
+    async fn fetch(self: &Rc<Self>, chunk: ObjectChunk) -> Result<Bytes, ObjectStoreError> {
         if let Some((until, error)) = &mut *self.failure.borrow_mut()
             && !self.cache.is_loading(&chunk)
         {
@@ -169,8 +173,8 @@ impl Reads {
 
     /// Records the outcome of the latest bucket read. A damaged or missing object does not make
     /// reads of other objects fail fast.
-    fn note(&self, error: Option<&Error>) {
-        let failure = error.filter(|it| matches!(it, Error::Failed(_)));
+    fn note(&self, error: Option<&ObjectStoreError>) {
+        let failure = error.filter(|it| matches!(it, ObjectStoreError::Failed(_)));
         (self.failure).replace(failure.map(|it| (Instant::now() + FAIL_FOR, it.clone())));
         if let Some(error) = error {
             let text = || format!("cannot read offloaded messages, will retry: {error}");
@@ -182,12 +186,12 @@ impl Reads {
     }
 }
 
-fn late() -> Error {
-    Error::Failed(format!("no answer within {READ_WAIT:?}"))
+fn late() -> ObjectStoreError {
+    ObjectStoreError::Failed(format!("no answer within {READ_WAIT:?}"))
 }
 
-impl Origin<Chunk> for Reads {
-    async fn fetch_chunk(&self, chunk: Chunk) -> Result<Bytes, Error> {
+impl ChunkSource<ObjectChunk> for OffloadReadService {
+    async fn fetch_chunk(&self, chunk: ObjectChunk) -> Result<Bytes, ObjectStoreError> {
         let (stored, _) = self.client.chunk(chunk).await?;
         self.note(None);
         Ok(stored)

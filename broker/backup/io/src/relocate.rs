@@ -3,34 +3,36 @@
 use std::cell::RefCell;
 use std::path::Path;
 
-use vela_backup::format::{Binding, File, Run};
-use vela_backup::{Applicant, Directory, Error, Relocated, Relocation};
+use vela_backup::format::{BackupFile, BucketBinding, ObjectRun};
+use vela_backup::{
+    BackupDataDir, BucketClaimRequest, ObjectStoreError, PrefixRelocation, RelocationSummary,
+};
 use vela_base::format::Format;
 use vela_config::Settings;
 use vela_log_io::file::offloaded_files;
 use vela_log_io::lock::DataDir;
-use vela_object_store_io::{connect, local, prepare, run};
+use vela_object_store_io::{connect, local_error, prepare, run};
 
-use crate::Progress;
+use crate::ProgressCallback;
 use crate::source::writer;
 
-struct Stopped {
+struct StoppedBrokerDir {
     data: DataDir,
-    binding: RefCell<Binding>,
-    offloaded: Vec<File>,
+    binding: RefCell<BucketBinding>,
+    offloaded: Vec<BackupFile>,
 }
 
-impl Directory for Stopped {
+impl BackupDataDir for StoppedBrokerDir {
     fn format(&self) -> Format {
         self.data.format()
     }
 
-    fn binding(&self) -> Binding {
+    fn binding(&self) -> BucketBinding {
         self.binding.borrow().clone()
     }
 
-    async fn bind(&self, binding: Binding) -> Result<(), Error> {
-        self.data.rebind(&binding).map_err(local)?;
+    async fn bind(&self, binding: BucketBinding) -> Result<(), ObjectStoreError> {
+        self.data.rebind(&binding).map_err(local_error)?;
         self.binding.replace(binding);
         Ok(())
     }
@@ -39,7 +41,7 @@ impl Directory for Stopped {
         !self.offloaded.is_empty()
     }
 
-    fn offloaded(&self) -> Vec<Run> {
+    fn offloaded(&self) -> Vec<ObjectRun> {
         let runs = self.offloaded.iter().flat_map(|file| &file.runs);
         runs.copied().collect()
     }
@@ -56,13 +58,13 @@ impl Directory for Stopped {
 /// `salvages` is set, lost objects are skipped.
 ///
 /// # Errors
-/// Same as [`Relocation::run`]. Also fails if the directory is in use or damaged.
+/// Same as [`PrefixRelocation::run`]. Also fails if the directory is in use or damaged.
 pub fn relocate(
     settings: &Settings,
     from: Option<&str>,
     salvages: bool,
-    progress: Progress<'_>,
-) -> Result<Relocated, Error> {
+    progress: ProgressCallback<'_>,
+) -> Result<RelocationSummary, ObjectStoreError> {
     move_directory(settings, from, salvages, false, progress)
 }
 
@@ -75,7 +77,7 @@ pub fn check_relocation(
     settings: &Settings,
     from: Option<&str>,
     salvages: bool,
-) -> Result<Relocated, Error> {
+) -> Result<RelocationSummary, ObjectStoreError> {
     move_directory(settings, from, salvages, true, &|_, _, _| {})
 }
 
@@ -84,17 +86,17 @@ fn move_directory(
     from: Option<&str>,
     salvages: bool,
     is_dry_run: bool,
-    progress: Progress<'_>,
-) -> Result<Relocated, Error> {
+    progress: ProgressCallback<'_>,
+) -> Result<RelocationSummary, ObjectStoreError> {
     let (to, dir) = (connect(settings)?, Path::new(&settings.data_dir));
-    let (data, damage) = DataDir::inspect(dir, !is_dry_run).map_err(local)?;
+    let (data, damage) = DataDir::inspect(dir, !is_dry_run).map_err(local_error)?;
     if let Some(damage) = damage {
-        return Err(local(format!("{damage}. Run `vela repair` first")));
+        return Err(local_error(format!("{damage}. Run `vela repair` first")));
     }
-    let binding = data.binding().map_err(local)?;
-    let offloaded = offloaded_files(dir, data.shards()).map_err(local)?;
+    let binding = data.binding().map_err(local_error)?;
+    let offloaded = offloaded_files(dir, data.shards()).map_err(local_error)?;
     if binding.url.is_empty() && !offloaded.is_empty() {
-        return Err(local(
+        return Err(local_error(
             "the data directory has lost the file `bucket`, which says whose objects its offloaded files are. Use `vela restore`",
         ));
     }
@@ -105,18 +107,18 @@ fn move_directory(
     let from = connect(&old)?;
     let (url, writer) = (to.0.report().status().url, writer(dir)?);
     if url != binding.url && !is_dry_run {
-        prepare(settings, dir).map_err(Error::Refused)?;
+        prepare(settings, dir).map_err(ObjectStoreError::Refused)?;
     }
     let binding = RefCell::new(binding);
-    let relocation = Relocation {
-        directory: &Stopped {
+    let relocation = PrefixRelocation {
+        directory: &StoppedBrokerDir {
             data,
             binding,
             offloaded,
         },
         from: (&from, &from.0.report().status().url),
         to: &to,
-        applicant: &Applicant { url, writer },
+        applicant: &BucketClaimRequest { url, writer },
         salvages,
     };
     match is_dry_run {

@@ -6,46 +6,50 @@ use std::ops::Range;
 
 use futures_util::future::LocalBoxFuture;
 use tokio::sync::mpsc;
-use vela_backup::format::{Binding, File, Metadata, Run};
-use vela_backup::{Client, Error, Witness, own_catalog};
+use vela_backup::format::{BackupFile, BackupMetadata, BucketBinding, ObjectRun};
+use vela_backup::{BucketClient, ObjectStoreError, ReachabilityProbe, own_catalog};
 use vela_config::Settings;
-use vela_log::sorted::FileId;
-use vela_log::stored::Salvaged;
+use vela_log::sorted::ShardFileId;
+use vela_log::stored::SalvagedBytes;
 use vela_log::wal::WalError;
-use vela_log_io::file::Offloaded;
-use vela_object_store::salvage::{Part, Reader};
-use vela_object_store_io::{Objects, local, run};
+use vela_log_io::file::OffloadedFileReader;
+use vela_object_store::salvage::{FilePartObject, SalvagingObjectReader};
+use vela_object_store_io::{ObjectStoreBucket, local_error, run};
 
 /// Maximum memory in bytes for caching data that a command has read from the bucket.
 const CACHE_BYTES: u64 = 64 << 20;
 
-type Call = Box<dyn for<'a> FnOnce(&'a mut Session) -> LocalBoxFuture<'a, ()> + Send>;
+type BucketThreadCall =
+    Box<dyn for<'a> FnOnce(&'a mut BucketReaderState) -> LocalBoxFuture<'a, ()> + Send>;
 
 /// The condition under which a missing or damaged object is accepted as really lost.
 #[derive(Debug)]
-pub(crate) enum Trust {
+pub(crate) enum LossConfirmation {
     /// Losses are accepted while the witness object exists in the bucket. The string is the
     /// explanation to report if it does not.
-    While(Witness, String),
+    While(ReachabilityProbe, String),
     /// Losses are never accepted. The string gives the reason.
     Never(String),
 }
 
 /// State of the thread that sends an offline command's bucket requests.
-pub(crate) struct Session {
-    pub(crate) client: Client<Objects>,
-    pub(crate) trust: Trust,
-    reader: Reader,
+pub(crate) struct BucketReaderState {
+    pub(crate) client: BucketClient<ObjectStoreBucket>,
+    pub(crate) trust: LossConfirmation,
+    reader: SalvagingObjectReader,
     /// The most recently read file and the objects that store it.
-    open: (File, Vec<Part>),
+    open: (BackupFile, Vec<FilePartObject>),
     /// Descriptions of the object losses that have been confirmed as real.
     confirmed: BTreeSet<String>,
 }
 
-impl Session {
+impl BucketReaderState {
     /// Loads the metadata snapshot stored in the objects of `run`. A lost object is confirmed in
     /// the same way as for a file.
-    pub(crate) async fn metadata(&mut self, run: Run) -> Result<Metadata, Error> {
+    pub(crate) async fn metadata(
+        &mut self,
+        run: ObjectRun,
+    ) -> Result<BackupMetadata, ObjectStoreError> {
         let loaded = self.client.load(run).await;
         if loaded.is_err()
             && let Some(loss) = self
@@ -62,15 +66,15 @@ impl Session {
 
     /// Confirms that an object is really lost and returns the description of the loss. Fails if the
     /// cause may be an unmounted file system or an expired restore point.
-    async fn confirm(&mut self, loss: Error) -> Result<String, Error> {
+    async fn confirm(&mut self, loss: ObjectStoreError) -> Result<String, ObjectStoreError> {
         let loss = loss.to_string();
         match &self.trust {
             _ if self.confirmed.contains(&loss) => {}
-            Trust::While(witness, _) if witness.is_there(&self.client).await? => {
+            LossConfirmation::While(witness, _) if witness.is_there(&self.client).await? => {
                 self.confirmed.insert(loss.clone());
             }
-            Trust::While(_, why) | Trust::Never(why) => {
-                return Err(local(format!("{loss}, but {why}")));
+            LossConfirmation::While(_, why) | LossConfirmation::Never(why) => {
+                return Err(local_error(format!("{loss}, but {why}")));
             }
         }
         Ok(loss)
@@ -80,27 +84,29 @@ impl Session {
 /// Blocking handle to the thread that reads files from a bucket. Dropping the handle stops the
 /// thread.
 #[derive(Debug)]
-pub(crate) struct Remote {
+pub(crate) struct BlockingBucketReader {
     /// Queue of calls to the thread. It is bounded in practice because each caller blocks until its
     /// call returns.
-    calls: mpsc::UnboundedSender<Call>,
+    calls: mpsc::UnboundedSender<BucketThreadCall>,
     /// The bucket binding of the data directory that owns these files.
-    binding: Binding,
+    binding: BucketBinding,
 }
 
-impl Remote {
+impl BlockingBucketReader {
     pub(crate) fn start(
-        client: Client<Objects>,
-        binding: Binding,
+        client: BucketClient<ObjectStoreBucket>,
+        binding: BucketBinding,
         settings: &Settings,
-    ) -> Result<Self, Error> {
+    ) -> Result<Self, ObjectStoreError> {
         let cache = CACHE_BYTES.min(crate::command_memory(settings) / 8);
-        let (calls, mut queue) = mpsc::unbounded_channel::<Call>();
+        let (calls, mut queue) = mpsc::unbounded_channel::<BucketThreadCall>();
         let serve = async move || {
-            let mut session = Session {
+            let mut session = BucketReaderState {
                 client,
-                trust: Trust::Never("the bucket has not been verified as this broker's".into()),
-                reader: Reader::new(cache as usize),
+                trust: LossConfirmation::Never(
+                    "the bucket has not been verified as this broker's".into(),
+                ),
+                reader: SalvagingObjectReader::new(cache as usize),
                 open: Default::default(),
                 confirmed: BTreeSet::new(),
             };
@@ -114,43 +120,43 @@ impl Remote {
                 .unwrap_or_else(|error| tracing::error!("the bucket cannot be read: {error}"))
         };
         let thread = std::thread::Builder::new().name("vela-bucket".into());
-        thread.spawn(work).map_err(local)?;
+        thread.spawn(work).map_err(local_error)?;
         Ok(Self { calls, binding })
     }
 
     /// Runs `work` on the bucket thread and blocks until it returns.
     pub(crate) fn call<T: Send + 'static>(
         &self,
-        work: impl AsyncFnOnce(&mut Session) -> Result<T, Error> + Send + 'static,
-    ) -> Result<T, Error> {
+        work: impl AsyncFnOnce(&mut BucketReaderState) -> Result<T, ObjectStoreError> + Send + 'static,
+    ) -> Result<T, ObjectStoreError> {
         let (reply, outcome) = crossbeam_channel::bounded(1);
-        let call: Call =
+        let call: BucketThreadCall =
             Box::new(|session| Box::pin(async move { drop(reply.send(work(session).await)) }));
         let outcome = self
             .calls
             .send(call)
             .ok()
             .and_then(|()| outcome.recv().ok());
-        outcome.ok_or_else(|| local("the bucket's thread has ended"))?
+        outcome.ok_or_else(|| local_error("the bucket's thread has ended"))?
     }
 }
 
-fn parts(runs: &[Run]) -> Vec<Part> {
+fn parts(runs: &[ObjectRun]) -> Vec<FilePartObject> {
     let objects = runs.iter().flat_map(|run| run.objects());
     objects
-        .map(|it| Part {
+        .map(|it| FilePartObject {
             name: it.object.to_string(),
             len: it.len,
         })
         .collect()
 }
 
-fn failed(error: Error) -> WalError {
+fn failed(error: ObjectStoreError) -> WalError {
     WalError::Bucket(format!("a file: {error}"))
 }
 
-impl Offloaded for Remote {
-    fn read(&self, file: &File, range: Range<u64>) -> Result<Salvaged, WalError> {
+impl OffloadedFileReader for BlockingBucketReader {
+    fn read(&self, file: &BackupFile, range: Range<u64>) -> Result<SalvagedBytes, WalError> {
         let file = file.clone();
         let read = self.call(async move |it| {
             if it.open.0 != file {
@@ -161,12 +167,12 @@ impl Offloaded for Remote {
                 Some(loss) => Some(it.confirm(loss).await?),
                 None => None,
             };
-            Ok(Salvaged { bytes, damage })
+            Ok(SalvagedBytes { bytes, damage })
         });
         read.map_err(failed)
     }
 
-    fn verify(&self, file: &File) -> Result<Vec<String>, WalError> {
+    fn verify(&self, file: &BackupFile) -> Result<Vec<String>, WalError> {
         let parts = parts(&file.runs);
         let verified = self.call(async move |it| {
             let mut found = Vec::new();
@@ -178,7 +184,7 @@ impl Offloaded for Remote {
         verified.map_err(failed)
     }
 
-    fn find(&self, shard: u32, file: FileId) -> Result<Option<File>, WalError> {
+    fn find(&self, shard: u32, file: ShardFileId) -> Result<Option<BackupFile>, WalError> {
         let binding = self.binding.clone();
         let catalog = self.call(async move |it| own_catalog(&it.client, &binding).await);
         let shard = catalog

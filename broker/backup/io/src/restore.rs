@@ -7,21 +7,23 @@ use std::path::Path;
 use std::rc::Rc;
 use std::time::Duration;
 
-use vela_backup::format::{Binding, CHECKPOINT, File, Metadata};
-use vela_backup::{Error, Restore, check_take_over, choose, take_over};
+use vela_backup::format::{BackupFile, BackupMetadata, BucketBinding, CHECKPOINT};
+use vela_backup::{
+    ChosenRestorePoint, ObjectStoreError, check_take_over, choose_restore_point, take_over,
+};
 use vela_base::format::Format;
 use vela_config::Settings;
-use vela_log::sorted::{FileId, complete};
+use vela_log::sorted::{ShardFileId, run_to_completion};
 use vela_log::stored::StoredShard;
 use vela_log::wal::WalError;
-use vela_log_io::file::RestoredShard;
-use vela_log_io::lock::Vacancy;
-use vela_log_io::meta::{self, Contents, Versioned};
+use vela_log_io::file::RestoredShardDir;
+use vela_log_io::lock::RestoreTargetDir;
+use vela_log_io::meta::{self, MetadataContents, VersionedValue};
 use vela_metadata::keys::{LEDGER_FLOOR, Table};
-use vela_object_store_io::local;
+use vela_object_store_io::local_error;
 
 use crate::source::writer;
-use crate::{Progress, StoredPoint, connect, run};
+use crate::{OpenRestorePoint, ProgressCallback, connect, run};
 
 /// Number of restarts that the lost broker may have had after the restore point. Their epochs are
 /// skipped, because generated producer names contain the epoch.
@@ -31,7 +33,7 @@ const STEP_BYTES: usize = 24 << 20;
 
 /// The purpose of a restore, which determines the files that are downloaded.
 #[derive(Copy, Clone, Debug, Eq, PartialEq)]
-pub enum Mode {
+pub enum RestoreMode {
     /// The restored directory replaces the broker that made the backup. Old files stay in the
     /// bucket as offloaded files.
     TakeOver {
@@ -47,7 +49,7 @@ pub enum Mode {
 
 /// Summary of a completed restore.
 #[derive(Copy, Clone, Debug)]
-pub struct Restored {
+pub struct RestoreSummary {
     /// The time of the restore point, in milliseconds since the Unix epoch.
     pub wall_ms: u64,
     /// Total size of the files downloaded to disk, in bytes.
@@ -65,7 +67,7 @@ pub struct Restored {
 ///
 /// # Errors
 /// Fails if the bucket is unreachable.
-pub fn list(settings: &Settings) -> Result<Vec<u64>, Error> {
+pub fn list(settings: &Settings) -> Result<Vec<u64>, ObjectStoreError> {
     let client = connect(settings)?;
     let points = run(client.points())?;
     Ok(points.iter().map(|point| point.wall_ms).collect())
@@ -80,24 +82,24 @@ pub fn list(settings: &Settings) -> Result<Vec<u64>, Error> {
 pub fn restore(
     settings: &Settings,
     at: Option<u64>,
-    mode: Mode,
-    progress: Progress<'_>,
-) -> Result<Restored, Error> {
+    mode: RestoreMode,
+    progress: ProgressCallback<'_>,
+) -> Result<RestoreSummary, ObjectStoreError> {
     let (url, dir) = (
         connect(settings)?.0.report().status().url,
         Path::new(&settings.data_dir),
     );
-    let vacancy = Vacancy::lock(dir).map_err(local)?;
+    let vacancy = RestoreTargetDir::lock(dir).map_err(local_error)?;
     let writer = writer(dir)?;
-    let binding = matches!(mode, Mode::TakeOver { .. }).then(|| Binding {
+    let binding = matches!(mode, RestoreMode::TakeOver { .. }).then(|| BucketBinding {
         url,
         tokens: vec![writer.token],
         earlier: Vec::new(),
     });
-    let point = StoredPoint::of(settings, async move |client| match mode {
-        Mode::Copy => Restore::whole(client, at).await,
-        Mode::Salvage => choose(client, at).await,
-        Mode::TakeOver { force } => {
+    let point = OpenRestorePoint::of(settings, async move |client| match mode {
+        RestoreMode::Copy => ChosenRestorePoint::whole(client, at).await,
+        RestoreMode::Salvage => choose_restore_point(client, at).await,
+        RestoreMode::TakeOver { force } => {
             let note = tokio::task::spawn_local(async {
                 tokio::time::sleep(Duration::from_secs(2)).await;
                 tracing::info!(
@@ -109,11 +111,11 @@ pub fn restore(
             restore
         }
     })?;
-    let restored = complete(fetch(&point, &vacancy.staging(), mode, progress))?;
+    let restored = run_to_completion(fetch(&point, &vacancy.staging(), mode, progress))?;
     let shards = point.restore.catalog.shards.len() as u32;
     vacancy
         .fill(restored.format, shards, binding.as_ref())
-        .map_err(local)?;
+        .map_err(local_error)?;
     Ok(restored)
 }
 
@@ -121,44 +123,50 @@ pub fn restore(
 ///
 /// # Errors
 /// Same as `restore`.
-pub fn check_restore(settings: &Settings, at: Option<u64>, mode: Mode) -> Result<Restore, Error> {
-    Vacancy::check(Path::new(&settings.data_dir)).map_err(local)?;
-    let point = StoredPoint::of(settings, async move |client| match mode {
-        Mode::Copy => Restore::whole(client, at).await,
-        Mode::Salvage => choose(client, at).await,
-        Mode::TakeOver { force } => Ok(check_take_over(client, at, force).await?.0),
+pub fn check_restore(
+    settings: &Settings,
+    at: Option<u64>,
+    mode: RestoreMode,
+) -> Result<ChosenRestorePoint, ObjectStoreError> {
+    RestoreTargetDir::check(Path::new(&settings.data_dir)).map_err(local_error)?;
+    let point = OpenRestorePoint::of(settings, async move |client| match mode {
+        RestoreMode::Copy => ChosenRestorePoint::whole(client, at).await,
+        RestoreMode::Salvage => choose_restore_point(client, at).await,
+        RestoreMode::TakeOver { force } => Ok(check_take_over(client, at, force).await?.0),
     })?;
     point.metadata()?;
     Ok(point.restore)
 }
 
-fn at(path: &Path) -> impl Fn(io::Error) -> Error {
-    move |error| local(format!("{}: {error}", path.display()))
+fn at(path: &Path) -> impl Fn(io::Error) -> ObjectStoreError {
+    move |error| local_error(format!("{}: {error}", path.display()))
 }
 
 /// Writes the metadata and shards of a restore point into `dir`. Depending on `mode`, downloads all
 /// files or only those needed to start.
 async fn fetch(
-    point: &StoredPoint,
+    point: &OpenRestorePoint,
     dir: &Path,
-    mode: Mode,
-    progress: Progress<'_>,
-) -> Result<Restored, Error> {
+    mode: RestoreMode,
+    progress: ProgressCallback<'_>,
+) -> Result<RestoreSummary, ObjectStoreError> {
     let restore = &point.restore;
     let contents = contents(point.metadata()?, restore);
-    meta::rebuild(&dir.join("meta.redb"), &contents).map_err(local)?;
+    meta::rebuild(&dir.join("meta.redb"), &contents).map_err(local_error)?;
     let (mut wanted, mut offloaded, mut checkpoints) = (Vec::new(), 0, 0);
     for (number, shard) in (0..).zip(&restore.catalog.shards) {
         let stored = Rc::new(point.shard(number).map_err(failed)?);
-        let restored = RestoredShard::create(dir, number, shard).map_err(at(dir))?;
+        let restored = RestoredShardDir::create(dir, number, shard).map_err(at(dir))?;
         if let Some(file) = restored.checkpoint() {
             download(&*stored, file, &restored.path(file), mode, &|_| {}).await?;
             checkpoints += file.bytes();
         }
-        let only = matches!(mode, Mode::TakeOver { .. }).then(|| restored.unsorted_segments());
+        let only =
+            matches!(mode, RestoreMode::TakeOver { .. }).then(|| restored.unsorted_segments());
         let only = only.transpose().map_err(at(dir))?;
         for file in shard.files.iter().filter(|file| file.id != CHECKPOINT) {
-            if FileId(file.id).is_catalog() || only.as_ref().is_none_or(|it| it.contains(&file.id))
+            if ShardFileId(file.id).is_catalog()
+                || only.as_ref().is_none_or(|it| it.contains(&file.id))
             {
                 wanted.push((Rc::clone(&stored), file, restored.path(file)));
             } else {
@@ -178,30 +186,30 @@ async fn fetch(
     for (stored, file, path) in wanted {
         download(&*stored, file, &path, mode, &count).await?;
     }
-    Ok(Restored {
+    Ok(RestoreSummary {
         wall_ms: restore.id.wall_ms,
         fetched: checkpoints + bytes,
         offloaded,
         is_partial: restore.point.is_partial,
         format: match mode {
-            Mode::TakeOver { .. } => restore.backup_format,
-            Mode::Copy | Mode::Salvage => restore.point.format(),
+            RestoreMode::TakeOver { .. } => restore.backup_format,
+            RestoreMode::Copy | RestoreMode::Salvage => restore.point.format(),
         },
     })
 }
 
 async fn download(
     stored: &impl StoredShard,
-    file: &File,
+    file: &BackupFile,
     path: &Path,
-    mode: Mode,
+    mode: RestoreMode,
     count: &dyn Fn(u64),
-) -> Result<(), Error> {
+) -> Result<(), ObjectStoreError> {
     let mut out = fs::File::create_new(path).map_err(at(path))?;
-    let id = FileId(file.id);
+    let id = ShardFileId(file.id);
     for offset in (0..file.bytes()).step_by(STEP_BYTES) {
         let read = stored.read(id, offset, STEP_BYTES).await.map_err(failed)?;
-        if let Some(damage) = read.damage.filter(|_| mode != Mode::Salvage) {
+        if let Some(damage) = read.damage.filter(|_| mode != RestoreMode::Salvage) {
             return Err(loss(file, &damage));
         }
         count(read.bytes.len() as u64);
@@ -213,25 +221,30 @@ async fn download(
     Ok(())
 }
 
-fn failed(error: WalError) -> Error {
+fn failed(error: WalError) -> ObjectStoreError {
     match error {
-        WalError::Bucket(why) => Error::Failed(why),
-        other => local(other),
+        WalError::Bucket(why) => ObjectStoreError::Failed(why),
+        other => local_error(other),
     }
 }
 
 /// Converts the text `damage` back into the typed error for the missing or damaged object of `file`
 /// that it names.
-fn loss(file: &File, damage: &str) -> Error {
+fn loss(file: &BackupFile, damage: &str) -> ObjectStoreError {
     let objects = file.runs.iter().flat_map(|run| run.objects());
     let names = objects.map(|it| it.object.to_string());
-    let mut losses = names.flat_map(|it| [Error::Absent(it.clone()), Error::Damaged(it)]);
-    (losses.find(|it| it.to_string() == damage)).unwrap_or_else(|| local(damage))
+    let mut losses = names.flat_map(|it| {
+        [
+            ObjectStoreError::Absent(it.clone()),
+            ObjectStoreError::Damaged(it),
+        ]
+    });
+    (losses.find(|it| it.to_string() == damage)).unwrap_or_else(|| local_error(damage))
 }
 
 /// Builds the contents of the restored metadata store. Ledger ids and epochs continue above any
 /// that the lost broker may have used.
-fn contents(metadata: Metadata, restore: &Restore) -> Contents {
+fn contents(metadata: BackupMetadata, restore: &ChosenRestorePoint) -> MetadataContents {
     let shards = &restore.catalog.shards;
     let count = shards.len().max(1) as u64;
     let epoch = shards.iter().map(|shard| shard.epoch).max().unwrap_or(0);
@@ -239,9 +252,9 @@ fn contents(metadata: Metadata, restore: &Restore) -> Contents {
         let changed =
             vela_metadata::restored::value(&entry.key, &entry.value, restore.first_ledger);
         let (value, version) = (changed.map_or(entry.value, Into::into), entry.version);
-        (entry.key, Versioned { value, version })
+        (entry.key, VersionedValue { value, version })
     });
-    let mut contents = Contents {
+    let mut contents = MetadataContents {
         entries: entries.collect(),
         epoch: epoch + LOST_STARTS * count,
         revision: 0,
@@ -250,7 +263,9 @@ fn contents(metadata: Metadata, restore: &Restore) -> Contents {
     let marks = (0..count as u32).map(|shard| (Table::Ledgers.key(shard), first.div_ceil(count)));
     for (key, number) in marks.chain([(LEDGER_FLOOR.to_owned(), first)]) {
         let (value, version) = (number.to_string().into(), 1);
-        contents.entries.insert(key, Versioned { value, version });
+        contents
+            .entries
+            .insert(key, VersionedValue { value, version });
     }
     contents
 }

@@ -11,19 +11,22 @@ use std::time::Duration;
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, bounded};
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::spawn_local;
-use vela_backup::format::{Binding, Catalog, Writer};
+use vela_backup::format::{BackupCatalog, BackupWriterRecord, BucketBinding};
 use vela_backup::object::{CHUNK_BYTES, OBJECT_BYTES};
-use vela_backup::{Applicant, Backup, Client, Config, End, Error, Fence, Source, Volume, claim};
+use vela_backup::{
+    BackupConfig, BackupEndReason, BackupRunner, BackupSource, BackupWriterFence,
+    BucketClaimRequest, BucketClient, ObjectStoreError, OffloadThresholds, claim,
+};
 use vela_config::Settings;
-use vela_log_io::file::{Mirror, Remote, RemoteRead};
+use vela_log_io::file::{LogBackupTracker, OffloadedReadRequest, OffloadedReadSender};
 use vela_log_io::lock::{DataDir, FormatFile};
 use vela_metadata::Table;
-use vela_object_store_io::{Objects, Report, local};
-use vela_system::{Niceness, give_way_to_cores};
+use vela_object_store_io::{BucketStatusHandle, ObjectStoreBucket, local_error};
+use vela_system::{ThreadNiceness, lower_thread_priority};
 
 use crate::offload::{self, room};
-use crate::reads::Reads;
-use crate::source::{Broker, MetaHandle, Signals, writer};
+use crate::reads::OffloadReadService;
+use crate::source::{BackupSignals, BrokerBackupSource, MetadataStoreHandle, writer};
 
 /// Startup continues without the bucket if the bucket has not responded for this long.
 const START_WAIT: Duration = Duration::from_secs(3);
@@ -44,7 +47,7 @@ const CACHE_SHARE: u64 = 16;
 
 /// Memory and disk limits of the backup thread.
 #[derive(Copy, Clone, Debug)]
-pub struct Limits {
+pub struct BackupLimits {
     /// Memory budget for uploads, in bytes. Read-ahead gets a separate budget of the same size.
     pub memory: u64,
     /// When free disk space falls below this many bytes, publishes are paused until offloading
@@ -55,56 +58,60 @@ pub struct Limits {
 }
 
 /// Handle to the thread that runs backup and offload.
-pub struct Service {
-    mirrors: Vec<Arc<Mirror>>,
-    report: Report,
-    signals: Arc<Signals>,
+pub struct BackupService {
+    mirrors: Vec<Arc<LogBackupTracker>>,
+    report: BucketStatusHandle,
+    signals: Arc<BackupSignals>,
     is_bound: bool,
-    begin: Option<oneshot::Sender<MetaHandle>>,
+    begin: Option<oneshot::Sender<MetadataStoreHandle>>,
     /// Receives the result of the first attempt to claim the bucket.
-    claimed: Receiver<Result<(), Error>>,
+    claimed: Receiver<Result<(), ObjectStoreError>>,
     /// Receives the result of the final backup round at shutdown.
-    ended: Receiver<Result<(), Error>>,
+    ended: Receiver<Result<(), ObjectStoreError>>,
 }
 
-impl std::fmt::Debug for Service {
+impl std::fmt::Debug for BackupService {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Service").finish_non_exhaustive()
     }
 }
 
 /// Initial state that is moved into the backup thread.
-struct Thread {
-    client: Client<Objects>,
+struct BackupThread {
+    client: BucketClient<ObjectStoreBucket>,
     dir: PathBuf,
     format: Arc<FormatFile>,
-    binding: Binding,
-    mirrors: Vec<Arc<Mirror>>,
-    signals: Arc<Signals>,
-    config: Config,
-    volume: Volume,
+    binding: BucketBinding,
+    mirrors: Vec<Arc<LogBackupTracker>>,
+    signals: Arc<BackupSignals>,
+    config: BackupConfig,
+    volume: OffloadThresholds,
     cache: (std::fs::File, u64),
     headroom: u64,
     loads_max: usize,
-    reads: mpsc::UnboundedReceiver<RemoteRead>,
-    begin: oneshot::Receiver<MetaHandle>,
-    claimed: Sender<Result<(), Error>>,
+    reads: mpsc::UnboundedReceiver<OffloadedReadRequest>,
+    begin: oneshot::Receiver<MetadataStoreHandle>,
+    claimed: Sender<Result<(), ObjectStoreError>>,
 }
 
-impl Service {
+impl BackupService {
     /// Starts the backup thread, which sends no requests until [`Self::begin`] is called.
     ///
     /// # Errors
     /// Fails if the settings name no usable bucket, or if the data directory's record of its bucket
     /// is damaged.
-    pub fn start(settings: &Settings, data: &DataDir, limits: Limits) -> Result<Self, Error> {
+    pub fn start(
+        settings: &Settings,
+        data: &DataDir,
+        limits: BackupLimits,
+    ) -> Result<Self, ObjectStoreError> {
         let (client, dir) = (crate::connect(settings)?, data.path().to_path_buf());
-        let (report, binding) = (client.0.report(), data.binding().map_err(local)?);
+        let (report, binding) = (client.0.report(), data.binding().map_err(local_error)?);
         let (sender, reads) = mpsc::unbounded_channel();
         // If the backup thread has stopped, the read is dropped and the reader sees a closed
         // channel.
-        let remote: Remote = Arc::new(move |read| drop(sender.send(read)));
-        let mirror = |shard| Mirror::new(&dir, shard, Arc::clone(&remote));
+        let remote: OffloadedReadSender = Arc::new(move |read| drop(sender.send(read)));
+        let mirror = |shard| LogBackupTracker::new(&dir, shard, Arc::clone(&remote));
         let (begin, begun) = oneshot::channel();
         let ((verdict, claimed), (last, ended)) = (bounded(1), bounded(1));
         let service = Self {
@@ -117,22 +124,22 @@ impl Service {
             ended,
         };
         if !service.is_bound {
-            vela_object_store_io::prepare(settings, &dir).map_err(Error::Refused)?;
+            vela_object_store_io::prepare(settings, &dir).map_err(ObjectStoreError::Refused)?;
         }
         let (size, _) = room(&dir)?;
-        let cache =
-            tempfile::tempfile_in(&dir).map_err(|e| local(format!("{}: {e}", dir.display())))?;
-        let thread = Thread {
+        let cache = tempfile::tempfile_in(&dir)
+            .map_err(|e| local_error(format!("{}: {e}", dir.display())))?;
+        let thread = BackupThread {
             client,
             binding,
             mirrors: service.mirrors.clone(),
             signals: Arc::clone(&service.signals),
-            config: Config {
+            config: BackupConfig {
                 interval_ms: settings.backup_interval_seconds * 1000,
                 retention_ms: settings.backup_retention_seconds * 1000,
                 uploads: ((limits.memory / UPLOAD_BYTES) as usize).clamp(1, UPLOADS_MAX),
             },
-            volume: Volume {
+            volume: OffloadThresholds {
                 size,
                 percent: settings.offload_disk_percent,
                 margin: limits.margin,
@@ -151,21 +158,21 @@ impl Service {
         };
         let builder = std::thread::Builder::new().name("vela-bucket".into());
         let run = move || {
-            give_way_to_cores(Niceness::Background);
+            lower_thread_priority(ThreadNiceness::Background);
             // Ignore a send error: the broker waits for this result only during shutdown.
             drop(last.try_send(crate::run(thread.serve())));
         };
-        builder.spawn(run).map_err(local)?;
+        builder.spawn(run).map_err(local_error)?;
         Ok(service)
     }
 
     /// Returns the state that each shard's log shares with the backup thread.
-    pub fn mirrors(&self) -> &[Arc<Mirror>] {
+    pub fn mirrors(&self) -> &[Arc<LogBackupTracker>] {
         &self.mirrors
     }
 
     /// Returns a handle to the backup status.
-    pub fn report(&self) -> Report {
+    pub fn report(&self) -> BucketStatusHandle {
         self.report.clone()
     }
 
@@ -175,8 +182,8 @@ impl Service {
     /// # Errors
     /// Fails if the bucket belongs to another broker, or if it is unreachable and the directory has
     /// never used it.
-    pub fn begin(&mut self, meta: MetaHandle) -> Result<(), Error> {
-        let ended = || local("the bucket's thread has ended");
+    pub fn begin(&mut self, meta: MetadataStoreHandle) -> Result<(), ObjectStoreError> {
+        let ended = || local_error("the bucket's thread has ended");
         let begin = self.begin.take().ok_or_else(ended)?;
         begin.send(meta).map_err(|_| ended())?;
         let wait = if self.is_bound {
@@ -199,20 +206,22 @@ impl Service {
                     );
                 }
                 Err(RecvTimeoutError::Timeout) => {
-                    break Err(Error::Failed(format!("no answer within {wait:?}")));
+                    break Err(ObjectStoreError::Failed(format!(
+                        "no answer within {wait:?}"
+                    )));
                 }
                 Err(RecvTimeoutError::Disconnected) => return Err(ended()),
             }
         };
         match outcome {
-            Err(error) if self.is_bound && !matches!(error, Error::Refused(_)) => {
+            Err(error) if self.is_bound && !matches!(error, ObjectStoreError::Refused(_)) => {
                 tracing::warn!("the broker starts without its bucket, and keeps trying: {error}");
                 (self.report).change(|status| status.failure = Some(error.to_string()));
                 Ok(())
             }
-            Err(error @ Error::Failed(_)) => {
+            Err(error @ ObjectStoreError::Failed(_)) => {
                 let url = self.report.status().url;
-                Err(local(format!(
+                Err(local_error(format!(
                     "the first start with {url} needs the bucket, and {error}"
                 )))
             }
@@ -241,10 +250,10 @@ impl Service {
     }
 }
 
-impl Thread {
-    async fn serve(mut self) -> Result<(), Error> {
+impl BackupThread {
+    async fn serve(mut self) -> Result<(), ObjectStoreError> {
         let (client, (cache, cache_bytes)) = (Rc::new(self.client), self.cache);
-        let reads = Reads::new(
+        let reads = OffloadReadService::new(
             Rc::clone(&client),
             cache,
             cache_bytes,
@@ -256,8 +265,8 @@ impl Thread {
                 spawn_local(Rc::clone(&reads).serve(read));
             }
         });
-        let broker = Rc::new(Broker {
-            meta: self.begin.await.map_err(local)?,
+        let broker = Rc::new(BrokerBackupSource {
+            meta: self.begin.await.map_err(local_error)?,
             dir: self.dir,
             format: self.format,
             mirrors: self.mirrors,
@@ -271,14 +280,14 @@ impl Thread {
         let backup = async {
             let claimed = become_writer(&client, &broker, self.config, Some(&self.claimed)).await?;
             fence.set(Some(claimed.0));
-            let mut backup = Backup::new(&*client, &*broker, self.config, claimed);
-            while backup.run().await? == End::Upgraded {
+            let mut backup = BackupRunner::new(&*client, &*broker, self.config, claimed);
+            while backup.run().await? == BackupEndReason::Upgraded {
                 fence.set(None);
                 let (next, _) = become_writer(&client, &broker, self.config, None).await?;
                 fence.set(Some(next));
                 backup = backup.continued_as(next);
             }
-            Ok::<_, Error>(())
+            Ok::<_, ObjectStoreError>(())
         };
         let backup = async {
             match backup.await {
@@ -304,17 +313,17 @@ impl Thread {
 /// Claims the bucket, retrying until the claim succeeds or is rejected, or the broker stops. Sends
 /// the result of the first attempt to `first`.
 async fn become_writer(
-    client: &Client<Objects>,
-    broker: &Broker,
-    config: Config,
-    mut first: Option<&Sender<Result<(), Error>>>,
-) -> Result<(Fence, Catalog), Error> {
+    client: &BucketClient<ObjectStoreBucket>,
+    broker: &BrokerBackupSource,
+    config: BackupConfig,
+    mut first: Option<&Sender<Result<(), ObjectStoreError>>>,
+) -> Result<(BackupWriterFence, BackupCatalog), ObjectStoreError> {
     let (is_start, writer) = (first.is_some(), writer(&broker.dir)?);
     loop {
         let attempt = async {
-            let applicant = Applicant {
+            let applicant = BucketClaimRequest {
                 url: broker.report.status().url,
-                writer: Writer {
+                writer: BackupWriterRecord {
                     interval_ms: config.interval_ms,
                     ledger_end: broker.metadata(Table::Ledgers.all()).await?.1,
                     ..writer.clone()
@@ -323,11 +332,11 @@ async fn become_writer(
             Box::pin(claim(client, broker, &applicant)).await
         };
         let outcome = attempt.await;
-        let verdict = outcome.as_ref().map(drop).map_err(Error::clone);
+        let verdict = outcome.as_ref().map(drop).map_err(ObjectStoreError::clone);
         // Ignore a send error: startup may already have continued without this result.
         drop(first.take().map(|first| first.try_send(verdict)));
         match outcome {
-            Ok(_) | Err(Error::Refused(_)) => return outcome,
+            Ok(_) | Err(ObjectStoreError::Refused(_)) => return outcome,
             Err(_) if broker.has_stopped() => return outcome,
             // Startup logs this failure itself, so only update the status.
             Err(error) if is_start => broker

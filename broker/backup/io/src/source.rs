@@ -1,4 +1,4 @@
-//! Implements the backup [`Source`] trait for a running broker.
+//! Implements the backup [`BackupSource`] trait for a running broker.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -13,51 +13,54 @@ use bytes::Bytes;
 use futures_util::FutureExt;
 use futures_util::future::join_all;
 use tokio::sync::{Notify, oneshot};
-use vela_backup::format::{Binding, CHECKPOINT, Entry, File, Metadata, Run, Shard, Writer};
-use vela_backup::{Directory, Error, Snapshot, Source, Status};
+use vela_backup::format::{
+    BackupFile, BackupMetadata, BackupMetadataEntry, BackupShard, BackupWriterRecord,
+    BucketBinding, CHECKPOINT, ObjectRun,
+};
+use vela_backup::{BackupDataDir, BackupSource, BucketStatus, DataDirSnapshot, ObjectStoreError};
 use vela_base::format::Format;
-use vela_log::sorted::FileId;
+use vela_log::sorted::ShardFileId;
 use vela_log::stored::StoredShard;
 use vela_log::wal::WalError;
-use vela_log_io::file::{Mirror, StoredSnapshot, random_nonce};
+use vela_log_io::file::{LogBackupTracker, ShardSnapshotReader, random_nonce};
 use vela_log_io::lock::{self, FormatFile};
 use vela_log_io::meta::{MetaReply, MetaRequest, MetaService};
 use vela_metadata::keys::{LEDGER_FLOOR, Table};
-use vela_object_store_io::{Report, blocking, local};
+use vela_object_store_io::{BucketStatusHandle, blocking, local_error};
 
 /// Minimum time between backup rounds when disk pressure requests them ahead of the regular
 /// interval.
 const ROUND_GAP: Duration = Duration::from_millis(100);
 
 /// The metadata store of the broker.
-pub type MetaHandle = Arc<MetaService>;
+pub type MetadataStoreHandle = Arc<MetaService>;
 
 /// Signals from other threads and tasks to the backup loop.
 #[derive(Debug, Default)]
-pub(crate) struct Signals {
+pub(crate) struct BackupSignals {
     pub(crate) wants_round: Notify,
     pub(crate) has_stopped: AtomicBool,
 }
 
 /// The logs and metadata store of a running broker, as the source of its backup.
-pub(crate) struct Broker {
+pub(crate) struct BrokerBackupSource {
     pub(crate) dir: PathBuf,
     pub(crate) format: Arc<FormatFile>,
-    pub(crate) mirrors: Vec<Arc<Mirror>>,
-    pub(crate) meta: MetaHandle,
-    pub(crate) binding: RefCell<Binding>,
+    pub(crate) mirrors: Vec<Arc<LogBackupTracker>>,
+    pub(crate) meta: MetadataStoreHandle,
+    pub(crate) binding: RefCell<BucketBinding>,
     /// The log snapshots of the current backup round, by shard.
-    pub(crate) snapshots: RefCell<BTreeMap<u32, Arc<StoredSnapshot>>>,
+    pub(crate) snapshots: RefCell<BTreeMap<u32, Arc<ShardSnapshotReader>>>,
     /// Files (shard, file id) whose objects failed verification just before offloading.
     pub(crate) unverified: RefCell<Vec<(u32, u64)>>,
-    pub(crate) signals: Arc<Signals>,
-    pub(crate) report: Report,
+    pub(crate) signals: Arc<BackupSignals>,
+    pub(crate) report: BucketStatusHandle,
 }
 
 /// Builds the writer record that identifies this process, which holds the lock on `dir`, in the
 /// bucket.
-pub(crate) fn writer(dir: &Path) -> Result<Writer, Error> {
-    let fail = |error| local(format!("{}: {error}", dir.display()));
+pub(crate) fn writer(dir: &Path) -> Result<BackupWriterRecord, ObjectStoreError> {
+    let fail = |error| local_error(format!("{}: {error}", dir.display()));
     let (found, path) = (
         dir.metadata().map_err(fail)?,
         dir.canonicalize().map_err(fail)?,
@@ -69,16 +72,16 @@ pub(crate) fn writer(dir: &Path) -> Result<Writer, Error> {
         .nodename()
         .to_string_lossy()
         .into_owned();
-    Ok(Writer {
+    Ok(BackupWriterRecord {
         token: random_nonce(),
         place: format!("{}/{}/{}", boot.trim(), found.dev(), found.ino()),
         description: format!("{} on {host}", path.display()),
-        ..Writer::default()
+        ..BackupWriterRecord::default()
     })
 }
 
 /// Returns the exclusive upper bound of all ledger ids reserved in `metadata`.
-fn ledger_end(metadata: &Metadata, shards: u32) -> u64 {
+fn ledger_end(metadata: &BackupMetadata, shards: u32) -> u64 {
     let number = |key: &str| {
         let index = metadata.entries.binary_search_by_key(&key, |it| &it.key);
         let value = &metadata.entries.get(index.ok()?)?.value;
@@ -89,42 +92,46 @@ fn ledger_end(metadata: &Metadata, shards: u32) -> u64 {
     ends.chain(number(LEDGER_FLOOR)).max().unwrap_or(0)
 }
 
-impl Broker {
+impl BrokerBackupSource {
     /// Returns the metadata entries whose keys start with `prefix`, and the upper bound of the
     /// ledger ids that those entries reserve.
-    pub(crate) async fn metadata(&self, prefix: &str) -> Result<(Metadata, u64), Error> {
+    pub(crate) async fn metadata(
+        &self,
+        prefix: &str,
+    ) -> Result<(BackupMetadata, u64), ObjectStoreError> {
         let (done, outcome) = oneshot::channel();
         let request = MetaRequest::List {
             prefix: prefix.to_owned(),
         };
         // Ignore a send error: the backup round may have been cancelled in the meantime.
         let answer = move |result| drop(done.send(result));
-        (self.meta.request(request, answer)).map_err(local)?;
-        let MetaReply::List(found) = outcome.await.map_err(local)?.map_err(local)? else {
-            return Err(local("the metadata store did not answer with a list"));
+        (self.meta.request(request, answer)).map_err(local_error)?;
+        let MetaReply::List(found) = outcome.await.map_err(local_error)?.map_err(local_error)?
+        else {
+            return Err(local_error("the metadata store did not answer with a list"));
         };
-        let entries = found.into_iter().map(|(key, found)| Entry {
+        let entries = found.into_iter().map(|(key, found)| BackupMetadataEntry {
             key,
             value: found.value,
             version: found.version,
         });
-        let metadata = Metadata {
+        let metadata = BackupMetadata {
             entries: entries.collect(),
         };
         let end = ledger_end(&metadata, self.mirrors.len() as u32);
         Ok((metadata, end))
     }
 
-    fn mirror(&self, shard: u32) -> Result<Arc<Mirror>, Error> {
+    fn mirror(&self, shard: u32) -> Result<Arc<LogBackupTracker>, ObjectStoreError> {
         let mirror = self.mirrors.get(shard as usize).cloned();
-        mirror.ok_or_else(|| local(format!("there is no shard {shard}")))
+        mirror.ok_or_else(|| local_error(format!("there is no shard {shard}")))
     }
 
-    async fn shard(&self, number: u32) -> Result<Shard, Error> {
+    async fn shard(&self, number: u32) -> Result<BackupShard, ObjectStoreError> {
         let mirror = self.mirror(number)?;
-        let away = || local(format!("shard {number} is out of service"));
+        let away = || local_error(format!("shard {number} is out of service"));
         let shard = mirror.snapshot().await.ok_or_else(away)?;
-        let stored = StoredSnapshot::new(Arc::clone(&mirror), shard.clone());
+        let stored = ShardSnapshotReader::new(Arc::clone(&mirror), shard.clone());
         self.snapshots.borrow_mut().insert(number, Arc::new(stored));
         blocking(move || mirror.sync()).await.map(|()| shard)
     }
@@ -134,10 +141,10 @@ impl Broker {
     async fn stored<T: Send + 'static>(
         &self,
         shard: u32,
-        ask: impl AsyncFnOnce(&StoredSnapshot) -> Result<Option<T>, WalError> + Send + 'static,
-    ) -> Result<T, Error> {
+        ask: impl AsyncFnOnce(&ShardSnapshotReader) -> Result<Option<T>, WalError> + Send + 'static,
+    ) -> Result<T, ObjectStoreError> {
         let gone = || {
-            local(format!(
+            local_error(format!(
                 "a file of shard {shard} was removed from the disk during the backup round"
             ))
         };
@@ -152,8 +159,11 @@ impl Broker {
     }
 }
 
-impl Source for Broker {
-    async fn snapshot(&self, known_metadata: Option<u64>) -> Result<Snapshot, Error> {
+impl BackupSource for BrokerBackupSource {
+    async fn snapshot(
+        &self,
+        known_metadata: Option<u64>,
+    ) -> Result<DataDirSnapshot, ObjectStoreError> {
         let shards = join_all((0..self.mirrors.len() as u32).map(|it| self.shard(it))).await;
         // Read the version before the keys, so that a concurrent change causes another read in the
         // next backup.
@@ -162,7 +172,7 @@ impl Source for Broker {
             true => None,
             false => Some(self.metadata("").await?),
         };
-        Ok(Snapshot {
+        Ok(DataDirSnapshot {
             shards,
             metadata_version,
             metadata,
@@ -170,22 +180,27 @@ impl Source for Broker {
         })
     }
 
-    async fn length(&self, shard: u32, file: &File) -> Result<u64, Error> {
-        let file = FileId(file.id);
+    async fn length(&self, shard: u32, file: &BackupFile) -> Result<u64, ObjectStoreError> {
+        let file = ShardFileId(file.id);
         self.stored(shard, async move |it| it.size(file).await)
             .await
     }
 
-    async fn read(&self, shard: u32, file: u64, range: Range<u64>) -> Result<Bytes, Error> {
+    async fn read(
+        &self,
+        shard: u32,
+        file: u64,
+        range: Range<u64>,
+    ) -> Result<Bytes, ObjectStoreError> {
         let len = (range.end - range.start) as usize;
         let read = self.stored(shard, async move |it| {
-            let read = it.read(FileId(file), range.start, len).await?;
+            let read = it.read(ShardFileId(file), range.start, len).await?;
             Ok(Some(read.bytes).filter(|it| it.len() == len))
         });
         read.await
     }
 
-    fn uploaded(&self, shard: u32, file: &File) {
+    fn uploaded(&self, shard: u32, file: &BackupFile) {
         let mirror = self.mirrors.get(shard as usize);
         mirror.iter().for_each(|mirror| mirror.uploaded(file));
     }
@@ -197,7 +212,7 @@ impl Source for Broker {
     fn lost(&self, shard: u32, file: u64) {
         let name = match file {
             CHECKPOINT => "the checkpoint".to_owned(),
-            id => FileId(id).to_string(),
+            id => ShardFileId(id).to_string(),
         };
         match (self.mirrors.get(shard as usize)).is_some_and(|it| it.lost(file)) {
             true => tracing::error!(
@@ -231,8 +246,8 @@ impl Source for Broker {
         self.signals.has_stopped.load(Ordering::Acquire)
     }
 
-    fn report(&self, change: impl FnOnce(&mut Status)) {
-        let failures = |it: &Status| [it.failure.clone(), it.sweep_failure.clone()];
+    fn report(&self, change: impl FnOnce(&mut BucketStatus)) {
+        let failures = |it: &BucketStatus| [it.failure.clone(), it.sweep_failure.clone()];
         let (before, after) = self.report.change(|status| {
             let (before, had_point) = (failures(status), status.backed_up_ms > 0);
             let loss = status.loss.clone();
@@ -258,16 +273,16 @@ impl Source for Broker {
     }
 }
 
-impl Directory for Broker {
+impl BackupDataDir for BrokerBackupSource {
     fn format(&self) -> Format {
         self.format.get()
     }
 
-    fn binding(&self) -> Binding {
+    fn binding(&self) -> BucketBinding {
         self.binding.borrow().clone()
     }
 
-    async fn bind(&self, binding: Binding) -> Result<(), Error> {
+    async fn bind(&self, binding: BucketBinding) -> Result<(), ObjectStoreError> {
         let (dir, stored) = (self.dir.clone(), binding.clone());
         blocking(move || lock::bind(&dir, &stored)).await?;
         self.binding.replace(binding);
@@ -278,7 +293,7 @@ impl Directory for Broker {
         self.mirrors.iter().any(|it| it.offloaded_bytes() > 0)
     }
 
-    fn offloaded(&self) -> Vec<Run> {
+    fn offloaded(&self) -> Vec<ObjectRun> {
         self.mirrors
             .iter()
             .flat_map(|it| it.offloaded_runs())

@@ -8,16 +8,19 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use url::Url;
-use vela_backup::format::{Binding, File, Metadata};
-use vela_backup::{Client, Error, Restore, Witness, check_origin, choose};
+use vela_backup::format::{BackupFile, BackupMetadata, BucketBinding};
+use vela_backup::{
+    BucketClient, ChosenRestorePoint, ObjectStoreError, ReachabilityProbe, check_origin,
+    choose_restore_point,
+};
 use vela_config::Settings;
-use vela_log::stored::Salvaged;
+use vela_log::stored::SalvagedBytes;
 use vela_log::wal::WalError;
-use vela_log_io::file::{Offloaded, StoredFiles, has_offloaded};
+use vela_log_io::file::{OffloadedFileReader, StoredShardFiles, has_offloaded};
 use vela_log_io::lock::DataDir;
-use vela_object_store_io::{Objects, connect, local};
+use vela_object_store_io::{ObjectStoreBucket, connect, local_error};
 
-use crate::remote::{Remote, Trust};
+use crate::remote::{BlockingBucketReader, LossConfirmation};
 
 const REMEDY: &str = "If the bucket is permanently lost, `vela repair --bucket-is-lost` gives up the data that it held";
 
@@ -25,15 +28,15 @@ const REMEDY: &str = "If the bucket is permanently lost, `vela repair --bucket-i
 #[derive(Debug)]
 struct LostBucket;
 
-impl Offloaded for LostBucket {
-    fn read(&self, _: &File, _: Range<u64>) -> Result<Salvaged, WalError> {
-        Ok(Salvaged {
+impl OffloadedFileReader for LostBucket {
+    fn read(&self, _: &BackupFile, _: Range<u64>) -> Result<SalvagedBytes, WalError> {
+        Ok(SalvagedBytes {
             damage: Some("it was offloaded to a bucket that is lost".into()),
-            ..Salvaged::default()
+            ..SalvagedBytes::default()
         })
     }
 
-    fn verify(&self, _: &File) -> Result<Vec<String>, WalError> {
+    fn verify(&self, _: &BackupFile) -> Result<Vec<String>, WalError> {
         Ok(Vec::new())
     }
 
@@ -48,7 +51,10 @@ impl Offloaded for LostBucket {
 ///
 /// # Errors
 /// Fails if the bucket is unreachable, is empty, or never belonged to this directory.
-pub fn offloaded(settings: &Settings, data: &DataDir) -> Result<Option<Arc<dyn Offloaded>>, Error> {
+pub fn offloaded(
+    settings: &Settings,
+    data: &DataDir,
+) -> Result<Option<Arc<dyn OffloadedFileReader>>, ObjectStoreError> {
     offloaded_or_lost(settings, data, false)
 }
 
@@ -62,11 +68,11 @@ pub fn offloaded_or_lost(
     settings: &Settings,
     data: &DataDir,
     is_lost: bool,
-) -> Result<Option<Arc<dyn Offloaded>>, Error> {
-    if !has_offloaded(data.path(), data.shards()).map_err(local)? {
+) -> Result<Option<Arc<dyn OffloadedFileReader>>, ObjectStoreError> {
+    if !has_offloaded(data.path(), data.shards()).map_err(local_error)? {
         return Ok(None);
     }
-    let binding = data.binding().map_err(local)?;
+    let binding = data.binding().map_err(local_error)?;
     let named = settings
         .storage_url
         .is_some()
@@ -76,7 +82,7 @@ pub fn offloaded_or_lost(
     let own = binding.url.clone();
     match reach(settings, data, binding, is_lost) {
         Ok(bucket) => Ok(Some(bucket)),
-        Err(error) if !is_own => Err(Error::Refused(format!(
+        Err(error) if !is_own => Err(ObjectStoreError::Refused(format!(
             "{} has offloaded its files to {own}: {error}",
             data.path().display()
         ))),
@@ -84,7 +90,7 @@ pub fn offloaded_or_lost(
             tracing::warn!("the bucket is treated as lost: {error}");
             Ok(Some(Arc::new(LostBucket)))
         }
-        Err(error) => Err(Error::Refused(format!(
+        Err(error) => Err(ObjectStoreError::Refused(format!(
             "the offloaded files of {} cannot be read: {error}. {REMEDY}",
             data.path().display()
         ))),
@@ -94,16 +100,16 @@ pub fn offloaded_or_lost(
 fn reach(
     settings: &Settings,
     data: &DataDir,
-    binding: Binding,
+    binding: BucketBinding,
     is_lost: bool,
-) -> Result<Arc<dyn Offloaded>, Error> {
+) -> Result<Arc<dyn OffloadedFileReader>, ObjectStoreError> {
     let (own, mut settings) = (binding.url.clone(), settings.clone());
     let folder = Url::parse(&own).ok().filter(|it| it.scheme() == "file");
     let folder = folder.and_then(|it| it.to_file_path().ok());
     // A non-local bucket also needs an endpoint and credentials, which the data directory does not
     // store.
     if settings.storage_url.is_none() && folder.is_none() {
-        return Err(local(format!("add `--storage-url {own}`")));
+        return Err(local_error(format!("add `--storage-url {own}`")));
     }
     settings.storage_url.get_or_insert_with(|| own.clone());
     let client = connect(&settings)?;
@@ -112,18 +118,20 @@ fn reach(
         tracing::warn!("the bucket is treated as lost: {url} does not exist");
         return Ok(Arc::new(LostBucket));
     }
-    let remote = Remote::start(client, binding.clone(), &settings)?;
+    let remote = BlockingBucketReader::start(client, binding.clone(), &settings)?;
     remote.call(async move |session| {
         let empty = || {
-            local(format!(
+            local_error(format!(
                 "{url} is empty. Check the endpoint, or mount its file system"
             ))
         };
-        let witness = Witness::find(&session.client).await?.ok_or_else(empty)?;
+        let witness = ReachabilityProbe::find(&session.client)
+            .await?
+            .ok_or_else(empty)?;
         check_origin(&session.client, &url, &binding).await?;
         session.trust = match url == own || is_lost {
-            true => Trust::While(witness, format!("{url} has become unreachable")),
-            false => Trust::Never(format!(
+            true => LossConfirmation::While(witness, format!("{url} has become unreachable")),
+            false => LossConfirmation::Never(format!(
                 "{url} may be an incomplete copy of {own}. {REMEDY}"
             )),
         };
@@ -155,19 +163,21 @@ fn device(path: &Path) -> Option<u64> {
 /// An open restore point of a single broker. Reads fail once the broker has expired and deleted the
 /// restore point.
 #[derive(Debug)]
-pub struct StoredPoint {
+pub struct OpenRestorePoint {
     /// The restore point and its list of files.
-    pub restore: Restore,
-    remote: Arc<Remote>,
+    pub restore: ChosenRestorePoint,
+    remote: Arc<BlockingBucketReader>,
 }
 
-impl StoredPoint {
+impl OpenRestorePoint {
     /// Opens the newest restore point, or the newest one at or before time `at`.
     ///
     /// # Errors
-    /// Same as [`choose`].
-    pub fn open(settings: &Settings, at: Option<u64>) -> Result<Self, Error> {
-        Self::of(settings, async move |client| choose(client, at).await)
+    /// Same as [`choose_restore_point`].
+    pub fn open(settings: &Settings, at: Option<u64>) -> Result<Self, ObjectStoreError> {
+        Self::of(settings, async move |client| {
+            choose_restore_point(client, at).await
+        })
     }
 
     /// Opens the restore point that `find` selects.
@@ -176,17 +186,22 @@ impl StoredPoint {
     /// Returns any error of `find`, and fails if no bucket is configured.
     pub fn of(
         settings: &Settings,
-        find: impl AsyncFnOnce(&Client<Objects>) -> Result<Restore, Error> + Send + 'static,
-    ) -> Result<Self, Error> {
-        let remote = Arc::new(Remote::start(
+        find: impl AsyncFnOnce(
+            &BucketClient<ObjectStoreBucket>,
+        ) -> Result<ChosenRestorePoint, ObjectStoreError>
+        + Send
+        + 'static,
+    ) -> Result<Self, ObjectStoreError> {
+        let remote = Arc::new(BlockingBucketReader::start(
             connect(settings)?,
-            Binding::default(),
+            BucketBinding::default(),
             settings,
         )?);
         let restore = remote.call(async move |session| {
             let restore = find(&session.client).await?;
             let expired = "the restore point has expired meanwhile".into();
-            session.trust = Trust::While(Witness::of_point(restore.id), expired);
+            session.trust =
+                LossConfirmation::While(ReachabilityProbe::of_point(restore.id), expired);
             Ok(restore)
         })?;
         Ok(Self { restore, remote })
@@ -195,17 +210,17 @@ impl StoredPoint {
     /// Opens the files of shard `number` in this restore point.
     ///
     /// # Errors
-    /// Same as [`StoredFiles::of_point`]. Returns `Absent` if the restore point has no such shard.
-    pub fn shard(&self, number: u32) -> Result<StoredFiles, WalError> {
+    /// Same as [`StoredShardFiles::of_point`]. Returns `Absent` if the restore point has no such shard.
+    pub fn shard(&self, number: u32) -> Result<StoredShardFiles, WalError> {
         let shard = self.restore.catalog.shards.get(number as usize);
-        StoredFiles::of_point(number, shard.ok_or(WalError::Absent)?, self.remote.clone())
+        StoredShardFiles::of_point(number, shard.ok_or(WalError::Absent)?, self.remote.clone())
     }
 
     /// Downloads the restore point's copy of the metadata store.
     ///
     /// # Errors
     /// Fails if a request to the bucket fails.
-    pub fn metadata(&self) -> Result<Metadata, Error> {
+    pub fn metadata(&self) -> Result<BackupMetadata, ObjectStoreError> {
         let run = self.restore.point.metadata;
         self.remote.call(async move |it| it.metadata(run).await)
     }

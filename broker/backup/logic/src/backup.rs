@@ -13,14 +13,19 @@ use prost::Message;
 use vela_base::backoff::Backoff;
 use vela_base::format::{Feature, Format};
 
-use crate::buffers::Buffers;
+use crate::buffers::UploadBufferPool;
 use crate::claim::IF_GONE;
-use crate::format::{Catalog, File, Metadata, Point, Run, Shard, Writer};
-use crate::losses::{self, Losses};
+use crate::format::{
+    BackupCatalog, BackupFile, BackupMetadata, BackupShard, BackupWriterRecord, ObjectRun,
+    RestorePointRecord,
+};
+use crate::losses::{self, LostObjectTracker};
 use crate::object::{OBJECT_BYTES, ObjectId};
-use crate::object_set::ObjectSet;
+use crate::object_set::ObjectIdSet;
 use crate::sweep::{SWEEP_MAX, sweep};
-use crate::{Bucket, Client, Error, Fence, PointId, Status};
+use crate::{
+    BackupWriterFence, Bucket, BucketClient, BucketStatus, ObjectStoreError, RestorePointId,
+};
 
 /// If a file's most recent upload (its last run of objects) is smaller than this many bytes, it is uploaded again
 /// together with the new data, so that a slowly growing log has few objects.
@@ -32,7 +37,7 @@ const SWEEP_EVERY_MS: u64 = 3_600_000;
 
 /// The settings of a backup.
 #[derive(Copy, Clone, Debug)]
-pub struct Config {
+pub struct BackupConfig {
     /// Interval between the starts of consecutive backup rounds, in milliseconds.
     pub interval_ms: u64,
     /// Retention time of restore points, in milliseconds.
@@ -43,22 +48,22 @@ pub struct Config {
 
 /// A point-in-time snapshot of a data directory.
 #[derive(Debug)]
-pub struct Snapshot {
+pub struct DataDirSnapshot {
     /// The files of each shard, or the error that made the shard unreadable. Only offloaded files have their `runs`
     /// filled in.
-    pub shards: Vec<Result<Shard, Error>>,
+    pub shards: Vec<Result<BackupShard, ObjectStoreError>>,
     /// A counter that changes whenever the metadata changes.
     pub metadata_version: u64,
     /// The metadata, read after the shards, and the upper bound of its reserved ledger ids. `None` if the caller
     /// already has this metadata version.
-    pub metadata: Option<(Metadata, u64)>,
+    pub metadata: Option<(BackupMetadata, u64)>,
     /// The storage format version of the data directory, read after everything else.
     pub format: Format,
 }
 
 /// The reason why the backup loop has ended.
 #[derive(Copy, Clone, Debug, Eq, PartialEq)]
-pub enum End {
+pub enum BackupEndReason {
     /// The broker has stopped, and the final restore point is stored.
     Stopped,
     /// The data directory was upgraded to a newer format than the writer declared in its claim. The bucket must be
@@ -68,22 +73,30 @@ pub enum End {
 
 /// The interface through which the backup reads a running broker's data.
 #[allow(async_fn_in_trait)] // The futures stay on the thread that runs them.
-pub trait Source {
+pub trait BackupSource {
     /// Takes a snapshot of all synced data. The snapshot's files stay readable until they are uploaded or the snapshot
     /// is released.
-    async fn snapshot(&self, known_metadata: Option<u64>) -> Result<Snapshot, Error>;
+    async fn snapshot(
+        &self,
+        known_metadata: Option<u64>,
+    ) -> Result<DataDirSnapshot, ObjectStoreError>;
 
     /// Returns the size in bytes of a file in the snapshot.
-    async fn length(&self, shard: u32, file: &File) -> Result<u64, Error>;
+    async fn length(&self, shard: u32, file: &BackupFile) -> Result<u64, ObjectStoreError>;
 
     /// Reads exactly the bytes in `range` from a file in the snapshot.
-    async fn read(&self, shard: u32, file: u64, range: Range<u64>) -> Result<Bytes, Error>;
+    async fn read(
+        &self,
+        shard: u32,
+        file: u64,
+        range: Range<u64>,
+    ) -> Result<Bytes, ObjectStoreError>;
 
     /// Notifies the broker that a file has been uploaded. The file's objects stay in the bucket as long as every new
     /// snapshot includes the file.
-    fn uploaded(&self, shard: u32, file: &File);
+    fn uploaded(&self, shard: u32, file: &BackupFile);
 
-    /// Returns the files (shard, file id) that have failed [`Fence::verify`] since the last call.
+    /// Returns the files (shard, file id) that have failed [`BackupWriterFence::verify`] since the last call.
     fn take_unverified(&self) -> Vec<(u32, u64)>;
 
     /// Notifies the broker that the bucket has lost part of a file. The file is uploaded again if it is still on disk.
@@ -99,66 +112,66 @@ pub trait Source {
     fn has_stopped(&self) -> bool;
 
     /// Applies `change` to the backup status that the broker reports.
-    fn report(&self, change: impl FnOnce(&mut Status));
+    fn report(&self, change: impl FnOnce(&mut BucketStatus));
 }
 
 /// The pending upload of one file's new or lost objects.
 #[derive(Debug)]
-struct Upload {
+struct PlannedFileUpload {
     shard: u32,
     /// The file's catalog entry as it will be after the upload.
-    file: File,
+    file: BackupFile,
     /// The new or lost objects to upload, each with the byte range of the file that it stores.
     objects: Vec<(ObjectId, Range<u64>)>,
 }
 
 /// Describes the most recently uploaded copy of the metadata store.
 #[derive(Copy, Clone, Debug)]
-struct StoredMetadata {
+struct UploadedMetadata {
     version: u64,
     /// Hash of the uploaded bytes, which may be newer than `version`.
     hash: u64,
-    run: Run,
+    run: ObjectRun,
     ledger_end: u64,
 }
 
 /// State of the backup loop for one claim of the bucket.
 #[derive(Debug)]
-pub struct Backup<'a, B, S> {
-    client: &'a Client<B>,
+pub struct BackupRunner<'a, B, S> {
+    client: &'a BucketClient<B>,
     source: &'a S,
-    config: Config,
-    fence: Fence,
+    config: BackupConfig,
+    fence: BackupWriterFence,
     /// Current number of concurrent uploads. It is reduced after a failure, because on a slow link all uploads may have
     /// timed out.
     uploads: usize,
-    buffers: Buffers,
+    buffers: UploadBufferPool,
     next_serial: u64,
     next_point: u64,
     /// The files already uploaded, keyed by shard and file id.
-    files: BTreeMap<(u32, u64), File>,
+    files: BTreeMap<(u32, u64), BackupFile>,
     /// Whether uploaded objects may be missing and must be checked. Set at startup, and after the bucket appeared to be
     /// a different bucket.
     is_in_doubt: bool,
     /// For each shard, the file range that last failed to read. That range is retried first, so that the rest is not
     /// uploaded again in vain.
-    unreadable: BTreeMap<u32, (File, Range<u64>)>,
+    unreadable: BTreeMap<u32, (BackupFile, Range<u64>)>,
     /// The catalog (file list) of the last restore point, and the objects that store it if this writer uploaded it.
-    catalog: (Catalog, Option<Run>),
-    metadata: Option<StoredMetadata>,
+    catalog: (BackupCatalog, Option<ObjectRun>),
+    metadata: Option<UploadedMetadata>,
     /// This writer's claim record, as last read from the bucket.
-    writer: Option<Writer>,
+    writer: Option<BackupWriterRecord>,
     /// Objects that were known to be lost before the snapshot was taken. The snapshot keeps their files on disk.
-    lost: ObjectSet,
+    lost: ObjectIdSet,
 }
 
-impl<'a, B: Bucket, S: Source> Backup<'a, B, S> {
+impl<'a, B: Bucket, S: BackupSource> BackupRunner<'a, B, S> {
     /// Creates the backup state from the fence and catalog returned by [`claim`](crate::claim).
     pub fn new(
-        client: &'a Client<B>,
+        client: &'a BucketClient<B>,
         source: &'a S,
-        config: Config,
-        (fence, uploaded): (Fence, Catalog),
+        config: BackupConfig,
+        (fence, uploaded): (BackupWriterFence, BackupCatalog),
     ) -> Self {
         let files = (0..).zip(&uploaded.shards).flat_map(|(number, shard)| {
             (shard.files.iter()).map(move |file| ((number, file.id), file.clone()))
@@ -171,21 +184,21 @@ impl<'a, B: Bucket, S: Source> Backup<'a, B, S> {
             uploads: config.uploads,
             is_in_doubt: true,
             unreadable: BTreeMap::new(),
-            buffers: Buffers::default(),
+            buffers: UploadBufferPool::default(),
             next_serial: 0,
             next_point: 0,
             files: files.collect(),
             catalog: (uploaded, None),
             metadata: None,
             writer: None,
-            lost: ObjectSet::default(),
+            lost: ObjectIdSet::default(),
         }
     }
 
-    /// Continues the backup under a new fence after [`End::Upgraded`]. Files keep their existing objects, because the
+    /// Continues the backup under a new fence after [`BackupEndReason::Upgraded`]. Files keep their existing objects, because the
     /// files may be in the middle of being offloaded.
     #[must_use]
-    pub fn continued_as(self, fence: Fence) -> Self {
+    pub fn continued_as(self, fence: BackupWriterFence) -> Self {
         let new = Self::new(
             self.client,
             self.source,
@@ -202,8 +215,8 @@ impl<'a, B: Bucket, S: Source> Backup<'a, B, S> {
     ///
     /// # Errors
     /// Returns `Refused` if another process has taken over the bucket, or any error of the final round.
-    pub async fn run(&mut self) -> Result<End, Error> {
-        let (has_point, losses) = (Cell::new(false), Losses::default());
+    pub async fn run(&mut self) -> Result<BackupEndReason, ObjectStoreError> {
+        let (has_point, losses) = (Cell::new(false), LostObjectTracker::default());
         let (client, source, fence) = (self.client, self.source, self.fence);
         let retention_ms = self.config.retention_ms;
         let sweeps = async {
@@ -215,7 +228,7 @@ impl<'a, B: Bucket, S: Source> Backup<'a, B, S> {
                 }
                 pause_ms = (retention_ms / 4).clamp(PAUSE_MS, SWEEP_EVERY_MS);
                 match sweep(client, fence, retention_ms, &losses).await {
-                    Err(refused @ Error::Refused(_)) => return Err(refused),
+                    Err(refused @ ObjectStoreError::Refused(_)) => return Err(refused),
                     Err(error) => source.report(|it| it.sweep_failure = Some(error.to_string())),
                     Ok(swept) => source.report(|it| {
                         it.swept_objects += swept as u64;
@@ -231,19 +244,25 @@ impl<'a, B: Bucket, S: Source> Backup<'a, B, S> {
         outcome
     }
 
-    async fn rounds(&mut self, has_point: &Cell<bool>, losses: &Losses) -> Result<End, Error> {
+    async fn rounds(
+        &mut self,
+        has_point: &Cell<bool>,
+        losses: &LostObjectTracker,
+    ) -> Result<BackupEndReason, ObjectStoreError> {
         let mut backoff = Backoff::new(PAUSE_MS, self.config.interval_ms.max(PAUSE_MS));
         loop {
             let (began, is_last) = (self.client.0.now_ms(), self.source.has_stopped());
             let outcome = self.round(is_last, losses).await;
             self.source.release();
-            let failure = outcome.as_ref().err().map(Error::to_string);
+            let failure = outcome.as_ref().err().map(ObjectStoreError::to_string);
             self.source.report(|status| {
                 status.failure = failure;
                 status.lost_objects += losses.take_count();
             });
             match outcome {
-                Err(error) if is_last || matches!(error, Error::Refused(_)) => return Err(error),
+                Err(error) if is_last || matches!(error, ObjectStoreError::Refused(_)) => {
+                    return Err(error);
+                }
                 Ok(Some(end)) => return Ok(end),
                 Ok(None) => {
                     has_point.set(true);
@@ -259,9 +278,9 @@ impl<'a, B: Bucket, S: Source> Backup<'a, B, S> {
         }
     }
 
-    async fn check_fence(&mut self, losses: &Losses) -> Result<(), Error> {
+    async fn check_fence(&mut self, losses: &LostObjectTracker) -> Result<(), ObjectStoreError> {
         let mut fenced = self.fence.glance(self.client).await;
-        self.is_in_doubt |= matches!(fenced, Err(Error::Absent(_)));
+        self.is_in_doubt |= matches!(fenced, Err(ObjectStoreError::Absent(_)));
         if let (Err(error), Some(writer), (catalog, Some(run))) =
             (&fenced, &self.writer, &self.catalog)
         {
@@ -274,11 +293,11 @@ impl<'a, B: Bucket, S: Source> Backup<'a, B, S> {
                 Err(error) => Err(error),
             };
         }
-        if !matches!(fenced, Err(Error::Failed(_))) {
+        if !matches!(fenced, Err(ObjectStoreError::Failed(_))) {
             (self.source).report(|status| status.is_distrusted = fenced.is_err());
         }
         self.writer = Some(fenced.map_err(|error| match error {
-            Error::Absent(_) => Error::Local(format!(
+            ObjectStoreError::Absent(_) => ObjectStoreError::Local(format!(
                 "{error}, and may have lost the whole backup. {IF_GONE}"
             )),
             other => other,
@@ -286,20 +305,24 @@ impl<'a, B: Bucket, S: Source> Backup<'a, B, S> {
         Ok(())
     }
 
-    async fn round(&mut self, is_last: bool, losses: &Losses) -> Result<Option<End>, Error> {
+    async fn round(
+        &mut self,
+        is_last: bool,
+        losses: &LostObjectTracker,
+    ) -> Result<Option<BackupEndReason>, ObjectStoreError> {
         // Check the fence before taking the snapshot, so that an unavailable bucket does not pin files on disk.
         self.check_fence(losses).await?;
         self.find_lost(losses).await?;
         let first_serial = self.next_serial;
-        if let Some(run) = self.catalog.1.filter(|run| self.lost.meets(*run)) {
+        if let Some(run) = self.catalog.1.filter(|run| self.lost.intersects(*run)) {
             self.store(encode(&self.catalog.0), Some(run), losses)
                 .await?;
         }
         let (now_ms, wall_ms) = (self.client.0.now_ms(), self.client.0.wall_ms());
-        let known = self.metadata.filter(|it| !self.lost.meets(it.run));
+        let known = self.metadata.filter(|it| !self.lost.intersects(it.run));
         let mut snapshot = self.source.snapshot(known.map(|it| it.version)).await?;
         if snapshot.format > self.fence.format {
-            return Ok(Some(End::Upgraded));
+            return Ok(Some(BackupEndReason::Upgraded));
         }
         let metadata = self.store_metadata(&mut snapshot, losses).await?;
         let uploads = self.plan(&mut snapshot.shards).await;
@@ -321,7 +344,7 @@ impl<'a, B: Bucket, S: Source> Backup<'a, B, S> {
             self.check_fence(losses).await?;
         }
         self.catalog = (catalog, Some(run));
-        let point = Point {
+        let point = RestorePointRecord {
             catalog: run,
             metadata: metadata.run,
             next_serial: self.next_serial,
@@ -334,7 +357,7 @@ impl<'a, B: Bucket, S: Source> Backup<'a, B, S> {
             },
         };
         self.next_point += 1;
-        let id = PointId {
+        let id = RestorePointId {
             generation: self.fence.generation,
             number: self.next_point,
             wall_ms,
@@ -343,11 +366,11 @@ impl<'a, B: Bucket, S: Source> Backup<'a, B, S> {
         losses.stored_point(id, &point, &self.catalog.0);
         unreadable.map_or(Ok(()), Err)?;
         (self.source).report(|status| status.backed_up_ms = now_ms);
-        Ok(is_last.then_some(End::Stopped))
+        Ok(is_last.then_some(BackupEndReason::Stopped))
     }
 
     /// Collects the lost objects that this backup round must upload again, and keeps their files on disk.
-    async fn find_lost(&mut self, losses: &Losses) -> Result<(), Error> {
+    async fn find_lost(&mut self, losses: &LostObjectTracker) -> Result<(), ObjectStoreError> {
         if self.is_in_doubt {
             let runs = self.files.values().flat_map(|it| it.runs.iter().copied());
             let runs = runs
@@ -362,17 +385,17 @@ impl<'a, B: Bucket, S: Source> Backup<'a, B, S> {
             losses.found_unverified(&self.fence.unverified(self.client, file).await?);
         }
         let known = std::mem::replace(&mut self.lost, losses.lost());
-        let new: ObjectSet = self.lost.iter().filter(|id| !known.has(*id)).collect();
+        let new: ObjectIdSet = self.lost.iter().filter(|id| !known.has(*id)).collect();
         for (key, file) in &self.files {
-            if file.runs.iter().any(|run| new.meets(*run)) && !unverified.contains(key) {
+            if file.runs.iter().any(|run| new.intersects(*run)) && !unverified.contains(key) {
                 self.source.lost(key.0, key.1);
             }
         }
         Ok(())
     }
 
-    fn new_run(&mut self, bytes: u64) -> Run {
-        let run = Run {
+    fn new_run(&mut self, bytes: u64) -> ObjectRun {
+        let run = ObjectRun {
             generation: self.fence.generation,
             first: self.next_serial,
             bytes,
@@ -385,9 +408,9 @@ impl<'a, B: Bucket, S: Source> Backup<'a, B, S> {
     async fn store(
         &mut self,
         content: Bytes,
-        lost: Option<Run>,
-        losses: &Losses,
-    ) -> Result<Run, Error> {
+        lost: Option<ObjectRun>,
+        losses: &LostObjectTracker,
+    ) -> Result<ObjectRun, ObjectStoreError> {
         let run = lost.unwrap_or_else(|| self.new_run(content.len() as u64));
         self.client.put_run(run, content).await?;
         for chunk in run.objects() {
@@ -399,26 +422,30 @@ impl<'a, B: Bucket, S: Source> Backup<'a, B, S> {
 
     async fn store_metadata(
         &mut self,
-        snapshot: &mut Snapshot,
-        losses: &Losses,
-    ) -> Result<StoredMetadata, Error> {
+        snapshot: &mut DataDirSnapshot,
+        losses: &LostObjectTracker,
+    ) -> Result<UploadedMetadata, ObjectStoreError> {
         if let Some((metadata, ledger_end)) = snapshot.metadata.take() {
             let (content, version) = (encode(&metadata), snapshot.metadata_version);
             let hash = BuildHasherDefault::<DefaultHasher>::new().hash_one(&content);
             let lost = (self.metadata).filter(|it| (it.version, it.hash) == (version, hash));
             let run = self.store(content, lost.map(|it| it.run), losses).await?;
-            self.metadata = Some(StoredMetadata {
+            self.metadata = Some(UploadedMetadata {
                 version,
                 hash,
                 run,
                 ledger_end,
             });
         }
-        (self.metadata).ok_or_else(|| Error::Local("the snapshot has no metadata".to_owned()))
+        (self.metadata)
+            .ok_or_else(|| ObjectStoreError::Local("the snapshot has no metadata".to_owned()))
     }
 
     /// Returns the uploads needed for the new data in the snapshot, and stops tracking files that no longer exist.
-    async fn plan(&mut self, shards: &mut [Result<Shard, Error>]) -> Vec<Upload> {
+    async fn plan(
+        &mut self,
+        shards: &mut [Result<BackupShard, ObjectStoreError>],
+    ) -> Vec<PlannedFileUpload> {
         let mut uploads = Vec::new();
         self.files.split_off(&(shards.len() as u32, 0));
         for (number, outcome) in (0..).zip(shards) {
@@ -440,7 +467,11 @@ impl<'a, B: Bucket, S: Source> Backup<'a, B, S> {
         uploads
     }
 
-    async fn plan_file(&mut self, shard: u32, file: &File) -> Result<Option<Upload>, Error> {
+    async fn plan_file(
+        &mut self,
+        shard: u32,
+        file: &BackupFile,
+    ) -> Result<Option<PlannedFileUpload>, ObjectStoreError> {
         if !file.runs.is_empty() {
             self.files.insert((shard, file.id), file.clone());
             return Ok(None);
@@ -448,17 +479,17 @@ impl<'a, B: Bucket, S: Source> Backup<'a, B, S> {
         let known = self.files.get(&(shard, file.id));
         let known = known.filter(|it| it.identity == file.identity && it.version <= file.version);
         let has_grown = known.is_none_or(|it| it.version < file.version);
-        let is_whole = |it: &&File| !it.runs.iter().any(|run| self.lost.meets(*run));
+        let is_whole = |it: &&BackupFile| !it.runs.iter().any(|run| self.lost.intersects(*run));
         if let Some(known) = known.filter(|_| !has_grown).filter(is_whole) {
             self.source.uploaded(shard, known);
             return Ok(None);
         }
-        let is_same = |it: &File| it.id == file.id && it.identity == file.identity;
+        let is_same = |it: &BackupFile| it.id == file.id && it.identity == file.identity;
         if let Some((_, range)) = self.unreadable.get(&shard).filter(|(it, _)| is_same(it)) {
             self.source.read(shard, file.id, range.clone()).await?;
             self.unreadable.remove(&shard);
         }
-        let mut file = File {
+        let mut file = BackupFile {
             runs: known.map(|it| it.runs.clone()).unwrap_or_default(),
             ..file.clone()
         };
@@ -473,7 +504,7 @@ impl<'a, B: Bucket, S: Source> Backup<'a, B, S> {
                 objects.push((chunk.object, end - chunk.len..end));
             }
         }
-        Ok(Some(Upload {
+        Ok(Some(PlannedFileUpload {
             shard,
             file,
             objects,
@@ -481,12 +512,16 @@ impl<'a, B: Bucket, S: Source> Backup<'a, B, S> {
     }
 
     /// Appends a new run of objects to `file` for the bytes that are not uploaded yet, and returns the run.
-    async fn grow(&mut self, shard: u32, file: &mut File) -> Result<Run, Error> {
-        (file.runs).pop_if(|last| last.bytes < SHORT_RUN && !self.lost.meets(*last));
+    async fn grow(
+        &mut self,
+        shard: u32,
+        file: &mut BackupFile,
+    ) -> Result<ObjectRun, ObjectStoreError> {
+        (file.runs).pop_if(|last| last.bytes < SHORT_RUN && !self.lost.intersects(*last));
         let length = self.source.length(shard, file).await?;
         let Some(new @ 1..) = length.checked_sub(file.bytes()) else {
             let id = file.id;
-            return Err(Error::Local(format!(
+            return Err(ObjectStoreError::Local(format!(
                 "file {id:#x} of shard {shard} has {length} bytes, and {} were uploaded of an earlier version",
                 file.bytes()
             )));
@@ -499,10 +534,10 @@ impl<'a, B: Bucket, S: Source> Backup<'a, B, S> {
     /// Uploads the planned objects. An unreadable local file fails only its own shard.
     async fn upload(
         &mut self,
-        uploads: &[Upload],
-        shards: &mut [Result<Shard, Error>],
-        losses: &Losses,
-    ) -> Result<(), Error> {
+        uploads: &[PlannedFileUpload],
+        shards: &mut [Result<BackupShard, ObjectStoreError>],
+        losses: &LostObjectTracker,
+    ) -> Result<(), ObjectStoreError> {
         let (client, source, buffers) = (self.client, self.source, &self.buffers);
         let objects = (uploads.iter()).flat_map(|it| it.objects.iter().map(move |part| (it, part)));
         let pending = objects.clone().map(|(_, (_, it))| it.end - it.start).sum();
@@ -528,7 +563,7 @@ impl<'a, B: Bucket, S: Source> Backup<'a, B, S> {
                         status.progress_ms = client.0.now_ms();
                     }
                 }),
-                (Err(error @ Error::Local(_)), Some(shard)) => {
+                (Err(error @ ObjectStoreError::Local(_)), Some(shard)) => {
                     (*shard, is_whole) = (Err(error), false);
                     (self.unreadable).insert(upload.shard, (upload.file.clone(), range.clone()));
                 }
@@ -547,9 +582,9 @@ impl<'a, B: Bucket, S: Source> Backup<'a, B, S> {
     /// restore point, and its error is returned alongside the catalog.
     fn catalog(
         &self,
-        shards: Vec<Result<Shard, Error>>,
-    ) -> Result<(Catalog, Option<Error>), Error> {
-        let (mut catalog, mut unreadable) = (Catalog::default(), None);
+        shards: Vec<Result<BackupShard, ObjectStoreError>>,
+    ) -> Result<(BackupCatalog, Option<ObjectStoreError>), ObjectStoreError> {
+        let (mut catalog, mut unreadable) = (BackupCatalog::default(), None);
         let last = &self.catalog.0.shards;
         let is_resharded = last.len() != shards.len();
         for (number, shard) in (0..).zip(shards) {
@@ -558,7 +593,9 @@ impl<'a, B: Bucket, S: Source> Backup<'a, B, S> {
                     for file in &mut shard.files {
                         let uploaded = self.files.get(&(number, file.id));
                         let lacking = || format!("file {:#x} was not uploaded", file.id);
-                        *file = uploaded.ok_or_else(|| Error::Local(lacking()))?.clone();
+                        *file = uploaded
+                            .ok_or_else(|| ObjectStoreError::Local(lacking()))?
+                            .clone();
                     }
                     shard
                 }

@@ -10,24 +10,24 @@ use std::ops::Range;
 use bytes::Bytes;
 
 use crate::object::{FRAME_BYTES, OBJECT_BYTES, ObjectId, append_frames, stored_len};
-use crate::{Bucket, Client, Error};
+use crate::{Bucket, BucketClient, ObjectStoreError};
 
 /// Number of bytes read from a file at a time.
 const READ_BYTES: u64 = 4 * FRAME_BYTES;
 
 /// Pool of idle upload buffers. Its size never exceeds the peak number of concurrent uploads.
 #[derive(Debug, Default)]
-pub(crate) struct Buffers(RefCell<Vec<Vec<u8>>>);
+pub(crate) struct UploadBufferPool(RefCell<Vec<Vec<u8>>>);
 
-impl Buffers {
+impl UploadBufferPool {
     /// Uploads `range` of a file as one object, calling `read` for each part of the range.
-    pub(crate) async fn upload<R: Future<Output = Result<Bytes, Error>>>(
+    pub(crate) async fn upload<R: Future<Output = Result<Bytes, ObjectStoreError>>>(
         &self,
-        client: &Client<impl Bucket>,
+        client: &BucketClient<impl Bucket>,
         object: ObjectId,
         range: Range<u64>,
         read: impl Fn(Range<u64>) -> R,
-    ) -> Result<(), Error> {
+    ) -> Result<(), ObjectStoreError> {
         let name = object.to_string();
         if range.end - range.start <= READ_BYTES {
             return client.put_object(object, read(range).await?).await;

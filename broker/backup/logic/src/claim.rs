@@ -7,11 +7,11 @@
 use futures_util::{StreamExt, stream};
 use vela_base::format::Format;
 
-use crate::fence::{Fence, VERIFIED_MAX};
-use crate::format::{Binding, CLUSTER, Catalog, Run, Writer};
-use crate::object_set::name_some;
-use crate::records::{Records, writer_name};
-use crate::{Bucket, Client, Error};
+use crate::fence::{BackupWriterFence, VERIFIED_MAX};
+use crate::format::{BackupCatalog, BackupWriterRecord, BucketBinding, CLUSTER, ObjectRun};
+use crate::object_set::summarize_names;
+use crate::records::{BackupRecordReader, writer_name};
+use crate::{Bucket, BucketClient, ObjectStoreError};
 
 /// A writer is considered stopped when it has made no restore point for this many backup intervals.
 const SILENT_INTERVALS: u64 = 3;
@@ -29,30 +29,30 @@ pub(crate) const IF_GONE: &str = "If the backup is permanently lost, give the br
 
 /// A process that is trying to claim a bucket prefix as its writer.
 #[derive(Clone, Debug)]
-pub struct Applicant {
+pub struct BucketClaimRequest {
     /// URL of the bucket and prefix to claim.
     pub url: String,
     /// The writer record that identifies the process. The claim fills in the format and start time.
-    pub writer: Writer,
+    pub writer: BackupWriterRecord,
 }
 
 /// The operations on a broker's data directory that claiming a bucket requires.
 #[allow(async_fn_in_trait)] // The futures stay on the thread that runs them.
-pub trait Directory {
+pub trait BackupDataDir {
     /// Returns the storage format version that may be written to the data directory.
     fn format(&self) -> Format;
 
     /// Returns the data directory's stored record of its bucket (the binding).
-    fn binding(&self) -> Binding;
+    fn binding(&self) -> BucketBinding;
 
     /// Durably replaces the data directory's bucket binding.
-    async fn bind(&self, binding: Binding) -> Result<(), Error>;
+    async fn bind(&self, binding: BucketBinding) -> Result<(), ObjectStoreError>;
 
     /// Returns whether the data directory has offloaded files, which exist only in a bucket.
     fn has_offloaded(&self) -> bool;
 
     /// Returns the object runs that store the offloaded files.
-    fn offloaded(&self) -> Vec<Run> {
+    fn offloaded(&self) -> Vec<ObjectRun> {
         Vec::new()
     }
 
@@ -68,15 +68,15 @@ pub trait Directory {
 /// Returns `Refused` if the bucket belongs to another data directory, or to another copy of this
 /// one. After any other error the call may be retried with the same applicant.
 pub async fn claim(
-    client: &Client<impl Bucket>,
-    directory: &impl Directory,
-    applicant: &Applicant,
-) -> Result<(Fence, Catalog), Error> {
+    client: &BucketClient<impl Bucket>,
+    directory: &impl BackupDataDir,
+    applicant: &BucketClaimRequest,
+) -> Result<(BackupWriterFence, BackupCatalog), ObjectStoreError> {
     let (url, token) = (&applicant.url, applicant.writer.token);
     let (generation, format) = loop {
         let mut binding = directory.binding();
         let last = match client.last_writer().await {
-            Err(Error::Absent(_) | Error::Damaged(_)) => {
+            Err(ObjectStoreError::Absent(_) | ObjectStoreError::Damaged(_)) => {
                 Some(own_damaged(client, &binding, applicant).await?)
             }
             last => last?,
@@ -96,7 +96,7 @@ pub async fn claim(
                 generation + 1
             }
             Some((_, last)) => {
-                return Err(Error::Refused(format!(
+                return Err(ObjectStoreError::Refused(format!(
                     "{url} belongs to another broker ({}). Give each broker a prefix of its own, or use `vela restore` \
                      to take the other's place. {RELOCATE}",
                     last.description
@@ -125,9 +125,9 @@ pub async fn claim(
     // objects any more.
     let uploaded = match client.points().await?.last() {
         Some(newest) => client.catalog(*newest).await.map(|(_, catalog)| catalog),
-        None => Ok(Catalog::default()),
+        None => Ok(BackupCatalog::default()),
     };
-    let fence = Fence {
+    let fence = BackupWriterFence {
         generation,
         token,
         format,
@@ -137,14 +137,14 @@ pub async fn claim(
 
 /// Checks that the data directory may start a new backup at a prefix that has no writer objects.
 async fn check_vacant(
-    client: &Client<impl Bucket>,
-    directory: &impl Directory,
+    client: &BucketClient<impl Bucket>,
+    directory: &impl BackupDataDir,
     url: &str,
-) -> Result<(), Error> {
+) -> Result<(), ObjectStoreError> {
     let own = directory.binding().url;
     // The directory's own prefix should not be empty. Its file system may be unmounted.
     if own == url {
-        return Err(Error::Local(format!(
+        return Err(ObjectStoreError::Local(format!(
             "{url} is empty, but had this directory's backup. {IF_GONE}"
         )));
     }
@@ -154,7 +154,7 @@ async fn check_vacant(
         } else {
             &own
         };
-        return Err(Error::Refused(format!(
+        return Err(ObjectStoreError::Refused(format!(
             "{url} is empty, but the data directory has files that were offloaded to {own}. Correct the URL, or copy them \
              with `vela relocate --data-dir DIR --storage-url {url}`"
         )));
@@ -165,16 +165,16 @@ async fn check_vacant(
 /// Rejects a copy of the directory's prefix that lacks offloaded files, because those files would
 /// be unreachable after the claim.
 async fn check_whole_copy(
-    client: &Client<impl Bucket>,
-    directory: &impl Directory,
+    client: &BucketClient<impl Bucket>,
+    directory: &impl BackupDataDir,
     url: &str,
-) -> Result<(), Error> {
+) -> Result<(), ObjectStoreError> {
     let own = directory.binding().url;
     if own == url || !directory.has_offloaded() {
         return Ok(());
     }
-    match name_some(client.missing(directory.offloaded().into_iter()).await?) {
-        Some(names) => Err(Error::Refused(format!(
+    match summarize_names(client.missing(directory.offloaded().into_iter()).await?) {
+        Some(names) => Err(ObjectStoreError::Refused(format!(
             "{url} is an incomplete copy of {own}: it lacks {names}, which offloaded files need. \
              `vela relocate --data-dir DIR --storage-url {url}` completes it"
         ))),
@@ -184,11 +184,14 @@ async fn check_whole_copy(
 
 /// Rejects a prefix that belongs to a cluster. Otherwise a broker that was meant to join the
 /// cluster would confirm messages that the cluster never receives.
-pub(crate) async fn check_no_cluster(client: &Client<impl Bucket>, url: &str) -> Result<(), Error> {
+pub(crate) async fn check_no_cluster(
+    client: &BucketClient<impl Bucket>,
+    url: &str,
+) -> Result<(), ObjectStoreError> {
     match client.retry(async || client.get(CLUSTER, None).await).await {
-        Err(Error::Absent(_)) => Ok(()),
+        Err(ObjectStoreError::Absent(_)) => Ok(()),
         Err(error) => Err(error),
-        Ok(_) => Err(Error::Refused(format!(
+        Ok(_) => Err(ObjectStoreError::Refused(format!(
             "{url} belongs to a cluster. To join it, set metadataStoreUrl; for a backup, use another \
              prefix"
         ))),
@@ -198,27 +201,29 @@ pub(crate) async fn check_no_cluster(client: &Client<impl Bucket>, url: &str) ->
 /// Returns the generation of the last writer, whose writer object is damaged or lost.
 ///
 /// # Errors
-/// Fails if a request fails. Returns `Local` if the previous generation does not exist, because
+/// Fails if a request fails. Returns `LocalGroupMember` if the previous generation does not exist, because
 /// claiming the next generation would then fence no writer.
-pub(crate) async fn damaged_generation(client: &Client<impl Bucket>) -> Result<u64, Error> {
+pub(crate) async fn damaged_generation(
+    client: &BucketClient<impl Bucket>,
+) -> Result<u64, ObjectStoreError> {
     let generation = client.last_generation().await?.unwrap_or(0);
     let name = writer_name(generation);
     match client.writer(generation).await {
-        Err(Error::Damaged(_)) => {}
+        Err(ObjectStoreError::Damaged(_)) => {}
         Err(error) => return Err(error),
         // The writer object is missing, so the generation is known only from its restore points.
         Ok(None) => return Ok(generation),
         Ok(_) => {
-            return Err(Error::Failed(format!(
+            return Err(ObjectStoreError::Failed(format!(
                 "repeated reads of {name} returned different results"
             )));
         }
     }
     match client.writer(generation.saturating_sub(1)).await {
-        Ok(None) if generation != 1 => Err(Error::Local(format!(
+        Ok(None) if generation != 1 => Err(ObjectStoreError::Local(format!(
             "object {name} of the bucket is damaged, and follows no other. Delete it if no broker has written it"
         ))),
-        Ok(_) | Err(Error::Damaged(_)) => Ok(generation),
+        Ok(_) | Err(ObjectStoreError::Damaged(_)) => Ok(generation),
         Err(error) => Err(error),
     }
 }
@@ -227,14 +232,14 @@ pub(crate) async fn damaged_generation(client: &Client<impl Bucket>) -> Result<u
 /// this data directory. Writer objects are never deleted, so if no other one holds the directory's
 /// last token, the damaged one must have held it.
 async fn own_damaged(
-    client: &Client<impl Bucket>,
-    binding: &Binding,
-    applicant: &Applicant,
-) -> Result<(u64, Writer), Error> {
+    client: &BucketClient<impl Bucket>,
+    binding: &BucketBinding,
+    applicant: &BucketClaimRequest,
+) -> Result<(u64, BackupWriterRecord), ObjectStoreError> {
     check_no_cluster(client, &applicant.url).await?;
     let generation = damaged_generation(client).await?;
     let unknown = || {
-        Error::Local(format!(
+        ObjectStoreError::Local(format!(
             "object {} of the bucket is damaged or lost, and may be another broker's. `vela restore --force` takes the prefix \
              over, and {RELOCATE}",
             writer_name(generation)
@@ -254,11 +259,11 @@ async fn own_damaged(
     while let Some(writer) = earlier.next().await {
         match writer {
             Ok(Some(writer)) if writer.token != token => {}
-            Ok(_) | Err(Error::Damaged(_)) => return Err(unknown()),
+            Ok(_) | Err(ObjectStoreError::Damaged(_)) => return Err(unknown()),
             Err(error) => return Err(error),
         }
     }
-    let writer = Writer {
+    let writer = BackupWriterRecord {
         token,
         // Leave `place` empty: the writer may be a copy of this directory that is still running.
         place: String::new(),
@@ -270,7 +275,7 @@ async fn own_damaged(
 
 /// Returns the bucket binding to store after a successful claim. The tokens of the previous prefix
 /// are kept, in case the new prefix was configured by mistake.
-pub(crate) fn confirmed(mut binding: Binding, url: &str, token: u64) -> Binding {
+pub(crate) fn confirmed(mut binding: BucketBinding, url: &str, token: u64) -> BucketBinding {
     let tokens = std::mem::replace(&mut binding.tokens, vec![token]);
     if std::mem::replace(&mut binding.url, url.to_owned()) != url {
         (binding.earlier).extend(tokens.into_iter().filter(|it| *it != token));
@@ -281,9 +286,13 @@ pub(crate) fn confirmed(mut binding: Binding, url: &str, token: u64) -> Binding 
 
 /// Replaces a missing or damaged catalog with an empty one, so that an unreadable restore point
 /// does not block new backups.
-fn or_nothing(catalog: Result<Catalog, Error>) -> Result<Catalog, Error> {
+fn or_nothing(
+    catalog: Result<BackupCatalog, ObjectStoreError>,
+) -> Result<BackupCatalog, ObjectStoreError> {
     match catalog {
-        Err(Error::Absent(_) | Error::Damaged(_)) => Ok(Catalog::default()),
+        Err(ObjectStoreError::Absent(_) | ObjectStoreError::Damaged(_)) => {
+            Ok(BackupCatalog::default())
+        }
         other => other,
     }
 }
@@ -291,12 +300,12 @@ fn or_nothing(catalog: Result<Catalog, Error>) -> Result<Catalog, Error> {
 /// Creates the writer object for `generation` and returns the format recorded in it. Returns `None`
 /// if another process has claimed that generation.
 pub(crate) async fn create(
-    client: &Client<impl Bucket>,
+    client: &BucketClient<impl Bucket>,
     generation: u64,
-    writer: &Writer,
+    writer: &BackupWriterRecord,
     format: Format,
-) -> Result<Option<Format>, Error> {
-    let writer = Writer {
+) -> Result<Option<Format>, ObjectStoreError> {
+    let writer = BackupWriterRecord {
         format: format.in_backup(),
         started_ms: client.0.wall_ms(),
         ..writer.clone()
@@ -305,9 +314,9 @@ pub(crate) async fn create(
     match client.put_sealed(&name, &writer, true).await {
         // The object may be from an earlier attempt whose response was lost, possibly from before
         // `vela upgrade`.
-        Err(Error::Exists(_)) => match client.writer(generation).await? {
+        Err(ObjectStoreError::Exists(_)) => match client.writer(generation).await? {
             Some(found) => Ok((found.token == writer.token).then(|| found.format())),
-            None => Err(Error::Failed(format!("{name} is being created"))),
+            None => Err(ObjectStoreError::Failed(format!("{name} is being created"))),
         },
         other => other.map(|()| Some(format)),
     }
@@ -316,13 +325,13 @@ pub(crate) async fn create(
 /// Waits until the given writer has stopped or has made no restore point for long enough. This
 /// protects a running broker from an operator's mistake; data safety does not depend on it.
 pub(crate) async fn await_silence(
-    client: &Client<impl Bucket>,
+    client: &BucketClient<impl Bucket>,
     generation: u64,
-    writer: &Writer,
-) -> Result<(), Error> {
+    writer: &BackupWriterRecord,
+) -> Result<(), ObjectStoreError> {
     let newest = async || {
         let points = client.points().await?;
-        Ok::<_, Error>(points.into_iter().rfind(|it| it.generation == generation))
+        Ok::<_, ObjectStoreError>(points.into_iter().rfind(|it| it.generation == generation))
     };
     let first = newest().await?;
     match first {
@@ -339,7 +348,7 @@ pub(crate) async fn await_silence(
             same if same == first => {}
             Some(id) if client.point(id).await?.is_last => break,
             _ => {
-                return Err(Error::Refused(format!(
+                return Err(ObjectStoreError::Refused(format!(
                     "another broker ({}) is running and writes to this prefix. Stop it first, or use `vela restore --copy`, which does not disturb it",
                     writer.description
                 )));
@@ -352,10 +361,10 @@ pub(crate) async fn await_silence(
 /// Rejects a data directory that is an outdated copy of the directory that made the newest restore
 /// point.
 async fn check_not_older(
-    client: &Client<impl Bucket>,
-    directory: &impl Directory,
+    client: &BucketClient<impl Bucket>,
+    directory: &impl BackupDataDir,
     generation: u64,
-) -> Result<(), Error> {
+) -> Result<(), ObjectStoreError> {
     let points = client.points().await?;
     let Some(newest) = points.last().filter(|it| it.generation == generation) else {
         return Ok(());
@@ -363,7 +372,7 @@ async fn check_not_older(
     let catalog = or_nothing(client.catalog(*newest).await.map(|(_, it)| it))?;
     let mut shards = (0..).zip(&catalog.shards);
     match shards.find(|(number, it)| directory.lacks(*number, it.epoch, it.last_block)) {
-        Some((number, _)) => Err(Error::Refused(format!(
+        Some((number, _)) => Err(ObjectStoreError::Refused(format!(
             "the backup has messages of shard {number} that the data directory lacks. \
              Use `vela restore` to get them. To continue without them, {RELOCATE}"
         ))),

@@ -4,17 +4,17 @@
 use futures_util::{StreamExt, stream};
 use vela_base::format::Format;
 
-use crate::format::{Catalog, File, Run, Writer};
-use crate::object_set::ObjectSet;
-use crate::records::{Records, writer_name};
-use crate::{Bucket, Client, Error, PointId};
+use crate::format::{BackupCatalog, BackupFile, BackupWriterRecord, ObjectRun};
+use crate::object_set::ObjectIdSet;
+use crate::records::{BackupRecordReader, writer_name};
+use crate::{Bucket, BucketClient, ObjectStoreError, RestorePointId};
 
 /// Maximum number of concurrent requests when verifying a file's objects or the writer records.
 pub(crate) const VERIFIED_MAX: usize = 16;
 
 /// Proof that this process has claimed the bucket prefix and may write to it.
 #[derive(Copy, Clone, Debug)]
-pub struct Fence {
+pub struct BackupWriterFence {
     pub(crate) generation: u64,
     pub(crate) token: u64,
     /// The storage format that the writer declared in its claim. It stores no restore point in a
@@ -22,28 +22,32 @@ pub struct Fence {
     pub(crate) format: Format,
 }
 
-fn taken_over(by: &str) -> Error {
-    Error::Refused(format!(
+fn taken_over(by: &str) -> ObjectStoreError {
+    ObjectStoreError::Refused(format!(
         "another broker ({by}) has taken over the prefix, so this broker no longer makes backups"
     ))
 }
 
-impl Fence {
+impl BackupWriterFence {
     /// Verifies a file before offloading by reading the last frame of each of its objects. Returns
     /// false if an object is missing or damaged.
     ///
     /// # Errors
     /// Fails if a request fails, or if this writer no longer owns the bucket.
-    pub async fn verify(self, client: &Client<impl Bucket>, file: &File) -> Result<bool, Error> {
+    pub async fn verify(
+        self,
+        client: &BucketClient<impl Bucket>,
+        file: &BackupFile,
+    ) -> Result<bool, ObjectStoreError> {
         Ok(self.unverified(client, file).await?.is_empty())
     }
 
     /// Returns the objects of `file` that fail [`Self::verify`].
     pub(crate) async fn unverified(
         self,
-        client: &Client<impl Bucket>,
-        file: &File,
-    ) -> Result<ObjectSet, Error> {
+        client: &BucketClient<impl Bucket>,
+        file: &BackupFile,
+    ) -> Result<ObjectIdSet, ObjectStoreError> {
         let objects = stream::iter(file.runs.iter().flat_map(|run| run.objects()));
         let ends = objects.map(async |it| {
             (
@@ -51,10 +55,12 @@ impl Fence {
                 client.chunk(it.around(&(it.len - 1..it.len))).await,
             )
         });
-        let (mut ends, mut lost) = (ends.buffer_unordered(VERIFIED_MAX), ObjectSet::default());
+        let (mut ends, mut lost) = (ends.buffer_unordered(VERIFIED_MAX), ObjectIdSet::default());
         while let Some((object, read)) = ends.next().await {
             match read {
-                Err(Error::Absent(_) | Error::Damaged(_)) => lost.insert(object),
+                Err(ObjectStoreError::Absent(_) | ObjectStoreError::Damaged(_)) => {
+                    lost.insert(object)
+                }
                 read => drop(read?),
             }
         }
@@ -65,21 +71,30 @@ impl Fence {
 
     /// Fails if a newer writer has claimed the bucket, or if the bucket is not the one that this
     /// writer claimed.
-    pub(crate) async fn check(self, client: &Client<impl Bucket>) -> Result<(), Error> {
+    pub(crate) async fn check(
+        self,
+        client: &BucketClient<impl Bucket>,
+    ) -> Result<(), ObjectStoreError> {
         let next = client.writer(self.generation + 1);
         self.check_with(client, next).await.map(drop)
     }
 
     /// A cheaper fence check for backup rounds, which delete nothing and may therefore miss a newer
     /// writer once. Returns this writer's record.
-    pub(crate) async fn glance(self, client: &Client<impl Bucket>) -> Result<Writer, Error> {
+    pub(crate) async fn glance(
+        self,
+        client: &BucketClient<impl Bucket>,
+    ) -> Result<BackupWriterRecord, ObjectStoreError> {
         self.check_with(client, client.glance_at_writer(self.generation + 1))
             .await
     }
 
     /// Lists all restore points and checks that this is still the newest writer. The list also
     /// reveals a newer writer whose writer object is lost.
-    pub(crate) async fn points(self, client: &Client<impl Bucket>) -> Result<Vec<PointId>, Error> {
+    pub(crate) async fn points(
+        self,
+        client: &BucketClient<impl Bucket>,
+    ) -> Result<Vec<RestorePointId>, ObjectStoreError> {
         let points = client.points().await?;
         self.check(client).await?;
         match points.last().filter(|it| it.generation > self.generation) {
@@ -90,15 +105,15 @@ impl Fence {
 
     async fn check_with(
         self,
-        client: &Client<impl Bucket>,
-        next: impl Future<Output = Result<Option<Writer>, Error>>,
-    ) -> Result<Writer, Error> {
+        client: &BucketClient<impl Bucket>,
+        next: impl Future<Output = Result<Option<BackupWriterRecord>, ObjectStoreError>>,
+    ) -> Result<BackupWriterRecord, ObjectStoreError> {
         let (own, next) = futures_util::try_join!(client.writer(self.generation), next)?;
         // If this writer's own object is missing, report it as absent: the uploaded data may be
         // gone too.
         let last = next
             .or(own)
-            .ok_or_else(|| Error::Absent(writer_name(self.generation)))?;
+            .ok_or_else(|| ObjectStoreError::Absent(writer_name(self.generation)))?;
         match last.token == self.token {
             true => Ok(last),
             false => Err(taken_over(&last.description)),
@@ -112,16 +127,17 @@ impl Fence {
     /// catalog that was stored before a successful fence check.
     pub(crate) async fn put_back(
         self,
-        client: &Client<impl Bucket>,
-        writer: &Writer,
-        (catalog, run): (&Catalog, Run),
-        error: Error,
-    ) -> Result<String, Error> {
+        client: &BucketClient<impl Bucket>,
+        writer: &BackupWriterRecord,
+        (catalog, run): (&BackupCatalog, ObjectRun),
+        error: ObjectStoreError,
+    ) -> Result<String, ObjectStoreError> {
         let name = writer_name(self.generation);
-        if !matches!(&error, Error::Absent(it) | Error::Damaged(it) if *it == name) {
+        if !matches!(&error, ObjectStoreError::Absent(it) | ObjectStoreError::Damaged(it) if *it == name)
+        {
             return Err(error);
         }
-        match client.load::<Catalog>(run).await {
+        match client.load::<BackupCatalog>(run).await {
             Ok(found) if found == *catalog => {}
             _ => return Err(error),
         }
@@ -129,11 +145,11 @@ impl Fence {
             return Err(taken_over(&writer_name(later)));
         }
         match client
-            .put_sealed(&name, writer, matches!(error, Error::Absent(_)))
+            .put_sealed(&name, writer, matches!(error, ObjectStoreError::Absent(_)))
             .await
         {
             // If the object already exists, the next fence check determines which writer owns it.
-            Ok(()) | Err(Error::Exists(_)) => Ok(name),
+            Ok(()) | Err(ObjectStoreError::Exists(_)) => Ok(name),
             Err(error) => Err(error),
         }
     }

@@ -5,16 +5,16 @@ use std::ops::Range;
 use bytes::Bytes;
 use prost::Message;
 use vela_base::format::Format;
-pub use vela_object_store::format::{CLUSTER, Run, seal, unseal};
+pub use vela_object_store::format::{CLUSTER, ObjectRun, seal, unseal};
 
-use crate::object::{CHUNK_BYTES, Chunk, OBJECT_BYTES, ObjectId};
+use crate::object::{CHUNK_BYTES, OBJECT_BYTES, ObjectChunk, ObjectId};
 
 /// The file id reserved for a shard's checkpoint. No segment or table file uses this id.
 pub const CHECKPOINT: u64 = 0;
 
 /// The catalog entry for one file of a shard, covering the bytes written so far.
 #[derive(Clone, Eq, PartialEq, Message)]
-pub struct File {
+pub struct BackupFile {
     /// The file's id within its shard.
     #[prost(uint64, tag = "1")]
     pub id: u64,
@@ -28,17 +28,17 @@ pub struct File {
     /// The runs of consecutive objects that store the file's bytes, in order. Empty until the file
     /// is uploaded.
     #[prost(message, repeated, tag = "4")]
-    pub runs: Vec<Run>,
+    pub runs: Vec<ObjectRun>,
 }
 
-impl File {
+impl BackupFile {
     /// Returns the number of bytes uploaded.
     pub fn bytes(&self) -> u64 {
         self.runs.iter().map(|run| run.bytes).sum()
     }
 
     /// Returns the chunks that overlap `range`, each with its offset in the file.
-    pub fn chunks(&self, range: Range<u64>) -> Vec<(u64, Chunk)> {
+    pub fn chunks(&self, range: Range<u64>) -> Vec<(u64, ObjectChunk)> {
         let (mut chunks, mut run_start) = (Vec::new(), 0);
         for run in &self.runs {
             let from = range.start.saturating_sub(run_start).min(run.bytes);
@@ -50,7 +50,7 @@ impl File {
                     serial: run.first + at / OBJECT_BYTES,
                 };
                 let (start, len) = (at % OBJECT_BYTES, (run.bytes - at).min(CHUNK_BYTES));
-                (run_start + at, Chunk { object, start, len })
+                (run_start + at, ObjectChunk { object, start, len })
             }));
             run_start += run.bytes;
         }
@@ -61,7 +61,7 @@ impl File {
 /// A crash-consistent snapshot of a shard's files: a state that a power loss could have left on
 /// disk.
 #[derive(Clone, Eq, PartialEq, Message)]
-pub struct Shard {
+pub struct BackupShard {
     /// The epoch of the shard's log.
     #[prost(uint64, tag = "1")]
     pub epoch: u64,
@@ -73,20 +73,20 @@ pub struct Shard {
     pub manifest: Bytes,
     /// The shard's files, sorted by id.
     #[prost(message, repeated, tag = "4")]
-    pub files: Vec<File>,
+    pub files: Vec<BackupFile>,
 }
 
 /// The list of all files of all shards in a restore point.
 #[derive(Clone, Eq, PartialEq, Message)]
-pub struct Catalog {
+pub struct BackupCatalog {
     /// The shards, indexed by shard number.
     #[prost(message, repeated, tag = "1")]
-    pub shards: Vec<Shard>,
+    pub shards: Vec<BackupShard>,
 }
 
-impl Catalog {
+impl BackupCatalog {
     /// Returns the object runs of all files.
-    pub fn runs(&self) -> impl Iterator<Item = Run> {
+    pub fn runs(&self) -> impl Iterator<Item = ObjectRun> {
         let files = self.shards.iter().flat_map(|shard| &shard.files);
         files.flat_map(|file| file.runs.iter().copied())
     }
@@ -94,15 +94,15 @@ impl Catalog {
 
 /// A copy of all entries of the metadata store.
 #[derive(Clone, Eq, PartialEq, Message)]
-pub struct Metadata {
+pub struct BackupMetadata {
     /// The metadata entries, sorted by key.
     #[prost(message, repeated, tag = "1")]
-    pub entries: Vec<Entry>,
+    pub entries: Vec<BackupMetadataEntry>,
 }
 
 /// A versioned key-value entry of the metadata store.
 #[derive(Clone, Eq, PartialEq, Message)]
-pub struct Entry {
+pub struct BackupMetadataEntry {
     /// The metadata key.
     #[prost(string, tag = "1")]
     pub key: String,
@@ -116,13 +116,13 @@ pub struct Entry {
 
 /// A restore point.
 #[derive(Clone, Eq, PartialEq, Message)]
-pub struct Point {
-    /// The objects that store the [`Catalog`] (the list of files).
+pub struct RestorePointRecord {
+    /// The objects that store the [`BackupCatalog`] (the list of files).
     #[prost(message, required, tag = "1")]
-    pub catalog: Run,
-    /// The objects that store the [`Metadata`], which is at least as new as the files.
+    pub catalog: ObjectRun,
+    /// The objects that store the [`BackupMetadata`], which is at least as new as the files.
     #[prost(message, required, tag = "2")]
-    pub metadata: Run,
+    pub metadata: ObjectRun,
     /// The writer's next object serial number. Its later restore points need only this point's
     /// objects and objects with at least this serial.
     #[prost(uint64, tag = "3")]
@@ -143,7 +143,7 @@ pub struct Point {
     pub format: u32,
 }
 
-impl Point {
+impl RestorePointRecord {
     /// Returns the storage format of a data directory restored from this point.
     pub fn format(&self) -> Format {
         Format::of_single_broker(self.format)
@@ -152,7 +152,7 @@ impl Point {
 
 /// The record of a process that has claimed the right to write to the bucket prefix.
 #[derive(Clone, Eq, PartialEq, Message)]
-pub struct Writer {
+pub struct BackupWriterRecord {
     /// The [highest format](Format::in_backup) of this writer's restore points and all earlier
     /// ones. It prevents older broker versions from taking over the prefix, and from restoring
     /// files that they would treat as damaged.
@@ -179,7 +179,7 @@ pub struct Writer {
     pub ledger_end: u64,
 }
 
-impl Writer {
+impl BackupWriterRecord {
     /// Returns the storage format in which the backup continues.
     pub fn format(&self) -> Format {
         Format::of_single_broker(self.format)
@@ -188,7 +188,7 @@ impl Writer {
 
 /// A data directory's persistent record of the bucket prefix that it has claimed.
 #[derive(Clone, Eq, PartialEq, Message)]
-pub struct Binding {
+pub struct BucketBinding {
     /// URL of the bucket and prefix that the directory last claimed.
     #[prost(string, tag = "1")]
     pub url: String,
@@ -208,17 +208,17 @@ mod tests {
 
     #[test]
     fn the_chunks_of_a_range_cover_it_across_objects_and_runs() {
-        let run = |first, bytes| Run {
+        let run = |first, bytes| ObjectRun {
             generation: 1,
             first,
             bytes,
         };
-        let file = File {
+        let file = BackupFile {
             runs: vec![run(10, OBJECT_BYTES + 4096), run(20, 8192)],
-            ..File::default()
+            ..BackupFile::default()
         };
         let found = |range| -> Vec<_> {
-            let brief = |(at, it): (u64, Chunk)| (at, it.object.serial, it.start, it.len);
+            let brief = |(at, it): (u64, ObjectChunk)| (at, it.object.serial, it.start, it.len);
             file.chunks(range).into_iter().map(brief).collect()
         };
         let last = 3 * CHUNK_BYTES;

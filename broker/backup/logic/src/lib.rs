@@ -8,7 +8,7 @@
 //! ```
 //!
 //! This crate has no IO and no clock. Each procedure is an `async` function over a [`Bucket`] and a
-//! [`Source`], so the broker, the offline commands and the simulator run the same code.
+//! [`BackupSource`], so the broker, the offline commands and the simulator run the same code.
 //!
 //! This crate is internal: any release may change its API.
 
@@ -30,13 +30,16 @@ mod witness;
 
 pub use vela_object_store::LEDGER_MARGIN;
 pub use vela_object_store::{
-    Bucket, Client, Clock, Error, PointId, ReadAhead, Requests, Slots, Status, WHOLE_MAX, object,
+    Bucket, BucketClient, BucketRequestCounts, BucketStatus, CacheFileSlots, Clock,
+    ObjectStoreError, ReadAheadTracker, RestorePointId, WHOLE_MAX, object,
 };
 
-pub use self::backup::{Backup, Config, End, Snapshot, Source};
-pub use self::claim::{Applicant, Directory, claim};
-pub use self::fence::Fence;
-pub use self::pressure::{Pressure, Volume};
-pub use self::relocate::{Relocated, Relocation, check_origin};
-pub use self::restore::{Restore, check_take_over, choose, take_over};
-pub use self::witness::{Witness, own_catalog};
+pub use self::backup::{
+    BackupConfig, BackupEndReason, BackupRunner, BackupSource, DataDirSnapshot,
+};
+pub use self::claim::{BackupDataDir, BucketClaimRequest, claim};
+pub use self::fence::BackupWriterFence;
+pub use self::pressure::{DiskPressure, OffloadThresholds};
+pub use self::relocate::{PrefixRelocation, RelocationSummary, check_origin};
+pub use self::restore::{ChosenRestorePoint, check_take_over, choose_restore_point, take_over};
+pub use self::witness::{ReachabilityProbe, own_catalog};

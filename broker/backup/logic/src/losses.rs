@@ -7,25 +7,25 @@
 
 use std::cell::{Cell, RefCell};
 
-use crate::format::{Catalog, Point, Run, Shard};
+use crate::format::{BackupCatalog, BackupShard, ObjectRun, RestorePointRecord};
 use crate::object::ObjectId;
-use crate::object_set::{ObjectSet, name_some};
-use crate::{Error, PointId, Status};
+use crate::object_set::{ObjectIdSet, summarize_names};
+use crate::{BucketStatus, ObjectStoreError, RestorePointId};
 
 /// Tracks expected and lost objects. Shared by the backup rounds and the garbage collection of one
 /// writer.
 #[derive(Debug, Default)]
-pub(crate) struct Losses {
+pub(crate) struct LostObjectTracker {
     /// The objects referenced by this writer's restore points, until they become garbage.
-    named: RefCell<ObjectSet>,
+    named: RefCell<ObjectIdSet>,
     /// The numbers of this writer's restore points, until they expire.
-    points: RefCell<ObjectSet>,
+    points: RefCell<ObjectIdSet>,
     /// The object runs of the newest restore point's catalog and metadata.
-    heads: Cell<[Run; 2]>,
-    lost: RefCell<ObjectSet>,
+    heads: Cell<[ObjectRun; 2]>,
+    lost: RefCell<ObjectIdSet>,
     /// The subset of `lost` that was detected by a failed read. These objects may exist but be
     /// damaged, so a listing does not prove that they are restored.
-    unverified: RefCell<ObjectSet>,
+    unverified: RefCell<ObjectIdSet>,
     /// Number of lost objects not yet added to the backup status.
     uncounted: Cell<u64>,
 }
@@ -33,21 +33,21 @@ pub(crate) struct Losses {
 /// A comparison of the expected objects with a bucket listing. It starts before the listing, so
 /// that objects uploaded meanwhile are not reported as lost.
 #[derive(Debug)]
-pub(crate) struct Audit {
-    unseen: ObjectSet,
-    was_lost: ObjectSet,
-    damaged: ObjectSet,
+pub(crate) struct BucketListingAudit {
+    unseen: ObjectIdSet,
+    was_lost: ObjectIdSet,
+    damaged: ObjectIdSet,
 }
 
-impl Audit {
-    pub(crate) fn require(&mut self, objects: &ObjectSet) {
+impl BucketListingAudit {
+    pub(crate) fn require(&mut self, objects: &ObjectIdSet) {
         self.unseen.add_all(objects);
     }
 
     /// Records the object as lost if `error` reports a missing or damaged data object. Returns any
     /// other error.
-    pub(crate) fn absorb(&mut self, error: Error) -> Result<(), Error> {
-        let (Error::Absent(name) | Error::Damaged(name)) = &error else {
+    pub(crate) fn absorb(&mut self, error: ObjectStoreError) -> Result<(), ObjectStoreError> {
+        let (ObjectStoreError::Absent(name) | ObjectStoreError::Damaged(name)) = &error else {
             return Err(error);
         };
         let id = ObjectId::parse(name).ok_or(error)?;
@@ -67,20 +67,25 @@ impl Audit {
     }
 }
 
-fn number(point: &PointId) -> ObjectId {
+fn number(point: &RestorePointId) -> ObjectId {
     let (generation, serial) = (point.generation, point.number);
     ObjectId { generation, serial }
 }
 
-impl Losses {
-    pub(crate) fn stored_point(&self, id: PointId, point: &Point, catalog: &Catalog) {
+impl LostObjectTracker {
+    pub(crate) fn stored_point(
+        &self,
+        id: RestorePointId,
+        point: &RestorePointRecord,
+        catalog: &BackupCatalog,
+    ) {
         self.points.borrow_mut().insert(number(&id));
         self.heads.set([point.catalog, point.metadata]);
         let mut named = self.named.borrow_mut();
         (catalog.runs().chain(self.heads.get())).for_each(|run| named.add(run));
     }
 
-    pub(crate) fn heads(&self) -> [Run; 2] {
+    pub(crate) fn heads(&self) -> [ObjectRun; 2] {
         self.heads.get()
     }
 
@@ -88,8 +93,8 @@ impl Losses {
     /// from it as lost.
     pub(crate) async fn audit_points(
         &self,
-        list: impl Future<Output = Result<Vec<PointId>, Error>>,
-    ) -> Result<Vec<PointId>, Error> {
+        list: impl Future<Output = Result<Vec<RestorePointId>, ObjectStoreError>>,
+    ) -> Result<Vec<RestorePointId>, ObjectStoreError> {
         let mut unseen = self.points.borrow().clone();
         let listed = list.await?;
         listed.iter().for_each(|it| unseen.remove(number(it)));
@@ -103,7 +108,7 @@ impl Losses {
     }
 
     /// Stops expecting the given restore points. Call this before deleting them.
-    pub(crate) fn expire(&self, points: &[PointId]) {
+    pub(crate) fn expire(&self, points: &[RestorePointId]) {
         (points.iter()).for_each(|it| self.points.borrow_mut().remove(number(it)));
     }
 
@@ -113,10 +118,10 @@ impl Losses {
         self.replaced(id);
     }
 
-    pub(crate) fn begin_audit(&self) -> Audit {
+    pub(crate) fn begin_audit(&self) -> BucketListingAudit {
         let (mut unseen, was_lost) = (self.named.borrow().clone(), self.lost());
         unseen.add_all(&was_lost);
-        Audit {
+        BucketListingAudit {
             unseen,
             was_lost,
             damaged: self.unverified.borrow().clone(),
@@ -125,7 +130,11 @@ impl Losses {
 
     /// Applies the result of an audit. Call this once the listing is complete and is known to come
     /// from this writer's bucket.
-    pub(crate) fn end_audit(&self, audit: &Audit, is_garbage: impl Fn(&ObjectId) -> bool) {
+    pub(crate) fn end_audit(
+        &self,
+        audit: &BucketListingAudit,
+        is_garbage: impl Fn(&ObjectId) -> bool,
+    ) {
         let back = audit.was_lost.iter().filter(|id| !audit.unseen.has(*id));
         back.for_each(|id| self.replaced(id));
         (audit.unseen.iter().filter(&is_garbage)).for_each(|id| self.discard(id));
@@ -135,7 +144,7 @@ impl Losses {
     /// Records data objects as lost (missing or damaged).
     pub(crate) fn found(&self, objects: impl IntoIterator<Item = ObjectId>) {
         let mut lost = self.lost.borrow_mut();
-        let new: ObjectSet = objects.into_iter().filter(|id| !lost.has(*id)).collect();
+        let new: ObjectIdSet = objects.into_iter().filter(|id| !lost.has(*id)).collect();
         lost.add_all(&new);
         self.count(
             new.iter(),
@@ -144,7 +153,7 @@ impl Losses {
     }
 
     /// Records objects as lost because they failed verification while their file is still on disk.
-    pub(crate) fn found_unverified(&self, objects: &ObjectSet) {
+    pub(crate) fn found_unverified(&self, objects: &ObjectIdSet) {
         self.unverified.borrow_mut().add_all(objects);
         self.found(objects.iter());
     }
@@ -152,7 +161,7 @@ impl Losses {
     /// Counts and logs lost objects of any kind.
     pub(crate) fn count(&self, objects: impl IntoIterator<Item = impl ToString>, then: &str) {
         let objects = (objects.into_iter()).inspect(|_| self.uncounted.update(|n| n + 1));
-        if let Some(names) = name_some(objects) {
+        if let Some(names) = summarize_names(objects) {
             tracing::warn!("the bucket has lost {names}: {then}");
         }
     }
@@ -167,23 +176,27 @@ impl Losses {
         self.unverified.borrow_mut().remove(id);
     }
 
-    pub(crate) fn lost(&self) -> ObjectSet {
+    pub(crate) fn lost(&self) -> ObjectIdSet {
         self.lost.borrow().clone()
     }
 }
 
 /// Updates `status` with the objects that are still `lost` after a backup round has uploaded
 /// `shards`.
-pub(crate) fn describe(lost: &ObjectSet, shards: &[Result<Shard, Error>], status: &mut Status) {
+pub(crate) fn describe(
+    lost: &ObjectIdSet,
+    shards: &[Result<BackupShard, ObjectStoreError>],
+    status: &mut BucketStatus,
+) {
     let files = shards.iter().flatten().flat_map(|it| &it.files);
     let missing = lost.within(files.flat_map(|it| &it.runs));
     status.missing_objects = missing.iter().count() as u64;
-    status.loss = match name_some(missing.iter()) {
+    status.loss = match summarize_names(missing.iter()) {
         Some(names) => Some(format!(
             "the bucket has lost {names}, which offloaded files need. To give up their messages, stop the broker and run \
              `vela repair` with its --data-dir and --storage-url"
         )),
-        None => name_some(lost.iter()).map(|names| {
+        None => summarize_names(lost.iter()).map(|names| {
             format!(
                 "the bucket has lost {names}, which earlier restore points need until they expire. \
                  `vela check --storage-url {} --at TIME` says whether a restore point is intact",

@@ -3,15 +3,15 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-use crate::format::Run;
+use crate::format::ObjectRun;
 use crate::object::ObjectId;
 
 /// A set of object ids, stored as non-adjacent ranges of serial numbers. Maps each range's first id
 /// to its exclusive end.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct ObjectSet(BTreeMap<ObjectId, u64>);
+pub(crate) struct ObjectIdSet(BTreeMap<ObjectId, u64>);
 
-impl ObjectSet {
+impl ObjectIdSet {
     /// Returns the last range of the same generation that starts at or before `id`.
     fn before(&self, id: ObjectId) -> Option<(ObjectId, u64)> {
         let (first, end) = self.0.range(..=id).next_back()?;
@@ -31,7 +31,7 @@ impl ObjectSet {
         }
     }
 
-    pub(crate) fn add(&mut self, run: Run) {
+    pub(crate) fn add(&mut self, run: ObjectRun) {
         self.add_range(run.generation, run.serials());
     }
 
@@ -58,7 +58,7 @@ impl ObjectSet {
     }
 
     /// Returns whether the set contains any object of `run`.
-    pub(crate) fn meets(&self, run: Run) -> bool {
+    pub(crate) fn intersects(&self, run: ObjectRun) -> bool {
         let generation = run.generation;
         let last = run.serials().next_back();
         let before = last.and_then(|serial| self.before(ObjectId { generation, serial }));
@@ -66,8 +66,8 @@ impl ObjectSet {
     }
 
     /// Returns the intersection of this set with the objects of `runs`.
-    pub(crate) fn within<'a>(&self, runs: impl IntoIterator<Item = &'a Run>) -> Self {
-        let runs = runs.into_iter().filter(|run| self.meets(**run));
+    pub(crate) fn within<'a>(&self, runs: impl IntoIterator<Item = &'a ObjectRun>) -> Self {
+        let runs = runs.into_iter().filter(|run| self.intersects(**run));
         let objects = runs.flat_map(|run| run.objects()).map(|it| it.object);
         objects.filter(|id| self.has(*id)).collect()
     }
@@ -83,7 +83,7 @@ impl ObjectSet {
     }
 }
 
-impl FromIterator<ObjectId> for ObjectSet {
+impl FromIterator<ObjectId> for ObjectIdSet {
     fn from_iter<I: IntoIterator<Item = ObjectId>>(objects: I) -> Self {
         let mut set = Self::default();
         objects.into_iter().for_each(|id| set.insert(id));
@@ -92,7 +92,7 @@ impl FromIterator<ObjectId> for ObjectSet {
 }
 
 /// Formats a list of objects as "FIRST and N more". Returns `None` if the list is empty.
-pub(crate) fn name_some(objects: impl IntoIterator<Item = impl ToString>) -> Option<String> {
+pub(crate) fn summarize_names(objects: impl IntoIterator<Item = impl ToString>) -> Option<String> {
     let mut objects = objects.into_iter();
     let first = objects.next()?.to_string();
     Some(match objects.count() {
@@ -110,15 +110,15 @@ mod tests {
 
     #[test]
     fn the_set_agrees_with_a_plain_one_and_joins_its_ranges() {
-        let (mut set, mut model) = (ObjectSet::default(), BTreeSet::new());
+        let (mut set, mut model) = (ObjectIdSet::default(), BTreeSet::new());
         for n in (0..2000_u64).map(|n| (n * n).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32) {
-            let run = Run {
+            let run = ObjectRun {
                 generation: n % 2,
                 first: n % 31,
                 bytes: n % 5 * OBJECT_BYTES,
             };
             let ids = || run.objects().map(|it| it.object);
-            assert_eq!(set.meets(run), ids().any(|id| model.contains(&id)));
+            assert_eq!(set.intersects(run), ids().any(|id| model.contains(&id)));
             assert!(ids().all(|id| set.has(id) == model.contains(&id)));
             if n % 7 < 3 {
                 set.add(run);

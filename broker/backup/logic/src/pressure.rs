@@ -1,6 +1,6 @@
 //! Decides when low disk space triggers automatic offloading.
 
-use crate::Status;
+use crate::BucketStatus;
 
 /// Publishes are paused for offloading only if an upload has finished or a file was offloaded
 /// within this many milliseconds.
@@ -8,7 +8,7 @@ const PROGRESS_MS: u64 = 10_000;
 
 /// Size and offload thresholds of the volume that holds the data directory.
 #[derive(Copy, Clone, Debug)]
-pub struct Volume {
+pub struct OffloadThresholds {
     /// Size of the volume in bytes.
     pub size: u64,
     /// Disk usage in percent above which files are offloaded.
@@ -20,7 +20,7 @@ pub struct Volume {
 
 /// The level of disk pressure. Each level includes the measures of the lower levels.
 #[derive(Copy, Clone, Debug, Default, Eq, Ord, PartialEq, PartialOrd)]
-pub enum Pressure {
+pub enum DiskPressure {
     /// No disk pressure: files are offloaded only by offload policies.
     #[default]
     None,
@@ -33,19 +33,19 @@ pub enum Pressure {
     Hold,
 }
 
-impl Volume {
+impl OffloadThresholds {
     /// Returns the pressure level for `free` bytes of free space. `can_move` says whether any file
     /// can eventually be offloaded.
-    pub fn pressure(&self, free: u64, can_move: bool, status: &Status) -> Pressure {
+    pub fn pressure(&self, free: u64, can_move: bool, status: &BucketStatus) -> DiskPressure {
         let is_working = status.failure.is_none()
             && status.now_ms.saturating_sub(status.progress_ms) < PROGRESS_MS;
         let used = self.size.saturating_sub(free);
         match () {
-            () if !can_move => Pressure::None,
-            () if free < self.margin && is_working => Pressure::Hold,
-            () if free < 2 * self.margin => Pressure::Hurry,
-            () if used >= self.size / 100 * self.percent => Pressure::Offload,
-            () => Pressure::None,
+            () if !can_move => DiskPressure::None,
+            () if free < self.margin && is_working => DiskPressure::Hold,
+            () if free < 2 * self.margin => DiskPressure::Hurry,
+            () if used >= self.size / 100 * self.percent => DiskPressure::Offload,
+            () => DiskPressure::None,
         }
     }
 }
@@ -56,25 +56,25 @@ mod tests {
 
     #[test]
     fn publishes_wait_only_for_a_bucket_that_makes_room() {
-        let volume = Volume {
+        let volume = OffloadThresholds {
             size: 10_000,
             percent: 75,
             margin: 500,
         };
-        let working = Status {
+        let working = BucketStatus {
             now_ms: 60_000,
             progress_ms: 59_000,
-            ..Status::default()
+            ..BucketStatus::default()
         };
         let levels = [2501, 2500, 999, 499].map(|free| volume.pressure(free, true, &working));
-        use Pressure::{Hold, Hurry, Offload};
-        assert_eq!(levels, [Pressure::None, Offload, Hurry, Hold]);
-        assert_eq!(volume.pressure(499, false, &working), Pressure::None);
-        let failing = Status {
+        use DiskPressure::{Hold, Hurry, Offload};
+        assert_eq!(levels, [DiskPressure::None, Offload, Hurry, Hold]);
+        assert_eq!(volume.pressure(499, false, &working), DiskPressure::None);
+        let failing = BucketStatus {
             failure: Some("away".into()),
             ..working.clone()
         };
-        let hanging = Status {
+        let hanging = BucketStatus {
             progress_ms: 50_000,
             ..working
         };

@@ -2,8 +2,8 @@
 
 use vela_base::format::Format;
 
-use crate::format::{Catalog, Point, Writer};
-use crate::{Bucket, Client, Error, PointId};
+use crate::format::{BackupCatalog, BackupWriterRecord, RestorePointRecord};
+use crate::{Bucket, BucketClient, ObjectStoreError, RestorePointId};
 
 const WRITERS: &str = "writers";
 
@@ -11,65 +11,84 @@ pub(crate) fn writer_name(generation: u64) -> String {
     format!("{WRITERS}/{generation:08}")
 }
 
-fn check_known(stored: u32) -> Result<(), Error> {
+fn check_known(stored: u32) -> Result<(), ObjectStoreError> {
     match Format::is_known_in_backup(stored) {
         true => Ok(()),
-        false => Err(Error::Refused(format!(
+        false => Err(ObjectStoreError::Refused(format!(
             "the bucket has format {stored}, which is not among those that this build reads: use the build that wrote it"
         ))),
     }
 }
 
-pub(crate) trait Records {
-    async fn point(&self, id: PointId) -> Result<Point, Error>;
+pub(crate) trait BackupRecordReader {
+    async fn point(&self, id: RestorePointId) -> Result<RestorePointRecord, ObjectStoreError>;
 
-    async fn catalog(&self, id: PointId) -> Result<(Point, Catalog), Error>;
+    async fn catalog(
+        &self,
+        id: RestorePointId,
+    ) -> Result<(RestorePointRecord, BackupCatalog), ObjectStoreError>;
 
     /// Returns the writer record of `generation`, if it exists.
-    async fn writer(&self, generation: u64) -> Result<Option<Writer>, Error>;
+    async fn writer(&self, generation: u64)
+    -> Result<Option<BackupWriterRecord>, ObjectStoreError>;
 
     /// Like `writer`, but avoids the cost of a list request and may therefore miss an existing
     /// record. Use it for a writer that is expected to be absent.
-    async fn glance_at_writer(&self, generation: u64) -> Result<Option<Writer>, Error>;
+    async fn glance_at_writer(
+        &self,
+        generation: u64,
+    ) -> Result<Option<BackupWriterRecord>, ObjectStoreError>;
 
     /// Returns the generation of the newest writer, if any. Restore points are consulted too, in
     /// case the writer record is lost.
-    async fn last_generation(&self) -> Result<Option<u64>, Error>;
+    async fn last_generation(&self) -> Result<Option<u64>, ObjectStoreError>;
 
     /// Returns the newest writer's generation and record, if there has ever been a writer.
-    async fn last_writer(&self) -> Result<Option<(u64, Writer)>, Error>;
+    async fn last_writer(&self) -> Result<Option<(u64, BackupWriterRecord)>, ObjectStoreError>;
 }
 
-impl<B: Bucket> Records for Client<B> {
-    async fn point(&self, id: PointId) -> Result<Point, Error> {
-        let point: Point = self.get_sealed(&id.to_string()).await?;
+impl<B: Bucket> BackupRecordReader for BucketClient<B> {
+    async fn point(&self, id: RestorePointId) -> Result<RestorePointRecord, ObjectStoreError> {
+        let point: RestorePointRecord = self.get_sealed(&id.to_string()).await?;
         check_known(point.format().in_backup()).map(|()| point)
     }
 
-    async fn catalog(&self, id: PointId) -> Result<(Point, Catalog), Error> {
+    async fn catalog(
+        &self,
+        id: RestorePointId,
+    ) -> Result<(RestorePointRecord, BackupCatalog), ObjectStoreError> {
         let point = self.point(id).await?;
         let catalog = self.load(point.catalog).await?;
         Ok((point, catalog))
     }
 
-    async fn writer(&self, generation: u64) -> Result<Option<Writer>, Error> {
-        match self.get_sealed::<Writer>(&writer_name(generation)).await {
+    async fn writer(
+        &self,
+        generation: u64,
+    ) -> Result<Option<BackupWriterRecord>, ObjectStoreError> {
+        match self
+            .get_sealed::<BackupWriterRecord>(&writer_name(generation))
+            .await
+        {
             Ok(writer) => check_known(writer.format).map(|()| Some(writer)),
-            Err(Error::Absent(_)) => Ok(None),
+            Err(ObjectStoreError::Absent(_)) => Ok(None),
             Err(error) => Err(error),
         }
     }
 
-    async fn glance_at_writer(&self, generation: u64) -> Result<Option<Writer>, Error> {
+    async fn glance_at_writer(
+        &self,
+        generation: u64,
+    ) -> Result<Option<BackupWriterRecord>, ObjectStoreError> {
         let name = writer_name(generation);
         match self.retry(async || self.0.get(&name, None).await).await {
             Ok(_) => self.writer(generation).await,
-            Err(Error::Absent(_)) => Ok(None),
+            Err(ObjectStoreError::Absent(_)) => Ok(None),
             Err(error) => Err(error),
         }
     }
 
-    async fn last_generation(&self) -> Result<Option<u64>, Error> {
+    async fn last_generation(&self) -> Result<Option<u64>, ObjectStoreError> {
         let mut last = None;
         let mut found = |name: &str| {
             let number = name.rsplit('/').next().and_then(|it| it.parse().ok());
@@ -82,12 +101,12 @@ impl<B: Bucket> Records for Client<B> {
         Ok(last.max(self.points().await?.last().map(|it| it.generation)))
     }
 
-    async fn last_writer(&self) -> Result<Option<(u64, Writer)>, Error> {
+    async fn last_writer(&self) -> Result<Option<(u64, BackupWriterRecord)>, ObjectStoreError> {
         let Some(generation) = self.last_generation().await? else {
             return Ok(None);
         };
         let writer = self.writer(generation).await?;
-        let writer = writer.ok_or_else(|| Error::Absent(writer_name(generation)))?;
+        let writer = writer.ok_or_else(|| ObjectStoreError::Absent(writer_name(generation)))?;
         Ok(Some((generation, writer)))
     }
 }

@@ -11,11 +11,11 @@ use futures_util::{StreamExt, stream};
 
 use crate::claim::{IF_GONE, TOKENS_MAX, check_no_cluster, confirmed, create};
 use crate::fence::VERIFIED_MAX;
-use crate::format::{Binding, Run, Writer};
-use crate::object::{Chunk, DATA, ObjectId};
-use crate::object_set::name_some;
-use crate::records::Records;
-use crate::{Applicant, Bucket, Client, Directory, Error};
+use crate::format::{BackupWriterRecord, BucketBinding, ObjectRun};
+use crate::object::{DATA, ObjectChunk, ObjectId};
+use crate::object_set::summarize_names;
+use crate::records::BackupRecordReader;
+use crate::{BackupDataDir, Bucket, BucketClaimRequest, BucketClient, ObjectStoreError};
 
 /// Maximum number of objects copied concurrently.
 const COPIES_MAX: usize = 8;
@@ -27,36 +27,36 @@ const COPIES_MAX: usize = 8;
 /// Fails if a request fails. Returns `Refused` unless the directory has been a writer at `url`. The
 /// directory's own bound prefix is also accepted if its writer record may be lost.
 pub async fn check_origin(
-    client: &Client<impl Bucket>,
+    client: &BucketClient<impl Bucket>,
     url: &str,
-    binding: &Binding,
-) -> Result<(), Error> {
+    binding: &BucketBinding,
+) -> Result<(), ObjectStoreError> {
     let last = client.last_generation().await?.unwrap_or(0);
     let writers = stream::iter((1..=last).rev()).map(|it| client.writer(it));
     let (mut writers, is_remembered) = (writers.buffered(VERIFIED_MAX), binding.url == url);
     while let Some(writer) = writers.next().await {
         match writer {
             Ok(Some(writer)) if binding.tokens.contains(&writer.token) => return Ok(()),
-            Ok(None) | Err(Error::Damaged(_)) if is_remembered => return Ok(()),
-            Ok(_) | Err(Error::Damaged(_)) => {}
+            Ok(None) | Err(ObjectStoreError::Damaged(_)) if is_remembered => return Ok(()),
+            Ok(_) | Err(ObjectStoreError::Damaged(_)) => {}
             Err(error) => return Err(error),
         }
     }
     match is_remembered {
         true if last == 0 => Ok(()),
-        true => Err(Error::Refused(format!(
+        true => Err(ObjectStoreError::Refused(format!(
             "{url} has another broker's objects in the place of this directory's backup. {IF_GONE}"
         ))),
-        false => Err(Error::Refused(format!(
+        false => Err(ObjectStoreError::Refused(format!(
             "{url} is neither the prefix of this data directory ({}) nor a copy of it",
             binding.url
         ))),
     }
 }
 
-/// The outcome of a [`Relocation`].
+/// The outcome of a [`PrefixRelocation`].
 #[derive(Debug, Default)]
-pub struct Relocated {
+pub struct RelocationSummary {
     /// Number of bytes copied by this invocation.
     pub copied: u64,
     /// Objects that were skipped because the old prefix has lost them.
@@ -65,21 +65,21 @@ pub struct Relocated {
 
 /// A move of a data directory's offloaded files and bucket binding to another prefix.
 #[derive(Debug)]
-pub struct Relocation<'a, B, D> {
+pub struct PrefixRelocation<'a, B, D> {
     /// The data directory. No broker may use it during the move.
     pub directory: &'a D,
     /// Client and URL of the source: the directory's current prefix or a copy of it.
-    pub from: (&'a Client<B>, &'a str),
+    pub from: (&'a BucketClient<B>, &'a str),
     /// Client of the destination: an empty prefix, or a copy of the directory's prefix.
-    pub to: &'a Client<B>,
+    pub to: &'a BucketClient<B>,
     /// The identity with which this process claims the destination prefix.
-    pub applicant: &'a Applicant,
+    pub applicant: &'a BucketClaimRequest,
     /// Whether to skip missing or damaged objects instead of failing.
     pub salvages: bool,
 }
 
 /// The existing contents of the destination prefix.
-enum Target {
+enum TargetPrefixState {
     /// The prefix is empty, except for `writers` writer records with `token` and any objects copied
     /// by an interrupted relocation.
     New { writers: u64, token: u64 },
@@ -87,17 +87,20 @@ enum Target {
     Copy,
 }
 
-impl<B: Bucket, D: Directory> Relocation<'_, B, D> {
+impl<B: Bucket, D: BackupDataDir> PrefixRelocation<'_, B, D> {
     /// Performs the move. `progress` receives the bytes copied so far and the total bytes to copy.
     ///
     /// # Errors
     /// Returns `Refused` if a prefix belongs to another broker or an object is lost, and fails if a
     /// request fails. The directory then remains bound to the old prefix, and calling again resumes
     /// the move.
-    pub async fn run(&self, progress: impl Fn(u64, u64)) -> Result<Relocated, Error> {
+    pub async fn run(
+        &self,
+        progress: impl Fn(u64, u64),
+    ) -> Result<RelocationSummary, ObjectStoreError> {
         let (runs, url) = (self.directory.offloaded(), &self.applicant.url);
         let (target, lacking) = self.check(&runs).await?;
-        if let Target::New { writers, token } = target {
+        if let TargetPrefixState::New { writers, token } = target {
             let last = runs.iter().map(|run| run.generation).max().unwrap_or(0);
             self.reserve(writers + 1..=last + 1, token).await?;
         }
@@ -105,7 +108,10 @@ impl<B: Bucket, D: Directory> Relocation<'_, B, D> {
             let all = runs.iter().flat_map(|run| run.objects());
             all.filter(|it| lacking.contains(&it.object))
         };
-        let (mut relocated, bytes) = (Relocated::default(), objects().map(|it| it.len).sum());
+        let (mut relocated, bytes) = (
+            RelocationSummary::default(),
+            objects().map(|it| it.len).sum(),
+        );
         let copies = stream::iter(objects()).map(async |it| (it, self.copy(it).await));
         let mut copies = copies.buffer_unordered(COPIES_MAX);
         while let Some((chunk, is_copied)) = copies.next().await {
@@ -116,16 +122,18 @@ impl<B: Bucket, D: Directory> Relocation<'_, B, D> {
             progress(relocated.copied, bytes);
         }
         let lacking = self.to.missing(runs.iter().copied()).await?;
-        if let Some(names) = name_some(lacking.difference(&relocated.lost)) {
-            return Err(Error::Failed(format!("{url} has not kept {names}")));
+        if let Some(names) = summarize_names(lacking.difference(&relocated.lost)) {
+            return Err(ObjectStoreError::Failed(format!(
+                "{url} has not kept {names}"
+            )));
         }
         let mut binding = self.directory.binding();
         match target {
-            Target::New { token, .. } => {
+            TargetPrefixState::New { token, .. } => {
                 binding.earlier.retain(|it| *it != token);
                 binding = confirmed(binding, url, token);
             }
-            Target::Copy => binding.url.clone_from(url),
+            TargetPrefixState::Copy => binding.url.clone_from(url),
         }
         self.directory.bind(binding).await.map(|()| relocated)
     }
@@ -134,23 +142,26 @@ impl<B: Bucket, D: Directory> Relocation<'_, B, D> {
     ///
     /// # Errors
     /// Same as `run`.
-    pub async fn dry_run(&self) -> Result<Relocated, Error> {
+    pub async fn dry_run(&self) -> Result<RelocationSummary, ObjectStoreError> {
         let runs = self.directory.offloaded();
         let (_, lacking) = self.check(&runs).await?;
         if lacking.is_empty() {
-            return Ok(Relocated::default());
+            return Ok(RelocationSummary::default());
         }
         let lost = &self.from.0.missing(runs.iter().copied()).await? & &lacking;
         let objects = runs.iter().flat_map(|run| run.objects());
         let copies =
             objects.filter(|it| lacking.contains(&it.object) && !lost.contains(&it.object));
         let copied = copies.map(|it| it.len).sum();
-        Ok(Relocated { copied, lost })
+        Ok(RelocationSummary { copied, lost })
     }
 
     /// Validates both prefixes. Returns the state of the destination and the objects that are
     /// missing there.
-    async fn check(&self, runs: &[Run]) -> Result<(Target, BTreeSet<ObjectId>), Error> {
+    async fn check(
+        &self,
+        runs: &[ObjectRun],
+    ) -> Result<(TargetPrefixState, BTreeSet<ObjectId>), ObjectStoreError> {
         let target = self.target().await?;
         let lacking = self.to.missing(runs.iter().copied()).await?;
         if !lacking.is_empty() {
@@ -165,16 +176,20 @@ impl<B: Bucket, D: Directory> Relocation<'_, B, D> {
         format!("relocation from {}", self.directory.binding().url)
     }
 
-    async fn target(&self) -> Result<Target, Error> {
+    async fn target(&self) -> Result<TargetPrefixState, ObjectStoreError> {
         let (binding, url, to) = (self.directory.binding(), &self.applicant.url, self.to);
         check_no_cluster(to, url).await?;
-        let refuse = |why: &str| Err(Error::Refused(format!("{url} {why}. Name a new prefix")));
+        let refuse = |why: &str| {
+            Err(ObjectStoreError::Refused(format!(
+                "{url} {why}. Name a new prefix"
+            )))
+        };
         match to.last_writer().await? {
-            Some((_, last)) if binding.tokens.contains(&last.token) => Ok(Target::Copy),
-            Some((writers, Writer { token, place, .. }))
+            Some((_, last)) if binding.tokens.contains(&last.token) => Ok(TargetPrefixState::Copy),
+            Some((writers, BackupWriterRecord { token, place, .. }))
                 if binding.earlier.contains(&token) && place == self.place() =>
             {
-                Ok(Target::New { writers, token })
+                Ok(TargetPrefixState::New { writers, token })
             }
             Some((_, last)) => refuse(&format!("has a backup of {}", last.description)),
             None if binding.url == *url => refuse("is empty, but had this directory's backup"),
@@ -183,7 +198,7 @@ impl<B: Bucket, D: Directory> Relocation<'_, B, D> {
                 let mut found = |name: &str| is_empty &= ObjectId::parse(name).is_none();
                 (to.retry(async || to.0.list(DATA, &mut found).await)).await?;
                 match is_empty {
-                    true => Ok(Target::New { writers: 0, token }),
+                    true => Ok(TargetPrefixState::New { writers: 0, token }),
                     false => refuse("has objects of an unknown broker"),
                 }
             }
@@ -194,30 +209,32 @@ impl<B: Bucket, D: Directory> Relocation<'_, B, D> {
     /// fails before writing anything.
     async fn check_source(
         &self,
-        target: &Target,
-        runs: &[Run],
+        target: &TargetPrefixState,
+        runs: &[ObjectRun],
         lacking: &BTreeSet<ObjectId>,
-    ) -> Result<(), Error> {
+    ) -> Result<(), ObjectStoreError> {
         let (from, url) = self.from;
         check_origin(from, url, &self.directory.binding()).await?;
         let absent = from.missing(runs.iter().copied()).await?;
-        let Some(names) = name_some(absent.intersection(lacking)) else {
+        let Some(names) = summarize_names(absent.intersection(lacking)) else {
             return Ok(());
         };
         // An empty source prefix may be an unmounted file system, so do not treat its objects as
         // lost.
-        if matches!(target, Target::New { .. }) && from.last_generation().await?.is_none() {
-            return Err(Error::Refused(format!(
+        if matches!(target, TargetPrefixState::New { .. })
+            && from.last_generation().await?.is_none()
+        {
+            return Err(ObjectStoreError::Refused(format!(
                 "{url} is empty, but had this directory's backup; --from names a copy of it. {IF_GONE}"
             )));
         }
         self.leave_out(&names)
     }
 
-    fn leave_out(&self, names: &str) -> Result<(), Error> {
+    fn leave_out(&self, names: &str) -> Result<(), ObjectStoreError> {
         match self.salvages {
             true => Ok(()),
-            false => Err(Error::Refused(format!(
+            false => Err(ObjectStoreError::Refused(format!(
                 "{0} has lost {names}, which offloaded files need. Give up their messages with \
                  `vela repair --data-dir DIR --storage-url {0}`, or leave them out with --salvage",
                 self.from.1
@@ -229,7 +246,7 @@ impl<B: Bucket, D: Directory> Relocation<'_, B, D> {
         &self,
         generations: impl Iterator<Item = u64>,
         token: u64,
-    ) -> Result<(), Error> {
+    ) -> Result<(), ObjectStoreError> {
         // Store the token in `earlier`, where it survives a broker start at the old prefix and does
         // not permit a start at the new prefix.
         let mut binding = self.directory.binding();
@@ -238,17 +255,17 @@ impl<B: Bucket, D: Directory> Relocation<'_, B, D> {
             (binding.earlier).drain(..binding.earlier.len().saturating_sub(TOKENS_MAX));
             self.directory.bind(binding).await?;
         }
-        let writer = Writer {
+        let writer = BackupWriterRecord {
             token,
             place: self.place(),
             description: format!("`vela relocate` of {}", self.applicant.writer.description),
-            ..Writer::default()
+            ..BackupWriterRecord::default()
         };
         for generation in generations {
             let created = create(self.to, generation, &writer, self.directory.format()).await?;
             if created.is_none() {
                 let url = &self.applicant.url;
-                return Err(Error::Local(format!(
+                return Err(ObjectStoreError::Local(format!(
                     "another process has just written to {url}"
                 )));
             }
@@ -257,11 +274,13 @@ impl<B: Bucket, D: Directory> Relocation<'_, B, D> {
     }
 
     /// Copies one object to the destination. Returns false if the object is lost and was skipped.
-    async fn copy(&self, chunk: Chunk) -> Result<bool, Error> {
+    async fn copy(&self, chunk: ObjectChunk) -> Result<bool, ObjectStoreError> {
         let name = chunk.object.to_string();
         match self.from.0.chunk(chunk).await.map(|(stored, _)| stored) {
             Ok(stored) => self.to.put_frames(&name, stored).await.map(|()| true),
-            Err(Error::Absent(_) | Error::Damaged(_)) => self.leave_out(&name).map(|()| false),
+            Err(ObjectStoreError::Absent(_) | ObjectStoreError::Damaged(_)) => {
+                self.leave_out(&name).map(|()| false)
+            }
             Err(error) => Err(error),
         }
     }

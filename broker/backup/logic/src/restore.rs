@@ -5,10 +5,10 @@ use std::collections::BTreeSet;
 use vela_base::format::Format;
 
 use crate::claim::{await_silence, create, damaged_generation};
-use crate::format::{Catalog, Point, Writer};
+use crate::format::{BackupCatalog, BackupWriterRecord, RestorePointRecord};
 use crate::object::ObjectId;
-use crate::records::Records;
-use crate::{Bucket, Client, Error, LEDGER_MARGIN, PointId};
+use crate::records::BackupRecordReader;
+use crate::{Bucket, BucketClient, LEDGER_MARGIN, ObjectStoreError, RestorePointId};
 
 /// Backup interval in milliseconds to assume for a writer whose record is lost. This is the
 /// setting's default.
@@ -17,13 +17,13 @@ const USUAL_INTERVAL_MS: u64 = 10_000;
 /// A chosen restore point, with its file list and the ledger id and format that a restored broker
 /// continues with.
 #[derive(Clone, Debug)]
-pub struct Restore {
+pub struct ChosenRestorePoint {
     /// The restore point's id, which is also its object name.
-    pub id: PointId,
+    pub id: RestorePointId,
     /// The stored record of the restore point.
-    pub point: Point,
+    pub point: RestorePointRecord,
     /// The list of files in the restore point.
-    pub catalog: Catalog,
+    pub catalog: BackupCatalog,
     /// The first ledger id that is safe to use: neither it nor any higher id has been assigned.
     pub first_ledger: u64,
     /// The storage format of the backup as a whole. It is newer than the point's own format if the
@@ -35,17 +35,22 @@ pub struct Restore {
 ///
 /// # Errors
 /// Returns `Refused` if there is no such point, and fails if a request fails.
-pub async fn choose(client: &Client<impl Bucket>, at: Option<u64>) -> Result<Restore, Error> {
+pub async fn choose_restore_point(
+    client: &BucketClient<impl Bucket>,
+    at: Option<u64>,
+) -> Result<ChosenRestorePoint, ObjectStoreError> {
     // A missing or damaged writer record must not prevent restoring from an intact restore point.
     let writer = match client.last_writer().await {
-        Err(Error::Absent(_) | Error::Damaged(_)) => None,
+        Err(ObjectStoreError::Absent(_) | ObjectStoreError::Damaged(_)) => None,
         writer => writer?,
     };
     let points = client.points().await?;
     if points.is_empty() {
-        return Err(Error::Refused("there is no backup at this prefix".into()));
+        return Err(ObjectStoreError::Refused(
+            "there is no backup at this prefix".into(),
+        ));
     }
-    let id = PointId::choose(&points, at)?;
+    let id = RestorePointId::choose(&points, at)?;
     let (point, catalog) = client.catalog(id).await?;
     let (_, writer) = writer.unwrap_or_default();
     let mut ledger_end = writer.ledger_end.max(point.ledger_end);
@@ -57,12 +62,12 @@ pub async fn choose(client: &Client<impl Bucket>, at: Option<u64>) -> Result<Res
                 ledger_end = ledger_end.max(later.ledger_end);
                 backup_format = backup_format.max(later.format());
             }
-            Err(Error::Damaged(_) | Error::Absent(_)) => continue,
+            Err(ObjectStoreError::Damaged(_) | ObjectStoreError::Absent(_)) => continue,
             Err(error) => return Err(error),
         }
         break;
     }
-    Ok(Restore {
+    Ok(ChosenRestorePoint {
         id,
         point,
         catalog,
@@ -71,13 +76,16 @@ pub async fn choose(client: &Client<impl Bucket>, at: Option<u64>) -> Result<Res
     })
 }
 
-impl Restore {
+impl ChosenRestorePoint {
     /// Returns the objects that the restore point needs but that are missing from the bucket's
     /// listing.
     ///
     /// # Errors
     /// Fails if a request fails.
-    pub async fn missing(&self, client: &Client<impl Bucket>) -> Result<BTreeSet<ObjectId>, Error> {
+    pub async fn missing(
+        &self,
+        client: &BucketClient<impl Bucket>,
+    ) -> Result<BTreeSet<ObjectId>, ObjectStoreError> {
         let runs = self.catalog.runs().chain([self.point.metadata]);
         client.missing(runs).await
     }
@@ -86,10 +94,13 @@ impl Restore {
     ///
     /// # Errors
     /// Same as `choose`. Returns `Absent` if an object is missing.
-    pub async fn whole(client: &Client<impl Bucket>, at: Option<u64>) -> Result<Self, Error> {
-        let restore = choose(client, at).await?;
+    pub async fn whole(
+        client: &BucketClient<impl Bucket>,
+        at: Option<u64>,
+    ) -> Result<Self, ObjectStoreError> {
+        let restore = choose_restore_point(client, at).await?;
         match restore.missing(client).await?.first() {
-            Some(object) => Err(Error::Absent(object.to_string())),
+            Some(object) => Err(ObjectStoreError::Absent(object.to_string())),
             None => Ok(restore),
         }
     }
@@ -101,25 +112,26 @@ impl Restore {
 /// # Errors
 /// Same as `take_over`.
 pub async fn check_take_over(
-    client: &Client<impl Bucket>,
+    client: &BucketClient<impl Bucket>,
     at: Option<u64>,
     force: bool,
-) -> Result<(Restore, Option<(u64, Writer)>), Error> {
-    let planned = Restore::whole(client, at).await?;
+) -> Result<(ChosenRestorePoint, Option<(u64, BackupWriterRecord)>), ObjectStoreError> {
+    let planned = ChosenRestorePoint::whole(client, at).await?;
     let last = match client.last_writer().await {
-        Err(Error::Damaged(_)) if force => {
-            Some((damaged_generation(client).await?, Writer::default()))
-        }
-        Err(Error::Absent(_)) => {
-            let lost = Writer {
+        Err(ObjectStoreError::Damaged(_)) if force => Some((
+            damaged_generation(client).await?,
+            BackupWriterRecord::default(),
+        )),
+        Err(ObjectStoreError::Absent(_)) => {
+            let lost = BackupWriterRecord {
                 interval_ms: USUAL_INTERVAL_MS,
                 description: "unknown".into(),
-                ..Writer::default()
+                ..BackupWriterRecord::default()
             };
             Some((damaged_generation(client).await?, lost))
         }
-        Err(error @ Error::Damaged(_)) => {
-            return Err(Error::Refused(format!(
+        Err(error @ ObjectStoreError::Damaged(_)) => {
+            return Err(ObjectStoreError::Refused(format!(
                 "{error}, so the last broker may still be running. Stop it, and add --force"
             )));
         }
@@ -135,18 +147,18 @@ pub async fn check_take_over(
 /// Unless `force` is set, the previous writer must have stopped.
 ///
 /// # Errors
-/// Same as [`Restore::whole`]. Returns `Refused` if another process is writing. The call may be
+/// Same as [`ChosenRestorePoint::whole`]. Returns `Refused` if another process is writing. The call may be
 /// retried with a new token.
 pub async fn take_over(
-    client: &Client<impl Bucket>,
-    writer: &Writer,
+    client: &BucketClient<impl Bucket>,
+    writer: &BackupWriterRecord,
     at: Option<u64>,
     force: bool,
-) -> Result<Restore, Error> {
+) -> Result<ChosenRestorePoint, ObjectStoreError> {
     // Run all checks first, so that a restore that cannot succeed does not fence a running broker.
     let (planned, last) = check_take_over(client, at, force).await?;
     let (generation, last) = last.unwrap_or_default();
-    let writer = Writer {
+    let writer = BackupWriterRecord {
         // Carry over the previous writer's ledger id bound, which the next attempt needs if this
         // process is interrupted.
         ledger_end: last.ledger_end.max(planned.first_ledger - LEDGER_MARGIN),
@@ -157,12 +169,12 @@ pub async fn take_over(
     let created = create(client, generation + 1, &writer, format).await?;
     if created.is_none() {
         let text = "another process has just begun to write to this prefix. Stop it first";
-        return Err(Error::Refused(text.into()));
+        return Err(ObjectStoreError::Refused(text.into()));
     }
     // Choose again, because the previous writer may have created or deleted restore points before
     // the claim.
-    let restore = Restore::whole(client, at).await?;
-    let point = Point {
+    let restore = ChosenRestorePoint::whole(client, at).await?;
+    let point = RestorePointRecord {
         next_serial: 0,
         is_partial: false,
         is_last: true,
@@ -171,7 +183,7 @@ pub async fn take_over(
         ledger_end: restore.first_ledger,
         ..restore.point
     };
-    let id = PointId {
+    let id = RestorePointId {
         generation: generation + 1,
         number: 0,
         wall_ms: client.0.wall_ms(),

@@ -11,12 +11,12 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use vela_base::invariant::{broken, invariant};
 
-use crate::format::Run;
-use crate::losses::{Audit, Losses};
+use crate::format::ObjectRun;
+use crate::losses::{BucketListingAudit, LostObjectTracker};
 use crate::object::{DATA, ObjectId};
-use crate::object_set::ObjectSet;
-use crate::records::Records;
-use crate::{Bucket, Client, Error, Fence, PointId};
+use crate::object_set::ObjectIdSet;
+use crate::records::BackupRecordReader;
+use crate::{BackupWriterFence, Bucket, BucketClient, ObjectStoreError, RestorePointId};
 
 /// Maximum number of objects deleted by one garbage collection. If more remain, the next one starts
 /// immediately.
@@ -26,9 +26,9 @@ const DELETE_BATCH: usize = 1000;
 
 /// The objects that the retained restore points need.
 #[derive(Debug, Default)]
-struct Needed {
+struct RetainedObjects {
     /// The objects of each writer's oldest retained restore point.
-    objects: ObjectSet,
+    objects: ObjectIdSet,
     /// For each generation, the serial number from which all objects are kept, because later
     /// restore points may need them.
     from: BTreeMap<u64, u64>,
@@ -36,18 +36,18 @@ struct Needed {
     /// needed until that point expires.
     is_unknown: bool,
     /// The error from a restore point whose own object is damaged.
-    damage: Option<Error>,
+    damage: Option<ObjectStoreError>,
 }
 
-impl Needed {
+impl RetainedObjects {
     async fn read(
-        client: &Client<impl Bucket>,
-        kept: &[PointId],
-        audit: &mut Audit,
-    ) -> Result<Self, Error> {
+        client: &BucketClient<impl Bucket>,
+        kept: &[RestorePointId],
+        audit: &mut BucketListingAudit,
+    ) -> Result<Self, ObjectStoreError> {
         let mut needed = Self::default();
         let writers = kept.chunk_by(|a, b| a.generation == b.generation);
-        for oldest in writers.filter_map(<[PointId]>::first) {
+        for oldest in writers.filter_map(<[RestorePointId]>::first) {
             match client.catalog(*oldest).await {
                 Ok((point, catalog)) => {
                     let runs = catalog.runs().chain([point.catalog, point.metadata]);
@@ -55,7 +55,7 @@ impl Needed {
                     needed.from.insert(oldest.generation, point.next_serial);
                     needed.is_unknown |= point.is_partial;
                 }
-                Err(error @ (Error::Absent(_) | Error::Damaged(_))) => {
+                Err(error @ (ObjectStoreError::Absent(_) | ObjectStoreError::Damaged(_))) => {
                     needed.damage = needed.damage.or(audit.absorb(error).err());
                     needed.is_unknown = true;
                 }
@@ -75,11 +75,11 @@ impl Needed {
 /// Runs one garbage collection for a writer that has made a restore point. Returns the number of
 /// data objects deleted.
 pub(crate) async fn sweep(
-    client: &Client<impl Bucket>,
-    fence: Fence,
+    client: &BucketClient<impl Bucket>,
+    fence: BackupWriterFence,
     retention_ms: u64,
-    losses: &Losses,
-) -> Result<usize, Error> {
+    losses: &LostObjectTracker,
+) -> Result<usize, ObjectStoreError> {
     let (generation, mut points) = (
         fence.generation,
         losses.audit_points(fence.points(client)).await?,
@@ -88,7 +88,7 @@ pub(crate) async fn sweep(
         return Ok(0);
     };
     let since = client.0.wall_ms().saturating_sub(retention_ms);
-    let kept = points.split_off(PointId::expired(&points, since).min(own));
+    let kept = points.split_off(RestorePointId::expired(&points, since).min(own));
     let Some(newest) = kept.iter().rfind(|it| it.generation == generation) else {
         broken!("a sweep keeps no point of generation {generation}");
         return Err(refuse());
@@ -103,7 +103,7 @@ pub(crate) async fn sweep(
     if let Err(error) = client.download(&losses.heads(), |_| Ok(())).await {
         audit.absorb(error)?;
     }
-    let needed = Needed::read(client, &kept, &mut audit).await?;
+    let needed = RetainedObjects::read(client, &kept, &mut audit).await?;
     let is_garbage = |id: &ObjectId| id.generation <= generation && !needed.has(*id);
     let mut garbage = BTreeSet::new();
     let mut found = |name: &str| {
@@ -131,8 +131,8 @@ pub(crate) async fn sweep(
     Ok(garbage.len())
 }
 
-fn refuse() -> Error {
-    Error::Local(
+fn refuse() -> ObjectStoreError {
+    ObjectStoreError::Local(
         "the sweep would delete objects that are still needed; this is a bug in Vela".into(),
     )
 }
@@ -140,14 +140,14 @@ fn refuse() -> Error {
 /// Checks that `garbage` contains no object of the newest restore point. This is an independent
 /// check, because the garbage was computed from the oldest points.
 async fn check_spared(
-    client: &Client<impl Bucket>,
-    newest: PointId,
+    client: &BucketClient<impl Bucket>,
+    newest: RestorePointId,
     garbage: &BTreeSet<ObjectId>,
-) -> Result<(), Error> {
+) -> Result<(), ObjectStoreError> {
     let (point, catalog) = client.catalog(newest).await?;
     let runs = catalog.runs().chain([point.catalog, point.metadata]);
     let needed = runs
-        .flat_map(Run::objects)
+        .flat_map(ObjectRun::objects)
         .find(|it| garbage.contains(&it.object));
     let holds = invariant!(
         needed.is_none(),
@@ -158,14 +158,17 @@ async fn check_spared(
 
 /// Deletes restore points and verifies that they are no longer listed. A delete request treats 404
 /// as success, but a point's objects must stay as long as a restore can choose that point.
-async fn delete_points(client: &Client<impl Bucket>, points: &[PointId]) -> Result<(), Error> {
+async fn delete_points(
+    client: &BucketClient<impl Bucket>,
+    points: &[RestorePointId],
+) -> Result<(), ObjectStoreError> {
     if points.is_empty() {
         return Ok(());
     }
     delete(client, points.iter()).await?;
     let left = client.points().await?;
     match left.iter().find(|it| points.binary_search(it).is_ok()) {
-        Some(point) => Err(Error::Failed(format!(
+        Some(point) => Err(ObjectStoreError::Failed(format!(
             "{point} is listed after its deletion"
         ))),
         None => Ok(()),
@@ -173,9 +176,9 @@ async fn delete_points(client: &Client<impl Bucket>, points: &[PointId]) -> Resu
 }
 
 async fn delete(
-    client: &Client<impl Bucket>,
+    client: &BucketClient<impl Bucket>,
     objects: impl Iterator<Item = impl ToString>,
-) -> Result<(), Error> {
+) -> Result<(), ObjectStoreError> {
     let mut names = objects.map(|it| it.to_string()).peekable();
     while names.peek().is_some() {
         let batch: Vec<_> = names.by_ref().take(DELETE_BATCH).collect();

@@ -1,19 +1,19 @@
 //! Checks that an offline command makes on a bucket prefix before it treats missing objects as
 //! lost.
 
-use crate::format::{Binding, Catalog};
-use crate::records::{Records, writer_name};
-use crate::{Bucket, Client, Error, PointId};
+use crate::format::{BackupCatalog, BucketBinding};
+use crate::records::{BackupRecordReader, writer_name};
+use crate::{Bucket, BucketClient, ObjectStoreError, RestorePointId};
 
 /// The name of an object whose presence proves that a prefix is reachable. With an unmounted file
 /// system or a wrong endpoint, every object appears to be missing.
 #[derive(Clone, Debug)]
-pub struct Witness(String);
+pub struct ReachabilityProbe(String);
 
-impl Witness {
+impl ReachabilityProbe {
     /// Uses a restore point's own object as the witness. That object is deleted before any object
     /// that the point needs.
-    pub fn of_point(id: PointId) -> Self {
+    pub fn of_point(id: RestorePointId) -> Self {
         Self(id.to_string())
     }
 
@@ -22,7 +22,9 @@ impl Witness {
     ///
     /// # Errors
     /// Fails if a request fails.
-    pub async fn find(client: &Client<impl Bucket>) -> Result<Option<Self>, Error> {
+    pub async fn find(
+        client: &BucketClient<impl Bucket>,
+    ) -> Result<Option<Self>, ObjectStoreError> {
         let writers = client.last_generation().await?.into_iter().chain([1]);
         let points = client.points().await?.into_iter().rev().map(Self::of_point);
         for witness in writers.map(|it| Self(writer_name(it))).chain(points) {
@@ -37,14 +39,17 @@ impl Witness {
     ///
     /// # Errors
     /// Fails if a request fails.
-    pub async fn is_there(&self, client: &Client<impl Bucket>) -> Result<bool, Error> {
+    pub async fn is_there(
+        &self,
+        client: &BucketClient<impl Bucket>,
+    ) -> Result<bool, ObjectStoreError> {
         Ok(unless_lost(client.get_sealed::<()>(&self.0).await)?.is_some())
     }
 }
 
-fn unless_lost<T>(outcome: Result<T, Error>) -> Result<Option<T>, Error> {
+fn unless_lost<T>(outcome: Result<T, ObjectStoreError>) -> Result<Option<T>, ObjectStoreError> {
     match outcome {
-        Err(Error::Absent(_) | Error::Damaged(_)) => Ok(None),
+        Err(ObjectStoreError::Absent(_) | ObjectStoreError::Damaged(_)) => Ok(None),
         other => other.map(Some),
     }
 }
@@ -55,9 +60,9 @@ fn unless_lost<T>(outcome: Result<T, Error>) -> Result<Option<T>, Error> {
 /// # Errors
 /// Fails if a request fails.
 pub async fn own_catalog(
-    client: &Client<impl Bucket>,
-    binding: &Binding,
-) -> Result<Catalog, Error> {
+    client: &BucketClient<impl Bucket>,
+    binding: &BucketBinding,
+) -> Result<BackupCatalog, ObjectStoreError> {
     let mut points = client.points().await?;
     points.reverse();
     points.dedup_by_key(|it| it.generation);
@@ -67,5 +72,5 @@ pub async fn own_catalog(
             return Ok(unless_lost(client.catalog(id).await)?.unwrap_or_default().1);
         }
     }
-    Ok(Catalog::default())
+    Ok(BackupCatalog::default())
 }

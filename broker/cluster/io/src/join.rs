@@ -7,33 +7,36 @@ use bytes::Bytes;
 use ring::rand::{SystemRandom, generate};
 use vela_base::format::Format;
 use vela_cluster::format::{ClusterRecord, DEFAULT_SHARDS};
-use vela_cluster::{Founding, found_or_read, test_store};
+use vela_cluster::{NewClusterParams, create_or_read_cluster, test_store};
 use vela_config::Settings;
-use vela_object_store::{Bucket, Client, Error};
-use vela_object_store_io::Report;
+use vela_object_store::{Bucket, BucketClient, ObjectStoreError};
+use vela_object_store_io::BucketStatusHandle;
 
 use crate::MetadataStore;
-use crate::store::{Store, journal_bucket_url};
+use crate::store::{BucketOrDatabase, journal_bucket_url};
 
 /// Delay between attempts to reach the metadata store and the buckets at startup.
 const PAUSE: Duration = Duration::from_millis(500);
 
 /// The storage bucket and the journal bucket of a cluster, which may be the same. A journal
 /// database is not included: the journals in the storage bucket refer to it.
-pub(crate) struct Buckets {
+pub(crate) struct ClusterBuckets {
     /// The bucket that stores the shards' files.
-    pub(crate) storage: Client<Store>,
+    pub(crate) storage: BucketClient<BucketOrDatabase>,
     /// The bucket that stores the journals.
-    pub(crate) journal: Client<Store>,
+    pub(crate) journal: BucketClient<BucketOrDatabase>,
     /// The URL of the journal bucket, or empty if the journals are in the storage bucket.
     pub(crate) journal_url: String,
 }
 
-impl Buckets {
+impl ClusterBuckets {
     /// Creates the bucket clients for the current thread's runtime.
-    pub(crate) fn open(settings: &Settings) -> Result<Self, Error> {
-        let (storage, journal_url) = (Store::connect(settings)?, journal_bucket_url(settings)?);
-        let journal = Client(storage.0.open(&journal_url)?);
+    pub(crate) fn open(settings: &Settings) -> Result<Self, ObjectStoreError> {
+        let (storage, journal_url) = (
+            BucketOrDatabase::connect(settings)?,
+            journal_bucket_url(settings)?,
+        );
+        let journal = BucketClient(storage.0.open(&journal_url)?);
         Ok(Self {
             storage,
             journal,
@@ -42,12 +45,12 @@ impl Buckets {
     }
 }
 
-fn random<const N: usize>() -> Result<[u8; N], Error>
+fn random<const N: usize>() -> Result<[u8; N], ObjectStoreError>
 where
     [u8; N]: ring::rand::RandomlyConstructable,
 {
     let bytes = generate(&SystemRandom::new()).map_err(|_| {
-        Error::Refused("the operating system's random number generator failed".into())
+        ObjectStoreError::Refused("the operating system's random number generator failed".into())
     })?;
     Ok(bytes.expose())
 }
@@ -56,9 +59,9 @@ where
 /// metadata.
 pub(crate) fn founding(
     settings: &Settings,
-    buckets: &Buckets,
+    buckets: &ClusterBuckets,
     metadata: Vec<(String, Bytes)>,
-) -> Result<Founding, Error> {
+) -> Result<NewClusterParams, ObjectStoreError> {
     let record = ClusterRecord {
         format: Format::NEWEST.in_cluster(),
         earlier_format: 0,
@@ -71,14 +74,14 @@ pub(crate) fn founding(
         journal_url: buckets.journal_url.clone(),
         generation: 0,
     };
-    Ok(Founding { record, metadata })
+    Ok(NewClusterParams { record, metadata })
 }
 
 /// Verifies that the `journalUrl` bucket can serve as the journal's fast store (detour). The
 /// storage bucket must support fencing, because the authoritative fence is stored there. The two
 /// URLs must also not be aliases: objects in the fast store have the same names as journal objects,
 /// so deleting them through an alias would delete the journal.
-async fn test_detour(buckets: &Buckets) -> Result<(), Error> {
+async fn test_detour(buckets: &ClusterBuckets) -> Result<(), ObjectStoreError> {
     let (storage, journal) = (&buckets.storage, &buckets.journal);
     let nonce = u64::from_le_bytes(random()?);
     test_store(storage, nonce).await?;
@@ -88,7 +91,7 @@ async fn test_detour(buckets: &Buckets) -> Result<(), Error> {
     let is_alias = storage.retry(async || storage.0.has(&name).await).await;
     (journal.retry(async || journal.0.delete(names).await)).await?;
     match is_alias? {
-        true => Err(Error::Refused(
+        true => Err(ObjectStoreError::Refused(
             "journalUrl is another name for storageUrl: leave it out, or give it another prefix"
                 .into(),
         )),
@@ -96,7 +99,7 @@ async fn test_detour(buckets: &Buckets) -> Result<(), Error> {
     }
 }
 
-/// Tests the journal store, and returns the cluster record and the `Report` that counts bucket
+/// Tests the journal store, and returns the cluster record and the `BucketStatusHandle` that counts bucket
 /// requests. A new cluster is initialized with `metadata`. Unavailable servers are retried while
 /// `waits` returns true for the elapsed time.
 ///
@@ -106,12 +109,12 @@ pub fn read_cluster(
     settings: &Settings,
     metadata: Vec<(String, Bytes)>,
     waits: &dyn Fn(Duration) -> bool,
-) -> Result<(ClusterRecord, Report), String> {
+) -> Result<(ClusterRecord, BucketStatusHandle), String> {
     let began = Instant::now();
     let read = async {
         let (etcd, buckets) = (
-            MetadataStore::new(settings).map_err(Error::Refused)?,
-            Buckets::open(settings)?,
+            MetadataStore::new(settings).map_err(ObjectStoreError::Refused)?,
+            ClusterBuckets::open(settings)?,
         );
         let (founding, mut has_warned) = (founding(settings, &buckets, metadata)?, false);
         let versioned = Once::new();
@@ -124,17 +127,20 @@ pub fn read_cluster(
                 ));
             }
             let record =
-                found_or_read(&etcd, &buckets.storage, &buckets.journal, &founding).await?;
+                create_or_read_cluster(&etcd, &buckets.storage, &buckets.journal, &founding)
+                    .await?;
             if !buckets.journal_url.is_empty() && buckets.journal_url != record.journal_url {
                 test_detour(&buckets).await?;
             }
-            Ok::<_, Error>(record)
+            Ok::<_, ObjectStoreError>(record)
         };
         loop {
             match attempt().await {
-                Err(error @ (Error::Failed(_) | Error::Database(..) | Error::Local(_)))
-                    if waits(began.elapsed()) =>
-                {
+                Err(
+                    error @ (ObjectStoreError::Failed(_)
+                    | ObjectStoreError::Database(..)
+                    | ObjectStoreError::Local(_)),
+                ) if waits(began.elapsed()) => {
                     if !std::mem::replace(&mut has_warned, true) {
                         tracing::warn!("the start waits: {error}");
                     }

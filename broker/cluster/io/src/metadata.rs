@@ -1,8 +1,10 @@
 //! The metadata store that the settings name.
 
-use vela_cluster::store::{Check, CoordinationStore, Entry, Lease, Op, StoreError};
+use vela_cluster::store::{
+    CoordinationStore, KeyValueEntry, LeaseId, MetadataTxnCheck, MetadataTxnOp, StoreError,
+};
 use vela_config::Settings;
-use vela_postgres::Metadata;
+use vela_postgres::PostgresMetadataStore;
 
 use crate::EtcdClient;
 use crate::store::locate;
@@ -14,7 +16,7 @@ pub enum MetadataStore {
     /// etcd, selected by an `etcd:` URL.
     Etcd(Box<EtcdClient>),
     /// PostgreSQL, selected by a `postgres://` URL.
-    Postgres(Box<Metadata>),
+    Postgres(Box<PostgresMetadataStore>),
 }
 
 impl MetadataStore {
@@ -28,7 +30,7 @@ impl MetadataStore {
         };
         let location = locate("metadataStoreUrl", url).map_err(|error| error.to_string())?;
         Ok(Self::Postgres(
-            Metadata::new(location, &settings.cluster_name).into(),
+            PostgresMetadataStore::new(location, &settings.cluster_name).into(),
         ))
     }
 
@@ -70,27 +72,31 @@ impl CoordinationStore for MetadataStore {
         ask!(self.bind())
     }
 
-    async fn read(&self, prefix: &str) -> Result<(Vec<Entry>, u64), StoreError> {
+    async fn read(&self, prefix: &str) -> Result<(Vec<KeyValueEntry>, u64), StoreError> {
         ask!(self.read(prefix))
     }
 
-    async fn commit(&self, checks: &[Check], ops: &[Op]) -> Result<Option<u64>, StoreError> {
+    async fn commit(
+        &self,
+        checks: &[MetadataTxnCheck],
+        ops: &[MetadataTxnOp],
+    ) -> Result<Option<u64>, StoreError> {
         ask!(self.commit(checks, ops))
     }
 
-    async fn watch(&self, from: u64, apply: &mut dyn FnMut(Vec<Entry>)) -> StoreError {
+    async fn watch(&self, from: u64, apply: &mut dyn FnMut(Vec<KeyValueEntry>)) -> StoreError {
         ask!(self.watch(from, apply))
     }
 
-    async fn grant(&self, seconds: u64) -> Result<Lease, StoreError> {
+    async fn grant(&self, seconds: u64) -> Result<LeaseId, StoreError> {
         ask!(self.grant(seconds))
     }
 
-    async fn renew(&self, lease: Lease) -> Result<bool, StoreError> {
+    async fn renew(&self, lease: LeaseId) -> Result<bool, StoreError> {
         ask!(self.renew(lease))
     }
 
-    async fn revoke(&self, lease: Lease) -> Result<(), StoreError> {
+    async fn revoke(&self, lease: LeaseId) -> Result<(), StoreError> {
         ask!(self.revoke(lease))
     }
 }

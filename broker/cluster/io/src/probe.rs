@@ -14,7 +14,7 @@ use std::time::Duration;
 use tokio::task::AbortHandle;
 use tokio::time::{Instant, timeout};
 use vela_cluster::BrokerId;
-use vela_net::Dialer;
+use vela_net::TcpDialer;
 
 /// Delay before retrying a broker after a failed connection attempt.
 const PAUSE: Duration = Duration::from_millis(200);
@@ -32,7 +32,7 @@ const WARN_AFTER: Duration = Duration::from_secs(10);
 
 /// The result of probing another broker's port with TCP connections.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub enum Reach {
+pub enum PeerReachability {
     /// The port accepts connections, does not respond, or has never accepted a connection.
     Unsuspected,
     /// The port refused the last connection.
@@ -41,19 +41,19 @@ pub enum Reach {
     Refusing,
 }
 
-type Report = Arc<dyn Fn(BrokerId, Reach) + Send + Sync>;
+type ReachabilityCallback = Arc<dyn Fn(BrokerId, PeerReachability) + Send + Sync>;
 
 /// Keeps one idle connection to the web port of each other broker, to detect when its process
 /// exits.
-pub struct Probes {
-    report: Report,
+pub struct PeerProbes {
+    report: ReachabilityCallback,
     /// The probe task of each broker, and whether that broker has ever responded to a call.
     tasks: RefCell<BTreeMap<BrokerId, (AbortHandle, bool)>>,
 }
 
-impl Probes {
+impl PeerProbes {
     /// Creates the prober. `report` is called whenever a broker's reachability changes.
-    pub fn new(report: impl Fn(BrokerId, Reach) + Send + Sync + 'static) -> Self {
+    pub fn new(report: impl Fn(BrokerId, PeerReachability) + Send + Sync + 'static) -> Self {
         Self {
             report: Arc::new(report),
             tasks: RefCell::default(),
@@ -93,14 +93,14 @@ impl Probes {
 
 /// Probes one broker in a loop. A broker is suspect only if its port accepted a connection before
 /// and now refuses connections, because a firewall must not block lookups.
-async fn probe(id: BrokerId, address: String, report: Report) {
+async fn probe(id: BrokerId, address: String, report: ReachabilityCallback) {
     let parts = address.rsplit_once(':');
     let Some(mut dialer) =
-        parts.and_then(|(host, port)| Some(Dialer::new(host, port.parse().ok()?)))
+        parts.and_then(|(host, port)| Some(TcpDialer::new(host, port.parse().ok()?)))
     else {
         return tracing::error!(peer = address, "the name of another broker has no port");
     };
-    let (mut reach, mut short) = (Reach::Unsuspected, 0);
+    let (mut reach, mut short) = (PeerReachability::Unsuspected, 0);
     let mut was_open = false;
     let mut warn_at = Some(Instant::now() + WARN_AFTER);
     loop {
@@ -119,9 +119,9 @@ async fn probe(id: BrokerId, address: String, report: Report) {
                 .as_ref()
                 .is_err_and(|it| it.kind() == ErrorKind::ConnectionRefused);
         let now = match (is_refused, reach) {
-            (false, _) => Reach::Unsuspected,
-            (true, Reach::Unsuspected) => Reach::Suspect,
-            (true, _) => Reach::Refusing,
+            (false, _) => PeerReachability::Unsuspected,
+            (true, PeerReachability::Unsuspected) => PeerReachability::Suspect,
+            (true, _) => PeerReachability::Refusing,
         };
         if std::mem::replace(&mut reach, now) != now {
             report(id, reach);
@@ -140,7 +140,7 @@ async fn probe(id: BrokerId, address: String, report: Report) {
             0
         };
         let pause = match reach {
-            Reach::Suspect => SECOND_TRY,
+            PeerReachability::Suspect => SECOND_TRY,
             _ if short > 2 => PAUSE,
             _ => RECONNECT,
         };

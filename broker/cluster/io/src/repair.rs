@@ -3,15 +3,17 @@
 use std::rc::Rc;
 
 use vela_cluster::format::CLUSTER;
-use vela_cluster::repair::{Access, Command, Findings, check_point, read_record};
+use vela_cluster::repair::{
+    ClusterCheckResult, ClusterStores, RepairCommandHooks, check_point, read_record,
+};
 use vela_config::Settings;
-use vela_object_store::{Bucket, Client, Error};
+use vela_object_store::{Bucket, BucketClient, ObjectStoreError};
 
-use crate::{Buckets, MetadataStore, Store};
+use crate::{BucketOrDatabase, ClusterBuckets, MetadataStore};
 
 /// Whether a command only checks the cluster's stores or also repairs them.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub enum Purpose {
+pub enum StoreAccessMode {
     /// A check changes no journal, so it may read journals from a database that cannot commit
     /// writes.
     Check,
@@ -24,39 +26,39 @@ pub enum Purpose {
 ///
 /// # Errors
 /// Fails if the stores cannot be used, or if `journalUrl` does not match the cluster's.
-pub fn with_access<T>(
+pub fn with_cluster_stores<T>(
     settings: &Settings,
-    purpose: Purpose,
-    work: impl AsyncFnOnce(&Access<Store, MetadataStore>) -> T,
-) -> Result<T, Error> {
+    purpose: StoreAccessMode,
+    work: impl AsyncFnOnce(&ClusterStores<BucketOrDatabase, MetadataStore>) -> T,
+) -> Result<T, ObjectStoreError> {
     // No client connects to this command, so the advertised address is a placeholder.
     let settings = Settings {
         advertised_address: Some("localhost".into()),
         ..settings.clone()
     };
     vela_object_store_io::run(async {
-        let etcd = MetadataStore::new(&settings).map_err(Error::Refused)?;
+        let etcd = MetadataStore::new(&settings).map_err(ObjectStoreError::Refused)?;
         etcd.end_overdue_leases()
             .await
-            .map_err(|error| Error::Local(error.to_string()))?;
+            .map_err(|error| ObjectStoreError::Local(error.to_string()))?;
         let recorded = read_record(&etcd).await?.journal_url;
-        let Buckets {
+        let ClusterBuckets {
             storage,
             journal,
             journal_url,
-        } = Buckets::open(&settings)?;
+        } = ClusterBuckets::open(&settings)?;
         match purpose {
-            Purpose::Check => storage.0.only_inspect(),
-            Purpose::Repair => storage.0.create_missing_tables(),
+            StoreAccessMode::Check => storage.0.only_inspect(),
+            StoreAccessMode::Repair => storage.0.create_missing_tables(),
         }
         let is_known = journal_url.is_empty() || journal_url == recorded;
         if !is_known && !journal.retry(async || journal.0.has(CLUSTER).await).await? {
-            return Err(Error::Refused(
+            return Err(ObjectStoreError::Refused(
                 "journalUrl is not that of this cluster: leave it out".into(),
             ));
         }
-        let (journal, storage) = (Client(storage.0.open(&recorded)?), Rc::new(storage));
-        Ok(Box::pin(work(&Access {
+        let (journal, storage) = (BucketClient(storage.0.open(&recorded)?), Rc::new(storage));
+        Ok(Box::pin(work(&ClusterStores {
             etcd,
             storage,
             journal,
@@ -72,8 +74,8 @@ pub fn with_access<T>(
 pub fn check_restore_point(
     settings: &Settings,
     at: Option<u64>,
-    command: &dyn Command,
-) -> Result<Findings, Error> {
-    let storage = Rc::new(Store::connect(settings)?);
+    command: &dyn RepairCommandHooks,
+) -> Result<ClusterCheckResult, ObjectStoreError> {
+    let storage = Rc::new(BucketOrDatabase::connect(settings)?);
     vela_object_store_io::run(check_point(&storage, at, command))
 }

@@ -1,20 +1,20 @@
 //! Runs an in-place restore against the configured metadata store and buckets.
 
-use vela_cluster::files::Files;
+use vela_cluster::files::BucketShardFiles;
 use vela_cluster::format::ClusterRecord;
-use vela_cluster::restore::{self, Request, Restored};
+use vela_cluster::restore::{self, ClusterRestoreOutcome, ClusterRestoreRequest};
 use vela_cluster::test_store;
 use vela_config::Settings;
-use vela_object_store::Error;
+use vela_object_store::ObjectStoreError;
 
-use crate::snapshot::Snapshot;
-use crate::{Buckets, MetadataStore, founding};
+use crate::snapshot::DryRunMetadataStore;
+use crate::{ClusterBuckets, MetadataStore, founding};
 
 /// Returns whether `storageUrl` is the prefix of a cluster rather than of a single broker's backup.
 ///
 /// # Errors
 /// Fails if the bucket cannot be reached.
-pub fn is_cluster_prefix(settings: &Settings) -> Result<bool, Error> {
+pub fn is_cluster_prefix(settings: &Settings) -> Result<bool, ObjectStoreError> {
     let storage = vela_object_store_io::connect(settings)?;
     vela_object_store_io::run(restore::is_cluster(&storage))
 }
@@ -24,16 +24,19 @@ pub fn is_cluster_prefix(settings: &Settings) -> Result<bool, Error> {
 ///
 /// # Errors
 /// Fails like [`restore::restore`].
-pub fn restore(settings: &Settings, request: Request) -> Result<Restored, Error> {
+pub fn restore(
+    settings: &Settings,
+    request: ClusterRestoreRequest,
+) -> Result<ClusterRestoreOutcome, ObjectStoreError> {
     let settings = &of_command(settings);
     vela_object_store_io::run(async {
-        let etcd = MetadataStore::new(settings).map_err(Error::Refused)?;
-        let buckets = Buckets::open(settings)?;
+        let etcd = MetadataStore::new(settings).map_err(ObjectStoreError::Refused)?;
+        let buckets = ClusterBuckets::open(settings)?;
         buckets.storage.0.create_missing_tables();
         let fresh = founding(settings, &buckets, Vec::new())?.record;
         test_store(&buckets.journal, fresh.id).await?;
         let request = completed(request, settings, fresh);
-        let files = Files::new(buckets.storage.0, 0);
+        let files = BucketShardFiles::new(buckets.storage.0, 0);
         restore::restore(&etcd, &files, &buckets.journal, &request).await
     })
 }
@@ -43,13 +46,19 @@ pub fn restore(settings: &Settings, request: Request) -> Result<Restored, Error>
 ///
 /// # Errors
 /// Fails like [`restore::restore`].
-pub fn check_restore(settings: &Settings, request: Request) -> Result<usize, Error> {
+pub fn check_restore(
+    settings: &Settings,
+    request: ClusterRestoreRequest,
+) -> Result<usize, ObjectStoreError> {
     let settings = &of_command(settings);
     vela_object_store_io::run(async {
-        let (snapshot, buckets) = (Snapshot::take(settings).await?, Buckets::open(settings)?);
+        let (snapshot, buckets) = (
+            DryRunMetadataStore::take(settings).await?,
+            ClusterBuckets::open(settings)?,
+        );
         let fresh = founding(settings, &buckets, Vec::new())?.record;
         let request = completed(request, settings, fresh);
-        let files = Files::new(buckets.storage.0, 0);
+        let files = BucketShardFiles::new(buckets.storage.0, 0);
         // A restore initializes the metadata store before it writes to a bucket, and the snapshot stops it there.
         snapshot.until_first_change(
             restore::restore(&snapshot, &files, &buckets.journal, &request).await,
@@ -66,8 +75,12 @@ fn of_command(settings: &Settings) -> Settings {
     }
 }
 
-fn completed(request: Request, settings: &Settings, fresh: ClusterRecord) -> Request {
-    Request {
+fn completed(
+    request: ClusterRestoreRequest,
+    settings: &Settings,
+    fresh: ClusterRecord,
+) -> ClusterRestoreRequest {
+    ClusterRestoreRequest {
         secret: fresh.secret,
         nonce: fresh.id,
         journal_url: fresh.journal_url,

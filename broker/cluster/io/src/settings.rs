@@ -4,11 +4,13 @@
 use std::time::{Duration, Instant};
 
 use vela_cluster::format::META;
-use vela_cluster::store::{Check, CoordinationStore, Entry, Op, StoreError};
+use vela_cluster::store::{
+    CoordinationStore, KeyValueEntry, MetadataTxnCheck, MetadataTxnOp, StoreError,
+};
 use vela_config::Settings;
 use vela_config::record::{Allowance, Profile, Record, Values};
 use vela_metadata::Table;
-use vela_object_store::Error;
+use vela_object_store::ObjectStoreError;
 
 use crate::MetadataStore;
 
@@ -19,7 +21,7 @@ const COMMAND_WAIT: Duration = Duration::from_secs(5);
 
 /// A callback that takes the stored settings record and the dynamic overrides, and returns the
 /// record to store, if any.
-type Decide<'a> = &'a dyn Fn(Option<&[u8]>, &Values) -> Result<Option<Vec<u8>>, String>;
+type SettingsUpdateFn<'a> = &'a dyn Fn(Option<&[u8]>, &Values) -> Result<Option<Vec<u8>>, String>;
 
 /// Applies [`Record::admit`] to the stored settings record. An unavailable metadata store is
 /// retried while `waits` returns true for the elapsed time.
@@ -63,11 +65,11 @@ pub fn check_allowance(
 fn change(
     settings: &Settings,
     waits: &dyn Fn(Duration) -> bool,
-    decide: Decide<'_>,
+    decide: SettingsUpdateFn<'_>,
 ) -> Result<(), String> {
     let began = Instant::now();
     let outcome = vela_object_store_io::run(async {
-        let etcd = MetadataStore::new(settings).map_err(Error::Refused)?;
+        let etcd = MetadataStore::new(settings).map_err(ObjectStoreError::Refused)?;
         loop {
             match attempt(&etcd, decide).await {
                 Ok(verdict) => return Ok(verdict),
@@ -85,11 +87,11 @@ fn change(
 
 async fn attempt(
     etcd: &impl CoordinationStore,
-    decide: Decide<'_>,
+    decide: SettingsUpdateFn<'_>,
 ) -> Result<Result<(), String>, StoreError> {
     let [key, prefix] =
         [Table::Settings, Table::DynamicSetting].map(|it| format!("{META}{}", it.all()));
-    let setting = |entry: Entry| {
+    let setting = |entry: KeyValueEntry| {
         let text = String::from_utf8_lossy(&entry.value?).into_owned();
         Some((entry.key.strip_prefix(&prefix)?.to_owned(), text))
     };
@@ -100,10 +102,10 @@ async fn attempt(
         let found = found.into_iter().find(|entry| entry.key == key);
         let (stored, revision) = found.map_or((None, 0), |it| (it.value, it.revision));
         let put = match decide(stored.as_deref(), &overrides) {
-            Ok(Some(record)) => Op::Put(key.clone(), record.into(), None),
+            Ok(Some(record)) => MetadataTxnOp::Put(key.clone(), record.into(), None),
             verdict => return Ok(verdict.map(drop)),
         };
-        let unchanged = Check::Revision(key.clone(), revision);
+        let unchanged = MetadataTxnCheck::Revision(key.clone(), revision);
         if etcd.commit(&[unchanged], &[put]).await?.is_some() {
             return Ok(Ok(()));
         }

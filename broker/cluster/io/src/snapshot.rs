@@ -2,28 +2,30 @@
 
 use std::cell::Cell;
 
-use vela_cluster::store::{Check, CoordinationStore, Entry, Lease, Op, StoreError};
+use vela_cluster::store::{
+    CoordinationStore, KeyValueEntry, LeaseId, MetadataTxnCheck, MetadataTxnOp, StoreError,
+};
 use vela_config::Settings;
-use vela_object_store::Error;
+use vela_object_store::ObjectStoreError;
 
 use crate::MetadataStore;
 
 /// A read-only, in-memory copy of the metadata store, which rejects every write.
-pub(crate) struct Snapshot {
-    pub(crate) entries: Vec<Entry>,
+pub(crate) struct DryRunMetadataStore {
+    pub(crate) entries: Vec<KeyValueEntry>,
     revision: u64,
     has_refused: Cell<bool>,
     /// If set, `initialize` does nothing instead of failing.
     pub(crate) skips_initialize: bool,
 }
 
-impl Snapshot {
+impl DryRunMetadataStore {
     /// Copies all keys of the metadata store. A database without tables counts as empty.
-    pub(crate) async fn take(settings: &Settings) -> Result<Self, Error> {
-        let store = MetadataStore::new(settings).map_err(Error::Refused)?;
+    pub(crate) async fn take(settings: &Settings) -> Result<Self, ObjectStoreError> {
+        let store = MetadataStore::new(settings).map_err(ObjectStoreError::Refused)?;
         let (entries, revision) = match store.read("").await {
             Err(StoreError::Uninitialized(_)) => (Vec::new(), 0),
-            read => read.map_err(vela_object_store_io::local)?,
+            read => read.map_err(vela_object_store_io::local_error)?,
         };
         Ok(Self {
             entries,
@@ -35,9 +37,12 @@ impl Snapshot {
 
     /// Converts the outcome of a dry run. An operation that failed at its first write to the
     /// snapshot has passed all its checks, so that failure becomes `Ok`.
-    pub(crate) fn until_first_change<T>(&self, outcome: Result<T, Error>) -> Result<(), Error> {
+    pub(crate) fn until_first_change<T>(
+        &self,
+        outcome: Result<T, ObjectStoreError>,
+    ) -> Result<(), ObjectStoreError> {
         match outcome {
-            Err(Error::Refused(_)) if self.has_refused.get() => Ok(()),
+            Err(ObjectStoreError::Refused(_)) if self.has_refused.get() => Ok(()),
             outcome => outcome.map(drop),
         }
     }
@@ -48,35 +53,39 @@ impl Snapshot {
     }
 }
 
-impl CoordinationStore for Snapshot {
+impl CoordinationStore for DryRunMetadataStore {
     async fn initialize(&self) -> Result<(), StoreError> {
         self.skips_initialize
             .then_some(())
             .ok_or_else(|| self.refuse())
     }
 
-    async fn read(&self, prefix: &str) -> Result<(Vec<Entry>, u64), StoreError> {
+    async fn read(&self, prefix: &str) -> Result<(Vec<KeyValueEntry>, u64), StoreError> {
         let found = self.entries.iter().filter(|it| it.key.starts_with(prefix));
         Ok((found.cloned().collect(), self.revision))
     }
 
-    async fn commit(&self, _: &[Check], _: &[Op]) -> Result<Option<u64>, StoreError> {
+    async fn commit(
+        &self,
+        _: &[MetadataTxnCheck],
+        _: &[MetadataTxnOp],
+    ) -> Result<Option<u64>, StoreError> {
         Err(self.refuse())
     }
 
-    async fn watch(&self, _: u64, _: &mut dyn FnMut(Vec<Entry>)) -> StoreError {
+    async fn watch(&self, _: u64, _: &mut dyn FnMut(Vec<KeyValueEntry>)) -> StoreError {
         self.refuse()
     }
 
-    async fn grant(&self, _: u64) -> Result<Lease, StoreError> {
+    async fn grant(&self, _: u64) -> Result<LeaseId, StoreError> {
         Err(self.refuse())
     }
 
-    async fn renew(&self, _: Lease) -> Result<bool, StoreError> {
+    async fn renew(&self, _: LeaseId) -> Result<bool, StoreError> {
         Err(self.refuse())
     }
 
-    async fn revoke(&self, _: Lease) -> Result<(), StoreError> {
+    async fn revoke(&self, _: LeaseId) -> Result<(), StoreError> {
         Err(self.refuse())
     }
 }

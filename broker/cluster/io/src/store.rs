@@ -9,46 +9,46 @@ use std::rc::{Rc, Weak};
 use bytes::Bytes;
 use ring::digest::{SHA256, digest};
 use vela_config::{Settings, is_database_url};
-use vela_object_store::{Bucket, Client, Clock, Error, Status};
-use vela_object_store_io::{Objects, Report};
-use vela_postgres::{Database, Location};
+use vela_object_store::{Bucket, BucketClient, BucketStatus, Clock, ObjectStoreError};
+use vela_object_store_io::{BucketStatusHandle, ObjectStoreBucket};
+use vela_postgres::{JournalDatabase, PostgresConnectOptions};
 
 /// A bucket or database of a cluster, bound to the runtime of one thread.
-pub struct Store {
-    kind: Kind,
-    shared: Rc<Shared>,
+pub struct BucketOrDatabase {
+    kind: StoreBackend,
+    shared: Rc<SharedStoreClients>,
 }
 
-enum Kind {
-    Bucket(Rc<Objects>),
-    Database(Rc<Database>),
+enum StoreBackend {
+    Bucket(Rc<ObjectStoreBucket>),
+    Database(Rc<JournalDatabase>),
 }
 
 /// State shared by a store and all stores that were opened through it.
-struct Shared {
+struct SharedStoreClients {
     settings: Settings,
     /// The databases of `journalUrl` and `metadataStoreUrl`, with their passwords.
-    own: Option<Location>,
-    of_metadata: Option<Location>,
-    /// See [`Database::for_inspection`].
+    own: Option<PostgresConnectOptions>,
+    of_metadata: Option<PostgresConnectOptions>,
+    /// See [`JournalDatabase::for_inspection`].
     only_inspects: Cell<bool>,
     creates_tables: Cell<bool>,
-    report: Report,
+    report: BucketStatusHandle,
     /// The storage bucket's client. It is reused because creating a client takes milliseconds to
     /// read certificates.
-    storage: Rc<Objects>,
+    storage: Rc<ObjectStoreBucket>,
     /// The open databases by URL, so that all users of a database share its connections.
-    databases: RefCell<BTreeMap<String, Weak<Database>>>,
+    databases: RefCell<BTreeMap<String, Weak<JournalDatabase>>>,
 }
 
-pub(crate) fn locate(setting: &str, url: &str) -> Result<Location, Error> {
-    Location::parse(url, |name| std::env::var(name).ok())
-        .map_err(|cause| Error::Refused(format!("{setting} cannot be used: {cause}")))
+pub(crate) fn locate(setting: &str, url: &str) -> Result<PostgresConnectOptions, ObjectStoreError> {
+    PostgresConnectOptions::parse(url, |name| std::env::var(name).ok())
+        .map_err(|cause| ObjectStoreError::Refused(format!("{setting} cannot be used: {cause}")))
 }
 
 /// Returns `journalUrl` in its recorded form if it is a bucket other than `storageUrl`, and an
 /// empty string otherwise.
-pub(crate) fn journal_bucket_url(settings: &Settings) -> Result<String, Error> {
+pub(crate) fn journal_bucket_url(settings: &Settings) -> Result<String, ObjectStoreError> {
     let url = |text| {
         vela_object_store_io::connect_journal(settings, text).map(|it| it.0.report().status().url)
     };
@@ -61,14 +61,17 @@ pub(crate) fn journal_bucket_url(settings: &Settings) -> Result<String, Error> {
     }
 }
 
-impl Store {
+impl BucketOrDatabase {
     /// Opens the bucket of `storageUrl`.
-    pub(crate) fn connect(settings: &Settings) -> Result<Client<Self>, Error> {
-        Self::new(settings, vela_object_store_io::connect(settings)?.0).map(Client)
+    pub(crate) fn connect(settings: &Settings) -> Result<BucketClient<Self>, ObjectStoreError> {
+        Self::new(settings, vela_object_store_io::connect(settings)?.0).map(BucketClient)
     }
 
     /// Opens the bucket of `storageUrl`, and counts its requests in `report`.
-    pub(crate) fn counted_in(settings: &Settings, report: Report) -> Result<Self, Error> {
+    pub(crate) fn counted_in(
+        settings: &Settings,
+        report: BucketStatusHandle,
+    ) -> Result<Self, ObjectStoreError> {
         Self::new(
             settings,
             vela_object_store_io::connect(settings)?
@@ -77,12 +80,12 @@ impl Store {
         )
     }
 
-    fn new(settings: &Settings, storage: Objects) -> Result<Self, Error> {
+    fn new(settings: &Settings, storage: ObjectStoreBucket) -> Result<Self, ObjectStoreError> {
         let url = settings
             .journal_url
             .as_deref()
             .filter(|it| is_database_url(it));
-        let shared = Rc::new(Shared {
+        let shared = Rc::new(SharedStoreClients {
             settings: settings.clone(),
             of_metadata: (settings.metadata_store_url.database())
                 .map(|it| locate("metadataStoreUrl", it))
@@ -95,14 +98,14 @@ impl Store {
             databases: RefCell::default(),
         });
         Ok(Self {
-            kind: Kind::Bucket(Rc::clone(&shared.storage)),
+            kind: StoreBackend::Bucket(Rc::clone(&shared.storage)),
             shared,
         })
     }
 
-    /// Returns the `Report` that counts the requests to all buckets. Its URL is that of the storage
+    /// Returns the `BucketStatusHandle` that counts the requests to all buckets. Its URL is that of the storage
     /// bucket.
-    pub(crate) fn report(&self) -> Report {
+    pub(crate) fn report(&self) -> BucketStatusHandle {
         self.shared.report.clone()
     }
 
@@ -117,12 +120,12 @@ impl Store {
     }
 
     pub(crate) fn is_versioned(&self) -> bool {
-        matches!(&self.kind, Kind::Bucket(it) if it.is_versioned())
+        matches!(&self.kind, StoreBackend::Bucket(it) if it.is_versioned())
     }
 
     /// Returns `journalUrl` in the form that the cluster with this id records, or an empty string
     /// if it equals `storageUrl`.
-    pub(crate) fn journal_url(&self, id: u64) -> Result<String, Error> {
+    pub(crate) fn journal_url(&self, id: u64) -> Result<String, ObjectStoreError> {
         let Some(own) = self.shared.own.clone() else {
             return journal_bucket_url(&self.shared.settings);
         };
@@ -143,34 +146,37 @@ impl Store {
     /// Runs the database's background maintenance and reports its status until the future is
     /// dropped. Does nothing for a bucket.
     pub(crate) async fn keep_tending(self) {
-        if let Kind::Database(database) = &self.kind {
+        if let StoreBackend::Database(database) = &self.kind {
             database
-                .keep_tending(|status| self.change_status(|it| it.database = Some(status)))
+                .maintenance_loop(|status| self.change_status(|it| it.database = Some(status)))
                 .await;
         }
     }
 }
 
-impl Shared {
+impl SharedStoreClients {
     /// See [`Bucket::relocated`].
     fn relocated(&self, url: &str) -> Option<String> {
         let own = self.own.as_ref().or(self.of_metadata.as_ref())?;
         // Opening a URL that cannot be parsed reports the error.
-        let recorded = Location::recorded(url, |name| std::env::var(name).ok()).ok()?;
+        let recorded =
+            PostgresConnectOptions::recorded(url, |name| std::env::var(name).ok()).ok()?;
         let moved = recorded.moved_to(own).to_string();
         (recorded.with_access_of(own).to_string() != moved).then_some(moved)
     }
 
-    fn database(&self, url: &str) -> Result<Rc<Database>, Error> {
-        let recorded = Location::recorded(url, |name| std::env::var(name).ok())
-            .map_err(|cause| Error::Refused(format!("a journal's URL cannot be used: {cause}")))?;
-        let location =
-            (self.of_metadata.iter().chain(&self.own)).fold(recorded, Location::with_access_of);
+    fn database(&self, url: &str) -> Result<Rc<JournalDatabase>, ObjectStoreError> {
+        let recorded = PostgresConnectOptions::recorded(url, |name| std::env::var(name).ok())
+            .map_err(|cause| {
+                ObjectStoreError::Refused(format!("a journal's URL cannot be used: {cause}"))
+            })?;
+        let location = (self.of_metadata.iter().chain(&self.own))
+            .fold(recorded, PostgresConnectOptions::with_access_of);
         let mut databases = self.databases.borrow_mut();
         databases.retain(|_, it| it.strong_count() > 0);
         let known = databases.entry(location.to_string()).or_default();
         let database = known.upgrade().unwrap_or_else(|| {
-            let mut database = Database::new(location);
+            let mut database = JournalDatabase::new(location);
             if self.relocated(url).is_some() {
                 database = database.at_former_address();
             } else if self.creates_tables.get() {
@@ -190,13 +196,13 @@ impl Shared {
 macro_rules! either {
     ($store:expr, $it:ident => $call:expr) => {
         match &$store.kind {
-            Kind::Bucket($it) => $call,
-            Kind::Database($it) => $call,
+            StoreBackend::Bucket($it) => $call,
+            StoreBackend::Database($it) => $call,
         }
     };
 }
 
-impl Clock for Store {
+impl Clock for BucketOrDatabase {
     fn now_ms(&self) -> u64 {
         self.shared.report.now_ms()
     }
@@ -213,20 +219,30 @@ impl Clock for Store {
 // A default method would silently override a store's better implementation. The futures are boxed
 // because they are nested in many other futures.
 #[deny(clippy::missing_trait_methods)]
-impl Bucket for Store {
-    async fn put(&self, name: &str, data: Bytes, only_new: bool) -> Result<(), Error> {
+impl Bucket for BucketOrDatabase {
+    async fn put(&self, name: &str, data: Bytes, only_new: bool) -> Result<(), ObjectStoreError> {
         either!(self, it => Box::pin(it.put(name, data, only_new)).await)
     }
 
-    async fn put_pieces(&self, name: &str, pieces: &[Bytes], only_new: bool) -> Result<(), Error> {
+    async fn put_pieces(
+        &self,
+        name: &str,
+        pieces: &[Bytes],
+        only_new: bool,
+    ) -> Result<(), ObjectStoreError> {
         either!(self, it => Box::pin(it.put_pieces(name, pieces, only_new)).await)
     }
 
-    async fn append(&self, name: &str, pieces: &[Bytes], earlier: &[String]) -> Result<(), Error> {
+    async fn append(
+        &self,
+        name: &str,
+        pieces: &[Bytes],
+        earlier: &[String],
+    ) -> Result<(), ObjectStoreError> {
         either!(self, it => Box::pin(it.append(name, pieces, earlier)).await)
     }
 
-    async fn get(&self, name: &str, range: Option<Range<u64>>) -> Result<Bytes, Error> {
+    async fn get(&self, name: &str, range: Option<Range<u64>>) -> Result<Bytes, ObjectStoreError> {
         either!(self, it => Box::pin(it.get(name, range)).await)
     }
 
@@ -235,11 +251,15 @@ impl Bucket for Store {
         first: &str,
         last: &str,
         bytes_max: u64,
-    ) -> Result<Vec<(String, Bytes)>, Error> {
+    ) -> Result<Vec<(String, Bytes)>, ObjectStoreError> {
         either!(self, it => Box::pin(it.get_range(first, last, bytes_max)).await)
     }
 
-    async fn list(&self, folder: &str, found: &mut dyn FnMut(&str)) -> Result<(), Error> {
+    async fn list(
+        &self,
+        folder: &str,
+        found: &mut dyn FnMut(&str),
+    ) -> Result<(), ObjectStoreError> {
         either!(self, it => Box::pin(it.list(folder, found)).await)
     }
 
@@ -248,31 +268,31 @@ impl Bucket for Store {
         folder: &str,
         after: &str,
         found: &mut dyn FnMut(&str),
-    ) -> Result<(), Error> {
+    ) -> Result<(), ObjectStoreError> {
         either!(self, it => Box::pin(it.list_after(folder, after, found)).await)
     }
 
-    async fn has(&self, name: &str) -> Result<bool, Error> {
+    async fn has(&self, name: &str) -> Result<bool, ObjectStoreError> {
         either!(self, it => Box::pin(it.has(name)).await)
     }
 
-    async fn delete(&self, names: &[String]) -> Result<(), Error> {
+    async fn delete(&self, names: &[String]) -> Result<(), ObjectStoreError> {
         either!(self, it => Box::pin(it.delete(names)).await)
     }
 
-    async fn delete_range(&self, folder: &str, before: &str) -> Result<(), Error> {
+    async fn delete_range(&self, folder: &str, before: &str) -> Result<(), ObjectStoreError> {
         either!(self, it => Box::pin(it.delete_range(folder, before)).await)
     }
 
-    fn open(&self, url: &str) -> Result<Self, Error> {
+    fn open(&self, url: &str) -> Result<Self, ObjectStoreError> {
         let shared = Rc::clone(&self.shared);
         let kind = if url.is_empty() {
-            Kind::Bucket(Rc::clone(&shared.storage))
+            StoreBackend::Bucket(Rc::clone(&shared.storage))
         } else if is_database_url(url) {
-            Kind::Database(shared.database(url)?)
+            StoreBackend::Database(shared.database(url)?)
         } else {
             let bucket = vela_object_store_io::connect_journal(&shared.settings, url)?;
-            Kind::Bucket(bucket.0.counted_in(self.report()).into())
+            StoreBackend::Bucket(bucket.0.counted_in(self.report()).into())
         };
         Ok(Self { kind, shared })
     }
@@ -281,7 +301,7 @@ impl Bucket for Store {
         self.shared.relocated(url)
     }
 
-    async fn initialize(&self) -> Result<(), Error> {
+    async fn initialize(&self) -> Result<(), ObjectStoreError> {
         either!(self, it => Box::pin(it.initialize()).await)
     }
 
@@ -293,7 +313,7 @@ impl Bucket for Store {
         self.change_status(|it| it.checksum_errors += 1);
     }
 
-    fn change_status(&self, change: impl FnOnce(&mut Status)) {
+    fn change_status(&self, change: impl FnOnce(&mut BucketStatus)) {
         self.shared.report.change(change);
     }
 }

@@ -2,16 +2,19 @@
 
 use std::sync::mpsc::sync_channel;
 
-use vela_cluster::files::{Files, Lane, LaneEnd};
+use vela_cluster::files::{BucketShardFiles, FileWorkReceiver, FileWorkSender};
 use vela_cluster::format::ClusterRecord;
-use vela_cluster::points::Schedule;
-use vela_cluster::{Config, DetourConfig, End, Handle, Host, Node, Stores};
+use vela_cluster::points::RestorePointSchedule;
+use vela_cluster::{
+    ClusterNode, ClusterNodeConfig, ClusterNodeHandle, ClusterNodeHost, FastStoreConfig,
+    NodeExitReason, NodeStoreClients,
+};
 use vela_config::Settings;
-use vela_object_store::{Bucket, Error};
-use vela_object_store_io::Report;
-use vela_system::Niceness;
+use vela_object_store::{Bucket, ObjectStoreError};
+use vela_object_store_io::BucketStatusHandle;
+use vela_system::ThreadNiceness;
 
-use crate::{MetadataStore, Store};
+use crate::{BucketOrDatabase, MetadataStore};
 
 /// Write timeout in milliseconds after which the journal falls back from the `journalUrl` store to
 /// the bucket.
@@ -19,7 +22,7 @@ const DETOUR_TIMEOUT_MS: u64 = 500;
 
 /// The sizes of the per-thread caches for data read from the bucket.
 #[derive(Clone, Copy, Debug)]
-pub struct Caches {
+pub struct ReadCacheSizes {
     /// Cache size in bytes of each thread that reads for consumers.
     pub reads: usize,
     /// Cache size in bytes of each thread that runs sorts and merges.
@@ -30,16 +33,16 @@ pub struct Caches {
 
 /// A running cluster node. Its threads exit when the node stops.
 #[derive(Debug)]
-pub struct Running {
+pub struct RunningClusterNode {
     /// The handle for communicating with the node.
-    pub handle: Handle,
+    pub handle: ClusterNodeHandle,
 }
 
 /// Starts a thread with an async runtime. `begin` runs on that thread, and returns a value for the
 /// caller and the future that the thread then runs.
 fn spawn<T: Send + 'static, F: Future<Output = ()>>(
     name: &str,
-    begin: impl FnOnce() -> Result<(T, F), Error> + Send + 'static,
+    begin: impl FnOnce() -> Result<(T, F), ObjectStoreError> + Send + 'static,
 ) -> Result<T, String> {
     let (sender, begun) = sync_channel(1);
     let run = move || {
@@ -64,25 +67,26 @@ fn spawn<T: Send + 'static, F: Future<Output = ()>>(
 fn lane(
     name: &str,
     settings: &Settings,
-    report: &Report,
+    report: &BucketStatusHandle,
     cache: usize,
     gives_way: bool,
-) -> Result<Lane<Store>, String> {
+) -> Result<FileWorkSender<BucketOrDatabase>, String> {
     let (settings, report) = (settings.clone(), report.clone());
     spawn(name, move || {
         if gives_way {
-            vela_system::give_way_to_cores(Niceness::Background);
+            vela_system::lower_thread_priority(ThreadNiceness::Background);
         }
-        let (lane, end): (_, LaneEnd<_>) = Lane::new();
+        let (lane, end): (_, FileWorkReceiver<_>) = FileWorkSender::new();
         Ok((
             lane,
-            Files::new(Store::counted_in(&settings, report)?, cache).serve(end),
+            BucketShardFiles::new(BucketOrDatabase::counted_in(&settings, report)?, cache)
+                .serve(end),
         ))
     })
 }
 
-fn detour(settings: &Settings, url: String) -> DetourConfig {
-    DetourConfig {
+fn detour(settings: &Settings, url: String) -> FastStoreConfig {
+    FastStoreConfig {
         url,
         beat_ms: settings.journal_interval_millis,
         bytes_per_second_max: match settings.journal_is_database() {
@@ -98,9 +102,9 @@ fn detour(settings: &Settings, url: String) -> DetourConfig {
 /// any.
 fn route(
     settings: &Settings,
-    storage: &Store,
+    storage: &BucketOrDatabase,
     record: &ClusterRecord,
-) -> Result<(String, Option<DetourConfig>), Error> {
+) -> Result<(String, Option<FastStoreConfig>), ObjectStoreError> {
     match storage.journal_url(record.id)? {
         // Only the journal bucket that the cluster was created with stores complete journals. Any
         // other store is used as a fast store (detour).
@@ -122,11 +126,13 @@ fn route(
 /// Returns a message for the operator if a thread or a client cannot be created.
 pub fn start(
     settings: &Settings,
-    (config, caches): (Config, Caches),
-    (record, report): (&ClusterRecord, &Report),
-    host: Box<dyn Host<Bucket = Store, CoordinationStore = MetadataStore> + Send>,
-    ended: Box<dyn FnOnce(End) + Send>,
-) -> Result<Running, String> {
+    (config, caches): (ClusterNodeConfig, ReadCacheSizes),
+    (record, report): (&ClusterRecord, &BucketStatusHandle),
+    host: Box<
+        dyn ClusterNodeHost<Bucket = BucketOrDatabase, CoordinationStore = MetadataStore> + Send,
+    >,
+    ended: Box<dyn FnOnce(NodeExitReason) + Send>,
+) -> Result<RunningClusterNode, String> {
     let lanes = |name: &str, cache, gives_way| {
         let one = |number| {
             lane(
@@ -148,18 +154,18 @@ pub fn start(
     let (settings, record, report) = (settings.clone(), record.clone(), report.clone());
     spawn("vela-journal", move || {
         vela_object_store_io::spread_connections("vela-send", caches.threads)?;
-        let etcd = MetadataStore::new(&settings).map_err(Error::Refused)?;
+        let etcd = MetadataStore::new(&settings).map_err(ObjectStoreError::Refused)?;
         if let MetadataStore::Etcd(checker) =
-            MetadataStore::new(&settings).map_err(Error::Refused)?
+            MetadataStore::new(&settings).map_err(ObjectStoreError::Refused)?
         {
             tokio::spawn(checker.check_versions());
         }
-        let storage = Store::counted_in(&settings, report)?;
+        let storage = BucketOrDatabase::counted_in(&settings, report)?;
         let (bucket_url, detour) = route(&settings, &storage, &record)?;
         let journal = storage.open(&bucket_url)?;
-        let node = Node::new(
+        let node = ClusterNode::new(
             config,
-            Stores {
+            NodeStoreClients {
                 etcd,
                 journal,
                 reads,
@@ -171,12 +177,12 @@ pub fn start(
         if let Some(detour) = detour {
             node.set_detour(detour);
         }
-        node.set_schedule(Schedule {
+        node.set_schedule(RestorePointSchedule {
             interval_ms: settings.backup_interval_seconds * 1000,
             retention_ms: settings.backup_retention_seconds * 1000,
         });
         Ok((
-            Running {
+            RunningClusterNode {
                 handle: node.handle(),
             },
             async { ended(node.run().await) },

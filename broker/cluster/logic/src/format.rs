@@ -29,7 +29,7 @@
 //! Format 2 only adds fields and names. Brokers write the fields in a cluster of format 1 too, where earlier versions
 //! ignore them. The cluster's format decides who deletes objects, and whether there are restore points.
 //!
-//! Format 3 lets a journal take a [`Detour`], and be in another bucket than the cluster was made with. Earlier versions
+//! Format 3 lets a journal take a [`FastStoreRange`], and be in another bucket than the cluster was made with. Earlier versions
 //! would not find such a journal, so brokers do neither until the cluster has that format.
 //!
 //! [`Feature`] has what the later formats allow.
@@ -37,12 +37,12 @@
 use bytes::Bytes;
 use prost::Message;
 use vela_base::format::{Feature, Format};
-use vela_log::sorted::FileId;
-use vela_log::wal::Segment;
-use vela_object_store::{Error, object};
+use vela_log::sorted::ShardFileId;
+use vela_log::wal::WalSegment;
+use vela_object_store::{ObjectStoreError, object};
 
 use crate::BrokerId;
-pub use crate::namespaces::Namespaces;
+pub use crate::namespaces::NamespaceBloomFilter;
 
 /// The default number of shards of a new cluster.
 pub const DEFAULT_SHARDS: u32 = 64;
@@ -149,11 +149,11 @@ impl ClusterRecord {
     }
 
     /// Fails with `Refused` if this build does not support the cluster's format.
-    pub(crate) fn check_known(&self) -> Result<(), Error> {
+    pub(crate) fn check_known(&self) -> Result<(), ObjectStoreError> {
         let (format, newest) = (self.format, Format::NEWEST.in_cluster());
         match (1..=newest).contains(&format) {
             true => Ok(()),
-            false => Err(Error::Refused(format!(
+            false => Err(ObjectStoreError::Refused(format!(
                 "the cluster has format {format}, this build reads formats 1 to {newest}: use the build that wrote it"
             ))),
         }
@@ -200,7 +200,7 @@ pub struct JournalRecord {
     pub committed: u64,
     /// The manifests of the broker's shards as of journal object `committed`, sorted by shard.
     #[prost(message, repeated, tag = 6)]
-    pub manifests: Vec<Manifest>,
+    pub manifests: Vec<ShardManifest>,
     /// Whether the broker keeps all files that its manifests in the metadata store need. True if the broker knew that
     /// the cluster has format 2 when it registered, or when its last upload round began.
     #[prost(bool, tag = 7)]
@@ -230,7 +230,7 @@ impl JournalRecord {
 
 /// A broker's load report: the write rate of each of its shards, in bytes per second.
 #[derive(Clone, Eq, Message, PartialEq)]
-pub(crate) struct LoadRecord {
+pub(crate) struct BrokerLoadRecord {
     #[prost(btree_map = "uint32, uint64", tag = 1)]
     pub(crate) rates: std::collections::BTreeMap<u32, u64>,
 }
@@ -247,7 +247,7 @@ pub struct ShardRecord {
     /// The shard's manifest at the time when the owner acquired it. Later manifests are in the owner's journal and its
     /// `JournalRecord`.
     #[prost(message, required, tag = 3)]
-    pub manifest: Manifest,
+    pub manifest: ShardManifest,
     /// Load balancing does not move the shard before this time, in milliseconds since the Unix epoch.
     #[prost(uint64, tag = 4)]
     pub pinned_until_ms: u64,
@@ -259,7 +259,7 @@ pub struct ShardRecord {
 
 impl ShardRecord {
     /// Returns the shard's newest manifest in the metadata store, given the record of the owner's journal.
-    pub fn newest<'a>(&'a self, journal: Option<&'a JournalRecord>) -> &'a Manifest {
+    pub fn newest<'a>(&'a self, journal: Option<&'a JournalRecord>) -> &'a ShardManifest {
         let own = &self.manifest;
         let mut published = journal.into_iter().flat_map(|it| &it.manifests);
         (published.find(|it| (it.shard, it.epoch) == (own.shard, own.epoch))).unwrap_or(own)
@@ -276,7 +276,7 @@ impl ShardRecord {
 
 /// Describes a shard's data in the bucket: its newest checkpoint and the segments written since.
 #[derive(Clone, Eq, Message, PartialEq)]
-pub struct Manifest {
+pub struct ShardManifest {
     /// The shard number.
     #[prost(uint32, tag = 1)]
     pub shard: u32,
@@ -292,7 +292,7 @@ pub struct Manifest {
     /// The segments written since the checkpoint, oldest first.
     #[prost(message, repeated, tag = 5)]
     pub segments: Vec<SegmentRef>,
-    /// The encoded range of ledger ids that [`LedgerIds`](vela_log::LedgerIds) has reserved.
+    /// The encoded range of ledger ids that [`LedgerIdAllocator`](vela_log::LedgerIdAllocator) has reserved.
     #[prost(bytes = "bytes", tag = 6)]
     pub ledger_mark: Bytes,
     /// An upper bound on the table ids of the shard's files.
@@ -300,13 +300,16 @@ pub struct Manifest {
     pub last_table: u64,
     /// A Bloom filter of the namespaces of the shard's topics, if known.
     #[prost(message, optional, tag = 14)]
-    pub namespaces: Option<Namespaces>,
+    pub namespaces: Option<NamespaceBloomFilter>,
 }
 
-impl Manifest {
+impl ShardManifest {
     /// Returns the files that the manifest references directly, each with its size.
-    pub(crate) fn files(&self) -> impl Iterator<Item = (File, u64)> {
-        let segments = self.segments.iter().map(|it| (File::from(*it), it.bytes));
+    pub(crate) fn files(&self) -> impl Iterator<Item = (BucketFileId, u64)> {
+        let segments = self
+            .segments
+            .iter()
+            .map(|it| (BucketFileId::from(*it), it.bytes));
         segments.chain(self.checkpoint.map(|it| (it.into(), it.bytes)))
     }
 }
@@ -326,8 +329,8 @@ pub struct SegmentRef {
 }
 
 impl SegmentRef {
-    pub(crate) fn segment(&self) -> Segment {
-        Segment {
+    pub(crate) fn segment(&self) -> WalSegment {
+        WalSegment {
             id: self.first,
             first_seq: self.first,
             last_seq: self.last,
@@ -365,7 +368,7 @@ pub struct StoredCheckpoint {
 
 /// The type of a journal object. The field is encoded last and is never 0, so a truncated object decodes as `Unknown`.
 #[derive(Clone, Copy, Debug, Eq, PartialEq, prost::Enumeration)]
-pub enum Kind {
+pub enum JournalObjectKind {
     /// The object is truncated.
     Unknown = 0,
     /// A regular object, written by the broker that owns the journal.
@@ -391,7 +394,7 @@ pub struct MetadataChange {
 /// One part of a batch of metadata changes. A batch contains the keys that changed between two revisions, and a large
 /// batch spans several journal objects.
 #[derive(Clone, Eq, Message, PartialEq)]
-pub struct MetadataPart {
+pub struct MetadataBatchPart {
     /// The batch contains the changes after this revision. 0 means that the batch is a full snapshot of all keys.
     #[prost(uint64, tag = 1)]
     pub after: u64,
@@ -412,7 +415,7 @@ pub struct MetadataPart {
 /// Describes the part of a journal that is in a faster store than the bucket, such as PostgreSQL. The journal objects
 /// in that store are called *rows*.
 #[derive(Clone, Eq, Message, PartialEq)]
-pub struct Detour {
+pub struct FastStoreRange {
     /// The URL of the fast store, without a password.
     #[prost(string, tag = 1)]
     pub url: String,
@@ -434,7 +437,7 @@ pub struct Detour {
 pub struct JournalObject {
     /// The shard manifests that have changed.
     #[prost(message, repeated, tag = 1)]
-    pub manifests: Vec<Manifest>,
+    pub manifests: Vec<ShardManifest>,
     /// Log blocks without their padding. The blocks of each shard are in order.
     #[prost(bytes = "bytes", repeated, tag = 2)]
     pub blocks: Vec<Bytes>,
@@ -451,12 +454,12 @@ pub struct JournalObject {
     /// The metadata changes that the broker has observed. A block never appears in an earlier object than a change that
     /// was observed before the block.
     #[prost(message, repeated, tag = 6)]
-    pub metadata: Vec<MetadataPart>,
+    pub metadata: Vec<MetadataBatchPart>,
     /// The rows in the fast store that belong to the journal, if this is the journal's last object in the bucket.
     #[prost(message, optional, tag = 7)]
-    pub detour: Option<Detour>,
-    /// The object's [`Kind`].
-    #[prost(enumeration = "Kind", tag = 15)]
+    pub detour: Option<FastStoreRange>,
+    /// The object's [`JournalObjectKind`].
+    #[prost(enumeration = "JournalObjectKind", tag = 15)]
     pub kind: i32,
 }
 
@@ -465,7 +468,7 @@ impl JournalObject {
         Self {
             committed,
             stamp,
-            kind: Kind::Fence.into(),
+            kind: JournalObjectKind::Fence.into(),
             ..Self::default()
         }
     }
@@ -474,10 +477,10 @@ impl JournalObject {
     ///
     /// # Errors
     /// Returns `Damaged` if `stored` is not a valid journal object of that name.
-    pub fn read(name: &str, stored: &[u8]) -> Result<Self, Error> {
+    pub fn read(name: &str, stored: &[u8]) -> Result<Self, ObjectStoreError> {
         let object = Self::decode(object::decode(name, 0, stored)?).ok();
-        let object = object.filter(|object| object.kind() != Kind::Unknown);
-        object.ok_or_else(|| Error::Damaged(name.to_owned()))
+        let object = object.filter(|object| object.kind() != JournalObjectKind::Unknown);
+        object.ok_or_else(|| ObjectStoreError::Damaged(name.to_owned()))
     }
 }
 
@@ -499,16 +502,16 @@ pub fn parse_journal_name(name: &str) -> Option<(BrokerId, u64)> {
 
 /// Identifies a file of a shard in the bucket. A file is stored as one or more objects, called parts.
 #[derive(Clone, Copy, Debug, Eq, Hash, Ord, PartialEq, PartialOrd)]
-pub enum File {
+pub enum BucketFileId {
     /// A log segment, identified by its first and last block.
     Segment(u64, u64),
     /// A checkpoint, identified by its epoch and its number within the epoch.
     Checkpoint(u64, u64),
     /// A table index, a sorted data file or a catalog.
-    Table(FileId),
+    Table(ShardFileId),
 }
 
-impl File {
+impl BucketFileId {
     /// Returns the object name of one part of this file.
     pub fn name(self, shard: u32, part: u64) -> String {
         let folder = shard_folder(shard);
@@ -529,19 +532,19 @@ impl File {
         let file = match whole.rsplit_once('.')? {
             (numbers, "segment") => pair(numbers).map(|(a, b)| Self::Segment(a, b)),
             (numbers, "checkpoint") => pair(numbers).map(|(a, b)| Self::Checkpoint(a, b)),
-            _ => FileId::parse(whole).map(Self::Table),
+            _ => ShardFileId::parse(whole).map(Self::Table),
         }?;
         (file.name(shard, part.parse().ok()?) == name).then_some(file)
     }
 }
 
-impl From<SegmentRef> for File {
+impl From<SegmentRef> for BucketFileId {
     fn from(segment: SegmentRef) -> Self {
         Self::Segment(segment.first, segment.last)
     }
 }
 
-impl From<CheckpointRef> for File {
+impl From<CheckpointRef> for BucketFileId {
     fn from(checkpoint: CheckpointRef) -> Self {
         Self::Checkpoint(checkpoint.epoch, checkpoint.number)
     }
@@ -557,17 +560,17 @@ mod tests {
 
     #[test]
     fn only_our_own_names_are_files() {
-        let table = |part| File::Table(FileId::part(7, part));
+        let table = |part| BucketFileId::Table(ShardFileId::part(7, part));
         for file in [
-            File::Segment(1, 9),
-            File::Checkpoint(3, 4),
+            BucketFileId::Segment(1, 9),
+            BucketFileId::Checkpoint(3, 4),
             table(0),
             table(3),
         ] {
-            assert_eq!(File::parse(5, &file.name(5, 12)), Some(file));
-            assert_eq!(File::parse(6, &file.name(5, 12)), None);
+            assert_eq!(BucketFileId::parse(5, &file.name(5, 12)), Some(file));
+            assert_eq!(BucketFileId::parse(6, &file.name(5, 12)), None);
         }
-        assert_eq!(File::parse(5, "shards/0005/1-9.segment.0"), None);
+        assert_eq!(BucketFileId::parse(5, "shards/0005/1-9.segment.0"), None);
         assert_eq!(parse_journal_name(&journal_name(3, 4)), Some((3, 4)));
         assert_eq!(parse_journal_name("journal/3/4"), None);
     }
@@ -578,7 +581,7 @@ mod tests {
         let block = Bytes::from(vec![7; object::FRAME_BYTES as usize - 4]);
         let whole = JournalObject {
             blocks: vec![block.clone(), block],
-            kind: Kind::Data.into(),
+            kind: JournalObjectKind::Data.into(),
             ..JournalObject::default()
         };
         let stored = object::encode("a", &whole.encode_to_vec());

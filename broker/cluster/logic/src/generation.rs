@@ -7,11 +7,11 @@
 
 use std::rc::Rc;
 
-use vela_object_store::{Bucket, Client, Error, object};
+use vela_object_store::{Bucket, BucketClient, ObjectStoreError, object};
 
 use crate::format::key;
-use crate::host::Host;
-use crate::node::{End, Node, RETRY_MS, note};
+use crate::host::ClusterNodeHost;
+use crate::node::{ClusterNode, NodeExitReason, RETRY_MS, record_retry_outcome};
 
 const GENERATIONS: &str = "generations";
 
@@ -27,7 +27,7 @@ pub(crate) fn ended_key(generation: u64) -> String {
 }
 
 /// Returns the last generation that a restore has claimed, or 0 if the cluster was never restored.
-pub(crate) async fn last(storage: &Client<impl Bucket>) -> Result<u64, Error> {
+pub(crate) async fn last(storage: &BucketClient<impl Bucket>) -> Result<u64, ObjectStoreError> {
     let mut last = None;
     let mut found = |object: &str| {
         let number = object.rsplit('/').next().and_then(|it| it.parse().ok());
@@ -40,24 +40,27 @@ pub(crate) async fn last(storage: &Client<impl Bucket>) -> Result<u64, Error> {
 /// Claims a generation for the process identified by the random `nonce`. Returns false if another
 /// process has claimed it.
 pub(crate) async fn claim(
-    storage: &Client<impl Bucket>,
+    storage: &BucketClient<impl Bucket>,
     generation: u64,
     nonce: u64,
-) -> Result<bool, Error> {
+) -> Result<bool, ObjectStoreError> {
     let name = name(generation);
     let stored = object::encode(&name, &nonce.to_le_bytes());
     let create = async || match storage.0.put(&name, stored.clone(), true).await {
-        Err(Error::Exists(_)) => Ok(storage.get(&name, None).await? == stored),
+        Err(ObjectStoreError::Exists(_)) => Ok(storage.get(&name, None).await? == stored),
         outcome => outcome.map(|()| true),
     };
     storage.retry(create).await
 }
 
 /// Fails with `Refused` if a restore has claimed a later generation than `generation`.
-pub(crate) async fn check(storage: &Client<impl Bucket>, generation: u64) -> Result<(), Error> {
+pub(crate) async fn check(
+    storage: &BucketClient<impl Bucket>,
+    generation: u64,
+) -> Result<(), ObjectStoreError> {
     match last(storage).await? > generation {
         false => Ok(()),
-        true => Err(Error::Refused(
+        true => Err(ObjectStoreError::Refused(
             "the metadata store is older than the bucket: a `vela restore` has begun since. Set metadataStoreUrl \
              to the metadata store that it has filled, or run `vela restore --force` if it has not finished"
                 .into(),
@@ -67,7 +70,7 @@ pub(crate) async fn check(storage: &Client<impl Bucket>, generation: u64) -> Res
 
 /// Ensures that any later restore will fence this broker, and that no earlier restore has replaced
 /// its metadata store. Otherwise stops the node and returns false.
-pub(crate) async fn confirm<H: Host>(node: &Rc<Node<H>>) -> bool {
+pub(crate) async fn confirm<H: ClusterNodeHost>(node: &Rc<ClusterNode<H>>) -> bool {
     let (generation, mut failure) = (node.etcd.guard().generation.get(), None);
     node.journal.commit_manifests([]).await;
     loop {
@@ -76,11 +79,13 @@ pub(crate) async fn confirm<H: Host>(node: &Rc<Node<H>>) -> bool {
             .run(async move |files| check(&files.bucket, generation).await);
         match look.await {
             Ok(()) => return true,
-            Err(Error::Refused(text)) => {
-                node.end(End::Fenced(text));
+            Err(ObjectStoreError::Refused(text)) => {
+                node.end(NodeExitReason::Fenced(text));
                 return false;
             }
-            Err(error) => note(&mut failure, "list the bucket", Some(error.to_string())),
+            Err(error) => {
+                record_retry_outcome(&mut failure, "list the bucket", Some(error.to_string()))
+            }
         }
         // If the bucket is unavailable, this write stalls and the broker gives up its lease, so
         // that metadata changes stop waiting for it.

@@ -4,44 +4,44 @@ use bytes::Bytes;
 use futures_channel::{mpsc, oneshot};
 use vela_log::block::Block;
 
-use crate::metadata::Done;
-use crate::wal::Call;
-use crate::{BrokerId, MetadataError, MetadataReply, MetadataRequest, Status};
+use crate::metadata::MetadataCallback;
+use crate::wal::BucketWalRequest;
+use crate::{BrokerId, ClusterNodeStatus, MetadataError, MetadataReply, MetadataRequest};
 
 const STOPPING: &str = "the broker is stopping";
 
-pub(crate) type Reply<T> = oneshot::Sender<Result<T, String>>;
+pub(crate) type NodeReplySender<T> = oneshot::Sender<Result<T, String>>;
 
 /// A request to the cluster node. The channel is unbounded, so each sender limits its own in-flight
 /// requests.
-pub(crate) enum Command {
-    Log(u32, Call),
+pub(crate) enum ClusterNodeCommand {
+    Log(u32, BucketWalRequest),
     Blocks(Vec<Block>),
-    Metadata(MetadataRequest, Done),
-    Leave(Reply<()>),
-    Status(Reply<Status>),
-    StuckWithout(String, Reply<Vec<u32>>),
+    Metadata(MetadataRequest, MetadataCallback),
+    Leave(NodeReplySender<()>),
+    Status(NodeReplySender<ClusterNodeStatus>),
+    StuckWithout(String, NodeReplySender<Vec<u32>>),
     Refusal(BrokerId, bool),
     Called(BrokerId),
-    Lock(Reply<Lock>),
-    Move(u32, Option<BrokerId>, Reply<()>),
-    Upgrade(Reply<()>),
+    Lock(NodeReplySender<ClusterLockGuard>),
+    Move(u32, Option<BrokerId>, NodeReplySender<()>),
+    Upgrade(NodeReplySender<()>),
 }
 
 /// A guard for the cluster-wide lock that protects changes of several metadata keys. Dropping the
 /// guard releases the lock.
 #[derive(Debug)]
-pub struct Lock {
+pub struct ClusterLockGuard {
     pub(crate) _held: oneshot::Sender<()>,
 }
 
 /// A thread-safe handle to the cluster node. Errors are messages that can be shown to the user.
 #[derive(Clone, Debug)]
-pub struct Handle(pub(crate) mpsc::UnboundedSender<Command>);
+pub struct ClusterNodeHandle(pub(crate) mpsc::UnboundedSender<ClusterNodeCommand>);
 
-impl Handle {
+impl ClusterNodeHandle {
     /// Sends a command to the node. Returns false if the node has stopped.
-    pub(crate) fn send(&self, command: Command) -> bool {
+    pub(crate) fn send(&self, command: ClusterNodeCommand) -> bool {
         self.0.unbounded_send(command).is_ok()
     }
 
@@ -52,8 +52,11 @@ impl Handle {
         request: MetadataRequest,
         done: impl FnOnce(Result<MetadataReply, MetadataError>) + Send + 'static,
     ) {
-        // If the command is dropped, `Done` reports the failure to the callback.
-        self.send(Command::Metadata(request, Done::new(done)));
+        // If the command is dropped, `MetadataCallback` reports the failure to the callback.
+        self.send(ClusterNodeCommand::Metadata(
+            request,
+            MetadataCallback::new(done),
+        ));
     }
 
     /// Waits until this broker has applied every metadata change that is currently in the store.
@@ -68,60 +71,67 @@ impl Handle {
     /// Sets a shard's ledger id reservation. The reservation is effective immediately, because the
     /// journal stores it before any later block.
     pub fn reserve_ledgers(&self, shard: u32, mark: Bytes) -> bool {
-        self.send(Command::Log(shard, Call::ReserveLedgers(mark)))
+        self.send(ClusterNodeCommand::Log(
+            shard,
+            BucketWalRequest::ReserveLedgers(mark),
+        ))
     }
 
     /// Reports that another broker's port, which accepted connections before, has started or
     /// stopped refusing connections.
     pub fn note_refusal(&self, broker: BrokerId, refuses: bool) {
-        self.send(Command::Refusal(broker, refuses));
+        self.send(ClusterNodeCommand::Refusal(broker, refuses));
     }
 
     /// Reports that a call to another broker has succeeded, which makes that broker eligible for
     /// shards.
     pub fn note_called(&self, broker: BrokerId) {
-        self.send(Command::Called(broker));
+        self.send(ClusterNodeCommand::Called(broker));
     }
 
     /// Hands all shards over to other brokers and stops the node. The shards become unassigned if
     /// there is no other broker.
     pub async fn leave(&self) -> Result<(), String> {
-        self.ask(Command::Leave).await
+        self.ask(ClusterNodeCommand::Leave).await
     }
 
-    async fn ask<T>(&self, command: impl FnOnce(Reply<T>) -> Command) -> Result<T, String> {
+    async fn ask<T>(
+        &self,
+        command: impl FnOnce(NodeReplySender<T>) -> ClusterNodeCommand,
+    ) -> Result<T, String> {
         let (reply, answer) = oneshot::channel();
         (self.0.unbounded_send(command(reply))).map_err(|_| STOPPING)?;
         answer.await.map_err(|_| STOPPING)?
     }
 
     /// Returns the node's current status.
-    pub async fn status(&self) -> Result<Status, String> {
-        self.ask(Command::Status).await
+    pub async fn status(&self) -> Result<ClusterNodeStatus, String> {
+        self.ask(ClusterNodeCommand::Status).await
     }
 
     /// Returns the shards that this broker cannot load and that definitely have no topic in
     /// `namespace` (`tenant/namespace`).
-    pub async fn stuck_without(&self, namespace: String) -> Result<Vec<u32>, String> {
-        self.ask(|reply| Command::StuckWithout(namespace, reply))
+    pub async fn unloadable_shards_without(&self, namespace: String) -> Result<Vec<u32>, String> {
+        self.ask(|reply| ClusterNodeCommand::StuckWithout(namespace, reply))
             .await
     }
 
     /// Acquires the cluster-wide metadata lock. A broker must not request the lock twice
     /// concurrently.
-    pub async fn lock(&self) -> Result<Lock, String> {
-        self.ask(Command::Lock).await
+    pub async fn lock(&self) -> Result<ClusterLockGuard, String> {
+        self.ask(ClusterNodeCommand::Lock).await
     }
 
     /// Upgrades the cluster to the newest storage format. Returns once the brokers may write that
     /// format.
     pub async fn upgrade(&self) -> Result<(), String> {
-        self.ask(Command::Upgrade).await
+        self.ask(ClusterNodeCommand::Upgrade).await
     }
 
     /// Moves a shard to broker `to`, or to the least loaded other broker. Returns once that broker
     /// owns the shard. Load balancing then leaves the shard there for the grace period.
     pub async fn move_shard(&self, shard: u32, to: Option<BrokerId>) -> Result<(), String> {
-        self.ask(|reply| Command::Move(shard, to, reply)).await
+        self.ask(|reply| ClusterNodeCommand::Move(shard, to, reply))
+            .await
     }
 }

@@ -3,12 +3,12 @@
 use bytes::Bytes;
 use vela_object_store::Bucket;
 
-use crate::metadata::Applied;
+use crate::metadata::MetadataApplyToken;
 use crate::store::CoordinationStore;
-use crate::{BrokerId, Loaded, View};
+use crate::{BrokerId, ClusterMembershipView, LoadedClusterShard};
 
 /// The broker that runs a cluster node: its callbacks and its store types.
-pub trait Host: 'static {
+pub trait ClusterNodeHost: 'static {
     /// The bucket client, which also provides the clock.
     type Bucket: Bucket + 'static;
     /// The client of the metadata store (etcd or PostgreSQL).
@@ -19,11 +19,11 @@ pub trait Host: 'static {
     fn is_healthy(&self) -> bool;
 
     /// Called when the journal has switched stores and now has this write interval. See
-    /// [`Config::beat_ms`].
+    /// [`ClusterNodeConfig::beat_ms`].
     fn beat_changed(&self, _beat_ms: u64) {}
 
     /// Called after a successful call to another broker. See
-    /// [`Handle::note_called`](crate::Handle::note_called).
+    /// [`ClusterNodeHandle::note_called`](crate::ClusterNodeHandle::note_called).
     fn called(&self, _broker: BrokerId) {}
 
     /// Returns whether another broker has responded to a call from this broker at its advertised
@@ -39,7 +39,7 @@ pub trait Host: 'static {
     }
 
     /// Called when the cluster membership or the shard ownership has changed.
-    fn view_changed(&self, view: View);
+    fn view_changed(&self, view: ClusterMembershipView);
 
     /// Reports the shards that cannot be served until a missing object reappears or a repair has
     /// run. Requests should not wait for these shards.
@@ -47,13 +47,13 @@ pub trait Host: 'static {
 
     /// Called when a metadata key has changed or is seen for the first time. The host must drop
     /// `applied` once all cores have applied the change.
-    fn metadata_changed(&self, key: &str, value: Option<&Bytes>, applied: Applied);
+    fn metadata_changed(&self, key: &str, value: Option<&Bytes>, applied: MetadataApplyToken);
 
     /// Called once, when the broker has the cluster view and all metadata, and may start serving.
     fn joined(&self);
 
     /// Assigns a loaded shard to a core.
-    fn attach(&self, shard: Loaded);
+    fn attach(&self, shard: LoadedClusterShard);
 
     /// Asks the host to drain a shard and close its log. Called repeatedly until the log is closed.
     fn release(&self, shard: u32, to: Option<BrokerId>);
@@ -68,7 +68,7 @@ pub trait Host: 'static {
 
 // A method that is missing here would silently use the trait's default.
 #[deny(clippy::missing_trait_methods)]
-impl<H: Host + ?Sized> Host for Box<H> {
+impl<H: ClusterNodeHost + ?Sized> ClusterNodeHost for Box<H> {
     type Bucket = H::Bucket;
     type CoordinationStore = H::CoordinationStore;
 
@@ -92,7 +92,7 @@ impl<H: Host + ?Sized> Host for Box<H> {
         (**self).memory()
     }
 
-    fn view_changed(&self, view: View) {
+    fn view_changed(&self, view: ClusterMembershipView) {
         (**self).view_changed(view);
     }
 
@@ -100,7 +100,7 @@ impl<H: Host + ?Sized> Host for Box<H> {
         (**self).stuck_changed(shards);
     }
 
-    fn metadata_changed(&self, key: &str, value: Option<&Bytes>, applied: Applied) {
+    fn metadata_changed(&self, key: &str, value: Option<&Bytes>, applied: MetadataApplyToken) {
         (**self).metadata_changed(key, value, applied);
     }
 
@@ -108,7 +108,7 @@ impl<H: Host + ?Sized> Host for Box<H> {
         (**self).joined();
     }
 
-    fn attach(&self, shard: Loaded) {
+    fn attach(&self, shard: LoadedClusterShard) {
         (**self).attach(shard);
     }
 

@@ -1,5 +1,5 @@
 //! Writes the metadata store records of a new cluster that a migration or restore is filling. No
-//! broker can join until [`Import::finish`].
+//! broker can join until [`ClusterImport::finish`].
 
 use std::collections::BTreeSet;
 
@@ -7,16 +7,18 @@ use bytes::Bytes;
 use prost::Message;
 use vela_base::format::Feature;
 use vela_base::invariant::invariant;
-use vela_object_store::{Bucket, Client, Error};
+use vela_object_store::{Bucket, BucketClient, ObjectStoreError};
 
 use crate::format::{
-    CLUSTER, ClusterRecord, META, Manifest, SHARD_FOLDERS, SHARDS, STARTS, ShardRecord, key,
+    CLUSTER, ClusterRecord, META, SHARD_FOLDERS, SHARDS, STARTS, ShardManifest, ShardRecord, key,
 };
 use crate::join::etcd_error;
 use crate::metadata::{BYTES_MAX, ENTRY_BYTES_MAX, KEYS_MAX};
-use crate::points::{Counter, Point};
+use crate::points::{ClusterRestorePoint, RestorePointCounter};
 use crate::replica::record;
-use crate::store::{Check, CoordinationStore, Entry, Op, TRANSACTION_OPS_MAX};
+use crate::store::{
+    CoordinationStore, KeyValueEntry, MetadataTxnCheck, MetadataTxnOp, TRANSACTION_OPS_MAX,
+};
 
 /// The key that stores the resume token of the copy that fills the cluster.
 const MIGRATION: &str = "migration";
@@ -28,21 +30,23 @@ pub const EXISTS: &str = "the cluster exists already in this metadata store. If 
                           else give the new cluster an empty prefix, and a metadata store that has no keys of this clusterName";
 
 /// An import in progress, which fills a new cluster from a data directory or a restore point.
-pub struct Import<'a, E> {
+pub struct ClusterImport<'a, E> {
     etcd: &'a E,
     /// Transaction checks that fail once another run has started a different copy, or any run has
     /// finished.
-    guard: [Check; 2],
+    guard: [MetadataTxnCheck; 2],
     /// The shards that an earlier run has stored and verified.
     pub done: BTreeSet<u32>,
 }
 
 /// Splits `ops` into transactions that stay within etcd's size limits.
-pub(crate) fn transactions(ops: impl Iterator<Item = Op>) -> impl Iterator<Item = Vec<Op>> {
+pub(crate) fn transactions(
+    ops: impl Iterator<Item = MetadataTxnOp>,
+) -> impl Iterator<Item = Vec<MetadataTxnOp>> {
     let mut ops = ops.peekable();
-    let len = |op: &Op| match op {
-        Op::Put(key, value, _) => key.len() + value.len(),
-        Op::Delete(key) => key.len(),
+    let len = |op: &MetadataTxnOp| match op {
+        MetadataTxnOp::Put(key, value, _) => key.len() + value.len(),
+        MetadataTxnOp::Delete(key) => key.len(),
     };
     std::iter::from_fn(move || {
         let first = ops.next()?;
@@ -81,7 +85,7 @@ pub fn check_metadata(metadata: &[(String, Bytes)]) -> Result<(), String> {
     }
 }
 
-fn is_being_filled(cluster: &Entry) -> bool {
+fn is_being_filled(cluster: &KeyValueEntry) -> bool {
     record::<ClusterRecord>(cluster).is_some_and(|it| it.migrating)
 }
 
@@ -91,7 +95,7 @@ fn is_being_filled(cluster: &Entry) -> bool {
 /// # Errors
 /// Returns `Refused` if the metadata store has keys that belong to no unfinished copy, or the error
 /// of a failed request.
-pub async fn unfinished(etcd: &impl CoordinationStore) -> Result<Bytes, Error> {
+pub async fn unfinished(etcd: &impl CoordinationStore) -> Result<Bytes, ObjectStoreError> {
     etcd.initialize().await.map_err(etcd_error)?;
     let (entries, _) = etcd.read("").await.map_err(etcd_error)?;
     let find = |key| entries.iter().find(|entry| entry.key == key);
@@ -99,11 +103,11 @@ pub async fn unfinished(etcd: &impl CoordinationStore) -> Result<Bytes, Error> {
         true => Ok(find(MIGRATION)
             .and_then(|it| it.value.clone())
             .unwrap_or_default()),
-        false => Err(Error::Refused(EXISTS.into())),
+        false => Err(ObjectStoreError::Refused(EXISTS.into())),
     }
 }
 
-impl<'a, E: CoordinationStore> Import<'a, E> {
+impl<'a, E: CoordinationStore> ClusterImport<'a, E> {
     /// Starts or resumes the copy identified by `token`, and deletes any data of a different copy.
     /// Returns `None` if this copy has already finished.
     ///
@@ -111,9 +115,9 @@ impl<'a, E: CoordinationStore> Import<'a, E> {
     /// Returns `Refused` if the cluster is in use, or the error of a failed request.
     pub async fn begin(
         etcd: &'a E,
-        storage: &Client<impl Bucket>,
+        storage: &BucketClient<impl Bucket>,
         token: Bytes,
-    ) -> Result<Option<Self>, Error> {
+    ) -> Result<Option<Self>, ObjectStoreError> {
         etcd.initialize().await.map_err(etcd_error)?;
         let (entries, _) = etcd.read("").await.map_err(etcd_error)?;
         let find = |key| entries.iter().find(|entry| entry.key == key);
@@ -121,14 +125,14 @@ impl<'a, E: CoordinationStore> Import<'a, E> {
         let Some(cluster) = find(CLUSTER).filter(|it| is_being_filled(it)) else {
             return is_same
                 .then_some(None)
-                .ok_or_else(|| Error::Refused(EXISTS.into()));
+                .ok_or_else(|| ObjectStoreError::Refused(EXISTS.into()));
         };
         let revision = find(MIGRATION).map_or(0, |entry| entry.revision);
         let mut import = Self {
             etcd,
             guard: [
-                Check::Revision(MIGRATION.into(), revision),
-                Check::Revision(CLUSTER.into(), cluster.revision),
+                MetadataTxnCheck::Revision(MIGRATION.into(), revision),
+                MetadataTxnCheck::Revision(CLUSTER.into(), cluster.revision),
             ],
             done: BTreeSet::new(),
         };
@@ -144,7 +148,7 @@ impl<'a, E: CoordinationStore> Import<'a, E> {
             find(STARTS).is_none(),
             "a broker has joined a cluster that is being filled"
         ) {
-            return Err(Error::Refused(
+            return Err(ObjectStoreError::Refused(
                 "brokers have used this cluster, so it is not emptied".into(),
             ));
         }
@@ -156,22 +160,23 @@ impl<'a, E: CoordinationStore> Import<'a, E> {
         Ok(Some(import))
     }
 
-    async fn set_token(&mut self, token: Bytes) -> Result<(), Error> {
+    async fn set_token(&mut self, token: Bytes) -> Result<(), ObjectStoreError> {
         let revision = self
-            .commit(&[Op::Put(MIGRATION.into(), token, None)])
+            .commit(&[MetadataTxnOp::Put(MIGRATION.into(), token, None)])
             .await?;
-        self.guard[0] = Check::Revision(MIGRATION.into(), revision);
+        self.guard[0] = MetadataTxnCheck::Revision(MIGRATION.into(), revision);
         Ok(())
     }
 
-    async fn empty(&self, storage: &Client<impl Bucket>) -> Result<(), Error> {
+    async fn empty(&self, storage: &BucketClient<impl Bucket>) -> Result<(), ObjectStoreError> {
         for prefix in [SHARDS, META] {
             let (stale, _) = self.etcd.read(prefix).await.map_err(etcd_error)?;
-            self.commit_all(stale.into_iter().map(|it| Op::Delete(it.key)))
+            self.commit_all(stale.into_iter().map(|it| MetadataTxnOp::Delete(it.key)))
                 .await?;
         }
         // A copy increments the restore point counter before it stores a restore point.
-        let has_point = Counter::read(self.etcd).await? != Counter::default();
+        let has_point =
+            RestorePointCounter::read(self.etcd).await? != RestorePointCounter::default();
         for folder in FOLDERS
             .into_iter()
             .filter(|it| has_point || *it == SHARD_FOLDERS)
@@ -195,25 +200,28 @@ impl<'a, E: CoordinationStore> Import<'a, E> {
     /// # Errors
     /// Returns `Refused` if another run has taken over or finished the import, or the error of a
     /// failed request.
-    pub async fn check(&self) -> Result<(), Error> {
+    pub async fn check(&self) -> Result<(), ObjectStoreError> {
         self.commit(&[]).await.map(drop)
     }
 
-    async fn commit(&self, ops: &[Op]) -> Result<u64, Error> {
+    async fn commit(&self, ops: &[MetadataTxnOp]) -> Result<u64, ObjectStoreError> {
         let outcome = self
             .etcd
             .commit(&self.guard, ops)
             .await
             .map_err(etcd_error)?;
         outcome.ok_or_else(|| {
-            Error::Refused(
+            ObjectStoreError::Refused(
                 "another `vela migrate` or `vela restore` is filling this cluster".into(),
             )
         })
     }
 
     /// Commits `ops`, split into as many transactions as needed.
-    async fn commit_all(&self, ops: impl Iterator<Item = Op>) -> Result<(), Error> {
+    async fn commit_all(
+        &self,
+        ops: impl Iterator<Item = MetadataTxnOp>,
+    ) -> Result<(), ObjectStoreError> {
         for part in transactions(ops) {
             self.commit(&part).await?;
         }
@@ -224,7 +232,7 @@ impl<'a, E: CoordinationStore> Import<'a, E> {
     ///
     /// # Errors
     /// Returns the error of a failed request.
-    pub async fn add_shard(&self, manifest: Manifest) -> Result<(), Error> {
+    pub async fn add_shard(&self, manifest: ShardManifest) -> Result<(), ObjectStoreError> {
         let (key, record) = (
             key(SHARDS, manifest.shard),
             ShardRecord {
@@ -232,7 +240,7 @@ impl<'a, E: CoordinationStore> Import<'a, E> {
                 ..ShardRecord::default()
             },
         );
-        self.commit(&[Op::Put(key, record.encode_to_vec().into(), None)])
+        self.commit(&[MetadataTxnOp::Put(key, record.encode_to_vec().into(), None)])
             .await
             .map(drop)
     }
@@ -245,7 +253,7 @@ impl<'a, E: CoordinationStore> Import<'a, E> {
         self,
         record: ClusterRecord,
         metadata: &[(String, Bytes)],
-    ) -> Result<(), Error> {
+    ) -> Result<(), ObjectStoreError> {
         self.put_metadata(metadata).await?;
         self.open(record).await
     }
@@ -257,25 +265,27 @@ impl<'a, E: CoordinationStore> Import<'a, E> {
     /// Returns the error of a failed request.
     pub async fn finish_with_point(
         self,
-        storage: &Client<impl Bucket>,
+        storage: &BucketClient<impl Bucket>,
         record: ClusterRecord,
         metadata: &[(String, Bytes)],
-    ) -> Result<(), Error> {
+    ) -> Result<(), ObjectStoreError> {
         self.put_metadata(metadata).await?;
-        let (mut point, keys) = Point::read(self.etcd).await?;
+        let (mut point, keys) = ClusterRestorePoint::read(self.etcd).await?;
         let lacking = point
             .shards
             .iter()
             .find(|it| it.manifest.checkpoint.is_none());
         if !invariant!(lacking.is_none(), "{record:?} would open with {lacking:?}") {
-            return Err(Error::Local("not every shard was uploaded".into()));
+            return Err(ObjectStoreError::Local(
+                "not every shard was uploaded".into(),
+            ));
         }
         // Format 1 has no restore points. A copy has that format only if an earlier build started
         // it.
         if record.allows(Feature::RestorePoints) {
             point.cluster.format = record.format;
             point.cluster.migrating = false;
-            let mut counter = Counter::read(self.etcd).await?;
+            let mut counter = RestorePointCounter::read(self.etcd).await?;
             // Store two restore points, the minimum that a cluster keeps, so that losing one object
             // does not lose everything.
             for _ in 0..2 {
@@ -288,9 +298,10 @@ impl<'a, E: CoordinationStore> Import<'a, E> {
         self.open(record).await
     }
 
-    async fn put_metadata(&self, metadata: &[(String, Bytes)]) -> Result<(), Error> {
-        let put =
-            |(key, value): &(String, Bytes)| Op::Put(format!("{META}{key}"), value.clone(), None);
+    async fn put_metadata(&self, metadata: &[(String, Bytes)]) -> Result<(), ObjectStoreError> {
+        let put = |(key, value): &(String, Bytes)| {
+            MetadataTxnOp::Put(format!("{META}{key}"), value.clone(), None)
+        };
         self.commit_all(metadata.iter().map(put)).await?;
         let (stored, _) = self.etcd.read(META).await.map_err(etcd_error)?;
         let stored = stored
@@ -300,20 +311,24 @@ impl<'a, E: CoordinationStore> Import<'a, E> {
             .iter()
             .map(|(key, value)| (Some(key.as_str()), Some(value))))
         {
-            return Err(Error::Local(
+            return Err(ObjectStoreError::Local(
                 "the metadata store does not have the metadata that was written to it".into(),
             ));
         }
         Ok(())
     }
 
-    async fn open(self, record: ClusterRecord) -> Result<(), Error> {
+    async fn open(self, record: ClusterRecord) -> Result<(), ObjectStoreError> {
         let record = ClusterRecord {
             migrating: false,
             ..record
         };
-        self.commit(&[Op::Put(CLUSTER.into(), record.encode_to_vec().into(), None)])
-            .await
-            .map(drop)
+        self.commit(&[MetadataTxnOp::Put(
+            CLUSTER.into(),
+            record.encode_to_vec().into(),
+            None,
+        )])
+        .await
+        .map(drop)
     }
 }

@@ -5,10 +5,10 @@ use bytes::Bytes;
 use futures_util::future::try_join_all;
 use prost::Message;
 use vela_base::format::Feature;
-use vela_object_store::{Bucket, Client, Error, object};
+use vela_object_store::{Bucket, BucketClient, ObjectStoreError, object};
 
 use crate::format::{CLUSTER, ClusterRecord, JOURNAL, META, SHARD_FOLDERS, STARTS, parse_starts};
-use crate::store::{Check, CoordinationStore, Op, StoreError};
+use crate::store::{CoordinationStore, MetadataTxnCheck, MetadataTxnOp, StoreError};
 use crate::{generation, points, rollback};
 
 /// The number of object names that the atomic-create test uses, and the number of concurrent
@@ -25,7 +25,7 @@ const UNKNOWN: &str = "the bucket belongs to a cluster that the metadata store d
 
 /// The parameters for creating the cluster if it does not exist yet.
 #[derive(Clone, Debug)]
-pub struct Founding {
+pub struct NewClusterParams {
     /// The record of the new cluster.
     pub record: ClusterRecord,
     /// The initial metadata keys and values.
@@ -38,7 +38,10 @@ pub struct Founding {
 /// # Errors
 /// Returns `Refused` if more than one writer succeeds, because fencing would be unsafe in that
 /// store. Otherwise returns the error of a failed request.
-pub async fn test_store(bucket: &Client<impl Bucket>, nonce: u64) -> Result<(), Error> {
+pub async fn test_store(
+    bucket: &BucketClient<impl Bucket>,
+    nonce: u64,
+) -> Result<(), ObjectStoreError> {
     let names: Vec<_> = (0..RACES)
         .map(|race| format!("tests/{nonce:016x}-{race}"))
         .collect();
@@ -46,7 +49,7 @@ pub async fn test_store(bucket: &Client<impl Bucket>, nonce: u64) -> Result<(), 
         .retry(async || bucket.0.put(name, vec![racer].into(), true).await)
         .await
     {
-        Err(Error::Exists(_)) => Ok(0),
+        Err(ObjectStoreError::Exists(_)) => Ok(0),
         outcome => outcome.map(|()| 1),
     };
     let race = async |name: &String| {
@@ -54,13 +57,13 @@ pub async fn test_store(bucket: &Client<impl Bucket>, nonce: u64) -> Result<(), 
             .await?
             .iter()
             .sum();
-        Ok::<_, Error>(winners.max(1) + create(name, RACERS).await?)
+        Ok::<_, ObjectStoreError>(winners.max(1) + create(name, RACERS).await?)
     };
     let winners = try_join_all(names.iter().map(race)).await?;
     bucket.retry(async || bucket.0.delete(&names).await).await?;
     match winners.iter().all(|winners| *winners == 1) {
         true => Ok(()),
-        false => Err(Error::Refused(
+        false => Err(ObjectStoreError::Refused(
             "the store of the journal lets several writers create the same object (If-None-Match), so acknowledged \
              messages could be lost: use a store with atomic conditional writes"
                 .into(),
@@ -68,12 +71,12 @@ pub async fn test_store(bucket: &Client<impl Bucket>, nonce: u64) -> Result<(), 
     }
 }
 
-pub(crate) fn etcd_error(error: StoreError) -> Error {
+pub(crate) fn etcd_error(error: StoreError) -> ObjectStoreError {
     match error {
-        StoreError::Refused(_) => Error::Refused(error.to_string()),
-        StoreError::Uninitialized(_) => Error::Refused(format!("{UNKNOWN} ({error})")),
+        StoreError::Refused(_) => ObjectStoreError::Refused(error.to_string()),
+        StoreError::Uninitialized(_) => ObjectStoreError::Refused(format!("{UNKNOWN} ({error})")),
         StoreError::Unavailable(_) | StoreError::Compacted | StoreError::ServerChanged => {
-            Error::Local(error.to_string())
+            ObjectStoreError::Local(error.to_string())
         }
     }
 }
@@ -81,7 +84,7 @@ pub(crate) fn etcd_error(error: StoreError) -> Error {
 pub(crate) async fn read_key(
     etcd: &impl CoordinationStore,
     key: &str,
-) -> Result<Option<Bytes>, Error> {
+) -> Result<Option<Bytes>, ObjectStoreError> {
     let (entries, _) = etcd.read(key).await.map_err(etcd_error)?;
     Ok(entries
         .into_iter()
@@ -89,7 +92,7 @@ pub(crate) async fn read_key(
         .and_then(|entry| entry.value))
 }
 
-async fn has_cluster(etcd: &impl CoordinationStore) -> Result<bool, Error> {
+async fn has_cluster(etcd: &impl CoordinationStore) -> Result<bool, ObjectStoreError> {
     match etcd.read(CLUSTER).await {
         Err(StoreError::Uninitialized(_)) => Ok(false),
         found => Ok(found
@@ -100,7 +103,7 @@ async fn has_cluster(etcd: &impl CoordinationStore) -> Result<bool, Error> {
     }
 }
 
-pub(crate) async fn read_starts(etcd: &impl CoordinationStore) -> Result<u64, Error> {
+pub(crate) async fn read_starts(etcd: &impl CoordinationStore) -> Result<u64, ObjectStoreError> {
     let value = read_key(etcd, STARTS).await?;
     Ok(value.and_then(|value| parse_starts(&value)).unwrap_or(0))
 }
@@ -109,14 +112,17 @@ pub(crate) async fn read_starts(etcd: &impl CoordinationStore) -> Result<u64, Er
 ///
 /// # Errors
 /// Returns `Refused` if there is no record, or if this build does not support its format.
-pub async fn read_record(etcd: &impl CoordinationStore) -> Result<ClusterRecord, Error> {
+pub async fn read_record(etcd: &impl CoordinationStore) -> Result<ClusterRecord, ObjectStoreError> {
     match read_key(etcd, CLUSTER).await?.map(ClusterRecord::decode) {
         Some(Ok(record)) => record.check_known().map(|()| record),
-        _ => Err(Error::Refused(UNKNOWN.into())),
+        _ => Err(ObjectStoreError::Refused(UNKNOWN.into())),
     }
 }
 
-pub(crate) async fn has_objects(bucket: &Client<impl Bucket>, folder: &str) -> Result<bool, Error> {
+pub(crate) async fn has_objects(
+    bucket: &BucketClient<impl Bucket>,
+    folder: &str,
+) -> Result<bool, ObjectStoreError> {
     let mut has_any = false;
     (bucket.retry(async || bucket.0.list(folder, &mut |_| has_any = true).await)).await?;
     Ok(has_any)
@@ -124,19 +130,24 @@ pub(crate) async fn has_objects(bucket: &Client<impl Bucket>, folder: &str) -> R
 
 /// Reads the id of the cluster that a bucket belongs to. Returns `None` if the bucket has no
 /// cluster marker.
-pub(crate) async fn read_id(bucket: &Client<impl Bucket>) -> Result<Option<u64>, Error> {
+pub(crate) async fn read_id(
+    bucket: &BucketClient<impl Bucket>,
+) -> Result<Option<u64>, ObjectStoreError> {
     let get = async || {
         let content = object::decode(CLUSTER, 0, &bucket.get(CLUSTER, None).await?)?;
-        ClusterRecord::decode(content).map_err(|_| Error::Damaged(CLUSTER.into()))
+        ClusterRecord::decode(content).map_err(|_| ObjectStoreError::Damaged(CLUSTER.into()))
     };
     match bucket.retry(get).await {
-        Err(Error::Absent(_)) => Ok(None),
+        Err(ObjectStoreError::Absent(_)) => Ok(None),
         outcome => outcome.map(|record| Some(record.id)),
     }
 }
 
 /// Writes the cluster's marker object to a bucket, unless the bucket already has a marker.
-async fn mark(bucket: &Client<impl Bucket>, record: &ClusterRecord) -> Result<(), Error> {
+async fn mark(
+    bucket: &BucketClient<impl Bucket>,
+    record: &ClusterRecord,
+) -> Result<(), ObjectStoreError> {
     let public = ClusterRecord {
         secret: Bytes::new(),
         migrating: false,
@@ -147,21 +158,21 @@ async fn mark(bucket: &Client<impl Bucket>, record: &ClusterRecord) -> Result<()
         .retry(async || bucket.0.put(CLUSTER, stored.clone(), true).await)
         .await
     {
-        Err(Error::Exists(_)) => Ok(()),
+        Err(ObjectStoreError::Exists(_)) => Ok(()),
         outcome => outcome,
     }
 }
 
 /// Rewrites a bucket's cluster marker if the marker is lost or damaged. Returns whether it was
 /// rewritten.
-pub(crate) async fn restore_mark(
-    bucket: &Client<impl Bucket>,
+pub(crate) async fn restore_cluster_marker(
+    bucket: &BucketClient<impl Bucket>,
     record: &ClusterRecord,
-) -> Result<bool, Error> {
+) -> Result<bool, ObjectStoreError> {
     match read_id(bucket).await {
         Ok(Some(_)) => return Ok(false),
         Ok(None) => {}
-        Err(Error::Damaged(_)) => bucket.0.delete(&[CLUSTER.into()]).await?,
+        Err(ObjectStoreError::Damaged(_)) => bucket.0.delete(&[CLUSTER.into()]).await?,
         Err(error) => return Err(error),
     }
     mark(bucket, record).await.map(|()| true)
@@ -171,15 +182,15 @@ pub(crate) async fn restore_mark(
 /// are lost.
 async fn found<B: Bucket>(
     etcd: &impl CoordinationStore,
-    storage: &Client<B>,
-    journal: &Client<B>,
-    founding: &Founding,
-) -> Result<(), Error> {
+    storage: &BucketClient<B>,
+    journal: &BucketClient<B>,
+    founding: &NewClusterParams,
+) -> Result<(), ObjectStoreError> {
     if has_objects(journal, JOURNAL).await? || has_objects(storage, SHARD_FOLDERS).await? {
         return Ok(());
     }
     if has_objects(storage, BACKUP_WRITERS).await? {
-        return Err(Error::Refused(
+        return Err(ObjectStoreError::Refused(
             "storageUrl has the backup of a single broker: give the cluster another prefix".into(),
         ));
     }
@@ -187,10 +198,10 @@ async fn found<B: Bucket>(
     let metadata = founding
         .metadata
         .iter()
-        .map(|(key, value)| Op::Put(format!("{META}{key}"), value.clone(), None));
-    let record = Op::Put(CLUSTER.into(), founding.record.encode_to_vec().into(), None);
+        .map(|(key, value)| MetadataTxnOp::Put(format!("{META}{key}"), value.clone(), None));
+    let record = MetadataTxnOp::Put(CLUSTER.into(), founding.record.encode_to_vec().into(), None);
     let ops: Vec<_> = metadata.chain([record]).collect();
-    etcd.commit(&[Check::Revision(CLUSTER.into(), 0)], &ops)
+    etcd.commit(&[MetadataTxnCheck::Revision(CLUSTER.into(), 0)], &ops)
         .await
         .map(drop)
         .map_err(etcd_error)
@@ -200,22 +211,24 @@ async fn found<B: Bucket>(
 /// buckets are new.
 ///
 /// # Errors
-/// Returns `Refused` if the stores belong to different clusters, `Local` if the metadata store is
+/// Returns `Refused` if the stores belong to different clusters, `LocalGroupMember` if the metadata store is
 /// unavailable, or the error of a bucket request.
-pub async fn found_or_read<B: Bucket>(
+pub async fn create_or_read_cluster<B: Bucket>(
     etcd: &impl CoordinationStore,
-    storage: &Client<B>,
-    journal: &Client<B>,
-    founding: &Founding,
-) -> Result<ClusterRecord, Error> {
+    storage: &BucketClient<B>,
+    journal: &BucketClient<B>,
+    founding: &NewClusterParams,
+) -> Result<ClusterRecord, ObjectStoreError> {
     // Read the buckets first: a cluster is recorded in the metadata store before its buckets are
     // marked.
     let read = async |bucket| match read_id(bucket).await {
-        Err(error @ Error::Damaged(_)) => Err(Error::Refused(format!("{error}: {MARK_REMEDY}"))),
+        Err(error @ ObjectStoreError::Damaged(_)) => {
+            Err(ObjectStoreError::Refused(format!("{error}: {MARK_REMEDY}")))
+        }
         outcome => outcome,
     };
     let mut ids = [read(storage).await?, read(journal).await?];
-    let refuse = |text: &str| Err(Error::Refused(text.into()));
+    let refuse = |text: &str| Err(ObjectStoreError::Refused(text.into()));
     if ids == [None; 2] && !has_cluster(etcd).await? {
         found(etcd, storage, journal, founding).await?;
     }

@@ -28,23 +28,23 @@ use std::rc::Rc;
 use bytes::Bytes;
 use vela_base::invariant::{invariant, subtract};
 use vela_log::block::Block;
-use vela_object_store::Error;
+use vela_object_store::ObjectStoreError;
 
-use self::backlog::{Backlog, Load, Tickets};
-use self::changes::Changes;
-pub use self::detour::DetourConfig;
-use self::pace::{Demand, Pace};
-use self::rows::Rows;
-use self::times::Times;
-use self::upload::Attempts;
+use self::backlog::{CommitTickets, JournalPayload, JournalWriteQueue};
+use self::changes::UnjournaledMetadata;
+pub use self::detour::FastStoreConfig;
+use self::pace::{JournalWriteDemand, JournalWritePacer};
+use self::rows::JournalRowTracker;
+use self::times::RecentWriteLatencies;
+use self::upload::JournalWriteAttempts;
 use crate::files::packed;
-use crate::format::{Detour, JournalObject, Kind, Manifest};
-use crate::host::Host;
-use crate::node::{Config, End, Node};
+use crate::format::{FastStoreRange, JournalObject, JournalObjectKind, ShardManifest};
+use crate::host::ClusterNodeHost;
+use crate::node::{ClusterNode, ClusterNodeConfig, NodeExitReason};
 use crate::reader::create_fence;
-use crate::rounds::Rounds;
-use crate::shard::Shard;
-use crate::tasks::{Limit, Signal};
+use crate::rounds::UploadRoundState;
+use crate::shard::OwnedShard;
+use crate::tasks::{LocalNotify, LocalSemaphore};
 
 /// Maximum number of in-flight objects beyond the committed ones. Fencing relies on this value, so
 /// it is part of the storage format.
@@ -65,14 +65,14 @@ pub(crate) const PROBE_MS: u64 = 1000;
 const FOLLOW_MS: u64 = 1000;
 
 /// An in-flight journal object that is not committed yet.
-struct Write {
+struct PendingJournalWrite {
     began_ms: u64,
-    attempts: Attempts,
+    attempts: JournalWriteAttempts,
     is_stored: bool,
-    load: Load,
-    /// The ticket of the last [`Journal::flush`] that this object completes.
+    load: JournalPayload,
+    /// The ticket of the last [`JournalWriter::flush`] that this object completes.
     flush: u64,
-    detour: Option<Detour>,
+    detour: Option<FastStoreRange>,
     /// The send time of the oldest row with blocks that this object is the first to record as
     /// committed.
     counts_since_ms: Option<u64>,
@@ -82,10 +82,10 @@ struct Write {
 }
 
 #[derive(Default)]
-struct State {
-    backlog: Backlog,
-    rows: Rows,
-    flushes: Tickets,
+struct JournalWriterState {
+    backlog: JournalWriteQueue,
+    rows: JournalRowTracker,
+    flushes: CommitTickets,
     /// Whether the next object must be written even if it is empty.
     is_wanted: bool,
     /// Whether the next object must be written without waiting for the write interval.
@@ -94,16 +94,16 @@ struct State {
     due_ms: Option<u64>,
     /// Whether the journal is closed, so that no further object is written.
     is_closed: bool,
-    metadata: Changes,
+    metadata: UnjournaledMetadata,
     /// The metadata revision up to which the committed objects are complete.
     revision: u64,
     /// The latest manifest of each shard in the committed objects.
-    manifests: BTreeMap<u32, Manifest>,
+    manifests: BTreeMap<u32, ShardManifest>,
     probed_ms: u64,
     /// All objects below this number are committed.
     committed: u64,
     /// The in-flight objects, starting with number `committed`.
-    writes: VecDeque<Write>,
+    writes: VecDeque<PendingJournalWrite>,
     /// Objects below this number are no longer needed.
     first: u64,
     /// Bytes of blocks that are held in memory, in objects and rows that no upload round has
@@ -123,11 +123,11 @@ struct State {
     /// The time of the last progress: an object was committed, or a ping showed that the bucket is
     /// reachable and only slow.
     progress_ms: u64,
-    times: Times,
+    times: RecentWriteLatencies,
 }
 
-impl State {
-    fn write(&mut self, number: u64) -> Option<&mut Write> {
+impl JournalWriterState {
+    fn write(&mut self, number: u64) -> Option<&mut PendingJournalWrite> {
         let index = number.checked_sub(self.committed);
         let write = index.and_then(|index| self.writes.get_mut(index as usize));
         let write = write.filter(|write| !write.is_stored);
@@ -151,21 +151,26 @@ impl State {
 
     /// Returns the bytes of queued blocks, or 0 if the journal's memory is exhausted and the blocks
     /// must wait for an upload round.
-    fn admitted_bytes(&self, config: &Config) -> u64 {
+    fn admitted_bytes(&self, config: &ClusterNodeConfig) -> u64 {
         match self.held < config.held_bytes + config.held_bytes / RESERVE_PART {
             true => self.backlog.bytes(),
             false => 0,
         }
     }
 
-    fn is_large(&self, config: &Config) -> bool {
+    fn is_large(&self, config: &ClusterNodeConfig) -> bool {
         let is_full = self.held_committed > 0 && self.held >= config.held_bytes;
         is_full || self.held_committed >= config.held_bytes / 2
     }
 
     /// Takes the payload of the next object or row from the backlog, with about `most` bytes of
     /// blocks if the journal has capacity.
-    fn take_load<H: Host>(&mut self, node: &Node<H>, most: u64, now_ms: u64) -> Load {
+    fn take_load<H: ClusterNodeHost>(
+        &mut self,
+        node: &ClusterNode<H>,
+        most: u64,
+        now_ms: u64,
+    ) -> JournalPayload {
         let most = most.min(self.admitted_bytes(&node.config));
         let load = self.backlog.take(&node.shards.borrow(), most);
         self.held += load.bytes;
@@ -178,7 +183,7 @@ impl State {
 
     /// Notifies the shards that the blocks in `load` are committed. Returns whether a task of the
     /// node may be waiting for this commit.
-    fn commit_load(&mut self, load: &Load, began_ms: u64) -> bool {
+    fn commit_load(&mut self, load: &JournalPayload, began_ms: u64) -> bool {
         let mut is_awaited = self.backlog.tickets.serve(load.ticket);
         self.held_committed += load.bytes;
         if load.bytes > 0 && self.held_since_ms.is_none() {
@@ -195,30 +200,30 @@ impl State {
 
 /// The committed position of the journal at the start of an upload round.
 #[derive(Clone, Copy)]
-pub(crate) struct Cut {
+pub(crate) struct JournalCutPoint {
     pub(crate) number: u64,
     row: u64,
     bytes: u64,
 }
 
 #[derive(Default)]
-pub(crate) struct Journal {
-    state: RefCell<State>,
+pub(crate) struct JournalWriter {
+    state: RefCell<JournalWriterState>,
     /// Notified when there may be an object to write to the bucket.
-    work: Signal,
+    work: LocalNotify,
     /// Notified when there may be a row to write to the fast store.
-    row_work: Signal,
+    row_work: LocalNotify,
     /// Held by the task that switches stores, for as long as the journal may have rows in the fast
     /// store.
-    switch: Limit,
+    switch: LocalSemaphore,
     /// Notified when objects are committed or released, or when an upload round is requested or
     /// published.
-    pub(crate) progress: Signal,
-    pub(crate) rounds: Rounds,
+    pub(crate) progress: LocalNotify,
+    pub(crate) rounds: UploadRoundState,
 }
 
-impl Journal {
-    pub(crate) fn append(&self, shard: Rc<Shard>, block: Block) {
+impl JournalWriter {
+    pub(crate) fn append(&self, shard: Rc<OwnedShard>, block: Block) {
         let mut state = self.state.borrow_mut();
         state.backlog.push(shard, packed(&block));
         self.notify_writer(&state);
@@ -226,7 +231,7 @@ impl Journal {
 
     /// Notifies the host when the journal's memory becomes full, including queued blocks, or has
     /// capacity again.
-    pub(crate) fn report_room<H: Host>(&self, node: &Node<H>) {
+    pub(crate) fn report_journal_full<H: ClusterNodeHost>(&self, node: &ClusterNode<H>) {
         let mut state = self.state.borrow_mut();
         let is_full = state.held + state.backlog.bytes() >= node.config.held_bytes;
         if state.held >= node.config.held_bytes {
@@ -239,7 +244,7 @@ impl Journal {
 
     /// Wakes the writer task that currently consumes the backlog: that of the fast store or that of
     /// the bucket.
-    fn notify_writer(&self, state: &State) {
+    fn notify_writer(&self, state: &JournalWriterState) {
         match state.rows.is_open() {
             true => self.row_work.notify(),
             false => self.work.notify(),
@@ -280,7 +285,10 @@ impl Journal {
 
     /// Returns the number of committed objects, and the latest committed manifest of each shard for
     /// which `has` returns true.
-    pub(crate) fn committed_manifests(&self, has: impl Fn(u32) -> bool) -> (u64, Vec<Manifest>) {
+    pub(crate) fn committed_manifests(
+        &self,
+        has: impl Fn(u32) -> bool,
+    ) -> (u64, Vec<ShardManifest>) {
         let mut state = self.state.borrow_mut();
         state.manifests.retain(|shard, _| has(*shard));
         (state.committed, state.manifests.values().cloned().collect())
@@ -295,7 +303,7 @@ impl Journal {
         now_ms: u64,
     ) {
         let mut state = self.state.borrow_mut();
-        let note = |changes: &mut Changes| match is_whole {
+        let note = |changes: &mut UnjournaledMetadata| match is_whole {
             true => changes.note_all(),
             false => (keys.clone()).for_each(|(key, revision)| changes.note(key, revision)),
         };
@@ -328,7 +336,7 @@ impl Journal {
         }
     }
 
-    pub(crate) fn held(&self) -> u64 {
+    pub(crate) fn bytes_in_memory(&self) -> u64 {
         self.state.borrow().held
     }
 
@@ -338,7 +346,7 @@ impl Journal {
 
     /// Returns the state of the fast store (detour) as recorded by the last committed object in the
     /// bucket.
-    pub(crate) fn stated_detour(&self) -> Option<Detour> {
+    pub(crate) fn stated_detour(&self) -> Option<FastStoreRange> {
         self.state.borrow().rows.stated()
     }
 
@@ -369,9 +377,9 @@ impl Journal {
             .map_or(0, |since| now_ms - since.max(began_ms));
     }
 
-    pub(crate) fn cut(&self) -> Cut {
+    pub(crate) fn cut(&self) -> JournalCutPoint {
         let state = self.state.borrow();
-        Cut {
+        JournalCutPoint {
             number: state.committed,
             row: state.rows.committed(),
             bytes: state.held_committed,
@@ -379,14 +387,14 @@ impl Journal {
     }
 
     /// Returns whether enough blocks are held in memory to start an upload round.
-    pub(crate) fn is_large(&self, config: &Config) -> bool {
+    pub(crate) fn needs_upload_round(&self, config: &ClusterNodeConfig) -> bool {
         self.state.borrow().is_large(config)
     }
 
     /// Releases the rows before `cut`, and waits until the bucket has the manifests and no longer
     /// refers to those rows. Requires that all blocks before `cut` are in segments and the
     /// manifests are committed.
-    pub(crate) async fn release_rows(&self, cut: Cut) {
+    pub(crate) async fn release_rows(&self, cut: JournalCutPoint) {
         if self.state.borrow().rows.is_needed() {
             self.state.borrow_mut().rows.note_uploaded(cut.row);
             self.flush().await;
@@ -399,7 +407,7 @@ impl Journal {
 
     /// Releases the journal's memory and objects before `cut`. Requires that all blocks before
     /// `cut` are in segments, and that all manifests were written again after `cut`.
-    pub(crate) fn let_go(&self, cut: Cut, began_ms: u64) {
+    pub(crate) fn release_before(&self, cut: JournalCutPoint, began_ms: u64) {
         let mut state = self.state.borrow_mut();
         let (number, held) = (cut.number, state.first..=state.committed);
         if !invariant!(
@@ -422,19 +430,19 @@ impl Journal {
     }
 }
 
-fn object_bytes(config: &Config) -> u64 {
+fn object_bytes(config: &ClusterNodeConfig) -> u64 {
     OBJECT_BYTES.min(config.held_bytes / 8).max(1)
 }
 
 /// Runs the task that writes the journal's objects to the bucket.
-pub(crate) async fn write<H: Host>(node: Rc<Node<H>>) {
+pub(crate) async fn write<H: ClusterNodeHost>(node: Rc<ClusterNode<H>>) {
     let (journal, config) = (&node.journal, &node.config);
-    let (most, mut pace) = (object_bytes(config), Pace::new(config.beat_ms));
+    let (most, mut pace) = (object_bytes(config), JournalWritePacer::new(config.beat_ms));
     let demand = || {
         let state = journal.state.borrow();
         let (takes_load, bytes) = (!state.rows.is_open(), state.admitted_bytes(config));
         let has_load = bytes > 0 || state.backlog.tickets.wants_object();
-        Demand {
+        JournalWriteDemand {
             has_work: state.is_wanted || (takes_load && has_load),
             is_urgent: state.is_urgent || (takes_load && bytes >= most),
             under_way: state.writes.len(),
@@ -461,7 +469,7 @@ pub(crate) async fn write<H: Host>(node: Rc<Node<H>>) {
 }
 
 /// Requests a follow-up object at `due_ms`, unless another object has been written by then.
-async fn follow_up<H: Host>(node: Rc<Node<H>>) {
+async fn follow_up<H: ClusterNodeHost>(node: Rc<ClusterNode<H>>) {
     let journal = &node.journal;
     let due = || journal.state.borrow().due_ms;
     loop {
@@ -478,7 +486,9 @@ async fn follow_up<H: Host>(node: Rc<Node<H>>) {
 
 /// Closes the journal of a broker that has no shards left, after it has stopped using the fast
 /// store. Returns the number of the fence that ends the journal.
-pub(crate) async fn close<H: Host>(node: &Node<H>) -> Result<u64, Error> {
+pub(crate) async fn close<H: ClusterNodeHost>(
+    node: &ClusterNode<H>,
+) -> Result<u64, ObjectStoreError> {
     let journal = &node.journal;
     detour::until_ended(node).await;
     journal.state.borrow_mut().is_closed = true;
@@ -492,14 +502,14 @@ pub(crate) async fn close<H: Host>(node: &Node<H>) -> Result<u64, Error> {
 
 /// Builds the next object with about `most` bytes of metadata, and as many bytes of blocks if the
 /// journal has capacity. Returns the object's number and content.
-fn build<H: Host>(node: &Node<H>, most: u64) -> (u64, Bytes) {
+fn build<H: ClusterNodeHost>(node: &ClusterNode<H>, most: u64) -> (u64, Bytes) {
     let mut state = node.journal.state.borrow_mut();
     let (number, began_ms) = (state.next(), node.now());
     let metadata = state.metadata.take(&node.replica.borrow(), most);
     let revision = (metadata.iter().rfind(|it| it.is_last)).map_or(0, |it| it.upto);
     let is_behind = !state.metadata.is_empty();
     let mut load = match state.rows.is_open() {
-        true => Load::default(),
+        true => JournalPayload::default(),
         false => state.take_load(node, if is_behind { 0 } else { most }, began_ms),
     };
     let detour = state.rows.state_in(&mut load, !is_behind);
@@ -509,14 +519,14 @@ fn build<H: Host>(node: &Node<H>, most: u64) -> (u64, Bytes) {
         stamp: node.etcd.guard().stamp(),
         metadata,
         detour: detour.clone(),
-        kind: Kind::Data.into(),
+        kind: JournalObjectKind::Data.into(),
         ..JournalObject::default()
     });
     let flush = if is_behind { 0 } else { state.flushes.take() };
     let counts_since_ms = state.rows.uncounted_since_ms.take();
-    state.writes.push_back(Write {
+    state.writes.push_back(PendingJournalWrite {
         began_ms,
-        attempts: Attempts::new(began_ms),
+        attempts: JournalWriteAttempts::new(began_ms),
         is_stored: false,
         load,
         flush,
@@ -530,13 +540,15 @@ fn build<H: Host>(node: &Node<H>, most: u64) -> (u64, Bytes) {
 
 /// Stops the node after a violated invariant, so that no further write is confirmed. The takeover
 /// then relies only on the bucket's content.
-pub(crate) fn give_up<H: Host>(node: &Node<H>) {
-    node.end(End::Fenced("its journal has broken an invariant".into()));
+pub(crate) fn give_up<H: ClusterNodeHost>(node: &ClusterNode<H>) {
+    node.end(NodeExitReason::Fenced(
+        "its journal has broken an invariant".into(),
+    ));
 }
 
 /// Marks object `number` as stored, and commits all objects that no longer have a gap before them.
 /// Returns whether any object was committed.
-fn commit<H: Host>(node: &Node<H>, number: u64) -> bool {
+fn commit<H: ClusterNodeHost>(node: &ClusterNode<H>, number: u64) -> bool {
     let mut state = node.journal.state.borrow_mut();
     let before = state.committed;
     match state.write(number) {

@@ -11,12 +11,14 @@ use std::rc::Rc;
 use prost::Message;
 use vela_object_store::Clock;
 
-use crate::balance::{Item, plan};
+use crate::balance::{ShardPlacement, plan};
 use crate::format::{JournalRecord, SHARDS, ShardRecord, key};
-use crate::host::Host;
-use crate::node::{Node, RETRY_MS};
-use crate::replica::{Replica, Stored};
-use crate::store::{Check, CoordinationStore, Op, StoreError, TRANSACTION_OPS_MAX};
+use crate::host::ClusterNodeHost;
+use crate::node::{ClusterNode, RETRY_MS};
+use crate::replica::{MetadataReplica, WithRevision};
+use crate::store::{
+    CoordinationStore, MetadataTxnCheck, MetadataTxnOp, StoreError, TRANSACTION_OPS_MAX,
+};
 use crate::{BrokerId, take_over};
 
 /// Interval between load balancing passes while the membership is unchanged, in milliseconds.
@@ -34,8 +36,11 @@ const RECORDS_MAX: usize = TRANSACTION_OPS_MAX / 2;
 
 /// Returns the shards as input for load balancing. The shards of a dead broker are omitted until
 /// they are taken over.
-pub(crate) fn items(replica: &Replica, is_movable: impl Fn(&ShardRecord) -> bool) -> Vec<Item> {
-    let item = |(record, _): &Stored<ShardRecord>| {
+pub(crate) fn items(
+    replica: &MetadataReplica,
+    is_movable: impl Fn(&ShardRecord) -> bool,
+) -> Vec<ShardPlacement> {
+    let item = |(record, _): &WithRevision<ShardRecord>| {
         let (shard, is_free) = (record.manifest.shard, record.owner == 0);
         let is_leaving = replica
             .brokers
@@ -45,12 +50,12 @@ pub(crate) fn items(replica: &Replica, is_movable: impl Fn(&ShardRecord) -> bool
             _ if replica.is_under_repair(shard) => return None,
             _ if is_free => None,
             Some(is_leaving) => replica
-                .next(record)
+                .move_target(record)
                 .or((!is_leaving).then_some(record.owner)),
             None => return None,
         };
         let rate = replica.rates.get(shard as usize).copied().unwrap_or(0);
-        Some(Item {
+        Some(ShardPlacement {
             shard,
             at,
             rate,
@@ -64,15 +69,15 @@ pub(crate) fn items(replica: &Replica, is_movable: impl Fn(&ShardRecord) -> bool
 /// transaction.
 pub(crate) async fn commit_records(
     etcd: &impl CoordinationStore,
-    records: &[Stored<ShardRecord>],
+    records: &[WithRevision<ShardRecord>],
 ) -> Result<Option<u64>, StoreError> {
     let mut outcome = Some(0);
     for part in records.chunks(RECORDS_MAX) {
-        let change = |(record, revision): &Stored<ShardRecord>| {
+        let change = |(record, revision): &WithRevision<ShardRecord>| {
             let key = key(SHARDS, record.manifest.shard);
             (
-                Check::Revision(key.clone(), *revision),
-                Op::Put(key, record.encode_to_vec().into(), None),
+                MetadataTxnCheck::Revision(key.clone(), *revision),
+                MetadataTxnOp::Put(key, record.encode_to_vec().into(), None),
             )
         };
         let (checks, ops): (Vec<_>, Vec<_>) = part.iter().map(change).unzip();
@@ -86,22 +91,25 @@ pub(crate) async fn commit_records(
 
 /// Returns the brokers that may receive shards: the brokers that clients can probably reach, or all
 /// brokers if none qualifies. After a restart, DNS may return a broker's old address for a while.
-pub(crate) fn candidates<H: Host>(node: &Node<H>, replica: &Replica) -> Vec<BrokerId> {
+pub(crate) fn candidates<H: ClusterNodeHost>(
+    node: &ClusterNode<H>,
+    replica: &MetadataReplica,
+) -> Vec<BrokerId> {
     let is_reached = |id: &BrokerId| {
         let has_shard = || replica.records().any(|(record, _)| record.owner == *id);
         *id == node.me.get() || node.host.has_reached(*id) || has_shard()
     };
-    let (reached, others): (Vec<_>, _) = replica.takers().partition(is_reached);
+    let (reached, others): (Vec<_>, _) = replica.brokers_accepting_shards().partition(is_reached);
     if reached.is_empty() { others } else { reached }
 }
 
 /// Returns the updated shard records that assign unowned shards and start moves.
 fn changes(
-    replica: &Replica,
+    replica: &MetadataReplica,
     takers: &[BrokerId],
     balances: bool,
     wall_ms: u64,
-) -> Vec<Stored<ShardRecord>> {
+) -> Vec<WithRevision<ShardRecord>> {
     let items = items(replica, |record| {
         balances && record.pinned_until_ms <= wall_ms
     });
@@ -123,14 +131,15 @@ fn changes(
 }
 
 /// Returns whether every shard is owned by a broker that will keep it.
-fn is_settled(replica: &Replica) -> bool {
-    (replica.records())
-        .all(|(record, _)| replica.takes_shards(record.owner) && replica.next(record).is_none())
+fn is_settled(replica: &MetadataReplica) -> bool {
+    (replica.records()).all(|(record, _)| {
+        replica.takes_shards(record.owner) && replica.move_target(record).is_none()
+    })
 }
 
 /// Runs the leader's assignment loop: assigns unowned shards immediately, and rebalances after a
 /// membership change or once a minute.
-pub(crate) async fn lead<H: Host>(node: Rc<Node<H>>) {
+pub(crate) async fn lead<H: ClusterNodeHost>(node: Rc<ClusterNode<H>>) {
     let (mut balanced_among, mut due) = (Vec::new(), 0);
     loop {
         let (seen, takers, balances, records) = {
@@ -148,7 +157,7 @@ pub(crate) async fn lead<H: Host>(node: Rc<Node<H>>) {
                 records.unwrap_or_default(),
             )
         };
-        let has_all = takers.len() == node.replica.borrow().takers().count();
+        let has_all = takers.len() == node.replica.borrow().brokers_accepting_shards().count();
         let pause = if has_all { BALANCE_MS } else { REACH_MS };
         let outcome = commit_records(&node.etcd, &records).await;
         if balances && matches!(outcome, Ok(Some(_))) {
@@ -159,7 +168,7 @@ pub(crate) async fn lead<H: Host>(node: Rc<Node<H>>) {
                 node.until_within(pause, |replica| replica.revision > seen)
                     .await,
             ),
-            false => node.settle(seen, &outcome).await,
+            false => node.wait_after_commit(seen, &outcome).await,
         }
     }
 }
@@ -170,7 +179,7 @@ pub(crate) async fn lead<H: Host>(node: Rc<Node<H>>) {
 /// The leader keeps its lease even without access to the `journalUrl` store, and may lack the
 /// password for another broker's store. Brokers that are configured with the same stores as the
 /// journal therefore act as fallbacks, oldest first.
-fn turn(replica: &Replica, me: BrokerId, journal: &JournalRecord) -> Option<u64> {
+fn turn(replica: &MetadataReplica, me: BrokerId, journal: &JournalRecord) -> Option<u64> {
     if replica.leader() == Some(me) {
         return Some(0);
     }
@@ -182,21 +191,25 @@ fn turn(replica: &Replica, me: BrokerId, journal: &JournalRecord) -> Option<u64>
     };
     let is_for_leader = journal.detour_url.is_empty()
         && (stores.0.is_empty() || replica.leader().is_some_and(|it| has_stores(&it)));
-    let place = replica.takers().filter(has_stores).position(|it| it == me);
+    let place = replica
+        .brokers_accepting_shards()
+        .filter(has_stores)
+        .position(|it| it == me);
     place.filter(|_| !is_for_leader).map(|it| it as u64)
 }
 
 /// Takes over the journal and shards of each broker whose lease has expired.
-pub(crate) async fn take_over_all<H: Host>(node: Rc<Node<H>>) {
+pub(crate) async fn take_over_all<H: ClusterNodeHost>(node: Rc<ClusterNode<H>>) {
     let (running, mut sweep_ms) = (
         Rc::new(RefCell::new(BTreeSet::new())),
         node.now() + SWEEP_MS,
     );
-    let interrupted = Rc::new(RefCell::new(
-        BTreeMap::<BrokerId, take_over::Progress>::new(),
-    ));
-    let is_leader = |replica: &Replica| replica.leader() == Some(node.me.get());
-    let dead = |replica: &Replica| {
+    let interrupted = Rc::new(RefCell::new(BTreeMap::<
+        BrokerId,
+        take_over::TakeoverProgress,
+    >::new()));
+    let is_leader = |replica: &MetadataReplica| replica.leader() == Some(node.me.get());
+    let dead = |replica: &MetadataReplica| {
         let is_dead =
             |id: &BrokerId| !replica.brokers.contains_key(id) && !running.borrow().contains(id);
         let dead = replica.journals.iter().filter(|(id, _)| is_dead(id));
@@ -205,7 +218,8 @@ pub(crate) async fn take_over_all<H: Host>(node: Rc<Node<H>>) {
         }))
     };
     loop {
-        let has_work = |it: &Replica| !dead(it).is_empty() || !interrupted.borrow().is_empty();
+        let has_work =
+            |it: &MetadataReplica| !dead(it).is_empty() || !interrupted.borrow().is_empty();
         node.until_within(SWEEP_MS, has_work).await;
         let found = dead(&node.replica.borrow());
         (interrupted.borrow_mut()).retain(|id, _| found.iter().any(|it| it.0 == *id));
@@ -217,7 +231,7 @@ pub(crate) async fn take_over_all<H: Host>(node: Rc<Node<H>>) {
                 let earlier = interrupted.borrow_mut().remove(&id);
                 running.borrow_mut().insert(id);
                 node.spawn(async move |node| {
-                    let is_due = |it: &Replica| {
+                    let is_due = |it: &MetadataReplica| {
                         turn == 0
                             || earlier.is_some()
                             || it.leader() == Some(node.me.get())

@@ -9,17 +9,17 @@ use std::rc::Rc;
 
 use prost::Message;
 use vela_base::format::{Feature, Format};
-use vela_object_store::Error;
+use vela_object_store::ObjectStoreError;
 
 use crate::format::{
     APPLIED, BROKERS, BrokerRecord, CLUSTER, ClusterRecord, JOURNALS, JournalRecord, STARTS, key,
     parse_starts, starts_suffix, starts_value,
 };
-use crate::host::Host;
-use crate::node::{Config, End, Node, RETRY_MS, note};
-use crate::replica::{Replica, record};
-use crate::store::{self, Check, CoordinationStore, Op, StoreError};
-use crate::tasks::Limit;
+use crate::host::ClusterNodeHost;
+use crate::node::{ClusterNode, ClusterNodeConfig, NodeExitReason, RETRY_MS, record_retry_outcome};
+use crate::replica::{MetadataReplica, record};
+use crate::store::{self, CoordinationStore, MetadataTxnCheck, MetadataTxnOp, StoreError};
+use crate::tasks::LocalSemaphore;
 use crate::{BrokerId, metadata, rollback};
 
 /// Number of renewals per lease period.
@@ -34,15 +34,15 @@ const STALL_MS: u64 = 5000;
 pub(crate) const RECOVERY_MS: u64 = 20_000;
 
 #[derive(Default)]
-pub(crate) struct Lease {
-    pub(crate) id: Cell<store::Lease>,
+pub(crate) struct BrokerLeaseState {
+    pub(crate) id: Cell<store::LeaseId>,
     /// The last time at which the lease was known to be valid.
     confirmed_ms: Cell<u64>,
     /// The time since which requests to the metadata store have had no successful response.
     unanswered_since_ms: Cell<Option<u64>>,
-    renewals: Limit,
+    renewals: LocalSemaphore,
     /// Held while the lease or the broker's keys are being recreated.
-    repairs: Limit,
+    repairs: LocalSemaphore,
     /// After its own connectivity problems, a broker starts no takeover until this time, because
     /// other brokers may have had the same problems.
     cautious_until_ms: Cell<u64>,
@@ -51,7 +51,7 @@ pub(crate) struct Lease {
     pub(crate) has_closed: Cell<bool>,
 }
 
-impl Lease {
+impl BrokerLeaseState {
     pub(crate) fn is_cautious(&self, now_ms: u64) -> bool {
         now_ms < self.cautious_until_ms.get()
     }
@@ -60,7 +60,7 @@ impl Lease {
         self.cautious_until_ms.update(|it| it.max(until_ms));
     }
 
-    pub(crate) fn record(&self, config: &Config) -> BrokerRecord {
+    pub(crate) fn record(&self, config: &ClusterNodeConfig) -> BrokerRecord {
         BrokerRecord {
             name: config.name.clone(),
             address: config.address.clone(),
@@ -70,7 +70,7 @@ impl Lease {
     }
 }
 
-async fn grant<H: Host>(node: &Node<H>) -> Result<(), StoreError> {
+async fn grant<H: ClusterNodeHost>(node: &ClusterNode<H>) -> Result<(), StoreError> {
     let asked = node.now();
     node.lease
         .id
@@ -79,9 +79,9 @@ async fn grant<H: Host>(node: &Node<H>) -> Result<(), StoreError> {
     Ok(())
 }
 
-fn put_record<H: Host>(node: &Node<H>, id: BrokerId) -> Op {
+fn put_record<H: ClusterNodeHost>(node: &ClusterNode<H>, id: BrokerId) -> MetadataTxnOp {
     let record = node.lease.record(&node.config);
-    Op::Put(
+    MetadataTxnOp::Put(
         key(BROKERS, id),
         record.encode_to_vec().into(),
         Some(record.lease),
@@ -90,7 +90,7 @@ fn put_record<H: Host>(node: &Node<H>, id: BrokerId) -> Op {
 
 /// Returns whether the cluster has stopped using the bucket that this broker is about to write its
 /// journal to, so that no takeover would find the journal.
-async fn is_bucket_given_up<H: Host>(node: &Node<H>) -> Result<bool, StoreError> {
+async fn is_bucket_given_up<H: ClusterNodeHost>(node: &ClusterNode<H>) -> Result<bool, StoreError> {
     let Some(url) = node.journal_url.get().filter(|it| !it.is_empty()) else {
         return Ok(false);
     };
@@ -102,8 +102,8 @@ async fn is_bucket_given_up<H: Host>(node: &Node<H>) -> Result<bool, StoreError>
 /// Registers under the next broker id. Returns `None` if another broker took that id first. An
 /// attempt with an unknown outcome may leave a registration without a process, which is then
 /// treated as an earlier instance of this broker.
-async fn take_id<H: Host>(
-    node: &Node<H>,
+async fn take_id<H: ClusterNodeHost>(
+    node: &ClusterNode<H>,
     keeps_files: bool,
 ) -> Result<Option<BrokerId>, StoreError> {
     grant(node).await?;
@@ -115,7 +115,7 @@ async fn take_id<H: Host>(
     // Checked after reading `starts`: a leader that drops the journal bucket later changes that key, which fails this commit.
     if is_bucket_given_up(node).await? {
         let text = "the cluster has given up its journal bucket during this start";
-        node.end(End::Fenced(text.into()));
+        node.end(NodeExitReason::Fenced(text.into()));
         return Err(StoreError::Refused(text.into()));
     }
     let journal = JournalRecord {
@@ -127,16 +127,16 @@ async fn take_id<H: Host>(
         ..JournalRecord::default()
     };
     let ops = [
-        Op::Put(STARTS.into(), starts_value(id, &suffix), None),
-        Op::Put(key(JOURNALS, id), journal.encode_to_vec().into(), None),
+        MetadataTxnOp::Put(STARTS.into(), starts_value(id, &suffix), None),
+        MetadataTxnOp::Put(key(JOURNALS, id), journal.encode_to_vec().into(), None),
         put_record(node, id),
     ];
-    let checks = [Check::Revision(STARTS.into(), revision)];
+    let checks = [MetadataTxnCheck::Revision(STARTS.into(), revision)];
     Ok(node.etcd.commit(&checks, &ops).await?.map(|_| id))
 }
 
 /// Registers the broker, retrying until it has an id.
-pub(crate) async fn register<H: Host>(node: &Node<H>) -> Result<(), String> {
+pub(crate) async fn register<H: ClusterNodeHost>(node: &ClusterNode<H>) -> Result<(), String> {
     let attempt = async |was_away: bool| {
         let cluster = Box::pin(rollback::connect(node)).await?;
         node.etcd.guard().generation.set(cluster.generation);
@@ -152,9 +152,9 @@ pub(crate) async fn register<H: Host>(node: &Node<H>) -> Result<(), String> {
             // After a slow attempt, etcd may have rejected the request only because the lease had
             // expired, so that case is retried.
             StoreError::Refused(_) if node.now() - began < node.config.lease_ms => {
-                Error::Refused(error.to_string())
+                ObjectStoreError::Refused(error.to_string())
             }
-            _ => Error::Local(error.to_string()),
+            _ => ObjectStoreError::Local(error.to_string()),
         })
     };
     let mut was_away = false;
@@ -165,10 +165,10 @@ pub(crate) async fn register<H: Host>(node: &Node<H>) -> Result<(), String> {
                 return Ok(());
             }
             Ok(None) => {}
-            Err(Error::Refused(text)) => return Err(text),
+            Err(ObjectStoreError::Refused(text)) => return Err(text),
             Err(error) => {
                 was_away = true;
-                note(
+                record_retry_outcome(
                     &mut node.status.borrow_mut().etcd_error,
                     "reach the metadata store",
                     Some(error.to_string()),
@@ -182,8 +182,8 @@ pub(crate) async fn register<H: Host>(node: &Node<H>) -> Result<(), String> {
 /// Revokes the leases of earlier processes with this broker's name, so that their takeover need not
 /// wait for the expiry. A process that is still running may register again before its takeover
 /// begins, so this task runs for the broker's whole lifetime.
-pub(crate) async fn end_predecessors<H: Host>(node: Rc<Node<H>>) {
-    let leases = |replica: &Replica| {
+pub(crate) async fn end_predecessors<H: ClusterNodeHost>(node: Rc<ClusterNode<H>>) {
+    let leases = |replica: &MetadataReplica| {
         let earlier = replica.brokers.range(..node.me.get());
         let namesakes = earlier.filter(|(_, it)| it.name == node.config.name);
         Vec::from_iter(namesakes.map(|(_, it)| it.lease))
@@ -192,7 +192,7 @@ pub(crate) async fn end_predecessors<H: Host>(node: Rc<Node<H>>) {
         node.until(|replica| !leases(replica).is_empty()).await;
         let found = leases(&node.replica.borrow());
         for lease in found {
-            // `Monitor` reports a failed request, and the next iteration retries.
+            // `MonitoredMetadataStore` reports a failed request, and the next iteration retries.
             drop(node.etcd.revoke(lease).await);
         }
         node.sleep(RETRY_MS).await;
@@ -201,7 +201,7 @@ pub(crate) async fn end_predecessors<H: Host>(node: Rc<Node<H>>) {
 
 /// Updates this broker's record in the metadata store if the record is outdated. The update is
 /// rejected once a takeover has begun.
-pub(crate) async fn publish<H: Host>(node: &Node<H>) -> Result<(), StoreError> {
+pub(crate) async fn publish<H: ClusterNodeHost>(node: &ClusterNode<H>) -> Result<(), StoreError> {
     let me = node.me.get();
     let journal = {
         let replica = node.replica.borrow();
@@ -216,14 +216,20 @@ pub(crate) async fn publish<H: Host>(node: &Node<H>) -> Result<(), StoreError> {
         return Ok(());
     };
     // Delete the broker's `applied` key, so that it is written again under the new lease.
-    let ops = [put_record(node, me), Op::Delete(key(APPLIED, me))];
+    let ops = [
+        put_record(node, me),
+        MetadataTxnOp::Delete(key(APPLIED, me)),
+    ];
     let is_same_lease =
         (node.replica.borrow().brokers.get(&me)).is_some_and(|it| it.lease == node.lease.id.get());
     let ops = ops
         .get(..if is_same_lease { 1 } else { 2 })
         .unwrap_or_default();
     node.etcd
-        .commit(&[Check::Revision(key(JOURNALS, me), revision)], ops)
+        .commit(
+            &[MetadataTxnCheck::Revision(key(JOURNALS, me), revision)],
+            ops,
+        )
         .await
         .map(drop)
 }
@@ -231,17 +237,19 @@ pub(crate) async fn publish<H: Host>(node: &Node<H>) -> Result<(), StoreError> {
 /// Returns whether the metadata store still has this broker's journal record, and stops the node if
 /// not. A watch cannot detect that the store has lost its data: it would wait forever for
 /// revisions.
-async fn is_member<H: Host>(node: &Node<H>) -> Result<bool, StoreError> {
+async fn is_member<H: ClusterNodeHost>(node: &ClusterNode<H>) -> Result<bool, StoreError> {
     let own = key(JOURNALS, node.me.get());
     let (found, _) = node.etcd.read(&own).await?;
     let is_known = found.iter().any(|entry| entry.key == own);
     if !is_known && !node.lease.has_closed.get() {
-        node.end(End::Fenced("the metadata store no longer knows it".into()));
+        node.end(NodeExitReason::Fenced(
+            "the metadata store no longer knows it".into(),
+        ));
     }
     Ok(is_known)
 }
 
-async fn renew<H: Host>(node: &Node<H>) -> Result<(), StoreError> {
+async fn renew<H: ClusterNodeHost>(node: &ClusterNode<H>) -> Result<(), StoreError> {
     let (lease, asked, id) = (&node.lease, node.now(), node.lease.id.get());
     let was_running = node.etcd.renew(id).await?;
     match was_running {
@@ -264,7 +272,7 @@ async fn renew<H: Host>(node: &Node<H>) -> Result<(), StoreError> {
         publish(node).await?;
         metadata::unlock(node).await
     };
-    // `Monitor` reports a failed request, and the next renewal retries.
+    // `MonitoredMetadataStore` reports a failed request, and the next renewal retries.
     let outcome = lease.repairs.run(1, repair).await;
     if outcome.is_err() || !was_running {
         lease.be_cautious(node.now() + node.config.lease_ms);
@@ -273,7 +281,7 @@ async fn renew<H: Host>(node: &Node<H>) -> Result<(), StoreError> {
 }
 
 /// Renews the lease, or only checks that the metadata store responds if `renews` is false.
-async fn ask<H: Host>(node: Rc<Node<H>>, renews: bool) {
+async fn ask<H: ClusterNodeHost>(node: Rc<ClusterNode<H>>, renews: bool) {
     let (lease, asked) = (&node.lease, node.now());
     lease.unanswered_since_ms.update(|it| it.or(Some(asked)));
     let request = async {
@@ -301,17 +309,17 @@ async fn ask<H: Host>(node: Rc<Node<H>>, renews: bool) {
     }
 }
 
-fn report<H: Host>(node: &Node<H>, error: Option<String>) {
+fn report<H: ClusterNodeHost>(node: &ClusterNode<H>, error: Option<String>) {
     let slot = &mut node.status.borrow_mut().etcd_error;
     if slot.is_some() && error.is_none() {
         node.etcd.end_outage();
     }
-    note(slot, "reach the metadata store", error);
+    record_retry_outcome(slot, "reach the metadata store", error);
 }
 
 /// Renews the lease while the broker is healthy. A renewal does not wait for the previous one, so
 /// renewals arrive at a steady rate regardless of latency.
-pub(crate) async fn keep<H: Host>(node: Rc<Node<H>>) {
+pub(crate) async fn keep<H: ClusterNodeHost>(node: Rc<ClusterNode<H>>) {
     let (lease, lease_ms) = (&node.lease, node.config.lease_ms);
     let (stall_ms, mut obstacle, mut isolated_ms) = (STALL_MS.max(lease_ms), None, 0);
     while !lease.has_closed.get() {
@@ -325,7 +333,7 @@ pub(crate) async fn keep<H: Host>(node: Rc<Node<H>>) {
             true => Some("the journal makes no progress"),
             false => (!node.host.is_healthy()).then_some("a core is stalled"),
         };
-        note(&mut obstacle, "keep the lease", found.map(str::to_owned));
+        record_retry_outcome(&mut obstacle, "keep the lease", found.map(str::to_owned));
         if found.is_some() || unanswered > lease_ms / 2 {
             lease.be_cautious(now + lease_ms.max(stalled.min(RECOVERY_MS)));
         }
@@ -353,7 +361,7 @@ pub(crate) async fn keep<H: Host>(node: Rc<Node<H>>) {
             0
         };
         if isolated_ms > STALL_MS {
-            return node.end(End::Fenced(
+            return node.end(NodeExitReason::Fenced(
                 "its lease has expired, and it can reach neither the metadata store nor the bucket"
                     .into(),
             ));

@@ -1,9 +1,9 @@
 //! The logic of a cluster that is built on a bucket and a metadata store: the journal, the shards'
 //! files, ownership, takeover and metadata.
 //!
-//! A [`Node`] is one broker's membership in the cluster. The crate performs no I/O and has no clock
+//! A [`ClusterNode`] is one broker's membership in the cluster. The crate performs no I/O and has no clock
 //! or threads. Its procedures are `async` functions over a [`Bucket`](vela_object_store::Bucket), a
-//! [`CoordinationStore`] and a [`Host`], so the broker and the simulator run the same code.
+//! [`CoordinationStore`] and a [`ClusterNodeHost`], so the broker and the simulator run the same code.
 //! [`format`] describes what is stored where.
 //!
 //! This crate is internal: any release may change its API.
@@ -45,13 +45,20 @@ mod tasks;
 mod upgrade;
 mod wal;
 
-pub use self::handle::{Handle, Lock};
-pub use self::host::Host;
-pub use self::join::{Founding, found_or_read, test_store};
-pub use self::journal::DetourConfig;
-pub use self::metadata::{Applied, ENTRY_BYTES_MAX, MetadataError, MetadataReply, MetadataRequest};
-pub use self::node::{Config, End, Loaded, Node, Stores};
-pub use self::status::{BrokerId, DetourStatus, Member, Placement, Reason, Status, View};
+pub use self::handle::{ClusterLockGuard, ClusterNodeHandle};
+pub use self::host::ClusterNodeHost;
+pub use self::join::{NewClusterParams, create_or_read_cluster, test_store};
+pub use self::journal::FastStoreConfig;
+pub use self::metadata::{
+    ENTRY_BYTES_MAX, MetadataApplyToken, MetadataError, MetadataReply, MetadataRequest,
+};
+pub use self::node::{
+    ClusterNode, ClusterNodeConfig, LoadedClusterShard, NodeExitReason, NodeStoreClients,
+};
+pub use self::status::{
+    BrokerId, ClusterMember, ClusterMembershipView, ClusterNodeStatus, FastStoreStatus,
+    JournalFallbackReason, ShardOwnership,
+};
 pub use self::store::CoordinationStore;
-pub use self::tasks::Signal;
-pub use self::wal::{BucketWal, Outbox};
+pub use self::tasks::LocalNotify;
+pub use self::wal::{BlockOutbox, BucketWal};

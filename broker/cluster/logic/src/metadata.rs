@@ -18,12 +18,12 @@ pub(crate) use self::sync::synchronize;
 use self::writer::lagging;
 pub(crate) use self::writer::write_changes;
 use crate::format::{APPLIED, LOCK, META, key};
-use crate::handle::{Lock, Reply};
-use crate::host::Host;
-use crate::node::Node;
-use crate::replica::Replica;
-use crate::store::{Check, CoordinationStore, Entry, Op, StoreError};
-use crate::tasks::{Signal, within};
+use crate::handle::{ClusterLockGuard, NodeReplySender};
+use crate::host::ClusterNodeHost;
+use crate::node::ClusterNode;
+use crate::replica::MetadataReplica;
+use crate::store::{CoordinationStore, KeyValueEntry, MetadataTxnCheck, MetadataTxnOp, StoreError};
+use crate::tasks::{LocalNotify, with_timeout_ms};
 
 /// Maximum size of a key and its value in bytes. etcd accepts requests of up to 1.5 MiB.
 pub const ENTRY_BYTES_MAX: usize = 1 << 20;
@@ -92,25 +92,25 @@ pub enum MetadataError {
     Closed,
 }
 
-type Outcome = Result<MetadataReply, MetadataError>;
+type MetadataRequestResult = Result<MetadataReply, MetadataError>;
 
 /// The completion callback of a metadata request. If dropped without being called, it reports
 /// `MetadataError::Closed`.
-pub(crate) struct Done(Option<Box<dyn FnOnce(Outcome) + Send>>);
+pub(crate) struct MetadataCallback(Option<Box<dyn FnOnce(MetadataRequestResult) + Send>>);
 
-impl Done {
-    pub(crate) fn new(done: impl FnOnce(Outcome) + Send + 'static) -> Self {
+impl MetadataCallback {
+    pub(crate) fn new(done: impl FnOnce(MetadataRequestResult) + Send + 'static) -> Self {
         Self(Some(Box::new(done)))
     }
 
-    fn call(&mut self, outcome: Outcome) {
+    fn call(&mut self, outcome: MetadataRequestResult) {
         if let Some(done) = self.0.take() {
             done(outcome);
         }
     }
 }
 
-impl Drop for Done {
+impl Drop for MetadataCallback {
     fn drop(&mut self) {
         self.call(Err(MetadataError::Closed));
     }
@@ -119,39 +119,44 @@ impl Drop for Done {
 /// A token for pending metadata changes. The changes count as applied on this broker once all
 /// clones of the token are dropped.
 #[derive(Clone, Debug)]
-pub struct Applied {
+pub struct MetadataApplyToken {
     _pending: Arc<oneshot::Sender<()>>,
 }
 
 /// The cluster lock while this broker holds it. The lock is released only after all changes that
 /// began under it have dropped their references.
-struct Held {
+struct HeldClusterLock {
     revision: u64,
     _in_use: oneshot::Sender<()>,
 }
 
 #[derive(Default)]
-pub(crate) struct Metadata {
+pub(crate) struct NodeMetadataState {
     /// The revisions that were announced to the cores and are not applied yet, oldest first. The
     /// host bounds how far the cores may lag.
     announced: RefCell<VecDeque<(u64, oneshot::Receiver<()>)>>,
-    has_announced: Signal,
+    has_announced: LocalNotify,
     last_announced: Cell<u64>,
     /// The cores have applied all metadata up to this revision.
     applied: Cell<u64>,
     changes: Cell<usize>,
-    queue: writer::Queue,
-    syncs: sync::Queue,
+    queue: writer::MetadataWriteQueue,
+    syncs: sync::MetadataSyncQueue,
     /// The latest revision of the broker's record that guarded a change with an unknown outcome.
     doubted: Cell<u64>,
     /// Whether this broker is holding or acquiring the cluster lock.
     wants_lock: Cell<bool>,
-    held: RefCell<Option<Rc<Held>>>,
+    held: RefCell<Option<Rc<HeldClusterLock>>>,
 }
 
 /// Passes the metadata changes among `entries` to the journal and then to the host. `is_whole`
 /// means that the entries result from a full read of the store.
-pub(crate) fn announce<H: Host>(node: &Node<H>, entries: &[Entry], revision: u64, is_whole: bool) {
+pub(crate) fn announce<H: ClusterNodeHost>(
+    node: &ClusterNode<H>,
+    entries: &[KeyValueEntry],
+    revision: u64,
+    is_whole: bool,
+) {
     let changes = entries
         .iter()
         .filter_map(|it| Some((it.key.strip_prefix(META)?, it)));
@@ -161,7 +166,7 @@ pub(crate) fn announce<H: Host>(node: &Node<H>, entries: &[Entry], revision: u64
     let keys = changes.clone().map(|(key, it)| (key, it.revision));
     node.journal.note_metadata(keys, is_whole, node.now());
     let (sender, receiver) = oneshot::channel();
-    let applied = Applied {
+    let applied = MetadataApplyToken {
         _pending: Arc::new(sender),
     };
     changes.for_each(|(key, it)| {
@@ -177,7 +182,7 @@ pub(crate) fn announce<H: Host>(node: &Node<H>, entries: &[Entry], revision: u64
 }
 
 /// Publishes to the other brokers the revision up to which this broker has applied the metadata.
-pub(crate) async fn report_applied<H: Host>(node: Rc<Node<H>>) {
+pub(crate) async fn report_applied<H: ClusterNodeHost>(node: Rc<ClusterNode<H>>) {
     node.spawn(async |node| {
         let metadata = &node.metadata;
         loop {
@@ -187,7 +192,7 @@ pub(crate) async fn report_applied<H: Host>(node: Rc<Node<H>>) {
                 .await;
             let next = metadata.announced.borrow_mut().pop_front();
             if let Some((revision, applied)) = next {
-                // No value is ever sent. The receiver completes when all `Applied` tokens are
+                // No value is ever sent. The receiver completes when all `MetadataApplyToken` tokens are
                 // dropped.
                 let _ = applied.await;
                 metadata.applied.set(revision);
@@ -199,33 +204,33 @@ pub(crate) async fn report_applied<H: Host>(node: Rc<Node<H>>) {
         node.until(|replica| is_report_due(&node, replica)).await;
         // PostgreSQL commits one transaction at a time, so separate reports would take half of its capacity during a wave of changes.
         let applied = node.metadata.applied.get();
-        let is_reported = |replica: &Replica| reported(&node, replica) >= applied;
+        let is_reported = |replica: &MetadataReplica| reported(&node, replica) >= applied;
         if !node.metadata.queue.is_empty() && node.until_within(SHARE_MS, is_reported).await {
             continue;
         }
         if let Some(report) = applied_report(&node) {
             let seen = node.replica.borrow().revision;
-            node.settle(seen, &node.etcd.commit(&[], &[report]).await)
+            node.wait_after_commit(seen, &node.etcd.commit(&[], &[report]).await)
                 .await;
         }
     }
 }
 
 /// Returns the applied revision of this broker that the other brokers can see.
-fn reported<H: Host>(node: &Node<H>, replica: &Replica) -> u64 {
+fn reported<H: ClusterNodeHost>(node: &ClusterNode<H>, replica: &MetadataReplica) -> u64 {
     replica.applied.get(&node.me.get()).copied().unwrap_or(0)
 }
 
-fn is_report_due<H: Host>(node: &Node<H>, replica: &Replica) -> bool {
+fn is_report_due<H: ClusterNodeHost>(node: &ClusterNode<H>, replica: &MetadataReplica) -> bool {
     let record = replica.brokers.get(&node.me.get());
     record.is_some_and(|it| it.lease == node.lease.id.get())
         && reported(node, replica) < node.metadata.applied.get()
 }
 
 /// Returns the change that reports this broker's applied revision, or `None` if the store has that revision.
-fn applied_report<H: Host>(node: &Node<H>) -> Option<Op> {
+fn applied_report<H: ClusterNodeHost>(node: &ClusterNode<H>) -> Option<MetadataTxnOp> {
     is_report_due(node, &node.replica.borrow()).then(|| {
-        Op::Put(
+        MetadataTxnOp::Put(
             key(APPLIED, node.me.get()),
             node.metadata.applied.get().to_string().into(),
             Some(node.lease.id.get()),
@@ -233,7 +238,11 @@ fn applied_report<H: Host>(node: &Node<H>) -> Option<Op> {
     })
 }
 
-pub(crate) fn request<H: Host>(node: &Rc<Node<H>>, request: MetadataRequest, mut done: Done) {
+pub(crate) fn request<H: ClusterNodeHost>(
+    node: &Rc<ClusterNode<H>>,
+    request: MetadataRequest,
+    mut done: MetadataCallback,
+) {
     let replica = node.replica.borrow();
     let row =
         |(key, (value, version)): (&String, &(Bytes, u64))| (key.clone(), value.clone(), *version);
@@ -271,7 +280,7 @@ pub(crate) fn request<H: Host>(node: &Rc<Node<H>>, request: MetadataRequest, mut
     done.call(Ok(MetadataReply::Found(found)));
 }
 
-fn check_room(replica: &Replica, key: &str, value: &[u8]) -> Result<(), MetadataError> {
+fn check_room(replica: &MetadataReplica, key: &str, value: &[u8]) -> Result<(), MetadataError> {
     let before = replica.metadata.get(key).map(|(value, _)| value.len());
     let is_full = replica.metadata_bytes >= BYTES_MAX
         || (before.is_none() && replica.metadata.len() >= KEYS_MAX);
@@ -293,26 +302,29 @@ fn check_room(replica: &Replica, key: &str, value: &[u8]) -> Result<(), Metadata
     }
 }
 
-async fn change<H: Host>(
-    node: &Node<H>,
+async fn change<H: ClusterNodeHost>(
+    node: &ClusterNode<H>,
     name: &str,
     value: Option<Bytes>,
     expected: Option<u64>,
-    held: Option<Rc<Held>>,
-) -> Outcome {
+    held: Option<Rc<HeldClusterLock>>,
+) -> MetadataRequestResult {
     let (key, is_deletion) = (format!("{META}{name}"), value.is_none());
-    let mut checks = Vec::from_iter(expected.map(|version| Check::Revision(key.clone(), version)));
-    checks.extend(is_deletion.then(|| Check::Exists(key.clone())));
-    let op = value.map_or(Op::Delete(key.clone()), |value| Op::Put(key, value, None));
+    let mut checks =
+        Vec::from_iter(expected.map(|version| MetadataTxnCheck::Revision(key.clone(), version)));
+    checks.extend(is_deletion.then(|| MetadataTxnCheck::Exists(key.clone())));
+    let op = value.map_or(MetadataTxnOp::Delete(key.clone()), |value| {
+        MetadataTxnOp::Put(key, value, None)
+    });
     let Some(revision) = writer::commit(node, checks, op, held).await? else {
         // Wait for the replica, so that the caller sees the conflicting change when it reads again.
-        let version = |replica: &Replica| {
+        let version = |replica: &MetadataReplica| {
             replica
                 .metadata
                 .get(name)
                 .map_or(0, |(_, version)| *version)
         };
-        let conflicts = |it: &Replica| {
+        let conflicts = |it: &MetadataReplica| {
             expected.is_some_and(|e| e != version(it)) || (is_deletion && version(it) == 0)
         };
         return Err(match node.until_within(CATCH_UP_MS, conflicts).await {
@@ -326,9 +338,9 @@ async fn change<H: Host>(
 }
 
 /// Waits until the change at `revision` is in the journal and applied on all brokers.
-async fn spread<H: Host>(node: &Node<H>, revision: u64) -> Outcome {
+async fn spread<H: ClusterNodeHost>(node: &ClusterNode<H>, revision: u64) -> MetadataRequestResult {
     let me = node.me.get();
-    let is_everywhere = |replica: &Replica| {
+    let is_everywhere = |replica: &MetadataReplica| {
         let goes_by_it = |id: &u64| {
             *id == me
                 || replica
@@ -343,11 +355,12 @@ async fn spread<H: Host>(node: &Node<H>, revision: u64) -> Outcome {
         node.journal.commit_metadata(revision).await;
         node.until(is_everywhere).await;
     };
-    let cause = match within(node.clock(), SPREAD_MS.max(2 * node.config.lease_ms), steps).await {
-        Some(()) => return Ok(MetadataReply::Changed(revision)),
-        None if is_everywhere(&node.replica.borrow()) => "the bucket does not have it yet",
-        None => "not all brokers have applied it",
-    };
+    let cause =
+        match with_timeout_ms(node.clock(), SPREAD_MS.max(2 * node.config.lease_ms), steps).await {
+            Some(()) => return Ok(MetadataReply::Changed(revision)),
+            None if is_everywhere(&node.replica.borrow()) => "the bucket does not have it yet",
+            None => "not all brokers have applied it",
+        };
     Err(MetadataError::Unavailable(format!(
         "the change is stored, but {cause}"
     )))
@@ -355,7 +368,10 @@ async fn spread<H: Host>(node: &Node<H>, revision: u64) -> Outcome {
 
 /// Acquires the cluster lock, and holds it until the requester drops the guard or the broker's
 /// lease expires.
-pub(crate) async fn lock<H: Host>(node: Rc<Node<H>>, reply: Reply<Lock>) {
+pub(crate) async fn lock<H: ClusterNodeHost>(
+    node: Rc<ClusterNode<H>>,
+    reply: NodeReplySender<ClusterLockGuard>,
+) {
     let (me, wants) = (node.me.get(), &node.metadata.wants_lock);
     // The previous holder on this broker may not have released the lock yet.
     node.until(|_| !wants.replace(true)).await;
@@ -364,8 +380,9 @@ pub(crate) async fn lock<H: Host>(node: Rc<Node<H>>, reply: Reply<Lock>) {
             node.until(|replica| replica.lock.is_none_or(|(holder, _)| holder == me))
                 .await;
             let (seen, held) = (node.replica.borrow().revision, node.replica.borrow().lock);
-            let check = Check::Revision(LOCK.into(), held.map_or(0, |(_, revision)| revision));
-            let put = Op::Put(
+            let check =
+                MetadataTxnCheck::Revision(LOCK.into(), held.map_or(0, |(_, revision)| revision));
+            let put = MetadataTxnOp::Put(
                 LOCK.into(),
                 me.to_string().into(),
                 Some(node.lease.id.get()),
@@ -373,7 +390,7 @@ pub(crate) async fn lock<H: Host>(node: Rc<Node<H>>, reply: Reply<Lock>) {
             let outcome = node.etcd.commit(&[check], &[put]).await;
             // Once the replica has this revision, it also has all changes of the previous lock
             // holder.
-            node.settle(seen, &outcome).await;
+            node.wait_after_commit(seen, &outcome).await;
             if let Some(revision) = outcome.map_err(|error| error.to_string())? {
                 return Ok(revision);
             }
@@ -385,15 +402,16 @@ pub(crate) async fn lock<H: Host>(node: Rc<Node<H>>, reply: Reply<Lock>) {
             LOCK_MS / 1000
         ))
     };
-    let outcome = within(node.clock(), LOCK_MS, take)
+    let outcome = with_timeout_ms(node.clock(), LOCK_MS, take)
         .await
         .unwrap_or_else(busy);
     let ((_held, released), (_in_use, unused)) = (oneshot::channel(), oneshot::channel());
-    let held = (outcome.as_ref().ok()).map(|&revision| Rc::new(Held { revision, _in_use }));
+    let held =
+        (outcome.as_ref().ok()).map(|&revision| Rc::new(HeldClusterLock { revision, _in_use }));
     node.metadata.held.replace(held);
     // `_held` is dropped in either case: immediately if the reply cannot be sent, or later by the
     // lock holder.
-    drop(reply.send(outcome.map(|_| Lock { _held })));
+    drop(reply.send(outcome.map(|_| ClusterLockGuard { _held })));
     let _ = released.await;
     node.metadata.held.take();
     let _ = unused.await;
@@ -407,7 +425,7 @@ pub(crate) async fn lock<H: Host>(node: Rc<Node<H>>, reply: Reply<Lock>) {
 
 /// Releases the cluster lock if the metadata store lists this broker as its holder but no local
 /// task needs it.
-pub(crate) async fn unlock<H: Host>(node: &Node<H>) -> Result<(), StoreError> {
+pub(crate) async fn unlock<H: ClusterNodeHost>(node: &ClusterNode<H>) -> Result<(), StoreError> {
     let held = node
         .replica
         .borrow()
@@ -418,8 +436,8 @@ pub(crate) async fn unlock<H: Host>(node: &Node<H>) -> Result<(), StoreError> {
     };
     node.etcd
         .commit(
-            &[Check::Revision(LOCK.into(), revision)],
-            &[Op::Delete(LOCK.into())],
+            &[MetadataTxnCheck::Revision(LOCK.into(), revision)],
+            &[MetadataTxnOp::Delete(LOCK.into())],
         )
         .await
         .map(drop)

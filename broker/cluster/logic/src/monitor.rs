@@ -4,14 +4,16 @@
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 
-use crate::rollback::Guard;
-use crate::store::{Check, CoordinationStore, Entry, Lease, Op, StoreError};
+use crate::rollback::StoreRollbackGuard;
+use crate::store::{
+    CoordinationStore, KeyValueEntry, LeaseId, MetadataTxnCheck, MetadataTxnOp, StoreError,
+};
 
 /// A failure is forgotten after this many milliseconds unless it recurs, because not every request
 /// is retried.
 const MEMORY_MS: u64 = 15_000;
 
-struct Failure {
+struct StoreRequestFailure {
     error: StoreError,
     at_ms: u64,
     /// Whether the failure is reported. A single request without a response is normal and is not
@@ -21,22 +23,22 @@ struct Failure {
 
 /// A metadata store client that tracks the last failure of each kind of request. The kinds are
 /// independent: a full etcd still serves reads, deletions and lease renewals.
-pub(crate) struct Monitor<E> {
-    etcd: Guard<E>,
+pub(crate) struct MonitoredMetadataStore<E> {
+    etcd: StoreRollbackGuard<E>,
     now_ms: Cell<u64>,
-    failures: RefCell<BTreeMap<String, Failure>>,
+    failures: RefCell<BTreeMap<String, StoreRequestFailure>>,
 }
 
-impl<E: CoordinationStore> Monitor<E> {
+impl<E: CoordinationStore> MonitoredMetadataStore<E> {
     pub(crate) fn new(etcd: E) -> Self {
         Self {
-            etcd: Guard::new(etcd),
+            etcd: StoreRollbackGuard::new(etcd),
             now_ms: Cell::new(0),
             failures: RefCell::default(),
         }
     }
 
-    pub(crate) fn guard(&self) -> &Guard<E> {
+    pub(crate) fn guard(&self) -> &StoreRollbackGuard<E> {
         &self.etcd
     }
 
@@ -78,7 +80,7 @@ impl<E: CoordinationStore> Monitor<E> {
         let at_ms = self.now_ms.get();
         failures.insert(
             kind.to_owned(),
-            Failure {
+            StoreRequestFailure {
                 error,
                 at_ms,
                 is_reported,
@@ -94,29 +96,33 @@ impl<E: CoordinationStore> Monitor<E> {
 
 /// Returns a label for the kind of transaction. Only the key's first path segment is used, so the
 /// number of labels stays small.
-fn kind_of(ops: &[Op]) -> String {
+fn kind_of(ops: &[MetadataTxnOp]) -> String {
     let (verb, key) = match ops.first() {
-        Some(Op::Put(key, ..)) => ("write", key.as_str()),
-        Some(Op::Delete(key)) => ("delete", key.as_str()),
+        Some(MetadataTxnOp::Put(key, ..)) => ("write", key.as_str()),
+        Some(MetadataTxnOp::Delete(key)) => ("delete", key.as_str()),
         None => ("read", "keys"),
     };
     format!("{verb} {}", key.split_inclusive('/').next().unwrap_or(key))
 }
 
-impl<E: CoordinationStore> CoordinationStore for Monitor<E> {
+impl<E: CoordinationStore> CoordinationStore for MonitoredMetadataStore<E> {
     fn transaction_ops_max(&self) -> usize {
         self.etcd.transaction_ops_max()
     }
 
-    async fn read(&self, prefix: &str) -> Result<(Vec<Entry>, u64), StoreError> {
+    async fn read(&self, prefix: &str) -> Result<(Vec<KeyValueEntry>, u64), StoreError> {
         self.noted("read keys", self.etcd.read(prefix).await)
     }
 
-    async fn commit(&self, checks: &[Check], ops: &[Op]) -> Result<Option<u64>, StoreError> {
+    async fn commit(
+        &self,
+        checks: &[MetadataTxnCheck],
+        ops: &[MetadataTxnOp],
+    ) -> Result<Option<u64>, StoreError> {
         self.noted(&kind_of(ops), self.etcd.commit(checks, ops).await)
     }
 
-    async fn watch(&self, from: u64, apply: &mut dyn FnMut(Vec<Entry>)) -> StoreError {
+    async fn watch(&self, from: u64, apply: &mut dyn FnMut(Vec<KeyValueEntry>)) -> StoreError {
         let kind = "follow changes";
         let mut apply = |entries| {
             self.note(kind, None);
@@ -127,17 +133,17 @@ impl<E: CoordinationStore> CoordinationStore for Monitor<E> {
         error
     }
 
-    async fn grant(&self, seconds: u64) -> Result<Lease, StoreError> {
+    async fn grant(&self, seconds: u64) -> Result<LeaseId, StoreError> {
         self.noted("get a lease", self.etcd.grant(seconds).await)
     }
 
     /// Renews a lease without recording failures. Renewals overlap, so only the caller knows which
     /// outcome is current, and reports it.
-    async fn renew(&self, lease: Lease) -> Result<bool, StoreError> {
+    async fn renew(&self, lease: LeaseId) -> Result<bool, StoreError> {
         self.etcd.renew(lease).await
     }
 
-    async fn revoke(&self, lease: Lease) -> Result<(), StoreError> {
+    async fn revoke(&self, lease: LeaseId) -> Result<(), StoreError> {
         self.noted("end a lease", self.etcd.revoke(lease).await)
     }
 }

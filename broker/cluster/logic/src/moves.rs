@@ -1,15 +1,15 @@
 //! Planned shard moves: of one shard on an admin request, and of all shards when the broker stops.
 
-use vela_object_store::{Clock, Error};
+use vela_object_store::{Clock, ObjectStoreError};
 
-use crate::balance::Scales;
+use crate::balance::BrokerWeights;
 use crate::format::{JOURNALS, ShardRecord, key};
-use crate::host::Host;
+use crate::host::ClusterNodeHost;
 use crate::leader::{candidates, commit_records, items};
-use crate::node::{Node, RETRY_MS};
-use crate::replica::Replica;
-use crate::store::{Check, CoordinationStore, Op};
-use crate::tasks::within;
+use crate::node::{ClusterNode, RETRY_MS};
+use crate::replica::MetadataReplica;
+use crate::store::{CoordinationStore, MetadataTxnCheck, MetadataTxnOp};
+use crate::tasks::with_timeout_ms;
 use crate::{BrokerId, journal, lease, points, reader, take_over};
 
 /// Timeout for a requested shard move, in milliseconds.
@@ -20,16 +20,16 @@ const SLOW: &str = "the metadata store or the bucket is slow";
 
 /// Returns the target broker for a shard move: `to` if given, or else the least loaded other
 /// broker.
-fn choose<H: Host>(
-    node: &Node<H>,
-    replica: &Replica,
+fn choose<H: ClusterNodeHost>(
+    node: &ClusterNode<H>,
+    replica: &MetadataReplica,
     shard: u32,
     to: Option<BrokerId>,
 ) -> Result<BrokerId, String> {
     let (record, _) = replica
         .shard(shard)
         .ok_or_else(|| format!("the cluster has no shard {shard}"))?;
-    let scales = Scales::new(
+    let scales = BrokerWeights::new(
         candidates(node, replica).into_iter(),
         &items(replica, |_| false),
     );
@@ -42,8 +42,8 @@ fn choose<H: Host>(
     }
 }
 
-pub(crate) async fn on_request<H: Host>(
-    node: &Node<H>,
+pub(crate) async fn on_request<H: ClusterNodeHost>(
+    node: &ClusterNode<H>,
     shard: u32,
     to: Option<BrokerId>,
 ) -> Result<(), String> {
@@ -59,12 +59,12 @@ pub(crate) async fn on_request<H: Host>(
                     replica.shard(shard).cloned().unwrap_or_default(),
                 )
             };
-            if record.owner == to && node.replica.borrow().next(&record).is_none() {
+            if record.owner == to && node.replica.borrow().move_target(&record).is_none() {
                 return Ok(());
             }
             // Let a move in progress finish first, because its clients have already been
             // redirected.
-            if node.replica.borrow().next(&record).is_some() {
+            if node.replica.borrow().move_target(&record).is_some() {
                 node.until(|replica| replica.revision > seen).await;
                 continue;
             }
@@ -73,14 +73,14 @@ pub(crate) async fn on_request<H: Host>(
                 pinned_until_ms,
                 ..record
             };
-            node.settle(
+            node.wait_after_commit(
                 seen,
                 &commit_records(&node.etcd, &[(record, revision)]).await,
             )
             .await;
         }
     };
-    within(node.clock(), MOVE_MS, steps)
+    with_timeout_ms(node.clock(), MOVE_MS, steps)
         .await
         .unwrap_or_else(|| {
             Err(format!(
@@ -92,20 +92,25 @@ pub(crate) async fn on_request<H: Host>(
 
 /// Asks the leader to move all shards off this broker, and then removes the broker's registration
 /// and journal.
-pub(crate) async fn leave<H: Host>(node: &Node<H>) -> Result<(), String> {
+pub(crate) async fn leave<H: ClusterNodeHost>(node: &ClusterNode<H>) -> Result<(), String> {
     let me = node.me.get();
     node.lease.leaving.set(true);
     node.changed.notify();
     let hand_over = async {
-        let is_known = |replica: &Replica| replica.brokers.get(&me).is_some_and(|it| it.leaving);
+        let is_known =
+            |replica: &MetadataReplica| replica.brokers.get(&me).is_some_and(|it| it.leaving);
         while lease::publish(node).await.is_err() || !node.until_within(RETRY_MS, is_known).await {
             node.sleep(RETRY_MS).await;
         }
-        let has_none = |replica: &Replica| replica.records().all(|(record, _)| record.owner != me);
+        let has_none =
+            |replica: &MetadataReplica| replica.records().all(|(record, _)| record.owner != me);
         node.until(|replica| has_none(replica) && node.shards.borrow().is_empty())
             .await;
     };
-    if within(node.clock(), LEAVE_MS, hand_over).await.is_none() {
+    if with_timeout_ms(node.clock(), LEAVE_MS, hand_over)
+        .await
+        .is_none()
+    {
         let cause = node
             .etcd_error()
             .or(node.status.borrow().journal_error.clone());
@@ -136,13 +141,13 @@ pub(crate) async fn leave<H: Host>(node: &Node<H>) -> Result<(), String> {
         }
         Ok::<_, String>(())
     };
-    let outcome = within(node.clock(), LEAVE_MS / 4, remove).await;
+    let outcome = with_timeout_ms(node.clock(), LEAVE_MS / 4, remove).await;
     if let Err(error) = outcome.unwrap_or_else(|| Err(SLOW.into())) {
         tracing::warn!("another broker will remove this one's journal: {error}");
         return Ok(());
     }
-    let stored = within(node.clock(), LEAVE_MS / 4, points::store_last(node)).await;
-    let is_slow = || Err(Error::Local(SLOW.into()));
+    let stored = with_timeout_ms(node.clock(), LEAVE_MS / 4, points::store_last(node)).await;
+    let is_slow = || Err(ObjectStoreError::Local(SLOW.into()));
     if let Err(error) = stored.unwrap_or_else(is_slow) {
         tracing::warn!("no last restore point is stored, so a restore needs the journals: {error}");
     }
@@ -151,7 +156,7 @@ pub(crate) async fn leave<H: Host>(node: &Node<H>) -> Result<(), String> {
 
 /// Deletes this broker's journal record. Returns false if another broker has taken over the
 /// journal. Retries on conflicts, because the last upload round may still be updating the record.
-async fn delete_journal_record<H: Host>(node: &Node<H>) -> Result<bool, String> {
+async fn delete_journal_record<H: ClusterNodeHost>(node: &ClusterNode<H>) -> Result<bool, String> {
     let me = node.me.get();
     loop {
         let seen = node.replica.borrow().revision;
@@ -159,11 +164,11 @@ async fn delete_journal_record<H: Host>(node: &Node<H>) -> Result<bool, String> 
         let Some((_, revision)) = stored.filter(|(journal, _)| !journal.taken) else {
             return Ok(false);
         };
-        let check = Check::Revision(key(JOURNALS, me), revision);
-        let delete = Op::Delete(key(JOURNALS, me));
+        let check = MetadataTxnCheck::Revision(key(JOURNALS, me), revision);
+        let delete = MetadataTxnOp::Delete(key(JOURNALS, me));
         match node.etcd.commit(&[check], &[delete]).await {
             Ok(Some(_)) => return Ok(true),
-            outcome @ Ok(None) => node.settle(seen, &outcome).await,
+            outcome @ Ok(None) => node.wait_after_commit(seen, &outcome).await,
             Err(error) => return Err(error.to_string()),
         }
     }

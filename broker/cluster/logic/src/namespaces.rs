@@ -15,7 +15,7 @@ const FILTER_BYTES: usize = 32;
 /// A Bloom filter of a shard's namespaces. An earlier release drops the filter, and a repair
 /// invalidates it. The shard may then contain any namespace until it is next loaded.
 #[derive(Clone, Eq, Message, PartialEq)]
-pub struct Namespaces {
+pub struct NamespaceBloomFilter {
     /// The filter covers the topics created up to this block.
     #[prost(uint64, tag = 1)]
     last: u64,
@@ -31,7 +31,7 @@ fn bits(namespace: &str) -> [(usize, u8); 2] {
     [a ^ c, b ^ d].map(|bit| (usize::from(bit / 8), 1 << (bit % 8)))
 }
 
-impl Namespaces {
+impl NamespaceBloomFilter {
     /// Builds the filter from a shard's state as of block `last`.
     pub(crate) fn of(state: &ShardState, last: u64) -> Self {
         let mut all = Self {

@@ -9,26 +9,26 @@ use bytes::Bytes;
 use futures_channel::mpsc;
 use futures_util::StreamExt;
 use futures_util::future::select;
-use vela_log::{LedgerIds, ShardState};
-use vela_object_store::{Bucket, Client, Clock, Error};
+use vela_log::{LedgerIdAllocator, ShardState};
+use vela_object_store::{Bucket, BucketClient, Clock, ObjectStoreError};
 
-use crate::files::Lane;
+use crate::files::FileWorkSender;
 use crate::format::JournalRecord;
-use crate::handle::Command;
-use crate::journal::{self, DetourConfig, Journal};
-use crate::lease::{self, Lease};
-use crate::metadata::{self, Metadata};
-use crate::monitor::Monitor;
-use crate::points::{self, Keeper, Schedule};
-use crate::replica::{self, Replica};
-use crate::shard::{self, Shard};
-use crate::stuck::{self, Stuck};
-use crate::suspects::{self, Suspects};
-use crate::tasks::{Limit, Signal, Spawner, within};
-use crate::wal::Call;
+use crate::handle::ClusterNodeCommand;
+use crate::journal::{self, FastStoreConfig, JournalWriter};
+use crate::lease::{self, BrokerLeaseState};
+use crate::metadata::{self, NodeMetadataState};
+use crate::monitor::MonitoredMetadataStore;
+use crate::points::{self, RestorePointManager, RestorePointSchedule};
+use crate::replica::{self, MetadataReplica};
+use crate::shard::{self, OwnedShard};
+use crate::stuck::{self, StuckShardTracker};
+use crate::suspects::{self, SuspectedBrokers};
+use crate::tasks::{LocalNotify, LocalSemaphore, LocalTaskSpawner, with_timeout_ms};
+use crate::wal::BucketWalRequest;
 use crate::{
-    BrokerId, BucketWal, DetourStatus, Handle, Host, Reason, Status, generation, leader, moves,
-    owner, rollback, rounds, upgrade,
+    BrokerId, BucketWal, ClusterNodeHandle, ClusterNodeHost, ClusterNodeStatus, FastStoreStatus,
+    JournalFallbackReason, generation, leader, moves, owner, rollback, rounds, upgrade,
 };
 
 /// Delay before a failed operation is retried, in milliseconds.
@@ -36,10 +36,10 @@ pub(crate) const RETRY_MS: u64 = 250;
 
 /// The settings of a cluster node. All times are in milliseconds.
 #[derive(Clone, Debug)]
-pub struct Config {
-    /// The broker's name. See [`Member::name`](crate::Member::name).
+pub struct ClusterNodeConfig {
+    /// The broker's name. See [`ClusterMember::name`](crate::ClusterMember::name).
     pub name: String,
-    /// The broker's address. See [`Member::address`](crate::Member::address).
+    /// The broker's address. See [`ClusterMember::address`](crate::ClusterMember::address).
     pub address: Bytes,
     /// The number of shards of the cluster.
     pub shards: u32,
@@ -67,30 +67,30 @@ pub struct Config {
 }
 
 /// A shard that has been recovered from the bucket and is ready to be assigned to a core.
-pub struct Loaded {
+pub struct LoadedClusterShard {
     /// The shard's topics and tables.
     pub state: ShardState,
     /// The shard's ledger id allocator.
-    pub ids: LedgerIds,
+    pub ids: LedgerIdAllocator,
     /// The shard's write-ahead log.
     pub wal: BucketWal,
 }
 
 /// The store clients that a cluster node uses.
-pub struct Stores<H: Host> {
+pub struct NodeStoreClients<H: ClusterNodeHost> {
     /// The metadata store (etcd or PostgreSQL).
     pub etcd: H::CoordinationStore,
     /// The bucket of the journals.
     pub journal: H::Bucket,
     /// The worker threads for reading and recovering the shards' files.
-    pub reads: Lane<H::Bucket>,
+    pub reads: FileWorkSender<H::Bucket>,
     /// The worker threads for uploading, sorting and merging the shards' files.
-    pub writes: Lane<H::Bucket>,
+    pub writes: FileWorkSender<H::Bucket>,
 }
 
 /// The reason why a cluster node has stopped.
 #[derive(Clone, Debug, Eq, PartialEq)]
-pub enum End {
+pub enum NodeExitReason {
     /// The node has left the cluster on request.
     Left,
     /// Other brokers have taken over the node's shards, or may have. The broker must stop serving
@@ -104,96 +104,96 @@ pub enum End {
 }
 
 /// One broker's membership in a cluster: its lease, journal, metadata replica and owned shards.
-pub struct Node<H: Host> {
-    pub(crate) config: Config,
+pub struct ClusterNode<H: ClusterNodeHost> {
+    pub(crate) config: ClusterNodeConfig,
     pub(crate) host: H,
-    pub(crate) etcd: Monitor<H::CoordinationStore>,
-    pub(crate) bucket: Client<H::Bucket>,
+    pub(crate) etcd: MonitoredMetadataStore<H::CoordinationStore>,
+    pub(crate) bucket: BucketClient<H::Bucket>,
     /// The URL of the journal's bucket. If unset,
     /// [`ClusterRecord::journal_url`](crate::format::ClusterRecord::journal_url) applies.
     pub(crate) journal_url: OnceCell<String>,
-    pub(crate) detour: OnceCell<DetourConfig>,
-    pub(crate) reads: Lane<H::Bucket>,
-    pub(crate) writes: Lane<H::Bucket>,
-    pub(crate) handle: Handle,
-    commands: Cell<Option<mpsc::UnboundedReceiver<Command>>>,
-    pub(crate) tasks: Spawner,
+    pub(crate) detour: OnceCell<FastStoreConfig>,
+    pub(crate) reads: FileWorkSender<H::Bucket>,
+    pub(crate) writes: FileWorkSender<H::Bucket>,
+    pub(crate) handle: ClusterNodeHandle,
+    commands: Cell<Option<mpsc::UnboundedReceiver<ClusterNodeCommand>>>,
+    pub(crate) tasks: LocalTaskSpawner,
     /// This broker's id, or 0 until it has registered.
     pub(crate) me: Cell<BrokerId>,
-    pub(crate) lease: Lease,
-    pub(crate) replica: RefCell<Replica>,
+    pub(crate) lease: BrokerLeaseState,
+    pub(crate) replica: RefCell<MetadataReplica>,
     /// Notified when the metadata replica changes, the node releases a shard, or the node begins to
     /// leave the cluster.
-    pub(crate) changed: Signal,
-    pub(crate) metadata: Metadata,
-    pub(crate) journal: Journal,
-    pub(crate) points: Keeper,
+    pub(crate) changed: LocalNotify,
+    pub(crate) metadata: NodeMetadataState,
+    pub(crate) journal: JournalWriter,
+    pub(crate) points: RestorePointManager,
     /// The shards of this broker, whose manifests the journal must keep.
-    pub(crate) shards: RefCell<BTreeMap<u32, Rc<Shard>>>,
-    pub(crate) stuck: Stuck,
-    pub(crate) suspects: Suspects,
-    pub(crate) loads: Limit,
-    pub(crate) sorts: Limit,
-    pub(crate) merges: Limit,
-    pub(crate) status: RefCell<Status>,
-    end: RefCell<Option<End>>,
-    ended: Signal,
+    pub(crate) shards: RefCell<BTreeMap<u32, Rc<OwnedShard>>>,
+    pub(crate) stuck: StuckShardTracker,
+    pub(crate) suspects: SuspectedBrokers,
+    pub(crate) loads: LocalSemaphore,
+    pub(crate) sorts: LocalSemaphore,
+    pub(crate) merges: LocalSemaphore,
+    pub(crate) status: RefCell<ClusterNodeStatus>,
+    end: RefCell<Option<NodeExitReason>>,
+    ended: LocalNotify,
 }
 
-impl<H: Host> Node<H> {
+impl<H: ClusterNodeHost> ClusterNode<H> {
     /// Creates a node that has not joined its cluster yet.
-    pub fn new(config: Config, stores: Stores<H>, host: H) -> Rc<Self> {
+    pub fn new(config: ClusterNodeConfig, stores: NodeStoreClients<H>, host: H) -> Rc<Self> {
         let (sender, commands) = mpsc::unbounded();
         Rc::new(Self {
-            replica: RefCell::new(Replica::new(config.shards)),
+            replica: RefCell::new(MetadataReplica::new(config.shards)),
             config,
             host,
-            etcd: Monitor::new(stores.etcd),
-            bucket: Client(stores.journal),
+            etcd: MonitoredMetadataStore::new(stores.etcd),
+            bucket: BucketClient(stores.journal),
             journal_url: OnceCell::new(),
             detour: OnceCell::new(),
             reads: stores.reads,
             writes: stores.writes,
-            handle: Handle(sender),
+            handle: ClusterNodeHandle(sender),
             commands: Cell::new(Some(commands)),
-            tasks: Spawner::default(),
+            tasks: LocalTaskSpawner::default(),
             me: Cell::new(0),
-            lease: Lease::default(),
-            changed: Signal::default(),
-            metadata: Metadata::default(),
-            journal: Journal::default(),
-            points: Keeper::default(),
+            lease: BrokerLeaseState::default(),
+            changed: LocalNotify::default(),
+            metadata: NodeMetadataState::default(),
+            journal: JournalWriter::default(),
+            points: RestorePointManager::default(),
             shards: RefCell::default(),
-            stuck: Stuck::default(),
-            suspects: Suspects::default(),
-            loads: Limit::default(),
-            sorts: Limit::default(),
-            merges: Limit::default(),
+            stuck: StuckShardTracker::default(),
+            suspects: SuspectedBrokers::default(),
+            loads: LocalSemaphore::default(),
+            sorts: LocalSemaphore::default(),
+            merges: LocalSemaphore::default(),
             status: RefCell::default(),
             end: RefCell::default(),
-            ended: Signal::default(),
+            ended: LocalNotify::default(),
         })
     }
 
     /// Sets how often the node stores restore points as the leader, and how long it keeps them.
     /// Must be called before the node runs.
-    pub fn set_schedule(&self, schedule: Schedule) {
+    pub fn set_schedule(&self, schedule: RestorePointSchedule) {
         self.points.schedule.set(schedule);
     }
 
-    /// Sets the URL of [`Stores::journal`]: the cluster's journal bucket, or an empty string for
+    /// Sets the URL of [`NodeStoreClients::journal`]: the cluster's journal bucket, or an empty string for
     /// the storage bucket. Must be called at most once, before the node runs.
     pub fn set_journal_url(&self, url: impl Into<String>) {
         self.journal_url.get_or_init(|| url.into());
     }
 
-    /// Configures a faster store for the journal. [`Stores::journal`] must be the storage bucket.
+    /// Configures a faster store for the journal. [`NodeStoreClients::journal`] must be the storage bucket.
     /// Must be called at most once, before the node runs.
-    pub fn set_detour(&self, config: DetourConfig) {
-        self.status.borrow_mut().detour = Some(DetourStatus {
+    pub fn set_detour(&self, config: FastStoreConfig) {
+        self.status.borrow_mut().detour = Some(FastStoreStatus {
             url: self.detour.get_or_init(|| config).url.clone(),
-            avoided: Some(Reason::Starting),
-            ..DetourStatus::default()
+            avoided: Some(JournalFallbackReason::Starting),
+            ..FastStoreStatus::default()
         });
     }
 
@@ -201,8 +201,8 @@ impl<H: Host> Node<H> {
         self.detour.get().map(|it| it.url.clone())
     }
 
-    pub(crate) fn open(&self, url: &str) -> Result<Client<H::Bucket>, Error> {
-        self.bucket.0.open(url).map(Client)
+    pub(crate) fn open(&self, url: &str) -> Result<BucketClient<H::Bucket>, ObjectStoreError> {
+        self.bucket.0.open(url).map(BucketClient)
     }
 
     /// Opens the bucket that stores `journal`. Returns `None` if this broker's own journal is in
@@ -210,7 +210,7 @@ impl<H: Host> Node<H> {
     pub(crate) fn bucket_of(
         &self,
         journal: &JournalRecord,
-    ) -> Result<Option<Client<H::Bucket>>, Error> {
+    ) -> Result<Option<BucketClient<H::Bucket>>, ObjectStoreError> {
         let cluster = &self.replica.borrow().cluster.0;
         let (url, own) = (
             journal.bucket_url(cluster),
@@ -220,17 +220,17 @@ impl<H: Host> Node<H> {
     }
 
     /// Returns a handle for sending commands to this node from any thread.
-    pub fn handle(&self) -> Handle {
+    pub fn handle(&self) -> ClusterNodeHandle {
         self.handle.clone()
     }
 
     /// Joins the cluster and runs the node's tasks until the node stops. Dropping the future is
     /// equivalent to killing the process.
-    pub async fn run(self: Rc<Self>) -> End {
+    pub async fn run(self: Rc<Self>) -> NodeExitReason {
         self.bucket.0.change_status(|it| it.is_passive = true);
         self.spawn(async |node| match lease::register(&node).await {
             Ok(()) => node.begin().await,
-            Err(text) => node.end(End::Refused(text)),
+            Err(text) => node.end(NodeExitReason::Refused(text)),
         });
         self.spawn(async |node| node.serve().await);
         self.spawn(metadata::write_changes);
@@ -240,10 +240,10 @@ impl<H: Host> Node<H> {
         let replica = self.replica.borrow();
         let mut later = replica.brokers.range(self.me.get() + 1..);
         match self.end.borrow().clone() {
-            Some(End::Fenced(_)) if later.any(|(_, it)| it.name == self.config.name) => {
-                End::Replaced
+            Some(NodeExitReason::Fenced(_)) if later.any(|(_, it)| it.name == self.config.name) => {
+                NodeExitReason::Replaced
             }
-            end => end.unwrap_or(End::Left),
+            end => end.unwrap_or(NodeExitReason::Left),
         }
     }
 
@@ -291,48 +291,54 @@ impl<H: Host> Node<H> {
         // ignored.
         while let Some(command) = commands.next().await {
             match command {
-                Command::Log(number, call) => shard::call(self, number, call),
-                Command::Blocks(blocks) => {
+                ClusterNodeCommand::Log(number, call) => shard::call(self, number, call),
+                ClusterNodeCommand::Blocks(blocks) => {
                     for block in blocks {
-                        shard::call(self, block.header().shard, Call::Write(block));
+                        shard::call(self, block.header().shard, BucketWalRequest::Write(block));
                     }
                 }
-                Command::Metadata(request, done) => metadata::request(self, request, done),
-                Command::Status(reply) => drop(reply.send(Ok(self.current_status()))),
-                Command::StuckWithout(name, reply) => {
+                ClusterNodeCommand::Metadata(request, done) => {
+                    metadata::request(self, request, done)
+                }
+                ClusterNodeCommand::Status(reply) => drop(reply.send(Ok(self.current_status()))),
+                ClusterNodeCommand::StuckWithout(name, reply) => {
                     drop(reply.send(Ok(self.stuck.without(&name))))
                 }
-                Command::Refusal(broker, refuses) => suspects::note(self, broker, refuses),
-                Command::Called(broker) => self.host.called(broker),
-                Command::Lock(reply) => self.spawn(|node| metadata::lock(node, reply)),
-                Command::Upgrade(reply) => self.spawn(|node| upgrade::on_request(node, reply)),
-                Command::Move(shard, to, reply) => {
+                ClusterNodeCommand::Refusal(broker, refuses) => {
+                    suspects::note(self, broker, refuses)
+                }
+                ClusterNodeCommand::Called(broker) => self.host.called(broker),
+                ClusterNodeCommand::Lock(reply) => self.spawn(|node| metadata::lock(node, reply)),
+                ClusterNodeCommand::Upgrade(reply) => {
+                    self.spawn(|node| upgrade::on_request(node, reply))
+                }
+                ClusterNodeCommand::Move(shard, to, reply) => {
                     self.spawn(async move |node| {
                         drop(reply.send(moves::on_request(&node, shard, to).await))
                     });
                 }
-                Command::Leave(reply) => self.spawn(async |node| {
+                ClusterNodeCommand::Leave(reply) => self.spawn(async |node| {
                     let outcome = moves::leave(&node).await;
                     let has_left = outcome.is_ok();
                     drop(reply.send(outcome));
                     if has_left {
-                        node.end(End::Left);
+                        node.end(NodeExitReason::Left);
                     }
                 }),
             }
         }
     }
 
-    fn current_status(&self) -> Status {
+    fn current_status(&self) -> ClusterNodeStatus {
         let replica = self.replica.borrow();
-        Status {
+        ClusterNodeStatus {
             is_leader: replica.leader() == Some(self.me.get()),
             format: replica.cluster.0.format(),
             upgrade_obstacle: upgrade::obstacle(&replica),
             etcd_error: self.etcd_error(),
             journal_wait_ms: self.journal.wait_ms(self.now()),
             journal_stalled_ms: self.journal.stalled_ms(self.now()),
-            held_bytes: self.journal.held(),
+            held_bytes: self.journal.bytes_in_memory(),
             held_bytes_max: self.config.held_bytes,
             metadata_keys: replica.metadata.len() as u64,
             metadata_bytes: replica.metadata_bytes,
@@ -353,7 +359,7 @@ impl<H: Host> Node<H> {
         self.tasks.spawn(task(Rc::clone(self)));
     }
 
-    pub(crate) fn end(&self, end: End) {
+    pub(crate) fn end(&self, end: NodeExitReason) {
         self.end.borrow_mut().get_or_insert(end);
         self.ended.notify();
     }
@@ -371,20 +377,26 @@ impl<H: Host> Node<H> {
     }
 
     /// Waits until the predicate `holds` is true for the metadata replica.
-    pub(crate) async fn until(&self, mut holds: impl FnMut(&Replica) -> bool) {
+    pub(crate) async fn until(&self, mut holds: impl FnMut(&MetadataReplica) -> bool) {
         self.changed.until(|| holds(&self.replica.borrow())).await;
     }
 
     /// Waits at most `ms` milliseconds until `holds` is true for the metadata replica. Returns
     /// false on timeout.
-    pub(crate) async fn until_within(&self, ms: u64, holds: impl FnMut(&Replica) -> bool) -> bool {
-        within(self.clock(), ms, self.until(holds)).await.is_some()
+    pub(crate) async fn until_within(
+        &self,
+        ms: u64,
+        holds: impl FnMut(&MetadataReplica) -> bool,
+    ) -> bool {
+        with_timeout_ms(self.clock(), ms, self.until(holds))
+            .await
+            .is_some()
     }
 
     /// Waits after a transaction that was based on replica revision `seen`. After a success, waits
     /// until the replica contains the result. After a conflict, waits for newer data to retry with.
-    /// After an error, which [`Monitor`] has already reported, waits for the retry delay.
-    pub(crate) async fn settle<E>(&self, seen: u64, outcome: &Result<Option<u64>, E>) {
+    /// After an error, which [`MonitoredMetadataStore`] has already reported, waits for the retry delay.
+    pub(crate) async fn wait_after_commit<E>(&self, seen: u64, outcome: &Result<Option<u64>, E>) {
         match outcome {
             Ok(Some(revision)) => self.until(|replica| replica.revision >= *revision).await,
             Ok(None) => drop(
@@ -398,7 +410,7 @@ impl<H: Host> Node<H> {
 
 /// Records the outcome of a repeated operation in `slot`, and logs when the operation starts
 /// failing and when it recovers.
-pub(crate) fn note(slot: &mut Option<String>, what: &str, error: Option<String>) {
+pub(crate) fn record_retry_outcome(slot: &mut Option<String>, what: &str, error: Option<String>) {
     match (&*slot, &error) {
         (None, Some(error)) => tracing::warn!("cannot {what}, will retry: {error}"),
         (Some(_), None) => tracing::info!("can {what} again"),

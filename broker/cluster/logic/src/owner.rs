@@ -9,17 +9,19 @@ use futures_channel::mpsc;
 use futures_util::future::join;
 use prost::Message;
 use vela_base::backoff::Backoff;
-use vela_log::idle::Packing;
+use vela_log::idle::TopicPackingLimits;
 use vela_log::wal::WalError;
-use vela_log::{CLUSTER_REMEDY, Feature, LedgerIds, REMEDY, RecoverError};
+use vela_log::{CLUSTER_REMEDY, Feature, LedgerIdAllocator, REMEDY, RecoverError};
 
-use crate::files::{Files, Needed, Recovered, load_bytes};
-use crate::format::{LOADS, LoadRecord, Manifest, Namespaces, SHARDS, ShardRecord, key};
-use crate::host::Host;
-use crate::node::{Loaded, Node, RETRY_MS};
-use crate::replica::Replica;
-use crate::shard::{self, Shard};
-use crate::store::{Check, CoordinationStore, Op};
+use crate::files::{BucketShardFiles, NeededShardFiles, RecoveredBucketShard, load_bytes};
+use crate::format::{
+    BrokerLoadRecord, LOADS, NamespaceBloomFilter, SHARDS, ShardManifest, ShardRecord, key,
+};
+use crate::host::ClusterNodeHost;
+use crate::node::{ClusterNode, LoadedClusterShard, RETRY_MS};
+use crate::replica::MetadataReplica;
+use crate::shard::{self, OwnedShard};
+use crate::store::{CoordinationStore, MetadataTxnCheck, MetadataTxnOp};
 use crate::{BrokerId, BucketWal, rollback, stuck};
 
 /// Maximum number of shards that are loaded concurrently. Fewer are loaded if their downloads would
@@ -48,11 +50,11 @@ const RATE_SAMPLES: u64 = 6;
 const RATE_UNIT: u64 = 4096;
 
 /// Starts a task for each shard that the metadata store assigns to this broker.
-pub(crate) async fn own_all<H: Host>(node: Rc<Node<H>>) {
+pub(crate) async fn own_all<H: ClusterNodeHost>(node: Rc<ClusterNode<H>>) {
     let owned = Rc::new(RefCell::new(BTreeSet::new()));
     loop {
         let mut new = Vec::new();
-        let find_new = |replica: &Replica| {
+        let find_new = |replica: &MetadataReplica| {
             let records = replica.records().map(|(record, _)| record);
             let own = records.filter(|it| {
                 it.owner == node.me.get() && owned.borrow_mut().insert(it.manifest.shard)
@@ -74,17 +76,24 @@ pub(crate) async fn own_all<H: Host>(node: Rc<Node<H>>) {
 
 /// Returns `Some` if the shard must leave this broker. The inner value is the next owner, if there
 /// is one.
-fn destination<H: Host>(node: &Node<H>, replica: &Replica, shard: u32) -> Option<Option<BrokerId>> {
+fn destination<H: ClusterNodeHost>(
+    node: &ClusterNode<H>,
+    replica: &MetadataReplica,
+    shard: u32,
+) -> Option<Option<BrokerId>> {
     let next = replica
         .shard(shard)
-        .and_then(|(record, _)| replica.next(record));
-    let is_last = node.lease.leaving.get() && replica.takers().all(|id| id == node.me.get());
+        .and_then(|(record, _)| replica.move_target(record));
+    let is_last = node.lease.leaving.get()
+        && replica
+            .brokers_accepting_shards()
+            .all(|id| id == node.me.get());
     (next.is_some() || is_last || replica.is_under_repair(shard)).then_some(next)
 }
 
-async fn own<H: Host>(node: &Rc<Node<H>>, mut manifest: Manifest) {
+async fn own<H: ClusterNodeHost>(node: &Rc<ClusterNode<H>>, mut manifest: ShardManifest) {
     let number = manifest.shard;
-    let is_to_leave = |replica: &Replica| destination(node, replica, number).is_some();
+    let is_to_leave = |replica: &MetadataReplica| destination(node, replica, number).is_some();
     // A stopping broker must not load the shard, because it may be about to close its journal.
     let is_wanted = || !node.lease.leaving.get() && !is_to_leave(&node.replica.borrow());
     let (loaded, ()) = join(load(node, &manifest, &is_wanted), rollback::anchor(node)).await;
@@ -116,19 +125,20 @@ async fn own<H: Host>(node: &Rc<Node<H>>, mut manifest: Manifest) {
     node.shards.borrow_mut().remove(&number);
 }
 
-/// Runs [`Files::load`], retrying for as long as `is_wanted` returns true.
-async fn load<H: Host>(
-    node: &Node<H>,
-    manifest: &Manifest,
+/// Runs [`BucketShardFiles::load`], retrying for as long as `is_wanted` returns true.
+async fn load<H: ClusterNodeHost>(
+    node: &ClusterNode<H>,
+    manifest: &ShardManifest,
     is_wanted: impl Fn() -> bool,
-) -> Option<Recovered> {
+) -> Option<RecoveredBucketShard> {
     let (number, mut loaded) = (manifest.shard, None);
     let mut backoff = Backoff::new(RELOAD_MS, STUCK_RELOAD_MS);
     let forget_error = || {
         let errors = &mut node.status.borrow_mut().load_errors;
         errors.extract_if(.., |(shard, _)| *shard == number).count() > 0
     };
-    let packing = Packing::within(node.host.memory(), node.config.shards).beside_clients();
+    let packing =
+        TopicPackingLimits::within(node.host.memory(), node.config.shards).beside_clients();
     let most = (node.host.memory() / MEMORY_PER_LOAD).clamp(LOADS_MIN, LOADS_MAX);
     let place = (node.host.memory() / 4 / most).max(1);
     let places = load_bytes(manifest).div_ceil(place) as usize;
@@ -136,7 +146,7 @@ async fn load<H: Host>(
         let own = manifest.clone();
         let load = node
             .reads
-            .run_for(number, async move |files: Rc<Files<_>>| {
+            .run_for(number, async move |files: Rc<BucketShardFiles<_>>| {
                 files.load(&own, packing).await
             });
         let error = match node.loads.run_as(places, most as usize, load).await {
@@ -176,11 +186,11 @@ async fn load<H: Host>(
 
 /// Assigns a shard to a core after committing its manifest to the journal. The commit proves that
 /// this broker has not been fenced.
-async fn attach<H: Host>(
-    node: &Rc<Node<H>>,
-    mut manifest: Manifest,
-    recovered: Recovered,
-) -> Rc<Shard> {
+async fn attach<H: ClusterNodeHost>(
+    node: &Rc<ClusterNode<H>>,
+    mut manifest: ShardManifest,
+    recovered: RecoveredBucketShard,
+) -> Rc<OwnedShard> {
     let (number, epoch, last, state) = (
         manifest.shard,
         manifest.epoch,
@@ -190,7 +200,7 @@ async fn attach<H: Host>(
     // Each topic opens a ledger with its first message.
     let reserve = LEDGERS_MIN.max(2 * state.topic_count() as u64);
     let floor = state.last_ledger().max(node.config.ledger_floor) + 1;
-    let (ids, mark) = LedgerIds::begin(
+    let (ids, mark) = LedgerIdAllocator::begin(
         number,
         node.config.shards,
         Some(&manifest.ledger_mark),
@@ -198,8 +208,8 @@ async fn attach<H: Host>(
         reserve,
     );
     manifest.ledger_mark = mark;
-    manifest.namespaces = Some(Namespaces::of(&state, last));
-    let needed = Needed {
+    manifest.namespaces = Some(NamespaceBloomFilter::of(&state, last));
+    let needed = NeededShardFiles {
         manifest,
         segments: Arc::new(recovered.segments),
         sizes: Arc::new(state.tables.sizes().collect()),
@@ -207,7 +217,7 @@ async fn attach<H: Host>(
     };
 
     let (sender, notices) = mpsc::unbounded();
-    let shard = Rc::new(Shard::new(&needed, &state, sender));
+    let shard = Rc::new(OwnedShard::new(&needed, &state, sender));
     node.shards.borrow_mut().insert(number, Rc::clone(&shard));
     node.journal.commit_manifests([number]).await;
     tracing::debug!(
@@ -223,7 +233,7 @@ async fn attach<H: Host>(
         format = format.max(Feature::Catalogs.format());
     }
     let wal = BucketWal::new(node.handle(), notices, number, epoch, last, format);
-    node.host.attach(Loaded { state, ids, wal });
+    node.host.attach(LoadedClusterShard { state, ids, wal });
     node.status.borrow_mut().shards_loaded += 1;
     shard.ask_for_checkpoint_if_due();
     if epoch > 1 {
@@ -232,7 +242,11 @@ async fn attach<H: Host>(
     shard
 }
 
-async fn sweep<H: Host>(node: Rc<Node<H>>, shard: Rc<Shard>, needed: Needed) {
+async fn sweep<H: ClusterNodeHost>(
+    node: Rc<ClusterNode<H>>,
+    shard: Rc<OwnedShard>,
+    needed: NeededShardFiles,
+) {
     let needed = Arc::new(needed);
     while !node
         .until_within(SWEEP_MS, |it| shard.is_closed() || it.has_points())
@@ -241,7 +255,7 @@ async fn sweep<H: Host>(node: Rc<Node<H>>, shard: Rc<Shard>, needed: Needed) {
         let needed = Arc::clone(&needed);
         match node
             .writes
-            .run_for(shard.number, async move |files: Rc<Files<_>>| {
+            .run_for(shard.number, async move |files: Rc<BucketShardFiles<_>>| {
                 files.sweep(&needed).await
             })
             .await
@@ -256,7 +270,7 @@ async fn sweep<H: Host>(node: Rc<Node<H>>, shard: Rc<Shard>, needed: Needed) {
 
 /// Transfers the shard to its next owner, or leaves it unassigned. Returns once the replica shows
 /// that this ownership epoch has ended.
-async fn hand_over<H: Host>(node: &Node<H>, manifest: Manifest) {
+async fn hand_over<H: ClusterNodeHost>(node: &ClusterNode<H>, manifest: ShardManifest) {
     let (number, me) = (manifest.shard, node.me.get());
     loop {
         let (seen, check, record) = {
@@ -271,25 +285,25 @@ async fn hand_over<H: Host>(node: &Node<H>, manifest: Manifest) {
                 manifest: manifest.clone(),
                 ..record.clone()
             };
-            let check = Check::Revision(key(SHARDS, number), *revision);
+            let check = MetadataTxnCheck::Revision(key(SHARDS, number), *revision);
             (
                 replica.revision,
                 check,
-                record.given_to(replica.next(&record)),
+                record.given_to(replica.move_target(&record)),
             )
         };
-        let put = Op::Put(key(SHARDS, number), record.encode_to_vec().into(), None);
-        node.settle(seen, &node.etcd.commit(&[check], &[put]).await)
+        let put = MetadataTxnOp::Put(key(SHARDS, number), record.encode_to_vec().into(), None);
+        node.wait_after_commit(seen, &node.etcd.commit(&[check], &[put]).await)
             .await;
     }
 }
 
 /// Periodically reports the write rate of each of this broker's shards to the leader.
-pub(crate) async fn report_load<H: Host>(node: Rc<Node<H>>) {
+pub(crate) async fn report_load<H: ClusterNodeHost>(node: Rc<ClusterNode<H>>) {
     let mut averages = BTreeMap::<u32, u64>::new();
     loop {
         node.sleep(RATE_MS).await;
-        let (mut record, mut has_changed) = (LoadRecord::default(), false);
+        let (mut record, mut has_changed) = (BrokerLoadRecord::default(), false);
         let before = std::mem::take(&mut averages);
         for (number, shard) in node.shards.borrow().iter() {
             let reported = node
@@ -308,7 +322,7 @@ pub(crate) async fn report_load<H: Host>(node: Rc<Node<H>>) {
                 .insert(*number, average / RATE_UNIT * RATE_UNIT);
             has_changed |= average / RATE_UNIT != reported / RATE_UNIT;
         }
-        let put = Op::Put(
+        let put = MetadataTxnOp::Put(
             key(LOADS, node.me.get()),
             record.encode_to_vec().into(),
             Some(node.lease.id.get()),

@@ -2,7 +2,7 @@
 //! use this module.
 //!
 //! A journal is a chain of numbered objects in a bucket. If its last object refers to a fast store
-//! ([`Detour`]), the journal also includes a chain of rows in that store.
+//! ([`FastStoreRange`]), the journal also includes a chain of rows in that store.
 
 mod buckets;
 mod chain;
@@ -14,15 +14,16 @@ use std::fmt;
 use std::ops::Range;
 
 use prost::Message;
-use vela_object_store::{Bucket, Client, Contact, Error};
+use vela_object_store::{Bucket, BucketClient, DatabaseReachability, ObjectStoreError};
 
-pub(crate) use self::buckets::Buckets;
-use self::chain::Chain;
-pub use self::found::Found;
+pub(crate) use self::buckets::JournalBuckets;
+use self::chain::JournalChainReader;
+pub use self::found::JournaledShardData;
 pub use self::metadata::MetadataLog;
 use crate::BrokerId;
 use crate::format::{
-    Detour, JOURNAL, JournalObject, JournalRecord, journal_folder, journal_name, parse_journal_name,
+    FastStoreRange, JOURNAL, JournalObject, JournalRecord, journal_folder, journal_name,
+    parse_journal_name,
 };
 use crate::journal::OBJECT_BYTES_MAX;
 
@@ -32,10 +33,10 @@ use crate::journal::OBJECT_BYTES_MAX;
 /// # Errors
 /// Returns the error of a failed bucket request.
 pub async fn list(
-    bucket: &Client<impl Bucket>,
+    bucket: &BucketClient<impl Bucket>,
     broker: BrokerId,
     first: u64,
-) -> Result<BTreeSet<u64>, Error> {
+) -> Result<BTreeSet<u64>, ObjectStoreError> {
     let (folder, mut numbers) = (journal_folder(broker), BTreeSet::new());
     let mut found = |name: &str| numbers.extend(parse_journal_name(name).map(|(_, number)| number));
     let after = match first.checked_sub(1) {
@@ -53,9 +54,9 @@ pub async fn list(
 /// # Errors
 /// Returns the error of a failed bucket request.
 pub async fn brokers_after(
-    bucket: &Client<impl Bucket>,
+    bucket: &BucketClient<impl Bucket>,
     known: BrokerId,
-) -> Result<BTreeSet<BrokerId>, Error> {
+) -> Result<BTreeSet<BrokerId>, ObjectStoreError> {
     let (after, mut ids) = (journal_folder(known + 1), BTreeSet::new());
     let mut found = |name: &str| ids.extend(parse_journal_name(name).map(|(id, _)| id));
     (bucket.retry(async || bucket.0.list_after(JOURNAL, &after, &mut found).await)).await?;
@@ -67,10 +68,10 @@ pub async fn brokers_after(
 /// # Errors
 /// Returns `Absent` or `Damaged` for a confirmed loss, or else the error of a failed request.
 pub async fn get(
-    bucket: &Client<impl Bucket>,
+    bucket: &BucketClient<impl Bucket>,
     broker: BrokerId,
     number: u64,
-) -> Result<JournalObject, Error> {
+) -> Result<JournalObject, ObjectStoreError> {
     let name = journal_name(broker, number);
     let get =
         async || JournalObject::read(&name, &bucket.get(&name, Some(0..OBJECT_BYTES_MAX)).await?);
@@ -79,17 +80,17 @@ pub async fn get(
 
 /// Returns the first object among `numbers` that is readable and satisfies `is_wanted`.
 pub(crate) async fn find(
-    bucket: &Client<impl Bucket>,
+    bucket: &BucketClient<impl Bucket>,
     broker: BrokerId,
     numbers: impl Iterator<Item = u64>,
     is_wanted: impl Fn(&JournalObject) -> bool,
-) -> Result<Option<JournalObject>, Error> {
+) -> Result<Option<JournalObject>, ObjectStoreError> {
     for number in numbers {
         match get(bucket, broker, number).await {
             Ok(object) if is_wanted(&object) => return Ok(Some(object)),
-            // Skip an unreadable object: either it was just deleted, or a `Reader` will report the
+            // Skip an unreadable object: either it was just deleted, or a `JournalReader` will report the
             // loss.
-            Ok(_) | Err(Error::Absent(_) | Error::Damaged(_)) => {}
+            Ok(_) | Err(ObjectStoreError::Absent(_) | ObjectStoreError::Damaged(_)) => {}
             Err(error) => return Err(error),
         }
     }
@@ -99,22 +100,22 @@ pub(crate) async fn find(
 /// Creates a fence object at `number`. Returns false if that number is already taken, possibly by
 /// an earlier attempt.
 pub(crate) async fn create_fence(
-    bucket: &Client<impl Bucket>,
+    bucket: &BucketClient<impl Bucket>,
     broker: BrokerId,
     number: u64,
     fence: &JournalObject,
-) -> Result<bool, Error> {
+) -> Result<bool, ObjectStoreError> {
     let name = journal_name(broker, number);
     let stored = vela_object_store::object::encode(&name, &fence.encode_to_vec());
     match (bucket.retry(async || bucket.0.put(&name, stored.clone(), true).await)).await {
-        Err(Error::Exists(_)) => Ok(false),
+        Err(ObjectStoreError::Exists(_)) => Ok(false),
         outcome => outcome.map(|()| true),
     }
 }
 
 /// A range of consecutive journal objects that may have been committed but cannot be read.
 #[derive(Clone, Debug, Eq, PartialEq)]
-pub struct Loss {
+pub struct LostJournalRange {
     /// The broker that wrote the journal.
     pub broker: BrokerId,
     /// The numbers of the unreadable objects.
@@ -125,16 +126,19 @@ pub struct Loss {
     pub detour: Option<String>,
 }
 
-impl Loss {
+impl LostJournalRange {
     /// Opens the fast store that should contain the lost rows. Returns `None` if the lost objects
     /// belong to the journal's `bucket`.
-    pub(crate) fn store<B: Bucket>(&self, bucket: &Client<B>) -> Result<Option<Client<B>>, Error> {
+    pub(crate) fn store<B: Bucket>(
+        &self,
+        bucket: &BucketClient<B>,
+    ) -> Result<Option<BucketClient<B>>, ObjectStoreError> {
         let store = self.detour.as_ref().map(|url| bucket.0.open(url));
-        Ok(store.transpose()?.map(Client))
+        Ok(store.transpose()?.map(BucketClient))
     }
 }
 
-impl fmt::Display for Loss {
+impl fmt::Display for LostJournalRange {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Range { start, end } = self.numbers;
         let state = if self.is_damaged { "damaged" } else { "lost" };
@@ -152,21 +156,21 @@ impl fmt::Display for Loss {
 
 /// The data that was read from a journal and its `JournalRecord`.
 #[derive(Clone, Debug, Default)]
-pub struct Contents {
+pub struct JournalContents {
     /// The data of each shard's newest epoch.
-    pub shards: BTreeMap<u32, Found>,
-    /// The metadata changes. Empty unless [`Reader::with_metadata`] was used.
+    pub shards: BTreeMap<u32, JournaledShardData>,
+    /// The metadata changes. Empty unless [`JournalReader::with_metadata`] was used.
     pub metadata: MetadataLog,
 }
 
-impl Contents {
+impl JournalContents {
     /// Returns the entry for this epoch of the shard, or `None` if a later epoch was already found.
-    fn shard(&mut self, shard: u32, epoch: u64) -> Option<&mut Found> {
+    fn shard(&mut self, shard: u32, epoch: u64) -> Option<&mut JournaledShardData> {
         let found = self.shards.entry(shard).or_default();
         if found.epoch < epoch {
-            *found = Found {
+            *found = JournaledShardData {
                 epoch,
-                ..Found::default()
+                ..JournaledShardData::default()
             };
         }
         (found.epoch == epoch).then_some(found)
@@ -188,27 +192,27 @@ impl Contents {
 
 /// Reads one broker's journal. However long the journal is, the reader keeps only the blocks that
 /// no manifest covers yet, which that broker also held in memory.
-pub struct Reader {
-    objects: Chain,
+pub struct JournalReader {
+    objects: JournalChainReader,
     /// The fast store state that the last bucket object records, and the reader for its rows.
-    rows: Option<(Detour, Chain)>,
+    rows: Option<(FastStoreRange, JournalChainReader)>,
     /// The new address of the fast store's database, if the rows were found there instead of at the
     /// recorded address.
     relocated: Option<String>,
     /// The merged contents of the bucket objects and the rows, if the journal uses a fast store.
-    merged: Option<Contents>,
-    losses: Vec<Loss>,
+    merged: Option<JournalContents>,
+    losses: Vec<LostJournalRange>,
     /// The CLI flag that declares an unreachable fast store lost, and whether it was given. See
     /// [`Self::with_waiver`].
     waiver: Option<(&'static str, bool)>,
 }
 
-impl Reader {
+impl JournalReader {
     /// Creates a reader that starts at the record's first object, and reads ahead about half of
     /// `memory_bytes`.
     pub fn new(broker: BrokerId, record: &JournalRecord, memory_bytes: u64) -> Self {
         Self {
-            objects: Chain::new(broker, record, memory_bytes),
+            objects: JournalChainReader::new(broker, record, memory_bytes),
             rows: None,
             relocated: None,
             merged: None,
@@ -232,7 +236,7 @@ impl Reader {
         self
     }
 
-    fn chains(&self) -> impl Iterator<Item = &Chain> {
+    fn chains(&self) -> impl Iterator<Item = &JournalChainReader> {
         std::iter::once(&self.objects).chain(self.rows.iter().map(|(_, rows)| rows))
     }
 
@@ -244,18 +248,18 @@ impl Reader {
 
     /// Returns whether the journal can no longer grow, either in the bucket or in the fast store.
     pub fn is_fenced(&self) -> bool {
-        self.chains().all(Chain::has_ended)
+        self.chains().all(JournalChainReader::has_ended)
     }
 
     /// Returns all unreadable objects and rows before the end of the journal.
-    pub fn losses(&self) -> &[Loss] {
+    pub fn losses(&self) -> &[LostJournalRange] {
         &self.losses
     }
 
     /// Returns the losses that no later upload round has made irrelevant. Each may have contained
     /// blocks or a manifest of any shard of the broker.
-    pub fn gaps(&self) -> impl Iterator<Item = &Loss> {
-        self.chains().flat_map(Chain::gaps)
+    pub fn gaps(&self) -> impl Iterator<Item = &LostJournalRange> {
+        self.chains().flat_map(JournalChainReader::gaps)
     }
 
     /// Returns the URL of the fast store if that store has none of the journal's rows, which
@@ -266,12 +270,12 @@ impl Reader {
     }
 
     /// Returns the contents read so far.
-    pub fn contents(&self) -> &Contents {
+    pub fn contents(&self) -> &JournalContents {
         self.merged.as_ref().unwrap_or(&self.objects.contents)
     }
 
     /// Consumes the reader and returns the contents that were read.
-    pub fn finish(self) -> Contents {
+    pub fn finish(self) -> JournalContents {
         self.merged.unwrap_or(self.objects.contents)
     }
 
@@ -279,7 +283,10 @@ impl Reader {
     ///
     /// # Errors
     /// Returns the error of a failed request. The next call resumes at the same position.
-    pub async fn read(&mut self, bucket: &Client<impl Bucket>) -> Result<(), Error> {
+    pub async fn read(
+        &mut self,
+        bucket: &BucketClient<impl Bucket>,
+    ) -> Result<(), ObjectStoreError> {
         // A running broker deletes rows after a bucket object has advanced `first`. A gap therefore
         // counts only if a second read of the bucket finds the same `first`.
         let mut suspected = None;
@@ -303,14 +310,20 @@ impl Reader {
     ///
     /// # Errors
     /// Returns the error of a failed request.
-    pub async fn fence(&mut self, bucket: &Client<impl Bucket>) -> Result<(), Error> {
+    pub async fn fence(
+        &mut self,
+        bucket: &BucketClient<impl Bucket>,
+    ) -> Result<(), ObjectStoreError> {
         self.objects.read(bucket).await?;
         self.fence_at_end(bucket).await
     }
 
     /// Fences a journal that was just read to its end. The bucket is fenced first, because that
     /// fence stops the broker from switching to or from the fast store.
-    pub(crate) async fn fence_at_end(&mut self, bucket: &Client<impl Bucket>) -> Result<(), Error> {
+    pub(crate) async fn fence_at_end(
+        &mut self,
+        bucket: &BucketClient<impl Bucket>,
+    ) -> Result<(), ObjectStoreError> {
         self.objects.fence_at_end(bucket).await?;
         self.follow_detour(bucket, true).await
     }
@@ -318,9 +331,9 @@ impl Reader {
     /// Reads the rows in the fast store that the journal's last bucket object refers to.
     async fn follow_detour(
         &mut self,
-        bucket: &Client<impl Bucket>,
+        bucket: &BucketClient<impl Bucket>,
         fences: bool,
-    ) -> Result<(), Error> {
+    ) -> Result<(), ObjectStoreError> {
         // Start over if the recorded state has changed, because rows that were read for an earlier
         // object may have been abandoned since.
         let stated = self.objects.detour.as_ref();
@@ -332,7 +345,8 @@ impl Reader {
         if let Some((detour, rows)) = &mut self.rows {
             let url = &detour.url;
             let work = async {
-                let mut store = Client(bucket.0.open(self.relocated.as_ref().unwrap_or(url))?);
+                let mut store =
+                    BucketClient(bucket.0.open(self.relocated.as_ref().unwrap_or(url))?);
                 let replacement = match rows.read(&store).await {
                     Err(error) => {
                         let is_given_up =
@@ -360,7 +374,7 @@ impl Reader {
                 if fences {
                     rows.fence_at_end(&store).await?;
                 }
-                Ok::<_, Error>(())
+                Ok::<_, ObjectStoreError>(())
             };
             match (Box::pin(work).await, self.waiver) {
                 (Ok(()), _) => {}
@@ -374,7 +388,11 @@ impl Reader {
             }
             self.merged = Some(self.objects.contents.with_rows(&rows.contents));
         }
-        self.losses = self.chains().flat_map(Chain::losses).cloned().collect();
+        self.losses = self
+            .chains()
+            .flat_map(JournalChainReader::losses)
+            .cloned()
+            .collect();
         Ok(())
     }
 }
@@ -384,17 +402,17 @@ impl Reader {
 /// cluster and journal. A lagging copy is used only if the operator has declared the recorded
 /// address lost.
 async fn read_relocated<B: Bucket>(
-    bucket: &Client<B>,
-    objects: &Chain,
-    detour: &Detour,
-) -> Option<(String, Client<B>, Chain)> {
+    bucket: &BucketClient<B>,
+    objects: &JournalChainReader,
+    detour: &FastStoreRange,
+) -> Option<(String, BucketClient<B>, JournalChainReader)> {
     let address = bucket.0.relocated(&detour.url)?;
-    let mut rows = objects.of_rows(&Detour {
+    let mut rows = objects.of_rows(&FastStoreRange {
         url: address.clone(),
         ..detour.clone()
     });
     let read = async {
-        let store = Client(bucket.0.open(&address)?);
+        let store = BucketClient(bucket.0.open(&address)?);
         rows.read(&store).await.map(|()| store)
     };
     let store = Box::pin(read)
@@ -404,17 +422,17 @@ async fn read_relocated<B: Bucket>(
     Some((address, store, rows))
 }
 
-fn detour_error(url: &str, error: Error, flag: Option<&str>) -> Error {
+fn detour_error(url: &str, error: ObjectStoreError, flag: Option<&str>) -> ObjectStoreError {
     let remedy = flag.map(|it| match error {
-        Error::Database(Contact::LoginRefused, _) => " (give the brokers' --journal-url and password; stop a server that has only taken its address)".into(),
-        Error::Database(Contact::Answered, _) => " (let it commit again, or promote a standby; stop its servers only to give the rows up)".into(),
+        ObjectStoreError::Database(DatabaseReachability::LoginRefused, _) => " (give the brokers' --journal-url and password; stop a server that has only taken its address)".into(),
+        ObjectStoreError::Database(DatabaseReachability::Answered, _) => " (let it commit again, or promote a standby; stop its servers only to give the rows up)".into(),
         _ => format!(" (if that store is permanently lost, add {it})"),
     });
     let cause = match error {
-        Error::Failed(text) | Error::Database(_, text) => text,
+        ObjectStoreError::Failed(text) | ObjectStoreError::Database(_, text) => text,
         error => error.to_string(),
     };
-    Error::Local(format!(
+    ObjectStoreError::Local(format!(
         "a journal needs its rows in {url}{}: {cause}",
         remedy.unwrap_or_default()
     ))

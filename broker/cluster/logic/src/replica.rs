@@ -8,41 +8,43 @@ use bytes::Bytes;
 use prost::Message;
 use vela_base::format::Feature;
 
-use crate::format::{self, BrokerRecord, ClusterRecord, JournalRecord, LoadRecord, ShardRecord};
-use crate::host::Host;
-use crate::node::{End, Node, RETRY_MS};
-use crate::points::{COUNTER, Counter};
-use crate::store::{CoordinationStore, Entry, StoreError};
-use crate::stuck::{STUCK, StuckRecord};
-use crate::{BrokerId, Member, Placement, View, metadata, repair};
+use crate::format::{
+    self, BrokerLoadRecord, BrokerRecord, ClusterRecord, JournalRecord, ShardRecord,
+};
+use crate::host::ClusterNodeHost;
+use crate::node::{ClusterNode, NodeExitReason, RETRY_MS};
+use crate::points::{COUNTER, RestorePointCounter};
+use crate::store::{CoordinationStore, KeyValueEntry, StoreError};
+use crate::stuck::{STUCK, StuckShardsRecord};
+use crate::{BrokerId, ClusterMember, ClusterMembershipView, ShardOwnership, metadata, repair};
 
 /// A record, and the revision of its last change.
-pub(crate) type Stored<T> = (T, u64);
+pub(crate) type WithRevision<T> = (T, u64);
 
 #[derive(Default)]
-pub(crate) struct Replica {
+pub(crate) struct MetadataReplica {
     /// The revision up to which the replica has all changes, or 0 before the first read.
     pub(crate) revision: u64,
-    pub(crate) cluster: Stored<ClusterRecord>,
-    pub(crate) counter: Stored<Counter>,
+    pub(crate) cluster: WithRevision<ClusterRecord>,
+    pub(crate) counter: WithRevision<RestorePointCounter>,
     /// The highest broker id that has been assigned.
     pub(crate) starts: BrokerId,
     pub(crate) brokers: BTreeMap<BrokerId, BrokerRecord>,
     /// The revision of each record in `brokers`.
     pub(crate) registrations: BTreeMap<BrokerId, u64>,
-    pub(crate) journals: BTreeMap<BrokerId, Stored<JournalRecord>>,
+    pub(crate) journals: BTreeMap<BrokerId, WithRevision<JournalRecord>>,
     /// The shard records, indexed by shard number. An undecodable record is `None`, and no broker
     /// touches that shard.
-    pub(crate) shards: Vec<Option<Stored<ShardRecord>>>,
+    pub(crate) shards: Vec<Option<WithRevision<ShardRecord>>>,
     /// The metadata revision that each live broker has applied.
     pub(crate) applied: BTreeMap<BrokerId, u64>,
     /// Each shard's write rate in bytes per second. A shard keeps its rate when it moves.
     pub(crate) rates: Vec<u64>,
     /// The current request of a running `vela repair`.
-    pub(crate) repair: Option<Stored<repair::Request>>,
-    pub(crate) stuck: BTreeMap<BrokerId, StuckRecord>,
-    pub(crate) lock: Option<Stored<BrokerId>>,
-    pub(crate) metadata: BTreeMap<String, Stored<Bytes>>,
+    pub(crate) repair: Option<WithRevision<repair::BrokerRepairRequest>>,
+    pub(crate) stuck: BTreeMap<BrokerId, StuckShardsRecord>,
+    pub(crate) lock: Option<WithRevision<BrokerId>>,
+    pub(crate) metadata: BTreeMap<String, WithRevision<Bytes>>,
     pub(crate) metadata_bytes: u64,
     /// The URL of the journal store that the cluster has initialized.
     pub(crate) journal_store: Option<Bytes>,
@@ -55,14 +57,14 @@ pub(crate) fn number(value: &[u8]) -> Option<u64> {
 
 /// Decodes the record in `entry`. Returns `None` if the key was deleted or its value cannot be
 /// decoded.
-pub(crate) fn record<M: Message + Default>(entry: &Entry) -> Option<M> {
+pub(crate) fn record<M: Message + Default>(entry: &KeyValueEntry) -> Option<M> {
     let record = M::decode(entry.value.clone()?);
     let complain = |error: &_| tracing::error!(key = entry.key, %error, "a key of the cluster in the metadata store cannot be read");
     record.inspect_err(complain).ok()
 }
 
 /// Parses the last assigned broker id from the entry of the `starts` key.
-pub(crate) fn starts_in(entry: &Entry) -> BrokerId {
+pub(crate) fn starts_in(entry: &KeyValueEntry) -> BrokerId {
     let value = entry.value.as_deref();
     value.and_then(format::parse_starts).unwrap_or(0)
 }
@@ -74,7 +76,7 @@ fn set<T>(map: &mut BTreeMap<BrokerId, T>, id: BrokerId, value: Option<T>) {
     };
 }
 
-impl Replica {
+impl MetadataReplica {
     pub(crate) fn new(shards: u32) -> Self {
         let mut unused = ShardRecord::default();
         let unused = |shard| {
@@ -88,7 +90,7 @@ impl Replica {
         }
     }
 
-    pub(crate) fn apply(&mut self, entry: &Entry) {
+    pub(crate) fn apply(&mut self, entry: &KeyValueEntry) {
         let (key, revision) = (&entry.key, entry.revision);
         let (prefix, rest) = key.split_at(key.find('/').map_or(key.len(), |slash| slash + 1));
         let value = entry.value.as_deref().and_then(number);
@@ -123,7 +125,7 @@ impl Replica {
                 }
             }
             (format::LOADS, Ok(_)) => {
-                for (shard, rate) in record::<LoadRecord>(entry).unwrap_or_default().rates {
+                for (shard, rate) in record::<BrokerLoadRecord>(entry).unwrap_or_default().rates {
                     self.rates
                         .get_mut(shard as usize)
                         .into_iter()
@@ -134,8 +136,8 @@ impl Replica {
         }
     }
 
-    fn set_metadata(&mut self, key: &str, value: Option<Stored<Bytes>>) {
-        let size = |value: Option<&Stored<Bytes>>| {
+    fn set_metadata(&mut self, key: &str, value: Option<WithRevision<Bytes>>) {
+        let size = |value: Option<&WithRevision<Bytes>>| {
             value.map_or(0, |(value, _)| (key.len() + value.len()) as u64)
         };
         self.metadata_bytes =
@@ -148,7 +150,7 @@ impl Replica {
 
     /// Clears all state except the metadata. Returns the entries to apply so that the replica
     /// matches the full snapshot `entries`.
-    fn reset(&mut self, mut entries: Vec<Entry>, revision: u64) -> Vec<Entry> {
+    fn reset(&mut self, mut entries: Vec<KeyValueEntry>, revision: u64) -> Vec<KeyValueEntry> {
         let keys: BTreeSet<_> = entries
             .iter()
             .filter_map(|it| it.key.strip_prefix(format::META))
@@ -157,7 +159,7 @@ impl Replica {
             .metadata
             .keys()
             .filter(|key| !keys.contains(key.as_str()));
-        let deletion = |key| Entry {
+        let deletion = |key| KeyValueEntry {
             key: format!("{}{key}", format::META),
             value: None,
             revision,
@@ -185,12 +187,12 @@ impl Replica {
         self.cluster.0.allows(Feature::RestorePoints)
     }
 
-    pub(crate) fn shard(&self, number: u32) -> Option<&Stored<ShardRecord>> {
+    pub(crate) fn shard(&self, number: u32) -> Option<&WithRevision<ShardRecord>> {
         self.shards.get(number as usize)?.as_ref()
     }
 
     /// The records of all shards.
-    pub(crate) fn records(&self) -> impl Iterator<Item = &Stored<ShardRecord>> {
+    pub(crate) fn records(&self) -> impl Iterator<Item = &WithRevision<ShardRecord>> {
         self.shards.iter().flatten()
     }
 
@@ -215,7 +217,7 @@ impl Replica {
     }
 
     /// Returns the brokers that accept shards: those that are ready and not leaving.
-    pub(crate) fn takers(&self) -> impl Iterator<Item = BrokerId> {
+    pub(crate) fn brokers_accepting_shards(&self) -> impl Iterator<Item = BrokerId> {
         self.brokers
             .keys()
             .copied()
@@ -228,30 +230,30 @@ impl Replica {
     }
 
     /// Returns the broker that a shard is moving to, unless that broker is dead or leaving.
-    pub(crate) fn next(&self, record: &ShardRecord) -> Option<BrokerId> {
+    pub(crate) fn move_target(&self, record: &ShardRecord) -> Option<BrokerId> {
         let next = (!self.is_under_repair(record.manifest.shard)).then_some(record.next);
         next.filter(|next| *next != record.owner && self.takes_shards(*next))
     }
 
-    fn view(&self, me: BrokerId, own: &BrokerRecord) -> View {
+    fn view(&self, me: BrokerId, own: &BrokerRecord) -> ClusterMembershipView {
         let mut brokers: BTreeMap<_, _> = self
             .brokers
             .iter()
             .map(|(id, broker)| (*id, broker))
             .collect();
         brokers.entry(me).or_insert(own);
-        let member = |(id, broker): (&BrokerId, &&BrokerRecord)| Member {
+        let member = |(id, broker): (&BrokerId, &&BrokerRecord)| ClusterMember {
             id: *id,
             name: broker.name.clone(),
             address: broker.address.clone(),
             leaving: broker.leaving,
         };
-        let placement = |(record, _): &Stored<ShardRecord>| Placement {
+        let placement = |(record, _): &WithRevision<ShardRecord>| ShardOwnership {
             owner: Some(record.owner).filter(|owner| brokers.contains_key(owner)),
-            next: self.next(record),
+            next: self.move_target(record),
             epoch: record.manifest.epoch,
         };
-        View {
+        ClusterMembershipView {
             me,
             format: self.cluster.0.written_format(),
             members: brokers.iter().map(member).collect(),
@@ -267,15 +269,15 @@ impl Replica {
 /// Returns whether a broken watch may resume at its last revision. If etcd was restored from a
 /// backup in the meantime, resuming would skip changes. Reading the `stamp` key fails in that case,
 /// unless a newly started broker has rewritten the key, which the `starts` check detects.
-async fn can_resume<H: Host>(node: &Node<H>) -> Result<bool, StoreError> {
+async fn can_resume<H: ClusterNodeHost>(node: &ClusterNode<H>) -> Result<bool, StoreError> {
     node.etcd.read(format::STAMP).await?;
     let (starts, _) = node.etcd.read(format::STARTS).await?;
     Ok(starts.first().map(starts_in) == Some(node.replica.borrow().starts))
 }
 
 /// Keeps the replica current, and notifies the host of changes.
-pub(crate) async fn follow<H: Host>(node: Rc<Node<H>>) {
-    let (mut view, mut is_current) = (View::default(), false);
+pub(crate) async fn follow<H: ClusterNodeHost>(node: Rc<ClusterNode<H>>) {
+    let (mut view, mut is_current) = (ClusterMembershipView::default(), false);
     let mut term = 0;
     loop {
         let attempt = async {
@@ -289,7 +291,7 @@ pub(crate) async fn follow<H: Host>(node: Rc<Node<H>>) {
                 is_current = true;
             }
             let from = node.replica.borrow().revision + 1;
-            let mut changed = |entries: Vec<Entry>| {
+            let mut changed = |entries: Vec<KeyValueEntry>| {
                 if let Some(revision) = entries.last().map(|entry| entry.revision) {
                     apply(&node, &entries, revision, &mut view);
                 }
@@ -302,7 +304,12 @@ pub(crate) async fn follow<H: Host>(node: Rc<Node<H>>) {
     }
 }
 
-fn apply<H: Host>(node: &Node<H>, entries: &[Entry], revision: u64, view: &mut View) {
+fn apply<H: ClusterNodeHost>(
+    node: &ClusterNode<H>,
+    entries: &[KeyValueEntry],
+    revision: u64,
+    view: &mut ClusterMembershipView,
+) {
     let (mut replica, me) = (node.replica.borrow_mut(), node.me.get());
     let is_whole = std::mem::replace(&mut replica.revision, revision) == 0;
     entries.iter().for_each(|entry| replica.apply(entry));
@@ -313,7 +320,7 @@ fn apply<H: Host>(node: &Node<H>, entries: &[Entry], revision: u64, view: &mut V
     let current = replica.view(me, &node.lease.record(&node.config));
     drop(replica);
     if is_taken && !node.lease.has_closed.get() {
-        return node.end(End::Fenced(
+        return node.end(NodeExitReason::Fenced(
             "its lease had ended, and another broker is taking over its shards".into(),
         ));
     }

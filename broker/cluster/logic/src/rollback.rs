@@ -18,21 +18,25 @@ use std::rc::Rc;
 use bytes::Bytes;
 use futures_util::future::join;
 use futures_util::{StreamExt, TryStreamExt, stream};
-use vela_object_store::{Bucket, Client, Error};
+use vela_object_store::{Bucket, BucketClient, ObjectStoreError};
 
-use self::failover::Binding;
+use self::failover::MetadataServerBinding;
 pub(crate) use self::failover::{anchor, connect};
 use crate::BrokerId;
-use crate::format::{ClusterRecord, JOURNALS, JournalObject, JournalRecord, Kind, META, STAMP};
+use crate::format::{
+    ClusterRecord, JOURNALS, JournalObject, JournalObjectKind, JournalRecord, META, STAMP,
+};
 use crate::generation::ended_key;
-use crate::host::Host;
+use crate::host::ClusterNodeHost;
 use crate::join::{etcd_error, read_key, read_record, read_starts};
 use crate::journal::detour;
-use crate::node::{End, Node};
-use crate::reader::{self, Buckets};
+use crate::node::{ClusterNode, NodeExitReason};
+use crate::reader::{self, JournalBuckets};
 use crate::replica::record;
-use crate::store::{Check, CoordinationStore, Entry, Lease, Op, StoreError};
-use crate::tasks::{Signal, within};
+use crate::store::{
+    CoordinationStore, KeyValueEntry, LeaseId, MetadataTxnCheck, MetadataTxnOp, StoreError,
+};
+use crate::tasks::{LocalNotify, with_timeout_ms};
 
 /// Number of journals whose last objects a starting broker reads concurrently.
 const JOURNALS_AT_ONCE: usize = 4;
@@ -49,7 +53,7 @@ const UPLOAD_MS: u64 = 60_000;
 const MARK_MS: u64 = 30_000;
 
 /// Returns the operator-facing error message for a metadata store that was rolled back.
-pub(crate) fn too_old(evidence: &str) -> String {
+pub(crate) fn stale_store_message(evidence: &str) -> String {
     format!(
         "the metadata store is older than the bucket, as after a restore from a snapshot or the \
          promotion of a standby that lagged: {evidence}. Its records would lose acknowledged \
@@ -57,29 +61,34 @@ pub(crate) fn too_old(evidence: &str) -> String {
     )
 }
 
-pub(crate) fn stamp_in(entries: &[Entry]) -> u64 {
+pub(crate) fn stamp_in(entries: &[KeyValueEntry]) -> u64 {
     let stamp = entries.iter().rfind(|it| it.key == STAMP);
     stamp.map_or(0, |it| it.revision)
 }
 
 async fn last_object(
-    store: &Client<impl Bucket>,
+    store: &BucketClient<impl Bucket>,
     id: BrokerId,
     first: u64,
-) -> Result<JournalObject, Error> {
+) -> Result<JournalObject, ObjectStoreError> {
     let last = reader::list(store, id, first)
         .await?
         .into_iter()
         .rev()
         .take(TRIES);
-    Ok(reader::find(store, id, last, |it| it.kind() == Kind::Data)
-        .await?
-        .unwrap_or_default())
+    Ok(
+        reader::find(store, id, last, |it| it.kind() == JournalObjectKind::Data)
+            .await?
+            .unwrap_or_default(),
+    )
 }
 
 /// Returns the metadata revision (stamp) in the last object or row of the journal whose record is
 /// `entry`.
-async fn last_stamp(buckets: &Buckets<'_, impl Bucket>, entry: &Entry) -> Result<u64, Error> {
+async fn last_stamp(
+    buckets: &JournalBuckets<'_, impl Bucket>,
+    entry: &KeyValueEntry,
+) -> Result<u64, ObjectStoreError> {
     let id = entry.key.strip_prefix(JOURNALS);
     let id = id.and_then(|it| it.parse().ok());
     let Some((id, record)) = id.zip(record::<JournalRecord>(entry).filter(|it| !it.restored))
@@ -91,9 +100,15 @@ async fn last_stamp(buckets: &Buckets<'_, impl Bucket>, entry: &Entry) -> Result
     let Some(detour) = object.detour.filter(|it| it.is_open) else {
         return Ok(object.stamp);
     };
-    let row =
-        async { last_object(&Client(bucket.0.open(&detour.url)?), id, detour.committed).await };
-    let error = match within(&bucket.0, DETOUR_MS, Box::pin(row)).await {
+    let row = async {
+        last_object(
+            &BucketClient(bucket.0.open(&detour.url)?),
+            id,
+            detour.committed,
+        )
+        .await
+    };
+    let error = match with_timeout_ms(&bucket.0, DETOUR_MS, Box::pin(row)).await {
         Some(Ok(row)) => return Ok(object.stamp.max(row.stamp)),
         Some(Err(error)) => error.to_string(),
         None => "it does not answer".into(),
@@ -114,17 +129,19 @@ async fn last_stamp(buckets: &Buckets<'_, impl Bucket>, entry: &Entry) -> Result
 /// Returns `Refused` if the metadata store is older, or the error of a failed request.
 pub(crate) async fn check_journals(
     etcd: &impl CoordinationStore,
-    bucket: &Client<impl Bucket>,
-) -> Result<(), Error> {
-    let refuse = |evidence: String| Err(Error::Refused(too_old(&evidence)));
+    bucket: &BucketClient<impl Bucket>,
+) -> Result<(), ObjectStoreError> {
+    let refuse = |evidence: String| Err(ObjectStoreError::Refused(stale_store_message(&evidence)));
     let (cluster, open) = (read_record(etcd).await?, |url: &str| {
-        bucket.0.open(url).map(Client)
+        bucket.0.open(url).map(BucketClient)
     });
     if let Some(reason) = read_key(etcd, &ended_key(cluster.generation)).await? {
-        return Err(Error::Refused(String::from_utf8_lossy(&reason).into()));
+        return Err(ObjectStoreError::Refused(
+            String::from_utf8_lossy(&reason).into(),
+        ));
     }
     let (storage, founding) = (open("")?, open(&cluster.journal_url)?);
-    let buckets = Buckets::new(&cluster, &storage, &founding);
+    let buckets = JournalBuckets::new(&cluster, &storage, &founding);
     let later = buckets.after(read_starts(etcd).await?).await?;
     if let Some((last, _)) = later.last_key_value()
         && *last > read_starts(etcd).await?
@@ -148,10 +165,10 @@ pub(crate) async fn check_journals(
 /// that needs the bucket reports the error.
 pub(crate) async fn check_start(
     etcd: &impl CoordinationStore,
-    bucket: &Client<impl Bucket>,
+    bucket: &BucketClient<impl Bucket>,
     cluster: &ClusterRecord,
     own_url: &str,
-) -> Result<(), Error> {
+) -> Result<(), ObjectStoreError> {
     let url = cluster.journal_url.as_str();
     match check_journals(etcd, bucket).await {
         Err(error) if error.is_failed_request() && !url.is_empty() && url != own_url => {
@@ -164,7 +181,7 @@ pub(crate) async fn check_start(
 
 /// Wraps the metadata store of a running broker. After a rollback is detected, all further reads
 /// and commits are rejected.
-pub(crate) struct Guard<E> {
+pub(crate) struct StoreRollbackGuard<E> {
     etcd: E,
     /// The highest global revision and the highest revision of the `stamp` key that the store has
     /// returned.
@@ -172,21 +189,21 @@ pub(crate) struct Guard<E> {
     stamp: Cell<u64>,
     /// The cluster's restore generation at the time when the broker registered.
     pub(crate) generation: Cell<u64>,
-    binding: Binding,
+    binding: MetadataServerBinding,
     refusal: OnceCell<String>,
-    has_refused: Signal,
+    has_refused: LocalNotify,
 }
 
-impl<E: CoordinationStore> Guard<E> {
+impl<E: CoordinationStore> StoreRollbackGuard<E> {
     pub(crate) fn new(etcd: E) -> Self {
         Self {
             etcd,
             revision: Cell::new(0),
             stamp: Cell::new(0),
             generation: Cell::new(0),
-            binding: Binding::default(),
+            binding: MetadataServerBinding::default(),
             refusal: OnceCell::new(),
-            has_refused: Signal::default(),
+            has_refused: LocalNotify::default(),
         }
     }
 
@@ -200,11 +217,11 @@ impl<E: CoordinationStore> Guard<E> {
     }
 
     pub(crate) fn refuse(&self, evidence: &str) {
-        self.stop(too_old(evidence));
+        self.stop(stale_store_message(evidence));
     }
 
     /// Stops using the store if `entries` show that another broker has detected lost changes.
-    fn obey(&self, entries: &[Entry]) {
+    fn obey(&self, entries: &[KeyValueEntry]) {
         let key = ended_key(self.generation.get());
         let reason = entries
             .iter()
@@ -235,19 +252,19 @@ impl<E: CoordinationStore> Guard<E> {
 }
 
 /// Returns whether `op` changes a persistent key, that is, a key without a lease.
-fn is_lasting(op: &Op) -> bool {
+fn is_lasting(op: &MetadataTxnOp) -> bool {
     match op {
-        Op::Put(_, _, lease) => lease.is_none(),
-        Op::Delete(key) => key.starts_with(META) || key.starts_with(JOURNALS),
+        MetadataTxnOp::Put(_, _, lease) => lease.is_none(),
+        MetadataTxnOp::Delete(key) => key.starts_with(META) || key.starts_with(JOURNALS),
     }
 }
 
-impl<E: CoordinationStore> CoordinationStore for Guard<E> {
+impl<E: CoordinationStore> CoordinationStore for StoreRollbackGuard<E> {
     fn transaction_ops_max(&self) -> usize {
         self.etcd.transaction_ops_max()
     }
 
-    async fn read(&self, prefix: &str) -> Result<(Vec<Entry>, u64), StoreError> {
+    async fn read(&self, prefix: &str) -> Result<(Vec<KeyValueEntry>, u64), StoreError> {
         let (known, stamp) = (self.revision.get(), self.stamp.get());
         let (entries, revision) = self.binding.request(self.etcd.read(prefix)).await?;
         self.obey(&entries);
@@ -264,9 +281,13 @@ impl<E: CoordinationStore> CoordinationStore for Guard<E> {
         Ok((entries, revision))
     }
 
-    async fn commit(&self, checks: &[Check], ops: &[Op]) -> Result<Option<u64>, StoreError> {
+    async fn commit(
+        &self,
+        checks: &[MetadataTxnCheck],
+        ops: &[MetadataTxnOp],
+    ) -> Result<Option<u64>, StoreError> {
         self.verdict()?;
-        let is_current = Check::Revision(ended_key(self.generation.get()), 0);
+        let is_current = MetadataTxnCheck::Revision(ended_key(self.generation.get()), 0);
         let checks = &[checks, &[is_current]].concat();
         if !ops.iter().any(is_lasting) {
             let outcome = self.binding.request(self.etcd.commit(checks, ops)).await?;
@@ -277,14 +298,14 @@ impl<E: CoordinationStore> CoordinationStore for Guard<E> {
         if self.stamp.get() > 0 && !self.binding.has_server() {
             self.read(STAMP).await?;
         }
-        let ops = [ops, &[Op::Put(STAMP.into(), Bytes::new(), None)]].concat();
+        let ops = [ops, &[MetadataTxnOp::Put(STAMP.into(), Bytes::new(), None)]].concat();
         let outcome = self.binding.request(self.etcd.commit(checks, &ops)).await?;
         Ok(outcome.inspect(|revision| self.note(*revision, *revision)))
     }
 
-    async fn watch(&self, from: u64, apply: &mut dyn FnMut(Vec<Entry>)) -> StoreError {
+    async fn watch(&self, from: u64, apply: &mut dyn FnMut(Vec<KeyValueEntry>)) -> StoreError {
         let term = self.binding.term();
-        let mut apply = |entries: Vec<Entry>| {
+        let mut apply = |entries: Vec<KeyValueEntry>| {
             if self.binding.term() != term {
                 return;
             }
@@ -300,22 +321,22 @@ impl<E: CoordinationStore> CoordinationStore for Guard<E> {
         error
     }
 
-    async fn grant(&self, seconds: u64) -> Result<Lease, StoreError> {
+    async fn grant(&self, seconds: u64) -> Result<LeaseId, StoreError> {
         self.etcd.grant(seconds).await
     }
 
-    async fn renew(&self, lease: Lease) -> Result<bool, StoreError> {
+    async fn renew(&self, lease: LeaseId) -> Result<bool, StoreError> {
         self.etcd.renew(lease).await
     }
 
-    async fn revoke(&self, lease: Lease) -> Result<(), StoreError> {
+    async fn revoke(&self, lease: LeaseId) -> Result<(), StoreError> {
         self.etcd.revoke(lease).await
     }
 }
 
 /// Stops the node when the metadata store has been rolled back. Also polls once per lease period,
 /// because a watch behind a proxy may not break.
-pub(crate) async fn watch<H: Host>(node: Rc<Node<H>>) {
+pub(crate) async fn watch<H: ClusterNodeHost>(node: Rc<ClusterNode<H>>) {
     node.spawn(async |node| {
         loop {
             node.sleep(node.config.lease_ms).await;
@@ -327,14 +348,14 @@ pub(crate) async fn watch<H: Host>(node: Rc<Node<H>>) {
     let guard = node.etcd.guard();
     let refusal = || guard.refusal.get().cloned();
     guard.has_refused.until(|| refusal().is_some()).await;
-    let tell_others = within(node.clock(), MARK_MS, failover::stop_all(&node));
+    let tell_others = with_timeout_ms(node.clock(), MARK_MS, failover::stop_all(&node));
     // A database that has lost metadata may have lost journal rows too. Their blocks then exist
     // only in memory, so upload them before stopping.
-    let upload = within(node.clock(), UPLOAD_MS, detour::until_ended(&node));
+    let upload = with_timeout_ms(node.clock(), UPLOAD_MS, detour::until_ended(&node));
     if join(upload, tell_others).await.0.is_none() {
         tracing::error!(
             "the journal still needs its rows, since the bucket has not taken their blocks"
         );
     }
-    node.end(End::Fenced(refusal().unwrap_or_default()));
+    node.end(NodeExitReason::Fenced(refusal().unwrap_or_default()));
 }

@@ -11,14 +11,14 @@ use prost::Message;
 use vela_base::invariant::invariant;
 use vela_object_store::Bucket;
 
-use crate::format::{JOURNALS, JournalRecord, Manifest, journal_name, key};
-use crate::host::Host;
+use crate::format::{JOURNALS, JournalRecord, ShardManifest, journal_name, key};
+use crate::host::ClusterNodeHost;
 use crate::journal::PROBE_MS;
-use crate::node::{Node, RETRY_MS, note};
-use crate::replica::Replica;
+use crate::node::{ClusterNode, RETRY_MS, record_retry_outcome};
+use crate::replica::MetadataReplica;
 use crate::shard;
-use crate::store::{Check, CoordinationStore, Op};
-use crate::tasks::within;
+use crate::store::{CoordinationStore, MetadataTxnCheck, MetadataTxnOp};
+use crate::tasks::with_timeout_ms;
 
 /// Number of journal objects that triggers an upload round regardless of their size, because a
 /// takeover must read them all. A round costs one request per busy shard, so this limit exceeds the
@@ -37,30 +37,30 @@ const DELETIONS_MAX: u64 = 1000;
 
 /// The result of a successful upload round. See [`JournalRecord`] for the fields.
 #[derive(Clone, Default)]
-struct Round {
+struct CompletedUploadRound {
     number: u64,
     first: u64,
     committed: u64,
-    manifests: Vec<Manifest>,
+    manifests: Vec<ShardManifest>,
     keeps_files: bool,
 }
 
 #[derive(Default)]
-pub(crate) struct Rounds {
+pub(crate) struct UploadRoundState {
     /// The number of the last upload round that has started.
     begun: Cell<u64>,
     /// The deadline by which the next upload round was requested to start.
     asked_ms: Cell<Option<u64>>,
     /// The number of the last upload round that some task is waiting for.
     awaited: Cell<u64>,
-    last: RefCell<Round>,
+    last: RefCell<CompletedUploadRound>,
     /// The number of the last upload round that is visible in the metadata replica, and its
     /// revision.
     published: Cell<(u64, u64)>,
 }
 
 /// Requests an upload round within `within_ms` milliseconds, even if there is nothing to upload.
-pub(crate) fn ask<H: Host>(node: &Node<H>, within_ms: u64) {
+pub(crate) fn request_upload_round<H: ClusterNodeHost>(node: &ClusterNode<H>, within_ms: u64) {
     let due = node.now().saturating_add(within_ms);
     (node.journal.rounds.asked_ms).update(|asked| Some(asked.map_or(due, |it| it.min(due))));
     node.journal.progress.notify();
@@ -68,21 +68,24 @@ pub(crate) fn ask<H: Host>(node: &Node<H>, within_ms: u64) {
 
 /// Requests an upload round, waits until it is visible in the metadata replica, and returns its
 /// revision. Afterwards, no takeover needs any journal object that was committed before this call.
-pub(crate) async fn published<H: Host>(node: &Node<H>, within_ms: u64) -> u64 {
+pub(crate) async fn wait_for_published_round<H: ClusterNodeHost>(
+    node: &ClusterNode<H>,
+    within_ms: u64,
+) -> u64 {
     let (rounds, progress) = (&node.journal.rounds, &node.journal.progress);
     let before = rounds.begun.get();
     rounds.awaited.set(before + 1);
-    ask(node, within_ms);
+    request_upload_round(node, within_ms);
     progress.until(|| rounds.published.get().0 > before).await;
     rounds.published.get().1
 }
 
 /// Waits until the journal is large or old enough for an upload round, or a requested round is due.
-async fn until_due<H: Host>(node: &Node<H>) {
+async fn until_due<H: ClusterNodeHost>(node: &ClusterNode<H>) {
     let (journal, config) = (&node.journal, &node.config);
     let is_large = || {
         let counts = config.beat_ms > 0 || journal.held_since_ms().is_none();
-        journal.is_large(config)
+        journal.needs_upload_round(config)
             || (counts && journal.cut().number - journal.first() >= OBJECTS_MAX)
     };
     let due = || {
@@ -98,14 +101,14 @@ async fn until_due<H: Host>(node: &Node<H>) {
         match known.map(|due| due.saturating_sub(node.now())) {
             None => change.await,
             Some(0) => return,
-            Some(wait) => drop(within(node.clock(), wait, change).await),
+            Some(wait) => drop(with_timeout_ms(node.clock(), wait, change).await),
         }
     }
 }
 
 /// Runs the upload round task, which uploads the committed blocks of all shards as segments
 /// whenever a round is due.
-pub(crate) async fn upload<H: Host>(node: Rc<Node<H>>) {
+pub(crate) async fn upload<H: ClusterNodeHost>(node: Rc<ClusterNode<H>>) {
     let (journal, rounds, config) = (&node.journal, &node.journal.rounds, &node.config);
     // Start with an immediate round. It records in the metadata store that the journal has objects,
     // so that losing all of them is detected.
@@ -119,10 +122,10 @@ pub(crate) async fn upload<H: Host>(node: Rc<Node<H>>) {
         let shards: Vec<_> = node.shards.borrow().values().cloned().collect();
         let mut uploads = pin!(join_all(shards.iter().map(|it| shard::upload(&node, it))));
         let outcomes = loop {
-            match within(node.clock(), PROBE_MS, &mut uploads).await {
+            match with_timeout_ms(node.clock(), PROBE_MS, &mut uploads).await {
                 Some(outcomes) => break outcomes,
                 // A full journal writes nothing, so probe the bucket to detect an outage.
-                None if journal.held() >= config.held_bytes => journal.probe(node.now()),
+                None if journal.bytes_in_memory() >= config.held_bytes => journal.probe(node.now()),
                 None => {}
             }
         };
@@ -130,7 +133,7 @@ pub(crate) async fn upload<H: Host>(node: Rc<Node<H>>) {
             .into_iter()
             .find_map(Result::err)
             .map(|error| error.to_string());
-        note(
+        record_retry_outcome(
             &mut node.status.borrow_mut().upload_error,
             "upload segments",
             error.clone(),
@@ -148,16 +151,16 @@ pub(crate) async fn upload<H: Host>(node: Rc<Node<H>>) {
         journal.release_rows(cut).await;
         let (committed, manifests) =
             journal.committed_manifests(|shard| node.shards.borrow().contains_key(&shard));
-        rounds.last.replace(Round {
+        rounds.last.replace(CompletedUploadRound {
             number: rounds.begun.get(),
             first: cut.number,
             committed,
             manifests,
             keeps_files,
         });
-        journal.let_go(cut, began_ms);
-        node.host.holds(journal.held());
-        journal.report_room(&node);
+        journal.release_before(cut, began_ms);
+        node.host.holds(journal.bytes_in_memory());
+        journal.report_journal_full(&node);
         node.status.borrow_mut().rounds += 1;
     }
 }
@@ -165,7 +168,7 @@ pub(crate) async fn upload<H: Host>(node: Rc<Node<H>>) {
 /// Publishes the last upload round in the journal's record in the metadata store. The update is
 /// rejected once a takeover has begun, so the objects that the takeover reads are not deleted.
 /// While the store is unavailable, the only effect is that the journal grows.
-pub(crate) async fn publish<H: Host>(node: Rc<Node<H>>) {
+pub(crate) async fn publish<H: ClusterNodeHost>(node: Rc<ClusterNode<H>>) {
     let (me, rounds, progress) = (node.me.get(), &node.journal.rounds, &node.journal.progress);
     let stored = || node.replica.borrow().journals.get(&me).cloned();
     loop {
@@ -183,10 +186,10 @@ pub(crate) async fn publish<H: Host>(node: Rc<Node<H>>) {
             keeps_files: round.keeps_files,
             ..record
         };
-        let check = Check::Revision(key(JOURNALS, me), revision);
-        let put = Op::Put(key(JOURNALS, me), record.encode_to_vec().into(), None);
+        let check = MetadataTxnCheck::Revision(key(JOURNALS, me), revision);
+        let put = MetadataTxnOp::Put(key(JOURNALS, me), record.encode_to_vec().into(), None);
         let outcome = node.etcd.commit(&[check], &[put]).await;
-        node.settle(seen, &outcome).await;
+        node.wait_after_commit(seen, &outcome).await;
         if let Some((_, revision)) = stored().filter(|(it, _)| it.committed >= round.committed) {
             rounds.published.set((round.number, revision));
             progress.notify();
@@ -197,18 +200,19 @@ pub(crate) async fn publish<H: Host>(node: Rc<Node<H>>) {
 
 /// Rate-limits publishing: sleeps in proportion to the `bytes` of the last record, unless a task is
 /// waiting for the next round.
-async fn pace<H: Host>(node: &Node<H>, bytes: u64) {
+async fn pace<H: ClusterNodeHost>(node: &ClusterNode<H>, bytes: u64) {
     let (rounds, progress) = (&node.journal.rounds, &node.journal.progress);
     let pause_ms = (1000 * bytes / RECORD_RATE).min(node.config.round_ms / RECORDS_MIN);
     let is_awaited = || rounds.awaited.get() > rounds.published.get().0;
-    within(node.clock(), pause_ms, progress.until(is_awaited)).await;
+    with_timeout_ms(node.clock(), pause_ms, progress.until(is_awaited)).await;
 }
 
 /// In format 1, deletes the journal objects that are obsolete according to the metadata store. From
 /// format 2 on, the leader deletes them.
-pub(crate) async fn trim<H: Host>(node: Rc<Node<H>>) {
+pub(crate) async fn trim<H: ClusterNodeHost>(node: Rc<ClusterNode<H>>) {
     let (me, mut deleted) = (node.me.get(), 0);
-    let recorded = |replica: &Replica| replica.journals.get(&me).map_or(0, |(it, _)| it.first);
+    let recorded =
+        |replica: &MetadataReplica| replica.journals.get(&me).map_or(0, |(it, _)| it.first);
     loop {
         node.until(|replica| recorded(replica) > deleted).await;
         if node.replica.borrow().has_points() {

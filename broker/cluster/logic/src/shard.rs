@@ -12,17 +12,19 @@ use futures_channel::mpsc;
 use vela_base::invariant::{broken, invariant};
 use vela_log::ShardState;
 use vela_log::block::Block;
-use vela_log::sorted::{Done, FileId, Job, Output, Work};
-use vela_log::wal::{Wake, WalError, WalEvent};
-use vela_object_store::Error;
+use vela_log::sorted::{
+    BackgroundWork, BackgroundWorkResult, ShardFileId, TableJob, TableOutputParams,
+};
+use vela_log::wal::{WalError, WalEvent, WalWaker};
+use vela_object_store::ObjectStoreError;
 
-use crate::files::{Files, Needed, ShardDisk, may_delete, unpack};
-use crate::format::{File, Manifest, SegmentRef, StoredCheckpoint};
-use crate::host::Host;
+use crate::files::{BucketShardDisk, BucketShardFiles, NeededShardFiles, may_delete, unpack};
+use crate::format::{BucketFileId, SegmentRef, ShardManifest, StoredCheckpoint};
+use crate::host::ClusterNodeHost;
 use crate::journal;
-use crate::node::Node;
-use crate::tasks::Limit;
-use crate::wal::{Call, Notice};
+use crate::node::ClusterNode;
+use crate::tasks::LocalSemaphore;
+use crate::wal::{BucketWalNotification, BucketWalRequest};
 
 /// Number of segments since the last checkpoint at which a new checkpoint is due: `SEGMENTS_MIN` if
 /// the checkpoint is small, `SEGMENTS_MAX` regardless of its size. A new owner must read all these
@@ -39,12 +41,12 @@ const MERGES_MAX: usize = 2;
 /// The size of a sorted file, as a multiple of the segment size.
 const SORTED_SEGMENTS: u64 = 4;
 
-struct State {
-    manifest: Manifest,
+struct OwnedShardState {
+    manifest: ShardManifest,
     /// All segments that have not been dropped, oldest first.
     segments: Arc<Vec<SegmentRef>>,
     /// The sizes of the table files and catalog files, in bytes.
-    sizes: Arc<BTreeMap<FileId, u64>>,
+    sizes: Arc<BTreeMap<ShardFileId, u64>>,
     /// The segments that were unreferenced when the shard was loaded. A previous owner may already
     /// have deleted them.
     unused: BTreeSet<u64>,
@@ -57,10 +59,10 @@ struct State {
     reported: u64,
     submitted: u64,
     checkpoints: u64,
-    wake: Option<Wake>,
+    wake: Option<WalWaker>,
 }
 
-impl State {
+impl OwnedShardState {
     fn committed(&self) -> u64 {
         self.manifest.last + self.pending.len() as u64
     }
@@ -75,7 +77,7 @@ impl State {
 fn unused_segments(segments: &[SegmentRef], state: &ShardState) -> BTreeSet<u64> {
     let mut unused = BTreeSet::from_iter(segments.iter().map(|it| it.first));
     let in_memory = state.unsorted_blocks();
-    for seq in in_memory.chain(state.tables.files().filter_map(FileId::as_segment)) {
+    for seq in in_memory.chain(state.tables.files().filter_map(ShardFileId::as_segment)) {
         if let Some(segment) = segments.get(segments.partition_point(|it| it.last < seq)) {
             unused.remove(&segment.first);
         }
@@ -83,27 +85,27 @@ fn unused_segments(segments: &[SegmentRef], state: &ShardState) -> BTreeSet<u64>
     unused
 }
 
-pub(crate) struct Shard {
+pub(crate) struct OwnedShard {
     pub(crate) number: u32,
-    state: RefCell<State>,
-    notices: mpsc::UnboundedSender<Notice>,
-    uploads: Limit,
+    state: RefCell<OwnedShardState>,
+    notices: mpsc::UnboundedSender<BucketWalNotification>,
+    uploads: LocalSemaphore,
     /// Whether the shard's log is closed.
     closed: Arc<AtomicBool>,
     /// Bytes of blocks committed since this counter was last read and reset.
     pub(crate) written: Cell<u64>,
 }
 
-impl Shard {
+impl OwnedShard {
     pub(crate) fn new(
-        found: &Needed,
+        found: &NeededShardFiles,
         loaded: &ShardState,
-        notices: mpsc::UnboundedSender<Notice>,
+        notices: mpsc::UnboundedSender<BucketWalNotification>,
     ) -> Self {
         let manifest = found.manifest.clone();
         Self {
             number: manifest.shard,
-            state: RefCell::new(State {
+            state: RefCell::new(OwnedShardState {
                 segments: Arc::clone(&found.segments),
                 sizes: Arc::clone(&found.sizes),
                 unused: unused_segments(&found.segments, loaded),
@@ -116,21 +118,21 @@ impl Shard {
                 manifest,
             }),
             notices,
-            uploads: Limit::default(),
+            uploads: LocalSemaphore::default(),
             closed: Arc::default(),
             written: Cell::new(0),
         }
     }
 
-    pub(crate) fn manifest(&self) -> Manifest {
+    pub(crate) fn manifest(&self) -> ShardManifest {
         self.state.borrow().manifest.clone()
     }
 
     /// Returns a snapshot of the files that the shard needs. Returns `None` once the shard is
     /// closed, because the manifest that is handed over may lack later changes.
-    pub(crate) fn needed(&self) -> Option<Needed> {
+    pub(crate) fn needed(&self) -> Option<NeededShardFiles> {
         let state = self.state.borrow();
-        (!self.is_closed()).then(|| Needed {
+        (!self.is_closed()).then(|| NeededShardFiles {
             manifest: state.manifest.clone(),
             segments: Arc::clone(&state.segments),
             sizes: Arc::clone(&state.sizes),
@@ -139,12 +141,14 @@ impl Shard {
     }
 
     /// Returns whether the shard currently needs `file` to exist in the bucket.
-    pub(crate) fn needs(&self, file: File) -> bool {
+    pub(crate) fn needs(&self, file: BucketFileId) -> bool {
         let state = self.state.borrow();
         let is_read = match file {
-            File::Segment(first, _) => state.has_block(first) && !state.unused.contains(&first),
-            File::Table(id) => state.sizes.contains_key(&id),
-            File::Checkpoint(..) => false,
+            BucketFileId::Segment(first, _) => {
+                state.has_block(first) && !state.unused.contains(&first)
+            }
+            BucketFileId::Table(id) => state.sizes.contains_key(&id),
+            BucketFileId::Checkpoint(..) => false,
         };
         !self.is_closed() && (is_read || state.manifest.files().any(|(it, _)| it == file))
     }
@@ -173,10 +177,10 @@ impl Shard {
     }
 
     pub(crate) fn report(&self, event: WalEvent) {
-        self.notify(Notice::Event(event));
+        self.notify(BucketWalNotification::Event(event));
     }
 
-    fn notify(&self, notice: Notice) {
+    fn notify(&self, notice: BucketWalNotification) {
         // Sending fails only if the log was dropped, in which case the notice is not needed.
         if self.notices.unbounded_send(notice).is_ok()
             && let Some(wake) = &self.state.borrow().wake
@@ -200,11 +204,11 @@ impl Shard {
     /// Returns a closure that gives another thread read access to the shard's current files.
     fn disk<B: vela_object_store::Bucket + 'static>(
         &self,
-    ) -> impl FnOnce(Rc<Files<B>>) -> ShardDisk<B> + Send + use<B> {
+    ) -> impl FnOnce(Rc<BucketShardFiles<B>>) -> BucketShardDisk<B> + Send + use<B> {
         let (state, number, closed) = (self.state.borrow(), self.number, Arc::clone(&self.closed));
         let (segments, sizes) = (Arc::clone(&state.segments), Arc::clone(&state.sizes));
         move |files| {
-            let mut disk = ShardDisk::new(files, number, segments, sizes).salvaging();
+            let mut disk = BucketShardDisk::new(files, number, segments, sizes).salvaging();
             disk.abandoned = closed;
             disk
         }
@@ -213,7 +217,7 @@ impl Shard {
 
 /// Returns whether replaying the segments since the last checkpoint would cost a new owner more
 /// than reading a checkpoint.
-fn is_checkpoint_due(manifest: &Manifest) -> bool {
+fn is_checkpoint_due(manifest: &ShardManifest) -> bool {
     let segments = &manifest.segments;
     let replayed: u64 = segments.iter().map(|it| it.bytes + REQUEST_BYTES).sum();
     let is_outweighed = manifest.checkpoint.is_none_or(|it| it.bytes <= replayed);
@@ -221,40 +225,46 @@ fn is_checkpoint_due(manifest: &Manifest) -> bool {
 }
 
 /// Executes a request from the log of shard `number`.
-pub(crate) fn call<H: Host>(node: &Rc<Node<H>>, number: u32, call: Call) {
+pub(crate) fn call<H: ClusterNodeHost>(
+    node: &Rc<ClusterNode<H>>,
+    number: u32,
+    call: BucketWalRequest,
+) {
     let Some(shard) = node.shards.borrow().get(&number).cloned() else {
         return broken!(
             "the log of shard {number} is used, and this broker does not have the shard"
         );
     };
     match call {
-        Call::Write(block) => write(node, shard, block),
-        Call::Read { token, seq } => node.spawn(|node| read(node, shard, token, seq)),
-        Call::Work(work @ (Work::Read(_) | Work::Ranges(_) | Work::Load(_))) => {
-            node.spawn(async move |node| {
-                let disk = shard.disk();
-                let done = node
-                    .reads
-                    .run_for(number, |files| disk(files).run(work, Output::default()))
-                    .await;
-                shard.report(WalEvent::Done(Box::new(done)));
-            })
-        }
-        Call::Work(job) => node.spawn(async move |node| {
+        BucketWalRequest::Write(block) => write(node, shard, block),
+        BucketWalRequest::Read { token, seq } => node.spawn(|node| read(node, shard, token, seq)),
+        BucketWalRequest::Work(
+            work @ (BackgroundWork::Read(_) | BackgroundWork::Ranges(_) | BackgroundWork::Load(_)),
+        ) => node.spawn(async move |node| {
+            let disk = shard.disk();
+            let done = node
+                .reads
+                .run_for(number, |files| {
+                    disk(files).run(work, TableOutputParams::default())
+                })
+                .await;
+            shard.report(WalEvent::Done(Box::new(done)));
+        }),
+        BucketWalRequest::Work(job) => node.spawn(async move |node| {
             let (limit, most) = match job {
-                Work::Job(Job::Sort(_), _) => (&node.sorts, SORTS_MAX),
+                BackgroundWork::Job(TableJob::Sort(_), _) => (&node.sorts, SORTS_MAX),
                 _ => (&node.merges, MERGES_MAX),
             };
             let most = most.max(node.writes.threads());
             limit.run(most, run_job(&node, &shard, job)).await;
         }),
-        Call::Checkpoint { token, data } => node.spawn(async move |node| {
+        BucketWalRequest::Checkpoint { token, data } => node.spawn(async move |node| {
             let result = put_checkpoint(&node, &shard, data)
                 .await
                 .map_err(bucket_error);
             shard.report(WalEvent::Checkpoint { token, result });
         }),
-        Call::DropSegment(id) => {
+        BucketWalRequest::DropSegment(id) => {
             let mut state = shard.state.borrow_mut();
             if let Ok(index) = state
                 .segments
@@ -264,24 +274,24 @@ pub(crate) fn call<H: Host>(node: &Rc<Node<H>>, number: u32, call: Call) {
                 delete(node, &state, vec![(segment.into(), segment.bytes)]);
             }
         }
-        Call::DropFiles(files) => {
+        BucketWalRequest::DropFiles(files) => {
             let mut state = shard.state.borrow_mut();
             let sizes = Arc::make_mut(&mut state.sizes);
             let sized = files
                 .into_iter()
-                .filter_map(|file| Some((File::Table(file), sizes.remove(&file)?)));
+                .filter_map(|file| Some((BucketFileId::Table(file), sizes.remove(&file)?)));
             let doomed = sized.collect();
             delete(node, &state, doomed);
         }
-        Call::ReserveLedgers(mark) => {
+        BucketWalRequest::ReserveLedgers(mark) => {
             shard.state.borrow_mut().manifest.ledger_mark = mark;
             node.journal.note_manifests([number]);
         }
-        Call::SetWaker(wake) => {
+        BucketWalRequest::SetWaker(wake) => {
             wake();
             shard.state.borrow_mut().wake = Some(wake);
         }
-        Call::Close => {
+        BucketWalRequest::Close => {
             shard.closed.store(true, Ordering::Relaxed);
             node.changed.notify();
         }
@@ -290,7 +300,7 @@ pub(crate) fn call<H: Host>(node: &Rc<Node<H>>, number: u32, call: Call) {
 
 /// Appends a block to the journal. The block must be the shard's next block, because commits are
 /// reported by counting, and a takeover finds blocks by epoch and sequence number.
-fn write<H: Host>(node: &Node<H>, shard: Rc<Shard>, block: Block) {
+fn write<H: ClusterNodeHost>(node: &ClusterNode<H>, shard: Rc<OwnedShard>, block: Block) {
     let (mut state, header) = (shard.state.borrow_mut(), block.header());
     let found = (header.shard, header.epoch, header.seq);
     let next = (shard.number, state.manifest.epoch, state.submitted + 1);
@@ -303,17 +313,21 @@ fn write<H: Host>(node: &Node<H>, shard: Rc<Shard>, block: Block) {
     state.submitted += 1;
     drop(state);
     node.journal.append(shard, block);
-    node.journal.report_room(node);
+    node.journal.report_journal_full(node);
 }
 
-fn bucket_error(error: Error) -> WalError {
+fn bucket_error(error: ObjectStoreError) -> WalError {
     WalError::Bucket(format!("an answer: {error}"))
 }
 
 /// Deletes files that committed records and manifests have made obsolete, for all later owners too.
 /// In a cluster with restore points, the files are kept for those points, and the leader deletes
 /// them later.
-fn delete<H: Host>(node: &Rc<Node<H>>, state: &State, mut doomed: Vec<(File, u64)>) {
+fn delete<H: ClusterNodeHost>(
+    node: &Rc<ClusterNode<H>>,
+    state: &OwnedShardState,
+    mut doomed: Vec<(BucketFileId, u64)>,
+) {
     let shard = state.manifest.shard;
     doomed.retain(|(file, _)| may_delete(&state.manifest, *file));
     if node.replica.borrow().has_points() {
@@ -326,7 +340,12 @@ fn delete<H: Host>(node: &Rc<Node<H>>, state: &State, mut doomed: Vec<(File, u64
     });
 }
 
-async fn read<H: Host>(node: Rc<Node<H>>, shard: Rc<Shard>, token: u64, seq: u64) {
+async fn read<H: ClusterNodeHost>(
+    node: Rc<ClusterNode<H>>,
+    shard: Rc<OwnedShard>,
+    token: u64,
+    seq: u64,
+) {
     let pending = {
         let state = shard.state.borrow();
         let index = seq.checked_sub(state.manifest.last + 1);
@@ -348,7 +367,10 @@ async fn read<H: Host>(node: Rc<Node<H>>, shard: Rc<Shard>, token: u64, seq: u64
 
 /// Uploads the committed blocks that exist only in the journal as segments. The in-memory manifest
 /// then includes the segments, but is not committed yet.
-pub(crate) async fn upload<H: Host>(node: &Node<H>, shard: &Shard) -> Result<(), Error> {
+pub(crate) async fn upload<H: ClusterNodeHost>(
+    node: &ClusterNode<H>,
+    shard: &OwnedShard,
+) -> Result<(), ObjectStoreError> {
     let upload = async {
         let (number, segment_bytes) = (shard.number, node.config.segment_bytes);
         let (first, blocks) = {
@@ -363,11 +385,14 @@ pub(crate) async fn upload<H: Host>(node: &Node<H>, shard: &Shard) -> Result<(),
             return Ok(());
         }
         let namespaces = shard.state.borrow().manifest.namespaces.clone();
-        let put = async move |files: Rc<Files<_>>| {
+        let put = async move |files: Rc<BucketShardFiles<_>>| {
             let segments = files
                 .put_segments(number, first, &blocks, segment_bytes)
                 .await?;
-            Ok::<_, Error>((segments, namespaces.and_then(|it| it.after(first, &blocks))))
+            Ok::<_, ObjectStoreError>((
+                segments,
+                namespaces.and_then(|it| it.after(first, &blocks)),
+            ))
         };
         let (segments, namespaces) = node.writes.run_for(number, put).await?;
         let mut state = shard.state.borrow_mut();
@@ -385,11 +410,11 @@ pub(crate) async fn upload<H: Host>(node: &Node<H>, shard: &Shard) -> Result<(),
 
 /// Uploads a checkpoint. Returns only after the manifest that references the checkpoint is
 /// committed, because the engine then deletes the data that the checkpoint covers.
-async fn put_checkpoint<H: Host>(
-    node: &Rc<Node<H>>,
-    shard: &Shard,
+async fn put_checkpoint<H: ClusterNodeHost>(
+    node: &Rc<ClusterNode<H>>,
+    shard: &OwnedShard,
     data: Bytes,
-) -> Result<(), Error> {
+) -> Result<(), ObjectStoreError> {
     upload(node, shard).await?;
     let (number, name, last, segments) = {
         let mut state = shard.state.borrow_mut();
@@ -403,7 +428,9 @@ async fn put_checkpoint<H: Host>(
         )
     };
     let checkpoint = StoredCheckpoint { segments, data };
-    let put = async move |files: Rc<Files<_>>| files.put_checkpoint(number, name, checkpoint).await;
+    let put = async move |files: Rc<BucketShardFiles<_>>| {
+        files.put_checkpoint(number, name, checkpoint).await
+    };
     let stored = node.writes.run_for(number, put).await?;
     // The manifest of a shard that is being handed over must not change. The next owner deletes the
     // orphaned checkpoint.
@@ -428,14 +455,18 @@ async fn put_checkpoint<H: Host>(
         .iter()
         .map(SegmentRef::segment)
         .collect();
-    shard.notify(Notice::Segments(segments));
+    shard.notify(BucketWalNotification::Segments(segments));
     Ok(())
 }
 
 /// Runs a sort or merge job. The job starts only after the journal has committed its table id, so
 /// that no later owner reuses the id, and the segments that its table may reference.
-async fn run_job<H: Host>(node: &Node<H>, shard: &Shard, job: Work) {
-    if matches!(job, Work::Job(Job::Sort(_), _))
+async fn run_job<H: ClusterNodeHost>(
+    node: &ClusterNode<H>,
+    shard: &OwnedShard,
+    job: BackgroundWork,
+) {
+    if matches!(job, BackgroundWork::Job(TableJob::Sort(_), _))
         && let Err(error) = upload(node, shard).await
     {
         return shard.report(WalEvent::Done(Box::new(job.fail(bucket_error(error)))));
@@ -458,7 +489,7 @@ async fn run_job<H: Host>(node: &Node<H>, shard: &Shard, job: Work) {
         node.config.salt,
         SORTED_SEGMENTS * node.config.segment_bytes,
     );
-    let output = Output {
+    let output = TableOutputParams {
         table,
         salt,
         file_bytes,
@@ -468,14 +499,16 @@ async fn run_job<H: Host>(node: &Node<H>, shard: &Shard, job: Work) {
         .run_for(shard.number, move |files| disk(files).run(job, output))
         .await;
     shard.state.borrow_mut().jobs.retain(|it| *it != table);
-    if let Done::Sorted(Ok(report)) | Done::Merged(Ok(report)) = &done {
+    if let BackgroundWorkResult::Sorted(Ok(report)) | BackgroundWorkResult::Merged(Ok(report)) =
+        &done
+    {
         let tables = report
             .changes
             .iter()
             .filter_map(|change| change.added.as_deref());
         Arc::make_mut(&mut shard.state.borrow_mut().sizes).extend(
             tables
-                .flat_map(ShardDisk::<H::Bucket>::sizes_of)
+                .flat_map(BucketShardDisk::<H::Bucket>::sizes_of)
                 .chain(report.catalog_file()),
         );
     }
@@ -485,16 +518,16 @@ async fn run_job<H: Host>(node: &Node<H>, shard: &Shard, job: Work) {
 #[cfg(test)]
 mod tests {
     use super::is_checkpoint_due;
-    use crate::format::{CheckpointRef, Manifest, SegmentRef};
+    use crate::format::{CheckpointRef, SegmentRef, ShardManifest};
 
     fn segments_between(checkpoint_bytes: u64, bytes: u64) -> usize {
         let checkpoint = Some(CheckpointRef {
             bytes: checkpoint_bytes,
             ..CheckpointRef::default()
         });
-        let mut manifest = Manifest {
+        let mut manifest = ShardManifest {
             checkpoint,
-            ..Manifest::default()
+            ..ShardManifest::default()
         };
         while !is_checkpoint_due(&manifest) {
             manifest.segments.push(SegmentRef {

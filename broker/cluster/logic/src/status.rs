@@ -11,7 +11,7 @@ pub type BrokerId = u64;
 
 /// A live broker of the cluster, that is, a broker with a valid lease.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
-pub struct Member {
+pub struct ClusterMember {
     /// The id of the broker's process.
     pub id: BrokerId,
     /// The broker's name, `host:webPort`, which is stable across restarts.
@@ -24,7 +24,7 @@ pub struct Member {
 
 /// The ownership state of a shard.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
-pub struct Placement {
+pub struct ShardOwnership {
     /// The shard's owner, or `None` if no live broker owns it.
     pub owner: Option<BrokerId>,
     /// The broker that the shard is moving to.
@@ -35,20 +35,20 @@ pub struct Placement {
 
 /// The cluster's members and shard ownership as of one revision of the metadata store.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
-pub struct View {
+pub struct ClusterMembershipView {
     /// The id of this broker.
     pub me: BrokerId,
     /// The live brokers, oldest first. This broker is always among them.
-    pub members: Vec<Member>,
+    pub members: Vec<ClusterMember>,
     /// The ownership of each shard, indexed by shard number.
-    pub shards: Vec<Placement>,
+    pub shards: Vec<ShardOwnership>,
     /// The storage format that brokers may write.
     pub format: Format,
 }
 
 /// The reason why a journal is written to the bucket instead of the fast store at `journalUrl`.
 #[derive(Clone, Debug, Eq, PartialEq)]
-pub enum Reason {
+pub enum JournalFallbackReason {
     /// The broker has not tried the fast store yet.
     Starting,
     /// The cluster's storage format is too old to allow a fast store.
@@ -67,7 +67,7 @@ pub enum Reason {
     Stopping,
 }
 
-impl Reason {
+impl JournalFallbackReason {
     /// Returns a one-word label for metrics.
     pub fn label(&self) -> &'static str {
         match self {
@@ -82,7 +82,7 @@ impl Reason {
     }
 }
 
-impl fmt::Display for Reason {
+impl fmt::Display for JournalFallbackReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Starting => f.write_str("the broker is starting"),
@@ -98,14 +98,14 @@ impl fmt::Display for Reason {
     }
 }
 
-/// The status of a broker's use of its journal's [fast store](crate::format::Detour).
+/// The status of a broker's use of its journal's [fast store](crate::format::FastStoreRange).
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
-pub struct DetourStatus {
+pub struct FastStoreStatus {
     /// The URL of the fast store, without a password.
     pub url: String,
     /// The reason why the journal is written to the bucket, or `None` while it is written to the
     /// fast store.
-    pub avoided: Option<Reason>,
+    pub avoided: Option<JournalFallbackReason>,
     /// The number of switches between the bucket and the fast store, in either direction.
     pub switches: u64,
     /// The number of rows written to the fast store, excluding test writes.
@@ -116,7 +116,7 @@ pub struct DetourStatus {
 
 /// The status of a cluster node, for metrics, health checks and `vela why`.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
-pub struct Status {
+pub struct ClusterNodeStatus {
     /// Whether this broker is the leader.
     pub is_leader: bool,
     /// The storage format that a broker version must support to use the cluster.
@@ -138,7 +138,7 @@ pub struct Status {
     /// How long the journal has made no progress, in milliseconds. A slow write counts as progress.
     pub journal_stalled_ms: u64,
     /// The status of the journal's fast store, or `None` if the journal only uses the bucket.
-    pub detour: Option<DetourStatus>,
+    pub detour: Option<FastStoreStatus>,
     /// The number of journal objects written to the bucket and the fast store.
     pub journal_objects: u64,
     /// The total size in bytes of the journal objects written.

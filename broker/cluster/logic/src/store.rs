@@ -10,7 +10,7 @@ pub const TRANSACTION_OPS_MAX: usize = 128;
 pub const SERIAL_TRANSACTION_OPS_MAX: usize = 1024;
 
 /// The id of a lease.
-pub type Lease = i64;
+pub type LeaseId = i64;
 
 /// The error of a request to the metadata store.
 #[derive(Clone, Debug, Eq, PartialEq, thiserror::Error)]
@@ -37,7 +37,7 @@ pub enum StoreError {
 
 /// A key with its value and revision, as returned by a read or a watch.
 #[derive(Clone, Debug, Eq, PartialEq)]
-pub struct Entry {
+pub struct KeyValueEntry {
     /// The key.
     pub key: String,
     /// The value; `None` in a watch if the key was deleted.
@@ -48,7 +48,7 @@ pub struct Entry {
 
 /// A condition of a transaction.
 #[derive(Clone, Debug, Eq, PartialEq)]
-pub enum Check {
+pub enum MetadataTxnCheck {
     /// The key was last changed at this revision; 0: it does not exist.
     Revision(String, u64),
     /// The key exists.
@@ -57,9 +57,9 @@ pub enum Check {
 
 /// An operation in a transaction. No two operations of a transaction may have the same key.
 #[derive(Clone, Debug, Eq, PartialEq)]
-pub enum Op {
+pub enum MetadataTxnOp {
     /// Sets a key. With a lease, the key is deleted when the lease ends.
-    Put(String, Bytes, Option<Lease>),
+    Put(String, Bytes, Option<LeaseId>),
     /// Deletes a key, if it exists.
     Delete(String),
 }
@@ -87,24 +87,28 @@ pub trait CoordinationStore {
 
     /// Returns all keys that start with `prefix` in sorted order, and the revision at which they
     /// were read. The read is linearizable.
-    async fn read(&self, prefix: &str) -> Result<(Vec<Entry>, u64), StoreError>;
+    async fn read(&self, prefix: &str) -> Result<(Vec<KeyValueEntry>, u64), StoreError>;
 
     /// Atomically applies `ops` if all `checks` hold, and returns the store's resulting revision.
     /// Returns `None` if a check fails.
-    async fn commit(&self, checks: &[Check], ops: &[Op]) -> Result<Option<u64>, StoreError>;
+    async fn commit(
+        &self,
+        checks: &[MetadataTxnCheck],
+        ops: &[MetadataTxnOp],
+    ) -> Result<Option<u64>, StoreError>;
 
     /// Calls `apply` with the changes of all keys from revision `from` on, in order, until the
     /// watch breaks or its server is partitioned. After each call, the keys are consistent as of
     /// the call's last revision. A change may be omitted if a later change in the same call
     /// supersedes it.
-    async fn watch(&self, from: u64, apply: &mut dyn FnMut(Vec<Entry>)) -> StoreError;
+    async fn watch(&self, from: u64, apply: &mut dyn FnMut(Vec<KeyValueEntry>)) -> StoreError;
 
     /// Creates a lease that expires after `seconds` without a renewal.
-    async fn grant(&self, seconds: u64) -> Result<Lease, StoreError>;
+    async fn grant(&self, seconds: u64) -> Result<LeaseId, StoreError>;
 
     /// Renews a lease. Returns false if the lease has already expired or was revoked.
-    async fn renew(&self, lease: Lease) -> Result<bool, StoreError>;
+    async fn renew(&self, lease: LeaseId) -> Result<bool, StoreError>;
 
     /// Revokes a lease. Succeeds even if the lease no longer exists.
-    async fn revoke(&self, lease: Lease) -> Result<(), StoreError>;
+    async fn revoke(&self, lease: LeaseId) -> Result<(), StoreError>;
 }

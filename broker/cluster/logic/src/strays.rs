@@ -7,23 +7,23 @@
 use std::rc::Rc;
 
 use prost::Message;
-use vela_object_store::Error;
+use vela_object_store::ObjectStoreError;
 
 use crate::format::{JOURNALS, JournalRecord, SHARDS, ShardRecord, key};
-use crate::host::Host;
+use crate::host::ClusterNodeHost;
 use crate::join::etcd_error;
 use crate::leader::commit_records;
-use crate::node::{Node, note};
-use crate::reader::Buckets;
-use crate::replica::{Replica, Stored, record};
-use crate::store::{Check, CoordinationStore, Op};
+use crate::node::{ClusterNode, record_retry_outcome};
+use crate::reader::JournalBuckets;
+use crate::replica::{MetadataReplica, WithRevision, record};
+use crate::store::{CoordinationStore, MetadataTxnCheck, MetadataTxnOp};
 
-pub(crate) fn all(replica: &Replica) -> impl Iterator<Item = &Stored<ShardRecord>> {
+pub(crate) fn all(replica: &MetadataReplica) -> impl Iterator<Item = &WithRevision<ShardRecord>> {
     (replica.records()).filter(|(it, _)| it.owner != 0 && !replica.journals.contains_key(&it.owner))
 }
 
 /// While this broker is the leader, frees or recovers shards whose owner has no journal record.
-pub(crate) async fn collect<H: Host>(node: Rc<Node<H>>) {
+pub(crate) async fn collect<H: ClusterNodeHost>(node: Rc<ClusterNode<H>>) {
     let mut failure = None;
     loop {
         node.until(|it| it.leader() == Some(node.me.get()) && all(it).next().is_some())
@@ -33,27 +33,27 @@ pub(crate) async fn collect<H: Host>(node: Rc<Node<H>>) {
             (replica.revision, Vec::from_iter(all(&replica).cloned()))
         };
         let outcome = collect_of_first_owner(&node, &strays).await;
-        let error = outcome.as_ref().err().map(Error::to_string);
-        note(&mut failure, "look for a journal without a record", error);
+        let error = outcome.as_ref().err().map(ObjectStoreError::to_string);
+        record_retry_outcome(&mut failure, "look for a journal without a record", error);
         if outcome.is_err() {
             // Probe the journal: if the bucket is unreachable, this write stalls, the broker gives
             // up its lease, and the next broker becomes the leader.
             node.journal.probe(node.now());
         }
-        node.settle(seen, &outcome).await;
+        node.wait_after_commit(seen, &outcome).await;
     }
 }
 
-async fn collect_of_first_owner<H: Host>(
-    node: &Node<H>,
-    strays: &[Stored<ShardRecord>],
-) -> Result<Option<u64>, Error> {
+async fn collect_of_first_owner<H: ClusterNodeHost>(
+    node: &ClusterNode<H>,
+    strays: &[WithRevision<ShardRecord>],
+) -> Result<Option<u64>, ObjectStoreError> {
     let Some((first, revision)) = strays.first() else {
         return Ok(None);
     };
     let cluster = node.replica.borrow().cluster.0.clone();
     let (storage, founding) = (node.open("")?, node.open(&cluster.journal_url)?);
-    let buckets = Buckets::new(&cluster, &storage, &founding);
+    let buckets = JournalBuckets::new(&cluster, &storage, &founding);
     let rebuilt = buckets.rebuild_record(&cluster, first.owner).await?;
     // Read the record after reading the bucket, because a fence may belong to a takeover that
     // another leader has started in the meantime.
@@ -73,10 +73,10 @@ async fn collect_of_first_owner<H: Host>(
             );
             journal.taken = true;
             let checks = [
-                Check::Revision(name.clone(), entry.map_or(0, |it| it.revision)),
-                Check::Revision(key(SHARDS, first.manifest.shard), *revision),
+                MetadataTxnCheck::Revision(name.clone(), entry.map_or(0, |it| it.revision)),
+                MetadataTxnCheck::Revision(key(SHARDS, first.manifest.shard), *revision),
             ];
-            let put = Op::Put(name, journal.encode_to_vec().into(), None);
+            let put = MetadataTxnOp::Put(name, journal.encode_to_vec().into(), None);
             node.etcd.commit(&checks, &[put]).await
         }
     };

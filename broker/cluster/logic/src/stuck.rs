@@ -12,36 +12,36 @@ use std::rc::Rc;
 use prost::Message;
 
 use crate::BrokerId;
-use crate::format::{Manifest, key};
-use crate::host::Host;
-use crate::node::Node;
-use crate::replica::Replica;
-use crate::store::{CoordinationStore, Op};
+use crate::format::{ShardManifest, key};
+use crate::host::ClusterNodeHost;
+use crate::node::ClusterNode;
+use crate::replica::MetadataReplica;
+use crate::store::{CoordinationStore, MetadataTxnOp};
 
 /// The prefix of the keys in which brokers list their stuck shards.
 pub(crate) const STUCK: &str = "stuck/";
 
 /// The shards that a broker cannot serve because of damage, each with the affected epoch.
 #[derive(Clone, Eq, Message, PartialEq)]
-pub(crate) struct StuckRecord {
+pub(crate) struct StuckShardsRecord {
     #[prost(btree_map = "uint32, uint64", tag = 1)]
     epochs: BTreeMap<u32, u64>,
 }
 
 /// The damaged shards and journals that this broker has found.
 #[derive(Default)]
-pub(crate) struct Stuck {
+pub(crate) struct StuckShardTracker {
     /// This broker's own shards that cannot be loaded.
-    loads: RefCell<BTreeMap<u32, Manifest>>,
+    loads: RefCell<BTreeMap<u32, ShardManifest>>,
     /// The dead brokers whose journals this broker cannot take over.
     journals: RefCell<BTreeSet<BrokerId>>,
 }
 
-impl Stuck {
+impl StuckShardTracker {
     /// Returns this broker's unloadable shards that definitely have no topic in `namespace`. Shards
     /// whose journal has a gap are never included, because their topics are unknown.
     pub(crate) fn without(&self, namespace: &str) -> Vec<u32> {
-        let lacks = |it: &&Manifest| {
+        let lacks = |it: &&ShardManifest| {
             it.namespaces
                 .as_ref()
                 .is_some_and(|all| all.lacks(namespace, it.last))
@@ -54,13 +54,13 @@ impl Stuck {
             .collect()
     }
 
-    fn record(&self, replica: &Replica) -> StuckRecord {
+    fn record(&self, replica: &MetadataReplica) -> StuckShardsRecord {
         let (loads, journals) = (self.loads.borrow(), self.journals.borrow());
         let of_dead = replica
             .records()
             .filter(|(it, _)| journals.contains(&it.owner));
         let manifests = of_dead.map(|(it, _)| &it.manifest).chain(loads.values());
-        StuckRecord {
+        StuckShardsRecord {
             epochs: manifests.map(|it| (it.shard, it.epoch)).collect(),
         }
     }
@@ -68,7 +68,11 @@ impl Stuck {
 
 /// Records whether damage prevents a shard of this broker from loading. The flag must be cleared
 /// before the shard is served.
-pub(crate) fn note_load<H: Host>(node: &Node<H>, manifest: &Manifest, is_stuck: bool) {
+pub(crate) fn note_load<H: ClusterNodeHost>(
+    node: &ClusterNode<H>,
+    manifest: &ShardManifest,
+    is_stuck: bool,
+) {
     let was_stuck = match is_stuck {
         true => node
             .stuck
@@ -83,7 +87,11 @@ pub(crate) fn note_load<H: Host>(node: &Node<H>, manifest: &Manifest, is_stuck: 
 }
 
 /// Records whether damage prevents the takeover of a dead broker's shards.
-pub(crate) fn note_take_over<H: Host>(node: &Node<H>, dead: BrokerId, is_stuck: bool) {
+pub(crate) fn note_take_over<H: ClusterNodeHost>(
+    node: &ClusterNode<H>,
+    dead: BrokerId,
+    is_stuck: bool,
+) {
     let has_changed = match is_stuck {
         true => node.stuck.journals.borrow_mut().insert(dead),
         false => node.stuck.journals.borrow_mut().remove(&dead),
@@ -94,8 +102,8 @@ pub(crate) fn note_take_over<H: Host>(node: &Node<H>, dead: BrokerId, is_stuck: 
 }
 
 /// Keeps this broker's list of stuck shards in the metadata store up to date.
-pub(crate) async fn report<H: Host>(node: Rc<Node<H>>) {
-    let (me, none) = (node.me.get(), StuckRecord::default());
+pub(crate) async fn report<H: ClusterNodeHost>(node: Rc<ClusterNode<H>>) {
+    let (me, none) = (node.me.get(), StuckShardsRecord::default());
     loop {
         node.until(|replica| {
             *replica.stuck.get(&me).unwrap_or(&none) != node.stuck.record(replica)
@@ -105,19 +113,19 @@ pub(crate) async fn report<H: Host>(node: Rc<Node<H>>) {
             let replica = node.replica.borrow();
             (replica.revision, node.stuck.record(&replica))
         };
-        let put = Op::Put(
+        let put = MetadataTxnOp::Put(
             key(STUCK, me),
             record.encode_to_vec().into(),
             Some(node.lease.id.get()),
         );
-        node.settle(seen, &node.etcd.commit(&[], &[put]).await)
+        node.wait_after_commit(seen, &node.etcd.commit(&[], &[put]).await)
             .await;
     }
 }
 
 /// Notifies the host whenever the set of stuck shards reported by all brokers changes.
-pub(crate) async fn follow<H: Host>(node: Rc<Node<H>>) {
-    let all = |replica: &Replica| {
+pub(crate) async fn follow<H: ClusterNodeHost>(node: Rc<ClusterNode<H>>) {
+    let all = |replica: &MetadataReplica| {
         let named = replica.stuck.values().flat_map(|it| &it.epochs);
         let current = named.filter(|(shard, epoch)| {
             replica

@@ -10,9 +10,9 @@ use std::rc::Rc;
 
 use crate::BrokerId;
 use crate::format::BrokerRecord;
-use crate::host::Host;
-use crate::node::Node;
-use crate::replica::Replica;
+use crate::host::ClusterNodeHost;
+use crate::node::ClusterNode;
+use crate::replica::MetadataReplica;
 use crate::store::CoordinationStore;
 
 /// Minimum interval in milliseconds between lease revocations for the same broker name.
@@ -21,9 +21,9 @@ const PAUSE_MS: u64 = 60_000;
 /// The brokers whose ports accepted a connection from this broker before, and now refuse
 /// connections.
 #[derive(Default)]
-pub(crate) struct Suspects(RefCell<BTreeSet<BrokerId>>);
+pub(crate) struct SuspectedBrokers(RefCell<BTreeSet<BrokerId>>);
 
-impl Suspects {
+impl SuspectedBrokers {
     pub(crate) fn has(&self, broker: BrokerId) -> bool {
         self.0.borrow().contains(&broker)
     }
@@ -31,28 +31,28 @@ impl Suspects {
     /// Returns the suspected brokers whose leases `me` should revoke. Only the oldest unsuspected
     /// broker revokes leases, and not if most brokers refuse its connections, because then it is
     /// probably partitioned itself.
-    fn accused<'a>(&self, replica: &'a Replica, me: BrokerId) -> Vec<&'a BrokerRecord> {
+    fn accused<'a>(&self, replica: &'a MetadataReplica, me: BrokerId) -> Vec<&'a BrokerRecord> {
         let suspects = self.0.borrow();
         let mut accused = Vec::from_iter(suspects.iter().filter_map(|id| replica.brokers.get(id)));
         let may_judge = 2 * accused.len() <= replica.brokers.len()
-            && replica.takers().find(|id| !self.has(*id)) == Some(me);
+            && replica.brokers_accepting_shards().find(|id| !self.has(*id)) == Some(me);
         accused.retain(|it| may_judge && !it.leaving);
         accused
     }
 }
 
-pub(crate) fn note<H: Host>(node: &Node<H>, broker: BrokerId, refuses: bool) {
+pub(crate) fn note<H: ClusterNodeHost>(node: &ClusterNode<H>, broker: BrokerId, refuses: bool) {
     let mut suspects = node.suspects.0.borrow_mut();
     suspects.retain(|id| *id != broker && node.replica.borrow().journals.contains_key(id));
     suspects.extend(refuses.then_some(broker));
     node.changed.notify();
 }
 
-pub(crate) async fn end_leases<H: Host>(node: Rc<Node<H>>) {
+pub(crate) async fn end_leases<H: ClusterNodeHost>(node: Rc<ClusterNode<H>>) {
     let mut spared_until = BTreeMap::new();
     loop {
         let mut found = Vec::new();
-        let find = |replica: &Replica| {
+        let find = |replica: &MetadataReplica| {
             spared_until.retain(|_, ms| node.now() < *ms);
             let accused = node.suspects.accused(replica, node.me.get()).into_iter();
             found = accused
@@ -68,7 +68,7 @@ pub(crate) async fn end_leases<H: Host>(node: Rc<Node<H>>) {
                 "another broker refuses connections, so its lease is revoked"
             );
             spared_until.insert(broker.name, node.now() + PAUSE_MS);
-            // `Monitor` reports a failed request, and the lease then expires normally.
+            // `MonitoredMetadataStore` reports a failed request, and the lease then expires normally.
             drop(node.etcd.revoke(broker.lease).await);
         }
     }

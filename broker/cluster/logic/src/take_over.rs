@@ -15,22 +15,22 @@ use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use prost::Message;
 use vela_base::invariant;
-use vela_object_store::{Bucket, Client, Error};
+use vela_object_store::{Bucket, BucketClient, ObjectStoreError};
 
 use crate::BrokerId;
-use crate::files::Files;
+use crate::files::BucketShardFiles;
 use crate::format::{
-    BROKERS, JOURNAL, JOURNALS, JournalObject, JournalRecord, Kind, SHARDS, ShardRecord,
-    journal_name, key, parse_journal_name,
+    BROKERS, JOURNAL, JOURNALS, JournalObject, JournalObjectKind, JournalRecord, SHARDS,
+    ShardRecord, journal_name, key, parse_journal_name,
 };
-use crate::host::Host;
+use crate::host::ClusterNodeHost;
 use crate::leader::commit_records;
 use crate::lease::RECOVERY_MS;
-use crate::node::Node;
-use crate::reader::{Found, Loss, Reader, get, list};
-use crate::replica::{Replica, Stored, record};
-use crate::rollback::too_old;
-use crate::store::{Check, CoordinationStore, Op, StoreError};
+use crate::node::ClusterNode;
+use crate::reader::{JournalReader, JournaledShardData, LostJournalRange, get, list};
+use crate::replica::{MetadataReplica, WithRevision, record};
+use crate::rollback::stale_store_message;
+use crate::store::{CoordinationStore, MetadataTxnCheck, MetadataTxnOp, StoreError};
 
 /// Delay before retrying a failed takeover, in milliseconds.
 const RETRY_MS: u64 = 500;
@@ -41,21 +41,21 @@ const BLOCKED_MS: u64 = 30_000;
 const LOOK_MS: u64 = 1000;
 
 /// All shard records in the metadata store, keyed by shard number.
-type Records = BTreeMap<u32, Stored<ShardRecord>>;
+type ShardRecordMap = BTreeMap<u32, WithRevision<ShardRecord>>;
 
 #[derive(Debug, thiserror::Error)]
-enum Failure {
+enum TakeoverError {
     #[error(transparent)]
-    Bucket(#[from] Error),
+    Bucket(#[from] ObjectStoreError),
     #[error(transparent)]
     Etcd(#[from] StoreError),
     #[error(
         "its journal has a gap: {0}. Restore the missing objects, or give it up with `vela repair`"
     )]
-    Gap(Loss),
+    Gap(LostJournalRange),
     #[error("its journal lacks block {1} of shard {0}. Give that up with `vela repair`")]
     MissingBlock(u32, u64),
-    #[error("{}", too_old(&format!("the journal has a later state of shard {}", .0)))]
+    #[error("{}", stale_store_message(&format!("the journal has a later state of shard {}", .0)))]
     Outdated(u32),
     #[error(
         "the journal is kept, because the record of shard {0} in the metadata store is missing or damaged. Replace it with `vela repair`"
@@ -72,51 +72,55 @@ enum Failure {
 ///
 /// A journal can have thousands of objects, so with a throttling bucket nearly every full read has
 /// a failed request. The next attempt therefore resumes where the failed attempt stopped.
-pub(crate) struct Progress {
+pub(crate) struct TakeoverProgress {
     began_ms: u64,
     /// The partially advanced journal reader, and the revision of the journal's record when reading
     /// began.
-    read: Option<(Reader, u64)>,
+    read: Option<(JournalReader, u64)>,
 }
 
 /// Makes one takeover attempt, and backs off after a failure. Returns the progress if the next
 /// attempt can resume from it.
-pub(crate) async fn attempt<H: Host>(
-    node: &Node<H>,
+pub(crate) async fn attempt<H: ClusterNodeHost>(
+    node: &ClusterNode<H>,
     dead: BrokerId,
     name: &str,
-    earlier: Option<Progress>,
-) -> Option<Progress> {
-    let mut progress = earlier.unwrap_or_else(|| Progress {
+    earlier: Option<TakeoverProgress>,
+) -> Option<TakeoverProgress> {
+    let mut progress = earlier.unwrap_or_else(|| TakeoverProgress {
         began_ms: node.now(),
         read: None,
     });
     let mut outcome = take_over(node, dead, &mut progress).await;
     // The broker that finishes the takeover first deletes the journal's objects, which looks like a
     // loss. Check that the record still exists.
-    let has_record = [Check::Exists(key(JOURNALS, dead))];
+    let has_record = [MetadataTxnCheck::Exists(key(JOURNALS, dead))];
     if matches!(
         outcome,
-        Err(Failure::Gap(_) | Failure::MissingBlock(..) | Failure::Unrecorded(_))
+        Err(TakeoverError::Gap(_) | TakeoverError::MissingBlock(..) | TakeoverError::Unrecorded(_))
     ) && node.etcd.commit(&has_record, &[]).await == Ok(None)
     {
-        outcome = Err(Failure::Conflict);
+        outcome = Err(TakeoverError::Conflict);
     }
     report(node, name, progress.began_ms, &outcome);
-    let progress = matches!(outcome, Err(Failure::Bucket(Error::Failed(_)))).then_some(progress);
+    let progress = matches!(
+        outcome,
+        Err(TakeoverError::Bucket(ObjectStoreError::Failed(_)))
+    )
+    .then_some(progress);
     let is_stuck = matches!(
         outcome,
-        Err(Failure::Gap(_) | Failure::MissingBlock(..) | Failure::Outdated(_))
+        Err(TakeoverError::Gap(_) | TakeoverError::MissingBlock(..) | TakeoverError::Outdated(_))
     );
     crate::stuck::note_take_over(node, dead, is_stuck);
     match &outcome {
-        Err(Failure::Gap(loss)) => await_remedy(node, dead, Some(loss)).await,
-        Err(Failure::MissingBlock(..) | Failure::Outdated(_)) => {
+        Err(TakeoverError::Gap(loss)) => await_remedy(node, dead, Some(loss)).await,
+        Err(TakeoverError::MissingBlock(..) | TakeoverError::Outdated(_)) => {
             await_remedy(node, dead, None).await
         }
         _ => {}
     }
-    let is_over = |replica: &Replica| !replica.journals.contains_key(&dead);
+    let is_over = |replica: &MetadataReplica| !replica.journals.contains_key(&dead);
     if node.until_within(RETRY_MS, is_over).await {
         node.status
             .borrow_mut()
@@ -126,7 +130,12 @@ pub(crate) async fn attempt<H: Host>(
     progress
 }
 
-fn report<H: Host>(node: &Node<H>, name: &str, began: u64, outcome: &Result<usize, Failure>) {
+fn report<H: ClusterNodeHost>(
+    node: &ClusterNode<H>,
+    name: &str,
+    began: u64,
+    outcome: &Result<usize, TakeoverError>,
+) {
     let mut status = node.status.borrow_mut();
     let errors = &mut status.take_over_errors;
     let before = errors.extract_if(.., |(of, _)| of == name).last();
@@ -140,9 +149,9 @@ fn report<H: Host>(node: &Node<H>, name: &str, began: u64, outcome: &Result<usiz
             );
             status.take_overs += 1;
         }
-        Err(Failure::Conflict) => {}
+        Err(TakeoverError::Conflict) => {}
         Err(error) => {
-            let is_passing = matches!(error, Failure::Bucket(_) | Failure::Etcd(_));
+            let is_passing = matches!(error, TakeoverError::Bucket(_) | TakeoverError::Etcd(_));
             if before.is_none_or(|(_, text)| !is_passing && text != error.to_string()) {
                 tracing::error!(
                     broker = name,
@@ -160,7 +169,10 @@ fn report<H: Host>(node: &Node<H>, name: &str, began: u64, outcome: &Result<usiz
 }
 
 /// Reads the first object of a lost range, to check whether it has reappeared.
-async fn get_lost<H: Host>(node: &Node<H>, loss: &Loss) -> Result<JournalObject, Error> {
+async fn get_lost<H: ClusterNodeHost>(
+    node: &ClusterNode<H>,
+    loss: &LostJournalRange,
+) -> Result<JournalObject, ObjectStoreError> {
     let stored = node.replica.borrow().journals.get(&loss.broker).cloned();
     let store = loss
         .store(&node.bucket)?
@@ -175,8 +187,12 @@ async fn get_lost<H: Host>(node: &Node<H>, loss: &Loss) -> Result<JournalObject,
 
 /// Waits until the damage may be fixed or `BLOCKED_MS` has passed, so that reading the whole
 /// journal again is worthwhile.
-async fn await_remedy<H: Host>(node: &Node<H>, dead: BrokerId, loss: Option<&Loss>) {
-    let is_repaired = |replica: &Replica| {
+async fn await_remedy<H: ClusterNodeHost>(
+    node: &ClusterNode<H>,
+    dead: BrokerId,
+    loss: Option<&LostJournalRange>,
+) {
+    let is_repaired = |replica: &MetadataReplica| {
         let is_needless = loss.is_some() && replica.records().all(|(it, _)| it.owner != dead);
         is_needless || !replica.journals.contains_key(&dead)
     };
@@ -184,7 +200,7 @@ async fn await_remedy<H: Host>(node: &Node<H>, dead: BrokerId, loss: Option<&Los
     while node.now() < until_ms && !node.until_within(LOOK_MS, is_repaired).await {
         if let Some(loss) = loss
             && let Ok(object) = get_lost(node, loss).await
-            && (object.kind() == Kind::Data || loss.is_damaged)
+            && (object.kind() == JournalObjectKind::Data || loss.is_damaged)
         {
             return;
         }
@@ -194,7 +210,7 @@ async fn await_remedy<H: Host>(node: &Node<H>, dead: BrokerId, loss: Option<&Los
 /// Writes to the bucket, and then gives broker `name` time to do the same. Returns false if that
 /// broker must not be taken over, because its lease may have expired only due to a bucket outage
 /// that affected all brokers.
-async fn is_gone<H: Host>(node: &Node<H>, name: &str) -> bool {
+async fn is_gone<H: ClusterNodeHost>(node: &ClusterNode<H>, name: &str) -> bool {
     let (journal, began) = (&node.journal, node.now());
     let before = journal.cut().number;
     journal.want_object();
@@ -209,22 +225,25 @@ async fn is_gone<H: Host>(node: &Node<H>, name: &str) -> bool {
 
 /// Marks a journal as taken over, which stops its broker from registering again. Returns the
 /// journal's record.
-async fn mark<H: Host>(node: &Node<H>, dead: BrokerId) -> Result<Stored<JournalRecord>, Failure> {
+async fn mark<H: ClusterNodeHost>(
+    node: &ClusterNode<H>,
+    dead: BrokerId,
+) -> Result<WithRevision<JournalRecord>, TakeoverError> {
     require(invariant!(
         dead != node.me.get(),
         "broker {dead} takes itself over"
     ))?;
     let journal_key = key(JOURNALS, dead);
     let stored = node.replica.borrow().journals.get(&dead).cloned();
-    let (journal, mut revision) = stored.ok_or(Failure::Conflict)?;
+    let (journal, mut revision) = stored.ok_or(TakeoverError::Conflict)?;
     if !journal.taken {
         let has_successor = node.replica.borrow().has_broker(&journal.name);
         if !has_successor && !node.suspects.has(dead) && !is_gone(node, &journal.name).await {
-            return Err(Failure::Conflict);
+            return Err(TakeoverError::Conflict);
         }
         let checks = [
-            Check::Revision(journal_key.clone(), revision),
-            Check::Revision(key(BROKERS, dead), 0),
+            MetadataTxnCheck::Revision(journal_key.clone(), revision),
+            MetadataTxnCheck::Revision(key(BROKERS, dead), 0),
         ];
         let taken = JournalRecord {
             taken: true,
@@ -234,30 +253,33 @@ async fn mark<H: Host>(node: &Node<H>, dead: BrokerId) -> Result<Stored<JournalR
         .into();
         let outcome = node
             .etcd
-            .commit(&checks, &[Op::Put(journal_key.clone(), taken, None)])
+            .commit(
+                &checks,
+                &[MetadataTxnOp::Put(journal_key.clone(), taken, None)],
+            )
             .await?;
-        revision = outcome.ok_or(Failure::Conflict)?;
+        revision = outcome.ok_or(TakeoverError::Conflict)?;
     }
     Ok((journal, revision))
 }
 
-fn require(holds: bool) -> Result<(), Failure> {
-    holds.then_some(()).ok_or(Failure::Broken)
+fn require(holds: bool) -> Result<(), TakeoverError> {
+    holds.then_some(()).ok_or(TakeoverError::Broken)
 }
 
 /// Reads the shard records, and checks that the journal read so far is complete and consistent with
 /// them. The records are read after the journal, so they include every epoch in which its broker
 /// committed data.
-async fn check<H: Host>(
-    node: &Node<H>,
+async fn check<H: ClusterNodeHost>(
+    node: &ClusterNode<H>,
     dead: BrokerId,
-    reader: &Reader,
-) -> Result<Records, Failure> {
+    reader: &JournalReader,
+) -> Result<ShardRecordMap, TakeoverError> {
     let (entries, _) = node.etcd.read(SHARDS).await?;
     let records = entries
         .iter()
         .filter_map(|it| Some((record::<ShardRecord>(it)?, it.revision)));
-    let records = Records::from_iter(records.map(|it| (it.0.manifest.shard, it)));
+    let records = ShardRecordMap::from_iter(records.map(|it| (it.0.manifest.shard, it)));
     let mut missing = None;
     for (shard, found) in &reader.contents().shards {
         let Some((
@@ -271,7 +293,7 @@ async fn check<H: Host>(
         };
         if (*owner, manifest.epoch) == (dead, found.epoch) {
             let block = found.missing_block(manifest);
-            missing = missing.or(block.map(|it| Failure::MissingBlock(*shard, it)));
+            missing = missing.or(block.map(|it| TakeoverError::MissingBlock(*shard, it)));
         } else if manifest.epoch < found.epoch || manifest.last < found.last() {
             if manifest.epoch < found.epoch && node.etcd.guard().term() > 0 {
                 // Treat this as a rollback of the store now. Otherwise another owner would
@@ -280,27 +302,29 @@ async fn check<H: Host>(
                     "journal {dead} has a later epoch of shard {shard}"
                 ));
             }
-            return Err(Failure::Outdated(*shard));
+            return Err(TakeoverError::Outdated(*shard));
         }
     }
     // A gap in the journal does not matter once all shards of the dead broker are handed over or
     // repaired.
     let is_needed = records.values().any(|(it, _)| it.owner == dead);
     let gap = reader.gaps().next().filter(|_| is_needed).cloned();
-    gap.map(Failure::Gap).or(missing).map_or(Ok(records), Err)
+    gap.map(TakeoverError::Gap)
+        .or(missing)
+        .map_or(Ok(records), Err)
 }
 
 /// Runs the takeover of broker `dead`, and returns the number of freed shards.
-async fn take_over<H: Host>(
-    node: &Node<H>,
+async fn take_over<H: ClusterNodeHost>(
+    node: &ClusterNode<H>,
     dead: BrokerId,
-    progress: &mut Progress,
-) -> Result<usize, Failure> {
+    progress: &mut TakeoverProgress,
+) -> Result<usize, TakeoverError> {
     let (journal, revision) = mark(node, dead).await?;
     progress.read.take_if(|(_, begun_at)| *begun_at != revision);
     let begin = || {
         (
-            Reader::new(dead, &journal, node.config.held_bytes),
+            JournalReader::new(dead, &journal, node.config.held_bytes),
             revision,
         )
     };
@@ -318,12 +342,12 @@ async fn take_over<H: Host>(
     let freed = free_all(node, dead, records, found).await?;
     progress.read = None;
     if let Some(shard) = unrecorded {
-        return Err(Failure::Unrecorded(shard));
+        return Err(TakeoverError::Unrecorded(shard));
     }
-    let unchanged = Check::Revision(key(JOURNALS, dead), revision);
-    let delete = Op::Delete(key(JOURNALS, dead));
+    let unchanged = MetadataTxnCheck::Revision(key(JOURNALS, dead), revision);
+    let delete = MetadataTxnOp::Delete(key(JOURNALS, dead));
     let outcome = node.etcd.commit(&[unchanged], &[delete]).await?;
-    let ended = outcome.ok_or(Failure::Conflict)?;
+    let ended = outcome.ok_or(TakeoverError::Conflict)?;
 
     node.until(|replica| replica.revision >= ended).await;
     if !node.replica.borrow().has_points() {
@@ -341,12 +365,12 @@ async fn take_over<H: Host>(
 
 /// Frees the shards of a dead broker, and returns how many were freed. If an upload fails, the
 /// shards whose uploads had completed are still freed.
-async fn free_all<H: Host>(
-    node: &Node<H>,
+async fn free_all<H: ClusterNodeHost>(
+    node: &ClusterNode<H>,
     dead: BrokerId,
-    records: Records,
-    found: &BTreeMap<u32, Found>,
-) -> Result<usize, Failure> {
+    records: ShardRecordMap,
+    found: &BTreeMap<u32, JournaledShardData>,
+) -> Result<usize, TakeoverError> {
     let own = records.into_iter().filter(|(_, it)| it.0.owner == dead);
     let mut uploads = FuturesUnordered::from_iter(own.map(|(shard, stored)| {
         let found = found
@@ -363,21 +387,22 @@ async fn free_all<H: Host>(
     drop(uploads);
     commit_records(&node.etcd, &freed)
         .await?
-        .ok_or(Failure::Conflict)?;
+        .ok_or(TakeoverError::Conflict)?;
     outcome.map(|()| freed.len())
 }
 
 /// Uploads a shard's blocks that exist only in the journal, and returns the updated record that
 /// marks the shard as unassigned.
-async fn free<H: Host>(
-    node: &Node<H>,
-    (mut record, revision): Stored<ShardRecord>,
-    found: Found,
-) -> Result<Stored<ShardRecord>, Failure> {
+async fn free<H: ClusterNodeHost>(
+    node: &ClusterNode<H>,
+    (mut record, revision): WithRevision<ShardRecord>,
+    found: JournaledShardData,
+) -> Result<WithRevision<ShardRecord>, TakeoverError> {
     let (recorded, segment_bytes) = (record.manifest, node.config.segment_bytes);
     let committed = found.last().max(recorded.last);
-    let upload =
-        async move |files: Rc<Files<_>>| found.upload(&files, &recorded, segment_bytes).await;
+    let upload = async move |files: Rc<BucketShardFiles<_>>| {
+        found.upload(&files, &recorded, segment_bytes).await
+    };
     record.manifest = node.writes.run(upload).await?;
     require(invariant!(
         record.manifest.last == committed,
@@ -387,7 +412,7 @@ async fn free<H: Host>(
 }
 
 pub(crate) async fn delete_objects(
-    bucket: &Client<impl Bucket>,
+    bucket: &BucketClient<impl Bucket>,
     broker: BrokerId,
     numbers: BTreeSet<u64>,
 ) {
@@ -404,7 +429,7 @@ pub(crate) async fn delete_objects(
 
 /// Deletes the remaining objects, except fences, of journals that no longer have a record in the
 /// metadata store.
-pub(crate) async fn sweep_journals<H: Host>(node: Rc<Node<H>>) {
+pub(crate) async fn sweep_journals<H: ClusterNodeHost>(node: Rc<ClusterNode<H>>) {
     let bucket = &node.bucket;
     // Remember the highest broker id, so that the journal of a broker that registers later is not
     // deleted.
@@ -429,7 +454,8 @@ pub(crate) async fn sweep_journals<H: Host>(node: Rc<Node<H>>) {
             let mut data = BTreeSet::new();
             for number in numbers {
                 data.extend(
-                    (get(bucket, id, number).await?.kind() == Kind::Data).then_some(number),
+                    (get(bucket, id, number).await?.kind() == JournalObjectKind::Data)
+                        .then_some(number),
                 );
             }
             let is_needed = node.replica.borrow().journals.contains_key(&id);
@@ -437,7 +463,7 @@ pub(crate) async fn sweep_journals<H: Host>(node: Rc<Node<H>>) {
                 delete_objects(bucket, id, data).await;
             }
         }
-        Ok::<_, Error>(())
+        Ok::<_, ObjectStoreError>(())
     };
     if let Err(error) = sweep.await {
         tracing::warn!(%error, "cannot look for leftover journal objects");

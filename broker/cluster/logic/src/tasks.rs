@@ -12,12 +12,12 @@ use futures_util::future::{Either, LocalBoxFuture, select};
 use vela_object_store::Clock;
 
 /// Spawns tasks on the current thread. Callers must limit the number of tasks that they spawn.
-pub(crate) struct Spawner {
+pub(crate) struct LocalTaskSpawner {
     sender: mpsc::UnboundedSender<LocalBoxFuture<'static, ()>>,
     receiver: Cell<Option<mpsc::UnboundedReceiver<LocalBoxFuture<'static, ()>>>>,
 }
 
-impl Default for Spawner {
+impl Default for LocalTaskSpawner {
     fn default() -> Self {
         let (sender, receiver) = mpsc::unbounded();
         let receiver = Cell::new(Some(receiver));
@@ -25,7 +25,7 @@ impl Default for Spawner {
     }
 }
 
-impl Spawner {
+impl LocalTaskSpawner {
     pub(crate) fn spawn(&self, task: impl Future<Output = ()> + 'static) {
         // Sending fails only if the future of `run` was dropped, which cancels all tasks.
         let _ = self.sender.unbounded_send(Box::pin(task));
@@ -41,20 +41,20 @@ impl Spawner {
 
 /// Wakes the tasks that wait for some state to change.
 #[derive(Default)]
-pub struct Signal {
+pub struct LocalNotify {
     /// The waker of each waiting task, keyed by a ticket. Wakers cannot be compared instead,
     /// because in an optimized build a clone may differ from its original.
     wakers: RefCell<BTreeMap<u64, Waker>>,
     last_ticket: Cell<u64>,
 }
 
-/// A waiter's registration with a `Signal`. Dropping it removes the waker.
-struct Wait<'a> {
-    signal: &'a Signal,
+/// A waiter's registration with a `LocalNotify`. Dropping it removes the waker.
+struct WaiterRegistration<'a> {
+    signal: &'a LocalNotify,
     ticket: u64,
 }
 
-impl Wait<'_> {
+impl WaiterRegistration<'_> {
     fn register(&mut self, waker: &Waker) {
         let mut wakers = self.signal.wakers.borrow_mut();
         if let Some(known) = wakers.get_mut(&self.ticket) {
@@ -66,13 +66,13 @@ impl Wait<'_> {
     }
 }
 
-impl Drop for Wait<'_> {
+impl Drop for WaiterRegistration<'_> {
     fn drop(&mut self) {
         self.signal.wakers.borrow_mut().remove(&self.ticket);
     }
 }
 
-impl Signal {
+impl LocalNotify {
     /// Wakes all waiting tasks.
     pub fn notify(&self) {
         self.wakers.take().into_values().for_each(Waker::wake);
@@ -81,7 +81,7 @@ impl Signal {
     /// Waits until the predicate `holds` returns true. The predicate is evaluated immediately and
     /// after each notification.
     pub async fn until(&self, mut holds: impl FnMut() -> bool) {
-        let mut wait = Wait {
+        let mut wait = WaiterRegistration {
             signal: self,
             ticket: 0,
         };
@@ -98,12 +98,12 @@ impl Signal {
 
 /// A single-threaded semaphore that limits how many tasks run an operation concurrently.
 #[derive(Default)]
-pub(crate) struct Limit {
+pub(crate) struct LocalSemaphore {
     running: Cell<usize>,
-    ended: Signal,
+    ended: LocalNotify,
 }
 
-impl Limit {
+impl LocalSemaphore {
     pub(crate) fn running(&self) -> usize {
         self.running.get()
     }
@@ -131,18 +131,22 @@ impl Limit {
 
     /// Waits for `times` free permits and acquires them. The limit `most` is evaluated again
     /// whenever a permit is released.
-    pub(crate) async fn enter(&self, times: usize, most: impl Fn() -> usize) -> Place<'_> {
+    pub(crate) async fn enter(
+        &self,
+        times: usize,
+        most: impl Fn() -> usize,
+    ) -> LocalSemaphorePermit<'_> {
         let has_room = || self.running.get() + times <= most();
         self.ended.until(has_room).await;
         self.running.update(|running| running + times);
-        Place(self, times)
+        LocalSemaphorePermit(self, times)
     }
 }
 
-/// Permits acquired from a [`Limit`], which are released on drop.
-pub(crate) struct Place<'a>(&'a Limit, usize);
+/// Permits acquired from a [`LocalSemaphore`], which are released on drop.
+pub(crate) struct LocalSemaphorePermit<'a>(&'a LocalSemaphore, usize);
 
-impl Drop for Place<'_> {
+impl Drop for LocalSemaphorePermit<'_> {
     fn drop(&mut self) {
         self.0.running.update(|running| running - self.1);
         self.0.ended.notify();
@@ -150,7 +154,7 @@ impl Drop for Place<'_> {
 }
 
 /// Runs `work` with a timeout of `ms` milliseconds. On timeout, drops `work` and returns `None`.
-pub(crate) async fn within<T>(
+pub(crate) async fn with_timeout_ms<T>(
     clock: &impl Clock,
     ms: u64,
     work: impl Future<Output = T>,
@@ -166,7 +170,7 @@ mod tests {
     use std::sync::Arc;
     use std::task::{Context, Wake, Waker};
 
-    use super::Signal;
+    use super::LocalNotify;
 
     struct Task;
 
@@ -176,7 +180,7 @@ mod tests {
 
     #[test]
     fn a_wait_keeps_only_its_last_waker_and_none_after_its_end() {
-        let (signal, tasks) = (Signal::default(), [Task, Task, Task].map(Arc::new));
+        let (signal, tasks) = (LocalNotify::default(), [Task, Task, Task].map(Arc::new));
         let kept = || tasks.each_ref().map(|it| Arc::strong_count(it) - 1);
         let mut wait = Box::pin(signal.until(|| false));
         for task in &tasks {

@@ -14,19 +14,19 @@ use std::rc::Rc;
 
 use prost::Message;
 use vela_base::format::{Feature, Format};
-use vela_object_store::Error;
+use vela_object_store::ObjectStoreError;
 
 use crate::format::{
     CLUSTER, ClusterRecord, JournalRecord, STARTS, parse_starts, starts_value, upgrade_suffix,
 };
-use crate::handle::Reply;
-use crate::host::Host;
-use crate::node::{Node, RETRY_MS, note};
-use crate::points::{self, Counter, Point, newest_after};
-use crate::replica::Replica;
+use crate::handle::NodeReplySender;
+use crate::host::ClusterNodeHost;
+use crate::node::{ClusterNode, RETRY_MS, record_retry_outcome};
+use crate::points::{self, ClusterRestorePoint, RestorePointCounter, newest_after};
+use crate::replica::MetadataReplica;
 use crate::rounds;
-use crate::store::{Check, CoordinationStore, Op, StoreError};
-use crate::tasks::within;
+use crate::store::{CoordinationStore, MetadataTxnCheck, MetadataTxnOp, StoreError};
+use crate::tasks::with_timeout_ms;
 
 /// Number of lease periods that the leader waits before an automatic upgrade, so that a restarting
 /// broker of an earlier version can rejoin.
@@ -39,7 +39,10 @@ const HALF_DONE: &str = "earlier versions can no longer join, and the leader com
 ///
 /// The decision is based on journal records rather than leases, because a broker whose lease has
 /// expired may keep deleting files until it is taken over.
-fn due<H: Host>(node: &Node<H>, replica: &Replica) -> Option<ClusterRecord> {
+fn due<H: ClusterNodeHost>(
+    node: &ClusterNode<H>,
+    replica: &MetadataReplica,
+) -> Option<ClusterRecord> {
     let (old, journals) = (&replica.cluster.0, replica.journals.values());
     if old.format == 0 || replica.leader() != Some(node.me.get()) {
         return None;
@@ -60,14 +63,18 @@ fn due<H: Host>(node: &Node<H>, replica: &Replica) -> Option<ClusterRecord> {
 
 /// Stores the cluster record that `wanted` returns, provided that the replica knows all registered
 /// brokers. Then waits until the replica reflects the outcome.
-async fn change<H: Host>(node: &Node<H>, wanted: impl Fn(&Replica) -> Option<ClusterRecord>) {
+async fn change<H: ClusterNodeHost>(
+    node: &ClusterNode<H>,
+    wanted: impl Fn(&MetadataReplica) -> Option<ClusterRecord>,
+) {
     let seen = node.replica.borrow().revision;
-    node.settle(seen, &store(node, wanted).await).await;
+    node.wait_after_commit(seen, &store(node, wanted).await)
+        .await;
 }
 
-async fn store<H: Host>(
-    node: &Node<H>,
-    wanted: impl Fn(&Replica) -> Option<ClusterRecord>,
+async fn store<H: ClusterNodeHost>(
+    node: &ClusterNode<H>,
+    wanted: impl Fn(&MetadataReplica) -> Option<ClusterRecord>,
 ) -> Result<Option<u64>, StoreError> {
     let (found, _) = node.etcd.read(STARTS).await?;
     let (checks, ops) = {
@@ -81,12 +88,12 @@ async fn store<H: Host>(
         };
         let suffix = &upgrade_suffix(record.format);
         let checks = [
-            Check::Revision(CLUSTER.into(), replica.cluster.1),
-            Check::Revision(STARTS.into(), starts.revision),
+            MetadataTxnCheck::Revision(CLUSTER.into(), replica.cluster.1),
+            MetadataTxnCheck::Revision(STARTS.into(), starts.revision),
         ];
         let ops = [
-            Op::Put(CLUSTER.into(), record.encode_to_vec().into(), None),
-            Op::Put(STARTS.into(), starts_value(replica.starts, suffix), None),
+            MetadataTxnOp::Put(CLUSTER.into(), record.encode_to_vec().into(), None),
+            MetadataTxnOp::Put(STARTS.into(), starts_value(replica.starts, suffix), None),
         ];
         (checks, ops)
     };
@@ -94,7 +101,7 @@ async fn store<H: Host>(
 }
 
 /// Runs the task that applies automatic changes to the cluster's record whenever they are due.
-pub(crate) async fn run<H: Host>(node: Rc<Node<H>>) {
+pub(crate) async fn run<H: ClusterNodeHost>(node: Rc<ClusterNode<H>>) {
     let patience = PATIENCE_LEASES * node.config.lease_ms;
     loop {
         node.until(|it| due(&node, it).is_some()).await;
@@ -109,7 +116,7 @@ pub(crate) async fn run<H: Host>(node: Rc<Node<H>>) {
 }
 
 /// Returns the reason why the cluster cannot be upgraded to the newest format, if any.
-pub(crate) fn obstacle(replica: &Replica) -> Option<String> {
+pub(crate) fn obstacle(replica: &MetadataReplica) -> Option<String> {
     if replica.cluster.0.format() >= Format::NEWEST {
         return None;
     }
@@ -129,7 +136,7 @@ pub(crate) fn obstacle(replica: &Replica) -> Option<String> {
 
 /// Returns the cluster record after the first step of `vela upgrade`, or `None` if that step is
 /// blocked or already done.
-fn raised(replica: &Replica) -> Option<ClusterRecord> {
+fn raised(replica: &MetadataReplica) -> Option<ClusterRecord> {
     let old = &replica.cluster.0;
     let is_due = old.format > 0 && old.format() < Format::NEWEST && obstacle(replica).is_none();
     is_due.then(|| ClusterRecord {
@@ -141,7 +148,10 @@ fn raised(replica: &Replica) -> Option<ClusterRecord> {
 
 /// Handles `vela upgrade`: performs the first step, which locks out earlier versions, and waits for
 /// the leader to complete the second.
-pub(crate) async fn on_request<H: Host>(node: Rc<Node<H>>, reply: Reply<()>) {
+pub(crate) async fn on_request<H: ClusterNodeHost>(
+    node: Rc<ClusterNode<H>>,
+    reply: NodeReplySender<()>,
+) {
     let is_raised = || node.replica.borrow().cluster.0.format() >= Format::NEWEST;
     let upgrade = async {
         while !is_raised() {
@@ -158,14 +168,14 @@ pub(crate) async fn on_request<H: Host>(node: Rc<Node<H>>, reply: Reply<()>) {
             error.as_deref().unwrap_or("no answer")
         ),
     };
-    let outcome = within(node.clock(), REQUEST_MS, upgrade).await;
+    let outcome = with_timeout_ms(node.clock(), REQUEST_MS, upgrade).await;
     // Sending the reply fails only if the requester is no longer waiting.
     drop(reply.send(outcome.unwrap_or_else(|| Err(late()))));
 }
 
 /// While this broker is the leader, performs the second step of an upgrade: stores restore points
 /// of the new format, and then allows brokers to write that format.
-pub(crate) async fn complete<H: Host>(node: Rc<Node<H>>) {
+pub(crate) async fn complete<H: ClusterNodeHost>(node: Rc<ClusterNode<H>>) {
     let mut failure = None;
     loop {
         node.until(|it| it.cluster.0.earlier_format > 0 && it.leader() == Some(node.me.get()))
@@ -178,7 +188,7 @@ pub(crate) async fn complete<H: Host>(node: Rc<Node<H>>) {
             points::store(&node).await
         };
         let error = stored.await.err().map(|it| it.to_string());
-        note(
+        record_retry_outcome(
             &mut failure,
             "store a restore point of the new format",
             error,
@@ -196,14 +206,14 @@ pub(crate) async fn complete<H: Host>(node: Rc<Node<H>>) {
 
 /// Logs changes of the cluster's record. Once the format supports restore points, requests an
 /// upload round, so that the metadata store gets manifests whose files this broker keeps.
-pub(crate) async fn follow<H: Host>(node: Rc<Node<H>>) {
+pub(crate) async fn follow<H: ClusterNodeHost>(node: Rc<ClusterNode<H>>) {
     let me = node.me.get();
     loop {
         let old = node.replica.borrow().cluster.0.clone();
         let deletes =
             (node.replica.borrow().journals.get(&me)).is_some_and(|(it, _)| !it.keeps_files);
         if old.allows(Feature::RestorePoints) && deletes {
-            rounds::ask(&node, 0);
+            rounds::request_upload_round(&node, 0);
         }
         node.until(|it| it.cluster.0 != old).await;
         let new = &node.replica.borrow().cluster.0;
@@ -224,26 +234,31 @@ pub(crate) async fn follow<H: Host>(node: Rc<Node<H>>) {
 
 /// Waits until it is safe to use a fast store for the journal: earlier versions, which would ignore
 /// that store, can neither join the cluster nor restore its newest point.
-pub(crate) async fn until_detours<H: Host>(node: &Node<H>) {
+pub(crate) async fn until_detours<H: ClusterNodeHost>(node: &ClusterNode<H>) {
     node.until(|it| it.cluster.0.allows(Feature::Detours)).await;
     let has_point = async || {
         let (counter, _) = node.replica.borrow().counter;
         // Also consider the previous restore point, because the latest may still be uploading.
         let number = counter.number.saturating_sub(2);
-        if let Some(id) = newest_after(&node.bucket, Counter { number, ..counter }).await?
-            && Point::load(&node.bucket, id)
+        if let Some(id) =
+            newest_after(&node.bucket, RestorePointCounter { number, ..counter }).await?
+            && ClusterRestorePoint::load(&node.bucket, id)
                 .await
                 .is_ok_and(|it| it.cluster.allows(Feature::Detours))
         {
             return Ok(true);
         }
-        Ok::<_, Error>(Point::store_now(&node.etcd, &node.bucket).await?.is_some())
+        Ok::<_, ObjectStoreError>(
+            ClusterRestorePoint::store_now(&node.etcd, &node.bucket)
+                .await?
+                .is_some(),
+        )
     };
     let mut failure = None;
     loop {
         match has_point().await {
             Ok(true) => return,
-            outcome => note(
+            outcome => record_retry_outcome(
                 &mut failure,
                 "store a restore point",
                 outcome.err().map(|it| it.to_string()),
@@ -259,7 +274,7 @@ mod tests {
 
     #[test]
     fn an_upgrade_waits_for_a_running_repair() {
-        let mut replica = Replica::default();
+        let mut replica = MetadataReplica::default();
         replica.cluster.0.format = Format::AUTOMATIC.in_cluster();
         assert!(raised(&replica).is_some());
         replica.repair = Some(Default::default());

@@ -5,45 +5,45 @@ use bytes::Bytes;
 use futures_channel::mpsc;
 use vela_log::Format;
 use vela_log::block::{BLOCK_LEN_MAX, Block};
-use vela_log::sorted::{FileId, Work};
-use vela_log::wal::{Segment, Space, Wake, Wal, WalError, WalEvent};
+use vela_log::sorted::{BackgroundWork, ShardFileId};
+use vela_log::wal::{DiskSpaceState, Wal, WalError, WalEvent, WalSegment, WalWaker};
 
-use crate::Handle;
-use crate::handle::Command;
+use crate::ClusterNodeHandle;
+use crate::handle::ClusterNodeCommand;
 
 /// A request from a shard's log to the cluster node. The engine limits the number of in-flight
 /// requests of each kind.
-pub(crate) enum Call {
+pub(crate) enum BucketWalRequest {
     Write(Block),
     Read { token: u64, seq: u64 },
-    Work(Work),
+    Work(BackgroundWork),
     Checkpoint { token: u64, data: Bytes },
     DropSegment(u64),
-    DropFiles(Vec<FileId>),
+    DropFiles(Vec<ShardFileId>),
     ReserveLedgers(Bytes),
-    SetWaker(Wake),
+    SetWaker(WalWaker),
     Close,
 }
 
 /// A notification from the cluster node to a shard's log. There is at most one per request and per
 /// format upgrade.
-pub(crate) enum Notice {
+pub(crate) enum BucketWalNotification {
     Event(WalEvent),
     /// The shard's current segments, sent just before the completion of a checkpoint.
-    Segments(Vec<Segment>),
+    Segments(Vec<WalSegment>),
 }
 
 /// Batches the blocks that the logs of one core submit in one event loop iteration. If the blocks
 /// were sent individually, the first would wake the node, and a journal without a write interval
 /// would write it alone.
-pub struct Outbox {
+pub struct BlockOutbox {
     /// The handle of the cluster node, or `None` until the first log is adopted.
-    node: Option<Handle>,
+    node: Option<ClusterNodeHandle>,
     sender: mpsc::UnboundedSender<Block>,
     blocks: mpsc::UnboundedReceiver<Block>,
 }
 
-impl Default for Outbox {
+impl Default for BlockOutbox {
     fn default() -> Self {
         let (sender, blocks) = mpsc::unbounded();
         Self {
@@ -54,7 +54,7 @@ impl Default for Outbox {
     }
 }
 
-impl Outbox {
+impl BlockOutbox {
     /// Routes all further blocks of `wal` through this outbox, where they wait for [`Self::send`].
     pub fn adopt(&mut self, wal: &mut BucketWal) {
         self.node = Some(wal.node.clone());
@@ -69,7 +69,7 @@ impl Outbox {
         if !blocks.is_empty() {
             // If the node has stopped, these blocks are never committed, just like the blocks that
             // it had already received.
-            node.send(Command::Blocks(blocks));
+            node.send(ClusterNodeCommand::Blocks(blocks));
         }
     }
 }
@@ -77,24 +77,24 @@ impl Outbox {
 /// The `Wal` implementation of a shard in a cluster, which forwards all operations to the cluster
 /// node.
 pub struct BucketWal {
-    node: Handle,
+    node: ClusterNodeHandle,
     outbox: Option<mpsc::UnboundedSender<Block>>,
-    notices: mpsc::UnboundedReceiver<Notice>,
+    notices: mpsc::UnboundedReceiver<BucketWalNotification>,
     shard: u32,
     epoch: u64,
     next_seq: u64,
     committed: u64,
     /// The shard's segments as of the last checkpoint. The engine queries them after each
     /// checkpoint.
-    segments: Vec<Segment>,
+    segments: Vec<WalSegment>,
     format: Format,
     closed: bool,
 }
 
 impl BucketWal {
     pub(crate) fn new(
-        node: Handle,
-        notices: mpsc::UnboundedReceiver<Notice>,
+        node: ClusterNodeHandle,
+        notices: mpsc::UnboundedReceiver<BucketWalNotification>,
         shard: u32,
         epoch: u64,
         last: u64,
@@ -121,22 +121,22 @@ impl BucketWal {
 
     /// Sets the callback that is invoked after each completed operation. Each core that receives
     /// the log must call this.
-    pub fn set_waker(&mut self, wake: Wake) {
-        self.tell(Call::SetWaker(wake));
+    pub fn set_waker(&mut self, wake: WalWaker) {
+        self.tell(BucketWalRequest::SetWaker(wake));
     }
 
-    fn call(&self, call: Call) -> Result<(), WalError> {
+    fn call(&self, call: BucketWalRequest) -> Result<(), WalError> {
         let sent = !self.closed
             && match (call, &self.outbox) {
-                (Call::Write(block), Some(outbox)) if !self.node.0.is_closed() => {
+                (BucketWalRequest::Write(block), Some(outbox)) if !self.node.0.is_closed() => {
                     outbox.unbounded_send(block).is_ok()
                 }
-                (call, _) => self.node.send(Command::Log(self.shard, call)),
+                (call, _) => self.node.send(ClusterNodeCommand::Log(self.shard, call)),
             };
         sent.then_some(()).ok_or(WalError::Closed)
     }
 
-    fn tell(&self, call: Call) {
+    fn tell(&self, call: BucketWalRequest) {
         // An error means that the node has stopped and the process is about to exit.
         let _ = self.call(call);
     }
@@ -181,7 +181,7 @@ impl Wal for BucketWal {
             }
             std::cmp::Ordering::Less => return Err(WalError::Exists),
             std::cmp::Ordering::Greater => return Err(WalError::Absent),
-            std::cmp::Ordering::Equal => self.call(Call::Write(block))?,
+            std::cmp::Ordering::Equal => self.call(BucketWalRequest::Write(block))?,
         }
         self.next_seq += 1;
         Ok(())
@@ -190,8 +190,8 @@ impl Wal for BucketWal {
     fn poll(&mut self, events: &mut Vec<WalEvent>) {
         while let Ok(notice) = self.notices.try_recv() {
             match notice {
-                Notice::Segments(segments) => self.segments = segments,
-                Notice::Event(event) => {
+                BucketWalNotification::Segments(segments) => self.segments = segments,
+                BucketWalNotification::Event(event) => {
                     if let WalEvent::Committed { upto } = event {
                         self.committed = upto;
                     }
@@ -203,41 +203,41 @@ impl Wal for BucketWal {
 
     fn read(&mut self, token: u64, seq: u64) -> Result<(), WalError> {
         match seq <= self.committed {
-            true => self.call(Call::Read { token, seq }),
+            true => self.call(BucketWalRequest::Read { token, seq }),
             false => Err(WalError::Absent),
         }
     }
 
-    fn space(&self) -> Space {
-        Space::Ok
+    fn space(&self) -> DiskSpaceState {
+        DiskSpaceState::Ok
     }
 
-    fn segments(&self) -> Vec<Segment> {
+    fn segments(&self) -> Vec<WalSegment> {
         self.segments.clone()
     }
 
     fn drop_segment(&mut self, id: u64) -> Result<(), WalError> {
-        self.call(Call::DropSegment(id))
+        self.call(BucketWalRequest::DropSegment(id))
     }
 
-    fn begin(&mut self, work: Work) {
-        self.tell(Call::Work(work));
+    fn begin(&mut self, work: BackgroundWork) {
+        self.tell(BucketWalRequest::Work(work));
     }
 
-    fn drop_files(&mut self, files: Vec<FileId>) {
-        self.tell(Call::DropFiles(files));
+    fn drop_files(&mut self, files: Vec<ShardFileId>) {
+        self.tell(BucketWalRequest::DropFiles(files));
     }
 
     fn put_checkpoint(&mut self, token: u64, upto: u64, data: Bytes) -> Result<(), WalError> {
         match upto <= self.committed {
-            true => self.call(Call::Checkpoint { token, data }),
+            true => self.call(BucketWalRequest::Checkpoint { token, data }),
             false => Err(WalError::Absent),
         }
     }
 
     /// Closes the log so that the node can hand the shard over. Does not wait for the handover.
     fn close(&mut self) -> Result<(), WalError> {
-        self.tell(Call::Close);
+        self.tell(BucketWalRequest::Close);
         self.closed = true;
         Ok(())
     }

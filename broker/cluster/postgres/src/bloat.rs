@@ -4,9 +4,9 @@
 //! Brokers do not know the free space on the server's disk, so the limit is derived from the size
 //! of the live rows.
 
-use crate::connection::{Connection, only};
-use crate::health::Health;
-use crate::session::Failure;
+use crate::connection::{PostgresConnection, only};
+use crate::health::PostgresHealth;
+use crate::session::PostgresError;
 use crate::table::{self, CHORE_SILENCE};
 
 /// Bytes by which the table may exceed twice the size of its live rows.
@@ -21,14 +21,14 @@ const LIVE_BYTES: &str =
     "select coalesce(sum(length(data) + least(length(data), 4096) + 200), 0) from vela_journal";
 
 #[derive(Clone, Copy, Default)]
-pub(crate) struct Bloat {
+pub(crate) struct TableBloatState {
     /// The table size in bytes that does not count as bloat.
     accepted_bytes: Option<u64>,
     /// While the table is bloated, the highest number of dead rows seen so far. Otherwise `None`.
     dead_rows: Option<u64>,
 }
 
-impl Bloat {
+impl TableBloatState {
     pub(crate) fn obstacle(self) -> Option<&'static str> {
         self.dead_rows.map(|_| {
             "the database cannot remove deleted rows: end its long transaction or dump, also on a standby with hot_standby_feedback"
@@ -39,9 +39,9 @@ impl Bloat {
     /// table has not grown.
     pub(crate) async fn after(
         mut self,
-        connection: &mut Connection,
+        connection: &mut PostgresConnection,
         table_bytes: u64,
-    ) -> Result<Self, Failure> {
+    ) -> Result<Self, PostgresError> {
         let accepted = self.accepted_bytes.get_or_insert(table_bytes);
         if self.dead_rows.is_none() {
             if table_bytes > *accepted {
@@ -53,7 +53,10 @@ impl Bloat {
             }
         }
         table::vacuum(connection, self.dead_rows.is_some()).await?;
-        let (health, most) = (Health::read(connection).await?, self.dead_rows.unwrap_or(0));
+        let (health, most) = (
+            PostgresHealth::read(connection).await?,
+            self.dead_rows.unwrap_or(0),
+        );
         // Judge by dead rows, not by size: an index never shrinks, and one live row keeps all
         // earlier pages allocated.
         self.dead_rows =

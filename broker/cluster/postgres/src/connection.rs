@@ -10,7 +10,7 @@ use tokio_postgres::error::SqlState;
 use tokio_postgres::types::{ToSql, Type};
 use tokio_postgres::{Client, Error, Row};
 
-use crate::session::{Failure, Session};
+use crate::session::{PostgresError, PostgresSession};
 
 /// A request times out after this long without any data from the server.
 pub(crate) const SILENCE: Duration = Duration::from_secs(10);
@@ -43,10 +43,10 @@ const EVICT: &str = "select pg_terminate_backend(pid) from pg_stat_activity \
     and xact_start < clock_timestamp() - interval '1 s' \
     and pid in (select pid from pg_locks, unnest($1) name where relation = to_regclass(name) and mode <> 'AccessShareLock')";
 
-pub(crate) type Parameter<'a> = (&'a (dyn ToSql + Sync), Type);
+pub(crate) type SqlParameter<'a> = (&'a (dyn ToSql + Sync), Type);
 
 /// A set of tables that are created together.
-pub(crate) struct Schema {
+pub(crate) struct PostgresSchema {
     pub(crate) tables: &'static [&'static str],
     pub(crate) create: &'static str,
     /// A write that leaves no data behind and waits for no lock. The server's WAL is replicated in
@@ -58,7 +58,7 @@ pub(crate) struct Schema {
 
 /// The capability that a connection requires of the server.
 #[derive(Clone, Copy, Eq, PartialEq)]
-pub(crate) enum Access {
+pub(crate) enum RequiredServerAccess {
     /// The server must commit writes, as for `Commit`, and missing tables are created.
     Create,
     Commit,
@@ -66,24 +66,24 @@ pub(crate) enum Access {
     Read,
 }
 
-pub(crate) struct Connection {
-    pub(crate) session: Session,
+pub(crate) struct PostgresConnection {
+    pub(crate) session: PostgresSession,
     pub(crate) has_large_buffers: bool,
     /// Whether the session's default isolation is serializable, so that statements outside
     /// [`Self::transact`] can conflict with each other.
     pub(crate) is_serializable: bool,
     client: Client,
-    schema: &'static Schema,
+    schema: &'static PostgresSchema,
     begin: String,
 }
 
-impl Connection {
+impl PostgresConnection {
     /// Wraps a new session, after checking the server and its tables.
     pub(crate) async fn open(
-        (client, session): (Client, Session),
-        schema: &'static Schema,
-        access: Access,
-    ) -> Result<Self, Failure> {
+        (client, session): (Client, PostgresSession),
+        schema: &'static PostgresSchema,
+        access: RequiredServerAccess,
+    ) -> Result<Self, PostgresError> {
         let mut connection = Self {
             session,
             has_large_buffers: false,
@@ -92,7 +92,7 @@ impl Connection {
             schema,
             begin: BEGIN.into(),
         };
-        if access == Access::Read {
+        if access == RequiredServerAccess::Read {
             return Ok(connection);
         }
         connection.begin = format!("{BEGIN}; {}", schema.probe);
@@ -103,25 +103,27 @@ impl Connection {
         )?;
         connection.is_serializable = state.try_get(2)?;
         match (state.try_get(0)?, state.try_get(1)?) {
-            (false, _) => Err(Failure::answered("is a standby, or read-only")),
-            (_, Some(false)) => Err(Failure::answered(format!(
+            (false, _) => Err(PostgresError::answered("is a standby, or read-only")),
+            (_, Some(false)) => Err(PostgresError::answered(format!(
                 "the table {} is unlogged, so a crash would empty it",
                 schema.tables.join(" or ")
             ))),
             (_, Some(true)) if state.try_get(3)? => Ok(connection),
-            (_, Some(true)) => Err(Failure::answered(format!(
+            (_, Some(true)) => Err(PostgresError::answered(format!(
                 "its tables are incomplete or lack primary keys: is a restore of the database running? Vela needs {}",
                 schema.tables.join(", ")
             ))),
-            (_, None) if access == Access::Create => connection.create().await.map(|()| connection),
-            (_, None) => Err(Failure {
+            (_, None) if access == RequiredServerAccess::Create => {
+                connection.create().await.map(|()| connection)
+            }
+            (_, None) => Err(PostgresError {
                 code: Some(SqlState::UNDEFINED_TABLE),
-                ..Failure::answered(format!("has no table {}", schema.tables.join(", ")))
+                ..PostgresError::answered(format!("has no table {}", schema.tables.join(", ")))
             }),
         }
     }
 
-    async fn create(&mut self) -> Result<(), Failure> {
+    async fn create(&mut self) -> Result<(), PostgresError> {
         // A client that loses a race to create the tables gets one of these errors, even with
         // `if not exists`.
         let lost = [
@@ -131,9 +133,9 @@ impl Connection {
         ]
         .map(Some);
         match self.execute(SILENCE, self.schema.create).await {
-            Err(failure) if !lost.contains(&failure.code) => Err(Failure {
+            Err(failure) if !lost.contains(&failure.code) => Err(PostgresError {
                 contact: failure.contact,
-                ..Failure::new(format!(
+                ..PostgresError::new(format!(
                     "cannot create the table {}: {}",
                     self.schema.tables.join(", "),
                     failure.text
@@ -144,7 +146,11 @@ impl Connection {
     }
 
     /// Executes SQL commands with the session's default settings.
-    pub(crate) async fn execute(&mut self, limit: Duration, text: &str) -> Result<(), Failure> {
+    pub(crate) async fn execute(
+        &mut self,
+        limit: Duration,
+        text: &str,
+    ) -> Result<(), PostgresError> {
         self.session
             .run(limit, self.client.batch_execute(text))
             .await
@@ -156,15 +162,15 @@ impl Connection {
         &mut self,
         limit: Duration,
         text: &str,
-        parameters: &[Parameter<'_>],
-    ) -> Result<Vec<Row>, Failure> {
+        parameters: &[SqlParameter<'_>],
+    ) -> Result<Vec<Row>, PostgresError> {
         self.session
             .run(limit, self.client.query_typed(text, parameters))
             .await
     }
 
     /// Verifies that the server is the primary, by committing a write.
-    pub(crate) async fn confirm(&mut self) -> Result<(), Failure> {
+    pub(crate) async fn confirm(&mut self) -> Result<(), PostgresError> {
         self.transact(SILENCE, "select", &[], Ok).await.map(drop)
     }
 
@@ -174,9 +180,9 @@ impl Connection {
         &mut self,
         limit: Duration,
         text: &str,
-        parameters: &[Parameter<'_>],
+        parameters: &[SqlParameter<'_>],
         take: fn(Row) -> Result<T, Error>,
-    ) -> Result<Vec<T>, Failure> {
+    ) -> Result<Vec<T>, PostgresError> {
         for _ in 1..LOCK_ATTEMPTS {
             match self.attempt(limit, text, parameters, take).await {
                 Err(failure) if failure.code == Some(SqlState::LOCK_NOT_AVAILABLE) => {
@@ -188,7 +194,7 @@ impl Connection {
         self.attempt(limit, text, parameters, take).await
     }
 
-    async fn evict(&mut self, limit: Duration) -> Result<(), Failure> {
+    async fn evict(&mut self, limit: Duration) -> Result<(), PostgresError> {
         let tables = self.schema.tables;
         if let sessions @ 1.. = self
             .ask(limit, EVICT, &[(&tables, Type::TEXT_ARRAY)])
@@ -207,9 +213,9 @@ impl Connection {
         &mut self,
         limit: Duration,
         text: &str,
-        parameters: &[Parameter<'_>],
+        parameters: &[SqlParameter<'_>],
         take: fn(Row) -> Result<T, Error>,
-    ) -> Result<Vec<T>, Failure> {
+    ) -> Result<Vec<T>, PostgresError> {
         let (client, is_large) = (&self.client, &mut self.has_large_buffers);
         let statement = async {
             let rows = client.query_typed_raw(text, parameters.to_vec()).await?;
@@ -236,7 +242,7 @@ impl Connection {
 }
 
 /// Returns the single row of a statement that always yields one row.
-pub(crate) fn only<T>(mut rows: Vec<T>) -> Result<T, Failure> {
+pub(crate) fn only<T>(mut rows: Vec<T>) -> Result<T, PostgresError> {
     rows.pop()
-        .ok_or_else(|| Failure::new("an answer has no row"))
+        .ok_or_else(|| PostgresError::new("an answer has no row"))
 }

@@ -11,15 +11,15 @@ use tokio::time::timeout;
 use tokio_postgres::Row;
 use tokio_postgres::error::SqlState;
 use tokio_postgres::types::{FromSql, Type};
-use vela_object_store::{Bucket, Clock, Contact, DatabaseStatus, Error};
+use vela_object_store::{Bucket, Clock, DatabaseReachability, DatabaseStatus, ObjectStoreError};
 
-use crate::Location;
-use crate::bloat::Bloat;
-use crate::connection::{Access, Connection, Parameter, SILENCE};
-use crate::health::Health;
-use crate::pool::{Pool, Target};
-use crate::session::Failure;
-use crate::table::{self, CHORE_SILENCE, Data, NewRow, SCHEMA};
+use crate::PostgresConnectOptions;
+use crate::bloat::TableBloatState;
+use crate::connection::{PostgresConnection, RequiredServerAccess, SILENCE, SqlParameter};
+use crate::health::PostgresHealth;
+use crate::pool::{PoolConnectTarget, PostgresPool};
+use crate::session::PostgresError;
+use crate::table::{self, CHORE_SILENCE, NewJournalRow, RedactedBytea, SCHEMA};
 
 /// Maximum number of connections for inserts: enough for a journal's in-flight window plus fences.
 /// Further inserts wait.
@@ -28,7 +28,7 @@ const WRITERS_MAX: usize = 10;
 const READERS_MAX: usize = 4;
 /// Maximum number of rows per query. The next query continues after the last row.
 const PAGE_ROWS: i64 = 4096;
-/// Interval between calls of [`Database::tend`], in milliseconds.
+/// Interval between calls of [`JournalDatabase::run_maintenance`], in milliseconds.
 const TEND_MS: u64 = 5000;
 /// Interval in milliseconds at which a new login is tested, because a takeover may need a new
 /// connection.
@@ -37,35 +37,35 @@ const LOGIN_MS: u64 = 10_000;
 /// One cluster's journal rows in a PostgreSQL database. Connects on demand, and needs a Tokio
 /// runtime with I/O and timers.
 ///
-/// Inserts, reads, deletions and [`Self::tend`] use separate connections, so an insert never waits
+/// Inserts, reads, deletions and [`Self::run_maintenance`] use separate connections, so an insert never waits
 /// for the other operations.
-pub struct Database {
-    target: Target,
-    writers: Pool,
-    readers: Pool,
-    chores: Pool,
-    watcher: Pool,
+pub struct JournalDatabase {
+    target: PoolConnectTarget,
+    writers: PostgresPool,
+    readers: PostgresPool,
+    chores: PostgresPool,
+    watcher: PostgresPool,
     /// The read-only connections that are used while no server can commit. See
     /// [`Self::for_inspection`].
-    fallback: Option<(Target, Pool)>,
+    fallback: Option<(PoolConnectTarget, PostgresPool)>,
     /// Whether only a journal's record still names this address. See [`Self::at_former_address`].
     is_former: bool,
     needs_vacuum: Cell<bool>,
     /// Whether the server has ever been seen using synchronous replication. If so, it is required
     /// for all later commits.
     needs_standby: Cell<bool>,
-    bloat: Cell<Bloat>,
+    bloat: Cell<TableBloatState>,
     login_due_ms: Cell<u64>,
     started: Instant,
     /// Notified after each write of the journal, whatever its result.
     has_appended: Notify,
 }
 
-fn failed(failure: Failure) -> Error {
-    Error::Database(failure.contact, failure.message())
+fn failed(failure: PostgresError) -> ObjectStoreError {
+    ObjectStoreError::Database(failure.contact, failure.message())
 }
 
-fn column<'a, T: FromSql<'a>>(row: &'a Row, index: usize) -> Result<T, Error> {
+fn column<'a, T: FromSql<'a>>(row: &'a Row, index: usize) -> Result<T, ObjectStoreError> {
     row.try_get(index).map_err(|error| failed(error.into()))
 }
 
@@ -77,15 +77,15 @@ fn bounds(folder: &str) -> (String, String) {
     }
 }
 
-impl Database {
+impl JournalDatabase {
     /// Creates the client without connecting.
-    pub fn new(location: Location) -> Self {
+    pub fn new(location: PostgresConnectOptions) -> Self {
         Self {
-            target: Target::new(location.into(), &SCHEMA, Access::Commit),
-            writers: Pool::new(WRITERS_MAX),
-            readers: Pool::new(READERS_MAX),
-            chores: Pool::new(1),
-            watcher: Pool::new(1),
+            target: PoolConnectTarget::new(location.into(), &SCHEMA, RequiredServerAccess::Commit),
+            writers: PostgresPool::new(WRITERS_MAX),
+            readers: PostgresPool::new(READERS_MAX),
+            chores: PostgresPool::new(1),
+            watcher: PostgresPool::new(1),
             fallback: None,
             is_former: false,
             needs_vacuum: Cell::new(false),
@@ -110,8 +110,12 @@ impl Database {
     /// so no change may be based on them.
     #[must_use]
     pub fn for_inspection(mut self) -> Self {
-        let target = Target::new(Arc::clone(&self.target.location), &SCHEMA, Access::Read);
-        self.fallback = Some((target, Pool::new(1)));
+        let target = PoolConnectTarget::new(
+            Arc::clone(&self.target.location),
+            &SCHEMA,
+            RequiredServerAccess::Read,
+        );
+        self.fallback = Some((target, PostgresPool::new(1)));
         self
     }
 
@@ -122,12 +126,19 @@ impl Database {
         self
     }
 
-    fn creating_target(&self) -> Target {
-        Target::new(Arc::clone(&self.target.location), &SCHEMA, Access::Create)
+    fn creating_target(&self) -> PoolConnectTarget {
+        PoolConnectTarget::new(
+            Arc::clone(&self.target.location),
+            &SCHEMA,
+            RequiredServerAccess::Create,
+        )
     }
 
-    async fn health(&self, connection: &mut Connection) -> Result<Health, Failure> {
-        let health = Health::read(connection).await?;
+    async fn health(
+        &self,
+        connection: &mut PostgresConnection,
+    ) -> Result<PostgresHealth, PostgresError> {
+        let health = PostgresHealth::read(connection).await?;
         self.needs_standby
             .update(|it| it || health.waits_for_standby());
         Ok(health)
@@ -136,7 +147,7 @@ impl Database {
     /// Runs periodic maintenance: vacuums if rows were deleted, closes spare connections, and
     /// returns the database's status. If a new login fails, closes all connections, so that the
     /// journal leaves a database that a takeover could not read.
-    pub async fn tend(&self) -> DatabaseStatus {
+    pub async fn run_maintenance(&self) -> DatabaseStatus {
         self.writers.shrink();
         self.readers.shrink();
         if self.now_ms() >= self.login_due_ms.get() {
@@ -144,7 +155,7 @@ impl Database {
             self.watcher.close_idle();
         }
         let mut has_logged_in = false;
-        let chores = async |connection: &mut Connection| {
+        let chores = async |connection: &mut PostgresConnection| {
             has_logged_in = true;
             if self.needs_vacuum.take() {
                 table::vacuum(connection, false).await?;
@@ -166,22 +177,22 @@ impl Database {
         DatabaseStatus {
             url: self.target.location.to_string(),
             table_bytes: health.map(|it| it.table_bytes),
-            has_synchronous_standby: health.map(Health::has_synchronous_standby),
-            warnings: health.map(Health::warnings).unwrap_or_default(),
+            has_synchronous_standby: health.map(PostgresHealth::has_synchronous_standby),
+            warnings: health.map(PostgresHealth::warnings).unwrap_or_default(),
             error: outcome.err().map(|it| it.text),
         }
     }
 
-    /// Calls [`Self::tend`] periodically until the future is dropped, and passes each status to
+    /// Calls [`Self::run_maintenance`] periodically until the future is dropped, and passes each status to
     /// `report`.
-    pub async fn keep_tending(&self, mut report: impl FnMut(DatabaseStatus)) {
+    pub async fn maintenance_loop(&self, mut report: impl FnMut(DatabaseStatus)) {
         // A new database has no table until the journal's first write, and that is no error to report.
         timeout(Duration::from_millis(TEND_MS), self.has_appended.notified())
             .await
             .unwrap_or_default();
         let mut before = DatabaseStatus::default();
         loop {
-            let status = self.tend().await;
+            let status = self.run_maintenance().await;
             if let (None, Some(error)) = (&before.error, &status.error) {
                 tracing::warn!("cannot use the journal's database: {error}");
             }
@@ -210,28 +221,32 @@ impl Database {
     /// primary may have changed.
     async fn run<T>(
         &self,
-        pool: &Pool,
-        request: impl AsyncFnOnce(&mut Connection) -> Result<T, Failure>,
-    ) -> Result<T, Error> {
+        pool: &PostgresPool,
+        request: impl AsyncFnOnce(&mut PostgresConnection) -> Result<T, PostgresError>,
+    ) -> Result<T, ObjectStoreError> {
         let outcome = pool.run(&self.target, request).await;
         outcome.map_err(|mut failure| {
             self.reconnect();
             if self.is_former && failure.code == Some(SqlState::UNDEFINED_TABLE) {
-                failure.contact = Contact::Unreachable;
+                failure.contact = DatabaseReachability::Unreachable;
             }
             failed(failure)
         })
     }
 
     /// Prepends the cluster id to `parameters`, as `$1`.
-    fn with_cluster<'a>(&'a self, parameters: &[Parameter<'a>]) -> Vec<Parameter<'a>> {
-        let cluster: Parameter<'_> = (&self.target.location.cluster, Type::INT8);
+    fn with_cluster<'a>(&'a self, parameters: &[SqlParameter<'a>]) -> Vec<SqlParameter<'a>> {
+        let cluster: SqlParameter<'_> = (&self.target.location.cluster, Type::INT8);
         [&[cluster], parameters].concat()
     }
 
-    async fn read(&self, text: &str, parameters: &[Parameter<'_>]) -> Result<Vec<Row>, Error> {
+    async fn read(
+        &self,
+        text: &str,
+        parameters: &[SqlParameter<'_>],
+    ) -> Result<Vec<Row>, ObjectStoreError> {
         let all = self.with_cluster(parameters);
-        let read = async |it: &mut Connection| it.transact(SILENCE, text, &all, Ok).await;
+        let read = async |it: &mut PostgresConnection| it.transact(SILENCE, text, &all, Ok).await;
         match (
             Box::pin(self.run(&self.readers, &read)).await,
             &self.fallback,
@@ -244,24 +259,29 @@ impl Database {
         }
     }
 
-    async fn change(&self, text: &str, parameters: &[Parameter<'_>]) -> Result<(), Error> {
+    async fn change(
+        &self,
+        text: &str,
+        parameters: &[SqlParameter<'_>],
+    ) -> Result<(), ObjectStoreError> {
         let all = self.with_cluster(parameters);
-        let change = async |it: &mut Connection| it.transact(CHORE_SILENCE, text, &all, Ok).await;
+        let change =
+            async |it: &mut PostgresConnection| it.transact(CHORE_SILENCE, text, &all, Ok).await;
         Box::pin(self.run(&self.chores, change)).await?;
         self.needs_vacuum.set(true);
         Ok(())
     }
 
-    fn row<'a>(&self, name: &'a str, pieces: &'a [Bytes]) -> NewRow<'a> {
-        NewRow {
+    fn row<'a>(&self, name: &'a str, pieces: &'a [Bytes]) -> NewJournalRow<'a> {
+        NewJournalRow {
             cluster: self.target.location.cluster,
             name,
-            data: Data(pieces),
+            data: RedactedBytea(pieces),
         }
     }
 }
 
-impl Clock for Database {
+impl Clock for JournalDatabase {
     fn now_ms(&self) -> u64 {
         self.started.elapsed().as_millis() as u64
     }
@@ -275,12 +295,17 @@ impl Clock for Database {
     }
 }
 
-impl Bucket for Database {
-    async fn put(&self, name: &str, data: Bytes, only_new: bool) -> Result<(), Error> {
+impl Bucket for JournalDatabase {
+    async fn put(&self, name: &str, data: Bytes, only_new: bool) -> Result<(), ObjectStoreError> {
         self.put_pieces(name, &[data], only_new).await
     }
 
-    async fn put_pieces(&self, name: &str, pieces: &[Bytes], only_new: bool) -> Result<(), Error> {
+    async fn put_pieces(
+        &self,
+        name: &str,
+        pieces: &[Bytes],
+        only_new: bool,
+    ) -> Result<(), ObjectStoreError> {
         let row = self.row(name, pieces);
         if !only_new {
             let text = "insert into vela_journal values ($1, $2, $3) on conflict (cluster, name) do update set data = $3";
@@ -293,13 +318,18 @@ impl Bucket for Database {
             .await?
         {
             true => Ok(()),
-            false => Err(Error::Exists(name.to_owned())),
+            false => Err(ObjectStoreError::Exists(name.to_owned())),
         }
     }
 
-    async fn append(&self, name: &str, pieces: &[Bytes], earlier: &[String]) -> Result<(), Error> {
+    async fn append(
+        &self,
+        name: &str,
+        pieces: &[Bytes],
+        earlier: &[String],
+    ) -> Result<(), ObjectStoreError> {
         let (row, needs_standby) = (self.row(name, pieces), self.needs_standby.get());
-        let append = async |it: &mut Connection| {
+        let append = async |it: &mut PostgresConnection| {
             if row.append(it, earlier, needs_standby).await? {
                 return Ok(None);
             }
@@ -311,15 +341,15 @@ impl Bucket for Database {
             obstacle => Ok(obstacle),
         };
         self.has_appended.notify_one();
-        obstacle?.map_or(Ok(()), |text| Err(Error::Refused(text.into())))
+        obstacle?.map_or(Ok(()), |text| Err(ObjectStoreError::Refused(text.into())))
     }
 
-    async fn get(&self, name: &str, range: Option<Range<u64>>) -> Result<Bytes, Error> {
+    async fn get(&self, name: &str, range: Option<Range<u64>>) -> Result<Bytes, ObjectStoreError> {
         let found = self.get_range(name, name, 0).await?.pop();
-        let (_, data) = found.ok_or_else(|| Error::Absent(name.to_owned()))?;
+        let (_, data) = found.ok_or_else(|| ObjectStoreError::Absent(name.to_owned()))?;
         match range.map(|it| it.start as usize..data.len().min(it.end as usize)) {
             None => Ok(data),
-            Some(range) if range.is_empty() => Err(Error::Damaged(name.to_owned())),
+            Some(range) if range.is_empty() => Err(ObjectStoreError::Damaged(name.to_owned())),
             Some(range) => Ok(data.slice(range)),
         }
     }
@@ -329,14 +359,14 @@ impl Bucket for Database {
         first: &str,
         last: &str,
         bytes_max: u64,
-    ) -> Result<Vec<(String, Bytes)>, Error> {
+    ) -> Result<Vec<(String, Bytes)>, ObjectStoreError> {
         // PostgreSQL computes `length` without reading the value itself.
         let text = "select name, data from (\
                 select name, data, sum(length(data)) over (order by name rows unbounded preceding) - length(data) as ahead \
                 from vela_journal where cluster = $1 and name between $2 and $3 order by name limit $4\
             ) page where ahead < $5 order by name";
         let bytes = i64::try_from(bytes_max.max(1)).unwrap_or(i64::MAX);
-        let parameters: [Parameter<'_>; _] = [
+        let parameters: [SqlParameter<'_>; _] = [
             (&first, Type::TEXT),
             (&last, Type::TEXT),
             (&PAGE_ROWS, Type::INT8),
@@ -350,7 +380,11 @@ impl Bucket for Database {
             .collect()
     }
 
-    async fn list(&self, folder: &str, found: &mut dyn FnMut(&str)) -> Result<(), Error> {
+    async fn list(
+        &self,
+        folder: &str,
+        found: &mut dyn FnMut(&str),
+    ) -> Result<(), ObjectStoreError> {
         self.list_after(folder, "", found).await
     }
 
@@ -359,7 +393,7 @@ impl Bucket for Database {
         folder: &str,
         after: &str,
         found: &mut dyn FnMut(&str),
-    ) -> Result<(), Error> {
+    ) -> Result<(), ObjectStoreError> {
         let text = "select name from vela_journal where cluster = $1 and name > $2 and name < $3 order by name limit $4";
         let (start, end) = bounds(folder);
         let mut after = start.max(after.to_owned());
@@ -384,17 +418,17 @@ impl Bucket for Database {
         }
     }
 
-    async fn has(&self, name: &str) -> Result<bool, Error> {
+    async fn has(&self, name: &str) -> Result<bool, ObjectStoreError> {
         let text = "select 1 from vela_journal where cluster = $1 and name = $2";
         Ok(!self.read(text, &[(&name, Type::TEXT)]).await?.is_empty())
     }
 
-    async fn delete(&self, names: &[String]) -> Result<(), Error> {
+    async fn delete(&self, names: &[String]) -> Result<(), ObjectStoreError> {
         let text = "delete from vela_journal where cluster = $1 and name = any($2)";
         self.change(text, &[(&names, Type::TEXT_ARRAY)]).await
     }
 
-    async fn delete_range(&self, folder: &str, before: &str) -> Result<(), Error> {
+    async fn delete_range(&self, folder: &str, before: &str) -> Result<(), ObjectStoreError> {
         let text = "delete from vela_journal where cluster = $1 and name > $2 and name < $3";
         let (start, end) = bounds(folder);
         self.change(
@@ -404,7 +438,7 @@ impl Bucket for Database {
         .await
     }
 
-    async fn initialize(&self) -> Result<(), Error> {
+    async fn initialize(&self) -> Result<(), ObjectStoreError> {
         // Connecting creates the table. The connection then serves the first write.
         let target = self.creating_target();
         let connected = self.writers.run(&target, async |_| Ok(())).await;

@@ -1,8 +1,8 @@
 //! Queries the server settings and statistics that determine whether a commit is durable enough for
 //! a send receipt.
 
-use crate::connection::{Connection, SILENCE, only};
-use crate::session::Failure;
+use crate::connection::{PostgresConnection, SILENCE, only};
+use crate::session::PostgresError;
 
 /// The health query. A role without `pg_read_all_stats` can see that standbys exist, but not their
 /// sync state.
@@ -13,7 +13,7 @@ const HEALTH: &str = "select coalesce(pg_total_relation_size(to_regclass('vela_j
     current_setting('fsync') = 'on', current_setting('server_version_num')::int";
 
 #[derive(Default)]
-pub(crate) struct Health {
+pub(crate) struct PostgresHealth {
     /// The size of the journal table in bytes, including its indexes.
     pub(crate) table_bytes: u64,
     /// The number of deleted rows that no vacuum has removed yet.
@@ -24,8 +24,8 @@ pub(crate) struct Health {
     version: i32,
 }
 
-impl Health {
-    pub(crate) async fn read(connection: &mut Connection) -> Result<Self, Failure> {
+impl PostgresHealth {
+    pub(crate) async fn read(connection: &mut PostgresConnection) -> Result<Self, PostgresError> {
         let row = only(connection.ask(SILENCE, HEALTH, &[]).await?)?;
         Ok(Self {
             table_bytes: row.try_get::<_, i64>(0)?.unsigned_abs(),
@@ -98,10 +98,10 @@ mod tests {
             ("any 1 (*)", 180_000, 1),
             ("*", 170_004, 2),
         ] {
-            let health = Health {
+            let health = PostgresHealth {
                 standby_names: names.into(),
                 version,
-                ..Health::default()
+                ..PostgresHealth::default()
             };
             assert_eq!(health.warnings().len(), count, "{names} {version}");
         }

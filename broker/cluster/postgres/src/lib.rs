@@ -23,6 +23,6 @@ mod table;
 mod tls;
 mod url;
 
-pub use self::database::Database;
-pub use self::location::Location;
-pub use self::metadata::Metadata;
+pub use self::database::JournalDatabase;
+pub use self::location::PostgresConnectOptions;
+pub use self::metadata::PostgresMetadataStore;

@@ -4,7 +4,7 @@ use std::fmt;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use crate::url::{self, CLUSTER, ESCAPE_HINT, Parameters, VARIABLES, encode};
+use crate::url::{self, CLUSTER, ESCAPE_HINT, LibpqParameters, VARIABLES, encode};
 
 const PORT: u16 = 5432;
 /// The directory of the server's Unix socket on Debian and Red Hat.
@@ -41,7 +41,7 @@ const CHOICES: &[(&str, &[&str])] = &[
 
 /// One of the hosts in a connection URL.
 #[derive(Clone, Debug, Eq, PartialEq)]
-pub(crate) struct Server {
+pub(crate) struct PostgresHost {
     /// The host name for TLS and the password file, or the directory of a Unix socket.
     pub(crate) host: String,
     /// The name or address to resolve: `hostaddr` if given, or else the host.
@@ -49,7 +49,7 @@ pub(crate) struct Server {
     pub(crate) port: u16,
 }
 
-impl fmt::Display for Server {
+impl fmt::Display for PostgresHost {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.host.parse::<std::net::Ipv6Addr>() {
             Ok(_) => write!(f, "[{}]:{}", self.host, self.port),
@@ -62,8 +62,8 @@ impl fmt::Display for Server {
 /// `Display` prints a URL without the password, which identifies the same rows even without the
 /// environment variables.
 #[derive(Clone)]
-pub struct Location {
-    pub(crate) servers: Vec<Server>,
+pub struct PostgresConnectOptions {
+    pub(crate) servers: Vec<PostgresHost>,
     pub(crate) user: String,
     pub(crate) dbname: String,
     pub(crate) cluster: i64,
@@ -71,11 +71,11 @@ pub struct Location {
     /// Whether the URL was read from a journal. Its hosts are then untrusted, because anyone with
     /// write access to the bucket could have chosen them.
     pub(crate) is_recorded: bool,
-    parameters: Parameters,
+    parameters: LibpqParameters,
     home: Option<PathBuf>,
 }
 
-impl Location {
+impl PostgresConnectOptions {
     /// Parses a URL, and fills in missing parameters from the environment `variables`, as libpq
     /// does.
     ///
@@ -86,7 +86,7 @@ impl Location {
         let found = VARIABLES
             .iter()
             .filter_map(|(name, it)| Some((*name, variable(it)?)));
-        let mut parameters: Parameters = found.collect();
+        let mut parameters: LibpqParameters = found.collect();
         parameters.extend(url::parse(url)?);
         check(&mut parameters)?;
         // Use `USER` instead of the system's user database, which a statically linked program
@@ -168,7 +168,7 @@ impl Location {
     }
 }
 
-fn check(parameters: &mut Parameters) -> Result<(), String> {
+fn check(parameters: &mut LibpqParameters) -> Result<(), String> {
     for (name, variable) in VARIABLES {
         let choices = CHOICES.iter().find(|it| it.0 == *name).map(|it| it.1);
         match parameters.get(name).zip(choices) {
@@ -200,7 +200,7 @@ fn check(parameters: &mut Parameters) -> Result<(), String> {
     Ok(())
 }
 
-fn servers(parameters: &Parameters) -> Result<Vec<Server>, String> {
+fn servers(parameters: &LibpqParameters) -> Result<Vec<PostgresHost>, String> {
     let list = |name| {
         Vec::from_iter(
             parameters
@@ -222,7 +222,7 @@ fn servers(parameters: &Parameters) -> Result<Vec<Server>, String> {
         let [host, address, port] =
             lists.map(|it| it.get(index).copied().filter(|it| !it.is_empty()));
         let port = port.map_or(Some(PORT), |it| it.parse().ok().filter(|it| *it > 0));
-        Ok(Server {
+        Ok(PostgresHost {
             host: host.or(address).unwrap_or(SOCKET_FOLDER).to_owned(),
             address: address.or(host).unwrap_or(SOCKET_FOLDER).to_owned(),
             port: port
@@ -232,9 +232,9 @@ fn servers(parameters: &Parameters) -> Result<Vec<Server>, String> {
     (0..count).map(server).collect()
 }
 
-impl fmt::Display for Location {
+impl fmt::Display for PostgresConnectOptions {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let servers = Vec::from_iter(self.servers.iter().map(Server::to_string)).join(",");
+        let servers = Vec::from_iter(self.servers.iter().map(PostgresHost::to_string)).join(",");
         write!(
             f,
             "postgres://{}@{servers}/{}?",
@@ -252,7 +252,7 @@ impl fmt::Display for Location {
     }
 }
 
-impl fmt::Debug for Location {
+impl fmt::Debug for PostgresConnectOptions {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         fmt::Display::fmt(self, f)
     }
@@ -262,9 +262,9 @@ impl fmt::Debug for Location {
 mod tests {
     use super::*;
 
-    fn parse(url: &str, variables: &str) -> Result<Location, String> {
+    fn parse(url: &str, variables: &str) -> Result<PostgresConnectOptions, String> {
         let pairs = || variables.split(' ').filter_map(|it| it.split_once('='));
-        Location::parse(url, |name| {
+        PostgresConnectOptions::parse(url, |name| {
             Some(pairs().find(|it| it.0 == name)?.1.to_owned())
         })
     }
@@ -372,7 +372,7 @@ mod tests {
         let url = "postgres://u@h:5432/d?sslmode=require&cluster=3";
         let theirs = ["PGPASSWORD", "PGOPTIONS", "PGHOSTADDR", "PGSSLROOTCERT"];
         let variables = |name: &str| theirs.contains(&name).then(|| "system".to_owned());
-        let location = Location::recorded(url, variables).unwrap();
+        let location = PostgresConnectOptions::recorded(url, variables).unwrap();
         assert_eq!(
             (&*location.to_string(), location.get("password")),
             (url, None)

@@ -4,13 +4,16 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::{fs, io};
 
-use crate::location::{Location, SOCKET_FOLDER, Server};
+use crate::location::{PostgresConnectOptions, PostgresHost, SOCKET_FOLDER};
 
 const UNNAMED: &str = "no password is sent unless a setting names this database, or the password file has a line for this host";
 
 /// Returns the password for `server`, if any. An error explains why no password is available, and
 /// matters only if the server asks for a password.
-pub(crate) fn find(location: &Location, server: &Server) -> Result<Option<String>, String> {
+pub(crate) fn find(
+    location: &PostgresConnectOptions,
+    server: &PostgresHost,
+) -> Result<Option<String>, String> {
     if let Some(given) = location.get("password") {
         return Ok(Some(given.to_owned()));
     }
@@ -26,7 +29,7 @@ pub(crate) fn find(location: &Location, server: &Server) -> Result<Option<String
     }
 }
 
-fn of_file(text: &str, location: &Location, server: &Server) -> Option<String> {
+fn of_file(text: &str, location: &PostgresConnectOptions, server: &PostgresHost) -> Option<String> {
     // For a URL from a journal, match on the address, because its untrusted `hostaddr` could
     // redirect a trusted host name to any server.
     let host = match location.is_recorded {
@@ -97,8 +100,8 @@ mod tests {
             ("postgres://u@known?hostaddr=::1", None),
         ] {
             let [own, recorded] = [
-                Location::parse(url, |_| None),
-                Location::recorded(url, |_| None),
+                PostgresConnectOptions::parse(url, |_| None),
+                PostgresConnectOptions::recorded(url, |_| None),
             ]
             .map(Result::unwrap)
             .map(|it| of_file(file, &it, it.servers.first().unwrap()));

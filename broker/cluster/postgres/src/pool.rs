@@ -10,9 +10,9 @@ use tokio::sync::{Mutex, Notify, Semaphore};
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
-use crate::connection::{Access, Connection, Schema};
-use crate::session::{Address, Failure};
-use crate::{Location, primary};
+use crate::connection::{PostgresConnection, PostgresSchema, RequiredServerAccess};
+use crate::session::{PostgresError, PostgresSocketAddr};
+use crate::{PostgresConnectOptions, primary};
 
 /// An idle connection is closed after this time, unless it is the pool's last connection.
 const IDLE_MAX: Duration = Duration::from_secs(30);
@@ -20,20 +20,24 @@ const IDLE_MAX: Duration = Duration::from_secs(30);
 const QUEUE_MAX: Duration = Duration::from_secs(5);
 
 /// The connection target and state that all pools for one set of tables share.
-pub(crate) struct Target {
-    pub(crate) location: Arc<Location>,
-    schema: &'static Schema,
+pub(crate) struct PoolConnectTarget {
+    pub(crate) location: Arc<PostgresConnectOptions>,
+    schema: &'static PostgresSchema,
     /// The required access. Tables are created only before the first successful request. If they
     /// disappear later, the database is being restored.
-    access: Cell<Access>,
+    access: Cell<RequiredServerAccess>,
     /// The address of the server on which the last request succeeded.
-    primary: RefCell<Option<Address>>,
+    primary: RefCell<Option<PostgresSocketAddr>>,
     /// Incremented on each reconnect. Connections from an earlier epoch are not reused.
     epoch: Cell<u64>,
 }
 
-impl Target {
-    pub(crate) fn new(location: Arc<Location>, schema: &'static Schema, access: Access) -> Self {
+impl PoolConnectTarget {
+    pub(crate) fn new(
+        location: Arc<PostgresConnectOptions>,
+        schema: &'static PostgresSchema,
+        access: RequiredServerAccess,
+    ) -> Self {
         Self {
             location,
             schema,
@@ -45,35 +49,35 @@ impl Target {
 
     /// Closes the idle connections of `pools` now, and the busy connections when their requests
     /// complete.
-    pub(crate) fn reconnect<const N: usize>(&self, pools: [&Pool; N]) {
+    pub(crate) fn reconnect<const N: usize>(&self, pools: [&PostgresPool; N]) {
         self.primary.take();
         self.epoch.update(|it| it + 1);
-        pools.into_iter().for_each(Pool::close_idle);
+        pools.into_iter().for_each(PostgresPool::close_idle);
     }
 }
 
-pub(crate) struct Pool {
+pub(crate) struct PostgresPool {
     places: Semaphore,
     /// The idle connections, with the most recently used last.
-    idle: RefCell<Vec<Connection>>,
+    idle: RefCell<Vec<PostgresConnection>>,
     busy: Cell<usize>,
     released: Notify,
     /// The connection attempt in progress. It outlives the request that started it, so that callers
     /// with short timeouts succeed on a retry.
-    connecting: Mutex<Option<JoinHandle<Result<Connection, Failure>>>>,
+    connecting: Mutex<Option<JoinHandle<Result<PostgresConnection, PostgresError>>>>,
 }
 
 /// A guard that counts a connection as busy until dropped.
-struct Busy<'a>(&'a Pool);
+struct BusyConnectionGuard<'a>(&'a PostgresPool);
 
-impl Drop for Busy<'_> {
+impl Drop for BusyConnectionGuard<'_> {
     fn drop(&mut self) {
         self.0.busy.update(|it| it - 1);
         self.0.released.notify_waiters();
     }
 }
 
-impl Pool {
+impl PostgresPool {
     /// Creates a pool for at most `most` concurrent requests. Further requests wait.
     pub(crate) fn new(most: usize) -> Self {
         Self {
@@ -89,11 +93,11 @@ impl Pool {
     /// dropped.
     pub(crate) async fn run<T>(
         &self,
-        target: &Target,
-        request: impl AsyncFnOnce(&mut Connection) -> Result<T, Failure>,
-    ) -> Result<T, Failure> {
+        target: &PoolConnectTarget,
+        request: impl AsyncFnOnce(&mut PostgresConnection) -> Result<T, PostgresError>,
+    ) -> Result<T, PostgresError> {
         let turn = async {
-            let place = self.places.acquire().await.map_err(Failure::new)?;
+            let place = self.places.acquire().await.map_err(PostgresError::new)?;
             match self.take_idle() {
                 Some(connection) => Ok((place, connection)),
                 None => Ok((place, Box::pin(self.next(target)).await?)),
@@ -104,17 +108,17 @@ impl Pool {
             turn,
         )
         .await;
-        let turn =
-            turn.unwrap_or_else(|_| Err(Failure::new("earlier requests are still unanswered")));
+        let turn = turn
+            .unwrap_or_else(|_| Err(PostgresError::new("earlier requests are still unanswered")));
         let (_place, mut connection) = turn?;
         self.busy.update(|it| it + 1);
-        let (_busy, epoch) = (Busy(self), target.epoch.get());
+        let (_busy, epoch) = (BusyConnectionGuard(self), target.epoch.get());
         let answer = request(&mut connection).await?;
         target
             .primary
             .replace(Some(connection.session.route.address.clone()));
-        if target.access.get() == Access::Create {
-            target.access.set(Access::Commit);
+        if target.access.get() == RequiredServerAccess::Create {
+            target.access.set(RequiredServerAccess::Commit);
         }
         let mut idle = self.idle.borrow_mut();
         if epoch == target.epoch.get() && (!connection.has_large_buffers || idle.is_empty()) {
@@ -123,7 +127,7 @@ impl Pool {
         Ok(answer)
     }
 
-    fn take_idle(&self) -> Option<Connection> {
+    fn take_idle(&self) -> Option<PostgresConnection> {
         loop {
             let mut connection = self.idle.borrow_mut().pop()?;
             match connection.session.check() {
@@ -138,7 +142,7 @@ impl Pool {
 
     /// Returns a new connection or a released connection, whichever is available first. A server
     /// that accepts no logins may still serve existing connections.
-    async fn next(&self, target: &Target) -> Result<Connection, Failure> {
+    async fn next(&self, target: &PoolConnectTarget) -> Result<PostgresConnection, PostgresError> {
         let released = async {
             while self.busy.get() > 0 && self.idle.borrow().is_empty() {
                 self.released.notified().await;
@@ -154,12 +158,15 @@ impl Pool {
         }
     }
 
-    async fn connect(&self, target: &Target) -> Result<Connection, Failure> {
+    async fn connect(
+        &self,
+        target: &PoolConnectTarget,
+    ) -> Result<PostgresConnection, PostgresError> {
         let mut connecting = self.connecting.lock().await;
         // Collect the result of a connection attempt that an earlier request left behind. Return
         // its error, because otherwise a caller with a short timeout would never see the cause.
         if let Some(ended) = connecting.take_if(|it| it.is_finished()) {
-            let connection = ended.await.map_err(Failure::new)??;
+            let connection = ended.await.map_err(PostgresError::new)??;
             self.idle.borrow_mut().push(connection);
         }
         if let Some(connection) = self.take_idle() {
@@ -179,7 +186,7 @@ impl Pool {
         };
         let outcome = connecting.get_or_insert_with(begin).await;
         *connecting = None;
-        outcome.map_err(Failure::new)?
+        outcome.map_err(PostgresError::new)?
     }
 
     /// Closes all idle connections, including a newly opened connection that no request has taken

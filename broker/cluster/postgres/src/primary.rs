@@ -16,11 +16,11 @@ use tokio_postgres::config::{ChannelBinding, SslMode, SslNegotiation};
 use tokio_postgres::error::SqlState;
 use tokio_postgres::{Client, Config};
 use tokio_postgres_rustls::MakeRustlsConnect;
-use vela_object_store::Contact;
+use vela_object_store::DatabaseReachability;
 
-use crate::connection::{Access, Connection, Schema};
-use crate::location::{Location, Server};
-use crate::session::{Address, Failure, Route, Session};
+use crate::connection::{PostgresConnection, PostgresSchema, RequiredServerAccess};
+use crate::location::{PostgresConnectOptions, PostgresHost};
+use crate::session::{PostgresEndpoint, PostgresError, PostgresSession, PostgresSocketAddr};
 use crate::{password, tls};
 
 /// The head start given to the address that was the primary for the last request.
@@ -28,24 +28,24 @@ const HEAD_START: Duration = Duration::from_millis(200);
 /// Upper bound for `connect_timeout`.
 const CONNECT_MAX: Duration = Duration::from_secs(3600);
 
-type Password = Result<Option<String>, String>;
+type PasswordLookupResult = Result<Option<String>, String>;
 
-struct Search {
-    location: Arc<Location>,
-    schema: &'static Schema,
-    access: Access,
-    likely: Option<Address>,
+struct PrimaryServerSearch {
+    location: Arc<PostgresConnectOptions>,
+    schema: &'static PostgresSchema,
+    access: RequiredServerAccess,
+    likely: Option<PostgresSocketAddr>,
     tls: MakeRustlsConnect,
     deadline: Instant,
 }
 
 /// Opens a new connection to the primary. The error describes the failure of each server.
 pub(crate) async fn connect(
-    location: Arc<Location>,
-    schema: &'static Schema,
-    access: Access,
-    likely: Option<Address>,
-) -> Result<Connection, Failure> {
+    location: Arc<PostgresConnectOptions>,
+    schema: &'static PostgresSchema,
+    access: RequiredServerAccess,
+    likely: Option<PostgresSocketAddr>,
+) -> Result<PostgresConnection, PostgresError> {
     let (deadline, files) = (
         Instant::now() + location.connect_timeout.min(CONNECT_MAX),
         Arc::clone(&location),
@@ -55,15 +55,15 @@ pub(crate) async fn connect(
         (tls::connector(&files), Vec::from_iter(passwords))
     });
     let read = timeout_at(deadline, read).await.map_err(|_| {
-        Failure::new("its certificates or its password file cannot be read in time")
+        PostgresError::new("its certificates or its password file cannot be read in time")
     })?;
-    let (tls, passwords) = read.map_err(Failure::new)?;
-    let search = Search {
+    let (tls, passwords) = read.map_err(PostgresError::new)?;
+    let search = PrimaryServerSearch {
         location,
         schema,
         access,
         likely,
-        tls: tls.map_err(Failure::new)?,
+        tls: tls.map_err(PostgresError::new)?,
         deadline,
     };
     let attempts = FuturesUnordered::new();
@@ -74,8 +74,8 @@ pub(crate) async fn connect(
 }
 
 async fn first(
-    mut attempts: FuturesUnordered<impl Future<Output = Result<Connection, Failure>>>,
-) -> Result<Connection, Failure> {
+    mut attempts: FuturesUnordered<impl Future<Output = Result<PostgresConnection, PostgresError>>>,
+) -> Result<PostgresConnection, PostgresError> {
     let mut errors = Vec::new();
     while let Some(outcome) = attempts.next().await {
         match outcome {
@@ -90,9 +90,9 @@ async fn first(
     });
     let contact = errors.iter().map(|it| it.contact).max();
     let texts = BTreeSet::from_iter(errors.into_iter().map(|it| it.text));
-    Err(Failure {
+    Err(PostgresError {
         text: Vec::from_iter(texts).join("; "),
-        contact: contact.unwrap_or(Contact::Unreachable),
+        contact: contact.unwrap_or(DatabaseReachability::Unreachable),
         code,
         is_warning: false,
     })
@@ -102,7 +102,7 @@ async fn first(
 /// opened every few seconds.
 const WARNING_PAUSE: Duration = Duration::from_secs(600);
 
-fn warn_of_plain_text(cause: &Failure) {
+fn warn_of_plain_text(cause: &PostgresError) {
     thread_local!(static WARNED: Cell<Option<Instant>> = const { Cell::new(None) });
     if WARNED.get().is_none_or(|it| it.elapsed() > WARNING_PAUSE) {
         WARNED.set(Some(Instant::now()));
@@ -114,20 +114,25 @@ fn warn_of_plain_text(cause: &Failure) {
     }
 }
 
-impl Search {
-    async fn try_host(&self, server: &Server, password: &Password) -> Result<Connection, Failure> {
+impl PrimaryServerSearch {
+    async fn try_host(
+        &self,
+        server: &PostgresHost,
+        password: &PasswordLookupResult,
+    ) -> Result<PostgresConnection, PostgresError> {
         let attempts = FuturesUnordered::new();
         if server.address.starts_with('/') {
             let path = Path::new(&server.address).join(format!(".s.PGSQL.{}", server.port));
-            attempts.push(self.try_address(server, Address::Unix(path), password));
+            attempts.push(self.try_address(server, PostgresSocketAddr::Unix(path), password));
         } else {
             let found = timeout_at(self.deadline, vela_net::resolve(&server.address)).await;
-            let found = found
-                .map_err(|_| Failure::new(format!("cannot resolve {} in time", server.address)))?;
-            for ip in found.map_err(Failure::new)? {
+            let found = found.map_err(|_| {
+                PostgresError::new(format!("cannot resolve {} in time", server.address))
+            })?;
+            for ip in found.map_err(PostgresError::new)? {
                 attempts.push(self.try_address(
                     server,
-                    Address::Tcp((ip, server.port).into()),
+                    PostgresSocketAddr::Tcp((ip, server.port).into()),
                     password,
                 ));
             }
@@ -137,30 +142,31 @@ impl Search {
 
     async fn try_address(
         &self,
-        server: &Server,
-        address: Address,
-        password: &Password,
-    ) -> Result<Connection, Failure> {
+        server: &PostgresHost,
+        address: PostgresSocketAddr,
+        password: &PasswordLookupResult,
+    ) -> Result<PostgresConnection, PostgresError> {
         if self.likely.as_ref().is_some_and(|it| *it != address) {
             sleep(HEAD_START).await;
         }
-        let route = Route {
+        let route = PostgresEndpoint {
             address,
             host: server.host.clone(),
             tls: self.tls.clone(),
         };
-        let mut if_late = Failure::new("it does not answer");
+        let mut if_late = PostgresError::new("it does not answer");
         let attempt = async {
             let login = self.log_in(route, password).await?;
-            if_late = Failure::answered("did not find or create the tables in time");
-            let mut connection = Connection::open(login, self.schema, self.access).await?;
-            if_late = Failure::answered("does not commit: is its synchronous standby unavailable?");
+            if_late = PostgresError::answered("did not find or create the tables in time");
+            let mut connection = PostgresConnection::open(login, self.schema, self.access).await?;
+            if_late =
+                PostgresError::answered("does not commit: is its synchronous standby unavailable?");
             connection.confirm().await.map(|()| connection)
         };
         let outcome = timeout_at(self.deadline, attempt)
             .await
             .unwrap_or(Err(if_late));
-        outcome.map_err(|failure| Failure {
+        outcome.map_err(|failure| PostgresError {
             text: match password {
                 Ok(_) => format!("{server}: {}", failure.text),
                 Err(ignored) => format!("{server}: {} ({ignored})", failure.text),
@@ -171,15 +177,15 @@ impl Search {
 
     async fn log_in(
         &self,
-        route: Route,
-        password: &Password,
-    ) -> Result<(Client, Session), Failure> {
+        route: PostgresEndpoint,
+        password: &PasswordLookupResult,
+    ) -> Result<(Client, PostgresSession), PostgresError> {
         let (mode, other_mode) = match route.address {
-            Address::Tcp(_) => tls::modes(&self.location),
-            Address::Unix(_) => (SslMode::Disable, None),
+            PostgresSocketAddr::Tcp(_) => tls::modes(&self.location),
+            PostgresSocketAddr::Unix(_) => (SslMode::Disable, None),
         };
         let mut config = self.config(password);
-        let first = match Session::open(route.clone(), config.ssl_mode(mode)).await {
+        let first = match PostgresSession::open(route.clone(), config.ssl_mode(mode)).await {
             Ok(connection) => return Ok(connection),
             Err(failure) => failure,
         };
@@ -190,10 +196,10 @@ impl Search {
         let Some(mode) = other_mode.filter(|_| may_help) else {
             return Err(first);
         };
-        match Session::open(route, config.ssl_mode(mode)).await {
-            Err(second) if second.text != first.text => Err(Failure {
+        match PostgresSession::open(route, config.ssl_mode(mode)).await {
+            Err(second) if second.text != first.text => Err(PostgresError {
                 contact: first.contact.max(second.contact),
-                ..Failure::new(format!("{}, and then {}", first.text, second.text))
+                ..PostgresError::new(format!("{}, and then {}", first.text, second.text))
             }),
             Ok(connection) if mode == SslMode::Disable => {
                 warn_of_plain_text(&first);
@@ -203,7 +209,7 @@ impl Search {
         }
     }
 
-    fn config(&self, password: &Password) -> Config {
+    fn config(&self, password: &PasswordLookupResult) -> Config {
         let (mut config, location) = (Config::new(), &self.location);
         config.user(&location.user).dbname(&location.dbname);
         config.application_name(location.get("application_name").unwrap_or("vela"));

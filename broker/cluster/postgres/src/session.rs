@@ -21,10 +21,10 @@ use tokio_postgres::tls::MakeTlsConnect;
 use tokio_postgres::{AsyncMessage, CancelToken, Client, Config};
 use tokio_postgres_rustls::MakeRustlsConnect;
 use tokio_util::either::Either;
-use vela_net::{Progress, Tracked};
-use vela_object_store::Contact;
+use vela_net::{ActivityTrackedStream, ConnectionActivity};
+use vela_object_store::DatabaseReachability;
 
-use crate::linger::Linger;
+use crate::linger::WaitForPeerClose;
 
 /// The TCP keepalive time, which keeps firewalls from dropping an idle connection.
 const KEEPALIVE: Duration = Duration::from_secs(30);
@@ -36,20 +36,20 @@ const AUTHORIZATION_CLASS: &str = "28";
 
 /// The error of a PostgreSQL request that has no trustworthy response.
 #[derive(Debug)]
-pub(crate) struct Failure {
+pub(crate) struct PostgresError {
     pub(crate) text: String,
-    pub(crate) contact: Contact,
+    pub(crate) contact: DatabaseReachability,
     /// The SQLSTATE code, if the server responded with an error.
     pub(crate) code: Option<SqlState>,
     /// Whether the server executed the request but issued this warning.
     pub(crate) is_warning: bool,
 }
 
-impl Failure {
+impl PostgresError {
     /// Creates an error for a server that responded, and whose data may therefore still exist.
     pub(crate) fn answered(clause: impl std::fmt::Display) -> Self {
         Self {
-            contact: Contact::Answered,
+            contact: DatabaseReachability::Answered,
             ..Self::new(format!("it answers, but {clause}"))
         }
     }
@@ -64,14 +64,14 @@ impl Failure {
         let line = text.to_string().replace(char::is_control, " ");
         Self {
             text: line.chars().take(ERROR_CHARS).collect(),
-            contact: Contact::Unreachable,
+            contact: DatabaseReachability::Unreachable,
             code: None,
             is_warning: false,
         }
     }
 }
 
-impl From<tokio_postgres::Error> for Failure {
+impl From<tokio_postgres::Error> for PostgresError {
     fn from(error: tokio_postgres::Error) -> Self {
         let text = match (error.as_db_error(), std::error::Error::source(&error)) {
             // Omit the error details, which may quote a row.
@@ -89,7 +89,7 @@ impl From<tokio_postgres::Error> for Failure {
         let code = error.code().cloned();
         let failure = match &code {
             _ if is_refusal => Self {
-                contact: Contact::LoginRefused,
+                contact: DatabaseReachability::LoginRefused,
                 ..Self::new(format!("it refuses the login: {text}"))
             },
             Some(code) if *code != SqlState::INVALID_CATALOG_NAME => {
@@ -101,27 +101,27 @@ impl From<tokio_postgres::Error> for Failure {
     }
 }
 
-type Stream = Tracked<Either<TcpStream, UnixStream>>;
+type PostgresSocket = ActivityTrackedStream<Either<TcpStream, UnixStream>>;
 
 #[derive(Clone, Debug, Eq, PartialEq)]
-pub(crate) enum Address {
+pub(crate) enum PostgresSocketAddr {
     Tcp(SocketAddr),
     Unix(PathBuf),
 }
 
 /// The address and TLS settings for connecting to one server process.
 #[derive(Clone)]
-pub(crate) struct Route {
-    pub(crate) address: Address,
+pub(crate) struct PostgresEndpoint {
+    pub(crate) address: PostgresSocketAddr,
     pub(crate) host: String,
     pub(crate) tls: MakeRustlsConnect,
 }
 
-impl Route {
-    async fn dial(&self, progress: &Progress) -> io::Result<Stream> {
+impl PostgresEndpoint {
+    async fn dial(&self, progress: &ConnectionActivity) -> io::Result<PostgresSocket> {
         let socket = match &self.address {
-            Address::Unix(path) => Either::Right(UnixStream::connect(path).await?),
-            Address::Tcp(address) => {
+            PostgresSocketAddr::Unix(path) => Either::Right(UnixStream::connect(path).await?),
+            PostgresSocketAddr::Tcp(address) => {
                 let socket = TcpStream::connect(*address).await?;
                 socket.set_nodelay(true)?;
                 SockRef::from(&socket)
@@ -134,23 +134,25 @@ impl Route {
 
     fn tls(
         &mut self,
-    ) -> Result<<MakeRustlsConnect as MakeTlsConnect<Stream>>::TlsConnect, Failure> {
-        MakeTlsConnect::<Stream>::make_tls_connect(&mut self.tls, &self.host).map_err(Failure::new)
+    ) -> Result<<MakeRustlsConnect as MakeTlsConnect<PostgresSocket>>::TlsConnect, PostgresError>
+    {
+        MakeTlsConnect::<PostgresSocket>::make_tls_connect(&mut self.tls, &self.host)
+            .map_err(PostgresError::new)
     }
 
     async fn cancel(mut self, token: CancelToken) {
         let cancel = async {
             let socket = self
-                .dial(&Progress::default())
+                .dial(&ConnectionActivity::default())
                 .await
-                .map_err(Failure::new)?;
+                .map_err(PostgresError::new)?;
             Ok(token
-                .cancel_query_raw(Linger(socket), Linger(self.tls()?))
+                .cancel_query_raw(WaitForPeerClose(socket), WaitForPeerClose(self.tls()?))
                 .await?)
         };
         if let Err(failure) = timeout(CANCEL_LIMIT, cancel)
             .await
-            .map_err(Failure::new)
+            .map_err(PostgresError::new)
             .flatten()
         {
             tracing::debug!("cannot cancel a request to PostgreSQL: {}", failure.text);
@@ -162,7 +164,7 @@ impl Route {
 /// no timers, because a timer would panic if the runtime shut down first.
 async fn on_own_thread<T: Send + 'static>(
     work: impl Future<Output = T> + Send + 'static,
-) -> Result<T, Failure> {
+) -> Result<T, PostgresError> {
     let (runtime, (mut reply, outcome)) = (Handle::current(), oneshot::channel());
     let run = move || {
         let mut work = pin!(work);
@@ -174,25 +176,28 @@ async fn on_own_thread<T: Send + 'static>(
         drop(output.map(|it| reply.send(it)));
     };
     let thread = std::thread::Builder::new().name("vela-login".into());
-    thread.spawn(run).map_err(Failure::new)?;
-    outcome.await.map_err(Failure::new)
+    thread.spawn(run).map_err(PostgresError::new)?;
+    outcome.await.map_err(PostgresError::new)
 }
 
 /// The connection half of a [`Client`], which drives the socket.
-pub(crate) struct Session {
-    pub(crate) route: Route,
+pub(crate) struct PostgresSession {
+    pub(crate) route: PostgresEndpoint,
     messages: BoxStream<'static, Result<AsyncMessage, tokio_postgres::Error>>,
-    progress: Progress,
+    progress: ConnectionActivity,
     token: CancelToken,
     /// Whether the server may still be executing a request.
     is_busy: bool,
 }
 
-impl Session {
+impl PostgresSession {
     /// Connects and logs in. The caller must apply a timeout.
-    pub(crate) async fn open(mut route: Route, config: &Config) -> Result<(Client, Self), Failure> {
-        let progress = Progress::default();
-        let socket = route.dial(&progress).await.map_err(Failure::new)?;
+    pub(crate) async fn open(
+        mut route: PostgresEndpoint,
+        config: &Config,
+    ) -> Result<(Client, Self), PostgresError> {
+        let progress = ConnectionActivity::default();
+        let socket = route.dial(&progress).await.map_err(PostgresError::new)?;
         let (config, tls) = (config.clone(), route.tls()?);
         // Log in on a separate thread, because SCRAM hashes the password thousands of times and
         // this thread writes the journal.
@@ -214,18 +219,18 @@ impl Session {
 
     /// Sends and receives as much as the socket allows without blocking. Returns the last server
     /// warning.
-    fn pump(&mut self, cx: &mut Context<'_>) -> Result<Option<Failure>, Failure> {
+    fn pump(&mut self, cx: &mut Context<'_>) -> Result<Option<PostgresError>, PostgresError> {
         let mut warning = None;
         while let Poll::Ready(message) = self.messages.poll_next_unpin(cx) {
             if let AsyncMessage::Notice(notice) =
-                message.ok_or_else(|| Failure::new("connection closed"))??
+                message.ok_or_else(|| PostgresError::new("connection closed"))??
                 && notice
                     .parsed_severity()
                     .is_none_or(|it| it == Severity::Warning)
             {
-                warning = Some(Failure {
+                warning = Some(PostgresError {
                     is_warning: true,
-                    ..Failure::answered(format!("warns: {}", notice.message()))
+                    ..PostgresError::answered(format!("warns: {}", notice.message()))
                 });
             }
         }
@@ -234,7 +239,7 @@ impl Session {
 
     /// Fails if the server has closed the idle connection. Makes no system call for a healthy idle
     /// connection.
-    pub(crate) fn check(&mut self) -> Result<(), Failure> {
+    pub(crate) fn check(&mut self) -> Result<(), PostgresError> {
         if let Some(warning) = self.pump(&mut Context::from_waker(Waker::noop()))? {
             tracing::debug!("PostgreSQL: {}", warning.text);
         }
@@ -253,21 +258,21 @@ impl Session {
         &mut self,
         limit: Duration,
         request: impl Future<Output = Result<T, tokio_postgres::Error>>,
-    ) -> Result<T, Failure> {
+    ) -> Result<T, PostgresError> {
         let (mut request, mut warning, progress) = (pin!(request), None, self.progress.clone());
         self.is_busy = true;
         let exchange = poll_fn(|cx| {
             // The first poll of `request` queues it for the socket. The second poll picks up the
             // response that `pump` has received.
             if let Poll::Ready(outcome) = request.as_mut().poll(cx) {
-                return Poll::Ready(outcome.map_err(Failure::from));
+                return Poll::Ready(outcome.map_err(PostgresError::from));
             }
             warning = self.pump(cx)?.or(warning.take());
-            request.as_mut().poll(cx).map_err(Failure::from)
+            request.as_mut().poll(cx).map_err(PostgresError::from)
         });
-        let outcome = progress.unless_silent(limit, exchange).await;
+        let outcome = progress.with_idle_timeout(limit, exchange).await;
         let outcome = outcome
-            .ok_or_else(|| Failure::new(format!("no answer within {} s", limit.as_secs())))?;
+            .ok_or_else(|| PostgresError::new(format!("no answer within {} s", limit.as_secs())))?;
         self.is_busy = false;
         outcome.and_then(|answer| warning.map_or(Ok(answer), Err))
     }
@@ -276,7 +281,7 @@ impl Session {
 /// Cancels the running request, if any. A commit that waits for a standby does not notice that its
 /// client has disconnected, so without a cancel request, retries would exhaust the server's
 /// connections.
-impl Drop for Session {
+impl Drop for PostgresSession {
     fn drop(&mut self) {
         if self.is_busy
             && let Ok(runtime) = Handle::try_current()

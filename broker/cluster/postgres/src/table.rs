@@ -6,8 +6,8 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 use tokio_postgres::types::{IsNull, ToSql, Type, to_sql_checked};
 
-use crate::connection::{Connection, LARGE_BYTES, Parameter, SILENCE, Schema};
-use crate::session::Failure;
+use crate::connection::{LARGE_BYTES, PostgresConnection, PostgresSchema, SILENCE, SqlParameter};
+use crate::session::PostgresError;
 
 /// A deletion or vacuum times out after this long without any data from the server.
 pub(crate) const CHORE_SILENCE: Duration = Duration::from_secs(120);
@@ -18,7 +18,7 @@ const CREATE: &str = r#"create table vela_journal (cluster bigint, name text col
   with (vacuum_truncate = off, toast.vacuum_truncate = off, toast_tuple_target = 8160);
 alter table vela_journal alter data set storage external;"#;
 
-pub(crate) static SCHEMA: Schema = Schema {
+pub(crate) static SCHEMA: PostgresSchema = PostgresSchema {
     tables: &["vela_journal"],
     create: CREATE,
     probe: "insert into vela_journal values (0, 'probe-' || txid_current(), ''); \
@@ -37,21 +37,21 @@ const APPEND: &str = "insert into vela_journal select $1, $2, $3 \
 
 /// A `bytea` parameter made of several buffers. Its `Debug` output hides the content, because
 /// `tokio-postgres` logs parameters at the debug level.
-pub(crate) struct Data<'a>(pub(crate) &'a [Bytes]);
+pub(crate) struct RedactedBytea<'a>(pub(crate) &'a [Bytes]);
 
-impl Data<'_> {
+impl RedactedBytea<'_> {
     fn len(&self) -> usize {
         self.0.iter().map(Bytes::len).sum()
     }
 }
 
-impl fmt::Debug for Data<'_> {
+impl fmt::Debug for RedactedBytea<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} bytes", self.len())
     }
 }
 
-impl ToSql for Data<'_> {
+impl ToSql for RedactedBytea<'_> {
     fn to_sql(
         &self,
         _: &Type,
@@ -69,15 +69,15 @@ impl ToSql for Data<'_> {
 }
 
 /// A journal row to insert.
-pub(crate) struct NewRow<'a> {
+pub(crate) struct NewJournalRow<'a> {
     pub(crate) cluster: i64,
     pub(crate) name: &'a str,
-    pub(crate) data: Data<'a>,
+    pub(crate) data: RedactedBytea<'a>,
 }
 
-impl NewRow<'_> {
+impl NewJournalRow<'_> {
     /// Returns the row's column values and a timeout, which grows by one second per MiB of data.
-    fn prepare(&self, connection: &mut Connection) -> ([Parameter<'_>; 3], Duration) {
+    fn prepare(&self, connection: &mut PostgresConnection) -> ([SqlParameter<'_>; 3], Duration) {
         connection.has_large_buffers |= self.data.len() > LARGE_BYTES;
         (
             [
@@ -90,7 +90,10 @@ impl NewRow<'_> {
     }
 
     /// Inserts the row. Returns false if a row of that name already exists.
-    pub(crate) async fn insert(&self, connection: &mut Connection) -> Result<bool, Failure> {
+    pub(crate) async fn insert(
+        &self,
+        connection: &mut PostgresConnection,
+    ) -> Result<bool, PostgresError> {
         let (columns, limit) = self.prepare(connection);
         Ok(!connection
             .transact(limit, INSERT, &columns, Ok)
@@ -102,13 +105,13 @@ impl NewRow<'_> {
     /// missing, or if the commit would not be durable.
     pub(crate) async fn append(
         &self,
-        connection: &mut Connection,
+        connection: &mut PostgresConnection,
         earlier: &[String],
         needs_standby: bool,
-    ) -> Result<bool, Failure> {
+    ) -> Result<bool, PostgresError> {
         let (columns, limit) = self.prepare(connection);
         let (first, last, count) = (earlier.first(), earlier.last(), earlier.len() as i64);
-        let conditions: [Parameter<'_>; _] = [
+        let conditions: [SqlParameter<'_>; _] = [
             (&needs_standby, Type::BOOL),
             (&first, Type::TEXT),
             (&last, Type::TEXT),
@@ -125,7 +128,10 @@ impl NewRow<'_> {
 
 /// Vacuums the journal table. With `truncates`, free space at the end of the table is returned to
 /// the file system, which blocks inserts meanwhile.
-pub(crate) async fn vacuum(connection: &mut Connection, truncates: bool) -> Result<(), Failure> {
+pub(crate) async fn vacuum(
+    connection: &mut PostgresConnection,
+    truncates: bool,
+) -> Result<(), PostgresError> {
     let text = format!("vacuum (skip_locked, truncate {truncates}) vela_journal");
     match connection.execute(CHORE_SILENCE, &text).await {
         // A warning means that another vacuum is running, or that another role owns the table and

@@ -20,11 +20,11 @@ use tokio_rustls::rustls::{
 };
 use vela_net::tls::{read_pem, system_roots};
 
-use crate::Location;
+use crate::PostgresConnectOptions;
 
 /// Returns the TLS mode to try first for a TCP connection, and the fallback mode if the server
 /// rejects the first.
-pub(crate) fn modes(location: &Location) -> (SslMode, Option<SslMode>) {
+pub(crate) fn modes(location: &PostgresConnectOptions) -> (SslMode, Option<SslMode>) {
     match location.get("sslmode").unwrap_or("prefer") {
         "disable" => (SslMode::Disable, None),
         "allow" => (SslMode::Disable, Some(SslMode::Require)),
@@ -33,11 +33,11 @@ pub(crate) fn modes(location: &Location) -> (SslMode, Option<SslMode>) {
     }
 }
 
-pub(crate) fn connector(location: &Location) -> Result<MakeRustlsConnect, String> {
+pub(crate) fn connector(location: &PostgresConnectOptions) -> Result<MakeRustlsConnect, String> {
     let is_used = modes(location) != (SslMode::Disable, None);
     let provider = Arc::new(crypto::ring::default_provider());
     let roots = if is_used { roots(location)? } else { None };
-    let verifier = Verifier {
+    let verifier = SslModeCertVerifier {
         chains: roots
             .as_ref()
             .map(|it| chains(location, it, &provider))
@@ -87,7 +87,9 @@ fn read<T: PemObject>(name: &str, path: &Path) -> Result<Vec<T>, String> {
 
 /// Returns the trusted root certificates. If there are any, the server's certificate is verified in
 /// every `sslmode`.
-fn roots(location: &Location) -> Result<Option<Vec<CertificateDer<'static>>>, String> {
+fn roots(
+    location: &PostgresConnectOptions,
+) -> Result<Option<Vec<CertificateDer<'static>>>, String> {
     match location.file("sslrootcert", ".postgresql/root.crt") {
         Some(path) if path == Path::new("system") => Ok(Some(system_roots())),
         Some(path) => read("sslrootcert", &path).map(Some),
@@ -102,7 +104,7 @@ fn roots(location: &Location) -> Result<Option<Vec<CertificateDer<'static>>>, St
 }
 
 fn chains(
-    location: &Location,
+    location: &PostgresConnectOptions,
     roots: &[CertificateDer<'static>],
     provider: &Arc<CryptoProvider>,
 ) -> Result<Arc<WebPkiServerVerifier>, String> {
@@ -119,7 +121,7 @@ fn chains(
 }
 
 #[derive(Debug)]
-struct Verifier {
+struct SslModeCertVerifier {
     /// The certificate chain verifier, or `None` to accept any certificate.
     chains: Option<Arc<WebPkiServerVerifier>>,
     roots: Vec<CertificateDer<'static>>,
@@ -127,7 +129,7 @@ struct Verifier {
     provider: Arc<CryptoProvider>,
 }
 
-impl ServerCertVerifier for Verifier {
+impl ServerCertVerifier for SslModeCertVerifier {
     fn verify_server_cert(
         &self,
         own: &CertificateDer<'_>,

@@ -10,7 +10,7 @@ use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_perc
 
 /// Connection parameters keyed by their libpq names. No value is empty. `host`, `hostaddr` and
 /// `port` are comma-separated lists.
-pub(crate) type Parameters = BTreeMap<&'static str, String>;
+pub(crate) type LibpqParameters = BTreeMap<&'static str, String>;
 
 /// The connection parameters that are supported or explicitly rejected, each with its environment
 /// variable.
@@ -70,7 +70,7 @@ fn host_and_port(text: &str) -> (&str, &str) {
     }
 }
 
-pub(crate) fn parse(url: &str) -> Result<Parameters, String> {
+pub(crate) fn parse(url: &str) -> Result<LibpqParameters, String> {
     let parts = url
         .split_once("://")
         .filter(|_| vela_config::is_database_url(url));
@@ -83,7 +83,7 @@ pub(crate) fn parse(url: &str) -> Result<Parameters, String> {
     let (login, servers) = authority.rsplit_once('@').unwrap_or(("", authority));
     let (user, password) = login.split_once(':').unwrap_or((login, ""));
     let (hosts, ports): (Vec<_>, Vec<_>) = servers.split(',').map(host_and_port).unzip();
-    let mut parameters = Parameters::from([
+    let mut parameters = LibpqParameters::from([
         ("user", decode(user)?),
         ("password", decode(password)?),
         ("host", decode(&hosts.join(","))?),

@@ -1,10 +1,10 @@
-//! [`Sparse`]: a wrapper for collections that are almost always empty, such as rare state of a connection or topic.
+//! [`BoxedIfNonEmpty`]: a wrapper for collections that are almost always empty, such as rare state of a connection or topic.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Deref;
 
 /// A collection that can be empty without owning memory.
-pub trait Empty: Default + 'static {
+pub trait EmptyCollection: Default + 'static {
     /// An empty collection.
     const EMPTY: &'static Self;
 
@@ -14,9 +14,9 @@ pub trait Empty: Default + 'static {
 
 /// A collection that takes one word while it is empty, and frees its memory whenever it becomes empty. Derefs to `T`.
 #[derive(Debug, Default)]
-pub struct Sparse<T>(Option<Box<T>>);
+pub struct BoxedIfNonEmpty<T>(Option<Box<T>>);
 
-impl<T: Empty> Sparse<T> {
+impl<T: EmptyCollection> BoxedIfNonEmpty<T> {
     /// Changes the collection, and frees it if it is empty afterwards.
     #[inline]
     pub fn change<R>(&mut self, change: impl FnOnce(&mut T) -> R) -> R {
@@ -43,7 +43,7 @@ impl<T: Empty> Sparse<T> {
     }
 }
 
-impl<K: Ord + 'static, V: 'static> Sparse<BTreeMap<K, V>> {
+impl<K: Ord + 'static, V: 'static> BoxedIfNonEmpty<BTreeMap<K, V>> {
     /// See [`BTreeMap::get_mut`].
     pub fn get_mut(&mut self, key: &K) -> Option<&mut V> {
         self.items_mut()?.get_mut(key)
@@ -60,7 +60,7 @@ impl<K: Ord + 'static, V: 'static> Sparse<BTreeMap<K, V>> {
     }
 }
 
-impl<T: Empty> Deref for Sparse<T> {
+impl<T: EmptyCollection> Deref for BoxedIfNonEmpty<T> {
     type Target = T;
 
     #[inline]
@@ -69,7 +69,7 @@ impl<T: Empty> Deref for Sparse<T> {
     }
 }
 
-impl<T: 'static> Empty for Vec<T> {
+impl<T: 'static> EmptyCollection for Vec<T> {
     const EMPTY: &'static Self = &Self::new();
 
     fn is_empty(&self) -> bool {
@@ -77,7 +77,7 @@ impl<T: 'static> Empty for Vec<T> {
     }
 }
 
-impl<T: 'static> Empty for VecDeque<T> {
+impl<T: 'static> EmptyCollection for VecDeque<T> {
     const EMPTY: &'static Self = &Self::new();
 
     fn is_empty(&self) -> bool {
@@ -85,7 +85,7 @@ impl<T: 'static> Empty for VecDeque<T> {
     }
 }
 
-impl<K: 'static, V: 'static> Empty for BTreeMap<K, V> {
+impl<K: 'static, V: 'static> EmptyCollection for BTreeMap<K, V> {
     const EMPTY: &'static Self = &Self::new();
 
     fn is_empty(&self) -> bool {
@@ -99,7 +99,7 @@ mod tests {
 
     #[test]
     fn it_owns_memory_only_while_it_has_items() {
-        let mut items = Sparse::<Vec<u8>>::default();
+        let mut items = BoxedIfNonEmpty::<Vec<u8>>::default();
         assert_eq!(items.change(Vec::pop), None);
         assert!(items.items_mut().is_none());
         items.change(|items| items.push(1));

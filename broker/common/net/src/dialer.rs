@@ -15,13 +15,13 @@ const STAGGER: Duration = Duration::from_millis(250);
 /// Opens TCP connections to one host and port. Each connection starts with the address after the
 /// previously used one, because a hanging server still accepts connections.
 #[derive(Debug)]
-pub struct Dialer {
+pub struct TcpDialer {
     host: String,
     port: u16,
     last: Option<IpAddr>,
 }
 
-impl Dialer {
+impl TcpDialer {
     /// Creates a dialer. `host` is a host name or an IP address.
     pub fn new(host: &str, port: u16) -> Self {
         Self {
@@ -85,7 +85,7 @@ mod tests {
         let _listeners = [silent.listen(0), third.listen(8), fourth.listen(8)].map(Result::unwrap);
         // Fill the listen backlog, so that the kernel drops further connection attempts.
         let _filler = TcpStream::connect((addresses[0], port)).await.unwrap();
-        let (mut dialer, mut reached) = (Dialer::new("unused", port), Vec::new());
+        let (mut dialer, mut reached) = (TcpDialer::new("unused", port), Vec::new());
         while !addresses[2..].iter().all(|it| reached.contains(it)) {
             assert!(reached.len() < 6, "{reached:?}");
             let socket = dialer.connect_to_any(addresses.to_vec()).await.unwrap();

@@ -10,6 +10,6 @@ mod progress;
 mod resolver;
 pub mod tls;
 
-pub use dialer::Dialer;
-pub use progress::{Progress, Tracked};
+pub use dialer::TcpDialer;
+pub use progress::{ActivityTrackedStream, ConnectionActivity};
 pub use resolver::resolve;

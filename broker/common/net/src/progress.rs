@@ -12,20 +12,20 @@ use tokio::time::{Instant, timeout};
 /// The time at which bytes last arrived on a connection. Written bytes do not count, because the
 /// kernel accepts writes even if the peer is dead.
 #[derive(Clone, Debug)]
-pub struct Progress(Arc<Mutex<Instant>>);
+pub struct ConnectionActivity(Arc<Mutex<Instant>>);
 
-impl Default for Progress {
+impl Default for ConnectionActivity {
     fn default() -> Self {
         Self(Arc::new(Mutex::new(Instant::now())))
     }
 }
 
-impl Progress {
+impl ConnectionActivity {
     /// Wraps `stream` so that its reads count as progress. This call also counts as progress.
-    pub fn track<S>(&self, stream: S) -> Tracked<S> {
+    pub fn track<S>(&self, stream: S) -> ActivityTrackedStream<S> {
         self.note();
         let progress = self.clone();
-        Tracked { stream, progress }
+        ActivityTrackedStream { stream, progress }
     }
 
     /// Records progress at the current time.
@@ -39,8 +39,12 @@ impl Progress {
     }
 
     /// Runs `work` with an idle timeout. Returns `None` if there is no progress for `limit`.
-    pub async fn unless_silent<F: Future>(&self, limit: Duration, work: F) -> Option<F::Output> {
-        self.unless_silent_for(|| limit, work).await.ok()
+    pub async fn with_idle_timeout<F: Future>(
+        &self,
+        limit: Duration,
+        work: F,
+    ) -> Option<F::Output> {
+        self.with_idle_timeout_fn(|| limit, work).await.ok()
     }
 
     /// Runs `work` with an idle timeout that is recomputed by `limit` whenever it expires. The
@@ -48,7 +52,7 @@ impl Progress {
     ///
     /// # Errors
     /// On timeout, drops `work` and returns the timeout that applied.
-    pub async fn unless_silent_for<F: Future>(
+    pub async fn with_idle_timeout_fn<F: Future>(
         &self,
         limit: impl Fn() -> Duration,
         work: F,
@@ -72,14 +76,14 @@ impl Progress {
     }
 }
 
-/// A stream whose reads are recorded as progress. See [`Progress::track`].
+/// A stream whose reads are recorded as progress. See [`ConnectionActivity::track`].
 #[derive(Debug)]
-pub struct Tracked<S> {
+pub struct ActivityTrackedStream<S> {
     stream: S,
-    progress: Progress,
+    progress: ConnectionActivity,
 }
 
-impl<S: AsyncRead + Unpin> AsyncRead for Tracked<S> {
+impl<S: AsyncRead + Unpin> AsyncRead for ActivityTrackedStream<S> {
     fn poll_read(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -94,7 +98,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for Tracked<S> {
     }
 }
 
-impl<S: AsyncWrite + Unpin> AsyncWrite for Tracked<S> {
+impl<S: AsyncWrite + Unpin> AsyncWrite for ActivityTrackedStream<S> {
     fn poll_write(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,

@@ -31,7 +31,8 @@ const GRACE: Duration = Duration::from_millis(50);
 /// # Errors
 /// Returns the system's error if the name has never been resolved since the process started.
 pub async fn resolve(host: &str) -> io::Result<Vec<IpAddr>> {
-    static RESOLVER: LazyLock<Resolver> = LazyLock::new(|| Resolver::new(ask_system));
+    static RESOLVER: LazyLock<CachingDnsResolver> =
+        LazyLock::new(|| CachingDnsResolver::new(ask_system));
     match host.trim_matches(['[', ']']).parse() {
         Ok(address) => Ok(vec![address]),
         Err(_) => RESOLVER.resolve(host).await,
@@ -42,15 +43,15 @@ fn ask_system(host: &str) -> io::Result<Vec<IpAddr>> {
     Ok((host, 0).to_socket_addrs()?.map(|it| it.ip()).collect())
 }
 
-type Lookup = dyn Fn(&str) -> io::Result<Vec<IpAddr>> + Send + Sync;
+type DnsLookupFn = dyn Fn(&str) -> io::Result<Vec<IpAddr>> + Send + Sync;
 
-struct Resolver {
-    lookup: Arc<Lookup>,
-    names: Mutex<BTreeMap<String, watch::Sender<Name>>>,
+struct CachingDnsResolver {
+    lookup: Arc<DnsLookupFn>,
+    names: Mutex<BTreeMap<String, watch::Sender<DnsCacheEntry>>>,
 }
 
 #[derive(Default)]
-struct Name {
+struct DnsCacheEntry {
     addresses: Vec<IpAddr>,
     /// When the last lookup began.
     asked: Option<Instant>,
@@ -59,7 +60,7 @@ struct Name {
     failure: Option<String>,
 }
 
-impl Name {
+impl DnsCacheEntry {
     /// Marks a lookup as started if one is due. If this returns true, the caller must perform the
     /// lookup.
     fn begin(&mut self) -> bool {
@@ -89,7 +90,7 @@ impl Name {
     }
 }
 
-impl Resolver {
+impl CachingDnsResolver {
     fn new(lookup: impl Fn(&str) -> io::Result<Vec<IpAddr>> + Send + Sync + 'static) -> Self {
         Self {
             lookup: Arc::new(lookup),
@@ -99,7 +100,7 @@ impl Resolver {
 
     async fn resolve(&self, host: &str) -> io::Result<Vec<IpAddr>> {
         let name = self.entry(host)?;
-        if name.send_if_modified(Name::begin) {
+        if name.send_if_modified(DnsCacheEntry::begin) {
             self.look_up(host, &name);
         }
         let limit = {
@@ -122,7 +123,7 @@ impl Resolver {
         Ok(found.addresses.clone())
     }
 
-    fn entry(&self, host: &str) -> io::Result<watch::Sender<Name>> {
+    fn entry(&self, host: &str) -> io::Result<watch::Sender<DnsCacheEntry>> {
         let mut names = self.names.lock().unwrap_or_else(PoisonError::into_inner);
         if names.len() >= NAMES_MAX && !names.contains_key(host) {
             let idle = names.iter().filter(|(_, name)| !name.borrow().is_pending);
@@ -138,7 +139,7 @@ impl Resolver {
 
     /// Starts a lookup on a dedicated thread. A Tokio blocking task would delay the runtime's
     /// shutdown.
-    fn look_up(&self, host: &str, name: &watch::Sender<Name>) {
+    fn look_up(&self, host: &str, name: &watch::Sender<DnsCacheEntry>) {
         let work = {
             let (lookup, host, name) = (Arc::clone(&self.lookup), host.to_owned(), name.clone());
             move || {
@@ -161,7 +162,8 @@ mod tests {
     async fn the_last_good_addresses_serve_while_dns_is_silent_or_wrong() {
         let (dns, answers) = std::sync::mpsc::channel();
         let answers = Mutex::new(answers);
-        let resolver = Resolver::new(move |_| answers.lock().unwrap().recv().unwrap_or(Ok(vec![])));
+        let resolver =
+            CachingDnsResolver::new(move |_| answers.lock().unwrap().recv().unwrap_or(Ok(vec![])));
         let [old, new] = [1, 2].map(|last| vec![IpAddr::from([127, 0, 0, last])]);
         let unknown = || Err(io::Error::other("unknown"));
         dns.send(unknown()).unwrap();
@@ -184,7 +186,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_full_table_forgets_the_name_that_was_looked_up_longest_ago() {
-        let resolver = Resolver::new(|_| Ok(vec![IpAddr::from([127, 0, 0, 1])]));
+        let resolver = CachingDnsResolver::new(|_| Ok(vec![IpAddr::from([127, 0, 0, 1])]));
         for number in (0..=NAMES_MAX).rev() {
             resolver.resolve(&number.to_string()).await.unwrap();
         }

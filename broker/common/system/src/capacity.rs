@@ -83,20 +83,20 @@ pub fn bytes_of(text: &str, label: &str) -> Option<u64> {
 }
 
 /// Describes a cgroup limit: its controller, and its file names in cgroup v1 and v2.
-struct Limit {
+struct CgroupLimitFiles {
     controller: &'static str,
     version_1: &'static [&'static str],
     version_2: &'static [&'static str],
 }
 
-const MEMORY: Limit = Limit {
+const MEMORY: CgroupLimitFiles = CgroupLimitFiles {
     controller: "memory",
     version_1: &["memory.limit_in_bytes"],
     // The kernel kills a process at `memory.max`, and throttles it at `memory.high`.
     version_2: &["memory.max", "memory.high"],
 };
 
-const PROCESSORS: Limit = Limit {
+const PROCESSORS: CgroupLimitFiles = CgroupLimitFiles {
     controller: "cpu",
     version_1: &["cpu.cfs_quota_us"],
     version_2: &["cpu.max"],
@@ -104,7 +104,7 @@ const PROCESSORS: Limit = Limit {
 
 /// Returns the limit files of the process's cgroups and all their ancestors. The root is included
 /// because a cgroup's path may not exist inside a container.
-fn limit_files(root: &Path, groups: &str, limit: &Limit) -> Vec<PathBuf> {
+fn limit_files(root: &Path, groups: &str, limit: &CgroupLimitFiles) -> Vec<PathBuf> {
     let mut files = Vec::new();
     for line in groups.lines() {
         let mut parts = line.splitn(3, ':').skip(1);

@@ -15,6 +15,6 @@ mod warning;
 
 pub use clock::wall_ms;
 pub use descriptors::connection_descriptors;
-pub use priority::{Niceness, give_way_to_cores};
+pub use priority::{ThreadNiceness, lower_thread_priority};
 pub use rates::RateTable;
 pub use warning::RateLimitedWarning;

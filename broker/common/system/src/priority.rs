@@ -2,7 +2,7 @@
 
 /// The nice value of a helper thread, relative to the core threads.
 #[derive(Debug, Clone, Copy)]
-pub enum Niceness {
+pub enum ThreadNiceness {
     /// For cold reads, sorts and merges. Gets about a third of a CPU that a core thread saturates.
     Background = 3,
     /// For HTTP. Gets about a sixth of a saturated CPU, so that metrics of a busy broker are still
@@ -15,7 +15,7 @@ pub enum Niceness {
 
 /// Lowers the priority of the calling thread, so that a core thread on the same CPU gets most of
 /// the CPU time.
-pub fn give_way_to_cores(niceness: Niceness) {
+pub fn lower_thread_priority(niceness: ThreadNiceness) {
     // On Linux, `nice` affects only the calling thread.
     if let Err(error) = rustix::process::nice(niceness as i32) {
         tracing::debug!("cannot lower the priority of a background thread: {error}");

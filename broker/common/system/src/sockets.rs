@@ -42,9 +42,9 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 
 /// The total bytes that sockets use beyond their minimum buffer size, in one direction.
 #[derive(Debug, Default)]
-struct Charged(AtomicUsize);
+struct ChargedSocketBytes(AtomicUsize);
 
-impl Charged {
+impl ChargedSocketBytes {
     fn get(&self) -> usize {
         self.0.load(Relaxed)
     }
@@ -59,14 +59,14 @@ impl Charged {
 
 /// The memory budget for the kernel buffers of client sockets on all ports. All sizes are in bytes.
 #[derive(Debug)]
-pub struct SocketBudget {
+pub struct SocketBufferBudget {
     account: Account,
-    sockets: Mutex<Slab<Weak<Socket>>>,
+    sockets: Mutex<Slab<Weak<SharedSocketBuffers>>>,
     count: AtomicUsize,
     /// The number of sockets that receive enough data to need a larger buffer.
     busy: AtomicUsize,
-    receiving: Charged,
-    sending: Charged,
+    receiving: ChargedSocketBytes,
+    sending: ChargedSocketBytes,
     /// Whether a socket was granted less buffer than it needed since the last [`Self::rebalance`].
     is_short: AtomicBool,
     is_stopping: AtomicBool,
@@ -78,7 +78,7 @@ pub struct SocketBudget {
     shrinks_windows: bool,
 }
 
-impl SocketBudget {
+impl SocketBufferBudget {
     /// Creates a budget within the memory limit of `account`.
     pub fn new(account: Account) -> Arc<Self> {
         let can_unlock = kernel::can_unlock();
@@ -95,8 +95,8 @@ impl SocketBudget {
             sockets: Mutex::default(),
             count: AtomicUsize::new(0),
             busy: AtomicUsize::new(0),
-            receiving: Charged::default(),
-            sending: Charged::default(),
+            receiving: ChargedSocketBytes::default(),
+            sending: ChargedSocketBytes::default(),
             is_short: AtomicBool::new(false),
             receive_min,
             receive_max: kernel::largest_receive_buffer().max(receive_min),
@@ -130,9 +130,9 @@ impl SocketBudget {
 
     /// Registers a connected socket. All its reads and writes must be reported to the returned
     /// value.
-    pub fn register(self: &Arc<Self>, stream: Arc<dyn AsFd + Send + Sync>) -> SocketShare {
+    pub fn register(self: &Arc<Self>, stream: Arc<dyn AsFd + Send + Sync>) -> SocketBudgetShare {
         self.count.fetch_add(1, Relaxed);
-        let socket = Arc::new_cyclic(|socket| Socket {
+        let socket = Arc::new_cyclic(|socket| SharedSocketBuffers {
             key: lock(&self.sockets).insert(socket.clone()),
             budget: Arc::clone(self),
             stream,
@@ -140,7 +140,7 @@ impl SocketBudget {
             sending: Mutex::default(),
         });
         log_failure(lock(&socket.receiving).open(self, socket.fd()));
-        SocketShare {
+        SocketBudgetShare {
             socket,
             credit: self.send_min() as u32,
             received: 0,
@@ -169,7 +169,7 @@ impl SocketBudget {
 
     /// Iterates over all registered sockets. The lock is taken per socket, because cores need the
     /// same lock to accept and close connections.
-    fn all(&self) -> impl Iterator<Item = Arc<Socket>> {
+    fn all(&self) -> impl Iterator<Item = Arc<SharedSocketBuffers>> {
         let slots = lock(&self.sockets).capacity();
         (0..slots).filter_map(|key| lock(&self.sockets).get(key)?.upgrade())
     }
@@ -188,7 +188,8 @@ impl SocketBudget {
     /// buffers fit in one pool. This is the last resort when the minimum buffers alone exhaust
     /// memory. Returns the number of reset connections.
     pub fn reset_fullest(&self, bytes: usize) -> usize {
-        let measure = |it: Arc<Socket>| Some((log_failure(kernel::queued_memory(it.fd()))?, it));
+        let measure =
+            |it: Arc<SharedSocketBuffers>| Some((log_failure(kernel::queued_memory(it.fd()))?, it));
         let mut sockets = Vec::from_iter(self.all().filter_map(measure));
         sockets.sort_unstable_by_key(|(queued, _)| *queued);
         let total: usize = sockets.iter().map(|(queued, _)| queued).sum();
@@ -212,15 +213,15 @@ fn log_failure<T>(result: io::Result<T>) -> Option<T> {
 }
 
 /// The per-socket state that the socket's owner shares with the rebalancing thread.
-struct Socket {
-    budget: Arc<SocketBudget>,
+struct SharedSocketBuffers {
+    budget: Arc<SocketBufferBudget>,
     key: usize,
     stream: Arc<dyn AsFd + Send + Sync>,
     receiving: Mutex<ReceiveBuffer>,
     sending: Mutex<SendQueue>,
 }
 
-impl Socket {
+impl SharedSocketBuffers {
     fn fd(&self) -> BorrowedFd<'_> {
         self.stream.as_fd()
     }
@@ -234,7 +235,7 @@ impl Socket {
     }
 }
 
-impl Drop for Socket {
+impl Drop for SharedSocketBuffers {
     fn drop(&mut self) {
         // Reset the connection, because after a normal close the kernel would keep the unsent bytes
         // for minutes.
@@ -251,15 +252,15 @@ impl Drop for Socket {
 
 /// One socket's share of the kernel buffer budget. If it is dropped while bytes are unsent, closing
 /// the socket resets the connection.
-pub struct SocketShare {
-    socket: Arc<Socket>,
+pub struct SocketBudgetShare {
+    socket: Arc<SharedSocketBuffers>,
     /// Bytes that may be written without checking the length of the send queue.
     credit: u32,
     /// Bytes that were read but not yet reported to the receive buffer's sizing logic.
     received: u32,
 }
 
-impl SocketShare {
+impl SocketBudgetShare {
     /// Reports a read. The receive buffer grows if it limits the throughput.
     #[inline]
     pub fn received(&mut self, bytes: usize) {

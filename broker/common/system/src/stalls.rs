@@ -1,7 +1,7 @@
 //! Detects reads, writes, jobs and threads that make no progress.
 //!
-//! Running work holds an [`Activity`] and counts its steps there. A separate thread calls
-//! [`Stalls::check`], so the work itself never reads a clock.
+//! Running work holds an [`ProgressReporter`] and counts its steps there. A separate thread calls
+//! [`StallDetector::check`], so the work itself never reads a clock.
 
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -15,11 +15,11 @@ pub const STALL_TIME: Duration = Duration::from_secs(60);
 pub const HEARTBEAT: Duration = Duration::from_secs(10);
 
 /// The process-wide registry of work that is monitored for stalls.
-pub static STALLS: Stalls = Stalls::new();
+pub static STALLS: StallDetector = StallDetector::new();
 
 /// The thread or operation that is monitored for stalls.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Subject {
+pub enum StallSubject {
     /// The thread with this name. Restarting the process fixes such a stall.
     Thread(Arc<str>),
     /// An operation for the shard with this number, with a description such as "A read". The
@@ -27,14 +27,14 @@ pub enum Subject {
     Shard(u32, &'static str),
 }
 
-impl Subject {
+impl StallSubject {
     /// Returns the subject for the calling thread.
     pub fn this_thread() -> Self {
         Self::Thread(std::thread::current().name().unwrap_or("unnamed").into())
     }
 }
 
-impl std::fmt::Display for Subject {
+impl std::fmt::Display for StallSubject {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
             Self::Thread(name) => write!(f, "The thread {name}"),
@@ -45,21 +45,21 @@ impl std::fmt::Display for Subject {
 
 /// Work that has made no progress for at least [`STALL_TIME`].
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Stall {
+pub struct DetectedStall {
     /// The stalled thread or operation.
-    pub subject: Subject,
+    pub subject: StallSubject,
     /// The time since the last progress, in seconds.
     pub seconds: u64,
 }
 
-impl Stall {
+impl DetectedStall {
     /// Whether a whole thread is stalled.
     pub fn is_of_thread(&self) -> bool {
-        matches!(self.subject, Subject::Thread(_))
+        matches!(self.subject, StallSubject::Thread(_))
     }
 }
 
-impl std::fmt::Display for Stall {
+impl std::fmt::Display for DetectedStall {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(
             f,
@@ -69,17 +69,17 @@ impl std::fmt::Display for Stall {
     }
 }
 
-struct Watched {
-    subject: Subject,
+struct MonitoredActivity {
+    subject: StallSubject,
     steps: Arc<AtomicU64>,
     /// The step counter at the last check, and how long it has been unchanged.
     seen: u64,
     still: Duration,
 }
 
-impl Watched {
-    fn stall(&self) -> Option<Stall> {
-        (self.still >= STALL_TIME).then(|| Stall {
+impl MonitoredActivity {
+    fn stall(&self) -> Option<DetectedStall> {
+        (self.still >= STALL_TIME).then(|| DetectedStall {
             subject: self.subject.clone(),
             seconds: self.still.as_secs(),
         })
@@ -87,13 +87,13 @@ impl Watched {
 }
 
 /// Keeps the longest stall of each subject.
-fn distinct(mut stalls: Vec<Stall>) -> Vec<Stall> {
+fn distinct(mut stalls: Vec<DetectedStall>) -> Vec<DetectedStall> {
     stalls.sort_by_key(|it| (it.subject.clone(), std::cmp::Reverse(it.seconds)));
     stalls.dedup_by(|a, b| a.subject == b.subject);
     stalls
 }
 
-fn log_end(stall: Stall) {
+fn log_end(stall: DetectedStall) {
     tracing::warn!(
         "{} is no longer stalled, after {} s",
         stall.subject,
@@ -101,42 +101,46 @@ fn log_end(stall: Stall) {
     );
 }
 
-struct Registry {
-    watched: Slab<Watched>,
+struct StallDetectorState {
+    watched: Slab<MonitoredActivity>,
     checked_at: Option<Instant>,
 }
 
 /// A registry of activities that are monitored for stalls.
-pub struct Stalls(Mutex<Registry>);
+pub struct StallDetector(Mutex<StallDetectorState>);
 
-impl Stalls {
+impl StallDetector {
     const fn new() -> Self {
-        Self(Mutex::new(Registry {
+        Self(Mutex::new(StallDetectorState {
             watched: Slab::new(),
             checked_at: None,
         }))
     }
 
-    fn lock(&self) -> MutexGuard<'_, Registry> {
+    fn lock(&self) -> MutexGuard<'_, StallDetectorState> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Monitors `subject` for stalls until the returned value is dropped.
-    pub fn watch(&'static self, subject: Subject) -> Activity {
+    pub fn watch(&'static self, subject: StallSubject) -> ProgressReporter {
         self.watch_counter(subject, Arc::new(AtomicU64::new(1)))
     }
 
     /// Like [`Self::watch`], for work that counts its progress in `steps`. A value of 0 means that
     /// no work is in progress.
-    pub fn watch_counter(&'static self, subject: Subject, steps: Arc<AtomicU64>) -> Activity {
-        let watched = Watched {
+    pub fn watch_counter(
+        &'static self,
+        subject: StallSubject,
+        steps: Arc<AtomicU64>,
+    ) -> ProgressReporter {
+        let watched = MonitoredActivity {
             subject,
             seen: steps.load(Relaxed),
             steps: Arc::clone(&steps),
             still: Duration::ZERO,
         };
         let key = self.lock().watched.insert(watched);
-        Activity {
+        ProgressReporter {
             all: self,
             key,
             steps,
@@ -168,7 +172,7 @@ impl Stalls {
     }
 
     /// Returns the stalls as of the last check.
-    pub fn current(&self) -> Vec<Stall> {
+    pub fn current(&self) -> Vec<DetectedStall> {
         distinct(
             self.lock()
                 .watched
@@ -180,13 +184,13 @@ impl Stalls {
 }
 
 /// A handle for reporting the progress of running work. Monitoring ends when the handle is dropped.
-pub struct Activity {
-    all: &'static Stalls,
+pub struct ProgressReporter {
+    all: &'static StallDetector,
     key: usize,
     steps: Arc<AtomicU64>,
 }
 
-impl Activity {
+impl ProgressReporter {
     /// Sets the id of the step in progress, or 0 if the work is idle.
     #[inline]
     pub fn set(&self, step: u64) {
@@ -199,7 +203,7 @@ impl Activity {
     }
 }
 
-impl Drop for Activity {
+impl Drop for ProgressReporter {
     fn drop(&mut self) {
         let watched = self.all.lock().watched.remove(self.key);
         watched.stall().into_iter().for_each(log_end);
@@ -208,7 +212,7 @@ impl Drop for Activity {
 
 /// Monitors the Tokio event loop that runs this future for stalls. Never returns.
 pub async fn heartbeat() {
-    let activity = STALLS.watch(Subject::this_thread());
+    let activity = STALLS.watch(StallSubject::this_thread());
     loop {
         tokio::time::sleep(HEARTBEAT).await;
         activity.step();
@@ -221,13 +225,13 @@ mod tests {
 
     #[test]
     fn only_work_without_a_step_for_a_minute_is_stalled() {
-        static ALL: Stalls = Stalls::new();
-        let [slow, stuck] = [1, 2].map(|shard| ALL.watch(Subject::Shard(shard, "A sort")));
+        static ALL: StallDetector = StallDetector::new();
+        let [slow, stuck] = [1, 2].map(|shard| ALL.watch(StallSubject::Shard(shard, "A sort")));
         let mut now = Instant::now();
         let mut after = |seconds| {
             now += Duration::from_secs(seconds);
             ALL.check(now);
-            Vec::from_iter(ALL.current().iter().map(Stall::to_string))
+            Vec::from_iter(ALL.current().iter().map(DetectedStall::to_string))
         };
         // The gap of 3600 s simulates a process that is paused for an hour.
         assert!(

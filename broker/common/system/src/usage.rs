@@ -8,14 +8,14 @@ use super::capacity::{bytes_of, statistics_of_group};
 /// Reads the process's memory usage. Keeps the procfs and cgroup files open, so that a measurement
 /// takes one system call and works even when file descriptors are exhausted.
 #[derive(Debug)]
-pub struct Usage {
+pub struct MemoryUsageReader {
     status: Option<File>,
     group: Option<File>,
     /// The socket memory file of cgroup v1, which accounts for sockets separately, if at all.
     sockets: Option<File>,
 }
 
-impl Usage {
+impl MemoryUsageReader {
     /// Opens the statistics files for a process with a memory limit of `limit` bytes.
     pub fn open(limit: u64) -> Self {
         let status = File::open("/proc/self/status");
@@ -100,7 +100,7 @@ mod tests {
 
     #[test]
     fn touched_memory_shows_in_the_next_measurement() {
-        let usage = Usage::open(0);
+        let usage = MemoryUsageReader::open(0);
         let before = usage.resident();
         let _touched = std::hint::black_box(vec![1_u8; 64 << 20]);
         assert!(usage.resident() > before + (32 << 20));

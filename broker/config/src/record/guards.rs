@@ -4,11 +4,11 @@
 use super::Values;
 use std::collections::BTreeSet;
 
-use self::Weaker::{Added, AddedOrEmpty, Lower, LowerAboveZero, Not, To, Without};
+use self::WeakeningChange::{Added, AddedOrEmpty, Lower, LowerAboveZero, Not, To, Without};
 
 /// The kind of change that weakens a setting, so that it protects or retains less data.
 #[derive(Clone, Copy)]
-enum Weaker {
+enum WeakeningChange {
     /// A change from this value to any other value.
     Not(&'static str),
     /// A change from any other value to this value.
@@ -26,29 +26,33 @@ enum Weaker {
 }
 
 /// Returns whether a setting affects stored data, given the recorded values and the new values.
-type Matters = fn(&Values, &Values) -> bool;
+type GuardAppliesFn = fn(&Values, &Values) -> bool;
 
-pub(super) struct Guard {
+pub(super) struct GuardedSetting {
     pub(super) name: &'static str,
-    weaker: Weaker,
-    matters: Matters,
+    weaker: WeakeningChange,
+    matters: GuardAppliesFn,
 }
 
-const fn guard(name: &'static str, weaker: Weaker, matters: Matters) -> Guard {
-    Guard {
+const fn guard(
+    name: &'static str,
+    weaker: WeakeningChange,
+    matters: GuardAppliesFn,
+) -> GuardedSetting {
+    GuardedSetting {
         name,
         weaker,
         matters,
     }
 }
 
-const OFF: Weaker = Not("true");
-const ON: Weaker = To("true");
+const OFF: WeakeningChange = Not("true");
+const ON: WeakeningChange = To("true");
 const EVICTION: &str = "consumer_backlog_eviction";
 const CHECK_SECONDS: &str = "brokerDeleteInactiveTopicsFrequencySeconds";
 const INACTIVE_SECONDS: &str = "brokerDeleteInactiveTopicsMaxInactiveDurationSeconds";
 
-pub(super) static GUARDS: &[Guard] = &[
+pub(super) static GUARDS: &[GuardedSetting] = &[
     guard("tlsRequireTrustedClientCertOnConnect", OFF, always),
     guard("authenticationEnabled", OFF, always),
     guard("authenticationProviders", Added, authenticates),
@@ -102,7 +106,7 @@ pub(super) fn list(items: BTreeSet<&str>) -> String {
     Vec::from_iter(items).join(",")
 }
 
-impl Guard {
+impl GuardedSetting {
     /// Returns whether changing this setting from `old` to `new` exposes or deletes data that was
     /// previously protected.
     pub(super) fn is_weakened(&self, old: &Values, new: &Values) -> bool {

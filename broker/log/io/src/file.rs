@@ -58,34 +58,37 @@ mod threads;
 mod wal;
 mod zeroing;
 
-pub use self::background::{Dispatch, Task, TaskKind, plain_threads};
-use self::checkpoints::Checkpoints;
-use self::chores::Chores;
-use self::housekeeper::{Chore, Housekeeper, NextSegment};
+pub use self::background::{LogBackgroundTask, LogTaskDispatcher, LogTaskKind, plain_threads};
+use self::checkpoints::CheckpointFiles;
+use self::chores::HousekeepingScheduler;
+use self::housekeeper::{HousekeepingTask, LogFileHousekeeper, OpenSegmentRequest};
 pub(super) use self::inspect::in_file;
-use self::manifest::Seal;
+use self::manifest::EpochEnd;
 pub use self::manifest::write_atomically;
-pub use self::mirror::{Mirror, Remote, RemoteRead, Step};
-pub use self::neighbours::Neighbours;
-pub use self::options::{Faults, FileOptions, Operation, SyncMode, random_nonce};
-use self::pending::{Pending, Writer};
-pub use self::restore::{RestoredShard, has_offloaded};
-pub(super) use self::rewrite::Rewrite;
-pub use self::rewrite::keep;
+pub use self::mirror::{LogBackupTracker, OffloadStep, OffloadedReadRequest, OffloadedReadSender};
+pub use self::neighbours::ShortWriteTracker;
+pub use self::options::{DiskFaultInjector, DiskOperation, FileWalOptions, SyncMode, random_nonce};
+use self::pending::{UncommittedBlocks, WriteExecutor};
+pub use self::restore::{RestoredShardDir, has_offloaded};
+pub(super) use self::rewrite::ShardRepairWriter;
+pub use self::rewrite::preserve_in_folder;
 use self::segment::{SEGMENT_HEADER_LEN, SegmentFile, SegmentHeader};
-use self::shared::{Attachment, Completion, Shared, WriteJob};
-use self::spares::{BUSY_AFTER, Demand, Spares};
-pub use self::stored::{Offloaded, StoredFiles};
-pub use self::stored_snapshot::StoredSnapshot;
+use self::shared::{BlockWriteJob, CoreAttachment, DiskCompletion, FileWalShared};
+use self::spares::{BUSY_AFTER, LogUsageLevel, SpareSegmentPool};
+pub use self::stored::{OffloadedFileReader, StoredShardFiles};
+pub use self::stored_snapshot::ShardSnapshotReader;
 pub use self::stub::offloaded_files;
 pub use self::table_files::{
-    FileIo, OPEN_FOR, PlainIo, TableFiles, Worker, enable_direct_io, table_files,
+    BackgroundFileIo, BlockingFileIo, OPEN_FOR, TableFiles, TableIoWorker, enable_direct_io,
+    table_files,
 };
+use self::threads::DiskThreadJob;
 pub use self::threads::DiskThreads;
-use self::threads::Job;
 use vela_base::invariant::{broken, invariant};
 use vela_log::block::PAGE;
-use vela_log::wal::{FileWrite, Recovery, Segment, Space, Wake, WalError, WalEvent};
+use vela_log::wal::{
+    BlockFileWrite, DiskSpaceState, WalError, WalEvent, WalRecovery, WalSegment, WalWaker,
+};
 
 /// Number of most recent blocks whose file offsets are remembered when they are written. Older
 /// blocks are located by scanning their segment.
@@ -93,18 +96,18 @@ const OFFSETS_MAX: u64 = 65_536;
 
 /// A live log segment, meaning one that has not been dropped.
 #[derive(Debug)]
-struct KnownSegment {
-    segment: Segment,
+struct RetainedSegment {
+    segment: WalSegment,
     header: SegmentHeader,
     /// The page number at which each block starts. Empty if the reader must scan the file to locate
     /// blocks.
     pages: Vec<u32>,
 }
 
-impl From<recover::LiveSegment> for KnownSegment {
+impl From<recover::LiveSegment> for RetainedSegment {
     fn from(live: recover::LiveSegment) -> Self {
         Self {
-            segment: Segment {
+            segment: WalSegment {
                 id: live.header.id,
                 first_seq: live.header.first_seq,
                 last_seq: live.last_seq,
@@ -127,25 +130,25 @@ struct ActiveSegment {
 
 /// The file-based write-ahead log of one shard.
 pub struct FileWal {
-    shared: Arc<Shared>,
+    shared: Arc<FileWalShared>,
     /// Scheduler of the log's file maintenance. `None` after the log has stopped.
-    chores: Option<Arc<Chores>>,
-    done: Receiver<Completion>,
+    chores: Option<Arc<HousekeepingScheduler>>,
+    done: Receiver<DiskCompletion>,
     /// The last block of each earlier epoch.
-    seals: Vec<Seal>,
+    seals: Vec<EpochEnd>,
 
-    pending: Pending,
+    pending: UncommittedBlocks,
     /// The last block whose commit was reported as an event.
     reported: u64,
     /// Whether the log's caller performs the writes itself, through its io_uring, instead of the
     /// disk threads.
     caller_writes: bool,
     /// Writes that are ready for the caller to perform and have not been fetched yet.
-    handed: Vec<FileWrite>,
+    handed: Vec<BlockFileWrite>,
     /// Blocks whose writes failed temporarily, to retry when disk space or other resources are
     /// available.
     refused: BTreeSet<u64>,
-    segments: Vec<KnownSegment>,
+    segments: Vec<RetainedSegment>,
     active: Option<ActiveSegment>,
     next_id: u64,
     /// The id of the newest sorted table, including one whose job is still running.
@@ -154,10 +157,10 @@ pub struct FileWal {
     reads: usize,
     /// Whether a checkpoint is being written. A second checkpoint is rejected meanwhile.
     checkpointing: bool,
-    space: Space,
+    space: DiskSpaceState,
     /// The disk space state last reported by the housekeeper. It applies whenever no block is
     /// waiting for space.
-    outlook: Space,
+    outlook: DiskSpaceState,
     sealed: bool,
     failed: Option<WalError>,
     closed: bool,
@@ -183,9 +186,9 @@ pub fn shard_dir(data: &Path, shard: u32) -> PathBuf {
 impl FileWal {
     /// Returns whether the shard has ever been opened in this data directory.
     pub fn exists(data: &Path, shard: u32) -> bool {
-        // Avoid `Path::exists`, which returns false for a dangling symlink. Opening the log should
+        // Avoid `TcpPathInfo::exists`, which returns false for a dangling symlink. Opening the log should
         // report that error.
-        manifest::Manifest::path(&shard_dir(data, shard))
+        manifest::LogManifest::path(&shard_dir(data, shard))
             .symlink_metadata()
             .is_ok()
     }
@@ -193,7 +196,7 @@ impl FileWal {
     /// Returns the last epoch in which the shard was opened, or `None` if its manifest cannot be
     /// read.
     pub fn last_epoch(data: &Path, shard: u32) -> Option<u64> {
-        let manifest = manifest::Manifest::load(&shard_dir(data, shard)).ok()??;
+        let manifest = manifest::LogManifest::load(&shard_dir(data, shard)).ok()??;
         Some(manifest.epoch)
     }
 
@@ -206,21 +209,21 @@ impl FileWal {
     /// Opens the log of `shard` in `epoch`, which must exceed all earlier epochs (otherwise the
     /// error is `Fenced`). Blocks on disk IO.
     ///
-    /// A torn tail is truncated permanently and reported in the [`Recovery`]. Damage at the end of
-    /// the log returns `Corrupt` here; earlier damage is detected when [`Recovery::blocks`] reaches
+    /// A torn tail is truncated permanently and reported in the [`WalRecovery`]. Damage at the end of
+    /// the log returns `Corrupt` here; earlier damage is detected when [`WalRecovery::blocks`] reaches
     /// it.
     pub fn open(
         data: &Path,
         shard: u32,
         epoch: u64,
-        options: FileOptions,
-    ) -> Result<(Self, Recovery), WalError> {
+        options: FileWalOptions,
+    ) -> Result<(Self, WalRecovery), WalError> {
         let dir = shard_dir(data, shard);
         let (segment_len, spares_max) = (options.segment_len(), options.spares_max());
-        let (checkpoints, checkpoint) = Checkpoints::load(&dir, shard, options.mirror.clone())?;
+        let (checkpoints, checkpoint) = CheckpointFiles::load(&dir, shard, options.mirror.clone())?;
         let covered = checkpoints
             .newest()
-            .map(|(by, upto)| recover::Covered { by, upto });
+            .map(|(by, upto)| recover::CheckpointCoverage { by, upto });
         let mut opened = recover::open(&dir, shard, epoch, segment_len, spares_max, covered)?;
         if let Some(torn) = &opened.torn {
             tracing::warn!(
@@ -229,8 +232,8 @@ impl FileWal {
             );
         }
         let source =
-            source::FileSource::new(&dir, opened.live.clone(), opened.manifest.seals.clone());
-        let recovery = Recovery {
+            source::FileBlockSource::new(&dir, opened.live.clone(), opened.manifest.seals.clone());
+        let recovery = WalRecovery {
             first_seq: opened.manifest.start_seq,
             last_seq: opened.last_seq,
             checkpoint,
@@ -238,7 +241,7 @@ impl FileWal {
             source: Box::new(source),
         };
         let (reports, done) = unbounded();
-        let shared = Shared::new(dir, shard, epoch, options, opened.last_seq, reports)?;
+        let shared = FileWalShared::new(dir, shard, epoch, options, opened.last_seq, reports)?;
         Ok((
             Self::start(Arc::new(shared), done, opened, checkpoints),
             recovery,
@@ -246,42 +249,43 @@ impl FileWal {
     }
 
     fn start(
-        shared: Arc<Shared>,
-        done: Receiver<Completion>,
-        opened: recover::Opened,
-        checkpoints: Checkpoints,
+        shared: Arc<FileWalShared>,
+        done: Receiver<DiskCompletion>,
+        opened: recover::RecoveredLogDir,
+        checkpoints: CheckpointFiles,
     ) -> Self {
         let has_whole_segment = opened
             .live
             .iter()
             .any(|live| live.len >= shared.segment_len);
         let demand = match opened.last_seq {
-            _ if has_whole_segment || !opened.spares.is_empty() => Demand::Busy,
-            0 => Demand::Unwritten,
-            _ => Demand::Light,
+            _ if has_whole_segment || !opened.spares.is_empty() => LogUsageLevel::Busy,
+            0 => LogUsageLevel::Unwritten,
+            _ => LogUsageLevel::Light,
         };
         let seals = opened.manifest.seals.clone();
-        let spares = Spares::new(Arc::clone(&shared), opened.spares, demand);
-        let keeper = Housekeeper::new(Arc::clone(&shared), opened.manifest, spares, checkpoints);
+        let spares = SpareSegmentPool::new(Arc::clone(&shared), opened.spares, demand);
+        let keeper =
+            LogFileHousekeeper::new(Arc::clone(&shared), opened.manifest, spares, checkpoints);
         let synced_writes = shared.options.sync == SyncMode::Always;
         Self {
-            chores: Some(Chores::start(Arc::clone(&shared), keeper)),
+            chores: Some(HousekeepingScheduler::start(Arc::clone(&shared), keeper)),
             done,
             seals,
-            pending: Pending::new(opened.last_seq, synced_writes),
+            pending: UncommittedBlocks::new(opened.last_seq, synced_writes),
             reported: opened.last_seq,
             caller_writes: shared.options.hand_out && shared.options.faults.is_none(),
             handed: Vec::new(),
             refused: BTreeSet::new(),
-            segments: opened.live.into_iter().map(KnownSegment::from).collect(),
+            segments: opened.live.into_iter().map(RetainedSegment::from).collect(),
             active: None,
             next_id: opened.next_id,
             last_table: 0,
             opening: false,
             reads: 0,
             checkpointing: false,
-            space: Space::Ok,
-            outlook: Space::Ok,
+            space: DiskSpaceState::Ok,
+            outlook: DiskSpaceState::Ok,
             sealed: false,
             failed: None,
             closed: false,
@@ -293,11 +297,12 @@ impl FileWal {
     /// Moves the log to another core. Further disk work runs on `threads`, and `wake` replaces the
     /// old waker and is called once immediately. No read or write may be in flight, but
     /// housekeeping may be in progress.
-    pub fn move_to(&mut self, threads: Arc<DiskThreads>, wake: Wake) {
-        self.shared.send(Job::Forget(self.shared.dir.clone()));
+    pub fn move_to(&mut self, threads: Arc<DiskThreads>, wake: WalWaker) {
+        self.shared
+            .send(DiskThreadJob::Forget(self.shared.dir.clone()));
         let wake = Some(wake);
-        self.shared.attach(Attachment { threads, wake });
-        self.chores.iter().for_each(Chores::restart);
+        self.shared.attach(CoreAttachment { threads, wake });
+        self.chores.iter().for_each(HousekeepingScheduler::restart);
     }
 
     fn usable(&self) -> Result<(), WalError> {
@@ -308,7 +313,7 @@ impl FileWal {
         }
     }
 
-    fn chore(&self, chore: Chore) {
+    fn chore(&self, chore: HousekeepingTask) {
         if let Some(chores) = &self.chores {
             chores.push(chore);
         }
@@ -316,7 +321,7 @@ impl FileWal {
 
     /// Assigns file offsets to pending blocks and starts their writes, as long as the active
     /// segment has space.
-    fn pump(&mut self) {
+    fn place_and_write_blocks(&mut self) {
         while self.failed.is_none()
             && self.can_write()
             && let Some(block) = self.pending.next_unplaced()
@@ -326,8 +331,9 @@ impl FileWal {
             let Some(active) = self.active.as_mut().filter(|a| a.next + len <= a.len) else {
                 return self.roll(seq, len);
             };
-            let follows =
-                |known: &&mut KnownSegment| known.segment.open && known.segment.last_seq + 1 == seq;
+            let follows = |known: &&mut RetainedSegment| {
+                known.segment.open && known.segment.last_seq + 1 == seq
+            };
             let Some(known) = self.segments.last_mut().filter(follows) else {
                 broken!("block {seq} does not follow the segment that takes it");
                 return self.fail(WalError::Unavailable(format!("block {seq} has no place")));
@@ -337,7 +343,7 @@ impl FileWal {
             known.segment.last_seq = seq;
             known.segment.bytes += len;
             active.next += len;
-            let job = WriteJob {
+            let job = BlockWriteJob {
                 seq,
                 file,
                 offset,
@@ -347,49 +353,51 @@ impl FileWal {
             self.pending.place(job);
             self.write(seq, writer);
             if (offset..offset + len).contains(&BUSY_AFTER) {
-                self.chore(Chore::KeepSpare);
+                self.chore(HousekeepingTask::KeepSpare);
             }
         }
     }
 
     /// Chooses who performs a write. The log's caller gets only writes that need a single system
     /// call; disk threads perform the rest.
-    fn writer_for(&self, job: &WriteJob) -> Writer {
+    fn writer_for(&self, job: &BlockWriteJob) -> WriteExecutor {
         let is_one_call = !self.shared.writes_in_pieces(&job.bytes);
         match self.caller_writes && job.file.takes_concurrent_writes() && is_one_call {
-            true => Writer::Caller,
-            false => Writer::Thread,
+            true => WriteExecutor::Caller,
+            false => WriteExecutor::Thread,
         }
     }
 
     /// Stops handing writes to the log's caller, and repeats on disk threads all writes whose
     /// results the caller will no longer report.
-    fn take_back(&mut self) {
+    fn reclaim_caller_writes(&mut self) {
         self.caller_writes = false;
         self.handed.clear();
         if self.failed.is_none() {
-            for seq in self.pending.in_doubt() {
-                self.write(seq, Writer::Thread);
+            for seq in self.pending.blocks_to_rewrite() {
+                self.write(seq, WriteExecutor::Thread);
             }
             self.write_refused();
         }
     }
 
     /// Starts writing a block whose file offset has been assigned.
-    fn write(&mut self, seq: u64, writer: Writer) {
+    fn write(&mut self, seq: u64, writer: WriteExecutor) {
         let Some(job) = self.pending.begin_write(seq, writer) else {
             broken!("block {seq} is to be written, and is not pending");
             return self.fail(WalError::Unavailable(format!("block {seq} was lost")));
         };
         match writer {
-            Writer::Caller => self.handed.push(FileWrite {
+            WriteExecutor::Caller => self.handed.push(BlockFileWrite {
                 seq,
                 file: job.file,
                 offset: job.offset,
                 bytes: job.bytes,
             }),
-            Writer::Thread if self.closed => {}
-            Writer::Thread => self.shared.send(Job::Write(Arc::clone(&self.shared), job)),
+            WriteExecutor::Thread if self.closed => {}
+            WriteExecutor::Thread => self
+                .shared
+                .send(DiskThreadJob::Write(Arc::clone(&self.shared), job)),
         }
     }
 
@@ -397,9 +405,9 @@ impl FileWal {
     /// `first_seq` and size `block_len` bytes.
     fn roll(&mut self, first_seq: u64, block_len: u64) {
         if self.active.take().is_some() {
-            self.chore(Chore::KeepSpare);
+            self.chore(HousekeepingTask::KeepSpare);
             if self.shared.options.sync == SyncMode::Never {
-                self.chore(Chore::Sync);
+                self.chore(HousekeepingTask::Sync);
             }
         }
         if let Some(known) = self.segments.last_mut().filter(|it| it.segment.open) {
@@ -418,7 +426,7 @@ impl FileWal {
         invariant!(!self.opening, "segment {id} is requested twice");
         self.opening = true;
         if let Some(chores) = &self.chores {
-            chores.open_segment(NextSegment {
+            chores.open_segment(OpenSegmentRequest {
                 id,
                 first_seq,
                 block_len,
@@ -436,13 +444,13 @@ impl FileWal {
 
     /// Marks the log as temporarily unable to write, and reports `error` once.
     fn stall(&mut self, error: WalError) {
-        if self.space != Space::Full {
-            self.set_space(Space::Full);
+        if self.space != DiskSpaceState::Full {
+            self.set_space(DiskSpaceState::Full);
             self.events.push(WalEvent::Failed { error });
         }
     }
 
-    fn set_space(&mut self, space: Space) {
+    fn set_space(&mut self, space: DiskSpaceState) {
         if self.space != space {
             self.space = space;
             self.events.push(WalEvent::Space(space));
@@ -463,7 +471,7 @@ impl FileWal {
             self.pending.committed()
         );
         self.commit();
-        if self.failed.is_none() && self.space == Space::Full && self.can_write() {
+        if self.failed.is_none() && self.space == DiskSpaceState::Full && self.can_write() {
             self.set_space(self.outlook);
         }
     }
@@ -481,10 +489,11 @@ impl FileWal {
         self.closed = true;
         self.shared.stop.store(true, Ordering::Relaxed);
         if matches!(self.shared.options.sync, SyncMode::Interval(_)) && !self.sealed {
-            self.chore(Chore::Sync);
+            self.chore(HousekeepingTask::Sync);
         }
         self.chores = None;
-        self.shared.send(Job::Forget(self.shared.dir.clone()));
+        self.shared
+            .send(DiskThreadJob::Forget(self.shared.dir.clone()));
         // Each job and the housekeeper hold a reference to the shared state, so wait until only
         // this one remains.
         while Arc::strong_count(&self.shared) > 1 && Instant::now() < deadline {
@@ -493,7 +502,7 @@ impl FileWal {
         self.take_outcomes();
     }
 
-    fn find(&self, seq: u64) -> Option<&KnownSegment> {
+    fn find(&self, seq: u64) -> Option<&RetainedSegment> {
         let after = self
             .segments
             .partition_point(|k| k.segment.first_seq <= seq);

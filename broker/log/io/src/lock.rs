@@ -13,8 +13,8 @@ use std::sync::Arc;
 use rustix::fs::{FlockOperation, flock};
 use vela_base::format::Format;
 
-pub use self::bucket::{Vacancy, bind};
-pub use self::filling::Filling;
+pub use self::bucket::{RestoreTargetDir, bind};
+pub use self::filling::CopyTargetDir;
 use self::format::FORMAT;
 pub use self::format::FormatFile;
 use super::{REMEDY, regular};

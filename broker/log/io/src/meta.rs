@@ -1,7 +1,7 @@
 //! The metadata store: a key-value store for small values, updated with versioned compare-and-set.
 //!
 //! It holds tenants, namespaces, policies, partitions, schemas and subscription properties. A
-//! [`Meta`] may block on disk IO, so the cores access it through a [`MetaService`].
+//! [`LocalMetadataStore`] may block on disk IO, so the cores access it through a [`MetaService`].
 
 use std::collections::BTreeMap;
 
@@ -17,8 +17,10 @@ mod service;
 #[cfg(test)]
 mod tests;
 
-pub use self::offline::{Contents, Damage, Inspection, inspect, rebuild};
-pub use self::redb::{RedbMeta, files_of};
+pub use self::offline::{
+    MetadataContents, MetadataFileDamage, MetadataInspection, inspect, rebuild,
+};
+pub use self::redb::{RedbMetadataStore, files_of};
 pub use self::service::{MetaReply, MetaRequest, MetaResult, MetaService, MetaStatus};
 
 /// Maximum length of a metadata key, in bytes.
@@ -29,7 +31,7 @@ pub const VALUE_LEN_MAX: usize = 4 << 20;
 /// A metadata value and its version. Versions are unique across all keys and increase with every
 /// change, so a key that is deleted and recreated never reuses an old version.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Versioned {
+pub struct VersionedValue {
     /// The stored bytes.
     pub value: Bytes,
     /// The value's version, at least 1.
@@ -97,15 +99,15 @@ impl MetaError {
 }
 
 /// A metadata store. Every change is synced when the call returns.
-pub trait Meta: Send {
+pub trait LocalMetadataStore: Send {
     /// Returns the value and version of `key`, or `None` if the key does not exist.
-    fn get(&self, key: &str) -> Result<Option<Versioned>, MetaError>;
+    fn get(&self, key: &str) -> Result<Option<VersionedValue>, MetaError>;
 
     /// Returns all keys that start with `prefix`, in byte order, with their values.
-    fn list(&self, prefix: &str) -> Result<Vec<(String, Versioned)>, MetaError>;
+    fn list(&self, prefix: &str) -> Result<Vec<(String, VersionedValue)>, MetaError>;
 
     /// Like [`list`](Self::list), but the values may be empty.
-    fn list_keys(&self, prefix: &str) -> Result<Vec<(String, Versioned)>, MetaError> {
+    fn list_keys(&self, prefix: &str) -> Result<Vec<(String, VersionedValue)>, MetaError> {
         self.list(prefix)
     }
 
@@ -163,24 +165,24 @@ fn check_version(key: &str, found: u64, expected: Option<u64>) -> Result<(), Met
 
 /// An in-memory metadata store, for tests and the simulator.
 #[derive(Debug, Clone, Default)]
-pub struct MemoryMeta {
-    entries: BTreeMap<String, Versioned>,
+pub struct MemoryMetadataStore {
+    entries: BTreeMap<String, VersionedValue>,
     revision: u64,
     epoch: u64,
 }
 
-impl MemoryMeta {
+impl MemoryMetadataStore {
     fn version(&self, key: &str) -> u64 {
         self.entries.get(key).map_or(0, |e| e.version)
     }
 }
 
-impl Meta for MemoryMeta {
-    fn get(&self, key: &str) -> Result<Option<Versioned>, MetaError> {
+impl LocalMetadataStore for MemoryMetadataStore {
+    fn get(&self, key: &str) -> Result<Option<VersionedValue>, MetaError> {
         Ok(self.entries.get(key).cloned())
     }
 
-    fn list(&self, prefix: &str) -> Result<Vec<(String, Versioned)>, MetaError> {
+    fn list(&self, prefix: &str) -> Result<Vec<(String, VersionedValue)>, MetaError> {
         let from = self
             .entries
             .range(prefix.to_owned()..)
@@ -194,7 +196,7 @@ impl Meta for MemoryMeta {
         self.revision += 1;
         let version = self.revision;
         self.entries
-            .insert(key.into(), Versioned { value, version });
+            .insert(key.into(), VersionedValue { value, version });
         Ok(version)
     }
 

@@ -6,29 +6,31 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use crate::file::{
-    FileOptions, FileWal, PlainIo, SyncMode, Worker, random_nonce, shard_dir, table_files,
+    BlockingFileIo, FileWal, FileWalOptions, SyncMode, TableIoWorker, random_nonce, shard_dir,
+    table_files,
 };
 use vela_log::block::PAGE;
 use vela_log::catalog::{CatalogChange, store_all};
 use vela_log::idle::IdleTopic;
 use vela_log::sorted::{
-    CountJob, Done, FileId, Floors, Job, JobLimits, MergeJob, Output, SortJob, Tables, Work,
-    complete,
+    BackgroundWork, BackgroundWorkResult, FirstRetainedEntries, LiveBytesCountJob, LogSortJob,
+    ShardFileId, SortedTableList, TableJob, TableJobLimits, TableMergeJob, TableOutputParams,
+    run_to_completion,
 };
 use vela_log::state::whole_ids;
 use vela_log::wal::{Wal, WalEvent};
 use vela_log::{
-    AckState, Position, Read, ReadHint, Record, ShardConfig, ShardLog, ShardState, TopicId,
-    checkpoint, recover_shard,
+    AckState, LogEntryRead, LogRecord, Position, SequentialReadHint, ShardConfig, ShardLog,
+    ShardState, TopicId, checkpoint, recover_shard,
 };
 
-pub(crate) fn options() -> FileOptions {
-    FileOptions {
+pub(crate) fn options() -> FileWalOptions {
+    FileWalOptions {
         segment_bytes: 8 * PAGE,
         sync: SyncMode::Always,
         close_wait: Duration::from_secs(60),
         nonce: random_nonce(),
-        ..FileOptions::default()
+        ..FileWalOptions::default()
     }
 }
 
@@ -47,7 +49,7 @@ impl Writer {
 
     pub(crate) fn open_shard(data: &Path, shard: u32, segment_bytes: usize) -> Self {
         let epoch = FileWal::last_epoch(data, shard).unwrap_or(0) + 1;
-        let options = FileOptions {
+        let options = FileWalOptions {
             segment_bytes,
             ..options()
         };
@@ -64,7 +66,7 @@ impl Writer {
         }
     }
 
-    pub(crate) fn append(&mut self, record: Record<'_>) {
+    pub(crate) fn append(&mut self, record: LogRecord<'_>) {
         let to = self.log.append(&record).unwrap();
         self.state.apply(record, to.seq, to.offset).unwrap();
     }
@@ -81,7 +83,7 @@ impl Writer {
     }
 
     pub(crate) fn commit(&mut self) -> u64 {
-        let upto = self.log.cut();
+        let upto = self.log.seal_open_block();
         while let Some(block) = self.log.next_write() {
             self.wal.submit(block).unwrap();
             self.wait(|event| matches!(event, WalEvent::Committed { .. }));
@@ -105,12 +107,12 @@ impl Writer {
     pub(crate) fn create(&mut self, name: &str) {
         let (topic, created_ms) = (self.state.next_topic, 1);
         let name = &format!("persistent://t/n/{name}");
-        self.append(Record::TopicCreated {
+        self.append(LogRecord::TopicCreated {
             topic,
             name,
             created_ms,
         });
-        self.append(Record::CursorCreated {
+        self.append(LogRecord::CursorCreated {
             topic,
             cursor: 0,
             name: "s",
@@ -126,14 +128,14 @@ impl Writer {
         for entry in 0..24 {
             for &topic in &topics {
                 if entry == 0 {
-                    self.append(Record::LedgerOpened {
+                    self.append(LogRecord::LedgerOpened {
                         topic,
                         ledger,
                         opened_ms: 2,
                     });
                 }
                 let data = &format!("{topic}:{ledger}:{entry} ").repeat(entry as usize * 5 + 1);
-                self.append(Record::Entry {
+                self.append(LogRecord::Entry {
                     topic,
                     ledger,
                     entry,
@@ -141,7 +143,7 @@ impl Writer {
                 });
                 if entry % 3 == 1 {
                     let ids = whole_ids([Position::new(ledger, entry)]);
-                    self.append(Record::Acked {
+                    self.append(LogRecord::Acked {
                         topic,
                         cursor: 0,
                         ids,
@@ -156,30 +158,33 @@ impl Writer {
 
     fn read(
         &mut self,
-        worker: &Worker<PlainIo>,
+        worker: &TableIoWorker<BlockingFileIo>,
         topic: TopicId,
         at: Position,
-        hint: &mut ReadHint,
+        hint: &mut SequentialReadHint,
     ) -> Vec<u8> {
         loop {
             match self
                 .log
                 .read_entry(&self.state.topics[&topic].ledgers, topic, at, hint)
             {
-                Read::Entry(data) => return data.to_vec(),
-                Read::Miss => {}
+                LogEntryRead::Entry(data) => return data.to_vec(),
+                LogEntryRead::Miss => {}
                 other => panic!("entry {at} of topic {topic} is {other:?}"),
             }
             while let Some(query) = self.log.next_query() {
-                let found = complete(query.run(&worker.offline(&self.dir, 0), &worker.pages));
-                self.log.found(query.topic, query.target, found).unwrap();
+                let found =
+                    run_to_completion(query.run(&worker.offline(&self.dir, 0), &worker.pages));
+                self.log
+                    .on_query_result(query.topic, query.target, found)
+                    .unwrap();
             }
             for seq in self.log.take_reads() {
                 self.wal.read(0, seq).unwrap();
                 if let WalEvent::Read { result, .. } =
                     self.wait(|e| matches!(e, WalEvent::Read { .. }))
                 {
-                    self.log.loaded(seq, result).unwrap();
+                    self.log.on_block_read(seq, result).unwrap();
                 }
             }
         }
@@ -192,17 +197,20 @@ pub(crate) const TOPICS: TopicId = 24;
 
 impl Writer {
     /// Runs a sort, merge or count job, and appends its changes to the log.
-    fn run(&mut self, job: Job) {
-        self.wal.begin(Work::Job(job, JobLimits::default()));
+    fn run(&mut self, job: TableJob) {
+        self.wal
+            .begin(BackgroundWork::Job(job, TableJobLimits::default()));
         let WalEvent::Done(done) = self.wait(|event| matches!(event, WalEvent::Done(_))) else {
             unreachable!();
         };
-        let (Done::Sorted(Ok(report)) | Done::Merged(Ok(report))) = *done else {
+        let (BackgroundWorkResult::Sorted(Ok(report)) | BackgroundWorkResult::Merged(Ok(report))) =
+            *done
+        else {
             panic!("{done:?}");
         };
         for change in report.changes {
             let change = &change.encode();
-            self.append(Record::Tables { change });
+            self.append(LogRecord::Tables { change });
         }
         self.commit();
     }
@@ -211,9 +219,9 @@ impl Writer {
     pub(crate) fn sort(&mut self) {
         let (upto, sort, mut extents) = (self.commit(), self.state.tables.next_sort(), Vec::new());
         for topic in self.state.topics.values() {
-            (topic.ledgers).plan(topic.id, upto, usize::MAX, &mut extents);
+            (topic.ledgers).plan_sort(topic.id, upto, usize::MAX, &mut extents);
         }
-        self.run(Job::Sort(SortJob {
+        self.run(TableJob::Sort(LogSortJob {
             sort,
             extents,
             blocks: 1..=upto,
@@ -226,17 +234,17 @@ impl Writer {
         }));
     }
 
-    fn floors(&self) -> Floors {
+    fn floors(&self) -> FirstRetainedEntries {
         let topics = self.state.topics.values();
         let floors = topics.filter_map(|it| Some((it.id, it.ledgers.first()?)));
-        Floors::new(self.state.idle.snapshot(), floors.collect())
+        FirstRetainedEntries::new(self.state.idle.snapshot(), floors.collect())
     }
 
     /// Merges the two newest tables.
     pub(crate) fn merge(&mut self) {
         let tables = self.state.tables.all().last_chunk::<2>().unwrap().to_vec();
         let files = tables.iter().flat_map(|table| table.files());
-        self.run(Job::Merge(MergeJob {
+        self.run(TableJob::Merge(TableMergeJob {
             empty: files.filter(|file| file.has_short_pieces()).collect(),
             tables,
             level: 1,
@@ -249,15 +257,18 @@ impl Writer {
 
     /// Moves the fully sorted topics into a catalog, and returns its file id. No other job may run
     /// until the shard is reopened.
-    pub(crate) fn store(&mut self) -> FileId {
-        let (mut new, worker) = (Tables::default(), Worker::new(PlainIo));
+    pub(crate) fn store(&mut self) -> ShardFileId {
+        let (mut new, worker) = (
+            SortedTableList::default(),
+            TableIoWorker::new(BlockingFileIo),
+        );
         let (table, salt) = (self.state.tables.last_id() + 1, random_nonce() as u32);
-        let output = Output {
+        let output = TableOutputParams {
             table,
             salt,
-            ..Output::default()
+            ..TableOutputParams::default()
         };
-        complete(store_all(
+        run_to_completion(store_all(
             self.state.topics.values(),
             &mut new,
             &worker.offline(&self.dir, 0),
@@ -266,25 +277,26 @@ impl Writer {
         .unwrap();
         let (removed, added) = (Vec::new(), new.catalog_list().first().cloned());
         let change = &CatalogChange { removed, added }.encode();
-        self.append(Record::Catalogs { change });
+        self.append(LogRecord::Catalogs { change });
         self.commit();
-        FileId::catalog(table)
+        ShardFileId::catalog(table)
     }
 
     /// Loads a topic from its catalog and writes its state back into the log.
     pub(crate) fn load(&mut self, topic: TopicId) {
         let mut all = self.state.clone();
-        complete(all.load_all(&Worker::new(PlainIo).offline(&self.dir, 0))).unwrap();
+        run_to_completion(all.load_all(&TableIoWorker::new(BlockingFileIo).offline(&self.dir, 0)))
+            .unwrap();
         let packed = IdleTopic::pack(&all.topics[&topic], 0).unwrap();
         let state = &packed.encoded_state().unwrap();
-        self.append(Record::TopicLoaded { topic, state });
+        self.append(LogRecord::TopicLoaded { topic, state });
         self.commit();
     }
 
     /// Runs a job that counts the live bytes of the tables.
     pub(crate) fn count(&mut self) {
         let (tables, floors) = (self.state.tables.all().to_vec(), self.floors());
-        self.run(Job::Count(CountJob { tables, floors }));
+        self.run(TableJob::Count(LiveBytesCountJob { tables, floors }));
     }
 
     /// Stores two checkpoints, and deletes the files that they do not need. All entries must be sorted.
@@ -292,7 +304,7 @@ impl Writer {
         self.checkpoint();
         self.checkpoint();
         for segment in self.wal.segments().into_iter().filter(|it| !it.open) {
-            let file = FileId::segment(segment.id);
+            let file = ShardFileId::segment(segment.id);
             if !self.state.tables.needs(file) {
                 self.wal.drop_segment(segment.id).unwrap();
                 while self.dir.join(file.to_string()).exists() {
@@ -315,7 +327,7 @@ impl Writer {
             for topic in self.state.topics.keys().copied().collect::<Vec<_>>() {
                 if self.state.topics[&topic].ledgers.end().ledger < ledger {
                     let opened_ms = 2;
-                    self.append(Record::LedgerOpened {
+                    self.append(LogRecord::LedgerOpened {
                         topic,
                         ledger,
                         opened_ms,
@@ -332,7 +344,7 @@ impl Writer {
                 };
                 data.resize(len, b'.');
                 let data = &data;
-                self.append(Record::Entry {
+                self.append(LogRecord::Entry {
                     topic,
                     ledger,
                     entry,
@@ -354,7 +366,7 @@ impl Writer {
         (0..TOPICS).for_each(|topic| shard.create(&topic.to_string()));
         shard.round(1);
         let through = Position::new(1, 1);
-        shard.append(Record::EntriesTrimmed { topic: 1, through });
+        shard.append(LogRecord::EntriesTrimmed { topic: 1, through });
         let mut shard = shard.reopen(data);
         shard.round(2);
         shard.sort();
@@ -365,7 +377,7 @@ impl Writer {
         shard.round(3);
         shard.sort();
         let mut shard = shard.reopen(data);
-        shard.append(Record::TopicDeleted { topic: 5 });
+        shard.append(LogRecord::TopicDeleted { topic: 5 });
         shard.clean();
         shard
     }
@@ -396,13 +408,13 @@ pub(crate) fn served(data: &Path) -> Served {
 impl Writer {
     /// Reads all entries and cursors into `served`, and verifies the sizes recorded in the index.
     pub(crate) fn read_all(&mut self, served: &mut Served) {
-        let worker = Worker::new(PlainIo);
+        let worker = TableIoWorker::new(BlockingFileIo);
         let disk = worker.offline(&self.dir, 0);
-        complete(self.state.read_directories(&disk)).unwrap();
-        assert_eq!(complete(self.state.load_all(&disk)).unwrap(), []);
+        run_to_completion(self.state.read_directories(&disk)).unwrap();
+        assert_eq!(run_to_completion(self.state.load_all(&disk)).unwrap(), []);
         self.log.set_tables(self.state.tables.clone());
         for topic in self.state.topics.clone().into_values() {
-            let (ledgers, mut hint, mut all) = (&topic.ledgers, ReadHint::default(), 0);
+            let (ledgers, mut hint, mut all) = (&topic.ledgers, SequentialReadHint::default(), 0);
             for ledger in ledgers.ledgers() {
                 let mut bytes = ledger.trimmed.bytes;
                 for entry in ledger.trimmed.entries..ledger.entries {

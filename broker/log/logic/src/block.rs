@@ -25,10 +25,10 @@ mod checksum;
 mod pool;
 pub mod salvage;
 
-pub(crate) use checksum::Verified;
+pub(crate) use checksum::VerifiedSuffixCrc;
 pub use pool::BufferPool;
 pub use pool::{AlignedBuf, salt_of};
-use pool::{Pooled, size_class};
+use pool::{PooledBlockBuffer, size_class};
 
 /// Alignment and size granularity of blocks, in bytes: the page of direct IO.
 pub const PAGE: usize = 4096;
@@ -133,11 +133,15 @@ impl BlockBuilder {
     /// fit (see [`BlockBuilder::fits`]), in which case the block is unchanged.
     #[inline]
     pub fn append(&mut self, parts: &[&[u8]]) -> Option<u32> {
-        self.append_verified(parts, Verified::default())
+        self.append_verified(parts, VerifiedSuffixCrc::default())
     }
 
     #[inline]
-    pub(crate) fn append_verified(&mut self, parts: &[&[u8]], tail: Verified) -> Option<u32> {
+    pub(crate) fn append_verified(
+        &mut self,
+        parts: &[&[u8]],
+        tail: VerifiedSuffixCrc,
+    ) -> Option<u32> {
         let body: usize = parts.iter().map(|p| p.len()).sum();
         if !self.fits(body) {
             return None;
@@ -194,7 +198,7 @@ impl BlockBuilder {
     }
 
     /// Returns the memory allocated for the open block, in bytes.
-    pub fn retained(&self) -> usize {
+    pub fn memory_bytes(&self) -> usize {
         self.buf.as_ref().map_or(0, AlignedBuf::footprint)
     }
 
@@ -230,7 +234,7 @@ impl BlockBuilder {
             padding.fill(0);
         }
         let retained = buf.footprint();
-        let bytes = Bytes::from_owner(Pooled {
+        let bytes = Bytes::from_owner(PooledBlockBuffer {
             buf: Some(buf),
             len: whole,
             pool: self.pool.clone(),
@@ -520,8 +524,8 @@ impl Block {
     }
 
     /// Iterates over all records in order, yielding each frame's offset and the range of its body in [`Block::bytes`].
-    pub fn records(&self) -> Records<'_> {
-        Records {
+    pub fn records(&self) -> BlockRecordIter<'_> {
+        BlockRecordIter {
             block: self,
             at: HEADER_LEN,
         }
@@ -555,12 +559,12 @@ impl Block {
 
 /// Iterator over a block's records, see [`Block::records`].
 #[derive(Debug, Clone)]
-pub struct Records<'a> {
+pub struct BlockRecordIter<'a> {
     block: &'a Block,
     at: usize,
 }
 
-impl Iterator for Records<'_> {
+impl Iterator for BlockRecordIter<'_> {
     type Item = (u32, Range<usize>);
 
     #[inline]

@@ -21,7 +21,7 @@ const SCAN_INDEXED: usize = 4;
 /// Memory overhead per cached block, in bytes: its slots in the hash table (which may be half
 /// empty) and in the eviction queue, its reference count, and allocator overhead. For a block with
 /// one small entry this exceeds the block's own size.
-pub(super) const SLOT_COST: usize = 2 * size_of::<(u64, Slot)>() + 2 * size_of::<u64>() + 48;
+pub(super) const SLOT_COST: usize = 2 * size_of::<(u64, CachedBlock)>() + 2 * size_of::<u64>() + 48;
 /// The hash table is never shrunk below this number of slots.
 const SLOTS_MIN: usize = 1024;
 /// The cache's extra capacity (`growth`) shrinks by one byte for every `RELAX_PART` bytes
@@ -32,7 +32,7 @@ const RELAX_PART: usize = 8;
 const READ_BACK_MAX: u64 = 16_384;
 
 /// The topic and position of an entry, and the offset of its record in the block.
-type IndexEntry = (TopicId, Position, u32);
+type BlockIndexEntry = (TopicId, Position, u32);
 
 /// An entry found in a block.
 #[derive(Clone, Debug, Eq, PartialEq)]
@@ -45,20 +45,20 @@ pub(super) struct FoundEntry {
 
 /// A block in the cache.
 #[derive(Debug)]
-pub(super) struct Slot {
+pub(super) struct CachedBlock {
     pub(super) block: Block,
     /// A sorted index of the block's entries, built once a lookup has had to scan many records.
     /// Without it, a block shared by many topics would be scanned in full for each topic.
-    index: Vec<IndexEntry>,
+    index: Vec<BlockIndexEntry>,
     pinned: bool,
     /// The second-chance flag: whether the block was added or read since it was last considered for
     /// eviction.
     used: bool,
 }
 
-impl Slot {
+impl CachedBlock {
     fn bytes(&self) -> usize {
-        SLOT_COST + self.block.retained() + self.index.capacity() * size_of::<IndexEntry>()
+        SLOT_COST + self.block.retained() + self.index.capacity() * size_of::<BlockIndexEntry>()
     }
 
     /// The body of the record whose frame begins at `offset`.
@@ -142,7 +142,7 @@ impl Slot {
 /// regardless of its size, so that its reader can be served.
 #[derive(Debug)]
 pub struct BlockCache {
-    slots: FxHashMap<u64, Slot>,
+    slots: FxHashMap<u64, CachedBlock>,
     /// The numbers of the evictable blocks, with the next eviction candidate first.
     queue: VecDeque<u64>,
     bytes: usize,
@@ -180,7 +180,7 @@ impl BlockCache {
         ) {
             return;
         }
-        let mut slot = Slot {
+        let mut slot = CachedBlock {
             block,
             index: Vec::new(),
             pinned,
@@ -244,7 +244,7 @@ impl BlockCache {
     /// Returns the memory used by the hash table and the eviction queue, in bytes.
     #[cfg(test)]
     pub(super) fn table_bytes(&self) -> usize {
-        self.slots.capacity() * 8 / 7 * (size_of::<(u64, Slot)>() + 1)
+        self.slots.capacity() * 8 / 7 * (size_of::<(u64, CachedBlock)>() + 1)
             + self.queue.capacity() * size_of::<u64>()
     }
 
@@ -281,7 +281,7 @@ impl BlockCache {
         if found.is_none() {
             if slot.index.is_empty() {
                 slot.make_index();
-                let index = slot.index.capacity() * size_of::<IndexEntry>();
+                let index = slot.index.capacity() * size_of::<BlockIndexEntry>();
                 self.bytes += index;
                 if slot.pinned {
                     self.pinned_bytes += index;
@@ -335,7 +335,7 @@ impl BlockCache {
         if cfg!(debug_assertions) {
             let sum = |pinned: bool| {
                 let slots = self.slots.values().filter(|slot| slot.pinned == pinned);
-                slots.map(Slot::bytes).sum::<usize>()
+                slots.map(CachedBlock::bytes).sum::<usize>()
             };
             let (pinned, others) = (sum(true), sum(false));
             invariant!(

@@ -3,15 +3,17 @@
 
 mod encoder;
 
-pub use self::encoder::Encoder;
+pub use self::encoder::CheckpointEncoder;
 pub(crate) use self::encoder::encode_unnamed;
-use super::fields::Reader;
+use super::fields::FieldReader;
 use super::idle::TopicIds;
-use super::ledgers::Ledgers;
-use super::record::{Malformed, TopicId};
-use super::sorted::Tables;
-use super::transactions::Transactions;
-use super::{AckState, CursorState, Format, Sequence, Sequences, ShardState, TopicState};
+use super::ledgers::TopicLedgers;
+use super::record::{RecordDecodeError, TopicId};
+use super::sorted::SortedTableList;
+use super::transactions::TopicTxnState;
+use super::{
+    AckState, CursorState, Format, ProducerDedupState, ShardState, TopicDedupState, TopicState,
+};
 
 const MAGIC: u32 = u32::from_le_bytes(*b"VCKP");
 pub(crate) const VERSION: u32 = 8;
@@ -40,13 +42,13 @@ pub const RANGE_BYTES: u64 = 24;
 /// Encodes the checkpoint of a shard whose state reflects exactly the records in the blocks up to
 /// `seq`.
 ///
-/// [`super::ShardLog::cut`] returns such a block number. Store the checkpoint only after that block
+/// [`super::ShardLog::seal_open_block`] returns such a block number. Store the checkpoint only after that block
 /// is committed, because a checkpoint must not be ahead of the log. `topics` must be all topics
 /// that are not live in a catalog of `tables`.
 pub fn encode<'a>(
     seq: u64,
     next_topic: TopicId,
-    tables: &Tables,
+    tables: &SortedTableList,
     topics: impl IntoIterator<Item = &'a TopicState>,
 ) -> Vec<u8> {
     encode_as(Format::default(), seq, next_topic, tables, topics)
@@ -57,10 +59,10 @@ pub fn encode_as<'a>(
     format: Format,
     seq: u64,
     next_topic: TopicId,
-    tables: &Tables,
+    tables: &SortedTableList,
     topics: impl IntoIterator<Item = &'a TopicState>,
 ) -> Vec<u8> {
-    let mut encoder = Encoder::with_format(format, seq, next_topic, tables, 0);
+    let mut encoder = CheckpointEncoder::with_format(format, seq, next_topic, tables, 0);
     for topic in topics {
         encoder.add(topic);
         encoder.write(&mut { usize::MAX });
@@ -72,8 +74,8 @@ pub fn encode_as<'a>(
 /// panics.
 ///
 /// # Errors
-/// Returns [`Malformed`] if the bytes are damaged or have an unknown version.
-pub fn decode(bytes: &[u8]) -> Result<(u64, ShardState), Malformed> {
+/// Returns [`RecordDecodeError`] if the bytes are damaged or have an unknown version.
+pub fn decode(bytes: &[u8]) -> Result<(u64, ShardState), RecordDecodeError> {
     decode_into(bytes, ShardState::default(), ShardState::add)
 }
 
@@ -82,7 +84,7 @@ pub fn decode(bytes: &[u8]) -> Result<(u64, ShardState), Malformed> {
 ///
 /// # Errors
 /// Same as [`decode`].
-pub fn verify(bytes: &[u8]) -> Result<u64, Malformed> {
+pub fn verify(bytes: &[u8]) -> Result<u64, RecordDecodeError> {
     decode_into(bytes, ShardState::default(), |_, _| {}).map(|(seq, _)| seq)
 }
 
@@ -91,23 +93,28 @@ pub(crate) fn decode_into(
     bytes: &[u8],
     mut shard: ShardState,
     add: fn(&mut ShardState, TopicState),
-) -> Result<(u64, ShardState), Malformed> {
-    let (content, stored) = bytes.split_last_chunk::<4>().ok_or(Malformed::Short)?;
-    let mut r = Reader::new(content);
+) -> Result<(u64, ShardState), RecordDecodeError> {
+    let (content, stored) = bytes
+        .split_last_chunk::<4>()
+        .ok_or(RecordDecodeError::Short)?;
+    let mut r = FieldReader::new(content);
     let (magic, version) = (r.u32()?, r.u32()?);
     if magic != MAGIC || !(VERSION_1..=VERSION).contains(&version) {
-        return Err(Malformed::Version(version));
+        return Err(RecordDecodeError::Version(version));
     }
     let (stored, computed) = (u32::from_le_bytes(*stored), crc32c::crc32c(content));
     if stored != computed {
-        return Err(Malformed::Checksum { stored, computed });
+        return Err(RecordDecodeError::Checksum { stored, computed });
     }
     let seq = r.u64()?;
     shard.next_topic = r.u32()?;
     if version > VERSION_4 {
-        shard.tables = Tables::decode(&mut r)?;
+        shard.tables = SortedTableList::decode(&mut r)?;
     }
-    let (mut known, numbers) = (TopicIds::new(), Malformed::Inconsistent("topic numbers"));
+    let (mut known, numbers) = (
+        TopicIds::new(),
+        RecordDecodeError::Inconsistent("topic numbers"),
+    );
     if version > VERSION_6 {
         known = shard.tables.decode_catalogs(&mut r)?;
     }
@@ -115,7 +122,9 @@ pub(crate) fn decode_into(
         let (id, name) = (r.u32()?, r.text()?);
         let topic = decode_unnamed(&mut r, version, id, name)?;
         if topic.ledgers.last_block() > Some(seq) {
-            return Err(Malformed::Inconsistent("entries after the checkpoint"));
+            return Err(RecordDecodeError::Inconsistent(
+                "entries after the checkpoint",
+            ));
         }
         if !known.insert(id) {
             return Err(numbers);
@@ -131,11 +140,11 @@ pub(crate) fn decode_into(
 
 /// Decodes the fields of a topic's state that follow its id and name.
 pub(crate) fn decode_unnamed(
-    r: &mut Reader<'_>,
+    r: &mut FieldReader<'_>,
     version: u32,
     id: TopicId,
     name: &str,
-) -> Result<TopicState, Malformed> {
+) -> Result<TopicState, RecordDecodeError> {
     let mut topic = TopicState::new(id, name, r.u64()?);
     if r.u8()? != 0 {
         topic.terminated = Some(r.position()?);
@@ -145,7 +154,7 @@ pub(crate) fn decode_unnamed(
             .properties
             .insert(r.text()?.to_owned(), r.blob()?.to_owned());
     }
-    topic.ledgers = Ledgers::decode(r, version)?;
+    topic.ledgers = TopicLedgers::decode(r, version)?;
     topic.next_cursor = r.u32()?;
     for _ in 0..r.count(36)? {
         let id = r.u32()?;
@@ -161,7 +170,7 @@ pub(crate) fn decode_unnamed(
             acks,
         };
         if id >= topic.next_cursor || topic.cursors.insert(id, Box::new(cursor)).is_some() {
-            return Err(Malformed::Inconsistent("cursor numbers"));
+            return Err(RecordDecodeError::Inconsistent("cursor numbers"));
         }
     }
     if version > VERSION_1 {
@@ -171,24 +180,25 @@ pub(crate) fn decode_unnamed(
         topic.next_index = r.u64()?;
     }
     if version > VERSION_5 {
-        topic.transactions = Transactions::decode(r)?;
+        topic.transactions = TopicTxnState::decode(r)?;
     }
     Ok(topic)
 }
 
-fn sequences(r: &mut Reader<'_>, version: u32) -> Result<Sequences, Malformed> {
+fn sequences(r: &mut FieldReader<'_>, version: u32) -> Result<TopicDedupState, RecordDecodeError> {
     let next = r.u32()?;
     let mut known = Vec::new();
     for _ in 0..r.count(16)? {
         let id = r.u32()?;
-        let sequence = Sequence {
+        let sequence = ProducerDedupState {
             name: r.text()?.to_owned(),
             highest: r.i64()?,
             source_ledger: if version > VERSION_3 { r.i64()? } else { -1 },
         };
         known.push((id, sequence));
     }
-    Sequences::restore(next, known.into_iter()).ok_or(Malformed::Inconsistent("producer numbers"))
+    TopicDedupState::restore(next, known.into_iter())
+        .ok_or(RecordDecodeError::Inconsistent("producer numbers"))
 }
 
 #[cfg(test)]
@@ -200,23 +210,26 @@ mod tests {
 
     #[test]
     fn empty_and_foreign() {
-        let bytes = encode(7, 3, &Tables::default(), []);
+        let bytes = encode(7, 3, &SortedTableList::default(), []);
         let empty = ShardState {
             next_topic: 3,
             ..ShardState::default()
         };
         assert_eq!(decode(&bytes), Ok((7, empty)));
-        assert_eq!(decode(&[]), Err(Malformed::Short));
+        assert_eq!(decode(&[]), Err(RecordDecodeError::Short));
         let mut newer = bytes.clone();
         newer[4] = 9;
-        assert_eq!(decode(&newer), Err(Malformed::Version(9)));
+        assert_eq!(decode(&newer), Err(RecordDecodeError::Version(9)));
         // A topic id that the shard never assigned, or a duplicate id, must be rejected.
         let topic = TopicState::new(3, "t", 0);
         for bytes in [
-            encode(7, 3, &Tables::default(), [&topic]),
-            encode(7, 4, &Tables::default(), [&topic, &topic]),
+            encode(7, 3, &SortedTableList::default(), [&topic]),
+            encode(7, 4, &SortedTableList::default(), [&topic, &topic]),
         ] {
-            assert!(matches!(decode(&bytes), Err(Malformed::Inconsistent(_))));
+            assert!(matches!(
+                decode(&bytes),
+                Err(RecordDecodeError::Inconsistent(_))
+            ));
         }
     }
 

@@ -2,7 +2,7 @@
 //!
 //! A cursor consists of a mark-delete position (everything up to it is acknowledged), the set of
 //! individually acknowledged entries after it, and the unacknowledged batch indexes of partly
-//! acknowledged entries. All methods take the topic's [`Ledgers`], which define the order of
+//! acknowledged entries. All methods take the topic's [`TopicLedgers`], which define the order of
 //! entries. Calls must be made in the order of the log's records, so that replaying the records
 //! produces the same state.
 
@@ -12,10 +12,10 @@ mod stored;
 
 use std::borrow::Cow;
 
-use self::partials::Partials;
-pub use self::redeliveries::Redeliveries;
-use super::positions::{Counted, following};
-use super::{Ledgers, Position, PositionSet};
+use self::partials::PartialAckMap;
+pub use self::redeliveries::RedeliveryCountMap;
+use super::positions::{KnownLengthIter, following};
+use super::{Position, PositionSet, TopicLedgers};
 use vela_base::invariant::invariant;
 
 /// With debug assertions, a cursor with at most this many ack sets is verified after each change.
@@ -27,7 +27,7 @@ pub type AckSet = Box<[i64]>;
 
 /// The effect of an acknowledgment on a cursor.
 #[derive(Copy, Clone, Debug, Default, Eq, PartialEq)]
-pub struct Outcome {
+pub struct CursorAckOutcome {
     /// Whether the entry became fully acknowledged or, for a cumulative acknowledgment, at least
     /// one entry did.
     pub newly_acked: bool,
@@ -57,9 +57,9 @@ pub struct AckState {
     acked: PositionSet,
     /// The unacknowledged batch indexes of partly acknowledged entries, which are after the
     /// mark-delete position and not in `acked`.
-    partial: Partials,
+    partial: PartialAckMap,
     /// Redelivery counts, kept only for entries that exist and are not fully acknowledged.
-    redeliveries: Redeliveries,
+    redeliveries: RedeliveryCountMap,
 }
 
 impl AckState {
@@ -68,8 +68,8 @@ impl AckState {
         Self {
             mark_delete,
             acked: PositionSet::new(),
-            partial: Partials::new(),
-            redeliveries: Redeliveries::NONE,
+            partial: PartialAckMap::new(),
+            redeliveries: RedeliveryCountMap::NONE,
         }
     }
 
@@ -81,19 +81,19 @@ impl AckState {
     /// Returns the approximate heap usage in bytes, in constant time.
     #[inline]
     pub fn bytes(&self) -> usize {
-        let counts = self.redeliveries.pages().map_or(0, Partials::bytes);
+        let counts = self.redeliveries.pages().map_or(0, PartialAckMap::bytes);
         self.acked.bytes() + self.partial.bytes() + counts
     }
 
     /// Returns the redelivery counts. As in Pulsar, a batch's count is reset when more of its
     /// messages are acknowledged.
-    pub const fn redeliveries(&self) -> &Redeliveries {
+    pub const fn redeliveries(&self) -> &RedeliveryCountMap {
         &self.redeliveries
     }
 
     /// Sets the redelivery count of an entry. Returns false and changes nothing if the count is 0,
     /// or if the entry is acknowledged or does not exist.
-    pub fn set_redeliveries(&mut self, ledgers: &Ledgers, at: Position, count: u32) -> bool {
+    pub fn set_redeliveries(&mut self, ledgers: &TopicLedgers, at: Position, count: u32) -> bool {
         let is_valid = count > 0 && !self.is_acked(at) && ledgers.contains(at);
         if is_valid {
             self.redeliveries.set(at, count);
@@ -103,25 +103,25 @@ impl AckState {
 
     /// Drops all redelivery counts, for a storage format that cannot store them.
     pub fn forget_redeliveries(&mut self) {
-        self.redeliveries = Redeliveries::NONE;
+        self.redeliveries = RedeliveryCountMap::NONE;
     }
 
     /// Acknowledges one entry. The mark-delete position advances over all adjacent acknowledged
     /// entries, across ledger boundaries and trimmed gaps. A position without an entry is ignored.
-    pub fn ack(&mut self, ledgers: &Ledgers, at: Position) -> Outcome {
+    pub fn ack(&mut self, ledgers: &TopicLedgers, at: Position) -> CursorAckOutcome {
         if at <= self.mark_delete || !ledgers.contains(at) {
-            return Outcome::default();
+            return CursorAckOutcome::default();
         }
         // Fast path: an in-order acknowledgment on a cursor without individually acknowledged
         // ranges touches no map.
         let newly_acked = if ledgers.next(self.mark_delete) == Some(at) {
             self.mark_delete = at;
-            self.settle(ledgers);
+            self.advance_mark_delete(ledgers);
             true
         } else {
             self.insert(at, at)
         };
-        Outcome {
+        CursorAckOutcome {
             newly_acked,
             cleared: 0,
         }
@@ -130,7 +130,7 @@ impl AckState {
     /// Acknowledges the entries from `first` to `last` of one ledger, like calling [`Self::ack`]
     /// for each. Returns false and changes nothing unless all of them exist and none is fully
     /// acknowledged.
-    pub fn ack_run(&mut self, ledgers: &Ledgers, first: Position, last: Position) -> bool {
+    pub fn ack_range(&mut self, ledgers: &TopicLedgers, first: Position, last: Position) -> bool {
         if first <= self.mark_delete
             || first.ledger != last.ledger
             || last < first
@@ -145,7 +145,7 @@ impl AckState {
         let is_new = self.acked.first().is_none_or(|acked| acked > last);
         if is_new {
             self.mark_delete = last;
-            self.settle(ledgers);
+            self.advance_mark_delete(ledgers);
         }
         is_new
     }
@@ -159,24 +159,24 @@ impl AckState {
     /// first set for an entry counts as cleared only the bits below its highest set bit.
     pub fn ack_partial(
         &mut self,
-        ledgers: &Ledgers,
+        ledgers: &TopicLedgers,
         at: Position,
         ack_set: &[i64],
         batch_size: Option<u32>,
-    ) -> Outcome {
+    ) -> CursorAckOutcome {
         if at <= self.mark_delete || !ledgers.contains(at) || self.acked.contains(at) {
-            return Outcome::default();
+            return CursorAckOutcome::default();
         }
         let (open, cleared) = match self.partial.get(at) {
             Some(stored) => {
-                let open = clip(ack_set, Some(stored), batch_size);
+                let open = mask_ack_set(ack_set, Some(stored), batch_size);
                 // The subtraction cannot underflow, because every bit set in `open` is also set in
                 // `stored`.
                 let cleared = count(stored) - count(&open);
                 (open, cleared)
             }
             None => {
-                let open = clip(ack_set, None, batch_size);
+                let open = mask_ack_set(ack_set, None, batch_size);
                 let all = batch_size.map_or_else(|| bit_len(&open), u64::from);
                 // The subtraction cannot underflow, because the ack set was clipped to `all` bits.
                 let cleared = all - count(&open);
@@ -196,7 +196,7 @@ impl AckState {
             }
             false
         };
-        Outcome {
+        CursorAckOutcome {
             newly_acked,
             cleared: u32::try_from(cleared).unwrap_or(u32::MAX),
         }
@@ -213,10 +213,10 @@ impl AckState {
     /// mark-delete position again is a no-op.
     pub fn ack_cumulative(
         &mut self,
-        ledgers: &Ledgers,
+        ledgers: &TopicLedgers,
         to: Position,
         ack_set: &[i64],
-    ) -> Result<Outcome, AlreadyMarkDeleted> {
+    ) -> Result<CursorAckOutcome, AlreadyMarkDeleted> {
         if to < self.mark_delete {
             return Err(AlreadyMarkDeleted {
                 mark_delete: self.mark_delete,
@@ -224,15 +224,15 @@ impl AckState {
             });
         }
         if to == self.mark_delete {
-            return Ok(Outcome::default());
+            return Ok(CursorAckOutcome::default());
         }
-        let mut outcome = Outcome::default();
+        let mut outcome = CursorAckOutcome::default();
         let whole = ack_set.iter().all(|word| *word == 0);
         let mark = if whole { to } else { to.before() };
         let mark = mark.min(ledgers.end());
         if mark > self.mark_delete {
             self.mark_delete = mark;
-            self.settle(ledgers);
+            self.advance_mark_delete(ledgers);
             outcome.newly_acked = true;
         }
         if !whole {
@@ -251,7 +251,7 @@ impl AckState {
         if let Some((at, ack_set)) = next_entry
             && at > mark_delete
         {
-            let open = clip(ack_set, None, None);
+            let open = mask_ack_set(ack_set, None, None);
             if !open.is_empty() {
                 self.partial.insert(at, &open);
             }
@@ -259,8 +259,8 @@ impl AckState {
     }
 
     /// Drops the state of deleted entries. Call this after ledgers were trimmed.
-    pub fn trimmed(&mut self, ledgers: &Ledgers) {
-        self.settle(ledgers);
+    pub fn drop_trimmed_entries(&mut self, ledgers: &TopicLedgers) {
+        self.advance_mark_delete(ledgers);
     }
 
     /// Whether the whole entry is acknowledged.
@@ -274,7 +274,7 @@ impl AckState {
     }
 
     /// Returns the first entry after `after` that is not fully acknowledged.
-    pub fn next_unacked(&self, ledgers: &Ledgers, after: Position) -> Option<Position> {
+    pub fn next_unacked(&self, ledgers: &TopicLedgers, after: Position) -> Option<Position> {
         let mut at = ledgers.next(after.max(self.mark_delete))?;
         while self.acked.contains(at) {
             at = ledgers.next(self.acked.range_from(at)?.1)?;
@@ -296,13 +296,13 @@ impl AckState {
     /// Returns the last entry after the mark-delete position that is fully or partly acknowledged
     /// or has a redelivery count. There are no acknowledgment holes after it.
     pub fn last_touched(&self) -> Option<Position> {
-        let counted = self.redeliveries.pages().and_then(Partials::last);
+        let counted = self.redeliveries.pages().and_then(PartialAckMap::last);
         self.acked.last().max(self.partial.last()).max(counted)
     }
 
     /// Returns the number of entries up to and including `last_confirmed` that are not fully
     /// acknowledged.
-    pub fn backlog(&self, ledgers: &Ledgers, last_confirmed: Position) -> u64 {
+    pub fn backlog(&self, ledgers: &TopicLedgers, last_confirmed: Position) -> u64 {
         let all = ledgers.entries_between(self.mark_delete, last_confirmed);
         let beyond = following(last_confirmed)..=Position::LATEST;
         let acked = self.acked.len() - self.acked.count(beyond);
@@ -328,7 +328,7 @@ impl AckState {
     /// Iterates in order over the partly acknowledged entries and their unacknowledged batch
     /// indexes.
     pub fn partials(&self) -> impl ExactSizeIterator<Item = (Position, &[i64])> {
-        Counted(self.partial.iter(), self.partial.len())
+        KnownLengthIter(self.partial.iter(), self.partial.len())
     }
 
     /// Marks a range of existing entries in one ledger, after the mark-delete position, as
@@ -358,13 +358,13 @@ impl AckState {
     /// Advances the mark-delete position over adjacent acknowledged ranges, and drops the state of
     /// entries that are now behind it or deleted.
     #[inline]
-    fn settle(&mut self, ledgers: &Ledgers) {
+    fn advance_mark_delete(&mut self, ledgers: &TopicLedgers) {
         if !self.acked.is_empty() || !self.partial.is_empty() || !self.redeliveries.is_empty() {
             self.pass_acked(ledgers);
         }
     }
 
-    fn pass_acked(&mut self, ledgers: &Ledgers) {
+    fn pass_acked(&mut self, ledgers: &TopicLedgers) {
         let after = |at| ledgers.next(at).unwrap_or(Position::LATEST);
         // The first entry that is not known to be acknowledged.
         let mut next = after(self.mark_delete);
@@ -385,7 +385,11 @@ impl AckState {
 /// Masks an ack set: clears the bits not set in `stored` and the bits from `batch_size` on, and
 /// drops trailing zero words. Usually nothing changes, so the input is borrowed.
 #[inline]
-fn clip<'a>(set: &'a [i64], stored: Option<&[i64]>, batch_size: Option<u32>) -> Cow<'a, [i64]> {
+fn mask_ack_set<'a>(
+    set: &'a [i64],
+    stored: Option<&[i64]>,
+    batch_size: Option<u32>,
+) -> Cow<'a, [i64]> {
     let size = batch_size.map_or(u64::MAX, u64::from);
     let open = set.iter().enumerate().map(|(index, word)| {
         let left = size.saturating_sub(64 * index as u64);

@@ -2,7 +2,7 @@
 //! its input as untrusted.
 
 use super::Position;
-use super::record::Malformed;
+use super::record::RecordDecodeError;
 
 pub(super) fn put_u32(out: &mut Vec<u8>, value: u32) {
     out.extend_from_slice(&value.to_le_bytes());
@@ -17,7 +17,7 @@ pub(super) fn put_i64(out: &mut Vec<u8>, value: i64) {
 }
 
 /// Encodes a length as 32 bits. No frame or block reaches 4 GiB; a longer list would be rejected by
-/// [`Reader::end`] during recovery.
+/// [`FieldReader::end`] during recovery.
 pub(super) fn put_len(out: &mut Vec<u8>, len: usize) {
     put_u32(out, u32::try_from(len).unwrap_or(u32::MAX));
 }
@@ -68,71 +68,77 @@ pub(super) fn take_varint(bytes: &mut &[u8]) -> Option<u64> {
 }
 
 /// Reads fields off the front of untrusted bytes.
-pub(super) struct Reader<'a> {
+pub(super) struct FieldReader<'a> {
     rest: &'a [u8],
 }
 
-impl<'a> Reader<'a> {
+impl<'a> FieldReader<'a> {
     pub(super) fn new(bytes: &'a [u8]) -> Self {
         Self { rest: bytes }
     }
 
-    fn array<const N: usize>(&mut self) -> Result<[u8; N], Malformed> {
-        let (head, rest) = self.rest.split_first_chunk::<N>().ok_or(Malformed::Short)?;
+    fn array<const N: usize>(&mut self) -> Result<[u8; N], RecordDecodeError> {
+        let (head, rest) = self
+            .rest
+            .split_first_chunk::<N>()
+            .ok_or(RecordDecodeError::Short)?;
         self.rest = rest;
         Ok(*head)
     }
 
-    pub(super) fn take(&mut self, len: usize) -> Result<&'a [u8], Malformed> {
-        let (head, rest) = self.rest.split_at_checked(len).ok_or(Malformed::Short)?;
+    pub(super) fn take(&mut self, len: usize) -> Result<&'a [u8], RecordDecodeError> {
+        let (head, rest) = self
+            .rest
+            .split_at_checked(len)
+            .ok_or(RecordDecodeError::Short)?;
         self.rest = rest;
         Ok(head)
     }
 
-    pub(super) fn u8(&mut self) -> Result<u8, Malformed> {
+    pub(super) fn u8(&mut self) -> Result<u8, RecordDecodeError> {
         self.array::<1>().map(|[b]| b)
     }
 
-    pub(super) fn u32(&mut self) -> Result<u32, Malformed> {
+    pub(super) fn u32(&mut self) -> Result<u32, RecordDecodeError> {
         self.array().map(u32::from_le_bytes)
     }
 
-    pub(super) fn u64(&mut self) -> Result<u64, Malformed> {
+    pub(super) fn u64(&mut self) -> Result<u64, RecordDecodeError> {
         self.array().map(u64::from_le_bytes)
     }
 
-    pub(super) fn i64(&mut self) -> Result<i64, Malformed> {
+    pub(super) fn i64(&mut self) -> Result<i64, RecordDecodeError> {
         self.array().map(i64::from_le_bytes)
     }
 
     /// Reads a list length, and rejects it if the remaining input cannot hold that many items of at
     /// least `item` bytes. This keeps damaged data from causing huge allocations.
-    pub(super) fn count(&mut self, item: usize) -> Result<usize, Malformed> {
+    pub(super) fn count(&mut self, item: usize) -> Result<usize, RecordDecodeError> {
         let count = self.u32()? as usize;
         if count > self.rest.len() / item {
-            Err(Malformed::Short)
+            Err(RecordDecodeError::Short)
         } else {
             Ok(count)
         }
     }
 
-    pub(super) fn blob(&mut self) -> Result<&'a [u8], Malformed> {
+    pub(super) fn blob(&mut self) -> Result<&'a [u8], RecordDecodeError> {
         let len = self.u32()? as usize;
         self.take(len)
     }
 
-    pub(super) fn text(&mut self) -> Result<&'a str, Malformed> {
-        std::str::from_utf8(self.blob()?).map_err(|_| Malformed::NotText)
+    pub(super) fn text(&mut self) -> Result<&'a str, RecordDecodeError> {
+        std::str::from_utf8(self.blob()?).map_err(|_| RecordDecodeError::NotText)
     }
 
-    pub(super) fn position(&mut self) -> Result<Position, Malformed> {
+    pub(super) fn position(&mut self) -> Result<Position, RecordDecodeError> {
         Ok(Position {
             ledger: self.i64()?,
             entry: self.i64()?,
         })
     }
 
-    pub(super) fn words(&mut self) -> Result<Vec<i64>, Malformed> {
+    pub(super) fn words(&mut self) -> Result<Vec<i64>, RecordDecodeError> {
         let count = self.count(8)?;
         let bytes = self.take(count * 8)?;
         let (words, _) = bytes.as_chunks::<8>();
@@ -143,11 +149,11 @@ impl<'a> Reader<'a> {
         std::mem::take(&mut self.rest)
     }
 
-    pub(super) fn end(&self) -> Result<(), Malformed> {
+    pub(super) fn end(&self) -> Result<(), RecordDecodeError> {
         if self.rest.is_empty() {
             Ok(())
         } else {
-            Err(Malformed::Trailing(self.rest.len()))
+            Err(RecordDecodeError::Trailing(self.rest.len()))
         }
     }
 }

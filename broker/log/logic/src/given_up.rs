@@ -18,7 +18,7 @@ pub const GIVEN_UP_MAX: usize = 16_384;
 const RANGE_LEN: usize = 24;
 
 /// Consecutive entries of one ledger.
-pub type Run = RangeInclusive<Position>;
+pub type SkippedEntryRange = RangeInclusive<Position>;
 
 fn stored(topic: &TopicState) -> &[[u8; RANGE_LEN]] {
     topic
@@ -27,7 +27,7 @@ fn stored(topic: &TopicState) -> &[[u8; RANGE_LEN]] {
         .map_or(&[], |value| value.as_chunks().0)
 }
 
-fn decode(raw: &[u8; RANGE_LEN]) -> Run {
+fn decode(raw: &[u8; RANGE_LEN]) -> SkippedEntryRange {
     let [ledger, first, last] = [0, 8, 16].map(|at| u64_at(raw, at).cast_signed());
     Position::new(ledger, first)..=Position::new(ledger, last)
 }
@@ -47,7 +47,7 @@ pub fn last(topic: &TopicState) -> Option<Position> {
 
 /// Appends a range of entries, merging it with the last range if they touch. `run` must not start
 /// before the last range.
-pub fn push(runs: &mut Vec<Run>, run: Run) {
+pub fn push(runs: &mut Vec<SkippedEntryRange>, run: SkippedEntryRange) {
     match runs.last_mut() {
         Some(last) if run.start().before() <= *last.end() => {
             *last = *last.start()..=*last.end().max(run.end());
@@ -58,7 +58,7 @@ pub fn push(runs: &mut Vec<Run>, run: Run) {
 
 /// Returns the new property value with the ranges in `more` added and trimmed ranges removed.
 /// Returns `None` if that exceeds [`GIVEN_UP_MAX`] ranges.
-pub fn with(topic: &TopicState, more: &[Run]) -> Option<Vec<u8>> {
+pub fn with(topic: &TopicState, more: &[SkippedEntryRange]) -> Option<Vec<u8>> {
     let mut all = Vec::from_iter(stored(topic).iter().map(decode).chain(more.iter().cloned()));
     all.retain(|run| topic.ledgers.contains(*run.end()));
     all.sort_unstable_by_key(|run| *run.start());

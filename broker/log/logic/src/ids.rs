@@ -35,11 +35,11 @@ pub fn floor_of_cluster(name: &str, wall_ms: u64) -> i64 {
 /// The error returned when a shard has no reserved ledger id left.
 #[derive(Copy, Clone, Debug, Eq, PartialEq, thiserror::Error)]
 #[error("no ledger id is reserved: the metadata store has not answered yet")]
-pub struct NoneReserved;
+pub struct NoLedgerIdReserved;
 
 /// The ledger id allocator of one shard.
 #[derive(Clone, Debug, Eq, PartialEq)]
-pub struct LedgerIds {
+pub struct LedgerIdAllocator {
     shard: u64,
     shards: u64,
     /// The first counter value used since the broker started.
@@ -56,7 +56,7 @@ pub struct LedgerIds {
     requested: Option<u64>,
 }
 
-impl LedgerIds {
+impl LedgerIdAllocator {
     /// Creates the allocator for shard `shard` of `shards`. Also returns the value that must be
     /// written to the shard's metadata key before the first id is assigned.
     ///
@@ -91,9 +91,9 @@ impl LedgerIds {
     /// Assigns a new ledger id, higher than any that this shard has assigned before.
     ///
     /// # Errors
-    /// Returns [`NoneReserved`] if the reserved ids are used up and the metadata store has not
+    /// Returns [`NoLedgerIdReserved`] if the reserved ids are used up and the metadata store has not
     /// confirmed more yet.
-    pub fn assign(&mut self) -> Result<i64, NoneReserved> {
+    pub fn assign(&mut self) -> Result<i64, NoLedgerIdReserved> {
         invariant!(
             self.next <= self.end,
             "an id was given that is not reserved: {self:?}"
@@ -101,11 +101,11 @@ impl LedgerIds {
         let left = self.end.saturating_sub(self.next);
         self.short |= left <= self.more / 2;
         if left == 0 {
-            return Err(NoneReserved);
+            return Err(NoLedgerIdReserved);
         }
         let id = self.next.checked_mul(self.shards);
         let id = id.and_then(|id| i64::try_from(id.checked_add(self.shard)?).ok());
-        let id = id.ok_or(NoneReserved)?;
+        let id = id.ok_or(NoLedgerIdReserved)?;
         self.next += 1;
         Ok(id)
     }
@@ -162,8 +162,13 @@ mod tests {
         for start in 0..10_000_u64 {
             for shard in 0..shards {
                 let at = shard as usize;
-                let (mut ids, mark) =
-                    LedgerIds::begin(shard, shards, stored[at].as_deref(), floor, RESERVED_MIN);
+                let (mut ids, mark) = LedgerIdAllocator::begin(
+                    shard,
+                    shards,
+                    stored[at].as_deref(),
+                    floor,
+                    RESERVED_MIN,
+                );
                 stored[at] = Some(mark);
                 let earlier = highest[at];
                 for _ in 0..start % 5 {
@@ -179,7 +184,7 @@ mod tests {
 
     #[test]
     fn more_are_reserved_before_the_last_is_given() {
-        let (mut ids, mark) = LedgerIds::begin(1, 2, Some(b"100"), 0, 4);
+        let (mut ids, mark) = LedgerIdAllocator::begin(1, 2, Some(b"100"), 0, 4);
         assert_eq!(&mark[..], b"104");
         assert_eq!((ids.assign(), ids.wanted()), (Ok(201), None));
         assert_eq!((ids.assign(), ids.wanted()), (Ok(203), None));
@@ -190,19 +195,19 @@ mod tests {
             (Ok(207), None),
             "requested already"
         );
-        assert_eq!(ids.assign(), Err(NoneReserved));
+        assert_eq!(ids.assign(), Err(NoLedgerIdReserved));
         ids.reserved(false);
         assert_eq!(ids.wanted().unwrap(), "112", "one was wanted meanwhile");
         ids.reserved(true);
         assert_eq!((ids.assign(), ids.wanted()), (Ok(209), None));
-        let (mut next, _) = LedgerIds::begin(1, 2, Some(b"112"), 0, 4);
+        let (mut next, _) = LedgerIdAllocator::begin(1, 2, Some(b"112"), 0, 4);
         assert!(next.assign().unwrap() > ids.assign().unwrap());
     }
 
     #[test]
     fn numbers_end_with_an_error() {
-        let (mut ids, _) = LedgerIds::begin(0, 1, Some(b"9223372036854775807"), 0, 4);
+        let (mut ids, _) = LedgerIdAllocator::begin(0, 1, Some(b"9223372036854775807"), 0, 4);
         assert_eq!(ids.assign(), Ok(i64::MAX));
-        assert_eq!(ids.assign(), Err(NoneReserved));
+        assert_eq!(ids.assign(), Err(NoLedgerIdReserved));
     }
 }

@@ -8,11 +8,11 @@ mod stored;
 
 use std::collections::VecDeque;
 
-pub use self::extents::Extents;
-pub use self::sorting::Prefix;
+pub use self::extents::LedgerExtentList;
+pub use self::sorting::LedgerPrefix;
 pub(crate) use self::stored::put_ledger;
 use super::record::ENTRY_HEAD;
-use super::{Position, state::Damage};
+use super::{Position, state::LogInconsistency};
 use crate::block::FRAME_LEN;
 use crate::sorted::LONG_BYTES;
 use vela_base::invariant::{broken, invariant, subtract};
@@ -31,7 +31,7 @@ pub const ENTRY_OVERHEAD: u32 = (FRAME_LEN + ENTRY_HEAD) as u32;
 #[derive(Copy, Clone, Debug, Eq, PartialEq)]
 // Packed because extents make up most of the index, and padding would add 20%.
 #[repr(C, packed(4))]
-pub struct Extent {
+pub struct EntryExtent {
     /// The block's number.
     pub seq: u64,
     /// The id of the extent's first entry.
@@ -58,15 +58,15 @@ pub struct LedgerInfo {
     /// newest ledger.
     pub closed_ms: u64,
     /// The leading entries that have been trimmed. Only a topic's oldest ledger can have any.
-    pub trimmed: Prefix,
+    pub trimmed: LedgerPrefix,
     /// The leading entries that are not in `extents`: the trimmed entries, followed by those that
     /// are read from sorted tables.
-    pub sorted: Prefix,
+    pub sorted: LedgerPrefix,
     /// The numbers of the first and last sort jobs that moved entries of this ledger into tables.
     pub sorts: (u64, u64),
     /// The log locations of the unsorted entries, in entry order. This is also block order unless
     /// entries were moved.
-    pub extents: Extents,
+    pub extents: LedgerExtentList,
     /// Number of entries that the topic ever had in earlier ledgers. It allows counting the entries
     /// between any two positions by subtraction.
     base: u64,
@@ -87,7 +87,7 @@ impl LedgerInfo {
 /// The limits at which a ledger is rolled over (`managedLedgerMaxEntriesPerLedger`,
 /// `managedLedgerMaxSizePerLedgerMbytes`, `managedLedgerMaxLedgerRolloverTimeMinutes`).
 #[derive(Copy, Clone, Debug, Eq, PartialEq)]
-pub struct RollPolicy {
+pub struct LedgerRolloverPolicy {
     /// Roll over at this number of entries.
     pub entries: u64,
     /// Roll over at this size, in bytes.
@@ -96,9 +96,9 @@ pub struct RollPolicy {
     pub age_ms: u64,
 }
 
-impl RollPolicy {
+impl LedgerRolloverPolicy {
     /// Returns whether the newest ledger of a topic with `ledgers` ledgers has reached a rollover
-    /// limit; see [`Ledgers::should_roll`].
+    /// limit; see [`TopicLedgers::should_roll`].
     #[inline(always)]
     pub fn is_reached(&self, ledgers: usize, entries: u64, bytes: u64, age_ms: u64) -> bool {
         let reaches = |value: u64, limit: u64, step: usize| {
@@ -111,7 +111,7 @@ impl RollPolicy {
     }
 }
 
-impl Default for RollPolicy {
+impl Default for LedgerRolloverPolicy {
     fn default() -> Self {
         Self {
             entries: 50_000,
@@ -123,7 +123,7 @@ impl Default for RollPolicy {
 
 /// The block and offset from which to scan for an entry in the log.
 #[derive(Copy, Clone, Debug, Eq, PartialEq)]
-pub struct Location {
+pub struct EntryLogLocation {
     /// The number of the block that holds the entry.
     pub seq: u64,
     /// Byte offset in the block at which the record of entry `first` begins.
@@ -136,7 +136,7 @@ pub struct Location {
 
 /// The amounts removed by trimming a topic.
 #[derive(Copy, Clone, Debug, Default, Eq, PartialEq)]
-pub struct Trimmed {
+pub struct TrimmedAmounts {
     /// Number of ledgers removed.
     pub ledgers: u64,
     /// Number of entries removed.
@@ -148,13 +148,13 @@ pub struct Trimmed {
 /// The ledgers of one topic, oldest first. Only the last ledger may be empty, because an empty
 /// ledger is removed when the next one opens.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
-pub struct Ledgers {
+pub struct TopicLedgers {
     ledgers: VecDeque<LedgerInfo>,
     entries: u64,
     bytes: u64,
 }
 
-impl Ledgers {
+impl TopicLedgers {
     /// Creates an empty list of ledgers.
     pub fn new() -> Self {
         Self::default()
@@ -163,13 +163,13 @@ impl Ledgers {
     /// Opens a new ledger. The previous ledger is closed, and removed if it is empty.
     ///
     /// # Errors
-    /// Returns [`Damage::LedgerOrder`] and changes nothing if `id` is not higher than all earlier
+    /// Returns [`LogInconsistency::LedgerOrder`] and changes nothing if `id` is not higher than all earlier
     /// ledger ids.
-    pub fn open(&mut self, id: i64, opened_ms: u64) -> Result<(), Damage> {
+    pub fn open(&mut self, id: i64, opened_ms: u64) -> Result<(), LogInconsistency> {
         let mut base = 0;
         if let Some(last) = self.ledgers.back_mut() {
             if id <= last.id {
-                return Err(Damage::LedgerOrder {
+                return Err(LogInconsistency::LedgerOrder {
                     ledger: id,
                     last: last.id,
                 });
@@ -180,7 +180,7 @@ impl Ledgers {
                 self.ledgers.pop_back();
             }
         } else if id < 0 {
-            return Err(Damage::LedgerOrder {
+            return Err(LogInconsistency::LedgerOrder {
                 ledger: id,
                 last: -1,
             });
@@ -196,10 +196,10 @@ impl Ledgers {
             bytes: 0,
             opened_ms,
             closed_ms: 0,
-            trimmed: Prefix::default(),
-            sorted: Prefix::default(),
+            trimmed: LedgerPrefix::default(),
+            sorted: LedgerPrefix::default(),
             sorts: (0, 0),
-            extents: Extents::default(),
+            extents: LedgerExtentList::default(),
             base,
         });
         Ok(())
@@ -222,18 +222,24 @@ impl Ledgers {
     /// if a new extent was needed.
     ///
     /// # Errors
-    /// Returns [`Damage::EntryOrder`] and changes nothing if `at` is not the next entry of the
+    /// Returns [`LogInconsistency::EntryOrder`] and changes nothing if `at` is not the next entry of the
     /// newest ledger.
     #[inline(always)]
-    pub fn push(&mut self, at: Position, len: u32, seq: u64, offset: u32) -> Result<bool, Damage> {
+    pub fn push(
+        &mut self,
+        at: Position,
+        len: u32,
+        seq: u64,
+        offset: u32,
+    ) -> Result<bool, LogInconsistency> {
         let Some(ledger) = self.ledgers.back_mut() else {
-            return Err(Damage::EntryOrder {
+            return Err(LogInconsistency::EntryOrder {
                 entry: at,
                 expected: None,
             });
         };
         let expected = Position::new(ledger.id, ledger.entries);
-        let damage = || Damage::EntryOrder {
+        let damage = || LogInconsistency::EntryOrder {
             entry: at,
             expected: Some(expected),
         };
@@ -242,7 +248,7 @@ impl Ledgers {
         };
         let bytes = len.saturating_add(ENTRY_OVERHEAD);
         let last = ledger.extents.last();
-        let is_long = |last: &Extent| last.bytes >= LONG_BYTES && last.first + 1 == first;
+        let is_long = |last: &EntryExtent| last.bytes >= LONG_BYTES && last.first + 1 == first;
         let joins =
             last.is_some_and(|last| last.seq == seq && bytes < LONG_BYTES && !is_long(last));
         let last = last.map(|extent| extent.seq);
@@ -257,7 +263,7 @@ impl Ledgers {
             ) {
                 return Err(damage());
             }
-            ledger.extents.push(Extent {
+            ledger.extents.push(EntryExtent {
                 seq,
                 first,
                 offset,
@@ -381,7 +387,7 @@ impl Ledgers {
     /// Returns the location of an entry in the log, or `None` if the entry does not exist or has
     /// been moved to a sorted table.
     #[inline]
-    pub fn locate(&self, at: Position) -> Option<Location> {
+    pub fn locate(&self, at: Position) -> Option<EntryLogLocation> {
         let ledger = self.find(at.ledger)?;
         if at.entry < ledger.sorted.entries || at.entry >= ledger.entries {
             return None;
@@ -399,7 +405,7 @@ impl Ledgers {
             .extents
             .get(next)
             .map_or(ledger.entries, |next| i64::from(next.first));
-        Some(Location {
+        Some(EntryLogLocation {
             seq: extent.seq,
             offset: extent.offset,
             first: i64::from(extent.first),
@@ -412,7 +418,7 @@ impl Ledgers {
     /// The limits double for every [`AGE_STEP`] or [`SIZE_STEP`] ledgers that the topic retains, so
     /// the number of ledgers grows only logarithmically with the retained data.
     #[inline]
-    pub fn should_roll(&self, policy: &RollPolicy, now_ms: u64) -> bool {
+    pub fn should_roll(&self, policy: &LedgerRolloverPolicy, now_ms: u64) -> bool {
         let Some(ledger) = self.ledgers.back().filter(|ledger| ledger.entries > 0) else {
             return false;
         };
@@ -426,8 +432,8 @@ impl Ledgers {
     }
 
     /// Removes the closed ledgers up to `through_ledger`. The newest ledger always stays.
-    pub fn trim(&mut self, through_ledger: i64) -> Trimmed {
-        let mut trimmed = Trimmed::default();
+    pub fn trim(&mut self, through_ledger: i64) -> TrimmedAmounts {
+        let mut trimmed = TrimmedAmounts::default();
         while self.ledgers.len() > 1 {
             let Some(gone) = self
                 .ledgers
@@ -449,7 +455,7 @@ impl Ledgers {
 
     /// Returns the id of the last ledger that can be trimmed if all entries up to `slowest` are
     /// acknowledged. Pass [`Position::LATEST`] if no cursor retains anything.
-    pub fn trimmable(&self, slowest: Position) -> Option<i64> {
+    pub fn last_trimmable_ledger(&self, slowest: Position) -> Option<i64> {
         let closed = self.ledgers.len().checked_sub(1)?;
         let done = self
             .ledgers

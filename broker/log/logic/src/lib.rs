@@ -58,17 +58,22 @@ pub mod wal;
 
 pub use cache::BlockCache;
 pub use checkpoint::RANGE_BYTES;
-pub use cursor::{AckSet, AckState, AlreadyMarkDeleted, Outcome};
-pub use ids::{LedgerIds, NoneReserved};
-pub use ledgers::{Extent, LedgerInfo, Ledgers, Location, Prefix, RollPolicy, Trimmed};
+pub use cursor::{AckSet, AckState, AlreadyMarkDeleted, CursorAckOutcome};
+pub use ids::{LedgerIdAllocator, NoLedgerIdReserved};
+pub use ledgers::{
+    EntryExtent, EntryLogLocation, LedgerInfo, LedgerPrefix, LedgerRolloverPolicy, TopicLedgers,
+    TrimmedAmounts,
+};
 pub use position::Position;
 pub use positions::PositionSet;
-pub use record::{AckedId, CursorId, List, Malformed, Record, TopicId};
+pub use record::{AckedId, BorrowedOrOwnedList, CursorId, LogRecord, RecordDecodeError, TopicId};
 pub use recover::{RecoverError, recover, recover_shard};
 pub use role::CursorRole;
-pub use sequences::{MARK_PREFIX, Sequence, SequenceId, Sequences};
-pub use shard::{Appended, Read, ReadHint, ShardConfig, ShardLog, TooLarge};
-pub use state::{CursorState, Damage, ShardState, TopicState};
+pub use sequences::{DedupProducerId, MARK_PREFIX, ProducerDedupState, TopicDedupState};
+pub use shard::{
+    AppendLocation, LogEntryRead, RecordTooLarge, SequentialReadHint, ShardConfig, ShardLog,
+};
+pub use state::{CursorState, LogInconsistency, ShardState, TopicState};
 pub use vela_base::format::{Feature, Format};
 
 /// The advice at the end of every error about damaged data.

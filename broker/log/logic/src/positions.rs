@@ -11,10 +11,10 @@ use std::collections::VecDeque;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
-use self::bitmaps::Bitmaps;
-use crate::fields::{Reader, put_len};
-use crate::pieces::Sink;
-use crate::{Malformed, Position};
+use self::bitmaps::PositionBitmaps;
+use crate::fields::{FieldReader, put_len};
+use crate::pieces::EncodeSink;
+use crate::{Position, RecordDecodeError};
 
 /// A set switches from a list of ranges to bitmaps when it has more than this many ranges.
 const BITMAPS_ABOVE: usize = 128;
@@ -30,13 +30,13 @@ pub(crate) const fn following(at: Position) -> Position {
 
 /// An inclusive range of entry ids in one ledger, as stored in the list representation.
 #[derive(Copy, Clone, Debug)]
-struct Range {
+struct EntryIdRange {
     ledger: i64,
     first: u32,
     last: u32,
 }
 
-impl Range {
+impl EntryIdRange {
     /// Returns the range from `first` to entry id `last`, or `None` if it is empty or has invalid
     /// entry ids.
     #[inline]
@@ -69,8 +69,8 @@ impl Range {
 #[derive(Clone, Debug, Default)]
 pub struct PositionSet {
     /// The ranges in ascending order. Empty while the set uses bitmaps.
-    list: VecDeque<Range>,
-    bitmaps: Option<Arc<Bitmaps>>,
+    list: VecDeque<EntryIdRange>,
+    bitmaps: Option<Arc<PositionBitmaps>>,
     len: u64,
 }
 
@@ -97,14 +97,14 @@ impl PositionSet {
     /// Returns the number of ranges of consecutive entries, in constant time.
     pub fn range_count(&self) -> usize {
         let bitmaps = self.bitmaps.as_deref();
-        bitmaps.map_or(self.list.len(), Bitmaps::range_count)
+        bitmaps.map_or(self.list.len(), PositionBitmaps::range_count)
     }
 
     /// Returns the approximate heap usage in bytes, in constant time.
     #[inline]
     pub fn bytes(&self) -> usize {
-        let list = self.list.capacity() * size_of::<Range>();
-        self.bitmaps.as_deref().map_or(list, Bitmaps::bytes)
+        let list = self.list.capacity() * size_of::<EntryIdRange>();
+        self.bitmaps.as_deref().map_or(list, PositionBitmaps::bytes)
     }
 
     /// Returns whether the set contains position `at`.
@@ -122,14 +122,16 @@ impl PositionSet {
     pub fn first(&self) -> Option<Position> {
         match &self.bitmaps {
             Some(bitmaps) => bitmaps.first(),
-            None => self.list.front().map(Range::first),
+            None => self.list.front().map(EntryIdRange::first),
         }
     }
 
     /// Returns the highest position in the set.
     pub fn last(&self) -> Option<Position> {
-        let listed = self.list.back().map(Range::last);
-        self.bitmaps.as_deref().map_or(listed, Bitmaps::last)
+        let listed = self.list.back().map(EntryIdRange::last);
+        self.bitmaps
+            .as_deref()
+            .map_or(listed, PositionBitmaps::last)
     }
 
     /// Returns the lowest position in the set that is at or after `from`, in any ledger.
@@ -192,7 +194,7 @@ impl PositionSet {
     pub fn ranges(&self) -> impl ExactSizeIterator<Item = (Position, Position)> {
         let first = self.first().and_then(|first| self.range_from(first));
         let ranges = std::iter::successors(first, |(_, last)| self.range_from(following(*last)));
-        Counted(ranges, self.range_count())
+        KnownLengthIter(ranges, self.range_count())
     }
 
     /// Inserts a position. Returns false if it is already present or its entry id is invalid.
@@ -218,7 +220,7 @@ impl PositionSet {
 
     /// Like [`Self::insert_range`], but returns false and changes nothing unless all the entries are new.
     pub(crate) fn insert_new(&mut self, first: Position, last: i64) -> bool {
-        let Some(new) = Range::new(first, last) else {
+        let Some(new) = EntryIdRange::new(first, last) else {
             return false;
         };
         let added = match &mut self.bitmaps {
@@ -262,7 +264,7 @@ impl PositionSet {
     }
 
     /// Encodes the set as bitmaps.
-    pub(crate) fn encode(&self, out: &mut impl Sink) {
+    pub(crate) fn encode(&self, out: &mut impl EncodeSink) {
         match &self.bitmaps {
             Some(bitmaps) => Arc::clone(bitmaps).encode(out),
             None if self.is_empty() => put_len(out.now(), 0),
@@ -270,8 +272,8 @@ impl PositionSet {
         }
     }
 
-    pub(crate) fn decode(r: &mut Reader<'_>) -> Result<Self, Malformed> {
-        let (bitmaps, len) = Bitmaps::decode(r)?;
+    pub(crate) fn decode(r: &mut FieldReader<'_>) -> Result<Self, RecordDecodeError> {
+        let (bitmaps, len) = PositionBitmaps::decode(r)?;
         let mut set = Self {
             list: VecDeque::new(),
             bitmaps: (len > 0).then(|| Arc::new(bitmaps)),
@@ -291,11 +293,11 @@ impl PositionSet {
         }
     }
 
-    fn listed(&self, at: Position) -> Option<&Range> {
+    fn listed(&self, at: Position) -> Option<&EntryIdRange> {
         self.list.get(self.index(at))
     }
 
-    fn insert_listed(&mut self, new: Range) -> bool {
+    fn insert_listed(&mut self, new: EntryIdRange) -> bool {
         let index = self.index(new.first());
         let next = self.list.get(index).copied();
         if next.is_some_and(|next| next.first() <= new.last()) {
@@ -329,15 +331,15 @@ impl PositionSet {
 
     #[cold]
     fn change_form(&mut self) {
-        let listed = |(first, last): (Position, Position)| Range::new(first, last.entry);
+        let listed = |(first, last): (Position, Position)| EntryIdRange::new(first, last.entry);
         (self.list, self.bitmaps) = match self.bitmaps {
             Some(_) => (self.ranges().filter_map(listed).collect(), None),
             None => (VecDeque::new(), Some(self.list_as_bitmaps())),
         };
     }
 
-    fn list_as_bitmaps(&self) -> Arc<Bitmaps> {
-        let mut bitmaps = Bitmaps::default();
+    fn list_as_bitmaps(&self) -> Arc<PositionBitmaps> {
+        let mut bitmaps = PositionBitmaps::default();
         for range in &self.list {
             bitmaps.insert_new(range.first(), range.last());
         }
@@ -354,9 +356,9 @@ impl PartialEq for PositionSet {
 impl Eq for PositionSet {}
 
 /// Wraps an iterator together with its remaining item count, to implement `ExactSizeIterator`.
-pub(crate) struct Counted<I>(pub(crate) I, pub(crate) usize);
+pub(crate) struct KnownLengthIter<I>(pub(crate) I, pub(crate) usize);
 
-impl<I: Iterator> Iterator for Counted<I> {
+impl<I: Iterator> Iterator for KnownLengthIter<I> {
     type Item = I::Item;
 
     fn next(&mut self) -> Option<I::Item> {
@@ -369,7 +371,7 @@ impl<I: Iterator> Iterator for Counted<I> {
     }
 }
 
-impl<I: Iterator> ExactSizeIterator for Counted<I> {}
+impl<I: Iterator> ExactSizeIterator for KnownLengthIter<I> {}
 
 #[cfg(test)]
 mod tests;

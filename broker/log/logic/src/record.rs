@@ -1,14 +1,14 @@
 //! The record types of the log, and their binary format.
 //!
 //! A record is a kind byte followed by fixed little-endian fields; strings and lists have a 32-bit
-//! length prefix. An unknown kind is [`Malformed`], so an older broker rejects a newer log instead
+//! length prefix. An unknown kind is [`RecordDecodeError`], so an older broker rejects a newer log instead
 //! of misreading it. The payload of an entry (or the value of a property) is the last field and has
 //! no length, because the enclosing frame gives its end. A record is therefore written as a small
 //! header plus a payload that is copied only once.
 
 use std::ops::Deref;
 
-use super::sequences::SequenceId;
+use super::sequences::DedupProducerId;
 use super::{Feature, Position};
 
 mod encoding;
@@ -25,7 +25,7 @@ pub type CursorId = u32;
 
 /// A log record, which describes one change to a shard's state.
 #[derive(Clone, Debug, Eq, PartialEq)]
-pub enum Record<'a> {
+pub enum LogRecord<'a> {
     /// A topic was created.
     TopicCreated {
         /// The id of the new topic.
@@ -69,7 +69,7 @@ pub enum Record<'a> {
         /// The entry id, which must be the next one in the ledger.
         entry: i64,
         /// The id of the entry's producer in the topic's deduplication state.
-        producer: SequenceId,
+        producer: DedupProducerId,
         /// The entry's highest sequence id.
         highest: i64,
         /// The entry's bytes as published.
@@ -90,7 +90,7 @@ pub enum Record<'a> {
         /// The id of the producer's topic.
         topic: TopicId,
         /// The id assigned to the producer in the topic's deduplication state.
-        producer: SequenceId,
+        producer: DedupProducerId,
         /// The producer's name.
         name: &'a str,
     },
@@ -100,7 +100,7 @@ pub enum Record<'a> {
         /// The id of the replicated topic.
         topic: TopicId,
         /// The replicator's producer id in the topic's deduplication state.
-        producer: SequenceId,
+        producer: DedupProducerId,
         /// The ledger's id in the source cluster.
         ledger: i64,
     },
@@ -109,7 +109,7 @@ pub enum Record<'a> {
         /// The id of the producer's topic.
         topic: TopicId,
         /// The producer's id in the topic's deduplication state.
-        producer: SequenceId,
+        producer: DedupProducerId,
     },
     /// A durable cursor was created.
     CursorCreated {
@@ -122,7 +122,7 @@ pub enum Record<'a> {
         /// The initial mark-delete position. All entries up to it count as acknowledged.
         mark_delete: Position,
         /// The subscription's properties.
-        properties: List<'a, (&'a str, &'a str)>,
+        properties: BorrowedOrOwnedList<'a, (&'a str, &'a str)>,
     },
     /// A cursor is deleted.
     CursorDeleted {
@@ -138,7 +138,7 @@ pub enum Record<'a> {
         /// The id of the acknowledging cursor.
         cursor: CursorId,
         /// The acknowledged message ids.
-        ids: List<'a, AckedId<'a>>,
+        ids: BorrowedOrOwnedList<'a, AckedId<'a>>,
     },
     /// All entries up to a position were acknowledged cumulatively.
     MarkDeleted {
@@ -149,7 +149,7 @@ pub enum Record<'a> {
         /// The last acknowledged entry. It is fully acknowledged if `ack_set` is empty.
         to: Position,
         /// A bitset of the batch indexes of entry `to` that are still unacknowledged.
-        ack_set: List<'a, i64>,
+        ack_set: BorrowedOrOwnedList<'a, i64>,
     },
     /// The cursor was set to a position (seek, expiry, skip).
     CursorReset {
@@ -161,7 +161,7 @@ pub enum Record<'a> {
         to: Position,
         /// A bitset of the batch indexes of the next entry that remain to be delivered. Empty means
         /// all of them.
-        ack_set_of_next: List<'a, i64>,
+        ack_set_of_next: BorrowedOrOwnedList<'a, i64>,
     },
     /// The redelivery counts of some entries have changed.
     Redelivered {
@@ -170,7 +170,7 @@ pub enum Record<'a> {
         /// The id of the cursor whose entries are redelivered.
         cursor: CursorId,
         /// The entries, each with its new redelivery count.
-        counts: List<'a, (Position, u32)>,
+        counts: BorrowedOrOwnedList<'a, (Position, u32)>,
     },
     /// Closed ledgers up to an id were removed.
     Trimmed {
@@ -179,7 +179,7 @@ pub enum Record<'a> {
         /// The id of the last ledger that was removed.
         through_ledger: i64,
     },
-    /// The first entries of the oldest ledger were removed, see [`Ledgers::trim_entries`](crate::Ledgers::trim_entries).
+    /// The first entries of the oldest ledger were removed, see [`TopicLedgers::trim_entries`](crate::TopicLedgers::trim_entries).
     EntriesTrimmed {
         /// The id of the trimmed topic.
         topic: TopicId,
@@ -232,7 +232,7 @@ pub enum Record<'a> {
     },
 }
 
-impl Record<'_> {
+impl LogRecord<'_> {
     /// Returns the storage format feature that this record requires, or `None` if all formats
     /// support it. Every new record kind needs a feature.
     pub const fn feature(&self) -> Option<Feature> {
@@ -266,14 +266,14 @@ impl Record<'_> {
 /// A list that is borrowed when a record is written and owned when it was read. (A `Cow` of a slice would tie the
 /// lifetimes of everything in a record together.)
 #[derive(Clone, Debug)]
-pub enum List<'a, T> {
+pub enum BorrowedOrOwnedList<'a, T> {
     /// A borrowed list, used when encoding a record.
     Borrowed(&'a [T]),
     /// An owned list, produced by decoding a record.
     Owned(Vec<T>),
 }
 
-impl<T> Deref for List<'_, T> {
+impl<T> Deref for BorrowedOrOwnedList<'_, T> {
     type Target = [T];
 
     fn deref(&self) -> &[T] {
@@ -284,34 +284,34 @@ impl<T> Deref for List<'_, T> {
     }
 }
 
-impl<T: PartialEq> PartialEq for List<'_, T> {
+impl<T: PartialEq> PartialEq for BorrowedOrOwnedList<'_, T> {
     fn eq(&self, other: &Self) -> bool {
         **self == **other
     }
 }
 
-impl<T: Eq> Eq for List<'_, T> {}
+impl<T: Eq> Eq for BorrowedOrOwnedList<'_, T> {}
 
-impl<T> From<Vec<T>> for List<'_, T> {
+impl<T> From<Vec<T>> for BorrowedOrOwnedList<'_, T> {
     fn from(items: Vec<T>) -> Self {
         Self::Owned(items)
     }
 }
 
-impl<'a, T> From<&'a [T]> for List<'a, T> {
+impl<'a, T> From<&'a [T]> for BorrowedOrOwnedList<'a, T> {
     fn from(items: &'a [T]) -> Self {
         Self::Borrowed(items)
     }
 }
 
-/// One acknowledged message id in a [`Record::Acked`].
+/// One acknowledged message id in a [`LogRecord::Acked`].
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct AckedId<'a> {
     /// The position of the acknowledged entry.
     pub position: Position,
     /// A bitset of the batch indexes that are still unacknowledged. Empty if the whole entry is
     /// acknowledged.
-    pub ack_set: List<'a, i64>,
+    pub ack_set: BorrowedOrOwnedList<'a, i64>,
     /// The number of messages in the entry, if it is known and `ack_set` is not empty.
     pub batch_size: Option<u32>,
 }
@@ -321,7 +321,7 @@ impl AckedId<'_> {
     pub const fn whole(position: Position) -> Self {
         Self {
             position,
-            ack_set: List::Borrowed(&[]),
+            ack_set: BorrowedOrOwnedList::Borrowed(&[]),
             batch_size: None,
         }
     }
@@ -329,7 +329,7 @@ impl AckedId<'_> {
 
 /// An error from decoding a log record or a checkpoint.
 #[derive(Copy, Clone, Debug, Eq, PartialEq, thiserror::Error)]
-pub enum Malformed {
+pub enum RecordDecodeError {
     /// The kind byte is unknown.
     #[error(
         "record kind {0} is unknown to this version: the log was written by a newer version, or is damaged"
@@ -360,21 +360,21 @@ pub enum Malformed {
     Inconsistent(&'static str),
 }
 
-/// Returns the topic name if `body` is a [`Record::TopicCreated`]. For any other record, only the
+/// Returns the topic name if `body` is a [`LogRecord::TopicCreated`]. For any other record, only the
 /// first byte is read.
 #[inline]
 pub fn created_topic(body: &[u8]) -> Option<&str> {
     body.first()
         .filter(|kind| **kind == encoding::TOPIC_CREATED)?;
-    match Record::decode(body) {
-        Ok(Record::TopicCreated { name, .. }) => Some(name),
+    match LogRecord::decode(body) {
+        Ok(LogRecord::TopicCreated { name, .. }) => Some(name),
         _ => None,
     }
 }
 
-impl<'a> Record<'a> {
-    /// Returns the id of the topic that this record applies to, or 0 for [`Record::Tables`] and
-    /// [`Record::Catalogs`].
+impl<'a> LogRecord<'a> {
+    /// Returns the id of the topic that this record applies to, or 0 for [`LogRecord::Tables`] and
+    /// [`LogRecord::Catalogs`].
     pub fn topic(&self) -> TopicId {
         match *self {
             Self::TopicCreated { topic, .. }

@@ -1,20 +1,20 @@
 //! Recovers a shard's state from its newest checkpoint and the records of the blocks after it.
 
-use super::record::{Malformed, Record, TopicId, entry_of};
-use super::{Damage, Position, ShardState, checkpoint};
+use super::record::{LogRecord, RecordDecodeError, TopicId, entry_of};
+use super::{LogInconsistency, Position, ShardState, checkpoint};
 use crate::REMEDY;
 use crate::block::Block;
-use crate::block::salvage::{Condition, Piece};
-use crate::idle::{IdleTopics, Packing};
-use crate::stored::Scanned;
-use crate::wal::{Recovery, WalError};
+use crate::block::salvage::{RecordIntegrity, SalvagedRecord};
+use crate::idle::{IdleTopics, TopicPackingLimits};
+use crate::stored::SegmentScanItem;
+use crate::wal::{WalError, WalRecovery};
 
 /// An error that prevents recovering a shard's state. The broker must not open the shard.
 #[derive(Clone, Debug, Eq, PartialEq, thiserror::Error)]
 pub enum RecoverError {
     /// The checkpoint cannot be read.
     #[error("the log's checkpoint is damaged: {0}. {REMEDY}")]
-    Checkpoint(Malformed),
+    Checkpoint(RecordDecodeError),
     /// The log cannot be read.
     #[error(transparent)]
     Log(#[from] WalError),
@@ -34,7 +34,7 @@ pub enum RecoverError {
         /// Byte offset of the record in the block.
         offset: u32,
         /// The way in which the record contradicts the state.
-        damage: Damage,
+        damage: LogInconsistency,
     },
 }
 
@@ -50,7 +50,7 @@ pub fn recover(
     checkpoint: Option<&[u8]>,
     blocks: impl IntoIterator<Item = Result<Block, WalError>>,
 ) -> Result<(ShardState, u64), RecoverError> {
-    recover_packing(checkpoint, blocks, Packing::NONE)
+    recover_packing(checkpoint, blocks, TopicPackingLimits::NONE)
 }
 
 /// Like [`recover`], but packs topics into their compact form to stay within `packing`, as the
@@ -62,7 +62,7 @@ pub fn recover(
 pub fn recover_packing(
     checkpoint: Option<&[u8]>,
     blocks: impl IntoIterator<Item = Result<Block, WalError>>,
-    packing: Packing,
+    packing: TopicPackingLimits,
 ) -> Result<(ShardState, u64), RecoverError> {
     let empty = ShardState {
         idle: IdleTopics::for_start(packing),
@@ -101,8 +101,8 @@ pub fn replay(
     }
     for (offset, body) in block.records() {
         let body = block.bytes().get(body).unwrap_or_default();
-        Record::decode(body)
-            .map_err(Damage::Malformed)
+        LogRecord::decode(body)
+            .map_err(LogInconsistency::Malformed)
             .and_then(|record| state.apply(record, seq, offset))
             .map_err(|damage| RecoverError::Damage {
                 seq,
@@ -120,7 +120,7 @@ pub fn replay(
 pub fn replay_damaged(
     state: &mut ShardState,
     last_seq: &mut u64,
-    block: &Scanned,
+    block: &SegmentScanItem,
 ) -> Option<Vec<(TopicId, Position)>> {
     let (seq, mut damaged) = (*last_seq + 1, Vec::new());
     // Require the expected record count, which proves that no damaged range hides a second record.
@@ -129,10 +129,10 @@ pub fn replay_damaged(
     }
     for piece in &block.pieces {
         match piece.condition {
-            Condition::Intact => state
-                .apply(Record::decode(&piece.body).ok()?, seq, piece.offset)
+            RecordIntegrity::Intact => state
+                .apply(LogRecord::decode(&piece.body).ok()?, seq, piece.offset)
                 .ok()?,
-            Condition::Corrected | Condition::Damaged => {
+            RecordIntegrity::Corrected | RecordIntegrity::Damaged => {
                 damaged.push(keep_position(state, piece, seq)?)
             }
         }
@@ -144,15 +144,19 @@ pub fn replay_damaged(
 /// Applies a damaged entry record if its header names exactly the next entry of a topic. The
 /// record's sequence id is ignored, because a corrupted, too high value would make later messages
 /// look like duplicates.
-fn keep_position(state: &mut ShardState, piece: &Piece, seq: u64) -> Option<(TopicId, Position)> {
+fn keep_position(
+    state: &mut ShardState,
+    piece: &SalvagedRecord,
+    seq: u64,
+) -> Option<(TopicId, Position)> {
     let (topic, at) = entry_of(&piece.body)?;
     let known = state
         .topic_mut(topic)
         .filter(|it| it.ledgers.next_position() == Some(at))?;
-    let record = Record::decode(&piece.body).ok()?;
+    let record = LogRecord::decode(&piece.body).ok()?;
     let zeros = vec![0; record.payload().len()];
     let data = match (known.next_index, piece.condition) {
-        (_, Condition::Corrected) => record.payload(),
+        (_, RecordIntegrity::Corrected) => record.payload(),
         (0, _) => &zeros,
         // The damaged data holds the broker entry metadata index from which the next message
         // continues, so it cannot be replaced with zeros.
@@ -161,7 +165,7 @@ fn keep_position(state: &mut ShardState, piece: &Piece, seq: u64) -> Option<(Top
     let (ledger, entry) = (at.ledger, at.entry);
     state
         .apply(
-            Record::Entry {
+            LogRecord::Entry {
                 topic,
                 ledger,
                 entry,
@@ -178,8 +182,8 @@ fn keep_position(state: &mut ShardState, piece: &Piece, seq: u64) -> Option<(Top
 ///
 /// # Errors
 /// Same as [`recover`].
-pub fn recover_shard(recovery: &mut Recovery) -> Result<(ShardState, u64), RecoverError> {
-    recover_shard_packing(recovery, Packing::NONE)
+pub fn recover_shard(recovery: &mut WalRecovery) -> Result<(ShardState, u64), RecoverError> {
+    recover_shard_packing(recovery, TopicPackingLimits::NONE)
 }
 
 /// Runs [`recover_packing`] on the checkpoint and blocks of a newly opened log. Blocks on disk
@@ -188,8 +192,8 @@ pub fn recover_shard(recovery: &mut Recovery) -> Result<(ShardState, u64), Recov
 /// # Errors
 /// Same as [`recover`].
 pub fn recover_shard_packing(
-    recovery: &mut Recovery,
-    packing: Packing,
+    recovery: &mut WalRecovery,
+    packing: TopicPackingLimits,
 ) -> Result<(ShardState, u64), RecoverError> {
     let checkpoint = recovery.checkpoint.clone();
     let from = checkpoint

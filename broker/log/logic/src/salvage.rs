@@ -8,23 +8,23 @@ use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
-use super::catalog::{Catalog, Outlines};
+use super::catalog::{IdleTopicCatalog, StoredTopicOutlines};
 use super::idle::TopicIds;
-use super::idle::parts::Parts;
-use super::record::{CursorId, Record, TopicId};
-use super::sorted::{Change, Disk, Tables};
+use super::idle::parts::TopicStateAssembler;
+use super::record::{CursorId, LogRecord, TopicId};
+use super::sorted::{ShardFileAccess, SortedTableList, TableListChange};
 use super::wal::WalError;
-use super::{AckState, CursorState, Damage, Position, ShardState, TopicState};
+use super::{AckState, CursorState, LogInconsistency, Position, ShardState, TopicState};
 
 /// The name prefix of subscriptions that a repair creates.
 const RECOVERED: &str = "recovered";
 
 /// The highest entry id known to have existed in each ledger, keyed by topic and ledger id.
-pub type LastEntries = BTreeMap<(TopicId, i64), i64>;
+pub type LastEntryByLedger = BTreeMap<(TopicId, i64), i64>;
 
 /// An assumption that replay made in place of a lost record, other than for lost entries.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Assumed {
+pub enum ReplayAssumption {
     /// The topic's creation record or its state in a catalog is lost. The topic's name is empty
     /// unless it was recovered from a catalog.
     Topic(TopicId),
@@ -37,12 +37,12 @@ pub enum Assumed {
 
 /// A log replay that tolerates missing records by inferring the state that they created.
 #[derive(Debug, Default)]
-pub struct Salvage {
+pub struct DamagedLogReplay {
     /// The replayed shard state. It lists no catalogs; their topics are in `stored`.
     state: ShardState,
     /// The topics that are stored in catalogs. Each is [loaded](Self::load) before a record
     /// modifies it.
-    stored: Outlines,
+    stored: StoredTopicOutlines,
     /// The time that replaces lost timestamps, in milliseconds since 1970.
     now_ms: u64,
     /// Topic and cursor ids that were assigned by lost records. Any other assigned id without a
@@ -50,9 +50,9 @@ pub struct Salvage {
     unseen_topics: Vec<Range<TopicId>>,
     unseen_cursors: BTreeMap<TopicId, Vec<Range<CursorId>>>,
     /// Ledgers that are known from copies of their entries, in the log or in sorted files.
-    last_entries: LastEntries,
+    last_entries: LastEntryByLedger,
     /// The last entry of each ledger for which copies were found that the state does not contain.
-    orphans: LastEntries,
+    orphans: LastEntryByLedger,
     /// The topics that received entries after records of unknown content were lost. `None` as long
     /// as no such record is lost.
     written_since_loss: Option<TopicIds>,
@@ -61,12 +61,12 @@ pub struct Salvage {
     /// The topics that were reconstructed from their records and entries, and whose names have not
     /// been [recovered](Self::recall).
     implied: BTreeSet<TopicId>,
-    assumed: Vec<Assumed>,
+    assumed: Vec<ReplayAssumption>,
 }
 
-impl Salvage {
+impl DamagedLogReplay {
     /// Starts a replay from a checkpoint's state, or from an empty state.
-    pub fn new(mut state: ShardState, last_entries: LastEntries, now_ms: u64) -> Self {
+    pub fn new(mut state: ShardState, last_entries: LastEntryByLedger, now_ms: u64) -> Self {
         state.idle.verify_packing();
         Self {
             state,
@@ -79,7 +79,7 @@ impl Salvage {
     /// Records that log records of unknown content are missing at this point of the replay.
     pub fn lose(&mut self) {
         self.written_since_loss.get_or_insert_default();
-        self.state.idle.parts = Parts::default();
+        self.state.idle.parts = TopicStateAssembler::default();
     }
 
     fn has(&self, id: TopicId) -> bool {
@@ -98,7 +98,7 @@ impl Salvage {
     pub(crate) async fn load(
         &mut self,
         ids: impl IntoIterator<Item = TopicId>,
-        disk: &impl Disk,
+        disk: &impl ShardFileAccess,
     ) -> Result<(), WalError> {
         let stored = ids.into_iter().filter(|id| self.stored.ids().contains(*id));
         let ids = TopicIds::from_iter(stored);
@@ -115,7 +115,10 @@ impl Salvage {
 
     /// Loads from their catalogs the topics that [`Self::imply_rest`] and [`Self::finish`] will
     /// modify.
-    pub(crate) async fn load_for_end(&mut self, disk: &impl Disk) -> Result<(), WalError> {
+    pub(crate) async fn load_for_end(
+        &mut self,
+        disk: &impl ShardFileAccess,
+    ) -> Result<(), WalError> {
         let mut ids = TopicIds::new();
         for (&(id, ledger), &entry) in &self.last_entries {
             let is_behind = |it: TopicState| it.ledgers.end() < Position::new(ledger, entry);
@@ -142,35 +145,42 @@ impl Salvage {
     ///
     /// # Errors
     /// Fails if the record still contradicts the state, in which case the record has no effect.
-    pub fn apply(&mut self, record: Record<'_>, seq: u64, offset: u32) -> Result<(), Damage> {
-        if let Record::Tables { change } = record {
-            return self.change_tables(Change::decode(change)?, seq, offset);
+    pub fn apply(
+        &mut self,
+        record: LogRecord<'_>,
+        seq: u64,
+        offset: u32,
+    ) -> Result<(), LogInconsistency> {
+        if let LogRecord::Tables { change } = record {
+            return self.change_tables(TableListChange::decode(change)?, seq, offset);
         }
         let id = record.topic();
         match record {
-            Record::TopicLoaded { state, .. } if !self.state.idle.parts.is_completed_by(state) => {
+            LogRecord::TopicLoaded { state, .. }
+                if !self.state.idle.parts.is_completed_by(state) =>
+            {
                 self.imply_numbers(id.saturating_add(1));
             }
-            Record::TopicLoaded { .. } | Record::TopicDeleted { .. } => self.settle(id),
-            _ => self.imply_topic(id, matches!(record, Record::TopicCreated { .. })),
+            LogRecord::TopicLoaded { .. } | LogRecord::TopicDeleted { .. } => self.settle(id),
+            _ => self.imply_topic(id, matches!(record, LogRecord::TopicCreated { .. })),
         }
         match record {
-            Record::Entry { ledger, entry, .. } | Record::Sequenced { ledger, entry, .. } => {
+            LogRecord::Entry { ledger, entry, .. } | LogRecord::Sequenced { ledger, entry, .. } => {
                 self.reach(id, Position::new(ledger, entry), seq, offset)?;
                 if let Some(written) = &mut self.written_since_loss {
                     written.insert(id);
                 }
             }
-            Record::LedgerOpened { ledger, .. } => self.fill_before(id, ledger, seq, offset)?,
-            Record::Moved { at, .. } => {
+            LogRecord::LedgerOpened { ledger, .. } => self.fill_before(id, ledger, seq, offset)?,
+            LogRecord::Moved { at, .. } => {
                 self.reach(id, Position::new(at.ledger, at.entry + 1), seq, offset)?;
             }
             _ => self.imply_cursor(&record),
         }
         match (self.state.apply(record.clone(), seq, offset), record) {
             (
-                Err(Damage::Sequence { .. }),
-                Record::Sequenced {
+                Err(LogInconsistency::Sequence { .. }),
+                LogRecord::Sequenced {
                     topic,
                     ledger,
                     entry,
@@ -178,7 +188,7 @@ impl Salvage {
                     ..
                 },
             ) => {
-                let entry = Record::Entry {
+                let entry = LogRecord::Entry {
                     topic,
                     ledger,
                     entry,
@@ -187,16 +197,18 @@ impl Salvage {
                 self.state.apply(entry, seq, offset)
             }
             // Ignore a producer whose name is lost. Deduplication no longer tracks it.
-            (Err(Damage::Sequence { .. }), _) if self.written_since_loss.is_some() => Ok(()),
-            (Err(Damage::LedgerExtents { .. }), Record::Moved { at, .. })
+            (Err(LogInconsistency::Sequence { .. }), _) if self.written_since_loss.is_some() => {
+                Ok(())
+            }
+            (Err(LogInconsistency::LedgerExtents { .. }), LogRecord::Moved { at, .. })
                 if !self.last_entries.contains_key(&(id, at.ledger)) =>
             {
                 let last = self.orphans.entry((id, at.ledger)).or_default();
                 *last = at.entry.max(*last);
                 Ok(())
             }
-            (Ok(()), Record::TopicLoaded { .. }) if !self.state.has_topic(id) => Ok(()),
-            (Ok(()), Record::TopicLoaded { .. } | Record::TopicDeleted { .. }) => {
+            (Ok(()), LogRecord::TopicLoaded { .. }) if !self.state.has_topic(id) => Ok(()),
+            (Ok(()), LogRecord::TopicLoaded { .. } | LogRecord::TopicDeleted { .. }) => {
                 self.stored.remove(id);
                 Ok(())
             }
@@ -211,7 +223,7 @@ impl Salvage {
         self.unseen_cursors.remove(&id);
         self.lost_states.remove(&id);
         if self.implied.remove(&id) {
-            self.assumed.retain(|it| *it != Assumed::Topic(id));
+            self.assumed.retain(|it| *it != ReplayAssumption::Topic(id));
         }
     }
 
@@ -219,8 +231,8 @@ impl Salvage {
     /// Returns whether the catalog is damaged.
     pub(crate) async fn add_catalog(
         &mut self,
-        catalog: &Catalog,
-        disk: &impl Disk,
+        catalog: &IdleTopicCatalog,
+        disk: &impl ShardFileAccess,
     ) -> Result<bool, WalError> {
         let (scan, intact) = self.stored.add(catalog, disk).await?;
         for id in intact {
@@ -255,7 +267,7 @@ impl Salvage {
         self.lost_states.keys().filter(|id| !self.has(**id)).count()
     }
 
-    pub(crate) fn tables(&self) -> &Tables {
+    pub(crate) fn tables(&self) -> &SortedTableList {
         &self.state.tables
     }
 
@@ -286,7 +298,12 @@ impl Salvage {
     /// Applies a change to the list of tables, first adding the entries that a sort implies. After
     /// a loss, a new table replaces all tables that overlap its sort numbers, because the records
     /// of intermediate merges may be missing.
-    fn change_tables(&mut self, mut change: Change, seq: u64, offset: u32) -> Result<(), Damage> {
+    fn change_tables(
+        &mut self,
+        mut change: TableListChange,
+        seq: u64,
+        offset: u32,
+    ) -> Result<(), LogInconsistency> {
         for &(topic, through) in &change.sorted {
             self.imply_topic(topic, false);
             let next = Position::new(through.ledger, through.entry + 1);
@@ -322,7 +339,7 @@ impl Salvage {
     ///
     /// # Errors
     /// Fails if those entries contradict the state.
-    pub fn imply_rest(&mut self, seq: u64) -> Result<(), Damage> {
+    pub fn imply_rest(&mut self, seq: u64) -> Result<(), LogInconsistency> {
         let mut topics: TopicIds = self.last_entries.keys().map(|(id, _)| *id).collect();
         topics
             .extend((self.lost_states.iter()).filter_map(|(id, name)| name.as_ref().and(Some(id))));
@@ -349,18 +366,18 @@ impl Salvage {
             let name = lost.and_then(Option::as_deref).unwrap_or_default();
             self.state.add(TopicState::new(id, name, self.now_ms));
             self.implied.insert(id);
-            self.assumed.push(Assumed::Topic(id));
+            self.assumed.push(ReplayAssumption::Topic(id));
         }
     }
 
-    fn imply_cursor(&mut self, record: &Record<'_>) {
+    fn imply_cursor(&mut self, record: &LogRecord<'_>) {
         let (id, created) = match *record {
-            Record::CursorCreated { cursor, .. } => (cursor, true),
-            Record::CursorDeleted { cursor, .. }
-            | Record::Acked { cursor, .. }
-            | Record::MarkDeleted { cursor, .. }
-            | Record::Redelivered { cursor, .. }
-            | Record::CursorReset { cursor, .. } => (cursor, false),
+            LogRecord::CursorCreated { cursor, .. } => (cursor, true),
+            LogRecord::CursorDeleted { cursor, .. }
+            | LogRecord::Acked { cursor, .. }
+            | LogRecord::MarkDeleted { cursor, .. }
+            | LogRecord::Redelivered { cursor, .. }
+            | LogRecord::CursorReset { cursor, .. } => (cursor, false),
             _ => return,
         };
         let Some(topic) = self.state.topic_mut(record.topic()) else {
@@ -375,7 +392,7 @@ impl Salvage {
         let unseen = self.unseen_cursors.get_mut(&topic.id);
         if !created && unseen.is_some_and(|unseen| take(unseen, id)) {
             let name = add_cursor(topic, id);
-            self.assumed.push(Assumed::Cursor(topic.id, name));
+            self.assumed.push(ReplayAssumption::Cursor(topic.id, name));
         }
     }
 
@@ -386,7 +403,7 @@ impl Salvage {
         ledger: i64,
         seq: u64,
         offset: u32,
-    ) -> Result<(), Damage> {
+    ) -> Result<(), LogInconsistency> {
         let Some(topic) = self.state.topic_mut(id) else {
             return Ok(());
         };
@@ -405,7 +422,13 @@ impl Salvage {
 
     /// Appends empty entries so that `next` becomes the topic's next position, unless the topic has
     /// already reached it.
-    fn reach(&mut self, id: TopicId, next: Position, seq: u64, offset: u32) -> Result<(), Damage> {
+    fn reach(
+        &mut self,
+        id: TopicId,
+        next: Position,
+        seq: u64,
+        offset: u32,
+    ) -> Result<(), LogInconsistency> {
         self.fill_before(id, next.ledger, seq, offset)?;
         match self.state.topic_mut(id) {
             Some(topic) => fill(topic, next, self.now_ms, seq, offset),
@@ -415,20 +438,22 @@ impl Salvage {
 
     /// Returns the ledgers that were found too late to be inserted in order. A second replay that
     /// starts with them preserves their entries.
-    pub fn take_orphans(&mut self) -> LastEntries {
+    pub fn take_orphans(&mut self) -> LastEntryByLedger {
         std::mem::take(&mut self.orphans)
     }
 
     /// Finishes the replay. Returns the state, the topics stored in catalogs, and the assumptions
-    /// made. Topics listed as [`Assumed::Topic`] may have no name yet.
-    pub(crate) fn finish(mut self) -> (ShardState, Outlines, Vec<Assumed>) {
+    /// made. Topics listed as [`ReplayAssumption::Topic`] may have no name yet.
+    pub(crate) fn finish(mut self) -> (ShardState, StoredTopicOutlines, Vec<ReplayAssumption>) {
         if self.written_since_loss.is_none() && self.lost_states.is_empty() {
             return (self.state, self.stored, self.assumed);
         }
         let mut written = self.written_since_loss.take().unwrap_or_default();
         written.extend(self.assumed.iter().filter_map(|it| match it {
-            Assumed::Topic(id) => (self.state.topic(*id)?.ledgers.entries() > 0).then_some(*id),
-            Assumed::Cursor(..) | Assumed::Hold(..) => None,
+            ReplayAssumption::Topic(id) => {
+                (self.state.topic(*id)?.ledgers.entries() > 0).then_some(*id)
+            }
+            ReplayAssumption::Cursor(..) | ReplayAssumption::Hold(..) => None,
         }));
         self.last_entries.clear();
         self.keep_newest_topics();
@@ -459,7 +484,7 @@ impl Salvage {
                 let cursor = topic.next_cursor;
                 topic.next_cursor = cursor.saturating_add(1);
                 self.assumed
-                    .push(Assumed::Hold(id, add_cursor(topic, cursor)));
+                    .push(ReplayAssumption::Hold(id, add_cursor(topic, cursor)));
             }
         }
         (self.state, self.stored, self.assumed)
@@ -499,7 +524,7 @@ fn fill(
     now_ms: u64,
     seq: u64,
     offset: u32,
-) -> Result<(), Damage> {
+) -> Result<(), LogInconsistency> {
     if topic.ledgers.end().ledger < next.ledger {
         topic.ledgers.open(next.ledger, now_ms)?;
     }

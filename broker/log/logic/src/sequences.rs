@@ -13,20 +13,20 @@ use std::collections::BTreeMap;
 
 use super::Position;
 use super::record::TopicId;
-use super::state::Damage;
+use super::state::LogInconsistency;
 use vela_base::invariant::invariant;
 
 /// A producer's id in its topic's deduplication state (not a message sequence id). Ids increase and
 /// are never reused.
-pub type SequenceId = u32;
+pub type DedupProducerId = u32;
 
-/// The producer name prefix of a [replication mark](Sequence::is_mark). It cannot clash with a real
+/// The producer name prefix of a [replication mark](ProducerDedupState::is_mark). It cannot clash with a real
 /// replicator, whose cluster name would have to be empty.
 pub const MARK_PREFIX: &str = "pulsar.repl.-->";
 
 /// The deduplication state of one producer name.
 #[derive(Clone, Debug, Eq, PartialEq)]
-pub struct Sequence {
+pub struct ProducerDedupState {
     /// The producer's name.
     pub name: String,
     /// The producer's highest stored sequence id, or -1 before its first entry. Signed, as in Java.
@@ -36,7 +36,7 @@ pub struct Sequence {
     pub source_ledger: i64,
 }
 
-impl Sequence {
+impl ProducerDedupState {
     /// Returns whether this is a replication mark: the position of another Vela cluster's
     /// replicator, which never expires.
     pub fn is_mark(&self) -> bool {
@@ -46,26 +46,26 @@ impl Sequence {
 
 /// The deduplication state of one topic's producers, indexed by id and by name.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
-pub struct Sequences {
-    known: BTreeMap<SequenceId, Sequence>,
-    names: BTreeMap<String, SequenceId>,
-    next: SequenceId,
+pub struct TopicDedupState {
+    known: BTreeMap<DedupProducerId, ProducerDedupState>,
+    names: BTreeMap<String, DedupProducerId>,
+    next: DedupProducerId,
 }
 
-impl Sequences {
+impl TopicDedupState {
     /// Starts tracking a producer. Outside of replay, `id` is [`Self::next`]. An existing producer
     /// with the same name is reset.
     ///
     /// # Errors
-    /// Returns [`Damage::Sequence`] and changes nothing if `id` was assigned before.
+    /// Returns [`LogInconsistency::Sequence`] and changes nothing if `id` was assigned before.
     pub fn open(
         &mut self,
         topic: TopicId,
-        id: SequenceId,
+        id: DedupProducerId,
         name: &str,
         highest: i64,
-    ) -> Result<(), Damage> {
-        let damage = Damage::Sequence {
+    ) -> Result<(), LogInconsistency> {
+        let damage = LogInconsistency::Sequence {
             topic,
             sequence: id,
             next: self.next,
@@ -77,7 +77,7 @@ impl Sequences {
         if let Some(before) = self.names.insert(name.to_owned(), id) {
             self.known.remove(&before);
         }
-        let sequence = Sequence {
+        let sequence = ProducerDedupState {
             name: name.to_owned(),
             highest,
             source_ledger: -1,
@@ -88,7 +88,7 @@ impl Sequences {
     }
 
     /// Checks the invariant that producer ids and names map one to one.
-    fn check(&self, id: SequenceId) {
+    fn check(&self, id: DedupProducerId) {
         invariant!(
             self.known.len() == self.names.len(),
             "{} producers have {} names since the change of number {id}",
@@ -98,7 +98,7 @@ impl Sequences {
     }
 
     /// Stops tracking a producer, and returns its state.
-    pub fn close(&mut self, id: SequenceId) -> Option<Sequence> {
+    pub fn close(&mut self, id: DedupProducerId) -> Option<ProducerDedupState> {
         let gone = self.known.remove(&id)?;
         self.names.remove(&gone.name);
         self.check(id);
@@ -109,8 +109,13 @@ impl Sequences {
     /// removed meanwhile stays removed.
     ///
     /// # Errors
-    /// Returns [`Damage::Sequence`] if `id` was never assigned.
-    pub fn store(&mut self, topic: TopicId, id: SequenceId, highest: i64) -> Result<(), Damage> {
+    /// Returns [`LogInconsistency::Sequence`] if `id` was never assigned.
+    pub fn store(
+        &mut self,
+        topic: TopicId,
+        id: DedupProducerId,
+        highest: i64,
+    ) -> Result<(), LogInconsistency> {
         if let Some(sequence) = self.known.get_mut(&id) {
             sequence.highest = sequence.highest.max(highest);
             return Ok(());
@@ -122,13 +127,13 @@ impl Sequences {
     /// entry is stored yet.
     ///
     /// # Errors
-    /// Returns [`Damage::Sequence`] if `id` was never assigned.
+    /// Returns [`LogInconsistency::Sequence`] if `id` was never assigned.
     pub fn begin_source_ledger(
         &mut self,
         topic: TopicId,
-        id: SequenceId,
+        id: DedupProducerId,
         ledger: i64,
-    ) -> Result<(), Damage> {
+    ) -> Result<(), LogInconsistency> {
         if let Some(sequence) = self.known.get_mut(&id) {
             (sequence.source_ledger, sequence.highest) = (ledger, -1);
         }
@@ -136,7 +141,7 @@ impl Sequences {
     }
 
     /// The position in the source cluster up to which a replicator's entries are stored.
-    pub fn source_position(&self, id: SequenceId) -> Option<Position> {
+    pub fn source_position(&self, id: DedupProducerId) -> Option<Position> {
         let sequence = self.known.get(&id)?;
         Some(Position::new(sequence.source_ledger, sequence.highest))
     }
@@ -144,12 +149,12 @@ impl Sequences {
     /// Checks that producer id `id` has been assigned. The producer may have been removed since.
     ///
     /// # Errors
-    /// Returns [`Damage::Sequence`] if `id` was never assigned.
-    pub fn given(&self, topic: TopicId, id: SequenceId) -> Result<(), Damage> {
+    /// Returns [`LogInconsistency::Sequence`] if `id` was never assigned.
+    pub fn given(&self, topic: TopicId, id: DedupProducerId) -> Result<(), LogInconsistency> {
         if id < self.next {
             return Ok(());
         }
-        Err(Damage::Sequence {
+        Err(LogInconsistency::Sequence {
             topic,
             sequence: id,
             next: self.next,
@@ -157,28 +162,28 @@ impl Sequences {
     }
 
     /// Returns the id of the producer with this name.
-    pub fn find(&self, name: &str) -> Option<SequenceId> {
+    pub fn find(&self, name: &str) -> Option<DedupProducerId> {
         self.names.get(name).copied()
     }
 
     /// Returns the name of the producer with this id.
-    pub fn name(&self, id: SequenceId) -> Option<&str> {
+    pub fn name(&self, id: DedupProducerId) -> Option<&str> {
         Some(&self.known.get(&id)?.name)
     }
 
     /// The highest sequence id of a producer.
-    pub fn highest(&self, id: SequenceId) -> Option<i64> {
+    pub fn highest(&self, id: DedupProducerId) -> Option<i64> {
         self.known.get(&id).map(|sequence| sequence.highest)
     }
 
     /// Iterates over all tracked producers in id order.
-    pub fn iter(&self) -> impl ExactSizeIterator<Item = (SequenceId, &Sequence)> {
+    pub fn iter(&self) -> impl ExactSizeIterator<Item = (DedupProducerId, &ProducerDedupState)> {
         self.known.iter().map(|(id, sequence)| (*id, sequence))
     }
 
     /// Iterates over the producers whose deduplication state may expire, which is all except
     /// replication marks.
-    pub fn expiring(&self) -> impl Iterator<Item = SequenceId> {
+    pub fn expiring(&self) -> impl Iterator<Item = DedupProducerId> {
         self.iter().filter(|(_, it)| !it.is_mark()).map(|it| it.0)
     }
 
@@ -193,14 +198,14 @@ impl Sequences {
     }
 
     /// Returns the id that the next producer will get.
-    pub fn next(&self) -> SequenceId {
+    pub fn next(&self) -> DedupProducerId {
         self.next
     }
 
     /// Restores the state from a checkpoint. `None` if it is inconsistent.
     pub(super) fn restore(
-        next: SequenceId,
-        known: impl Iterator<Item = (SequenceId, Sequence)>,
+        next: DedupProducerId,
+        known: impl Iterator<Item = (DedupProducerId, ProducerDedupState)>,
     ) -> Option<Self> {
         let mut sequences = Self::default();
         for (id, sequence) in known {
@@ -221,7 +226,7 @@ mod tests {
 
     #[test]
     fn numbers_rise_and_names_are_found_until_they_are_forgotten() {
-        let mut sequences = Sequences::default();
+        let mut sequences = TopicDedupState::default();
         sequences.open(4, 0, "a", -1).unwrap();
         sequences.open(4, 1, "b", -1).unwrap();
         sequences.store(4, 1, 7).unwrap();
@@ -238,12 +243,12 @@ mod tests {
         sequences.store(4, 1, 9).unwrap();
         assert_eq!((sequences.highest(1), sequences.len()), (None, 1));
         let known = sequences.iter().map(|(id, s)| (id, s.clone()));
-        assert_eq!(Sequences::restore(2, known), Some(sequences));
+        assert_eq!(TopicDedupState::restore(2, known), Some(sequences));
     }
 
     #[test]
     fn a_checkpoint_that_contradicts_itself_is_refused() {
-        let one = |name: &str| Sequence {
+        let one = |name: &str| ProducerDedupState {
             name: name.into(),
             highest: 0,
             source_ledger: -1,
@@ -253,7 +258,7 @@ mod tests {
             vec![(0, one("a")), (1, one("a"))],
             vec![(1, one("a")), (0, one("b"))],
         ] {
-            assert_eq!(Sequences::restore(2, known.into_iter()), None);
+            assert_eq!(TopicDedupState::restore(2, known.into_iter()), None);
         }
     }
 }

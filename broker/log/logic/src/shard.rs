@@ -3,7 +3,7 @@
 //!
 //! A shard does no IO. The runtime takes blocks from [`ShardLog::next_write`] and reports their
 //! commit to [`ShardLog::commit`]. It takes block numbers from [`ShardLog::take_reads`] and passes
-//! each result to [`ShardLog::loaded`].
+//! each result to [`ShardLog::on_block_read`].
 
 use std::collections::VecDeque;
 
@@ -12,21 +12,22 @@ use vela_codec::entry::MAGIC_CHECKSUM;
 
 use self::config::RECORD_MAX;
 pub use self::config::ShardConfig;
-use self::loading::Loading;
+use self::loading::BlockReadQueue;
 pub use self::loading::READS_MAX;
-pub use self::room::{ReadRoom, probable_len};
+pub use self::room::{ReadMemoryBudget, probable_len};
 pub use self::turns::{WORTH_A_WRITE, WRITE_WINDOW_MAX};
 use super::cache::BlockCache;
 use super::idle::TopicIds;
-use super::ids::LedgerIds;
-use super::ranges::RangeReads;
-use super::record::{ENTRY_HEAD, Record, SEQUENCED_HEAD, TopicId, entry_head, sequenced_head};
-use super::sequences::SequenceId;
-use super::sorted::{ColdCache, Tables};
-use super::{Ledgers, Position};
+use super::ids::LedgerIdAllocator;
+use super::ranges::RangeReadTracker;
+use super::record::{ENTRY_HEAD, LogRecord, SEQUENCED_HEAD, TopicId, entry_head, sequenced_head};
+use super::sequences::DedupProducerId;
+use super::sorted::{SortedTableList, TableReadCache};
+use super::{Position, TopicLedgers};
 use crate::Format;
 use crate::block::{
-    BLOCK_LEN_MAX, Block, BlockBuilder, BufferPool, FRAME_LEN, HEADER_LEN, Verified, padded,
+    BLOCK_LEN_MAX, Block, BlockBuilder, BufferPool, FRAME_LEN, HEADER_LEN, VerifiedSuffixCrc,
+    padded,
 };
 use vela_base::invariant::{broken, invariant, subtract};
 
@@ -39,7 +40,7 @@ const COMBINED_MIN: usize = 8 << 10;
 
 /// The location of an appended record.
 #[derive(Copy, Clone, Debug, Eq, PartialEq)]
-pub struct Appended {
+pub struct AppendLocation {
     /// The block's number. The record is committed when the block is.
     pub seq: u64,
     /// Byte offset of the record in the block.
@@ -51,7 +52,7 @@ pub struct Appended {
 #[error(
     "a log record of {bytes} bytes is larger than the limit of {max} bytes: raise maxMessageSize or send less at once"
 )]
-pub struct TooLarge {
+pub struct RecordTooLarge {
     /// The record's size, in bytes.
     pub bytes: usize,
     /// The maximum allowed size, in bytes.
@@ -60,7 +61,7 @@ pub struct TooLarge {
 
 /// The outcome of reading an entry.
 #[derive(Clone, Debug, Eq, PartialEq)]
-pub enum Read {
+pub enum LogEntryRead {
     /// The entry's published bytes, as a slice of the cached data.
     Entry(Bytes),
     /// The entry is not in memory and will be fetched. Retry when [`ShardLog::take_woken`] returns
@@ -76,7 +77,7 @@ pub enum Read {
 /// The location at which a reader's last read ended, which makes sequential reads cheap. Each
 /// reader keeps one, starting from [`Default`].
 #[derive(Copy, Clone, Debug, Default, Eq, PartialEq)]
-pub struct ReadHint {
+pub struct SequentialReadHint {
     topic: TopicId,
     ledger: i64,
     seq: u64,
@@ -88,7 +89,7 @@ pub struct ReadHint {
     end: i64,
 }
 
-impl ReadHint {
+impl SequentialReadHint {
     /// Returns the block of the last entry read. Returns `None` if nothing was read yet, or if the
     /// entry did not come from a cached block.
     #[inline]
@@ -137,19 +138,19 @@ pub struct ShardLog {
     /// writes are not synced.
     synced: u64,
     /// The allocator of the shard's ledger ids.
-    pub ids: LedgerIds,
+    pub ids: LedgerIdAllocator,
     /// Total size in bytes of all blocks sealed since this log was created.
     sealed_bytes: u64,
     /// The block number and `sealed_bytes` at each recent checkpoint boundary (cut).
     cuts: VecDeque<(u64, u64)>,
     checkpoint_bytes: u64,
     cache: BlockCache,
-    cold: ColdCache,
-    ranges: RangeReads,
-    tables: Tables,
+    cold: TableReadCache,
+    ranges: RangeReadTracker,
+    tables: SortedTableList,
     /// The topics whose delayed entries are indexed in the tables; see [`Self::scheduled`].
     scheduled: TopicIds,
-    loading: Loading,
+    loading: BlockReadQueue,
     head: Vec<u8>,
     next_beat_ms: u64,
     format: Format,
@@ -174,16 +175,16 @@ impl ShardLog {
             submitted: before,
             committed: before,
             synced: before,
-            ids: LedgerIds::begin(0, 1, None, 1, u64::from(u32::MAX)).0,
+            ids: LedgerIdAllocator::begin(0, 1, None, 1, u64::from(u32::MAX)).0,
             sealed_bytes: 0,
             cuts: VecDeque::new(),
             checkpoint_bytes: 0,
             cache: BlockCache::new(config.cache_bytes),
-            cold: ColdCache::new(config.cold_bytes),
-            ranges: RangeReads::new(next_seq, config.outline_bytes),
-            tables: Tables::default(),
+            cold: TableReadCache::new(config.cold_bytes),
+            ranges: RangeReadTracker::new(next_seq, config.outline_bytes),
+            tables: SortedTableList::default(),
             scheduled: TopicIds::new(),
-            loading: Loading::default(),
+            loading: BlockReadQueue::default(),
             head: Vec::new(),
             next_beat_ms: 0,
             format: Format::default(),
@@ -224,9 +225,9 @@ impl ShardLog {
     /// free memory, always succeed. Publishes check [`Self::is_full`] first.
     ///
     /// # Errors
-    /// Returns [`TooLarge`] if an entry exceeds `max_entry`, or another record exceeds both
+    /// Returns [`RecordTooLarge`] if an entry exceeds `max_entry`, or another record exceeds both
     /// `max_entry` and 2 MiB.
-    pub fn append(&mut self, record: &Record<'_>) -> Result<Appended, TooLarge> {
+    pub fn append(&mut self, record: &LogRecord<'_>) -> Result<AppendLocation, RecordTooLarge> {
         debug_assert!(
             record.feature().is_none_or(|it| self.format.allows(it)),
             "a shard of format {} writes {record:?}",
@@ -236,10 +237,11 @@ impl ShardLog {
         head.clear();
         record.encode_head(&mut head);
         let max = match record {
-            Record::Entry { .. } | Record::Sequenced { .. } => self.config.max_entry,
+            LogRecord::Entry { .. } | LogRecord::Sequenced { .. } => self.config.max_entry,
             _ => self.record_max(),
         };
-        let appended = self.place(&head, record.payload(), Verified::default(), max);
+        let appended =
+            self.append_framed(&head, record.payload(), VerifiedSuffixCrc::default(), max);
         self.head = head;
         appended
     }
@@ -252,7 +254,7 @@ impl ShardLog {
     /// Like [`Self::append`], specialized for an entry. The entry's bytes are copied exactly once.
     ///
     /// # Errors
-    /// Returns [`TooLarge`] if the entry exceeds `max_entry`.
+    /// Returns [`RecordTooLarge`] if the entry exceeds `max_entry`.
     #[inline]
     pub fn append_entry(
         &mut self,
@@ -260,26 +262,36 @@ impl ShardLog {
         ledger: i64,
         entry: i64,
         data: &[u8],
-    ) -> Result<Appended, TooLarge> {
+    ) -> Result<AppendLocation, RecordTooLarge> {
         let head = entry_head(topic, ledger, entry);
-        self.place(&head, data, Verified::default(), self.config.max_entry)
+        self.append_framed(
+            &head,
+            data,
+            VerifiedSuffixCrc::default(),
+            self.config.max_entry,
+        )
     }
 
     /// Like [`Self::append_entry`], but also stores the producer and sequence id for deduplication.
     ///
     /// # Errors
-    /// Returns [`TooLarge`] if the entry exceeds `max_entry`.
+    /// Returns [`RecordTooLarge`] if the entry exceeds `max_entry`.
     #[inline]
     pub fn append_sequenced(
         &mut self,
         topic: TopicId,
         at: Position,
-        producer: SequenceId,
+        producer: DedupProducerId,
         highest: i64,
         data: &[u8],
-    ) -> Result<Appended, TooLarge> {
+    ) -> Result<AppendLocation, RecordTooLarge> {
         let head = sequenced_head(topic, at, producer, highest);
-        self.place(&head, data, Verified::default(), self.config.max_entry)
+        self.append_framed(
+            &head,
+            data,
+            VerifiedSuffixCrc::default(),
+            self.config.max_entry,
+        )
     }
 
     /// Appends an entry, with deduplication fields if `sequence` is given. The entry's own
@@ -287,16 +299,16 @@ impl ShardLog {
     /// from it.
     ///
     /// # Errors
-    /// Returns [`TooLarge`] if the entry exceeds `max_entry`.
+    /// Returns [`RecordTooLarge`] if the entry exceeds `max_entry`.
     #[inline]
     pub fn append_verified(
         &mut self,
         topic: TopicId,
         at: Position,
-        sequence: Option<(SequenceId, i64)>,
+        sequence: Option<(DedupProducerId, i64)>,
         data: &[u8],
-    ) -> Result<Appended, TooLarge> {
-        let (mut tail, max) = (Verified::default(), self.config.max_entry);
+    ) -> Result<AppendLocation, RecordTooLarge> {
+        let (mut tail, max) = (VerifiedSuffixCrc::default(), self.config.max_entry);
         if data.len() >= COMBINED_MIN
             && let Some(rest) = data.strip_prefix(&MAGIC_CHECKSUM.to_be_bytes())
             && let Some((crc, covered)) = rest.split_first_chunk()
@@ -305,26 +317,26 @@ impl ShardLog {
         }
         match sequence {
             Some((id, highest)) => {
-                self.place(&sequenced_head(topic, at, id, highest), data, tail, max)
+                self.append_framed(&sequenced_head(topic, at, id, highest), data, tail, max)
             }
-            None => self.place(&entry_head(topic, at.ledger, at.entry), data, tail, max),
+            None => self.append_framed(&entry_head(topic, at.ledger, at.entry), data, tail, max),
         }
     }
 
     /// Appends a record to the open block, or to a new block if it does not fit. `max` is the
     /// maximum payload size.
     #[inline]
-    fn place(
+    fn append_framed(
         &mut self,
         head: &[u8],
         payload: &[u8],
-        tail: Verified,
+        tail: VerifiedSuffixCrc,
         max: usize,
-    ) -> Result<Appended, TooLarge> {
+    ) -> Result<AppendLocation, RecordTooLarge> {
         if let Some(open) = &mut self.open
             && let Some(offset) = open.append_verified(&[head, payload], tail)
         {
-            return Ok(Appended {
+            return Ok(AppendLocation {
                 seq: self.open_seq,
                 offset,
             });
@@ -337,16 +349,16 @@ impl ShardLog {
         &mut self,
         head: &[u8],
         payload: &[u8],
-        tail: Verified,
+        tail: VerifiedSuffixCrc,
         max: usize,
-    ) -> Result<Appended, TooLarge> {
+    ) -> Result<AppendLocation, RecordTooLarge> {
         let body = head.len().saturating_add(payload.len());
         let whole = padded(body.saturating_add(HEADER_LEN + FRAME_LEN));
         let max = max
             .saturating_add(head.len().clamp(ENTRY_HEAD, SEQUENCED_HEAD))
             .min(BLOCK_LEN_MAX - HEADER_LEN - FRAME_LEN);
         if body > max {
-            return Err(TooLarge { bytes: body, max });
+            return Err(RecordTooLarge { bytes: body, max });
         }
         self.seal();
         let mut open = BlockBuilder::new(&self.pool, self.config.block_bytes.max(whole));
@@ -362,10 +374,10 @@ impl ShardLog {
         }
         let Some(offset) = open.append_verified(&[head, payload], tail) else {
             broken!("a block made for a record of {body} bytes does not take it");
-            return Err(TooLarge { bytes: body, max });
+            return Err(RecordTooLarge { bytes: body, max });
         };
         self.open = Some(open);
-        Ok(Appended {
+        Ok(AppendLocation {
             seq: self.open_seq,
             offset,
         })
@@ -412,7 +424,7 @@ impl ShardLog {
 
     /// Seals the open block even if the disk is busy, and returns the number of the last sealed
     /// block. A checkpoint of the current state covers exactly the blocks up to that number.
-    pub fn cut(&mut self) -> u64 {
+    pub fn seal_open_block(&mut self) -> u64 {
         self.seal();
         let last = self.open_seq - 1;
         if self.cuts.len() >= CUTS_MAX {
@@ -476,7 +488,7 @@ impl ShardLog {
 
     /// Returns the memory used by all uncommitted blocks including the open block, in bytes.
     pub fn uncommitted_bytes(&self) -> usize {
-        self.uncommitted_bytes + self.open.as_ref().map_or(0, BlockBuilder::retained)
+        self.uncommitted_bytes + self.open.as_ref().map_or(0, BlockBuilder::memory_bytes)
     }
 
     /// Returns whether the uncommitted blocks have reached their memory budget, so that publishes
@@ -510,11 +522,11 @@ impl ShardLog {
     #[inline]
     pub fn read_entry(
         &mut self,
-        ledgers: &Ledgers,
+        ledgers: &TopicLedgers,
         topic: TopicId,
         at: Position,
-        hint: &mut ReadHint,
-    ) -> Read {
+        hint: &mut SequentialReadHint,
+    ) -> LogEntryRead {
         let ours = hint.topic == topic && hint.ledger == at.ledger && hint.entry <= at.entry;
         let (seq, offset, end) = if ours && at.entry < hint.end {
             (hint.seq, hint.offset, hint.end)
@@ -533,9 +545,9 @@ impl ShardLog {
             return self.missed(ledgers, topic, at, hint);
         };
         let Some(found) = found else {
-            return Read::Corrupt;
+            return LogEntryRead::Corrupt;
         };
-        *hint = ReadHint {
+        *hint = SequentialReadHint {
             topic,
             ledger: at.ledger,
             seq,
@@ -543,7 +555,7 @@ impl ShardLog {
             entry: at.entry + 1,
             end,
         };
-        Read::Entry(block.bytes().slice(found.data))
+        LogEntryRead::Entry(block.bytes().slice(found.data))
     }
 
     /// Returns the total size in bytes of all blocks sealed since the log was opened.
@@ -559,7 +571,7 @@ impl ShardLog {
     }
 
     /// Records that a checkpoint covering block `seq` has been stored. `seq` must be a value
-    /// returned by [`Self::cut`].
+    /// returned by [`Self::seal_open_block`].
     pub fn checkpoint_done(&mut self, seq: u64) {
         if !invariant!(
             seq <= self.committed,

@@ -10,11 +10,14 @@ use std::ops::RangeInclusive;
 use vela_codec::entry::Entry;
 
 use super::idle::IdleTopics;
-use super::record::{AckedId, CursorId, List, Malformed, Record, TopicId};
-use super::sorted::{Change, Tables};
-use super::transactions::{self, Transactions};
+use super::record::{
+    AckedId, BorrowedOrOwnedList, CursorId, LogRecord, RecordDecodeError, TopicId,
+};
+use super::sorted::{SortedTableList, TableListChange};
+use super::transactions::{self, TopicTxnState};
 use super::{
-    AckState, AlreadyMarkDeleted, Ledgers, Outcome, Position, SequenceId, Sequences, Trimmed,
+    AckState, AlreadyMarkDeleted, CursorAckOutcome, DedupProducerId, Position, TopicDedupState,
+    TopicLedgers, TrimmedAmounts,
 };
 use crate::replicators::{UNSETTLED_PROPERTY, position_property};
 use vela_base::invariant::invariant;
@@ -29,10 +32,10 @@ pub const BOOKMARKS: &str = "bookmark/";
 /// The error for a record that is inconsistent with the preceding state. The log is damaged, or was
 /// written by more than one owner.
 #[derive(Copy, Clone, Debug, Eq, PartialEq, thiserror::Error)]
-pub enum Damage {
+pub enum LogInconsistency {
     /// The bytes cannot be decoded as a record.
     #[error(transparent)]
-    Malformed(#[from] Malformed),
+    Malformed(#[from] RecordDecodeError),
     /// A topic id was never assigned, or is assigned twice.
     #[error("topic number {topic} is out of order (the next new topic is {next})")]
     Topic {
@@ -74,7 +77,7 @@ pub enum Damage {
         last: i64,
     },
     /// An entry does not have the topic's next position.
-    #[error("entry {entry} is out of order (the next one is {})", Expected(*expected))]
+    #[error("entry {entry} is out of order (the next one is {})", ExpectedPosition(*expected))]
     EntryOrder {
         /// The position of the offending entry.
         entry: Position,
@@ -98,9 +101,9 @@ pub enum Damage {
     },
 }
 
-struct Expected(Option<Position>);
+struct ExpectedPosition(Option<Position>);
 
-impl std::fmt::Display for Expected {
+impl std::fmt::Display for ExpectedPosition {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self.0 {
             Some(at) => at.fmt(f),
@@ -130,7 +133,7 @@ pub struct TopicState {
     /// Creation time, in milliseconds since the Unix epoch.
     pub created_ms: u64,
     /// The topic's ledgers and the index of their entries.
-    pub ledgers: Ledgers,
+    pub ledgers: TopicLedgers,
     /// The topic's durable cursors.
     ///
     /// They are boxed because a `BTreeMap` node allocates eleven values, even for one cursor.
@@ -142,11 +145,11 @@ pub struct TopicState {
     /// The topic's properties, which are small named values.
     pub properties: BTreeMap<String, Vec<u8>>,
     /// The deduplication state.
-    pub sequences: Sequences,
+    pub sequences: TopicDedupState,
     /// The index that the next message gets in its broker entry metadata.
     pub next_index: u64,
     /// The topic's transaction state. `None` until the topic first takes part in a transaction.
-    pub transactions: Option<Box<Transactions>>,
+    pub transactions: Option<Box<TopicTxnState>>,
 }
 
 impl TopicState {
@@ -162,12 +165,12 @@ impl TopicState {
             id,
             name: name.to_owned(),
             created_ms,
-            ledgers: Ledgers::new(),
+            ledgers: TopicLedgers::new(),
             cursors: BTreeMap::new(),
             next_cursor: 0,
             terminated: None,
             properties: BTreeMap::new(),
-            sequences: Sequences::default(),
+            sequences: TopicDedupState::default(),
             next_index: 0,
             transactions: None,
         }
@@ -194,36 +197,46 @@ impl TopicState {
     }
 
     /// Adds the entry of a record that begins at `offset` in block `seq`.
-    fn push(&mut self, at: Position, data: &[u8], seq: u64, offset: u32) -> Result<(), Damage> {
+    fn push(
+        &mut self,
+        at: Position,
+        data: &[u8],
+        seq: u64,
+        offset: u32,
+    ) -> Result<(), LogInconsistency> {
         let len = u32::try_from(data.len()).unwrap_or(u32::MAX);
         self.ledgers.push(at, len, seq, offset)?;
         self.follow_index(data);
         Ok(())
     }
 
-    /// Moves a replicator to the next ledger of its source cluster ([`Record::SourceLedger`]).
+    /// Moves a replicator to the next ledger of its source cluster ([`LogRecord::SourceLedger`]).
     ///
     /// # Errors
-    /// Returns [`Damage::Sequence`] if the producer id was never assigned.
-    pub fn begin_source_ledger(&mut self, producer: SequenceId, ledger: i64) -> Result<(), Damage> {
+    /// Returns [`LogInconsistency::Sequence`] if the producer id was never assigned.
+    pub fn begin_source_ledger(
+        &mut self,
+        producer: DedupProducerId,
+        ledger: i64,
+    ) -> Result<(), LogInconsistency> {
         self.sequences
             .begin_source_ledger(self.id, producer, ledger)
     }
 
-    /// Adds a cursor ([`Record::CursorCreated`]). Outside of replay, `cursor` is
+    /// Adds a cursor ([`LogRecord::CursorCreated`]). Outside of replay, `cursor` is
     /// [`Self::next_cursor`]. A mark-delete position beyond the last entry is clamped to it, so
     /// that future entries are never acknowledged in advance.
     ///
     /// # Errors
-    /// Returns [`Damage::Cursor`] if the cursor id was assigned before.
+    /// Returns [`LogInconsistency::Cursor`] if the cursor id was assigned before.
     pub fn create_cursor(
         &mut self,
         cursor: CursorId,
         name: &str,
         mark_delete: Position,
         properties: &[(&str, &str)],
-    ) -> Result<(), Damage> {
-        let damage = Damage::Cursor {
+    ) -> Result<(), LogInconsistency> {
+        let damage = LogInconsistency::Cursor {
             topic: self.id,
             cursor,
             next: self.next_cursor,
@@ -249,7 +262,7 @@ impl TopicState {
         Ok(())
     }
 
-    /// Removes a cursor ([`Record::CursorDeleted`]).
+    /// Removes a cursor ([`LogRecord::CursorDeleted`]).
     pub fn delete_cursor(&mut self, cursor: CursorId) -> Option<CursorState> {
         self.transactions
             .iter_mut()
@@ -257,9 +270,9 @@ impl TopicState {
         self.cursors.remove(&cursor).map(|it| *it)
     }
 
-    /// Acknowledges one message id of a [`Record::Acked`]. Returns `None` if there is no such
+    /// Acknowledges one message id of a [`LogRecord::Acked`]. Returns `None` if there is no such
     /// cursor.
-    pub fn ack(&mut self, cursor: CursorId, id: &AckedId<'_>) -> Option<Outcome> {
+    pub fn ack(&mut self, cursor: CursorId, id: &AckedId<'_>) -> Option<CursorAckOutcome> {
         let acks = &mut self.cursors.get_mut(&cursor)?.acks;
         Some(if id.ack_set.is_empty() {
             acks.ack(&self.ledgers, id.position)
@@ -268,20 +281,20 @@ impl TopicState {
         })
     }
 
-    /// Acknowledges a range of entries on a cursor; see [`AckState::ack_run`]. Returns false if
+    /// Acknowledges a range of entries on a cursor; see [`AckState::ack_range`]. Returns false if
     /// there is no such cursor.
     pub fn ack_run(&mut self, cursor: CursorId, first: Position, last: Position) -> bool {
         let cursor = self.cursors.get_mut(&cursor);
-        cursor.is_some_and(|cursor| cursor.acks.ack_run(&self.ledgers, first, last))
+        cursor.is_some_and(|cursor| cursor.acks.ack_range(&self.ledgers, first, last))
     }
 
-    /// Acknowledges up to a position ([`Record::MarkDeleted`]). `None` if there is no such cursor.
+    /// Acknowledges up to a position ([`LogRecord::MarkDeleted`]). `None` if there is no such cursor.
     pub fn ack_cumulative(
         &mut self,
         cursor: CursorId,
         to: Position,
         ack_set: &[i64],
-    ) -> Option<Result<Outcome, AlreadyMarkDeleted>> {
+    ) -> Option<Result<CursorAckOutcome, AlreadyMarkDeleted>> {
         Some(
             self.cursors
                 .get_mut(&cursor)?
@@ -290,7 +303,7 @@ impl TopicState {
         )
     }
 
-    /// Resets a cursor ([`Record::CursorReset`]). `ack_set_of_next` applies to the first entry
+    /// Resets a cursor ([`LogRecord::CursorReset`]). `ack_set_of_next` applies to the first entry
     /// after `to`. As in [`Self::create_cursor`], `to` is clamped to the last entry. Returns false
     /// if there is no such cursor.
     pub fn reset_cursor(
@@ -308,8 +321,8 @@ impl TopicState {
         true
     }
 
-    /// Removes closed ledgers ([`Record::Trimmed`]) and updates the cursors.
-    pub fn trim(&mut self, through_ledger: i64) -> Trimmed {
+    /// Removes closed ledgers ([`LogRecord::Trimmed`]) and updates the cursors.
+    pub fn trim(&mut self, through_ledger: i64) -> TrimmedAmounts {
         let trimmed = self.ledgers.trim(through_ledger);
         if trimmed.ledgers > 0 {
             self.follow_trim();
@@ -317,7 +330,7 @@ impl TopicState {
         trimmed
     }
 
-    /// Removes the first entries of the oldest ledger ([`Record::EntriesTrimmed`]) and updates the cursors.
+    /// Removes the first entries of the oldest ledger ([`LogRecord::EntriesTrimmed`]) and updates the cursors.
     pub fn trim_entries(&mut self, through: Position) {
         self.ledgers.trim_entries(through);
         self.follow_trim();
@@ -325,15 +338,15 @@ impl TopicState {
 
     fn follow_trim(&mut self) {
         for cursor in self.cursors.values_mut() {
-            cursor.acks.trimmed(&self.ledgers);
+            cursor.acks.drop_trimmed_entries(&self.ledgers);
         }
         self.transactions
             .iter_mut()
             .for_each(|it| it.participant.trimmed(&self.ledgers));
     }
 
-    /// Applies the change of a [`Record::Transaction`].
-    pub fn change_transactions(&mut self, change: &transactions::Change) {
+    /// Applies the change of a [`LogRecord::Transaction`].
+    pub fn change_transactions(&mut self, change: &transactions::TxnStateChange) {
         self.transactions.get_or_insert_default().apply(change);
     }
 
@@ -343,7 +356,7 @@ impl TopicState {
         self.transactions.as_ref()?.participant.aborted(at)
     }
 
-    /// Sets a topic property ([`Record::TopicProperty`]). An empty value removes the property.
+    /// Sets a topic property ([`LogRecord::TopicProperty`]). An empty value removes the property.
     pub fn set_property(&mut self, key: &str, value: &[u8]) {
         if value.is_empty() {
             self.properties.remove(key);
@@ -358,7 +371,7 @@ impl TopicState {
     /// Returns the mark-delete position of the slowest cursor, which limits trimming, or
     /// [`Position::LATEST`] if nothing does. A position with unsettled replicated acknowledgments
     /// counts as a cursor.
-    pub fn slowest(&self) -> Position {
+    pub fn slowest_mark_delete(&self) -> Position {
         self.cursors
             .values()
             .map(|cursor| cursor.acks.mark_delete())
@@ -372,20 +385,27 @@ impl TopicState {
     /// here.
     ///
     /// # Errors
-    /// Returns [`Damage`] and changes nothing if the record is inconsistent with the state.
-    pub fn apply(&mut self, record: &Record<'_>, seq: u64, offset: u32) -> Result<(), Damage> {
+    /// Returns [`LogInconsistency`] and changes nothing if the record is inconsistent with the state.
+    pub fn apply(
+        &mut self,
+        record: &LogRecord<'_>,
+        seq: u64,
+        offset: u32,
+    ) -> Result<(), LogInconsistency> {
         let data = record.payload();
         let len = u32::try_from(data.len()).unwrap_or(u32::MAX);
         match record {
-            Record::TopicCreated { .. } | Record::TopicDeleted { .. } | Record::Tables { .. } => {}
-            Record::Catalogs { .. } | Record::TopicLoaded { .. } => {}
-            Record::LedgerOpened {
+            LogRecord::TopicCreated { .. }
+            | LogRecord::TopicDeleted { .. }
+            | LogRecord::Tables { .. } => {}
+            LogRecord::Catalogs { .. } | LogRecord::TopicLoaded { .. } => {}
+            LogRecord::LedgerOpened {
                 ledger, opened_ms, ..
             } => self.ledgers.open(*ledger, *opened_ms)?,
-            Record::Entry { ledger, entry, .. } => {
+            LogRecord::Entry { ledger, entry, .. } => {
                 self.push(Position::new(*ledger, *entry), data, seq, offset)?;
             }
-            Record::Sequenced {
+            LogRecord::Sequenced {
                 ledger,
                 entry,
                 producer,
@@ -396,33 +416,33 @@ impl TopicState {
                 self.push(Position::new(*ledger, *entry), data, seq, offset)?;
                 self.sequences.store(self.id, *producer, *highest)?;
             }
-            Record::Moved { at, .. } => self.ledgers.relocate(*at, len, seq, offset)?,
-            Record::SequenceOpened { producer, name, .. } => {
+            LogRecord::Moved { at, .. } => self.ledgers.relocate(*at, len, seq, offset)?,
+            LogRecord::SequenceOpened { producer, name, .. } => {
                 self.sequences.open(self.id, *producer, name, -1)?;
             }
-            Record::SourceLedger {
+            LogRecord::SourceLedger {
                 producer, ledger, ..
             } => self.begin_source_ledger(*producer, *ledger)?,
-            Record::SequenceClosed { producer, .. } => {
+            LogRecord::SequenceClosed { producer, .. } => {
                 self.sequences.given(self.id, *producer)?;
                 self.sequences.close(*producer);
             }
-            Record::CursorCreated {
+            LogRecord::CursorCreated {
                 cursor,
                 name,
                 mark_delete,
                 properties,
                 ..
             } => self.create_cursor(*cursor, name, *mark_delete, properties)?,
-            Record::CursorDeleted { cursor, .. } => {
+            LogRecord::CursorDeleted { cursor, .. } => {
                 self.known(*cursor)?;
                 self.delete_cursor(*cursor);
             }
-            Record::Acked { cursor, ids, .. } => {
+            LogRecord::Acked { cursor, ids, .. } => {
                 self.known(*cursor)?;
                 ids.iter().for_each(|id| _ = self.ack(*cursor, id));
             }
-            Record::MarkDeleted {
+            LogRecord::MarkDeleted {
                 cursor,
                 to,
                 ack_set,
@@ -433,7 +453,7 @@ impl TopicState {
                 // acknowledgment had no effect either.
                 let _ = self.ack_cumulative(*cursor, *to, ack_set);
             }
-            Record::CursorReset {
+            LogRecord::CursorReset {
                 cursor,
                 to,
                 ack_set_of_next,
@@ -442,19 +462,23 @@ impl TopicState {
                 self.known(*cursor)?;
                 self.reset_cursor(*cursor, *to, ack_set_of_next);
             }
-            Record::Redelivered { cursor, counts, .. } => self.set_counts(*cursor, counts)?,
-            Record::Trimmed { through_ledger, .. } => _ = self.trim(*through_ledger),
-            Record::EntriesTrimmed { through, .. } => self.trim_entries(*through),
-            Record::Terminated { at, .. } => self.terminated = Some(*at),
-            Record::TopicProperty { key, value, .. } => self.set_property(key, value),
-            Record::Transaction { .. } => {
-                self.change_transactions(&transactions::Change::decode(data)?)
+            LogRecord::Redelivered { cursor, counts, .. } => self.set_counts(*cursor, counts)?,
+            LogRecord::Trimmed { through_ledger, .. } => _ = self.trim(*through_ledger),
+            LogRecord::EntriesTrimmed { through, .. } => self.trim_entries(*through),
+            LogRecord::Terminated { at, .. } => self.terminated = Some(*at),
+            LogRecord::TopicProperty { key, value, .. } => self.set_property(key, value),
+            LogRecord::Transaction { .. } => {
+                self.change_transactions(&transactions::TxnStateChange::decode(data)?)
             }
         }
         Ok(())
     }
 
-    fn set_counts(&mut self, cursor: CursorId, counts: &[(Position, u32)]) -> Result<(), Damage> {
+    fn set_counts(
+        &mut self,
+        cursor: CursorId,
+        counts: &[(Position, u32)],
+    ) -> Result<(), LogInconsistency> {
         if let Some(state) = self.cursors.get_mut(&cursor) {
             for (at, count) in counts {
                 state.acks.set_redeliveries(&self.ledgers, *at, *count);
@@ -465,11 +489,11 @@ impl TopicState {
 
     /// Checks that the cursor id has been assigned. The cursor may have been deleted since, but an
     /// id that was never assigned indicates damage.
-    fn known(&self, cursor: CursorId) -> Result<(), Damage> {
+    fn known(&self, cursor: CursorId) -> Result<(), LogInconsistency> {
         if cursor < self.next_cursor {
             return Ok(());
         }
-        Err(Damage::Cursor {
+        Err(LogInconsistency::Cursor {
             topic: self.id,
             cursor,
             next: self.next_cursor,
@@ -486,7 +510,7 @@ pub struct ShardState {
     /// The id that the next topic will get.
     pub next_topic: TopicId,
     /// The tables that hold the sorted entries, and the catalogs that hold the stored topics.
-    pub tables: Tables,
+    pub tables: SortedTableList,
     /// The idle topics that are packed in memory and, after [`Self::read_directories`], those
     /// stored in catalogs.
     pub idle: IdleTopics,
@@ -497,15 +521,20 @@ impl ShardState {
     /// deleted topic or cursor is ignored.
     ///
     /// # Errors
-    /// Returns [`Damage`] and changes nothing if the record is inconsistent with the state.
-    pub fn apply(&mut self, record: Record<'_>, seq: u64, offset: u32) -> Result<(), Damage> {
+    /// Returns [`LogInconsistency`] and changes nothing if the record is inconsistent with the state.
+    pub fn apply(
+        &mut self,
+        record: LogRecord<'_>,
+        seq: u64,
+        offset: u32,
+    ) -> Result<(), LogInconsistency> {
         let topic = record.topic();
-        let damage = Damage::Topic {
+        let damage = LogInconsistency::Topic {
             topic,
             next: self.next_topic,
         };
         match record {
-            Record::TopicCreated {
+            LogRecord::TopicCreated {
                 topic,
                 name,
                 created_ms,
@@ -516,8 +545,8 @@ impl ShardState {
                 self.next_topic = topic.checked_add(1).ok_or(damage)?;
                 self.add(TopicState::new(topic, name, created_ms));
             }
-            Record::Tables { change } => {
-                let change = Change::decode(change)?;
+            LogRecord::Tables { change } => {
+                let change = TableListChange::decode(change)?;
                 self.tables.apply(&change)?;
                 for (topic, through) in &change.sorted {
                     match self.topics.get_mut(topic) {
@@ -526,17 +555,17 @@ impl ShardState {
                     };
                 }
             }
-            Record::Catalogs { change } => self.change_catalogs(change)?,
+            LogRecord::Catalogs { change } => self.change_catalogs(change)?,
             _ if topic >= self.next_topic => return Err(damage),
-            Record::TopicDeleted { topic } => self.forget(topic),
-            Record::TopicLoaded { topic, state } => self.put_back(topic, state)?,
+            LogRecord::TopicDeleted { topic } => self.forget(topic),
+            LogRecord::TopicLoaded { topic, state } => self.put_back(topic, state)?,
             ref other => {
                 if let Some(state) = self.topics.get_mut(&topic) {
                     state.apply(other, seq, offset)?;
                 } else if let Some(state) = self.topic_mut(topic) {
                     state.apply(other, seq, offset)?;
                 } else if self.has_topic(topic) {
-                    return Err(Damage::Stored { topic });
+                    return Err(LogInconsistency::Stored { topic });
                 }
                 self.weigh_record(other);
             }
@@ -545,9 +574,11 @@ impl ShardState {
     }
 }
 
-/// Builds the id list of a [`Record::Acked`] that acknowledges the whole entries at `positions`.
-pub fn whole_ids(positions: impl IntoIterator<Item = Position>) -> List<'static, AckedId<'static>> {
-    List::Owned(positions.into_iter().map(AckedId::whole).collect())
+/// Builds the id list of a [`LogRecord::Acked`] that acknowledges the whole entries at `positions`.
+pub fn whole_ids(
+    positions: impl IntoIterator<Item = Position>,
+) -> BorrowedOrOwnedList<'static, AckedId<'static>> {
+    BorrowedOrOwnedList::Owned(positions.into_iter().map(AckedId::whole).collect())
 }
 
 #[cfg(test)]

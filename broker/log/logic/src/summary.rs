@@ -1,7 +1,7 @@
 //! The summary of an idle topic, which is available without loading its state. It is enough for
 //! metrics, and for deciding whether a policy needs to act on the topic.
 
-use crate::{AckState, CursorRole, CursorState, LedgerInfo, Ledgers, Position, TopicState};
+use crate::{AckState, CursorRole, CursorState, LedgerInfo, Position, TopicLedgers, TopicState};
 
 /// The name of the cursor that retains a topic's entries until they are compacted.
 pub const COMPACTION_CURSOR: &str = "__compaction";
@@ -17,7 +17,7 @@ pub(crate) fn summed_ranges(acks: &AckState) -> usize {
 }
 
 /// Returns the size in bytes of the unacknowledged entries up to `confirmed`.
-pub fn backlog_size(acks: &AckState, ledgers: &Ledgers, confirmed: Position) -> u64 {
+pub fn backlog_size(acks: &AckState, ledgers: &TopicLedgers, confirmed: Position) -> u64 {
     let from = acks.mark_delete();
     let total = ledgers.bytes_between(from, confirmed);
     if acks.ranges().len() <= RANGES_MAX {
@@ -34,7 +34,7 @@ pub fn backlog_size(acks: &AckState, ledgers: &Ledgers, confirmed: Position) -> 
 /// [`TopicState`], so a policy change never invalidates them. Times are in milliseconds since the
 /// Unix epoch.
 #[derive(Copy, Clone, Debug, Default, Eq, PartialEq)]
-pub struct Summary {
+pub struct IdleTopicSummary {
     /// Number of durable cursors, including the compaction cursor and excluding replicators.
     pub cursors: u64,
     /// Number of ledgers. All but the newest are closed.
@@ -77,14 +77,14 @@ pub struct Summary {
     pub is_compacted: bool,
     /// Whether deduplication tracks any producer that can expire.
     pub has_sequences: bool,
-    /// Whether the topic has ever had an entry; see [`Ledgers::ever_had_entries`].
+    /// Whether the topic has ever had an entry; see [`TopicLedgers::ever_had_entries`].
     pub ever_had_entries: bool,
     /// Whether a replicator has a backlog, or acknowledgments are still being replicated between
     /// clusters.
     pub is_behind: bool,
 }
 
-impl Summary {
+impl IdleTopicSummary {
     /// Returns whether a topic may be unloaded: it is neither a compacted view nor a transaction
     /// coordinator, and has no open transaction.
     pub fn may_idle(state: &TopicState) -> bool {
@@ -125,15 +125,17 @@ impl Summary {
             next_index: _,
             transactions: _,
         } = state;
-        let mut this = Summary {
+        let mut this = IdleTopicSummary {
             ledgers: ledgers.ledgers().len() as u64,
             bytes: ledgers.bytes(),
-            is_oldest_passed: ledgers.trimmable(state.slowest()).is_some(),
+            is_oldest_passed: ledgers
+                .last_trimmable_ledger(state.slowest_mark_delete())
+                .is_some(),
             is_terminated: terminated.is_some(),
             has_sequences: sequences.expiring().next().is_some(),
             ever_had_entries: ledgers.ever_had_entries(),
             is_behind: properties.contains_key(crate::replicators::UNSETTLED_PROPERTY),
-            ..Summary::default()
+            ..IdleTopicSummary::default()
         };
         let holders = cursors
             .values()
@@ -165,7 +167,7 @@ impl Summary {
 
     /// Adds a cursor to the summary. Returns its mark-delete position if TTL and backlog quotas
     /// apply to its backlog.
-    fn add_cursor(&mut self, cursor: &CursorState, ledgers: &Ledgers) -> Option<Position> {
+    fn add_cursor(&mut self, cursor: &CursorState, ledgers: &TopicLedgers) -> Option<Position> {
         let CursorState {
             acks,
             name: _,
@@ -258,7 +260,7 @@ impl Summary {
 
     /// Decodes a summary from the front of untrusted bytes.
     pub fn take(bytes: &mut &[u8]) -> Option<Self> {
-        let mut this = Summary::default();
+        let mut this = IdleTopicSummary::default();
         let (flags, numbers) = this.fields();
         let bits = *bytes.split_off_first()?;
         for (index, flag) in flags.into_iter().enumerate() {

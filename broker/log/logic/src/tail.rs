@@ -8,7 +8,7 @@
 
 /// A block with a readable header, found while scanning the end of a log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Seen {
+pub struct TailBlockHeader {
     /// Number of the block.
     pub seq: u64,
     /// The last block that was synced when this block was written, according to its header.
@@ -22,7 +22,7 @@ pub struct Seen {
 /// The way in which a log ends, according to the torn-tail rule.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[allow(missing_docs)] // Each variant describes its fields.
-pub enum End {
+pub enum LogEndState {
     /// All scanned blocks are intact and contiguous up to `last`.
     Whole {
         /// Number of the last block.
@@ -46,7 +46,12 @@ pub enum End {
 /// `proven` is the last block known from other sources to be synced. `holes` are ascending,
 /// inclusive ranges of dropped blocks; only synced blocks are ever dropped. `seen` is in file
 /// order, and blocks whose numbers were already passed are stale and ignored.
-pub fn end(expected: u64, proven: u64, holes: &[(u64, u64)], seen: &[Seen]) -> End {
+pub fn end(
+    expected: u64,
+    proven: u64,
+    holes: &[(u64, u64)],
+    seen: &[TailBlockHeader],
+) -> LogEndState {
     let step = |next: u64| {
         holes.iter().fold(next, |n, (first, last)| {
             if (*first..=*last).contains(&n) {
@@ -69,13 +74,13 @@ pub fn end(expected: u64, proven: u64, holes: &[(u64, u64)], seen: &[Seen]) -> E
             continue;
         }
         return match () {
-            () if synced >= next => End::Corrupt { seq: next },
-            () if block.seq == next && block.payload_len > 0 => End::Torn {
+            () if synced >= next => LogEndState::Corrupt { seq: next },
+            () if block.seq == next && block.payload_len > 0 => LogEndState::Torn {
                 last: next,
                 payload_len: Some(block.payload_len),
                 bad: next,
             },
-            () => End::Torn {
+            () => LogEndState::Torn {
                 last: next - 1,
                 payload_len: None,
                 bad: next,
@@ -83,9 +88,9 @@ pub fn end(expected: u64, proven: u64, holes: &[(u64, u64)], seen: &[Seen]) -> E
         };
     }
     if synced >= next {
-        End::Corrupt { seq: next }
+        LogEndState::Corrupt { seq: next }
     } else {
-        End::Whole { last: next - 1 }
+        LogEndState::Whole { last: next - 1 }
     }
 }
 
@@ -93,8 +98,8 @@ pub fn end(expected: u64, proven: u64, holes: &[(u64, u64)], seen: &[Seen]) -> E
 mod tests {
     use super::*;
 
-    const fn seen(seq: u64, synced: u64) -> Seen {
-        Seen {
+    const fn seen(seq: u64, synced: u64) -> TailBlockHeader {
+        TailBlockHeader {
             seq,
             synced,
             payload_len: 10,
@@ -102,8 +107,8 @@ mod tests {
         }
     }
 
-    const fn bad(seq: u64, synced: u64, payload_len: u32) -> Seen {
-        Seen {
+    const fn bad(seq: u64, synced: u64, payload_len: u32) -> TailBlockHeader {
+        TailBlockHeader {
             seq,
             synced,
             payload_len,
@@ -113,16 +118,16 @@ mod tests {
 
     #[test]
     fn a_stream_of_whole_blocks_ends_after_the_last() {
-        assert_eq!(end(1, 0, &[], &[]), End::Whole { last: 0 });
+        assert_eq!(end(1, 0, &[], &[]), LogEndState::Whole { last: 0 });
         assert_eq!(
             end(4, 3, &[], &[seen(4, 3), seen(5, 3)]),
-            End::Whole { last: 5 }
+            LogEndState::Whole { last: 5 }
         );
     }
 
     #[test]
     fn a_bad_block_that_no_header_calls_synced_is_the_torn_end() {
-        let torn = End::Torn {
+        let torn = LogEndState::Torn {
             last: 2,
             payload_len: Some(7),
             bad: 2,
@@ -131,7 +136,7 @@ mod tests {
             end(1, 0, &[], &[seen(1, 0), bad(2, 1, 7), seen(3, 1)]),
             torn
         );
-        let torn = End::Torn {
+        let torn = LogEndState::Torn {
             last: 1,
             payload_len: None,
             bad: 2,
@@ -144,27 +149,33 @@ mod tests {
     fn a_bad_block_that_a_later_header_calls_synced_is_damage() {
         assert_eq!(
             end(1, 0, &[], &[seen(1, 0), bad(2, 1, 7), seen(3, 2)]),
-            End::Corrupt { seq: 2 }
+            LogEndState::Corrupt { seq: 2 }
         );
-        assert_eq!(end(1, 0, &[], &[seen(2, 1)]), End::Corrupt { seq: 1 });
+        assert_eq!(
+            end(1, 0, &[], &[seen(2, 1)]),
+            LogEndState::Corrupt { seq: 1 }
+        );
         // The header of a later block proves the damage even if that block is itself torn.
         assert_eq!(
             end(1, 0, &[], &[bad(1, 0, 7), bad(2, 1, 0)]),
-            End::Corrupt { seq: 1 }
+            LogEndState::Corrupt { seq: 1 }
         );
-        assert_eq!(end(1, 1, &[], &[]), End::Corrupt { seq: 1 });
+        assert_eq!(end(1, 1, &[], &[]), LogEndState::Corrupt { seq: 1 });
     }
 
     #[test]
     fn dropped_blocks_are_stepped_over_and_prove_durability() {
         assert_eq!(
             end(1, 0, &[(2, 3)], &[seen(1, 0), seen(4, 0)]),
-            End::Whole { last: 4 }
+            LogEndState::Whole { last: 4 }
         );
-        assert_eq!(end(1, 0, &[(2, 3)], &[seen(1, 0)]), End::Whole { last: 3 });
+        assert_eq!(
+            end(1, 0, &[(2, 3)], &[seen(1, 0)]),
+            LogEndState::Whole { last: 3 }
+        );
         assert_eq!(
             end(1, 0, &[(2, 3)], &[bad(1, 0, 5)]),
-            End::Corrupt { seq: 1 }
+            LogEndState::Corrupt { seq: 1 }
         );
     }
 
@@ -172,7 +183,7 @@ mod tests {
     fn leftovers_with_numbers_already_passed_are_ignored() {
         assert_eq!(
             end(5, 4, &[], &[seen(5, 4), seen(3, 2), seen(5, 1)]),
-            End::Whole { last: 5 }
+            LogEndState::Whole { last: 5 }
         );
     }
 }

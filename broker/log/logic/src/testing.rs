@@ -6,7 +6,7 @@ use proptest::collection::vec;
 use proptest::prelude::*;
 use proptest::sample::Index;
 
-use super::record::List;
+use super::record::BorrowedOrOwnedList;
 use super::*;
 use crate::block::Block;
 
@@ -15,7 +15,7 @@ pub(super) fn p(ledger: i64, entry: i64) -> Position {
 }
 
 /// The positions of all entries.
-pub(super) fn positions(ledgers: &Ledgers) -> Vec<Position> {
+pub(super) fn positions(ledgers: &TopicLedgers) -> Vec<Position> {
     ledgers
         .ledgers()
         .flat_map(|l| (0..l.entries).map(|e| p(l.id, e)))
@@ -115,7 +115,7 @@ pub(super) fn run(ops: &[ShardOp]) -> Run {
     for (n, op) in ops.iter().enumerate() {
         run.step(n as u64, op);
     }
-    run.shard.cut();
+    run.shard.seal_open_block();
     while !run.shard.is_idle() {
         run.write();
         run.shard.commit_all();
@@ -128,7 +128,7 @@ impl Run {
     pub(super) fn new(state: ShardState, epoch: u64, next_seq: u64) -> Self {
         let mut shard = ShardLog::new(3, epoch, next_seq, CONFIG);
         let floor = i64::try_from(epoch).unwrap() << 24;
-        shard.ids = LedgerIds::begin(0, 1, None, floor, 1 << 24).0;
+        shard.ids = LedgerIdAllocator::begin(0, 1, None, floor, 1 << 24).0;
         Self {
             shard,
             state,
@@ -159,7 +159,7 @@ impl Run {
                 let name = format!("persistent://public/default/t{topic}");
                 append(
                     shard,
-                    Record::TopicCreated {
+                    LogRecord::TopicCreated {
                         topic,
                         name: &name,
                         created_ms: n,
@@ -170,7 +170,7 @@ impl Run {
             }
             ShardOp::DeleteTopic(t) => {
                 let Some(topic) = id(t) else { return };
-                append(shard, Record::TopicDeleted { topic });
+                append(shard, LogRecord::TopicDeleted { topic });
                 state.topics.remove(&topic);
                 entries.retain(|(t, _), _| *t != topic);
             }
@@ -186,7 +186,7 @@ impl Run {
                 }
             }
             ShardOp::Checkpoint => {
-                let seq = shard.cut();
+                let seq = shard.seal_open_block();
                 let bytes =
                     checkpoint::encode(seq, state.next_topic, &state.tables, state.topics.values());
                 self.checkpoints.push((seq, bytes));
@@ -212,7 +212,7 @@ impl Run {
     }
 }
 
-fn append(shard: &mut ShardLog, record: Record<'_>) -> Appended {
+fn append(shard: &mut ShardLog, record: LogRecord<'_>) -> AppendLocation {
     shard.append(&record).unwrap()
 }
 
@@ -232,7 +232,7 @@ fn topic_step(
         let ledger = shard.ids.assign().unwrap();
         append(
             shard,
-            Record::LedgerOpened {
+            LogRecord::LedgerOpened {
                 topic,
                 ledger,
                 opened_ms: n,
@@ -268,7 +268,7 @@ fn topic_step(
                     let producer = state.sequences.next();
                     append(
                         shard,
-                        Record::SequenceOpened {
+                        LogRecord::SequenceOpened {
                             topic,
                             producer,
                             name: &name,
@@ -280,7 +280,7 @@ fn topic_step(
             };
             if len % 4 == 0 {
                 let ledger = n as i64;
-                let record = Record::SourceLedger {
+                let record = LogRecord::SourceLedger {
                     topic,
                     producer,
                     ledger,
@@ -303,7 +303,7 @@ fn topic_step(
             let Some(producer) = pick(p, &known) else {
                 return;
             };
-            append(shard, Record::SequenceClosed { topic, producer });
+            append(shard, LogRecord::SequenceClosed { topic, producer });
             state.sequences.close(producer);
         }
         ShardOp::CreateCursor(_, at) => {
@@ -317,7 +317,7 @@ fn topic_step(
             };
             append(
                 shard,
-                Record::CursorCreated {
+                LogRecord::CursorCreated {
                     topic,
                     cursor,
                     name: &name,
@@ -331,7 +331,7 @@ fn topic_step(
         }
         ShardOp::DeleteCursor(_, c) => {
             let Some(cursor) = cursor(c) else { return };
-            append(shard, Record::CursorDeleted { topic, cursor });
+            append(shard, LogRecord::CursorDeleted { topic, cursor });
             state.delete_cursor(cursor);
         }
         ShardOp::Ack(_, c, ids) => {
@@ -349,10 +349,10 @@ fn topic_step(
                 .collect();
             append(
                 shard,
-                Record::Acked {
+                LogRecord::Acked {
                     topic,
                     cursor,
-                    ids: List::Borrowed(&ids),
+                    ids: BorrowedOrOwnedList::Borrowed(&ids),
                 },
             );
             for id in &ids {
@@ -366,11 +366,11 @@ fn topic_step(
             if state.ack_cumulative(cursor, to, set).unwrap().is_ok() {
                 append(
                     shard,
-                    Record::MarkDeleted {
+                    LogRecord::MarkDeleted {
                         topic,
                         cursor,
                         to,
-                        ack_set: List::Borrowed(set),
+                        ack_set: BorrowedOrOwnedList::Borrowed(set),
                     },
                 );
             }
@@ -382,11 +382,11 @@ fn topic_step(
             let to = state.ledgers.prev(next);
             append(
                 shard,
-                Record::CursorReset {
+                LogRecord::CursorReset {
                     topic,
                     cursor,
                     to,
-                    ack_set_of_next: List::Borrowed(set),
+                    ack_set_of_next: BorrowedOrOwnedList::Borrowed(set),
                 },
             );
             assert!(state.reset_cursor(cursor, to, set));
@@ -398,7 +398,7 @@ fn topic_step(
             let counts = vec![(at, *count)].into();
             append(
                 shard,
-                Record::Redelivered {
+                LogRecord::Redelivered {
                     topic,
                     cursor,
                     counts,
@@ -412,14 +412,14 @@ fn topic_step(
             let slowest = if n.is_multiple_of(4) {
                 entry(at).unwrap_or(Position::EARLIEST)
             } else {
-                state.slowest()
+                state.slowest_mark_delete()
             };
-            let Some(through_ledger) = state.ledgers.trimmable(slowest) else {
+            let Some(through_ledger) = state.ledgers.last_trimmable_ledger(slowest) else {
                 return;
             };
             append(
                 shard,
-                Record::Trimmed {
+                LogRecord::Trimmed {
                     topic,
                     through_ledger,
                 },
@@ -431,7 +431,7 @@ fn topic_step(
             let Some(data) = entries.get(&(topic, at)) else {
                 return;
             };
-            let to = append(shard, Record::Moved { topic, at, data });
+            let to = append(shard, LogRecord::Moved { topic, at, data });
             state
                 .ledgers
                 .relocate(at, data.len() as u32, to.seq, to.offset)
@@ -439,14 +439,14 @@ fn topic_step(
         }
         ShardOp::Terminate(_) => {
             let at = state.ledgers.last().unwrap_or(Position::EARLIEST);
-            append(shard, Record::Terminated { topic, at });
+            append(shard, LogRecord::Terminated { topic, at });
             state.terminated = Some(at);
         }
         ShardOp::Property(_, key, value) => {
             let key = format!("p{key}");
             append(
                 shard,
-                Record::TopicProperty {
+                LogRecord::TopicProperty {
                     topic,
                     key: &key,
                     value,

@@ -2,7 +2,7 @@
 //! `(epoch, shard)`.
 //!
 //! A [`Wal`] belongs to one core at a time and never blocks it. Disk threads do the work,
-//! [`Wal::poll`] returns the results, and the [`Wake`] callback given at opening is called after
+//! [`Wal::poll`] returns the results, and the [`WalWaker`] callback given at opening is called after
 //! each result.
 
 use std::os::fd::AsFd;
@@ -13,11 +13,11 @@ use bytes::Bytes;
 
 use super::REMEDY;
 use super::block::Block;
-use super::sorted::{Done, FileId, Table, Work};
+use super::sorted::{BackgroundWork, BackgroundWorkResult, ShardFileId, SortedTable};
 
 /// Callback that wakes the log's core when [`Wal::poll`] has a new event or [`Wal::synced`] has
 /// advanced. It may be called from any thread, must be cheap and must not block.
-pub type Wake = Arc<dyn Fn() + Send + Sync>;
+pub type WalWaker = Arc<dyn Fn() + Send + Sync>;
 
 /// An error of a write-ahead log. Every implementation maps its failures onto these variants.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -92,14 +92,14 @@ fn place(offset: u64, seq: u64) -> String {
 impl WalError {
     /// Returns whether the error is transient: the log keeps the submitted blocks and automatically
     /// retries every second.
-    pub fn heals(&self) -> bool {
+    pub fn is_transient(&self) -> bool {
         matches!(self, Self::Full(_) | Self::Exhausted(_))
     }
 }
 
 /// The disk space available to the log; see [`Wal::space`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub enum Space {
+pub enum DiskSpaceState {
     /// There is enough disk space for the next segment.
     #[default]
     Ok,
@@ -113,11 +113,11 @@ pub enum Space {
     Full,
 }
 
-impl Space {
+impl DiskSpaceState {
     /// Returns whether disk space is low: the log still accepts blocks, but only those that help to
     /// free space should be written.
     #[inline]
-    pub fn is_short(self) -> bool {
+    pub fn is_low(self) -> bool {
         matches!(self, Self::Low | Self::Scarce)
     }
 }
@@ -148,16 +148,16 @@ pub enum WalEvent {
         /// `Ok` if the checkpoint is stored and synced.
         result: Result<(), WalError>,
     },
-    /// Writing has stopped. If the error is [transient](WalError::heals), the blocks are kept and
+    /// Writing has stopped. If the error is [transient](WalError::is_transient), the blocks are kept and
     /// written once it clears. Any other error is permanent, and nothing more is committed.
     Failed {
         /// The error that stopped the writes.
         error: WalError,
     },
     /// The available disk space has changed; see [`Wal::space`].
-    Space(Space),
+    Space(DiskSpaceState),
     /// The result of background work started with [`Wal::begin`].
-    Done(Box<Done>),
+    Done(Box<BackgroundWorkResult>),
     /// The offload state. Only a log that offloads files reports it: soon after opening, and then
     /// on every change.
     Offload(OffloadState),
@@ -179,14 +179,14 @@ pub struct OffloadState {
     pub makes_room: bool,
     /// The ledgers up to this mark have been offloaded, except for their entries in the active
     /// segment.
-    pub gone_through: Option<LedgerMark>,
+    pub gone_through: Option<LedgerOffloadMark>,
 }
 
 /// An upper bound on closed ledgers, by sort number and closing time. For ledgers within both
 /// bounds, the copied entries are in tables up to that sort, and the other entries are in segments
 /// opened by that time.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct LedgerMark {
+pub struct LedgerOffloadMark {
     /// The number of the last sort job that moved entries of the ledger.
     pub sort: u64,
     /// The ledger's closing time, in milliseconds since the Unix epoch.
@@ -196,18 +196,18 @@ pub struct LedgerMark {
 /// Tells the log which of its files may be offloaded, and which the offload policies want
 /// offloaded.
 #[derive(Debug, Clone, Default)]
-pub struct Offloadable {
+pub struct OffloadCandidates {
     /// The segments up to this id are read only through tables, according to committed records.
     pub sorted_through: u64,
     /// The shard's tables, oldest first.
-    pub tables: Vec<Arc<Table>>,
+    pub tables: Vec<Arc<SortedTable>>,
     /// The ledgers up to this mark should be offloaded.
-    pub wanted: Option<LedgerMark>,
+    pub wanted: Option<LedgerOffloadMark>,
 }
 
 /// A log segment: a range of blocks that is deleted as a whole.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Segment {
+pub struct WalSegment {
     /// The segment's id. Ids increase within a shard.
     pub id: u64,
     /// The number of the segment's first block.
@@ -263,7 +263,7 @@ pub trait Wal {
 
     /// Submits the block numbered [`Wal::next_seq`]. Returns `Exists` or `Absent` for any other
     /// number, `Fenced` for another epoch or shard, `Backpressure` if the byte budget is exhausted,
-    /// and `TooLarge` above [`Wal::block_len_max`].
+    /// and `RecordTooLarge` above [`Wal::block_len_max`].
     fn submit(&mut self, block: Block) -> Result<(), WalError>;
 
     /// Appends the events since the last call to `events`. Never blocks.
@@ -272,7 +272,7 @@ pub trait Wal {
     /// Moves the writes that the log's caller must perform into `writes`. The caller must start
     /// each immediately, in any order, and pass its result to [`Wal::wrote`] or
     /// [`Wal::write_failed`].
-    fn take_writes(&mut self, _writes: &mut Vec<FileWrite>) {}
+    fn take_writes(&mut self, _writes: &mut Vec<BlockFileWrite>) {}
 
     /// Reports that a write from `take_writes` completed without an error. If it was not `whole`,
     /// the log writes the block again itself.
@@ -285,16 +285,16 @@ pub trait Wal {
 
     /// Requests a read of one committed block. The result arrives as [`WalEvent::Read`]. Returns
     /// `Backpressure` if too many reads are pending, `Absent` if the block is not committed, and
-    /// `Trimmed` if it was deleted.
+    /// `TrimmedAmounts` if it was deleted.
     fn read(&mut self, token: u64, seq: u64) -> Result<(), WalError>;
 
     /// Returns the state of the disk space available for new segments.
-    fn space(&self) -> Space;
+    fn space(&self) -> DiskSpaceState;
 
     /// Returns the segments that have not been dropped, oldest first.
-    fn segments(&self) -> Vec<Segment>;
+    fn segments(&self) -> Vec<WalSegment>;
 
-    /// Drops one closed segment, which need not be the oldest. Its blocks read as `Trimmed` from
+    /// Drops one closed segment, which need not be the oldest. Its blocks read as `TrimmedAmounts` from
     /// now on, and recovery skips them. Returns `Absent` for an unknown segment, and `Backpressure`
     /// for one that is still open or has blocks above [`Wal::synced`]. A crash soon afterwards may
     /// bring the segment back; dropping it again is harmless.
@@ -302,14 +302,14 @@ pub trait Wal {
 
     /// Starts background work, whose result arrives as [`WalEvent::Done`]. The caller limits how
     /// much work is in flight.
-    fn begin(&mut self, work: Work);
+    fn begin(&mut self, work: BackgroundWork);
 
     /// Deletes table files that are no longer needed according to a stored checkpoint. A crash soon
     /// afterwards may bring them back, in which case the next start deletes them.
-    fn drop_files(&mut self, files: Vec<FileId>);
+    fn drop_files(&mut self, files: Vec<ShardFileId>);
 
     /// Tells a log that has reported [`WalEvent::Offload`] which files it can offload.
-    fn offloadable(&mut self, _files: Offloadable) {}
+    fn offloadable(&mut self, _files: OffloadCandidates) {}
 
     /// Stores a checkpoint that covers all blocks up to `upto`. The result arrives as
     /// [`WalEvent::Checkpoint`]. Returns `Absent` if those blocks are not committed, and
@@ -324,7 +324,7 @@ pub trait Wal {
 
 /// A block write that the log's caller performs with a single system call.
 #[derive(Clone)]
-pub struct FileWrite {
+pub struct BlockFileWrite {
     /// The block's number.
     pub seq: u64,
     /// The file to write to. If commits must be synced, it is opened so that each write is synced
@@ -336,7 +336,7 @@ pub struct FileWrite {
     pub bytes: Bytes,
 }
 
-impl std::fmt::Debug for FileWrite {
+impl std::fmt::Debug for BlockFileWrite {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("FileWrite")
             .field("seq", &self.seq)
@@ -363,7 +363,7 @@ pub struct TornTail {
 }
 
 /// The data found when a log is opened: the newest checkpoint and all blocks.
-pub struct Recovery {
+pub struct WalRecovery {
     /// Number of the oldest block that was not deleted.
     pub first_seq: u64,
     /// The number of the last block, or `first_seq - 1` if there is none.
@@ -376,7 +376,7 @@ pub struct Recovery {
     pub source: Box<dyn BlockSource>,
 }
 
-impl std::fmt::Debug for Recovery {
+impl std::fmt::Debug for WalRecovery {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Recovery")
             .field("first_seq", &self.first_seq)
@@ -392,12 +392,12 @@ pub trait BlockSource: Send {
     fn next(&mut self, seq: u64) -> Option<Result<Block, WalError>>;
 }
 
-impl Recovery {
+impl WalRecovery {
     /// Iterates in order over all blocks from number `from` on, skipping dropped segments. An error
     /// is the last item, and means that committed data is damaged and the broker must not open the
     /// shard. Blocks on disk reads. Finish iterating before dropping any segment.
-    pub fn blocks(&mut self, from: u64) -> Blocks<'_> {
-        Blocks {
+    pub fn blocks(&mut self, from: u64) -> RecoveryBlockIter<'_> {
+        RecoveryBlockIter {
             source: self.source.as_mut(),
             next: from.max(self.first_seq),
             last: self.last_seq,
@@ -405,14 +405,14 @@ impl Recovery {
     }
 }
 
-/// The iterator returned by [`Recovery::blocks`].
-pub struct Blocks<'a> {
+/// The iterator returned by [`WalRecovery::blocks`].
+pub struct RecoveryBlockIter<'a> {
     source: &'a mut dyn BlockSource,
     next: u64,
     last: u64,
 }
 
-impl std::fmt::Debug for Blocks<'_> {
+impl std::fmt::Debug for RecoveryBlockIter<'_> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Blocks")
             .field("next", &self.next)
@@ -421,7 +421,7 @@ impl std::fmt::Debug for Blocks<'_> {
     }
 }
 
-impl Iterator for Blocks<'_> {
+impl Iterator for RecoveryBlockIter<'_> {
     type Item = Result<Block, WalError>;
 
     fn next(&mut self) -> Option<Self::Item> {

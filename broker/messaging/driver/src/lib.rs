@@ -17,9 +17,9 @@ mod write_window;
 use vela_engine::{CoreId, Engine, Now, ShardParts};
 use vela_log::wal::Wal;
 
-pub use self::logs::Logs;
-use self::metadata::{Client, Transport};
-pub use self::shard_io::{Meter, ShardIo, Writes};
+pub use self::logs::CoreShardLogs;
+use self::metadata::{CoreMetadataClient, MetadataTransport};
+pub use self::shard_io::{LogIoMeter, LogWriteStats, ShardIo};
 pub use self::shard_set::ShardSet;
 pub use self::write_budget::WriteBudget;
 pub use self::write_window::WriteWindow;
@@ -33,20 +33,20 @@ pub struct MovingShard<W, M = ()> {
 }
 
 /// One core's logs and its access to the metadata store.
-pub struct Driver<W, T, M = ()> {
+pub struct StorageDriver<W, T, M = ()> {
     /// The logs of the core's shards.
-    pub logs: Logs<W, M>,
+    pub logs: CoreShardLogs<W, M>,
     /// The core's client of the metadata store.
-    pub metadata: Client<T>,
+    pub metadata: CoreMetadataClient<T>,
     closed: bool,
 }
 
-impl<W: Wal, T: Transport, M: Meter> Driver<W, T, M> {
+impl<W: Wal, T: MetadataTransport, M: LogIoMeter> StorageDriver<W, T, M> {
     /// Creates a driver for `logs` that reaches the metadata store through `transport`.
-    pub fn new(logs: Logs<W, M>, transport: T) -> Self {
+    pub fn new(logs: CoreShardLogs<W, M>, transport: T) -> Self {
         Self {
             logs,
-            metadata: Client::new(transport),
+            metadata: CoreMetadataClient::new(transport),
             closed: false,
         }
     }
@@ -85,7 +85,7 @@ impl<W: Wal, T: Transport, M: Meter> Driver<W, T, M> {
     }
 
     /// Removes a shard that the engine has detached, and returns it with its destination core. Call
-    /// this after [`Driver::carry_out`], because the shard's last effects need its log.
+    /// this after [`StorageDriver::carry_out`], because the shard's last effects need its log.
     pub fn next_departure(&mut self, engine: &mut Engine) -> Option<(CoreId, MovingShard<W, M>)> {
         let detached = &mut engine.effects().detached;
         if self.closed {
@@ -122,7 +122,7 @@ impl<W: Wal, T: Transport, M: Meter> Driver<W, T, M> {
         self.metadata.is_idle() && self.logs.is_idle()
     }
 
-    /// Whether [`Driver::close`] was called.
+    /// Whether [`StorageDriver::close`] was called.
     pub fn is_closed(&self) -> bool {
         self.closed
     }

@@ -9,26 +9,26 @@ use std::sync::Arc;
 
 use vela_base::invariant::{broken, invariant};
 use vela_engine::{Engine, Now};
-use vela_log::wal::{FileWrite, Wal, WalEvent};
+use vela_log::wal::{BlockFileWrite, Wal, WalEvent};
 
-use crate::{Meter, ShardIo, ShardSet};
+use crate::{LogIoMeter, ShardIo, ShardSet};
 
 /// One core's logs, by shard number.
-pub struct Logs<W, M = ()> {
+pub struct CoreShardLogs<W, M = ()> {
     slots: Vec<Option<Box<ShardIo<W, M>>>>,
     /// The shards whose logs need to be polled.
     ready: Arc<ShardSet>,
-    /// Logs whose meter may have changed since [`Logs::changed_meters`].
+    /// Logs whose meter may have changed since [`CoreShardLogs::changed_meters`].
     measured: ShardSet,
-    /// File writes waiting for [`Logs::take_writes`]. Bounded by the number of writes that the
+    /// File writes waiting for [`CoreShardLogs::take_writes`]. Bounded by the number of writes that the
     /// shards have in flight.
-    writes: Vec<(u32, FileWrite)>,
+    writes: Vec<(u32, BlockFileWrite)>,
     /// Scratch buffers, reused between calls to avoid allocations.
-    log_writes: Vec<FileWrite>,
+    log_writes: Vec<BlockFileWrite>,
     events: Vec<WalEvent>,
 }
 
-impl<W: Wal, M: Meter> Logs<W, M> {
+impl<W: Wal, M: LogIoMeter> CoreShardLogs<W, M> {
     /// Creates an empty table for a broker with `shards` shards. The waker of each log must add its
     /// shard to `ready`.
     pub fn new(shards: u32, ready: Arc<ShardSet>) -> Self {
@@ -140,11 +140,11 @@ impl<W: Wal, M: Meter> Logs<W, M> {
     }
 
     /// Moves the writes that the core performs itself into `writes`, each with its shard.
-    pub fn take_writes(&mut self, writes: &mut Vec<(u32, FileWrite)>) {
+    pub fn take_writes(&mut self, writes: &mut Vec<(u32, BlockFileWrite)>) {
         writes.append(&mut self.writes);
     }
 
-    /// Reports the result of a write from [`Logs::take_writes`]: whether the whole block is synced,
+    /// Reports the result of a write from [`CoreShardLogs::take_writes`]: whether the whole block is synced,
     /// or the kernel's error.
     pub fn wrote(&mut self, shard: u32, seq: u64, result: std::io::Result<bool>) {
         self.with_log(shard, |log| match result {

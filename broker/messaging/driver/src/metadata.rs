@@ -6,7 +6,9 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use vela_base::invariant::subtract;
-use vela_engine::{Engine, MetadataRequest, MetadataToken, Now, Settings, ShardId, WriteError};
+use vela_engine::{
+    Engine, MetadataRequest, MetadataToken, MetadataWriteError, Now, Settings, ShardId,
+};
 
 /// Maximum number of metadata requests that one core may have in flight. Further requests fail
 /// immediately.
@@ -14,7 +16,7 @@ pub const IN_FLIGHT_MAX: usize = 4096;
 
 /// A request to the metadata store.
 #[derive(Debug)]
-pub enum Request {
+pub enum MetadataStoreRequest {
     /// Sets or deletes a key.
     Write(MetadataRequest),
     /// Reads a key. Holds the engine's request token and the key.
@@ -25,12 +27,12 @@ pub enum Request {
     Sync,
 }
 
-/// The result of a [`Request`], or the store's error.
+/// The result of a [`MetadataStoreRequest`], or the store's error.
 #[derive(Debug, PartialEq, Eq)]
-pub enum Reply {
+pub enum MetadataStoreReply {
     /// The result of a write. `Ok(false)` means a version mismatch, or that there was nothing to
     /// delete.
-    Write(MetadataToken, Result<bool, WriteError>),
+    Write(MetadataToken, Result<bool, MetadataWriteError>),
     /// The key's value and version, if the key exists.
     Read(u64, Result<Option<(Bytes, u64)>, String>),
     /// The keys that match the requested prefix.
@@ -40,7 +42,7 @@ pub enum Reply {
 }
 
 /// A change in the store. All cores receive all changes, in the same order.
-pub enum Change<'a> {
+pub enum MetadataStoreChange<'a> {
     /// A key and its new value; `None` if the key was deleted.
     Key(&'a str, Option<&'a Bytes>),
     /// A dynamic setting changed: the resulting settings.
@@ -48,27 +50,27 @@ pub enum Change<'a> {
 }
 
 /// How a core reaches the metadata store. The store must make a change available to
-/// [`Transport::take_changes`] before the reply to any request that ran with or after that change.
-pub trait Transport {
+/// [`MetadataTransport::take_changes`] before the reply to any request that ran with or after that change.
+pub trait MetadataTransport {
     /// Sends a request, which gets exactly one reply.
     ///
     /// # Errors
     /// Returns the reason if the store rejects the request. No reply follows in that case.
-    fn send(&mut self, request: Request) -> Result<(), String>;
+    fn send(&mut self, request: MetadataStoreRequest) -> Result<(), String>;
     /// Appends the replies that have arrived.
-    fn take_replies(&mut self, replies: &mut Vec<Reply>);
+    fn take_replies(&mut self, replies: &mut Vec<MetadataStoreReply>);
     /// Calls `apply` with each change that has arrived.
-    fn take_changes(&mut self, apply: impl FnMut(Change<'_>));
+    fn take_changes(&mut self, apply: impl FnMut(MetadataStoreChange<'_>));
 }
 
 /// Sends one core's requests to the metadata store, and counts the requests in flight.
-pub struct Client<T> {
+pub struct CoreMetadataClient<T> {
     /// The connection to the store.
     pub transport: T,
     in_flight: usize,
 }
 
-impl<T: Transport> Client<T> {
+impl<T: MetadataTransport> CoreMetadataClient<T> {
     pub(crate) fn new(transport: T) -> Self {
         Self {
             transport,
@@ -90,27 +92,27 @@ impl<T: Transport> Client<T> {
         let lists = take(&mut effects.metadata_lists);
         for request in take(&mut effects.metadata) {
             let token = request.token;
-            if let Err(error) = self.send(Request::Write(request)) {
-                engine.metadata_done(token, Err(WriteError::NotMade(error)), now);
+            if let Err(error) = self.send(MetadataStoreRequest::Write(request)) {
+                engine.metadata_done(token, Err(MetadataWriteError::NotMade(error)), now);
             }
         }
         for (token, key) in reads {
-            if let Err(error) = self.send(Request::Read(token, key)) {
+            if let Err(error) = self.send(MetadataStoreRequest::Read(token, key)) {
                 engine.metadata_read(token, Err(error), now);
             }
         }
         for (shard, token, prefix) in lists {
-            if let Err(error) = self.send(Request::List(shard, token, prefix)) {
+            if let Err(error) = self.send(MetadataStoreRequest::List(shard, token, prefix)) {
                 engine.metadata_listed(shard, token, Err(error), now);
             }
         }
-        if wants_sync && self.send(Request::Sync).is_err() {
+        if wants_sync && self.send(MetadataStoreRequest::Sync).is_err() {
             engine.metadata_synced(false);
         }
         true
     }
 
-    fn send(&mut self, request: Request) -> Result<(), String> {
+    fn send(&mut self, request: MetadataStoreRequest) -> Result<(), String> {
         if self.in_flight >= IN_FLIGHT_MAX {
             return Err("the metadata store has too many requests waiting".to_owned());
         }
@@ -132,17 +134,21 @@ impl<T: Transport> Client<T> {
         self.transport.take_changes(|change| {
             any = true;
             match change {
-                Change::Key(key, value) => engine.metadata_changed(key, value),
-                Change::Settings(settings) => engine.configure(settings, now),
+                MetadataStoreChange::Key(key, value) => engine.metadata_changed(key, value),
+                MetadataStoreChange::Settings(settings) => engine.configure(settings, now),
             }
         });
         for reply in replies {
             subtract!(self.in_flight, 1, "metadata requests in flight");
             match reply {
-                Reply::Write(token, result) => engine.metadata_done(token, result, now),
-                Reply::Read(token, result) => engine.metadata_read(token, result, now),
-                Reply::List(shard, token, keys) => engine.metadata_listed(shard, token, keys, now),
-                Reply::Sync(is_current) => engine.metadata_synced(is_current),
+                MetadataStoreReply::Write(token, result) => {
+                    engine.metadata_done(token, result, now)
+                }
+                MetadataStoreReply::Read(token, result) => engine.metadata_read(token, result, now),
+                MetadataStoreReply::List(shard, token, keys) => {
+                    engine.metadata_listed(shard, token, keys, now)
+                }
+                MetadataStoreReply::Sync(is_current) => engine.metadata_synced(is_current),
             }
         }
         any

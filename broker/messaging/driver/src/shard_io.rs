@@ -5,11 +5,11 @@ use bytes::Bytes;
 use vela_base::invariant::invariant;
 use vela_engine::{Engine, Now};
 use vela_log::block::Block;
-use vela_log::sorted::Work;
-use vela_log::wal::{Space, Wal, WalError, WalEvent};
+use vela_log::sorted::BackgroundWork;
+use vela_log::wal::{DiskSpaceState, Wal, WalError, WalEvent};
 
 /// Observes the requests to one log. An implementation may read a clock, which this crate must not.
-pub trait Meter {
+pub trait LogIoMeter {
     /// Creates a meter for the given shard.
     fn new(shard: u32) -> Self;
     /// Called when the log starts reading the block with this sequence number.
@@ -17,20 +17,20 @@ pub trait Meter {
     /// Called when the log starts writing a checkpoint.
     fn checkpointing(&mut self) {}
     /// Called just before the log starts background work.
-    fn beginning(&mut self, _work: &mut Work) {}
+    fn beginning(&mut self, _work: &mut BackgroundWork) {}
     /// Called for each event that the log reports.
     fn event(&mut self, _event: &WalEvent) {}
     /// Called just before a block is submitted to the log.
     fn submitted(&mut self, _block: &Block) {}
 }
 
-impl Meter for () {
+impl LogIoMeter for () {
     fn new(_: u32) {}
 }
 
 /// Statistics of the writes that one log committed during a measurement interval.
 #[derive(Copy, Clone, Debug, Default)]
-pub struct Writes {
+pub struct LogWriteStats {
     /// Total bytes written.
     pub bytes: u64,
     /// Number of writes smaller than [`WORTH_A_WRITE`](vela_log::shard::WORTH_A_WRITE).
@@ -49,7 +49,7 @@ pub struct ShardIo<W, M = ()> {
     /// The shard's write-ahead log.
     pub wal: W,
     pub(crate) meter: M,
-    space: Space,
+    space: DiskSpaceState,
     /// The last block that the engine knows to be synced. Lags behind the last committed block
     /// unless every write is synced.
     synced: u64,
@@ -57,7 +57,7 @@ pub struct ShardIo<W, M = ()> {
     failed: bool,
 }
 
-impl<W: Wal, M: Meter> ShardIo<W, M> {
+impl<W: Wal, M: LogIoMeter> ShardIo<W, M> {
     /// Wraps a log that was just opened.
     pub fn new(wal: W) -> Self {
         Self {
@@ -65,7 +65,7 @@ impl<W: Wal, M: Meter> ShardIo<W, M> {
             synced: wal.synced(),
             meter: M::new(wal.shard()),
             wal,
-            space: Space::Ok,
+            space: DiskSpaceState::Ok,
             failed: false,
         }
     }
@@ -139,7 +139,7 @@ impl<W: Wal, M: Meter> ShardIo<W, M> {
         }
     }
 
-    pub(crate) fn begin(&mut self, mut work: Work) {
+    pub(crate) fn begin(&mut self, mut work: BackgroundWork) {
         self.meter.beginning(&mut work);
         self.wal.begin(work);
     }
@@ -158,7 +158,7 @@ impl<W: Wal, M: Meter> ShardIo<W, M> {
     }
 
     fn fail(&mut self, engine: &mut Engine, error: WalError, now: Now) {
-        if error.heals() {
+        if error.is_transient() {
             tracing::error!(
                 shard = self.shard,
                 "{error}. Publishes are refused until the log is writable again, and then resume automatically"
@@ -203,19 +203,19 @@ impl<W: Wal, M: Meter> ShardIo<W, M> {
         }
     }
 
-    fn log_space(&mut self, space: Space) {
+    fn log_space(&mut self, space: DiskSpaceState) {
         let before = std::mem::replace(&mut self.space, space);
-        if space == before || (space.is_short() && before.is_short()) {
+        if space == before || (space.is_low() && before.is_low()) {
             return;
         }
         let shard = self.shard;
         match space {
-            Space::Ok => tracing::info!(shard, "the log accepts writes again"),
-            Space::Low | Space::Scarce => tracing::warn!(
+            DiskSpaceState::Ok => tracing::info!(shard, "the log accepts writes again"),
+            DiskSpaceState::Low | DiskSpaceState::Scarce => tracing::warn!(
                 shard,
                 "the disk has no space for another log segment: publishes are refused until backlogs are consumed or other files are deleted"
             ),
-            Space::Full => tracing::error!(
+            DiskSpaceState::Full => tracing::error!(
                 shard,
                 "the log cannot be written at present: published messages are waiting"
             ),

@@ -4,13 +4,19 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use vela_engine::{
-    CoreEngine, EngineConfig, Metadata, MetadataRequest, MetadataToken, ServiceAddress, Settings,
+    CoreEngine, CoreMetadataCache, EngineConfig, MetadataRequest, MetadataToken, ServiceAddress,
+    Settings,
 };
 use vela_log::block::{Block, BlockBuilder, BufferPool};
-use vela_log::{Ledgers, Position, Read, ReadHint, Record, ShardConfig, ShardLog, ShardState};
-use vela_test_support::memory::{MemoryOptions, MemoryWal};
+use vela_log::{
+    LogEntryRead, LogRecord, Position, SequentialReadHint, ShardConfig, ShardLog, ShardState,
+    TopicLedgers,
+};
+use vela_test_support::memory::{MemoryWal, MemoryWalOptions};
 
-use super::metadata::{Change, IN_FLIGHT_MAX, Reply, Request};
+use super::metadata::{
+    IN_FLIGHT_MAX, MetadataStoreChange, MetadataStoreReply, MetadataStoreRequest,
+};
 use super::*;
 
 const NOW: Now = Now { ms: 1, wall_ms: 1 };
@@ -20,13 +26,13 @@ const SHARD: u32 = 0;
 /// A metadata store that counts requests and never answers.
 struct Silent(usize);
 
-impl Transport for Silent {
-    fn send(&mut self, _: Request) -> Result<(), String> {
+impl MetadataTransport for Silent {
+    fn send(&mut self, _: MetadataStoreRequest) -> Result<(), String> {
         self.0 += 1;
         Ok(())
     }
-    fn take_replies(&mut self, _: &mut Vec<Reply>) {}
-    fn take_changes(&mut self, _: impl FnMut(Change<'_>)) {}
+    fn take_replies(&mut self, _: &mut Vec<MetadataStoreReply>) {}
+    fn take_changes(&mut self, _: impl FnMut(MetadataStoreChange<'_>)) {}
 }
 
 /// Returns an engine without topics, which accepts results and produces no effects of its own.
@@ -47,8 +53,8 @@ fn log() -> ShardLog {
 /// Seals and returns blocks 1 to 4 of the log.
 fn blocks(log: &mut ShardLog) -> Vec<Block> {
     let mut block = |topic| {
-        log.append(&Record::TopicDeleted { topic }).unwrap();
-        log.cut();
+        log.append(&LogRecord::TopicDeleted { topic }).unwrap();
+        log.seal_open_block();
         log.next_write().unwrap()
     };
     (0..4).map(&mut block).collect()
@@ -64,7 +70,7 @@ fn engine_of(log: ShardLog) -> Engine {
         rates: Arc::new(vela_system::RateTable::default()),
     };
     let shards = vec![(SHARD, log, ShardState::default())];
-    Engine::new(config, shards, Metadata::default())
+    Engine::new(config, shards, CoreMetadataCache::default())
 }
 
 fn block(seq: u64) -> Block {
@@ -75,13 +81,13 @@ fn block(seq: u64) -> Block {
 }
 
 /// A driver with one log, and the handle that completes the log's work.
-fn driver() -> (Driver<MemoryWal, Silent>, MemoryWal, Engine) {
+fn driver() -> (StorageDriver<MemoryWal, Silent>, MemoryWal, Engine) {
     let ready = Arc::new(ShardSet::new(2));
-    let mut logs = Logs::new(2, Arc::clone(&ready));
+    let mut logs = CoreShardLogs::new(2, Arc::clone(&ready));
     let wake = Arc::new(move || ready.insert(SHARD));
-    let wal = MemoryWal::new(SHARD, EPOCH, MemoryOptions::default(), Some(wake));
+    let wal = MemoryWal::new(SHARD, EPOCH, MemoryWalOptions::default(), Some(wake));
     logs.insert(ShardIo::new(wal.clone()));
-    (Driver::new(logs, Silent(0)), wal, engine())
+    (StorageDriver::new(logs, Silent(0)), wal, engine())
 }
 
 #[test]
@@ -117,13 +123,13 @@ fn all_reads_are_answered() {
     wal.complete_all();
     wal.poll(&mut Vec::new());
     log.commit(4, 4);
-    let mut ledgers = Ledgers::new();
+    let mut ledgers = TopicLedgers::new();
     ledgers.open(1, 0).unwrap();
     for (entry, seq) in (0..).zip(1..=3) {
         let at = Position::new(1, entry);
         ledgers.push(at, 0, seq, 64).unwrap();
-        let read = log.read_entry(&ledgers, 0, at, &mut ReadHint::default());
-        assert_eq!(read, Read::Miss);
+        let read = log.read_entry(&ledgers, 0, at, &mut SequentialReadHint::default());
+        assert_eq!(read, LogEntryRead::Miss);
     }
     let mut engine = engine_of(log);
     engine.end_of_turn(NOW);
@@ -174,12 +180,12 @@ fn a_closed_driver_discards_effects() {
 
 #[test]
 fn a_log_is_polled_only_when_it_is_ready() {
-    let mut logs = Logs::<_, ()>::new(1, Arc::new(ShardSet::new(1)));
-    let wal = MemoryWal::new(SHARD, EPOCH, MemoryOptions::default(), None);
+    let mut logs = CoreShardLogs::<_, ()>::new(1, Arc::new(ShardSet::new(1)));
+    let wal = MemoryWal::new(SHARD, EPOCH, MemoryWalOptions::default(), None);
     logs.insert(ShardIo::new(wal.clone()));
     let mut engine = engine();
     assert!(!logs.poll(&mut engine, NOW));
-    wal.set_space(vela_log::wal::Space::Low);
+    wal.set_space(vela_log::wal::DiskSpaceState::Low);
     assert!(!logs.poll(&mut engine, NOW));
     logs.mark_ready(SHARD);
     assert!(logs.poll(&mut engine, NOW));

@@ -28,7 +28,7 @@ const RETRY_MAX_MS: u64 = 60_000;
 /// The sealing interval that is currently applied, and the measurements taken since it was turned
 /// on.
 #[derive(Debug)]
-struct Spaced {
+struct ActiveSealInterval {
     interval_ms: u64,
     /// The message rate per second just before the sealing interval was turned on.
     free_rate: u64,
@@ -41,14 +41,14 @@ struct Spaced {
 /// The message rate of one core. Cores report irregularly, so the rate is computed between the
 /// core's own reports.
 #[derive(Debug, Default)]
-struct CoreRate {
+struct CoreMessageRate {
     since_ms: u64,
     reported_ms: u64,
     messages: u64,
     per_second: u64,
 }
 
-impl CoreRate {
+impl CoreMessageRate {
     fn end_period(&mut self, now_ms: u64) -> u64 {
         if self.reported_ms > self.since_ms {
             self.per_second = self.messages * 1000 / (self.reported_ms - self.since_ms);
@@ -65,8 +65,8 @@ pub struct WriteBudget {
     since_ms: u64,
     /// Number of small writes in the current measurement period, by shard.
     writes: BTreeMap<u32, u64>,
-    cores: BTreeMap<u16, CoreRate>,
-    spaced: Option<Spaced>,
+    cores: BTreeMap<u16, CoreMessageRate>,
+    spaced: Option<ActiveSealInterval>,
     retry_ms: u64,
     retry_at_ms: u64,
 }
@@ -97,7 +97,7 @@ impl WriteBudget {
         let Some(spaced) = &mut self.spaced else {
             let interval_ms = self.fitting_interval(took_ms);
             if interval_ms >= INTERVAL_MIN_MS && now_ms >= self.retry_at_ms && rate > 0 {
-                self.spaced = Some(Spaced {
+                self.spaced = Some(ActiveSealInterval {
                     interval_ms,
                     free_rate: rate,
                     periods: 0,

@@ -6,7 +6,7 @@
 
 use vela_log::shard::WRITE_WINDOW_MAX;
 
-use crate::Writes;
+use crate::LogWriteStats;
 
 /// The size of the window in multiples of the write latency. A commit takes up to two latencies,
 /// because it waits for overlapping writes.
@@ -28,7 +28,7 @@ pub struct WriteWindow {
 
 impl WriteWindow {
     /// Records the size and latency of a shard's committed writes.
-    pub fn record(&mut self, writes: &Writes) {
+    pub fn record(&mut self, writes: &LogWriteStats) {
         self.written += writes.bytes;
         self.latency_us = match writes.fastest_us {
             None => self.latency_us,
@@ -69,11 +69,11 @@ mod tests {
         for period in 1..20 {
             let took_us = latency_us.max(size / mb_per_second);
             rate = size / took_us.max(2 * latency_us);
-            window.record(&Writes {
+            window.record(&LogWriteStats {
                 bytes: rate * PERIOD_US,
                 long: 1,
                 fastest_us: Some(took_us),
-                ..Writes::default()
+                ..LogWriteStats::default()
             });
             size = window.at(period * PERIOD_US).max(2 << 20) as u64;
         }

@@ -29,7 +29,7 @@ impl fmt::Debug for Credentials {
 }
 
 /// A request to verify credentials. A session has at most one request pending, which is answered by
-/// `ToCore::Authenticated`.
+/// `CoreMessage::Authenticated`.
 #[derive(Debug)]
 pub struct AuthRequest {
     /// The requesting session.
@@ -42,7 +42,7 @@ pub struct AuthRequest {
 
 /// The identity established by valid credentials.
 #[derive(Clone, Eq, PartialEq, Debug)]
-pub struct Identity {
+pub struct VerifiedIdentity {
     /// The authenticated role.
     pub role: Arc<str>,
     /// When the credentials expire, in milliseconds since the Unix epoch.

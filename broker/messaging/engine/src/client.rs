@@ -11,22 +11,22 @@ pub type ShardId = u32;
 /// A shard, and the core that owned the shard when a producer or consumer was opened. All commands
 /// of that client use this route, so they stay in order.
 #[derive(Copy, Clone, Eq, PartialEq, Debug)]
-pub struct Route {
+pub struct ShardRoute {
     /// The core that owned the shard when the route was chosen.
     pub core: CoreId,
     /// The shard that stores the topic.
     pub shard: ShardId,
 }
 
-impl Route {
+impl ShardRoute {
     /// Placeholder shard id for a client that is waiting for its shard to arrive at this broker.
     pub(crate) const WAITING: ShardId = ShardId::MAX;
 
     /// Returns the placeholder route of a client that is waiting for its shard. `core` is the core
     /// of the client's session.
-    pub(crate) fn waiting(core: CoreId) -> Route {
+    pub(crate) fn waiting(core: CoreId) -> ShardRoute {
         let shard = Self::WAITING;
-        Route { core, shard }
+        ShardRoute { core, shard }
     }
 }
 
@@ -85,7 +85,7 @@ pub enum AccessMode {
 
 /// A client's request whose answer depends on whether a topic exists.
 #[derive(Copy, Clone, Eq, PartialEq, Ord, PartialOrd, Debug)]
-pub enum Lookup {
+pub enum PendingLookup {
     /// PARTITIONED_METADATA, by its request id.
     Partitions(u64),
     /// SCALABLE_TOPIC_LOOKUP, by its session id.

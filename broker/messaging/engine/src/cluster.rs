@@ -16,7 +16,7 @@ pub const STUCK: &str = "is not served until its lost or damaged data is back, o
 
 /// A live broker of the cluster.
 #[derive(Clone, Debug, Default)]
-pub struct Peer {
+pub struct ClusterBroker {
     /// The broker's id.
     pub id: BrokerId,
     /// The broker's name, in the form `advertisedAddress:webPort`.
@@ -34,7 +34,7 @@ pub struct Peer {
     pub suspect: bool,
 }
 
-impl Peer {
+impl ClusterBroker {
     /// Returns the `host:port` at which other brokers call this broker. The TLS port is preferred,
     /// because a firewall may block the plain port in `name`.
     #[must_use]
@@ -48,7 +48,7 @@ impl Peer {
 
 /// The ownership of a shard in the cluster.
 #[derive(Copy, Clone, Eq, PartialEq, Debug, Default)]
-pub struct Placement {
+pub struct ShardOwnerInfo {
     /// The broker that owns the shard; `None` if the shard has no live owner and needs a takeover.
     pub owner: Option<BrokerId>,
     /// The broker that the shard is moving to.
@@ -66,26 +66,26 @@ pub struct ClusterMap {
     /// The id of this broker.
     pub me: BrokerId,
     /// The live brokers, oldest first. This broker is among them.
-    pub brokers: Vec<Peer>,
+    pub brokers: Vec<ClusterBroker>,
     /// The placement of each shard, by its number.
-    pub shards: Vec<Placement>,
+    pub shards: Vec<ShardOwnerInfo>,
     /// The storage format version that the brokers may write.
     pub format: vela_log::Format,
 }
 
 impl ClusterMap {
     /// Returns the broker with this id, if it is live.
-    pub fn peer(&self, id: BrokerId) -> Option<&Peer> {
+    pub fn peer(&self, id: BrokerId) -> Option<&ClusterBroker> {
         self.brokers.iter().find(|peer| peer.id == id)
     }
 
     /// Returns the placement of a shard. An unknown shard has no owner.
-    pub fn placement(&self, shard: ShardId) -> Placement {
+    pub fn placement(&self, shard: ShardId) -> ShardOwnerInfo {
         self.shards.get(shard as usize).copied().unwrap_or_default()
     }
 
     /// The broker to send a shard's clients to. `None` while the shard moves, or its owner is dead or suspect.
-    pub fn serving(&self, shard: ShardId) -> Option<&Peer> {
+    pub fn serving(&self, shard: ShardId) -> Option<&ClusterBroker> {
         let placement = self.placement(shard);
         let owner = placement.owner.filter(|_| placement.next.is_none())?;
         self.peer(owner)

@@ -7,40 +7,43 @@ use std::sync::Arc;
 use bytes::Bytes;
 use vela_codec::Accounting;
 use vela_limiter::{Account, Reason};
-use vela_metadata::policy::{AppliedPolicies, AutoCreation};
+use vela_metadata::policy::{AppliedPolicies, TopicAutoCreation};
 use vela_proto::BaseCommand;
 
 use super::admin::transactions::COORDINATOR_TOPIC;
-use super::admin::{Answer, Caller, Request, Requester, Responder, TopicRequest};
-use super::authentication::AuthRequest;
-use super::authorization::refusals::Refusals;
-use super::cluster::ClusterMap;
-use super::contract::Window;
-pub use super::counters::Counters;
-use super::key_writes::KeyWrites;
-use super::keys::{Key, SessionKey};
-use super::message::{
-    ClientEvent, ClientRef, CoreId, Delivery, ForPeers, Message, Parcel, Publish, Refusal, Route,
-    SendId, SessionRef, ShardId, ToCore, ToSession, ToShard, ToTopic, TopicAnswer,
+use super::admin::{
+    AdminRequest, AdminRequester, AdminResponder, AdminResponse, InternalAdminCaller, TopicRequest,
 };
-use super::metadata::{Metadata, Rate, may_be_partitioned};
-pub use super::metadata_requests::{MetadataRequest, MetadataToken, WriteError};
+use super::authentication::AuthRequest;
+use super::authorization::refusals::RecentDenials;
+use super::cluster::ClusterMap;
+use super::contract::PublishWindowState;
+pub use super::counters::EngineCounters;
+use super::key_writes::BackgroundMetadataWrites;
+use super::keys::{SessionKey, SlotKey};
+use super::message::{
+    ClientEvent, ClientRef, ClusterTaskMessage, CoreId, CoreMessage, EngineMessage, EntryDelivery,
+    PublishRequest, SendId, SessionMessage, SessionMovePayload, SessionRef, ShardId, ShardMessage,
+    ShardRoute, StaticServerError, TopicCommand, TopicTransactionResponse,
+};
+use super::metadata::{CoreMetadataCache, MessageAndByteRate, may_be_partitioned};
+pub use super::metadata_requests::{MetadataRequest, MetadataToken, MetadataWriteError};
 use super::metadata_sync::MetadataSync;
 use super::name::TopicName;
 use super::output_pool::OutputPool;
 use super::parts::ShardParts;
-use super::places::{Destination, Places};
+use super::places::{SessionDestination, SessionLocations};
 use super::publish_window::PublishWindow;
 use super::routing::RoutingTable;
-use super::runs::Runs;
-use super::sealing::Sealing;
+use super::runs::BatchVecPools;
+use super::sealing::BlockSealScheduler;
 use super::settings::{ServiceAddress, Settings};
-use super::time::WallOffset;
-use super::watch::{Followers, WatchIndex};
+use super::time::WallClockOffset;
+use super::watch::{TopicListWatcherIndex, WatchingSessions};
 use vela_base::invariant::{broken, subtract};
 use vela_log::block::Block;
-use vela_log::sorted::{FileId, Work};
-use vela_log::wal::Offloadable;
+use vela_log::sorted::{BackgroundWork, ShardFileId};
+use vela_log::wal::OffloadCandidates;
 
 /// The dispatch work after which a core polls no more topics in one event loop iteration. Each
 /// entry costs one unit, plus one unit per KiB.
@@ -74,7 +77,7 @@ impl From<SessionRef> for ConnId {
 /// The IO that the engine asks the runtime to perform. The runtime drains every list at the end of
 /// each event loop iteration, which bounds their size.
 #[derive(Default, Debug)]
-pub struct Effects {
+pub struct EngineEffects {
     /// Connections that have output to send, without duplicates.
     pub dirty: Vec<ConnId>,
     /// Connections that accept frames again after being throttled.
@@ -86,11 +89,11 @@ pub struct Effects {
     pub traffic: Vec<(ConnId, CoreId)>,
     /// Connections that have moved to this core, each with its socket. Other effects may already
     /// refer to them.
-    pub arrived: Vec<(ConnId, Parcel)>,
+    pub arrived: Vec<(ConnId, SessionMovePayload)>,
     /// Credentials to verify.
     pub authentications: Vec<AuthRequest>,
     /// Messages to other cores, by core.
-    pub mail: Vec<Vec<Message>>,
+    pub mail: Vec<Vec<EngineMessage>>,
     /// Blocks to write, by shard, in order.
     pub writes: Vec<(u32, Block)>,
     /// Blocks to read back, by shard.
@@ -100,15 +103,15 @@ pub struct Effects {
     /// Segments without live entries, to be deleted.
     pub drop_segments: Vec<(u32, Vec<u64>)>,
     /// Table files that are no longer needed and can be deleted, by shard.
-    pub drop_files: Vec<(u32, Vec<FileId>)>,
+    pub drop_files: Vec<(u32, Vec<ShardFileId>)>,
     /// The files that each shard's log can offload to object storage.
-    pub offloadable: Vec<(u32, Offloadable)>,
+    pub offloadable: Vec<(u32, OffloadCandidates)>,
     /// Reads of sorted entries, sorts and merges, by shard.
-    pub work: Vec<(u32, Work)>,
+    pub work: Vec<(u32, BackgroundWork)>,
     /// Writes to the metadata store.
     pub metadata: Vec<MetadataRequest>,
     /// Answers to the admin API.
-    pub admin: Vec<(Responder, Answer)>,
+    pub admin: Vec<(AdminResponder, AdminResponse)>,
     /// Metadata to read: token, key. Answered by [`Engine::metadata_read`](super::Engine::metadata_read).
     pub metadata_reads: Vec<(u64, String)>,
     /// Keys of metadata to list: shard, token, prefix. Answered by
@@ -125,7 +128,7 @@ pub struct Effects {
 }
 
 /// The shared part of one core's engine.
-pub struct Context {
+pub struct EngineContext {
     /// The id of this core.
     pub core: CoreId,
     /// The number of cores.
@@ -155,17 +158,17 @@ pub struct Context {
     /// The address that lookups advertise to clients.
     pub service: ServiceAddress,
     /// This core's in-memory copy of the metadata, excluding large values.
-    pub metadata: Metadata,
+    pub metadata: CoreMetadataCache,
     /// The effects produced in the current event loop iteration.
-    pub effects: Effects,
+    pub effects: EngineEffects,
     /// The accounting for receive buffers, to which copies of received data are also charged.
     pub accounting: Option<Arc<dyn Accounting>>,
     /// The broker's account of memory.
     pub account: Account,
     /// The engine's counters since startup, for metrics.
-    pub counters: Counters,
+    pub counters: EngineCounters,
     /// Recent authorization failures, kept for diagnosis.
-    pub(super) refusals: Refusals,
+    pub(super) refusals: RecentDenials,
     /// The remaining budget for expensive commands in this event loop iteration.
     pub(super) turn_units: u32,
     /// The dispatch work done in this event loop iteration, in work units.
@@ -175,40 +178,40 @@ pub struct Context {
     pub(crate) size_work: usize,
     /// The offset between wall-clock and monotonic time, which keeps timestamps in statistics
     /// stable.
-    pub(super) wall_offset: WallOffset,
+    pub(super) wall_offset: WallClockOffset,
     last_id: u64,
-    pub(super) key_writes: KeyWrites,
+    pub(super) key_writes: BackgroundMetadataWrites,
     pub(super) metadata_sync: MetadataSync,
     /// The sessions that watch for created and deleted topics.
-    pub(super) watch: WatchIndex,
+    pub(super) watch: TopicListWatcherIndex,
     /// The sessions that watch a topic's segment layout, or the scalable topics of a namespace.
-    pub(super) followers: Followers,
+    pub(super) followers: WatchingSessions,
     /// The current cores of sessions that have moved between cores.
-    pub(super) places: Places,
-    pub(super) local: VecDeque<Message>,
-    pub(super) runs: Runs,
+    pub(super) places: SessionLocations,
+    pub(super) local: VecDeque<EngineMessage>,
+    pub(super) runs: BatchVecPools,
     pub(super) output: OutputPool,
-    pub(super) sealing: Sealing,
+    pub(super) sealing: BlockSealScheduler,
 }
 
-impl Context {
+impl EngineContext {
     pub(super) fn new(
         core: CoreId,
         routing: Arc<RoutingTable>,
         settings: Arc<Settings>,
         service: ServiceAddress,
-        metadata: Metadata,
+        metadata: CoreMetadataCache,
         account: Account,
     ) -> Self {
         let mail = (0..routing.cores()).map(|_| Vec::new()).collect();
-        let mut cx = Context {
+        let mut cx = EngineContext {
             core,
             cores: routing.cores(),
             routing,
             cluster: None,
             format: None,
             peers_wakeup: None,
-            sealing: Sealing::default(),
+            sealing: BlockSealScheduler::default(),
             settings: Arc::clone(&settings),
             pending_bytes_limit: 0,
             pending_bytes: 0,
@@ -217,27 +220,27 @@ impl Context {
             rate_limited: false,
             service,
             metadata,
-            effects: Effects {
+            effects: EngineEffects {
                 mail,
-                ..Effects::default()
+                ..EngineEffects::default()
             },
             accounting: None,
             output: OutputPool::new(account.clone()),
             account,
-            counters: Counters::default(),
-            refusals: Refusals::default(),
+            counters: EngineCounters::default(),
+            refusals: RecentDenials::default(),
             turn_units: 0,
             work: 0,
             size_work: 0,
-            wall_offset: WallOffset::default(),
+            wall_offset: WallClockOffset::default(),
             last_id: 0,
-            key_writes: KeyWrites::default(),
+            key_writes: BackgroundMetadataWrites::default(),
             metadata_sync: MetadataSync::default(),
-            watch: WatchIndex::default(),
-            followers: Followers::default(),
-            places: Places::default(),
+            watch: TopicListWatcherIndex::default(),
+            followers: WatchingSessions::default(),
+            places: SessionLocations::default(),
             local: VecDeque::new(),
-            runs: Runs::default(),
+            runs: BatchVecPools::default(),
         };
         cx.configure(settings);
         cx
@@ -250,24 +253,24 @@ impl Context {
     }
 
     /// Answers a request of the admin API at once.
-    pub(super) fn answer(&mut self, responder: Responder, answer: Answer) {
-        let Requester::Engine(caller) = responder.0 else {
+    pub(super) fn answer(&mut self, responder: AdminResponder, answer: AdminResponse) {
+        let AdminRequester::Engine(caller) = responder.0 else {
             return self.effects.admin.push((responder, answer));
         };
         let answer = Box::new(answer);
         match *caller {
-            Caller::Lookup(it) => {
-                self.post_to_session(it.session, ToSession::Defined(Box::new((it, *answer))))
+            InternalAdminCaller::Lookup(it) => {
+                self.post_to_session(it.session, SessionMessage::Defined(Box::new((it, *answer))))
             }
-            Caller::Session { session, call } => self.post_to_session(
+            InternalAdminCaller::Session { session, call } => self.post_to_session(
                 session,
-                ToSession::Transaction {
+                SessionMessage::Transaction {
                     session,
                     call,
                     answer,
                 },
             ),
-            Caller::Topic {
+            InternalAdminCaller::Topic {
                 topic,
                 txn,
                 participant,
@@ -275,7 +278,7 @@ impl Context {
                 let route = self.routing.route(&topic);
                 self.post_to_shard(
                     route,
-                    ToShard::Transaction(Box::new(TopicAnswer {
+                    ShardMessage::Transaction(Box::new(TopicTransactionResponse {
                         topic,
                         txn,
                         participant,
@@ -302,12 +305,12 @@ impl Context {
         &mut self,
         name: TopicName,
         request: impl Into<TopicRequest>,
-        caller: Caller,
+        caller: InternalAdminCaller,
     ) {
         let (route, request) = (self.routing.route(&name), request.into());
-        let responder = Responder(Requester::Engine(Box::new(caller)));
-        let request = Box::new(Request::Topic { name, request });
-        self.post_to_shard(route, ToShard::Admin { responder, request });
+        let responder = AdminResponder(AdminRequester::Engine(Box::new(caller)));
+        let request = Box::new(AdminRequest::Topic { name, request });
+        self.post_to_shard(route, ShardMessage::Admin { responder, request });
     }
 
     /// Returns the recovery advice to include in messages about damaged data.
@@ -320,7 +323,7 @@ impl Context {
 
     /// Returns whether requests for a shard must go to another broker, because this broker neither
     /// has nor expects the shard.
-    pub(super) fn is_elsewhere(&self, shard: ShardId) -> bool {
+    pub(super) fn is_on_other_broker(&self, shard: ShardId) -> bool {
         let map = self.cluster.as_ref();
         map.is_some_and(|map| !map.is_mine(shard) && !self.routing.is_here(shard))
     }
@@ -330,12 +333,12 @@ impl Context {
     /// here.
     pub(super) fn may_arrive(&self, shard: ShardId) -> bool {
         let map = self.cluster.as_ref();
-        map.is_some_and(|map| map.serving(shard).is_none() || !self.is_elsewhere(shard))
+        map.is_some_and(|map| map.serving(shard).is_none() || !self.is_on_other_broker(shard))
             && !self.routing.is_stuck(shard)
     }
 
     /// The route of a new producer or consumer.
-    pub(super) fn route_of_opening(&self, topic: &TopicName) -> Route {
+    pub(super) fn route_for_new_client(&self, topic: &TopicName) -> ShardRoute {
         let route = self.routing.route(topic);
         if self.cluster.is_none() {
             return route;
@@ -343,7 +346,7 @@ impl Context {
         match self.routing.has_arrived(route.shard) {
             // The shard may have been admitted to another core since the route was read.
             true => self.routing.route(topic),
-            false => Route::waiting(self.core),
+            false => ShardRoute::waiting(self.core),
         }
     }
 
@@ -353,20 +356,20 @@ impl Context {
     }
 
     /// Posts a request that involves other brokers to this core's cluster component.
-    pub(super) fn post_for_peers(&mut self, message: ForPeers) {
-        self.post(self.core, ToCore::Peers(Box::new(message)));
+    pub(super) fn post_for_peers(&mut self, message: ClusterTaskMessage) {
+        self.post(self.core, CoreMessage::Peers(Box::new(message)));
     }
 
     /// Notifies all cores that a shard has arrived at or left this broker. Does nothing outside a
     /// cluster.
     pub(super) fn announce_shards(&mut self) {
         if self.cluster.is_some() {
-            (0..self.cores).for_each(|core| self.post(core, ToCore::ShardsChanged));
+            (0..self.cores).for_each(|core| self.post(core, CoreMessage::ShardsChanged));
         }
     }
 
     /// Records that SENDs totaling `bytes` have been answered.
-    pub(super) fn answer_bytes(&mut self, bytes: u64) {
+    pub(super) fn release_pending_bytes(&mut self, bytes: u64) {
         subtract!(self.pending_bytes, bytes, "unanswered bytes of a core");
         self.window.answered(bytes);
     }
@@ -375,7 +378,7 @@ impl Context {
     /// connections' SENDs do not queue behind its SENDs.
     #[inline]
     pub(super) fn publish_share(&self) -> u64 {
-        match self.several_publish() {
+        match self.has_competing_publishers() {
             true => self.window.share(self.cluster.is_some()),
             false => u64::MAX,
         }
@@ -383,15 +386,15 @@ impl Context {
 
     /// Returns whether several connections are publishing and must share the publish window
     /// equally.
-    pub(super) fn several_publish(&self) -> bool {
+    pub(super) fn has_competing_publishers(&self) -> bool {
         self.settings.memory_fairness && self.window.is_shared()
     }
 
     /// Returns the state of the publish window, which exists only in a cluster with memory fairness
     /// enabled.
     #[inline]
-    pub(super) fn publish_window(&self) -> Option<Window> {
-        (self.cluster.is_some() && self.settings.memory_fairness).then(|| Window {
+    pub(super) fn publish_window(&self) -> Option<PublishWindowState> {
+        (self.cluster.is_some() && self.settings.memory_fairness).then(|| PublishWindowState {
             is_full: self.pending_bytes >= self.window.size(),
             burst: self.window.burst() as usize,
         })
@@ -401,7 +404,7 @@ impl Context {
     pub(super) fn configure(&mut self, settings: Arc<Settings>) {
         self.settings = settings;
         self.limit_buffers();
-        self.look_for_rates();
+        self.refresh_rate_limited();
     }
 
     /// Returns this core's share of a buffer pool that gets `parts`/32 of the memory working size,
@@ -425,9 +428,9 @@ impl Context {
     }
 
     /// Updates `rate_limited` by checking whether any publish rate limit is configured.
-    pub(super) fn look_for_rates(&mut self) {
+    pub(super) fn refresh_rate_limited(&mut self) {
         let settings = &self.settings;
-        self.rate_limited = settings.policies.publish_rate != Rate::default()
+        self.rate_limited = settings.policies.publish_rate != MessageAndByteRate::default()
             || settings.broker_publisher_throttling_max_message_rate > 0
             || settings.broker_publisher_throttling_max_byte_rate > 0
             || self.metadata.has_rates();
@@ -447,7 +450,7 @@ impl Context {
     }
 
     /// Returns the auto-creation policy that applies if this topic is missing on first use.
-    pub(super) fn auto_creation(&self, topic: &TopicName) -> AutoCreation {
+    pub(super) fn auto_creation(&self, topic: &TopicName) -> TopicAutoCreation {
         let own = self
             .metadata
             .namespace(topic.namespace())
@@ -457,7 +460,7 @@ impl Context {
     }
 
     /// Returns whether auto-creation would create this topic as a partitioned topic.
-    pub(super) fn makes_partitions(&self, topic: &TopicName) -> bool {
+    pub(super) fn auto_creates_partitioned(&self, topic: &TopicName) -> bool {
         let auto = self.auto_creation(topic);
         auto.allowed
             && auto.partitions > 0
@@ -468,7 +471,7 @@ impl Context {
 
     /// Sends a message to a core. A message to this core is handled within the current event loop
     /// iteration.
-    pub fn post(&mut self, core: CoreId, message: impl Into<Message>) {
+    pub fn post(&mut self, core: CoreId, message: impl Into<EngineMessage>) {
         let message = message.into();
         if core == self.core {
             return self.local.push_back(message);
@@ -480,47 +483,47 @@ impl Context {
     }
 
     /// Sends a command of a producer or consumer to its topic.
-    pub(super) fn post_to_topic(&mut self, route: Route, command: ToTopic) {
-        self.post(route.core, Message::Topic(route.shard, command));
+    pub(super) fn post_to_topic(&mut self, route: ShardRoute, command: TopicCommand) {
+        self.post(route.core, EngineMessage::Topic(route.shard, command));
     }
 
     /// Sends a request or an answer to a shard.
-    pub(super) fn post_to_shard(&mut self, route: Route, message: ToShard) {
-        self.post(route.core, Message::Shard(route.shard, message));
+    pub(super) fn post_to_shard(&mut self, route: ShardRoute, message: ShardMessage) {
+        self.post(route.core, EngineMessage::Shard(route.shard, message));
     }
 
     /// Forwards a SEND to its topic, batching it with the previous message if that is a SEND of the
     /// same producer.
-    pub(super) fn publish(&mut self, route: Route, publish: Publish) {
+    pub(super) fn publish(&mut self, route: ShardRoute, publish: PublishRequest) {
         let client = publish.send.client;
-        if let Some(Message::Topic(_, ToTopic::Publish { client: last, run })) =
+        if let Some(EngineMessage::Topic(_, TopicCommand::Publish { client: last, run })) =
             self.last_to(route.core)
             && last.key() == client.key()
         {
             return run.push(publish);
         }
         let run = self.runs.publishes.run([publish]);
-        self.post_to_topic(route, ToTopic::Publish { client, run });
+        self.post_to_topic(route, TopicCommand::Publish { client, run });
     }
 
     /// Sends an entry to a consumer, batching it with the previous message if that is a delivery to
     /// the same consumer.
-    pub(super) fn deliver(&mut self, client: ClientRef, delivery: Delivery) {
+    pub(super) fn deliver(&mut self, client: ClientRef, delivery: EntryDelivery) {
         let last = match self.places.destination(client.session) {
-            Destination::Core(core) => self.last_to(core),
-            Destination::Kept(kept) => kept.last_mut(),
+            SessionDestination::Core(core) => self.last_to(core),
+            SessionDestination::Kept(kept) => kept.last_mut(),
         };
-        if let Some(Message::Session(ToSession::Deliver { client: last, run })) = last
+        if let Some(EngineMessage::Session(SessionMessage::Deliver { client: last, run })) = last
             && last.key() == client.key()
         {
             return run.push(delivery);
         }
         let run = self.runs.deliveries.run([delivery]);
-        self.post_to_session(client.session, ToSession::Deliver { client, run });
+        self.post_to_session(client.session, SessionMessage::Deliver { client, run });
     }
 
     /// Returns the last message queued for `core` that has not been handed over yet.
-    fn last_to(&mut self, core: CoreId) -> Option<&mut Message> {
+    fn last_to(&mut self, core: CoreId) -> Option<&mut EngineMessage> {
         match core == self.core {
             true => self.local.back_mut(),
             false => self.effects.mail.get_mut(usize::from(core))?.last_mut(),
@@ -528,27 +531,27 @@ impl Context {
     }
 
     /// Sends a message to a session.
-    pub(super) fn post_to_session(&mut self, session: SessionRef, message: ToSession) {
+    pub(super) fn post_to_session(&mut self, session: SessionRef, message: SessionMessage) {
         match self.places.destination(session) {
-            Destination::Core(core) => self.post(core, message),
-            Destination::Kept(kept) => kept.push(message.into()),
+            SessionDestination::Core(core) => self.post(core, message),
+            SessionDestination::Kept(kept) => kept.push(message.into()),
         }
     }
 
     /// Sends a session an event of one of its producers or consumers.
     pub(super) fn notify_client(&mut self, client: ClientRef, event: ClientEvent) {
-        self.post_to_session(client.session, ToSession::Client { client, event });
+        self.post_to_session(client.session, SessionMessage::Client { client, event });
     }
 
     /// Sends a protocol command to a session's client.
     pub(super) fn reply(&mut self, session: SessionRef, command: BaseCommand) {
         let command = Box::new(command);
-        self.post_to_session(session, ToSession::Reply { session, command });
+        self.post_to_session(session, SessionMessage::Reply { session, command });
     }
 
     /// Rejects a SEND by sending the error to the producer's session.
-    pub(super) fn refuse_send(&mut self, send: SendId, (error, message): Refusal) {
-        let refused = ToSession::SendRefused {
+    pub(super) fn refuse_send(&mut self, send: SendId, (error, message): StaticServerError) {
+        let refused = SessionMessage::SendRefused {
             send,
             error,
             message,
@@ -557,13 +560,13 @@ impl Context {
     }
 
     /// Throttles a connection for `reason`. Each call must be matched by a call to
-    /// [`Context::release`].
-    pub(super) fn hold(&mut self, session: SessionRef, reason: Reason) {
-        self.post_to_session(session, ToSession::Hold { session, reason });
+    /// [`EngineContext::unthrottle_connection`].
+    pub(super) fn throttle_connection(&mut self, session: SessionRef, reason: Reason) {
+        self.post_to_session(session, SessionMessage::Hold { session, reason });
     }
 
-    /// Undoes one call to [`Context::hold`] for the same reason.
-    pub(super) fn release(&mut self, session: SessionRef, reason: Reason) {
-        self.post_to_session(session, ToSession::Release { session, reason });
+    /// Undoes one call to [`EngineContext::throttle_connection`] for the same reason.
+    pub(super) fn unthrottle_connection(&mut self, session: SessionRef, reason: Reason) {
+        self.post_to_session(session, SessionMessage::Release { session, reason });
     }
 }

@@ -9,13 +9,13 @@ use std::sync::Arc;
 use vela_codec::{Accounting, Frame};
 use vela_limiter::Owner;
 
-use super::context::{ConnId, Counters};
-use super::message::{CoreId, Parcel};
+use super::context::{ConnId, EngineCounters};
+use super::message::{CoreId, SessionMovePayload};
 use super::principal::PeerCertificate;
 use super::time::Now;
 
 /// Bytes that wait to be sent on one connection.
-pub trait Output {
+pub trait ConnectionOutput {
     /// Fills `into` with the first pending buffers, and returns how many were filled in.
     fn io_slices<'a>(&'a self, into: &mut [IoSlice<'a>]) -> usize;
     /// Removes the first `n` pending bytes after they were sent.
@@ -44,7 +44,7 @@ pub struct NetworkEffects<M> {
     pub traffic: Vec<(ConnId, CoreId)>,
     /// Connections that have moved to this core, each with its socket. The other lists may already
     /// refer to them.
-    pub arrived: Vec<(ConnId, Parcel)>,
+    pub arrived: Vec<(ConnId, SessionMovePayload)>,
     /// Messages to other cores, by core.
     pub mail: Vec<Vec<M>>,
 }
@@ -76,7 +76,7 @@ impl<M> NetworkEffects<M> {
 
 /// Memory of buffers that an engine keeps, bytes.
 #[derive(Default, Copy, Clone, Eq, PartialEq, Debug)]
-pub struct Buffers {
+pub struct EngineBufferMemory {
     /// Log blocks that are not committed, the open ones included.
     pub log: usize,
     /// Memory that only serves speed: committed blocks for reads, and idle blocks for reuse.
@@ -85,7 +85,7 @@ pub struct Buffers {
 
 /// Whether a connection's socket is to be read.
 #[derive(Copy, Clone, Eq, PartialEq, Debug)]
-pub enum ReadRule {
+pub enum SocketReadMode {
     /// Read the socket normally.
     Read,
     /// A publish rate limit throttles the connection: read ahead only far enough to find PING,
@@ -119,7 +119,7 @@ pub struct EngineStats {
     /// How long each check of the backlog quotas took, milliseconds.
     pub quota_checks: vela_base::histogram::Histogram,
     /// Counters since the start.
-    pub counters: Counters,
+    pub counters: EngineCounters,
     /// The shards of this core.
     pub shards: Vec<super::ShardStats>,
 }
@@ -127,7 +127,7 @@ pub struct EngineStats {
 /// The state of the publish window: the capacity for unanswered SENDs that a core's high-volume
 /// connections share.
 #[derive(Copy, Clone, Eq, PartialEq, Debug)]
-pub struct Window {
+pub struct PublishWindowState {
     /// Whether the window is full, so that no high-volume connection should be read.
     pub is_full: bool,
     /// A connection counts as high-volume if it sends this many bytes at once.
@@ -139,7 +139,7 @@ pub trait CoreEngine: 'static {
     /// The type of messages that cores send to each other.
     type Message: Send + 'static;
     /// Output of one connection.
-    type Out: Output;
+    type Out: ConnectionOutput;
 
     /// Sets the receive buffer accounting, to which copies of received data are charged.
     fn count_in(&mut self, _accounting: Option<&Arc<dyn Accounting>>) {}
@@ -164,11 +164,11 @@ pub trait CoreEngine: 'static {
         None
     }
     /// Whether the socket is to be read.
-    fn read_rule(&mut self, conn: ConnId) -> ReadRule {
+    fn read_rule(&mut self, conn: ConnId) -> SocketReadMode {
         if self.wants_frames(conn) {
-            ReadRule::Read
+            SocketReadMode::Read
         } else {
-            ReadRule::Stop
+            SocketReadMode::Stop
         }
     }
     /// Returns whether several connections keep the core busy, so that the runtime should serve
@@ -181,7 +181,7 @@ pub trait CoreEngine: 'static {
         usize::MAX
     }
     /// Returns the publish window shared by high-volume connections, if there is one.
-    fn window(&self) -> Option<Window> {
+    fn window(&self) -> Option<PublishWindowState> {
         None
     }
     /// Starts or ends a connection's wait for the publish window. Returns whether the connection
@@ -225,7 +225,7 @@ pub trait CoreEngine: 'static {
     /// Starts moving a connection to core `to`, if [`Self::may_move`] allows it. The connection's
     /// id becomes invalid. The `socket` reappears in [`NetworkEffects::arrived`] of the destination
     /// core.
-    fn depart(&mut self, _conn: ConnId, _to: CoreId, _socket: Parcel) {}
+    fn depart(&mut self, _conn: ConnId, _to: CoreId, _socket: SessionMovePayload) {}
     /// The pending output; `None` for a closed connection.
     fn output(&mut self, conn: ConnId) -> Option<&mut Self::Out>;
     /// Called after some of a connection's output was sent.
@@ -259,8 +259,8 @@ pub trait CoreEngine: 'static {
     fn take_network(&mut self, into: &mut NetworkEffects<Self::Message>);
     /// Returns the memory of the engine's buffers, excluding connection output, which the runtime
     /// counts itself. Called at the end of each event loop iteration.
-    fn buffer_memory(&self) -> Buffers {
-        Buffers::default()
+    fn buffer_memory(&self) -> EngineBufferMemory {
+        EngineBufferMemory::default()
     }
     /// Memory is short: release this many bytes of the cache, or all of it.
     fn shrink_cache(&mut self, _bytes: u64) {}

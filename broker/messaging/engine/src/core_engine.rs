@@ -9,18 +9,20 @@ use vela_codec::{Accounting, FRAME_PADDING, Frame};
 use vela_limiter::Owner;
 
 use crate::context::POLL_WORK;
-use crate::contract::{Buffers, CoreEngine, EngineStats, NetworkEffects, ReadRule, Window};
+use crate::contract::{
+    CoreEngine, EngineBufferMemory, EngineStats, NetworkEffects, PublishWindowState, SocketReadMode,
+};
 use crate::principal::PeerCertificate;
 use crate::session::{self, moves};
 use crate::shard::{self, Shard};
-use crate::{ConnId, CoreId, Engine, Message, Now, OutBuf, Parcel, admin};
+use crate::{ConnId, CoreId, Engine, EngineMessage, Now, OutBuf, SessionMovePayload, admin};
 
 /// Maximum rounds of dispatch and message handling per event loop iteration. Remaining work waits
 /// for the next iteration.
 const ROUNDS: usize = 16;
 
 impl CoreEngine for Engine {
-    type Message = Message;
+    type Message = EngineMessage;
     type Out = OutBuf;
 
     fn count_in(&mut self, accounting: Option<&Arc<dyn Accounting>>) {
@@ -60,12 +62,12 @@ impl CoreEngine for Engine {
         self.sessions.passing(conn, frames)
     }
 
-    fn read_rule(&mut self, conn: ConnId) -> ReadRule {
+    fn read_rule(&mut self, conn: ConnId) -> SocketReadMode {
         self.sessions.read_rule(conn)
     }
 
     fn serves_in_small_parts(&self) -> bool {
-        self.cx.several_publish()
+        self.cx.has_competing_publishers()
     }
 
     fn publish_share(&self) -> usize {
@@ -73,7 +75,7 @@ impl CoreEngine for Engine {
     }
 
     #[inline]
-    fn window(&self) -> Option<Window> {
+    fn window(&self) -> Option<PublishWindowState> {
         self.cx.publish_window()
     }
 
@@ -82,7 +84,7 @@ impl CoreEngine for Engine {
     }
 
     fn excused(&mut self, conn: ConnId, now: Now) {
-        self.sessions.excused(&self.cx, conn, now);
+        self.sessions.excuse_silence(&self.cx, conn, now);
     }
 
     fn publishing_tenant(&mut self, conn: ConnId) -> Owner {
@@ -124,7 +126,7 @@ impl CoreEngine for Engine {
         moves::is_possible(&mut self.sessions, conn)
     }
 
-    fn depart(&mut self, conn: ConnId, to: CoreId, socket: Parcel) {
+    fn depart(&mut self, conn: ConnId, to: CoreId, socket: SessionMovePayload) {
         moves::begin(&mut self.sessions, &mut self.cx, conn, to, socket);
     }
 
@@ -140,7 +142,7 @@ impl CoreEngine for Engine {
         self.sessions.blocked(&mut self.cx, conn, now);
     }
 
-    fn mail(&mut self, _from: CoreId, batch: Vec<Message>, _now: Now) {
+    fn mail(&mut self, _from: CoreId, batch: Vec<EngineMessage>, _now: Now) {
         self.cx.local.extend(batch);
     }
 
@@ -166,7 +168,7 @@ impl CoreEngine for Engine {
 
     fn end_of_turn(&mut self, now: Now) -> bool {
         if now.ms >= self.memory_check {
-            self.give_way(now);
+            self.adapt_to_memory(now);
         }
         for _ in 0..ROUNDS {
             self.run_messages(now);
@@ -210,7 +212,7 @@ impl CoreEngine for Engine {
             .notify_all(&mut self.cx, None, Shard::checkpoint_now);
     }
 
-    fn take_network(&mut self, into: &mut NetworkEffects<Message>) {
+    fn take_network(&mut self, into: &mut NetworkEffects<EngineMessage>) {
         let effects = &mut self.cx.effects;
         into.dirty.append(&mut effects.dirty);
         into.resumed.append(&mut effects.resumed);
@@ -223,10 +225,10 @@ impl CoreEngine for Engine {
         }
     }
 
-    fn buffer_memory(&self) -> Buffers {
-        let shard::Load { log, cache, .. } = self.host.load();
+    fn buffer_memory(&self) -> EngineBufferMemory {
+        let shard::ShardResourceUsage { log, cache, .. } = self.host.load();
         let cache = cache + self.host.idle_bytes();
-        Buffers { log, cache }
+        EngineBufferMemory { log, cache }
     }
 
     fn shrink_cache(&mut self, bytes: u64) {

@@ -2,12 +2,12 @@
 
 use vela_limiter::HoldCounts;
 
-use crate::discards::Discards;
-use crate::lapses::Lapses;
+use crate::discards::DiscardCounts;
+use crate::lapses::DroppedGuaranteeCounts;
 
 /// Counters since the start; the runtime turns them into metrics.
 #[derive(Default, Clone, Debug)]
-pub struct Counters {
+pub struct EngineCounters {
     /// Messages published, as counted by the producers.
     pub messages_in: u64,
     /// Payload bytes published (checksum, metadata and payload).
@@ -66,9 +66,9 @@ pub struct Counters {
     /// Commands refused and clients closed for lack of a permission.
     pub unauthorized: u64,
     /// Counts of messages that were discarded although their producer got a receipt, by reason.
-    pub discards: Discards,
+    pub discards: DiscardCounts,
     /// Counts of guarantees that were dropped because a resource limit was reached, by cause.
-    pub lapses: Lapses,
+    pub lapses: DroppedGuaranteeCounts,
     /// Counts of how often throttling of this core's connections started and ended.
     pub holds: HoldCounts,
 }

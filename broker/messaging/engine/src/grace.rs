@@ -4,7 +4,7 @@
 use bytes::Bytes;
 use vela_metadata::Table;
 
-use crate::context::{Context, MetadataRequest, MetadataToken};
+use crate::context::{EngineContext, MetadataRequest, MetadataToken};
 use crate::metadata::grace::GRACE_OVER;
 use crate::time::Now;
 
@@ -14,18 +14,18 @@ const RETRY_MS: u64 = 10_000;
 /// The timer for the end of the policy grace period. Only core 0 runs it. Times are monotonic
 /// milliseconds.
 #[derive(Default, Debug)]
-pub(crate) struct Grace {
+pub(crate) struct PolicyGraceTimer {
     started_ms: Option<u64>,
     ends_ms: Option<u64>,
 }
 
-impl Grace {
+impl PolicyGraceTimer {
     pub(crate) fn next_deadline(&self) -> Option<u64> {
         self.ends_ms
     }
 
     /// Recomputes the end of the grace period, after startup or a change of settings or policies.
-    pub(crate) fn configure(&mut self, cx: &Context, now: Now) {
+    pub(crate) fn configure(&mut self, cx: &EngineContext, now: Now) {
         let started = *self.started_ms.get_or_insert(now.ms);
         let runs = cx.core == 0 && cx.metadata.in_grace();
         if !runs && self.ends_ms.is_some() {
@@ -36,7 +36,7 @@ impl Grace {
         self.ends_ms = runs.then(|| started.saturating_add(cx.settings.policy_grace_ms));
     }
 
-    pub(crate) fn end_if_due(&mut self, cx: &mut Context, now: Now) {
+    pub(crate) fn end_if_due(&mut self, cx: &mut EngineContext, now: Now) {
         if self.ends_ms.is_some_and(|at| at <= now.ms) {
             self.ends_ms = Some(now.ms + RETRY_MS);
             cx.effects.metadata.push(MetadataRequest {

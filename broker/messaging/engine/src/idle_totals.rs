@@ -10,27 +10,27 @@ use vela_limiter::{Account, Charge, Kind, Owner};
 use vela_log::TopicId;
 use vela_log::idle::{IdleTopic, IdleTopics, TopicIds};
 
-use self::scrapes::{Corrections, Scrapes};
+use self::scrapes::{PausedScrapes, ScrapeCorrections};
 use crate::admin::MetricValues;
 use crate::name::split_stored;
-use crate::watch::{Tally, is_system_topic};
+use crate::watch::{TopicSetDigest, is_system_topic};
 
 /// Minimum backlog, in entries, at which an unloaded topic is ranked by backlog size.
 pub(crate) const NOTABLE_BACKLOG: u64 = 1000;
 
-type Sums<T = u64> = [T; 8];
+type IdleTopicSums<T = u64> = [T; 8];
 
 #[derive(Debug, Default)]
-struct Namespace {
+struct NamespaceIdleTotals {
     /// Totals in this order: topics, subscriptions, stored bytes, backlog entries, backlog bytes,
     /// topics with a replication backlog, memory of topic records, memory of packed states.
-    sums: Sums,
+    sums: IdleTopicSums,
     /// The namespace's topic count, excluding system topics.
-    tally: Tally,
+    tally: TopicSetDigest,
     charges: [Charge; 2],
 }
 
-impl Namespace {
+impl NamespaceIdleTotals {
     fn settle(&mut self) {
         let ([.., records, states], [for_records, for_states]) = (self.sums, &mut self.charges);
         for_records.set_roughly(records);
@@ -40,14 +40,14 @@ impl Namespace {
 
 /// Per-namespace totals of a shard's unloaded (idle) topics. Moves between cores with the shard.
 #[derive(Debug, Default)]
-pub(crate) struct IdleTotals {
-    namespaces: BTreeMap<String, Namespace>,
+pub(crate) struct ShardIdleTotals {
+    namespaces: BTreeMap<String, NamespaceIdleTotals>,
     notable: BTreeSet<(u64, TopicId)>,
     /// The topics with a backlog smaller than `NOTABLE_BACKLOG`.
     small: TopicIds,
     /// The topics with a replicator that has a backlog.
     behind: TopicIds,
-    pub(crate) scrapes: Scrapes,
+    pub(crate) scrapes: PausedScrapes,
     account: Option<Account>,
 }
 
@@ -59,7 +59,7 @@ fn charges(account: &Account, namespace: &str) -> [Charge; 2] {
 
 /// Returns a topic's namespace, and the topic's contribution to that namespace's totals and topic
 /// count.
-fn share_of(topic: &IdleTopic) -> (&str, Sums, Tally) {
+fn share_of(topic: &IdleTopic) -> (&str, IdleTopicSums, TopicSetDigest) {
     let (name, it) = (topic.name(), topic.summary());
     let (namespace, local) = split_stored(name);
     let sums = [
@@ -73,12 +73,12 @@ fn share_of(topic: &IdleTopic) -> (&str, Sums, Tally) {
         topic.state_bytes() as u64,
     ];
     match is_system_topic(local) || name.starts_with(crate::name::SEGMENT_SCHEME) {
-        true => (namespace, sums, Tally::default()),
-        false => (namespace, sums, Tally::of(name)),
+        true => (namespace, sums, TopicSetDigest::default()),
+        false => (namespace, sums, TopicSetDigest::of(name)),
     }
 }
 
-impl IdleTotals {
+impl ShardIdleTotals {
     pub(crate) fn of(topics: &IdleTopics) -> Self {
         let mut this = Self::default();
         topics.ids_from(0).for_each(|topic| this.add(topic));
@@ -99,11 +99,14 @@ impl IdleTotals {
         self.scrapes.note(topic.name(), share, 1);
         let namespace = match self.namespaces.get_mut(name) {
             Some(namespace) => namespace,
-            None => self.namespaces.entry(name.to_owned()).or_insert(Namespace {
-                charges: (self.account.as_ref())
-                    .map_or_else(Default::default, |it| charges(it, name)),
-                ..Namespace::default()
-            }),
+            None => self
+                .namespaces
+                .entry(name.to_owned())
+                .or_insert(NamespaceIdleTotals {
+                    charges: (self.account.as_ref())
+                        .map_or_else(Default::default, |it| charges(it, name)),
+                    ..NamespaceIdleTotals::default()
+                }),
         };
         for (sum, own) in namespace.sums.iter_mut().zip(share) {
             *sum = sum.saturating_add(own);
@@ -146,7 +149,7 @@ impl IdleTotals {
     }
 
     /// The topics that count against `maxTopicsPerNamespace`.
-    pub(crate) fn tallies(&self) -> impl Iterator<Item = (&str, Tally)> {
+    pub(crate) fn tallies(&self) -> impl Iterator<Item = (&str, TopicSetDigest)> {
         (self.namespaces.iter()).map(|(name, it)| (name.as_str(), it.tally))
     }
 
@@ -154,7 +157,7 @@ impl IdleTotals {
     /// scrape's corrections.
     pub(crate) fn metrics(
         &self,
-        mut all: Corrections,
+        mut all: ScrapeCorrections,
     ) -> impl ExactSizeIterator<Item = (String, MetricValues)> {
         for (name, namespace) in &self.namespaces {
             for (sum, own) in all
@@ -199,7 +202,7 @@ impl IdleTotals {
     /// tests.
     pub(crate) fn agrees_with(&self, topics: &IdleTopics) -> bool {
         let other = Self::of(topics);
-        let sums = |it: &Namespace| it.sums;
+        let sums = |it: &NamespaceIdleTotals| it.sums;
         (self.namespaces.values().map(sums)).eq(other.namespaces.values().map(sums))
             && self.tallies().eq(other.tallies())
             && self.notable == other.notable

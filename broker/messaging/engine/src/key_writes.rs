@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use vela_base::invariant::broken;
 
-use crate::context::{Context, MetadataRequest, MetadataToken};
+use crate::context::{EngineContext, MetadataRequest, MetadataToken};
 
 /// Maximum number of fire-and-forget metadata writes in flight per core. Further writes are
 /// skipped, and their writers retry.
@@ -14,12 +14,12 @@ const MAX_KEY_WRITES: usize = 1024;
 
 /// The fire-and-forget metadata writes that are in flight.
 #[derive(Default)]
-pub(crate) struct KeyWrites {
+pub(crate) struct BackgroundMetadataWrites {
     by_token: BTreeMap<u64, String>,
     keys: BTreeSet<String>,
 }
 
-impl KeyWrites {
+impl BackgroundMetadataWrites {
     /// Returns the number of writes in flight, excluding any write of `key`.
     pub(crate) fn beside(&self, key: &str) -> usize {
         self.keys.len() - usize::from(self.keys.contains(key))
@@ -28,7 +28,7 @@ impl KeyWrites {
 
 /// Creates a metadata key if it is absent, or deletes the key if `value` is `None`. Does nothing
 /// while a write of the key is in flight.
-pub(crate) fn write(cx: &mut Context, key: String, value: Option<Bytes>) {
+pub(crate) fn write(cx: &mut EngineContext, key: String, value: Option<Bytes>) {
     if cx.key_writes.keys.len() >= MAX_KEY_WRITES || !cx.key_writes.keys.insert(key.clone()) {
         return;
     }
@@ -43,7 +43,7 @@ pub(crate) fn write(cx: &mut Context, key: String, value: Option<Bytes>) {
 }
 
 /// Handles the metadata store's response to a fire-and-forget write.
-pub(crate) fn done(cx: &mut Context, token: u64, error: Option<String>) {
+pub(crate) fn done(cx: &mut EngineContext, token: u64, error: Option<String>) {
     let Some(key) = cx.key_writes.by_token.remove(&token) else {
         return broken!("the metadata store answers write {token}, which is unknown");
     };

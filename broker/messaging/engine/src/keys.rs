@@ -1,8 +1,8 @@
 //! Typed keys into tables, so that a topic's key cannot be used as a consumer's.
 //!
-//! Code that holds a key for as long as its item exists *indexes* the [`Table`]: a missing item is then a bug, and ends
+//! Code that holds a key for as long as its item exists *indexes* the [`SlotTable`]: a missing item is then a bug, and ends
 //! in a panic rather than a receipt. A key that was stored, in a timer or a queue, may outlive its item and is looked
-//! up with [`find`](Table::find). Such keys carry a generation, so they never find a later item in the same slot.
+//! up with [`find`](SlotTable::find). Such keys carry a generation, so they never find a later item in the same slot.
 
 use std::fmt::Debug;
 use std::marker::PhantomData;
@@ -12,8 +12,8 @@ use slab::Slab;
 
 use crate::client::ShardId;
 
-/// A typed key that identifies a slot of a [`Table`].
-pub(crate) trait Key: Copy + Eq + Ord + Debug {
+/// A typed key that identifies a slot of a [`SlotTable`].
+pub(crate) trait SlotKey: Copy + Eq + Ord + Debug {
     /// Creates the key of a slot. A generational key matches no item until its generation is set.
     fn new(slot: u32) -> Self;
 
@@ -33,7 +33,7 @@ macro_rules! slot_keys {
         #[derive(Copy, Clone, Default, Eq, PartialEq, Ord, PartialOrd, Hash, Debug)]
         pub(crate) struct $name(u32);
 
-        impl Key for $name {
+        impl SlotKey for $name {
             #[inline]
             fn new(slot: u32) -> Self {
                 Self(slot)
@@ -56,7 +56,7 @@ macro_rules! generational_keys {
             generation: u32,
         }
 
-        impl Key for $name {
+        impl SlotKey for $name {
             #[inline]
             fn new(slot: u32) -> Self {
                 Self { slot, generation: 0 }
@@ -112,14 +112,14 @@ pub(crate) struct TopicKey {
 
 /// A slab of items, indexed by typed keys that the table assigns. Slots are reused.
 #[derive(Clone, Debug)]
-pub(crate) struct Table<K, T> {
+pub(crate) struct SlotTable<K, T> {
     /// The items, each with the generation of its slot.
     items: Slab<(u32, T)>,
     last_generation: u32,
     keys: PhantomData<K>,
 }
 
-impl<K, T> Default for Table<K, T> {
+impl<K, T> Default for SlotTable<K, T> {
     fn default() -> Self {
         Self {
             items: Slab::new(),
@@ -129,11 +129,11 @@ impl<K, T> Default for Table<K, T> {
     }
 }
 
-fn key_of<K: Key>(slot: usize, generation: u32) -> K {
+fn key_of<K: SlotKey>(slot: usize, generation: u32) -> K {
     K::new(slot as u32).with_generation(generation)
 }
 
-impl<K: Key, T> Table<K, T> {
+impl<K: SlotKey, T> SlotTable<K, T> {
     /// Inserts an item built by a closure that receives the item's new key.
     pub(crate) fn insert_with(&mut self, item: impl FnOnce(K) -> T) -> K {
         self.last_generation = self.last_generation.checked_add(1).unwrap_or(1);
@@ -223,7 +223,7 @@ impl<K: Key, T> Table<K, T> {
     }
 }
 
-impl<K: Key, T> Index<K> for Table<K, T> {
+impl<K: SlotKey, T> Index<K> for SlotTable<K, T> {
     type Output = T;
 
     #[inline]
@@ -232,7 +232,7 @@ impl<K: Key, T> Index<K> for Table<K, T> {
     }
 }
 
-impl<K: Key, T> IndexMut<K> for Table<K, T> {
+impl<K: SlotKey, T> IndexMut<K> for SlotTable<K, T> {
     #[inline]
     fn index_mut(&mut self, key: K) -> &mut T {
         self.find_mut(key).unwrap_or_else(|| missing(key))
@@ -254,7 +254,7 @@ mod tests {
 
     #[test]
     fn a_key_does_not_find_the_next_item_in_its_slot() {
-        let mut table: Table<SubscriptionKey, &str> = Table::default();
+        let mut table: SlotTable<SubscriptionKey, &str> = SlotTable::default();
         let (a, b) = (table.insert("a"), table.insert("b"));
         assert_eq!((table[a], table[b], table.len()), ("a", "b", 2));
         assert_eq!(table.remove(a), Some("a"));
@@ -268,7 +268,7 @@ mod tests {
     #[test]
     #[should_panic(expected = "ConsumerKey(0) is held")]
     fn indexing_a_removed_item_panics() {
-        let mut table: Table<ConsumerKey, ()> = Table::default();
+        let mut table: SlotTable<ConsumerKey, ()> = SlotTable::default();
         let key = table.insert(());
         table.remove(key);
         let () = table[key];

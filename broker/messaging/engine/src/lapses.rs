@@ -14,7 +14,7 @@ const QUIET_MS: u64 = 60_000;
 /// The reason why the broker dropped a guarantee at a resource limit.
 #[derive(Copy, Clone, Eq, PartialEq, Debug)]
 #[non_exhaustive]
-pub enum Lapse {
+pub enum DroppedGuarantee {
     /// Deduplication evicted a producer's state before its inactivity timeout.
     DeduplicationProducers,
     /// A replicated message names a producer that deduplication cannot remember.
@@ -41,21 +41,21 @@ pub enum Lapse {
     ReplicatedChunks,
 }
 
-impl Lapse {
+impl DroppedGuarantee {
     /// All causes.
-    pub const ALL: &[Lapse] = &[
-        Lapse::DeduplicationProducers,
-        Lapse::DeduplicationOrigin,
-        Lapse::TransactionOutcomes,
-        Lapse::ChunkedMessages,
-        Lapse::ClosedProducers,
-        Lapse::SubscribeRates,
-        Lapse::CompactionBatches,
-        Lapse::DiscardedMessages,
-        Lapse::ForeignIds,
-        Lapse::RedeliveryCounts,
-        Lapse::ReplicationHistory,
-        Lapse::ReplicatedChunks,
+    pub const ALL: &[DroppedGuarantee] = &[
+        DroppedGuarantee::DeduplicationProducers,
+        DroppedGuarantee::DeduplicationOrigin,
+        DroppedGuarantee::TransactionOutcomes,
+        DroppedGuarantee::ChunkedMessages,
+        DroppedGuarantee::ClosedProducers,
+        DroppedGuarantee::SubscribeRates,
+        DroppedGuarantee::CompactionBatches,
+        DroppedGuarantee::DiscardedMessages,
+        DroppedGuarantee::ForeignIds,
+        DroppedGuarantee::RedeliveryCounts,
+        DroppedGuarantee::ReplicationHistory,
+        DroppedGuarantee::ReplicatedChunks,
     ];
 
     /// The cause's name in metrics and in the log.
@@ -65,51 +65,51 @@ impl Lapse {
 
     fn texts(self) -> (&'static str, &'static str) {
         match self {
-            Lapse::DeduplicationProducers => (
+            DroppedGuarantee::DeduplicationProducers => (
                 "deduplication_producers",
                 "deduplication has forgotten a producer, and would store its duplicates: raise brokerDeduplicationMaxNumberOfProducers",
             ),
-            Lapse::DeduplicationOrigin => (
+            DroppedGuarantee::DeduplicationOrigin => (
                 "deduplication_origin",
                 "a replicated message is not deduplicated: the name of its producer is too long, or not UTF-8",
             ),
-            Lapse::TransactionOutcomes => (
+            DroppedGuarantee::TransactionOutcomes => (
                 "transaction_outcomes",
                 "a client has named a transaction whose outcome is forgotten: it may have been committed",
             ),
-            Lapse::ChunkedMessages => (
+            DroppedGuarantee::ChunkedMessages => (
                 "chunked_messages",
                 "too many chunked messages are incomplete: the further chunks of the oldest may go to another consumer",
             ),
-            Lapse::ClosedProducers => (
+            DroppedGuarantee::ClosedProducers => (
                 "closed_producers",
                 "too many producers of a connection were closed: a late SEND from one of the oldest closes the connection",
             ),
-            Lapse::SubscribeRates => (
+            DroppedGuarantee::SubscribeRates => (
                 "subscribe_rates",
                 "too many consumers have subscribed: one of them may exceed its subscribeRate",
             ),
-            Lapse::CompactionBatches => (
+            DroppedGuarantee::CompactionBatches => (
                 "compaction_batches",
                 "compaction keeps all messages of batches that are encrypted, malformed or too large",
             ),
-            Lapse::ForeignIds => (
+            DroppedGuarantee::ForeignIds => (
                 "foreign_ids",
                 "a reader or consumer has a position from another region, and its client may ignore all messages: recreate it",
             ),
-            Lapse::DiscardedMessages => (
+            DroppedGuarantee::DiscardedMessages => (
                 "discarded_messages",
                 "a consumer has discarded a message that is too large for it, damaged, or cannot be decrypted",
             ),
-            Lapse::RedeliveryCounts => (
+            DroppedGuarantee::RedeliveryCounts => (
                 "redelivery_counts",
                 "a redelivery is not counted, so its message becomes a dead letter later: memory or the disk is full",
             ),
-            Lapse::ReplicatedChunks => (
+            DroppedGuarantee::ReplicatedChunks => (
                 "replicated_chunks",
                 "an incomplete replicated message is not tracked: if a consumer discards it, it leaves the backlog of its source too",
             ),
-            Lapse::ReplicationHistory => (
+            DroppedGuarantee::ReplicationHistory => (
                 "replication_history",
                 "a replicated message is stored, but is too old to tell whether it is a duplicate: its source fills a gap, sends from the earliest again, or is a restored copy",
             ),
@@ -118,12 +118,12 @@ impl Lapse {
 }
 
 #[derive(Copy, Clone, Default, Debug)]
-struct Tally {
+struct DroppedGuaranteeCounter {
     count: u64,
     quiet_until_ms: u64,
 }
 
-impl Tally {
+impl DroppedGuaranteeCounter {
     /// Counts one occurrence. Returns `true` if it should be logged, which is rate-limited.
     fn add(&mut self, now_ms: u64) -> bool {
         self.count += 1;
@@ -137,18 +137,18 @@ impl Tally {
 
 /// Counts, by cause, how often one core has dropped a guarantee at a resource limit since startup.
 #[derive(Clone, Default, Debug)]
-pub struct Lapses([Tally; Lapse::ALL.len()]);
+pub struct DroppedGuaranteeCounts([DroppedGuaranteeCounter; DroppedGuarantee::ALL.len()]);
 
-impl Lapses {
+impl DroppedGuaranteeCounts {
     /// Returns the number of occurrences of this cause.
-    pub fn count(&self, lapse: Lapse) -> u64 {
+    pub fn count(&self, lapse: DroppedGuarantee) -> u64 {
         self.0.get(lapse as usize).map_or(0, |tally| tally.count)
     }
 
     /// Counts a dropped guarantee, and logs the affected `subject` unless the same cause was logged
     /// recently.
     #[cold]
-    pub(crate) fn report(&mut self, lapse: Lapse, subject: Arguments<'_>, now: Now) {
+    pub(crate) fn report(&mut self, lapse: DroppedGuarantee, subject: Arguments<'_>, now: Now) {
         let Some(tally) = self.0.get_mut(lapse as usize) else {
             return vela_base::broken!("{lapse:?} is not among all causes");
         };
@@ -167,7 +167,7 @@ mod tests {
 
     #[test]
     fn each_lapse_is_counted_and_one_a_minute_is_logged() {
-        let mut tally = Tally::default();
+        let mut tally = DroppedGuaranteeCounter::default();
         let logged = [0, 0, 59_999, 60_000, 60_001].map(|ms| tally.add(ms));
         assert_eq!(
             (logged, tally.count),

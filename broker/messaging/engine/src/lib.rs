@@ -65,41 +65,47 @@ use bytes::Bytes;
 pub use self::commit::{ShardHealth, ShardStats, TableStats};
 pub use self::compaction::unclaimed_views;
 pub use self::context::{
-    ConnId, Context, Counters, Effects, MetadataRequest, MetadataToken, WriteError,
+    ConnId, EngineContext, EngineCounters, EngineEffects, MetadataRequest, MetadataToken,
+    MetadataWriteError,
 };
-pub use self::contract::{Buffers, CoreEngine, EngineStats, NetworkEffects, Output, ReadRule};
-use self::host::Host;
-use self::layout::groups::Groups;
+pub use self::contract::{
+    ConnectionOutput, CoreEngine, EngineBufferMemory, EngineStats, NetworkEffects, SocketReadMode,
+};
+use self::host::ShardHost;
+use self::layout::groups::ConsumerGroups;
 pub use self::layout::scalable;
-pub use self::message::{CoreId, Message, Parcel, ShardId, ToCore, ToSession, ToShard, ToTopic};
-pub use self::metadata::Metadata;
+pub use self::message::{
+    CoreId, CoreMessage, EngineMessage, SessionMessage, SessionMovePayload, ShardId, ShardMessage,
+    TopicCommand,
+};
+pub use self::metadata::CoreMetadataCache;
 pub use self::namespaces::TOO_MANY;
 pub use self::output::OutBuf;
 pub use self::parts::ShardParts;
-use self::peers::Peers;
+use self::peers::CoreClusterState;
 pub use self::routing::RoutingTable;
-use self::schema::registry::Registry;
-use self::session::{Sessions, moves};
+use self::schema::registry::CoreSchemaRegistry;
+use self::session::{SessionTable, moves};
 pub use self::settings::{PublishPacing, ServiceAddress, Settings};
 pub use self::setup::EngineConfig;
-use self::shard::Scope;
-pub use self::subscription::consumers::ConsumerAccount;
+use self::shard::PolicyChangeScope;
+pub use self::subscription::consumers::ConsumerPermitStats;
 pub use self::time::Now;
 pub use vela_base::rates::SharedRates;
 use vela_log::block::Block;
-use vela_log::sorted::Done;
-use vela_log::wal::{OffloadState, Segment, Space, WalError};
+use vela_log::sorted::BackgroundWorkResult;
+use vela_log::wal::{DiskSpaceState, OffloadState, WalError, WalSegment};
 use vela_metadata::Table;
 pub use vela_topic_name as name;
 
 /// The broker logic of one core: its sessions, shards and topics, without any IO.
 pub struct Engine {
-    cx: Context,
-    sessions: Sessions,
-    host: Host,
-    schemas: Registry,
-    groups: Groups,
-    peers: Box<Peers>,
+    cx: EngineContext,
+    sessions: SessionTable,
+    host: ShardHost,
+    schemas: CoreSchemaRegistry,
+    groups: ConsumerGroups,
+    peers: Box<CoreClusterState>,
     /// Time of the next check of the memory account, in monotonic milliseconds.
     memory_check: u64,
     /// The work units done since the last call of [`CoreEngine::take_work`].
@@ -110,7 +116,7 @@ pub struct Engine {
 const MEMORY_CHECK_MS: u64 = 10;
 
 impl Engine {
-    /// Begins to move a shard to core `to`. When it has drained, it is handed out in [`Effects::detached`].
+    /// Begins to move a shard to core `to`. When it has drained, it is handed out in [`EngineEffects::detached`].
     ///
     /// # Errors
     /// This core does not have the shard, core `to` does not exist, the shard is moving already, or its log is stuck.
@@ -134,9 +140,10 @@ impl Engine {
         }
         self.cx.configure(settings);
         self.peers.limits_changed(&mut self.cx);
-        self.sessions.reconsider_bytes(&mut self.cx, now);
-        self.sessions.reconsider_requests(&mut self.cx, now);
-        self.host.invalidate(&mut self.cx, &Scope::all());
+        self.sessions.check_pending_bytes(&mut self.cx, now);
+        self.sessions.check_pending_requests(&mut self.cx, now);
+        self.host
+            .invalidate(&mut self.cx, &PolicyChangeScope::all());
         self.host.apply_policies(&mut self.cx, now);
     }
 
@@ -180,7 +187,7 @@ impl Engine {
     }
 
     /// Handles a change in the disk space available to a shard's log.
-    pub fn space_changed(&mut self, shard: ShardId, space: Space, now: Now) {
+    pub fn space_changed(&mut self, shard: ShardId, space: DiskSpaceState, now: Now) {
         self.host.notify(&mut self.cx, shard, now, |shard, cx| {
             shard.set_space(cx, space)
         });
@@ -214,14 +221,14 @@ impl Engine {
     }
 
     /// Background work of a shard has ended.
-    pub fn work_done(&mut self, shard: ShardId, done: Done, now: Now) {
+    pub fn work_done(&mut self, shard: ShardId, done: BackgroundWorkResult, now: Now) {
         self.host.notify(&mut self.cx, shard, now, |shard, cx| {
             shard.work_done(cx, done)
         });
     }
 
     /// The checkpoint that covers block `seq` is durable; `segments` are the shard's segments.
-    pub fn checkpoint_done(&mut self, shard: ShardId, seq: u64, segments: &[Segment], now: Now) {
+    pub fn checkpoint_done(&mut self, shard: ShardId, seq: u64, segments: &[WalSegment], now: Now) {
         self.host.notify(&mut self.cx, shard, now, |shard, cx| {
             shard.checkpoint_done(cx, seq, segments)
         });
@@ -232,10 +239,10 @@ impl Engine {
     pub fn metadata_done(
         &mut self,
         token: MetadataToken,
-        result: Result<bool, WriteError>,
+        result: Result<bool, MetadataWriteError>,
         now: Now,
     ) {
-        let error = result.as_ref().err().map(WriteError::to_string);
+        let error = result.as_ref().err().map(MetadataWriteError::to_string);
         let cx = &mut self.cx;
         match token {
             MetadataToken::Definition(shard, id) => {
@@ -284,7 +291,7 @@ impl Engine {
         });
     }
 
-    /// Handles the result of [`Effects::metadata_sync`]. `is_current` means that all cores have
+    /// Handles the result of [`EngineEffects::metadata_sync`]. `is_current` means that all cores have
     /// every change the store had at the time of the request.
     pub fn metadata_synced(&mut self, is_current: bool) {
         self.cx.metadata_sync.end(is_current);
@@ -295,8 +302,10 @@ impl Engine {
         if Table::Schema.has(key) || Table::SchemaVersion.has(key) {
             if let (Some(path), None) = (Table::Schema.name(key), value) {
                 self.cx.metadata.schema_erasures.note(path);
-                self.host
-                    .invalidate(&mut self.cx, &Scope::topic(&format!("persistent://{path}")));
+                self.host.invalidate(
+                    &mut self.cx,
+                    &PolicyChangeScope::topic(&format!("persistent://{path}")),
+                );
             }
             return self.schemas.changed(key, value);
         }
@@ -310,13 +319,13 @@ impl Engine {
             self.host.common.namespaces.forget(namespace);
         }
         let topic = metadata::partitioned_topic(key);
-        let partitions = |cx: &Context| cx.metadata.partitions(topic.as_deref()?);
+        let partitions = |cx: &EngineContext| cx.metadata.partitions(topic.as_deref()?);
         let before = partitions(&self.cx);
         let growing = Table::Intent.has(key).then(|| self.cx.metadata.growing());
         let revision = self.cx.metadata.permissions.revision();
         let cluster = &self.cx.settings.cluster_name;
         if self.cx.metadata.apply(key, value, cluster) {
-            self.cx.look_for_rates();
+            self.cx.refresh_rate_limited();
             self.host.invalidate(&mut self.cx, &scope_of(key));
         }
         if self.cx.metadata.permissions.revision() != revision {
@@ -341,11 +350,11 @@ impl Engine {
 
     /// Resizes buffers and caches to fit the currently available memory.
     #[inline(never)]
-    fn give_way(&mut self, now: Now) {
+    fn adapt_to_memory(&mut self, now: Now) {
         self.memory_check = now.ms + MEMORY_CHECK_MS;
         self.cx.limit_buffers();
         self.host.follow_account(&self.cx, now);
-        self.sessions.reconsider_bytes(&mut self.cx, now);
+        self.sessions.check_pending_bytes(&mut self.cx, now);
         self.schemas.shrink(&self.cx);
         session::memory::shed_output(&mut self.sessions, &mut self.cx, now);
     }
@@ -356,53 +365,57 @@ impl Engine {
         while let Some(message) = self.cx.local.pop_front() {
             self.work += 1;
             match message {
-                Message::Topic(shard, command) => {
+                EngineMessage::Topic(shard, command) => {
                     self.host.command(&mut self.cx, shard, command, now)
                 }
-                Message::Shard(shard, message) => {
+                EngineMessage::Shard(shard, message) => {
                     self.host.deliver(&mut self.cx, shard, message, now)
                 }
-                Message::Session(message) => self.sessions.message(&mut self.cx, message, now),
-                Message::Core(message) => self.core_message(message, now),
+                EngineMessage::Session(message) => {
+                    self.sessions.message(&mut self.cx, message, now)
+                }
+                EngineMessage::Core(message) => self.core_message(message, now),
             }
         }
     }
 
-    fn core_message(&mut self, message: ToCore, now: Now) {
+    fn core_message(&mut self, message: CoreMessage, now: Now) {
         let (cx, namespaces) = (&mut self.cx, &mut self.host.common.namespaces);
         let members = &mut self.peers.members;
         match message {
-            ToCore::Admin { responder, request } => self.admin(responder, *request, now),
-            ToCore::Authenticated { session, outcome } => {
+            CoreMessage::Admin { responder, request } => self.admin(responder, *request, now),
+            CoreMessage::Authenticated { session, outcome } => {
                 let outcome = Box::new(outcome);
-                cx.post_to_session(session, ToSession::Authenticated { session, outcome });
+                cx.post_to_session(session, SessionMessage::Authenticated { session, outcome });
             }
-            ToCore::Move(step) => moves::step(&mut self.sessions, cx, step, now),
-            ToCore::ListTopics { session, scope } => self.host.list(cx, session, &scope, ""),
-            ToCore::ListMoreTopics(session, more) => self.host.list(cx, session, &more.0, &more.1),
-            ToCore::WatchTopics {
+            CoreMessage::Move(step) => moves::step(&mut self.sessions, cx, step, now),
+            CoreMessage::ListTopics { session, scope } => self.host.list(cx, session, &scope, ""),
+            CoreMessage::ListMoreTopics(session, more) => {
+                self.host.list(cx, session, &more.0, &more.1)
+            }
+            CoreMessage::WatchTopics {
                 core,
                 namespace,
                 on,
             } => namespaces.watch(core, &namespace, on),
-            ToCore::TopicCount {
+            CoreMessage::TopicCount {
                 from,
                 namespace,
                 tally,
             } => namespaces.set_count(from, &namespace, tally),
-            ToCore::PeerAnswered(outlet) => cx.output.answered(outlet.0),
-            ToCore::ShardsChanged => self.review_waiting(now),
-            ToCore::Peers(message) => self.for_peers(*message, now),
-            ToCore::Schema(request) => self.schemas.ask(cx, *request, now),
-            ToCore::Join {
+            CoreMessage::PeerAnswered(outlet) => cx.output.answered(outlet.0),
+            CoreMessage::ShardsChanged => self.review_waiting(now),
+            CoreMessage::Peers(message) => self.for_peers(*message, now),
+            CoreMessage::Schema(request) => self.schemas.ask(cx, *request, now),
+            CoreMessage::Join {
                 client,
                 request_id,
                 member,
             } => members.join(cx, &mut self.groups, client, request_id, member),
-            ToCore::Leave { client, member } => {
+            CoreMessage::Leave { client, member } => {
                 members.leave(cx, &mut self.groups, client, &member)
             }
-            ToCore::TopicChanged {
+            CoreMessage::TopicChanged {
                 namespace,
                 name,
                 created,
@@ -410,15 +423,21 @@ impl Engine {
         }
     }
 
-    fn admin(&mut self, responder: admin::Responder, request: admin::Request, now: Now) {
-        use admin::{Answer, Request};
+    fn admin(&mut self, responder: admin::AdminResponder, request: admin::AdminRequest, now: Now) {
+        use admin::{AdminRequest, AdminResponse};
         let Some((responder, request)) = self.peer_request(responder, request, now) else {
             return;
         };
         let answer = match request {
-            Request::Sessions(sessions) => Answer::Sessions(self.sessions.describe(&sessions)),
-            Request::GroupSizes(topic) => Answer::GroupSizes(self.groups.sizes(topic.as_str())),
-            Request::Held { from } => Answer::Held(self.sessions.held(&self.cx, from, now)),
+            AdminRequest::Sessions(sessions) => {
+                AdminResponse::Sessions(self.sessions.describe(&sessions))
+            }
+            AdminRequest::GroupSizes(topic) => {
+                AdminResponse::GroupSizes(self.groups.sizes(topic.as_str()))
+            }
+            AdminRequest::Held { from } => {
+                AdminResponse::Held(self.sessions.throttled_connections(&self.cx, from, now))
+            }
             request => return self.host.admin(&mut self.cx, responder, request, now),
         };
         self.cx.answer(responder, answer);
@@ -427,23 +446,23 @@ impl Engine {
     /// Checks the engine's invariants, and returns the permit accounting of all consumers. An error
     /// describes an inconsistency in balances, totals, pending acks, ready lists or timers of
     /// closed sessions. This examines all state, so it is meant for tests.
-    pub fn audit(&self) -> Result<Vec<ConsumerAccount>, String> {
+    pub fn audit(&self) -> Result<Vec<ConsumerPermitStats>, String> {
         self.sessions.audit()?;
         self.host.audit(&self.cx)
     }
 
     /// Returns the effects produced in the current event loop iteration.
-    pub fn effects(&mut self) -> &mut Effects {
+    pub fn effects(&mut self) -> &mut EngineEffects {
         &mut self.cx.effects
     }
 }
 
 /// Returns the topics affected by a change of this policy key. A resource group or the grace period
 /// may affect any topic.
-fn scope_of(key: &str) -> Scope {
+fn scope_of(key: &str) -> PolicyChangeScope {
     match (Table::Namespace.name(key), Table::TopicPolicies.topic(key)) {
-        (Some(namespace), _) => Scope::namespace(namespace),
-        (_, Some(topic)) => Scope::topic(&topic),
-        _ => Scope::all(),
+        (Some(namespace), _) => PolicyChangeScope::namespace(namespace),
+        (_, Some(topic)) => PolicyChangeScope::topic(&topic),
+        _ => PolicyChangeScope::all(),
     }
 }

@@ -17,22 +17,25 @@ use vela_codec::Frame;
 use vela_limiter::Reason;
 use vela_proto::{BaseCommand, ServerError};
 
-pub use self::moves::{Move, Parcel};
-pub use self::open::{KeySharedMeta, OpenConsumer, OpenProducer, OpenSchema, Replicator};
-pub(crate) use self::open::{MAX_NAME, is_reserved_subscription};
-pub use self::peers::{ForPeers, OwnerLookup};
-pub use self::prober::{OutletRef, Prober};
-pub use self::transactions::{NamedTransaction, TopicAnswer, TransactionalAck};
-use super::admin::{Answer, DefiningLookup, Request, Responder};
-use super::authentication::{AuthError, Identity};
-pub use super::client::{
-    AccessMode, ClientKey, ClientRef, CoreId, Lookup, Route, SessionRef, ShardId, SubType,
+pub use self::moves::{SessionMovePayload, SessionMoveStep};
+pub use self::open::{
+    ClientSchemaState, KeySharedMeta, OpenConsumer, OpenProducer, ReplicatorDedupMode,
 };
-use super::layout::{Member, Share};
-use super::metadata::migration::NewCluster;
-use super::name::{Domain, TopicName};
-use super::schema::request::{Decided, SchemaRequest};
-use super::watch::{Tally, is_system_topic};
+pub(crate) use self::open::{MAX_NAME, is_reserved_subscription};
+pub use self::peers::{ClusterTaskMessage, OwnerLookup};
+pub use self::prober::{ConnectionOutputRef, LivenessProbeRequester};
+pub use self::transactions::{SendTransaction, TopicTransactionResponse, TransactionalAck};
+use super::admin::{AdminRequest, AdminResponder, AdminResponse, AutoCreatingLookup};
+use super::authentication::{AuthError, VerifiedIdentity};
+pub use super::client::{
+    AccessMode, ClientKey, ClientRef, CoreId, PendingLookup, SessionRef, ShardId, ShardRoute,
+    SubType,
+};
+use super::layout::{ConsumerGroupMember, MemberAssignment};
+use super::metadata::migration::MigrationTargetCluster;
+use super::name::{TopicDomain, TopicName};
+use super::schema::request::{SchemaCheckResult, SchemaRequest};
+use super::watch::{TopicSetDigest, is_system_topic};
 use vela_log::Position;
 
 /// Identifies a SEND command, with the fields that its receipt or error needs.
@@ -103,7 +106,7 @@ pub enum SeekTarget {
 
 /// One entry on its way to a consumer.
 #[derive(Debug)]
-pub struct Delivery {
+pub struct EntryDelivery {
     /// The position of the delivered entry.
     pub position: Position,
     /// Index of the topic in its partitioned topic, or -1.
@@ -122,7 +125,7 @@ pub struct Delivery {
 
 /// One SEND on its way to its topic.
 #[derive(Debug)]
-pub struct Publish {
+pub struct PublishRequest {
     /// The SEND's identity, which is echoed in its receipt or error.
     pub send: SendId,
     /// Number of messages in the SEND, as counted by rate limits.
@@ -133,16 +136,16 @@ pub struct Publish {
     /// The SEND's topic is non-persistent, and too many such SENDs of the connection are unanswered: it is dropped, with a receipt.
     pub surplus: bool,
     /// The error, if the session has rejected the SEND. The error is sent in order with the producer's receipts.
-    pub refused: Option<Refusal>,
+    pub refused: Option<StaticServerError>,
     /// The transaction that the SEND names.
-    pub txn: Option<Box<NamedTransaction>>,
+    pub txn: Option<Box<SendTransaction>>,
     /// The received frame.
     pub frame: Frame,
 }
 
 /// The receipt of a committed SEND.
 #[derive(Copy, Clone, Debug)]
-pub struct Receipt {
+pub struct PublishReceipt {
     /// The SEND that this receipt answers.
     pub send: SendId,
     /// The entry's position; -1:-1 for a duplicate.
@@ -150,37 +153,37 @@ pub struct Receipt {
 }
 
 /// An error code with a fixed text.
-pub type Refusal = (ServerError, &'static str);
+pub type StaticServerError = (ServerError, &'static str);
 
 /// A message within the engine, on the same core or to another one.
 #[derive(Debug)]
-pub enum Message {
+pub enum EngineMessage {
     /// A command of a producer or consumer, addressed to the shard of its topic.
-    Topic(ShardId, ToTopic),
+    Topic(ShardId, TopicCommand),
     /// Any other request or response for one shard.
-    Shard(ShardId, ToShard),
+    Shard(ShardId, ShardMessage),
     /// A message for a session.
-    Session(ToSession),
+    Session(SessionMessage),
     /// A message for a core as a whole.
-    Core(ToCore),
+    Core(CoreMessage),
 }
 
-impl From<ToSession> for Message {
-    fn from(message: ToSession) -> Self {
-        Message::Session(message)
+impl From<SessionMessage> for EngineMessage {
+    fn from(message: SessionMessage) -> Self {
+        EngineMessage::Session(message)
     }
 }
 
-impl From<ToCore> for Message {
-    fn from(message: ToCore) -> Self {
-        Message::Core(message)
+impl From<CoreMessage> for EngineMessage {
+    fn from(message: CoreMessage) -> Self {
+        EngineMessage::Core(message)
     }
 }
 
 /// The commands of producers and consumers, in the order in which their connection sent them.
 #[derive(Debug)]
 #[allow(missing_docs)] // Each variant says what it is; its fields are the protocol's.
-pub enum ToTopic {
+pub enum TopicCommand {
     /// A PRODUCER command, which opens a producer.
     OpenProducer {
         client: ClientRef,
@@ -189,7 +192,7 @@ pub enum ToTopic {
     /// Consecutive SENDs of one producer, batched so that the topic and producer are looked up only once.
     Publish {
         client: ClientRef,
-        run: Vec<Publish>,
+        run: Vec<PublishRequest>,
     },
     /// A CLOSE_PRODUCER command, or a closed connection if `request_id` is `None`.
     CloseProducer {
@@ -256,27 +259,27 @@ pub enum ToTopic {
     Written { client: ClientRef, bytes: u32 },
 }
 
-impl ToTopic {
+impl TopicCommand {
     /// The client that sent the command.
     pub fn client(&self) -> ClientRef {
         match self {
-            ToTopic::Publish { client, .. }
-            | ToTopic::OpenProducer { client, .. }
-            | ToTopic::CloseProducer { client, .. }
-            | ToTopic::RevokeProducer { client }
-            | ToTopic::OpenConsumer { client, .. }
-            | ToTopic::Flow { client, .. }
-            | ToTopic::Ack { client, .. }
-            | ToTopic::AckPart { client, .. }
-            | ToTopic::Reserve { client, .. }
-            | ToTopic::Redeliver { client, .. }
-            | ToTopic::Unsubscribe { client, .. }
-            | ToTopic::CloseConsumer { client, .. }
-            | ToTopic::Seek { client, .. }
-            | ToTopic::LastMessageId { client, .. }
-            | ToTopic::ConsumerStats { client, .. }
-            | ToTopic::Discarded { client, .. }
-            | ToTopic::Written { client, .. } => *client,
+            TopicCommand::Publish { client, .. }
+            | TopicCommand::OpenProducer { client, .. }
+            | TopicCommand::CloseProducer { client, .. }
+            | TopicCommand::RevokeProducer { client }
+            | TopicCommand::OpenConsumer { client, .. }
+            | TopicCommand::Flow { client, .. }
+            | TopicCommand::Ack { client, .. }
+            | TopicCommand::AckPart { client, .. }
+            | TopicCommand::Reserve { client, .. }
+            | TopicCommand::Redeliver { client, .. }
+            | TopicCommand::Unsubscribe { client, .. }
+            | TopicCommand::CloseConsumer { client, .. }
+            | TopicCommand::Seek { client, .. }
+            | TopicCommand::LastMessageId { client, .. }
+            | TopicCommand::ConsumerStats { client, .. }
+            | TopicCommand::Discarded { client, .. }
+            | TopicCommand::Written { client, .. } => *client,
         }
     }
 
@@ -284,41 +287,43 @@ impl ToTopic {
     /// SENDs.
     pub fn weight(&self) -> usize {
         let more = match self {
-            ToTopic::Publish { run, .. } => run.len().saturating_sub(1),
-            ToTopic::AckPart { part, .. } => part.ids.iter().map(|id| 1 + id.ack_set.len()).sum(),
-            ToTopic::Ack { ids, .. } => ids.iter().map(|id| 1 + id.ack_set.len()).sum(),
-            ToTopic::Reserve { ack, .. } => {
+            TopicCommand::Publish { run, .. } => run.len().saturating_sub(1),
+            TopicCommand::AckPart { part, .. } => {
+                part.ids.iter().map(|id| 1 + id.ack_set.len()).sum()
+            }
+            TopicCommand::Ack { ids, .. } => ids.iter().map(|id| 1 + id.ack_set.len()).sum(),
+            TopicCommand::Reserve { ack, .. } => {
                 ack.ids.iter().map(|(id, _)| 1 + id.ack_set.len()).sum()
             }
-            ToTopic::Redeliver { ids, .. } => ids.as_ref().map_or(0, Vec::len),
-            ToTopic::Seek {
+            TopicCommand::Redeliver { ids, .. } => ids.as_ref().map_or(0, Vec::len),
+            TopicCommand::Seek {
                 target: SeekTarget::Position(_, ack_set),
                 ..
             } => ack_set.len(),
-            ToTopic::Seek { .. }
-            | ToTopic::OpenProducer { .. }
-            | ToTopic::CloseProducer { .. }
-            | ToTopic::RevokeProducer { .. }
-            | ToTopic::OpenConsumer { .. }
-            | ToTopic::Flow { .. }
-            | ToTopic::Unsubscribe { .. }
-            | ToTopic::CloseConsumer { .. }
-            | ToTopic::LastMessageId { .. }
-            | ToTopic::ConsumerStats { .. }
-            | ToTopic::Discarded { .. }
-            | ToTopic::Written { .. } => 0,
+            TopicCommand::Seek { .. }
+            | TopicCommand::OpenProducer { .. }
+            | TopicCommand::CloseProducer { .. }
+            | TopicCommand::RevokeProducer { .. }
+            | TopicCommand::OpenConsumer { .. }
+            | TopicCommand::Flow { .. }
+            | TopicCommand::Unsubscribe { .. }
+            | TopicCommand::CloseConsumer { .. }
+            | TopicCommand::LastMessageId { .. }
+            | TopicCommand::ConsumerStats { .. }
+            | TopicCommand::Discarded { .. }
+            | TopicCommand::Written { .. } => 0,
         };
         1 + more
     }
 }
 
-/// The response to [`ToShard::FindTopic`], which says whether a topic exists.
+/// The response to [`ShardMessage::FindTopic`], which says whether a topic exists.
 #[derive(Debug)]
-pub struct TopicExists {
+pub struct FindTopicResponse {
     /// The session that asked.
     pub session: SessionRef,
     /// The request that needs the answer.
-    pub lookup: Lookup,
+    pub lookup: PendingLookup,
     /// The topic that was looked up.
     pub topic: TopicName,
     /// Whether the topic exists.
@@ -330,11 +335,11 @@ pub struct TopicExists {
 /// A message to a session.
 #[derive(Debug)]
 #[allow(missing_docs)] // Each variant says what it is; its fields are the protocol's.
-pub enum ToSession {
+pub enum SessionMessage {
     /// Receipts for SENDs of one producer, in order.
     Receipts {
         client: ClientRef,
-        run: Vec<Receipt>,
+        run: Vec<PublishReceipt>,
     },
     /// A SEND was refused.
     SendRefused {
@@ -350,13 +355,13 @@ pub enum ToSession {
     /// MESSAGEs for one consumer, in order.
     Deliver {
         client: ClientRef,
-        run: Vec<Delivery>,
+        run: Vec<EntryDelivery>,
     },
     /// The result of an ACK, to be sent as ACK_RESPONSE.
     Acked {
         client: ClientRef,
         request_id: u64,
-        error: Option<Refusal>,
+        error: Option<StaticServerError>,
     },
     /// An event of one of the session's producers or consumers.
     Client {
@@ -373,24 +378,27 @@ pub enum ToSession {
     /// Other connections are waiting for the memory that this session's pending output occupies.
     OutputWanted { session: SessionRef },
     /// Send a PING, and report whether the peer shows a sign of life.
-    Probe { session: SessionRef, asker: Prober },
-    /// Throttles the connection for a reason, until a matching [`ToSession::Release`] arrives.
+    Probe {
+        session: SessionRef,
+        asker: LivenessProbeRequester,
+    },
+    /// Throttles the connection for a reason, until a matching [`SessionMessage::Release`] arrives.
     Hold { session: SessionRef, reason: Reason },
-    /// Undoes one [`ToSession::Hold`] with the same reason.
+    /// Undoes one [`SessionMessage::Hold`] with the same reason.
     Release { session: SessionRef, reason: Reason },
-    /// Answer to [`ToShard::FindTopic`].
-    TopicExists(TopicExists),
-    /// The response to [`ToShard::FindTopic`] if the topic's owner cannot be reached, with the error message.
-    TopicUnknown(Box<(TopicExists, String)>),
+    /// Answer to [`ShardMessage::FindTopic`].
+    TopicExists(FindTopicResponse),
+    /// The response to [`ShardMessage::FindTopic`] if the topic's owner cannot be reached, with the error message.
+    TopicUnknown(Box<(FindTopicResponse, String)>),
     /// A shard's answer to a lookup that creates its topic.
-    Defined(Box<(DefiningLookup, Answer)>),
+    Defined(Box<(AutoCreatingLookup, AdminResponse)>),
     /// A new segment assignment for a consumer group member. If `request_id` is set, this answers that request.
     Assigned {
         client: ClientRef,
         request_id: Option<u64>,
-        share: Result<Share, (ServerError, String)>,
+        share: Result<MemberAssignment, (ServerError, String)>,
     },
-    /// Answer to [`ToCore::ListTopics`].
+    /// Answer to [`CoreMessage::ListTopics`].
     Topics {
         session: SessionRef,
         names: Vec<Arc<str>>,
@@ -401,17 +409,17 @@ pub enum ToSession {
     Transaction {
         session: SessionRef,
         call: u64,
-        answer: Box<Answer>,
+        answer: Box<AdminResponse>,
     },
     /// The response to a GET_SCHEMA or GET_OR_CREATE_SCHEMA that blocks the session's further frames.
     SchemaAnswer {
         session: SessionRef,
         command: Box<BaseCommand>,
     },
-    /// [`ToCore::Authenticated`], passed on by the core that accepted the session.
+    /// [`CoreMessage::Authenticated`], passed on by the core that accepted the session.
     Authenticated {
         session: SessionRef,
-        outcome: Box<Result<Identity, AuthError>>,
+        outcome: Box<Result<VerifiedIdentity, AuthError>>,
     },
 }
 
@@ -460,13 +468,13 @@ pub enum ClientEvent {
     /// The producer was not opened, because its topic has migrated to another cluster.
     ProducerMigrated {
         request_id: u64,
-        to: Arc<NewCluster>,
+        to: Arc<MigrationTargetCluster>,
     },
     /// The consumer's topic has migrated to another cluster. Without `request_id`, the consumer is already open and has
     /// no backlog left here.
     ConsumerMigrated {
         request_id: Option<u64>,
-        to: Arc<NewCluster>,
+        to: Arc<MigrationTargetCluster>,
     },
     /// The consumer became active or inactive, to be sent as ACTIVE_CONSUMER_CHANGE.
     ActiveConsumerChange { active: bool },
@@ -475,13 +483,13 @@ pub enum ClientEvent {
 /// Requests and answers for a shard, other than the commands of its clients.
 #[derive(Debug)]
 #[allow(missing_docs)] // Each variant says what it is.
-pub enum ToShard {
-    /// Answer to [`ToSession::Probe`].
+pub enum ShardMessage {
+    /// Answer to [`SessionMessage::Probe`].
     Probed { probe: u64, alive: bool },
-    /// Is the topic there? Answered by [`ToSession::TopicExists`].
+    /// Is the topic there? Answered by [`SessionMessage::TopicExists`].
     FindTopic {
         session: SessionRef,
-        lookup: Lookup,
+        lookup: PendingLookup,
         topic: TopicName,
     },
     /// A GET_OR_CREATE_SCHEMA request, routed through the topic's shard to check that the topic exists.
@@ -490,26 +498,29 @@ pub enum ToShard {
         request: Box<SchemaRequest>,
     },
     /// The registry's decision about the schema of a producer or consumer.
-    SchemaDecided { client: ClientRef, decided: Decided },
+    SchemaDecided {
+        client: ClientRef,
+        decided: SchemaCheckResult,
+    },
     /// The response to a transaction request that one of the shard's topics has sent.
-    Transaction(Box<TopicAnswer>),
+    Transaction(Box<TopicTransactionResponse>),
     /// A request of the admin API, or about a transaction, that concerns this shard alone.
     Admin {
-        responder: Responder,
-        request: Box<Request>,
+        responder: AdminResponder,
+        request: Box<AdminRequest>,
     },
 }
 
 /// The namespace and domains that a topic listing covers.
 #[derive(Clone, Debug)]
-pub struct ListScope {
+pub struct TopicListScope {
     /// The namespace to list, as `tenant/namespace`.
     pub namespace: String,
     /// The topic domains to list, in listing order.
-    pub domains: &'static [Domain],
+    pub domains: &'static [TopicDomain],
 }
 
-impl ListScope {
+impl TopicListScope {
     /// Filters a namespace's topic names for a client, dropping system topics and topics of other domains.
     pub(crate) fn select(&self, names: Vec<String>) -> Vec<Arc<str>> {
         let prefixes = self.domains.iter().map(|it| it.prefix(&self.namespace));
@@ -525,24 +536,24 @@ impl ListScope {
 /// A message to a core as a whole.
 #[derive(Debug)]
 #[allow(missing_docs)] // Each variant says what it is.
-pub enum ToCore {
+pub enum CoreMessage {
     /// The outcome of verifying the credentials of a session that this core has accepted.
     Authenticated {
         session: SessionRef,
-        outcome: Result<Identity, AuthError>,
+        outcome: Result<VerifiedIdentity, AuthError>,
     },
-    /// A request to the schema registry. Answered by [`ToShard::SchemaDecided`] or [`ToSession::SchemaAnswer`].
+    /// A request to the schema registry. Answered by [`ShardMessage::SchemaDecided`] or [`SessionMessage::SchemaAnswer`].
     Schema(Box<SchemaRequest>),
-    /// SCALABLE_TOPIC_SUBSCRIBE, to the core that coordinates the group. Answered by [`ToSession::Assigned`].
+    /// SCALABLE_TOPIC_SUBSCRIBE, to the core that coordinates the group. Answered by [`SessionMessage::Assigned`].
     Join {
         client: ClientRef,
         request_id: u64,
-        member: Arc<Member>,
+        member: Arc<ConsumerGroupMember>,
     },
     /// SCALABLE_TOPIC_UNSUBSCRIBE, or the connection is gone.
     Leave {
         client: ClientRef,
-        member: Arc<Member>,
+        member: Arc<ConsumerGroupMember>,
     },
     /// A persistent topic was created or deleted in a namespace that this core watches.
     TopicChanged {
@@ -550,13 +561,13 @@ pub enum ToCore {
         name: Arc<str>,
         created: bool,
     },
-    /// The first page of the topics of a namespace on this core. Answered by [`ToSession::Topics`].
+    /// The first page of the topics of a namespace on this core. Answered by [`SessionMessage::Topics`].
     ListTopics {
         session: SessionRef,
-        scope: ListScope,
+        scope: TopicListScope,
     },
     /// Requests the next page of topics, after a full page that ended with this name.
-    ListMoreTopics(SessionRef, Box<(ListScope, Arc<str>)>),
+    ListMoreTopics(SessionRef, Box<(TopicListScope, Arc<str>)>),
     /// Announces another core's current number of topics in a namespace.
     TopicCount {
         /// The core that announces its count.
@@ -564,10 +575,10 @@ pub enum ToCore {
         /// The namespace whose topics are counted.
         namespace: String,
         /// The namespace's persistent topics on that core.
-        tally: Tally,
+        tally: TopicSetDigest,
     },
     /// Adds or removes one watcher of a namespace's persistent topics. While `core` has watchers, it receives a
-    /// [`ToCore::TopicChanged`] for each change.
+    /// [`CoreMessage::TopicChanged`] for each change.
     WatchTopics {
         core: CoreId,
         namespace: String,
@@ -575,15 +586,15 @@ pub enum ToCore {
     },
     /// A shard has arrived at or left this broker of a cluster, so requests that wait for shards are retried.
     ShardsChanged,
-    /// A client has responded to the liveness probe of [`Prober::OutputPool`].
-    PeerAnswered(OutletRef),
+    /// A client has responded to the liveness probe of [`LivenessProbeRequester::OutputPool`].
+    PeerAnswered(ConnectionOutputRef),
     /// A step in the move of a session.
-    Move(Move),
+    Move(SessionMoveStep),
     /// A request to this core's cluster component, for work that involves other brokers.
-    Peers(Box<ForPeers>),
+    Peers(Box<ClusterTaskMessage>),
     /// A request of the admin API. Answered by an effect.
     Admin {
-        responder: Responder,
-        request: Box<Request>,
+        responder: AdminResponder,
+        request: Box<AdminRequest>,
     },
 }

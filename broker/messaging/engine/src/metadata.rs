@@ -18,16 +18,16 @@ use bytes::Bytes;
 use serde_json::Value;
 use vela_metadata::Table;
 
-use self::closed::KnownIntent;
+use self::closed::RunningAdminOperation;
 pub use self::closed::{ClosedTopic, intent_id};
 pub use self::partitions::may_be_partitioned;
 pub use self::partitions::{PartitionCheck, PartitionedTopic};
 pub use self::policies::{MaxUnacked, NamespacePolicy, TopicPolicy};
-pub use self::quota::{Quota, Quotas};
+pub use self::quota::{BacklogQuotaLimit, BacklogQuotaLimits};
 pub use vela_metadata::cluster_list;
-pub use vela_metadata::policy::{DispatchRate, Rate, Retention, SubscribeRate};
+pub use vela_metadata::policy::{DispatchRate, MessageAndByteRate, Retention, SubscribeRate};
 
-use super::authorization::Permissions;
+use super::authorization::RolePermissions;
 use super::name::TopicName;
 
 /// The key of a topic's own policies.
@@ -37,46 +37,52 @@ pub fn topic_policies_key(name: &TopicName) -> String {
 
 /// The rates that the namespaces of a resource group share, per second.
 #[derive(Copy, Clone, Debug, Default)]
-pub struct GroupRates {
+pub struct ResourceGroupRates {
     /// The publish rate.
-    pub publish: Rate,
+    pub publish: MessageAndByteRate,
     /// The dispatch rate.
-    pub dispatch: Rate,
+    pub dispatch: MessageAndByteRate,
 }
 
-impl GroupRates {
-    fn read(value: &Bytes) -> GroupRates {
+impl ResourceGroupRates {
+    fn read(value: &Bytes) -> ResourceGroupRates {
         let group = document(value);
-        GroupRates {
-            publish: Rate::of_members(&group, ["publishRateInMsgs", "publishRateInBytes"]),
-            dispatch: Rate::of_members(&group, ["dispatchRateInMsgs", "dispatchRateInBytes"]),
+        ResourceGroupRates {
+            publish: MessageAndByteRate::of_members(
+                &group,
+                ["publishRateInMsgs", "publishRateInBytes"],
+            ),
+            dispatch: MessageAndByteRate::of_members(
+                &group,
+                ["dispatchRateInMsgs", "dispatchRateInBytes"],
+            ),
         }
     }
 }
 
 /// A replica of the metadata store's small tables, kept up to date by change notifications.
 #[derive(Default, Clone, Debug)]
-pub struct Metadata {
+pub struct CoreMetadataCache {
     pub(crate) schema_erasures: erasures::SchemaErasures,
     namespaces: BTreeMap<String, NamespacePolicy>,
     /// The rate limits of resource groups, by group name.
-    groups: BTreeMap<String, GroupRates>,
+    groups: BTreeMap<String, ResourceGroupRates>,
     /// The partition counts of partitioned topics, keyed by their names in [`Table::Partitioned`].
     partitioned: BTreeMap<String, u32>,
     /// Topic-level policies, keyed by the topic's name in [`Table::TopicPolicies`].
     topics: BTreeMap<String, TopicPolicy>,
     /// The metadata of scalable topics, keyed by `tenant/namespace/topic`.
-    scalable: BTreeMap<String, scalable::Keys>,
+    scalable: BTreeMap<String, scalable::ScalableTopicMetadata>,
     /// The running multi-step admin operations (intents) by metadata key, each with the topic that
     /// it closes to clients.
-    intents: BTreeMap<String, KnownIntent>,
+    intents: BTreeMap<String, RunningAdminOperation>,
     /// The consumer group member records of [`Table::Member`] by key, buffered until the core
     /// receives its first cluster map.
     pub(crate) members: BTreeMap<String, Bytes>,
     /// Whether the policy grace period is still running.
     in_grace: bool,
     /// The permissions of roles.
-    pub permissions: Permissions,
+    pub permissions: RolePermissions,
 }
 
 /// Sets or removes an entry.
@@ -87,7 +93,7 @@ fn set<T>(table: &mut BTreeMap<String, T>, key: &str, value: Option<T>) {
     };
 }
 
-impl Metadata {
+impl CoreMetadataCache {
     /// Applies a changed metadata key, ignoring unrelated keys and invalid values. `cluster` is
     /// this cluster's name. Returns `true` if policies may have changed.
     pub fn apply(&mut self, key: &str, value: Option<&Bytes>, cluster: &str) -> bool {
@@ -96,7 +102,7 @@ impl Metadata {
             let policy = value.and_then(|it| NamespacePolicy::read(namespace, it, cluster));
             set(&mut self.namespaces, namespace, policy);
         } else if let Some(group) = Table::ResourceGroup.name(key) {
-            set(&mut self.groups, group, value.map(GroupRates::read));
+            set(&mut self.groups, group, value.map(ResourceGroupRates::read));
         } else if let Some(topic) = Table::TopicPolicies.name(key) {
             set(&mut self.topics, topic, value.map(TopicPolicy::read));
         } else if key == Table::Grace.all() {
@@ -112,7 +118,7 @@ impl Metadata {
                 set(
                     &mut self.intents,
                     key,
-                    value.map(|it| KnownIntent::read(key, it)),
+                    value.map(|it| RunningAdminOperation::read(key, it)),
                 );
             } else if let Some((path, item)) = scalable::parse_key(key) {
                 self.apply_scalable(path, item, value);
@@ -166,7 +172,7 @@ impl Metadata {
     }
 
     /// The rates of a resource group.
-    pub fn resource_group(&self, name: &str) -> Option<GroupRates> {
+    pub fn resource_group(&self, name: &str) -> Option<ResourceGroupRates> {
         self.groups.get(name).copied()
     }
 
@@ -208,7 +214,7 @@ mod tests {
 
     #[test]
     fn a_namespace_that_is_being_deleted_is_gone() {
-        let mut metadata = Metadata::default();
+        let mut metadata = CoreMetadataCache::default();
         metadata.apply("namespace/a/b", Some(&Bytes::from_static(b"{}")), "c");
         assert!(metadata.has_namespace("a/b"));
         let deleted = Bytes::from_static(b"{\"deleted\":true}");

@@ -54,7 +54,7 @@ impl MetadataRequest {
 
 /// The reason why a [`MetadataRequest`] failed.
 #[derive(Clone, Debug, Eq, PartialEq, thiserror::Error)]
-pub enum WriteError {
+pub enum MetadataWriteError {
     /// The change exceeds a limit of the store. The client must get an error code that it does not
     /// retry.
     #[error("{0}")]

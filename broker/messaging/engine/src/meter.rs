@@ -7,12 +7,12 @@ const WINDOW_MS: u64 = 60_000;
 
 /// The window that is being measured.
 #[derive(Default, Debug, Clone, Copy)]
-struct Window {
+struct MeasurementWindow {
     /// The start, in monotonic milliseconds; 0 before the first use.
     since_ms: u64,
 }
 
-impl Window {
+impl MeasurementWindow {
     /// Starts the next measurement window if the current one is over, and returns the finished
     /// window's length in milliseconds.
     fn turn(&mut self, now_ms: u64) -> Option<u64> {
@@ -42,26 +42,26 @@ fn take_last<T: Default>(counts: &mut T, elapsed: u64) -> T {
 
 /// Counts events and knows the rate of the last whole window.
 #[derive(Default, Debug, Clone)]
-pub(crate) struct Meter {
-    window: Window,
+pub(crate) struct EventRateMeter {
+    window: MeasurementWindow,
     count: u64,
     rate: f64,
     /// Number of events in the last complete window.
     last: u64,
     /// Total number of events since the meter was created.
     total: u64,
-    times: Times,
+    times: FirstAndLastTime,
 }
 
 /// When something happened for the first and for the last time.
 #[derive(Default, Debug, Clone, Copy)]
-pub(crate) struct Times {
+pub(crate) struct FirstAndLastTime {
     /// Monotonic milliseconds; 0: never.
     first_ms: u64,
     last_ms: u64,
 }
 
-impl Times {
+impl FirstAndLastTime {
     pub(crate) fn note(&mut self, now_ms: u64) {
         self.last_ms = now_ms.max(1);
         if self.first_ms == 0 {
@@ -80,7 +80,7 @@ impl Times {
     }
 }
 
-impl Meter {
+impl EventRateMeter {
     #[inline]
     pub(crate) fn add(&mut self, n: u64, now_ms: u64) {
         self.turn(now_ms);
@@ -129,7 +129,7 @@ impl Meter {
 /// Measures the byte rate and the entry rate of a stream of entries.
 #[derive(Default, Debug, Clone)]
 pub(crate) struct EntryMeter {
-    window: Window,
+    window: MeasurementWindow,
     /// `counts` has the bytes and entries of the current window; `rates` has their per-second rates
     /// in the last complete window.
     counts: [u64; 2],
@@ -191,7 +191,7 @@ const TIMES: [u64; 9] = [0, 1, 5, 10, 20, 50, 100, 200, 1000];
 /// Histograms of stored entries, by entry size and by write latency.
 #[derive(Default, Debug, Clone, Copy, PartialEq, serde::Serialize, serde::Deserialize)]
 #[serde(default)]
-pub struct Writes {
+pub struct EntryWriteStats {
     /// Entries by size: up to 128 B, 512 B, 1, 2, 4, 16, 100 KiB, 1 MiB, and larger.
     pub sizes: [u64; SIZES.len() + 1],
     /// The stored entries' bytes.
@@ -204,11 +204,11 @@ pub struct Writes {
     pub rate: f64,
 }
 
-/// A histogram of entry sizes, with the same buckets as [`Writes`].
+/// A histogram of entry sizes, with the same buckets as [`EntryWriteStats`].
 #[derive(Default, Debug, Clone, Copy)]
-pub(crate) struct Sizes([u32; SIZES.len() + 1]);
+pub(crate) struct EntrySizeHistogram([u32; SIZES.len() + 1]);
 
-impl Sizes {
+impl EntrySizeHistogram {
     /// An entry was appended to the log.
     #[inline]
     pub(crate) fn add(&mut self, bytes: u32) {
@@ -219,10 +219,10 @@ impl Sizes {
     }
 }
 
-impl Writes {
+impl EntryWriteStats {
     /// Adds other statistics.
     #[inline]
-    pub fn add(&mut self, other: &Writes) {
+    pub fn add(&mut self, other: &EntryWriteStats) {
         let sizes = self.sizes.iter_mut().zip(other.sizes);
         let times = self.times.iter_mut().zip(other.times);
         for (sum, more) in sizes.chain(times) {
@@ -234,17 +234,17 @@ impl Writes {
     }
 }
 
-/// Measures the [`Writes`] of the last whole window.
+/// Measures the [`EntryWriteStats`] of the last whole window.
 #[derive(Default, Debug)]
 pub(crate) struct WriteMeter {
-    window: Window,
-    current: Writes,
-    last: Writes,
+    window: MeasurementWindow,
+    current: EntryWriteStats,
+    last: EntryWriteStats,
 }
 
 impl WriteMeter {
     /// Records entries that were appended to the log, with a total size of `bytes`.
-    pub(crate) fn appended(&mut self, sizes: &Sizes, bytes: u64, now_ms: u64) {
+    pub(crate) fn appended(&mut self, sizes: &EntrySizeHistogram, bytes: u64, now_ms: u64) {
         self.turn(now_ms);
         for (sum, more) in self.current.sizes.iter_mut().zip(sizes.0) {
             *sum += u64::from(more);
@@ -264,7 +264,7 @@ impl WriteMeter {
     }
 
     /// The writes of the last whole window.
-    pub(crate) fn last(&mut self, now_ms: u64) -> Writes {
+    pub(crate) fn last(&mut self, now_ms: u64) -> EntryWriteStats {
         self.turn(now_ms);
         self.last
     }
@@ -279,23 +279,23 @@ impl WriteMeter {
 }
 
 /// A histogram with `N` buckets that counts events per measurement window.
-pub(crate) struct ClassMeter<const N: usize> {
-    window: Window,
+pub(crate) struct WindowedHistogram<const N: usize> {
+    window: MeasurementWindow,
     current: [u64; N],
     last: [u64; N],
 }
 
-impl<const N: usize> Default for ClassMeter<N> {
+impl<const N: usize> Default for WindowedHistogram<N> {
     fn default() -> Self {
         Self {
-            window: Window::default(),
+            window: MeasurementWindow::default(),
             current: [0; N],
             last: [0; N],
         }
     }
 }
 
-impl<const N: usize> ClassMeter<N> {
+impl<const N: usize> WindowedHistogram<N> {
     pub(crate) fn count(&mut self, class: usize, now_ms: u64) {
         self.last(now_ms);
         if let Some(count) = self.current.get_mut(class) {
@@ -326,14 +326,14 @@ fn wall(at_ms: u64, now: Now) -> u64 {
 
 /// Meters for the messages, bytes and chunks of one direction of traffic.
 #[derive(Default, Debug, Clone)]
-pub(crate) struct Traffic {
-    pub(crate) messages: Meter,
-    pub(crate) bytes: Meter,
+pub(crate) struct TrafficMeters {
+    pub(crate) messages: EventRateMeter,
+    pub(crate) bytes: EventRateMeter,
     /// Chunks of chunked messages.
-    pub(crate) chunks: Meter,
+    pub(crate) chunks: EventRateMeter,
 }
 
-impl Traffic {
+impl TrafficMeters {
     #[inline]
     pub(crate) fn add(&mut self, messages: u64, bytes: u64, now: Now) {
         self.messages.add(messages, now.ms);
@@ -351,7 +351,7 @@ mod tests {
             ms,
             wall_ms: 1_000_000 + ms,
         };
-        let mut traffic = Traffic::default();
+        let mut traffic = TrafficMeters::default();
         assert_eq!(traffic.messages.last_wall_ms(at(5)), 0);
         traffic.add(3, 30, at(10));
         traffic.add(4, 40, at(100_000));
@@ -363,30 +363,30 @@ mod tests {
     #[test]
     fn writes_are_those_of_the_last_window() {
         let mut meter = WriteMeter::default();
-        let mut sizes = Sizes::default();
+        let mut sizes = EntrySizeHistogram::default();
         for bytes in [128, 129, 1 << 20, (1 << 20) + 1] {
             sizes.add(bytes);
         }
-        assert_eq!(meter.last(100_000), Writes::default());
+        assert_eq!(meter.last(100_000), EntryWriteStats::default());
         meter.appended(&sizes, 2_097_410, 100_000);
         for (entries, took) in [(1, 0), (2, 1), (3, 2), (4, 1001)] {
             meter.stored(entries, 100_000, 100_000 + took);
         }
-        assert_eq!(meter.last(159_999), Writes::default());
+        assert_eq!(meter.last(159_999), EntryWriteStats::default());
         let last = meter.last(160_000);
         assert_eq!(last.sizes, [1, 1, 0, 0, 0, 0, 0, 1, 1]);
         assert_eq!(last.times, [1, 2, 3, 0, 0, 0, 0, 0, 0, 4]);
         assert_eq!(last.ms, 2 + 6 + 4004);
         assert_eq!((last.bytes, last.rate), (2_097_410, 4.0 / 60.0));
-        assert_eq!(meter.last(220_000), Writes::default());
+        assert_eq!(meter.last(220_000), EntryWriteStats::default());
         // Old counts do not belong to the last minute.
         meter.stored(1, 220_000, 220_000);
-        assert_eq!(meter.last(400_000), Writes::default());
+        assert_eq!(meter.last(400_000), EntryWriteStats::default());
     }
 
     #[test]
     fn the_rate_is_that_of_the_last_window() {
-        let mut meter = Meter::default();
+        let mut meter = EventRateMeter::default();
         meter.add(0, 1000);
         meter.add(600, 2000);
         assert_eq!(meter.rate(3000), 0.0);

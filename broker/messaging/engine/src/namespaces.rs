@@ -12,11 +12,11 @@ use std::collections::BTreeMap;
 use rustc_hash::FxHashMap;
 use vela_base::invariant::subtract;
 
-use crate::admin::{CoreTotals, Totals};
-use crate::context::Context;
-use crate::message::{CoreId, ToCore};
-use crate::name::{Domain, TopicName};
-use crate::watch::{Tally, is_system_topic};
+use crate::admin::{CoreTrafficTotals, TrafficTotals};
+use crate::context::EngineContext;
+use crate::message::{CoreId, CoreMessage};
+use crate::name::{TopicDomain, TopicName};
+use crate::watch::{TopicSetDigest, is_system_topic};
 
 /// The error text at `maxTopicsPerNamespace`, in Pulsar's words.
 pub const TOO_MANY: &str = "Exceed maximum number of topics in namespace.";
@@ -26,21 +26,21 @@ pub const TOO_MANY: &str = "Exceed maximum number of topics in namespace.";
 pub(crate) const OTHER_BROKERS: CoreId = CoreId::MAX;
 
 /// A number for each namespace and core. Zeros are not stored.
-type PerCore<T> = FxHashMap<String, BTreeMap<CoreId, T>>;
+type PerNamespaceAndCore<T> = FxHashMap<String, BTreeMap<CoreId, T>>;
 
 #[derive(Default)]
-pub(crate) struct Namespaces {
-    topics: PerCore<Tally>,
-    watchers: PerCore<u32>,
+pub(crate) struct NamespaceTracker {
+    topics: PerNamespaceAndCore<TopicSetDigest>,
+    watchers: PerNamespaceAndCore<u32>,
     /// Traffic of the core. It outlives subscriptions, unloads and topics, so it never decreases.
-    total: Totals,
+    total: TrafficTotals,
     /// Cumulative traffic on this core, for each existing namespace that has had any.
-    totals: BTreeMap<String, Totals>,
+    totals: BTreeMap<String, TrafficTotals>,
 }
 
 /// Applies `change` to the value for one namespace and core, and returns the new value.
 fn update<T: Copy + Default + Eq>(
-    numbers: &mut PerCore<T>,
+    numbers: &mut PerNamespaceAndCore<T>,
     namespace: &str,
     core: CoreId,
     change: impl FnOnce(&mut T),
@@ -57,14 +57,19 @@ fn update<T: Copy + Default + Eq>(
 }
 
 fn is_counted(name: &TopicName) -> bool {
-    name.domain() == Domain::Persistent
+    name.domain() == TopicDomain::Persistent
         && name.segment().is_none()
         && !is_system_topic(name.local())
 }
 
-impl Namespaces {
+impl NamespaceTracker {
     /// A topic of this core was created, or deleted.
-    pub(crate) fn topic_changed(&mut self, cx: &mut Context, name: &TopicName, created: bool) {
+    pub(crate) fn topic_changed(
+        &mut self,
+        cx: &mut EngineContext,
+        name: &TopicName,
+        created: bool,
+    ) {
         if !is_counted(name) {
             return;
         }
@@ -72,7 +77,7 @@ impl Namespaces {
         let watchers = self.watchers.get(name.namespace());
         for core in watchers.into_iter().flat_map(BTreeMap::keys) {
             let (namespace, name) = (name.namespace().to_owned(), name.shared());
-            let message = ToCore::TopicChanged {
+            let message = CoreMessage::TopicChanged {
                 namespace,
                 name,
                 created,
@@ -84,14 +89,14 @@ impl Namespaces {
     /// Adds topics to this core's counts, or removes them, and announces the new counts to the other cores.
     pub(crate) fn count<'a>(
         &mut self,
-        cx: &mut Context,
+        cx: &mut EngineContext,
         names: impl IntoIterator<Item = &'a TopicName>,
         added: bool,
     ) {
-        let mut changes = BTreeMap::<&str, Tally>::new();
+        let mut changes = BTreeMap::<&str, TopicSetDigest>::new();
         for name in names.into_iter().filter(|name| is_counted(name)) {
             let change = changes.entry(name.namespace()).or_default();
-            *change = change.plus(Tally::of(name.as_str()));
+            *change = change.plus(TopicSetDigest::of(name.as_str()));
         }
         self.count_tallies(cx, changes, added);
     }
@@ -99,8 +104,8 @@ impl Namespaces {
     /// Like `count`, for topic counts that are already aggregated by namespace.
     pub(crate) fn count_tallies<'a>(
         &mut self,
-        cx: &mut Context,
-        changes: impl IntoIterator<Item = (&'a str, Tally)>,
+        cx: &mut EngineContext,
+        changes: impl IntoIterator<Item = (&'a str, TopicSetDigest)>,
         added: bool,
     ) {
         let from = cx.core;
@@ -113,7 +118,7 @@ impl Namespaces {
                 }
             });
             for core in (0..cx.cores).filter(|core| *core != from) {
-                let message = ToCore::TopicCount {
+                let message = CoreMessage::TopicCount {
                     from,
                     namespace: namespace.to_owned(),
                     tally,
@@ -124,20 +129,22 @@ impl Namespaces {
     }
 
     /// Stores the topic count that another core has announced for a namespace.
-    pub(crate) fn set_count(&mut self, core: CoreId, namespace: &str, tally: Tally) {
+    pub(crate) fn set_count(&mut self, core: CoreId, namespace: &str, tally: TopicSetDigest) {
         update(&mut self.topics, namespace, core, |old| *old = tally);
     }
 
     /// The topics of a namespace on all cores of this broker.
-    pub(crate) fn of_this_broker(&self, namespace: &str) -> Tally {
+    pub(crate) fn of_this_broker(&self, namespace: &str) -> TopicSetDigest {
         let cores = self.topics.get(namespace).into_iter().flatten();
         let own = cores.filter(|(core, _)| **core != OTHER_BROKERS);
-        own.fold(Tally::default(), |sum, (_, tally)| sum.plus(*tally))
+        own.fold(TopicSetDigest::default(), |sum, (_, tally)| {
+            sum.plus(*tally)
+        })
     }
 
     /// Returns the count of a namespace's topics on all other brokers, as of the last poll
     /// (census).
-    pub(crate) fn of_other_brokers(&self, namespace: &str) -> Tally {
+    pub(crate) fn of_other_brokers(&self, namespace: &str) -> TopicSetDigest {
         let cores = self.topics.get(namespace);
         let others = cores.and_then(|cores| cores.get(&OTHER_BROKERS));
         others.copied().unwrap_or_default()
@@ -146,7 +153,7 @@ impl Namespaces {
     /// Returns whether creating `name` as `more` topics would exceed its namespace's topic limit.
     /// Always false for a single partition, which was counted when its partitioned topic was
     /// created.
-    pub(crate) fn is_full(&self, cx: &Context, name: &TopicName, more: u32) -> bool {
+    pub(crate) fn is_full(&self, cx: &EngineContext, name: &TopicName, more: u32) -> bool {
         if !is_counted(name) || name.partition() >= 0 {
             return false;
         }
@@ -167,8 +174,8 @@ impl Namespaces {
     }
 
     /// Adds traffic of a topic. Topics report it when metrics are scraped, and before their counters are reset.
-    pub(crate) fn add_traffic(&mut self, topic: &TopicName, traffic: Totals) {
-        if traffic != Totals::default() {
+    pub(crate) fn add_traffic(&mut self, topic: &TopicName, traffic: TrafficTotals) {
+        if traffic != TrafficTotals::default() {
             self.total.add(traffic);
             self.totals
                 .entry(topic.namespace().to_owned())
@@ -177,8 +184,8 @@ impl Namespaces {
         }
     }
 
-    pub(crate) fn totals(&self) -> CoreTotals {
-        CoreTotals {
+    pub(crate) fn totals(&self) -> CoreTrafficTotals {
+        CoreTrafficTotals {
             core: self.total,
             namespaces: self.totals.clone(),
         }
@@ -187,6 +194,6 @@ impl Namespaces {
     /// Drops the counters of a deleted namespace. Its traffic remains in the core's totals.
     pub(crate) fn forget(&mut self, namespace: &str) {
         self.totals.remove(namespace);
-        self.set_count(OTHER_BROKERS, namespace, Tally::default());
+        self.set_count(OTHER_BROKERS, namespace, TopicSetDigest::default());
     }
 }

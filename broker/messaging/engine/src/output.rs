@@ -1,9 +1,9 @@
 //! The outbound buffer of one connection.
 
-use super::contract::Output;
+use super::contract::ConnectionOutput;
 use std::collections::{BTreeSet, VecDeque};
 use std::io::IoSlice;
-use vela_base::sparse::{Empty, Sparse};
+use vela_base::sparse::{BoxedIfNonEmpty, EmptyCollection};
 
 use bytes::{Buf, Bytes, BytesMut};
 use vela_codec::encode::SHORT_ROOM;
@@ -15,7 +15,7 @@ pub(super) const COPY_LIMIT: usize = 4096;
 const BLOCK_BITS: u32 = 20;
 /// An output buffer larger than this many bytes is freed once its content has been sent.
 const KEEP_LIMIT: usize = 64 * 1024;
-/// Number of queued parts that [`Output::memory`] checks for shared payloads. Later parts count in
+/// Number of queued parts that [`ConnectionOutput::memory`] checks for shared payloads. Later parts count in
 /// full.
 const COMPARED_PARTS: usize = 128;
 /// The usual size of a MESSAGE or SEND_RECEIPT without its payload, and the initial size of a buffer, in bytes.
@@ -27,22 +27,22 @@ const FIRST_CAPACITY: usize = 1024;
 /// The callers bound it: sessions stop reading and dispatchers stop sending while it is long.
 #[derive(Default, Debug)]
 pub struct OutBuf {
-    queue: Sparse<Queue>,
+    queue: BoxedIfNonEmpty<LargePayloadQueue>,
     tail: BytesMut,
     len: usize,
 }
 
 /// Large payloads, each preceded by the frames that were gathered before it.
 #[derive(Default, Debug)]
-struct Queue {
-    parts: VecDeque<Part>,
-    lent: Lent,
+struct LargePayloadQueue {
+    parts: VecDeque<OutputPart>,
+    lent: BorrowedPayloadStats,
 }
 
-impl Empty for Queue {
+impl EmptyCollection for LargePayloadQueue {
     const EMPTY: &'static Self = &Self {
         parts: VecDeque::new(),
-        lent: Lent {
+        lent: BorrowedPayloadStats {
             parts: 0,
             bytes: 0,
             blocks: 0,
@@ -55,11 +55,11 @@ impl Empty for Queue {
     }
 }
 
-impl Queue {
+impl LargePayloadQueue {
     /// Removes up to `n` bytes from the front of the queue. Returns the remainder of `n` that
     /// exceeded the queue.
     fn consume(&mut self, mut n: usize) -> usize {
-        while let Some(Part { bytes: front, .. }) = self.parts.front_mut() {
+        while let Some(OutputPart { bytes: front, .. }) = self.parts.front_mut() {
             if front.len() > n {
                 front.advance(n);
                 return 0;
@@ -72,9 +72,9 @@ impl Queue {
 
     fn push(&mut self, gathered: Option<Bytes>, payload: Bytes, lent: bool) {
         self.parts
-            .extend(gathered.map(|bytes| Part { bytes, lent: false }));
+            .extend(gathered.map(|bytes| OutputPart { bytes, lent: false }));
         if !lent {
-            return self.parts.push_back(Part {
+            return self.parts.push_back(OutputPart {
                 bytes: payload,
                 lent,
             });
@@ -84,7 +84,7 @@ impl Queue {
         self.lent.last = block;
         self.lent.parts += 1;
         self.lent.bytes += payload.len();
-        self.parts.push_back(Part {
+        self.parts.push_back(OutputPart {
             bytes: payload,
             lent: true,
         });
@@ -109,7 +109,7 @@ impl Queue {
 /// Statistics of the queued payloads that borrow from larger buffers, since the queue was last
 /// empty or copied.
 #[derive(Default, Debug)]
-struct Lent {
+struct BorrowedPayloadStats {
     parts: usize,
     bytes: usize,
     /// The approximate number of log blocks that the payloads keep alive, and the address range of
@@ -119,13 +119,13 @@ struct Lent {
 }
 
 #[derive(Debug)]
-struct Part {
+struct OutputPart {
     bytes: Bytes,
     /// The part keeps a larger buffer alive, such as a log block.
     lent: bool,
 }
 
-impl Output for OutBuf {
+impl ConnectionOutput for OutBuf {
     fn io_slices<'a>(&'a self, slices: &mut [IoSlice<'a>]) -> usize {
         let parts = self
             .queue
@@ -218,7 +218,7 @@ impl OutBuf {
 
     /// Copies the queued payloads if they keep far more memory alive than their own size. Used when
     /// the client has stopped reading.
-    pub fn own(&mut self) {
+    pub fn copy_borrowed_payloads(&mut self) {
         self.queue.change(|queue| queue.own(self.len));
     }
 
@@ -304,17 +304,17 @@ mod tests {
             expected.extend_from_slice(&block[..COPY_LIMIT + 1]);
         }
         out.consume(10);
-        out.own();
+        out.copy_borrowed_payloads();
         assert!(blocks.iter().all(Bytes::is_unique));
         assert_eq!(drain(&mut out, 333), &expected[10..]);
         let block = Bytes::from(vec![7; 1 << 20]);
         for at in (0..100).map(|n| n * 10_000) {
             out.push(block.slice(at..at + 10_000));
         }
-        out.own();
+        out.copy_borrowed_payloads();
         assert!(!block.is_unique());
         out.consume(990_000);
-        out.own();
+        out.copy_borrowed_payloads();
         assert!(block.is_unique());
     }
 }

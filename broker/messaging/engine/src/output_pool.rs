@@ -24,8 +24,10 @@ use vela_base::invariant::subtract;
 use vela_limiter::{Account, Owner};
 
 use crate::client::SessionRef;
-use crate::keys::{ConsumerKey, Key, OutletKey, SubscriptionKey, Table, TenantKey, TopicKey};
-use crate::name::{Domain, TopicName};
+use crate::keys::{
+    ConsumerKey, OutletKey, SlotKey, SlotTable, SubscriptionKey, TenantKey, TopicKey,
+};
+use crate::name::{TopicDomain, TopicName};
 
 /// Maximum bytes of pending deliveries that one connection may hold (its window).
 const SHARE_MAX: usize = 4 << 20;
@@ -34,17 +36,17 @@ const SHARE_MAX: usize = 4 << 20;
 const PORTION: usize = 64 << 10;
 
 /// Identifies a consumer on this core by topic, subscription and consumer key.
-pub(crate) type Recipient = (TopicKey, SubscriptionKey, ConsumerKey);
+pub(crate) type OutputConsumerKey = (TopicKey, SubscriptionKey, ConsumerKey);
 
 /// A waiting consumer's position in the queue for output memory.
 #[derive(Copy, Clone, Debug, Eq, Ord, PartialEq, PartialOrd)]
-struct Ticket {
+struct OutputWaitTicket {
     outlet: OutletKey,
     class: u8,
     number: u64,
 }
 
-impl Ticket {
+impl OutputWaitTicket {
     /// Returns the key range of a connection's waiting consumers whose size class is at least
     /// `class`.
     fn from_class(outlet: OutletKey, class: u8) -> RangeInclusive<Self> {
@@ -64,14 +66,14 @@ fn size_class(bytes: usize) -> u8 {
 }
 
 /// A waiting consumer's ticket, as a key that sorts by tenant, size class and arrival order.
-type Candidate = (TenantKey, u8, u64, OutletKey);
+type EligibleOutputWaiter = (TenantKey, u8, u64, OutletKey);
 
 /// The output memory state of one connection's consumers within one tenant and topic domain.
 #[derive(Debug)]
-struct Outlet {
+struct ConnectionOutputUsage {
     session: SessionRef,
     tenant: TenantKey,
-    domain: Domain,
+    domain: TopicDomain,
     consumers: u32,
     /// Number of the connection's consumers that are waiting for memory or hold a reservation
     /// (grant).
@@ -83,7 +85,7 @@ struct Outlet {
 }
 
 #[derive(Debug)]
-struct Tenant {
+struct TenantOutputUsage {
     owner: Owner,
     outlets: u32,
     held: usize,
@@ -91,7 +93,7 @@ struct Tenant {
 }
 
 #[derive(Debug)]
-struct Grant {
+struct OutputReservation {
     outlet: OutletKey,
     bytes: usize,
     /// The consumer's queue position until the grant is used. The consumer keeps that position if
@@ -114,21 +116,21 @@ pub(crate) struct OutputPool {
     /// Number of connections that hold any output memory.
     holders: usize,
     overdrafts: Vec<OutletKey>,
-    outlets: Table<OutletKey, Outlet>,
-    by_session: FxHashMap<(SessionRef, TenantKey, Domain), OutletKey>,
-    tenants: Table<TenantKey, Tenant>,
+    outlets: SlotTable<OutletKey, ConnectionOutputUsage>,
+    by_session: FxHashMap<(SessionRef, TenantKey, TopicDomain), OutletKey>,
+    tenants: SlotTable<TenantKey, TenantOutputUsage>,
     by_owner: FxHashMap<Owner, TenantKey>,
     /// The consumers that wait, each with the size of its next entry.
-    waiting: BTreeMap<Ticket, (Recipient, usize)>,
-    tickets: BTreeMap<Recipient, Ticket>,
+    waiting: BTreeMap<OutputWaitTicket, (OutputConsumerKey, usize)>,
+    tickets: BTreeMap<OutputConsumerKey, OutputWaitTicket>,
     /// The first waiting consumer of each size class, for each connection whose window was open.
     /// The window may have closed since.
-    candidates: BTreeSet<Candidate>,
+    candidates: BTreeSet<EligibleOutputWaiter>,
     /// Whether the last search found no waiting consumer that fits, and nothing has changed since.
     is_settled: bool,
     /// A counter that orders both waiting consumers and the round-robin turns of tenants.
     serial: u64,
-    grants: BTreeMap<Recipient, Grant>,
+    grants: BTreeMap<OutputConsumerKey, OutputReservation>,
     review_at: u64,
     /// The values of `serial` at the last two periodic reviews.
     reviewed_serials: [u64; 2],
@@ -184,7 +186,7 @@ impl OutputPool {
     /// Returns a connection's held bytes and its limit (window), if the limit is reached or the
     /// client is unresponsive.
     pub(crate) fn full_window(&self, key: OutletKey) -> Option<(usize, usize)> {
-        let Outlet {
+        let ConnectionOutputUsage {
             held, is_silent, ..
         } = self.outlets[key];
         (is_silent || (held > 0 && !self.is_open(key))).then(|| (held, self.window()))
@@ -195,7 +197,7 @@ impl OutputPool {
     pub(crate) fn join(&mut self, session: SessionRef, topic: &TopicName) -> OutletKey {
         let (owner, domain) = (Owner::tenant(topic.tenant()), topic.domain());
         let tenant = *self.by_owner.entry(owner).or_insert_with(|| {
-            self.tenants.insert(Tenant {
+            self.tenants.insert(TenantOutputUsage {
                 owner,
                 outlets: 0,
                 held: 0,
@@ -207,7 +209,7 @@ impl OutputPool {
             .entry((session, tenant, domain))
             .or_insert_with(|| {
                 self.tenants[tenant].outlets += 1;
-                self.outlets.insert(Outlet {
+                self.outlets.insert(ConnectionOutputUsage {
                     session,
                     tenant,
                     domain,
@@ -222,7 +224,7 @@ impl OutputPool {
     }
 
     /// Removes a consumer, releasing its memory and cancelling any wait.
-    pub(crate) fn leave(&mut self, key: OutletKey, who: Recipient, unwritten: usize) {
+    pub(crate) fn leave(&mut self, key: OutletKey, who: OutputConsumerKey, unwritten: usize) {
         if let Some(ticket) = self.tickets.get(&who) {
             self.end_wait(*ticket);
         }
@@ -276,7 +278,7 @@ impl OutputPool {
     /// Tries to admit a delivery, and charges it on success. Otherwise returns `false`, and the
     /// consumer waits until it is [woken](Self::next_woken).
     #[inline]
-    pub(crate) fn admit(&mut self, key: OutletKey, who: Recipient, bytes: usize) -> bool {
+    pub(crate) fn admit(&mut self, key: OutletKey, who: OutputConsumerKey, bytes: usize) -> bool {
         let outlet = &self.outlets[key];
         if outlet.queued > 0
             || outlet.held + bytes > self.wide_window()
@@ -289,7 +291,7 @@ impl OutputPool {
     }
 
     #[inline(never)]
-    fn admit_in_turn(&mut self, key: OutletKey, who: Recipient, bytes: usize) -> bool {
+    fn admit_in_turn(&mut self, key: OutletKey, who: OutputConsumerKey, bytes: usize) -> bool {
         // A reservation may be based on an estimated size, so tolerate an entry that is up to one
         // eighth larger.
         if let Some(grant) = self.grants.get_mut(&who)
@@ -307,7 +309,7 @@ impl OutputPool {
 
     /// Like [`Self::admit`], for an entry of about `bytes` that must be read first. On success, the
     /// memory is reserved for the consumer as a grant.
-    pub(crate) fn reserve(&mut self, key: OutletKey, who: Recipient, bytes: usize) -> bool {
+    pub(crate) fn reserve(&mut self, key: OutletKey, who: OutputConsumerKey, bytes: usize) -> bool {
         if self.grants.contains_key(&who) {
             return true;
         }
@@ -325,7 +327,13 @@ impl OutputPool {
     }
 
     /// Counts the bytes if no consumer is ahead of this one and they fit. Otherwise queues the consumer.
-    fn enter(&mut self, outlet: OutletKey, number: u64, who: Recipient, bytes: usize) -> bool {
+    fn enter(
+        &mut self,
+        outlet: OutletKey,
+        number: u64,
+        who: OutputConsumerKey,
+        bytes: usize,
+    ) -> bool {
         let (tenant, class, free) = (
             self.outlets[outlet].tenant,
             size_class(bytes),
@@ -339,7 +347,7 @@ impl OutputPool {
             self.report();
             return true;
         }
-        let ticket = Ticket {
+        let ticket = OutputWaitTicket {
             outlet,
             class,
             number,
@@ -351,19 +359,19 @@ impl OutputPool {
         false
     }
 
-    fn first_waiting(&self, key: OutletKey, class: u8) -> Option<Ticket> {
-        let mut queue = self.waiting.range(Ticket::from_class(key, class));
+    fn first_waiting(&self, key: OutletKey, class: u8) -> Option<OutputWaitTicket> {
+        let mut queue = self.waiting.range(OutputWaitTicket::from_class(key, class));
         queue.next().map(|(ticket, _)| *ticket)
     }
 
     /// Returns the first waiting candidate of this tenant and size class, or else the first
     /// candidate of a later class or tenant.
-    fn first_candidate(&self, tenant: TenantKey, class: u8) -> Option<Candidate> {
+    fn first_candidate(&self, tenant: TenantKey, class: u8) -> Option<EligibleOutputWaiter> {
         let from = (tenant, class, 0, OutletKey::new(0));
         self.candidates.range(from..).next().copied()
     }
 
-    fn candidate(&self, it: Ticket) -> Candidate {
+    fn candidate(&self, it: OutputWaitTicket) -> EligibleOutputWaiter {
         (
             self.outlets[it.outlet].tenant,
             it.class,
@@ -382,7 +390,7 @@ impl OutputPool {
         }
     }
 
-    fn end_wait(&mut self, ticket: Ticket) -> Option<(Recipient, usize)> {
+    fn end_wait(&mut self, ticket: OutputWaitTicket) -> Option<(OutputConsumerKey, usize)> {
         let (who, bytes) = self.waiting.remove(&ticket)?;
         self.tickets.remove(&who);
         self.candidates.remove(&self.candidate(ticket));
@@ -391,11 +399,11 @@ impl OutputPool {
     }
 
     /// Reserves `bytes` for a consumer. The bytes must already be charged to the pool.
-    fn grant(&mut self, outlet: OutletKey, number: u64, who: Recipient, bytes: usize) {
+    fn grant(&mut self, outlet: OutletKey, number: u64, who: OutputConsumerKey, bytes: usize) {
         let (number, is_old) = (Some(number), false);
         self.grants.insert(
             who,
-            Grant {
+            OutputReservation {
                 outlet,
                 bytes,
                 number,
@@ -405,7 +413,7 @@ impl OutputPool {
         self.outlets[outlet].queued += 1;
     }
 
-    fn end_grant(&mut self, who: Recipient) -> Option<Grant> {
+    fn end_grant(&mut self, who: OutputConsumerKey) -> Option<OutputReservation> {
         let grant = self.grants.remove(&who)?;
         self.outlets[grant.outlet].queued -= 1;
         self.release(grant.outlet, grant.bytes);
@@ -452,7 +460,7 @@ impl OutputPool {
         let outlet = &mut self.outlets[key];
         self.holders += usize::from(outlet.held == 0 && bytes > 0);
         outlet.held += bytes;
-        if outlet.domain != Domain::NonPersistent && !self.overdrafts.contains(&key) {
+        if outlet.domain != TopicDomain::NonPersistent && !self.overdrafts.contains(&key) {
             self.used += bytes;
             self.tenants[outlet.tenant].held += bytes;
         }
@@ -466,7 +474,7 @@ impl OutputPool {
         self.holders -= usize::from(outlet.held == 0 && bytes > 0);
         if self.overdrafts.contains(&key) {
             self.overdrafts.retain(|it| *it != key || outlet.held > 0);
-        } else if outlet.domain != Domain::NonPersistent {
+        } else if outlet.domain != TopicDomain::NonPersistent {
             subtract!(self.used, bytes, "output of a core");
             subtract!(
                 self.tenants[outlet.tenant].held,
@@ -507,7 +515,7 @@ impl OutputPool {
 
     /// Chooses the next waiting consumer to serve, and returns whether that consumer must overdraw
     /// the pool.
-    fn choose(&mut self, free: usize) -> Option<(Ticket, bool)> {
+    fn choose(&mut self, free: usize) -> Option<(OutputWaitTicket, bool)> {
         let (mut next, mut best) = (self.candidates.first().copied(), None);
         while let Some(candidate @ (tenant, class, number, outlet)) = next {
             if !self.is_open(outlet) {
@@ -515,7 +523,7 @@ impl OutputPool {
                 next = self.first_candidate(tenant, class);
                 continue;
             }
-            let ticket = Ticket {
+            let ticket = OutputWaitTicket {
                 outlet,
                 class,
                 number,
@@ -533,13 +541,13 @@ impl OutputPool {
 
     /// Dequeues and returns the next consumer that may deliver. The caller must serve it
     /// immediately.
-    pub(crate) fn next_woken(&mut self) -> Option<Recipient> {
+    pub(crate) fn next_woken(&mut self) -> Option<OutputConsumerKey> {
         let free = self.has_work().then(|| self.report())?;
         let chosen = self.choose(free);
         self.is_settled = chosen.is_none();
         let (ticket, overdraws) = chosen?;
         let ((who, bytes), key) = (self.end_wait(ticket)?, ticket.outlet);
-        let Outlet { tenant, held, .. } = self.outlets[key];
+        let ConnectionOutputUsage { tenant, held, .. } = self.outlets[key];
         self.tenants[tenant].last_turn = self.next_serial();
         if overdraws {
             self.release(key, held);

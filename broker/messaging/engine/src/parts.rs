@@ -1,11 +1,11 @@
 //! The state from which a shard is built when it is attached to a core.
 
-use vela_log::wal::Space;
+use vela_log::wal::DiskSpaceState;
 use vela_log::{ShardLog, ShardState};
 
 use crate::client::ShardId;
-use crate::commit::{Merger, Offload};
-use crate::idle_totals::IdleTotals;
+use crate::commit::{ShardOffloadState, SortMergeScheduler};
+use crate::idle_totals::ShardIdleTotals;
 
 /// The durable part of a shard: what recovery finds, or what is left of a shard that was detached from a core. It can
 /// be sent to another thread.
@@ -14,11 +14,11 @@ pub struct ShardParts {
     /// The shard's log. All records appended to it are committed.
     pub(crate) log: ShardLog,
     pub(crate) state: ShardState,
-    pub(crate) idle_totals: IdleTotals,
-    pub(crate) space: Space,
-    pub(crate) offload: Offload,
+    pub(crate) idle_totals: ShardIdleTotals,
+    pub(crate) space: DiskSpaceState,
+    pub(crate) offload: ShardOffloadState,
     /// For a shard detached from another core: its sort and merge state, including running jobs.
-    pub(crate) merger: Option<Box<Merger>>,
+    pub(crate) merger: Option<Box<SortMergeScheduler>>,
     /// Number of producer names generated in the log's current epoch. Names must stay unique, or
     /// deduplication would confuse two producers.
     pub(crate) names_generated: u64,
@@ -33,10 +33,10 @@ impl ShardParts {
         ShardParts {
             number,
             log,
-            idle_totals: IdleTotals::of(&state.idle),
+            idle_totals: ShardIdleTotals::of(&state.idle),
             state,
-            space: Space::Ok,
-            offload: Offload::default(),
+            space: DiskSpaceState::Ok,
+            offload: ShardOffloadState::default(),
             merger: None,
             names_generated: 0,
             readers_expected_until: 0,

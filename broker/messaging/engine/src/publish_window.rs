@@ -26,13 +26,13 @@ const BURST_MAX: u64 = 32 << 10;
 /// Counts the connections of a core that published in the current second and in the previous
 /// second.
 #[derive(Default, Debug)]
-struct Publishers {
+struct ActivePublisherCount {
     second: u32,
     now: u32,
     before: u32,
 }
 
-impl Publishers {
+impl ActivePublisherCount {
     fn note(&mut self, last: &mut u32, now: Now) {
         let second = (now.ms / 1000 + 1) as u32;
         if *last == second {
@@ -55,7 +55,7 @@ impl Publishers {
 /// A latency sample, which measures how long it takes to answer all bytes that were unanswered when
 /// the sample began.
 #[derive(Debug)]
-struct Sample {
+struct ReceiptLatencySample {
     began_ms: u64,
     bytes: u64,
     left: u64,
@@ -67,10 +67,10 @@ struct Sample {
 /// delaying others.
 #[derive(Debug)]
 pub(crate) struct PublishWindow {
-    publishers: Publishers,
+    publishers: ActivePublisherCount,
     size: u64,
     most: u64,
-    sample: Option<Sample>,
+    sample: Option<ReceiptLatencySample>,
     /// The receipt latency without queueing delay, in milliseconds.
     base_ms: u64,
     /// The latency of the previous sample, kept because a single slow receipt does not prove that
@@ -84,7 +84,7 @@ pub(crate) struct PublishWindow {
 impl Default for PublishWindow {
     fn default() -> Self {
         Self {
-            publishers: Publishers::default(),
+            publishers: ActivePublisherCount::default(),
             size: WINDOW_MIN,
             most: u64::MAX,
             sample: None,
@@ -158,7 +158,7 @@ impl PublishWindow {
             u64::MAX
         };
         if unanswered > 0 {
-            let sample = self.sample.get_or_insert(Sample {
+            let sample = self.sample.get_or_insert(ReceiptLatencySample {
                 began_ms: now_ms,
                 bytes: unanswered,
                 left: unanswered,
@@ -170,7 +170,7 @@ impl PublishWindow {
 
     /// Adapts the window size to a latency sample. The size at most doubles or halves, because
     /// object store latencies vary widely.
-    fn resize(&mut self, sample: &Sample, took_ms: u64) {
+    fn resize(&mut self, sample: &ReceiptLatencySample, took_ms: u64) {
         let before_ms = std::mem::replace(&mut self.last_ms, took_ms);
         // At the minimum window size, the latency has almost no queueing delay. Other samples
         // include queueing, which must be discounted if the store gets faster.

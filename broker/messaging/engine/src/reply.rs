@@ -85,12 +85,12 @@ pub(crate) fn producer_queued(request_id: u64, name: String) -> BaseCommand {
 
 /// The addresses of a broker.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Urls {
+pub(crate) struct BrokerServiceUrls {
     pub(crate) plain: Option<String>,
     pub(crate) tls: Option<String>,
 }
 
-pub(crate) fn close_producer(producer_id: u64, assigned: Urls) -> BaseCommand {
+pub(crate) fn close_producer(producer_id: u64, assigned: BrokerServiceUrls) -> BaseCommand {
     BaseCommand {
         close_producer: Some(proto::CommandCloseProducer {
             producer_id,
@@ -112,7 +112,7 @@ pub(crate) fn end_of_topic(consumer_id: u64) -> BaseCommand {
 pub(crate) fn topic_migrated(
     kind: proto::command_topic_migrated::ResourceType,
     resource_id: u64,
-    to: &crate::metadata::migration::NewCluster,
+    to: &crate::metadata::migration::MigrationTargetCluster,
 ) -> BaseCommand {
     BaseCommand {
         topic_migrated: Some(proto::CommandTopicMigrated {
@@ -125,7 +125,7 @@ pub(crate) fn topic_migrated(
     }
 }
 
-pub(crate) fn close_consumer(consumer_id: u64, assigned: Urls) -> BaseCommand {
+pub(crate) fn close_consumer(consumer_id: u64, assigned: BrokerServiceUrls) -> BaseCommand {
     BaseCommand {
         close_consumer: Some(proto::CommandCloseConsumer {
             consumer_id,
@@ -181,7 +181,11 @@ fn of_lookup(error: ServerError, message: String) -> String {
 }
 
 /// Builds a successful LOOKUP_RESPONSE. The TLS URL in `urls` is for clients that connect with TLS.
-pub(crate) fn lookup(request_id: u64, urls: Urls, through_service_url: bool) -> BaseCommand {
+pub(crate) fn lookup(
+    request_id: u64,
+    urls: BrokerServiceUrls,
+    through_service_url: bool,
+) -> BaseCommand {
     use proto::command_lookup_topic_response::LookupType;
     BaseCommand {
         lookup_topic_response: Some(proto::CommandLookupTopicResponse {

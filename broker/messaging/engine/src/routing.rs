@@ -4,7 +4,7 @@
 
 use std::sync::atomic::{AtomicBool, AtomicU16, AtomicU64, Ordering};
 
-use crate::client::{CoreId, Route, ShardId};
+use crate::client::{CoreId, ShardId, ShardRoute};
 use crate::cluster::{BrokerId, STUCK};
 use crate::name::TopicName;
 
@@ -153,10 +153,10 @@ impl RoutingTable {
     }
 
     /// The shard of a topic, and its owner.
-    pub fn route(&self, topic: &TopicName) -> Route {
+    pub fn route(&self, topic: &TopicName) -> ShardRoute {
         let shard = topic.shard(self.shards());
         let core = self.owner(shard);
-        Route { core, shard }
+        ShardRoute { core, shard }
     }
 
     /// The core that coordinates the schemas and consumer groups whose names hash to `shard`. They have no state in a log, so

@@ -1,7 +1,7 @@
 //! Pools that recycle the vectors used to batch publishes, receipts, deliveries and acks (runs), to
 //! avoid allocations.
 
-use super::message::{AckedId, Delivery, Publish, Receipt};
+use super::message::{AckedId, EntryDelivery, PublishReceipt, PublishRequest};
 
 /// Maximum bytes of idle vectors that a core keeps in each pool.
 const POOL_BYTES: usize = 256 * 1024;
@@ -9,21 +9,21 @@ const POOL_BYTES: usize = 256 * 1024;
 /// One vector pool for each kind of batch. A vector sent to another core is recycled into that
 /// core's pool.
 #[derive(Default)]
-pub(super) struct Runs {
-    pub(super) publishes: Pool<Publish>,
-    pub(super) receipts: Pool<Receipt>,
-    pub(super) deliveries: Pool<Delivery>,
-    pub(super) acks: Pool<AckedId>,
+pub(super) struct BatchVecPools {
+    pub(super) publishes: BatchVecPool<PublishRequest>,
+    pub(super) receipts: BatchVecPool<PublishReceipt>,
+    pub(super) deliveries: BatchVecPool<EntryDelivery>,
+    pub(super) acks: BatchVecPool<AckedId>,
 }
 
 /// A pool of empty vectors. The most recently returned vector is reused first, because it is still
 /// in the CPU cache.
-pub(crate) struct Pool<T> {
+pub(crate) struct BatchVecPool<T> {
     idle: Vec<Vec<T>>,
     bytes: usize,
 }
 
-impl<T> Default for Pool<T> {
+impl<T> Default for BatchVecPool<T> {
     fn default() -> Self {
         Self {
             idle: Vec::new(),
@@ -32,7 +32,7 @@ impl<T> Default for Pool<T> {
     }
 }
 
-impl<T> Pool<T> {
+impl<T> BatchVecPool<T> {
     /// Collects `items` into a vector, reusing a pooled vector if one is available.
     pub(super) fn run(&mut self, items: impl IntoIterator<Item = T>) -> Vec<T> {
         let Some(mut run) = self.idle.pop() else {
@@ -60,7 +60,7 @@ mod tests {
 
     #[test]
     fn memory_is_used_again_up_to_the_bound() {
-        let mut pool = Pool::default();
+        let mut pool = BatchVecPool::default();
         for _ in 0..3 {
             pool.recycle(vec![0_u8; POOL_BYTES / 2]);
         }

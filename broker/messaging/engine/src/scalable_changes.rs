@@ -6,10 +6,10 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use crate::Engine;
-use crate::metadata::scalable::{Item, parse_key};
+use crate::metadata::scalable::{ScalableKeyKind, parse_key};
 use crate::name::TopicName;
 use crate::session::scalable_lists;
-use crate::shard::Scope;
+use crate::shard::PolicyChangeScope;
 
 impl Engine {
     /// Handles a changed metadata key. Returns `true` if the key belongs to a scalable topic, and
@@ -26,7 +26,8 @@ impl Engine {
             return true;
         };
         let cx = &mut self.cx;
-        let record = |cx: &crate::Context| Some(Arc::clone(cx.metadata.scalable_at(path)?.record));
+        let record =
+            |cx: &crate::EngineContext| Some(Arc::clone(cx.metadata.scalable_at(path)?.record));
         let before = record(cx);
         cx.metadata.apply(key, value, &cx.settings.cluster_name);
         let after = record(cx);
@@ -40,17 +41,20 @@ impl Engine {
         let Some(after) = after else {
             return true;
         };
-        if let Item::Drained(id, subscription) = item {
+        if let ScalableKeyKind::Drained(id, subscription) = item {
             if let Some(segment) = after.segment(id) {
-                self.host
-                    .invalidate(cx, &Scope::topic(after.topic_of(&name, segment).as_str()));
+                self.host.invalidate(
+                    cx,
+                    &PolicyChangeScope::topic(after.topic_of(&name, segment).as_str()),
+                );
             }
             self.groups.drained_changed(name.as_str(), subscription);
             return true;
         }
-        self.host.invalidate(cx, &Scope::topic(name.as_str()));
+        self.host
+            .invalidate(cx, &PolicyChangeScope::topic(name.as_str()));
         let subscription = match item {
-            Item::Subscription(name) => Some(name),
+            ScalableKeyKind::Subscription(name) => Some(name),
             _ => None,
         };
         self.host.resume_openings(cx, &name, subscription);

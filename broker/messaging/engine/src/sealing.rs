@@ -17,7 +17,7 @@ use crate::time::Now;
 
 /// Decides when the shards of a core seal their partly filled log blocks.
 #[derive(Debug, Default)]
-pub(crate) struct Sealing {
+pub(crate) struct BlockSealScheduler {
     /// The journal's write interval in milliseconds; with `None`, each log uses its own configured
     /// interval.
     beat_ms: Option<u64>,
@@ -30,7 +30,7 @@ pub(crate) struct Sealing {
     interval_ms: u64,
 }
 
-impl Sealing {
+impl BlockSealScheduler {
     pub(crate) fn set_beat(&mut self, beat_ms: u64) {
         self.beat_ms = Some(beat_ms);
     }
@@ -92,14 +92,18 @@ impl Sealing {
 #[cfg(test)]
 mod tests {
     use vela_log::shard::WORTH_A_WRITE;
-    use vela_log::{Record, ShardConfig};
+    use vela_log::{LogRecord, ShardConfig};
 
     use super::*;
 
     /// Runs one event loop iteration at a fixed time. Returns the number of records in the written
     /// block, and the next wakeup time.
-    fn turn(sealing: &mut Sealing, shard: ShardId, log: &mut ShardLog) -> (u32, Option<u64>) {
-        assert!(log.append(&Record::TopicDeleted { topic: 1 }).is_ok());
+    fn turn(
+        sealing: &mut BlockSealScheduler,
+        shard: ShardId,
+        log: &mut ShardLog,
+    ) -> (u32, Option<u64>) {
+        assert!(log.append(&LogRecord::TopicDeleted { topic: 1 }).is_ok());
         let due = sealing.end_turn(shard, log, Now { ms: 1, wall_ms: 1 });
         let block = log
             .next_write()
@@ -110,7 +114,7 @@ mod tests {
     #[test]
     fn an_interval_holds_back_further_short_blocks_of_each_shard() {
         let [a, b] = &mut [0, 1].map(|shard| ShardLog::new(shard, 1, 1, ShardConfig::default()));
-        let sealing = &mut Sealing::default();
+        let sealing = &mut BlockSealScheduler::default();
         sealing.set_pace(0, 8);
         assert_eq!([turn(sealing, 0, a), turn(sealing, 1, b)], [(1, None); 2]);
         assert_eq!(
@@ -129,7 +133,7 @@ mod tests {
             ..ShardConfig::default()
         };
         let [a, b] = &mut [0, 1].map(|shard| ShardLog::new(shard, 1, 1, config));
-        let sealing = &mut Sealing::default();
+        let sealing = &mut BlockSealScheduler::default();
         sealing.set_beat(0);
         assert_eq!(turn(sealing, 0, a), (1, None));
         assert_eq!(turn(sealing, 1, b), (0, None));

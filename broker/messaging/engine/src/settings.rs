@@ -5,7 +5,7 @@ use std::sync::Arc;
 use super::authentication::ProxyRoles;
 use super::authorization::Authorizer;
 use super::listeners::Listeners;
-use super::metadata::Rate;
+use super::metadata::MessageAndByteRate;
 use vela_config::{self as config, Interceptors, Switch};
 use vela_metadata::policy::AppliedPolicies;
 
@@ -150,7 +150,7 @@ settings! {
     /// Where a new replicator begins.
     replication_start_at: config::ReplicationStart = settings.replication_start_at,
     /// Dispatch rate of the whole broker, per second.
-    dispatch_throttling_rate: Rate = Rate {
+    dispatch_throttling_rate: MessageAndByteRate = MessageAndByteRate {
         messages: settings.dispatch_throttling_rate_in_msg.get(),
         bytes: settings.dispatch_throttling_rate_in_byte.get(),
     },

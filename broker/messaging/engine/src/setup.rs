@@ -6,8 +6,9 @@ use vela_limiter::Account;
 use vela_log::{ShardLog, ShardState};
 
 use super::{
-    Context, CoreId, Engine, Groups, Host, Metadata, Now, Registry, RoutingTable, ServiceAddress,
-    Sessions, Settings, ShardId, ShardParts, SharedRates, session,
+    ConsumerGroups, CoreId, CoreMetadataCache, CoreSchemaRegistry, Engine, EngineContext, Now,
+    RoutingTable, ServiceAddress, SessionTable, Settings, ShardHost, ShardId, ShardParts,
+    SharedRates, session,
 };
 
 /// How one core's engine is set up.
@@ -32,7 +33,7 @@ impl Engine {
     pub fn new(
         config: EngineConfig,
         shards: Vec<(ShardId, ShardLog, ShardState)>,
-        metadata: Metadata,
+        metadata: CoreMetadataCache,
     ) -> Engine {
         Engine::with_account(config, shards, metadata, Account::default())
     }
@@ -41,11 +42,11 @@ impl Engine {
     pub fn with_account(
         config: EngineConfig,
         shards: Vec<(ShardId, ShardLog, ShardState)>,
-        metadata: Metadata,
+        metadata: CoreMetadataCache,
         account: Account,
     ) -> Engine {
-        let mut host = Host::new(config.routing.shards(), config.log_budget, config.rates);
-        let mut cx = Context::new(
+        let mut host = ShardHost::new(config.routing.shards(), config.log_budget, config.rates);
+        let mut cx = EngineContext::new(
             config.core,
             config.routing,
             config.settings,
@@ -60,9 +61,9 @@ impl Engine {
         Engine {
             cx,
             host,
-            sessions: Sessions::default(),
-            schemas: Registry::default(),
-            groups: Groups::default(),
+            sessions: SessionTable::default(),
+            schemas: CoreSchemaRegistry::default(),
+            groups: ConsumerGroups::default(),
             peers: Box::default(),
             memory_check: 0,
             work: 0,

@@ -24,9 +24,9 @@ const STEP_MS: u64 = 100;
 /// The clocks are read and rounded separately, so the offset varies from one reading to the next. A time stamp that is
 /// derived from the monotonic clock would vary with it.
 #[derive(Default, Debug)]
-pub(crate) struct WallOffset(u64);
+pub(crate) struct WallClockOffset(u64);
 
-impl WallOffset {
+impl WallClockOffset {
     /// Returns `now` with the same clock offset as in the previous call, unless the wall clock has
     /// jumped since.
     pub(crate) fn steady(&mut self, now: Now) -> Now {

@@ -10,7 +10,7 @@ use crate::keys::{SubscriptionKey, TopicKey};
 /// A deferred action of a shard. A timer may outlive its topic or subscription, in which case its
 /// keys match nothing.
 #[derive(Copy, Clone, Eq, PartialEq, Ord, PartialOrd, Debug)]
-pub(crate) enum Timer {
+pub(crate) enum ShardTimer {
     /// A timer of one topic.
     Topic(TopicKey, TopicTimer),
     /// Blocks that could not be read are requested again.
@@ -22,11 +22,11 @@ pub(crate) enum Timer {
     /// Retry reading data that was found damaged.
     Recheck,
     /// A periodic check begins or continues.
-    Sweep(Check),
+    Sweep(PeriodicCheck),
     /// Begin or continue a periodic check of the unloaded (idle) topics.
-    IdleSweep(Check),
+    IdleSweep(PeriodicCheck),
     /// A periodic check begins again with the first topic.
-    RestartSweep(Check),
+    RestartSweep(PeriodicCheck),
     /// Load the unloaded topics that have a replication backlog, starting at this topic id.
     LoadBehind(TopicId),
 }
@@ -67,7 +67,7 @@ pub(crate) enum TopicTimer {
 
 /// A check that a shard applies to each of its topics at an interval, so that topics need no timers for it.
 #[derive(Copy, Clone, Eq, PartialEq, Ord, PartialOrd, Debug)]
-pub(crate) enum Check {
+pub(crate) enum PeriodicCheck {
     CompactionThreshold,
     InactiveTopics,
     Retention,
@@ -76,27 +76,27 @@ pub(crate) enum Check {
     SubscriptionExpiry,
 }
 
-impl Check {
-    pub(crate) const ALL: [Check; 6] = [
-        Check::CompactionThreshold,
-        Check::InactiveTopics,
-        Check::Retention,
-        Check::MessageExpiry,
-        Check::BacklogQuota,
-        Check::SubscriptionExpiry,
+impl PeriodicCheck {
+    pub(crate) const ALL: [PeriodicCheck; 6] = [
+        PeriodicCheck::CompactionThreshold,
+        PeriodicCheck::InactiveTopics,
+        PeriodicCheck::Retention,
+        PeriodicCheck::MessageExpiry,
+        PeriodicCheck::BacklogQuota,
+        PeriodicCheck::SubscriptionExpiry,
     ];
 }
 
 /// Timers by their deadlines, in monotonic milliseconds.
 #[derive(Default, Debug)]
-pub(crate) struct Timers(BTreeSet<(u64, Timer)>);
+pub(crate) struct ShardTimers(BTreeSet<(u64, ShardTimer)>);
 
-impl Timers {
-    pub(crate) fn set(&mut self, at: u64, timer: Timer) {
+impl ShardTimers {
+    pub(crate) fn set(&mut self, at: u64, timer: ShardTimer) {
         self.0.insert((at, timer));
     }
 
-    pub(crate) fn cancel(&mut self, at: u64, timer: Timer) {
+    pub(crate) fn cancel(&mut self, at: u64, timer: ShardTimer) {
         self.0.remove(&(at, timer));
     }
 
@@ -105,7 +105,7 @@ impl Timers {
     }
 
     /// Removes the earliest timer if it is due, and returns it with its deadline.
-    pub(crate) fn pop_due(&mut self, now_ms: u64) -> Option<(u64, Timer)> {
+    pub(crate) fn pop_due(&mut self, now_ms: u64) -> Option<(u64, ShardTimer)> {
         self.next_deadline().filter(|at| *at <= now_ms)?;
         self.0.pop_first()
     }

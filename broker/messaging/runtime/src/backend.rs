@@ -4,25 +4,27 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use vela_backup_io::{Report, Service};
+use vela_backup_io::{BackupService, BucketStatusHandle};
 use vela_codec::Sizes;
 use vela_config::record::Profile;
 use vela_config::{Settings, Switch};
-use vela_engine::{Message, Metadata, RoutingTable};
+use vela_engine::{CoreMetadataCache, EngineMessage, RoutingTable};
 use vela_limiter::{BufferMemory, MemoryLimiter};
 use vela_log_io::lock::DataDir;
 
-use super::cluster::{Found, Member};
-use super::dynamic::{Dynamic, Targets, buffer_budget, publish_buffer};
+use super::cluster::{ClusterMembership, DiscoveredCluster};
+use super::dynamic::{
+    DynamicSettingsStore, RuntimeSettingsListener, buffer_budget, publish_buffer,
+};
 use super::error::StartError;
-use super::gauge::{BufferLimits, Gauge};
-use super::hosts::Host;
-use super::memory::Intake;
-use super::meta_store::MetaStore;
-use super::metadata::{MetaChannel, SharedMeta, Subscribers};
-use super::ports::Ports;
-use super::post::Post;
-use super::reactor::Kind;
+use super::gauge::{BufferLimits, MemoryMonitorThread};
+use super::hosts::CoreLogHost;
+use super::memory::SharedInboundMemory;
+use super::meta_store::MetadataBackend;
+use super::metadata::{CoreMetadataChannel, MetaChangeSubscribers, SharedMetadataStore};
+use super::ports::BoundPorts;
+use super::post::CoreMailboxes;
+use super::reactor::ReactorKind;
 use super::shards::OpenShard;
 use super::start::to_usize;
 use super::upgrade::DirectoryFormat;
@@ -30,58 +32,58 @@ use super::{allocator, bootstrap, bucket};
 
 /// The storage and metadata services that the cores use, for a standalone broker or a cluster
 /// member.
-pub(super) struct Backend {
-    pub(super) dynamic: Arc<Dynamic>,
-    pub(super) intake: Arc<Intake>,
-    pub(super) gauge: Gauge,
+pub(super) struct BrokerStorageBackend {
+    pub(super) dynamic: Arc<DynamicSettingsStore>,
+    pub(super) intake: Arc<SharedInboundMemory>,
+    pub(super) gauge: MemoryMonitorThread,
     pub(super) routing: Arc<RoutingTable>,
     /// The storage host of each core. Like `channels`, this is indexed by core.
-    pub(super) hosts: Vec<Arc<Host>>,
-    pub(super) channels: Vec<MetaChannel>,
-    pub(super) store: Arc<SharedMeta>,
+    pub(super) hosts: Vec<Arc<CoreLogHost>>,
+    pub(super) channels: Vec<CoreMetadataChannel>,
+    pub(super) store: Arc<SharedMetadataStore>,
     /// The shards that the cores start with. Empty in a cluster, where shards are assigned later.
     pub(super) shards: Vec<OpenShard>,
-    pub(super) metadata: Metadata,
+    pub(super) metadata: CoreMetadataCache,
     /// The first epoch that this startup has allocated in the data directory.
     pub(super) epoch: Option<u64>,
     pub(super) format: Option<Arc<DirectoryFormat>>,
     /// The service that backs up the data directory to a bucket.
-    pub(super) bucket: Option<Service>,
-    pub(super) report: Option<Report>,
-    pub(super) member: Option<Member>,
+    pub(super) bucket: Option<BackupService>,
+    pub(super) report: Option<BucketStatusHandle>,
+    pub(super) member: Option<ClusterMembership>,
 }
 
 fn start_hosts(
-    post: &Arc<Post<Message>>,
+    post: &Arc<CoreMailboxes<EngineMessage>>,
     routing: &RoutingTable,
-    disks: Option<Kind>,
-) -> Result<Vec<Arc<Host>>, StartError> {
-    Host::start_all(post, routing, disks).map_err(|cause| StartError::System {
+    disks: Option<ReactorKind>,
+) -> Result<Vec<Arc<CoreLogHost>>, StartError> {
+    CoreLogHost::start_all(post, routing, disks).map_err(|cause| StartError::System {
         what: "cannot start the disk threads",
         cause: std::io::Error::other(cause),
     })
 }
 
-impl Backend {
+impl BrokerStorageBackend {
     /// Opens the backend of a standalone broker, recovering the shards of its data directory.
     pub(super) fn of_directory(
         settings: &Settings,
         profile: &Profile,
         data: &DataDir,
-        post: &Arc<Post<Message>>,
-        reactor: Kind,
+        post: &Arc<CoreMailboxes<EngineMessage>>,
+        reactor: ReactorKind,
     ) -> Result<Self, StartError> {
         let mut bucket = bucket::start(settings, data)?;
         let (opened, overrides) = bootstrap::open_metadata(data, settings, profile)?;
         let epoch = opened.epochs.first().copied();
-        let dynamic = Arc::new(Dynamic::new(settings.clone(), overrides));
+        let dynamic = Arc::new(DynamicSettingsStore::new(settings.clone(), overrides));
         allocator::tune(dynamic.account.working_size());
-        let subscribers = Subscribers::new(Arc::clone(&dynamic), &post.wakers());
+        let subscribers = MetaChangeSubscribers::new(Arc::clone(&dynamic), &post.wakers());
         let charged = subscribers.0.charges.load(&opened.meta);
         charged.map_err(|cause| StartError::metadata(data.path(), &cause))?;
         let routing = Arc::new(RoutingTable::new(data.shards(), post.cores()));
         let hosts = start_hosts(post, &routing, Some(reactor))?;
-        let mirrors = bucket.as_ref().map_or(&[][..], Service::mirrors);
+        let mirrors = bucket.as_ref().map_or(&[][..], BackupService::mirrors);
         let (shards, metadata, service) =
             opened.recover(&dynamic, data, reactor, &hosts, &routing, mirrors)?;
         let (intake, gauge) = intake(&dynamic, post.cores())?;
@@ -91,8 +93,9 @@ impl Backend {
                 .begin(Arc::clone(&service))
                 .map_err(bucket::refusal)?;
         }
-        let (store, channels) = SharedMeta::share(MetaStore::Local(service), subscribers);
-        let (report, member) = (bucket.as_ref().map(Service::report), None);
+        let (store, channels) =
+            SharedMetadataStore::share(MetadataBackend::Local(service), subscribers);
+        let (report, member) = (bucket.as_ref().map(BackupService::report), None);
         Ok(Self {
             format: Some(DirectoryFormat::share(data, &hosts)),
             dynamic,
@@ -114,18 +117,19 @@ impl Backend {
     /// Opens the backend of a cluster member, starting its cluster node.
     pub(super) fn of_cluster(
         settings: &Settings,
-        found: &Found,
-        post: &Arc<Post<Message>>,
-        ports: &Ports,
+        found: &DiscoveredCluster,
+        post: &Arc<CoreMailboxes<EngineMessage>>,
+        ports: &BoundPorts,
     ) -> Result<Self, StartError> {
-        let dynamic = Arc::new(Dynamic::new(settings.clone(), BTreeMap::new()));
+        let dynamic = Arc::new(DynamicSettingsStore::new(settings.clone(), BTreeMap::new()));
         allocator::tune(dynamic.account.working_size());
         let routing = Arc::new(RoutingTable::of_cluster(found.record.shards, post.cores()));
         let hosts = start_hosts(post, &routing, None)?;
         let (intake, gauge) = intake(&dynamic, post.cores())?;
-        let (subscribers, changes) = Subscribers::new(Arc::clone(&dynamic), &post.wakers());
+        let (subscribers, changes) =
+            MetaChangeSubscribers::new(Arc::clone(&dynamic), &post.wakers());
         let ((_, topology), limiter) = (ports.lookups(&routing), Arc::clone(&intake.limiter));
-        let member = Member::start(
+        let member = ClusterMembership::start(
             settings,
             found,
             &topology,
@@ -134,8 +138,10 @@ impl Backend {
             limiter,
             dynamic.account.clone(),
         )?;
-        let (store, channels) =
-            SharedMeta::share(MetaStore::Cluster(member.handle()), (subscribers, changes));
+        let (store, channels) = SharedMetadataStore::share(
+            MetadataBackend::Cluster(member.handle()),
+            (subscribers, changes),
+        );
         Ok(Self {
             dynamic,
             intake,
@@ -145,7 +151,7 @@ impl Backend {
             channels,
             store,
             shards: Vec::new(),
-            metadata: Metadata::default(),
+            metadata: CoreMetadataCache::default(),
             epoch: None,
             format: None,
             bucket: None,
@@ -156,8 +162,11 @@ impl Backend {
 }
 
 /// Creates the limiter and the settings for inbound memory. Both follow the dynamic settings and
-/// the memory measurements (`Gauge`).
-fn intake(dynamic: &Dynamic, cores: u16) -> Result<(Arc<Intake>, Gauge), StartError> {
+/// the memory measurements (`MemoryMonitorThread`).
+fn intake(
+    dynamic: &DynamicSettingsStore,
+    cores: u16,
+) -> Result<(Arc<SharedInboundMemory>, MemoryMonitorThread), StartError> {
     let settings = &*dynamic.settings();
     let memory = Arc::new(BufferMemory::new(buffer_budget(settings)));
     let limiter = MemoryLimiter::new(
@@ -171,8 +180,12 @@ fn intake(dynamic: &Dynamic, cores: u16) -> Result<(Arc<Intake>, Gauge), StartEr
         dynamic.account.clone(),
         settings,
     ));
-    dynamic.follow(Box::new(Targets::new(Arc::clone(&limits), cores, settings)));
-    let intake = Intake::new(
+    dynamic.follow(Box::new(RuntimeSettingsListener::new(
+        Arc::clone(&limits),
+        cores,
+        settings,
+    )));
+    let intake = SharedInboundMemory::new(
         limiter,
         dynamic.account.clone(),
         Sizes {
@@ -184,9 +197,11 @@ fn intake(dynamic: &Dynamic, cores: u16) -> Result<(Arc<Intake>, Gauge), StartEr
         settings.frame_timeout.saturating_mul(1000),
     );
     let gauge =
-        Gauge::start(limits, Arc::clone(&intake.sockets)).map_err(|cause| StartError::System {
-            what: "cannot start the thread that measures memory",
-            cause,
+        MemoryMonitorThread::start(limits, Arc::clone(&intake.sockets)).map_err(|cause| {
+            StartError::System {
+                what: "cannot start the thread that measures memory",
+                cause,
+            }
         })?;
     Ok((Arc::new(intake), gauge))
 }

@@ -22,14 +22,15 @@ use glommio::{
 use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
 use vela_log::block::{PAGE, padded};
 use vela_log_io::file::{
-    Dispatch, FileIo, OPEN_FOR, Task, TaskKind, Worker, enable_direct_io, plain_threads,
+    BackgroundFileIo, LogBackgroundTask, LogTaskDispatcher, LogTaskKind, OPEN_FOR, TableIoWorker,
+    enable_direct_io, plain_threads,
 };
-use vela_system::stalls::{STALLS, Subject};
-use vela_system::{Niceness, give_way_to_cores};
+use vela_system::stalls::{STALLS, StallSubject};
+use vela_system::{ThreadNiceness, lower_thread_priority};
 
 use super::raw;
-use super::reactor::Kind;
-use super::read_window::{PIECE, PublishCount, ReadWindow};
+use super::reactor::ReactorKind;
+use super::read_window::{DiskReadWindow, PIECE, PublishCount};
 
 /// Maximum number of concurrent cold reads per core, separately for table reads and log range
 /// reads. Further reads wait.
@@ -47,15 +48,24 @@ const IO_MEMORY: usize = 64 << 10;
 
 /// Starts the background thread for a core. The thread inherits the caller's CPU affinity, and
 /// exits when the returned value is dropped.
-pub(super) fn start(core: u16, reactor: Kind, published: PublishCount) -> io::Result<Dispatch> {
-    let (sender, mut tasks) = unbounded_channel::<Task>();
+pub(super) fn start(
+    core: u16,
+    reactor: ReactorKind,
+    published: PublishCount,
+) -> io::Result<LogTaskDispatcher> {
+    let (sender, mut tasks) = unbounded_channel::<LogBackgroundTask>();
     let serve = move || {
-        give_way_to_cores(Niceness::Background);
+        lower_thread_priority(ThreadNiceness::Background);
         let Some(first) = tasks.blocking_recv() else {
             return;
         };
-        match (reactor == Kind::Uring).then(|| executor(core)).flatten() {
-            Some(executor) => serve_on(&executor, ReadWindow::new(published), first, &mut tasks),
+        match (reactor == ReactorKind::Uring)
+            .then(|| executor(core))
+            .flatten()
+        {
+            Some(executor) => {
+                serve_on(&executor, DiskReadWindow::new(published), first, &mut tasks)
+            }
             None => {
                 let rest = std::iter::from_fn(|| tasks.blocking_recv());
                 [first]
@@ -103,12 +113,12 @@ fn executor(core: u16) -> Option<LocalExecutor> {
 }
 
 /// The task queue and the concurrency limit for one kind of background work.
-struct Lane {
+struct BackgroundTaskQueue {
     queue: glommio::TaskQueueHandle,
     places: Rc<Semaphore>,
 }
 
-impl Lane {
+impl BackgroundTaskQueue {
     fn new(name: &str, shares: usize, places: u64) -> Self {
         Self {
             queue: glommio::executor().create_task_queue(
@@ -134,32 +144,32 @@ fn start_heartbeats() {
 
 fn serve_on(
     executor: &LocalExecutor,
-    window: ReadWindow,
-    first: Task,
-    tasks: &mut UnboundedReceiver<Task>,
+    window: DiskReadWindow,
+    first: LogBackgroundTask,
+    tasks: &mut UnboundedReceiver<LogBackgroundTask>,
 ) {
     // Merges get a smaller share: publishes may wait for a sort and consumers for a read, but
     // nothing waits for a merge.
     let [reads, ranges, sorts, merges] = executor.run(async {
         start_heartbeats();
         [
-            Lane::new("reads", 1000, READS_MAX),
-            Lane::new("ranges", 1000, READS_MAX),
-            Lane::new("sorts", 1000, 1),
-            Lane::new("merges", 500, 1),
+            BackgroundTaskQueue::new("reads", 1000, READS_MAX),
+            BackgroundTaskQueue::new("ranges", 1000, READS_MAX),
+            BackgroundTaskQueue::new("sorts", 1000, 1),
+            BackgroundTaskQueue::new("merges", 500, 1),
         ]
     });
-    let worker = Rc::new(Worker::new(DirectIo {
+    let worker = Rc::new(TableIoWorker::new(DirectIo {
         window,
         of_consumers: vec![reads.queue, ranges.queue],
     }));
     let running = Rc::new(Cell::new(0_usize));
-    let spawn = |task: Task| {
+    let spawn = |task: LogBackgroundTask| {
         let lane = match task.kind() {
-            TaskKind::Read => &reads,
-            TaskKind::Ranges => &ranges,
-            TaskKind::Sort => &sorts,
-            TaskKind::Merge => &merges,
+            LogTaskKind::Read => &reads,
+            LogTaskKind::Ranges => &ranges,
+            LogTaskKind::Sort => &sorts,
+            LogTaskKind::Merge => &merges,
         };
         let (worker, running, places) = (worker.clone(), running.clone(), lane.places.clone());
         running.update(|count| count + 1);
@@ -179,7 +189,7 @@ fn serve_on(
     while let Some(task) = next.take().or_else(|| tasks.blocking_recv()) {
         executor.run(async {
             spawn(task);
-            let (mut is_open, activity) = (true, STALLS.watch(Subject::this_thread()));
+            let (mut is_open, activity) = (true, STALLS.watch(StallSubject::this_thread()));
             loop {
                 activity.step();
                 tokio::select! {
@@ -203,7 +213,7 @@ fn serve_on(
 /// Direct IO on the thread's executor.
 #[derive(Default)]
 struct DirectIo {
-    window: ReadWindow,
+    window: DiskReadWindow,
     /// The task queues that read for consumers.
     of_consumers: Vec<glommio::TaskQueueHandle>,
 }
@@ -218,7 +228,7 @@ fn io_error(error: GlommioError<()>) -> io::Error {
 /// Uses `BufferedFile` instead of `DmaFile`. `DmaFile` prefers a polled ring, on which Linux 5.15
 /// and 6.1 retry a request forever if it must be split (DataDog/glommio#635). `BufferedFile` uses
 /// the normal ring, and reads into the same aligned buffers.
-impl FileIo for DirectIo {
+impl BackgroundFileIo for DirectIo {
     type Direct = BufferedFile;
 
     const WRITES_DIRECTLY: bool = true;

@@ -1,10 +1,10 @@
 //! Loads the data directory at startup, and initializes it on the first startup.
 
-use super::dynamic::Dynamic;
+use super::dynamic::DynamicSettingsStore;
 use super::error::StartError;
 use super::grace;
-use super::hosts::Host;
-use super::reactor::Kind;
+use super::hosts::CoreLogHost;
+use super::reactor::ReactorKind;
 use super::shards::{OpenShard, check_epoch, open_shards, reserve_ids};
 use bytes::Bytes;
 use std::collections::BTreeMap;
@@ -12,10 +12,10 @@ use std::path::Path;
 use std::sync::Arc;
 use vela_config::Settings;
 use vela_config::record::{Profile, Record};
-use vela_engine::{Metadata, RoutingTable};
-use vela_log_io::file::Mirror;
+use vela_engine::{CoreMetadataCache, RoutingTable};
+use vela_log_io::file::LogBackupTracker;
 use vela_log_io::lock::DataDir;
-use vela_log_io::meta::{Meta, MetaError, MetaService, RedbMeta};
+use vela_log_io::meta::{LocalMetadataStore, MetaError, MetaService, RedbMetadataStore};
 use vela_metadata::Table;
 
 /// The namespaces of a new data directory, as in a Pulsar standalone.
@@ -26,28 +26,28 @@ const TENANTS: [&str; 2] = ["public", "pulsar"];
 const META_REQUESTS: usize = 1024;
 
 /// The dynamic setting overrides that were stored during earlier runs, keyed by setting name.
-type Overrides = BTreeMap<String, String>;
+type StoredSettingOverrides = BTreeMap<String, String>;
 
 /// The opened metadata store of a data directory, and the shard state recorded in it.
-pub(super) struct Opened {
-    pub(super) meta: RedbMeta,
+pub(super) struct OpenedMetadataStore {
+    pub(super) meta: RedbMetadataStore,
     /// The new epoch of each shard.
     pub(super) epochs: Vec<u64>,
     /// Whether an earlier startup has opened all shards, so that all shards must exist.
     used: bool,
 }
 
-impl Opened {
+impl OpenedMetadataStore {
     /// Recovers all shards, loads the engines' metadata, and starts the metadata thread.
     pub(super) fn recover(
         mut self,
-        dynamic: &Dynamic,
+        dynamic: &DynamicSettingsStore,
         data: &DataDir,
-        reactor: Kind,
-        hosts: &[Arc<Host>],
+        reactor: ReactorKind,
+        hosts: &[Arc<CoreLogHost>],
         routing: &RoutingTable,
-        mirrors: &[Arc<Mirror>],
-    ) -> Result<(Vec<OpenShard>, Metadata, MetaService), StartError> {
+        mirrors: &[Arc<LogBackupTracker>],
+    ) -> Result<(Vec<OpenShard>, CoreMetadataCache, MetaService), StartError> {
         let fail = |cause: MetaError| StartError::metadata(data.path(), &cause);
         let mut shards = open_shards(
             dynamic,
@@ -76,10 +76,10 @@ pub(super) fn open_metadata(
     data: &DataDir,
     settings: &Settings,
     profile: &Profile,
-) -> Result<(Opened, Overrides), StartError> {
+) -> Result<(OpenedMetadataStore, StoredSettingOverrides), StartError> {
     let dir = data.path();
     let fail = |cause: MetaError| StartError::metadata(dir, &cause);
-    let mut meta = RedbMeta::open(&dir.join("meta.redb")).map_err(fail)?;
+    let mut meta = RedbMetadataStore::open(&dir.join("meta.redb")).map_err(fail)?;
     check_epoch(&meta, data).map_err(|cause| StartError::DataDir {
         path: dir.to_path_buf(),
         cause,
@@ -115,7 +115,7 @@ pub(super) fn open_metadata(
         }
     }
     let epochs = meta.new_epochs(data.shards()).map_err(fail)?.collect();
-    Ok((Opened { meta, epochs, used }, overrides))
+    Ok((OpenedMetadataStore { meta, epochs, used }, overrides))
 }
 
 /// The name of the file in a data directory that holds a copy of the settings [`Record`], for a
@@ -140,11 +140,11 @@ fn copy_record(dir: &Path, record: &[u8]) {
 /// Loads the metadata that every engine keeps in memory. All shards must be open first, because the
 /// bootstrap marker written here tells the next startup that they exist.
 fn load_metadata(
-    meta: &mut RedbMeta,
+    meta: &mut RedbMetadataStore,
     dir: &Path,
     settings: &Settings,
     shards: &[OpenShard],
-) -> Result<Metadata, StartError> {
+) -> Result<CoreMetadataCache, StartError> {
     let fail = |cause: MetaError| StartError::metadata(dir, &cause);
     bootstrap(meta, &settings.cluster_name).map_err(fail)?;
     let topics = || {
@@ -154,7 +154,7 @@ fn load_metadata(
     };
     let has_messages = topics().any(|topic| topic.bytes > 0);
     let retaining = grace::begin(meta, has_messages).map_err(fail)?;
-    let mut metadata = Metadata::default();
+    let mut metadata = CoreMetadataCache::default();
     for table in Table::loaded() {
         for (key, found) in meta.list(table.all()).map_err(fail)? {
             metadata.apply(&key, Some(&found.value), &settings.cluster_name);
@@ -171,7 +171,7 @@ fn load_metadata(
 
 /// Gives a new data directory the cluster, tenants and namespaces of a Pulsar standalone. They are not recreated if
 /// they are deleted later.
-fn bootstrap(meta: &mut RedbMeta, cluster: &str) -> Result<(), MetaError> {
+fn bootstrap(meta: &mut RedbMetadataStore, cluster: &str) -> Result<(), MetaError> {
     if meta.get(Table::Bootstrapped.all())?.is_some() {
         return Ok(());
     }
@@ -214,7 +214,7 @@ mod tests {
     #[test]
     fn a_start_loads_policies_of_namespaces_and_topics() {
         let dir = tempfile::tempdir().unwrap();
-        let mut meta = RedbMeta::open(&dir.path().join("meta.redb")).unwrap();
+        let mut meta = RedbMetadataStore::open(&dir.path().join("meta.redb")).unwrap();
         for (key, value) in [
             ("namespace/a/b", r#"{"max_topics_per_namespace":3}"#),
             ("topic-policies/persistent/a/b/t", r#"{"maxProducers":7}"#),

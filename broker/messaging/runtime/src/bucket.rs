@@ -2,13 +2,13 @@
 
 use std::path::Path;
 
-use vela_backup_io::{Limits, Service};
+use vela_backup_io::{BackupLimits, BackupService};
 use vela_config::{OffloadPolicy, Settings};
 use vela_log_io::lock::DataDir;
 
 use super::error::StartError;
 use super::shards::{segment_bytes, shard_config, share};
-use super::volume::Volume;
+use super::volume::DataVolume;
 
 /// Maximum memory for uploads, in bytes. Read-ahead may use the same amount.
 const MEMORY_MAX: u64 = 40 << 20;
@@ -21,7 +21,10 @@ pub(super) fn refusal(error: impl ToString) -> StartError {
 }
 
 /// Starts the backup and offload thread. Must be called before the logs are opened.
-pub(super) fn start(settings: &Settings, data: &DataDir) -> Result<Option<Service>, StartError> {
+pub(super) fn start(
+    settings: &Settings,
+    data: &DataDir,
+) -> Result<Option<BackupService>, StartError> {
     if settings.storage_url.is_none() {
         data.check_nothing_offloaded()?;
         if data.has_used_bucket() {
@@ -38,13 +41,13 @@ pub(super) fn start(settings: &Settings, data: &DataDir) -> Result<Option<Servic
     OffloadPolicy::of(settings).map_err(refusal)?;
     let (dir, shards): (&Path, _) = (data.path(), data.shards());
     let segment = segment_bytes(settings, dir, shards, &shard_config(settings, shards)) as u64;
-    let headroom = Volume::of(dir).headroom(segment, shards);
-    let limits = Limits {
+    let headroom = DataVolume::of(dir).headroom(segment, shards);
+    let limits = BackupLimits {
         memory: share(settings, 8, 1, 0, MEMORY_MAX) as u64,
         margin: headroom + (u64::from(shards) + MARGIN_SEGMENTS) * segment,
         headroom,
     };
-    Service::start(settings, data, limits)
+    BackupService::start(settings, data, limits)
         .map(Some)
         .map_err(refusal)
 }

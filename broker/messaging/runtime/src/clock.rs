@@ -5,11 +5,11 @@ use std::time::Instant;
 
 /// A monotonic clock with a fixed start. All copies return the same time.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Clock {
+pub(super) struct MonotonicClock {
     start: Instant,
 }
 
-impl Clock {
+impl MonotonicClock {
     /// Creates a clock that starts at zero now.
     pub(super) fn start() -> Self {
         Self {

@@ -1,9 +1,9 @@
 //! Closes connections: drops queued connections a few at a time, and handles lingering connections
 //! until the peer closes.
 
-use super::conn::{Read, Reading, State};
-use super::contract::{CoreEngine, Now, Storage};
-use super::core::Core;
+use super::conn::{ConnectionPhase, NextReadTrigger, SocketReadResult};
+use super::contract::{CoreEngine, CoreStorageIo, Now};
+use super::core::CoreEventLoop;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::net::{RecvFlags, Shutdown};
 
@@ -14,7 +14,7 @@ const CLOSING_PER_TURN_US: u64 = 100;
 /// connection still sends.
 const DISCARDS: usize = 16;
 
-impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
+impl<E: CoreEngine, S: CoreStorageIo<E>> CoreEventLoop<E, S> {
     /// Closes the paused (held) connections whose peer has disconnected, because no read will
     /// detect their end of stream. A half-closed connection is closed only on the second check,
     /// because its pause may end soon. Unprocessed input is dropped, as after a normal end of
@@ -80,7 +80,7 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
         let Some(conn) = self.conns.get_mut(key) else {
             return;
         };
-        if conn.state != State::Open {
+        if conn.state != ConnectionPhase::Open {
             return;
         }
         conn.drop_inbound();
@@ -89,11 +89,11 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
             let _ = tls.close(&*conn.stream);
         }
         if !conn.shutdown(Shutdown::Write) {
-            return self.forget(key);
+            return self.remove_conn(key);
         }
-        conn.state = State::Lingering;
+        conn.state = ConnectionPhase::Lingering;
         self.queues.lingering.push_back((until_ms, conn.token));
-        if std::mem::replace(&mut conn.reading, Reading::Armed) != Reading::Armed {
+        if std::mem::replace(&mut conn.reading, NextReadTrigger::Armed) != NextReadTrigger::Armed {
             self.reactor.arm_read(conn.token, conn.socket());
         }
     }
@@ -106,10 +106,10 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
         for _ in 0..DISCARDS {
             let read =
                 rustix::net::recv(&conn.stream, self.cumulation.space(), RecvFlags::DONTWAIT);
-            match Read::of(read.map(|(_, n)| n), usize::MAX) {
-                Read::Short(_) | Read::Full(_) => {}
-                Read::Empty => break,
-                Read::End => return self.forget(key),
+            match SocketReadResult::of(read.map(|(_, n)| n), usize::MAX) {
+                SocketReadResult::Short(_) | SocketReadResult::Full(_) => {}
+                SocketReadResult::Empty => break,
+                SocketReadResult::End => return self.remove_conn(key),
             }
         }
         self.reactor.arm_read(conn.token, conn.socket());
@@ -123,7 +123,7 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
             self.queues.lingering.pop_front();
             let key = token.key as usize;
             if self.conns.get(key).is_some_and(|conn| conn.token == token) {
-                self.forget(key);
+                self.remove_conn(key);
             }
         }
     }

@@ -1,14 +1,14 @@
 //! A client connection: its socket, its frame decoder, and its read and write state.
 
-use super::connection_limits::Ticket;
+use super::connection_limits::ConnectionLimitPermit;
 use super::contract::{ConnId, CoreEngine, Now};
-use super::memory::{Inbound, Source};
-use super::pace::Cadence;
-use super::portion::{Portion, READ_BUDGET};
-use super::post::Accepted;
+use super::memory::{ConnInboundMemory, ReadDestination};
+use super::pace::ConnSendPattern;
+use super::portion::{ConnReadQuota, READ_BUDGET};
+use super::post::AcceptedSocket;
 use super::raw;
-use super::reactor::Token;
-use super::trickle::Trickle;
+use super::reactor::SocketToken;
+use super::trickle::TrickleState;
 use rustix::net::{RecvFlags, Shutdown};
 use std::collections::VecDeque;
 use std::io::ErrorKind;
@@ -16,11 +16,11 @@ use std::net::TcpStream;
 use std::os::fd::{AsFd, BorrowedFd};
 use std::sync::Arc;
 use vela_base::invariant::{broken, subtract};
-use vela_base::sparse::Sparse;
+use vela_base::sparse::BoxedIfNonEmpty;
 use vela_codec::{Accounting, Cumulation, Frame, FrameDecoder};
-use vela_security::tls::{Scratch, TlsSession};
-use vela_security::unauthenticated::Pending;
-use vela_system::sockets::SocketShare;
+use vela_security::tls::{TlsScratchBuffer, TlsSession};
+use vela_security::unauthenticated::UnauthenticatedSlot;
+use vela_system::sockets::SocketBudgetShare;
 
 /// Maximum bytes that a connection may send, or announce in a frame header, before authenticating.
 /// Beyond that it is closed. Including one more read and one TLS record, such a connection holds
@@ -28,7 +28,7 @@ use vela_system::sockets::SocketShare;
 const MAX_UNAUTHENTICATED: usize = 40 * 1024;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum State {
+pub(super) enum ConnectionPhase {
     /// The connection is in normal use.
     Open,
     /// The broker has closed its side. Input is discarded until the peer also closes or a timeout
@@ -39,7 +39,7 @@ pub(super) enum State {
 
 /// The event that triggers the next read of a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Reading {
+pub(super) enum NextReadTrigger {
     /// The reactor reports that the socket is readable.
     Armed,
     /// The next tick, at which the core reads all its low-traffic connections together.
@@ -57,32 +57,32 @@ pub(super) struct Conn {
     /// The engine's id of the connection; `None` once the engine knows that it is closed.
     pub(super) id: Option<ConnId>,
     /// The reactor's id of the connection.
-    pub(super) token: Token,
+    pub(super) token: SocketToken,
     pub(super) stream: Arc<TcpStream>,
     /// The socket's share of the budget for kernel buffers.
-    pub(super) share: SocketShare,
+    pub(super) share: SocketBudgetShare,
     pub(super) tls: Option<Box<TlsSession>>,
     /// Set until the peer has authenticated: the connection's slot in the limit on unauthenticated
     /// connections, and the number of bytes received.
-    pub(super) unauthenticated: Option<Box<(Pending, usize)>>,
-    pub(super) state: State,
-    pub(super) reading: Reading,
-    pub(super) cadence: Cadence,
+    pub(super) unauthenticated: Option<Box<(UnauthenticatedSlot, usize)>>,
+    pub(super) state: ConnectionPhase,
+    pub(super) reading: NextReadTrigger,
+    pub(super) cadence: ConnSendPattern,
     /// Number of bytes at the front of the socket that were already decoded with `MSG_PEEK`. If a
     /// read empties a socket of several small segments, Linux sends a bare TCP ACK, which costs
     /// about as much as a send. Leaving the bytes until the next tick lets our reply carry the ACK.
     pub(super) peeked: u16,
     pub(super) decoder: FrameDecoder,
     /// Limits how much is read from this connection before other connections are served.
-    pub(super) portion: Portion,
+    pub(super) portion: ConnReadQuota,
     /// Decoded frames that the engine has not accepted yet. Holds at most the frames of one read.
-    pub(super) queue: Sparse<VecDeque<Frame>>,
+    pub(super) queue: BoxedIfNonEmpty<VecDeque<Frame>>,
     /// The receive buffer memory that the queued frames keep alive, in bytes.
     pub(super) queued_roots: usize,
     /// The connection's state in the accounting of inbound memory.
-    pub(super) inbound: Inbound,
+    pub(super) inbound: ConnInboundMemory,
     /// Detects whether the incomplete frame is arriving a few bytes at a time.
-    pub(super) trickle: Trickle,
+    pub(super) trickle: TrickleState,
     /// Whether the kernel's send buffer is full. The reactor reports when the socket is writable
     /// again.
     pub(super) write_blocked: bool,
@@ -100,12 +100,12 @@ pub(super) struct Conn {
     /// The earliest time, in milliseconds, at which the connection may move to another core.
     pub(super) stays_until_ms: u64,
     /// Counts the connection against the broker's limits.
-    _ticket: Ticket,
+    _ticket: ConnectionLimitPermit,
 }
 
 /// The result of a read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Read {
+pub(super) enum SocketReadResult {
     /// This many bytes were read, without filling the buffer.
     Short(usize),
     /// This many bytes were read and filled the buffer, so more data may be available.
@@ -116,7 +116,7 @@ pub(super) enum Read {
     End,
 }
 
-impl Read {
+impl SocketReadResult {
     /// Classifies the result of a read call that requested `len` bytes.
     pub(super) fn of(result: rustix::io::Result<usize>, len: usize) -> Self {
         match result {
@@ -138,7 +138,7 @@ impl Read {
 
 /// The result of passing a connection's frames to the engine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Fed {
+pub(super) enum FrameFeedResult {
     /// The engine accepted all frames.
     All,
     /// The engine accepts no more frames for now.
@@ -150,9 +150,9 @@ pub(super) enum Fed {
 impl Conn {
     pub(super) fn new(
         id: ConnId,
-        token: Token,
-        accepted: Accepted,
-        share: SocketShare,
+        token: SocketToken,
+        accepted: AcceptedSocket,
+        share: SocketBudgetShare,
         max_frame: usize,
     ) -> Self {
         Self {
@@ -162,16 +162,16 @@ impl Conn {
             share,
             tls: accepted.tls,
             unauthenticated: accepted.pending.map(|pending| Box::new((pending, 0))),
-            state: State::Open,
-            reading: Reading::Due,
-            cadence: Cadence::default(),
+            state: ConnectionPhase::Open,
+            reading: NextReadTrigger::Due,
+            cadence: ConnSendPattern::default(),
             peeked: 0,
             decoder: FrameDecoder::new(max_frame),
-            portion: Portion::default(),
-            queue: Sparse::default(),
+            portion: ConnReadQuota::default(),
+            queue: BoxedIfNonEmpty::default(),
             queued_roots: 0,
-            inbound: Inbound::default(),
-            trickle: Trickle::default(),
+            inbound: ConnInboundMemory::default(),
+            trickle: TrickleState::default(),
             write_blocked: false,
             receiving: false,
             sending: false,
@@ -197,7 +197,7 @@ impl Conn {
         // Discard the peeked bytes, because closing a socket with unread bytes would reset the
         // connection. A failure can be ignored, since the socket is then already broken.
         let _ = self.discard_peeked();
-        self.queue = Sparse::default();
+        self.queue = BoxedIfNonEmpty::default();
         self.queued_roots = 0;
         self.decoder = FrameDecoder::new(0);
     }
@@ -213,21 +213,21 @@ impl Conn {
     pub(super) fn read(
         &mut self,
         cumulation: &mut Cumulation,
-        scratch: &mut Scratch,
-        source: Source,
-    ) -> Read {
+        scratch: &mut TlsScratchBuffer,
+        source: ReadDestination,
+    ) -> SocketReadResult {
         if !self.discard_peeked() {
-            return Read::End;
+            return SocketReadResult::End;
         }
         let (in_place, space, limit) = match source {
-            Source::Frame => {
+            ReadDestination::Frame => {
                 let Some(space) = self.decoder.missing_space(1) else {
                     broken!("a connection is read for a frame that misses nothing");
-                    return Read::End;
+                    return SocketReadResult::End;
                 };
                 (true, space, READ_BUDGET)
             }
-            Source::Buffer(limit) => (false, cumulation.space(), limit),
+            ReadDestination::Buffer(limit) => (false, cumulation.space(), limit),
         };
         let len = space.len().min(limit);
         let space = space.get_mut(..len).unwrap_or_default();
@@ -235,7 +235,7 @@ impl Conn {
             Some(tls) => read_tls(tls, &self.stream, scratch, space),
             None => {
                 let result = rustix::net::recv(&self.stream, space, RecvFlags::DONTWAIT);
-                let read = Read::of(result.map(|(_, n)| n), len);
+                let read = SocketReadResult::of(result.map(|(_, n)| n), len);
                 (read, read.bytes())
             }
         };
@@ -260,7 +260,7 @@ impl Conn {
         accounting: Option<&Arc<dyn Accounting>>,
         frames: &mut usize,
         now: Now,
-    ) -> Fed {
+    ) -> FrameFeedResult {
         let mut fed = self.hand_over(engine, accounting, frames, now);
         if self.unauthenticated.is_some() {
             fed = self.check_unauthenticated(engine, fed);
@@ -272,7 +272,11 @@ impl Conn {
     /// Lifts the pre-authentication limits if the connection has authenticated, and enforces them
     /// otherwise.
     #[cold]
-    fn check_unauthenticated<E: CoreEngine>(&mut self, engine: &mut E, fed: Fed) -> Fed {
+    fn check_unauthenticated<E: CoreEngine>(
+        &mut self,
+        engine: &mut E,
+        fed: FrameFeedResult,
+    ) -> FrameFeedResult {
         if self.id.is_some_and(|id| engine.is_authenticated(id)) {
             self.unauthenticated = None;
         }
@@ -282,14 +286,15 @@ impl Conn {
         *received += self.portion.just_read();
         // Skip the check for a paused connection. While its credentials are being verified it is
         // not read, and a large frame may already have begun after the credentials.
-        if fed == Fed::All && *received + self.decoder.missing().unwrap_or(0) > MAX_UNAUTHENTICATED
+        if fed == FrameFeedResult::All
+            && *received + self.decoder.missing().unwrap_or(0) > MAX_UNAUTHENTICATED
         {
             let peer = self.stream.peer_addr().ok();
             tracing::debug!(
                 ?peer,
                 "connection closed: more than {MAX_UNAUTHENTICATED} bytes before authentication"
             );
-            return Fed::Broken;
+            return FrameFeedResult::Broken;
         }
         fed
     }
@@ -300,14 +305,14 @@ impl Conn {
         accounting: Option<&Arc<dyn Accounting>>,
         frames: &mut usize,
         now: Now,
-    ) -> Fed {
+    ) -> FrameFeedResult {
         let Some(id) = self.id else {
-            return Fed::Broken;
+            return FrameFeedResult::Broken;
         };
         loop {
             if !engine.wants_frames(id) {
-                let fed = self.keep(accounting);
-                self.pass(engine, id, now);
+                let fed = self.queue_remaining_frames(accounting);
+                self.feed_overtaking_frames(engine, id, now);
                 return fed;
             }
             if let Some(frame) = self.pop_queued() {
@@ -322,17 +327,20 @@ impl Conn {
                 }
                 Ok(None) => {
                     self.decoder.settle(accounting);
-                    return Fed::All;
+                    return FrameFeedResult::All;
                 }
                 Err(error) => {
                     self.refuse(&error);
-                    return Fed::Broken;
+                    return FrameFeedResult::Broken;
                 }
             }
         }
     }
 
-    fn keep(&mut self, accounting: Option<&Arc<dyn Accounting>>) -> Fed {
+    fn queue_remaining_frames(
+        &mut self,
+        accounting: Option<&Arc<dyn Accounting>>,
+    ) -> FrameFeedResult {
         loop {
             match self.decoder.next_frame() {
                 Ok(Some(frame)) => {
@@ -348,18 +356,18 @@ impl Conn {
                 }
                 Ok(None) => {
                     self.decoder.settle(accounting);
-                    return Fed::Held;
+                    return FrameFeedResult::Held;
                 }
                 // The decoder returns the error again after the earlier frames have been passed to
                 // the engine.
-                Err(_) => return Fed::Held,
+                Err(_) => return FrameFeedResult::Held,
             }
         }
     }
 
     /// Passes to the engine the queued frames that may overtake throttled publishes, such as ACK
     /// and FLOW.
-    fn pass<E: CoreEngine>(&mut self, engine: &mut E, id: ConnId, now: Now) {
+    fn feed_overtaking_frames<E: CoreEngine>(&mut self, engine: &mut E, id: ConnId, now: Now) {
         while let Some(at) = engine.passing(id, &self.queue)
             && let Some(frame) = self.queue.change(|queue| queue.remove(at))
         {
@@ -392,7 +400,7 @@ impl Conn {
     /// Returns whether the connection is queued among the high-volume publishers (floods), or
     /// queued to pass frames to the engine.
     pub(super) fn awaits_turn(&self) -> bool {
-        self.reading == Reading::Flooding || self.resumed
+        self.reading == NextReadTrigger::Flooding || self.resumed
     }
 
     /// Returns whether the socket has unread bytes. Returns false if the socket has failed.
@@ -427,24 +435,24 @@ impl Conn {
 fn read_tls(
     tls: &mut TlsSession,
     stream: &TcpStream,
-    scratch: &mut Scratch,
+    scratch: &mut TlsScratchBuffer,
     space: &mut [u8],
-) -> (Read, usize) {
+) -> (SocketReadResult, usize) {
     match tls.read(stream, scratch, space) {
         Ok(progress) => {
             // TLS padding and empty records also count against the connection's read quota.
             let work = progress.received.max(progress.plaintext);
             match work >= space.len() || tls.has_unread() {
-                true => (Read::Full(work), progress.plaintext),
-                false => (Read::Short(work), progress.plaintext),
+                true => (SocketReadResult::Full(work), progress.plaintext),
+                false => (SocketReadResult::Short(work), progress.plaintext),
             }
         }
         Err(error) if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::Interrupted) => {
-            (Read::Empty, 0)
+            (SocketReadResult::Empty, 0)
         }
         Err(error) => {
             tracing::debug!(peer = ?stream.peer_addr().ok(), "TLS connection ended: {error}");
-            (Read::End, 0)
+            (SocketReadResult::End, 0)
         }
     }
 }

@@ -8,7 +8,7 @@ use vela_base::invariant::{broken, subtract};
 
 /// Limits on the number of connections. 0 means no limit.
 #[derive(Debug, Clone, Copy, Default)]
-pub(super) struct Limits {
+pub(super) struct ConnectionLimitConfig {
     /// The limit for the whole broker: `brokerMaxConnections`.
     pub(super) connections: u64,
     /// The limit per IP address: `brokerMaxConnectionsPerIp`.
@@ -18,7 +18,7 @@ pub(super) struct Limits {
 }
 
 #[derive(Debug, Default)]
-struct Counts {
+struct ConnectionCounts {
     all: u64,
     by_address: HashMap<IpAddr, u64>,
 }
@@ -26,12 +26,12 @@ struct Counts {
 /// Counts the broker's connections. It is locked only when a connection is accepted or closed.
 #[derive(Debug, Default)]
 pub(super) struct ConnectionLimits {
-    counts: Mutex<Counts>,
+    counts: Mutex<ConnectionCounts>,
 }
 
 /// One connection's slot, which is freed on drop.
 #[derive(Debug)]
-pub(super) struct Ticket {
+pub(super) struct ConnectionLimitPermit {
     connection_limits: Arc<ConnectionLimits>,
     address: IpAddr,
 }
@@ -44,8 +44,8 @@ impl ConnectionLimits {
     pub(super) fn admit(
         self: &Arc<Self>,
         address: IpAddr,
-        limits: Limits,
-    ) -> Result<Ticket, (&'static str, u64)> {
+        limits: ConnectionLimitConfig,
+    ) -> Result<ConnectionLimitPermit, (&'static str, u64)> {
         let mut counts = self.counts.lock().unwrap_or_else(PoisonError::into_inner);
         if limits.connections > 0 && counts.all >= limits.connections {
             return Err(("brokerMaxConnections", limits.connections));
@@ -56,14 +56,14 @@ impl ConnectionLimits {
         }
         counts.all += 1;
         counts.by_address.insert(address, here + 1);
-        Ok(Ticket {
+        Ok(ConnectionLimitPermit {
             connection_limits: Arc::clone(self),
             address,
         })
     }
 }
 
-impl Drop for Ticket {
+impl Drop for ConnectionLimitPermit {
     fn drop(&mut self) {
         let mut counts = self
             .connection_limits
@@ -90,10 +90,10 @@ mod tests {
     #[test]
     fn limits_hold_until_a_connection_is_closed() {
         let connection_limits = Arc::new(ConnectionLimits::default());
-        let limits = Limits {
+        let limits = ConnectionLimitConfig {
             connections: 3,
             per_address: 2,
-            ..Limits::default()
+            ..ConnectionLimitConfig::default()
         };
         let [a, b] = ["127.0.0.1", "127.0.0.2"].map(|text| text.parse::<IpAddr>().unwrap());
         let first = connection_limits.admit(a, limits).unwrap();

@@ -1,10 +1,14 @@
 //! The interfaces between a core's event loop, its engine and its storage.
 
 use std::collections::BTreeMap;
-pub(super) use vela_engine::contract::{Buffers, CoreEngine, NetworkEffects, Output};
-pub(super) use vela_engine::{ConnId, CoreId, EngineStats, Now, Parcel, ReadRule};
-use vela_http::{TurnSample, WriteSample};
-pub(super) use vela_log::wal::FileWrite;
+pub(super) use vela_engine::contract::{
+    ConnectionOutput, CoreEngine, EngineBufferMemory, NetworkEffects,
+};
+pub(super) use vela_engine::{
+    ConnId, CoreId, EngineStats, Now, SessionMovePayload, SocketReadMode,
+};
+use vela_http::{EventLoopHistograms, LogWriteHistograms};
+pub(super) use vela_log::wal::BlockFileWrite;
 
 /// The metrics of one core's engine, as exposed at `/metrics`.
 #[derive(Debug, Clone, Default)]
@@ -12,13 +16,13 @@ pub(super) struct CoreMetrics {
     /// The engine's gauges and counters.
     pub(super) stats: EngineStats,
     /// The duration and size of the core's event loop iterations (turns).
-    pub(super) turn_sample: TurnSample,
+    pub(super) turn_sample: EventLoopHistograms,
     /// The write metrics of each shard.
-    pub(super) writes: BTreeMap<u32, WriteSample>,
+    pub(super) writes: BTreeMap<u32, LogWriteHistograms>,
 }
 
 /// One core's storage. It never blocks the core: other threads do the work, and wake the core when it is done.
-pub(super) trait Storage<E>: 'static {
+pub(super) trait CoreStorageIo<E>: 'static {
     /// Starts the log and metadata operations that the engine has requested. Returns whether there
     /// were any.
     fn carry_out(&mut self, engine: &mut E, now: Now) -> bool;
@@ -26,7 +30,7 @@ pub(super) trait Storage<E>: 'static {
     fn poll(&mut self, engine: &mut E, now: Now) -> bool;
     /// Moves the writes that the core submits to its own io_uring into `writes`, each with its
     /// shard number.
-    fn take_writes(&mut self, _writes: &mut Vec<(u32, FileWrite)>) {}
+    fn take_writes(&mut self, _writes: &mut Vec<(u32, BlockFileWrite)>) {}
     /// Reports the result of a write from `take_writes`: whether the whole block was written, or
     /// the kernel's error.
     fn wrote(&mut self, _shard: u32, _seq: u64, _result: std::io::Result<bool>) {}

@@ -5,20 +5,20 @@
 //! messages to other cores, and closes. Every step is bounded and non-blocking. The core then sleeps until an event arrives or a deadline
 //! is due.
 
-use super::clock::Clock;
-use super::conn::{Conn, Reading, State};
+use super::clock::MonotonicClock;
+use super::conn::{Conn, ConnectionPhase, NextReadTrigger};
 use super::contract::{
-    ConnId, CoreEngine, CoreId, CoreMetrics, FileWrite, NetworkEffects, Now, Storage,
+    BlockFileWrite, ConnId, CoreEngine, CoreId, CoreMetrics, CoreStorageIo, NetworkEffects, Now,
 };
-use super::longest_turn::{LongestTurn, thread_cpu_us};
-use super::memory::{Intake, Memory};
-use super::pace::Pace;
-use super::placement::Placement;
-use super::post::{Accepted, Post};
-use super::queues::{Queues, STRETCH_US};
-use super::reactor::{Calls, Reactor, Ready, Token};
+use super::longest_turn::{LongestTurnTracker, thread_cpu_us};
+use super::memory::{CoreInboundMemory, SharedInboundMemory};
+use super::pace::ReadTickController;
+use super::placement::ConnectionBalancer;
+use super::post::{AcceptedSocket, CoreMailboxes};
+use super::queues::{ConnWorkQueues, STRETCH_US};
+use super::reactor::{Reactor, ReactorEvent, SocketCallBatch, SocketToken};
 use super::reading::ReadCounts;
-use super::spacing::Spacing;
+use super::spacing::TickStretchController;
 use super::trickle::TrickleChecks;
 use rustix::net::Shutdown;
 use slab::Slab;
@@ -29,8 +29,8 @@ use std::task::Waker;
 use std::time::Duration;
 use vela_base::invariant::{broken, invariant};
 use vela_codec::Cumulation;
-use vela_http::TurnSample;
-use vela_security::tls::Scratch;
+use vela_http::EventLoopHistograms;
+use vela_security::tls::TlsScratchBuffer;
 
 /// Maximum number of sockets accepted per event loop iteration (turn).
 const SOCKETS_PER_TURN: usize = 64;
@@ -56,7 +56,7 @@ const GOODBYE_MS: u64 = 300;
 
 /// The lifecycle stage of a core.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Stage {
+enum CoreLifecycleStage {
     Running,
     /// The engine is finishing in-flight work. The value is the time at which the shutdown began, in milliseconds.
     Finishing(u64),
@@ -68,26 +68,26 @@ enum Stage {
 }
 
 /// The parameters for starting a core.
-pub(super) struct Setup {
+pub(super) struct CoreStartParams {
     pub(super) id: CoreId,
-    pub(super) clock: Clock,
+    pub(super) clock: MonotonicClock,
     pub(super) tick_us: u64,
-    pub(super) spacing: Option<Arc<Mutex<Spacing>>>,
-    pub(super) intake: Arc<Intake>,
+    pub(super) spacing: Option<Arc<Mutex<TickStretchController>>>,
+    pub(super) intake: Arc<SharedInboundMemory>,
     pub(super) metrics: Arc<Mutex<CoreMetrics>>,
 }
 
-pub(super) struct Core<E: CoreEngine, S> {
+pub(super) struct CoreEventLoop<E: CoreEngine, S> {
     id: CoreId,
-    pub(super) post: Arc<Post<E::Message>>,
-    pub(super) clock: Clock,
+    pub(super) post: Arc<CoreMailboxes<E::Message>>,
+    pub(super) clock: MonotonicClock,
     pub(super) engine: E,
     pub(super) storage: S,
     /// A buffer for the log writes that are being passed from the storage to the reactor.
-    writes: Vec<(u32, FileWrite)>,
-    pub(super) memory: Memory,
+    writes: Vec<(u32, BlockFileWrite)>,
+    pub(super) memory: CoreInboundMemory,
     pub(super) cumulation: Cumulation,
-    pub(super) tls_scratch: Scratch,
+    pub(super) tls_scratch: TlsScratchBuffer,
     /// The core's connections. The work queues may still refer to closed connections, which are skipped.
     pub(super) conns: Slab<Conn>,
     /// The number of connections accepted so far.
@@ -100,50 +100,50 @@ pub(super) struct Core<E: CoreEngine, S> {
     /// Whether `outbox` is non-empty. No sockets are read while it is.
     held: bool,
     pub(super) reactor: Reactor,
-    pub(super) calls: Calls,
+    pub(super) calls: SocketCallBatch,
     /// The reactor's events for the next loop iteration.
-    pub(super) ready: Vec<Ready>,
-    pub(super) queues: Queues,
-    pub(super) pace: Pace,
-    pub(super) spacing: Option<Arc<Mutex<Spacing>>>,
-    pub(super) placement: Placement,
+    pub(super) ready: Vec<ReactorEvent>,
+    pub(super) queues: ConnWorkQueues,
+    pub(super) pace: ReadTickController,
+    pub(super) spacing: Option<Arc<Mutex<TickStretchController>>>,
+    pub(super) placement: ConnectionBalancer,
     pub(super) read_counts: ReadCounts,
     pub(super) trickle_checks: TrickleChecks,
     trickles_checked_us: u64,
     /// Whether work remains for which no event will wake the core.
     more: bool,
-    stage: Stage,
+    stage: CoreLifecycleStage,
     metrics: Arc<Mutex<CoreMetrics>>,
-    turns: TurnSample,
-    longest_turn: LongestTurn,
+    turns: EventLoopHistograms,
+    longest_turn: LongestTurnTracker,
     /// When housekeeping is due after an iteration that did work, and the earliest time at which it may run, in microseconds.
     housekeeping_us: Option<u64>,
     housekeeping_from_us: u64,
 }
 
-impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
+impl<E: CoreEngine, S: CoreStorageIo<E>> CoreEventLoop<E, S> {
     pub(super) fn new(
-        setup: Setup,
-        post: Arc<Post<E::Message>>,
+        setup: CoreStartParams,
+        post: Arc<CoreMailboxes<E::Message>>,
         reactor: Reactor,
         mut engine: E,
         storage: S,
     ) -> Self {
         let cores = usize::from(post.cores());
         let trickle_checks = TrickleChecks::new(setup.intake.frame_timeout_ms);
-        let memory = Memory::new(setup.intake, setup.id, &post);
+        let memory = CoreInboundMemory::new(setup.intake, setup.id, &post);
         engine.count_in(memory.accounting());
         post.set_waker(setup.id, &Waker::from(reactor.bell()));
         Self {
             id: setup.id,
-            placement: Placement::new(setup.id, post.cores(), setup.clock.us()),
+            placement: ConnectionBalancer::new(setup.id, post.cores(), setup.clock.us()),
             post,
             clock: setup.clock,
             engine,
             storage,
             writes: Vec::new(),
             cumulation: Cumulation::new(memory.sizes(), memory.accounting().cloned()),
-            tls_scratch: Scratch::default(),
+            tls_scratch: TlsScratchBuffer::default(),
             memory,
             conns: Slab::new(),
             incarnations: 0,
@@ -152,19 +152,19 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
             outbox: (0..cores).map(|_| Vec::new()).collect(),
             held: false,
             reactor,
-            calls: Calls::default(),
+            calls: SocketCallBatch::default(),
             ready: Vec::new(),
-            queues: Queues::default(),
-            pace: Pace::new(setup.tick_us),
+            queues: ConnWorkQueues::default(),
+            pace: ReadTickController::new(setup.tick_us),
             spacing: setup.spacing,
             read_counts: ReadCounts::default(),
             trickle_checks,
             trickles_checked_us: 0,
             more: true,
-            stage: Stage::Running,
+            stage: CoreLifecycleStage::Running,
             metrics: setup.metrics,
-            turns: TurnSample::default(),
-            longest_turn: LongestTurn::new(thread_cpu_us()),
+            turns: EventLoopHistograms::default(),
+            longest_turn: LongestTurnTracker::new(thread_cpu_us()),
             // Run housekeeping immediately, because health checks must see a shard that failed before the first loop iteration.
             housekeeping_us: Some(0),
             housekeeping_from_us: 0,
@@ -178,7 +178,7 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
 
     /// Returns whether the core is running normally, that is, the shutdown has not begun.
     pub(super) fn is_running(&self) -> bool {
-        self.stage == Stage::Running
+        self.stage == CoreLifecycleStage::Running
     }
 
     /// Returns whether socket reads are paused because another core's mailbox is full.
@@ -204,9 +204,9 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
     pub(super) fn turn(&mut self) -> bool {
         self.post.begin(self.id);
         let began_us = self.clock.us();
-        let now = Clock::at(began_us);
+        let now = MonotonicClock::at(began_us);
         let mut worked = mem::take(&mut self.more) || !self.ready.is_empty();
-        self.take_ready();
+        self.handle_reactor_events();
         worked |= self.take_sockets(now);
         worked |= self.follow_limiter();
         let mail = self.take_mail(now);
@@ -221,7 +221,7 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
         }
         self.read_due(now);
         if (mail || self.read_counts.frames > 0) && self.queues.has_long_steps() {
-            self.serve_early(now);
+            self.flush_mid_turn(now);
         }
         self.read_bulk(now);
         self.read_floods(now);
@@ -252,13 +252,13 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
         } else if worked && self.housekeeping_us.is_none() {
             self.housekeeping_us = Some(self.housekeeping_from_us.max(us + HOUSEKEEPING_US));
         }
-        self.stage != Stage::Ended
+        self.stage != CoreLifecycleStage::Ended
     }
 
     /// Lets the engine finish the loop iteration and executes its effects, in up to `ROUNDS` rounds. Returns whether there was any work.
     fn run_rounds(&mut self, now: Now, began_us: u64) -> bool {
         for round in 0..ROUNDS {
-            if !(self.engine.end_of_turn(now) | self.carry_out(now)) {
+            if !(self.engine.end_of_turn(now) | self.execute_effects(now)) {
                 return round > 0;
             }
             if self.clock.us() >= began_us + ROUNDS_US {
@@ -274,15 +274,15 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
         let any = self.storage.poll(&mut self.engine, now);
         let floods = |key: &usize| self.conns.get(*key).is_some_and(|conn| conn.large_reads);
         if any && (self.queues.has_long_steps() || self.queues.due.iter().any(floods)) {
-            self.serve_early(now);
+            self.flush_mid_turn(now);
         }
         any
     }
 
     /// Starts the log writes and sends the responses produced so far in this loop iteration. The end of the iteration handles the rest.
-    fn serve_early(&mut self, now: Now) {
+    fn flush_mid_turn(&mut self, now: Now) {
         self.engine.end_of_turn(now);
-        self.carry_out(now);
+        self.execute_effects(now);
         self.reactor.submit();
     }
 
@@ -302,7 +302,7 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
     /// Sleeps until an event arrives or a deadline is due.
     fn sleep(&mut self) {
         let busy = self.more || self.queues.has_work() || self.may_read_floods();
-        let time = match busy || !self.post.rest(self.id) {
+        let time = match busy || !self.post.try_sleep(self.id) {
             true => Some(Duration::ZERO),
             false => self.pause_us().map(Duration::from_micros),
         };
@@ -323,7 +323,7 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
             self.memory.watch_due_ms().map(|due| due * 1000),
             lingering,
             self.housekeeping_us,
-            (self.stage != Stage::Running).then_some(now + STOP_CHECK_US),
+            (self.stage != CoreLifecycleStage::Running).then_some(now + STOP_CHECK_US),
         ];
         let next = next.into_iter().flatten().min()?;
         Some(next.saturating_sub(now).max(PAUSE_LEAST_US))
@@ -335,7 +335,7 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
             && let Some(accepted) = self.post.take_socket(self.id)
         {
             taken += 1;
-            if self.stage == Stage::Running {
+            if self.stage == CoreLifecycleStage::Running {
                 self.accept(accepted, now);
             } else {
                 self.post.connection_closed(self.id);
@@ -345,7 +345,7 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
         taken > 0
     }
 
-    fn accept(&mut self, mut accepted: Accepted, now: Now) {
+    fn accept(&mut self, mut accepted: AcceptedSocket, now: Now) {
         let id = self.engine.accept(accepted.peer, accepted.local, now);
         if let Some(certificate) = accepted.tls.as_ref().and_then(|tls| tls.peer_certificate()) {
             self.engine.peer_certificate(id, certificate);
@@ -355,15 +355,19 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
             .take_if(|_| self.engine.is_authenticated(id));
         let max_frame = self.engine.max_frame();
         let share = self.memory.intake.sockets.register(accepted.socket.clone());
-        self.link(id, |token| Conn::new(id, token, accepted, share, max_frame));
+        self.register_conn(id, |token| Conn::new(id, token, accepted, share, max_frame));
     }
 
     /// Registers a connection under the engine's `id`, and queues it for reading. Returns its key in `conns`.
-    pub(super) fn link(&mut self, id: ConnId, build: impl FnOnce(Token) -> Conn) -> usize {
+    pub(super) fn register_conn(
+        &mut self,
+        id: ConnId,
+        build: impl FnOnce(SocketToken) -> Conn,
+    ) -> usize {
         self.incarnations = self.incarnations.wrapping_add(1);
         let entry = self.conns.vacant_entry();
         let key = entry.key();
-        let token = Token::new(key, self.incarnations);
+        let token = SocketToken::new(key, self.incarnations);
         entry.insert(build(token));
         let slot = id.slot as usize;
         if self.by_slot.len() <= slot {
@@ -392,7 +396,7 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
             }
         }
         if until_us.is_some() {
-            self.post.taken(self.id);
+            self.post.wake_blocked_senders(self.id);
         }
         until_us.is_some()
     }
@@ -404,7 +408,7 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
     }
 
     /// Executes the engine's pending storage and network effects. Returns false if there were none.
-    fn carry_out(&mut self, now: Now) -> bool {
+    fn execute_effects(&mut self, now: Now) -> bool {
         let mut any = self.storage.carry_out(&mut self.engine, now);
         self.storage.take_writes(&mut self.writes);
         for (shard, write) in self.writes.drain(..) {
@@ -415,7 +419,7 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
         any |= !network.is_empty();
         self.post_mail(&mut network.mail);
         for (id, socket) in network.arrived.drain(..) {
-            self.take_over(id, socket, now);
+            self.adopt_moved_conn(id, socket, now);
         }
         any |= self.resume(&mut network.resumed, now);
         // Unflushed output is retried only once per loop iteration, so that a fast reader does not delay other connections.
@@ -427,7 +431,7 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
             self.close(id, now);
         }
         for (id, topics) in network.traffic.drain(..) {
-            self.place(id, topics, now);
+            self.move_conn_if_better(id, topics, now);
         }
         self.network = network;
         any
@@ -474,7 +478,7 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
             self.engine.closed(id, now);
             self.unlink(key);
         }
-        self.forget(key);
+        self.remove_conn(key);
     }
 
     /// Releases a connection's inbound memory, and detaches the connection from the engine.
@@ -497,11 +501,11 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
     }
 
     /// Drops a connection that has already been detached from the engine.
-    pub(super) fn forget(&mut self, key: usize) {
+    pub(super) fn remove_conn(&mut self, key: usize) {
         self.release_inbound(key);
         if let Some(conn) = self.conns.try_remove(key) {
             // Shut the socket down, because an armed poll keeps the socket alive until it has an event.
-            let armed = conn.reading == Reading::Armed || conn.write_blocked;
+            let armed = conn.reading == NextReadTrigger::Armed || conn.write_blocked;
             if armed || conn.polled_elsewhere || conn.tls.is_some() {
                 conn.shutdown(Shutdown::Both);
             }
@@ -512,13 +516,13 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
 
     fn advance_stage(&mut self, now: Now) {
         match self.stage {
-            Stage::Running if self.post.is_stopping() => {
+            CoreLifecycleStage::Running if self.post.is_stopping() => {
                 self.memory.intake.sockets.stop();
                 self.engine.shutdown();
-                self.stage = Stage::Finishing(now.ms);
+                self.stage = CoreLifecycleStage::Finishing(now.ms);
                 self.more = true;
             }
-            Stage::Finishing(since) => {
+            CoreLifecycleStage::Finishing(since) => {
                 let quiet =
                     self.is_quiet() && !self.reads_held() && self.queues.unflushed.is_empty();
                 self.post.set_quiet(self.id, quiet);
@@ -526,18 +530,23 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
                     self.leave(now);
                 } else if self.post.all_quiet() {
                     self.engine.checkpoint();
-                    self.stage = Stage::Checkpointing(since);
+                    self.stage = CoreLifecycleStage::Checkpointing(since);
                     self.more = true;
                 }
             }
-            Stage::Checkpointing(since) if self.is_quiet() || self.is_late(since, now) => {
+            CoreLifecycleStage::Checkpointing(since)
+                if self.is_quiet() || self.is_late(since, now) =>
+            {
                 self.leave(now);
             }
-            Stage::Leaving if self.conns.is_empty() => {
-                self.stage = Stage::Ended;
+            CoreLifecycleStage::Leaving if self.conns.is_empty() => {
+                self.stage = CoreLifecycleStage::Ended;
                 self.more = true;
             }
-            Stage::Running | Stage::Checkpointing(_) | Stage::Leaving | Stage::Ended => {}
+            CoreLifecycleStage::Running
+            | CoreLifecycleStage::Checkpointing(_)
+            | CoreLifecycleStage::Leaving
+            | CoreLifecycleStage::Ended => {}
         }
     }
 
@@ -566,7 +575,7 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
             let Some(conn) = self.conns.get_mut(key) else {
                 continue;
             };
-            if conn.state == State::Lingering {
+            if conn.state == ConnectionPhase::Lingering {
                 self.queues.lingering.push_back((until, conn.token));
             } else if let Some(id) = conn.id {
                 self.engine.closed(id, now);
@@ -574,7 +583,7 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
                 self.linger(key, until);
             }
         }
-        self.stage = Stage::Leaving;
+        self.stage = CoreLifecycleStage::Leaving;
         self.more = true;
     }
 
@@ -589,7 +598,7 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
             shown.turn_sample.longest_cpu_micros = self.longest_turn.micros();
             slowest_us = (self.storage).review_writes(&mut self.engine, &mut shown, began_us);
         }
-        self.follow_spacing(slowest_us, began_us);
+        self.adapt_tick_to_disk(slowest_us, began_us);
         let cost = self.clock.us().saturating_sub(began_us);
         self.longest_turn.record(cost, thread_cpu_us);
         self.housekeeping_from_us = began_us + cost * HOUSEKEEPING_PART;

@@ -1,13 +1,13 @@
 //! Starts and stops the core threads of one broker process.
 
-use super::clock::Clock;
-use super::contract::{CoreEngine, CoreId, CoreMetrics, Storage};
-use super::core::Setup;
+use super::clock::MonotonicClock;
+use super::contract::{CoreEngine, CoreId, CoreMetrics, CoreStorageIo};
+use super::core::CoreStartParams;
 use super::error::StartError;
-use super::memory::Intake;
-use super::post::Post;
-use super::reactor::Kind;
-use super::spacing::Spacing;
+use super::memory::SharedInboundMemory;
+use super::post::CoreMailboxes;
+use super::reactor::ReactorKind;
+use super::spacing::TickStretchController;
 use super::threads;
 use super::watchdog;
 use std::sync::mpsc::{Sender, channel};
@@ -22,40 +22,40 @@ pub(super) const STOP_LIMIT: Duration = Duration::from_secs(10);
 pub(super) struct CoresConfig {
     /// One entry per core: the CPU that the core is pinned to, if any.
     pub(super) cpus: Vec<Option<usize>>,
-    pub(super) reactor: Kind,
+    pub(super) reactor: ReactorKind,
     pub(super) tick_us: u64,
-    pub(super) clock: Clock,
-    pub(super) intake: Arc<Intake>,
+    pub(super) clock: MonotonicClock,
+    pub(super) intake: Arc<SharedInboundMemory>,
 }
 
 impl CoresConfig {
     /// Creates the configuration, and starts the clock that all cores share.
     pub(super) fn new(
         cpus: Vec<Option<usize>>,
-        reactor: Kind,
+        reactor: ReactorKind,
         tick_us: u64,
-        intake: &Arc<Intake>,
+        intake: &Arc<SharedInboundMemory>,
     ) -> Self {
         Self {
             cpus,
             reactor,
             tick_us,
-            clock: Clock::start(),
+            clock: MonotonicClock::start(),
             intake: Arc::clone(intake),
         }
     }
 }
 
 /// The running core threads.
-pub(super) struct Cores<M> {
-    pub(super) post: Arc<Post<M>>,
+pub(super) struct CoreThreads<M> {
+    pub(super) post: Arc<CoreMailboxes<M>>,
     pub(super) metrics: Vec<Arc<Mutex<CoreMetrics>>>,
     threads: Vec<JoinHandle<()>>,
     /// The watchdog thread exits when this sender is dropped.
     _watched: Sender<()>,
 }
 
-impl<M: Send + 'static> Cores<M> {
+impl<M: Send + 'static> CoreThreads<M> {
     /// Starts one core per entry of `cpus`. Each closure in `parts` builds a core's engine and
     /// storage on that core's thread.
     ///
@@ -63,12 +63,12 @@ impl<M: Send + 'static> Cores<M> {
     /// Fails if a core cannot be started, and stops the other cores.
     pub(super) fn start<E, S, F>(
         config: &CoresConfig,
-        post: Arc<Post<M>>,
+        post: Arc<CoreMailboxes<M>>,
         parts: Vec<F>,
     ) -> Result<Self, StartError>
     where
         E: CoreEngine<Message = M>,
-        S: Storage<E>,
+        S: CoreStorageIo<E>,
         F: FnOnce() -> (E, S) + Send + 'static,
     {
         let (watched, over) = channel();
@@ -79,11 +79,11 @@ impl<M: Send + 'static> Cores<M> {
             _watched: watched,
         };
         let (ready, outcomes) = channel();
-        let spacing = Spacing::new(config.tick_us).map(|it| Arc::new(Mutex::new(it)));
+        let spacing = TickStretchController::new(config.tick_us).map(|it| Arc::new(Mutex::new(it)));
         for ((id, cpu), parts) in (0..).zip(&config.cpus).zip(parts) {
             let metrics = Arc::new(Mutex::new(CoreMetrics::default()));
             cores.metrics.push(Arc::clone(&metrics));
-            let setup = Setup {
+            let setup = CoreStartParams {
                 id,
                 clock: config.clock,
                 tick_us: config.tick_us,

@@ -1,32 +1,32 @@
-//! The production [`Storage`] of one core, which connects the engine to its logs and the metadata
+//! The production [`CoreStorageIo`] of one core, which connects the engine to its logs and the metadata
 //! thread.
 
-use super::contract::{CoreMetrics, FileWrite, Now, Storage};
-use super::hosts::Host;
-use super::metadata::MetaChannel;
+use super::contract::{BlockFileWrite, CoreMetrics, CoreStorageIo, Now};
+use super::hosts::CoreLogHost;
+use super::metadata::CoreMetadataChannel;
 use super::shards::OpenShard;
 use super::spacing::STRETCHED_MAX_US;
-use super::verifier::Verifier;
+use super::verifier::CredentialVerifier;
 use super::wal::AnyWal;
 use super::write_meter::WriteMeter;
 use std::sync::{Arc, Mutex};
 use vela_base::invariant::broken;
-use vela_cluster::Outbox;
+use vela_cluster::BlockOutbox;
 use vela_config::{Settings, Sync};
-use vela_driver::{Driver, ShardIo, WriteBudget, WriteWindow};
-use vela_engine::{CoreEngine, Engine, EngineConfig, Metadata};
+use vela_driver::{ShardIo, StorageDriver, WriteBudget, WriteWindow};
+use vela_engine::{CoreEngine, CoreMetadataCache, Engine, EngineConfig};
 
 /// The inputs for building a core's engine and storage.
-pub(super) struct CoreParts {
+pub(super) struct CoreBuildInputs {
     pub(super) config: EngineConfig,
     pub(super) account: vela_limiter::Account,
-    pub(super) metadata: Metadata,
+    pub(super) metadata: CoreMetadataCache,
     pub(super) shards: Vec<OpenShard>,
-    pub(super) channel: MetaChannel,
-    pub(super) verifier: Option<Verifier>,
-    pub(super) host: Arc<Host>,
+    pub(super) channel: CoreMetadataChannel,
+    pub(super) verifier: Option<CredentialVerifier>,
+    pub(super) host: Arc<CoreLogHost>,
     /// The log hosts of all cores, indexed by core.
-    pub(super) hosts: Vec<Arc<Host>>,
+    pub(super) hosts: Vec<Arc<CoreLogHost>>,
     /// In a cluster, the maximum bytes that the core's shards keep cached for reads.
     pub(super) cache_max: Option<u64>,
     pub(super) budget: Option<Arc<Mutex<WriteBudget>>>,
@@ -38,9 +38,9 @@ pub(super) fn write_budget(settings: &Settings) -> Option<Arc<Mutex<WriteBudget>
     (settings.sync == Sync::Always && settings.tick_us >= STRETCHED_MAX_US).then(Arc::default)
 }
 
-impl CoreParts {
+impl CoreBuildInputs {
     /// Builds the core's engine and storage. Must be called on the core's thread.
-    pub(super) fn build(self) -> (Engine, Disk) {
+    pub(super) fn build(self) -> (Engine, BrokerCoreStorage) {
         let (mut logs, mut shards, mut damaged) = (self.host.logs(), Vec::new(), Vec::new());
         for shard in self.shards {
             shards.push((shard.number, shard.log, shard.state));
@@ -53,9 +53,9 @@ impl CoreParts {
         for (shard, error) in damaged {
             engine.write_failed(shard, error, Now::default());
         }
-        let disk = Disk {
-            driver: Driver::new(logs, self.channel),
-            outbox: Outbox::default(),
+        let disk = BrokerCoreStorage {
+            driver: StorageDriver::new(logs, self.channel),
+            outbox: BlockOutbox::default(),
             verifier: self.verifier,
             host: self.host,
             hosts: self.hosts,
@@ -68,14 +68,14 @@ impl CoreParts {
     }
 }
 
-/// The production [`Storage`] of one core, which connects the engine to its logs and the metadata
+/// The production [`CoreStorageIo`] of one core, which connects the engine to its logs and the metadata
 /// thread.
-pub(super) struct Disk {
-    driver: Driver<AnyWal, MetaChannel, WriteMeter>,
-    outbox: Outbox,
-    verifier: Option<Verifier>,
-    host: Arc<Host>,
-    hosts: Vec<Arc<Host>>,
+pub(super) struct BrokerCoreStorage {
+    driver: StorageDriver<AnyWal, CoreMetadataChannel, WriteMeter>,
+    outbox: BlockOutbox,
+    verifier: Option<CredentialVerifier>,
+    host: Arc<CoreLogHost>,
+    hosts: Vec<Arc<CoreLogHost>>,
     cache_max: Option<u64>,
     window: WriteWindow,
     budget: Option<Arc<Mutex<WriteBudget>>>,
@@ -83,7 +83,7 @@ pub(super) struct Disk {
     messages: u64,
 }
 
-impl Disk {
+impl BrokerCoreStorage {
     /// Applies the pending commands from the cluster node or `vela upgrade` to the engine. Returns
     /// whether there were any.
     fn follow_orders(&self, engine: &mut Engine, now: Now) -> bool {
@@ -97,13 +97,13 @@ impl Disk {
             engine.cluster_changed(map, now);
         }
         if let Some(is_full) = orders.is_journal_full {
-            engine.journal_filled(is_full);
+            engine.set_journal_is_full(is_full);
         }
         if let Some(beat_ms) = orders.beat_ms {
-            engine.beat_changed(beat_ms);
+            engine.set_journal_interval(beat_ms);
         }
         for (shard, to) in orders.releases {
-            if let Err(cause) = engine.release(shard, to, now) {
+            if let Err(cause) = engine.release_shard(shard, to, now) {
                 tracing::debug!(shard, "cannot release the shard yet, will retry: {cause}");
             }
         }
@@ -111,7 +111,7 @@ impl Disk {
     }
 }
 
-impl Storage<Engine> for Disk {
+impl CoreStorageIo<Engine> for BrokerCoreStorage {
     fn carry_out(&mut self, engine: &mut Engine, now: Now) -> bool {
         let verifier = self.verifier.as_ref();
         let verifying = verifier.is_some_and(|verifier| verifier.carry_out(engine, now));
@@ -153,7 +153,7 @@ impl Storage<Engine> for Disk {
         ordered || polled || arrived
     }
 
-    fn take_writes(&mut self, writes: &mut Vec<(u32, FileWrite)>) {
+    fn take_writes(&mut self, writes: &mut Vec<(u32, BlockFileWrite)>) {
         self.driver.logs.take_writes(writes);
     }
 

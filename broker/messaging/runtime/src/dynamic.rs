@@ -1,7 +1,7 @@
 //! Dynamic settings, which can change while the broker runs.
 //!
 //! A value set through the admin API is stored in the metadata store under
-//! [`Table::DynamicSetting`]. The metadata thread notifies [`Dynamic`] of the change, and then
+//! [`Table::DynamicSetting`]. The metadata thread notifies [`DynamicSettingsStore`] of the change, and then
 //! every core. Each core reads the settings from here and passes them to its engine.
 
 use super::gauge::BufferLimits;
@@ -12,7 +12,7 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use vela_base::invariant::invariant;
 use vela_config::{BufferSize, CacheSize, Settings, definition};
 use vela_engine as engine;
-use vela_http::Configuration;
+use vela_http::SettingsSnapshot;
 use vela_limiter::Account;
 use vela_metadata::Table;
 use vela_system::capacity;
@@ -22,27 +22,27 @@ const CACHE_OF_CORE: u64 = 32 << 20;
 
 /// The components outside the engines that follow dynamic settings. They are called on the metadata
 /// thread, one change at a time, and must not block.
-pub(super) trait DynamicTargets: Send + Sync {
+pub(super) trait SettingsListener: Send + Sync {
     /// Applies new settings.
     fn configure(&self, settings: &Settings);
 }
 
 /// The startup settings, the dynamic overrides, and the resulting current settings.
-pub(super) struct Dynamic {
+pub(super) struct DynamicSettingsStore {
     start: Settings,
     /// The broker's memory account, whose limit is fixed at startup.
     pub(super) account: Account,
-    now: Mutex<Current>,
-    targets: OnceLock<Box<dyn DynamicTargets>>,
+    now: Mutex<EffectiveSettings>,
+    targets: OnceLock<Box<dyn SettingsListener>>,
 }
 
-struct Current {
+struct EffectiveSettings {
     overrides: BTreeMap<String, String>,
     settings: Arc<Settings>,
     engine: Arc<engine::Settings>,
 }
 
-impl Dynamic {
+impl DynamicSettingsStore {
     /// Combines the startup settings with the stored overrides, which are keyed by setting name.
     pub(super) fn new(start: Settings, overrides: BTreeMap<String, String>) -> Self {
         let mut settings = start.clone();
@@ -61,7 +61,7 @@ impl Dynamic {
         Self {
             start,
             account,
-            now: Mutex::new(Current {
+            now: Mutex::new(EffectiveSettings {
                 overrides,
                 settings: Arc::new(settings),
                 engine,
@@ -71,12 +71,12 @@ impl Dynamic {
     }
 
     /// Registers the targets and applies the current settings to them. Called once, before any setting can change.
-    pub(super) fn follow(&self, targets: Box<dyn DynamicTargets>) {
+    pub(super) fn follow(&self, targets: Box<dyn SettingsListener>) {
         let targets = self.targets.get_or_init(|| targets);
         targets.configure(&self.settings());
     }
 
-    fn now(&self) -> MutexGuard<'_, Current> {
+    fn now(&self) -> MutexGuard<'_, EffectiveSettings> {
         self.now.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -91,9 +91,9 @@ impl Dynamic {
     }
 
     /// Returns the current settings and overrides, for the admin API.
-    pub(super) fn configuration(&self) -> Configuration {
+    pub(super) fn configuration(&self) -> SettingsSnapshot {
         let now = self.now();
-        Configuration {
+        SettingsSnapshot {
             settings: Arc::clone(&now.settings),
             overrides: now.overrides.clone(),
         }
@@ -148,12 +148,12 @@ impl Dynamic {
 
 /// The components of a running broker that follow dynamic settings: the memory limiter and the log
 /// level.
-pub(super) struct Targets {
+pub(super) struct RuntimeSettingsListener {
     limits: Arc<BufferLimits>,
     cores: u16,
 }
 
-impl Targets {
+impl RuntimeSettingsListener {
     /// Creates the targets, and warns if the inbound memory limit at startup is too small. Later
     /// limits are checked when they are set.
     pub(super) fn new(limits: Arc<BufferLimits>, cores: u16, start: &Settings) -> Self {
@@ -171,7 +171,7 @@ impl Targets {
     }
 }
 
-impl DynamicTargets for Targets {
+impl SettingsListener for RuntimeSettingsListener {
     fn configure(&self, settings: &Settings) {
         if self.limits.configure(settings) {
             self.warn_of_small_limit(settings);
@@ -316,7 +316,7 @@ mod tests {
 
     struct Seen(Arc<AtomicU64>);
 
-    impl DynamicTargets for Seen {
+    impl SettingsListener for Seen {
         fn configure(&self, settings: &Settings) {
             self.0.store(
                 settings.max_publish_rate_per_topic_in_messages,
@@ -334,7 +334,7 @@ mod tests {
 
     #[test]
     fn a_change_reaches_settings_engine_and_targets_and_its_end_brings_the_start_back() {
-        let dynamic = Dynamic::new(start(), BTreeMap::new());
+        let dynamic = DynamicSettingsStore::new(start(), BTreeMap::new());
         let seen = Arc::new(AtomicU64::new(0));
         dynamic.follow(Box::new(Seen(Arc::clone(&seen))));
         let rate = |expected: u64| {
@@ -398,7 +398,7 @@ mod tests {
             ("noSuchSetting", "1"),
         ]
         .map(|(name, value)| (name.to_owned(), value.to_owned()));
-        let dynamic = Dynamic::new(start(), BTreeMap::from(stored));
+        let dynamic = DynamicSettingsStore::new(start(), BTreeMap::from(stored));
         let settings = dynamic.settings();
         assert_eq!(settings.max_publish_rate_per_topic_in_messages, 50);
         assert_eq!(settings.default_num_partitions, 1);

@@ -7,9 +7,9 @@ use std::time::{Duration, Instant};
 
 use vela_config::Settings;
 use vela_limiter::{Account, Charge, Kind, Level, MemoryLimiter, Owner};
-use vela_system::sockets::SocketBudget;
-use vela_system::stalls::{STALLS, Subject};
-use vela_system::usage::Usage;
+use vela_system::sockets::SocketBufferBudget;
+use vela_system::stalls::{STALLS, StallSubject};
+use vela_system::usage::MemoryUsageReader;
 
 use super::allocator;
 use super::dynamic::{buffer_budget, publish_buffer};
@@ -97,21 +97,21 @@ impl BufferLimits {
 }
 
 /// A handle to the memory monitor thread, which exits when the handle is dropped.
-pub(super) struct Gauge {
+pub(super) struct MemoryMonitorThread {
     _stop: Sender<()>,
 }
 
-impl Gauge {
+impl MemoryMonitorThread {
     pub(super) fn start(
         limits: Arc<BufferLimits>,
-        sockets: Arc<SocketBudget>,
+        sockets: Arc<SocketBufferBudget>,
     ) -> std::io::Result<Self> {
         let (stop, stopped) = mpsc::channel();
         let thread = std::thread::Builder::new().name("vela-memory".to_owned());
         thread.spawn(move || {
             let (mut meter, activity) = (
-                Meter::new(limits, sockets),
-                STALLS.watch(Subject::this_thread()),
+                MemoryMonitor::new(limits, sockets),
+                STALLS.watch(StallSubject::this_thread()),
             );
             while stopped.recv_timeout(meter.measure()) == Err(RecvTimeoutError::Timeout) {
                 activity.step();
@@ -121,15 +121,15 @@ impl Gauge {
     }
 }
 
-struct Meter {
+struct MemoryMonitor {
     limits: Arc<BufferLimits>,
-    usage: Usage,
+    usage: MemoryUsageReader,
     buffers: Charge,
     kernel: Charge,
-    sockets: Arc<SocketBudget>,
+    sockets: Arc<SocketBufferBudget>,
     next_rebalance: Instant,
-    remainder: Remainder,
-    trims: Trims,
+    remainder: UnaccountedMemory,
+    trims: HeapTrimSchedule,
     /// Whether the allocator returns freed buffers immediately, because memory was full and is
     /// still near the limit.
     returns_buffers: bool,
@@ -138,17 +138,17 @@ struct Meter {
     pause: Duration,
 }
 
-impl Meter {
-    fn new(limits: Arc<BufferLimits>, sockets: Arc<SocketBudget>) -> Self {
+impl MemoryMonitor {
+    fn new(limits: Arc<BufferLimits>, sockets: Arc<SocketBufferBudget>) -> Self {
         let account = &limits.account;
         Self {
-            usage: Usage::open(account.limit()),
+            usage: MemoryUsageReader::open(account.limit()),
             buffers: account.charge(Kind::Buffers, Owner::BROKER, 0),
             sockets,
             next_rebalance: Instant::now(),
             kernel: account.charge(Kind::Kernel, Owner::BROKER, 0),
-            remainder: Remainder::default(),
-            trims: Trims::after(Instant::now(), Duration::ZERO, 0),
+            remainder: UnaccountedMemory::default(),
+            trims: HeapTrimSchedule::after(Instant::now(), Duration::ZERO, 0),
             returns_buffers: false,
             next_warning: Instant::now(),
             last_needed: 0,
@@ -167,7 +167,7 @@ impl Meter {
         let now = Instant::now();
         if self.trims.is_due(&account, other, now) {
             allocator::trim();
-            self.trims = Trims::after(now, now.elapsed(), self.settle(&account));
+            self.trims = HeapTrimSchedule::after(now, now.elapsed(), self.settle(&account));
         }
         self.limits.follow_account();
         if account.level() == Level::Full && now >= self.next_warning {
@@ -257,14 +257,14 @@ fn warn(account: &Account) {
 }
 
 /// Decides when the allocator's heaps are trimmed.
-struct Trims {
+struct HeapTrimSchedule {
     /// The lowest amount of unaccounted memory since the last trim, in bytes.
     least_other: u64,
     next: Instant,
     next_urgent: Instant,
 }
 
-impl Trims {
+impl HeapTrimSchedule {
     /// Returns the state after a trim that left `other` bytes of unaccounted memory.
     fn after(began: Instant, took: Duration, other: u64) -> Self {
         Self {
@@ -297,12 +297,12 @@ impl Trims {
 /// reuse. Near the limit, part of the freed memory therefore counts as free although the process
 /// has not shrunk. Otherwise a broker could stay full forever.
 #[derive(Default)]
-struct Remainder {
+struct UnaccountedMemory {
     /// The peak bytes charged for long-lived state since the account came near its limit.
     peak: u64,
 }
 
-impl Remainder {
+impl UnaccountedMemory {
     /// Updates the account for a process with `resident` bytes. Returns the unaccounted bytes,
     /// including reusable gaps.
     fn settle(&mut self, account: &Account, resident: u64) -> u64 {
@@ -333,7 +333,7 @@ mod tests {
     #[test]
     fn trims_are_rare_while_memory_is_plentiful_and_prompt_while_the_headroom_fills() {
         let (account, began) = (Account::new(128 * MIB), Instant::now());
-        let mut trims = Trims::after(began, Duration::from_millis(20), 90 * MIB);
+        let mut trims = HeapTrimSchedule::after(began, Duration::from_millis(20), 90 * MIB);
         for (other, ms, is_due) in [
             (100, 80, false),
             (100, 1000, true),
@@ -355,7 +355,7 @@ mod tests {
 
     #[test]
     fn a_full_account_has_room_again_although_the_process_has_not_shrunk() {
-        let (account, mut remainder) = (Account::new(128 * MIB), Remainder::default());
+        let (account, mut remainder) = (Account::new(128 * MIB), UnaccountedMemory::default());
         let mut topics = account.charge(Kind::Topics, Owner::tenant("a"), 0);
         for (charged, resident, used) in [(80, 96, 96), (40, 96, 92), (80, 96, 96), (40, 50, 50)] {
             topics.set(charged * MIB);

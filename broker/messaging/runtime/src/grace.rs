@@ -6,11 +6,11 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use serde_json::Value;
 
-use vela_engine::Metadata;
+use vela_engine::CoreMetadataCache;
 use vela_engine::metadata::grace::{self, GRACE_OVER, GRACE_RUNNING};
 use vela_engine::name::TopicName;
 use vela_log::ShardState;
-use vela_log_io::meta::{Meta, MetaError};
+use vela_log_io::meta::{LocalMetadataStore, MetaError};
 use vela_metadata::Table;
 
 const RETENTION: &str = "retention_policies";
@@ -28,7 +28,7 @@ const HARMLESS: [&str; 8] = [
 ];
 
 /// The stored data of a topic that a policy could delete.
-pub(super) struct Holding<'a> {
+pub(super) struct TopicStorageUsage<'a> {
     name: &'a str,
     /// The backlog in entries. For an idle topic, this is the sum over its subscriptions.
     backlog: u64,
@@ -36,15 +36,15 @@ pub(super) struct Holding<'a> {
 }
 
 /// Returns the backlog and size of each topic of a shard, loaded or idle.
-pub(super) fn holdings(shard: &ShardState) -> impl Iterator<Item = Holding<'_>> {
-    let loaded = shard.topics.values().map(|it| Holding {
+pub(super) fn holdings(shard: &ShardState) -> impl Iterator<Item = TopicStorageUsage<'_>> {
+    let loaded = shard.topics.values().map(|it| TopicStorageUsage {
         name: &it.name,
-        backlog: it.ledgers.entries_after(it.slowest()),
+        backlog: it.ledgers.entries_after(it.slowest_mark_delete()),
         bytes: it.ledgers.bytes(),
     });
     loaded.chain(shard.idle.ids_from(0).map(|it| {
         let summary = it.summary();
-        Holding {
+        TopicStorageUsage {
             name: it.name(),
             backlog: summary.backlog,
             bytes: summary.bytes,
@@ -55,7 +55,7 @@ pub(super) fn holdings(shard: &ShardState) -> impl Iterator<Item = Holding<'_>> 
 /// Starts the grace period, unless an earlier startup already did. Returns the namespaces whose
 /// retention policy now takes effect.
 pub(super) fn begin(
-    meta: &mut impl Meta,
+    meta: &mut impl LocalMetadataStore,
     has_messages: bool,
 ) -> Result<BTreeSet<String>, MetaError> {
     let mut retaining = BTreeSet::new();
@@ -96,9 +96,9 @@ pub(super) fn begin(
 
 /// Logs, for each topic, what its policies will do once they are enforced.
 pub(super) fn announce<'a>(
-    metadata: &Metadata,
+    metadata: &CoreMetadataCache,
     retaining: &BTreeSet<String>,
-    topics: impl Iterator<Item = Holding<'a>>,
+    topics: impl Iterator<Item = TopicStorageUsage<'a>>,
     minutes: u64,
 ) {
     if !metadata.in_grace() && retaining.is_empty() {

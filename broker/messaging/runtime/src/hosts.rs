@@ -1,7 +1,7 @@
 //! The per-core resources that the shards' logs use, and the transfer of shards between cores.
 
-use super::post::Post;
-use super::reactor::Kind;
+use super::post::CoreMailboxes;
+use super::reactor::ReactorKind;
 use super::read_window::PublishCount;
 use super::wal::AnyWal;
 use super::write_meter::WriteMeter;
@@ -11,18 +11,18 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use vela_base::format::Format;
 use vela_base::invariant::broken;
-use vela_cluster::Outbox;
-use vela_driver::{Logs, MovingShard, ShardSet};
+use vela_cluster::BlockOutbox;
+use vela_driver::{CoreShardLogs, MovingShard, ShardSet};
 use vela_engine::cluster::{BrokerId, ClusterMap};
-use vela_engine::{CoreId, Message, RoutingTable};
-use vela_log::wal::{Wake, WalError};
+use vela_engine::{CoreId, EngineMessage, RoutingTable};
+use vela_log::wal::{WalError, WalWaker};
 use vela_log_io::file::DiskThreads;
 
-type Shard = MovingShard<AnyWal, WriteMeter>;
+type MovingBrokerShard = MovingShard<AnyWal, WriteMeter>;
 
 /// The pending commands for a core from the cluster node or from `vela upgrade`.
 #[derive(Default)]
-pub(super) struct Orders {
+pub(super) struct PendingCoreCommands {
     /// The new storage format of the data directory.
     pub(super) format: Option<Format>,
     /// The newest cluster map.
@@ -37,30 +37,30 @@ pub(super) struct Orders {
 
 /// The resources that one core provides to its shards' logs: disk threads, wakers, and an inbox for
 /// moved shards.
-pub(super) struct Host {
+pub(super) struct CoreLogHost {
     pub(super) core: CoreId,
     shards: u32,
-    post: Arc<Post<Message>>,
+    post: Arc<CoreMailboxes<EngineMessage>>,
     /// The core's disk threads, or `None` in a cluster.
     pub(super) threads: Option<Arc<DiskThreads>>,
     pub(super) published: PublishCount,
-    orders: Mutex<Orders>,
+    orders: Mutex<PendingCoreCommands>,
     has_orders: AtomicBool,
     /// The shards whose logs have events to report.
     ready: Arc<ShardSet>,
     /// The channel for shards that are moving to this core. Its capacity is the total number of
     /// shards, so it is never full.
-    sender: Sender<Box<Shard>>,
-    arrivals: Receiver<Box<Shard>>,
+    sender: Sender<Box<MovingBrokerShard>>,
+    arrivals: Receiver<Box<MovingBrokerShard>>,
 }
 
-impl Host {
+impl CoreLogHost {
     /// Creates the host of every core, and returns the hosts indexed by core. Also starts disk
     /// threads if `disks` specifies their I/O backend.
     pub(super) fn start_all(
-        post: &Arc<Post<Message>>,
+        post: &Arc<CoreMailboxes<EngineMessage>>,
         routing: &RoutingTable,
-        disks: Option<Kind>,
+        disks: Option<ReactorKind>,
     ) -> Result<Vec<Arc<Self>>, WalError> {
         let shards = routing.shards();
         let published = PublishCount::default();
@@ -71,7 +71,7 @@ impl Host {
                 .map_err(|e| WalError::Unavailable(format!("starting a helper thread: {e}")))?;
             let threads = match &last {
                 Some(other) => other.for_another_core(background),
-                None => DiskThreads::start(super::threads::go_before_cores, background)?,
+                None => DiskThreads::start(super::threads::preempt_core_threads, background)?,
             };
             Ok::<_, WalError>(Arc::clone(last.insert(threads)))
         };
@@ -94,7 +94,7 @@ impl Host {
     }
 
     /// Returns the waker for the log of a shard on this core.
-    pub(super) fn waker(&self, shard: u32) -> Wake {
+    pub(super) fn waker(&self, shard: u32) -> WalWaker {
         let (core, post, ready) = (self.core, Arc::clone(&self.post), Arc::clone(&self.ready));
         Arc::new(move || {
             ready.insert(shard);
@@ -103,12 +103,12 @@ impl Host {
     }
 
     /// Creates the core's empty table of logs.
-    pub(super) fn logs(&self) -> Logs<AnyWal, WriteMeter> {
-        Logs::new(self.shards, Arc::clone(&self.ready))
+    pub(super) fn logs(&self) -> CoreShardLogs<AnyWal, WriteMeter> {
+        CoreShardLogs::new(self.shards, Arc::clone(&self.ready))
     }
 
     /// Hands a shard to this core. Called by the core that the shard has left, or by the node that has loaded it.
-    pub(super) fn send(&self, shard: Shard) {
+    pub(super) fn send(&self, shard: MovingBrokerShard) {
         if self.sender.try_send(Box::new(shard)).is_err() {
             broken!(
                 "more than {} shards wait for core {}",
@@ -119,14 +119,14 @@ impl Host {
         self.post.wake(self.core);
     }
 
-    pub(super) fn order(&self, add: impl FnOnce(&mut Orders)) {
+    pub(super) fn order(&self, add: impl FnOnce(&mut PendingCoreCommands)) {
         add(&mut self.orders.lock().unwrap_or_else(PoisonError::into_inner));
         self.has_orders.store(true, Ordering::SeqCst);
         self.post.wake(self.core);
     }
 
     #[inline]
-    pub(super) fn take_orders(&self) -> Option<Orders> {
+    pub(super) fn take_orders(&self) -> Option<PendingCoreCommands> {
         let any =
             self.has_orders.load(Ordering::SeqCst) && self.has_orders.swap(false, Ordering::SeqCst);
         any.then(|| {
@@ -145,7 +145,7 @@ impl Host {
 
     /// Takes the next shard that has moved to this core, and attaches its log to this core's
     /// threads, waker and outbox.
-    pub(super) fn receive(&self, outbox: &mut Outbox) -> Option<Shard> {
+    pub(super) fn receive(&self, outbox: &mut BlockOutbox) -> Option<MovingBrokerShard> {
         let mut shard = self.arrivals.try_recv().ok()?;
         if let Some(log) = &mut shard.log {
             let waker = self.waker(shard.parts.number());
@@ -164,7 +164,7 @@ impl Host {
 
 /// Closes the logs of shards that arrived after their new core had stopped. Every core holds
 /// references to all hosts, so this runs only when no core can send any more.
-impl Drop for Host {
+impl Drop for CoreLogHost {
     fn drop(&mut self) {
         for mut log in self.arrivals.try_iter().filter_map(|shard| shard.log) {
             log.close();

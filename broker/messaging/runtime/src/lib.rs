@@ -67,7 +67,7 @@ pub use error::StartError;
 pub use preflight::cpus;
 pub use shards::{check_epoch, segment_bytes, shard_config, wal_options};
 pub use start::{raise_open_files, serve};
-pub use volume::Volume;
+pub use volume::DataVolume;
 
 #[cfg(test)]
 mod tests;

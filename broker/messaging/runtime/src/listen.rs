@@ -5,10 +5,10 @@
 //! that core. SO_REUSEPORT is not used, because a second broker could silently share the port, and
 //! a small number of connections would be spread unevenly.
 
-use super::connection_limits::{ConnectionLimits, Limits, Ticket};
+use super::connection_limits::{ConnectionLimitConfig, ConnectionLimitPermit, ConnectionLimits};
 use super::contract::CoreId;
 use super::error::StartError;
-use super::post::{Accepted, Post};
+use super::post::{AcceptedSocket, CoreMailboxes};
 use bytes::BytesMut;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use socket2::{Domain, Protocol, Socket, Type};
@@ -22,10 +22,10 @@ use vela_base::invariant::broken;
 use vela_codec::encode;
 use vela_config::Settings;
 use vela_proto::ServerError;
-use vela_security::handshakes::Handshakes;
-use vela_security::unauthenticated::{Pending, Unauthenticated};
+use vela_security::handshakes::TlsHandshakeThreads;
+use vela_security::unauthenticated::{UnauthenticatedRegistry, UnauthenticatedSlot};
 use vela_system::RateLimitedWarning;
-use vela_system::sockets::SocketBudget;
+use vela_system::sockets::SocketBufferBudget;
 
 /// The listen backlog: the number of connections that the kernel queues for accepting.
 const BACKLOG: i32 = 1024;
@@ -70,14 +70,18 @@ fn canonical(mut address: SocketAddr) -> SocketAddr {
 }
 
 /// The name of a setting and the flag that sets it.
-pub(super) type Setting = (&'static str, &'static str);
+pub(super) type PortSettingName = (&'static str, &'static str);
 
 /// Binds a port without listening yet. Port 0 selects any free port. Returns the socket and its
 /// port.
 ///
 /// # Errors
 /// Returns [`StartError::PortTaken`] or a related error that names the port and the setting.
-pub(super) fn bind(ip: IpAddr, port: u16, setting: Setting) -> Result<(Socket, u16), StartError> {
+pub(super) fn bind(
+    ip: IpAddr,
+    port: u16,
+    setting: PortSettingName,
+) -> Result<(Socket, u16), StartError> {
     let at = SocketAddr::new(ip, port);
     let bind = || {
         let socket = Socket::new(Domain::for_address(at), Type::STREAM, Some(Protocol::TCP))?;
@@ -104,8 +108,8 @@ pub(super) fn open(
     socket: Socket,
     ip: IpAddr,
     port: u16,
-    setting: Setting,
-    budget: &SocketBudget,
+    setting: PortSettingName,
+    budget: &SocketBufferBudget,
 ) -> Result<TcpListener, StartError> {
     budget.prepare(socket.as_fd());
     socket
@@ -115,7 +119,12 @@ pub(super) fn open(
     Ok(socket.into())
 }
 
-fn refused(ip: IpAddr, port: u16, (setting, flag): Setting, cause: io::Error) -> StartError {
+fn refused(
+    ip: IpAddr,
+    port: u16,
+    (setting, flag): PortSettingName,
+    cause: io::Error,
+) -> StartError {
     let address = ip.to_string();
     match cause.kind() {
         io::ErrorKind::AddrInUse => StartError::PortTaken {
@@ -150,7 +159,7 @@ pub(super) fn listen(ip: IpAddr, port: u16) -> Result<TcpListener, StartError> {
         ip,
         port,
         setting,
-        &SocketBudget::new(Default::default()),
+        &SocketBufferBudget::new(Default::default()),
     )
 }
 
@@ -164,20 +173,20 @@ pub(super) struct BinaryListener {
 }
 
 /// Accepts connections, enforces the connection limits, and passes the connections to cores.
-pub(super) struct Acceptor<M> {
-    post: Arc<Post<M>>,
+pub(super) struct ConnectionAcceptor<M> {
+    post: Arc<CoreMailboxes<M>>,
     pub(super) connection_limits: Arc<ConnectionLimits>,
-    pub(super) unauthenticated: Arc<Unauthenticated>,
+    pub(super) unauthenticated: Arc<UnauthenticatedRegistry>,
     authentication: bool,
-    pub(super) handshakes: Option<Handshakes>,
+    pub(super) handshakes: Option<TlsHandshakeThreads>,
     complaint: RateLimitedWarning,
 }
 
-impl<M: Send + 'static> Acceptor<M> {
+impl<M: Send + 'static> ConnectionAcceptor<M> {
     pub(super) fn new(
-        post: Arc<Post<M>>,
+        post: Arc<CoreMailboxes<M>>,
         settings: &Settings,
-        handshakes: Option<Handshakes>,
+        handshakes: Option<TlsHandshakeThreads>,
     ) -> Self {
         // Unauthenticated connections may use only half of `brokerMaxConnections`, so that the rest
         // remains for authenticated clients.
@@ -188,7 +197,7 @@ impl<M: Send + 'static> Acceptor<M> {
         Self {
             post,
             connection_limits: Arc::default(),
-            unauthenticated: Unauthenticated::new(settings, ceiling),
+            unauthenticated: UnauthenticatedRegistry::new(settings, ceiling),
             authentication: settings.authentication_enabled,
             handshakes,
             complaint: RateLimitedWarning::default(),
@@ -202,7 +211,7 @@ impl<M: Send + 'static> Acceptor<M> {
     pub(super) fn run(
         mut self,
         listeners: &[BinaryListener],
-        limits: &dyn Fn() -> Limits,
+        limits: &dyn Fn() -> ConnectionLimitConfig,
         stop: &UnixStream,
     ) -> io::Result<()> {
         loop {
@@ -235,7 +244,7 @@ impl<M: Send + 'static> Acceptor<M> {
     fn accept_some(
         &mut self,
         listener: &BinaryListener,
-        limits: &dyn Fn() -> Limits,
+        limits: &dyn Fn() -> ConnectionLimitConfig,
         stop: &UnixStream,
     ) -> io::Result<bool> {
         let guarded = listener.tls || self.authentication;
@@ -280,7 +289,7 @@ impl<M: Send + 'static> Acceptor<M> {
                 continue;
             };
             let socket = Arc::new(socket);
-            let accepted = Accepted {
+            let accepted = AcceptedSocket {
                 pending: guarded.then(|| self.register(&socket, peer)),
                 socket,
                 peer,
@@ -301,8 +310,8 @@ impl<M: Send + 'static> Acceptor<M> {
         &self,
         socket: &TcpStream,
         peer: SocketAddr,
-        limits: Limits,
-    ) -> Result<Ticket, String> {
+        limits: ConnectionLimitConfig,
+    ) -> Result<ConnectionLimitPermit, String> {
         let free = limits.descriptors;
         if free > 0 && u64::try_from(socket.as_raw_fd()).is_ok_and(|descriptor| descriptor >= free)
         {
@@ -316,7 +325,7 @@ impl<M: Send + 'static> Acceptor<M> {
 
     /// Acquires a slot among the unauthenticated connections. If the connection is later evicted,
     /// the thread that owns the socket sees an end of stream.
-    fn register(&self, socket: &Arc<TcpStream>, peer: SocketAddr) -> Pending {
+    fn register(&self, socket: &Arc<TcpStream>, peer: SocketAddr) -> UnauthenticatedSlot {
         let socket = Arc::downgrade(socket);
         self.unauthenticated.admit(peer.ip(), move || {
             if let Some(socket) = socket.upgrade() {
@@ -331,7 +340,7 @@ impl<M: Send + 'static> Acceptor<M> {
     fn pass_to_core(
         &mut self,
         listener: &BinaryListener,
-        mut accepted: Accepted,
+        mut accepted: AcceptedSocket,
         stop: &UnixStream,
     ) -> io::Result<bool> {
         let post = &self.post;
@@ -393,9 +402,9 @@ fn pause(stop: &UnixStream) -> io::Result<bool> {
 /// Runs the TLS handshake on a handshake thread, and then passes the connection to the core with
 /// the fewest connections.
 fn begin_handshake<M: Send + 'static>(
-    threads: &Handshakes,
-    mut accepted: Accepted,
-    post: Arc<Post<M>>,
+    threads: &TlsHandshakeThreads,
+    mut accepted: AcceptedSocket,
+    post: Arc<CoreMailboxes<M>>,
 ) {
     /// Delay before retrying to pass a socket to a core whose mailbox is full.
     const RETRY: Duration = Duration::from_millis(5);

@@ -19,14 +19,14 @@ mod small_limit;
 mod tests;
 mod watch;
 
-pub(super) use self::intake::Intake;
-use self::paced::Paced;
+pub(super) use self::intake::SharedInboundMemory;
+use self::paced::RateLimitedFrames;
 pub(super) use self::small_limit::small_limit;
-use self::watch::Watch;
+use self::watch::StalledFrameScan;
 use super::conn::Conn;
-use super::contract::{Buffers, CoreEngine, CoreId, Now, ReadRule, Storage};
-use super::core::Core;
-use super::post::Post;
+use super::contract::{CoreEngine, CoreId, CoreStorageIo, EngineBufferMemory, Now, SocketReadMode};
+use super::core::CoreEventLoop;
+use super::post::CoreMailboxes;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use vela_base::invariant::broken;
@@ -52,9 +52,9 @@ const UNAUTHENTICATED_POOL: usize = CLASSES.len() + 1;
 const UNBOUNDED: u64 = u64::MAX;
 
 /// Reports the allocation and release of receive buffers (roots) to the memory limiter.
-struct Counted(Arc<MemoryLimiter>);
+struct ReceiveBufferAccounting(Arc<MemoryLimiter>);
 
-impl Accounting for Counted {
+impl Accounting for ReceiveBufferAccounting {
     fn allocated(&self, bytes: usize) {
         self.0.allocated(bytes);
     }
@@ -66,14 +66,14 @@ impl Accounting for Counted {
 
 /// The buffer into which a connection's next bytes are read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Source {
+pub(super) enum ReadDestination {
     /// Read directly into the incomplete frame, and not past its end.
     Frame,
     /// Read at most this many bytes into the core's shared receive buffer.
     Buffer(usize),
 }
 
-impl Source {
+impl ReadDestination {
     /// Limits a read into the shared receive buffer to `bytes`. A read into a frame is unchanged.
     pub(super) fn at_most(self, bytes: usize) -> Self {
         match self {
@@ -85,10 +85,10 @@ impl Source {
 
 /// The inbound memory state of one connection.
 #[derive(Debug, Default)]
-pub(super) struct Inbound {
+pub(super) struct ConnInboundMemory {
     /// The pool reservation for the connection's incomplete frame.
-    claim: Option<Claim>,
-    /// Whether the connection is listed in `Memory::waiting`.
+    claim: Option<FramePoolClaim>,
+    /// Whether the connection is listed in `CoreInboundMemory::waiting`.
     listed: bool,
     /// Whether the connection is counted among the connections that retain inbound bytes.
     counts: bool,
@@ -106,10 +106,10 @@ pub(super) struct Inbound {
     pace: Option<Box<(u64, usize)>>,
     /// Whether the connection is listed in the periodic scan for stalled frames.
     pub(super) watched: bool,
-    paced: Paced,
+    paced: RateLimitedFrames,
 }
 
-impl Inbound {
+impl ConnInboundMemory {
     /// Returns whether the connection may move to another core: it holds no pool memory, waits for no memory, and is not about to be
     /// dropped.
     pub(super) fn may_move(&self) -> bool {
@@ -124,7 +124,7 @@ impl Inbound {
 
 /// A request for pool memory for one incomplete frame.
 #[derive(Debug, Clone, Copy)]
-struct Claim {
+struct FramePoolClaim {
     pool: u8,
     /// The announced size of the frame.
     total: u32,
@@ -133,8 +133,8 @@ struct Claim {
 }
 
 /// The inbound memory state of one core.
-pub(super) struct Memory {
-    pub(super) intake: Arc<Intake>,
+pub(super) struct CoreInboundMemory {
+    pub(super) intake: Arc<SharedInboundMemory>,
     cores: u16,
     listener: Listener,
     /// The accounting hook for new receive buffers (roots), or `None` if the limiter's mode is `disabled`.
@@ -151,21 +151,22 @@ pub(super) struct Memory {
     /// The total bytes of frames that are waiting for publish rate limits.
     paced: u64,
     /// The engine's buffer usage as last reported to the limiter.
-    reported: Buffers,
+    reported: EngineBufferMemory,
     /// The bytes of queued output as last reported to the limiter.
     outbound: usize,
-    watch: Watch,
+    watch: StalledFrameScan,
 }
 
-impl Memory {
+impl CoreInboundMemory {
     pub(super) fn new<M: Send + 'static>(
-        intake: Arc<Intake>,
+        intake: Arc<SharedInboundMemory>,
         id: CoreId,
-        post: &Arc<Post<M>>,
+        post: &Arc<CoreMailboxes<M>>,
     ) -> Self {
         let waker = Arc::clone(post);
         let listener = intake.limiter.register(move || waker.wake(id));
-        let counted: Arc<dyn Accounting> = Arc::new(Counted(Arc::clone(&intake.limiter)));
+        let counted: Arc<dyn Accounting> =
+            Arc::new(ReceiveBufferAccounting(Arc::clone(&intake.limiter)));
         let accounting = intake.limiter.counts().then(|| Arc::clone(&counted));
         let mut memory = Self {
             cores: post.cores(),
@@ -177,9 +178,9 @@ impl Memory {
             has_new_request: false,
             share: UNBOUNDED,
             paced: 0,
-            reported: Buffers::default(),
+            reported: EngineBufferMemory::default(),
             outbound: 0,
-            watch: Watch::default(),
+            watch: StalledFrameScan::default(),
             intake,
         };
         memory.size_pools(memory.intake.limiter.state());
@@ -280,7 +281,7 @@ impl Memory {
             first if first <= FIRST_PART => FIRST_PART.min(total),
             _ => total,
         };
-        let mut claim = conn.inbound.claim.unwrap_or_else(|| Claim {
+        let mut claim = conn.inbound.claim.unwrap_or_else(|| FramePoolClaim {
             pool: match conn.unauthenticated {
                 Some(_) => UNAUTHENTICATED_POOL,
                 None => CLASSES.partition_point(|(largest, _)| *largest < total),
@@ -311,15 +312,15 @@ impl Memory {
     }
 }
 
-impl Drop for Memory {
+impl Drop for CoreInboundMemory {
     fn drop(&mut self) {
-        self.report(Buffers::default(), 0);
+        self.report(EngineBufferMemory::default(), 0);
     }
 }
 
-impl Memory {
+impl CoreInboundMemory {
     /// Updates the shared memory counters with this core's current buffer usage.
-    fn report(&mut self, held: Buffers, outbound: usize) {
+    fn report(&mut self, held: EngineBufferMemory, outbound: usize) {
         let memory = self.intake.limiter.memory();
         let before = std::mem::replace(&mut self.reported, held);
         let sent_before = std::mem::replace(&mut self.outbound, outbound);
@@ -354,10 +355,10 @@ impl Conn {
     }
 }
 
-impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
+impl<E: CoreEngine, S: CoreStorageIo<E>> CoreEventLoop<E, S> {
     /// Returns the buffer into which the connection's next bytes are read. Returns `None` if the connection must not be read now, in which
     /// case it is woken later.
-    pub(super) fn source(&mut self, key: usize, now: Now) -> Option<Source> {
+    pub(super) fn read_destination(&mut self, key: usize, now: Now) -> Option<ReadDestination> {
         let source = self.find_source(key, now);
         if let Some(conn) = self.conns.get_mut(key) {
             if source.is_none() {
@@ -373,7 +374,7 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
         source
     }
 
-    fn find_source(&mut self, key: usize, now: Now) -> Option<Source> {
+    fn find_source(&mut self, key: usize, now: Now) -> Option<ReadDestination> {
         if self.reads_held() {
             self.queues.mail_blocked.push(key);
             return None;
@@ -383,15 +384,15 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
         let id = conn.id?;
         let rule = self.engine.read_rule(id);
         let (wanted, ends_frame) = match rule {
-            ReadRule::Read => (conn.queue.is_empty() && self.engine.wants_frames(id), false),
-            ReadRule::Ahead if self.memory.reads_ahead(conn) => (true, false),
+            SocketReadMode::Read => (conn.queue.is_empty() && self.engine.wants_frames(id), false),
+            SocketReadMode::Ahead if self.memory.reads_ahead(conn) => (true, false),
             // Finish reading a frame that holds pool memory, so that a rate limit cannot tie up that memory indefinitely.
-            ReadRule::Ahead => (
+            SocketReadMode::Ahead => (
                 conn.decoder.missing().is_some()
                     && (conn.inbound.claim.is_some() || conn.decoder.retained() > free),
                 true,
             ),
-            ReadRule::Stop => (false, false),
+            SocketReadMode::Stop => (false, false),
         };
         if !wanted {
             return None;
@@ -399,7 +400,7 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
         let throttled = self.memory.intake.limiter.is_throttled();
         let tight = ends_frame || throttled || self.memory.is_over_share(conn.retained());
         // Read only a little if the connection just paid off a rate limit debt, because new frames will probably exceed the rate again.
-        let limit = match rule == ReadRule::Read && conn.inbound.paced.release() {
+        let limit = match rule == SocketReadMode::Read && conn.inbound.paced.release() {
             true => free / 2,
             false => self.memory.buffer_limit(conn, free),
         };
@@ -411,16 +412,16 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
             // When read through the shared buffer, the frame's end arrives together with the following frames, so its own buffer needs the
             // full frame size.
             let (capacity, source) = if tight || missing >= IN_PLACE_MIN {
-                (capacity, Source::Frame)
+                (capacity, ReadDestination::Frame)
             } else {
-                (total, Source::Buffer(limit))
+                (total, ReadDestination::Buffer(limit))
             };
             let engine = &mut self.engine;
             if capacity <= free || self.memory.admit(engine, key, conn, total, capacity) {
                 // The pool has reserved the whole frame, so allocate it at once. Growing in steps would copy megabytes in one loop
                 // iteration.
                 if capacity > FIRST_PART
-                    && rule == ReadRule::Read
+                    && rule == SocketReadMode::Read
                     && self.memory.has_room_for(total)
                 {
                     conn.decoder.reserve_frame();
@@ -435,7 +436,7 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
             }
             self.release_claim(key);
         } else {
-            return Some(Source::Buffer(limit));
+            return Some(ReadDestination::Buffer(limit));
         }
         let conn = self.conns.get_mut(key)?;
         if !std::mem::replace(&mut conn.inbound.held, true) {
@@ -573,7 +574,7 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
     }
 }
 
-impl Memory {
+impl CoreInboundMemory {
     /// Returns the maximum number of bytes to read at once into the core's shared receive buffer.
     fn buffer_limit(&self, conn: &Conn, free: usize) -> usize {
         // When memory is short, read half the allowance, because an incomplete frame's buffer can be twice the size of the received bytes.

@@ -7,11 +7,11 @@ use std::sync::{Mutex, PoisonError};
 use vela_config::Settings;
 use vela_engine::metadata::footprint;
 use vela_limiter::{Account, Charge, Kind};
-use vela_log_io::meta::{Meta, MetaError};
-use vela_metadata::keys::{KeyResidence, Table};
+use vela_log_io::meta::{LocalMetadataStore, MetaError};
+use vela_metadata::keys::{KeyMemoryResidence, Table};
 
 /// Holds a charge in the broker's memory account for each metadata key that uses memory.
-pub(super) struct MetaCharges {
+pub(super) struct MetadataMemoryCharges {
     account: Account,
     /// Whether all keys are charged. A cluster keeps all keys in memory, and a backup reads them
     /// all at once.
@@ -21,7 +21,7 @@ pub(super) struct MetaCharges {
     charges: Mutex<BTreeMap<u64, Charge>>,
 }
 
-impl MetaCharges {
+impl MetadataMemoryCharges {
     pub(super) fn new(account: Account, settings: &Settings) -> Self {
         Self {
             account,
@@ -33,14 +33,14 @@ impl MetaCharges {
 
     fn is_charged(&self, table: Table) -> bool {
         match table.residence() {
-            KeyResidence::Cores | KeyResidence::Listed => true,
-            KeyResidence::Disk => self.has_all_keys,
+            KeyMemoryResidence::Cores | KeyMemoryResidence::Listed => true,
+            KeyMemoryResidence::Disk => self.has_all_keys,
         }
     }
 
     /// Charges the existing keys of a data directory. A cluster does not need this, because it
     /// announces all its keys as changes.
-    pub(super) fn load(&self, meta: &impl Meta) -> Result<(), MetaError> {
+    pub(super) fn load(&self, meta: &impl LocalMetadataStore) -> Result<(), MetaError> {
         for table in Table::ALL.iter().filter(|table| self.is_charged(**table)) {
             for (key, found) in meta.list(table.all())? {
                 self.changed(&key, Some(found.value.len()));
@@ -68,19 +68,19 @@ mod tests {
     #![allow(clippy::unwrap_used)]
 
     use super::*;
-    use vela_log_io::meta::MemoryMeta;
+    use vela_log_io::meta::MemoryMetadataStore;
 
     #[test]
     fn a_start_charges_the_same_keys_as_their_writes_did() {
         let [running, started] =
-            [(); 2].map(|()| MetaCharges::new(Account::default(), &Settings::default()));
-        let mut meta = MemoryMeta::default();
+            [(); 2].map(|()| MetadataMemoryCharges::new(Account::default(), &Settings::default()));
+        let mut meta = MemoryMetadataStore::default();
         for key in Table::ALL.iter().map(|table| table.key("t/n/x")) {
             meta.put(&key, "{}".into(), None).unwrap();
             running.changed(&key, Some(2));
         }
         started.load(&meta).unwrap();
-        let count = |it: &MetaCharges| it.charges.lock().unwrap().len();
+        let count = |it: &MetadataMemoryCharges| it.charges.lock().unwrap().len();
         assert_eq!(count(&started), count(&running));
     }
 }

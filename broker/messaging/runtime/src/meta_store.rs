@@ -3,21 +3,21 @@
 
 use std::sync::Arc;
 
-use vela_cluster::{Handle, MetadataError, MetadataReply, MetadataRequest};
+use vela_cluster::{ClusterNodeHandle, MetadataError, MetadataReply, MetadataRequest};
 use vela_log_io::meta::{
-    MetaError, MetaReply, MetaRequest, MetaResult, MetaService, MetaStatus, Versioned,
+    MetaError, MetaReply, MetaRequest, MetaResult, MetaService, MetaStatus, VersionedValue,
 };
 
 /// The broker's metadata backend: the data directory or a cluster's metadata store.
-pub(super) enum MetaStore {
+pub(super) enum MetadataBackend {
     /// The store in the data directory. The code that changes a key must notify the cores.
     Local(Arc<MetaService>),
     /// The cluster's store. The cluster node notifies the cores of every change, and completes a
     /// change once all brokers have applied it.
-    Cluster(Handle),
+    Cluster(ClusterNodeHandle),
 }
 
-impl MetaStore {
+impl MetadataBackend {
     /// Submits a metadata request, like [`MetaService::request`].
     pub(super) fn request(
         &self,
@@ -97,7 +97,7 @@ impl MetaStore {
 }
 
 fn reply(request: &MetaRequest, reply: MetadataReply) -> MetaReply {
-    let row = |(key, value, version)| (key, Versioned { value, version });
+    let row = |(key, value, version)| (key, VersionedValue { value, version });
     match (request, reply) {
         (MetaRequest::Get { .. }, MetadataReply::Found(mut rows)) => {
             MetaReply::Value(rows.pop().map(|it| row(it).1))

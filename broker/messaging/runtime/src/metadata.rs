@@ -1,17 +1,19 @@
 //! Shares the metadata store between the cores and the HTTP thread. Requests go to the metadata
 //! thread, and changes are broadcast to all cores.
 
-use super::dynamic::Dynamic;
-use super::meta_charges::MetaCharges;
-use super::meta_store::MetaStore;
+use super::dynamic::DynamicSettingsStore;
+use super::meta_charges::MetadataMemoryCharges;
+use super::meta_store::MetadataBackend;
 use bytes::Bytes;
 use crossbeam_channel::{Receiver, Sender, TrySendError, bounded};
 use std::sync::{Arc, Mutex, PoisonError};
 use tokio::sync::Notify;
 use vela_base::invariant::broken;
-use vela_driver::metadata::{Change, IN_FLIGHT_MAX, Reply, Request, Transport};
-use vela_engine::{MetadataRequest, MetadataToken, ShardId, WriteError};
-use vela_log::wal::Wake;
+use vela_driver::metadata::{
+    IN_FLIGHT_MAX, MetadataStoreChange, MetadataStoreReply, MetadataStoreRequest, MetadataTransport,
+};
+use vela_engine::{MetadataRequest, MetadataToken, MetadataWriteError, ShardId};
+use vela_log::wal::WalWaker;
 use vela_log_io::meta::{MetaError, MetaReply, MetaRequest, MetaResult};
 use vela_metadata::Table;
 
@@ -19,10 +21,10 @@ use vela_metadata::Table;
 /// thread blocks.
 const CHANGES: usize = 4096;
 
-type Callback = Box<dyn FnOnce(MetaResult) + Send>;
+type MetaResultCallback = Box<dyn FnOnce(MetaResult) + Send>;
 
 /// A metadata change that is queued for one core.
-struct Notification {
+struct MetaChangeNotification {
     key: String,
     value: Option<Bytes>,
     /// Dropped when the core has applied the change, or has stopped.
@@ -30,7 +32,7 @@ struct Notification {
 }
 
 /// Calls the requester's callback when the last core has dropped its notification.
-struct CompletionGuard(Mutex<Option<(Callback, MetaResult)>>);
+struct CompletionGuard(Mutex<Option<(MetaResultCallback, MetaResult)>>);
 
 impl Drop for CompletionGuard {
     fn drop(&mut self) {
@@ -42,27 +44,30 @@ impl Drop for CompletionGuard {
 }
 
 /// The receiving ends of the metadata change queues, one per core.
-pub(super) struct Changes(Vec<Receiver<Notification>>);
+pub(super) struct MetaChangeReceivers(Vec<Receiver<MetaChangeNotification>>);
 
 /// The subscribers to metadata changes. The dynamic settings are notified first, and then every
 /// core.
-pub(super) struct Subscribers {
-    dynamic: Arc<Dynamic>,
-    pub(super) charges: MetaCharges,
+pub(super) struct MetaChangeSubscribers {
+    dynamic: Arc<DynamicSettingsStore>,
+    pub(super) charges: MetadataMemoryCharges,
     clusters_changed: Arc<Notify>,
-    cores: Vec<(Sender<Notification>, Wake)>,
+    cores: Vec<(Sender<MetaChangeNotification>, WalWaker)>,
 }
 
-impl Subscribers {
+impl MetaChangeSubscribers {
     /// Creates one subscriber per entry of `wakes`, which wakes that core. Also returns the cores'
     /// receiving ends.
-    pub(super) fn new(dynamic: Arc<Dynamic>, wakes: &[Wake]) -> (Arc<Self>, Changes) {
+    pub(super) fn new(
+        dynamic: Arc<DynamicSettingsStore>,
+        wakes: &[WalWaker],
+    ) -> (Arc<Self>, MetaChangeReceivers) {
         let channel = |wake| {
             let (sender, receiver) = bounded(CHANGES);
             ((sender, Arc::clone(wake)), receiver)
         };
         let (cores, receivers) = wakes.iter().map(channel).unzip();
-        let charges = MetaCharges::new(dynamic.account.clone(), &dynamic.settings());
+        let charges = MetadataMemoryCharges::new(dynamic.account.clone(), &dynamic.settings());
         (
             Arc::new(Self {
                 dynamic,
@@ -70,7 +75,7 @@ impl Subscribers {
                 clusters_changed: Arc::default(),
                 cores,
             }),
-            Changes(receivers),
+            MetaChangeReceivers(receivers),
         )
     }
 
@@ -88,7 +93,7 @@ impl Subscribers {
             self.clusters_changed.notify_one();
         }
         for (sender, wake) in &self.cores {
-            let notification = Notification {
+            let notification = MetaChangeNotification {
                 key: key.to_owned(),
                 value: value.cloned(),
                 _completion: completion.clone(),
@@ -102,25 +107,28 @@ impl Subscribers {
 }
 
 /// The metadata store, which notifies all cores of each change in the same order.
-pub(super) struct SharedMeta {
-    pub(super) service: MetaStore,
-    subscribers: Arc<Subscribers>,
+pub(super) struct SharedMetadataStore {
+    pub(super) service: MetadataBackend,
+    subscribers: Arc<MetaChangeSubscribers>,
 }
 
-impl SharedMeta {
+impl SharedMetadataStore {
     /// Shares `service` between the subscribing cores.
     pub(super) fn share(
-        service: MetaStore,
-        (subscribers, Changes(receivers)): (Arc<Subscribers>, Changes),
-    ) -> (Arc<Self>, Vec<MetaChannel>) {
+        service: MetadataBackend,
+        (subscribers, MetaChangeReceivers(receivers)): (
+            Arc<MetaChangeSubscribers>,
+            MetaChangeReceivers,
+        ),
+    ) -> (Arc<Self>, Vec<CoreMetadataChannel>) {
         let shared = Arc::new(Self {
             service,
             subscribers,
         });
         let wakes = shared.subscribers.cores.iter().map(|(_, wake)| wake);
-        let channel = |(changes, wake): (_, &Wake)| {
+        let channel = |(changes, wake): (_, &WalWaker)| {
             let (reply_sender, replies) = bounded(IN_FLIGHT_MAX);
-            MetaChannel {
+            CoreMetadataChannel {
                 shared: Arc::clone(&shared),
                 changes,
                 reply_sender,
@@ -139,7 +147,7 @@ impl SharedMeta {
 
     /// Submits a metadata request. `done` gets a read's result or an error immediately, and a
     /// change's result once every core has applied the change.
-    pub(super) fn request(&self, request: MetaRequest, done: Callback) {
+    pub(super) fn request(&self, request: MetaRequest, done: MetaResultCallback) {
         let change = match &request {
             MetaRequest::Put { key, value, .. } => Some((key.clone(), Some(value.clone()))),
             MetaRequest::Delete { key, .. } => Some((key.clone(), None)),
@@ -148,11 +156,11 @@ impl SharedMeta {
         // Share the callback instead of moving it into the closure, because the service drops the
         // closure if it rejects the request.
         let done = Arc::new(Mutex::new(Some(done)));
-        let take = |done: &Mutex<Option<Callback>>| {
+        let take = |done: &Mutex<Option<MetaResultCallback>>| {
             done.lock().unwrap_or_else(PoisonError::into_inner).take()
         };
         let (later, subscribers) = (Arc::clone(&done), Arc::clone(&self.subscribers));
-        let announces = matches!(self.service, MetaStore::Local(_));
+        let announces = matches!(self.service, MetadataBackend::Local(_));
         let sent = self.service.request(request, move |result| {
             let Some(done) = take(&later) else { return };
             match change.filter(|_| result.is_ok() && announces) {
@@ -171,19 +179,22 @@ impl SharedMeta {
     }
 }
 
-/// One core's connection to [`SharedMeta`].
-pub(super) struct MetaChannel {
-    shared: Arc<SharedMeta>,
-    changes: Receiver<Notification>,
-    reply_sender: Sender<Reply>,
-    replies: Receiver<Reply>,
-    wake: Wake,
+/// One core's connection to [`SharedMetadataStore`].
+pub(super) struct CoreMetadataChannel {
+    shared: Arc<SharedMetadataStore>,
+    changes: Receiver<MetaChangeNotification>,
+    reply_sender: Sender<MetadataStoreReply>,
+    replies: Receiver<MetadataStoreReply>,
+    wake: WalWaker,
 }
 
-impl MetaChannel {
+impl CoreMetadataChannel {
     /// Creates the callback that sends a request's result back to this core. `reply` runs on the
     /// metadata thread.
-    fn callback(&self, reply: impl FnOnce(MetaResult) -> Reply + Send + 'static) -> Callback {
+    fn callback(
+        &self,
+        reply: impl FnOnce(MetaResult) -> MetadataStoreReply + Send + 'static,
+    ) -> MetaResultCallback {
         let (core, wake) = (self.reply_sender.clone(), Arc::clone(&self.wake));
         Box::new(move |result| {
             // The channel is disconnected if the core has stopped, and then the reply is not needed.
@@ -197,7 +208,7 @@ impl MetaChannel {
     fn submit(
         &self,
         request: MetaRequest,
-        reply: impl FnOnce(MetaResult) -> Reply + Send + 'static,
+        reply: impl FnOnce(MetaResult) -> MetadataStoreReply + Send + 'static,
     ) -> Result<(), MetaError> {
         self.shared.service.request(request, self.callback(reply))
     }
@@ -206,16 +217,18 @@ impl MetaChannel {
         let announces = match (&self.shared.service, request.token, &request.value) {
             // A cluster stores ledger id reservations in the shard's manifest, so that publishing
             // does not depend on the metadata store.
-            (MetaStore::Cluster(node), MetadataToken::LedgerIds(shard), Some(mark)) => {
-                let reply =
-                    Reply::Write(request.token, Ok(node.reserve_ledgers(shard, mark.clone())));
+            (MetadataBackend::Cluster(node), MetadataToken::LedgerIds(shard), Some(mark)) => {
+                let reply = MetadataStoreReply::Write(
+                    request.token,
+                    Ok(node.reserve_ledgers(shard, mark.clone())),
+                );
                 (self.wake)();
                 return self
                     .reply_sender
                     .try_send(reply)
                     .map_err(|_| MetaError::Backpressure);
             }
-            (store, ..) => matches!(store, MetaStore::Local(_)),
+            (store, ..) => matches!(store, MetadataBackend::Local(_)),
         };
         let (key, expected) = (request.key.clone(), request.expected);
         let change = match request.value.clone() {
@@ -227,7 +240,7 @@ impl MetaChannel {
             None => MetaRequest::Delete { key, expected },
         };
         if let token @ MetadataToken::Definition(..) = request.token {
-            let reply = move |result| Reply::Write(token, written(result));
+            let reply = move |result| MetadataStoreReply::Write(token, written(result));
             self.shared.request(change, self.callback(reply));
             return Ok(());
         }
@@ -236,7 +249,7 @@ impl MetaChannel {
             if result.is_ok() && announces {
                 subscribers.notify(&request.key, request.value.as_ref(), None);
             }
-            Reply::Write(request.token, written(result))
+            MetadataStoreReply::Write(request.token, written(result))
         })
     }
 
@@ -246,12 +259,12 @@ impl MetaChannel {
                 Ok(MetaReply::Value(found)) => Ok(found.map(|found| (found.value, found.version))),
                 other => Err(error_text(other)),
             };
-            Reply::Read(token, result)
+            MetadataStoreReply::Read(token, result)
         })
     }
 
     fn sync(&self) {
-        let done = self.callback(|result| Reply::Sync(result.is_ok()));
+        let done = self.callback(|result| MetadataStoreReply::Sync(result.is_ok()));
         self.shared.service.sync(done);
     }
 
@@ -261,23 +274,23 @@ impl MetaChannel {
                 Ok(MetaReply::List(found)) => Ok(found.into_iter().map(|(key, _)| key).collect()),
                 other => Err(error_text(other)),
             };
-            Reply::List(shard, token, keys)
+            MetadataStoreReply::List(shard, token, keys)
         });
         self.shared.service.list_keys(prefix, done)
     }
 }
 
-fn written(result: MetaResult) -> Result<bool, WriteError> {
+fn written(result: MetaResult) -> Result<bool, MetadataWriteError> {
     match result {
         Ok(MetaReply::Version(_) | MetaReply::Deleted) => Ok(true),
         Err(MetaError::Conflict { .. } | MetaError::Absent(_)) => Ok(false),
         Err(error @ (MetaError::TooLarge { .. } | MetaError::Exhausted(_))) => {
-            Err(WriteError::Refused(error.to_string()))
+            Err(MetadataWriteError::Refused(error.to_string()))
         }
         Err(error @ (MetaError::Full(_) | MetaError::Backpressure)) => {
-            Err(WriteError::NotMade(error.to_string()))
+            Err(MetadataWriteError::NotMade(error.to_string()))
         }
-        other => Err(WriteError::Failed(error_text(other))),
+        other => Err(MetadataWriteError::Failed(error_text(other))),
     }
 }
 
@@ -292,13 +305,13 @@ pub(super) fn error_text(result: MetaResult) -> String {
     }
 }
 
-impl Transport for MetaChannel {
-    fn send(&mut self, request: Request) -> Result<(), String> {
+impl MetadataTransport for CoreMetadataChannel {
+    fn send(&mut self, request: MetadataStoreRequest) -> Result<(), String> {
         let sent = match request {
-            Request::Write(request) => self.write(request),
-            Request::Read(token, key) => self.read(token, key),
-            Request::List(shard, token, prefix) => self.list(shard, token, prefix),
-            Request::Sync => {
+            MetadataStoreRequest::Write(request) => self.write(request),
+            MetadataStoreRequest::Read(token, key) => self.read(token, key),
+            MetadataStoreRequest::List(shard, token, prefix) => self.list(shard, token, prefix),
+            MetadataStoreRequest::Sync => {
                 self.sync();
                 Ok(())
             }
@@ -306,11 +319,11 @@ impl Transport for MetaChannel {
         sent.map_err(|error| error.to_string())
     }
 
-    fn take_replies(&mut self, replies: &mut Vec<Reply>) {
+    fn take_replies(&mut self, replies: &mut Vec<MetadataStoreReply>) {
         replies.extend(self.replies.try_iter());
     }
 
-    fn take_changes(&mut self, mut apply: impl FnMut(Change<'_>)) {
+    fn take_changes(&mut self, mut apply: impl FnMut(MetadataStoreChange<'_>)) {
         // An empty queue is the common case, and checking for it is cheaper than a failed receive.
         if self.changes.is_empty() {
             return;
@@ -319,15 +332,15 @@ impl Transport for MetaChannel {
             apply(match Table::DynamicSetting.has(&change.key) {
                 // This applies the latest settings, so later queued notifications may have no
                 // further effect.
-                true => Change::Settings(self.shared.subscribers.dynamic.engine()),
-                false => Change::Key(&change.key, change.value.as_ref()),
+                true => MetadataStoreChange::Settings(self.shared.subscribers.dynamic.engine()),
+                false => MetadataStoreChange::Key(&change.key, change.value.as_ref()),
             });
         }
     }
 }
 
 /// Releases the completion guards, so that no requester waits for a core that has stopped.
-impl Drop for MetaChannel {
+impl Drop for CoreMetadataChannel {
     fn drop(&mut self) {
         self.changes.try_iter().for_each(drop);
     }
@@ -341,27 +354,31 @@ mod tests {
     use std::collections::BTreeMap;
     use std::time::Duration;
     use vela_engine::MetadataToken::Key;
-    use vela_log_io::meta::{MemoryMeta, MetaService};
+    use vela_log_io::meta::{MemoryMetadataStore, MetaService};
 
     const LIMIT: Duration = Duration::from_secs(60);
     const KEY: &str = "config/maxConsumerMetadataSize";
 
     /// Returns a store, the channels of two cores, and a function that yields each core's number as
     /// it is woken.
-    fn shared() -> (Arc<SharedMeta>, Vec<MetaChannel>, impl Fn() -> u8) {
-        let service = MetaService::spawn(Box::new(MemoryMeta::default()), 16).unwrap();
-        let dynamic = Arc::new(Dynamic::new(
+    fn shared() -> (
+        Arc<SharedMetadataStore>,
+        Vec<CoreMetadataChannel>,
+        impl Fn() -> u8,
+    ) {
+        let service = MetaService::spawn(Box::new(MemoryMetadataStore::default()), 16).unwrap();
+        let dynamic = Arc::new(DynamicSettingsStore::new(
             vela_config::Settings::default(),
             BTreeMap::new(),
         ));
         let (sender, woken) = bounded(16);
         let wakes = [0, 1].map(|core| {
             let sender = sender.clone();
-            Arc::new(move || sender.send(core).unwrap()) as Wake
+            Arc::new(move || sender.send(core).unwrap()) as WalWaker
         });
-        let (shared, channels) = SharedMeta::share(
-            MetaStore::Local(Arc::new(service)),
-            Subscribers::new(dynamic, &wakes),
+        let (shared, channels) = SharedMetadataStore::share(
+            MetadataBackend::Local(Arc::new(service)),
+            MetaChangeSubscribers::new(dynamic, &wakes),
         );
         (shared, channels, move || woken.recv_timeout(LIMIT).unwrap())
     }
@@ -377,12 +394,12 @@ mod tests {
                 value: Some(Bytes::from_static(b"3")),
                 expected: Some(0),
             };
-            cores[0].send(Request::Write(request)).unwrap();
+            cores[0].send(MetadataStoreRequest::Write(request)).unwrap();
         }
         assert_eq!([woken(), woken(), woken(), woken()], [0, 1, 0, 0]);
         let mut replies = Vec::new();
         cores[0].take_replies(&mut replies);
-        let reply = |token, done| Reply::Write(Key(token), Ok(done));
+        let reply = |token, done| MetadataStoreReply::Write(Key(token), Ok(done));
         assert_eq!(replies, [reply(1, true), reply(2, false)]);
         for core in &cores {
             let values: Vec<_> = core.changes.try_iter().map(|c| c.value).collect();
@@ -418,7 +435,7 @@ mod tests {
         let result = || results.recv_timeout(LIMIT).unwrap();
         put("7", None);
         assert_eq!(([woken(), woken()], size()), ([0, 1], 7));
-        cores[0].take_changes(|change| assert!(matches!(change, Change::Settings(_))));
+        cores[0].take_changes(|change| assert!(matches!(change, MetadataStoreChange::Settings(_))));
         assert!(results.is_empty());
         cores[1].take_changes(|_| assert!(results.is_empty()));
         assert!(matches!(result(), Ok(MetaReply::Version(_))));

@@ -1,9 +1,9 @@
 //! Moves connections between cores. The socket and its buffered input move together with the
 //! engine's session.
 
-use super::conn::{Conn, Reading, State};
-use super::contract::{ConnId, CoreEngine, CoreId, Now, Parcel, Storage};
-use super::core::Core;
+use super::conn::{Conn, ConnectionPhase, NextReadTrigger};
+use super::contract::{ConnId, CoreEngine, CoreId, CoreStorageIo, Now, SessionMovePayload};
+use super::core::CoreEventLoop;
 use vela_base::invariant::broken;
 
 /// How long a connection stays on a core after being moved there to relieve a saturated core, in
@@ -14,7 +14,7 @@ impl Conn {
     /// Returns whether the connection may move now. It may not while it waits for an event that
     /// only its current core would report.
     fn may_move(&self, now: Now) -> bool {
-        self.state == State::Open
+        self.state == ConnectionPhase::Open
             && self.stays_until_ms <= now.ms
             && self.unauthenticated.is_none()
             && !self.write_blocked
@@ -24,10 +24,10 @@ impl Conn {
     }
 }
 
-impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
+impl<E: CoreEngine, S: CoreStorageIo<E>> CoreEventLoop<E, S> {
     /// Moves a connection, whose traffic goes mostly to core `topics`, if another core suits it
     /// better. If it cannot move now, the engine reports it again later.
-    pub(super) fn place(&mut self, id: ConnId, topics: CoreId, now: Now) {
+    pub(super) fn move_conn_if_better(&mut self, id: ConnId, topics: CoreId, now: Now) {
         let post = &self.post;
         self.placement
             .measure(self.clock.us(), |core| post.worked_us(core));
@@ -40,7 +40,7 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
         }
         self.unlink_slot(key);
         let mut conn = self.conns.remove(key);
-        conn.polled_elsewhere |= conn.reading == Reading::Armed;
+        conn.polled_elsewhere |= conn.reading == NextReadTrigger::Armed;
         if to != topics {
             conn.stays_until_ms = now.ms + RELIEF_MS;
         }
@@ -50,16 +50,16 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
     }
 
     /// Adopts a connection that has moved to this core.
-    pub(super) fn take_over(&mut self, id: ConnId, socket: Parcel, now: Now) {
+    pub(super) fn adopt_moved_conn(&mut self, id: ConnId, socket: SessionMovePayload, now: Now) {
         let Ok(mut conn) = socket.downcast::<Conn>() else {
             self.engine.closed(id, now);
             return broken!("{id:?} arrives without its socket");
         };
-        (conn.id, conn.reading) = (Some(id), Reading::Due);
+        (conn.id, conn.reading) = (Some(id), NextReadTrigger::Due);
         // Reset the flags that refer to the old core's scan lists.
         conn.trickle.listed = false;
         conn.inbound.watched = false;
-        let key = self.link(id, |token| {
+        let key = self.register_conn(id, |token| {
             conn.token = token;
             *conn
         });

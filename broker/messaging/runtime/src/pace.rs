@@ -41,14 +41,14 @@ const DATABASE_FRAMES: u64 = 8;
 /// Decides whether a core batches its socket reads on a periodic timer (tick), and when the next
 /// tick is due.
 #[derive(Debug)]
-pub(super) struct Pace {
+pub(super) struct ReadTickController {
     configured_us: u64,
     every_us: u64,
     /// The time of the next tick, or `None` if sockets are read as soon as they are ready.
     tick_us: Option<u64>,
     /// Bytes read since the last tick.
     tick_bytes: u64,
-    measurement: Measurement,
+    measurement: FrameRateMeasurement,
     /// Frames per second in the last measurement without ticks.
     free_rate: u64,
     /// The earliest time to switch between ticks and no ticks.
@@ -62,14 +62,14 @@ pub(super) struct Pace {
 /// The sending pattern of one connection. A connection that sends a single frame and then goes idle
 /// is not polled, because it would cost an empty read at each tick.
 #[derive(Debug, Clone, Copy, Default)]
-pub(super) struct Cadence {
+pub(super) struct ConnSendPattern {
     /// The time of the last read that returned data, in milliseconds.
     read_ms: u64,
     /// Whether the last read with data followed shortly after the previous such read.
     continued: bool,
 }
 
-impl Cadence {
+impl ConnSendPattern {
     fn silence(self, now_ms: u64) -> u64 {
         now_ms.saturating_sub(self.read_ms)
     }
@@ -77,7 +77,7 @@ impl Cadence {
 
 /// The input counted during the current frame rate measurement.
 #[derive(Debug, Default)]
-struct Measurement {
+struct FrameRateMeasurement {
     since_us: u64,
     /// The number of event loop iterations that received frames.
     turns: u64,
@@ -85,14 +85,14 @@ struct Measurement {
     bytes: u64,
 }
 
-impl Measurement {
+impl FrameRateMeasurement {
     /// Scales a count of this measurement to a period of `time_us`.
     fn each(&self, count: u64, time_us: u64, now_us: u64) -> u64 {
         count.saturating_mul(time_us) / now_us.saturating_sub(self.since_us).max(1)
     }
 }
 
-impl Pace {
+impl ReadTickController {
     /// Creates the state for a tick interval of `every_us` microseconds. 0 disables ticks.
     pub(super) fn new(every_us: u64) -> Self {
         Self {
@@ -100,7 +100,7 @@ impl Pace {
             every_us,
             tick_us: None,
             tick_bytes: 0,
-            measurement: Measurement::default(),
+            measurement: FrameRateMeasurement::default(),
             free_rate: 0,
             change_at_us: 0,
             retry_us: RETRY_US.0,
@@ -123,7 +123,7 @@ impl Pace {
             self.change_at_us = 0;
         }
         (self.every_us, self.tick_us) = (every_us, None);
-        self.measurement = Measurement::default();
+        self.measurement = FrameRateMeasurement::default();
     }
 
     /// Sets whether the core's writes go to a database, which lengthens the tick.
@@ -170,13 +170,13 @@ impl Pace {
 
     /// Returns whether a connection that is about to be read had data at the last tick, and so
     /// probably has data now.
-    pub(super) fn is_steady(&self, cadence: Cadence, now_ms: u64) -> bool {
+    pub(super) fn is_steady(&self, cadence: ConnSendPattern, now_ms: u64) -> bool {
         self.ticks() && cadence.silence(now_ms) <= self.ms(3) / 2
     }
 
     /// Records a read, where `brought` says whether it returned data. Returns whether the
     /// connection should be polled at the next tick.
-    pub(super) fn awaits(&self, cadence: &mut Cadence, brought: bool, now_ms: u64) -> bool {
+    pub(super) fn awaits(&self, cadence: &mut ConnSendPattern, brought: bool, now_ms: u64) -> bool {
         let lately = cadence.silence(now_ms) <= self.ms(SILENT_TICKS);
         let mut worth = lately;
         if brought {
@@ -218,9 +218,9 @@ impl Pace {
         if now_us.saturating_sub(self.measurement.since_us) > 2 * TICKS * self.every_us {
             // The core was idle or had hardly any input, so restart the measurement.
             self.interrupt();
-            self.measurement = Measurement {
+            self.measurement = FrameRateMeasurement {
                 since_us: now_us,
-                ..Measurement::default()
+                ..FrameRateMeasurement::default()
             };
         }
         let measurement = &mut self.measurement;
@@ -232,9 +232,9 @@ impl Pace {
             None => self.judge_events(now_us),
         };
         if over {
-            self.measurement = Measurement {
+            self.measurement = FrameRateMeasurement {
                 since_us: now_us,
-                ..Measurement::default()
+                ..FrameRateMeasurement::default()
             };
         }
     }
@@ -308,7 +308,7 @@ mod tests {
 
     /// Simulates one second of 150-byte frames arriving at a fixed interval. Returns the number of
     /// event loop iterations.
-    fn steady(mut pace: Pace, every_us: u64) -> u64 {
+    fn steady(mut pace: ReadTickController, every_us: u64) -> u64 {
         let (mut turns, mut read) = (0, 0);
         for now in (0..1_000_000).step_by(10) {
             let there = now / every_us + 1;
@@ -328,7 +328,7 @@ mod tests {
 
     /// Simulates a client that sends its next frame `pause_us` after the previous frame was read.
     /// Returns the number of frames in one second.
-    fn one_at_a_time(mut pace: Pace, pause_us: u64) -> u64 {
+    fn one_at_a_time(mut pace: ReadTickController, pause_us: u64) -> u64 {
         let (mut frames, mut comes) = (0, 0);
         for now in (0..1_000_000).step_by(10) {
             let due = match pace.next_us() {
@@ -350,26 +350,26 @@ mod tests {
     #[test]
     fn what_comes_more_often_than_a_tick_is_gathered() {
         for every_us in [20, 100, 400] {
-            let turns = steady(Pace::new(TICK), every_us);
+            let turns = steady(ReadTickController::new(TICK), every_us);
             assert!((480..650).contains(&turns), "{every_us} us: {turns} turns");
         }
     }
 
     #[test]
     fn what_comes_less_often_is_taken_at_once() {
-        assert_eq!(steady(Pace::new(TICK), 5000), 200);
+        assert_eq!(steady(ReadTickController::new(TICK), 5000), 200);
     }
 
     #[test]
     fn a_client_that_waits_for_each_answer_does_not_wait_for_the_tick() {
-        let frames = one_at_a_time(Pace::new(TICK), 500);
+        let frames = one_at_a_time(ReadTickController::new(TICK), 500);
         assert!(frames > 1600, "{frames} of 2000");
     }
 
     #[test]
     fn a_database_gets_fewer_writes_under_load_and_a_light_load_at_once() {
         let database = || {
-            let mut pace = Pace::new(TICK);
+            let mut pace = ReadTickController::new(TICK);
             pace.suit_database(true);
             pace
         };
@@ -379,12 +379,15 @@ mod tests {
         assert_eq!(one_at_a_time(database(), 1250), 800);
         let mut bucket = database();
         bucket.suit_database(false);
-        assert_eq!(steady(bucket, 100), steady(Pace::new(TICK), 100));
+        assert_eq!(
+            steady(bucket, 100),
+            steady(ReadTickController::new(TICK), 100)
+        );
     }
 
     #[test]
     fn a_flood_is_not_kept_waiting() {
-        let mut pace = Pace::new(TICK);
+        let mut pace = ReadTickController::new(TICK);
         for n in 1..100 {
             pace.turn(400, 60_000, n * 100);
             assert!(!pace.ticks());
@@ -400,7 +403,7 @@ mod tests {
 
     #[test]
     fn a_flood_in_small_portions_ends_the_ticks() {
-        let mut pace = Pace::new(TICK);
+        let mut pace = ReadTickController::new(TICK);
         (0..100).for_each(|n| pace.turn(1, 150, n * 200));
         assert!(pace.ticks());
         (0..2).for_each(|n| pace.turn(192, 32 * 1024, 20_000 + n * 200));
@@ -409,9 +412,9 @@ mod tests {
 
     #[test]
     fn ticks_await_those_who_went_on_the_last_time() {
-        let mut pace = Pace::new(TICK);
+        let mut pace = ReadTickController::new(TICK);
         (0..100).for_each(|n| pace.turn(1, 150, n * 200));
-        let mut cadence = Cadence::default();
+        let mut cadence = ConnSendPattern::default();
         for (ms, brought, awaited, why) in [
             (1000, true, false, "nothing is known"),
             (1001, true, true, "it goes on"),
@@ -428,7 +431,7 @@ mod tests {
 
     #[test]
     fn without_a_tick_there_is_none() {
-        let mut pace = Pace::new(0);
+        let mut pace = ReadTickController::new(0);
         for n in 0..1000 {
             pace.turn(1, 100, n * 10);
         }

@@ -12,7 +12,7 @@ const LEAST: usize = 32 * 1024;
 
 /// The read quota of one connection, which adapts to the size of its frames.
 #[derive(Debug)]
-pub(super) struct Portion {
+pub(super) struct ConnReadQuota {
     /// The size in bytes of the read being decoded, and the number of frames decoded from it so
     /// far.
     read: usize,
@@ -21,7 +21,7 @@ pub(super) struct Portion {
     frame_len: usize,
 }
 
-impl Default for Portion {
+impl Default for ConnReadQuota {
     fn default() -> Self {
         Self {
             read: 0,
@@ -31,7 +31,7 @@ impl Default for Portion {
     }
 }
 
-impl Portion {
+impl ConnReadQuota {
     /// Returns the number of bytes to read before other connections are served. `fair` means that
     /// several connections are publishing.
     pub(super) fn bytes(&self, fair: bool) -> usize {
@@ -75,8 +75,8 @@ impl Portion {
 mod tests {
     use super::*;
 
-    fn after(reads: &[(usize, usize)]) -> Portion {
-        let mut portion = Portion::default();
+    fn after(reads: &[(usize, usize)]) -> ConnReadQuota {
+        let mut portion = ConnReadQuota::default();
         for (bytes, frames) in reads {
             portion.begin(*bytes);
             (0..*frames).for_each(|_| portion.frame());
@@ -87,7 +87,7 @@ mod tests {
 
     #[test]
     fn small_frames_are_read_in_small_portions_where_others_publish() {
-        assert_eq!(Portion::default().bytes(true), READ_BUDGET);
+        assert_eq!(ConnReadQuota::default().bytes(true), READ_BUDGET);
         let small = after(&[(READ_BUDGET, 2000)]);
         assert_eq!(
             (small.bytes(true), small.bytes(false)),

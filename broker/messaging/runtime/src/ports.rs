@@ -3,45 +3,45 @@
 
 use super::contract::CoreId;
 use super::error::StartError;
-use super::listen::{self, BinaryListener, Setting};
+use super::listen::{self, BinaryListener, PortSettingName};
 use socket2::Socket;
 use std::net::IpAddr;
 use std::sync::Arc;
 use vela_config::endpoints::{HTTP, HTTPS, Listeners, PULSAR, PULSAR_TLS, url};
 use vela_config::{CorePorts, Settings};
 use vela_engine::ServiceAddress;
-use vela_http::{Topology, WebPort};
-use vela_security::handshakes::Handshakes;
-use vela_security::tls::Tls;
+use vela_http::{BrokerTopology, WebPort};
+use vela_security::handshakes::TlsHandshakeThreads;
+use vela_security::tls::ServerTlsContext;
 
-const BINARY: Setting = ("brokerServicePort", "--port");
-const WEB: Setting = ("webServicePort", "--web-port");
-const BINARY_TLS: Setting = ("brokerServicePortTls", "--port-tls");
-const WEB_TLS: Setting = ("webServicePortTls", "--web-port-tls");
-const CORE: Setting = ("corePorts", "--core-ports");
-const OTHER: Setting = ("bindAddresses", "--bind-addresses");
+const BINARY: PortSettingName = ("brokerServicePort", "--port");
+const WEB: PortSettingName = ("webServicePort", "--web-port");
+const BINARY_TLS: PortSettingName = ("brokerServicePortTls", "--port-tls");
+const WEB_TLS: PortSettingName = ("webServicePortTls", "--web-port-tls");
+const CORE: PortSettingName = ("corePorts", "--core-ports");
+const OTHER: PortSettingName = ("bindAddresses", "--bind-addresses");
 
 /// The ports that are bound but not yet listening.
-pub(super) struct Ports {
-    ports: Vec<Port>,
+pub(super) struct BoundPorts {
+    ports: Vec<BoundPort>,
     listeners: Listeners,
     advertised: Option<String>,
     /// The certificates, if any port has TLS.
-    pub(super) tls: Option<Arc<Tls>>,
+    pub(super) tls: Option<Arc<ServerTlsContext>>,
 }
 
-struct Port {
+struct BoundPort {
     socket: Socket,
     ip: IpAddr,
     number: u16,
     scheme: &'static str,
-    setting: Setting,
-    purpose: Purpose,
+    setting: PortSettingName,
+    purpose: PortPurpose,
 }
 
 /// The clients that a port serves.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Purpose {
+enum PortPurpose {
     /// Clients of the internal listener.
     Shared,
     /// Clients of the topics that this core owns.
@@ -50,7 +50,7 @@ enum Purpose {
     Listener,
 }
 
-impl Ports {
+impl BoundPorts {
     /// Binds all ports, and reads the certificates.
     ///
     /// # Errors
@@ -67,7 +67,7 @@ impl Ports {
             tls: None,
         };
         for (number, scheme, setting) in main_ports(settings)? {
-            ports.add((ip, number), scheme, setting, Purpose::Shared)?;
+            ports.add((ip, number), scheme, setting, PortPurpose::Shared)?;
         }
         if let CorePorts::From(first) = settings.core_ports {
             for core in 0..cores {
@@ -77,7 +77,7 @@ impl Ports {
                         .checked_add(core)
                         .ok_or(StartError::CorePorts { first, cores })?,
                 };
-                ports.add((ip, number), PULSAR, CORE, Purpose::Core(core))?;
+                ports.add((ip, number), PULSAR, CORE, PortPurpose::Core(core))?;
             }
         }
         for endpoint in &settings.bind_addresses.0 {
@@ -87,8 +87,8 @@ impl Ports {
                 return Err(StartError::Listener { endpoint, listener });
             }
             let purpose = match listener == ports.listeners.internal {
-                true => Purpose::Shared,
-                false => Purpose::Listener,
+                true => PortPurpose::Shared,
+                false => PortPurpose::Listener,
             };
             let at = (listen::address(&endpoint.host)?, endpoint.port);
             let number = ports.add(at, endpoint.scheme, OTHER, purpose)?;
@@ -99,7 +99,9 @@ impl Ports {
             .iter()
             .any(|port| matches!(port.scheme, PULSAR_TLS | HTTPS))
         {
-            ports.tls = Some(Arc::new(Tls::load(settings).map_err(StartError::Tls)?));
+            ports.tls = Some(Arc::new(
+                ServerTlsContext::load(settings).map_err(StartError::Tls)?,
+            ));
         }
         match ports.contradiction(settings) {
             Some(text) => Err(StartError::Ports(text)),
@@ -111,11 +113,11 @@ impl Ports {
         &mut self,
         (ip, number): (IpAddr, u16),
         scheme: &'static str,
-        setting: Setting,
-        purpose: Purpose,
+        setting: PortSettingName,
+        purpose: PortPurpose,
     ) -> Result<u16, StartError> {
         let (socket, number) = listen::bind(ip, number, setting)?;
-        self.ports.push(Port {
+        self.ports.push(BoundPort {
             socket,
             ip,
             number,
@@ -144,21 +146,21 @@ impl Ports {
         }
     }
 
-    fn shared(&self, scheme: &str) -> Option<&Port> {
+    fn shared(&self, scheme: &str) -> Option<&BoundPort> {
         let mut ports = self.ports.iter();
-        ports.find(|port| port.scheme == scheme && port.purpose == Purpose::Shared)
+        ports.find(|port| port.scheme == scheme && port.purpose == PortPurpose::Shared)
     }
 
     /// Returns the addresses that lookups report: one set for the binary protocol and one for HTTP.
     pub(super) fn lookups(
         &self,
         routing: &Arc<vela_engine::RoutingTable>,
-    ) -> (ServiceAddress, Topology) {
+    ) -> (ServiceAddress, BrokerTopology) {
         let number = |scheme| self.shared(scheme).map_or(0, |port| port.number);
         let of_cores = self
             .ports
             .iter()
-            .filter(|port| matches!(port.purpose, Purpose::Core(_)));
+            .filter(|port| matches!(port.purpose, PortPurpose::Core(_)));
         let service = ServiceAddress {
             advertised: self.advertised.clone(),
             port: number(PULSAR),
@@ -166,7 +168,7 @@ impl Ports {
             core_ports: of_cores.map(|port| port.number).collect(),
             listeners: Arc::new(self.listeners.clone()),
         };
-        let topology = Topology {
+        let topology = BrokerTopology {
             routing: Arc::clone(routing),
             advertised: self.advertised.clone(),
             port: service.port,
@@ -182,8 +184,8 @@ impl Ports {
     /// Starts listening on all ports. Returns the binary protocol listeners and the HTTP listeners.
     pub(super) fn open(
         self,
-        handshakes: Option<&Handshakes>,
-        budget: &vela_system::sockets::SocketBudget,
+        handshakes: Option<&TlsHandshakeThreads>,
+        budget: &vela_system::sockets::SocketBufferBudget,
     ) -> Result<(Vec<BinaryListener>, Vec<WebPort>), StartError> {
         let (mut listeners, mut web) = (Vec::new(), Vec::new());
         for port in self.ports {
@@ -195,8 +197,8 @@ impl Ports {
                 web.push(WebPort { listener, tls });
             } else {
                 let core = match port.purpose {
-                    Purpose::Core(core) => Some(core),
-                    Purpose::Shared | Purpose::Listener => None,
+                    PortPurpose::Core(core) => Some(core),
+                    PortPurpose::Shared | PortPurpose::Listener => None,
                 };
                 let tls = port.scheme == PULSAR_TLS;
                 listeners.push(BinaryListener {
@@ -228,8 +230,10 @@ impl Ports {
 
 /// Returns the enabled binary and web ports, with and without TLS. Fails if two have the same
 /// number.
-fn main_ports(settings: &Settings) -> Result<Vec<(u16, &'static str, Setting)>, StartError> {
-    let mut ports: Vec<(u16, &str, Setting)> = Vec::new();
+fn main_ports(
+    settings: &Settings,
+) -> Result<Vec<(u16, &'static str, PortSettingName)>, StartError> {
+    let mut ports: Vec<(u16, &str, PortSettingName)> = Vec::new();
     for (port, scheme, second) in [
         (settings.broker_service_port, PULSAR, BINARY),
         (settings.web_service_port, HTTP, WEB),

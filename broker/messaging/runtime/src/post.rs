@@ -9,7 +9,7 @@
 //! woken when the queue has capacity. If the socket queue is full, the acceptor keeps the socket
 //! and retries.
 
-use super::connection_limits::Ticket;
+use super::connection_limits::ConnectionLimitPermit;
 use super::contract::CoreId;
 use crossbeam_channel::{Receiver, Sender, TrySendError, bounded};
 use std::net::{SocketAddr, TcpStream};
@@ -28,14 +28,14 @@ const SOCKETS: usize = 1024;
 
 /// An accepted socket on its way to a core.
 #[derive(Debug)]
-pub(super) struct Accepted {
+pub(super) struct AcceptedSocket {
     pub(super) socket: Arc<TcpStream>,
     pub(super) peer: SocketAddr,
     pub(super) local: SocketAddr,
-    pub(super) ticket: Ticket,
+    pub(super) ticket: ConnectionLimitPermit,
     /// The socket's slot among the unauthenticated connections. Set only if TLS or authentication
     /// is enabled.
-    pub(super) pending: Option<unauthenticated::Pending>,
+    pub(super) pending: Option<unauthenticated::UnauthenticatedSlot>,
     /// The TLS session, which is set once the handshake has completed.
     pub(super) tls: Option<Box<TlsSession>>,
 }
@@ -44,11 +44,11 @@ pub(super) struct Accepted {
 /// here, so mailboxes are aligned to avoid false sharing.
 #[derive(Debug)]
 #[repr(align(128))]
-struct Mailbox<M> {
+struct CoreMailbox<M> {
     mail: Sender<(CoreId, Vec<M>)>,
-    sockets: Sender<Accepted>,
+    sockets: Sender<AcceptedSocket>,
     mail_in: Receiver<(CoreId, Vec<M>)>,
-    sockets_in: Receiver<Accepted>,
+    sockets_in: Receiver<AcceptedSocket>,
     pending: Pending,
     waker: OnceLock<Waker>,
     /// Whether a sender found the queue full and must be woken when it has capacity.
@@ -73,18 +73,18 @@ struct Mailbox<M> {
 
 /// The mailboxes of all cores, shared by the cores, the acceptor and the storage threads.
 #[derive(Debug)]
-pub(super) struct Post<M> {
-    mailboxes: Vec<Mailbox<M>>,
+pub(super) struct CoreMailboxes<M> {
+    mailboxes: Vec<CoreMailbox<M>>,
     stopping: AtomicBool,
 }
 
-impl<M: Send + 'static> Post<M> {
+impl<M: Send + 'static> CoreMailboxes<M> {
     pub(super) fn new(cores: u16) -> Self {
         let mailboxes = (0..cores)
             .map(|_| {
                 let (mail, mail_in) = bounded(BATCHES);
                 let (sockets, sockets_in) = bounded(SOCKETS);
-                Mailbox {
+                CoreMailbox {
                     mail,
                     sockets,
                     mail_in,
@@ -114,7 +114,7 @@ impl<M: Send + 'static> Post<M> {
     }
 
     /// The mailbox of a core.
-    fn mailbox(&self, core: CoreId) -> Option<&Mailbox<M>> {
+    fn mailbox(&self, core: CoreId) -> Option<&CoreMailbox<M>> {
         let mailbox = self.mailboxes.get(usize::from(core));
         if mailbox.is_none() {
             broken!("core {core} does not exist");
@@ -136,7 +136,7 @@ impl<M: Send + 'static> Post<M> {
     }
 
     /// Returns one wake callback per core.
-    pub(super) fn wakers(self: &Arc<Self>) -> Vec<vela_log::wal::Wake> {
+    pub(super) fn wakers(self: &Arc<Self>) -> Vec<vela_log::wal::WalWaker> {
         let waker = |core| {
             let post = Arc::clone(self);
             Arc::new(move || post.wake(core)) as _
@@ -184,7 +184,11 @@ impl<M: Send + 'static> Post<M> {
 
     /// Sends an accepted socket to core `to`. Returns the socket if that core's queue is full.
     #[allow(clippy::result_large_err, reason = "once per connection")]
-    pub(super) fn send_socket(&self, to: CoreId, accepted: Accepted) -> Result<(), Accepted> {
+    pub(super) fn send_socket(
+        &self,
+        to: CoreId,
+        accepted: AcceptedSocket,
+    ) -> Result<(), AcceptedSocket> {
         let Some(mailbox) = self.mailbox(to) else {
             return Err(accepted);
         };
@@ -257,7 +261,7 @@ impl<M: Send + 'static> Post<M> {
 
     /// Marks `core` as sleeping. Returns false if work has already been signaled, in which case the
     /// core must not sleep.
-    pub(super) fn rest(&self, core: CoreId) -> bool {
+    pub(super) fn try_sleep(&self, core: CoreId) -> bool {
         let Some(mailbox) = self.mailbox(core) else {
             return false;
         };
@@ -285,13 +289,13 @@ impl<M: Send + 'static> Post<M> {
     }
 
     /// Takes the next accepted socket for `core`.
-    pub(super) fn take_socket(&self, core: CoreId) -> Option<Accepted> {
+    pub(super) fn take_socket(&self, core: CoreId) -> Option<AcceptedSocket> {
         self.mailbox(core)?.sockets_in.try_recv().ok()
     }
 
     /// Wakes the senders that found the mailbox of `core` full. Called by that core after it has
     /// taken messages.
-    pub(super) fn taken(&self, core: CoreId) {
+    pub(super) fn wake_blocked_senders(&self, core: CoreId) {
         let Some(mailbox) = self.mailbox(core) else {
             return;
         };
@@ -388,7 +392,7 @@ mod tests {
         }
     }
 
-    fn woken(post: &Post<u32>, core: CoreId) -> Arc<Counter> {
+    fn woken(post: &CoreMailboxes<u32>, core: CoreId) -> Arc<Counter> {
         let counter = Arc::new(Counter::default());
         post.set_waker(core, &Waker::from(Arc::clone(&counter)));
         counter
@@ -396,7 +400,7 @@ mod tests {
 
     #[test]
     fn one_wake_for_many_batches_and_none_while_the_core_is_awake() {
-        let post = Post::new(2);
+        let post = CoreMailboxes::new(2);
         let counter = woken(&post, 1);
         for n in 0..4 {
             post.send(0, 1, vec![n]).unwrap();
@@ -405,9 +409,9 @@ mod tests {
         post.begin(1);
         post.send(0, 1, vec![4]).unwrap();
         assert_eq!(counter.0.load(Ordering::SeqCst), 1);
-        assert!(!post.rest(1), "there is something");
+        assert!(!post.try_sleep(1), "there is something");
         post.begin(1);
-        assert!(post.rest(1));
+        assert!(post.try_sleep(1));
         post.send(0, 1, vec![5]).unwrap();
         assert_eq!(counter.0.load(Ordering::SeqCst), 2);
         let taken: Vec<u32> = std::iter::from_fn(|| post.take(1))
@@ -418,7 +422,7 @@ mod tests {
 
     #[test]
     fn a_full_mailbox_gives_the_batch_back_and_tells_when_there_is_room() {
-        let post = Post::new(2);
+        let post = CoreMailboxes::new(2);
         let sender = woken(&post, 0);
         let mut sent = 0;
         let refused = loop {
@@ -434,7 +438,7 @@ mod tests {
         post.begin(1);
         assert_eq!(sender.0.load(Ordering::SeqCst), 0);
         post.take(1).unwrap();
-        post.taken(1);
+        post.wake_blocked_senders(1);
         assert_eq!(sender.0.load(Ordering::SeqCst), 1);
         post.send(0, 1, vec![sent]).unwrap();
     }
@@ -442,12 +446,12 @@ mod tests {
     #[test]
     #[should_panic(expected = "core 1 ends a connection more than it had")]
     fn a_connection_ends_twice() {
-        Post::<u32>::new(2).connection_closed(1);
+        CoreMailboxes::<u32>::new(2).connection_closed(1);
     }
 
     #[test]
     fn quiet_is_all_cores_and_all_mailboxes() {
-        let post = Post::new(2);
+        let post = CoreMailboxes::new(2);
         post.set_quiet(0, true);
         assert!(!post.all_quiet());
         post.set_quiet(1, true);

@@ -1,7 +1,7 @@
 //! Checks that run before anything starts, so that a failed startup reports its actual cause.
 
 use super::error::StartError;
-use super::reactor::{Kind, Reactor};
+use super::reactor::{Reactor, ReactorKind};
 use rustix::io::Errno;
 use vela_config::Uring;
 use vela_system::capacity;
@@ -59,12 +59,12 @@ fn assign(
 /// # Errors
 /// Returns [`StartError::Uring`], with the likely cause and a fix, if io_uring is required but
 /// unavailable.
-pub(super) fn reactor(wanted: Uring) -> Result<Kind, StartError> {
+pub(super) fn reactor(wanted: Uring) -> Result<ReactorKind, StartError> {
     if wanted == Uring::Off {
-        return Ok(Kind::Epoll);
+        return Ok(ReactorKind::Epoll);
     }
-    let Err(error) = Reactor::new(Kind::Uring) else {
-        return Ok(Kind::Uring);
+    let Err(error) = Reactor::new(ReactorKind::Uring) else {
+        return Ok(ReactorKind::Uring);
     };
     let error = Errno::from_io_error(&error).unwrap_or(Errno::NOSYS);
     let sysctl = std::fs::read_to_string("/proc/sys/kernel/io_uring_disabled").ok();
@@ -73,7 +73,7 @@ pub(super) fn reactor(wanted: Uring) -> Result<Kind, StartError> {
         return Err(refused);
     }
     tracing::warn!("{refused}. Until then the broker uses epoll, which costs more per message");
-    Ok(Kind::Epoll)
+    Ok(ReactorKind::Epoll)
 }
 
 /// Checks the settings that name Pulsar's Java plugin classes.

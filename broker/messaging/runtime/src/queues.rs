@@ -1,7 +1,7 @@
 //! A core's work queues of connections that are waiting to be read, flushed or closed.
 
 use super::contract::ConnId;
-use super::reactor::Token;
+use super::reactor::SocketToken;
 use std::collections::VecDeque;
 
 /// Maximum time in microseconds that one event loop iteration spends on one kind of work:
@@ -12,33 +12,33 @@ pub(super) const STRETCH_US: u64 = 1500;
 /// A core's work queues. An entry is skipped if its connection has since been closed or changed
 /// state. Each queue is bounded by the number of connections.
 #[derive(Debug, Default)]
-pub(super) struct Queues {
+pub(super) struct ConnWorkQueues {
     /// The connections to read in the next loop iteration.
     pub(super) due: Vec<usize>,
     /// Readable connections that have not authenticated. Only a few are read per loop iteration.
-    pub(super) due_unauthenticated: VecDeque<Token>,
+    pub(super) due_unauthenticated: VecDeque<SocketToken>,
     /// Readable connections in the middle of a large frame. Only a few are read per loop iteration.
-    pub(super) due_bulk: VecDeque<Token>,
+    pub(super) due_bulk: VecDeque<SocketToken>,
     /// High-volume publishers (floods), which are read round-robin while the engine's publish
     /// window has capacity.
-    pub(super) floods: VecDeque<Token>,
+    pub(super) floods: VecDeque<SocketToken>,
     /// The connections to read at the next tick, which batches small reads.
     pub(super) ticked: Vec<usize>,
     /// The connections to read once the core's outbox of cross-core messages is empty.
     pub(super) mail_blocked: Vec<usize>,
     /// The connections whose frames the engine accepts again.
-    pub(super) resumed: VecDeque<Token>,
+    pub(super) resumed: VecDeque<SocketToken>,
     /// The connections whose output is to be sent in the next loop iteration.
     pub(super) unflushed: Vec<ConnId>,
     /// The connections to drop, a few at a time, because the peer has disconnected or a frame has
     /// stalled.
-    pub(super) closing: VecDeque<Token>,
+    pub(super) closing: VecDeque<SocketToken>,
     /// The connections that the broker has closed, each with the time in milliseconds at which it
     /// is dropped.
-    pub(super) lingering: VecDeque<(u64, Token)>,
+    pub(super) lingering: VecDeque<(u64, SocketToken)>,
 }
 
-impl Queues {
+impl ConnWorkQueues {
     /// Returns whether slow work is queued (reading large frames or dropping connections) that may
     /// use up its whole time budget.
     pub(super) fn has_long_steps(&self) -> bool {

@@ -1,12 +1,14 @@
 //! Socket reads: decides which connections are read in each event loop iteration (turn), and what
 //! triggers each connection's next read.
 
-use super::conn::{Fed, Read, Reading, State};
-use super::contract::{ConnId, CoreEngine, Now, Storage};
-use super::core::Core;
-use super::memory::Source;
+use super::conn::{ConnectionPhase, FrameFeedResult, NextReadTrigger, SocketReadResult};
+use super::contract::{ConnId, CoreEngine, CoreStorageIo, Now};
+use super::core::CoreEventLoop;
+use super::memory::ReadDestination;
 use super::queues::STRETCH_US;
-use super::reactor::{Calls, Operation, Outcome, Ready, SLOT, Token};
+use super::reactor::{
+    ReactorEvent, SLOT, SocketCallBatch, SocketCallResult, SocketOperation, SocketToken,
+};
 
 /// A connection whose reads reach this many bytes is read immediately instead of waiting for the
 /// next tick.
@@ -29,14 +31,14 @@ pub(super) struct ReadCounts {
     pub(super) bytes: usize,
 }
 
-impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
+impl<E: CoreEngine, S: CoreStorageIo<E>> CoreEventLoop<E, S> {
     /// Handles the reactor's events.
-    pub(super) fn take_ready(&mut self) {
+    pub(super) fn handle_reactor_events(&mut self) {
         let mut found = std::mem::take(&mut self.ready);
         for ready in found.drain(..) {
             let token = match ready {
-                Ready::Read(token) | Ready::Write(token) => token,
-                Ready::Wrote { shard, seq, result } => {
+                ReactorEvent::Read(token) | ReactorEvent::Write(token) => token,
+                ReactorEvent::Wrote { shard, seq, result } => {
                     let result = result.map_err(std::io::Error::from_raw_os_error);
                     self.storage.wrote(shard, seq, result);
                     continue;
@@ -48,18 +50,20 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
                 continue;
             };
             match (ready, conn.state) {
-                (Ready::Read(_), State::Open) if conn.reading == Reading::Armed => {
-                    conn.reading = Reading::Due;
+                (ReactorEvent::Read(_), ConnectionPhase::Open)
+                    if conn.reading == NextReadTrigger::Armed =>
+                {
+                    conn.reading = NextReadTrigger::Due;
                     self.queues.due.push(key);
                 }
-                (Ready::Read(_), State::Lingering) => self.discard(key),
-                (Ready::Write(_), State::Open) => {
+                (ReactorEvent::Read(_), ConnectionPhase::Lingering) => self.discard(key),
+                (ReactorEvent::Write(_), ConnectionPhase::Open) => {
                     conn.write_blocked = false;
                     self.queues.unflushed.extend(conn.id);
                 }
-                (Ready::Read(_), State::Open)
-                | (Ready::Write(_), State::Lingering)
-                | (Ready::Wrote { .. }, _) => {}
+                (ReactorEvent::Read(_), ConnectionPhase::Open)
+                | (ReactorEvent::Write(_), ConnectionPhase::Lingering)
+                | (ReactorEvent::Wrote { .. }, _) => {}
             }
         }
         self.ready = found;
@@ -69,9 +73,9 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
     pub(super) fn take_ticked(&mut self) {
         for key in self.queues.ticked.drain(..) {
             if let Some(conn) = self.conns.get_mut(key)
-                && conn.reading == Reading::Ticked
+                && conn.reading == NextReadTrigger::Ticked
             {
-                conn.reading = Reading::Due;
+                conn.reading = NextReadTrigger::Due;
                 self.queues.due.push(key);
             }
         }
@@ -79,7 +83,7 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
 
     /// Reports the core's slowest recent disk write, and adopts the tick interval that is derived
     /// from the writes of all cores.
-    pub(super) fn follow_spacing(&mut self, slowest_us: Option<u64>, now_us: u64) {
+    pub(super) fn adapt_tick_to_disk(&mut self, slowest_us: Option<u64>, now_us: u64) {
         let (before_us, tick_us) = {
             let Some(Ok(mut spacing)) = self.spacing.as_ref().map(|shared| shared.lock()) else {
                 return;
@@ -103,9 +107,9 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
     /// pause may have ended.
     pub(super) fn wake(&mut self, key: usize) {
         if let Some(conn) = self.conns.get_mut(key)
-            && conn.reading == Reading::Held
+            && conn.reading == NextReadTrigger::Held
         {
-            conn.reading = Reading::Due;
+            conn.reading = NextReadTrigger::Due;
             self.queues.due.push(key);
         }
     }
@@ -127,7 +131,7 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
         while let Some(token) = self.queues.resumed.pop_front() {
             let key = token.key as usize;
             if let Some(conn) = self.conns.get_mut(key)
-                && (conn.token, conn.state) == (token, State::Open)
+                && (conn.token, conn.state) == (token, ConnectionPhase::Open)
             {
                 // Lifting a rate limit releases the frames of all its connections at once, so large
                 // backlogs must wait for the publish window.
@@ -159,13 +163,13 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
             self.read_unauthenticated(now);
         }
         if !self.queues.due.is_empty() {
-            self.read_others(now);
+            self.read_authenticated(now);
         }
     }
 
     /// Reads the due authenticated connections: those with small reads in batches, and the others
     /// individually. Connections in the middle of a large frame are queued for later.
-    fn read_others(&mut self, now: Now) {
+    fn read_authenticated(&mut self, now: Now) {
         let fair = self.engine.serves_in_small_parts();
         let mut calls = std::mem::take(&mut self.calls);
         let mut due = std::mem::take(&mut self.queues.due);
@@ -179,7 +183,10 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
             let Some(conn) = self.conns.get_mut(key) else {
                 continue;
             };
-            if conn.state != State::Open || conn.reading != Reading::Due || conn.receiving {
+            if conn.state != ConnectionPhase::Open
+                || conn.reading != NextReadTrigger::Due
+                || conn.receiving
+            {
                 continue;
             }
             if conn.unauthenticated.is_some() {
@@ -192,19 +199,19 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
             }
             // Mark the connection as paused until the read decides otherwise, because `source` may
             // wake it immediately.
-            conn.reading = Reading::Held;
+            conn.reading = NextReadTrigger::Held;
             let is_alone = conn.large_reads || conn.tls.is_some();
             if has_window && self.queue_if_flooding(key, now) {
                 continue;
             }
             if is_alone {
-                self.read_alone(key, fair, now);
+                self.read_unbatched(key, fair, now);
                 continue;
             }
-            match self.source(key, now) {
+            match self.read_destination(key, now) {
                 None => self.watch(key, now),
-                Some(Source::Frame) => self.read_alone(key, fair, now),
-                Some(Source::Buffer(limit)) => {
+                Some(ReadDestination::Frame) => self.read_unbatched(key, fair, now),
+                Some(ReadDestination::Buffer(limit)) => {
                     self.add_read(&mut calls, key, limit.min(SLOT).min(self.share()), now);
                     if calls.is_full() {
                         self.read_batch(&mut calls, now);
@@ -248,14 +255,15 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
     }
 
     /// Reads a connection that was taken from a queue, unless it has been closed in the meantime.
-    fn read_queued(&mut self, token: Token, fair: bool, now: Now) {
+    fn read_queued(&mut self, token: SocketToken, fair: bool, now: Now) {
         let key = token.key as usize;
         if let Some(conn) = self.conns.get_mut(key)
-            && (conn.token, conn.state, conn.reading) == (token, State::Open, Reading::Due)
+            && (conn.token, conn.state, conn.reading)
+                == (token, ConnectionPhase::Open, NextReadTrigger::Due)
         {
-            conn.reading = Reading::Held;
+            conn.reading = NextReadTrigger::Held;
             if !self.queue_if_flooding(key, now) {
-                self.read_alone(key, fair, now);
+                self.read_unbatched(key, fair, now);
             }
         }
     }
@@ -277,14 +285,14 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
         let waits = (conn.decoder.announced() >= Some(least) || conn.unread() >= least)
             && (conn.id).is_some_and(|id| self.engine.await_window(id, true, now));
         if waits {
-            conn.reading = Reading::Flooding;
+            conn.reading = NextReadTrigger::Flooding;
             let token = conn.token;
             self.queue_flood(token, now);
         }
         waits
     }
 
-    fn queue_flood(&mut self, token: Token, now: Now) {
+    fn queue_flood(&mut self, token: SocketToken, now: Now) {
         let floods = &mut self.queues.floods;
         floods.push_back(token);
         // Prune closed connections. During an outage, clients keep reconnecting and nothing else
@@ -312,10 +320,10 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
             if let Some(conn) = self.conns.get_mut(key)
                 && let Some(id) = conn.id.filter(|_| conn.token == token)
             {
-                if conn.reading == Reading::Flooding {
-                    conn.reading = Reading::Held;
+                if conn.reading == NextReadTrigger::Flooding {
+                    conn.reading = NextReadTrigger::Held;
                     self.engine.await_window(id, false, now);
-                    self.read_alone(key, self.engine.serves_in_small_parts(), now);
+                    self.read_unbatched(key, self.engine.serves_in_small_parts(), now);
                 }
                 self.feed_resumed(key, now);
             }
@@ -327,55 +335,55 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
 
     /// Adds a read to the batch. The read only peeks if the next tick will probably read this
     /// connection and discard the peeked bytes.
-    fn add_read(&mut self, calls: &mut Calls, key: usize, len: usize, now: Now) {
+    fn add_read(&mut self, calls: &mut SocketCallBatch, key: usize, len: usize, now: Now) {
         let Some(conn) = self.conns.get_mut(key) else {
             return;
         };
         conn.receiving = true;
         let peeked = std::mem::take(&mut conn.peeked);
         if peeked > 0 {
-            calls.receive(key, conn.socket(), Operation::Discard, peeked.into());
+            calls.receive(key, conn.socket(), SocketOperation::Discard, peeked.into());
         }
         let operation = match self.pace.is_steady(conn.cadence, now.ms) {
-            true => Operation::Peek,
-            false => Operation::Receive,
+            true => SocketOperation::Peek,
+            false => SocketOperation::Receive,
         };
         calls.receive(key, conn.socket(), operation, len);
     }
 
-    fn read_batch(&mut self, calls: &mut Calls, now: Now) {
+    fn read_batch(&mut self, calls: &mut SocketCallBatch, now: Now) {
         if calls.is_empty() {
             return;
         }
-        self.reactor.carry_out(calls);
+        self.reactor.execute_batch(calls);
         for done in calls.outcomes() {
             match done.operation {
                 // The discard failed, so the following read has returned some bytes twice. Drop the
                 // connection.
-                Operation::Discard if done.result != Ok(done.asked) => {
+                SocketOperation::Discard if done.result != Ok(done.asked) => {
                     self.drop_conn(done.key, now)
                 }
-                Operation::Discard | Operation::Send => {}
-                Operation::Receive | Operation::Peek => self.take_read(done, now),
+                SocketOperation::Discard | SocketOperation::Send => {}
+                SocketOperation::Receive | SocketOperation::Peek => self.take_read(done, now),
             }
         }
         calls.clear();
     }
 
     /// Decodes the bytes of one batched read, and passes the frames to the engine.
-    fn take_read(&mut self, done: Outcome<'_>, now: Now) {
-        let (key, read) = (done.key, Read::of(done.result, done.asked));
+    fn take_read(&mut self, done: SocketCallResult<'_>, now: Now) {
+        let (key, read) = (done.key, SocketReadResult::of(done.result, done.asked));
         let Some(conn) = self.conns.get_mut(key) else {
             return;
         };
         conn.receiving = false;
-        conn.large_reads = read == Read::Full(SLOT);
+        conn.large_reads = read == SocketReadResult::Full(SLOT);
         conn.portion.begin(done.bytes.len());
         if !done.bytes.is_empty() {
             conn.share.received(done.bytes.len());
             conn.inbound.moved(now);
         }
-        if done.operation == Operation::Peek {
+        if done.operation == SocketOperation::Peek {
             const _: () = assert!(SLOT <= u16::MAX as usize);
             conn.peeked = done.bytes.len() as u16;
         }
@@ -393,7 +401,7 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
             rest = tail;
             self.feed(key, now);
         }
-        self.settle_reading(key, read, now);
+        self.schedule_next_read(key, read, now);
     }
 
     /// Returns the maximum bytes to read from a connection at once. Frames beyond the connection's
@@ -403,41 +411,46 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
     }
 
     /// Reads one connection without batching, up to its read quota.
-    fn read_alone(&mut self, key: usize, fair: bool, now: Now) {
+    fn read_unbatched(&mut self, key: usize, fair: bool, now: Now) {
         let Some(part) = self.conns.get(key).map(|conn| conn.portion.bytes(fair)) else {
             return;
         };
         let (share, mut total) = (self.share(), 0);
         loop {
-            let Some(source) = self.source(key, now) else {
+            let Some(source) = self.read_destination(key, now) else {
                 return self.watch(key, now);
             };
-            let Some(read) = self.take_in(key, source.at_most(part.min(share)), now) else {
+            let Some(read) = self.read_and_feed(key, source.at_most(part.min(share)), now) else {
                 return;
             };
             total += read.bytes();
-            let drained = !matches!(read, Read::Full(_));
-            if drained || total >= part || source != Source::Frame && total >= share {
+            let drained = !matches!(read, SocketReadResult::Full(_));
+            if drained || total >= part || source != ReadDestination::Frame && total >= share {
                 if let Some(conn) = self.conns.get_mut(key) {
                     conn.large_reads = total >= SMALL;
                 }
-                return self.settle_reading(key, read, now);
+                return self.schedule_next_read(key, read, now);
             }
         }
     }
 
     /// Reads a connection once, passes its frames to the engine, and records their size and rate.
     /// Returns `None` if the connection is closed.
-    pub(super) fn take_in(&mut self, key: usize, source: Source, now: Now) -> Option<Read> {
+    pub(super) fn read_and_feed(
+        &mut self,
+        key: usize,
+        source: ReadDestination,
+        now: Now,
+    ) -> Option<SocketReadResult> {
         let conn = self.conns.get_mut(key)?;
         let read = conn.read(&mut self.cumulation, &mut self.tls_scratch, source);
         match read {
-            Read::Short(_) | Read::Full(_) => {
+            SocketReadResult::Short(_) | SocketReadResult::Full(_) => {
                 conn.inbound.moved(now);
                 self.feed(key, now);
             }
-            Read::Empty => {}
-            Read::End => {
+            SocketReadResult::Empty => {}
+            SocketReadResult::End => {
                 self.drop_conn(key, now);
                 return None;
             }
@@ -446,8 +459,8 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
     }
 
     /// Decides, after a read, which event will trigger the connection's next read.
-    fn settle_reading(&mut self, key: usize, read: Read, now: Now) {
-        if read == Read::End {
+    fn schedule_next_read(&mut self, key: usize, read: SocketReadResult, now: Now) {
+        if read == SocketReadResult::End {
             return self.drop_conn(key, now);
         }
         self.read_counts.bytes += read.bytes();
@@ -455,20 +468,20 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
         let Some(conn) = self.conns.get_mut(key) else {
             return;
         };
-        if conn.state != State::Open {
+        if conn.state != ConnectionPhase::Open {
             return;
         }
         let awaited = self
             .pace
-            .awaits(&mut conn.cadence, read != Read::Empty, now.ms);
-        if matches!(read, Read::Full(_)) {
-            conn.reading = Reading::Due;
+            .awaits(&mut conn.cadence, read != SocketReadResult::Empty, now.ms);
+        if matches!(read, SocketReadResult::Full(_)) {
+            conn.reading = NextReadTrigger::Due;
             self.queues.due.push(key);
         } else if awaited && conn.unauthenticated.is_none() && !trickles && !conn.large_reads {
-            conn.reading = Reading::Ticked;
+            conn.reading = NextReadTrigger::Ticked;
             self.queues.ticked.push(key);
         } else if conn.discard_peeked() {
-            conn.reading = Reading::Armed;
+            conn.reading = NextReadTrigger::Armed;
             self.reactor.arm_read(conn.token, conn.socket());
         } else {
             self.drop_conn(key, now);
@@ -482,7 +495,7 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
         };
         let accounting = self.memory.accounting();
         let frames = &mut self.read_counts.frames;
-        if conn.feed(&mut self.engine, accounting, frames, now) == Fed::Broken {
+        if conn.feed(&mut self.engine, accounting, frames, now) == FrameFeedResult::Broken {
             self.drop_conn(key, now);
         } else {
             self.memory.settle_paced(conn, &mut self.engine, now);

@@ -1,8 +1,8 @@
 //! Implements the broker interface that the geo-replication thread uses.
 
-use super::clock::Clock;
+use super::clock::MonotonicClock;
 use super::metadata::error_text;
-use super::web::Web;
+use super::web::HttpBrokerHandle;
 use bytes::Bytes;
 use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
 use std::io;
@@ -10,34 +10,37 @@ use std::net::TcpStream;
 use std::sync::Arc;
 use tokio::sync::Notify;
 use vela_config::Settings;
-use vela_engine::admin::{Request, Responder};
+use vela_engine::admin::{AdminRequest, AdminResponder};
 use vela_engine::message::CoreId;
 use vela_engine::{Now, RoutingTable};
-use vela_http::Broker;
+use vela_http::HttpBrokerAccess;
 use vela_limiter::Account;
 use vela_log_io::meta::{MetaReply, MetaRequest};
 use vela_metadata::Table;
-use vela_replication_io::{Done, Host, Replication};
+use vela_replication_io::{GeoReplicationHost, GeoReplicationService, MetadataReadCallback};
 
 /// Starts geo-replication, which accesses the cores in the same way as the HTTP server.
-pub(super) fn start(broker: Arc<Web>, clusters_changed: Arc<Notify>) -> Replication {
-    Replication::start(ReplicationHost {
+pub(super) fn start(
+    broker: Arc<HttpBrokerHandle>,
+    clusters_changed: Arc<Notify>,
+) -> GeoReplicationService {
+    GeoReplicationService::start(ReplicationHost {
         broker,
         clusters_changed,
-        clock: Clock::start(),
+        clock: MonotonicClock::start(),
         cpus: sched_getaffinity(None),
     })
 }
 
 struct ReplicationHost {
-    broker: Arc<Web>,
+    broker: Arc<HttpBrokerHandle>,
     clusters_changed: Arc<Notify>,
-    clock: Clock,
+    clock: MonotonicClock,
     /// The CPU affinity mask of the process.
     cpus: rustix::io::Result<CpuSet>,
 }
 
-impl Host for ReplicationHost {
+impl GeoReplicationHost for ReplicationHost {
     fn settings(&self) -> Arc<Settings> {
         self.broker.dynamic.settings()
     }
@@ -51,7 +54,7 @@ impl Host for ReplicationHost {
     }
 
     fn now(&self) -> Now {
-        Clock::at(self.clock.us())
+        MonotonicClock::at(self.clock.us())
     }
 
     fn leave_core(&self) {
@@ -69,9 +72,9 @@ impl Host for ReplicationHost {
     fn ask(
         &self,
         core: CoreId,
-        responder: Responder,
-        request: Box<Request>,
-    ) -> Result<(), (Responder, Box<Request>)> {
+        responder: AdminResponder,
+        request: Box<AdminRequest>,
+    ) -> Result<(), (AdminResponder, Box<AdminRequest>)> {
         self.broker.ask(core, responder, request)
     }
 
@@ -79,7 +82,7 @@ impl Host for ReplicationHost {
         self.broker.core_dialer().dial_for_replicators()
     }
 
-    fn metadata(&self, key: String, done: Done<Option<Bytes>>) {
+    fn metadata(&self, key: String, done: MetadataReadCallback<Option<Bytes>>) {
         let done = |result| match result {
             Ok(MetaReply::Value(found)) => done(Ok(found.map(|it| it.value))),
             other => done(Err(error_text(other))),
@@ -88,7 +91,7 @@ impl Host for ReplicationHost {
             .metadata(MetaRequest::Get { key }, Box::new(done));
     }
 
-    fn clusters(&self, done: Done<Vec<(String, Bytes)>>) {
+    fn clusters(&self, done: MetadataReadCallback<Vec<(String, Bytes)>>) {
         let done = |result| match result {
             Ok(MetaReply::List(rows)) => {
                 let named = rows.into_iter().filter_map(|(key, it)| {

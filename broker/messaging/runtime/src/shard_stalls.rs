@@ -1,16 +1,16 @@
 //! Reports one shard's in-flight reads, writes and jobs to the stall watchdog.
 
 use std::sync::Arc;
-use vela_log::sorted::{Done, Job, Target, Work};
-use vela_log::wal::{Space, WalEvent};
+use vela_log::sorted::{BackgroundWork, BackgroundWorkResult, TableJob, TableQueryTarget};
+use vela_log::wal::{DiskSpaceState, WalEvent};
 use vela_log::{Position, TopicId};
-use vela_system::stalls::{Activity, STALLS, Subject};
+use vela_system::stalls::{ProgressReporter, STALLS, StallSubject};
 
 /// The key that matches a log request with its completion.
 #[derive(Clone, Copy, PartialEq)]
-pub(super) enum Request {
+pub(super) enum LogRequestKey {
     Block(u64),
-    Sorted(TopicId, Target),
+    Sorted(TopicId, TableQueryTarget),
     Unsorted((TopicId, Position)),
     Load(TopicId),
     Checkpoint,
@@ -18,22 +18,22 @@ pub(super) enum Request {
     Merge,
 }
 
-pub(super) struct ShardStalls {
+pub(super) struct ShardStallTracker {
     shard: u32,
     /// The in-flight requests, oldest first. The shard limits their number.
-    requests: Vec<(Request, Activity)>,
-    writing: Activity,
+    requests: Vec<(LogRequestKey, ProgressReporter)>,
+    writing: ProgressReporter,
     /// Whether the log has reported a reason for not writing, such as a full disk. That does not
     /// count as a stall.
     is_excused: bool,
 }
 
-impl ShardStalls {
+impl ShardStallTracker {
     pub(super) fn new(shard: u32) -> Self {
         Self {
             shard,
             requests: Vec::new(),
-            writing: STALLS.watch_counter(Subject::Shard(shard, "A write"), Arc::default()),
+            writing: STALLS.watch_counter(StallSubject::Shard(shard, "A write"), Arc::default()),
             is_excused: false,
         }
     }
@@ -44,32 +44,37 @@ impl ShardStalls {
         self.writing.set(oldest.map_or(0, |seq| seq + 1));
     }
 
-    fn subject(&self, request: Request) -> Subject {
+    fn subject(&self, request: LogRequestKey) -> StallSubject {
         let work = match request {
-            Request::Block(_) | Request::Sorted(..) | Request::Unsorted(_) | Request::Load(_) => {
-                "A read"
-            }
-            Request::Checkpoint => "A checkpoint",
-            Request::Sort => "A sort",
-            Request::Merge => "A merge",
+            LogRequestKey::Block(_)
+            | LogRequestKey::Sorted(..)
+            | LogRequestKey::Unsorted(_)
+            | LogRequestKey::Load(_) => "A read",
+            LogRequestKey::Checkpoint => "A checkpoint",
+            LogRequestKey::Sort => "A sort",
+            LogRequestKey::Merge => "A merge",
         };
-        Subject::Shard(self.shard, work)
+        StallSubject::Shard(self.shard, work)
     }
 
-    pub(super) fn requested(&mut self, request: Request) {
+    pub(super) fn requested(&mut self, request: LogRequestKey) {
         self.requests
             .push((request, STALLS.watch(self.subject(request))));
     }
 
-    pub(super) fn began(&mut self, work: &mut Work) {
+    pub(super) fn began(&mut self, work: &mut BackgroundWork) {
         match work {
-            Work::Read(query) => self.requested(Request::Sorted(query.topic, query.target)),
-            Work::Ranges(read) => self.requested(Request::Unsorted(read.from())),
-            Work::Load(load) => self.requested(Request::Load(load.topic.id())),
-            Work::Job(job, limits) => {
+            BackgroundWork::Read(query) => {
+                self.requested(LogRequestKey::Sorted(query.topic, query.target))
+            }
+            BackgroundWork::Ranges(read) => self.requested(LogRequestKey::Unsorted(read.from())),
+            BackgroundWork::Load(load) => self.requested(LogRequestKey::Load(load.topic.id())),
+            BackgroundWork::Job(job, limits) => {
                 let request = match job {
-                    Job::Sort(_) => Request::Sort,
-                    Job::Merge(_) | Job::Count(_) | Job::Catalog(_) => Request::Merge,
+                    TableJob::Sort(_) => LogRequestKey::Sort,
+                    TableJob::Merge(_) | TableJob::Count(_) | TableJob::Catalog(_) => {
+                        LogRequestKey::Merge
+                    }
                 };
                 // The step count stays 0, meaning idle, while the job is queued behind jobs of
                 // other shards.
@@ -83,16 +88,20 @@ impl ShardStalls {
 
     pub(super) fn answered(&mut self, event: &WalEvent) {
         let request = match event {
-            WalEvent::Read { seq, .. } => Request::Block(*seq),
-            WalEvent::Checkpoint { .. } => Request::Checkpoint,
+            WalEvent::Read { seq, .. } => LogRequestKey::Block(*seq),
+            WalEvent::Checkpoint { .. } => LogRequestKey::Checkpoint,
             WalEvent::Done(done) => match **done {
-                Done::Read { topic, target, .. } => Request::Sorted(topic, target),
-                Done::Ranges { from, .. } => Request::Unsorted(from),
-                Done::Loaded { ref load, .. } => Request::Load(load.topic.id()),
-                Done::Sorted(_) => Request::Sort,
-                Done::Merged(_) => Request::Merge,
+                BackgroundWorkResult::Read { topic, target, .. } => {
+                    LogRequestKey::Sorted(topic, target)
+                }
+                BackgroundWorkResult::Ranges { from, .. } => LogRequestKey::Unsorted(from),
+                BackgroundWorkResult::Loaded { ref load, .. } => {
+                    LogRequestKey::Load(load.topic.id())
+                }
+                BackgroundWorkResult::Sorted(_) => LogRequestKey::Sort,
+                BackgroundWorkResult::Merged(_) => LogRequestKey::Merge,
             },
-            WalEvent::Failed { .. } | WalEvent::Space(Space::Full) => {
+            WalEvent::Failed { .. } | WalEvent::Space(DiskSpaceState::Full) => {
                 return self.is_excused = true;
             }
             WalEvent::Space(_) => return self.is_excused = false,

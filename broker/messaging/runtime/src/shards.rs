@@ -1,11 +1,11 @@
 //! Opens, replays and sizes the logs of a data directory.
 
-use super::dynamic::{Dynamic, buffer_budget, read_cache, read_cache_max};
+use super::dynamic::{DynamicSettingsStore, buffer_budget, read_cache, read_cache_max};
 use super::error::StartError;
-use super::hosts::Host;
-use super::reactor::Kind;
+use super::hosts::CoreLogHost;
+use super::reactor::ReactorKind;
 use super::start::{mebibytes, to_usize};
-use super::volume::Volume;
+use super::volume::DataVolume;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -13,20 +13,20 @@ use std::time::{Duration, Instant};
 use vela_codec::FRAME_PADDING;
 use vela_config::{Settings, Sync};
 use vela_log::REMEDY;
-use vela_log::idle::Packing;
-use vela_log::ids::{LedgerIds, RESERVED_MIN};
-use vela_log::sorted::complete;
+use vela_log::idle::TopicPackingLimits;
+use vela_log::ids::{LedgerIdAllocator, RESERVED_MIN};
+use vela_log::sorted::run_to_completion;
 use vela_log::wal::{Wal, WalError};
 use vela_log::{
     RecoverError, ShardConfig, ShardLog, ShardState, recover::recover_shard_packing,
     shard::READS_MAX,
 };
 use vela_log_io::file::{
-    Faults, FileOptions, FileWal, Mirror, Neighbours, Operation, PlainIo, SyncMode, Worker,
-    random_nonce, shard_dir,
+    BlockingFileIo, DiskFaultInjector, DiskOperation, FileWal, FileWalOptions, LogBackupTracker,
+    ShortWriteTracker, SyncMode, TableIoWorker, random_nonce, shard_dir,
 };
 use vela_log_io::lock::DataDir;
-use vela_log_io::meta::{Meta, MetaError, RedbMeta};
+use vela_log_io::meta::{LocalMetadataStore, MetaError, RedbMetadataStore};
 use vela_log_io::reshard::ledger_floor;
 use vela_metadata::Table;
 
@@ -52,7 +52,7 @@ pub(super) struct OpenShard {
 
 /// Rejects a metadata store that is older than a log. Must be called before any epoch is allocated.
 /// Otherwise each rejected startup would raise the store's epoch until the store appeared current.
-pub fn check_epoch(meta: &RedbMeta, data: &DataDir) -> Result<(), String> {
+pub fn check_epoch(meta: &RedbMetadataStore, data: &DataDir) -> Result<(), String> {
     let mut epochs = (0..data.shards()).filter_map(|shard| FileWal::last_epoch(data.path(), shard));
     match epochs.any(|epoch| epoch > meta.epoch()) {
         true => Err(format!(
@@ -66,16 +66,16 @@ pub fn check_epoch(meta: &RedbMeta, data: &DataDir) -> Result<(), String> {
 ///
 /// A damaged shard stays out of service, provided that at least one other shard can serve.
 pub(super) fn open_shards(
-    dynamic: &Dynamic,
+    dynamic: &DynamicSettingsStore,
     data: &DataDir,
     epochs: &[u64],
     used: bool,
-    reactor: Kind,
-    hosts: &[Arc<Host>],
-    (routing, mirrors): (&vela_engine::RoutingTable, &[Arc<Mirror>]),
+    reactor: ReactorKind,
+    hosts: &[Arc<CoreLogHost>],
+    (routing, mirrors): (&vela_engine::RoutingTable, &[Arc<LogBackupTracker>]),
 ) -> Result<Vec<OpenShard>, StartError> {
     let settings = &dynamic.settings();
-    let packing = Packing::within(dynamic.account.working_size(), data.shards());
+    let packing = TopicPackingLimits::within(dynamic.account.working_size(), data.shards());
     let (path, config) = (data.path(), shard_config(settings, data.shards()));
     let segment_bytes = segment_bytes(settings, path, data.shards(), &config);
     if (segment_bytes as u64) < settings.segment_size_mb << 20 {
@@ -94,13 +94,13 @@ pub(super) fn open_shards(
         path: path.to_path_buf(),
         cause,
     };
-    let neighbours = Arc::new(Neighbours::new(data.shards()));
+    let neighbours = Arc::new(ShortWriteTracker::new(data.shards()));
     let open = |shard: u32, epoch: u64| {
         let host = hosts.get(usize::from(routing.owner(shard)));
-        let options = FileOptions {
+        let options = FileWalOptions {
             segment_bytes,
-            headroom: Volume::of(path).headroom(segment_bytes as u64, data.shards()),
-            hand_out: reactor == Kind::Uring,
+            headroom: DataVolume::of(path).headroom(segment_bytes as u64, data.shards()),
+            hand_out: reactor == ReactorKind::Uring,
             neighbours: Arc::clone(&neighbours),
             threads: host.and_then(|host| host.threads.clone()),
             wake: host.map(|host| host.waker(shard)),
@@ -163,9 +163,9 @@ fn open_shard(
     number: u32,
     epoch: u64,
     used: bool,
-    options: FileOptions,
+    options: FileWalOptions,
     config: ShardConfig,
-    packing: Packing,
+    packing: TopicPackingLimits,
 ) -> Result<OpenShard, RecoverError> {
     // A shard that has ever been opened always has a manifest, so a missing log means damage.
     if used && !FileWal::exists(data, number) {
@@ -178,8 +178,8 @@ fn open_shard(
     drop(recovery);
     // Read the catalogs before removing any file. If a catalog is damaged, a repair can then use
     // the older catalogs that it replaced.
-    let worker = Worker::new(PlainIo);
-    complete(state.read_directories(&worker.offline(&shard_dir(data, number), number)))?;
+    let worker = TableIoWorker::new(BlockingFileIo);
+    run_to_completion(state.read_directories(&worker.offline(&shard_dir(data, number), number)))?;
     wal.keep_only(&state.tables)?;
     let topics = state.topic_count();
     tracing::info!(shard = number, topics, blocks, "log recovered");
@@ -204,7 +204,7 @@ fn damaged(data: &Path, shard: u32, what: String) -> WalError {
 /// Returns whether the error is caused by the shard's own files. Running out of disk space or file
 /// descriptors is not damage, and may be resolved by the next startup.
 fn is_damage(error: &RecoverError) -> bool {
-    !matches!(error, RecoverError::Log(error) if error.heals() || *error == WalError::Fenced)
+    !matches!(error, RecoverError::Log(error) if error.is_transient() || *error == WalError::Fenced)
 }
 
 fn out_of_service(
@@ -252,7 +252,7 @@ fn with_caches(
         cache_bytes,
         cache_growth: each(read_cache_max(settings)) - cache_bytes,
         cold_bytes: cache_bytes / 2,
-        outline_bytes: config.extents * size_of::<vela_log::Extent>() / 2,
+        outline_bytes: config.extents * size_of::<vela_log::EntryExtent>() / 2,
         ..config
     }
 }
@@ -266,13 +266,13 @@ pub fn segment_bytes(settings: &Settings, dir: &Path, shards: u32, config: &Shar
     if settings.segment_size_mb == Settings::default().segment_size_mb {
         wanted = wanted.max(largest.next_power_of_two());
     }
-    to_usize(Volume::of(dir).segment_bytes(wanted, shards, largest))
+    to_usize(DataVolume::of(dir).segment_bytes(wanted, shards, largest))
 }
 
 /// Returns the options of a shard's write-ahead log. The log accepts everything that its shard can
 /// have in flight, so it never applies backpressure.
-pub fn wal_options(settings: &Settings, config: &ShardConfig) -> FileOptions {
-    FileOptions {
+pub fn wal_options(settings: &Settings, config: &ShardConfig) -> FileWalOptions {
+    FileWalOptions {
         spares_bytes_max: mebibytes(settings.spare_segments_max_mb) as u64,
         uncommitted_bytes_max: config.in_flight_bytes_max(),
         reads_max: READS_MAX,
@@ -288,7 +288,7 @@ pub fn wal_options(settings: &Settings, config: &ShardConfig) -> FileOptions {
         close_wait: Duration::from_secs(if settings.sync == Sync::Always { 1 } else { 5 }),
         nonce: random_nonce(),
         faults: SlowWrites::of(settings),
-        ..FileOptions::default()
+        ..FileWalOptions::default()
     }
 }
 
@@ -316,7 +316,7 @@ pub(crate) fn first_ledger(cluster: &str) -> i64 {
 /// Reserves ledger ids for each shard, above all ids that its topics use. No ledger id may be
 /// assigned before this returns.
 pub(super) fn reserve_ids(
-    meta: &mut RedbMeta,
+    meta: &mut RedbMetadataStore,
     shards: &mut [OpenShard],
     cluster: &str,
 ) -> Result<(), MetaError> {
@@ -339,7 +339,7 @@ pub(super) fn reserve_ids(
         // Each topic opens a ledger with its first message after a start.
         let reserve = RESERVED_MIN.max(2 * state.topic_count() as u64);
         let stored = stored.as_ref().map(|stored| &stored.value[..]);
-        let (ids, mark) = LedgerIds::begin(*number, count, stored, floor, reserve);
+        let (ids, mark) = LedgerIdAllocator::begin(*number, count, stored, floor, reserve);
         marks.push((key, mark));
         shard.ids = ids;
     }
@@ -355,7 +355,7 @@ struct SlowWrites {
 }
 
 impl SlowWrites {
-    fn of(settings: &Settings) -> Option<Arc<dyn Faults>> {
+    fn of(settings: &Settings) -> Option<Arc<dyn DiskFaultInjector>> {
         let hold = &settings.fault_sync_hold_file;
         if settings.fault_sync_delay_millis == 0 && hold.is_none() {
             return None;
@@ -372,9 +372,9 @@ impl SlowWrites {
     }
 }
 
-impl Faults for SlowWrites {
-    fn before(&self, operation: Operation) -> std::io::Result<()> {
-        if !matches!(operation, Operation::Write { .. }) {
+impl DiskFaultInjector for SlowWrites {
+    fn before(&self, operation: DiskOperation) -> std::io::Result<()> {
+        if !matches!(operation, DiskOperation::Write { .. }) {
             return Ok(());
         }
         if self.until.is_none_or(|until| Instant::now() < until) {
@@ -399,7 +399,7 @@ pub(super) fn share(settings: &Settings, part: u64, among: u32, least: u64, most
 /// Returns the maximum number of index entries (extents) that a shard keeps in memory. All shards
 /// together use a sixteenth of the buffer budget.
 fn index_extents(settings: &Settings, shards: u32) -> usize {
-    share(settings, 16, shards, 256 << 10, INDEX_MAX) / size_of::<vela_log::Extent>()
+    share(settings, 16, shards, 256 << 10, INDEX_MAX) / size_of::<vela_log::EntryExtent>()
 }
 
 /// Returns the bytes of entries that a core's sort may buffer. All cores together use an eighth of

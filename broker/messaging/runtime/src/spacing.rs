@@ -7,7 +7,7 @@
 //! default tick, and shrinks when they no longer do. It never exceeds the default. The latency that
 //! remains at the default tick is inherent to the disk, and is tolerated at shorter ticks too.
 //!
-//! All cores share one [`Spacing`], because they share the disk and one core's reads cause another
+//! All cores share one [`TickStretchController`], because they share the disk and one core's reads cause another
 //! core's writes. Time is counted in periods that had writes.
 
 #[cfg(test)]
@@ -39,7 +39,7 @@ const BASELINE_LIFE: (u64, u64) = (100, 3000);
 
 /// Adapts the read tick of all cores to the disk's write latency.
 #[derive(Debug)]
-pub(super) struct Spacing {
+pub(super) struct TickStretchController {
     configured_us: u64,
     tick_us: u64,
     period_ends_us: u64,
@@ -56,10 +56,10 @@ pub(super) struct Spacing {
     hold: u64,
     /// Whether the last change shortened the tick.
     probing: bool,
-    baseline: Baseline,
+    baseline: WriteLatencyBaseline,
 }
 
-impl Spacing {
+impl TickStretchController {
     /// Creates the controller. Returns `None` if the configured tick is too long to be stretched.
     pub(super) fn new(configured_us: u64) -> Option<Self> {
         (configured_us < STRETCHED_MAX_US).then(|| Self {
@@ -72,7 +72,7 @@ impl Spacing {
             age: 0,
             hold: HOLD.0,
             probing: false,
-            baseline: Baseline::default(),
+            baseline: WriteLatencyBaseline::default(),
         })
     }
 
@@ -161,7 +161,7 @@ impl Spacing {
 
 /// The disk's inherent latency: statistics of each period's highest latency at the default tick.
 #[derive(Debug, Default)]
-struct Baseline {
+struct WriteLatencyBaseline {
     /// The latency samples of the measurement in progress.
     waits_us: Vec<u64>,
     mean_us: u64,
@@ -173,7 +173,7 @@ struct Baseline {
     life: u64,
 }
 
-impl Baseline {
+impl WriteLatencyBaseline {
     /// Returns the tolerated average latency, and the accumulated excess that random variation
     /// explains, in microseconds.
     fn tolerance(&self) -> (u64, u64) {

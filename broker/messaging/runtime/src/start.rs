@@ -1,23 +1,23 @@
 //! Starts a broker from its settings, and stops it.
 
-use super::backend::Backend;
-use super::cluster::{self, Member};
-use super::connection_limits::Limits;
-use super::cores::{Cores, CoresConfig};
-use super::disk::CoreParts;
-use super::dynamic::Dynamic;
+use super::backend::BrokerStorageBackend;
+use super::cluster::{self, ClusterMembership};
+use super::connection_limits::ConnectionLimitConfig;
+use super::cores::{CoreThreads, CoresConfig};
+use super::disk::CoreBuildInputs;
+use super::dynamic::DynamicSettingsStore;
 use super::error::StartError;
-use super::listen::{self, Acceptor, BinaryListener};
-use super::memory::Intake;
-use super::ports::Ports;
-use super::post::Post;
+use super::listen::{self, BinaryListener, ConnectionAcceptor};
+use super::memory::SharedInboundMemory;
+use super::ports::BoundPorts;
+use super::post::CoreMailboxes;
 use super::preflight;
-use super::reactor::Kind;
+use super::reactor::ReactorKind;
 use super::replication;
 use super::shards::OpenShard;
-use super::verifier::Verifier;
-use super::volume::Volume;
-use super::web::Web;
+use super::verifier::CredentialVerifier;
+use super::volume::DataVolume;
+use super::web::HttpBrokerHandle;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 use std::os::unix::net::UnixStream;
@@ -25,14 +25,14 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Instant;
-use vela_backup_io::Service;
+use vela_backup_io::BackupService;
 use vela_config::Settings;
 use vela_config::record::Profile;
-use vela_engine::{EngineConfig, Message, SharedRates};
+use vela_engine::{EngineConfig, EngineMessage, SharedRates};
 use vela_http as admin;
 use vela_log_io::lock::DataDir;
 use vela_log_io::reshard::staging;
-use vela_security::handshakes::Handshakes;
+use vela_security::handshakes::TlsHandshakeThreads;
 use vela_system::RateTable;
 
 /// Runs the broker until SIGTERM, SIGINT or SIGHUP, and returns whether it stopped cleanly.
@@ -54,25 +54,25 @@ pub fn serve(
     let cores = u16::try_from(cpus.len()).unwrap_or(u16::MAX);
     let reactor = preflight::reactor(settings.io_uring)?;
     let ip = listen::address(&settings.bind_address)?;
-    let source = Source::open(settings, cores, &stop)?;
+    let source = BrokerDataLocation::open(settings, cores, &stop)?;
     // Bind the ports now, so that a port conflict is reported before the logs are recovered.
     // Listening starts once the broker is ready.
-    let ports = Ports::bind(settings, ip, cores)?;
-    let post = Arc::new(Post::new(cores));
-    let verifier = Verifier::start(settings, &post)?;
+    let ports = BoundPorts::bind(settings, ip, cores)?;
+    let post = Arc::new(CoreMailboxes::new(cores));
+    let verifier = CredentialVerifier::start(settings, &post)?;
     let startup = source.startup(settings, commit, verifier.as_ref());
     let mut backend = match &source {
-        Source::Directory(data) => {
-            Backend::of_directory(settings, &startup.profile, data, &post, reactor)?
+        BrokerDataLocation::Directory(data) => {
+            BrokerStorageBackend::of_directory(settings, &startup.profile, data, &post, reactor)?
         }
-        Source::Cluster(found) => {
+        BrokerDataLocation::Cluster(found) => {
             cluster::admit(settings, &startup.profile, &stop)?;
-            Backend::of_cluster(settings, found, &post, &ports)?
+            BrokerStorageBackend::of_cluster(settings, found, &post, &ports)?
         }
     };
     let (threads, acceptor, web) =
         start_cores(&mut backend, post, &ports, cpus, reactor, verifier, startup)?;
-    let Backend {
+    let BrokerStorageBackend {
         gauge: _gauge,
         dynamic,
         bucket,
@@ -105,9 +105,9 @@ pub fn serve(
     tracing::info!("stopping");
     ready.store(false, Ordering::Release);
     drop(listeners);
-    let clean = replication.stop() & member.iter().all(Member::leave) & threads.stop();
+    let clean = replication.stop() & member.iter().all(ClusterMembership::leave) & threads.stop();
     drop(web);
-    bucket.into_iter().for_each(Service::stop);
+    bucket.into_iter().for_each(BackupService::stop);
     if clean {
         tracing::info!("stopped");
     }
@@ -116,15 +116,15 @@ pub fn serve(
 
 /// Accepts connections until a stop signal arrives. Returns false if accepting failed.
 fn accept(
-    acceptor: Acceptor<Message>,
+    acceptor: ConnectionAcceptor<EngineMessage>,
     listeners: &[BinaryListener],
-    dynamic: &Dynamic,
+    dynamic: &DynamicSettingsStore,
     shards: u32,
     stop: &UnixStream,
 ) -> bool {
     let limits = || {
         let settings = dynamic.settings();
-        Limits {
+        ConnectionLimitConfig {
             connections: settings.broker_max_connections,
             per_address: settings.broker_max_connections_per_ip,
             // Compute this each time, because the open file limit can be raised while the broker
@@ -139,12 +139,12 @@ fn accept(
 }
 
 /// The location of a broker's data: a local data directory or a cluster.
-enum Source {
+enum BrokerDataLocation {
     Directory(DataDir),
-    Cluster(cluster::Found),
+    Cluster(cluster::DiscoveredCluster),
 }
 
-impl Source {
+impl BrokerDataLocation {
     fn open(settings: &Settings, cores: u16, stop: &UnixStream) -> Result<Self, StartError> {
         Ok(match settings.cluster().map_err(StartError::Cluster)? {
             Some(cluster) => Self::Cluster(cluster::find(settings, cluster, stop)?),
@@ -163,11 +163,11 @@ impl Source {
         &self,
         settings: &Settings,
         commit: &'static str,
-        verifier: Option<&Verifier>,
-    ) -> admin::Startup {
+        verifier: Option<&CredentialVerifier>,
+    ) -> admin::BrokerStartupInfo {
         let trust = verifier.map(|it| it.authenticator.trust());
         let had_backup = self.directory().is_some_and(DataDir::has_used_bucket);
-        admin::Startup {
+        admin::BrokerStartupInfo {
             commit,
             profile: Profile::new(settings, &trust.unwrap_or_default()),
             backup_off_since: (had_backup && settings.storage_url.is_none()).then(Instant::now),
@@ -189,20 +189,27 @@ impl Source {
 /// Starts the cores. Returns the core threads, the connection acceptor, and the HTTP server's
 /// handle to the cores.
 fn start_cores(
-    backend: &mut Backend,
-    post: Arc<Post<Message>>,
-    ports: &Ports,
+    backend: &mut BrokerStorageBackend,
+    post: Arc<CoreMailboxes<EngineMessage>>,
+    ports: &BoundPorts,
     cpus: Vec<Option<usize>>,
-    reactor: Kind,
-    verifier: Option<Verifier>,
-    startup: admin::Startup,
-) -> Result<(Cores<Message>, Acceptor<Message>, Web), StartError> {
+    reactor: ReactorKind,
+    verifier: Option<CredentialVerifier>,
+    startup: admin::BrokerStartupInfo,
+) -> Result<
+    (
+        CoreThreads<EngineMessage>,
+        ConnectionAcceptor<EngineMessage>,
+        HttpBrokerHandle,
+    ),
+    StartError,
+> {
     let (dynamic, hosts, routing) = (&backend.dynamic, &backend.hosts, &backend.routing);
     let (settings, cores) = (dynamic.settings(), routing.cores());
     let intake = Arc::clone(&backend.intake);
     let (service, topology) = ports.lookups(routing);
     let handshakes = handshakes(ports, &intake, cores)?;
-    let acceptor = Acceptor::new(Arc::clone(&post), &settings, handshakes);
+    let acceptor = ConnectionAcceptor::new(Arc::clone(&post), &settings, handshakes);
     let rates: Arc<dyn SharedRates> = Arc::new(RateTable::default());
     let cluster = backend.member.as_ref().map(|member| member.http.clone());
     let metadata = std::mem::take(&mut backend.metadata);
@@ -212,7 +219,7 @@ fn start_cores(
         .zip(backend.channels.drain(..))
         .map(|(host, channel)| {
             let is_hosted = |shard: &mut OpenShard| routing.owner(shard.number) == host.core;
-            let parts = CoreParts {
+            let parts = CoreBuildInputs {
                 config: EngineConfig {
                     core: host.core,
                     routing: Arc::clone(routing),
@@ -236,8 +243,8 @@ fn start_cores(
             move || parts.build()
         });
     let config = CoresConfig::new(cpus, reactor, settings.tick_us, &intake);
-    let threads = Cores::start(&config, Arc::clone(&post), parts.collect())?;
-    let web = Web {
+    let threads = CoreThreads::start(&config, Arc::clone(&post), parts.collect())?;
+    let web = HttpBrokerHandle {
         ready: Arc::default(),
         post,
         metrics: threads.metrics.clone(),
@@ -259,11 +266,11 @@ fn start_cores(
 
 /// Starts the threads for TLS handshakes, if any port uses TLS.
 fn handshakes(
-    ports: &Ports,
-    intake: &Intake,
+    ports: &BoundPorts,
+    intake: &SharedInboundMemory,
     cores: u16,
-) -> Result<Option<Handshakes>, StartError> {
-    let start = |tls| Handshakes::start(tls, Arc::clone(&intake.limiter), cores);
+) -> Result<Option<TlsHandshakeThreads>, StartError> {
+    let start = |tls| TlsHandshakeThreads::start(tls, Arc::clone(&intake.limiter), cores);
     ports
         .tls
         .clone()
@@ -277,10 +284,10 @@ fn handshakes(
 
 /// Starts the HTTP server and starts listening on all ports.
 fn open_listeners(
-    ports: Ports,
-    handshakes: Option<&Handshakes>,
-    web: &Arc<Web>,
-) -> Result<(admin::Server, Vec<BinaryListener>, String), StartError> {
+    ports: BoundPorts,
+    handshakes: Option<&TlsHandshakeThreads>,
+    web: &Arc<HttpBrokerHandle>,
+) -> Result<(admin::HttpServerHandle, Vec<BinaryListener>, String), StartError> {
     let addresses = ports.addresses();
     let (listeners, web_ports) = ports.open(handshakes, &web.intake.sockets)?;
     let web = admin::start(web_ports, web.clone()).map_err(|cause| StartError::System {
@@ -336,8 +343,8 @@ pub fn raise_open_files() {
 fn open_data_dir(settings: &Settings, cores: u16) -> Result<DataDir, StartError> {
     let asked = (settings.shards > 0).then_some(settings.shards);
     let dir = Path::new(&settings.data_dir);
-    let data = DataDir::open(dir, asked, Volume::of(dir).shards(cores))?;
-    let (shards, fit) = (data.shards(), Volume::of(dir).shards(u16::MAX));
+    let data = DataDir::open(dir, asked, DataVolume::of(dir).shards(cores))?;
+    let (shards, fit) = (data.shards(), DataVolume::of(dir).shards(u16::MAX));
     if shards > fit {
         tracing::warn!(
             "the volume is large enough for {}, not {shards}: their log segments may fill it even \

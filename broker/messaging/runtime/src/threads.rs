@@ -1,10 +1,10 @@
 //! Starts a core's thread, and sets its CPU affinity and scheduler time slice.
 
-use super::contract::{CoreEngine, Storage};
-use super::core::{Core, Setup};
+use super::contract::{CoreEngine, CoreStorageIo};
+use super::core::{CoreEventLoop, CoreStartParams};
 use super::error::StartError;
-use super::post::Post;
-use super::reactor::{Kind, Reactor};
+use super::post::CoreMailboxes;
+use super::reactor::{Reactor, ReactorKind};
 use std::sync::Arc;
 use std::sync::mpsc::Sender;
 use std::thread::JoinHandle;
@@ -22,16 +22,16 @@ const WRITER_SLICE_NS: u64 = 100_000;
 /// # Errors
 /// If the thread cannot be created. Other errors are sent to `ready`.
 pub(super) fn spawn<E, S, F>(
-    setup: Setup,
+    setup: CoreStartParams,
     parts: F,
     cpu: Option<usize>,
-    reactor: Kind,
-    post: Arc<Post<E::Message>>,
+    reactor: ReactorKind,
+    post: Arc<CoreMailboxes<E::Message>>,
     ready: Sender<Result<(), StartError>>,
 ) -> std::io::Result<JoinHandle<()>>
 where
     E: CoreEngine,
-    S: Storage<E>,
+    S: CoreStorageIo<E>,
     F: FnOnce() -> (E, S) + Send + 'static,
 {
     let id = setup.id;
@@ -63,7 +63,7 @@ where
                 }
             };
             let (engine, storage) = parts();
-            let core = Core::new(setup, post, reactor, engine, storage);
+            let core = CoreEventLoop::new(setup, post, reactor, engine, storage);
             let _ = ready.send(Ok(()));
             core.run();
         })
@@ -76,7 +76,7 @@ fn pin(cpu: usize) -> rustix::io::Result<()> {
 }
 
 /// Shortens the calling thread's time slice, so that it preempts a core thread when it wakes.
-pub(super) fn go_before_cores() {
+pub(super) fn preempt_core_threads() {
     if let Err(error) = super::raw::set_time_slice(WRITER_SLICE_NS) {
         tracing::debug!("cannot change the scheduler time slice of a writer thread: {error}");
     }

@@ -5,9 +5,9 @@
 //! frame cannot be used anyway. The socket is still read periodically, so that the frame's progress
 //! is seen.
 
-use super::conn::{Conn, Read, Reading};
-use super::contract::{ConnId, CoreEngine, Now, Storage};
-use super::core::Core;
+use super::conn::{Conn, NextReadTrigger, SocketReadResult};
+use super::contract::{ConnId, CoreEngine, CoreStorageIo, Now};
+use super::core::CoreEventLoop;
 use super::raw;
 use std::collections::VecDeque;
 
@@ -25,7 +25,7 @@ const CHECKS_PER_TURN: usize = 64;
 
 /// Tracks whether a connection's incomplete frame is arriving only a few bytes at a time.
 #[derive(Debug)]
-pub(super) struct Trickle {
+pub(super) struct TrickleState {
     /// The number of consecutive tiny reads.
     tiny: u8,
     /// The socket's current low-water mark (`SO_RCVLOWAT`), in bytes.
@@ -34,7 +34,7 @@ pub(super) struct Trickle {
     pub(super) listed: bool,
 }
 
-impl Default for Trickle {
+impl Default for TrickleState {
     fn default() -> Self {
         Self {
             tiny: 0,
@@ -74,7 +74,7 @@ impl Conn {
     }
 
     /// Updates the socket's low-water mark after a read.
-    fn settle_low_water(&mut self, read: Read) {
+    fn settle_low_water(&mut self, read: SocketReadResult) {
         // Some of the frame's missing bytes may already have arrived in an incomplete TLS record,
         // so prefer the record's missing bytes.
         let missing = || {
@@ -84,10 +84,12 @@ impl Conn {
                 .or(self.decoder.missing())
         };
         let missing = match read {
-            Read::Short(n) if n < TINY => missing(),
+            SocketReadResult::Short(n) if n < TINY => missing(),
             // An empty read leaves the mark unchanged, unless the previous read has left fewer
             // bytes missing than the mark.
-            Read::Empty if !self.trickles() || missing() >= Some(self.trickle.low_water.into()) => {
+            SocketReadResult::Empty
+                if !self.trickles() || missing() >= Some(self.trickle.low_water.into()) =>
+            {
                 return;
             }
             _ => None,
@@ -108,10 +110,10 @@ impl Conn {
     }
 }
 
-impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
+impl<E: CoreEngine, S: CoreStorageIo<E>> CoreEventLoop<E, S> {
     /// Records a read whose frames were passed to the engine. Returns true if the incomplete frame
     /// is trickling, so that the core must wait for socket readiness.
-    pub(super) fn note_trickle(&mut self, key: usize, read: Read, now: Now) -> bool {
+    pub(super) fn note_trickle(&mut self, key: usize, read: SocketReadResult, now: Now) -> bool {
         let Some(conn) = self.conns.get_mut(key) else {
             return false;
         };
@@ -144,7 +146,7 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
                 continue;
             };
             conn.trickle.listed = false;
-            if conn.trickles() && conn.reading == Reading::Armed {
+            if conn.trickles() && conn.reading == NextReadTrigger::Armed {
                 self.read_now(key, now);
             }
             if let Some(conn) = self.conns.get_mut(key).filter(|conn| conn.id == Some(id))
@@ -166,17 +168,17 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
         };
         let mut total = 0;
         while total < part
-            && let Some(source) = self.source(key, now)
-            && let Some(read) = self.take_in(key, source.at_most(part), now)
+            && let Some(source) = self.read_destination(key, now)
+            && let Some(read) = self.read_and_feed(key, source.at_most(part), now)
         {
             self.note_trickle(key, read, now);
             total += read.bytes();
-            if !matches!(read, Read::Full(_)) {
+            if !matches!(read, SocketReadResult::Full(_)) {
                 return;
             }
         }
         if let Some(conn) = self.conns.get_mut(key).filter(|conn| conn.has_decrypted()) {
-            conn.reading = Reading::Due;
+            conn.reading = NextReadTrigger::Due;
             self.queues.due.push(key);
         }
     }

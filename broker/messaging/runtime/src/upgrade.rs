@@ -6,16 +6,16 @@ use std::sync::Arc;
 use vela_base::format::Format;
 use vela_log_io::lock::{DataDir, DataDirError, FormatFile};
 
-use super::hosts::Host;
+use super::hosts::CoreLogHost;
 
 /// The storage format of the data directory, and the cores to notify when it changes.
 pub(super) struct DirectoryFormat {
     file: Arc<FormatFile>,
-    hosts: Vec<Arc<Host>>,
+    hosts: Vec<Arc<CoreLogHost>>,
 }
 
 impl DirectoryFormat {
-    pub(super) fn share(data: &DataDir, hosts: &[Arc<Host>]) -> Arc<Self> {
+    pub(super) fn share(data: &DataDir, hosts: &[Arc<CoreLogHost>]) -> Arc<Self> {
         let shared = Self {
             file: data.format_file(),
             hosts: hosts.to_vec(),
@@ -31,7 +31,7 @@ impl DirectoryFormat {
     }
 }
 
-impl vela_http::Directory for DirectoryFormat {
+impl vela_http::DataDirectoryFormat for DirectoryFormat {
     fn format(&self) -> Format {
         self.file.get()
     }

@@ -2,15 +2,15 @@
 //! the cores.
 
 use super::error::StartError;
-use super::post::Post;
+use super::post::CoreMailboxes;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::runtime::{Builder, Handle};
 use tokio::sync::Semaphore;
 use vela_config::Settings;
-use vela_engine::authentication::{AuthError, AuthRequest, Identity};
+use vela_engine::authentication::{AuthError, AuthRequest, VerifiedIdentity};
 use vela_engine::message::SessionRef;
-use vela_engine::{CoreEngine, Engine, Message, Now, ToCore};
+use vela_engine::{CoreEngine, CoreMessage, Engine, EngineMessage, Now};
 use vela_security::authentication::Authenticator;
 
 /// Maximum number of in-flight verifications across all cores. Further clients get
@@ -21,19 +21,19 @@ const RETRY: Duration = Duration::from_millis(5);
 
 /// A core's handle to the credential verification thread.
 #[derive(Clone)]
-pub(super) struct Verifier {
+pub(super) struct CredentialVerifier {
     pub(super) authenticator: Arc<Authenticator>,
     runtime: Handle,
     in_flight: Arc<Semaphore>,
-    post: Arc<Post<Message>>,
+    post: Arc<CoreMailboxes<EngineMessage>>,
 }
 
-impl Verifier {
+impl CredentialVerifier {
     /// Loads the authentication providers and starts the thread, which runs until the process
     /// exits. Returns `None` if authentication is disabled.
     pub(super) fn start(
         settings: &Settings,
-        post: &Arc<Post<Message>>,
+        post: &Arc<CoreMailboxes<EngineMessage>>,
     ) -> Result<Option<Self>, StartError> {
         if !settings.authentication_enabled {
             let text = "authorizationEnabled is true, but without authenticationEnabled no client has a role: set both";
@@ -60,7 +60,7 @@ impl Verifier {
         std::thread::Builder::new()
             .name("vela-auth".to_owned())
             .spawn(move || {
-                vela_system::give_way_to_cores(vela_system::Niceness::Unauthenticated);
+                vela_system::lower_thread_priority(vela_system::ThreadNiceness::Unauthenticated);
                 runtime.block_on(vela_system::stalls::heartbeat());
             })
             .map_err(fail)?;
@@ -100,6 +100,6 @@ impl Verifier {
     }
 }
 
-fn mail(session: SessionRef, outcome: Result<Identity, AuthError>) -> Vec<Message> {
-    vec![ToCore::Authenticated { session, outcome }.into()]
+fn mail(session: SessionRef, outcome: Result<VerifiedIdentity, AuthError>) -> Vec<EngineMessage> {
+    vec![CoreMessage::Authenticated { session, outcome }.into()]
 }

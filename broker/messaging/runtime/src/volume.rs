@@ -5,7 +5,7 @@
 
 use std::path::Path;
 use vela_engine::ShardStats;
-use vela_http::DiskSample;
+use vela_http::DiskCapacitySample;
 
 /// Number of segments that must fit in each shard's share of the volume. A busy shard uses at least
 /// two segments plus its reserve.
@@ -17,9 +17,9 @@ const SHARD_MIN: u64 = 8 * SEGMENT_MIN;
 
 /// A file system, represented by its total size in bytes.
 #[derive(Copy, Clone, Debug)]
-pub struct Volume(u64);
+pub struct DataVolume(u64);
 
-impl Volume {
+impl DataVolume {
     /// Returns the volume that contains `dir`, or will contain it once it is created. A volume that
     /// does not report its size imposes no limits.
     pub fn of(dir: &Path) -> Self {
@@ -72,12 +72,12 @@ impl Volume {
 
 /// Returns the size of the volume that contains `dir`, and the space left for publishes to these
 /// shards. Returns `None` if the volume does not report its size.
-pub(super) fn disk_sample(dir: &Path, shards: &[ShardStats]) -> Option<DiskSample> {
+pub(super) fn disk_sample(dir: &Path, shards: &[ShardStats]) -> Option<DiskCapacitySample> {
     let found = rustix::fs::statvfs(dir).ok()?;
     let size = found.f_blocks.saturating_mul(found.f_frsize);
     let free = found.f_bavail.saturating_mul(found.f_frsize);
-    let room = Volume(size).room(free, shards);
-    (size > 0).then_some(DiskSample { size, room })
+    let room = DataVolume(size).room(free, shards);
+    (size > 0).then_some(DiskCapacitySample { size, room })
 }
 
 #[cfg(test)]
@@ -88,7 +88,7 @@ mod tests {
 
     #[test]
     fn empty_logs_leave_most_of_a_gibibyte_whatever_the_cores() {
-        let volume = Volume(974 * MIB);
+        let volume = DataVolume(974 * MIB);
         for cores in 1..=1024 {
             let shards = volume.shards(cores);
             let segment = volume.segment_bytes(64 * MIB, shards, 6 * MIB);
@@ -106,13 +106,14 @@ mod tests {
             segment_bytes: 64 * MIB,
             tables: Default::default(),
         };
-        let room = |second| Volume(100 << 30).room(150 * MIB, &[shard(Writable), shard(second)]);
+        let room =
+            |second| DataVolume(100 << 30).room(150 * MIB, &[shard(Writable), shard(second)]);
         assert_eq!((room(Writable), room(ShortOfRoom)), (22 * MIB, 0));
     }
 
     #[test]
     fn a_large_volume_changes_nothing() {
-        let volume = Volume(100 << 30);
+        let volume = DataVolume(100 << 30);
         assert_eq!(volume.shards(64), 64);
         assert_eq!(volume.segment_bytes(64 * MIB, 64, 6 * MIB), 64 * MIB);
         assert_eq!(volume.segment_bytes(100 * MIB, 2, 6 * MIB), 100 * MIB);
@@ -120,13 +121,19 @@ mod tests {
 
     #[test]
     fn the_largest_message_keeps_its_room() {
-        assert_eq!(Volume(MIB).segment_bytes(64 * MIB, 4, 21 * MIB), 32 * MIB);
+        assert_eq!(
+            DataVolume(MIB).segment_bytes(64 * MIB, 4, 21 * MIB),
+            32 * MIB
+        );
     }
 
     #[test]
     fn a_directory_that_is_not_made_yet_is_on_its_parents_volume() {
-        let here = Volume::of(Path::new(".")).0;
+        let here = DataVolume::of(Path::new(".")).0;
         assert!(here < u64::MAX);
-        assert_eq!(Volume::of(Path::new("not/made/yet")).0 >> 30, here >> 30);
+        assert_eq!(
+            DataVolume::of(Path::new("not/made/yet")).0 >> 30,
+            here >> 30
+        );
     }
 }

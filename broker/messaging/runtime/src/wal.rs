@@ -4,8 +4,10 @@
 use bytes::Bytes;
 use vela_cluster::BucketWal;
 use vela_log::block::Block;
-use vela_log::sorted::{FileId, Work};
-use vela_log::wal::{FileWrite, Offloadable, Segment, Space, Wal, WalError, WalEvent};
+use vela_log::sorted::{BackgroundWork, ShardFileId};
+use vela_log::wal::{
+    BlockFileWrite, DiskSpaceState, OffloadCandidates, Wal, WalError, WalEvent, WalSegment,
+};
 use vela_log_io::file::FileWal;
 
 /// A shard's write-ahead log: local files in a standalone broker, or the journal in a cluster.
@@ -39,16 +41,16 @@ impl Wal for AnyWal {
         fn block_len_max(self: &Self) -> usize;
         fn submit(self: &mut Self, block: Block) -> Result<(), WalError>;
         fn poll(self: &mut Self, events: &mut Vec<WalEvent>);
-        fn take_writes(self: &mut Self, writes: &mut Vec<FileWrite>);
+        fn take_writes(self: &mut Self, writes: &mut Vec<BlockFileWrite>);
         fn wrote(self: &mut Self, seq: u64, whole: bool);
         fn write_failed(self: &mut Self, seq: u64, error: &std::io::Error);
         fn read(self: &mut Self, token: u64, seq: u64) -> Result<(), WalError>;
-        fn space(self: &Self) -> Space;
-        fn segments(self: &Self) -> Vec<Segment>;
+        fn space(self: &Self) -> DiskSpaceState;
+        fn segments(self: &Self) -> Vec<WalSegment>;
         fn drop_segment(self: &mut Self, id: u64) -> Result<(), WalError>;
-        fn begin(self: &mut Self, work: Work);
-        fn drop_files(self: &mut Self, files: Vec<FileId>);
-        fn offloadable(self: &mut Self, files: Offloadable);
+        fn begin(self: &mut Self, work: BackgroundWork);
+        fn drop_files(self: &mut Self, files: Vec<ShardFileId>);
+        fn offloadable(self: &mut Self, files: OffloadCandidates);
         fn put_checkpoint(self: &mut Self, token: u64, upto: u64, data: Bytes) -> Result<(), WalError>;
         fn close(self: &mut Self) -> Result<(), WalError>;
     }

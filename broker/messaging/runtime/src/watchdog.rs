@@ -2,25 +2,25 @@
 //! after a minute. It only logs and counts stalls.
 
 use super::contract::CoreId;
-use super::post::Post;
+use super::post::CoreMailboxes;
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, RecvTimeoutError};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
-use vela_system::stalls::{STALLS, Subject};
+use vela_system::stalls::{STALLS, StallSubject};
 
 /// How often the watchdog checks.
 const CHECK: Duration = Duration::from_millis(250);
 /// A core counts as stalled if it is awake but starts no event loop iteration for this long.
 const STALL: Duration = Duration::from_secs(1);
 
-struct Heartbeat {
+struct CoreHeartbeat {
     turns: u64,
     since: Instant,
     reported: bool,
 }
 
-impl Heartbeat {
+impl CoreHeartbeat {
     fn new(turns: u64) -> Self {
         Self {
             turns,
@@ -32,7 +32,7 @@ impl Heartbeat {
 
 /// Watches all cores until the sender of `over` is dropped, and counts and logs each stall once.
 pub(super) fn spawn<M: Send + 'static>(
-    post: Arc<Post<M>>,
+    post: Arc<CoreMailboxes<M>>,
     over: Receiver<()>,
 ) -> std::io::Result<JoinHandle<()>> {
     std::thread::Builder::new()
@@ -41,8 +41,8 @@ pub(super) fn spawn<M: Send + 'static>(
             let mut heartbeat: Vec<_> = (0..post.cores())
                 .map(|core| {
                     let activity =
-                        STALLS.watch(Subject::Thread(format!("vela-core-{core}").into()));
-                    (core, Heartbeat::new(post.turns(core)), activity)
+                        STALLS.watch(StallSubject::Thread(format!("vela-core-{core}").into()));
+                    (core, CoreHeartbeat::new(post.turns(core)), activity)
                 })
                 .collect();
             while over.recv_timeout(CHECK) == Err(RecvTimeoutError::Timeout) {
@@ -55,7 +55,7 @@ pub(super) fn spawn<M: Send + 'static>(
         })
 }
 
-fn check<M: Send + 'static>(post: &Post<M>, core: CoreId, heartbeat: &mut Heartbeat) {
+fn check<M: Send + 'static>(post: &CoreMailboxes<M>, core: CoreId, heartbeat: &mut CoreHeartbeat) {
     let turns = post.turns(core);
     if turns != heartbeat.turns || post.is_resting(core) {
         if heartbeat.reported {
@@ -66,7 +66,7 @@ fn check<M: Send + 'static>(post: &Post<M>, core: CoreId, heartbeat: &mut Heartb
                 "core is no longer stalled"
             );
         }
-        *heartbeat = Heartbeat::new(turns);
+        *heartbeat = CoreHeartbeat::new(turns);
         return;
     }
     if !heartbeat.reported && heartbeat.since.elapsed() >= STALL {

@@ -1,11 +1,11 @@
 //! Implements the broker interface that the HTTP server uses.
 
-use super::connection_limits::{ConnectionLimits, Limits};
+use super::connection_limits::{ConnectionLimitConfig, ConnectionLimits};
 use super::contract::CoreMetrics;
-use super::dynamic::Dynamic;
-use super::memory::Intake;
-use super::metadata::SharedMeta;
-use super::post::{Accepted, Post};
+use super::dynamic::DynamicSettingsStore;
+use super::memory::SharedInboundMemory;
+use super::metadata::SharedMetadataStore;
+use super::post::{AcceptedSocket, CoreMailboxes};
 use super::upgrade::DirectoryFormat;
 use super::volume::disk_sample;
 use socket2::{Domain, Socket, Type};
@@ -16,46 +16,49 @@ use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
-use vela_engine::admin::{Request, Responder, replication, web_login};
+use vela_engine::admin::{AdminRequest, AdminResponder, replication, web_login};
 use vela_engine::message::CoreId;
-use vela_engine::{Message, ToCore};
-use vela_http::{Broker, Configuration, CoreSample, Dialer, MemorySample, Sample, Topology};
+use vela_engine::{CoreMessage, EngineMessage};
+use vela_http::{
+    BrokerStateSample, BrokerTopology, CoreSample, GatewayCoreDialer, HttpBrokerAccess,
+    MemorySample, SettingsSnapshot,
+};
 use vela_limiter::{Holder, MemoryLimiter};
 use vela_log_io::meta::{MetaError, MetaRequest, MetaResult};
 use vela_security::authentication::Authenticator;
-use vela_security::tls::Tls;
-use vela_security::unauthenticated::Unauthenticated;
-use vela_system::sockets::SocketBudget;
+use vela_security::tls::ServerTlsContext;
+use vela_security::unauthenticated::UnauthenticatedRegistry;
+use vela_system::sockets::SocketBufferBudget;
 use vela_system::stalls::STALLS;
 
 /// The timeout for the HTTP thread's blocking loopback connect. The kernel normally completes it
 /// within the call.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(100);
 
-/// Implements [`Broker`] for the HTTP server.
-pub(super) struct Web {
+/// Implements [`HttpBrokerAccess`] for the HTTP server.
+pub(super) struct HttpBrokerHandle {
     pub(super) ready: Arc<AtomicBool>,
-    pub(super) post: Arc<Post<Message>>,
+    pub(super) post: Arc<CoreMailboxes<EngineMessage>>,
     pub(super) metrics: Vec<Arc<Mutex<CoreMetrics>>>,
     pub(super) authenticator: Option<Arc<Authenticator>>,
-    pub(super) intake: Arc<Intake>,
-    pub(super) dynamic: Arc<Dynamic>,
-    pub(super) startup: Arc<vela_http::Startup>,
+    pub(super) intake: Arc<SharedInboundMemory>,
+    pub(super) dynamic: Arc<DynamicSettingsStore>,
+    pub(super) startup: Arc<vela_http::BrokerStartupInfo>,
     /// A weak reference, so that the metadata store closes with the last core and not with the last
     /// HTTP connection.
-    pub(super) meta: Weak<SharedMeta>,
-    pub(super) bucket: Option<vela_object_store_io::Report>,
+    pub(super) meta: Weak<SharedMetadataStore>,
+    pub(super) bucket: Option<vela_object_store_io::BucketStatusHandle>,
     /// A weak reference, because it keeps the cores' log hosts alive, which close logs when
     /// dropped.
     pub(super) format: Option<Weak<DirectoryFormat>>,
-    pub(super) cluster: Option<vela_http::Cluster>,
-    pub(super) topology: Topology,
-    pub(super) tls: Option<Arc<Tls>>,
-    pub(super) unauthenticated: Arc<Unauthenticated>,
+    pub(super) cluster: Option<vela_http::ClusterContext>,
+    pub(super) topology: BrokerTopology,
+    pub(super) tls: Option<Arc<ServerTlsContext>>,
+    pub(super) unauthenticated: Arc<UnauthenticatedRegistry>,
     pub(super) connection_limits: Arc<ConnectionLimits>,
 }
 
-impl Web {
+impl HttpBrokerHandle {
     pub(super) fn core_dialer(&self) -> CoreDialer {
         CoreDialer {
             post: Arc::clone(&self.post),
@@ -89,19 +92,23 @@ impl Web {
     }
 }
 
-impl Broker for Web {
-    fn sample(&self) -> Sample {
+impl HttpBrokerAccess for HttpBrokerHandle {
+    fn sample(&self) -> BrokerStateSample {
         let cores: Vec<_> = (0..)
             .zip(&self.metrics)
             .map(|(core, metrics)| self.core_sample(core, metrics))
             .collect();
         let shards = cores.iter().flat_map(|core| &core.engine.shards);
         let shards: Vec<_> = shards.copied().collect();
-        Sample {
+        BrokerStateSample {
             commit: self.startup.commit,
             ready: self.ready.load(Ordering::Acquire),
             memory: memory_sample(&self.intake),
-            tls: self.tls.as_deref().map(Tls::counts).unwrap_or_default(),
+            tls: self
+                .tls
+                .as_deref()
+                .map(ServerTlsContext::counts)
+                .unwrap_or_default(),
             unauthenticated: self.unauthenticated.counts(),
             metadata: self
                 .meta
@@ -114,17 +121,17 @@ impl Broker for Web {
             bucket: self
                 .bucket
                 .as_ref()
-                .map(vela_object_store_io::Report::status),
+                .map(vela_object_store_io::BucketStatusHandle::status),
             stalls: STALLS.current(),
             cores,
         }
     }
 
-    fn configuration(&self) -> Configuration {
+    fn configuration(&self) -> SettingsSnapshot {
         self.dynamic.configuration()
     }
 
-    fn startup(&self) -> Arc<vela_http::Startup> {
+    fn startup(&self) -> Arc<vela_http::BrokerStartupInfo> {
         Arc::clone(&self.startup)
     }
 
@@ -151,15 +158,15 @@ impl Broker for Web {
             .list_keys(prefix, done)
     }
 
-    fn topology(&self) -> Topology {
+    fn topology(&self) -> BrokerTopology {
         self.topology.clone()
     }
 
-    fn cluster(&self) -> Option<vela_http::Cluster> {
+    fn cluster(&self) -> Option<vela_http::ClusterContext> {
         self.cluster.clone()
     }
 
-    fn directory(&self) -> Option<Arc<dyn vela_http::Directory>> {
+    fn directory(&self) -> Option<Arc<dyn vela_http::DataDirectoryFormat>> {
         Some(self.format.as_ref()?.upgrade()?)
     }
 
@@ -171,29 +178,29 @@ impl Broker for Web {
         self.dynamic.account.clone()
     }
 
-    fn sockets(&self) -> Arc<SocketBudget> {
+    fn sockets(&self) -> Arc<SocketBufferBudget> {
         Arc::clone(&self.intake.sockets)
     }
 
-    fn dialer(&self) -> Box<dyn Dialer> {
+    fn dialer(&self) -> Box<dyn GatewayCoreDialer> {
         Box::new(self.core_dialer())
     }
 
     fn ask(
         &self,
         core: CoreId,
-        responder: Responder,
-        request: Box<Request>,
-    ) -> Result<(), (Responder, Box<Request>)> {
+        responder: AdminResponder,
+        request: Box<AdminRequest>,
+    ) -> Result<(), (AdminResponder, Box<AdminRequest>)> {
         // A stopping core accepts no requests. Dropping the responder reports that to the caller.
         if self.post.is_stopping() {
             return Ok(());
         }
-        let mail = vec![ToCore::Admin { responder, request }.into()];
+        let mail = vec![CoreMessage::Admin { responder, request }.into()];
         match self.post.send(core, core, mail) {
             Ok(()) => Ok(()),
             Err(mut back) => match back.pop() {
-                Some(Message::Core(ToCore::Admin { responder, request })) => {
+                Some(EngineMessage::Core(CoreMessage::Admin { responder, request })) => {
                     Err((responder, request))
                 }
                 _ => Ok(()),
@@ -204,19 +211,19 @@ impl Broker for Web {
 
 /// Connects the HTTP server, or the replicators, to the core that has the fewest connections.
 pub(super) struct CoreDialer {
-    post: Arc<Post<Message>>,
-    dynamic: Arc<Dynamic>,
+    post: Arc<CoreMailboxes<EngineMessage>>,
+    dynamic: Arc<DynamicSettingsStore>,
     shards: u32,
-    sockets: Arc<SocketBudget>,
+    sockets: Arc<SocketBufferBudget>,
     /// The connection counts, shared with the binary port. A connection opened here counts under
     /// the address of its HTTP client.
     connections: Arc<ConnectionLimits>,
 }
 
-impl Dialer for CoreDialer {
+impl GatewayCoreDialer for CoreDialer {
     fn dial(&self, peer: SocketAddr) -> io::Result<TcpStream> {
         let settings = self.dynamic.settings();
-        let limits = Limits {
+        let limits = ConnectionLimitConfig {
             connections: settings.broker_max_connections,
             per_address: settings.broker_max_connections_per_ip,
             descriptors: vela_system::connection_descriptors(self.shards),
@@ -229,9 +236,9 @@ impl CoreDialer {
     /// Opens the single session that all replicators share. It is exempt from connection limits, so
     /// clients cannot crowd it out.
     pub(super) fn dial_for_replicators(&self) -> io::Result<TcpStream> {
-        let limits = Limits {
+        let limits = ConnectionLimitConfig {
             descriptors: u64::MAX,
-            ..Limits::default()
+            ..ConnectionLimitConfig::default()
         };
         self.connect(
             replication::LOCAL_ADDRESS,
@@ -244,7 +251,7 @@ impl CoreDialer {
         &self,
         peer: SocketAddr,
         local: SocketAddr,
-        limits: Limits,
+        limits: ConnectionLimitConfig,
     ) -> io::Result<TcpStream> {
         if self.post.is_stopping() {
             return Err(io::Error::other("the broker is stopping"));
@@ -259,7 +266,7 @@ impl CoreDialer {
             let text = "the remaining file descriptors are reserved for storage; raise the limit of open files";
             return Err(io::Error::other(text));
         }
-        let accepted = Accepted {
+        let accepted = AcceptedSocket {
             socket: Arc::new(far),
             peer,
             local,
@@ -278,7 +285,7 @@ impl CoreDialer {
 
 /// Returns both ends of a new loopback TCP connection. A Unix socket would not work, because cores
 /// discard peeked bytes with `MSG_TRUNC`, which only TCP supports.
-fn loopback_pair(budget: &SocketBudget) -> io::Result<(TcpStream, TcpStream)> {
+fn loopback_pair(budget: &SocketBufferBudget) -> io::Result<(TcpStream, TcpStream)> {
     let socket = || {
         let socket = Socket::new(Domain::IPV4, Type::STREAM, None)?;
         budget.prepare(socket.as_fd());
@@ -306,7 +313,7 @@ fn loopback_pair(budget: &SocketBudget) -> io::Result<(TcpStream, TcpStream)> {
     Ok((near.into(), far.into()))
 }
 
-fn memory_sample(intake: &Intake) -> MemorySample {
+fn memory_sample(intake: &SharedInboundMemory) -> MemorySample {
     let limiter = &intake.limiter;
     let (transitions, state) = (limiter.transitions(), limiter.state());
     let (stood, evicted) = intake.closed();

@@ -1,29 +1,29 @@
 //! Measures the write latency of one shard's log, and reports the log's in-flight requests to the
 //! stall watchdog.
 
-use super::shard_stalls::{Request, ShardStalls};
+use super::shard_stalls::{LogRequestKey, ShardStallTracker};
 use std::cell::Cell;
 use std::collections::VecDeque;
 use std::time::Instant;
-use vela_driver::{Meter, Writes};
-use vela_http::WriteSample;
+use vela_driver::{LogIoMeter, LogWriteStats};
+use vela_http::LogWriteHistograms;
 use vela_log::block::Block;
 use vela_log::shard::WORTH_A_WRITE;
-use vela_log::sorted::Work;
+use vela_log::sorted::BackgroundWork;
 use vela_log::wal::WalEvent;
 
 pub(super) struct WriteMeter {
     /// The in-flight blocks, each with its sequence number, submission time and size in bytes. The
     /// shard limits their number.
     in_flight: VecDeque<(u64, Instant, usize)>,
-    pub(super) sample: WriteSample,
-    recent: Cell<Writes>,
-    stalls: ShardStalls,
+    pub(super) sample: LogWriteHistograms,
+    recent: Cell<LogWriteStats>,
+    stalls: ShardStallTracker,
 }
 
 impl WriteMeter {
     /// Returns the statistics of the writes that have completed since the last call.
-    pub(super) fn take_recent(&self) -> Writes {
+    pub(super) fn take_recent(&self) -> LogWriteStats {
         self.recent.take()
     }
 
@@ -43,13 +43,13 @@ impl WriteMeter {
     }
 }
 
-impl Meter for WriteMeter {
+impl LogIoMeter for WriteMeter {
     fn new(shard: u32) -> Self {
         Self {
             in_flight: VecDeque::new(),
-            sample: WriteSample::default(),
+            sample: LogWriteHistograms::default(),
             recent: Cell::default(),
-            stalls: ShardStalls::new(shard),
+            stalls: ShardStallTracker::new(shard),
         }
     }
 
@@ -64,14 +64,14 @@ impl Meter for WriteMeter {
     }
 
     fn reading(&mut self, seq: u64) {
-        self.stalls.requested(Request::Block(seq));
+        self.stalls.requested(LogRequestKey::Block(seq));
     }
 
     fn checkpointing(&mut self) {
-        self.stalls.requested(Request::Checkpoint);
+        self.stalls.requested(LogRequestKey::Checkpoint);
     }
 
-    fn beginning(&mut self, work: &mut Work) {
+    fn beginning(&mut self, work: &mut BackgroundWork) {
         self.stalls.began(work);
     }
 

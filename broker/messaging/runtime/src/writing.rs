@@ -2,16 +2,16 @@
 //! combined into one batch.
 
 use super::conn::Conn;
-use super::contract::{ConnId, CoreEngine, Now, Output, Storage};
-use super::core::Core;
+use super::contract::{ConnId, ConnectionOutput, CoreEngine, CoreStorageIo, Now};
+use super::core::CoreEventLoop;
 use super::queues::STRETCH_US;
-use super::reactor::{Calls, SLOT};
+use super::reactor::{SLOT, SocketCallBatch};
 use rustix::io::Errno;
 use rustix::net::{SendAncillaryBuffer, SendFlags};
 use std::io::{self, IoSlice, Write};
 use std::net::TcpStream;
-use vela_security::tls::{MAX_WRITE, Scratch, TlsSession};
-use vela_system::sockets::{SocketShare, first_bytes};
+use vela_security::tls::{MAX_WRITE, TlsScratchBuffer, TlsSession};
+use vela_system::sockets::{SocketBudgetShare, first_bytes};
 
 /// Maximum bytes sent to one connection before other connections are served.
 const SEND_BUDGET: usize = 1024 * 1024;
@@ -20,7 +20,7 @@ const SLICES: usize = 64;
 
 /// The result of sending a connection's output.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Sent {
+enum SocketSendResult {
     /// All output was sent.
     All,
     /// The socket accepts no more data for now.
@@ -32,12 +32,12 @@ enum Sent {
 }
 
 /// A socket writer that writes no more than the socket's share of the kernel buffer budget allows.
-struct Writer<'a> {
+struct BudgetedSocketWriter<'a> {
     stream: &'a TcpStream,
-    share: &'a mut SocketShare,
+    share: &'a mut SocketBudgetShare,
 }
 
-impl Write for Writer<'_> {
+impl Write for BudgetedSocketWriter<'_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.write_vectored(&[IoSlice::new(bytes)])
     }
@@ -60,7 +60,7 @@ impl Write for Writer<'_> {
 }
 
 /// Copies all output into `slot`. Returns the number of bytes, or 0 if the output does not fit.
-fn gather(output: &impl Output, slot: &mut [u8]) -> usize {
+fn gather(output: &impl ConnectionOutput, slot: &mut [u8]) -> usize {
     let mut slices = [IoSlice::new(&[]); SLICES];
     let count = output.io_slices(&mut slices);
     let mut at = 0;
@@ -75,13 +75,18 @@ fn gather(output: &impl Output, slot: &mut [u8]) -> usize {
 }
 
 /// Sends a connection's output, and notifies the engine.
-fn send<E: CoreEngine>(conn: &mut Conn, engine: &mut E, scratch: &mut Scratch, now: Now) -> Sent {
+fn send<E: CoreEngine>(
+    conn: &mut Conn,
+    engine: &mut E,
+    scratch: &mut TlsScratchBuffer,
+    now: Now,
+) -> SocketSendResult {
     let Some((id, output)) = conn.id.and_then(|id| Some((id, engine.output(id)?))) else {
-        return Sent::End;
+        return SocketSendResult::End;
     };
     let (mut total, socket) = (
         0,
-        &mut Writer {
+        &mut BudgetedSocketWriter {
             stream: &conn.stream,
             share: &mut conn.share,
         },
@@ -94,23 +99,23 @@ fn send<E: CoreEngine>(conn: &mut Conn, engine: &mut E, scratch: &mut Scratch, n
         engine.sent(id, now);
     }
     outcome.unwrap_or_else(|error| match error.kind() {
-        io::ErrorKind::WouldBlock => Sent::Blocked,
-        _ => Sent::End,
+        io::ErrorKind::WouldBlock => SocketSendResult::Blocked,
+        _ => SocketSendResult::End,
     })
 }
 
 /// Sends output without TLS, in as few system calls as possible, and adds the sent bytes to
 /// `total`.
 fn send_plain(
-    socket: &mut Writer<'_>,
-    output: &mut impl Output,
+    socket: &mut BudgetedSocketWriter<'_>,
+    output: &mut impl ConnectionOutput,
     total: &mut usize,
-) -> io::Result<Sent> {
+) -> io::Result<SocketSendResult> {
     while *total < SEND_BUDGET {
         let mut slices = [IoSlice::new(&[]); SLICES];
         let count = output.io_slices(&mut slices);
         if count == 0 {
-            return Ok(Sent::All);
+            return Ok(SocketSendResult::All);
         }
         match socket.write_vectored(slices.get(..count).unwrap_or_default()) {
             Ok(n) if n > 0 => {
@@ -118,28 +123,28 @@ fn send_plain(
                 *total += n;
             }
             // No bytes sent and no error: treated like a full buffer.
-            Ok(_) => return Ok(Sent::Blocked),
+            Ok(_) => return Ok(SocketSendResult::Blocked),
             Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
             Err(error) => return Err(error),
         }
     }
-    Ok(Sent::More)
+    Ok(SocketSendResult::More)
 }
 
 /// Sends output through TLS. Output counts as sent once it is encrypted.
 fn send_tls(
     tls: &mut TlsSession,
-    socket: &mut Writer<'_>,
-    scratch: &mut Scratch,
-    output: &mut impl Output,
+    socket: &mut BudgetedSocketWriter<'_>,
+    scratch: &mut TlsScratchBuffer,
+    output: &mut impl ConnectionOutput,
     total: &mut usize,
-) -> io::Result<Sent> {
+) -> io::Result<SocketSendResult> {
     *total += tls.flush(&mut *socket)?;
     while !tls.wants_write() {
         let mut slices = [IoSlice::new(&[]); SLICES];
         let taken = match output.io_slices(&mut slices) {
-            0 => return Ok(Sent::All),
-            _ if *total >= SEND_BUDGET => return Ok(Sent::More),
+            0 => return Ok(SocketSendResult::All),
+            _ if *total >= SEND_BUDGET => return Ok(SocketSendResult::More),
             count => {
                 // Encrypt only as much as the socket accepts, because buffered TLS records are not
                 // counted in the output memory pool.
@@ -154,10 +159,10 @@ fn send_tls(
         output.consume(taken);
         *total += taken;
     }
-    Ok(Sent::Blocked)
+    Ok(SocketSendResult::Blocked)
 }
 
-impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
+impl<E: CoreEngine, S: CoreStorageIo<E>> CoreEventLoop<E, S> {
     /// Sends the output of the connections `ids`, which may contain duplicates. Connections that
     /// exceed the time budget are queued for the next loop iteration.
     pub(super) fn flush_all(&mut self, mut ids: impl Iterator<Item = ConnId>, now: Now) {
@@ -193,21 +198,21 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
                     conn.sending = true;
                     calls.send(key, conn.socket(), |slot| gather(output, slot));
                     if calls.is_full() {
-                        self.carry_out_sends(&mut calls, now);
+                        self.execute_send_batch(&mut calls, now);
                     }
                 }
                 _ => self.flush(key, now),
             }
         }
-        self.carry_out_sends(&mut calls, now);
+        self.execute_send_batch(&mut calls, now);
         self.calls = calls;
     }
 
-    fn carry_out_sends(&mut self, calls: &mut Calls, now: Now) {
+    fn execute_send_batch(&mut self, calls: &mut SocketCallBatch, now: Now) {
         if calls.is_empty() {
             return;
         }
-        self.reactor.carry_out(calls);
+        self.reactor.execute_batch(calls);
         // All sent bytes are consumed first, because the engine may add output when it is notified.
         for done in calls.outcomes() {
             let Some(conn) = self.conns.get_mut(done.key) else {
@@ -243,7 +248,7 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
 
     /// Sends as much as a blocked socket accepts. The kernel reports writability only when a third
     /// of the buffer is free, and until then a slow peer would look like a stalled peer.
-    pub(super) fn top_up(&mut self, key: usize, now: Now) {
+    pub(super) fn retry_blocked_send(&mut self, key: usize, now: Now) {
         let Some(conn) = self.conns.get_mut(key).filter(|conn| conn.write_blocked) else {
             return;
         };
@@ -251,9 +256,9 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
             send(conn, &mut self.engine, &mut self.tls_scratch, now),
             conn.id,
         ) {
-            (Sent::End, _) | (_, None) => self.drop_conn(key, now),
+            (SocketSendResult::End, _) | (_, None) => self.drop_conn(key, now),
             // Further output waits for the reactor's writable event, which is still armed.
-            (Sent::All, _) => {}
+            (SocketSendResult::All, _) => {}
             (_, Some(id)) => self.engine.blocked(id, now),
         }
     }
@@ -265,13 +270,13 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
             return;
         };
         match send(conn, &mut self.engine, &mut self.tls_scratch, now) {
-            Sent::All => {}
-            Sent::More => {
+            SocketSendResult::All => {}
+            SocketSendResult::More => {
                 if let Some(id) = conn.id {
                     self.queues.unflushed.push(id);
                 }
             }
-            Sent::Blocked => {
+            SocketSendResult::Blocked => {
                 conn.write_blocked = true;
                 self.reactor.arm_write(conn.token, conn.socket());
                 if let Some(id) = conn.id {
@@ -279,7 +284,7 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
                 }
                 self.watch(key, now);
             }
-            Sent::End => self.drop_conn(key, now),
+            SocketSendResult::End => self.drop_conn(key, now),
         }
     }
 }

@@ -2,12 +2,12 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{MAX_ACTIVE, MAX_BUCKETS, MAX_SEGMENTS, Moment, ScalableTopic, Segment};
+use super::{LayoutTimestamp, MAX_ACTIVE, MAX_BUCKETS, MAX_SEGMENTS, ScalableTopic, TopicSegment};
 
 /// A layout change, which seals active segments and moves their hash ranges to new segments. The
 /// variant names are persisted.
 #[derive(Copy, Clone, Eq, PartialEq, Debug, Serialize, Deserialize)]
-pub enum Change {
+pub enum LayoutChange {
     /// Splits a segment into two children, each with half of the hash range and half of the key
     /// buckets.
     Split(u64),
@@ -18,7 +18,7 @@ pub enum Change {
     Rebucket(u64, u32),
 }
 
-impl Change {
+impl LayoutChange {
     /// Returns the ids of the segments that this change seals.
     pub fn parents(self) -> Vec<u64> {
         match self {
@@ -31,7 +31,7 @@ impl Change {
 /// Why a layout cannot be changed.
 #[derive(Clone, Eq, PartialEq, Debug, thiserror::Error)]
 #[allow(missing_docs)] // The texts say it.
-pub enum Refused {
+pub enum LayoutChangeError {
     #[error("there is no segment {0}")]
     NoSegment(u64),
     #[error("segment {0} is sealed; name an active one")]
@@ -52,9 +52,9 @@ pub enum Refused {
 }
 
 impl ScalableTopic {
-    fn active_segment(&self, id: u64) -> Result<&Segment, Refused> {
-        let segment = self.segment(id).ok_or(Refused::NoSegment(id))?;
-        (segment.is_active().then_some(segment)).ok_or(Refused::Sealed(id))
+    fn active_segment(&self, id: u64) -> Result<&TopicSegment, LayoutChangeError> {
+        let segment = self.segment(id).ok_or(LayoutChangeError::NoSegment(id))?;
+        (segment.is_active().then_some(segment)).ok_or(LayoutChangeError::Sealed(id))
     }
 
     /// Returns the times of the topic's last split, merge and rebucket, in milliseconds since the
@@ -71,53 +71,53 @@ impl ScalableTopic {
     ///
     /// # Errors
     /// The change does not fit this layout, or exceeds a limit.
-    pub fn changed(&self, change: Change, now_ms: u64) -> Result<Self, Refused> {
+    pub fn changed(&self, change: LayoutChange, now_ms: u64) -> Result<Self, LayoutChangeError> {
         let (mut next, parents) = (self.clone(), change.parents());
         next.epoch += 1;
         match change {
-            Change::Split(id) => {
+            LayoutChange::Split(id) => {
                 let parent = self.active_segment(id)?;
                 let (first, last) = parent.hashes;
                 if first == last {
-                    return Err(Refused::SingleHash(id));
+                    return Err(LayoutChangeError::SingleHash(id));
                 }
                 if self.active().len() >= MAX_ACTIVE {
-                    return Err(Refused::TooManyActive);
+                    return Err(LayoutChangeError::TooManyActive);
                 }
                 let middle = first.midpoint(last);
                 next.add((first, middle), parent.buckets / 2, &parents, now_ms);
                 next.add((middle + 1, last), parent.buckets / 2, &parents, now_ms);
                 next.changed.split = now_ms;
             }
-            Change::Merge(one, other) => {
+            LayoutChange::Merge(one, other) => {
                 let mut pair = [self.active_segment(one)?, self.active_segment(other)?];
                 pair.sort_unstable_by_key(|it| it.hashes);
                 let [low, high] = pair;
                 if low.hashes.1.checked_add(1) != Some(high.hashes.0) {
-                    return Err(Refused::NotAdjacent(one, other));
+                    return Err(LayoutChangeError::NotAdjacent(one, other));
                 }
                 let hashes = (low.hashes.0, high.hashes.1);
                 next.add(hashes, low.buckets + high.buckets, &parents, now_ms);
                 next.changed.merge = now_ms;
             }
-            Change::Rebucket(id, buckets) => {
+            LayoutChange::Rebucket(id, buckets) => {
                 let parent = self.active_segment(id)?;
                 if !(1..=MAX_BUCKETS).contains(&buckets) {
-                    return Err(Refused::Buckets(buckets));
+                    return Err(LayoutChangeError::Buckets(buckets));
                 }
                 next.add(parent.hashes, buckets, &parents, now_ms);
                 next.changed.rebucket = now_ms;
             }
         }
         if next.segments.len() > MAX_SEGMENTS {
-            return Err(Refused::TooMany);
+            return Err(LayoutChangeError::TooMany);
         }
         let (epoch, ms) = (next.epoch, now_ms);
         let sealed = next
             .segments
             .iter_mut()
             .filter(|it| parents.contains(&it.id));
-        sealed.for_each(|segment| segment.sealed = Some(Moment { epoch, ms }));
+        sealed.for_each(|segment| segment.sealed = Some(LayoutTimestamp { epoch, ms }));
         Ok(next)
     }
 
@@ -126,7 +126,7 @@ impl ScalableTopic {
     ///
     /// A segment is kept as long as any of its parents exists, because readers derive the order of
     /// a key's messages from the chain of parents.
-    pub fn expendable(&self, unused: impl Fn(&Segment) -> bool) -> Vec<u64> {
+    pub fn expendable(&self, unused: impl Fn(&TopicSegment) -> bool) -> Vec<u64> {
         let mut ids = Vec::new();
         for segment in self.segments.iter().filter(|it| !it.is_active()) {
             let is_gone = |id: &u64| self.segment(*id).is_none() || ids.binary_search(id).is_ok();

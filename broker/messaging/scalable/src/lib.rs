@@ -19,8 +19,8 @@ use serde::{Deserialize, Serialize};
 use vela_proto as proto;
 use vela_topic_name::{SegmentName, TopicName, is_system_topic};
 
-pub use self::change::{Change, Refused};
-pub use self::recover::FoundLog;
+pub use self::change::{LayoutChange, LayoutChangeError};
+pub use self::recover::FoundSegmentLog;
 
 /// The size of the key hash space that the segments of a layout divide among them.
 pub const HASHES: u32 = 1 << 16;
@@ -50,7 +50,7 @@ pub const MANAGED: &str = "__pulsar.v5.managed";
 
 /// When a segment was created or sealed.
 #[derive(Copy, Clone, Eq, PartialEq, Debug, Default, Serialize, Deserialize)]
-pub struct Moment {
+pub struct LayoutTimestamp {
     /// The epoch of the first layout that includes the event.
     pub epoch: u64,
     /// Milliseconds since the Unix epoch.
@@ -59,7 +59,7 @@ pub struct Moment {
 
 /// A segment of a scalable topic: a log that stores the messages of one key hash range.
 #[derive(Clone, Eq, PartialEq, Debug, Serialize, Deserialize)]
-pub struct Segment {
+pub struct TopicSegment {
     /// The segment's id, which is unique within the topic and higher than the ids of its parents.
     pub id: u64,
     /// The segment's inclusive hash range, over the high 16 bits of a key's hash.
@@ -70,17 +70,17 @@ pub struct Segment {
     /// stream consumers can share the segment.
     pub buckets: u32,
     /// When the segment became active.
-    pub created: Moment,
+    pub created: LayoutTimestamp,
     /// When the segment was sealed and stopped accepting messages.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub sealed: Option<Moment>,
+    pub sealed: Option<LayoutTimestamp>,
     /// Whether this segment is the original topic from before a migration, or the original
     /// partition with index `id`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub legacy: bool,
 }
 
-impl Segment {
+impl TopicSegment {
     /// Returns whether the segment accepts messages, meaning that it is not sealed.
     pub fn is_active(&self) -> bool {
         self.sealed.is_none()
@@ -98,9 +98,9 @@ impl Segment {
     }
 }
 
-/// When each kind of [`Change`] was last made, in milliseconds since the Unix epoch; 0 if never.
+/// When each kind of [`LayoutChange`] was last made, in milliseconds since the Unix epoch; 0 if never.
 #[derive(Copy, Clone, Eq, PartialEq, Debug, Default, Serialize, Deserialize)]
-struct LastChanges {
+struct LastLayoutChanges {
     split: u64,
     merge: u64,
     rebucket: u64,
@@ -112,13 +112,13 @@ pub struct ScalableTopic {
     epoch: u64,
     next_id: u64,
     /// All segments, sorted by id. The active segments cover every hash exactly once.
-    segments: Vec<Segment>,
+    segments: Vec<TopicSegment>,
     /// Whether the topic was migrated from a partitioned topic, so that its legacy segments are
     /// partitions.
     #[serde(default)]
     partitioned: bool,
     #[serde(default)]
-    changed: LastChanges,
+    changed: LastLayoutChanges,
     /// The properties set at creation. Namespace-wide consumers select topics by these properties.
     #[serde(default)]
     pub properties: BTreeMap<String, String>,
@@ -145,7 +145,7 @@ pub fn name_refusal(name: &TopicName) -> Option<String> {
 
 /// A condition that prevents any scalable topic from being created.
 #[derive(Copy, Clone, Debug)]
-pub enum Obstacle {
+pub enum ScalableCreationBlocker {
     /// The cluster may have brokers that do not know scalable topics.
     Upgrade(vela_base::format::TooOld),
     /// A topic of that name would be replicated to other clusters.
@@ -154,7 +154,7 @@ pub enum Obstacle {
     Migration,
 }
 
-impl Obstacle {
+impl ScalableCreationBlocker {
     /// Returns the error message for the failed creation of the scalable topic `name`.
     pub fn text(self, name: &TopicName) -> String {
         let reason = match self {
@@ -184,13 +184,13 @@ impl ScalableTopic {
     pub fn migrated(partitions: Option<u32>, buckets: u32, now_ms: u64) -> Self {
         let (count, now) = (
             partitions.unwrap_or(1),
-            Moment {
+            LayoutTimestamp {
                 epoch: 0,
                 ms: now_ms,
             },
         );
         let ids = Vec::from_iter(0..u64::from(count));
-        let legacy = |id: &u64| Segment {
+        let legacy = |id: &u64| TopicSegment {
             id: *id,
             hashes: (0, u16::MAX),
             parents: Vec::new(),
@@ -222,12 +222,12 @@ impl ScalableTopic {
     fn add(&mut self, hashes: (u16, u16), buckets: u32, parents: &[u64], ms: u64) {
         let (id, epoch) = (self.next_id, self.epoch);
         self.next_id += 1;
-        self.segments.push(Segment {
+        self.segments.push(TopicSegment {
             id,
             hashes,
             parents: parents.to_vec(),
             buckets: buckets.clamp(1, MAX_BUCKETS),
-            created: Moment { epoch, ms },
+            created: LayoutTimestamp { epoch, ms },
             sealed: None,
             legacy: false,
         });
@@ -239,7 +239,7 @@ impl ScalableTopic {
     /// Returns a description of why the value is invalid.
     pub fn read(value: &[u8]) -> Result<Self, String> {
         let topic: Self = serde_json::from_slice(value).map_err(|error| error.to_string())?;
-        let is_valid = |it: &Segment| {
+        let is_valid = |it: &TopicSegment| {
             it.id < topic.next_id
                 && it.hashes.0 <= it.hashes.1
                 && (1..=MAX_BUCKETS).contains(&it.buckets)
@@ -249,8 +249,9 @@ impl ScalableTopic {
         {
             return Err("a segment is invalid, or out of order".into());
         }
-        let follow =
-            |next: u32, it: &Segment| (u32::from(it.hashes.0) == next).then(|| next + it.width());
+        let follow = |next: u32, it: &TopicSegment| {
+            (u32::from(it.hashes.0) == next).then(|| next + it.width())
+        };
         match topic.active().into_iter().try_fold(0, follow) {
             Some(HASHES) => Ok(topic),
             _ => Err("the active segments do not cover each hash exactly once".into()),
@@ -273,18 +274,18 @@ impl ScalableTopic {
     }
 
     /// All segments, by id.
-    pub fn segments(&self) -> &[Segment] {
+    pub fn segments(&self) -> &[TopicSegment] {
         &self.segments
     }
 
     /// The segment with this id, unless it was deleted.
-    pub fn segment(&self, id: u64) -> Option<&Segment> {
+    pub fn segment(&self, id: u64) -> Option<&TopicSegment> {
         let found = self.segments.binary_search_by_key(&id, |it| it.id);
         self.segments.get(found.ok()?)
     }
 
     /// Returns the active segments, sorted by hash range.
-    pub fn active(&self) -> Vec<&Segment> {
+    pub fn active(&self) -> Vec<&TopicSegment> {
         let mut active = Vec::from_iter(self.segments.iter().filter(|it| it.is_active()));
         active.sort_unstable_by_key(|it| it.hashes);
         active
@@ -307,8 +308,8 @@ impl ScalableTopic {
     }
 
     /// The topic that holds the messages of a segment of the scalable topic `name`.
-    pub fn topic_of(&self, name: &TopicName, segment: &Segment) -> TopicName {
-        let Segment { id, hashes, .. } = *segment;
+    pub fn topic_of(&self, name: &TopicName, segment: &TopicSegment) -> TopicName {
+        let TopicSegment { id, hashes, .. } = *segment;
         match (segment.legacy, self.partitioned) {
             (false, _) => name.with_segment(SegmentName { id, hashes }),
             (true, false) => name.clone(),
@@ -324,7 +325,7 @@ impl ScalableTopic {
 
     /// Returns the segment that is backed by `topic`, which must have the same base name as this
     /// scalable topic.
-    pub fn segment_of(&self, topic: &TopicName) -> Option<&Segment> {
+    pub fn segment_of(&self, topic: &TopicName) -> Option<&TopicSegment> {
         match (topic.segment(), u64::try_from(topic.partition())) {
             (Some(named), _) => {
                 (self.segment(named.id)).filter(|it| !it.legacy && it.hashes == named.hashes)
@@ -340,14 +341,14 @@ impl ScalableTopic {
     /// bytes.
     pub fn frame_bytes(&self, name: &TopicName) -> usize {
         let each = name.as_str().len() + SEGMENT_BYTES;
-        let size = |it: &Segment| each + 10 * (it.buckets as usize + 2 * it.parents.len());
+        let size = |it: &TopicSegment| each + 10 * (it.buckets as usize + 2 * it.parents.len());
         self.segments.iter().map(size).sum()
     }
 
     /// The layout for SCALABLE_TOPIC_UPDATE.
     pub fn dag(&self, name: &TopicName) -> proto::ScalableTopicDag {
         let mut children = self.children();
-        let describe = |segment: &Segment| proto::SegmentInfoProto {
+        let describe = |segment: &TopicSegment| proto::SegmentInfoProto {
             segment_id: segment.id,
             hash_start: segment.hashes.0.into(),
             hash_end: segment.hashes.1.into(),

@@ -6,7 +6,7 @@ use std::ops::Range;
 
 use vela_topic_name::TopicName;
 
-use super::{HASHES, Moment, ScalableTopic, Segment};
+use super::{HASHES, LayoutTimestamp, ScalableTopic, TopicSegment};
 
 /// Upper bound for valid segment ids. No broker generates ids this high, and they would overflow
 /// the epoch.
@@ -15,7 +15,7 @@ const ID_END: u64 = 1 << 60;
 /// A stored log found under a scalable topic's path: a segment, the original topic, or a partition
 /// of the original topic.
 #[derive(Clone, Debug)]
-pub struct FoundLog {
+pub struct FoundSegmentLog {
     /// The full topic name of the log.
     pub name: TopicName,
     /// Whether the log is terminated and rejects new messages.
@@ -25,7 +25,7 @@ pub struct FoundLog {
     pub entries: u64,
 }
 
-impl FoundLog {
+impl FoundSegmentLog {
     /// Returns the log's segment id and hash range.
     fn place(&self) -> (u64, (u16, u16)) {
         let index = u64::try_from(self.name.partition()).unwrap_or(0);
@@ -34,9 +34,9 @@ impl FoundLog {
 }
 
 /// The whole hash space as ordered, disjoint ranges, each with the segments that owned it last.
-struct Owners(Vec<(Range<u32>, Vec<u64>)>);
+struct HashRangeOwners(Vec<(Range<u32>, Vec<u64>)>);
 
-impl Owners {
+impl HashRangeOwners {
     /// Assigns a hash range to segment `id`, and returns the previous owners of that range.
     fn hand_over(&mut self, (first, last): (u16, u16), id: u64) -> Vec<u64> {
         let (start, end) = (u32::from(first), u32::from(last) + 1);
@@ -61,7 +61,7 @@ impl Owners {
 
     /// Returns the maximal hash ranges that no active segment of `topic` covers.
     fn gaps(&self, topic: &ScalableTopic) -> Vec<(u16, u16)> {
-        let is_active = |id: &u64| topic.segment(*id).is_some_and(Segment::is_active);
+        let is_active = |id: &u64| topic.segment(*id).is_some_and(TopicSegment::is_active);
         let mut gaps = Vec::<(u16, u16)>::new();
         for (range, _) in (self.0.iter()).filter(|(_, owners)| !owners.iter().any(is_active)) {
             let (first, last) = (range.start as u16, (range.end - 1) as u16);
@@ -75,7 +75,7 @@ impl Owners {
 }
 
 /// Returns a consistent subset of the logs that can form one layout, keyed by segment id.
-fn listable(logs: &[FoundLog], partitioned: bool) -> BTreeMap<u64, &FoundLog> {
+fn listable(logs: &[FoundSegmentLog], partitioned: bool) -> BTreeMap<u64, &FoundSegmentLog> {
     let mut logs = Vec::from_iter(logs);
     logs.sort_by_key(|it| (it.entries, it.place()));
     let (segments, legacy): (Vec<_>, Vec<_>) =
@@ -98,7 +98,7 @@ impl ScalableTopic {
     /// A log that is terminated, or that has lost hashes to a later log, is sealed. Hash ranges
     /// without an active log get a new segment. A log may be left out because its id is taken;
     /// [`Self::segment_of`] shows whether it was included.
-    pub fn recover(logs: &[FoundLog], outdated: Option<&Self>, now_ms: u64) -> Self {
+    pub fn recover(logs: &[FoundSegmentLog], outdated: Option<&Self>, now_ms: u64) -> Self {
         let partitioned = logs.iter().any(|it| it.name.partition() >= 0);
         let logs = listable(logs, partitioned);
         let mut topic = outdated.cloned().unwrap_or_default();
@@ -108,12 +108,12 @@ impl ScalableTopic {
         topic.next_id = topic.next_id.min(ID_END).max(next_id);
         // Consumers ignore an assignment of a lower epoch than they have seen. Each epoch has added or deleted a segment.
         topic.epoch = (2 * topic.next_id).max(topic.epoch.saturating_add(1));
-        let now = Moment {
+        let now = LayoutTimestamp {
             epoch: topic.epoch,
             ms: now_ms,
         };
         let legacy = logs.iter().filter(|(_, it)| it.name.segment().is_none());
-        let mut owners = Owners(vec![(0..HASHES, legacy.map(|(id, _)| *id).collect())]);
+        let mut owners = HashRangeOwners(vec![(0..HASHES, legacy.map(|(id, _)| *id).collect())]);
         for log in logs.into_values() {
             let ((id, hashes), legacy) = (log.place(), log.name.segment().is_none());
             let parents = match legacy {
@@ -125,7 +125,7 @@ impl ScalableTopic {
             }
             // With more buckets than its producers had, the batches of one key could go to two consumers.
             let known = outdated.and_then(|it| it.segment_of(&log.name));
-            topic.segments.push(Segment {
+            topic.segments.push(TopicSegment {
                 id,
                 hashes,
                 parents,
@@ -146,18 +146,18 @@ impl ScalableTopic {
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {
-    use super::super::Change;
+    use super::super::LayoutChange;
     use super::*;
 
     /// Builds a log of topic `t` from a suffix: `/FIRST-LAST-ID`, `-partition-N` or nothing,
     /// followed by `!` if terminated.
-    fn log(text: &str) -> FoundLog {
+    fn log(text: &str) -> FoundSegmentLog {
         let rest = text.trim_end_matches('!');
         let scheme = match rest.starts_with('/') {
             true => "segment",
             false => "persistent",
         };
-        FoundLog {
+        FoundSegmentLog {
             name: TopicName::parse(&format!("{scheme}://a/b/t{rest}")).unwrap(),
             is_terminated: text.ends_with('!'),
             entries: 1,
@@ -171,7 +171,7 @@ mod tests {
             ScalableTopic::read(topic.write().as_bytes()).as_ref(),
             Ok(topic)
         );
-        let show = |it: &Segment| {
+        let show = |it: &TopicSegment| {
             let name = topic.topic_of(&log("").name, it);
             let sealed = if it.is_active() { "" } else { "!" };
             format!("{}{sealed} {:?}", &name.local()[1..], it.parents)
@@ -188,15 +188,15 @@ mod tests {
     fn every_layout_of_a_history_is_recovered_with_an_epoch_that_is_not_lower() {
         let mut topic = ScalableTopic::migrated(Some(3), 4, 0);
         let changes = [
-            Change::Split(3),
-            Change::Merge(4, 7),
-            Change::Rebucket(5, 9),
-            Change::Merge(8, 9),
-            Change::Split(10),
+            LayoutChange::Split(3),
+            LayoutChange::Merge(4, 7),
+            LayoutChange::Rebucket(5, 9),
+            LayoutChange::Merge(8, 9),
+            LayoutChange::Split(10),
         ];
         for change in changes {
             topic = topic.changed(change, 1).unwrap();
-            let found = |it: &Segment| FoundLog {
+            let found = |it: &TopicSegment| FoundSegmentLog {
                 name: topic.topic_of(&log("").name, it),
                 is_terminated: !it.is_active(),
                 entries: 0,
@@ -252,7 +252,7 @@ mod tests {
     fn logs_whose_ids_are_taken_or_invalid_are_left_out() {
         let invalid = ["/ffff-0000-1", "/0000-ffff-18446744073709551615"];
         let mut logs = Vec::from_iter(["!", "/0000-7fff-0"].into_iter().chain(invalid).map(log));
-        logs.push(FoundLog {
+        logs.push(FoundSegmentLog {
             entries: 2,
             ..log("/0000-ffff-0")
         });

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 use vela_config::Settings;
 
-use super::{Change, MAX_ACTIVE, MAX_BUCKETS, ScalableTopic, Segment};
+use super::{LayoutChange, MAX_ACTIVE, MAX_BUCKETS, ScalableTopic, TopicSegment};
 
 macro_rules! policy {
     ($($field:ident: $type:ty = $setting:ident,)+) => {
@@ -63,10 +63,10 @@ policy! {
 }
 
 /// Messages in, bytes in, messages out and bytes out: as counts, or per second.
-pub type Traffic<T> = [T; 4];
+pub type TrafficCounts<T> = [T; 4];
 
 impl Policy {
-    fn split_above(&self) -> Traffic<f64> {
+    fn split_above(&self) -> TrafficCounts<f64> {
         [
             self.split_msg_rate_in_threshold,
             self.split_bytes_rate_in_threshold as f64,
@@ -75,7 +75,7 @@ impl Policy {
         ]
     }
 
-    fn merge_below(&self) -> Traffic<f64> {
+    fn merge_below(&self) -> TrafficCounts<f64> {
         [
             self.merge_msg_rate_in_threshold,
             self.merge_bytes_rate_in_threshold as f64,
@@ -86,12 +86,12 @@ impl Policy {
 
     /// Returns the highest ratio of any traffic rate to its split threshold. A value above 1 calls
     /// for a split.
-    fn heat(&self, rates: Traffic<f64>) -> f64 {
+    fn heat(&self, rates: TrafficCounts<f64>) -> f64 {
         let ratios = rates.into_iter().zip(self.split_above());
         ratios.map(|(rate, above)| rate / above).fold(0.0, f64::max)
     }
 
-    fn is_cold(&self, rates: Traffic<f64>) -> bool {
+    fn is_cold(&self, rates: TrafficCounts<f64>) -> bool {
         (rates.into_iter().zip(self.merge_below())).all(|(rate, below)| rate < below)
     }
 
@@ -125,7 +125,7 @@ impl Policy {
 
 /// The member counts of a topic's largest consumer groups.
 #[derive(Copy, Clone, Eq, PartialEq, Debug, Default, Serialize, Deserialize)]
-pub struct GroupSizes {
+pub struct ConsumerGroupSizes {
     /// The size of the largest group of stream consumers, which can share a segment.
     pub stream: usize,
     /// The size of the largest group of checkpoint consumers, which cannot share a segment.
@@ -134,19 +134,19 @@ pub struct GroupSizes {
 
 /// The sampled traffic of an active segment.
 #[derive(Copy, Clone, Debug)]
-struct Load {
-    counts: Traffic<u64>,
+struct SegmentLoad {
+    counts: TrafficCounts<u64>,
     at_ms: u64,
     /// The traffic per second between the last two samples.
-    rates: Option<Traffic<f64>>,
+    rates: Option<TrafficCounts<f64>>,
     cold_since: Option<u64>,
 }
 
 /// Tracks the load of one scalable topic, and proposes layout changes. Times are milliseconds since
 /// the Unix epoch.
 #[derive(Debug, Default)]
-pub struct Scaler {
-    loads: BTreeMap<u64, Load>,
+pub struct TopicAutoScaler {
+    loads: BTreeMap<u64, SegmentLoad>,
 }
 
 /// Returns whether `seconds` have passed since `since_ms`. A backward clock jump also counts, or
@@ -155,13 +155,13 @@ fn has_passed(seconds: u64, since_ms: u64, now_ms: u64) -> bool {
     now_ms.abs_diff(since_ms) >= seconds.saturating_mul(1000)
 }
 
-impl Scaler {
+impl TopicAutoScaler {
     /// Records the traffic counters of all active segments, by segment id. A counter that has
     /// decreased is assumed to have restarted at 0.
     pub fn sample(
         &mut self,
         policy: &Policy,
-        counts: impl Iterator<Item = (u64, Traffic<u64>)>,
+        counts: impl Iterator<Item = (u64, TrafficCounts<u64>)>,
         now_ms: u64,
     ) {
         let before = std::mem::take(&mut self.loads);
@@ -180,7 +180,7 @@ impl Scaler {
                 })
             });
             let cold = before.filter(|_| rates.is_some_and(|rates| policy.is_cold(rates)));
-            let load = Load {
+            let load = SegmentLoad {
                 counts,
                 at_ms: now_ms,
                 rates,
@@ -192,7 +192,7 @@ impl Scaler {
 
     /// Registers new segments with zero counters, so that their first sample already yields a rate.
     pub fn begin(&mut self, ids: impl Iterator<Item = u64>, now_ms: u64) {
-        let load = Load {
+        let load = SegmentLoad {
             counts: [0; 4],
             at_ms: now_ms,
             rates: None,
@@ -207,9 +207,9 @@ impl Scaler {
         &self,
         topic: &ScalableTopic,
         policy: &Policy,
-        groups: GroupSizes,
+        groups: ConsumerGroupSizes,
         now_ms: u64,
-    ) -> Option<Change> {
+    ) -> Option<LayoutChange> {
         if !policy.enabled {
             return None;
         }
@@ -227,23 +227,33 @@ impl Scaler {
         })
     }
 
-    fn rates(&self, segment: &Segment) -> Option<Traffic<f64>> {
+    fn rates(&self, segment: &TopicSegment) -> Option<TrafficCounts<f64>> {
         self.loads.get(&segment.id)?.rates
     }
 
     /// Whether a segment with these rates is split, in a topic of `count` active segments.
-    fn needs_split(policy: &Policy, rates: Traffic<f64>, count: usize, groups: GroupSizes) -> bool {
+    fn needs_split(
+        policy: &Policy,
+        rates: TrafficCounts<f64>,
+        count: usize,
+        groups: ConsumerGroupSizes,
+    ) -> bool {
         let [messages_in, ..] = rates;
         policy.heat(rates) > 1.0
             || (groups.stream.max(groups.checkpoint) > count
                 && messages_in >= policy.split_vs_rebucket_min_msg_rate_in_threshold)
     }
 
-    fn split(&self, active: &[&Segment], policy: &Policy, groups: GroupSizes) -> Option<Change> {
+    fn split(
+        &self,
+        active: &[&TopicSegment],
+        policy: &Policy,
+        groups: ConsumerGroupSizes,
+    ) -> Option<LayoutChange> {
         if active.len() as u64 >= policy.max_segments {
             return None;
         }
-        let heat = |segment: &&Segment| {
+        let heat = |segment: &&TopicSegment| {
             let rates = self.rates(segment).filter(|_| segment.width() > 1)?;
             Self::needs_split(policy, rates, active.len(), groups)
                 .then(|| (policy.heat(rates), segment.id))
@@ -252,7 +262,7 @@ impl Scaler {
             .iter()
             .filter_map(heat)
             .max_by(|a, b| a.0.total_cmp(&b.0));
-        hottest.map(|(_, id)| Change::Split(id))
+        hottest.map(|(_, id)| LayoutChange::Split(id))
     }
 
     /// Proposes merging the narrowest pair of adjacent segments that has had low traffic for long
@@ -261,14 +271,14 @@ impl Scaler {
         &self,
         topic: &ScalableTopic,
         policy: &Policy,
-        groups: GroupSizes,
+        groups: ConsumerGroupSizes,
         now_ms: u64,
-    ) -> Option<Change> {
+    ) -> Option<LayoutChange> {
         let (active, depths) = (topic.active(), merges_in_lineage(topic));
         if active.len() as u64 <= policy.min_segments || active.len() <= groups.checkpoint {
             return None;
         }
-        let cold = |segment: &Segment| {
+        let cold = |segment: &TopicSegment| {
             let since = self.loads.get(&segment.id)?.cold_since?;
             let is_shallow = depths.get(&segment.id) < Some(&policy.max_dag_depth);
             let is_due = is_shallow && has_passed(policy.merge_window_seconds, since, now_ms);
@@ -284,13 +294,13 @@ impl Scaler {
             })
         });
         let (low, high) = pairs.min_by_key(|(low, high)| low.width() + high.width())?;
-        Some(Change::Merge(low.id, high.id))
+        Some(LayoutChange::Merge(low.id, high.id))
     }
 }
 
 /// Proposes more key buckets for stream consumers that have none, in the segment whose buckets
 /// cover the widest hash range.
-fn rebucket(active: &[&Segment], groups: GroupSizes) -> Option<Change> {
+fn rebucket(active: &[&TopicSegment], groups: ConsumerGroupSizes) -> Option<LayoutChange> {
     let buckets: u32 = active.iter().map(|it| it.buckets).sum();
     let missing = (groups.stream as u32)
         .checked_sub(buckets)
@@ -298,7 +308,7 @@ fn rebucket(active: &[&Segment], groups: GroupSizes) -> Option<Change> {
     let open = active.iter().filter(|it| it.buckets < MAX_BUCKETS);
     let segment = open.min_by_key(|it| Reverse(it.width() / it.buckets))?;
     let wanted = (segment.buckets + missing).next_power_of_two();
-    Some(Change::Rebucket(segment.id, wanted.min(MAX_BUCKETS)))
+    Some(LayoutChange::Rebucket(segment.id, wanted.min(MAX_BUCKETS)))
 }
 
 /// Returns, for each segment, the maximum number of merges on a path from any of its remaining

@@ -8,11 +8,11 @@ use std::collections::BTreeSet;
 use vela_proto as proto;
 use vela_topic_name::TopicName;
 
-use super::{HASHES, ScalableTopic, Segment};
+use super::{HASHES, ScalableTopic, TopicSegment};
 
 /// One segment in a group member's assignment.
 #[derive(Clone, Eq, PartialEq, Debug)]
-pub struct Part {
+pub struct AssignedSegment {
     /// The segment's id.
     pub id: u64,
     /// Whether other members also read the segment, each receiving the keys of some key buckets.
@@ -22,7 +22,7 @@ pub struct Part {
 impl ScalableTopic {
     /// Returns the segments that a stream subscription may read without breaking key order:
     /// undrained segments whose ancestors are all drained.
-    pub fn readable(&self, is_drained: impl Fn(u64) -> bool) -> Vec<&Segment> {
+    pub fn readable(&self, is_drained: impl Fn(u64) -> bool) -> Vec<&TopicSegment> {
         let (mut unread, mut readable) = (BTreeSet::new(), Vec::new());
         for segment in &self.segments {
             let waits = segment.parents.iter().any(|id| unread.contains(id));
@@ -39,9 +39,9 @@ impl ScalableTopic {
     pub fn assignment(
         &self,
         name: &TopicName,
-        parts: &[Part],
+        parts: &[AssignedSegment],
     ) -> proto::ScalableConsumerAssignment {
-        let describe = |part: &Part| {
+        let describe = |part: &AssignedSegment| {
             let segment = self.segment(part.id)?;
             Some(proto::ScalableAssignedSegment {
                 segment_id: segment.id,
@@ -63,7 +63,7 @@ impl ScalableTopic {
     }
 }
 
-fn bucket_ranges(segment: &Segment) -> Vec<proto::IntRange> {
+fn bucket_ranges(segment: &TopicSegment) -> Vec<proto::IntRange> {
     let starts = [0].into_iter().chain(segment.bucket_splits());
     let ends = segment.bucket_splits().chain([HASHES]);
     let range = |(start, end): (u32, u32)| proto::IntRange {
@@ -75,7 +75,11 @@ fn bucket_ranges(segment: &Segment) -> Vec<proto::IntRange> {
 
 /// Distributes the segments over `members` group members in hash order. With `by_bucket`, surplus
 /// members share segments that have spare key buckets; any remaining members get nothing.
-pub fn deal(mut segments: Vec<&Segment>, members: usize, by_bucket: bool) -> Vec<Vec<Part>> {
+pub fn deal(
+    mut segments: Vec<&TopicSegment>,
+    members: usize,
+    by_bucket: bool,
+) -> Vec<Vec<AssignedSegment>> {
     segments.sort_unstable_by_key(|it| (it.hashes, it.id));
     let mut places = Vec::from_iter(segments.iter().map(|it| it.id));
     let (mut shared, mut spare) = (BTreeSet::new(), segments);
@@ -88,7 +92,7 @@ pub fn deal(mut segments: Vec<&Segment>, members: usize, by_bucket: bool) -> Vec
         places.extend(spare.iter().map(|it| it.id));
         shared.extend(spare.iter().map(|it| it.id));
     }
-    let part = |id: &u64| Part {
+    let part = |id: &u64| AssignedSegment {
         id: *id,
         is_shared: shared.contains(id),
     };

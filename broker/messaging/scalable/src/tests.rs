@@ -5,16 +5,16 @@ use std::collections::BTreeSet;
 use proptest::prelude::*;
 use vela_config::Settings;
 
-use super::scaling::{GroupSizes, Policy, Scaler, Traffic};
+use super::scaling::{ConsumerGroupSizes, Policy, TopicAutoScaler, TrafficCounts};
 use super::shares::deal;
 use super::*;
 
-fn after(topic: &ScalableTopic, changes: &[Change]) -> ScalableTopic {
-    let next = |topic: ScalableTopic, change: &Change| topic.changed(*change, 0).unwrap();
+fn after(topic: &ScalableTopic, changes: &[LayoutChange]) -> ScalableTopic {
+    let next = |topic: ScalableTopic, change: &LayoutChange| topic.changed(*change, 0).unwrap();
     changes.iter().fold(topic.clone(), next)
 }
 
-fn ids(segments: &[&Segment]) -> Vec<u64> {
+fn ids(segments: &[&TopicSegment]) -> Vec<u64> {
     segments.iter().map(|it| it.id).collect()
 }
 
@@ -33,16 +33,16 @@ fn history() -> impl Strategy<Value = ScalableTopic> {
                 active[(rank % active.len() + 1) % active.len()],
             );
             let change = [
-                Change::Split(id),
-                Change::Merge(next, id),
-                Change::Rebucket(id, 3),
+                LayoutChange::Split(id),
+                LayoutChange::Merge(next, id),
+                LayoutChange::Rebucket(id, 3),
             ][usize::from(kind)];
             topic.changed(change, 0).unwrap_or(topic)
         })
     })
 }
 
-fn overlap(a: &Segment, b: &Segment) -> bool {
+fn overlap(a: &TopicSegment, b: &TopicSegment) -> bool {
     a.hashes.0 <= b.hashes.1 && b.hashes.0 <= a.hashes.1
 }
 
@@ -113,13 +113,13 @@ fn a_split_halves_hashes_and_buckets_and_a_merge_adds_them() {
             .bucket_splits()
             .eq([16_384, 32_768, 49_152])
     );
-    let split = after(&one, &[Change::Split(0)]);
+    let split = after(&one, &[LayoutChange::Split(0)]);
     assert_eq!(
         shape(&split),
         [(1, (0, 0x7fff), 2), (2, (0x8000, 0xffff), 2)]
     );
     assert_eq!(
-        shape(&after(&split, &[Change::Merge(2, 1)])),
+        shape(&after(&split, &[LayoutChange::Merge(2, 1)])),
         [(3, (0, 0xffff), 4)]
     );
     assert_eq!(
@@ -130,36 +130,45 @@ fn a_split_halves_hashes_and_buckets_and_a_merge_adds_them() {
 
 #[test]
 fn a_change_that_does_not_fit_the_layout_is_refused() {
-    let topic = after(&ScalableTopic::new(3, 4, 0), &[Change::Split(0)]);
+    let topic = after(&ScalableTopic::new(3, 4, 0), &[LayoutChange::Split(0)]);
     for (change, refusal) in [
-        (Change::Split(9), Refused::NoSegment(9)),
-        (Change::Split(0), Refused::Sealed(0)),
-        (Change::Merge(3, 1), Refused::NotAdjacent(3, 1)),
-        (Change::Merge(2, 2), Refused::NotAdjacent(2, 2)),
-        (Change::Rebucket(1, 0), Refused::Buckets(0)),
-        (Change::Rebucket(1, 1025), Refused::Buckets(1025)),
+        (LayoutChange::Split(9), LayoutChangeError::NoSegment(9)),
+        (LayoutChange::Split(0), LayoutChangeError::Sealed(0)),
+        (
+            LayoutChange::Merge(3, 1),
+            LayoutChangeError::NotAdjacent(3, 1),
+        ),
+        (
+            LayoutChange::Merge(2, 2),
+            LayoutChangeError::NotAdjacent(2, 2),
+        ),
+        (LayoutChange::Rebucket(1, 0), LayoutChangeError::Buckets(0)),
+        (
+            LayoutChange::Rebucket(1, 1025),
+            LayoutChangeError::Buckets(1025),
+        ),
     ] {
         assert_eq!(topic.changed(change, 0), Err(refusal));
     }
     let full = ScalableTopic::new(MAX_ACTIVE as u32, 4, 0);
     assert_eq!(
-        full.changed(Change::Split(0), 0),
-        Err(Refused::TooManyActive)
+        full.changed(LayoutChange::Split(0), 0),
+        Err(LayoutChangeError::TooManyActive)
     );
     let lowest = [0].into_iter().chain((1..30).step_by(2));
     let narrow = after(
         &ScalableTopic::new(1, 4, 0),
-        &Vec::from_iter(lowest.map(Change::Split)),
+        &Vec::from_iter(lowest.map(LayoutChange::Split)),
     );
     assert_eq!(
-        narrow.changed(Change::Split(31), 0),
-        Err(Refused::SingleHash(31))
+        narrow.changed(LayoutChange::Split(31), 0),
+        Err(LayoutChangeError::SingleHash(31))
     );
-    let chain = Vec::from_iter((0..1023).map(|id| Change::Rebucket(id, 1)));
+    let chain = Vec::from_iter((0..1023).map(|id| LayoutChange::Rebucket(id, 1)));
     let long = after(&ScalableTopic::new(1, 4, 0), &chain);
     assert_eq!(
-        long.changed(Change::Rebucket(1023, 1), 0),
-        Err(Refused::TooMany)
+        long.changed(LayoutChange::Rebucket(1023, 1), 0),
+        Err(LayoutChangeError::TooMany)
     );
 }
 
@@ -185,7 +194,11 @@ fn a_record_that_leaves_hashes_out_or_has_them_twice_is_unreadable() {
 fn a_segment_outlives_its_parents() {
     let topic = after(
         &ScalableTopic::new(2, 4, 0),
-        &[Change::Split(0), Change::Split(2), Change::Split(1)],
+        &[
+            LayoutChange::Split(0),
+            LayoutChange::Split(2),
+            LayoutChange::Split(1),
+        ],
     );
     assert_eq!(topic.expendable(|it| it.id != 0), [1]);
     assert_eq!(topic.expendable(|_| true), [0, 1, 2]);
@@ -194,9 +207,9 @@ fn a_segment_outlives_its_parents() {
 /// A topic under the default policy, which is checked once a minute.
 struct Scaled {
     topic: ScalableTopic,
-    scaler: Scaler,
-    counts: BTreeMap<u64, Traffic<u64>>,
-    groups: GroupSizes,
+    scaler: TopicAutoScaler,
+    counts: BTreeMap<u64, TrafficCounts<u64>>,
+    groups: ConsumerGroupSizes,
     now_ms: u64,
 }
 
@@ -214,7 +227,7 @@ impl Scaled {
     }
 
     /// Publishes `rate` messages a second with evenly spread keys. Returns the changes that were made.
-    fn run(&mut self, minutes: u32, rate: u64) -> Vec<Change> {
+    fn run(&mut self, minutes: u32, rate: u64) -> Vec<LayoutChange> {
         let (policy, mut changes) = (Policy::of(&Settings::default()), Vec::new());
         for _ in 0..minutes {
             self.now_ms += 60_000;
@@ -245,15 +258,19 @@ fn a_topic_splits_under_load_rests_between_the_thresholds_and_merges_when_it_is_
     assert_eq!(scaled.run(10, 10_000), []);
     assert_eq!(
         scaled.run(10, 30_000),
-        [Change::Split(0), Change::Split(2), Change::Split(1)]
+        [
+            LayoutChange::Split(0),
+            LayoutChange::Split(2),
+            LayoutChange::Split(1)
+        ]
     );
     assert_eq!(scaled.run(30, 4_000), []);
     assert_eq!(scaled.run(4, 100), []);
-    assert_eq!(scaled.run(1, 100), [Change::Merge(5, 6)]);
+    assert_eq!(scaled.run(1, 100), [LayoutChange::Merge(5, 6)]);
     assert_eq!(scaled.run(4, 100), []);
     assert_eq!(
         scaled.run(30, 100),
-        [Change::Merge(3, 4), Change::Merge(7, 8)]
+        [LayoutChange::Merge(3, 4), LayoutChange::Merge(7, 8)]
     );
     scaled.run(200, 100_000_000);
     assert_eq!(scaled.topic.active().len(), 64);
@@ -273,10 +290,10 @@ fn more_consumers_get_buckets_on_a_quiet_topic_and_segments_on_a_busy_one() {
     scaled.groups.stream = 4;
     assert_eq!(scaled.run(10, 10), []);
     scaled.groups.stream = 5;
-    assert_eq!(scaled.run(10, 10), [Change::Rebucket(0, 8)]);
+    assert_eq!(scaled.run(10, 10), [LayoutChange::Rebucket(0, 8)]);
     // Each child segment is below the merge threshold, but the merged segment would be split again.
-    assert_eq!(scaled.run(60, 1_500), [Change::Split(1)]);
-    scaled.groups = GroupSizes {
+    assert_eq!(scaled.run(60, 1_500), [LayoutChange::Split(1)]);
+    scaled.groups = ConsumerGroupSizes {
         stream: 0,
         checkpoint: 2,
     };

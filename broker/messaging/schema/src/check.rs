@@ -5,7 +5,7 @@ use std::cell::{Cell, OnceCell};
 
 use serde_json::Value;
 
-use super::avro::{Avro, AvroError, Comparison, can_read_within};
+use super::avro::{AvroError, ParsedAvroSchema, SchemaComparisonBudget, can_read_within};
 use super::key_value::split;
 use super::{Schema, SchemaError, SchemaType, Strategy, native};
 
@@ -24,7 +24,7 @@ pub(super) fn is_avro(kind: SchemaType) -> bool {
     )
 }
 
-/// Returns whether a schema is valid, ignoring [violations](Avro::violation) of the stricter rules
+/// Returns whether a schema is valid, ignoring [violations](ParsedAvroSchema::violation) of the stricter rules
 /// of Avro's Java parser.
 pub(super) fn is_readable(schema: &Schema) -> bool {
     validate_within(schema, false, 0).is_ok()
@@ -37,7 +37,7 @@ pub(super) fn validate_within(
 ) -> Result<(), SchemaError> {
     let (kind, data) = (schema.kind, &schema.data);
     let parse = || {
-        let avro = Avro::parse(data)?;
+        let avro = ParsedAvroSchema::parse(data)?;
         match avro.violation() {
             Some(violation) if strict => Err(violation.clone()),
             _ => Ok(avro),
@@ -93,32 +93,32 @@ fn is_old_json(data: &[u8]) -> bool {
 }
 
 /// A schema that is compared with many others, and parsed only once.
-pub(super) struct Compared<'a> {
+pub(super) struct SchemaUnderComparison<'a> {
     schema: &'a Schema,
-    avro: OnceCell<Result<Avro, AvroError>>,
+    avro: OnceCell<Result<ParsedAvroSchema, AvroError>>,
     canonical: OnceCell<String>,
     /// The work budget shared by all comparisons of this schema.
-    comparison: Cell<Comparison>,
+    comparison: Cell<SchemaComparisonBudget>,
 }
 
-impl<'a> Compared<'a> {
+impl<'a> SchemaUnderComparison<'a> {
     pub(super) fn new(schema: &'a Schema) -> Self {
-        Compared {
+        SchemaUnderComparison {
             schema,
             avro: OnceCell::new(),
             canonical: OnceCell::new(),
-            comparison: Cell::new(Comparison::STRICT),
+            comparison: Cell::new(SchemaComparisonBudget::STRICT),
         }
     }
 
     /// Disables the validation of field defaults in this schema's comparisons.
     pub(super) fn allow_any_defaults(&self) {
-        self.comparison.set(Comparison::ANY_DEFAULTS);
+        self.comparison.set(SchemaComparisonBudget::ANY_DEFAULTS);
     }
 
     /// Returns the parsed Avro schema, or `None` if this schema type has no Avro definition.
-    fn avro(&self) -> Option<&Result<Avro, AvroError>> {
-        let parse = || Avro::parse(&self.schema.data);
+    fn avro(&self) -> Option<&Result<ParsedAvroSchema, AvroError>> {
+        let parse = || ParsedAvroSchema::parse(&self.schema.data);
         is_avro(self.schema.kind).then(|| self.avro.get_or_init(parse))
     }
 
@@ -134,7 +134,7 @@ impl<'a> Compared<'a> {
         let Some(canonical) = self.canonical() else {
             return false;
         };
-        Avro::parse(&old.data).is_ok_and(|old| old.canonical() == *canonical)
+        ParsedAvroSchema::parse(&old.data).is_ok_and(|old| old.canonical() == *canonical)
     }
 
     /// The canonical form of an Avro definition.
@@ -173,10 +173,10 @@ fn crc64(bytes: &[u8]) -> u64 {
 fn compatible_within(
     old: &Schema,
     new: &Schema,
-    parsed: Option<&Result<Avro, AvroError>>,
+    parsed: Option<&Result<ParsedAvroSchema, AvroError>>,
     strategy: Strategy,
     depth: usize,
-    comparison: &mut Comparison,
+    comparison: &mut SchemaComparisonBudget,
 ) -> Result<(), SchemaError> {
     if strategy == Strategy::AlwaysCompatible {
         return Ok(());
@@ -195,7 +195,13 @@ fn compatible_within(
     match new.kind {
         SchemaType::Avro | SchemaType::Json => match parsed {
             Some(parsed) => avro(old, new, parsed, strategy, comparison),
-            None => avro(old, new, &Avro::parse(&new.data), strategy, comparison),
+            None => avro(
+                old,
+                new,
+                &ParsedAvroSchema::parse(&new.data),
+                strategy,
+                comparison,
+            ),
         },
         SchemaType::ProtobufNative => match (native::root(&old.data), native::root(&new.data)) {
             (Ok(old), Ok(new)) if old == new => Ok(()),
@@ -227,12 +233,12 @@ fn compatible_within(
 fn avro(
     old: &Schema,
     new: &Schema,
-    parsed: &Result<Avro, AvroError>,
+    parsed: &Result<ParsedAvroSchema, AvroError>,
     strategy: Strategy,
-    comparison: &mut Comparison,
+    comparison: &mut SchemaComparisonBudget,
 ) -> Result<(), SchemaError> {
     let refuse = |text: String| Err(SchemaError::Incompatible(text));
-    let was = Avro::parse(&old.data);
+    let was = ParsedAvroSchema::parse(&old.data);
     let (was, is) = match (&was, parsed) {
         (Ok(was), Ok(is)) => (was, is),
         (Err(error), _) | (_, Err(error)) => {
@@ -290,7 +296,7 @@ fn beginning(data: &[u8]) -> String {
 
 #[cfg(test)]
 fn same(old: &Schema, new: &Schema) -> bool {
-    Compared::new(new).same(old)
+    SchemaUnderComparison::new(new).same(old)
 }
 
 #[cfg(test)]

@@ -1,6 +1,6 @@
 //! Schemas: validation, compatibility, and the versions of a topic's schema.
 //!
-//! Everything here is pure, so a REST handler uses [`Versions`] and [`SchemaRecord`] as a core does.
+//! Everything here is pure, so a REST handler uses [`SchemaVersions`] and [`SchemaRecord`] as a core does.
 //!
 //! This crate is internal: any release may change its API.
 
@@ -22,7 +22,7 @@ use vela_topic_name::TopicName;
 
 pub use self::policy::{SchemaPolicy, Strategy};
 pub use self::record::{SchemaChange, SchemaRecord};
-pub use self::versions::{Put, StoredSchema, Versions};
+pub use self::versions::{SchemaPutOutcome, SchemaVersions, StoredSchema};
 
 /// Largest schema, bytes: definition and properties together.
 pub const MAX_SCHEMA: usize = 1 << 20;
@@ -274,7 +274,7 @@ impl Schema {
     /// # Errors
     /// [`SchemaError::Incompatible`] with the reason.
     pub fn check(&self, old: &Schema, strategy: Strategy) -> Result<(), SchemaError> {
-        check::Compared::new(self).follows(old, strategy)
+        check::SchemaUnderComparison::new(self).follows(old, strategy)
     }
 }
 

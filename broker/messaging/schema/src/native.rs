@@ -15,13 +15,13 @@ const BASE64: GeneralPurpose = GeneralPurpose::new(
 
 /// The needed fields of a `FileDescriptorSet` (descriptor.proto).
 #[derive(Clone, PartialEq, Message)]
-struct FileSet {
+struct ProtobufFileSet {
     #[prost(message, repeated, tag = "1")]
-    file: Vec<FileProto>,
+    file: Vec<ProtobufFile>,
 }
 
 #[derive(Clone, PartialEq, Message)]
-struct FileProto {
+struct ProtobufFile {
     #[prost(string, optional, tag = "1")]
     name: Option<String>,
     #[prost(string, optional, tag = "2")]
@@ -29,15 +29,15 @@ struct FileProto {
     #[prost(string, repeated, tag = "3")]
     dependency: Vec<String>,
     #[prost(message, repeated, tag = "4")]
-    message_type: Vec<Descriptor>,
+    message_type: Vec<ProtobufMessageType>,
 }
 
 #[derive(Clone, PartialEq, Message)]
-struct Descriptor {
+struct ProtobufMessageType {
     #[prost(string, optional, tag = "1")]
     name: Option<String>,
     #[prost(message, repeated, tag = "3")]
-    nested_type: Vec<Descriptor>,
+    nested_type: Vec<ProtobufMessageType>,
 }
 
 /// The full name of the root message: `package.Outer.Inner`.
@@ -59,12 +59,12 @@ pub(super) fn root(data: &[u8]) -> Result<String, String> {
     let set = BASE64
         .decode(text("fileDescriptorSet")?.trim_end_matches('='))
         .map_err(|e| format!("its fileDescriptorSet is not in base64: {e}"))?;
-    let set = FileSet::decode(set.as_slice())
+    let set = ProtobufFileSet::decode(set.as_slice())
         .map_err(|e| format!("its fileDescriptorSet is not a valid FileDescriptorSet: {e}"))?;
     let named = |name: &str| set.file.iter().find(|file| file.name() == name);
     let file =
         named(file_name).ok_or_else(|| format!("it does not hold the file {file_name:?}"))?;
-    let names: BTreeSet<&str> = set.file.iter().map(FileProto::name).collect();
+    let names: BTreeSet<&str> = set.file.iter().map(ProtobufFile::name).collect();
     for dependency in set.file.iter().flat_map(|file| &file.dependency) {
         if !names.contains(dependency.as_str()) {
             return Err(format!(
@@ -95,16 +95,16 @@ pub(super) mod tests {
 
     /// A definition with one file that holds `Outer` and `Outer.Inner` in package `p`.
     pub(crate) fn definition(root: &str, imports: &[&str]) -> Vec<u8> {
-        let inner = Descriptor {
+        let inner = ProtobufMessageType {
             name: Some("Inner".into()),
             nested_type: Vec::new(),
         };
-        let set = FileSet {
-            file: vec![FileProto {
+        let set = ProtobufFileSet {
+            file: vec![ProtobufFile {
                 name: Some("a.proto".into()),
                 package: Some("p".into()),
                 dependency: imports.iter().map(|name| (*name).into()).collect(),
-                message_type: vec![Descriptor {
+                message_type: vec![ProtobufMessageType {
                     name: Some("Outer".into()),
                     nested_type: vec![inner],
                 }],

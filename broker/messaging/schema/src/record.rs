@@ -15,12 +15,12 @@ use prost::Message;
 use vela_base::format::{Feature, Format};
 
 use super::versions::unreadable;
-use super::{MAX_VERSIONS, SchemaError, SchemaId, StoredSchema, Versions};
+use super::{MAX_VERSIONS, SchemaError, SchemaId, SchemaVersions, StoredSchema};
 
-/// The protobuf fields that a stored schema record has in addition to [`Versions`]. All are 0 until
+/// The protobuf fields that a stored schema record has in addition to [`SchemaVersions`]. All are 0 until
 /// a version gets its own metadata key.
 #[derive(Clone, PartialEq, Message)]
-struct KeyRange {
+struct SchemaVersionKeyRange {
     #[prost(uint64, tag = "3")]
     series: u64,
     /// Schema versions below this number are deleted.
@@ -35,7 +35,7 @@ struct KeyRange {
 #[derive(Clone, Debug)]
 pub struct SchemaRecord {
     id: SchemaId,
-    versions: Versions,
+    versions: SchemaVersions,
     series: u64,
     /// The version numbers not yet read into `versions`. All versions below the range's end are
     /// stored under their own keys.
@@ -62,8 +62,9 @@ impl SchemaRecord {
     /// # Errors
     /// The value is damaged.
     pub fn read(id: SchemaId, value: Bytes) -> Result<Self, SchemaError> {
-        let KeyRange { series, first, end } = KeyRange::decode(&*value).map_err(unreadable)?;
-        let versions = Versions::read(value)?;
+        let SchemaVersionKeyRange { series, first, end } =
+            SchemaVersionKeyRange::decode(&*value).map_err(unreadable)?;
+        let versions = SchemaVersions::read(value)?;
         let own = versions
             .all()
             .first()
@@ -86,7 +87,7 @@ impl SchemaRecord {
     /// # Errors
     /// The value is damaged.
     pub fn read_version(version: u64, value: Bytes) -> Result<StoredSchema, SchemaError> {
-        let found = Versions::read(value)?.get(version).cloned();
+        let found = SchemaVersions::read(value)?.get(version).cloned();
         found.ok_or_else(|| unreadable(format!("the key of version {version} has another")))
     }
 
@@ -97,7 +98,7 @@ impl SchemaRecord {
 
     /// Returns the versions read so far, which always include the latest. A compatibility check
     /// needs all versions, so none may be [missing](Self::missing).
-    pub fn versions(&self) -> &Versions {
+    pub fn versions(&self) -> &SchemaVersions {
         &self.versions
     }
 
@@ -143,14 +144,14 @@ impl SchemaRecord {
     }
 
     /// The writes that make `to` the schema's versions. `stored` is the record's version in the store.
-    pub fn change(&self, to: &Versions, stored: u64, format: Format) -> SchemaChange {
+    pub fn change(&self, to: &SchemaVersions, stored: u64, format: Format) -> SchemaChange {
         let (series, end) = (
             self.series_at(stored),
             to.latest().map_or(to.next(), |it| it.version),
         );
         let copy = |it: &StoredSchema| {
             let key = format!("{}{}", self.prefix(series), it.version);
-            (key, Versions::encode(it.version + 1, [it]).into())
+            (key, SchemaVersions::encode(it.version + 1, [it]).into())
         };
         let leaves = |it: &&StoredSchema| (self.unread.end..end).contains(&it.version);
         let mut leaving = self.versions.all().iter().filter(leaves).peekable();
@@ -164,8 +165,8 @@ impl SchemaRecord {
         }
         let first = to.all().first().map_or(end, |it| it.version);
         let first = first.max(end.saturating_sub(MAX_VERSIONS as u64));
-        let mut record = Versions::encode(to.next(), to.latest());
-        record.extend(KeyRange { series, first, end }.encode_to_vec());
+        let mut record = SchemaVersions::encode(to.next(), to.latest());
+        record.extend(SchemaVersionKeyRange { series, first, end }.encode_to_vec());
         SchemaChange {
             copies: leaving.map(copy).collect(),
             record: record.into(),

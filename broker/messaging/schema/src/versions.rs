@@ -22,20 +22,20 @@ pub struct StoredSchema {
     pub fingerprint: Option<u64>,
 }
 
-/// The outcome of [`Versions::put`].
+/// The outcome of [`SchemaVersions::put`].
 #[derive(Copy, Clone, Eq, PartialEq, Debug)]
-pub enum Put {
+pub enum SchemaPutOutcome {
     /// The schema exists with this version.
     Exists(u64),
     /// The schema was added with this version. The caller must store the change.
     Added(u64),
 }
 
-impl Put {
+impl SchemaPutOutcome {
     /// Returns the schema's version number, whether it was found or added.
     pub fn version(self) -> u64 {
         match self {
-            Put::Exists(version) | Put::Added(version) => version,
+            SchemaPutOutcome::Exists(version) | SchemaPutOutcome::Added(version) => version,
         }
     }
 }
@@ -46,21 +46,21 @@ impl Put {
 /// A deletion uses up a version number. Numbers are never reused, unless the schema's metadata key
 /// is deleted.
 #[derive(Clone, Eq, PartialEq, Debug, Default)]
-pub struct Versions {
+pub struct SchemaVersions {
     next: u64,
     all: Vec<StoredSchema>,
 }
 
 #[derive(Clone, PartialEq, Message)]
-struct Document {
+struct SchemaVersionsProto {
     #[prost(uint64, tag = "1")]
     next: u64,
     #[prost(message, repeated, tag = "2")]
-    versions: Vec<Entry>,
+    versions: Vec<SchemaVersionProto>,
 }
 
 #[derive(Clone, PartialEq, Message)]
-struct Entry {
+struct SchemaVersionProto {
     #[prost(uint64, tag = "1")]
     version: u64,
     #[prost(int32, tag = "2")]
@@ -68,7 +68,7 @@ struct Entry {
     #[prost(bytes = "bytes", tag = "3")]
     data: Bytes,
     #[prost(message, repeated, tag = "4")]
-    properties: Vec<Pair>,
+    properties: Vec<SchemaPropertyProto>,
     #[prost(uint64, tag = "5")]
     added_ms: u64,
     #[prost(uint64, optional, tag = "6")]
@@ -76,7 +76,7 @@ struct Entry {
 }
 
 #[derive(Clone, PartialEq, Message)]
-struct Pair {
+struct SchemaPropertyProto {
     #[prost(string, tag = "1")]
     key: String,
     #[prost(string, tag = "2")]
@@ -87,13 +87,13 @@ pub(super) fn unreadable(cause: impl std::fmt::Display) -> SchemaError {
     SchemaError::Invalid(format!("The stored schemas cannot be read: {cause}"))
 }
 
-impl Versions {
+impl SchemaVersions {
     /// Reads a value of the metadata store.
     ///
     /// # Errors
     /// The value is damaged, or from a newer broker.
-    pub fn read(value: Bytes) -> Result<Versions, SchemaError> {
-        let document = Document::decode(value).map_err(unreadable)?;
+    pub fn read(value: Bytes) -> Result<SchemaVersions, SchemaError> {
+        let document = SchemaVersionsProto::decode(value).map_err(unreadable)?;
         let mut all = Vec::with_capacity(document.versions.len());
         for entry in document.versions {
             let kind = SchemaType::from_number(entry.kind)
@@ -114,7 +114,7 @@ impl Versions {
         if !ordered || all.last().is_some_and(|last| last.version >= document.next) {
             return Err(unreadable("its versions are out of order"));
         }
-        Ok(Versions {
+        Ok(SchemaVersions {
             next: document.next,
             all,
         })
@@ -129,7 +129,7 @@ impl Versions {
         next: u64,
         all: impl IntoIterator<Item = &'a StoredSchema>,
     ) -> Vec<u8> {
-        let versions = all.into_iter().map(|stored| Entry {
+        let versions = all.into_iter().map(|stored| SchemaVersionProto {
             version: stored.version,
             kind: stored.schema.kind as i32,
             data: stored.schema.data.clone(),
@@ -137,7 +137,7 @@ impl Versions {
                 .schema
                 .properties
                 .iter()
-                .map(|(key, value)| Pair {
+                .map(|(key, value)| SchemaPropertyProto {
                     key: key.clone(),
                     value: value.clone(),
                 })
@@ -145,7 +145,7 @@ impl Versions {
             added_ms: stored.added_ms,
             fingerprint: stored.fingerprint,
         });
-        let document = Document {
+        let document = SchemaVersionsProto {
             next,
             versions: versions.collect(),
         };
@@ -181,11 +181,15 @@ impl Versions {
 
     /// Returns the version number of `schema`, if an equal schema is stored.
     pub fn find(&self, schema: &Schema) -> Option<u64> {
-        self.find_compared(&check::Compared::new(schema), schema)
+        self.find_compared(&check::SchemaUnderComparison::new(schema), schema)
     }
 
     /// Searches by bytes first, which usually suffices; then by canonical form, where the fingerprint allows a match.
-    fn find_compared(&self, compared: &check::Compared<'_>, schema: &Schema) -> Option<u64> {
+    fn find_compared(
+        &self,
+        compared: &check::SchemaUnderComparison<'_>,
+        schema: &Schema,
+    ) -> Option<u64> {
         let all = || self.all.iter().rev();
         let by_bytes = |stored: &&StoredSchema| {
             stored.schema.kind == schema.kind && stored.schema.data == schema.data
@@ -226,7 +230,7 @@ impl Versions {
     /// [`SchemaError::Incompatible`] with the reason.
     pub fn check(&self, schema: &Schema, strategy: Strategy) -> Result<(), SchemaError> {
         if strategy.is_transitive() {
-            let schema = check::Compared::new(schema);
+            let schema = check::SchemaUnderComparison::new(schema);
             let mut all = self.all.iter();
             all.try_for_each(|old| schema.follows(&old.schema, strategy))
         } else {
@@ -244,11 +248,11 @@ impl Versions {
         schema: Schema,
         strategy: Strategy,
         now_ms: u64,
-    ) -> Result<Put, SchemaError> {
+    ) -> Result<SchemaPutOutcome, SchemaError> {
         self.validate(&schema)?;
-        let compared = check::Compared::new(&schema);
+        let compared = check::SchemaUnderComparison::new(&schema);
         if let Some(version) = self.find_compared(&compared, &schema) {
-            return Ok(Put::Exists(version));
+            return Ok(SchemaPutOutcome::Exists(version));
         }
         let fingerprint = compared.fingerprint();
         self.check(&schema, strategy)?;
@@ -268,25 +272,25 @@ impl Versions {
             added_ms: now_ms,
             fingerprint,
         });
-        Ok(Put::Added(version))
+        Ok(SchemaPutOutcome::Added(version))
     }
 
     /// Registers the schema of a producer, or of the first consumer of an unused topic.
     ///
     /// # Errors
-    /// As for [`Versions::put`]; also a new schema if the namespace accepts new ones only by REST calls.
+    /// As for [`SchemaVersions::put`]; also a new schema if the namespace accepts new ones only by REST calls.
     pub fn bring(
         &mut self,
         schema: Schema,
         policy: SchemaPolicy,
         now_ms: u64,
-    ) -> Result<Put, SchemaError> {
+    ) -> Result<SchemaPutOutcome, SchemaError> {
         if policy.auto_update {
             return self.put(schema, policy.strategy, now_ms);
         }
         self.validate(&schema)?;
         match self.find(&schema) {
-            Some(version) => Ok(Put::Exists(version)),
+            Some(version) => Ok(SchemaPutOutcome::Exists(version)),
             None => Err(SchemaError::Incompatible(
                 "Schema not found and schema auto updating is disabled.".into(),
             )),
@@ -308,7 +312,7 @@ impl Versions {
                 schema.kind.name()
             )));
         }
-        let compared = check::Compared::new(schema);
+        let compared = check::SchemaUnderComparison::new(schema);
         if self.find_compared(&compared, schema).is_some() {
             compared.allow_any_defaults();
         }

@@ -39,22 +39,22 @@ const OPTIONAL: &str = r#""type":["null","int"],"default":null"#;
 
 #[test]
 fn versions_are_counted_from_0_and_the_same_schema_has_one() {
-    let mut versions = Versions::default();
+    let mut versions = SchemaVersions::default();
     let (a, b) = (avro(&[("a", INT)]), avro(&[("a", INT), ("b", OPTIONAL)]));
     let mut put = |schema: &Schema, now_ms| versions.put(schema.clone(), Strategy::Full, now_ms);
-    assert_eq!(put(&a, 5), Ok(Put::Added(0)));
-    assert_eq!(put(&b, 6), Ok(Put::Added(1)));
-    assert_eq!(put(&a, 7), Ok(Put::Exists(0)));
+    assert_eq!(put(&a, 5), Ok(SchemaPutOutcome::Added(0)));
+    assert_eq!(put(&b, 6), Ok(SchemaPutOutcome::Added(1)));
+    assert_eq!(put(&a, 7), Ok(SchemaPutOutcome::Exists(0)));
     assert_eq!(versions.latest().unwrap().schema, b);
     assert_eq!(versions.get(0).unwrap().added_ms, 5);
     assert_eq!(versions.get(2), None);
     assert_eq!(versions.find(&b), Some(1));
-    assert_eq!(Versions::read(versions.write()), Ok(versions));
+    assert_eq!(SchemaVersions::read(versions.write()), Ok(versions));
 }
 
 #[test]
 fn numbers_go_on_after_a_deletion() {
-    let mut versions = Versions::default();
+    let mut versions = SchemaVersions::default();
     let a = avro(&[("a", INT)]);
     versions.put(a.clone(), Strategy::Full, 0).unwrap();
     assert_eq!(versions.delete(), 1);
@@ -63,9 +63,12 @@ fn numbers_go_on_after_a_deletion() {
     assert_eq!(versions.get(0), None);
     // Deleted versions do not constrain new ones.
     let other = avro(&[("b", INT)]);
-    assert_eq!(versions.put(other, Strategy::Full, 0), Ok(Put::Added(3)));
+    assert_eq!(
+        versions.put(other, Strategy::Full, 0),
+        Ok(SchemaPutOutcome::Added(3))
+    );
     assert!(versions.put(a, Strategy::Full, 0).is_err());
-    assert_eq!(Versions::read(versions.write()), Ok(versions));
+    assert_eq!(SchemaVersions::read(versions.write()), Ok(versions));
 }
 
 #[test]
@@ -83,7 +86,7 @@ fn transitive_strategies_look_at_all_versions() {
         (Strategy::Backward, true),
         (Strategy::BackwardTransitive, false),
     ] {
-        let mut versions = Versions::default();
+        let mut versions = SchemaVersions::default();
         let [first, second, third] = chain.clone();
         versions.put(first, strategy, 0).unwrap();
         versions.put(second, strategy, 0).unwrap();
@@ -102,10 +105,13 @@ fn where_clients_may_not_bring_schemas_only_known_ones_pass() {
         ..SchemaPolicy::default()
     };
     let (a, b) = (avro(&[("a", INT)]), avro(&[("a", INT), ("b", OPTIONAL)]));
-    let mut versions = Versions::default();
+    let mut versions = SchemaVersions::default();
     assert!(versions.bring(a.clone(), policy, 0).is_err());
     versions.put(a.clone(), Strategy::Full, 0).unwrap();
-    assert_eq!(versions.bring(a, policy, 0), Ok(Put::Exists(0)));
+    assert_eq!(
+        versions.bring(a, policy, 0),
+        Ok(SchemaPutOutcome::Exists(0))
+    );
     assert!(versions.bring(b.clone(), policy, 0).is_err());
     // A consumer's schema is only checked, not added.
     assert!(versions.check_consumer(&b, policy).is_ok());
@@ -114,7 +120,7 @@ fn where_clients_may_not_bring_schemas_only_known_ones_pass() {
 #[test]
 fn consumers_must_read_what_is_there() {
     let (a, b) = (avro(&[("a", INT)]), avro(&[("a", INT), ("b", INT)]));
-    let mut versions = Versions::default();
+    let mut versions = SchemaVersions::default();
     let empty = versions
         .check_consumer(&a, policy(Strategy::Full))
         .unwrap_err();
@@ -148,7 +154,7 @@ fn consumers_must_read_what_is_there() {
 
 #[test]
 fn what_a_topic_may_have_is_bounded() {
-    let mut versions = Versions::default();
+    let mut versions = SchemaVersions::default();
     let numbered = |n: usize| opaque(n.to_string());
     for n in 0..MAX_VERSIONS {
         versions.put(numbered(n), Strategy::Full, 0).unwrap();
@@ -157,10 +163,10 @@ fn what_a_topic_may_have_is_bounded() {
     assert!(matches!(error, Err(SchemaError::TooMany(_))), "{error:?}");
     assert_eq!(
         versions.put(numbered(7), Strategy::Full, 0),
-        Ok(Put::Exists(7))
+        Ok(SchemaPutOutcome::Exists(7))
     );
 
-    let mut versions = Versions::default();
+    let mut versions = SchemaVersions::default();
     let mut taken = 0;
     for n in 0..8u8 {
         let large = opaque(vec![n; 1_000_000]);
@@ -172,22 +178,25 @@ fn what_a_topic_may_have_is_bounded() {
 
 #[test]
 fn damaged_values_are_refused() {
-    let mut versions = Versions::default();
+    let mut versions = SchemaVersions::default();
     versions
         .put(avro(&[("a", INT)]), Strategy::Full, 0)
         .unwrap();
     let value = versions.write();
-    assert!(Versions::read(value.slice(..value.len() - 1)).is_err());
-    assert!(Versions::read(Bytes::from_static(b"\xff\xff\xff")).is_err());
-    let wrong = Document {
+    assert!(SchemaVersions::read(value.slice(..value.len() - 1)).is_err());
+    assert!(SchemaVersions::read(Bytes::from_static(b"\xff\xff\xff")).is_err());
+    let wrong = SchemaVersionsProto {
         next: 1,
-        versions: vec![Entry {
+        versions: vec![SchemaVersionProto {
             version: 1,
-            ..Entry::default()
+            ..SchemaVersionProto::default()
         }],
     };
-    assert!(Versions::read(wrong.encode_to_vec().into()).is_err());
-    assert_eq!(Versions::read(Bytes::new()), Ok(Versions::default()));
+    assert!(SchemaVersions::read(wrong.encode_to_vec().into()).is_err());
+    assert_eq!(
+        SchemaVersions::read(Bytes::new()),
+        Ok(SchemaVersions::default())
+    );
 }
 
 /// Among hundreds of versions, a known schema in another spelling is found by one comparison, and a new one needs none.
@@ -195,7 +204,7 @@ fn damaged_values_are_refused() {
 #[test]
 fn the_same_schema_is_found_by_its_fingerprint() {
     let numbered = |n: usize| avro(&[(&format!("f{n}"), INT), ("b", OPTIONAL)]);
-    let mut versions = Versions::default();
+    let mut versions = SchemaVersions::default();
     for n in 0..50 {
         versions
             .put(numbered(n), Strategy::AlwaysCompatible, 0)
@@ -213,7 +222,7 @@ fn the_same_schema_is_found_by_its_fingerprint() {
     assert_ne!(other.data, numbered(7).data);
     assert_eq!(versions.find(&other), Some(7));
     assert_eq!(versions.find(&numbered(50)), None);
-    let read = Versions::read(versions.write()).unwrap();
+    let read = SchemaVersions::read(versions.write()).unwrap();
     assert_eq!(read, versions);
     assert!(read.all().iter().all(|stored| stored.fingerprint.is_some()));
     let mut old = versions.clone();
@@ -234,7 +243,7 @@ fn the_same_schema_is_found_by_its_fingerprint() {
 }
 
 /// Versions as they are read from the store, whether or not `put` accepts them.
-fn stored(schemas: &[&Schema]) -> Versions {
+fn stored(schemas: &[&Schema]) -> SchemaVersions {
     let all = schemas
         .iter()
         .zip(0..)
@@ -242,10 +251,10 @@ fn stored(schemas: &[&Schema]) -> Versions {
             version,
             schema: (*schema).clone(),
             added_ms: 0,
-            fingerprint: check::Compared::new(schema).fingerprint(),
+            fingerprint: check::SchemaUnderComparison::new(schema).fingerprint(),
         });
     let (next, all) = (schemas.len() as u64, all.collect());
-    Versions::read(Versions { next, all }.write()).unwrap()
+    SchemaVersions::read(SchemaVersions { next, all }.write()).unwrap()
 }
 
 #[test]
@@ -254,16 +263,22 @@ fn a_stored_definition_that_java_refuses_stays_usable() {
     let (old, grown) = (avro(&[("a", ODD)]), avro(&[("a", ODD), ("b", OPTIONAL)]));
     let policy = SchemaPolicy::default();
     let mut versions = stored(&[&old]);
-    assert_eq!(versions.bring(old.clone(), policy, 0), Ok(Put::Exists(0)));
+    assert_eq!(
+        versions.bring(old.clone(), policy, 0),
+        Ok(SchemaPutOutcome::Exists(0))
+    );
     assert_eq!(versions.check_consumer(&old, policy), Ok(()));
     assert_eq!(versions.check_consumer(&grown, policy), Ok(()));
-    assert_eq!(versions.bring(grown, policy, 0), Ok(Put::Added(1)));
+    assert_eq!(
+        versions.bring(grown, policy, 0),
+        Ok(SchemaPutOutcome::Added(1))
+    );
     let changed = versions.bring(avro(&[("a", INT)]), policy, 0);
     assert!(matches!(changed, Err(SchemaError::Incompatible(_))));
     let unreadable = avro(&[("a", r#""type":"Undefined""#)]);
     assert!(versions.validate(&unreadable).is_err());
     // Topics without such a stored version reject the invalid definition.
-    for mut other in [Versions::default(), stored(&[&avro(&[("a", INT)])])] {
+    for mut other in [SchemaVersions::default(), stored(&[&avro(&[("a", INT)])])] {
         let put = other.put(old.clone(), Strategy::AlwaysCompatible, 0);
         assert!(matches!(put, Err(SchemaError::Invalid(_))));
     }
@@ -277,5 +292,8 @@ fn a_stored_version_with_an_invalid_default_stays_usable() {
     assert!(stored(&[&first]).check_consumer(&second, policy).is_err());
     let mut versions = stored(&[&first, &second]);
     assert_eq!(versions.check_consumer(&second, policy), Ok(()));
-    assert_eq!(versions.bring(second, policy, 0), Ok(Put::Exists(1)));
+    assert_eq!(
+        versions.bring(second, policy, 0),
+        Ok(SchemaPutOutcome::Exists(1))
+    );
 }

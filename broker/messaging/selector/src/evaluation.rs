@@ -3,18 +3,21 @@
 
 use vela_codec::headers::Headers;
 
-use crate::Budget;
-use crate::parser::Expression;
-use crate::value::{Relation, Truth, Value};
+use crate::EvaluationBudget;
+use crate::parser::SelectorExpression;
+use crate::value::{ComparisonOperator, SelectorValue, ThreeValuedBool};
 
-pub(crate) struct Evaluation<'a> {
+pub(crate) struct SelectorEvaluator<'a> {
     message: &'a Headers<'a>,
-    budget: &'a mut Budget,
+    budget: &'a mut EvaluationBudget,
     is_strict: bool,
 }
 
 /// Combines `parts` with short-circuiting: as `OR` if `decisive` is true, and as `AND` otherwise.
-fn join(decisive: bool, parts: impl IntoIterator<Item = Option<Truth>>) -> Option<Truth> {
+fn join(
+    decisive: bool,
+    parts: impl IntoIterator<Item = Option<ThreeValuedBool>>,
+) -> Option<ThreeValuedBool> {
     let mut all = Some(!decisive);
     for part in parts {
         match part? {
@@ -25,8 +28,12 @@ fn join(decisive: bool, parts: impl IntoIterator<Item = Option<Truth>>) -> Optio
     Some(all)
 }
 
-impl<'a> Evaluation<'a> {
-    pub(crate) fn new(message: &'a Headers<'a>, budget: &'a mut Budget, is_strict: bool) -> Self {
+impl<'a> SelectorEvaluator<'a> {
+    pub(crate) fn new(
+        message: &'a Headers<'a>,
+        budget: &'a mut EvaluationBudget,
+        is_strict: bool,
+    ) -> Self {
         Self {
             message,
             budget,
@@ -34,52 +41,58 @@ impl<'a> Evaluation<'a> {
         }
     }
 
-    pub(crate) fn truth(&mut self, it: &'a Expression) -> Option<Truth> {
+    pub(crate) fn truth(&mut self, it: &'a SelectorExpression) -> Option<ThreeValuedBool> {
         self.budget.spend(1)?;
         Some(match it {
-            Expression::Boolean(truth) => Some(*truth),
-            Expression::Variable(_) => self.value(it)?.truth(),
-            Expression::Comparison(relation, sides) => {
+            SelectorExpression::Boolean(truth) => Some(*truth),
+            SelectorExpression::Variable(_) => self.value(it)?.truth(),
+            SelectorExpression::Comparison(relation, sides) => {
                 let [left, right] = &**sides;
                 self.value(left)?.is(*relation, &self.value(right)?)
             }
-            Expression::Between(parts) => join(
+            SelectorExpression::Between(parts) => join(
                 false,
-                self.bounds(parts, Relation::AtLeast, Relation::AtMost)?
-                    .map(Some),
+                self.bounds(
+                    parts,
+                    ComparisonOperator::AtLeast,
+                    ComparisonOperator::AtMost,
+                )?
+                .map(Some),
             )?,
-            Expression::Outside(parts) => join(
+            SelectorExpression::Outside(parts) => join(
                 true,
-                self.bounds(parts, Relation::Less, Relation::Greater)?
+                self.bounds(parts, ComparisonOperator::Less, ComparisonOperator::Greater)?
                     .map(Some),
             )?,
-            Expression::In(name, list) => {
+            SelectorExpression::In(name, list) => {
                 self.budget.spend(list.len().ilog2() as usize)?;
                 self.value(name)?
                     .text()
                     .map(|text| list.binary_search_by_key(&text, String::as_bytes).is_ok())
             }
-            Expression::Like(name, pattern) => match self.value(name)?.text() {
+            SelectorExpression::Like(name, pattern) => match self.value(name)?.text() {
                 Some(text) => Some(pattern.matches(text, self.budget)?),
                 None => None,
             },
-            Expression::IsNull(name) => Some(matches!(self.value(name)?, Value::Null)),
-            Expression::Not(inner) => self.truth(inner)?.map(|it| !it),
-            Expression::And(parts) => join(false, parts.iter().map(|it| self.truth(it)))?,
-            Expression::Or(parts) => join(true, parts.iter().map(|it| self.truth(it)))?,
-            Expression::Integer(_)
-            | Expression::Float(_)
-            | Expression::Text(_)
-            | Expression::Arithmetic(..) => None,
+            SelectorExpression::IsNull(name) => {
+                Some(matches!(self.value(name)?, SelectorValue::Null))
+            }
+            SelectorExpression::Not(inner) => self.truth(inner)?.map(|it| !it),
+            SelectorExpression::And(parts) => join(false, parts.iter().map(|it| self.truth(it)))?,
+            SelectorExpression::Or(parts) => join(true, parts.iter().map(|it| self.truth(it)))?,
+            SelectorExpression::Integer(_)
+            | SelectorExpression::Float(_)
+            | SelectorExpression::Text(_)
+            | SelectorExpression::Arithmetic(..) => None,
         })
     }
 
     fn bounds(
         &mut self,
-        [subject, low, high]: &'a [Expression; 3],
-        to_low: Relation,
-        to_high: Relation,
-    ) -> Option<[Truth; 2]> {
+        [subject, low, high]: &'a [SelectorExpression; 3],
+        to_low: ComparisonOperator,
+        to_high: ComparisonOperator,
+    ) -> Option<[ThreeValuedBool; 2]> {
         let subject = self.value(subject)?;
         Some([
             subject.is(to_low, &self.value(low)?),
@@ -87,26 +100,30 @@ impl<'a> Evaluation<'a> {
         ])
     }
 
-    fn value(&mut self, it: &'a Expression) -> Option<Value<'a>> {
+    fn value(&mut self, it: &'a SelectorExpression) -> Option<SelectorValue<'a>> {
         self.budget.spend(1)?;
         Some(match it {
-            Expression::Integer(number) => Value::Integer(*number),
-            Expression::Float(number) => Value::Float(*number),
-            Expression::Text(text) => {
+            SelectorExpression::Integer(number) => SelectorValue::Integer(*number),
+            SelectorExpression::Float(number) => SelectorValue::Float(*number),
+            SelectorExpression::Text(text) => {
                 self.budget.spend(text.len() / 64)?;
-                Value::Text(text.as_bytes().into())
+                SelectorValue::Text(text.as_bytes().into())
             }
-            Expression::Variable(name) => name.read(self.message, self.is_strict, self.budget)?,
-            Expression::Arithmetic(first, others) => {
+            SelectorExpression::Variable(name) => {
+                name.read(self.message, self.is_strict, self.budget)?
+            }
+            SelectorExpression::Arithmetic(first, others) => {
                 let mut result = self.value(first)?;
                 for (operator, next) in others {
                     result = result
                         .apply(*operator, &self.value(next)?)
-                        .unwrap_or(Value::Null);
+                        .unwrap_or(SelectorValue::Null);
                 }
                 result
             }
-            condition => self.truth(condition)?.map_or(Value::Null, Value::Boolean),
+            condition => self
+                .truth(condition)?
+                .map_or(SelectorValue::Null, SelectorValue::Boolean),
         })
     }
 }

@@ -3,8 +3,8 @@
 
 use vela_codec::headers::Headers;
 
-use crate::variable::Property;
-use crate::{Budget, Selector, SelectorError};
+use crate::variable::TypedMessageProperty;
+use crate::{EvaluationBudget, Selector, SelectorError};
 
 const SELECTOR: &str = "jms.selector";
 const OWN_CONNECTION: &str = "jms.filter.JMSConnectionID";
@@ -12,7 +12,7 @@ const OWN_CONNECTION: &str = "jms.filter.JMSConnectionID";
 /// The message filter defined by the properties of a subscription or consumer. The default accepts
 /// every message.
 #[derive(Debug, Clone, Default, PartialEq)]
-pub struct Filter {
+pub struct JmsMessageFilter {
     selector: Option<Selector>,
     /// The JMS connection whose messages are left out (`noLocal`).
     excluded: Option<String>,
@@ -29,7 +29,7 @@ fn is_true(properties: &[(String, String)], key: &str) -> bool {
     get(properties, key).is_some_and(|it| it.eq_ignore_ascii_case("true"))
 }
 
-impl Filter {
+impl JmsMessageFilter {
     /// Builds a filter from properties. They take effect only if filters are `enabled` and the
     /// properties include `jms.filtering=true`.
     ///
@@ -78,10 +78,11 @@ impl Filter {
 
     /// Returns whether a message passes the filter, or `None` if the evaluation budget is
     /// exhausted.
-    pub fn matches(&self, message: &Headers<'_>, budget: &mut Budget) -> Option<bool> {
+    pub fn matches(&self, message: &Headers<'_>, budget: &mut EvaluationBudget) -> Option<bool> {
         budget.spend(1)?;
         if let Some(own) = &self.excluded
-            && Property::find(message, "JMSConnectionID", budget)?.value == Some(own.as_bytes())
+            && TypedMessageProperty::find(message, "JMSConnectionID", budget)?.value
+                == Some(own.as_bytes())
         {
             return Some(false);
         }

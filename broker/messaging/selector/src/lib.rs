@@ -14,13 +14,13 @@ mod variable;
 
 use vela_codec::headers::Headers;
 
-use self::evaluation::Evaluation;
-pub use self::filter::Filter;
-use self::parser::Expression;
+use self::evaluation::SelectorEvaluator;
+pub use self::filter::JmsMessageFilter;
+use self::parser::SelectorExpression;
 
 /// Maximum length of a selector, in bytes.
 const LENGTH_MAX: usize = 8 << 10;
-/// Maximum number of evaluation steps that a [`Budget`] allows.
+/// Maximum number of evaluation steps that a [`EvaluationBudget`] allows.
 const STEPS_MAX: usize = 2_000_000;
 
 /// A syntax error in a message selector.
@@ -44,11 +44,11 @@ impl SelectorError {
 
 /// The work that all selectors together may do on one entry. A step takes a few nanoseconds.
 #[derive(Debug, Default)]
-pub struct Budget {
+pub struct EvaluationBudget {
     used: usize,
 }
 
-impl Budget {
+impl EvaluationBudget {
     /// Returns the number of evaluation steps used so far.
     pub fn used(&self) -> usize {
         self.used
@@ -64,7 +64,7 @@ impl Budget {
 /// A parsed selector.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Selector {
-    condition: Expression,
+    condition: SelectorExpression,
     length: usize,
     /// Whether a property without a declared type is always treated as a string, as JMS requires.
     is_strict: bool,
@@ -94,14 +94,15 @@ impl Selector {
     }
 
     /// Whether the condition is true, and not false or unknown. `None` if the budget has run out.
-    pub fn matches(&self, message: &Headers<'_>, budget: &mut Budget) -> Option<bool> {
-        let truth = Evaluation::new(message, budget, self.is_strict).truth(&self.condition)?;
+    pub fn matches(&self, message: &Headers<'_>, budget: &mut EvaluationBudget) -> Option<bool> {
+        let truth =
+            SelectorEvaluator::new(message, budget, self.is_strict).truth(&self.condition)?;
         Some(truth == Some(true))
     }
 
     /// Returns an upper bound on the parsed selector's memory, in bytes.
     pub fn bytes(&self) -> usize {
-        self.length * 2 * size_of::<Expression>()
+        self.length * 2 * size_of::<SelectorExpression>()
     }
 }
 

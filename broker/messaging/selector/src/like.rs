@@ -1,9 +1,9 @@
 //! The patterns of `LIKE`.
 
-use crate::Budget;
+use crate::EvaluationBudget;
 
 #[derive(Debug, Clone, Copy, PartialEq)]
-enum Piece {
+enum LikePatternItem {
     Byte(u8),
     /// The `_` wildcard, which matches exactly one character.
     Character,
@@ -12,7 +12,7 @@ enum Piece {
 }
 
 #[derive(Debug, Clone, PartialEq)]
-pub(crate) struct Pattern(Vec<Piece>);
+pub(crate) struct LikePattern(Vec<LikePatternItem>);
 
 /// Returns the text after its first UTF-8 character. A malformed character is limited to four
 /// bytes.
@@ -25,16 +25,21 @@ fn advance(text: &[u8]) -> Option<&[u8]> {
     text.get(1 + continued.count()..)
 }
 
-impl Pattern {
+impl LikePattern {
     /// Parses a `LIKE` pattern. Returns `None` if the pattern ends with the escape character.
     pub(crate) fn new(text: &str, escape: Option<char>) -> Option<Self> {
         let (mut pieces, mut rest) = (Vec::new(), text.chars());
         while let Some(next) = rest.next() {
             let is_escape = Some(next) == escape;
             match if is_escape { rest.next()? } else { next } {
-                '%' if !is_escape => pieces.push(Piece::Anything),
-                '_' if !is_escape => pieces.push(Piece::Character),
-                other => pieces.extend(other.encode_utf8(&mut [0; 4]).bytes().map(Piece::Byte)),
+                '%' if !is_escape => pieces.push(LikePatternItem::Anything),
+                '_' if !is_escape => pieces.push(LikePatternItem::Character),
+                other => pieces.extend(
+                    other
+                        .encode_utf8(&mut [0; 4])
+                        .bytes()
+                        .map(LikePatternItem::Byte),
+                ),
             }
         }
         Some(Self(pieces))
@@ -42,16 +47,16 @@ impl Pattern {
 
     /// Returns whether `text` matches, or `None` if the budget is exhausted. A mismatch backtracks
     /// only to the last `%`, so matching is never exponential.
-    pub(crate) fn matches(&self, mut text: &[u8], budget: &mut Budget) -> Option<bool> {
+    pub(crate) fn matches(&self, mut text: &[u8], budget: &mut EvaluationBudget) -> Option<bool> {
         let (mut pieces, mut retry) = (self.0.as_slice(), None);
         loop {
             budget.spend(1)?;
             let rest = match pieces.split_off_first() {
                 None if text.is_empty() => return Some(true),
-                Some(Piece::Anything) if pieces.is_empty() => return Some(true),
-                Some(Piece::Anything) => Some(retry.insert((pieces, text)).1),
-                Some(Piece::Character) => advance(text),
-                Some(Piece::Byte(byte)) => text.strip_prefix(&[*byte]),
+                Some(LikePatternItem::Anything) if pieces.is_empty() => return Some(true),
+                Some(LikePatternItem::Anything) => Some(retry.insert((pieces, text)).1),
+                Some(LikePatternItem::Character) => advance(text),
+                Some(LikePatternItem::Byte(byte)) => text.strip_prefix(&[*byte]),
                 None => None,
             };
             if let Some(rest) = rest {

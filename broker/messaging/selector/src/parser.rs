@@ -5,54 +5,57 @@ use std::iter::Peekable;
 use std::vec::IntoIter;
 
 use crate::SelectorError;
-use crate::lexer::{Token, tokens};
-use crate::like::Pattern;
-use crate::value::{Operator, Relation};
-use crate::variable::Variable;
+use crate::lexer::{SelectorToken, tokens};
+use crate::like::LikePattern;
+use crate::value::{ArithmeticOperator, ComparisonOperator};
+use crate::variable::SelectorVariable;
 
 /// Maximum nesting depth of parentheses, `NOT` and unary signs in a selector.
 const DEPTH_MAX: usize = 32;
 
 const NO_NAME: &str = "expected a name; put a name with a hyphen in backticks";
 
-const RELATIONS: [(&str, Relation); 7] = [
-    ("=", Relation::Equal),
-    ("<>", Relation::Unequal),
-    ("!=", Relation::Unequal),
-    ("<", Relation::Less),
-    ("<=", Relation::AtMost),
-    (">", Relation::Greater),
-    (">=", Relation::AtLeast),
+const RELATIONS: [(&str, ComparisonOperator); 7] = [
+    ("=", ComparisonOperator::Equal),
+    ("<>", ComparisonOperator::Unequal),
+    ("!=", ComparisonOperator::Unequal),
+    ("<", ComparisonOperator::Less),
+    ("<=", ComparisonOperator::AtMost),
+    (">", ComparisonOperator::Greater),
+    (">=", ComparisonOperator::AtLeast),
 ];
-const SUMS: [(&str, Operator); 2] = [("+", Operator::Add), ("-", Operator::Subtract)];
-const PRODUCTS: [(&str, Operator); 3] = [
-    ("*", Operator::Multiply),
-    ("/", Operator::Divide),
-    ("%", Operator::Remainder),
+const SUMS: [(&str, ArithmeticOperator); 2] = [
+    ("+", ArithmeticOperator::Add),
+    ("-", ArithmeticOperator::Subtract),
+];
+const PRODUCTS: [(&str, ArithmeticOperator); 3] = [
+    ("*", ArithmeticOperator::Multiply),
+    ("/", ArithmeticOperator::Divide),
+    ("%", ArithmeticOperator::Remainder),
 ];
 
 #[derive(Debug, Clone, PartialEq)]
-pub(crate) enum Expression {
+pub(crate) enum SelectorExpression {
     Boolean(bool),
     Integer(i64),
     Float(f64),
     Text(String),
-    Variable(Variable),
-    Arithmetic(Box<Self>, Vec<(Operator, Self)>),
-    Comparison(Relation, Box<[Self; 2]>),
+    Variable(SelectorVariable),
+    Arithmetic(Box<Self>, Vec<(ArithmeticOperator, Self)>),
+    Comparison(ComparisonOperator, Box<[Self; 2]>),
     /// A `BETWEEN` test: the tested expression, the lower bound and the upper bound.
     Between(Box<[Self; 3]>),
     Outside(Box<[Self; 3]>),
     /// An `IN` test: the tested expression, and the sorted list of allowed strings.
     In(Box<Self>, Vec<String>),
-    Like(Box<Self>, Pattern),
+    Like(Box<Self>, LikePattern),
     IsNull(Box<Self>),
     Not(Box<Self>),
     And(Vec<Self>),
     Or(Vec<Self>),
 }
 
-impl Expression {
+impl SelectorExpression {
     fn is_number(&self) -> bool {
         matches!(
             self,
@@ -69,10 +72,10 @@ impl Expression {
     }
 }
 
-type Parsed<T = Expression> = Result<T, SelectorError>;
+type SelectorParseResult<T = SelectorExpression> = Result<T, SelectorError>;
 
-pub(crate) fn parse(text: &str) -> Parsed {
-    let mut parser = Parser {
+pub(crate) fn parse(text: &str) -> SelectorParseResult {
+    let mut parser = SelectorParser {
         text,
         tokens: tokens(text)?.into_iter().peekable(),
         depth: 0,
@@ -84,33 +87,33 @@ pub(crate) fn parse(text: &str) -> Parsed {
     }
 }
 
-struct Parser<'a> {
+struct SelectorParser<'a> {
     text: &'a str,
-    tokens: Peekable<IntoIter<(usize, Token)>>,
+    tokens: Peekable<IntoIter<(usize, SelectorToken)>>,
     depth: usize,
 }
 
-impl Parser<'_> {
+impl SelectorParser<'_> {
     fn offset(&mut self) -> usize {
         self.tokens.peek().map_or(self.text.len(), |it| it.0)
     }
 
-    fn fail<T>(&self, at: usize, problem: impl Into<String>) -> Parsed<T> {
+    fn fail<T>(&self, at: usize, problem: impl Into<String>) -> SelectorParseResult<T> {
         Err(SelectorError::new(self.text, at, problem))
     }
 
-    fn expected<T>(&mut self, what: &str) -> Parsed<T> {
+    fn expected<T>(&mut self, what: &str) -> SelectorParseResult<T> {
         let at = self.offset();
         self.fail(at, format!("expected {what}"))
     }
 
     fn takes(&mut self, word: &'static str) -> bool {
         self.tokens
-            .next_if(|it| it.1 == Token::Word(word))
+            .next_if(|it| it.1 == SelectorToken::Word(word))
             .is_some()
     }
 
-    fn take(&mut self, word: &'static str) -> Parsed<()> {
+    fn take(&mut self, word: &'static str) -> SelectorParseResult<()> {
         if self.takes(word) {
             Ok(())
         } else {
@@ -122,33 +125,39 @@ impl Parser<'_> {
         words.iter().find(|it| self.takes(it.0)).map(|it| it.1)
     }
 
-    fn text(&mut self) -> Parsed<String> {
+    fn text(&mut self) -> SelectorParseResult<String> {
         match (self.offset(), self.tokens.next()) {
-            (_, Some((_, Token::Text(text)))) => Ok(text),
+            (_, Some((_, SelectorToken::Text(text)))) => Ok(text),
             (at, _) => self.fail(at, "expected text in single quotes"),
         }
     }
 
-    fn condition(&self, at: usize, it: Expression) -> Parsed {
-        match it.is_number() || matches!(it, Expression::Text(_)) {
+    fn condition(&self, at: usize, it: SelectorExpression) -> SelectorParseResult {
+        match it.is_number() || matches!(it, SelectorExpression::Text(_)) {
             true => self.fail(at, "expected a condition"),
             false => Ok(it),
         }
     }
 
-    fn number(&self, at: usize, it: Expression) -> Parsed {
-        match it.is_number() || matches!(it, Expression::Variable(_)) {
+    fn number(&self, at: usize, it: SelectorExpression) -> SelectorParseResult {
+        match it.is_number() || matches!(it, SelectorExpression::Variable(_)) {
             true => Ok(it),
             false => self.fail(at, "expected a number"),
         }
     }
 
     /// Runs a grammar rule, and returns the start offset with the parsed expression.
-    fn placed(&mut self, rule: fn(&mut Self) -> Parsed) -> Parsed<(usize, Expression)> {
+    fn placed(
+        &mut self,
+        rule: fn(&mut Self) -> SelectorParseResult,
+    ) -> SelectorParseResult<(usize, SelectorExpression)> {
         Ok((self.offset(), rule(self)?))
     }
 
-    fn nested(&mut self, rule: fn(&mut Self) -> Parsed) -> Parsed<(usize, Expression)> {
+    fn nested(
+        &mut self,
+        rule: fn(&mut Self) -> SelectorParseResult,
+    ) -> SelectorParseResult<(usize, SelectorExpression)> {
         if self.depth == DEPTH_MAX {
             return self.expected(&format!("at most {DEPTH_MAX} levels of nesting"));
         }
@@ -161,9 +170,9 @@ impl Parser<'_> {
     fn junction(
         &mut self,
         word: &'static str,
-        part: fn(&mut Self) -> Parsed,
-        join: fn(Vec<Expression>) -> Expression,
-    ) -> Parsed {
+        part: fn(&mut Self) -> SelectorParseResult,
+        join: fn(Vec<SelectorExpression>) -> SelectorExpression,
+    ) -> SelectorParseResult {
         let (mut parts, (mut at, mut last)) = (Vec::new(), self.placed(part)?);
         while self.takes(word) {
             parts.push(self.condition(at, last)?);
@@ -176,15 +185,15 @@ impl Parser<'_> {
         Ok(join(parts))
     }
 
-    fn or(&mut self) -> Parsed {
+    fn or(&mut self) -> SelectorParseResult {
         self.junction(
             "OR",
-            |it| it.junction("AND", Self::not, Expression::And),
-            Expression::Or,
+            |it| it.junction("AND", Self::not, SelectorExpression::And),
+            SelectorExpression::Or,
         )
     }
 
-    fn not(&mut self) -> Parsed {
+    fn not(&mut self) -> SelectorParseResult {
         if !self.takes("NOT") {
             return self.predicate();
         }
@@ -192,22 +201,29 @@ impl Parser<'_> {
         Ok(self.condition(at, inner)?.negated(true))
     }
 
-    fn predicate(&mut self) -> Parsed {
+    fn predicate(&mut self) -> SelectorParseResult {
         let (at, subject) = self.placed(Self::sum)?;
         if let Some(relation) = self.one_of(&RELATIONS) {
             let other = self.sum()?;
             // Reject comparing a number with a string or boolean: `event-type = 'a'` parses as a
             // subtraction, and would silently select nothing.
-            if subject.is_number() && matches!(other, Expression::Text(_) | Expression::Boolean(_))
+            if subject.is_number()
+                && matches!(
+                    other,
+                    SelectorExpression::Text(_) | SelectorExpression::Boolean(_)
+                )
             {
                 return self.fail(at, NO_NAME);
             }
-            return Ok(Expression::Comparison(relation, Box::new([subject, other])));
+            return Ok(SelectorExpression::Comparison(
+                relation,
+                Box::new([subject, other]),
+            ));
         }
         if self.takes("IS") {
             let is_negated = self.takes("NOT");
             self.take("NULL")?;
-            return Ok(Expression::IsNull(self.name(at, subject)?).negated(is_negated));
+            return Ok(SelectorExpression::IsNull(self.name(at, subject)?).negated(is_negated));
         }
         let is_negated = self.takes("NOT");
         if self.takes("BETWEEN") {
@@ -215,14 +231,17 @@ impl Parser<'_> {
             self.take("AND")?;
             let all = Box::new([subject, low, self.sum()?]);
             Ok(if is_negated {
-                Expression::Outside(all)
+                SelectorExpression::Outside(all)
             } else {
-                Expression::Between(all)
+                SelectorExpression::Between(all)
             })
         } else if self.takes("IN") {
-            Ok(Expression::In(self.name(at, subject)?, self.list()?).negated(is_negated))
+            Ok(SelectorExpression::In(self.name(at, subject)?, self.list()?).negated(is_negated))
         } else if self.takes("LIKE") {
-            Ok(Expression::Like(self.name(at, subject)?, self.pattern()?).negated(is_negated))
+            Ok(
+                SelectorExpression::Like(self.name(at, subject)?, self.pattern()?)
+                    .negated(is_negated),
+            )
         } else if is_negated {
             self.expected("BETWEEN, IN or LIKE")
         } else {
@@ -230,14 +249,18 @@ impl Parser<'_> {
         }
     }
 
-    fn name(&self, at: usize, it: Expression) -> Parsed<Box<Expression>> {
+    fn name(
+        &self,
+        at: usize,
+        it: SelectorExpression,
+    ) -> SelectorParseResult<Box<SelectorExpression>> {
         match it {
-            Expression::Variable(_) => Ok(Box::new(it)),
+            SelectorExpression::Variable(_) => Ok(Box::new(it)),
             _ => self.fail(at, NO_NAME),
         }
     }
 
-    fn list(&mut self) -> Parsed<Vec<String>> {
+    fn list(&mut self) -> SelectorParseResult<Vec<String>> {
         self.take("(")?;
         let mut list = vec![self.text()?];
         while self.takes(",") {
@@ -247,7 +270,7 @@ impl Parser<'_> {
         self.take(")").map(|()| list)
     }
 
-    fn pattern(&mut self) -> Parsed<Pattern> {
+    fn pattern(&mut self) -> SelectorParseResult<LikePattern> {
         let (at, pattern) = (self.offset(), self.text()?);
         let mut escape = None;
         if self.takes("ESCAPE") {
@@ -258,7 +281,7 @@ impl Parser<'_> {
                     .or_else(|_| self.fail(at, "expected one character"))?,
             );
         }
-        Pattern::new(&pattern, escape).map_or_else(
+        LikePattern::new(&pattern, escape).map_or_else(
             || self.fail(at, "the pattern ends with its escape character"),
             Ok,
         )
@@ -266,9 +289,9 @@ impl Parser<'_> {
 
     fn chain(
         &mut self,
-        operators: &[(&'static str, Operator)],
-        operand: fn(&mut Self) -> Parsed,
-    ) -> Parsed {
+        operators: &[(&'static str, ArithmeticOperator)],
+        operand: fn(&mut Self) -> SelectorParseResult,
+    ) -> SelectorParseResult {
         let ((at, first), mut others) = (self.placed(operand)?, Vec::new());
         while let Some(operator) = self.one_of(operators) {
             let (at, next) = self.placed(operand)?;
@@ -278,47 +301,53 @@ impl Parser<'_> {
             return Ok(first);
         }
         others.shrink_to_fit();
-        Ok(Expression::Arithmetic(
+        Ok(SelectorExpression::Arithmetic(
             Box::new(self.number(at, first)?),
             others,
         ))
     }
 
-    fn sum(&mut self) -> Parsed {
+    fn sum(&mut self) -> SelectorParseResult {
         self.chain(&SUMS, |it| it.chain(&PRODUCTS, Self::signed))
     }
 
-    fn signed(&mut self) -> Parsed {
+    fn signed(&mut self) -> SelectorParseResult {
         let Some(sign) = self.one_of(&SUMS) else {
             return self.operand();
         };
-        let lowest = Token::Integer(i64::MIN.unsigned_abs());
-        if sign == Operator::Subtract && self.tokens.next_if(|it| it.1 == lowest).is_some() {
-            return Ok(Expression::Integer(i64::MIN));
+        let lowest = SelectorToken::Integer(i64::MIN.unsigned_abs());
+        if sign == ArithmeticOperator::Subtract
+            && self.tokens.next_if(|it| it.1 == lowest).is_some()
+        {
+            return Ok(SelectorExpression::Integer(i64::MIN));
         }
         let (at, inner) = self.nested(Self::signed)?;
-        Ok(Expression::Arithmetic(
-            Box::new(Expression::Integer(0)),
+        Ok(SelectorExpression::Arithmetic(
+            Box::new(SelectorExpression::Integer(0)),
             vec![(sign, self.number(at, inner)?)],
         ))
     }
 
-    fn operand(&mut self) -> Parsed {
+    fn operand(&mut self) -> SelectorParseResult {
         let at = self.offset();
         match self.tokens.next().map(|it| it.1) {
-            Some(Token::Name(name)) => Ok(Expression::Variable(Variable::named(name))),
-            Some(Token::Text(text)) => Ok(Expression::Text(text)),
-            Some(Token::Float(number)) => Ok(Expression::Float(number)),
-            Some(Token::Integer(number)) => i64::try_from(number)
-                .map(Expression::Integer)
+            Some(SelectorToken::Name(name)) => {
+                Ok(SelectorExpression::Variable(SelectorVariable::named(name)))
+            }
+            Some(SelectorToken::Text(text)) => Ok(SelectorExpression::Text(text)),
+            Some(SelectorToken::Float(number)) => Ok(SelectorExpression::Float(number)),
+            Some(SelectorToken::Integer(number)) => i64::try_from(number)
+                .map(SelectorExpression::Integer)
                 .or_else(|_| self.fail(at, "this number is too large")),
-            Some(Token::Word(word @ ("TRUE" | "FALSE"))) => Ok(Expression::Boolean(word == "TRUE")),
-            Some(Token::Word("NULL")) => self.fail(at, "write IS NULL or IS NOT NULL"),
-            Some(Token::Word("(")) => {
+            Some(SelectorToken::Word(word @ ("TRUE" | "FALSE"))) => {
+                Ok(SelectorExpression::Boolean(word == "TRUE"))
+            }
+            Some(SelectorToken::Word("NULL")) => self.fail(at, "write IS NULL or IS NOT NULL"),
+            Some(SelectorToken::Word("(")) => {
                 let (_, inner) = self.nested(Self::or)?;
                 self.take(")").map(|()| inner)
             }
-            Some(Token::Word(_)) | None => self.fail(at, "expected a name or a value"),
+            Some(SelectorToken::Word(_)) | None => self.fail(at, "expected a name or a value"),
         }
     }
 }

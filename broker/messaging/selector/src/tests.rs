@@ -19,7 +19,7 @@ fn matches(text: &str, properties: &str) -> Option<bool> {
     Selector::parse(text)
         .unwrap()
         .unwrap()
-        .matches(&message(properties), &mut Budget::default())
+        .matches(&message(properties), &mut EvaluationBudget::default())
 }
 
 #[test]
@@ -107,15 +107,15 @@ fn the_keys_of_jms_decide_what_a_filter_takes() {
         let pairs = keys.split(' ').filter_map(|it| it.split_once('='));
         let pairs =
             Vec::from_iter(pairs.map(|(key, value)| (format!("jms.{key}"), value.to_owned())));
-        let got = Filter::read(&pairs, true)
+        let got = JmsMessageFilter::read(&pairs, true)
             .unwrap()
-            .matches(&message(PROPERTIES), &mut Budget::default());
+            .matches(&message(PROPERTIES), &mut EvaluationBudget::default());
         assert_eq!(
-            (got, Filter::is_ignored(&pairs, true)),
+            (got, JmsMessageFilter::is_ignored(&pairs, true)),
             (Some(takes), is_ignored),
             "{keys}"
         );
-        assert!(!Filter::read(&pairs, false).unwrap().selects());
+        assert!(!JmsMessageFilter::read(&pairs, false).unwrap().selects());
     }
 }
 

@@ -5,10 +5,10 @@ use std::cmp::Ordering;
 use std::str::FromStr;
 
 /// A three-valued truth value, where `None` is SQL's *unknown*.
-pub(crate) type Truth = Option<bool>;
+pub(crate) type ThreeValuedBool = Option<bool>;
 
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub(crate) enum Relation {
+pub(crate) enum ComparisonOperator {
     Equal,
     Unequal,
     Less,
@@ -18,7 +18,7 @@ pub(crate) enum Relation {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub(crate) enum Operator {
+pub(crate) enum ArithmeticOperator {
     Add,
     Subtract,
     Multiply,
@@ -27,7 +27,7 @@ pub(crate) enum Operator {
 }
 
 #[derive(Debug)]
-pub(crate) enum Value<'a> {
+pub(crate) enum SelectorValue<'a> {
     Null,
     Boolean(bool),
     Integer(i64),
@@ -42,7 +42,7 @@ pub(crate) fn parse<T: FromStr>(text: &[u8]) -> Option<T> {
     str::from_utf8(text).ok()?.parse().ok()
 }
 
-impl Value<'_> {
+impl SelectorValue<'_> {
     pub(crate) fn text(&self) -> Option<&[u8]> {
         match self {
             Self::Text(text) => Some(text),
@@ -51,7 +51,7 @@ impl Value<'_> {
         }
     }
 
-    pub(crate) fn truth(&self) -> Truth {
+    pub(crate) fn truth(&self) -> ThreeValuedBool {
         match self {
             Self::Boolean(truth) => Some(*truth),
             Self::Untyped(text) if text.eq_ignore_ascii_case(b"true") => Some(true),
@@ -90,47 +90,50 @@ impl Value<'_> {
 
     /// Evaluates a comparison. The result is unknown if either value is null, and false for values
     /// of different types.
-    pub(crate) fn is(&self, relation: Relation, other: &Self) -> Truth {
+    pub(crate) fn is(&self, relation: ComparisonOperator, other: &Self) -> ThreeValuedBool {
         let order = match (self, other) {
             (Self::Null, _) | (_, Self::Null) => return None,
             (_, Self::Text(text)) => self.text().map(|it| it.cmp(text)),
             // Compare two untyped values for equality as text, because long identifiers and
             // versions can look like numbers.
             (Self::Untyped(a), Self::Untyped(b))
-                if matches!(relation, Relation::Equal | Relation::Unequal) =>
+                if matches!(
+                    relation,
+                    ComparisonOperator::Equal | ComparisonOperator::Unequal
+                ) =>
             {
                 Some(a.cmp(b))
             }
             _ => self.order(other),
         };
         Some(order.is_some_and(match relation {
-            Relation::Equal => Ordering::is_eq,
-            Relation::Unequal => Ordering::is_ne,
-            Relation::Less => Ordering::is_lt,
-            Relation::AtMost => Ordering::is_le,
-            Relation::Greater => Ordering::is_gt,
-            Relation::AtLeast => Ordering::is_ge,
+            ComparisonOperator::Equal => Ordering::is_eq,
+            ComparisonOperator::Unequal => Ordering::is_ne,
+            ComparisonOperator::Less => Ordering::is_lt,
+            ComparisonOperator::AtMost => Ordering::is_le,
+            ComparisonOperator::Greater => Ordering::is_gt,
+            ComparisonOperator::AtLeast => Ordering::is_ge,
         }))
     }
 
     /// Java's arithmetic of `long` and `double`. `None` if an operand is no number, or an integer is divided by 0.
-    pub(crate) fn apply(&self, operator: Operator, other: &Self) -> Option<Self> {
+    pub(crate) fn apply(&self, operator: ArithmeticOperator, other: &Self) -> Option<Self> {
         if let Some((a, b)) = self.integer().zip(other.integer()) {
             return Some(Self::Integer(match operator {
-                Operator::Add => a.wrapping_add(b),
-                Operator::Subtract => a.wrapping_sub(b),
-                Operator::Multiply => a.wrapping_mul(b),
-                Operator::Divide => a.checked_div(b)?,
-                Operator::Remainder => a.checked_rem(b)?,
+                ArithmeticOperator::Add => a.wrapping_add(b),
+                ArithmeticOperator::Subtract => a.wrapping_sub(b),
+                ArithmeticOperator::Multiply => a.wrapping_mul(b),
+                ArithmeticOperator::Divide => a.checked_div(b)?,
+                ArithmeticOperator::Remainder => a.checked_rem(b)?,
             }));
         }
         let (a, b) = (self.float()?, other.float()?);
         Some(Self::Float(match operator {
-            Operator::Add => a + b,
-            Operator::Subtract => a - b,
-            Operator::Multiply => a * b,
-            Operator::Divide => a / b,
-            Operator::Remainder => a % b,
+            ArithmeticOperator::Add => a + b,
+            ArithmeticOperator::Subtract => a - b,
+            ArithmeticOperator::Multiply => a * b,
+            ArithmeticOperator::Divide => a / b,
+            ArithmeticOperator::Remainder => a % b,
         }))
     }
 }

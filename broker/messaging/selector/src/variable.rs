@@ -5,15 +5,15 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use vela_codec::headers::Headers;
 
-use crate::Budget;
-use crate::value::{Value, parse};
+use crate::EvaluationBudget;
+use crate::value::{SelectorValue, parse};
 
 /// The suffix of a property that holds another property's type. The misspelling comes from the
 /// pulsar-jms client.
 const TYPE_SUFFIX: &[u8] = b"_jsmtype";
 
 #[derive(Debug, Clone, PartialEq)]
-pub(crate) enum Variable {
+pub(crate) enum SelectorVariable {
     Property(Box<str>),
     Key,
     EventTime,
@@ -26,15 +26,19 @@ pub(crate) enum Variable {
 
 /// The value of a property, and the name of its type.
 #[derive(Default)]
-pub(crate) struct Property<'a> {
+pub(crate) struct TypedMessageProperty<'a> {
     pub(crate) value: Option<&'a [u8]>,
     kind: Option<&'a [u8]>,
 }
 
-impl<'a> Property<'a> {
+impl<'a> TypedMessageProperty<'a> {
     /// Looks up a message property and its type. If a name occurs twice, the last value wins, as in
     /// the clients. Returns `None` if the budget is exhausted.
-    pub(crate) fn find(message: &Headers<'a>, name: &str, budget: &mut Budget) -> Option<Self> {
+    pub(crate) fn find(
+        message: &Headers<'a>,
+        name: &str,
+        budget: &mut EvaluationBudget,
+    ) -> Option<Self> {
         budget.spend(message.properties.len() * (1 + name.len() / 64) / 2)?;
         let mut found = Self::default();
         for (key, value) in &message.properties {
@@ -49,25 +53,25 @@ impl<'a> Property<'a> {
             .map(|()| found)
     }
 
-    fn typed(&self, is_strict: bool) -> Option<Value<'a>> {
+    fn typed(&self, is_strict: bool) -> Option<SelectorValue<'a>> {
         let text = self.value?;
         Some(match self.kind {
-            Some(b"boolean") => Value::Boolean(text.eq_ignore_ascii_case(b"true")),
-            Some(b"byte" | b"short" | b"int" | b"long") => Value::Integer(parse(text)?),
-            Some(b"float" | b"double") => Value::Float(parse(text)?),
-            None if !is_strict => Value::Untyped(text),
-            _ => Value::Text(text.into()),
+            Some(b"boolean") => SelectorValue::Boolean(text.eq_ignore_ascii_case(b"true")),
+            Some(b"byte" | b"short" | b"int" | b"long") => SelectorValue::Integer(parse(text)?),
+            Some(b"float" | b"double") => SelectorValue::Float(parse(text)?),
+            None if !is_strict => SelectorValue::Untyped(text),
+            _ => SelectorValue::Text(text.into()),
         })
     }
 
-    fn integer_or(&self, default: i64) -> Option<Value<'a>> {
-        Some(Value::Integer(
+    fn integer_or(&self, default: i64) -> Option<SelectorValue<'a>> {
+        Some(SelectorValue::Integer(
             self.value.and_then(parse).unwrap_or(default),
         ))
     }
 }
 
-impl Variable {
+impl SelectorVariable {
     pub(crate) fn named(name: String) -> Self {
         match name.as_str() {
             "JMSXGroupID" => Self::Key,
@@ -87,31 +91,31 @@ impl Variable {
         &self,
         message: &Headers<'a>,
         is_strict: bool,
-        budget: &mut Budget,
-    ) -> Option<Value<'a>> {
-        let mut find = |name| Property::find(message, name, budget);
+        budget: &mut EvaluationBudget,
+    ) -> Option<SelectorValue<'a>> {
+        let mut find = |name| TypedMessageProperty::find(message, name, budget);
         let value = match self {
             Self::Property(name) => find(name)?.typed(is_strict),
             Self::Key => {
                 budget.spend(message.key.map_or(0, <[u8]>::len) / 8)?;
-                Property {
+                TypedMessageProperty {
                     value: message.key,
                     kind: None,
                 }
                 .typed(is_strict)
             }
-            Self::EventTime => Some(Value::Integer(message.event_time.cast_signed())),
+            Self::EventTime => Some(SelectorValue::Integer(message.event_time.cast_signed())),
             Self::Sequence => find("JMSXGroupSeq")?.integer_or(message.sequence_id.cast_signed()),
             Self::Priority => find("JMSPriority")?.integer_or(4),
             Self::Expiration => find("JMSExpiration")?.integer_or(0),
-            Self::DeliveryMode => Some(Value::Text(match find("JMSDeliveryMode")?.value {
+            Self::DeliveryMode => Some(SelectorValue::Text(match find("JMSDeliveryMode")?.value {
                 Some(b"1") => b"NON_PERSISTENT".into(),
                 _ => b"PERSISTENT".into(),
             })),
             Self::CorrelationId => find("JMSCorrelationID")?
                 .value
-                .map(|it| Value::Text(STANDARD.decode(it).map_or(it.into(), Into::into))),
+                .map(|it| SelectorValue::Text(STANDARD.decode(it).map_or(it.into(), Into::into))),
         };
-        Some(value.unwrap_or(Value::Null))
+        Some(value.unwrap_or(SelectorValue::Null))
     }
 }

@@ -10,16 +10,16 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 /// How the messages of a topic are kept.
 #[derive(Copy, Clone, Eq, PartialEq, Ord, PartialOrd, Hash, Debug)]
-pub enum Domain {
+pub enum TopicDomain {
     /// Stored in the log before the receipt is sent.
     Persistent,
     /// Handed to the consumers that are connected, never stored.
     NonPersistent,
 }
 
-impl Domain {
+impl TopicDomain {
     /// Both domains.
-    pub const ALL: [Domain; 2] = [Domain::Persistent, Domain::NonPersistent];
+    pub const ALL: [TopicDomain; 2] = [TopicDomain::Persistent, TopicDomain::NonPersistent];
 
     /// The beginning of the full names of a namespace's topics in this domain.
     pub fn prefix(self, namespace: &str) -> String {
@@ -28,8 +28,8 @@ impl Domain {
 
     fn scheme(self) -> &'static str {
         match self {
-            Domain::Persistent => "persistent",
-            Domain::NonPersistent => "non-persistent",
+            TopicDomain::Persistent => "persistent",
+            TopicDomain::NonPersistent => "non-persistent",
         }
     }
 }
@@ -42,7 +42,7 @@ impl Domain {
 #[derive(Clone, Eq, PartialEq, Ord, PartialOrd, Hash)]
 pub struct TopicName {
     full: Arc<str>,
-    domain: Domain,
+    domain: TopicDomain,
     /// The offsets in `full` at which the tenant and the namespace end.
     tenant_end: u16,
     namespace_end: u16,
@@ -108,14 +108,14 @@ impl TopicName {
             reason,
         };
         let (domain, rest) = match text.split_once("://") {
-            Some(("persistent", rest)) => (Domain::Persistent, rest),
-            Some(("non-persistent", rest)) => (Domain::NonPersistent, rest),
+            Some(("persistent", rest)) => (TopicDomain::Persistent, rest),
+            Some(("non-persistent", rest)) => (TopicDomain::NonPersistent, rest),
             Some(("segment", rest)) => {
                 let text = "expected segment://tenant/namespace/topic/FIRST-LAST-ID";
                 return Self::parse_segment(rest).ok_or_else(|| bad(text));
             }
             Some(_) => return Err(bad("the domain is persistent:// or non-persistent://")),
-            None => (Domain::Persistent, text),
+            None => (TopicDomain::Persistent, text),
         };
         let parts: Vec<&str> = rest.splitn(4, '/').collect();
         let (tenant, namespace, local) = match parts.as_slice() {
@@ -199,7 +199,7 @@ impl TopicName {
         let full = format!("{SEGMENT_SCHEME}{}/{segment}", self.path());
         let tenant_end = SEGMENT_SCHEME.len() + self.tenant().len();
         TopicName {
-            domain: Domain::Persistent,
+            domain: TopicDomain::Persistent,
             tenant_end: tenant_end as u16,
             namespace_end: (SEGMENT_SCHEME.len() + self.namespace().len()) as u16,
             base_len: full.len() as u16,
@@ -244,7 +244,7 @@ impl TopicName {
 
     /// Returns whether the topic is persistent or non-persistent.
     #[inline]
-    pub fn domain(&self) -> Domain {
+    pub fn domain(&self) -> TopicDomain {
         self.domain
     }
 
@@ -433,7 +433,7 @@ mod tests {
         let name = TopicName::parse("non-persistent://a/b/x").unwrap();
         assert_eq!(
             (name.domain(), name.tenant(), name.namespace(), name.local()),
-            (Domain::NonPersistent, "a", "a/b", "x")
+            (TopicDomain::NonPersistent, "a", "a/b", "x")
         );
     }
 
@@ -501,7 +501,7 @@ mod tests {
                 name.namespace(),
                 name.partition()
             ),
-            (Domain::Persistent, "a", "a/b", -1)
+            (TopicDomain::Persistent, "a", "a/b", -1)
         );
         assert_eq!((name.base(), name.path()), ("persistent://a/b/x", "a/b/x"));
         let (id, hashes) = (12, (0, 0x7fff));

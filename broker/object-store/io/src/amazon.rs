@@ -27,16 +27,16 @@ pub(crate) fn is_directory_bucket(name: &str) -> bool {
 }
 
 /// An option's value, and the name of the environment variable or setting that supplied it.
-struct Given {
+struct S3OptionValue {
     by: String,
     value: String,
 }
 
 /// The options of an S3 client, keyed by their names in the `object_store` crate.
 #[derive(Default)]
-pub(crate) struct Options(BTreeMap<String, Given>);
+pub(crate) struct S3ClientOptions(BTreeMap<String, S3OptionValue>);
 
-impl Options {
+impl S3ClientOptions {
     /// Builds the options for the main storage bucket.
     pub(crate) fn new(variables: &[(String, String)], settings: &Settings) -> Self {
         let mut options = Self::read(variables, "AWS_");
@@ -87,10 +87,11 @@ impl Options {
 
     fn set(&mut self, key: impl AsRef<str>, by: &str, value: &str) {
         let (by, value) = (by.to_owned(), value.to_owned());
-        self.0.insert(key.as_ref().to_owned(), Given { by, value });
+        self.0
+            .insert(key.as_ref().to_owned(), S3OptionValue { by, value });
     }
 
-    fn get(&self, key: impl AsRef<str>) -> Option<&Given> {
+    fn get(&self, key: impl AsRef<str>) -> Option<&S3OptionValue> {
         self.0.get(key.as_ref())
     }
 
@@ -117,7 +118,7 @@ impl Options {
     pub(crate) fn builder(mut self, bucket: &str) -> Result<AmazonS3Builder, String> {
         self.choose_express(bucket);
         let (mut builder, mut is_plain) = (AmazonS3Builder::new(), false);
-        for (key, Given { by, value }) in &self.0 {
+        for (key, S3OptionValue { by, value }) in &self.0 {
             let Ok(key) = key.parse() else { continue };
             let value = clean(by, value)?;
             if matches!(key, Key::Endpoint | Key::S3Endpoint) {
@@ -132,7 +133,8 @@ impl Options {
             }
             builder = builder.with_config(key, value);
         }
-        if let Some(Given { by, value }) = self.get(Key::Region).or(self.get(Key::DefaultRegion))
+        if let Some(S3OptionValue { by, value }) =
+            self.get(Key::Region).or(self.get(Key::DefaultRegion))
             && self.endpoint().is_none()
             && value.contains([' ', '"'])
         {

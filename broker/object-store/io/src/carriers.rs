@@ -8,9 +8,9 @@ use std::sync::mpsc::sync_channel;
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 use tokio::task::{JoinError, JoinSet};
-use vela_object_store::Error;
+use vela_object_store::ObjectStoreError;
 
-use crate::{local, run};
+use crate::{local_error, run};
 
 thread_local! {
     /// This thread's helper threads in round-robin order. Each exits when its sender is dropped.
@@ -21,8 +21,8 @@ thread_local! {
 /// is more than one. They exit with the calling thread.
 ///
 /// # Errors
-/// Returns `Local` if a thread or its runtime cannot be created.
-pub fn spread_connections(name: &str, threads: usize) -> Result<(), Error> {
+/// Returns `LocalGroupMember` if a thread or its runtime cannot be created.
+pub fn spread_connections(name: &str, threads: usize) -> Result<(), ObjectStoreError> {
     for number in (0..threads).filter(|_| threads > 1) {
         let ((sender, started), (end, ended)) = (sync_channel(1), oneshot::channel());
         let serve = move || {
@@ -35,8 +35,8 @@ pub fn spread_connections(name: &str, threads: usize) -> Result<(), Error> {
             }
         };
         let thread = std::thread::Builder::new().name(format!("{name}-{number}"));
-        thread.spawn(serve).map_err(local)?;
-        let handle = started.recv().map_err(local)??;
+        thread.spawn(serve).map_err(local_error)?;
+        let handle = started.recv().map_err(local_error)??;
         CARRIERS.with_borrow_mut(|all| all.push_back((handle, end)));
     }
     Ok(())

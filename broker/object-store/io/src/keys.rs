@@ -18,20 +18,23 @@ const RENEW_EVERY: Duration = Duration::from_secs(5);
 /// Timeout for one request to the credential source.
 const RENEW_WAIT: Duration = Duration::from_secs(30);
 
-pub(crate) type Provider<T> = Arc<dyn CredentialProvider<Credential = T>>;
+pub(crate) type CloudCredentialProvider<T> = Arc<dyn CredentialProvider<Credential = T>>;
 
 /// The last good credentials for one cloud provider, shared by all threads of the process.
-pub(crate) struct Keys<T>(RwLock<Option<Arc<T>>>);
+pub(crate) struct CachedCredentials<T>(RwLock<Option<Arc<T>>>);
 
-impl<T: Send + Sync> Keys<T> {
+impl<T: Send + Sync> CachedCredentials<T> {
     pub(crate) const fn new() -> Self {
         Self(RwLock::new(None))
     }
 
     /// Returns a credential provider that renews from `source` in the background. Requests wait for
     /// `source` only while the process has no credentials at all.
-    pub(crate) fn renewed_by(&'static self, source: &Provider<T>) -> Provider<T> {
-        Arc::new(LastGood {
+    pub(crate) fn renewed_by(
+        &'static self,
+        source: &CloudCredentialProvider<T>,
+    ) -> CloudCredentialProvider<T> {
+        Arc::new(LastGoodCredentials {
             keys: self,
             source: Arc::clone(source),
             renewing: Mutex::default(),
@@ -45,7 +48,7 @@ impl<T: Send + Sync> Keys<T> {
             .clone()
     }
 
-    async fn fetch(&self, source: Provider<T>) -> object_store::Result<Arc<T>> {
+    async fn fetch(&self, source: CloudCredentialProvider<T>) -> object_store::Result<Arc<T>> {
         let keys = source.get_credential().await?;
         *self.0.write().unwrap_or_else(PoisonError::into_inner) = Some(Arc::clone(&keys));
         Ok(keys)
@@ -71,20 +74,20 @@ impl<T: Send + Sync> Keys<T> {
     }
 }
 
-struct LastGood<T: 'static> {
-    keys: &'static Keys<T>,
-    source: Provider<T>,
+struct LastGoodCredentials<T: 'static> {
+    keys: &'static CachedCredentials<T>,
+    source: CloudCredentialProvider<T>,
     renewing: Mutex<Option<JoinHandle<()>>>,
 }
 
-impl<T> fmt::Debug for LastGood<T> {
+impl<T> fmt::Debug for LastGoodCredentials<T> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("LastGood").finish_non_exhaustive()
     }
 }
 
 #[async_trait]
-impl<T: Send + Sync> CredentialProvider for LastGood<T> {
+impl<T: Send + Sync> CredentialProvider for LastGoodCredentials<T> {
     type Credential = T;
 
     async fn get_credential(&self) -> object_store::Result<Arc<T>> {
@@ -121,14 +124,15 @@ mod tests {
 
     #[tokio::test]
     async fn requests_get_the_last_good_keys_until_a_renewal_succeeds() {
-        static KEYS: Keys<u8> = Keys::new();
+        static KEYS: CachedCredentials<u8> = CachedCredentials::new();
         for (given, before, after) in [
             (None, None, None),
             (Some(1), Some(1), Some(1)),
             (None, Some(1), Some(1)),
             (Some(2), Some(1), Some(2)),
         ] {
-            let provider = KEYS.renewed_by(&(Arc::new(Source(given)) as Provider<u8>));
+            let provider =
+                KEYS.renewed_by(&(Arc::new(Source(given)) as CloudCredentialProvider<u8>));
             assert_eq!(provider.get_credential().await.ok(), before.map(Arc::new));
             tokio::task::yield_now().await;
             assert_eq!(provider.get_credential().await.ok(), after.map(Arc::new));
@@ -137,8 +141,8 @@ mod tests {
 
     #[test]
     fn a_store_that_outlives_a_runtime_renews_its_keys_in_the_next() {
-        static KEYS: Keys<u8> = Keys::new();
-        let provider = KEYS.renewed_by(&(Arc::new(Source(Some(2))) as Provider<u8>));
+        static KEYS: CachedCredentials<u8> = CachedCredentials::new();
+        let provider = KEYS.renewed_by(&(Arc::new(Source(Some(2))) as CloudCredentialProvider<u8>));
         for _ in 0..2 {
             *KEYS.0.write().unwrap() = Some(Arc::new(1));
             let renewed = crate::run(async {

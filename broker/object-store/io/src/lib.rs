@@ -14,13 +14,13 @@ mod transport;
 use std::fmt::Display;
 
 use vela_config::Settings;
-use vela_object_store::{Client, Error};
+use vela_object_store::{BucketClient, ObjectStoreError};
 
 pub use self::amazon::JOURNAL_VARIABLES;
 pub use self::carriers::spread_connections;
-use self::location::Role;
+use self::location::BucketRole;
 pub use self::location::prepare;
-pub use self::objects::{Objects, Report};
+pub use self::objects::{BucketStatusHandle, ObjectStoreBucket};
 
 /// Maximum number of blocking threads for file IO and DNS lookups.
 const BLOCKING_THREADS: usize = 4;
@@ -29,11 +29,11 @@ const BLOCKING_THREADS: usize = 4;
 ///
 /// # Errors
 /// Returns `Refused` if the URL or the credentials are unusable.
-pub fn connect(settings: &Settings) -> Result<Client<Objects>, Error> {
-    let url = location::url(settings).map_err(Error::Refused)?;
-    location::open(url, Role::Storage, settings)
-        .map(|it| Client(it.opening_by(settings)))
-        .map_err(Error::Refused)
+pub fn connect(settings: &Settings) -> Result<BucketClient<ObjectStoreBucket>, ObjectStoreError> {
+    let url = location::url(settings).map_err(ObjectStoreError::Refused)?;
+    location::open(url, BucketRole::Storage, settings)
+        .map(|it| BucketClient(it.opening_by(settings)))
+        .map_err(ObjectStoreError::Refused)
 }
 
 /// Creates a client for a bucket that holds the cluster's journals. An empty `url` means
@@ -41,22 +41,27 @@ pub fn connect(settings: &Settings) -> Result<Client<Objects>, Error> {
 ///
 /// # Errors
 /// Same as [`connect`].
-pub fn connect_journal(settings: &Settings, url: &str) -> Result<Client<Objects>, Error> {
-    let (url, role) = location::of_journal(url, settings).map_err(Error::Refused)?;
+pub fn connect_journal(
+    settings: &Settings,
+    url: &str,
+) -> Result<BucketClient<ObjectStoreBucket>, ObjectStoreError> {
+    let (url, role) = location::of_journal(url, settings).map_err(ObjectStoreError::Refused)?;
     location::open(url, role, settings)
-        .map(|it| Client(it.opening_by(settings)))
-        .map_err(Error::Refused)
+        .map(|it| BucketClient(it.opening_by(settings)))
+        .map_err(ObjectStoreError::Refused)
 }
 
 /// Runs `work` to completion on a new single-threaded runtime on the calling thread.
 ///
 /// # Errors
-/// Returns any error of `work`, or `Local` if the runtime cannot be created.
-pub fn run<T>(work: impl Future<Output = Result<T, Error>>) -> Result<T, Error> {
+/// Returns any error of `work`, or `LocalGroupMember` if the runtime cannot be created.
+pub fn run<T>(
+    work: impl Future<Output = Result<T, ObjectStoreError>>,
+) -> Result<T, ObjectStoreError> {
     let mut builder = tokio::runtime::Builder::new_current_thread();
     let builder = builder.enable_all().thread_name("vela-bucket-io");
     let runtime = builder.max_blocking_threads(BLOCKING_THREADS).build();
-    let runtime = runtime.map_err(local)?;
+    let runtime = runtime.map_err(local_error)?;
     runtime.spawn(vela_system::stalls::heartbeat());
     let outcome = tokio::task::LocalSet::new().block_on(&runtime, work);
     // Do not wait for blocking tasks: a call that hangs on a network file system must not keep the
@@ -65,18 +70,18 @@ pub fn run<T>(work: impl Future<Output = Result<T, Error>>) -> Result<T, Error> 
     outcome
 }
 
-/// Wraps `error` as an `Error::Local`, meaning a failure on this machine rather than in the bucket.
-pub fn local(error: impl Display) -> Error {
-    Error::Local(error.to_string())
+/// Wraps `error` as an `ObjectStoreError::Local`, meaning a failure on this machine rather than in the bucket.
+pub fn local_error(error: impl Display) -> ObjectStoreError {
+    ObjectStoreError::Local(error.to_string())
 }
 
 /// Runs a blocking disk call on the runtime's blocking thread pool.
 ///
 /// # Errors
-/// Returns the call's error as `Local`.
+/// Returns the call's error as `LocalGroupMember`.
 pub async fn blocking<T: Send + 'static, E: Display + Send + 'static>(
     call: impl FnOnce() -> Result<T, E> + Send + 'static,
-) -> Result<T, Error> {
+) -> Result<T, ObjectStoreError> {
     let outcome = tokio::task::spawn_blocking(call).await;
-    outcome.map_err(local)?.map_err(local)
+    outcome.map_err(local_error)?.map_err(local_error)
 }

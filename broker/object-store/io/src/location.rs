@@ -14,17 +14,17 @@ use object_store::prefix::PrefixStore;
 use object_store::{Certificate, ClientOptions, ObjectStore, RetryConfig};
 use url::Url;
 use vela_config::Settings;
-use vela_object_store::Status;
+use vela_object_store::BucketStatus;
 
-use crate::amazon::Options;
-use crate::keys::Keys;
-use crate::objects::{Objects, Report};
-use crate::transport::Connector;
+use crate::amazon::S3ClientOptions;
+use crate::keys::CachedCredentials;
+use crate::objects::{BucketStatusHandle, ObjectStoreBucket};
+use crate::transport::StoreHttpConnector;
 
-static AWS_KEYS: Keys<AwsCredential> = Keys::new();
-static JOURNAL_KEYS: Keys<AwsCredential> = Keys::new();
-static GOOGLE_KEYS: Keys<GcpCredential> = Keys::new();
-static AZURE_KEYS: Keys<AzureCredential> = Keys::new();
+static AWS_KEYS: CachedCredentials<AwsCredential> = CachedCredentials::new();
+static JOURNAL_KEYS: CachedCredentials<AwsCredential> = CachedCredentials::new();
+static GOOGLE_KEYS: CachedCredentials<GcpCredential> = CachedCredentials::new();
+static AZURE_KEYS: CachedCredentials<AzureCredential> = CachedCredentials::new();
 
 const FORMS: &str = "s3://BUCKET/PREFIX, gs://BUCKET/PREFIX, az://CONTAINER/PREFIX, file:///DIRECTORY, or `offload` for the \
     bucket of Pulsar's offload settings";
@@ -32,7 +32,7 @@ const FORMS: &str = "s3://BUCKET/PREFIX, gs://BUCKET/PREFIX, az://CONTAINER/PREF
 /// Selects whether an S3 bucket is accessed with the endpoint, region and credentials of the main
 /// storage or of the journal.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub(crate) enum Role {
+pub(crate) enum BucketRole {
     Storage,
     Journal,
 }
@@ -48,7 +48,7 @@ pub(crate) fn url(settings: &Settings) -> Result<Url, String> {
 /// Resolves a journal's URL and the credentials to use for it. The journal's environment variables
 /// apply to the bucket of `journalUrl` or, if that is not a separate S3 bucket, to a former journal
 /// bucket.
-pub(crate) fn of_journal(text: &str, settings: &Settings) -> Result<(Url, Role), String> {
+pub(crate) fn of_journal(text: &str, settings: &Settings) -> Result<(Url, BucketRole), String> {
     let (storage, parse) = (url(settings)?, |text| parse("journalUrl", text, settings));
     let url = match text {
         "" => storage.clone(),
@@ -60,8 +60,8 @@ pub(crate) fn of_journal(text: &str, settings: &Settings) -> Result<(Url, Role),
         .and_then(|it| parse(it).ok());
     let own = own.filter(|it| it.scheme() == "s3" && *it != storage);
     match url != storage && own.is_none_or(|own| own.host() == url.host()) {
-        true => Ok((url, Role::Journal)),
-        false => Ok((url, Role::Storage)),
+        true => Ok((url, BucketRole::Journal)),
+        false => Ok((url, BucketRole::Storage)),
     }
 }
 
@@ -156,7 +156,7 @@ fn with_clean_variables<B, K: FromStr>(
 }
 
 /// Loads the extra root certificates from the file named by `AWS_CA_BUNDLE`, as Amazon's tools do.
-fn ca_bundle(options: &Options) -> Vec<Certificate> {
+fn ca_bundle(options: &S3ClientOptions) -> Vec<Certificate> {
     let (variable, path) = options.ca_bundle().unwrap_or_default();
     let read = || -> Result<_, Box<dyn std::error::Error>> {
         let roots = match path {
@@ -164,7 +164,7 @@ fn ca_bundle(options: &Options) -> Vec<Certificate> {
             path => Certificate::from_pem_bundle(&fs::read(path)?)?,
         };
         // Build a client to validate the certificates, which are parsed only at that point.
-        Connector::trusting(roots.clone()).connect(&ClientOptions::new())?;
+        StoreHttpConnector::trusting(roots.clone()).connect(&ClientOptions::new())?;
         Ok(roots)
     };
     // Only warn about an unusable bundle, because the variable may be meant for another program.
@@ -172,14 +172,17 @@ fn ca_bundle(options: &Options) -> Vec<Certificate> {
     read().map_err(warn).unwrap_or_default()
 }
 
-fn s3(role: Role, settings: &Settings) -> (Options, &'static Keys<AwsCredential>) {
+fn s3(
+    role: BucketRole,
+    settings: &Settings,
+) -> (S3ClientOptions, &'static CachedCredentials<AwsCredential>) {
     let variables = std::env::vars_os()
         .filter_map(|(name, value)| name.into_string().ok().zip(value.into_string().ok()));
     let variables = Vec::from_iter(variables);
-    let options = Options::new(&variables, settings);
+    let options = S3ClientOptions::new(&variables, settings);
     match role {
-        Role::Storage => (options, &AWS_KEYS),
-        Role::Journal => (options.for_journal(&variables), &JOURNAL_KEYS),
+        BucketRole::Storage => (options, &AWS_KEYS),
+        BucketRole::Journal => (options.for_journal(&variables), &JOURNAL_KEYS),
     }
 }
 
@@ -226,7 +229,11 @@ pub fn prepare(settings: &Settings, data: &std::path::Path) -> Result<(), String
 }
 
 /// Creates the client for the objects under the prefix of `url`.
-pub(crate) fn open(url: Url, role: Role, settings: &Settings) -> Result<Objects, String> {
+pub(crate) fn open(
+    url: Url,
+    role: BucketRole,
+    settings: &Settings,
+) -> Result<ObjectStoreBucket, String> {
     // Ignore the error, which only means that a crypto provider is already installed.
     let _ = tokio_rustls::rustls::crypto::ring::default_provider().install_default();
     let fail = |error: &dyn std::fmt::Display| format!("{url} cannot be used: {error}");
@@ -238,7 +245,7 @@ pub(crate) fn open(url: Url, role: Role, settings: &Settings) -> Result<Objects,
         ..RetryConfig::default()
     };
     let prefix = Path::from_url_path(url.path()).map_err(|e| fail(&e))?;
-    let (mut connector, mut unsigned) = (Connector::default(), None);
+    let (mut connector, mut unsigned) = (StoreHttpConnector::default(), None);
     // This is a macro because the builders share no trait. The first store is built only to obtain
     // the credential source that the library chooses.
     macro_rules! connected {
@@ -254,7 +261,7 @@ pub(crate) fn open(url: Url, role: Role, settings: &Settings) -> Result<Objects,
     let store = match url.scheme() {
         "s3" => {
             let (options, keys) = s3(role, settings);
-            connector = Connector::trusting(ca_bundle(&options)).with_one_pool();
+            connector = StoreHttpConnector::trusting(ca_bundle(&options)).with_one_pool();
             let skips_hashes = options.may_skip_hashes();
             let builder = connected!(options.builder(bucket)?, keys);
             if skips_hashes {
@@ -276,12 +283,12 @@ pub(crate) fn open(url: Url, role: Role, settings: &Settings) -> Result<Objects,
         _ => below(&prefix, Ok(LocalFileSystem::new().with_fsync(true))),
     };
     let store = store.map_err(|e| fail(&e))?;
-    let report = Report::new(Status {
+    let report = BucketStatusHandle::new(BucketStatus {
         url: url.to_string(),
         interval_ms: settings.backup_interval_seconds * 1000,
-        ..Status::default()
+        ..BucketStatus::default()
     });
-    Ok(Objects::new(store, connector, url, report).with_unsigned(unsigned))
+    Ok(ObjectStoreBucket::new(store, connector, url, report).with_unsigned(unsigned))
 }
 
 fn below(
@@ -320,13 +327,17 @@ mod tests {
     #[test]
     fn the_journals_variables_reach_neither_the_storage_nor_another_bucket() {
         for (own, asked, role) in [
-            (None, "", Role::Storage),
-            (Some("s3://b/p"), "s3://b/p/", Role::Storage),
-            (Some("s3://fast/p"), "", Role::Storage),
-            (Some("s3://fast/p"), "s3://fast/p", Role::Journal),
-            (Some("s3://fast/p"), "s3://former/p", Role::Storage),
-            (Some("postgres://host/db"), "s3://former/p", Role::Journal),
-            (None, "s3://former/p", Role::Journal),
+            (None, "", BucketRole::Storage),
+            (Some("s3://b/p"), "s3://b/p/", BucketRole::Storage),
+            (Some("s3://fast/p"), "", BucketRole::Storage),
+            (Some("s3://fast/p"), "s3://fast/p", BucketRole::Journal),
+            (Some("s3://fast/p"), "s3://former/p", BucketRole::Storage),
+            (
+                Some("postgres://host/db"),
+                "s3://former/p",
+                BucketRole::Journal,
+            ),
+            (None, "s3://former/p", BucketRole::Journal),
         ] {
             let settings = Settings {
                 storage_url: Some("s3://b/p".into()),
@@ -354,7 +365,9 @@ mod tests {
                 s3_managed_ledger_offload_service_endpoint: Some(text.into()),
                 ..Settings::default()
             };
-            let error = Options::new(&[], &settings).builder("b").unwrap_err();
+            let error = S3ClientOptions::new(&[], &settings)
+                .builder("b")
+                .unwrap_err();
             assert!(error.contains("begins with http://"));
         }
     }

@@ -13,11 +13,13 @@ use object_store::path::Path;
 use object_store::{GetOptions, ObjectStore, PutMode, PutPayload, PutResult};
 use url::Url;
 use vela_config::Settings;
-use vela_object_store::{Bucket, Clock, Error, Requests, Status, WHOLE_MAX};
+use vela_object_store::{
+    Bucket, BucketRequestCounts, BucketStatus, Clock, ObjectStoreError, WHOLE_MAX,
+};
 
 use crate::amazon::is_directory_bucket;
 use crate::blocking;
-use crate::transport::{Connector, unless_silent};
+use crate::transport::{StoreHttpConnector, unless_silent};
 
 /// Idle timeout in seconds: a request fails if it neither sends nor receives a byte for this long.
 const SILENCE_SECONDS: u64 = 10;
@@ -38,16 +40,16 @@ const ERROR_CHARS: usize = 500;
 /// A shared handle to the bucket's status, which the bucket thread updates and other threads read.
 /// It also provides the status clock.
 #[derive(Clone, Debug)]
-pub struct Report {
-    status: Arc<Mutex<Status>>,
+pub struct BucketStatusHandle {
+    status: Arc<Mutex<BucketStatus>>,
     started: Instant,
     /// Number of times that any client has discarded its connections to each store. Each thread has
     /// its own connection pool, and all pools are reset together.
     reconnects: Arc<Mutex<BTreeMap<Url, u64>>>,
 }
 
-impl Report {
-    pub(crate) fn new(status: Status) -> Self {
+impl BucketStatusHandle {
+    pub(crate) fn new(status: BucketStatus) -> Self {
         Self {
             status: Arc::new(Mutex::new(status)),
             started: Instant::now(),
@@ -65,52 +67,52 @@ impl Report {
     }
 
     /// Applies `change` to the shared bucket status.
-    pub fn change<T>(&self, change: impl FnOnce(&mut Status) -> T) -> T {
+    pub fn change<T>(&self, change: impl FnOnce(&mut BucketStatus) -> T) -> T {
         let mut status = self.status.lock().unwrap_or_else(PoisonError::into_inner);
         status.now_ms = self.now_ms();
         change(&mut status)
     }
 
     /// Returns a copy of the current bucket status.
-    pub fn status(&self) -> Status {
+    pub fn status(&self) -> BucketStatus {
         self.change(|status| status.clone())
     }
 }
 
 /// A [`Bucket`] implementation on top of the `object_store` crate.
 #[derive(Debug)]
-pub struct Objects {
+pub struct ObjectStoreBucket {
     store: Box<dyn ObjectStore>,
     /// A second client for the same store, used for uploads whose payload is not hashed for the
     /// request signature.
     unsigned: Option<Box<dyn ObjectStore>>,
     refuses_unsigned: AtomicBool,
-    connector: Connector,
+    connector: StoreHttpConnector,
     url: Url,
-    report: Report,
+    report: BucketStatusHandle,
     /// The shared reconnect count as of this client's last request.
     reconnects_seen: AtomicU64,
     /// Counts the uploads in flight, each of which holds a clone.
     uploads: Arc<()>,
     has_slow_lists: AtomicBool,
     is_versioned: AtomicBool,
-    others: Option<Others>,
+    others: Option<OtherBucketSettings>,
 }
 
 /// The settings used to open a cluster's other buckets. They contain secrets, so `Debug` omits
 /// them.
-struct Others(Box<Settings>);
+struct OtherBucketSettings(Box<Settings>);
 
-impl std::fmt::Debug for Others {
+impl std::fmt::Debug for OtherBucketSettings {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_tuple("Others").finish_non_exhaustive()
     }
 }
 
-type Kind = fn(&mut Status) -> &mut Requests;
+type RequestCounterSelector = fn(&mut BucketStatus) -> &mut BucketRequestCounts;
 
-fn failed(error: &dyn std::error::Error) -> Error {
-    Error::Failed(describe(error))
+fn failed(error: &dyn std::error::Error) -> ObjectStoreError {
+    ObjectStoreError::Failed(describe(error))
 }
 
 /// Formats an error and its chain of causes as a single line.
@@ -157,12 +159,12 @@ fn walk(dir: &std::path::Path, folder: &str, names: &mut Vec<String>) -> std::io
     Ok(())
 }
 
-impl Objects {
+impl ObjectStoreBucket {
     pub(crate) fn new(
         store: Box<dyn ObjectStore>,
-        connector: Connector,
+        connector: StoreHttpConnector,
         url: Url,
-        report: Report,
+        report: BucketStatusHandle,
     ) -> Self {
         Self {
             store,
@@ -181,7 +183,7 @@ impl Objects {
 
     /// Stores `settings`, so that [`Bucket::open`] can open the cluster's other buckets.
     pub(crate) fn opening_by(self, settings: &Settings) -> Self {
-        let others = Some(Others(settings.clone().into()));
+        let others = Some(OtherBucketSettings(settings.clone().into()));
         Self { others, ..self }
     }
 
@@ -226,21 +228,21 @@ impl Objects {
     }
 
     /// Returns the status handle in which this client's requests are counted.
-    pub fn report(&self) -> Report {
+    pub fn report(&self) -> BucketStatusHandle {
         self.report.clone()
     }
 
     /// Makes this client count its requests in another client's `report`. Clients of the same store
     /// then also reconnect together.
     #[must_use]
-    pub fn counted_in(self, report: Report) -> Self {
+    pub fn counted_in(self, report: BucketStatusHandle) -> Self {
         Self { report, ..self }
     }
 
     /// Lists a folder of a `file://` bucket directly, or returns `None` for any other bucket. The
     /// listing of `object_store` would stop at the first file whose name is not a valid object
     /// name.
-    async fn list_directory(&self, folder: &str) -> Option<Result<Vec<String>, Error>> {
+    async fn list_directory(&self, folder: &str) -> Option<Result<Vec<String>, ObjectStoreError>> {
         let root = self
             .url
             .to_file_path()
@@ -260,8 +262,8 @@ impl Objects {
     async fn within<T>(
         &self,
         seconds: impl Fn() -> u64,
-        request: impl Future<Output = Result<T, Error>>,
-    ) -> Result<T, Error> {
+        request: impl Future<Output = Result<T, ObjectStoreError>>,
+    ) -> Result<T, ObjectStoreError> {
         let reconnects = *self.report.reconnects().get(&self.url).unwrap_or(&0);
         if self.reconnects_seen.swap(reconnects, Ordering::Relaxed) != reconnects {
             self.connector.reconnect();
@@ -269,7 +271,7 @@ impl Objects {
         let outcome = unless_silent(|| Duration::from_secs(seconds()), request).await;
         outcome.unwrap_or_else(|silence| {
             self.reconnect();
-            Err(Error::Failed(format!(
+            Err(ObjectStoreError::Failed(format!(
                 "no answer within {} s",
                 silence.as_secs()
             )))
@@ -284,7 +286,7 @@ impl Objects {
         after: Option<&str>,
         most: u64,
         found: &mut dyn FnMut(&str),
-    ) -> Result<(), Error> {
+    ) -> Result<(), ObjectStoreError> {
         let prefix = Path::from(folder);
         let mut objects = match after {
             Some(after) => self.store.list_with_offset(Some(&prefix), &after.into()),
@@ -322,16 +324,20 @@ impl Objects {
         self.count(|it| &mut it.lists, list.await)
     }
 
-    fn count<T>(&self, kind: Kind, outcome: Result<T, Error>) -> Result<T, Error> {
+    fn count<T>(
+        &self,
+        kind: RequestCounterSelector,
+        outcome: Result<T, ObjectStoreError>,
+    ) -> Result<T, ObjectStoreError> {
         self.report.change(|status| {
             kind(status).made += 1;
-            kind(status).failed += u64::from(matches!(outcome, Err(Error::Failed(_))));
+            kind(status).failed += u64::from(matches!(outcome, Err(ObjectStoreError::Failed(_))));
         });
         outcome
     }
 }
 
-impl Clock for Objects {
+impl Clock for ObjectStoreBucket {
     fn now_ms(&self) -> u64 {
         self.report.now_ms()
     }
@@ -345,12 +351,17 @@ impl Clock for Objects {
     }
 }
 
-impl Bucket for Objects {
-    async fn put(&self, name: &str, data: Bytes, only_new: bool) -> Result<(), Error> {
+impl Bucket for ObjectStoreBucket {
+    async fn put(&self, name: &str, data: Bytes, only_new: bool) -> Result<(), ObjectStoreError> {
         self.put_pieces(name, &[data], only_new).await
     }
 
-    async fn put_pieces(&self, name: &str, pieces: &[Bytes], only_new: bool) -> Result<(), Error> {
+    async fn put_pieces(
+        &self,
+        name: &str,
+        pieces: &[Bytes],
+        only_new: bool,
+    ) -> Result<(), ObjectStoreError> {
         let data = PutPayload::from_iter(pieces.iter().cloned());
         let (path, bytes) = (Path::from(name), data.content_length() as u64);
         let mode = match only_new {
@@ -370,7 +381,7 @@ impl Bucket for Objects {
                     // unwrapped and only means that another write is in progress.
                     let is_sure = self.url.scheme() != "s3" || source.is::<object_store::Error>();
                     match is_sure || self.has(name).await? {
-                        true => Err(Error::Exists(name.to_owned())),
+                        true => Err(ObjectStoreError::Exists(name.to_owned())),
                         false => Err(failed(&*source)),
                     }
                 }
@@ -387,7 +398,7 @@ impl Bucket for Objects {
         Ok(())
     }
 
-    async fn get(&self, name: &str, range: Option<Range<u64>>) -> Result<Bytes, Error> {
+    async fn get(&self, name: &str, range: Option<Range<u64>>) -> Result<Bytes, ObjectStoreError> {
         let most = range.as_ref().map_or(WHOLE_MAX, |it| it.end - it.start);
         let start = range.as_ref().map(|it| it.start);
         let options = GetOptions {
@@ -399,7 +410,7 @@ impl Bucket for Objects {
             let request = async { Ok(self.store.get_opts(&path, options).await) };
             match self.within(|| SILENCE_SECONDS, request).await? {
                 Ok(found) if found.range.end - found.range.start > most => {
-                    Err(Error::Damaged(name.to_owned()))
+                    Err(ObjectStoreError::Damaged(name.to_owned()))
                 }
                 Ok(found) => {
                     let unseen =
@@ -407,7 +418,9 @@ impl Bucket for Objects {
                     let body = async { found.bytes().await.map_err(|error| failed(&error)) };
                     self.within(|| seconds_for(unseen), body).await
                 }
-                Err(object_store::Error::NotFound { .. }) => Err(Error::Absent(name.to_owned())),
+                Err(object_store::Error::NotFound { .. }) => {
+                    Err(ObjectStoreError::Absent(name.to_owned()))
+                }
                 // The library has no error kind for a range beyond the end of an object, and each
                 // store words it differently, so check the object's size.
                 Err(error)
@@ -420,7 +433,7 @@ impl Bucket for Objects {
                     let head = async { Ok(self.store.get_opts(&path, options).await) };
                     match self.within(|| SILENCE_SECONDS, head).await? {
                         Ok(found) if Some(found.meta.size) <= start => {
-                            Err(Error::Damaged(name.to_owned()))
+                            Err(ObjectStoreError::Damaged(name.to_owned()))
                         }
                         _ => Err(failed(&error)),
                     }
@@ -433,7 +446,11 @@ impl Bucket for Objects {
         Ok(bytes)
     }
 
-    async fn list(&self, folder: &str, found: &mut dyn FnMut(&str)) -> Result<(), Error> {
+    async fn list(
+        &self,
+        folder: &str,
+        found: &mut dyn FnMut(&str),
+    ) -> Result<(), ObjectStoreError> {
         self.list_some(folder, None, u64::MAX, found).await
     }
 
@@ -442,17 +459,17 @@ impl Bucket for Objects {
         folder: &str,
         after: &str,
         found: &mut dyn FnMut(&str),
-    ) -> Result<(), Error> {
+    ) -> Result<(), ObjectStoreError> {
         self.list_some(folder, Some(after), u64::MAX, found).await
     }
 
-    async fn has(&self, name: &str) -> Result<bool, Error> {
+    async fn has(&self, name: &str) -> Result<bool, ObjectStoreError> {
         match name.rsplit_once('/') {
             // A file system has no proxy that could return a false 404, so a plain read is
             // reliable.
             _ if self.is_directory() => match self.get(name, None).await {
-                Ok(_) | Err(Error::Damaged(_)) => Ok(true),
-                Err(Error::Absent(_)) => Ok(false),
+                Ok(_) | Err(ObjectStoreError::Damaged(_)) => Ok(true),
+                Err(ObjectStoreError::Absent(_)) => Ok(false),
                 Err(error) => Err(error),
             },
             Some((folder, _)) => {
@@ -483,7 +500,7 @@ impl Bucket for Objects {
         }
     }
 
-    async fn delete(&self, names: &[String]) -> Result<(), Error> {
+    async fn delete(&self, names: &[String]) -> Result<(), ObjectStoreError> {
         let paths: Vec<_> = names.iter().map(|it| Ok(Path::from(&**it))).collect();
         let mut outcomes = self.store.delete_stream(stream::iter(paths).boxed());
         loop {
@@ -501,9 +518,9 @@ impl Bucket for Objects {
         }
     }
 
-    fn open(&self, url: &str) -> Result<Self, Error> {
-        let refused = || Error::Refused(format!("cannot open the store {url:?}"));
-        let Others(settings) = self.others.as_ref().ok_or_else(refused)?;
+    fn open(&self, url: &str) -> Result<Self, ObjectStoreError> {
+        let refused = || ObjectStoreError::Refused(format!("cannot open the store {url:?}"));
+        let OtherBucketSettings(settings) = self.others.as_ref().ok_or_else(refused)?;
         Ok(crate::connect_journal(settings, url)?
             .0
             .counted_in(self.report()))
@@ -514,7 +531,7 @@ impl Bucket for Objects {
         *reconnects.entry(self.url.clone()).or_default() += 1;
     }
 
-    fn change_status(&self, change: impl FnOnce(&mut Status)) {
+    fn change_status(&self, change: impl FnOnce(&mut BucketStatus)) {
         self.report.change(change);
     }
 

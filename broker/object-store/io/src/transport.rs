@@ -13,7 +13,7 @@ use object_store::client::{
     HttpRequestBody, HttpResponse, HttpResponseBody, HttpService, ReqwestConnector,
 };
 use object_store::{Certificate, ClientConfigKey, ClientOptions, PutPayload};
-use vela_net::Progress;
+use vela_net::ConnectionActivity;
 
 use crate::carriers::carry;
 
@@ -25,20 +25,20 @@ pub(crate) const POOL_AGE_MIN: Duration = Duration::from_secs(1);
 
 /// Creates the HTTP clients for one object store.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Connector {
+pub(crate) struct StoreHttpConnector {
     /// Extra root certificates. They are trusted in addition to the system's roots, which a minimal
     /// image lacks, and Mozilla's.
     roots: Vec<Certificate>,
     is_for_keys: bool,
     is_stale: Arc<AtomicBool>,
     /// The shared connection pool, or `None` if each client has its own.
-    pool: Option<Pool>,
+    pool: Option<HttpConnectionPool>,
 }
 
 /// A connection pool, with the time at which it was created.
-type Pool = Arc<Mutex<Option<(HttpClient, Instant)>>>;
+type HttpConnectionPool = Arc<Mutex<Option<(HttpClient, Instant)>>>;
 
-impl Connector {
+impl StoreHttpConnector {
     pub(crate) fn trusting(roots: Vec<Certificate>) -> Self {
         Self {
             roots,
@@ -48,7 +48,7 @@ impl Connector {
 
     /// Makes all clients share one connection pool. They must all use the same options.
     pub(crate) fn with_one_pool(self) -> Self {
-        let pool = Some(Pool::default());
+        let pool = Some(HttpConnectionPool::default());
         Self { pool, ..self }
     }
 
@@ -67,11 +67,11 @@ impl Connector {
     }
 }
 
-impl HttpConnector for Connector {
+impl HttpConnector for StoreHttpConnector {
     fn connect(&self, options: &ClientOptions) -> object_store::Result<HttpClient> {
-        let names = Arc::new(Names::of(options));
+        let names = Arc::new(SpreadingDnsResolver::of(options));
         let options = options.clone().with_timeout_disabled();
-        let mut transport = Transport {
+        let mut transport = StoreHttpTransport {
             options: options.with_dns_resolver(names),
             connector: self.clone(),
             pool: self.pool.clone().unwrap_or_default(),
@@ -87,11 +87,11 @@ impl HttpConnector for Connector {
 
 /// A DNS resolver that spreads connections over the last successfully resolved addresses of a host.
 #[derive(Debug)]
-struct Names {
+struct SpreadingDnsResolver {
     keeps_order: bool,
 }
 
-impl Names {
+impl SpreadingDnsResolver {
     /// Reads the `AWS_RANDOMIZE_ADDRESSES` option or its equivalent, which the library ignores once
     /// it is given a custom resolver.
     fn of(options: &ClientOptions) -> Self {
@@ -103,7 +103,7 @@ impl Names {
     }
 }
 
-impl DnsResolver for Names {
+impl DnsResolver for SpreadingDnsResolver {
     fn resolve(&self, host: &str) -> DnsFuture {
         static TURN: AtomicUsize = AtomicUsize::new(0);
         let (host, keeps_order) = (host.to_owned(), self.keeps_order);
@@ -117,13 +117,13 @@ impl DnsResolver for Names {
 }
 
 #[derive(Debug)]
-struct Transport {
+struct StoreHttpTransport {
     options: ClientOptions,
-    connector: Connector,
-    pool: Pool,
+    connector: StoreHttpConnector,
+    pool: HttpConnectionPool,
 }
 
-impl Transport {
+impl StoreHttpTransport {
     fn pool(&self) -> object_store::Result<HttpClient> {
         let mut pool = self.pool.lock().unwrap_or_else(PoisonError::into_inner);
         let is_stale = &self.connector.is_stale;
@@ -145,7 +145,7 @@ impl Transport {
 }
 
 #[async_trait]
-impl HttpService for Transport {
+impl HttpService for StoreHttpTransport {
     async fn call(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
         let (head, body) = request.into_parts();
         let request = HttpRequest::from_parts(head, in_steps(body).await?);
@@ -173,13 +173,15 @@ impl HttpService for Transport {
 tokio::task_local! {
     /// The current request's progress tracker. A task-local is the only way to pass it through
     /// `object_store`, because lists and deletions take no options.
-    static PROGRESS: Progress;
+    static PROGRESS: ConnectionActivity;
 }
 
 /// Returns the progress tracker of the request being polled, or a new one outside of
 /// [`unless_silent`].
-pub(crate) fn progress() -> Progress {
-    PROGRESS.try_with(Progress::clone).unwrap_or_default()
+pub(crate) fn progress() -> ConnectionActivity {
+    PROGRESS
+        .try_with(ConnectionActivity::clone)
+        .unwrap_or_default()
 }
 
 /// Runs `request` with an idle timeout. Returns its output, or the time for which it neither sent
@@ -188,23 +190,23 @@ pub(crate) fn unless_silent<T>(
     limit: impl Fn() -> Duration,
     request: impl Future<Output = T>,
 ) -> impl Future<Output = Result<T, Duration>> {
-    let progress = Progress::default();
+    let progress = ConnectionActivity::default();
     // Box the future. Each `async fn` that forwards a future reserves space for it twice, which
     // would add up to more than a thread's stack.
     let request = Box::pin(PROGRESS.scope(progress.clone(), request));
-    async move { progress.unless_silent_for(limit, request).await }
+    async move { progress.with_idle_timeout_fn(limit, request).await }
 }
 
 /// A chunk of an upload body that reports progress when the connection drops it after writing it.
-struct Step(Bytes, Progress);
+struct UploadProgressChunk(Bytes, ConnectionActivity);
 
-impl AsRef<[u8]> for Step {
+impl AsRef<[u8]> for UploadProgressChunk {
     fn as_ref(&self) -> &[u8] {
         &self.0
     }
 }
 
-impl Drop for Step {
+impl Drop for UploadProgressChunk {
     fn drop(&mut self) {
         self.1.note();
     }
@@ -219,7 +221,7 @@ async fn in_steps(mut body: HttpRequestBody) -> Result<HttpRequestBody, HttpErro
     let mut steps = Vec::new();
     while let Some(frame) = body.frame().await {
         let data = frame?.into_data().unwrap_or_default();
-        let step = |part| Bytes::from_owner(Step(data.slice_ref(part), progress()));
+        let step = |part| Bytes::from_owner(UploadProgressChunk(data.slice_ref(part), progress()));
         steps.extend(data.chunks(STEP_BYTES).map(step));
     }
     Ok(PutPayload::from_iter(steps).into())
@@ -232,7 +234,7 @@ mod tests {
     #[test]
     fn addresses_keep_their_order_only_if_the_option_says_so() {
         let off = ClientOptions::new().with_config(ClientConfigKey::RandomizeAddresses, "False");
-        assert!(Names::of(&off).keeps_order);
-        assert!(!Names::of(&ClientOptions::new()).keeps_order);
+        assert!(SpreadingDnsResolver::of(&off).keeps_order);
+        assert!(!SpreadingDnsResolver::of(&ClientOptions::new()).keeps_order);
     }
 }

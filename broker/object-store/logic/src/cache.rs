@@ -2,7 +2,7 @@
 //!
 //! Readers of the same chunk share one request, and sequential readers get read-ahead. A random
 //! read fetches only the frames that it needs. A single broker caches chunks on its disk; a cluster
-//! broker has no disk, and caches them in [`Memory`].
+//! broker has no disk, and caches them in [`MemoryChunkCache`].
 
 mod ahead;
 mod memory;
@@ -17,10 +17,10 @@ use futures_util::FutureExt;
 use futures_util::future::{LocalBoxFuture, Shared, WeakShared};
 use rustc_hash::FxHashMap;
 
-pub use self::ahead::ReadAhead;
-pub use self::memory::Memory;
-pub use self::slots::Slots;
-use crate::Error;
+pub use self::ahead::ReadAheadTracker;
+pub use self::memory::MemoryChunkCache;
+pub use self::slots::CacheFileSlots;
+use crate::ObjectStoreError;
 
 /// To save requests, up to this many bytes may be fetched for each byte that readers need.
 const FETCHED_PER_WANTED: u64 = 3;
@@ -30,11 +30,11 @@ const REQUEST_BYTES: u64 = 32 << 10;
 /// those chunks fetch single frames again.
 const DEMANDS_MAX: usize = 1024;
 
-type Fetch = LocalBoxFuture<'static, Result<Bytes, Error>>;
+type ChunkFetchFuture = LocalBoxFuture<'static, Result<Bytes, ObjectStoreError>>;
 
 /// The storage in which a read cache keeps its chunks, such as memory or a disk file.
 #[allow(async_fn_in_trait)] // The futures stay on the thread that runs them.
-pub trait Medium<K>: 'static {
+pub trait ChunkCacheStorage<K>: 'static {
     /// Returns whether the chunk is cached.
     fn contains(&self, key: &K) -> bool;
 
@@ -44,9 +44,9 @@ pub trait Medium<K>: 'static {
 
 /// The source from which a read cache fetches chunks.
 #[allow(async_fn_in_trait)] // The futures stay on the thread that runs them.
-pub trait Origin<K>: 'static {
+pub trait ChunkSource<K>: 'static {
     /// Reads a chunk from the bucket, and verifies it.
-    async fn fetch_chunk(&self, key: K) -> Result<Bytes, Error>;
+    async fn fetch_chunk(&self, key: K) -> Result<Bytes, ObjectStoreError>;
 
     /// Spawns a task on the current thread.
     fn spawn(&self, task: LocalBoxFuture<'static, ()>);
@@ -54,29 +54,29 @@ pub trait Origin<K>: 'static {
 
 /// A cache of object chunks that deduplicates concurrent fetches and reads ahead for sequential
 /// readers.
-pub struct ReadCache<K, M> {
+pub struct ChunkReadCache<K, M> {
     medium: M,
-    ahead: RefCell<ReadAhead>,
+    ahead: RefCell<ReadAheadTracker>,
     /// The chunks that are being fetched or stored. The callers limit how many of these a read can
     /// wait for.
-    loads: RefCell<FxHashMap<K, WeakShared<Fetch>>>,
+    loads: RefCell<FxHashMap<K, WeakShared<ChunkFetchFuture>>>,
     loads_max: usize,
     /// For each chunk that has been fetched only in part, the total bytes requested from it so far.
     demands: RefCell<FxHashMap<K, u64>>,
 }
 
 /// Guard that removes a chunk from the in-flight loads when dropped.
-struct Loading<K: Eq + Hash, M>(Rc<ReadCache<K, M>>, K);
+struct ChunkLoadGuard<K: Eq + Hash, M>(Rc<ChunkReadCache<K, M>>, K);
 
-impl<K: Eq + Hash, M> Drop for Loading<K, M> {
+impl<K: Eq + Hash, M> Drop for ChunkLoadGuard<K, M> {
     fn drop(&mut self) {
         self.0.loads.borrow_mut().remove(&self.1);
     }
 }
 
-impl<K: Copy + Eq + Hash + 'static, M: Medium<K>> ReadCache<K, M> {
+impl<K: Copy + Eq + Hash + 'static, M: ChunkCacheStorage<K>> ChunkReadCache<K, M> {
     /// Creates a cache. Read-ahead pauses while `loads_max` chunks are being loaded.
-    pub fn new(medium: M, ahead: ReadAhead, loads_max: usize) -> Rc<Self> {
+    pub fn new(medium: M, ahead: ReadAheadTracker, loads_max: usize) -> Rc<Self> {
         Rc::new(Self {
             medium,
             ahead: RefCell::new(ahead),
@@ -97,7 +97,7 @@ impl<K: Copy + Eq + Hash + 'static, M: Medium<K>> ReadCache<K, M> {
     }
 
     /// Returns the tracker of sequential readers.
-    pub fn streams(&self) -> RefMut<'_, ReadAhead> {
+    pub fn streams(&self) -> RefMut<'_, ReadAheadTracker> {
         self.ahead.borrow_mut()
     }
 
@@ -123,36 +123,44 @@ impl<K: Copy + Eq + Hash + 'static, M: Medium<K>> ReadCache<K, M> {
 
     /// Starts loading the uncached chunks among `keys`, in order, until the limit of concurrent
     /// loads is reached.
-    pub fn read_ahead(self: &Rc<Self>, origin: &Rc<impl Origin<K>>, keys: impl Iterator<Item = K>) {
+    pub fn read_ahead(
+        self: &Rc<Self>,
+        origin: &Rc<impl ChunkSource<K>>,
+        keys: impl Iterator<Item = K>,
+    ) {
         let keys = keys.take_while(|_| self.loads.borrow().len() < self.loads_max);
         (keys.filter(|key| !self.medium.contains(key))).for_each(|key| self.begin(origin, key));
     }
 
     /// Starts loading a chunk in the background, even if no reader waits for it. After an error,
     /// the next reader that needs the chunk loads it again.
-    pub fn begin(self: &Rc<Self>, origin: &Rc<impl Origin<K>>, key: K) {
+    pub fn begin(self: &Rc<Self>, origin: &Rc<impl ChunkSource<K>>, key: K) {
         if !self.is_loading(&key) {
             origin.spawn(Box::pin(self.load(origin, key).map(drop)));
         }
     }
 
     /// Fetches and caches a chunk, or joins a load of that chunk that is already in flight.
-    pub fn load(self: &Rc<Self>, origin: &Rc<impl Origin<K>>, key: K) -> Shared<Fetch> {
+    pub fn load(
+        self: &Rc<Self>,
+        origin: &Rc<impl ChunkSource<K>>,
+        key: K,
+    ) -> Shared<ChunkFetchFuture> {
         self.join(&key).unwrap_or_else(|| {
-            let fetch = Loading(Rc::clone(self), key).run(Rc::clone(origin));
+            let fetch = ChunkLoadGuard(Rc::clone(self), key).run(Rc::clone(origin));
             let load = fetch.boxed_local().shared();
             (self.loads.borrow_mut()).extend(load.downgrade().map(|weak| (key, weak)));
             load
         })
     }
 
-    fn join(&self, key: &K) -> Option<Shared<Fetch>> {
+    fn join(&self, key: &K) -> Option<Shared<ChunkFetchFuture>> {
         self.loads.borrow().get(key)?.upgrade()
     }
 }
 
-impl<K: Copy + Eq + Hash + 'static, M: Medium<K>> Loading<K, M> {
-    async fn run(self, origin: Rc<impl Origin<K>>) -> Result<Bytes, Error> {
+impl<K: Copy + Eq + Hash + 'static, M: ChunkCacheStorage<K>> ChunkLoadGuard<K, M> {
+    async fn run(self, origin: Rc<impl ChunkSource<K>>) -> Result<Bytes, ObjectStoreError> {
         let bytes = origin.fetch_chunk(self.1).await?;
         // Store the chunk in the background, so that no reader waits for a disk write. The
         // completed load serves readers meanwhile.
@@ -180,11 +188,11 @@ mod tests {
         tasks: RefCell<Vec<LocalBoxFuture<'static, ()>>>,
     }
 
-    impl Origin<u8> for Counting {
-        async fn fetch_chunk(&self, key: u8) -> Result<Bytes, Error> {
+    impl ChunkSource<u8> for Counting {
+        async fn fetch_chunk(&self, key: u8) -> Result<Bytes, ObjectStoreError> {
             self.fetched.borrow_mut().push(key);
             match key {
-                ABSENT => Err(Error::Absent(key.to_string())),
+                ABSENT => Err(ObjectStoreError::Absent(key.to_string())),
                 _ => Ok(vec![key; 10_000].into()),
             }
         }
@@ -196,7 +204,7 @@ mod tests {
 
     struct HangingDisk;
 
-    impl Medium<u8> for HangingDisk {
+    impl ChunkCacheStorage<u8> for HangingDisk {
         fn contains(&self, _: &u8) -> bool {
             false
         }
@@ -206,13 +214,16 @@ mod tests {
         }
     }
 
-    fn cache<M: Medium<u8>>(medium: M) -> (Rc<ReadCache<u8, M>>, Rc<Counting>) {
-        (ReadCache::new(medium, ReadAhead::new(0), 2), Rc::default())
+    fn cache<M: ChunkCacheStorage<u8>>(medium: M) -> (Rc<ChunkReadCache<u8, M>>, Rc<Counting>) {
+        (
+            ChunkReadCache::new(medium, ReadAheadTracker::new(0), 2),
+            Rc::default(),
+        )
     }
 
     #[test]
     fn reading_ahead_is_bounded_and_fetches_no_chunk_twice() {
-        let (cache, origin) = cache(Memory::new(25_000));
+        let (cache, origin) = cache(MemoryChunkCache::new(25_000));
         cache.read_ahead(&origin, 0..5);
         cache.load(&origin, 1).now_or_never().unwrap().unwrap();
         cache.read_ahead(&origin, 0..5);
@@ -228,7 +239,7 @@ mod tests {
 
     #[test]
     fn a_chunk_is_fetched_whole_once_a_third_of_it_was_wanted() {
-        let (cache, origin) = cache(Memory::new(1 << 20));
+        let (cache, origin) = cache(MemoryChunkCache::new(1 << 20));
         for frames in [1, 1, 1, 2, 3, 4, 5] {
             let key = cache.choose((0, 1 << 20), (frames, 100 << 10));
             if !cache.medium().has(&key) {
@@ -240,7 +251,7 @@ mod tests {
 
     #[test]
     fn a_load_that_fails_or_is_dropped_leaves_nothing_behind() {
-        let (cache, origin) = cache(Memory::new(25_000));
+        let (cache, origin) = cache(MemoryChunkCache::new(25_000));
         drop(cache.load(&origin, 1));
         cache
             .load(&origin, ABSENT)

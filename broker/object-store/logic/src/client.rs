@@ -8,9 +8,9 @@ use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use prost::Message;
 
-use crate::format::{self, Run};
-use crate::object::{self, Chunk, DATA, FRAME_BYTES, OBJECT_BYTES, ObjectId, stored_len};
-use crate::{Bucket, Error};
+use crate::format::{self, ObjectRun};
+use crate::object::{self, DATA, FRAME_BYTES, OBJECT_BYTES, ObjectChunk, ObjectId, stored_len};
+use crate::{Bucket, ObjectStoreError};
 
 /// The backoff before each retry of a request, in milliseconds.
 const PAUSES_MS: [u64; 3] = [100, 400, 1600];
@@ -21,7 +21,7 @@ const POINTS: &str = "points";
 /// The id of a restore point, which forms its object name. Ids sort in creation order, regardless
 /// of the clocks.
 #[derive(Copy, Clone, Debug, Eq, Ord, PartialEq, PartialOrd)]
-pub struct PointId {
+pub struct RestorePointId {
     /// The generation of the writer that made the restore point.
     pub generation: u64,
     /// The restore point's sequence number within its writer's generation.
@@ -31,15 +31,16 @@ pub struct PointId {
     pub wall_ms: u64,
 }
 
-impl PointId {
+impl RestorePointId {
     /// Returns the newest of the sorted `points`, or the newest one at or before time `at`.
     ///
     /// # Errors
     /// Returns `Refused` if there is no such restore point.
-    pub fn choose(points: &[Self], at: Option<u64>) -> Result<Self, Error> {
+    pub fn choose(points: &[Self], at: Option<u64>) -> Result<Self, ObjectStoreError> {
         let is_early = |it: &Self| at.is_none_or(|at| it.wall_ms <= at);
         let too_early = "no restore point is as old as that time: `vela restore --list` shows them";
-        (points.iter().copied().rfind(is_early)).ok_or_else(|| Error::Refused(too_early.into()))
+        (points.iter().copied().rfind(is_early))
+            .ok_or_else(|| ObjectStoreError::Refused(too_early.into()))
     }
 
     /// Returns how many of the oldest `points` are expired for a retention period that starts at
@@ -62,7 +63,7 @@ impl PointId {
     }
 }
 
-impl fmt::Display for PointId {
+impl fmt::Display for RestorePointId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (generation, number, wall_ms) = (self.generation, self.number, self.wall_ms);
         write!(f, "{POINTS}/{generation:08}-{number:010}-{wall_ms}")
@@ -71,9 +72,9 @@ impl fmt::Display for PointId {
 
 /// Wraps a bucket to retry requests with backoff and to verify the checksums of responses.
 #[derive(Debug)]
-pub struct Client<B>(pub B);
+pub struct BucketClient<B>(pub B);
 
-impl<B: Bucket> Client<B> {
+impl<B: Bucket> BucketClient<B> {
     /// Runs `request`, retrying with backoff until it gets a definite response or the retries are
     /// exhausted. All of Vela's requests are safe to repeat.
     ///
@@ -82,21 +83,26 @@ impl<B: Bucket> Client<B> {
     /// because data can also be corrupted in transit.
     pub async fn retry<T>(
         &self,
-        mut request: impl AsyncFnMut() -> Result<T, Error>,
-    ) -> Result<T, Error> {
+        mut request: impl AsyncFnMut() -> Result<T, ObjectStoreError>,
+    ) -> Result<T, ObjectStoreError> {
         let (mut pauses, mut damaged) = (PAUSES_MS.into_iter(), 0);
         loop {
             let outcome = request().await;
-            if let Err(Error::Damaged(_)) = outcome {
+            if let Err(ObjectStoreError::Damaged(_)) = outcome {
                 damaged += 1;
                 self.0.note_damage();
             }
             match (&outcome, pauses.next()) {
-                (Err(Error::Failed(_) | Error::Database(..) | Error::Damaged(_)), Some(ms)) => {
-                    self.0.sleep(ms).await
-                }
-                (Err(Error::Damaged(name)), None) if damaged == 1 => {
-                    return Err(Error::Failed(format!(
+                (
+                    Err(
+                        ObjectStoreError::Failed(_)
+                        | ObjectStoreError::Database(..)
+                        | ObjectStoreError::Damaged(_),
+                    ),
+                    Some(ms),
+                ) => self.0.sleep(ms).await,
+                (Err(ObjectStoreError::Damaged(name)), None) if damaged == 1 => {
+                    return Err(ObjectStoreError::Failed(format!(
                         "{name} arrived damaged, and the other attempts to read it failed"
                     )));
                 }
@@ -110,10 +116,14 @@ impl<B: Bucket> Client<B> {
     /// # Errors
     /// Returns `Absent` only if a listing also lacks the object, because a proxy may return 404
     /// while its store is unavailable.
-    pub async fn get(&self, name: &str, range: Option<Range<u64>>) -> Result<Bytes, Error> {
+    pub async fn get(
+        &self,
+        name: &str,
+        range: Option<Range<u64>>,
+    ) -> Result<Bytes, ObjectStoreError> {
         let outcome = self.0.get(name, range).await;
-        match matches!(outcome, Err(Error::Absent(_))) && self.0.has(name).await? {
-            true => Err(Error::Failed(format!(
+        match matches!(outcome, Err(ObjectStoreError::Absent(_))) && self.0.has(name).await? {
+            true => Err(ObjectStoreError::Failed(format!(
                 "{name} is listed, but was not found"
             ))),
             false => outcome,
@@ -124,7 +134,7 @@ impl<B: Bucket> Client<B> {
     ///
     /// # Errors
     /// Returns the error of the last attempt, like all requests.
-    pub async fn chunk(&self, chunk: Chunk) -> Result<(Bytes, Bytes), Error> {
+    pub async fn chunk(&self, chunk: ObjectChunk) -> Result<(Bytes, Bytes), ObjectStoreError> {
         let name = chunk.object.to_string();
         self.retry(async || {
             let stored = self.get(&name, Some(chunk.stored())).await?;
@@ -140,9 +150,9 @@ impl<B: Bucket> Client<B> {
     /// Fails if a request or `take` fails.
     pub async fn download(
         &self,
-        runs: &[Run],
-        mut take: impl FnMut(Bytes) -> Result<(), Error>,
-    ) -> Result<(), Error> {
+        runs: &[ObjectRun],
+        mut take: impl FnMut(Bytes) -> Result<(), ObjectStoreError>,
+    ) -> Result<(), ObjectStoreError> {
         let objects = stream::iter(runs.iter().flat_map(|run| run.objects()));
         let mut contents = objects.map(|it| self.chunk(it)).buffered(DOWNLOADS_MAX);
         while let Some((_, content)) = contents.try_next().await? {
@@ -155,7 +165,7 @@ impl<B: Bucket> Client<B> {
     ///
     /// # Errors
     /// Fails if a request fails or the content is damaged.
-    pub async fn load<M: Message + Default>(&self, run: Run) -> Result<M, Error> {
+    pub async fn load<M: Message + Default>(&self, run: ObjectRun) -> Result<M, ObjectStoreError> {
         let mut content = Vec::new();
         let append = |part: Bytes| {
             content.extend_from_slice(&part);
@@ -170,7 +180,7 @@ impl<B: Bucket> Client<B> {
     ///
     /// # Errors
     /// Fails if the request fails.
-    pub async fn put_object(&self, id: ObjectId, content: Bytes) -> Result<(), Error> {
+    pub async fn put_object(&self, id: ObjectId, content: Bytes) -> Result<(), ObjectStoreError> {
         let name = id.to_string();
         let stored = object::encode(&name, &content);
         drop(content);
@@ -181,7 +191,7 @@ impl<B: Bucket> Client<B> {
     ///
     /// # Errors
     /// Fails if the request fails.
-    pub async fn put_frames(&self, name: &str, stored: Bytes) -> Result<(), Error> {
+    pub async fn put_frames(&self, name: &str, stored: Bytes) -> Result<(), ObjectStoreError> {
         self.retry(async || self.0.put(name, stored.clone(), false).await)
             .await
     }
@@ -190,7 +200,11 @@ impl<B: Bucket> Client<B> {
     ///
     /// # Errors
     /// Fails if a request fails.
-    pub async fn put_run(&self, run: Run, mut content: Bytes) -> Result<(), Error> {
+    pub async fn put_run(
+        &self,
+        run: ObjectRun,
+        mut content: Bytes,
+    ) -> Result<(), ObjectStoreError> {
         for chunk in run.objects() {
             let part = content.split_to(content.len().min(OBJECT_BYTES as usize));
             self.put_object(chunk.object, part).await?;
@@ -208,7 +222,7 @@ impl<B: Bucket> Client<B> {
         name: &str,
         message: &impl Message,
         only_new: bool,
-    ) -> Result<(), Error> {
+    ) -> Result<(), ObjectStoreError> {
         let stored = format::seal(name, message);
         self.retry(async || self.0.put(name, stored.clone(), only_new).await)
             .await
@@ -218,16 +232,19 @@ impl<B: Bucket> Client<B> {
     ///
     /// # Errors
     /// Fails if a request fails or the object is damaged.
-    pub async fn get_sealed<M: Message + Default>(&self, name: &str) -> Result<M, Error> {
+    pub async fn get_sealed<M: Message + Default>(
+        &self,
+        name: &str,
+    ) -> Result<M, ObjectStoreError> {
         self.retry(async || format::unseal(name, &self.sealed_bytes(name).await?))
             .await
     }
 
     /// Reads a whole single-message object. One larger than [`crate::WHOLE_MAX`] needs a range
     /// request, whose length is taken from the object's verified first frame.
-    async fn sealed_bytes(&self, name: &str) -> Result<Bytes, Error> {
+    async fn sealed_bytes(&self, name: &str) -> Result<Bytes, ObjectStoreError> {
         match self.get(name, None).await {
-            Err(Error::Damaged(_)) => {}
+            Err(ObjectStoreError::Damaged(_)) => {}
             small => return small,
         }
         let first_frame = self.get(name, Some(0..stored_len(FRAME_BYTES))).await?;
@@ -240,9 +257,9 @@ impl<B: Bucket> Client<B> {
     ///
     /// # Errors
     /// Fails if a request fails.
-    pub async fn points(&self) -> Result<Vec<PointId>, Error> {
+    pub async fn points(&self) -> Result<Vec<RestorePointId>, ObjectStoreError> {
         let mut points = BTreeSet::new();
-        let mut found = |name: &str| points.extend(PointId::parse(name));
+        let mut found = |name: &str| points.extend(RestorePointId::parse(name));
         self.retry(async || self.0.list(POINTS, &mut found).await)
             .await?;
         Ok(points.into_iter().collect())
@@ -252,9 +269,13 @@ impl<B: Bucket> Client<B> {
     ///
     /// # Errors
     /// Fails if a request fails.
-    pub async fn points_after(&self, id: PointId) -> Result<Vec<PointId>, Error> {
+    pub async fn points_after(
+        &self,
+        id: RestorePointId,
+    ) -> Result<Vec<RestorePointId>, ObjectStoreError> {
         let (after, mut points) = (id.to_string(), BTreeSet::new());
-        let mut found = |name: &str| points.extend(PointId::parse(name).filter(|it| *it > id));
+        let mut found =
+            |name: &str| points.extend(RestorePointId::parse(name).filter(|it| *it > id));
         self.retry(async || self.0.list_after(POINTS, &after, &mut found).await)
             .await?;
         Ok(points.into_iter().collect())
@@ -266,9 +287,9 @@ impl<B: Bucket> Client<B> {
     /// Fails if a request fails.
     pub async fn missing(
         &self,
-        runs: impl Iterator<Item = Run>,
-    ) -> Result<BTreeSet<ObjectId>, Error> {
-        let objects = runs.flat_map(Run::objects);
+        runs: impl Iterator<Item = ObjectRun>,
+    ) -> Result<BTreeSet<ObjectId>, ObjectStoreError> {
+        let objects = runs.flat_map(ObjectRun::objects);
         let mut missing: BTreeSet<_> = objects.map(|chunk| chunk.object).collect();
         let mut found = |name: &str| {
             if let Some(id) = ObjectId::parse(name) {

@@ -5,15 +5,15 @@ use std::ops::Range;
 use bytes::Bytes;
 use prost::Message;
 
-use crate::Error;
-use crate::object::{self, Chunk, OBJECT_BYTES, ObjectId};
+use crate::ObjectStoreError;
+use crate::object::{self, OBJECT_BYTES, ObjectChunk, ObjectId};
 
 /// The name of the object that marks a prefix as belonging to a cluster.
 pub const CLUSTER: &str = "cluster";
 
 /// A run of data objects with consecutive serial numbers, which together store one byte sequence.
 #[derive(Copy, Clone, Eq, PartialEq, Message)]
-pub struct Run {
+pub struct ObjectRun {
     /// The generation of the writer that stored the objects.
     #[prost(uint64, tag = "1")]
     pub generation: u64,
@@ -25,15 +25,15 @@ pub struct Run {
     pub bytes: u64,
 }
 
-impl Run {
+impl ObjectRun {
     /// The serial numbers of the objects.
     pub fn serials(&self) -> Range<u64> {
         self.first..self.first + self.bytes.div_ceil(OBJECT_BYTES)
     }
 
     /// Iterates over the run's objects, each as a chunk that covers the whole object.
-    pub fn objects(self) -> impl Iterator<Item = Chunk> {
-        self.serials().map(move |serial| Chunk {
+    pub fn objects(self) -> impl Iterator<Item = ObjectChunk> {
+        self.serials().map(move |serial| ObjectChunk {
             object: ObjectId {
                 generation: self.generation,
                 serial,
@@ -53,22 +53,25 @@ pub fn seal(name: &str, message: &impl Message) -> Bytes {
 ///
 /// # Errors
 /// Returns `Damaged` if the bytes were not produced by `seal` for this `name`.
-pub fn unseal<M: Message + Default>(name: &str, stored: &[u8]) -> Result<M, Error> {
+pub fn unseal<M: Message + Default>(name: &str, stored: &[u8]) -> Result<M, ObjectStoreError> {
     parse(name, object::decode(name, 0, stored)?)
 }
 
 /// Returns the total length of an object encoded by [`seal`], given its first frame.
-pub(crate) fn sealed_len(name: &str, first_frame: &[u8]) -> Result<u64, Error> {
+pub(crate) fn sealed_len(name: &str, first_frame: &[u8]) -> Result<u64, ObjectStoreError> {
     let len = prost::decode_length_delimiter(object::decode(name, 0, first_frame)?);
     match len {
         Ok(len) if u32::try_from(len).is_ok() => {
             let content = prost::length_delimiter_len(len) + len;
             Ok(object::stored_len(content as u64))
         }
-        _ => Err(Error::Damaged(name.to_owned())),
+        _ => Err(ObjectStoreError::Damaged(name.to_owned())),
     }
 }
 
-pub(crate) fn parse<M: Message + Default>(name: &str, content: Bytes) -> Result<M, Error> {
-    M::decode_length_delimited(content).map_err(|_| Error::Damaged(name.to_owned()))
+pub(crate) fn parse<M: Message + Default>(
+    name: &str,
+    content: Bytes,
+) -> Result<M, ObjectStoreError> {
+    M::decode_length_delimited(content).map_err(|_| ObjectStoreError::Damaged(name.to_owned()))
 }

@@ -18,9 +18,9 @@ use std::ops::Range;
 
 use bytes::Bytes;
 
-pub use self::cache::{ReadAhead, Slots};
-pub use self::client::{Client, PointId};
-pub use self::status::{DatabaseStatus, Requests, Status};
+pub use self::cache::{CacheFileSlots, ReadAheadTracker};
+pub use self::client::{BucketClient, RestorePointId};
+pub use self::status::{BucketRequestCounts, BucketStatus, DatabaseStatus};
 
 /// Number of ledger ids that a restore skips, because the broker may have assigned more ids after
 /// it last reached the bucket.
@@ -31,7 +31,7 @@ pub const WHOLE_MAX: u64 = 64 << 10;
 
 /// An error from a bucket request, or from a backup or cluster operation that uses the bucket.
 #[derive(Clone, Debug, Eq, PartialEq, thiserror::Error)]
-pub enum Error {
+pub enum ObjectStoreError {
     /// The bucket has no object of this name.
     #[error("the bucket has no object {0}")]
     Absent(String),
@@ -41,10 +41,10 @@ pub enum Error {
     /// A request has failed. It may have taken effect, or may still do so.
     #[error("a request to the bucket failed: {0}")]
     Failed(String),
-    /// A request to a database has failed, and may or may not take effect. `Contact` says whether
+    /// A request to a database has failed, and may or may not take effect. `DatabaseReachability` says whether
     /// any server responded.
     #[error("a request to the database failed: {1}")]
-    Database(Contact, String),
+    Database(DatabaseReachability, String),
     /// The object's bytes do not match its checksums.
     #[error("object {0} of the bucket does not match its checksum")]
     Damaged(String),
@@ -58,7 +58,7 @@ pub enum Error {
 
 /// How far a failed database request got. With several servers, the greatest value applies.
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
-pub enum Contact {
+pub enum DatabaseReachability {
     /// No server that hosts the database responded.
     Unreachable,
     /// A server responded, but could not execute the request.
@@ -67,7 +67,7 @@ pub enum Contact {
     LoginRefused,
 }
 
-impl Error {
+impl ObjectStoreError {
     /// Whether a request to a bucket or a database has failed, so that another attempt may succeed.
     #[must_use]
     pub fn is_failed_request(&self) -> bool {
@@ -79,7 +79,10 @@ impl Error {
     pub fn is_answered(&self) -> bool {
         matches!(
             self,
-            Self::Database(Contact::Answered | Contact::LoginRefused, _)
+            Self::Database(
+                DatabaseReachability::Answered | DatabaseReachability::LoginRefused,
+                _
+            )
         )
     }
 }
@@ -104,11 +107,16 @@ pub trait Clock {
 pub trait Bucket: Clock {
     /// Stores an object atomically. With `only_new`, returns `Exists` if an object of that name
     /// exists.
-    async fn put(&self, name: &str, data: Bytes, only_new: bool) -> Result<(), Error>;
+    async fn put(&self, name: &str, data: Bytes, only_new: bool) -> Result<(), ObjectStoreError>;
 
     /// Like `put`, for an object given as several buffers. A store that can send them directly
     /// avoids a copy.
-    async fn put_pieces(&self, name: &str, pieces: &[Bytes], only_new: bool) -> Result<(), Error> {
+    async fn put_pieces(
+        &self,
+        name: &str,
+        pieces: &[Bytes],
+        only_new: bool,
+    ) -> Result<(), ObjectStoreError> {
         let data = match pieces {
             [only] => only.clone(),
             _ => pieces.concat().into(),
@@ -119,14 +127,19 @@ pub trait Bucket: Clock {
     /// Creates a journal object on which send receipts depend. A store that can roll back or lose
     /// durability checks for both in the same step: it returns `Refused` if any of the consecutive
     /// objects `earlier` is missing, or if it is otherwise unsafe to use.
-    async fn append(&self, name: &str, pieces: &[Bytes], _earlier: &[String]) -> Result<(), Error> {
+    async fn append(
+        &self,
+        name: &str,
+        pieces: &[Bytes],
+        _earlier: &[String],
+    ) -> Result<(), ObjectStoreError> {
         self.put_pieces(name, pieces, true).await
     }
 
     /// Reads an object, or a range of it. `Absent` may come from a proxy whose store is
-    /// unavailable; see [`Client::get`]. Without a range, an object larger than [`WHOLE_MAX`] may
+    /// unavailable; see [`BucketClient::get`]. Without a range, an object larger than [`WHOLE_MAX`] may
     /// be reported as `Damaged`.
-    async fn get(&self, name: &str, range: Option<Range<u64>>) -> Result<Bytes, Error>;
+    async fn get(&self, name: &str, range: Option<Range<u64>>) -> Result<Bytes, ObjectStoreError>;
 
     /// Reads the objects named from `first` to `last` in order, up to about `bytes_max` bytes in
     /// total. A store without such a request returns no objects.
@@ -135,12 +148,13 @@ pub trait Bucket: Clock {
         _first: &str,
         _last: &str,
         _bytes_max: u64,
-    ) -> Result<Vec<(String, Bytes)>, Error> {
+    ) -> Result<Vec<(String, Bytes)>, ObjectStoreError> {
         Ok(Vec::new())
     }
 
     /// Calls `found` with the name of each object in a folder, in any order.
-    async fn list(&self, folder: &str, found: &mut dyn FnMut(&str)) -> Result<(), Error>;
+    async fn list(&self, folder: &str, found: &mut dyn FnMut(&str))
+    -> Result<(), ObjectStoreError>;
 
     /// Like `list`, but may omit the names up to `after`. A versioned bucket can then skip their
     /// delete markers.
@@ -149,23 +163,23 @@ pub trait Bucket: Clock {
         folder: &str,
         _after: &str,
         found: &mut dyn FnMut(&str),
-    ) -> Result<(), Error> {
+    ) -> Result<(), ObjectStoreError> {
         self.list(folder, found).await
     }
 
     /// Returns whether the store's listing contains an object. Unlike a 404, a negative result here
     /// comes from a successful response.
-    async fn has(&self, name: &str) -> Result<bool, Error> {
+    async fn has(&self, name: &str) -> Result<bool, ObjectStoreError> {
         let (folder, mut has) = (name.rsplit_once('/').unwrap_or_default().0, false);
         self.list(folder, &mut |it| has |= it == name).await?;
         Ok(has)
     }
 
     /// Deletes objects. A missing object is not an error.
-    async fn delete(&self, names: &[String]) -> Result<(), Error>;
+    async fn delete(&self, names: &[String]) -> Result<(), ObjectStoreError>;
 
     /// Deletes the objects in `folder` whose names sort before `before`.
-    async fn delete_range(&self, folder: &str, before: &str) -> Result<(), Error> {
+    async fn delete_range(&self, folder: &str, before: &str) -> Result<(), ObjectStoreError> {
         let mut names = Vec::new();
         let mut found = |name: &str| names.extend((name < before).then(|| name.to_owned()));
         self.list(folder, &mut found).await?;
@@ -180,11 +194,13 @@ pub trait Bucket: Clock {
     ///
     /// # Errors
     /// Returns `Refused` if this process cannot use such a store.
-    fn open(&self, url: &str) -> Result<Self, Error>
+    fn open(&self, url: &str) -> Result<Self, ObjectStoreError>
     where
         Self: Sized,
     {
-        Err(Error::Refused(format!("cannot open the store {url:?}")))
+        Err(ObjectStoreError::Refused(format!(
+            "cannot open the store {url:?}"
+        )))
     }
 
     /// Returns the URL that the database at `url` would have if it had moved to the address
@@ -194,7 +210,7 @@ pub trait Bucket: Clock {
     }
 
     /// Creates what a new store needs before its first request, such as a database's table.
-    async fn initialize(&self) -> Result<(), Error> {
+    async fn initialize(&self) -> Result<(), ObjectStoreError> {
         Ok(())
     }
 
@@ -205,5 +221,5 @@ pub trait Bucket: Clock {
     fn note_damage(&self) {}
 
     /// Applies `change` to the bucket status that the broker reports.
-    fn change_status(&self, _change: impl FnOnce(&mut Status)) {}
+    fn change_status(&self, _change: impl FnOnce(&mut BucketStatus)) {}
 }

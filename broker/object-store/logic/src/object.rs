@@ -9,7 +9,7 @@ use std::ops::Range;
 
 use bytes::Bytes;
 
-use crate::Error;
+use crate::ObjectStoreError;
 
 /// Content size of a checksummed frame, in bytes.
 pub const FRAME_BYTES: u64 = 64 << 10;
@@ -52,7 +52,7 @@ impl fmt::Display for ObjectId {
 
 /// A range of whole frames within a data object.
 #[derive(Copy, Clone, Debug, Eq, Hash, PartialEq)]
-pub struct Chunk {
+pub struct ObjectChunk {
     /// The object that contains the chunk.
     pub object: ObjectId,
     /// Offset of the chunk within the object's content, in bytes.
@@ -61,7 +61,7 @@ pub struct Chunk {
     pub len: u64,
 }
 
-impl Chunk {
+impl ObjectChunk {
     /// Returns the byte range of the chunk's frames in the stored object, including checksums.
     pub fn stored(&self) -> Range<u64> {
         stored_len(self.start)..stored_len(self.start + self.len)
@@ -81,12 +81,12 @@ impl Chunk {
     ///
     /// # Errors
     /// Returns `Damaged` if a checksum or the length does not match.
-    pub fn decode(&self, stored: &[u8]) -> Result<Bytes, Error> {
+    pub fn decode(&self, stored: &[u8]) -> Result<Bytes, ObjectStoreError> {
         let name = self.object.to_string();
         let content = decode(&name, self.start / FRAME_BYTES, stored)?;
         match content.len() as u64 == self.len {
             true => Ok(content),
-            false => Err(Error::Damaged(name)),
+            false => Err(ObjectStoreError::Damaged(name)),
         }
     }
 }
@@ -168,18 +168,18 @@ pub fn append_frames(name: &str, content: &[u8], stored: &mut Vec<u8>) {
 ///
 /// # Errors
 /// Returns `Damaged` if there is no frame, or a frame does not match its checksum.
-pub fn decode(name: &str, first: u64, stored: &[u8]) -> Result<Bytes, Error> {
+pub fn decode(name: &str, first: u64, stored: &[u8]) -> Result<Bytes, ObjectStoreError> {
     let mut content = Vec::with_capacity(stored.len());
     for (frame, bytes) in (first..).zip(stored.chunks(FRAME_BYTES as usize + CRC_LEN)) {
         match bytes.split_last_chunk() {
             Some((part, sum)) if *sum == checksum(name, frame, part) => {
                 content.extend_from_slice(part);
             }
-            _ => return Err(Error::Damaged(name.to_owned())),
+            _ => return Err(ObjectStoreError::Damaged(name.to_owned())),
         }
     }
     match content.is_empty() {
-        true => Err(Error::Damaged(name.to_owned())),
+        true => Err(ObjectStoreError::Damaged(name.to_owned())),
         false => Ok(content.into()),
     }
 }
@@ -193,14 +193,14 @@ mod tests {
         serial: 17,
     };
 
-    fn whole() -> (Chunk, Vec<u8>, Bytes) {
+    fn whole() -> (ObjectChunk, Vec<u8>, Bytes) {
         let content: Vec<u8> = (0..3 * FRAME_BYTES + 5).map(|n| (n / 3) as u8).collect();
         let (object, start, len) = (OBJECT, 0, content.len() as u64);
         let stored = encode(&OBJECT.to_string(), &content);
-        (Chunk { object, start, len }, content, stored)
+        (ObjectChunk { object, start, len }, content, stored)
     }
 
-    fn of(stored: &Bytes, chunk: &Chunk) -> Bytes {
+    fn of(stored: &Bytes, chunk: &ObjectChunk) -> Bytes {
         stored.slice(chunk.stored().start as usize..chunk.stored().end as usize)
     }
 

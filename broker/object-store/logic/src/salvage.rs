@@ -17,17 +17,17 @@ use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use rustc_hash::{FxBuildHasher, FxHashMap};
 
-pub use self::losses::Losses;
-use crate::cache::{Memory, ReadAhead};
+pub use self::losses::DamagedObjectTracker;
+use crate::cache::{MemoryChunkCache, ReadAheadTracker};
 use crate::object::{self, CHUNK_BYTES, FRAME_BYTES, stored_len};
-use crate::{Bucket, Client, Error};
+use crate::{Bucket, BucketClient, ObjectStoreError};
 
 /// Maximum number of concurrent requests for one read. Each request fetches at most one chunk.
 const REQUESTS_MAX: usize = 24;
 
 /// An object that holds one part of a file.
 #[derive(Clone, Debug, Eq, PartialEq)]
-pub struct Part {
+pub struct FilePartObject {
     /// The object's name.
     pub name: String,
     /// The object's content size, in bytes.
@@ -36,33 +36,33 @@ pub struct Part {
 
 /// The known integrity of an object's frame.
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
-enum State {
+enum FrameIntegrity {
     Unread,
     Intact,
     Damaged,
     Absent,
 }
 
-impl State {
-    fn loss(self, part: &Part) -> Option<Error> {
+impl FrameIntegrity {
+    fn loss(self, part: &FilePartObject) -> Option<ObjectStoreError> {
         match self {
             Self::Unread | Self::Intact => None,
-            Self::Damaged => Some(Error::Damaged(part.name.clone())),
-            Self::Absent => Some(Error::Absent(part.name.clone())),
+            Self::Damaged => Some(ObjectStoreError::Damaged(part.name.clone())),
+            Self::Absent => Some(ObjectStoreError::Absent(part.name.clone())),
         }
     }
 }
 
 #[derive(Clone, Copy)]
-struct Frame<'a> {
-    part: &'a Part,
+struct ObjectFrame<'a> {
+    part: &'a FilePartObject,
     /// The frame's index within its object.
     number: u64,
     /// The offset of the frame's content in the file.
     offset: u64,
 }
 
-impl Frame<'_> {
+impl ObjectFrame<'_> {
     fn key(&self) -> (String, u64) {
         (self.part.name.clone(), self.number)
     }
@@ -73,12 +73,12 @@ impl Frame<'_> {
     }
 
     /// Verifies the frame's `stored` bytes, and returns its integrity and whatever content remains.
-    fn salvage(&self, stored: &[u8]) -> (State, Bytes) {
+    fn salvage(&self, stored: &[u8]) -> (FrameIntegrity, Bytes) {
         let len = (self.content().end - self.content().start) as usize;
         match object::decode(&self.part.name, self.number, stored) {
-            Ok(content) if content.len() == len => (State::Intact, content),
+            Ok(content) if content.len() == len => (FrameIntegrity::Intact, content),
             _ => (
-                State::Damaged,
+                FrameIntegrity::Damaged,
                 Bytes::copy_from_slice(stored.get(..len).unwrap_or(stored)),
             ),
         }
@@ -86,12 +86,15 @@ impl Frame<'_> {
 }
 
 /// Returns the frames that cover `range` of the file made up of `parts`.
-fn frames<'a>(parts: impl IntoIterator<Item = &'a Part>, range: Range<u64>) -> Vec<Frame<'a>> {
+fn frames<'a>(
+    parts: impl IntoIterator<Item = &'a FilePartObject>,
+    range: Range<u64>,
+) -> Vec<ObjectFrame<'a>> {
     let (mut frames, mut start) = (Vec::new(), 0);
     for part in parts {
         let [from, to] = [range.start, range.end].map(|at| at.saturating_sub(start).min(part.len));
         let numbers = (from / FRAME_BYTES..to.div_ceil(FRAME_BYTES)).filter(|_| from < to);
-        frames.extend(numbers.map(|number| Frame {
+        frames.extend(numbers.map(|number| ObjectFrame {
             part,
             number,
             offset: start + number * FRAME_BYTES,
@@ -104,18 +107,18 @@ fn frames<'a>(parts: impl IntoIterator<Item = &'a Part>, range: Range<u64>) -> V
 /// A damage-tolerant reader of files stored as objects. Besides its cache, it keeps one byte of
 /// state per frame of each object read.
 #[derive(Debug)]
-pub struct Reader {
-    cache: Memory<(String, u64)>,
-    ahead: RefCell<ReadAhead>,
-    states: RefCell<FxHashMap<String, Vec<State>>>,
+pub struct SalvagingObjectReader {
+    cache: MemoryChunkCache<(String, u64)>,
+    ahead: RefCell<ReadAheadTracker>,
+    states: RefCell<FxHashMap<String, Vec<FrameIntegrity>>>,
 }
 
-impl Reader {
+impl SalvagingObjectReader {
     /// Creates a reader with a cache of `cache_bytes` bytes.
     pub fn new(cache_bytes: usize) -> Self {
         Self {
-            cache: Memory::new(cache_bytes),
-            ahead: RefCell::new(ReadAhead::new(cache_bytes as u64)),
+            cache: MemoryChunkCache::new(cache_bytes),
+            ahead: RefCell::new(ReadAheadTracker::new(cache_bytes as u64)),
             states: RefCell::default(),
         }
     }
@@ -128,18 +131,19 @@ impl Reader {
     /// Fails if a request fails.
     pub async fn read(
         &self,
-        client: &Client<impl Bucket>,
-        parts: &[Part],
-        following: &[Part],
+        client: &BucketClient<impl Bucket>,
+        parts: &[FilePartObject],
+        following: &[FilePartObject],
         range: Range<u64>,
-    ) -> Result<(Bytes, Option<Error>), Error> {
+    ) -> Result<(Bytes, Option<ObjectStoreError>), ObjectStoreError> {
         let end = range.end.min(parts.iter().map(|it| it.len).sum());
         let start = range.start.min(end);
-        let id = |parts: &[Part]| parts.first().map(|it| FxBuildHasher.hash_one(&it.name));
+        let id =
+            |parts: &[FilePartObject]| parts.first().map(|it| FxBuildHasher.hash_one(&it.name));
         let ahead =
             (self.ahead.borrow_mut()).note(0, id(parts).unwrap_or(0), id(following), start..end);
         let mut content = vec![0; (end - start) as usize];
-        let mut take = |frame: &Frame<'_>, bytes: &[u8]| {
+        let mut take = |frame: &ObjectFrame<'_>, bytes: &[u8]| {
             let (from, to) = (
                 start.max(frame.offset),
                 end.min(frame.offset + bytes.len() as u64),
@@ -175,32 +179,32 @@ impl Reader {
     /// Fails if a request fails.
     pub async fn verify(
         &self,
-        client: &Client<impl Bucket>,
-        parts: &[Part],
-    ) -> Result<Vec<Error>, Error> {
+        client: &BucketClient<impl Bucket>,
+        parts: &[FilePartObject],
+    ) -> Result<Vec<ObjectStoreError>, ObjectStoreError> {
         let mut unread = frames(parts, 0..u64::MAX);
-        unread.retain(|it| self.state(it) == State::Unread);
+        unread.retain(|it| self.state(it) == FrameIntegrity::Unread);
         self.load(client, unread, |_, _| {}).await?;
         let states = self.states.borrow();
-        let loss = |part: &Part| states.get(&part.name)?.iter().max()?.loss(part);
+        let loss = |part: &FilePartObject| states.get(&part.name)?.iter().max()?.loss(part);
         Ok(parts.iter().filter_map(loss).collect())
     }
 
-    fn state(&self, frame: &Frame<'_>) -> State {
+    fn state(&self, frame: &ObjectFrame<'_>) -> FrameIntegrity {
         let states = self.states.borrow();
         let known = states
             .get(&frame.part.name)
             .and_then(|it| it.get(frame.number as usize));
-        known.copied().unwrap_or(State::Unread)
+        known.copied().unwrap_or(FrameIntegrity::Unread)
     }
 
-    fn note(&self, frame: &Frame<'_>, state: State) {
+    fn note(&self, frame: &ObjectFrame<'_>, state: FrameIntegrity) {
         let mut states = self.states.borrow_mut();
         let states = states.entry(frame.part.name.clone()).or_default();
         let count = frame.part.len.div_ceil(FRAME_BYTES) as usize;
-        states.resize(count.max(states.len()), State::Unread);
+        states.resize(count.max(states.len()), FrameIntegrity::Unread);
         match states.get_mut(frame.number as usize) {
-            Some(known) if state != State::Absent => *known = state,
+            Some(known) if state != FrameIntegrity::Absent => *known = state,
             _ => states.fill(state),
         }
     }
@@ -208,11 +212,11 @@ impl Reader {
     /// Fetches `frames`, which must be in order, and passes each to the cache and to `take`.
     async fn load(
         &self,
-        client: &Client<impl Bucket>,
-        mut frames: Vec<Frame<'_>>,
-        mut take: impl FnMut(&Frame<'_>, &[u8]),
-    ) -> Result<(), Error> {
-        frames.retain(|it| self.state(it) != State::Absent);
+        client: &BucketClient<impl Bucket>,
+        mut frames: Vec<ObjectFrame<'_>>,
+        mut take: impl FnMut(&ObjectFrame<'_>, &[u8]),
+    ) -> Result<(), ObjectStoreError> {
+        frames.retain(|it| self.state(it) != FrameIntegrity::Absent);
         let runs = frames.chunk_by(|a, b| a.part == b.part && a.number + 1 == b.number);
         let runs = runs.flat_map(|run| run.chunks((CHUNK_BYTES / FRAME_BYTES) as usize));
         let mut answers = stream::iter(runs)
@@ -233,9 +237,9 @@ impl Reader {
 /// Fetches consecutive frames of one object, and returns the integrity and remaining content of
 /// each. Damage is accepted only if the last two responses agree.
 async fn fetch(
-    client: &Client<impl Bucket>,
-    run: &[Frame<'_>],
-) -> Result<Vec<(State, Bytes)>, Error> {
+    client: &BucketClient<impl Bucket>,
+    run: &[ObjectFrame<'_>],
+) -> Result<Vec<(FrameIntegrity, Bytes)>, ObjectStoreError> {
     let Some((first, last)) = run.first().zip(run.last()) else {
         return Ok(Vec::new());
     };
@@ -245,7 +249,7 @@ async fn fetch(
     let attempt = async || {
         let stored = match client.get(name, Some(range.clone())).await {
             // The object ends before the requested range, so treat its frames as empty.
-            Err(Error::Damaged(_)) => Bytes::new(),
+            Err(ObjectStoreError::Damaged(_)) => Bytes::new(),
             stored => stored?,
         };
         let mut stored = stored.chunks(stored_len(FRAME_BYTES) as usize);
@@ -259,17 +263,17 @@ async fn fetch(
     };
     let state = match client.retry(attempt).await {
         Ok(()) => return Ok(found),
-        Err(Error::Damaged(_)) if is_repeated => return Ok(found),
-        Err(Error::Damaged(_)) => {
-            return Err(Error::Failed(format!(
+        Err(ObjectStoreError::Damaged(_)) if is_repeated => return Ok(found),
+        Err(ObjectStoreError::Damaged(_)) => {
+            return Err(ObjectStoreError::Failed(format!(
                 "repeated reads of {name} returned different results"
             )));
         }
-        Err(Error::Absent(_)) => State::Absent,
+        Err(ObjectStoreError::Absent(_)) => FrameIntegrity::Absent,
         // Stores reject a range that starts beyond the end of the object, so check whether the
         // object is truncated.
         Err(error) => match size(client, name, range.end).await {
-            Ok(size) if size <= range.start => State::Damaged,
+            Ok(size) if size <= range.start => FrameIntegrity::Damaged,
             _ => return Err(error),
         },
     };
@@ -279,9 +283,13 @@ async fn fetch(
 /// Returns the stored size of an object, or a value of at least `most` if it is that large. Needs
 /// up to two requests, because an empty object cannot be read with a range and a large one cannot
 /// be read without one.
-async fn size(client: &Client<impl Bucket>, name: &str, most: u64) -> Result<u64, Error> {
+async fn size(
+    client: &BucketClient<impl Bucket>,
+    name: &str,
+    most: u64,
+) -> Result<u64, ObjectStoreError> {
     let stored = match client.get(name, None).await {
-        Err(Error::Damaged(_)) => client.get(name, Some(0..most)).await,
+        Err(ObjectStoreError::Damaged(_)) => client.get(name, Some(0..most)).await,
         small => small,
     };
     Ok(stored?.len() as u64)
@@ -293,15 +301,15 @@ async fn size(client: &Client<impl Bucket>, name: &str, most: u64) -> Result<u64
 /// # Errors
 /// Fails if a request fails.
 pub async fn content_len(
-    client: &Client<impl Bucket>,
+    client: &BucketClient<impl Bucket>,
     name: &str,
     most: u64,
-) -> Result<Option<u64>, Error> {
+) -> Result<Option<u64>, ObjectStoreError> {
     let stored = match client
         .retry(async || size(client, name, stored_len(most)).await)
         .await
     {
-        Err(Error::Absent(_)) => return Ok(None),
+        Err(ObjectStoreError::Absent(_)) => return Ok(None),
         stored => stored?,
     };
     let frame = stored_len(FRAME_BYTES);

@@ -2,7 +2,7 @@
 
 /// Counts of one kind of bucket request since the broker started. Each retry counts separately.
 #[derive(Copy, Clone, Debug, Default)]
-pub struct Requests {
+pub struct BucketRequestCounts {
     /// Number of requests sent.
     pub made: u64,
     /// Number of requests that failed.
@@ -27,7 +27,7 @@ pub struct DatabaseStatus {
 
 /// The status of backup and offloading. Times are monotonic milliseconds since the broker started.
 #[derive(Clone, Debug, Default)]
-pub struct Status {
+pub struct BucketStatus {
     /// The URL of the bucket and prefix.
     pub url: String,
     /// Interval between backup rounds, in milliseconds.
@@ -62,13 +62,13 @@ pub struct Status {
     /// Disk space used by the read cache for offloaded files, in bytes.
     pub cache_bytes: u64,
     /// Requests that store an object.
-    pub puts: Requests,
+    pub puts: BucketRequestCounts,
     /// Requests that read an object.
-    pub gets: Requests,
+    pub gets: BucketRequestCounts,
     /// Requests for one page of an object listing.
-    pub lists: Requests,
+    pub lists: BucketRequestCounts,
     /// Requests that delete objects.
-    pub deletes: Requests,
+    pub deletes: BucketRequestCounts,
     /// Total bytes uploaded to the bucket.
     pub uploaded_bytes: u64,
     /// Total bytes downloaded from the bucket.
@@ -88,7 +88,7 @@ pub struct Status {
     pub database: Option<DatabaseStatus>,
 }
 
-impl Status {
+impl BucketStatus {
     /// Returns the backup lag in milliseconds, which is the span of data that losing the disk now
     /// would lose.
     pub fn lag_ms(&self) -> u64 {

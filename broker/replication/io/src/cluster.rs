@@ -1,10 +1,10 @@
 //! The client for a remote cluster, configured from its cluster record: addresses, TLS and
 //! credentials.
 
-use crate::fields::{Fields, flag, small_file, text};
-use crate::login::Login;
-use crate::rest::Connections;
-use crate::service::{Service, WEB};
+use crate::fields::{JsonFields, flag, small_file, text};
+use crate::login::RemoteAuthMethod;
+use crate::rest::AdminConnectionPool;
+use crate::service::{RemoteServiceUrls, WEB};
 use serde_json::{Map, Value};
 use vela_client::TlsOptions;
 use vela_client::tls::Connector;
@@ -14,10 +14,10 @@ use vela_config::Settings;
 /// seconds.
 pub struct RemoteCluster {
     pub(crate) name: String,
-    pub(crate) login: Option<Login>,
-    pub(crate) tls: Tls,
-    pub(crate) web: Service,
-    pub(crate) connections: Connections,
+    pub(crate) login: Option<RemoteAuthMethod>,
+    pub(crate) tls: RemoteTlsConfig,
+    pub(crate) web: RemoteServiceUrls,
+    pub(crate) connections: AdminConnectionPool,
 }
 
 impl RemoteCluster {
@@ -36,7 +36,7 @@ impl RemoteCluster {
         Self::parse(name, record, settings).map_err(|why| format!("cluster {name}: {why}"))
     }
 
-    fn parse(name: &str, record: &Fields, settings: &Settings) -> Result<Self, String> {
+    fn parse(name: &str, record: &JsonFields, settings: &Settings) -> Result<Self, String> {
         if !settings.replication_enabled {
             return Err("this broker was started with replicationEnabled=false".into());
         }
@@ -60,22 +60,22 @@ impl RemoteCluster {
             ),
         };
         let login = plugin.map_or(Ok(None), |plugin| {
-            Login::parse(plugin, parameters.unwrap_or_default())
+            RemoteAuthMethod::parse(plugin, parameters.unwrap_or_default())
         })?;
-        let tls = Tls::of(record, settings, login.as_ref())?;
+        let tls = RemoteTlsConfig::of(record, settings, login.as_ref())?;
         Ok(Self {
             name: name.to_owned(),
-            web: Service::of(record, &WEB, tls.is_required)?,
+            web: RemoteServiceUrls::of(record, &WEB, tls.is_required)?,
             login,
             tls,
-            connections: Connections::new(),
+            connections: AdminConnectionPool::new(),
         })
     }
 }
 
 /// The TLS settings for a remote cluster: the trusted certificates and the broker's client
 /// certificate.
-pub(crate) struct Tls {
+pub(crate) struct RemoteTlsConfig {
     pub(crate) is_required: bool,
     /// The path of the trusted CA certificates, or `None` to trust the public CAs.
     authorities: Option<String>,
@@ -84,11 +84,11 @@ pub(crate) struct Tls {
     trusts_anyone: bool,
 }
 
-impl Tls {
+impl RemoteTlsConfig {
     fn of(
-        record: &Fields,
+        record: &JsonFields,
         settings: &Settings,
-        login: Option<&Login>,
+        login: Option<&RemoteAuthMethod>,
     ) -> Result<Self, &'static str> {
         let file = |name| text(record, name).map(str::to_owned);
         let identity = match (
@@ -96,7 +96,7 @@ impl Tls {
             file("brokerClientCertificateFilePath"),
             file("brokerClientKeyFilePath"),
         ) {
-            (Some(Login::Certificate(Some(files))), ..) => Some(files.clone()),
+            (Some(RemoteAuthMethod::Certificate(Some(files))), ..) => Some(files.clone()),
             (_, None, None) => both(
                 settings.broker_client_certificate_file_path.clone(),
                 settings.broker_client_key_file_path.clone(),

@@ -18,7 +18,7 @@ mod topics;
 
 pub use cluster::RemoteCluster;
 pub use reqwest::{Method, StatusCode};
-pub use rest::Answer;
+pub use rest::RemoteAdminResponse;
 pub use service::check_urls;
-pub use thread::{Done, Host, Replication};
+pub use thread::{GeoReplicationHost, GeoReplicationService, MetadataReadCallback};
 pub use topics::{encode, topic_path};

@@ -1,7 +1,7 @@
 //! Credentials for a remote cluster, parsed from the name and parameters of a Pulsar authentication
 //! plugin.
 
-use crate::fields::{Fields, file_of, read, small_file, text};
+use crate::fields::{JsonFields, file_of, read, small_file, text};
 use base64::prelude::{BASE64_STANDARD, Engine};
 use bytes::Bytes;
 use percent_encoding::percent_decode_str;
@@ -12,7 +12,7 @@ use vela_client::auth::OAuth2;
 
 /// The credentials with which the broker authenticates to a remote cluster. Files are read on each
 /// use, so that they can be renewed.
-pub(crate) enum Login {
+pub(crate) enum RemoteAuthMethod {
     Token(String),
     TokenFile(String),
     /// Basic authentication, as `NAME:PASSWORD`.
@@ -20,10 +20,10 @@ pub(crate) enum Login {
     /// TLS authentication, with the paths of the certificate and its key. `None` uses the files
     /// from the TLS settings.
     Certificate(Option<(String, String)>),
-    OAuth2(Box<Grant>),
+    OAuth2(Box<OAuth2Grant>),
 }
 
-impl Login {
+impl RemoteAuthMethod {
     /// Parses a plugin name and its parameters. Returns `None` for `AuthenticationDisabled`, which
     /// sends no credentials.
     pub(crate) fn parse(plugin: &str, parameters: &str) -> Result<Option<Self>, String> {
@@ -44,7 +44,7 @@ impl Login {
             "AuthenticationTls" | "tls" => {
                 Self::Certificate(Some((required("tlsCertFile")?, required("tlsKeyFile")?)))
             }
-            "oauth2.AuthenticationOAuth2" | "oauth2" => Self::OAuth2(Box::new(Grant {
+            "oauth2.AuthenticationOAuth2" | "oauth2" => Self::OAuth2(Box::new(OAuth2Grant {
                 key: required("privateKey")?,
                 fields: fields()?,
                 client: Mutex::default(),
@@ -110,15 +110,15 @@ impl Login {
 }
 
 /// The parameters of an OAuth 2.0 client credentials grant.
-pub(crate) struct Grant {
+pub(crate) struct OAuth2Grant {
     /// The path, `file:` URL or `data:` URL of the JSON key with the client's id and secret.
     key: String,
-    fields: Fields,
+    fields: JsonFields,
     /// The OAuth 2.0 client, which caches tokens, and the key that it was created from.
     client: Mutex<Option<(String, OAuth2)>>,
 }
 
-impl Grant {
+impl OAuth2Grant {
     async fn token(&self, challenge: Option<Bytes>) -> Result<Bytes, String> {
         let key = self.read_key()?;
         let mut cached = self.client.lock().await;
@@ -149,7 +149,7 @@ impl Grant {
     }
 
     fn client_for(&self, key: &str) -> Result<OAuth2, String> {
-        let key: Fields =
+        let key: JsonFields =
             serde_json::from_str(key).or(Err("privateKey does not hold a JSON object"))?;
         let issuer = required(&self.fields, "issuerUrl")
             .or_else(|why| text(&key, "issuer_url").ok_or(why))?;
@@ -172,7 +172,7 @@ impl Grant {
 }
 
 /// Parses plugin parameters, which are either a JSON object or `NAME:VALUE,NAME:VALUE`.
-fn fields_of(parameters: &str) -> Result<Fields, &'static str> {
+fn fields_of(parameters: &str) -> Result<JsonFields, &'static str> {
     if parameters.starts_with('{') {
         return serde_json::from_str(parameters)
             .or(Err("the authentication parameters are not valid JSON"));
@@ -185,7 +185,7 @@ fn fields_of(parameters: &str) -> Result<Fields, &'static str> {
         .collect())
 }
 
-fn required<'a>(fields: &'a Fields, name: &str) -> Result<&'a str, String> {
+fn required<'a>(fields: &'a JsonFields, name: &str) -> Result<&'a str, String> {
     let value = fields.get(name).and_then(Value::as_str);
     value.ok_or_else(|| format!("the authentication parameters have no {name}"))
 }
@@ -196,7 +196,7 @@ mod tests {
 
     async fn header(plugin: &str, parameters: &str) -> Result<String, String> {
         let plugin = format!("org.apache.pulsar.client.impl.auth.{plugin}");
-        let login = Login::parse(&plugin, parameters)?.unwrap();
+        let login = RemoteAuthMethod::parse(&plugin, parameters)?.unwrap();
         Ok(String::from_utf8(login.authorization().await?.unwrap_or_default()).unwrap())
     }
 
@@ -222,7 +222,7 @@ mod tests {
     async fn a_renewed_token_file_is_used() {
         let file = tempfile::NamedTempFile::new().unwrap();
         let url = format!("file://{}", file.path().display());
-        let login = Login::parse("token", &url).unwrap().unwrap();
+        let login = RemoteAuthMethod::parse("token", &url).unwrap().unwrap();
         for token in ["first", "second"] {
             std::fs::write(file.path(), format!("{token}\n")).unwrap();
             assert_eq!(login.data(None).await.unwrap(), token);

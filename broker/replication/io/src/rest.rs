@@ -40,14 +40,14 @@ const REASON_MAX: usize = 300;
 
 /// An HTTP response from a remote cluster's admin API.
 #[derive(Debug)]
-pub struct Answer {
+pub struct RemoteAdminResponse {
     /// The HTTP status code.
     pub status: StatusCode,
     /// The response body, at most 256 KiB.
     pub body: Bytes,
 }
 
-impl Answer {
+impl RemoteAdminResponse {
     /// Parses the body as JSON. Returns `null` if the body is not JSON.
     #[must_use]
     pub fn json(&self) -> Value {
@@ -69,14 +69,14 @@ impl Answer {
 }
 
 /// The connection pool and concurrency limit that all calls of one client share.
-pub(crate) struct Connections {
+pub(crate) struct AdminConnectionPool {
     pool: Mutex<Option<(Client, Instant)>>,
     calls: Semaphore,
     /// The index of the cluster record's address that is tried first.
     first: AtomicUsize,
 }
 
-impl Connections {
+impl AdminConnectionPool {
     pub(crate) fn new() -> Self {
         Self {
             pool: Mutex::default(),
@@ -99,7 +99,7 @@ impl RemoteCluster {
         method: Method,
         path: &str,
         body: Option<&Value>,
-    ) -> Result<Answer, String> {
+    ) -> Result<RemoteAdminResponse, String> {
         let answer = match timeout(TIMEOUT, self.connections.calls.acquire()).await {
             Ok(_turn) => timeout(TIMEOUT, self.call_any(method, path, body)).await,
             Err(late) => Err(late),
@@ -120,7 +120,7 @@ impl RemoteCluster {
         method: Method,
         path: &str,
         body: Option<&Value>,
-    ) -> Result<Answer, String> {
+    ) -> Result<RemoteAdminResponse, String> {
         let first = &self.connections.first;
         let (client, headers) = (self.client()?, self.headers().await?);
         let body = Bytes::from(body.map(Value::to_string).unwrap_or_default());
@@ -187,7 +187,7 @@ impl RemoteCluster {
         };
         let builder = Client::builder()
             .tls_backend_preconfigured(Arc::unwrap_or_clone(tls.config()))
-            .dns_resolver(Arc::new(Names))
+            .dns_resolver(Arc::new(ReqwestDnsResolver))
             .no_proxy()
             .http1_only()
             // Follow redirects manually, because reqwest would drop the credentials on a redirect
@@ -244,7 +244,7 @@ fn redirected(from: &Url, location: Option<&HeaderValue>) -> Result<Url, &'stati
     }
 }
 
-async fn read(mut response: Response) -> Result<Answer, String> {
+async fn read(mut response: Response) -> Result<RemoteAdminResponse, String> {
     let mut body = Vec::new();
     while let Some(chunk) = response.chunk().await.map_err(|error| explain(&error))? {
         if body.len() + chunk.len() > ANSWER_MAX {
@@ -261,7 +261,7 @@ async fn read(mut response: Response) -> Result<Answer, String> {
             PARSED_MAX >> 20
         ));
     }
-    Ok(Answer {
+    Ok(RemoteAdminResponse {
         status: response.status(),
         body: body.into(),
     })
@@ -281,9 +281,9 @@ fn explain(error: &reqwest::Error) -> String {
 }
 
 /// Makes reqwest use the broker's caching DNS resolver, which survives a DNS outage.
-struct Names;
+struct ReqwestDnsResolver;
 
-impl Resolve for Names {
+impl Resolve for ReqwestDnsResolver {
     fn resolve(&self, name: Name) -> Resolving {
         Box::pin(async move {
             let addresses = vela_net::resolve(name.as_str()).await?.into_iter();

@@ -1,40 +1,40 @@
 //! Parses the addresses of a remote cluster's admin API or binary protocol service.
 
-use crate::fields::{Fields, text};
+use crate::fields::{JsonFields, text};
 use reqwest::Url;
 
 /// Describes a service: its URL field in a cluster record, and its URL schemes without and with
 /// TLS.
-pub(crate) struct Protocol {
+pub(crate) struct ServiceUrlSchemes {
     field: &'static str,
     plain: &'static str,
     pub(crate) secure: &'static str,
 }
 
-pub(crate) const WEB: Protocol = Protocol {
+pub(crate) const WEB: ServiceUrlSchemes = ServiceUrlSchemes {
     field: "serviceUrl",
     plain: "http",
     secure: "https",
 };
 
-pub(crate) const BINARY: Protocol = Protocol {
+pub(crate) const BINARY: ServiceUrlSchemes = ServiceUrlSchemes {
     field: "brokerServiceUrl",
     plain: "pulsar",
     secure: "pulsar+ssl",
 };
 
-pub(crate) struct Service {
+pub(crate) struct RemoteServiceUrls {
     /// The service's URLs. There is always at least one.
     pub(crate) urls: Vec<Url>,
     pub(crate) has_tls: bool,
 }
 
-impl Service {
+impl RemoteServiceUrls {
     /// Reads a service's URLs from a cluster record. Uses the TLS URLs if TLS is required or if the
     /// record has only TLS URLs.
     pub(crate) fn of(
-        record: &Fields,
-        protocol: &Protocol,
+        record: &JsonFields,
+        protocol: &ServiceUrlSchemes,
         requires_tls: bool,
     ) -> Result<Self, String> {
         let tls_field = format!("{}Tls", protocol.field);
@@ -67,11 +67,11 @@ impl Service {
 ///
 /// # Errors
 /// Fails if a field is not a valid list of addresses.
-pub fn check_urls(record: &Fields) -> Result<(), String> {
+pub fn check_urls(record: &JsonFields) -> Result<(), String> {
     for protocol in [&WEB, &BINARY] {
         for (suffix, has_tls) in [("", false), ("Tls", true)] {
             if record.contains_key(&format!("{}{suffix}", protocol.field)) {
-                Service::of(record, protocol, has_tls)?;
+                RemoteServiceUrls::of(record, protocol, has_tls)?;
             }
         }
     }
@@ -106,7 +106,7 @@ mod tests {
             ("http://a,pulsar://b", "", false, form),
         ] {
             let record = json!({"serviceUrl": plain, "serviceUrlTls": tls});
-            let found = match Service::of(record.as_object().unwrap(), &WEB, required) {
+            let found = match RemoteServiceUrls::of(record.as_object().unwrap(), &WEB, required) {
                 Ok(service) => Vec::from_iter(service.urls.iter().map(Url::as_str)).join(" "),
                 Err(why) => why,
             };

@@ -1,6 +1,6 @@
 //! Queries and creates topics on a remote cluster through its admin API.
 
-use crate::{Answer, RemoteCluster};
+use crate::{RemoteAdminResponse, RemoteCluster};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use reqwest::{Method, StatusCode};
 use serde_json::{Value, json};
@@ -117,7 +117,7 @@ impl RemoteCluster {
         }
     }
 
-    fn refused(&self, what: &str, answer: &Answer) -> String {
+    fn refused(&self, what: &str, answer: &RemoteAdminResponse) -> String {
         format!("cluster {} did not {what}: {}", self.name, answer.refusal())
     }
 

@@ -4,14 +4,14 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use vela_base::backoff::Backoff;
-use vela_engine::admin::replication::WaitCause;
-use vela_engine::name::{Domain, TopicName};
+use vela_engine::admin::replication::ReplicationFailureStep;
+use vela_engine::name::{TopicDomain, TopicName};
 use vela_log::Position;
 use vela_proto::{BaseCommand, CommandCloseProducer, ServerError};
 
-use crate::links::Links;
+use crate::links::ReplicationConnPool;
 use crate::wire::command;
-use crate::{Action, LinkId};
+use crate::{ReplicationConnId, ReplicationIoAction};
 
 /// The timeout of a request in milliseconds, after which its replicator restarts.
 pub(crate) const REQUEST_MS: u64 = 30_000;
@@ -37,7 +37,7 @@ pub(crate) fn slot_of(id: u64) -> usize {
 }
 
 /// Identifies a replicator by its topic and target cluster.
-pub(crate) struct Pair {
+pub(crate) struct ReplicatorIdentity {
     pub(crate) topic: TopicName,
     pub(crate) cluster: Arc<str>,
     pub(crate) slot: usize,
@@ -46,7 +46,7 @@ pub(crate) struct Pair {
     pub(crate) is_slowed: bool,
 }
 
-impl Pair {
+impl ReplicatorIdentity {
     /// Returns the index of the extra connection that a rate-limited replicator uses, or `None` for
     /// the normal connection.
     pub(crate) fn lane(&self) -> Option<usize> {
@@ -54,27 +54,27 @@ impl Pair {
     }
 
     pub(crate) fn is_persistent(&self) -> bool {
-        self.topic.domain() == Domain::Persistent
+        self.topic.domain() == TopicDomain::Persistent
     }
 }
 
 /// Identifies a request, producer or consumer on a connection (link).
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Handle {
-    pub(crate) link: LinkId,
+pub(crate) struct RequestHandle {
+    pub(crate) link: ReplicationConnId,
     pub(crate) id: u64,
 }
 
 /// A failure that makes a replicator restart.
 #[derive(Clone, PartialEq, Eq)]
-pub(crate) struct Fault {
-    pub(crate) cause: WaitCause,
+pub(crate) struct ReplicatorFault {
+    pub(crate) cause: ReplicationFailureStep,
     pub(crate) text: String,
     pub(crate) entry: Option<Position>,
 }
 
-impl Fault {
-    pub(crate) fn new(cause: WaitCause, text: impl AsRef<str>) -> Self {
+impl ReplicatorFault {
+    pub(crate) fn new(cause: ReplicationFailureStep, text: impl AsRef<str>) -> Self {
         Self {
             cause,
             text: text.as_ref().chars().take(TEXT_MAX).collect(),
@@ -82,13 +82,13 @@ impl Fault {
         }
     }
 
-    pub(crate) fn refused(cause: WaitCause, code: ServerError, message: &str) -> Self {
+    pub(crate) fn refused(cause: ReplicationFailureStep, code: ServerError, message: &str) -> Self {
         Self::new(cause, format!("{}: {message}", code.as_str_name()))
     }
 
     /// Creates the fault for an error or other unexpected command that arrived instead of the
     /// expected response.
-    pub(crate) fn answered(cause: WaitCause, command: &BaseCommand) -> Self {
+    pub(crate) fn answered(cause: ReplicationFailureStep, command: &BaseCommand) -> Self {
         match &command.error {
             Some(error) => Self::refused(cause, error.error(), &error.message),
             None => {
@@ -98,7 +98,7 @@ impl Fault {
         }
     }
 
-    pub(crate) fn overdue(cause: WaitCause, request: &str, ms: u64) -> Self {
+    pub(crate) fn overdue(cause: ReplicationFailureStep, request: &str, ms: u64) -> Self {
         let seconds = ms / 1000;
         Self::new(cause, format!("no answer to {request} in {seconds} s"))
     }
@@ -111,7 +111,7 @@ impl Fault {
 
 /// The usage of the two memory pools that all replicators share, in bytes.
 #[derive(Default)]
-pub(crate) struct Pools {
+pub(crate) struct ReplicatorMemoryPools {
     /// The capacity of each pool.
     pub(crate) size: usize,
     /// The bytes used by entries that were read but cannot be sent yet.
@@ -121,14 +121,14 @@ pub(crate) struct Pools {
 }
 
 #[derive(Default)]
-pub(crate) struct Context {
+pub(crate) struct ReplicatorContext {
     /// The name of the local cluster.
     pub(crate) source: String,
     /// The current monotonic time in milliseconds.
     pub(crate) now: u64,
-    pub(crate) links: Links,
-    pub(crate) pools: Pools,
-    pub(crate) actions: Vec<Action>,
+    pub(crate) links: ReplicationConnPool,
+    pub(crate) pools: ReplicatorMemoryPools,
+    pub(crate) actions: Vec<ReplicationIoAction>,
     /// A scratch buffer for the metadata of the entry being sent.
     pub(crate) metadata: Vec<u8>,
     /// Set during shutdown: the ids of CLOSE_CONSUMER requests that have no response yet. Each
@@ -139,7 +139,7 @@ pub(crate) struct Context {
     ids: u64,
 }
 
-impl Context {
+impl ReplicatorContext {
     pub(crate) fn new(source: String) -> Self {
         Self {
             source,
@@ -148,7 +148,7 @@ impl Context {
     }
 
     /// Returns a new request id. Ids are never reused, so a late response matches no request.
-    pub(crate) fn id(&mut self, pair: &Pair) -> u64 {
+    pub(crate) fn id(&mut self, pair: &ReplicatorIdentity) -> u64 {
         self.ids += 1;
         self.ids << SLOT_BITS | pair.slot as u64
     }
@@ -156,16 +156,16 @@ impl Context {
     /// Sends a command with a new request id, and returns the request's handle.
     pub(crate) fn request(
         &mut self,
-        pair: &Pair,
-        link: LinkId,
+        pair: &ReplicatorIdentity,
+        link: ReplicationConnId,
         command: impl FnOnce(u64) -> BaseCommand,
-    ) -> Handle {
+    ) -> RequestHandle {
         let id = self.id(pair);
         self.links.send(link, &command(id));
-        Handle { link, id }
+        RequestHandle { link, id }
     }
 
-    pub(crate) fn close_producer(&mut self, pair: &Pair, producer: Handle) {
+    pub(crate) fn close_producer(&mut self, pair: &ReplicatorIdentity, producer: RequestHandle) {
         self.request(pair, producer.link, |request_id| {
             let close = CommandCloseProducer {
                 producer_id: producer.id,
@@ -177,7 +177,7 @@ impl Context {
     }
 
     /// Returns the producer name by which a target cluster recognizes a replicator.
-    pub(crate) fn producer_name(&self, pair: &Pair) -> String {
+    pub(crate) fn producer_name(&self, pair: &ReplicatorIdentity) -> String {
         format!("pulsar.repl.{}-->{}", self.source, pair.cluster)
     }
 }

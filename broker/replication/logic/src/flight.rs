@@ -11,8 +11,8 @@ use vela_codec::hot::ReceiptView;
 use vela_codec::replication::MARKER_RECEIPT;
 use vela_log::Position;
 
-use crate::context::Pools;
-use crate::trust::{Dialect, Origin};
+use crate::context::ReplicatorMemoryPools;
+use crate::trust::{DeduplicationMethod, SourceEntryId};
 
 /// Maximum bytes of a topic's entries that may be in flight without a receipt.
 pub(crate) const WINDOW_BYTES: usize = 16 << 20;
@@ -26,30 +26,30 @@ const WINDOW_SEARCHED: usize = 1_000;
 const WINDOW_MIN: usize = 16;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Kind {
+pub(crate) enum ReplicatedEntryKind {
     Message,
     Chunk,
     Marker,
 }
 
 #[derive(Clone, Copy)]
-pub(crate) struct Sent {
-    pub(crate) origin: Origin,
+pub(crate) struct InFlightEntry {
+    pub(crate) origin: SourceEntryId,
     pub(crate) sequence_id: u64,
     pub(crate) size: u32,
-    pub(crate) kind: Kind,
+    pub(crate) kind: ReplicatedEntryKind,
     pub(crate) is_confirmed: bool,
 }
 
 #[derive(Default)]
-pub(crate) struct Flight {
-    entries: VecDeque<Sent>,
+pub(crate) struct InFlightEntries {
+    entries: VecDeque<InFlightEntry>,
     bytes: usize,
     unanswered: usize,
     refused_ids: BTreeSet<u64>,
 }
 
-impl Flight {
+impl InFlightEntries {
     pub(crate) fn is_empty(&self) -> bool {
         self.entries.is_empty()
     }
@@ -58,14 +58,18 @@ impl Flight {
         self.unanswered == 0
     }
 
-    pub(crate) fn last(&self) -> Option<&Sent> {
+    pub(crate) fn last(&self) -> Option<&InFlightEntry> {
         self.entries.back()
     }
 
-    pub(crate) fn has_room(&self, dialect: Dialect, pools: &Pools) -> bool {
+    pub(crate) fn has_room(
+        &self,
+        dialect: DeduplicationMethod,
+        pools: &ReplicatorMemoryPools,
+    ) -> bool {
         let most = match dialect {
-            Dialect::SequenceIds => WINDOW_SEARCHED,
-            Dialect::Stamps | Dialect::Positions => WINDOW_ENTRIES,
+            DeduplicationMethod::SequenceIds => WINDOW_SEARCHED,
+            DeduplicationMethod::Stamps | DeduplicationMethod::Positions => WINDOW_ENTRIES,
         };
         let len = self.entries.len();
         let has_memory = len < self.entries.capacity().max(WINDOW_MIN)
@@ -74,10 +78,10 @@ impl Flight {
     }
 
     pub(crate) fn footprint(&self) -> usize {
-        self.entries.capacity() * size_of::<Sent>()
+        self.entries.capacity() * size_of::<InFlightEntry>()
     }
 
-    pub(crate) fn push(&mut self, sent: Sent, pools: &mut Pools) {
+    pub(crate) fn push(&mut self, sent: InFlightEntry, pools: &mut ReplicatorMemoryPools) {
         let before = self.footprint();
         self.bytes += sent.size as usize;
         self.unanswered += 1;
@@ -86,15 +90,19 @@ impl Flight {
     }
 
     /// Counts a receipt, and returns the matching in-flight entry if the match is unambiguous.
-    pub(crate) fn receipt(&mut self, dialect: Dialect, receipt: &ReceiptView) -> Option<&mut Sent> {
+    pub(crate) fn receipt(
+        &mut self,
+        dialect: DeduplicationMethod,
+        receipt: &ReceiptView,
+    ) -> Option<&mut InFlightEntry> {
         self.unanswered = self.unanswered.checked_sub(1)?;
         // Fall back to the other way of matching, because behind a proxy the target broker may have
         // negotiated different feature flags.
         let index = match dialect {
-            Dialect::SequenceIds => {
+            DeduplicationMethod::SequenceIds => {
                 (self.by_sequence_id(receipt)).or_else(|| self.by_position(receipt))
             }
-            Dialect::Stamps | Dialect::Positions => {
+            DeduplicationMethod::Stamps | DeduplicationMethod::Positions => {
                 (self.by_position(receipt)).or_else(|| self.by_sequence_id(receipt))
             }
         };
@@ -104,14 +112,16 @@ impl Flight {
     fn by_position(&self, receipt: &ReceiptView) -> Option<usize> {
         let entry = receipt.highest_sequence_id.cast_signed();
         if receipt.highest_sequence_id == MARKER_RECEIPT {
-            let is_open_marker = |sent: &Sent| sent.kind == Kind::Marker && !sent.is_confirmed;
+            let is_open_marker = |sent: &InFlightEntry| {
+                sent.kind == ReplicatedEntryKind::Marker && !sent.is_confirmed
+            };
             return self.entries.iter().position(is_open_marker);
         }
         let position = Position::new(receipt.sequence_id.cast_signed(), entry);
         if self.entries.front()?.origin.position == position {
             return Some(0);
         }
-        let key = |sent: &Sent| sent.origin.position;
+        let key = |sent: &InFlightEntry| sent.origin.position;
         self.entries.binary_search_by_key(&position, key).ok()
     }
 
@@ -119,7 +129,8 @@ impl Flight {
         if self.refused_ids.contains(&receipt.sequence_id) {
             return None;
         }
-        let fits = |sent: &Sent| sent.sequence_id == receipt.sequence_id && !sent.is_confirmed;
+        let fits =
+            |sent: &InFlightEntry| sent.sequence_id == receipt.sequence_id && !sent.is_confirmed;
         match is_duplicate(receipt) {
             // Match a duplicate receipt to the last entry with this id, because an earlier entry
             // may not be stored yet. That entry is confirmed only when both receipts have arrived.
@@ -138,7 +149,10 @@ impl Flight {
 
     /// Removes the leading confirmed entries, and returns the source position of the last removed
     /// entry.
-    pub(crate) fn pop_confirmed(&mut self, pools: &mut Pools) -> Option<Origin> {
+    pub(crate) fn pop_confirmed(
+        &mut self,
+        pools: &mut ReplicatorMemoryPools,
+    ) -> Option<SourceEntryId> {
         let mut last = None;
         while let Some(sent) = self.entries.pop_front_if(|sent| sent.is_confirmed) {
             self.bytes -= sent.size as usize;
@@ -153,18 +167,21 @@ impl Flight {
         last
     }
 
-    /// Returns the entries that may have been rejected. A Vela target (`Dialect::Stamps`) responds
+    /// Returns the entries that may have been rejected. A Vela target (`DeduplicationMethod::Stamps`) responds
     /// in order, and rejects all entries after the first rejected entry.
-    pub(crate) fn refused(&self, dialect: Dialect) -> impl Iterator<Item = &Sent> {
+    pub(crate) fn refused(
+        &self,
+        dialect: DeduplicationMethod,
+    ) -> impl Iterator<Item = &InFlightEntry> {
         let open = self.entries.iter().filter(|sent| !sent.is_confirmed);
         open.filter(move |sent| {
-            dialect == Dialect::Stamps || self.refused_ids.contains(&sent.sequence_id)
+            dialect == DeduplicationMethod::Stamps || self.refused_ids.contains(&sent.sequence_id)
         })
     }
 
     /// Returns the positions of entries that the target stored although an earlier entry is
     /// unconfirmed.
-    pub(crate) fn passed(&self, dialect: Dialect) -> Vec<Position> {
+    pub(crate) fn passed(&self, dialect: DeduplicationMethod) -> Vec<Position> {
         // A receipt that was matched by sequence id may belong to an earlier entry with the same
         // id, so such entries do not count as stored.
         let mut open_ids = BTreeSet::new();
@@ -172,7 +189,7 @@ impl Flight {
         for sent in &self.entries {
             if sent.is_confirmed && !open_ids.contains(&sent.sequence_id) {
                 passed.push(sent.origin.position);
-            } else if dialect == Dialect::SequenceIds {
+            } else if dialect == DeduplicationMethod::SequenceIds {
                 open_ids.insert(sent.sequence_id);
             }
         }

@@ -1,7 +1,7 @@
 //! The geo-replication *pump*, a state machine that reads replicator cursors as a consumer of the
 //! local broker, and publishes their entries to other Vela or Apache Pulsar clusters.
 //!
-//! [`Pump`] performs no I/O. It receives bytes, results and the current time, and [`Pump::poll`]
+//! [`ReplicationPump`] performs no I/O. It receives bytes, results and the current time, and [`ReplicationPump::poll`]
 //! returns the actions that its driver must perform.
 //!
 //! This crate is internal: any release may change its API.
@@ -23,15 +23,15 @@ mod wire;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use vela_engine::admin::replication::Report;
+use vela_engine::admin::replication::ReplicatorReport;
 use vela_engine::name::TopicName;
 use vela_limiter::Account;
 
-pub use self::pump::Pump;
+pub use self::pump::ReplicationPump;
 
 /// The configuration of the replication pump.
 #[derive(Clone)]
-pub struct Config {
+pub struct ReplicationPumpConfig {
     /// The name of the local cluster.
     pub cluster: String,
     /// The memory account to which the pump charges its buffers.
@@ -40,7 +40,7 @@ pub struct Config {
 
 /// The connection settings of a target cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Target {
+pub struct TargetClusterConfig {
     /// The service URLs (`pulsar://host:port` or `pulsar+ssl://host:port`), which are tried in
     /// rotation.
     pub urls: Vec<String>,
@@ -51,7 +51,7 @@ pub struct Target {
 /// The credentials for a CONNECT or AUTH_RESPONSE. The type does not implement `Debug`, so that it
 /// cannot be logged.
 #[derive(Clone)]
-pub struct Credentials {
+pub struct ConnectCredentials {
     /// The name of the authentication method.
     pub method: String,
     /// The authentication data.
@@ -61,36 +61,36 @@ pub struct Credentials {
 /// Identifies a connection (link) of the pump. Ids are never reused, and events for a closed
 /// connection are ignored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct LinkId(pub u64);
+pub struct ReplicationConnId(pub u64);
 
-/// Identifies an [`Action::CheckTopic`] request.
+/// Identifies an [`ReplicationIoAction::CheckTopic`] request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct CheckId(pub u64);
+pub struct TopicCheckId(pub u64);
 
 /// An I/O action that the pump asks its driver to perform. The pump applies its own timeout to
 /// every action that needs a response.
-pub enum Action {
-    /// Open the privileged session with the local broker. Respond with [`Pump::opened`] or
-    /// [`Pump::closed`].
+pub enum ReplicationIoAction {
+    /// Open the privileged session with the local broker. Respond with [`ReplicationPump::opened`] or
+    /// [`ReplicationPump::closed`].
     OpenLocal {
         /// The id of the new connection.
-        link: LinkId,
+        link: ReplicationConnId,
     },
     /// Connect to a broker of a remote cluster, and fetch the credentials for it. Respond with
-    /// [`Pump::opened`] or [`Pump::closed`].
+    /// [`ReplicationPump::opened`] or [`ReplicationPump::closed`].
     Dial {
         /// The id of the new connection.
-        link: LinkId,
+        link: ReplicationConnId,
         /// The cluster whose certificates and credentials apply.
         cluster: Arc<str>,
         /// The broker's URL, whose scheme determines whether TLS is used.
         url: String,
     },
-    /// Fetch credentials for an AUTH_CHALLENGE. Respond with [`Pump::authenticated`] or
-    /// [`Pump::closed`].
+    /// Fetch credentials for an AUTH_CHALLENGE. Respond with [`ReplicationPump::authenticated`] or
+    /// [`ReplicationPump::closed`].
     Authenticate {
         /// The connection on which the challenge arrived.
-        link: LinkId,
+        link: ReplicationConnId,
         /// The cluster that sent the challenge.
         cluster: Arc<str>,
         /// The data of the challenge.
@@ -101,31 +101,31 @@ pub enum Action {
         /// The cluster that rejected the credentials.
         cluster: Arc<str>,
     },
-    /// Queue bytes for writing, and call [`Pump::written`] as the socket accepts them. The pump
+    /// Queue bytes for writing, and call [`ReplicationPump::written`] as the socket accepts them. The pump
     /// limits the size of that queue.
     Write {
         /// The connection to write to.
-        link: LinkId,
+        link: ReplicationConnId,
         /// The bytes to write, which are complete frames.
         bytes: Bytes,
     },
     /// Close a connection and discard its queued output.
     Close {
         /// The connection to close.
-        link: LinkId,
+        link: ReplicationConnId,
     },
     /// Ensure that the remote cluster has the topic with as many partitions as the local topic.
-    /// Respond with [`Pump::checked`].
+    /// Respond with [`ReplicationPump::checked`].
     CheckTopic {
-        /// The id to pass to [`Pump::checked`].
-        check: CheckId,
+        /// The id to pass to [`ReplicationPump::checked`].
+        check: TopicCheckId,
         /// The remote cluster.
         cluster: Arc<str>,
         /// The topic, or one of its partitions.
         topic: TopicName,
     },
     /// Report a replicator's state to the engine.
-    Report(Report),
+    Report(ReplicatorReport),
 }
 
 #[cfg(test)]

@@ -10,7 +10,7 @@ use vela_base::invariant::subtract;
 use vela_codec::{FRAME_PADDING, FrameDecoder, encode};
 use vela_proto::{AuthData, CommandAuthResponse, CommandConnect, CommandConnected, FeatureFlags};
 
-use crate::Credentials;
+use crate::ConnectCredentials;
 use crate::wire::command;
 
 const CLIENT_VERSION: &str = concat!("Vela-replicator-", env!("CARGO_PKG_VERSION"));
@@ -33,7 +33,7 @@ const UNREAD_MS: u64 = 60_000;
 
 /// The address of a broker in a remote cluster.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Address {
+pub(crate) struct RemoteBrokerAddress {
     pub(crate) cluster: Arc<str>,
     /// The URL that the socket connects to.
     pub(crate) url: String,
@@ -46,26 +46,26 @@ pub(crate) struct Address {
 
 /// The capabilities that a broker reports in CONNECTED.
 #[derive(Clone, Copy)]
-pub(crate) struct Peer {
+pub(crate) struct BrokerCapabilities {
     pub(crate) max_message_size: usize,
     /// Whether the broker deduplicates replicated entries, and identifies them in receipts, by
     /// their positions in the source cluster.
     pub(crate) by_position: bool,
 }
 
-impl Peer {
+impl BrokerCapabilities {
     pub(crate) fn max_frame(self) -> usize {
         self.max_message_size + FRAME_PADDING
     }
 }
 
-pub(crate) struct Link {
+pub(crate) struct ReplicationConnState {
     /// The remote broker's address, or `None` for the session with the local broker.
-    pub(crate) address: Option<Address>,
+    pub(crate) address: Option<RemoteBrokerAddress>,
     pub(crate) decoder: FrameDecoder,
     /// The last time that a replicator requested this connection or was seen using it.
     pub(crate) used_at: u64,
-    peer: Option<Peer>,
+    peer: Option<BrokerCapabilities>,
     out: BytesMut,
     /// The commands that are buffered until the handshake completes.
     early: BytesMut,
@@ -84,8 +84,8 @@ pub(crate) struct Link {
     is_challenged: bool,
 }
 
-impl Link {
-    pub(crate) fn new(address: Option<Address>, now: u64) -> Self {
+impl ReplicationConnState {
+    pub(crate) fn new(address: Option<RemoteBrokerAddress>, now: u64) -> Self {
         Self {
             decoder: FrameDecoder::new(address.as_ref().map_or(usize::MAX, |_| FRAME_MAX)),
             address,
@@ -106,7 +106,7 @@ impl Link {
     }
 
     /// Returns the broker's capabilities, or `None` during the handshake.
-    pub(crate) fn peer(&self) -> Option<Peer> {
+    pub(crate) fn peer(&self) -> Option<BrokerCapabilities> {
         self.peer
     }
 
@@ -116,7 +116,7 @@ impl Link {
         address.map_or("the local broker", |address| &address.url)
     }
 
-    pub(crate) fn connect(&mut self, credentials: Option<Credentials>) {
+    pub(crate) fn connect(&mut self, credentials: Option<ConnectCredentials>) {
         let (auth_method_name, auth_data) = credentials.map(|it| (it.method, it.data)).unzip();
         let connect = CommandConnect {
             client_version: CLIENT_VERSION.to_owned(),
@@ -140,7 +140,7 @@ impl Link {
         !self.is_congested() && !mem::replace(&mut self.is_challenged, true)
     }
 
-    pub(crate) fn respond(&mut self, credentials: Option<Credentials>) {
+    pub(crate) fn respond(&mut self, credentials: Option<ConnectCredentials>) {
         self.is_challenged = false;
         let (method, data) = credentials.map(|it| (it.method, it.data)).unzip();
         let response = CommandAuthResponse {
@@ -158,7 +158,7 @@ impl Link {
     pub(crate) fn connected(&mut self, connected: &CommandConnected) {
         let size = connected.max_message_size.filter(|size| *size > 0);
         let flags = connected.feature_flags.as_ref();
-        self.peer = Some(Peer {
+        self.peer = Some(BrokerCapabilities {
             max_message_size: size.map_or(DEFAULT_MESSAGE_SIZE, |size| size as usize),
             by_position: flags.is_some_and(FeatureFlags::supports_repl_dedup_by_lid_and_eid),
         });

@@ -4,12 +4,12 @@
 use std::collections::BTreeMap;
 
 use vela_codec::encode;
-use vela_engine::admin::replication::WaitCause;
+use vela_engine::admin::replication::ReplicationFailureStep;
 use vela_proto::BaseCommand;
 
-use crate::context::Fault;
-use crate::link::{Address, Link};
-use crate::{Action, LinkId};
+use crate::context::ReplicatorFault;
+use crate::link::{RemoteBrokerAddress, ReplicationConnState};
+use crate::{ReplicationConnId, ReplicationIoAction};
 
 /// Maximum number of connections to one cluster. Topics on further brokers wait.
 const LINKS_MAX: usize = 256;
@@ -18,21 +18,23 @@ const LINKS_MAX: usize = 256;
 const REST_MS: u64 = 500;
 
 #[derive(Default)]
-pub(crate) struct Links {
-    links: BTreeMap<LinkId, Link>,
-    by_address: BTreeMap<Option<Address>, LinkId>,
+pub(crate) struct ReplicationConnPool {
+    links: BTreeMap<ReplicationConnId, ReplicationConnState>,
+    by_address: BTreeMap<Option<RemoteBrokerAddress>, ReplicationConnId>,
     /// For each unreachable address, the time until which it is not dialed, and the last error.
-    unreachable: BTreeMap<Option<Address>, (u64, Fault)>,
-    actions: Vec<Action>,
+    unreachable: BTreeMap<Option<RemoteBrokerAddress>, (u64, ReplicatorFault)>,
+    actions: Vec<ReplicationIoAction>,
     last_id: u64,
 }
 
-impl Links {
-    pub(crate) fn get(&mut self, id: LinkId) -> Option<&mut Link> {
+impl ReplicationConnPool {
+    pub(crate) fn get(&mut self, id: ReplicationConnId) -> Option<&mut ReplicationConnState> {
         self.links.get_mut(&id)
     }
 
-    pub(crate) fn each(&mut self) -> impl Iterator<Item = (LinkId, &mut Link)> {
+    pub(crate) fn each(
+        &mut self,
+    ) -> impl Iterator<Item = (ReplicationConnId, &mut ReplicationConnState)> {
         self.links.iter_mut().map(|(id, link)| (*id, link))
     }
 
@@ -40,14 +42,18 @@ impl Links {
         self.links.is_empty()
     }
 
-    pub(crate) fn of_cluster(&self, cluster: &str) -> impl Iterator<Item = LinkId> {
+    pub(crate) fn of_cluster(&self, cluster: &str) -> impl Iterator<Item = ReplicationConnId> {
         let all = self.by_address.iter();
         all.filter_map(move |(address, id)| (*address.as_ref()?.cluster == *cluster).then_some(*id))
     }
 
     /// Returns the connection to `address`, or to the local broker for `None`, and opens it if
     /// needed. The connection accepts commands immediately, even while it is being opened.
-    pub(crate) fn reach(&mut self, address: Option<Address>, now: u64) -> Result<LinkId, Fault> {
+    pub(crate) fn reach(
+        &mut self,
+        address: Option<RemoteBrokerAddress>,
+        now: u64,
+    ) -> Result<ReplicationConnId, ReplicatorFault> {
         if let Some(&id) = self.by_address.get(&address) {
             self.links.entry(id).and_modify(|link| link.used_at = now);
             return Ok(id);
@@ -57,27 +63,31 @@ impl Links {
             return Err(fault.clone());
         }
         self.last_id += 1;
-        let link = LinkId(self.last_id);
+        let link = ReplicationConnId(self.last_id);
         let action = match address.clone() {
-            None => Action::OpenLocal { link },
-            Some(Address { cluster, url, .. }) => {
+            None => ReplicationIoAction::OpenLocal { link },
+            Some(RemoteBrokerAddress { cluster, url, .. }) => {
                 if self.of_cluster(&cluster).count() >= LINKS_MAX {
                     let text =
                         format!("{url}: the limit of {LINKS_MAX} connected brokers is reached");
-                    return Err(Fault::new(WaitCause::Connection, text));
+                    return Err(ReplicatorFault::new(
+                        ReplicationFailureStep::Connection,
+                        text,
+                    ));
                 }
-                Action::Dial { link, cluster, url }
+                ReplicationIoAction::Dial { link, cluster, url }
             }
         };
         self.actions.push(action);
         self.by_address.insert(address.clone(), link);
-        self.links.insert(link, Link::new(address, now));
+        self.links
+            .insert(link, ReplicationConnState::new(address, now));
         Ok(link)
     }
 
     /// Sends a command on a connection. Does nothing if the connection is closed, because a
     /// replicator may still use its id while cleaning up.
-    pub(crate) fn send(&mut self, id: LinkId, command: &BaseCommand) {
+    pub(crate) fn send(&mut self, id: ReplicationConnId, command: &BaseCommand) {
         if let Some(link) = self.get(id) {
             encode::command(command, link.output());
         }
@@ -85,14 +95,19 @@ impl Links {
 
     /// Removes a connection. Returns the fault to report to its replicators, or `None` if it was
     /// already removed.
-    pub(crate) fn remove(&mut self, id: LinkId, why: &str, now: u64) -> Option<Fault> {
+    pub(crate) fn remove(
+        &mut self,
+        id: ReplicationConnId,
+        why: &str,
+        now: u64,
+    ) -> Option<ReplicatorFault> {
         let link = self.links.remove(&id)?;
         self.by_address.remove(&link.address);
         let cause = match link.address {
-            Some(_) => WaitCause::Connection,
-            None => WaitCause::Source,
+            Some(_) => ReplicationFailureStep::Connection,
+            None => ReplicationFailureStep::Source,
         };
-        let fault = Fault::new(cause, format!("{}: {why}", link.name()));
+        let fault = ReplicatorFault::new(cause, format!("{}: {why}", link.name()));
         if link.peer().is_none() {
             let rest = (now + REST_MS, fault.clone());
             self.unreachable.insert(link.address, rest);
@@ -101,15 +116,15 @@ impl Links {
     }
 
     /// Asks the driver to close a connection.
-    pub(crate) fn hang_up(&mut self, link: LinkId) {
-        self.actions.push(Action::Close { link });
+    pub(crate) fn hang_up(&mut self, link: ReplicationConnId) {
+        self.actions.push(ReplicationIoAction::Close { link });
     }
 
-    pub(crate) fn take_actions(&mut self, actions: &mut Vec<Action>) {
+    pub(crate) fn take_actions(&mut self, actions: &mut Vec<ReplicationIoAction>) {
         actions.append(&mut self.actions);
         for (link, state) in self.each() {
             let output = state.take_output();
-            actions.extend(output.map(|bytes| Action::Write { link, bytes }));
+            actions.extend(output.map(|bytes| ReplicationIoAction::Write { link, bytes }));
         }
     }
 }

@@ -2,21 +2,25 @@
 //! the topic's schema, and PRODUCER.
 
 use vela_codec::replication::{STAMPS_ACCEPTED, STAMPS_OFFERED};
-use vela_engine::admin::replication::{GREETING_WANTED, Greeting, SHARES_LINK, WaitCause};
+use vela_engine::admin::replication::{
+    GREETING_WANTED, ReplicationFailureStep, SHARES_LINK, TargetTopicState,
+};
 use vela_proto::command_lookup_topic_response::LookupType;
 use vela_proto::{
     BaseCommand, CommandGetSchema, CommandLookupTopic, CommandLookupTopicResponse, CommandProducer,
     KeyValue, Schema, schema,
 };
 
-use crate::context::{Context, Fault, Handle, Pair, REQUEST_MS};
-use crate::link::Address;
-use crate::schemas::{Fingerprint, Schemas, fingerprint};
-use crate::sender::Sender;
-use crate::target::Service;
-use crate::trust::{Dialect, Trust};
+use crate::context::{
+    REQUEST_MS, ReplicatorContext, ReplicatorFault, ReplicatorIdentity, RequestHandle,
+};
+use crate::link::RemoteBrokerAddress;
+use crate::schemas::{SchemaFingerprint, SchemaVersionMap, fingerprint};
+use crate::sender::ReplicatorProducer;
+use crate::target::LookupServiceUrl;
+use crate::trust::{DeduplicationMethod, DuplicateReceiptTrust};
 use crate::wire::command;
-use crate::{Action, CheckId, LinkId};
+use crate::{ReplicationConnId, ReplicationIoAction, TopicCheckId};
 
 /// Maximum number of redirects per lookup, after which the replicator restarts.
 const REDIRECTS_MAX: u32 = 20;
@@ -29,7 +33,7 @@ pub(crate) fn matching_url<'a>(
     service: &str,
     plain: &'a str,
     tls: &'a str,
-) -> Result<&'a str, Fault> {
+) -> Result<&'a str, ReplicatorFault> {
     let (url, scheme) = match service.starts_with("pulsar+ssl://") {
         true => (tls, "pulsar+ssl://"),
         false => (plain, "pulsar://"),
@@ -38,39 +42,46 @@ pub(crate) fn matching_url<'a>(
         return Ok(url);
     }
     let text = format!("the topic's broker advertises no {scheme} address");
-    Err(Fault::new(WaitCause::Connection, text))
+    Err(ReplicatorFault::new(
+        ReplicationFailureStep::Connection,
+        text,
+    ))
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Step {
-    Check(CheckId),
-    Lookup(Handle),
-    Schema(Handle),
-    Producer(Handle),
+enum ProducerOpenStep {
+    Check(TopicCheckId),
+    Lookup(RequestHandle),
+    Schema(RequestHandle),
+    Producer(RequestHandle),
 }
 
-pub(crate) struct Opening {
-    service: Service,
-    step: Step,
+pub(crate) struct ProducerOpenAttempt {
+    service: LookupServiceUrl,
+    step: ProducerOpenStep,
     redirects: u32,
     /// The fingerprint of the topic's newest schema on the target cluster.
-    latest: Option<Fingerprint>,
+    latest: Option<SchemaFingerprint>,
     deadline: u64,
 }
 
-impl Opening {
+impl ProducerOpenAttempt {
     /// Starts opening a producer. Every attempt first checks the topic, because otherwise PRODUCER
     /// could recreate a deleted topic with different partitions.
-    pub(crate) fn begin(cx: &mut Context, pair: &Pair, service: Service) -> Self {
-        let check = CheckId(cx.id(pair));
-        cx.actions.push(Action::CheckTopic {
+    pub(crate) fn begin(
+        cx: &mut ReplicatorContext,
+        pair: &ReplicatorIdentity,
+        service: LookupServiceUrl,
+    ) -> Self {
+        let check = TopicCheckId(cx.id(pair));
+        cx.actions.push(ReplicationIoAction::CheckTopic {
             check,
             cluster: pair.cluster.clone(),
             topic: pair.topic.clone(),
         });
         Self {
             service,
-            step: Step::Check(check),
+            step: ProducerOpenStep::Check(check),
             redirects: 0,
             latest: None,
             deadline: cx.now + REQUEST_MS,
@@ -78,12 +89,12 @@ impl Opening {
     }
 
     /// Returns the pending request on a connection, if any.
-    pub(crate) fn request(&self) -> Option<Handle> {
+    pub(crate) fn request(&self) -> Option<RequestHandle> {
         match self.step {
-            Step::Check(_) => None,
-            Step::Lookup(request) | Step::Schema(request) | Step::Producer(request) => {
-                Some(request)
-            }
+            ProducerOpenStep::Check(_) => None,
+            ProducerOpenStep::Lookup(request)
+            | ProducerOpenStep::Schema(request)
+            | ProducerOpenStep::Producer(request) => Some(request),
         }
     }
 
@@ -91,35 +102,38 @@ impl Opening {
         self.deadline
     }
 
-    pub(crate) fn overdue(&self) -> Fault {
+    pub(crate) fn overdue(&self) -> ReplicatorFault {
         let (cause, request) = match self.step {
-            Step::Check(_) => (WaitCause::Topic, "the check of the topic's partitions"),
-            Step::Lookup(_) => (WaitCause::Connection, "LOOKUP"),
-            Step::Schema(_) => (WaitCause::Connection, "GET_SCHEMA"),
-            Step::Producer(_) => (WaitCause::Connection, "PRODUCER"),
+            ProducerOpenStep::Check(_) => (
+                ReplicationFailureStep::Topic,
+                "the check of the topic's partitions",
+            ),
+            ProducerOpenStep::Lookup(_) => (ReplicationFailureStep::Connection, "LOOKUP"),
+            ProducerOpenStep::Schema(_) => (ReplicationFailureStep::Connection, "GET_SCHEMA"),
+            ProducerOpenStep::Producer(_) => (ReplicationFailureStep::Connection, "PRODUCER"),
         };
-        Fault::overdue(cause, request, REQUEST_MS)
+        ReplicatorFault::overdue(cause, request, REQUEST_MS)
     }
 
     /// Abandons the attempt. Closes a pending producer, because it could still be created and would
     /// block its name for the next attempt.
-    pub(crate) fn abandon(self, cx: &mut Context, pair: &Pair) {
-        if let Step::Producer(producer) = self.step {
+    pub(crate) fn abandon(self, cx: &mut ReplicatorContext, pair: &ReplicatorIdentity) {
+        if let ProducerOpenStep::Producer(producer) = self.step {
             cx.close_producer(pair, producer);
         }
     }
 
     pub(crate) fn checked(
         &mut self,
-        cx: &mut Context,
-        pair: &Pair,
-        check: CheckId,
+        cx: &mut ReplicatorContext,
+        pair: &ReplicatorIdentity,
+        check: TopicCheckId,
         result: Result<(), String>,
-    ) -> Result<(), Fault> {
-        if self.step != Step::Check(check) {
+    ) -> Result<(), ReplicatorFault> {
+        if self.step != ProducerOpenStep::Check(check) {
             return Ok(());
         }
-        result.map_err(|text| Fault::new(WaitCause::Topic, text))?;
+        result.map_err(|text| ReplicatorFault::new(ReplicationFailureStep::Topic, text))?;
         self.deadline = cx.now + REQUEST_MS;
         let link = reach(cx, pair, &self.service.url, None)?;
         self.look_up(cx, pair, link, false);
@@ -129,16 +143,16 @@ impl Opening {
     /// Handles the response to [`Self::request`]. Returns the producer once it is open.
     pub(crate) fn answered(
         &mut self,
-        cx: &mut Context,
-        pair: &Pair,
-        trust: &Trust,
+        cx: &mut ReplicatorContext,
+        pair: &ReplicatorIdentity,
+        trust: &DuplicateReceiptTrust,
         mut answer: BaseCommand,
-    ) -> Result<Option<(Sender, Greeting)>, Fault> {
+    ) -> Result<Option<(ReplicatorProducer, TargetTopicState)>, ReplicatorFault> {
         let link = self.request().and_then(|it| cx.links.get(it.link));
         let peer = link.and_then(|link| link.peer());
         match (self.step, peer, &answer.lookup_topic_response) {
-            (Step::Lookup(_), _, Some(found)) => self.follow(cx, pair, found)?,
-            (Step::Schema(request), Some(peer), _) => {
+            (ProducerOpenStep::Lookup(_), _, Some(found)) => self.follow(cx, pair, found)?,
+            (ProducerOpenStep::Schema(request), Some(peer), _) => {
                 // An error response usually means that the topic has no schema. If a schema is
                 // required, PRODUCER fails later.
                 let schema = answer.get_schema_response.take().and_then(|it| it.schema);
@@ -146,19 +160,23 @@ impl Opening {
                 let name = trust.name(cx.producer_name(pair), peer.by_position);
                 self.open_producer(cx, pair, request.link, name, schema)?;
             }
-            (Step::Producer(producer), Some(peer), _) => {
+            (ProducerOpenStep::Producer(producer), Some(peer), _) => {
                 let Some(success) = &answer.producer_success else {
-                    return Err(Fault::answered(WaitCause::Producer, &answer));
+                    return Err(ReplicatorFault::answered(
+                        ReplicationFailureStep::Producer,
+                        &answer,
+                    ));
                 };
                 let dialect = match success.last_sequence_id() {
-                    STAMPS_ACCEPTED => Dialect::Stamps,
-                    _ if peer.by_position => Dialect::Positions,
-                    _ => Dialect::SequenceIds,
+                    STAMPS_ACCEPTED => DeduplicationMethod::Stamps,
+                    _ if peer.by_position => DeduplicationMethod::Positions,
+                    _ => DeduplicationMethod::SequenceIds,
                 };
-                let greeting = Greeting::of(&success.producer_name);
-                let schemas = Schemas::new(dialect == Dialect::Stamps, self.latest);
+                let greeting = TargetTopicState::of(&success.producer_name);
+                let schemas =
+                    SchemaVersionMap::new(dialect == DeduplicationMethod::Stamps, self.latest);
                 return Ok(Some((
-                    Sender::new(
+                    ReplicatorProducer::new(
                         producer,
                         peer,
                         dialect,
@@ -169,13 +187,24 @@ impl Opening {
                     greeting,
                 )));
             }
-            _ => return Err(Fault::answered(WaitCause::Connection, &answer)),
+            _ => {
+                return Err(ReplicatorFault::answered(
+                    ReplicationFailureStep::Connection,
+                    &answer,
+                ));
+            }
         }
         Ok(None)
     }
 
-    fn look_up(&mut self, cx: &mut Context, pair: &Pair, link: LinkId, authoritative: bool) {
-        self.step = Step::Lookup(cx.request(pair, link, |request_id| {
+    fn look_up(
+        &mut self,
+        cx: &mut ReplicatorContext,
+        pair: &ReplicatorIdentity,
+        link: ReplicationConnId,
+        authoritative: bool,
+    ) {
+        self.step = ProducerOpenStep::Lookup(cx.request(pair, link, |request_id| {
             let lookup = CommandLookupTopic {
                 topic: pair.topic.as_str().to_owned(),
                 request_id,
@@ -189,13 +218,17 @@ impl Opening {
 
     fn follow(
         &mut self,
-        cx: &mut Context,
-        pair: &Pair,
+        cx: &mut ReplicatorContext,
+        pair: &ReplicatorIdentity,
         found: &CommandLookupTopicResponse,
-    ) -> Result<(), Fault> {
-        let cause = WaitCause::Connection;
+    ) -> Result<(), ReplicatorFault> {
+        let cause = ReplicationFailureStep::Connection;
         if found.response() == LookupType::Failed {
-            return Err(Fault::refused(cause, found.error(), found.message()));
+            return Err(ReplicatorFault::refused(
+                cause,
+                found.error(),
+                found.message(),
+            ));
         }
         let (plain, tls) = (found.broker_service_url(), found.broker_service_url_tls());
         let url = matching_url(&self.service.url, plain, tls)?;
@@ -209,14 +242,14 @@ impl Opening {
             self.redirects += 1;
             if self.redirects > REDIRECTS_MAX {
                 let text = format!("the lookup was redirected more than {REDIRECTS_MAX} times");
-                return Err(Fault::new(cause, text));
+                return Err(ReplicatorFault::new(cause, text));
             }
             self.look_up(cx, pair, link, found.authoritative());
             return Ok(());
         }
         // With `schemaValidationEnforced`, Pulsar requires a schema even from a replicator. Use the
         // target topic's own schema, which changes nothing there.
-        self.step = Step::Schema(cx.request(pair, link, |request_id| {
+        self.step = ProducerOpenStep::Schema(cx.request(pair, link, |request_id| {
             let get = CommandGetSchema {
                 request_id,
                 topic: pair.topic.as_str().to_owned(),
@@ -229,20 +262,23 @@ impl Opening {
 
     fn open_producer(
         &mut self,
-        cx: &mut Context,
-        pair: &Pair,
-        link: LinkId,
+        cx: &mut ReplicatorContext,
+        pair: &ReplicatorIdentity,
+        link: ReplicationConnId,
         name: String,
         schema: Option<Schema>,
-    ) -> Result<(), Fault> {
+    ) -> Result<(), ReplicatorFault> {
         if schema.is_some() && cx.links.get(link).is_some_and(|link| link.is_congested()) {
             let text = "the connection's send queue is too full for the topic's schema";
-            return Err(Fault::new(WaitCause::Connection, text));
+            return Err(ReplicatorFault::new(
+                ReplicationFailureStep::Connection,
+                text,
+            ));
         }
         let offers = [STAMPS_OFFERED, GREETING_WANTED]
             .into_iter()
             .chain((!pair.is_slowed).then_some(SHARES_LINK));
-        self.step = Step::Producer(cx.request(pair, link, |id| {
+        self.step = ProducerOpenStep::Producer(cx.request(pair, link, |id| {
             let producer = CommandProducer {
                 topic: pair.topic.as_str().to_owned(),
                 producer_id: id,
@@ -267,12 +303,12 @@ impl Opening {
 }
 
 fn reach(
-    cx: &mut Context,
-    pair: &Pair,
+    cx: &mut ReplicatorContext,
+    pair: &ReplicatorIdentity,
     url: &str,
     proxy_to: Option<String>,
-) -> Result<LinkId, Fault> {
-    let address = Address {
+) -> Result<ReplicationConnId, ReplicatorFault> {
+    let address = RemoteBrokerAddress {
         cluster: pair.cluster.clone(),
         url: url.to_owned(),
         proxy_to,

@@ -11,16 +11,21 @@ use slab::Slab;
 use vela_codec::hot::{self, MessageView, ReceiptView};
 use vela_codec::{Frame, decode_command};
 use vela_engine::Now;
-use vela_engine::admin::replication::WaitCause;
+use vela_engine::admin::replication::ReplicationFailureStep;
 use vela_engine::name::TopicName;
 use vela_limiter::{Account, Charge, Kind, Owner};
 use vela_proto::base_command::Type;
 
-use crate::context::{Context, Fault, Handle, Pair, SLOT_BITS, slot_of};
+use crate::context::{
+    ReplicatorContext, ReplicatorFault, ReplicatorIdentity, RequestHandle, SLOT_BITS, slot_of,
+};
 use crate::replicator::Replicator;
-use crate::target::{Admission, Ticket};
+use crate::target::{AdmissionTicket, TargetAdmissionQueue};
 use crate::wire::addressee;
-use crate::{Action, CheckId, Config, Credentials, LinkId, Target};
+use crate::{
+    ConnectCredentials, ReplicationConnId, ReplicationIoAction, ReplicationPumpConfig,
+    TargetClusterConfig, TopicCheckId,
+};
 
 /// Maximum number of active replicators. Further replicators wait until the engine requests them
 /// again.
@@ -38,23 +43,23 @@ const SWEEP_MS: u64 = 1_000;
 const UNUSED_MS: u64 = 60_000;
 
 /// A replicator, with its registrations in the pump's wake queue, timers and admission queue.
-struct Slot {
+struct ReplicatorSlot {
     replicator: Replicator,
     is_woken: bool,
     timer: Option<u64>,
-    ticket: Option<Ticket>,
+    ticket: Option<AdmissionTicket>,
     _charge: Charge,
 }
 
 /// All active replicators, and the queue of those that have received an event since they last
 /// advanced.
 #[derive(Default)]
-struct Replicators {
-    slots: Slab<Box<Slot>>,
+struct ActiveReplicators {
+    slots: Slab<Box<ReplicatorSlot>>,
     woken: VecDeque<usize>,
 }
 
-impl Replicators {
+impl ActiveReplicators {
     /// Queues the replicator in slot `index` to advance, and returns it. A late response may reach
     /// a new replicator in a reused slot, which ignores it because the id is unknown.
     fn wake(&mut self, index: usize) -> Option<&mut Replicator> {
@@ -81,13 +86,13 @@ impl Replicators {
     }
 }
 
-/// The I/O-free state machine that runs all active replicators of a broker. Call [`Pump::poll`]
+/// The I/O-free state machine that runs all active replicators of a broker. Call [`ReplicationPump::poll`]
 /// after each batch of other calls.
-pub struct Pump {
-    cx: Context,
-    replicators: Replicators,
+pub struct ReplicationPump {
+    cx: ReplicatorContext,
+    replicators: ActiveReplicators,
     pairs: BTreeSet<(TopicName, Arc<str>)>,
-    targets: BTreeMap<Arc<str>, Admission>,
+    targets: BTreeMap<Arc<str>, TargetAdmissionQueue>,
     timers: BTreeSet<(u64, usize)>,
     sweep_at: u64,
     account: Account,
@@ -95,14 +100,14 @@ pub struct Pump {
     buffers: Charge,
 }
 
-impl Pump {
+impl ReplicationPump {
     /// Creates a pump without target clusters. It opens no connection until a topic has entries to
     /// replicate.
     #[must_use]
-    pub fn new(Config { cluster, account }: Config) -> Self {
+    pub fn new(ReplicationPumpConfig { cluster, account }: ReplicationPumpConfig) -> Self {
         Self {
-            cx: Context::new(cluster),
-            replicators: Replicators::default(),
+            cx: ReplicatorContext::new(cluster),
+            replicators: ActiveReplicators::default(),
             pairs: BTreeSet::new(),
             targets: BTreeMap::new(),
             timers: BTreeSet::new(),
@@ -114,11 +119,11 @@ impl Pump {
 
     /// Handles a cluster record that was added, changed or deleted (`None`), and closes that
     /// cluster's connections.
-    pub fn set_target(&mut self, cluster: &str, target: Option<Target>, now: Now) {
+    pub fn set_target(&mut self, cluster: &str, target: Option<TargetClusterConfig>, now: Now) {
         self.cx.now = now.ms;
         let admission = self.targets.entry(cluster.into()).or_default();
         admission.set_target(target.unwrap_or_default());
-        let links: Vec<LinkId> = self.cx.links.of_cluster(cluster).collect();
+        let links: Vec<ReplicationConnId> = self.cx.links.of_cluster(cluster).collect();
         for link in links {
             self.hang_up(link, "the cluster's configuration has changed");
         }
@@ -151,7 +156,7 @@ impl Pump {
 
     /// Starts a replicator for a cursor that has a backlog and no reader. If the pump has no
     /// capacity, it reports that, and the engine must request the replicator again.
-    pub fn want(&mut self, topic: TopicName, cluster: &str, now: Now) {
+    pub fn start_replicator(&mut self, topic: TopicName, cluster: &str, now: Now) {
         self.cx.now = now.ms;
         let key = (topic.clone(), Arc::<str>::from(cluster));
         if self.pairs.contains(&key) {
@@ -167,17 +172,20 @@ impl Pump {
             )),
         };
         let cluster = key.1.clone();
-        let mut replicator = Replicator::new(Pair {
+        let mut replicator = Replicator::new(ReplicatorIdentity {
             topic,
             cluster,
             slot,
             is_slowed: false,
         });
         match charge {
-            Err(text) => replicator.wait(&mut self.cx, Fault::new(WaitCause::Source, text)),
+            Err(text) => replicator.wait(
+                &mut self.cx,
+                ReplicatorFault::new(ReplicationFailureStep::Source, text),
+            ),
             Ok(charge) => {
                 self.pairs.insert(key);
-                self.replicators.slots.insert(Box::new(Slot {
+                self.replicators.slots.insert(Box::new(ReplicatorSlot {
                     replicator,
                     is_woken: false,
                     timer: None,
@@ -189,45 +197,54 @@ impl Pump {
         }
     }
 
-    /// Reports that the connection of an [`Action::OpenLocal`] or [`Action::Dial`] is open.
-    pub fn opened(&mut self, link: LinkId, credentials: Option<Credentials>, now: Now) {
+    /// Reports that the connection of an [`ReplicationIoAction::OpenLocal`] or [`ReplicationIoAction::Dial`] is open.
+    pub fn opened(
+        &mut self,
+        link: ReplicationConnId,
+        credentials: Option<ConnectCredentials>,
+        now: Now,
+    ) {
         self.cx.now = now.ms;
         if let Some(link) = self.cx.links.get(link) {
             link.connect(credentials);
         }
     }
 
-    /// Provides the credentials that an [`Action::Authenticate`] requested.
-    pub fn authenticated(&mut self, link: LinkId, credentials: Option<Credentials>) {
+    /// Provides the credentials that an [`ClientDriverAction::Authenticate`] requested.
+    pub fn authenticated(
+        &mut self,
+        link: ReplicationConnId,
+        credentials: Option<ConnectCredentials>,
+    ) {
         if let Some(link) = self.cx.links.get(link) {
             link.respond(credentials);
         }
     }
 
-    /// Provides the result of an [`Action::CheckTopic`]. An error is a message for operators.
-    pub fn checked(&mut self, check: CheckId, result: Result<(), String>, now: Now) {
+    /// Provides the result of an [`ReplicationIoAction::CheckTopic`]. An error is a message for operators.
+    pub fn checked(&mut self, check: TopicCheckId, result: Result<(), String>, now: Now) {
         self.cx.now = now.ms;
         if let Some(replicator) = self.replicators.wake(slot_of(check.0)) {
             replicator.checked(&mut self.cx, check, result);
         }
     }
 
-    /// Reports that a socket has accepted `bytes` bytes of an [`Action::Write`].
-    pub fn written(&mut self, link: LinkId, bytes: usize) {
+    /// Reports that a socket has accepted `bytes` bytes of an [`ReplicationIoAction::Write`].
+    pub fn written(&mut self, link: ReplicationConnId, bytes: usize) {
         if let Some(link) = self.cx.links.get(link) {
             link.written(bytes);
         }
     }
 
     /// Reports that a connection has closed or could not be opened.
-    pub fn closed(&mut self, link: LinkId, why: &str, now: Now) {
+    pub fn closed(&mut self, link: ReplicationConnId, why: &str, now: Now) {
         self.cx.now = now.ms;
         self.end_link(link, why);
     }
 
     /// Processes bytes received on a connection. The driver must always keep reading every
     /// connection. The pump keeps no slice of `bytes`.
-    pub fn received(&mut self, link: LinkId, bytes: Bytes, now: Now) {
+    pub fn received(&mut self, link: ReplicationConnId, bytes: Bytes, now: Now) {
         self.cx.now = now.ms;
         if let Some(state) = self.cx.links.get(link) {
             state.heard(now.ms);
@@ -244,14 +261,17 @@ impl Pump {
     pub fn deadline(&self) -> Option<u64> {
         let timer = self.timers.first().map(|(at, _)| *at);
         let sweep = (!self.cx.links.is_empty()).then_some(self.sweep_at);
-        let dials = self.targets.values().filter_map(Admission::deadline);
+        let dials = self
+            .targets
+            .values()
+            .filter_map(TargetAdmissionQueue::deadline);
         dials.chain(timer).chain(sweep).min()
     }
 
     /// Processes the events since the last call and the expired timers. Returns the actions that
     /// the driver must perform, in order.
     #[must_use]
-    pub fn poll(&mut self, now: Now) -> Vec<Action> {
+    pub fn poll(&mut self, now: Now) -> Vec<ReplicationIoAction> {
         self.cx.now = now.ms;
         self.cx.pools.size = self.account.part(16, POOL_MAX) as usize;
         if self.sweep_at <= now.ms {
@@ -333,7 +353,7 @@ impl Pump {
             self.timers.extend(timer.map(|at| (at, index)));
         }
         if slot.replicator.has_ended() {
-            let Pair { topic, cluster, .. } = slot.replicator.pair();
+            let ReplicatorIdentity { topic, cluster, .. } = slot.replicator.pair();
             self.pairs.remove(&(topic.clone(), cluster.clone()));
             self.replicators.slots.remove(index);
         }
@@ -362,12 +382,12 @@ impl Pump {
         }
     }
 
-    fn hang_up(&mut self, link: LinkId, why: &str) {
+    fn hang_up(&mut self, link: ReplicationConnId, why: &str) {
         self.cx.links.hang_up(link);
         self.end_link(link, why);
     }
 
-    fn end_link(&mut self, link: LinkId, why: &str) {
+    fn end_link(&mut self, link: ReplicationConnId, why: &str) {
         let Some(fault) = self.cx.links.remove(link, why, self.cx.now) else {
             return;
         };
@@ -381,7 +401,7 @@ impl Pump {
         );
     }
 
-    fn read_frames(&mut self, link: LinkId) -> Result<(), Box<dyn Error>> {
+    fn read_frames(&mut self, link: ReplicationConnId) -> Result<(), Box<dyn Error>> {
         while let Some(state) = self.cx.links.get(link) {
             let next = state.decoder.next_frame();
             if next.is_err() && state.peer().is_none() {
@@ -396,14 +416,19 @@ impl Pump {
                     let view = MessageView::parse(frame.command())?;
                     let id = view.consumer_id;
                     if let Some(replicator) = self.replicators.wake(slot_of(id)) {
-                        replicator.message(&mut self.cx, Handle { link, id }, &view, frame.rest());
+                        replicator.message(
+                            &mut self.cx,
+                            RequestHandle { link, id },
+                            &view,
+                            frame.rest(),
+                        );
                     }
                 }
                 Type::SendReceipt => {
                     let view = ReceiptView::parse(frame.command())?;
                     let id = view.producer_id;
                     if let Some(replicator) = self.replicators.wake(slot_of(id)) {
-                        replicator.receipt(&mut self.cx, Handle { link, id }, &view);
+                        replicator.receipt(&mut self.cx, RequestHandle { link, id }, &view);
                     }
                 }
                 Type::Ping => state.pong(),
@@ -414,7 +439,7 @@ impl Pump {
     }
 
     #[cold]
-    fn command(&mut self, link: LinkId, frame: &Frame) -> Result<(), Box<dyn Error>> {
+    fn command(&mut self, link: ReplicationConnId, frame: &Frame) -> Result<(), Box<dyn Error>> {
         let command = decode_command(frame.command())?;
         let Some(state) = self.cx.links.get(link) else {
             return Ok(());
@@ -426,7 +451,7 @@ impl Pump {
                 && let Some(address) = &state.address
             {
                 let data = asked.challenge.as_ref().and_then(|it| it.auth_data.clone());
-                self.cx.actions.push(Action::Authenticate {
+                self.cx.actions.push(ReplicationIoAction::Authenticate {
                     link,
                     cluster: address.cluster.clone(),
                     challenge: data.unwrap_or_default(),
@@ -444,14 +469,18 @@ impl Pump {
                 .map(|it| it.cluster.clone());
             self.cx
                 .actions
-                .extend(cluster.map(|cluster| Action::Refused { cluster }));
-            return Err(Fault::answered(WaitCause::Connection, &command).text.into());
+                .extend(cluster.map(|cluster| ReplicationIoAction::Refused { cluster }));
+            return Err(
+                ReplicatorFault::answered(ReplicationFailureStep::Connection, &command)
+                    .text
+                    .into(),
+            );
         } else if let Some(id) = addressee(&command) {
             if let Some(closing) = &mut self.cx.draining {
                 closing.remove(&id);
             }
             if let Some(replicator) = self.replicators.wake(slot_of(id)) {
-                replicator.command(&mut self.cx, Handle { link, id }, command);
+                replicator.command(&mut self.cx, RequestHandle { link, id }, command);
             }
         }
         Ok(())

@@ -15,8 +15,10 @@ use vela_proto::command_ack::AckType;
 use vela_proto::command_subscribe::SubType;
 use vela_proto::{CommandAck, CommandCloseConsumer, CommandFlow, CommandSubscribe, MessageIdData};
 
-use crate::context::{Context, Fault, Handle, Pair, REQUEST_MS};
-use crate::trust::Origin;
+use crate::context::{
+    REQUEST_MS, ReplicatorContext, ReplicatorFault, ReplicatorIdentity, RequestHandle,
+};
+use crate::trust::SourceEntryId;
 use crate::wire::command;
 
 /// The bounds of a reader's flow permits, in bytes. The permits double with each refill while the
@@ -32,7 +34,7 @@ const HELD_COST: usize = 96;
 
 /// Returns the number of messages that are lost if this entry is not sent. That is 0 for a
 /// persistent topic, whose entries are read again.
-fn lost_with(pair: &Pair, data: &[u8]) -> u64 {
+fn lost_with(pair: &ReplicatorIdentity, data: &[u8]) -> u64 {
     if pair.is_persistent() {
         return 0;
     }
@@ -42,22 +44,25 @@ fn lost_with(pair: &Pair, data: &[u8]) -> u64 {
     batch.unwrap_or(1).max(1).unsigned_abs().into()
 }
 
-pub(crate) struct Reader {
-    consumer: Handle,
+pub(crate) struct ReplicatorCursorReader {
+    consumer: RequestHandle,
     /// The deadline for the response to SUBSCRIBE, or `None` once the response has arrived.
     open_by: Option<u64>,
     /// The target number of permits at the broker, or 0 before the first FLOW.
     ahead: usize,
     /// The permits that the broker currently has. The last entry may overdraw them.
     permits: i64,
-    held: VecDeque<(Origin, Box<[u8]>)>,
+    held: VecDeque<(SourceEntryId, Box<[u8]>)>,
     has_gap: bool,
     /// The position for the next cumulative ACK, and the time at which it is due.
     ack: Option<(Position, u64)>,
 }
 
-impl Reader {
-    pub(crate) fn subscribe(cx: &mut Context, pair: &Pair) -> Result<Self, Fault> {
+impl ReplicatorCursorReader {
+    pub(crate) fn subscribe(
+        cx: &mut ReplicatorContext,
+        pair: &ReplicatorIdentity,
+    ) -> Result<Self, ReplicatorFault> {
         let local = cx.links.reach(None, cx.now)?;
         let consumer = cx.request(pair, local, |id| {
             let subscribe = CommandSubscribe {
@@ -82,7 +87,7 @@ impl Reader {
         })
     }
 
-    pub(crate) fn consumer(&self) -> Handle {
+    pub(crate) fn consumer(&self) -> RequestHandle {
         self.consumer
     }
 
@@ -120,7 +125,7 @@ impl Reader {
     }
 
     /// Grants more permits once half of the permits are used.
-    pub(crate) fn grant(&mut self, cx: &mut Context, pair: &Pair) {
+    pub(crate) fn grant(&mut self, cx: &mut ReplicatorContext, pair: &ReplicatorIdentity) {
         if !self.is_open() || self.is_behind() || self.permits > self.ahead as i64 / 2 {
             return;
         }
@@ -150,9 +155,9 @@ impl Reader {
     /// lost otherwise.
     pub(crate) fn hold(
         &mut self,
-        cx: &mut Context,
-        pair: &Pair,
-        origin: Origin,
+        cx: &mut ReplicatorContext,
+        pair: &ReplicatorIdentity,
+        origin: SourceEntryId,
         data: &[u8],
     ) -> u64 {
         let held = cx.pools.held + data.len() + HELD_COST;
@@ -168,8 +173,8 @@ impl Reader {
     /// Passes the buffered entries to `take` in order, until `take` returns false.
     pub(crate) fn release(
         &mut self,
-        cx: &mut Context,
-        mut take: impl FnMut(&mut Context, Origin, &[u8]) -> bool,
+        cx: &mut ReplicatorContext,
+        mut take: impl FnMut(&mut ReplicatorContext, SourceEntryId, &[u8]) -> bool,
     ) {
         while let Some((origin, data)) = self.held.front() {
             if !take(cx, *origin, data) {
@@ -187,19 +192,19 @@ impl Reader {
     }
 
     /// Sends the cumulative ACK if it is due by `time`.
-    pub(crate) fn acknowledge(&mut self, cx: &mut Context, time: u64) {
+    pub(crate) fn acknowledge(&mut self, cx: &mut ReplicatorContext, time: u64) {
         if let Some((position, _)) = self.ack.take_if(|(_, at)| *at <= time) {
             self.send_ack(cx, AckType::Cumulative, &[position]);
         }
     }
 
-    pub(crate) fn acknowledge_each(&self, cx: &mut Context, positions: &[Position]) {
+    pub(crate) fn acknowledge_each(&self, cx: &mut ReplicatorContext, positions: &[Position]) {
         for part in positions.chunks(ACK_IDS) {
             self.send_ack(cx, AckType::Individual, part);
         }
     }
 
-    fn send_ack(&self, cx: &mut Context, kind: AckType, positions: &[Position]) {
+    fn send_ack(&self, cx: &mut ReplicatorContext, kind: AckType, positions: &[Position]) {
         let ids = positions.iter().map(|position| MessageIdData {
             ledger_id: position.ledger.cast_unsigned(),
             entry_id: position.entry.cast_unsigned(),
@@ -216,7 +221,7 @@ impl Reader {
 
     /// Sends the pending ACK and closes the consumer. Returns the number of buffered messages that
     /// are lost.
-    pub(crate) fn close(mut self, cx: &mut Context, pair: &Pair) -> u64 {
+    pub(crate) fn close(mut self, cx: &mut ReplicatorContext, pair: &ReplicatorIdentity) -> u64 {
         let lost = self.held.iter().map(|it| lost_with(pair, &it.1)).sum();
         self.release(cx, |_, _, _| true);
         self.acknowledge(cx, u64::MAX);

@@ -4,18 +4,22 @@
 use std::mem;
 
 use vela_codec::hot::{MessageView, ReceiptView};
-use vela_engine::admin::replication::{Greeting, ReplicatorState, Report, WaitCause};
+use vela_engine::admin::replication::{
+    ReplicationFailureStep, ReplicatorReport, ReplicatorState, TargetTopicState,
+};
 use vela_log::Position;
 use vela_proto::base_command::Type;
 use vela_proto::{BaseCommand, CommandTopicMigrated, ServerError};
 
-use crate::context::{Context, Fault, Handle, Pair, REQUEST_MS, pause_ms};
-use crate::opening::{Opening, matching_url};
-use crate::reader::Reader;
-use crate::sender::Sender;
-use crate::target::{Service, Ticket};
-use crate::trust::{Origin, Trust};
-use crate::{Action, CheckId, LinkId};
+use crate::context::{
+    REQUEST_MS, ReplicatorContext, ReplicatorFault, ReplicatorIdentity, RequestHandle, pause_ms,
+};
+use crate::opening::{ProducerOpenAttempt, matching_url};
+use crate::reader::ReplicatorCursorReader;
+use crate::sender::ReplicatorProducer;
+use crate::target::{AdmissionTicket, LookupServiceUrl};
+use crate::trust::{DuplicateReceiptTrust, SourceEntryId};
+use crate::{ReplicationConnId, ReplicationIoAction, TopicCheckId};
 
 /// How long a persistent topic may be idle before its replicator is closed, in milliseconds.
 const QUIET_MS: u64 = 60_000;
@@ -30,42 +34,42 @@ const WARN_EVERY: u32 = 200;
 /// `debug` level.
 const WARNINGS_MAX: u32 = 10;
 
-enum Stage {
+enum ReplicatorStage {
     /// The replicator is backing off until this time.
     Pausing(u64),
     Subscribing,
-    Queued(Ticket),
-    Opening(Ticket, Opening),
-    Sending(Box<Sender>),
+    Queued(AdmissionTicket),
+    Opening(AdmissionTicket, ProducerOpenAttempt),
+    Sending(Box<ReplicatorProducer>),
     Ended,
 }
 
 pub(crate) struct Replicator {
-    pair: Pair,
-    stage: Stage,
-    reader: Option<Reader>,
-    trust: Trust,
+    pair: ReplicatorIdentity,
+    stage: ReplicatorStage,
+    reader: Option<ReplicatorCursorReader>,
+    trust: DuplicateReceiptTrust,
     /// The last entry that the target has confirmed. It is kept because its ACK is lost if the
     /// local broker closes the reader.
-    confirmed: Option<Origin>,
+    confirmed: Option<SourceEntryId>,
     /// The service URL from a TOPIC_MIGRATED command.
     migrated_to: Option<String>,
     failures: u32,
     state: Option<ReplicatorState>,
-    /// The number of dropped messages that are not reported yet. See [`Report::dropped`].
+    /// The number of dropped messages that are not reported yet. See [`ReplicatorReport::dropped`].
     dropped: u64,
     /// The target's state from its response to PRODUCER, until it is reported. See
-    /// [`Report::greeting`].
-    greeting: Option<Greeting>,
+    /// [`ReplicatorReport::greeting`].
+    greeting: Option<TargetTopicState>,
 }
 
 impl Replicator {
-    pub(crate) fn new(pair: Pair) -> Self {
+    pub(crate) fn new(pair: ReplicatorIdentity) -> Self {
         Self {
             pair,
-            stage: Stage::Subscribing,
+            stage: ReplicatorStage::Subscribing,
             reader: None,
-            trust: Trust::default(),
+            trust: DuplicateReceiptTrust::default(),
             confirmed: None,
             migrated_to: None,
             failures: 0,
@@ -75,38 +79,38 @@ impl Replicator {
         }
     }
 
-    pub(crate) fn pair(&self) -> &Pair {
+    pub(crate) fn pair(&self) -> &ReplicatorIdentity {
         &self.pair
     }
 
     pub(crate) fn has_ended(&self) -> bool {
-        matches!(self.stage, Stage::Ended)
+        matches!(self.stage, ReplicatorStage::Ended)
     }
 
     /// Returns the replicator's admission ticket while it is queued for admission or is opening its
     /// producer.
-    pub(crate) fn ticket(&self) -> Option<Ticket> {
+    pub(crate) fn ticket(&self) -> Option<AdmissionTicket> {
         match self.stage {
-            Stage::Queued(ticket) | Stage::Opening(ticket, _) => Some(ticket),
+            ReplicatorStage::Queued(ticket) | ReplicatorStage::Opening(ticket, _) => Some(ticket),
             _ => None,
         }
     }
 
-    fn consumer(&self) -> Option<Handle> {
-        self.reader.as_ref().map(Reader::consumer)
+    fn consumer(&self) -> Option<RequestHandle> {
+        self.reader.as_ref().map(ReplicatorCursorReader::consumer)
     }
 
     /// Returns the handle of the replicator's producer, or of its pending request while the
     /// producer is being opened.
-    fn remote(&self) -> Option<Handle> {
+    fn remote(&self) -> Option<RequestHandle> {
         match &self.stage {
-            Stage::Opening(_, opening) => opening.request(),
-            Stage::Sending(sender) => Some(sender.producer()),
+            ReplicatorStage::Opening(_, opening) => opening.request(),
+            ReplicatorStage::Sending(sender) => Some(sender.producer()),
             _ => None,
         }
     }
 
-    pub(crate) fn uses(&self, link: LinkId) -> bool {
+    pub(crate) fn uses(&self, link: ReplicationConnId) -> bool {
         let mut handles = self.consumer().into_iter().chain(self.remote());
         handles.any(|handle| handle.link == link)
     }
@@ -114,7 +118,7 @@ impl Replicator {
     /// Returns the idle deadline: after earlier failures, the time at which the producer counts as
     /// healthy, and otherwise the time at which it is closed.
     fn quiet_until(&self) -> Option<u64> {
-        let (Stage::Sending(sender), Some(reader)) = (&self.stage, &self.reader) else {
+        let (ReplicatorStage::Sending(sender), Some(reader)) = (&self.stage, &self.reader) else {
             return None;
         };
         let since = sender.quiet_since().filter(|_| !reader.is_behind())?;
@@ -126,19 +130,25 @@ impl Replicator {
 
     pub(crate) fn deadline(&self) -> Option<u64> {
         let own = match &self.stage {
-            Stage::Pausing(until) => Some(*until),
-            Stage::Opening(_, opening) => Some(opening.deadline()),
-            Stage::Sending(sender) => sender.deadline().or(self.quiet_until()),
-            Stage::Subscribing | Stage::Queued(_) | Stage::Ended => None,
+            ReplicatorStage::Pausing(until) => Some(*until),
+            ReplicatorStage::Opening(_, opening) => Some(opening.deadline()),
+            ReplicatorStage::Sending(sender) => sender.deadline().or(self.quiet_until()),
+            ReplicatorStage::Subscribing | ReplicatorStage::Queued(_) | ReplicatorStage::Ended => {
+                None
+            }
         };
-        let reader = self.reader.as_ref().and_then(Reader::deadline);
+        let reader = self
+            .reader
+            .as_ref()
+            .and_then(ReplicatorCursorReader::deadline);
         own.into_iter().chain(reader).min()
     }
 
     /// Performs all steps that the replicator's state and the current time allow. Called after
     /// every event.
-    pub(crate) fn advance(&mut self, cx: &mut Context) {
-        let awaits_receipts = matches!(&self.stage, Stage::Sending(it) if it.awaits_receipts());
+    pub(crate) fn advance(&mut self, cx: &mut ReplicatorContext) {
+        let awaits_receipts =
+            matches!(&self.stage, ReplicatorStage::Sending(it) if it.awaits_receipts());
         if cx.draining.is_some() && !awaits_receipts {
             self.end(cx);
         } else if let Err(fault) = self.send(cx).and_then(|()| self.read(cx)) {
@@ -149,13 +159,15 @@ impl Replicator {
         }
     }
 
-    fn send(&mut self, cx: &mut Context) -> Result<(), Fault> {
+    fn send(&mut self, cx: &mut ReplicatorContext) -> Result<(), ReplicatorFault> {
         match &mut self.stage {
-            Stage::Pausing(until) if *until <= cx.now => self.stage = Stage::Subscribing,
-            Stage::Opening(_, opening) if opening.deadline() <= cx.now => {
+            ReplicatorStage::Pausing(until) if *until <= cx.now => {
+                self.stage = ReplicatorStage::Subscribing
+            }
+            ReplicatorStage::Opening(_, opening) if opening.deadline() <= cx.now => {
                 return Err(opening.overdue());
             }
-            Stage::Sending(sender) => {
+            ReplicatorStage::Sending(sender) => {
                 sender.check_time(cx.now)?;
                 if let Some(reader) = &mut self.reader {
                     reader.release(cx, |cx, origin, data| {
@@ -176,10 +188,10 @@ impl Replicator {
         Ok(())
     }
 
-    fn read(&mut self, cx: &mut Context) -> Result<(), Fault> {
+    fn read(&mut self, cx: &mut ReplicatorContext) -> Result<(), ReplicatorFault> {
         let (may_subscribe, may_read) = match &self.stage {
-            Stage::Pausing(_) | Stage::Ended => (false, false),
-            Stage::Sending(sender) => {
+            ReplicatorStage::Pausing(_) | ReplicatorStage::Ended => (false, false),
+            ReplicatorStage::Sending(sender) => {
                 let has_room = sender.has_room(cx, &self.pair);
                 // A new reader starts at the cursor, so subscribe only after all sent entries are
                 // confirmed.
@@ -189,23 +201,32 @@ impl Replicator {
             // already read and buffered.
             _ => (true, !self.pair.is_persistent() && self.state.is_none()),
         };
-        if may_subscribe && self.reader.as_ref().is_none_or(Reader::is_spent) {
+        if may_subscribe
+            && self
+                .reader
+                .as_ref()
+                .is_none_or(ReplicatorCursorReader::is_spent)
+        {
             self.close_reader(cx);
-            self.reader = Some(Reader::subscribe(cx, &self.pair)?);
+            self.reader = Some(ReplicatorCursorReader::subscribe(cx, &self.pair)?);
         }
         let (Some(reader), now) = (&mut self.reader, cx.now) else {
             return Ok(());
         };
         if reader.is_overdue(now) {
             self.close_reader(cx);
-            return Err(Fault::overdue(WaitCause::Source, "SUBSCRIBE", REQUEST_MS));
+            return Err(ReplicatorFault::overdue(
+                ReplicationFailureStep::Source,
+                "SUBSCRIBE",
+                REQUEST_MS,
+            ));
         }
         reader.acknowledge(cx, now);
         if may_read {
             reader.grant(cx, &self.pair);
         }
-        if reader.is_open() && matches!(self.stage, Stage::Subscribing) {
-            self.stage = Stage::Queued(Ticket {
+        if reader.is_open() && matches!(self.stage, ReplicatorStage::Subscribing) {
+            self.stage = ReplicatorStage::Queued(AdmissionTicket {
                 keeps_failing: self.failures > 1,
                 since: now,
                 slot: self.pair.slot,
@@ -214,26 +235,34 @@ impl Replicator {
         Ok(())
     }
 
-    pub(crate) fn admitted(&mut self, cx: &mut Context, mut service: Service) {
-        if let Stage::Queued(ticket) = self.stage {
+    pub(crate) fn admitted(&mut self, cx: &mut ReplicatorContext, mut service: LookupServiceUrl) {
+        if let ReplicatorStage::Queued(ticket) = self.stage {
             // Use the migration URL only once. After a failure the old cluster is asked again, and
             // may name a different address by then.
             service.url = self.migrated_to.take().unwrap_or(service.url);
-            self.stage = Stage::Opening(ticket, Opening::begin(cx, &self.pair, service));
+            self.stage = ReplicatorStage::Opening(
+                ticket,
+                ProducerOpenAttempt::begin(cx, &self.pair, service),
+            );
         }
     }
 
     /// Handles a change of the target cluster's record. Restarts an opening in progress, which
     /// would otherwise continue with the old URL.
-    pub(crate) fn target_changed(&mut self, cx: &mut Context) {
+    pub(crate) fn target_changed(&mut self, cx: &mut ReplicatorContext) {
         self.migrated_to = None;
-        if matches!(self.stage, Stage::Opening(..)) {
+        if matches!(self.stage, ReplicatorStage::Opening(..)) {
             self.restart(cx, None);
         }
     }
 
-    pub(crate) fn checked(&mut self, cx: &mut Context, check: CheckId, result: Result<(), String>) {
-        if let Stage::Opening(_, opening) = &mut self.stage
+    pub(crate) fn checked(
+        &mut self,
+        cx: &mut ReplicatorContext,
+        check: TopicCheckId,
+        result: Result<(), String>,
+    ) {
+        if let ReplicatorStage::Opening(_, opening) = &mut self.stage
             && let Err(fault) = opening.checked(cx, &self.pair, check, result)
         {
             self.restart(cx, Some(fault));
@@ -242,8 +271,8 @@ impl Replicator {
 
     pub(crate) fn message(
         &mut self,
-        cx: &mut Context,
-        to: Handle,
+        cx: &mut ReplicatorContext,
+        to: RequestHandle,
         view: &MessageView,
         data: &[u8],
     ) {
@@ -254,7 +283,7 @@ impl Replicator {
         let (ledger, entry) = view.message_id;
         let position = Position::new(ledger.cast_signed(), entry.cast_signed());
         let stamp = view.consumer_epoch.unwrap_or_default();
-        let origin = Origin { position, stamp };
+        let origin = SourceEntryId { position, stamp };
         if let Some(last) = self.confirmed
             && last.is_comparable(origin)
             && position <= last.position
@@ -262,7 +291,7 @@ impl Replicator {
             return reader.confirm(position, cx.now);
         }
         let is_sent = match &mut self.stage {
-            Stage::Sending(sender) => {
+            ReplicatorStage::Sending(sender) => {
                 sender.entry_arrived(&self.pair, position);
                 !reader.is_behind() && sender.offer(cx, &self.pair, &self.trust, origin, data)
             }
@@ -273,9 +302,14 @@ impl Replicator {
         }
     }
 
-    pub(crate) fn receipt(&mut self, cx: &mut Context, to: Handle, receipt: &ReceiptView) {
+    pub(crate) fn receipt(
+        &mut self,
+        cx: &mut ReplicatorContext,
+        to: RequestHandle,
+        receipt: &ReceiptView,
+    ) {
         let sender = match &mut self.stage {
-            Stage::Sending(sender) if sender.producer() == to => sender,
+            ReplicatorStage::Sending(sender) if sender.producer() == to => sender,
             _ => return,
         };
         if self.pair.is_persistent() {
@@ -296,13 +330,18 @@ impl Replicator {
 
     /// Handles any command other than a message or receipt. A command for an abandoned request,
     /// producer or consumer is ignored.
-    pub(crate) fn command(&mut self, cx: &mut Context, to: Handle, command: BaseCommand) {
+    pub(crate) fn command(
+        &mut self,
+        cx: &mut ReplicatorContext,
+        to: RequestHandle,
+        command: BaseCommand,
+    ) {
         let mut outcome = Ok(());
         if self.consumer() == Some(to) {
             outcome = self.source_said(cx, &command);
         } else if self.remote() == Some(to) {
             outcome = self.target_said(cx, to.link, command);
-        } else if let Stage::Sending(sender) = &mut self.stage {
+        } else if let ReplicatorStage::Sending(sender) = &mut self.stage {
             sender.answered(cx, &self.pair, to, command);
         }
         if let Err(fault) = outcome {
@@ -310,7 +349,11 @@ impl Replicator {
         }
     }
 
-    fn source_said(&mut self, cx: &mut Context, command: &BaseCommand) -> Result<(), Fault> {
+    fn source_said(
+        &mut self,
+        cx: &mut ReplicatorContext,
+        command: &BaseCommand,
+    ) -> Result<(), ReplicatorFault> {
         use ServerError::{ServiceNotReady, SubscriptionNotFound, TopicNotFound};
         if let (Type::Success, Some(reader)) = (command.r#type(), &mut self.reader) {
             reader.opened();
@@ -319,35 +362,43 @@ impl Replicator {
             self.report_again(cx);
             return Ok(());
         }
-        let was_open = self.reader.as_ref().is_some_and(Reader::is_open);
+        let was_open = self
+            .reader
+            .as_ref()
+            .is_some_and(ReplicatorCursorReader::is_open);
         self.lose_reader(cx);
         match command.error.as_ref().map(|error| error.error()) {
             None if was_open => {}
             // End the replicator. The engine requests it again if this broker still owns the
             // cursor.
             Some(TopicNotFound | SubscriptionNotFound | ServiceNotReady) => self.end(cx),
-            _ => return Err(Fault::answered(WaitCause::Source, command)),
+            _ => {
+                return Err(ReplicatorFault::answered(
+                    ReplicationFailureStep::Source,
+                    command,
+                ));
+            }
         }
         Ok(())
     }
 
     fn target_said(
         &mut self,
-        cx: &mut Context,
-        link: LinkId,
+        cx: &mut ReplicatorContext,
+        link: ReplicationConnId,
         command: BaseCommand,
-    ) -> Result<(), Fault> {
+    ) -> Result<(), ReplicatorFault> {
         if let Some(migrated) = &command.topic_migrated {
             return self.migrate(cx, link, migrated);
         }
         let is_quiet = self.pair.is_persistent() && self.quiet_until().is_some();
         match (&mut self.stage, &command.send_error) {
-            (Stage::Sending(sender), Some(error)) => sender.refused(error),
-            (Stage::Opening(_, opening), _) => {
+            (ReplicatorStage::Sending(sender), Some(error)) => sender.refused(error),
+            (ReplicatorStage::Opening(_, opening), _) => {
                 if let Some((sender, greeting)) =
                     opening.answered(cx, &self.pair, &self.trust, command)?
                 {
-                    self.stage = Stage::Sending(Box::new(sender));
+                    self.stage = ReplicatorStage::Sending(Box::new(sender));
                     self.greeting = Some(greeting);
                     // Do not report the replicator as connected yet if an entry stopped the
                     // previous producer, because it may stop this producer too.
@@ -359,21 +410,28 @@ impl Replicator {
             }
             // The topic may have been deleted on the target. End the replicator, so that only a new
             // entry recreates the topic.
-            (Stage::Sending(_), None) if is_quiet && command.close_producer.is_some() => {
+            (ReplicatorStage::Sending(_), None) if is_quiet && command.close_producer.is_some() => {
                 self.end(cx)
             }
-            (Stage::Sending(sender), None) if sender.is_slowed() => self.restart(cx, None),
-            _ => return Err(Fault::answered(WaitCause::Producer, &command)),
+            (ReplicatorStage::Sending(sender), None) if sender.is_slowed() => {
+                self.restart(cx, None)
+            }
+            _ => {
+                return Err(ReplicatorFault::answered(
+                    ReplicationFailureStep::Producer,
+                    &command,
+                ));
+            }
         }
         Ok(())
     }
 
     fn migrate(
         &mut self,
-        cx: &mut Context,
-        link: LinkId,
+        cx: &mut ReplicatorContext,
+        link: ReplicationConnId,
         to: &CommandTopicMigrated,
-    ) -> Result<(), Fault> {
+    ) -> Result<(), ReplicatorFault> {
         let old = cx.links.get(link).map_or("", |link| link.name());
         let url = matching_url(old, to.broker_service_url(), to.broker_service_url_tls())?;
         // A service URL may list several hosts, which are tried in rotation.
@@ -382,13 +440,24 @@ impl Replicator {
         let host = hosts.split(',').nth(turn).unwrap_or(hosts);
         self.migrated_to = Some(format!("{scheme}://{host}"));
         let text = format!("the topic has migrated to {url}");
-        Err(Fault::new(WaitCause::Connection, text))
+        Err(ReplicatorFault::new(
+            ReplicationFailureStep::Connection,
+            text,
+        ))
     }
 
     /// Handles the closing of a connection that the replicator [uses](Self::uses).
-    pub(crate) fn link_ended(&mut self, cx: &mut Context, link: LinkId, fault: &Fault) {
+    pub(crate) fn link_ended(
+        &mut self,
+        cx: &mut ReplicatorContext,
+        link: ReplicationConnId,
+        fault: &ReplicatorFault,
+    ) {
         if self.consumer().is_some_and(|it| it.link == link) {
-            let was_open = self.reader.as_ref().is_some_and(Reader::is_open);
+            let was_open = self
+                .reader
+                .as_ref()
+                .is_some_and(ReplicatorCursorReader::is_open);
             self.lose_reader(cx);
             if was_open {
                 return;
@@ -399,14 +468,14 @@ impl Replicator {
 
     /// Closes the reader and forgets the schema versions, because the next reader may find a new
     /// topic of the same name.
-    fn lose_reader(&mut self, cx: &mut Context) {
+    fn lose_reader(&mut self, cx: &mut ReplicatorContext) {
         self.close_reader(cx);
-        if let Stage::Sending(sender) = &mut self.stage {
+        if let ReplicatorStage::Sending(sender) = &mut self.stage {
             sender.forget_schemas();
         }
     }
 
-    fn close_reader(&mut self, cx: &mut Context) {
+    fn close_reader(&mut self, cx: &mut ReplicatorContext) {
         if let Some(reader) = self.reader.take() {
             self.dropped += reader.close(cx, &self.pair);
         }
@@ -414,10 +483,14 @@ impl Replicator {
 
     /// Closes the producer and enters the stage `next`. Returns the fault that stopped the
     /// producer, which is more informative than the event that ended it.
-    fn leave_stage(&mut self, cx: &mut Context, next: Stage) -> Option<Fault> {
+    fn leave_stage(
+        &mut self,
+        cx: &mut ReplicatorContext,
+        next: ReplicatorStage,
+    ) -> Option<ReplicatorFault> {
         match mem::replace(&mut self.stage, next) {
-            Stage::Opening(_, opening) => opening.abandon(cx, &self.pair),
-            Stage::Sending(sender) => {
+            ReplicatorStage::Opening(_, opening) => opening.abandon(cx, &self.pair),
+            ReplicatorStage::Sending(sender) => {
                 self.pair.is_slowed |= sender.is_slowed();
                 let ending = sender.close(cx, &self.pair, &mut self.trust);
                 if let Some(reader) = &self.reader {
@@ -430,11 +503,15 @@ impl Replicator {
         None
     }
 
-    fn restart(&mut self, cx: &mut Context, fault: Option<Fault>) {
+    fn restart(&mut self, cx: &mut ReplicatorContext, fault: Option<ReplicatorFault>) {
         self.failures = self.failures.saturating_add(1);
-        let pausing = Stage::Pausing(cx.now + pause_ms(self.failures));
+        let pausing = ReplicatorStage::Pausing(cx.now + pause_ms(self.failures));
         let fault = self.leave_stage(cx, pausing).or(fault);
-        if self.reader.as_ref().is_some_and(Reader::has_begun) {
+        if self
+            .reader
+            .as_ref()
+            .is_some_and(ReplicatorCursorReader::has_begun)
+        {
             self.close_reader(cx);
         }
         if let Some(fault) = fault {
@@ -443,27 +520,35 @@ impl Replicator {
         }
     }
 
-    fn end(&mut self, cx: &mut Context) {
-        self.leave_stage(cx, Stage::Ended);
+    fn end(&mut self, cx: &mut ReplicatorContext) {
+        self.leave_stage(cx, ReplicatorStage::Ended);
         self.close_reader(cx);
     }
 
-    fn recover(&mut self, cx: &mut Context) {
+    fn recover(&mut self, cx: &mut ReplicatorContext) {
         self.failures = 0;
         self.report_connected(cx);
     }
 
     /// Reports why the replicator is waiting. A non-persistent topic drops its buffered entries,
     /// because the wait may be long.
-    pub(crate) fn wait(&mut self, cx: &mut Context, Fault { cause, text, entry }: Fault) {
-        if self.reader.as_ref().is_some_and(Reader::has_begun) {
+    pub(crate) fn wait(
+        &mut self,
+        cx: &mut ReplicatorContext,
+        ReplicatorFault { cause, text, entry }: ReplicatorFault,
+    ) {
+        if self
+            .reader
+            .as_ref()
+            .is_some_and(ReplicatorCursorReader::has_begun)
+        {
             self.close_reader(cx);
         }
         self.report(cx, ReplicatorState::Waiting { cause, text, entry });
     }
 
     /// Logs a failure. A transient failure, such as a topic move, is logged only at `debug` level.
-    fn log(&self, cx: &mut Context, fault: &Fault) {
+    fn log(&self, cx: &mut ReplicatorContext, fault: &ReplicatorFault) {
         let (topic, cluster) = (self.pair.topic.as_str(), &*self.pair.cluster);
         let (entry, reason) = (fault.entry.map(tracing::field::display), &fault.text);
         let is_first_refusal = self.failures == 1 && entry.is_some();
@@ -476,29 +561,30 @@ impl Replicator {
         }
     }
 
-    fn report_connected(&mut self, cx: &mut Context) {
+    fn report_connected(&mut self, cx: &mut ReplicatorContext) {
         if let Some(link) = self.remote().and_then(|it| cx.links.get(it.link)) {
             let address = link.name().to_owned();
             self.report(cx, ReplicatorState::Connected { address });
         }
     }
 
-    fn report(&mut self, cx: &mut Context, state: ReplicatorState) {
+    fn report(&mut self, cx: &mut ReplicatorContext, state: ReplicatorState) {
         if self.state.as_ref() != Some(&state) {
             self.state = Some(state);
             self.report_again(cx);
         }
     }
 
-    fn report_again(&mut self, cx: &mut Context) {
+    fn report_again(&mut self, cx: &mut ReplicatorContext) {
         if let Some(state) = self.state.clone() {
-            cx.actions.push(Action::Report(Report {
-                topic: self.pair.topic.clone(),
-                cluster: self.pair.cluster.clone(),
-                state,
-                dropped: mem::take(&mut self.dropped),
-                greeting: self.greeting.take(),
-            }));
+            cx.actions
+                .push(ReplicationIoAction::Report(ReplicatorReport {
+                    topic: self.pair.topic.clone(),
+                    cluster: self.pair.cluster.clone(),
+                    state,
+                    dropped: mem::take(&mut self.dropped),
+                    greeting: self.greeting.take(),
+                }));
         }
     }
 }

@@ -7,14 +7,16 @@
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 
 use bytes::Bytes;
-use vela_engine::admin::replication::{UNLESS_DELETED, WaitCause};
+use vela_engine::admin::replication::{ReplicationFailureStep, UNLESS_DELETED};
 use vela_log::Position;
 use vela_proto::{
     BaseCommand, CommandGetOrCreateSchema, CommandGetSchema, Schema, ServerError, schema,
 };
 
-use crate::LinkId;
-use crate::context::{Context, Fault, Handle, Pair, REQUEST_MS};
+use crate::ReplicationConnId;
+use crate::context::{
+    REQUEST_MS, ReplicatorContext, ReplicatorFault, ReplicatorIdentity, RequestHandle,
+};
 use crate::wire::command;
 
 /// Maximum number of schema versions that a producer caches. Beyond that, the oldest mapping is
@@ -22,50 +24,50 @@ use crate::wire::command;
 const VERSIONS_MAX: usize = 32;
 
 /// A schema version as encoded in message metadata.
-pub(crate) type Version = [u8; 8];
+pub(crate) type SchemaVersionBytes = [u8; 8];
 
 /// Maximum number of earlier versions that are registered before a schema. Older versions are
 /// skipped.
 const EARLIER_MAX: u64 = 64;
 
 /// A hash that identifies a schema's type and definition.
-pub(crate) type Fingerprint = u64;
+pub(crate) type SchemaFingerprint = u64;
 
-pub(crate) fn fingerprint(schema: &Schema) -> Fingerprint {
+pub(crate) fn fingerprint(schema: &Schema) -> SchemaFingerprint {
     BuildHasherDefault::<DefaultHasher>::default().hash_one((schema.r#type, &schema.schema_data))
 }
 
-struct Question {
-    version: Version,
+struct PendingSchemaLookup {
+    version: SchemaVersionBytes,
     /// The earlier schema version that is currently being registered ahead of `version`, if any.
     earlier: Option<u64>,
     /// The entry that is waiting for the schema version.
     entry: Position,
     /// The pending request: first GET_SCHEMA to the local broker, and then GET_OR_CREATE_SCHEMA to
     /// the target.
-    request: Handle,
+    request: RequestHandle,
     deadline: u64,
     /// Whether a new entry has arrived since the request.
     is_overtaken: bool,
 }
 
-pub(crate) struct Schemas {
+pub(crate) struct SchemaVersionMap {
     /// All versions below this have been offered to the target. `None` if the target gets only the
     /// versions that entries use.
     offered: Option<u64>,
     /// The fingerprint of the target's newest schema when the producer was opened.
-    latest: Option<Fingerprint>,
-    known: Vec<(Version, Option<Version>)>,
+    latest: Option<SchemaFingerprint>,
+    known: Vec<(SchemaVersionBytes, Option<SchemaVersionBytes>)>,
     /// The versions that were deleted on the source. Their entries are sent without a version,
     /// because those numbers may denote other schemas on the target.
-    erased: Vec<Version>,
-    question: Option<Question>,
+    erased: Vec<SchemaVersionBytes>,
+    question: Option<PendingSchemaLookup>,
     /// The position of the newest entry that has arrived from the source.
     newest: Option<Position>,
 }
 
-impl Schemas {
-    pub(crate) fn new(sends_earlier: bool, latest: Option<Fingerprint>) -> Self {
+impl SchemaVersionMap {
+    pub(crate) fn new(sends_earlier: bool, latest: Option<SchemaFingerprint>) -> Self {
         Self {
             offered: sends_earlier.then_some(0),
             latest,
@@ -94,14 +96,14 @@ impl Schemas {
         }
     }
 
-    pub(crate) fn find(&self, version: Version) -> Option<&Option<Version>> {
+    pub(crate) fn find(&self, version: SchemaVersionBytes) -> Option<&Option<SchemaVersionBytes>> {
         let found = self.known.iter().rfind(|(ours, _)| *ours == version);
         found
             .map(|(_, theirs)| theirs)
             .or_else(|| self.erased.contains(&version).then_some(&None))
     }
 
-    pub(crate) fn request(&self) -> Option<Handle> {
+    pub(crate) fn request(&self) -> Option<RequestHandle> {
         self.question.as_ref().map(|question| question.request)
     }
 
@@ -109,21 +111,25 @@ impl Schemas {
         self.question.as_ref().map(|question| question.deadline)
     }
 
-    pub(crate) fn check_time(&mut self, now: u64) -> Result<(), Fault> {
+    pub(crate) fn check_time(&mut self, now: u64) -> Result<(), ReplicatorFault> {
         let overdue = self.question.take_if(|question| question.deadline <= now);
         overdue.map_or(Ok(()), |question| {
-            let fault = Fault::overdue(WaitCause::Schema, "the entry's schema", REQUEST_MS);
+            let fault = ReplicatorFault::overdue(
+                ReplicationFailureStep::Schema,
+                "the entry's schema",
+                REQUEST_MS,
+            );
             Err(fault.at(question.entry))
         })
     }
 
     pub(crate) fn ask(
         &mut self,
-        cx: &mut Context,
-        pair: &Pair,
-        version: Version,
+        cx: &mut ReplicatorContext,
+        pair: &ReplicatorIdentity,
+        version: SchemaVersionBytes,
         entry: Position,
-    ) -> Result<(), Fault> {
+    ) -> Result<(), ReplicatorFault> {
         self.fetch(cx, pair, (version, entry), None)
     }
 
@@ -131,10 +137,10 @@ impl Schemas {
     /// version.
     fn fetch_next(
         &mut self,
-        cx: &mut Context,
-        pair: &Pair,
-        question: &Question,
-    ) -> Result<(), Fault> {
+        cx: &mut ReplicatorContext,
+        pair: &ReplicatorIdentity,
+        question: &PendingSchemaLookup,
+    ) -> Result<(), ReplicatorFault> {
         let wanted = u64::from_be_bytes(question.version);
         let next = self
             .offered
@@ -149,11 +155,11 @@ impl Schemas {
 
     fn fetch(
         &mut self,
-        cx: &mut Context,
-        pair: &Pair,
-        (version, entry): (Version, Position),
+        cx: &mut ReplicatorContext,
+        pair: &ReplicatorIdentity,
+        (version, entry): (SchemaVersionBytes, Position),
         earlier: Option<u64>,
-    ) -> Result<(), Fault> {
+    ) -> Result<(), ReplicatorFault> {
         let asked = earlier.map_or(version.to_vec(), |it| {
             [&it.to_be_bytes(), UNLESS_DELETED].concat()
         });
@@ -166,7 +172,7 @@ impl Schemas {
             };
             command!(GetSchema, get_schema, get)
         });
-        self.question = Some(Question {
+        self.question = Some(PendingSchemaLookup {
             version,
             earlier,
             entry,
@@ -180,11 +186,11 @@ impl Schemas {
     /// Handles the response to [`Self::request`].
     pub(crate) fn answered(
         &mut self,
-        cx: &mut Context,
-        pair: &Pair,
-        target: LinkId,
+        cx: &mut ReplicatorContext,
+        pair: &ReplicatorIdentity,
+        target: ReplicationConnId,
         answer: BaseCommand,
-    ) -> Result<(), Fault> {
+    ) -> Result<(), ReplicatorFault> {
         let Some(mut question) = self.question.take() else {
             return Ok(());
         };
@@ -247,24 +253,32 @@ fn remember<T>(list: &mut Vec<T>, item: T) {
     list.push(item);
 }
 
-fn fetched(answer: BaseCommand) -> Result<Option<Schema>, Fault> {
-    let cause = WaitCause::Source;
+fn fetched(answer: BaseCommand) -> Result<Option<Schema>, ReplicatorFault> {
+    let cause = ReplicationFailureStep::Source;
     let Some(got) = answer.get_schema_response else {
-        return Err(Fault::answered(cause, &answer));
+        return Err(ReplicatorFault::answered(cause, &answer));
     };
     if got.error_code.is_some() && got.error_code() != ServerError::TopicNotFound {
-        return Err(Fault::refused(cause, got.error_code(), got.error_message()));
+        return Err(ReplicatorFault::refused(
+            cause,
+            got.error_code(),
+            got.error_message(),
+        ));
     }
     Ok(got.schema.filter(|it| it.r#type() != schema::Type::None))
 }
 
-fn registered(answer: &BaseCommand) -> Result<Option<Version>, Fault> {
-    let cause = WaitCause::Schema;
+fn registered(answer: &BaseCommand) -> Result<Option<SchemaVersionBytes>, ReplicatorFault> {
+    let cause = ReplicationFailureStep::Schema;
     let Some(got) = &answer.get_or_create_schema_response else {
-        return Err(Fault::answered(cause, answer));
+        return Err(ReplicatorFault::answered(cause, answer));
     };
     if got.error_code.is_some() {
-        return Err(Fault::refused(cause, got.error_code(), got.error_message()));
+        return Err(ReplicatorFault::refused(
+            cause,
+            got.error_code(),
+            got.error_message(),
+        ));
     }
     Ok(got.schema_version().first_chunk().copied())
 }

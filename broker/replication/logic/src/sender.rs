@@ -5,15 +5,15 @@ use bytes::BytesMut;
 use vela_codec::encode::{self, SendHead};
 use vela_codec::entry::{self, Entry, Replica};
 use vela_codec::hot::{MetadataView, ReceiptView};
-use vela_engine::admin::replication::{SLOWED, WaitCause};
+use vela_engine::admin::replication::{ReplicationFailureStep, SLOWED};
 use vela_log::Position;
 use vela_proto::{BaseCommand, CommandSendError, ServerError};
 
-use crate::context::{Context, Fault, Handle, Pair};
-use crate::flight::{Flight, Kind, Sent, is_duplicate};
-use crate::link::Peer;
-use crate::schemas::Schemas;
-use crate::trust::{Dialect, Origin, Trust};
+use crate::context::{ReplicatorContext, ReplicatorFault, ReplicatorIdentity, RequestHandle};
+use crate::flight::{InFlightEntries, InFlightEntry, ReplicatedEntryKind, is_duplicate};
+use crate::link::BrokerCapabilities;
+use crate::schemas::SchemaVersionMap;
+use crate::trust::{DeduplicationMethod, DuplicateReceiptTrust, SourceEntryId};
 
 /// How long the oldest in-flight entry may wait for a receipt before the replicator restarts, in
 /// milliseconds.
@@ -24,46 +24,46 @@ const BEING_WRITTEN: &str = "Cannot determine whether the message is a duplicate
 
 /// The reason why a producer has stopped sending. The producer is closed only after all its SENDs
 /// have responses, so that no entry is sent twice.
-enum Stop {
-    Fault(Fault),
-    Refusal(ServerError, Fault),
+enum ProducerStopReason {
+    Fault(ReplicatorFault),
+    Refusal(ServerError, ReplicatorFault),
     /// The next producer uses a name derived from this entry, or the normal name for `None`.
-    Rename(Option<Origin>),
+    Rename(Option<SourceEntryId>),
     /// The target rate-limits the topic, so the next producer uses a separate connection.
     Slowed,
 }
 
 /// The result of closing a replicator's producer.
-pub(crate) struct Ending {
+pub(crate) struct ProducerCloseResult {
     /// The fault that stopped the producer, if any.
-    pub(crate) fault: Option<Fault>,
+    pub(crate) fault: Option<ReplicatorFault>,
     /// The entries beyond the cursor that must be acknowledged individually, so that they are not
     /// sent again.
     pub(crate) done: Vec<Position>,
 }
 
-pub(crate) struct Sender {
-    producer: Handle,
-    peer: Peer,
-    dialect: Dialect,
-    flight: Flight,
-    schemas: Schemas,
+pub(crate) struct ReplicatorProducer {
+    producer: RequestHandle,
+    peer: BrokerCapabilities,
+    dialect: DeduplicationMethod,
+    flight: InFlightEntries,
+    schemas: SchemaVersionMap,
     /// Whether the target requires each entry's metadata to include the stamp, which identifies the
     /// entry's source ledger.
     stores_stamps: bool,
-    stop: Option<Stop>,
+    stop: Option<ProducerStopReason>,
     /// The size in bytes of the largest entry that the target has accepted.
     accepted: u32,
     /// The time at which the oldest in-flight entry last changed.
     moved_at: u64,
 }
 
-impl Sender {
+impl ReplicatorProducer {
     pub(crate) fn new(
-        producer: Handle,
-        peer: Peer,
-        dialect: Dialect,
-        schemas: Schemas,
+        producer: RequestHandle,
+        peer: BrokerCapabilities,
+        dialect: DeduplicationMethod,
+        schemas: SchemaVersionMap,
         stores_stamps: bool,
         now: u64,
     ) -> Self {
@@ -71,7 +71,7 @@ impl Sender {
             producer,
             peer,
             dialect,
-            flight: Flight::default(),
+            flight: InFlightEntries::default(),
             schemas,
             stores_stamps,
             stop: None,
@@ -80,13 +80,13 @@ impl Sender {
         }
     }
 
-    pub(crate) fn producer(&self) -> Handle {
+    pub(crate) fn producer(&self) -> RequestHandle {
         self.producer
     }
 
     /// Returns whether the target reliably detects every entry that it has already stored.
     pub(crate) fn is_idempotent(&self) -> bool {
-        self.dialect == Dialect::Stamps
+        self.dialect == DeduplicationMethod::Stamps
     }
 
     /// Returns the time since which the producer has had no entries or schema requests in flight.
@@ -100,7 +100,7 @@ impl Sender {
     }
 
     pub(crate) fn is_slowed(&self) -> bool {
-        matches!(self.stop, Some(Stop::Slowed))
+        matches!(self.stop, Some(ProducerStopReason::Slowed))
     }
 
     pub(crate) fn has_ended(&self) -> bool {
@@ -112,12 +112,16 @@ impl Sender {
         receipt.into_iter().chain(self.schemas.deadline()).min()
     }
 
-    pub(crate) fn check_time(&mut self, now: u64) -> Result<(), Fault> {
+    pub(crate) fn check_time(&mut self, now: u64) -> Result<(), ReplicatorFault> {
         if let Err(fault) = self.schemas.check_time(now) {
-            self.stop.get_or_insert(Stop::Fault(fault));
+            self.stop.get_or_insert(ProducerStopReason::Fault(fault));
         }
         if !self.flight.is_empty() && now >= self.moved_at + RECEIPT_MS {
-            return Err(Fault::overdue(WaitCause::Connection, "SEND", RECEIPT_MS));
+            return Err(ReplicatorFault::overdue(
+                ReplicationFailureStep::Connection,
+                "SEND",
+                RECEIPT_MS,
+            ));
         }
         Ok(())
     }
@@ -126,14 +130,14 @@ impl Sender {
         self.schemas.forget();
     }
 
-    pub(crate) fn entry_arrived(&mut self, pair: &Pair, position: Position) {
+    pub(crate) fn entry_arrived(&mut self, pair: &ReplicatorIdentity, position: Position) {
         self.schemas
             .entry_arrived(pair.is_persistent().then_some(position));
     }
 
     /// Returns whether an entry may be sent now. If not, a response or freed connection capacity
     /// wakes the replicator later.
-    pub(crate) fn has_room(&self, cx: &mut Context, pair: &Pair) -> bool {
+    pub(crate) fn has_room(&self, cx: &mut ReplicatorContext, pair: &ReplicatorIdentity) -> bool {
         self.stop.is_none()
             && cx.draining.is_none()
             && self.schemas.request().is_none()
@@ -144,34 +148,34 @@ impl Sender {
     /// Sends an entry. Returns false if the entry must wait.
     pub(crate) fn offer(
         &mut self,
-        cx: &mut Context,
-        pair: &Pair,
-        trust: &Trust,
-        origin: Origin,
+        cx: &mut ReplicatorContext,
+        pair: &ReplicatorIdentity,
+        trust: &DuplicateReceiptTrust,
+        origin: SourceEntryId,
         data: &[u8],
     ) -> bool {
         if !self.has_room(cx, pair) {
             return false;
         }
         if trust.needs_usual_name(self.dialect, origin) {
-            self.stop = Some(Stop::Rename(None));
+            self.stop = Some(ProducerStopReason::Rename(None));
             return false;
         }
         let sent = self.send(cx, pair, trust, origin, data);
         sent.unwrap_or_else(|fault| {
-            self.stop = Some(Stop::Fault(fault.at(origin.position)));
+            self.stop = Some(ProducerStopReason::Fault(fault.at(origin.position)));
             false
         })
     }
 
     fn send(
         &mut self,
-        cx: &mut Context,
-        pair: &Pair,
-        trust: &Trust,
-        origin: Origin,
+        cx: &mut ReplicatorContext,
+        pair: &ReplicatorIdentity,
+        trust: &DuplicateReceiptTrust,
+        origin: SourceEntryId,
         data: &[u8],
-    ) -> Result<bool, Fault> {
+    ) -> Result<bool, ReplicatorFault> {
         let entry = Entry::parse(data).map_err(unreadable)?;
         let metadata = entry.metadata.unwrap_or_default();
         let view = MetadataView::parse_inline(metadata).map_err(unreadable)?;
@@ -196,14 +200,14 @@ impl Sender {
         if self.stores_stamps {
             entry::write_source_stamp(origin.stamp, &mut cx.metadata);
         }
-        let sent = Sent {
+        let sent = InFlightEntry {
             origin,
             sequence_id: view.sequence_id,
             size: (entry::HEAD_LEN + cx.metadata.len() + entry.payload.len()) as u32,
             kind: match (view.marker_type, view.num_chunks) {
-                (Some(_), _) => Kind::Marker,
-                (None, Some(2..)) => Kind::Chunk,
-                (None, _) => Kind::Message,
+                (Some(_), _) => ReplicatedEntryKind::Marker,
+                (None, Some(2..)) => ReplicatedEntryKind::Chunk,
+                (None, _) => ReplicatedEntryKind::Message,
             },
             is_confirmed: false,
         };
@@ -227,27 +231,33 @@ impl Sender {
     /// entries overtake an entry that exceeds the topic's size limit, and does not reveal that
     /// limit. So an entry of an untried size is followed only by entries that would be rejected
     /// too. Chunks are exempt from the limit.
-    fn may_follow(&self, trust: &Trust, next: &Sent) -> bool {
+    fn may_follow(&self, trust: &DuplicateReceiptTrust, next: &InFlightEntry) -> bool {
         let Some(last) = self.flight.last() else {
             return true;
         };
-        let is_safe = self.dialect == Dialect::Stamps
-            || last.kind == Kind::Chunk
+        let is_safe = self.dialect == DeduplicationMethod::Stamps
+            || last.kind == ReplicatedEntryKind::Chunk
             || last.size <= self.accepted
-            || (next.size >= last.size && next.kind != Kind::Chunk);
+            || (next.size >= last.size && next.kind != ReplicatedEntryKind::Chunk);
         is_safe && !trust.isolates(last.origin)
     }
 
     /// Writes the SEND header. Fails instead if the frame is too large, because the target would
     /// close the connection that all topics share.
-    fn write_head(&self, out: &mut BytesMut, sent: &Sent, num_messages: i32) -> Result<(), Fault> {
+    fn write_head(
+        &self,
+        out: &mut BytesMut,
+        sent: &InFlightEntry,
+        num_messages: i32,
+    ) -> Result<(), ReplicatorFault> {
         let head = SendHead {
             producer_id: self.producer.id,
             sequence_id: sent.sequence_id,
             num_messages,
-            highest_sequence_id: (self.dialect == Dialect::Stamps).then_some(sent.origin.stamp),
-            is_chunk: sent.kind == Kind::Chunk,
-            marker: sent.kind == Kind::Marker,
+            highest_sequence_id: (self.dialect == DeduplicationMethod::Stamps)
+                .then_some(sent.origin.stamp),
+            is_chunk: sent.kind == ReplicatedEntryKind::Chunk,
+            marker: sent.kind == ReplicatedEntryKind::Marker,
         };
         let (start, size) = (out.len(), sent.size as usize);
         encode::send_head(out, &head, size);
@@ -259,32 +269,38 @@ impl Sender {
         let text = format!(
             "the entry has {size} bytes and the target accepts at most {limit}: raise its maxMessageSize"
         );
-        Err(Fault::new(WaitCause::Entry, text))
+        Err(ReplicatorFault::new(ReplicationFailureStep::Entry, text))
     }
 
     /// Handles a receipt. Returns the entry up to which the cursor may advance, if any.
     pub(crate) fn receipt(
         &mut self,
-        cx: &mut Context,
-        trust: &mut Trust,
+        cx: &mut ReplicatorContext,
+        trust: &mut DuplicateReceiptTrust,
         receipt: &ReceiptView,
-    ) -> Option<Origin> {
+    ) -> Option<SourceEntryId> {
         let Some(sent) = self.flight.receipt(self.dialect, receipt) else {
             let text = "the target sent a receipt that matches no entry";
-            let stop = || Stop::Fault(Fault::new(WaitCause::Connection, text));
+            let stop = || {
+                ProducerStopReason::Fault(ReplicatorFault::new(
+                    ReplicationFailureStep::Connection,
+                    text,
+                ))
+            };
             self.stop.get_or_insert_with(stop);
             return None;
         };
         if is_duplicate(receipt) {
             if !trust.believes_duplicate(self.dialect, sent.origin) {
-                self.stop.get_or_insert(Stop::Rename(Some(sent.origin)));
+                self.stop
+                    .get_or_insert(ProducerStopReason::Rename(Some(sent.origin)));
                 return None;
             }
-        } else if sent.kind != Kind::Marker && self.stop.is_none() {
+        } else if sent.kind != ReplicatedEntryKind::Marker && self.stop.is_none() {
             trust.stored(sent.origin);
         }
         sent.is_confirmed = true;
-        if sent.kind != Kind::Chunk {
+        if sent.kind != ReplicatedEntryKind::Chunk {
             self.accepted = self.accepted.max(sent.size);
         }
         let confirmed = self.flight.pop_confirmed(&mut cx.pools)?;
@@ -294,49 +310,55 @@ impl Sender {
 
     pub(crate) fn refused(&mut self, error: &CommandSendError) {
         self.flight.refusal(error.sequence_id);
-        if matches!(self.stop, Some(Stop::Slowed)) || error.message.contains(SLOWED) {
-            self.stop = Some(Stop::Slowed);
+        if matches!(self.stop, Some(ProducerStopReason::Slowed)) || error.message.contains(SLOWED) {
+            self.stop = Some(ProducerStopReason::Slowed);
             return;
         }
-        let fault = Fault::refused(WaitCause::Entry, error.error(), &error.message);
+        let fault =
+            ReplicatorFault::refused(ReplicationFailureStep::Entry, error.error(), &error.message);
         if error.message.contains(BEING_WRITTEN) {
-            self.stop.get_or_insert(Stop::Fault(fault));
-        } else if !matches!(self.stop, Some(Stop::Refusal(..))) {
-            self.stop = Some(Stop::Refusal(error.error(), fault));
+            self.stop.get_or_insert(ProducerStopReason::Fault(fault));
+        } else if !matches!(self.stop, Some(ProducerStopReason::Refusal(..))) {
+            self.stop = Some(ProducerStopReason::Refusal(error.error(), fault));
         }
     }
 
     /// Handles a command that may be the response to a pending schema request.
     pub(crate) fn answered(
         &mut self,
-        cx: &mut Context,
-        pair: &Pair,
-        request: Handle,
+        cx: &mut ReplicatorContext,
+        pair: &ReplicatorIdentity,
+        request: RequestHandle,
         answer: BaseCommand,
     ) {
         if self.schemas.request() == Some(request)
             && let Err(fault) = self.schemas.answered(cx, pair, self.producer.link, answer)
         {
-            self.stop.get_or_insert(Stop::Fault(fault));
+            self.stop.get_or_insert(ProducerStopReason::Fault(fault));
         }
     }
 
-    pub(crate) fn close(self, cx: &mut Context, pair: &Pair, trust: &mut Trust) -> Ending {
+    pub(crate) fn close(
+        self,
+        cx: &mut ReplicatorContext,
+        pair: &ReplicatorIdentity,
+        trust: &mut DuplicateReceiptTrust,
+    ) -> ProducerCloseResult {
         cx.close_producer(pair, self.producer);
         cx.pools.records -= self.flight.footprint();
         let mut done = self.flight.passed(self.dialect);
         let fault = match self.stop {
-            None | Some(Stop::Slowed) => None,
-            Some(Stop::Fault(fault)) => Some(fault),
-            Some(Stop::Rename(origin)) => {
-                if let Some(Origin { position, .. }) = origin {
+            None | Some(ProducerStopReason::Slowed) => None,
+            Some(ProducerStopReason::Fault(fault)) => Some(fault),
+            Some(ProducerStopReason::Rename(origin)) => {
+                if let Some(SourceEntryId { position, .. }) = origin {
                     let (topic, cluster) = (pair.topic.as_str(), &*pair.cluster);
                     tracing::warn!(topic, cluster, %position, "the target reports an entry as a duplicate but may not have it: the entry is resent under another producer name");
                 }
                 trust.rename(self.dialect, origin);
                 None
             }
-            Some(Stop::Refusal(code, mut fault)) => {
+            Some(ProducerStopReason::Refusal(code, mut fault)) => {
                 let mut refused = self.flight.refused(self.dialect);
                 if let Some(first) = refused.next() {
                     let position = first.origin.position;
@@ -344,18 +366,20 @@ impl Sender {
                     fault.entry = Some(position);
                     // Skip a marker that the target will never accept, because later markers
                     // supersede it.
-                    if first.kind == Kind::Marker && code != ServerError::PersistenceError {
+                    if first.kind == ReplicatedEntryKind::Marker
+                        && code != ServerError::PersistenceError
+                    {
                         done.push(position);
                     }
                 }
                 Some(fault)
             }
         };
-        Ending { fault, done }
+        ProducerCloseResult { fault, done }
     }
 }
 
-fn unreadable(error: impl std::fmt::Display) -> Fault {
+fn unreadable(error: impl std::fmt::Display) -> ReplicatorFault {
     let text = format!("the entry's metadata cannot be read: {error}");
-    Fault::new(WaitCause::Entry, text)
+    ReplicatorFault::new(ReplicationFailureStep::Entry, text)
 }

@@ -7,11 +7,11 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use vela_engine::admin::replication::WaitCause;
+use vela_engine::admin::replication::ReplicationFailureStep;
 
-use crate::context::{Context, Fault, pause_ms};
-use crate::link::Address;
-use crate::{LinkId, Target};
+use crate::context::{ReplicatorContext, ReplicatorFault, pause_ms};
+use crate::link::RemoteBrokerAddress;
+use crate::{ReplicationConnId, TargetClusterConfig};
 
 /// Maximum number of replicators that concurrently open producers on one cluster. Repeatedly
 /// failing replicators may use only half of this limit.
@@ -19,58 +19,58 @@ pub(crate) const OPENINGS_MAX: usize = 256;
 
 /// A replicator's position in the admission queue of its target cluster.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Ticket {
+pub(crate) struct AdmissionTicket {
     pub(crate) keeps_failing: bool,
     pub(crate) since: u64,
     pub(crate) slot: usize,
 }
 
 /// The service URL and listener name with which a lookup starts.
-pub(crate) struct Service {
+pub(crate) struct LookupServiceUrl {
     pub(crate) url: String,
     pub(crate) listener: Option<String>,
 }
 
 #[derive(Default)]
-pub(crate) struct Admission {
-    target: Target,
+pub(crate) struct TargetAdmissionQueue {
+    target: TargetClusterConfig,
     /// The reason why the cluster's record is invalid, if it is.
-    rejection: Option<Fault>,
+    rejection: Option<ReplicatorFault>,
     /// The index of the service URL in use, and the connection to that URL.
     turn: usize,
-    link: Option<LinkId>,
+    link: Option<ReplicationConnId>,
     failures: u32,
     dial_at: Option<u64>,
     /// The reason why no replicator is admitted, and whether the queued replicators still have to
     /// be notified of it.
-    fault: Option<Fault>,
+    fault: Option<ReplicatorFault>,
     is_news: bool,
-    queue: BTreeSet<Ticket>,
+    queue: BTreeSet<AdmissionTicket>,
     opening: BTreeSet<usize>,
 }
 
-impl Admission {
-    pub(crate) fn set_target(&mut self, target: Target) {
+impl TargetAdmissionQueue {
+    pub(crate) fn set_target(&mut self, target: TargetClusterConfig) {
         (self.target, self.rejection) = (target, None);
         (self.turn, self.failures) = (0, 0);
         (self.link, self.dial_at, self.fault) = (None, None, None);
     }
 
     pub(crate) fn reject(&mut self, why: &str) {
-        self.rejection = Some(Fault::new(WaitCause::Cluster, why));
+        self.rejection = Some(ReplicatorFault::new(ReplicationFailureStep::Cluster, why));
     }
 
-    pub(crate) fn enqueue(&mut self, ticket: Ticket) {
+    pub(crate) fn enqueue(&mut self, ticket: AdmissionTicket) {
         self.queue.insert(ticket);
     }
 
     /// Removes a replicator that is no longer queued or opening its producer.
-    pub(crate) fn leave(&mut self, ticket: Ticket) {
+    pub(crate) fn leave(&mut self, ticket: AdmissionTicket) {
         self.queue.remove(&ticket);
         self.opening.remove(&ticket.slot);
     }
 
-    pub(crate) fn fault(&self) -> Option<&Fault> {
+    pub(crate) fn fault(&self) -> Option<&ReplicatorFault> {
         self.fault.as_ref()
     }
 
@@ -83,13 +83,18 @@ impl Admission {
         self.dial_at.filter(|_| !self.queue.is_empty())
     }
 
-    pub(crate) fn link_ended(&mut self, link: LinkId, fault: &Fault, now: u64) {
+    pub(crate) fn link_ended(
+        &mut self,
+        link: ReplicationConnId,
+        fault: &ReplicatorFault,
+        now: u64,
+    ) {
         if self.link.take_if(|own| *own == link).is_some() && !self.queue.is_empty() {
             self.fail(fault.clone(), now);
         }
     }
 
-    fn fail(&mut self, fault: Fault, now: u64) {
+    fn fail(&mut self, fault: ReplicatorFault, now: u64) {
         self.turn = (self.turn + 1) % self.target.urls.len().max(1);
         self.failures = self.failures.saturating_add(1);
         self.dial_at = Some(now + pause_ms(self.failures));
@@ -103,7 +108,7 @@ impl Admission {
 
     /// Returns the reason why no replicator is admitted, and the slots of the queued replicators,
     /// if the reason has changed since the last call.
-    pub(crate) fn take_news(&mut self) -> Option<(&Fault, impl Iterator<Item = usize>)> {
+    pub(crate) fn take_news(&mut self) -> Option<(&ReplicatorFault, impl Iterator<Item = usize>)> {
         let is_news = std::mem::take(&mut self.is_news);
         let fault = self.fault.as_ref().filter(|_| is_news)?;
         Some((fault, self.queue.iter().map(|ticket| ticket.slot)))
@@ -111,7 +116,11 @@ impl Admission {
 
     /// Admits the next queued replicator to open its producer, and returns its slot and the service
     /// to use.
-    pub(crate) fn admit(&mut self, cx: &mut Context, name: &Arc<str>) -> Option<(usize, Service)> {
+    pub(crate) fn admit(
+        &mut self,
+        cx: &mut ReplicatorContext,
+        name: &Arc<str>,
+    ) -> Option<(usize, LookupServiceUrl)> {
         let next = *self.queue.first()?;
         self.dial_at.take_if(|at| *at <= cx.now);
         let limit = OPENINGS_MAX >> u32::from(next.keeps_failing);
@@ -130,16 +139,20 @@ impl Admission {
         self.queue.remove(&next);
         self.opening.insert(next.slot);
         let listener = self.target.listener.clone();
-        Some((next.slot, Service { url, listener }))
+        Some((next.slot, LookupServiceUrl { url, listener }))
     }
 
-    fn reach(&mut self, cx: &mut Context, name: &Arc<str>) -> Result<String, Fault> {
+    fn reach(
+        &mut self,
+        cx: &mut ReplicatorContext,
+        name: &Arc<str>,
+    ) -> Result<String, ReplicatorFault> {
         let Some(url) = self.target.urls.get(self.turn) else {
             let text = format!("cluster {name} has no brokerServiceUrl configured");
-            let missing = || Fault::new(WaitCause::Cluster, text);
+            let missing = || ReplicatorFault::new(ReplicationFailureStep::Cluster, text);
             return Err(self.rejection.clone().unwrap_or_else(missing));
         };
-        let address = Address {
+        let address = RemoteBrokerAddress {
             cluster: name.clone(),
             url: url.clone(),
             proxy_to: None,

@@ -10,7 +10,7 @@ use vela_log::Position;
 
 /// The method by which a target cluster identifies and deduplicates replicated entries.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Dialect {
+pub(crate) enum DeduplicationMethod {
     /// By source position and ledger stamp, as Vela does. Such a target lets no entry overtake a
     /// rejected entry, and always detects duplicates correctly.
     Stamps,
@@ -23,12 +23,12 @@ pub(crate) enum Dialect {
 /// Identifies an entry in the source cluster. The stamp distinguishes ledgers that had the same id
 /// at different times.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Origin {
+pub(crate) struct SourceEntryId {
     pub(crate) position: Position,
     pub(crate) stamp: u64,
 }
 
-impl Origin {
+impl SourceEntryId {
     /// Returns false if the topic was recreated between the two entries.
     pub(crate) fn is_comparable(self, other: Self) -> bool {
         is_same_topic(self.stamp, other.stamp)
@@ -38,21 +38,21 @@ impl Origin {
 /// The deduplication state that a replicator keeps across its producers, to judge the target's
 /// duplicate receipts.
 #[derive(Default)]
-pub(crate) struct Trust {
+pub(crate) struct DuplicateReceiptTrust {
     /// The last entry stored under the current producer name. Any deduplication mark beyond this
     /// entry was set by this replicator.
-    stored: Option<Origin>,
+    stored: Option<SourceEntryId>,
     /// The entry for which the current producer name was chosen, or `None` for the normal name.
-    renamed_for: Option<Origin>,
+    renamed_for: Option<SourceEntryId>,
     /// Entries up to this position may have been rejected and then overtaken by later entries.
     doubted: Option<Position>,
     /// The entry at which the last rejection stopped the replicator.
     refused: Option<Position>,
 }
 
-impl Trust {
+impl DuplicateReceiptTrust {
     pub(crate) fn name(&self, usual: String, by_position: bool) -> String {
-        let Some(Origin { position, stamp }) = self.renamed_for else {
+        let Some(SourceEntryId { position, stamp }) = self.renamed_for else {
             return usual;
         };
         // A target without position-based deduplication ignores a replicator's producer name. The
@@ -61,29 +61,38 @@ impl Trust {
         format!("{prefix}{usual}-->{stamp}-{}", position.entry)
     }
 
-    pub(crate) fn believes_duplicate(&self, dialect: Dialect, origin: Origin) -> bool {
-        if dialect == Dialect::Stamps || self.renamed_for == Some(origin) {
+    pub(crate) fn believes_duplicate(
+        &self,
+        dialect: DeduplicationMethod,
+        origin: SourceEntryId,
+    ) -> bool {
+        if dialect == DeduplicationMethod::Stamps || self.renamed_for == Some(origin) {
             return true;
         }
         let owns_mark = self.stored.is_some_and(|it| it.is_comparable(origin));
         let is_named = self.renamed_for.is_some_and(|it| it.stamp == origin.stamp);
         Some(origin.position) > self.doubted
-            && (dialect == Dialect::SequenceIds || owns_mark || is_named)
+            && (dialect == DeduplicationMethod::SequenceIds || owns_mark || is_named)
     }
 
     /// Returns whether no further entry may be sent until this entry has a receipt.
-    pub(crate) fn isolates(&self, origin: Origin) -> bool {
+    pub(crate) fn isolates(&self, origin: SourceEntryId) -> bool {
         self.refused == Some(origin.position) || self.renamed_for == Some(origin)
     }
 
     /// Returns whether the producer must return to its normal name before sending `origin`. An
     /// ordinary producer name serves only one entry, because the target would compare the sequence
     /// ids of different original producers.
-    pub(crate) fn needs_usual_name(&self, dialect: Dialect, origin: Origin) -> bool {
-        dialect == Dialect::SequenceIds && self.renamed_for.is_some_and(|it| it != origin)
+    pub(crate) fn needs_usual_name(
+        &self,
+        dialect: DeduplicationMethod,
+        origin: SourceEntryId,
+    ) -> bool {
+        dialect == DeduplicationMethod::SequenceIds
+            && self.renamed_for.is_some_and(|it| it != origin)
     }
 
-    pub(crate) fn stored(&mut self, origin: Origin) {
+    pub(crate) fn stored(&mut self, origin: SourceEntryId) {
         self.stored = Some(origin);
     }
 
@@ -92,9 +101,9 @@ impl Trust {
         self.doubted = self.doubted.max(Some(last));
     }
 
-    pub(crate) fn rename(&mut self, dialect: Dialect, origin: Option<Origin>) {
+    pub(crate) fn rename(&mut self, dialect: DeduplicationMethod, origin: Option<SourceEntryId>) {
         (self.renamed_for, self.stored) = (origin, None);
-        if dialect == Dialect::Positions {
+        if dialect == DeduplicationMethod::Positions {
             self.doubted = None;
         }
     }

@@ -5,7 +5,7 @@ use clap::ValueEnum;
 /// A supported value of a JWT's `alg` header. `none` is deliberately not supported.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 #[value(rename_all = "verbatim")]
-pub(super) enum Algorithm {
+pub(super) enum JwtAlgorithm {
     HS256,
     HS384,
     HS512,
@@ -22,13 +22,13 @@ pub(super) enum Algorithm {
 
 /// The kind of key that a signature algorithm uses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum KeyType {
+pub(super) enum JwtKeyType {
     Secret,
     Rsa,
     EllipticCurve,
 }
 
-impl Algorithm {
+impl JwtAlgorithm {
     pub(super) fn named(name: &str) -> Option<Self> {
         Self::from_str(name, false).ok()
     }
@@ -37,13 +37,13 @@ impl Algorithm {
         format!("{self:?}")
     }
 
-    pub(super) fn key_type(self) -> KeyType {
+    pub(super) fn key_type(self) -> JwtKeyType {
         match self {
-            Self::HS256 | Self::HS384 | Self::HS512 => KeyType::Secret,
+            Self::HS256 | Self::HS384 | Self::HS512 => JwtKeyType::Secret,
             Self::RS256 | Self::RS384 | Self::RS512 | Self::PS256 | Self::PS384 | Self::PS512 => {
-                KeyType::Rsa
+                JwtKeyType::Rsa
             }
-            Self::ES256 | Self::ES384 | Self::ES512 => KeyType::EllipticCurve,
+            Self::ES256 | Self::ES384 | Self::ES512 => JwtKeyType::EllipticCurve,
         }
     }
 }

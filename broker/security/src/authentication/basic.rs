@@ -5,8 +5,8 @@
 //! password. A correct password is cached together with the client's address, so that client no
 //! longer needs the thread, and no other address can guess against the cache.
 
-use super::htpasswd::Htpasswd;
-use super::{Failure, Identity, crypto, identity, lock, source};
+use super::htpasswd::HtpasswdFile;
+use super::{AuthFailureReason, VerifiedIdentity, crypto, identity, lock, source};
 use crate::unauthenticated::source_of;
 use crossbeam_channel::{Receiver, Sender, bounded};
 use ring::hmac;
@@ -17,7 +17,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::sync::oneshot;
 use vela_config::Settings;
-use vela_system::stalls::{STALLS, Subject};
+use vela_system::stalls::{STALLS, StallSubject};
 
 /// Maximum number of queued password checks, in total and per address. Further clients are told to
 /// retry.
@@ -32,15 +32,15 @@ const REMEMBERED: usize = 4096;
 /// that guessing gets at most a quarter of one CPU.
 const REST: u32 = 3;
 
-pub(super) struct Basic {
+pub(super) struct BasicAuthProvider {
     queue: Sender<PasswordCheck>,
-    state: Arc<Mutex<BasicState>>,
+    state: Arc<Mutex<BasicAuthState>>,
     /// A random key, so that login fingerprints are meaningless outside this process.
     fingerprint_key: hmac::Key,
 }
 
 #[derive(Default)]
-struct BasicState {
+struct BasicAuthState {
     waiting: HashMap<IpAddr, usize>,
     /// The fingerprints of verified logins, each covering the address, user and password.
     verified: HashSet<Vec<u8>>,
@@ -56,12 +56,12 @@ struct PasswordCheck {
     verdict: oneshot::Sender<bool>,
 }
 
-impl Basic {
+impl BasicAuthProvider {
     pub(super) fn new(settings: &Settings) -> Result<Self, String> {
         let conf = settings.basic_auth_conf.expose();
         let file =
             source::read(conf.ok_or("the basic provider needs basicAuthConf, an htpasswd file")?)
-                .and_then(Htpasswd::parse)
+                .and_then(HtpasswdFile::parse)
                 .map_err(|cause| format!("basicAuthConf: {cause}"))?;
         Self::start(move |user, password| file.verify(user, password.as_bytes()))
     }
@@ -86,13 +86,17 @@ impl Basic {
         })
     }
 
-    pub(super) async fn verify(&self, data: &[u8], peer: IpAddr) -> Result<Identity, Failure> {
+    pub(super) async fn verify(
+        &self,
+        data: &[u8],
+        peer: IpAddr,
+    ) -> Result<VerifiedIdentity, AuthFailureReason> {
         let pair = str::from_utf8(data)
             .ok()
             .and_then(|text| text.split_once(':'));
         let (user, password) = pair
             .filter(|(_, password)| password.len() <= PASSWORD_MAX)
-            .ok_or(Failure::Malformed)?;
+            .ok_or(AuthFailureReason::Malformed)?;
         let identity = identity(user, None)?;
         let fingerprint = hmac::sign(
             &self.fingerprint_key,
@@ -111,15 +115,15 @@ impl Basic {
         })?;
         match answer.await {
             Ok(true) => Ok(identity),
-            _ => Err(Failure::WrongPassword),
+            _ => Err(AuthFailureReason::WrongPassword),
         }
     }
 
-    fn enqueue(&self, check: PasswordCheck) -> Result<(), Failure> {
+    fn enqueue(&self, check: PasswordCheck) -> Result<(), AuthFailureReason> {
         let (peer, mut state) = (check.peer, lock(&self.state));
         let waiting = state.waiting.get(&peer).copied().unwrap_or(0);
         if waiting >= QUEUE_PER_ADDRESS || self.queue.try_send(check).is_err() {
-            return Err(Failure::Overloaded);
+            return Err(AuthFailureReason::Overloaded);
         }
         state.waiting.insert(peer, waiting + 1);
         Ok(())
@@ -128,12 +132,12 @@ impl Basic {
 
 fn check_all(
     checks: &Receiver<PasswordCheck>,
-    state: &Mutex<BasicState>,
+    state: &Mutex<BasicAuthState>,
     is_right: impl Fn(&str, &str) -> bool,
 ) {
     let cpu_time = || Duration::try_from(clock_gettime(ClockId::ThreadCPUTime)).unwrap_or_default();
     for check in checks {
-        let _activity = STALLS.watch(Subject::this_thread());
+        let _activity = STALLS.watch(StallSubject::this_thread());
         let began = cpu_time();
         // While the check was queued, the same login may have been verified, or the client may have
         // disconnected.
@@ -147,7 +151,7 @@ fn check_all(
     }
 }
 
-impl BasicState {
+impl BasicAuthState {
     fn finish(&mut self, peer: IpAddr, verified: Option<Vec<u8>>) {
         if let Some(waiting @ 2..) = self.waiting.remove(&peer) {
             self.waiting.insert(peer, waiting - 1);

@@ -5,7 +5,7 @@
 //! folder stays open, so that an upgrade locks no client out. A data directory that has lost the
 //! folder is rejected by [`vela_config::record`].
 
-use super::algorithm::Algorithm;
+use super::algorithm::JwtAlgorithm;
 use super::keys::{self, SigningKey};
 use super::source::write_private;
 use std::fs::{self, DirBuilder, File};
@@ -157,7 +157,7 @@ fn key_and_token(folder: &Path) -> io::Result<PathBuf> {
         for stale in [&draft, &token].into_iter().filter(|path| path.exists()) {
             fs::remove_file(stale)?;
         }
-        let secret = keys::generate_secret(Algorithm::HS256).map_err(io::Error::other)?;
+        let secret = keys::generate_secret(JwtAlgorithm::HS256).map_err(io::Error::other)?;
         write_private(&draft, &secret)?;
         let signed = SigningKey::Secret(secret).sign(None, &serde_json::json!({ "sub": ADMIN }));
         write_private(&token, signed.map_err(io::Error::other)?.as_bytes())?;

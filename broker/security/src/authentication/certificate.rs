@@ -1,7 +1,7 @@
 //! The TLS provider: the role is the common name of the client's certificate, which the handshake
 //! has verified.
 
-use super::{Failure, Identity, identity};
+use super::{AuthFailureReason, VerifiedIdentity, identity};
 use tokio_rustls::rustls::pki_types::CertificateDer;
 use vela_engine::principal::PeerCertificate;
 use yasna::models::TaggedDerValue;
@@ -10,13 +10,16 @@ use yasna::tags::{TAG_IA5STRING, TAG_PRINTABLESTRING, TAG_TELETEXSTRING, TAG_UTF
 /// The attribute type `commonName` (RFC 4519).
 const COMMON_NAME: [u64; 4] = [2, 5, 4, 3];
 
-pub(super) fn verify(certificate: Option<&PeerCertificate>) -> Result<Identity, Failure> {
-    let der = CertificateDer::from(&*certificate.ok_or(Failure::NoCredentials)?.0);
-    let certificate = webpki::EndEntityCert::try_from(&der).map_err(|_| Failure::Malformed)?;
-    let name = common_name(certificate.subject()).map_err(|_| Failure::Malformed)?;
-    let name = name.ok_or(Failure::InvalidRole)?;
+pub(super) fn verify(
+    certificate: Option<&PeerCertificate>,
+) -> Result<VerifiedIdentity, AuthFailureReason> {
+    let der = CertificateDer::from(&*certificate.ok_or(AuthFailureReason::NoCredentials)?.0);
+    let certificate =
+        webpki::EndEntityCert::try_from(&der).map_err(|_| AuthFailureReason::Malformed)?;
+    let name = common_name(certificate.subject()).map_err(|_| AuthFailureReason::Malformed)?;
+    let name = name.ok_or(AuthFailureReason::InvalidRole)?;
     identity(
-        str::from_utf8(name.value()).map_err(|_| Failure::InvalidRole)?,
+        str::from_utf8(name.value()).map_err(|_| AuthFailureReason::InvalidRole)?,
         None,
     )
 }

@@ -1,11 +1,11 @@
 //! `vela tokens`: keys and tokens, with the subcommands and flags of `pulsar tokens`.
 
-use super::algorithm::Algorithm;
+use super::algorithm::JwtAlgorithm;
 use super::crypto::KeyMaterial;
-use super::jws::Unverified;
-use super::jwt::Claims;
+use super::jws::UnverifiedJwt;
+use super::jwt::VerifiedClaims;
 use super::keys::{self, SigningKey, VerifyingKey};
-use super::{Failure, identity, source, wall_ms};
+use super::{AuthFailureReason, identity, source, wall_ms};
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use clap::{Args, Command, CommandFactory, Parser, Subcommand};
@@ -18,18 +18,18 @@ use std::process::ExitCode;
 /// Create and verify keys and tokens for token authentication
 #[derive(Parser)]
 #[command(name = "tokens", bin_name = "vela tokens")]
-struct Tokens {
+struct TokensCli {
     #[command(subcommand)]
-    action: Action,
+    action: TokensSubcommand,
 }
 
 #[derive(Subcommand)]
-enum Action {
+enum TokensSubcommand {
     /// Generate a secret key for tokenSecretKey
     CreateSecretKey {
         /// Signature algorithm: HS256, HS384 or HS512
         #[arg(short = 'a', long, default_value = "HS256")]
-        signature_algorithm: Algorithm,
+        signature_algorithm: JwtAlgorithm,
         /// Write the key to this new file instead of standard output
         #[arg(short, long, value_name = "FILE")]
         output: Option<PathBuf>,
@@ -41,7 +41,7 @@ enum Action {
     CreateKeyPair {
         /// Signature algorithm: ES256 or ES384
         #[arg(short = 'a', long, default_value = "ES256")]
-        signature_algorithm: Algorithm,
+        signature_algorithm: JwtAlgorithm,
         /// Write the private key to this new file
         #[arg(long, value_name = "FILE")]
         output_private_key: PathBuf,
@@ -50,15 +50,15 @@ enum Action {
         output_public_key: PathBuf,
     },
     /// Create a token
-    Create(Create),
+    Create(CreateTokenArgs),
     /// Print the header and the claims of a token, without verifying it
-    Show(Input),
+    Show(TokenInputArgs),
     /// Verify a token and print its claims
-    Validate(Validate),
+    Validate(ValidateTokenArgs),
 }
 
 #[derive(Args)]
-struct Create {
+struct CreateTokenArgs {
     /// The role that the token authenticates
     #[arg(short, long, value_name = "ROLE")]
     subject: String,
@@ -74,13 +74,13 @@ struct Create {
     private_key: Option<String>,
     /// Signature algorithm. By default, it is chosen from the key
     #[arg(short = 'a', long)]
-    signature_algorithm: Option<Algorithm>,
+    signature_algorithm: Option<JwtAlgorithm>,
 }
 
 #[derive(Args)]
-struct Validate {
+struct ValidateTokenArgs {
     #[command(flatten)]
-    input: Input,
+    input: TokenInputArgs,
     /// The secret key: file:///PATH or data:;base64,DATA
     #[arg(long, value_name = "KEY", conflicts_with = "public_key")]
     secret_key: Option<String>,
@@ -89,11 +89,11 @@ struct Validate {
     public_key: Option<String>,
     /// Accept only algorithms of the same family as this algorithm
     #[arg(short = 'a', long)]
-    signature_algorithm: Option<Algorithm>,
+    signature_algorithm: Option<JwtAlgorithm>,
 }
 
 #[derive(Args)]
-struct Input {
+struct TokenInputArgs {
     /// The token to read
     #[arg(env = "TOKEN", hide_env_values = true)]
     token: Option<String>,
@@ -108,7 +108,7 @@ struct Input {
 /// Returns the clap definition of `vela tokens`, for the help, the man pages and shell completions.
 #[must_use]
 pub fn command() -> Command {
-    Tokens::command()
+    TokensCli::command()
 }
 
 /// Runs `vela tokens` with the arguments that follow it.
@@ -126,7 +126,7 @@ pub fn run(arguments: impl Iterator<Item = OsString>) -> ExitCode {
             Some("-pk") => pair_flag.into(),
             _ => argument,
         });
-    let tokens = Tokens::parse_from(std::iter::once("tokens".into()).chain(arguments));
+    let tokens = TokensCli::parse_from(std::iter::once("tokens".into()).chain(arguments));
     let print = |bytes: Vec<u8>| {
         let written = io::stdout()
             .write_all(&bytes)
@@ -142,7 +142,7 @@ pub fn run(arguments: impl Iterator<Item = OsString>) -> ExitCode {
     }
 }
 
-impl Action {
+impl TokensSubcommand {
     /// Runs the subcommand, and returns the bytes to write to standard output.
     fn run(self) -> Result<Vec<u8>, String> {
         let line = match self {
@@ -180,7 +180,7 @@ impl Action {
             Self::Create(create) => create.token()?,
             Self::Show(input) => {
                 let text = input.read()?;
-                let token = Unverified::parse(&text).ok_or(
+                let token = UnverifiedJwt::parse(&text).ok_or(
                     "it is not a JSON Web Token, which has three base64url parts joined by dots",
                 )?;
                 format!("{}\n---\n{}", json!(token.header), json!(token.claims))
@@ -191,7 +191,7 @@ impl Action {
     }
 }
 
-impl Create {
+impl CreateTokenArgs {
     fn token(self) -> Result<String, String> {
         let key = match (self.secret_key, self.private_key) {
             (Some(key), _) => SigningKey::Secret(read_key(&key)?),
@@ -211,7 +211,7 @@ impl Create {
     }
 }
 
-impl Validate {
+impl ValidateTokenArgs {
     fn claims(self) -> Result<Value, String> {
         let mut key = match (self.secret_key, self.public_key) {
             (Some(key), _) => VerifyingKey::secret(&read_key(&key)?)?,
@@ -223,12 +223,14 @@ impl Validate {
                 .retain(|each| each.key_type() == wanted.key_type());
         }
         let token = self.input.read()?;
-        match (Claims::verify(&token, &key, wall_ms(), 0), &key.key) {
+        match (VerifiedClaims::verify(&token, &key, wall_ms(), 0), &key.key) {
             (Ok(claims), _) => Ok(claims.all.into()),
-            (Err(failure @ Failure::WrongSignature), KeyMaterial::Secret(secret)) => Err(format!(
-                "the token is not valid: {failure:?}: {}",
-                secret_key_hint(&token, secret)
-            )),
+            (Err(failure @ AuthFailureReason::WrongSignature), KeyMaterial::Secret(secret)) => {
+                Err(format!(
+                    "the token is not valid: {failure:?}: {}",
+                    secret_key_hint(&token, secret)
+                ))
+            }
             (Err(failure), _) => Err(format!("the token is not valid: {failure:?}")),
         }
     }
@@ -239,10 +241,10 @@ impl Validate {
 fn secret_key_hint(token: &[u8], secret: &[u8]) -> &'static str {
     let has_signed = |secret: &[u8]| {
         VerifyingKey::secret(secret).is_ok_and(|key| {
-            let failure = Claims::verify(token, &key, wall_ms(), 0).err();
+            let failure = VerifiedClaims::verify(token, &key, wall_ms(), 0).err();
             !matches!(
                 failure,
-                Some(Failure::WrongSignature | Failure::WrongAlgorithm)
+                Some(AuthFailureReason::WrongSignature | AuthFailureReason::WrongAlgorithm)
             )
         })
     };
@@ -257,7 +259,7 @@ fn secret_key_hint(token: &[u8], secret: &[u8]) -> &'static str {
     }
 }
 
-impl Input {
+impl TokenInputArgs {
     fn read(self) -> Result<Vec<u8>, String> {
         let mut bytes = Vec::new();
         if self.stdin {

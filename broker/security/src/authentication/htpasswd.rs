@@ -15,9 +15,9 @@ const HASH: &str = r"(?x) ^(
     )$";
 
 /// Password hashes by user.
-pub(super) struct Htpasswd(BTreeMap<String, String>);
+pub(super) struct HtpasswdFile(BTreeMap<String, String>);
 
-impl Htpasswd {
+impl HtpasswdFile {
     /// Parses an htpasswd file. Errors report only the line number, never the line's content.
     pub(super) fn parse(bytes: Vec<u8>) -> Result<Self, String> {
         let known = Regex::new(HASH).map_err(|error| error.to_string())?;

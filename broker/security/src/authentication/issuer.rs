@@ -6,7 +6,7 @@
 
 use super::keys::VerifyingKey;
 use super::source::{self, SOURCE_MAX};
-use super::{Failure, lock};
+use super::{AuthFailureReason, lock};
 use serde_json::Value;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -20,7 +20,7 @@ const WAITING: usize = 256;
 /// Minimum interval between two key fetches, regardless of the tokens that arrive.
 const FETCH_INTERVAL: Duration = Duration::from_secs(1);
 
-pub(super) struct Issuer {
+pub(super) struct OpenIdIssuer {
     /// The issuer's URL, as it appears in a token's `iss` claim.
     pub(super) url: String,
     /// The configured key set URL. `None` means that the URL is discovered.
@@ -31,24 +31,24 @@ pub(super) struct Issuer {
     refresh_after: Duration,
     miss_refresh_after: Duration,
     expire_after: Duration,
-    cache: Mutex<Cache>,
+    cache: Mutex<IssuerKeyCache>,
     /// A lock that is held while keys are being fetched.
     fetching: Arc<tokio::sync::Mutex<()>>,
     waiting: Semaphore,
 }
 
 /// An issuer's verification keys, each with its optional key id.
-type KeySet = Vec<(Option<String>, VerifyingKey)>;
+type IssuerKeySet = Vec<(Option<String>, VerifyingKey)>;
 
 #[derive(Default)]
-struct Cache {
-    keys: KeySet,
+struct IssuerKeyCache {
+    keys: IssuerKeySet,
     fetched: Option<Instant>,
     /// The time at which the last fetch finished, whether or not it succeeded.
     tried: Option<Instant>,
 }
 
-impl Issuer {
+impl OpenIdIssuer {
     pub(super) fn new(url: String, settings: &Settings) -> Result<Self, String> {
         let key_set_url = settings.open_id_key_set_url.clone();
         let first = key_set_url.as_ref().unwrap_or(&url);
@@ -81,7 +81,10 @@ impl Issuer {
 
     /// Returns the key with this id, fetching the keys if necessary. A token may omit the id if the
     /// issuer has only one key.
-    pub(super) async fn key(self: &Arc<Self>, id: Option<&str>) -> Result<VerifyingKey, Failure> {
+    pub(super) async fn key(
+        self: &Arc<Self>,
+        id: Option<&str>,
+    ) -> Result<VerifyingKey, AuthFailureReason> {
         let (key, stale) = self.cached(id);
         if !stale {
             return key;
@@ -99,13 +102,13 @@ impl Issuer {
         let _waiting = self
             .waiting
             .try_acquire()
-            .map_err(|_| Failure::Overloaded)?;
+            .map_err(|_| AuthFailureReason::Overloaded)?;
         drop(self.fetching.lock().await);
         self.cached(id).0
     }
 
     /// Returns the cached key, and whether the keys should be fetched again.
-    fn cached(&self, id: Option<&str>) -> (Result<VerifyingKey, Failure>, bool) {
+    fn cached(&self, id: Option<&str>) -> (Result<VerifyingKey, AuthFailureReason>, bool) {
         let cache = lock(&self.cache);
         let age = cache.fetched.map_or(Duration::MAX, |at| at.elapsed());
         let any = id.is_none() && cache.keys.len() == 1;
@@ -114,11 +117,13 @@ impl Issuer {
             .iter()
             .find(|(own, _)| any || own.as_deref() == id)
         {
-            _ if age >= self.expire_after => (Err(Failure::IssuerUnavailable), true),
+            _ if age >= self.expire_after => (Err(AuthFailureReason::IssuerUnavailable), true),
             Some((_, key)) => (Ok(key.clone()), age >= self.refresh_after),
-            None if cache.tried != cache.fetched => (Err(Failure::IssuerUnavailable), true),
+            None if cache.tried != cache.fetched => {
+                (Err(AuthFailureReason::IssuerUnavailable), true)
+            }
             None => (
-                Err(Failure::UnknownKey),
+                Err(AuthFailureReason::UnknownKey),
                 age >= self.miss_refresh_after.min(self.refresh_after),
             ),
         };
@@ -144,7 +149,7 @@ impl Issuer {
         }
     }
 
-    fn fetch(&self) -> Result<KeySet, String> {
+    fn fetch(&self) -> Result<IssuerKeySet, String> {
         key_set(&match &self.key_set_url {
             Some(url) if url.starts_with("file:") => source::read(url)?,
             Some(url) => self.get(url)?,
@@ -184,7 +189,7 @@ impl Issuer {
 }
 
 /// Parses a JWK set. Encryption keys and keys of unsupported types are skipped.
-fn key_set(bytes: &[u8]) -> Result<KeySet, String> {
+fn key_set(bytes: &[u8]) -> Result<IssuerKeySet, String> {
     let set: Value = serde_json::from_slice(bytes)
         .map_err(|error| format!("the key set is not JSON: {error}"))?;
     let keys = set

@@ -1,14 +1,14 @@
 //! Parses and builds the three parts of a token, in the JWS compact serialization (RFC 7515,
 //! section 7.1).
 
-use super::algorithm::Algorithm;
+use super::algorithm::JwtAlgorithm;
 use super::crypto;
 use base64::Engine as _;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
 use serde_json::{Map, Value, json};
 
 /// A token whose signature has not been checked, so its content cannot be trusted.
-pub(super) struct Unverified<'a> {
+pub(super) struct UnverifiedJwt<'a> {
     pub(super) header: Map<String, Value>,
     pub(super) claims: Map<String, Value>,
     /// The bytes that the signature covers: the encoded header and claims.
@@ -16,7 +16,7 @@ pub(super) struct Unverified<'a> {
     signature: &'a str,
 }
 
-impl<'a> Unverified<'a> {
+impl<'a> UnverifiedJwt<'a> {
     pub(super) fn parse(token: &'a [u8]) -> Option<Self> {
         let (message, signature) = str::from_utf8(token).ok()?.rsplit_once('.')?;
         let (header, claims) = message.split_once('.')?;
@@ -35,8 +35,8 @@ impl<'a> Unverified<'a> {
 
     /// Returns the token's signature algorithm. Returns `None` if the algorithm is unknown, or if
     /// the token requires a JWS extension, none of which is supported.
-    pub(super) fn algorithm(&self) -> Option<Algorithm> {
-        Algorithm::named(self.header.get("alg")?.as_str()?).filter(|_| {
+    pub(super) fn algorithm(&self) -> Option<JwtAlgorithm> {
+        JwtAlgorithm::named(self.header.get("alg")?.as_str()?).filter(|_| {
             !self.header.contains_key("crit")
                 && self.header.get("b64").is_none_or(|b64| b64 == true)
         })
@@ -44,7 +44,7 @@ impl<'a> Unverified<'a> {
 }
 
 /// Builds a signed token with these claims. Returns `None` if the key does not match the algorithm.
-pub(super) fn sign(algorithm: Algorithm, key: &[u8], claims: &Value) -> Option<String> {
+pub(super) fn sign(algorithm: JwtAlgorithm, key: &[u8], claims: &Value) -> Option<String> {
     let header = json!({ "typ": "JWT", "alg": algorithm.name() });
     let message = [&header, claims]
         .map(|part| BASE64_URL_SAFE_NO_PAD.encode(part.to_string()))

@@ -1,11 +1,11 @@
 //! Keys that verify and sign tokens. The key determines the allowed algorithms, and a token can
 //! only choose among those.
 
-use super::algorithm::Algorithm::{
+use super::algorithm::JwtAlgorithm::{
     self, ES256, ES384, ES512, HS256, HS384, HS512, PS256, PS384, PS512, RS256, RS384, RS512,
 };
-use super::algorithm::KeyType;
-use super::crypto::{self, KeyMaterial, Scheme};
+use super::algorithm::JwtKeyType;
+use super::crypto::{self, JwtSignatureScheme, KeyMaterial};
 use super::jws;
 use base64::Engine as _;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
@@ -21,10 +21,10 @@ use tokio_rustls::rustls::sign::public_key_to_spki;
 
 /// Minimum secret length in bytes for each HMAC algorithm, which is the hash length (RFC 7518,
 /// section 3.2).
-const SECRET_SIZES: [(Algorithm, usize); 3] = [(HS256, 32), (HS384, 48), (HS512, 64)];
+const SECRET_SIZES: [(JwtAlgorithm, usize); 3] = [(HS256, 32), (HS384, 48), (HS512, 64)];
 /// The supported elliptic curves: the algorithm, the curve's identifiers in X.509 and in JWKs, and
 /// the length of a coordinate in bytes.
-const CURVES: [(Algorithm, AlgorithmIdentifier, &str, usize); 3] = [
+const CURVES: [(JwtAlgorithm, AlgorithmIdentifier, &str, usize); 3] = [
     (ES256, alg_id::ECDSA_P256, "P-256", 32),
     (ES384, alg_id::ECDSA_P384, "P-384", 48),
     (ES512, alg_id::ECDSA_P521, "P-521", 66),
@@ -37,7 +37,7 @@ const UNCOMPRESSED: u8 = 4;
 pub(super) struct VerifyingKey {
     pub(super) key: KeyMaterial,
     /// The algorithms that the key may be used with, from weakest to strongest.
-    pub(super) algorithms: Vec<Algorithm>,
+    pub(super) algorithms: Vec<JwtAlgorithm>,
 }
 
 impl VerifyingKey {
@@ -160,7 +160,7 @@ impl VerifyingKey {
             _ => return None,
         };
         if let Some(only) = text("alg") {
-            let only = Algorithm::named(only)?;
+            let only = JwtAlgorithm::named(only)?;
             key.algorithms.retain(|algorithm| *algorithm == only);
         }
         Some(key)
@@ -179,7 +179,7 @@ impl SigningKey {
     /// key.
     pub(super) fn sign(
         &self,
-        algorithm: Option<Algorithm>,
+        algorithm: Option<JwtAlgorithm>,
         claims: &Value,
     ) -> Result<String, String> {
         match self {
@@ -202,7 +202,7 @@ impl SigningKey {
                     algorithm.map_or(vec![RS256, ES256, ES384, ES512], |wanted| vec![wanted]);
                 let token = candidates
                     .into_iter()
-                    .filter(|algorithm| algorithm.key_type() != KeyType::Secret)
+                    .filter(|algorithm| algorithm.key_type() != JwtKeyType::Secret)
                     .find_map(|algorithm| jws::sign(algorithm, der, claims));
                 token.ok_or_else(|| {
                     "the private key must be unencrypted PKCS#8 that fits the algorithm: RSA of 2048 to 4096 bits, \
@@ -214,16 +214,18 @@ impl SigningKey {
     }
 }
 
-pub(super) fn generate_secret(algorithm: Algorithm) -> Result<Vec<u8>, String> {
+pub(super) fn generate_secret(algorithm: JwtAlgorithm) -> Result<Vec<u8>, String> {
     let size = SECRET_SIZES.iter().find(|(each, _)| *each == algorithm);
     crypto::random(size.ok_or("a secret key is for HS256, HS384 or HS512")?.1)
 }
 
 /// Generates a key pair. Returns the private key in PKCS#8 and the public key as
 /// SubjectPublicKeyInfo, both in DER.
-pub(super) fn generate_pair(algorithm: Algorithm) -> Result<(Vec<u8>, Vec<u8>), String> {
+pub(super) fn generate_pair(algorithm: JwtAlgorithm) -> Result<(Vec<u8>, Vec<u8>), String> {
     let named = CURVES.iter().find(|(each, ..)| *each == algorithm);
-    let (Scheme::Ecdsa(_, curve), Some((_, id, ..))) = (crypto::scheme(algorithm), named) else {
+    let (JwtSignatureScheme::Ecdsa(_, curve), Some((_, id, ..))) =
+        (crypto::scheme(algorithm), named)
+    else {
         return Err("key pairs are made for ES256 and ES384. Make others with openssl, for RSA: \
                     `openssl genpkey -algorithm RSA -out PRIVATE && openssl pkey -in PRIVATE -pubout -out PUBLIC`"
             .to_owned());

@@ -19,12 +19,12 @@ mod source;
 mod tests;
 mod token;
 
-use self::outcomes::{Failure, Outcomes};
+use self::outcomes::{AuthFailureReason, AuthOutcomeCounters};
 use std::net::IpAddr;
 use std::time::Duration;
 use vela_config::Settings;
 use vela_config::record::Trust;
-use vela_engine::authentication::{AuthError, Credentials, Identity, ProxyRoles};
+use vela_engine::authentication::{AuthError, Credentials, ProxyRoles, VerifiedIdentity};
 use vela_system::wall_ms;
 
 /// Maximum length of a role, in bytes. Credentials with a longer role are rejected.
@@ -43,18 +43,20 @@ fn is_token_provider(name: &str) -> bool {
     )
 }
 
-enum Provider {
-    Token(token::Token),
+enum AuthenticationProvider {
+    Token(token::TokenAuthProvider),
     Tls,
-    Basic(basic::Basic),
-    OpenId(openid::OpenId),
+    Basic(basic::BasicAuthProvider),
+    OpenId(openid::OpenIdAuthProvider),
 }
 
-impl Provider {
+impl AuthenticationProvider {
     /// Creates the provider with this name, which is either Pulsar's class name or a short name.
     fn new(name: &str, settings: &Settings) -> Result<Self, String> {
         match name.trim_start_matches(PACKAGE) {
-            _ if is_token_provider(name) => token::Token::new(settings).map(Self::Token),
+            _ if is_token_provider(name) => {
+                token::TokenAuthProvider::new(settings).map(Self::Token)
+            }
             "tls" | "AuthenticationProviderTls" => {
                 if settings.tls_trust_certs_file_path.is_none() {
                     tracing::warn!(
@@ -63,9 +65,11 @@ impl Provider {
                 }
                 Ok(Self::Tls)
             }
-            "basic" | "AuthenticationProviderBasic" => basic::Basic::new(settings).map(Self::Basic),
+            "basic" | "AuthenticationProviderBasic" => {
+                basic::BasicAuthProvider::new(settings).map(Self::Basic)
+            }
             "openid" | "oidc.AuthenticationProviderOpenID" => {
-                openid::OpenId::new(settings).map(Self::OpenId)
+                openid::OpenIdAuthProvider::new(settings).map(Self::OpenId)
             }
             _ => Err(format!(
                 "authenticationProviders names {name:?}, which Vela does not have: use token, tls, basic or openid"
@@ -84,7 +88,11 @@ impl Provider {
         }
     }
 
-    async fn verify(&self, credentials: &Credentials, peer: IpAddr) -> Result<Identity, Failure> {
+    async fn verify(
+        &self,
+        credentials: &Credentials,
+        peer: IpAddr,
+    ) -> Result<VerifiedIdentity, AuthFailureReason> {
         // Trim whitespace: the C++ and Python clients send a token file's content including its
         // trailing newline.
         let token = credentials.data.trim_ascii();
@@ -99,10 +107,10 @@ impl Provider {
 
 /// Verifies credentials against the configured authentication providers.
 pub struct Authenticator {
-    providers: Vec<Provider>,
-    anonymous: Option<Identity>,
+    providers: Vec<AuthenticationProvider>,
+    anonymous: Option<VerifiedIdentity>,
     proxy_roles: ProxyRoles,
-    outcomes: Outcomes,
+    outcomes: AuthOutcomeCounters,
 }
 
 impl Authenticator {
@@ -112,12 +120,14 @@ impl Authenticator {
     /// Returns a message for the operator, which contains no secrets.
     pub fn new(settings: &Settings) -> Result<Self, String> {
         let names = &settings.authentication_providers.0;
-        let providers = names.iter().map(|name| Provider::new(name, settings));
+        let providers = names
+            .iter()
+            .map(|name| AuthenticationProvider::new(name, settings));
         let providers = providers.collect::<Result<Vec<_>, _>>()?;
         let anonymous = settings
             .anonymous_user_role
             .as_deref()
-            .map(|role| Identity {
+            .map(|role| VerifiedIdentity {
                 role: role.into(),
                 expires_ms: None,
             });
@@ -132,7 +142,7 @@ impl Authenticator {
             providers,
             anonymous,
             proxy_roles: settings.into(),
-            outcomes: Outcomes::default(),
+            outcomes: AuthOutcomeCounters::default(),
         })
     }
 
@@ -147,7 +157,7 @@ impl Authenticator {
         &self,
         presented: &[Credentials],
         peer: IpAddr,
-    ) -> Result<Identity, AuthError> {
+    ) -> Result<VerifiedIdentity, AuthError> {
         let mut failures = Vec::new();
         for provider in &self.providers {
             let names @ (_, method) = provider.names();
@@ -156,7 +166,7 @@ impl Authenticator {
             };
             let limit = Duration::from_secs(VERIFY_SECONDS);
             let outcome = tokio::time::timeout(limit, provider.verify(credentials, peer)).await;
-            match outcome.unwrap_or(Err(Failure::TimedOut)) {
+            match outcome.unwrap_or(Err(AuthFailureReason::TimedOut)) {
                 Ok(identity) => {
                     self.outcomes.success(names);
                     return Ok(identity);
@@ -167,7 +177,7 @@ impl Authenticator {
         if failures.is_empty() {
             match &self.anonymous {
                 Some(anonymous) => return Ok(anonymous.clone()),
-                None => failures.push((outcomes::NO_PROVIDER, Failure::NoCredentials)),
+                None => failures.push((outcomes::NO_PROVIDER, AuthFailureReason::NoCredentials)),
             }
         }
         self.outcomes.failure(&failures, peer);
@@ -182,10 +192,10 @@ impl Authenticator {
         let mut trust = Trust::default();
         for provider in &self.providers {
             let (name, keys) = match provider {
-                Provider::Token(token) => ("token", &token.keys[..]),
-                Provider::Tls => ("tls", &[][..]),
-                Provider::Basic(_) => ("basic", &[][..]),
-                Provider::OpenId(_) => ("openid", &[][..]),
+                AuthenticationProvider::Token(token) => ("token", &token.keys[..]),
+                AuthenticationProvider::Tls => ("tls", &[][..]),
+                AuthenticationProvider::Basic(_) => ("basic", &[][..]),
+                AuthenticationProvider::OpenId(_) => ("openid", &[][..]),
             };
             trust.providers.push(name);
             for key in keys {
@@ -239,11 +249,11 @@ pub fn warn_if_open(settings: &Settings, addresses: &str) {
 
 /// Validates the role from a client's credentials and builds its identity. Control characters are
 /// rejected, because roles appear in logs and error messages.
-fn identity(role: &str, expires_ms: Option<u64>) -> Result<Identity, Failure> {
+fn identity(role: &str, expires_ms: Option<u64>) -> Result<VerifiedIdentity, AuthFailureReason> {
     if role.is_empty() || role.len() > ROLE_MAX || role.contains(char::is_control) {
-        return Err(Failure::InvalidRole);
+        return Err(AuthFailureReason::InvalidRole);
     }
-    Ok(Identity {
+    Ok(VerifiedIdentity {
         role: role.into(),
         expires_ms,
     })

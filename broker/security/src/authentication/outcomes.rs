@@ -10,10 +10,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 /// The metric labels of a provider: its name and its authentication method.
-type Names = (&'static str, &'static str);
+type AuthProviderLabels = (&'static str, &'static str);
 
 /// The labels for failures that occur before any provider is consulted.
-pub(super) const NO_PROVIDER: Names = ("none", "none");
+pub(super) const NO_PROVIDER: AuthProviderLabels = ("none", "none");
 /// Minimum interval between warnings about authentication failures. Failures in between are logged
 /// at debug level.
 const WARN_INTERVAL: Duration = Duration::from_secs(1);
@@ -21,7 +21,7 @@ const WARN_INTERVAL: Duration = Duration::from_secs(1);
 /// The reason why credentials were not accepted. The variant names are the values of the metric's
 /// `reason` label.
 #[derive(Copy, Clone, Eq, PartialEq, Ord, PartialOrd, Debug)]
-pub(super) enum Failure {
+pub(super) enum AuthFailureReason {
     NoCredentials,
     Malformed,
     WrongAlgorithm,
@@ -39,7 +39,7 @@ pub(super) enum Failure {
     TimedOut,
 }
 
-impl Failure {
+impl AuthFailureReason {
     /// Returns whether the failure is temporary, and so says nothing about the validity of the
     /// credentials.
     pub(super) fn is_temporary(self) -> bool {
@@ -52,15 +52,15 @@ impl Failure {
 
 /// Counters of authentication successes and failures since startup.
 #[derive(Default)]
-pub(super) struct Outcomes {
-    successes: Mutex<BTreeMap<Names, u64>>,
-    failures: Mutex<BTreeMap<(Names, Failure), u64>>,
+pub(super) struct AuthOutcomeCounters {
+    successes: Mutex<BTreeMap<AuthProviderLabels, u64>>,
+    failures: Mutex<BTreeMap<(AuthProviderLabels, AuthFailureReason), u64>>,
     overloads: AtomicU64,
     warned: Mutex<Option<Instant>>,
 }
 
-impl Outcomes {
-    pub(super) fn success(&self, provider: Names) {
+impl AuthOutcomeCounters {
+    pub(super) fn success(&self, provider: AuthProviderLabels) {
         *lock(&self.successes).entry(provider).or_default() += 1;
     }
 
@@ -69,7 +69,11 @@ impl Outcomes {
     }
 
     /// Counts and logs one attempt that has failed with each of these providers.
-    pub(super) fn failure(&self, failures: &[(Names, Failure)], peer: IpAddr) {
+    pub(super) fn failure(
+        &self,
+        failures: &[(AuthProviderLabels, AuthFailureReason)],
+        peer: IpAddr,
+    ) {
         let mut reasons = Vec::new();
         for key @ ((provider, _), failure) in failures {
             *lock(&self.failures).entry(*key).or_default() += 1;
@@ -97,7 +101,7 @@ impl Outcomes {
         }
         let mut failures = lock(&self.failures).clone();
         failures.insert(
-            (NO_PROVIDER, Failure::Overloaded),
+            (NO_PROVIDER, AuthFailureReason::Overloaded),
             self.overloads.load(Ordering::Relaxed),
         );
         for (((provider, method), failure), count) in failures {

@@ -3,11 +3,11 @@
 
 #![allow(clippy::unwrap_used, clippy::indexing_slicing)]
 
-use super::algorithm::Algorithm;
-use super::basic::{Basic, QUEUE_PER_ADDRESS};
-use super::htpasswd::Htpasswd;
+use super::algorithm::JwtAlgorithm;
+use super::basic::{BasicAuthProvider, QUEUE_PER_ADDRESS};
+use super::htpasswd::HtpasswdFile;
 use super::keys::{SigningKey, VerifyingKey, generate_pair};
-use super::token::Token;
+use super::token::TokenAuthProvider;
 use super::*;
 use base64::prelude::*;
 use proptest::prelude::*;
@@ -18,13 +18,13 @@ use std::task::{Context, Poll, Waker};
 
 const SECRET: [u8; 32] = [0xfb; 32];
 
-fn provider(change: impl FnOnce(&mut Settings)) -> Token {
+fn provider(change: impl FnOnce(&mut Settings)) -> TokenAuthProvider {
     let mut settings = Settings {
         token_secret_key: BASE64_STANDARD.encode(SECRET).into(),
         ..Settings::default()
     };
     change(&mut settings);
-    Token::new(&settings).unwrap()
+    TokenAuthProvider::new(&settings).unwrap()
 }
 
 fn signed(claims: &Value) -> Vec<u8> {
@@ -45,7 +45,7 @@ proptest! {
         let token = signed(&json!({ "sub": role, "nbf": from, "exp": until }));
         let (now, end) = (second * 1000 - early, (until + skew) * 1000);
         let valid = (from.saturating_sub(skew) * 1000..end).contains(&now);
-        let expected = valid.then(|| Identity { role: role.into(), expires_ms: Some(end) });
+        let expected = valid.then(|| VerifiedIdentity { role: role.into(), expires_ms: Some(end) });
         prop_assert_eq!(provider.verify(&token, now).ok(), expected);
     }
 
@@ -75,17 +75,21 @@ fn claims_are_read_strictly() {
     });
     for (claim, value, expected) in [
         ("roles", json!(["first", "second"]), Ok("first")),
-        ("roles", json!([]), Err(Failure::MissingClaim)),
-        ("roles", json!(""), Err(Failure::InvalidRole)),
-        ("roles", json!(7), Err(Failure::InvalidRole)),
-        ("roles", json!("two\nlines"), Err(Failure::InvalidRole)),
-        ("sub", json!(["list"]), Err(Failure::Malformed)),
+        ("roles", json!([]), Err(AuthFailureReason::MissingClaim)),
+        ("roles", json!(""), Err(AuthFailureReason::InvalidRole)),
+        ("roles", json!(7), Err(AuthFailureReason::InvalidRole)),
+        (
+            "roles",
+            json!("two\nlines"),
+            Err(AuthFailureReason::InvalidRole),
+        ),
+        ("sub", json!(["list"]), Err(AuthFailureReason::Malformed)),
         ("aud", json!(["other", "vela"]), Ok("app")),
-        ("aud", json!("other"), Err(Failure::WrongAudience)),
-        ("exp", json!("1"), Err(Failure::Malformed)),
-        ("exp", json!(-1), Err(Failure::Expired)),
+        ("aud", json!("other"), Err(AuthFailureReason::WrongAudience)),
+        ("exp", json!("1"), Err(AuthFailureReason::Malformed)),
+        ("exp", json!(-1), Err(AuthFailureReason::Expired)),
         ("exp", json!(u64::MAX), Ok("app")),
-        ("nbf", json!("9"), Err(Failure::Malformed)),
+        ("nbf", json!("9"), Err(AuthFailureReason::Malformed)),
     ] {
         let mut claims = json!({ "roles": "app", "aud": "vela" });
         claims[claim] = value;
@@ -98,22 +102,22 @@ fn claims_are_read_strictly() {
 
 #[test]
 fn a_public_key_is_not_taken_for_a_secret() {
-    for algorithm in [Algorithm::ES256, Algorithm::ES384] {
+    for algorithm in [JwtAlgorithm::ES256, JwtAlgorithm::ES384] {
         let (private, public) = generate_pair(algorithm).unwrap();
         let key = VerifyingKey::public(&public).unwrap();
         let failure = |signer: SigningKey| {
             let token = signer.sign(None, &json!({})).unwrap();
-            jwt::Claims::verify(token.as_bytes(), &key, 0, 0).err()
+            jwt::VerifiedClaims::verify(token.as_bytes(), &key, 0, 0).err()
         };
         assert_eq!(failure(SigningKey::Private(private)), None);
         assert_eq!(
             failure(SigningKey::Secret(public)),
-            Some(Failure::WrongAlgorithm)
+            Some(AuthFailureReason::WrongAlgorithm)
         );
         let other = generate_pair(algorithm).unwrap().0;
         assert_eq!(
             failure(SigningKey::Private(other)),
-            Some(Failure::WrongSignature)
+            Some(AuthFailureReason::WrongSignature)
         );
     }
 }
@@ -180,14 +184,16 @@ fn every_hash_of_htpasswd_is_checked() {
         .into_iter()
         .chain([long])
     {
-        let file = Htpasswd::parse(format!("# users\r\n\r\nann:{hash}\r\n").into()).unwrap();
+        let file = HtpasswdFile::parse(format!("# users\r\n\r\nann:{hash}\r\n").into()).unwrap();
         assert!(file.verify("ann", password.as_bytes()), "{hash}");
         assert!(!file.verify("bob", password.as_bytes()), "{hash}");
         for wrong in ["", "\0", "Pass:word", &"ü".repeat(128)] {
             assert!(!file.verify("ann", wrong.as_bytes()), "{hash}");
         }
     }
-    let error = Htpasswd::parse("\nann:in-the-clear".into()).err().unwrap();
+    let error = HtpasswdFile::parse("\nann:in-the-clear".into())
+        .err()
+        .unwrap();
     assert!(
         error.contains("line 2") && !error.contains("clear"),
         "{error}"
@@ -198,7 +204,8 @@ fn every_hash_of_htpasswd_is_checked() {
 fn wrong_passwords_from_one_address_lock_nobody_else_out() {
     let (_gate, closed) = crossbeam_channel::bounded::<()>(0);
     let basic =
-        Basic::start(move |_, password| password == "right" || closed.recv().is_ok()).unwrap();
+        BasicAuthProvider::start(move |_, password| password == "right" || closed.recv().is_ok())
+            .unwrap();
     let [here, beside, there] = ["2001:db8::1", "2001:db8::2", "2001:db8:0:1::1"]
         .map(|text| text.parse::<IpAddr>().unwrap());
     let runtime = tokio::runtime::Builder::new_current_thread()
@@ -220,7 +227,7 @@ fn wrong_passwords_from_one_address_lock_nobody_else_out() {
     }
     assert_eq!(
         attempt(b"ann:wrong", beside),
-        Poll::Ready(Some(Failure::Overloaded))
+        Poll::Ready(Some(AuthFailureReason::Overloaded))
     );
     assert_eq!(
         attempt(b"ann:right", here),

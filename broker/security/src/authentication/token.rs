@@ -1,11 +1,11 @@
 //! The token provider: JSON Web Tokens signed with a configured key.
 
-use super::jwt::Claims;
+use super::jwt::VerifiedClaims;
 use super::keys::VerifyingKey;
-use super::{Failure, Identity, identity, source};
+use super::{AuthFailureReason, VerifiedIdentity, identity, source};
 use vela_config::{Secret, Settings};
 
-pub(super) struct Token {
+pub(super) struct TokenAuthProvider {
     /// The primary verification key, followed by the alternate keys.
     pub(super) keys: Vec<VerifyingKey>,
     role_claim: String,
@@ -14,7 +14,7 @@ pub(super) struct Token {
     leeway_ms: u64,
 }
 
-impl Token {
+impl TokenAuthProvider {
     pub(super) fn new(settings: &Settings) -> Result<Self, String> {
         let (secret, public) = (VerifyingKey::secret, VerifyingKey::public);
         let key = load("tokenSecretKey", &settings.token_secret_key, secret)
@@ -57,7 +57,11 @@ impl Token {
         })
     }
 
-    pub(super) fn verify(&self, token: &[u8], now_ms: u64) -> Result<Identity, Failure> {
+    pub(super) fn verify(
+        &self,
+        token: &[u8],
+        now_ms: u64,
+    ) -> Result<VerifiedIdentity, AuthFailureReason> {
         let claims = self.claims(token, now_ms)?;
         if let Some((claim, audience)) = &self.audience {
             claims.require_audience(claim, audience)?;
@@ -65,12 +69,14 @@ impl Token {
         identity(claims.role(&self.role_claim)?, claims.expires_ms)
     }
 
-    fn claims(&self, token: &[u8], now_ms: u64) -> Result<Claims, Failure> {
-        let mut failure = Failure::WrongAlgorithm;
+    fn claims(&self, token: &[u8], now_ms: u64) -> Result<VerifiedClaims, AuthFailureReason> {
+        let mut failure = AuthFailureReason::WrongAlgorithm;
         for key in &self.keys {
-            match Claims::verify(token, key, now_ms, self.leeway_ms) {
-                Err(Failure::WrongAlgorithm) => {}
-                Err(Failure::WrongSignature) => failure = Failure::WrongSignature,
+            match VerifiedClaims::verify(token, key, now_ms, self.leeway_ms) {
+                Err(AuthFailureReason::WrongAlgorithm) => {}
+                Err(AuthFailureReason::WrongSignature) => {
+                    failure = AuthFailureReason::WrongSignature
+                }
                 outcome => return outcome,
             }
         }

@@ -1,7 +1,7 @@
 //! Builds the rustls server configurations from the settings and PEM files.
 
-use super::validity::Validity;
-use super::verifier::ClientVerifier;
+use super::validity::CertificateValidity;
+use super::verifier::TrustFileClientVerifier;
 use super::{pem, signatures};
 use std::fmt::Display;
 use std::sync::Arc;
@@ -37,13 +37,13 @@ impl PemFile {
 
 /// The certificate chain, key and trust files, read together.
 #[derive(PartialEq, Eq)]
-pub(super) struct Files {
+pub(super) struct TlsPemFiles {
     chain: PemFile,
     key: PemFile,
     trusted: Option<PemFile>,
 }
 
-impl Files {
+impl TlsPemFiles {
     pub(super) fn read(settings: &Settings) -> Result<Self, String> {
         let required = |setting, path: &Option<String>| {
             PemFile::read(setting, path.as_ref())?.ok_or_else(|| {
@@ -117,29 +117,33 @@ impl Files {
             builder = builder.allow_unauthenticated();
         }
         let webpki = builder.build().map_err(|fault| file.fault(fault))?;
-        Ok(Arc::new(ClientVerifier { trusted, webpki }))
+        Ok(Arc::new(TrustFileClientVerifier { trusted, webpki }))
     }
 }
 
-pub(super) struct Configs {
+pub(super) struct TlsServerConfigs {
     pub(super) binary: Arc<ServerConfig>,
     pub(super) web: Arc<ServerConfig>,
     /// The validity period of each certificate in the broker's chain, or `None` where it cannot be
     /// parsed.
-    pub(super) validity: Vec<Option<Validity>>,
+    pub(super) validity: Vec<Option<CertificateValidity>>,
 }
 
 /// The name and value of a setting that lists TLS versions or cipher suites, or `None` if the
 /// setting is empty.
-type NameList<'a> = Option<(&'static str, &'a str)>;
+type TlsNameListSetting<'a> = Option<(&'static str, &'a str)>;
 
-impl Configs {
-    pub(super) fn build(settings: &Settings, files: &Files) -> Result<Self, String> {
+impl TlsServerConfigs {
+    pub(super) fn build(settings: &Settings, files: &TlsPemFiles) -> Result<Self, String> {
         let identity = files.identity()?;
-        let validity = identity.cert.iter().map(|der| Validity::of(der)).collect();
+        let validity = identity
+            .cert
+            .iter()
+            .map(|der| CertificateValidity::of(der))
+            .collect();
         let identity = Arc::new(SingleCertAndKey::from(identity));
         let verifier = files.verifier(settings.tls_require_trusted_client_cert_on_connect)?;
-        let build = |protocols: NameList<'_>, ciphers: NameList<'_>| {
+        let build = |protocols: TlsNameListSetting<'_>, ciphers: TlsNameListSetting<'_>| {
             let versions = [
                 ("TLSv1.3".to_owned(), &TLS13),
                 ("TLSv1.2".to_owned(), &TLS12),
@@ -187,7 +191,10 @@ fn cipher_suites() -> Vec<(String, SupportedCipherSuite)> {
 
 /// Returns the supported items that `list` allows. Lists written for Java may name unsupported
 /// items, which is harmless as long as one supported item remains.
-fn select<T: Copy>(list: NameList<'_>, supported: &[(String, T)]) -> Result<Vec<T>, String> {
+fn select<T: Copy>(
+    list: TlsNameListSetting<'_>,
+    supported: &[(String, T)],
+) -> Result<Vec<T>, String> {
     let allows = |name: &str| {
         list.is_none_or(|(_, names)| {
             names

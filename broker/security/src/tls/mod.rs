@@ -13,11 +13,11 @@ mod validity;
 mod verifier;
 
 pub use self::agent::agent_builder;
-pub use self::session::{MAX_WRITE, Scratch, TlsSession};
+pub use self::session::{MAX_WRITE, TlsScratchBuffer, TlsSession};
 pub use self::signatures::provider;
 pub use self::stream::TlsStream;
 
-use self::config::{Configs, Files};
+use self::config::{TlsPemFiles, TlsServerConfigs};
 use std::io;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -45,27 +45,27 @@ pub struct TlsCounts {
 
 /// The broker's TLS certificates and configuration. The lock is taken only for handshakes, never by
 /// a core.
-pub struct Tls {
+pub struct ServerTlsContext {
     settings: Settings,
     state: Mutex<TlsState>,
 }
 
 struct TlsState {
-    files: Arc<Files>,
-    configs: Configs,
+    files: Arc<TlsPemFiles>,
+    configs: TlsServerConfigs,
     counts: TlsCounts,
     complaint: RateLimitedWarning,
 }
 
-impl Tls {
+impl ServerTlsContext {
     /// Loads the certificate files that the settings name.
     ///
     /// # Errors
     /// Returns a message for the operator that names the faulty setting.
     pub fn load(settings: &Settings) -> Result<Self, String> {
-        let files = Files::read(settings)?;
+        let files = TlsPemFiles::read(settings)?;
         let state = TlsState {
-            configs: Configs::build(settings, &files)?,
+            configs: TlsServerConfigs::build(settings, &files)?,
             files: Arc::new(files),
             counts: TlsCounts::default(),
             complaint: RateLimitedWarning::default(),
@@ -139,10 +139,10 @@ impl Tls {
     fn reload(&self) -> Result<(), String> {
         // Compare contents rather than modification times, because Kubernetes updates a secret by
         // swapping a symbolic link.
-        let files = Arc::new(Files::read(&self.settings)?);
+        let files = Arc::new(TlsPemFiles::read(&self.settings)?);
         let served = Arc::clone(&self.state().files);
         if files != served {
-            let configs = Configs::build(&self.settings, &files)?;
+            let configs = TlsServerConfigs::build(&self.settings, &files)?;
             tracing::info!("the TLS certificates have changed; new connections use the new ones");
             let mut state = self.state();
             (state.files, state.configs) = (files, configs);

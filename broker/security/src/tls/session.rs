@@ -1,7 +1,7 @@
 //! The TLS state of one connection over a non-blocking socket.
 //!
 //! This module uses the unbuffered API of rustls: ciphertext passes through the thread's
-//! [`Scratch`] buffer, and a connection keeps only leftover bytes. An idle connection therefore has
+//! [`TlsScratchBuffer`] buffer, and a connection keeps only leftover bytes. An idle connection therefore has
 //! no buffer, and the buffers of other connections are counted as broker memory.
 
 use std::io::{self, IoSlice, Read, Write};
@@ -31,9 +31,9 @@ const MAX_HANDSHAKE: usize = 24 * 1024;
 
 /// A scratch buffer that the TLS connections of one thread share.
 #[derive(Default)]
-pub struct Scratch(Vec<u8>);
+pub struct TlsScratchBuffer(Vec<u8>);
 
-impl Scratch {
+impl TlsScratchBuffer {
     fn get(&mut self, len: usize) -> &mut [u8] {
         if self.0.len() < len {
             self.0.resize(len, 0);
@@ -44,7 +44,7 @@ impl Scratch {
 
 /// The byte counts of one TLS read.
 #[derive(Debug, Clone, Copy)]
-pub struct ReadProgress {
+pub struct TlsReadProgress {
     /// Number of bytes read from the socket.
     pub received: usize,
     /// Number of plaintext bytes returned to the caller. May be 0 while a record is incomplete.
@@ -141,11 +141,11 @@ impl TlsSession {
     pub fn read(
         &mut self,
         mut socket: impl Read + Write,
-        scratch: &mut Scratch,
+        scratch: &mut TlsScratchBuffer,
         mut into: &mut [u8],
-    ) -> io::Result<ReadProgress> {
+    ) -> io::Result<TlsReadProgress> {
         self.check()?;
-        let mut progress = ReadProgress {
+        let mut progress = TlsReadProgress {
             received: 0,
             plaintext: into.write(&self.unread)?,
         };
@@ -267,7 +267,7 @@ impl TlsSession {
     pub fn write(
         &mut self,
         mut socket: impl Write,
-        scratch: &mut Scratch,
+        scratch: &mut TlsScratchBuffer,
         parts: &[IoSlice<'_>],
     ) -> io::Result<usize> {
         self.flush(&mut socket)?;

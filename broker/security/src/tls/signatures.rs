@@ -13,44 +13,44 @@ use tokio_rustls::rustls::pki_types::{
 };
 
 #[derive(Debug, Clone, Copy)]
-enum Curve {
+enum EcdsaCurve {
     P256,
     P384,
     P521,
 }
 
 #[derive(Debug, Clone, Copy)]
-enum Hash {
+enum EcdsaHash {
     Sha256,
     Sha384,
     Sha512,
 }
 
 #[derive(Debug)]
-struct Ecdsa(Curve, Hash);
+struct EcdsaVerifier(EcdsaCurve, EcdsaHash);
 
 /// The algorithms added to ring's. TLS 1.3 uses only the first algorithm of a scheme, so P-521
 /// comes first among those with SHA-512. TLS 1.2 tries all of them.
-static ADDED: [(SignatureScheme, Ecdsa); 5] = [
+static ADDED: [(SignatureScheme, EcdsaVerifier); 5] = [
     (
         SignatureScheme::ECDSA_NISTP521_SHA512,
-        Ecdsa(Curve::P521, Hash::Sha512),
+        EcdsaVerifier(EcdsaCurve::P521, EcdsaHash::Sha512),
     ),
     (
         SignatureScheme::ECDSA_NISTP521_SHA512,
-        Ecdsa(Curve::P384, Hash::Sha512),
+        EcdsaVerifier(EcdsaCurve::P384, EcdsaHash::Sha512),
     ),
     (
         SignatureScheme::ECDSA_NISTP521_SHA512,
-        Ecdsa(Curve::P256, Hash::Sha512),
+        EcdsaVerifier(EcdsaCurve::P256, EcdsaHash::Sha512),
     ),
     (
         SignatureScheme::ECDSA_NISTP384_SHA384,
-        Ecdsa(Curve::P521, Hash::Sha384),
+        EcdsaVerifier(EcdsaCurve::P521, EcdsaHash::Sha384),
     ),
     (
         SignatureScheme::ECDSA_NISTP256_SHA256,
-        Ecdsa(Curve::P521, Hash::Sha256),
+        EcdsaVerifier(EcdsaCurve::P521, EcdsaHash::Sha256),
     ),
 ];
 
@@ -97,24 +97,24 @@ pub(super) fn supports(key_info: &[u8]) -> bool {
     known && (key_info.len() > RSA_MIN || !names(alg_id::RSA_ENCRYPTION))
 }
 
-impl Ecdsa {
+impl EcdsaVerifier {
     fn verify(&self, key: &[u8], message: &[u8], signature: &[u8]) -> signature::Result<()> {
         let hash = match self.1 {
-            Hash::Sha256 => &SHA256,
-            Hash::Sha384 => &SHA384,
-            Hash::Sha512 => &SHA512,
+            EcdsaHash::Sha256 => &SHA256,
+            EcdsaHash::Sha384 => &SHA384,
+            EcdsaHash::Sha512 => &SHA512,
         };
         let digest = digest::digest(hash, message);
         match self.0 {
-            Curve::P256 => p256::ecdsa::VerifyingKey::from_sec1_bytes(key)?.verify_prehash(
+            EcdsaCurve::P256 => p256::ecdsa::VerifyingKey::from_sec1_bytes(key)?.verify_prehash(
                 digest.as_ref(),
                 &p256::ecdsa::Signature::from_der(signature)?,
             ),
-            Curve::P384 => p384::ecdsa::VerifyingKey::from_sec1_bytes(key)?.verify_prehash(
+            EcdsaCurve::P384 => p384::ecdsa::VerifyingKey::from_sec1_bytes(key)?.verify_prehash(
                 digest.as_ref(),
                 &p384::ecdsa::Signature::from_der(signature)?,
             ),
-            Curve::P521 => p521::ecdsa::VerifyingKey::from_sec1_bytes(key)?.verify_prehash(
+            EcdsaCurve::P521 => p521::ecdsa::VerifyingKey::from_sec1_bytes(key)?.verify_prehash(
                 digest.as_ref(),
                 &p521::ecdsa::Signature::from_der(signature)?,
             ),
@@ -122,7 +122,7 @@ impl Ecdsa {
     }
 }
 
-impl SignatureVerificationAlgorithm for Ecdsa {
+impl SignatureVerificationAlgorithm for EcdsaVerifier {
     fn verify_signature(
         &self,
         key: &[u8],
@@ -135,17 +135,17 @@ impl SignatureVerificationAlgorithm for Ecdsa {
 
     fn public_key_alg_id(&self) -> AlgorithmIdentifier {
         match self.0 {
-            Curve::P256 => alg_id::ECDSA_P256,
-            Curve::P384 => alg_id::ECDSA_P384,
-            Curve::P521 => alg_id::ECDSA_P521,
+            EcdsaCurve::P256 => alg_id::ECDSA_P256,
+            EcdsaCurve::P384 => alg_id::ECDSA_P384,
+            EcdsaCurve::P521 => alg_id::ECDSA_P521,
         }
     }
 
     fn signature_alg_id(&self) -> AlgorithmIdentifier {
         match self.1 {
-            Hash::Sha256 => alg_id::ECDSA_SHA256,
-            Hash::Sha384 => alg_id::ECDSA_SHA384,
-            Hash::Sha512 => alg_id::ECDSA_SHA512,
+            EcdsaHash::Sha256 => alg_id::ECDSA_SHA256,
+            EcdsaHash::Sha384 => alg_id::ECDSA_SHA384,
+            EcdsaHash::Sha512 => alg_id::ECDSA_SHA512,
         }
     }
 }

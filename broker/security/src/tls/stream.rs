@@ -1,7 +1,7 @@
 //! Wraps a [`TlsSession`] as a tokio stream, so that HTTPS has the same limits and memory
 //! accounting as the binary protocol.
 
-use super::session::{FRAGMENT, Scratch, TlsSession};
+use super::session::{FRAGMENT, TlsScratchBuffer, TlsSession};
 use std::cell::RefCell;
 use std::io::{self, ErrorKind, IoSlice, Read, Write};
 use std::pin::Pin;
@@ -9,7 +9,7 @@ use std::task::{Context, Poll, ready};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 thread_local! {
-    static SCRATCH: RefCell<Scratch> = RefCell::default();
+    static SCRATCH: RefCell<TlsScratchBuffer> = RefCell::default();
 }
 
 /// An async TLS stream over a socket whose handshake is complete.
@@ -24,9 +24,13 @@ impl<S> TlsStream<S> {
     fn poll<T>(
         &mut self,
         cx: &mut Context<'_>,
-        call: impl FnOnce(&mut TlsSession, Polled<'_, '_, S>, &mut Scratch) -> io::Result<T>,
+        call: impl FnOnce(
+            &mut TlsSession,
+            PollingSocketAdapter<'_, '_, S>,
+            &mut TlsScratchBuffer,
+        ) -> io::Result<T>,
     ) -> Poll<io::Result<T>> {
-        let socket = Polled(&mut self.socket, cx);
+        let socket = PollingSocketAdapter(&mut self.socket, cx);
         match SCRATCH.with_borrow_mut(|scratch| call(&mut self.session, socket, scratch)) {
             Err(error) if error.kind() == ErrorKind::WouldBlock => Poll::Pending,
             outcome => Poll::Ready(outcome),
@@ -101,7 +105,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for TlsStream<S> {
 
 /// Adapts an async socket to `Read` and `Write`, returning `WouldBlock` after it has registered the
 /// task's waker.
-struct Polled<'a, 'b, S>(&'a mut S, &'a mut Context<'b>);
+struct PollingSocketAdapter<'a, 'b, S>(&'a mut S, &'a mut Context<'b>);
 
 fn at_once<T>(poll: Poll<io::Result<T>>) -> io::Result<T> {
     match poll {
@@ -110,7 +114,7 @@ fn at_once<T>(poll: Poll<io::Result<T>>) -> io::Result<T> {
     }
 }
 
-impl<S: AsyncRead + Unpin> Read for Polled<'_, '_, S> {
+impl<S: AsyncRead + Unpin> Read for PollingSocketAdapter<'_, '_, S> {
     fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
         let mut buffer = ReadBuf::new(into);
         at_once(Pin::new(&mut *self.0).poll_read(self.1, &mut buffer))?;
@@ -118,7 +122,7 @@ impl<S: AsyncRead + Unpin> Read for Polled<'_, '_, S> {
     }
 }
 
-impl<S: AsyncWrite + Unpin> Write for Polled<'_, '_, S> {
+impl<S: AsyncWrite + Unpin> Write for PollingSocketAdapter<'_, '_, S> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         at_once(Pin::new(&mut *self.0).poll_write(self.1, bytes))
     }

@@ -80,7 +80,7 @@ struct Pair {
 impl Pair {
     fn new(tls13: bool, fragment: Option<usize>) -> Self {
         let identity = identity();
-        let tls = Tls::load(&install(&TempDir::new().unwrap(), &identity)).unwrap();
+        let tls = ServerTlsContext::load(&install(&TempDir::new().unwrap(), &identity)).unwrap();
         let mut roots = RootCertStore::empty();
         roots.add(identity.cert.der().clone()).unwrap();
         let mut config =
@@ -130,9 +130,9 @@ impl Pair {
 
     fn read(&mut self, room: usize) -> io::Result<Vec<u8>> {
         let mut into = vec![0; room];
-        let progress = self
-            .server
-            .read(&mut self.wire, &mut Scratch::default(), &mut into)?;
+        let progress =
+            self.server
+                .read(&mut self.wire, &mut TlsScratchBuffer::default(), &mut into)?;
         Ok(into[..progress.plaintext].to_vec())
     }
 }
@@ -168,7 +168,7 @@ proptest! {
         pair.shake_hands(step);
         prop_assert_eq!(pair.client.refresh_traffic_keys().is_ok(), tls13);
         pair.client.writer().write_all(late).unwrap();
-        let (mut echo, mut scratch) = (Vec::new(), Scratch::default());
+        let (mut echo, mut scratch) = (Vec::new(), TlsScratchBuffer::default());
         for _ in 0..5000 {
             echo.extend(ready(pair.read(room)).unwrap_or_default());
             let parts = <[&[u8]; 2]>::from(echo.split_at(echo.len() / 3)).map(IoSlice::new);
@@ -256,7 +256,7 @@ proptest! {
         };
         let (front, back) = whole.split_at(at.index(whole.trim_end().len()));
         file(&dir, name, if cut { front.to_owned() } else { format!("{front}?{back}") });
-        let error = Tls::load(&settings).err().unwrap();
+        let error = ServerTlsContext::load(&settings).err().unwrap();
         prop_assert!(error.starts_with(setting), "{}", error);
         prop_assert!(!error.contains(whole.lines().nth(1).unwrap()));
     }
@@ -290,7 +290,7 @@ fn a_session_that_has_refused_a_record_stays_failed() {
         pair.read(16).err(),
         pair.read(16).err(),
         pair.server
-            .write(&mut pair.wire, &mut Scratch::default(), &parts)
+            .write(&mut pair.wire, &mut TlsScratchBuffer::default(), &parts)
             .err(),
         pair.server.close(&mut pair.wire).err(),
     ];
@@ -351,7 +351,7 @@ fn unusable_settings_are_named() {
                 .unwrap()
                 .set(&mut settings, value)
         );
-        let error = Tls::load(&settings).err().unwrap();
+        let error = ServerTlsContext::load(&settings).err().unwrap();
         assert!(error.contains(name) && error.contains(fault), "{error}");
     }
 }

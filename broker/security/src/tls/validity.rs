@@ -11,12 +11,12 @@ const NOTICE: u64 = 14 * 24 * 3600;
 
 /// A certificate's validity period: the first and last valid second, since the Unix epoch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Validity {
+pub(super) struct CertificateValidity {
     pub(super) not_before: u64,
     pub(super) not_after: u64,
 }
 
-impl Validity {
+impl CertificateValidity {
     /// Extracts the validity period. Returns `None` if the bytes are not an X.509 certificate.
     pub(super) fn of(certificate: &[u8]) -> Option<Self> {
         let mut signed = members(members(certificate)?.first()?)?.into_iter();
@@ -113,12 +113,15 @@ mod tests {
             params.not_before = date_time_ymd(from, 1, 1);
             params.not_after = date_time_ymd(until, 1, 1);
             let certificate = params.self_signed(&key).unwrap();
-            let expected = Validity {
+            let expected = CertificateValidity {
                 not_before,
                 not_after,
             };
-            assert_eq!(Validity::of(certificate.der()), Some(expected));
-            assert_eq!(Validity::of(certificate.der().split_at(100).0), None);
+            assert_eq!(CertificateValidity::of(certificate.der()), Some(expected));
+            assert_eq!(
+                CertificateValidity::of(certificate.der().split_at(100).0),
+                None
+            );
         }
     }
 
@@ -138,7 +141,7 @@ mod tests {
             (4, 4 * DAY - 1, None),
             (4, 4 * DAY, Some("expires at 1970-01-06T00:00:00Z")),
         ] {
-            let validity = Validity {
+            let validity = CertificateValidity {
                 not_before: DAY,
                 not_after: (1 + days) * DAY,
             };

@@ -1,6 +1,6 @@
 //! Verifies client certificates against the trust file.
 
-use super::validity::Validity;
+use super::validity::CertificateValidity;
 use std::sync::Arc;
 use tokio_rustls::rustls::client::danger::HandshakeSignatureValid;
 use tokio_rustls::rustls::pki_types::{CertificateDer, UnixTime};
@@ -14,20 +14,22 @@ use tokio_rustls::rustls::{DigitallySignedStruct, DistinguishedName, Error, Sign
 /// default. Accepting it grants nothing new, because the owner of a key in the trust file can issue
 /// a certificate for any role.
 #[derive(Debug)]
-pub(super) struct ClientVerifier {
+pub(super) struct TrustFileClientVerifier {
     pub(super) trusted: Vec<CertificateDer<'static>>,
     pub(super) webpki: Arc<dyn ClientCertVerifier>,
 }
 
-impl ClientCertVerifier for ClientVerifier {
+impl ClientCertVerifier for TrustFileClientVerifier {
     fn verify_client_cert(
         &self,
         certificate: &CertificateDer<'_>,
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        let is_valid =
-            || Validity::of(certificate).is_some_and(|period| period.contains(now.as_secs()));
+        let is_valid = || {
+            CertificateValidity::of(certificate)
+                .is_some_and(|period| period.contains(now.as_secs()))
+        };
         if self.trusted.contains(certificate) && is_valid() {
             return Ok(ClientCertVerified::assertion());
         }

@@ -6,7 +6,7 @@ use vela_proto::{self as proto, BaseCommand, ServerError, TxnAction, base_comman
 use super::say::{self, base};
 
 /// The id of a transaction: its coordinator and its number.
-pub type Txn = (u64, u64);
+pub type ClientTxnId = (u64, u64);
 
 pub fn begin(coordinator: u64, timeout_ms: u64) -> BaseCommand {
     let new = proto::CommandNewTxn {
@@ -20,7 +20,7 @@ pub fn begin(coordinator: u64, timeout_ms: u64) -> BaseCommand {
     }
 }
 
-pub fn add_topics(txn: Txn, topics: &[String]) -> BaseCommand {
+pub fn add_topics(txn: ClientTxnId, topics: &[String]) -> BaseCommand {
     let add = proto::CommandAddPartitionToTxn {
         txnid_most_bits: Some(txn.0),
         txnid_least_bits: Some(txn.1),
@@ -33,7 +33,7 @@ pub fn add_topics(txn: Txn, topics: &[String]) -> BaseCommand {
     }
 }
 
-pub fn add_subscription(txn: Txn, topic: &str, subscription: &str) -> BaseCommand {
+pub fn add_subscription(txn: ClientTxnId, topic: &str, subscription: &str) -> BaseCommand {
     let (topic, subscription) = (topic.into(), subscription.into());
     let add = proto::CommandAddSubscriptionToTxn {
         txnid_most_bits: Some(txn.0),
@@ -50,7 +50,7 @@ pub fn add_subscription(txn: Txn, topic: &str, subscription: &str) -> BaseComman
     }
 }
 
-pub fn end(txn: Txn, commit: bool) -> BaseCommand {
+pub fn end(txn: ClientTxnId, commit: bool) -> BaseCommand {
     let action = if commit {
         TxnAction::Commit
     } else {
@@ -69,7 +69,7 @@ pub fn end(txn: Txn, commit: bool) -> BaseCommand {
 }
 
 /// Builds a complete SEND frame for a message in a transaction.
-pub fn send(txn: Txn, producer: u64, publish_time: u64, text: &str) -> BytesMut {
+pub fn send(txn: ClientTxnId, producer: u64, publish_time: u64, text: &str) -> BytesMut {
     let (txnid_most_bits, txnid_least_bits) = (Some(txn.0), Some(txn.1));
     let metadata = proto::MessageMetadata {
         producer_name: "p".into(),
@@ -87,7 +87,7 @@ pub fn send(txn: Txn, producer: u64, publish_time: u64, text: &str) -> BytesMut 
     say::send_frame(command, &metadata, text.as_bytes())
 }
 
-pub fn ack(txn: Txn, consumer: u64, id: proto::MessageIdData) -> BaseCommand {
+pub fn ack(txn: ClientTxnId, consumer: u64, id: proto::MessageIdData) -> BaseCommand {
     let mut command = say::ack(consumer, vec![id], false, Some(0));
     let ack = command.ack.as_mut().unwrap();
     (ack.txnid_most_bits, ack.txnid_least_bits) = (Some(txn.0), Some(txn.1));
@@ -95,7 +95,7 @@ pub fn ack(txn: Txn, consumer: u64, id: proto::MessageIdData) -> BaseCommand {
 }
 
 /// Returns the transaction id from a NEW_TXN_RESPONSE.
-pub fn opened(answer: &BaseCommand) -> Txn {
+pub fn opened(answer: &BaseCommand) -> ClientTxnId {
     let answer = answer.new_txn_response.as_ref().unwrap();
     (
         answer.txnid_most_bits.unwrap(),

@@ -9,45 +9,45 @@ use std::task::Poll;
 
 use bytes::Bytes;
 use vela_backup::Clock;
-use vela_cluster::{Applied, BrokerId, Loaded, Outbox};
-use vela_driver::{Driver, Logs, MovingShard, ShardIo, ShardSet};
+use vela_cluster::{BlockOutbox, BrokerId, LoadedClusterShard, MetadataApplyToken};
+use vela_driver::{CoreShardLogs, MovingShard, ShardIo, ShardSet, StorageDriver};
 use vela_engine::cluster::ClusterMap;
 use vela_engine::{
-    ConnId, CoreEngine as _, CoreId, Engine, EngineConfig, Message, Metadata, NetworkEffects, Now,
-    ShardParts,
+    ConnId, CoreEngine as _, CoreId, CoreMetadataCache, Engine, EngineConfig, EngineMessage,
+    NetworkEffects, Now, ShardParts,
 };
 use vela_log::ShardLog;
 use vela_log::wal::Wal;
 
-use super::process::{PORT, Process, service};
-use super::sockets::Accepted;
-use super::storage::{Channel, WatchedWal};
+use super::process::{PORT, SimulatedProcess, service};
+use super::sockets::BrokerSocketEnd;
+use super::storage::{InvariantCheckedWal, NodeMetadataChannel};
 
 /// A command from another thread to a simulated core.
-pub(super) enum Order {
+pub(super) enum CoreCommand {
     Map(Arc<ClusterMap>),
     Beat(u64),
-    Metadata(String, Option<Bytes>, Applied),
-    Attach(Box<Loaded>),
+    Metadata(String, Option<Bytes>, MetadataApplyToken),
+    Attach(Box<LoadedClusterShard>),
     Release(u32, Option<BrokerId>),
-    Mail(CoreId, Vec<Message>),
-    Accept(Accepted),
+    Mail(CoreId, Vec<EngineMessage>),
+    Accept(BrokerSocketEnd),
 }
 
-pub(super) struct Core {
+pub(super) struct ClusterCore {
     number: CoreId,
-    process: Rc<Process>,
+    process: Rc<SimulatedProcess>,
     engine: Engine,
-    driver: Driver<WatchedWal, Channel>,
-    outbox: Outbox,
+    driver: StorageDriver<InvariantCheckedWal, NodeMetadataChannel>,
+    outbox: BlockOutbox,
     ready: Arc<ShardSet>,
-    connections: Vec<(ConnId, Accepted)>,
+    connections: Vec<(ConnId, BrokerSocketEnd)>,
     /// The times for which a wake-up of this core is scheduled.
     alarms: BTreeSet<u64>,
 }
 
-impl Core {
-    pub(super) fn new(number: CoreId, process: Rc<Process>) -> Self {
+impl ClusterCore {
+    pub(super) fn new(number: CoreId, process: Rc<SimulatedProcess>) -> Self {
         let (config, servers) = (&process.config, Rc::clone(&process.link.servers));
         let engine = EngineConfig {
             core: number,
@@ -59,13 +59,16 @@ impl Core {
         };
         let ready = Arc::new(ShardSet::new(config.node.shards));
         let waker = process.cores[usize::from(number)].thread.waker();
-        let channel = Channel::new(process.handle(), waker, servers);
+        let channel = NodeMetadataChannel::new(process.handle(), waker, servers);
         Self {
-            engine: Engine::new(engine, Vec::new(), Metadata::default()),
-            driver: Driver::new(Logs::new(config.node.shards, Arc::clone(&ready)), channel),
+            engine: Engine::new(engine, Vec::new(), CoreMetadataCache::default()),
+            driver: StorageDriver::new(
+                CoreShardLogs::new(config.node.shards, Arc::clone(&ready)),
+                channel,
+            ),
             number,
             ready,
-            outbox: Outbox::default(),
+            outbox: BlockOutbox::default(),
             connections: Vec::new(),
             alarms: BTreeSet::new(),
             process,
@@ -139,27 +142,28 @@ impl Core {
             engine.closed(id, now);
         }
         for (to, batch) in (0..).zip(effects.mail).filter(|(_, it)| !it.is_empty()) {
-            self.process.order(to, Order::Mail(self.number, batch));
+            self.process
+                .order(to, CoreCommand::Mail(self.number, batch));
         }
         has_any
     }
 
-    fn obey(&mut self, order: Order, now: Now) {
+    fn obey(&mut self, order: CoreCommand, now: Now) {
         let engine = &mut self.engine;
         match order {
-            Order::Map(map) => engine.cluster_changed(map, now),
-            Order::Beat(beat_ms) => engine.beat_changed(beat_ms),
-            Order::Metadata(key, value, _applied) => {
+            CoreCommand::Map(map) => engine.cluster_changed(map, now),
+            CoreCommand::Beat(beat_ms) => engine.set_journal_interval(beat_ms),
+            CoreCommand::Metadata(key, value, _applied) => {
                 engine.metadata_changed(&key, value.as_ref());
                 let metadata = &self.process.cores[usize::from(self.number)].metadata;
                 metadata.borrow_mut().insert(key, value);
             }
-            Order::Attach(loaded) => self.attach(*loaded, now),
+            CoreCommand::Attach(loaded) => self.attach(*loaded, now),
             // Ignore a refusal: the cluster node repeats a release command that came too early or
             // too late.
-            Order::Release(shard, to) => drop(engine.release(shard, to, now)),
-            Order::Mail(from, batch) => engine.mail(from, batch, now),
-            Order::Accept(socket) => {
+            CoreCommand::Release(shard, to) => drop(engine.release_shard(shard, to, now)),
+            CoreCommand::Mail(from, batch) => engine.mail(from, batch, now),
+            CoreCommand::Accept(socket) => {
                 let address = |port| SocketAddr::from(([127, 0, 0, 1], port));
                 let id = engine.accept(address(40_000), address(PORT), now);
                 self.connections.push((id, socket));
@@ -169,11 +173,11 @@ impl Core {
 
     fn attach(
         &mut self,
-        Loaded {
+        LoadedClusterShard {
             state,
             ids,
             mut wal,
-        }: Loaded,
+        }: LoadedClusterShard,
         now: Now,
     ) {
         let (process, shard) = (&self.process, wal.shard());
@@ -188,7 +192,7 @@ impl Core {
             waker.wake_by_ref();
         }));
         self.outbox.adopt(&mut wal);
-        let wal = WatchedWal {
+        let wal = InvariantCheckedWal {
             wal,
             servers: Rc::clone(&process.link.servers),
             submitted: VecDeque::new(),

@@ -6,23 +6,24 @@ use std::rc::Rc;
 
 use bytes::Bytes;
 use prost::Message;
-use vela_backup::{Error, object};
+use vela_backup::{ObjectStoreError, object};
 use vela_cluster::format::{JournalObject, parse_journal_name};
 
-use super::{Link, Planted, Servers};
-use crate::bucket::Store;
+use super::{PlantedClusterFault, ServerLink, SimulatedServers};
+use crate::bucket::SimulatedObjectStore;
 
 /// The URL prefix of a simulated database. Any other URL names a bucket.
 pub const DATABASE: &str = "database";
 
 /// Sends a link's requests to a separate journal store instead of the main bucket.
-pub(super) struct Other<'a>(pub(super) &'a Link);
+pub(super) struct JournalStoreLink<'a>(pub(super) &'a ServerLink);
 
-impl Other<'_> {
+impl JournalStoreLink<'_> {
     async fn ask<T: 'static>(
         &self,
-        effect: impl FnOnce(&Servers, &Store) -> Result<T, Error> + 'static,
-    ) -> Result<T, Error> {
+        effect: impl FnOnce(&SimulatedServers, &SimulatedObjectStore) -> Result<T, ObjectStoreError>
+        + 'static,
+    ) -> Result<T, ObjectStoreError> {
         let link = self.0;
         let store =
             (link.cuts.fork.borrow().clone()).unwrap_or_else(|| link.servers.store.open(&link.url));
@@ -30,7 +31,7 @@ impl Other<'_> {
             link.cuts.database_until.get().max(store.away_until.get())
         });
         let answer = link.request(cut_until, move |servers| effect(servers, &there));
-        (answer.await).unwrap_or_else(|| Err(Error::Failed("no answer".into())))
+        (answer.await).unwrap_or_else(|| Err(ObjectStoreError::Failed("no answer".into())))
     }
 
     pub(super) async fn put(
@@ -39,16 +40,16 @@ impl Other<'_> {
         data: Bytes,
         only_new: bool,
         earlier: Vec<String>,
-    ) -> Result<(), Error> {
-        let put = move |servers: &Servers, store: &Store| {
+    ) -> Result<(), ObjectStoreError> {
+        let put = move |servers: &SimulatedServers, store: &SimulatedObjectStore| {
             if only_new && store.objects.borrow().contains_key(&name) {
-                return Err(Error::Exists(name));
+                return Err(ObjectStoreError::Exists(name));
             }
             if !earlier
                 .iter()
                 .all(|it| store.objects.borrow().contains_key(it))
             {
-                return Err(Error::Refused("rows are lost".into()));
+                return Err(ObjectStoreError::Refused("rows are lost".into()));
             }
             servers.note_row(&name, &data);
             store.objects.borrow_mut().insert(name, data);
@@ -61,7 +62,7 @@ impl Other<'_> {
         &self,
         name: String,
         range: Option<Range<u64>>,
-    ) -> Result<Bytes, Error> {
+    ) -> Result<Bytes, ObjectStoreError> {
         self.ask(move |_, store| store.get(&name, range)).await
     }
 
@@ -69,8 +70,8 @@ impl Other<'_> {
         &self,
         names: RangeInclusive<String>,
         bytes_max: u64,
-    ) -> Result<Vec<(String, Bytes)>, Error> {
-        let select = move |servers: &Servers, store: &Store| {
+    ) -> Result<Vec<(String, Bytes)>, ObjectStoreError> {
+        let select = move |servers: &SimulatedServers, store: &SimulatedObjectStore| {
             servers.count("ranges of rows");
             let (mut rows, mut bytes) = (Vec::new(), 0);
             for (name, data) in store.objects.borrow().range(names) {
@@ -85,8 +86,8 @@ impl Other<'_> {
         self.ask(select).await
     }
 
-    pub(super) async fn names(&self, prefix: String) -> Result<Vec<String>, Error> {
-        let list = move |_: &Servers, store: &Store| {
+    pub(super) async fn names(&self, prefix: String) -> Result<Vec<String>, ObjectStoreError> {
+        let list = move |_: &SimulatedServers, store: &SimulatedObjectStore| {
             let objects = store.objects.borrow();
             Ok(objects
                 .keys()
@@ -97,8 +98,8 @@ impl Other<'_> {
         self.ask(list).await
     }
 
-    pub(super) async fn delete(&self, names: Vec<String>) -> Result<(), Error> {
-        let delete = move |servers: &Servers, store: &Store| {
+    pub(super) async fn delete(&self, names: Vec<String>) -> Result<(), ObjectStoreError> {
+        let delete = move |servers: &SimulatedServers, store: &SimulatedObjectStore| {
             (names.iter()).for_each(|it| drop(store.objects.borrow_mut().remove(it)));
             servers.note_deleted_rows(&names);
             Ok(())
@@ -109,20 +110,20 @@ impl Other<'_> {
 
 /// Injects a planted fault into a bucket write that switches the journal's store. Returns `true` if
 /// the write must be reported as successful immediately.
-pub(super) fn plant(servers: &Rc<Servers>, name: &str, data: &mut Bytes) -> bool {
-    if servers.planted == Planted::None || parse_journal_name(name).is_none() {
+pub(super) fn plant(servers: &Rc<SimulatedServers>, name: &str, data: &mut Bytes) -> bool {
+    if servers.planted == PlantedClusterFault::None || parse_journal_name(name).is_none() {
         return false;
     }
     let mut written = JournalObject::read(name, data).unwrap();
     match (servers.planted, written.detour.take()) {
-        (Planted::UnguardedSwitch, Some(detour)) if !detour.is_open => {
+        (PlantedClusterFault::UnguardedSwitch, Some(detour)) if !detour.is_open => {
             servers.store.objects.borrow().contains_key(name)
         }
-        (Planted::SwitchWithoutUpload, Some(detour)) if !detour.is_open => {
+        (PlantedClusterFault::SwitchWithoutUpload, Some(detour)) if !detour.is_open => {
             *data = object::encode(name, &written.encode_to_vec());
             false
         }
-        (Planted::ReceiptBeforeSwitch, Some(detour))
+        (PlantedClusterFault::ReceiptBeforeSwitch, Some(detour))
             if detour.is_open && !servers.has_detour(name) =>
         {
             let (there, name, data) = (Rc::downgrade(servers), name.to_owned(), data.clone());

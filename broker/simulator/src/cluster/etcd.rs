@@ -9,36 +9,37 @@ use bytes::Bytes;
 use prost::Message;
 use vela_cluster::CoordinationStore;
 use vela_cluster::store::{
-    Check, Entry, Lease, Op, SERIAL_TRANSACTION_OPS_MAX, StoreError, TRANSACTION_OPS_MAX,
+    KeyValueEntry, LeaseId, MetadataTxnCheck, MetadataTxnOp, SERIAL_TRANSACTION_OPS_MAX,
+    StoreError, TRANSACTION_OPS_MAX,
 };
 
-use super::postgres::Postgres;
-use super::{Link, Planted, Servers};
+use super::postgres::PostgresBehavior;
+use super::{PlantedClusterFault, ServerLink, SimulatedServers};
 
 /// A key's value and its etcd metadata.
 #[derive(Clone, Debug)]
-pub struct Value {
+pub struct EtcdValue {
     pub bytes: Bytes,
     /// The revisions at which the key was created and last changed.
     pub created: u64,
     pub changed: u64,
     /// The number of times the key was set.
     pub version: u64,
-    pub lease: Option<Lease>,
+    pub lease: Option<LeaseId>,
 }
 
 #[derive(Default)]
-pub struct State {
-    pub keys: BTreeMap<String, Value>,
+pub struct EtcdState {
+    pub keys: BTreeMap<String, EtcdValue>,
     pub revision: u64,
     /// The changes of each revision that is not compacted.
-    pub history: BTreeMap<u64, Vec<Entry>>,
+    pub history: BTreeMap<u64, Vec<KeyValueEntry>>,
     /// The revision up to which the history is compacted.
     compacted: u64,
     /// The duration and expiry time of each lease, in milliseconds.
-    pub(super) leases: BTreeMap<Lease, (u64, u64)>,
+    pub(super) leases: BTreeMap<LeaseId, (u64, u64)>,
     /// The id of the most recently granted lease.
-    pub granted: Lease,
+    pub granted: LeaseId,
     /// The store is unavailable until this time.
     pub away_until: u64,
     /// Whether the storage quota is exhausted, so that all puts are rejected.
@@ -46,29 +47,29 @@ pub struct State {
     /// Whether watches report only the last state of each changed key, as with PostgreSQL.
     pub(super) merges: bool,
     /// Set if the store behaves as PostgreSQL does.
-    pub postgres: Option<Postgres>,
+    pub postgres: Option<PostgresBehavior>,
     watchers: Vec<Waker>,
     /// The number of times this etcd was replaced by another. A replacement breaks all watches.
     pub(super) replacements: u64,
 }
 
-impl State {
+impl EtcdState {
     /// Decodes the protobuf record stored under a key.
     pub fn record<M: Message + Default>(&self, key: &str) -> Option<M> {
         Some(M::decode(self.keys.get(key)?.bytes.clone()).unwrap())
     }
 
-    pub(super) fn holds(&self, check: &Check) -> bool {
+    pub(super) fn holds(&self, check: &MetadataTxnCheck) -> bool {
         match check {
-            Check::Revision(key, revision) => {
+            MetadataTxnCheck::Revision(key, revision) => {
                 self.keys.get(key).map_or(0, |it| it.changed) == *revision
             }
-            Check::Exists(key) => self.keys.contains_key(key),
+            MetadataTxnCheck::Exists(key) => self.keys.contains_key(key),
         }
     }
 
-    pub(super) fn read(&self, prefix: &str) -> (Vec<Entry>, u64) {
-        let entry = |(key, value): (&String, &Value)| Entry {
+    pub(super) fn read(&self, prefix: &str) -> (Vec<KeyValueEntry>, u64) {
+        let entry = |(key, value): (&String, &EtcdValue)| KeyValueEntry {
             key: key.clone(),
             value: Some(value.bytes.clone()),
             revision: value.changed,
@@ -78,17 +79,19 @@ impl State {
     }
 
     /// Applies `ops` as one revision. Returns the store's revision and the changed entries.
-    pub(super) fn apply(&mut self, ops: Vec<Op>) -> (u64, Vec<Entry>) {
+    pub(super) fn apply(&mut self, ops: Vec<MetadataTxnOp>) -> (u64, Vec<KeyValueEntry>) {
         let (revision, mut entries) = (self.revision + 1, Vec::new());
-        let before = Vec::from_iter(ops.iter().map(|(Op::Put(key, ..) | Op::Delete(key))| {
-            (key.clone(), self.keys.get(key).cloned())
-        }));
+        let before = Vec::from_iter(ops.iter().map(
+            |(MetadataTxnOp::Put(key, ..) | MetadataTxnOp::Delete(key))| {
+                (key.clone(), self.keys.get(key).cloned())
+            },
+        ));
         for op in ops {
             let (key, value) = match op {
-                Op::Delete(key) if self.keys.remove(&key).is_none() => continue,
-                Op::Delete(key) => (key, None),
-                Op::Put(key, bytes, lease) => {
-                    let value = Value {
+                MetadataTxnOp::Delete(key) if self.keys.remove(&key).is_none() => continue,
+                MetadataTxnOp::Delete(key) => (key, None),
+                MetadataTxnOp::Put(key, bytes, lease) => {
+                    let value = EtcdValue {
                         bytes: bytes.clone(),
                         created: self.keys.get(&key).map_or(revision, |it| it.created),
                         changed: revision,
@@ -99,7 +102,7 @@ impl State {
                     (key, Some(bytes))
                 }
             };
-            entries.push(Entry {
+            entries.push(KeyValueEntry {
                 key,
                 value,
                 revision,
@@ -123,7 +126,7 @@ impl State {
         *self = Self {
             granted: self.granted,
             merges: self.merges,
-            postgres: self.postgres.take().map(Postgres::successor),
+            postgres: self.postgres.take().map(PostgresBehavior::successor),
             replacements: self.replacements + 1,
             ..other
         };
@@ -143,30 +146,33 @@ impl State {
     }
 }
 
-impl Servers {
+impl SimulatedServers {
     /// Makes changes as one revision, and returns the revision of the store.
-    fn change(&self, ops: Vec<Op>) -> u64 {
+    fn change(&self, ops: Vec<MetadataTxnOp>) -> u64 {
         ops.iter().for_each(|op| self.check_change(op));
         let (revision, entries) = self.etcd.borrow_mut().apply(ops);
         self.note_changes(&entries);
         revision
     }
 
-    fn commit(&self, checks: &[Check], ops: Vec<Op>) -> Result<Option<u64>, StoreError> {
+    fn commit(
+        &self,
+        checks: &[MetadataTxnCheck],
+        ops: Vec<MetadataTxnOp>,
+    ) -> Result<Option<u64>, StoreError> {
         let etcd = self.etcd.borrow();
-        if etcd.is_full && ops.iter().any(|op| matches!(op, Op::Put(..))) {
+        if etcd.is_full && ops.iter().any(|op| matches!(op, MetadataTxnOp::Put(..))) {
             return Err(StoreError::Refused("database space exceeded".into()));
         }
-        let is_ignored = |check: &Check| {
+        let is_ignored = |check: &MetadataTxnCheck| {
             let is_of_shard =
-                matches!(check, Check::Revision(key, _) if key.starts_with("shards/"));
-            is_of_shard && self.planted == Planted::UnguardedRecord
+                matches!(check, MetadataTxnCheck::Revision(key, _) if key.starts_with("shards/"));
+            is_of_shard && self.planted == PlantedClusterFault::UnguardedRecord
         };
         if !checks.iter().all(|it| etcd.holds(it) || is_ignored(it)) {
             return Ok(None);
         }
-        let has_ended =
-            |op: &Op| matches!(op, Op::Put(.., Some(id)) if !etcd.leases.contains_key(id));
+        let has_ended = |op: &MetadataTxnOp| matches!(op, MetadataTxnOp::Put(.., Some(id)) if !etcd.leases.contains_key(id));
         if ops.iter().any(has_ended) {
             return Err(StoreError::Refused("requested lease not found".into()));
         }
@@ -175,18 +181,20 @@ impl Servers {
     }
 
     /// Ends a lease, and deletes its keys.
-    pub fn end_lease(&self, lease: Lease) {
+    pub fn end_lease(&self, lease: LeaseId) {
         let mut etcd = self.etcd.borrow_mut();
         etcd.leases.remove(&lease);
         let keys = etcd.keys.iter().filter(|(_, it)| it.lease == Some(lease));
-        let ops = keys.map(|(key, _)| Op::Delete(key.clone())).collect();
+        let ops = keys
+            .map(|(key, _)| MetadataTxnOp::Delete(key.clone()))
+            .collect();
         drop(etcd);
         self.change(ops);
     }
 
     /// Renews a lease for its full duration, starting at `from`. Returns `false` if the lease has
     /// expired.
-    fn prolong(self: &Rc<Self>, lease: Lease, from: u64) -> bool {
+    fn prolong(self: &Rc<Self>, lease: LeaseId, from: u64) -> bool {
         let mut etcd = self.etcd.borrow_mut();
         let Some((duration, end)) = etcd.leases.get_mut(&lease) else {
             return false;
@@ -220,13 +228,19 @@ impl Servers {
 
 /// Asserts the limits that etcd imposes on every transaction: no duplicate keys, and a maximum
 /// number of operations.
-pub(super) fn check_transaction(checks: &[Check], ops: &[Op], ops_max: usize) {
-    let keys = ops.iter().map(|(Op::Put(key, ..) | Op::Delete(key))| key);
+pub(super) fn check_transaction(
+    checks: &[MetadataTxnCheck],
+    ops: &[MetadataTxnOp],
+    ops_max: usize,
+) {
+    let keys = ops
+        .iter()
+        .map(|(MetadataTxnOp::Put(key, ..) | MetadataTxnOp::Delete(key))| key);
     assert_eq!(keys.collect::<BTreeSet<_>>().len(), ops.len(), "{ops:?}");
     assert!(checks.len().max(ops.len()) <= ops_max);
 }
 
-fn merged(mut entries: Vec<Entry>) -> Vec<Entry> {
+fn merged(mut entries: Vec<KeyValueEntry>) -> Vec<KeyValueEntry> {
     let last = BTreeMap::from_iter(entries.iter().map(|it| (it.key.clone(), it.revision)));
     entries.retain(|it| last[&it.key] == it.revision);
     entries.sort_by_key(|it| (it.revision, it.key.clone()));
@@ -237,14 +251,14 @@ pub(super) fn no_answer() -> StoreError {
     StoreError::Unavailable("no answer".into())
 }
 
-impl Link {
+impl ServerLink {
     fn etcd_cut_until(&self) -> u64 {
         (self.cuts.etcd_until.get()).max(self.servers.etcd.borrow().away_until)
     }
 
     async fn ask_etcd<T: 'static>(
         &self,
-        effect: impl FnOnce(&Rc<Servers>) -> T + 'static,
+        effect: impl FnOnce(&Rc<SimulatedServers>) -> T + 'static,
     ) -> Result<T, StoreError> {
         self.servers.sleep(self.cuts.etcd_delay_ms.get()).await;
         let answer = self.request(|| self.etcd_cut_until(), effect).await;
@@ -256,13 +270,13 @@ impl Link {
     async fn ask_bound<T: 'static>(
         &self,
         is_write: bool,
-        effect: impl FnOnce(&Rc<Servers>) -> T + 'static,
+        effect: impl FnOnce(&Rc<SimulatedServers>) -> T + 'static,
     ) -> Result<T, StoreError> {
         let bound = self.server.get();
         if is_write {
             self.servers.await_commit().await?;
         }
-        let effect = move |it: &Rc<Servers>| {
+        let effect = move |it: &Rc<SimulatedServers>| {
             (bound.is_none() || bound == it.server_id()).then(|| effect(it))
         };
         self.ask_etcd(effect)
@@ -271,7 +285,7 @@ impl Link {
     }
 }
 
-impl CoordinationStore for Link {
+impl CoordinationStore for ServerLink {
     fn transaction_ops_max(&self) -> usize {
         match self.servers.etcd.borrow().postgres {
             Some(_) => SERIAL_TRANSACTION_OPS_MAX,
@@ -286,20 +300,24 @@ impl CoordinationStore for Link {
         Ok(self.server.get())
     }
 
-    async fn read(&self, prefix: &str) -> Result<(Vec<Entry>, u64), StoreError> {
+    async fn read(&self, prefix: &str) -> Result<(Vec<KeyValueEntry>, u64), StoreError> {
         let prefix = prefix.to_owned();
         self.ask_bound(false, move |it| it.etcd.borrow().read(&prefix))
             .await
     }
 
-    async fn commit(&self, checks: &[Check], ops: &[Op]) -> Result<Option<u64>, StoreError> {
+    async fn commit(
+        &self,
+        checks: &[MetadataTxnCheck],
+        ops: &[MetadataTxnOp],
+    ) -> Result<Option<u64>, StoreError> {
         check_transaction(checks, ops, self.transaction_ops_max());
         let (checks, ops) = (checks.to_vec(), ops.to_vec());
         self.ask_bound(true, move |it| it.commit(&checks, ops))
             .await?
     }
 
-    async fn watch(&self, mut from: u64, apply: &mut dyn FnMut(Vec<Entry>)) -> StoreError {
+    async fn watch(&self, mut from: u64, apply: &mut dyn FnMut(Vec<KeyValueEntry>)) -> StoreError {
         let servers = &self.servers;
         let replacements = || servers.etcd.borrow().replacements;
         let before = replacements();
@@ -349,8 +367,8 @@ impl CoordinationStore for Link {
         }
     }
 
-    async fn grant(&self, seconds: u64) -> Result<Lease, StoreError> {
-        let grant = move |servers: &Rc<Servers>| {
+    async fn grant(&self, seconds: u64) -> Result<LeaseId, StoreError> {
+        let grant = move |servers: &Rc<SimulatedServers>| {
             let mut etcd = servers.etcd.borrow_mut();
             etcd.granted += 1;
             let lease = etcd.granted;
@@ -362,11 +380,11 @@ impl CoordinationStore for Link {
         self.ask_etcd(grant).await
     }
 
-    async fn renew(&self, lease: Lease) -> Result<bool, StoreError> {
+    async fn renew(&self, lease: LeaseId) -> Result<bool, StoreError> {
         self.ask_etcd(move |it| it.prolong(lease, it.now())).await
     }
 
-    async fn revoke(&self, lease: Lease) -> Result<(), StoreError> {
+    async fn revoke(&self, lease: LeaseId) -> Result<(), StoreError> {
         self.ask_etcd(move |it| it.end_lease(lease)).await
     }
 }

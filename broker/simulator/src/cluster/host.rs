@@ -12,37 +12,40 @@ use send_wrapper::SendWrapper;
 use vela_backup::Clock;
 use vela_cluster::{MetadataError, MetadataReply, MetadataRequest};
 use vela_config::Settings;
-use vela_control::forward::{self, InventoryCall, ShardCall};
+use vela_control::forward::{self, ForwardedShardRequest, ListShardTopicsRequest};
 use vela_control::host::{
-    CallError, CallLimits, Guard, MemoryLease, MetadataStore, ShardLinks, Versioned,
+    BrokerCallError, CallLimits, MemoryLease, MetadataStore, OpaqueLockGuard,
+    ShardRequestTransport, VersionedBytes,
 };
-use vela_control::jobs::JobReport;
-use vela_control::{Control, ErrorKind, Host, Refusal, Result, engine_calls};
+use vela_control::jobs::BackgroundJobReport;
+use vela_control::{
+    AdminRejection, ControlErrorKind, ControlPlane, ControlPlaneHost, Result, engine_calls,
+};
 use vela_engine::CoreId;
-use vela_engine::admin::{Answer, Request, ShardInventory, TopicRequest};
+use vela_engine::admin::{AdminRequest, AdminResponse, ShardInventory, TopicRequest};
 use vela_engine::cluster::{BrokerId, ClusterMap};
 use vela_limiter::Owner;
 use vela_log::{Format, Position};
 use vela_metadata::Table;
 
 use super::web::TIMEOUT_MS;
-use super::{Planted, Process};
-use crate::isolated::{AnyBytes, Isolated};
+use super::{PlantedClusterFault, SimulatedProcess};
+use crate::isolated::{IsolatedHost, UnlimitedMemoryLease};
 
-pub(super) type SimulatedHost = Isolated<ProcessParts>;
+pub(super) type SimulatedHost = IsolatedHost<ControlHostParts>;
 
 /// The parts of a simulated process that its control plane uses. The control plane needs `Send`
 /// futures, so the single-threaded process is held in a `SendWrapper`.
-pub(super) struct ProcessParts {
-    process: SendWrapper<Weak<Process>>,
+pub(super) struct ControlHostParts {
+    process: SendWrapper<Weak<SimulatedProcess>>,
     settings: Arc<Settings>,
-    planted: Planted,
+    planted: PlantedClusterFault,
     lock: Arc<Mutex<()>>,
 }
 
 impl SimulatedHost {
-    pub(super) fn new(process: &Rc<Process>) -> Self {
-        Self(ProcessParts {
+    pub(super) fn new(process: &Rc<SimulatedProcess>) -> Self {
+        Self(ControlHostParts {
             process: SendWrapper::new(Rc::downgrade(process)),
             settings: process.config.jobs.clone().unwrap_or_default(),
             planted: process.config.planted,
@@ -50,13 +53,13 @@ impl SimulatedHost {
         })
     }
 
-    fn process(&self) -> Rc<Process> {
+    fn process(&self) -> Rc<SimulatedProcess> {
         self.0.process.upgrade().expect("its tasks end with it")
     }
 
     fn on<'a, T, F: Future<Output = T> + 'a>(
         &self,
-        work: impl FnOnce(Rc<Process>) -> F,
+        work: impl FnOnce(Rc<SimulatedProcess>) -> F,
     ) -> SendWrapper<LocalBoxFuture<'a, T>> {
         SendWrapper::new(Box::pin(work(self.process())))
     }
@@ -73,18 +76,20 @@ impl SimulatedHost {
         {
             Some(Ok(reply)) => Ok(Some(reply)),
             Some(Err(MetadataError::Conflict(_))) => Ok(None),
-            Some(Err(MetadataError::TooLarge(_))) => Err(Refusal::TooLarge.with("too large")),
-            other => Err(ErrorKind::OutcomeUnknown.with(&format!("{other:?}"))),
+            Some(Err(MetadataError::TooLarge(_))) => {
+                Err(AdminRejection::TooLarge.with("too large"))
+            }
+            other => Err(ControlErrorKind::OutcomeUnknown.with(&format!("{other:?}"))),
         }
     }
 
-    async fn read(&self, request: MetadataRequest) -> Result<Vec<(String, Versioned)>> {
+    async fn read(&self, request: MetadataRequest) -> Result<Vec<(String, VersionedBytes)>> {
         let Some(MetadataReply::Found(all)) = self.metadata(request).await? else {
             panic!("a read has changed something");
         };
         Ok(all
             .into_iter()
-            .map(|(key, value, version)| (key, Versioned { value, version }))
+            .map(|(key, value, version)| (key, VersionedBytes { value, version }))
             .collect())
     }
 
@@ -110,7 +115,7 @@ impl SimulatedHost {
 
 #[async_trait]
 impl MetadataStore for SimulatedHost {
-    async fn get(&self, key: String) -> Result<Option<Versioned>> {
+    async fn get(&self, key: String) -> Result<Option<VersionedBytes>> {
         Ok(self
             .read(MetadataRequest::Get(key))
             .await?
@@ -118,7 +123,7 @@ impl MetadataStore for SimulatedHost {
             .map(|it| it.1))
     }
 
-    async fn list(&self, prefix: String, _: bool) -> Result<Vec<(String, Versioned)>> {
+    async fn list(&self, prefix: String, _: bool) -> Result<Vec<(String, VersionedBytes)>> {
         self.read(MetadataRequest::List(prefix)).await
     }
 
@@ -127,19 +132,19 @@ impl MetadataStore for SimulatedHost {
     }
 
     async fn delete(&self, key: String) -> Result<bool> {
-        let is_left =
-            self.0.planted == Planted::KeyLeftByDeletion && Table::ScalableSubscription.has(&key);
+        let is_left = self.0.planted == PlantedClusterFault::KeyLeftByDeletion
+            && Table::ScalableSubscription.has(&key);
         Ok(is_left || self.change(key, None, None).await?.is_some())
     }
 
-    async fn lock(&self) -> Result<Guard> {
-        if self.0.planted == Planted::NoLock {
+    async fn lock(&self) -> Result<OpaqueLockGuard> {
+        if self.0.planted == PlantedClusterFault::NoLock {
             return Ok(Box::new(()));
         }
         let local = Arc::clone(&self.0.lock).lock_owned().await;
         let lock = self.on(|it| async move { it.handle().lock().await }).await;
         Ok(Box::new((
-            lock.map_err(|why| ErrorKind::Unavailable.with(&why))?,
+            lock.map_err(|why| ControlErrorKind::Unavailable.with(&why))?,
             local,
         )))
     }
@@ -151,7 +156,7 @@ impl MetadataStore for SimulatedHost {
 }
 
 #[async_trait]
-impl ShardLinks for SimulatedHost {
+impl ShardRequestTransport for SimulatedHost {
     fn map(&self) -> Option<Arc<ClusterMap>> {
         Some(self.process().web.map())
     }
@@ -161,15 +166,20 @@ impl ShardLinks for SimulatedHost {
             .await;
     }
 
-    async fn ask_core(&self, core: CoreId, request: Request, limits: CallLimits) -> Result<Answer> {
-        if self.0.planted == Planted::RecordBeforeSeal
-            && let Request::Fenced { request, .. } = &request
-            && let Request::Topic {
+    async fn ask_core(
+        &self,
+        core: CoreId,
+        request: AdminRequest,
+        limits: CallLimits,
+    ) -> Result<AdminResponse> {
+        if self.0.planted == PlantedClusterFault::RecordBeforeSeal
+            && let AdminRequest::Fenced { request, .. } = &request
+            && let AdminRequest::Topic {
                 request: TopicRequest::Terminate,
                 ..
             } = **request
         {
-            return Ok(Answer::Id {
+            return Ok(AdminResponse::Id {
                 position: Position::EARLIEST,
                 batch: None,
             });
@@ -179,10 +189,10 @@ impl ShardLinks for SimulatedHost {
         answer
             .await
             .flatten()
-            .ok_or_else(|| ErrorKind::OutcomeUnknown.with("The core did not answer"))
+            .ok_or_else(|| ControlErrorKind::OutcomeUnknown.with("The core did not answer"))
     }
 
-    async fn tell_core(&self, core: CoreId, request: Request) -> Option<Answer> {
+    async fn tell_core(&self, core: CoreId, request: AdminRequest) -> Option<AdminResponse> {
         self.on(|it| async move { it.request(core, request).await })
             .await
     }
@@ -190,13 +200,13 @@ impl ShardLinks for SimulatedHost {
     async fn call_shard(
         &self,
         to: BrokerId,
-        call: &ShardCall,
+        call: &ForwardedShardRequest,
         limits: CallLimits,
-    ) -> Result<Answer, CallError> {
+    ) -> Result<AdminResponse, BrokerCallError> {
         let mut call = call.clone();
         call.fence
-            .take_if(|_| self.0.planted == Planted::UnfencedStep);
-        let answer = async |peer: &Control| forward::answer(&peer.cores, call).await;
+            .take_if(|_| self.0.planted == PlantedClusterFault::UnfencedStep);
+        let answer = async |peer: &ControlPlane| forward::answer(&peer.cores, call).await;
         self.on(|it| async move { it.call(to, limits.deadline_ms, answer).await })
             .await
     }
@@ -204,11 +214,11 @@ impl ShardLinks for SimulatedHost {
     async fn call_inventory(
         &self,
         to: BrokerId,
-        wanted: &InventoryCall,
+        wanted: &ListShardTopicsRequest,
         limits: CallLimits,
-    ) -> Result<Vec<ShardInventory>, CallError> {
+    ) -> Result<Vec<ShardInventory>, BrokerCallError> {
         let wanted = wanted.clone();
-        let answer = async |peer: &Control| forward::own_inventory(&peer.cores, wanted).await;
+        let answer = async |peer: &ControlPlane| forward::own_inventory(&peer.cores, wanted).await;
         self.on(|it| async move { it.call(to, limits.deadline_ms, answer).await })
             .await
     }
@@ -218,21 +228,21 @@ impl ShardLinks for SimulatedHost {
         to: BrokerId,
         namespaces: &[String],
         limits: CallLimits,
-    ) -> Result<Vec<(u32, u32)>, CallError> {
+    ) -> Result<Vec<(u32, u32)>, BrokerCallError> {
         let namespaces = namespaces.to_vec();
-        let answer = async |peer: &Control| engine_calls::own_tallies(peer, namespaces).await;
+        let answer = async |peer: &ControlPlane| engine_calls::own_tallies(peer, namespaces).await;
         self.on(|it| async move { it.call(to, limits.deadline_ms, answer).await })
             .await
     }
 
     async fn stuck_without(&self, namespace: String) -> Result<Vec<u32>, String> {
-        self.on(|it| async move { it.handle().stuck_without(namespace).await })
+        self.on(|it| async move { it.handle().unloadable_shards_without(namespace).await })
             .await
     }
 }
 
 #[async_trait]
-impl Host for SimulatedHost {
+impl ControlPlaneHost for SimulatedHost {
     fn now_ms(&self) -> u64 {
         self.process().link.servers.now()
     }
@@ -260,12 +270,12 @@ impl Host for SimulatedHost {
     }
 
     async fn lease(&self, _: Owner, _: u64) -> Box<dyn MemoryLease> {
-        Box::new(AnyBytes)
+        Box::new(UnlimitedMemoryLease)
     }
 
-    async fn list_place(&self, _: Owner) -> Guard {
+    async fn list_place(&self, _: Owner) -> OpaqueLockGuard {
         Box::new(())
     }
 
-    fn report(&self, _: JobReport) {}
+    fn report(&self, _: BackgroundJobReport) {}
 }

@@ -9,33 +9,33 @@ use std::rc::Rc;
 
 use bytes::Bytes;
 use vela_cluster::BrokerId;
-use vela_cluster::files::Files;
+use vela_cluster::files::BucketShardFiles;
 use vela_cluster::format::{
-    Detour, File, JOURNALS, JournalObject, JournalRecord, Kind, Manifest, SHARDS, SegmentRef,
-    ShardRecord, journal_name, key, parse_journal_name,
+    BucketFileId, FastStoreRange, JOURNALS, JournalObject, JournalObjectKind, JournalRecord,
+    SHARDS, SegmentRef, ShardManifest, ShardRecord, journal_name, key, parse_journal_name,
 };
-use vela_cluster::store::{Entry, Op};
+use vela_cluster::store::{KeyValueEntry, MetadataTxnOp};
 use vela_log::block::{Block, BlockHeader, HEADER_LEN, padded};
 use vela_log::recover::replay;
-use vela_log::sorted::complete;
+use vela_log::sorted::run_to_completion;
 
-use super::Servers;
+use super::SimulatedServers;
 use crate::bucket;
 
 /// A decoded object of a broker's journal.
-struct Object {
+struct CheckedJournalObject {
     is_fence: bool,
-    manifests: Vec<Manifest>,
+    manifests: Vec<ShardManifest>,
     blocks: Vec<(BlockHeader, Bytes)>,
-    detour: Option<Detour>,
+    detour: Option<FastStoreRange>,
 }
 
-impl Object {
+impl CheckedJournalObject {
     fn read(name: &str, data: &Bytes) -> Self {
         let object = JournalObject::read(name, data).unwrap();
         let with_header = |block: &Bytes| (BlockHeader::decode(block).unwrap(), block.clone());
         Self {
-            is_fence: object.kind() == Kind::Fence,
+            is_fence: object.kind() == JournalObjectKind::Fence,
             blocks: object.blocks.iter().map(with_header).collect(),
             manifests: object.manifests,
             detour: object.detour,
@@ -43,11 +43,15 @@ impl Object {
     }
 }
 
-type Objects = BTreeMap<(BrokerId, u64), Object>;
+type CheckedJournalObjects = BTreeMap<(BrokerId, u64), CheckedJournalObject>;
 
 /// Returns a broker's consecutive journal objects from number `first` up to a fence or a missing
 /// number.
-fn chain(all: &Objects, broker: BrokerId, first: u64) -> impl Iterator<Item = (u64, &Object)> {
+fn chain(
+    all: &CheckedJournalObjects,
+    broker: BrokerId,
+    first: u64,
+) -> impl Iterator<Item = (u64, &CheckedJournalObject)> {
     let numbered = (first..).zip(all.range((broker, first)..));
     numbered.map_while(move |(number, (place, it))| {
         (*place == (broker, number) && !it.is_fence).then_some((number, it))
@@ -55,8 +59,8 @@ fn chain(all: &Objects, broker: BrokerId, first: u64) -> impl Iterator<Item = (u
 }
 
 /// A journal object or database row that a takeover would read now.
-struct Part<'a> {
-    object: &'a Object,
+struct JournalChainItem<'a> {
+    object: &'a CheckedJournalObject,
     /// Whether the object's shard manifests are valid for recovery.
     is_newest: bool,
     /// Whether the broker can no longer abandon the object.
@@ -64,7 +68,7 @@ struct Part<'a> {
 }
 
 #[derive(Default)]
-pub struct Books {
+pub struct InvariantCheckState {
     /// Whether recording and checking are disabled, because a test damages and repairs the stores
     /// and checks only what clients receive.
     pub is_closed: bool,
@@ -74,14 +78,14 @@ pub struct Books {
     /// The committed blocks of each shard, from number 1 on.
     pub(super) blocks: BTreeMap<u32, Vec<Bytes>>,
     /// The objects of the journals that are in the bucket.
-    journals: Objects,
+    journals: CheckedJournalObjects,
     /// The journal objects that are rows in the database.
-    rows: Objects,
+    rows: CheckedJournalObjects,
     /// For each journal whose etcd record was deleted, the number of the fence object at its end.
     pub(super) ends: BTreeMap<BrokerId, u64>,
     /// The files that each shard needed when it was loaded by its current owner.
-    loaded: BTreeMap<u32, BTreeSet<File>>,
-    pub(super) points: super::points::Points,
+    loaded: BTreeMap<u32, BTreeSet<BucketFileId>>,
+    pub(super) points: super::points::CheckedRestorePoints,
     /// The bucket's contents as written by requests, without any tampering by the test.
     pub(super) written: BTreeMap<String, Bytes>,
     /// The objects that brokers see as damaged (`Some`) or missing (`None`). The checks still see
@@ -93,9 +97,9 @@ pub struct Books {
     pub counts: BTreeMap<&'static str, u64>,
 }
 
-impl Books {
-    fn journal(&self, broker: BrokerId, first: u64) -> Vec<Part<'_>> {
-        let part = |object, is_newest, is_final| Part {
+impl InvariantCheckState {
+    fn journal(&self, broker: BrokerId, first: u64) -> Vec<JournalChainItem<'_>> {
+        let part = |object, is_newest, is_final| JournalChainItem {
             object,
             is_newest,
             is_final,
@@ -121,7 +125,7 @@ impl Books {
 
     /// Returns the detour (the journal's use of a database) recorded in the broker's last journal
     /// object before `number`.
-    fn detour_before(&self, (broker, number): (BrokerId, u64)) -> Option<Detour> {
+    fn detour_before(&self, (broker, number): (BrokerId, u64)) -> Option<FastStoreRange> {
         let (_, object) = self
             .journals
             .range((broker, 0)..(broker, number))
@@ -143,21 +147,21 @@ impl Books {
 }
 
 /// Parses an object's name into the shard and the file that it belongs to.
-pub(super) fn parse_file(name: &str) -> Option<(u32, File)> {
+pub(super) fn parse_file(name: &str) -> Option<(u32, BucketFileId)> {
     let shard = name
         .strip_prefix("shards/")?
         .split('/')
         .next()?
         .parse()
         .ok()?;
-    Some((shard, File::parse(shard, name)?))
+    Some((shard, BucketFileId::parse(shard, name)?))
 }
 
 fn number_in(key: &str, prefix: &str) -> Option<u64> {
     key.strip_prefix(prefix)?.parse().ok()
 }
 
-impl Servers {
+impl SimulatedServers {
     pub(super) fn is_judged(&self) -> bool {
         !self.books.borrow().is_closed
     }
@@ -182,13 +186,13 @@ impl Servers {
 
     /// Returns a shard's newest manifest and the blocks after it, and asserts that they reach the
     /// last committed block.
-    fn stored(&self, shard: u32) -> (Manifest, Vec<Bytes>) {
+    fn stored(&self, shard: u32) -> (ShardManifest, Vec<Bytes>) {
         let record = self.shard_record(shard);
         let first = self.journal_record(record.owner).map(|it| it.first);
         let (mut manifest, mut found) = (&record.manifest, BTreeMap::new());
         let (own, books) = ((shard, manifest.epoch), self.books.borrow());
         let parts = first.map(|first| books.journal(record.owner, first));
-        for Part {
+        for JournalChainItem {
             object,
             is_newest,
             is_final,
@@ -222,17 +226,17 @@ impl Servers {
             last >= committed || books.is_etcd_behind,
             "block {committed} of shard {shard} is lost: the stores end with {last}"
         );
-        (Manifest { shard, ..manifest }, blocks)
+        (ShardManifest { shard, ..manifest }, blocks)
     }
 
     /// Recovers a shard, and asserts that the bucket has every file it needs. Returns the files
     /// that the shard references.
-    pub(super) fn recover(&self, shard: u32) -> BTreeSet<File> {
+    pub(super) fn recover(&self, shard: u32) -> BTreeSet<BucketFileId> {
         let (manifest, blocks) = self.stored(shard);
         let (mut known, segments) = self
             .load(&manifest, blocks)
             .unwrap_or_else(|it| panic!("{it}"));
-        known.extend(segments.into_iter().map(File::from));
+        known.extend(segments.into_iter().map(BucketFileId::from));
         known
     }
 
@@ -240,13 +244,13 @@ impl Servers {
     /// segments, or a description of the lost data.
     pub(super) fn load(
         &self,
-        manifest: &Manifest,
+        manifest: &ShardManifest,
         blocks: Vec<Bytes>,
-    ) -> Result<(BTreeSet<File>, Vec<SegmentRef>), String> {
+    ) -> Result<(BTreeSet<BucketFileId>, Vec<SegmentRef>), String> {
         let shard = manifest.shard;
         let (store, is_direct) = (Rc::clone(&self.store), true);
-        let files = Files::new(bucket::Link { store, is_direct }, 0);
-        let recovered = complete(files.recover(manifest));
+        let files = BucketShardFiles::new(bucket::SimulatedBucketClient { store, is_direct }, 0);
+        let recovered = run_to_completion(files.recover(manifest));
         let mut recovered = recovered.map_err(|it| format!("shard {shard} is lost: {it}"))?;
         let mut last = manifest.last;
         for block in blocks {
@@ -260,7 +264,7 @@ impl Servers {
             |seq: u64| {
                 let found = segments.get(segments.partition_point(|it| it.last < seq));
                 let found = found.filter(|it| it.first <= seq);
-                File::from(*found.unwrap_or_else(|| {
+                BucketFileId::from(*found.unwrap_or_else(|| {
                     panic!("the segment of block {seq} of shard {shard} is lost")
                 }))
             };
@@ -268,14 +272,17 @@ impl Servers {
         let mut needed =
             BTreeSet::from_iter(seqs.filter(|it| *it <= manifest.last).map(segment_with));
         let tables = state.tables.files();
-        needed.extend(tables.map(|it| it.as_segment().map_or(File::Table(it), segment_with)));
+        needed.extend(tables.map(|it| {
+            it.as_segment()
+                .map_or(BucketFileId::Table(it), segment_with)
+        }));
         for name in needed.iter().map(|file| file.name(shard, 0)) {
             if !self.store.objects.borrow().contains_key(&name) {
                 return Err(format!("{name} is lost"));
             }
         }
-        needed.extend(manifest.segments.iter().copied().map(File::from));
-        needed.extend(manifest.checkpoint.map(File::from));
+        needed.extend(manifest.segments.iter().copied().map(BucketFileId::from));
+        needed.extend(manifest.checkpoint.map(BucketFileId::from));
         Ok((needed, recovered.segments))
     }
 
@@ -294,10 +301,10 @@ impl Servers {
             return;
         }
         if let Some(place) = parse_journal_name(name) {
-            let object = Object::read(name, data);
+            let object = CheckedJournalObject::read(name, data);
             self.books.borrow_mut().journals.insert(place, object);
         }
-        if let Some((shard, File::Segment(first, last))) = parse_file(name) {
+        if let Some((shard, BucketFileId::Segment(first, last))) = parse_file(name) {
             let mut content = vela_backup::object::decode(name, 0, data).unwrap();
             // While the journal is written to the database, rows may be committed before the
             // shard's log reports them to its engine.
@@ -347,26 +354,26 @@ impl Servers {
         for (shard, file) in names.iter().filter_map(|name| parse_file(name)) {
             shards.insert(shard);
             self.count(match file {
-                File::Segment(..) => "deleted segments",
-                File::Checkpoint(..) => "deleted checkpoints",
-                File::Table(_) => "deleted files of tables",
+                BucketFileId::Segment(..) => "deleted segments",
+                BucketFileId::Checkpoint(..) => "deleted checkpoints",
+                BucketFileId::Table(_) => "deleted files of tables",
             });
         }
         shards.into_iter().for_each(|it| drop(self.recover(it)));
     }
 
     /// Checks the invariants before etcd applies a change.
-    pub(super) fn check_change(&self, op: &Op) {
+    pub(super) fn check_change(&self, op: &MetadataTxnOp) {
         if !self.is_judged() {
             return;
         }
-        let (Op::Put(key, ..) | Op::Delete(key)) = op;
+        let (MetadataTxnOp::Put(key, ..) | MetadataTxnOp::Delete(key)) = op;
         // Record the blocks that the journal has so far; they must still be recoverable after the
         // change.
         if let Some(shard) = number_in(key, SHARDS) {
             self.stored(shard as u32);
         }
-        if let (Op::Delete(_), Some(broker)) = (op, number_in(key, JOURNALS))
+        if let (MetadataTxnOp::Delete(_), Some(broker)) = (op, number_in(key, JOURNALS))
             && let Some(record) = self.journal_record(broker)
         {
             let mut books = self.books.borrow_mut();
@@ -388,11 +395,11 @@ impl Servers {
         }
     }
 
-    pub(super) fn note_changes(&self, entries: &[Entry]) {
+    pub(super) fn note_changes(&self, entries: &[KeyValueEntry]) {
         if !self.is_judged() {
             return;
         }
-        let intent = |it: &Entry| {
+        let intent = |it: &KeyValueEntry| {
             let key = it.key.strip_prefix(vela_cluster::format::META)?;
             Some((key.to_owned(), it.value.clone()?))
                 .filter(|_| vela_metadata::Table::Intent.has(key))
@@ -426,7 +433,7 @@ impl Servers {
     pub(super) fn note_row(&self, name: &str, data: &Bytes) {
         if let Some(place) = parse_journal_name(name).filter(|_| self.is_judged()) {
             let (row, detour) = (
-                Object::read(name, data),
+                CheckedJournalObject::read(name, data),
                 self.books.borrow().detour_before((place.0, u64::MAX)),
             );
             if !row.blocks.is_empty() && detour.is_some_and(|it| !it.is_open || place.1 < it.first)
@@ -454,12 +461,12 @@ impl Servers {
         for shard in 0..shards {
             let (known, record) = (self.recover(shard), self.shard_record(shard));
             let loaded = self.books.borrow().loaded[&shard].clone();
-            let is_orphan = |name: &String| match File::parse(shard, name).unwrap() {
+            let is_orphan = |name: &String| match BucketFileId::parse(shard, name).unwrap() {
                 file if known.contains(&file) => false,
-                file @ File::Table(id) => {
+                file @ BucketFileId::Table(id) => {
                     !loaded.contains(&file) && id.as_part().unwrap().0 <= record.manifest.last_table
                 }
-                File::Segment(..) | File::Checkpoint(..) => true,
+                BucketFileId::Segment(..) | BucketFileId::Checkpoint(..) => true,
             };
             let names = self.names(&format!("shards/{shard:04}"));
             let mut own = Vec::from_iter(names.into_iter().filter(is_orphan));

@@ -21,21 +21,21 @@ use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::sync::Arc;
 
-use vela_cluster::End;
+use vela_cluster::NodeExitReason;
 use vela_engine::{CoreId, Settings};
 use vela_log::ShardConfig;
 
 pub use self::database::DATABASE;
-pub use self::network::{Cuts, Link, Servers};
-pub use self::process::Process;
-pub use self::restore::{Remains, Spare};
-pub use self::sockets::{Connection, Nothing};
-use self::threads::Threads;
+pub use self::network::{NetworkFaults, ServerLink, SimulatedServers};
+pub use self::process::SimulatedProcess;
+pub use self::restore::{BucketOnlyCopy, SpareEtcd};
+pub use self::sockets::{ClientSocketEnd, NoFrameReason};
+use self::threads::ThreadScheduler;
 
 /// An injected fault that the checks must detect. Each is implemented in the simulated servers, and
 /// has the same effect as the corresponding bug in a broker.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
-pub enum Planted {
+pub enum PlantedClusterFault {
     #[default]
     None,
     /// A checkpoint is deleted as soon as the next one is uploaded, before a manifest refers to the
@@ -74,62 +74,62 @@ pub enum Planted {
 
 /// The configuration of a simulated cluster.
 #[derive(Clone, Debug)]
-pub struct ClusterConfig {
+pub struct SimClusterConfig {
     pub brokers: usize,
     pub cores: CoreId,
     /// The storage format that the cluster is created with.
     pub format: vela_log::Format,
     /// The cluster node configuration. Each broker fills in its own name.
-    pub node: vela_cluster::Config,
+    pub node: vela_cluster::ClusterNodeConfig,
     /// The configuration of the separate journal store. Its URL is the initial `journalUrl` of all
     /// machines.
-    pub detour: Option<vela_cluster::DetourConfig>,
-    pub points: vela_cluster::points::Schedule,
+    pub detour: Option<vela_cluster::FastStoreConfig>,
+    pub points: vela_cluster::points::RestorePointSchedule,
     pub shard: ShardConfig,
     pub settings: Settings,
     /// The settings of the control plane, if its periodic jobs are to run.
     pub jobs: Option<Arc<vela_config::Settings>>,
     /// The maximum one-way latency of a request, in milliseconds.
     pub latency_ms: u64,
-    pub planted: Planted,
+    pub planted: PlantedClusterFault,
 }
 
 /// A simulated machine, which restarts its broker process whenever that exits.
-pub struct Machine {
+pub struct SimulatedMachine {
     pub name: String,
-    pub cuts: Rc<Cuts>,
+    pub cuts: Rc<NetworkFaults>,
     /// No process starts before this time.
     pub down_until: Cell<u64>,
     /// The `journalUrl` for the next broker process on this machine.
     pub journal_url: RefCell<String>,
-    process: RefCell<Option<Rc<Process>>>,
+    process: RefCell<Option<Rc<SimulatedProcess>>>,
 }
 
-impl Machine {
+impl SimulatedMachine {
     /// Returns the machine's broker process, if one is running.
-    pub fn process(&self) -> Option<Rc<Process>> {
+    pub fn process(&self) -> Option<Rc<SimulatedProcess>> {
         self.process.borrow().clone().filter(|it| !it.is_dead())
     }
 }
 
-pub struct Cluster {
-    pub config: Rc<ClusterConfig>,
-    pub servers: Rc<Servers>,
-    pub machines: Vec<Machine>,
-    threads: Threads,
+pub struct SimulatedCluster {
+    pub config: Rc<SimClusterConfig>,
+    pub servers: Rc<SimulatedServers>,
+    pub machines: Vec<SimulatedMachine>,
+    threads: ThreadScheduler,
 }
 
-impl Cluster {
+impl SimulatedCluster {
     /// Creates a simulated cluster. The brokers start once time advances.
-    pub fn new(seed: u64, config: ClusterConfig) -> Rc<Self> {
-        let machine = |number| Machine {
+    pub fn new(seed: u64, config: SimClusterConfig) -> Rc<Self> {
+        let machine = |number| SimulatedMachine {
             name: format!("broker-{number}"),
             cuts: Rc::default(),
             down_until: Cell::new(0),
             journal_url: RefCell::new(config.detour.iter().map(|it| &*it.url).collect()),
             process: RefCell::default(),
         };
-        let servers = Servers::new(seed, config.latency_ms, config.planted);
+        let servers = SimulatedServers::new(seed, config.latency_ms, config.planted);
         // A new etcd is at revision 1.
         servers.etcd.borrow_mut().compact();
         servers.etcd.borrow_mut().merges = matches!(seed % 4, 1 | 2);
@@ -137,7 +137,7 @@ impl Cluster {
             machines: (0..config.brokers).map(machine).collect(),
             config: Rc::new(config),
             servers,
-            threads: Threads::default(),
+            threads: ThreadScheduler::default(),
         })
     }
 
@@ -147,11 +147,11 @@ impl Cluster {
     }
 
     /// The brokers that are running.
-    pub fn processes(&self) -> impl Iterator<Item = Rc<Process>> {
-        self.machines.iter().filter_map(Machine::process)
+    pub fn processes(&self) -> impl Iterator<Item = Rc<SimulatedProcess>> {
+        self.machines.iter().filter_map(SimulatedMachine::process)
     }
 
-    pub fn any_machine(&self) -> &Machine {
+    pub fn any_machine(&self) -> &SimulatedMachine {
         &self.machines[self.servers.below(self.machines.len() as u64) as usize]
     }
 
@@ -162,19 +162,26 @@ impl Cluster {
                 .take_if(|it| it.is_dead())
                 .and_then(|it| it.end.take())
             {
-                Some(End::Fenced(_) | End::Replaced) => self.servers.count("fenced brokers"),
-                Some(End::Left) => self.servers.count("stops"),
-                Some(End::Refused(text)) if self.servers.is_due_to_restore(&text) => {}
-                Some(End::Refused(text)) => panic!("a broker gives up: {text}"),
+                Some(NodeExitReason::Fenced(_) | NodeExitReason::Replaced) => {
+                    self.servers.count("fenced brokers")
+                }
+                Some(NodeExitReason::Left) => self.servers.count("stops"),
+                Some(NodeExitReason::Refused(text)) if self.servers.is_due_to_restore(&text) => {}
+                Some(NodeExitReason::Refused(text)) => panic!("a broker gives up: {text}"),
                 None => {}
             }
             if process.is_none() && self.servers.now() >= machine.down_until.get() {
-                let link = Link {
+                let link = ServerLink {
                     cuts: Rc::clone(&machine.cuts),
                     skew_ms: self.servers.below(3000),
-                    ..Link::new(&self.servers)
+                    ..ServerLink::new(&self.servers)
                 };
-                *process = Some(Process::start(machine, link, &self.config, &self.threads));
+                *process = Some(SimulatedProcess::start(
+                    machine,
+                    link,
+                    &self.config,
+                    &self.threads,
+                ));
             }
             if let Some(process) = process.as_ref().filter(|it| it.has_joined.get()) {
                 web::WebThread::start(self, process);
@@ -211,7 +218,7 @@ impl Cluster {
     /// Whether a shard is attached to the broker that etcd names.
     pub fn serves(&self, shard: u32) -> bool {
         let owner = self.servers.shard_record(shard).owner;
-        let has_it = |it: Rc<Process>| it.id.get() == owner && it.routing.is_here(shard);
+        let has_it = |it: Rc<SimulatedProcess>| it.id.get() == owner && it.routing.is_here(shard);
         !self.servers.is_replaced(owner) && self.processes().any(has_it)
     }
 

@@ -7,12 +7,12 @@ use std::ops::Range;
 use std::rc::{Rc, Weak};
 
 use bytes::Bytes;
-use vela_backup::{Bucket, Clock, Error, Status};
-use vela_cluster::format::{File, journal_name, parse_journal_name};
+use vela_backup::{Bucket, BucketStatus, Clock, ObjectStoreError};
+use vela_cluster::format::{BucketFileId, journal_name, parse_journal_name};
 
-use super::database::{self, Other};
-use super::{Planted, Process, etcd, judge};
-use crate::bucket::{self, EPOCH_MS, Route, Store};
+use super::database::{self, JournalStoreLink};
+use super::{PlantedClusterFault, SimulatedProcess, etcd, judge};
+use crate::bucket::{self, BucketNetworkPath, EPOCH_MS, SimulatedObjectStore};
 
 /// Maximum time until a request without a response fails, in milliseconds.
 const TIMEOUT_MS: u64 = 2000;
@@ -21,25 +21,25 @@ const TIMEOUT_MS: u64 = 2000;
 const LATE_MS: u64 = 90_000;
 
 /// The simulated bucket and etcd, and the state of the invariant checks on them.
-pub struct Servers {
+pub struct SimulatedServers {
     /// The object store, which also holds the virtual clock, the random number generator and the
     /// fault rate.
-    pub store: Rc<Store>,
-    pub etcd: RefCell<etcd::State>,
-    pub books: RefCell<judge::Books>,
+    pub store: Rc<SimulatedObjectStore>,
+    pub etcd: RefCell<etcd::EtcdState>,
+    pub books: RefCell<judge::InvariantCheckState>,
     /// The maximum one-way latency of a request, in milliseconds.
     pub latency_ms: u64,
-    pub planted: Planted,
+    pub planted: PlantedClusterFault,
     /// When the last of the requests that were sent so far takes effect.
     pub last_effect: Cell<u64>,
     /// The brokers that accept calls from other brokers, by id.
-    pub(super) listeners: RefCell<BTreeMap<u64, Weak<Process>>>,
+    pub(super) listeners: RefCell<BTreeMap<u64, Weak<SimulatedProcess>>>,
 }
 
-impl Servers {
-    pub(super) fn new(seed: u64, latency_ms: u64, planted: Planted) -> Rc<Self> {
+impl SimulatedServers {
+    pub(super) fn new(seed: u64, latency_ms: u64, planted: PlantedClusterFault) -> Rc<Self> {
         Rc::new(Self {
-            store: Store::new(seed),
+            store: SimulatedObjectStore::new(seed),
             etcd: RefCell::default(),
             books: RefCell::default(),
             latency_ms,
@@ -56,14 +56,18 @@ impl Servers {
             && (!self.names("generations").is_empty() || self.books.borrow().is_etcd_behind)
     }
 
-    fn get_altered(&self, name: &str, range: Option<Range<u64>>) -> Result<Bytes, Error> {
+    fn get_altered(
+        &self,
+        name: &str,
+        range: Option<Range<u64>>,
+    ) -> Result<Bytes, ObjectStoreError> {
         let Some(altered) = self.books.borrow().altered.get(name).cloned() else {
             return self.store.answer_get(name, range);
         };
         self.count("reads of altered objects");
-        let bytes = altered.ok_or_else(|| Error::Absent(name.to_owned()))?;
+        let bytes = altered.ok_or_else(|| ObjectStoreError::Absent(name.to_owned()))?;
         match range.map(|it| it.start as usize..bytes.len().min(it.end as usize)) {
-            Some(range) if range.is_empty() => Err(Error::Damaged(name.to_owned())),
+            Some(range) if range.is_empty() => Err(ObjectStoreError::Damaged(name.to_owned())),
             Some(range) => Ok(bytes.slice(range)),
             None => Ok(bytes),
         }
@@ -85,7 +89,9 @@ impl Servers {
 
     pub async fn sleep(&self, ms: u64) {
         let (store, is_direct) = (Rc::clone(&self.store), false);
-        bucket::Link { store, is_direct }.sleep(ms).await;
+        bucket::SimulatedBucketClient { store, is_direct }
+            .sleep(ms)
+            .await;
     }
 
     fn shuffled(&self, mut names: Vec<String>) -> Vec<String> {
@@ -100,10 +106,15 @@ impl Servers {
         names.cloned().collect()
     }
 
-    pub(super) fn put(&self, name: String, data: Bytes, only_new: bool) -> Result<(), Error> {
+    pub(super) fn put(
+        &self,
+        name: String,
+        data: Bytes,
+        only_new: bool,
+    ) -> Result<(), ObjectStoreError> {
         match self.store.objects.borrow().get(&name) {
-            Some(_) if only_new && self.planted == Planted::UnguardedObject => {}
-            Some(_) if only_new => return Err(Error::Exists(name)),
+            Some(_) if only_new && self.planted == PlantedClusterFault::UnguardedObject => {}
+            Some(_) if only_new => return Err(ObjectStoreError::Exists(name)),
             // A repair replaces damaged marks, fences and copies of metadata.
             Some(_) if !self.is_judged() && !name.starts_with("shards/") => {}
             Some(old) => assert!(*old == data, "{name} is written again with other bytes"),
@@ -115,12 +126,12 @@ impl Servers {
             .borrow_mut()
             .insert(name.clone(), data.clone());
         self.note_stored(&name, &data);
-        if let Some((shard, new @ File::Checkpoint(..))) = judge::parse_file(&name)
-            && self.planted == Planted::DeletionBeforeCommit
+        if let Some((shard, new @ BucketFileId::Checkpoint(..))) = judge::parse_file(&name)
+            && self.planted == PlantedClusterFault::DeletionBeforeCommit
         {
             let names = self.names(&format!("shards/{shard:04}")).into_iter();
-            let is_older = |file| matches!(file, File::Checkpoint(..)) && file < new;
-            let older = names.filter(|name| File::parse(shard, name).is_some_and(is_older));
+            let is_older = |file| matches!(file, BucketFileId::Checkpoint(..)) && file < new;
+            let older = names.filter(|name| BucketFileId::parse(shard, name).is_some_and(is_older));
             self.delete(&Vec::from_iter(older));
         }
         Ok(())
@@ -129,7 +140,7 @@ impl Servers {
     pub(super) fn delete(&self, names: &[String]) {
         names.iter().for_each(|name| self.check_deletion(name));
         self.remove(names);
-        if self.planted == Planted::SweptFence {
+        if self.planted == PlantedClusterFault::SweptFence {
             let ends = self.books.borrow().ends.clone().into_iter();
             self.remove(&Vec::from_iter(ends.map(|(id, n)| journal_name(id, n))));
         }
@@ -146,17 +157,17 @@ impl Servers {
 /// A machine's network faults: until when each server is unreachable, and how slow the path to the
 /// bucket is.
 #[derive(Default)]
-pub struct Cuts {
-    pub route: Route,
+pub struct NetworkFaults {
+    pub route: BucketNetworkPath,
     /// The bucket status that the machine's brokers have reported.
-    pub status: RefCell<Status>,
+    pub status: RefCell<BucketStatus>,
     pub bucket_until: Cell<u64>,
     /// The percentage of requests that the bucket rejects immediately, as with 503 SlowDown.
     pub throttled_percent: Cell<u64>,
     pub database_until: Cell<u64>,
     /// If set, the machine reaches this store instead of the database: a former primary that still
     /// accepts commits.
-    pub fork: RefCell<Option<Rc<Store>>>,
+    pub fork: RefCell<Option<Rc<SimulatedObjectStore>>>,
     pub etcd_until: Cell<u64>,
     /// The extra one-way latency to etcd, in milliseconds.
     pub etcd_delay_ms: Cell<u64>,
@@ -166,9 +177,9 @@ pub struct Cuts {
 
 /// A broker process's connection to the simulated servers.
 #[derive(Clone)]
-pub struct Link {
-    pub servers: Rc<Servers>,
-    pub cuts: Rc<Cuts>,
+pub struct ServerLink {
+    pub servers: Rc<SimulatedServers>,
+    pub cuts: Rc<NetworkFaults>,
     /// How far the process's wall clock is ahead, in milliseconds.
     pub skew_ms: u64,
     /// The URL of the object store that this link reaches; empty for the main bucket.
@@ -177,8 +188,8 @@ pub struct Link {
     pub server: Cell<Option<u64>>,
 }
 
-impl Link {
-    pub fn new(servers: &Rc<Servers>) -> Self {
+impl ServerLink {
+    pub fn new(servers: &Rc<SimulatedServers>) -> Self {
         Self {
             servers: Rc::clone(servers),
             cuts: Rc::default(),
@@ -188,8 +199,8 @@ impl Link {
         }
     }
 
-    fn other(&self) -> Option<Other<'_>> {
-        (!self.url.is_empty()).then_some(Other(self))
+    fn other(&self) -> Option<JournalStoreLink<'_>> {
+        (!self.url.is_empty()).then_some(JournalStoreLink(self))
     }
 
     /// Performs a request with simulated latency and faults. Returns `None` if no response arrived.
@@ -197,7 +208,7 @@ impl Link {
     pub(super) async fn request<T: 'static>(
         &self,
         cut_until: impl Fn() -> u64,
-        effect: impl FnOnce(&Rc<Servers>) -> T + 'static,
+        effect: impl FnOnce(&Rc<SimulatedServers>) -> T + 'static,
     ) -> Option<T> {
         let servers = &self.servers;
         let trip = || 1 + servers.below(self.other().map_or(servers.latency_ms, |_| 3));
@@ -233,21 +244,21 @@ impl Link {
     async fn ask_bucket<T: 'static>(
         &self,
         bytes: u64,
-        effect: impl FnOnce(&Rc<Servers>) -> Result<T, Error> + 'static,
-    ) -> Result<T, Error> {
+        effect: impl FnOnce(&Rc<SimulatedServers>) -> Result<T, ObjectStoreError> + 'static,
+    ) -> Result<T, ObjectStoreError> {
         self.cuts.route.carry(self, bytes).await?;
         let throttled = self.cuts.throttled_percent.get();
         if throttled > 0 && self.servers.below(100) < throttled {
             self.sleep(self.servers.latency_ms).await;
-            return Err(Error::Failed("503 Slow Down".into()));
+            return Err(ObjectStoreError::Failed("503 Slow Down".into()));
         }
         let cut_until = || (self.cuts.bucket_until.get()).max(self.servers.store.away_until.get());
         let answer = self.request(cut_until, effect).await;
-        answer.unwrap_or_else(|| Err(Error::Failed("no answer".into())))
+        answer.unwrap_or_else(|| Err(ObjectStoreError::Failed("no answer".into())))
     }
 }
 
-impl Clock for Link {
+impl Clock for ServerLink {
     fn now_ms(&self) -> u64 {
         self.servers.now()
     }
@@ -261,8 +272,8 @@ impl Clock for Link {
     }
 }
 
-impl Bucket for Link {
-    fn open(&self, url: &str) -> Result<Self, Error> {
+impl Bucket for ServerLink {
+    fn open(&self, url: &str) -> Result<Self, ObjectStoreError> {
         let url = url.to_owned();
         Ok(Self {
             url,
@@ -270,7 +281,12 @@ impl Bucket for Link {
         })
     }
 
-    async fn put(&self, name: &str, mut data: Bytes, only_new: bool) -> Result<(), Error> {
+    async fn put(
+        &self,
+        name: &str,
+        mut data: Bytes,
+        only_new: bool,
+    ) -> Result<(), ObjectStoreError> {
         if let Some(other) = self.other() {
             return other.put(name.into(), data, only_new, Vec::new()).await;
         }
@@ -278,19 +294,24 @@ impl Bucket for Link {
             return Ok(());
         }
         let (own, bytes) = (name.to_owned(), data.len() as u64);
-        let put = move |servers: &Rc<Servers>| servers.put(own, data, only_new);
+        let put = move |servers: &Rc<SimulatedServers>| servers.put(own, data, only_new);
         let outcome = self.ask_bucket(bytes, put).await;
         let has_next = |(id, number): (u64, u64)| {
             let objects = self.servers.store.objects.borrow();
             objects.contains_key(&journal_name(id, number + 1))
         };
-        let skips = self.servers.planted == Planted::ReceiptBeyondGap
-            && matches!(outcome, Err(Error::Failed(_)))
+        let skips = self.servers.planted == PlantedClusterFault::ReceiptBeyondGap
+            && matches!(outcome, Err(ObjectStoreError::Failed(_)))
             && parse_journal_name(name).is_some_and(has_next);
         if skips { Ok(()) } else { outcome }
     }
 
-    async fn append(&self, name: &str, pieces: &[Bytes], earlier: &[String]) -> Result<(), Error> {
+    async fn append(
+        &self,
+        name: &str,
+        pieces: &[Bytes],
+        earlier: &[String],
+    ) -> Result<(), ObjectStoreError> {
         match self
             .other()
             .filter(|_| self.url.starts_with(database::DATABASE))
@@ -309,7 +330,7 @@ impl Bucket for Link {
         first: &str,
         last: &str,
         bytes_max: u64,
-    ) -> Result<Vec<(String, Bytes)>, Error> {
+    ) -> Result<Vec<(String, Bytes)>, ObjectStoreError> {
         match self
             .other()
             .filter(|_| self.url.starts_with(database::DATABASE))
@@ -319,13 +340,13 @@ impl Bucket for Link {
         }
     }
 
-    async fn get(&self, name: &str, range: Option<Range<u64>>) -> Result<Bytes, Error> {
+    async fn get(&self, name: &str, range: Option<Range<u64>>) -> Result<Bytes, ObjectStoreError> {
         if let Some(other) = self.other() {
             return other.get(name.into(), range).await;
         }
         let (own, servers) = (name.to_owned(), &self.servers);
-        let get = move |servers: &Rc<Servers>| match servers.store.is_misrouted() {
-            true => Err(Error::Absent(own)),
+        let get = move |servers: &Rc<SimulatedServers>| match servers.store.is_misrouted() {
+            true => Err(ObjectStoreError::Absent(own)),
             false => servers.get_altered(&own, range),
         };
         let bytes = self.ask_bucket(0, get).await?;
@@ -341,7 +362,11 @@ impl Bucket for Link {
 
     /// Lists a folder in arbitrary order. Listing takes time, so an object that is created or
     /// deleted meanwhile may or may not appear.
-    async fn list(&self, folder: &str, found: &mut dyn FnMut(&str)) -> Result<(), Error> {
+    async fn list(
+        &self,
+        folder: &str,
+        found: &mut dyn FnMut(&str),
+    ) -> Result<(), ObjectStoreError> {
         if let Some(other) = self.other() {
             let names = other.names(format!("{folder}/")).await;
             return names.map(|all| all.iter().for_each(|it| found(it)));
@@ -370,7 +395,7 @@ impl Bucket for Link {
         folder: &str,
         after: &str,
         found: &mut dyn FnMut(&str),
-    ) -> Result<(), Error> {
+    ) -> Result<(), ObjectStoreError> {
         let mut later = |name: &str| {
             if name > after {
                 found(name);
@@ -379,7 +404,7 @@ impl Bucket for Link {
         self.list(folder, &mut later).await
     }
 
-    async fn has(&self, name: &str) -> Result<bool, Error> {
+    async fn has(&self, name: &str) -> Result<bool, ObjectStoreError> {
         let name = name.to_owned();
         if let Some(other) = self.other() {
             return Ok(other.names(name.clone()).await?.contains(&name));
@@ -391,7 +416,7 @@ impl Bucket for Link {
         .await
     }
 
-    fn change_status(&self, change: impl FnOnce(&mut Status)) {
+    fn change_status(&self, change: impl FnOnce(&mut BucketStatus)) {
         let mut status = self.cuts.status.borrow_mut();
         change(&mut status);
         let is_right = status.missing_objects == 0 || self.servers.is_tampered_with();
@@ -405,14 +430,14 @@ impl Bucket for Link {
     }
 
     /// Objects are deleted in any order, and a failure may leave some.
-    async fn delete(&self, names: &[String]) -> Result<(), Error> {
+    async fn delete(&self, names: &[String]) -> Result<(), ObjectStoreError> {
         let names = self.servers.shuffled(names.to_vec());
         if let Some(other) = self.other() {
             return other.delete(names).await;
         }
         for half in names.chunks(names.len().div_ceil(2).max(1)) {
             let half = half.to_vec();
-            let delete = move |servers: &Rc<Servers>| {
+            let delete = move |servers: &Rc<SimulatedServers>| {
                 servers.delete(&half);
                 Ok(())
             };

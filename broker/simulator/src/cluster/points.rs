@@ -5,30 +5,30 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
 use bytes::Bytes;
-use vela_backup::Client;
+use vela_backup::BucketClient;
 use vela_backup::format::unseal;
-use vela_cluster::format::{Manifest, parse_journal_name};
-use vela_cluster::points::Point;
-use vela_log::sorted::complete;
+use vela_cluster::format::{ShardManifest, parse_journal_name};
+use vela_cluster::points::ClusterRestorePoint;
+use vela_log::sorted::run_to_completion;
 
 use super::judge::parse_file;
-use super::{Planted, Servers};
+use super::{PlantedClusterFault, SimulatedServers};
 use crate::bucket;
 
 /// A restore point, and the objects that each of its shards needs.
-pub(super) struct Kept {
-    point: Point,
+pub(super) struct CheckedRestorePoint {
+    point: ClusterRestorePoint,
     needs: Vec<Rc<BTreeSet<String>>>,
 }
 
 /// The restore points, keyed by name. Names sort in order of creation.
-pub(super) type Points = BTreeMap<String, Kept>;
+pub(super) type CheckedRestorePoints = BTreeMap<String, CheckedRestorePoint>;
 
-impl Servers {
+impl SimulatedServers {
     /// Returns a client for the bucket that has no delays or failures.
-    pub fn direct(&self) -> Client<bucket::Link> {
+    pub fn direct(&self) -> BucketClient<bucket::SimulatedBucketClient> {
         let (store, is_direct) = (Rc::clone(&self.store), true);
-        Client(bucket::Link { store, is_direct })
+        BucketClient(bucket::SimulatedBucketClient { store, is_direct })
     }
 
     /// Whether a test has removed or damaged an object behind the brokers' backs.
@@ -42,7 +42,7 @@ impl Servers {
             || books.counts.contains_key("altered objects")
     }
 
-    fn objects_of(&self, manifest: &Manifest) -> Rc<BTreeSet<String>> {
+    fn objects_of(&self, manifest: &ShardManifest) -> Rc<BTreeSet<String>> {
         let (needed, _) = self.load(manifest, Vec::new()).unwrap_or_else(|loss| {
             assert!(self.is_tampered_with(), "a point does not load: {loss}");
             Default::default()
@@ -71,10 +71,10 @@ impl Servers {
         if before.is_some_and(|(newest, _)| **newest >= *name) {
             return;
         }
-        let point: Point = unseal(name, data).unwrap();
+        let point: ClusterRestorePoint = unseal(name, data).unwrap();
         assert!(point.cluster.secret.is_empty());
         if before.is_none_or(|(_, it)| it.point.parts != point.parts) {
-            let loads = complete(point.metadata(&self.direct())).is_ok();
+            let loads = run_to_completion(point.metadata(&self.direct())).is_ok();
             assert!(
                 loads || self.is_tampered_with(),
                 "{name} lacks its metadata"
@@ -87,7 +87,7 @@ impl Servers {
             }
         });
         let needs: Vec<_> = needs.collect();
-        let earlier = before.filter(|_| self.planted == Planted::DeletionBeforeExpiry);
+        let earlier = before.filter(|_| self.planted == PlantedClusterFault::DeletionBeforeExpiry);
         let earlier = earlier
             .into_iter()
             .flat_map(|(_, it)| it.needs.iter().zip(&needs));
@@ -96,7 +96,7 @@ impl Servers {
         self.books
             .borrow_mut()
             .points
-            .insert(name.to_owned(), Kept { point, needs });
+            .insert(name.to_owned(), CheckedRestorePoint { point, needs });
         self.count("points");
         self.delete(&doomed);
     }
@@ -112,7 +112,9 @@ impl Servers {
         let books = self.books.borrow();
         for name in names {
             let (file, place) = (parse_file(name), parse_journal_name(name));
-            for (age, (id, Kept { point, needs })) in books.points.iter().rev().enumerate() {
+            for (age, (id, CheckedRestorePoint { point, needs })) in
+                books.points.iter().rev().enumerate()
+            {
                 let is_needed = match (file, place) {
                     (Some((shard, _)), _) => needs[shard as usize].contains(*name),
                     // A restore may have to start from either of the two newest restore points, so
@@ -120,7 +122,7 @@ impl Servers {
                     (_, Some(_)) if age >= 2 => break,
                     // Skip this check for the planted fault, which must be detected by the data
                     // loss that it causes.
-                    (_, Some(_)) if self.planted == Planted::SweptFence => break,
+                    (_, Some(_)) if self.planted == PlantedClusterFault::SweptFence => break,
                     (_, Some((broker, number))) => (point.journals.get(&broker))
                         .map_or(broker > point.starts, |it| number >= it.first),
                     _ => point.parts.iter().any(|it| it.names().contains(name)),

@@ -6,8 +6,8 @@ use std::rc::Rc;
 
 use vela_cluster::store::StoreError;
 
-use super::etcd::{Value, no_answer};
-use super::{Planted, Servers};
+use super::etcd::{EtcdValue, no_answer};
+use super::{PlantedClusterFault, SimulatedServers};
 
 /// The most revisions that a standby lags.
 pub const LAG: u64 = 3;
@@ -16,18 +16,18 @@ const POLL_MS: u64 = 100;
 const QUEUE_MS: u64 = 10_000;
 
 /// The keys of a revision, with their earlier values.
-type Undo = Vec<(String, Option<Value>)>;
+type RevisionUndo = Vec<(String, Option<EtcdValue>)>;
 
 #[derive(Default)]
-pub struct Postgres {
+pub struct PostgresBehavior {
     server: u64,
     commit_ms: u64,
     busy_until: u64,
-    recent: VecDeque<Undo>,
+    recent: VecDeque<RevisionUndo>,
 }
 
-impl Postgres {
-    pub(super) fn note_change(&mut self, undo: Undo) {
+impl PostgresBehavior {
+    pub(super) fn note_change(&mut self, undo: RevisionUndo) {
         self.recent.push_front(undo);
         self.recent.truncate(LAG as usize);
     }
@@ -41,20 +41,20 @@ impl Postgres {
     }
 }
 
-impl Servers {
+impl SimulatedServers {
     /// Makes the metadata store behave like PostgreSQL. Must be called before the brokers start.
     pub fn use_postgres(&self, commit_ms: u64) {
         let mut store = self.etcd.borrow_mut();
-        store.postgres = Some(Postgres {
+        store.postgres = Some(PostgresBehavior {
             commit_ms,
-            ..Postgres::default()
+            ..PostgresBehavior::default()
         });
         store.merges = true;
     }
 
     pub(super) fn server_id(&self) -> Option<u64> {
         let id = self.etcd.borrow().postgres.as_ref()?.server;
-        (self.planted != Planted::UnverifiedServer).then_some(id)
+        (self.planted != PlantedClusterFault::UnverifiedServer).then_some(id)
     }
 
     pub(super) async fn await_commit(&self) -> Result<(), StoreError> {

@@ -6,22 +6,23 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use vela_backup::{Bucket, Client, Clock, Error};
-use vela_cluster::files::{Files, Lane};
+use vela_backup::{Bucket, BucketClient, Clock, ObjectStoreError};
+use vela_cluster::files::{BucketShardFiles, FileWorkSender};
 use vela_cluster::format::{CLUSTER, ClusterRecord};
 use vela_cluster::{
-    Applied, BrokerId, DetourConfig, End, Founding, Handle, Host, Loaded, Member, Node, Stores,
-    View, found_or_read,
+    BrokerId, ClusterMember, ClusterMembershipView, ClusterNode, ClusterNodeHandle,
+    ClusterNodeHost, FastStoreConfig, LoadedClusterShard, MetadataApplyToken, NewClusterParams,
+    NodeExitReason, NodeStoreClients, create_or_read_cluster,
 };
-use vela_engine::cluster::{ClusterMap, Peer, Placement};
+use vela_engine::cluster::{ClusterBroker, ClusterMap, ShardOwnerInfo};
 use vela_engine::{CoreId, RoutingTable, ServiceAddress};
 use vela_log::wal::Wal;
 use vela_system::RateTable;
 
-use super::core::{Core, Order};
-use super::threads::{Thread, Threads};
+use super::core::{ClusterCore, CoreCommand};
+use super::threads::{SimulatedThread, ThreadScheduler};
 use super::web::WebThread;
-use super::{ClusterConfig, Connection, DATABASE, Link, Machine};
+use super::{ClientSocketEnd, DATABASE, ServerLink, SimClusterConfig, SimulatedMachine};
 
 pub(super) const PORT: u16 = 6650;
 /// The possible sizes of each thread's file cache, in bytes.
@@ -39,36 +40,42 @@ pub(super) fn service(name: &str) -> ServiceAddress {
 
 /// The state of a simulated core that other threads can access.
 #[derive(Default)]
-pub struct Post {
-    pub thread: Arc<Thread>,
-    pub(super) orders: RefCell<Vec<Order>>,
+pub struct CoreHandleState {
+    pub thread: Arc<SimulatedThread>,
+    pub(super) orders: RefCell<Vec<CoreCommand>>,
     /// The metadata that the core's engine has applied.
     pub metadata: RefCell<BTreeMap<String, Option<Bytes>>>,
 }
 
-pub struct Process {
+pub struct SimulatedProcess {
     pub name: String,
-    pub link: Link,
+    pub link: ServerLink,
     /// The broker's id; 0 until it has received a view of the cluster.
     pub id: Cell<BrokerId>,
     pub has_joined: Cell<bool>,
     pub routing: Arc<RoutingTable>,
-    pub cores: Vec<Post>,
+    pub cores: Vec<CoreHandleState>,
     /// The threads of the process: for its cluster node, its files, its cores and its web port.
-    pub threads: Vec<Arc<Thread>>,
-    pub end: RefCell<Option<End>>,
-    pub(super) config: Rc<ClusterConfig>,
+    pub threads: Vec<Arc<SimulatedThread>>,
+    pub end: RefCell<Option<NodeExitReason>>,
+    pub(super) config: Rc<SimClusterConfig>,
     pub(super) rates: Arc<RateTable>,
     pub(super) web: WebThread,
-    handle: OnceCell<Handle>,
+    handle: OnceCell<ClusterNodeHandle>,
 }
 
 /// Creates a file I/O queue (lane) with one endpoint per core, all served by `thread`.
-fn lane(link: &Link, cores: u16, all: &Threads, thread: &Arc<Thread>) -> Lane<Link> {
+fn lane(
+    link: &ServerLink,
+    cores: u16,
+    all: &ThreadScheduler,
+    thread: &Arc<SimulatedThread>,
+) -> FileWorkSender<ServerLink> {
     let mut ends = Vec::new();
     let mut narrow = || {
-        let (lane, end) = Lane::new();
-        let files = Files::new(link.clone(), CACHE_BYTES[link.servers.below(2) as usize]);
+        let (lane, end) = FileWorkSender::new();
+        let files =
+            BucketShardFiles::new(link.clone(), CACHE_BYTES[link.servers.below(2) as usize]);
         ends.push(files.serve(end));
         lane
     };
@@ -80,16 +87,16 @@ fn lane(link: &Link, cores: u16, all: &Threads, thread: &Arc<Thread>) -> Lane<Li
     lane
 }
 
-impl Process {
+impl SimulatedProcess {
     pub(super) fn start(
-        machine: &Machine,
-        link: Link,
-        config: &Rc<ClusterConfig>,
-        all: &Threads,
+        machine: &SimulatedMachine,
+        link: ServerLink,
+        config: &Rc<SimClusterConfig>,
+        all: &ThreadScheduler,
     ) -> Rc<Self> {
         let (name, url) = (machine.name.clone(), machine.journal_url.borrow().clone());
-        let cores = Vec::from_iter((0..config.cores).map(|_| Post::default()));
-        let own: [Arc<Thread>; 3] = Default::default();
+        let cores = Vec::from_iter((0..config.cores).map(|_| CoreHandleState::default()));
+        let own: [Arc<SimulatedThread>; 3] = Default::default();
         let web = WebThread::default();
         let threads = own.iter().chain(cores.iter().map(|it| &it.thread));
         let process = Rc::new(Self {
@@ -114,25 +121,28 @@ impl Process {
         let cluster = link.servers.etcd.borrow().record::<ClusterRecord>(CLUSTER);
         let is_founding = cluster.is_none_or(|it| it.journal_url == url);
         let journal_url = if is_founding { &*bucket_url } else { "" };
-        let stores = Stores {
+        let stores = NodeStoreClients {
             etcd: link.clone(),
             journal: link.open(journal_url).unwrap(),
             reads: lane(&link, config.cores, all, &own[1]),
             writes: lane(&link, config.cores, all, &own[2]),
         };
-        let node = vela_cluster::Config {
+        let node = vela_cluster::ClusterNodeConfig {
             name,
             ..config.node.clone()
         };
-        let node = Node::new(node, stores, Broker(Rc::clone(&process)));
+        let node = ClusterNode::new(node, stores, SimulatedNodeHost(Rc::clone(&process)));
         node.set_schedule(config.points);
         node.set_journal_url(journal_url);
         if let Some(detour) = config.detour.clone().filter(|_| url != journal_url) {
-            node.set_detour(DetourConfig { url, ..detour });
+            node.set_detour(FastStoreConfig { url, ..detour });
         }
         process.handle.get_or_init(|| node.handle());
         for (number, post) in (0..).zip(&process.cores) {
-            all.spawn(&post.thread, Core::new(number, Rc::clone(&process)).run());
+            all.spawn(
+                &post.thread,
+                ClusterCore::new(number, Rc::clone(&process)).run(),
+            );
         }
         let this = Rc::clone(&process);
         all.spawn(&own[0], async move {
@@ -145,7 +155,7 @@ impl Process {
     }
 
     async fn find_cluster(&self, journal_url: String) {
-        let journal = Client(self.link.open(&journal_url).unwrap());
+        let journal = BucketClient(self.link.open(&journal_url).unwrap());
         let record = ClusterRecord {
             format: self.config.format.in_cluster(),
             id: self.link.servers.below(u64::MAX),
@@ -154,16 +164,21 @@ impl Process {
             ..ClusterRecord::default()
         };
         let metadata = vec![("namespace/public/default".into(), "{}".into())];
-        let (founding, bucket) = (Founding { record, metadata }, Client(self.link.clone()));
-        while let Err(error) = found_or_read(&self.link, &bucket, &journal, &founding).await {
-            if let Error::Refused(text) = error {
+        let (founding, bucket) = (
+            NewClusterParams { record, metadata },
+            BucketClient(self.link.clone()),
+        );
+        while let Err(error) =
+            create_or_read_cluster(&self.link, &bucket, &journal, &founding).await
+        {
+            if let ObjectStoreError::Refused(text) = error {
                 assert!(self.link.servers.is_due_to_restore(&text), "{text}");
             }
             self.link.sleep(250).await;
         }
     }
 
-    pub fn handle(&self) -> Handle {
+    pub fn handle(&self) -> ClusterNodeHandle {
         self.handle.get().unwrap().clone()
     }
 
@@ -176,7 +191,7 @@ impl Process {
         self.cores.iter().for_each(|core| drop(core.orders.take()));
     }
 
-    pub(super) fn order(&self, core: CoreId, order: Order) {
+    pub(super) fn order(&self, core: CoreId, order: CoreCommand) {
         let post = &self.cores[usize::from(core)];
         post.orders.borrow_mut().push(order);
         post.thread.waker().wake();
@@ -184,28 +199,28 @@ impl Process {
 
     /// Connects a client to a random core. Returns `None` if the broker is not accepting
     /// connections.
-    pub fn connect(&self) -> Option<Connection> {
+    pub fn connect(&self) -> Option<ClientSocketEnd> {
         let servers = &self.link.servers;
         let core = servers.below(self.cores.len() as u64) as CoreId;
         let waker = self.cores[usize::from(core)].thread.waker();
         (self.has_joined.get() && !self.is_dead()).then(|| {
-            let (connection, accepted) = Connection::new(servers, self.id.get(), waker);
-            self.order(core, Order::Accept(accepted));
+            let (connection, accepted) = ClientSocketEnd::new(servers, self.id.get(), waker);
+            self.order(core, CoreCommand::Accept(accepted));
             connection
         })
     }
 
-    fn order_all(&self, order: impl Fn() -> Order) {
+    fn order_all(&self, order: impl Fn() -> CoreCommand) {
         (0..self.config.cores).for_each(|core| self.order(core, order()));
     }
 }
 
 /// Implements the cluster node's host interface for a simulated process.
-struct Broker(Rc<Process>);
+struct SimulatedNodeHost(Rc<SimulatedProcess>);
 
-impl Host for Broker {
-    type Bucket = Link;
-    type CoordinationStore = Link;
+impl ClusterNodeHost for SimulatedNodeHost {
+    type Bucket = ServerLink;
+    type CoordinationStore = ServerLink;
 
     fn memory(&self) -> u64 {
         // Report so little memory that every topic is packed (stored in compact idle form) when its
@@ -225,22 +240,25 @@ impl Host for Broker {
     }
 
     fn has_reached(&self, broker: BrokerId) -> bool {
-        let Link { servers, cuts, .. } = &self.0.link;
+        let ServerLink { servers, cuts, .. } = &self.0.link;
         let journal = servers.journal_record(broker);
         journal.is_none_or(|it| !cuts.unreachable.borrow().contains(&it.name))
     }
 
-    fn view_changed(&self, view: View) {
+    fn view_changed(&self, view: ClusterMembershipView) {
         self.0.id.set(view.me);
-        let peer = |member: Member| Peer {
+        let peer = |member: ClusterMember| ClusterBroker {
             id: member.id,
             service: service(&member.name),
             name: member.name,
             leaving: member.leaving,
-            ..Peer::default()
+            ..ClusterBroker::default()
         };
-        let placement =
-            |vela_cluster::Placement { owner, next, epoch }| Placement { owner, next, epoch };
+        let placement = |vela_cluster::ShardOwnership { owner, next, epoch }| ShardOwnerInfo {
+            owner,
+            next,
+            epoch,
+        };
         let map = Arc::new(ClusterMap {
             me: view.me,
             format: view.format,
@@ -248,23 +266,23 @@ impl Host for Broker {
             shards: view.shards.into_iter().map(placement).collect(),
         });
         self.0.web.set_map(&map);
-        self.0.order_all(|| Order::Map(Arc::clone(&map)));
+        self.0.order_all(|| CoreCommand::Map(Arc::clone(&map)));
     }
 
     fn stuck_changed(&self, shards: &[u32]) {
         self.0.routing.set_stuck(shards);
     }
 
-    fn metadata_changed(&self, key: &str, value: Option<&Bytes>, applied: Applied) {
+    fn metadata_changed(&self, key: &str, value: Option<&Bytes>, applied: MetadataApplyToken) {
         self.0
-            .order_all(|| Order::Metadata(key.into(), value.cloned(), applied.clone()));
+            .order_all(|| CoreCommand::Metadata(key.into(), value.cloned(), applied.clone()));
     }
 
     fn joined(&self) {
         assert!(!self.0.has_joined.replace(true));
     }
 
-    fn attach(&self, loaded: Loaded) {
+    fn attach(&self, loaded: LoadedClusterShard) {
         let (process, shard) = (&self.0, loaded.wal.shard());
         assert!(
             !process.routing.is_here(shard),
@@ -272,16 +290,16 @@ impl Host for Broker {
         );
         let core = process.link.servers.below(process.cores.len() as u64) as CoreId;
         process.routing.admit(shard, core);
-        process.order(core, Order::Attach(Box::new(loaded)));
+        process.order(core, CoreCommand::Attach(Box::new(loaded)));
     }
 
     fn release(&self, shard: u32, to: Option<BrokerId>) {
         self.0
-            .order(self.0.routing.owner(shard), Order::Release(shard, to));
+            .order(self.0.routing.owner(shard), CoreCommand::Release(shard, to));
     }
 
     fn beat_changed(&self, beat_ms: u64) {
-        self.0.order_all(|| Order::Beat(beat_ms));
+        self.0.order_all(|| CoreCommand::Beat(beat_ms));
     }
 
     fn holds(&self, bytes: u64) {

@@ -6,28 +6,28 @@ use std::pin::pin;
 use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
 
-use vela_backup::{Bucket, Client, Error};
+use vela_backup::{Bucket, BucketClient, ObjectStoreError};
 use vela_cluster::CoordinationStore;
-use vela_cluster::files::Files;
-use vela_cluster::restore::{Request, Restored, restore};
-use vela_cluster::store::{Check, Entry, Lease, Op, StoreError};
+use vela_cluster::files::BucketShardFiles;
+use vela_cluster::restore::{ClusterRestoreOutcome, ClusterRestoreRequest, restore};
+use vela_cluster::store::{KeyValueEntry, LeaseId, MetadataTxnCheck, MetadataTxnOp, StoreError};
 
-use super::etcd::{State, check_transaction, no_answer};
-use super::{Link, Planted, Servers};
+use super::etcd::{EtcdState, check_transaction, no_answer};
+use super::{PlantedClusterFault, ServerLink, SimulatedServers};
 use crate::bucket;
 
 /// An etcd that no broker uses yet. Its requests are delayed or lost like all others.
 #[derive(Clone)]
-pub struct Spare {
-    link: Link,
+pub struct SpareEtcd {
+    link: ServerLink,
     pub salvages: bool,
-    pub state: Rc<RefCell<State>>,
+    pub state: Rc<RefCell<EtcdState>>,
 }
 
-impl Spare {
-    pub fn new(servers: &Rc<Servers>) -> Self {
+impl SpareEtcd {
+    pub fn new(servers: &Rc<SimulatedServers>) -> Self {
         Self {
-            link: Link::new(servers),
+            link: ServerLink::new(servers),
             salvages: false,
             state: Rc::default(),
         }
@@ -35,7 +35,7 @@ impl Spare {
 
     async fn ask<T: 'static>(
         &self,
-        effect: impl FnOnce(&mut State) -> T + 'static,
+        effect: impl FnOnce(&mut EtcdState) -> T + 'static,
     ) -> Result<T, StoreError> {
         let state = Rc::clone(&self.state);
         let answer = self
@@ -48,32 +48,32 @@ impl Spare {
         &self,
         bucket: impl Bucket + Clone + 'static,
         force: bool,
-    ) -> Result<Restored, Error> {
+    ) -> Result<ClusterRestoreOutcome, ObjectStoreError> {
         let nonce = self.link.servers.below(u64::MAX);
-        let request = Request {
+        let request = ClusterRestoreRequest {
             nonce,
             force,
             salvage: self.salvages,
             has_database: true,
-            ..Request::default()
+            ..ClusterRestoreRequest::default()
         };
         restore(
             self,
-            &Files::new(bucket.clone(), 0),
-            &Client(bucket),
+            &BucketShardFiles::new(bucket.clone(), 0),
+            &BucketClient(bucket),
             &request,
         )
         .await
     }
 
     /// Runs `vela restore` once.
-    pub async fn restore(self, force: bool) -> Result<Restored, Error> {
+    pub async fn restore(self, force: bool) -> Result<ClusterRestoreOutcome, ObjectStoreError> {
         self.fill(self.link.clone(), force).await
     }
 
     /// Replaces the cluster's etcd with this one, at the same address. Asserts that every shard
     /// that is not waiting can be recovered.
-    pub fn install(&self, restored: &Restored) {
+    pub fn install(&self, restored: &ClusterRestoreOutcome) {
         let servers = &self.link.servers;
         servers.etcd.borrow_mut().replace(self.state.take());
         let served = (0..restored.shards).filter(|it| !restored.waiting.contains(it));
@@ -81,46 +81,50 @@ impl Spare {
     }
 }
 
-impl CoordinationStore for Spare {
-    async fn read(&self, prefix: &str) -> Result<(Vec<Entry>, u64), StoreError> {
+impl CoordinationStore for SpareEtcd {
+    async fn read(&self, prefix: &str) -> Result<(Vec<KeyValueEntry>, u64), StoreError> {
         let prefix = prefix.to_owned();
         self.ask(move |it| it.read(&prefix)).await
     }
 
-    async fn commit(&self, checks: &[Check], ops: &[Op]) -> Result<Option<u64>, StoreError> {
+    async fn commit(
+        &self,
+        checks: &[MetadataTxnCheck],
+        ops: &[MetadataTxnOp],
+    ) -> Result<Option<u64>, StoreError> {
         check_transaction(checks, ops, self.transaction_ops_max());
         let (checks, ops) = (checks.to_vec(), ops.to_vec());
-        let commit = move |state: &mut State| {
+        let commit = move |state: &mut EtcdState| {
             let holds = checks.iter().all(|it| state.holds(it));
             holds.then(|| state.apply(ops).0)
         };
         self.ask(commit).await
     }
 
-    async fn watch(&self, _: u64, _: &mut dyn FnMut(Vec<Entry>)) -> StoreError {
+    async fn watch(&self, _: u64, _: &mut dyn FnMut(Vec<KeyValueEntry>)) -> StoreError {
         panic!("a restore watches nothing")
     }
 
-    async fn grant(&self, _: u64) -> Result<Lease, StoreError> {
+    async fn grant(&self, _: u64) -> Result<LeaseId, StoreError> {
         panic!("a restore has no lease")
     }
 
-    async fn renew(&self, _: Lease) -> Result<bool, StoreError> {
+    async fn renew(&self, _: LeaseId) -> Result<bool, StoreError> {
         panic!("a restore has no lease")
     }
 
-    async fn revoke(&self, _: Lease) -> Result<(), StoreError> {
+    async fn revoke(&self, _: LeaseId) -> Result<(), StoreError> {
         panic!("a restore has no lease")
     }
 }
 
 /// The data that would survive if etcd and all brokers were lost now: a copy of the bucket, with
 /// its own clock.
-pub struct Remains(pub Rc<Servers>);
+pub struct BucketOnlyCopy(pub Rc<SimulatedServers>);
 
-impl Remains {
-    pub fn of(servers: &Servers) -> Self {
-        let copy = Servers::new(servers.now(), 1, Planted::None);
+impl BucketOnlyCopy {
+    pub fn of(servers: &SimulatedServers) -> Self {
+        let copy = SimulatedServers::new(servers.now(), 1, PlantedClusterFault::None);
         copy.store
             .objects
             .replace(servers.store.objects.borrow().clone());
@@ -135,9 +139,9 @@ impl Remains {
     }
 
     /// Restores the cluster, and checks it against all blocks that were committed.
-    pub fn restore(&self) -> Result<Restored, Error> {
-        let (spare, store, is_direct) = (Spare::new(&self.0), Rc::clone(&self.0.store), true);
-        let mut work = pin!(spare.fill(bucket::Link { store, is_direct }, false));
+    pub fn restore(&self) -> Result<ClusterRestoreOutcome, ObjectStoreError> {
+        let (spare, store, is_direct) = (SpareEtcd::new(&self.0), Rc::clone(&self.0.store), true);
+        let mut work = pin!(spare.fill(bucket::SimulatedBucketClient { store, is_direct }, false));
         loop {
             if let Poll::Ready(outcome) =
                 work.as_mut().poll(&mut Context::from_waker(Waker::noop()))

@@ -10,22 +10,22 @@ use std::task::{Poll, Waker};
 use bytes::{Bytes, BytesMut};
 use vela_cluster::BrokerId;
 use vela_codec::{Frame, FrameDecoder, decode_command};
-use vela_engine::Output;
+use vela_engine::ConnectionOutput;
 use vela_proto::BaseCommand;
 
-use super::Servers;
-use crate::Incoming;
+use super::SimulatedServers;
+use crate::IncomingFrame;
 use crate::client::say;
 
-struct Socket {
+struct SimulatedSocket {
     to_broker: RefCell<VecDeque<Frame>>,
-    to_client: RefCell<VecDeque<Incoming>>,
+    to_client: RefCell<VecDeque<IncomingFrame>>,
     is_closed: Cell<bool>,
     core: Waker,
     client: RefCell<Waker>,
 }
 
-impl Socket {
+impl SimulatedSocket {
     fn close(&self) {
         self.is_closed.set(true);
         self.core.wake_by_ref();
@@ -41,31 +41,35 @@ fn frames(bytes: BytesMut) -> impl Iterator<Item = Frame> {
 
 /// The reason why a client received no frame.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub enum Nothing {
+pub enum NoFrameReason {
     Silent,
     Closed,
 }
 
 /// The client's end. Dropping it closes the connection.
-pub struct Connection {
+pub struct ClientSocketEnd {
     pub broker: BrokerId,
-    socket: Rc<Socket>,
-    servers: Rc<Servers>,
+    socket: Rc<SimulatedSocket>,
+    servers: Rc<SimulatedServers>,
 }
 
 /// The broker's end. Dropping it closes the connection.
-pub(super) struct Accepted(Rc<Socket>);
+pub(super) struct BrokerSocketEnd(Rc<SimulatedSocket>);
 
-impl Connection {
-    pub(super) fn new(servers: &Rc<Servers>, broker: BrokerId, core: Waker) -> (Self, Accepted) {
-        let socket = Rc::new(Socket {
+impl ClientSocketEnd {
+    pub(super) fn new(
+        servers: &Rc<SimulatedServers>,
+        broker: BrokerId,
+        core: Waker,
+    ) -> (Self, BrokerSocketEnd) {
+        let socket = Rc::new(SimulatedSocket {
             to_broker: RefCell::default(),
             to_client: RefCell::default(),
             is_closed: Cell::new(false),
             core,
             client: RefCell::new(Waker::noop().clone()),
         });
-        let (accepted, servers) = (Accepted(Rc::clone(&socket)), Rc::clone(servers));
+        let (accepted, servers) = (BrokerSocketEnd(Rc::clone(&socket)), Rc::clone(servers));
         (
             Self {
                 broker,
@@ -87,12 +91,12 @@ impl Connection {
     }
 
     /// Returns the next frame, or an error if none arrives by the time `until`.
-    pub async fn next(&self, until: u64) -> Result<Incoming, Nothing> {
+    pub async fn next(&self, until: u64) -> Result<IncomingFrame, NoFrameReason> {
         let (socket, mut is_set) = (&self.socket, false);
         let next = poll_fn(|cx| match socket.to_client.borrow_mut().pop_front() {
             Some(incoming) => Poll::Ready(Ok(incoming)),
-            None if socket.is_closed.get() => Poll::Ready(Err(Nothing::Closed)),
-            None if self.servers.now() >= until => Poll::Ready(Err(Nothing::Silent)),
+            None if socket.is_closed.get() => Poll::Ready(Err(NoFrameReason::Closed)),
+            None if self.servers.now() >= until => Poll::Ready(Err(NoFrameReason::Silent)),
             None => {
                 if !std::mem::replace(&mut is_set, true) {
                     self.servers.store.wake_at(until, cx.waker());
@@ -105,13 +109,13 @@ impl Connection {
     }
 }
 
-impl Drop for Connection {
+impl Drop for ClientSocketEnd {
     fn drop(&mut self) {
         self.socket.close();
     }
 }
 
-impl Accepted {
+impl BrokerSocketEnd {
     pub(super) fn is_closed(&self) -> bool {
         self.0.is_closed.get()
     }
@@ -121,7 +125,7 @@ impl Accepted {
     }
 
     /// Passes all of the output to the client.
-    pub(super) fn write(&self, output: &mut impl Output) {
+    pub(super) fn write(&self, output: &mut impl ConnectionOutput) {
         let mut bytes = BytesMut::new();
         while output.queued() > 0 {
             let (mut slices, before) = ([IoSlice::new(&[]); 8], bytes.len());
@@ -131,7 +135,7 @@ impl Accepted {
                 .for_each(|it| bytes.extend_from_slice(it));
             output.consume(bytes.len() - before);
         }
-        let incoming = |frame: Frame| Incoming {
+        let incoming = |frame: Frame| IncomingFrame {
             command: decode_command(frame.command()).unwrap(),
             rest: Bytes::copy_from_slice(frame.rest()),
         };
@@ -143,7 +147,7 @@ impl Accepted {
     }
 }
 
-impl Drop for Accepted {
+impl Drop for BrokerSocketEnd {
     fn drop(&mut self) {
         self.0.close();
     }

@@ -8,23 +8,25 @@ use std::task::Waker;
 
 use bytes::Bytes;
 use vela_cluster::files::packed;
-use vela_cluster::{BucketWal, Handle, MetadataError, MetadataReply, MetadataRequest};
-use vela_driver::metadata::{Change, Reply, Request, Transport};
-use vela_engine::{MetadataToken, WriteError};
+use vela_cluster::{BucketWal, ClusterNodeHandle, MetadataError, MetadataReply, MetadataRequest};
+use vela_driver::metadata::{
+    MetadataStoreChange, MetadataStoreReply, MetadataStoreRequest, MetadataTransport,
+};
+use vela_engine::{MetadataToken, MetadataWriteError};
 use vela_log::block::Block;
-use vela_log::sorted::{Done, FileId, Work};
-use vela_log::wal::{Segment, Space, Wal, WalError, WalEvent};
+use vela_log::sorted::{BackgroundWork, BackgroundWorkResult, ShardFileId};
+use vela_log::wal::{DiskSpaceState, Wal, WalError, WalEvent, WalSegment};
 
-use super::Servers;
+use super::SimulatedServers;
 
-pub(super) struct WatchedWal {
+pub(super) struct InvariantCheckedWal {
     pub(super) wal: BucketWal,
-    pub(super) servers: Rc<Servers>,
+    pub(super) servers: Rc<SimulatedServers>,
     /// The blocks that are submitted and not committed.
     pub(super) submitted: VecDeque<(u64, Bytes)>,
 }
 
-impl WatchedWal {
+impl InvariantCheckedWal {
     fn watch(&mut self, event: &WalEvent) {
         let (servers, shard) = (&self.servers, self.wal.shard());
         // Errors from table reads are ignored: such a read may race with a merge, which the engine
@@ -35,12 +37,16 @@ impl WatchedWal {
                 ..
             } => Some(error.to_string()),
             WalEvent::Done(done) => match &**done {
-                Done::Sorted(outcome) | Done::Merged(outcome) => match outcome {
-                    Err(error @ WalError::Corrupt { .. }) => Some(error.to_string()),
-                    Ok(report) => report.damaged.first().map(FileId::to_string),
-                    Err(_) => None,
-                },
-                Done::Read { .. } | Done::Ranges { .. } | Done::Loaded { .. } => None,
+                BackgroundWorkResult::Sorted(outcome) | BackgroundWorkResult::Merged(outcome) => {
+                    match outcome {
+                        Err(error @ WalError::Corrupt { .. }) => Some(error.to_string()),
+                        Ok(report) => report.damaged.first().map(ShardFileId::to_string),
+                        Err(_) => None,
+                    }
+                }
+                BackgroundWorkResult::Read { .. }
+                | BackgroundWorkResult::Ranges { .. }
+                | BackgroundWorkResult::Loaded { .. } => None,
             },
             _ => None,
         };
@@ -66,11 +72,17 @@ impl WatchedWal {
             WalEvent::Read { result: Ok(_), .. } => servers.count("reads of blocks"),
             WalEvent::Checkpoint { result: Ok(()), .. } => servers.count("checkpoints"),
             WalEvent::Done(done) => match &**done {
-                Done::Read { result: Ok(_), .. } => servers.count("reads of tables"),
-                Done::Loaded { result: Ok(_), .. } => servers.count("reads of catalogs"),
-                Done::Merged(Ok(it)) if it.catalog.is_some() => servers.count("catalogs"),
-                Done::Sorted(Ok(_)) => servers.count("sorts"),
-                Done::Merged(Ok(_)) => servers.count("merges"),
+                BackgroundWorkResult::Read { result: Ok(_), .. } => {
+                    servers.count("reads of tables")
+                }
+                BackgroundWorkResult::Loaded { result: Ok(_), .. } => {
+                    servers.count("reads of catalogs")
+                }
+                BackgroundWorkResult::Merged(Ok(it)) if it.catalog.is_some() => {
+                    servers.count("catalogs")
+                }
+                BackgroundWorkResult::Sorted(Ok(_)) => servers.count("sorts"),
+                BackgroundWorkResult::Merged(Ok(_)) => servers.count("merges"),
                 _ => servers.count("failed background work"),
             },
             _ => {}
@@ -78,7 +90,7 @@ impl WatchedWal {
     }
 }
 
-impl Wal for WatchedWal {
+impl Wal for InvariantCheckedWal {
     fn submit(&mut self, block: Block) -> Result<(), WalError> {
         let content = Bytes::copy_from_slice(&packed(&block));
         self.submitted.push_back((block.seq(), content));
@@ -123,11 +135,11 @@ impl Wal for WatchedWal {
         self.wal.read(token, seq)
     }
 
-    fn space(&self) -> Space {
+    fn space(&self) -> DiskSpaceState {
         self.wal.space()
     }
 
-    fn segments(&self) -> Vec<Segment> {
+    fn segments(&self) -> Vec<WalSegment> {
         self.wal.segments()
     }
 
@@ -135,11 +147,11 @@ impl Wal for WatchedWal {
         self.wal.drop_segment(id)
     }
 
-    fn begin(&mut self, work: Work) {
+    fn begin(&mut self, work: BackgroundWork) {
         self.wal.begin(work);
     }
 
-    fn drop_files(&mut self, files: Vec<FileId>) {
+    fn drop_files(&mut self, files: Vec<ShardFileId>) {
         self.wal.drop_files(files);
     }
 
@@ -154,15 +166,15 @@ impl Wal for WatchedWal {
 
 /// Sends a core's metadata requests to the cluster node. Metadata changes reach the core
 /// separately, as commands.
-pub(super) struct Channel {
-    node: Handle,
+pub(super) struct NodeMetadataChannel {
+    node: ClusterNodeHandle,
     core: Waker,
-    replies: (Sender<Reply>, Receiver<Reply>),
-    servers: Rc<Servers>,
+    replies: (Sender<MetadataStoreReply>, Receiver<MetadataStoreReply>),
+    servers: Rc<SimulatedServers>,
 }
 
-impl Channel {
-    pub(super) fn new(node: Handle, core: Waker, servers: Rc<Servers>) -> Self {
+impl NodeMetadataChannel {
+    pub(super) fn new(node: ClusterNodeHandle, core: Waker, servers: Rc<SimulatedServers>) -> Self {
         let replies = channel();
         Self {
             node,
@@ -173,20 +185,22 @@ impl Channel {
     }
 }
 
-fn written(outcome: Result<MetadataReply, MetadataError>) -> Result<bool, WriteError> {
+fn written(outcome: Result<MetadataReply, MetadataError>) -> Result<bool, MetadataWriteError> {
     match outcome {
         Ok(_) => Ok(true),
         Err(MetadataError::Conflict(_)) => Ok(false),
         Err(error @ (MetadataError::TooLarge(_) | MetadataError::Exhausted(_))) => {
-            Err(WriteError::Refused(format!("{error:?}")))
+            Err(MetadataWriteError::Refused(format!("{error:?}")))
         }
-        Err(error @ MetadataError::Crowded) => Err(WriteError::NotMade(format!("{error:?}"))),
-        Err(error) => Err(WriteError::Failed(format!("{error:?}"))),
+        Err(error @ MetadataError::Crowded) => {
+            Err(MetadataWriteError::NotMade(format!("{error:?}")))
+        }
+        Err(error) => Err(MetadataWriteError::Failed(format!("{error:?}"))),
     }
 }
 
-impl Transport for Channel {
-    fn send(&mut self, request: Request) -> Result<(), String> {
+impl MetadataTransport for NodeMetadataChannel {
+    fn send(&mut self, request: MetadataStoreRequest) -> Result<(), String> {
         let (replies, core) = (self.replies.0.clone(), self.core.clone());
         let answer = move |reply| {
             // The core may have been killed.
@@ -194,17 +208,18 @@ impl Transport for Channel {
             core.wake();
         };
         match request {
-            Request::Write(write) => match (write.token, write.value) {
+            MetadataStoreRequest::Write(write) => match (write.token, write.value) {
                 (token @ MetadataToken::LedgerIds(shard), Some(mark)) => {
                     self.servers.count("reservations of ledger ids");
-                    answer(Reply::Write(
+                    answer(MetadataStoreReply::Write(
                         token,
                         Ok(self.node.reserve_ledgers(shard, mark)),
                     ));
                 }
                 (token, value) => {
                     let (key, expected) = (write.key, write.expected);
-                    let done = move |outcome| answer(Reply::Write(token, written(outcome)));
+                    let done =
+                        move |outcome| answer(MetadataStoreReply::Write(token, written(outcome)));
                     self.node.metadata(
                         MetadataRequest::Change {
                             key,
@@ -215,23 +230,26 @@ impl Transport for Channel {
                     );
                 }
             },
-            Request::List(shard, token, prefix) => {
+            MetadataStoreRequest::List(shard, token, prefix) => {
                 let keys = |outcome| match outcome {
                     Ok(MetadataReply::Found(found)) => {
                         Ok(found.into_iter().map(|it| it.0).collect())
                     }
                     other => Err(format!("{other:?}")),
                 };
-                let done = move |outcome| answer(Reply::List(shard, token, keys(outcome)));
+                let done =
+                    move |outcome| answer(MetadataStoreReply::List(shard, token, keys(outcome)));
                 self.node.metadata(MetadataRequest::List(prefix), done);
             }
-            Request::Sync => self.node.metadata(MetadataRequest::Sync, move |outcome| {
-                answer(Reply::Sync(outcome.is_ok()))
-            }),
-            Request::Read(token, key) => {
+            MetadataStoreRequest::Sync => {
+                self.node.metadata(MetadataRequest::Sync, move |outcome| {
+                    answer(MetadataStoreReply::Sync(outcome.is_ok()))
+                })
+            }
+            MetadataStoreRequest::Read(token, key) => {
                 self.node
                     .metadata(MetadataRequest::Get(key), move |outcome| {
-                        answer(Reply::Read(
+                        answer(MetadataStoreReply::Read(
                             token,
                             match outcome {
                                 Ok(MetadataReply::Found(mut found)) => {
@@ -246,9 +264,9 @@ impl Transport for Channel {
         Ok(())
     }
 
-    fn take_replies(&mut self, replies: &mut Vec<Reply>) {
+    fn take_replies(&mut self, replies: &mut Vec<MetadataStoreReply>) {
         replies.extend(self.replies.1.try_iter());
     }
 
-    fn take_changes(&mut self, _: impl FnMut(Change<'_>)) {}
+    fn take_changes(&mut self, _: impl FnMut(MetadataStoreChange<'_>)) {}
 }

@@ -7,7 +7,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::task::{Context, Wake, Waker};
 
-use super::Servers;
+use super::SimulatedServers;
 
 /// Number of polls within one virtual millisecond after which a thread is considered to be
 /// spinning.
@@ -15,20 +15,20 @@ const POLLS_MAX: u64 = 100_000;
 
 /// The scheduling state of a simulated thread.
 #[derive(Default)]
-pub struct Thread {
+pub struct SimulatedThread {
     is_woken: AtomicBool,
     is_dead: AtomicBool,
     paused_since: AtomicU64,
     paused_until: AtomicU64,
 }
 
-impl Wake for Thread {
+impl Wake for SimulatedThread {
     fn wake(self: Arc<Self>) {
         self.is_woken.store(true, Relaxed);
     }
 }
 
-impl Thread {
+impl SimulatedThread {
     pub(super) fn waker(self: &Arc<Self>) -> Waker {
         Waker::from(Arc::clone(self))
     }
@@ -42,7 +42,7 @@ impl Thread {
     }
 
     /// Pauses the thread for `ms` milliseconds; 0 resumes it.
-    pub fn pause(&self, servers: &Servers, ms: u64) {
+    pub fn pause(&self, servers: &SimulatedServers, ms: u64) {
         self.paused_since.store(servers.now(), Relaxed);
         self.paused_until.store(servers.now() + ms, Relaxed);
         servers.store.at(servers.now() + ms, || {});
@@ -58,13 +58,17 @@ impl Thread {
     }
 }
 
-type Task = (Arc<Thread>, Pin<Box<dyn Future<Output = ()>>>);
+type SimulatedTask = (Arc<SimulatedThread>, Pin<Box<dyn Future<Output = ()>>>);
 
 #[derive(Default)]
-pub(super) struct Threads(RefCell<Vec<Task>>);
+pub(super) struct ThreadScheduler(RefCell<Vec<SimulatedTask>>);
 
-impl Threads {
-    pub(super) fn spawn(&self, thread: &Arc<Thread>, work: impl Future<Output = ()> + 'static) {
+impl ThreadScheduler {
+    pub(super) fn spawn(
+        &self,
+        thread: &Arc<SimulatedThread>,
+        work: impl Future<Output = ()> + 'static,
+    ) {
         thread.waker().wake();
         self.0
             .borrow_mut()
@@ -72,7 +76,7 @@ impl Threads {
     }
 
     /// Polls threads until none can run at this time.
-    pub(super) fn run(&self, servers: &Servers) {
+    pub(super) fn run(&self, servers: &SimulatedServers) {
         let (now, mut ready) = (servers.now(), Vec::new());
         for _ in 0..POLLS_MAX {
             let mut tasks = self.0.borrow_mut();

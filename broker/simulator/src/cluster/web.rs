@@ -12,17 +12,17 @@ use futures_channel::{mpsc, oneshot};
 use futures_util::StreamExt;
 use futures_util::future::{Either, LocalBoxFuture, poll_fn, select};
 use futures_util::stream::FuturesUnordered;
-use vela_control::host::CallError;
-use vela_control::{Control, ErrorKind, Result};
-use vela_engine::admin::{Answer, Request, Responder, TopicRequest};
+use vela_control::host::BrokerCallError;
+use vela_control::{ControlErrorKind, ControlPlane, Result};
+use vela_engine::admin::{AdminRequest, AdminResponder, AdminResponse, TopicRequest};
 use vela_engine::cluster::{BrokerId, ClusterMap};
 use vela_engine::name::TopicName;
-use vela_engine::{CoreId, ToCore};
+use vela_engine::{CoreId, CoreMessage};
 
-use super::core::Order;
+use super::core::CoreCommand;
 use super::host::SimulatedHost;
-use super::threads::Thread;
-use super::{Cluster, Process};
+use super::threads::SimulatedThread;
+use super::{SimulatedCluster, SimulatedProcess};
 
 /// Timeout of a request to a shard or to the metadata store, in milliseconds.
 pub(super) const TIMEOUT_MS: u64 = 10_000;
@@ -31,22 +31,22 @@ type WebTask = LocalBoxFuture<'static, ()>;
 
 #[derive(Default)]
 pub(super) struct WebThread {
-    pub(super) thread: Arc<Thread>,
+    pub(super) thread: Arc<SimulatedThread>,
     map: RefCell<Arc<ClusterMap>>,
     map_watchers: RefCell<Vec<Waker>>,
     /// The control plane and its task queue, set once the broker has joined the cluster.
-    started: OnceCell<(Control, mpsc::UnboundedSender<WebTask>)>,
+    started: OnceCell<(ControlPlane, mpsc::UnboundedSender<WebTask>)>,
 }
 
 impl WebThread {
     /// Starts the control plane of a process that has joined, unless it runs already.
-    pub(super) fn start(cluster: &Cluster, process: &Rc<Process>) {
+    pub(super) fn start(cluster: &SimulatedCluster, process: &Rc<SimulatedProcess>) {
         let web = &process.web;
         if web.started.get().is_some() {
             return;
         }
         let (host, routing) = (SimulatedHost::new(process), Arc::clone(&process.routing));
-        let control = Control::new(
+        let control = ControlPlane::new(
             Arc::new(host),
             routing,
             Default::default(),
@@ -100,12 +100,12 @@ impl WebThread {
     }
 }
 
-impl Process {
+impl SimulatedProcess {
     /// Runs an admin call on this process's control plane, as a request to its web port would. The
     /// call starts immediately.
     pub fn admin<T: 'static, F>(&self, call: F) -> impl Future<Output = Result<T>> + use<T, F>
     where
-        F: AsyncFnOnce(&Control) -> Result<T> + 'static,
+        F: AsyncFnOnce(&ControlPlane) -> Result<T> + 'static,
     {
         let (sender, outcome) = oneshot::channel();
         if let Some(control) = self.web.started.get().map(|it| it.0.clone()) {
@@ -116,7 +116,7 @@ impl Process {
         async {
             outcome
                 .await
-                .map_err(|_| ErrorKind::OutcomeUnknown.with("The broker is gone"))?
+                .map_err(|_| ControlErrorKind::OutcomeUnknown.with("The broker is gone"))?
         }
     }
 
@@ -140,8 +140,8 @@ impl Process {
         &self,
         to: BrokerId,
         deadline_ms: u64,
-        call: impl AsyncFnOnce(&Control) -> Result<T> + 'static,
-    ) -> Result<T, CallError> {
+        call: impl AsyncFnOnce(&ControlPlane) -> Result<T> + 'static,
+    ) -> Result<T, BrokerCallError> {
         let peer = self
             .link
             .servers
@@ -151,7 +151,9 @@ impl Process {
             .cloned()
             .unwrap_or_default();
         if peer.upgrade().is_none_or(|it| it.is_dead()) {
-            return Err(CallError::NotSent(format!("Broker {to} does not listen")));
+            return Err(BrokerCallError::NotSent(format!(
+                "Broker {to} does not listen"
+            )));
         }
         let deliver = move |_: &Rc<_>| {
             peer.upgrade()
@@ -160,40 +162,45 @@ impl Process {
         let answer = async { self.link.request(|| 0, deliver).await??.await.ok() };
         let answer = self.by(deadline_ms, answer).await.flatten();
         let answer =
-            answer.ok_or_else(|| CallError::Lost(format!("Broker {to} did not answer")))?;
+            answer.ok_or_else(|| BrokerCallError::Lost(format!("Broker {to} did not answer")))?;
         self.link.servers.count("calls between brokers");
-        answer.map_err(CallError::Answered)
+        answer.map_err(BrokerCallError::Answered)
     }
 
     /// Sends a request to a core and returns its response, or `None` if the process exits first.
-    pub(super) async fn request(&self, core: CoreId, request: Request) -> Option<Answer> {
+    pub(super) async fn request(
+        &self,
+        core: CoreId,
+        request: AdminRequest,
+    ) -> Option<AdminResponse> {
         if self.is_dead() {
             return None;
         }
         let (sender, answer) = oneshot::channel();
-        let responder = Responder::new(move |answer| drop(sender.send(answer)));
+        let responder = AdminResponder::new(move |answer| drop(sender.send(answer)));
         let request = Box::new(request);
-        let message = ToCore::Admin { responder, request };
-        self.order(core, Order::Mail(core, vec![message.into()]));
+        let message = CoreMessage::Admin { responder, request };
+        self.order(core, CoreCommand::Mail(core, vec![message.into()]));
         answer.await.ok()
     }
 
     /// Sends a request to a topic on this broker, without forwarding. Returns `None` if the process
     /// exits first.
-    pub async fn ask(&self, name: &TopicName, request: TopicRequest) -> Option<Answer> {
+    pub async fn ask(&self, name: &TopicName, request: TopicRequest) -> Option<AdminResponse> {
         let (core, name) = (self.routing.route(name).core, name.clone());
-        self.request(core, Request::Topic { name, request }).await
+        self.request(core, AdminRequest::Topic { name, request })
+            .await
     }
 }
 
-impl Cluster {
+impl SimulatedCluster {
     /// Runs an admin call on a random broker.
     pub async fn admin<T: 'static>(
         &self,
-        call: impl AsyncFnOnce(&Control) -> Result<T> + 'static,
+        call: impl AsyncFnOnce(&ControlPlane) -> Result<T> + 'static,
     ) -> Result<T> {
         self.servers.sleep(1 + self.servers.below(5)).await;
-        let down = || ErrorKind::Unavailable.with("The broker is down");
+        let down = || ControlErrorKind::Unavailable.with("The broker is down");
         self.any_machine()
             .process()
             .ok_or_else(down)?
@@ -202,7 +209,7 @@ impl Cluster {
     }
 
     /// Sends a request to a topic through a random broker. Returns `None` on failure.
-    pub async fn ask(&self, name: &TopicName, request: TopicRequest) -> Option<Answer> {
+    pub async fn ask(&self, name: &TopicName, request: TopicRequest) -> Option<AdminResponse> {
         let name = name.clone();
         self.admin(async move |it| it.cores.ask(&name, request).await)
             .await

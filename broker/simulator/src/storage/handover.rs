@@ -6,21 +6,24 @@ use vela_driver::{MovingShard, ShardIo};
 use vela_engine::{CoreId, ShardParts};
 use vela_log::recover::recover_shard_packing;
 use vela_log::wal::Wal as _;
-use vela_log::{LedgerIds, ShardLog};
+use vela_log::{LedgerIdAllocator, ShardLog};
 use vela_metadata::Table;
-use vela_test_support::memory::{Kept, MemoryDisk, MemoryWal};
+use vela_test_support::memory::{MemoryDisk, MemoryWal, TornWrite};
 
-use super::{Shard, SimulatedWal, wal_options};
+use super::{SimulatedShardLog, SimulatedWal, wal_options};
 use crate::World;
-use crate::replay::Replay;
+use crate::replay::LogReplayChecker;
 
 impl World {
     /// Removes a shard that the engine has released or whose broker is dead, and returns a disk
     /// with its committed data.
     pub(crate) fn give_up(&mut self, shard: u32) -> MemoryDisk {
         let unused = MemoryWal::new(shard, 1, wal_options(&self.config), None);
-        let left = std::mem::replace(&mut self.shards[shard as usize], Shard::new(unused));
-        left.wal.crash(|_| Kept::Nothing)
+        let left = std::mem::replace(
+            &mut self.shards[shard as usize],
+            SimulatedShardLog::new(unused),
+        );
+        left.wal.crash(|_| TornWrite::Nothing)
     }
 
     /// Recovers a shard from its disk and admits it. It reaches `core` with [`Step::Arrive`](crate::Step::Arrive).
@@ -34,10 +37,11 @@ impl World {
         let key = Table::Ledgers.key(number);
         let stored = self.metadata(&key);
         let mark;
-        (log.ids, mark) = LedgerIds::begin(number, self.config.shards, stored.as_deref(), 1, 64);
+        (log.ids, mark) =
+            LedgerIdAllocator::begin(number, self.config.shards, stored.as_deref(), 1, 64);
         self.metadata.set(&key, Some(mark));
-        let mut shard = Shard::new(wal.clone());
-        shard.replay = Replay::new(&state, &wal);
+        let mut shard = SimulatedShardLog::new(wal.clone());
+        shard.replay = LogReplayChecker::new(&state, &wal);
         let wal = SimulatedWal {
             wal,
             state: Rc::clone(&shard.state),

@@ -1,10 +1,10 @@
 //! Access modes and topic epochs (PIP-68).
 
 use vela_proto::{self as proto, ServerError, base_command::Type};
-use vela_test_support::memory::Kept;
+use vela_test_support::memory::TornWrite;
 
 use vela_simulator::World;
-use vela_simulator::client::{Client, say};
+use vela_simulator::client::{ScriptedClient, say};
 
 pub const SHARED: i32 = 0;
 pub const EXCLUSIVE: i32 = 1;
@@ -14,7 +14,7 @@ pub const FENCING: i32 = 3;
 /// Sends PRODUCER with an access mode, and returns the request id.
 pub fn open(
     world: &mut World,
-    client: &mut Client,
+    client: &mut ScriptedClient,
     topic: &str,
     id: u64,
     mode: i32,
@@ -25,7 +25,7 @@ pub fn open(
 
 pub fn open_named(
     world: &mut World,
-    client: &mut Client,
+    client: &mut ScriptedClient,
     topic: &str,
     id: u64,
     mode: i32,
@@ -43,7 +43,7 @@ pub fn open_named(
 
 pub fn success(
     world: &mut World,
-    client: &mut Client,
+    client: &mut ScriptedClient,
     request: u64,
 ) -> proto::CommandProducerSuccess {
     let answer = client.producer_success(world);
@@ -52,7 +52,7 @@ pub fn success(
 }
 
 /// The topic epoch of a producer that is ready.
-fn granted(world: &mut World, client: &mut Client, request: u64) -> Option<u64> {
+fn granted(world: &mut World, client: &mut ScriptedClient, request: u64) -> Option<u64> {
     let answer = success(world, client, request);
     assert_eq!(answer.producer_ready, Some(true));
     answer.topic_epoch
@@ -64,8 +64,8 @@ fn an_exclusive_producer_keeps_others_out() {
     for core in [0, 1] {
         let mut world = World::default();
         let topic = world.topic_on(1, "t");
-        let mut a = Client::connect(&mut world, core);
-        let mut b = Client::connect(&mut world, 0);
+        let mut a = ScriptedClient::connect(&mut world, core);
+        let mut b = ScriptedClient::connect(&mut world, 0);
         let request = open(&mut world, &mut a, &topic, 1, EXCLUSIVE, None);
         assert_eq!(granted(&mut world, &mut a, request), Some(0));
         let request = open(&mut world, &mut b, &topic, 1, SHARED, None);
@@ -87,8 +87,8 @@ fn an_exclusive_producer_keeps_others_out() {
 #[test]
 fn who_waits_is_told_so_and_has_its_turn_in_order() {
     let (mut world, topic, mut a) = World::default().with_client(1);
-    let mut b = Client::connect(&mut world, 0);
-    let mut c = Client::connect(&mut world, 1);
+    let mut b = ScriptedClient::connect(&mut world, 0);
+    let mut c = ScriptedClient::connect(&mut world, 1);
     let request = open(&mut world, &mut a, &topic, 1, EXCLUSIVE, None);
     granted(&mut world, &mut a, request);
     let of_b = open_named(&mut world, &mut b, &topic, 1, WAIT, None, Some("b"));
@@ -129,7 +129,7 @@ fn who_waits_is_told_so_and_has_its_turn_in_order() {
 #[test]
 fn who_waits_may_leave_and_may_not_send() {
     let (mut world, topic, mut a) = World::default().with_client(1);
-    let mut b = Client::connect(&mut world, 0);
+    let mut b = ScriptedClient::connect(&mut world, 0);
     // An exclusive producer waits for Shared producers too.
     a.producer(&mut world, &topic, 1);
     let request = open(&mut world, &mut b, &topic, 1, WAIT, None);
@@ -142,7 +142,7 @@ fn who_waits_may_leave_and_may_not_send() {
     world.run_until_idle();
     assert!(!world.is_open(b.peer));
     a.producer(&mut world, &topic, 3);
-    let mut c = Client::connect(&mut world, 1);
+    let mut c = ScriptedClient::connect(&mut world, 1);
     let request = open(&mut world, &mut c, &topic, 1, WAIT, None);
     success(&mut world, &mut c, request);
     for id in 1..=3 {
@@ -157,8 +157,8 @@ fn who_waits_may_leave_and_may_not_send() {
 fn fencing_puts_everybody_else_out_for_good() {
     for home in [0, 1] {
         let (mut world, topic, mut a) = World::default().with_client(home);
-        let mut b = Client::connect(&mut world, 0);
-        let mut c = Client::connect(&mut world, 1);
+        let mut b = ScriptedClient::connect(&mut world, 0);
+        let mut c = ScriptedClient::connect(&mut world, 1);
         let request = open(&mut world, &mut a, &topic, 1, EXCLUSIVE, None);
         assert_eq!(granted(&mut world, &mut a, request), Some(0));
         let waits = open(&mut world, &mut b, &topic, 1, WAIT, None);
@@ -171,7 +171,7 @@ fn fencing_puts_everybody_else_out_for_good() {
         a.send(&mut world, 1, 0, "too late");
         world.run_until_idle();
         assert!(!world.is_open(a.peer));
-        let mut a = Client::connect(&mut world, 0);
+        let mut a = ScriptedClient::connect(&mut world, 0);
         for mode in [EXCLUSIVE, WAIT, FENCING] {
             // Refused because of the current holder here, and because of the epoch below.
             if mode != WAIT {
@@ -200,7 +200,7 @@ fn epochs_outlive_crashes_and_restarts() {
     let mut world = World::default();
     let topic = world.topic_on(1, "t");
     for epoch in 0..6 {
-        let mut client = Client::connect(&mut world, 0);
+        let mut client = ScriptedClient::connect(&mut world, 0);
         let request = open(&mut world, &mut client, &topic, 1, EXCLUSIVE, None);
         assert_eq!(granted(&mut world, &mut client, request), Some(epoch));
         if epoch > 0 {
@@ -209,7 +209,7 @@ fn epochs_outlive_crashes_and_restarts() {
             client.expect_error(&mut world, stale, ServerError::ProducerFenced);
         }
         match epoch % 2 {
-            0 => world.crash(|_, _| Kept::Nothing),
+            0 => world.crash(|_, _| TornWrite::Nothing),
             _ => world.restart(),
         }
     }
@@ -219,7 +219,7 @@ fn epochs_outlive_crashes_and_restarts() {
 #[test]
 fn a_dead_holder_of_the_same_name_makes_room() {
     let (mut world, topic, mut dead) = World::default().with_client(1);
-    let mut back = Client::connect(&mut world, 0);
+    let mut back = ScriptedClient::connect(&mut world, 0);
     let request = open_named(
         &mut world,
         &mut dead,
@@ -248,7 +248,7 @@ fn a_dead_holder_of_the_same_name_makes_room() {
 #[test]
 fn whoever_waits_for_a_topic_that_ends_is_refused() {
     let (mut world, topic, mut a) = World::default().with_client(1);
-    let mut b = Client::connect(&mut world, 0);
+    let mut b = ScriptedClient::connect(&mut world, 0);
     let request = open(&mut world, &mut a, &topic, 1, EXCLUSIVE, None);
     granted(&mut world, &mut a, request);
     let waits = open(&mut world, &mut b, &topic, 1, WAIT, None);

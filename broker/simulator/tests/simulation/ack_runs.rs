@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use vela_proto::command_subscribe::SubType;
 use vela_simulator::World;
-use vela_simulator::client::{Client, say};
+use vela_simulator::client::{ScriptedClient, say};
 use vela_simulator::rng::Rng;
 
 const ENTRIES: u64 = 300;
@@ -56,7 +56,7 @@ fn acknowledge_runs_and_crash(kind: SubType, seed: u64) {
     assert_eq!(after, undelivered, "{kind:?}, seed {seed}");
 
     world.restart_or_crash(false);
-    let mut client = Client::connect(&mut world, 0);
+    let mut client = ScriptedClient::connect(&mut world, 0);
     client.join(&mut world, &topic, kind, 7, "a");
     let again: Vec<u64> = numbers(client.receive_texts(&mut world, 7, 1000)).collect();
     assert_eq!(again, Vec::from_iter(left), "{kind:?}, seed {seed}");

@@ -3,8 +3,8 @@
 use vela_proto::{self as proto, ServerError, base_command::Type};
 
 use super::actor::{Actor, Shared, full};
-use vela_simulator::client::{Got, say};
-use vela_simulator::{Incoming, Peer, World};
+use vela_simulator::client::{DeliveredTestMessage, say};
+use vela_simulator::{ConnectionHandle, IncomingFrame, World};
 
 impl Actor {
     /// Processes the frames that have arrived.
@@ -19,8 +19,8 @@ impl Actor {
         &mut self,
         world: &mut World,
         shared: &mut Shared,
-        peer: Peer,
-        incoming: &Incoming,
+        peer: ConnectionHandle,
+        incoming: &IncomingFrame,
     ) {
         let command = &incoming.command;
         match Type::try_from(command.r#type).unwrap() {
@@ -230,8 +230,8 @@ impl Actor {
         // Otherwise this is the SUCCESS of a close, or of a SUBSCRIBE whose consumer was closed at once.
     }
 
-    fn message(&mut self, world: &World, shared: &mut Shared, incoming: &Incoming) {
-        let got = Got::from(incoming).unwrap();
+    fn message(&mut self, world: &World, shared: &mut Shared, incoming: &IncomingFrame) {
+        let got = DeliveredTestMessage::from(incoming).unwrap();
         let permits = got.permits.expect("message_permits is always written");
         // A message for a consumer that is closing or not open yet was sent to an earlier consumer
         // with the same id.

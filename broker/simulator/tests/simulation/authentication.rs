@@ -5,7 +5,7 @@ use vela_engine::authentication::ProxyRoles;
 use vela_proto::ServerError::{AuthenticationError, AuthorizationError, ServiceNotReady};
 use vela_proto::{self as proto, BaseCommand, base_command::Type};
 
-use vela_simulator::client::{Client, say};
+use vela_simulator::client::{ScriptedClient, say};
 use vela_simulator::rng::{Rng, seeds};
 use vela_simulator::{World, WorldConfig};
 
@@ -50,7 +50,7 @@ fn by_proxy(token: &str, principal: &str, forwarded: &str) -> BaseCommand {
 }
 
 /// Asserts that the connection stays open until just before `ms` have passed, and is then closed.
-fn closes_after(world: &mut World, client: &Client, ms: u64) {
+fn closes_after(world: &mut World, client: &ScriptedClient, ms: u64) {
     world.pass(ms - 1, ms - 1);
     assert!(world.is_open(client.peer));
     world.pass(1, 1);
@@ -65,7 +65,7 @@ fn commands_behind_connect_wait_for_the_verdict() {
     ] {
         let mut world = world(true);
         world.verifier_paused = true;
-        let mut client = Client::open(&mut world, 0);
+        let mut client = ScriptedClient::open(&mut world, 0);
         client.say(&mut world, &say::connect_with(token));
         client.say(&mut world, &say::producer(TOPIC, 1, 1, None));
         client.expect_silence(&mut world);
@@ -78,10 +78,10 @@ fn commands_behind_connect_wait_for_the_verdict() {
 fn the_handshake_has_ten_seconds_and_a_late_verdict_is_not_the_next_clients() {
     let mut world = world(true);
     world.verifier_paused = true;
-    let client = Client::open(&mut world, 0);
+    let client = ScriptedClient::open(&mut world, 0);
     client.say(&mut world, &say::connect_with("app"));
     closes_after(&mut world, &client, 10_000);
-    let mut next = Client::open(&mut world, 0);
+    let mut next = ScriptedClient::open(&mut world, 0);
     world.verify_credentials();
     next.expect_silence(&mut world);
     closes_after(&mut world, &next, 10_000);
@@ -90,7 +90,7 @@ fn the_handshake_has_ten_seconds_and_a_late_verdict_is_not_the_next_clients() {
 #[test]
 fn a_stranger_gets_eight_pongs() {
     let mut world = world(true);
-    let mut client = Client::open(&mut world, 0);
+    let mut client = ScriptedClient::open(&mut world, 0);
     for _ in 0..300 {
         client.say(&mut world, &say::ping());
     }
@@ -121,7 +121,7 @@ fn connect_is_refused_with_the_protocols_error() {
         (false, by_proxy("app", "app", ""), AuthorizationError),
     ] {
         let mut world = world(verifies_original);
-        let mut client = Client::open(&mut world, 0);
+        let mut client = ScriptedClient::open(&mut world, 0);
         client.say(&mut world, &connect);
         assert_eq!(
             client.error(&mut world, u64::MAX).0,
@@ -142,7 +142,7 @@ fn an_expired_token_is_refreshed_while_messages_flow() {
         } else {
             say::connect_with(&token)
         };
-        let mut client = Client::connect_with(&mut world, 0, &connect);
+        let mut client = ScriptedClient::connect_with(&mut world, 0, &connect);
         client.producer(&mut world, TOPIC, 1);
         for round in 0..3 {
             world.pass(101_000, 1000);
@@ -162,7 +162,7 @@ fn a_connection_that_has_moved_is_challenged_and_gets_its_verdict() {
     for (token, stays) in [("app", true), ("wrong", false)] {
         let mut world = world(true);
         let connect = say::connect_with(&expiring(&world, "app", 1000));
-        let mut client = Client::connect_with(&mut world, 0, &connect);
+        let mut client = ScriptedClient::connect_with(&mut world, 0, &connect);
         assert!(world.move_connection(client.peer, 1));
         world.pass(3000, 1000);
         client.expect(&mut world, Type::AuthChallenge);
@@ -185,7 +185,7 @@ fn a_challenge_needs_a_valid_token_of_the_same_role_in_time() {
     ] {
         let mut world = world(true);
         let connect = say::connect_with(&expiring(&world, "app", 1000));
-        let mut client = Client::connect_with(&mut world, 0, &connect);
+        let mut client = ScriptedClient::connect_with(&mut world, 0, &connect);
         world.pass(3000, 1000);
         client.expect(&mut world, Type::AuthChallenge);
         match answer {
@@ -202,12 +202,12 @@ fn credentials_that_cannot_be_refreshed_end_the_connection() {
     for verifies_original in [false, true] {
         let mut world = world(verifies_original);
         let connect = by_proxy(&expiring(&world, "proxy", 5000), "app", "app");
-        let proxy = Client::connect_with(&mut world, 0, &connect);
+        let proxy = ScriptedClient::connect_with(&mut world, 0, &connect);
         closes_after(&mut world, &proxy, 5000);
 
         let mut connect = say::connect_with(&expiring(&world, "app", 5000));
         connect.connect.as_mut().unwrap().feature_flags = None;
-        let old_client = Client::connect_with(&mut world, 0, &connect);
+        let old_client = ScriptedClient::connect_with(&mut world, 0, &connect);
         closes_after(&mut world, &old_client, 7000);
     }
 }
@@ -216,7 +216,7 @@ fn credentials_that_cannot_be_refreshed_end_the_connection() {
 fn expiry_is_noticed_after_the_wall_clock_has_jumped() {
     let mut world = world(true);
     let connect = say::connect_with(&expiring(&world, "app", 3_600_000));
-    let mut client = Client::connect_with(&mut world, 0, &connect);
+    let mut client = ScriptedClient::connect_with(&mut world, 0, &connect);
     world.now.wall_ms += 3_600_000;
     world.pass(60_000, 60_000);
     client.expect(&mut world, Type::AuthChallenge);
@@ -239,7 +239,7 @@ fn nothing_is_served_before_authentication() {
     for seed in seeds(300) {
         let (mut rng, mut world) = (Rng::new(seed), world(true));
         world.verifier_paused = true;
-        let mut client = Client::open(&mut world, 0);
+        let mut client = ScriptedClient::open(&mut world, 0);
         let (mut first, mut admitted, mut elapsed) = (None, false, 0);
         for _ in 0..16 {
             match rng.below(4) {

@@ -2,16 +2,16 @@
 
 use serde_json::{Value, json};
 use vela_config::{self as config, CommaList};
-use vela_engine::admin::diagnosis::{Cause, Filter};
-use vela_engine::authorization::{Authorizer, Operation, Permissions, Resource};
+use vela_engine::admin::diagnosis::{DiagnosisFilter, WaitReason};
+use vela_engine::authorization::{Authorizer, Operation, ProtectedResource, RolePermissions};
 use vela_engine::name::TopicName;
 use vela_engine::principal::Principal;
 use vela_proto::{ProducerAccessMode, ServerError, base_command::Type};
 
-use vela_simulator::client::{Client, say};
+use vela_simulator::client::{ScriptedClient, say};
 use vela_simulator::rng::Rng;
 use vela_simulator::scenario::NAMESPACE;
-use vela_simulator::{Step, World, WorldConfig};
+use vela_simulator::{SimulationStep, World, WorldConfig};
 
 fn authorizer(wildcards: bool) -> Option<Authorizer> {
     Authorizer::of(&config::Settings {
@@ -22,7 +22,7 @@ fn authorizer(wildcards: bool) -> Option<Authorizer> {
     })
 }
 
-fn permissions() -> Permissions {
+fn permissions() -> RolePermissions {
     let grants = json!({
         "writer": ["produce"], "reader": ["consume"], "both": ["produce", "consume"],
         "idle": ["functions", null], "app.*": ["produce"], "*.svc": ["consume"], "a*z": ["produce"],
@@ -34,7 +34,7 @@ fn permissions() -> Permissions {
         "persistent://t/n/x": { "guest": ["consume"], "reader": ["produce"] },
         "persistent://t/n/x-partition-1": { "one": ["produce"] },
     } });
-    let mut permissions = Permissions::default();
+    let mut permissions = RolePermissions::default();
     for (key, document) in [
         ("tenant/t", json!({ "adminRoles": ["admin", "admin.*"] })),
         ("namespace/t/n", open),
@@ -52,7 +52,7 @@ fn allows(wildcards: bool, roles: &str, operation: Operation, on: &str) -> bool 
     let mut principal = Principal::new(roles.next().unwrap());
     principal.original = roles.next().map(Into::into);
     let topic = TopicName::parse(names.next().unwrap()).unwrap();
-    let resource = Resource::topic(&topic, names.next());
+    let resource = ProtectedResource::topic(&topic, names.next());
     let authorizer = authorizer(wildcards).unwrap();
     authorizer
         .check(&permissions(), Some(&principal), operation, resource)
@@ -121,7 +121,7 @@ fn world() -> World {
 fn only_what_has_lost_its_permission_is_closed() {
     let mut world = world();
     let topic = world.topic_on(1, "t");
-    let mut app = Client::connect_with(&mut world, 0, &say::connect_with("app"));
+    let mut app = ScriptedClient::connect_with(&mut world, 0, &say::connect_with("app"));
     app.producer(&mut world, &topic, 1);
     app.consume(&mut world, &topic, "s", false, 7, 10);
     grant(&mut world, &["produce"]);
@@ -141,11 +141,11 @@ fn only_what_has_lost_its_permission_is_closed() {
 fn a_permission_that_is_revoked_while_a_connection_moves_is_revoked() {
     let mut world = world();
     let topic = world.topic_on(1, "t");
-    let mut app = Client::connect_with(&mut world, 0, &say::connect_with("app"));
+    let mut app = ScriptedClient::connect_with(&mut world, 0, &say::connect_with("app"));
     app.producer(&mut world, &topic, 1);
     assert!(world.move_connection(app.peer, 1));
     grant(&mut world, &["consume"]);
-    world.run_except(|step| matches!(step, Step::Mail(..)));
+    world.run_except(|step| matches!(step, SimulationStep::Mail(..)));
     app.expect(&mut world, Type::CloseProducer);
     assert_eq!(world.totals().producers, 0);
 }
@@ -160,7 +160,7 @@ fn a_tenant_admin_is_closed_only_when_it_is_one_no_longer() {
         "tenant/public",
         &json!({ "adminRoles": ["admin"] }),
     );
-    let mut admin = Client::connect_with(&mut world, 0, &say::connect_with("admin"));
+    let mut admin = ScriptedClient::connect_with(&mut world, 0, &say::connect_with("admin"));
     admin.producer(&mut world, "t", 1);
     grant(&mut world, &[]);
     admin.expect_silence(&mut world);
@@ -171,9 +171,9 @@ fn a_tenant_admin_is_closed_only_when_it_is_one_no_longer() {
 #[test]
 fn a_producer_that_waits_for_its_turn_is_refused_and_never_gets_it() {
     let mut world = world();
-    let mut root = Client::connect_with(&mut world, 0, &say::connect_with("root"));
+    let mut root = ScriptedClient::connect_with(&mut world, 0, &say::connect_with("root"));
     root.producer(&mut world, "t", 1);
-    let mut app = Client::connect_with(&mut world, 1, &say::connect_with("app"));
+    let mut app = ScriptedClient::connect_with(&mut world, 1, &say::connect_with("app"));
     let mut waiting = say::producer("t", 1, 90, None);
     waiting
         .producer
@@ -193,7 +193,7 @@ fn a_producer_that_waits_for_its_turn_is_refused_and_never_gets_it() {
 fn more_clients_than_one_turn_checks_are_all_closed() {
     let mut world = world();
     for _ in 0..12 {
-        let app = Client::connect_with(&mut world, 0, &say::connect_with("app"));
+        let app = ScriptedClient::connect_with(&mut world, 0, &say::connect_with("app"));
         for id in 0..100 {
             app.say(&mut world, &say::producer("t", id, id, None));
         }
@@ -211,7 +211,7 @@ fn a_revocation_that_crosses_openings_and_sends_leaves_nothing_open() {
         let mut rng = Rng::new(seed);
         let mut world = world();
         let topic = world.topic_on((seed % 2) as u16, "t");
-        let mut app = Client::connect_with(&mut world, 0, &say::connect_with("app"));
+        let mut app = ScriptedClient::connect_with(&mut world, 0, &say::connect_with("app"));
         app.producer(&mut world, &topic, 1);
         app.send(&mut world, 1, 0, "a");
         app.say(&mut world, &say::producer(&topic, 2, 90, None));
@@ -246,13 +246,13 @@ fn a_revocation_that_crosses_openings_and_sends_leaves_nothing_open() {
 fn a_refusal_is_a_finding_while_it_is_recent_and_the_permission_is_missing() {
     let mut world = world();
     let refusals = |world: &mut World, subscription: &str| -> Vec<u64> {
-        let filter = Filter {
+        let filter = DiagnosisFilter {
             subscription: Some(subscription.into()),
-            ..Filter::default()
+            ..DiagnosisFilter::default()
         };
         let causes = crate::diagnosis::causes_of(world, filter).into_iter();
         let times = causes.filter_map(|cause| match cause {
-            Cause::Unauthorized { times, reason, .. } if reason.contains("Role 'app'") => {
+            WaitReason::Unauthorized { times, reason, .. } if reason.contains("Role 'app'") => {
                 Some(times)
             }
             _ => None,
@@ -260,7 +260,7 @@ fn a_refusal_is_a_finding_while_it_is_recent_and_the_permission_is_missing() {
         times.collect()
     };
     let topic = world.topic_on(1, "t");
-    let mut app = Client::connect_with(&mut world, 0, &say::connect_with("app"));
+    let mut app = ScriptedClient::connect_with(&mut world, 0, &say::connect_with("app"));
     app.subscribe(&mut world, &topic, "s", true, 7);
     grant(&mut world, &[]);
     app.expect(&mut world, Type::CloseConsumer);
@@ -281,11 +281,11 @@ fn a_refusal_is_a_finding_while_it_is_recent_and_the_permission_is_missing() {
 #[test]
 fn a_revoked_producer_gets_its_receipts_before_it_is_closed() {
     let mut world = world();
-    let mut app = Client::connect_with(&mut world, 0, &say::connect_with("app"));
+    let mut app = ScriptedClient::connect_with(&mut world, 0, &say::connect_with("app"));
     let topic = world.topic_on(1, "t");
     app.producer(&mut world, &topic, 1);
     app.send(&mut world, 1, 0, "a");
-    world.run_except(|step| matches!(step, Step::Mail(..)));
+    world.run_except(|step| matches!(step, SimulationStep::Mail(..)));
     grant(&mut world, &[]);
     assert_eq!(
         app.settled_kinds(&mut world),

@@ -3,12 +3,12 @@
 use vela_engine::CoreEngine as _;
 use vela_engine::admin::QuotaKind;
 use vela_proto::base_command::Type;
-use vela_test_support::memory::Kept;
+use vela_test_support::memory::TornWrite;
 
 use super::policies::world_with;
 use super::quotas::quota;
 use vela_simulator::World;
-use vela_simulator::client::{Client, Got, say};
+use vela_simulator::client::{DeliveredTestMessage, ScriptedClient, say};
 use vela_simulator::scenario::NAMESPACE;
 
 const LARGE: usize = 5000;
@@ -28,9 +28,9 @@ const LAYOUTS: [Layout; 3] = [Layout::BlockForEachGroup, Layout::OneBlock, Layou
 struct Backlog {
     world: World,
     topic: String,
-    client: Client,
+    client: ScriptedClient,
     /// All entries, unacknowledged at first.
-    got: Vec<Got>,
+    got: Vec<DeliveredTestMessage>,
 }
 
 impl Backlog {
@@ -67,7 +67,10 @@ impl Backlog {
     }
 
     fn ack(&mut self, entries: std::ops::Range<usize>) {
-        let ids = self.got[entries].iter().map(Got::id).collect();
+        let ids = self.got[entries]
+            .iter()
+            .map(DeliveredTestMessage::id)
+            .collect();
         self.client.ack(&mut self.world, 7, ids, false);
     }
 
@@ -83,12 +86,12 @@ impl Backlog {
         self.world
             .apply_metadata(NAMESPACE, quota(QuotaKind::Size, LIMIT, policy));
         self.world.restart();
-        self.world.crash(|_, _| Kept::Nothing);
+        self.world.crash(|_, _| TornWrite::Nothing);
         self.world.pass(2000, 1000);
     }
 
     fn admits(&mut self) -> bool {
-        let mut client = Client::connect(&mut self.world, 0);
+        let mut client = ScriptedClient::connect(&mut self.world, 0);
         client.say(&mut self.world, &say::producer(&self.topic, 1, 90, None));
         client.next(&mut self.world).command.r#type == Type::ProducerSuccess as i32
     }

@@ -14,26 +14,30 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, Wake, Waker};
 
-use vela_backup::format::{Binding, Catalog, File, Metadata, Point, Run, Writer, unseal};
+use vela_backup::format::{
+    BackupCatalog, BackupFile, BackupMetadata, BackupWriterRecord, BucketBinding, ObjectRun,
+    RestorePointRecord, unseal,
+};
 use vela_backup::object::OBJECT_BYTES;
 use vela_backup::{
-    Applicant, Backup, Client, Clock, Config, End, Error, Restore, choose, claim, take_over,
+    BackupConfig, BackupEndReason, BackupRunner, BucketClaimRequest, BucketClient,
+    ChosenRestorePoint, Clock, ObjectStoreError, choose_restore_point, claim, take_over,
 };
 use vela_log::Format;
-use vela_log::sorted::complete;
-use vela_simulator::bucket::{LATE_MS, Link, Store};
+use vela_log::sorted::run_to_completion;
+use vela_simulator::bucket::{LATE_MS, SimulatedBucketClient, SimulatedObjectStore};
 use vela_simulator::rng::seeds;
 
 use self::directory::{Broker, Dir, SHARDS, content, summary};
 
 const URL: &str = "s3://bucket/prefix";
-const CONFIG: Config = Config {
+const CONFIG: BackupConfig = BackupConfig {
     interval_ms: 1000,
     retention_ms: 6000,
     uploads: 3,
 };
 
-type Outcome<T> = Rc<RefCell<Option<Result<T, Error>>>>;
+type Outcome<T> = Rc<RefCell<Option<Result<T, ObjectStoreError>>>>;
 
 struct Process {
     id: u64,
@@ -54,7 +58,7 @@ impl Wake for Woken {
 
 struct World {
     woken: Arc<Woken>,
-    store: Rc<Store>,
+    store: Rc<SimulatedObjectStore>,
     processes: Vec<Process>,
     started: u64,
     /// The URL of the object store.
@@ -72,7 +76,7 @@ impl World {
     fn new(seed: u64) -> Self {
         Self {
             woken: Arc::default(),
-            store: Store::new(seed),
+            store: SimulatedObjectStore::new(seed),
             processes: Vec::new(),
             started: 0,
             url: URL,
@@ -82,14 +86,14 @@ impl World {
         }
     }
 
-    fn client(&self, is_direct: bool) -> Client<Link> {
+    fn client(&self, is_direct: bool) -> BucketClient<SimulatedBucketClient> {
         let store = Rc::clone(&self.store);
-        Client(Link { store, is_direct })
+        BucketClient(SimulatedBucketClient { store, is_direct })
     }
 
     fn spawn<T: 'static>(
         &mut self,
-        work: impl Future<Output = Result<T, Error>> + 'static,
+        work: impl Future<Output = Result<T, ObjectStoreError>> + 'static,
     ) -> (u64, Outcome<T>) {
         let outcome = Outcome::default();
         let result = Rc::clone(&outcome);
@@ -102,31 +106,34 @@ impl World {
         (self.started, outcome)
     }
 
-    fn writer(&self, dir: &Dir) -> Writer {
-        Writer {
+    fn writer(&self, dir: &Dir) -> BackupWriterRecord {
+        BackupWriterRecord {
             token: self.started + 1,
             place: format!("{dir:p}"),
             interval_ms: CONFIG.interval_ms,
             ledger_end: dir.ledger_end.get(),
-            ..Writer::default()
+            ..BackupWriterRecord::default()
         }
     }
 
     fn start(&mut self, dir: &Rc<Dir>) -> (u64, Outcome<()>) {
         dir.open();
         let (client, url, writer) = (self.client(false), self.url.into(), self.writer(dir));
-        let (dir, link, mut applicant) =
-            (Rc::clone(dir), client.0.clone(), Applicant { url, writer });
+        let (dir, link, mut applicant) = (
+            Rc::clone(dir),
+            client.0.clone(),
+            BucketClaimRequest { url, writer },
+        );
         self.spawn(async move {
             let broker = Broker { dir, link };
-            let claim = async |applicant: &Applicant| loop {
+            let claim = async |applicant: &BucketClaimRequest| loop {
                 match claim(&client, &broker, applicant).await {
-                    outcome @ (Ok(_) | Err(Error::Refused(_))) => return outcome,
+                    outcome @ (Ok(_) | Err(ObjectStoreError::Refused(_))) => return outcome,
                     Err(_) => client.0.sleep(500).await,
                 }
             };
-            let mut backup = Backup::new(&client, &broker, CONFIG, claim(&applicant).await?);
-            while backup.run().await? == End::Upgraded {
+            let mut backup = BackupRunner::new(&client, &broker, CONFIG, claim(&applicant).await?);
+            while backup.run().await? == BackupEndReason::Upgraded {
                 applicant.writer.token += 1 << 32;
                 applicant.writer.ledger_end = broker.dir.ledger_end.get();
                 backup = backup.continued_as(claim(&applicant).await?.0);
@@ -184,7 +191,7 @@ impl World {
         }
     }
 
-    fn await_end<T>(&mut self, outcome: &Outcome<T>) -> Result<T, Error> {
+    fn await_end<T>(&mut self, outcome: &Outcome<T>) -> Result<T, ObjectStoreError> {
         let until = self.store.now() + 600_000;
         while outcome.borrow().is_none() {
             assert!(self.store.now() < until, "a process does not end");
@@ -199,19 +206,19 @@ impl World {
         at: Option<u64>,
         force: bool,
         killed_after: Option<u64>,
-    ) -> Result<(Restore, Rc<Dir>), Error> {
+    ) -> Result<(ChosenRestorePoint, Rc<Dir>), ObjectStoreError> {
         let (client, writer) = (self.client(false), self.writer(&Dir::default()));
         let (url, tokens) = (self.url.into(), vec![writer.token]);
         let (id, outcome) = self.spawn(async move { take_over(&client, &writer, at, force).await });
         if let Some(ms) = killed_after {
             self.pass(ms);
             self.kill(id);
-            return Err(Error::Local("killed".into()));
+            return Err(ObjectStoreError::Local("killed".into()));
         }
         let restore = self.await_end(&outcome)?;
         let dir = Rc::new(Dir::restored(
             &restore,
-            Binding {
+            BucketBinding {
                 url,
                 tokens,
                 earlier: Vec::new(),
@@ -221,7 +228,7 @@ impl World {
         Ok((restore, dir))
     }
 
-    fn points(&self) -> Vec<(String, Point)> {
+    fn points(&self) -> Vec<(String, RestorePointRecord)> {
         let objects = self.store.objects.borrow();
         let points = objects
             .iter()
@@ -233,24 +240,24 @@ impl World {
 
     /// Returns the bucket's latest writer record. An older Vela version checks only the format in
     /// it.
-    fn last_writer(&self) -> Writer {
+    fn last_writer(&self) -> BackupWriterRecord {
         let objects = self.store.objects.borrow();
         let (name, stored) = (objects.iter().rfind(|it| it.0.starts_with("writers/"))).unwrap();
         unseal(name, stored).unwrap()
     }
 
-    fn check_runs(&self, what: &str, runs: impl IntoIterator<Item = Run>) {
+    fn check_runs(&self, what: &str, runs: impl IntoIterator<Item = ObjectRun>) {
         let objects = self.store.objects.borrow();
         for name in runs
             .into_iter()
-            .flat_map(Run::objects)
+            .flat_map(ObjectRun::objects)
             .map(|it| it.object.to_string())
         {
             assert!(objects.contains_key(&name), "{name} of {what} is gone");
         }
     }
 
-    fn check_file(&mut self, what: &str, file: &File) {
+    fn check_file(&mut self, what: &str, file: &BackupFile) {
         self.check_runs(what, file.runs.clone());
         if self.checked.1.insert(format!("{file:?}")) {
             let mut found = Vec::new();
@@ -258,7 +265,7 @@ impl World {
                 found.extend_from_slice(&part);
                 Ok(())
             };
-            complete(self.client(true).download(&file.runs, append)).unwrap();
+            run_to_completion(self.client(true).download(&file.runs, append)).unwrap();
             assert!(found == content(file, 0..file.version), "{what}: {file:?}");
         }
     }
@@ -267,7 +274,7 @@ impl World {
         let (client, strays) = (self.client(true), self.store.strays.borrow().clone());
         for (name, point) in self.points().iter().filter(|it| !strays.contains(&it.0)) {
             self.check_runs(name, [point.catalog, point.metadata]);
-            let catalog: Catalog = complete(client.load(point.catalog)).unwrap();
+            let catalog: BackupCatalog = run_to_completion(client.load(point.catalog)).unwrap();
             self.check_runs(name, catalog.runs());
             if self.checked.1.insert(name.clone()) {
                 assert!(point.format().can_go_back() || !self.last_writer().format().can_go_back());
@@ -301,21 +308,22 @@ impl World {
         let client = self.client(true);
         assert_eq!(dir.status.borrow().failure, None);
         assert_eq!(dir.status.borrow().loss, None);
-        let newest = complete(choose(&client, None)).unwrap();
+        let newest = run_to_completion(choose_restore_point(&client, None)).unwrap();
         assert_eq!(
             [newest.point.format(), newest.backup_format],
             [dir.format.get(); 2]
         );
         let files = newest.catalog.shards.iter().flat_map(|it| &it.files);
         assert_eq!(summary(files), summary(dir.files.borrow().values()));
-        let metadata: Metadata = complete(client.load(newest.point.metadata)).unwrap();
+        let metadata: BackupMetadata =
+            run_to_completion(client.load(newest.point.metadata)).unwrap();
         assert_eq!(metadata.entries[0].value, dir.ledger_end.get().to_string());
         let runs = newest
             .catalog
             .runs()
             .chain([newest.point.catalog, newest.point.metadata]);
         let needed: BTreeSet<_> = runs
-            .flat_map(Run::objects)
+            .flat_map(ObjectRun::objects)
             .map(|it| it.object.to_string())
             .collect();
         let objects = self.store.objects.borrow();
@@ -389,7 +397,10 @@ fn no_order_of_requests_and_failures_damages_a_backup_or_leaves_an_orphan() {
                 }
                 5 => {
                     dir.has_stopped.set(true);
-                    assert!(!matches!(world.await_end(&outcome), Err(Error::Refused(_))));
+                    assert!(!matches!(
+                        world.await_end(&outcome),
+                        Err(ObjectStoreError::Refused(_))
+                    ));
                     (broker, outcome) = world.start(&dir);
                 }
                 _ => {
@@ -408,9 +419,9 @@ fn no_order_of_requests_and_failures_damages_a_backup_or_leaves_an_orphan() {
     }
 }
 
-fn refusal<T>(outcome: Result<T, Error>) -> String {
+fn refusal<T>(outcome: Result<T, ObjectStoreError>) -> String {
     match outcome.err() {
-        Some(Error::Refused(text)) => text,
+        Some(ObjectStoreError::Refused(text)) => text,
         other => panic!("not refused: {other:?}"),
     }
 }
@@ -472,7 +483,8 @@ fn an_upgrade_uploads_nothing_again_and_earlier_points_keep_their_format() {
     assert_eq!(world.last_writer().format, 5);
     dir.format.set(Format::NEWEST);
     world.pass(3 * CONFIG.interval_ms);
-    let earlier = complete(choose(&world.client(true), Some(before))).unwrap();
+    let earlier =
+        run_to_completion(choose_restore_point(&world.client(true), Some(before))).unwrap();
     assert_eq!(
         (earlier.point.format, earlier.backup_format),
         (0, Format::NEWEST)
@@ -519,7 +531,7 @@ fn a_bucket_that_has_lost_its_objects_is_distrusted_and_never_shared() {
 #[test]
 fn a_file_that_cannot_be_read_is_not_uploaded_again_and_again() {
     let (mut world, dir, _) = running(5);
-    let file = File {
+    let file = BackupFile {
         id: 1000,
         identity: vec![1],
         version: 2 * OBJECT_BYTES + 8,
@@ -555,7 +567,9 @@ fn a_start_uploads_again_what_the_bucket_has_lost() {
         .keys()
         .rfind(|it| it.starts_with("points/"))
         .unwrap();
-    let catalog = unseal::<Point>(newest, &objects[newest]).unwrap().catalog;
+    let catalog = unseal::<RestorePointRecord>(newest, &objects[newest])
+        .unwrap()
+        .catalog;
     let kept = catalog.objects().next().unwrap().object.to_string();
     objects.retain(|name, _| !name.starts_with("data/") || *name == kept);
     world

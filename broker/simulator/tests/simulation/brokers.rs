@@ -6,13 +6,13 @@ mod lists;
 mod runs;
 
 use vela_engine::admin::calls::WAIT_MS;
-use vela_engine::admin::{Answer, TopicRequest};
+use vela_engine::admin::{AdminResponse, TopicRequest};
 use vela_engine::listeners::{Endpoint, Listeners};
 use vela_proto::{self as proto, BaseCommand, ServerError, base_command::Type};
 
 use vela_simulator::WorldConfig;
-use vela_simulator::brokers::Brokers;
-use vela_simulator::client::{Client, say};
+use vela_simulator::brokers::MultiBrokerWorld;
+use vela_simulator::client::{ScriptedClient, say};
 
 fn config() -> WorldConfig {
     let mut config = WorldConfig::sized(2, 6);
@@ -20,45 +20,45 @@ fn config() -> WorldConfig {
     config
 }
 
-fn cluster() -> Brokers {
-    Brokers::new(3, &config())
+fn cluster() -> MultiBrokerWorld {
+    MultiBrokerWorld::new(3, &config())
 }
 
 /// A client, and the broker that it is connected to.
 struct Visitor {
     at: usize,
-    client: Client,
+    client: ScriptedClient,
 }
 
 impl Visitor {
-    fn new(cluster: &mut Brokers, at: usize) -> Visitor {
-        let client = Client::connect(&mut cluster.worlds[at], (at % 2) as u16);
+    fn new(cluster: &mut MultiBrokerWorld, at: usize) -> Visitor {
+        let client = ScriptedClient::connect(&mut cluster.worlds[at], (at % 2) as u16);
         Visitor { at, client }
     }
 
-    fn say(&self, cluster: &mut Brokers, command: &BaseCommand) {
+    fn say(&self, cluster: &mut MultiBrokerWorld, command: &BaseCommand) {
         self.client.say(&mut cluster.worlds[self.at], command);
     }
 
-    fn expect(&mut self, cluster: &mut Brokers, kind: Type) -> BaseCommand {
+    fn expect(&mut self, cluster: &mut MultiBrokerWorld, kind: Type) -> BaseCommand {
         cluster.settle();
         self.client
             .expect(&mut cluster.worlds[self.at], kind)
             .command
     }
 
-    fn expect_silence(&mut self, cluster: &mut Brokers) {
+    fn expect_silence(&mut self, cluster: &mut MultiBrokerWorld) {
         cluster.settle();
         self.client.expect_silence(&mut cluster.worlds[self.at]);
     }
 
-    fn error(&mut self, cluster: &mut Brokers) -> ServerError {
+    fn error(&mut self, cluster: &mut MultiBrokerWorld) -> ServerError {
         let error = self.expect(cluster, Type::Error).error.unwrap();
         ServerError::try_from(error.error).unwrap()
     }
 
     /// The address in the next answer to a lookup.
-    fn owner(&mut self, cluster: &mut Brokers) -> Result<String, ServerError> {
+    fn owner(&mut self, cluster: &mut MultiBrokerWorld) -> Result<String, ServerError> {
         let answer = self.expect(cluster, Type::LookupResponse);
         let answer = answer.lookup_topic_response.unwrap();
         assert!(!answer.proxy_through_service_url());
@@ -67,7 +67,7 @@ impl Visitor {
     }
 
     /// The next answer to PARTITIONED_METADATA.
-    fn partitions(&mut self, cluster: &mut Brokers) -> Result<u32, ServerError> {
+    fn partitions(&mut self, cluster: &mut MultiBrokerWorld) -> Result<u32, ServerError> {
         let answer = self.expect(cluster, Type::PartitionedMetadataResponse);
         let answer = answer.partition_metadata_response.unwrap();
         match answer.error {
@@ -78,7 +78,7 @@ impl Visitor {
 }
 
 /// Creates a topic at its owner. Producer 1 of the client that is returned is open on it.
-fn producing(cluster: &mut Brokers, topic: &str) -> Visitor {
+fn producing(cluster: &mut MultiBrokerWorld, topic: &str) -> Visitor {
     let shard = cluster.worlds[0].home(topic).1;
     let mut visitor = Visitor::new(cluster, cluster.placement(shard).owner.unwrap() as usize);
     visitor.say(cluster, &say::producer(topic, 1, 1, None));
@@ -119,7 +119,10 @@ fn every_broker_names_the_owner_and_only_the_owner_serves() {
     stranger.say(&mut cluster, &say::subscribe_command(subscribe));
     assert_eq!(stranger.error(&mut cluster), ServerError::ServiceNotReady);
     let answer = cluster.worlds[0].ask(&topic, TopicRequest::Clients);
-    assert!(matches!(answer, Some(Answer::NotOwner)), "{answer:?}");
+    assert!(
+        matches!(answer, Some(AdminResponse::NotOwner)),
+        "{answer:?}"
+    );
 }
 
 #[test]
@@ -233,8 +236,11 @@ fn an_admin_request_that_waits_for_a_drain_is_told_that_the_shard_has_left() {
     assert!(answers.iter().all(|answer| answer.try_recv().is_err()));
     cluster.worlds[0].disk_paused = false;
     assert_eq!(visitor.owner(&mut cluster), Ok(url(1)));
-    assert!(matches!(answers[0].try_recv(), Ok(Answer::NotOwner)));
-    assert!(matches!(answers[1].try_recv(), Ok(Answer::Clients { .. })));
+    assert!(matches!(answers[0].try_recv(), Ok(AdminResponse::NotOwner)));
+    assert!(matches!(
+        answers[1].try_recv(),
+        Ok(AdminResponse::Clients { .. })
+    ));
 }
 
 #[test]
@@ -246,7 +252,7 @@ fn a_client_that_may_use_a_listener_gets_its_addresses_and_no_others() {
         internal: "internal".into(),
         ports: Vec::new(),
     });
-    let mut cluster = Brokers::new(2, &config);
+    let mut cluster = MultiBrokerWorld::new(2, &config);
     let (topic, shard) = cluster.topic_on(1, "t");
     let mut visitor = Visitor::new(&mut cluster, 0);
     visitor.say(&mut cluster, &lookup(&topic, Some("out")));
@@ -335,7 +341,7 @@ fn generated_producer_names_differ_when_a_shard_leaves_and_comes_back() {
 fn the_next_owner_keeps_for_a_while_what_a_reader_has_not_read() {
     let mut config = config();
     config.settings.managed_ledger_max_entries_per_ledger = 1;
-    let mut cluster = Brokers::new(2, &config);
+    let mut cluster = MultiBrokerWorld::new(2, &config);
     let (topic, shard) = cluster.topic_on(0, "t");
     let mut producer = producing(&mut cluster, &topic).client;
     crate::retention::reader(&mut cluster.worlds[0], &topic);
@@ -361,7 +367,7 @@ fn only_the_cpp_client_has_its_consumer_closed_when_it_is_to_subscribe_again() {
         let mut cluster = cluster();
         let (topic, _) = cluster.topic_on(1, "t");
         let world = &mut cluster.worlds[0];
-        let mut client = Client::connect_as(world, 0, version);
+        let mut client = ScriptedClient::connect_as(world, 0, version);
         client.send_subscribe(world, say::subscribe(&topic, "s", false, 1, 1));
         cluster.pass(WAIT_MS + 1000);
         let world = &mut cluster.worlds[0];

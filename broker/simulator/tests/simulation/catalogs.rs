@@ -3,13 +3,13 @@
 
 use vela_engine::CoreEngine as _;
 use vela_limiter::Kind;
-use vela_log::idle::Packing;
-use vela_log::sorted::FileId;
-use vela_log::wal::{Space, Wal, WalError};
-use vela_simulator::client::{Client, say};
+use vela_log::idle::TopicPackingLimits;
+use vela_log::sorted::ShardFileId;
+use vela_log::wal::{DiskSpaceState, Wal, WalError};
+use vela_simulator::client::{ScriptedClient, say};
 use vela_simulator::rng::{Rng, seeds};
-use vela_simulator::{Step, World, WorldConfig};
-use vela_test_support::memory::{Kept, Lane};
+use vela_simulator::{SimulationStep, World, WorldConfig};
+use vela_test_support::memory::{BackgroundWorkKind, TornWrite};
 
 use super::merging::{next_timer, step, topic, wait};
 use super::retention::MINUTE;
@@ -18,27 +18,27 @@ fn config() -> WorldConfig {
     let mut config = super::merging::config();
     config.settings.unload_at_once(true);
     config.settings.policies.inactive.delete = false;
-    config.packing = Packing {
+    config.packing = TopicPackingLimits {
         keep: 0,
         most: 10_000,
     };
     config
 }
 
-pub fn set_space(world: &mut World, space: Space) {
+pub fn set_space(world: &mut World, space: DiskSpaceState) {
     let now = world.now;
     world.engine_mut(0).space_changed(0, space, now);
     world.wake_all();
 }
 
-fn catalogs(world: &World) -> Vec<FileId> {
+fn catalogs(world: &World) -> Vec<ShardFileId> {
     let files = world.wal(0).files().into_iter().map(|(file, _)| file);
     files.filter(|file| file.is_catalog()).collect()
 }
 
 /// A client that has published `count` messages to a topic, of which the subscription has acknowledged the second.
-fn device(world: &mut World, number: u64, count: u64) -> Client {
-    let mut client = Client::producing(world, 0, &topic(number));
+fn device(world: &mut World, number: u64, count: u64) -> ScriptedClient {
+    let mut client = ScriptedClient::producing(world, 0, &topic(number));
     client.subscribe(world, &topic(number), "s", false, 1);
     for sequence in 0..count {
         client.publish(world, 1, sequence, &sequence.to_string());
@@ -59,7 +59,7 @@ fn with_devices(config: WorldConfig, count: u64) -> World {
 }
 
 fn backlog(world: &mut World, number: u64) -> Vec<String> {
-    let mut client = Client::connect(world, 0);
+    let mut client = ScriptedClient::connect(world, 0);
     client.subscribe(world, &topic(number), "s", false, 1);
     let texts = client.receive_texts(world, 1, 1000);
     world.cut(client.peer);
@@ -74,11 +74,11 @@ fn a_stored_topic_is_loaded_with_one_read_and_the_shard_comes_to_rest() {
     let written = world.wal(0).next_seq();
     wait(&mut world, 20 * MINUTE);
     assert_eq!(world.wal(0).next_seq(), written);
-    world.crash(|_, _| Kept::Nothing);
-    Client::producing(&mut world, 0, &topic(3)).publish(&mut world, 1, 3, "3");
+    world.crash(|_, _| TornWrite::Nothing);
+    ScriptedClient::producing(&mut world, 0, &topic(3)).publish(&mut world, 1, 3, "3");
     assert_eq!(world.engine(0).stats().counters.cold_reads, 1);
     assert_eq!(backlog(&mut world, 3), ["0", "2", "3"]);
-    (0..6).for_each(|number| _ = Client::producing(&mut world, 0, &topic(number)));
+    (0..6).for_each(|number| _ = ScriptedClient::producing(&mut world, 0, &topic(number)));
     wait(&mut world, 2 * MINUTE);
     assert_eq!(catalogs(&world), [], "all topics are in use");
 }
@@ -90,8 +90,8 @@ fn a_catalog_with_a_damaged_state_or_directory_is_written_anew() {
         wait(&mut world, 2 * MINUTE);
         let damaged = catalogs(&world)[0];
         world.wal(0).damage_file(damaged, offset);
-        world.crash(|_, _| Kept::Nothing);
-        Client::producing(&mut world, 0, &topic(0));
+        world.crash(|_, _| TornWrite::Nothing);
+        ScriptedClient::producing(&mut world, 0, &topic(0));
         wait(&mut world, 2 * MINUTE);
         assert!(!catalogs(&world).contains(&damaged));
         (0..6).for_each(|number| assert_eq!(backlog(&mut world, number), ["0", "2"]));
@@ -101,11 +101,11 @@ fn a_catalog_with_a_damaged_state_or_directory_is_written_anew() {
 #[test]
 fn a_full_disk_and_a_failed_job_only_put_off_the_catalog() {
     let mut world = with_devices(config(), 2);
-    set_space(&mut world, Space::Low);
+    set_space(&mut world, DiskSpaceState::Low);
     wait(&mut world, 2 * MINUTE);
     assert_eq!(catalogs(&world), []);
-    set_space(&mut world, Space::Ok);
-    while !world.wal(0).has_work(Lane::Merge) {
+    set_space(&mut world, DiskSpaceState::Ok);
+    while !world.wal(0).has_work(BackgroundWorkKind::Merge) {
         step(&mut world);
     }
     world
@@ -119,7 +119,7 @@ fn a_full_disk_and_a_failed_job_only_put_off_the_catalog() {
         ),
         (1, 1)
     );
-    set_space(&mut world, Space::Low);
+    set_space(&mut world, DiskSpaceState::Low);
     assert_eq!(backlog(&mut world, 1), ["0", "2"]);
 }
 
@@ -130,7 +130,7 @@ fn a_topic_that_is_packed_during_a_survey_keeps_its_entries() {
     let mut world = World::new(config);
     // With this many topics, a scan of the shard's index takes several event loop iterations and
     // reaches the device topics last.
-    let mut crowd = Client::connect(&mut world, 0);
+    let mut crowd = ScriptedClient::connect(&mut world, 0);
     (100..1100).for_each(|id| _ = crowd.producer(&mut world, &topic(id), id));
     let devices = Vec::from_iter((0..4).map(|number| device(&mut world, number, 20)));
     for (sequence, client) in (0..).zip(devices) {
@@ -151,9 +151,10 @@ fn a_topic_that_is_packed_during_a_survey_keeps_its_entries() {
 
 /// Publishes one message while the running sort and merge jobs are paused.
 fn publish_beside_jobs(world: &mut World, number: u64, text: &str) {
-    let is_job = |step: &Step| matches!(step, Step::Sort(_) | Step::Merge(_));
+    let is_job =
+        |step: &SimulationStep| matches!(step, SimulationStep::Sort(_) | SimulationStep::Merge(_));
     world.run_except(is_job);
-    let mut client = Client::open(world, 0);
+    let mut client = ScriptedClient::open(world, 0);
     for command in [say::connect(), say::producer(&topic(number), 1, 1, None)] {
         client.say(world, &command);
         world.run_except(is_job);
@@ -197,7 +198,7 @@ fn topics_that_come_and_go_beside_jobs_checkpoints_moves_and_crashes_lose_nothin
         }
         world.pass(2 * MINUTE, 1000);
         assert!(!catalogs(&world).is_empty());
-        world.crash(|_, _| Kept::Nothing);
+        world.crash(|_, _| TornWrite::Nothing);
         (0..)
             .zip(expected)
             .for_each(|(number, texts)| assert_eq!(backlog(&mut world, number), texts));

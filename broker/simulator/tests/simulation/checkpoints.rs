@@ -2,16 +2,16 @@
 //! the log.
 
 use vela_engine::admin::TopicRequest;
-use vela_test_support::memory::Kept;
+use vela_test_support::memory::TornWrite;
 
 use crate::merging::topic;
-use vela_simulator::client::Client;
+use vela_simulator::client::ScriptedClient;
 use vela_simulator::{World, WorldConfig};
 
 const TOPICS: u64 = 40;
 
 /// Topics with a subscription and a message each, and a checkpoint that has reached the first topic.
-fn under_way() -> (World, Client) {
+fn under_way() -> (World, ScriptedClient) {
     let mut config = WorldConfig::sized(1, 1);
     config.settings.checkpoint_bytes_per_ms = 100;
     let mut world = World::new(config);
@@ -20,14 +20,14 @@ fn under_way() -> (World, Client) {
         client.publish(&mut world, n, 0, "before");
     }
     // A restart begins a checkpoint immediately.
-    world.crash(|_, _| Kept::Nothing);
+    world.crash(|_, _| TornWrite::Nothing);
     let client = connect(&mut world);
     assert_eq!(world.checkpoints_done, 0);
     (world, client)
 }
 
-fn connect(world: &mut World) -> Client {
-    let mut client = Client::connect(world, 0);
+fn connect(world: &mut World) -> ScriptedClient {
+    let mut client = ScriptedClient::connect(world, 0);
     for n in 0..TOPICS {
         client.producer(world, &topic(n), n);
         client.subscribe(world, &topic(n), "s", true, n);
@@ -36,7 +36,7 @@ fn connect(world: &mut World) -> Client {
 }
 
 fn backlog(world: &mut World, number: u64) -> Vec<String> {
-    let mut client = Client::connect(world, 0);
+    let mut client = ScriptedClient::connect(world, 0);
     client.consume(world, &topic(number), "s", true, 1, 100);
     client.texts(world)
 }
@@ -59,7 +59,7 @@ fn a_checkpoint_has_the_topics_as_they_were_at_its_cut() {
     world.pass(1000, 1);
     assert_eq!(world.checkpoints_done, 1);
 
-    world.crash(|_, _| Kept::Nothing);
+    world.crash(|_, _| TornWrite::Nothing);
     assert_eq!(backlog(&mut world, 30), ["before", "meanwhile"]);
     assert!(backlog(&mut world, 31).is_empty());
     assert!(backlog(&mut world, 32).is_empty());
@@ -81,7 +81,7 @@ fn a_topic_with_an_impossible_name_is_kept() {
     let (mut world, _client) = under_way();
     let rename = |world: &mut World, from: &str, to: &str| {
         world.crash_and_alter(
-            |_, _| Kept::Nothing,
+            |_, _| TornWrite::Nothing,
             |state| {
                 let found = state.topics.values_mut().find(|topic| topic.name == from);
                 found.expect("the log has the topic").name = to.to_owned();

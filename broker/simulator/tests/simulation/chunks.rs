@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use vela_proto::command_subscribe::SubType;
 use vela_proto::{KeySharedMeta, MessageMetadata};
 use vela_simulator::World;
-use vela_simulator::client::{Client, Got, say};
+use vela_simulator::client::{DeliveredTestMessage, ScriptedClient, say};
 use vela_simulator::rng::{Rng, seeds};
 
 use crate::consume::filled;
@@ -20,7 +20,7 @@ struct Run {
     rng: Rng,
     world: World,
     topic: String,
-    client: Client,
+    client: ScriptedClient,
     kind: SubType,
     is_unordered: bool,
     /// Whether the client is an official library; only those get a message's remaining chunks
@@ -29,8 +29,8 @@ struct Run {
     /// The available permits, by consumer id.
     permits: Vec<i64>,
     /// The received chunks of incomplete messages, by consumer id and message number.
-    incomplete: BTreeMap<(u64, u64), Vec<Got>>,
-    complete: Vec<(u64, Vec<Got>)>,
+    incomplete: BTreeMap<(u64, u64), Vec<DeliveredTestMessage>>,
+    complete: Vec<(u64, Vec<DeliveredTestMessage>)>,
     acknowledged: BTreeSet<u64>,
 }
 
@@ -52,7 +52,7 @@ impl Run {
         let is_official = rng.one_in(2);
         let library = ["unknown", "Pulsar-Java-v4.2.4"][usize::from(is_official)];
         Run {
-            client: Client::connect_as(&mut world, 0, library),
+            client: ScriptedClient::connect_as(&mut world, 0, library),
             kind: [SubType::Exclusive, SubType::Shared, SubType::KeyShared]
                 [rng.below(4).min(2) as usize],
             is_unordered: rng.one_in(2),

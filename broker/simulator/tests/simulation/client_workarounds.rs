@@ -3,7 +3,7 @@
 
 use vela_proto::{ServerError, base_command::Type};
 
-use vela_simulator::client::{Client, say};
+use vela_simulator::client::{ScriptedClient, say};
 use vela_simulator::{World, WorldConfig};
 
 /// The version strings of the official clients that close their whole connection on a SEND error.
@@ -24,7 +24,7 @@ fn the_end_of_a_topic_is_no_news_for_clients_that_do_not_know_the_command() {
     {
         let mut world = World::default();
         let (ended, other) = (world.topic_on(0, "ended"), world.topic_on(1, "other"));
-        let mut client = Client::connect_as(&mut world, 0, version);
+        let mut client = ScriptedClient::connect_as(&mut world, 0, version);
         client.subscribe(&mut world, &ended, "s", false, 7);
         client.subscribe(&mut world, &other, "s", false, 8);
         client.flow(&mut world, 7, 10);
@@ -50,7 +50,7 @@ fn a_refused_message_closes_its_producer_and_not_the_connection() {
         config.settings.policies.delayed.max_ms = Some(1000);
         let mut world = World::new(config);
         let (topic, other) = (world.topic_on(1, "t"), world.topic_on(0, "other"));
-        let mut client = Client::connect_as(&mut world, 0, version);
+        let mut client = ScriptedClient::connect_as(&mut world, 0, version);
         let name = client.producer(&mut world, &topic, 1);
         client.producer(&mut world, &other, 2);
         client.publish(&mut world, 1, 0, "a");

@@ -1,12 +1,12 @@
 //! Tests every policy that removes messages by age against producers with wrong clocks.
 
-use vela_engine::admin::{Answer, QuotaKind, TopicRequest};
-use vela_test_support::memory::Kept;
+use vela_engine::admin::{AdminResponse, QuotaKind, TopicRequest};
+use vela_test_support::memory::TornWrite;
 
 use super::policies::world_with;
 use super::quotas::quota;
 use vela_simulator::World;
-use vela_simulator::client::{Client, say};
+use vela_simulator::client::{ScriptedClient, say};
 use vela_simulator::scenario::NAMESPACE;
 
 const MINUTE: u64 = 60_000;
@@ -29,7 +29,7 @@ fn backlog_of(offsets: impl Iterator<Item = i64>) -> (World, String) {
     world.config.settings.message_expiry_check_interval_ms = 1000;
     world.restart();
     let topic = world.topic_on(1, "t");
-    let mut client = Client::producing(&mut world, 0, &topic);
+    let mut client = ScriptedClient::producing(&mut world, 0, &topic);
     client.subscribe(&mut world, &topic, "s", false, 7);
     for offset in offsets {
         let time = world.now.wall_ms.saturating_add_signed(offset);
@@ -48,7 +48,7 @@ fn left(world: &mut World, topic: &str, policy: Option<&str>, ms: u64) -> u64 {
         let answer = world.ask(topic, TopicRequest::ExpireAll { before_ms });
         assert!(matches!(
             answer,
-            Some(Answer::Done | Answer::NothingToExpire { .. })
+            Some(AdminResponse::Done | AdminResponse::NothingToExpire { .. })
         ));
     }
     world.stats(topic).subscriptions["s"].backlog
@@ -61,7 +61,7 @@ fn a_clock_that_is_behind_takes_no_fresh_message_of_another_producer() {
             let offsets = (0..91).map(|n| if n % every == 0 { -2 * HOUR } else { 0 });
             let (mut world, topic) = backlog_of(offsets);
             assert_eq!(left(&mut world, &topic, policy.as_deref(), 3000), 90);
-            world.crash(|_, _| Kept::Nothing);
+            world.crash(|_, _| TornWrite::Nothing);
             assert_eq!(left(&mut world, &topic, policy.as_deref(), 3000), 90);
             assert_eq!(left(&mut world, &topic, policy.as_deref(), MINUTE), 0);
         }
@@ -84,7 +84,7 @@ fn a_clock_that_is_ahead_keeps_nothing_in_a_ledger_that_never_closes() {
             let (mut world, topic) = backlog_of([9000 * HOUR, 0, 9000 * HOUR].into_iter());
             world.terminate(&topic).unwrap().unwrap();
             if restarts {
-                world.crash(|_, _| Kept::Nothing);
+                world.crash(|_, _| TornWrite::Nothing);
             }
             assert_eq!(
                 left(&mut world, &topic, policy.as_deref(), MINUTE - 1000),

@@ -29,11 +29,13 @@ use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::rc::Rc;
 
-use vela_cluster::points::Schedule;
+use vela_cluster::points::RestorePointSchedule;
 use vela_cluster::{MetadataError, MetadataRequest};
 use vela_engine::Settings;
 use vela_log::{Format, ShardConfig};
-use vela_simulator::cluster::{Cluster, ClusterConfig, DATABASE, Machine, Planted};
+use vela_simulator::cluster::{
+    DATABASE, PlantedClusterFault, SimClusterConfig, SimulatedCluster, SimulatedMachine,
+};
 use vela_simulator::rng::{Rng, seeds, seeds_with_fresh};
 
 use self::admins::Admins;
@@ -47,10 +49,10 @@ type Counts = BTreeMap<&'static str, u64>;
 
 /// Returns a random configuration with small sizes, so that upload rounds, checkpoints, sorts,
 /// merges and deletions happen constantly.
-fn config(seed: u64, planted: Planted) -> ClusterConfig {
+fn config(seed: u64, planted: PlantedClusterFault) -> SimClusterConfig {
     let mut rng = Rng::new(!seed);
     let (beat_ms, segment_bytes) = (rng.range(5, 100), 2048 << rng.below(6));
-    let node = vela_cluster::Config {
+    let node = vela_cluster::ClusterNodeConfig {
         name: String::new(),
         address: bytes::Bytes::new(),
         shards: rng.range(1, 5) as u32,
@@ -88,11 +90,11 @@ fn config(seed: u64, planted: Planted) -> ClusterConfig {
         policy_grace_ms: 0,
         ..Settings::default()
     };
-    ClusterConfig {
+    SimClusterConfig {
         brokers: rng.range(2, 4) as usize,
         cores: rng.range(1, 2) as u16,
         latency_ms: [3, 20, 60][rng.below(3) as usize],
-        points: Schedule {
+        points: RestorePointSchedule {
             interval_ms: 1000 << rng.below(3),
             retention_ms: 4000 << rng.below(4),
         },
@@ -107,7 +109,7 @@ fn config(seed: u64, planted: Planted) -> ClusterConfig {
 }
 
 struct Run {
-    cluster: Rc<Cluster>,
+    cluster: Rc<SimulatedCluster>,
     /// Whether the run has only planned shard moves and no faults.
     is_calm: bool,
 }
@@ -128,7 +130,7 @@ impl Run {
 
     /// Stops a broker gracefully, as a signal would. A broker that cannot hand over its shards
     /// still exits.
-    fn stop(&self, machine: &Machine, down_ms: u64) {
+    fn stop(&self, machine: &SimulatedMachine, down_ms: u64) {
         let (servers, is_calm) = (&self.cluster.servers, self.is_calm);
         let Some(process) = machine.process().filter(|it| it.has_joined.get()) else {
             return;
@@ -164,7 +166,7 @@ impl Run {
     }
 
     /// Waits for a take-over or a move. Returns the machine of the leader, or that of the shard's owner.
-    fn await_action(&self) -> Option<&Machine> {
+    fn await_action(&self) -> Option<&SimulatedMachine> {
         let (cluster, servers) = (&self.cluster, &self.cluster.servers);
         let busy = || {
             let mut records = (0..cluster.config.node.shards).map(|it| servers.shard_record(it));
@@ -181,7 +183,8 @@ impl Run {
             busy()
         })?;
         cluster.pass(servers.below(12 * cluster.config.latency_ms));
-        let has_it = |machine: &&Machine| machine.process().is_some_and(|it| it.id.get() == id);
+        let has_it =
+            |machine: &&SimulatedMachine| machine.process().is_some_and(|it| it.id.get() == id);
         cluster.machines.iter().find(has_it)
     }
 
@@ -297,15 +300,15 @@ impl Run {
     }
 }
 
-fn run(seed: u64, is_calm: bool, planted: Planted) -> Counts {
-    let unloads = seed % 3 == 2 && matches!(planted, Planted::None);
+fn run(seed: u64, is_calm: bool, planted: PlantedClusterFault) -> Counts {
+    let unloads = seed % 3 == 2 && matches!(planted, PlantedClusterFault::None);
     let mut config = config(seed, planted);
     config.settings.unload_at_once(unloads);
     run_with(seed, is_calm, config)
 }
 
-fn run_with(seed: u64, is_calm: bool, config: ClusterConfig) -> Counts {
-    let (planted, cluster) = (config.planted, Cluster::new(seed, config));
+fn run_with(seed: u64, is_calm: bool, config: SimClusterConfig) -> Counts {
+    let (planted, cluster) = (config.planted, SimulatedCluster::new(seed, config));
     let run = Run { cluster, is_calm };
     let (cluster, servers) = (&run.cluster, &run.cluster.servers);
     let fault_one_in = [0, 12, 40, 150][servers.below(4) as usize];
@@ -318,7 +321,7 @@ fn run_with(seed: u64, is_calm: bool, config: ClusterConfig) -> Counts {
     let admins = Admins::start(cluster);
     for step in 0..STEPS {
         cluster.pass(servers.below([200, 2000, 8000][servers.below(3) as usize]));
-        if planted == Planted::None {
+        if planted == PlantedClusterFault::None {
             restores::check_remains(cluster, &admins);
             upgrades::step(cluster, step >= seed * 7 % STEPS);
         }
@@ -387,14 +390,18 @@ fn no_order_of_faults_loses_a_message_or_an_ack_or_leaves_a_shard_without_an_own
         "trimmed journal objects",
         "upgrades",
     ];
-    run_all(24, |seed| run(seed, false, Planted::None), &expected);
+    run_all(
+        24,
+        |seed| run(seed, false, PlantedClusterFault::None),
+        &expected,
+    );
 }
 
 #[test]
 fn planned_moves_and_stops_fail_no_send_and_double_no_message() {
     run_all(
         10,
-        |seed| run(seed, true, Planted::None),
+        |seed| run(seed, true, PlantedClusterFault::None),
         &["assigned addresses", "moves on request", "stops"],
     );
 }
@@ -404,9 +411,9 @@ fn planned_moves_and_stops_fail_no_send_and_double_no_message() {
 #[test]
 fn an_idle_broker_that_cannot_reach_the_bucket_makes_way() {
     for seed in seeds(6) {
-        let mut config = config(seed, Planted::None);
+        let mut config = config(seed, PlantedClusterFault::None);
         (config.brokers, config.node.shards, config.node.balances) = (3, 6, true);
-        let (cluster, is_calm) = (Cluster::new(seed, config), false);
+        let (cluster, is_calm) = (SimulatedCluster::new(seed, config), false);
         let run = Run { cluster, is_calm };
         let cluster = &run.cluster;
         cluster.pass(10_000);
@@ -429,9 +436,9 @@ fn an_idle_broker_that_cannot_reach_the_bucket_makes_way() {
 #[test]
 fn of_two_brokers_with_one_name_the_earlier_ends() {
     for seed in seeds(6) {
-        let mut config = config(seed, Planted::None);
+        let mut config = config(seed, PlantedClusterFault::None);
         (config.brokers, config.latency_ms) = (2, 20);
-        let mut cluster = Cluster::new(seed, config);
+        let mut cluster = SimulatedCluster::new(seed, config);
         let machines = &mut Rc::get_mut(&mut cluster).unwrap().machines;
         machines[1].name = machines[0].name.clone();
         machines[1].down_until.set(5000);
@@ -462,7 +469,10 @@ fn of_two_brokers_with_one_name_the_earlier_ends() {
 /// believes that it still holds the lock.
 #[test]
 fn a_broker_whose_lock_has_ended_with_its_lease_changes_nothing() {
-    let (cluster, is_calm) = (Cluster::new(0, config(0, Planted::None)), false);
+    let (cluster, is_calm) = (
+        SimulatedCluster::new(0, config(0, PlantedClusterFault::None)),
+        false,
+    );
     let run = Run { cluster, is_calm };
     let cluster = &run.cluster;
     run.await_owners();
@@ -500,21 +510,34 @@ fn a_broker_whose_lock_has_ended_with_its_lease_changes_nothing() {
 #[test]
 fn the_planted_faults_are_found() {
     for (planted, signs) in [
-        (Planted::DeletionBeforeCommit, &["is lost", "needs it"][..]),
-        (Planted::DeletionBeforeExpiry, &["needs it"]),
-        (Planted::SweptFence, &["is lost", "two contents"]),
         (
-            Planted::UnguardedObject,
+            PlantedClusterFault::DeletionBeforeCommit,
+            &["is lost", "needs it"][..],
+        ),
+        (PlantedClusterFault::DeletionBeforeExpiry, &["needs it"]),
+        (
+            PlantedClusterFault::SweptFence,
+            &["is lost", "two contents"],
+        ),
+        (
+            PlantedClusterFault::UnguardedObject,
             &["is lost", "two contents", "without a fence"],
         ),
-        (Planted::UnguardedRecord, &["is lost", "two contents"]),
-        (Planted::ReceiptBeyondGap, &["is lost"]),
+        (
+            PlantedClusterFault::UnguardedRecord,
+            &["is lost", "two contents"],
+        ),
+        (PlantedClusterFault::ReceiptBeyondGap, &["is lost"]),
     ] {
         assert_is_found(planted, |seed, it| drop(run(seed, false, it)), signs);
     }
 }
 
-fn assert_is_found(planted: Planted, run: fn(u64, Planted), signs: &[&str]) {
+fn assert_is_found(
+    planted: PlantedClusterFault,
+    run: fn(u64, PlantedClusterFault),
+    signs: &[&str],
+) {
     let finds = |seed: &u64| {
         let panic = catch_unwind(AssertUnwindSafe(|| run(*seed, planted))).err();
         let text = panic

@@ -7,16 +7,16 @@ mod packing;
 use vela_codec::batch::{BatchReader, BatchWriter};
 use vela_engine::CoreEngine;
 use vela_engine::admin::{
-    Answer, CompactionStatus, InternalStats, SubscriptionRequest, TopicRequest,
+    AdminResponse, CompactionStatus, InternalStats, SubscriptionRequest, TopicRequest,
 };
 use vela_log::wal::Wal;
 use vela_proto::base_command::Type;
 use vela_proto::{CommandSubscribe, MessageIdData, MessageMetadata, SingleMessageMetadata};
-use vela_test_support::memory::Kept;
+use vela_test_support::memory::TornWrite;
 
 use super::merging;
 use super::restart::small;
-use vela_simulator::client::{Client, Got, say};
+use vela_simulator::client::{DeliveredTestMessage, ScriptedClient, say};
 use vela_simulator::rng::{Rng, seeds};
 use vela_simulator::scenario::{NAMESPACE, policies_key};
 use vela_simulator::{World, WorldConfig};
@@ -40,7 +40,7 @@ fn payload(text: &str) -> &[u8] {
 }
 
 /// The messages that an application receives from these entries.
-fn messages(entries: &[Got]) -> Vec<Message> {
+fn messages(entries: &[DeliveredTestMessage]) -> Vec<Message> {
     let mut all = Vec::new();
     for got in entries {
         let Some(count) = got.batch else {
@@ -86,7 +86,7 @@ fn model(published: &[Message], compacted: usize, keyless: bool) -> Vec<Message>
 struct Table {
     world: World,
     topic: String,
-    client: Client,
+    client: ScriptedClient,
     published: Vec<Message>,
 }
 
@@ -113,9 +113,9 @@ impl Table {
         table
     }
 
-    fn crash(&mut self, keep: impl FnMut(u32, u64) -> Kept) {
+    fn crash(&mut self, keep: impl FnMut(u32, u64) -> TornWrite) {
         self.world.crash(keep);
-        self.client = Client::producing(&mut self.world, 0, &self.topic);
+        self.client = ScriptedClient::producing(&mut self.world, 0, &self.topic);
     }
 
     fn send(&mut self, mut metadata: MessageMetadata, payload: &[u8]) -> (u64, u64) {
@@ -155,7 +155,7 @@ impl Table {
         }
     }
 
-    fn ask(&mut self, request: TopicRequest) -> Answer {
+    fn ask(&mut self, request: TopicRequest) -> AdminResponse {
         self.world.ask(&self.topic, request).unwrap()
     }
 
@@ -166,8 +166,8 @@ impl Table {
     fn finish(&mut self) -> CompactionStatus {
         for _ in 0..10_000 {
             match self.ask(TopicRequest::CompactionStatus) {
-                Answer::Compaction(CompactionStatus::Running) => self.world.pass(1, 1),
-                Answer::Compaction(status) => return status,
+                AdminResponse::Compaction(CompactionStatus::Running) => self.world.pass(1, 1),
+                AdminResponse::Compaction(status) => return status,
                 other => panic!("{other:?}"),
             }
         }
@@ -175,7 +175,10 @@ impl Table {
     }
 
     fn compact(&mut self) {
-        assert!(matches!(self.ask(TopicRequest::Compact), Answer::Done));
+        assert!(matches!(
+            self.ask(TopicRequest::Compact),
+            AdminResponse::Done
+        ));
         assert_eq!(self.finish(), CompactionStatus::Succeeded);
     }
 
@@ -191,13 +194,16 @@ impl Table {
         self.client.subscribe_with(&mut self.world, subscribe);
     }
 
-    fn receive(&mut self, permits: u32) -> Vec<Got> {
+    fn receive(&mut self, permits: u32) -> Vec<DeliveredTestMessage> {
         self.client.flow(&mut self.world, CONSUMER, permits);
         self.client.messages(&mut self.world)
     }
 
     fn texts(&mut self) -> Vec<String> {
-        self.receive(1000).iter().map(Got::text).collect()
+        self.receive(1000)
+            .iter()
+            .map(DeliveredTestMessage::text)
+            .collect()
     }
 
     fn ack(&mut self, id: MessageIdData) {
@@ -281,9 +287,9 @@ fn the_view_equals_the_model_across_crashes() {
             }
             if compacted < end || rng.one_in(2) {
                 table.crash(|_, _| match rng.below(3) {
-                    0 => Kept::All,
-                    1 => Kept::Prefix(rng.below(300) as usize),
-                    _ => Kept::Nothing,
+                    0 => TornWrite::All,
+                    1 => TornWrite::Prefix(rng.below(300) as usize),
+                    _ => TornWrite::Nothing,
                 });
             }
             // After a crash, the compaction horizon may be that of any pass, but it never moves
@@ -333,7 +339,7 @@ fn acknowledgments_in_any_order_lose_nothing_and_leave_no_backlog() {
             let got = open.remove(rng.below(open.len() as u64) as usize);
             table.ack(got.id());
             if rng.one_in(8) {
-                table.crash(|_, _| Kept::Nothing);
+                table.crash(|_, _| TornWrite::Nothing);
                 table.subscribe(true, None);
                 assert_eq!(table.receive(10_000), open, "seed {seed}");
             }
@@ -360,7 +366,7 @@ fn a_batch_costs_and_needs_acknowledged_only_what_is_left_of_it() {
             ..batch.id()
         });
     }
-    table.crash(|_, _| Kept::Nothing);
+    table.crash(|_, _| TornWrite::Nothing);
     table.subscribe(true, None);
     assert_eq!(table.texts(), ["a=2"]);
 }
@@ -376,7 +382,7 @@ fn a_seek_takes_back_acknowledgments_that_came_out_of_order() {
         .client
         .say(&mut table.world, &say::seek_id(CONSUMER, 0, got[0].id()));
     table.client.success(&mut table.world, 0);
-    table.crash(|_, _| Kept::Nothing);
+    table.crash(|_, _| TornWrite::Nothing);
     table.subscribe(true, None);
     assert_eq!(table.receive(10), got);
 }
@@ -436,7 +442,7 @@ fn the_chunks_of_a_message_stay_or_go_together() {
     assert_eq!(compact_with(&[("c", 0)]), ["b0", "b1", "c0"]);
     assert_eq!(compact_with(&[("c", 1), ("d", 0)]), ["c0", "c1", "d0"]);
     table.world.advance(25 * 3_600_000);
-    table.crash(|_, _| Kept::All);
+    table.crash(|_, _| TornWrite::All);
     table.publish("z=1");
     table.compact();
     assert_eq!(table.view(), ["c0", "c1", "z=1"]);
@@ -507,11 +513,11 @@ fn a_view_and_a_running_compaction_go_with_what_they_belong_to() {
         table.ask(TopicRequest::Compact);
         assert!(matches!(
             table.ask(TopicRequest::Compact),
-            Answer::Conflict(_)
+            AdminResponse::Conflict(_)
         ));
-        assert!(matches!(table.ask(request), Answer::Done));
+        assert!(matches!(table.ask(request), AdminResponse::Done));
         table.world.pass(100, 1);
-        table.crash(|_, _| Kept::Nothing);
+        table.crash(|_, _| TornWrite::Nothing);
         assert!(table.internal().compacted.is_none());
         table.publish("c=2");
         table.compact();
@@ -563,7 +569,7 @@ fn merging_keeps_the_view_and_frees_older_views_and_all_ledgers() {
     assert_eq!(table.internal().entries, 0);
     assert!(table.world.wal(0).segments().len() <= 2);
     assert_eq!(table.read(None), view);
-    table.crash(|_, _| Kept::Nothing);
+    table.crash(|_, _| TornWrite::Nothing);
     assert_eq!(table.read(None), view);
 }
 
@@ -574,7 +580,7 @@ fn a_view_is_a_backlog_to_dispatch_rates() {
     let settings = &mut table.world.config.settings;
     settings.dispatch_throttling_on_non_backlog_consumer_enabled = false;
     settings.managed_ledger_cursor_backlogged_threshold = 3;
-    table.crash(|_, _| Kept::All);
+    table.crash(|_, _| TornWrite::All);
     let own = policies_key(&table.topic);
     let policy = br#"{"dispatchRate":{"dispatchThrottlingRateInMsg":2}}"#;
     table.world.put_metadata(&own, policy);

@@ -1,20 +1,20 @@
 //! A connection moves to another core without its client or its topics noticing. The randomized
 //! tests also move connections; these tests cover what those do not check.
 
-use vela_engine::admin::{Answer, Request};
+use vela_engine::admin::{AdminRequest, AdminResponse};
 use vela_limiter::Reason;
 use vela_proto::base_command::Type;
-use vela_simulator::client::{Client, say};
+use vela_simulator::client::{ScriptedClient, say};
 use vela_simulator::rng::{Rng, seeds};
-use vela_simulator::{Step, World, WorldConfig};
+use vela_simulator::{SimulationStep, World, WorldConfig};
 
 use super::rates::held;
 
-fn is_mail(step: &Step) -> bool {
-    matches!(step, Step::Mail(..))
+fn is_mail(step: &SimulationStep) -> bool {
+    matches!(step, SimulationStep::Mail(..))
 }
 
-fn move_to(world: &mut World, client: &Client, core: u16) {
+fn move_to(world: &mut World, client: &ScriptedClient, core: u16) {
     assert!(world.move_connection(client.peer, core));
     world.run_until_idle();
     assert_eq!(world.conns[client.peer.0].core, core);
@@ -38,8 +38,8 @@ fn receipts_and_messages_keep_their_order_through_any_moves() {
         let mut rng = Rng::new(seed);
         let mut world = World::new(WorldConfig::sized(3, 3));
         let topic = world.topic_on(1, "t");
-        let mut producer = Client::producing(&mut world, 0, &topic);
-        let mut consumer = Client::connect(&mut world, 2);
+        let mut producer = ScriptedClient::producing(&mut world, 0, &topic);
+        let mut consumer = ScriptedClient::connect(&mut world, 2);
         consumer.consume(&mut world, &topic, "s", false, 1, 1000);
         for number in 0..200 {
             producer.send(&mut world, 1, number, &number.to_string());
@@ -58,7 +58,7 @@ fn receipts_and_messages_keep_their_order_through_any_moves() {
 #[test]
 fn the_core_of_most_traffic_is_reported_for_producers_and_consumers() {
     let (mut world, topic, mut producer) = World::default().with_producer(1);
-    let mut consumer = Client::connect(&mut world, 1);
+    let mut consumer = ScriptedClient::connect(&mut world, 1);
     consumer.consume(&mut world, &topic, "s", false, 1, 1000);
     producer.publish_many(&mut world, 0..100, "early");
     assert_eq!(world.traffic, []);
@@ -72,8 +72,8 @@ fn the_core_of_most_traffic_is_reported_for_producers_and_consumers() {
 fn holds_and_unanswered_bytes_move_with_their_connection() {
     let mut world = World::with_settings(|s| s.max_message_publish_buffer_bytes = 2000);
     let topic = world.topic_on(1, "t");
-    let mut large = Client::producing(&mut world, 0, &topic);
-    let bystanders = [0, 1].map(|core| Client::connect(&mut world, core));
+    let mut large = ScriptedClient::producing(&mut world, 0, &topic);
+    let bystanders = [0, 1].map(|core| ScriptedClient::connect(&mut world, core));
     let are_read = |world: &mut World| [0, 1].map(|at| world.wants_frames(bystanders[at].peer));
     world.disk_paused = true;
     large.send(&mut world, 1, 0, &"x".repeat(1500));
@@ -95,8 +95,8 @@ fn holds_and_unanswered_bytes_move_with_their_connection() {
 fn an_ended_connection_is_forgotten_when_its_sends_are_answered() {
     let mut world = World::with_settings(|s| s.max_message_publish_buffer_bytes = 2000);
     let topic = world.topic_on(0, "t");
-    let large = Client::producing(&mut world, 0, &topic);
-    let bystander = Client::connect(&mut world, 1);
+    let large = ScriptedClient::producing(&mut world, 0, &topic);
+    let bystander = ScriptedClient::connect(&mut world, 1);
     move_to(&mut world, &large, 1);
     world.disk_paused = true;
     large.send(&mut world, 1, 0, &"x".repeat(1500));
@@ -130,7 +130,7 @@ fn the_next_connection_in_its_slot_gets_none_of_its_messages() {
     first.consume(&mut world, &topic, "s", false, 1, 10);
     let slot = world.conns[first.peer.0].id.slot;
     move_to(&mut world, &first, 1);
-    let mut next = Client::producing(&mut world, 0, &topic);
+    let mut next = ScriptedClient::producing(&mut world, 0, &topic);
     assert_eq!(world.conns[next.peer.0].id.slot, slot);
     next.publish(&mut world, 1, 0, "for the first");
     next.expect_silence(&mut world);
@@ -142,10 +142,10 @@ fn statistics_name_the_peer_of_a_connection_that_has_moved() {
     let (mut world, topic, client) = World::new(WorldConfig::sized(3, 3)).with_producer(1);
     let session = world.stats(&topic).publishers[0].session;
     let address = |world: &mut World| {
-        let answer = world.request(session.core, Request::Sessions(vec![session]));
+        let answer = world.request(session.core, AdminRequest::Sessions(vec![session]));
         world.run_until_idle();
         match answer.try_recv() {
-            Ok(Answer::Sessions(mut peers)) => peers.remove(0).map(|peer| peer.address),
+            Ok(AdminResponse::Sessions(mut peers)) => peers.remove(0).map(|peer| peer.address),
             other => panic!("{other:?}"),
         }
     };
@@ -172,9 +172,9 @@ fn the_keep_alive_goes_on_after_a_move() {
 #[test]
 fn a_connection_stays_before_its_handshake_and_while_it_watches_topics() {
     let mut world = World::default();
-    let stranger = Client::open(&mut world, 0);
+    let stranger = ScriptedClient::open(&mut world, 0);
     assert!(!world.move_connection(stranger.peer, 1));
-    let mut client = Client::connect(&mut world, 0);
+    let mut client = ScriptedClient::connect(&mut world, 0);
     let watch = say::watch(
         1,
         1,

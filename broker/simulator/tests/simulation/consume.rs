@@ -2,11 +2,11 @@
 
 use vela_proto::{MessageMetadata, ServerError, base_command::Type};
 
-use vela_simulator::client::{Client, say};
+use vela_simulator::client::{ScriptedClient, say};
 use vela_simulator::{World, WorldConfig};
 
 /// A world with a topic on core 1 and a client on core 0 that has published `texts`.
-pub fn filled(texts: &[&str]) -> (World, String, Client) {
+pub fn filled(texts: &[&str]) -> (World, String, ScriptedClient) {
     let (mut world, topic, mut client) = World::default().with_producer(1);
     for (i, text) in (0..).zip(texts) {
         client.publish(&mut world, 1, i, text);
@@ -52,7 +52,7 @@ fn a_batch_larger_than_the_credit_is_owed() {
 fn a_flow_right_behind_its_subscribe_counts() {
     for core in [0, 1] {
         let (mut world, topic, _) = filled(&["a", "b"]);
-        let mut client = Client::connect(&mut world, core);
+        let mut client = ScriptedClient::connect(&mut world, core);
         let subscribe = say::subscribe(&topic, "s", false, 7, 5);
         client.send_subscribe(&mut world, subscribe);
         client.flow(&mut world, 7, 10);
@@ -64,7 +64,7 @@ fn a_flow_right_behind_its_subscribe_counts() {
 #[test]
 fn the_subscribe_is_answered_before_its_messages() {
     let (mut world, topic, _) = filled(&["a"]);
-    let mut client = Client::connect(&mut world, 0);
+    let mut client = ScriptedClient::connect(&mut world, 0);
     let subscribe = say::subscribe(&topic, "s", false, 7, 5);
     client.send_subscribe(&mut world, subscribe);
     client.flow(&mut world, 7, 10);
@@ -100,7 +100,7 @@ fn an_exclusive_subscription_takes_one_consumer() {
     let subscribe = say::subscribe(&topic, "s", false, 8, 60);
     client.send_subscribe(&mut world, subscribe);
     client.expect_error(&mut world, 60, ServerError::ConsumerBusy);
-    let mut other = Client::connect(&mut world, 1);
+    let mut other = ScriptedClient::connect(&mut world, 1);
     let subscribe = say::subscribe(&topic, "s", true, 8, 61);
     other.send_subscribe(&mut world, subscribe);
     other.expect_error(&mut world, 61, ServerError::ConsumerBusy);
@@ -126,7 +126,7 @@ fn a_shared_subscription_takes_turns_of_twenty() {
     let texts: Vec<String> = (0..60).map(|i| format!("{i:02}")).collect();
     let (mut world, topic, mut client) =
         filled(&texts.iter().map(String::as_str).collect::<Vec<_>>());
-    let mut other = Client::connect(&mut world, 1);
+    let mut other = ScriptedClient::connect(&mut world, 1);
     client.subscribe(&mut world, &topic, "s", true, 7);
     other.subscribe(&mut world, &topic, "s", true, 7);
     client.flow(&mut world, 7, 100);
@@ -141,7 +141,7 @@ fn a_shared_subscription_takes_turns_of_twenty() {
 #[test]
 fn redelivery_counts_rise_with_nacks_and_not_with_disconnects() {
     let (mut world, topic, mut client) = filled(&["a", "b"]);
-    let mut other = Client::connect(&mut world, 1);
+    let mut other = ScriptedClient::connect(&mut world, 1);
     other.consume(&mut world, &topic, "s", true, 7, 10);
     let mut got = other.messages(&mut world);
     assert_eq!(
@@ -246,7 +246,7 @@ fn cumulative_acks_move_the_mark() {
 #[test]
 fn unsubscribing() {
     let (mut world, topic, mut client) = filled(&["a"]);
-    let mut other = Client::connect(&mut world, 1);
+    let mut other = ScriptedClient::connect(&mut world, 1);
     client.subscribe(&mut world, &topic, "s", true, 7);
     other.subscribe(&mut world, &topic, "s", true, 7);
     client.say(&mut world, &say::unsubscribe(7, 80, false));
@@ -273,7 +273,7 @@ fn a_client_that_does_not_read_is_sent_a_window_only() {
     let (mut world, topic, mut client) = World::default().with_producer(1);
     let text = "z".repeat(100_000);
     client.publish_many(&mut world, 0..100, &text);
-    let mut slow = Client::connect(&mut world, 1);
+    let mut slow = ScriptedClient::connect(&mut world, 1);
     slow.subscribe(&mut world, &topic, "s", false, 7);
     world.conns[slow.peer.0].stuck = true;
     slow.flow(&mut world, 7, 1000);
@@ -314,7 +314,7 @@ fn unacknowledged_messages_stop_a_shared_consumer() {
 fn questions_behind_a_refused_subscribe_are_answered() {
     let (mut world, topic, mut holder) = filled(&["a"]);
     holder.subscribe(&mut world, &topic, "s", false, 7);
-    let mut client = Client::connect(&mut world, 1);
+    let mut client = ScriptedClient::connect(&mut world, 1);
     let subscribe = say::subscribe(&topic, "s", false, 8, 62);
     client.send_subscribe(&mut world, subscribe);
     client.say(&mut world, &say::last_message_id(8, 63));

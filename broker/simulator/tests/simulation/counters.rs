@@ -3,14 +3,14 @@
 use serde_json::json;
 use vela_engine::CoreEngine as _;
 use vela_engine::admin::{
-    Answer, CursorTarget, MetricValues, Request, SubscriptionRequest, TopicRequest, TopicStats,
-    Totals,
+    AdminRequest, AdminResponse, CursorTarget, MetricValues, SubscriptionRequest, TopicRequest,
+    TopicStats, TrafficTotals,
 };
 use vela_log::Position;
 use vela_proto::KeyValue;
 
 use super::metrics::page;
-use vela_simulator::client::{Client, say};
+use vela_simulator::client::{ScriptedClient, say};
 use vela_simulator::scenario::NAMESPACE;
 use vela_simulator::{World, WorldConfig};
 
@@ -21,7 +21,7 @@ const CONSUMER: u64 = 7;
 struct Scene {
     world: World,
     topic: String,
-    client: Client,
+    client: ScriptedClient,
 }
 
 impl Scene {
@@ -30,7 +30,7 @@ impl Scene {
         config.settings.keep_alive_interval_seconds = 0;
         let mut world = World::new(config);
         let topic = format!("{domain}://public/default/t");
-        let mut client = Client::producing(&mut world, 0, &topic);
+        let mut client = ScriptedClient::producing(&mut world, 0, &topic);
         let request_id = client.request();
         let mut subscribe = say::subscribe(&topic, "s", durable, CONSUMER, request_id);
         subscribe.durable = Some(durable);
@@ -66,7 +66,7 @@ impl Scene {
             .world
             .ask(&self.topic, TopicRequest::Stats { oldest: false })
         {
-            Some(Answer::Stats(stats)) => Some(stats),
+            Some(AdminResponse::Stats(stats)) => Some(stats),
             _ => None,
         }
     }
@@ -83,7 +83,7 @@ impl Scene {
     }
 
     /// The counters of the namespace, and of the core.
-    fn totals(&mut self) -> (Option<Totals>, Totals) {
+    fn totals(&mut self) -> (Option<TrafficTotals>, TrafficTotals) {
         let (home, _) = self.world.home(&self.topic);
         let totals = page(&mut self.world, home).totals.unwrap();
         (
@@ -130,7 +130,7 @@ fn counters_survive_every_departure() {
             let mut scene = Scene::new(durable, domain);
             let before = scene.stats().unwrap();
             assert!(before.bytes_out > 0, "{case}");
-            let expected = Totals {
+            let expected = TrafficTotals {
                 messages_in: MESSAGES,
                 messages_out: MESSAGES,
                 bytes_in: before.bytes_in,
@@ -166,7 +166,7 @@ fn counters_survive_every_departure() {
 fn the_namespace_counts_on_after_an_unload_and_the_core_after_the_namespace() {
     let mut scene = Scene::new(true, "persistent");
     scene.ask(TopicRequest::Unload);
-    let mut client = Client::producing(&mut scene.world, 0, &scene.topic);
+    let mut client = ScriptedClient::producing(&mut scene.world, 0, &scene.topic);
     client.publish(&mut scene.world, 1, 0, "more");
     let (namespace, core) = scene.totals();
     assert_eq!((namespace, core.messages_in), (Some(core), MESSAGES + 1));
@@ -184,7 +184,7 @@ fn a_topic_that_is_deleted_between_two_pages_is_counted_once() {
     let mut scene = Scene::new(true, "persistent");
     let (core, _) = scene.world.home(&scene.topic);
     let mut next_page = |from| {
-        let request = Request::Metrics {
+        let request = AdminRequest::Metrics {
             from,
             clients: false,
             things: 1,
@@ -195,7 +195,7 @@ fn a_topic_that_is_deleted_between_two_pages_is_counted_once() {
             .world
             .ask(&scene.topic, TopicRequest::Delete { force: true });
         match answer.try_recv() {
-            Ok(Answer::Metrics(page)) => page,
+            Ok(AdminResponse::Metrics(page)) => page,
             other => panic!("{other:?}"),
         }
     };
@@ -317,8 +317,11 @@ fn a_rate_in_both_units_counts_events_of_both() {
 #[test]
 fn connections_are_counted_by_how_their_handshake_ended() {
     let mut world = World::default();
-    let good = Client::connect_with(&mut world, 0, &say::connect());
-    let (silent, wrong) = (Client::open(&mut world, 0), Client::open(&mut world, 0));
+    let good = ScriptedClient::connect_with(&mut world, 0, &say::connect());
+    let (silent, wrong) = (
+        ScriptedClient::open(&mut world, 0),
+        ScriptedClient::open(&mut world, 0),
+    );
     wrong.say(&mut world, &say::flow(1, 1));
     world.run_until_idle();
     for client in [good, silent] {

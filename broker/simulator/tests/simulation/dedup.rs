@@ -2,9 +2,9 @@
 
 use bytes::BytesMut;
 use vela_proto::{self as proto, ServerError, base_command::Type};
-use vela_test_support::memory::Kept;
+use vela_test_support::memory::TornWrite;
 
-use vela_simulator::client::{Client, say};
+use vela_simulator::client::{ScriptedClient, say};
 use vela_simulator::rng::{Rng, seeds};
 use vela_simulator::scenario::{NAMESPACE, policies_key};
 use vela_simulator::{World, WorldConfig};
@@ -22,7 +22,13 @@ pub fn config() -> WorldConfig {
 }
 
 /// Opens a named producer, and returns its last sequence id.
-pub fn open(world: &mut World, client: &mut Client, topic: &str, id: u64, name: &str) -> i64 {
+pub fn open(
+    world: &mut World,
+    client: &mut ScriptedClient,
+    topic: &str,
+    id: u64,
+    name: &str,
+) -> i64 {
     let request = client.request();
     let mut command = say::producer(topic, id, request, Some(name));
     // Set the epoch that a client sends after a reconnect.
@@ -32,7 +38,7 @@ pub fn open(world: &mut World, client: &mut Client, topic: &str, id: u64, name: 
 }
 
 /// A world that deduplicates, with producer 1, named `p`, on a topic of core 1.
-pub fn with_named_producer() -> (World, String, Client) {
+pub fn with_named_producer() -> (World, String, ScriptedClient) {
     let (mut world, topic, mut client) = World::new(config()).with_client(1);
     open(&mut world, &mut client, &topic, 1, "p");
     (world, topic, client)
@@ -68,7 +74,7 @@ fn frame(
 
 fn send(
     world: &mut World,
-    client: &Client,
+    client: &ScriptedClient,
     producer: u64,
     range: (u64, Option<u64>),
     chunk: Option<(i32, i32)>,
@@ -78,13 +84,13 @@ fn send(
     world.feed(client.peer, &bytes);
 }
 
-pub fn one(world: &mut World, client: &Client, producer: u64, sequence: u64) {
+pub fn one(world: &mut World, client: &ScriptedClient, producer: u64, sequence: u64) {
     let text = format!("m{sequence}");
     send(world, client, producer, (sequence, None), None, &text);
 }
 
 /// Returns, for every receipt so far, the sequence id and whether the message was stored.
-pub fn receipts(world: &mut World, client: &mut Client) -> Vec<(u64, bool)> {
+pub fn receipts(world: &mut World, client: &mut ScriptedClient) -> Vec<(u64, bool)> {
     client.settle(world);
     let receipts = client
         .inbox
@@ -103,7 +109,7 @@ pub fn receipts(world: &mut World, client: &mut Client) -> Vec<(u64, bool)> {
 
 /// Everything that a topic holds.
 pub fn stored(world: &mut World, topic: &str) -> Vec<String> {
-    let mut reader = Client::connect(world, 0);
+    let mut reader = ScriptedClient::connect(world, 0);
     let subscribe = say::reader(topic, "reader", 9, reader.request());
     reader.subscribe_with(world, subscribe);
     let texts = reader.receive_texts(world, 9, 100_000);
@@ -136,7 +142,7 @@ fn names_and_ids_outlive_connections_crashes_and_restarts() {
     let topic = world.topic_on(1, "t");
     let mut next = 0_u64;
     for round in 0..8 {
-        let mut client = Client::connect(&mut world, 0);
+        let mut client = ScriptedClient::connect(&mut world, 0);
         let last = open(&mut world, &mut client, &topic, 1, "p");
         assert_eq!(last, next as i64 - 1);
         for sequence in next.saturating_sub(2)..next {
@@ -155,7 +161,7 @@ fn names_and_ids_outlive_connections_crashes_and_restarts() {
         );
         match round % 3 {
             0 => world.restart(),
-            1 => world.crash(|_, _| Kept::Nothing),
+            1 => world.crash(|_, _| TornWrite::Nothing),
             _ => world.cut(client.peer),
         }
     }
@@ -175,7 +181,7 @@ fn a_repeat_is_answered_when_the_original_is_safe() {
     one(&mut world, &client, 1, 0);
     world.run_until_idle();
     world.cut(client.peer);
-    let mut client = Client::connect(&mut world, 0);
+    let mut client = ScriptedClient::connect(&mut world, 0);
     let request = client.request();
     client.say(&mut world, &say::producer(&topic, 1, request, Some("p")));
     one(&mut world, &client, 1, 0);
@@ -196,8 +202,8 @@ fn a_repeat_is_answered_when_the_original_is_safe() {
         let error = error.command.send_error.unwrap();
         assert_eq!(error.error, ServerError::PersistenceError as i32);
     }
-    world.crash(|_, _| Kept::Nothing);
-    let mut client = Client::connect(&mut world, 0);
+    world.crash(|_, _| TornWrite::Nothing);
+    let mut client = ScriptedClient::connect(&mut world, 0);
     assert_eq!(open(&mut world, &mut client, &topic, 1, "p"), 0);
     one(&mut world, &client, 1, 1);
     assert_eq!(receipts(&mut world, &mut client), [(1, true)]);
@@ -223,11 +229,11 @@ fn batches_that_overlap_and_cannot_be_taken_apart_are_refused_as_a_whole() {
     );
     for crash in [false, true] {
         if crash {
-            world.crash(|_, _| Kept::Nothing);
+            world.crash(|_, _| TornWrite::Nothing);
         } else {
             world.cut(client.peer);
         }
-        client = Client::connect(&mut world, 0);
+        client = ScriptedClient::connect(&mut world, 0);
         open(&mut world, &mut client, &topic, 1, "p");
         send(&mut world, &client, 1, (12, Some(15)), None, "12-15");
         let next = if crash { 17 } else { 16 };
@@ -269,8 +275,8 @@ fn each_chunk_is_stored_once_also_after_a_crash() {
             );
             assert_eq!(receipts(&mut world, &mut client), [(5, chunk >= first_new)]);
         }
-        world.crash(|_, _| Kept::Nothing);
-        client = Client::connect(&mut world, 0);
+        world.crash(|_, _| TornWrite::Nothing);
+        client = ScriptedClient::connect(&mut world, 0);
         open(&mut world, &mut client, &topic, 1, "p");
     }
     one(&mut world, &client, 1, 5);
@@ -282,7 +288,7 @@ fn each_chunk_is_stored_once_also_after_a_crash() {
 fn policies_switch_it_on_and_off_while_producers_are_connected() {
     let (mut world, topic, mut client) = World::default().with_client(1);
     assert_eq!(open(&mut world, &mut client, &topic, 1, "p"), -1);
-    let twice = |world: &mut World, client: &mut Client, sequence| {
+    let twice = |world: &mut World, client: &mut ScriptedClient, sequence| {
         one(world, client, 1, sequence);
         one(world, client, 1, sequence);
         receipts(world, client)
@@ -314,7 +320,7 @@ fn a_start_without_it_forgets() {
         world.restart();
         world.wake_all();
         world.run_until_idle();
-        let mut client = Client::connect(&mut world, 0);
+        let mut client = ScriptedClient::connect(&mut world, 0);
         assert_eq!(open(&mut world, &mut client, &topic, 1, "p"), last);
     }
 }
@@ -344,8 +350,8 @@ fn names_are_bounded_and_the_one_gone_the_longest_makes_room() {
     assert_eq!(open(&mut world, &mut client, &topic, 9, "p9"), -1);
     assert_eq!(open(&mut world, &mut client, &topic, 0, "p0"), 7);
     client.close_producer(&mut world, 9);
-    world.crash(|_, _| Kept::Nothing);
-    let mut client = Client::connect(&mut world, 0);
+    world.crash(|_, _| TornWrite::Nothing);
+    let mut client = ScriptedClient::connect(&mut world, 0);
     assert_eq!(open(&mut world, &mut client, &topic, 2, "p2"), 7);
     assert_eq!(open(&mut world, &mut client, &topic, 0, "p0"), 7);
     assert_eq!(open(&mut world, &mut client, &topic, 1, "p1"), -1);
@@ -365,7 +371,7 @@ fn who_is_gone_for_long_is_forgotten_and_who_is_connected_is_not() {
     }
     receipts(&mut world, &mut client);
     client.close_producer(&mut world, 2);
-    let age = |world: &mut World, client: &mut Client, ms: u64| {
+    let age = |world: &mut World, client: &mut ScriptedClient, ms: u64| {
         for _ in 0..ms / 10_000 {
             world.elapse(10_000);
         }
@@ -404,7 +410,7 @@ fn a_producer_that_is_opened_again_on_its_connection_continues_after_a_full_disk
     let mut world = World::new(config());
     let topic = world.topic_on(1, "t");
     let shard = world.home(&topic).1;
-    let mut client = Client::connect(&mut world, 0);
+    let mut client = ScriptedClient::connect(&mut world, 0);
     open(&mut world, &mut client, &topic, 1, "p");
     world.fill_disk(shard);
     one(&mut world, &client, 1, 0);
@@ -425,7 +431,7 @@ fn a_producer_that_is_opened_again_on_its_connection_continues_after_a_full_disk
 fn a_cpp_producer_that_reconnects_does_not_number_over_its_pending_messages() {
     for (is_named, expected) in [(true, -1), (false, (1 << 32) - 1)] {
         let (mut world, topic, _) = World::new(config()).with_client(0);
-        let mut client = Client::connect_as(&mut world, 0, "Pulsar-CPP-v4.2.0");
+        let mut client = ScriptedClient::connect_as(&mut world, 0, "Pulsar-CPP-v4.2.0");
         let mut command = say::producer(&topic, 1, 1, Some("p"));
         command
             .producer
@@ -441,8 +447,8 @@ fn a_cpp_producer_that_reconnects_does_not_number_over_its_pending_messages() {
 }
 
 /// Reconnects a producer with a generated name.
-fn reopen(world: &mut World, topic: &str, library: &str) -> Client {
-    let mut client = Client::connect_as(world, 0, library);
+fn reopen(world: &mut World, topic: &str, library: &str) -> ScriptedClient {
+    let mut client = ScriptedClient::connect_as(world, 0, library);
     let mut command = say::producer(topic, 1, 1, Some("p"));
     command
         .producer
@@ -494,13 +500,18 @@ fn own_ids_may_follow_the_one_that_python_puts_in_the_place_of_zero() {
         let mut client = reopen(&mut world, &topic, "Pulsar-CPP-v4.2.0");
         one(&mut world, &client, 1, id);
         assert_eq!(receipts(&mut world, &mut client), [(id, is_new)]);
-        world.crash(|_, _| Kept::Nothing);
+        world.crash(|_, _| TornWrite::Nothing);
     }
 }
 
 /// Sends a batch as the C++ library does, with only the first sequence id in the command. Returns
 /// `true` if it is stored.
-fn cpp_batch(world: &mut World, client: &mut Client, ids: &[u64], replicate_to: &[&str]) -> bool {
+fn cpp_batch(
+    world: &mut World,
+    client: &mut ScriptedClient,
+    ids: &[u64],
+    replicate_to: &[&str],
+) -> bool {
     let mut batch = vela_codec::batch::BatchWriter::new(usize::MAX, usize::MAX);
     for id in ids {
         let single = proto::SingleMessageMetadata {
@@ -542,7 +553,7 @@ fn own_ids_may_follow_a_batch_that_python_has_renumbered() {
             is_new,
             "{ids:?}"
         );
-        world.crash(|_, _| Kept::Nothing);
+        world.crash(|_, _| TornWrite::Nothing);
     }
 }
 

@@ -4,11 +4,11 @@ use bytes::{Bytes, BytesMut};
 use vela_codec::batch::{BatchReader, BatchWriter};
 use vela_codec::{compress, entry};
 use vela_proto::{self as proto, CompressionType, Exact, ServerError, Strings};
-use vela_test_support::memory::Kept;
+use vela_test_support::memory::TornWrite;
 
 use super::dedup::{one, open, receipts, with_named_producer};
 use vela_simulator::World;
-use vela_simulator::client::{Client, say};
+use vela_simulator::client::{ScriptedClient, say};
 use vela_simulator::rng::{Rng, seeds};
 
 /// Which sequence ids of a batch a client puts in SEND: the lowest and highest, only the lowest
@@ -102,7 +102,7 @@ fn batch(ids: &[u64], naming: Naming, packed: Packed) -> BytesMut {
 
 /// All messages of a topic, and the key that each batch has.
 fn unpacked(world: &mut World, topic: &str) -> (Vec<String>, Vec<Bytes>) {
-    let mut reader = Client::connect(world, 0);
+    let mut reader = ScriptedClient::connect(world, 0);
     reader.consume(world, topic, "reader", false, 9, 100_000);
     reader.settle(world);
     let (mut texts, mut keys) = (Vec::new(), Vec::new());
@@ -150,8 +150,8 @@ fn the_new_messages_of_a_batch_that_overlaps_are_stored_once() {
         let stored = receipts(&mut world, &mut client);
         let stored: Vec<bool> = stored.iter().map(|(_, stored)| *stored).collect();
         assert_eq!(stored, [true, false, false, true], "{naming:?}");
-        world.crash(|_, _| Kept::Nothing);
-        let mut client = Client::connect(&mut world, 0);
+        world.crash(|_, _| TornWrite::Nothing);
+        let mut client = ScriptedClient::connect(&mut world, 0);
         assert_eq!(open(&mut world, &mut client, &topic, 1, "p"), 4);
         let (texts, keys) = unpacked(&mut world, &topic);
         assert_eq!(texts, ["m0", "m1", "m2", "m3", "m4"], "{naming:?}");
@@ -166,7 +166,7 @@ fn the_new_messages_of_a_batch_that_overlaps_are_stored_once() {
 /// Sends these batches, and returns whether each was stored at least in part.
 fn send_batches(
     world: &mut World,
-    client: &mut Client,
+    client: &mut ScriptedClient,
     batches: &[&[u64]],
     naming: Naming,
     packed: Packed,
@@ -270,8 +270,8 @@ fn interleaved_batches_are_stored_exactly_once_through_crashes_and_resends() {
             send_batches(&mut world, &mut client, &[ids], Naming::Highest, packed);
             next += 1;
             if rng.one_in(8) {
-                world.crash(|_, _| Kept::Nothing);
-                client = Client::connect(&mut world, 0);
+                world.crash(|_, _| TornWrite::Nothing);
+                client = ScriptedClient::connect(&mut world, 0);
                 open(&mut world, &mut client, &topic, 1, "p");
                 next = next.saturating_sub(rng.below(5) as usize);
             }
@@ -321,8 +321,8 @@ fn batches_and_delayed_messages_that_overtake_each_other_are_stored_once() {
         let (mut rng, (mut world, topic, _)) = (Rng::new(seed), with_named_producer());
         let is_go = rng.one_in(2);
         let after_crash = |world: &mut World| {
-            world.crash(|_, _| Kept::Nothing);
-            let mut client = Client::connect_as(
+            world.crash(|_, _| TornWrite::Nothing);
+            let mut client = ScriptedClient::connect_as(
                 world,
                 0,
                 if is_go {
@@ -381,7 +381,7 @@ fn batches_and_delayed_messages_that_overtake_each_other_are_stored_once() {
 #[test]
 fn delayed_messages_of_go_that_have_swapped_places_are_stored_once() {
     let (mut world, topic, _) = World::new(crate::dedup::config()).with_client(0);
-    let mut client = Client::connect_as(&mut world, 0, "Pulsar Go 0.19");
+    let mut client = ScriptedClient::connect_as(&mut world, 0, "Pulsar Go 0.19");
     open(&mut world, &mut client, &topic, 1, "p");
     for id in [0, 2, 1, 3, 2, 1, 3] {
         let metadata = proto::MessageMetadata {

@@ -3,12 +3,12 @@
 
 use vela_engine::{CoreEngine as _, TableStats};
 use vela_log::ledgers::AGE_STEP;
-use vela_log::sorted::FileId;
+use vela_log::sorted::ShardFileId;
 use vela_log::wal::{Wal, WalError};
-use vela_simulator::client::{Client, Got, say};
+use vela_simulator::client::{DeliveredTestMessage, ScriptedClient, say};
 use vela_simulator::scenario::policies_key;
-use vela_simulator::{Step, World, WorldConfig};
-use vela_test_support::memory::{Kept, Lane};
+use vela_simulator::{SimulationStep, World, WorldConfig};
+use vela_test_support::memory::{BackgroundWorkKind, TornWrite};
 
 use super::merging::{self, acknowledge_all, connect, moved, topic, wait};
 use super::retention::{HOUR, MINUTE, read_all, reader, retain};
@@ -32,7 +32,7 @@ fn tables(world: &World) -> TableStats {
 /// A backlog of numbered messages in each of some topics. Message n was published `STEP_MS * n` after the first.
 struct Backlog {
     world: World,
-    client: Client,
+    client: ScriptedClient,
     topics: u64,
     rounds: u64,
     first_ms: u64,
@@ -41,7 +41,7 @@ struct Backlog {
 impl Backlog {
     fn new(config: WorldConfig, topics: u64) -> Self {
         let mut world = World::new(config);
-        let mut client = Client::connect(&mut world, 0);
+        let mut client = ScriptedClient::connect(&mut world, 0);
         for number in 0..topics {
             client.producer(&mut world, &topic(number), number);
             client.subscribe(&mut world, &topic(number), "s", false, number);
@@ -95,8 +95,9 @@ impl Backlog {
     }
 }
 
-fn numbers(got: &[Got]) -> Vec<u64> {
-    let number = |got: &Got| got.text().split(' ').next().unwrap().parse().unwrap();
+fn numbers(got: &[DeliveredTestMessage]) -> Vec<u64> {
+    let number =
+        |got: &DeliveredTestMessage| got.text().split(' ').next().unwrap().parse().unwrap();
     got.iter().map(number).collect()
 }
 
@@ -112,7 +113,7 @@ fn the_index_and_the_tables_stay_few_however_deep_the_backlog_is() {
         );
     }
     backlog.assert_whole();
-    backlog.world.crash(|_, _| Kept::Nothing);
+    backlog.world.crash(|_, _| TornWrite::Nothing);
     backlog.assert_whole();
     wait(&mut backlog.world, 2 * MINUTE);
     merging::assert_bound(&mut backlog.world, 5);
@@ -127,7 +128,7 @@ fn publishes_wait_for_a_sort_that_is_behind_but_not_for_one_that_fails() {
             backlog.send();
             backlog
                 .world
-                .run_except(|step| matches!(step, Step::Sort(_)));
+                .run_except(|step| matches!(step, SimulationStep::Sort(_)));
         }
         backlog.world.totals().counters.messages_in
     };
@@ -152,7 +153,7 @@ fn messages_that_are_consumed_at_once_are_not_written_again() {
         assert!(tables(&world).index_extents <= EXTENTS as u64);
     }
     assert_eq!(moved(&world), 0);
-    world.crash(|_, _| Kept::Nothing);
+    world.crash(|_, _| TornWrite::Nothing);
     // The last entries are still present in the topic's only ledger.
     let got = read_all(&mut world, &topic(1));
     let first = 250 - got.len() as u64;
@@ -197,11 +198,11 @@ fn long_entries_stay_in_their_segments() {
     assert!(tables(&backlog.world).index_extents < 30);
     let written = moved(&backlog.world);
     assert!(written < 8_000_000 / 50, "{written}");
-    backlog.world.crash(|_, _| Kept::Nothing);
+    backlog.world.crash(|_, _| TornWrite::Nothing);
     backlog.assert_whole();
 
     // Consuming this topic makes half of each log segment garbage, so the other half is copied.
-    let mut client = Client::connect(&mut backlog.world, 0);
+    let mut client = ScriptedClient::connect(&mut backlog.world, 0);
     client.subscribe(&mut backlog.world, &topic(1), "s", false, 1);
     client.flow(&mut backlog.world, 1, 1000);
     acknowledge_all(&mut backlog.world, &mut client);
@@ -223,7 +224,7 @@ fn a_first_read_and_a_seek_by_time_take_a_few_reads() {
     for number in [0, 1, 299, 300, 777, 1400] {
         let time = backlog.first_ms + number * STEP_MS;
         let seek = |world: &mut World| {
-            let mut client = Client::connect(world, 0);
+            let mut client = ScriptedClient::connect(world, 0);
             client.subscribe(world, &topic(1), "s", false, 1);
             client.say(world, &say::seek_time(1, 99, time));
             client.settle(world);
@@ -266,17 +267,17 @@ fn a_ttl_is_exact_and_takes_a_few_reads() {
 fn a_crash_at_any_step_of_a_merge_loses_nothing() {
     for steps in 0.. {
         let mut backlog = Backlog::new(config(), 3);
-        while !backlog.world.wal(0).has_work(Lane::Merge) {
+        while !backlog.world.wal(0).has_work(BackgroundWorkKind::Merge) {
             backlog.send();
             backlog
                 .world
-                .run_except(|step| matches!(step, Step::Merge(_)));
+                .run_except(|step| matches!(step, SimulationStep::Merge(_)));
         }
         let (world, before) = (&mut backlog.world, backlog.rounds);
         let inputs = world.wal(0).files();
         (0..steps / 3).for_each(|_| merging::step(world));
         let is_over = !world.wal(0).files().contains(&inputs[0]);
-        world.crash(|_, _| [Kept::Nothing, Kept::Prefix(100), Kept::All][steps % 3]);
+        world.crash(|_, _| [TornWrite::Nothing, TornWrite::Prefix(100), TornWrite::All][steps % 3]);
         assert_eq!(backlog.rounds, before);
         backlog.assert_whole();
         wait(&mut backlog.world, 2 * MINUTE);
@@ -304,14 +305,15 @@ fn jobs_follow_their_shard_to_another_core() {
     let mut config = config();
     config.cores = 2;
     let mut backlog = Backlog::new(config, 3);
-    let is_job = |step: &Step| matches!(step, Step::Sort(_) | Step::Merge(_));
-    while !backlog.world.wal(0).has_work(Lane::Merge) {
+    let is_job =
+        |step: &SimulationStep| matches!(step, SimulationStep::Sort(_) | SimulationStep::Merge(_));
+    while !backlog.world.wal(0).has_work(BackgroundWorkKind::Merge) {
         backlog.send();
         backlog
             .world
-            .run_except(|step| matches!(step, Step::Merge(_)));
+            .run_except(|step| matches!(step, SimulationStep::Merge(_)));
     }
-    while !backlog.world.wal(0).has_work(Lane::Sort) {
+    while !backlog.world.wal(0).has_work(BackgroundWorkKind::Sort) {
         backlog.send();
         backlog.world.run_except(is_job);
     }
@@ -340,7 +342,7 @@ fn a_damaged_entry_stops_only_its_own_topic_and_is_never_skipped() {
 #[test]
 fn a_damaged_index_keeps_no_other_table_from_being_merged() {
     let mut backlog = Backlog::filled(3, 50);
-    backlog.world.wal(0).damage_file(FileId::index(1), 20);
+    backlog.world.wal(0).damage_file(ShardFileId::index(1), 20);
     for _ in 0..1000 {
         backlog.round();
         backlog.world.advance(100);
@@ -348,7 +350,7 @@ fn a_damaged_index_keeps_no_other_table_from_being_merged() {
     assert!(tables(&backlog.world).tables < 30);
     assert_eq!(read_all(&mut backlog.world, &topic(0)).len(), 0);
     backlog.world.restart();
-    let mut client = Client::connect(&mut backlog.world, 0);
+    let mut client = ScriptedClient::connect(&mut backlog.world, 0);
     client.subscribe(&mut backlog.world, &topic(0), "s", false, 1);
     let last = client
         .last_message_id(&mut backlog.world, 1, 98)
@@ -366,7 +368,11 @@ fn a_damaged_index_keeps_no_other_table_from_being_merged() {
 
 #[test]
 fn a_bad_sector_stops_neither_sorting_nor_merging_for_good() {
-    for file in [FileId::segment(1), FileId::part(1, 1), FileId::index(1)] {
+    for file in [
+        ShardFileId::segment(1),
+        ShardFileId::part(1, 1),
+        ShardFileId::index(1),
+    ] {
         let mut backlog = Backlog::new(config(), 3);
         // In the log segment, this offset is the header of the block with the second round of
         // messages.
@@ -400,7 +406,7 @@ fn a_seek_by_time_does_not_pass_over_what_is_before_a_damaged_block() {
         }
     }
     let (world, time) = (&mut backlog.world, backlog.first_ms + STEP_MS);
-    let mut client = Client::connect(world, 0);
+    let mut client = ScriptedClient::connect(world, 0);
     client.subscribe(world, &topic(0), "t", false, 1);
     client.say(world, &say::seek_time(1, 99, time));
     client.settle(world);
@@ -412,7 +418,7 @@ fn a_seek_by_time_does_not_pass_over_what_is_before_a_damaged_block() {
 #[test]
 fn a_read_of_what_was_deleted_meanwhile_is_no_damage() {
     let mut backlog = Backlog::filled(20, 20);
-    let is_read = |step: &Step| matches!(step, Step::ReadBack(_));
+    let is_read = |step: &SimulationStep| matches!(step, SimulationStep::ReadBack(_));
     let (world, client) = (&mut backlog.world, &mut backlog.client);
     (0..20).for_each(|number| client.flow(world, number, 1));
     for number in 0..20 {

@@ -6,12 +6,12 @@ mod runs;
 use std::collections::BTreeMap;
 
 use vela_engine::Settings;
-use vela_engine::admin::{Answer, Scheduled, SubscriptionRequest, TopicRequest};
+use vela_engine::admin::{AdminResponse, DelayedEntrySummary, SubscriptionRequest, TopicRequest};
 use vela_proto::MessageMetadata;
 use vela_proto::command_subscribe::SubType;
-use vela_test_support::memory::Kept;
+use vela_test_support::memory::TornWrite;
 
-use vela_simulator::client::{Client, say};
+use vela_simulator::client::{ScriptedClient, say};
 use vela_simulator::scenario::NAMESPACE;
 use vela_simulator::{World, WorldConfig};
 
@@ -19,7 +19,7 @@ const BOTH: [SubType; 2] = [SubType::Shared, SubType::KeyShared];
 /// Number of upcoming delayed entries that a look-ahead request lists.
 const LISTED: usize = 3;
 
-fn world(change: impl Fn(&mut Settings)) -> (World, String, Client) {
+fn world(change: impl Fn(&mut Settings)) -> (World, String, ScriptedClient) {
     let mut config = WorldConfig::default();
     // These tests advance the clock without answering PINGs.
     config.settings.keep_alive_interval_seconds = 1_000_000;
@@ -44,28 +44,28 @@ fn metadata(world: &World, number: u64, after: u64, key: &str) -> MessageMetadat
 }
 
 /// Publishes a message that is due in `after` milliseconds, and returns its delivery time.
-fn send(client: &mut Client, world: &mut World, number: u64, after: u64, key: &str) -> u64 {
+fn send(client: &mut ScriptedClient, world: &mut World, number: u64, after: u64, key: &str) -> u64 {
     let metadata = metadata(world, number, after, key);
     client.send_metadata(world, metadata, number.to_string().as_bytes());
     client.receipt(world);
     world.now.wall_ms + after
 }
 
-fn look_ahead(world: &mut World, topic: &str, bounds_ms: &[u64]) -> Scheduled {
+fn look_ahead(world: &mut World, topic: &str, bounds_ms: &[u64]) -> DelayedEntrySummary {
     let (name, bounds_ms, next) = ("s".into(), bounds_ms.to_vec(), LISTED as u32);
     let request = SubscriptionRequest::Scheduled { bounds_ms, next };
     match world.ask(topic, TopicRequest::Subscription { name, request }) {
-        Some(Answer::Scheduled(found)) => found,
+        Some(AdminResponse::Scheduled(found)) => found,
         other => panic!("{other:?}"),
     }
 }
 
-fn join(client: &mut Client, world: &mut World, topic: &str, id: u64, kind: SubType) {
+fn join(client: &mut ScriptedClient, world: &mut World, topic: &str, id: u64, kind: SubType) {
     client.join(world, topic, kind, id, &format!("c{id}"));
 }
 
 /// A world with the default settings in which consumer 7 has subscribed and granted permits.
-fn subscribed(kind: SubType, permits: u32) -> (World, String, Client) {
+fn subscribed(kind: SubType, permits: u32) -> (World, String, ScriptedClient) {
     let (mut world, topic, mut client) = world(|_| {});
     join(&mut client, &mut world, &topic, 7, kind);
     client.flow(&mut world, 7, permits);
@@ -73,7 +73,7 @@ fn subscribed(kind: SubType, permits: u32) -> (World, String, Client) {
 }
 
 /// Available permits of a consumer.
-fn permits(client: &mut Client, world: &mut World, consumer: u64) -> i64 {
+fn permits(client: &mut ScriptedClient, world: &mut World, consumer: u64) -> i64 {
     let stats = client.consumer_stats(world, consumer);
     stats.available_permits.unwrap() as i64
 }
@@ -178,8 +178,8 @@ fn restarts_and_empty_rooms_lose_nothing_and_hurry_nothing() {
         let got = client.messages(&mut world);
         assert_eq!(got.len(), 10);
         client.ack_all(&mut world, 7, &got);
-        world.crash(|_, _| Kept::Nothing);
-        let mut client = Client::connect(&mut world, 1);
+        world.crash(|_, _| TornWrite::Nothing);
+        let mut client = ScriptedClient::connect(&mut world, 1);
         join(&mut client, &mut world, &topic, 7, kind);
         client.flow(&mut world, 7, 100);
         client.expect_silence(&mut world);

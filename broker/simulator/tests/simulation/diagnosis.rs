@@ -3,8 +3,11 @@
 use std::sync::Arc;
 
 use vela_engine::CoreEngine as _;
-use vela_engine::admin::diagnosis::{Cause, Filter, Finding, Origin, Query, Severity, Unit, Wait};
-use vela_engine::admin::{Answer, QuotaKind, RateLevel, Request};
+use vela_engine::admin::diagnosis::{
+    DiagnosedWait, DiagnosisFilter, DiagnosisFinding, DiagnosisQuery, LimitSource, LimitUnit,
+    WaitReason, WaitSeverity,
+};
+use vela_engine::admin::{AdminRequest, AdminResponse, DispatchRateScope, QuotaKind};
 use vela_engine::name::TopicName;
 use vela_log::Position;
 use vela_proto::command_subscribe::SubType;
@@ -12,43 +15,45 @@ use vela_proto::{MessageMetadata, ProducerAccessMode};
 
 use super::key_shared::{HIGH, wanting};
 use super::quotas::quota;
-use vela_simulator::client::{Client, Got, say};
+use vela_simulator::client::{DeliveredTestMessage, ScriptedClient, say};
 use vela_simulator::scenario::NAMESPACE;
 use vela_simulator::{World, WorldConfig};
 
 /// A connection to core 0 with producer 1 on a topic of core 1.
-fn setup(configure: impl FnOnce(&mut WorldConfig)) -> (World, String, Client) {
+fn setup(configure: impl FnOnce(&mut WorldConfig)) -> (World, String, ScriptedClient) {
     let mut config = WorldConfig::default();
     config.settings.keep_alive_interval_seconds = 0;
     configure(&mut config);
     World::new(config).with_producer(1)
 }
 
-fn publish(world: &mut World, client: &Client, count: u64, size: usize) {
+fn publish(world: &mut World, client: &ScriptedClient, count: u64, size: usize) {
     client.send_many(world, 0..count, &"x".repeat(size));
     world.run_until_idle();
 }
 
-fn ask(world: &mut World, core: u16, request: Request) -> Answer {
+fn ask(world: &mut World, core: u16, request: AdminRequest) -> AdminResponse {
     let answer = world.request(core, request);
     world.run_until_idle();
     answer.try_recv().unwrap()
 }
 
 /// Queries the cores as HTTP does. Returns the findings, page by page.
-fn pages(world: &mut World, filter: Filter) -> Vec<Vec<Finding>> {
+fn pages(world: &mut World, filter: DiagnosisFilter) -> Vec<Vec<DiagnosisFinding>> {
     world.run_until_idle();
-    let Answer::Held(page) = ask(world, 0, Request::Held { from: 0 }) else {
+    let AdminResponse::Held(page) = ask(world, 0, AdminRequest::Held { from: 0 }) else {
         panic!("no connections");
     };
     let held = page.held.into_iter().collect();
-    let query = Arc::new(Query { filter, held });
+    let query = Arc::new(DiagnosisQuery { filter, held });
     let mut pages = Vec::new();
     for core in 0..world.config.cores {
         let mut next = Some(None);
         while let Some(from) = next {
             let query = Arc::clone(&query);
-            let Answer::Findings(page) = ask(world, core, Request::Diagnose { query, from }) else {
+            let AdminResponse::Findings(page) =
+                ask(world, core, AdminRequest::Diagnose { query, from })
+            else {
                 panic!("no findings");
             };
             pages.push(page.findings);
@@ -58,19 +63,19 @@ fn pages(world: &mut World, filter: Filter) -> Vec<Vec<Finding>> {
     pages
 }
 
-pub(crate) fn causes_of(world: &mut World, filter: Filter) -> Vec<Cause> {
+pub(crate) fn causes_of(world: &mut World, filter: DiagnosisFilter) -> Vec<WaitReason> {
     let findings = pages(world, filter).into_iter().flatten();
     findings.map(|finding| finding.wait.cause).collect()
 }
 
-fn causes(world: &mut World) -> Vec<Cause> {
-    causes_of(world, Filter::default())
+fn causes(world: &mut World) -> Vec<WaitReason> {
+    causes_of(world, DiagnosisFilter::default())
 }
 
 /// Checks that there is exactly one finding, with this cause.
 #[track_caller]
-fn only(world: &mut World, cause: &Cause) -> Wait {
-    let mut findings = pages(world, Filter::default()).concat();
+fn only(world: &mut World, cause: &WaitReason) -> DiagnosedWait {
+    let mut findings = pages(world, DiagnosisFilter::default()).concat();
     assert!(
         findings.len() == 1 && findings[0].wait.cause == *cause,
         "not {cause:?}: {findings:#?}"
@@ -82,12 +87,12 @@ type Configure = fn(&mut WorldConfig);
 
 #[test]
 fn a_rate_is_one_episode_however_often_it_releases() {
-    let topic_rate = Cause::TopicRate(Some(Origin::Setting));
+    let topic_rate = WaitReason::TopicRate(Some(LimitSource::Setting));
     let cases: [(Configure, _, _); 3] = [
         (
             |c| c.settings.policies.publish_rate.messages = 10,
             topic_rate.clone(),
-            (10, Unit::Messages),
+            (10, LimitUnit::Messages),
         ),
         (
             |c| {
@@ -95,12 +100,12 @@ fn a_rate_is_one_episode_however_often_it_releases() {
                 c.settings.policies.publish_rate.bytes = 10_000;
             },
             topic_rate,
-            (10_000, Unit::Bytes),
+            (10_000, LimitUnit::Bytes),
         ),
         (
             |c| c.settings.broker_publisher_throttling_max_message_rate = 10,
-            Cause::BrokerRate,
-            (10, Unit::Messages),
+            WaitReason::BrokerRate,
+            (10, LimitUnit::Messages),
         ),
     ];
     for (configure, cause, limit) in cases {
@@ -111,7 +116,10 @@ fn a_rate_is_one_episode_however_often_it_releases() {
             publish(&mut world, &client, 100, 1000);
             world.pass(7000, 50);
             let wait = only(&mut world, &cause);
-            assert_eq!((wait.since_ms, wait.severity), (began, Severity::Slowed));
+            assert_eq!(
+                (wait.since_ms, wait.severity),
+                (began, WaitSeverity::Slowed)
+            );
             assert_eq!(
                 wait.usage.map(|usage| (usage.limit, usage.unit)),
                 Some(limit)
@@ -131,11 +139,11 @@ fn a_producer_without_a_limit_is_told_of_its_connection() {
     let causes = causes(&mut world);
     assert_eq!(causes.len(), 2);
     assert!(
-        causes.contains(&Cause::GroupRate(Some("g".into()))),
+        causes.contains(&WaitReason::GroupRate(Some("g".into()))),
         "{causes:?}"
     );
     assert!(
-        causes.contains(&Cause::SharedConnection(None)),
+        causes.contains(&WaitReason::SharedConnection(None)),
         "{causes:?}"
     );
 }
@@ -145,10 +153,13 @@ fn missing_acks_are_blamed_on_a_held_connection() {
     let (mut world, topic, mut client) = setup(|c| c.settings.policies.publish_rate.messages = 10);
     client.consume(&mut world, &topic, "s", false, 7, 1000);
     publish(&mut world, &client, 100, 1);
-    let rate = Cause::TopicRate(Some(Origin::Setting));
+    let rate = WaitReason::TopicRate(Some(LimitSource::Setting));
     only(&mut world, &rate);
     world.pass(6000, 100);
-    assert_eq!(causes(&mut world), [rate, Cause::SharedConnection(None)]);
+    assert_eq!(
+        causes(&mut world),
+        [rate, WaitReason::SharedConnection(None)]
+    );
 }
 
 #[test]
@@ -156,15 +167,19 @@ fn a_disk_that_stands_still_fills_the_smallest_buffer() {
     let cases: [(Configure, _, _); 3] = [
         (
             |c| c.settings.max_pending_publish_requests_per_connection = 20,
-            Cause::PendingRequests,
+            WaitReason::PendingRequests,
             20,
         ),
         (
             |c| c.settings.max_message_publish_buffer_bytes = 100_000,
-            Cause::PublishBuffer,
+            WaitReason::PublishBuffer,
             50_000,
         ),
-        (|c| c.shard.budget_bytes = 65_536, Cause::LogBuffer, 65_536),
+        (
+            |c| c.shard.budget_bytes = 65_536,
+            WaitReason::LogBuffer,
+            65_536,
+        ),
     ];
     for (configure, cause, limit) in cases {
         let (mut world, _, client) = setup(configure);
@@ -177,7 +192,7 @@ fn a_disk_that_stands_still_fills_the_smallest_buffer() {
         assert!(usage.limit == limit && usage.value >= limit, "{wait:?}");
         assert_eq!(wait.since_ms, began);
         world.advance(6000);
-        assert_eq!(causes(&mut world), [cause, Cause::SlowDisk]);
+        assert_eq!(causes(&mut world), [cause, WaitReason::SlowDisk]);
         world.disk_paused = false;
         world.pass(3000, 500);
         assert_eq!(causes(&mut world), []);
@@ -196,8 +211,8 @@ fn a_consumer_whose_read_hangs_is_told_so() {
     client.flow(&mut world, 7, 100);
     assert_eq!(causes(&mut world), []);
     world.advance(5000);
-    let wait = only(&mut world, &Cause::Reading);
-    assert_eq!(wait.severity, Severity::Stopped);
+    let wait = only(&mut world, &WaitReason::Reading);
+    assert_eq!(wait.severity, WaitSeverity::Stopped);
     world.reads_paused = false;
     assert_eq!(causes(&mut world), []);
 }
@@ -205,12 +220,15 @@ fn a_consumer_whose_read_hangs_is_told_so() {
 #[test]
 fn only_the_connection_over_its_share_is_named() {
     let (mut world, topic, greedy) = setup(|_| {});
-    let modest = Client::producing(&mut world, 0, &topic);
+    let modest = ScriptedClient::producing(&mut world, 0, &topic);
     world.disk_paused = true;
     publish(&mut world, &modest, 1, 1);
     publish(&mut world, &greedy, 15, 100_000);
     assert_eq!(
-        only(&mut world, &Cause::FairShare).usage.unwrap().limit,
+        only(&mut world, &WaitReason::FairShare)
+            .usage
+            .unwrap()
+            .limit,
         1 << 20
     );
 }
@@ -226,7 +244,7 @@ fn a_producer_that_does_not_read_its_receipts_is_told_so() {
     let (conn, now) = (world.conns[client.peer.0].id, world.now);
     world.engine_mut(0).blocked(conn, now);
     world.advance(2000);
-    let wait = only(&mut world, &Cause::OutboundFull);
+    let wait = only(&mut world, &WaitReason::OutboundFull);
     assert_eq!(
         (wait.since_ms, wait.usage.unwrap().limit),
         (now.wall_ms, 1000)
@@ -243,12 +261,17 @@ fn memory_and_a_full_disk_are_named() {
         world.advance(6000);
     };
     hold(&mut world, true);
-    assert_eq!(only(&mut world, &Cause::Memory).severity, Severity::Stopped);
+    assert_eq!(
+        only(&mut world, &WaitReason::Memory).severity,
+        WaitSeverity::Stopped
+    );
     hold(&mut world, false);
     assert_eq!(causes(&mut world), []);
     world.fill_disk(world.home(&topic).1);
     publish(&mut world, &client, 1, 1);
-    assert!(matches!(causes(&mut world)[0], Cause::LogFailed(text) if text.contains("is full")));
+    assert!(
+        matches!(causes(&mut world)[0], WaitReason::LogFailed(text) if text.contains("is full"))
+    );
 }
 
 #[test]
@@ -260,7 +283,7 @@ fn a_producer_in_line_is_told_who_has_the_topic() {
     client.say(&mut world, &command);
     assert!(matches!(
         causes(&mut world)[..],
-        [Cause::ExclusiveAccess(Some(_))]
+        [WaitReason::ExclusiveAccess(Some(_))]
     ));
     client.say(&mut world, &say::close_producer(1, 100));
     assert_eq!(causes(&mut world), []);
@@ -277,19 +300,22 @@ fn a_subscription_lacks_permits_then_acks_then_consumers() {
         client.flow(&mut world, 7, 2);
         publish(&mut world, &client, 5, 1);
         assert_eq!(
-            only(&mut world, &Cause::NoPermits(0)).severity,
-            Severity::Slowed
+            only(&mut world, &WaitReason::NoPermits(0)).severity,
+            WaitSeverity::Slowed
         );
         world.advance(5000);
-        let wait = only(&mut world, &Cause::NoPermits(0));
-        assert_eq!((wait.severity, wait.since_ms), (Severity::Stopped, ran_out));
+        let wait = only(&mut world, &WaitReason::NoPermits(0));
+        assert_eq!(
+            (wait.severity, wait.since_ms),
+            (WaitSeverity::Stopped, ran_out)
+        );
         client.flow(&mut world, 7, 100);
         assert_eq!(causes(&mut world), []);
         world.advance(5000);
-        only(&mut world, &Cause::AwaitingAcks(5));
+        only(&mut world, &WaitReason::AwaitingAcks(5));
         client.say(&mut world, &say::close_consumer(7, 99));
         assert_eq!(
-            only(&mut world, &Cause::NoConsumer(5)).since_ms,
+            only(&mut world, &WaitReason::NoConsumer(5)).since_ms,
             world.now.wall_ms
         );
     }
@@ -300,15 +326,15 @@ fn each_limit_of_unacknowledged_messages_is_told_apart() {
     let cases: [(Configure, _); 3] = [
         (
             |c| c.settings.policies.max_unacked_per_consumer = 10,
-            Cause::ConsumerUnacked,
+            WaitReason::ConsumerUnacked,
         ),
         (
             |c| c.settings.policies.max_unacked_per_subscription = 10,
-            Cause::SubscriptionUnacked,
+            WaitReason::SubscriptionUnacked,
         ),
         (
             |c| c.settings.max_unacked_messages_per_broker = 20,
-            Cause::BrokerUnacked,
+            WaitReason::BrokerUnacked,
         ),
     ];
     for (configure, cause) in cases {
@@ -317,7 +343,11 @@ fn each_limit_of_unacknowledged_messages_is_told_apart() {
         publish(&mut world, &client, 12, 1);
         let usage = only(&mut world, &cause).usage.unwrap();
         assert_eq!((usage.value, usage.limit), (10, 10));
-        let ids = client.messages(&mut world).iter().map(Got::id).collect();
+        let ids = client
+            .messages(&mut world)
+            .iter()
+            .map(DeliveredTestMessage::id)
+            .collect();
         client.ack(&mut world, 7, ids, false);
         assert_eq!(causes(&mut world), []);
     }
@@ -332,7 +362,10 @@ fn a_dispatch_rate_is_named_until_the_backlog_is_out() {
     world.run_until_idle();
     let began = world.now.wall_ms;
     world.pass(2500, 50);
-    let wait = only(&mut world, &Cause::DispatchRate(RateLevel::Broker, 1));
+    let wait = only(
+        &mut world,
+        &WaitReason::DispatchRate(DispatchRateScope::Broker, 1),
+    );
     assert_eq!((wait.since_ms, wait.usage.unwrap().limit), (began, 10));
     world.pass(4000, 50);
     assert_eq!(causes(&mut world), []);
@@ -349,13 +382,13 @@ fn a_backlog_quota_explains_the_producer_that_it_has_closed() {
     );
     publish(&mut world, &client, 10, 1000);
     world.pass(3000, 500);
-    let filter = Filter {
+    let filter = DiagnosisFilter {
         topic: TopicName::parse(&topic).ok(),
         producer: Some("closed".into()),
-        ..Filter::default()
+        ..DiagnosisFilter::default()
     };
     let wait = pages(&mut world, filter).concat().remove(0).wait;
-    assert_eq!(wait.cause, Cause::BacklogQuota("slow".into()));
+    assert_eq!(wait.cause, WaitReason::BacklogQuota("slow".into()));
     assert!(
         wait.usage
             .is_some_and(|usage| usage.limit == 5000 && usage.value >= 10_000),
@@ -366,12 +399,12 @@ fn a_backlog_quota_explains_the_producer_that_it_has_closed() {
 #[test]
 fn a_consumer_that_does_not_read_fills_its_window() {
     let (mut world, topic, producer) = setup(|_| {});
-    let mut consumer = Client::connect(&mut world, 0);
+    let mut consumer = ScriptedClient::connect(&mut world, 0);
     consumer.consume(&mut world, &topic, "s", true, 7, 100);
     world.conns[consumer.peer.0].stuck = true;
     publish(&mut world, &producer, 15, 100_000);
     assert_eq!(
-        only(&mut world, &Cause::DeliveryWindow)
+        only(&mut world, &WaitReason::DeliveryWindow)
             .usage
             .unwrap()
             .limit,
@@ -390,7 +423,7 @@ fn draining_keys_name_their_holder() {
             client.publish_keyed(&mut world, id * 20 + key, &format!("k{key}"), "x");
         }
     }
-    only(&mut world, &Cause::KeysDraining("old".into()));
+    only(&mut world, &WaitReason::KeysDraining("old".into()));
     client.say(&mut world, &say::close_consumer(7, 99));
     assert_eq!(causes(&mut world), []);
 }
@@ -401,7 +434,7 @@ fn keys_without_an_owner_are_not_called_draining() {
     client.say(&mut world, &wanting(&topic, 7, 99, 0, 100));
     client.flow(&mut world, 7, 100);
     client.publish_keyed(&mut world, 0, HIGH, "x");
-    only(&mut world, &Cause::KeysUnassigned);
+    only(&mut world, &WaitReason::KeysUnassigned);
 }
 
 #[test]
@@ -418,7 +451,7 @@ fn delayed_messages_say_until_when() {
     }
     only(
         &mut world,
-        &Cause::Delayed {
+        &WaitReason::Delayed {
             entries: 2,
             until_ms,
         },
@@ -440,13 +473,15 @@ fn a_standby_is_mentioned_only_to_those_who_ask() {
     let consumer = Some("c".into());
     let found = causes_of(
         &mut world,
-        Filter {
+        DiagnosisFilter {
             consumer,
-            ..Filter::default()
+            ..DiagnosisFilter::default()
         },
     );
     assert!(
-        found.len() == 2 && found.contains(&Cause::None) && found.contains(&Cause::Standby),
+        found.len() == 2
+            && found.contains(&WaitReason::None)
+            && found.contains(&WaitReason::Standby),
         "{found:?}"
     );
 }
@@ -464,9 +499,9 @@ fn pages_cover_each_subscription_of_the_named_topic_once() {
     let topic = TopicName::parse(&topic).ok();
     let pages = pages(
         &mut world,
-        Filter {
+        DiagnosisFilter {
             topic,
-            ..Filter::default()
+            ..DiagnosisFilter::default()
         },
     );
     assert!(pages.iter().all(|page| page.len() < 300));
@@ -484,14 +519,18 @@ fn an_entry_that_is_rejected_again_and_again_is_a_poison_message() {
     let (mut world, topic, mut client) = setup(|_| {});
     client.consume(&mut world, &topic, "s", true, 7, 1000);
     publish(&mut world, &client, 5, 10);
-    let mut ids: Vec<_> = client.messages(&mut world).iter().map(Got::id).collect();
+    let mut ids: Vec<_> = client
+        .messages(&mut world)
+        .iter()
+        .map(DeliveredTestMessage::id)
+        .collect();
     let poison = ids.remove(1);
     client.ack(&mut world, 7, ids, false);
     for times in 1..=12 {
         client.say(&mut world, &say::redeliver(7, vec![poison.clone()], None));
         assert_eq!(client.messages(&mut world).len(), 1);
         let position = Position::new(poison.ledger_id as i64, poison.entry_id as i64);
-        let cause = Cause::Redelivered {
+        let cause = WaitReason::Redelivered {
             position,
             times,
             published_ms: 0,
@@ -512,8 +551,8 @@ fn a_small_backlog_of_an_idle_topic_is_reported() {
     publish(&mut world, &client, 2, 1);
     world.cut(client.peer);
     world.elapse(10_000);
-    let found = pages(&mut world, Filter::default()).concat();
+    let found = pages(&mut world, DiagnosisFilter::default()).concat();
     assert_eq!(found.len(), 1);
-    assert_eq!(found[0].wait.cause, Cause::NoConsumer(2));
+    assert_eq!(found[0].wait.cause, WaitReason::NoConsumer(2));
     assert_eq!(found[0].subject.subscription, None, "the topic is idle");
 }

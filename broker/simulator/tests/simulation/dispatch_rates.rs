@@ -2,12 +2,12 @@
 
 use vela_engine::CoreEngine as _;
 use vela_engine::Settings;
-use vela_engine::admin::{Answer, RateLevel, TopicRequest};
-use vela_engine::metadata::{DispatchRate, Rate};
+use vela_engine::admin::{AdminResponse, DispatchRateScope, TopicRequest};
+use vela_engine::metadata::{DispatchRate, MessageAndByteRate};
 
 use super::policies::world_with;
 use vela_simulator::World;
-use vela_simulator::client::{Client, say};
+use vela_simulator::client::{ScriptedClient, say};
 use vela_simulator::rng::{Rng, seeds_with_fresh};
 use vela_simulator::scenario::{NAMESPACE, policies_key};
 
@@ -21,7 +21,7 @@ pub fn rate(messages: i64, bytes: i64, period: u64) -> String {
 /// Sets random dispatch rate limits on all levels, for the randomized tests.
 pub fn limit_at_random(settings: &mut Settings, rng: &mut Rng) {
     let mut rate = || DispatchRate {
-        limit: Rate {
+        limit: MessageAndByteRate {
             messages: rng.below(2) * rng.range(5, 50),
             bytes: rng.below(2) * rng.range(10_000, 50_000),
         },
@@ -36,7 +36,7 @@ pub fn limit_at_random(settings: &mut Settings, rng: &mut Rng) {
 /// Returns whether a subscription of the topic is waiting for a dispatch rate limiter.
 pub fn is_throttled(world: &mut World, topic: &str) -> bool {
     match world.ask(topic, TopicRequest::Stats { oldest: false }) {
-        Some(Answer::Stats(stats)) => stats
+        Some(AdminResponse::Stats(stats)) => stats
             .subscriptions
             .values()
             .any(|sub| sub.throttle.held.is_some()),
@@ -48,8 +48,8 @@ pub fn is_throttled(world: &mut World, topic: &str) -> bool {
 struct Scene {
     world: World,
     topics: [String; 2],
-    producer: Client,
-    consumer: Client,
+    producer: ScriptedClient,
+    consumer: ScriptedClient,
 }
 
 impl Scene {
@@ -57,8 +57,8 @@ impl Scene {
         let mut world = world_with(settings);
         let topics = [0, 1].map(|core| world.topic_on(core, "t"));
         let (mut producer, mut consumer) = (
-            Client::connect(&mut world, 0),
-            Client::connect(&mut world, 0),
+            ScriptedClient::connect(&mut world, 0),
+            ScriptedClient::connect(&mut world, 0),
         );
         for (id, topic) in (0..).zip(&topics) {
             producer.producer(&mut world, topic, id);
@@ -160,7 +160,7 @@ fn the_narrowest_policy_wins_and_a_change_acts_at_once() {
     let held = throttle.held.unwrap();
     assert_eq!(
         (held.level, held.bytes, held.limit, held.since_ms),
-        (RateLevel::Subscription, false, 2, since)
+        (DispatchRateScope::Subscription, false, 2, since)
     );
     assert_eq!(throttle.events, [[3, 0], [0, 0], [0, 0]]);
     let inherited = format!(

@@ -7,11 +7,11 @@ use vela_codec::entry::{self, Entry};
 use vela_config::Interceptors;
 use vela_engine::admin::TopicRequest;
 use vela_proto::{self as proto, BrokerEntryMetadata, MessageMetadata, base_command::Type};
-use vela_test_support::memory::Kept;
+use vela_test_support::memory::TornWrite;
 
 use crate::merging;
 use crate::retention::HOUR;
-use vela_simulator::client::{Client, say};
+use vela_simulator::client::{ScriptedClient, say};
 use vela_simulator::rng::{Rng, seeds};
 use vela_simulator::{World, WorldConfig};
 
@@ -27,18 +27,21 @@ fn config() -> WorldConfig {
     config
 }
 
-fn connect(world: &mut World, supports: bool, version: i32) -> Client {
+fn connect(world: &mut World, supports: bool, version: i32) -> ScriptedClient {
     let mut command = say::connect();
     let connect = command.connect.as_mut().unwrap();
     connect.protocol_version = Some(version);
     let flags = connect.feature_flags.get_or_insert_default();
     flags.supports_broker_entry_metadata = Some(supports);
-    Client::connect_with(world, 0, &command)
+    ScriptedClient::connect_with(world, 0, &command)
 }
 
 /// Returns the broker entry metadata and the message count of each entry that the client has
 /// received.
-fn received(world: &mut World, client: &mut Client) -> Vec<(Option<BrokerEntryMetadata>, u64)> {
+fn received(
+    world: &mut World,
+    client: &mut ScriptedClient,
+) -> Vec<(Option<BrokerEntryMetadata>, u64)> {
     client.settle(world);
     let frames = client.inbox.drain(..);
     let frames = frames.filter(|frame| frame.command.message.is_some());
@@ -53,7 +56,7 @@ fn received(world: &mut World, client: &mut Client) -> Vec<(Option<BrokerEntryMe
 
 fn read(
     world: &mut World,
-    mut client: Client,
+    mut client: ScriptedClient,
     topic: &str,
     compacted: bool,
 ) -> Vec<(Option<BrokerEntryMetadata>, u64)> {
@@ -82,9 +85,10 @@ fn the_index_is_continuous_over_batches_markers_ledgers_and_crashes() {
         config.settings.managed_ledger_max_entries_per_ledger = 7;
         config.settings.policies.deduplication = seed % 2 == 0;
         let (mut world, topic) = (World::new(config), merging::topic(0));
-        Client::producing(&mut world, 0, &topic).subscribe(&mut world, &topic, "keep", false, 1);
+        ScriptedClient::producing(&mut world, 0, &topic)
+            .subscribe(&mut world, &topic, "keep", false, 1);
         for _ in 0..20 {
-            let client = Client::producing(&mut world, 0, &topic);
+            let client = ScriptedClient::producing(&mut world, 0, &topic);
             for sequence_id in 0..rng.below(8) {
                 let kind = rng.below(5) as i32;
                 let metadata = MessageMetadata {
@@ -96,10 +100,10 @@ fn the_index_is_continuous_over_batches_markers_ledgers_and_crashes() {
                 client.send_metadata(&mut world, metadata, b"m");
             }
             world.run_steps(rng.below(8));
-            let torn = Kept::Prefix(rng.below(500) as usize);
+            let torn = TornWrite::Prefix(rng.below(500) as usize);
             match rng.below(3) {
                 0 => world.restart(),
-                1 => world.crash(|_, _| Kept::All),
+                1 => world.crash(|_, _| TornWrite::All),
                 _ => world.crash(|_, _| torn),
             }
         }
@@ -116,19 +120,19 @@ fn the_index_is_continuous_over_batches_markers_ledgers_and_crashes() {
 #[test]
 fn the_index_continues_after_all_entries_were_trimmed_and_after_a_time_without_it() {
     let (mut world, topic) = (World::new(config()), merging::topic(0));
-    let mut client = Client::producing(&mut world, 0, &topic);
+    let mut client = ScriptedClient::producing(&mut world, 0, &topic);
     client.send_batch(&mut world, 1, 0, 5, "m");
     client.receipt(&mut world);
     merging::wait(&mut world, 5 * HOUR);
     assert_eq!(world.internal_stats(&topic).entries, 0);
     world.config.settings.broker_entry_metadata = Interceptors::default();
     world.restart();
-    let mut client = Client::producing(&mut world, 0, &topic);
+    let mut client = ScriptedClient::producing(&mut world, 0, &topic);
     client.subscribe(&mut world, &topic, "keep", false, 1);
     client.publish(&mut world, 1, 0, "without");
     world.config.settings.broker_entry_metadata.index = true;
     world.restart();
-    Client::producing(&mut world, 0, &topic).send(&mut world, 1, 0, "with");
+    ScriptedClient::producing(&mut world, 0, &topic).send(&mut world, 1, 0, "with");
     let client = connect(&mut world, true, 21);
     let only_index = BrokerEntryMetadata {
         broker_timestamp: None,
@@ -141,7 +145,7 @@ fn the_index_continues_after_all_entries_were_trimmed_and_after_a_time_without_i
 #[test]
 fn only_a_client_that_supports_it_receives_it_and_only_if_it_is_exposed() {
     let (mut world, topic) = (World::new(config()), merging::topic(0));
-    let mut client = Client::producing(&mut world, 0, &topic);
+    let mut client = ScriptedClient::producing(&mut world, 0, &topic);
     client.subscribe(&mut world, &topic, "keep", false, 1);
     client.publish(&mut world, 1, 0, "m");
     let stored = BrokerEntryMetadata {
@@ -201,7 +205,7 @@ fn metadata_that_a_producer_sends_is_dropped() {
 #[test]
 fn compaction_keeps_the_index_of_a_message_and_of_a_batch_that_it_rewrites() {
     let (mut world, topic) = (World::new(config()), merging::topic(0));
-    let client = Client::producing(&mut world, 0, &topic);
+    let client = ScriptedClient::producing(&mut world, 0, &topic);
     let mut batch = BatchWriter::new(usize::MAX, usize::MAX);
     for key in ["a", "b", "c"] {
         let single = proto::SingleMessageMetadata {
@@ -220,8 +224,8 @@ fn compaction_keeps_the_index_of_a_message_and_of_a_batch_that_it_rewrites() {
     world.run_until_idle();
     world.ask(&topic, TopicRequest::Compact);
     merging::wait(&mut world, 1000);
-    world.crash(|_, _| Kept::Nothing);
-    Client::producing(&mut world, 0, &topic).send(&mut world, 1, 0, "after");
+    world.crash(|_, _| TornWrite::Nothing);
+    ScriptedClient::producing(&mut world, 0, &topic).send(&mut world, 1, 0, "after");
     assert_eq!(indexes(&mut world, &topic, true), [3, 4, 5]);
 }
 
@@ -230,8 +234,8 @@ fn a_sort_keeps_the_index_and_does_not_set_it_back() {
     let (mut world, topic) = (merging::thin_log(config()), merging::topic(0));
     merging::wait(&mut world, 5 * HOUR);
     assert!(merging::moved(&world) > 0);
-    world.crash(|_, _| Kept::Nothing);
-    Client::producing(&mut world, 0, &topic).send(&mut world, 1, 0, "after");
+    world.crash(|_, _| TornWrite::Nothing);
+    ScriptedClient::producing(&mut world, 0, &topic).send(&mut world, 1, 0, "after");
     assert_eq!(indexes(&mut world, &topic, false), Vec::from_iter(0..=120));
 }
 
@@ -241,7 +245,7 @@ fn seek_and_expiry_use_the_time_of_the_broker() {
     config.settings.message_expiry_check_interval_ms = 1000;
     config.settings.policies.ttl_seconds = 25;
     let (mut world, topic) = (World::new(config), merging::topic(0));
-    let mut client = Client::producing(&mut world, 0, &topic);
+    let mut client = ScriptedClient::producing(&mut world, 0, &topic);
     client.subscribe(&mut world, &topic, "s", false, 1);
     let start = world.now.wall_ms;
     // The producer's clock is far ahead, then far behind.

@@ -6,13 +6,13 @@ use vela_engine::admin::{QuotaKind, SubscriptionStats};
 use vela_engine::metadata::grace;
 use vela_proto::command_subscribe::SubType;
 use vela_proto::{MessageIdData, base_command::Type};
-use vela_test_support::memory::Kept;
+use vela_test_support::memory::TornWrite;
 
 use super::restart::small;
-use vela_simulator::client::{Client, Got, say};
+use vela_simulator::client::{DeliveredTestMessage, ScriptedClient, say};
 use vela_simulator::rng::{Rng, seeds};
 use vela_simulator::scenario::{NAMESPACE, policies_key};
-use vela_simulator::{Peer, World, WorldConfig};
+use vela_simulator::{ConnectionHandle, World, WorldConfig};
 
 /// The interval between two expiry checks, and the TTL.
 const EVERY: u64 = 1000;
@@ -69,8 +69,18 @@ fn old_messages_leave_every_durable_subscription_and_no_consumer_is_closed() {
     assert_eq!(after["s"].consumers[0].permits, 7);
     // Acknowledging an expired message, or requesting its redelivery, is no error.
     let of = |consumer| held.iter().filter(move |got| got.consumer == consumer);
-    client.ack(&mut world, 1, of(1).map(Got::id).collect(), false);
-    client.ack(&mut world, 2, of(2).map(Got::id).take(1).collect(), false);
+    client.ack(
+        &mut world,
+        1,
+        of(1).map(DeliveredTestMessage::id).collect(),
+        false,
+    );
+    client.ack(
+        &mut world,
+        2,
+        of(2).map(DeliveredTestMessage::id).take(1).collect(),
+        false,
+    );
     for consumer in [1, 2] {
         client.say(&mut world, &say::redeliver(consumer, Vec::new(), None));
     }
@@ -177,7 +187,7 @@ fn a_suspended_ttl_waits_once_and_what_has_expired_stays_so() {
     let mut world = World::new(config);
     let topic = world.topic_on(1, "t");
     let send = |world: &mut World| {
-        let mut client = Client::producing(world, 0, &topic);
+        let mut client = ScriptedClient::producing(world, 0, &topic);
         client.subscribe(world, &topic, "s", true, 1);
         client.publish(world, 1, 0, "m");
     };
@@ -185,13 +195,13 @@ fn a_suspended_ttl_waits_once_and_what_has_expired_stays_so() {
     let stored = grace::suspend(&r#"{"message_ttl_in_seconds": 10}"#.into()).unwrap();
     world.put_metadata(vela_metadata::Table::Grace.all(), grace::GRACE_RUNNING);
     world.put_metadata(NAMESPACE, stored.as_bytes());
-    world.crash(|_, _| Kept::Nothing);
+    world.crash(|_, _| TornWrite::Nothing);
     world.pass(5 * TTL - EVERY, EVERY);
     assert_eq!(backlog(&mut world, &topic), 1, "it is suspended");
     world.pass(2 * EVERY, EVERY);
     assert_eq!(backlog(&mut world, &topic), 0, "it has waited");
     send(&mut world);
-    world.crash(|_, _| Kept::Nothing);
+    world.crash(|_, _| TornWrite::Nothing);
     assert_eq!(backlog(&mut world, &topic), 1);
     world.pass(TTL + 2 * EVERY, EVERY);
     assert_eq!(backlog(&mut world, &topic), 0, "it has acted before");
@@ -208,7 +218,7 @@ struct Run {
     world: World,
     rng: Rng,
     topic: String,
-    peer: Option<Peer>,
+    peer: Option<ConnectionHandle>,
     /// When each message was published, by its number.
     published: Vec<u64>,
     stored: BTreeSet<usize>,
@@ -219,7 +229,7 @@ struct Run {
 
 impl Run {
     fn connect(&mut self) {
-        let mut client = Client::producing(&mut self.world, 0, &self.topic);
+        let mut client = ScriptedClient::producing(&mut self.world, 0, &self.topic);
         for (name, kind, consumers) in SUBSCRIPTIONS {
             for consumer in consumers {
                 let request = client.request();
@@ -271,7 +281,7 @@ impl Run {
                 self.world.advance(ms);
             }
             99 if self.rng.one_in(5) => {
-                self.world.crash(|_, _| Kept::Nothing);
+                self.world.crash(|_, _| TornWrite::Nothing);
                 self.world.wake_all();
                 self.peer = None;
             }
@@ -285,7 +295,7 @@ impl Run {
         assert!(self.world.is_open(peer), "the broker closed a connection");
         for incoming in self.world.take(peer) {
             assert_ne!(incoming.command.r#type, Type::CloseConsumer as i32);
-            if let Some(got) = Got::from(&incoming) {
+            if let Some(got) = DeliveredTestMessage::from(&incoming) {
                 let number = got.text().parse().unwrap();
                 self.held.push((got.consumer, got.id(), number));
             } else if let Some(receipt) = incoming.command.send_receipt {
@@ -308,7 +318,7 @@ impl Run {
         let oldest = self.world.now.wall_ms - TTL;
         let mut left = 0;
         for ((name, ..), acked) in SUBSCRIPTIONS.iter().zip(&self.acked) {
-            let mut client = Client::connect(&mut self.world, 0);
+            let mut client = ScriptedClient::connect(&mut self.world, 0);
             client.consume(&mut self.world, &self.topic, name, true, 1, 100_000);
             let mut got = BTreeSet::new();
             loop {
@@ -318,7 +328,7 @@ impl Run {
                     break;
                 }
                 got.extend(some.iter().map(|got| got.text().parse::<usize>().unwrap()));
-                let ids = some.iter().map(Got::id).collect();
+                let ids = some.iter().map(DeliveredTestMessage::id).collect();
                 client.ack(&mut self.world, 1, ids, false);
             }
             let old = got.iter().find(|n| self.published[**n] + EVERY < oldest);

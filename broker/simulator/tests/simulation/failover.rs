@@ -1,16 +1,23 @@
 //! Failover subscriptions: which consumer is active, when a change takes effect, and what the next consumer receives.
 
-use vela_engine::Metadata;
+use vela_engine::CoreMetadataCache;
 use vela_engine::name::TopicName;
 use vela_proto::base_command::Type;
 use vela_proto::command_subscribe::SubType;
 
 use super::consume::filled;
 use vela_simulator::World;
-use vela_simulator::client::{Client, say};
+use vela_simulator::client::{ScriptedClient, say};
 
 /// Subscribes a named Failover consumer.
-fn join(client: &mut Client, world: &mut World, topic: &str, id: u64, name: &str, priority: i32) {
+fn join(
+    client: &mut ScriptedClient,
+    world: &mut World,
+    topic: &str,
+    id: u64,
+    name: &str,
+    priority: i32,
+) {
     let mut subscribe = say::subscribe(topic, "s", false, id, client.request());
     subscribe.sub_type = SubType::Failover as i32;
     subscribe.consumer_name = Some(name.into());
@@ -19,7 +26,7 @@ fn join(client: &mut Client, world: &mut World, topic: &str, id: u64, name: &str
 }
 
 /// Returns the consumer id and `is_active` flag of each ACTIVE_CONSUMER_CHANGE received so far.
-fn changes(client: &mut Client, world: &mut World) -> Vec<(u64, bool)> {
+fn changes(client: &mut ScriptedClient, world: &mut World) -> Vec<(u64, bool)> {
     client.settle(world);
     let frames = client
         .inbox
@@ -102,7 +109,7 @@ fn only_the_best_priority_level_is_chosen_from() {
 fn partitions_take_turns_among_the_names() {
     let (mut world, _, mut client) = filled(&[]);
     let name = TopicName::parse("persistent://public/default/p").unwrap();
-    let (key, value) = Metadata::partitioned_entry(&name, 4);
+    let (key, value) = CoreMetadataCache::partitioned_entry(&name, 4);
     world.apply_metadata(&key, &value);
     for partition in 0..4_u64 {
         let topic = format!("persistent://public/default/p-partition-{partition}");
@@ -194,7 +201,7 @@ fn a_change_ends_with_the_last_consumer() {
 /// An unload closes all consumers, as in Pulsar; a seek closes only the active one.
 #[test]
 fn an_unload_closes_those_that_wait_too() {
-    let closed = |client: &mut Client, world: &mut World| {
+    let closed = |client: &mut ScriptedClient, world: &mut World| {
         client.settle(world);
         let closed = std::mem::take(&mut client.inbox).into_iter();
         let mut closed: Vec<u64> = closed

@@ -5,8 +5,8 @@ use bytes::BytesMut;
 use vela_proto::command_subscribe::SubType;
 use vela_proto::{ServerError, base_command::Type};
 
-use vela_simulator::client::{Client, say};
-use vela_simulator::{Step, World, WorldConfig};
+use vela_simulator::client::{ScriptedClient, say};
+use vela_simulator::{SimulationStep, World, WorldConfig};
 
 /// Creates a world with one core, so that its event loop iterations can be counted.
 fn world() -> World {
@@ -15,11 +15,11 @@ fn world() -> World {
 
 /// Finishes one event loop iteration and completes its output and writes, without starting another.
 fn turn(world: &mut World) {
-    world.apply(Step::Turn(0), usize::MAX);
-    world.run_except(|step| !matches!(step, Step::Output(_) | Step::Write(_)));
+    world.apply(SimulationStep::Turn(0), usize::MAX);
+    world.run_except(|step| !matches!(step, SimulationStep::Output(_) | SimulationStep::Write(_)));
 }
 
-fn count(client: &mut Client, world: &mut World, kind: Type) -> usize {
+fn count(client: &mut ScriptedClient, world: &mut World, kind: Type) -> usize {
     client.listen(world);
     client.kinds().iter().filter(|got| **got == kind).count()
 }
@@ -27,7 +27,7 @@ fn count(client: &mut Client, world: &mut World, kind: Type) -> usize {
 #[test]
 fn two_hundred_subscribes_in_one_write_let_others_through() {
     let (mut world, topic, mut greedy) = world().with_client(0);
-    let mut other = Client::connect(&mut world, 0);
+    let mut other = ScriptedClient::connect(&mut world, 0);
     let mut all = BytesMut::new();
     for id in 0..200 {
         let mut subscribe = say::subscribe(&topic, "s", true, id, 1000 + id);
@@ -38,7 +38,9 @@ fn two_hundred_subscribes_in_one_write_let_others_through() {
     world.feed(greedy.peer, &all);
     // Read all pending socket data before the event loop iteration ends.
     let read = |world: &mut World| {
-        world.run_except(|step| !matches!(step, Step::Read(_) | Step::Frames(_)));
+        world.run_except(|step| {
+            !matches!(step, SimulationStep::Read(_) | SimulationStep::Frames(_))
+        });
     };
     let (mut turns, mut before, mut most) = (0, 0, 0);
     let mut served = None;
@@ -99,25 +101,25 @@ fn commands_that_wait_stay_in_order() {
 fn who_leaves_waits_no_more() {
     let mut world = world();
     let topic = world.topic_on(0, "t");
-    let client = Client::connect(&mut world, 0);
+    let client = ScriptedClient::connect(&mut world, 0);
     let mut all = BytesMut::new();
     for id in 0..100 {
         let subscribe = say::subscribe(&topic, "s", true, id, 1000 + id);
         all.extend_from_slice(&say::bytes(&say::subscribe_command(subscribe)));
     }
     world.feed(client.peer, &all);
-    world.apply(Step::Read(client.peer), usize::MAX);
+    world.apply(SimulationStep::Read(client.peer), usize::MAX);
     world.cut(client.peer);
     world.run_until_idle();
     assert_eq!(world.totals().consumers, 0);
-    let mut client = Client::connect(&mut world, 0);
+    let mut client = ScriptedClient::connect(&mut world, 0);
     client.subscribe(&mut world, &topic, "s", true, 1);
 }
 
 #[test]
 fn a_pattern_over_many_names_is_applied_in_parts() {
     let mut world = world();
-    let mut client = Client::connect(&mut world, 0);
+    let mut client = ScriptedClient::connect(&mut world, 0);
     let long = "x".repeat(1000);
     for n in 0..300 {
         let topic = format!("persistent://public/default/{long}{n}");
@@ -131,7 +133,7 @@ fn a_pattern_over_many_names_is_applied_in_parts() {
     while count(&mut client, &mut world, Type::GetTopicsOfNamespaceResponse) == 0 {
         let steps = world.steps();
         let step = *steps.first().expect("something goes on");
-        turns += u32::from(matches!(step, Step::Turn(_)));
+        turns += u32::from(matches!(step, SimulationStep::Turn(_)));
         world.apply(step, usize::MAX);
     }
     assert!(turns > 8, "{turns} turns");
@@ -148,7 +150,7 @@ fn questions_about_topics_wait_for_slow_answers_and_none_is_refused() {
     let mut config = WorldConfig::default();
     config.settings.policies.auto_creation.partitions = 3;
     let mut world = World::new(config);
-    let mut client = Client::connect(&mut world, 0);
+    let mut client = ScriptedClient::connect(&mut world, 0);
     const QUESTIONS: u64 = 1500;
     for request_id in 0..QUESTIONS {
         let topic = format!("persistent://public/default/q{request_id}");
@@ -156,7 +158,8 @@ fn questions_about_topics_wait_for_slow_answers_and_none_is_refused() {
         client.say(&mut world, &request);
     }
     // Everything runs except the mail between the cores and the metadata store.
-    let stands = |step: &Step| matches!(step, Step::Mail(..) | Step::Metadata);
+    let stands =
+        |step: &SimulationStep| matches!(step, SimulationStep::Mail(..) | SimulationStep::Metadata);
     world.run_except(stands);
     let answers = count(&mut client, &mut world, Type::PartitionedMetadataResponse);
     assert_eq!(answers, 0, "nobody knows yet");
@@ -175,7 +178,7 @@ fn questions_about_topics_wait_for_slow_answers_and_none_is_refused() {
 #[test]
 fn the_patterns_of_watchers_are_bounded_by_their_bytes() {
     let mut world = world();
-    let mut client = Client::connect(&mut world, 0);
+    let mut client = ScriptedClient::connect(&mut world, 0);
     let large = r"(\w{1,50}){1,20}";
     let mut refused = None;
     for id in 0..256 {
@@ -197,7 +200,7 @@ fn the_patterns_of_watchers_are_bounded_by_their_bytes() {
     let refused = refused.expect("256 of them are too much");
     assert!((16..=200).contains(&refused), "{refused}");
     // Another connection has its own share.
-    let mut other = Client::connect(&mut world, 0);
+    let mut other = ScriptedClient::connect(&mut world, 0);
     let request = other.request();
     other.say(
         &mut world,
@@ -214,7 +217,7 @@ fn the_patterns_of_watchers_are_bounded_by_their_bytes() {
 }
 
 /// Creates a connection with `consumers` Exclusive consumers, each on its own subscription.
-fn crowded(consumers: u64) -> (World, String, Client) {
+fn crowded(consumers: u64) -> (World, String, ScriptedClient) {
     let (mut world, topic, mut client) = world().with_client(0);
     for id in 0..consumers {
         client.subscribe(&mut world, &topic, &format!("s{id}"), false, id);
@@ -227,7 +230,7 @@ fn the_frames_of_hundreds_of_consumers_take_several_turns() {
     let (mut world, _, mut client) = crowded(300);
     let flows = (0..300).flat_map(|id| say::bytes(&say::flow(id, 1)));
     world.feed(client.peer, &Vec::from_iter(flows));
-    world.run_except(|step| !matches!(step, Step::Read(_) | Step::Frames(_)));
+    world.run_except(|step| !matches!(step, SimulationStep::Read(_) | SimulationStep::Frames(_)));
     turn(&mut world);
     let served = |world: &World| {
         let accounts = world.engine(0).audit().unwrap();
@@ -241,9 +244,9 @@ fn the_frames_of_hundreds_of_consumers_take_several_turns() {
 #[test]
 fn hundreds_of_consumers_are_closed_in_parts_and_before_their_client_is_back() {
     let (mut world, topic, client) = crowded(400);
-    let mut back = Client::connect(&mut world, 0);
+    let mut back = ScriptedClient::connect(&mut world, 0);
     world.cut(client.peer);
-    world.run_except(|step| matches!(step, Step::Turn(_)));
+    world.run_except(|step| matches!(step, SimulationStep::Turn(_)));
     turn(&mut world);
     let left = world.totals().consumers;
     assert!((128..400).contains(&left), "{left}");
@@ -263,14 +266,19 @@ fn the_receipts_of_one_commit_are_spread_over_turns() {
     client.producer(&mut world, &topic, 2);
     // Alternate between two producers, so that their receipts cannot be grouped.
     (0..SENDS).for_each(|n| client.send(&mut world, 1 + n % 2, n, ""));
-    world.run_except(|step| matches!(step, Step::Write(_) | Step::WriteYounger(_)));
+    world.run_except(|step| {
+        matches!(
+            step,
+            SimulationStep::Write(_) | SimulationStep::WriteYounger(_)
+        )
+    });
     world.engine_mut(0).take_work();
     let works = (0..100).map(|_| {
         let write = world
             .steps()
             .into_iter()
-            .find(|it| matches!(it, Step::Write(_)));
-        world.apply(write.unwrap_or(Step::Turn(0)), usize::MAX);
+            .find(|it| matches!(it, SimulationStep::Write(_)));
+        world.apply(write.unwrap_or(SimulationStep::Turn(0)), usize::MAX);
         world.engine_mut(0).take_work()
     });
     let largest = works.max().unwrap();

@@ -1,33 +1,33 @@
 //! A disk that is full or has failed: the errors of producers, the metrics, and what frees space.
 
-use vela_engine::admin::{Answer, CompactionStatus, TopicRequest};
+use vela_engine::admin::{AdminResponse, CompactionStatus, TopicRequest};
 use vela_engine::{CoreEngine as _, ShardHealth};
-use vela_log::wal::{Space, Wal, WalError};
+use vela_log::wal::{DiskSpaceState, Wal, WalError};
 use vela_proto::base_command::Type;
 use vela_proto::{MessageMetadata, ServerError};
-use vela_test_support::memory::Kept;
+use vela_test_support::memory::TornWrite;
 
 use super::merging::wait;
 use super::retention::{MINUTE, read_all, reader, retain};
-use vela_simulator::client::{Client, say};
+use vela_simulator::client::{ScriptedClient, say};
 use vela_simulator::{World, WorldConfig};
 
 const TOPIC: &str = "persistent://public/default/t";
 
 /// One shard, and a producer with id 1.
-fn start() -> (World, Client) {
+fn start() -> (World, ScriptedClient) {
     let mut config = WorldConfig::sized(1, 1);
     config.settings.keep_alive_interval_seconds = 0;
     config.settings.policy_grace_ms = 0;
     config.settings.retention_check_interval_ms = MINUTE;
     config.settings.managed_ledger_max_entries_per_ledger = 50_000;
     let mut world = World::new(config);
-    let client = Client::producing(&mut world, 0, TOPIC);
+    let client = ScriptedClient::producing(&mut world, 0, TOPIC);
     (world, client)
 }
 
 /// Publishes messages of 64 KiB with two keys.
-fn publish(world: &mut World, client: &mut Client, count: u64) {
+fn publish(world: &mut World, client: &mut ScriptedClient, count: u64) {
     for sequence_id in 0..count {
         let metadata = MessageMetadata {
             sequence_id,
@@ -40,7 +40,7 @@ fn publish(world: &mut World, client: &mut Client, count: u64) {
     }
 }
 
-fn set_space(world: &mut World, space: Space) {
+fn set_space(world: &mut World, space: DiskSpaceState) {
     let now = world.now;
     world.engine_mut(0).space_changed(0, space, now);
 }
@@ -49,7 +49,7 @@ fn state(world: &World) -> ShardHealth {
     world.engine(0).stats().shards[0].state
 }
 
-fn reconnect(world: &mut World, client: &mut Client, topic: &str, id: u64) {
+fn reconnect(world: &mut World, client: &mut ScriptedClient, topic: &str, id: u64) {
     let mut command = say::producer(topic, id, client.request(), None);
     command.producer.as_mut().unwrap().epoch = Some(1);
     client.say(world, &command);
@@ -59,7 +59,7 @@ fn reconnect(world: &mut World, client: &mut Client, topic: &str, id: u64) {
 #[test]
 fn a_producer_cannot_reconnect_until_there_is_room() {
     let (mut world, mut client) = start();
-    set_space(&mut world, Space::Low);
+    set_space(&mut world, DiskSpaceState::Low);
     assert_eq!(state(&world), ShardHealth::ShortOfRoom);
     reconnect(&mut world, &mut client, TOPIC, 2);
     let error = client
@@ -79,7 +79,7 @@ fn a_producer_cannot_reconnect_until_there_is_room() {
         4,
     );
     client.expect(&mut world, Type::ProducerSuccess);
-    set_space(&mut world, Space::Ok);
+    set_space(&mut world, DiskSpaceState::Ok);
     reconnect(&mut world, &mut client, TOPIC, 2);
     client.expect(&mut world, Type::ProducerSuccess);
     client.publish(&mut world, 2, 0, "a");
@@ -90,14 +90,14 @@ fn a_producer_cannot_reconnect_until_there_is_room() {
 fn a_refused_producer_starts_afresh_on_the_same_connection() {
     let (mut world, mut client) = start();
     for still_full in [false, true] {
-        set_space(&mut world, Space::Low);
+        set_space(&mut world, DiskSpaceState::Low);
         client.send(&mut world, 1, 0, "refused");
         client.expect(&mut world, Type::SendError);
         if still_full {
             reconnect(&mut world, &mut client, TOPIC, 1);
             client.expect(&mut world, Type::Error);
         }
-        set_space(&mut world, Space::Ok);
+        set_space(&mut world, DiskSpaceState::Ok);
         reconnect(&mut world, &mut client, TOPIC, 1);
         client.expect(&mut world, Type::ProducerSuccess);
         client.publish(&mut world, 1, 0, "stored");
@@ -114,7 +114,7 @@ fn each_failure_of_a_log_is_shown_and_counted() {
     ] {
         let (mut world, mut client) = start();
         assert_eq!(state(&world), ShardHealth::Writable);
-        let heals = error.heals();
+        let heals = error.is_transient();
         world.fail_disk(0, error);
         client.send(&mut world, 1, 0, "a");
         world.run_until_idle();
@@ -138,7 +138,7 @@ fn a_damaged_block_is_counted_once() {
     retain(&mut world, TOPIC, (-1, -1));
     publish(&mut world, &mut client, 1);
     let seq = world.wal(0).committed();
-    world.crash(|_, _| Kept::All);
+    world.crash(|_, _| TornWrite::All);
     world.wal(0).damage(seq);
     // The audit would mistake a reader that stops at a damaged block for a stalled one.
     world.config.audits = false;
@@ -160,11 +160,11 @@ fn left_of(count: u64, retention: (i64, i64), subscribed: bool) -> u64 {
         client.subscribe(&mut world, TOPIC, "s", false, 7);
     }
     publish(&mut world, &mut client, count);
-    set_space(&mut world, Space::Low);
+    set_space(&mut world, DiskSpaceState::Low);
     retain(&mut world, TOPIC, retention);
     wait(&mut world, 2 * MINUTE);
     let left = world.internal_stats(TOPIC).entries;
-    world.crash(|_, _| Kept::Nothing);
+    world.crash(|_, _| TornWrite::Nothing);
     assert_eq!(world.internal_stats(TOPIC).entries, left);
     left
 }
@@ -197,11 +197,12 @@ fn a_ledger_is_closed_at_the_size_that_retention_keeps() {
 fn compaction_may_use_the_headroom_but_not_the_last_room() {
     let (mut world, mut client) = start();
     publish(&mut world, &mut client, 20);
-    for (space, succeeds) in [(Space::Scarce, false), (Space::Low, true)] {
+    for (space, succeeds) in [(DiskSpaceState::Scarce, false), (DiskSpaceState::Low, true)] {
         set_space(&mut world, space);
         world.expect_done(TOPIC, TopicRequest::Compact);
         wait(&mut world, 2 * MINUTE);
-        let Some(Answer::Compaction(status)) = world.ask(TOPIC, TopicRequest::CompactionStatus)
+        let Some(AdminResponse::Compaction(status)) =
+            world.ask(TOPIC, TopicRequest::CompactionStatus)
         else {
             panic!("no status");
         };

@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::BytesMut;
 use vela_engine::admin::{CursorTarget, QuotaKind, SubscriptionRequest, TopicRequest};
 use vela_log::Position;
-use vela_log::wal::{LedgerMark, OffloadState, Wal as _};
+use vela_log::wal::{LedgerOffloadMark, OffloadState, Wal as _};
 use vela_proto::command_subscribe::SubType;
 use vela_proto::{
     CommandSend, CommandSubscribe, MessageIdData, MessageMetadata, ProducerAccessMode,
@@ -19,8 +19,8 @@ use vela_proto::{
 use super::quotas::quota;
 use super::restart::small;
 use vela_simulator::World;
-use vela_simulator::client::transactions::{self as txn, Txn};
-use vela_simulator::client::{Client, Got, say};
+use vela_simulator::client::transactions::{self as txn, ClientTxnId};
+use vela_simulator::client::{DeliveredTestMessage, ScriptedClient, say};
 use vela_simulator::rng::{Rng, seeds_with_fresh};
 use vela_simulator::scenario::NAMESPACE;
 
@@ -51,7 +51,7 @@ struct Sent {
     published_ms: u64,
     /// The delivery time, or 0 if the entry is not delayed.
     due_ms: u64,
-    txn: Option<Txn>,
+    txn: Option<ClientTxnId>,
 }
 
 /// A connected producer.
@@ -78,12 +78,12 @@ struct Consumer {
 struct Run {
     world: World,
     topic: String,
-    client: Client,
+    client: ScriptedClient,
     rng: Rng,
     sent: BTreeMap<Position, Sent>,
     consumers: BTreeMap<u64, Consumer>,
     producers: BTreeMap<u64, Producer>,
-    txn: Option<Txn>,
+    txn: Option<ClientTxnId>,
     /// The number of the last transaction, and when it was opened.
     last_txn: (u64, u64),
     /// The entries that transaction aborts have returned for redelivery.
@@ -159,7 +159,7 @@ impl Run {
         let ((core, shard), now) = (self.world.home(&self.topic), self.world.now);
         let state = OffloadState {
             sort_through: self.world.wal(shard).committed(),
-            gone_through: Some(LedgerMark {
+            gone_through: Some(LedgerOffloadMark {
                 sort: u64::MAX,
                 closed_ms: now.wall_ms,
             }),
@@ -175,7 +175,7 @@ impl Run {
     fn settle(&mut self) {
         self.client.settle(&mut self.world);
         for incoming in std::mem::take(&mut self.client.inbox) {
-            if let Some(got) = Got::from(&incoming) {
+            if let Some(got) = DeliveredTestMessage::from(&incoming) {
                 let at = Position::new(got.ledger as i64, got.entry as i64);
                 let all = self.sent[&at].messages;
                 let open = all & got.ack_set.first().unwrap_or(&all);
@@ -217,7 +217,7 @@ impl Run {
         }
     }
 
-    fn publish(&mut self, count: u32, delay_ms: u64, txn: Option<Txn>) {
+    fn publish(&mut self, count: u32, delay_ms: u64, txn: Option<ClientTxnId>) {
         if !self.producers.contains_key(&1) {
             self.open(1, "again");
         }
@@ -430,7 +430,7 @@ impl Run {
             return self.world.move_shard(shard, 1 - core).unwrap();
         }
         self.world.restart_or_crash(self.rng.one_in(2));
-        self.client = Client::connect(&mut self.world, 0);
+        self.client = ScriptedClient::connect(&mut self.world, 0);
         self.consumers.clear();
         self.producers.clear();
     }

@@ -7,13 +7,13 @@ mod counts;
 use std::collections::BTreeMap;
 
 use vela_engine::CoreEngine as _;
-use vela_engine::admin::diagnosis::{Cause, Filter};
-use vela_engine::admin::{Answer, SubscriptionRequest, TopicRequest};
+use vela_engine::admin::diagnosis::{DiagnosisFilter, WaitReason};
+use vela_engine::admin::{AdminResponse, SubscriptionRequest, TopicRequest};
 use vela_limiter::{Charge, Kind, Owner};
 use vela_proto::command_subscribe::SubType;
 use vela_proto::{MessageIdData, MessageMetadata, ServerError};
-use vela_simulator::client::{Client, Got, say};
-use vela_simulator::{Step, World, WorldConfig};
+use vela_simulator::client::{DeliveredTestMessage, ScriptedClient, say};
+use vela_simulator::{SimulationStep, World, WorldConfig};
 
 use super::diagnosis::causes_of;
 
@@ -21,7 +21,7 @@ use super::diagnosis::causes_of;
 fn backlog(
     count: u64,
     metadata: impl Fn(u64) -> MessageMetadata,
-) -> (World, String, Client, Vec<MessageIdData>) {
+) -> (World, String, ScriptedClient, Vec<MessageIdData>) {
     let mut config = WorldConfig::sized(1, 1);
     config.settings.keep_alive_interval_seconds = 0;
     let (mut world, topic, mut client) = World::new(config).with_producer(0);
@@ -62,17 +62,17 @@ fn crowd(world: &mut World) -> Charge {
 }
 
 fn is_paused(world: &mut World) -> bool {
-    let causes = causes_of(world, Filter::default());
+    let causes = causes_of(world, DiagnosisFilter::default());
     causes
         .iter()
-        .any(|it| matches!(it, Cause::SubscriptionMemory(_)))
+        .any(|it| matches!(it, WaitReason::SubscriptionMemory(_)))
 }
 
-fn entries(messages: &[Got]) -> Vec<u64> {
+fn entries(messages: &[DeliveredTestMessage]) -> Vec<u64> {
     messages.iter().map(|got| got.entry).collect()
 }
 
-fn try_ack(world: &mut World, client: &mut Client, ids: &[MessageIdData]) -> Option<i32> {
+fn try_ack(world: &mut World, client: &mut ScriptedClient, ids: &[MessageIdData]) -> Option<i32> {
     client.say(world, &say::ack(7, ids.to_vec(), false, Some(99)));
     client.ack_response(world).error
 }
@@ -86,7 +86,7 @@ fn a_large_cursor_gets_only_its_holes_until_they_are_closed() {
     let odd = ids[1..4000].iter().step_by(2).cloned().collect();
     client.ack(&mut world, 7, odd, false);
     world.restart_or_crash(false);
-    let mut client = Client::connect(&mut world, 0);
+    let mut client = ScriptedClient::connect(&mut world, 0);
     let held = world.account().held(Kind::Acknowledgments);
     assert!((4000..8000).contains(&held), "{held}");
     client.join(&mut world, &topic, SubType::Exclusive, 7, "a");
@@ -270,7 +270,7 @@ fn a_consumer_gives_its_messages_back_in_steps_and_in_order() {
             &mut world,
             &say::ack(8, ids[4999..5000].to_vec(), false, None),
         );
-        world.run_except(|step| matches!(step, Step::Turn(_)));
+        world.run_except(|step| matches!(step, SimulationStep::Turn(_)));
         assert!(unacked_now(&mut world, &topic) > 2000);
         if closes {
             client.success(&mut world, 50);
@@ -295,7 +295,7 @@ fn unacked_now(world: &mut World, topic: &str) -> u64 {
     let answer = world.request_topic(topic, TopicRequest::Stats { oldest: false });
     world.run_until_idle();
     match answer.try_recv().unwrap() {
-        Answer::Stats(stats) => stats.subscriptions["s"].unacked,
+        AdminResponse::Stats(stats) => stats.subscriptions["s"].unacked,
         other => panic!("{other:?}"),
     }
 }
@@ -358,7 +358,7 @@ fn a_long_ack_is_taken_in_parts_without_memory_and_answered_once() {
     let mut long = Vec::from_iter(ids.iter().flat_map(|id| vec![id.clone(); 150]));
     long[0].entry_id = 1000;
     client.say(&mut world, &say::ack(7, long.clone(), false, Some(98)));
-    world.run_except(|step| matches!(step, Step::Turn(_)));
+    world.run_except(|step| matches!(step, SimulationStep::Turn(_)));
     assert!((50..100).contains(&unacked_now(&mut world, &topic)));
     assert!(client.ack_response(&mut world).error.is_some());
     assert_eq!(world.stats(&topic).subscriptions["s"].backlog, 0);

@@ -6,14 +6,14 @@ mod policies;
 mod weights;
 
 use vela_engine::CoreEngine as _;
-use vela_engine::admin::{Answer, MetricValues, Request, TopicRequest};
+use vela_engine::admin::{AdminRequest, AdminResponse, MetricValues, TopicRequest};
 use vela_engine::name::TopicName;
 use vela_log::TopicState;
 use vela_log::idle::weight::loaded_bytes;
 use vela_proto::{ServerError, base_command::Type};
-use vela_simulator::client::{Client, say};
+use vela_simulator::client::{ScriptedClient, say};
 use vela_simulator::scenario::NAMESPACE;
-use vela_simulator::{Step, World, WorldConfig};
+use vela_simulator::{SimulationStep, World, WorldConfig};
 
 use super::retention::{HOUR, MINUTE};
 
@@ -32,7 +32,7 @@ fn name(local: impl std::fmt::Display) -> String {
 /// Creates the subscription `s` on a topic, publishes `messages` messages, acknowledges the first
 /// `acked`, and disconnects.
 fn visit(world: &mut World, topic: &str, messages: u64, acked: u32) {
-    let mut client = Client::producing(world, 0, topic);
+    let mut client = ScriptedClient::producing(world, 0, topic);
     client.subscribe(world, topic, "s", true, 1);
     client.publish_many(world, 0..messages, "a message");
     if acked > 0 {
@@ -48,7 +48,7 @@ fn create(world: &mut World, count: usize) {
         .map(|it| TopicName::parse(&name(it)).unwrap())
         .collect();
     let properties = Vec::new();
-    world.request(0, Request::Create { names, properties });
+    world.request(0, AdminRequest::Create { names, properties });
     world.run_until_idle();
 }
 
@@ -64,14 +64,14 @@ fn scrape_with(world: &mut World, mut after_a_page: impl FnMut(&mut World)) -> (
         let (clients, things) = (false, usize::MAX);
         let answer = world.request(
             world.routing.owner(0),
-            Request::Metrics {
+            AdminRequest::Metrics {
                 from,
                 clients,
                 things,
             },
         );
         world.run_until_idle();
-        let Ok(Answer::Metrics(page)) = answer.try_recv() else {
+        let Ok(AdminResponse::Metrics(page)) = answer.try_recv() else {
             panic!("no metrics");
         };
         for topic in page.topics {
@@ -102,8 +102,8 @@ fn stored() -> (World, String) {
     (world, topic)
 }
 
-pub(crate) fn is_read(step: &Step) -> bool {
-    matches!(step, Step::ReadBack(_))
+pub(crate) fn is_read(step: &SimulationStep) -> bool {
+    matches!(step, SimulationStep::ReadBack(_))
 }
 
 #[test]
@@ -141,7 +141,7 @@ fn the_memory_decides_how_many_unused_topics_stay_loaded() {
 #[test]
 fn pipelined_commands_wait_in_order_for_one_read() {
     let (mut world, topic) = stored();
-    let mut client = Client::connect(&mut world, 1);
+    let mut client = ScriptedClient::connect(&mut world, 1);
     client.say(&mut world, &say::producer(&topic, 1, 1, None));
     client.send_many(&mut world, 0..3, "new");
     client.say(&mut world, &say::producer(&topic, 2, 2, None));
@@ -149,10 +149,10 @@ fn pipelined_commands_wait_in_order_for_one_read() {
     let names = world.request_topic(&topic, TopicRequest::Subscriptions);
     world.run_except(is_read);
     assert!(names.try_recv().is_err(), "the topic is not stored");
-    world.apply(Step::ReadBack(0), usize::MAX);
+    world.apply(SimulationStep::ReadBack(0), usize::MAX);
     world.run_except(is_read);
     assert!(!world.steps().iter().any(is_read));
-    assert!(matches!(names.try_recv(), Ok(Answer::Names(names)) if names == ["s"]));
+    assert!(matches!(names.try_recv(), Ok(AdminResponse::Names(names)) if names == ["s"]));
     for sequence_id in 0..3 {
         let receipt = client
             .expect(&mut world, Type::SendReceipt)
@@ -162,7 +162,7 @@ fn pipelined_commands_wait_in_order_for_one_read() {
     }
     assert_eq!(world.totals().producers, 1);
     world.restart_or_crash(false);
-    let mut client = Client::connect(&mut world, 0);
+    let mut client = ScriptedClient::connect(&mut world, 0);
     client.consume(&mut world, &topic, "s", true, 1, 10);
     assert_eq!(client.texts(&mut world), ["a message", "new", "new", "new"]);
 }
@@ -170,13 +170,13 @@ fn pipelined_commands_wait_in_order_for_one_read() {
 #[test]
 fn a_request_that_waits_for_a_topic_follows_its_shard() {
     let (mut world, topic) = stored();
-    let mut client = Client::connect(&mut world, 0);
+    let mut client = ScriptedClient::connect(&mut world, 0);
     client.say(&mut world, &say::producer(&topic, 1, 1, None));
     let deleted = world.request_topic(&topic, TopicRequest::Delete { force: false });
     world.run_except(is_read);
     world.move_shard(0, 1).unwrap();
     client.expect_error(&mut world, 1, ServerError::ServiceNotReady);
-    assert!(matches!(deleted.try_recv(), Ok(Answer::Done)));
+    assert!(matches!(deleted.try_recv(), Ok(AdminResponse::Done)));
     world.restart_or_crash(false);
     assert_eq!(world.totals().topics, 0);
 }
@@ -185,7 +185,7 @@ fn a_request_that_waits_for_a_topic_follows_its_shard() {
 fn a_damaged_topic_is_refused_and_only_force_deletes_it() {
     let (mut world, topic) = stored();
     world.wal(0).edit(|bytes| bytes.fill(7));
-    let mut client = Client::connect(&mut world, 0);
+    let mut client = ScriptedClient::connect(&mut world, 0);
     client.say(&mut world, &say::producer(&topic, 1, 1, None));
     assert!(
         client
@@ -193,7 +193,10 @@ fn a_damaged_topic_is_refused_and_only_force_deletes_it() {
             .contains("damaged")
     );
     let answer = world.ask(&topic, TopicRequest::Delete { force: false });
-    assert!(matches!(answer, Some(Answer::Failed(_))), "{answer:?}");
+    assert!(
+        matches!(answer, Some(AdminResponse::Failed(_))),
+        "{answer:?}"
+    );
     assert_eq!(scrape(&mut world).1.backlog, 1);
     world.expect_done(&topic, TopicRequest::Delete { force: true });
     assert_eq!(world.totals().topics, 0);
@@ -209,7 +212,7 @@ fn lists_and_limits_count_idle_topics_without_loading_them() {
     world.pass(4000, 100);
     world.move_shard(0, 1).unwrap();
     world.apply_metadata(NAMESPACE, r#"{"max_topics_per_namespace": 4200}"#);
-    let mut client = Client::producing(&mut world, 0, &name(77));
+    let mut client = ScriptedClient::producing(&mut world, 0, &name(77));
     client.say(&mut world, &say::producer(&name("more"), 2, 9, None));
     client.expect_error(&mut world, 9, ServerError::NotAllowedError);
     for suffix in ["", "7"] {
@@ -233,7 +236,7 @@ fn lists_and_limits_count_idle_topics_without_loading_them() {
 #[test]
 fn a_compacted_view_outlasts_unloads_and_crashes() {
     let (mut world, topic) = (World::new(config(true)), name("t"));
-    let mut client = Client::producing(&mut world, 0, &topic);
+    let mut client = ScriptedClient::producing(&mut world, 0, &topic);
     client.publish_keyed(&mut world, 0, "key", "old");
     client.publish_keyed(&mut world, 1, "key", "new");
     world.cut(client.peer);
@@ -244,7 +247,7 @@ fn a_compacted_view_outlasts_unloads_and_crashes() {
         if crashes {
             world.restart_or_crash(false);
         }
-        let mut client = Client::connect(&mut world, 0);
+        let mut client = ScriptedClient::connect(&mut world, 0);
         let mut reader = say::reader(&topic, "r", 1, 1);
         reader.read_compacted = Some(true);
         client.subscribe_with(&mut world, reader);

@@ -2,14 +2,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use vela_engine::admin::{Answer, TopicRequest};
+use vela_engine::admin::{AdminResponse, TopicRequest};
 use vela_proto::{ServerError, base_command::Type};
-use vela_test_support::memory::Kept;
+use vela_test_support::memory::TornWrite;
 
-use vela_simulator::client::{Client, Got, say};
+use vela_simulator::client::{DeliveredTestMessage, ScriptedClient, say};
 use vela_simulator::rng::{Rng, seeds};
 use vela_simulator::scenario::{NAMESPACE, policies_key};
-use vela_simulator::{Peer, Step, World, WorldConfig};
+use vela_simulator::{ConnectionHandle, SimulationStep, World, WorldConfig};
 
 /// The interval between two checks, and how long a topic must have been inactive.
 const EVERY: u64 = 200;
@@ -26,7 +26,7 @@ fn config() -> WorldConfig {
 fn exists(world: &mut World, topic: &str) -> bool {
     !matches!(
         world.ask(topic, TopicRequest::Clients),
-        Some(Answer::NoTopic)
+        Some(AdminResponse::NoTopic)
     )
 }
 
@@ -45,8 +45,8 @@ fn a_topic_without_clients_and_subscriptions_goes_for_good() {
         world.topic_on(1, "plain"),
         world.topic_on(1, "subscribed"),
     );
-    let mut client = Client::connect(&mut world, 0);
-    let mut other = Client::connect(&mut world, 1);
+    let mut client = ScriptedClient::connect(&mut world, 0);
+    let mut other = ScriptedClient::connect(&mut world, 1);
     client.producer(&mut world, &used, 1);
     other.producer(&mut world, &plain, 1);
     other.publish(&mut world, 1, 0, "gone");
@@ -58,11 +58,11 @@ fn a_topic_without_clients_and_subscriptions_goes_for_good() {
     wait(&mut world);
     assert!(exists(&mut world, &used) && exists(&mut world, &subscribed));
     assert!(!exists(&mut world, &plain));
-    world.crash(|_, _| Kept::Nothing);
+    world.crash(|_, _| TornWrite::Nothing);
     assert!(!exists(&mut world, &plain));
     assert!(exists(&mut world, &subscribed));
     // A new client finds an empty topic.
-    let mut client = Client::connect(&mut world, 0);
+    let mut client = ScriptedClient::connect(&mut world, 0);
     client.consume(&mut world, &plain, "s", true, 1, 10);
     assert!(client.texts(&mut world).is_empty());
 }
@@ -88,13 +88,13 @@ fn subscriptions_without_backlog_go_in_the_mode_that_says_so() {
     let policy = br#"{"inactive_topic_policies": {"inactiveTopicDeleteMode": "delete_when_subscriptions_caught_up",
         "maxInactiveDurationSeconds": 0, "deleteWhileInactive": true}}"#;
     world.put_metadata(NAMESPACE, policy);
-    let mut client = Client::producing(&mut world, 0, &topic);
+    let mut client = ScriptedClient::producing(&mut world, 0, &topic);
     client.subscribe(&mut world, &topic, "s", true, 1);
     client.publish(&mut world, 1, 0, "a");
     world.cut(client.peer);
     wait(&mut world);
     assert!(exists(&mut world, &topic), "it has a backlog");
-    let mut client = Client::connect(&mut world, 0);
+    let mut client = ScriptedClient::connect(&mut world, 0);
     client.consume(&mut world, &topic, "s", true, 1, 10);
     let got = client.messages(&mut world);
     wait(&mut world);
@@ -111,7 +111,7 @@ fn policies_win() {
     let mut world = World::new(config());
     let topic = world.topic_on(1, "t");
     let client = |world: &mut World| {
-        let mut client = Client::producing(world, 0, &topic);
+        let mut client = ScriptedClient::producing(world, 0, &topic);
         client.publish(world, 1, 0, "m");
         world.cut(client.peer);
         world.run_until_idle();
@@ -166,13 +166,13 @@ fn who_comes_while_a_topic_goes_is_told_to_come_again() {
     let topic = world.topic_on(1, "t");
     world.put_metadata(&policies_key(&topic), br#"{"maxProducers": 7}"#);
     let schema = topic.replacen("persistent://", "schema/", 1);
-    let client = Client::producing(&mut world, 0, &topic);
+    let client = ScriptedClient::producing(&mut world, 0, &topic);
     world.put_metadata(&schema, b"left alone until it goes");
     world.cut(client.peer);
     world.run_until_idle();
-    let mut client = Client::connect(&mut world, 0);
+    let mut client = ScriptedClient::connect(&mut world, 0);
     // Everything runs except the metadata store.
-    let run = |world: &mut World| world.run_except(|step| *step == Step::Metadata);
+    let run = |world: &mut World| world.run_except(|step| *step == SimulationStep::Metadata);
     while !world.stores(&policies_key(&topic)) {
         world.advance(EVERY);
         run(&mut world);
@@ -196,7 +196,7 @@ fn who_comes_while_a_topic_goes_is_told_to_come_again() {
 /// A client of the random runs.
 #[derive(Default)]
 struct Actor {
-    peer: Option<Peer>,
+    peer: Option<ConnectionHandle>,
     next: u64,
     /// By request id: the topic, and whether the request opens a producer.
     asked: BTreeMap<u64, (usize, bool)>,
@@ -274,7 +274,7 @@ impl Run {
                 self.cut(actor);
             }
             _ if self.rng.one_in(10) => {
-                self.world.crash(|_, _| Kept::Nothing);
+                self.world.crash(|_, _| TornWrite::Nothing);
                 (0..3).for_each(|actor| self.lost(actor));
             }
             _ => {}
@@ -366,7 +366,7 @@ impl Run {
             let kind = Type::try_from(incoming.command.r#type).unwrap();
             let actor = &mut self.actors[index];
             let command = incoming.command.clone();
-            if let Some(got) = Got::from(&incoming) {
+            if let Some(got) = DeliveredTestMessage::from(&incoming) {
                 self.done.delivered += 1;
                 let number: u64 = got.text().parse().unwrap();
                 actor.next += 1;
@@ -480,7 +480,7 @@ impl Run {
                 self.done.gone += 1;
                 continue;
             }
-            let mut client = Client::connect(&mut self.world, 0);
+            let mut client = ScriptedClient::connect(&mut self.world, 0);
             client.consume(&mut self.world, &name, "s", true, 1, 100_000);
             let got = client.texts(&mut self.world);
             let got: BTreeSet<u64> = got.iter().map(|text| text.parse().unwrap()).collect();

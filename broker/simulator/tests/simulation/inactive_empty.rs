@@ -1,10 +1,10 @@
 //! Inactive topics that hold nothing, and the setting that closes inactive topics instead of deleting them.
 
-use vela_engine::admin::{Answer, TopicRequest};
+use vela_engine::admin::{AdminResponse, TopicRequest};
 
 use super::policies::world_with;
 use vela_simulator::World;
-use vela_simulator::client::Client;
+use vela_simulator::client::ScriptedClient;
 use vela_simulator::scenario::{NAMESPACE, policies_key};
 
 const EVERY_SECOND: (&str, &str) = ("brokerDeleteInactiveTopicsFrequencySeconds", "1");
@@ -12,13 +12,13 @@ const EVERY_SECOND: (&str, &str) = ("brokerDeleteInactiveTopicsFrequencySeconds"
 /// Returns whether the topic still exists after a producer publishes `messages` messages and
 /// disconnects.
 fn stays(world: &mut World, topic: &str, messages: u64) -> bool {
-    let mut client = Client::producing(world, 0, topic);
+    let mut client = ScriptedClient::producing(world, 0, topic);
     client.publish_many(world, 0..messages, "m");
     world.cut(client.peer);
     world.pass(5000, 500);
     !matches!(
         world.ask(topic, TopicRequest::Clients),
-        Some(Answer::NoTopic)
+        Some(AdminResponse::NoTopic)
     )
 }
 
@@ -60,7 +60,7 @@ fn closing_wins_over_settings_and_policies_that_delete() {
     let policy = r#"{"inactive_topic_policies":{"deleteWhileInactive":true,"maxInactiveDurationSeconds":1}}"#;
     world.apply_metadata(NAMESPACE, policy);
     assert!(stays(&mut world, &topic, 1));
-    let mut client = Client::connect(&mut world, 0);
+    let mut client = ScriptedClient::connect(&mut world, 0);
     client.consume(&mut world, &topic, "s", false, 7, 10);
     assert_eq!(client.texts(&mut world), ["m"]);
 

@@ -1,21 +1,21 @@
 //! A subscription used as a job queue never loses a message silently.
 
-use vela_engine::admin::{SkippedId, SubscriptionRequest, TopicRequest};
+use vela_engine::admin::{SkippedMessageId, SubscriptionRequest, TopicRequest};
 use vela_log::Position;
 use vela_proto::MessageMetadata;
 use vela_simulator::World;
-use vela_simulator::client::{Client, say};
+use vela_simulator::client::{ScriptedClient, say};
 
 const TOPIC: &str = "persistent://public/default/jobs";
 
-fn worker(world: &mut World) -> Client {
-    let mut client = Client::connect(world, 0);
+fn worker(world: &mut World) -> ScriptedClient {
+    let mut client = ScriptedClient::connect(world, 0);
     client.consume(world, TOPIC, "s", true, 1, 1000);
     client
 }
 
 fn publish(world: &mut World, metadata: MessageMetadata) -> Position {
-    let mut producer = Client::producing(world, 0, TOPIC);
+    let mut producer = ScriptedClient::producing(world, 0, TOPIC);
     let publish_time = world.now.wall_ms;
     producer.send_metadata(
         world,
@@ -64,7 +64,7 @@ fn a_ttl_counts_from_the_delivery_time_only_with_its_setting() {
 fn lost_connections_raise_only_the_count_of_the_job_that_kills_its_workers() {
     let world = &mut World::with_settings(|it| it.count_lost_deliveries = true);
     let mut client = worker(world);
-    Client::producing(world, 0, TOPIC).publish_many(world, 0..100, "job");
+    ScriptedClient::producing(world, 0, TOPIC).publish_many(world, 0..100, "job");
     let mut deaths = 0;
     while world.stats(TOPIC).subscriptions["s"].backlog > 0 {
         let got = client.messages(world);
@@ -98,7 +98,7 @@ fn left_after_cancelling(
     let world = &mut World::default();
     worker(world).close_consumer(world, 1);
     let position = Vec::from_iter(entries.into_iter().map(|it| publish(world, it)))[named];
-    let request = SubscriptionRequest::SkipIds(vec![SkippedId {
+    let request = SubscriptionRequest::SkipIds(vec![SkippedMessageId {
         position,
         batch_index: None,
         first_chunk: None,
@@ -132,7 +132,7 @@ fn producers_without_names_do_not_push_a_named_one_out_of_deduplication() {
         ) = (true, 3)
     });
     for expected in [-1, 7, 7] {
-        let mut client = Client::connect(world, 0);
+        let mut client = ScriptedClient::connect(world, 0);
         client.say(world, &say::producer(TOPIC, 1, 1, Some("outbox")));
         assert_eq!(client.producer_success(world).last_sequence_id(), expected);
         client.publish(world, 1, 7, "job");
@@ -150,7 +150,7 @@ fn a_job_that_kills_its_worker_after_minutes_raises_no_other_count() {
         (it.count_lost_deliveries, it.keep_alive_interval_seconds) = (true, 0)
     });
     let mut client = worker(world);
-    Client::producing(world, 0, TOPIC).publish_many(world, 0..10, "job");
+    ScriptedClient::producing(world, 0, TOPIC).publish_many(world, 0..10, "job");
     for expected in [0, 0, 1, 2] {
         world.pass(100_000, 1000);
         let got = client.messages(world);

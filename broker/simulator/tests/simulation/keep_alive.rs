@@ -4,20 +4,20 @@ use vela_limiter::Reason;
 use vela_proto::{ServerError, base_command::Type};
 
 use super::rates::held;
-use vela_simulator::client::{Client, say};
-use vela_simulator::{Peer, World, WorldConfig};
+use vela_simulator::client::{ScriptedClient, say};
+use vela_simulator::{ConnectionHandle, World, WorldConfig};
 
 /// A topic, a client with the producer `me` on it, and a second client that competes for the name.
-fn held_name(config: WorldConfig) -> (World, String, Client, Client) {
+fn held_name(config: WorldConfig) -> (World, String, ScriptedClient, ScriptedClient) {
     let (mut world, topic, mut holder) = World::new(config).with_client(1);
-    let newcomer = Client::connect(&mut world, 1);
+    let newcomer = ScriptedClient::connect(&mut world, 1);
     holder.say(&mut world, &say::producer(&topic, 1, 10, Some("me")));
     holder.expect(&mut world, Type::ProducerSuccess);
     (world, topic, holder, newcomer)
 }
 
 /// Advances the clock second by second, while the runtime reports that it does not read the peer's socket.
-fn pass_unread(world: &mut World, peer: Peer, seconds: u32) {
+fn pass_unread(world: &mut World, peer: ConnectionHandle, seconds: u32) {
     for _ in 0..seconds {
         world.excuse(peer);
         world.elapse(1_000);
@@ -101,7 +101,7 @@ fn a_holder_whose_publishes_wait_is_asked_and_heard_later() {
 fn a_rate_excuses_silence_for_ten_intervals_and_memory_for_ever() {
     for by_rate in [false, true] {
         let mut world = World::with_settings(|s| s.policies.publish_rate.messages = 1);
-        let mut client = Client::connect(&mut world, 0);
+        let mut client = ScriptedClient::connect(&mut world, 0);
         if by_rate {
             client.producer(&mut world, "t", 1);
             client.send_batch(&mut world, 1, 0, i32::MAX, "x");
@@ -120,7 +120,7 @@ fn a_rate_excuses_silence_for_ten_intervals_and_memory_for_ever() {
 #[test]
 fn whoever_is_heard_while_a_rate_holds_it_stays() {
     let mut world = World::with_settings(|s| s.policies.publish_rate.messages = 1);
-    let client = Client::producing(&mut world, 0, "t");
+    let client = ScriptedClient::producing(&mut world, 0, "t");
     client.send_batch(&mut world, 1, 0, i32::MAX, "x");
     for _ in 0..10 {
         pass_unread(&mut world, client.peer, 280);
@@ -144,8 +144,8 @@ fn a_peer_that_does_not_read_its_output_is_silent() {
             },
             ..WorldConfig::default()
         });
-        let mut feeder = Client::connect(&mut world, 0);
-        let mut client = Client::connect(&mut world, 0);
+        let mut feeder = ScriptedClient::connect(&mut world, 0);
+        let mut client = ScriptedClient::connect(&mut world, 0);
         feeder.producer(&mut world, "t", 1);
         client.subscribe(&mut world, "t", "s", true, 7);
         world.conns[client.peer.0].stuck = true;
@@ -156,7 +156,7 @@ fn a_peer_that_does_not_read_its_output_is_silent() {
         assert_eq!(full(&world), 1);
         for _ in 0..100 {
             if reads {
-                world.apply(vela_simulator::Step::Output(client.peer), 100);
+                world.apply(vela_simulator::SimulationStep::Output(client.peer), 100);
                 world.run_until_idle();
             }
             pass_unread(&mut world, client.peer, 1);

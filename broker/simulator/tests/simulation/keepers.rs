@@ -2,15 +2,15 @@
 //! policy can override it.
 
 use serde_json::json;
-use vela_engine::admin::diagnosis::{Cause, Filter, Keeper};
+use vela_engine::admin::diagnosis::{DiagnosisFilter, RetentionReason, WaitReason};
 use vela_engine::admin::{QuotaKind, TopicRequest};
 use vela_engine::name::TopicName;
-use vela_log::wal::{Space, Wal};
+use vela_log::wal::{DiskSpaceState, Wal};
 use vela_proto::MessageMetadata;
-use vela_simulator::client::{Client, Got, transactions as txn};
+use vela_simulator::client::{DeliveredTestMessage, ScriptedClient, transactions as txn};
 use vela_simulator::scenario::NAMESPACE;
 use vela_simulator::{World, WorldConfig};
-use vela_test_support::memory::Kept;
+use vela_test_support::memory::TornWrite;
 
 use super::diagnosis::causes_of;
 use super::merging::{self, wait};
@@ -38,13 +38,17 @@ fn config() -> WorldConfig {
     config
 }
 
-fn start() -> (World, Client) {
+fn start() -> (World, ScriptedClient) {
     let mut world = World::new(config());
-    let client = Client::producing(&mut world, 0, TOPIC);
+    let client = ScriptedClient::producing(&mut world, 0, TOPIC);
     (world, client)
 }
 
-fn publish_with(world: &mut World, client: &mut Client, change: impl Fn(&mut MessageMetadata)) {
+fn publish_with(
+    world: &mut World,
+    client: &mut ScriptedClient,
+    change: impl Fn(&mut MessageMetadata),
+) {
     for sequence_id in 0..MESSAGES {
         let mut metadata = MessageMetadata {
             sequence_id,
@@ -57,30 +61,30 @@ fn publish_with(world: &mut World, client: &mut Client, change: impl Fn(&mut Mes
     }
 }
 
-fn publish(world: &mut World, client: &mut Client) {
+fn publish(world: &mut World, client: &mut ScriptedClient) {
     publish_with(world, client, |_| {});
 }
 
-fn worker(world: &mut World) -> Client {
-    let mut worker = Client::connect(world, 0);
+fn worker(world: &mut World) -> ScriptedClient {
+    let mut worker = ScriptedClient::connect(world, 0);
     worker.consume(world, TOPIC, "s", true, 1, 1000);
     worker
 }
 
-fn numbers(got: &[Got]) -> Vec<u64> {
+fn numbers(got: &[DeliveredTestMessage]) -> Vec<u64> {
     got.iter()
         .map(|it| it.text().trim().parse().unwrap())
         .collect()
 }
 
-fn keeper(world: &mut World) -> Option<Keeper> {
-    let filter = Filter {
+fn keeper(world: &mut World) -> Option<RetentionReason> {
+    let filter = DiagnosisFilter {
         keepers: true,
-        ..Filter::default()
+        ..DiagnosisFilter::default()
     };
     match causes_of(world, filter).as_slice() {
         [] => None,
-        [Cause::Kept(keeper, _)] => Some(keeper.clone()),
+        [WaitReason::Kept(keeper, _)] => Some(keeper.clone()),
         others => panic!("{others:?}"),
     }
 }
@@ -96,7 +100,9 @@ fn shard() -> u32 {
 
 fn fill_disk(world: &mut World, shard: u32) {
     let now = world.now;
-    world.engine_mut(0).space_changed(shard, Space::Low, now);
+    world
+        .engine_mut(0)
+        .space_changed(shard, DiskSpaceState::Low, now);
 }
 
 fn disk_bytes(world: &World) -> u64 {
@@ -125,7 +131,10 @@ fn a_reader_is_overtaken_by_each_policy_and_gets_the_rest_for_its_permits() {
         publish(&mut world, &mut client);
         let early = reader.receive(&mut world, 1, 2);
         assert_eq!(entries_after(&mut world, HOUR), MESSAGES);
-        assert!(matches!(keeper(&mut world), Some(Keeper::Reader(_))));
+        assert!(matches!(
+            keeper(&mut world),
+            Some(RetentionReason::Reader(_))
+        ));
         world.apply_metadata(NAMESPACE, policy.clone());
         assert_eq!(entries_after(&mut world, 2 * MINUTE), left, "{policy}");
         reader.ack_all(&mut world, 1, &early);
@@ -174,20 +183,20 @@ fn a_reader_that_keeps_up_loses_nothing_to_a_full_disk() {
 #[test]
 fn a_backlog_outlasts_a_retention_and_a_full_disk_but_not_a_ttl() {
     for expected in [
-        Keeper::Subscription(Some("s".into())),
-        Keeper::Delayed("s".into()),
-        Keeper::Replicator(Some("b".into())),
+        RetentionReason::Subscription(Some("s".into())),
+        RetentionReason::Delayed("s".into()),
+        RetentionReason::Replicator(Some("b".into())),
     ] {
         let ((mut world, mut client), mut policies) = (start(), json!({}));
-        if let Keeper::Replicator(_) = expected {
+        if let RetentionReason::Replicator(_) = expected {
             policies =
                 json!({"replication_clusters": ["a", "b"], "confirmed_clusters": ["a", "b"]});
             world.apply_metadata(NAMESPACE, policies.to_string());
         } else {
             worker(&mut world);
         }
-        let due =
-            matches!(expected, Keeper::Delayed(_)).then_some((world.now.wall_ms + 9 * HOUR) as i64);
+        let due = matches!(expected, RetentionReason::Delayed(_))
+            .then_some((world.now.wall_ms + 9 * HOUR) as i64);
         publish_with(&mut world, &mut client, |it| it.deliver_at_time = due);
         retain(&mut world, TOPIC, (1, 1));
         fill_disk(&mut world, shard());
@@ -200,7 +209,7 @@ fn a_backlog_outlasts_a_retention_and_a_full_disk_but_not_a_ttl() {
 }
 
 /// A worker acknowledges all messages but the eighth, which may be delayed.
-fn leave_one(world: &mut World, client: &mut Client, is_delayed: bool) {
+fn leave_one(world: &mut World, client: &mut ScriptedClient, is_delayed: bool) {
     let (mut worker, due) = (worker(world), (world.now.wall_ms + HOUR) as i64);
     publish_with(world, client, |it| {
         it.deliver_at_time = (is_delayed && it.sequence_id == 7).then_some(due)
@@ -214,7 +223,7 @@ fn leave_one(world: &mut World, client: &mut Client, is_delayed: bool) {
 fn assert_only_one_is_left(world: &mut World) {
     assert!(disk_bytes(world) < 500_000, "{}", disk_bytes(world));
     assert_eq!(keeper(world), None);
-    world.crash(|_, _| Kept::Nothing);
+    world.crash(|_, _| TornWrite::Nothing);
     let mut worker = worker(world);
     wait(world, HOUR);
     assert_eq!(numbers(&worker.messages(world)), [7]);
@@ -235,7 +244,10 @@ fn a_reader_stops_purges_only_until_the_disk_is_full() {
     reader(&mut world, TOPIC);
     leave_one(&mut world, &mut client, false);
     assert!(disk_bytes(&world) > MESSAGES * SIZE as u64);
-    assert!(matches!(keeper(&mut world), Some(Keeper::Reader(_))));
+    assert!(matches!(
+        keeper(&mut world),
+        Some(RetentionReason::Reader(_))
+    ));
     fill_disk(&mut world, shard());
     wait(&mut world, 5 * MINUTE);
     assert_only_one_is_left(&mut world);
@@ -247,14 +259,14 @@ fn the_size_of_a_retention_ends_the_wait_for_a_first_subscriber() {
         let mut config = config();
         config.settings.unload_at_once(is_idle);
         let mut world = World::new(config);
-        let mut client = Client::producing(&mut world, 0, TOPIC);
+        let mut client = ScriptedClient::producing(&mut world, 0, TOPIC);
         publish(&mut world, &mut client);
         world.cut(client.peer);
         wait(&mut world, 2 * MINUTE);
-        assert_eq!(keeper(&mut world), Some(Keeper::FirstSubscriber));
+        assert_eq!(keeper(&mut world), Some(RetentionReason::FirstSubscriber));
         retain(&mut world, TOPIC, (60, 1));
         wait(&mut world, 2 * MINUTE);
-        assert_eq!(keeper(&mut world), Some(Keeper::Retention));
+        assert_eq!(keeper(&mut world), Some(RetentionReason::Retention));
         assert_eq!(world.internal_stats(TOPIC).entries, IN_A_MEBIBYTE);
     }
 }
@@ -270,7 +282,10 @@ fn an_open_transaction_keeps_entries_until_its_time_out() {
     client.receipt(&mut world);
     publish(&mut world, &mut client);
     assert!(entries_after(&mut world, 50 * MINUTE) > MESSAGES);
-    assert!(matches!(keeper(&mut world), Some(Keeper::Transaction(_))));
+    assert!(matches!(
+        keeper(&mut world),
+        Some(RetentionReason::Transaction(_))
+    ));
     assert!(entries_after(&mut world, 15 * MINUTE) < 2 * OPEN);
 }
 
@@ -282,24 +297,24 @@ fn compaction_keeps_entries_until_its_threshold_and_its_view_until_a_truncation(
         it.partition_key = Some(it.sequence_id.to_string())
     });
     assert_eq!(entries_after(&mut world, HOUR), MESSAGES);
-    assert_eq!(keeper(&mut world), Some(Keeper::Compaction));
+    assert_eq!(keeper(&mut world), Some(RetentionReason::Compaction));
     world.apply_metadata(NAMESPACE, r#"{"compaction_threshold": 1000}"#);
     assert!(entries_after(&mut world, 5 * MINUTE) <= OPEN);
-    assert_eq!(keeper(&mut world), Some(Keeper::View));
+    assert_eq!(keeper(&mut world), Some(RetentionReason::View));
     world.expect_done(TOPIC, TopicRequest::Truncate);
     assert_eq!(keeper(&mut world), None);
 }
 
 #[test]
 fn an_open_ledger_goes_at_its_age_and_a_terminated_one_with_its_inactive_topic() {
-    for expected in [Keeper::Ledger, Keeper::Termination] {
+    for expected in [RetentionReason::Ledger, RetentionReason::Termination] {
         let mut config = config();
         config.settings.managed_ledger_max_entries_per_ledger = 1000;
-        config.settings.policies.inactive.delete = expected == Keeper::Termination;
+        config.settings.policies.inactive.delete = expected == RetentionReason::Termination;
         let mut world = World::new(config);
-        let mut client = Client::producing(&mut world, 0, TOPIC);
+        let mut client = ScriptedClient::producing(&mut world, 0, TOPIC);
         publish(&mut world, &mut client);
-        if expected == Keeper::Termination {
+        if expected == RetentionReason::Termination {
             world.ask(TOPIC, TopicRequest::Terminate);
         }
         assert_eq!(keeper(&mut world), Some(expected));

@@ -8,7 +8,7 @@ use vela_proto::{
 
 use super::consume::filled;
 use vela_simulator::World;
-use vela_simulator::client::{Client, say};
+use vela_simulator::client::{ScriptedClient, say};
 
 /// Builds the SUBSCRIBE of a sticky consumer for the hash range `first..=last`. With two consumers,
 /// the first gets the "low" keys.
@@ -31,7 +31,7 @@ const LOW: &str = "key1";
 pub const HIGH: &str = "hello";
 
 /// Two consumers, 7 for low slots and 8 for high ones.
-fn low_and_high(client: &mut Client, world: &mut World, topic: &str) {
+fn low_and_high(client: &mut ScriptedClient, world: &mut World, topic: &str) {
     for (id, first, last) in [(7, 0, 29_999), (8, 30_000, 65_535)] {
         client.call(world, |request| wanting(topic, id, request, first, last));
     }
@@ -163,7 +163,7 @@ fn a_chunked_message_is_finished_where_it_was_begun() {
         client.ack(&mut world, 7, vec![m.id()], false);
     }
 
-    let chunk = |client: &mut Client, world: &mut World, sequence: u64, id: i32| {
+    let chunk = |client: &mut ScriptedClient, world: &mut World, sequence: u64, id: i32| {
         let metadata = MessageMetadata {
             producer_name: "p".into(),
             sequence_id: sequence,
@@ -232,7 +232,11 @@ fn exclusive(topic: &str, request: u64, mode: KeySharedMode, range: (i32, i32)) 
     say::subscribe_command(subscribe)
 }
 
-fn low_and_high_texts(client: &mut Client, world: &mut World, numbers: std::ops::Range<u64>) {
+fn low_and_high_texts(
+    client: &mut ScriptedClient,
+    world: &mut World,
+    numbers: std::ops::Range<u64>,
+) {
     for n in numbers {
         let key = if n % 2 == 0 { LOW } else { HIGH };
         client.publish_keyed(world, n, key, &n.to_string());
@@ -257,7 +261,7 @@ fn an_exclusive_consumer_is_sent_only_the_keys_it_names_and_pays_for_no_others()
         }
         client.close_consumer(&mut world, 7);
         world.restart();
-        let mut client = Client::producing(&mut world, 0, &topic);
+        let mut client = ScriptedClient::producing(&mut world, 0, &topic);
         client.consume(&mut world, &topic, "s", false, 7, 100);
         // A consumer without ranges receives all keys.
         assert_eq!(client.texts(&mut world), ["1", "3", "5", "7", "9"]);
@@ -317,7 +321,7 @@ fn the_holder_of_a_range_is_asked_for_a_sign_of_life() {
     client.say(&mut world, &wanting(&topic, 8, 91, 5, 6));
     let text = client.expect_error(&mut world, 91, ServerError::ConsumerAssignError);
     assert!(text.contains("[5, 6] overlaps [0, 65535]"), "{text}");
-    let mut other = Client::connect(&mut world, 1);
+    let mut other = ScriptedClient::connect(&mut world, 1);
     other.say(&mut world, &wanting(&topic, 8, 92, 0, 65_535));
     client.expect(&mut world, Type::Ping);
     client.say(&mut world, &say::pong());

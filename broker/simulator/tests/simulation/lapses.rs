@@ -2,20 +2,20 @@
 //! restart, and the event is counted.
 
 use vela_engine::admin::TopicRequest;
-use vela_engine::lapses::Lapse;
-use vela_log::transactions::{Change, OUTCOMES_MAX};
+use vela_engine::lapses::DroppedGuarantee;
+use vela_log::transactions::{OUTCOMES_MAX, TxnStateChange};
 use vela_proto::{BaseCommand, MessageMetadata, ServerError};
-use vela_test_support::memory::Kept;
+use vela_test_support::memory::TornWrite;
 
 use super::dedup::{self, open};
-use vela_simulator::client::{Client, say, transactions as txn};
+use vela_simulator::client::{ScriptedClient, say, transactions as txn};
 use vela_simulator::{World, WorldConfig};
 
 /// The ways to reload a shard of core 1, starting with a no-op.
 const LOADS: [fn(&mut World); 4] = [
     |_| {},
     |world| world.restart(),
-    |world| world.crash(|_, _| Kept::Nothing),
+    |world| world.crash(|_, _| TornWrite::Nothing),
     |world| {
         world.move_shard(1, 0).unwrap();
         world.run_until_idle();
@@ -23,7 +23,7 @@ const LOADS: [fn(&mut World); 4] = [
 ];
 
 /// Creates a topic whose deduplication remembers four producers, with `p0` to `p2` connected.
-fn three_producers() -> (World, String, Client) {
+fn three_producers() -> (World, String, ScriptedClient) {
     let mut config = dedup::config();
     config.settings.broker_deduplication_max_number_of_producers = 4;
     config.settings.keep_alive_interval_seconds = 0;
@@ -50,14 +50,14 @@ fn deduplication_replaces_producers_in_the_order_in_which_they_left() {
         }
         open(&mut world, &mut client, &topic, 0, "p0");
         load(&mut world);
-        let mut others = Client::connect(&mut world, 0);
+        let mut others = ScriptedClient::connect(&mut world, 0);
         if waits {
             open(&mut world, &mut others, &topic, 3, "p3");
         }
         for (id, replaced) in [(1, "p2"), (2, "p1")] {
             open(&mut world, &mut others, &topic, id, &format!("new{id}"));
             assert_eq!(world.logged(&topic).sequences.find(replaced), None);
-            assert_eq!(world.lapses(Lapse::DeduplicationProducers), id);
+            assert_eq!(world.lapses(DroppedGuarantee::DeduplicationProducers), id);
         }
         world.cut(client.peer);
         assert_eq!(open(&mut world, &mut others, &topic, 0, "p0"), 7);
@@ -74,7 +74,7 @@ fn ranks_of_producers_that_an_older_release_forgot_are_removed() {
     world.pass(60_000, 60_000);
     assert_eq!(world.logged(&topic).properties.len(), 3);
     world.crash_and_alter(
-        |_, _| Kept::Nothing,
+        |_, _| TornWrite::Nothing,
         |shard| {
             shard
                 .topics
@@ -93,7 +93,7 @@ fn ranks_of_producers_that_an_older_release_forgot_are_removed() {
 }
 
 fn call(world: &mut World, command: &BaseCommand) -> BaseCommand {
-    let mut client = Client::connect(world, 0);
+    let mut client = ScriptedClient::connect(world, 0);
     client.say(world, command);
     client.next(world).command
 }
@@ -107,11 +107,14 @@ fn a_coordinator_forgets_the_oldest_commit_and_not_the_lowest_number() {
     assert_eq!([first, second].map(|id| commit(&mut world, id)), [None; 2]);
     // Later commits, with aborts between them, use up the coordinator's capacity for outcomes.
     world.crash_and_alter(
-        |_, _| Kept::Nothing,
+        |_, _| TornWrite::Nothing,
         |shard| {
             for topic in shard.topics.values_mut() {
                 for last in (second.1 + 2..).step_by(2).take(OUTCOMES_MAX - 2) {
-                    topic.change_transactions(&Change::CommittedNumbers { first: last, last });
+                    topic.change_transactions(&TxnStateChange::CommittedNumbers {
+                        first: last,
+                        last,
+                    });
                 }
             }
         },
@@ -124,7 +127,7 @@ fn a_coordinator_forgets_the_oldest_commit_and_not_the_lowest_number() {
         load(&mut world);
         let repeated = [slowest, slow, first, second].map(|id| commit(&mut world, id));
         assert_eq!(repeated, [None, None, forgotten, forgotten]);
-        assert_eq!(world.lapses(Lapse::TransactionOutcomes), 2);
+        assert_eq!(world.lapses(DroppedGuarantee::TransactionOutcomes), 2);
     }
 }
 
@@ -146,14 +149,14 @@ fn abandoned_chunked_messages_are_forgotten_before_one_that_goes_on() {
     world.run_until_idle();
     for load in [LOADS[0], LOADS[2]] {
         load(&mut world);
-        let mut client = Client::connect(&mut world, 0);
+        let mut client = ScriptedClient::connect(&mut world, 0);
         (1..=2).for_each(|id| client.subscribe(&mut world, &topic, "s", true, id));
         (1..=2).for_each(|id| client.flow(&mut world, id, 2000));
         let mut got = client.deliveries(&mut world);
         assert!(got.iter().any(|(consumer, _)| *consumer == 2));
         got.retain(|(_, text)| text == "live");
         assert_eq!(got, vec![(1, "live".to_owned()); 50]);
-        assert_eq!(world.lapses(Lapse::ChunkedMessages), 1031 - 1024);
+        assert_eq!(world.lapses(DroppedGuarantee::ChunkedMessages), 1031 - 1024);
     }
 }
 
@@ -168,7 +171,7 @@ fn a_message_that_a_consumer_discards_is_reported() {
         client.say(&mut world, &command);
     }
     assert_eq!(client.consumer_stats(&mut world, 1).msg_backlog, Some(0));
-    assert_eq!(world.lapses(Lapse::DiscardedMessages), 1);
+    assert_eq!(world.lapses(DroppedGuarantee::DiscardedMessages), 1);
 }
 
 #[test]
@@ -184,7 +187,7 @@ fn closed_producers_beyond_the_bound_of_a_connection_are_reported() {
         world.run_until_idle();
         world.expect_done(&topic, TopicRequest::Unload);
         client.discard(&mut world);
-        world.lapses(Lapse::ClosedProducers)
+        world.lapses(DroppedGuarantee::ClosedProducers)
     };
     assert!((0..50_000).step_by(100).all(|id| close(id..id + 100) == 0));
     // An id that is already remembered needs no extra capacity, and one eviction frees capacity for

@@ -1,15 +1,16 @@
 //! Everything reported about the end of a topic is the same before and after a restart.
 
-use vela_engine::admin::{Answer, CursorTarget, SubscriptionRequest, TopicRequest};
+use vela_engine::admin::{AdminResponse, CursorTarget, SubscriptionRequest, TopicRequest};
 use vela_log::Position;
 
 use super::restart::small;
 use vela_simulator::World;
-use vela_simulator::client::{Client, say};
+use vela_simulator::client::{ScriptedClient, say};
 
 /// Returns the admin API's report on a topic's last entry, ledgers and cursors, as text.
 pub fn admin_view(world: &mut World, topic: &str) -> String {
-    let Some(Answer::Id { position, batch }) = world.ask(topic, TopicRequest::LastMessageId) else {
+    let Some(AdminResponse::Id { position, batch }) = world.ask(topic, TopicRequest::LastMessageId)
+    else {
         return "no topic".into();
     };
     let log = world.internal_stats(topic);
@@ -35,7 +36,7 @@ type At = (u64, u64);
 /// Returns a reader's view of the topic: the last message id, its batch index, the cursor's
 /// position, and the number of messages.
 fn client_view(world: &mut World, topic: &str) -> (At, i32, Option<At>, usize) {
-    let mut client = Client::connect(world, 0);
+    let mut client = ScriptedClient::connect(world, 0);
     let mut reader = say::subscribe(topic, "look", false, 7, 70);
     reader.durable = Some(false);
     client.subscribe_with(world, reader);
@@ -81,7 +82,7 @@ fn latest(world: &mut World, topic: &str) -> Position {
 fn a_restart_changes_no_answer_about_a_topics_end() {
     for clean in [true, false] {
         let mut world = World::new(small());
-        let mut client = Client::connect(&mut world, 0);
+        let mut client = ScriptedClient::connect(&mut world, 0);
         let names = [
             "empty",
             "single",

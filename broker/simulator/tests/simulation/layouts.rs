@@ -1,11 +1,11 @@
 //! The V5 API on ordinary topics, on two cores: layouts, their watchers, and groups that share a topic's segments.
 
-use vela_engine::Metadata;
+use vela_engine::CoreMetadataCache;
 use vela_engine::name::TopicName;
 use vela_proto::{self as proto, BaseCommand, ServerError, base_command::Type};
 
 pub use vela_simulator::client::say::layout as look_up;
-use vela_simulator::client::{Client, say};
+use vela_simulator::client::{ScriptedClient, say};
 use vela_simulator::{World, WorldConfig};
 
 const T: &str = "persistent://public/default/t";
@@ -15,7 +15,8 @@ fn world() -> World {
 }
 
 fn partition(world: &mut World, topic: &str, count: u32) {
-    let (key, value) = Metadata::partitioned_entry(&TopicName::parse(topic).unwrap(), count);
+    let (key, value) =
+        CoreMetadataCache::partitioned_entry(&TopicName::parse(topic).unwrap(), count);
     world.put_metadata(&key, &value);
 }
 
@@ -27,7 +28,10 @@ fn close(id: u64) -> BaseCommand {
 }
 
 /// The next layout that a client receives: its session, and the topics of the segments, or the error.
-fn next_layout(world: &mut World, client: &mut Client) -> (u64, Result<Vec<String>, ServerError>) {
+fn next_layout(
+    world: &mut World,
+    client: &mut ScriptedClient,
+) -> (u64, Result<Vec<String>, ServerError>) {
     let update = client.expect(world, Type::ScalableTopicUpdate);
     let update = update.command.scalable_topic_update.unwrap();
     let layout = match (update.dag, update.error) {
@@ -68,7 +72,7 @@ fn topics(assignment: proto::ScalableConsumerAssignment) -> Vec<String> {
 /// The answer to a [`join`].
 fn joined(
     world: &mut World,
-    client: &mut Client,
+    client: &mut ScriptedClient,
     request_id: u64,
 ) -> Result<Vec<String>, ServerError> {
     let answer = client.expect(world, Type::ScalableTopicSubscribeResponse);
@@ -81,7 +85,7 @@ fn joined(
 }
 
 /// The next assignment that the broker pushes to a member.
-fn next_assignment(world: &mut World, client: &mut Client) -> (u64, Vec<String>) {
+fn next_assignment(world: &mut World, client: &mut ScriptedClient) -> (u64, Vec<String>) {
     let update = client.expect(world, Type::ScalableTopicAssignmentUpdate);
     let update = update.command.scalable_topic_assignment_update.unwrap();
     (update.consumer_id, topics(update.assignment))
@@ -90,7 +94,7 @@ fn next_assignment(world: &mut World, client: &mut Client) -> (u64, Vec<String>)
 #[test]
 fn a_topic_is_its_own_only_segment_and_a_partitioned_one_has_one_per_partition() {
     let mut world = world();
-    let mut client = Client::connect(&mut world, 0);
+    let mut client = ScriptedClient::connect(&mut world, 0);
     client.say(&mut world, &look_up(1, T));
     assert_eq!(
         next_layout(&mut world, &mut client),
@@ -109,7 +113,7 @@ fn who_follows_a_topic_hears_of_new_partitions_until_he_closes() {
     let mut world = world();
     partition(&mut world, T, 2);
     world.run_until_idle();
-    let mut clients = [0, 1].map(|core| Client::connect(&mut world, core));
+    let mut clients = [0, 1].map(|core| ScriptedClient::connect(&mut world, core));
     for client in &mut clients {
         for id in [7, 8, 9] {
             client.say(&mut world, &look_up(id, T));
@@ -141,7 +145,7 @@ fn a_peer_that_does_not_read_is_told_the_newest_state_once() {
     let mut world = world();
     partition(&mut world, T, 1);
     world.run_until_idle();
-    let mut client = Client::connect(&mut world, 0);
+    let mut client = ScriptedClient::connect(&mut world, 0);
     client.say(&mut world, &look_up(1, T));
     next_layout(&mut world, &mut client).1.unwrap();
     world.conns[client.peer.0].stuck = true;
@@ -167,7 +171,7 @@ fn a_missing_topic_that_is_to_have_partitions_is_made_when_it_is_looked_up() {
     config.settings.policies.auto_creation.partitions = 3;
     let mut world = World::new(config);
     for core in 0..2 {
-        let mut client = Client::connect(&mut world, core);
+        let mut client = ScriptedClient::connect(&mut world, core);
         let topic = world.topic_on(1, &format!("new{core}"));
         client.say(&mut world, &look_up(1, &topic));
         assert_eq!(
@@ -202,7 +206,7 @@ fn a_group_shares_a_topic_out_and_every_change_of_it_is_told() {
     let mut world = world();
     partition(&mut world, T, 4);
     world.run_until_idle();
-    let [mut a, mut b, mut c] = [0, 1, 0].map(|core| Client::connect(&mut world, core));
+    let [mut a, mut b, mut c] = [0, 1, 0].map(|core| ScriptedClient::connect(&mut world, core));
     a.say(&mut world, &join(1, 5, T, "a"));
     assert_eq!(joined(&mut world, &mut a, 1), Ok(partitions(T, 0..4)));
     b.say(&mut world, &join(2, 5, T, "b"));
@@ -243,7 +247,7 @@ fn a_group_shares_a_topic_out_and_every_change_of_it_is_told() {
 #[test]
 fn more_members_than_segments_wait_and_take_over() {
     let mut world = world();
-    let mut client = Client::connect(&mut world, 1);
+    let mut client = ScriptedClient::connect(&mut world, 1);
     for (id, name) in (0..).zip(["a", "b", "c"]) {
         client.say(&mut world, &join(id, id, T, name));
         let expected = if id == 0 { vec![T.to_owned()] } else { vec![] };
@@ -264,7 +268,7 @@ fn more_members_than_segments_wait_and_take_over() {
 fn every_command_of_the_new_api_has_an_answer_or_ends_the_connection() {
     use ServerError::{InvalidTopicName, NotAllowedError, TopicNotFound};
     let mut world = world();
-    let mut client = Client::connect(&mut world, 0);
+    let mut client = ScriptedClient::connect(&mut world, 0);
     for (topic, error) in [
         ("topic://no/namespace/t", TopicNotFound),
         ("segment://public/default/t/0000-ffff-0", TopicNotFound),
@@ -348,7 +352,7 @@ fn a_connection_follows_no_more_than_it_may_have_clients() {
     let mut config = WorldConfig::default();
     config.settings.max_clients_per_connection = 3;
     let mut world = World::new(config);
-    let mut client = Client::connect(&mut world, 0);
+    let mut client = ScriptedClient::connect(&mut world, 0);
     for id in 0..2 {
         client.say(&mut world, &look_up(id, T));
         next_layout(&mut world, &mut client).1.unwrap();

@@ -5,11 +5,16 @@ use vela_codec::entry;
 use vela_engine::admin::TopicRequest;
 use vela_proto::{self as proto, ServerError, base_command::Type};
 
-use vela_simulator::client::{Client, say};
+use vela_simulator::client::{ScriptedClient, say};
 use vela_simulator::scenario::{NAMESPACE, policies_key};
 use vela_simulator::{World, WorldConfig};
 
-fn refused(world: &mut World, client: &mut Client, topic: &str, id: u64) -> (ServerError, String) {
+fn refused(
+    world: &mut World,
+    client: &mut ScriptedClient,
+    topic: &str,
+    id: u64,
+) -> (ServerError, String) {
     let request = client.request();
     client.say(world, &say::producer(topic, id, request, None));
     client.error(world, request)
@@ -17,7 +22,7 @@ fn refused(world: &mut World, client: &mut Client, topic: &str, id: u64) -> (Ser
 
 fn refused_consumer(
     world: &mut World,
-    client: &mut Client,
+    client: &mut ScriptedClient,
     topic: &str,
     subscription: &str,
     id: u64,
@@ -76,12 +81,12 @@ fn a_namespace_has_no_more_topics_than_it_may() {
     let mut world = World::new(config);
     let topics = [world.topic_on(0, "a"), world.topic_on(1, "b")];
     let (third, other) = (world.topic_on(0, "c"), world.topic_on(1, "d"));
-    let mut client = Client::connect(&mut world, 0);
+    let mut client = ScriptedClient::connect(&mut world, 0);
     for (id, topic) in (1..).zip(&topics) {
         client.producer(&mut world, topic, id);
     }
     let refusal = (ServerError::NotAllowedError, TOO_MANY.to_owned());
-    let check = |world: &mut World, client: &mut Client| {
+    let check = |world: &mut World, client: &mut ScriptedClient| {
         for topic in [&third, &other] {
             assert_eq!(refused(world, client, topic, 3), refusal);
             assert_eq!(refused_consumer(world, client, topic, "s", 3), refusal);
@@ -92,7 +97,7 @@ fn a_namespace_has_no_more_topics_than_it_may() {
     };
     check(&mut world, &mut client);
     world.restart();
-    let mut client = Client::connect(&mut world, 1);
+    let mut client = ScriptedClient::connect(&mut world, 1);
     check(&mut world, &mut client);
     world.apply_metadata(NAMESPACE, br#"{"max_topics_per_namespace": 3}"#);
     client.producer(&mut world, &third, 3);
@@ -114,7 +119,7 @@ fn one_address_has_its_share_of_a_topic() {
     config.settings.max_same_address_producers_per_topic = 1;
     config.settings.max_same_address_consumers_per_topic = 1;
     let (mut world, topic, mut client) = World::new(config).with_client(1);
-    let mut other = Client::connect(&mut world, 0);
+    let mut other = ScriptedClient::connect(&mut world, 0);
     client.producer(&mut world, &topic, 1);
     client.subscribe(&mut world, &topic, "a", true, 1);
     // A different port still counts as the same client address.
@@ -147,13 +152,18 @@ fn a_connection_cannot_open_without_end() {
     // A repeated request does not count, another connection has its own limit, and closing a
     // consumer frees a slot.
     client.producer(&mut world, &topic, 2);
-    Client::producing(&mut world, 0, &topic);
+    ScriptedClient::producing(&mut world, 0, &topic);
     client.close_consumer(&mut world, 1);
     client.producer(&mut world, &topic, 3);
     refused(&mut world, &mut client, &topic, 4);
 }
 
-fn send(world: &mut World, client: &Client, sequence: u64, metadata: proto::MessageMetadata) {
+fn send(
+    world: &mut World,
+    client: &ScriptedClient,
+    sequence: u64,
+    metadata: proto::MessageMetadata,
+) {
     let command = proto::CommandSend {
         producer_id: 1,
         sequence_id: sequence,
@@ -165,7 +175,7 @@ fn send(world: &mut World, client: &Client, sequence: u64, metadata: proto::Mess
 }
 
 /// The error of the SEND, or `None` if it was stored.
-fn answer(world: &mut World, client: &mut Client, sequence: u64) -> Option<ServerError> {
+fn answer(world: &mut World, client: &mut ScriptedClient, sequence: u64) -> Option<ServerError> {
     let answer = client.next(world).command;
     if let Some(error) = answer.send_error {
         assert_eq!(error.sequence_id, sequence);

@@ -6,13 +6,13 @@ use std::sync::Arc;
 use serde_json::json;
 use vela_codec::replication::{STAMPS_ACCEPTED, STAMPS_OFFERED, stamp};
 use vela_engine::admin::TopicRequest;
-use vela_engine::cluster::{ClusterMap, Peer, Placement};
-use vela_engine::lapses::Lapse;
-use vela_log::summary::Summary;
+use vela_engine::cluster::{ClusterBroker, ClusterMap, ShardOwnerInfo};
+use vela_engine::lapses::DroppedGuarantee;
+use vela_log::summary::IdleTopicSummary;
 use vela_proto::{self as proto, ServerError, base_command::Type};
-use vela_test_support::memory::Kept;
+use vela_test_support::memory::TornWrite;
 
-use vela_simulator::client::{Client, say};
+use vela_simulator::client::{ScriptedClient, say};
 use vela_simulator::rng::{Rng, seeds};
 use vela_simulator::scenario::NAMESPACE;
 use vela_simulator::{World, WorldConfig};
@@ -29,7 +29,7 @@ fn target() -> World {
     config.settings.broker_deduplication_max_number_of_producers = 2;
     config.settings.unload_at_once(true);
     let mut world = World::new(config);
-    let mut client = Client::connect(&mut world, 0);
+    let mut client = ScriptedClient::connect(&mut world, 0);
     client.subscribe(&mut world, TOPIC, "keep", false, 1);
     world.cut(client.peer);
     world
@@ -42,13 +42,13 @@ fn offering(name: &str) -> proto::BaseCommand {
     command
 }
 
-fn offer(world: &mut World, name: &str) -> Client {
-    let client = Client::connect(world, 0);
+fn offer(world: &mut World, name: &str) -> ScriptedClient {
+    let client = ScriptedClient::connect(world, 0);
     client.say(world, &offering(name));
     client
 }
 
-fn open(world: &mut World) -> Client {
+fn open(world: &mut World) -> ScriptedClient {
     let mut client = offer(world, NAME);
     assert_eq!(
         client.producer_success(world).last_sequence_id,
@@ -57,7 +57,13 @@ fn open(world: &mut World) -> Client {
     client
 }
 
-fn send(world: &mut World, client: &Client, position: &str, stamp: Option<u64>, text: &str) {
+fn send(
+    world: &mut World,
+    client: &ScriptedClient,
+    position: &str,
+    stamp: Option<u64>,
+    text: &str,
+) {
     // The original producer's sequence id may be higher than any ledger stamp, which is sent in
     // `highest_sequence_id`.
     let sequence_id = u64::MAX >> 1;
@@ -131,7 +137,7 @@ fn a_mark_outlasts_time_other_producers_and_the_end_of_deduplication() {
     let mut world = target();
     deduplicate(&mut world, true);
     assert!(is_stored(&mut world, "1:0", 1));
-    let mut local = Client::connect(&mut world, 0);
+    let mut local = ScriptedClient::connect(&mut world, 0);
     for name in ["p", "q", "r"] {
         dedup::open(&mut world, &mut local, TOPIC, 1, name);
         local.close_producer(&mut world, 1);
@@ -140,7 +146,7 @@ fn a_mark_outlasts_time_other_producers_and_the_end_of_deduplication() {
         deduplicate(&mut world, on);
         world.pass(8 * HOUR, 10 * MINUTE);
         // The summary must report no sequence ids, or each retention check would load the topic.
-        assert!(!Summary::of(&world.logged(TOPIC)).has_sequences);
+        assert!(!IdleTopicSummary::of(&world.logged(TOPIC)).has_sequences);
         world.restart();
         assert!(!is_stored(&mut world, "1:0", 1));
     }
@@ -184,13 +190,13 @@ fn marks_are_limited_and_their_names_reserved() {
 fn a_cluster_keeps_no_mark_until_all_its_brokers_are_upgraded() {
     let mut world = target();
     for (format, answer) in [(5, Type::Error), (6, Type::ProducerSuccess)] {
-        let placement = Placement {
+        let placement = ShardOwnerInfo {
             owner: Some(0),
-            ..Placement::default()
+            ..ShardOwnerInfo::default()
         };
         let map = ClusterMap {
             me: 0,
-            brokers: vec![Peer::default()],
+            brokers: vec![ClusterBroker::default()],
             shards: vec![placement],
             format: vela_log::Format::of_cluster(format),
         };
@@ -220,9 +226,9 @@ fn every_entry_is_stored_once_across_crashes_and_restores_of_the_source() {
                 );
             }
             world.run_steps(rng.below(12));
-            let torn = Kept::Prefix(rng.below(1200) as usize);
+            let torn = TornWrite::Prefix(rng.below(1200) as usize);
             match rng.below(5) {
-                0 => world.crash(|_, _| Kept::All),
+                0 => world.crash(|_, _| TornWrite::All),
                 1 => world.crash(|_, _| torn),
                 2 => world.restart(),
                 3 => drop(world.ask(TOPIC, TopicRequest::Unload)),
@@ -267,7 +273,7 @@ fn an_entry_before_all_remembered_runs_is_stored_with_a_lapse() {
             let (position, is_new) = (format!("{ledger}:0"), ledger < first_known);
             assert_eq!(is_stored(&mut world, &position, stamp(1, ledger)), is_new);
         }
-        assert_eq!(world.lapses(Lapse::ReplicationHistory), lapses);
+        assert_eq!(world.lapses(DroppedGuarantee::ReplicationHistory), lapses);
     }
     assert!(is_stored(&mut world, "2:0", stamp(1, 99)), "a copy");
     assert!(is_stored(&mut world, "1:0", stamp(2, 1)), "a new topic");
@@ -280,7 +286,7 @@ fn the_schema_that_a_replicator_repeats_in_its_opening_is_not_stored() {
         r#type: proto::schema::Type::String as i32,
         ..Default::default()
     });
-    let mut client = Client::connect(&mut world, 0);
+    let mut client = ScriptedClient::connect(&mut world, 0);
     client.say(&mut world, &command);
     let version = client.producer_success(&mut world).schema_version;
     assert!(version.unwrap_or_default().is_empty());

@@ -1,12 +1,14 @@
 //! Memory accounting: any request that a tenant repeats is rejected in time, other tenants are
 //! still served, and charges are released.
 
-use vela_engine::admin::{Answer, CursorTarget, Request, SubscriptionRequest, TopicRequest};
+use vela_engine::admin::{
+    AdminRequest, AdminResponse, CursorTarget, SubscriptionRequest, TopicRequest,
+};
 use vela_engine::name::TopicName;
 use vela_limiter::{Charge, Kind, Level, Owner};
 use vela_log::Position;
 use vela_proto::{self as proto, BaseCommand, ServerError, base_command::Type};
-use vela_simulator::client::{Client, say};
+use vela_simulator::client::{ScriptedClient, say};
 use vela_simulator::{World, WorldConfig};
 
 use super::layouts;
@@ -29,7 +31,7 @@ fn config() -> WorldConfig {
 fn world() -> World {
     let mut world = World::new(config());
     world.account().set_limit(LIMIT);
-    let mut client = Client::connect(&mut world, 0);
+    let mut client = ScriptedClient::connect(&mut world, 0);
     client.subscribe(&mut world, GREEDY, "s", true, 1);
     client.producer(&mut world, GREEDY, 1);
     client.publish(&mut world, 1, 0, "old");
@@ -60,7 +62,7 @@ fn until_refused(world: &mut World, mut ask: impl FnMut(&mut World, u64) -> Stri
     );
 }
 
-fn answer(world: &mut World, client: &mut Client, command: &BaseCommand) -> String {
+fn answer(world: &mut World, client: &mut ScriptedClient, command: &BaseCommand) -> String {
     client.say(world, command);
     let command = client.next(world).command;
     let messages = [
@@ -79,14 +81,14 @@ fn answer(world: &mut World, client: &mut Client, command: &BaseCommand) -> Stri
     messages.into_iter().flatten().collect()
 }
 
-fn neighbour_is_served(world: &mut World, client: &mut Client) {
+fn neighbour_is_served(world: &mut World, client: &mut ScriptedClient) {
     client.subscribe(world, QUIET, "s", false, 1);
     client.producer(world, QUIET, 1);
     client.publish(world, 1, 0, "new");
     assert_eq!(client.receive_texts(world, 1, 1), ["new"]);
 }
 
-fn backlog_is_consumed(world: &mut World, client: &mut Client) {
+fn backlog_is_consumed(world: &mut World, client: &mut ScriptedClient) {
     client.subscribe(world, GREEDY, "s", true, 2);
     let messages = client.receive(world, 2, 1);
     assert_eq!(messages.len(), 1);
@@ -130,11 +132,11 @@ fn each_repeated_command_is_refused_in_time_and_its_charges_come_back() {
     for (index, command) in commands.into_iter().enumerate() {
         println!("command {index}");
         let mut world = world();
-        let mut greedy = Client::connect(&mut world, 0);
+        let mut greedy = ScriptedClient::connect(&mut world, 0);
         until_refused(&mut world, |world, n| {
             answer(world, &mut greedy, &command(n))
         });
-        let mut quiet = Client::connect(&mut world, 1);
+        let mut quiet = ScriptedClient::connect(&mut world, 1);
         neighbour_is_served(&mut world, &mut quiet);
         world.cut(greedy.peer);
         world.run_until_idle();
@@ -159,7 +161,7 @@ fn each_repeated_command_is_refused_in_time_and_its_charges_come_back() {
 fn new_topics_are_refused_in_time_in_both_domains() {
     for domain in ["persistent", "non-persistent"] {
         let mut world = world();
-        let mut greedy = Client::connect(&mut world, 0);
+        let mut greedy = ScriptedClient::connect(&mut world, 0);
         until_refused(&mut world, |world, n| {
             let topic = format!("{domain}://greedy/n/{}", long(n));
             answer(
@@ -168,7 +170,7 @@ fn new_topics_are_refused_in_time_in_both_domains() {
                 &say::subscribe_command(say::subscribe(&topic, "s", true, n, n)),
             )
         });
-        let mut quiet = Client::connect(&mut world, 1);
+        let mut quiet = ScriptedClient::connect(&mut world, 1);
         neighbour_is_served(&mut world, &mut quiet);
     }
 }
@@ -184,9 +186,9 @@ fn stored_state_leaves_room_for_its_copy_and_is_charged_again_after_a_crash() {
     world.restart_or_crash(false);
     assert!(matches!(
         world.ask(GREEDY, grow(0)),
-        Some(Answer::Crowded(_))
+        Some(AdminResponse::Crowded(_))
     ));
-    let mut client = Client::connect(&mut world, 0);
+    let mut client = ScriptedClient::connect(&mut world, 0);
     backlog_is_consumed(&mut world, &mut client);
     for name in ["1", "2", "3"] {
         world.expect_done(
@@ -222,7 +224,7 @@ fn a_full_broker_refuses_admin_requests_that_grow_and_takes_those_that_shrink() 
     ] {
         let answer = world.ask(topic, request);
         assert!(
-            matches!(&answer, Some(Answer::Crowded(text)) if text.starts_with(REASON)),
+            matches!(&answer, Some(AdminResponse::Crowded(text)) if text.starts_with(REASON)),
             "{answer:?}"
         );
     }
@@ -232,13 +234,13 @@ fn a_full_broker_refuses_admin_requests_that_grow_and_takes_those_that_shrink() 
     );
     let created = world.request(
         core,
-        Request::Create {
+        AdminRequest::Create {
             names,
             properties: Vec::new(),
         },
     );
     world.run_until_idle();
-    assert!(matches!(created.try_recv(), Ok(Answer::Crowded(_))));
+    assert!(matches!(created.try_recv(), Ok(AdminResponse::Crowded(_))));
     let delete = subscription("s", SubscriptionRequest::Delete { force: false });
     for request in [property(Some("v")), property(None), properties("v"), delete] {
         world.expect_done(GREEDY, request);
@@ -253,7 +255,7 @@ fn a_full_broker_stores_no_schema_or_partitions_of_a_large_tenant() {
         r#type: proto::schema::Type::String as i32,
         ..Default::default()
     };
-    let mut client = Client::connect(&mut world, 0);
+    let mut client = ScriptedClient::connect(&mut world, 0);
     for command in [
         say::get_or_create_schema(GREEDY, 1, schema, None),
         say::partitioned_metadata(&format!("{GREEDY}2"), 2, None),
@@ -274,11 +276,11 @@ fn connections_and_lists_are_refused_last_and_served_when_memory_is_back() {
     );
     let _full = fill(&world);
     assert_eq!(account.level(), Level::Full);
-    let mut client = Client::connect(&mut world, 0);
+    let mut client = ScriptedClient::connect(&mut world, 0);
     assert_eq!(answer(&mut world, &mut client, &list), "");
     account.set_other(account.headroom());
     assert!(answer(&mut world, &mut client, &list).starts_with(REASON));
-    let mut late = Client::open(&mut world, 0);
+    let mut late = ScriptedClient::open(&mut world, 0);
     world.wake_all();
     assert!(answer(&mut world, &mut late, &say::connect()).starts_with(REASON));
     assert!(!world.is_open(late.peer));
@@ -305,8 +307,8 @@ fn a_tenant_with_all_waiting_schema_requests_leaves_room_for_another() {
         schema.r#type = proto::schema::Type::String as i32;
         command
     };
-    let [mut greedy, mut quiet] = [0, 0].map(|core| Client::connect(&mut world, core));
-    let is_held = |step: &_| matches!(step, vela_simulator::Step::Metadata);
+    let [mut greedy, mut quiet] = [0, 0].map(|core| ScriptedClient::connect(&mut world, core));
+    let is_held = |step: &_| matches!(step, vela_simulator::SimulationStep::Metadata);
     for id in 0..=4096 {
         greedy.say(&mut world, &producer(GREEDY, id));
     }
@@ -327,12 +329,12 @@ fn peers_that_do_not_read_are_closed_only_when_their_output_fills_the_memory() {
         ..config()
     });
     let stalled = ["a", "b", "c"].map(|name| {
-        let mut client = Client::connect(&mut world, 0);
+        let mut client = ScriptedClient::connect(&mut world, 0);
         client.consume(&mut world, GREEDY, name, false, 1, 10);
         world.conns[client.peer.0].stuck = true;
         client.peer
     });
-    let mut producer = Client::connect(&mut world, 0);
+    let mut producer = ScriptedClient::connect(&mut world, 0);
     producer.producer(&mut world, GREEDY, 1);
     producer.publish(&mut world, 1, 0, &"x".repeat(400_000));
     let account = world.account();
@@ -361,7 +363,7 @@ fn a_command_whose_ids_would_not_fit_ends_its_connection() {
         for (limit, is_open) in [(16 * LIMIT, true), (LIMIT / 2, false)] {
             let mut world = world();
             world.account().set_limit(limit);
-            let mut client = Client::connect(&mut world, 0);
+            let mut client = ScriptedClient::connect(&mut world, 0);
             client.subscribe(&mut world, GREEDY, "s", true, 1);
             client.say(&mut world, &command);
             world.run_until_idle();
@@ -379,8 +381,8 @@ fn a_list_of_long_names_is_whole_and_a_watcher_is_charged_its_copy() {
     });
     let names = (0..150).map(|n| TopicName::parse(&format!("{GREEDY}{}", long(n))).unwrap());
     let (names, properties) = (names.collect(), Vec::new());
-    let _created = world.request(0, Request::Create { names, properties });
-    let mut client = Client::connect(&mut world, 0);
+    let _created = world.request(0, AdminRequest::Create { names, properties });
+    let mut client = ScriptedClient::connect(&mut world, 0);
     client.say(
         &mut world,
         &say::watch(1, 1, "greedy/n", "persistent://greedy/n/.*", None),

@@ -4,11 +4,11 @@
 use vela_engine::CoreEngine as _;
 use vela_log::block::PAGE;
 use vela_log::ledgers::ENTRY_OVERHEAD;
-use vela_log::wal::{Space, Wal};
-use vela_test_support::memory::{Kept, Lane};
+use vela_log::wal::{DiskSpaceState, Wal};
+use vela_test_support::memory::{BackgroundWorkKind, TornWrite};
 
 use super::retention::{HOUR, MINUTE, read_all, reader};
-use vela_simulator::client::{Client, Got, say};
+use vela_simulator::client::{DeliveredTestMessage, ScriptedClient, say};
 use vela_simulator::{World, WorldConfig};
 
 const SEGMENT: u64 = 64 << 10;
@@ -77,8 +77,8 @@ pub(crate) fn assert_bound(world: &mut World, topics: u64) -> (u64, u64) {
 }
 
 /// A producer and a consumer for each topic, both with the topic's number as id. Topic 0 is not read.
-pub(crate) fn connect(world: &mut World, topics: u64) -> Client {
-    let mut client = Client::connect(world, 0);
+pub(crate) fn connect(world: &mut World, topics: u64) -> ScriptedClient {
+    let mut client = ScriptedClient::connect(world, 0);
     for number in 0..topics {
         client.producer(world, &topic(number), number);
         client.subscribe(world, &topic(number), "s", false, number);
@@ -89,7 +89,7 @@ pub(crate) fn connect(world: &mut World, topics: u64) -> Client {
     client
 }
 
-pub(crate) fn acknowledge_all(world: &mut World, client: &mut Client) {
+pub(crate) fn acknowledge_all(world: &mut World, client: &mut ScriptedClient) {
     let got = client.messages(world);
     for same in got.chunk_by(|a, b| a.consumer == b.consumer) {
         let last = same.last().unwrap();
@@ -115,7 +115,7 @@ pub(crate) fn thin_log(config: WorldConfig) -> World {
     world
 }
 
-fn assert_whole(got: &[Got]) {
+fn assert_whole(got: &[DeliveredTestMessage]) {
     let numbers: Vec<u64> = got.iter().map(|got| got.text().parse().unwrap()).collect();
     assert_eq!(numbers, (0..120).collect::<Vec<_>>());
 }
@@ -175,12 +175,13 @@ fn a_crash_at_any_step_loses_nothing() {
     // Crash after more and more steps, until the segments are deleted before the crash.
     for steps in 0.. {
         let mut world = thin_log(config());
-        while !world.wal(0).has_work(Lane::Sort) {
+        while !world.wal(0).has_work(BackgroundWorkKind::Sort) {
             step(&mut world);
         }
         (0..steps / 3).for_each(|_| step(&mut world));
         let over = disk(&world) < 4 * SEGMENT;
-        world.crash(|_, _| [Kept::Nothing, Kept::Prefix(1000), Kept::All][steps % 3]);
+        world
+            .crash(|_, _| [TornWrite::Nothing, TornWrite::Prefix(1000), TornWrite::All][steps % 3]);
         assert_whole(&read_all(&mut world, &topic(0)));
         wait(&mut world, 3 * MINUTE);
         assert_bound(&mut world, 2);
@@ -210,7 +211,7 @@ fn on_a_full_disk_the_originals_stay_and_everything_can_be_read() {
         reader.flow(&mut world, 1, 1000);
         assert_whole(&reader.messages(&mut world));
         match crash {
-            true => world.crash(|_, _| Kept::Nothing),
+            true => world.crash(|_, _| TornWrite::Nothing),
             false => world.free_disk(0),
         }
         wait(&mut world, 3 * MINUTE);
@@ -226,7 +227,9 @@ fn with_little_room_segments_go_before_the_next_ones_are_copied() {
     config.shard.sort_bytes = SEGMENT as usize / 8;
     let mut world = thin_log(config);
     let now = world.now;
-    world.engine_mut(0).space_changed(0, Space::Low, now);
+    world
+        .engine_mut(0)
+        .space_changed(0, DiskSpaceState::Low, now);
     while world.dropped_segments == 0 {
         step(&mut world);
     }
@@ -250,7 +253,9 @@ fn with_little_room_a_merge_frees_each_sorted_segment_before_the_next_sort() {
         acknowledge_all(&mut world, &mut client);
     }
     let (now, before) = (world.now, world.wal(0).segments().len());
-    world.engine_mut(0).space_changed(0, Space::Low, now);
+    world
+        .engine_mut(0)
+        .space_changed(0, DiskSpaceState::Low, now);
     while world.wal(0).segments().len() > before / 2 {
         step(&mut world);
         let tables = world.engine(0).stats().shards[0].tables.tables as usize;
@@ -277,7 +282,9 @@ fn with_little_room_full_segments_before_thin_ones_are_not_copied() {
         acknowledge_all(&mut world, &mut client);
     }
     let now = world.now;
-    world.engine_mut(0).space_changed(0, Space::Low, now);
+    world
+        .engine_mut(0)
+        .space_changed(0, DiskSpaceState::Low, now);
     wait(&mut world, 3 * MINUTE);
     assert_bound(&mut world, 2);
     let files = world.wal(0).files();
@@ -300,7 +307,9 @@ fn the_last_room_is_refused_to_messages_and_frees_the_open_ledger() {
     client.send_many(&mut world, 0..100, &"w".repeat(3000));
     world.run_until_idle();
     let now = world.now;
-    world.engine_mut(0).space_changed(0, Space::Scarce, now);
+    world
+        .engine_mut(0)
+        .space_changed(0, DiskSpaceState::Scarce, now);
     client.send(&mut world, 1, 100, "refused");
     wait(&mut world, 3 * MINUTE);
     assert_eq!(world.internal_stats(&topic(1)).entries, 100);
@@ -372,6 +381,6 @@ fn the_disk_stays_within_its_bound_for_two_days() {
     let published = world.totals().counters.messages_in;
     assert_eq!(published, ROUNDS * topics * each);
     assert!(disk(&world) < published * 100 / 4);
-    world.crash(|_, _| Kept::Nothing);
+    world.crash(|_, _| TornWrite::Nothing);
     assert_eq!(read_all(&mut world, &topic(0)).len() as u64, ROUNDS * each);
 }

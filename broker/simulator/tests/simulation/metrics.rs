@@ -1,12 +1,12 @@
 //! The metrics of a topic agree with its statistics.
 
-use vela_engine::admin::{Answer, Page, Request, TopicRequest};
+use vela_engine::admin::{AdminRequest, AdminResponse, TopicMetricsPage, TopicRequest};
 
-use vela_simulator::client::Client;
+use vela_simulator::client::ScriptedClient;
 use vela_simulator::{World, WorldConfig};
 
-pub(crate) fn page(world: &mut World, core: u16) -> Page {
-    let request = Request::Metrics {
+pub(crate) fn page(world: &mut World, core: u16) -> TopicMetricsPage {
+    let request = AdminRequest::Metrics {
         from: None,
         clients: true,
         things: usize::MAX,
@@ -14,7 +14,7 @@ pub(crate) fn page(world: &mut World, core: u16) -> Page {
     let answer = world.request(core, request);
     world.run_until_idle();
     match answer.try_recv() {
-        Ok(Answer::Metrics(page)) => page,
+        Ok(AdminResponse::Metrics(page)) => page,
         other => panic!("{other:?}"),
     }
 }
@@ -30,7 +30,8 @@ fn figures_are_those_of_the_statistics() {
     client.send_many(&mut world, 0..30, "hello");
     assert_eq!(client.messages(&mut world).len(), 30);
     world.advance(60_000);
-    let Some(Answer::Stats(stats)) = world.ask(&topic, TopicRequest::Stats { oldest: true }) else {
+    let Some(AdminResponse::Stats(stats)) = world.ask(&topic, TopicRequest::Stats { oldest: true })
+    else {
         panic!("no statistics");
     };
     let (home, _) = world.home(&topic);
@@ -78,7 +79,7 @@ fn ages_of_backlogs_become_known_while_the_cache_keeps_nothing() {
     let mut config = WorldConfig::default();
     config.shard.cache_bytes = 8192;
     let mut world = World::new(config);
-    let mut client = Client::connect(&mut world, 0);
+    let mut client = ScriptedClient::connect(&mut world, 0);
     let topics = ["a", "b", "c"].map(|name| world.topic_on(0, name));
     for (id, topic) in (0..).zip(&topics) {
         client.producer(&mut world, topic, id);

@@ -7,7 +7,7 @@ use vela_proto::command_topic_migrated::ResourceType::{self, Consumer, Producer}
 use vela_proto::{ServerError, base_command::Type};
 
 use vela_simulator::World;
-use vela_simulator::client::{Client, say};
+use vela_simulator::client::{ScriptedClient, say};
 use vela_simulator::rng::{Rng, seeds};
 use vela_simulator::scenario::NAMESPACE;
 
@@ -17,7 +17,7 @@ fn moved() -> Value {
     json!({ "migration": { "moved": { "plain": URL } } })
 }
 
-fn expect_sent_away(world: &mut World, client: &mut Client, kind: ResourceType, id: u64) {
+fn expect_sent_away(world: &mut World, client: &mut ScriptedClient, kind: ResourceType, id: u64) {
     let told = client.next(world).command.topic_migrated.unwrap();
     assert_eq!(
         (
@@ -35,14 +35,14 @@ fn expect_sent_away(world: &mut World, client: &mut Client, kind: ResourceType, 
     client.expect_silence(world);
 }
 
-fn ask_to_produce(world: &mut World, topic: &str) -> Client {
-    let client = Client::connect(world, 0);
+fn ask_to_produce(world: &mut World, topic: &str) -> ScriptedClient {
+    let client = ScriptedClient::connect(world, 0);
     client.say(world, &say::producer(topic, 1, 90, None));
     client
 }
 
-fn ask_for_new_subscription(world: &mut World, topic: &str) -> Client {
-    let client = Client::connect(world, 0);
+fn ask_for_new_subscription(world: &mut World, topic: &str) -> ScriptedClient {
+    let client = ScriptedClient::connect(world, 0);
     client.send_subscribe(world, say::subscribe(topic, "new", false, 1, 90));
     client
 }
@@ -52,7 +52,7 @@ fn a_consumer_leaves_when_it_has_acknowledged_all_that_its_producer_was_confirme
     for seed in seeds(12) {
         let mut rng = Rng::new(seed);
         let (mut world, topic, mut producer) = World::default().with_producer(1);
-        let mut consumer = Client::connect(&mut world, 0);
+        let mut consumer = ScriptedClient::connect(&mut world, 0);
         consumer.subscribe(&mut world, &topic, "s", true, 7);
         producer.publish(&mut world, 1, 0, "first");
         let turn = 1 + rng.below(10);
@@ -155,7 +155,7 @@ fn a_client_that_cannot_follow_is_told_the_address_in_an_error() {
     let (mut world, mut connect) = (World::default(), say::connect());
     let topic = world.topic_on(1, "t");
     connect.connect.as_mut().unwrap().protocol_version = Some(19);
-    let mut old = Client::connect_with(&mut world, 0, &connect);
+    let mut old = ScriptedClient::connect_with(&mut world, 0, &connect);
     old.subscribe(&mut world, &topic, "s", false, 1);
     world.apply_metadata(NAMESPACE, moved().to_string());
     old.expect_silence(&mut world);
@@ -172,8 +172,8 @@ fn non_persistent_topics_move_and_terminated_and_system_topics_stay() {
     world.terminate(&ended);
     let topic = "non-persistent://public/default/t";
     let (mut producer, mut consumer) = (
-        Client::producing(&mut world, 0, topic),
-        Client::connect(&mut world, 0),
+        ScriptedClient::producing(&mut world, 0, topic),
+        ScriptedClient::connect(&mut world, 0),
     );
     consumer.subscribe(&mut world, topic, "s", true, 1);
     world.apply_metadata(NAMESPACE, moved().to_string());

@@ -10,14 +10,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::mpsc::Receiver;
 
 use vela_engine::CoreId;
-use vela_engine::admin::{Answer, Request, TopicRequest};
+use vela_engine::admin::{AdminRequest, AdminResponse, TopicRequest};
 use vela_engine::name::TopicName;
 use vela_proto::base_command::Type;
 use vela_proto::{BaseCommand, CommandGetTopicsOfNamespace, ServerError};
-use vela_simulator::client::{Client, Got, say};
+use vela_simulator::client::{DeliveredTestMessage, ScriptedClient, say};
 use vela_simulator::rng::{Rng, seeds};
-use vela_simulator::{Fault, Incoming, World};
-use vela_test_support::memory::Kept;
+use vela_simulator::{IncomingFrame, PlantedFault, World};
+use vela_test_support::memory::TornWrite;
 
 #[derive(Copy, Clone, Eq, PartialEq, Debug)]
 enum State {
@@ -30,7 +30,7 @@ enum State {
 /// A connection with one producer and one consumer, both with id 1, on a topic of their own.
 struct App {
     topic: String,
-    client: Client,
+    client: ScriptedClient,
     producer: State,
     consumer: State,
     shared: bool,
@@ -49,14 +49,14 @@ struct App {
     names: BTreeSet<String>,
 }
 
-fn number(got: &Got) -> u64 {
+fn number(got: &DeliveredTestMessage) -> u64 {
     got.text().trim().parse().unwrap()
 }
 
 impl App {
     fn reconnect(&mut self, world: &mut World, rng: &mut Rng) {
         world.cut(self.client.peer);
-        self.client = Client::open(world, rng.below(world.config.cores.into()) as CoreId);
+        self.client = ScriptedClient::open(world, rng.below(world.config.cores.into()) as CoreId);
         self.client.say(world, &say::connect());
         (self.producer, self.consumer) = (State::Closed, State::Closed);
         self.held.clear();
@@ -96,8 +96,8 @@ impl App {
     }
 
     /// Returns false if the connection has to be given up, which only a fault may cause.
-    fn receive(&mut self, world: &mut World, incoming: Incoming) -> bool {
-        if let Some(got) = Got::from(&incoming) {
+    fn receive(&mut self, world: &mut World, incoming: IncomingFrame) -> bool {
+        if let Some(got) = DeliveredTestMessage::from(&incoming) {
             let id = (got.ledger, got.entry);
             assert!(
                 !self.confirmed.contains(&id),
@@ -161,16 +161,16 @@ struct Run {
     apps: Vec<App>,
     /// Whether this run also fills disks and crashes the machine.
     faulty: bool,
-    lister: Client,
+    lister: ScriptedClient,
     lists: u64,
-    requests: Vec<Receiver<Answer>>,
+    requests: Vec<Receiver<AdminResponse>>,
     moves: u64,
 }
 
 impl Run {
     fn new(seed: u64) -> Run {
         let mut rng = Rng::new(seed);
-        let mut config = super::sim::config(&mut rng, Fault::None);
+        let mut config = super::sim::config(&mut rng, PlantedFault::None);
         (config.cores, config.shards) = (rng.range(2, 3) as CoreId, rng.range(1, 6) as u32);
         let settings = &mut config.settings;
         settings.keep_alive_interval_seconds = 0;
@@ -187,7 +187,7 @@ impl Run {
         let mut apps = Vec::new();
         for index in 0..rng.range(2, 5) {
             let topic = format!("persistent://public/default/t{index}-{seed}");
-            let mut client = Client::connect(&mut world, 0);
+            let mut client = ScriptedClient::connect(&mut world, 0);
             // This subscription retains every message for the final check.
             client.subscribe(&mut world, &topic, "all", false, 2);
             let mut app = App {
@@ -208,7 +208,7 @@ impl Run {
             app.reconnect(&mut world, &mut rng);
             apps.push(app);
         }
-        let (faulty, lister) = (rng.one_in(3), Client::connect(&mut world, 0));
+        let (faulty, lister) = (rng.one_in(3), ScriptedClient::connect(&mut world, 0));
         Run {
             world,
             rng,
@@ -253,7 +253,7 @@ impl Run {
                     TopicRequest::Clients
                 };
                 self.requests
-                    .push(world.request(core, Request::Topic { name, request }));
+                    .push(world.request(core, AdminRequest::Topic { name, request }));
             }
             (845..=849, _) => {
                 let namespace = "public/default".to_owned();
@@ -289,13 +289,13 @@ impl Run {
         let rng = &mut self.rng;
         self.world.crash(|_, _| {
             if rng.one_in(2) {
-                Kept::Nothing
+                TornWrite::Nothing
             } else {
-                Kept::All
+                TornWrite::All
             }
         });
         self.requests.clear();
-        (self.lister, self.lists) = (Client::connect(&mut self.world, 0), 0);
+        (self.lister, self.lists) = (ScriptedClient::connect(&mut self.world, 0), 0);
     }
 
     fn receive(&mut self) {
@@ -355,15 +355,17 @@ impl Run {
             assert!(
                 matches!(
                     answer,
-                    Answer::Clients { .. } | Answer::Done | Answer::Conflict(_)
+                    AdminResponse::Clients { .. }
+                        | AdminResponse::Done
+                        | AdminResponse::Conflict(_)
                 ),
                 "{answer:?}"
             );
         }
         self.world.config.settings = vela_engine::Settings::default();
-        self.world.crash(|_, _| Kept::Nothing);
+        self.world.crash(|_, _| TornWrite::Nothing);
         for app in &self.apps {
-            let mut reader = Client::connect(&mut self.world, 0);
+            let mut reader = ScriptedClient::connect(&mut self.world, 0);
             reader.subscribe(&mut self.world, &app.topic, "all", false, 1);
             reader.flow(&mut self.world, 1, 1_000_000);
             let mut stored: Vec<u64> = reader

@@ -3,18 +3,18 @@
 
 use std::sync::mpsc::Receiver;
 
-use vela_engine::WriteError;
+use vela_engine::MetadataWriteError;
 use vela_engine::admin::{
-    Answer, CursorTarget, Definition, Request, SubscriptionRequest, TopicRequest,
+    AdminRequest, AdminResponse, CursorTarget, SubscriptionRequest, TopicDefinition, TopicRequest,
 };
 use vela_engine::name::TopicName;
 use vela_engine::scalable::ScalableTopic;
 use vela_log::Position;
 use vela_metadata::Table;
 use vela_proto::{ServerError, base_command::Type};
-use vela_simulator::client::{Client, say};
+use vela_simulator::client::{ScriptedClient, say};
 use vela_simulator::rng::{Rng, seeds};
-use vela_simulator::{Step, World, WorldConfig};
+use vela_simulator::{SimulationStep, World, WorldConfig};
 
 const T: &str = "persistent://public/default/t";
 const DELETE: TopicRequest = TopicRequest::Delete { force: true };
@@ -26,29 +26,32 @@ macro_rules! assert_answer {
     }};
 }
 
-fn about(topic: &str, request: TopicRequest) -> Request {
+fn about(topic: &str, request: TopicRequest) -> AdminRequest {
     let name = TopicName::parse(topic).unwrap();
-    Request::Topic { name, request }
+    AdminRequest::Topic { name, request }
 }
 
-fn partitioned(topic: &str) -> Request {
+fn partitioned(topic: &str) -> AdminRequest {
     about(
         topic,
-        TopicRequest::Define(Definition::Partitioned("3".into())),
+        TopicRequest::Define(TopicDefinition::Partitioned("3".into())),
     )
 }
 
-fn scalable(topic: &str) -> Request {
+fn scalable(topic: &str) -> AdminRequest {
     let record = ScalableTopic::new(1, 4, 0).write();
-    about(topic, TopicRequest::Define(Definition::Scalable(record)))
+    about(
+        topic,
+        TopicRequest::Define(TopicDefinition::Scalable(record)),
+    )
 }
 
-fn plain(topic: &str) -> Request {
+fn plain(topic: &str) -> AdminRequest {
     let (names, properties) = (vec![TopicName::parse(topic).unwrap()], Vec::new());
-    Request::Create { names, properties }
+    AdminRequest::Create { names, properties }
 }
 
-fn subscription(topic: &str) -> Request {
+fn subscription(topic: &str) -> AdminRequest {
     let at = CursorTarget {
         position: Position::EARLIEST,
         batch_index: -1,
@@ -63,26 +66,26 @@ fn subscription(topic: &str) -> Request {
     about(topic, TopicRequest::Subscription { name, request })
 }
 
-fn fenced(request: Request) -> Request {
+fn fenced(request: AdminRequest) -> AdminRequest {
     let intent = vela_engine::metadata::intent_id(&intent(), b"{}");
     let request = Box::new(request);
-    Request::Fenced { intent, request }
+    AdminRequest::Fenced { intent, request }
 }
 
 fn intent() -> String {
     Table::Intent.below("public/default/t")
 }
 
-fn settled(world: &mut World, request: Request) -> Receiver<Answer> {
+fn settled(world: &mut World, request: AdminRequest) -> Receiver<AdminResponse> {
     let answer = world.request(0, request);
     world.run_until_idle();
     answer
 }
 
 /// Sends a request and runs the simulation while the metadata store does not respond.
-fn stalled(world: &mut World, request: Request) -> Receiver<Answer> {
+fn stalled(world: &mut World, request: AdminRequest) -> Receiver<AdminResponse> {
     let answer = world.request(0, request);
-    world.run_except(|step| *step == Step::Metadata);
+    world.run_except(|step| *step == SimulationStep::Metadata);
     answer
 }
 
@@ -91,7 +94,7 @@ fn kinds(world: &mut World) -> Vec<&'static str> {
     let answer = world.ask(T, TopicRequest::Clients).unwrap();
     let has = |key: String| world.metadata(&key).is_some();
     let all = [
-        matches!(answer, Answer::Clients { .. }).then_some("plain"),
+        matches!(answer, AdminResponse::Clients { .. }).then_some("plain"),
         has(Table::Partitioned.topic_key(T)).then_some("partitioned"),
         has(Table::Scalable.key("public/default/t")).then_some("scalable"),
     ];
@@ -115,13 +118,13 @@ fn partitioning_world() -> World {
 
 /// Creations of every kind on random cores, between random steps and moves of the shard.
 struct Race {
-    clients: Vec<Client>,
-    requests: Vec<(&'static str, Receiver<Answer>)>,
+    clients: Vec<ScriptedClient>,
+    requests: Vec<(&'static str, Receiver<AdminResponse>)>,
 }
 
 impl Race {
     fn begin(world: &mut World, rng: &mut Rng, deletes: bool) -> Self {
-        let idle = Vec::from_iter((0..8).map(|it| Client::connect(world, it % 3)));
+        let idle = Vec::from_iter((0..8).map(|it| ScriptedClient::connect(world, it % 3)));
         let (mut clients, mut requests) = (Vec::new(), Vec::new());
         for client in idle {
             let core = rng.below(3) as vela_engine::CoreId;
@@ -159,11 +162,11 @@ fn racing_creations_give_a_name_one_kind_and_all_are_told_that_one() {
         assert!(kinds.len() <= 1, "seed {seed}: {kinds:?}");
         for (kind, answer) in race.requests {
             match answer.try_recv() {
-                Ok(Answer::Created { existed }) if !existed.is_empty() => {}
-                Ok(Answer::Created { .. } | Answer::Done) => {
+                Ok(AdminResponse::Created { existed }) if !existed.is_empty() => {}
+                Ok(AdminResponse::Created { .. } | AdminResponse::Done) => {
                     assert_eq!(kinds, [kind], "seed {seed}")
                 }
-                Ok(Answer::Exists | Answer::Conflict(_)) => {
+                Ok(AdminResponse::Exists | AdminResponse::Conflict(_)) => {
                     assert_eq!(kinds.len(), 1, "seed {seed}")
                 }
                 other => panic!("seed {seed}: {other:?}"),
@@ -212,24 +215,24 @@ fn a_definition_waits_for_the_commit_of_a_deletion() {
     assert!(kinds(&mut world).is_empty());
     world.disk_paused = false;
     assert_eq!(kinds(&mut world), ["partitioned"]);
-    assert_answer!(answer, Answer::Done);
+    assert_answer!(answer, AdminResponse::Done);
 }
 
 #[test]
 fn a_write_that_was_not_made_frees_the_name_at_once() {
     for is_final in [false, true] {
         let mut world = World::default();
-        let mut client = Client::connect(&mut world, 0);
+        let mut client = ScriptedClient::connect(&mut world, 0);
         let answer = stalled(&mut world, partitioned(T));
         client.say(&mut world, &say::producer(T, 1, 1, None));
         world.end_next_write(match is_final {
-            true => WriteError::Refused("too large".into()),
-            false => WriteError::NotMade("the disk is full".into()),
+            true => MetadataWriteError::Refused("too large".into()),
+            false => MetadataWriteError::NotMade("the disk is full".into()),
         });
         client.expect(&mut world, Type::ProducerSuccess);
         match is_final {
-            true => assert_answer!(answer, Answer::TooLarge(_)),
-            false => assert_answer!(answer, Answer::Failed(_)),
+            true => assert_answer!(answer, AdminResponse::TooLarge(_)),
+            false => assert_answer!(answer, AdminResponse::Failed(_)),
         }
     }
 }
@@ -241,8 +244,8 @@ fn doubting_world() -> World {
     let waiting = stalled(&mut world, plain(T));
     world.fail_next_write("etcd does not answer");
     world.run_until_idle();
-    assert_answer!(answer, Answer::Failed(_));
-    assert_answer!(waiting, Answer::Crowded(_));
+    assert_answer!(answer, AdminResponse::Failed(_));
+    assert_answer!(waiting, AdminResponse::Crowded(_));
     world
 }
 
@@ -250,13 +253,13 @@ fn doubting_world() -> World {
 fn an_unknown_outcome_holds_the_name_until_a_repetition_succeeds() {
     let mut world = doubting_world();
     world.advance(1000);
-    world.end_next_write(WriteError::NotMade("too many requests".into()));
+    world.end_next_write(MetadataWriteError::NotMade("too many requests".into()));
     for request in [plain(T), subscription(T), scalable(T), about(T, DELETE)] {
-        assert_answer!(settled(&mut world, request), Answer::Crowded(_));
+        assert_answer!(settled(&mut world, request), AdminResponse::Crowded(_));
     }
     let (core, shard) = world.home(T);
     assert!(world.move_shard(shard, 1 - core).is_err());
-    let mut client = Client::connect(&mut world, 0);
+    let mut client = ScriptedClient::connect(&mut world, 0);
     client.say(&mut world, &say::producer(T, 1, 1, None));
     world.pass(1000, 500);
     assert_eq!(client.error(&mut world, 1).0, ServerError::NotAllowedError);
@@ -277,9 +280,9 @@ fn a_write_that_takes_effect_late_is_not_repeated_after_a_deletion() {
 fn a_doubt_ends_when_the_store_has_refused_for_half_a_minute() {
     let mut world = doubting_world();
     for _ in 0..30 {
-        assert_answer!(settled(&mut world, plain(T)), Answer::Crowded(_));
+        assert_answer!(settled(&mut world, plain(T)), AdminResponse::Crowded(_));
         world.advance(1000);
-        world.end_next_write(WriteError::Refused("too many keys".into()));
+        world.end_next_write(MetadataWriteError::Refused("too many keys".into()));
     }
     settled(&mut world, plain(T));
     assert_eq!(kinds(&mut world), ["plain"]);
@@ -292,11 +295,11 @@ fn the_deletion_of_a_missing_topic_waits_for_the_definitions_of_its_namespace() 
     let barrier = stalled(&mut world, about("public/default/none", DELETE));
     assert_answer!(
         stalled(&mut world, about("other/n/none", DELETE)),
-        Answer::NoTopic
+        AdminResponse::NoTopic
     );
     assert!(barrier.try_recv().is_err());
     world.run_until_idle();
-    assert_answer!(barrier, Answer::NoTopic);
+    assert_answer!(barrier, AdminResponse::NoTopic);
 }
 
 #[test]
@@ -305,9 +308,12 @@ fn definitions_beyond_the_bound_are_told_to_try_again() {
     for _ in 0..4096 {
         world.request(0, partitioned(T));
     }
-    assert_answer!(stalled(&mut world, partitioned("u")), Answer::Crowded(_));
+    assert_answer!(
+        stalled(&mut world, partitioned("u")),
+        AdminResponse::Crowded(_)
+    );
     world.run_until_idle();
-    assert_answer!(settled(&mut world, partitioned("u")), Answer::Done);
+    assert_answer!(settled(&mut world, partitioned("u")), AdminResponse::Done);
 }
 
 #[test]
@@ -323,17 +329,23 @@ fn a_shard_creates_only_what_its_metadata_has_a_place_for() {
     }
     let child = |of| format!("segment://public/default/{of}/0000-7fff-1");
     for topic in [T, "gone/n/t", "p-partition-3", "q-partition-0", &child("q")] {
-        assert_answer!(settled(&mut world, plain(topic)), Answer::Crowded(_));
-        assert_answer!(settled(&mut world, subscription(topic)), Answer::Crowded(_));
+        assert_answer!(settled(&mut world, plain(topic)), AdminResponse::Crowded(_));
+        assert_answer!(
+            settled(&mut world, subscription(topic)),
+            AdminResponse::Crowded(_)
+        );
     }
-    assert_answer!(settled(&mut world, partitioned(T)), Answer::Crowded(_));
+    assert_answer!(
+        settled(&mut world, partitioned(T)),
+        AdminResponse::Crowded(_)
+    );
     assert_answer!(
         settled(&mut world, partitioned("gone/n/t")),
-        Answer::NoTopic
+        AdminResponse::NoTopic
     );
     for (topic, count) in [("p", 1), ("s", 1), ("p-partition-2", 0), (&child("s"), 0)] {
         let answer = settled(&mut world, plain(topic));
-        assert_answer!(answer, Answer::Created { existed } if existed.len() == count);
+        assert_answer!(answer, AdminResponse::Created { existed } if existed.len() == count);
     }
     assert_eq!(world.totals().topics, 2);
 }
@@ -342,11 +354,11 @@ fn a_shard_creates_only_what_its_metadata_has_a_place_for() {
 fn a_producer_waits_until_the_core_of_its_partition_knows_that() {
     let (mut world, partition) = (World::default(), format!("{T}-partition-0"));
     let (home, _) = world.home(&partition);
-    let mut client = Client::connect(&mut world, 1 - home);
+    let mut client = ScriptedClient::connect(&mut world, 1 - home);
     world.put_metadata(&Table::Partitioned.topic_key(T), b"1");
-    world.run_except(|step| *step == Step::Notice(home));
+    world.run_except(|step| *step == SimulationStep::Notice(home));
     client.say(&mut world, &say::producer(&partition, 1, 1, None));
-    world.run_except(|step| *step == Step::Notice(home));
+    world.run_except(|step| *step == SimulationStep::Notice(home));
     assert_eq!(world.totals().topics, 0);
     client.expect(&mut world, Type::ProducerSuccess);
 }
@@ -354,25 +366,28 @@ fn a_producer_waits_until_the_core_of_its_partition_knows_that() {
 #[test]
 fn a_fenced_request_is_carried_out_only_while_its_intent_exists() {
     let mut world = World::default();
-    assert_answer!(settled(&mut world, fenced(plain(T))), Answer::NotOwner);
+    assert_answer!(
+        settled(&mut world, fenced(plain(T))),
+        AdminResponse::NotOwner
+    );
     world.apply_metadata(&intent(), "{}");
     assert_answer!(
         settled(&mut world, fenced(plain(T))),
-        Answer::Created { .. }
+        AdminResponse::Created { .. }
     );
     // The admin operation's stored intent is deleted while its request waits for the shard.
     let (core, shard) = world.home(T);
     world.move_shard(shard, 1 - core).unwrap();
     let late = world.request(core, fenced(about(T, DELETE)));
-    world.run_except(|step| *step == Step::Arrive(shard));
+    world.run_except(|step| *step == SimulationStep::Arrive(shard));
     world.delete_metadata(&intent());
-    world.run_except(|step| *step == Step::Arrive(shard));
+    world.run_except(|step| *step == SimulationStep::Arrive(shard));
     assert_eq!(kinds(&mut world), ["plain"]);
-    assert_answer!(late, Answer::NotOwner);
+    assert_answer!(late, AdminResponse::NotOwner);
     world.apply_metadata(&intent(), r#"{"call":"a later one"}"#);
     assert_answer!(
         settled(&mut world, fenced(about(T, DELETE))),
-        Answer::NotOwner
+        AdminResponse::NotOwner
     );
 }
 
@@ -384,7 +399,7 @@ fn a_client_waits_until_a_new_partition_is_ready() {
         &key,
         r#"{"closed":{"topic":"persistent://public/default/p","from":1}}"#,
     );
-    let mut client = Client::connect(&mut world, 0);
+    let mut client = ScriptedClient::connect(&mut world, 0);
     client.say(&mut world, &say::producer("p-partition-1", 1, 1, None));
     client.expect_silence(&mut world);
     world.apply_metadata(&key, "{}");
@@ -395,7 +410,7 @@ fn a_client_waits_until_a_new_partition_is_ready() {
 fn a_lookup_does_not_deny_a_partition_that_is_being_added() {
     let (mut world, key) = (World::default(), Table::Intent.below("p"));
     settled(&mut world, partitioned("p"));
-    let mut client = Client::connect(&mut world, 0);
+    let mut client = ScriptedClient::connect(&mut world, 0);
     let adding = r#"{"closed":{"topic":"persistent://public/default/p","from":3}}"#;
     for (intent, error) in [
         (adding, ServerError::MetadataError),

@@ -1,13 +1,13 @@
 //! Non-persistent topics: which consumer receives an entry, what is dropped, and what state remains.
 
-use vela_engine::{Metadata, Settings, name::TopicName};
+use vela_engine::{CoreMetadataCache, Settings, name::TopicName};
 use vela_log::wal::Wal;
 use vela_proto::ServerError;
 use vela_proto::base_command::Type;
 use vela_proto::command_get_topics_of_namespace::Mode;
 use vela_proto::command_subscribe::SubType;
 
-use vela_simulator::client::{Client, say};
+use vela_simulator::client::{ScriptedClient, say};
 use vela_simulator::{World, WorldConfig};
 
 const TYPES: [SubType; 4] = [
@@ -25,15 +25,15 @@ fn topic_on(world: &World, core: u16) -> String {
         .unwrap()
 }
 
-fn world(change: impl Fn(&mut Settings)) -> (World, String, Client) {
+fn world(change: impl Fn(&mut Settings)) -> (World, String, ScriptedClient) {
     let mut world = World::with_settings(change);
     let topic = topic_on(&world, 1);
-    let client = Client::producing(&mut world, 0, &topic);
+    let client = ScriptedClient::producing(&mut world, 0, &topic);
     (world, topic, client)
 }
 
 /// Sends numbered messages and checks their receipts.
-fn send(client: &mut Client, world: &mut World, numbers: std::ops::Range<u64>) {
+fn send(client: &mut ScriptedClient, world: &mut World, numbers: std::ops::Range<u64>) {
     for n in numbers {
         assert_eq!(client.publish(world, 1, n, &n.to_string()), (n, 0, 0));
     }
@@ -253,7 +253,7 @@ fn subscriptions_end_with_their_last_consumer_and_topics_when_unused_for_long() 
     }
     assert_eq!(world.totals().topics, 0);
     // The topic is created again.
-    Client::producing(&mut world, 0, &topic);
+    ScriptedClient::producing(&mut world, 0, &topic);
     assert_eq!(world.totals().topics, 1);
     world.restart();
     assert_eq!(world.totals().topics, 0);
@@ -300,7 +300,7 @@ fn too_many_unanswered_sends_are_dropped() {
 fn a_consumer_that_does_not_read_is_given_a_window() {
     for size in [3_000, 10_000, 400_000] {
         let (mut world, topic, mut client) = world(|_| {});
-        let mut slow = Client::connect(&mut world, 1);
+        let mut slow = ScriptedClient::connect(&mut world, 1);
         slow.subscribe(&mut world, &topic, "s", true, 7);
         world.conns[slow.peer.0].stuck = true;
         slow.flow(&mut world, 7, 1_000_000);
@@ -407,7 +407,7 @@ fn access_modes_and_their_epochs_live_in_memory() {
 }
 
 fn partitions(
-    client: &mut Client,
+    client: &mut ScriptedClient,
     world: &mut World,
     topic: &str,
     auto: bool,
@@ -419,7 +419,7 @@ fn partitions(
     (answer.partitions, answer.error)
 }
 
-fn list(client: &mut Client, world: &mut World, mode: Mode) -> Vec<String> {
+fn list(client: &mut ScriptedClient, world: &mut World, mode: Mode) -> Vec<String> {
     let request = say::list_topics(client.request(), |list| list.set_mode(mode));
     client.say(world, &request);
     let answer = client.expect(world, Type::GetTopicsOfNamespaceResponse);
@@ -446,7 +446,7 @@ fn partitions_and_lists() {
     assert_eq!(partitions(&mut client, &mut world, missing, false).1, gone);
     let base = "non-persistent://public/default/parts";
     let name = TopicName::parse(base).unwrap();
-    let (key, value) = Metadata::partitioned_entry(&name, 3);
+    let (key, value) = CoreMetadataCache::partitioned_entry(&name, 3);
     world.apply_metadata(&key, &value);
     assert_eq!(
         partitions(&mut client, &mut world, base, false),
@@ -505,7 +505,7 @@ fn either_domain_can_be_switched_off() {
         config.settings.enable_non_persistent_topics = !non_persistent;
         config.settings.enable_persistent_topics = non_persistent;
         let mut world = World::new(config);
-        let mut client = Client::connect(&mut world, 0);
+        let mut client = ScriptedClient::connect(&mut world, 0);
         let topics = [topic_on(&world, 0), world.topic_on(0, "p")];
         let (off, on) = match non_persistent {
             true => (&topics[0], &topics[1]),

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use vela_proto::base_command::Type;
 use vela_proto::command_subscribe::SubType;
 
-use vela_simulator::client::{Client, Got, say};
+use vela_simulator::client::{DeliveredTestMessage, ScriptedClient, say};
 use vela_simulator::rng::{Rng, seeds};
 use vela_simulator::{World, WorldConfig};
 
@@ -30,7 +30,7 @@ struct Consumer {
 }
 
 struct Actor {
-    client: Option<Client>,
+    client: Option<ScriptedClient>,
     /// Topics by the ids of producers.
     producers: BTreeMap<u64, usize>,
     consumers: BTreeMap<u64, Consumer>,
@@ -128,7 +128,7 @@ impl Run {
         let actor = self.rng.below(self.actors.len() as u64) as usize;
         if self.actors[actor].client.is_none() {
             let core = self.rng.below(u64::from(self.world.config.cores)) as u16;
-            self.actors[actor].client = Some(Client::connect(&mut self.world, core));
+            self.actors[actor].client = Some(ScriptedClient::connect(&mut self.world, core));
             return;
         }
         self.listen(actor);
@@ -289,7 +289,7 @@ impl Run {
         client.listen(&mut self.world);
         let open = self.world.is_open(client.peer);
         for incoming in std::mem::take(&mut client.inbox) {
-            if let Some(got) = Got::from(&incoming) {
+            if let Some(got) = DeliveredTestMessage::from(&incoming) {
                 self.delivered(actor, &got);
                 continue;
             }
@@ -327,7 +327,7 @@ impl Run {
         }
     }
 
-    fn delivered(&mut self, actor: usize, got: &Got) {
+    fn delivered(&mut self, actor: usize, got: &DeliveredTestMessage) {
         let text = got.text();
         let mut parts = text.split(':').map(|part| part.parse::<u64>());
         let (number, producer) = (

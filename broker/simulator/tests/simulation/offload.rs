@@ -2,13 +2,13 @@
 //! as due.
 
 use vela_engine::CoreEngine as _;
-use vela_engine::admin::{Answer, OffloadStatus, TopicRequest};
+use vela_engine::admin::{AdminResponse, OffloadStatus, TopicRequest};
 use vela_log::Position;
-use vela_log::wal::{LedgerMark, OffloadState, Space, Wal};
+use vela_log::wal::{DiskSpaceState, LedgerOffloadMark, OffloadState, Wal};
 use vela_simulator::World;
-use vela_simulator::client::Client;
+use vela_simulator::client::ScriptedClient;
 use vela_simulator::scenario::{NAMESPACE, policies_key};
-use vela_test_support::memory::Kept;
+use vela_test_support::memory::TornWrite;
 
 use super::merging::{config, connect, topic, wait};
 use super::retention::{HOUR, MINUTE, read_all};
@@ -21,7 +21,7 @@ fn report(world: &mut World, state: OffloadState) {
 
 /// Creates topic 0 with three closed ledgers of 20 messages, each sorted separately, and an open
 /// ledger.
-fn ledgers() -> (World, Client) {
+fn ledgers() -> (World, ScriptedClient) {
     let mut config = config();
     config.settings.managed_ledger_max_entries_per_ledger = 20;
     config.settings.retention_check_interval_ms = MINUTE;
@@ -96,20 +96,23 @@ fn a_request_runs_until_the_log_reports_its_ledgers_gone() {
     let (mut world, _) = ledgers();
     let third = Position::new(world.internal_stats(&topic(0)).ledgers[2].id, 0);
     let status = |world: &mut World| match world.ask(&topic(0), TopicRequest::OffloadStatus) {
-        Some(Answer::Offload(status)) => status,
+        Some(AdminResponse::Offload(status)) => status,
         other => panic!("{other:?}"),
     };
     assert_eq!(status(&mut world), OffloadStatus::NotRun);
     world.expect_done(&topic(0), TopicRequest::Offload(third));
     assert_eq!(wanted_after(&mut world, 100), Some(2));
     let again = world.ask(&topic(0), TopicRequest::Offload(third));
-    assert!(matches!(again, Some(Answer::Conflict(_))), "{again:?}");
+    assert!(
+        matches!(again, Some(AdminResponse::Conflict(_))),
+        "{again:?}"
+    );
     for (sort, wanted) in [
         (1, OffloadStatus::Running),
         (2, OffloadStatus::Succeeded(third)),
     ] {
         let closed_ms = u64::MAX;
-        let gone_through = Some(LedgerMark { sort, closed_ms });
+        let gone_through = Some(LedgerOffloadMark { sort, closed_ms });
         report(
             &mut world,
             OffloadState {
@@ -140,7 +143,9 @@ fn a_full_disk_sorts_in_place_and_no_crash_brings_back_blocks_that_may_leave() {
     world.run_until_idle();
     let (now, segments) = (world.now, world.wal(0).segments());
     let last = segments.iter().rfind(|it| !it.open).unwrap();
-    world.engine_mut(0).space_changed(0, Space::Low, now);
+    world
+        .engine_mut(0)
+        .space_changed(0, DiskSpaceState::Low, now);
     for _ in 0..50 {
         let sort_through = last.last_seq;
         report(
@@ -157,7 +162,7 @@ fn a_full_disk_sorts_in_place_and_no_crash_brings_back_blocks_that_may_leave() {
     assert!(written < 200 * 3000 / 5, "{files:?}");
     let extents = |world: &World| world.engine(0).stats().shards[0].tables.index_extents;
     let left = extents(&world);
-    world.crash(|_, _| Kept::Nothing);
+    world.crash(|_, _| TornWrite::Nothing);
     assert_eq!(
         (extents(&world), read_all(&mut world, &topic(0)).len()),
         (left, 200)

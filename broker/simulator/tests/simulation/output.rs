@@ -3,9 +3,9 @@
 use std::collections::BTreeSet;
 
 use vela_engine::CoreEngine;
-use vela_engine::admin::diagnosis::{Cause, Filter};
-use vela_simulator::client::Client;
-use vela_simulator::{Step, World, WorldConfig};
+use vela_engine::admin::diagnosis::{DiagnosisFilter, WaitReason};
+use vela_simulator::client::ScriptedClient;
+use vela_simulator::{SimulationStep, World, WorldConfig};
 
 /// The broker's memory limit, which gives an output pool of 4 MiB and a read pool of 512 KiB.
 const LIMIT: u64 = 16 << 20;
@@ -22,7 +22,7 @@ fn backlog(topics: u64, size: usize) -> World {
     let mut world = World::new(config);
     world.account().set_limit(LIMIT);
     world.advance(100);
-    let mut client = Client::connect(&mut world, 0);
+    let mut client = ScriptedClient::connect(&mut world, 0);
     for id in 0..topics {
         client.subscribe(&mut world, &topic(id), "s", true, id);
         client.close_consumer(&mut world, id);
@@ -34,8 +34,8 @@ fn backlog(topics: u64, size: usize) -> World {
 }
 
 /// A connection that asks for the backlog of these topics, and reads nothing yet.
-fn stalled(world: &mut World, topics: std::ops::Range<u64>) -> Client {
-    let mut client = Client::connect(world, 0);
+fn stalled(world: &mut World, topics: std::ops::Range<u64>) -> ScriptedClient {
+    let mut client = ScriptedClient::connect(world, 0);
     for id in topics.clone() {
         client.subscribe(world, &topic(id), "s", true, id);
     }
@@ -44,9 +44,9 @@ fn stalled(world: &mut World, topics: std::ops::Range<u64>) -> Client {
     client
 }
 
-fn read(world: &mut World, client: &Client, bytes: usize) {
+fn read(world: &mut World, client: &ScriptedClient, bytes: usize) {
     world.conns[client.peer.0].stuck = false;
-    world.apply(Step::Output(client.peer), bytes);
+    world.apply(SimulationStep::Output(client.peer), bytes);
     world.conns[client.peer.0].stuck = true;
     let (id, now) = (world.conns[client.peer.0].id, world.now);
     world.engine_mut(0).blocked(id, now);
@@ -54,7 +54,7 @@ fn read(world: &mut World, client: &Client, bytes: usize) {
 }
 
 fn run_without_reads(world: &mut World) {
-    let is_read = |step: &Step| matches!(step, Step::ReadBack(_));
+    let is_read = |step: &SimulationStep| matches!(step, SimulationStep::ReadBack(_));
     while let Some(step) = world.steps().into_iter().find(|it| !is_read(it)) {
         world.apply(step, usize::MAX);
     }
@@ -83,7 +83,7 @@ fn a_small_message_passes_connections_that_do_not_read() {
         for id in 0..40 {
             stalled(&mut world, id..id + 1);
         }
-        let mut quiet = Client::producing(&mut world, 0, &topic(99));
+        let mut quiet = ScriptedClient::producing(&mut world, 0, &topic(99));
         quiet.consume(&mut world, &topic(99), "s", false, 1, 1);
         quiet.publish(&mut world, 1, 0, "small");
         assert_eq!(quiet.texts(&mut world), ["small"]);
@@ -92,7 +92,7 @@ fn a_small_message_passes_connections_that_do_not_read() {
 }
 
 /// Opens `count` connections that have each requested one backlog entry and read nothing.
-fn crowd(world: &mut World, count: u64) -> Vec<Client> {
+fn crowd(world: &mut World, count: u64) -> Vec<ScriptedClient> {
     let clients = Vec::from_iter((0..count).map(|id| stalled(world, id..id + 1)));
     world.run_until_idle();
     clients
@@ -113,7 +113,7 @@ fn another_tenant_does_not_wait_for_slow_links() {
     world.apply_metadata("namespace/near/default", "{}");
     crowd(&mut world, 30);
     assert!(world.engine(0).stats().consumers_awaiting_output > 0);
-    let mut client = Client::producing(&mut world, 0, near);
+    let mut client = ScriptedClient::producing(&mut world, 0, near);
     client.consume(&mut world, near, "s", false, 1, 10);
     for (sequence, size) in (0..).zip([LARGE, 8, 5 * LARGE, 8]) {
         client.publish(&mut world, 1, sequence, &"x".repeat(size));
@@ -129,11 +129,11 @@ fn a_third_tenant_does_not_wait_for_the_slow_links_of_two() {
         let topic = format!("persistent://{tenant}/default/t");
         world.apply_metadata(&format!("namespace/{tenant}/default"), "{}");
         for number in 0..slow_links {
-            let mut slow = Client::connect(&mut world, 0);
+            let mut slow = ScriptedClient::connect(&mut world, 0);
             slow.consume(&mut world, &topic, &format!("s{number}"), false, 1, 1);
             world.conns[slow.peer.0].stuck = true;
         }
-        let mut client = Client::producing(&mut world, 0, &topic);
+        let mut client = ScriptedClient::producing(&mut world, 0, &topic);
         client.publish(&mut world, 1, 0, &"x".repeat(size));
         client.consume(&mut world, &topic, "fast", false, 1, 1);
         assert_eq!(
@@ -147,13 +147,13 @@ fn a_third_tenant_does_not_wait_for_the_slow_links_of_two() {
 fn a_small_entry_passes_a_large_one_for_which_its_connection_waits() {
     let mut world = backlog(21, LARGE);
     crowd(&mut world, 20);
-    let mut client = Client::producing(&mut world, 0, &topic(99));
+    let mut client = ScriptedClient::producing(&mut world, 0, &topic(99));
     client.consume(&mut world, &topic(20), "s", true, 2, 1);
     client.consume(&mut world, &topic(99), "s", false, 1, 1);
     client.publish(&mut world, 1, 0, "small");
     assert_eq!(client.texts(&mut world), ["small"]);
-    let causes = super::diagnosis::causes_of(&mut world, Filter::default());
-    assert!(causes.contains(&Cause::OutputPool), "{causes:?}");
+    let causes = super::diagnosis::causes_of(&mut world, DiagnosisFilter::default());
+    assert!(causes.contains(&WaitReason::OutputPool), "{causes:?}");
 }
 
 #[test]
@@ -163,7 +163,7 @@ fn only_holders_that_read_nothing_are_closed_and_the_others_wait_for_them_once()
     let slow = clients.remove(0);
     let holds = Vec::from_iter(clients.iter().map(|it| world.output_len(it.peer) > 0));
     assert!(holds.contains(&true) && holds.contains(&false));
-    let mut other = Client::connect(&mut world, 0);
+    let mut other = ScriptedClient::connect(&mut world, 0);
     other.consume(&mut world, &topic(40), "s", true, 1, 1);
     for second in 1..=20 {
         world.pass(1000, 1000);
@@ -210,7 +210,7 @@ fn shards_take_turns_with_large_reads() {
 #[test]
 fn reads_that_hang_delay_the_other_consumers_of_their_connection_only_once() {
     let mut world = backlog(16, LARGE);
-    let producer = Client::producing(&mut world, 0, &topic(16));
+    let producer = ScriptedClient::producing(&mut world, 0, &topic(16));
     let mut client = stalled(&mut world, 0..17);
     world.conns[client.peer.0].stuck = false;
     run_without_reads(&mut world);
@@ -226,11 +226,11 @@ fn reads_that_hang_delay_the_other_consumers_of_their_connection_only_once() {
 #[test]
 fn non_persistent_messages_keep_no_large_one_from_their_connection() {
     let (mut world, live) = (backlog(1, LARGE), "non-persistent://public/default/live");
-    let mut client = Client::connect(&mut world, 0);
+    let mut client = ScriptedClient::connect(&mut world, 0);
     client.subscribe(&mut world, &topic(0), "s", true, 0);
     client.consume(&mut world, live, "s", true, 1, 10);
     world.conns[client.peer.0].stuck = true;
-    Client::producing(&mut world, 0, live).publish(&mut world, 1, 0, "m");
+    ScriptedClient::producing(&mut world, 0, live).publish(&mut world, 1, 0, "m");
     client.flow(&mut world, 0, 1);
     world.run_until_idle();
     assert!(world.output_len(client.peer) > LARGE);

@@ -1,14 +1,14 @@
 //! Conservation of permits: reused consumer ids, batches returned whole, limits of unacknowledged messages, holes. The
 //! accounts of every subscription are audited after every turn of every world; these tests provide the corner cases.
 
-use vela_test_support::memory::Kept;
+use vela_test_support::memory::TornWrite;
 
 use super::consume::filled;
-use vela_simulator::client::{Client, Got, say};
+use vela_simulator::client::{DeliveredTestMessage, ScriptedClient, say};
 use vela_simulator::{World, WorldConfig};
 
 /// Available permits and unacknowledged messages of a consumer.
-fn stats(client: &mut Client, world: &mut World, consumer: u64) -> (i64, u64, bool) {
+fn stats(client: &mut ScriptedClient, world: &mut World, consumer: u64) -> (i64, u64, bool) {
     let stats = client.consumer_stats(world, consumer);
     (
         stats.available_permits.unwrap() as i64,
@@ -24,7 +24,7 @@ fn comers_and_goers_leave_no_permits_behind() {
     for core in [0, 1] {
         let (mut world, topic, mut client) = filled(&[]);
         client.consume(&mut world, &topic, "s", true, 7, 100);
-        let other = Client::connect(&mut world, core);
+        let other = ScriptedClient::connect(&mut world, core);
         for round in 0..200 {
             let request = 1000 + 2 * round;
             let subscribe = say::subscribe(&topic, "s", true, 9, request);
@@ -49,11 +49,11 @@ fn comers_and_goers_leave_no_permits_behind() {
 }
 
 /// Connects consumer 7 with a receiver queue of this size. It has acknowledged half of the returned batch of 60.
-fn with_half_a_batch(library: &str, queue: u32) -> (World, Client, Got) {
+fn with_half_a_batch(library: &str, queue: u32) -> (World, ScriptedClient, DeliveredTestMessage) {
     let (mut world, topic, mut producer) = filled(&[]);
     producer.send_batch(&mut world, 1, 0, 60, "b");
     producer.receipt(&mut world);
-    let mut client = Client::connect_as(&mut world, 0, library);
+    let mut client = ScriptedClient::connect_as(&mut world, 0, library);
     client.consume(&mut world, &topic, "s", true, 7, queue);
     let batch = client.messages(&mut world).remove(0);
     client.flow(&mut world, 7, 60);
@@ -120,7 +120,7 @@ fn a_nack_unblocks() {
     );
     assert_eq!(stats(&mut client, &mut world, 7), (6, 10, true));
     // Another consumer acknowledges the messages: they are deducted from their holder.
-    let mut other = Client::connect(&mut world, 0);
+    let mut other = ScriptedClient::connect(&mut world, 0);
     other.subscribe(&mut world, &topic, "s", true, 9);
     other.ack_all(&mut world, 9, &got[4..9]);
     assert_eq!(client.texts(&mut world), ["10", "11"]);
@@ -139,7 +139,7 @@ fn the_brokers_limit_stops_those_that_hold_much() {
     let mut world = World::new(config);
     assert_eq!(world.config.cores, 2);
     let topic = world.topic_on(1, "t");
-    let mut client = Client::producing(&mut world, 0, &topic);
+    let mut client = ScriptedClient::producing(&mut world, 0, &topic);
     for i in 0..60 {
         client.send(&mut world, 1, i, &format!("{i}"));
     }
@@ -205,7 +205,7 @@ fn holes_survive_a_restart() {
     config.wal.uncommitted_bytes_max = 64 << 20;
     let mut world = World::new(config);
     let topic = world.topic_on(1, "t");
-    let mut client = Client::producing(&mut world, 1, &topic);
+    let mut client = ScriptedClient::producing(&mut world, 1, &topic);
     client.consume(&mut world, &topic, "s", true, 7, 1_000_000);
     let mut even = Vec::new();
     for round in 0..MESSAGES / 1000 {
@@ -218,7 +218,7 @@ fn holes_survive_a_restart() {
         let odd: Vec<_> = got
             .iter()
             .filter(|m| m.entry % 2 == 1)
-            .map(Got::id)
+            .map(DeliveredTestMessage::id)
             .collect();
         even.extend(
             got.iter()
@@ -229,8 +229,8 @@ fn holes_survive_a_restart() {
     }
     assert_eq!(even.len(), 60_000);
     for _ in 0..2 {
-        world.crash(|_, _| Kept::Nothing);
-        let mut client = Client::connect(&mut world, 1);
+        world.crash(|_, _| TornWrite::Nothing);
+        let mut client = ScriptedClient::connect(&mut world, 1);
         client.consume(&mut world, &topic, "s", true, 7, 1_000_000);
         let got = client.messages(&mut world);
         let back: Vec<(u64, u64)> = got.iter().map(|m| (m.ledger, m.entry)).collect();
@@ -257,7 +257,7 @@ fn discarded_batches_leave_a_consumer_the_permits_of_its_queue() {
     for (version, error, returned) in clients {
         for (shared, evicted) in [(true, 0), (false, 0), (false, u64::MAX)] {
             let (mut world, topic, mut producer) = filled(&[]);
-            let mut client = Client::connect_as(&mut world, 0, version);
+            let mut client = ScriptedClient::connect_as(&mut world, 0, version);
             client.consume(&mut world, &topic, "s", shared, 7, 100);
             for number in 0..5 {
                 producer.send_batch(&mut world, 1, 60 * number, 60, "b");

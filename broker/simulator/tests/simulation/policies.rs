@@ -2,7 +2,7 @@
 
 use vela_proto::{ServerError, base_command::Type};
 
-use vela_simulator::client::{Client, say};
+use vela_simulator::client::{ScriptedClient, say};
 use vela_simulator::scenario::{NAMESPACE, policies_key};
 use vela_simulator::{World, WorldConfig};
 
@@ -48,7 +48,7 @@ fn the_subscribe_rate_counts_each_consumer_by_itself() {
     let topic = world.topic_on(1, "t");
     let admitted = |world: &mut World, id| {
         let attempts = (0..6).filter(|_| {
-            let mut client = Client::connect(world, 0);
+            let mut client = ScriptedClient::connect(world, 0);
             let subscribe = say::subscribe(&topic, "s", true, id, 1);
             client.send_subscribe(world, subscribe);
             let error = client.next(world).command.error;
@@ -84,7 +84,7 @@ fn the_subscribe_rate_counts_each_consumer_by_itself() {
 fn a_topic_has_its_own_expiration_time_for_subscriptions() {
     let mut world = world_with(&[("subscriptionExpiryCheckIntervalInMinutes", "1")]);
     let topics = [world.topic_on(1, "t"), world.topic_on(1, "u")];
-    let mut client = Client::connect(&mut world, 0);
+    let mut client = ScriptedClient::connect(&mut world, 0);
     for (id, topic) in (0..).zip(&topics) {
         client.subscribe(&mut world, topic, "s", true, id);
     }

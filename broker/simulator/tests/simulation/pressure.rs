@@ -4,7 +4,7 @@ use vela_engine::CoreEngine as _;
 use vela_engine::Settings;
 use vela_limiter::Reason;
 use vela_proto::base_command::Type;
-use vela_simulator::client::{Client, say};
+use vela_simulator::client::{ScriptedClient, say};
 use vela_simulator::{World, WorldConfig};
 
 const TOPIC: &str = "persistent://public/default/t";
@@ -21,8 +21,8 @@ fn held(world: &World, reason: Reason) -> u64 {
 }
 
 /// A consumer with about 200 KB of output that its peer does not read, followed by twenty requests.
-fn unread(world: &mut World) -> Client {
-    let mut client = Client::connect(world, 0);
+fn unread(world: &mut World) -> ScriptedClient {
+    let mut client = ScriptedClient::connect(world, 0);
     client.producer(world, TOPIC, 1);
     for sequence in 0..50 {
         client.send(world, 1, sequence, &"z".repeat(4000));
@@ -41,7 +41,7 @@ fn unread(world: &mut World) -> Client {
     client
 }
 
-fn answers(world: &mut World, client: &mut Client) -> usize {
+fn answers(world: &mut World, client: &mut ScriptedClient) -> usize {
     world.run_until_idle();
     client.listen(world);
     let kinds = client.kinds();
@@ -119,9 +119,9 @@ fn a_flood_waits_for_its_own_receipts_when_others_publish() {
             memory_fairness: fairness,
             ..Settings::default()
         });
-        let mut quiet = Client::connect(&mut world, 0);
+        let mut quiet = ScriptedClient::connect(&mut world, 0);
         quiet.producer(&mut world, TOPIC, 1);
-        let mut noisy = Client::connect(&mut world, 0);
+        let mut noisy = ScriptedClient::connect(&mut world, 0);
         noisy.producer(&mut world, TOPIC, 1);
         // A single publisher is not limited to a fair share.
         let large = "x".repeat(1 << 20);

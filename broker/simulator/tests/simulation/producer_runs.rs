@@ -6,15 +6,15 @@ use std::collections::{BTreeMap, VecDeque};
 
 use std::sync::mpsc::Receiver;
 use vela_codec::batch::BatchReader;
-use vela_engine::admin::{Answer, TopicRequest};
+use vela_engine::admin::{AdminResponse, TopicRequest};
 use vela_proto::{ServerError, base_command::Type};
-use vela_test_support::memory::Kept;
+use vela_test_support::memory::TornWrite;
 
 use super::access::{EXCLUSIVE, FENCING, WAIT};
 use super::dedup_batches::Packed;
-use vela_simulator::client::{Got, say};
+use vela_simulator::client::{DeliveredTestMessage, say};
 use vela_simulator::rng::{Rng, seeds};
-use vela_simulator::{Incoming, Peer, World, WorldConfig};
+use vela_simulator::{ConnectionHandle, IncomingFrame, World, WorldConfig};
 
 /// Whether a client assigns sequence ids to messages or to SENDs, and which ids it puts in a SEND.
 #[derive(Copy, Clone, Eq, PartialEq)]
@@ -44,7 +44,7 @@ struct Named {
     /// SENDs so far, not counting resends.
     sends: u64,
     /// The producer's connection, and whether its PRODUCER was answered.
-    conn: Option<(Peer, bool)>,
+    conn: Option<(ConnectionHandle, bool)>,
     next: u64,
     /// The unanswered SENDs, lowest sequence id first.
     open: VecDeque<Sent>,
@@ -89,7 +89,7 @@ impl Named {
 
 /// A producer that requests exclusive access to a topic.
 struct Owner {
-    conn: Option<Peer>,
+    conn: Option<ConnectionHandle>,
     mode: i32,
     /// The producer's topic epoch, once it has exclusive access.
     epoch: Option<u64>,
@@ -107,7 +107,7 @@ struct Run {
     epochs: BTreeMap<u64, usize>,
     /// Termination of topic 1 was requested: it may have taken effect even if a crash lost the response.
     ending: bool,
-    terminations: Vec<Receiver<Answer>>,
+    terminations: Vec<Receiver<AdminResponse>>,
     /// Topic 1 was terminated at this ledger and entry.
     ended: Option<(i64, i64)>,
     done: Done,
@@ -201,7 +201,7 @@ impl Run {
         run
     }
 
-    fn connect(&mut self) -> Peer {
+    fn connect(&mut self) -> ConnectionHandle {
         let core = self.rng.below(u64::from(self.world.config.cores)) as u16;
         let peer = self.world.open(core);
         self.world.feed(peer, &say::bytes(&say::connect()));
@@ -245,7 +245,7 @@ impl Run {
     }
 
     fn cut(&mut self) {
-        let peers: Vec<Peer> = self
+        let peers: Vec<ConnectionHandle> = self
             .named
             .iter()
             .filter_map(|n| n.conn.map(|(peer, _)| peer))
@@ -260,9 +260,9 @@ impl Run {
         self.done.crashes += 1;
         let rng = &mut self.rng;
         self.world.crash(|_, _| match rng.below(3) {
-            0 => Kept::All,
-            1 => Kept::Prefix(rng.below(20_000) as usize),
-            _ => Kept::Nothing,
+            0 => TornWrite::All,
+            1 => TornWrite::Prefix(rng.below(20_000) as usize),
+            _ => TornWrite::Nothing,
         });
         self.terminations.clear();
         self.listen();
@@ -355,7 +355,7 @@ impl Run {
 
     fn listen(&mut self) {
         for answer in self.terminations.iter().flat_map(Receiver::try_iter) {
-            let Answer::Id { position: at, .. } = answer else {
+            let AdminResponse::Id { position: at, .. } = answer else {
                 panic!("{answer:?}")
             };
             let at = (at.ledger, at.entry);
@@ -391,7 +391,7 @@ impl Run {
         }
     }
 
-    fn on_named_frame(&mut self, index: usize, incoming: &Incoming) {
+    fn on_named_frame(&mut self, index: usize, incoming: &IncomingFrame) {
         let named = &mut self.named[index];
         let command = &incoming.command;
         match Type::try_from(command.r#type).unwrap() {
@@ -435,7 +435,7 @@ impl Run {
         }
     }
 
-    fn on_owner_frame(&mut self, index: usize, peer: Peer, incoming: &Incoming) {
+    fn on_owner_frame(&mut self, index: usize, peer: ConnectionHandle, incoming: &IncomingFrame) {
         let command = &incoming.command;
         let owner = &mut self.owners[index];
         match Type::try_from(command.r#type).unwrap() {
@@ -466,14 +466,19 @@ impl Run {
     }
 
     /// Everything that a topic holds.
-    fn stored(&mut self, topic: usize) -> Vec<Got> {
+    fn stored(&mut self, topic: usize) -> Vec<DeliveredTestMessage> {
         let peer = self.connect();
         let subscribe = say::reader(&self.topics[topic], "reader", 9, 5);
         let bytes = say::bytes(&say::subscribe_command(subscribe));
         self.world.feed(peer, &bytes);
         self.world.feed(peer, &say::bytes(&say::flow(9, 1_000_000)));
         self.world.run_until_idle();
-        let got = self.world.take(peer).iter().filter_map(Got::from).collect();
+        let got = self
+            .world
+            .take(peer)
+            .iter()
+            .filter_map(DeliveredTestMessage::from)
+            .collect();
         self.world.cut(peer);
         got
     }
@@ -535,7 +540,7 @@ impl Run {
 }
 
 /// The payloads of the messages in an entry.
-fn messages(got: &Got) -> Vec<Vec<u8>> {
+fn messages(got: &DeliveredTestMessage) -> Vec<Vec<u8>> {
     match got.batch {
         None => vec![got.payload.clone()],
         Some(count) => BatchReader::new(&got.payload, count)

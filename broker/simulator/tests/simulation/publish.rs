@@ -5,15 +5,15 @@ use vela_log::wal::WalError;
 use vela_proto::{ServerError, base_command::Type};
 
 use super::rates::held;
-use vela_simulator::client::{Client, say};
-use vela_simulator::{Step, World, WorldConfig};
+use vela_simulator::client::{ScriptedClient, say};
+use vela_simulator::{SimulationStep, World, WorldConfig};
 
 #[test]
 fn receipts_come_in_order_and_messages_arrive() {
     for (home, core) in [(0, 0), (0, 1), (1, 0), (1, 1)] {
         let mut world = World::default();
         let topic = world.topic_on(home, "t");
-        let mut client = Client::producing(&mut world, core, &topic);
+        let mut client = ScriptedClient::producing(&mut world, core, &topic);
         for i in 0..10 {
             client.send(&mut world, 1, i, &format!("m{i}"));
         }
@@ -35,7 +35,7 @@ fn sends_right_behind_their_producer_are_stored() {
     for (home, core) in [(0, 0), (1, 0)] {
         let mut world = World::default();
         let topic = world.topic_on(home, "t");
-        let mut client = Client::connect(&mut world, core);
+        let mut client = ScriptedClient::connect(&mut world, core);
         client.say(&mut world, &say::producer(&topic, 3, 1, Some("me")));
         client.send(&mut world, 3, 0, "a");
         client.send(&mut world, 3, 1, "b");
@@ -54,7 +54,7 @@ fn an_id_is_closed_and_opened_again_in_one_write() {
     for (home, core) in [(0, 0), (1, 0)] {
         let mut world = World::default();
         let topic = world.topic_on(home, "t");
-        let mut client = Client::connect(&mut world, core);
+        let mut client = ScriptedClient::connect(&mut world, core);
         let first = client.producer(&mut world, &topic, 3);
         client.send(&mut world, 3, 0, "a");
         client.say(&mut world, &say::close_producer(3, 50));
@@ -88,7 +88,7 @@ fn a_repeated_producer_gets_the_same_answer() {
 #[test]
 fn a_send_to_nobody_ends_the_connection() {
     let mut world = World::default();
-    let client = Client::connect(&mut world, 0);
+    let client = ScriptedClient::connect(&mut world, 0);
     client.send(&mut world, 3, 0, "a");
     world.run_until_idle();
     assert!(!world.is_open(client.peer));
@@ -141,11 +141,13 @@ fn pending_requests_hold_frames_at_the_limit_and_let_go_at_half() {
     let mut receipts = 0;
     while !world.wants_frames(client.peer) {
         let (_, shard) = world.home(&topic);
-        let step = world
-            .steps()
-            .into_iter()
-            .find(|s| !matches!(s, Step::Write(_) | Step::WriteYounger(_)));
-        world.apply(step.unwrap_or(Step::Write(shard)), usize::MAX);
+        let step = world.steps().into_iter().find(|s| {
+            !matches!(
+                s,
+                SimulationStep::Write(_) | SimulationStep::WriteYounger(_)
+            )
+        });
+        world.apply(step.unwrap_or(SimulationStep::Write(shard)), usize::MAX);
         receipts += world.take(client.peer).len();
     }
     assert!(
@@ -166,8 +168,8 @@ fn a_full_shard_holds_the_sessions_that_fill_it_and_lets_them_go() {
     config.shard.budget_bytes = 512 << 10;
     let mut world = World::new(config);
     let topic = world.topic_on(1, "t");
-    let mut clients: Vec<Client> = (0..2)
-        .map(|core| Client::connect(&mut world, core))
+    let mut clients: Vec<ScriptedClient> = (0..2)
+        .map(|core| ScriptedClient::connect(&mut world, core))
         .collect();
     let text = "x".repeat(20_000);
     for client in &mut clients {
@@ -289,7 +291,7 @@ fn a_broken_disk_refuses_everything_that_waits() {
 #[test]
 fn a_name_is_taken_over_from_a_dead_holder_only() {
     let (mut world, topic, mut holder) = World::default().with_client(1);
-    let mut newcomer = Client::connect(&mut world, 1);
+    let mut newcomer = ScriptedClient::connect(&mut world, 1);
     holder.say(&mut world, &say::producer(&topic, 1, 10, Some("me")));
     holder.expect(&mut world, Type::ProducerSuccess);
     newcomer.say(&mut world, &say::producer(&topic, 1, 11, Some("me")));
@@ -313,7 +315,7 @@ fn a_name_is_taken_over_from_a_dead_holder_only() {
 #[test]
 fn silence_ends_a_connection_after_two_intervals() {
     let mut world = World::default();
-    let mut client = Client::connect(&mut world, 0);
+    let mut client = ScriptedClient::connect(&mut world, 0);
     let mute = world.open(0);
     world.advance(30_000);
     client.expect(&mut world, Type::Ping);
@@ -342,7 +344,7 @@ fn any_cut_of_the_stream_gives_the_same_frames() {
             break;
         }
         for step in steps {
-            if !matches!(step, Step::WriteYounger(_)) {
+            if !matches!(step, SimulationStep::WriteYounger(_)) {
                 size = size * 7 % 1009;
                 world.apply(step, size);
             }
@@ -359,7 +361,7 @@ fn any_cut_of_the_stream_gives_the_same_frames() {
 fn a_close_is_answered_behind_a_refusal() {
     for good_first in [true, false] {
         let (mut world, topic, mut client) = World::default().with_client(1);
-        let mut other = Client::connect(&mut world, 1);
+        let mut other = ScriptedClient::connect(&mut world, 1);
         client.producer(&mut world, &topic, 1);
         other.producer(&mut world, &topic, 1);
         world.disk_paused = true;
@@ -398,7 +400,7 @@ fn a_broken_disk_refuses_the_sends_of_a_producer_before_the_producer() {
     let mut world = World::default();
     let topic = world.topic_on(1, "t");
     let (_, shard) = world.home(&topic);
-    let mut client = Client::connect(&mut world, 0);
+    let mut client = ScriptedClient::connect(&mut world, 0);
     world.break_disk(shard);
     client.say(&mut world, &say::producer(&topic, 1, 50, None));
     client.send(&mut world, 1, 0, "a");
@@ -417,8 +419,8 @@ fn publish_bytes_hold_a_core_and_release_it() {
     let mut config = WorldConfig::sized(1, 1);
     config.settings.max_message_publish_buffer_bytes = 8192;
     let mut world = World::new(config);
-    let mut first = Client::producing(&mut world, 0, "t");
-    let mut second = Client::producing(&mut world, 0, "u");
+    let mut first = ScriptedClient::producing(&mut world, 0, "t");
+    let mut second = ScriptedClient::producing(&mut world, 0, "u");
     world.disk_paused = true;
     let text = "x".repeat(1000);
     for n in 0..40 {
@@ -426,7 +428,7 @@ fn publish_bytes_hold_a_core_and_release_it() {
         world.run_until_idle();
     }
     // A new connection gets its CONNECTED response and is then paused.
-    let third = Client::connect(&mut world, 0).peer;
+    let third = ScriptedClient::connect(&mut world, 0).peer;
     for peer in [first.peer, second.peer, third] {
         assert!(
             !world.wants_frames(peer),

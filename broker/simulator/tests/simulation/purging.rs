@@ -1,13 +1,13 @@
 //! Merges remove the acknowledged entries among delayed ones, and never one that something may still need.
 
 use vela_engine::admin::TopicRequest;
-use vela_log::sorted::FileId;
+use vela_log::sorted::ShardFileId;
 use vela_proto::{CommandSubscribe, MessageMetadata};
-use vela_simulator::client::{Client, Got, say, transactions as txn};
+use vela_simulator::client::{DeliveredTestMessage, ScriptedClient, say, transactions as txn};
 use vela_simulator::rng::{Rng, seeds};
 use vela_simulator::scenario::policies_key;
-use vela_simulator::{Step, World, WorldConfig};
-use vela_test_support::memory::Kept;
+use vela_simulator::{SimulationStep, World, WorldConfig};
+use vela_test_support::memory::TornWrite;
 
 use super::merging::{self, moved, step, topic, wait};
 use super::retention::{HOUR, MINUTE, read_all, retain};
@@ -21,7 +21,7 @@ fn delayed() -> Vec<u64> {
     (0..MESSAGES).step_by(10).collect()
 }
 
-fn numbers(got: &[Got]) -> Vec<u64> {
+fn numbers(got: &[DeliveredTestMessage]) -> Vec<u64> {
     let mut numbers: Vec<u64> = got
         .iter()
         .map(|it| it.text().trim().parse().unwrap())
@@ -40,15 +40,15 @@ pub(crate) fn config() -> WorldConfig {
     config
 }
 
-fn queue() -> (World, Client, Vec<Got>) {
+fn queue() -> (World, ScriptedClient, Vec<DeliveredTestMessage>) {
     let mut world = World::new(config());
     let (client, got) = fill(&mut world);
     (world, client, got)
 }
 
 /// Every tenth message is due in the third hour. Consumer 1 has received the others, and all are sorted.
-pub(crate) fn fill(world: &mut World) -> (Client, Vec<Got>) {
-    let mut client = Client::producing(world, 0, &topic(0));
+pub(crate) fn fill(world: &mut World) -> (ScriptedClient, Vec<DeliveredTestMessage>) {
+    let mut client = ScriptedClient::producing(world, 0, &topic(0));
     client.consume(world, &topic(0), "s", true, 1, 10_000);
     let mut got = Vec::new();
     for number in 0..MESSAGES {
@@ -71,7 +71,7 @@ pub(crate) fn fill(world: &mut World) -> (Client, Vec<Got>) {
 
 /// A consumer that comes later gets these messages, and then the subscription has no backlog.
 fn assert_delivered(world: &mut World, expected: &[u64]) {
-    let mut client = Client::connect(world, 0);
+    let mut client = ScriptedClient::connect(world, 0);
     client.consume(world, &topic(0), "s", true, 1, 10_000);
     wait(world, 3 * HOUR);
     let got = client.messages(world);
@@ -80,7 +80,7 @@ fn assert_delivered(world: &mut World, expected: &[u64]) {
     assert_eq!(client.consumer_stats(world, 1).msg_backlog, Some(0));
 }
 
-fn seek(world: &mut World, client: &Client, time: u64) {
+fn seek(world: &mut World, client: &ScriptedClient, time: u64) {
     client.say(world, &say::seek_time(1, 900, time));
 }
 
@@ -111,21 +111,23 @@ fn a_crash_during_a_purge_loses_no_message_that_waits() {
         client.ack_all(&mut world, 1, &got);
         begin_purge(&mut world);
         (0..rng.range(0, 12)).for_each(|_| step(&mut world));
-        world.crash(|_, _| [Kept::Nothing, Kept::Prefix(100), Kept::All][seed as usize % 3]);
+        world.crash(|_, _| {
+            [TornWrite::Nothing, TornWrite::Prefix(100), TornWrite::All][seed as usize % 3]
+        });
         assert_delivered(&mut world, &delayed());
     }
 }
 
-fn files(world: &World) -> Vec<FileId> {
+fn files(world: &World) -> Vec<ShardFileId> {
     world.wal(0).files().iter().map(|(file, _)| *file).collect()
 }
 
 /// Runs until a merge has started writing, and returns the merge's first output file.
-fn begin_purge(world: &mut World) -> FileId {
+fn begin_purge(world: &mut World) -> ShardFileId {
     loop {
         let (before, merges) = (
             files(world),
-            matches!(world.steps().first(), Some(Step::Merge(_))),
+            matches!(world.steps().first(), Some(SimulationStep::Merge(_))),
         );
         step(world);
         if let Some(new) = files(world)
@@ -137,7 +139,7 @@ fn begin_purge(world: &mut World) -> FileId {
     }
 }
 
-fn subscribe(world: &mut World, client: &Client, is_durable: bool) {
+fn subscribe(world: &mut World, client: &ScriptedClient, is_durable: bool) {
     let subscribe = CommandSubscribe {
         durable: Some(is_durable),
         ..say::subscribe(&topic(0), "other", false, 2, 900)
@@ -147,7 +149,7 @@ fn subscribe(world: &mut World, client: &Client, is_durable: bool) {
 
 #[test]
 fn whatever_needs_entries_before_a_merge_has_ended_keeps_them() {
-    let needs: [fn(&mut World, &Client); 4] = [
+    let needs: [fn(&mut World, &ScriptedClient); 4] = [
         |world, _| {
             world.put_metadata(&policies_key(&topic(0)), RETENTION);
         },
@@ -161,7 +163,7 @@ fn whatever_needs_entries_before_a_merge_has_ended_keeps_them() {
             client.ack_all(&mut world, 1, &got);
             let begun = is_under_way.then(|| begin_purge(&mut world));
             need(&mut world, &client);
-            world.run_except(|it| matches!(it, Step::Merge(_)));
+            world.run_except(|it| matches!(it, SimulationStep::Merge(_)));
             wait(&mut world, 30 * MINUTE);
             assert_eq!(
                 read_all(&mut world, &topic(0)).len() as u64,
@@ -200,7 +202,7 @@ fn a_compacted_topic_is_not_purged() {
         client.ack_all(&mut world, 1, &got);
         is_under_way.then(|| begin_purge(&mut world));
         let _answer = world.request_topic(&topic(0), TopicRequest::Compact);
-        world.run_except(|it| matches!(it, Step::Merge(_)));
+        world.run_except(|it| matches!(it, SimulationStep::Merge(_)));
         wait(&mut world, 30 * MINUTE);
         // The compaction cursor has passed everything, so it is not what retains the entries.
         assert_eq!(

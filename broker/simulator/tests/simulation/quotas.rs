@@ -2,14 +2,14 @@
 
 use std::collections::BTreeSet;
 
-use vela_engine::admin::{QuotaKind, Request};
+use vela_engine::admin::{AdminRequest, QuotaKind};
 use vela_engine::metadata::grace;
 use vela_proto::{ProducerAccessMode, ServerError, base_command::Type};
-use vela_test_support::memory::Kept;
+use vela_test_support::memory::TornWrite;
 
 use super::restart::small;
 use vela_simulator::World;
-use vela_simulator::client::{Client, say};
+use vela_simulator::client::{ScriptedClient, say};
 use vela_simulator::rng::{Rng, seeds};
 use vela_simulator::scenario::{NAMESPACE, policies_key};
 
@@ -30,7 +30,7 @@ pub fn quota(kind: QuotaKind, limit: i64, policy: &str) -> String {
 struct Scene {
     world: World,
     topic: String,
-    client: Client,
+    client: ScriptedClient,
     /// The ledger id, entry id and publish time of each published entry.
     sent: Vec<(u64, u64, u64)>,
 }
@@ -42,7 +42,10 @@ impl Scene {
         config.settings.keep_alive_interval_seconds = 0;
         config.settings.policy_grace_ms = 10 * EVERY;
         let mut world = World::new(config);
-        let (topic, client) = (world.topic_on(1, "t"), Client::connect(&mut world, 0));
+        let (topic, client) = (
+            world.topic_on(1, "t"),
+            ScriptedClient::connect(&mut world, 0),
+        );
         let mut scene = Scene {
             world,
             topic,
@@ -61,8 +64,8 @@ impl Scene {
     }
 
     fn crash(&mut self) {
-        self.world.crash(|_, _| Kept::Nothing);
-        self.client = Client::connect(&mut self.world, 0);
+        self.world.crash(|_, _| TornWrite::Nothing);
+        self.client = ScriptedClient::connect(&mut self.world, 0);
         self.subscribe();
     }
 
@@ -119,7 +122,7 @@ fn statistics_say_who_holds_producers_back_and_the_topic_has_the_last_word() {
     scene.publish(8);
     scene.ack(0, 0);
     // A producer that waits for exclusive access must not inherit the topic from the closed producer.
-    let mut second = Client::connect(&mut scene.world, 1);
+    let mut second = ScriptedClient::connect(&mut scene.world, 1);
     let mut waiting = say::producer(&scene.topic, 1, 7, None);
     waiting.producer.as_mut().unwrap().producer_access_mode =
         Some(ProducerAccessMode::WaitForExclusive as i32);
@@ -128,7 +131,7 @@ fn statistics_say_who_holds_producers_back_and_the_topic_has_the_last_word() {
     scene
         .world
         .apply_metadata(NAMESPACE, quota(QuotaKind::Size, 5000, HOLD));
-    let _answer = scene.world.request(1, Request::CheckQuotas);
+    let _answer = scene.world.request(1, AdminRequest::CheckQuotas);
     scene.world.pass(1, 1);
     scene.client.expect(&mut scene.world, Type::CloseProducer);
     assert_eq!(Some(second.error(&mut scene.world, 7).0), HELD);

@@ -1,13 +1,13 @@
 //! Races: an operation is in progress while its topic, subscription, ledger or connection is removed.
 
-use vela_engine::admin::{Answer, SubscriptionRequest, TopicRequest};
+use vela_engine::admin::{AdminResponse, SubscriptionRequest, TopicRequest};
 use vela_proto::{ServerError, base_command::Type};
-use vela_test_support::memory::Kept;
+use vela_test_support::memory::TornWrite;
 
 use super::consume::filled;
 use super::restart::small;
-use vela_simulator::client::{Client, say};
-use vela_simulator::{Step, World, WorldConfig};
+use vela_simulator::client::{ScriptedClient, say};
+use vela_simulator::{SimulationStep, World, WorldConfig};
 
 /// The connection closes while CLOSE_PRODUCER waits for an uncommitted message: the name is free for the next producer.
 #[test]
@@ -15,7 +15,7 @@ fn a_name_whose_close_waits_for_the_disk_goes_with_its_connection() {
     for core in [0, 1] {
         let mut world = World::default();
         let topic = world.topic_on(0, "t");
-        let client = Client::connect(&mut world, core);
+        let client = ScriptedClient::connect(&mut world, core);
         client.say(&mut world, &say::producer(&topic, 1, 1, Some("name")));
         world.run_until_idle();
         world.disk_paused = true;
@@ -23,7 +23,7 @@ fn a_name_whose_close_waits_for_the_disk_goes_with_its_connection() {
         client.say(&mut world, &say::close_producer(1, 2));
         world.run_until_idle();
         world.cut(client.peer);
-        let mut next = Client::connect(&mut world, core);
+        let mut next = ScriptedClient::connect(&mut world, core);
         next.say(&mut world, &say::producer(&topic, 1, 3, Some("name")));
         world.run_until_idle();
         world.disk_paused = false;
@@ -71,7 +71,7 @@ fn the_ack_set_of_a_seek_is_about_its_own_entry_only() {
 }
 
 /// Subscribes consumer 8 as a Shared reader from the earliest message.
-fn read_all(world: &mut World, client: &mut Client, topic: &str) {
+fn read_all(world: &mut World, client: &mut ScriptedClient, topic: &str) {
     let mut reads = say::subscribe(topic, "reads", true, 8, 8);
     reads.durable = Some(false);
     reads.start_message_id = Some(say::id(u64::MAX, u64::MAX));
@@ -105,7 +105,7 @@ fn what_is_held_of_a_ledger_that_is_gone_can_be_acknowledged() {
 }
 
 /// A topic of 50 messages, one a second, of which few are in memory; `name` is subscribed to it.
-fn old_messages(name: &str) -> (World, String, Client) {
+fn old_messages(name: &str) -> (World, String, ScriptedClient) {
     let (mut world, topic, mut client) = World::new(WorldConfig::small_cache()).with_producer(0);
     client.subscribe(&mut world, &topic, name, false, 7);
     let text = "o".repeat(1000);
@@ -118,7 +118,7 @@ fn old_messages(name: &str) -> (World, String, Client) {
 
 /// Deletes subscription `s` while a search for a position in it is reading the log.
 fn delete_during_search(world: &mut World, topic: &str) {
-    world.run_except(|step| matches!(step, Step::ReadBack(_)));
+    world.run_except(|step| matches!(step, SimulationStep::ReadBack(_)));
     let request = TopicRequest::Subscription {
         name: "s".into(),
         request: SubscriptionRequest::Delete { force: true },
@@ -163,27 +163,27 @@ fn no_segment_goes_for_acknowledgments_that_can_still_be_lost() {
     let mut got = Vec::new();
     for i in 0..100 {
         client.send(&mut world, 1, i, &text);
-        world.run_except(|step| matches!(step, Step::Checkpoint(_)));
+        world.run_except(|step| matches!(step, SimulationStep::Checkpoint(_)));
         client.receipt(&mut world);
         got.extend(client.messages(&mut world));
     }
     assert_eq!(got.len(), 100);
     // A checkpoint begins before the acknowledgment and completes after it.
-    while !world.steps().contains(&Step::Checkpoint(0)) {
+    while !world.steps().contains(&SimulationStep::Checkpoint(0)) {
         client.send(&mut world, 1, 100, &text);
-        world.run_except(|step| matches!(step, Step::Checkpoint(_)));
+        world.run_except(|step| matches!(step, SimulationStep::Checkpoint(_)));
     }
     world.disk_paused = true;
     let request = client.request();
     let last = got[99].id();
     client.say(&mut world, &say::ack(7, vec![last], true, Some(request)));
-    world.run_except(|step| matches!(step, Step::Checkpoint(_)));
+    world.run_except(|step| matches!(step, SimulationStep::Checkpoint(_)));
     world.run_until_idle();
     assert!(world.checkpoints_done > 0);
     assert_eq!(world.dropped_segments, 0);
-    world.crash(|_, _| Kept::Nothing);
+    world.crash(|_, _| TornWrite::Nothing);
     world.disk_paused = false;
-    let mut client = Client::connect(&mut world, 0);
+    let mut client = ScriptedClient::connect(&mut world, 0);
     client.consume(&mut world, &topic, "s", false, 7, 100_000);
     let again = client.messages(&mut world);
     assert!(again.len() >= 100, "{} of 100 are left", again.len());
@@ -246,8 +246,8 @@ fn acknowledgments_are_stored_where_messages_are_small() {
     assert_eq!(got.len(), 700);
     let ids = got.iter().map(|m| m.id()).collect();
     client.ack(&mut world, 7, ids, false);
-    world.crash(|_, _| Kept::Nothing);
-    let mut client = Client::connect(&mut world, 0);
+    world.crash(|_, _| TornWrite::Nothing);
+    let mut client = ScriptedClient::connect(&mut world, 0);
     client.consume(&mut world, &topic, "s", true, 7, 1000);
     assert_eq!(client.messages(&mut world).len(), 0);
 }
@@ -262,17 +262,17 @@ fn sends_that_meet_no_producer_any_more_wait_for_nothing() {
         config.settings.max_message_publish_buffer_bytes = 200_000;
         let mut world = World::new(config);
         let topic = world.topic_on(1, "t");
-        let mut client = Client::connect(&mut world, core);
-        let mut other = Client::producing(&mut world, core, &topic);
+        let mut client = ScriptedClient::connect(&mut world, core);
+        let mut other = ScriptedClient::producing(&mut world, core, &topic);
         let text = "w".repeat(10_000);
         for round in 0..5 {
             client.producer(&mut world, &topic, 1);
             client.send_many(&mut world, 0..10, &text);
             // The topic's core receives the unload first.
             let steps = world.steps();
-            assert!(steps.contains(&Step::Read(client.peer)));
+            assert!(steps.contains(&SimulationStep::Read(client.peer)));
             let answer = unload_before(&mut world, &topic, client.peer);
-            assert!(matches!(answer, Some(Answer::Done)), "{answer:?}");
+            assert!(matches!(answer, Some(AdminResponse::Done)), "{answer:?}");
             client.expect(&mut world, Type::CloseProducer);
             client.listen(&mut world);
             assert!(
@@ -295,14 +295,18 @@ fn sends_that_meet_no_producer_any_more_wait_for_nothing() {
 
 /// Unloads a topic so that its core completes the unload before it sees the client's pending frames, and before the
 /// client's session is notified.
-fn unload_before(world: &mut World, topic: &str, peer: vela_simulator::Peer) -> Option<Answer> {
+fn unload_before(
+    world: &mut World,
+    topic: &str,
+    peer: vela_simulator::ConnectionHandle,
+) -> Option<AdminResponse> {
     let (home, _) = world.home(topic);
     let answer = world.request_topic(topic, TopicRequest::Unload);
     if world.conns[peer.0].core != home {
-        world.apply(Step::Turn(home), usize::MAX);
+        world.apply(SimulationStep::Turn(home), usize::MAX);
     }
-    while world.steps().contains(&Step::Read(peer)) {
-        world.apply(Step::Read(peer), usize::MAX);
+    while world.steps().contains(&SimulationStep::Read(peer)) {
+        world.apply(SimulationStep::Read(peer), usize::MAX);
     }
     world.run_until_idle();
     answer.try_recv().ok()
@@ -318,10 +322,10 @@ fn sends_behind_a_producer_that_is_refused_hold_nobody() {
         config.settings.max_message_publish_buffer_bytes = 200_000;
         let mut world = World::new(config);
         let topic = world.topic_on(1, "t");
-        let mut client = Client::producing(&mut world, core, &topic);
+        let mut client = ScriptedClient::producing(&mut world, core, &topic);
         let text = "w".repeat(10_000);
         for round in 0..20 {
-            let bad = Client::connect(&mut world, core);
+            let bad = ScriptedClient::connect(&mut world, core);
             bad.say(&mut world, &say::producer(&topic, 1, 1, None));
             bad.send_many(&mut world, 0..5, &text);
             world.run_until_idle();
@@ -342,7 +346,7 @@ fn acknowledgments_for_a_log_that_failed_hold_nobody() {
     let topic = world.topic_on(0, "t");
     let sound = world.topic_on(1, "t");
     let (_, shard) = world.home(&topic);
-    let mut client = Client::producing(&mut world, 0, &topic);
+    let mut client = ScriptedClient::producing(&mut world, 0, &topic);
     client.producer(&mut world, &sound, 2);
     client.consume(&mut world, &topic, "s", true, 7, 10_000);
     for i in 0..4000 {
@@ -369,7 +373,7 @@ fn acknowledgments_for_a_log_that_failed_hold_nobody() {
 fn sends_of_a_closed_producer_do_not_end_the_connection_of_its_successor() {
     let (mut world, topic, mut client) = World::default().with_producer(1);
     client.send(&mut world, 1, 0, "a");
-    let behind = |step: &Step| *step == Step::Mail(0, 1);
+    let behind = |step: &SimulationStep| *step == SimulationStep::Mail(0, 1);
     world.run_except(behind);
     world.request_topic(&topic, TopicRequest::Unload);
     world.run_except(behind);
@@ -417,7 +421,7 @@ fn who_waits_for_a_reset_survives_the_deletion_of_the_subscription() {
     let time = world.now.wall_ms;
     client.say(&mut world, &say::seek_time(active.unwrap(), 70, time));
     client.say(&mut world, &failover(12));
-    world.run_except(|step| matches!(step, Step::ReadBack(_)));
+    world.run_except(|step| matches!(step, SimulationStep::ReadBack(_)));
     let request = TopicRequest::Subscription {
         name: "s".into(),
         request: SubscriptionRequest::Delete { force: true },
@@ -437,7 +441,7 @@ fn a_producer_that_is_closed_while_it_is_opened_is_refused() {
     for core in [0, 1] {
         let mut world = World::default();
         let topic = world.topic_on(0, "t");
-        let mut client = Client::connect(&mut world, core);
+        let mut client = ScriptedClient::connect(&mut world, core);
         world.disk_paused = true;
         client.say(&mut world, &say::producer(&topic, 1, 5, None));
         world.run_until_idle();

@@ -5,7 +5,7 @@ use vela_engine::CoreEngine as _;
 use vela_limiter::{HoldCounts, Reason};
 use vela_proto::base_command::Type;
 
-use vela_simulator::client::{Client, say};
+use vela_simulator::client::{ScriptedClient, say};
 use vela_simulator::scenario::NAMESPACE;
 use vela_simulator::{World, WorldConfig};
 
@@ -22,7 +22,7 @@ fn set(world: &mut World, change: impl Fn(&mut vela_engine::Settings)) {
 }
 
 /// Receipts that have arrived by now.
-fn receipts(world: &mut World, client: &mut Client) -> usize {
+fn receipts(world: &mut World, client: &mut ScriptedClient) -> usize {
     client.settle(world);
     let before = client.inbox.len();
     client
@@ -42,7 +42,7 @@ fn counts(world: &World, core: u16) -> HoldCounts {
 #[test]
 fn a_topic_rate_lets_a_burst_through_and_then_its_rate() {
     let mut world = World::with_settings(|s| s.policies.publish_rate.messages = 10);
-    let mut client = Client::producing(&mut world, 0, "t");
+    let mut client = ScriptedClient::producing(&mut world, 0, "t");
     client.send_many(&mut world, 0..100, "x");
     let burst = receipts(&mut world, &mut client);
     assert!(
@@ -105,7 +105,7 @@ fn a_publish_to_another_core_is_held_for_its_charge_and_is_no_pause() {
 fn a_rate_that_is_removed_or_raised_lets_its_waiters_go_at_once() {
     for rate in [0, 1_000_000] {
         let mut world = World::with_settings(|s| s.policies.publish_rate.messages = 10);
-        let mut client = Client::producing(&mut world, 0, "t");
+        let mut client = ScriptedClient::producing(&mut world, 0, "t");
         client.send_many(&mut world, 0..500, "x");
         assert!(receipts(&mut world, &mut client) < 20);
         set(&mut world, |settings| {
@@ -120,9 +120,9 @@ fn a_rate_that_is_removed_or_raised_lets_its_waiters_go_at_once() {
 #[test]
 fn ping_flow_and_ack_pass_publishes_that_a_rate_holds() {
     let mut world = World::with_settings(|s| s.policies.publish_rate.messages = 10);
-    let mut client = Client::producing(&mut world, 0, "t");
+    let mut client = ScriptedClient::producing(&mut world, 0, "t");
     client.subscribe(&mut world, "other", "s", true, 7);
-    let feeder = Client::producing(&mut world, 0, "other");
+    let feeder = ScriptedClient::producing(&mut world, 0, "other");
     feeder.send(&mut world, 1, 0, "m");
     world.run_until_idle();
     client.send_many(&mut world, 0..60, "x");
@@ -148,7 +148,7 @@ fn a_hold_that_shrinks_to_a_rate_is_read_ahead_at_once() {
         config.settings.policies.publish_rate.messages = 1;
         config.settings.max_pending_publish_requests_per_connection = 1;
     });
-    let mut client = Client::producing(&mut world, 0, "t");
+    let mut client = ScriptedClient::producing(&mut world, 0, "t");
     world.disk_paused = true;
     client.send_batch(&mut world, 1, 0, 1000, "x");
     world.run_until_idle();
@@ -177,7 +177,7 @@ fn the_broker_rate_is_shared_by_all_cores() {
     let mut clients = Vec::new();
     for core in 0..2 {
         let topic = world.topic_on(core, "t");
-        let client = Client::producing(&mut world, core, &topic);
+        let client = ScriptedClient::producing(&mut world, core, &topic);
         client.send_many(&mut world, 0..2000, "x");
         clients.push(client);
     }
@@ -206,7 +206,7 @@ fn several_publishes_over_the_rate_are_all_charged_and_leave_one_release() {
         config.settings.policies.publish_rate.messages = 10;
         config.settings.publish_pacing = vela_engine::PublishPacing::Read;
     });
-    let mut client = Client::producing(&mut world, 0, "t");
+    let mut client = ScriptedClient::producing(&mut world, 0, "t");
     let time = world.now.wall_ms;
     let mut both = say::send(1, 0, Some(20), time, b"a").to_vec();
     both.extend_from_slice(&say::send(1, 20, Some(20), time, b"b"));
@@ -239,7 +239,7 @@ fn two_topics_with_their_own_rates_hold_one_connection_until_both_allow() {
     });
     let policy = br#"{"publishMaxMessageRate":{"standalone":{"publishThrottlingRateInMsg":10,"publishThrottlingRateInByte":0}}}"#;
     world.apply_metadata("namespace/public/slow", policy);
-    let mut client = Client::producing(&mut world, 0, "persistent://public/slow/t");
+    let mut client = ScriptedClient::producing(&mut world, 0, "persistent://public/slow/t");
     client.producer(&mut world, "fast", 2);
     for n in 0..400 {
         client.send(&mut world, 1, n, "x");
@@ -265,10 +265,10 @@ fn a_resource_group_limits_the_topics_of_its_namespaces_together() {
         br#"{"publishRateInMsgs":100,"publishRateInBytes":0}"#,
     );
     world.apply_metadata(NAMESPACE, br#"{"resource_group_name":"g"}"#);
-    let mut clients: Vec<Client> = (0..2)
+    let mut clients: Vec<ScriptedClient> = (0..2)
         .map(|core| {
             let topic = world.topic_on(core, "t");
-            let client = Client::producing(&mut world, core, &topic);
+            let client = ScriptedClient::producing(&mut world, core, &topic);
             client.send_many(&mut world, 0..1500, "x");
             client
         })
@@ -289,10 +289,10 @@ fn a_resource_group_limits_the_topics_of_its_namespaces_together() {
 #[test]
 fn large_batches_of_five_producers_are_all_charged_and_all_delivered_once() {
     let mut world = World::with_settings(|s| s.policies.publish_rate.messages = 500);
-    let mut producers: Vec<Client> = (0..5)
-        .map(|_| Client::producing(&mut world, 0, "t"))
+    let mut producers: Vec<ScriptedClient> = (0..5)
+        .map(|_| ScriptedClient::producing(&mut world, 0, "t"))
         .collect();
-    let mut reader = Client::connect(&mut world, 0);
+    let mut reader = ScriptedClient::connect(&mut world, 0);
     reader.consume(&mut world, "t", "s", true, 1, 10_000);
     for client in &mut producers {
         client.send_batch(&mut world, 1, 0, 600, "batch");

@@ -8,11 +8,13 @@ mod runs;
 use serde_json::json;
 use vela_config::ReplicationStart;
 use vela_engine::admin::TopicRequest;
-use vela_engine::admin::replication::{OutboundStats, ReplicatorState, WaitCause};
+use vela_engine::admin::replication::{
+    OutboundReplicationStats, ReplicationFailureStep, ReplicatorState,
+};
 use vela_log::wal::Wal as _;
 use vela_simulator::WorldConfig;
-use vela_simulator::client::Client;
-use vela_simulator::regions::Regions;
+use vela_simulator::client::ScriptedClient;
+use vela_simulator::regions::SimulatedRegions;
 use vela_simulator::scenario::{NAMESPACE, policies_key};
 
 const TOPICS: [&str; 2] = [
@@ -24,8 +26,8 @@ const TOPIC: &str = TOPICS[0];
 const PATIENCE: u64 = 180_000;
 
 /// Each topic has a subscription in each region, which keeps all messages.
-fn subscribed(count: usize, config: &WorldConfig) -> Regions {
-    let mut regions = Regions::new(count, config);
+fn subscribed(count: usize, config: &WorldConfig) -> SimulatedRegions {
+    let mut regions = SimulatedRegions::new(count, config);
     for region in 0..count {
         for topic in TOPICS {
             stored(&mut regions, region, topic);
@@ -34,9 +36,9 @@ fn subscribed(count: usize, config: &WorldConfig) -> Regions {
     regions
 }
 
-fn stored(regions: &mut Regions, region: usize, topic: &str) -> Vec<String> {
+fn stored(regions: &mut SimulatedRegions, region: usize, topic: &str) -> Vec<String> {
     let world = regions.world(region);
-    let mut client = Client::connect(world, 0);
+    let mut client = ScriptedClient::connect(world, 0);
     client.consume(world, topic, "all", false, 1, 1_000_000);
     let texts = client.texts(world);
     client.close_consumer(world, 1);
@@ -45,9 +47,9 @@ fn stored(regions: &mut Regions, region: usize, topic: &str) -> Vec<String> {
 }
 
 /// Publishes in the first region, and gives the replicators time.
-fn publish(regions: &mut Regions, topic: &str, texts: &[&str]) {
+fn publish(regions: &mut SimulatedRegions, topic: &str, texts: &[&str]) {
     let world = regions.world(0);
-    let mut client = Client::producing(world, 0, topic);
+    let mut client = ScriptedClient::producing(world, 0, topic);
     for (sequence_id, text) in (0..).zip(texts) {
         client.publish(world, 1, sequence_id, text);
     }
@@ -55,7 +57,12 @@ fn publish(regions: &mut Regions, topic: &str, texts: &[&str]) {
     regions.pass(10_000, 500);
 }
 
-fn outbound(regions: &mut Regions, from: usize, to: &str, topic: &str) -> OutboundStats {
+fn outbound(
+    regions: &mut SimulatedRegions,
+    from: usize,
+    to: &str,
+    topic: &str,
+) -> OutboundReplicationStats {
     let mut replicators = regions.world(from).stats(topic).replicators;
     replicators.remove(to).unwrap().outbound.unwrap()
 }
@@ -90,7 +97,10 @@ fn a_refused_entry_is_named_and_stops_only_its_topic() {
     let Some(ReplicatorState::Waiting { cause, entry, .. }) = state else {
         panic!("{state:?}");
     };
-    assert_eq!((cause, entry.unwrap().entry), (WaitCause::Entry, 1));
+    assert_eq!(
+        (cause, entry.unwrap().entry),
+        (ReplicationFailureStep::Entry, 1)
+    );
     regions.world(1).apply_metadata(&key, "{}");
     regions.pass(PATIENCE, 1000);
     assert_eq!(stored(regions, 1, TOPIC), ["1", "2", "3"]);
@@ -112,8 +122,8 @@ fn a_new_topic_or_a_new_broker_is_not_taken_for_a_duplicate() {
 fn many_topics_share_a_connection_and_write_nothing_while_idle() {
     let mut config = WorldConfig::sized(1, 1);
     config.audits = false;
-    let regions = &mut Regions::new(2, &config);
-    let mut client = Client::connect(regions.world(0), 0);
+    let regions = &mut SimulatedRegions::new(2, &config);
+    let mut client = ScriptedClient::connect(regions.world(0), 0);
     for id in 0..200 {
         client.producer(regions.world(0), &format!("{TOPIC}-{id}"), id);
         client.publish(regions.world(0), id, 0, "1");
@@ -123,14 +133,15 @@ fn many_topics_share_a_connection_and_write_nothing_while_idle() {
     assert_eq!(regions.world(1).totals().counters.messages_in, 200);
     assert_eq!(regions.links(0, 1).len(), 1);
     regions.pass(PATIENCE, 1000);
-    let written = |regions: &mut Regions| [0, 1].map(|it| regions.world(it).wal(0).next_seq());
+    let written =
+        |regions: &mut SimulatedRegions| [0, 1].map(|it| regions.world(it).wal(0).next_seq());
     let before = written(regions);
     regions.pass(PATIENCE, 1000);
     assert_eq!(written(regions), before);
 }
 
 /// Sets the replication clusters of the namespace in the first region.
-fn list(regions: &mut Regions, clusters: &[&str]) {
+fn list(regions: &mut SimulatedRegions, clusters: &[&str]) {
     let policies = json!({ "replication_clusters": clusters, "confirmed_clusters": clusters });
     regions
         .world(0)
@@ -163,9 +174,9 @@ fn a_replicator_that_begins_again_at_the_earliest_adds_exactly_what_is_missing()
 
 #[test]
 fn a_topic_is_replicated_as_soon_as_an_admin_call_has_opened_it() {
-    let regions = &mut Regions::new(2, &WorldConfig::default());
+    let regions = &mut SimulatedRegions::new(2, &WorldConfig::default());
     list(regions, &["a"]);
-    let mut client = Client::producing(regions.world(0), 0, TOPIC);
+    let mut client = ScriptedClient::producing(regions.world(0), 0, TOPIC);
     let intent = json!({ "closed": { "topic": TOPIC, "from": -1 } });
     regions
         .world(0)
@@ -181,9 +192,9 @@ fn a_topic_is_replicated_as_soon_as_an_admin_call_has_opened_it() {
 #[test]
 fn a_non_persistent_message_that_the_pump_gives_up_counts_as_dropped() {
     let topic = "non-persistent://public/default/n";
-    let regions = &mut Regions::new(2, &WorldConfig::default());
+    let regions = &mut SimulatedRegions::new(2, &WorldConfig::default());
     regions.world(1).configure(|it| it.max_message_size = 1000);
-    let mut client = Client::producing(regions.world(0), 0, topic);
+    let mut client = ScriptedClient::producing(regions.world(0), 0, topic);
     regions.pass(1000, 500);
     client.publish(regions.world(0), 1, 0, &"x".repeat(50_000));
     assert_eq!(regions.world(0).totals().counters.messages_dropped, 0);

@@ -7,10 +7,10 @@ mod runs;
 use prost::Message;
 use serde_json::json;
 use vela_codec::entry::Entry;
-use vela_engine::admin::{Answer, SubscriptionRequest, TopicRequest};
+use vela_engine::admin::{AdminResponse, SubscriptionRequest, TopicRequest};
 use vela_proto::{self as proto, MessageMetadata};
 
-use vela_simulator::client::{Client, Got, say};
+use vela_simulator::client::{DeliveredTestMessage, ScriptedClient, say};
 use vela_simulator::scenario::NAMESPACE;
 use vela_simulator::{World, WorldConfig};
 
@@ -40,8 +40,12 @@ fn at(cluster: &str, (ledger_id, entry_id): Id) -> proto::ClusterMessageId {
 }
 
 /// Opens a consumer of the replicated subscription `r`, and takes what it gets.
-fn consume(world: &mut World, topic: &str, permits: u32) -> (Client, Vec<Got>) {
-    let mut client = Client::connect(world, 0);
+fn consume(
+    world: &mut World,
+    topic: &str,
+    permits: u32,
+) -> (ScriptedClient, Vec<DeliveredTestMessage>) {
+    let mut client = ScriptedClient::connect(world, 0);
     let mut subscribe = say::subscribe(topic, "r", true, 1, client.request());
     subscribe.replicate_subscription_state = Some(true);
     client.subscribe_with(world, subscribe);
@@ -86,7 +90,7 @@ impl Scene {
         } else {
             format!("pulsar.repl.{from}-->a")
         };
-        let mut client = Client::connect(&mut self.world, 0);
+        let mut client = ScriptedClient::connect(&mut self.world, 0);
         crate::dedup::open(&mut self.world, &mut client, &self.topic, 1, &name);
         client.send_metadata(&mut self.world, metadata, payload);
         let (_, ledger, entry) = client.receipt(&mut self.world);
@@ -94,7 +98,7 @@ impl Scene {
         (ledger, entry)
     }
 
-    fn leave(&mut self, client: &Client) {
+    fn leave(&mut self, client: &ScriptedClient) {
         self.world.cut(client.peer);
         self.world.run_until_idle();
     }
@@ -114,7 +118,7 @@ impl Scene {
         );
     }
 
-    fn consume(&mut self, permits: u32) -> (Client, Vec<Got>) {
+    fn consume(&mut self, permits: u32) -> (ScriptedClient, Vec<DeliveredTestMessage>) {
         consume(&mut self.world, &self.topic, permits)
     }
 
@@ -131,7 +135,7 @@ impl Scene {
                     number,
                 },
             );
-            let Some(Answer::Entry { data, .. }) = answer else {
+            let Some(AdminResponse::Entry { data, .. }) = answer else {
                 panic!("{answer:?}")
             };
             let entry = Entry::parse(&data).unwrap();

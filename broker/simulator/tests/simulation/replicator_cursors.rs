@@ -8,12 +8,12 @@ use std::sync::mpsc::Receiver;
 
 use serde_json::{Value, json};
 use vela_engine::admin::replication::{
-    LOCAL_ADDRESS, OutboundStats, ReplicatorState, Report, cursor_name,
+    LOCAL_ADDRESS, OutboundReplicationStats, ReplicatorReport, ReplicatorState, cursor_name,
 };
-use vela_engine::admin::{Answer, Request, SubscriptionRequest, TopicRequest};
+use vela_engine::admin::{AdminRequest, AdminResponse, SubscriptionRequest, TopicRequest};
 use vela_engine::name::TopicName;
 use vela_proto::{MessageMetadata, base_command::Type};
-use vela_simulator::client::{Client, Got, say};
+use vela_simulator::client::{DeliveredTestMessage, ScriptedClient, say};
 use vela_simulator::scenario::NAMESPACE;
 use vela_simulator::{World, WorldConfig};
 
@@ -48,16 +48,16 @@ fn list(world: &mut World, clusters: &[&str]) {
 }
 
 /// A world that replicates to `b` with these policies, and a producer of the topic.
-fn replicating(config: WorldConfig, policies: Value) -> (World, Client) {
+fn replicating(config: WorldConfig, policies: Value) -> (World, ScriptedClient) {
     let mut world = World::new(config);
     world.apply_metadata(NAMESPACE, listing(&["a", "b"], policies));
-    let producer = Client::producing(&mut world, 0, TOPIC);
+    let producer = ScriptedClient::producing(&mut world, 0, TOPIC);
     (world, producer)
 }
 
 fn publish(
     world: &mut World,
-    producer: &mut Client,
+    producer: &mut ScriptedClient,
     text: &str,
     change: impl FnOnce(&mut MessageMetadata),
 ) {
@@ -77,8 +77,8 @@ fn foreign(metadata: &mut MessageMetadata) {
     metadata.replicated_from = Some("c".into());
 }
 
-fn connect_pump(world: &mut World) -> Client {
-    let mut pump = Client::of(world.open_at(1, LOCAL_ADDRESS));
+fn connect_pump(world: &mut World) -> ScriptedClient {
+    let mut pump = ScriptedClient::of(world.open_at(1, LOCAL_ADDRESS));
     pump.say(world, &say::connect());
     pump.expect(world, Type::Connected);
     pump
@@ -86,13 +86,13 @@ fn connect_pump(world: &mut World) -> Client {
 
 /// Connects a scripted replication sender whose consumer 1 reads the topic for cluster `b`. It has
 /// no permits yet.
-fn attach(world: &mut World) -> Client {
+fn attach(world: &mut World) -> ScriptedClient {
     let mut pump = connect_pump(world);
     pump.subscribe(world, TOPIC, &cursor_name("b"), false, 1);
     pump
 }
 
-fn confirm(world: &mut World, pump: &mut Client, last: &Got) {
+fn confirm(world: &mut World, pump: &mut ScriptedClient, last: &DeliveredTestMessage) {
     pump.ack(world, 1, vec![last.id()], true);
     world.run_until_idle();
 }
@@ -108,14 +108,14 @@ fn unsent(world: &mut World) -> Vec<String> {
 
 fn report(world: &mut World, state: ReplicatorState) {
     let (topic, cluster) = (TopicName::parse(TOPIC).unwrap(), "b".into());
-    let report = Report {
+    let report = ReplicatorReport {
         topic,
         cluster,
         state,
         dropped: 0,
         greeting: None,
     };
-    world.request(1, Request::ReplicatorState(report));
+    world.request(1, AdminRequest::ReplicatorState(report));
     world.run_until_idle();
 }
 
@@ -124,7 +124,7 @@ fn report_connected(world: &mut World) {
     report(world, ReplicatorState::Connected { address });
 }
 
-fn outbound(world: &mut World) -> OutboundStats {
+fn outbound(world: &mut World) -> OutboundReplicationStats {
     world.stats(TOPIC).replicators["b"]
         .outbound
         .clone()
@@ -143,18 +143,18 @@ fn about(name: &str, request: SubscriptionRequest) -> TopicRequest {
 }
 
 /// The replication sender's pending request for work, sent to the shard's core.
-struct Feed(Receiver<Answer>);
+struct Feed(Receiver<AdminResponse>);
 
 impl Feed {
     fn open(world: &mut World) -> Feed {
-        Feed(world.request(world.routing.owner(0), Request::NextWanted))
+        Feed(world.request(world.routing.owner(0), AdminRequest::NextWanted))
     }
 
     /// The replicators that have asked for a reader since the last call, as `TOPIC>CLUSTER`.
     fn take(&mut self, world: &mut World) -> Vec<String> {
         let mut all = Vec::new();
         world.run_until_idle();
-        while let Ok(Answer::Wanted(wanted)) = self.0.try_recv() {
+        while let Ok(AdminResponse::Wanted(wanted)) = self.0.try_recv() {
             all.extend(
                 wanted
                     .iter()

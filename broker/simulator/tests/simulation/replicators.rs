@@ -2,14 +2,14 @@
 
 use serde_json::json;
 use vela_config::{self as config, CommaList};
-use vela_engine::admin::{Answer, TopicRequest};
+use vela_engine::admin::{AdminResponse, TopicRequest};
 use vela_engine::authorization::Authorizer;
-use vela_engine::lapses::Lapse;
+use vela_engine::lapses::DroppedGuarantee;
 use vela_log::Position;
 use vela_proto::{self as proto, MessageMetadata, ServerError, base_command::Type};
-use vela_test_support::memory::Kept;
+use vela_test_support::memory::TornWrite;
 
-use vela_simulator::client::{Client, say};
+use vela_simulator::client::{ScriptedClient, say};
 use vela_simulator::rng::{Rng, seeds};
 use vela_simulator::scenario::{NAMESPACE, policies_key};
 use vela_simulator::{World, WorldConfig};
@@ -42,7 +42,7 @@ fn marker() -> MessageMetadata {
 struct Source {
     world: World,
     topic: String,
-    client: Client,
+    client: ScriptedClient,
     by_position: bool,
 }
 
@@ -68,7 +68,7 @@ impl Source {
         let connect = command.connect.as_mut().unwrap();
         let flags = connect.feature_flags.get_or_insert_default();
         flags.supports_repl_dedup_by_lid_and_eid = Some(self.by_position);
-        self.client = Client::open(&mut self.world, 0);
+        self.client = ScriptedClient::open(&mut self.world, 0);
         self.client.say(&mut self.world, &command);
         let connected = self.client.expect(&mut self.world, Type::Connected);
         let flags = connected.command.connected.unwrap().feature_flags.unwrap();
@@ -110,11 +110,11 @@ impl Source {
 
     /// The entry that GET_LAST_MESSAGE_ID names, which the admin API must name too.
     fn last_entry(&mut self) -> u64 {
-        let mut client = Client::connect(&mut self.world, 0);
+        let mut client = ScriptedClient::connect(&mut self.world, 0);
         client.subscribe(&mut self.world, &self.topic, "keep", true, 1);
         let answer = client.last_message_id(&mut self.world, 1, 9);
         let id = answer.last_message_id;
-        let Some(Answer::Id { position, .. }) =
+        let Some(AdminResponse::Id { position, .. }) =
             self.world.ask(&self.topic, TopicRequest::LastMessageId)
         else {
             panic!("the admin API names no id");
@@ -175,7 +175,7 @@ fn an_older_source_is_deduplicated_by_each_original_producer() {
     let mut config = crate::dedup::config();
     config.settings.broker_deduplication_max_number_of_producers = 4;
     let mut source = Source::new(config, false);
-    let mut local = Client::connect(&mut source.world, 0);
+    let mut local = ScriptedClient::connect(&mut source.world, 0);
     crate::dedup::open(&mut source.world, &mut local, &source.topic, 1, "p");
     crate::dedup::one(&mut source.world, &local, 1, 100);
     local.receipt(&mut source.world);
@@ -219,7 +219,10 @@ fn an_original_producer_whose_name_is_too_long_is_reported() {
         let name = "p".repeat(length);
         let stored = [0, 0].map(|id| source.publish(message(&name, id, &[]), "p").2);
         assert_eq!(stored, [true, lapses > 0]);
-        assert_eq!(source.world.lapses(Lapse::DeduplicationOrigin), lapses);
+        assert_eq!(
+            source.world.lapses(DroppedGuarantee::DeduplicationOrigin),
+            lapses
+        );
     }
 }
 
@@ -243,9 +246,9 @@ fn every_entry_is_stored_once_across_reconnects_unloads_restarts_and_crashes() {
                 source.send(metadata, &number.to_string());
             }
             source.world.run_steps(rng.below(12));
-            let torn = Kept::Prefix(rng.below(1200) as usize);
+            let torn = TornWrite::Prefix(rng.below(1200) as usize);
             match rng.below(6) {
-                0 => source.world.crash(|_, _| Kept::All),
+                0 => source.world.crash(|_, _| TornWrite::All),
                 1 | 2 => source.world.crash(|_, _| torn),
                 3 => source.world.restart(),
                 4 => drop(source.world.ask(&source.topic, TopicRequest::Unload)),
@@ -309,7 +312,7 @@ fn a_marker_is_never_the_last_message() {
         }
         assert_eq!(source.last_entry(), 1);
     }
-    source.world.crash(|_, _| Kept::Nothing);
+    source.world.crash(|_, _| TornWrite::Nothing);
     assert_eq!(source.last_entry(), 1);
     source.reconnect();
     source.at("1:1");
@@ -332,7 +335,7 @@ fn the_last_message_is_found_before_more_markers_than_one_turn_reads() {
 fn a_replicator_is_no_publisher() {
     let mut source = Source::new(WorldConfig::default(), true);
     source.policy(NAMESPACE, &json!({ "max_producers_per_topic": 1 }));
-    let mut local = Client::connect(&mut source.world, 0);
+    let mut local = ScriptedClient::connect(&mut source.world, 0);
     let name = local.producer(&mut source.world, &source.topic, 1);
     source.reconnect();
     source.at("1:0");
@@ -358,7 +361,7 @@ fn required_encryption_admits_a_replicator_and_checks_its_messages() {
 /// The error of GET_OR_CREATE_SCHEMA, if it has one.
 fn add_schema(
     world: &mut World,
-    client: &mut Client,
+    client: &mut ScriptedClient,
     topic: &str,
     producer: &str,
     kind: proto::schema::Type,
@@ -412,7 +415,7 @@ fn with_authorization_only_a_tenant_admin_is_a_replicator() {
     let topic = world.topic_on(1, "t");
     let grants = json!({ "auth_policies": { "namespace_auth": { "app": ["produce"] } } });
     world.put_metadata(NAMESPACE, grants.to_string().as_bytes());
-    let mut app = Client::connect_with(&mut world, 0, &say::connect_with("app"));
+    let mut app = ScriptedClient::connect_with(&mut world, 0, &say::connect_with("app"));
     app.producer(&mut world, &topic, 1);
     app.send_metadata(&mut world, marker(), b"\n\x01x");
     assert!(

@@ -1,9 +1,9 @@
 //! Ledgers, checkpoints, and what a restart finds.
 
 use vela_log::wal::Wal;
-use vela_test_support::memory::Kept;
+use vela_test_support::memory::TornWrite;
 
-use vela_simulator::client::{Client, say};
+use vela_simulator::client::{ScriptedClient, say};
 use vela_simulator::{World, WorldConfig};
 
 pub(crate) fn small() -> WorldConfig {
@@ -68,7 +68,7 @@ fn ledgers_roll_and_are_trimmed_when_every_cursor_has_passed() {
         .sum();
     assert!(left < 400 << 10, "{left} bytes are left");
     world.restart();
-    let mut client = Client::connect(&mut world, 0);
+    let mut client = ScriptedClient::connect(&mut world, 0);
     client.consume(&mut world, &topic, "s", false, 7, 100);
     client.expect_silence(&mut world);
 }
@@ -101,7 +101,7 @@ fn a_restart_keeps_topics_subscriptions_cursors_and_batches() {
             (world.totals().topics, world.totals().subscriptions),
             (1, 1)
         );
-        let mut client = Client::connect(&mut world, 1);
+        let mut client = ScriptedClient::connect(&mut world, 1);
         client.consume(&mut world, &topic, "s", true, 7, 1000);
         let got = client.messages(&mut world);
         let seen: Vec<_> = got
@@ -129,10 +129,10 @@ fn a_restart_keeps_topics_subscriptions_cursors_and_batches() {
 #[test]
 fn what_was_not_synced_was_not_acknowledged() {
     for keep in [
-        Kept::Nothing,
-        Kept::Prefix(4096),
-        Kept::Prefix(200),
-        Kept::All,
+        TornWrite::Nothing,
+        TornWrite::Prefix(4096),
+        TornWrite::Prefix(200),
+        TornWrite::All,
     ] {
         let (mut world, topic, mut client) = World::new(small()).with_producer(1);
         client.publish(&mut world, 1, 0, "safe");
@@ -141,14 +141,14 @@ fn what_was_not_synced_was_not_acknowledged() {
         client.expect_silence(&mut world);
         world.crash(|_, _| keep);
         world.disk_paused = false;
-        let mut client = Client::connect(&mut world, 0);
+        let mut client = ScriptedClient::connect(&mut world, 0);
         client.consume(&mut world, &topic, "s", false, 7, 100);
         let texts = client.texts(&mut world);
         assert_eq!(texts[0], "safe");
         match keep {
-            Kept::Nothing => assert_eq!(texts.len(), 1),
-            Kept::All => assert_eq!(texts.len(), 5),
-            Kept::Prefix(_) => assert!(texts.len() <= 5),
+            TornWrite::Nothing => assert_eq!(texts.len(), 1),
+            TornWrite::All => assert_eq!(texts.len(), 5),
+            TornWrite::Prefix(_) => assert!(texts.len() <= 5),
         }
     }
 }
@@ -175,7 +175,7 @@ fn sixty_thousand_holes_survive() {
     }
     for clean in [false, true] {
         world.restart_or_crash(clean);
-        let mut client = Client::connect(&mut world, 0);
+        let mut client = ScriptedClient::connect(&mut world, 0);
         client.consume(&mut world, &topic, "s", true, 7, 1_000_000);
         let again = client.messages(&mut world);
         assert_eq!(again.len(), 60_000);
@@ -209,7 +209,7 @@ fn a_cumulative_ack_of_the_end_of_a_batch_is_kept() {
         // Repeating the acknowledgment changes nothing and loses nothing.
         client.ack(&mut world, 7, vec![id], true);
         world.restart_or_crash(clean);
-        let mut client = Client::connect(&mut world, 1);
+        let mut client = ScriptedClient::connect(&mut world, 1);
         client.consume(&mut world, &topic, "s", false, 7, 1000);
         let got = client.messages(&mut world);
         assert_eq!(got.len(), 1);
@@ -243,9 +243,14 @@ fn a_seek_into_a_batch_counts_what_is_delivered() {
 fn an_unload_and_a_stop_first_answer_what_they_store() {
     use vela_engine::CoreEngine;
     use vela_engine::admin::TopicRequest;
-    use vela_simulator::Step;
+    use vela_simulator::SimulationStep;
 
-    let is_write = |step: &Step| matches!(step, Step::Write(_) | Step::WriteYounger(_));
+    let is_write = |step: &SimulationStep| {
+        matches!(
+            step,
+            SimulationStep::Write(_) | SimulationStep::WriteYounger(_)
+        )
+    };
     for stops in [false, true] {
         let (mut world, topic, mut client) = World::default().with_producer(1);
         client.send_many(&mut world, 0..3, "m");

@@ -2,9 +2,9 @@
 
 use vela_engine::admin::TopicRequest;
 use vela_engine::metadata::grace;
-use vela_test_support::memory::Kept;
+use vela_test_support::memory::TornWrite;
 
-use vela_simulator::client::{Client, Got, say};
+use vela_simulator::client::{DeliveredTestMessage, ScriptedClient, say};
 use vela_simulator::scenario::{NAMESPACE, policies_key};
 use vela_simulator::{World, WorldConfig};
 
@@ -35,8 +35,8 @@ pub(crate) fn retain(world: &mut World, topic: &str, limits: (i64, i64)) {
 }
 
 /// Connects a reader at the earliest message, as consumer 1 without permits.
-pub(crate) fn reader(world: &mut World, topic: &str) -> Client {
-    let mut client = Client::connect(world, 0);
+pub(crate) fn reader(world: &mut World, topic: &str) -> ScriptedClient {
+    let mut client = ScriptedClient::connect(world, 0);
     let name = format!("reader-{}", client.peer.0);
     let reader = vela_proto::CommandSubscribe {
         durable: Some(false),
@@ -47,7 +47,7 @@ pub(crate) fn reader(world: &mut World, topic: &str) -> Client {
 }
 
 /// Everything that a new reader gets.
-pub(crate) fn read_all(world: &mut World, topic: &str) -> Vec<Got> {
+pub(crate) fn read_all(world: &mut World, topic: &str) -> Vec<DeliveredTestMessage> {
     let mut client = reader(world, topic);
     let got = client.receive(world, 1, 10_000_000);
     world.cut(client.peer);
@@ -61,7 +61,7 @@ fn kept(world: &mut World) -> usize {
 
 /// Publishes messages of `size` bytes, which the only subscription acknowledges.
 fn pass_through(world: &mut World, count: u64, size: usize) {
-    let mut client = Client::producing(world, 0, TOPIC);
+    let mut client = ScriptedClient::producing(world, 0, TOPIC);
     client.consume(world, TOPIC, "s", false, 1, 1000);
     client.send_many(world, 0..count, &"r".repeat(size));
     let got = client.messages(world);
@@ -107,7 +107,7 @@ fn the_topic_wins_over_the_namespace_and_that_over_the_broker() {
     assert_eq!(kept(&mut world), 25);
     world.apply_metadata(&policies_key(TOPIC), "{}");
     world.expect_done(TOPIC, TopicRequest::Trim);
-    world.crash(|_, _| Kept::Nothing);
+    world.crash(|_, _| TornWrite::Nothing);
     assert_eq!(kept(&mut world), 5);
 }
 
@@ -142,7 +142,7 @@ fn what_an_upgrade_finds_waits_unless_its_retention_is_changed() {
         retain_in_namespace(&mut world, (10, -1));
         pass_through(&mut world, 25, 1);
         world.put_metadata(vela_metadata::Table::Grace.all(), grace::GRACE_RUNNING);
-        world.crash(|_, _| Kept::Nothing);
+        world.crash(|_, _| TornWrite::Nothing);
         world.pass(50 * MINUTE, MINUTE);
         assert_eq!(world.internal_stats(TOPIC).entries, 25);
         match changed {
@@ -160,7 +160,7 @@ fn restarts_do_not_put_trimming_off() {
     retain_in_namespace(&mut world, (10, -1));
     pass_through(&mut world, 25, 1);
     for _ in 0..3 {
-        world.crash(|_, _| Kept::Nothing);
+        world.crash(|_, _| TornWrite::Nothing);
         world.pass(5 * MINUTE, MINUTE);
     }
     assert_eq!(world.internal_stats(TOPIC).entries, 5);

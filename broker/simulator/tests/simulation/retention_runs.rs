@@ -4,12 +4,12 @@
 
 use std::collections::BTreeMap;
 
-use vela_test_support::memory::Kept;
+use vela_test_support::memory::TornWrite;
 
 use super::merging::{assert_bound, config, connect, moved, next_timer, topic, wait};
 use super::retention::{HOUR, MINUTE, read_all, retain};
 use vela_simulator::World;
-use vela_simulator::client::{Client, Got, say};
+use vela_simulator::client::{DeliveredTestMessage, ScriptedClient, say};
 use vela_simulator::rng::{Rng, seeds};
 use vela_simulator::scenario::policies_key;
 
@@ -36,7 +36,7 @@ struct Message {
 struct Run {
     world: World,
     rng: Rng,
-    client: Client,
+    client: ScriptedClient,
     /// The published messages, indexed by sequence id.
     messages: Vec<Message>,
     /// The consumer of [`BACKLOG`] has received its messages with a lower index than this.
@@ -108,7 +108,7 @@ impl Run {
     }
 
     /// Returns the number of a received message, after checking its bytes and its id.
-    fn identify(&self, topic: u64, got: &Got) -> usize {
+    fn identify(&self, topic: u64, got: &DeliveredTestMessage) -> usize {
         let text = got.text();
         let number: usize = text.split(' ').next().unwrap().parse().unwrap();
         let message = &self.messages[number];
@@ -121,7 +121,7 @@ impl Run {
         let mut heard = std::mem::take(&mut self.client.inbox);
         heard.extend(self.world.take(self.client.peer));
         for incoming in heard {
-            if let Some(got) = Got::from(&incoming) {
+            if let Some(got) = DeliveredTestMessage::from(&incoming) {
                 let number = self.identify(got.consumer, &got);
                 if got.consumer == BACKLOG {
                     let mut between = self.messages[self.delivered..number].iter();
@@ -148,9 +148,9 @@ impl Run {
         self.moved += moved(&self.world);
         let rng = &mut self.rng;
         self.world.crash(|_, _| match rng.below(3) {
-            0 => Kept::Nothing,
-            1 => Kept::Prefix(rng.below(8192) as usize),
-            _ => Kept::All,
+            0 => TornWrite::Nothing,
+            1 => TornWrite::Prefix(rng.below(8192) as usize),
+            _ => TornWrite::All,
         });
         self.check();
         self.client = connect(&mut self.world, TOPICS);

@@ -2,12 +2,12 @@
 
 use super::policies::world_with;
 use vela_simulator::World;
-use vela_simulator::client::{Client, Got, say};
+use vela_simulator::client::{DeliveredTestMessage, ScriptedClient, say};
 use vela_simulator::scenario::policies_key;
 
 const WORKERS: u64 = 4;
 
-fn workers() -> (World, String, Client) {
+fn workers() -> (World, String, ScriptedClient) {
     let (mut world, topic, mut client) = world_with(&[]).with_producer(1);
     for worker in 0..WORKERS {
         client.consume(&mut world, &topic, "s", true, worker, 1000);
@@ -16,7 +16,7 @@ fn workers() -> (World, String, Client) {
     (world, topic, client)
 }
 
-fn shares(got: &[Got]) -> Vec<usize> {
+fn shares(got: &[DeliveredTestMessage]) -> Vec<usize> {
     let share = |worker| got.iter().filter(|got| got.consumer == worker).count();
     (0..WORKERS).map(share).collect()
 }

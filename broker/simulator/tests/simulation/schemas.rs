@@ -7,12 +7,12 @@ mod versions;
 
 use bytes::Bytes;
 use vela_proto::{self as proto, BaseCommand, ServerError, base_command::Type};
-use vela_schema::{SchemaId, SchemaType, Versions};
-use vela_test_support::memory::Kept;
+use vela_schema::{SchemaId, SchemaType, SchemaVersions};
+use vela_test_support::memory::TornWrite;
 
-use vela_simulator::client::{Client, say};
+use vela_simulator::client::{ScriptedClient, say};
 use vela_simulator::scenario::NAMESPACE;
-use vela_simulator::{Step, World, WorldConfig};
+use vela_simulator::{SimulationStep, World, WorldConfig};
 
 fn world() -> World {
     World::new(WorldConfig::sized(2, 4))
@@ -88,12 +88,12 @@ const REFUSED: ServerError = ServerError::IncompatibleSchema;
 /// A world and one client of it.
 struct Scene {
     world: World,
-    client: Client,
+    client: ScriptedClient,
 }
 
 impl Scene {
     fn new(mut world: World, core: u16) -> Scene {
-        let client = Client::connect(&mut world, core);
+        let client = ScriptedClient::connect(&mut world, core);
         Scene { world, client }
     }
 

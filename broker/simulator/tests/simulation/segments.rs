@@ -2,14 +2,14 @@
 
 mod renewals;
 
-use vela_engine::admin::{Answer, SegmentUsage, SubscriptionRequest, TopicRequest};
-use vela_engine::scalable::{Change, ScalableTopic};
+use vela_engine::admin::{AdminResponse, SegmentUsage, SubscriptionRequest, TopicRequest};
+use vela_engine::scalable::{LayoutChange, ScalableTopic};
 use vela_proto::command_subscribe::{InitialPosition, SubType};
 use vela_proto::command_watch_scalable_topics_update::Event;
 use vela_proto::{self as proto, BaseCommand, ServerError, base_command::Type};
 
-use vela_simulator::client::{Client, say, transactions as txn};
-use vela_simulator::{Step, World, WorldConfig};
+use vela_simulator::client::{ScriptedClient, say, transactions as txn};
+use vela_simulator::{SimulationStep, World, WorldConfig};
 
 use super::retention::MINUTE;
 use super::topic_model::coordinate;
@@ -28,7 +28,7 @@ fn world() -> World {
 
 fn split_record() -> String {
     ScalableTopic::new(1, 4, 0)
-        .changed(Change::Split(0), 0)
+        .changed(LayoutChange::Split(0), 0)
         .unwrap()
         .write()
 }
@@ -49,7 +49,7 @@ fn backlog(world: &mut World, topic: &str) -> u64 {
 }
 
 /// The segments of the last assignment that a member has got.
-fn assigned(world: &mut World, member: &mut Client) -> Vec<u64> {
+fn assigned(world: &mut World, member: &mut ScriptedClient) -> Vec<u64> {
     member.settle(world);
     let assignments = std::mem::take(&mut member.inbox)
         .into_iter()
@@ -75,7 +75,7 @@ fn assigned(world: &mut World, member: &mut Client) -> Vec<u64> {
 #[test]
 fn a_lookup_creates_a_topic_unless_an_ordinary_one_has_its_name() {
     let mut world = World::new(WorldConfig::sized(2, 4));
-    let mut clients = [0, 1].map(|core| Client::connect(&mut world, core));
+    let mut clients = [0, 1].map(|core| ScriptedClient::connect(&mut world, core));
     clients
         .iter()
         .for_each(|it| it.say(&mut world, &say::layout(1, TOPIC)));
@@ -88,7 +88,7 @@ fn a_lookup_creates_a_topic_unless_an_ordinary_one_has_its_name() {
         assert_eq!(update.dag.unwrap().segments[0].entry_bucket_splits.len(), 3);
     }
     assert!(world.metadata(RECORD).is_some());
-    let mut client = Client::producing(&mut world, 0, "old");
+    let mut client = ScriptedClient::producing(&mut world, 0, "old");
     client.say(&mut world, &say::layout(1, "topic://public/default/old"));
     let update = client
         .expect(&mut world, Type::ScalableTopicUpdate)
@@ -103,7 +103,7 @@ fn a_lookup_creates_a_topic_unless_an_ordinary_one_has_its_name() {
 #[test]
 fn a_seal_closes_no_producer_and_refuses_its_sends() {
     let mut world = world();
-    let mut producer = Client::producing(&mut world, 0, PARENT);
+    let mut producer = ScriptedClient::producing(&mut world, 0, PARENT);
     split(&mut world);
     producer.expect_silence(&mut world);
     producer.send(&mut world, 1, 0, "m");
@@ -118,11 +118,11 @@ fn a_seal_closes_no_producer_and_refuses_its_sends() {
 fn a_subscription_that_only_a_sealed_segment_was_asked_for_gets_what_its_children_take_from_then_on()
  {
     let mut world = world();
-    Client::producing(&mut world, 0, PARENT);
+    ScriptedClient::producing(&mut world, 0, PARENT);
     split(&mut world);
-    let mut producer = Client::producing(&mut world, 0, LOW);
+    let mut producer = ScriptedClient::producing(&mut world, 0, LOW);
     producer.publish(&mut world, 1, 0, "before");
-    Client::connect(&mut world, 1).subscribe_with(&mut world, at_latest(PARENT, false));
+    ScriptedClient::connect(&mut world, 1).subscribe_with(&mut world, at_latest(PARENT, false));
     producer.publish(&mut world, 1, 1, "after");
     world.restart_or_crash(false);
     assert_eq!(backlog(&mut world, LOW), 1);
@@ -132,14 +132,14 @@ fn a_subscription_that_only_a_sealed_segment_was_asked_for_gets_what_its_childre
 fn a_subscription_that_is_stored_after_a_split_which_its_core_had_not_seen_misses_nothing_of_the_children()
  {
     let mut world = world();
-    let mut consumer = Client::connect(&mut world, 0);
+    let mut consumer = ScriptedClient::connect(&mut world, 0);
     consumer.send_subscribe(&mut world, at_latest(PARENT, true));
-    world.run_except(|step| *step == Step::Metadata);
+    world.run_except(|step| *step == SimulationStep::Metadata);
     world.put_metadata(RECORD, split_record().as_bytes());
     consumer.success(&mut world, 100);
     let key = "scalable-subscription/public/default/t/s";
     assert_eq!(world.metadata(key).unwrap(), r#"{"queue":true,"since":1}"#);
-    Client::producing(&mut world, 1, LOW).publish(&mut world, 1, 0, "m");
+    ScriptedClient::producing(&mut world, 1, LOW).publish(&mut world, 1, 0, "m");
     assert_eq!(backlog(&mut world, LOW), 1);
     // The scalable topic's metadata alone has caused the parent segment to be sealed, as after a
     // restore.
@@ -149,7 +149,7 @@ fn a_subscription_that_is_stored_after_a_split_which_its_core_had_not_seen_misse
 #[test]
 fn an_opening_waits_for_a_layout_that_its_core_has_not_seen_but_not_for_ever() {
     let mut world = world();
-    let mut client = Client::connect(&mut world, 0);
+    let mut client = ScriptedClient::connect(&mut world, 0);
     client.say(&mut world, &say::producer(LOW, 1, 5, None));
     client.say(
         &mut world,
@@ -172,7 +172,7 @@ fn an_opening_waits_for_a_layout_that_its_core_has_not_seen_but_not_for_ever() {
 #[test]
 fn a_subscription_that_cannot_be_stored_gets_no_cursor_and_an_error_that_clients_retry() {
     let mut world = world();
-    let mut client = Client::connect(&mut world, 0);
+    let mut client = ScriptedClient::connect(&mut world, 0);
     client.send_subscribe(&mut world, at_latest(PARENT, true));
     world.fail_next_write("the disk is full");
     world.run_until_idle();
@@ -188,11 +188,11 @@ fn a_subscription_that_cannot_be_stored_gets_no_cursor_and_an_error_that_clients
 fn a_group_gets_the_children_when_its_last_ack_is_committed_and_the_parent_again_after_a_seek() {
     let mut world = world();
     let (mut member, mut consumer) = (
-        Client::connect(&mut world, 0),
-        Client::connect(&mut world, 1),
+        ScriptedClient::connect(&mut world, 0),
+        ScriptedClient::connect(&mut world, 1),
     );
     consumer.subscribe_with(&mut world, at_latest(PARENT, false));
-    Client::producing(&mut world, 0, PARENT).publish(&mut world, 1, 0, "m");
+    ScriptedClient::producing(&mut world, 0, PARENT).publish(&mut world, 1, 0, "m");
     split(&mut world);
     member.say(&mut world, &say::join_group(1, 1, TOPIC, "s", "a"));
     assert_eq!(assigned(&mut world, &mut member), [0]);
@@ -216,7 +216,7 @@ fn a_group_gets_the_children_when_its_last_ack_is_committed_and_the_parent_again
 fn a_sealed_segment_is_needed_by_a_backlog_a_reader_and_a_retention_and_by_nothing_else() {
     let mut world = world();
     let is_needed = |world: &mut World| usage(world).is_needed;
-    let mut client = Client::producing(&mut world, 0, PARENT);
+    let mut client = ScriptedClient::producing(&mut world, 0, PARENT);
     client.subscribe_with(&mut world, at_latest(PARENT, true));
     assert!(is_needed(&mut world));
     client.publish(&mut world, 1, 0, "m");
@@ -239,7 +239,7 @@ fn a_sealed_segment_is_needed_by_a_backlog_a_reader_and_a_retention_and_by_nothi
 #[test]
 fn a_reader_keeps_a_sealed_segment_no_longer_than_the_retention() {
     let mut world = unloading_world();
-    let mut client = Client::producing(&mut world, 0, PARENT);
+    let mut client = ScriptedClient::producing(&mut world, 0, PARENT);
     client.subscribe_with(&mut world, say::reader(PARENT, "r", 2, 101));
     client.publish(&mut world, 1, 0, "m");
     split(&mut world);
@@ -261,7 +261,7 @@ fn unloading_world() -> World {
 
 /// Uses a subscription, publishes a message, and then disconnects for `minutes_away` minutes.
 fn visit(world: &mut World, subscription: &str, minutes_away: u64) {
-    let mut client = Client::producing(world, 0, PARENT);
+    let mut client = ScriptedClient::producing(world, 0, PARENT);
     client.subscribe(world, PARENT, subscription, false, 1);
     client.publish(world, 1, 0, "m");
     world.cut(client.peer);
@@ -277,7 +277,7 @@ fn register(world: &mut World, subscription: &str, properties: &str) {
 
 fn usage(world: &mut World) -> SegmentUsage {
     match world.ask(PARENT, TopicRequest::Usage) {
-        Some(Answer::Usage(usage)) => usage,
+        Some(AdminResponse::Usage(usage)) => usage,
         other => panic!("{other:?}"),
     }
 }
@@ -318,7 +318,10 @@ fn an_idle_segment_is_not_loaded_while_its_new_cursors_do_not_fit() {
     account.set_limit(64 << 20);
     account.set_other(account.full_mark() + (1 << 20) - account.needed());
     let answer = world.ask(PARENT, TopicRequest::Stats { oldest: false });
-    assert!(matches!(answer, Some(Answer::Crowded(_))), "{answer:?}");
+    assert!(
+        matches!(answer, Some(AdminResponse::Crowded(_))),
+        "{answer:?}"
+    );
     account.set_other(0);
     assert_eq!(world.stats(PARENT).subscriptions.len(), 201);
 }
@@ -340,8 +343,8 @@ fn by_bucket(id: u64, name: &str, starts: &[i32]) -> proto::CommandSubscribe {
 #[test]
 fn a_bucket_changes_hands_as_a_whole_when_its_holder_has_acknowledged_all_of_it() {
     let mut world = world();
-    let mut client = Client::producing(&mut world, 0, PARENT);
-    let send = |world: &mut World, client: &mut Client, hash: Option<u32>, key: &str| {
+    let mut client = ScriptedClient::producing(&mut world, 0, PARENT);
+    let send = |world: &mut World, client: &mut ScriptedClient, hash: Option<u32>, key: &str| {
         let (entry_hash_min, partition_key) = (hash, Some(key.to_owned()));
         let metadata = proto::MessageMetadata {
             entry_hash_min,
@@ -397,7 +400,7 @@ fn watch(namespace: &str, filters: &[(&str, &str)]) -> BaseCommand {
 }
 
 /// The added and the removed topics of the next update.
-fn listed(world: &mut World, client: &mut Client) -> [Vec<String>; 2] {
+fn listed(world: &mut World, client: &mut ScriptedClient) -> [Vec<String>; 2] {
     let update = client
         .expect(world, Type::WatchScalableTopicsUpdate)
         .command;
@@ -410,7 +413,7 @@ fn listed(world: &mut World, client: &mut Client) -> [Vec<String>; 2] {
 #[test]
 fn a_watcher_hears_of_the_topics_with_its_properties_and_not_of_their_layouts() {
     let mut world = world();
-    let [mut all, mut red] = [0, 1].map(|core| Client::connect(&mut world, core));
+    let [mut all, mut red] = [0, 1].map(|core| ScriptedClient::connect(&mut world, core));
     all.say(&mut world, &watch("public/default", &[]));
     red.say(&mut world, &watch("public/default", &[("colour", "red")]));
     assert_eq!(listed(&mut world, &mut all), [vec![TOPIC], vec![]]);
@@ -433,8 +436,8 @@ fn a_watcher_hears_of_the_topics_with_its_properties_and_not_of_their_layouts() 
 fn producers_hear_of_a_seal_only_with_the_children() {
     let world = &mut world();
     let (mut old, mut new) = (
-        Client::producing(world, 0, PARENT),
-        Client::connect(world, 1),
+        ScriptedClient::producing(world, 0, PARENT),
+        ScriptedClient::connect(world, 1),
     );
     world.terminate(PARENT).unwrap().unwrap();
     old.send(world, 1, 0, "m");
@@ -457,7 +460,7 @@ fn neither_a_delay_nor_a_cut_message_keeps_a_stream_on_a_sealed_segment() {
     for shares in [false, true] {
         let world = &mut world();
         let (mut client, mut subscribe) = (
-            Client::producing(world, 0, PARENT),
+            ScriptedClient::producing(world, 0, PARENT),
             at_latest(PARENT, false),
         );
         if shares {
@@ -504,7 +507,7 @@ fn a_split_by_hand_keeps_a_fence_and_the_deletion_of_a_key() {
         ..WorldConfig::default()
     });
     world.apply_metadata(RECORD, ScalableTopic::new(1, 4, 0).write());
-    let claim = |client: &mut Client, world: &mut World, topic: &str, id: u64| {
+    let claim = |client: &mut ScriptedClient, world: &mut World, topic: &str, id: u64| {
         let mut command = say::producer(topic, id, id, None);
         command
             .producer
@@ -514,14 +517,14 @@ fn a_split_by_hand_keeps_a_fence_and_the_deletion_of_a_key() {
         client.say(world, &command);
         client.next(world).command.producer_success?.topic_epoch
     };
-    let [old, new] = &mut [0, 1].map(|core| Client::connect(world, core));
+    let [old, new] = &mut [0, 1].map(|core| ScriptedClient::connect(world, core));
     assert_eq!(
         [claim(old, world, PARENT, 2), claim(new, world, PARENT, 2)],
         [Some(0), Some(1)]
     );
     let name = vela_engine::name::TopicName::parse("t").unwrap();
-    let split = async |it: &vela_control::Control| {
-        vela_control::scalable::change(it, &name, None, Change::Split(0)).await
+    let split = async |it: &vela_control::ControlPlane| {
+        vela_control::scalable::change(it, &name, None, LayoutChange::Split(0)).await
     };
     vela_simulator::control::call(world, split, |_| true)
         .unwrap()
@@ -547,10 +550,10 @@ fn a_split_by_hand_keeps_a_fence_and_the_deletion_of_a_key() {
 fn a_stream_has_drained_a_segment_when_it_selects_nothing_of_the_rest() {
     let world = &mut world();
     world.configure(|it| it.selectors_enabled = true);
-    let (mut consumer, mut command) = (Client::connect(world, 0), at_latest(PARENT, false));
+    let (mut consumer, mut command) = (ScriptedClient::connect(world, 0), at_latest(PARENT, false));
     command.metadata = crate::selectors::selecting("JMSXGroupSeq = 1");
     consumer.subscribe_with(world, command);
-    Client::producing(world, 0, PARENT).publish_many(world, 0..3, "m");
+    ScriptedClient::producing(world, 0, PARENT).publish_many(world, 0..3, "m");
     let got = consumer.receive(world, 1, 10);
     split(world);
     assert_eq!((got.len(), backlog(world, PARENT)), (1, 3));
@@ -563,7 +566,7 @@ fn a_stream_has_drained_a_segment_when_it_selects_nothing_of_the_rest() {
 fn a_reader_learns_the_end_of_a_sealed_segment_when_its_transactions_have_ended() {
     let world = &mut world();
     let open = txn::opened(&coordinate(world, &txn::begin(0, 600_000)));
-    let mut client = Client::producing(world, 0, PARENT);
+    let mut client = ScriptedClient::producing(world, 0, PARENT);
     coordinate(world, &txn::add_topics(open, &[PARENT.into()]));
     world.feed(client.peer, &txn::send(open, 1, 1, "m"));
     let (_, _, entry) = client.receipt(world);

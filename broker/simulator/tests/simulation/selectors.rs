@@ -9,7 +9,7 @@ use vela_engine::admin::{SubscriptionRequest, TopicRequest};
 use vela_proto::command_subscribe::SubType;
 use vela_proto::{CommandSubscribe, KeyValue, MessageMetadata, ServerError, SingleMessageMetadata};
 use vela_simulator::World;
-use vela_simulator::client::{Client, Got, say};
+use vela_simulator::client::{DeliveredTestMessage, ScriptedClient, say};
 
 const TOPIC: &str = "persistent://public/default/selected";
 
@@ -55,7 +55,7 @@ fn publish(
     topic: &str,
     entries: impl IntoIterator<Item = (MessageMetadata, Vec<u8>)>,
 ) {
-    let mut producer = Client::producing(world, 0, topic);
+    let mut producer = ScriptedClient::producing(world, 0, topic);
     for (metadata, payload) in entries {
         producer.send_metadata(world, metadata, &payload);
         producer.receipt(world);
@@ -65,7 +65,7 @@ fn publish(
 
 /// Returns the batch index and number of each message that a client would hand to its application.
 /// Their count is the delivery's cost in permits.
-fn numbers(got: &Got) -> Vec<(usize, u32)> {
+fn numbers(got: &DeliveredTestMessage) -> Vec<(usize, u32)> {
     let payloads = match got.batch {
         Some(count) => {
             Vec::from_iter(BatchReader::new(&got.payload, count).map(|it| it.unwrap().payload))
@@ -94,15 +94,15 @@ fn subscribe(topic: &str, selector: &str) -> CommandSubscribe {
     }
 }
 
-fn join(world: &mut World, subscribe: CommandSubscribe) -> Client {
-    let mut client = Client::connect(world, 0);
+fn join(world: &mut World, subscribe: CommandSubscribe) -> ScriptedClient {
+    let mut client = ScriptedClient::connect(world, 0);
     client.subscribe_with(world, subscribe);
     client.flow(world, 1, 100_000);
     world.run_until_idle();
     client
 }
 
-fn received(world: &mut World, client: &mut Client) -> Vec<u32> {
+fn received(world: &mut World, client: &mut ScriptedClient) -> Vec<u32> {
     world.pass(100, 1);
     Vec::from_iter(
         client
@@ -198,7 +198,7 @@ fn a_new_selector_of_the_subscription_applies_to_what_waits() {
 fn a_selector_that_cannot_be_served_is_refused() {
     let world = &mut world();
     let assert_refused = |world: &mut World, command, why| {
-        let mut client = Client::connect(world, 0);
+        let mut client = ScriptedClient::connect(world, 0);
         client.send_subscribe(world, command);
         let (code, text) = client.error(world, 1);
         assert!(
@@ -260,7 +260,7 @@ fn a_second_consumer_gives_a_replicated_subscription_no_selector() {
             subscription_properties: selecting("n = 1"),
             ..plain
         };
-        Client::connect(world, 0).say(world, &say::subscribe_command(second));
+        ScriptedClient::connect(world, 0).say(world, &say::subscribe_command(second));
         world.run_until_idle();
         publish(world, TOPIC, [entry(0..3)]);
         assert_eq!(received(world, &mut first), [0, 1, 2]);
@@ -352,7 +352,12 @@ fn a_hung_worker_holds_only_its_own_messages() {
         client.ack_all(world, 1, &got);
         client.say(
             world,
-            &say::ack(1, got.iter().map(Got::id).collect(), false, None),
+            &say::ack(
+                1,
+                got.iter().map(DeliveredTestMessage::id).collect(),
+                false,
+                None,
+            ),
         );
         client.close_consumer(world, 1);
         world.cut(hung.peer);
@@ -367,7 +372,7 @@ fn a_go_consumer_gets_rising_ids_after_a_seek() {
     world.config.format = Some(vela_log::Format::NEWEST);
     world.restart_or_crash(true);
     let attach = |world: &mut World| {
-        let mut client = Client::connect_as(world, 0, "Pulsar Go v0.19.0");
+        let mut client = ScriptedClient::connect_as(world, 0, "Pulsar Go v0.19.0");
         client.subscribe_with(world, subscribe(TOPIC, "n % 2 = 0"));
         client
     };
@@ -394,7 +399,7 @@ fn a_seek_to_the_id_of_another_part_skips_nothing() {
         let world = &mut world();
         join(world, subscribe(TOPIC, "n % 2 = 0"));
         publish(world, TOPIC, [entry(0..6)]);
-        let mut client = Client::connect_as(world, 0, library);
+        let mut client = ScriptedClient::connect_as(world, 0, library);
         client.subscribe_with(world, subscribe(TOPIC, selector));
         let mut id = client.receive(world, 1, 100)[0].id();
         id.ack_set = vec![0b110];
@@ -413,7 +418,7 @@ fn a_seek_to_the_id_of_another_part_skips_nothing() {
 fn chunks_keep_their_order_while_their_worker_lacks_permits() {
     let world = &mut world();
     join(world, subscribe(TOPIC, "n = 1"));
-    let mut client = Client::connect(world, 0);
+    let mut client = ScriptedClient::connect(world, 0);
     client.subscribe_with(world, subscribe(TOPIC, "n = 0"));
     let chunk = |id| {
         let (whole, payload) = entry(0..1);

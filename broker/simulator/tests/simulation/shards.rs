@@ -1,13 +1,13 @@
 //! Moving shards between cores: what a move preserves and rejects, what idle shards cost, and which
 //! topics a policy change affects.
 
-use vela_engine::admin::{Answer, Request, TopicRequest};
+use vela_engine::admin::{AdminRequest, AdminResponse, TopicRequest};
 use vela_engine::name::TopicName;
 use vela_engine::{CoreEngine as _, ShardParts};
 use vela_proto::ServerError;
 use vela_proto::base_command::Type;
-use vela_simulator::client::{Client, say};
-use vela_simulator::{Step, World, WorldConfig};
+use vela_simulator::client::{ScriptedClient, say};
+use vela_simulator::{SimulationStep, World, WorldConfig};
 
 #[test]
 fn the_parts_of_a_shard_can_be_sent_to_another_thread() {
@@ -30,7 +30,7 @@ fn idle_shards_have_no_timers() {
 fn a_producer_gets_its_receipts_before_a_move_closes_it() {
     let mut world = World::new(WorldConfig::default());
     let topic = world.topic_on(0, "t");
-    let mut client = Client::connect(&mut world, 0);
+    let mut client = ScriptedClient::connect(&mut world, 0);
     client.producer(&mut world, &topic, 1);
     world.disk_paused = true;
     client.send(&mut world, 1, 0, "stored");
@@ -41,9 +41,11 @@ fn a_producer_gets_its_receipts_before_a_move_closes_it() {
     client.expect_silence(&mut world);
     assert_eq!(world.home(&topic).0, 0);
     for to in [0, 1] {
-        let again = world.request(0, Request::MoveShard { shard: 0, to });
+        let again = world.request(0, AdminRequest::MoveShard { shard: 0, to });
         world.run_until_idle();
-        assert!(matches!(again.try_recv(), Ok(Answer::Conflict(why)) if why.contains("already")));
+        assert!(
+            matches!(again.try_recv(), Ok(AdminResponse::Conflict(why)) if why.contains("already"))
+        );
     }
 
     world.disk_paused = false;
@@ -57,14 +59,14 @@ fn a_producer_gets_its_receipts_before_a_move_closes_it() {
     );
     client.expect_silence(&mut world);
     assert_eq!(world.home(&topic).0, 1);
-    assert!(matches!(parked.try_recv(), Ok(Answer::Internal(stats)) if stats.entries == 1));
+    assert!(matches!(parked.try_recv(), Ok(AdminResponse::Internal(stats)) if stats.entries == 1));
 }
 
 #[test]
 fn a_shard_whose_write_fails_stays_where_it_is() {
     let mut world = World::new(WorldConfig::default());
     let topic = world.topic_on(0, "t");
-    let mut client = Client::connect(&mut world, 0);
+    let mut client = ScriptedClient::connect(&mut world, 0);
     client.producer(&mut world, &topic, 1);
     world.disk_paused = true;
     client.send(&mut world, 1, 0, "lost");
@@ -80,7 +82,7 @@ fn a_shard_whose_write_fails_stays_where_it_is() {
     assert!(world.move_shard(0, 1).unwrap_err().contains("cannot move"));
     assert!(matches!(
         world.ask(&topic, TopicRequest::Clients),
-        Some(Answer::Clients { .. })
+        Some(AdminResponse::Clients { .. })
     ));
 }
 
@@ -88,7 +90,7 @@ fn a_shard_whose_write_fails_stays_where_it_is() {
 fn a_move_that_a_full_disk_cancels_closes_no_producer_before_its_receipt() {
     let mut world = World::new(WorldConfig::default());
     let topic = world.topic_on(0, "t");
-    let mut client = Client::connect(&mut world, 0);
+    let mut client = ScriptedClient::connect(&mut world, 0);
     client.producer(&mut world, &topic, 1);
     world.disk_paused = true;
     client.send(&mut world, 1, 0, "late");
@@ -116,7 +118,7 @@ fn a_move_keeps_what_a_reader_has_not_read_until_it_is_back() {
     config.settings.keep_alive_interval_seconds = 0;
     let mut world = World::new(config);
     let topic = world.topic_on(0, "t");
-    let mut client = Client::connect(&mut world, 0);
+    let mut client = ScriptedClient::connect(&mut world, 0);
     let (request, mut reader) = (
         client.request(),
         say::subscribe(&topic, "reader", false, 1, 0),
@@ -132,7 +134,7 @@ fn a_move_keeps_what_a_reader_has_not_read_until_it_is_back() {
         world.pass(ms, 1000);
         world.ask(&topic, TopicRequest::Trim);
         match world.ask(&topic, TopicRequest::InternalStats) {
-            Some(Answer::Internal(stats)) => stats.entries,
+            Some(AdminResponse::Internal(stats)) => stats.entries,
             other => panic!("{other:?}"),
         }
     };
@@ -144,7 +146,7 @@ fn a_cpp_client_whose_subscribe_meets_a_move_is_told_to_subscribe_again() {
     // The move begins before the SUBSCRIBE, or while the new subscription is written.
     for is_first in [true, false] {
         let (mut world, topic, producer) = World::default().with_producer(0);
-        let mut client = Client::connect_as(&mut world, 1, "Pulsar-CPP-v4.2.0");
+        let mut client = ScriptedClient::connect_as(&mut world, 1, "Pulsar-CPP-v4.2.0");
         world.disk_paused = true;
         producer.send(&mut world, 1, 0, "m");
         world.run_until_idle();
@@ -182,10 +184,10 @@ fn a_move_waits_some_seconds_for_the_reads_of_a_last_message_id() {
             client.receipt(&mut world);
         }
         world.restart();
-        let mut client = Client::connect(&mut world, 1);
+        let mut client = ScriptedClient::connect(&mut world, 1);
         client.subscribe_with(&mut world, say::reader(&topic, "r", 1, 1));
         client.say(&mut world, &say::last_message_id(1, 2));
-        world.run_except(|step| matches!(step, Step::ReadBack(_)));
+        world.run_except(|step| matches!(step, SimulationStep::ReadBack(_)));
         world.move_shard(0, 1).unwrap();
         world.advance(read_ms);
         assert!(client.next(&mut world).command.close_consumer.is_some());
@@ -203,9 +205,11 @@ fn a_move_waits_some_seconds_for_the_reads_of_a_last_message_id() {
 fn a_move_to_nowhere_is_refused() {
     let mut world = World::new(WorldConfig::default());
     for (shard, to, text) in [(2, 0, "there is no shard 2"), (1, 2, "there is no core 2")] {
-        let answer = world.request(0, Request::MoveShard { shard, to });
+        let answer = world.request(0, AdminRequest::MoveShard { shard, to });
         world.run_until_idle();
-        assert!(matches!(answer.try_recv(), Ok(Answer::Conflict(why)) if why.starts_with(text)));
+        assert!(
+            matches!(answer.try_recv(), Ok(AdminResponse::Conflict(why)) if why.starts_with(text))
+        );
     }
 }
 
@@ -214,7 +218,7 @@ fn the_limit_of_topics_counts_a_shard_once_wherever_it_is() {
     let mut config = WorldConfig::default();
     config.settings.policies.max_topics = 2;
     let mut world = World::new(config);
-    let mut client = Client::connect(&mut world, 0);
+    let mut client = ScriptedClient::connect(&mut world, 0);
     let topics = ["a", "b", "c"].map(|name| world.topic_on(0, name));
     client.producer(&mut world, &topics[0], 1);
     world.move_shard(0, 1).unwrap();
@@ -231,7 +235,7 @@ fn turns_after(world: &mut World, key: &str, value: &str) -> usize {
     world.put_metadata(key, value.as_bytes());
     let mut turns = 0;
     while let Some(step) = world.steps().pop() {
-        turns += usize::from(matches!(step, Step::Turn(_)));
+        turns += usize::from(matches!(step, SimulationStep::Turn(_)));
         world.apply(step, usize::MAX);
     }
     turns
@@ -253,7 +257,7 @@ fn a_policy_change_reaches_only_its_topics_a_part_in_each_turn() {
         .collect();
     world.request(
         0,
-        Request::Create {
+        AdminRequest::Create {
             names,
             properties: Vec::new(),
         },
@@ -262,7 +266,7 @@ fn a_policy_change_reaches_only_its_topics_a_part_in_each_turn() {
     let deduplicates = |world: &mut World, index| match world
         .ask(&name(index), TopicRequest::Stats { oldest: false })
     {
-        Some(Answer::Stats(stats)) => stats.deduplication,
+        Some(AdminResponse::Stats(stats)) => stats.deduplication,
         other => panic!("{other:?}"),
     };
 
@@ -281,12 +285,12 @@ fn a_policy_change_reaches_only_its_topics_a_part_in_each_turn() {
     );
 
     // A constant stream of policy changes must not starve the last topic of its update.
-    let mut producer = Client::connect(&mut world, 0);
+    let mut producer = ScriptedClient::connect(&mut world, 0);
     producer.producer(&mut world, &name(999), 1);
     for _ in 0..32 {
         world.put_metadata("namespace/public/large", br#"{"encryption_required":true}"#);
-        world.apply(Step::Notice(0), 1);
-        world.apply(Step::Turn(0), 1);
+        world.apply(SimulationStep::Notice(0), 1);
+        world.apply(SimulationStep::Turn(0), 1);
     }
     assert_eq!(world.totals().producers, 0);
 }

@@ -5,13 +5,13 @@ mod checks;
 
 use vela_engine::CoreEngine as _;
 use vela_engine::{CoreId, Now};
-use vela_test_support::memory::Kept;
+use vela_test_support::memory::TornWrite;
 
 use super::actor::{Actor, Consumer, MAX_DELAY_MS, Shared};
 use super::last_message::admin_view;
 use super::model::{Keys, Published, Sub};
 use vela_simulator::rng::Rng;
-use vela_simulator::{Fault, Step, World, WorldConfig};
+use vela_simulator::{PlantedFault, SimulationStep, World, WorldConfig};
 
 /// Counts of what a run did, to check that runs exercise the broker.
 #[derive(Default, Debug, Clone, Copy)]
@@ -48,7 +48,7 @@ impl Outcome {
     }
 }
 
-pub fn config(rng: &mut Rng, fault: Fault) -> WorldConfig {
+pub fn config(rng: &mut Rng, fault: PlantedFault) -> WorldConfig {
     let mut config = WorldConfig {
         fault,
         ..WorldConfig::default()
@@ -129,7 +129,7 @@ struct Run {
 }
 
 impl Run {
-    fn new(seed: u64, fault: Fault) -> Run {
+    fn new(seed: u64, fault: PlantedFault) -> Run {
         let mut rng = Rng::new(seed);
         let mut config = config(&mut rng, fault);
         let throttled = seed % 5 == 4;
@@ -271,9 +271,11 @@ impl Run {
         );
     }
 
-    fn after(&mut self, step: Step) {
+    fn after(&mut self, step: SimulationStep) {
         match step {
-            Step::Output(_) | Step::Close(_) | Step::Read(_) => self.listen(),
+            SimulationStep::Output(_) | SimulationStep::Close(_) | SimulationStep::Read(_) => {
+                self.listen()
+            }
             _ => {}
         }
     }
@@ -428,10 +430,10 @@ impl Run {
         self.crashes += 1;
         let rng = &mut self.rng;
         self.world.crash(|_, _| match rng.below(4) {
-            0 => Kept::All,
-            1 => Kept::Prefix(rng.below(20_000) as usize),
-            2 => Kept::Prefix(4096 * rng.below(4) as usize),
-            _ => Kept::Nothing,
+            0 => TornWrite::All,
+            1 => TornWrite::Prefix(rng.below(20_000) as usize),
+            2 => TornWrite::Prefix(4096 * rng.below(4) as usize),
+            _ => TornWrite::Nothing,
         });
         for actor in &mut self.actors {
             actor.lost(&mut self.shared);
@@ -535,7 +537,7 @@ impl Run {
 }
 
 /// Performs one randomized run with the given seed and injected fault.
-pub fn run(seed: u64, fault: Fault) -> Outcome {
+pub fn run(seed: u64, fault: PlantedFault) -> Outcome {
     let mut run = Run::new(seed, fault);
     let steps = run.rng.range(200, 1500);
     for step in 0..steps {

@@ -4,16 +4,18 @@
 use std::collections::BTreeSet;
 use std::sync::mpsc::Receiver;
 
-use vela_engine::admin::{Answer, CursorTarget, SkippedId, SubscriptionRequest, TopicRequest};
+use vela_engine::admin::{
+    AdminResponse, CursorTarget, SkippedMessageId, SubscriptionRequest, TopicRequest,
+};
 use vela_log::Position;
 use vela_proto::command_subscribe::SubType;
 use vela_proto::{CommandSubscribe, MessageIdData};
-use vela_test_support::memory::Kept;
+use vela_test_support::memory::TornWrite;
 
 use super::sim::config;
-use vela_simulator::client::{Client, Got, say};
+use vela_simulator::client::{DeliveredTestMessage, ScriptedClient, say};
 use vela_simulator::rng::{Rng, seeds};
-use vela_simulator::{Fault, World};
+use vela_simulator::{PlantedFault, World};
 
 const TOPICS: [&str; 3] = [
     "persistent://public/default/a",
@@ -35,10 +37,10 @@ type Open = BTreeSet<u64>;
 struct Storm {
     rng: Rng,
     world: World,
-    clients: Vec<(Client, Open)>,
+    clients: Vec<(ScriptedClient, Open)>,
     /// Delivered messages: any consumer may acknowledge any of them.
     seen: Vec<MessageIdData>,
-    asked: Vec<(String, Receiver<Answer>)>,
+    asked: Vec<(String, Receiver<AdminResponse>)>,
     answered: u64,
     delivered: u64,
     sent: u64,
@@ -47,7 +49,7 @@ struct Storm {
 impl Storm {
     fn new(seed: u64) -> Storm {
         let mut rng = Rng::new(seed);
-        let mut config = config(&mut rng, Fault::None);
+        let mut config = config(&mut rng, PlantedFault::None);
         config.settings.policies.inactive.delete = rng.one_in(2);
         Storm {
             world: World::new(config),
@@ -98,9 +100,9 @@ impl Storm {
         self.world.now.wall_ms - self.rng.below(100_000)
     }
 
-    fn skipped_id(&mut self) -> SkippedId {
+    fn skipped_id(&mut self) -> SkippedMessageId {
         let target = self.target();
-        SkippedId {
+        SkippedMessageId {
             position: target.position,
             batch_index: u32::try_from(target.batch_index).ok(),
             first_chunk: self.rng.one_in(4).then_some(Position::new(0, 0)),
@@ -186,7 +188,7 @@ impl Storm {
     fn speak(&mut self) {
         if self.clients.len() < 4 {
             let core = self.rng.below(self.world.config.cores.into()) as u16;
-            let client = Client::connect(&mut self.world, core);
+            let client = ScriptedClient::connect(&mut self.world, core);
             return self.clients.push((client, Open::new()));
         }
         let at = self.rng.below(4) as usize;
@@ -232,7 +234,7 @@ impl Storm {
     fn listen(&mut self) {
         for (client, open) in &mut self.clients {
             for incoming in self.world.take(client.peer) {
-                if let Some(got) = Got::from(&incoming) {
+                if let Some(got) = DeliveredTestMessage::from(&incoming) {
                     self.delivered += 1;
                     self.seen.push(got.id());
                 }
@@ -276,7 +278,7 @@ impl Storm {
                 // Requests to a broker that has stopped get no response.
                 self.hear(false);
                 self.asked.clear();
-                self.world.crash(|_, _| Kept::Nothing);
+                self.world.crash(|_, _| TornWrite::Nothing);
                 self.clients.clear();
             }
             1 if self.rng.one_in(3) => self.world.advance(self.rng.below(70_000)),

@@ -6,7 +6,7 @@ use vela_codec::compress;
 use vela_codec::text::text;
 use vela_proto::{self as proto, BaseCommand, CompressionType, Exact, Strings, base_command::Type};
 
-use vela_simulator::client::{Client, say};
+use vela_simulator::client::{ScriptedClient, say};
 use vela_simulator::rng::{Rng, seeds};
 use vela_simulator::{World, WorldConfig};
 
@@ -55,7 +55,7 @@ fn call(command: &mut BaseCommand, name: &[u8]) {
     })));
 }
 
-fn subscribe(world: &mut World, client: &mut Client, topic: &str, name: &[u8], id: u64) {
+fn subscribe(world: &mut World, client: &mut ScriptedClient, topic: &str, name: &[u8], id: u64) {
     let request = client.request();
     let subscription = "#".repeat(name.len());
     let mut command = say::subscribe(topic, &subscription, true, id, request);
@@ -72,7 +72,7 @@ fn subscribe(world: &mut World, client: &mut Client, topic: &str, name: &[u8], i
 }
 
 /// Returns the message id and raw entry bytes of each message that a consumer has received.
-fn entries(world: &mut World, client: &mut Client) -> Vec<(proto::MessageIdData, Bytes)> {
+fn entries(world: &mut World, client: &mut ScriptedClient) -> Vec<(proto::MessageIdData, Bytes)> {
     client.settle(world);
     let messages = client.inbox.drain(..);
     let messages = messages.filter_map(|i| Some((i.command.message?.message_id, i.rest)));
@@ -167,7 +167,7 @@ fn any_bytes_come_back_as_they_were_sent_after_a_restart_too() {
         client.ack(&mut world, 1, first, false);
 
         world.restart_or_crash(rng.one_in(2));
-        let mut client = Client::connect(&mut world, 1);
+        let mut client = ScriptedClient::connect(&mut world, 1);
         for (subscription, rest) in [(&one, &sent[1..]), (&other, &sent[..])] {
             subscribe(&mut world, &mut client, &topic, subscription, 1);
             client.flow(&mut world, 1, 1000);

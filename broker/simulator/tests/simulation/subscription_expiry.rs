@@ -1,10 +1,10 @@
 //! Subscriptions without consumers are deleted after their expiration time, and not before.
 
-use vela_engine::admin::{Answer, CursorTarget, SubscriptionRequest, TopicRequest};
+use vela_engine::admin::{AdminResponse, CursorTarget, SubscriptionRequest, TopicRequest};
 use vela_log::Position;
-use vela_test_support::memory::Kept;
+use vela_test_support::memory::TornWrite;
 
-use vela_simulator::client::Client;
+use vela_simulator::client::ScriptedClient;
 use vela_simulator::scenario::NAMESPACE;
 use vela_simulator::{World, WorldConfig};
 
@@ -20,7 +20,7 @@ fn config() -> WorldConfig {
 
 fn names(world: &mut World, topic: &str) -> Vec<String> {
     match world.ask(topic, TopicRequest::Subscriptions) {
-        Some(Answer::Names(names)) => names,
+        Some(AdminResponse::Names(names)) => names,
         other => panic!("{other:?}"),
     }
 }
@@ -31,7 +31,7 @@ fn a_subscription_goes_when_nobody_was_connected_for_its_time() {
     config.settings.policies.expiration_minutes = 1;
     let (mut world, topic, mut client) = World::new(config).with_producer(1);
     client.subscribe(&mut world, &topic, "used", true, 1);
-    let visit = |world: &mut World, client: &mut Client| {
+    let visit = |world: &mut World, client: &mut ScriptedClient| {
         client.subscribe(world, &topic, "left", true, 2);
         client.close_consumer(world, 2);
     };
@@ -45,13 +45,13 @@ fn a_subscription_goes_when_nobody_was_connected_for_its_time() {
     world.pass(3 * EVERY, EVERY);
     assert_eq!(names(&mut world, &topic), ["used"]);
     // A deleted subscription stays deleted, and the time of the others counts from the restart.
-    world.crash(|_, _| Kept::Nothing);
+    world.crash(|_, _| TornWrite::Nothing);
     assert_eq!(names(&mut world, &topic), ["used"]);
     world.pass(MINUTE, EVERY);
     assert_eq!(names(&mut world, &topic), ["used"]);
     world.pass(3 * EVERY, EVERY);
     assert!(names(&mut world, &topic).is_empty());
-    world.crash(|_, _| Kept::Nothing);
+    world.crash(|_, _| TornWrite::Nothing);
     assert!(names(&mut world, &topic).is_empty());
 }
 
@@ -68,7 +68,7 @@ fn the_time_of_the_namespace_wins() {
         world.apply_metadata(NAMESPACE, policy);
     };
     set(&mut world, 0);
-    let mut client = Client::connect(&mut world, 0);
+    let mut client = ScriptedClient::connect(&mut world, 0);
     client.subscribe(&mut world, &topic, "s", true, 1);
     world.cut(client.peer);
     world.pass(2 * MINUTE, EVERY);
@@ -76,7 +76,7 @@ fn the_time_of_the_namespace_wins() {
     set(&mut world, 3);
     world.pass(MINUTE - 2 * EVERY, EVERY);
     assert_eq!(names(&mut world, &topic), ["s"]);
-    world.crash(|_, _| Kept::Nothing);
+    world.crash(|_, _| TornWrite::Nothing);
     world.pass(3 * MINUTE + 3 * EVERY, EVERY);
     assert!(names(&mut world, &topic).is_empty());
 }
@@ -102,7 +102,7 @@ fn the_time_counts_from_the_creation_or_the_start_and_not_from_the_first_check()
         let name = "s".into();
         world.ask(&topic, TopicRequest::Subscription { name, request });
         if restarts {
-            world.crash(|_, _| Kept::Nothing);
+            world.crash(|_, _| TornWrite::Nothing);
         }
         world.pass(MINUTE, EVERY);
         assert_eq!(names(&mut world, &topic), ["s"]);

@@ -4,7 +4,7 @@ use vela_log::Position;
 use vela_proto::{ServerError, base_command::Type};
 
 use vela_simulator::World;
-use vela_simulator::client::{Client, say};
+use vela_simulator::client::{ScriptedClient, say};
 
 const LOG_FAILED: &str =
     r#"Failed("the log cannot be written; the broker's own log names the cause")"#;
@@ -19,7 +19,7 @@ fn producers_are_closed_and_refused_and_consumers_hear_of_the_end() {
     for (home, core) in [(0, 0), (1, 0)] {
         let mut world = World::default();
         let topic = world.topic_on(home, "t");
-        let mut client = Client::connect(&mut world, core);
+        let mut client = ScriptedClient::connect(&mut world, core);
         let name = client.producer(&mut world, &topic, 1);
         client.subscribe(&mut world, &topic, "behind", false, 7);
         client.subscribe(&mut world, &topic, "done", true, 8);
@@ -71,7 +71,7 @@ fn it_stays_so_after_a_crash_and_a_restart() {
     assert_eq!(world.terminate(&topic), Some(Ok(position(last))));
     for clean in [false, true] {
         world.restart_or_crash(clean);
-        let mut client = Client::connect(&mut world, 0);
+        let mut client = ScriptedClient::connect(&mut world, 0);
         client.say(&mut world, &say::producer(&topic, 1, 90, None));
         client.expect_error(&mut world, 90, ServerError::TopicTerminatedError);
         let subscription = format!("s{clean}");
@@ -100,7 +100,7 @@ fn sends_around_the_end_are_answered_in_order() {
     world.run_until_idle();
     assert!(matches!(
         answer.try_recv(),
-        Ok(vela_engine::admin::Answer::Id { .. })
+        Ok(vela_engine::admin::AdminResponse::Id { .. })
     ));
     client.listen(&mut world);
     assert_eq!(
@@ -119,7 +119,7 @@ fn an_empty_topic_ends_and_a_missing_one_does_not() {
     let mut world = World::default();
     let topic = world.topic_on(1, "t");
     assert_eq!(world.terminate(&topic), Some(Err("NoTopic".into())));
-    let mut client = Client::connect(&mut world, 0);
+    let mut client = ScriptedClient::connect(&mut world, 0);
     client.subscribe(&mut world, &topic, "s", false, 7);
     assert_eq!(world.terminate(&topic), Some(Ok(Position::EARLIEST)));
     client.expect(&mut world, Type::ReachedEndOfTopic);

@@ -6,13 +6,13 @@ mod runs;
 mod site;
 mod worker;
 
-use vela_engine::admin::{Answer, SubscriptionRequest, TopicRequest};
+use vela_engine::admin::{AdminResponse, SubscriptionRequest, TopicRequest};
 use vela_proto::{BaseCommand, CommandSend, MessageMetadata, ServerError, base_command::Type};
-use vela_test_support::memory::Kept;
+use vela_test_support::memory::TornWrite;
 
 use super::restart::small;
-use vela_simulator::client::transactions::{self as txn, Txn};
-use vela_simulator::client::{Client, Got, say};
+use vela_simulator::client::transactions::{self as txn, ClientTxnId};
+use vela_simulator::client::{DeliveredTestMessage, ScriptedClient, say};
 use vela_simulator::rng::Rng;
 use vela_simulator::scenario::NAMESPACE;
 use vela_simulator::{World, WorldConfig};
@@ -33,8 +33,8 @@ fn config() -> WorldConfig {
 /// An open transaction that has acknowledged the input `in`, and has sent `out` to a topic of each core.
 struct Scene {
     world: World,
-    client: Client,
-    txn: Txn,
+    client: ScriptedClient,
+    txn: ClientTxnId,
     input: String,
     outputs: [String; 2],
 }
@@ -85,14 +85,14 @@ impl Scene {
 
     /// Ends the transaction from a new connection.
     fn end(&mut self, commit: bool) -> Option<ServerError> {
-        let mut client = Client::connect(&mut self.world, 1);
+        let mut client = ScriptedClient::connect(&mut self.world, 1);
         client.say(&mut self.world, &txn::end(self.txn, commit));
         txn::error(&client.expect(&mut self.world, Type::EndTxnResponse).command)
     }
 
     /// Returns the payloads that a new consumer of a topic's subscription `s` receives.
     fn left(&mut self, topic: &str) -> Vec<String> {
-        let mut client = Client::connect(&mut self.world, 0);
+        let mut client = ScriptedClient::connect(&mut self.world, 0);
         client.subscribe(&mut self.world, topic, "s", topic == self.input, 1);
         let texts = client.receive_texts(&mut self.world, 1, 1000);
         client.close_consumer(&mut self.world, 1);
@@ -122,9 +122,9 @@ fn crash_after(steps: u64, commit: bool, seed: u64) -> (bool, bool) {
     scene.client.listen(&mut scene.world);
     let was_told = scene.client.kinds().contains(&Type::EndTxnResponse);
     scene.world.crash(|_, _| match rng.below(3) {
-        0 => Kept::Nothing,
-        1 => Kept::Prefix(20),
-        _ => Kept::All,
+        0 => TornWrite::Nothing,
+        1 => TornWrite::Prefix(20),
+        _ => TornWrite::All,
     });
     // A decided transaction is completed without any client connecting.
     scene.world.pass(2000, 500);
@@ -191,7 +191,10 @@ fn neither_ttl_nor_skipping_nor_truncation_takes_a_part_of_an_open_transaction()
         .world
         .expect_done(&output, TopicRequest::Subscription { name, request });
     let answer = scene.world.ask(&output, TopicRequest::Truncate);
-    assert!(matches!(answer, Some(Answer::Conflict(_))), "{answer:?}");
+    assert!(
+        matches!(answer, Some(AdminResponse::Conflict(_))),
+        "{answer:?}"
+    );
     scene.world.pass(5000, 500);
     assert_eq!(scene.end(true), None);
     assert_eq!(scene.left(&output), ["out"; 31]);
@@ -205,7 +208,10 @@ fn truncation_is_refused_before_the_first_entry_of_a_transaction_is_confirmed() 
     scene.world.feed(scene.client.peer, &frame);
     scene.world.run_until_idle();
     let answer = scene.world.ask(&scene.input, TopicRequest::Truncate);
-    assert!(matches!(answer, Some(Answer::Conflict(_))), "{answer:?}");
+    assert!(
+        matches!(answer, Some(AdminResponse::Conflict(_))),
+        "{answer:?}"
+    );
 }
 
 #[test]
@@ -225,7 +231,9 @@ fn aborted_entries_cost_no_permits_and_leave_with_their_ledgers() {
     for number in 0..30 {
         let got = client.receive(world, 5, 1);
         assert_eq!(
-            got.iter().map(Got::text).collect::<Vec<_>>(),
+            got.iter()
+                .map(DeliveredTestMessage::text)
+                .collect::<Vec<_>>(),
             [number.to_string()]
         );
         client.ack_all(world, 5, &got);
@@ -299,7 +307,7 @@ fn a_full_disk_of_one_topic_delays_its_part_of_a_commit_and_loses_nothing() {
         scene.world.pass(3000, 500);
         assert_eq!(scene.end(true), None);
         assert_eq!(scene.all_left(), COMMITTED);
-        scene.world.crash(|_, _| Kept::Nothing);
+        scene.world.crash(|_, _| TornWrite::Nothing);
         assert_eq!(scene.all_left(), COMMITTED);
     }
 }

@@ -1,16 +1,16 @@
 //! Damaged entries on a running broker: their neighbours are still served, and the admin call
 //! discards exactly the damaged ones.
 
-use vela_engine::admin::{Answer, TopicRequest, Unreadable, UnreadableSearch};
+use vela_engine::admin::{AdminResponse, TopicRequest, UnreadableSearch, UnreadableSearchResult};
 use vela_log::Position;
-use vela_log::sorted::FileId;
+use vela_log::sorted::ShardFileId;
 use vela_log::wal::Wal;
 use vela_proto::MessageMetadata;
 use vela_proto::command_subscribe::SubType;
 use vela_simulator::World;
-use vela_simulator::client::{Client, Got, say};
+use vela_simulator::client::{DeliveredTestMessage, ScriptedClient, say};
 use vela_simulator::rng::{Rng, seeds};
-use vela_test_support::memory::Kept;
+use vela_test_support::memory::TornWrite;
 
 use super::merging::{self, wait};
 use super::retention::{MINUTE, read_all, retain};
@@ -37,7 +37,7 @@ pub(crate) fn place(bytes: &[u8], number: u64) -> Option<usize> {
 
 /// Returns the entry ids of the unreadable entries. In a topic's first ledger these equal the
 /// message numbers.
-pub(crate) fn entries(found: &Unreadable) -> Vec<u64> {
+pub(crate) fn entries(found: &UnreadableSearchResult) -> Vec<u64> {
     found
         .runs
         .iter()
@@ -45,7 +45,7 @@ pub(crate) fn entries(found: &Unreadable) -> Vec<u64> {
         .collect()
 }
 
-fn numbers(got: &[Got]) -> Vec<u64> {
+fn numbers(got: &[DeliveredTestMessage]) -> Vec<u64> {
     got.iter()
         .for_each(|it| assert_eq!(it.text(), text(it.entry)));
     got.iter().map(|it| it.entry).collect()
@@ -58,7 +58,7 @@ fn filled(delayed: u64) -> World {
     config.shard.extents = 40;
     let mut world = World::new(config);
     retain(&mut world, TOPIC, (-1, -1));
-    let mut client = Client::producing(&mut world, 0, TOPIC);
+    let mut client = ScriptedClient::producing(&mut world, 0, TOPIC);
     for number in 0..60 {
         let metadata = MessageMetadata {
             producer_name: "p".into(),
@@ -81,7 +81,7 @@ fn filled(delayed: u64) -> World {
 fn sort(world: &mut World) {
     let other = merging::topic(1);
     retain(world, &other, (-1, -1));
-    Client::producing(world, 0, &other).publish_many(world, 0..45, "x");
+    ScriptedClient::producing(world, 0, &other).publish_many(world, 0..45, "x");
     assert!(!world.wal(0).files().is_empty());
 }
 
@@ -94,11 +94,11 @@ pub(crate) fn damage(world: &World, number: u64, len: usize) {
     });
 }
 
-fn search(world: &mut World, search: UnreadableSearch) -> Unreadable {
+fn search(world: &mut World, search: UnreadableSearch) -> UnreadableSearchResult {
     let answer = world.request_topic(TOPIC, TopicRequest::Unreadable(search));
     wait(world, 4000);
     match answer.try_recv() {
-        Ok(Answer::Unreadable(found)) => *found,
+        Ok(AdminResponse::Unreadable(found)) => *found,
         other => panic!("{other:?}"),
     }
 }
@@ -127,7 +127,7 @@ fn every_subscription_loses_exactly_the_unreadable_entries() {
         let intact =
             |range: std::ops::Range<u64>| Vec::from_iter(range.filter(|it| !lost.contains(it)));
 
-        let mut client = Client::connect(world, 0);
+        let mut client = ScriptedClient::connect(world, 0);
         client.join(world, TOPIC, kind, 1, "c");
         client.flow(world, 1, 100);
         assert_eq!(
@@ -151,9 +151,9 @@ fn every_subscription_loses_exactly_the_unreadable_entries() {
             (Some(44), Some(56))
         );
 
-        world.crash(|_, _| Kept::Nothing);
+        world.crash(|_, _| TornWrite::Nothing);
         assert_eq!(numbers(&read_all(world, TOPIC)), intact(0..60));
-        let mut client = Client::connect(world, 0);
+        let mut client = ScriptedClient::connect(world, 0);
         client.subscribe(world, TOPIC, "s", false, 1);
         assert_eq!(numbers(&client.receive(world, 1, 100)), intact(0..60));
         assert_eq!(
@@ -178,7 +178,7 @@ fn blocks_that_come_back_are_read_again_and_not_given_up() {
             }
         });
         is_sorted.then(|| sort(world));
-        let mut client = Client::connect(world, 0);
+        let mut client = ScriptedClient::connect(world, 0);
         client.subscribe(world, TOPIC, "s", false, 1);
         let before = client.receive(world, 1, 100).len() as u64;
         assert!((20..=25).contains(&before));
@@ -200,7 +200,7 @@ fn blocks_that_come_back_are_read_again_and_not_given_up() {
 fn a_read_that_fails_gives_up_nothing() {
     let world = &mut filled(0);
     sort(world);
-    world.wal(0).break_sector(FileId::part(1, 1), 100);
+    world.wal(0).break_sector(ShardFileId::part(1, 1), 100);
     let found = search(world, ALL);
     assert_eq!((found.runs, found.next.unwrap().after), (vec![], ALL.after));
 }
@@ -209,7 +209,7 @@ fn a_read_that_fails_gives_up_nothing() {
 fn a_damaged_index_gives_up_nothing_and_names_the_repair() {
     let world = &mut filled(0);
     sort(world);
-    world.wal(0).damage_file(FileId::index(1), 20);
+    world.wal(0).damage_file(ShardFileId::index(1), 20);
     let before = world.wal(0).committed();
     let found = search(world, ALL);
     assert!(found.runs.is_empty() && found.obstacle.unwrap().contains("vela repair"));
@@ -223,7 +223,7 @@ fn a_compacted_view_loses_only_its_unreadable_keys() {
     wait(world, 1000);
     world.restart();
     [7, 59].iter().for_each(|number| damage(world, *number, 3));
-    let mut client = Client::connect(world, 0);
+    let mut client = ScriptedClient::connect(world, 0);
     let mut reader = say::reader(TOPIC, "r", 1, 90);
     reader.read_compacted = Some(true);
     client.subscribe_with(world, reader);

@@ -2,7 +2,7 @@
 
 use vela_proto::{self as proto, ServerError, base_command::Type};
 
-use vela_simulator::client::{Client, say};
+use vela_simulator::client::{ScriptedClient, say};
 use vela_simulator::{World, WorldConfig};
 
 const NAMESPACE: &str = "public/default";
@@ -16,7 +16,7 @@ fn world() -> World {
 
 fn list(
     world: &mut World,
-    client: &mut Client,
+    client: &mut ScriptedClient,
     pattern: Option<&str>,
     hash: Option<&str>,
 ) -> proto::CommandGetTopicsOfNamespaceResponse {
@@ -34,7 +34,7 @@ fn list(
 
 fn watch(
     world: &mut World,
-    client: &mut Client,
+    client: &mut ScriptedClient,
     id: u64,
     pattern: &str,
     hash: Option<&str>,
@@ -47,7 +47,7 @@ fn watch(
     answer
 }
 
-fn update(world: &mut World, client: &mut Client) -> proto::CommandWatchTopicUpdate {
+fn update(world: &mut World, client: &mut ScriptedClient) -> proto::CommandWatchTopicUpdate {
     let update = client.expect(world, Type::WatchTopicUpdate);
     update.command.watch_topic_update.unwrap()
 }
@@ -59,7 +59,7 @@ fn name(local: &str) -> String {
 #[test]
 fn a_pattern_filters_the_list_and_its_hash() {
     let mut world = world();
-    let mut client = Client::connect(&mut world, 0);
+    let mut client = ScriptedClient::connect(&mut world, 0);
     for (id, local) in ["a1", "a2", "b1", "__change_events", "__mine"]
         .iter()
         .enumerate()
@@ -92,8 +92,8 @@ fn a_pattern_filters_the_list_and_its_hash() {
 #[test]
 fn a_watcher_hears_of_topics_on_every_core() {
     let mut world = world();
-    let mut watcher = Client::connect(&mut world, 0);
-    let mut maker = Client::connect(&mut world, 1);
+    let mut watcher = ScriptedClient::connect(&mut world, 0);
+    let mut maker = ScriptedClient::connect(&mut world, 1);
     let first = world.topic_on(0, "a0");
     maker.producer(&mut world, &first, 1);
     let begun = watch(&mut world, &mut watcher, 7, A, None);
@@ -131,8 +131,8 @@ fn a_watcher_hears_of_topics_on_every_core() {
 #[test]
 fn a_closed_watcher_hears_nothing_and_others_go_on() {
     let mut world = world();
-    let mut client = Client::connect(&mut world, 0);
-    let mut other = Client::connect(&mut world, 0);
+    let mut client = ScriptedClient::connect(&mut world, 0);
+    let mut other = ScriptedClient::connect(&mut world, 0);
     watch(&mut world, &mut client, 1, A, None);
     watch(&mut world, &mut client, 2, A, None);
     watch(&mut world, &mut other, 1, A, None);
@@ -144,7 +144,7 @@ fn a_closed_watcher_hears_nothing_and_others_go_on() {
     // A closed connection's watchers are removed, and the next connection in its slot receives no updates.
     world.hang_up(client.peer);
     world.run_until_idle();
-    let mut next = Client::producing(&mut world, 0, &name("a2"));
+    let mut next = ScriptedClient::producing(&mut world, 0, &name("a2"));
     update(&mut world, &mut other);
     next.expect_silence(&mut world);
 }
@@ -152,7 +152,7 @@ fn a_closed_watcher_hears_nothing_and_others_go_on() {
 #[test]
 fn what_cannot_be_watched_is_refused() {
     let mut world = world();
-    let mut client = Client::connect(&mut world, 0);
+    let mut client = ScriptedClient::connect(&mut world, 0);
     for (pattern, error) in [
         ("a[", ServerError::InvalidTopicName),
         (r"\X", ServerError::NotAllowedError),
@@ -180,8 +180,8 @@ fn what_cannot_be_watched_is_refused() {
 #[test]
 fn a_peer_that_does_not_read_misses_nothing_and_holds_little() {
     let mut world = world();
-    let mut watcher = Client::connect(&mut world, 0);
-    let mut maker = Client::connect(&mut world, 1);
+    let mut watcher = ScriptedClient::connect(&mut world, 0);
+    let mut maker = ScriptedClient::connect(&mut world, 1);
     watch(&mut world, &mut watcher, 1, A, None);
     world.conns[watcher.peer.0].stuck = true;
     let long = "x".repeat(3000);
@@ -213,9 +213,9 @@ fn a_peer_that_does_not_read_misses_nothing_and_holds_little() {
 fn nothing_falls_between_the_list_and_the_updates() {
     for skip in 0..60 {
         let mut world = world();
-        let mut watcher = Client::connect(&mut world, 0);
-        let mut makers: Vec<Client> = (0..2)
-            .map(|core| Client::connect(&mut world, core))
+        let mut watcher = ScriptedClient::connect(&mut world, 0);
+        let mut makers: Vec<ScriptedClient> = (0..2)
+            .map(|core| ScriptedClient::connect(&mut world, core))
             .collect();
         watcher.say(&mut world, &say::watch(5, 1, NAMESPACE, A, None));
         let mut names = Vec::new();
@@ -255,7 +255,7 @@ fn without_the_setting_watchers_are_neither_offered_nor_taken() {
     let connected = world.take(peer).pop().unwrap().command.connected.unwrap();
     let flags = connected.feature_flags.unwrap();
     assert_eq!(flags.supports_topic_watchers, Some(false));
-    let mut client = Client::connect(&mut world, 0);
+    let mut client = ScriptedClient::connect(&mut world, 0);
     client.say(&mut world, &say::watch(5, 1, NAMESPACE, A, None));
     client.expect_error(&mut world, 5, ServerError::NotAllowedError);
 }
@@ -265,7 +265,7 @@ fn without_the_setting_watchers_are_neither_offered_nor_taken() {
 fn a_namespace_has_a_bound() {
     let mut world = world();
     for (length, fits) in [(1024, true), (1025, false)] {
-        let mut client = Client::connect(&mut world, 0);
+        let mut client = ScriptedClient::connect(&mut world, 0);
         let namespace = format!("public/{}", "n".repeat(length));
         client.say(&mut world, &say::watch(1, 1, &namespace, A, None));
         world.run_until_idle();
@@ -279,10 +279,10 @@ fn a_namespace_has_a_bound() {
 #[test]
 fn a_watcher_with_look_ahead_hears_of_matching_topics_only() {
     let mut world = world();
-    let mut client = Client::connect(&mut world, 0);
+    let mut client = ScriptedClient::connect(&mut world, 0);
     watch(&mut world, &mut client, 1, &name("(?!.*DLQ)k.ln.*"), None);
-    Client::producing(&mut world, 1, &name("köln-DLQ"));
-    Client::producing(&mut world, 1, &name("köln-1"));
+    ScriptedClient::producing(&mut world, 1, &name("köln-DLQ"));
+    ScriptedClient::producing(&mut world, 1, &name("köln-1"));
     assert_eq!(update(&mut world, &mut client).new_topics, [name("köln-1")]);
 }
 
@@ -291,11 +291,11 @@ fn a_pattern_that_takes_too_many_steps_is_left_to_the_client() {
     // The second pattern backtracks only once at the end of each repetition.
     for pattern in ["(?=a)(a|aa)+b", "((?=a*)a)*"].map(name) {
         let mut world = world();
-        let mut watcher = Client::connect(&mut world, 0);
-        let mut client = Client::producing(&mut world, 1, &name("b"));
+        let mut watcher = ScriptedClient::connect(&mut world, 0);
+        let mut client = ScriptedClient::producing(&mut world, 1, &name("b"));
         watch(&mut world, &mut watcher, 1, &pattern, None);
         let long = name(&"a".repeat(200));
-        Client::producing(&mut world, 1, &long);
+        ScriptedClient::producing(&mut world, 1, &long);
         world.run_until_idle();
         assert!(!world.conns[watcher.peer.0].open, "{pattern}");
         client.say(&mut world, &say::watch(60, 1, NAMESPACE, &pattern, None));
@@ -311,7 +311,7 @@ fn a_pattern_that_takes_too_many_steps_is_left_to_the_client() {
 #[test]
 fn a_long_pattern_is_applied_to_a_list_that_exceeds_a_frame() {
     let mut world = World::with_settings(|it| it.max_message_size = 1024);
-    let (mut client, long) = (Client::connect(&mut world, 0), "x".repeat(100));
+    let (mut client, long) = (ScriptedClient::connect(&mut world, 0), "x".repeat(100));
     (0..10).for_each(|id| _ = client.producer(&mut world, &name(&format!("{id}{long}")), id));
     let wanted = name(&format!("3{long}"));
     let found = list(&mut world, &mut client, Some(&wanted), None);

@@ -7,11 +7,11 @@ use jiff::Timestamp;
 use percent_encoding::percent_decode_str;
 use serde_json::Value;
 
-use super::change::{Change, report};
-use super::names::Topic;
-use super::subscriptions::{Subscription, backlog_state, unacknowledged, unknown_loss};
+use super::change::{PlannedAdminChange, report};
+use super::names::TopicArg;
+use super::subscriptions::{SubscriptionNameArgs, backlog_state, unacknowledged, unknown_loss};
 use super::topics::{number, of_each_partition, partitions};
-use super::{Admin, Outcome, Output};
+use super::{CliAdminClient, CliOutput, ManageResult};
 use crate::cli::why::printable;
 
 /// Maximum number of entries that are skipped one at a time on a partitioned topic. Each entry
@@ -20,15 +20,15 @@ const SINGLE_SKIPS_MAX: u32 = 1000;
 
 /// How many entries to skip.
 #[derive(Clone, Copy)]
-pub(super) enum Count {
+pub(super) enum SkipCount {
     All,
     Oldest(u32),
 }
 
-pub(super) fn count(text: &str) -> Result<Count, &'static str> {
+pub(super) fn count(text: &str) -> Result<SkipCount, &'static str> {
     match text.parse() {
-        Ok(count) => Ok(Count::Oldest(count)),
-        Err(_) if text == "all" => Ok(Count::All),
+        Ok(count) => Ok(SkipCount::Oldest(count)),
+        Err(_) if text == "all" => Ok(SkipCount::All),
         Err(_) => Err("write a whole number, or `all`"),
     }
 }
@@ -61,9 +61,12 @@ pub(super) fn time(text: &str) -> Result<Timestamp, String> {
 
 /// Returns the subscription on the topic or partition that holds its oldest backlog entry, or
 /// `None` if there is no backlog.
-fn oldest(admin: &Admin, it: &Subscription) -> Outcome<Option<Subscription>> {
+fn oldest(
+    admin: &CliAdminClient,
+    it: &SubscriptionNameArgs,
+) -> ManageResult<Option<SubscriptionNameArgs>> {
     let route = "stats?getEarliestTimeInBacklog=true&excludePublishers=true&excludeConsumers=true";
-    let waiting = |(topic, stats): (Topic, Value)| {
+    let waiting = |(topic, stats): (TopicArg, Value)| {
         let own = stats.get("subscriptions")?.get(it.name())?;
         let published = number(own, "earliestMsgPublishTimeInBacklog");
         (number(own, "msgBacklog") > 0).then_some((published, topic))
@@ -73,7 +76,7 @@ fn oldest(admin: &Admin, it: &Subscription) -> Outcome<Option<Subscription>> {
     Ok(oldest.map(|(_, topic)| it.on(topic)))
 }
 
-pub(super) fn peek(admin: &Admin, it: &Subscription) -> Outcome {
+pub(super) fn peek(admin: &CliAdminClient, it: &SubscriptionNameArgs) -> ManageResult {
     // Check that the subscription exists, because the peek route would create a missing
     // subscription.
     if it.backlog(admin)?.is_none() {
@@ -87,16 +90,16 @@ pub(super) fn peek(admin: &Admin, it: &Subscription) -> Outcome {
     let path = format!("/admin/v2/{}", found.path("/position/1"));
     let payload = admin.connection.send("GET", &path, "")?;
     if !stdout().is_terminal() {
-        return Ok(Output::Raw(payload));
+        return Ok(CliOutput::Raw(payload));
     }
     let text = String::from_utf8_lossy(&payload);
     let lines = text.lines().map(|line| printable(line) + "\n");
-    Ok(Output::Raw(String::from_iter(lines).into()))
+    Ok(CliOutput::Raw(String::from_iter(lines).into()))
 }
 
 /// Skips the `count` oldest entries of a partitioned topic one at a time, because the admin API can
 /// skip by count only on a single partition.
-fn skip_oldest(admin: &Admin, it: &Subscription, count: u32) -> Outcome<()> {
+fn skip_oldest(admin: &CliAdminClient, it: &SubscriptionNameArgs, count: u32) -> ManageResult<()> {
     for skipped in 0..count {
         let failed = |error| format!("{error}; {skipped} of {count} entries were skipped");
         let Some(partition) = oldest(admin, it).map_err(failed)? else {
@@ -109,10 +112,14 @@ fn skip_oldest(admin: &Admin, it: &Subscription, count: u32) -> Outcome<()> {
     Ok(())
 }
 
-pub(super) fn skip(admin: &Admin, it: &Subscription, count: Count) -> Outcome {
+pub(super) fn skip(
+    admin: &CliAdminClient,
+    it: &SubscriptionNameArgs,
+    count: SkipCount,
+) -> ManageResult {
     let before = it.backlog(admin);
     let single_skips = match count {
-        Count::Oldest(count) if partitions(admin, &it.topic)? > Some(0) => Some(count),
+        SkipCount::Oldest(count) if partitions(admin, &it.topic)? > Some(0) => Some(count),
         _ => None,
     };
     if single_skips > Some(SINGLE_SKIPS_MAX) {
@@ -125,8 +132,8 @@ pub(super) fn skip(admin: &Admin, it: &Subscription, count: Count) -> Outcome {
     }
     let backlog = before.clone().ok().flatten().unwrap_or(0);
     let (skipped, route) = match count {
-        Count::All => (backlog, "/skip_all".to_owned()),
-        Count::Oldest(count) => (backlog.min(count.into()), format!("/skip/{count}")),
+        SkipCount::All => (backlog, "/skip_all".to_owned()),
+        SkipCount::Oldest(count) => (backlog.min(count.into()), format!("/skip/{count}")),
     };
     let (planned, loss) = match before {
         Ok(_) => (backlog_state(backlog - skipped), unacknowledged(skipped)),
@@ -137,14 +144,14 @@ pub(super) fn skip(admin: &Admin, it: &Subscription, count: Count) -> Outcome {
         None => admin.send("POST", &it.path(&route), None),
     };
     let before = before.map(|it| it.map(backlog_state));
-    Change::of_existing(it.subject(), before, Some(planned))
+    PlannedAdminChange::of_existing(it.subject(), before, Some(planned))
         .discarding(loss)
         .make(admin, send, || it.read_back(admin))
 }
 
 /// The predicted effect of resetting a subscription's cursor.
 #[derive(Default)]
-struct Forecast {
+struct CursorResetPreview {
     /// Number of entries from the new position to the end of the topic.
     backlog: u64,
     /// Number of entries between the first unacknowledged entry and the new position.
@@ -188,8 +195,12 @@ fn first_unacknowledged(cursor: &Value) -> Option<(i64, i64)> {
     Some((ledger.parse().ok()?, entry))
 }
 
-fn forecast(admin: &Admin, it: &Subscription, millis: i64) -> Outcome<Forecast> {
-    let mut sum = Forecast::default();
+fn forecast(
+    admin: &CliAdminClient,
+    it: &SubscriptionNameArgs,
+    millis: i64,
+) -> ManageResult<CursorResetPreview> {
+    let mut sum = CursorResetPreview::default();
     for (topic, stats) in of_each_partition(admin, &it.topic, "internalStats")? {
         // Skip a partition without the subscription. The broker would reject the reset there.
         let Some(cursor) = cursor(&stats, it.name()) else {
@@ -212,7 +223,11 @@ fn forecast(admin: &Admin, it: &Subscription, millis: i64) -> Outcome<Forecast> 
     Ok(sum)
 }
 
-pub(super) fn reset(admin: &Admin, it: &Subscription, time: Timestamp) -> Outcome {
+pub(super) fn reset(
+    admin: &CliAdminClient,
+    it: &SubscriptionNameArgs,
+    time: Timestamp,
+) -> ManageResult {
     let millis = time.as_millisecond().max(0);
     let before = it.backlog(admin).map(|it| it.map(backlog_state));
     let (planned, loss) = match forecast(admin, it, millis) {
@@ -228,7 +243,7 @@ pub(super) fn reset(admin: &Admin, it: &Subscription, time: Timestamp) -> Outcom
         ),
     };
     let send = || admin.send("POST", &it.path(&format!("/resetcursor/{millis}")), None);
-    Change::of_existing(it.subject(), before, Some(planned))
+    PlannedAdminChange::of_existing(it.subject(), before, Some(planned))
         .discarding(loss)
         .make(admin, send, || it.read_back(admin))
 }

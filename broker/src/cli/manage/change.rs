@@ -5,12 +5,12 @@ use std::io::{self, IsTerminal, Write};
 
 use clap::Args;
 
-use super::{Admin, Outcome, Output};
+use super::{CliAdminClient, CliOutput, ManageResult};
 use crate::cli::repair::ask;
 use crate::cli::why::printable;
 
 #[derive(Args)]
-pub(super) struct Safeguards {
+pub(super) struct ChangeSafeguardArgs {
     /// Report what would change, and change nothing
     #[arg(long)]
     pub(super) dry_run: bool,
@@ -23,17 +23,17 @@ pub(super) struct Safeguards {
 }
 
 /// A human-readable description of a resource's state, or `None` if the resource does not exist.
-pub(super) type State = Option<String>;
+pub(super) type ResourceDescription = Option<String>;
 
 /// The state that is read back from the broker after a change.
-pub(super) struct ReadBack {
-    pub(super) state: State,
+pub(super) struct StateAfterChange {
+    pub(super) state: ResourceDescription,
     /// The reason why the change did not achieve its purpose, if it failed.
     pub(super) failure: Option<String>,
 }
 
-impl From<State> for ReadBack {
-    fn from(state: State) -> Self {
+impl From<ResourceDescription> for StateAfterChange {
+    fn from(state: ResourceDescription) -> Self {
         Self {
             state,
             failure: None,
@@ -42,12 +42,12 @@ impl From<State> for ReadBack {
 }
 
 /// A planned change to one resource, with its current and intended state.
-pub(super) struct Change {
+pub(super) struct PlannedAdminChange {
     subject: String,
     /// The resource's current state. A read error does not prevent the change, which may be the fix
     /// for an unreadable topic.
-    before: Outcome<State>,
-    planned: State,
+    before: ManageResult<ResourceDescription>,
+    planned: ResourceDescription,
     /// A description of the messages that the change would discard, if any.
     loss: Option<String>,
     /// The reason why a dry run expects the broker to reject the change. A real run leaves that
@@ -62,13 +62,17 @@ pub(in crate::cli) fn report(line: &str) {
     let _ = writeln!(io::stderr(), "{}", printable(line));
 }
 
-fn describe(state: &State) -> &str {
+fn describe(state: &ResourceDescription) -> &str {
     state.as_deref().unwrap_or("absent")
 }
 
-impl Change {
+impl PlannedAdminChange {
     /// Plans a change to a resource that may or may not exist.
-    pub(super) fn new(subject: String, before: Outcome<State>, planned: State) -> Self {
+    pub(super) fn new(
+        subject: String,
+        before: ManageResult<ResourceDescription>,
+        planned: ResourceDescription,
+    ) -> Self {
         Self {
             subject,
             before,
@@ -79,13 +83,21 @@ impl Change {
     }
 
     /// Plans the creation of a resource that must not exist yet.
-    pub(super) fn creation(subject: String, before: Outcome<State>, planned: String) -> Self {
+    pub(super) fn creation(
+        subject: String,
+        before: ManageResult<ResourceDescription>,
+        planned: String,
+    ) -> Self {
         let exists = matches!(before, Ok(Some(_)));
         Self::new(subject, before, Some(planned)).refused_if(exists, "it already exists")
     }
 
     /// Plans a change to a resource that must exist.
-    pub(super) fn of_existing(subject: String, before: Outcome<State>, planned: State) -> Self {
+    pub(super) fn of_existing(
+        subject: String,
+        before: ManageResult<ResourceDescription>,
+        planned: ResourceDescription,
+    ) -> Self {
         let is_absent = matches!(before, Ok(None));
         Self::new(subject, before, planned).refused_if(is_absent, "it does not exist")
     }
@@ -117,7 +129,7 @@ impl Change {
         }
     }
 
-    fn dry_run(&self) -> Outcome<()> {
+    fn dry_run(&self) -> ManageResult<()> {
         if let Some(error) = self.before.as_ref().err().or(self.obstacle.as_ref()) {
             return Err(error.clone());
         }
@@ -126,7 +138,7 @@ impl Change {
         Ok(())
     }
 
-    fn confirm(&self) -> Outcome<()> {
+    fn confirm(&self) -> ManageResult<()> {
         // Ask only on a terminal. A prompt on a redirected standard error would look like a hung
         // command.
         if !io::stdin().is_terminal() || !io::stderr().is_terminal() {
@@ -144,10 +156,10 @@ impl Change {
     /// that `read_back` returns.
     pub(super) fn make(
         &self,
-        admin: &Admin,
-        send: impl FnOnce() -> Outcome<()>,
-        read_back: impl FnOnce() -> Outcome<ReadBack>,
-    ) -> Outcome {
+        admin: &CliAdminClient,
+        send: impl FnOnce() -> ManageResult<()>,
+        read_back: impl FnOnce() -> ManageResult<StateAfterChange>,
+    ) -> ManageResult {
         let safeguards = &admin.safeguards;
         if let Some(loss) = self.loss.as_ref().filter(|_| safeguards.no_discard) {
             return Err(format!(
@@ -155,7 +167,7 @@ impl Change {
             ));
         }
         if safeguards.dry_run {
-            return self.dry_run().map(|()| Output::NOTHING);
+            return self.dry_run().map(|()| CliOutput::NOTHING);
         }
         if self.loss.is_some() && !safeguards.yes {
             self.confirm()?;
@@ -170,24 +182,24 @@ impl Change {
         if let Some(loss) = &self.loss {
             report(&format!("This discards {loss}."));
         }
-        found.failure.map_or(Ok(Output::NOTHING), Err)
+        found.failure.map_or(Ok(CliOutput::NOTHING), Err)
     }
 
     /// Like [`Self::make`], but treats the change as failed unless `read` returns the planned
     /// state.
     pub(super) fn make_exactly(
         &self,
-        admin: &Admin,
-        send: impl FnOnce() -> Outcome<()>,
-        read: impl FnOnce() -> Outcome<State>,
-    ) -> Outcome {
+        admin: &CliAdminClient,
+        send: impl FnOnce() -> ManageResult<()>,
+        read: impl FnOnce() -> ManageResult<ResourceDescription>,
+    ) -> ManageResult {
         self.make(admin, send, || {
             let state = read()?;
             let failure = (state != self.planned).then(|| {
                 let (found, planned) = (describe(&state), describe(&self.planned));
                 format!("the broker accepted the change, but shows `{found}` in place of `{planned}`; another client may have changed it too")
             });
-            Ok(ReadBack { state, failure })
+            Ok(StateAfterChange { state, failure })
         })
     }
 }

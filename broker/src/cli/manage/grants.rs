@@ -4,31 +4,39 @@ use clap::Subcommand;
 use serde_json::Value;
 use vela_metadata::policy::PolicyLevel;
 
-use super::change::{Change, report};
-use super::names::{Name, Target, check_new};
+use super::change::{PlannedAdminChange, report};
+use super::names::{NamespaceOrTopicArg, PathSegmentName, check_new};
 use super::output::sorted;
-use super::{Admin, Outcome, Output};
+use super::{CliAdminClient, CliOutput, ManageResult};
 
 #[derive(Subcommand)]
-pub(super) enum Grants {
+pub(super) enum GrantsCommand {
     /// List the grants on TENANT/NAMESPACE or on a topic
     #[command(visible_alias = "show")]
-    List { target: Target },
+    List { target: NamespaceOrTopicArg },
     /// Grant a role exactly these actions, replacing its previous actions
     #[command(visible_aliases = ["create", "change"])]
     Set {
-        target: Target,
-        role: Name,
+        target: NamespaceOrTopicArg,
+        role: PathSegmentName,
         #[arg(required = true, value_delimiter = ',', value_parser = ["produce", "consume", "functions", "sources", "sinks", "packages"])]
         actions: Vec<String>,
     },
     /// Revoke a role's grant
-    Delete { target: Target, role: Name },
+    Delete {
+        target: NamespaceOrTopicArg,
+        role: PathSegmentName,
+    },
 }
 
 /// Replaces the role's actions, or revokes them if `actions` is `None`.
-fn replace(admin: &Admin, target: &Target, role: &Name, actions: Option<Value>) -> Outcome {
-    let read = |query: &str| -> Outcome<Option<String>> {
+fn replace(
+    admin: &CliAdminClient,
+    target: &NamespaceOrTopicArg,
+    role: &PathSegmentName,
+    actions: Option<Value>,
+) -> ManageResult {
+    let read = |query: &str| -> ManageResult<Option<String>> {
         let all = admin.get(&format!("{target}/permissions{query}"))?;
         Ok(all.get(&role.0).map(|it| sorted(Some(it))))
     };
@@ -39,8 +47,8 @@ fn replace(admin: &Admin, target: &Target, role: &Name, actions: Option<Value>) 
     let subject = format!("Grant of role {} on {}", role.0, target.subject());
     let before = read_own();
     let is_missing = planned.is_none() && matches!(before, Ok(None));
-    let output =
-        Change::new(subject, before, planned.clone()).make_exactly(admin, send, read_own)?;
+    let output = PlannedAdminChange::new(subject, before, planned.clone())
+        .make_exactly(admin, send, read_own)?;
     if is_missing {
         report("The role had no grant here; `vela grants list` shows the roles.");
     }
@@ -59,10 +67,10 @@ fn replace(admin: &Admin, target: &Target, role: &Name, actions: Option<Value>) 
     Ok(output)
 }
 
-impl Grants {
-    pub(super) fn run(self, admin: &Admin) -> Outcome {
+impl GrantsCommand {
+    pub(super) fn run(self, admin: &CliAdminClient) -> ManageResult {
         match self {
-            Self::List { target } => Ok(Output::members(
+            Self::List { target } => Ok(CliOutput::members(
                 admin.get(&format!("{target}/permissions"))?,
                 "role",
                 &[("actions", "")],

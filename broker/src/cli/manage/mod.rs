@@ -19,37 +19,37 @@ use clap::{Arg, ArgMatches, Args, Command, FromArgMatches, Subcommand};
 use serde_json::Value;
 use vela_config::DEFINITIONS;
 
-use self::change::Safeguards;
+use self::change::ChangeSafeguardArgs;
 pub(super) use self::change::report;
-use self::output::Output;
-use super::web_client::WebClient;
+use self::output::CliOutput;
+use super::web_client::BrokerHttpClient;
 
-type Outcome<T = Output> = Result<T, String>;
+type ManageResult<T = CliOutput> = Result<T, String>;
 
 const SAFEGUARDS: &str = "Changes";
 
 #[derive(Subcommand)]
-enum Manage {
+enum ManageCommand {
     /// Show the state of a running broker or cluster
     Status,
     /// Manage tenants
     #[command(subcommand)]
-    Tenants(tenants::Tenants),
+    Tenants(tenants::TenantsCommand),
     /// Manage namespaces
     #[command(subcommand)]
-    Namespaces(tenants::Namespaces),
+    Namespaces(tenants::NamespacesCommand),
     /// Manage topics
     #[command(subcommand)]
-    Topics(topics::Topics),
+    Topics(topics::TopicsCommand),
     /// Manage subscriptions
     #[command(subcommand)]
-    Subscriptions(subscriptions::Subscriptions),
+    Subscriptions(subscriptions::SubscriptionsCommand),
     /// Manage the permissions of roles on a namespace or a topic
     #[command(subcommand)]
-    Grants(grants::Grants),
+    Grants(grants::GrantsCommand),
     /// Manage the policies of a namespace or a topic, such as retention and rates
     #[command(subcommand)]
-    Policies(policies::Policies),
+    Policies(policies::PoliciesCommand),
     /// Call any admin API route, and print the response
     Api {
         #[arg(value_parser = ["GET", "PUT", "POST", "DELETE"], ignore_case = true)]
@@ -65,28 +65,28 @@ enum Manage {
 // The admin API client of the management commands. Paths passed to its methods are relative to
 // `/admin/v2`.
 #[derive(Args)]
-struct Admin {
+struct CliAdminClient {
     /// Print JSON instead of a table
     #[arg(long)]
     json: bool,
     #[command(flatten, next_help_heading = SAFEGUARDS)]
-    safeguards: Safeguards,
+    safeguards: ChangeSafeguardArgs,
     #[command(flatten, next_help_heading = "Connection")]
-    connection: WebClient,
+    connection: BrokerHttpClient,
 }
 
-impl Admin {
-    fn get(&self, path: &str) -> Outcome<Value> {
+impl CliAdminClient {
+    fn get(&self, path: &str) -> ManageResult<Value> {
         self.connection
             .json("GET", &format!("/admin/v2/{path}"), "")
     }
 
     /// Sends a GET request. Returns `None` if the resource does not exist.
-    fn find(&self, path: &str) -> Outcome<Option<Value>> {
+    fn find(&self, path: &str) -> ManageResult<Option<Value>> {
         self.connection.find(&format!("/admin/v2/{path}"))
     }
 
-    fn names(&self, path: &str) -> Outcome<Vec<String>> {
+    fn names(&self, path: &str) -> ManageResult<Vec<String>> {
         serde_json::from_value(self.get(path)?).map_err(|error| {
             format!(
                 "{} has not answered with a list: {error}",
@@ -95,9 +95,9 @@ impl Admin {
         })
     }
 
-    /// Sends a modifying request. Must only be called through [`change::Change::make`], which
+    /// Sends a modifying request. Must only be called through [`change::PlannedAdminChange::make`], which
     /// applies the safeguards.
-    fn send(&self, method: &str, path: &str, body: Option<Value>) -> Outcome<()> {
+    fn send(&self, method: &str, path: &str, body: Option<Value>) -> ManageResult<()> {
         let body = body.map(|it| it.to_string()).unwrap_or_default();
         self.connection
             .send(method, &format!("/admin/v2/{path}"), &body)
@@ -106,7 +106,7 @@ impl Admin {
 
     /// Runs `vela api`. The command does not know what a route does, so it can neither read the
     /// result back nor predict discarded messages.
-    fn call(&self, method: &str, path: &str, body: &str) -> Outcome {
+    fn call(&self, method: &str, path: &str, body: &str) -> ManageResult {
         let prefix = if path.starts_with('/') {
             ""
         } else {
@@ -118,9 +118,11 @@ impl Admin {
         }
         if self.safeguards.dry_run {
             report(&format!("Dry run: {method} {path} was not sent."));
-            return Ok(Output::NOTHING);
+            return Ok(CliOutput::NOTHING);
         }
-        self.connection.send(method, &path, body).map(Output::Raw)
+        self.connection
+            .send(method, &path, body)
+            .map(CliOutput::Raw)
     }
 }
 
@@ -136,8 +138,8 @@ fn explained(argument: Arg) -> Arg {
 /// Returns the management subcommands. Their connection flags may be given before or after the
 /// action.
 pub(super) fn commands() -> Vec<Command> {
-    let common = Admin::augment_args(Command::new("")).mut_args(|it| it.global(true));
-    let all = Manage::augment_subcommands(Command::new(""));
+    let common = CliAdminClient::augment_args(Command::new("")).mut_args(|it| it.global(true));
+    let all = ManageCommand::augment_subcommands(Command::new(""));
     all.get_subcommands()
         .map(|it| {
             let flags = common.get_arguments().map(|flag| {
@@ -158,24 +160,25 @@ pub(super) fn commands() -> Vec<Command> {
 pub fn run(matches: &ArgMatches) -> Option<ExitCode> {
     let (name, inner) = matches
         .subcommand()
-        .filter(|it| Manage::has_subcommand(it.0))?;
+        .filter(|it| ManageCommand::has_subcommand(it.0))?;
     if matches.contains_id("conf") || DEFINITIONS.iter().any(|it| matches.contains_id(it.name)) {
         eprintln!("vela {name}: it takes no settings; name the broker with --admin-url");
         return Some(ExitCode::from(2));
     }
-    let admin = &Admin::from_arg_matches(inner).unwrap_or_else(|error| error.exit());
-    let outcome = match Manage::from_arg_matches(matches).unwrap_or_else(|error| error.exit()) {
-        Manage::Status => status::run(admin),
-        Manage::Tenants(it) => it.run(admin),
-        Manage::Namespaces(it) => it.run(admin),
-        Manage::Topics(it) => it.run(admin),
-        Manage::Subscriptions(it) => it.run(admin),
-        Manage::Grants(it) => it.run(admin),
-        Manage::Policies(it) => it.run(admin),
-        Manage::Api { method, path, data } => {
-            admin.call(&method.to_uppercase(), &path, &data.unwrap_or_default())
-        }
-    };
+    let admin = &CliAdminClient::from_arg_matches(inner).unwrap_or_else(|error| error.exit());
+    let outcome =
+        match ManageCommand::from_arg_matches(matches).unwrap_or_else(|error| error.exit()) {
+            ManageCommand::Status => status::run(admin),
+            ManageCommand::Tenants(it) => it.run(admin),
+            ManageCommand::Namespaces(it) => it.run(admin),
+            ManageCommand::Topics(it) => it.run(admin),
+            ManageCommand::Subscriptions(it) => it.run(admin),
+            ManageCommand::Grants(it) => it.run(admin),
+            ManageCommand::Policies(it) => it.run(admin),
+            ManageCommand::Api { method, path, data } => {
+                admin.call(&method.to_uppercase(), &path, &data.unwrap_or_default())
+            }
+        };
     let mut out = std::io::stdout();
     let printed = outcome.and_then(|it| {
         match out

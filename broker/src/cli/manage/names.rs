@@ -8,14 +8,14 @@ use std::str::FromStr;
 use vela_engine::name::TopicName;
 use vela_metadata::policy::PolicyLevel;
 
-use super::Outcome;
+use super::ManageResult;
 use crate::cli::web_client::encoded;
 
 /// The name of a tenant, a subscription or a role.
 #[derive(Clone)]
-pub(super) struct Name(pub(super) String);
+pub(super) struct PathSegmentName(pub(super) String);
 
-impl FromStr for Name {
+impl FromStr for PathSegmentName {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
@@ -27,16 +27,16 @@ impl FromStr for Name {
     }
 }
 
-impl Display for Name {
+impl Display for PathSegmentName {
     fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
         encoded(&self.0).fmt(f)
     }
 }
 
 #[derive(Clone)]
-pub(super) struct Namespace(Name, Name);
+pub(super) struct NamespaceArg(PathSegmentName, PathSegmentName);
 
-impl FromStr for Namespace {
+impl FromStr for NamespaceArg {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
@@ -48,26 +48,26 @@ impl FromStr for Namespace {
     }
 }
 
-impl Namespace {
+impl NamespaceArg {
     pub(super) fn name(&self) -> String {
         format!("{}/{}", self.0.0, self.1.0)
     }
 }
 
-impl Display for Namespace {
+impl Display for NamespaceArg {
     fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
         write!(f, "{}/{}", self.0, self.1)
     }
 }
 
 #[derive(Clone)]
-pub(super) struct Topic {
+pub(super) struct TopicArg {
     /// The full topic name, including the domain.
     pub(super) name: String,
     path: String,
 }
 
-impl FromStr for Topic {
+impl FromStr for TopicArg {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
@@ -80,7 +80,7 @@ impl FromStr for Topic {
             .ok_or(FORMS)?;
         path.splitn(3, '/')
             .try_fold(domain.to_owned(), |all, it| {
-                Ok(format!("{all}/{}", it.parse::<Name>()?))
+                Ok(format!("{all}/{}", it.parse::<PathSegmentName>()?))
             })
             .map(|path| Self {
                 name: name.as_str().to_owned(),
@@ -89,7 +89,7 @@ impl FromStr for Topic {
     }
 }
 
-impl Display for Topic {
+impl Display for TopicArg {
     fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
         f.write_str(&self.path)
     }
@@ -97,13 +97,13 @@ impl Display for Topic {
 
 /// The namespace or topic that a command applies to.
 #[derive(Clone)]
-pub(super) struct Target {
+pub(super) struct NamespaceOrTopicArg {
     pub(super) level: PolicyLevel,
     pub(super) name: String,
     path: String,
 }
 
-impl FromStr for Target {
+impl FromStr for NamespaceOrTopicArg {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
@@ -111,10 +111,10 @@ impl FromStr for Target {
             1 => Self {
                 level: PolicyLevel::Namespace,
                 name: text.into(),
-                path: format!("namespaces/{}", text.parse::<Namespace>()?),
+                path: format!("namespaces/{}", text.parse::<NamespaceArg>()?),
             },
             _ => {
-                let Topic { name, path } = text.parse()?;
+                let TopicArg { name, path } = text.parse()?;
                 Self {
                     level: PolicyLevel::Topic,
                     name,
@@ -125,14 +125,14 @@ impl FromStr for Target {
     }
 }
 
-impl Target {
+impl NamespaceOrTopicArg {
     /// Returns the target's description for reports, such as "namespace public/default".
     pub(super) fn subject(&self) -> String {
         format!("{} {}", self.level.name(), self.name)
     }
 }
 
-impl Display for Target {
+impl Display for NamespaceOrTopicArg {
     fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
         f.write_str(&self.path)
     }
@@ -146,7 +146,7 @@ pub(super) fn pair(text: &str) -> Result<(String, String), String> {
 }
 
 /// Fails if a name is given twice with different values.
-pub(super) fn distinct<T: PartialEq>(pairs: &[(String, T)]) -> Outcome<()> {
+pub(super) fn distinct<T: PartialEq>(pairs: &[(String, T)]) -> ManageResult<()> {
     let is_contradicted =
         |(name, value): &&(String, T)| pairs.iter().any(|it| it.0 == *name && it.1 != *value);
     match pairs.iter().find(is_contradicted) {
@@ -157,7 +157,7 @@ pub(super) fn distinct<T: PartialEq>(pairs: &[(String, T)]) -> Outcome<()> {
 
 /// Rejects a new name with leading or trailing whitespace, such as the CR from a file with CR LF
 /// line endings. Existing resources with such names can still be addressed.
-pub(super) fn check_new(name: &str) -> Outcome<()> {
+pub(super) fn check_new(name: &str) -> ManageResult<()> {
     match name.trim() == name {
         true => Ok(()),
         false => Err(format!(

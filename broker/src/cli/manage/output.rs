@@ -7,9 +7,9 @@ use serde_json::Value;
 use crate::cli::why::printable;
 
 /// The fields to display: each has a title and a JSON pointer to its value.
-pub(super) type Fields = &'static [(&'static str, &'static str)];
+pub(super) type DisplayedFields = &'static [(&'static str, &'static str)];
 
-pub(super) enum Output {
+pub(super) enum CliOutput {
     Raw(Vec<u8>),
     /// The result as JSON for `--json`, and as table rows for people.
     Table(Value, Vec<Vec<String>>),
@@ -54,7 +54,7 @@ fn field(value: &Value, pointer: &str) -> String {
     }
 }
 
-impl Output {
+impl CliOutput {
     pub(super) const NOTHING: Self = Self::Raw(Vec::new());
 
     pub(super) fn names(mut names: Vec<String>) -> Self {
@@ -66,7 +66,7 @@ impl Output {
     }
 
     /// Builds a table with one row per field.
-    pub(super) fn record(value: Value, fields: Fields) -> Self {
+    pub(super) fn record(value: Value, fields: DisplayedFields) -> Self {
         let lines = fields
             .iter()
             .map(|(title, pointer)| vec![title.to_string(), field(&value, pointer)])
@@ -75,7 +75,7 @@ impl Output {
     }
 
     /// Builds a table with one row per member of a JSON object, and one column per field.
-    pub(super) fn members(value: Value, title: &str, fields: Fields) -> Self {
+    pub(super) fn members(value: Value, title: &str, fields: DisplayedFields) -> Self {
         let head = [title]
             .into_iter()
             .chain(fields.iter().map(|it| it.0))

@@ -9,56 +9,56 @@ use clap::{Args, Subcommand};
 use serde_json::{Map, Value, json};
 use vela_metadata::policy::{
     AUTO_CREATION, EXPIRATION, MAX_TOPICS, OFFLOAD, OFFLOAD_BYTES, OFFLOAD_LAG, OFFLOAD_SECONDS,
-    Policy, PolicyError, PolicyLevel, PolicyPlace, QUOTAS, SIZE_QUOTA, TTL,
+    PolicyDefinition, PolicyError, PolicyLevel, PolicyRouteAndField, QUOTAS, SIZE_QUOTA, TTL,
 };
 
 pub(super) use self::levels::replication_loss;
-use self::levels::{Levels, loss};
-use self::typed::Typed;
-use super::change::{Change, ReadBack};
-use super::names::Target;
+use self::levels::{PolicyValuesByLevel, loss};
+use self::typed::PolicyValueInput;
+use super::change::{PlannedAdminChange, StateAfterChange};
+use super::names::NamespaceOrTopicArg;
 use super::output::cell;
-use super::{Admin, Outcome, Output, units};
+use super::{CliAdminClient, CliOutput, ManageResult, units};
 
 const PARTITIONS: &str = "defaultNumPartitions";
 
 #[derive(Args)]
-pub(super) struct Named {
-    target: Target,
+pub(super) struct PolicyNameArgs {
+    target: NamespaceOrTopicArg,
     /// The policy name, as shown by `vela policies list`
     policy: String,
 }
 
 #[derive(Subcommand)]
-pub(super) enum Policies {
+pub(super) enum PoliciesCommand {
     /// List the policies of TENANT/NAMESPACE or of a topic; `-` means inherited
-    List { target: Target },
+    List { target: NamespaceOrTopicArg },
     /// Show one policy
-    Show(Named),
+    Show(PolicyNameArgs),
     /// Set a policy, or some of its members
     #[command(visible_aliases = ["create", "change"])]
     Set {
         #[command(flatten)]
-        it: Named,
+        it: PolicyNameArgs,
         /// A number, a time or size such as 7d or 10G, a word, a list, the whole policy as JSON, or
         /// MEMBER=VALUE for each member that changes. The other members keep their effective values
         #[arg(required = true, allow_negative_numbers = true)]
         value: Vec<String>,
     },
     /// Remove a policy, so that its value is inherited again
-    Delete(Named),
+    Delete(PolicyNameArgs),
 }
 
 /// One policy of one namespace or topic.
-struct Row<'a> {
-    target: &'a Target,
-    policy: &'static Policy,
-    place: &'static PolicyPlace,
+struct TargetPolicy<'a> {
+    target: &'a NamespaceOrTopicArg,
+    policy: &'static PolicyDefinition,
+    place: &'static PolicyRouteAndField,
 }
 
 /// Returns the target's policies that have an admin route and an effect in Vela.
-fn rows(target: &Target) -> impl Iterator<Item = Row<'_>> {
-    let all = Policy::all(target.level).map(move |(policy, place)| Row {
+fn rows(target: &NamespaceOrTopicArg) -> impl Iterator<Item = TargetPolicy<'_>> {
+    let all = PolicyDefinition::all(target.level).map(move |(policy, place)| TargetPolicy {
         target,
         policy,
         place,
@@ -66,12 +66,12 @@ fn rows(target: &Target) -> impl Iterator<Item = Row<'_>> {
     all.filter(|it| it.policy.inert.is_none() && (it.place.is_routed || it.is_quota()))
 }
 
-impl Named {
-    fn row(&self) -> Outcome<Row<'_>> {
+impl PolicyNameArgs {
+    fn row(&self) -> ManageResult<TargetPolicy<'_>> {
         let is_typed = |name: &str| !name.is_empty() && name.eq_ignore_ascii_case(&self.policy);
         // Also accept a policy's name at the other level, such as `deduplicationEnabled`, the
         // topic-level name of `deduplication`.
-        let has_other_name = |it: &Row<'_>| {
+        let has_other_name = |it: &TargetPolicy<'_>| {
             !it.is_quota()
                 && PolicyLevel::ALL
                     .iter()
@@ -125,7 +125,7 @@ fn contains(stored: &Value, sent: &Value) -> bool {
     }
 }
 
-impl Row<'_> {
+impl TargetPolicy<'_> {
     fn is_quota(&self) -> bool {
         QUOTAS.iter().any(|it| it.is(self.policy))
     }
@@ -148,7 +148,7 @@ impl Row<'_> {
     }
 
     /// Fetches the policy value that is set on the target itself.
-    fn get(&self, admin: &Admin, query: &str) -> Outcome<Value> {
+    fn get(&self, admin: &CliAdminClient, query: &str) -> ManageResult<Value> {
         if !self.is_quota() {
             return admin.get(&format!("{}{query}", self.path()));
         }
@@ -159,12 +159,12 @@ impl Row<'_> {
             .into())
     }
 
-    fn levels(&self, admin: &Admin) -> Outcome<Levels> {
+    fn levels(&self, admin: &CliAdminClient) -> ManageResult<PolicyValuesByLevel> {
         let all = admin.get(&format!("{}/policyLevels", self.target))?;
         // The `policyLevels` route uses a policy's topic-level name where one exists.
         let names = [self.policy.name(PolicyLevel::Topic), self.place.name];
         if let Some(by_level) = names.into_iter().find_map(|it| all.get(it)) {
-            return Ok(Levels::new(self.policy, by_level));
+            return Ok(PolicyValuesByLevel::new(self.policy, by_level));
         }
         // `policyLevels` omits most namespace-only policies, so fetch the value directly. The
         // `maxTopicsPerNamespace` route returns 0 even if the broker has a limit, so read that
@@ -177,13 +177,13 @@ impl Row<'_> {
                 .into(),
             false => self.get(admin, "?applied=true")?,
         };
-        Ok(Levels::new(
+        Ok(PolicyValuesByLevel::new(
             self.policy,
             &json!({ self.target.level.name(): own }),
         ))
     }
 
-    fn describe(&self, levels: &Levels) -> String {
+    fn describe(&self, levels: &PolicyValuesByLevel) -> String {
         let value = with_units(self.place.name, &levels.effective());
         match levels.source() {
             None => "not set".into(),
@@ -193,10 +193,10 @@ impl Row<'_> {
     }
 
     /// Plans the change that sets the policy to `value` at the target's level.
-    fn change(&self, before: Levels, value: &Value) -> Change {
+    fn change(&self, before: PolicyValuesByLevel, value: &Value) -> PlannedAdminChange {
         let after = before.clone().with(self.target.level, value);
         let subject = format!("Policy {} of {}", self.name(), self.target.subject());
-        Change::new(
+        PlannedAdminChange::new(
             subject,
             Ok(Some(self.describe(&before))),
             Some(self.describe(&after)),
@@ -208,10 +208,10 @@ impl Row<'_> {
     /// member that is omitted.
     fn merged(
         &self,
-        admin: &Admin,
-        levels: &Levels,
+        admin: &CliAdminClient,
+        levels: &PolicyValuesByLevel,
         changes: Map<String, Value>,
-    ) -> Outcome<Value> {
+    ) -> ManageResult<Value> {
         // The broker inherits each absent member of `offloadPolicies` separately, so start from the
         // target's own value.
         let base = match self.policy.is(&OFFLOAD) {
@@ -234,10 +234,15 @@ impl Row<'_> {
     }
 
     /// Converts the command-line words to the policy value to send.
-    fn value(&self, admin: &Admin, levels: &Levels, words: &[String]) -> Outcome<Value> {
+    fn value(
+        &self,
+        admin: &CliAdminClient,
+        levels: &PolicyValuesByLevel,
+        words: &[String],
+    ) -> ManageResult<Value> {
         let (given, value) = match typed::read(self, words)? {
-            Typed::Whole(value) => (value.clone(), value),
-            Typed::Members(changes) => {
+            PolicyValueInput::Whole(value) => (value.clone(), value),
+            PolicyValueInput::Members(changes) => {
                 (changes.clone().into(), self.merged(admin, levels, changes)?)
             }
         };
@@ -270,7 +275,7 @@ impl Row<'_> {
         Ok(value)
     }
 
-    fn send(&self, admin: &Admin, value: &Value) -> Outcome<()> {
+    fn send(&self, admin: &CliAdminClient, value: &Value) -> ManageResult<()> {
         if self.target.level == PolicyLevel::Topic
             && (self.policy.is(&TTL) || self.policy.is(&EXPIRATION))
         {
@@ -281,7 +286,7 @@ impl Row<'_> {
         admin.send(method, &self.path(), Some(value.clone()))
     }
 
-    fn set(&self, admin: &Admin, words: &[String]) -> Outcome {
+    fn set(&self, admin: &CliAdminClient, words: &[String]) -> ManageResult {
         let before = self.levels(admin)?;
         let value = self.value(admin, &before, words)?;
         let read_back = || {
@@ -296,7 +301,7 @@ impl Row<'_> {
                 None
             };
             let state = Some(self.describe(&after));
-            Ok(ReadBack { state, failure })
+            Ok(StateAfterChange { state, failure })
         };
         self.change(before, &value)
             .make(admin, || self.send(admin, &value), read_back)
@@ -304,7 +309,7 @@ impl Row<'_> {
 
     /// Removes a namespace's offload policies, including the separate threshold policies, which
     /// would otherwise stay in effect.
-    fn remove_offload_policies(&self, admin: &Admin) -> Outcome<()> {
+    fn remove_offload_policies(&self, admin: &CliAdminClient) -> ManageResult<()> {
         let path = |name: &str| format!("{}/{name}", self.target);
         admin.send("DELETE", &path("removeOffloadPolicies"), None)?;
         for threshold in [&OFFLOAD_BYTES, &OFFLOAD_SECONDS] {
@@ -317,7 +322,7 @@ impl Row<'_> {
         admin.send("DELETE", &path(OFFLOAD_LAG.name(self.target.level)), None)
     }
 
-    fn delete(&self, admin: &Admin) -> Outcome {
+    fn delete(&self, admin: &CliAdminClient) -> ManageResult {
         if !self.place.is_removable && !self.policy.is(&OFFLOAD) {
             return Err(format!(
                 "{} cannot be deleted: set another value",
@@ -340,26 +345,26 @@ impl Row<'_> {
     }
 }
 
-fn list(admin: &Admin, target: &Target) -> Outcome {
+fn list(admin: &CliAdminClient, target: &NamespaceOrTopicArg) -> ManageResult {
     let all = rows(target).map(|it| Ok((it.name(), it.get(admin, "")?)));
-    let all = all.collect::<Outcome<Map<String, Value>>>()?;
+    let all = all.collect::<ManageResult<Map<String, Value>>>()?;
     let head = vec!["POLICY".into(), "VALUE".into()];
     let lines = all
         .iter()
         .map(|(name, it)| vec![name.clone(), shown(name, it)]);
     let lines = [head].into_iter().chain(lines).collect();
-    Ok(Output::Table(all.into(), lines))
+    Ok(CliOutput::Table(all.into(), lines))
 }
 
-impl Policies {
-    pub(super) fn run(self, admin: &Admin) -> Outcome {
+impl PoliciesCommand {
+    pub(super) fn run(self, admin: &CliAdminClient) -> ManageResult {
         match self {
             Self::List { target } => list(admin, &target),
             Self::Show(it) => {
                 let row = it.row()?;
                 let value = row.get(admin, "")?;
                 let text = shown(row.place.name, &value);
-                Ok(Output::Table(value, vec![vec![text]]))
+                Ok(CliOutput::Table(value, vec![vec![text]]))
             }
             Self::Set { it, value } => it.row()?.set(admin, &value),
             Self::Delete(it) => it.row()?.delete(admin),

@@ -3,9 +3,9 @@
 use serde_json::Value;
 
 use super::output::cell;
-use super::{Admin, Outcome, Output};
+use super::{CliAdminClient, CliOutput, ManageResult};
 
-pub(super) fn run(admin: &Admin) -> Outcome {
+pub(super) fn run(admin: &CliAdminClient) -> ManageResult {
     let all = admin.get("broker-stats/overview?sort=backlogMessages")?;
     all.get("broker")
         .ok_or("the response is not an overview: the server is not Vela, or is an older version")?;
@@ -71,5 +71,5 @@ pub(super) fn run(admin: &Admin) -> Outcome {
         .into_iter()
         .map(|(title, text)| vec![title.into(), text])
         .collect();
-    Ok(Output::Table(all, lines))
+    Ok(CliOutput::Table(all, lines))
 }

@@ -4,16 +4,16 @@ use clap::{Args, Subcommand};
 use jiff::Timestamp;
 use serde_json::{Map, Value, json};
 
-use super::backlog::{self, Count};
-use super::change::{Change, ReadBack, report};
-use super::names::{Name, Topic, check_new, distinct, pair};
-use super::output::Fields;
+use super::backlog::{self, SkipCount};
+use super::change::{PlannedAdminChange, StateAfterChange, report};
+use super::names::{PathSegmentName, TopicArg, check_new, distinct, pair};
+use super::output::DisplayedFields;
 use super::topics::{find_stats, number, stats};
 use super::units::counted;
-use super::{Admin, Outcome, Output};
+use super::{CliAdminClient, CliOutput, ManageResult};
 use crate::cli::web_client::encoded;
 
-const FIELDS: Fields = &[
+const FIELDS: DisplayedFields = &[
     ("type", "/type"),
     ("consumers", "/consumers#"),
     ("backlog", "/msgBacklog"),
@@ -24,9 +24,9 @@ const FIELDS: Fields = &[
 ];
 
 #[derive(Args)]
-pub(super) struct Subscription {
-    pub(super) topic: Topic,
-    subscription: Name,
+pub(super) struct SubscriptionNameArgs {
+    pub(super) topic: TopicArg,
+    subscription: PathSegmentName,
 }
 
 pub(super) fn backlog_state(entries: u64) -> String {
@@ -58,13 +58,13 @@ fn selector_loss(before: &Map<String, Value>, after: &Map<String, Value>) -> Opt
     selects.then(|| "the unacknowledged messages that do not match the selector".into())
 }
 
-impl Subscription {
+impl SubscriptionNameArgs {
     pub(super) fn name(&self) -> &str {
         &self.subscription.0
     }
 
     /// Returns the subscription of the same name on another topic, such as a partition.
-    pub(super) fn on(&self, topic: Topic) -> Self {
+    pub(super) fn on(&self, topic: TopicArg) -> Self {
         let subscription = self.subscription.clone();
         Self {
             topic,
@@ -87,7 +87,7 @@ impl Subscription {
     }
 
     /// Returns the subscription's backlog in entries, or `None` if the subscription does not exist.
-    pub(super) fn backlog(&self, admin: &Admin) -> Outcome<Option<u64>> {
+    pub(super) fn backlog(&self, admin: &CliAdminClient) -> ManageResult<Option<u64>> {
         let stats = find_stats(admin, &self.topic)?.unwrap_or_default();
         if let Some(own) = stats
             .get("subscriptions")
@@ -102,11 +102,11 @@ impl Subscription {
         Ok(own.map(|(_, it)| number(it, "replicationBacklog")))
     }
 
-    pub(super) fn read_back(&self, admin: &Admin) -> Outcome<ReadBack> {
+    pub(super) fn read_back(&self, admin: &CliAdminClient) -> ManageResult<StateAfterChange> {
         Ok(self.backlog(admin)?.map(backlog_state).into())
     }
 
-    fn create(&self, admin: &Admin, earliest: bool) -> Outcome {
+    fn create(&self, admin: &CliAdminClient, earliest: bool) -> ManageResult {
         check_new(self.name())?;
         let before = self.backlog(admin).map(|it| it.map(backlog_state));
         let planned = match earliest {
@@ -115,7 +115,7 @@ impl Subscription {
         };
         let position = earliest.then(|| json!({ "ledgerId": -1, "entryId": -1 }));
         let send = || admin.send("PUT", &self.path(""), position);
-        Change::creation(self.subject(), before, planned).make(admin, send, || {
+        PlannedAdminChange::creation(self.subject(), before, planned).make(admin, send, || {
             let mut found = self.read_back(admin)?;
             if found.state.is_none() {
                 found.failure =
@@ -125,7 +125,7 @@ impl Subscription {
         })
     }
 
-    fn change(&self, admin: &Admin, properties: &[(String, String)]) -> Outcome {
+    fn change(&self, admin: &CliAdminClient, properties: &[(String, String)]) -> ManageResult {
         distinct(properties)?;
         let path = self.path("/properties");
         let read = || {
@@ -145,13 +145,14 @@ impl Subscription {
         }
         let describe =
             |all: &Map<String, Value>| Some(format!("properties {}", Value::from(all.clone())));
-        let change = Change::new(self.subject(), Ok(describe(&before)), describe(&after))
-            .discarding(selector_loss(&before, &after));
+        let change =
+            PlannedAdminChange::new(self.subject(), Ok(describe(&before)), describe(&after))
+                .discarding(selector_loss(&before, &after));
         let send = || admin.send("PUT", &path, Some(after.into()));
         change.make_exactly(admin, send, || Ok(describe(&read()?)))
     }
 
-    fn delete(&self, admin: &Admin, force: bool) -> Outcome {
+    fn delete(&self, admin: &CliAdminClient, force: bool) -> ManageResult {
         let before = self.backlog(admin);
         let loss = match before {
             Ok(backlog) => backlog.and_then(unacknowledged),
@@ -165,32 +166,36 @@ impl Subscription {
             }
             Ok(found)
         };
-        Change::of_existing(self.subject(), before.map(|it| it.map(backlog_state)), None)
-            .discarding(loss)
-            .make(admin, send, read_back)
+        PlannedAdminChange::of_existing(
+            self.subject(),
+            before.map(|it| it.map(backlog_state)),
+            None,
+        )
+        .discarding(loss)
+        .make(admin, send, read_back)
     }
 }
 
 #[derive(Subcommand)]
-pub(super) enum Subscriptions {
+pub(super) enum SubscriptionsCommand {
     /// List the subscriptions of a topic, with their backlogs in entries
-    List { topic: Topic },
+    List { topic: TopicArg },
     /// Create a subscription at the end of its topic
     Create {
         #[command(flatten)]
-        it: Subscription,
+        it: SubscriptionNameArgs,
         /// Start at the earliest stored message instead of the end of the topic
         #[arg(long)]
         earliest: bool,
     },
     /// Show a subscription's statistics
-    Show(Subscription),
+    Show(SubscriptionNameArgs),
     /// Print the payload of a subscription's oldest backlog entry
-    Peek(Subscription),
+    Peek(SubscriptionNameArgs),
     /// Set properties of a subscription
     Change {
         #[command(flatten)]
-        it: Subscription,
+        it: SubscriptionNameArgs,
         /// The properties to set. An empty value removes the property
         #[arg(value_name = "NAME=VALUE", value_parser = pair, required = true)]
         properties: Vec<(String, String)>,
@@ -198,16 +203,16 @@ pub(super) enum Subscriptions {
     /// Discard the oldest entries of a subscription's backlog
     Skip {
         #[command(flatten)]
-        it: Subscription,
+        it: SubscriptionNameArgs,
         /// The number of entries to skip, or `all`
         #[arg(value_parser = backlog::count)]
-        count: Count,
+        count: SkipCount,
     },
     /// Reset a subscription to a time: deliver the stored messages from that time on, and discard
     /// the earlier backlog
     Reset {
         #[command(flatten)]
-        it: Subscription,
+        it: SubscriptionNameArgs,
         /// An age such as 1h, a time such as 2030-05-17T12:00:00Z, or `earliest`
         #[arg(value_parser = backlog::time)]
         time: Timestamp,
@@ -215,15 +220,15 @@ pub(super) enum Subscriptions {
     /// Delete a subscription with its backlog
     Delete {
         #[command(flatten)]
-        it: Subscription,
+        it: SubscriptionNameArgs,
         /// Disconnect the subscription's consumers
         #[arg(long)]
         force: bool,
     },
 }
 
-impl Subscriptions {
-    pub(super) fn run(self, admin: &Admin) -> Outcome {
+impl SubscriptionsCommand {
+    pub(super) fn run(self, admin: &CliAdminClient) -> ManageResult {
         let all = |topic| {
             stats(admin, topic).map(|mut it| {
                 it.get_mut("subscriptions")
@@ -232,14 +237,14 @@ impl Subscriptions {
             })
         };
         match &self {
-            Self::List { topic } => Ok(Output::members(all(topic)?, "subscription", FIELDS)),
+            Self::List { topic } => Ok(CliOutput::members(all(topic)?, "subscription", FIELDS)),
             Self::Create { it, earliest } => it.create(admin, *earliest),
-            Self::Show(Subscription {
+            Self::Show(SubscriptionNameArgs {
                 topic,
-                subscription: Name(name),
+                subscription: PathSegmentName(name),
             }) => {
                 let own = all(topic)?.get_mut(name).map(Value::take);
-                Ok(Output::record(
+                Ok(CliOutput::record(
                     own.ok_or_else(|| format!("the topic has no subscription `{name}`"))?,
                     FIELDS,
                 ))

@@ -3,15 +3,15 @@
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 
-use super::change::{Change, State};
-use super::names::{Name, Namespace, items};
+use super::change::{PlannedAdminChange, ResourceDescription};
+use super::names::{NamespaceArg, PathSegmentName, items};
 use super::output::sorted;
 use super::policies::replication_loss;
-use super::{Admin, Outcome, Output};
+use super::{CliAdminClient, CliOutput, ManageResult};
 
 #[derive(Args)]
-pub(super) struct Tenant {
-    tenant: Name,
+pub(super) struct TenantArgs {
+    tenant: PathSegmentName,
     /// The tenant's admin roles, separated by commas
     #[arg(long, value_name = "ROLES", value_delimiter = ',')]
     admin_roles: Option<Vec<String>>,
@@ -29,35 +29,38 @@ fn describe_tenant(tenant: &Value) -> String {
     )
 }
 
-fn read_tenant(admin: &Admin, tenant: &Name) -> Outcome<State> {
+fn read_tenant(
+    admin: &CliAdminClient,
+    tenant: &PathSegmentName,
+) -> ManageResult<ResourceDescription> {
     let found = admin.find(&format!("tenants/{tenant}"))?;
     Ok(found.as_ref().map(describe_tenant))
 }
 
-fn tenant_subject(tenant: &Name) -> String {
+fn tenant_subject(tenant: &PathSegmentName) -> String {
     format!("Tenant {}", tenant.0)
 }
 
 /// Plans the deletion of a tenant or namespace, which must be empty. Only a dry run lists its
 /// `contents`.
 fn deletion(
-    admin: &Admin,
+    admin: &CliAdminClient,
     subject: String,
-    before: Outcome<State>,
-    contents: impl FnOnce() -> Outcome<Vec<String>>,
-) -> Outcome<Change> {
+    before: ManageResult<ResourceDescription>,
+    contents: impl FnOnce() -> ManageResult<Vec<String>>,
+) -> ManageResult<PlannedAdminChange> {
     let contents = match before {
         Ok(Some(_)) if admin.safeguards.dry_run => contents()?,
         _ => Vec::new(),
     };
-    let change = Change::of_existing(subject, before, None);
+    let change = PlannedAdminChange::of_existing(subject, before, None);
     Ok(match contents.first() {
         Some(name) => change.refused_if(true, &format!("it is not empty: it has {name}")),
         None => change,
     })
 }
 
-impl Tenant {
+impl TenantArgs {
     /// Builds the tenant's JSON from the given flags, taking any omitted list from `base`.
     fn document(&self, base: &Value) -> Value {
         let member = |(name, given): (&'static str, &Option<Vec<String>>)| {
@@ -71,49 +74,50 @@ impl Tenant {
         Value::from_iter(members.map(member))
     }
 
-    fn create(&self, admin: &Admin) -> Outcome {
+    fn create(&self, admin: &CliAdminClient) -> ManageResult {
         let (tenant, clusters) = (&self.tenant, admin.names("clusters")?);
         let document = self.document(&json!({ "adminRoles": [], "allowedClusters": clusters }));
         let read = || read_tenant(admin, tenant);
-        let change = Change::creation(tenant_subject(tenant), read(), describe_tenant(&document));
+        let change = PlannedAdminChange::creation(
+            tenant_subject(tenant),
+            read(),
+            describe_tenant(&document),
+        );
         let send = || admin.send("PUT", &format!("tenants/{tenant}"), Some(document));
         change.make_exactly(admin, send, read)
     }
 
-    fn change(&self, admin: &Admin) -> Outcome {
+    fn change(&self, admin: &CliAdminClient) -> ManageResult {
         let (tenant, path) = (&self.tenant, format!("tenants/{}", self.tenant));
         let before = admin.get(&path)?;
         let document = self.document(&before);
         let (before, planned) = (describe_tenant(&before), describe_tenant(&document));
         let send = || admin.send("POST", &path, Some(document));
-        Change::new(tenant_subject(tenant), Ok(Some(before)), Some(planned)).make_exactly(
-            admin,
-            send,
-            || read_tenant(admin, tenant),
-        )
+        PlannedAdminChange::new(tenant_subject(tenant), Ok(Some(before)), Some(planned))
+            .make_exactly(admin, send, || read_tenant(admin, tenant))
     }
 }
 
 #[derive(Subcommand)]
-pub(super) enum Tenants {
+pub(super) enum TenantsCommand {
     /// List the tenants
     List,
     /// Create a tenant
-    Create(Tenant),
+    Create(TenantArgs),
     /// Show a tenant's roles and clusters
-    Show { tenant: Name },
+    Show { tenant: PathSegmentName },
     /// Replace a tenant's admin roles or allowed clusters
-    Change(Tenant),
+    Change(TenantArgs),
     /// Delete a tenant that has no namespaces
-    Delete { tenant: Name },
+    Delete { tenant: PathSegmentName },
 }
 
-impl Tenants {
-    pub(super) fn run(self, admin: &Admin) -> Outcome {
+impl TenantsCommand {
+    pub(super) fn run(self, admin: &CliAdminClient) -> ManageResult {
         match self {
-            Self::List => admin.names("tenants").map(Output::names),
+            Self::List => admin.names("tenants").map(CliOutput::names),
             Self::Create(it) => it.create(admin),
-            Self::Show { tenant } => Ok(Output::record(
+            Self::Show { tenant } => Ok(CliOutput::record(
                 admin.get(&format!("tenants/{tenant}"))?,
                 &[
                     ("admin roles", "/adminRoles"),
@@ -134,43 +138,46 @@ impl Tenants {
 }
 
 #[derive(Subcommand)]
-pub(super) enum Namespaces {
+pub(super) enum NamespacesCommand {
     /// List the namespaces of a tenant
     List {
         #[arg(default_value = "public")]
-        tenant: Name,
+        tenant: PathSegmentName,
     },
     /// Create a namespace, TENANT/NAME
-    Create { namespace: Namespace },
+    Create { namespace: NamespaceArg },
     /// Show a namespace. Use `vela policies list` to see all its policies
-    Show { namespace: Namespace },
+    Show { namespace: NamespaceArg },
     /// Replace a namespace's replication clusters
     Change {
-        namespace: Namespace,
+        namespace: NamespaceArg,
         /// The cluster names, separated by commas
         #[arg(long, value_name = "NAMES", value_delimiter = ',', required = true)]
         clusters: Vec<String>,
     },
     /// Delete a namespace that has no topics
-    Delete { namespace: Namespace },
+    Delete { namespace: NamespaceArg },
 }
 
 const PRESENT: &str = "present";
 
-fn namespace_subject(namespace: &Namespace) -> String {
+fn namespace_subject(namespace: &NamespaceArg) -> String {
     format!("Namespace {}", namespace.name())
 }
 
-fn read_namespace(admin: &Admin, namespace: &Namespace) -> Outcome<State> {
+fn read_namespace(
+    admin: &CliAdminClient,
+    namespace: &NamespaceArg,
+) -> ManageResult<ResourceDescription> {
     let found = admin.find(&format!("namespaces/{namespace}/replication"))?;
     Ok(found.map(|_| PRESENT.into()))
 }
 
-fn set_clusters(admin: &Admin, namespace: &Namespace, clusters: Value) -> Outcome {
+fn set_clusters(admin: &CliAdminClient, namespace: &NamespaceArg, clusters: Value) -> ManageResult {
     let path = format!("namespaces/{namespace}/replication");
     let describe = |clusters: &Value| Some(format!("clusters {}", sorted(Some(clusters))));
     let before = admin.get(&path)?;
-    let change = Change::new(
+    let change = PlannedAdminChange::new(
         namespace_subject(namespace),
         Ok(describe(&before)),
         describe(&clusters),
@@ -180,19 +187,19 @@ fn set_clusters(admin: &Admin, namespace: &Namespace, clusters: Value) -> Outcom
     change.make_exactly(admin, send, || Ok(describe(&admin.get(&path)?)))
 }
 
-impl Namespaces {
-    pub(super) fn run(self, admin: &Admin) -> Outcome {
+impl NamespacesCommand {
+    pub(super) fn run(self, admin: &CliAdminClient) -> ManageResult {
         match self {
             Self::List { tenant } => admin
                 .names(&format!("namespaces/{tenant}"))
-                .map(Output::names),
+                .map(CliOutput::names),
             Self::Create { namespace } => {
                 let read = || read_namespace(admin, &namespace);
                 let send = || admin.send("PUT", &format!("namespaces/{namespace}"), None);
-                Change::creation(namespace_subject(&namespace), read(), PRESENT.into())
+                PlannedAdminChange::creation(namespace_subject(&namespace), read(), PRESENT.into())
                     .make_exactly(admin, send, read)
             }
-            Self::Show { namespace } => Ok(Output::record(
+            Self::Show { namespace } => Ok(CliOutput::record(
                 admin.get(&format!("namespaces/{namespace}"))?,
                 &[
                     ("clusters", "/replication_clusters"),

@@ -5,14 +5,14 @@ use std::collections::BTreeSet;
 use clap::Subcommand;
 use serde_json::Value;
 
-use super::change::{Change, State, report};
-use super::names::{Namespace, Topic, check_new};
-use super::output::Fields;
+use super::change::{PlannedAdminChange, ResourceDescription, report};
+use super::names::{NamespaceArg, TopicArg, check_new};
+use super::output::DisplayedFields;
 use super::subscriptions::{unacknowledged, unknown_loss};
 use super::units::{counted, size};
-use super::{Admin, Outcome, Output};
+use super::{CliAdminClient, CliOutput, ManageResult};
 
-const FIELDS: Fields = &[
+const FIELDS: DisplayedFields = &[
     ("partitions", "/metadata/partitions"),
     ("producers", "/publishers#"),
     ("subscriptions", "/subscriptions#"),
@@ -23,33 +23,33 @@ const FIELDS: Fields = &[
 ];
 
 #[derive(Subcommand)]
-pub(super) enum Topics {
+pub(super) enum TopicsCommand {
     /// List the topics of a namespace, with each partitioned topic listed once
     List {
         #[arg(default_value = "public/default")]
-        namespace: Namespace,
+        namespace: NamespaceArg,
     },
     /// Create a topic
     Create {
-        topic: Topic,
+        topic: TopicArg,
         /// Create a partitioned topic with this many partitions
         #[arg(long, value_name = "COUNT")]
         partitions: Option<u32>,
     },
     /// Show a topic's statistics
-    Show { topic: Topic },
+    Show { topic: TopicArg },
     /// Add partitions to a partitioned topic
     Change {
-        topic: Topic,
+        topic: TopicArg,
         /// The new total number of partitions
         #[arg(long, value_name = "COUNT")]
         partitions: u32,
     },
     /// Unload a topic: its clients reconnect, and unacknowledged messages are redelivered
-    Unload { topic: Topic },
+    Unload { topic: TopicArg },
     /// Delete a topic with its messages
     Delete {
-        topic: Topic,
+        topic: TopicArg,
         /// Disconnect the topic's producers and consumers
         #[arg(long)]
         force: bool,
@@ -72,28 +72,28 @@ fn members<'a>(stats: &'a Value, name: &str) -> Vec<&'a Value> {
 
 /// Returns a topic's partition count: 0 for a non-partitioned topic, and `None` for a missing
 /// topic.
-pub(super) fn partitions(admin: &Admin, topic: &Topic) -> Outcome<Option<u64>> {
+pub(super) fn partitions(admin: &CliAdminClient, topic: &TopicArg) -> ManageResult<Option<u64>> {
     let found = admin.find(&format!("{topic}/partitions"))?;
     Ok(found.map(|it| number(&it, "partitions")))
 }
 
-fn is_partitioned(admin: &Admin, topic: &Topic) -> Outcome<bool> {
+fn is_partitioned(admin: &CliAdminClient, topic: &TopicArg) -> ManageResult<bool> {
     Ok(number(&admin.get(&format!("{topic}/partitions"))?, "partitions") > 0)
 }
 
-fn stats_path(topic: &Topic, is_partitioned: bool) -> String {
+fn stats_path(topic: &TopicArg, is_partitioned: bool) -> String {
     match is_partitioned {
         true => format!("{topic}/partitioned-stats?perPartition=false"),
         false => format!("{topic}/stats"),
     }
 }
 
-pub(super) fn stats(admin: &Admin, topic: &Topic) -> Outcome<Value> {
+pub(super) fn stats(admin: &CliAdminClient, topic: &TopicArg) -> ManageResult<Value> {
     admin.get(&stats_path(topic, is_partitioned(admin, topic)?))
 }
 
 /// Returns a topic's stats, or `None` if the topic does not exist.
-pub(super) fn find_stats(admin: &Admin, topic: &Topic) -> Outcome<Option<Value>> {
+pub(super) fn find_stats(admin: &CliAdminClient, topic: &TopicArg) -> ManageResult<Option<Value>> {
     match partitions(admin, topic)? {
         Some(count) => admin.find(&stats_path(topic, count > 0)),
         None => Ok(None),
@@ -103,10 +103,10 @@ pub(super) fn find_stats(admin: &Admin, topic: &Topic) -> Outcome<Option<Value>>
 /// Returns the `stats` or `internalStats` response for each partition, or for the topic itself. The
 /// result is empty if the topic does not exist.
 pub(super) fn of_each_partition(
-    admin: &Admin,
-    topic: &Topic,
+    admin: &CliAdminClient,
+    topic: &TopicArg,
     route: &str,
-) -> Outcome<Vec<(Topic, Value)>> {
+) -> ManageResult<Vec<(TopicArg, Value)>> {
     match partitions(admin, topic)? {
         None => Ok(Vec::new()),
         Some(0) => Ok(vec![(
@@ -125,12 +125,12 @@ pub(super) fn of_each_partition(
     }
 }
 
-fn list(admin: &Admin, namespace: &Namespace) -> Outcome {
-    names(admin, namespace).map(Output::names)
+fn list(admin: &CliAdminClient, namespace: &NamespaceArg) -> ManageResult {
+    names(admin, namespace).map(CliOutput::names)
 }
 
 /// Returns a namespace's topics of all kinds, excluding individual partitions and system topics.
-pub(super) fn names(admin: &Admin, namespace: &Namespace) -> Outcome<Vec<String>> {
+pub(super) fn names(admin: &CliAdminClient, namespace: &NamespaceArg) -> ManageResult<Vec<String>> {
     let mut all = admin.names(&format!("scalable/{namespace}"))?;
     for domain in ["persistent", "non-persistent"] {
         let partitioned =
@@ -150,7 +150,7 @@ pub(super) fn names(admin: &Admin, namespace: &Namespace) -> Outcome<Vec<String>
     Ok(all)
 }
 
-fn subject(topic: &Topic) -> String {
+fn subject(topic: &TopicArg) -> String {
     format!("Topic {}", topic.name)
 }
 
@@ -161,11 +161,11 @@ fn describe_partitions(count: u64) -> String {
     }
 }
 
-fn read_partitions(admin: &Admin, topic: &Topic) -> Outcome<State> {
+fn read_partitions(admin: &CliAdminClient, topic: &TopicArg) -> ManageResult<ResourceDescription> {
     Ok(partitions(admin, topic)?.map(describe_partitions))
 }
 
-fn create(admin: &Admin, topic: &Topic, count: Option<u32>) -> Outcome {
+fn create(admin: &CliAdminClient, topic: &TopicArg, count: Option<u32>) -> ManageResult {
     check_new(&topic.name)?;
     let read = || read_partitions(admin, topic);
     let send = || match count {
@@ -173,17 +173,17 @@ fn create(admin: &Admin, topic: &Topic, count: Option<u32>) -> Outcome {
         None => admin.send("PUT", &topic.to_string(), None),
     };
     let planned = describe_partitions(count.unwrap_or(0).into());
-    Change::creation(subject(topic), read(), planned)
+    PlannedAdminChange::creation(subject(topic), read(), planned)
         .refused_if(count == Some(0), "--partitions must be at least 1")
         .make_exactly(admin, send, read)
 }
 
-fn grow(admin: &Admin, topic: &Topic, count: u32) -> Outcome {
+fn grow(admin: &CliAdminClient, topic: &TopicArg, count: u32) -> ManageResult {
     let before = partitions(admin, topic);
     let cannot_grow = matches!(before, Ok(Some(now)) if now == 0 || now > u64::from(count));
     let before = before.map(|it| it.map(describe_partitions));
     let send = || admin.send("POST", &format!("{topic}/partitions"), Some(count.into()));
-    Change::of_existing(
+    PlannedAdminChange::of_existing(
         subject(topic),
         before,
         Some(describe_partitions(count.into())),
@@ -206,14 +206,11 @@ fn describe_clients(stats: &Value) -> String {
     )
 }
 
-fn unload(admin: &Admin, topic: &Topic) -> Outcome {
+fn unload(admin: &CliAdminClient, topic: &TopicArg) -> ManageResult {
     let read = || find_stats(admin, topic).map(|it| it.as_ref().map(describe_clients));
     let send = || admin.send("PUT", &format!("{topic}/unload"), None);
-    Change::of_existing(subject(topic), read(), Some("its clients reconnect".into())).make(
-        admin,
-        send,
-        || read().map(Into::into),
-    )
+    PlannedAdminChange::of_existing(subject(topic), read(), Some("its clients reconnect".into()))
+        .make(admin, send, || read().map(Into::into))
 }
 
 fn describe_content(stats: &Value) -> String {
@@ -245,7 +242,7 @@ fn content_loss(stats: &Value) -> Option<String> {
     }
 }
 
-fn delete(admin: &Admin, topic: &Topic, force: bool) -> Outcome {
+fn delete(admin: &CliAdminClient, topic: &TopicArg, force: bool) -> ManageResult {
     let route = if is_partitioned(admin, topic)? {
         "/partitions"
     } else {
@@ -264,7 +261,7 @@ fn delete(admin: &Admin, topic: &Topic, force: bool) -> Outcome {
         }
         Ok(found.as_ref().map(describe_content).into())
     };
-    Change::of_existing(
+    PlannedAdminChange::of_existing(
         subject(topic),
         before.map(|it| it.as_ref().map(describe_content)),
         None,
@@ -273,12 +270,12 @@ fn delete(admin: &Admin, topic: &Topic, force: bool) -> Outcome {
     .make(admin, send, read_back)
 }
 
-impl Topics {
-    pub(super) fn run(self, admin: &Admin) -> Outcome {
+impl TopicsCommand {
+    pub(super) fn run(self, admin: &CliAdminClient) -> ManageResult {
         match self {
             Self::List { namespace } => list(admin, &namespace),
             Self::Create { topic, partitions } => create(admin, &topic, partitions),
-            Self::Show { topic } => Ok(Output::record(stats(admin, &topic)?, FIELDS)),
+            Self::Show { topic } => Ok(CliOutput::record(stats(admin, &topic)?, FIELDS)),
             Self::Change { topic, partitions } => grow(admin, &topic, partitions),
             Self::Unload { topic } => unload(admin, &topic),
             Self::Delete { topic, force } => delete(admin, &topic, force),

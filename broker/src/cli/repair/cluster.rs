@@ -6,10 +6,10 @@ use std::io;
 
 use bytes::Bytes;
 use clap::ArgMatches;
-use vela_cluster::repair::{self, Command, Findings};
+use vela_cluster::repair::{self, ClusterCheckResult, RepairCommandHooks};
 use vela_config::Settings;
 use vela_engine::name::{COMPANION_PREFIX, shard_of_stored};
-use vela_log::repair::{Checked, LOST_AND_FOUND, Report};
+use vela_log::repair::{CheckedShard, LOST_AND_FOUND, ShardCheckReport};
 use vela_log_io::file::random_nonce;
 
 use super::{backup, confirmed, progress, say};
@@ -23,7 +23,11 @@ const NO_JOURNALS: &str = "journalUrl lacks the cluster's mark, so its store may
 
 /// Returns a reason why the reported damage may not be real, such as an outdated copy of the
 /// bucket, unless the operator has already confirmed that loss.
-fn doubt(findings: &Findings, is_bucket_lost: bool, is_journal_lost: bool) -> Option<String> {
+fn doubt(
+    findings: &ClusterCheckResult,
+    is_bucket_lost: bool,
+    is_journal_lost: bool,
+) -> Option<String> {
     if findings.may_be_of_a_copy() && !is_bucket_lost {
         Some(BEHIND.into())
     } else if is_journal_lost {
@@ -41,16 +45,16 @@ fn doubt(findings: &Findings, is_bucket_lost: bool, is_journal_lost: bool) -> Op
     }
 }
 
-struct Terminal<'a, P> {
+struct TerminalRepairCommand<'a, P> {
     settings: &'a Settings,
     yes: bool,
     is_journal_lost: bool,
     progress: P,
 }
 
-fn terminal(settings: &Settings, yes: bool, is_journal_lost: bool) -> impl Command {
+fn terminal(settings: &Settings, yes: bool, is_journal_lost: bool) -> impl RepairCommandHooks {
     let progress = progress();
-    Terminal {
+    TerminalRepairCommand {
         settings,
         yes,
         is_journal_lost,
@@ -58,12 +62,12 @@ fn terminal(settings: &Settings, yes: bool, is_journal_lost: bool) -> impl Comma
     }
 }
 
-impl<P: Fn(&str, u64, u64)> Command for Terminal<'_, P> {
+impl<P: Fn(&str, u64, u64)> RepairCommandHooks for TerminalRepairCommand<'_, P> {
     fn shard_of(&self, topic: &str, shards: u32) -> u32 {
         shard_of_stored(topic, shards)
     }
 
-    fn review(&self, shard: &mut Checked) -> usize {
+    fn review(&self, shard: &mut CheckedShard) -> usize {
         if !shard.report.changes.is_empty() {
             let views = orphaned_views(shard.topics());
             shard.report.changes.extend(views);
@@ -80,7 +84,7 @@ impl<P: Fn(&str, u64, u64)> Command for Terminal<'_, P> {
 
     /// Prints a shard's report, and accepts the repair only if printing succeeded, so that no data
     /// is given up without being reported.
-    fn accepts(&self, shard: u32, report: &Report) -> bool {
+    fn accepts(&self, shard: u32, report: &ShardCheckReport) -> bool {
         lines(shard, report).iter().all(|line| say(line).is_ok()) && self.yes
     }
 
@@ -101,7 +105,7 @@ impl<P: Fn(&str, u64, u64)> Command for Terminal<'_, P> {
     }
 }
 
-fn report(findings: &Findings) -> io::Result<()> {
+fn report(findings: &ClusterCheckResult) -> io::Result<()> {
     let saved = findings
         .saved
         .iter()
@@ -137,9 +141,9 @@ pub(super) fn check(settings: &Settings, flags: &ArgMatches) -> Result<bool, Box
     );
     let command = &terminal(settings, false, is_journal_lost);
     let findings = match settings.is_cluster() && at.is_none() {
-        true => vela_cluster_io::with_access(
+        true => vela_cluster_io::with_cluster_stores(
             settings,
-            vela_cluster_io::Purpose::Check,
+            vela_cluster_io::StoreAccessMode::Check,
             async |access| repair::check(access, command).await,
         )??,
         false => vela_cluster_io::check_restore_point(settings, at, command)?,
@@ -177,29 +181,33 @@ pub(super) fn repair(settings: &Settings, flags: &ArgMatches) -> Result<bool, Bo
         ["yes", "bucket-is-lost", "journal-is-lost"].map(|it| flags.get_flag(it));
     let command = &terminal(settings, yes, is_journal_lost);
     let again = |error| format!("{error}. Remove the cause and run the command again");
-    vela_cluster_io::with_access(settings, vela_cluster_io::Purpose::Repair, async |access| {
-        let mut findings = repair::check(access, command).await?;
-        let was_sound = findings.is_sound();
-        repair::save(access, command, &mut findings)
-            .await
-            .map_err(again)?;
-        if let Some(doubt) = doubt(&findings, is_bucket_lost, is_journal_lost) {
-            return Err(doubt.into());
-        }
-        report(&findings)?;
-        if !findings.is_sound() && !yes && !confirmed()? {
-            say("Nothing was given up. To repair, answer yes or pass --yes.")?;
-            return Ok(false);
-        }
-        repair::repair(access, command, &findings)
-            .await
-            .map_err(again)?;
-        say(match was_sound {
-            true => "Nothing is damaged.",
-            false => {
-                "The cluster is repaired. Earlier restore points keep their damage until they expire."
+    vela_cluster_io::with_cluster_stores(
+        settings,
+        vela_cluster_io::StoreAccessMode::Repair,
+        async |access| {
+            let mut findings = repair::check(access, command).await?;
+            let was_sound = findings.is_sound();
+            repair::save(access, command, &mut findings)
+                .await
+                .map_err(again)?;
+            if let Some(doubt) = doubt(&findings, is_bucket_lost, is_journal_lost) {
+                return Err(doubt.into());
             }
-        })?;
-        Ok(true)
-    })?
+            report(&findings)?;
+            if !findings.is_sound() && !yes && !confirmed()? {
+                say("Nothing was given up. To repair, answer yes or pass --yes.")?;
+                return Ok(false);
+            }
+            repair::repair(access, command, &findings)
+                .await
+                .map_err(again)?;
+            say(match was_sound {
+                true => "Nothing is damaged.",
+                false => {
+                    "The cluster is repaired. Earlier restore points keep their damage until they expire."
+                }
+            })?;
+            Ok(true)
+        },
+    )?
 }

@@ -12,14 +12,14 @@ use vela_log::replicators::CURSOR_PREFIX;
 use vela_log::{Position, TopicState};
 use vela_metadata::Table;
 
-use super::{Outcome, is_namespace, report};
+use super::{UndeleteResult, is_namespace, report};
 use crate::cli::backup::time;
-use crate::cli::web_client::{WebClient, encoded};
+use crate::cli::web_client::{BrokerHttpClient, encoded};
 use crate::offline::excerpt::open_point;
 
 /// The state of a partition, or of a non-partitioned topic, in a restore point.
 #[derive(Clone, Copy)]
-pub(super) struct Partition {
+pub(super) struct RestorePointPartition {
     created_ms: u64,
     end: Position,
     has_entries: bool,
@@ -29,14 +29,14 @@ pub(super) struct Partition {
 
 /// The state of a topic in one restore point.
 #[derive(Clone)]
-pub(super) struct StoredTopic {
+pub(super) struct RestorePointTopic {
     name: String,
     /// The restore point's time, in milliseconds since the Unix epoch.
     wall_ms: u64,
     /// All topics of this name that were created at or after this time have already been
     /// considered.
     pub(super) considered_from_ms: u64,
-    pub(super) partitions: BTreeMap<String, Partition>,
+    pub(super) partitions: BTreeMap<String, RestorePointPartition>,
     /// The cursor names in this restore point, and in the earlier restore points considered so far.
     subscriptions: BTreeSet<String>,
     /// The metadata keys of the topic, its namespace and its tenant.
@@ -46,7 +46,7 @@ pub(super) struct StoredTopic {
     has_lost_grants: bool,
 }
 
-impl StoredTopic {
+impl RestorePointTopic {
     fn new(name: &TopicName, wall_ms: u64, all: &BTreeMap<String, Bytes>) -> Self {
         let path = name.base().trim_start_matches("persistent://");
         let keys = [
@@ -126,7 +126,7 @@ impl StoredTopic {
     /// from this one. In a cluster, a restore point's metadata is newer than its shards. Returns
     /// whether the messages must also come from the earlier restore point.
     pub(super) fn complete_from(&mut self, earlier: Self) -> bool {
-        let is_known = |(name, old): (&String, &Partition)| {
+        let is_known = |(name, old): (&String, &RestorePointPartition)| {
             self.partitions
                 .get(name)
                 .is_some_and(|it| it.created_ms == old.created_ms)
@@ -208,26 +208,26 @@ fn only_grants(policies: &[u8]) -> Option<Value> {
         .filter(|_| document.is_empty())
 }
 
-type Topics = BTreeMap<String, StoredTopic>;
+type RestorePointTopics = BTreeMap<String, RestorePointTopic>;
 
 /// The restore points in a bucket, indexed from the oldest.
-pub(super) struct Points<'a> {
+pub(super) struct UndeletePointReader<'a> {
     settings: &'a Settings,
-    broker: &'a WebClient,
+    broker: &'a BrokerHttpClient,
     /// The name of the topic or namespace to restore.
     name: &'a str,
     times: Vec<u64>,
-    last_read: Option<(usize, Topics)>,
+    last_read: Option<(usize, RestorePointTopics)>,
     /// Cached results of [`Self::live_since`].
     live: BTreeMap<String, Option<u64>>,
 }
 
-impl<'a> Points<'a> {
+impl<'a> UndeletePointReader<'a> {
     pub(super) fn list(
         settings: &'a Settings,
-        broker: &'a WebClient,
+        broker: &'a BrokerHttpClient,
         name: &'a str,
-    ) -> Outcome<Self> {
+    ) -> UndeleteResult<Self> {
         let times = vela_backup_io::list(settings)?;
         if times.is_empty() {
             return Err("--storage-url has no restore point".into());
@@ -259,7 +259,7 @@ impl<'a> Points<'a> {
             .map_or(0, |it| it + 1)
     }
 
-    pub(super) fn last_until(&self, wall_ms: Option<u64>) -> Outcome<usize> {
+    pub(super) fn last_until(&self, wall_ms: Option<u64>) -> UndeleteResult<usize> {
         let last = self.count_until(wall_ms.unwrap_or(u64::MAX)).checked_sub(1);
         Ok(last
             .ok_or("no restore point is as old as that time: `vela restore --list` shows them")?)
@@ -267,7 +267,7 @@ impl<'a> Points<'a> {
 
     /// Returns the creation time of the topic or partition `name` on the running broker, or `None`
     /// if it does not exist there.
-    pub(super) fn live_since(&mut self, name: &str) -> Outcome<Option<u64>> {
+    pub(super) fn live_since(&mut self, name: &str) -> UndeleteResult<Option<u64>> {
         if let Some(known) = self.live.get(name) {
             return Ok(*known);
         }
@@ -287,7 +287,7 @@ impl<'a> Points<'a> {
 
     /// Returns the topics of a restore point, with only the partitions that have since been
     /// deleted.
-    pub(super) fn deleted(&mut self, index: usize) -> Outcome<Topics> {
+    pub(super) fn deleted(&mut self, index: usize) -> UndeleteResult<RestorePointTopics> {
         let mut topics = self.topics(index)?;
         for topic in topics.values_mut() {
             for (name, partition) in std::mem::take(&mut topic.partitions) {
@@ -300,14 +300,14 @@ impl<'a> Points<'a> {
         Ok(topics)
     }
 
-    pub(super) fn topics(&mut self, index: usize) -> Outcome<Topics> {
+    pub(super) fn topics(&mut self, index: usize) -> UndeleteResult<RestorePointTopics> {
         if let Some((_, topics)) = self.last_read.as_ref().filter(|it| it.0 == index) {
             return Ok(topics.clone());
         }
         let topics = match self.read(self.time(index)) {
             // The oldest restore points may expire during a search. Treat such a point as empty.
             Err(_) if !vela_backup_io::list(self.settings)?.contains(&self.time(index)) => {
-                Topics::new()
+                RestorePointTopics::new()
             }
             read => read?,
         };
@@ -316,18 +316,18 @@ impl<'a> Points<'a> {
     }
 
     /// Returns the value of a metadata key in a restore point.
-    pub(super) fn value(&self, index: usize, key: &str) -> Outcome<Option<Bytes>> {
+    pub(super) fn value(&self, index: usize, key: &str) -> UndeleteResult<Option<Bytes>> {
         let metadata = open_point(self.settings, self.time(index))?.metadata;
         Ok(metadata.into_iter().find(|it| it.0 == key).map(|it| it.1))
     }
 
-    fn read(&self, wall_ms: u64) -> Outcome<Topics> {
+    fn read(&self, wall_ms: u64) -> UndeleteResult<RestorePointTopics> {
         let mut source = open_point(self.settings, wall_ms)?;
         let metadata = BTreeMap::from_iter(std::mem::take(&mut source.metadata));
         let is_spread = is_namespace(self.name)
             || metadata.contains_key(&Table::Partitioned.topic_key(self.name));
         let needs_shard = |shard, shards| is_spread || shard == shard_of_stored(self.name, shards);
-        let mut topics = Topics::new();
+        let mut topics = RestorePointTopics::new();
         source.visit_topics(&needs_shard, &mut |state: &TopicState| {
             if state.name.starts_with("persistent://")
                 && let Ok(name) = TopicName::parse_public(&state.name)
@@ -335,7 +335,7 @@ impl<'a> Points<'a> {
                     || (name.namespace() == self.name && !is_system_topic(name.local())))
                 && (is_spread || name.partition() < 0)
             {
-                let partition = Partition {
+                let partition = RestorePointPartition {
                     created_ms: state.created_ms,
                     end: state.ledgers.end(),
                     has_backlog: state
@@ -347,7 +347,7 @@ impl<'a> Points<'a> {
                 };
                 let topic = topics
                     .entry(name.base().to_owned())
-                    .or_insert_with(|| StoredTopic::new(&name, wall_ms, &metadata));
+                    .or_insert_with(|| RestorePointTopic::new(&name, wall_ms, &metadata));
                 topic.considered_from_ms = topic.considered_from_ms.min(state.created_ms);
                 let cursors = state.cursors.values().map(|it| it.name.clone());
                 topic

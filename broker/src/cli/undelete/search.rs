@@ -11,10 +11,10 @@ use serde_json::{Map, Value};
 use vela_engine::authorization::permissions::AUTH_POLICIES;
 use vela_metadata::Table;
 
-use super::points::{Points, StoredTopic};
-use super::{Outcome, report};
+use super::points::{RestorePointTopic, UndeletePointReader};
+use super::{UndeleteResult, report};
 use crate::cli::backup::time;
-use crate::offline::excerpt::Selection;
+use crate::offline::excerpt::RestorePointSelection;
 
 /// Maximum number of restore points that a search samples before it gives up and asks for `--at`.
 const SAMPLES_MAX: usize = 128;
@@ -23,7 +23,7 @@ const SAMPLES_MAX: usize = 128;
 const SERIES_MS: u64 = 60_000;
 
 /// The operator's undelete request.
-pub(super) struct Request<'a> {
+pub(super) struct UndeleteRequest<'a> {
     pub(super) name: &'a str,
     pub(super) is_namespace: bool,
     pub(super) at_ms: Option<u64>,
@@ -32,7 +32,7 @@ pub(super) struct Request<'a> {
 }
 
 /// The topics to restore, each with the index of its restore point.
-type Chosen = BTreeMap<String, (usize, StoredTopic)>;
+type TopicsToRestore = BTreeMap<String, (usize, RestorePointTopic)>;
 
 /// Returns the order in which to probe restore points, as distances from the newest: growing steps
 /// first, then the midpoints of the gaps.
@@ -54,8 +54,8 @@ fn samples(count: usize) -> Vec<usize> {
 /// that run of consecutive matches, found by binary search.
 fn last_match(
     count: usize,
-    mut matches: impl FnMut(usize) -> Outcome<bool>,
-) -> Outcome<Option<usize>> {
+    mut matches: impl FnMut(usize) -> UndeleteResult<bool>,
+) -> UndeleteResult<Option<usize>> {
     let mut missed = BTreeSet::new();
     for distance in samples(count) {
         let mut low = count - 1 - distance;
@@ -76,10 +76,13 @@ fn last_match(
     Ok(None)
 }
 
-impl Request<'_> {
+impl UndeleteRequest<'_> {
     /// Returns the topics to fetch from each restore point, oldest first.
-    pub(super) fn select(&self, points: &mut Points<'_>) -> Outcome<Vec<Selection>> {
-        let mut selections = BTreeMap::<usize, Selection>::new();
+    pub(super) fn select(
+        &self,
+        points: &mut UndeletePointReader<'_>,
+    ) -> UndeleteResult<Vec<RestorePointSelection>> {
+        let mut selections = BTreeMap::<usize, RestorePointSelection>::new();
         for (index, topic) in self.choose(points)?.into_values() {
             let selection = selections.entry(index).or_default();
             selection.wall_ms = points.time(index);
@@ -103,7 +106,7 @@ impl Request<'_> {
         Ok(selections.into_values().collect())
     }
 
-    fn choose(&self, points: &mut Points<'_>) -> Outcome<Chosen> {
+    fn choose(&self, points: &mut UndeletePointReader<'_>) -> UndeleteResult<TopicsToRestore> {
         let start = points.last_until(self.at_ms)?;
         let all = points.topics(start)?;
         let from_start = |(name, topic)| (name, (start, topic));
@@ -155,7 +158,11 @@ impl Request<'_> {
     /// Returns the last restore point up to `start` that contains a deleted topic that was in use.
     /// Unused topics are ignored, because clients often recreate a deleted topic empty, and the
     /// broker then deletes it again.
-    fn find_deletion(&self, points: &mut Points<'_>, start: usize) -> Outcome<Option<usize>> {
+    fn find_deletion(
+        &self,
+        points: &mut UndeletePointReader<'_>,
+        start: usize,
+    ) -> UndeleteResult<Option<usize>> {
         let mut count = start + 1;
         if !self.is_namespace
             && let Some(created_ms) = points.live_since(self.name)?
@@ -163,7 +170,10 @@ impl Request<'_> {
             count = count.min(points.count_until(created_ms.saturating_add(SERIES_MS)));
         }
         last_match(count, |index| {
-            Ok(points.deleted(index)?.values().any(StoredTopic::is_used))
+            Ok(points
+                .deleted(index)?
+                .values()
+                .any(RestorePointTopic::is_used))
         })
     }
 }
@@ -171,9 +181,13 @@ impl Request<'_> {
 /// Returns the deleted topics of a restore point, completed from the restore points just before it,
 /// because a deletion takes time. `is_exact` means that the operator named the restore point, and
 /// so does not want topics that were deleted earlier.
-fn collect(points: &mut Points<'_>, last: usize, is_exact: bool) -> Outcome<Chosen> {
+fn collect(
+    points: &mut UndeletePointReader<'_>,
+    last: usize,
+    is_exact: bool,
+) -> UndeleteResult<TopicsToRestore> {
     let deleted = points.deleted(last)?.into_iter();
-    let mut chosen = Chosen::from_iter(deleted.map(|(name, topic)| (name, (last, topic))));
+    let mut chosen = TopicsToRestore::from_iter(deleted.map(|(name, topic)| (name, (last, topic))));
     let (mut deletion_ms, mut left_out) = (points.time(last + 1), BTreeSet::new());
     for index in (0..last).rev() {
         if points.time(index + 1) + SERIES_MS < deletion_ms {
@@ -221,12 +235,13 @@ fn collect(points: &mut Points<'_>, last: usize, is_exact: bool) -> Outcome<Chos
 /// time, so the last deletion in a namespace may not be the operator's mistake. The broker never
 /// deletes a topic with a backlog automatically.
 fn find_earlier_deletions(
-    points: &mut Points<'_>,
-    chosen: &mut Chosen,
+    points: &mut UndeletePointReader<'_>,
+    chosen: &mut TopicsToRestore,
     count: usize,
-) -> Outcome<()> {
-    let is_candidate =
-        |(name, topic): (&String, &StoredTopic)| topic.has_backlog() && !chosen.contains_key(name);
+) -> UndeleteResult<()> {
+    let is_candidate = |(name, topic): (&String, &RestorePointTopic)| {
+        topic.has_backlog() && !chosen.contains_key(name)
+    };
     if !chosen.values().any(|it| it.1.has_backlog())
         && let Some(last) = last_match(count, |index| {
             Ok(points.deleted(index)?.iter().any(is_candidate))
@@ -260,10 +275,10 @@ fn find_earlier_deletions(
 /// As long as all chosen topics are empty, searches older restore points for earlier topics with
 /// the same names.
 fn find_predecessors(
-    points: &mut Points<'_>,
-    chosen: &mut Chosen,
+    points: &mut UndeletePointReader<'_>,
+    chosen: &mut TopicsToRestore,
     mut count: usize,
-) -> Outcome<()> {
+) -> UndeleteResult<()> {
     while !chosen.values().any(|it| it.1.has_entries()) {
         let created_ms = chosen
             .values()
@@ -271,7 +286,7 @@ fn find_predecessors(
             .max()
             .unwrap_or(0);
         count = count.min(points.count_until(created_ms.saturating_add(SERIES_MS)));
-        let is_earlier = |(name, topic): (&String, &StoredTopic)| {
+        let is_earlier = |(name, topic): (&String, &RestorePointTopic)| {
             chosen
                 .get(name)
                 .is_some_and(|it| topic.considered_from_ms < it.1.considered_from_ms)
@@ -298,11 +313,11 @@ fn find_predecessors(
 /// that has the document. Namespaces and tenants outlive their topics, so a permission may have
 /// been revoked after the restore point `first`.
 fn with_last_permissions(
-    points: &Points<'_>,
+    points: &UndeletePointReader<'_>,
     first: usize,
     key: &str,
     document: &Bytes,
-) -> Outcome<Bytes> {
+) -> UndeleteResult<Bytes> {
     let mut newest = document.clone();
     // Each match is newer than the previous match, so `newest` ends up with the latest value.
     last_match(points.count_until(u64::MAX) - first, |offset| {
@@ -333,10 +348,10 @@ fn with_last_permissions(
 /// point is skipped, because the operator may have named a specific point precisely because others
 /// are damaged.
 fn read_deleted(
-    points: &mut Points<'_>,
+    points: &mut UndeletePointReader<'_>,
     index: usize,
     is_optional: bool,
-) -> Outcome<BTreeMap<String, StoredTopic>> {
+) -> UndeleteResult<BTreeMap<String, RestorePointTopic>> {
     points.deleted(index).or_else(|error| {
         if !is_optional {
             return Err(error);

@@ -16,10 +16,10 @@ use vela_engine::metadata::grace::GRACE_OVER;
 use vela_engine::metadata::scalable::record_key;
 use vela_engine::name::TopicName;
 use vela_log::TopicState;
-use vela_log_io::file::keep;
+use vela_log_io::file::preserve_in_folder;
 use vela_log_io::lock::AUTH_FOLDER;
-use vela_log_io::meta::{self, Contents, Inspection, MetaError, Versioned};
-use vela_log_io::repair::{Checked, LOST_AND_FOUND};
+use vela_log_io::meta::{self, MetaError, MetadataContents, MetadataInspection, VersionedValue};
+use vela_log_io::repair::{CheckedShardDir, LOST_AND_FOUND};
 use vela_metadata::keys::{LEDGER_FLOOR, Table};
 use vela_runtime::RECORD_COPY;
 
@@ -29,9 +29,9 @@ const LEDGERS_SKIPPED: i64 = 1 << 24;
 
 /// The metadata store as found on disk, and the metadata that the shards' logs imply.
 #[derive(Debug)]
-pub(super) struct Metadata {
+pub(super) struct MetadataStoreCheck {
     file: PathBuf,
-    found: Inspection,
+    found: MetadataInspection,
     cluster: String,
     /// The highest epoch, and (next field) the highest ledger id, found in any log.
     epoch: u64,
@@ -42,7 +42,7 @@ pub(super) struct Metadata {
     scalable: ScalableLogs,
 }
 
-impl Metadata {
+impl MetadataStoreCheck {
     pub(super) fn inspect(data: &Path, cluster: &str) -> Result<Self, MetaError> {
         let file = data.join("meta.redb");
         Ok(Self {
@@ -67,7 +67,7 @@ impl Metadata {
         contents.is_some_and(|contents| contents.entries.contains_key(key))
     }
 
-    pub(super) fn learn(&mut self, shard: &Checked) {
+    pub(super) fn learn(&mut self, shard: &CheckedShardDir) {
         self.epoch = self.epoch.max(shard.epoch());
         for topic in shard.topics() {
             self.ledger = self.ledger.max(topic.ledgers.end().ledger);
@@ -78,7 +78,7 @@ impl Metadata {
 
     /// Records a shard's partitioned and scalable topics. This uses memory, so it is done only if
     /// the store is incomplete.
-    pub(super) fn learn_keys(&mut self, shard: &Checked) -> io::Result<()> {
+    pub(super) fn learn_keys(&mut self, shard: &CheckedShardDir) -> io::Result<()> {
         shard.read_topics(|topic| {
             let Some(name) = served_name(&topic) else {
                 return;
@@ -169,14 +169,14 @@ impl Metadata {
         }
         if !self.is_sound() {
             for file in meta::files_of(&self.file) {
-                keep(&file, aside)?;
+                preserve_in_folder(&file, aside)?;
             }
         }
         meta::rebuild(&self.file, &contents)?;
         Ok(contents.epoch)
     }
 
-    fn complete(&self, contents: &mut Contents, shards: u32) {
+    fn complete(&self, contents: &mut MetadataContents, shards: u32) {
         for (key, count) in &self.partitions {
             let stored = contents.entries.remove(key);
             let stored = stored.and_then(|stored| PartitionedTopic::read(&stored.value));
@@ -226,11 +226,11 @@ pub(crate) fn namespace_keys(namespace: &str, cluster: &str) -> [(String, Bytes)
 }
 
 /// Adds a key to the store's contents, unless the key already exists.
-pub(super) fn add(contents: &mut Contents, key: String, value: impl Into<Bytes>) {
+pub(super) fn add(contents: &mut MetadataContents, key: String, value: impl Into<Bytes>) {
     contents.revision += 1;
     let (value, version) = (value.into(), contents.revision);
     contents
         .entries
         .entry(key)
-        .or_insert(Versioned { value, version });
+        .or_insert(VersionedValue { value, version });
 }

@@ -3,28 +3,28 @@
 use std::collections::BTreeMap;
 
 use vela_engine::metadata::scalable::{
-    Registration, record_key, subscription_key, subscription_refusal,
+    ScalableSubscriptionRecord, record_key, subscription_key, subscription_refusal,
 };
 use vela_engine::name::TopicName;
-use vela_engine::scalable::{FoundLog, ScalableTopic};
+use vela_engine::scalable::{FoundSegmentLog, ScalableTopic};
 use vela_log::TopicState;
-use vela_log_io::meta::Contents;
+use vela_log_io::meta::MetadataContents;
 use vela_metadata::Table;
 
 use super::metadata::add;
 
 /// The logs of all topics and segments that share one `tenant/namespace/topic` path.
 #[derive(Debug)]
-struct Logs {
+struct TopicPathLogs {
     /// The name of any one of these logs.
     name: TopicName,
-    found: Vec<FoundLog>,
+    found: Vec<FoundSegmentLog>,
     /// The cursors found in these logs, by name, with their properties.
     cursors: BTreeMap<String, Vec<(String, String)>>,
 }
 
 /// The repair action for the scalable topic record of one path.
-enum Verdict {
+enum LayoutRepairAction {
     /// The path has only ordinary topics and no scalable topic record, so there is nothing to do.
     Ordinary,
     /// Keep the record, which lists every log that was found.
@@ -34,17 +34,17 @@ enum Verdict {
     Delete,
 }
 
-impl Logs {
-    fn verdict(&self, contents: Option<&Contents>, now_ms: u64) -> Verdict {
+impl TopicPathLogs {
+    fn verdict(&self, contents: Option<&MetadataContents>, now_ms: u64) -> LayoutRepairAction {
         let stored = contents.and_then(|it| it.entries.get(&record_key(&self.name)));
         let record = stored.and_then(|it| ScalableTopic::read(&it.value).ok());
         if (record.as_ref()).is_some_and(|it| self.unlisted(it).next().is_none()) {
-            Verdict::Keep
+            LayoutRepairAction::Keep
         } else if self.found.iter().any(|it| it.name.segment().is_some()) {
             let record = ScalableTopic::recover(&self.found, record.as_ref(), now_ms);
-            Verdict::Rebuild(Box::new(record))
+            LayoutRepairAction::Rebuild(Box::new(record))
         } else {
-            stored.map_or(Verdict::Ordinary, |_| Verdict::Delete)
+            stored.map_or(LayoutRepairAction::Ordinary, |_| LayoutRepairAction::Delete)
         }
     }
 
@@ -55,11 +55,11 @@ impl Logs {
 
     /// Registers a subscription for each cursor found. A segment without a cursor for the
     /// subscription will deliver all its messages, so that none is skipped.
-    fn register(&self, contents: &mut Contents) {
+    fn register(&self, contents: &mut MetadataContents) {
         for (subscription, properties) in &self.cursors {
             // Skip the broker's internal cursors, which belong to a single log.
             if subscription_refusal(&self.name, 0, subscription).is_none() {
-                let registration = Registration {
+                let registration = ScalableSubscriptionRecord {
                     since: 0,
                     queue: false,
                     properties: properties.clone(),
@@ -73,7 +73,7 @@ impl Logs {
 
 /// The logs that may belong to scalable topics, by topic path.
 #[derive(Debug, Default)]
-pub(super) struct ScalableLogs(BTreeMap<String, Logs>);
+pub(super) struct ScalableLogs(BTreeMap<String, TopicPathLogs>);
 
 impl ScalableLogs {
     /// Records a topic's log. Migration to a scalable topic terminates an ordinary topic, so an
@@ -83,12 +83,15 @@ impl ScalableLogs {
         if name.segment().is_none() && !is_terminated && !has_record {
             return;
         }
-        let logs = self.0.entry(name.path().to_owned()).or_insert(Logs {
-            name: name.clone(),
-            found: Vec::new(),
-            cursors: BTreeMap::new(),
-        });
-        logs.found.push(FoundLog {
+        let logs = self
+            .0
+            .entry(name.path().to_owned())
+            .or_insert(TopicPathLogs {
+                name: name.clone(),
+                found: Vec::new(),
+                cursors: BTreeMap::new(),
+            });
+        logs.found.push(FoundSegmentLog {
             name: name.clone(),
             is_terminated,
             entries: topic.ledgers.entries(),
@@ -98,20 +101,20 @@ impl ScalableLogs {
     }
 
     /// Returns one report line for each change that [`Self::complete`] would make.
-    pub(super) fn report(&self, contents: Option<&Contents>) -> Vec<String> {
+    pub(super) fn report(&self, contents: Option<&MetadataContents>) -> Vec<String> {
         let mut lines = Vec::new();
         for logs in self.0.values() {
             let topic = logs.name.scalable();
             match logs.verdict(contents, 0) {
-                Verdict::Ordinary | Verdict::Keep => {}
-                Verdict::Rebuild(record) => {
+                LayoutRepairAction::Ordinary | LayoutRepairAction::Keep => {}
+                LayoutRepairAction::Rebuild(record) => {
                     lines.push(format!(
                         "change: the layout and the subscriptions of {topic} are rebuilt from its segments"
                     ));
                     let left_out = |name| format!("lost: {name} does not fit into the layout of {topic}, and is not served");
                     lines.extend(logs.unlisted(&record).map(left_out));
                 }
-                Verdict::Delete => lines.push(format!(
+                LayoutRepairAction::Delete => lines.push(format!(
                     "change: {topic} is deleted, because it has no segments and an ordinary topic has its name"
                 )),
             }
@@ -120,21 +123,21 @@ impl ScalableLogs {
     }
 
     /// Updates the scalable topic keys of a lost or outdated metadata store to match the logs.
-    pub(super) fn complete(&self, contents: &mut Contents, now_ms: u64) {
+    pub(super) fn complete(&self, contents: &mut MetadataContents, now_ms: u64) {
         // Remove all "drained" marks, because a cursor may have been moved back since. Sealed
         // segments recreate their marks.
         contents.entries.retain(|key, _| !Table::Drained.has(key));
         for logs in self.0.values() {
             let key = record_key(&logs.name);
             match logs.verdict(Some(contents), now_ms) {
-                Verdict::Ordinary => {}
-                Verdict::Keep => logs.register(contents),
-                Verdict::Rebuild(record) => {
+                LayoutRepairAction::Ordinary => {}
+                LayoutRepairAction::Keep => logs.register(contents),
+                LayoutRepairAction::Rebuild(record) => {
                     contents.entries.remove(&key);
                     add(contents, key, record.write());
                     logs.register(contents);
                 }
-                Verdict::Delete => {
+                LayoutRepairAction::Delete => {
                     let subscriptions = subscription_key(&logs.name, "");
                     (contents.entries)
                         .retain(|it, _| *it != key && !it.starts_with(&subscriptions));

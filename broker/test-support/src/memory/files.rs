@@ -12,35 +12,38 @@ use bytes::Bytes;
 use vela_base::invariant::invariant;
 use vela_log::ShardState;
 use vela_log::block::{BlockHeader, PAGE, padded};
-use vela_log::catalog::Lost;
-use vela_log::sorted::{Disk, Done, FileId, Job, Output, PageCache, SegmentMap, Work, complete};
+use vela_log::catalog::LostCatalogTopic;
+use vela_log::sorted::{
+    BackgroundWork, BackgroundWorkResult, IndexPageCache, SegmentBlockMap, ShardFileAccess,
+    ShardFileId, TableJob, TableOutputParams, run_to_completion,
+};
 use vela_log::wal::{WalError, WalEvent};
 
-use super::{MemoryDisk, MemoryWal, State};
+use super::{MemoryDisk, MemoryWal, MemoryWalState};
 
 /// A simulated table file.
 #[derive(Clone, Debug, Default)]
-pub(super) struct MemoryFile {
+pub(super) struct MemoryTableFile {
     pub(super) bytes: Vec<u8>,
     pub(super) synced: bool,
 }
 
 /// A background job of the in-memory log that has been submitted and has not finished.
 #[derive(Debug)]
-pub(super) enum Task {
-    Waiting(Work),
+pub(super) enum MemoryWalTask {
+    Waiting(BackgroundWork),
     /// The job has run, and its writes remain to be applied. Each call is data to append to a file,
     /// or `None` to sync it.
     Writing {
-        calls: VecDeque<(FileId, Option<Vec<u8>>)>,
-        inputs: BTreeSet<FileId>,
-        done: Done,
+        calls: VecDeque<(ShardFileId, Option<Vec<u8>>)>,
+        inputs: BTreeSet<ShardFileId>,
+        done: BackgroundWorkResult,
     },
 }
 
 /// The kinds of background work. Jobs of the same kind run in order.
 #[derive(Copy, Clone, Debug, Eq, PartialEq)]
-pub enum Lane {
+pub enum BackgroundWorkKind {
     /// Reads of old entries and of idle topics' states.
     Read,
     /// Sort jobs, which build tables from the log.
@@ -49,23 +52,25 @@ pub enum Lane {
     Merge,
 }
 
-impl Lane {
-    pub(super) fn of(work: &Work) -> Self {
+impl BackgroundWorkKind {
+    pub(super) fn of(work: &BackgroundWork) -> Self {
         match work {
-            Work::Read(_) | Work::Ranges(_) | Work::Load(_) => Self::Read,
-            Work::Job(Job::Sort(_), _) => Self::Sort,
-            Work::Job(..) => Self::Merge,
+            BackgroundWork::Read(_) | BackgroundWork::Ranges(_) | BackgroundWork::Load(_) => {
+                Self::Read
+            }
+            BackgroundWork::Job(TableJob::Sort(_), _) => Self::Sort,
+            BackgroundWork::Job(..) => Self::Merge,
         }
     }
 }
 
-struct Recorder<'a> {
+struct RecordingDisk<'a> {
     disk: &'a MemoryDisk,
-    calls: RefCell<VecDeque<(FileId, Option<Vec<u8>>)>>,
-    inputs: RefCell<BTreeSet<FileId>>,
+    calls: RefCell<VecDeque<(ShardFileId, Option<Vec<u8>>)>>,
+    inputs: RefCell<BTreeSet<ShardFileId>>,
 }
 
-impl<'a> Recorder<'a> {
+impl<'a> RecordingDisk<'a> {
     fn new(disk: &'a MemoryDisk) -> Self {
         Self {
             disk,
@@ -76,7 +81,7 @@ impl<'a> Recorder<'a> {
 }
 
 impl MemoryDisk {
-    fn has_file(&self, file: FileId) -> bool {
+    fn has_file(&self, file: ShardFileId) -> bool {
         match file.as_segment() {
             Some(id) => self.segments.iter().any(|segment| segment.id == id),
             None => self.files.contains_key(&file),
@@ -85,7 +90,7 @@ impl MemoryDisk {
 
     /// Reads a byte range of a file. A segment is laid out as one header page followed by its
     /// blocks.
-    fn read_range(&self, file: FileId, offset: usize, len: usize) -> Option<Vec<u8>> {
+    fn read_range(&self, file: ShardFileId, offset: usize, len: usize) -> Option<Vec<u8>> {
         let part = |bytes: &[u8], at: usize| {
             let [start, end] = [offset, offset + len].map(|it| it.saturating_sub(at));
             let range = start.min(bytes.len())..end.min(bytes.len());
@@ -103,8 +108,8 @@ impl MemoryDisk {
         Some(found)
     }
 
-    fn segment_maps(&self, with_pages: bool) -> Vec<SegmentMap> {
-        let map = |segment: &vela_log::wal::Segment| {
+    fn segment_maps(&self, with_pages: bool) -> Vec<SegmentBlockMap> {
+        let map = |segment: &vela_log::wal::WalSegment| {
             let mut blocks = self.blocks.range(segment.first_seq..=segment.last_seq);
             let known = blocks.clone().take_while(|_| with_pages);
             let pages = known.scan(1, |next, (_, bytes)| {
@@ -114,7 +119,7 @@ impl MemoryDisk {
                 ))
             });
             let header = blocks.find_map(|(_, bytes)| BlockHeader::decode(bytes).ok());
-            SegmentMap {
+            SegmentBlockMap {
                 segment: segment.clone(),
                 nonce: header.map_or(0, |header| header.nonce),
                 epoch: header.map_or(0, |header| header.epoch),
@@ -126,15 +131,16 @@ impl MemoryDisk {
     }
 }
 
-impl Disk for Recorder<'_> {
+impl ShardFileAccess for RecordingDisk<'_> {
     fn shard(&self) -> u32 {
         self.disk.shard
     }
 
-    async fn read(&self, file: FileId, offset: u64, len: usize) -> Result<Bytes, WalError> {
+    async fn read(&self, file: ShardFileId, offset: u64, len: usize) -> Result<Bytes, WalError> {
         self.inputs.borrow_mut().insert(file);
-        let is_bad =
-            |(bad, at): (FileId, u64)| bad == file && (offset..offset + len as u64).contains(&at);
+        let is_bad = |(bad, at): (ShardFileId, u64)| {
+            bad == file && (offset..offset + len as u64).contains(&at)
+        };
         if self.disk.bad_sector.is_some_and(is_bad) {
             return Err(WalError::Unavailable("input/output error".into()));
         }
@@ -144,17 +150,17 @@ impl Disk for Recorder<'_> {
             .ok_or_else(|| self.damage(file, 0, "the file does not exist"))
     }
 
-    async fn append(&self, file: FileId, _: u64, data: &[u8]) -> Result<(), WalError> {
+    async fn append(&self, file: ShardFileId, _: u64, data: &[u8]) -> Result<(), WalError> {
         self.calls.borrow_mut().push_back((file, Some(data.into())));
         Ok(())
     }
 
-    async fn finish(&self, file: FileId) -> Result<(), WalError> {
+    async fn finish(&self, file: ShardFileId) -> Result<(), WalError> {
         self.calls.borrow_mut().push_back((file, None));
         Ok(())
     }
 
-    fn damage(&self, file: FileId, offset: u64, what: &str) -> WalError {
+    fn damage(&self, file: ShardFileId, offset: u64, what: &str) -> WalError {
         WalError::Corrupt {
             file: PathBuf::from(file.to_string()),
             offset,
@@ -164,42 +170,48 @@ impl Disk for Recorder<'_> {
     }
 }
 
-impl State {
-    fn run(&mut self, work: &Work) -> Task {
-        self.disk.last_table += u64::from(matches!(work, Work::Job(..)));
-        let recorder = Recorder::new(&self.disk);
-        let output = Output {
+impl MemoryWalState {
+    fn run(&mut self, work: &BackgroundWork) -> MemoryWalTask {
+        self.disk.last_table += u64::from(matches!(work, BackgroundWork::Job(..)));
+        let recorder = RecordingDisk::new(&self.disk);
+        let output = TableOutputParams {
             table: self.disk.last_table,
             salt: self.disk.last_table as u32,
             file_bytes: self.disk.options.segment_bytes as u64,
         };
         let segments = match work.blocks() {
-            Some(_) => self.disk.segment_maps(Lane::of(work) == Lane::Read),
+            Some(_) => self
+                .disk
+                .segment_maps(BackgroundWorkKind::of(work) == BackgroundWorkKind::Read),
             None => Vec::new(),
         };
-        let done = complete(work.run(&recorder, &PageCache::new(0), output, &segments));
+        let done =
+            run_to_completion(work.run(&recorder, &IndexPageCache::new(0), output, &segments));
         let (mut calls, inputs) = (recorder.calls.take(), recorder.inputs.take());
         let done = match self.fail_work.take() {
             Some(error) => work.fail(error),
             None => done,
         };
-        if matches!(done, Done::Sorted(Err(_)) | Done::Merged(Err(_))) {
+        if matches!(
+            done,
+            BackgroundWorkResult::Sorted(Err(_)) | BackgroundWorkResult::Merged(Err(_))
+        ) {
             calls.clear();
         }
-        Task::Writing {
+        MemoryWalTask::Writing {
             calls,
             inputs,
             done,
         }
     }
 
-    fn step(&mut self, lane: Lane) -> Option<()> {
+    fn step(&mut self, lane: BackgroundWorkKind) -> Option<()> {
         let index = self.tasks.iter().position(|(of, _)| *of == lane)?;
         let task = match self.tasks.remove(index)? {
-            (_, Task::Waiting(work)) => self.run(&work),
+            (_, MemoryWalTask::Waiting(work)) => self.run(&work),
             (_, task) => task,
         };
-        let Task::Writing {
+        let MemoryWalTask::Writing {
             mut calls,
             inputs,
             done,
@@ -210,7 +222,7 @@ impl State {
         let Some((file, data)) = calls.pop_front() else {
             let lost = inputs.iter().find(|file| !self.disk.has_file(**file));
             invariant!(
-                lane == Lane::Read || lost.is_none(),
+                lane == BackgroundWorkKind::Read || lost.is_none(),
                 "{lost:?} was deleted under a job"
             );
             self.events.push(WalEvent::Done(Box::new(done)));
@@ -219,7 +231,7 @@ impl State {
         let file = self.disk.files.entry(file).or_default();
         file.synced = data.is_none();
         file.bytes.extend(data.unwrap_or_default());
-        let task = Task::Writing {
+        let task = MemoryWalTask::Writing {
             calls,
             inputs,
             done,
@@ -231,12 +243,12 @@ impl State {
 
 impl MemoryWal {
     /// Returns whether any background work of this kind is pending.
-    pub fn has_work(&self, lane: Lane) -> bool {
+    pub fn has_work(&self, lane: BackgroundWorkKind) -> bool {
         self.lock().tasks.iter().any(|(of, _)| *of == lane)
     }
 
     /// Runs one step of the oldest background job of this kind. Returns `false` if there is none.
-    pub fn step_work(&self, lane: Lane) -> bool {
+    pub fn step_work(&self, lane: BackgroundWorkKind) -> bool {
         self.change(|state| state.step(lane).is_some())
     }
 
@@ -245,15 +257,15 @@ impl MemoryWal {
     /// # Errors
     /// Same as `ShardState::read_directories`.
     pub fn read_directories(&self, state: &mut ShardState) -> Result<(), WalError> {
-        complete(state.read_directories(&Recorder::new(&self.lock().disk)))
+        run_to_completion(state.read_directories(&RecordingDisk::new(&self.lock().disk)))
     }
 
     /// Runs [`ShardState::load_all`] on this log's files.
     ///
     /// # Errors
     /// Same as `ShardState::load_all`.
-    pub fn load_all(&self, state: &mut ShardState) -> Result<Vec<Lost>, WalError> {
-        complete(state.load_all(&Recorder::new(&self.lock().disk)))
+    pub fn load_all(&self, state: &mut ShardState) -> Result<Vec<LostCatalogTopic>, WalError> {
+        run_to_completion(state.load_all(&RecordingDisk::new(&self.lock().disk)))
     }
 
     /// Makes the next background job fail with `error`.
@@ -262,14 +274,14 @@ impl MemoryWal {
     }
 
     /// Returns the table files, each with its size in bytes.
-    pub fn files(&self) -> Vec<(FileId, u64)> {
+    pub fn files(&self) -> Vec<(ShardFileId, u64)> {
         let state = self.lock();
         let files = state.disk.files.iter();
         files.map(|(id, it)| (*id, it.bytes.len() as u64)).collect()
     }
 
     /// Corrupts a table file by inverting one byte.
-    pub fn damage_file(&self, file: FileId, offset: usize) {
+    pub fn damage_file(&self, file: ShardFileId, offset: usize) {
         let mut state = self.lock();
         let file = state.disk.files.get_mut(&file);
         if let Some(byte) = file.and_then(|file| file.bytes.get_mut(offset)) {
@@ -278,13 +290,13 @@ impl MemoryWal {
     }
 
     /// Simulates a bad sector: background reads that cover this byte of `file` fail.
-    pub fn break_sector(&self, file: FileId, offset: u64) {
+    pub fn break_sector(&self, file: ShardFileId, offset: u64) {
         self.lock().disk.bad_sector = Some((file, offset));
     }
 
     /// Deletes the table files that are not `needed`, as recovery does. Returns a needed file that
     /// is missing, if any.
-    pub fn keep_only(&self, needed: impl Iterator<Item = FileId>) -> Option<FileId> {
+    pub fn keep_only(&self, needed: impl Iterator<Item = ShardFileId>) -> Option<ShardFileId> {
         let (needed, disk): (BTreeSet<_>, _) = (needed.collect(), &mut self.lock().disk);
         disk.files.retain(|file, _| needed.contains(file));
         needed.into_iter().find(|file| !disk.has_file(*file))

@@ -7,13 +7,14 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
-use vela_log::block::salvage::pieces;
+use vela_log::block::salvage::salvage_records;
 use vela_log::block::{Block, BlockBuilder, BufferPool, HEADER_LEN, padded};
-use vela_log::sorted::FileId;
+use vela_log::sorted::ShardFileId;
 use vela_log::stored::header_in;
-use vela_log::tail::{self, End, Seen};
+use vela_log::tail::{self, LogEndState, TailBlockHeader};
 use vela_log::wal::{
-    BlockSource, Checkpoint, Recovery, Segment, Space, TornTail, Wake, WalError, WalEvent,
+    BlockSource, Checkpoint, DiskSpaceState, TornTail, WalError, WalEvent, WalRecovery, WalSegment,
+    WalWaker,
 };
 
 mod files;
@@ -21,12 +22,12 @@ mod wal;
 
 use vela_base::invariant::invariant;
 
-pub use self::files::Lane;
-use self::files::{MemoryFile, Task};
+pub use self::files::BackgroundWorkKind;
+use self::files::{MemoryTableFile, MemoryWalTask};
 
 /// Limits of a [`MemoryWal`].
 #[derive(Debug, Clone, Copy)]
-pub struct MemoryOptions {
+pub struct MemoryWalOptions {
     /// Maximum total size of the uncommitted blocks, in bytes.
     pub uncommitted_bytes_max: usize,
     /// Maximum number of pending reads.
@@ -35,7 +36,7 @@ pub struct MemoryOptions {
     pub segment_bytes: usize,
 }
 
-impl Default for MemoryOptions {
+impl Default for MemoryWalOptions {
     fn default() -> Self {
         Self {
             uncommitted_bytes_max: 32 << 20,
@@ -47,7 +48,7 @@ impl Default for MemoryOptions {
 
 /// The part of an in-flight block write that survives a simulated crash.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Kept {
+pub enum TornWrite {
     /// No part of the block reaches the disk.
     Nothing,
     /// Only the given number of leading bytes reaches the disk.
@@ -60,7 +61,7 @@ pub enum Kept {
 /// control it through another.
 #[derive(Clone)]
 pub struct MemoryWal {
-    state: Arc<Mutex<State>>,
+    state: Arc<Mutex<MemoryWalState>>,
 }
 
 /// The simulated disk contents that survive a crash; see [`MemoryWal::crash`].
@@ -68,25 +69,25 @@ pub struct MemoryWal {
 pub struct MemoryDisk {
     shard: u32,
     epoch: u64,
-    options: MemoryOptions,
+    options: MemoryWalOptions,
     blocks: BTreeMap<u64, Bytes>,
     sealed: u64,
-    segments: Vec<Segment>,
+    segments: Vec<WalSegment>,
     /// The id of the newest segment, dropped or not.
     last_id: u64,
     /// Ranges of dropped blocks, first and last.
     holes: Vec<(u64, u64)>,
     checkpoint: Option<Checkpoint>,
-    files: BTreeMap<FileId, MemoryFile>,
+    files: BTreeMap<ShardFileId, MemoryTableFile>,
     /// The id of the newest sorted table, including one whose job is still running.
     last_table: u64,
     /// A simulated bad sector: any read that covers this byte offset of this file fails.
-    bad_sector: Option<(FileId, u64)>,
+    bad_sector: Option<(ShardFileId, u64)>,
 }
 
-struct State {
+struct MemoryWalState {
     disk: MemoryDisk,
-    wake: Option<Wake>,
+    wake: Option<WalWaker>,
     next_seq: u64,
     committed: u64,
 
@@ -98,11 +99,11 @@ struct State {
     reads: VecDeque<(u64, u64)>,
     checkpoints: VecDeque<(u64, Checkpoint)>,
     events: Vec<WalEvent>,
-    tasks: VecDeque<(Lane, Task)>,
+    tasks: VecDeque<(BackgroundWorkKind, MemoryWalTask)>,
     fail_work: Option<WalError>,
     fail_next: Option<WalError>,
     failed: Option<WalError>,
-    space: Space,
+    space: DiskSpaceState,
     closed: bool,
 }
 
@@ -118,7 +119,7 @@ impl std::fmt::Debug for MemoryWal {
 
 impl MemoryDisk {
     /// Creates an empty simulated disk.
-    pub fn new(shard: u32, options: MemoryOptions) -> Self {
+    pub fn new(shard: u32, options: MemoryWalOptions) -> Self {
         Self {
             shard,
             epoch: 0,
@@ -140,8 +141,8 @@ impl MemoryDisk {
     pub fn reopen(
         mut self,
         epoch: u64,
-        wake: Option<Wake>,
-    ) -> Result<(MemoryWal, Recovery), WalError> {
+        wake: Option<WalWaker>,
+    ) -> Result<(MemoryWal, WalRecovery), WalError> {
         if epoch <= self.epoch {
             return Err(WalError::Fenced);
         }
@@ -157,18 +158,18 @@ impl MemoryDisk {
             s.last_seq = s.last_seq.min(last_seq);
             s.first_seq <= s.last_seq
         });
-        let source = Box::new(MemorySource {
+        let source = Box::new(MemoryBlockSource {
             shard: self.shard,
             blocks: self.blocks.clone(),
         });
-        let recovery = Recovery {
+        let recovery = WalRecovery {
             first_seq,
             last_seq,
             checkpoint: self.checkpoint.clone(),
             torn,
             source,
         };
-        let state = Arc::new(Mutex::new(State::new(self, wake)));
+        let state = Arc::new(Mutex::new(MemoryWalState::new(self, wake)));
         Ok((MemoryWal { state }, recovery))
     }
 
@@ -185,7 +186,7 @@ impl MemoryDisk {
             if let Ok(parsed) = Block::parse(bytes.clone()) {
                 let header = *parsed.block.header();
                 let (payload_len, whole) = (header.payload_len, parsed.is_whole());
-                seen.push(Seen {
+                seen.push(TailBlockHeader {
                     seq: *seq,
                     synced: header.synced,
                     payload_len,
@@ -195,13 +196,13 @@ impl MemoryDisk {
         }
         let (last, payload_len, bad) =
             match tail::end(self.sealed + 1, self.sealed, &self.holes, &seen) {
-                End::Whole { last } => (last, None, None),
-                End::Torn {
+                LogEndState::Whole { last } => (last, None, None),
+                LogEndState::Torn {
                     last,
                     payload_len,
                     bad,
                 } => (last, payload_len, Some(bad)),
-                End::Corrupt { seq } => {
+                LogEndState::Corrupt { seq } => {
                     return Err(damage(self.shard, seq, "a synced block is damaged"));
                 }
             };
@@ -255,12 +256,12 @@ fn damage(shard: u32, seq: u64, what: &str) -> WalError {
     }
 }
 
-struct MemorySource {
+struct MemoryBlockSource {
     shard: u32,
     blocks: BTreeMap<u64, Bytes>,
 }
 
-impl BlockSource for MemorySource {
+impl BlockSource for MemoryBlockSource {
     fn next(&mut self, seq: u64) -> Option<Result<Block, WalError>> {
         let (seq, bytes) = self.blocks.range(seq..).next()?;
         Some(parse_whole(self.shard, *seq, bytes))
@@ -270,7 +271,11 @@ impl BlockSource for MemorySource {
 fn salvage(bytes: &Bytes) -> Option<Block> {
     let (header, _) = header_in(bytes)?;
     let end = HEADER_LEN + header.payload_len as usize;
-    Block::salvaged(header.shard, header.seq, &pieces(bytes, end, header.salt))
+    Block::salvaged(
+        header.shard,
+        header.seq,
+        &salvage_records(bytes, end, header.salt),
+    )
 }
 
 fn parse_whole(shard: u32, seq: u64, bytes: &Bytes) -> Result<Block, WalError> {
@@ -281,8 +286,8 @@ fn parse_whole(shard: u32, seq: u64, bytes: &Bytes) -> Result<Block, WalError> {
     }
 }
 
-impl State {
-    fn new(disk: MemoryDisk, wake: Option<Wake>) -> Self {
+impl MemoryWalState {
+    fn new(disk: MemoryDisk, wake: Option<WalWaker>) -> Self {
         let committed = disk.sealed;
         Self {
             disk,
@@ -300,7 +305,7 @@ impl State {
             fail_work: None,
             fail_next: None,
             failed: None,
-            space: Space::Ok,
+            space: DiskSpaceState::Ok,
             closed: false,
         }
     }
@@ -323,13 +328,13 @@ impl State {
         }
         if let Some(error) = self.fail_next.take() {
             match &error {
-                error if error.heals() => self.space = Space::Full,
+                error if error.is_transient() => self.space = DiskSpaceState::Full,
                 _ => self.failed = Some(error.clone()),
             }
             self.events.push(WalEvent::Failed { error });
             return true;
         }
-        if self.space == Space::Full {
+        if self.space == DiskSpaceState::Full {
             return false;
         }
         if let Some(block) = self.pending.remove(at) {
@@ -366,7 +371,7 @@ impl State {
         }
         self.disk.last_id += 1;
         let id = self.disk.last_id;
-        self.disk.segments.push(Segment {
+        self.disk.segments.push(WalSegment {
             id,
             first_seq: seq,
             last_seq: seq,
@@ -393,19 +398,19 @@ impl State {
 
 impl MemoryWal {
     /// A new, empty shard.
-    pub fn new(shard: u32, epoch: u64, options: MemoryOptions, wake: Option<Wake>) -> Self {
+    pub fn new(shard: u32, epoch: u64, options: MemoryWalOptions, wake: Option<WalWaker>) -> Self {
         let mut disk = MemoryDisk::new(shard, options);
         disk.epoch = epoch;
         Self {
-            state: Arc::new(Mutex::new(State::new(disk, wake))),
+            state: Arc::new(Mutex::new(MemoryWalState::new(disk, wake))),
         }
     }
 
-    fn lock(&self) -> MutexGuard<'_, State> {
+    fn lock(&self) -> MutexGuard<'_, MemoryWalState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn change<R>(&self, change: impl FnOnce(&mut State) -> R) -> R {
+    fn change<R>(&self, change: impl FnOnce(&mut MemoryWalState) -> R) -> R {
         let (result, wake) = {
             let mut state = self.lock();
             (change(&mut state), state.wake.clone())
@@ -478,11 +483,11 @@ impl MemoryWal {
         self.lock().fail_next = Some(error);
     }
 
-    /// Resumes writing after a [transient](WalError::heals) error.
+    /// Resumes writing after a [transient](WalError::is_transient) error.
     pub fn retry(&self) {
         let mut state = self.lock();
-        if state.space == Space::Full {
-            state.space = Space::Ok;
+        if state.space == DiskSpaceState::Full {
+            state.space = DiskSpaceState::Ok;
         }
     }
 
@@ -510,7 +515,7 @@ impl MemoryWal {
     }
 
     /// Simulates a change of the disk space state, such as a full disk.
-    pub fn set_space(&self, space: Space) {
+    pub fn set_space(&self, space: DiskSpaceState) {
         self.change(|s| {
             s.space = space;
             s.events.push(WalEvent::Space(space));
@@ -519,16 +524,16 @@ impl MemoryWal {
 
     /// Simulates a crash and closes all handles. Completed writes survive, and `keep` decides how
     /// much of each pending block write does.
-    pub fn crash(&self, mut keep: impl FnMut(u64) -> Kept) -> MemoryDisk {
+    pub fn crash(&self, mut keep: impl FnMut(u64) -> TornWrite) -> MemoryDisk {
         let mut state = self.lock();
         state.closed = true;
         let pending = std::mem::take(&mut state.pending);
         for block in pending {
             let bytes = block.bytes();
             let kept = match keep(block.seq()) {
-                Kept::Nothing => continue,
-                Kept::Prefix(len) => bytes.slice(..len.min(bytes.len())),
-                Kept::All => bytes.clone(),
+                TornWrite::Nothing => continue,
+                TornWrite::Prefix(len) => bytes.slice(..len.min(bytes.len())),
+                TornWrite::All => bytes.clone(),
             };
             state.disk.blocks.insert(block.seq(), kept);
         }

@@ -2,10 +2,10 @@
 
 use bytes::Bytes;
 use vela_log::block::Block;
-use vela_log::sorted::{FileId, Work};
-use vela_log::wal::{Checkpoint, Segment, Space, Wal, WalError, WalEvent};
+use vela_log::sorted::{BackgroundWork, ShardFileId};
+use vela_log::wal::{Checkpoint, DiskSpaceState, Wal, WalError, WalEvent, WalSegment};
 
-use super::{Lane, MemoryWal, Task};
+use super::{BackgroundWorkKind, MemoryWal, MemoryWalTask};
 
 impl Wal for MemoryWal {
     fn epoch(&self) -> u64 {
@@ -94,11 +94,11 @@ impl Wal for MemoryWal {
         Ok(())
     }
 
-    fn space(&self) -> Space {
+    fn space(&self) -> DiskSpaceState {
         self.lock().space
     }
 
-    fn segments(&self) -> Vec<Segment> {
+    fn segments(&self) -> Vec<WalSegment> {
         self.lock().disk.segments.clone()
     }
 
@@ -106,12 +106,12 @@ impl Wal for MemoryWal {
         self.lock().drop_segment(id)
     }
 
-    fn begin(&mut self, work: Work) {
-        let task = (Lane::of(&work), Task::Waiting(work));
+    fn begin(&mut self, work: BackgroundWork) {
+        let task = (BackgroundWorkKind::of(&work), MemoryWalTask::Waiting(work));
         self.lock().tasks.push_back(task);
     }
 
-    fn drop_files(&mut self, files: Vec<FileId>) {
+    fn drop_files(&mut self, files: Vec<ShardFileId>) {
         self.lock()
             .disk
             .files

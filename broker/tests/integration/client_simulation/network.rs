@@ -5,15 +5,15 @@ use std::collections::{BTreeMap, VecDeque};
 use bytes::{Buf, Bytes, BytesMut};
 use vela_client::core::{ConnKey, Event, MILLIS, Machine, MachineConfig, Nanos, Ticket};
 use vela_codec::encode;
-use vela_test_support::memory::Kept;
+use vela_test_support::memory::TornWrite;
 
 use vela_simulator::rng::Rng;
-use vela_simulator::{Peer, World, WorldConfig};
+use vela_simulator::{ConnectionHandle, World, WorldConfig};
 
 /// A simulated connection, with the bytes in flight in each direction.
 struct Link {
     /// The broker's end of the connection, or `None` if it is not connected yet.
-    peer: Option<Peer>,
+    peer: Option<ConnectionHandle>,
     up: BytesMut,
     down: VecDeque<Bytes>,
 }
@@ -250,9 +250,9 @@ impl<S: Ticket> Network<S> {
         let rng = &mut self.rng;
         self.world.crash(|_, _| {
             if rng.one_in(2) {
-                Kept::Nothing
+                TornWrite::Nothing
             } else {
-                Kept::All
+                TornWrite::All
             }
         });
         for (conn, _) in std::mem::take(&mut self.links) {

@@ -5,9 +5,9 @@
 //! `NAME.pending` lists the window being sent. It is synced before the first entry is sent, so
 //! after a crash the entries at the end of the target can be recognized and are not sent twice.
 
-use super::positions::{Position, Positions, Run};
+use super::positions::{CopiedEntryRange, CopiedPositionMap, LedgerEntryPosition};
 use crate::TopicName;
-use crate::cli::fault::{Fault, Result};
+use crate::cli::fault::{ClusterOperationError, Result};
 use crate::topic::percent_encode;
 use serde::{Deserialize, Serialize};
 use std::fs::{self, File};
@@ -18,10 +18,10 @@ use vela_codec::checksum::crc32c;
 /// An entry that may have reached the target: its source position and the checksum of the bytes
 /// sent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Pending(pub(super) Position, pub(super) u32);
+pub(super) struct UnconfirmedCopiedEntry(pub(super) LedgerEntryPosition, pub(super) u32);
 
-pub(super) struct Journal {
-    pub(super) positions: Positions,
+pub(super) struct CopyProgressJournal {
+    pub(super) positions: CopiedPositionMap,
     path: PathBuf,
     file: File,
     header_len: u64,
@@ -31,10 +31,11 @@ pub(super) struct Journal {
 
 /// Runs a blocking file operation without stalling the tasks that copy other topics.
 fn on_disk<T>(path: &Path, work: impl FnOnce() -> io::Result<T>) -> Result<T> {
-    tokio::task::block_in_place(work).map_err(|error| Fault::permanent(error).at(path.display()))
+    tokio::task::block_in_place(work)
+        .map_err(|error| ClusterOperationError::permanent(error).at(path.display()))
 }
 
-impl Journal {
+impl CopyProgressJournal {
     pub(super) fn open(dir: &Path, source: &TopicName, target: &TopicName) -> Result<Self> {
         let header = format!(
             "{}\n",
@@ -46,7 +47,7 @@ impl Journal {
             "{name:.200}-{:08x}.copied",
             crc32c(header.as_bytes())
         ));
-        let mut positions = Positions::default();
+        let mut positions = CopiedPositionMap::default();
         let file = on_disk(&path, || {
             let file = File::options()
                 .read(true)
@@ -56,7 +57,7 @@ impl Journal {
             let (mut lines, mut line, mut whole) = (io::BufReader::new(&file), Vec::new(), 0);
             while lines.read_until(b'\n', &mut line)? > 0 && line.ends_with(b"\n") {
                 if whole > 0 {
-                    let runs: Vec<Run> = serde_json::from_slice(&line)?;
+                    let runs: Vec<CopiedEntryRange> = serde_json::from_slice(&line)?;
                     runs.into_iter().for_each(|run| positions.push(run));
                 } else if line != header.as_bytes() {
                     return Err(io::Error::other(
@@ -84,9 +85,9 @@ impl Journal {
     }
 
     /// Returns the entries after the last confirmed entry that may have been sent.
-    pub(super) fn pending(&self) -> Result<Vec<Pending>> {
+    pub(super) fn pending(&self) -> Result<Vec<UnconfirmedCopiedEntry>> {
         let path = self.path.with_extension("pending");
-        let mut pending: Vec<Pending> = on_disk(&path, || match fs::read(&path) {
+        let mut pending: Vec<UnconfirmedCopiedEntry> = on_disk(&path, || match fs::read(&path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
             read => Ok(serde_json::from_slice(&read?)?),
         })?;
@@ -95,7 +96,7 @@ impl Journal {
     }
 
     /// Records the entries that are about to be sent.
-    pub(super) fn begin(&self, window: &[Pending]) -> Result<()> {
+    pub(super) fn begin(&self, window: &[UnconfirmedCopiedEntry]) -> Result<()> {
         let temporary = self.path.with_extension("tmp");
         on_disk(&temporary, || {
             let mut file = File::create(&temporary)?;
@@ -109,7 +110,7 @@ impl Journal {
     }
 
     /// Records the positions of entries that the target has stored.
-    pub(super) fn confirm(&mut self, copied: Positions) -> Result<()> {
+    pub(super) fn confirm(&mut self, copied: CopiedPositionMap) -> Result<()> {
         if copied.0.is_empty() {
             return Ok(());
         }
@@ -129,7 +130,7 @@ impl Journal {
 
     /// Discards all recorded progress for the topic.
     pub(super) fn clear(&mut self) -> Result<()> {
-        self.positions = Positions::default();
+        self.positions = CopiedPositionMap::default();
         if self.is_dry_run {
             return Ok(());
         }

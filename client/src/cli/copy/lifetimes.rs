@@ -1,12 +1,12 @@
 //! Compares the policies that limit how long messages, subscriptions and topics live.
 
-use super::Job;
-use super::plan::Pair;
-use super::positions::Position;
+use super::TopicCopyJob;
+use super::plan::SourceTargetTopics;
+use super::positions::LedgerEntryPosition;
 use super::quotas::{self, BY_AGE, BY_SIZE};
-use super::stats::Snapshot;
+use super::stats::TopicStatsSnapshot;
 use crate::TopicName;
-use crate::cli::cluster::Cluster;
+use crate::cli::cluster::CliClusterClient;
 use crate::cli::fault::Result;
 use serde_json::Value;
 
@@ -23,7 +23,7 @@ fn owners(topic: &TopicName) -> [String; 2] {
 /// Fetches a policy or backlog quota of the topic or namespace at path `owner`. With `applied`,
 /// inherited values are included.
 pub(super) async fn read(
-    cluster: &Cluster,
+    cluster: &CliClusterClient,
     owner: &str,
     name: &str,
     applied: bool,
@@ -41,7 +41,7 @@ pub(super) async fn read(
 
 /// Returns the effective value of a policy or quota for a target topic, or `null` if the target
 /// does not report one.
-pub(super) async fn effective(job: &Job, topic: &TopicName, name: &str) -> Result<Value> {
+pub(super) async fn effective(job: &TopicCopyJob, topic: &TopicName, name: &str) -> Result<Value> {
     // Fall back to the namespace: a topic with one quota type of its own does not report the other
     // type, and in a dry run the topic may not exist.
     for owner in owners(topic) {
@@ -99,7 +99,11 @@ pub(super) fn is_stricter(name: &str, value: &Value, other: &Value) -> bool {
 
 /// Returns whether the target would delete acknowledged messages that the source's retention policy
 /// keeps.
-pub(super) async fn drops_history(job: &Job, pair: &Pair, source: &Snapshot) -> Result<bool> {
+pub(super) async fn drops_history(
+    job: &TopicCopyJob,
+    pair: &SourceTargetTopics,
+    source: &TopicStatsSnapshot,
+) -> Result<bool> {
     if source.slowest(|_| true).is_some_and(|it| !it.is_entry()) {
         return Ok(false);
     }
@@ -113,5 +117,6 @@ pub(super) async fn drops_history(job: &Job, pair: &Pair, source: &Snapshot) -> 
     let [minutes, mebibytes] = limits("retention", &retention);
     Ok(is_stricter("retention", &retention, &kept)
         && (source.internal.total_size >> 20 >= mebibytes
-            || quotas::age(&job.source, &pair.from, Position::EARLIEST).await? / 60 >= minutes))
+            || quotas::age(&job.source, &pair.from, LedgerEntryPosition::EARLIEST).await? / 60
+                >= minutes))
 }

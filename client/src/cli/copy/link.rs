@@ -4,10 +4,10 @@
 //! do neither: it forwards entries unchanged, and after any failure first checks which entries the
 //! target has stored.
 
-use super::positions::Position;
-use crate::cli::cluster::{Cluster, REDIRECTS_MAX};
-use crate::cli::fault::{Fault, Result};
-use crate::core::connection::{Address, Connection, base};
+use super::positions::LedgerEntryPosition;
+use crate::cli::cluster::{CliClusterClient, REDIRECTS_MAX};
+use crate::cli::fault::{ClusterOperationError, Result};
+use crate::core::connection::{ConnectionPoolKey, PooledBrokerConnection, base};
 use crate::core::{AuthData, MachineConfig};
 use crate::{Error, TopicName, net};
 use bytes::{Bytes, BytesMut};
@@ -25,12 +25,12 @@ use vela_proto::{
 /// The request id, producer id and consumer id. A connection has at most one of each at a time.
 pub(super) const ID: u64 = 1;
 
-pub(super) struct Link<'a> {
-    pub(super) cluster: &'a Cluster,
+pub(super) struct RawTopicConnection<'a> {
+    pub(super) cluster: &'a CliClusterClient,
     pub(super) topic: &'a TopicName,
-    connection: Connection,
-    reader: net::Reader,
-    writer: net::Writer,
+    connection: PooledBrokerConnection,
+    reader: net::BoxedReadHalf,
+    writer: net::BoxedWriteHalf,
     received: Cumulation,
     /// The unwritten remainder of the output buffer currently being sent.
     writing: Bytes,
@@ -38,10 +38,10 @@ pub(super) struct Link<'a> {
     challenge: Option<Bytes>,
 }
 
-impl<'a> Link<'a> {
+impl<'a> RawTopicConnection<'a> {
     /// Looks up and connects to the topic's owner, trying each service URL in turn.
-    pub(super) async fn open(cluster: &'a Cluster, topic: &'a TopicName) -> Result<Self> {
-        let mut last = Fault::permanent("there is no service URL");
+    pub(super) async fn open(cluster: &'a CliClusterClient, topic: &'a TopicName) -> Result<Self> {
+        let mut last = ClusterOperationError::permanent("there is no service URL");
         for url in &cluster.urls {
             match Self::look_up(cluster, topic, url).await {
                 Ok(link) => return Ok(link),
@@ -51,7 +51,11 @@ impl<'a> Link<'a> {
         Err(last)
     }
 
-    async fn look_up(cluster: &'a Cluster, topic: &'a TopicName, service: &str) -> Result<Self> {
+    async fn look_up(
+        cluster: &'a CliClusterClient,
+        topic: &'a TopicName,
+        service: &str,
+    ) -> Result<Self> {
         let mut link = Self::connect(cluster, topic, service, None).await?;
         let mut authoritative = None;
         for _ in 0..=REDIRECTS_MAX {
@@ -96,7 +100,7 @@ impl<'a> Link<'a> {
     }
 
     async fn connect(
-        cluster: &'a Cluster,
+        cluster: &'a CliClusterClient,
         topic: &'a TopicName,
         url: &str,
         proxy_to: Option<String>,
@@ -105,9 +109,9 @@ impl<'a> Link<'a> {
             tokio::time::timeout(cluster.timeout, net::connect(cluster.client.shared(), url)).await;
         let stream = stream.map_or_else(|_| Err(cluster.timed_out()), |stream| Ok(stream?));
         let (reader, writer) = stream.map_err(|fault| fault.at(url).at(cluster.role))?;
-        let mut connection = Connection::new(
+        let mut connection = PooledBrokerConnection::new(
             0,
-            Address {
+            ConnectionPoolKey {
                 url: url.to_owned(),
                 proxy_to,
                 slot: 0,
@@ -302,7 +306,7 @@ impl<'a> Link<'a> {
         });
     }
 
-    pub(super) fn acknowledge(&mut self, kind: AckType, entries: &[Position]) {
+    pub(super) fn acknowledge(&mut self, kind: AckType, entries: &[LedgerEntryPosition]) {
         let ack = Some(CommandAck {
             consumer_id: ID,
             ack_type: kind.into(),
@@ -316,27 +320,30 @@ impl<'a> Link<'a> {
         });
     }
 
-    pub(super) fn refused(&self, code: ServerError, message: &str) -> Fault {
-        Fault::from(Error::Broker {
+    pub(super) fn refused(&self, code: ServerError, message: &str) -> ClusterOperationError {
+        ClusterOperationError::from(Error::Broker {
             code,
             message: message.to_owned(),
         })
         .at(self.cluster.role)
     }
 
-    fn lost(&self, why: impl std::fmt::Display) -> Fault {
-        Fault::transient(why).at(self.cluster.role)
+    fn lost(&self, why: impl std::fmt::Display) -> ClusterOperationError {
+        ClusterOperationError::transient(why).at(self.cluster.role)
     }
 }
 
-async fn credentials(cluster: &Cluster, challenge: Option<Bytes>) -> Result<Option<AuthData>> {
+async fn credentials(
+    cluster: &CliClusterClient,
+    challenge: Option<Bytes>,
+) -> Result<Option<AuthData>> {
     let Some(auth) = &cluster.client.shared().auth else {
         return Ok(None);
     };
     let data = challenge
         .map_or_else(|| auth.data(), |data| auth.challenge(data))
         .await;
-    let data = data.map_err(|error| Fault::from(error).at(cluster.role))?;
+    let data = data.map_err(|error| ClusterOperationError::from(error).at(cluster.role))?;
     Ok(Some(AuthData {
         method: auth.method().to_owned(),
         data,

@@ -23,13 +23,13 @@ mod topic;
 mod writer;
 
 use super::args::Connection;
-use super::cluster::Cluster;
-use super::fault::Fault;
-use super::progress::Progress;
-use super::{Failure, Interrupt};
+use super::cluster::CliClusterClient;
+use super::fault::ClusterOperationError;
+use super::progress::CliProgressReporter;
+use super::{CliExitError, InterruptListener};
 use args::CopyTopics;
-use plan::Pair;
-use policies::Policies;
+use plan::SourceTargetTopics;
+use policies::PolicyCopier;
 use reader::StoredEntry;
 use serde_json::Value;
 use std::collections::BTreeMap;
@@ -40,7 +40,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::task::JoinSet;
-use topic::Transfer;
+use topic::TopicTransfer;
 
 /// The name of the copy's producer and consumers in the brokers' statistics.
 const NAME: &str = "vela-copy";
@@ -54,9 +54,9 @@ const HAS_OMISSIONS: u8 = 3;
 const HAS_OMISSIONS_FILE: &str = "has-omissions";
 
 /// The state shared by all topics of a `copy` run.
-struct Job {
-    source: Cluster,
-    target: Cluster,
+struct TopicCopyJob {
+    source: CliClusterClient,
+    target: CliClusterClient,
     state_dir: PathBuf,
     /// Whether `--append` is set, so that other producers may be using the target topics.
     appends: bool,
@@ -66,17 +66,17 @@ struct Job {
     has_omissions: AtomicBool,
     /// The policies that a dry run would have set so far, by `OWNER/NAME`.
     planned: Mutex<BTreeMap<String, Value>>,
-    progress: Mutex<Progress>,
+    progress: Mutex<CliProgressReporter>,
 }
 
 pub(super) async fn run(
     connection: &Connection,
     arguments: &CopyTopics,
-    mut interrupt: Interrupt,
-) -> Result<(), Failure> {
+    mut interrupt: InterruptListener,
+) -> Result<(), CliExitError> {
     let timeout = connection.operation_timeout;
-    let source = Cluster::new("source", connection, &arguments.admin_url, timeout).await?;
-    let mut target = Cluster::new(
+    let source = CliClusterClient::new("source", connection, &arguments.admin_url, timeout).await?;
+    let mut target = CliClusterClient::new(
         "target",
         &arguments.target.0,
         &arguments.to_admin_url,
@@ -89,7 +89,7 @@ pub(super) async fn run(
     } else {
         "copied"
     };
-    let job = Arc::new(Job {
+    let job = Arc::new(TopicCopyJob {
         source,
         target,
         planned: Mutex::default(),
@@ -98,11 +98,15 @@ pub(super) async fn run(
         state_dir: arguments.state_dir.clone(),
         appends: arguments.append,
         is_backlog_only: arguments.backlog_only,
-        progress: Mutex::new(Progress::new(verb, connection.quiet, connection.json)),
+        progress: Mutex::new(CliProgressReporter::new(
+            verb,
+            connection.quiet,
+            connection.json,
+        )),
     });
     let dir = &job.state_dir;
     let _lock = lock(dir)
-        .map_err(|error| Failure::new(format!("--state-dir {}: {error}", dir.display())))?;
+        .map_err(|error| CliExitError::new(format!("--state-dir {}: {error}", dir.display())))?;
     let ended = interrupt
         .unless(copy_all(&job, arguments))
         .await
@@ -113,13 +117,13 @@ pub(super) async fn run(
         job.report(&"dry run", "nothing was changed");
     }
     match (ended, progress.failed) {
-        (Some(()), 0) if job.take_omissions()? => Err(Failure {
+        (Some(()), 0) if job.take_omissions()? => Err(CliExitError {
             text: "the target's policies do not let it keep all messages".into(),
             code: HAS_OMISSIONS,
         }),
         (Some(()), 0) => Ok(()),
-        _ if arguments.dry_run => Err(Failure::new("the copy would not be complete")),
-        _ => Err(Failure::new(
+        _ if arguments.dry_run => Err(CliExitError::new("the copy would not be complete")),
+        _ => Err(CliExitError::new(
             "the copy is not complete; the same command continues it",
         )),
     }
@@ -137,7 +141,10 @@ fn lock(dir: &Path) -> std::io::Result<File> {
 
 /// Returns two lists: the topics to copy in full, and the explicitly named topics that were never
 /// deleted from the target and only get their messages again.
-async fn choose(job: &Job, arguments: &CopyTopics) -> Result<(Vec<Pair>, Vec<Pair>), Failure> {
+async fn choose(
+    job: &TopicCopyJob,
+    arguments: &CopyTopics,
+) -> Result<(Vec<SourceTargetTopics>, Vec<SourceTargetTopics>), CliExitError> {
     let (mut topics, mut survivors) = (Vec::new(), Vec::new());
     for pair in plan::topics(&job.source, arguments).await? {
         if !job.appends || !plan::has_survived(&job.source, &job.target, &pair).await? {
@@ -149,7 +156,7 @@ async fn choose(job: &Job, arguments: &CopyTopics) -> Result<(Vec<Pair>, Vec<Pai
         {
             job.warn(&pair.from, "was not deleted, and is left out");
         } else {
-            survivors.push(Pair {
+            survivors.push(SourceTargetTopics {
                 has_survived: true,
                 ..pair
             });
@@ -159,7 +166,7 @@ async fn choose(job: &Job, arguments: &CopyTopics) -> Result<(Vec<Pair>, Vec<Pai
 }
 
 /// Copies all topics. A failed topic is reported and counted, and the other topics continue.
-async fn copy_all(job: &Arc<Job>, arguments: &CopyTopics) -> Result<(), Failure> {
+async fn copy_all(job: &Arc<TopicCopyJob>, arguments: &CopyTopics) -> Result<(), CliExitError> {
     let mut running = JoinSet::new();
     let (topics, survivors) = choose(job, arguments).await?;
     for namespace in &arguments.namespace {
@@ -178,7 +185,7 @@ async fn copy_all(job: &Arc<Job>, arguments: &CopyTopics) -> Result<(), Failure>
             }
         }
     }
-    let mut policies = Policies::prepare(job, arguments, &topics).await?;
+    let mut policies = PolicyCopier::prepare(job, arguments, &topics).await?;
     for topic in topics.iter().chain(&survivors) {
         let mut pause = FIRST_PAUSE;
         let partitions = loop {
@@ -210,9 +217,9 @@ async fn copy_all(job: &Arc<Job>, arguments: &CopyTopics) -> Result<(), Failure>
     Ok(policies.finish(&topics).await?)
 }
 
-impl Job {
-    async fn copy(self: Arc<Self>, pair: Pair) {
-        let mut transfer = match Transfer::open(&self, &pair) {
+impl TopicCopyJob {
+    async fn copy(self: Arc<Self>, pair: SourceTargetTopics) {
+        let mut transfer = match TopicTransfer::open(&self, &pair) {
             Ok(transfer) => transfer,
             Err(fault) => return self.fail(&pair, &fault),
         };
@@ -230,7 +237,12 @@ impl Job {
 
     /// Waits for the backoff and returns `true`. Fails the topic instead if the error is permanent
     /// or the backoff exceeds the operation timeout.
-    async fn retry(&self, pair: &Pair, fault: &Fault, pause: &mut Duration) -> bool {
+    async fn retry(
+        &self,
+        pair: &SourceTargetTopics,
+        fault: &ClusterOperationError,
+        pause: &mut Duration,
+    ) -> bool {
         if !fault.transient || *pause > self.source.timeout {
             self.fail(pair, fault);
             return false;
@@ -241,14 +253,13 @@ impl Job {
         true
     }
 
-    fn note_omission(&self) -> Result<(), Fault> {
+    fn note_omission(&self) -> Result<(), ClusterOperationError> {
         self.has_omissions.store(true, Ordering::Relaxed);
         let path = self.state_dir.join(HAS_OMISSIONS_FILE);
         match self.target.is_dry_run {
             true => Ok(()),
-            false => {
-                fs::write(&path, "").map_err(|error| Fault::permanent(error).at(path.display()))
-            }
+            false => fs::write(&path, "")
+                .map_err(|error| ClusterOperationError::permanent(error).at(path.display())),
         }
     }
 
@@ -261,7 +272,7 @@ impl Job {
         Ok(is_recorded || self.has_omissions.load(Ordering::Relaxed))
     }
 
-    fn fail(&self, pair: &Pair, fault: &Fault) {
+    fn fail(&self, pair: &SourceTargetTopics, fault: &ClusterOperationError) {
         self.progress().failed += 1;
         self.warn(&pair.from, &format!("failed: {}", fault.text));
     }
@@ -294,7 +305,7 @@ impl Job {
         self.planned.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn progress(&self) -> MutexGuard<'_, Progress> {
+    fn progress(&self) -> MutexGuard<'_, CliProgressReporter> {
         self.progress.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -1,11 +1,11 @@
 //! Finds the topics to copy, and creates them in the target.
 
-use super::Job;
+use super::TopicCopyJob;
 use super::args::CopyTopics;
 use crate::TopicName;
-use crate::cli::Failure;
-use crate::cli::cluster::Cluster;
-use crate::cli::fault::{Fault, Result};
+use crate::cli::CliExitError;
+use crate::cli::cluster::CliClusterClient;
+use crate::cli::fault::{ClusterOperationError, Result};
 use crate::client::MAX_PARTITIONS;
 use serde::Deserialize;
 use serde_json::{Map, Value};
@@ -16,7 +16,7 @@ const SYSTEM_TOPICS: [&str; 2] = ["__change_events", "__transaction_"];
 
 /// A source topic and the corresponding target topic.
 #[derive(Clone)]
-pub(super) struct Pair {
+pub(super) struct SourceTargetTopics {
     pub(super) from: TopicName,
     pub(super) to: TopicName,
     /// Whether the source is a backup of the very topic that still exists in the target. Only
@@ -26,14 +26,14 @@ pub(super) struct Pair {
 
 /// Returns the topics selected by the arguments, without duplicates.
 pub(super) async fn topics(
-    source: &Cluster,
+    source: &CliClusterClient,
     arguments: &CopyTopics,
-) -> std::result::Result<Vec<Pair>, Failure> {
+) -> std::result::Result<Vec<SourceTargetTopics>, CliExitError> {
     let mut named = Vec::new();
     for topic in &arguments.topics {
         let topic = TopicName::parse(topic)?;
         if !topic.is_persistent() || topic.partition_index().is_some() {
-            return Err(Failure::usage(format!(
+            return Err(CliExitError::usage(format!(
                 "{topic}: only whole, persistent topics can be copied"
             )));
         }
@@ -43,9 +43,9 @@ pub(super) async fn topics(
         for list in ["", "/partitioned"] {
             let topics: Option<Vec<String>> =
                 source.get(&format!("persistent/{namespace}{list}")).await?;
-            for topic in topics
-                .ok_or_else(|| Failure::new(format!("the source has no namespace {namespace}")))?
-            {
+            for topic in topics.ok_or_else(|| {
+                CliExitError::new(format!("the source has no namespace {namespace}"))
+            })? {
                 let topic = TopicName::parse(&topic)?.base();
                 let system = SYSTEM_TOPICS
                     .iter()
@@ -63,13 +63,13 @@ pub(super) async fn topics(
             .as_deref()
             .unwrap_or(from.namespace());
         let to = TopicName::parse(&format!("persistent://{namespace}/{}", from.local()))?;
-        let pair = pairs.entry(to.to_string()).or_insert(Pair {
+        let pair = pairs.entry(to.to_string()).or_insert(SourceTargetTopics {
             from: from.clone(),
             to,
             has_survived: false,
         });
         if pair.from != from {
-            return Err(Failure::usage(format!(
+            return Err(CliExitError::usage(format!(
                 "{} and {from} would both be copied to {}",
                 pair.from, pair.to
             )));
@@ -79,14 +79,17 @@ pub(super) async fn topics(
 }
 
 /// Lists the scalable topics of a namespace, which the list of persistent topics omits.
-pub(super) async fn scalable_topics(source: &Cluster, namespace: &str) -> Result<Vec<String>> {
+pub(super) async fn scalable_topics(
+    source: &CliClusterClient,
+    namespace: &str,
+) -> Result<Vec<String>> {
     let names = source
         .get_if_served(&format!("scalable/{namespace}"))
         .await?;
     Ok(names.unwrap_or_default())
 }
 
-pub(super) async fn partitions(cluster: &Cluster, topic: &TopicName) -> Result<u32> {
+pub(super) async fn partitions(cluster: &CliClusterClient, topic: &TopicName) -> Result<u32> {
     #[derive(Deserialize)]
     struct Metadata {
         partitions: u32,
@@ -96,7 +99,7 @@ pub(super) async fn partitions(cluster: &Cluster, topic: &TopicName) -> Result<u
         .await?;
     match metadata.map_or(0, |metadata| metadata.partitions) {
         count @ ..=MAX_PARTITIONS => Ok(count),
-        count => Err(Fault::permanent(format!(
+        count => Err(ClusterOperationError::permanent(format!(
             "it has {count} partitions; the limit is {MAX_PARTITIONS}"
         ))),
     }
@@ -104,16 +107,22 @@ pub(super) async fn partitions(cluster: &Cluster, topic: &TopicName) -> Result<u
 
 /// Returns whether the source is a backup of the very topic that the target has, by comparing their
 /// creation times.
-pub(super) async fn has_survived(source: &Cluster, target: &Cluster, pair: &Pair) -> Result<bool> {
+pub(super) async fn has_survived(
+    source: &CliClusterClient,
+    target: &CliClusterClient,
+    pair: &SourceTargetTopics,
+) -> Result<bool> {
     let is_partitioned = partitions(source, &pair.from).await? > 0;
-    let created = async |cluster: &Cluster, topic: &TopicName| {
+    let created = async |cluster: &CliClusterClient, topic: &TopicName| {
         let first = if is_partitioned {
             topic.partition(0)
         } else {
             topic.clone()
         };
         let stats: Option<Value> = cluster.get(&format!("{}/stats", first.rest_path())).await?;
-        Ok::<_, Fault>(stats.and_then(|it| it.get("topicCreationTimeStamp")?.as_u64()))
+        Ok::<_, ClusterOperationError>(
+            stats.and_then(|it| it.get("topicCreationTimeStamp")?.as_u64()),
+        )
     };
     let time = created(source, &pair.from).await?;
     Ok(time > Some(0) && time == created(target, &pair.to).await?)
@@ -121,8 +130,11 @@ pub(super) async fn has_survived(source: &Cluster, target: &Cluster, pair: &Pair
 
 /// Creates the target topic with the source's partition count and properties. Returns its
 /// partitions, or the topic itself if it is not partitioned.
-pub(super) async fn create(job: &Job, pair: &Pair) -> Result<Vec<Pair>> {
-    let Job { source, target, .. } = job;
+pub(super) async fn create(
+    job: &TopicCopyJob,
+    pair: &SourceTargetTopics,
+) -> Result<Vec<SourceTargetTopics>> {
+    let TopicCopyJob { source, target, .. } = job;
     let (from, to) = (pair.from.rest_path(), pair.to.rest_path());
     let wanted = partitions(source, &pair.from).await?;
     if wanted > 0 {
@@ -136,7 +148,9 @@ pub(super) async fn create(job: &Job, pair: &Pair) -> Result<Vec<Pair>> {
     {
         target.create(&to, &Value::Null).await?;
     } else {
-        return Err(Fault::permanent("the source has no such topic"));
+        return Err(ClusterOperationError::permanent(
+            "the source has no such topic",
+        ));
     }
     let found = partitions(target, &pair.to).await?;
     let is_absent = target.is_dry_run
@@ -147,7 +161,7 @@ pub(super) async fn create(job: &Job, pair: &Pair) -> Result<Vec<Pair>> {
             .post(&format!("{to}/partitions"), &wanted.into())
             .await?;
     } else if found != wanted && !is_absent {
-        return Err(Fault::permanent(format!(
+        return Err(ClusterOperationError::permanent(format!(
             "it has {wanted} partitions in the source and {found} in the target, so keys would change their partition. \
              Delete it there, or use --to-namespace"
         )));
@@ -168,7 +182,7 @@ pub(super) async fn create(job: &Job, pair: &Pair) -> Result<Vec<Pair>> {
             .create(&format!("{to}/properties"), &properties.into())
             .await?;
     }
-    let partition = |index| Pair {
+    let partition = |index| SourceTargetTopics {
         from: pair.from.partition(index),
         to: pair.to.partition(index),
         has_survived: pair.has_survived,

@@ -4,14 +4,14 @@
 //! messages are copied. Rate limits and stricter limits are set afterwards, because they would
 //! restrict the copy itself.
 
-use super::Job;
+use super::TopicCopyJob;
 use super::args::CopyTopics;
 use super::lifetimes::{self, effective, is_stricter};
-use super::plan::{self, Pair};
+use super::plan::{self, SourceTargetTopics};
 use super::quotas::{self, BY_AGE, BY_SIZE};
-use super::stats::{InternalStats, Snapshot};
+use super::stats::{InternalStats, TopicStatsSnapshot};
 use crate::TopicName;
-use crate::cli::fault::{Fault, Result};
+use crate::cli::fault::{ClusterOperationError, Result};
 use crate::topic::percent_encode;
 use serde_json::{Value, json};
 use std::collections::btree_map::Entry;
@@ -30,7 +30,7 @@ const OF_TOPICS: &str = "maxProducers maxConsumers maxUnackedMessagesOnConsumer 
     maxMessageSize deduplicationEnabled";
 
 /// Permissions: the actions of each role, or the roles of each subscription.
-type Grants = BTreeMap<String, BTreeSet<String>>;
+type PermissionGrants = BTreeMap<String, BTreeSet<String>>;
 
 /// Returns whether `value` is what the route returns when its policy is not set.
 fn is_unset(route: &str, value: &Value) -> bool {
@@ -47,8 +47,8 @@ fn is_unset(route: &str, value: &Value) -> bool {
 
 /// A namespace or topic whose policies are copied, with its admin API paths in the source and the
 /// target.
-struct Owner<'a> {
-    job: &'a Job,
+struct PolicyCopyScope<'a> {
+    job: &'a TopicCopyJob,
     from: String,
     to: String,
     is_topic: bool,
@@ -59,8 +59,8 @@ struct Owner<'a> {
     has_newer_messages: bool,
 }
 
-impl<'a> Owner<'a> {
-    fn namespace(job: &'a Job, from: &str, to: &str) -> Self {
+impl<'a> PolicyCopyScope<'a> {
+    fn namespace(job: &'a TopicCopyJob, from: &str, to: &str) -> Self {
         Self {
             job,
             from: format!("namespaces/{from}"),
@@ -72,7 +72,7 @@ impl<'a> Owner<'a> {
         }
     }
 
-    fn topic(job: &'a Job, pair: &Pair) -> Self {
+    fn topic(job: &'a TopicCopyJob, pair: &SourceTargetTopics) -> Self {
         Self {
             job,
             from: pair.from.rest_path(),
@@ -85,7 +85,8 @@ impl<'a> Owner<'a> {
     }
 
     async fn copy_policy(&self, route: &str) -> Result<()> {
-        let (Job { source, target, .. }, path) = (self.job, format!("{}/{route}", self.to));
+        let (TopicCopyJob { source, target, .. }, path) =
+            (self.job, format!("{}/{route}", self.to));
         let value = source.policy(&format!("{}/{route}", self.from)).await?;
         if is_unset(route, &value) {
             return Ok(());
@@ -206,7 +207,9 @@ impl<'a> Owner<'a> {
             {
                 continue;
             }
-            let found = Snapshot::read(target, &topic).await?.unwrap_or_default();
+            let found = TopicStatsSnapshot::read(target, &topic)
+                .await?
+                .unwrap_or_default();
             if quotas::is_exceeded(target, &topic, &found, limit, is_size).await? {
                 return Ok(Some(topic));
             }
@@ -229,7 +232,7 @@ impl<'a> Owner<'a> {
 
     /// Preserves a topic-level list of replication clusters that excludes some of the target's
     /// clusters.
-    async fn confine(&self, pair: &Pair) -> Result<()> {
+    async fn confine(&self, pair: &SourceTargetTopics) -> Result<()> {
         let own = self
             .job
             .source
@@ -267,7 +270,7 @@ impl<'a> Owner<'a> {
     }
 
     async fn copy_quotas(&self) -> Result<()> {
-        let Job { source, target, .. } = self.job;
+        let TopicCopyJob { source, target, .. } = self.job;
         let quotas = source
             .policy(&format!("{}/backlogQuotaMap", self.from))
             .await?;
@@ -298,7 +301,7 @@ impl<'a> Owner<'a> {
         Ok(())
     }
 
-    async fn grants(&self, route: &str) -> Result<Grants> {
+    async fn grants(&self, route: &str) -> Result<PermissionGrants> {
         Ok(self
             .job
             .source
@@ -309,7 +312,7 @@ impl<'a> Owner<'a> {
 
     /// Returns the grants set directly on the target, without inherited grants. For a topic, only
     /// the namespace's policy document distinguishes the two.
-    async fn own_grants(&self, route: &str) -> Result<Grants> {
+    async fn own_grants(&self, route: &str) -> Result<PermissionGrants> {
         let target = &self.job.target;
         let Some(topic) = self.topics.first().filter(|_| self.is_topic) else {
             return Ok(target
@@ -323,12 +326,12 @@ impl<'a> Owner<'a> {
         let own = namespace
             .pointer("/auth_policies/destination_auth")
             .and_then(|it| it.get(topic.as_str()));
-        own.map_or(Ok(Grants::new()), |it| {
-            serde_json::from_value(it.clone()).map_err(Fault::permanent)
+        own.map_or(Ok(PermissionGrants::new()), |it| {
+            serde_json::from_value(it.clone()).map_err(ClusterOperationError::permanent)
         })
     }
 
-    async fn copy_grants(&self, route: &str, inherited: &Grants) -> Result<()> {
+    async fn copy_grants(&self, route: &str, inherited: &PermissionGrants) -> Result<()> {
         for (name, mut own) in self.grants(route).await? {
             own.retain(|it| !inherited.get(&name).is_some_and(|all| all.contains(it)));
             if own.is_empty() {
@@ -351,20 +354,20 @@ impl<'a> Owner<'a> {
     }
 }
 
-pub(super) struct Policies<'a> {
-    job: &'a Job,
+pub(super) struct PolicyCopier<'a> {
+    job: &'a TopicCopyJob,
     is_wanted: bool,
-    namespaces: Vec<Owner<'a>>,
+    namespaces: Vec<PolicyCopyScope<'a>>,
     /// The paths of the topics that had messages in the target before this run.
     with_newer_messages: BTreeSet<String>,
 }
 
-impl<'a> Policies<'a> {
+impl<'a> PolicyCopier<'a> {
     /// Creates the tenants and namespaces that are missing.
     pub(super) async fn prepare(
-        job: &'a Job,
+        job: &'a TopicCopyJob,
         arguments: &CopyTopics,
-        topics: &[Pair],
+        topics: &[SourceTargetTopics],
     ) -> Result<Self> {
         let mut this = Self {
             job,
@@ -378,17 +381,17 @@ impl<'a> Policies<'a> {
         let named = arguments.namespace.iter().map(String::as_str);
         let all = BTreeSet::from_iter(named.chain(topics.iter().map(|it| it.from.namespace())));
         if all.len() > 1 && arguments.to_namespace.is_some() {
-            return Err(Fault::permanent(
+            return Err(ClusterOperationError::permanent(
                 "--to-namespace can take the policies of only one namespace",
             ));
         }
         for from in all {
             let to = arguments.to_namespace.as_deref().unwrap_or(from);
-            let mut namespace = Owner::namespace(job, from, to);
+            let mut namespace = PolicyCopyScope::namespace(job, from, to);
             let within = topics.iter().filter(|it| it.from.namespace() == from);
             namespace.topics = within.map(|it| it.to.clone()).collect();
             if job.source.get::<Value>(&namespace.from).await?.is_none() {
-                return Err(Fault::permanent(format!(
+                return Err(ClusterOperationError::permanent(format!(
                     "the source has no namespace {from}"
                 )));
             }
@@ -399,8 +402,9 @@ impl<'a> Policies<'a> {
             let is_missing = job.target.get::<Value>(&namespace.to).await?.is_none();
             if is_missing {
                 if !job.target.is_dry_run {
-                    std::fs::write(&created, to)
-                        .map_err(|error| Fault::permanent(error).at(created.display()))?;
+                    std::fs::write(&created, to).map_err(|error| {
+                        ClusterOperationError::permanent(error).at(created.display())
+                    })?;
                 }
                 create_tenant(job, from, to).await?;
                 job.target.create(&namespace.to, &Value::Null).await?;
@@ -421,11 +425,11 @@ impl<'a> Policies<'a> {
         Ok(this)
     }
 
-    pub(super) async fn before_messages(&mut self, pair: &Pair) -> Result<()> {
+    pub(super) async fn before_messages(&mut self, pair: &SourceTargetTopics) -> Result<()> {
         if !self.is_wanted {
             return Ok(());
         }
-        let mut topic = Owner::topic(self.job, pair);
+        let mut topic = PolicyCopyScope::topic(self.job, pair);
         topic.is_before_messages = true;
         for partition in topic.partitions().await? {
             let stats = InternalStats::read(&self.job.target, &partition).await?;
@@ -445,14 +449,14 @@ impl<'a> Policies<'a> {
 
     /// Sets the remaining policies and permissions, if all messages were copied. Policies that
     /// restrict roles are set before the grants.
-    pub(super) async fn finish(self, topics: &[Pair]) -> Result<()> {
+    pub(super) async fn finish(self, topics: &[SourceTargetTopics]) -> Result<()> {
         if !self.is_wanted || self.job.progress().failed > 0 {
             return Ok(());
         }
         // A namespace's TTL or quota takes effect immediately, so set the topic-level overrides
         // first.
         for pair in topics {
-            let mut topic = Owner::topic(self.job, pair);
+            let mut topic = PolicyCopyScope::topic(self.job, pair);
             topic.has_newer_messages = self.with_newer_messages.contains(&topic.to);
             if let Err(fault) = topic.copy_policies().await {
                 self.job.fail(pair, &fault);
@@ -464,7 +468,9 @@ impl<'a> Policies<'a> {
         for namespace in &self.namespaces {
             namespace.copy_policies().await?;
             for route in ["permissions/subscription", "permissions"] {
-                namespace.copy_grants(route, &Grants::new()).await?;
+                namespace
+                    .copy_grants(route, &PermissionGrants::new())
+                    .await?;
             }
         }
         // A topic's permissions include those inherited from its namespace, which must not be
@@ -475,11 +481,12 @@ impl<'a> Policies<'a> {
                 let grants = match inherited.entry(pair.from.namespace()) {
                     Entry::Occupied(it) => it.into_mut(),
                     Entry::Vacant(it) => {
-                        let namespace = Owner::namespace(self.job, it.key(), pair.to.namespace());
+                        let namespace =
+                            PolicyCopyScope::namespace(self.job, it.key(), pair.to.namespace());
                         it.insert(namespace.grants("permissions").await?)
                     }
                 };
-                let topic = Owner::topic(self.job, pair);
+                let topic = PolicyCopyScope::topic(self.job, pair);
                 topic.copy_grants("permissions", grants).await
             };
             if let Err(fault) = copy.await {
@@ -492,7 +499,11 @@ impl<'a> Policies<'a> {
 
 /// Creates a namespace's tenant in the target with the source tenant's admin roles, unless it
 /// exists.
-async fn create_tenant(Job { source, target, .. }: &Job, from: &str, to: &str) -> Result<()> {
+async fn create_tenant(
+    TopicCopyJob { source, target, .. }: &TopicCopyJob,
+    from: &str,
+    to: &str,
+) -> Result<()> {
     let [from, to] =
         [from, to].map(|it| format!("tenants/{}", it.split('/').next().unwrap_or_default()));
     if target.get::<Value>(&to).await?.is_some() {

@@ -6,9 +6,9 @@ use vela_proto::MessageIdData;
 
 /// A ledger id and an entry id. Entry -1 is the position before a ledger's first entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub(super) struct Position(pub(super) i64, pub(super) i64);
+pub(super) struct LedgerEntryPosition(pub(super) i64, pub(super) i64);
 
-impl Position {
+impl LedgerEntryPosition {
     pub(super) const EARLIEST: Self = Self(-1, -1);
 
     pub(super) fn of(id: &MessageIdData) -> Self {
@@ -34,7 +34,7 @@ impl Position {
     }
 }
 
-impl fmt::Display for Position {
+impl fmt::Display for LedgerEntryPosition {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}:{}", self.0, self.1)
     }
@@ -42,15 +42,15 @@ impl fmt::Display for Position {
 
 /// A range of entries that are consecutive in both the source and the target.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Run {
-    pub(super) source: Position,
-    pub(super) target: Position,
+pub(super) struct CopiedEntryRange {
+    pub(super) source: LedgerEntryPosition,
+    pub(super) target: LedgerEntryPosition,
     pub(super) entries: i64,
 }
 
-impl Run {
+impl CopiedEntryRange {
     /// Returns how many entries of this range are at or before the source position `at`.
-    fn through(&self, at: Position) -> i64 {
+    fn through(&self, at: LedgerEntryPosition) -> i64 {
         if at < self.source {
             0
         } else if at >= self.source.plus(self.entries) {
@@ -64,10 +64,10 @@ impl Run {
 /// The mapping from source to target positions, as ascending ranges. There is about one range per
 /// source or target ledger.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(super) struct Positions(pub(super) Vec<Run>);
+pub(super) struct CopiedPositionMap(pub(super) Vec<CopiedEntryRange>);
 
-impl Positions {
-    pub(super) fn push(&mut self, run: Run) {
+impl CopiedPositionMap {
+    pub(super) fn push(&mut self, run: CopiedEntryRange) {
         match self.0.last_mut() {
             Some(last)
                 if (
@@ -81,20 +81,20 @@ impl Positions {
         }
     }
 
-    pub(super) fn last_source(&self) -> Position {
-        self.0
-            .last()
-            .map_or(Position::EARLIEST, |run| run.source.plus(run.entries - 1))
+    pub(super) fn last_source(&self) -> LedgerEntryPosition {
+        self.0.last().map_or(LedgerEntryPosition::EARLIEST, |run| {
+            run.source.plus(run.entries - 1)
+        })
     }
 
-    pub(super) fn last_target(&self) -> Position {
-        self.0
-            .last()
-            .map_or(Position::EARLIEST, |run| run.target.plus(run.entries - 1))
+    pub(super) fn last_target(&self) -> LedgerEntryPosition {
+        self.0.last().map_or(LedgerEntryPosition::EARLIEST, |run| {
+            run.target.plus(run.entries - 1)
+        })
     }
 
     /// Returns the target position of the last copied entry at or before the source position `at`.
-    pub(super) fn at_or_before(&self, at: Position) -> Option<Position> {
+    pub(super) fn at_or_before(&self, at: LedgerEntryPosition) -> Option<LedgerEntryPosition> {
         let run = self.0.get(
             self.0
                 .partition_point(|run| run.source <= at)
@@ -107,9 +107,9 @@ impl Positions {
     /// `last`.
     pub(super) fn between(
         &self,
-        after: Position,
-        last: Position,
-    ) -> impl Iterator<Item = Position> {
+        after: LedgerEntryPosition,
+        last: LedgerEntryPosition,
+    ) -> impl Iterator<Item = LedgerEntryPosition> {
         let passed = self
             .0
             .partition_point(|run| run.through(after) == run.entries);

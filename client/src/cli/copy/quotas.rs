@@ -6,14 +6,14 @@
 //! unacknowledged target message precedes it.
 
 use super::lifetimes::effective;
-use super::plan::Pair;
-use super::positions::Position;
+use super::plan::SourceTargetTopics;
+use super::positions::LedgerEntryPosition;
 use super::reader::{EntryReader, StoredEntry};
-use super::stats::Snapshot;
-use super::{Job, NAME};
+use super::stats::TopicStatsSnapshot;
+use super::{NAME, TopicCopyJob};
 use crate::TopicName;
-use crate::cli::cluster::Cluster;
-use crate::cli::fault::{Fault, Result};
+use crate::cli::cluster::CliClusterClient;
+use crate::cli::fault::{ClusterOperationError, Result};
 use serde_json::Value;
 use std::time::{Duration, SystemTime};
 use vela_codec::entry::Entry;
@@ -26,7 +26,7 @@ const ENTRY_GROWTH: u64 = 40;
 
 /// The backlog limits of one target topic or partition.
 #[derive(Default)]
-pub(super) struct Quotas {
+pub(super) struct TargetBacklogQuotas {
     /// The backlog size limit in bytes.
     size: Option<u64>,
     /// The age in seconds at which the target refuses producers.
@@ -35,18 +35,18 @@ pub(super) struct Quotas {
     expiring_age: Option<u64>,
     /// A cached measurement: a start position of the target's backlog, and the number of bytes that
     /// precede it in its ledger.
-    measured: Option<(Position, u64)>,
+    measured: Option<(LedgerEntryPosition, u64)>,
     /// The size in bytes and the start position of the source's backlog. Already acknowledged
     /// entries may only be copied if this much quota remains.
-    reserved: Option<(u64, Position)>,
+    reserved: Option<(u64, LedgerEntryPosition)>,
 }
 
 /// Reads the entries after a position and returns their total size. Stops once the size reaches
 /// `enough`.
 async fn measure(
-    cluster: &Cluster,
+    cluster: &CliClusterClient,
     topic: &TopicName,
-    after: Position,
+    after: LedgerEntryPosition,
     enough: u64,
 ) -> Result<u64> {
     let (mut reader, mut bytes) = (EntryReader::open(cluster, topic, after, false).await?, 0);
@@ -60,7 +60,11 @@ async fn measure(
 }
 
 /// Returns the age in seconds of the first entry after a position, or 0 if there is no such entry.
-pub(super) async fn age(cluster: &Cluster, topic: &TopicName, after: Position) -> Result<u64> {
+pub(super) async fn age(
+    cluster: &CliClusterClient,
+    topic: &TopicName,
+    after: LedgerEntryPosition,
+) -> Result<u64> {
     let mut reader = EntryReader::open(cluster, topic, after, false).await?;
     let first = reader.next().await?;
     reader.close().await?;
@@ -69,9 +73,9 @@ pub(super) async fn age(cluster: &Cluster, topic: &TopicName, after: Position) -
 
 /// Returns whether any entry after a position is younger than `seconds`, or is delayed.
 async fn has_younger(
-    cluster: &Cluster,
+    cluster: &CliClusterClient,
     topic: &TopicName,
-    after: Position,
+    after: LedgerEntryPosition,
     seconds: u64,
 ) -> Result<bool> {
     let (mut reader, mut is_found) = (
@@ -81,7 +85,7 @@ async fn has_younger(
     while !is_found && let Some(entry) = reader.next().await? {
         // With `ttlFromDeliveryTime`, a delayed message may outlive the TTL.
         let metadata = Entry::parse(&entry.data)
-            .map_err(Fault::permanent)?
+            .map_err(ClusterOperationError::permanent)?
             .metadata_view();
         is_found =
             age_of(&entry)? < seconds || metadata.is_some_and(|it| it.deliver_at_time.is_some());
@@ -92,9 +96,11 @@ async fn has_younger(
 
 fn age_of(entry: &StoredEntry) -> Result<u64> {
     let published_ms = Entry::parse(&entry.data)
-        .map_err(Fault::permanent)?
+        .map_err(ClusterOperationError::permanent)?
         .timestamp();
-    let now = SystemTime::UNIX_EPOCH.elapsed().map_err(Fault::permanent)?;
+    let now = SystemTime::UNIX_EPOCH
+        .elapsed()
+        .map_err(ClusterOperationError::permanent)?;
     Ok(published_ms.map_or(0, |it| {
         now.saturating_sub(Duration::from_millis(it)).as_secs()
     }))
@@ -103,9 +109,9 @@ fn age_of(entry: &StoredEntry) -> Result<u64> {
 /// Returns whether a topic's backlog has reached `limit`, which is in bytes if `is_size` is set and
 /// otherwise in seconds.
 pub(super) async fn is_exceeded(
-    cluster: &Cluster,
+    cluster: &CliClusterClient,
     topic: &TopicName,
-    found: &Snapshot,
+    found: &TopicStatsSnapshot,
     limit: u64,
     is_size: bool,
 ) -> Result<bool> {
@@ -144,7 +150,7 @@ fn usable(limit: u64) -> u64 {
 
 /// Returns whether the target has, or may get at any moment, an unacknowledged message that does
 /// not come from the copy.
-fn is_in_use(source: &Snapshot, target: &Snapshot) -> bool {
+fn is_in_use(source: &TopicStatsSnapshot, target: &TopicStatsSnapshot) -> bool {
     let is_foreign = |it: &Value| it.get("producerName").is_none_or(|name| name != NAME);
     let mut names = target.stats.subscriptions.keys();
     target.stats.publishers.iter().any(is_foreign)
@@ -153,8 +159,12 @@ fn is_in_use(source: &Snapshot, target: &Snapshot) -> bool {
             .any(|it| target.backlog(it) > Some(0) || !source.stats.subscriptions.contains_key(it))
 }
 
-impl Quotas {
-    pub(super) async fn read(job: &Job, topic: &TopicName, target: &Snapshot) -> Result<Self> {
+impl TargetBacklogQuotas {
+    pub(super) async fn read(
+        job: &TopicCopyJob,
+        topic: &TopicName,
+        target: &TopicStatsSnapshot,
+    ) -> Result<Self> {
         let by_size = effective(job, topic, BY_SIZE).await?;
         let by_age = effective(job, topic, BY_AGE).await?;
         let ttl = effective(job, topic, "messageTTL").await?.as_u64();
@@ -192,10 +202,10 @@ impl Quotas {
     /// the already acknowledged entries fit too.
     pub(super) async fn admit(
         &mut self,
-        job: &Job,
-        pair: &Pair,
-        (source, target): (&Snapshot, &Snapshot),
-        copied: Position,
+        job: &TopicCopyJob,
+        pair: &SourceTargetTopics,
+        (source, target): (&TopicStatsSnapshot, &TopicStatsSnapshot),
+        copied: LedgerEntryPosition,
     ) -> Result<bool> {
         // A subscription that the copy creates begins at the target's first entry.
         let adds_subscription = source
@@ -204,7 +214,7 @@ impl Quotas {
             .keys()
             .any(|it| !target.stats.subscriptions.contains_key(it));
         let Some(start) = adds_subscription
-            .then_some(Position::EARLIEST)
+            .then_some(LedgerEntryPosition::EARLIEST)
             .or(target.backlog_start())
         else {
             return Ok(true);
@@ -236,7 +246,7 @@ impl Quotas {
                 limit,
             ]
             .map(show_size);
-            return Err(Fault::permanent(format!(
+            return Err(ClusterOperationError::permanent(format!(
                 "its backlog has up to {most}, and the target's backlog quota of {limit} allows {room} \
                  more. Raise the quota, let the target's consumers catch up, or use --to-namespace"
             )));
@@ -250,13 +260,18 @@ impl Quotas {
 
     /// Checks the age of the source's backlog against the target's age limits, which apply because
     /// copied entries keep their publish times.
-    async fn check_age(&self, job: &Job, pair: &Pair, backlog: Position) -> Result<()> {
+    async fn check_age(
+        &self,
+        job: &TopicCopyJob,
+        pair: &SourceTargetTopics,
+        backlog: LedgerEntryPosition,
+    ) -> Result<()> {
         if self.blocking_age.is_none() && self.expiring_age.is_none() {
             return Ok(());
         }
         let age = age(&job.source, &pair.from, backlog).await?;
         if let Some(limit) = self.blocking_age.filter(|it| *it <= age) {
-            return Err(Fault::permanent(format!(
+            return Err(ClusterOperationError::permanent(format!(
                 "its backlog is {} old, and the target's backlog quota refuses producers at an age of {}. Raise the quota, \
                  or use --to-namespace",
                 show_age(age),
@@ -270,7 +285,7 @@ impl Quotas {
                 show_age(limit)
             );
             if job.appends && !has_younger(&job.source, &pair.from, backlog, limit).await? {
-                return Err(Fault::permanent(format!(
+                return Err(ClusterOperationError::permanent(format!(
                     "{text}, so none would stay. Raise that limit, or use --to-namespace"
                 )));
             }
@@ -286,15 +301,15 @@ impl Quotas {
     /// which has `bytes` bytes and ends at `last`.
     pub(super) async fn check_window(
         &mut self,
-        job: &Job,
-        pair: &Pair,
+        job: &TopicCopyJob,
+        pair: &SourceTargetTopics,
         bytes: u64,
-        last: Position,
+        last: LedgerEntryPosition,
     ) -> Result<()> {
         let Some(limit) = self.size else {
             return Ok(());
         };
-        let target = Snapshot::read(&job.target, &pair.to)
+        let target = TopicStatsSnapshot::read(&job.target, &pair.to)
             .await?
             .unwrap_or_default();
         let Some(start) = target.backlog_start() else {
@@ -307,7 +322,7 @@ impl Quotas {
         let wanted = bytes + reserved.map_or(0, |it| it.0);
         match wanted <= self.room(job, pair, (&target, start), wanted).await? {
             true => Ok(()),
-            false => Err(Fault::transient(format!(
+            false => Err(ClusterOperationError::transient(format!(
                 "target: the backlog quota of {} allows no more messages",
                 show_size(limit)
             ))),
@@ -319,9 +334,9 @@ impl Quotas {
     /// than `wanted`.
     async fn room(
         &mut self,
-        job: &Job,
-        pair: &Pair,
-        (target, start): (&Snapshot, Position),
+        job: &TopicCopyJob,
+        pair: &SourceTargetTopics,
+        (target, start): (&TopicStatsSnapshot, LedgerEntryPosition),
         wanted: u64,
     ) -> Result<u64> {
         let (usable, bound) = (

@@ -1,10 +1,10 @@
 //! Reads a topic's raw entries, up to the entry that was the last when reading began.
 
-use super::link::{ID, Link};
-use super::positions::Position;
+use super::link::{ID, RawTopicConnection};
+use super::positions::LedgerEntryPosition;
 use crate::TopicName;
-use crate::cli::cluster::Cluster;
-use crate::cli::fault::{Fault, Result};
+use crate::cli::cluster::CliClusterClient;
+use crate::cli::fault::{ClusterOperationError, Result};
 use crate::core::connection::base;
 use bytes::{Bytes, BytesMut};
 use std::collections::BTreeMap;
@@ -24,7 +24,7 @@ const SHARED_PERMITS: u32 = 64;
 const SILENCE: Duration = Duration::from_secs(1);
 
 pub(super) struct StoredEntry {
-    pub(super) position: Position,
+    pub(super) position: LedgerEntryPosition,
     /// The entry's raw bytes: checksum, metadata and payload.
     pub(super) data: Bytes,
     pub(super) messages: u32,
@@ -34,12 +34,14 @@ pub(super) struct StoredEntry {
 }
 
 impl StoredEntry {
-    pub(super) fn parse(position: Position, bytes: &Bytes) -> Result<Self> {
-        let entry = Entry::parse(bytes).map_err(Fault::permanent)?;
-        entry.verify_checksum().map_err(Fault::transient)?;
+    pub(super) fn parse(position: LedgerEntryPosition, bytes: &Bytes) -> Result<Self> {
+        let entry = Entry::parse(bytes).map_err(ClusterOperationError::permanent)?;
+        entry
+            .verify_checksum()
+            .map_err(ClusterOperationError::transient)?;
         let metadata = entry
             .metadata_view()
-            .ok_or_else(|| Fault::permanent("its metadata cannot be read"))?;
+            .ok_or_else(|| ClusterOperationError::permanent("its metadata cannot be read"))?;
         Ok(Self {
             position,
             data: bytes.slice_ref(entry.without_broker_metadata()),
@@ -57,10 +59,10 @@ impl StoredEntry {
     }
 
     pub(super) fn rewrite(&mut self, change: impl FnOnce(&mut MessageMetadata)) -> Result<()> {
-        let entry = Entry::parse(&self.data).map_err(Fault::permanent)?;
+        let entry = Entry::parse(&self.data).map_err(ClusterOperationError::permanent)?;
         let mut metadata = entry
             .decode_metadata()
-            .map_err(Fault::permanent)?
+            .map_err(ClusterOperationError::permanent)?
             .faithful();
         change(&mut metadata);
         let mut data = BytesMut::new();
@@ -71,11 +73,11 @@ impl StoredEntry {
 }
 
 pub(super) struct EntryReader<'a> {
-    link: Link<'a>,
+    link: RawTopicConnection<'a>,
     /// The position up to which all entries have been read.
-    read: Position,
+    read: LedgerEntryPosition,
     /// The last entry to read; `None` if the topic has none.
-    pub(super) last: Option<Position>,
+    pub(super) last: Option<LedgerEntryPosition>,
     compacted: bool,
     permits: u32,
     used_permits: u32,
@@ -84,22 +86,26 @@ pub(super) struct EntryReader<'a> {
     is_shared: bool,
     /// For Shared and Key_Shared subscriptions: the buffered entries. `complete` is the position up
     /// to which no entry is missing.
-    arrived: BTreeMap<Position, StoredEntry>,
-    complete: Position,
+    arrived: BTreeMap<LedgerEntryPosition, StoredEntry>,
+    complete: LedgerEntryPosition,
 }
 
 impl<'a> EntryReader<'a> {
     /// Opens a reader for the entries after `after`, using a non-durable subscription.
     pub(super) async fn open(
-        cluster: &'a Cluster,
+        cluster: &'a CliClusterClient,
         topic: &'a TopicName,
-        after: Position,
+        after: LedgerEntryPosition,
         compacted: bool,
     ) -> Result<Self> {
-        let mut link = Link::open(cluster, topic).await?;
+        let mut link = RawTopicConnection::open(cluster, topic).await?;
         // The broker moves a start position that is no longer in the log to the log's first entry,
         // which would skip the compacted view.
-        let start = if compacted { Position::EARLIEST } else { after };
+        let start = if compacted {
+            LedgerEntryPosition::EARLIEST
+        } else {
+            after
+        };
         let subscribe = CommandSubscribe {
             subscription: format!("{}-{:016x}", super::NAME, cluster.client.shared().draw()),
             durable: Some(false),
@@ -108,7 +114,10 @@ impl<'a> EntryReader<'a> {
             ..Default::default()
         };
         let Some(kind) = link.subscribe(subscribe).await? else {
-            return Err(Fault::transient("the topic accepts no more consumers").at(cluster.role));
+            return Err(
+                ClusterOperationError::transient("the topic accepts no more consumers")
+                    .at(cluster.role),
+            );
         };
         let is_shared = matches!(kind, SubType::Shared | SubType::KeyShared);
         let permits = if is_shared { SHARED_PERMITS } else { PERMITS };
@@ -116,7 +125,8 @@ impl<'a> EntryReader<'a> {
         let answer = link
             .answer(|command| command.get_last_message_id_response)
             .await?;
-        let last = Some(Position::of(&answer.last_message_id)).filter(|last| last.is_entry());
+        let last =
+            Some(LedgerEntryPosition::of(&answer.last_message_id)).filter(|last| last.is_entry());
         Ok(Self {
             link,
             read: after,
@@ -158,7 +168,7 @@ impl<'a> EntryReader<'a> {
             };
             let (command, rest) = frame?;
             if let Some(message) = command.message {
-                let position = Position::of(&message.message_id);
+                let position = LedgerEntryPosition::of(&message.message_id);
                 let entry = StoredEntry::parse(position, &rest);
                 let entry = entry
                     .map_err(|fault| fault.at(format!("{}: entry {position}", cluster.role)))?;
@@ -172,7 +182,7 @@ impl<'a> EntryReader<'a> {
                 && answer
                     .consumer_mark_delete_position
                     .as_ref()
-                    .map(Position::of)
+                    .map(LedgerEntryPosition::of)
                     >= self.last
             {
                 self.last = Some(self.read);
@@ -201,7 +211,7 @@ impl<'a> EntryReader<'a> {
                 break;
             }
             if begun.elapsed() > cluster.timeout {
-                return Err(Fault::permanent(format!(
+                return Err(ClusterOperationError::permanent(format!(
                     "{}: the entry after {} is not delivered. If it is a delayed message, add Exclusive to the topic's \
                      subscriptionTypesEnabled",
                     cluster.role, self.read
@@ -214,7 +224,7 @@ impl<'a> EntryReader<'a> {
             };
             let (command, rest) = frame?;
             if let Some(message) = command.message {
-                let position = Position::of(&message.message_id);
+                let position = LedgerEntryPosition::of(&message.message_id);
                 let entry = StoredEntry::parse(position, &rest)
                     .map_err(|fault| fault.at(format!("{}: entry {position}", cluster.role)))?;
                 self.link.acknowledge(AckType::Individual, &[position]);
@@ -226,7 +236,7 @@ impl<'a> EntryReader<'a> {
             } else if let Some(answer) = command.get_last_message_id_response
                 && let Some(mark) = answer.consumer_mark_delete_position
             {
-                self.complete = self.complete.max(Position::of(&mark));
+                self.complete = self.complete.max(LedgerEntryPosition::of(&mark));
             }
         }
         Ok(None)

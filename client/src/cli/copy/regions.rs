@@ -1,30 +1,34 @@
 //! Decides to which other regions the target replicates an appended entry.
 
-use super::Job;
-use super::plan::Pair;
-use super::positions::Position;
+use super::TopicCopyJob;
+use super::plan::SourceTargetTopics;
+use super::positions::LedgerEntryPosition;
 use super::reader::StoredEntry;
-use super::stats::{Snapshot, is_replicated};
-use crate::cli::fault::{Fault, Result};
+use super::stats::{TopicStatsSnapshot, is_replicated};
+use crate::cli::fault::{ClusterOperationError, Result};
 use vela_codec::entry::{Entry, SOURCE_POSITION};
 
 /// In `replicate_to`, this keeps a message in its cluster.
 const NOWHERE: &str = "__local__";
 
-pub(super) enum Regions {
+pub(super) enum CopyReplicationScope {
     /// No other region of the target has received the originals.
     Unrelated,
     /// The other regions still have the entries that they received, so each needs only the entries
     /// after its replicator's position.
-    Kept(Vec<(String, Position)>),
+    Kept(Vec<(String, LedgerEntryPosition)>),
     /// The topic was never deleted. Clearing a replicated subscription's backlog cleared it in all
     /// regions, so they need the entries after that subscription's position, if such a subscription
     /// exists.
-    Cleared(Option<Position>),
+    Cleared(Option<LedgerEntryPosition>),
 }
 
-impl Regions {
-    pub(super) async fn of(job: &Job, pair: &Pair, source: &Snapshot) -> Result<Self> {
+impl CopyReplicationScope {
+    pub(super) async fn of(
+        job: &TopicCopyJob,
+        pair: &SourceTargetTopics,
+        source: &TopicStatsSnapshot,
+    ) -> Result<Self> {
         let replicators = source.internal.replicators();
         let replicators = Vec::from_iter(replicators.map(|(name, at)| (name.to_owned(), at)));
         if !job.appends || pair.from != pair.to || replicators.is_empty() {
@@ -48,7 +52,7 @@ impl Regions {
     /// to replicate it to. If it kept the original's origin, acknowledging either message would
     /// acknowledge both.
     pub(super) fn address(&self, stored: &mut StoredEntry) -> Result<()> {
-        let entry = Entry::parse(&stored.data).map_err(Fault::permanent)?;
+        let entry = Entry::parse(&stored.data).map_err(ClusterOperationError::permanent)?;
         let is_replica = entry
             .metadata_view()
             .is_some_and(|it| it.replicated_from.is_some());

@@ -1,9 +1,9 @@
 //! Copies the schemas of a topic. Their version numbers may differ in the target.
 
-use super::link::{ID, Link};
+use super::link::{ID, RawTopicConnection};
 use super::reader::StoredEntry;
-use crate::cli::cluster::Cluster;
-use crate::cli::fault::{Fault, Result};
+use crate::cli::cluster::CliClusterClient;
+use crate::cli::fault::{ClusterOperationError, Result};
 use crate::core::connection::base;
 use crate::schema::SchemaType;
 use crate::{Error, TopicName};
@@ -13,18 +13,18 @@ use vela_proto::base_command::Type;
 use vela_proto::{BaseCommand, CommandGetOrCreateSchema, Schema, ServerError};
 
 #[derive(Default)]
-pub(super) struct Schemas {
+pub(super) struct CopiedSchemaVersions {
     /// The target's version for each version of the source.
     pub(super) versions: BTreeMap<Bytes, Bytes>,
     pub(super) newest: Option<Schema>,
 }
 
-impl Schemas {
+impl CopiedSchemaVersions {
     /// Registers all versions since the schema was last deleted, oldest first.
     pub(super) async fn copy(
-        source: &Cluster,
+        source: &CliClusterClient,
         topic: &TopicName,
-        target: &mut Link<'_>,
+        target: &mut RawTopicConnection<'_>,
     ) -> Result<Self> {
         let (mut found, mut wanted) = (Vec::new(), None);
         loop {
@@ -37,7 +37,7 @@ impl Schemas {
                     code: ServerError::TopicNotFound,
                     ..
                 }) => break,
-                Err(error) => return Err(Fault::from(error).at("source: schema")),
+                Err(error) => return Err(ClusterOperationError::from(error).at("source: schema")),
             };
             let number = version
                 .first_chunk()
@@ -79,7 +79,7 @@ impl Schemas {
     }
 }
 
-async fn register(target: &mut Link<'_>, schema: Schema) -> Result<Bytes> {
+async fn register(target: &mut RawTopicConnection<'_>, schema: Schema) -> Result<Bytes> {
     let get_or_create_schema = Some(CommandGetOrCreateSchema {
         request_id: ID,
         topic: target.topic.to_string(),

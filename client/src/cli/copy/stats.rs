@@ -1,9 +1,9 @@
 //! The admin API's `stats` and `internalStats` of one topic or partition.
 
-use super::positions::Position;
-use super::subscriptions::{COMPACTION, Cursor, cursor_name};
+use super::positions::LedgerEntryPosition;
+use super::subscriptions::{COMPACTION, FetchedCursorStats, cursor_name};
 use crate::TopicName;
-use crate::cli::cluster::Cluster;
+use crate::cli::cluster::CliClusterClient;
 use crate::cli::fault::Result;
 use serde::Deserialize;
 use serde_json::Value;
@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 
 #[derive(Default, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub(super) struct Stats {
+pub(super) struct FetchedTopicStats {
     /// The statistics of the durable subscriptions, excluding the compaction subscription.
     pub(super) subscriptions: BTreeMap<String, Value>,
     #[serde(default)]
@@ -26,21 +26,24 @@ pub(super) struct Stats {
 #[serde(rename_all = "camelCase")]
 pub(super) struct InternalStats {
     pub(super) state: String,
-    pub(super) ledgers: Vec<Ledger>,
-    pub(super) cursors: BTreeMap<String, Cursor>,
+    pub(super) ledgers: Vec<FetchedLedgerStats>,
+    pub(super) cursors: BTreeMap<String, FetchedCursorStats>,
     pub(super) total_size: u64,
     last_confirmed_entry: String,
 }
 
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub(super) struct Ledger {
+pub(super) struct FetchedLedgerStats {
     pub(super) ledger_id: i64,
     size: u64,
 }
 
 impl InternalStats {
-    pub(super) async fn read(cluster: &Cluster, topic: &TopicName) -> Result<Option<Self>> {
+    pub(super) async fn read(
+        cluster: &CliClusterClient,
+        topic: &TopicName,
+    ) -> Result<Option<Self>> {
         cluster
             .get(&format!("{}/internalStats", topic.rest_path()))
             .await
@@ -48,14 +51,16 @@ impl InternalStats {
 
     /// For a compacted topic, returns the start of its log. Earlier entries exist only in the
     /// compacted view.
-    pub(super) fn compacted_before(&self) -> Option<Position> {
-        let start = Position(self.ledgers.first()?.ledger_id, -1);
+    pub(super) fn compacted_before(&self) -> Option<LedgerEntryPosition> {
+        let start = LedgerEntryPosition(self.ledgers.first()?.ledger_id, -1);
         self.cursors.contains_key(COMPACTION).then_some(start)
     }
 
     /// Returns an upper bound of the log's size in bytes after a position, counting whole ledgers.
-    pub(super) fn bytes_after(&self, position: Position) -> u64 {
-        if Position::parse(&self.last_confirmed_entry).is_some_and(|last| last <= position) {
+    pub(super) fn bytes_after(&self, position: LedgerEntryPosition) -> u64 {
+        if LedgerEntryPosition::parse(&self.last_confirmed_entry)
+            .is_some_and(|last| last <= position)
+        {
             return 0;
         }
         let passed = self.ledgers.iter().filter(|it| it.ledger_id < position.0);
@@ -65,7 +70,7 @@ impl InternalStats {
 
     /// Returns the clusters to which the topic is replicated, each with the last entry that it has
     /// confirmed.
-    pub(super) fn replicators(&self) -> impl Iterator<Item = (&str, Position)> {
+    pub(super) fn replicators(&self) -> impl Iterator<Item = (&str, LedgerEntryPosition)> {
         self.cursors
             .iter()
             .filter_map(|(name, cursor)| Some((name.strip_prefix("pulsar.repl.")?, cursor.mark()?)))
@@ -75,16 +80,19 @@ impl InternalStats {
 /// A topic's statistics and internal statistics. The default value represents a topic without
 /// entries or subscriptions.
 #[derive(Default)]
-pub(super) struct Snapshot {
-    pub(super) stats: Stats,
+pub(super) struct TopicStatsSnapshot {
+    pub(super) stats: FetchedTopicStats,
     pub(super) internal: InternalStats,
 }
 
-impl Snapshot {
+impl TopicStatsSnapshot {
     /// Fetches a topic's statistics. Returns `None` if the topic does not exist.
-    pub(super) async fn read(cluster: &Cluster, topic: &TopicName) -> Result<Option<Self>> {
+    pub(super) async fn read(
+        cluster: &CliClusterClient,
+        topic: &TopicName,
+    ) -> Result<Option<Self>> {
         let Some(mut stats) = cluster
-            .get::<Stats>(&format!("{}/stats", topic.rest_path()))
+            .get::<FetchedTopicStats>(&format!("{}/stats", topic.rest_path()))
             .await?
         else {
             return Ok(None);
@@ -99,16 +107,19 @@ impl Snapshot {
 
     /// Returns the lowest mark-delete position among the subscriptions whose statistics match
     /// `filter`.
-    pub(super) fn slowest(&self, filter: impl Fn(&Value) -> bool) -> Option<Position> {
+    pub(super) fn slowest(&self, filter: impl Fn(&Value) -> bool) -> Option<LedgerEntryPosition> {
         let subscriptions = self.stats.subscriptions.iter().filter(|it| filter(it.1));
         let cursors = subscriptions.map(|(name, _)| self.internal.cursors.get(&cursor_name(name)));
         cursors
-            .map(|it| it.and_then(Cursor::mark).unwrap_or(Position::EARLIEST))
+            .map(|it| {
+                it.and_then(FetchedCursorStats::mark)
+                    .unwrap_or(LedgerEntryPosition::EARLIEST)
+            })
             .min()
     }
 
     /// Returns the position after which backlog quotas count all entries, acknowledged or not.
-    pub(super) fn backlog_start(&self) -> Option<Position> {
+    pub(super) fn backlog_start(&self) -> Option<LedgerEntryPosition> {
         self.internal
             .replicators()
             .map(|it| it.1)

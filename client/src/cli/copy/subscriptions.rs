@@ -1,13 +1,13 @@
 //! Copies the durable subscriptions of a topic and their acknowledgment state.
 
-use super::Job;
-use super::link::Link;
-use super::plan::Pair;
-use super::positions::{Position, Positions};
-use super::stats::{Snapshot, is_replicated};
+use super::TopicCopyJob;
+use super::link::RawTopicConnection;
+use super::plan::SourceTargetTopics;
+use super::positions::{CopiedPositionMap, LedgerEntryPosition};
+use super::stats::{TopicStatsSnapshot, is_replicated};
 use crate::TopicName;
-use crate::cli::cluster::Cluster;
-use crate::cli::fault::{Fault, Result};
+use crate::cli::cluster::CliClusterClient;
+use crate::cli::fault::{ClusterOperationError, Result};
 use crate::topic::percent_encode;
 use serde::Deserialize;
 use serde_json::json;
@@ -25,20 +25,22 @@ const UNLISTED: &str =
 /// A cursor as `internalStats` shows it.
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub(super) struct Cursor {
+pub(super) struct FetchedCursorStats {
     mark_delete_position: String,
     individually_deleted_messages: String,
 }
 
-impl Cursor {
-    pub(super) fn mark(&self) -> Option<Position> {
-        Position::parse(&self.mark_delete_position)
+impl FetchedCursorStats {
+    pub(super) fn mark(&self) -> Option<LedgerEntryPosition> {
+        LedgerEntryPosition::parse(&self.mark_delete_position)
     }
 }
 
 /// Parses ranges such as `[(1:2..1:5],(1:7..2:3]]`, each with an exclusive start and an inclusive
 /// end. Yields `None` for an item that is not a range.
-pub(super) fn ranges(text: &str) -> impl Iterator<Item = Option<(Position, Position)>> {
+pub(super) fn ranges(
+    text: &str,
+) -> impl Iterator<Item = Option<(LedgerEntryPosition, LedgerEntryPosition)>> {
     let items = text.trim_matches(['[', ']']).split_terminator(',');
     items.map(|item| {
         let (after, last) = item
@@ -46,7 +48,7 @@ pub(super) fn ranges(text: &str) -> impl Iterator<Item = Option<(Position, Posit
             .strip_prefix('(')?
             .trim_end_matches(']')
             .split_once("..")?;
-        Position::parse(after).zip(Position::parse(last))
+        LedgerEntryPosition::parse(after).zip(LedgerEntryPosition::parse(last))
     })
 }
 
@@ -71,10 +73,10 @@ fn path(topic: &TopicName, name: &str) -> String {
 
 /// Creates the source's subscriptions at the start of the target topic, unless they exist there.
 pub(super) async fn create(
-    job: &Job,
-    pair: &Pair,
-    source: &Snapshot,
-    target: &Snapshot,
+    job: &TopicCopyJob,
+    pair: &SourceTargetTopics,
+    source: &TopicStatsSnapshot,
+    target: &TopicStatsSnapshot,
 ) -> Result<()> {
     for (name, stats) in &source.stats.subscriptions {
         let (path, replicated) = (path(&pair.to, name), is_replicated(stats));
@@ -105,7 +107,7 @@ pub(super) async fn create(
 
 /// Creates the compaction subscription in the target. Without it, the target would delete a key's
 /// last value once the other subscriptions have passed it.
-pub(super) async fn keep_until_compacted(target: &Cluster, to: &TopicName) -> Result<()> {
+pub(super) async fn keep_until_compacted(target: &CliClusterClient, to: &TopicName) -> Result<()> {
     let path = format!("{}/subscription/{COMPACTION}", to.rest_path());
     target
         .create(&path, &json!({ "ledgerId": -1, "entryId": -1 }))
@@ -117,15 +119,16 @@ pub(super) async fn keep_until_compacted(target: &Cluster, to: &TopicName) -> Re
 /// deliver them even if its cursor is before them, as in a topic that was deleted and recreated.
 /// Returns warnings.
 pub(super) async fn acknowledge(
-    target: &mut Link<'_>,
+    target: &mut RawTopicConnection<'_>,
     name: &str,
-    cursor: &Cursor,
-    deleted: Position,
-    positions: &Positions,
+    cursor: &FetchedCursorStats,
+    deleted: LedgerEntryPosition,
+    positions: &CopiedPositionMap,
 ) -> Result<Vec<&'static str>> {
     let mark = &cursor.mark_delete_position;
-    let mark = Position::parse(mark)
-        .ok_or_else(|| Fault::permanent(format!("source: {mark:?} is not a position")))?;
+    let mark = LedgerEntryPosition::parse(mark).ok_or_else(|| {
+        ClusterOperationError::permanent(format!("source: {mark:?} is not a position"))
+    })?;
     let subscribe = CommandSubscribe {
         subscription: name.to_owned(),
         ..Default::default()
@@ -140,7 +143,7 @@ pub(super) async fn acknowledge(
     let reached = answer
         .consumer_mark_delete_position
         .as_ref()
-        .map(Position::of);
+        .map(LedgerEntryPosition::of);
     let mut warnings = Vec::new();
     let through = positions.at_or_before(mark.max(deleted));
     if let Some(through) = through.filter(|through| Some(*through) > reached) {
@@ -155,8 +158,8 @@ pub(super) async fn acknowledge(
         }
     }
     let (mut entries, mut warning) = (Vec::new(), None);
-    let marked =
-        (kind != SubType::Exclusive).then_some(Some((Position::EARLIEST, mark.max(deleted))));
+    let marked = (kind != SubType::Exclusive)
+        .then_some(Some((LedgerEntryPosition::EARLIEST, mark.max(deleted))));
     for range in marked
         .into_iter()
         .chain(ranges(&cursor.individually_deleted_messages))
@@ -187,21 +190,23 @@ pub(super) async fn acknowledge(
 /// it displaces no consumer and affects no other producer's messages. It covers the entries after
 /// the source position `done`.
 pub(super) async fn skip(
-    target: &Cluster,
+    target: &CliClusterClient,
     to: &TopicName,
     name: &str,
-    cursor: &Cursor,
-    done: Position,
-    positions: &Positions,
+    cursor: &FetchedCursorStats,
+    done: LedgerEntryPosition,
+    positions: &CopiedPositionMap,
 ) -> Result<Vec<&'static str>> {
     let path = format!("{}/skipByMessageIds", path(to, name));
-    let marked = cursor.mark().map(|mark| (Position::EARLIEST, mark));
+    let marked = cursor
+        .mark()
+        .map(|mark| (LedgerEntryPosition::EARLIEST, mark));
     let listed = Vec::from_iter(
         std::iter::once(marked).chain(ranges(&cursor.individually_deleted_messages)),
     );
     let mut ids = Vec::new();
     for (after, last) in listed.iter().flatten() {
-        for Position(ledger, entry) in positions.between(done.max(*after), *last) {
+        for LedgerEntryPosition(ledger, entry) in positions.between(done.max(*after), *last) {
             ids.push(json!({ "ledgerId": ledger, "entryId": entry }));
             if ids.len() == ACK_ENTRIES {
                 target.post(&path, &std::mem::take(&mut ids).into()).await?;
@@ -214,7 +219,11 @@ pub(super) async fn skip(
     Ok(Vec::from_iter(listed.contains(&None).then_some(UNLISTED)))
 }
 
-async fn confirmed(target: &mut Link<'_>, kind: AckType, entries: &[Position]) -> Result<()> {
+async fn confirmed(
+    target: &mut RawTopicConnection<'_>,
+    kind: AckType,
+    entries: &[LedgerEntryPosition],
+) -> Result<()> {
     target.acknowledge(kind, entries);
     let answer = target.answer(|command| command.ack_response).await?;
     answer.error.map_or(Ok(()), |_| {

@@ -1,8 +1,8 @@
 #![allow(clippy::unwrap_used, clippy::panic, clippy::indexing_slicing)]
 
-use super::journal::Journal;
-use super::journal::Pending;
-use super::positions::{Position, Positions, Run};
+use super::journal::CopyProgressJournal;
+use super::journal::UnconfirmedCopiedEntry;
+use super::positions::{CopiedEntryRange, CopiedPositionMap, LedgerEntryPosition};
 use super::*;
 use crate::TopicName;
 use crate::cli::args::{Arguments, Command};
@@ -10,10 +10,10 @@ use clap::Parser as _;
 use proptest::prelude::*;
 use vela_proto::MessageMetadata;
 
-fn positions(pairs: &[(Position, Position)]) -> Positions {
-    let mut positions = Positions::default();
+fn positions(pairs: &[(LedgerEntryPosition, LedgerEntryPosition)]) -> CopiedPositionMap {
+    let mut positions = CopiedPositionMap::default();
     for &(source, target) in pairs {
-        positions.push(Run {
+        positions.push(CopiedEntryRange {
             source,
             target,
             entries: 1,
@@ -30,9 +30,9 @@ proptest! {
         after in (-1..5_i64, -1..13_i64),
         last in (-1..5_i64, -1..13_i64),
     ) {
-        let targets = (0..).map(|n| Position(n / per_ledger, n % per_ledger));
-        let pairs: Vec<_> = sources.into_iter().map(|at| Position(at.0, at.1)).zip(targets).collect();
-        let (after, last, runs) = (Position(after.0, after.1), Position(last.0, last.1), positions(&pairs));
+        let targets = (0..).map(|n| LedgerEntryPosition(n / per_ledger, n % per_ledger));
+        let pairs: Vec<_> = sources.into_iter().map(|at| LedgerEntryPosition(at.0, at.1)).zip(targets).collect();
+        let (after, last, runs) = (LedgerEntryPosition(after.0, after.1), LedgerEntryPosition(last.0, last.1), positions(&pairs));
         prop_assert_eq!(runs.at_or_before(last), pairs.iter().rfind(|pair| pair.0 <= last).map(|pair| pair.1));
         let inside = pairs.iter().filter(|pair| after < pair.0 && pair.0 <= last);
         prop_assert!(runs.between(after, last).eq(inside.map(|pair| pair.1)));
@@ -45,10 +45,10 @@ fn a_journal_cut_at_any_byte_has_the_entry_as_pending() {
         tempfile::tempdir().unwrap(),
         TopicName::parse(&"é".repeat(100)).unwrap(),
     );
-    let open = || Journal::open(dir.path(), &topic, &topic).unwrap();
+    let open = || CopyProgressJournal::open(dir.path(), &topic, &topic).unwrap();
     let (pending, copied) = (
-        [Pending(Position(3, 0), 77)],
-        [(Position(3, 0), Position(9, 5))],
+        [UnconfirmedCopiedEntry(LedgerEntryPosition(3, 0), 77)],
+        [(LedgerEntryPosition(3, 0), LedgerEntryPosition(9, 5))],
     );
     open().confirm(positions(&copied)).unwrap();
     let path = fs::read_dir(dir.path())
@@ -77,8 +77,8 @@ fn ranges_are_read_as_brokers_write_them() {
     assert_eq!(
         read,
         [
-            Some((Position(1, -1), Position(1, 5))),
-            Some((Position(1, 7), Position(2, 3))),
+            Some((LedgerEntryPosition(1, -1), LedgerEntryPosition(1, 5))),
+            Some((LedgerEntryPosition(1, 7), LedgerEntryPosition(2, 3))),
             None
         ]
     );
@@ -106,8 +106,10 @@ fn transaction_ids_and_deleted_schema_versions_are_left_out() {
             ..plain.clone()
         },
     ] {
-        let mut entry = StoredEntry::parse(Position(1, 1), &encode(&metadata)).unwrap();
-        schemas::Schemas::default().translate(&mut entry).unwrap();
+        let mut entry = StoredEntry::parse(LedgerEntryPosition(1, 1), &encode(&metadata)).unwrap();
+        schemas::CopiedSchemaVersions::default()
+            .translate(&mut entry)
+            .unwrap();
         assert_eq!(entry.data, encode(&plain));
     }
 }

@@ -1,20 +1,20 @@
 //! One attempt to copy one topic or partition. Every step is idempotent, so a failed attempt can be
 //! retried.
 
-use super::Job;
-use super::journal::{Journal, Pending};
+use super::TopicCopyJob;
+use super::journal::{CopyProgressJournal, UnconfirmedCopiedEntry};
 use super::lifetimes;
-use super::link::Link;
-use super::plan::Pair;
-use super::positions::{Position, Positions, Run};
-use super::quotas::{Quotas, show_size};
+use super::link::RawTopicConnection;
+use super::plan::SourceTargetTopics;
+use super::positions::{CopiedEntryRange, CopiedPositionMap, LedgerEntryPosition};
+use super::quotas::{TargetBacklogQuotas, show_size};
 use super::reader::{EntryReader, StoredEntry};
-use super::regions::Regions;
-use super::schemas::Schemas;
-use super::stats::{InternalStats, Snapshot};
+use super::regions::CopyReplicationScope;
+use super::schemas::CopiedSchemaVersions;
+use super::stats::{InternalStats, TopicStatsSnapshot};
 use super::subscriptions::{self, COMPACTION};
 use super::writer::EntryWriter;
-use crate::cli::fault::{Fault, Result};
+use crate::cli::fault::{ClusterOperationError, Result};
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -29,19 +29,19 @@ const WINDOW_BYTES: usize = 8 << 20;
 /// if the source is slow.
 const WINDOW_TIME: Duration = Duration::from_secs(1);
 
-pub(super) struct Transfer<'a> {
-    job: &'a Job,
-    pair: &'a Pair,
-    pub(super) journal: Journal,
+pub(super) struct TopicTransfer<'a> {
+    job: &'a TopicCopyJob,
+    pair: &'a SourceTargetTopics,
+    pub(super) journal: CopyProgressJournal,
     /// Number of messages copied by all attempts of this run.
     messages: u64,
     /// The warnings already printed, so that retries do not repeat them.
     warnings: BTreeSet<String>,
 }
 
-impl<'a> Transfer<'a> {
-    pub(super) fn open(job: &'a Job, pair: &'a Pair) -> Result<Self> {
-        let mut journal = Journal::open(&job.state_dir, &pair.from, &pair.to)?;
+impl<'a> TopicTransfer<'a> {
+    pub(super) fn open(job: &'a TopicCopyJob, pair: &'a SourceTargetTopics) -> Result<Self> {
+        let mut journal = CopyProgressJournal::open(&job.state_dir, &pair.from, &pair.to)?;
         journal.is_dry_run = job.target.is_dry_run;
         Ok(Self {
             job,
@@ -54,19 +54,19 @@ impl<'a> Transfer<'a> {
 
     pub(super) async fn run(&mut self) -> Result<()> {
         let (job, pair) = (self.job, self.pair);
-        let Some(source) = Snapshot::read(&job.source, &pair.from).await? else {
+        let Some(source) = TopicStatsSnapshot::read(&job.source, &pair.from).await? else {
             // Pulsar creates a partition on first use, and deletes it when it is inactive.
             job.warn(&pair.from, "does not exist in the source");
             return Ok(());
         };
-        let found = Snapshot::read(&job.target, &pair.to).await?;
+        let found = TopicStatsSnapshot::read(&job.target, &pair.to).await?;
         if found.is_some() {
             self.reconcile().await?;
         } else if job.target.is_dry_run && !job.appends {
             self.journal.clear()?;
         }
         let before = found.unwrap_or_default();
-        let mut quotas = Quotas::read(job, &pair.to, &before).await?;
+        let mut quotas = TargetBacklogQuotas::read(job, &pair.to, &before).await?;
         let is_backlog_only = self.plan(&source, &before, &mut quotas).await?;
         // Create the subscriptions first. Without them, the target may delete entries as they
         // arrive.
@@ -88,10 +88,11 @@ impl<'a> Transfer<'a> {
                 "has no subscription: the target keeps its messages only under a retention policy",
             );
         }
-        self.acknowledgments(&source, Position::EARLIEST).await?;
+        self.acknowledgments(&source, LedgerEntryPosition::EARLIEST)
+            .await?;
         self.read_back(&source, &before).await?;
         if source.stats.ongoing_txn_count > 0 {
-            return Err(Fault::permanent(
+            return Err(ClusterOperationError::permanent(
                 "it was copied only up to its first open transaction",
             ));
         }
@@ -106,9 +107,9 @@ impl<'a> Transfer<'a> {
     /// Fails if the backlog does not fit into the target. Returns whether only the backlog is copied.
     async fn plan(
         &mut self,
-        source: &Snapshot,
-        before: &Snapshot,
-        quotas: &mut Quotas,
+        source: &TopicStatsSnapshot,
+        before: &TopicStatsSnapshot,
+        quotas: &mut TargetBacklogQuotas,
     ) -> Result<bool> {
         let (job, pair) = (self.job, self.pair);
         let mut copied = self.journal.positions.last_source();
@@ -117,8 +118,9 @@ impl<'a> Transfer<'a> {
             // Apply the acknowledgments made since the last attempt, which frees quota in the
             // target.
             subscriptions::create(job, pair, source, before).await?;
-            self.acknowledgments(source, Position::EARLIEST).await?;
-            caught_up = Snapshot::read(&job.target, &pair.to).await?;
+            self.acknowledgments(source, LedgerEntryPosition::EARLIEST)
+                .await?;
+            caught_up = TopicStatsSnapshot::read(&job.target, &pair.to).await?;
         }
         if job.is_backlog_only {
             copied = source.slowest(|_| true).map_or(copied, |it| it.max(copied));
@@ -159,7 +161,7 @@ impl<'a> Transfer<'a> {
     }
 
     /// Performs a dry run: counts and reports the messages that would be sent.
-    async fn rehearse(&mut self, source: &Snapshot, is_backlog_only: bool) -> Result<()> {
+    async fn rehearse(&mut self, source: &TopicStatsSnapshot, is_backlog_only: bool) -> Result<()> {
         let (mut messages, mut bytes) = (0, 0);
         for mut reader in self.readers(source, is_backlog_only).await? {
             while let Some(entry) = reader.next().await? {
@@ -178,14 +180,18 @@ impl<'a> Transfer<'a> {
         Ok(())
     }
 
-    async fn read_back(&self, source: &Snapshot, before: &Snapshot) -> Result<()> {
-        let after = Snapshot::read(&self.job.target, &self.pair.to)
+    async fn read_back(
+        &self,
+        source: &TopicStatsSnapshot,
+        before: &TopicStatsSnapshot,
+    ) -> Result<()> {
+        let after = TopicStatsSnapshot::read(&self.job.target, &self.pair.to)
             .await?
             .unwrap_or_default();
         let mut text = format!("got {} messages", self.messages);
         for name in source.stats.subscriptions.keys() {
             if after.backlog(name).is_none() {
-                return Err(Fault::permanent(format!(
+                return Err(ClusterOperationError::permanent(format!(
                     "target: subscription {name:?} was deleted during the copy"
                 )));
             }
@@ -208,18 +214,22 @@ impl<'a> Transfer<'a> {
 
     /// Updates the target's subscriptions to the source's current state, since consumers may have
     /// advanced during the copy. Entries up to the source position `done` may be skipped.
-    async fn acknowledgments(&mut self, source: &Snapshot, done: Position) -> Result<()> {
+    async fn acknowledgments(
+        &mut self,
+        source: &TopicStatsSnapshot,
+        done: LedgerEntryPosition,
+    ) -> Result<()> {
         let to = &self.pair.to;
         let (cursors, deleted) = match self.internal_stats().await? {
             Some(stats) => {
                 let deleted = self.deleted_through(&stats).await?;
                 (stats.cursors, deleted)
             }
-            None => (BTreeMap::new(), Position::EARLIEST),
+            None => (BTreeMap::new(), LedgerEntryPosition::EARLIEST),
         };
         let mut link = match self.job.appends {
             true => None,
-            false => Some(Link::open(&self.job.target, to).await?),
+            false => Some(RawTopicConnection::open(&self.job.target, to).await?),
         };
         for name in source.stats.subscriptions.keys() {
             let positions = &self.journal.positions;
@@ -241,19 +251,26 @@ impl<'a> Transfer<'a> {
 
     /// Returns the position up to which the source has deleted all entries, from both its log and
     /// its compacted view.
-    async fn deleted_through(&self, stats: &InternalStats) -> Result<Position> {
+    async fn deleted_through(&self, stats: &InternalStats) -> Result<LedgerEntryPosition> {
         let positions = &self.journal.positions;
         let before_log = match stats.ledgers.first() {
-            Some(first) => Position(first.ledger_id, -1),
+            Some(first) => LedgerEntryPosition(first.ledger_id, -1),
             None => positions.last_source(),
         };
         if !stats.cursors.contains_key(COMPACTION) || positions.at_or_before(before_log).is_none() {
             return Ok(before_log);
         }
-        let mut view =
-            EntryReader::open(&self.job.source, &self.pair.from, Position::EARLIEST, true).await?;
+        let mut view = EntryReader::open(
+            &self.job.source,
+            &self.pair.from,
+            LedgerEntryPosition::EARLIEST,
+            true,
+        )
+        .await?;
         Ok(match view.next().await?.map(|entry| entry.position) {
-            Some(Position(ledger, entry)) => before_log.min(Position(ledger, entry - 1)),
+            Some(LedgerEntryPosition(ledger, entry)) => {
+                before_log.min(LedgerEntryPosition(ledger, entry - 1))
+            }
             None => before_log,
         })
     }
@@ -264,18 +281,19 @@ impl<'a> Transfer<'a> {
 
     async fn entries(
         &mut self,
-        snapshot: &Snapshot,
+        snapshot: &TopicStatsSnapshot,
         is_backlog_only: bool,
-        quotas: &mut Quotas,
+        quotas: &mut TargetBacklogQuotas,
     ) -> Result<()> {
-        let (Job { source, target, .. }, Pair { from, to, .. }) = (self.job, self.pair);
+        let (TopicCopyJob { source, target, .. }, SourceTargetTopics { from, to, .. }) =
+            (self.job, self.pair);
         self.reconcile().await?;
-        let regions = Regions::of(self.job, self.pair, snapshot).await?;
+        let regions = CopyReplicationScope::of(self.job, self.pair, snapshot).await?;
         let readers = self.readers(snapshot, is_backlog_only).await?;
         // The readers' end positions are fixed by now, so the schemas copied here cover every
         // version that their entries can reference.
-        let mut link = Link::open(target, to).await?;
-        let schemas = Schemas::copy(source, from, &mut link).await?;
+        let mut link = RawTopicConnection::open(target, to).await?;
+        let schemas = CopiedSchemaVersions::copy(source, from, &mut link).await?;
         if readers.iter().all(EntryReader::is_done) {
             return Ok(());
         }
@@ -285,7 +303,7 @@ impl<'a> Transfer<'a> {
         let before = self.journal.positions.last_source();
         self.reconcile().await?;
         if self.journal.positions.last_source() != before {
-            return Err(Fault::transient(
+            return Err(ClusterOperationError::transient(
                 "target: the topic changed while it was opened",
             ));
         }
@@ -308,7 +326,7 @@ impl<'a> Transfer<'a> {
                 let done = self.journal.positions.last_source();
                 let pending: Vec<_> = window
                     .iter()
-                    .map(|entry| Pending(entry.position, crc32c(&entry.data)))
+                    .map(|entry| UnconfirmedCopiedEntry(entry.position, crc32c(&entry.data)))
                     .collect();
                 self.journal.begin(&pending)?;
                 self.journal.confirm(writer.write(&window).await?)?;
@@ -341,7 +359,7 @@ impl<'a> Transfer<'a> {
         let now = self.internal_stats().await?;
         if now.and_then(|now| now.compacted_before()) > opened.compacted_before().max(Some(copied))
         {
-            return Err(Fault::transient(
+            return Err(ClusterOperationError::transient(
                 "source: the topic was compacted meanwhile",
             ));
         }
@@ -352,7 +370,7 @@ impl<'a> Transfer<'a> {
     /// compacted view, then for the log.
     async fn readers(
         &self,
-        snapshot: &Snapshot,
+        snapshot: &TopicStatsSnapshot,
         is_backlog_only: bool,
     ) -> Result<Vec<EntryReader<'a>>> {
         let (source, from) = (&self.job.source, &self.pair.from);
@@ -365,7 +383,7 @@ impl<'a> Transfer<'a> {
         }
         let log = EntryReader::open(source, from, copied, false).await?;
         if let Some(last) = log.last.filter(|last| *last < copied) {
-            return Err(Fault::permanent(format!(
+            return Err(ClusterOperationError::permanent(format!(
                 "the source ends at {last}, but was copied up to {copied}: the --state-dir belongs to another cluster"
             )));
         }
@@ -397,20 +415,22 @@ impl<'a> Transfer<'a> {
                 self.journal.clear()?;
             }
             Some(last) if last < known => {
-                return Err(Fault::permanent(format!(
+                return Err(ClusterOperationError::permanent(format!(
                     "the target ends at {last}, but had confirmed {known}: the --state-dir belongs to another cluster"
                 )));
             }
             _ => {}
         }
-        let (mut pending, mut arrived) =
-            (self.journal.pending()?.into_iter(), Positions::default());
+        let (mut pending, mut arrived) = (
+            self.journal.pending()?.into_iter(),
+            CopiedPositionMap::default(),
+        );
         let foreign = loop {
             match (reader.next().await?, pending.next()) {
-                (Some(entry), Some(Pending(source, checksum)))
+                (Some(entry), Some(UnconfirmedCopiedEntry(source, checksum)))
                     if crc32c(&entry.data) == checksum =>
                 {
-                    arrived.push(Run {
+                    arrived.push(CopiedEntryRange {
                         source,
                         target: entry.position,
                         entries: 1,
@@ -422,7 +442,7 @@ impl<'a> Transfer<'a> {
         reader.close().await?;
         self.journal.confirm(arrived)?;
         foreign.map_or(Ok(()), |foreign| {
-            Err(Fault::permanent(format!(
+            Err(ClusterOperationError::permanent(format!(
                 "entry {foreign} of the target is not the next one of this copy. Use the --state-dir of the \
                  earlier run, or --append. If nobody needs the target's messages, delete {} there to copy it again",
                 self.pair.to
@@ -431,7 +451,7 @@ impl<'a> Transfer<'a> {
     }
 }
 
-fn show_backlog(topic: &Snapshot, subscription: &str) -> String {
+fn show_backlog(topic: &TopicStatsSnapshot, subscription: &str) -> String {
     topic
         .backlog(subscription)
         .map_or_else(|| "absent".into(), |it| it.to_string())
@@ -441,9 +461,9 @@ fn show_backlog(topic: &Snapshot, subscription: &str) -> String {
 /// and at the last entry that all subscriptions have acknowledged.
 async fn read_window(
     reader: &mut EntryReader<'_>,
-    schemas: &Schemas,
+    schemas: &CopiedSchemaVersions,
     bytes_max: u64,
-    history_end: Option<Position>,
+    history_end: Option<LedgerEntryPosition>,
 ) -> Result<Vec<StoredEntry>> {
     let (mut window, mut bytes, begun) = (Vec::new(), 0, Instant::now());
     while let Some(mut entry) = reader.next().await? {

@@ -1,9 +1,9 @@
 //! Publishes raw entries to the target topic unchanged.
 
-use super::link::{ID, Link};
-use super::positions::{Position, Positions, Run};
+use super::link::{ID, RawTopicConnection};
+use super::positions::{CopiedEntryRange, CopiedPositionMap, LedgerEntryPosition};
 use super::reader::StoredEntry;
-use crate::cli::fault::{Fault, Result};
+use crate::cli::fault::{ClusterOperationError, Result};
 use crate::core::connection::base;
 use vela_codec::FRAME_PADDING;
 use vela_proto::base_command::Type;
@@ -16,7 +16,7 @@ use vela_proto::{
 const SEND_HEAD: usize = 64;
 
 pub(super) struct EntryWriter<'a> {
-    pub(super) link: Link<'a>,
+    pub(super) link: RawTopicConnection<'a>,
     next_sequence: u64,
 }
 
@@ -24,7 +24,7 @@ impl<'a> EntryWriter<'a> {
     /// Creates the producer. Without `--append` it is exclusive, so that the target has exactly the
     /// entries in the progress journal.
     pub(super) async fn open(
-        mut link: Link<'a>,
+        mut link: RawTopicConnection<'a>,
         schema: Option<Schema>,
         appends: bool,
     ) -> Result<Self> {
@@ -50,9 +50,9 @@ impl<'a> EntryWriter<'a> {
         });
         // The other producer may be from the previous attempt and about to be removed, so the error
         // is transient.
-        let opened = opened
-            .await?
-            .ok_or_else(|| Fault::transient("target: the topic has another producer"))?;
+        let opened = opened.await?.ok_or_else(|| {
+            ClusterOperationError::transient("target: the topic has another producer")
+        })?;
         let next_sequence = u64::try_from(opened.last_sequence_id()).map_or(0, |last| last + 1);
         Ok(Self {
             link,
@@ -61,12 +61,12 @@ impl<'a> EntryWriter<'a> {
     }
 
     /// Sends the entries and waits for all receipts.
-    pub(super) async fn write(&mut self, window: &[StoredEntry]) -> Result<Positions> {
+    pub(super) async fn write(&mut self, window: &[StoredEntry]) -> Result<CopiedPositionMap> {
         let mut sequence = self.next_sequence;
         for entry in window {
             self.send(entry)?;
         }
-        let mut copied = Positions::default();
+        let mut copied = CopiedPositionMap::default();
         for entry in window {
             let source = entry.position;
             let receipt = self.link.answer(|command| command.send_receipt).await;
@@ -74,14 +74,14 @@ impl<'a> EntryWriter<'a> {
             let target = receipt
                 .message_id
                 .as_ref()
-                .map_or(Position::EARLIEST, Position::of);
+                .map_or(LedgerEntryPosition::EARLIEST, LedgerEntryPosition::of);
             if receipt.sequence_id != sequence || !target.is_entry() {
-                return Err(Fault::transient(format!(
+                return Err(ClusterOperationError::transient(format!(
                     "target: entry {source} was not stored"
                 )));
             }
             sequence += u64::from(entry.messages);
-            copied.push(Run {
+            copied.push(CopiedEntryRange {
                 source,
                 target,
                 entries: 1,
@@ -93,7 +93,7 @@ impl<'a> EntryWriter<'a> {
     fn send(&mut self, entry: &StoredEntry) -> Result<()> {
         let (size, limit) = (entry.data.len(), self.link.max_message_size());
         if size + SEND_HEAD > limit + FRAME_PADDING {
-            return Err(Fault::permanent(format!(
+            return Err(ClusterOperationError::permanent(format!(
                 "entry {} has {size} bytes and the target accepts at most {limit}: raise its maxMessageSize",
                 entry.position
             )));

@@ -2,10 +2,10 @@
 
 use std::collections::BTreeSet;
 
-use super::acks::{Cumulative, position};
-use super::batches::Left;
+use super::acks::{PendingCumulativeAck, position};
+use super::batches::BatchAckRemainder;
 use super::message::index_of;
-use super::{Call, Consumer, ConsumerAnswer, EntryId, Nanos, State, Wire};
+use super::{Call, Consumer, ConsumerAnswer, ConsumerSubscribeState, EntryId, Nanos, Wire};
 use crate::{Error, MessageId};
 
 impl Consumer {
@@ -63,24 +63,31 @@ impl Consumer {
             return self.end(call, result);
         }
         let entry = EntryId::from(*id);
-        let whole = Cumulative { entry, left: None };
+        let whole = PendingCumulativeAck { entry, left: None };
         let cumulative = match self.known_index(id) {
             None => Some(whole),
             Some((index, size)) => match self.batches.done_through(entry, index, size) {
-                Left::Nothing => Some(whole),
-                Left::Some(left) if self.config.batch_index_ack => Some(Cumulative {
-                    entry,
-                    left: Some(left),
-                }),
+                BatchAckRemainder::Nothing => Some(whole),
+                BatchAckRemainder::Some(left) if self.config.batch_index_ack => {
+                    Some(PendingCumulativeAck {
+                        entry,
+                        left: Some(left),
+                    })
+                }
                 // The batch still has unacknowledged messages, so acknowledge only up to the
                 // previous entry.
-                Left::Some(_) => entry.entry.checked_sub(1).map(|before| Cumulative {
-                    entry: EntryId {
-                        ledger: entry.ledger,
-                        entry: before,
-                    },
-                    left: None,
-                }),
+                BatchAckRemainder::Some(_) => {
+                    entry
+                        .entry
+                        .checked_sub(1)
+                        .map(|before| PendingCumulativeAck {
+                            entry: EntryId {
+                                ledger: entry.ledger,
+                                entry: before,
+                            },
+                            left: None,
+                        })
+                }
             },
         };
         let whole = cumulative
@@ -119,7 +126,7 @@ impl Consumer {
         ids: &[MessageId],
         cumulative: bool,
     ) -> Option<Result<(), Error>> {
-        if self.state == State::Closed {
+        if self.state == ConsumerSubscribeState::Closed {
             return Some(Err(Error::Closed("the consumer")));
         }
         if cumulative && self.config.subscription_type.is_shared() {
@@ -167,8 +174,8 @@ impl Consumer {
         self.dead_letters.forget(id);
         if let Some((index, size)) = self.known_index(id) {
             match self.batches.done(entry, index, size) {
-                Left::Nothing => {}
-                Left::Some(left) => {
+                BatchAckRemainder::Nothing => {}
+                BatchAckRemainder::Some(left) => {
                     if self.config.batch_index_ack {
                         self.acks.add(entry, Some(left));
                     }
@@ -211,7 +218,7 @@ impl Consumer {
     /// Sends the pending acknowledgments if the group is full or grouping is disabled. Otherwise
     /// starts the group's timer.
     pub(super) fn collect_acks(&mut self, now: Nanos, wire: &mut impl Wire) {
-        if self.state != State::Ready || !self.acks.has_pending() {
+        if self.state != ConsumerSubscribeState::Ready || !self.acks.has_pending() {
             return;
         }
         if self.config.ack_group_time == 0 || self.acks.len() >= self.config.ack_group_max {
@@ -223,7 +230,7 @@ impl Consumer {
     }
 
     pub(super) fn flush_acks(&mut self, wire: &mut impl Wire) {
-        if self.state == State::Ready {
+        if self.state == ConsumerSubscribeState::Ready {
             for call in self.acks.flush(wire) {
                 self.answer(call, Ok(ConsumerAnswer::Done));
             }

@@ -23,12 +23,12 @@ const MAX_BETWEEN: u64 = 10_000;
 /// A cumulative acknowledgment: its last entry, and the messages of that entry's batch that remain
 /// unacknowledged.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Cumulative {
+pub(super) struct PendingCumulativeAck {
     pub(super) entry: EntryId,
     pub(super) left: Option<AckSet>,
 }
 
-impl Cumulative {
+impl PendingCumulativeAck {
     /// Returns a sort key that orders by entry, and then by fewer unacknowledged messages in the
     /// entry.
     fn reach(&self) -> (EntryId, std::cmp::Reverse<u32>) {
@@ -40,32 +40,32 @@ impl Cumulative {
 /// The ACK commands of one flush, and the application calls that complete when all of these
 /// commands have responses.
 #[derive(Debug, Default)]
-struct Group {
+struct AckReceiptGroup {
     commands: usize,
     calls: Vec<Call>,
     error: Option<Error>,
 }
 
 #[derive(Debug)]
-struct Flight {
+struct InFlightAckCommand {
     group: u64,
     entries: Vec<(EntryId, Option<AckSet>)>,
-    cumulative: Option<Cumulative>,
+    cumulative: Option<PendingCumulativeAck>,
 }
 
 /// The acknowledgment grouping tracker of one consumer.
 #[derive(Debug)]
-pub(super) struct Acks {
+pub(super) struct AckGroupingTracker {
     consumer_id: u64,
     receipts: bool,
     /// The entries to acknowledge individually. `None` means the whole entry, and a set lists the
     /// batch's messages that remain unacknowledged.
     individual: BTreeMap<EntryId, Option<AckSet>>,
-    cumulative: Option<Cumulative>,
+    cumulative: Option<PendingCumulativeAck>,
     calls: Vec<Call>,
     deadline: Option<Nanos>,
-    flights: HashMap<u64, Flight>,
-    groups: HashMap<u64, Group>,
+    flights: HashMap<u64, InFlightAckCommand>,
+    groups: HashMap<u64, AckReceiptGroup>,
     next_group: u64,
     /// Fully acknowledged entries whose ACK is waiting for a response, with the number of such
     /// ACKs.
@@ -76,7 +76,7 @@ pub(super) struct Acks {
     left_out: BTreeSet<EntryId>,
 }
 
-impl Acks {
+impl AckGroupingTracker {
     pub(super) fn new(consumer_id: u64, receipts: bool) -> Self {
         Self {
             consumer_id,
@@ -117,7 +117,7 @@ impl Acks {
     pub(super) fn add_cumulative(
         &mut self,
         id: MessageId,
-        cumulative: Option<Cumulative>,
+        cumulative: Option<PendingCumulativeAck>,
         left_out: BTreeSet<EntryId>,
     ) {
         let before = self.last_cumulative;
@@ -135,7 +135,7 @@ impl Acks {
                 // sent.
                 let sent = left_out_before.first() == Some(&lowest);
                 let entry = lowest.entry.checked_sub(1).filter(|_| !sent);
-                entry.map(|entry| Cumulative {
+                entry.map(|entry| PendingCumulativeAck {
                     entry: EntryId { entry, ..lowest },
                     left: None,
                 })
@@ -148,7 +148,7 @@ impl Acks {
             if cumulative.left.is_none() {
                 self.individual.remove(&cumulative.entry);
             }
-            let further = |old: &Cumulative| old.reach() < cumulative.reach();
+            let further = |old: &PendingCumulativeAck| old.reach() < cumulative.reach();
             if self.cumulative.as_ref().is_none_or(further) {
                 self.cumulative = Some(cumulative);
             }
@@ -159,7 +159,7 @@ impl Acks {
     /// except for the excluded chunks.
     fn add_between(
         &mut self,
-        cumulative: &Cumulative,
+        cumulative: &PendingCumulativeAck,
         lowest: EntryId,
         before: Option<MessageId>,
         left_out_before: &BTreeSet<EntryId>,
@@ -260,7 +260,7 @@ impl Acks {
         }
         self.groups.insert(
             group,
-            Group {
+            AckReceiptGroup {
                 commands,
                 calls,
                 error: None,
@@ -274,7 +274,7 @@ impl Acks {
         wire: &mut impl Wire,
         group: u64,
         entries: Vec<(EntryId, Option<AckSet>)>,
-        cumulative: Option<Cumulative>,
+        cumulative: Option<PendingCumulativeAck>,
     ) {
         let request_id = self.receipts.then(|| wire.request_id());
         let named = |entry: EntryId, left: Option<&AckSet>| {
@@ -294,7 +294,7 @@ impl Acks {
                     *self.in_flight.entry(*entry).or_default() += 1;
                 }
             }
-            let flight = Flight {
+            let flight = InFlightAckCommand {
                 group,
                 entries,
                 cumulative,
@@ -303,7 +303,7 @@ impl Acks {
         }
     }
 
-    fn landed(&mut self, flight: &Flight) {
+    fn landed(&mut self, flight: &InFlightAckCommand) {
         for (entry, left) in &flight.entries {
             if left.is_none()
                 && let Some(count) = self.in_flight.get_mut(entry)

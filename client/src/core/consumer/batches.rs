@@ -12,21 +12,21 @@ use super::message::EntryId;
 /// The unacknowledged messages of each delivered batch. Beyond `max` batches, the lowest is
 /// evicted, and its acknowledged messages may then be delivered again.
 #[derive(Debug)]
-pub(super) struct Batches {
+pub(super) struct BatchAckTracker {
     remaining: BTreeMap<EntryId, AckSet>,
     max: usize,
 }
 
 /// The messages of a batch that remain unacknowledged after an acknowledgment.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Left {
+pub(super) enum BatchAckRemainder {
     /// No messages remain, so the whole entry is acknowledged.
     Nothing,
     /// The messages in the set remain unacknowledged.
     Some(AckSet),
 }
 
-impl Batches {
+impl BatchAckTracker {
     pub(super) fn new(max: usize) -> Self {
         Self {
             remaining: BTreeMap::new(),
@@ -62,7 +62,7 @@ impl Batches {
 
     /// Marks one message as acknowledged and returns the remainder of its batch. A completed batch
     /// is no longer tracked.
-    pub(super) fn done(&mut self, entry: EntryId, index: u32, size: u32) -> Left {
+    pub(super) fn done(&mut self, entry: EntryId, index: u32, size: u32) -> BatchAckRemainder {
         let set = self
             .remaining
             .entry(entry)
@@ -81,7 +81,12 @@ impl Batches {
 
     /// Marks all messages up to and including `index` as acknowledged, and returns the remainder of
     /// the batch.
-    pub(super) fn done_through(&mut self, entry: EntryId, index: u32, size: u32) -> Left {
+    pub(super) fn done_through(
+        &mut self,
+        entry: EntryId,
+        index: u32,
+        size: u32,
+    ) -> BatchAckRemainder {
         let set = self
             .remaining
             .entry(entry)
@@ -92,12 +97,12 @@ impl Batches {
 
     /// Returns the unacknowledged remainder of a delivered batch, and stops tracking the batch if
     /// it is empty.
-    pub(super) fn left(&mut self, entry: EntryId) -> Left {
+    pub(super) fn left(&mut self, entry: EntryId) -> BatchAckRemainder {
         match self.remaining.get(&entry) {
-            Some(set) if !set.is_empty() => Left::Some(set.clone()),
+            Some(set) if !set.is_empty() => BatchAckRemainder::Some(set.clone()),
             _ => {
                 self.remaining.remove(&entry);
-                Left::Nothing
+                BatchAckRemainder::Nothing
             }
         }
     }

@@ -6,15 +6,16 @@
 
 use vela_proto::BaseCommand;
 
-use super::joined::Joined;
+use super::joined::ChunkedMessageTracker;
 use super::transactional::TransactionalAck;
 use super::{
-    Call, Consumer, ConsumerAnswer, ConsumerEvent, Detached, Nanos, State, Wire, acks, commands,
+    Call, Consumer, ConsumerAnswer, ConsumerEvent, ConsumerSubscribeState, Detached, Nanos, Wire,
+    acks, commands,
 };
 use crate::{Error, MessageId, StartPosition};
 
 #[derive(Debug, Clone, PartialEq)]
-pub(super) enum Request {
+pub(super) enum ClientConsumerRequest {
     Acknowledge(Box<TransactionalAck>),
     Seek(StartPosition),
     LastMessageId,
@@ -27,37 +28,44 @@ impl Consumer {
     /// Moves the subscription's cursor. This clears the receiver queue and discards the state of
     /// earlier acknowledgments.
     pub fn seek(&mut self, now: Nanos, target: StartPosition, call: Call, wire: &mut impl Wire) {
-        self.request(now, call, Request::Seek(target), wire);
+        self.request(now, call, ClientConsumerRequest::Seek(target), wire);
     }
 
     /// Requests the id of the topic's last message.
     pub fn last_message_id(&mut self, now: Nanos, call: Call, wire: &mut impl Wire) {
-        self.request(now, call, Request::LastMessageId, wire);
+        self.request(now, call, ClientConsumerRequest::LastMessageId, wire);
     }
 
     /// Checks whether a message is available after the last message that the application received.
     pub fn has_message_available(&mut self, now: Nanos, call: Call, wire: &mut impl Wire) {
-        if self.state != State::Closed && !self.queue.is_empty() {
+        if self.state != ConsumerSubscribeState::Closed && !self.queue.is_empty() {
             return self.answer(call, Ok(ConsumerAnswer::HasMessage(true)));
         }
-        self.request(now, call, Request::HasMessage, wire);
+        self.request(now, call, ClientConsumerRequest::HasMessage, wire);
     }
 
     /// Deletes the subscription and closes the consumer. With `force`, succeeds even if the
     /// subscription has other consumers.
     pub fn unsubscribe(&mut self, now: Nanos, force: bool, call: Call, wire: &mut impl Wire) {
-        self.request(now, call, Request::Unsubscribe { force }, wire);
+        self.request(
+            now,
+            call,
+            ClientConsumerRequest::Unsubscribe { force },
+            wire,
+        );
     }
 
     /// Closes the consumer after sending the pending acknowledgments.
     pub fn close(&mut self, now: Nanos, call: Call, wire: &mut impl Wire) {
         match self.state {
-            State::Closed => self.answer(call, Ok(ConsumerAnswer::Done)),
-            State::Ready => self.request(now, call, Request::Close, wire),
+            ConsumerSubscribeState::Closed => self.answer(call, Ok(ConsumerAnswer::Done)),
+            ConsumerSubscribeState::Ready => {
+                self.request(now, call, ClientConsumerRequest::Close, wire)
+            }
             // The consumer is not subscribed, so complete immediately. If a SUBSCRIBE is in flight,
             // follow it with CLOSE_CONSUMER.
-            State::Detached | State::Subscribing(_) => {
-                if let State::Subscribing(_) = self.state {
+            ConsumerSubscribeState::Detached | ConsumerSubscribeState::Subscribing(_) => {
+                if let ConsumerSubscribeState::Subscribing(_) = self.state {
                     let request_id = wire.request_id();
                     wire.command(commands::close(self.id, request_id));
                 }
@@ -71,10 +79,10 @@ impl Consumer {
         &mut self,
         now: Nanos,
         call: Call,
-        request: Request,
+        request: ClientConsumerRequest,
         wire: &mut impl Wire,
     ) {
-        if self.state == State::Closed {
+        if self.state == ConsumerSubscribeState::Closed {
             return self.answer(call, Err(Error::Closed("the consumer")));
         }
         self.waiting.push_back((call, request));
@@ -85,7 +93,7 @@ impl Consumer {
     /// If the consumer is disconnected, starts the timeout for a call that must wait for a
     /// connection.
     pub(super) fn call_waits(&mut self, now: Nanos, call: Call) {
-        if self.state != State::Ready && self.call_timeout > 0 {
+        if self.state != ConsumerSubscribeState::Ready && self.call_timeout > 0 {
             let due = now.saturating_add(self.call_timeout);
             self.overdue.push_back((due, call));
         }
@@ -110,12 +118,14 @@ impl Consumer {
     }
 
     pub(super) fn send_waiting(&mut self, _now: Nanos, wire: &mut impl Wire) {
-        if self.state != State::Ready {
+        if self.state != ConsumerSubscribeState::Ready {
             return;
         }
         // The broker closes the consumer on a seek, so hold back later requests until the seek
         // completes.
-        let seeking = |(_, request): &(Call, Request)| matches!(request, Request::Seek(_));
+        let seeking = |(_, request): &(Call, ClientConsumerRequest)| {
+            matches!(request, ClientConsumerRequest::Seek(_))
+        };
         while !self.in_flight.values().any(seeking)
             && let Some((call, request)) = self.waiting.pop_front()
         {
@@ -123,16 +133,18 @@ impl Consumer {
             self.flush_acks(wire);
             let request_id = wire.request_id();
             wire.command(match request {
-                Request::Acknowledge(ref ack) => ack.command(self.id, request_id),
-                Request::Seek(target) => {
+                ClientConsumerRequest::Acknowledge(ref ack) => ack.command(self.id, request_id),
+                ClientConsumerRequest::Seek(target) => {
                     self.begin_seek(target);
                     commands::seek(self.id, request_id, target)
                 }
-                Request::LastMessageId | Request::HasMessage => {
+                ClientConsumerRequest::LastMessageId | ClientConsumerRequest::HasMessage => {
                     commands::last_message_id(self.id, request_id)
                 }
-                Request::Unsubscribe { force } => commands::unsubscribe(self.id, request_id, force),
-                Request::Close => commands::close(self.id, request_id),
+                ClientConsumerRequest::Unsubscribe { force } => {
+                    commands::unsubscribe(self.id, request_id, force)
+                }
+                ClientConsumerRequest::Close => commands::close(self.id, request_id),
             });
             self.in_flight.insert(request_id, (call, request));
             self.flow(wire);
@@ -149,7 +161,7 @@ impl Consumer {
     /// Discards all positions after the topic has migrated to another cluster, where the old
     /// message ids refer to different messages.
     pub(crate) fn migrated(&mut self) {
-        self.joined = Joined::new(self.config.max_tracked_batches);
+        self.joined = ChunkedMessageTracker::new(self.config.max_tracked_batches);
         (self.furthest, self.reserved) = (None, None);
         self.forget_positions();
         self.position.migrated();
@@ -188,11 +200,11 @@ impl Consumer {
             return false;
         };
         let answer = match request {
-            Request::Acknowledge(ref ack) => acks::outcome(&result).map(|()| {
+            ClientConsumerRequest::Acknowledge(ref ack) => acks::outcome(&result).map(|()| {
                 self.on_reserved(ack);
                 ConsumerAnswer::Done
             }),
-            Request::Seek(_) => {
+            ClientConsumerRequest::Seek(_) => {
                 let attached = self.is_seeking();
                 self.seeking = None;
                 if result.is_err() && !attached {
@@ -208,22 +220,25 @@ impl Consumer {
                 }
                 result.map(|_| ConsumerAnswer::Done)
             }
-            Request::LastMessageId => result
+            ClientConsumerRequest::LastMessageId => result
                 .and_then(last_ids)
                 .map(|(last, mark_delete)| ConsumerAnswer::LastMessageId { last, mark_delete }),
-            Request::HasMessage => result.and_then(last_ids).map(|(last, mark_delete)| {
-                let more = last.is_some_and(|last| {
-                    !self.queue.is_empty() || self.position.is_behind(&last, mark_delete.as_ref())
-                });
-                ConsumerAnswer::HasMessage(more)
-            }),
-            Request::Unsubscribe { .. } => result.map(|_| ConsumerAnswer::Done),
+            ClientConsumerRequest::HasMessage => {
+                result.and_then(last_ids).map(|(last, mark_delete)| {
+                    let more = last.is_some_and(|last| {
+                        !self.queue.is_empty()
+                            || self.position.is_behind(&last, mark_delete.as_ref())
+                    });
+                    ConsumerAnswer::HasMessage(more)
+                })
+            }
+            ClientConsumerRequest::Unsubscribe { .. } => result.map(|_| ConsumerAnswer::Done),
             // The consumer is closed regardless of the broker's response.
-            Request::Close => Ok(ConsumerAnswer::Done),
+            ClientConsumerRequest::Close => Ok(ConsumerAnswer::Done),
         };
         let over = match request {
-            Request::Unsubscribe { .. } => answer.is_ok(),
-            Request::Close => true,
+            ClientConsumerRequest::Unsubscribe { .. } => answer.is_ok(),
+            ClientConsumerRequest::Close => true,
             _ => false,
         };
         self.answer(call, answer);
@@ -242,13 +257,16 @@ impl Consumer {
         in_flight.sort_by_key(|(request_id, _)| *request_id);
         for (request_id, (call, request)) in in_flight.into_iter().rev() {
             match (&request, why) {
-                (Request::Close, _) => {
+                (ClientConsumerRequest::Close, _) => {
                     self.answer(call, Ok(ConsumerAnswer::Done));
                     self.closed();
                 }
                 // The request itself caused the broker to close the consumer, and its response will
                 // still arrive.
-                (Request::Seek(_) | Request::Unsubscribe { .. }, Detached::ClosedByBroker) => {
+                (
+                    ClientConsumerRequest::Seek(_) | ClientConsumerRequest::Unsubscribe { .. },
+                    Detached::ClosedByBroker,
+                ) => {
                     self.in_flight.insert(request_id, (call, request));
                 }
                 _ => self.waiting.push_front((call, request)),
@@ -261,7 +279,7 @@ impl Consumer {
         if self
             .waiting
             .iter()
-            .any(|(_, request)| *request == Request::Close)
+            .any(|(_, request)| *request == ClientConsumerRequest::Close)
         {
             self.closed();
         }
@@ -269,10 +287,10 @@ impl Consumer {
 
     /// Moves the consumer to the closed state, discards its queues and fails its pending calls.
     pub(super) fn closed(&mut self) {
-        if self.state == State::Closed {
+        if self.state == ConsumerSubscribeState::Closed {
             return;
         }
-        self.state = State::Closed;
+        self.state = ConsumerSubscribeState::Closed;
         self.forget_deliveries();
         self.joined.clear();
         self.chunks.clear();
@@ -287,7 +305,7 @@ impl Consumer {
         let waiting = std::mem::take(&mut self.waiting);
         for (call, request) in in_flight.chain(waiting) {
             let ended = match request {
-                Request::Close => Ok(ConsumerAnswer::Done),
+                ClientConsumerRequest::Close => Ok(ConsumerAnswer::Done),
                 _ => Err(gone()),
             };
             self.answer(call, ended);

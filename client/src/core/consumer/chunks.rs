@@ -28,7 +28,7 @@ const MAX_ABANDONED: usize = 1000;
 const PUBLISH_SPREAD_MS: u64 = 1000;
 
 #[derive(Debug)]
-struct Partial {
+struct IncompleteChunkedMessage {
     chunks: i32,
     total: usize,
     /// The concatenated chunks received so far. They are copied, so that they do not keep larger
@@ -43,7 +43,7 @@ struct Partial {
     before: Vec<EntryId>,
 }
 
-impl Partial {
+impl IncompleteChunkedMessage {
     /// Appends a chunk, which must fit into the announced total size. The buffer grows by doubling
     /// but never exceeds that total.
     fn append(&mut self, chunk: &[u8]) {
@@ -67,7 +67,7 @@ impl Partial {
 
 /// The result of adding a chunk.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Chunk {
+pub(super) enum ChunkAssemblyResult {
     /// The chunk was buffered, and more chunks are missing.
     Kept,
     /// The message is complete. Holds the still compressed payload and the entries of its chunks in
@@ -91,19 +91,19 @@ pub(super) enum Chunk {
 
 /// The incomplete chunked messages of one consumer.
 #[derive(Debug)]
-pub(super) struct Chunks {
+pub(super) struct ChunkReassembler {
     max_pending: usize,
     /// Maximum size of a reassembled message in bytes.
     max_size: usize,
     expiry: Nanos,
-    pending: HashMap<String, Partial>,
+    pending: HashMap<String, IncompleteChunkedMessage>,
     /// The keys of `pending`, oldest first. May include messages that have since completed.
     order: VecDeque<String>,
     abandoned: HashSet<String>,
     abandoned_order: VecDeque<String>,
 }
 
-impl Chunks {
+impl ChunkReassembler {
     /// Creates an empty buffer. `max_size` limits the uncompressed message size. A margin is added,
     /// because compression can enlarge a message slightly.
     pub(super) fn new(max_pending: usize, max_size: usize, expiry: Nanos) -> Self {
@@ -147,7 +147,7 @@ impl Chunks {
         metadata: &MessageMetadata,
         payload: Bytes,
         given_up: &mut Vec<EntryId>,
-    ) -> Chunk {
+    ) -> ChunkAssemblyResult {
         let uuid = self.identity(entry, metadata);
         let (index, chunks) = (metadata.chunk_id(), metadata.num_chunks_from_msg());
         let total = usize::try_from(metadata.total_chunk_msg_size());
@@ -157,17 +157,19 @@ impl Chunks {
             .filter(|_| (1..=MAX_UUID).contains(&metadata.uuid().len()))
             .filter(|_| index >= 0 && index < chunks)
         else {
-            return Chunk::Invalid(Vec::new());
+            return ChunkAssemblyResult::Invalid(Vec::new());
         };
         if index == 0 {
             match self.pending.get(&uuid) {
                 Some(partial) if partial.again => {}
-                Some(partial) if partial.ids == [entry] => return Chunk::Repeated,
-                Some(partial) if partial.ids.first() != Some(&entry) => return Chunk::Copy,
+                Some(partial) if partial.ids == [entry] => return ChunkAssemblyResult::Repeated,
+                Some(partial) if partial.ids.first() != Some(&entry) => {
+                    return ChunkAssemblyResult::Copy;
+                }
                 // The message is being redelivered from its first chunk, so restart the reassembly.
                 _ => {}
             }
-            let before = self.pending.get(&uuid).map(Partial::known);
+            let before = self.pending.get(&uuid).map(IncompleteChunkedMessage::known);
             let same = before.filter(|before| before.first() == Some(&entry));
             let before = same.map(<[_]>::to_vec).unwrap_or_default();
             self.forget(&uuid);
@@ -176,7 +178,7 @@ impl Chunks {
             }
             self.unabandon(&uuid);
             self.order.push_back(uuid.clone());
-            let partial = Partial {
+            let partial = IncompleteChunkedMessage {
                 chunks,
                 total,
                 whole: Vec::new(),
@@ -190,7 +192,7 @@ impl Chunks {
         let partial = self.pending.get_mut(&uuid);
         let Some(partial) = partial.filter(|partial| !partial.again) else {
             let abandoned = self.abandoned.contains(&uuid);
-            return Chunk::Orphan {
+            return ChunkAssemblyResult::Orphan {
                 abandoned,
                 dropped: Vec::new(),
             };
@@ -198,11 +200,15 @@ impl Chunks {
         let next = i32::try_from(partial.ids.len()).unwrap_or(i32::MAX);
         if index < next {
             let same = partial.ids.get(index as usize) == Some(&entry);
-            return if same { Chunk::Repeated } else { Chunk::Copy };
+            return if same {
+                ChunkAssemblyResult::Repeated
+            } else {
+                ChunkAssemblyResult::Copy
+            };
         }
         if index > next {
             let dropped = self.forget(&uuid);
-            return Chunk::Orphan {
+            return ChunkAssemblyResult::Orphan {
                 abandoned: false,
                 dropped,
             };
@@ -211,25 +217,25 @@ impl Chunks {
         partial.ids.push(entry);
         let consistent = partial.chunks == chunks && partial.total == total;
         if !consistent || bytes > partial.total {
-            return Chunk::Invalid(self.forget(&uuid));
+            return ChunkAssemblyResult::Invalid(self.forget(&uuid));
         }
         partial.append(&payload);
         if index + 1 < chunks {
-            return Chunk::Kept;
+            return ChunkAssemblyResult::Kept;
         }
         let Some(partial) = self.pending.remove(&uuid) else {
-            return Chunk::Kept;
+            return ChunkAssemblyResult::Kept;
         };
         self.order.retain(|known| *known != uuid);
         if partial.whole.len() != partial.total {
-            return Chunk::Invalid(partial.ids);
+            return ChunkAssemblyResult::Invalid(partial.ids);
         }
-        Chunk::Whole(partial.whole.into(), partial.ids)
+        ChunkAssemblyResult::Whole(partial.whole.into(), partial.ids)
     }
 
     /// Discards the incomplete message whose first chunk is the entry `first`.
     pub(super) fn forget_from(&mut self, first: EntryId) {
-        let found = |partial: &Partial| partial.ids.first() == Some(&first);
+        let found = |partial: &IncompleteChunkedMessage| partial.ids.first() == Some(&first);
         let uuid = self.pending.iter().find(|(_, partial)| found(partial));
         if let Some(uuid) = uuid.map(|(uuid, _)| uuid.clone()) {
             self.forget(&uuid);
@@ -312,7 +318,7 @@ impl Chunks {
 
     /// Returns the known chunk entries of each incomplete message that starts at or before `entry`.
     pub(super) fn begun_before(&self, entry: EntryId) -> impl Iterator<Item = &[EntryId]> {
-        let ids = self.pending.values().map(Partial::known);
+        let ids = self.pending.values().map(IncompleteChunkedMessage::known);
         ids.filter(move |ids| ids.first().is_some_and(|&first| first <= entry))
     }
 
@@ -351,7 +357,7 @@ mod tests {
     #[test]
     fn a_uuid_that_is_used_again_begins_another_message() {
         for spread in [0, 3] {
-            let mut chunks = Chunks::new(10, 100, 0);
+            let mut chunks = ChunkReassembler::new(10, 100, 0);
             let mut add = |entry, publish_time, index, text: &'static str| {
                 let metadata = MessageMetadata {
                     uuid: Some("p-0".into()),
@@ -371,10 +377,10 @@ mod tests {
             };
             assert_eq!(
                 [add(0, 100, 0, "a"), add(1, 200, 0, "b")],
-                [Chunk::Kept, Chunk::Kept]
+                [ChunkAssemblyResult::Kept, ChunkAssemblyResult::Kept]
             );
             assert!(
-                matches!(add(2, 200 + spread, 1, "b"), Chunk::Whole(payload, _) if payload == "bb")
+                matches!(add(2, 200 + spread, 1, "b"), ChunkAssemblyResult::Whole(payload, _) if payload == "bb")
             );
         }
     }

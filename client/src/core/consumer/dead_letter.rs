@@ -23,25 +23,25 @@ pub const RECONSUMETIMES: &str = "RECONSUMETIMES";
 /// The message property that holds the delay of the most recent retry, in milliseconds.
 pub const DELAY_TIME: &str = "DELAY_TIME";
 
-type Key = (EntryId, Option<u32>);
+type BatchMessageKey = (EntryId, Option<u32>);
 
 /// The messages of one consumer that are being moved, or may soon be moved, to the dead-letter
 /// topic.
 #[derive(Debug, Default)]
-pub(super) struct DeadLetters {
+pub(super) struct DeadLetterTracker {
     /// Messages on their last allowed delivery, which are dead-lettered if they are negatively
     /// acknowledged again.
     candidates: HashMap<EntryId, Vec<ReceivedMessage>>,
-    nacked: HashSet<Key>,
+    nacked: HashSet<BatchMessageKey>,
     /// Messages that are being published to the dead-letter topic.
-    handed_over: HashSet<Key>,
+    handed_over: HashSet<BatchMessageKey>,
 }
 
-fn key(id: &MessageId) -> Key {
+fn key(id: &MessageId) -> BatchMessageKey {
     (EntryId::from(*id), index_of(id))
 }
 
-impl DeadLetters {
+impl DeadLetterTracker {
     /// Retains a message that is on its last allowed delivery.
     pub(super) fn keep(&mut self, message: ReceivedMessage) {
         self.candidates

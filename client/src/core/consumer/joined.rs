@@ -18,7 +18,7 @@ const MAX_ENDED_CHUNKS: usize = 65_536;
 const MAX_ENDED_UNKNOWN: usize = 1000;
 
 #[derive(Debug)]
-struct Ended {
+struct SettledChunkedMessage {
     chunks: Vec<EntryId>,
     age: u64,
     /// Whether the message was acknowledged. `false` if a seek has occurred since its delivery.
@@ -27,13 +27,13 @@ struct Ended {
 
 /// The chunk entries of one consumer's reassembled messages, keyed by each message's last chunk.
 #[derive(Debug)]
-pub(super) struct Joined {
+pub(super) struct ChunkedMessageTracker {
     /// Messages that were delivered and are not yet acknowledged.
     open: BTreeMap<EntryId, Vec<EntryId>>,
     max_open: usize,
     /// Messages that are no longer outstanding. They are remembered because the application may
     /// acknowledge a redelivered copy, after the first acknowledgment was lost with its connection.
-    ended: BTreeMap<EntryId, Ended>,
+    ended: BTreeMap<EntryId, SettledChunkedMessage>,
     by_age: BTreeMap<u64, EntryId>,
     next_age: u64,
     ended_chunks: usize,
@@ -41,7 +41,7 @@ pub(super) struct Joined {
     ended_unknown: VecDeque<EntryId>,
 }
 
-impl Joined {
+impl ChunkedMessageTracker {
     /// Creates a tracker for up to `max_open` unacknowledged messages. Beyond that, the lowest is
     /// evicted.
     pub(super) fn new(max_open: usize) -> Self {
@@ -172,7 +172,7 @@ impl Joined {
         self.next_age += 1;
         self.ended_chunks += chunks.len();
         self.by_age.insert(age, last);
-        let ended = Ended {
+        let ended = SettledChunkedMessage {
             chunks,
             age,
             acknowledged,
@@ -203,13 +203,13 @@ mod tests {
         EntryId { ledger: 1, entry }
     }
 
-    fn pair(joined: &mut Joined, last: u64) {
+    fn pair(joined: &mut ChunkedMessageTracker, last: u64) {
         joined.delivered(at(last), vec![at(last - 1), at(last)]);
     }
 
     #[test]
     fn the_oldest_that_ended_are_forgotten_and_none_that_did_not() {
-        let mut joined = Joined::new(100);
+        let mut joined = ChunkedMessageTracker::new(100);
         joined.max_ended_chunks = 6;
         for last in [11, 9, 7, 5, 3] {
             pair(&mut joined, last);
@@ -237,7 +237,7 @@ mod tests {
 
     #[test]
     fn those_that_did_not_end_are_bounded_too() {
-        let mut joined = Joined::new(2);
+        let mut joined = ChunkedMessageTracker::new(2);
         for last in [1, 5, 3] {
             pair(&mut joined, last);
         }
@@ -246,7 +246,7 @@ mod tests {
 
     #[test]
     fn a_moved_subscription_keeps_the_chunks_but_not_that_they_ended() {
-        let mut joined = Joined::new(100);
+        let mut joined = ChunkedMessageTracker::new(100);
         pair(&mut joined, 1);
         pair(&mut joined, 3);
         joined.end_before(at(1), false);
@@ -263,7 +263,7 @@ mod tests {
 
     #[test]
     fn ids_of_unknown_chunks_are_bounded() {
-        let mut joined = Joined::new(100);
+        let mut joined = ChunkedMessageTracker::new(100);
         for entry in 0..=MAX_ENDED_UNKNOWN as u64 {
             joined.end_unknown(at(entry));
             joined.end_unknown(at(entry));

@@ -43,15 +43,15 @@ pub use message::{EntryId, ReceivedMessage};
 pub use permits::{Audit, BadPermits, Ledger, Permits};
 
 use crate::{Error, MessageId};
-use acks::Acks;
-use batches::Batches;
-use calls::Request;
-use chunks::Chunks;
-use dead_letter::DeadLetters;
-use joined::Joined;
-use position::Position;
-use queued::Queued;
-use timers::Timers;
+use acks::AckGroupingTracker;
+use batches::BatchAckTracker;
+use calls::ClientConsumerRequest;
+use chunks::ChunkReassembler;
+use dead_letter::DeadLetterTracker;
+use joined::ChunkedMessageTracker;
+use position::ConsumerReadPosition;
+use queued::ReceiverQueueItem;
+use timers::RedeliveryTimers;
 
 /// A time in nanoseconds of a monotonic clock.
 pub type Nanos = u64;
@@ -168,7 +168,7 @@ pub struct ConsumerStats {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum State {
+enum ConsumerSubscribeState {
     Detached,
     Subscribing(u64),
     Ready,
@@ -180,7 +180,7 @@ enum State {
 pub struct Consumer {
     id: u64,
     config: ConsumerConfig,
-    state: State,
+    state: ConsumerSubscribeState,
     subscribed_before: bool,
     /// The consumer epoch, incremented by each request to redeliver all messages. Messages with a
     /// lower epoch are dropped.
@@ -193,26 +193,26 @@ pub struct Consumer {
     paused: bool,
     /// See [`Client::unpack_lazily`](crate::Client::unpack_lazily).
     pub(crate) unpacks_lazily: bool,
-    queue: VecDeque<Queued>,
+    queue: VecDeque<ReceiverQueueItem>,
     /// For each entry, the number of queued messages that the application may already hold from an
     /// earlier delivery.
     copies: HashMap<EntryId, u32>,
     /// The highest entry ever put into the receiver queue.
     furthest: Option<EntryId>,
     ledger: Ledger,
-    acks: Acks,
-    batches: Batches,
+    acks: AckGroupingTracker,
+    batches: BatchAckTracker,
     /// The messages of each batch that no transaction has acknowledged. `None` until the first
     /// transactional acknowledgment.
-    reserved: Option<Batches>,
-    chunks: Chunks,
-    joined: Joined,
-    nacks: Timers,
-    ack_timeouts: Timers,
-    dead_letters: DeadLetters,
-    position: Position,
-    waiting: VecDeque<(Call, Request)>,
-    in_flight: HashMap<u64, (Call, Request)>,
+    reserved: Option<BatchAckTracker>,
+    chunks: ChunkReassembler,
+    joined: ChunkedMessageTracker,
+    nacks: RedeliveryTimers,
+    ack_timeouts: RedeliveryTimers,
+    dead_letters: DeadLetterTracker,
+    position: ConsumerReadPosition,
+    waiting: VecDeque<(Call, ClientConsumerRequest)>,
+    in_flight: HashMap<u64, (Call, ClientConsumerRequest)>,
     /// Timeout for a call that waits for a connection; 0 disables the timeout.
     call_timeout: Nanos,
     /// The deadlines of calls that had to wait for a connection. Some of the calls may already have
@@ -232,7 +232,7 @@ impl Consumer {
     pub fn new(id: u64, config: ConsumerConfig) -> Self {
         Self {
             id,
-            state: State::Detached,
+            state: ConsumerSubscribeState::Detached,
             subscribed_before: false,
             epoch: 0,
             asked_again: false,
@@ -243,19 +243,19 @@ impl Consumer {
             copies: HashMap::new(),
             furthest: None,
             ledger: Ledger::new(config.receiver_queue_size),
-            acks: Acks::new(id, config.ack_receipt),
-            batches: Batches::new(config.max_tracked_batches),
+            acks: AckGroupingTracker::new(id, config.ack_receipt),
+            batches: BatchAckTracker::new(config.max_tracked_batches),
             reserved: None,
-            chunks: Chunks::new(
+            chunks: ChunkReassembler::new(
                 config.max_pending_chunked_messages,
                 config.max_uncompressed_size,
                 config.expire_incomplete_chunked_message,
             ),
-            joined: Joined::new(config.max_tracked_batches),
-            nacks: Timers::default(),
-            ack_timeouts: Timers::default(),
-            dead_letters: DeadLetters::default(),
-            position: Position::new(&config),
+            joined: ChunkedMessageTracker::new(config.max_tracked_batches),
+            nacks: RedeliveryTimers::default(),
+            ack_timeouts: RedeliveryTimers::default(),
+            dead_letters: DeadLetterTracker::default(),
+            position: ConsumerReadPosition::new(&config),
             waiting: VecDeque::new(),
             in_flight: HashMap::new(),
             call_timeout: 0,
@@ -277,20 +277,20 @@ impl Consumer {
 
     /// Returns whether `request_id` identifies this consumer's pending SUBSCRIBE.
     pub(crate) fn is_subscribing(&self, request_id: u64) -> bool {
-        self.state == State::Subscribing(request_id)
+        self.state == ConsumerSubscribeState::Subscribing(request_id)
     }
 
     /// Sends SUBSCRIBE. Call this once the connection to the topic's owner is ready: initially, and
     /// after each [`detached`](Self::detached) or [`ConsumerEvent::SubscribeFailed`].
     pub fn subscribe(&mut self, _now: Nanos, wire: &mut impl Wire) {
-        if self.state != State::Detached {
+        if self.state != ConsumerSubscribeState::Detached {
             return;
         }
         self.ledger.begin();
         self.stats.incarnations += 1;
         self.asked_again = false;
         let request_id = wire.request_id();
-        self.state = State::Subscribing(request_id);
+        self.state = ConsumerSubscribeState::Subscribing(request_id);
         let taken = self.position.taken_by_reader();
         let begun = taken.and_then(|taken| self.unended_before(taken).pop_first());
         let start = self.position.subscribe(begun);
@@ -313,11 +313,11 @@ impl Consumer {
         result: Result<BaseCommand, Error>,
         wire: &mut impl Wire,
     ) -> bool {
-        if self.state == State::Subscribing(request_id) {
+        if self.state == ConsumerSubscribeState::Subscribing(request_id) {
             match result {
                 Ok(_) => self.attached(now, wire),
                 Err(error) => {
-                    self.state = State::Detached;
+                    self.state = ConsumerSubscribeState::Detached;
                     self.events.push_back(ConsumerEvent::SubscribeFailed(error));
                 }
             }
@@ -333,7 +333,7 @@ impl Consumer {
     }
 
     fn attached(&mut self, now: Nanos, wire: &mut impl Wire) {
-        self.state = State::Ready;
+        self.state = ConsumerSubscribeState::Ready;
         self.overdue.clear();
         let first = !std::mem::replace(&mut self.subscribed_before, true);
         self.events.push_back(ConsumerEvent::Subscribed { first });
@@ -358,10 +358,10 @@ impl Consumer {
     /// Handles the loss of the subscription at the broker. Queued messages are dropped and will be
     /// redelivered, and their permits are invalid.
     pub fn detached(&mut self, now: Nanos, why: Detached) {
-        if self.state == State::Closed {
+        if self.state == ConsumerSubscribeState::Closed {
             return;
         }
-        self.state = State::Detached;
+        self.state = ConsumerSubscribeState::Detached;
         self.forget_deliveries();
         self.dead_letters.detached();
         self.acks.detached();
@@ -430,7 +430,10 @@ impl Consumer {
     /// Returns the total payload size of the messages in the receiver queue, in bytes.
     #[must_use]
     pub fn queued_bytes(&self) -> usize {
-        self.queue.iter().map(Queued::payload_bytes).sum()
+        self.queue
+            .iter()
+            .map(ReceiverQueueItem::payload_bytes)
+            .sum()
     }
 
     pub(crate) fn incomplete_message_bytes(&self) -> usize {
@@ -440,7 +443,7 @@ impl Consumer {
     /// Returns the approximate bytes used by the timers and ack sets of unacknowledged messages,
     /// and by chunk ids.
     pub(crate) fn bookkeeping_bytes(&self) -> usize {
-        let reserved = self.reserved.as_ref().map_or(0, Batches::bytes);
+        let reserved = self.reserved.as_ref().map_or(0, BatchAckTracker::bytes);
         let timers = self.nacks.bytes() + self.ack_timeouts.bytes();
         timers + self.batches.bytes() + reserved + self.chunks.bookkeeping_bytes()
     }
@@ -469,7 +472,7 @@ impl Consumer {
 
     /// Sends FLOW if enough permits have accumulated.
     fn flow(&mut self, wire: &mut impl Wire) {
-        if self.state != State::Ready || self.paused {
+        if self.state != ConsumerSubscribeState::Ready || self.paused {
             return;
         }
         let single = self.config.receiver_queue_size == 0;
@@ -536,13 +539,13 @@ impl Consumer {
     /// Returns whether the consumer is currently subscribed at the broker.
     #[must_use]
     pub fn is_ready(&self) -> bool {
-        self.state == State::Ready
+        self.state == ConsumerSubscribeState::Ready
     }
 
     /// Returns whether the consumer is permanently closed.
     #[must_use]
     pub fn is_closed(&self) -> bool {
-        self.state == State::Closed
+        self.state == ConsumerSubscribeState::Closed
     }
 
     /// Returns the consumer's statistics.

@@ -10,7 +10,7 @@ use crate::{MessageId, StartPosition};
 /// A lower bound on delivery. Messages before `id` are skipped, and so is `id` itself unless
 /// `inclusive` is set.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Floor {
+struct DeliveryLowerBound {
     id: MessageId,
     inclusive: bool,
     /// Whether earlier entries are also skipped by the client. For a durable subscription, the
@@ -20,15 +20,15 @@ struct Floor {
 
 /// The position of one consumer.
 #[derive(Debug, Clone)]
-pub(super) struct Position {
+pub(super) struct ConsumerReadPosition {
     durable: bool,
     persistent: bool,
     start: StartPosition,
-    floor: Option<Floor>,
+    floor: Option<DeliveryLowerBound>,
     taken: Option<MessageId>,
 }
 
-impl Position {
+impl ConsumerReadPosition {
     pub(super) fn new(config: &ConsumerConfig) -> Self {
         let mut position = Self {
             durable: config.durable,
@@ -45,7 +45,7 @@ impl Position {
 
     fn set_floor(&mut self) {
         self.floor = match self.start {
-            StartPosition::Message { id, inclusive } => Some(Floor {
+            StartPosition::Message { id, inclusive } => Some(DeliveryLowerBound {
                 // A chunked message begins with its first chunk.
                 id: if inclusive { id.first_chunk_id() } else { id },
                 inclusive,
@@ -108,7 +108,7 @@ impl Position {
             return None;
         }
         if let Some(taken) = self.taken {
-            self.floor = Some(Floor {
+            self.floor = Some(DeliveryLowerBound {
                 id: taken,
                 inclusive: false,
                 whole: true,

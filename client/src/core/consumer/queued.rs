@@ -14,25 +14,25 @@ use super::{Ledger, Permits, ReceivedMessage};
 use crate::MessageId;
 
 #[derive(Debug)]
-pub(super) struct Queued {
+pub(super) struct ReceiverQueueItem {
     pub(super) message: ReceivedMessage,
     /// One permit for `message`, and one for each message in `rest`.
     pub(super) permits: Permits,
     /// Whether the application may already hold these messages from an earlier delivery.
     pub(super) copy: bool,
-    rest: Option<Box<Rest>>,
+    rest: Option<Box<EncodedBatchTail>>,
 }
 
 /// The remaining messages of a batch. They were validated on arrival, and each is decoded again
 /// when it reaches the front of the queue.
 #[derive(Debug)]
-struct Rest {
+struct EncodedBatchTail {
     batch: Bytes,
     /// The batch index and the byte offset of each remaining message.
     places: VecDeque<(i32, u32)>,
 }
 
-impl Rest {
+impl EncodedBatchTail {
     fn reader(&self, offset: u32) -> BatchReader<'_> {
         BatchReader::new(self.batch.get(offset as usize..).unwrap_or_default(), 1)
     }
@@ -55,7 +55,7 @@ impl Rest {
     }
 }
 
-impl Queued {
+impl ReceiverQueueItem {
     pub(super) fn new(message: ReceivedMessage, permits: Permits, copy: bool) -> Self {
         Self {
             message,
@@ -69,7 +69,7 @@ impl Queued {
     pub(super) fn append(&mut self, batch: &Bytes, id: MessageId, offset: u32, permit: Permits) {
         let rest = self.rest.get_or_insert_with(|| {
             let places = VecDeque::with_capacity(id.batch_size.abs_diff(id.batch_index) as usize);
-            Box::new(Rest {
+            Box::new(EncodedBatchTail {
                 batch: batch.clone(),
                 places,
             })
@@ -79,7 +79,7 @@ impl Queued {
     }
 
     pub(super) fn payload_bytes(&self) -> usize {
-        let of_rest = |rest: &Rest| {
+        let of_rest = |rest: &EncodedBatchTail| {
             let read = rest.places.iter().flat_map(|(_, at)| rest.reader(*at));
             read.flatten().map(|it| it.payload.len()).sum()
         };

@@ -11,13 +11,14 @@ use vela_proto::command_ack::ValidationError;
 use vela_proto::{CommandMessage, CompressionType, MessageMetadata};
 
 use super::ackset::AckSet;
-use super::batches::Left;
-use super::chunks::Chunk;
+use super::batches::BatchAckRemainder;
+use super::chunks::ChunkAssemblyResult;
 use super::config::{CryptoFailureAction, SECOND};
 use super::message::stream_of;
 use super::permits::{BadPermits, Permits, resolve};
 use super::{
-    Consumer, ConsumerEvent, EntryId, Nanos, Queued, ReceivedMessage, State, Violation, Wire,
+    Consumer, ConsumerEvent, ConsumerSubscribeState, EntryId, Nanos, ReceivedMessage,
+    ReceiverQueueItem, Violation, Wire,
 };
 use crate::MessageId;
 
@@ -34,7 +35,7 @@ const ORPHAN_DOUBLINGS: u32 = 6;
 const ORPHAN_DELAY_MAX: Nanos = 600 * SECOND;
 
 /// The state of one MESSAGE command while it is being processed.
-struct Delivery {
+struct IncomingMessageState {
     entry: EntryId,
     partition: i32,
     redelivery_count: u32,
@@ -50,13 +51,13 @@ struct Delivery {
 
 /// The kinds of messages found while unpacking a batch.
 #[derive(Clone, Copy, Default)]
-struct Found {
+struct BatchUnpackOutcome {
     accepted: bool,
     acknowledged: bool,
     broken: bool,
 }
 
-impl Delivery {
+impl IncomingMessageState {
     fn id(&self, batch_index: i32, batch_size: i32) -> MessageId {
         MessageId {
             first_chunk: None,
@@ -83,7 +84,7 @@ impl Consumer {
         wire: &mut impl Wire,
     ) -> Result<(), Violation> {
         // Ignore messages for an earlier subscription attempt. No permits are owed for them.
-        if self.state != State::Ready {
+        if self.state != ConsumerSubscribeState::Ready {
             return Ok(());
         }
         let was_empty = self.queue.is_empty();
@@ -141,7 +142,7 @@ impl Consumer {
         if !self.config.is_persistent() {
             self.batches.forget(entry);
         }
-        let mut delivery = Delivery {
+        let mut delivery = IncomingMessageState {
             entry,
             partition: command.message_id.partition(),
             redelivery_count: command.redelivery_count(),
@@ -170,7 +171,7 @@ impl Consumer {
     fn open(
         &mut self,
         now: Nanos,
-        delivery: &mut Delivery,
+        delivery: &mut IncomingMessageState,
         payload: Bytes,
         wire: &mut impl Wire,
     ) -> Result<(), Violation> {
@@ -252,7 +253,7 @@ impl Consumer {
     fn join(
         &mut self,
         now: Nanos,
-        delivery: &Delivery,
+        delivery: &IncomingMessageState,
         payload: Bytes,
         wire: &mut impl Wire,
     ) -> Option<(Bytes, Vec<EntryId>)> {
@@ -263,18 +264,18 @@ impl Consumer {
             .add(now, entry, metadata, payload, &mut given_up);
         self.abandon_chunks(now, given_up, wire);
         match chunk {
-            Chunk::Whole(payload, entries) => {
+            ChunkAssemblyResult::Whole(payload, entries) => {
                 for &entry in &entries {
                     self.nacks.remove(entry);
                 }
                 return Some((payload, entries));
             }
-            Chunk::Kept | Chunk::Repeated => {}
-            Chunk::Copy => {
+            ChunkAssemblyResult::Kept | ChunkAssemblyResult::Repeated => {}
+            ChunkAssemblyResult::Copy => {
                 self.acks.add(entry, None);
                 self.collect_acks(now, wire);
             }
-            Chunk::Orphan { abandoned, dropped } => {
+            ChunkAssemblyResult::Orphan { abandoned, dropped } => {
                 self.stats.skipped += 1;
                 let entries = dropped.into_iter().chain([entry]);
                 // The chunk belongs to an acknowledged message, so the acknowledgment was late or
@@ -308,7 +309,7 @@ impl Consumer {
                     self.nacks.set_earlier(entry, due);
                 }
             }
-            Chunk::Invalid(dropped) => {
+            ChunkAssemblyResult::Invalid(dropped) => {
                 for other in dropped.into_iter().filter(|&other| other != entry) {
                     self.acks
                         .invalid(wire, other, None, ValidationError::BatchDeSerializeError);
@@ -322,7 +323,7 @@ impl Consumer {
     fn single(
         &mut self,
         now: Nanos,
-        delivery: &mut Delivery,
+        delivery: &mut IncomingMessageState,
         payload: Bytes,
         chunks: Option<Vec<EntryId>>,
         encrypted: bool,
@@ -365,7 +366,7 @@ impl Consumer {
     fn batch(
         &mut self,
         now: Nanos,
-        delivery: &mut Delivery,
+        delivery: &mut IncomingMessageState,
         payload: &Bytes,
         count: i32,
         wire: &mut impl Wire,
@@ -379,7 +380,7 @@ impl Consumer {
             return Ok(());
         }
         self.batch_delivered(entry, size, delivery.ack_set.as_ref());
-        let mut found = Found::default();
+        let mut found = BatchUnpackOutcome::default();
         let mut reader = BatchReader::new(payload, count);
         let (queued_before, mut content) = (self.queue.len(), 0);
         for index in 0..size {
@@ -429,15 +430,21 @@ impl Consumer {
     }
 
     /// Acknowledges to the broker those messages of a batch that the application will never see.
-    fn end_batch(&mut self, now: Nanos, entry: EntryId, found: Found, wire: &mut impl Wire) {
+    fn end_batch(
+        &mut self,
+        now: Nanos,
+        entry: EntryId,
+        found: BatchUnpackOutcome,
+        wire: &mut impl Wire,
+    ) {
         match self.batches.left(entry) {
-            Left::Nothing if found.broken => {
+            BatchAckRemainder::Nothing if found.broken => {
                 self.damaged(entry, ValidationError::BatchDeSerializeError, wire);
             }
             // No message is left for the application: all were already acknowledged, compacted out,
             // or before the start position.
-            Left::Nothing if !found.accepted => self.acks.add(entry, None),
-            Left::Some(left) if found.broken => {
+            BatchAckRemainder::Nothing if !found.accepted => self.acks.add(entry, None),
+            BatchAckRemainder::Some(left) if found.broken => {
                 self.stats.damaged += 1;
                 if self.config.batch_index_ack {
                     let error = ValidationError::BatchDeSerializeError;
@@ -446,7 +453,7 @@ impl Consumer {
             }
             // The broker redelivered a message that this client had acknowledged, so the
             // acknowledgment was lost. Send it again.
-            Left::Some(left) if found.acknowledged && self.config.batch_index_ack => {
+            BatchAckRemainder::Some(left) if found.acknowledged && self.config.batch_index_ack => {
                 self.acks.add(entry, Some(left));
             }
             _ => {}
@@ -463,7 +470,7 @@ impl Consumer {
     /// and only its offset is stored.
     fn accept(
         &mut self,
-        delivery: &mut Delivery,
+        delivery: &mut IncomingMessageState,
         message: ReceivedMessage,
         place: Option<(&Bytes, u32)>,
     ) -> Result<(), Violation> {
@@ -500,7 +507,7 @@ impl Consumer {
             Some(((batch, offset), last)) => last.append(batch, message.id, offset, permit),
             None => self
                 .queue
-                .push_back(Queued::new(message, permit, delivery.again)),
+                .push_back(ReceiverQueueItem::new(message, permit, delivery.again)),
         }
         Ok(())
     }

@@ -3,7 +3,10 @@
 
 use std::collections::HashSet;
 
-use super::{Consumer, ConsumerEvent, EntryId, Nanos, ReceivedMessage, State, Wire, commands};
+use super::{
+    Consumer, ConsumerEvent, ConsumerSubscribeState, EntryId, Nanos, ReceivedMessage, Wire,
+    commands,
+};
 use crate::MessageId;
 
 /// Maximum number of entries in one REDELIVER_UNACKNOWLEDGED_MESSAGES command.
@@ -21,7 +24,7 @@ impl Consumer {
     pub fn negative_acknowledge(&mut self, now: Nanos, id: &MessageId, redelivery_count: u32) {
         // While disconnected, no request is needed: the next SUBSCRIBE redelivers all
         // unacknowledged messages.
-        if self.state != State::Ready || !self.config.is_persistent() {
+        if self.state != ConsumerSubscribeState::Ready || !self.config.is_persistent() {
             return;
         }
         let entry = EntryId::from(*id);
@@ -42,7 +45,7 @@ impl Consumer {
     pub fn redeliver_unacknowledged(&mut self, wire: &mut impl Wire) {
         // While disconnected, no request is needed: the next SUBSCRIBE redelivers all
         // unacknowledged messages.
-        if self.state != State::Ready {
+        if self.state != ConsumerSubscribeState::Ready {
             return;
         }
         self.asked_again = true;
@@ -82,11 +85,11 @@ impl Consumer {
     pub(super) fn redeliver_due(&mut self, now: Nanos, wire: &mut impl Wire) {
         // While the broker has no permits it cannot send the missing chunks, so incomplete messages
         // must not expire.
-        if self.state == State::Ready && self.ledger.is_spent() {
+        if self.state == ConsumerSubscribeState::Ready && self.ledger.is_spent() {
             self.chunks.postpone(now);
         }
         let incomplete = self.chunks.expired(now);
-        if self.state != State::Ready {
+        if self.state != ConsumerSubscribeState::Ready {
             return;
         }
         let mut again = Vec::new();
@@ -144,7 +147,7 @@ impl Consumer {
     }
 
     fn redeliver(&mut self, entries: Vec<EntryId>, wire: &mut impl Wire) {
-        if entries.is_empty() || self.state != State::Ready {
+        if entries.is_empty() || self.state != ConsumerSubscribeState::Ready {
             return;
         }
         if !self.config.subscription_type.is_shared() {

@@ -8,12 +8,12 @@ use super::message::EntryId;
 
 /// A set of entries ordered by deadline, with one deadline per entry.
 #[derive(Debug, Default)]
-pub(super) struct Timers {
+pub(super) struct RedeliveryTimers {
     by_time: BTreeSet<(Nanos, EntryId)>,
     due: HashMap<EntryId, Nanos>,
 }
 
-impl Timers {
+impl RedeliveryTimers {
     /// Sets an entry's deadline, replacing any previous deadline.
     pub(super) fn set(&mut self, entry: EntryId, due: Nanos) {
         if let Some(old) = self.due.insert(entry, due) {

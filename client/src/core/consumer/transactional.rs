@@ -7,8 +7,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use vela_proto::command_ack::AckType;
 use vela_proto::{BaseCommand, MessageIdData};
 
-use super::batches::{Batches, Left};
-use super::calls::Request;
+use super::batches::{BatchAckRemainder, BatchAckTracker};
+use super::calls::ClientConsumerRequest;
 use super::{AckSet, Call, Consumer, EntryId, Nanos, Wire, acks};
 use crate::core::TransactionId;
 use crate::{Error, MessageId};
@@ -59,7 +59,8 @@ impl Consumer {
             Err(error) => return self.answer(call, Err(error)),
         };
         let max = self.config.max_tracked_batches;
-        self.reserved.get_or_insert_with(|| Batches::new(max));
+        self.reserved
+            .get_or_insert_with(|| BatchAckTracker::new(max));
         let messages = ids.to_vec();
         let ack = TransactionalAck {
             transaction,
@@ -67,7 +68,12 @@ impl Consumer {
             messages,
             entries,
         };
-        self.request(now, call, Request::Acknowledge(Box::new(ack)), wire);
+        self.request(
+            now,
+            call,
+            ClientConsumerRequest::Acknowledge(Box::new(ack)),
+            wire,
+        );
     }
 
     /// Converts message ids to the entries of an ACK. An ack set lists all other messages of its
@@ -135,11 +141,11 @@ impl Consumer {
                 (Some((index, size)), Some(reserved)) => {
                     reserved.delivered(entry, size, None);
                     let done = if cumulative {
-                        Batches::done_through
+                        BatchAckTracker::done_through
                     } else {
-                        Batches::done
+                        BatchAckTracker::done
                     };
-                    done(reserved, entry, index, size) == Left::Nothing
+                    done(reserved, entry, index, size) == BatchAckRemainder::Nothing
                 }
                 _ => true,
             };

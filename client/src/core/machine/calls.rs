@@ -10,35 +10,35 @@ use vela_proto::{BaseCommand, ServerError};
 
 use super::super::connection::base;
 use super::super::event::{Answer, Event, TopicsChanged};
-use super::super::lookup::{Owner, Place, Way};
-use super::super::requests::Request;
+use super::super::lookup::{BrokerAttachStage, BrokerAttachState, ConnectionUser};
+use super::super::requests::PendingRequestKind;
 use super::super::{CallKey, ConnKey, Nanos, Ticket, TransactionRequest, WatchKey};
 use super::Machine;
 use crate::error::{Error, Result};
 
 /// A one-off request that has not completed.
-pub(super) struct Call {
-    pub(super) way: Way,
-    question: Question,
+pub(super) struct PendingBrokerQuery {
+    pub(super) way: BrokerAttachState,
+    question: BrokerQuery,
 }
 
-impl Call {
+impl PendingBrokerQuery {
     pub(super) fn lookup_topic(&self) -> Option<&str> {
         match &self.question {
-            Question::Broker { topic } | Question::Coordinator { topic, .. } => Some(topic),
+            BrokerQuery::Broker { topic } | BrokerQuery::Coordinator { topic, .. } => Some(topic),
             _ => None,
         }
     }
 
     pub(super) fn coordinator(&self) -> Option<u64> {
         match &self.question {
-            Question::Coordinator { request, .. } => Some(request.coordinator()),
+            BrokerQuery::Coordinator { request, .. } => Some(request.coordinator()),
             _ => None,
         }
     }
 }
 
-pub(super) enum Question {
+pub(super) enum BrokerQuery {
     Partitions {
         topic: String,
         create: bool,
@@ -62,8 +62,8 @@ pub(super) enum Question {
 }
 
 /// A watcher of the topics in a namespace that match a pattern.
-pub(super) struct Watch {
-    pub(super) way: Way,
+pub(super) struct ClientTopicListWatcher {
+    pub(super) way: BrokerAttachState,
     namespace: String,
     pattern: String,
     hash: Option<String>,
@@ -74,7 +74,7 @@ impl<S: Ticket> Machine<S> {
     /// `create`, the broker may auto-create the topic.
     pub fn partitions(&mut self, now: Nanos, topic: impl Into<String>, create: bool) -> CallKey {
         let topic = topic.into();
-        self.call(now, Question::Partitions { topic, create })
+        self.call(now, BrokerQuery::Partitions { topic, create })
     }
 
     /// Requests the topics of a namespace (`tenant/namespace`), which are reported as
@@ -94,7 +94,7 @@ impl<S: Ticket> Machine<S> {
             topics_hash: hash,
             ..Default::default()
         };
-        self.call(now, Question::Topics(question))
+        self.call(now, BrokerQuery::Topics(question))
     }
 
     /// Requests a topic's schema, which is reported as [`Answer::Schema`]. Without `version`,
@@ -106,7 +106,7 @@ impl<S: Ticket> Machine<S> {
         version: Option<Bytes>,
     ) -> CallKey {
         let topic = topic.into();
-        self.call(now, Question::Schema { topic, version })
+        self.call(now, BrokerQuery::Schema { topic, version })
     }
 
     /// Registers a schema for a topic unless the broker has it. The version is reported as
@@ -118,13 +118,13 @@ impl<S: Ticket> Machine<S> {
         schema: proto::Schema,
     ) -> CallKey {
         let topic = topic.into();
-        self.call(now, Question::Register { topic, schema })
+        self.call(now, BrokerQuery::Register { topic, schema })
     }
 
     /// Looks up the broker that serves a topic, which is reported as [`Answer::Broker`].
     pub fn lookup(&mut self, now: Nanos, topic: impl Into<String>) -> CallKey {
         let topic = topic.into();
-        self.call(now, Question::Broker { topic })
+        self.call(now, BrokerQuery::Broker { topic })
     }
 
     /// Watches the topics of a namespace whose names match `pattern` (PIP-145). [`Event::Topics`]
@@ -138,48 +138,48 @@ impl<S: Ticket> Machine<S> {
         hash: Option<String>,
     ) -> WatchKey {
         let key = WatchKey(self.next_key());
-        let watch = Watch {
-            way: Way::new(self.config.backoff, now, self.config.operation_timeout),
+        let watch = ClientTopicListWatcher {
+            way: BrokerAttachState::new(self.config.backoff, now, self.config.operation_timeout),
             namespace: namespace.into(),
             pattern: pattern.into(),
             hash,
         };
         self.watches.insert(key, watch);
-        self.set_out(now, Owner::Watch(key));
-        self.arm_way(Owner::Watch(key));
+        self.start_attach(now, ConnectionUser::Watch(key));
+        self.arm_way(ConnectionUser::Watch(key));
         key
     }
 
     /// Closes a topic list watcher.
     pub fn close_watch(&mut self, now: Nanos, key: WatchKey) {
-        let owner = Owner::Watch(key);
+        let owner = ConnectionUser::Watch(key);
         let Some(watch) = self.watches.remove(&key) else {
             return;
         };
         self.requests
-            .forget(|request| request == Request::Open(owner));
+            .forget(|request| request == PendingRequestKind::Open(owner));
         if let Some(conn) = watch.way.attached() {
             let close = proto::CommandWatchTopicListClose {
-                request_id: self.requests.add(now, conn, Request::Ignored),
+                request_id: self.requests.add(now, conn, PendingRequestKind::Ignored),
                 watcher_id: key.0,
             };
-            self.say(
+            self.send_command(
                 conn,
                 &BaseCommand {
                     watch_topic_list_close: Some(close),
                     ..base(Type::WatchTopicListClose)
                 },
             );
-            self.tell(conn);
+            self.notify_output(conn);
         }
     }
 
-    pub(super) fn call(&mut self, now: Nanos, question: Question) -> CallKey {
+    pub(super) fn call(&mut self, now: Nanos, question: BrokerQuery) -> CallKey {
         let key = CallKey(self.next_key());
-        let way = Way::new(self.config.backoff, now, self.config.operation_timeout);
-        self.calls.insert(key, Call { way, question });
-        self.set_out(now, Owner::Call(key));
-        self.arm_way(Owner::Call(key));
+        let way = BrokerAttachState::new(self.config.backoff, now, self.config.operation_timeout);
+        self.calls.insert(key, PendingBrokerQuery { way, question });
+        self.start_attach(now, ConnectionUser::Call(key));
+        self.arm_way(ConnectionUser::Call(key));
         key
     }
 
@@ -188,10 +188,12 @@ impl<S: Ticket> Machine<S> {
         let Some(call) = self.calls.get(&key) else {
             return;
         };
-        let owner = Owner::Call(key);
-        let request_id = self.requests.add(now, conn, Request::Open(owner));
+        let owner = ConnectionUser::Call(key);
+        let request_id = self
+            .requests
+            .add(now, conn, PendingRequestKind::Open(owner));
         let command = match &call.question {
-            Question::Partitions { topic, create } => BaseCommand {
+            BrokerQuery::Partitions { topic, create } => BaseCommand {
                 partition_metadata: Some(proto::CommandPartitionedTopicMetadata {
                     topic: topic.clone(),
                     request_id,
@@ -200,14 +202,14 @@ impl<S: Ticket> Machine<S> {
                 }),
                 ..base(Type::PartitionedMetadata)
             },
-            Question::Topics(question) => BaseCommand {
+            BrokerQuery::Topics(question) => BaseCommand {
                 get_topics_of_namespace: Some(proto::CommandGetTopicsOfNamespace {
                     request_id,
                     ..question.clone()
                 }),
                 ..base(Type::GetTopicsOfNamespace)
             },
-            Question::Schema { topic, version } => BaseCommand {
+            BrokerQuery::Schema { topic, version } => BaseCommand {
                 get_schema: Some(proto::CommandGetSchema {
                     request_id,
                     topic: topic.clone(),
@@ -215,7 +217,7 @@ impl<S: Ticket> Machine<S> {
                 }),
                 ..base(Type::GetSchema)
             },
-            Question::Register { topic, schema } => BaseCommand {
+            BrokerQuery::Register { topic, schema } => BaseCommand {
                 get_or_create_schema: Some(proto::CommandGetOrCreateSchema {
                     request_id,
                     topic: topic.clone(),
@@ -224,21 +226,22 @@ impl<S: Ticket> Machine<S> {
                 }),
                 ..base(Type::GetOrCreateSchema)
             },
-            Question::Coordinator { request, .. } => {
+            BrokerQuery::Coordinator { request, .. } => {
                 self.coordinator_command(conn, request, request_id)
             }
-            Question::Broker { .. } => return,
+            BrokerQuery::Broker { .. } => return,
         };
-        self.say(conn, &command);
-        self.place(owner, Place::Opening { conn });
+        self.send_command(conn, &command);
+        self.place(owner, BrokerAttachStage::Opening { conn });
     }
 
     /// Completes a request and emits its result as an event.
     pub(super) fn answer(&mut self, key: CallKey, result: Result<Answer>) {
         if self.calls.remove(&key).is_some() {
-            let owner = Owner::Call(key);
-            self.requests
-                .forget(|r| r == Request::Open(owner) || r == Request::Lookup(owner));
+            let owner = ConnectionUser::Call(key);
+            self.requests.forget(|r| {
+                r == PendingRequestKind::Open(owner) || r == PendingRequestKind::Lookup(owner)
+            });
             self.events.push_back(Event::Answer { call: key, result });
         }
     }
@@ -258,7 +261,7 @@ impl<S: Ticket> Machine<S> {
             .conns
             .get(&conn)
             .is_some_and(|c| c.features.supports_topic_watchers());
-        let owner = Owner::Watch(key);
+        let owner = ConnectionUser::Watch(key);
         if !offered {
             let error = Error::Broker {
                 code: ServerError::NotAllowedError,
@@ -267,20 +270,22 @@ impl<S: Ticket> Machine<S> {
             return self.fail_watch(key, error);
         }
         let command = proto::CommandWatchTopicList {
-            request_id: self.requests.add(now, conn, Request::Open(owner)),
+            request_id: self
+                .requests
+                .add(now, conn, PendingRequestKind::Open(owner)),
             watcher_id: key.0,
             namespace: watch.namespace.clone(),
             topics_pattern: watch.pattern.clone(),
             topics_hash: watch.hash.clone(),
         };
-        self.say(
+        self.send_command(
             conn,
             &BaseCommand {
                 watch_topic_list: Some(command),
                 ..base(Type::WatchTopicList)
             },
         );
-        self.place(owner, Place::Opening { conn });
+        self.place(owner, BrokerAttachStage::Opening { conn });
     }
 
     /// Handles the broker's responses to one-off requests and its topic list watcher updates.
@@ -350,7 +355,7 @@ impl<S: Ticket> Machine<S> {
             }
             Type::WatchTopicListSuccess => {
                 if let Some(answer) = command.watch_topic_list_success
-                    && let Some(Request::Open(Owner::Watch(key))) =
+                    && let Some(PendingRequestKind::Open(ConnectionUser::Watch(key))) =
                         self.requests.take(conn, answer.request_id)
                     && let Some(watch) = self.watches.get_mut(&key)
                 {
@@ -393,14 +398,16 @@ impl<S: Ticket> Machine<S> {
         request_id: u64,
         result: Result<Answer, (ServerError, String)>,
     ) {
-        let Some(Request::Open(Owner::Call(key))) = self.requests.take(conn, request_id) else {
+        let Some(PendingRequestKind::Open(ConnectionUser::Call(key))) =
+            self.requests.take(conn, request_id)
+        else {
             return;
         };
         match result {
             Ok(answer) => self.answer(key, Ok(answer)),
             Err((code, message)) => {
                 let error = Error::Broker { code, message };
-                self.way_failed(now, Owner::Call(key), error);
+                self.attach_failed(now, ConnectionUser::Call(key), error);
             }
         }
     }

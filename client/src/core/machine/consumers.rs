@@ -4,17 +4,17 @@ use bytes::Bytes;
 use vela_proto::base_command::Type;
 use vela_proto::{BaseCommand, CommandCloseConsumer, CommandMessage};
 
-use super::super::connection::{Output, base};
+use super::super::connection::{ClientOutputQueue, base};
 use super::super::consumer::{Consumer, ConsumerConfig, ConsumerEvent, Detached, Wire};
 use super::super::event::Event;
-use super::super::lookup::{Owner, Place, Way};
-use super::super::requests::{Request, Requests};
+use super::super::lookup::{BrokerAttachStage, BrokerAttachState, ConnectionUser};
+use super::super::requests::{ClientRequestTracker, PendingRequestKind};
 use super::super::{ConnKey, ConsumerKey, Nanos, Ticket};
-use super::{Machine, Timer, arm};
+use super::{ClientTimerTarget, Machine, arm};
 use crate::error::{Error, Result};
 
 pub(super) struct ConsumerSlot {
-    pub(super) way: Way,
+    pub(super) way: BrokerAttachState,
     pub(super) consumer: Consumer,
     /// The deadline of the earliest timer set for this consumer.
     armed: Nanos,
@@ -23,8 +23,8 @@ pub(super) struct ConsumerSlot {
 /// The output of a consumer: its connection, or a sink that discards commands while it is
 /// disconnected.
 pub struct ConsumerWire<'a> {
-    requests: &'a mut Requests,
-    output: Option<&'a mut Output>,
+    requests: &'a mut ClientRequestTracker,
+    output: Option<&'a mut ClientOutputQueue>,
     conn: ConnKey,
     consumer: ConsumerKey,
     now: Nanos,
@@ -32,7 +32,7 @@ pub struct ConsumerWire<'a> {
 
 impl Wire for ConsumerWire<'_> {
     fn request_id(&mut self) -> u64 {
-        let request = Request::Consumer(self.consumer);
+        let request = PendingRequestKind::Consumer(self.consumer);
         self.requests.add(self.now, self.conn, request)
     }
 
@@ -48,14 +48,14 @@ impl<S: Ticket> Machine<S> {
     pub fn open_consumer(&mut self, now: Nanos, config: ConsumerConfig) -> ConsumerKey {
         let key = ConsumerKey(self.next_key());
         let mut slot = ConsumerSlot {
-            way: Way::new(self.config.backoff, now, self.config.operation_timeout),
+            way: BrokerAttachState::new(self.config.backoff, now, self.config.operation_timeout),
             consumer: Consumer::new(key.0, config).call_timeout(self.config.operation_timeout),
             armed: Nanos::MAX,
         };
         slot.consumer.unpacks_lazily = self.unpacks_lazily;
         self.consumers.insert(key, slot);
-        self.set_out(now, Owner::Consumer(key));
-        self.arm_way(Owner::Consumer(key));
+        self.start_attach(now, ConnectionUser::Consumer(key));
+        self.arm_way(ConnectionUser::Consumer(key));
         key
     }
 
@@ -69,7 +69,9 @@ impl<S: Ticket> Machine<S> {
     ) -> Option<R> {
         let slot = self.consumers.get_mut(&key)?;
         let on = match slot.way.place {
-            Place::Attached { conn } | Place::Opening { conn } => Some(conn),
+            BrokerAttachStage::Attached { conn } | BrokerAttachStage::Opening { conn } => {
+                Some(conn)
+            }
             _ => None,
         };
         let output = on.and_then(|conn| self.conns.get_mut(&conn));
@@ -101,9 +103,12 @@ impl<S: Ticket> Machine<S> {
     /// Removes a consumer and reports `error`, without notifying the broker.
     pub(super) fn fail_consumer(&mut self, key: ConsumerKey, error: Error) {
         if self.consumers.remove(&key).is_some() {
-            let (owner, request) = (Owner::Consumer(key), Request::Consumer(key));
+            let (owner, request) = (
+                ConnectionUser::Consumer(key),
+                PendingRequestKind::Consumer(key),
+            );
             self.requests
-                .forget(|r| r == Request::Lookup(owner) || r == request);
+                .forget(|r| r == PendingRequestKind::Lookup(owner) || r == request);
             self.events.push_back(Event::ConsumerFailed {
                 consumer: key,
                 error,
@@ -111,8 +116,11 @@ impl<S: Ticket> Machine<S> {
         }
     }
 
-    pub(super) fn say_subscribe(&mut self, now: Nanos, conn: ConnKey, key: ConsumerKey) {
-        self.place(Owner::Consumer(key), Place::Opening { conn });
+    pub(super) fn send_subscribe_command(&mut self, now: Nanos, conn: ConnKey, key: ConsumerKey) {
+        self.place(
+            ConnectionUser::Consumer(key),
+            BrokerAttachStage::Opening { conn },
+        );
         self.with_consumer(now, key, |consumer, wire| consumer.subscribe(now, wire));
     }
 
@@ -166,15 +174,15 @@ impl<S: Ticket> Machine<S> {
         if timed_out
             && let Some(slot) = self.consumers.get(&key)
             && slot.consumer.is_subscribing(request_id)
-            && let Place::Opening { conn } = slot.way.place
+            && let BrokerAttachStage::Opening { conn } = slot.way.place
         {
             // The broker may still complete the SUBSCRIBE after the timeout, so close the consumer.
             let close = CommandCloseConsumer {
                 consumer_id: key.0,
-                request_id: self.requests.add(now, conn, Request::Ignored),
+                request_id: self.requests.add(now, conn, PendingRequestKind::Ignored),
                 ..Default::default()
             };
-            self.say(
+            self.send_command(
                 conn,
                 &BaseCommand {
                     close_consumer: Some(close),
@@ -218,7 +226,7 @@ impl<S: Ticket> Machine<S> {
         {
             match event {
                 ConsumerEvent::SubscribeFailed(error) => {
-                    self.way_failed(now, Owner::Consumer(key), error);
+                    self.attach_failed(now, ConnectionUser::Consumer(key), error);
                     continue;
                 }
                 ConsumerEvent::Subscribed { .. } => {
@@ -228,8 +236,9 @@ impl<S: Ticket> Machine<S> {
                 }
                 ConsumerEvent::Closed => {
                     self.consumers.remove(&key);
-                    let owner = Owner::Consumer(key);
-                    self.requests.forget(|r| r == Request::Lookup(owner));
+                    let owner = ConnectionUser::Consumer(key);
+                    self.requests
+                        .forget(|r| r == PendingRequestKind::Lookup(owner));
                 }
                 _ => {}
             }
@@ -242,9 +251,14 @@ impl<S: Ticket> Machine<S> {
             return;
         };
         let due = slot.consumer.poll_timeout();
-        arm(&mut self.timers, &mut slot.armed, due, Timer::Consumer(key));
+        arm(
+            &mut self.timers,
+            &mut slot.armed,
+            due,
+            ClientTimerTarget::Consumer(key),
+        );
         if let Some(conn) = slot.way.conn() {
-            self.tell(conn);
+            self.notify_output(conn);
         }
     }
 }

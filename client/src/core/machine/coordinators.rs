@@ -9,23 +9,23 @@ use vela_proto::{BaseCommand, CommandTcClientConnectRequest, ServerError};
 
 use super::super::connection::base;
 use super::super::event::Answer;
-use super::super::lookup::Owner;
-use super::super::requests::Request;
+use super::super::lookup::ConnectionUser;
+use super::super::requests::PendingRequestKind;
 use super::super::transaction::{COORDINATOR_TOPIC, TransactionId, TransactionRequest};
 use super::super::{CallKey, ConnKey, Nanos, Ticket};
 use super::Machine;
-use super::calls::Question;
+use super::calls::BrokerQuery;
 use crate::error::Error;
 
 /// The fields common to all responses of a transaction coordinator.
-pub(super) struct Response {
+pub(super) struct TxnCoordinatorResponse {
     request_id: u64,
     /// The transaction id. `None` in the response to TC_CLIENT_CONNECT_REQUEST.
     id: Option<TransactionId>,
     error: Option<(ServerError, String)>,
 }
 
-impl Response {
+impl TxnCoordinatorResponse {
     /// Extracts the common fields, or returns `None` if the command is not a coordinator's
     /// response.
     pub(super) fn of(kind: Type, command: &BaseCommand) -> Option<Self> {
@@ -71,13 +71,13 @@ impl<S: Ticket> Machine<S> {
     /// coordinator, until the operation timeout.
     pub fn ask_coordinator(&mut self, now: Nanos, request: TransactionRequest) -> CallKey {
         let topic = format!("{COORDINATOR_TOPIC}-partition-{}", request.coordinator());
-        self.call(now, Question::Coordinator { topic, request })
+        self.call(now, BrokerQuery::Coordinator { topic, request })
     }
 
     /// Returns the coordinator id, if `owner` is a request to a transaction coordinator.
-    pub(super) fn coordinator_of(&self, owner: Owner) -> Option<u64> {
+    pub(super) fn coordinator_of(&self, owner: ConnectionUser) -> Option<u64> {
         match owner {
-            Owner::Call(key) => self.calls.get(&key)?.coordinator(),
+            ConnectionUser::Call(key) => self.calls.get(&key)?.coordinator(),
             _ => None,
         }
     }
@@ -104,8 +104,13 @@ impl<S: Ticket> Machine<S> {
         }
     }
 
-    pub(super) fn coordinator_answered(&mut self, now: Nanos, conn: ConnKey, response: Response) {
-        let Some(Request::Open(owner @ Owner::Call(key))) =
+    pub(super) fn coordinator_answered(
+        &mut self,
+        now: Nanos,
+        conn: ConnKey,
+        response: TxnCoordinatorResponse,
+    ) {
+        let Some(PendingRequestKind::Open(owner @ ConnectionUser::Call(key))) =
             self.requests.take(conn, response.request_id)
         else {
             return;
@@ -119,7 +124,7 @@ impl<S: Ticket> Machine<S> {
             (None, None) => {
                 self.coordinators.insert(coordinator, conn);
                 self.ask(now, conn, key);
-                self.tell(conn);
+                self.notify_output(conn);
             }
             (Some((code, message)), id) => {
                 let error = Error::Broker { code, message };
@@ -129,7 +134,7 @@ impl<S: Ticket> Machine<S> {
                 );
                 if is_elsewhere || id.is_none() {
                     self.coordinators.remove(&coordinator);
-                    self.way_failed(now, owner, error);
+                    self.attach_failed(now, owner, error);
                 } else {
                     self.answer(key, Err(error));
                 }

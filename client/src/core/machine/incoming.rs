@@ -5,13 +5,13 @@ use vela_proto::base_command::Type;
 use vela_proto::command_topic_migrated::ResourceType;
 use vela_proto::{BaseCommand, CommandConnected, CommandSendReceipt};
 
-use super::super::connection::State;
+use super::super::connection::ClientConnectionState;
 use super::super::event::Event;
-use super::super::lookup::Owner;
-use super::super::requests::Request;
+use super::super::lookup::ConnectionUser;
+use super::super::requests::PendingRequestKind;
 use super::super::{ConnKey, ConsumerKey, Nanos, ProducerKey, Ticket};
 use super::Machine;
-use super::coordinators::Response;
+use super::coordinators::TxnCoordinatorResponse;
 use crate::error::{Error, Result};
 
 impl<S: Ticket> Machine<S> {
@@ -43,7 +43,7 @@ impl<S: Ticket> Machine<S> {
                 if let Some(connection) = self.conns.get_mut(&conn) {
                     connection.pong();
                 }
-                self.tell(conn);
+                self.notify_output(conn);
                 Ok(())
             }
             Type::Pong => Ok(()),
@@ -53,7 +53,7 @@ impl<S: Ticket> Machine<S> {
                 }
                 Ok(())
             }
-            _ => match Response::of(kind, &command) {
+            _ => match TxnCoordinatorResponse::of(kind, &command) {
                 Some(response) => {
                     self.coordinator_answered(now, conn, response);
                     Ok(())
@@ -82,7 +82,7 @@ impl<S: Ticket> Machine<S> {
         let verdict = slot
             .producer
             .receipt(receipt.sequence_id, highest, ledger, entry);
-        self.judge(now, conn, key, verdict)
+        self.apply_send_response(now, conn, key, verdict)
     }
 
     fn on_command(
@@ -112,7 +112,7 @@ impl<S: Ticket> Machine<S> {
             }
             Type::ProducerSuccess => {
                 if let Some(success) = command.producer_success
-                    && let Some(Request::Open(Owner::Producer(key))) =
+                    && let Some(PendingRequestKind::Open(ConnectionUser::Producer(key))) =
                         self.requests.take(conn, success.request_id)
                 {
                     self.producer_success(now, conn, key, success);
@@ -128,18 +128,20 @@ impl<S: Ticket> Machine<S> {
                         let verdict =
                             slot.producer
                                 .send_error(error.sequence_id, code, error.message);
-                        return self.judge(now, conn, key, verdict);
+                        return self.apply_send_response(now, conn, key, verdict);
                     }
                 }
             }
             Type::Success => {
                 if let Some(id) = command.success.as_ref().map(|success| success.request_id) {
                     match self.requests.take(conn, id) {
-                        Some(Request::Consumer(key)) => {
+                        Some(PendingRequestKind::Consumer(key)) => {
                             self.consumer_answered(now, key, id, Ok(command));
                         }
-                        Some(Request::CloseProducer(key)) => self.producer_closed(key),
-                        Some(Request::ReopenProducer(key)) => self.reopen_closed(now, key),
+                        Some(PendingRequestKind::CloseProducer(key)) => self.producer_closed(key),
+                        Some(PendingRequestKind::ReopenProducer(key)) => {
+                            self.reopen_closed(now, key)
+                        }
                         _ => {}
                     }
                 }
@@ -167,13 +169,13 @@ impl<S: Ticket> Machine<S> {
             }
             Type::CloseConsumer => {
                 if let Some(close) = command.close_consumer {
-                    let url = self.suiting(
+                    let url = self.url_for_scheme(
                         conn,
                         close.assigned_broker_service_url,
                         close.assigned_broker_service_url_tls,
                     );
-                    let owner = Owner::Consumer(ConsumerKey(close.consumer_id));
-                    self.sent_away(now, conn, owner, url);
+                    let owner = ConnectionUser::Consumer(ConsumerKey(close.consumer_id));
+                    self.handle_close_by_broker(now, conn, owner, url);
                 }
             }
             Type::Error => {
@@ -183,23 +185,25 @@ impl<S: Ticket> Machine<S> {
                     let failure = Error::Broker { code, message };
                     let state = self.conns.get(&conn).map(|c| c.state);
                     match self.requests.take(conn, error.request_id) {
-                        Some(Request::Open(Owner::Producer(key))) => {
+                        Some(PendingRequestKind::Open(ConnectionUser::Producer(key))) => {
                             self.producer_refused(now, key, failure);
                         }
-                        Some(Request::Consumer(key)) => {
+                        Some(PendingRequestKind::Consumer(key)) => {
                             self.consumer_answered(now, key, error.request_id, Err(failure));
                         }
                         Some(request) => self.request_failed(now, conn, request, failure, false),
                         // An ERROR that matches no request during the handshake is a rejection of
                         // CONNECT.
-                        None if state == Some(State::Handshake) => return Err(failure),
+                        None if state == Some(ClientConnectionState::Handshake) => {
+                            return Err(failure);
+                        }
                         None => {}
                     }
                 }
             }
             Type::LookupResponse => {
                 if let Some(answer) = command.lookup_topic_response
-                    && let Some(Request::Lookup(owner)) =
+                    && let Some(PendingRequestKind::Lookup(owner)) =
                         self.requests.take(conn, answer.request_id)
                 {
                     self.looked_up(now, conn, owner, answer);
@@ -207,25 +211,28 @@ impl<S: Ticket> Machine<S> {
             }
             Type::CloseProducer => {
                 if let Some(close) = command.close_producer {
-                    let url = self.suiting(
+                    let url = self.url_for_scheme(
                         conn,
                         close.assigned_broker_service_url,
                         close.assigned_broker_service_url_tls,
                     );
-                    let owner = Owner::Producer(ProducerKey(close.producer_id));
-                    self.sent_away(now, conn, owner, url);
+                    let owner = ConnectionUser::Producer(ProducerKey(close.producer_id));
+                    self.handle_close_by_broker(now, conn, owner, url);
                 }
             }
             Type::TopicMigrated => {
                 if let Some(moved) = command.topic_migrated {
                     let producer = moved.resource_type() == ResourceType::Producer;
                     let id = moved.resource_id;
-                    let url =
-                        self.suiting(conn, moved.broker_service_url, moved.broker_service_url_tls);
+                    let url = self.url_for_scheme(
+                        conn,
+                        moved.broker_service_url,
+                        moved.broker_service_url_tls,
+                    );
                     let owner = if producer {
-                        Owner::Producer(ProducerKey(id))
+                        ConnectionUser::Producer(ProducerKey(id))
                     } else {
-                        Owner::Consumer(ConsumerKey(id))
+                        ConnectionUser::Consumer(ConsumerKey(id))
                     };
                     self.migrated(now, conn, owner, url);
                 }
@@ -243,7 +250,7 @@ impl<S: Ticket> Machine<S> {
         command: BaseCommand,
     ) {
         if let Some(id) = id
-            && let Some(Request::Consumer(key)) = self.requests.take(conn, id)
+            && let Some(PendingRequestKind::Consumer(key)) = self.requests.take(conn, id)
         {
             self.consumer_answered(now, key, id, Ok(command));
         }
@@ -259,7 +266,7 @@ impl<S: Ticket> Machine<S> {
         let Some(connection) = self.conns.get_mut(&conn) else {
             return Ok(());
         };
-        if connection.state != State::Handshake || !connection.said_hello {
+        if connection.state != ClientConnectionState::Handshake || !connection.said_hello {
             return Self::unexpected("CONNECTED");
         }
         connection.protocol_version = connected.protocol_version();

@@ -13,28 +13,30 @@ use vela_proto::{
 use super::super::config::refuse;
 use super::super::connection::base;
 use super::super::event::{Event, TopicsChanged};
-use super::super::layout::Layout;
-use super::super::lookup::{Owner, Place, Way};
-use super::super::requests::Request;
+use super::super::layout::ClientSegmentLayout;
+use super::super::lookup::{BrokerAttachStage, BrokerAttachState, ConnectionUser};
+use super::super::requests::PendingRequestKind;
 use super::super::{ConnKey, Nanos, ProducerKey, Ticket, WatchKey};
 use super::scalable::ScalableProducer;
-use super::{Machine, Timer};
+use super::{ClientTimerTarget, Machine};
 use crate::error::{Error, Result};
 
 pub(super) struct LayoutSession {
-    pub(super) way: Way,
+    pub(super) way: BrokerAttachState,
     pub(super) topic: String,
     /// The producer that uses this layout. Without a producer, layout changes are reported as
     /// events.
     producer: Option<ProducerKey>,
-    layout: Option<Arc<Layout>>,
+    layout: Option<Arc<ClientSegmentLayout>>,
 }
 
 impl LayoutSession {
     /// Returns the connection on which the session has been registered with a broker.
     fn conn(&self) -> Option<ConnKey> {
         match self.way.place {
-            Place::Opening { conn } | Place::Attached { conn } => Some(conn),
+            BrokerAttachStage::Opening { conn } | BrokerAttachStage::Attached { conn } => {
+                Some(conn)
+            }
             _ => None,
         }
     }
@@ -56,18 +58,18 @@ impl<S: Ticket> Machine<S> {
         }
         let key = WatchKey(self.next_key());
         let session = LayoutSession {
-            way: Way::new(self.config.backoff, now, self.config.operation_timeout),
+            way: BrokerAttachState::new(self.config.backoff, now, self.config.operation_timeout),
             topic: topic.to_owned(),
             producer,
             layout: None,
         };
         self.layouts.insert(key, session);
-        self.set_out(now, Owner::Layout(key));
+        self.start_attach(now, ConnectionUser::Layout(key));
         Ok(key)
     }
 
     /// Returns the most recently received layout.
-    pub(crate) fn layout(&self, key: WatchKey) -> Option<Arc<Layout>> {
+    pub(crate) fn layout(&self, key: WatchKey) -> Option<Arc<ClientSegmentLayout>> {
         self.layouts.get(&key)?.layout.clone()
     }
 
@@ -81,9 +83,10 @@ impl<S: Ticket> Machine<S> {
     }
 
     pub(crate) fn close_layout(&mut self, key: WatchKey) {
-        let owner = Owner::Layout(key);
-        self.requests
-            .forget(|it| it == Request::Open(owner) || it == Request::Lookup(owner));
+        let owner = ConnectionUser::Layout(key);
+        self.requests.forget(|it| {
+            it == PendingRequestKind::Open(owner) || it == PendingRequestKind::Lookup(owner)
+        });
         if let Some(conn) = self.layouts.remove(&key).and_then(|it| it.conn()) {
             self.say_close_layout(conn, key);
         }
@@ -94,8 +97,8 @@ impl<S: Ticket> Machine<S> {
             scalable_topic_close: Some(CommandScalableTopicClose { session_id: key.0 }),
             ..base(Type::ScalableTopicClose)
         };
-        self.say(conn, &command);
-        self.tell(conn);
+        self.send_command(conn, &command);
+        self.notify_output(conn);
     }
 
     pub(super) fn ask_layout(&mut self, now: Nanos, conn: ConnKey, key: WatchKey) {
@@ -103,13 +106,13 @@ impl<S: Ticket> Machine<S> {
         else {
             return;
         };
-        let owner = Owner::Layout(key);
+        let owner = ConnectionUser::Layout(key);
         if !connection.features.supports_scalable_topics() {
             let error = Error::Broker {
                 code: ServerError::NotAllowedError,
                 message: "the broker does not support scalable topics".into(),
             };
-            return self.way_failed(now, owner, error);
+            return self.attach_failed(now, owner, error);
         }
         let command = BaseCommand {
             scalable_topic_lookup: Some(CommandScalableTopicLookup {
@@ -121,9 +124,10 @@ impl<S: Ticket> Machine<S> {
             ..base(Type::ScalableTopicLookup)
         };
         // The command has no request id. The request is registered only for its timeout.
-        self.requests.add(now, conn, Request::Open(owner));
-        self.say(conn, &command);
-        self.place(owner, Place::Opening { conn });
+        self.requests
+            .add(now, conn, PendingRequestKind::Open(owner));
+        self.send_command(conn, &command);
+        self.place(owner, BrokerAttachStage::Opening { conn });
     }
 
     /// Handles SCALABLE_TOPIC_UPDATE. A layout with a lower epoch is accepted too, because the
@@ -135,7 +139,7 @@ impl<S: Ticket> Machine<S> {
         update: CommandScalableTopicUpdate,
     ) {
         let (key, code) = (WatchKey(update.session_id), update.error());
-        let owner = Owner::Layout(key);
+        let owner = ConnectionUser::Layout(key);
         let Some(session) = self
             .layouts
             .get_mut(&key)
@@ -143,9 +147,10 @@ impl<S: Ticket> Machine<S> {
         else {
             return; // It was closed, or has left this connection.
         };
-        self.requests.forget(|it| it == Request::Open(owner));
+        self.requests
+            .forget(|it| it == PendingRequestKind::Open(owner));
         let layout = match (update.dag, update.error) {
-            (Some(dag), None) => Layout::new(&session.topic, dag),
+            (Some(dag), None) => ClientSegmentLayout::new(&session.topic, dag),
             _ => Err(Error::Broker {
                 code,
                 message: update.message.unwrap_or_default(),
@@ -153,7 +158,7 @@ impl<S: Ticket> Machine<S> {
         };
         let layout = match layout {
             Ok(layout) => Arc::new(layout),
-            Err(error) => return self.way_failed(now, owner, error),
+            Err(error) => return self.attach_failed(now, owner, error),
         };
         session.way.succeeded(conn);
         session.layout = Some(Arc::clone(&layout));
@@ -205,7 +210,8 @@ impl<S: Ticket> Machine<S> {
 
     /// Schedules an immediate timer, on which a scalable topic's producer reviews its segments.
     pub(super) fn wake_scalable(&mut self, key: ProducerKey) {
-        self.timers.push(Reverse((0, Timer::Scalable(key))));
+        self.timers
+            .push(Reverse((0, ClientTimerTarget::Scalable(key))));
     }
 
     fn fail_scalable(&mut self, key: ProducerKey, error: Error) {
@@ -238,7 +244,8 @@ impl<S: Ticket> Machine<S> {
         };
         slot.outcome = Some(error.clone());
         slot.producer.detached();
-        (slot.way.place, slot.way.established) = (Place::Retry { at: Nanos::MAX }, true);
+        (slot.way.place, slot.way.established) =
+            (BrokerAttachStage::Retry { at: Nanos::MAX }, true);
         self.wake_scalable(whole);
         true
     }

@@ -3,14 +3,14 @@
 use std::collections::VecDeque;
 
 use super::super::event::{Event, SendsDone};
-use super::super::lookup::Way;
-use super::super::producer::Producer;
+use super::super::lookup::BrokerAttachState;
+use super::super::producer::ProducerStateMachine;
 use super::super::{Nanos, ProducerKey, Ticket};
 use crate::error::Error;
 
 pub(super) struct ProducerSlot<S> {
-    pub(super) way: Way,
-    pub(super) producer: Producer<S>,
+    pub(super) way: BrokerAttachState,
+    pub(super) producer: ProducerStateMachine<S>,
     /// Whether the producer is in its connection's queue of producers waiting for output space.
     pub(super) blocked: bool,
     /// Whether the producer is being closed. New sends are rejected.
@@ -30,7 +30,7 @@ pub(super) struct ProducerSlot<S> {
 }
 
 impl<S: Ticket> ProducerSlot<S> {
-    pub(super) fn new(way: Way, producer: Producer<S>) -> Self {
+    pub(super) fn new(way: BrokerAttachState, producer: ProducerStateMachine<S>) -> Self {
         Self {
             way,
             producer,

@@ -5,15 +5,15 @@ use vela_proto::{BaseCommand, CommandCloseProducer, CommandProducer, CommandProd
 
 use super::super::connection::base;
 use super::super::event::Event;
-use super::super::lookup::{Owner, Place, Way};
+use super::super::lookup::{BrokerAttachStage, BrokerAttachState, ConnectionUser};
 use super::super::producer::fields::key_values;
-use super::super::producer::{Producer, Refused, Verdict};
-use super::super::requests::Request;
+use super::super::producer::{ProducerStateMachine, Refused, SendResponseAction};
+use super::super::requests::PendingRequestKind;
 use super::super::{AccessMode, ConnKey, MILLIS, Nanos, ProducerConfig, ProducerKey, Ticket};
 use super::layouts::sorted;
 use super::producer_slot::ProducerSlot;
 use super::scalable::ScalableProducer;
-use super::{Machine, Timer, arm};
+use super::{ClientTimerTarget, Machine, arm};
 use crate::error::{Error, Result};
 use crate::message::OutgoingMessage;
 use crate::topic::SCALABLE;
@@ -44,12 +44,12 @@ impl<S: Ticket> Machine<S> {
         prepare: impl FnOnce(&mut ProducerSlot<S>),
     ) -> ProducerKey {
         let key = ProducerKey(self.next_key());
-        let way = Way::new(self.config.backoff, now, self.config.operation_timeout);
-        let mut slot = ProducerSlot::new(way, Producer::new(key, config));
+        let way = BrokerAttachState::new(self.config.backoff, now, self.config.operation_timeout);
+        let mut slot = ProducerSlot::new(way, ProducerStateMachine::new(key, config));
         prepare(&mut slot);
         self.producers.insert(key, slot);
-        self.set_out(now, Owner::Producer(key));
-        self.arm_way(Owner::Producer(key));
+        self.start_attach(now, ConnectionUser::Producer(key));
+        self.arm_way(ConnectionUser::Producer(key));
         key
     }
 
@@ -113,21 +113,27 @@ impl<S: Ticket> Machine<S> {
         }
         slot.producer.fail_all(&Error::Closed("the producer"));
         let conn = match slot.way.place {
-            Place::Attached { conn } | Place::Opening { conn } | Place::Queued { conn } => {
-                Some(conn)
-            }
+            BrokerAttachStage::Attached { conn }
+            | BrokerAttachStage::Opening { conn }
+            | BrokerAttachStage::Queued { conn } => Some(conn),
             _ => None,
         };
         slot.producer.ready = false;
         self.collect(producer);
         match conn {
             Some(conn) => {
-                let owner = Owner::Producer(producer);
+                let owner = ConnectionUser::Producer(producer);
                 self.requests.forget(|r| {
-                    r == Request::Open(owner) || r == Request::ReopenProducer(producer)
+                    r == PendingRequestKind::Open(owner)
+                        || r == PendingRequestKind::ReopenProducer(producer)
                 });
-                self.say_close_producer(now, conn, producer, Request::CloseProducer(producer));
-                self.place(owner, Place::Attached { conn });
+                self.send_close_producer(
+                    now,
+                    conn,
+                    producer,
+                    PendingRequestKind::CloseProducer(producer),
+                );
+                self.place(owner, BrokerAttachStage::Attached { conn });
             }
             None => self.producer_closed(producer),
         }
@@ -239,7 +245,7 @@ impl<S: Ticket> Machine<S> {
                 slot.blocked = true;
                 connection.blocked.push_back(key);
             }
-            self.tell(conn);
+            self.notify_output(conn);
         }
         self.arm_producer(key);
         self.collect(key);
@@ -271,7 +277,12 @@ impl<S: Ticket> Machine<S> {
     fn arm_producer(&mut self, key: ProducerKey) {
         if let Some(slot) = self.producers.get_mut(&key) {
             let due = slot.producer.poll_timeout();
-            arm(&mut self.timers, &mut slot.armed, due, Timer::Producer(key));
+            arm(
+                &mut self.timers,
+                &mut slot.armed,
+                due,
+                ClientTimerTarget::Producer(key),
+            );
         }
     }
 
@@ -308,23 +319,25 @@ impl<S: Ticket> Machine<S> {
                 &mut self.timers,
                 &mut slot.armed,
                 Some(0),
-                Timer::Producer(key),
+                ClientTimerTarget::Producer(key),
             );
         }
         slot.report(key, &mut self.events);
     }
 
-    pub(super) fn say_producer(&mut self, now: Nanos, conn: ConnKey, key: ProducerKey) {
+    pub(super) fn send_producer_command(&mut self, now: Nanos, conn: ConnKey, key: ProducerKey) {
         let Some(slot) = self.producers.get(&key) else {
             return;
         };
         let (producer, config) = (&slot.producer, &slot.producer.config);
-        let owner = Owner::Producer(key);
+        let owner = ConnectionUser::Producer(key);
         let name = Some(producer.name.clone()).filter(|name| !name.is_empty());
         let command = CommandProducer {
             topic: config.topic.clone(),
             producer_id: key.0,
-            request_id: self.requests.add(now, conn, Request::Open(owner)),
+            request_id: self
+                .requests
+                .add(now, conn, PendingRequestKind::Open(owner)),
             user_provided_producer_name: Some(!producer.name_from_broker),
             producer_name: name,
             metadata: key_values(config.properties.clone()),
@@ -335,14 +348,14 @@ impl<S: Ticket> Machine<S> {
             initial_subscription_name: config.initial_subscription.clone(),
             ..Default::default()
         };
-        self.say(
+        self.send_command(
             conn,
             &BaseCommand {
                 producer: Some(command),
                 ..base(Type::Producer)
             },
         );
-        self.place(owner, Place::Opening { conn });
+        self.place(owner, BrokerAttachStage::Opening { conn });
     }
 
     /// Handles PRODUCER_SUCCESS.
@@ -353,12 +366,12 @@ impl<S: Ticket> Machine<S> {
         key: ProducerKey,
         success: CommandProducerSuccess,
     ) {
-        let owner = Owner::Producer(key);
+        let owner = ConnectionUser::Producer(key);
         let max = self.conns.get(&conn).map_or(0, |c| c.max_message_size);
         let waits = self.waits(key);
         let Some(slot) = self.producers.get_mut(&key) else {
             // The producer was closed in the meantime, so close it at the broker too.
-            return self.say_close_producer(now, conn, key, Request::Ignored);
+            return self.send_close_producer(now, conn, key, PendingRequestKind::Ignored);
         };
         let version = success.schema_version.as_ref().map_or(0, |v| v.len());
         let said = success.producer_name.len().max(version);
@@ -366,20 +379,21 @@ impl<S: Ticket> Machine<S> {
             let error = Error::Protocol(format!(
                 "the broker assigned a producer name or schema version of {said} bytes, which every message would carry; the limit is {MAX_NAME}"
             ));
-            self.say_close_producer(now, conn, key, Request::Ignored);
-            return self.way_failed(now, owner, error);
+            self.send_close_producer(now, conn, key, PendingRequestKind::Ignored);
+            return self.attach_failed(now, owner, error);
         }
         if !success.producer_ready() && !waits {
             // Only a WaitForExclusive producer may be queued by the broker, because that wait has
             // no time limit.
             let error = Error::Protocol("the producer is waiting for exclusive access".into());
-            self.say_close_producer(now, conn, key, Request::Ignored);
-            return self.way_failed(now, owner, error);
+            self.send_close_producer(now, conn, key, PendingRequestKind::Ignored);
+            return self.attach_failed(now, owner, error);
         }
         if !success.producer_ready() {
             let request_id = success.request_id;
-            self.requests.keep(conn, request_id, Request::Open(owner));
-            return self.place(owner, Place::Queued { conn });
+            self.requests
+                .keep(conn, request_id, PendingRequestKind::Open(owner));
+            return self.place(owner, BrokerAttachStage::Queued { conn });
         }
         // The broker may accept the producer and then reject its sends again, so only a receipt
         // resets the backoff.
@@ -419,12 +433,12 @@ impl<S: Ticket> Machine<S> {
         }
     }
 
-    pub(super) fn say_close_producer(
+    pub(super) fn send_close_producer(
         &mut self,
         now: Nanos,
         conn: ConnKey,
         key: ProducerKey,
-        request: Request,
+        request: PendingRequestKind,
     ) {
         if !self.conns.contains_key(&conn) {
             return;
@@ -434,14 +448,14 @@ impl<S: Ticket> Machine<S> {
             request_id: self.requests.add(now, conn, request),
             ..Default::default()
         };
-        self.say(
+        self.send_command(
             conn,
             &BaseCommand {
                 close_producer: Some(close),
                 ..base(Type::CloseProducer)
             },
         );
-        self.tell(conn);
+        self.notify_output(conn);
     }
 
     /// Completes a requested close: removes the producer and emits [`Event::ProducerClosed`].
@@ -473,8 +487,8 @@ impl<S: Ticket> Machine<S> {
 
     fn last_words(&mut self, key: ProducerKey, slot: &mut ProducerSlot<S>, end: Event<S>) {
         self.requests.forget(|request| {
-            request == Request::Open(Owner::Producer(key))
-                || request == Request::Lookup(Owner::Producer(key))
+            request == PendingRequestKind::Open(ConnectionUser::Producer(key))
+                || request == PendingRequestKind::Lookup(ConnectionUser::Producer(key))
         });
         slot.report(key, &mut self.events);
         match slot.whole {
@@ -485,22 +499,22 @@ impl<S: Ticket> Machine<S> {
 
     /// Applies the action that a SEND_RECEIPT or SEND_ERROR requires of the producer and its
     /// connection.
-    pub(super) fn judge(
+    pub(super) fn apply_send_response(
         &mut self,
         now: Nanos,
         conn: ConnKey,
         key: ProducerKey,
-        verdict: Verdict,
+        verdict: SendResponseAction,
     ) -> Result<()> {
         match verdict {
-            Verdict::Fine => {}
-            Verdict::CloseConnection(why) => return Err(Error::Protocol(why)),
-            Verdict::Terminal(error) => {
-                self.say_close_producer(now, conn, key, Request::Ignored);
+            SendResponseAction::Fine => {}
+            SendResponseAction::CloseConnection(why) => return Err(Error::Protocol(why)),
+            SendResponseAction::Terminal(error) => {
+                self.send_close_producer(now, conn, key, PendingRequestKind::Ignored);
                 self.fail_producer(key, error);
                 return Ok(());
             }
-            Verdict::Reopen(error) => {
+            SendResponseAction::Reopen(error) => {
                 self.note_refusal(key, error);
                 self.reopen(now, conn, key);
             }
@@ -524,16 +538,19 @@ impl<S: Ticket> Machine<S> {
         }
         self.producer_detached(key);
         if self.producers.contains_key(&key) {
-            let request = Request::ReopenProducer(key);
-            self.say_close_producer(now, conn, key, request);
-            self.place(Owner::Producer(key), Place::Opening { conn });
+            let request = PendingRequestKind::ReopenProducer(key);
+            self.send_close_producer(now, conn, key, request);
+            self.place(
+                ConnectionUser::Producer(key),
+                BrokerAttachStage::Opening { conn },
+            );
         }
     }
 
     /// Schedules the reopening of a producer after the broker has confirmed its close.
     pub(super) fn reopen_closed(&mut self, now: Nanos, key: ProducerKey) {
         let error = Error::Connection("a send failed at the broker".into());
-        self.way_failed(now, Owner::Producer(key), error);
+        self.attach_failed(now, ConnectionUser::Producer(key), error);
     }
 
     /// Handles the broker's rejection of PRODUCER.
@@ -550,7 +567,7 @@ impl<S: Ticket> Machine<S> {
                     slot.producer.fail_all(&error);
                 }
                 self.collect(key);
-                self.way_failed(now, Owner::Producer(key), error);
+                self.attach_failed(now, ConnectionUser::Producer(key), error);
             }
             ServerError::TopicTerminatedError => self.fail_producer(key, Error::TopicTerminated),
             ServerError::ProducerFenced => {
@@ -558,9 +575,9 @@ impl<S: Ticket> Machine<S> {
             }
             ServerError::ProducerBusy if self.waits(key) => {
                 let error = Error::Connection(error.to_string());
-                self.way_failed(now, Owner::Producer(key), error);
+                self.attach_failed(now, ConnectionUser::Producer(key), error);
             }
-            _ => self.way_failed(now, Owner::Producer(key), error),
+            _ => self.attach_failed(now, ConnectionUser::Producer(key), error),
         }
     }
 

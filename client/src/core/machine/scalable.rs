@@ -13,11 +13,11 @@ use vela_proto::ServerError;
 
 use super::super::config::refuse;
 use super::super::event::{Event, SendsDone};
-use super::super::layout::{Layout, MANAGED, Segment, bucket_hash};
-use super::super::producer::{Queued, Refused, Route, SegmentState, abandoned};
+use super::super::layout::{ClientSegmentLayout, MANAGED, ScalableTopicSegment, bucket_hash};
+use super::super::producer::{Refused, SegmentRoute, SegmentState, UnencodedMessage, abandoned};
 use super::super::{AccessMode, MILLIS, Nanos, ProducerConfig, ProducerKey, Ticket, WatchKey};
 use super::producer_slot::ProducerSlot;
-use super::{Machine, Timer, arm};
+use super::{ClientTimerTarget, Machine, arm};
 use crate::error::{Error, Result};
 use crate::message::OutgoingMessage;
 
@@ -26,7 +26,7 @@ use crate::message::OutgoingMessage;
 const REOPEN_AFTER: Nanos = 1_000 * MILLIS;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Stage {
+enum ScalableProducerStage {
     Running,
     /// The producer accepts no sends, and closes once the last send has completed.
     Retiring,
@@ -39,20 +39,20 @@ pub(super) struct ScalableProducer<S> {
     key: ProducerKey,
     pub(super) config: ProducerConfig,
     session: WatchKey,
-    stage: Stage,
+    stage: ScalableProducerStage,
     /// The deadline for the first opening. `None` once the producer has opened.
     open_by: Option<Nanos>,
     /// The error that ended the layout session.
     pub(super) failure: Option<Error>,
     /// The current layout, which has no segments until the broker has responded.
-    layout: Arc<Layout>,
+    layout: Arc<ClientSegmentLayout>,
     /// The producer of each segment in `layout.active`, at the same index.
     active: Vec<Option<ProducerKey>>,
     /// Producers of earlier layouts that are still waiting for receipts.
     draining: Vec<ProducerKey>,
     /// Messages whose segment has no producer yet, in send order. They have been admitted, so the
     /// memory limit bounds them.
-    held: VecDeque<Queued<S>>,
+    held: VecDeque<UnencodedMessage<S>>,
     /// No segment producer is opened before this time, unless the layout changes.
     reopen_at: Option<Nanos>,
     /// The error with which the broker rejected an active segment's producer.
@@ -83,7 +83,7 @@ impl<S: Ticket> ScalableProducer<S> {
         let producer = Self {
             key,
             session: machine.follow_layout(now, &config.topic, Some(key))?,
-            stage: Stage::Running,
+            stage: ScalableProducerStage::Running,
             open_by: Some(now.saturating_add(machine.config.operation_timeout)),
             failure: None,
             layout: Arc::default(),
@@ -112,7 +112,7 @@ impl<S: Ticket> ScalableProducer<S> {
         self.keys().filter_map(|key| machine.producers.get(&key))
     }
 
-    fn producer_for(&self, route: &Route) -> Option<ProducerKey> {
+    fn producer_for(&self, route: &SegmentRoute) -> Option<ProducerKey> {
         *self.active.get(self.layout.index_of(route.hash))?
     }
 
@@ -160,14 +160,14 @@ impl<S: Ticket> ScalableProducer<S> {
         if let Some(next) = &mut self.next_sequence {
             *next = message.sequence_id.get_or_insert(*next).saturating_add(1);
         }
-        let route = Route {
+        let route = SegmentRoute {
             number: self.next_number,
             hash: self.layout.hash_of(&message, self.next_number),
             bucket_hash: bucket_hash(&message),
-            ..Route::default()
+            ..SegmentRoute::default()
         };
         self.next_number += 1;
-        let queued = Queued {
+        let queued = UnencodedMessage {
             message: Box::new(message),
             ticket,
             at: now,
@@ -186,7 +186,7 @@ impl<S: Ticket> ScalableProducer<S> {
         ticket: &S,
     ) -> Option<Error> {
         let limit = self.config.max_pending_messages;
-        if self.stage != Stage::Running {
+        if self.stage != ScalableProducerStage::Running {
             Some(Error::Closed("the producer"))
         } else if ticket.transaction().is_some() {
             Some(no_transactions(&self.config.topic))
@@ -199,7 +199,11 @@ impl<S: Ticket> ScalableProducer<S> {
 
     /// Passes a message to its segment's producer and returns that producer's key. If the segment
     /// has no producer, holds the message.
-    fn place(&mut self, machine: &mut Machine<S>, queued: Queued<S>) -> Option<ProducerKey> {
+    fn place(
+        &mut self,
+        machine: &mut Machine<S>,
+        queued: UnencodedMessage<S>,
+    ) -> Option<ProducerKey> {
         let key = self.producer_for(&queued.route);
         match key.and_then(|key| machine.producers.get_mut(&key)) {
             Some(slot) => slot.producer.push_routed(queued),
@@ -238,7 +242,12 @@ impl<S: Ticket> ScalableProducer<S> {
     }
 
     /// Switches to a new segment layout.
-    pub(super) fn follow(&mut self, machine: &mut Machine<S>, now: Nanos, layout: Arc<Layout>) {
+    pub(super) fn follow(
+        &mut self,
+        machine: &mut Machine<S>,
+        now: Nanos,
+        layout: Arc<ClientSegmentLayout>,
+    ) {
         if layout.active == self.layout.active {
             return;
         }
@@ -269,7 +278,7 @@ impl<S: Ticket> ScalableProducer<S> {
         if self.armed == at {
             self.armed = Nanos::MAX;
         }
-        if self.stage < Stage::Closing {
+        if self.stage < ScalableProducerStage::Closing {
             self.review(machine, now);
         }
     }
@@ -294,7 +303,7 @@ impl<S: Ticket> ScalableProducer<S> {
             self.held.drain(..late),
             timeout("a send", limit),
         );
-        if self.stage == Stage::Retiring && self.pending(machine) == 0 {
+        if self.stage == ScalableProducerStage::Retiring && self.pending(machine) == 0 {
             return self.close(machine, now);
         }
         if self.reopen_at.take_if(|at| *at <= now).is_some() {
@@ -378,23 +387,23 @@ impl<S: Ticket> ScalableProducer<S> {
     }
 
     pub(super) fn retire(&mut self, machine: &mut Machine<S>) {
-        self.stage = self.stage.max(Stage::Retiring);
+        self.stage = self.stage.max(ScalableProducerStage::Retiring);
         self.seal_batches(machine);
     }
 
     pub(super) fn close(&mut self, machine: &mut Machine<S>, now: Nanos) {
         self.shut(machine, now, &Error::Closed("the producer"));
-        self.stage = Stage::Closing;
+        self.stage = ScalableProducerStage::Closing;
     }
 
     pub(super) fn fail(&mut self, machine: &mut Machine<S>, now: Nanos, error: Error) {
         self.shut(machine, now, &error);
         let producer = self.key;
         machine.events.push_back(match self.stage {
-            Stage::Running => Event::ProducerFailed { producer, error },
+            ScalableProducerStage::Running => Event::ProducerFailed { producer, error },
             _ => Event::ProducerClosed { producer },
         });
-        self.stage = Stage::Ended;
+        self.stage = ScalableProducerStage::Ended;
     }
 
     /// Fails all sends, completes all flushes, and closes the layout session and the segment
@@ -418,14 +427,14 @@ impl<S: Ticket> ScalableProducer<S> {
         self.settle_flushes(machine);
         let limit = self.config.send_timeout;
         let due = match self.stage {
-            Stage::Ended => return false,
-            Stage::Closing if self.slots(machine).next().is_none() => {
+            ScalableProducerStage::Ended => return false,
+            ScalableProducerStage::Closing if self.slots(machine).next().is_none() => {
                 machine
                     .events
                     .push_back(Event::ProducerClosed { producer: self.key });
                 return false;
             }
-            Stage::Retiring if self.pending(machine) == 0 => Some(0),
+            ScalableProducerStage::Retiring if self.pending(machine) == 0 => Some(0),
             _ => self
                 .held
                 .front()
@@ -440,7 +449,7 @@ impl<S: Ticket> ScalableProducer<S> {
             &mut machine.timers,
             &mut self.armed,
             due,
-            Timer::Scalable(self.key),
+            ClientTimerTarget::Scalable(self.key),
         );
         true
     }
@@ -492,7 +501,7 @@ impl<S: Ticket> ScalableProducer<S> {
     }
 }
 
-fn config_for(segment: &Segment, whole: &ProducerConfig) -> ProducerConfig {
+fn config_for(segment: &ScalableTopicSegment, whole: &ProducerConfig) -> ProducerConfig {
     let mut config = ProducerConfig {
         topic: segment.topic.clone(),
         name: whole.name.as_ref().map(|name| segment.client_name(name)),
@@ -510,7 +519,7 @@ fn config_for(segment: &Segment, whole: &ProducerConfig) -> ProducerConfig {
 fn fail_sends<S>(
     machine: &mut Machine<S>,
     producer: ProducerKey,
-    messages: impl IntoIterator<Item = Queued<S>>,
+    messages: impl IntoIterator<Item = UnencodedMessage<S>>,
     error: Error,
 ) {
     let sends: Vec<S> = messages.into_iter().map(|it| it.ticket).collect();

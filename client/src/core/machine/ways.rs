@@ -5,30 +5,37 @@ use vela_proto::base_command::Type;
 use vela_proto::command_lookup_topic_response::LookupType;
 use vela_proto::{BaseCommand, CommandLookupTopic, CommandLookupTopicResponse, ServerError};
 
-use super::super::connection::{Address, Connection, State, base};
+use super::super::connection::{
+    ClientConnectionState, ConnectionPoolKey, PooledBrokerConnection, base,
+};
 use super::super::consumer::Detached;
 use super::super::event::{Answer, Event};
-use super::super::lookup::{Owner, Place, Step, Way, is_retriable};
-use super::super::requests::Request;
+use super::super::lookup::{
+    BrokerAttachStage, BrokerAttachState, ConnectionUser, StepAfterConnect, is_retriable,
+};
+use super::super::requests::PendingRequestKind;
 use super::super::{ConnKey, MILLIS, Nanos, Ticket};
-use super::{Machine, Timer, arm};
+use super::{ClientTimerTarget, Machine, arm};
 use crate::client::service_urls;
 use crate::error::{Error, Result};
 
 impl<S: Ticket> Machine<S> {
     /// Starts a new attempt to find the owner's broker and open the owner there.
-    pub(super) fn set_out(&mut self, now: Nanos, owner: Owner) {
+    pub(super) fn start_attach(&mut self, now: Nanos, owner: ConnectionUser) {
         let coordinator = self.coordinator_of(owner);
         if let Some(&conn) = coordinator.and_then(|number| self.coordinators.get(&number)) {
-            return self.arrive(now, owner, conn, Step::Open);
+            return self.arrive(now, owner, conn, StepAfterConnect::Open);
         }
-        let is_of_topic =
-            coordinator.is_some() || matches!(owner, Owner::Producer(_) | Owner::Consumer(_));
+        let is_of_topic = coordinator.is_some()
+            || matches!(
+                owner,
+                ConnectionUser::Producer(_) | ConnectionUser::Consumer(_)
+            );
         if self.single_connection && is_of_topic {
             let other = self.broker_of.as_ref().zip(self.topic_of(owner));
             let other = other.and_then(|(broker_of, topic)| broker_of(topic));
             let url = other.unwrap_or_else(|| self.service_url());
-            return self.go(now, owner, url, None, Step::Open);
+            return self.go(now, owner, url, None, StepAfterConnect::Open);
         }
         let needs_lookup = self.topic_of(owner).is_some();
         let Some(way) = self.way(owner) else { return };
@@ -36,15 +43,15 @@ impl<S: Ticket> Machine<S> {
         let service = way.service.as_deref().map(service_urls);
         let service = service.map(|urls| self.current_of(&urls));
         let (url, step) = match (assigned, needs_lookup) {
-            (Some(url), true) => (url, Step::Open),
+            (Some(url), true) => (url, StepAfterConnect::Open),
             (_, true) => {
-                let step = Step::Lookup {
+                let step = StepAfterConnect::Lookup {
                     authoritative: false,
                     redirects: 0,
                 };
                 (service.unwrap_or_else(|| self.service_url()), step)
             }
-            (_, false) => (self.service_url(), Step::Open),
+            (_, false) => (self.service_url(), StepAfterConnect::Open),
         };
         self.go(now, owner, url, None, step);
     }
@@ -60,29 +67,42 @@ impl<S: Ticket> Machine<S> {
     }
 
     /// Returns the topic that must be looked up before `owner` can be opened, if any.
-    fn topic_of(&self, owner: Owner) -> Option<&str> {
+    fn topic_of(&self, owner: ConnectionUser) -> Option<&str> {
         match owner {
-            Owner::Producer(key) => self
+            ConnectionUser::Producer(key) => self
                 .producers
                 .get(&key)
                 .map(|slot| slot.producer.config.topic.as_str()),
-            Owner::Call(key) => self.calls.get(&key).and_then(|call| call.lookup_topic()),
-            Owner::Consumer(key) => self.consumers.get(&key).map(|slot| slot.consumer.topic()),
-            Owner::Layout(key) => self.layouts.get(&key).map(|it| it.topic.as_str()),
-            Owner::Watch(_) => None,
+            ConnectionUser::Call(key) => self.calls.get(&key).and_then(|call| call.lookup_topic()),
+            ConnectionUser::Consumer(key) => {
+                self.consumers.get(&key).map(|slot| slot.consumer.topic())
+            }
+            ConnectionUser::Layout(key) => self.layouts.get(&key).map(|it| it.topic.as_str()),
+            ConnectionUser::Watch(_) => None,
         }
     }
 
     /// Performs `step` for `owner` at the broker `url`, using a pooled connection or opening a new
     /// one.
-    fn go(&mut self, now: Nanos, owner: Owner, url: String, proxy_to: Option<String>, step: Step) {
+    fn go(
+        &mut self,
+        now: Nanos,
+        owner: ConnectionUser,
+        url: String,
+        proxy_to: Option<String>,
+        step: StepAfterConnect,
+    ) {
         let slot = match (owner, step) {
             _ if self.single_connection => 0,
-            (Owner::Producer(key), Step::Open) => key.0 % self.config.connections_per_broker,
-            (Owner::Consumer(key), Step::Open) => key.0 % self.config.connections_per_broker,
+            (ConnectionUser::Producer(key), StepAfterConnect::Open) => {
+                key.0 % self.config.connections_per_broker
+            }
+            (ConnectionUser::Consumer(key), StepAfterConnect::Open) => {
+                key.0 % self.config.connections_per_broker
+            }
             _ => 0,
         };
-        let address = Address {
+        let address = ConnectionPoolKey {
             url,
             proxy_to,
             slot,
@@ -92,25 +112,26 @@ impl<S: Ticket> Machine<S> {
         let Some(connection) = self.conns.get_mut(&conn) else {
             return;
         };
-        if connection.state == State::Ready {
+        if connection.state == ClientConnectionState::Ready {
             self.arrive(now, owner, conn, step);
         } else {
             connection.waiters.push(owner);
-            self.place(owner, Place::Connecting { conn, step });
+            self.place(owner, BrokerAttachStage::Connecting { conn, step });
         }
     }
 
-    fn connect(&mut self, now: Nanos, address: Address) -> ConnKey {
+    fn connect(&mut self, now: Nanos, address: ConnectionPoolKey) -> ConnKey {
         let conn = ConnKey(self.next_key());
         let url = address.url.clone();
         self.pool.insert(address.clone(), conn);
-        self.conns.insert(conn, Connection::new(now, address));
+        self.conns
+            .insert(conn, PooledBrokerConnection::new(now, address));
         self.events.push_back(Event::Connect { conn, url });
         self.arm_conn(conn);
         conn
     }
 
-    pub(super) fn place(&mut self, owner: Owner, place: Place) {
+    pub(super) fn place(&mut self, owner: ConnectionUser, place: BrokerAttachStage) {
         if let Some(way) = self.way(owner) {
             way.place = place;
         }
@@ -118,21 +139,21 @@ impl<S: Ticket> Machine<S> {
     }
 
     /// Performs the lookup or open step on a connection that is ready.
-    fn arrive(&mut self, now: Nanos, owner: Owner, conn: ConnKey, step: Step) {
+    fn arrive(&mut self, now: Nanos, owner: ConnectionUser, conn: ConnKey, step: StepAfterConnect) {
         match step {
-            Step::Lookup {
+            StepAfterConnect::Lookup {
                 authoritative,
                 redirects,
             } => self.ask_lookup(now, owner, conn, authoritative, redirects),
-            Step::Open => self.open(now, owner, conn),
+            StepAfterConnect::Open => self.open(now, owner, conn),
         }
-        self.tell(conn);
+        self.notify_output(conn);
     }
 
     fn ask_lookup(
         &mut self,
         now: Nanos,
-        owner: Owner,
+        owner: ConnectionUser,
         conn: ConnKey,
         authoritative: bool,
         redirects: u32,
@@ -140,7 +161,9 @@ impl<S: Ticket> Machine<S> {
         let Some(topic) = self.topic_of(owner).map(str::to_owned) else {
             return;
         };
-        let request_id = self.requests.add(now, conn, Request::Lookup(owner));
+        let request_id = self
+            .requests
+            .add(now, conn, PendingRequestKind::Lookup(owner));
         let lookup = CommandLookupTopic {
             topic,
             request_id,
@@ -148,14 +171,14 @@ impl<S: Ticket> Machine<S> {
             advertised_listener_name: self.config.listener_name.clone(),
             ..Default::default()
         };
-        self.say(
+        self.send_command(
             conn,
             &BaseCommand {
                 lookup_topic: Some(lookup),
                 ..base(Type::Lookup)
             },
         );
-        self.place(owner, Place::LookingUp { conn, redirects });
+        self.place(owner, BrokerAttachStage::LookingUp { conn, redirects });
     }
 
     /// Handles LOOKUP_RESPONSE.
@@ -163,7 +186,7 @@ impl<S: Ticket> Machine<S> {
         &mut self,
         now: Nanos,
         conn: ConnKey,
-        owner: Owner,
+        owner: ConnectionUser,
         answer: CommandLookupTopicResponse,
     ) {
         let Some(connection) = self.conns.get(&conn) else {
@@ -171,7 +194,7 @@ impl<S: Ticket> Machine<S> {
         };
         let (through, secure) = (connection.address.url.clone(), connection.is_secure());
         let redirects = match self.way(owner).map(|way| way.place) {
-            Some(Place::LookingUp {
+            Some(BrokerAttachStage::LookingUp {
                 conn: on,
                 redirects,
             }) if on == conn => redirects,
@@ -183,7 +206,7 @@ impl<S: Ticket> Machine<S> {
                 code: answer.error(),
                 message: answer.message.unwrap_or_default(),
             };
-            return self.way_failed(now, owner, error);
+            return self.attach_failed(now, owner, error);
         }
         let (authoritative, proxied) = (answer.authoritative(), answer.proxy_through_service_url());
         let url = if secure {
@@ -198,36 +221,36 @@ impl<S: Ticket> Machine<S> {
                 if secure { "TLS" } else { "plain connections" },
                 url.get(..MAX_URL).unwrap_or(&url),
             ));
-            return self.way_failed(now, owner, error);
+            return self.attach_failed(now, owner, error);
         }
         if kind == LookupType::Redirect {
             if redirects >= self.config.max_lookup_redirects {
                 let limit = self.config.max_lookup_redirects;
                 let error =
                     Error::Connection(format!("the lookup was redirected more than {limit} times"));
-                return self.way_failed(now, owner, error);
+                return self.attach_failed(now, owner, error);
             }
-            let step = Step::Lookup {
+            let step = StepAfterConnect::Lookup {
                 authoritative,
                 redirects: redirects + 1,
             };
             return self.go(now, owner, url, None, step);
         }
-        if let (Owner::Call(call), None) = (owner, self.coordinator_of(owner)) {
+        if let (ConnectionUser::Call(call), None) = (owner, self.coordinator_of(owner)) {
             return self.answer(call, Ok(Answer::Broker(url)));
         }
         if proxied {
             let (_, broker) = url.split_once("://").unwrap_or(("", &url));
             let broker = broker.trim_end_matches('/').to_owned();
-            self.go(now, owner, through, Some(broker), Step::Open);
+            self.go(now, owner, through, Some(broker), StepAfterConnect::Open);
         } else {
-            self.go(now, owner, url, None, Step::Open);
+            self.go(now, owner, url, None, StepAfterConnect::Open);
         }
     }
 
     /// Handles a failed lookup, connection or open attempt: schedules a retry, or fails the owner
     /// permanently.
-    pub(super) fn way_failed(&mut self, now: Nanos, owner: Owner, error: Error) {
+    pub(super) fn attach_failed(&mut self, now: Nanos, owner: ConnectionUser, error: Error) {
         let mut rng = self.rng.clone();
         // In single-connection mode the authenticated role never changes, so an authorization error
         // is permanent.
@@ -245,24 +268,24 @@ impl<S: Ticket> Machine<S> {
         }
         let at = now.saturating_add(way.backoff.next(&mut rng));
         way.last_error = Some(error);
-        way.place = Place::Retry { at };
+        way.place = BrokerAttachStage::Retry { at };
         self.rng = rng;
         self.detached(owner);
         self.arm_way(owner);
     }
 
     /// Fails a producer, consumer, watcher, layout session or request permanently.
-    pub(super) fn give_up(&mut self, owner: Owner, error: Error) {
+    pub(super) fn give_up(&mut self, owner: ConnectionUser, error: Error) {
         match owner {
-            Owner::Producer(producer) => self.fail_producer(producer, error),
-            Owner::Call(call) => self.answer(call, Err(error)),
-            Owner::Watch(watch) => self.fail_watch(watch, error),
-            Owner::Layout(session) => self.fail_layout(session, error),
-            Owner::Consumer(consumer) => self.fail_consumer(consumer, error),
+            ConnectionUser::Producer(producer) => self.fail_producer(producer, error),
+            ConnectionUser::Call(call) => self.answer(call, Err(error)),
+            ConnectionUser::Watch(watch) => self.fail_watch(watch, error),
+            ConnectionUser::Layout(session) => self.fail_layout(session, error),
+            ConnectionUser::Consumer(consumer) => self.fail_consumer(consumer, error),
         }
     }
 
-    pub(super) fn way_timeout(&mut self, now: Nanos, at: Nanos, owner: Owner) {
+    pub(super) fn way_timeout(&mut self, now: Nanos, at: Nanos, owner: ConnectionUser) {
         let millis = self.config.operation_timeout / MILLIS;
         let Some(way) = self.way(owner) else { return };
         if way.armed == at {
@@ -276,19 +299,24 @@ impl<S: Ticket> Machine<S> {
             });
             return self.give_up(owner, error);
         }
-        if let Place::Retry { at } = way.place
+        if let BrokerAttachStage::Retry { at } = way.place
             && at <= now
         {
-            self.set_out(now, owner);
+            self.start_attach(now, owner);
         }
         self.arm_way(owner);
     }
 
-    pub(super) fn arm_way(&mut self, owner: Owner) {
+    pub(super) fn arm_way(&mut self, owner: ConnectionUser) {
         let mut timers = std::mem::take(&mut self.timers);
         if let Some(way) = self.way(owner) {
             let due = way.poll_timeout();
-            arm(&mut timers, &mut way.armed, due, Timer::Way(owner));
+            arm(
+                &mut timers,
+                &mut way.armed,
+                due,
+                ClientTimerTarget::Way(owner),
+            );
         }
         self.timers = timers;
     }
@@ -298,11 +326,12 @@ impl<S: Ticket> Machine<S> {
         let Some(connection) = self.conns.get_mut(&conn) else {
             return;
         };
-        connection.state = State::Ready;
+        connection.state = ClientConnectionState::Ready;
         let waiters = std::mem::take(&mut connection.waiters);
         self.arm_conn(conn);
         for owner in waiters {
-            if let Some(Place::Connecting { conn: on, step }) = self.way(owner).map(|w| w.place)
+            if let Some(BrokerAttachStage::Connecting { conn: on, step }) =
+                self.way(owner).map(|w| w.place)
                 && on == conn
             {
                 self.arrive(now, owner, conn, step);
@@ -311,93 +340,96 @@ impl<S: Ticket> Machine<S> {
     }
 
     /// Removes a lost connection, and schedules a reconnect for everything that used it.
-    pub(super) fn lose(&mut self, now: Nanos, conn: ConnKey, error: &Error) {
+    pub(super) fn handle_connection_loss(&mut self, now: Nanos, conn: ConnKey, error: &Error) {
         let Some(connection) = self.conns.remove(&conn) else {
             return;
         };
         self.pool.remove(&connection.address);
         self.coordinators.retain(|_, on| *on != conn);
-        if connection.state != State::Ready {
+        if connection.state != ClientConnectionState::Ready {
             // The connection was never established, so try the next service URL.
             self.service = self.service.wrapping_add(1);
         }
         for (_, request) in self.requests.lost(conn) {
             self.request_failed(now, conn, request, error.clone(), false);
         }
-        let mut owners: Vec<Owner> = Vec::new();
-        let on = |way: &Way| way.conn() == Some(conn);
+        let mut owners: Vec<ConnectionUser> = Vec::new();
+        let on = |way: &BrokerAttachState| way.conn() == Some(conn);
         owners.extend(
             self.producers
                 .iter()
                 .filter(|(_, slot)| on(&slot.way))
-                .map(|(&key, _)| Owner::Producer(key)),
+                .map(|(&key, _)| ConnectionUser::Producer(key)),
         );
         owners.extend(
             self.consumers
                 .iter()
                 .filter(|(_, slot)| on(&slot.way))
-                .map(|(&key, _)| Owner::Consumer(key)),
+                .map(|(&key, _)| ConnectionUser::Consumer(key)),
         );
         owners.extend(
             self.calls
                 .iter()
                 .filter(|(_, call)| on(&call.way))
-                .map(|(&key, _)| Owner::Call(key)),
+                .map(|(&key, _)| ConnectionUser::Call(key)),
         );
         owners.extend(
             self.watches
                 .iter()
                 .filter(|(_, watch)| on(&watch.way))
-                .map(|(&key, _)| Owner::Watch(key)),
+                .map(|(&key, _)| ConnectionUser::Watch(key)),
         );
         owners.extend(
             self.layouts
                 .iter()
                 .filter(|(_, session)| on(&session.way))
-                .map(|(&key, _)| Owner::Layout(key)),
+                .map(|(&key, _)| ConnectionUser::Layout(key)),
         );
         owners.sort_unstable();
         for owner in owners {
-            if let Owner::Consumer(consumer) = owner {
+            if let ConnectionUser::Consumer(consumer) = owner {
                 self.consumer_detached(now, consumer, Detached::ConnectionLost);
             }
-            self.way_failed(now, owner, error.clone());
+            self.attach_failed(now, owner, error.clone());
         }
     }
 
     /// Queues a command on a connection.
-    pub(super) fn say(&mut self, conn: ConnKey, command: &BaseCommand) {
+    pub(super) fn send_command(&mut self, conn: ConnKey, command: &BaseCommand) {
         if let Some(connection) = self.conns.get_mut(&conn) {
             connection.output.command(command);
         }
     }
 
-    fn open(&mut self, now: Nanos, owner: Owner, conn: ConnKey) {
+    fn open(&mut self, now: Nanos, owner: ConnectionUser, conn: ConnKey) {
         match owner {
-            Owner::Producer(producer) => self.say_producer(now, conn, producer),
-            Owner::Call(call) => self.ask(now, conn, call),
-            Owner::Watch(watch) => self.say_watch(now, conn, watch),
-            Owner::Layout(session) => self.ask_layout(now, conn, session),
-            Owner::Consumer(consumer) => self.say_subscribe(now, conn, consumer),
+            ConnectionUser::Producer(producer) => self.send_producer_command(now, conn, producer),
+            ConnectionUser::Call(call) => self.ask(now, conn, call),
+            ConnectionUser::Watch(watch) => self.say_watch(now, conn, watch),
+            ConnectionUser::Layout(session) => self.ask_layout(now, conn, session),
+            ConnectionUser::Consumer(consumer) => self.send_subscribe_command(now, conn, consumer),
         }
     }
 
     /// Notifies `owner` that it has lost its connection.
-    fn detached(&mut self, owner: Owner) {
+    fn detached(&mut self, owner: ConnectionUser) {
         match owner {
-            Owner::Producer(producer) => self.producer_detached(producer),
+            ConnectionUser::Producer(producer) => self.producer_detached(producer),
             // Consumers are notified by the caller, which knows the reason.
-            Owner::Consumer(_) | Owner::Call(_) | Owner::Watch(_) | Owner::Layout(_) => {}
+            ConnectionUser::Consumer(_)
+            | ConnectionUser::Call(_)
+            | ConnectionUser::Watch(_)
+            | ConnectionUser::Layout(_) => {}
         }
     }
 
     /// Handles the broker's close of a producer or consumer. `url` is the newly assigned broker, if
     /// the broker named one.
-    pub(super) fn sent_away(
+    pub(super) fn handle_close_by_broker(
         &mut self,
         now: Nanos,
         conn: ConnKey,
-        owner: Owner,
+        owner: ConnectionUser,
         url: Option<String>,
     ) {
         let pause = self.config.backoff.initial;
@@ -411,23 +443,24 @@ impl<S: Ticket> Machine<S> {
             .moved_at
             .is_none_or(|at| now.saturating_sub(at) >= pause);
         way.moved_at = Some(now);
-        if !matches!(way.place, Place::Attached { .. }) {
+        if !matches!(way.place, BrokerAttachStage::Attached { .. }) {
             // Forget the pending lookup and open requests, whose responses could be mistaken for
             // those of the new attempt.
-            self.requests
-                .forget(|r| r == Request::Open(owner) || r == Request::Lookup(owner));
+            self.requests.forget(|r| {
+                r == PendingRequestKind::Open(owner) || r == PendingRequestKind::Lookup(owner)
+            });
         }
-        if let Owner::Consumer(consumer) = owner {
+        if let ConnectionUser::Consumer(consumer) = owner {
             self.consumer_detached(now, consumer, Detached::ClosedByBroker);
         }
         let Some(way) = self.way(owner) else { return };
         if way.assigned.is_some() && settled {
-            way.place = Place::Retry { at: now };
+            way.place = BrokerAttachStage::Retry { at: now };
             self.detached(owner);
-            self.set_out(now, owner);
+            self.start_attach(now, owner);
         } else {
             let error = Error::Connection("the broker closed it".into());
-            self.way_failed(now, owner, error);
+            self.attach_failed(now, owner, error);
         }
     }
 
@@ -437,7 +470,7 @@ impl<S: Ticket> Machine<S> {
         &mut self,
         now: Nanos,
         conn: ConnKey,
-        owner: Owner,
+        owner: ConnectionUser,
         url: Option<String>,
     ) {
         let Some(way) = self.way(owner).filter(|way| way.conn() == Some(conn)) else {
@@ -450,13 +483,13 @@ impl<S: Ticket> Machine<S> {
             return self.give_up(owner, Error::Broker { code, message });
         }
         way.service = url;
-        if let Owner::Consumer(key) = owner {
+        if let ConnectionUser::Consumer(key) = owner {
             self.with_consumer(now, key, |consumer, _| consumer.migrated());
         }
     }
 
     /// Selects the plain or the TLS URL, according to the connection's scheme.
-    pub(super) fn suiting(
+    pub(super) fn url_for_scheme(
         &self,
         conn: ConnKey,
         plain: Option<String>,

@@ -5,11 +5,11 @@ use std::collections::VecDeque;
 use bytes::Bytes;
 use rustc_hash::FxHashMap;
 
-use super::{Batching, Nanos, Route, Ticket, fields};
+use super::{Batching, Nanos, SegmentRoute, Ticket, fields};
 use crate::message::OutgoingMessage;
 
 /// A message waiting to be encoded, with its ticket.
-pub(crate) struct Queued<S> {
+pub(crate) struct UnencodedMessage<S> {
     /// Boxed, because a layout change of a scalable topic moves all pending messages to other
     /// queues. The allocator keeps the old queues' memory, so large elements would push the process
     /// beyond its memory limit.
@@ -17,16 +17,16 @@ pub(crate) struct Queued<S> {
     pub(crate) ticket: S,
     /// The time at which the application sent the message.
     pub(crate) at: Nanos,
-    pub(crate) route: Route,
+    pub(crate) route: SegmentRoute,
 }
 
-const _: () = assert!(size_of::<Queued<()>>() <= 32);
+const _: () = assert!(size_of::<UnencodedMessage<()>>() <= 32);
 
 /// The open batches of a producer: a single batch, or one per key or entry bucket.
-pub(crate) struct Batches<S> {
+pub(crate) struct OpenProducerBatches<S> {
     limits: Option<Batching>,
     /// The open batches, ordered by their first messages.
-    open: VecDeque<Vec<Queued<S>>>,
+    open: VecDeque<Vec<UnencodedMessage<S>>>,
     /// The index in `open` of each key's batch.
     keys: FxHashMap<Bytes, usize>,
     /// The entry bucket of each batch in `open`. Unused with key-based batching.
@@ -37,7 +37,7 @@ pub(crate) struct Batches<S> {
     since: Nanos,
 }
 
-impl<S: Ticket> Batches<S> {
+impl<S: Ticket> OpenProducerBatches<S> {
     pub(crate) fn new(limits: Option<Batching>) -> Self {
         Self {
             limits,
@@ -57,7 +57,7 @@ impl<S: Ticket> Batches<S> {
 
     /// Returns whether the message can join the open batches: it must fit the size limit and have
     /// the same schema version and transaction.
-    pub(crate) fn fits(&self, queued: &Queued<S>) -> bool {
+    pub(crate) fn fits(&self, queued: &UnencodedMessage<S>) -> bool {
         let (message, transaction) = (&queued.message, queued.ticket.transaction());
         let Some(limits) = &self.limits else {
             return false;
@@ -72,7 +72,7 @@ impl<S: Ticket> Batches<S> {
             })
     }
 
-    pub(crate) fn push(&mut self, queued: Queued<S>) {
+    pub(crate) fn push(&mut self, queued: UnencodedMessage<S>) {
         if self.messages == 0 {
             self.since = queued.at;
         }
@@ -100,7 +100,7 @@ impl<S: Ticket> Batches<S> {
 
     /// Returns whether the message would join a batch that is sent before another open batch, and
     /// so overtake earlier messages.
-    pub(crate) fn would_overtake(&self, queued: &Queued<S>) -> bool {
+    pub(crate) fn would_overtake(&self, queued: &UnencodedMessage<S>) -> bool {
         let at = match self.limits.is_some_and(|limits| limits.by_key) {
             true => self
                 .keys
@@ -128,7 +128,7 @@ impl<S: Ticket> Batches<S> {
 
     /// Removes and returns the oldest open batch. All batches must be taken before the next message
     /// is pushed.
-    pub(crate) fn take(&mut self) -> Option<Vec<Queued<S>>> {
+    pub(crate) fn take(&mut self) -> Option<Vec<UnencodedMessage<S>>> {
         let batch = self.open.pop_front();
         if self.open.is_empty() {
             self.keys.clear();
@@ -158,7 +158,7 @@ impl<S: Ticket> Batches<S> {
 }
 
 /// Removes the abandoned messages from `messages`, and moves their tickets to `gone`.
-pub(crate) fn sweep<S: Ticket>(messages: &mut Vec<Queued<S>>, gone: &mut Vec<S>) {
+pub(crate) fn sweep<S: Ticket>(messages: &mut Vec<UnencodedMessage<S>>, gone: &mut Vec<S>) {
     if messages.iter().any(|queued| queued.ticket.abandoned()) {
         gone.extend(
             messages

@@ -6,8 +6,8 @@ use vela_proto::base_command::Type;
 use vela_proto::{BaseCommand, CommandSend, CompressionType, MessageMetadata, Strings};
 
 use super::super::{Nanos, ProducerKey, Ticket, TransactionId};
-use super::segment::Original;
-use super::{Queued, fields};
+use super::segment::ReroutableMessage;
+use super::{UnencodedMessage, fields};
 use crate::error::Error;
 
 /// Upper bound in bytes of the chunk fields that are added to a message's metadata, excluding the
@@ -18,7 +18,7 @@ const CHUNK_FIELDS: usize = 40;
 const ENTRY_HEAD: usize = 10;
 
 /// The encoding parameters shared by all entries of a producer.
-pub(crate) struct How<'a> {
+pub(crate) struct EntryEncodingParams<'a> {
     pub(crate) producer: ProducerKey,
     pub(crate) name: &'a str,
     pub(crate) compression: CompressionType,
@@ -31,7 +31,7 @@ pub(crate) struct How<'a> {
 }
 
 /// One encoded SEND frame, kept until its receipt arrives.
-pub(crate) struct Encoded<S> {
+pub(crate) struct EncodedSendFrame<S> {
     pub(crate) sequence: u64,
     pub(crate) highest: u64,
     /// The bytes of the frame that precede the payload.
@@ -47,10 +47,10 @@ pub(crate) struct Encoded<S> {
     /// ticket.
     pub(crate) sends: Vec<S>,
     /// The original messages of `sends`, kept if they may have to be rerouted to another segment.
-    pub(super) originals: Vec<Original>,
+    pub(super) originals: Vec<ReroutableMessage>,
 }
 
-impl<S> Encoded<S> {
+impl<S> EncodedSendFrame<S> {
     /// Returns whether the frame's bytes still match its checksum.
     pub(crate) fn is_intact(&self) -> bool {
         let Some((head, covered)) = self.head.split_at_checked(self.covered) else {
@@ -64,11 +64,11 @@ impl<S> Encoded<S> {
 /// Encodes the messages of one entry. Returns no frames for no messages, and several frames for a
 /// chunked message.
 pub(crate) fn encode<S: Ticket>(
-    how: &How<'_>,
+    how: &EntryEncodingParams<'_>,
     next_sequence: &mut u64,
-    messages: Vec<Queued<S>>,
+    messages: Vec<UnencodedMessage<S>>,
     wall: impl Fn(Nanos) -> u64,
-) -> Result<Vec<Encoded<S>>, (Vec<S>, Error)> {
+) -> Result<Vec<EncodedSendFrame<S>>, (Vec<S>, Error)> {
     if messages.len() > 1 {
         batch(how, next_sequence, messages, wall).map(|encoded| vec![encoded])
     } else {
@@ -95,11 +95,11 @@ fn set_transaction(metadata: &mut MessageMetadata, id: Option<TransactionId>) {
 }
 
 fn batch<S: Ticket>(
-    how: &How<'_>,
+    how: &EntryEncodingParams<'_>,
     next_sequence: &mut u64,
-    messages: Vec<Queued<S>>,
+    messages: Vec<UnencodedMessage<S>>,
     wall: impl Fn(Nanos) -> u64,
-) -> Result<Encoded<S>, (Vec<S>, Error)> {
+) -> Result<EncodedSendFrame<S>, (Vec<S>, Error)> {
     let count = messages.len();
     let first = messages.first();
     let mut metadata =
@@ -148,11 +148,11 @@ fn batch<S: Ticket>(
 }
 
 fn single<S: Ticket>(
-    how: &How<'_>,
+    how: &EntryEncodingParams<'_>,
     next_sequence: &mut u64,
-    queued: Queued<S>,
+    queued: UnencodedMessage<S>,
     wall: impl Fn(Nanos) -> u64,
-) -> Result<Vec<Encoded<S>>, (Vec<S>, Error)> {
+) -> Result<Vec<EncodedSendFrame<S>>, (Vec<S>, Error)> {
     let sequence = take_sequence(next_sequence, queued.message.sequence_id);
     let (mut metadata, payload) = fields::alone(*queued.message);
     metadata.exact = fields::exact(
@@ -214,7 +214,7 @@ fn single<S: Ticket>(
 /// Completes the metadata and payload of an unbatched message. An encrypted payload is not
 /// compressed.
 fn complete_alone(
-    how: &How<'_>,
+    how: &EntryEncodingParams<'_>,
     metadata: &mut MessageMetadata,
     payload: Bytes,
     ticket: &impl Ticket,
@@ -224,7 +224,7 @@ fn complete_alone(
     };
     let compression = CompressionType::None;
     let payload = complete(
-        &How {
+        &EntryEncodingParams {
             compression,
             ..*how
         },
@@ -237,7 +237,11 @@ fn complete_alone(
 
 /// Sets the metadata common to all entries (producer name, schema version) and compresses the
 /// payload.
-fn complete(how: &How<'_>, metadata: &mut MessageMetadata, payload: Bytes) -> Result<Bytes, Error> {
+fn complete(
+    how: &EntryEncodingParams<'_>,
+    metadata: &mut MessageMetadata,
+    payload: Bytes,
+) -> Result<Bytes, Error> {
     metadata.producer_name = how.name.to_owned();
     (metadata.entry_hash_min, metadata.entry_hash_max) = how.entry_hashes.unzip();
     if metadata.schema_version.is_none() && !how.schema_version.is_empty() {
@@ -255,11 +259,11 @@ fn complete(how: &How<'_>, metadata: &mut MessageMetadata, payload: Bytes) -> Re
 }
 
 fn frame<S>(
-    how: &How<'_>,
+    how: &EntryEncodingParams<'_>,
     metadata: &MessageMetadata,
     payload: Bytes,
     sends: Vec<S>,
-) -> Encoded<S> {
+) -> EncodedSendFrame<S> {
     let batch_size = metadata.num_messages_in_batch.unwrap_or(0);
     let is_chunk = metadata
         .num_chunks_from_msg
@@ -285,7 +289,7 @@ fn frame<S>(
     frames::command_with_rest(&command, rest, &mut head);
     let covered = head.len() + 6;
     entry::write_head(metadata, &payload, &mut head);
-    Encoded {
+    EncodedSendFrame {
         sequence: metadata.sequence_id,
         highest: metadata.highest_sequence_id.unwrap_or(metadata.sequence_id),
         head: head.freeze(),
@@ -300,7 +304,10 @@ fn frame<S>(
 }
 
 /// Checks an entry against the broker's size limit, which applies to metadata and payload together.
-fn fits<S>(how: &How<'_>, encoded: Encoded<S>) -> Result<Encoded<S>, (Vec<S>, Error)> {
+fn fits<S>(
+    how: &EntryEncodingParams<'_>,
+    encoded: EncodedSendFrame<S>,
+) -> Result<EncodedSendFrame<S>, (Vec<S>, Error)> {
     let size = encoded.head.len() - encoded.covered + 6 + encoded.payload.len();
     let limit = how.max_message_size;
     if size > limit {

@@ -22,15 +22,15 @@ use vela_proto as proto;
 use vela_proto::ServerError;
 
 use super::config::ProducerConfig;
-use super::connection::Output;
+use super::connection::ClientOutputQueue;
 use super::event::{Receipt, SendsDone};
 use super::{MILLIS, Nanos, ProducerKey, Ticket};
 use crate::error::{Error, Result};
 use crate::message::OutgoingMessage;
-use batch::Batches;
-pub(crate) use batch::Queued;
-use encode::Encoded;
-pub(crate) use segment::{Route, SegmentState};
+use batch::OpenProducerBatches;
+pub(crate) use batch::UnencodedMessage;
+use encode::EncodedSendFrame;
+pub(crate) use segment::{SegmentRoute, SegmentState};
 pub use settings::{AccessMode, Batching};
 
 /// A rejected send. The state machine keeps nothing of it.
@@ -46,7 +46,7 @@ pub struct Refused<S> {
 
 /// The action that the state machine must take after a SEND_RECEIPT or SEND_ERROR.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Verdict {
+pub(crate) enum SendResponseAction {
     Fine,
     /// Client and broker disagree about the pending sends. Close the connection, so that both start
     /// again.
@@ -58,39 +58,41 @@ pub(crate) enum Verdict {
 }
 
 /// A pending entry in the producer's queue, either sealed or already encoded.
-struct Op<S> {
+struct PendingSendEntry<S> {
     serial: u64,
     /// The time at which the application sent the entry's first message.
     created: Nanos,
-    /// A lower bound of the [`Route::number`] of all messages in this and later entries.
+    /// A lower bound of the [`SegmentRoute::number`] of all messages in this and later entries.
     first_number: u64,
-    body: Body<S>,
+    body: PendingEntryBody<S>,
 }
 
-enum Body<S> {
+enum PendingEntryBody<S> {
     /// Messages that have not been encoded or written yet.
-    Sealed(Vec<Queued<S>>),
+    Sealed(Vec<UnencodedMessage<S>>),
     /// An encoded SEND frame.
-    Encoded(Encoded<S>),
+    Encoded(EncodedSendFrame<S>),
 }
 
-impl<S> Op<S> {
+impl<S> PendingSendEntry<S> {
     fn into_sends(self) -> Vec<S> {
         match self.body {
-            Body::Sealed(messages) => messages.into_iter().map(|queued| queued.ticket).collect(),
-            Body::Encoded(encoded) => encoded.sends,
+            PendingEntryBody::Sealed(messages) => {
+                messages.into_iter().map(|queued| queued.ticket).collect()
+            }
+            PendingEntryBody::Encoded(encoded) => encoded.sends,
         }
     }
 
-    fn encoded(&self) -> Option<&Encoded<S>> {
+    fn encoded(&self) -> Option<&EncodedSendFrame<S>> {
         match &self.body {
-            Body::Encoded(encoded) => Some(encoded),
-            Body::Sealed(_) => None,
+            PendingEntryBody::Encoded(encoded) => Some(encoded),
+            PendingEntryBody::Sealed(_) => None,
         }
     }
 }
 
-pub(crate) struct Producer<S> {
+pub(crate) struct ProducerStateMachine<S> {
     key: ProducerKey,
     pub(crate) config: ProducerConfig,
     /// The producer name, as confirmed or assigned by the broker.
@@ -105,8 +107,8 @@ pub(crate) struct Producer<S> {
     pub(crate) ready: bool,
     max_message_size: usize,
     next_sequence: u64,
-    batches: Batches<S>,
-    ops: VecDeque<Op<S>>,
+    batches: OpenProducerBatches<S>,
+    ops: VecDeque<PendingSendEntry<S>>,
     /// Number of entries at the front of `ops` that have been passed to the connection.
     given: usize,
     next_serial: u64,
@@ -122,11 +124,11 @@ pub(crate) struct Producer<S> {
     ends: Vec<SendsDone<S>>,
     /// Set if the producer's topic is a segment of a scalable topic.
     pub(crate) segment: Option<SegmentState>,
-    /// The [`Route::number`] of the first message in the open batches.
+    /// The [`SegmentRoute::number`] of the first message in the open batches.
     first_number: u64,
 }
 
-impl<S: Ticket> Producer<S> {
+impl<S: Ticket> ProducerStateMachine<S> {
     pub(crate) fn new(key: ProducerKey, config: ProducerConfig) -> Self {
         Self {
             key,
@@ -140,7 +142,7 @@ impl<S: Ticket> Producer<S> {
             ready: false,
             max_message_size: 0,
             next_sequence: config.initial_sequence_id.unwrap_or(0),
-            batches: Batches::new(config.batching),
+            batches: OpenProducerBatches::new(config.batching),
             ops: VecDeque::new(),
             given: 0,
             next_serial: 0,
@@ -170,16 +172,16 @@ impl<S: Ticket> Producer<S> {
                 error,
             }));
         }
-        self.push(Queued {
+        self.push(UnencodedMessage {
             message: Box::new(message),
             ticket,
             at: now,
-            route: Route::default(),
+            route: SegmentRoute::default(),
         });
         Ok(())
     }
 
-    fn push(&mut self, queued: Queued<S>) {
+    fn push(&mut self, queued: UnencodedMessage<S>) {
         self.pending += 1;
         let is_batched =
             self.batches.takes(&queued.message) && queued.ticket.encryption().is_none();
@@ -221,15 +223,15 @@ impl<S: Ticket> Producer<S> {
         }
     }
 
-    fn queue(&mut self, messages: Vec<Queued<S>>) {
+    fn queue(&mut self, messages: Vec<UnencodedMessage<S>>) {
         let Some(first) = messages.first() else {
             return;
         };
-        let op = Op {
+        let op = PendingSendEntry {
             serial: self.next_serial,
             created: first.at,
             first_number: self.first_number,
-            body: Body::Sealed(messages),
+            body: PendingEntryBody::Sealed(messages),
         };
         self.next_serial += 1;
         self.ops.push_back(op);
@@ -287,12 +289,12 @@ impl<S: Ticket> Producer<S> {
     }
 
     /// Writes queued entries to the connection's output for as long as it has space.
-    pub(crate) fn fill(&mut self, wall: impl Fn(Nanos) -> u64, out: &mut Output) {
+    pub(crate) fn fill(&mut self, wall: impl Fn(Nanos) -> u64, out: &mut ClientOutputQueue) {
         while self.ready && out.has_room() {
             let Some(op) = self.ops.get_mut(self.given) else {
                 break;
             };
-            if let Body::Sealed(messages) = &mut op.body {
+            if let PendingEntryBody::Sealed(messages) = &mut op.body {
                 let messages = std::mem::take(messages);
                 self.encode(messages, &wall);
                 continue;
@@ -313,7 +315,7 @@ impl<S: Ticket> Producer<S> {
 
     /// Encodes the `messages` of the sealed entry at index `given`. The result is one entry,
     /// several entries for a chunked message, or none.
-    fn encode(&mut self, messages: Vec<Queued<S>>, wall: &impl Fn(Nanos) -> u64) {
+    fn encode(&mut self, messages: Vec<UnencodedMessage<S>>, wall: &impl Fn(Nanos) -> u64) {
         let (gone, mut messages): (Vec<_>, Vec<_>) =
             if messages.iter().any(|q| q.ticket.abandoned()) {
                 messages.into_iter().partition(|q| q.ticket.abandoned())
@@ -321,7 +323,7 @@ impl<S: Ticket> Producer<S> {
                 (Vec::new(), messages)
             };
         let at = self.given;
-        let Some(&Op {
+        let Some(&PendingSendEntry {
             serial,
             created,
             first_number,
@@ -334,7 +336,7 @@ impl<S: Ticket> Producer<S> {
             let sends = gone.into_iter().map(|queued| queued.ticket).collect();
             self.end(sends, Err(abandoned()));
         }
-        let how = encode::How {
+        let how = encode::EntryEncodingParams {
             producer: self.key,
             name: &self.name,
             compression: self.config.compression,
@@ -354,12 +356,12 @@ impl<S: Ticket> Producer<S> {
                 // twice per message.
                 let mut entries = entries.into_iter();
                 match (self.ops.get_mut(at), entries.next()) {
-                    (Some(op), Some(first)) => op.body = Body::Encoded(first),
+                    (Some(op), Some(first)) => op.body = PendingEntryBody::Encoded(first),
                     _ => drop(self.ops.remove(at)),
                 }
                 for (offset, encoded) in entries.enumerate() {
-                    let body = Body::Encoded(encoded);
-                    let op = Op {
+                    let body = PendingEntryBody::Encoded(encoded);
+                    let op = PendingSendEntry {
                         serial,
                         created,
                         first_number,
@@ -383,12 +385,12 @@ impl<S: Ticket> Producer<S> {
         highest: u64,
         ledger: u64,
         entry: u64,
-    ) -> Verdict {
-        let Some(encoded) = self.ops.front().and_then(Op::encoded) else {
-            return Verdict::Fine; // Of something that timed out.
+    ) -> SendResponseAction {
+        let Some(encoded) = self.ops.front().and_then(PendingSendEntry::encoded) else {
+            return SendResponseAction::Fine; // Of something that timed out.
         };
         if sequence < encoded.sequence {
-            return Verdict::Fine;
+            return SendResponseAction::Fine;
         }
         let whole = encoded.highest == encoded.sequence
             || sequence >= highest
@@ -396,9 +398,9 @@ impl<S: Ticket> Producer<S> {
             || highest == u64::MAX;
         if sequence > encoded.sequence || !whole {
             if !self.ready {
-                return Verdict::Fine; // It will be sent again, and answered again.
+                return SendResponseAction::Fine; // It will be sent again, and answered again.
             }
-            return Verdict::CloseConnection(format!(
+            return SendResponseAction::CloseConnection(format!(
                 "receipt for sequence id {sequence} while {} is the oldest without one",
                 encoded.sequence
             ));
@@ -419,7 +421,7 @@ impl<S: Ticket> Producer<S> {
             self.last_sequence_id = self.last_sequence_id.max(last);
         }
         self.end_at(0, Ok(receipt));
-        Verdict::Fine
+        SendResponseAction::Fine
     }
 
     /// Handles SEND_ERROR.
@@ -428,7 +430,7 @@ impl<S: Ticket> Producer<S> {
         sequence: u64,
         code: ServerError,
         message: String,
-    ) -> Verdict {
+    ) -> SendResponseAction {
         let error = Error::Broker { code, message };
         let at = self.ops.iter().position(|op| {
             op.encoded()
@@ -437,32 +439,34 @@ impl<S: Ticket> Producer<S> {
         match code {
             ServerError::TopicTerminatedError if self.segment.is_some() => {
                 self.refused_by_seal(at);
-                return Verdict::Fine;
+                return SendResponseAction::Fine;
             }
-            ServerError::TopicTerminatedError => return Verdict::Terminal(Error::TopicTerminated),
+            ServerError::TopicTerminatedError => {
+                return SendResponseAction::Terminal(Error::TopicTerminated);
+            }
             ServerError::ProducerFenced => {
-                return Verdict::Terminal(Error::Fenced(error.to_string()));
+                return SendResponseAction::Terminal(Error::Fenced(error.to_string()));
             }
             _ => {}
         }
         let Some(at) = at else {
-            return Verdict::Fine; // It has had its end.
+            return SendResponseAction::Fine; // It has had its end.
         };
         match code {
             ServerError::NotAllowedError => {
                 self.fail_entry(at, error);
-                Verdict::Fine
+                SendResponseAction::Fine
             }
             ServerError::ChecksumError => {
-                let own = self.ops.get(at).and_then(Op::encoded);
-                if own.is_some_and(Encoded::is_intact) {
-                    Verdict::Reopen(error)
+                let own = self.ops.get(at).and_then(PendingSendEntry::encoded);
+                if own.is_some_and(EncodedSendFrame::is_intact) {
+                    SendResponseAction::Reopen(error)
                 } else {
                     self.fail_entry(at, error);
-                    Verdict::Fine
+                    SendResponseAction::Fine
                 }
             }
-            _ => Verdict::Reopen(error),
+            _ => SendResponseAction::Reopen(error),
         }
     }
 
@@ -490,11 +494,11 @@ impl<S: Ticket> Producer<S> {
         self.batches.sweep(&mut gone);
         // Use a single pass, because removing entries one by one would shift the queue each time.
         self.ops.retain_mut(|op| match &mut op.body {
-            Body::Sealed(messages) => {
+            PendingEntryBody::Sealed(messages) => {
                 batch::sweep(messages, &mut gone);
                 !messages.is_empty()
             }
-            Body::Encoded(_) => true,
+            PendingEntryBody::Encoded(_) => true,
         });
         if !gone.is_empty() {
             self.end(gone, Err(abandoned()));

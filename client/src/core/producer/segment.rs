@@ -5,16 +5,16 @@
 use bytes::Bytes;
 use vela_proto::CompressionType;
 
-use super::super::layout::Segment;
+use super::super::layout::ScalableTopicSegment;
 use super::super::{Nanos, Ticket};
-use super::encode::Encoded;
-use super::{Body, Producer, Queued};
+use super::encode::EncodedSendFrame;
+use super::{PendingEntryBody, ProducerStateMachine, UnencodedMessage};
 use crate::message::OutgoingMessage;
 
 /// The routing information of a message for a scalable topic. Messages for ordinary topics use the
 /// default value.
 #[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct Route {
+pub(crate) struct SegmentRoute {
     /// The message's position in the send order of the scalable topic's producer.
     pub(crate) number: u64,
     /// The hash that selects the segment.
@@ -26,14 +26,14 @@ pub(crate) struct Route {
 
 /// The unencoded form of a message in an encoded entry, without its ticket. It is kept for
 /// rerouting.
-pub(super) struct Original {
+pub(super) struct ReroutableMessage {
     message: Box<OutgoingMessage>,
     at: Nanos,
-    route: Route,
+    route: SegmentRoute,
 }
 
 pub(crate) struct SegmentState {
-    pub(crate) segment: Segment,
+    pub(crate) segment: ScalableTopicSegment,
     /// Whether the segment is no longer active in the layout, and so gets no new messages.
     pub(crate) is_draining: bool,
     /// The serial number of the first entry that the broker rejected because the segment is sealed.
@@ -41,7 +41,7 @@ pub(crate) struct SegmentState {
 }
 
 impl SegmentState {
-    pub(crate) fn new(segment: Segment) -> Self {
+    pub(crate) fn new(segment: ScalableTopicSegment) -> Self {
         Self {
             segment,
             is_draining: false,
@@ -50,10 +50,10 @@ impl SegmentState {
     }
 }
 
-impl<S: Ticket> Producer<S> {
+impl<S: Ticket> ProducerStateMachine<S> {
     /// Accepts a message that was routed to this segment. Messages must be pushed in ascending
-    /// `Route::number` order.
-    pub(crate) fn push_routed(&mut self, mut queued: Queued<S>) {
+    /// `SegmentRoute::number` order.
+    pub(crate) fn push_routed(&mut self, mut queued: UnencodedMessage<S>) {
         let route = &mut queued.route;
         if let Some(state) = &self.segment {
             let splits = &state.segment.bucket_splits;
@@ -69,7 +69,7 @@ impl<S: Ticket> Producer<S> {
         self.push(queued);
     }
 
-    /// Returns a lower bound of the `Route::number` of all pending messages, or `None` if there are
+    /// Returns a lower bound of the `SegmentRoute::number` of all pending messages, or `None` if there are
     /// none.
     pub(crate) fn oldest_number(&self) -> Option<u64> {
         let open = (self.pending > 0).then_some(self.first_number);
@@ -98,22 +98,22 @@ impl<S: Ticket> Producer<S> {
     }
 
     /// Moves all pending messages, with their tickets, into `messages` for rerouting.
-    pub(crate) fn take_back(&mut self, messages: &mut impl Extend<Queued<S>>) {
+    pub(crate) fn take_back(&mut self, messages: &mut impl Extend<UnencodedMessage<S>>) {
         self.seal();
 
         for op in std::mem::take(&mut self.ops) {
             match op.body {
-                Body::Sealed(unsent) => messages.extend(unsent),
-                Body::Encoded(mut entry) => {
+                PendingEntryBody::Sealed(unsent) => messages.extend(unsent),
+                PendingEntryBody::Encoded(mut entry) => {
                     if self.shares_payloads(&entry) {
                         // Copy the payloads. A slice would keep the whole old batch in memory after
                         // its other messages have moved to new batches.
-                        for Original { message, .. } in &mut entry.originals {
+                        for ReroutableMessage { message, .. } in &mut entry.originals {
                             message.payload = Bytes::copy_from_slice(&message.payload);
                         }
                     }
                     let pairs = entry.originals.into_iter().zip(entry.sends);
-                    messages.extend(pairs.map(|(it, ticket)| Queued {
+                    messages.extend(pairs.map(|(it, ticket)| UnencodedMessage {
                         message: it.message,
                         ticket,
                         at: it.at,
@@ -127,7 +127,7 @@ impl<S: Ticket> Producer<S> {
 
     /// Returns the minimum and maximum bucket hash of an entry's messages, if the entry's metadata
     /// must carry them.
-    pub(super) fn entry_hashes(&self, messages: &[Queued<S>]) -> Option<(u32, u32)> {
+    pub(super) fn entry_hashes(&self, messages: &[UnencodedMessage<S>]) -> Option<(u32, u32)> {
         self.segment.as_ref().and(self.config.batching)?;
         let hashes = messages.iter().map(|it| u32::from(it.route.bucket_hash));
         hashes.clone().min().zip(hashes.max())
@@ -135,10 +135,10 @@ impl<S: Ticket> Producer<S> {
 
     /// Saves what [`take_back`](Self::take_back) needs of messages that are about to be encoded.
     /// The encoder gets the clones, so that the long-lived allocations stay in place.
-    pub(super) fn originals(&self, messages: &mut [Queued<S>]) -> Vec<Original> {
-        let original = |it: &mut Queued<S>| {
+    pub(super) fn originals(&self, messages: &mut [UnencodedMessage<S>]) -> Vec<ReroutableMessage> {
+        let original = |it: &mut UnencodedMessage<S>| {
             let copy = it.message.clone();
-            Original {
+            ReroutableMessage {
                 message: std::mem::replace(&mut it.message, copy),
                 at: it.at,
                 route: it.route,
@@ -152,20 +152,24 @@ impl<S: Ticket> Producer<S> {
 
     /// Returns whether the payloads of an entry's original messages are slices of the entry's
     /// payload.
-    fn shares_payloads(&self, entry: &Encoded<S>) -> bool {
+    fn shares_payloads(&self, entry: &EncodedSendFrame<S>) -> bool {
         entry.batch_size > 0 && self.config.compression == CompressionType::None
     }
 
     /// Stores the original messages in the entry that has their tickets. In an uncompressed batch,
     /// their payloads become slices of the batch, because admission control charged each payload
     /// only once.
-    pub(super) fn keep(&self, entries: &mut [Encoded<S>], mut originals: Vec<Original>) {
+    pub(super) fn keep(
+        &self,
+        entries: &mut [EncodedSendFrame<S>],
+        mut originals: Vec<ReroutableMessage>,
+    ) {
         let Some(entry) = entries.last_mut() else {
             return;
         };
         if self.shares_payloads(entry) {
             let mut rest = entry.payload.as_ref();
-            for Original { message, .. } in &mut originals {
+            for ReroutableMessage { message, .. } in &mut originals {
                 let Some((payload, next)) = split_message(rest, message.payload.len()) else {
                     break;
                 };

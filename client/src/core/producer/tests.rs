@@ -14,15 +14,15 @@ impl Ticket for Token {
     }
 }
 
-fn producer(batching: Option<Batching>) -> Producer<Token> {
+fn producer(batching: Option<Batching>) -> ProducerStateMachine<Token> {
     let config = ProducerConfig {
         batching,
         ..ProducerConfig::new("t")
     };
-    Producer::new(ProducerKey(1), config)
+    ProducerStateMachine::new(ProducerKey(1), config)
 }
 
-fn send(producer: &mut Producer<Token>, number: u64) -> Rc<Cell<bool>> {
+fn send(producer: &mut ProducerStateMachine<Token>, number: u64) -> Rc<Cell<bool>> {
     let gone = Rc::new(Cell::new(false));
     let message = OutgoingMessage::new(number.to_string());
     let token = Token(number, Rc::clone(&gone));
@@ -30,7 +30,7 @@ fn send(producer: &mut Producer<Token>, number: u64) -> Rc<Cell<bool>> {
     gone
 }
 
-fn open(producer: &mut Producer<Token>) {
+fn open(producer: &mut ProducerStateMachine<Token>) {
     let success = proto::CommandProducerSuccess {
         producer_name: "p".into(),
         ..Default::default()
@@ -38,7 +38,7 @@ fn open(producer: &mut Producer<Token>) {
     producer.opened(success, 1 << 20);
 }
 
-fn ended(producer: &mut Producer<Token>) -> Vec<(u64, bool)> {
+fn ended(producer: &mut ProducerStateMachine<Token>) -> Vec<(u64, bool)> {
     let ends: Vec<_> = producer.take_ends().collect();
     ends.into_iter()
         .flat_map(|done| {
@@ -61,10 +61,10 @@ fn what_nobody_waits_for_is_skipped_when_it_is_encoded_and_leaves_no_gap() {
     assert_eq!(producer.pending(), 5);
     producer.seal();
     open(&mut producer);
-    let mut out = Output::default();
+    let mut out = ClientOutputQueue::default();
     producer.fill(|_| 0, &mut out);
     assert_eq!(ended(&mut producer), [(1, false), (4, false)]);
-    assert_eq!(producer.receipt(0, 2, 1, 1), Verdict::Fine);
+    assert_eq!(producer.receipt(0, 2, 1, 1), SendResponseAction::Fine);
     assert_eq!(ended(&mut producer), [(0, true), (2, true), (3, true)]);
     assert_eq!(producer.pending(), 0);
 }
@@ -77,11 +77,14 @@ fn an_entry_nobody_waits_for_is_not_sent_at_all() {
     gone[1].set(true);
     let flush = producer.flush();
     open(&mut producer);
-    let mut out = Output::default();
+    let mut out = ClientOutputQueue::default();
     producer.fill(|_| 0, &mut out);
     assert_eq!(ended(&mut producer), [(0, false), (1, false)]);
     // The remaining message is the first to be written, so it gets sequence id 0.
-    assert_eq!(producer.receipt(0, u64::MAX, 1, 1), Verdict::Fine);
+    assert_eq!(
+        producer.receipt(0, u64::MAX, 1, 1),
+        SendResponseAction::Fine
+    );
     assert_eq!(ended(&mut producer), [(2, true)]);
     assert_eq!(producer.take_flushed().collect::<Vec<_>>(), [flush]);
 }
@@ -110,7 +113,7 @@ fn what_is_on_the_wire_is_not_skipped_any_more() {
     let mut producer = producer(None);
     open(&mut producer);
     let gone = send(&mut producer, 0);
-    let mut out = Output::default();
+    let mut out = ClientOutputQueue::default();
     producer.fill(|_| 0, &mut out);
     gone.set(true);
     producer.sweep();
@@ -118,7 +121,10 @@ fn what_is_on_the_wire_is_not_skipped_any_more() {
     producer.detached();
     producer.sweep();
     assert!(ended(&mut producer).is_empty(), "the broker may have it");
-    assert_eq!(producer.receipt(0, u64::MAX, 1, 1), Verdict::Fine);
+    assert_eq!(
+        producer.receipt(0, u64::MAX, 1, 1),
+        SendResponseAction::Fine
+    );
     assert_eq!(ended(&mut producer), [(0, true)]);
 }
 
@@ -127,18 +133,21 @@ fn a_damaged_copy_of_our_own_is_not_sent_again() {
     let mut producer = producer(None);
     open(&mut producer);
     send(&mut producer, 0);
-    let mut out = Output::default();
+    let mut out = ClientOutputQueue::default();
     producer.fill(|_| 0, &mut out);
     let intact = producer.send_error(0, ServerError::ChecksumError, String::new());
-    assert!(matches!(intact, Verdict::Reopen(_)), "{intact:?}");
-    if let Some(Op {
-        body: Body::Encoded(encoded),
+    assert!(
+        matches!(intact, SendResponseAction::Reopen(_)),
+        "{intact:?}"
+    );
+    if let Some(PendingSendEntry {
+        body: PendingEntryBody::Encoded(encoded),
         ..
     }) = producer.ops.front_mut()
     {
         encoded.payload = Bytes::from_static(b"other");
     }
     let damaged = producer.send_error(0, ServerError::ChecksumError, String::new());
-    assert_eq!(damaged, Verdict::Fine);
+    assert_eq!(damaged, SendResponseAction::Fine);
     assert_eq!(ended(&mut producer), [(0, false)]);
 }

@@ -9,12 +9,12 @@ use serde_json::{Value, json};
 use vela_base::format::Feature;
 use vela_engine::admin::TopicRequest;
 use vela_metadata::restored::INCARNATION;
-use vela_metadata::{Document, Table, set_member};
+use vela_metadata::{JsonDocument, Table, set_member};
 
 use super::{events, lists};
 use crate::store::document;
 use crate::topic_list::{TopicList, parsed};
-use crate::{Control, Result};
+use crate::{ControlPlane, Result};
 
 /// Namespace field that records, for each target cluster, the incarnation id of the remote
 /// namespace that was last fully synchronized.
@@ -26,7 +26,7 @@ const PAUSE_PER_NAMESPACE: Duration = Duration::from_millis(50);
 /// Returns the local namespace's incarnation id, which distinguishes it from a restored or
 /// recreated namespace of the same name. The id is assigned on first use. Returns `None` if the
 /// storage format is too old.
-pub async fn own(control: &Control, namespace: &str) -> Result<Option<u64>> {
+pub async fn own(control: &ControlPlane, namespace: &str) -> Result<Option<u64>> {
     let stored = async || {
         Ok(control
             .store
@@ -39,14 +39,15 @@ pub async fn own(control: &Control, namespace: &str) -> Result<Option<u64>> {
     if found.is_some() || !control.format().allows(Feature::RegionState) {
         return Ok(found);
     }
-    let begin = |it: &mut Document| _ = it.entry(INCARNATION).or_insert(json!(control.wall_ms()));
+    let begin =
+        |it: &mut JsonDocument| _ = it.entry(INCARNATION).or_insert(json!(control.wall_ms()));
     control.store.change_policies(namespace, begin).await?;
     stored().await
 }
 
 /// Periodically checks remote clusters for restored or recreated namespaces, until the broker
 /// stops.
-pub(crate) async fn watch(control: Control) {
+pub(crate) async fn watch(control: ControlPlane) {
     let mut namespaces = 0;
     loop {
         control
@@ -69,7 +70,7 @@ pub(crate) async fn watch(control: Control) {
 
 /// Checks all replicated namespaces against their target clusters once. Returns the number of
 /// namespaces read.
-async fn round(control: &Control) -> Result<u32> {
+async fn round(control: &ControlPlane) -> Result<u32> {
     if control
         .store
         .names(Table::Cluster.all())
@@ -104,7 +105,7 @@ async fn round(control: &Control) -> Result<u32> {
     Ok(count)
 }
 
-async fn compare(control: &Control, cluster: String, namespaces: Vec<(String, Option<u64>)>) {
+async fn compare(control: &ControlPlane, cluster: String, namespaces: Vec<(String, Option<u64>)>) {
     for (namespace, told) in namespaces {
         match control
             .host
@@ -134,7 +135,7 @@ async fn compare(control: &Control, cluster: String, namespaces: Vec<(String, Op
 }
 
 async fn tell(
-    control: &Control,
+    control: &ControlPlane,
     cluster: &str,
     namespace: &str,
     (told, found): (Option<u64>, u64),
@@ -168,7 +169,7 @@ async fn tell(
 
 /// Creates the namespace's partitioned topics on the remote cluster. Otherwise a client there would
 /// auto-create a missing topic without its partitions.
-async fn make_partitioned(control: &Control, cluster: &str, namespace: &str) -> Result<()> {
+async fn make_partitioned(control: &ControlPlane, cluster: &str, namespace: &str) -> Result<()> {
     for domain in vela_metadata::keys::DOMAINS {
         for topic in parsed(&control.store.partitioned_of(domain, namespace).await?) {
             if lists::targets_of_topic(control, &topic)

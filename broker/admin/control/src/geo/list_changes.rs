@@ -3,17 +3,17 @@
 use crate::geo::lists::{self, ALLOWED};
 use crate::geo::{events, remote_topics};
 use crate::policies::{self, topic_policies};
-use crate::{Control, ControlError, Result, error, scalable};
+use crate::{ControlError, ControlPlane, Result, error, scalable};
 use serde_json::{Value, json};
 use vela_engine::metadata::cluster_list::{OF_NAMESPACE, OF_TOPIC};
 use vela_engine::name::TopicName;
 use vela_metadata::policy::PolicySources;
 use vela_metadata::policy::topic::PolicyScope;
-use vela_metadata::{Document, set_field};
+use vela_metadata::{JsonDocument, set_field};
 
 /// Sets the clusters to which a namespace is replicated.
 pub async fn set_replication(
-    control: &Control,
+    control: &ControlPlane,
     tenant: &str,
     name: &str,
     clusters: &[String],
@@ -31,7 +31,7 @@ pub async fn set_replication(
         )
         .await?;
     }
-    let change = |policies: &mut Document| {
+    let change = |policies: &mut JsonDocument| {
         policies.insert(OF_NAMESPACE.to_owned(), json!(clusters));
         lists::confirm(control, policies, OF_NAMESPACE);
     };
@@ -47,7 +47,7 @@ pub async fn set_replication(
 
 /// Sets the clusters to which a namespace and its topics may be replicated.
 pub async fn set_allowed(
-    control: &Control,
+    control: &ControlPlane,
     tenant: &str,
     name: &str,
     clusters: &[String],
@@ -62,7 +62,7 @@ pub async fn set_allowed(
         )));
     }
     lists::check_narrowing(control, &format!("{tenant}/{name}/"), clusters).await?;
-    let change = |policies: &mut Document| _ = policies.insert(ALLOWED.into(), json!(clusters));
+    let change = |policies: &mut JsonDocument| _ = policies.insert(ALLOWED.into(), json!(clusters));
     control
         .store
         .change_policies(&format!("{tenant}/{name}"), change)
@@ -72,7 +72,7 @@ pub async fn set_allowed(
 
 /// Sets or removes a topic's list of replication clusters.
 pub async fn set_of_topic(
-    control: &Control,
+    control: &ControlPlane,
     topic: &TopicName,
     scope: PolicyScope,
     list: Option<&Value>,
@@ -92,7 +92,7 @@ pub async fn set_of_topic(
     let changing = control.lock().await?;
     check_of_topic(control, topic, list).await?;
     let before = lists::targets_of_topic(control, topic).await?;
-    let change = |own: &mut Document, _: &PolicySources<'_>| {
+    let change = |own: &mut JsonDocument, _: &PolicySources<'_>| {
         set_field(own, OF_TOPIC, list.cloned());
         lists::confirm(control, own, OF_TOPIC);
         Ok(())
@@ -102,11 +102,15 @@ pub async fn set_of_topic(
     drop(changing);
     lists::warn_if_foreign(control, topic.base(), &lists::names(list));
     lists::log_change(topic.base(), &before, &after);
-    remote_topics::spread(control, topic, partitions).await?;
+    remote_topics::create_on_remote_clusters(control, topic, partitions).await?;
     Ok(())
 }
 
-async fn check_of_topic(control: &Control, topic: &TopicName, list: Option<&Value>) -> Result<()> {
+async fn check_of_topic(
+    control: &ControlPlane,
+    topic: &TopicName,
+    list: Option<&Value>,
+) -> Result<()> {
     if list.is_none() {
         return Ok(());
     }

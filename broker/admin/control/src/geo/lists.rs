@@ -4,14 +4,14 @@
 //! itself.
 
 use crate::geo::survey::walk;
-use crate::{Control, ControlError, Refusal, Result, error};
+use crate::{AdminRejection, ControlError, ControlPlane, Result, error};
 use serde_json::Value;
 use vela_base::format::Feature;
-use vela_engine::metadata::cluster_list::{CONFIRMED, ClusterList};
+use vela_engine::metadata::cluster_list::{CONFIRMED, ReplicationClusterList};
 use vela_engine::metadata::global::effective_policies;
 use vela_engine::metadata::topic_policies_key;
 use vela_engine::name::TopicName;
-use vela_metadata::{Document, Table};
+use vela_metadata::{JsonDocument, Table};
 
 /// Namespace field that restricts the tenant's allowed clusters further. An empty list means no
 /// restriction.
@@ -26,24 +26,28 @@ pub fn names(list: Option<&Value>) -> Vec<String> {
 }
 
 fn forbidden(text: &str) -> ControlError {
-    Refusal::Forbidden.with(text)
+    AdminRejection::Forbidden.with(text)
 }
 
 /// Returns the first of `clusters` that is neither the local cluster nor in `allowed`.
-fn beyond<'a>(control: &Control, clusters: &'a [String], allowed: &[String]) -> Option<&'a String> {
+fn beyond<'a>(
+    control: &ControlPlane,
+    clusters: &'a [String],
+    allowed: &[String],
+) -> Option<&'a String> {
     clusters
         .iter()
         .find(|it| it.as_str() != &*control.cluster && !allowed.contains(it))
 }
 
 /// Returns the clusters that a tenant may use.
-pub(crate) async fn of_tenant(control: &Control, tenant: &str) -> Result<Vec<String>> {
+pub(crate) async fn of_tenant(control: &ControlPlane, tenant: &str) -> Result<Vec<String>> {
     let stored = control.store.tenant(tenant).await?.unwrap_or_default();
     Ok(names(stored.get("allowedClusters")))
 }
 
 /// Fails if the list is empty or names a cluster that does not exist.
-pub(crate) async fn check_known(control: &Control, clusters: &[String]) -> Result<()> {
+pub(crate) async fn check_known(control: &ControlPlane, clusters: &[String]) -> Result<()> {
     if clusters.is_empty() {
         return Err(error::precondition(
             "ClusterIds should not be null or empty",
@@ -57,12 +61,12 @@ pub(crate) async fn check_known(control: &Control, clusters: &[String]) -> Resul
 }
 
 /// Returns whether `clusters` includes the local cluster.
-pub(crate) fn has_own(control: &Control, clusters: &[String]) -> bool {
+pub(crate) fn has_own(control: &ControlPlane, clusters: &[String]) -> bool {
     clusters.iter().any(|it| it.as_str() == &*control.cluster)
 }
 
 /// Returns whether `clusters` makes the local cluster replicate to at least one other cluster.
-pub(crate) fn replicates(control: &Control, clusters: &[String]) -> bool {
+pub(crate) fn replicates(control: &ControlPlane, clusters: &[String]) -> bool {
     has_own(control, clusters) && beyond(control, clusters, &[]).is_some()
 }
 
@@ -70,9 +74,9 @@ pub(crate) fn replicates(control: &Control, clusters: &[String]) -> bool {
 /// cluster, so a list without the local cluster is accepted if it cannot stop any replication.
 /// `targets` are the current target clusters.
 pub(crate) async fn check_request(
-    control: &Control,
+    control: &ControlPlane,
     tenant: &str,
-    namespace: &Document,
+    namespace: &JsonDocument,
     targets: &[String],
     clusters: &[String],
 ) -> Result<()> {
@@ -83,7 +87,7 @@ pub(crate) async fn check_request(
 }
 
 /// Logs a warning if the cluster list of the namespace or topic `of` omits the local cluster.
-pub(crate) fn warn_if_foreign(control: &Control, of: &str, clusters: &[String]) {
+pub(crate) fn warn_if_foreign(control: &ControlPlane, of: &str, clusters: &[String]) {
     if !clusters.is_empty() && !has_own(control, clusters) {
         let own = &*control.cluster;
         tracing::warn!(
@@ -104,9 +108,9 @@ pub(crate) fn not_of_tenant(cluster: &str, tenant: &str) -> ControlError {
 /// Fails if `clusters` is not a valid replication list for a namespace with the given policies, or
 /// for one of its topics.
 pub(crate) async fn check(
-    control: &Control,
+    control: &ControlPlane,
     tenant: &str,
-    namespace: &Document,
+    namespace: &JsonDocument,
     clusters: &[String],
 ) -> Result<()> {
     check_known(control, clusters).await?;
@@ -140,7 +144,7 @@ pub(crate) async fn check(
 
 /// Activates the replication cluster list in `field` by copying it to the confirmed list. Clears
 /// the confirmed list if `field` is absent or omits the local cluster.
-pub(crate) fn confirm(control: &Control, policies: &mut Document, field: &str) {
+pub(crate) fn confirm(control: &ControlPlane, policies: &mut JsonDocument, field: &str) {
     let list = policies.get(field).cloned();
     match list.filter(|it| has_own(control, &names(Some(it)))) {
         Some(list) => policies.insert(CONFIRMED.to_owned(), list),
@@ -148,20 +152,25 @@ pub(crate) fn confirm(control: &Control, policies: &mut Document, field: &str) {
     };
 }
 
-fn targets(control: &Control, list: Option<&ClusterList>) -> Vec<String> {
+fn targets(control: &ControlPlane, list: Option<&ReplicationClusterList>) -> Vec<String> {
     let targets = list.into_iter().flat_map(|it| it.targets(&control.cluster));
     targets.map(str::to_owned).collect()
 }
 
 /// Returns the clusters to which a namespace with these policies is replicated.
-pub fn targets_of_namespace(control: &Control, policies: &Document) -> Vec<String> {
-    targets(control, ClusterList::of_namespace(policies).as_ref())
+pub fn targets_of_namespace(control: &ControlPlane, policies: &JsonDocument) -> Vec<String> {
+    targets(
+        control,
+        ReplicationClusterList::of_namespace(policies).as_ref(),
+    )
 }
 
 /// Returns the clusters to which a topic is replicated.
-pub async fn targets_of_topic(control: &Control, topic: &TopicName) -> Result<Vec<String>> {
+pub async fn targets_of_topic(control: &ControlPlane, topic: &TopicName) -> Result<Vec<String>> {
     let own = control.store.document(topic_policies_key(topic)).await?;
-    if let Some(list) = ClusterList::of_topic(&effective_policies(own.unwrap_or_default())) {
+    if let Some(list) =
+        ReplicationClusterList::of_topic(&effective_policies(own.unwrap_or_default()))
+    {
         return Ok(targets(control, Some(&list)));
     }
     Ok(targets_of_namespace(
@@ -187,7 +196,7 @@ pub(crate) fn log_change(of: &str, before: &[String], after: &[String]) {
 /// Finds a namespace or topic under `within` that is replicated to a cluster matching `is_meant`,
 /// and returns a message that names it. `within` is empty, `tenant/` or `tenant/namespace/`.
 pub(crate) async fn find_use(
-    control: &Control,
+    control: &ControlPlane,
     within: &str,
     is_meant: impl Fn(&str) -> bool,
 ) -> Result<Option<String>> {
@@ -211,7 +220,7 @@ pub(crate) async fn find_use(
 /// Fails if a namespace or topic under `within` is replicated to a cluster that is not in
 /// `allowed`.
 pub(crate) async fn check_narrowing(
-    control: &Control,
+    control: &ControlPlane,
     within: &str,
     allowed: &[String],
 ) -> Result<()> {
@@ -224,7 +233,7 @@ pub(crate) async fn check_narrowing(
 
 /// Rejects deleting a replicated topic: messages not yet replicated would be lost, and the remote
 /// cluster would recreate the topic.
-pub(crate) async fn check_deletion(control: &Control, topic: &TopicName) -> Result<()> {
+pub(crate) async fn check_deletion(control: &ControlPlane, topic: &TopicName) -> Result<()> {
     let targets = targets_of_topic(control, topic).await?;
     if targets.is_empty() {
         return Ok(());
@@ -234,5 +243,5 @@ pub(crate) async fn check_deletion(control: &Control, topic: &TopicName) -> Resu
         targets.join(", "),
         control.cluster
     );
-    Err(Refusal::Unprocessable.with(&text))
+    Err(AdminRejection::Unprocessable.with(&text))
 }

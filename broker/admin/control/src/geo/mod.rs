@@ -8,19 +8,19 @@ pub mod lists;
 pub(crate) mod remote_topics;
 mod survey;
 
-pub use self::survey::Unconfirmed;
+pub use self::survey::UnconfirmedClusterLists;
 
-use crate::Control;
-use crate::jobs::JobReport;
+use crate::ControlPlane;
+use crate::jobs::BackgroundJobReport;
 
 /// Periodically scans the stored policies until the broker stops. On the leader, also sends and
 /// applies global topic policies.
-pub(crate) async fn watch(control: Control) {
-    let (mut exchange, mut is_failing) = (events::Exchange::default(), false);
-    let mut known = Unconfirmed::default();
+pub(crate) async fn watch(control: ControlPlane) {
+    let (mut exchange, mut is_failing) = (events::GlobalPolicyReplicator::default(), false);
+    let mut known = UnconfirmedClusterLists::default();
     loop {
         let mut pause = survey::PAUSE;
-        match survey::Survey::take(&control).await {
+        match survey::ReplicationPolicyScan::take(&control).await {
             Ok(survey) => {
                 (pause, is_failing) = (survey.pause(), false);
                 if survey.unconfirmed.count > 0 && survey.unconfirmed != known {
@@ -31,7 +31,9 @@ pub(crate) async fn watch(control: Control) {
                     );
                 }
                 known = survey.unconfirmed;
-                control.host.report(JobReport::Unconfirmed(known.clone()));
+                control
+                    .host
+                    .report(BackgroundJobReport::Unconfirmed(known.clone()));
                 if control.is_leader() {
                     exchange.round(&control, survey.namespaces).await;
                 }

@@ -6,19 +6,23 @@
 //! at the same time.
 
 use crate::geo::lists;
-use crate::signal::before;
-use crate::{Control, Result, error};
+use crate::signal::run_until;
+use crate::{ControlPlane, Result, error};
 use futures_util::future::join_all;
 use std::time::Duration;
 use vela_engine::name::TopicName;
 
 /// Time that an admin request waits for remote clusters. Well below the timeout of a remote cluster
 /// that is calling this cluster.
-const PATIENCE: Duration = Duration::from_secs(4);
+const REMOTE_CALL_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// Creates or grows a topic to `partitions` partitions on its target clusters. 0 means a
 /// non-partitioned topic.
-pub(crate) async fn spread(control: &Control, topic: &TopicName, partitions: u32) -> Result<()> {
+pub(crate) async fn create_on_remote_clusters(
+    control: &ControlPlane,
+    topic: &TopicName,
+    partitions: u32,
+) -> Result<()> {
     if topic.partition() >= 0
         || !control
             .settings()
@@ -41,31 +45,31 @@ pub(crate) async fn spread(control: &Control, topic: &TopicName, partitions: u32
         calls.push(control.detach(Box::pin(make)));
     }
     // Calls that exceed the timeout continue in the background, and log their own failures.
-    before(control.sleep(PATIENCE), join_all(calls)).await;
+    run_until(control.sleep(REMOTE_CALL_TIMEOUT), join_all(calls)).await;
     Ok(())
 }
 
 /// Returns a topic's partition count on a remote cluster, or `None` if the topic does not exist
 /// there.
 pub(crate) async fn partitions(
-    control: &Control,
+    control: &ControlPlane,
     cluster: &str,
     topic: &TopicName,
 ) -> Result<Option<u32>, String> {
     let ask = control.host.partitions(control, cluster, topic);
-    let answer = before(control.sleep(PATIENCE), ask).await;
+    let answer = run_until(control.sleep(REMOTE_CALL_TIMEOUT), ask).await;
     answer
         .map(|it| it.map_err(|error| error.to_string()))
         .unwrap_or_else(|| {
             Err(format!(
-                "cluster {cluster} did not answer within {PATIENCE:?}"
+                "cluster {cluster} did not answer within {REMOTE_CALL_TIMEOUT:?}"
             ))
         })
 }
 
 /// Fails if a newly added target cluster has the topic with a partition count other than `ours`.
 pub(crate) async fn check_alike(
-    control: &Control,
+    control: &ControlPlane,
     topic: &TopicName,
     ours: u32,
     mut clusters: Vec<String>,

@@ -2,15 +2,15 @@
 
 use crate::geo::events;
 use crate::store::document;
-use crate::{Control, Result};
+use crate::{ControlPlane, Result};
 use serde_json::Value;
 use std::collections::BTreeMap;
 use std::time::Duration;
-use vela_engine::metadata::cluster_list::ClusterList;
+use vela_engine::metadata::cluster_list::ReplicationClusterList;
 use vela_engine::name::TopicName;
 use vela_metadata::keys::DOMAINS;
 use vela_metadata::policy::topic::GLOBAL;
-use vela_metadata::{Document, Table};
+use vela_metadata::{JsonDocument, Table};
 
 /// Minimum delay between two policy scans.
 pub(crate) const PAUSE: Duration = Duration::from_secs(1);
@@ -23,33 +23,33 @@ const PAUSE_PER_NAMESPACE: Duration = Duration::from_millis(10);
 const NAMED: usize = 20;
 
 /// The policies of a namespace or a topic.
-pub(crate) struct Holder<'a> {
+pub(crate) struct ScannedPolicies<'a> {
     pub(crate) name: &'a str,
     /// The topic, or `None` if the policies belong to a namespace.
     pub(crate) topic: Option<&'a TopicName>,
-    policies: Document,
+    policies: JsonDocument,
 }
 
-impl Holder<'_> {
+impl ScannedPolicies<'_> {
     /// Returns the replication cluster lists, starting with the effective one. A topic may have
     /// both a local and a global list.
-    pub(crate) fn lists(&self) -> impl Iterator<Item = ClusterList> {
+    pub(crate) fn lists(&self) -> impl Iterator<Item = ReplicationClusterList> {
         let own = match self.topic {
-            Some(_) => ClusterList::of_topic(&self.policies),
-            None => ClusterList::of_namespace(&self.policies),
+            Some(_) => ReplicationClusterList::of_topic(&self.policies),
+            None => ReplicationClusterList::of_namespace(&self.policies),
         };
         let global = self.policies.get(GLOBAL).and_then(Value::as_object);
         own.into_iter()
-            .chain(global.and_then(ClusterList::of_topic))
+            .chain(global.and_then(ReplicationClusterList::of_topic))
     }
 }
 
 /// Visits the policies of each namespace and topic under `within`, which is empty, `tenant/` or
 /// `tenant/namespace/`.
 pub(crate) async fn walk(
-    control: &Control,
+    control: &ControlPlane,
     within: &str,
-    mut visit: impl FnMut(Holder<'_>),
+    mut visit: impl FnMut(ScannedPolicies<'_>),
 ) -> Result<()> {
     let of_topics = DOMAINS.map(|domain| Table::TopicPolicies.below(domain));
     for table in [Table::Namespace.key("")].into_iter().chain(of_topics) {
@@ -59,7 +59,7 @@ pub(crate) async fn walk(
             let topic = topic.and_then(|it| TopicName::parse(&it).ok());
             let (topic, policies) = (topic.as_ref(), document(&stored));
             if let Some(name) = topic.map(TopicName::as_str).or(Table::Namespace.name(&key)) {
-                visit(Holder {
+                visit(ScannedPolicies {
                     name,
                     topic,
                     policies,
@@ -73,7 +73,7 @@ pub(crate) async fn walk(
 /// Stored replication cluster lists that name a remote cluster, but are inactive until they are set
 /// again.
 #[derive(Clone, Default, PartialEq)]
-pub struct Unconfirmed {
+pub struct UnconfirmedClusterLists {
     /// Number of inactive lists.
     pub count: usize,
     /// Names of the first few namespaces and topics with an inactive list.
@@ -82,17 +82,17 @@ pub struct Unconfirmed {
 
 /// The result of a policy scan: the geo-replication work that the stored policies require.
 #[derive(Default)]
-pub(crate) struct Survey {
-    pub(crate) unconfirmed: Unconfirmed,
+pub(crate) struct ReplicationPolicyScan {
+    pub(crate) unconfirmed: UnconfirmedClusterLists,
     /// The namespaces that exchange global policies, each with the topics whose policies must be
     /// sent next.
     pub(crate) namespaces: BTreeMap<String, Vec<TopicName>>,
     documents: u32,
 }
 
-impl Survey {
+impl ReplicationPolicyScan {
     /// Scans the stored policies. Reads no policies unless a remote cluster is configured.
-    pub(crate) async fn take(control: &Control) -> Result<Self> {
+    pub(crate) async fn take(control: &ControlPlane) -> Result<Self> {
         let (mut survey, own) = (Self::default(), control.cluster.as_ref());
         let clusters = control.store.names(Table::Cluster.all()).await?;
         if clusters.iter().any(|name| name != own) {
@@ -101,7 +101,7 @@ impl Survey {
         Ok(survey)
     }
 
-    fn add(&mut self, holder: &Holder<'_>, own: &str) {
+    fn add(&mut self, holder: &ScannedPolicies<'_>, own: &str) {
         self.documents += 1;
         let list = holder.lists().next();
         if list.as_ref().is_some_and(|it| it.awaits_confirmation(own)) {

@@ -3,11 +3,11 @@
 
 use crate::deletion::{self, TopicDeletion};
 use crate::namespaces::NewNamespace;
-use crate::partition_steps::Partitioning;
+use crate::partition_steps::PartitionCountChange;
 use crate::permissions::TopicGrants;
-use crate::scalable::ScalableCall;
+use crate::scalable::ScalableTopicOperation;
 use crate::subscriptions::NewSubscription;
-use crate::{Control, Result, topics};
+use crate::{ControlPlane, Result, topics};
 use serde::{Deserialize, Serialize};
 use vela_engine::metadata::ClosedTopic;
 use vela_engine::name::TopicName;
@@ -17,8 +17,8 @@ use vela_metadata::keys;
 /// A validated multi-step admin operation, with all the data that its steps need. Variant and field
 /// names are part of the storage format.
 #[derive(Serialize, Deserialize)]
-pub(crate) enum Intent {
-    Partition(Partitioning),
+pub(crate) enum AdminOperationIntent {
+    Partition(PartitionCountChange),
     Subscribe(NewSubscription),
     Terminate(TopicName),
     Grant(TopicGrants),
@@ -27,17 +27,21 @@ pub(crate) enum Intent {
     DeleteNamespace { name: String, force: bool },
     DeleteTenant(String),
     DeleteCluster(String),
-    Scalable(ScalableCall),
+    Scalable(ScalableTopicOperation),
 }
 
 /// The result of a finished multi-step operation. For a topic termination, holds the last position
 /// of each partition.
-pub(crate) type CallEnd = Result<Vec<Position>>;
+pub(crate) type AdminOperationResult = Result<Vec<Position>>;
 
-impl Intent {
+impl AdminOperationIntent {
     /// Executes all steps of the operation. Any error other than a rejection means that the
     /// operation must be retried.
-    pub(crate) async fn carry_out(&self, control: &Control, is_resumed: bool) -> Result<CallEnd> {
+    pub(crate) async fn carry_out(
+        &self,
+        control: &ControlPlane,
+        is_resumed: bool,
+    ) -> Result<AdminOperationResult> {
         match self {
             Self::Subscribe(call) => return call.carry_out(control).await,
             Self::Terminate(name) => return topics::terminate_all(control, name).await,

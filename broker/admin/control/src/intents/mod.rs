@@ -5,13 +5,13 @@
 mod intent;
 mod scope;
 
-pub(crate) use self::intent::{CallEnd, Intent};
-pub use self::scope::Scope;
+pub(crate) use self::intent::{AdminOperationIntent, AdminOperationResult};
+pub use self::scope::AdminOperationScope;
 
 use crate::forward::IntentFence;
-use crate::host::Guard;
-use crate::signal::before;
-use crate::{Control, Host, Result, error};
+use crate::host::OpaqueLockGuard;
+use crate::signal::run_until;
+use crate::{ControlPlane, ControlPlaneHost, Result, error};
 use futures_util::future::BoxFuture;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
@@ -33,11 +33,11 @@ const PAUSE_MAX: Duration = Duration::from_secs(16);
 /// The JSON value stored under a key of [`Table::Intent`].
 #[derive(Serialize, Deserialize)]
 struct StoredIntent {
-    call: Intent,
+    call: AdminOperationIntent,
     closed: Option<ClosedTopic>,
 }
 
-fn read(key: &str, value: &[u8]) -> Result<Intent> {
+fn read(key: &str, value: &[u8]) -> Result<AdminOperationIntent> {
     let stored = serde_json::from_slice::<StoredIntent>(value).map_err(|error| {
         error::unavailable(&format!(
             "This version of Vela cannot complete the admin call {key:?}: {error}"
@@ -48,16 +48,16 @@ fn read(key: &str, value: &[u8]) -> Result<Intent> {
 
 /// Guard of the metadata lock, which also guarantees that no earlier operation on the scope (such
 /// as a tenant, namespace or topic) is left unfinished.
-pub(crate) struct Turn {
-    control: Control,
-    scope: Scope,
-    _changing: Guard,
+pub(crate) struct ScopedMetadataLock {
+    control: ControlPlane,
+    scope: AdminOperationScope,
+    _changing: OpaqueLockGuard,
 }
 
-impl Turn {
+impl ScopedMetadataLock {
     /// Acquires the metadata lock, and completes any unfinished operations on `scope` and its
     /// enclosing scopes.
-    pub(crate) async fn take(control: &Control, scope: Scope) -> Result<Self> {
+    pub(crate) async fn take(control: &ControlPlane, scope: AdminOperationScope) -> Result<Self> {
         let turn = Self {
             _changing: control.lock().await?,
             control: control.clone(),
@@ -69,8 +69,8 @@ impl Turn {
 
     /// Like [`Self::take`] for a topic. Fails if the topic's namespace was deleted while the
     /// request waited for the lock.
-    pub(crate) async fn of_topic(control: &Control, name: &TopicName) -> Result<Self> {
-        let turn = Self::take(control, Scope::topic(name)).await?;
+    pub(crate) async fn of_topic(control: &ControlPlane, name: &TopicName) -> Result<Self> {
+        let turn = Self::take(control, AdminOperationScope::topic(name)).await?;
         match control.store.namespace(name.namespace()).await? {
             Some(_) => Ok(turn),
             None => Err(error::not_found("Namespace not found")),
@@ -79,7 +79,10 @@ impl Turn {
 
     /// Like [`Self::take`], but also completes the operations nested inside `scope`, which would
     /// otherwise outlive the scope's deletion.
-    pub(crate) async fn for_deletion(control: &Control, scope: Scope) -> Result<Self> {
+    pub(crate) async fn for_deletion(
+        control: &ControlPlane,
+        scope: AdminOperationScope,
+    ) -> Result<Self> {
         let turn = Self::take(control, scope).await?;
         turn.complete(|key| turn.scope.contains(key)).await?;
         Ok(turn)
@@ -106,11 +109,11 @@ impl Turn {
 
     /// Stores an operation (as an intent) and executes it to completion, even if the client
     /// disconnects.
-    pub(crate) async fn run(self, call: Intent) -> Result<()> {
+    pub(crate) async fn run(self, call: AdminOperationIntent) -> Result<()> {
         self.run_for_answer(call).await.map(drop)
     }
 
-    pub(crate) async fn run_for_answer(self, call: Intent) -> CallEnd {
+    pub(crate) async fn run_for_answer(self, call: AdminOperationIntent) -> AdminOperationResult {
         let control = self.control.clone();
         let work = async move {
             let outcome = self.store_and_finish(call).await;
@@ -119,7 +122,7 @@ impl Turn {
         control.detach(Box::pin(work)).await
     }
 
-    async fn store_and_finish(&self, call: Intent) -> Result<CallEnd> {
+    async fn store_and_finish(&self, call: AdminOperationIntent) -> Result<AdminOperationResult> {
         let (store, key) = (&self.control.store, self.scope.key());
         if store.list(Table::Intent.all().into()).await?.len() >= INTENTS_MAX {
             return Err(error::unavailable(&format!(
@@ -150,17 +153,17 @@ impl Turn {
     }
 
     /// Executes the operation's steps and then deletes the stored intent. After an error, the
-    /// intent stays stored. The future is boxed because every acquisition of a `Turn` may need it.
+    /// intent stays stored. The future is boxed because every acquisition of a `ScopedMetadataLock` may need it.
     fn finish<'a>(
         &self,
         fence: IntentFence,
-        intent: &'a Intent,
+        intent: &'a AdminOperationIntent,
         is_resumed: bool,
-    ) -> BoxFuture<'a, Result<CallEnd>> {
+    ) -> BoxFuture<'a, Result<AdminOperationResult>> {
         let (mut control, key) = (self.control.clone(), fence.key.clone());
         // Skip memory checks: a step that waited for memory would block the deletions that free
         // memory.
-        (control.store, control.cores.fence) = (control.store.admitted(), Some(fence));
+        (control.store, control.cores.fence) = (control.store.without_memory_check(), Some(fence));
         Box::pin(async move {
             let end = match intent.carry_out(&control, is_resumed).await {
                 Err(error) if error.is_refusal() => Err(error),
@@ -173,12 +176,12 @@ impl Turn {
 }
 
 /// Completes any unfinished operations that would later undo a change within `scope`.
-pub async fn complete_first(control: &Control, scope: Scope) -> Result<()> {
+pub async fn complete_first(control: &ControlPlane, scope: AdminOperationScope) -> Result<()> {
     let pending = control.store.list(Table::Intent.all().into()).await?;
     if pending.iter().any(|(key, stored)| {
         scope.is_within(key) && !read(key, &stored.value).is_ok_and(|it| it.may_be_overtaken())
     }) {
-        Turn::take(control, scope).await?;
+        ScopedMetadataLock::take(control, scope).await?;
     }
     Ok(())
 }
@@ -189,7 +192,7 @@ pub async fn complete_first(control: &Control, scope: Scope) -> Result<()> {
 /// Every broker tries once, because the leader may run a release that does not support intents.
 /// Only the leader and the broker whose operation failed keep retrying, because each attempt holds
 /// the metadata lock.
-pub(crate) async fn watch(control: Control) {
+pub(crate) async fn watch(control: ControlPlane) {
     let (mut has_failed, mut backoff) = (false, Backoff::new(PAUSE, PAUSE_MAX));
     loop {
         let map = control.host.map();
@@ -201,11 +204,11 @@ pub(crate) async fn watch(control: Control) {
                 false => std::future::pending().await,
             }
         };
-        let news = before(
+        let news = run_until(
             members_changed(&*control.host, map),
             control.interrupted.raised(),
         );
-        match before(due, news).await {
+        match run_until(due, news).await {
             None => backoff.increase(),
             Some(None) => backoff.reset(),
             Some(Some(())) => {
@@ -220,7 +223,7 @@ pub(crate) async fn watch(control: Control) {
 }
 
 /// Waits until the set of brokers differs from the set in `map`.
-async fn members_changed(host: &dyn Host, map: Option<Arc<ClusterMap>>) {
+async fn members_changed(host: &dyn ControlPlaneHost, map: Option<Arc<ClusterMap>>) {
     let Some(mut map) = map else {
         return std::future::pending().await;
     };
@@ -233,7 +236,7 @@ async fn members_changed(host: &dyn Host, map: Option<Arc<ClusterMap>>) {
 }
 
 /// Tries once to complete each interrupted operation. Returns true if none remains.
-pub async fn complete_all(control: &Control, has_failed: bool) -> bool {
+pub async fn complete_all(control: &ControlPlane, has_failed: bool) -> bool {
     let mut outcomes = vec![(
         None,
         crate::partition_steps::adopt_unfinished(control).await,
@@ -243,7 +246,10 @@ pub async fn complete_all(control: &Control, has_failed: bool) -> bool {
         Ok(scopes) => {
             for scope in scopes {
                 let key = scope.key().to_owned();
-                outcomes.push((Some(key), Turn::take(control, scope).await.map(drop)));
+                outcomes.push((
+                    Some(key),
+                    ScopedMetadataLock::take(control, scope).await.map(drop),
+                ));
             }
         }
     }
@@ -257,7 +263,7 @@ pub async fn complete_all(control: &Control, has_failed: bool) -> bool {
     is_done
 }
 
-async fn pending(control: &Control, has_failed: bool) -> Result<Vec<Scope>> {
+async fn pending(control: &ControlPlane, has_failed: bool) -> Result<Vec<AdminOperationScope>> {
     if has_failed {
         // The write of the intent may have had an unknown outcome. Taking the lock brings the local
         // metadata replica up to date.
@@ -266,6 +272,6 @@ async fn pending(control: &Control, has_failed: bool) -> Result<Vec<Scope>> {
     let found = control.store.list(Table::Intent.all().into()).await?;
     Ok(found
         .into_iter()
-        .map(|(key, _)| Scope::of_key(key))
+        .map(|(key, _)| AdminOperationScope::of_key(key))
         .collect())
 }

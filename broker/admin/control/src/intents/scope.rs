@@ -6,9 +6,9 @@ use vela_metadata::Table;
 /// The tenant, namespace, topic or cluster that an admin operation changes, as the key under which
 /// the operation (intent) is stored: `intent/TENANT/[NAMESPACE/[TOPIC/]]` or `intent//CLUSTER/`. A
 /// scope contains every scope whose key starts with its own key.
-pub struct Scope(String);
+pub struct AdminOperationScope(String);
 
-impl Scope {
+impl AdminOperationScope {
     /// Returns the scope of a tenant or of `tenant/namespace`.
     pub fn named(name: &str) -> Self {
         Self(Table::Intent.below(name))

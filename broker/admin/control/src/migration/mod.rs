@@ -4,12 +4,12 @@
 pub(crate) mod task;
 
 use crate::store::document;
-use crate::{Control, Refusal, Result, clusters, error};
+use crate::{AdminRejection, ControlPlane, Result, clusters, error};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 use vela_base::format::Feature;
-use vela_engine::metadata::migration::{FIELD, Migration, NewCluster};
-use vela_metadata::{Document, Table};
+use vela_engine::metadata::migration::{ClusterMigrationState, FIELD, MigrationTargetCluster};
+use vela_metadata::{JsonDocument, Table};
 
 /// Namespace policy field that the namespace migration endpoint sets. Pulsar's `migrated` field is
 /// not used, because it may have been copied with another cluster's policies.
@@ -34,7 +34,7 @@ pub struct MigrationPlan {
 impl MigrationPlan {
     /// Loads a cluster's migration plan. A plan stored under an earlier `clusterName` has no
     /// effect.
-    pub async fn load(control: &Control, cluster: &str) -> Result<Option<Self>> {
+    pub async fn load(control: &ControlPlane, cluster: &str) -> Result<Option<Self>> {
         let stored = control
             .store
             .get(Table::ClusterMigration.key(cluster))
@@ -46,28 +46,30 @@ impl MigrationPlan {
     }
 
     /// Returns the service URLs to which clients are redirected.
-    pub fn new_cluster(&self) -> NewCluster {
+    pub fn new_cluster(&self) -> MigrationTargetCluster {
         let url = |field: &str| Some(self.urls.get(field)?.as_str()?.to_owned());
-        NewCluster {
+        MigrationTargetCluster {
             plain: url("brokerServiceUrl"),
             tls: url("brokerServiceUrlTls"),
         }
     }
 
-    fn includes(&self, namespace: &str, policies: &Document) -> bool {
+    fn includes(&self, namespace: &str, policies: &JsonDocument) -> bool {
         (self.migrated || policies.contains_key(REQUESTED)) && namespace != "pulsar/system"
     }
 }
 
 /// Returns the namespaces that are still waiting to be migrated, each with the reason.
-pub async fn pending(control: &Control, plan: &MigrationPlan) -> Result<Map<String, Value>> {
+pub async fn pending(control: &ControlPlane, plan: &MigrationPlan) -> Result<Map<String, Value>> {
     let all = control.store.list(Table::Namespace.all().into()).await?;
     let pending = all.iter().filter_map(|(key, stored)| {
         let (name, policies) = (Table::Namespace.name(key)?, document(stored));
-        let why = match Migration::read(policies.get(FIELD)) {
-            Some(Migration::Moved(_)) => return None,
-            Some(Migration::Failed(why)) => why,
-            Some(Migration::Copying) => "its topics and subscriptions are being created".into(),
+        let why = match ClusterMigrationState::read(policies.get(FIELD)) {
+            Some(ClusterMigrationState::Moved(_)) => return None,
+            Some(ClusterMigrationState::Failed(why)) => why,
+            Some(ClusterMigrationState::Copying) => {
+                "its topics and subscriptions are being created".into()
+            }
             None => "it is waiting for its turn".into(),
         };
         (plan.includes(name, &policies)).then(|| (name.to_owned(), Value::String(why)))
@@ -77,19 +79,23 @@ pub async fn pending(control: &Control, plan: &MigrationPlan) -> Result<Map<Stri
 
 /// Returns whether the clients of a namespace with these policies should be migrated to another
 /// cluster.
-pub(crate) async fn is_wanted(control: &Control, name: &str, policies: &Document) -> Result<bool> {
+pub(crate) async fn is_wanted(
+    control: &ControlPlane,
+    name: &str,
+    policies: &JsonDocument,
+) -> Result<bool> {
     let plan = MigrationPlan::load(control, &control.cluster).await?;
     Ok(plan.is_some_and(|plan| plan.includes(name, policies)))
 }
 
 /// Stores the local cluster's migration plan.
-pub async fn set_plan(control: &Control, cluster: &str, plan: MigrationPlan) -> Result<()> {
+pub async fn set_plan(control: &ControlPlane, cluster: &str, plan: MigrationPlan) -> Result<()> {
     if let Err(too_old) = control.format().require(Feature::Replication) {
         return Err(error::precondition(&format!("A migration {too_old}")));
     }
     let _changing = control.lock().await?;
     if *cluster != *control.cluster {
-        clusters::known(control, cluster, Refusal::Missing).await?;
+        clusters::known(control, cluster, AdminRejection::Missing).await?;
         return Err(error::precondition(&format!(
             "The path must name the cluster that the clients leave, which is [{}]",
             control.cluster
@@ -108,7 +114,7 @@ pub async fn set_plan(control: &Control, cluster: &str, plan: MigrationPlan) -> 
 }
 
 /// Requests or cancels the migration of `tenant/namespace`.
-pub async fn set_namespace(control: &Control, name: &str, migrated: bool) -> Result<()> {
+pub async fn set_namespace(control: &ControlPlane, name: &str, migrated: bool) -> Result<()> {
     let _changing = control.lock().await?;
     control.store.policies_of(name).await?;
     if migrated
@@ -124,7 +130,7 @@ pub async fn set_namespace(control: &Control, name: &str, migrated: bool) -> Res
     if migrated {
         crate::scalable::refuse_within(control, &format!("{name}/"), CANNOT).await?;
     }
-    let change = |policies: &mut Document| {
+    let change = |policies: &mut JsonDocument| {
         for field in ["migrated", REQUESTED] {
             match migrated {
                 true => policies.insert(field.into(), true.into()),

@@ -1,17 +1,17 @@
-//! Reconciles each namespace's stored [`Migration`] state with the [`MigrationPlan`]. Every step is
+//! Reconciles each namespace's stored [`ClusterMigrationState`] state with the [`MigrationPlan`]. Every step is
 //! idempotent, so the work simply restarts after a crash or on a new leader.
 
-use crate::jobs::{Failures, JobReport};
+use crate::jobs::{BackgroundJobReport, NamespaceFailures};
 use crate::migration::MigrationPlan;
-use crate::signal::before;
+use crate::signal::run_until;
 use crate::store::document;
-use crate::{Control, Result, error};
+use crate::{ControlPlane, Result, error};
 use serde_json::json;
 use std::sync::Arc;
 use std::time::Duration;
 use vela_base::backoff::Backoff;
-use vela_engine::metadata::migration::{FIELD, Migration};
-use vela_metadata::{Document, Table};
+use vela_engine::metadata::migration::{ClusterMigrationState, FIELD};
+use vela_metadata::{JsonDocument, Table};
 
 /// Interval of polling for new namespaces and for migration requests handled by other brokers.
 /// Doubles after each failure.
@@ -19,18 +19,18 @@ const PAUSE: Duration = Duration::from_secs(2);
 const LONGEST_PAUSE: Duration = Duration::from_secs(30);
 
 /// Runs the migration job until the broker stops.
-pub(crate) async fn watch(control: Control) {
+pub(crate) async fn watch(control: ControlPlane) {
     let mut backoff = Backoff::new(PAUSE, LONGEST_PAUSE);
     loop {
         let outcome = pass(&control).await;
         let polls = control.host.map().is_some() || !matches!(outcome, Ok(None));
         if let Ok(failures) = &outcome {
-            control
-                .host
-                .report(JobReport::Migration(failures.clone().unwrap_or_default()));
+            control.host.report(BackgroundJobReport::Migration(
+                failures.clone().unwrap_or_default(),
+            ));
         }
         match outcome {
-            Ok(None | Some(Failures { count: 0, .. })) => backoff.reset(),
+            Ok(None | Some(NamespaceFailures { count: 0, .. })) => backoff.reset(),
             _ => backoff.increase(),
         }
         if let Err(error) = outcome {
@@ -41,7 +41,7 @@ pub(crate) async fn watch(control: Control) {
         let changed = control.migration_changed.raised();
         if !polls {
             changed.await;
-        } else if before(control.sleep(backoff.delay()), changed)
+        } else if run_until(control.sleep(backoff.delay()), changed)
             .await
             .is_some()
         {
@@ -52,21 +52,21 @@ pub(crate) async fn watch(control: Control) {
 
 /// Advances the migration of every namespace once. Returns the namespaces that failed, or `None` if
 /// this broker is not the leader or there is no plan.
-async fn pass(control: &Control) -> Result<Option<Failures>> {
+async fn pass(control: &ControlPlane) -> Result<Option<NamespaceFailures>> {
     if !control.is_leader() {
         return Ok(None);
     }
     let Some(plan) = MigrationPlan::load(control, &control.cluster).await? else {
         return Ok(None);
     };
-    let mut failures = Failures::default();
+    let mut failures = NamespaceFailures::default();
     for (key, stored) in control.store.list(Table::Namespace.all().into()).await? {
         let (name, policies) = (
             Table::Namespace.name(&key).unwrap_or_default(),
             document(&stored),
         );
-        let state = Migration::read(policies.get(FIELD));
-        let mut namespace = Namespace {
+        let state = ClusterMigrationState::read(policies.get(FIELD));
+        let mut namespace = MigratingNamespace {
             control,
             plan: &plan,
             name,
@@ -85,30 +85,30 @@ async fn pass(control: &Control) -> Result<Option<Failures>> {
     Ok(Some(failures))
 }
 
-struct Namespace<'a> {
-    control: &'a Control,
+struct MigratingNamespace<'a> {
+    control: &'a ControlPlane,
     plan: &'a MigrationPlan,
     name: &'a str,
     /// The namespace's migration state, as this task last read or stored it.
-    state: Option<Migration>,
+    state: Option<ClusterMigrationState>,
 }
 
-impl Namespace<'_> {
-    async fn advance(&mut self, policies: &Document) -> Result<()> {
+impl MigratingNamespace<'_> {
+    async fn advance(&mut self, policies: &JsonDocument) -> Result<()> {
         if !self.plan.includes(self.name, policies) {
             return self.store(None).await;
         }
-        let has_moved = matches!(self.state, Some(Migration::Moved(_)));
+        let has_moved = matches!(self.state, Some(ClusterMigrationState::Moved(_)));
         if !has_moved && let Err(failure) = self.prepare(policies).await {
-            self.store(Some(Migration::Failed(failure.to_string())))
+            self.store(Some(ClusterMigrationState::Failed(failure.to_string())))
                 .await?;
             return Err(failure);
         }
         let to = Arc::new(self.plan.new_cluster());
-        self.store(Some(Migration::Moved(to))).await
+        self.store(Some(ClusterMigrationState::Moved(to))).await
     }
 
-    async fn prepare(&mut self, policies: &Document) -> Result<()> {
+    async fn prepare(&mut self, policies: &JsonDocument) -> Result<()> {
         self.check_wanted().await?;
         if !self
             .control
@@ -124,7 +124,7 @@ impl Namespace<'_> {
             .host
             .copy_namespace(control, plan, name, policies)
             .await?;
-        self.store(Some(Migration::Copying)).await?;
+        self.store(Some(ClusterMigrationState::Copying)).await?;
         control.host.copy_topics(control, plan, name).await?;
         self.check_wanted().await
     }
@@ -142,13 +142,13 @@ impl Namespace<'_> {
     }
 
     /// Stores the next migration state, unless another leader has already changed the state.
-    async fn store(&mut self, next: Option<Migration>) -> Result<()> {
+    async fn store(&mut self, next: Option<ClusterMigrationState>) -> Result<()> {
         if self.state == next {
             return Ok(());
         }
 
-        let change = |policies: &mut Document| {
-            if Migration::read(policies.get(FIELD)) == self.state {
+        let change = |policies: &mut JsonDocument| {
+            if ClusterMigrationState::read(policies.get(FIELD)) == self.state {
                 match &next {
                     Some(next) => policies.insert(FIELD.into(), json!(next)),
                     None => policies.remove(FIELD),
@@ -157,11 +157,11 @@ impl Namespace<'_> {
         };
         // Skip the memory check, so that a tenant that is short of memory is not left half
         // migrated.
-        let store = self.control.store.admitted();
+        let store = self.control.store.without_memory_check();
         store.change_policies(self.name, change).await?;
         let namespace = self.name;
         match &next {
-            Some(Migration::Moved(to)) => tracing::info!(
+            Some(ClusterMigrationState::Moved(to)) => tracing::info!(
                 namespace,
                 url = to.url(),
                 "clients are sent to the new cluster"

@@ -1,16 +1,16 @@
 //! Downloads a package version, one part at a time.
 
 use super::{PackageName, StoredPackage, ask_patiently, stored};
-use crate::{Control, ErrorKind, Result, error};
+use crate::{ControlErrorKind, ControlPlane, Result, error};
 use bytes::Bytes;
 use std::ops::Range;
 use vela_codec::entry::Entry;
-use vela_engine::admin::{Answer, TopicRequest};
+use vela_engine::admin::{AdminResponse, TopicRequest};
 use vela_engine::name::TopicName;
 
 /// A package download in progress, which tracks the parts still to be read.
-pub struct Download {
-    control: Control,
+pub struct PackageDownload {
+    control: ControlPlane,
     name: PackageName,
     topic: TopicName,
     parts: Range<u64>,
@@ -18,10 +18,10 @@ pub struct Download {
     pub bytes: u64,
 }
 
-impl Download {
+impl PackageDownload {
     /// Starts a download. Fails immediately if the file's last part is missing, as in a backup
     /// taken during the upload.
-    pub async fn open(control: &Control, name: PackageName) -> Result<Self> {
+    pub async fn open(control: &ControlPlane, name: PackageName) -> Result<Self> {
         let StoredPackage {
             topic,
             bytes,
@@ -59,12 +59,12 @@ impl Download {
             number: number + 1,
         };
         let part = match ask_patiently(&self.control, &self.topic, request).await? {
-            Answer::Entry { data, .. } => payload(&data, number),
-            Answer::NoTopic | Answer::NoMessage => None,
-            other => return Err(error::of_answer(&self.topic, "", other)),
+            AdminResponse::Entry { data, .. } => payload(&data, number),
+            AdminResponse::NoTopic | AdminResponse::NoMessage => None,
+            other => return Err(error::from_topic_answer(&self.topic, "", other)),
         };
         part.ok_or_else(|| {
-            ErrorKind::Failed.with(&format!(
+            ControlErrorKind::Failed.with(&format!(
                 "Part {number} of package '{}' is missing: delete the package, and upload it again",
                 self.name
             ))

@@ -9,18 +9,18 @@ mod download;
 pub(crate) mod pending;
 mod upload;
 
-pub use self::download::Download;
-pub use self::upload::{PART_BYTES, Upload};
+pub use self::download::PackageDownload;
+pub use self::upload::{PART_BYTES, PackageUpload};
 
-use crate::intents::{Scope, Turn};
-use crate::store::StoreClient;
-use crate::{Control, ErrorKind, Result, error};
+use crate::intents::{AdminOperationScope, ScopedMetadataLock};
+use crate::store::MetadataStoreClient;
+use crate::{ControlErrorKind, ControlPlane, Result, error};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::time::Duration;
-use vela_engine::admin::{Answer, TopicRequest};
+use vela_engine::admin::{AdminResponse, TopicRequest};
 use vela_engine::name::TopicName;
 use vela_metadata::Table;
 
@@ -110,12 +110,12 @@ fn decode<T: DeserializeOwned>(key: &str, value: &[u8]) -> Result<T> {
         .map_err(|error| error::internal(&format!("The key {key:?} cannot be read: {error}")))
 }
 
-async fn get<T: DeserializeOwned>(control: &Control, key: String) -> Result<Option<T>> {
+async fn get<T: DeserializeOwned>(control: &ControlPlane, key: String) -> Result<Option<T>> {
     let found = control.store.get(key.clone()).await?;
     found.map(|it| decode(&key, &it.value)).transpose()
 }
 
-async fn put(store: &StoreClient, key: String, value: &impl Serialize) -> Result<()> {
+async fn put(store: &MetadataStoreClient, key: String, value: &impl Serialize) -> Result<()> {
     let value = serde_json::to_vec(value).map_err(|error| error::internal(&error.to_string()))?;
     match store.put(key, value, None).await? {
         true => Ok(()),
@@ -123,14 +123,15 @@ async fn put(store: &StoreClient, key: String, value: &impl Serialize) -> Result
     }
 }
 
-async fn stored(control: &Control, name: &PackageName) -> Result<StoredPackage> {
+async fn stored(control: &ControlPlane, name: &PackageName) -> Result<StoredPackage> {
     let found = get(control, Table::Package.key(name.path())).await?;
     found.ok_or_else(|| error::not_found(&format!("Package '{name}' does not exist")))
 }
 
 /// Acquires the metadata lock. Fails if the package's namespace does not exist.
-async fn turn(control: &Control, name: &PackageName) -> Result<Turn> {
-    let turn = Turn::take(control, Scope::named(&name.namespace)).await?;
+async fn turn(control: &ControlPlane, name: &PackageName) -> Result<ScopedMetadataLock> {
+    let turn =
+        ScopedMetadataLock::take(control, AdminOperationScope::named(&name.namespace)).await?;
     control.store.policies_of(&name.namespace).await?;
     Ok(turn)
 }
@@ -138,17 +139,17 @@ async fn turn(control: &Control, name: &PackageName) -> Result<Turn> {
 /// Sends a request about one part of a package, with retries, so that a long transfer survives a
 /// failover of the shard.
 async fn ask_patiently(
-    control: &Control,
+    control: &ControlPlane,
     topic: &TopicName,
     request: TopicRequest,
-) -> Result<Answer> {
+) -> Result<AdminResponse> {
     for _ in 1..ATTEMPTS {
         match control.cores.ask(topic, request.clone()).await {
-            Ok(Answer::Crowded(_)) => {}
+            Ok(AdminResponse::Crowded(_)) => {}
             Err(error)
                 if matches!(
                     error.kind(),
-                    ErrorKind::Unavailable | ErrorKind::OutcomeUnknown
+                    ControlErrorKind::Unavailable | ControlErrorKind::OutcomeUnknown
                 ) => {}
             outcome => return outcome,
         }
@@ -160,7 +161,7 @@ async fn ask_patiently(
 /// Lists the packages of one kind in `tenant/namespace`. If `name` is given, lists that package's
 /// versions instead.
 pub async fn list(
-    control: &Control,
+    control: &ControlPlane,
     kind: &str,
     namespace: &str,
     name: Option<&str>,
@@ -172,13 +173,13 @@ pub async fn list(
 }
 
 /// Returns the metadata of a package version.
-pub async fn metadata(control: &Control, name: &PackageName) -> Result<PackageMetadata> {
+pub async fn metadata(control: &ControlPlane, name: &PackageName) -> Result<PackageMetadata> {
     Ok(stored(control, name).await?.metadata)
 }
 
 /// Replaces the metadata of a package version.
 pub async fn set_metadata(
-    control: &Control,
+    control: &ControlPlane,
     name: &PackageName,
     metadata: PackageMetadata,
 ) -> Result<()> {
@@ -191,7 +192,7 @@ pub async fn set_metadata(
 }
 
 /// Deletes a package version.
-pub async fn delete(control: &Control, name: &PackageName) -> Result<()> {
+pub async fn delete(control: &ControlPlane, name: &PackageName) -> Result<()> {
     let _turn = turn(control, name).await?;
     let (path, topic) = (name.path(), stored(control, name).await?.topic);
     pending::mark_for_deletion(control, &path, &topic).await?;

@@ -2,10 +2,10 @@
 
 use super::{PackageFile, decode, get, put};
 use crate::deletion::delete_topics;
-use crate::{Control, Result, error};
+use crate::{ControlPlane, Result, error};
 use std::collections::BTreeMap;
 use std::time::Duration;
-use vela_engine::admin::{Answer, TopicRequest};
+use vela_engine::admin::{AdminResponse, TopicRequest};
 use vela_engine::name::TopicName;
 use vela_log::Position;
 use vela_metadata::Table;
@@ -15,12 +15,12 @@ use vela_metadata::Table;
 const SCAN_TIMEOUTS: u64 = 4;
 
 /// The size in bytes of each pending package file's topic, as of one scan.
-type Sizes = BTreeMap<TopicName, u64>;
+type PendingPackageSizes = BTreeMap<TopicName, u64>;
 
 /// Returns the topic that a package version's key points to in `table` (complete or pending
 /// packages).
 pub(super) async fn topic_in(
-    control: &Control,
+    control: &ControlPlane,
     table: Table,
     path: &str,
 ) -> Result<Option<TopicName>> {
@@ -30,7 +30,7 @@ pub(super) async fn topic_in(
 
 /// Resolves a pending upload or deletion: deletes `topic` unless it holds the completed version,
 /// then deletes the pending key. The caller must hold the metadata lock.
-pub(super) async fn settle(control: &Control, path: &str, topic: &TopicName) -> Result<()> {
+pub(super) async fn settle(control: &ControlPlane, path: &str, topic: &TopicName) -> Result<()> {
     let key = Table::PendingPackage.key(path);
     let pending = get::<PackageFile>(control, key.clone())
         .await?
@@ -52,7 +52,7 @@ pub(super) async fn settle(control: &Control, path: &str, topic: &TopicName) -> 
 /// Marks a package's topic as pending deletion, with no quota reserved. Deleting frees memory, so
 /// the write is never rejected for lack of memory.
 pub(super) async fn mark_for_deletion(
-    control: &Control,
+    control: &ControlPlane,
     path: &str,
     topic: &TopicName,
 ) -> Result<()> {
@@ -61,7 +61,7 @@ pub(super) async fn mark_for_deletion(
         bytes: 0,
     };
     put(
-        &control.store.admitted(),
+        &control.store.without_memory_check(),
         Table::PendingPackage.key(path),
         &file,
     )
@@ -69,8 +69,8 @@ pub(super) async fn mark_for_deletion(
 }
 
 /// Periodically cleans up unfinished package uploads and deletions, until the broker stops.
-pub(crate) async fn watch(control: Control) {
-    let mut sizes = Sizes::new();
+pub(crate) async fn watch(control: ControlPlane) {
+    let mut sizes = PendingPackageSizes::new();
     loop {
         let idle_ms = control.settings().http_server_idle_timeout;
         control
@@ -85,7 +85,11 @@ pub(crate) async fn watch(control: Control) {
     }
 }
 
-async fn scan(control: &Control, before: &Sizes, sizes: &mut Sizes) -> Result<()> {
+async fn scan(
+    control: &ControlPlane,
+    before: &PendingPackageSizes,
+    sizes: &mut PendingPackageSizes,
+) -> Result<()> {
     let table = Table::PendingPackage;
     for (key, stored) in control.store.list(table.all().into()).await? {
         let package = table.name(&key).unwrap_or_default();
@@ -93,9 +97,9 @@ async fn scan(control: &Control, before: &Sizes, sizes: &mut Sizes) -> Result<()
             let PackageFile { topic, .. } = decode(&key, &stored.value)?;
             let request = TopicRequest::BacklogSize(Position::EARLIEST);
             let size = match control.cores.ask(&topic, request).await? {
-                Answer::Size(bytes) => bytes,
-                Answer::NoTopic => 0,
-                other => return Err(error::of_answer(&topic, "", other)),
+                AdminResponse::Size(bytes) => bytes,
+                AdminResponse::NoTopic => 0,
+                other => return Err(error::from_topic_answer(&topic, "", other)),
             };
             if before.get(&topic) == Some(&size) {
                 let _changing = control.lock().await?;

@@ -3,9 +3,9 @@
 use super::pending::{settle, topic_in};
 use super::{PackageFile, PackageMetadata, PackageName, StoredPackage};
 use super::{ask_patiently, decode, get, put, turn};
-use crate::{Control, ControlError, Refusal, Result, error};
+use crate::{AdminRejection, ControlError, ControlPlane, Result, error};
 use vela_base::format::Feature;
-use vela_engine::admin::{Answer, TopicRequest};
+use vela_engine::admin::{AdminResponse, TopicRequest};
 use vela_engine::name::TopicName;
 use vela_metadata::Table;
 
@@ -17,22 +17,27 @@ pub const PART_BYTES: u64 = 512 << 10;
 const COUNTED_MIN: u64 = 1 << 20;
 
 /// A package upload in progress. The version is not visible until [`Self::finish`].
-pub struct Upload {
-    control: Control,
+pub struct PackageUpload {
+    control: ControlPlane,
     name: PackageName,
     file: PackageFile,
     bytes: u64,
     parts: u64,
 }
 
-impl Upload {
+impl PackageUpload {
     /// Starts an upload and reserves `most` bytes, or as many as the limits allow. Any unfinished
     /// upload of the same version is aborted. `id` must be random.
     ///
     /// # Errors
     /// Fails if the version exists, the tenant's quota is used up, or the storage format is too
     /// old.
-    pub async fn begin(control: &Control, name: PackageName, id: u128, most: u64) -> Result<Self> {
+    pub async fn begin(
+        control: &ControlPlane,
+        name: PackageName,
+        id: u128,
+        most: u64,
+    ) -> Result<Self> {
         if let Err(too_old) = control.format().require(Feature::Packages) {
             return Err(error::precondition(&format!("A package {too_old}")));
         }
@@ -77,7 +82,7 @@ impl Upload {
         let most = self.control.settings().packages_max_size_mb;
         if bytes > most << 20 {
             let text = format!("A package may have at most {most} MiB (packagesMaxSizeMB)");
-            return Err(Refusal::TooLarge.with(&text));
+            return Err(AdminRejection::TooLarge.with(&text));
         }
         match bytes > self.file.bytes {
             true => Err(beyond_quota(&self.control, self.file.topic.tenant())),
@@ -91,9 +96,9 @@ impl Upload {
         self.check_size(bytes)?;
         let request = TopicRequest::StorePart { number, data };
         match ask_patiently(&self.control, &self.file.topic, request).await? {
-            Answer::Done => (self.parts, self.bytes) = (number + 1, bytes),
-            Answer::NoTopic => return Err(self.ended()),
-            other => return Err(error::of_answer(&self.file.topic, "", other)),
+            AdminResponse::Done => (self.parts, self.bytes) = (number + 1, bytes),
+            AdminResponse::NoTopic => return Err(self.ended()),
+            other => return Err(error::from_topic_answer(&self.file.topic, "", other)),
         }
         Ok(())
     }
@@ -141,7 +146,7 @@ impl Upload {
 }
 
 /// Returns the number of bytes of a tenant's package quota that are neither used nor reserved.
-async fn room_of(control: &Control, tenant: &str) -> Result<u64> {
+async fn room_of(control: &ControlPlane, tenant: &str) -> Result<u64> {
     let mut room = control.settings().packages_quota_per_tenant_mb << 20;
     for table in [Table::Package, Table::PendingPackage] {
         for (key, stored) in control.store.list(table.below(tenant)).await? {
@@ -152,9 +157,9 @@ async fn room_of(control: &Control, tenant: &str) -> Result<u64> {
     Ok(room)
 }
 
-fn beyond_quota(control: &Control, tenant: &str) -> ControlError {
+fn beyond_quota(control: &ControlPlane, tenant: &str) -> ControlError {
     let quota = control.settings().packages_quota_per_tenant_mb;
-    Refusal::TooLarge.with(&format!(
+    AdminRejection::TooLarge.with(&format!(
         "The packages of tenant {tenant} may have at most {quota} MiB: delete old versions, or raise packagesQuotaPerTenantMB"
     ))
 }

@@ -3,32 +3,32 @@
 //! traffic samples, so a new leader simply starts over.
 
 use super::change;
-use crate::intents::{Intent, Turn};
-use crate::jobs::JobReport;
-use crate::scalable::{ScalableCall, StoredTopic, policy};
-use crate::{Control, ErrorKind, Refusal, Result, error};
+use crate::intents::{AdminOperationIntent, ScopedMetadataLock};
+use crate::jobs::BackgroundJobReport;
+use crate::scalable::{ScalableTopicOperation, StoredScalableTopic, policy};
+use crate::{AdminRejection, ControlErrorKind, ControlPlane, Result, error};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
-use vela_engine::admin::{Answer, Request, SegmentUsage, TopicRequest};
+use vela_engine::admin::{AdminRequest, AdminResponse, SegmentUsage, TopicRequest};
 use vela_engine::name::TopicName;
-use vela_engine::scalable::scaling::{GroupSizes, Scaler};
-use vela_engine::scalable::{Change, Segment};
+use vela_engine::scalable::scaling::{ConsumerGroupSizes, TopicAutoScaler};
+use vela_engine::scalable::{LayoutChange, TopicSegment};
 use vela_metadata::Table;
 
 /// The controller's state for one scalable topic, kept between checks.
 #[derive(Default)]
-struct Watched {
-    scaler: Scaler,
+struct TopicScalingState {
+    scaler: TopicAutoScaler,
     /// The error of the last check, if it failed. Logged only when it changes.
     failure: Option<String>,
 }
 
 /// The usage of each existing segment, by segment id.
-type Usages = BTreeMap<u64, SegmentUsage>;
+type UsageBySegment = BTreeMap<u64, SegmentUsage>;
 
 /// Runs the scaling controller until the broker stops.
-pub(crate) async fn watch(control: Control) {
-    let mut watched = BTreeMap::<String, Watched>::new();
+pub(crate) async fn watch(control: ControlPlane) {
+    let mut watched = BTreeMap::<String, TopicScalingState>::new();
     loop {
         let seconds = control
             .settings()
@@ -36,7 +36,9 @@ pub(crate) async fn watch(control: Control) {
         control.sleep(Duration::from_secs(seconds.max(1))).await;
         let mut before = std::mem::take(&mut watched);
         if !control.is_leader() {
-            control.host.report(JobReport::Unscaled(BTreeMap::new()));
+            control
+                .host
+                .report(BackgroundJobReport::Unscaled(BTreeMap::new()));
             continue;
         }
         // The metadata store reports its own failures.
@@ -56,10 +58,11 @@ pub(crate) async fn watch(control: Control) {
                     "a scalable topic cannot be scaled or cleaned up"
                 );
             }
-            watched.insert(path, Watched { failure, ..topic });
+            watched.insert(path, TopicScalingState { failure, ..topic });
         }
-        let failure = |(path, it): (&String, &Watched)| Some((path.clone(), it.failure.clone()?));
-        control.host.report(JobReport::Unscaled(
+        let failure =
+            |(path, it): (&String, &TopicScalingState)| Some((path.clone(), it.failure.clone()?));
+        control.host.report(BackgroundJobReport::Unscaled(
             watched.iter().filter_map(failure).collect(),
         ));
     }
@@ -67,13 +70,13 @@ pub(crate) async fn watch(control: Control) {
 
 /// Checks one scalable topic: scales it if needed, and deletes expired subscriptions and unneeded
 /// segments.
-pub async fn check(control: &Control, path: &str, scaler: &mut Scaler) -> Result<()> {
+pub async fn check(control: &ControlPlane, path: &str, scaler: &mut TopicAutoScaler) -> Result<()> {
     // Skip a key that is not a valid topic name, which the engine reports. Also skip a topic that
     // has been deleted in the meantime.
     let Ok(name) = TopicName::parse(path) else {
         return Ok(());
     };
-    let Some(stored) = StoredTopic::find(control, &name).await? else {
+    let Some(stored) = StoredScalableTopic::find(control, &name).await? else {
         return Ok(());
     };
     let usages = usages(control, &stored).await?;
@@ -82,49 +85,49 @@ pub async fn check(control: &Control, path: &str, scaler: &mut Scaler) -> Result
     // most.
     expire(control, &stored, &usages).await?;
     if !expendable(control, &stored, &usages).is_empty() {
-        error::unless_refused(retire(control, &name).await)?;
+        error::ignore_rejection(retire(control, &name).await)?;
     }
     scaled
 }
 
-async fn usages(control: &Control, stored: &StoredTopic) -> Result<Usages> {
-    let (topics, mut usages) = (stored.topics(), Usages::new());
+async fn usages(control: &ControlPlane, stored: &StoredScalableTopic) -> Result<UsageBySegment> {
+    let (topics, mut usages) = (stored.topics(), UsageBySegment::new());
     let answers = control
         .cores
         .ask_topics(&topics, || TopicRequest::Usage)
         .await?;
     for (segment, (name, answer)) in stored.record.segments().iter().zip(answers) {
         match answer {
-            Answer::Usage(usage) => usages.insert(segment.id, usage),
-            Answer::NoTopic => continue,
-            other => return Err(error::of_answer(name, "", other)),
+            AdminResponse::Usage(usage) => usages.insert(segment.id, usage),
+            AdminResponse::NoTopic => continue,
+            other => return Err(error::from_topic_answer(name, "", other)),
         };
     }
     Ok(usages)
 }
 
-async fn group_sizes(control: &Control, name: &TopicName) -> Result<GroupSizes> {
+async fn group_sizes(control: &ControlPlane, name: &TopicName) -> Result<ConsumerGroupSizes> {
     let routing = &control.cores.routing;
     let core = routing.coordinator(name.shard(routing.shards()));
     match control
         .cores
-        .ask_core(core, Request::GroupSizes(name.clone()))
+        .ask_core(core, AdminRequest::GroupSizes(name.clone()))
         .await?
     {
-        Answer::GroupSizes(sizes) => Ok(sizes),
+        AdminResponse::GroupSizes(sizes) => Ok(sizes),
         other => Err(error::unexpected(&other)),
     }
 }
 
 async fn scale(
-    control: &Control,
-    stored: &StoredTopic,
-    usages: &Usages,
-    scaler: &mut Scaler,
+    control: &ControlPlane,
+    stored: &StoredScalableTopic,
+    usages: &UsageBySegment,
+    scaler: &mut TopicAutoScaler,
 ) -> Result<()> {
     let (name, record, now_ms) = (&stored.name, &stored.record, control.wall_ms());
     let (policy, active) = (policy::applied(control, stored).await?, record.active());
-    let traffic = |segment: &&Segment| {
+    let traffic = |segment: &&TopicSegment| {
         (
             segment.id,
             usages
@@ -140,7 +143,7 @@ async fn scale(
         .iter()
         .find(|it| usages.get(&it.id).is_some_and(|it| it.is_terminated));
     let wanted = match stuck {
-        Some(segment) => Some(Change::Rebucket(segment.id, segment.buckets)),
+        Some(segment) => Some(LayoutChange::Rebucket(segment.id, segment.buckets)),
         None => {
             policy.check().map_err(|why| error::precondition(&why))?;
             scaler.propose(record, &policy, group_sizes(control, name).await?, now_ms)
@@ -152,11 +155,15 @@ async fn scale(
     match change(control, name, Some(record.epoch()), wanted).await {
         // An operator changed the layout first, or a change in progress has already sealed the
         // segment.
-        Err(error) if error.kind() == ErrorKind::Refused(Refusal::Conflict) => {}
+        Err(error) if error.kind() == ControlErrorKind::Refused(AdminRejection::Conflict) => {}
         outcome => {
             outcome?;
             scaler.begin(
-                record.next_id()..StoredTopic::load(control, name).await?.record.next_id(),
+                record.next_id()
+                    ..StoredScalableTopic::load(control, name)
+                        .await?
+                        .record
+                        .next_id(),
                 control.wall_ms(),
             );
         }
@@ -165,7 +172,11 @@ async fn scale(
 }
 
 /// Deletes the subscriptions that have expired on every segment.
-async fn expire(control: &Control, stored: &StoredTopic, usages: &Usages) -> Result<()> {
+async fn expire(
+    control: &ControlPlane,
+    stored: &StoredScalableTopic,
+    usages: &UsageBySegment,
+) -> Result<()> {
     let each = usages.values().map(|it| BTreeSet::from_iter(&it.expired));
     for name in each.reduce(|all, more| &all & &more).unwrap_or_default() {
         tracing::info!(
@@ -173,7 +184,7 @@ async fn expire(control: &Control, stored: &StoredTopic, usages: &Usages) -> Res
             subscription = name,
             "the subscription had no consumer for its expiration time, so it is deleted"
         );
-        error::unless_refused(
+        error::ignore_rejection(
             super::subscriptions::unsubscribe(control, &stored.name, name).await,
         )?;
     }
@@ -182,7 +193,11 @@ async fn expire(control: &Control, stored: &StoredTopic, usages: &Usages) -> Res
 
 /// Returns the sealed segments that are no longer needed. A segment is kept for one check interval
 /// after sealing, for clients that still saw it as active.
-fn expendable(control: &Control, stored: &StoredTopic, usages: &Usages) -> Vec<u64> {
+fn expendable(
+    control: &ControlPlane,
+    stored: &StoredScalableTopic,
+    usages: &UsageBySegment,
+) -> Vec<u64> {
     let interval_ms = control
         .settings()
         .scalable_topic_auto_scale_interval_seconds
@@ -196,16 +211,18 @@ fn expendable(control: &Control, stored: &StoredTopic, usages: &Usages) -> Vec<u
 
 /// Deletes the unneeded sealed segments. They are selected again under the metadata lock, so that a
 /// concurrent seek cannot move to a segment that is about to be deleted.
-async fn retire(control: &Control, name: &TopicName) -> Result<()> {
-    let turn = Turn::of_topic(control, name).await?;
-    let stored = StoredTopic::load(control, name).await?;
+async fn retire(control: &ControlPlane, name: &TopicName) -> Result<()> {
+    let turn = ScopedMetadataLock::of_topic(control, name).await?;
+    let stored = StoredScalableTopic::load(control, name).await?;
     let ids = expendable(control, &stored, &usages(control, &stored).await?);
     let segments = ids.into_iter().filter_map(|id| stored.record.segment(id));
     let segments = Vec::from_iter(segments.map(|it| (it.id, stored.record.topic_of(name, it))));
     if !segments.is_empty() {
         let topic = name.clone();
-        turn.run(Intent::Scalable(ScalableCall::Retire { topic, segments }))
-            .await?;
+        turn.run(AdminOperationIntent::Scalable(
+            ScalableTopicOperation::Retire { topic, segments },
+        ))
+        .await?;
     }
     Ok(())
 }

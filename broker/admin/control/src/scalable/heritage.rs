@@ -2,36 +2,40 @@
 //! rejects layout changes that would break deduplication or producer fencing.
 
 use vela_base::format::Feature;
-use vela_engine::admin::{Answer, Heritage, TopicRequest};
+use vela_engine::admin::{AdminResponse, InheritedSegmentState, TopicRequest};
 use vela_engine::cost;
 use vela_engine::name::TopicName;
 use vela_limiter::{Kind, Owner};
 
-use crate::{Control, Result, error};
+use crate::{ControlPlane, Result, error};
 
-async fn page(control: &Control, parent: &TopicName, from: u32) -> Result<Heritage> {
+async fn page(
+    control: &ControlPlane,
+    parent: &TopicName,
+    from: u32,
+) -> Result<InheritedSegmentState> {
     if !control.format().allows(Feature::SegmentHeritage) {
-        return Ok(Heritage::default());
+        return Ok(InheritedSegmentState::default());
     }
     match control
         .cores
         .ask(parent, TopicRequest::Heritage(from))
         .await?
     {
-        Answer::Heritage(heritage) => Ok(*heritage),
-        Answer::NoTopic => Ok(Heritage::default()),
+        AdminResponse::Heritage(heritage) => Ok(*heritage),
+        AdminResponse::NoTopic => Ok(InheritedSegmentState::default()),
         other => Err(not_yet(parent, other)),
     }
 }
 
 /// Converts an unexpected response to a retryable error. An operation that has already sealed a
 /// segment must never be abandoned.
-fn not_yet(name: &TopicName, answer: Answer) -> error::ControlError {
-    error::unavailable(&error::of_answer(name, "", answer).to_string())
+fn not_yet(name: &TopicName, answer: AdminResponse) -> error::ControlError {
+    error::unavailable(&error::from_topic_answer(name, "", answer).to_string())
 }
 
 /// Describes the producer state that a segment's children would lose, if any.
-fn loss(heritage: &Heritage, is_merge: bool) -> Option<String> {
+fn loss(heritage: &InheritedSegmentState, is_merge: bool) -> Option<String> {
     let ended = heritage
         .sequences
         .first()
@@ -54,7 +58,7 @@ fn loss(heritage: &Heritage, is_merge: bool) -> Option<String> {
 /// Rejects a change of the `parents` segments if the change would lose producer state that must be
 /// kept, or if there is not enough memory.
 pub(super) async fn check(
-    control: &Control,
+    control: &ControlPlane,
     parents: &[TopicName],
     is_automatic: bool,
 ) -> Result<()> {
@@ -111,7 +115,7 @@ pub(super) async fn check(
 /// Copies the parents' producer state to the child segments. Runs after the parents are sealed and
 /// before the new layout is stored.
 pub(super) async fn pass_on(
-    control: &Control,
+    control: &ControlPlane,
     parents: &[TopicName],
     children: &[TopicName],
 ) -> Result<()> {
@@ -134,7 +138,7 @@ pub(super) async fn pass_on(
                     .ask(child, TopicRequest::Inherit(Box::new(heritage.clone())))
                     .await?
                 {
-                    Answer::Done => {}
+                    AdminResponse::Done => {}
                     other => return Err(not_yet(child, other)),
                 }
             }

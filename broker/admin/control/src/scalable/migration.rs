@@ -2,36 +2,36 @@
 //! become the first sealed segments.
 
 use super::{admit, bucket_budget, check_new};
-use crate::intents::{Intent, Turn};
-use crate::names::{self, NameKind};
+use crate::intents::{AdminOperationIntent, ScopedMetadataLock};
+use crate::names::{self, TopicNameKind};
 use crate::partitioned::partition_names;
-use crate::scalable::ScalableCall;
+use crate::scalable::ScalableTopicOperation;
 use crate::scalable::steps::seal;
-use crate::{Control, Result, error};
+use crate::{ControlPlane, Result, error};
 use std::collections::BTreeSet;
-use vela_engine::admin::{Answer, TopicRequest, TopicStats};
+use vela_engine::admin::{AdminResponse, TopicRequest, TopicStats};
 use vela_engine::metadata::scalable::{
-    Registration, record_key, subscription_key, subscription_refusal,
+    ScalableSubscriptionRecord, record_key, subscription_key, subscription_refusal,
 };
 use vela_engine::name::TopicName;
 use vela_engine::scalable::{MANAGED, MAX_MIGRATED, ScalableTopic};
 use vela_log::summary::COMPACTION_CURSOR;
-use vela_metadata::keys::KeySet;
+use vela_metadata::keys::MetadataKeySet;
 
 fn topics(name: &TopicName, partitions: Option<u32>) -> Vec<TopicName> {
     partitions.map_or_else(|| vec![name.clone()], |count| partition_names(name, count))
 }
 
 /// Returns a topic's stats, or `None` for a partition that no client has used yet.
-async fn stats(control: &Control, name: &TopicName) -> Result<Option<Box<TopicStats>>> {
+async fn stats(control: &ControlPlane, name: &TopicName) -> Result<Option<Box<TopicStats>>> {
     match control
         .cores
         .ask(name, TopicRequest::Stats { oldest: false })
         .await?
     {
-        Answer::Stats(stats) => Ok(Some(stats)),
-        Answer::NoTopic => Ok(None),
-        other => Err(error::of_answer(name, "", other)),
+        AdminResponse::Stats(stats) => Ok(Some(stats)),
+        AdminResponse::NoTopic => Ok(None),
+        other => Err(error::from_topic_answer(name, "", other)),
     }
 }
 
@@ -55,29 +55,29 @@ fn count_old_clients(name: &TopicName, stats: &TopicStats) -> usize {
 
 /// Rejects a topic to which another cluster replicates. Checking connections is not enough, because
 /// a Vela source disconnects while it has nothing to send.
-async fn refuse_target(control: &Control, name: &TopicName, stats: &TopicStats) -> Result<()> {
+async fn refuse_target(control: &ControlPlane, name: &TopicName, stats: &TopicStats) -> Result<()> {
     let connected = stats
         .replicators
         .iter()
         .find(|it| it.1.connection.is_some())
         .map(|it| it.0.clone());
     let source = match control.cores.ask(name, TopicRequest::Usage).await? {
-        Answer::Usage(usage) => connected.or(usage.source),
-        Answer::NoTopic => None,
-        other => return Err(error::of_answer(name, "", other)),
+        AdminResponse::Usage(usage) => connected.or(usage.source),
+        AdminResponse::NoTopic => None,
+        other => return Err(error::from_topic_answer(name, "", other)),
     };
     source.map_or(Ok(()), |source| Err(error::conflict(&format!("Cluster {source} has replicated to {name}, and could not continue; if it has stopped, use force=true"))))
 }
 
 /// Converts a topic to a scalable topic. With `force`, does so even if connected clients would not
 /// follow the topic to its new segments.
-pub async fn migrate(control: &Control, name: &TopicName, force: bool) -> Result<()> {
-    let turn = Turn::of_topic(control, name).await?;
+pub async fn migrate(control: &ControlPlane, name: &TopicName, force: bool) -> Result<()> {
+    let turn = ScopedMetadataLock::of_topic(control, name).await?;
     let partitions = match names::resolve(control, name).await? {
-        NameKind::Absent => return Err(error::missing(name.as_str())),
-        NameKind::Plain => None,
-        NameKind::Partitioned(stored) => Some(stored.topic.count),
-        NameKind::Scalable => {
+        TopicNameKind::Absent => return Err(error::missing(name.as_str())),
+        TopicNameKind::Plain => None,
+        TopicNameKind::Partitioned(stored) => Some(stored.topic.count),
+        TopicNameKind::Scalable => {
             return Err(error::conflict(&format!(
                 "{} is a scalable topic already",
                 name.scalable()
@@ -115,10 +115,9 @@ pub async fn migrate(control: &Control, name: &TopicName, force: bool) -> Result
     let record = ScalableTopic::migrated(partitions, bucket_budget(control), control.wall_ms());
     admit(control, name, &record, record.segments().len()).await?;
     let topic = name.clone();
-    turn.run(Intent::Scalable(ScalableCall::Migrate {
-        topic,
-        partitions,
-    }))
+    turn.run(AdminOperationIntent::Scalable(
+        ScalableTopicOperation::Migrate { topic, partitions },
+    ))
     .await
 }
 
@@ -126,7 +125,7 @@ pub async fn migrate(control: &Control, name: &TopicName, force: bool) -> Result
 /// messages, and again afterwards to cover subscriptions created before the old topics became
 /// segments.
 pub(crate) async fn carry_out(
-    control: &Control,
+    control: &ControlPlane,
     name: &TopicName,
     partitions: Option<u32>,
 ) -> Result<()> {
@@ -137,7 +136,7 @@ pub(crate) async fn carry_out(
         control.cores.ask(name, TopicRequest::Properties).await?,
     ) {
         (Some(stored), _) => stored.topic.properties,
-        (None, Answer::Properties(properties)) => properties,
+        (None, AdminResponse::Properties(properties)) => properties,
         (None, _) => Default::default(),
     };
     control.cores.create_topics(topics.clone(), &[]).await?;
@@ -148,7 +147,7 @@ pub(crate) async fn carry_out(
         if control.store.get(record_key(name)).await?.is_none() {
             control
                 .store
-                .delete_all(vec![KeySet::Below(subscription_key(name, ""))])
+                .delete_all(vec![MetadataKeySet::Below(subscription_key(name, ""))])
                 .await?;
         }
         return Err(error::concurrent_modification());
@@ -168,7 +167,7 @@ pub(crate) async fn carry_out(
     Ok(())
 }
 
-async fn register(control: &Control, name: &TopicName, topics: &[TopicName]) -> Result<()> {
+async fn register(control: &ControlPlane, name: &TopicName, topics: &[TopicName]) -> Result<()> {
     let mut known = BTreeSet::from_iter(control.store.names(&subscription_key(name, "")).await?);
     for topic in topics {
         for (subscription, stats) in stats(control, topic)
@@ -186,7 +185,7 @@ async fn register(control: &Control, name: &TopicName, topics: &[TopicName]) -> 
                 tracing::warn!(%topic, text, "a subscription does not follow its topic to the new segments");
                 continue;
             }
-            let registration = Registration {
+            let registration = ScalableSubscriptionRecord {
                 since: topics.len() as u64,
                 queue: stats.kind == "Shared",
                 properties: stats.properties,

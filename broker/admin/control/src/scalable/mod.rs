@@ -9,26 +9,28 @@ mod steps;
 pub mod subscriptions;
 
 pub use self::migration::migrate;
-pub(crate) use self::steps::ScalableCall;
+pub(crate) use self::steps::ScalableTopicOperation;
 
-use crate::deletion::{When, check_clients};
+use crate::deletion::{DeletionCondition, check_clients};
 use crate::geo::lists;
-use crate::host::Versioned;
-use crate::intents::{Intent, Turn};
-use crate::names::{self, NameKind};
+use crate::host::VersionedBytes;
+use crate::intents::{AdminOperationIntent, ScopedMetadataLock};
+use crate::names::{self, TopicNameKind};
 use crate::topics::is_full;
-use crate::{Control, ControlError, Result, error};
+use crate::{ControlError, ControlPlane, Result, error};
 use vela_base::format::Feature;
-use vela_engine::admin::Definition;
+use vela_engine::admin::TopicDefinition;
 use vela_engine::metadata::scalable::{record_key, subscription_key};
-use vela_engine::name::{Domain, TopicName};
-use vela_engine::scalable::{Change, MAX_PATH, Obstacle, Refused, ScalableTopic, name_refusal};
+use vela_engine::name::{TopicDomain, TopicName};
+use vela_engine::scalable::{
+    LayoutChange, LayoutChangeError, MAX_PATH, ScalableCreationBlocker, ScalableTopic, name_refusal,
+};
 use vela_engine::{TOO_MANY, cost};
 use vela_limiter::{Kind, Owner};
 use vela_metadata::Table;
 
 /// The stored metadata of a scalable topic, with its name and version.
-pub struct StoredTopic {
+pub struct StoredScalableTopic {
     /// The topic's name in `persistent://` form.
     pub name: TopicName,
     /// The topic's segment layout and properties.
@@ -36,9 +38,9 @@ pub struct StoredTopic {
     version: u64,
 }
 
-impl StoredTopic {
+impl StoredScalableTopic {
     /// Loads the scalable topic that has the same base name as `topic`, if there is one.
-    pub async fn find(control: &Control, topic: &TopicName) -> Result<Option<Self>> {
+    pub async fn find(control: &ControlPlane, topic: &TopicName) -> Result<Option<Self>> {
         let Some(found) = stored_record(control, topic).await? else {
             return Ok(None);
         };
@@ -57,7 +59,7 @@ impl StoredTopic {
     }
 
     /// Loads the scalable topic with exactly this name. Fails if it does not exist.
-    pub async fn load(control: &Control, name: &TopicName) -> Result<Self> {
+    pub async fn load(control: &ControlPlane, name: &TopicName) -> Result<Self> {
         let found = Self::find(control, name)
             .await?
             .filter(|it| it.name == *name);
@@ -77,7 +79,7 @@ impl StoredTopic {
     }
 
     /// Replaces the topic's stored metadata. The caller must hold the metadata lock.
-    async fn replace(&self, control: &Control, record: &ScalableTopic) -> Result<()> {
+    async fn replace(&self, control: &ControlPlane, record: &ScalableTopic) -> Result<()> {
         let stored = control
             .store
             .put(record_key(&self.name), record.write(), Some(self.version));
@@ -86,16 +88,16 @@ impl StoredTopic {
     }
 }
 
-async fn stored_record(control: &Control, name: &TopicName) -> Result<Option<Versioned>> {
+async fn stored_record(control: &ControlPlane, name: &TopicName) -> Result<Option<VersionedBytes>> {
     // The metadata store rejects lookups of keys that are too long.
-    match name.domain() == Domain::Persistent && name.path().len() <= MAX_PATH {
+    match name.domain() == TopicDomain::Persistent && name.path().len() <= MAX_PATH {
         true => Ok(control.store.get(record_key(name)).await?),
         false => Ok(None),
     }
 }
 
 /// Returns whether a scalable topic uses the base name of `name`.
-pub async fn is_taken(control: &Control, name: &TopicName) -> Result<bool> {
+pub async fn is_taken(control: &ControlPlane, name: &TopicName) -> Result<bool> {
     Ok(stored_record(control, name).await?.is_some())
 }
 
@@ -108,7 +110,7 @@ pub(crate) fn taken(name: &TopicName) -> ControlError {
 }
 
 /// Fails if `name` belongs to a scalable topic.
-pub async fn refuse_taken(control: &Control, name: &TopicName) -> Result<()> {
+pub async fn refuse_taken(control: &ControlPlane, name: &TopicName) -> Result<()> {
     match is_taken(control, name).await? {
         true => Err(taken(name)),
         false => Ok(()),
@@ -117,7 +119,7 @@ pub async fn refuse_taken(control: &Control, name: &TopicName) -> Result<()> {
 
 /// Rejects `what`, an operation that scalable topics do not support, if a scalable topic exists
 /// under `within` (empty, or `tenant/namespace/`).
-pub(crate) async fn refuse_within(control: &Control, within: &str, what: &str) -> Result<()> {
+pub(crate) async fn refuse_within(control: &ControlPlane, within: &str, what: &str) -> Result<()> {
     match control
         .store
         .names(&Table::Scalable.key(within))
@@ -132,7 +134,7 @@ pub(crate) async fn refuse_within(control: &Control, within: &str, what: &str) -
 }
 
 /// Fails if a scalable topic cannot be created under `name`.
-async fn check_new(control: &Control, name: &TopicName) -> Result<()> {
+async fn check_new(control: &ControlPlane, name: &TopicName) -> Result<()> {
     if let Some(text) = name_refusal(name) {
         return Err(error::precondition(&text));
     }
@@ -140,11 +142,11 @@ async fn check_new(control: &Control, name: &TopicName) -> Result<()> {
     let is_replicated = !lists::targets_of_namespace(control, &namespace).is_empty()
         || !lists::targets_of_topic(control, name).await?.is_empty();
     let obstacle = if let Err(too_old) = control.format().require(Feature::ScalableTopics) {
-        Obstacle::Upgrade(too_old)
+        ScalableCreationBlocker::Upgrade(too_old)
     } else if is_replicated {
-        Obstacle::Replication
+        ScalableCreationBlocker::Replication
     } else if crate::migration::is_wanted(control, name.namespace(), &namespace).await? {
-        Obstacle::Migration
+        ScalableCreationBlocker::Migration
     } else {
         return Ok(());
     };
@@ -154,7 +156,7 @@ async fn check_new(control: &Control, name: &TopicName) -> Result<()> {
 /// Fails if the layout does not fit in one protocol frame, or if the `added` segments and their
 /// cursors do not fit in memory.
 async fn admit(
-    control: &Control,
+    control: &ControlPlane,
     name: &TopicName,
     record: &ScalableTopic,
     added: usize,
@@ -183,26 +185,26 @@ async fn admit(
     admitted.map_err(|cause| error::unavailable(&cause.to_string()))
 }
 
-fn bucket_budget(control: &Control) -> u32 {
+fn bucket_budget(control: &ControlPlane) -> u32 {
     u32::try_from(control.settings().scalable_topic_entry_bucket_budget).unwrap_or(u32::MAX)
 }
 
 /// Creates a scalable topic with the given number of segments.
 pub async fn create(
-    control: &Control,
+    control: &ControlPlane,
     name: &TopicName,
     segments: u32,
     properties: Vec<(String, String)>,
 ) -> Result<()> {
-    let _turn = Turn::of_topic(control, name).await?;
+    let _turn = ScopedMetadataLock::of_topic(control, name).await?;
     if name.partition() < 0 && is_taken(control, name).await? {
         return Err(error::exists());
     }
     check_new(control, name).await?;
     match names::resolve(control, name).await? {
-        NameKind::Absent => {}
-        NameKind::Scalable => return Err(error::exists()),
-        NameKind::Plain | NameKind::Partitioned(_) => {
+        TopicNameKind::Absent => {}
+        TopicNameKind::Scalable => return Err(error::exists()),
+        TopicNameKind::Plain | TopicNameKind::Partitioned(_) => {
             return Err(error::conflict(&format!(
                 "The ordinary topic {name} has this name; POST /admin/v2/scalable/{}/migrate makes it a scalable one",
                 name.path()
@@ -216,37 +218,42 @@ pub async fn create(
     record.properties = properties.into_iter().collect();
     admit(control, name, &record, record.segments().len()).await?;
     // Each segment is created by its first client, so storing the definition is the only step.
-    let is_created = names::define(control, name, Definition::Scalable(record.write())).await?;
+    let is_created =
+        names::define(control, name, TopicDefinition::Scalable(record.write())).await?;
     is_created.then_some(()).ok_or_else(error::exists)
 }
 
 /// Deletes a scalable topic. With `force`, deletes it even if it has clients.
-pub async fn delete(control: &Control, name: &TopicName, force: bool) -> Result<()> {
-    let turn = Turn::of_topic(control, name).await?;
-    let (topic, when) = (name.clone(), When::of(force));
+pub async fn delete(control: &ControlPlane, name: &TopicName, force: bool) -> Result<()> {
+    let turn = ScopedMetadataLock::of_topic(control, name).await?;
+    let (topic, when) = (name.clone(), DeletionCondition::of(force));
     // A forced deletion skips loading the topic's record, so that even an unreadable record can be
     // deleted.
-    if !matches!(when, When::Always) || topic.partition() >= 0 || !is_taken(control, &topic).await?
+    if !matches!(when, DeletionCondition::Always)
+        || topic.partition() >= 0
+        || !is_taken(control, &topic).await?
     {
         // Check first: a rejected deletion should not close the topic to clients, even briefly.
         check_clients(
             control,
-            &StoredTopic::load(control, &topic).await?.topics(),
+            &StoredScalableTopic::load(control, &topic).await?.topics(),
             when,
         )
         .await?;
     }
-    turn.run(Intent::Scalable(ScalableCall::Delete { topic, when }))
-        .await
+    turn.run(AdminOperationIntent::Scalable(
+        ScalableTopicOperation::Delete { topic, when },
+    ))
+    .await
 }
 
-fn refusal(name: &TopicName, refused: &Refused) -> ControlError {
+fn refusal(name: &TopicName, refused: &LayoutChangeError) -> ControlError {
     let text = format!(
         "The layout of {} was not changed: {refused}",
         name.scalable()
     );
     match refused {
-        Refused::NoSegment(_) => error::not_found(&text),
+        LayoutChangeError::NoSegment(_) => error::not_found(&text),
         _ => error::precondition(&text),
     }
 }
@@ -254,13 +261,13 @@ fn refusal(name: &TopicName, refused: &Refused) -> ControlError {
 /// Changes a scalable topic's layout. If `epoch` is given, as the scaling controller does, fails
 /// with a conflict unless the layout still has that epoch.
 pub async fn change(
-    control: &Control,
+    control: &ControlPlane,
     name: &TopicName,
     epoch: Option<u64>,
-    change: Change,
+    change: LayoutChange,
 ) -> Result<()> {
-    let turn = Turn::of_topic(control, name).await?;
-    let StoredTopic { record, .. } = StoredTopic::load(control, name).await?;
+    let turn = ScopedMetadataLock::of_topic(control, name).await?;
+    let StoredScalableTopic { record, .. } = StoredScalableTopic::load(control, name).await?;
     if epoch.is_some_and(|epoch| epoch != record.epoch()) {
         return Err(error::concurrent_modification());
     }
@@ -281,10 +288,12 @@ pub async fn change(
     let parents = Vec::from_iter(parents.map(|it| record.topic_of(name, it)));
     heritage::check(control, &parents, epoch.is_some()).await?;
     let (topic, epoch) = (name.clone(), record.epoch());
-    turn.run(Intent::Scalable(ScalableCall::Change {
-        topic,
-        epoch,
-        change,
-    }))
+    turn.run(AdminOperationIntent::Scalable(
+        ScalableTopicOperation::Change {
+            topic,
+            epoch,
+            change,
+        },
+    ))
     .await
 }

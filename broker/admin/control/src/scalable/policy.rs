@@ -1,20 +1,20 @@
 //! Auto-scaling policies of scalable topics, at the topic level (stored in the topic's record) and
 //! at the namespace level.
 
-use crate::intents::Turn;
-use crate::scalable::StoredTopic;
-use crate::{Control, ControlError, Result};
+use crate::intents::ScopedMetadataLock;
+use crate::scalable::StoredScalableTopic;
+use crate::{ControlError, ControlPlane, Result};
 use serde_json::json;
 use vela_engine::name::TopicName;
 use vela_engine::scalable::scaling::{Overrides, Policy};
-use vela_metadata::Document;
+use vela_metadata::JsonDocument;
 
 /// The name of the namespace policy field, and the last segment of its REST path.
 pub const FIELD: &str = "scalableTopicAutoScalePolicy";
 
 /// Returns the auto-scaling policy for a namespace's topics. An invalid stored policy, which a
 /// namespace may have been created with, is ignored.
-fn of_namespace(control: &Control, namespace: &Document) -> Policy {
+fn of_namespace(control: &ControlPlane, namespace: &JsonDocument) -> Policy {
     let stored = namespace
         .get(FIELD)
         .and_then(|it| serde_json::from_value(it.clone()).ok());
@@ -22,7 +22,7 @@ fn of_namespace(control: &Control, namespace: &Document) -> Policy {
 }
 
 /// Returns the effective auto-scaling policy of a topic.
-pub async fn applied(control: &Control, stored: &StoredTopic) -> Result<Policy> {
+pub async fn applied(control: &ControlPlane, stored: &StoredScalableTopic) -> Result<Policy> {
     let namespace = control.store.namespace_of(&stored.name).await?;
     Ok(of_namespace(control, &namespace).with(stored.record.scaling.as_ref()))
 }
@@ -30,12 +30,12 @@ pub async fn applied(control: &Control, stored: &StoredTopic) -> Result<Policy> 
 /// Sets a topic's auto-scaling overrides to the result of `checked`, which validates them against
 /// the inherited policy.
 pub async fn set<E: From<ControlError>>(
-    control: &Control,
+    control: &ControlPlane,
     name: &TopicName,
     checked: impl FnOnce(Policy) -> Result<Option<Overrides>, E>,
 ) -> Result<(), E> {
-    let _turn = Turn::of_topic(control, name).await?;
-    let stored = StoredTopic::load(control, name).await?;
+    let _turn = ScopedMetadataLock::of_topic(control, name).await?;
+    let stored = StoredScalableTopic::load(control, name).await?;
     let mut record = stored.record.clone();
     record.scaling = checked(of_namespace(
         control,
@@ -46,11 +46,11 @@ pub async fn set<E: From<ControlError>>(
 
 /// Sets or removes the auto-scaling overrides of `tenant/namespace`.
 pub async fn set_of_namespace(
-    control: &Control,
+    control: &ControlPlane,
     name: &str,
     overrides: Option<Overrides>,
 ) -> Result<()> {
-    let change = |policies: &mut Document| {
+    let change = |policies: &mut JsonDocument| {
         match &overrides {
             Some(overrides) => policies.insert(FIELD.into(), json!(overrides)),
             None => policies.remove(FIELD),

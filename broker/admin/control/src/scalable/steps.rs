@@ -2,28 +2,28 @@
 //! be resumed, so every step is idempotent.
 
 use super::{migration, refusal, subscriptions};
-use crate::deletion::{When, check_clients, delete_topics};
+use crate::deletion::{DeletionCondition, check_clients, delete_topics};
 use crate::partitioned::partition_names;
-use crate::scalable::StoredTopic;
+use crate::scalable::StoredScalableTopic;
 use crate::topic_list::TopicList;
-use crate::{Control, Result, error};
+use crate::{ControlPlane, Result, error};
 use serde::{Deserialize, Serialize};
-use vela_engine::admin::{Answer, TopicRequest};
+use vela_engine::admin::{AdminResponse, TopicRequest};
 use vela_engine::metadata::scalable::{drained_key, record_key};
-use vela_engine::metadata::{ClosedTopic, Metadata};
+use vela_engine::metadata::{ClosedTopic, CoreMetadataCache};
 use vela_engine::name::TopicName;
-use vela_engine::scalable::{Change, ScalableTopic};
-use vela_metadata::keys::{self, KeySet};
+use vela_engine::scalable::{LayoutChange, ScalableTopic};
+use vela_metadata::keys::{self, MetadataKeySet};
 
 /// A validated multi-step operation on a scalable topic. Variant and field names are part of the
 /// storage format.
 #[derive(Serialize, Deserialize)]
-pub(crate) enum ScalableCall {
+pub(crate) enum ScalableTopicOperation {
     /// Applies `change` to the layout with this epoch.
     Change {
         topic: TopicName,
         epoch: u64,
-        change: Change,
+        change: LayoutChange,
     },
     /// Converts an ordinary topic to a scalable topic.
     Migrate {
@@ -41,12 +41,12 @@ pub(crate) enum ScalableCall {
     },
     Delete {
         topic: TopicName,
-        when: When,
+        when: DeletionCondition,
     },
 }
 
-impl ScalableCall {
-    pub(crate) async fn carry_out(&self, control: &Control) -> Result<()> {
+impl ScalableTopicOperation {
+    pub(crate) async fn carry_out(&self, control: &ControlPlane) -> Result<()> {
         match self {
             Self::Change {
                 topic,
@@ -80,18 +80,18 @@ impl ScalableCall {
 
 /// Terminates existing topics. When this function returns, all their messages are committed and no
 /// more can be added.
-pub(crate) async fn seal(control: &Control, names: &[TopicName]) -> Result<()> {
+pub(crate) async fn seal(control: &ControlPlane, names: &[TopicName]) -> Result<()> {
     for (name, answer) in control
         .cores
         .ask_topics(names, || TopicRequest::Terminate)
         .await?
     {
         match answer {
-            Answer::Id { .. } => {}
+            AdminResponse::Id { .. } => {}
             // Always return a retryable error. Abandoning the operation would leave a sealed
             // segment listed as active in the layout.
             other => {
-                let why = error::of_answer(name, "", other).to_string();
+                let why = error::from_topic_answer(name, "", other).to_string();
                 return Err(error::unavailable(&format!(
                     "{name} is not sealed yet: {why}"
                 )));
@@ -105,12 +105,12 @@ pub(crate) async fn seal(control: &Control, names: &[TopicName]) -> Result<()> {
 /// segments: a reader at the end of a sealed segment continues with its children, so nothing may be
 /// appended to the parent later.
 async fn change_layout(
-    control: &Control,
+    control: &ControlPlane,
     name: &TopicName,
     epoch: u64,
-    change: Change,
+    change: LayoutChange,
 ) -> Result<()> {
-    let stored = StoredTopic::load(control, name).await?;
+    let stored = StoredScalableTopic::load(control, name).await?;
     // A different epoch does not prove that the change was made, because a restore also raises the
     // epoch.
     let is_active = |id: &u64| stored.record.segment(*id).is_some_and(|it| it.is_active());
@@ -149,22 +149,26 @@ async fn change_layout(
 
 /// Deletes sealed segments. The segments are removed from the layout first, so that no client
 /// recreates them.
-async fn retire(control: &Control, name: &TopicName, segments: &[(u64, TopicName)]) -> Result<()> {
-    let stored = StoredTopic::load(control, name).await?;
+async fn retire(
+    control: &ControlPlane,
+    name: &TopicName,
+    segments: &[(u64, TopicName)],
+) -> Result<()> {
+    let stored = StoredScalableTopic::load(control, name).await?;
     let (ids, topics): (Vec<u64>, Vec<TopicName>) = segments.iter().cloned().unzip();
     let next = stored.record.without(&ids);
     stored.replace(control, &next).await?;
     if !next.has_partitions() {
         control
             .store
-            .delete(Metadata::partitioned_entry(name, 0).0)
+            .delete(CoreMetadataCache::partitioned_entry(name, 0).0)
             .await?;
     }
     delete_topics(control, &topics).await?;
     for id in &ids {
         control
             .store
-            .delete_all(vec![KeySet::Below(drained_key(name, *id, ""))])
+            .delete_all(vec![MetadataKeySet::Below(drained_key(name, *id, ""))])
             .await?;
     }
     tracing::info!(topic = name.scalable(), segments = ?ids, "deleted sealed segments that are no longer needed");
@@ -173,7 +177,7 @@ async fn retire(control: &Control, name: &TopicName, segments: &[(u64, TopicName
 
 /// Deletes a scalable topic. Its record is deleted last, because the record prevents an ordinary
 /// topic from taking the name.
-async fn delete(control: &Control, name: &TopicName, when: When) -> Result<()> {
+async fn delete(control: &ControlPlane, name: &TopicName, when: DeletionCondition) -> Result<()> {
     let Some(stored) = control.store.get(record_key(name)).await? else {
         return Ok(());
     };

@@ -1,20 +1,21 @@
 //! Subscriptions of scalable topics. Each subscription is a key in the metadata store, plus a
 //! cursor on every segment.
 
-use crate::intents::{Intent, Turn};
-use crate::scalable::{ScalableCall, StoredTopic};
+use crate::intents::{AdminOperationIntent, ScopedMetadataLock};
+use crate::scalable::{ScalableTopicOperation, StoredScalableTopic};
 use crate::subscriptions::CONNECTED;
-use crate::{Control, Result, error, policies};
-use vela_engine::admin::{Answer, SubscriptionRequest, TopicRequest};
+use crate::{ControlPlane, Result, error, policies};
+use vela_engine::admin::{AdminResponse, SubscriptionRequest, TopicRequest};
 use vela_engine::cost;
 use vela_engine::metadata::scalable::{
-    MAX_SUBSCRIPTION_NAME, Registration, drained_key, subscription_key, subscription_refusal,
+    MAX_SUBSCRIPTION_NAME, ScalableSubscriptionRecord, drained_key, subscription_key,
+    subscription_refusal,
 };
 use vela_engine::name::TopicName;
 use vela_limiter::{Kind, Owner};
 use vela_metadata::Table;
 
-async fn is_registered(control: &Control, topic: &TopicName, name: &str) -> Result<bool> {
+async fn is_registered(control: &ControlPlane, topic: &TopicName, name: &str) -> Result<bool> {
     Ok(name.len() <= MAX_SUBSCRIPTION_NAME
         && control
             .store
@@ -25,9 +26,14 @@ async fn is_registered(control: &Control, topic: &TopicName, name: &str) -> Resu
 
 /// Creates a subscription for queue or stream consumers at the earliest message, unless the
 /// subscription exists.
-pub async fn create(control: &Control, topic: &TopicName, name: &str, queue: bool) -> Result<()> {
-    let _turn = Turn::of_topic(control, topic).await?;
-    let stored = StoredTopic::load(control, topic).await?;
+pub async fn create(
+    control: &ControlPlane,
+    topic: &TopicName,
+    name: &str,
+    queue: bool,
+) -> Result<()> {
+    let _turn = ScopedMetadataLock::of_topic(control, topic).await?;
+    let stored = StoredScalableTopic::load(control, topic).await?;
     if !is_registered(control, topic, name).await? {
         let count = control
             .store
@@ -50,7 +56,7 @@ pub async fn create(control: &Control, topic: &TopicName, name: &str, queue: boo
             .account
             .admit(Kind::Topics, Owner::tenant(topic.tenant()), bytes);
         admitted.map_err(|cause| error::unavailable(&cause.to_string()))?;
-        let registration = Registration {
+        let registration = ScalableSubscriptionRecord {
             since: 0,
             queue,
             properties: Vec::new(),
@@ -65,23 +71,29 @@ pub async fn create(control: &Control, topic: &TopicName, name: &str, queue: boo
 }
 
 /// Deletes a subscription, if it exists, and closes its consumers.
-pub async fn unsubscribe(control: &Control, topic: &TopicName, name: &str) -> Result<()> {
-    let turn = Turn::of_topic(control, topic).await?;
-    StoredTopic::load(control, topic).await?;
+pub async fn unsubscribe(control: &ControlPlane, topic: &TopicName, name: &str) -> Result<()> {
+    let turn = ScopedMetadataLock::of_topic(control, topic).await?;
+    StoredScalableTopic::load(control, topic).await?;
     if name.len() > MAX_SUBSCRIPTION_NAME {
         return Ok(());
     }
     let (topic, subscription) = (topic.clone(), name.to_owned());
-    turn.run(Intent::Scalable(ScalableCall::Unsubscribe {
-        topic,
-        subscription,
-    }))
+    turn.run(AdminOperationIntent::Scalable(
+        ScalableTopicOperation::Unsubscribe {
+            topic,
+            subscription,
+        },
+    ))
     .await
 }
 
 /// Deletes a subscription from all scalable topics of a namespace. Stops at the first topic where
 /// the subscription has consumers.
-pub async fn unsubscribe_namespace(control: &Control, namespace: &str, name: &str) -> Result<()> {
+pub async fn unsubscribe_namespace(
+    control: &ControlPlane,
+    namespace: &str,
+    name: &str,
+) -> Result<()> {
     for local in control
         .store
         .names(&Table::Scalable.below(namespace))
@@ -92,8 +104,8 @@ pub async fn unsubscribe_namespace(control: &Control, namespace: &str, name: &st
         if !is_registered(control, &topic, name).await? {
             continue;
         }
-        for segment in StoredTopic::load(control, &topic).await?.topics() {
-            if let Answer::Stats(stats) = control
+        for segment in StoredScalableTopic::load(control, &topic).await?.topics() {
+            if let AdminResponse::Stats(stats) = control
                 .cores
                 .ask(&segment, TopicRequest::Stats { oldest: false })
                 .await?
@@ -105,7 +117,7 @@ pub async fn unsubscribe_namespace(control: &Control, namespace: &str, name: &st
                 return Err(error::precondition(CONNECTED));
             }
         }
-        error::unless_refused(unsubscribe(control, &topic, name).await)?;
+        error::ignore_rejection(unsubscribe(control, &topic, name).await)?;
     }
     Ok(())
 }
@@ -117,28 +129,28 @@ fn about(name: &str, request: SubscriptionRequest) -> TopicRequest {
 
 /// Executes the steps that delete a subscription. The metadata key is deleted first, because the
 /// segments would otherwise recreate their cursors.
-pub(crate) async fn delete(control: &Control, topic: &TopicName, name: &str) -> Result<()> {
+pub(crate) async fn delete(control: &ControlPlane, topic: &TopicName, name: &str) -> Result<()> {
     control.store.delete(subscription_key(topic, name)).await?;
-    let topics = StoredTopic::load(control, topic).await?.topics();
+    let topics = StoredScalableTopic::load(control, topic).await?.topics();
     let request = || about(name, SubscriptionRequest::Delete { force: true });
     for (segment, answer) in control.cores.ask_topics(&topics, request).await? {
         match answer {
-            Answer::Done | Answer::NoTopic | Answer::NoSubscription => {}
+            AdminResponse::Done | AdminResponse::NoTopic | AdminResponse::NoSubscription => {}
             // A consumer has subscribed again.
-            Answer::Conflict(_) if is_registered(control, topic, name).await? => {}
-            Answer::Conflict(_) => {
+            AdminResponse::Conflict(_) if is_registered(control, topic, name).await? => {}
+            AdminResponse::Conflict(_) => {
                 return Err(error::unavailable(&format!(
                     "The broker of {segment} has not seen the deletion yet"
                 )));
             }
-            other => return Err(error::of_answer(segment, name, other)),
+            other => return Err(error::from_topic_answer(segment, name, other)),
         }
     }
     forget_drained(control, topic, name).await
 }
 
 /// Deletes the metadata keys that mark segments as fully consumed (drained) by a subscription.
-async fn forget_drained(control: &Control, topic: &TopicName, name: &str) -> Result<()> {
+async fn forget_drained(control: &ControlPlane, topic: &TopicName, name: &str) -> Result<()> {
     for key in control
         .store
         .names(&Table::Drained.below(topic.path()))
@@ -157,13 +169,13 @@ async fn forget_drained(control: &Control, topic: &TopicName, name: &str) -> Res
 /// because moving a cursor after a restart would skip or repeat messages that the caller did not
 /// intend. The metadata lock keeps the layout unchanged.
 pub async fn move_cursors(
-    control: &Control,
+    control: &ControlPlane,
     topic: &TopicName,
     name: &str,
     request: SubscriptionRequest,
 ) -> Result<()> {
-    let _turn = Turn::of_topic(control, topic).await?;
-    let StoredTopic { record, .. } = StoredTopic::load(control, topic).await?;
+    let _turn = ScopedMetadataLock::of_topic(control, topic).await?;
+    let StoredScalableTopic { record, .. } = StoredScalableTopic::load(control, topic).await?;
     if !is_registered(control, topic, name).await? {
         let topic = topic.scalable();
         return Err(error::not_found(&format!(
@@ -187,7 +199,7 @@ pub async fn move_cursors(
 }
 
 async fn ask_each(
-    control: &Control,
+    control: &ControlPlane,
     segments: &[TopicName],
     name: &str,
     request: &SubscriptionRequest,
@@ -195,8 +207,8 @@ async fn ask_each(
     let request = || about(name, request.clone());
     for (segment, answer) in control.cores.ask_topics(segments, request).await? {
         match answer {
-            Answer::Done | Answer::NoTopic => {}
-            other => return Err(error::of_answer(segment, name, other)),
+            AdminResponse::Done | AdminResponse::NoTopic => {}
+            other => return Err(error::from_topic_answer(segment, name, other)),
         }
     }
     Ok(())

@@ -12,11 +12,11 @@ use std::time::Duration;
 use futures_util::future::select_ok;
 use tokio::sync::OnceCell;
 use tokio::time::{Instant, sleep, timeout_at};
-use vela_control::ErrorKind;
-use vela_control::host::CallError;
+use vela_control::ControlErrorKind;
+use vela_control::host::BrokerCallError;
 use vela_engine::cluster::BrokerId;
 
-use super::peers::Peers;
+use super::peers::PeerBrokerClient;
 
 /// Name of the inter-broker call that asks a peer to call back. The request holds the caller's id.
 /// The response is the error, if the caller is unreachable.
@@ -34,12 +34,12 @@ const WARN_AFTER: Duration = Duration::from_secs(10);
 
 /// Records whether another broker has successfully called this broker.
 #[derive(Default)]
-pub(crate) struct CallBack(OnceCell<()>);
+pub(crate) struct ReachabilityCheck(OnceCell<()>);
 
-impl CallBack {
+impl ReachabilityCheck {
     /// Returns whether a peer has called this broker, and requests such a call if none has.
     /// Concurrent probes wait for each other.
-    pub(crate) async fn has_come(&self, peers: &Peers) -> bool {
+    pub(crate) async fn has_come(&self, peers: &PeerBrokerClient) -> bool {
         let deadline = Instant::now() + LIMIT;
         let outcome = timeout_at(deadline, self.0.get_or_try_init(|| ask(peers, deadline))).await;
         let outcome = outcome.unwrap_or_else(|late| Err(late.to_string()));
@@ -49,14 +49,18 @@ impl CallBack {
     }
 }
 
-async fn ask(peers: &Peers, deadline: Instant) -> Result<(), String> {
-    let map = peers.cluster.now();
+async fn ask(peers: &PeerBrokerClient, deadline: Instant) -> Result<(), String> {
+    let map = peers.cluster.current_map();
     let (me, mut calls) = (map.me, Vec::new());
     for id in map.brokers.iter().map(|it| it.id).filter(|id| *id != me) {
         calls.push(Box::pin(async move {
             match peers.call(id, CALL_BACK, &me, deadline).await {
                 // Treat as success: earlier releases do not support this call.
-                Err(CallError::Answered(error)) if error.kind() == ErrorKind::Unsupported => Ok(()),
+                Err(BrokerCallError::Answered(error))
+                    if error.kind() == ControlErrorKind::Unsupported =>
+                {
+                    Ok(())
+                }
                 outcome => outcome.unwrap_or_else(|error| Err(error.to_string())),
             }
         }));
@@ -67,18 +71,21 @@ async fn ask(peers: &Peers, deadline: Instant) -> Result<(), String> {
     select_ok(calls).await.map(drop)
 }
 
-pub(super) async fn answer(peers: Option<&Peers>, caller: BrokerId) -> Result<(), String> {
+pub(super) async fn answer(
+    peers: Option<&PeerBrokerClient>,
+    caller: BrokerId,
+) -> Result<(), String> {
     let peers = peers.ok_or("this broker is not part of a cluster")?;
     ping(peers, caller).await
 }
 
-async fn ping(peers: &Peers, broker: BrokerId) -> Result<(), String> {
+async fn ping(peers: &PeerBrokerClient, broker: BrokerId) -> Result<(), String> {
     match peers
         .call(broker, PING, &(), Instant::now() + LIMIT / 2)
         .await
     {
         // Treat as success: earlier releases do not support this call.
-        Err(CallError::Answered(error)) if error.kind() == ErrorKind::Unsupported => {}
+        Err(BrokerCallError::Answered(error)) if error.kind() == ControlErrorKind::Unsupported => {}
         outcome => outcome.map_err(|error| error.to_string())?,
     }
     peers.cluster.node.note_called(broker);
@@ -86,11 +93,11 @@ async fn ping(peers: &Peers, broker: BrokerId) -> Result<(), String> {
 }
 
 /// Calls each new cluster member until that member responds.
-pub(crate) async fn call_new_members(peers: Arc<Peers>) {
+pub(crate) async fn call_new_members(peers: Arc<PeerBrokerClient>) {
     let mut known = BTreeSet::new();
     loop {
         let changed = peers.cluster.members_changed();
-        let map = peers.cluster.now();
+        let map = peers.cluster.current_map();
         let members = BTreeSet::from_iter(
             map.brokers
                 .iter()
@@ -105,10 +112,14 @@ pub(crate) async fn call_new_members(peers: Arc<Peers>) {
     }
 }
 
-async fn call_until_answered(peers: Arc<Peers>, id: BrokerId) {
+async fn call_until_answered(peers: Arc<PeerBrokerClient>, id: BrokerId) {
     let mut warn_at = Some(Instant::now() + WARN_AFTER);
     while let Err(error) = ping(&peers, id).await
-        && let Some(name) = peers.cluster.now().peer(id).map(|it| it.name.clone())
+        && let Some(name) = peers
+            .cluster
+            .current_map()
+            .peer(id)
+            .map(|it| it.name.clone())
     {
         if warn_at.take_if(|at| *at <= Instant::now()).is_some() {
             tracing::warn!(peer = %name, error, "another broker does not answer requests, so it gets no shards: check its certificate and advertisedAddress");

@@ -21,8 +21,8 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::convert::Infallible;
 use vela_control::engine_calls;
-use vela_control::forward::{self, ShardCall};
-use vela_engine::admin::Answer;
+use vela_control::forward::{self, ForwardedShardRequest};
+use vela_engine::admin::AdminResponse;
 
 /// Runs the handler of the inter-broker call `name`.
 async fn dispatch(api: &ApiState, name: &str, body: &[u8]) -> ApiResult {
@@ -46,9 +46,9 @@ async fn dispatch(api: &ApiState, name: &str, body: &[u8]) -> ApiResult {
     }
 }
 
-fn shard_call(name: &str, body: &[u8]) -> Result<ShardCall, ApiError> {
+fn shard_call(name: &str, body: &[u8]) -> Result<ForwardedShardRequest, ApiError> {
     match name {
-        SHARD => Ok(ShardCall {
+        SHARD => Ok(ForwardedShardRequest {
             request: read(body)?,
             fence: None,
         }),
@@ -56,10 +56,10 @@ fn shard_call(name: &str, body: &[u8]) -> Result<ShardCall, ApiError> {
     }
 }
 
-async fn answer_of_shard(api: &ApiState, call: ShardCall) -> ApiResult {
+async fn answer_of_shard(api: &ApiState, call: ForwardedShardRequest) -> ApiResult {
     let mut answer = forward::answer(&api.cores, call).await?;
-    if let (Answer::Stats(stats), Some(peers)) = (&mut answer, &api.peers) {
-        let name = super::own_name(&peers.cluster.now()).to_owned();
+    if let (AdminResponse::Stats(stats), Some(peers)) = (&mut answer, &api.peers) {
+        let name = super::own_name(&peers.cluster.current_map()).to_owned();
         crate::stats::prepare_for_peer(&api.cores, stats, name).await?;
     }
     write(answer)

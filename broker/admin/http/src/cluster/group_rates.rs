@@ -4,16 +4,18 @@
 //! its peers for their usage, and deducts that from its own tokens. A broker always keeps an equal
 //! share of the rate, so that no broker starves another.
 
-use super::peers::Peers;
+use super::peers::PeerBrokerClient;
 use crate::ApiState;
 use crate::response::{ApiError, unexpected};
 use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
-use vela_engine::admin::{Answer, GroupCharge, GroupUsage, Request};
+use vela_engine::admin::{
+    AdminRequest, AdminResponse, RemoteResourceGroupUsage, ResourceGroupUsage,
+};
 use vela_engine::cluster::BrokerId;
 
-/// Name of the inter-broker call that returns a peer's resource group [`Counters`].
+/// Name of the inter-broker call that returns a peer's resource group [`UsageByResourceGroup`].
 pub(super) const GROUP_USAGE: &str = "group-usage";
 /// Interval between usage exchanges, and the timeout for a peer's response. The usage of a peer
 /// that times out is not charged.
@@ -21,13 +23,13 @@ const INTERVAL: Duration = Duration::from_millis(250);
 /// Polling interval while this broker has not used any rate-limited resource group.
 const IDLE: Duration = Duration::from_secs(1);
 
-type Counters = BTreeMap<String, GroupUsage>;
+type UsageByResourceGroup = BTreeMap<String, ResourceGroupUsage>;
 
-pub(super) async fn own_usage(api: &ApiState) -> Result<Counters, ApiError> {
-    let requests = api.cores.ids().map(|core| (core, Request::GroupUsage));
-    let mut all = Counters::new();
+pub(super) async fn own_usage(api: &ApiState) -> Result<UsageByResourceGroup, ApiError> {
+    let requests = api.cores.ids().map(|core| (core, AdminRequest::GroupUsage));
+    let mut all = UsageByResourceGroup::new();
     for answer in api.cores.ask_all(requests.collect()).await? {
-        let Answer::GroupUsage(groups) = answer else {
+        let AdminResponse::GroupUsage(groups) = answer else {
             return Err(unexpected(&answer));
         };
         for (group, usage) in groups {
@@ -52,7 +54,7 @@ pub(crate) async fn share(api: ApiState) {
             continue;
         }
         let now = (Instant::now(), usage_of(peers).await);
-        let charges = Request::ChargeGroups(charges(&last.1, &now.1, now.0 - last.0));
+        let charges = AdminRequest::ChargeGroups(charges(&last.1, &now.1, now.0 - last.0));
         // All cores share the token buckets, so charging one core is enough.
         if api.cores.ask_core(0, charges).await.is_err() {
             tracing::debug!("the usage of resource groups on other brokers was not charged");
@@ -62,7 +64,7 @@ pub(crate) async fn share(api: ApiState) {
     }
 }
 
-async fn usage_of(peers: &Peers) -> BTreeMap<BrokerId, Counters> {
+async fn usage_of(peers: &PeerBrokerClient) -> BTreeMap<BrokerId, UsageByResourceGroup> {
     let answers = peers
         .call_all(GROUP_USAGE, &(), Instant::now() + INTERVAL)
         .await;
@@ -75,21 +77,23 @@ async fn usage_of(peers: &Peers) -> BTreeMap<BrokerId, Counters> {
 /// Returns the increase of each group's usage counters, summed over the brokers that responded to
 /// both queries.
 fn charges(
-    before: &BTreeMap<BrokerId, Counters>,
-    now: &BTreeMap<BrokerId, Counters>,
+    before: &BTreeMap<BrokerId, UsageByResourceGroup>,
+    now: &BTreeMap<BrokerId, UsageByResourceGroup>,
     span: Duration,
-) -> Vec<GroupCharge> {
-    let mut charges: BTreeMap<&str, GroupCharge> = BTreeMap::new();
+) -> Vec<RemoteResourceGroupUsage> {
+    let mut charges: BTreeMap<&str, RemoteResourceGroupUsage> = BTreeMap::new();
     for (before, now) in now
         .iter()
         .filter_map(|(id, now)| Some((before.get(id)?, now)))
     {
         for (group, now) in now {
-            let charge = charges.entry(group).or_insert_with(|| GroupCharge {
-                group: group.clone(),
-                span_ms: span.as_millis() as u64,
-                ..GroupCharge::default()
-            });
+            let charge = charges
+                .entry(group)
+                .or_insert_with(|| RemoteResourceGroupUsage {
+                    group: group.clone(),
+                    span_ms: span.as_millis() as u64,
+                    ..RemoteResourceGroupUsage::default()
+                });
             let counters = now
                 .iter()
                 .zip(before.get(group).copied().unwrap_or_default());

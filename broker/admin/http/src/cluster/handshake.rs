@@ -9,8 +9,8 @@
 //! cannot be relayed to another broker. The secret itself is never sent. The connection then
 //! switches to HTTP/2, with routes that clients cannot reach.
 
-use super::Cluster;
-use super::peers::Peers;
+use super::ClusterContext;
+use super::peers::PeerBrokerClient;
 use crate::server::{ConnectionPermit, PendingLogin};
 use crate::{ApiState, response};
 use axum::body::Body;
@@ -28,8 +28,8 @@ use std::error::Error;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use vela_client::TlsOptions;
 use vela_config::Settings;
-use vela_engine::cluster::{BrokerId, Peer};
-use vela_net::{Dialer, Progress};
+use vela_engine::cluster::{BrokerId, ClusterBroker};
+use vela_net::{ConnectionActivity, TcpDialer};
 use vela_security::unauthenticated::TIMEOUT;
 
 const PATH: &str = "/vela/peer";
@@ -39,25 +39,25 @@ const PROOF: &str = "x-vela-peer-proof";
 /// Length of a nonce, and of a signature, in bytes.
 const SIZE: usize = 32;
 
-pub(crate) type Fault = Box<dyn Error + Send + Sync>;
-type Nonce = [u8; SIZE];
+pub(crate) type BoxedError = Box<dyn Error + Send + Sync>;
+type HandshakeNonce = [u8; SIZE];
 
 #[derive(Clone, Copy)]
-enum Step {
+enum PeerHandshakeStep {
     Call = 1,
     Accept = 2,
     Confirm = 3,
 }
 
 /// The handshake data that both brokers sign, with the signing key.
-struct Transcript {
+struct HandshakeTranscript {
     key: hmac::Key,
     called: BrokerId,
     nonces: Vec<u8>,
 }
 
-impl Transcript {
-    fn new(cluster: &Cluster, called: BrokerId) -> Self {
+impl HandshakeTranscript {
+    fn new(cluster: &ClusterContext, called: BrokerId) -> Self {
         Self {
             key: hmac::Key::new(hmac::HMAC_SHA256, &cluster.secret),
             called,
@@ -65,23 +65,23 @@ impl Transcript {
         }
     }
 
-    fn text(&self, step: Step) -> Vec<u8> {
+    fn text(&self, step: PeerHandshakeStep) -> Vec<u8> {
         let called = self.called.to_be_bytes();
         [PROTOCOL.as_bytes(), &[step as u8], &called, &self.nonces].concat()
     }
 
-    fn sign(&self, step: Step) -> hmac::Tag {
+    fn sign(&self, step: PeerHandshakeStep) -> hmac::Tag {
         hmac::sign(&self.key, &self.text(step))
     }
 
     /// Verifies a signature in constant time.
-    fn is_signed(&self, step: Step, signature: &[u8]) -> bool {
+    fn is_signed(&self, step: PeerHandshakeStep, signature: &[u8]) -> bool {
         hmac::verify(&self.key, &self.text(step), signature).is_ok()
     }
 
     /// Adds a fresh nonce to the transcript, and returns the value for the [`PROOF`] header.
-    fn prove(&mut self, step: Step) -> Result<String, Fault> {
-        let mut nonce = Nonce::default();
+    fn prove(&mut self, step: PeerHandshakeStep) -> Result<String, BoxedError> {
+        let mut nonce = HandshakeNonce::default();
         let drawn = SystemRandom::new().fill(&mut nonce);
         drawn.map_err(|_| "the operating system's random number generator failed")?;
         self.nonces.extend(nonce);
@@ -89,7 +89,7 @@ impl Transcript {
     }
 
     /// Adds the peer's nonce to the transcript, and verifies the peer's signature.
-    fn is_proven(&mut self, step: Step, headers: &HeaderMap) -> bool {
+    fn is_proven(&mut self, step: PeerHandshakeStep, headers: &HeaderMap) -> bool {
         let proof = headers.get(PROOF);
         let proof = proof.and_then(|text| BASE64_STANDARD.decode(text).ok());
         let parts = proof.as_deref().and_then(|it| it.split_at_checked(SIZE));
@@ -102,17 +102,17 @@ impl Transcript {
 
 /// Connects to a peer's web port and performs the handshake. Uses TLS if the peer has a TLS port.
 pub(super) async fn connect(
-    cluster: &Cluster,
-    peer: &Peer,
+    cluster: &ClusterContext,
+    peer: &ClusterBroker,
     settings: &Settings,
-    progress: &Progress,
-) -> Result<Upgraded, Fault> {
+    progress: &ConnectionActivity,
+) -> Result<Upgraded, BoxedError> {
     let host = peer.service.advertised.as_deref().unwrap_or_default();
     let port = match peer.web_port_tls {
         0 => peer.web_port,
         port => port,
     };
-    let socket = progress.track(Dialer::new(host, port).connect().await?);
+    let socket = progress.track(TcpDialer::new(host, port).connect().await?);
     if peer.web_port_tls == 0 {
         return upgrade(cluster, peer, socket).await;
     }
@@ -147,16 +147,16 @@ fn tls_options(settings: &Settings) -> TlsOptions {
 }
 
 async fn upgrade(
-    cluster: &Cluster,
-    peer: &Peer,
+    cluster: &ClusterContext,
+    peer: &ClusterBroker,
     stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
-) -> Result<Upgraded, Fault> {
-    let mut transcript = Transcript::new(cluster, peer.id);
+) -> Result<Upgraded, BoxedError> {
+    let mut transcript = HandshakeTranscript::new(cluster, peer.id);
     let request = Request::get(PATH)
         .header(header::HOST, &peer.name)
         .header(header::CONNECTION, "upgrade")
         .header(header::UPGRADE, PROTOCOL)
-        .header(PROOF, transcript.prove(Step::Call)?)
+        .header(PROOF, transcript.prove(PeerHandshakeStep::Call)?)
         .body(Body::empty())?;
     let (mut sender, connection) =
         hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
@@ -164,7 +164,7 @@ async fn upgrade(
         let response = sender.send_request(request).await?;
         let status = response.status();
         if status != StatusCode::SWITCHING_PROTOCOLS
-            || !transcript.is_proven(Step::Accept, response.headers())
+            || !transcript.is_proven(PeerHandshakeStep::Accept, response.headers())
         {
             return Err(
                 format!("another process is using its port, and responds with {status}").into(),
@@ -172,24 +172,24 @@ async fn upgrade(
         }
         let mut stream = TokioIo::new(hyper::upgrade::on(response).await?);
         stream
-            .write_all(transcript.sign(Step::Confirm).as_ref())
+            .write_all(transcript.sign(PeerHandshakeStep::Confirm).as_ref())
             .await?;
         stream.flush().await?;
-        Ok::<_, Fault>(stream.into_inner())
+        Ok::<_, BoxedError>(stream.into_inner())
     };
     let driven = async { Ok(connection.with_upgrades().await?) };
     tokio::try_join!(exchange, driven).map(|(stream, ())| stream)
 }
 
 /// The function that serves an authenticated peer connection.
-type ServePeer = fn(ApiState, hyper::upgrade::Upgraded) -> BoxFuture<'static, ()>;
+type PeerConnectionHandler = fn(ApiState, hyper::upgrade::Upgraded) -> BoxFuture<'static, ()>;
 
 /// Handles handshake requests from peer brokers, and passes all other requests to `next`.
 pub(super) async fn accept(
     api: ApiState,
     request: Request,
     next: Next,
-    serve: ServePeer,
+    serve: PeerConnectionHandler,
 ) -> Response {
     let refuse = |status, text| {
         (
@@ -206,12 +206,17 @@ pub(super) async fn accept(
     next.run(request).await
 }
 
-fn admit(api: ApiState, peers: &Peers, mut request: Request, serve: ServePeer) -> Option<Response> {
-    let mut transcript = Transcript::new(&peers.cluster, peers.cluster.now().me);
-    if !transcript.is_proven(Step::Call, request.headers()) {
+fn admit(
+    api: ApiState,
+    peers: &PeerBrokerClient,
+    mut request: Request,
+    serve: PeerConnectionHandler,
+) -> Option<Response> {
+    let mut transcript = HandshakeTranscript::new(&peers.cluster, peers.cluster.current_map().me);
+    if !transcript.is_proven(PeerHandshakeStep::Call, request.headers()) {
         return None;
     }
-    let proof = match transcript.prove(Step::Accept) {
+    let proof = match transcript.prove(PeerHandshakeStep::Accept) {
         Ok(proof) => proof,
         Err(error) => return Some(response::internal(&error.to_string())),
     };
@@ -224,8 +229,8 @@ fn admit(api: ApiState, peers: &Peers, mut request: Request, serve: ServePeer) -
         let _permit = permit;
         let (mut stream, mut signature) = (TokioIo::new(upgraded.await?), [0; SIZE]);
         stream.read_exact(&mut signature).await?;
-        match transcript.is_signed(Step::Confirm, &signature) {
-            true => Ok::<_, Fault>(stream.into_inner()),
+        match transcript.is_signed(PeerHandshakeStep::Confirm, &signature) {
+            true => Ok::<_, BoxedError>(stream.into_inner()),
             false => Err("the signature is wrong".into()),
         }
     };

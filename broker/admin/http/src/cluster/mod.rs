@@ -17,7 +17,7 @@ use crate::ApiState;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
-use vela_cluster::Status;
+use vela_cluster::ClusterNodeStatus;
 use vela_engine::cluster::{BrokerId, ClusterMap};
 
 /// Time that a health check, metrics scrape or diagnosis waits for the local cluster node's status.
@@ -25,31 +25,31 @@ const STATUS_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The HTTP server's view of the cluster.
 #[derive(Clone)]
-pub struct Cluster {
+pub struct ClusterContext {
     /// The live brokers and the owner of each shard.
     pub map: watch::Receiver<Arc<ClusterMap>>,
     /// Handle to this broker's cluster node, which manages its lease, journal and shards.
-    pub node: vela_cluster::Handle,
+    pub node: vela_cluster::ClusterNodeHandle,
     /// A random secret that all brokers share and use to authenticate each other.
     pub secret: Arc<[u8]>,
 }
 
-impl Cluster {
+impl ClusterContext {
     /// Returns the current cluster map.
-    pub(crate) fn now(&self) -> Arc<ClusterMap> {
+    pub(crate) fn current_map(&self) -> Arc<ClusterMap> {
         Arc::clone(&self.map.borrow())
     }
 
     /// Returns the status of this broker's cluster node, or the reason why the status is
     /// unavailable.
-    pub(crate) async fn status(&self) -> Result<Status, String> {
+    pub(crate) async fn status(&self) -> Result<ClusterNodeStatus, String> {
         let status = tokio::time::timeout(STATUS_TIMEOUT, self.node.status()).await;
         status.unwrap_or_else(|_| Err("its cluster thread does not respond".to_owned()))
     }
 
     /// Returns whether this broker is the leader, that is, the oldest live broker.
     pub(crate) fn is_leader(&self) -> bool {
-        let map = self.now();
+        let map = self.current_map();
         map.brokers.first().is_some_and(|first| first.id == map.me)
     }
 
@@ -57,7 +57,7 @@ impl Cluster {
     /// this call.
     pub(crate) fn members_changed(&self) -> impl Future<Output = ()> {
         let ids = |map: &ClusterMap| Vec::from_iter(map.brokers.iter().map(|each| each.id));
-        let before = ids(&self.now());
+        let before = ids(&self.current_map());
         self.until(move |map| ids(map) != before)
     }
 

@@ -6,10 +6,10 @@
 //! metadata lock, or wait for anything that is held during calls to peers. The locks on REST
 //! producer names are the exception: all brokers acquire them in the same order.
 
-use super::Cluster;
-use super::handshake::{self, Fault};
-use crate::Broker;
-use crate::pool::{MemoryPool, Pool};
+use super::ClusterContext;
+use super::handshake::{self, BoxedError};
+use crate::HttpBrokerAccess;
+use crate::pool::{FairPermitPool, MemoryPool};
 use crate::response::{self};
 use axum::body::{Body, HttpBody};
 use axum::http::{Request, Response};
@@ -26,11 +26,11 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, timeout_at};
-use vela_control::ErrorKind;
-use vela_control::host::CallError;
-use vela_engine::cluster::{BrokerId, Peer};
+use vela_control::ControlErrorKind;
+use vela_control::host::BrokerCallError;
+use vela_engine::cluster::{BrokerId, ClusterBroker};
 use vela_limiter::Owner;
-use vela_net::Progress;
+use vela_net::ConnectionActivity;
 
 /// Names of the inter-broker calls that forward a shard request: without, and with, the fencing
 /// token of a multi-step operation.
@@ -72,11 +72,11 @@ const CONNECT_PAUSE: Duration = Duration::from_millis(100);
 pub(crate) type PeerStream = (TokioIo<Upgraded>, OwnedSemaphorePermit);
 
 /// Client for calls to the other brokers of the cluster.
-pub(crate) struct Peers {
-    pub(crate) cluster: Cluster,
-    pub(crate) call_back: super::call_back::CallBack,
-    broker: Arc<dyn Broker>,
-    links: Mutex<BTreeMap<BrokerId, Arc<Link>>>,
+pub(crate) struct PeerBrokerClient {
+    pub(crate) cluster: ClusterContext,
+    pub(crate) call_back: super::call_back::ReachabilityCheck,
+    broker: Arc<dyn HttpBrokerAccess>,
+    links: Mutex<BTreeMap<BrokerId, Arc<PeerBrokerLink>>>,
     /// Memory pools for responses sent to peers and received from peers. With a single pool, two
     /// brokers could deadlock, each waiting for the other to read.
     pub(super) outgoing: MemoryPool,
@@ -84,37 +84,37 @@ pub(crate) struct Peers {
 }
 
 /// The connection to one peer broker, with its concurrency limits.
-pub(super) struct Link {
-    pub(super) peer: Peer,
-    connection: tokio::sync::Mutex<Connection>,
-    calls: Pool,
+pub(super) struct PeerBrokerLink {
+    pub(super) peer: ClusterBroker,
+    connection: tokio::sync::Mutex<PeerConnectionState>,
+    calls: FairPermitPool,
     tunnels: Arc<Semaphore>,
 }
 
-enum Connection {
+enum PeerConnectionState {
     None,
-    Open(SendRequest<Body>, Progress),
+    Open(SendRequest<Body>, ConnectionActivity),
     /// The time and the error of the last failed connection attempt.
     Failed(Instant, String),
 }
 
-impl Link {
-    pub(super) fn not_sent(&self, why: impl fmt::Display) -> CallError {
-        CallError::NotSent(format!(
+impl PeerBrokerLink {
+    pub(super) fn not_sent(&self, why: impl fmt::Display) -> BrokerCallError {
+        BrokerCallError::NotSent(format!(
             "Broker {} cannot be reached: {why}",
             self.peer.name
         ))
     }
 
-    pub(super) fn lost(&self, why: impl fmt::Display) -> CallError {
-        CallError::Lost(format!("Broker {} did not answer: {why}", self.peer.name))
+    pub(super) fn lost(&self, why: impl fmt::Display) -> BrokerCallError {
+        BrokerCallError::Lost(format!("Broker {} did not answer: {why}", self.peer.name))
     }
 
-    /// Returns the body of a successful response, or converts an error response to a [`CallError`].
+    /// Returns the body of a successful response, or converts an error response to a [`BrokerCallError`].
     pub(super) async fn body(
         &self,
         response: Response<Incoming>,
-    ) -> Result<bytes::Bytes, CallError> {
+    ) -> Result<bytes::Bytes, BrokerCallError> {
         let status = response.status();
         let body = axum::body::to_bytes(Body::new(response.into_body()), MESSAGE_MAX).await;
         let body = body.map_err(|error| self.lost(error))?;
@@ -125,14 +125,14 @@ impl Link {
         let reason = error.get("reason").and_then(Value::as_str);
         let reason = reason.unwrap_or(status.as_str());
         let text = format!("Broker {}: {reason}", self.peer.name);
-        Err(CallError::Answered(
+        Err(BrokerCallError::Answered(
             response::error_kind(status).with(&text),
         ))
     }
 }
 
-impl Peers {
-    pub(crate) fn new(cluster: Cluster, broker: Arc<dyn Broker>) -> Self {
+impl PeerBrokerClient {
+    pub(crate) fn new(cluster: ClusterContext, broker: Arc<dyn HttpBrokerAccess>) -> Self {
         Self {
             cluster,
             outgoing: MemoryPool::new(&broker.account()),
@@ -151,7 +151,7 @@ impl Peers {
         name: &str,
         request: &impl Serialize,
         deadline: Instant,
-    ) -> Result<A, CallError> {
+    ) -> Result<A, BrokerCallError> {
         self.call_for(Owner::BROKER, to, name, request, deadline)
             .await
     }
@@ -164,7 +164,7 @@ impl Peers {
         name: &str,
         request: &impl Serialize,
         deadline: Instant,
-    ) -> Result<A, CallError> {
+    ) -> Result<A, BrokerCallError> {
         let link = self.link(to)?;
         let permit = timeout_at(deadline, link.calls.take(owner)).await;
         let _permit = permit
@@ -180,7 +180,7 @@ impl Peers {
             .incoming
             .reserve(owner, bytes)
             .await
-            .map_err(CallError::Answered)?;
+            .map_err(BrokerCallError::Answered)?;
         let body = timeout_at(deadline, link.body(response)).await;
         serde_json::from_slice(&body.map_err(|_| link.lost("the request timed out"))??).map_err(
             |error| {
@@ -188,7 +188,7 @@ impl Peers {
                     "The answer of broker {} cannot be read: {error}",
                     link.peer.name
                 );
-                CallError::Answered(ErrorKind::Incompatible.with(&text))
+                BrokerCallError::Answered(ControlErrorKind::Incompatible.with(&text))
             },
         )
     }
@@ -200,8 +200,8 @@ impl Peers {
         name: &str,
         request: &impl Serialize,
         deadline: Instant,
-    ) -> Vec<(Peer, Result<A, CallError>)> {
-        let map = self.cluster.now();
+    ) -> Vec<(ClusterBroker, Result<A, BrokerCallError>)> {
+        let map = self.cluster.current_map();
         let others = map.brokers.iter().filter(|peer| peer.id != map.me).cloned();
         let calls = others.map(|peer| async move {
             let outcome = self.call(peer.id, name, request, deadline).await;
@@ -216,7 +216,7 @@ impl Peers {
         to: BrokerId,
         (header, value): (&str, &str),
         deadline: Instant,
-    ) -> Result<PeerStream, CallError> {
+    ) -> Result<PeerStream, BrokerCallError> {
         let link = self.link(to)?;
         let permit = link.tunnels.clone().try_acquire_owned();
         let permit = permit
@@ -237,19 +237,20 @@ impl Peers {
         ))
     }
 
-    pub(super) fn link(&self, to: BrokerId) -> Result<Arc<Link>, CallError> {
-        let map = self.cluster.now();
-        let gone = || CallError::NotSent("The broker that was asked has left the cluster".into());
+    pub(super) fn link(&self, to: BrokerId) -> Result<Arc<PeerBrokerLink>, BrokerCallError> {
+        let map = self.cluster.current_map();
+        let gone =
+            || BrokerCallError::NotSent("The broker that was asked has left the cluster".into());
         let peer = map.peer(to).ok_or_else(gone)?;
         let mut links = self.links.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(link) = links.get(&to) {
             return Ok(Arc::clone(link));
         }
         links.retain(|id, _| map.peer(*id).is_some());
-        let link = Arc::new(Link {
+        let link = Arc::new(PeerBrokerLink {
             peer: peer.clone(),
-            connection: Connection::None.into(),
-            calls: Pool::within(CALLS.into()),
+            connection: PeerConnectionState::None.into(),
+            calls: FairPermitPool::within(CALLS.into()),
             tunnels: Arc::new(Semaphore::new(TUNNELS as usize)),
         });
         links.insert(to, Arc::clone(&link));
@@ -259,10 +260,10 @@ impl Peers {
     /// Sends a request to a peer and waits for the response headers.
     pub(super) async fn send(
         &self,
-        link: &Link,
+        link: &PeerBrokerLink,
         request: Request<Body>,
         deadline: Instant,
-    ) -> Result<Response<Incoming>, CallError> {
+    ) -> Result<Response<Incoming>, BrokerCallError> {
         let mut sender = tokio::select! {
             sender = self.sender(link) => sender?,
             () = self.cluster.left(link.peer.id) => return Err(link.not_sent("it has left the cluster")),
@@ -276,42 +277,46 @@ impl Peers {
         }
     }
 
-    async fn sender(&self, link: &Link) -> Result<SendRequest<Body>, CallError> {
+    async fn sender(&self, link: &PeerBrokerLink) -> Result<SendRequest<Body>, BrokerCallError> {
         let mut connection = link.connection.lock().await;
         match &*connection {
-            Connection::Open(sender, progress)
+            PeerConnectionState::Open(sender, progress)
                 if !sender.is_closed() && progress.silence() < SILENCE =>
             {
                 return Ok(sender.clone());
             }
-            Connection::Failed(at, why) if at.elapsed() < CONNECT_PAUSE => {
+            PeerConnectionState::Failed(at, why) if at.elapsed() < CONNECT_PAUSE => {
                 return Err(link.not_sent(why));
             }
             _ => {}
         }
-        let progress = Progress::default();
+        let progress = ConnectionActivity::default();
         let opening = Box::pin(self.connect(&link.peer, &progress));
-        let opened = progress.unless_silent(CONNECT_TIMEOUT, opening).await;
+        let opened = progress.with_idle_timeout(CONNECT_TIMEOUT, opening).await;
         match opened.unwrap_or_else(|| Err("the connection attempt timed out".into())) {
             Ok(sender) => {
-                *connection = Connection::Open(sender.clone(), progress);
+                *connection = PeerConnectionState::Open(sender.clone(), progress);
                 Ok(sender)
             }
             Err(error) => {
-                if !matches!(*connection, Connection::Failed(..)) {
+                if !matches!(*connection, PeerConnectionState::Failed(..)) {
                     tracing::warn!(peer = link.peer.name, %error, "another broker cannot be reached");
                 }
-                *connection = Connection::Failed(Instant::now(), error.to_string());
+                *connection = PeerConnectionState::Failed(Instant::now(), error.to_string());
                 Err(link.not_sent(error))
             }
         }
     }
 
-    async fn connect(&self, peer: &Peer, progress: &Progress) -> Result<SendRequest<Body>, Fault> {
+    async fn connect(
+        &self,
+        peer: &ClusterBroker,
+        progress: &ConnectionActivity,
+    ) -> Result<SendRequest<Body>, BoxedError> {
         let settings = self.broker.configuration().settings;
         let stream = handshake::connect(&self.cluster, peer, &settings, progress).await?;
         let (cluster, id) = (self.cluster.clone(), peer.id);
-        let (sender, connection) = http2::Builder::new(UntilLeft(cluster, id))
+        let (sender, connection) = http2::Builder::new(PeerTaskExecutor(cluster, id))
             .timer(TokioTimer::new())
             .initial_stream_window_size(STREAM_WINDOW)
             .initial_connection_window_size(CONNECTION_WINDOW)
@@ -333,9 +338,9 @@ impl Peers {
 /// Executor that runs a connection's tasks until the peer leaves the cluster. Calls and tunnels to
 /// a frozen peer then fail immediately, and can move to the shard's next owner.
 #[derive(Clone)]
-struct UntilLeft(Cluster, BrokerId);
+struct PeerTaskExecutor(ClusterContext, BrokerId);
 
-impl<F: Future<Output = ()> + Send + 'static> hyper::rt::Executor<F> for UntilLeft {
+impl<F: Future<Output = ()> + Send + 'static> hyper::rt::Executor<F> for PeerTaskExecutor {
     fn execute(&self, task: F) {
         let Self(cluster, peer) = self.clone();
         TokioExecutor::new().execute(async move {

@@ -4,12 +4,12 @@
 //! cannot be isolated on particular brokers.
 
 use super::own_name;
-use super::peers::Peers;
+use super::peers::PeerBrokerClient;
 use crate::metrics::load;
-use crate::params::Params;
+use crate::params::QueryParams;
 use crate::response::{self, ApiError, not_found};
 use crate::routes::Operation::{Lookup, ManageBroker};
-use crate::routes::{Routes, get, post};
+use crate::routes::{AuthorizedRoutes, get, post};
 use crate::target::TopicTarget;
 use crate::{ApiResult, ApiState, shards};
 use axum::extract::Path;
@@ -41,30 +41,31 @@ const MOVES: usize = 8;
 
 const SHARD_OF_TOPIC: &str = "/lookup/v2/topic/{domain}/{tenant}/{namespace}/{topic}/shard";
 
-type Names = Path<HashMap<String, String>>;
+type PlacementPathParams = Path<HashMap<String, String>>;
 
-pub(crate) fn routes() -> Routes {
-    let isolation = Routes::under("/admin/v2/clusters/{cluster}/namespaceIsolationPolicies")
-        .route("", get(ManageBroker, isolation_policies))
-        .route("/brokers", get(ManageBroker, isolated_brokers))
-        .route("/brokers/{broker}", get(ManageBroker, isolated_broker))
-        .route(
-            "/{policy}",
-            get(ManageBroker, no_policy)
-                .delete(ManageBroker, no_policy)
-                .post(ManageBroker, refuse_policy),
-        );
-    Routes::under("/admin/v2/brokers")
+pub(crate) fn routes() -> AuthorizedRoutes {
+    let isolation =
+        AuthorizedRoutes::under("/admin/v2/clusters/{cluster}/namespaceIsolationPolicies")
+            .route("", get(ManageBroker, isolation_policies))
+            .route("/brokers", get(ManageBroker, isolated_brokers))
+            .route("/brokers/{broker}", get(ManageBroker, isolated_broker))
+            .route(
+                "/{policy}",
+                get(ManageBroker, no_policy)
+                    .delete(ManageBroker, no_policy)
+                    .post(ManageBroker, refuse_policy),
+            );
+    AuthorizedRoutes::under("/admin/v2/brokers")
         .route("/shards/{shard}/broker", post(ManageBroker, move_shard))
         .route(
             "/shards/{shard}/broker/{broker}",
             post(ManageBroker, move_shard),
         )
         .merge(isolation)
-        .merge(Routes::new().route(SHARD_OF_TOPIC, get(Lookup, shard_of_topic)))
+        .merge(AuthorizedRoutes::new().route(SHARD_OF_TOPIC, get(Lookup, shard_of_topic)))
 }
 
-fn peers(api: &ApiState) -> Result<&Peers, ApiError> {
+fn peers(api: &ApiState) -> Result<&PeerBrokerClient, ApiError> {
     let peers = api.peers.as_deref();
     peers.ok_or_else(|| not_found("This broker is not part of a cluster"))
 }
@@ -81,7 +82,7 @@ fn broker_named(map: &ClusterMap, name: &str) -> Result<BrokerId, ApiError> {
     })
 }
 
-fn part<'a>(Path(names): &'a Names, name: &str) -> &'a str {
+fn part<'a>(Path(names): &'a PlacementPathParams, name: &str) -> &'a str {
     names.get(name).map_or("", String::as_str)
 }
 
@@ -119,7 +120,7 @@ pub(super) fn own_cores(api: &ApiState) -> BTreeMap<u32, CoreId> {
 /// Returns the core of each loaded shard, by broker.
 pub(crate) async fn cores(
     api: &ApiState,
-    peers: &Peers,
+    peers: &PeerBrokerClient,
 ) -> BTreeMap<BrokerId, BTreeMap<u32, CoreId>> {
     let answers = peers
         .call_all(CORES, &(), Instant::now() + CORES_TIMEOUT)
@@ -127,14 +128,14 @@ pub(crate) async fn cores(
     let answers = answers.into_iter();
     let others = answers.filter_map(|(peer, cores)| Some((peer.id, cores.ok()?)));
     others
-        .chain([(peers.cluster.now().me, own_cores(api))])
+        .chain([(peers.cluster.current_map().me, own_cores(api))])
         .collect()
 }
 
 /// Builds the response to `GET /admin/v2/brokers/shards`.
-pub(crate) async fn list(api: &ApiState, peers: &Peers) -> Value {
+pub(crate) async fn list(api: &ApiState, peers: &PeerBrokerClient) -> Value {
     let (cores, status) = tokio::join!(cores(api, peers), peers.cluster.status());
-    let map = peers.cluster.now();
+    let map = peers.cluster.current_map();
     let mut shards = shards_json(&map, &status.unwrap_or_default().shard_rates);
     for (shard, row) in (0..).zip(&mut shards) {
         let core = owner(&map, shard).and_then(|owner| cores.get(&owner.id)?.get(&shard));
@@ -156,23 +157,23 @@ async fn shard_of_topic(api: ApiState, target: TopicTarget) -> ApiResult {
 
 /// Moves a shard to the named broker, or to the least loaded other broker if none is named.
 /// Responds once that broker owns the shard.
-async fn move_shard(api: ApiState, names: Names) -> ApiResult {
+async fn move_shard(api: ApiState, names: PlacementPathParams) -> ApiResult {
     let peers = peers(&api)?;
     let shard = shards::number(&api, part(&names, "shard"))?;
     let to = match part(&names, "broker") {
         "" => None,
-        name => Some(broker_named(&peers.cluster.now(), name)?),
+        name => Some(broker_named(&peers.cluster.current_map(), name)?),
     };
     move_shards(peers, [shard].into(), to).await?;
     Ok(StatusCode::NO_CONTENT.into_response())
 }
 
 async fn move_shards(
-    peers: &Peers,
+    peers: &PeerBrokerClient,
     mut shards: BTreeSet<u32>,
     to: Option<BrokerId>,
 ) -> Result<(), ApiError> {
-    let (cluster, map) = (&peers.cluster, peers.cluster.now());
+    let (cluster, map) = (&peers.cluster, peers.cluster.current_map());
     shards.retain(|shard| to.is_none() || map.serving(*shard).map(|it| it.id) != to);
     let moves = stream::iter(shards).map(|shard| async move {
         let moved = cluster.node.move_shard(shard, to).await;
@@ -192,7 +193,7 @@ async fn move_shards(
 /// in those shards. A single broker ignores the parameter.
 pub(crate) async fn move_to_destination(
     api: &ApiState,
-    params: &Params,
+    params: &QueryParams,
     mut topics: TopicList,
 ) -> Result<(), ApiError> {
     let name = params
@@ -201,7 +202,7 @@ pub(crate) async fn move_to_destination(
     let Some((peers, name)) = api.peers.as_ref().zip(name) else {
         return Ok(());
     };
-    let to = broker_named(&peers.cluster.now(), name)?;
+    let to = broker_named(&peers.cluster.current_map(), name)?;
     let mut shards = BTreeSet::new();
     while let Some(names) = topics.next_parsed().await? {
         shards.extend(
@@ -219,12 +220,15 @@ pub(super) async fn own_bundles(api: &ApiState) -> Result<Vec<String>, ApiError>
 
 /// Lists the bundles in which a broker has at least one topic. Several brokers may list the same
 /// bundle. A single broker accepts any broker name.
-pub(crate) async fn owned_namespaces(api: ApiState, names: Names) -> ApiResult {
+pub(crate) async fn owned_namespaces(api: ApiState, names: PlacementPathParams) -> ApiResult {
     check_cluster(&api, &names).await?;
     let bundles: Vec<String> = match &api.peers {
         None => own_bundles(&api).await?,
         Some(peers) => {
-            let (map, deadline) = (peers.cluster.now(), Instant::now() + api.cores.timeout);
+            let (map, deadline) = (
+                peers.cluster.current_map(),
+                Instant::now() + api.cores.timeout,
+            );
             match broker_named(&map, part(&names, "broker"))? {
                 id if id == map.me => own_bundles(&api).await?,
                 id => peers.call(id, BUNDLES, &(), deadline).await?,
@@ -237,7 +241,7 @@ pub(crate) async fn owned_namespaces(api: ApiState, names: Names) -> ApiResult {
     Ok(response::value(&bundles.collect()))
 }
 
-async fn check_cluster(api: &ApiState, names: &Names) -> Result<(), ApiError> {
+async fn check_cluster(api: &ApiState, names: &PlacementPathParams) -> Result<(), ApiError> {
     let cluster = part(names, "cluster");
     match api.store.get(Table::Cluster.key(cluster)).await? {
         Some(_) => Ok(()),
@@ -245,26 +249,26 @@ async fn check_cluster(api: &ApiState, names: &Names) -> Result<(), ApiError> {
     }
 }
 
-async fn isolation_policies(api: ApiState, names: Names) -> ApiResult {
+async fn isolation_policies(api: ApiState, names: PlacementPathParams) -> ApiResult {
     check_cluster(&api, &names).await?;
     Ok(response::value(&json!({})))
 }
 
-async fn isolated_brokers(api: ApiState, names: Names) -> ApiResult {
+async fn isolated_brokers(api: ApiState, names: PlacementPathParams) -> ApiResult {
     check_cluster(&api, &names).await?;
     Ok(response::value(&json!([])))
 }
 
-async fn isolated_broker(api: ApiState, names: Names) -> ApiResult {
+async fn isolated_broker(api: ApiState, names: PlacementPathParams) -> ApiResult {
     check_cluster(&api, &names).await?;
     let broker = part(&names, "broker");
-    broker_named(&peers(&api)?.cluster.now(), broker)?;
+    broker_named(&peers(&api)?.cluster.current_map(), broker)?;
     Ok(response::value(
         &json!({ "brokerName": broker, "namespaceRegex": [], "primary": false }),
     ))
 }
 
-async fn no_policy(api: ApiState, names: Names) -> ApiResult {
+async fn no_policy(api: ApiState, names: PlacementPathParams) -> ApiResult {
     check_cluster(&api, &names).await?;
     let (policy, cluster) = (part(&names, "policy"), part(&names, "cluster"));
     Err(not_found(&format!(

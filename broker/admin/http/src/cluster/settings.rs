@@ -2,7 +2,7 @@
 //! keeps the differences for diagnostics, and updates the cluster's stored settings record.
 
 use super::own_name;
-use super::peers::Peers;
+use super::peers::PeerBrokerClient;
 use crate::ApiState;
 use std::time::Duration;
 use tokio::net::TcpStream;
@@ -36,7 +36,7 @@ pub(crate) async fn watch(api: ApiState) {
 }
 
 /// Compares the brokers' settings periodically while this broker is the leader. Never returns.
-async fn lead(api: &ApiState, peers: &Peers) {
+async fn lead(api: &ApiState, peers: &PeerBrokerClient) {
     let mut backoff = Backoff::new(FIRST_PAUSE, LONGEST_PAUSE);
     while peers.cluster.is_leader() {
         tokio::time::sleep(backoff.delay()).await;
@@ -56,8 +56,8 @@ async fn lead(api: &ApiState, peers: &Peers) {
 
 /// Checks that all peers accept TCP connections. A new broker is a member before it listens, and a
 /// call in that interval would mark it as unreachable for other callers too.
-async fn all_listen(peers: &Peers) -> Result<(), String> {
-    let map = peers.cluster.now();
+async fn all_listen(peers: &PeerBrokerClient) -> Result<(), String> {
+    let map = peers.cluster.current_map();
     for peer in map.brokers.iter().filter(|peer| peer.id != map.me) {
         timeout(TIMEOUT, TcpStream::connect(peer.call_address()))
             .await
@@ -67,11 +67,14 @@ async fn all_listen(peers: &Peers) -> Result<(), String> {
     Ok(())
 }
 
-async fn compare(api: &ApiState, peers: &Peers) -> Result<(), String> {
+async fn compare(api: &ApiState, peers: &PeerBrokerClient) -> Result<(), String> {
     all_listen(peers).await?;
     let stored = api.store.get(record::KEY.to_owned()).await;
     let stored = stored.map_err(|error| format!("{error:?}"))?;
-    let mut members = vec![(own_name(&peers.cluster.now()).to_owned(), own_profile(api))];
+    let mut members = vec![(
+        own_name(&peers.cluster.current_map()).to_owned(),
+        own_profile(api),
+    )];
     let mut all_answered = Ok(());
     for (peer, answer) in peers.call_all(PROFILE, &(), Instant::now() + TIMEOUT).await {
         match answer {

@@ -4,8 +4,8 @@
 //! dialer. The tunneled session therefore has the HTTP client's role and address, like a local
 //! session.
 
-use super::handshake::Fault;
-use super::peers::{PeerStream, Peers};
+use super::handshake::BoxedError;
+use super::peers::{PeerBrokerClient, PeerStream};
 use crate::socket::BudgetedSocket;
 use crate::{ApiResult, ApiState, response};
 use axum::http::{Request, StatusCode};
@@ -14,20 +14,20 @@ use hyper::body::Incoming;
 use hyper_util::rt::TokioIo;
 use std::net::SocketAddr;
 use tokio::time::Instant;
-use vela_control::host::CallError;
+use vela_control::host::BrokerCallError;
 use vela_engine::cluster::BrokerId;
 
 /// The HTTP header that carries the original client's address.
 const CLIENT: &str = "x-vela-client";
 
-impl Peers {
+impl PeerBrokerClient {
     /// Connects to a core of another broker on behalf of `client`.
     pub(crate) async fn tunnel(
         &self,
         to: BrokerId,
         client: SocketAddr,
         deadline: Instant,
-    ) -> Result<PeerStream, CallError> {
+    ) -> Result<PeerStream, BrokerCallError> {
         self.stream(to, (CLIENT, &client.to_string()), deadline)
             .await
     }
@@ -51,7 +51,7 @@ pub(super) fn accept(api: &ApiState, request: Request<Incoming>) -> ApiResult {
 
 /// Copies bytes in both directions until one side closes. As for every connection to a core, the
 /// socket is reset rather than shut down.
-async fn pass(core: BudgetedSocket, request: Request<Incoming>) -> Result<u64, Fault> {
+async fn pass(core: BudgetedSocket, request: Request<Incoming>) -> Result<u64, BoxedError> {
     let stream = TokioIo::new(hyper::upgrade::on(request).await?);
     let ((mut from_peer, mut to_peer), (mut from_core, mut to_core)) =
         (tokio::io::split(stream), tokio::io::split(core));

@@ -3,7 +3,7 @@
 
 use super::cluster;
 use serde_json::{Value, json};
-use vela_engine::admin::diagnosis::Severity::Slowed;
+use vela_engine::admin::diagnosis::WaitSeverity::Slowed;
 use vela_limiter::{Account, Kind, Level, Owner};
 
 /// Maximum number of memory categories or tenants named in one sentence.

@@ -11,7 +11,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 use vela_codec::entry::Entry;
 use vela_control::cores::CoreClient;
-use vela_engine::admin::{Answer, SubscriptionMetrics, TopicMetrics, TopicRequest};
+use vela_engine::admin::{AdminResponse, SubscriptionMetrics, TopicMetrics, TopicRequest};
 use vela_engine::name::TopicName;
 
 /// Maximum number of entries sampled from one backlog. The size of the other entries is
@@ -25,19 +25,19 @@ const SAMPLE_LIFE: Duration = Duration::from_secs(300);
 
 /// The number of messages in a backlog, and how accurate that number is.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub(super) enum Count {
+pub(super) enum BacklogMessageCount {
     Exact(u64),
     Estimated(u64),
     Unknown,
 }
 
 /// Identifies a backlog by its topic and subscription name.
-type Key = (TopicName, String);
+type BacklogSampleKey = (TopicName, String);
 
 /// The counters that a core reports for a backlog. If the counters are unchanged, so are the
 /// backlog's entries.
 #[derive(Debug, Clone, Copy, PartialEq)]
-struct Backlog {
+struct BacklogCounters {
     entries: u64,
     /// The backlog lies within the last `span` entries of the topic.
     span: u64,
@@ -49,27 +49,31 @@ struct Backlog {
 
 /// The result of sampling a backlog: the number of entries read, and of messages in those entries.
 #[derive(Debug, Clone, Copy)]
-struct Sample {
-    of: Backlog,
+struct BacklogSample {
+    of: BacklogCounters,
     taken: Instant,
     entries: u64,
     messages: u64,
 }
 
-impl Backlog {
-    fn count(self, sample: Option<Sample>) -> Count {
+impl BacklogCounters {
+    fn count(self, sample: Option<BacklogSample>) -> BacklogMessageCount {
         let scaled = |messages: u64, entries: u64| {
-            Count::Estimated(
+            BacklogMessageCount::Estimated(
                 (self.entries as f64 * messages as f64 / entries as f64).round() as u64,
             )
         };
         let is_counted = self.span <= self.entries_in;
         match sample.filter(|it| it.entries > 0) {
-            _ if self.entries == 0 => Count::Exact(0),
-            _ if is_counted && self.messages_in == self.entries_in => Count::Exact(self.entries),
-            _ if is_counted && self.entries == self.entries_in => Count::Exact(self.messages_in),
+            _ if self.entries == 0 => BacklogMessageCount::Exact(0),
+            _ if is_counted && self.messages_in == self.entries_in => {
+                BacklogMessageCount::Exact(self.entries)
+            }
+            _ if is_counted && self.entries == self.entries_in => {
+                BacklogMessageCount::Exact(self.messages_in)
+            }
             Some(it) if it.of == self && [self.entries, self.span] == [it.entries; 2] => {
-                Count::Exact(it.messages)
+                BacklogMessageCount::Exact(it.messages)
             }
             // Prefer the topic's counters to a sample if the backlog contains nearly all the
             // counted entries.
@@ -78,11 +82,11 @@ impl Backlog {
             }
             Some(it) => scaled(it.messages, it.entries),
             None if is_counted => scaled(self.messages_in, self.entries_in),
-            None => Count::Unknown,
+            None => BacklogMessageCount::Unknown,
         }
     }
 
-    fn has_outgrown(self, sample: Sample) -> bool {
+    fn has_outgrown(self, sample: BacklogSample) -> bool {
         let (now, then) = (self.entries, sample.of.entries);
         let may_improve = sample.of != self || sample.entries == 0;
         now.max(then) / 2 >= now.min(then) || may_improve && sample.taken.elapsed() >= SAMPLE_LIFE
@@ -100,8 +104,8 @@ impl Backlog {
         })
     }
 
-    async fn read(self, cores: &CoreClient, topic: &TopicName) -> Sample {
-        let mut sample = Sample {
+    async fn read(self, cores: &CoreClient, topic: &TopicName) -> BacklogSample {
+        let mut sample = BacklogSample {
             of: self,
             taken: Instant::now(),
             entries: 0,
@@ -114,7 +118,7 @@ impl Backlog {
             };
             // The topic may have been trimmed or deleted by now. Storage failures are reported by
             // the diagnosis, not here.
-            let Ok(Answer::Entry { data, .. }) = cores.ask(topic, request).await else {
+            let Ok(AdminResponse::Entry { data, .. }) = cores.ask(topic, request).await else {
                 break;
             };
             let metadata = Entry::parse(&data).ok().and_then(|it| it.metadata_view());
@@ -128,28 +132,28 @@ impl Backlog {
 
 /// Cache of backlog samples, with at most one sample per backlog of the last overview snapshot.
 #[derive(Default)]
-pub(super) struct Samples {
-    known: Mutex<HashMap<Key, Sample>>,
+pub(super) struct BacklogSampleCache {
+    known: Mutex<HashMap<BacklogSampleKey, BacklogSample>>,
     reading: tokio::sync::Mutex<()>,
 }
 
-impl Samples {
-    fn known(&self) -> MutexGuard<'_, HashMap<Key, Sample>> {
+impl BacklogSampleCache {
+    fn known(&self) -> MutexGuard<'_, HashMap<BacklogSampleKey, BacklogSample>> {
         self.known.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 /// Counts the messages in the backlogs of one overview snapshot, and schedules new samples.
-pub(super) struct Census {
+pub(super) struct BacklogEstimator {
     api: ApiState,
     /// Cached samples whose backlogs have not been seen in this snapshot yet.
-    unused: HashMap<Key, Sample>,
-    wanted: Vec<(Key, Backlog)>,
+    unused: HashMap<BacklogSampleKey, BacklogSample>,
+    wanted: Vec<(BacklogSampleKey, BacklogCounters)>,
     /// Small backlogs that have changed. They are sampled again with any remaining read budget.
-    changed: Vec<(Key, Backlog)>,
+    changed: Vec<(BacklogSampleKey, BacklogCounters)>,
 }
 
-impl Census {
+impl BacklogEstimator {
     pub(super) fn new(api: &ApiState) -> Self {
         Self {
             api: api.clone(),
@@ -159,15 +163,19 @@ impl Census {
         }
     }
 
-    pub(super) fn count(&mut self, topic: &TopicMetrics, of: &SubscriptionMetrics) -> Count {
-        let backlog = Backlog {
+    pub(super) fn count(
+        &mut self,
+        topic: &TopicMetrics,
+        of: &SubscriptionMetrics,
+    ) -> BacklogMessageCount {
+        let backlog = BacklogCounters {
             entries: of.values.backlog,
             span: of.backlog_span,
             oldest_ms: of.values.oldest_ms,
             entries_in: topic.entries_in,
             messages_in: topic.messages_in,
         };
-        if let exact @ Count::Exact(_) = backlog.count(None) {
+        if let exact @ BacklogMessageCount::Exact(_) = backlog.count(None) {
             return exact;
         }
         let key = (topic.name.clone(), of.name.clone());
@@ -205,11 +213,11 @@ impl Census {
 
 #[cfg(test)]
 mod tests {
-    use super::Count::{Estimated, Exact, Unknown};
+    use super::BacklogMessageCount::{Estimated, Exact, Unknown};
     use super::*;
 
-    fn backlog(entries: u64, span: u64, entries_in: u64, messages_in: u64) -> Backlog {
-        Backlog {
+    fn backlog(entries: u64, span: u64, entries_in: u64, messages_in: u64) -> BacklogCounters {
+        BacklogCounters {
             entries,
             span,
             oldest_ms: 1,
@@ -225,7 +233,7 @@ mod tests {
         assert_eq!(backlog(5, 5, 9, 90).count(None), Estimated(50));
         assert_eq!(backlog(5, 10, 9, 9).count(None), Unknown);
         let read = |of, entries| {
-            Some(Sample {
+            Some(BacklogSample {
                 of,
                 taken: Instant::now(),
                 entries,

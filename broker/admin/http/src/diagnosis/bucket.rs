@@ -3,12 +3,14 @@
 
 use super::sentences::amount;
 use crate::wall_ms;
-use vela_engine::admin::diagnosis::BucketCause::{
+use vela_engine::admin::diagnosis::ObjectStoreProblem::{
     self, BackupBehind, BackupEnded, BackupFails, JournalBehind, ObjectsLost, Offloading,
     ReadFails, SweepFails,
 };
-use vela_engine::admin::diagnosis::{Cause, Finding, Severity, Subject, Unit, Wait};
-use vela_object_store::Status;
+use vela_engine::admin::diagnosis::{
+    DiagnosedWait, DiagnosisFinding, DiagnosisSubject, LimitUnit, WaitReason, WaitSeverity,
+};
+use vela_object_store::BucketStatus;
 
 /// A backup is reported as behind when its lag exceeds this many backup intervals.
 const LAG_INTERVALS: u64 = 3;
@@ -16,35 +18,35 @@ const LAG_INTERVALS: u64 = 3;
 /// retries the read within that time.
 const READ_FAILURE_MS: u64 = 10_000;
 
-pub(super) fn findings(status: &Status) -> impl Iterator<Item = Finding> {
+pub(super) fn findings(status: &BucketStatus) -> impl Iterator<Item = DiagnosisFinding> {
     let since_ms = wall_ms().saturating_sub(status.lag_ms());
     let backup = match &status.failure {
-        Some(why) if status.has_ended => Some((BackupEnded(why.clone()), Severity::Stopped)),
-        Some(why) => Some((BackupFails(why.clone()), Severity::Stopped)),
+        Some(why) if status.has_ended => Some((BackupEnded(why.clone()), WaitSeverity::Stopped)),
+        Some(why) => Some((BackupFails(why.clone()), WaitSeverity::Stopped)),
         None if !status.is_passive && status.lag_ms() > LAG_INTERVALS * status.interval_ms => {
-            Some((BackupBehind(status.pending_bytes), Severity::Slowed))
+            Some((BackupBehind(status.pending_bytes), WaitSeverity::Slowed))
         }
         None => None,
     };
     let read = status.read_failure.clone();
     let read = read.filter(|(at, _)| status.now_ms < at + READ_FAILURE_MS);
     let loss = match status.missing_objects {
-        0 => Severity::Waiting,
-        _ => Severity::Stopped,
+        0 => WaitSeverity::Waiting,
+        _ => WaitSeverity::Stopped,
     };
     let waits = [
         (status.loss.clone()).map(|what| (ObjectsLost(what), loss, 0)),
         backup.map(|(cause, severity)| (cause, severity, since_ms)),
-        read.map(|(_, why)| (ReadFails(why), Severity::Stopped, 0)),
-        (status.sweep_failure.clone()).map(|why| (SweepFails(why), Severity::Waiting, 0)),
+        read.map(|(_, why)| (ReadFails(why), WaitSeverity::Stopped, 0)),
+        (status.sweep_failure.clone()).map(|why| (SweepFails(why), WaitSeverity::Waiting, 0)),
     ];
     waits
         .into_iter()
         .flatten()
-        .map(|(cause, severity, since_ms)| Finding {
-            subject: Subject::default(),
-            wait: Wait {
-                cause: Cause::Bucket(cause),
+        .map(|(cause, severity, since_ms)| DiagnosisFinding {
+            subject: DiagnosisSubject::default(),
+            wait: DiagnosedWait {
+                cause: WaitReason::Bucket(cause),
                 severity,
                 since_ms,
                 usage: None,
@@ -52,7 +54,7 @@ pub(super) fn findings(status: &Status) -> impl Iterator<Item = Finding> {
         })
 }
 
-pub(super) fn reason(cause: &BucketCause) -> &'static str {
+pub(super) fn reason(cause: &ObjectStoreProblem) -> &'static str {
     match cause {
         Offloading => "offloading",
         JournalBehind => "journal-slow",
@@ -65,7 +67,7 @@ pub(super) fn reason(cause: &BucketCause) -> &'static str {
     }
 }
 
-pub(super) fn subject(cause: &BucketCause) -> &'static str {
+pub(super) fn subject(cause: &ObjectStoreProblem) -> &'static str {
     match cause {
         Offloading | JournalBehind => "Publishing",
         BackupFails(_) | BackupEnded(_) | BackupBehind(_) => "The backup to the bucket",
@@ -75,20 +77,22 @@ pub(super) fn subject(cause: &BucketCause) -> &'static str {
     }
 }
 
-pub(super) fn cause(cause: &BucketCause) -> String {
+pub(super) fn cause(cause: &ObjectStoreProblem) -> String {
     match cause {
         Offloading => {
             "the disk is nearly full, and old messages are not offloaded fast enough".into()
         }
         JournalBehind => "the journal has not yet stored what was published".into(),
         BackupBehind(0) => "the bucket is slow to answer".into(),
-        BackupBehind(bytes) => format!("{} wait for their upload", amount(*bytes, Unit::Bytes)),
+        BackupBehind(bytes) => {
+            format!("{} wait for their upload", amount(*bytes, LimitUnit::Bytes))
+        }
         BackupFails(why) | BackupEnded(why) | ReadFails(why) | SweepFails(why) => why.clone(),
         ObjectsLost(what) => what.clone(),
     }
 }
 
-pub(super) fn remedy(cause: &BucketCause) -> &'static str {
+pub(super) fn remedy(cause: &ObjectStoreProblem) -> &'static str {
     match cause {
         JournalBehind => {
             "check the database or bucket that stores the journal, and the network connection to it, or publish less"

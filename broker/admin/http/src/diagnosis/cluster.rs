@@ -1,19 +1,23 @@
 //! Cluster-wide diagnosis: merges the diagnoses of all brokers, and adds findings about the
 //! journal, the metadata store, brokers and shards.
 
-use super::{FINDINGS, Question, Report, WHY, journal, keepers, own_report, sentences};
-use crate::cluster::peers::Peers;
-use crate::cluster::{Cluster, own_name, placement};
+use super::{
+    BrokerDiagnosisReport, DiagnosisRequest, FINDINGS, WHY, journal, keepers, own_report, sentences,
+};
+use crate::cluster::peers::PeerBrokerClient;
+use crate::cluster::{ClusterContext, own_name, placement};
 use crate::response::ApiError;
-use crate::{ApiState, Sample, wall_ms};
+use crate::{ApiState, BrokerStateSample, wall_ms};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::time::Instant;
-use vela_cluster::Status;
-use vela_engine::admin::diagnosis::Severity::{self, Slowed, Stopped, Waiting};
-use vela_engine::admin::diagnosis::{Cause, Finding, Subject, Unit, Wait};
-use vela_engine::cluster::{ClusterMap, Placement};
+use vela_cluster::ClusterNodeStatus;
+use vela_engine::admin::diagnosis::WaitSeverity::{self, Slowed, Stopped, Waiting};
+use vela_engine::admin::diagnosis::{
+    DiagnosedWait, DiagnosisFinding, DiagnosisSubject, LimitUnit, WaitReason,
+};
+use vela_engine::cluster::{ClusterMap, ShardOwnerInfo};
 
 /// Time that a diagnosis or overview waits for a peer. After the timeout, the response omits that
 /// peer's data.
@@ -29,40 +33,40 @@ const MEND_BUCKET: &str = "it is retried automatically: check the bucket and the
     is lost or damaged, put it back or run `vela repair --storage-url URL --metadata-store-url ETCD`";
 
 /// A type of diagnostic finding: its reason code, severity and suggested remedy.
-type Kind = (&'static str, Severity, &'static str);
+type FindingTemplate = (&'static str, WaitSeverity, &'static str);
 
-const NODE_SILENT: Kind = ("node-silent", Stopped, "restart that broker");
-const JOURNAL_FAILS: Kind = ("journal-fails", Stopped, CHECK_BUCKET);
-const JOURNAL_SLOW: Kind = (
+const NODE_SILENT: FindingTemplate = ("node-silent", Stopped, "restart that broker");
+const JOURNAL_FAILS: FindingTemplate = ("journal-fails", Stopped, CHECK_BUCKET);
+const JOURNAL_SLOW: FindingTemplate = (
     "journal-slow",
     Slowed,
     "check the bucket and the network connection to it",
 );
-const UPLOAD_FAILS: Kind = ("upload-fails", Slowed, CHECK_BUCKET);
-const UPLOAD_BEHIND: Kind = (
+const UPLOAD_FAILS: FindingTemplate = ("upload-fails", Slowed, CHECK_BUCKET);
+const UPLOAD_BEHIND: FindingTemplate = (
     "upload-behind",
     Slowed,
     "check the bucket and the network connection to it, or publish less",
 );
-const ETCD_FAILS: Kind = (
+const ETCD_FAILS: FindingTemplate = (
     "etcd-fails",
     Stopped,
     "publishing and consuming continue: check the metadata store and the network connection to it",
 );
-const LOAD_FAILS: Kind = ("load-fails", Stopped, MEND_BUCKET);
-const TAKE_OVER_FAILS: Kind = (
+const LOAD_FAILS: FindingTemplate = ("load-fails", Stopped, MEND_BUCKET);
+const TAKE_OVER_FAILS: FindingTemplate = (
     "take-over-fails",
     Stopped,
     "it is retried automatically: check the bucket, the metadata store and the store of \
      `journalUrl`, if any. Run `vela repair` for lost objects, and `vela restore` for lost metadata",
 );
-const NO_OWNER: Kind = (
+const NO_OWNER: FindingTemplate = (
     "no-owner",
     Stopped,
     "the leader assigns shards to live brokers automatically, which needs the metadata store, the bucket and the store of `journalUrl`, if any",
 );
-const MOVING: Kind = ("shard-moving", Waiting, "it continues automatically");
-const UNREACHABLE: Kind = (
+const MOVING: FindingTemplate = ("shard-moving", Waiting, "it continues automatically");
+const UNREACHABLE: FindingTemplate = (
     "broker-unreachable",
     Stopped,
     "if it is dead, its shards move when its lease ends; otherwise check its web port",
@@ -70,16 +74,20 @@ const UNREACHABLE: Kind = (
 
 /// Builds a finding that concerns no particular topic or client. The JSON has the usual fields of a
 /// finding, plus `subject`.
-pub(super) fn finding((reason, severity, remedy): Kind, subject: &str, cause: &str) -> Value {
-    let wait = Wait {
-        cause: Cause::None,
+pub(super) fn finding(
+    (reason, severity, remedy): FindingTemplate,
+    subject: &str,
+    cause: &str,
+) -> Value {
+    let wait = DiagnosedWait {
+        cause: WaitReason::None,
         severity,
         since_ms: 0,
         usage: None,
     };
     let mut json = sentences::json(
-        &Finding {
-            subject: Subject::default(),
+        &DiagnosisFinding {
+            subject: DiagnosisSubject::default(),
             wait,
         },
         wall_ms(),
@@ -107,7 +115,7 @@ pub(super) fn set(object: &mut Value, name: &str, value: impl Into<Value>) {
     }
 }
 
-fn of_status(broker: &str, status: &Status) -> Vec<Value> {
+fn of_status(broker: &str, status: &ClusterNodeStatus) -> Vec<Value> {
     let publishing = format!("Publishing on broker {broker}");
     let mut found = Vec::new();
     if let Some(error) = &status.journal_error {
@@ -137,7 +145,7 @@ fn of_status(broker: &str, status: &Status) -> Vec<Value> {
     if status.held_bytes >= status.held_bytes_max.max(1) {
         let cause = format!(
             "{} wait for their upload",
-            sentences::amount(status.held_bytes, Unit::Bytes)
+            sentences::amount(status.held_bytes, LimitUnit::Bytes)
         );
         found.push(finding(UPLOAD_BEHIND, &publishing, &cause));
     }
@@ -170,7 +178,7 @@ fn of_status(broker: &str, status: &Status) -> Vec<Value> {
 
 /// Returns a phrase such as "Every topic of shards 1, 2" for the shards that match `is_meant`, or
 /// `None` if no shard matches.
-fn topics_of(map: &ClusterMap, is_meant: impl Fn(&Placement) -> bool) -> Option<String> {
+fn topics_of(map: &ClusterMap, is_meant: impl Fn(&ShardOwnerInfo) -> bool) -> Option<String> {
     let shards = map.shards.iter().enumerate().filter(|(_, it)| is_meant(it));
     let shards: Vec<String> = shards.map(|(shard, _)| shard.to_string()).collect();
     let named = shards.get(..SHARDS_NAMED).unwrap_or(&shards).join(", ");
@@ -213,12 +221,12 @@ pub(super) fn unreachable(broker: &str, why: &str) -> Value {
 /// Adds this broker's name to its own diagnosis. If `sample` is given, which is the case only for a
 /// super user, also adds the state of the cluster node.
 pub(super) async fn of_member(
-    cluster: &Cluster,
+    cluster: &ClusterContext,
     own: Value,
-    sample: Option<&Sample>,
+    sample: Option<&BrokerStateSample>,
     most: usize,
 ) -> Value {
-    let map = cluster.now();
+    let map = cluster.current_map();
     let broker = own_name(&map);
     let mut store = None;
     let more = match sample {
@@ -250,10 +258,10 @@ pub(super) fn join(mut findings: Vec<Value>, parts: Vec<Value>, most: usize) -> 
         let found = [Stopped, Slowed, Waiting]
             .into_iter()
             .find(|it| Some(sentences::state(*it)) == state);
-        found.unwrap_or(Severity::Ok)
+        found.unwrap_or(WaitSeverity::Ok)
     };
     let text = |finding: &Value, name| finding.get(name).and_then(Value::as_str).map(str::to_owned);
-    let mut counts: BTreeMap<Severity, u64> = BTreeMap::new();
+    let mut counts: BTreeMap<WaitSeverity, u64> = BTreeMap::new();
     for finding in &findings {
         *counts
             .entry(severity(text(finding, "state").as_deref()))
@@ -274,7 +282,7 @@ pub(super) fn join(mut findings: Vec<Value>, parts: Vec<Value>, most: usize) -> 
     }
     findings.sort_by_cached_key(|it| {
         let indirect = text(it, "reason").as_deref()
-            == Some(sentences::reason(&Cause::SharedConnection(None)));
+            == Some(sentences::reason(&WaitReason::SharedConnection(None)));
         (
             severity(text(it, "state").as_deref()),
             indirect,
@@ -298,13 +306,14 @@ pub(super) fn join(mut findings: Vec<Value>, parts: Vec<Value>, most: usize) -> 
 /// findings about that broker or shard.
 pub(super) async fn report(
     api: &ApiState,
-    peers: &Peers,
-    question: &Question,
-) -> Result<Report, ApiError> {
-    let before = peers.cluster.now();
-    let others = peers.call_all::<Report>(WHY, question, Instant::now() + PEER_TIMEOUT);
+    peers: &PeerBrokerClient,
+    question: &DiagnosisRequest,
+) -> Result<BrokerDiagnosisReport, ApiError> {
+    let before = peers.cluster.current_map();
+    let others =
+        peers.call_all::<BrokerDiagnosisReport>(WHY, question, Instant::now() + PEER_TIMEOUT);
     let (own, others) = tokio::join!(own_report(api, question.clone()), others);
-    let map = peers.cluster.now();
+    let map = peers.cluster.current_map();
     let (mut found, mut reports) = (of_map(&map), vec![own?]);
     for (peer, outcome) in others {
         match outcome {
@@ -333,7 +342,7 @@ pub(super) async fn report(
         set(&mut json, "brokers", placement::brokers_json(&map));
         set(&mut json, "journals", journals);
     }
-    Ok(Report {
+    Ok(BrokerDiagnosisReport {
         matches,
         complete,
         json,
@@ -344,16 +353,16 @@ pub(super) async fn report(
 #[allow(clippy::indexing_slicing)]
 mod tests {
     use super::*;
-    use vela_engine::cluster::Peer;
+    use vela_engine::cluster::ClusterBroker;
 
     #[test]
     fn the_most_serious_findings_of_all_brokers_are_kept() {
-        let status = Status {
+        let status = ClusterNodeStatus {
             journal_wait_ms: 2500,
             load_errors: vec![(7, "no such object".into())],
-            ..Status::default()
+            ..ClusterNodeStatus::default()
         };
-        let placed = |owner, next| Placement {
+        let placed = |owner, next| ShardOwnerInfo {
             owner,
             next,
             epoch: 1,
@@ -361,10 +370,10 @@ mod tests {
         let map = ClusterMap {
             me: 1,
             format: Default::default(),
-            brokers: vec![Peer {
+            brokers: vec![ClusterBroker {
                 id: 1,
                 name: "a:1".into(),
-                ..Peer::default()
+                ..ClusterBroker::default()
             }],
             shards: vec![
                 placed(Some(1), None),
@@ -389,6 +398,6 @@ mod tests {
             json!({ "stopped": 2, "slowed": 1, "waiting": 1 })
         );
         assert_eq!(joined["omitted"], 1);
-        assert!(of_status("b:1", &Status::default()).is_empty());
+        assert!(of_status("b:1", &ClusterNodeStatus::default()).is_empty());
     }
 }

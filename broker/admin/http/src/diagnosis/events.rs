@@ -10,7 +10,7 @@ use crate::{ApiState, wall_ms};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
-use vela_engine::cluster::{BrokerId, ClusterMap, Peer};
+use vela_engine::cluster::{BrokerId, ClusterBroker, ClusterMap};
 
 /// Maximum number of events that a broker keeps and the web UI shows. Older events are dropped.
 const EVENTS: usize = 50;
@@ -23,7 +23,7 @@ const ARRIVALS_MS: u64 = 30_000;
 
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
-pub(super) struct Event {
+pub(super) struct BrokerHistoryEvent {
     /// The event's time, in milliseconds since the Unix epoch.
     time_ms: u64,
     /// The event type. A string, so that a broker can forward events from a later version. The web
@@ -38,7 +38,7 @@ pub(super) struct Event {
     error: Option<String>,
 }
 
-impl Event {
+impl BrokerHistoryEvent {
     fn new(kind: &str, broker: &str) -> Self {
         Self {
             time_ms: wall_ms(),
@@ -48,7 +48,7 @@ impl Event {
         }
     }
 
-    fn of_member(kind: &str, peer: &Peer) -> Self {
+    fn of_member(kind: &str, peer: &ClusterBroker) -> Self {
         Self {
             member: Some(peer.id),
             ..Self::new(kind, &peer.name)
@@ -58,17 +58,17 @@ impl Event {
 
 /// The recent events that this broker has observed.
 #[derive(Default)]
-pub(super) struct History {
-    events: VecDeque<Event>,
+pub(super) struct BrokerEventHistory {
+    events: VecDeque<BrokerHistoryEvent>,
     failing: BTreeSet<&'static str>,
 }
 
-impl History {
-    pub(super) fn events(&self) -> Vec<Event> {
+impl BrokerEventHistory {
+    pub(super) fn events(&self) -> Vec<BrokerHistoryEvent> {
         self.events.iter().cloned().collect()
     }
 
-    fn push(&mut self, event: Event) {
+    fn push(&mut self, event: BrokerHistoryEvent) {
         self.events.push_front(event);
         self.events.truncate(EVENTS);
     }
@@ -83,20 +83,20 @@ impl History {
         };
         for gone in before.brokers.iter().filter(|it| now.peer(it.id).is_none()) {
             let has_left = gone.leaving && !owners().any(|it| it == (Some(gone.id), None));
-            self.push(Event::of_member(
+            self.push(BrokerHistoryEvent::of_member(
                 if has_left { "left" } else { "lost" },
                 gone,
             ));
         }
         for new in now.brokers.iter().filter(|it| before.peer(it.id).is_none()) {
-            self.push(Event::of_member("started", new));
+            self.push(BrokerHistoryEvent::of_member("started", new));
         }
         let shards = owners()
             .filter(|(from, to)| from != to && *to == Some(now.me))
             .count();
-        let event = Event {
+        let event = BrokerHistoryEvent {
             shards,
-            ..Event::new("gained", own_name(now))
+            ..BrokerHistoryEvent::new("gained", own_name(now))
         };
         match self.events.front_mut() {
             _ if shards == 0 => {}
@@ -115,9 +115,9 @@ impl History {
             None => self.failing.remove(part),
         };
         if has_changed {
-            self.push(Event {
+            self.push(BrokerHistoryEvent {
                 error,
-                ..Event::new(part, broker)
+                ..BrokerHistoryEvent::new(part, broker)
             });
         }
     }
@@ -125,7 +125,7 @@ impl History {
 
 /// Merges the events of several brokers, newest first. An event that several brokers observed
 /// appears once.
-pub(super) fn join(mut events: Vec<Event>) -> Vec<Event> {
+pub(super) fn join(mut events: Vec<BrokerHistoryEvent>) -> Vec<BrokerHistoryEvent> {
     // Sort "lost" events last, so that deduplication drops them: a broker that missed a graceful
     // shutdown notice reports the peer as lost.
     events.sort_by_key(|it| (it.kind == "lost", it.time_ms));
@@ -147,12 +147,18 @@ pub(crate) async fn watch(api: ApiState) {
 async fn watch_members(api: &ApiState) {
     let history = &api.diagnostics.history;
     let Some(peers) = &api.peers else {
-        return history.lock().await.push(Event::new("started", ""));
+        return history
+            .lock()
+            .await
+            .push(BrokerHistoryEvent::new("started", ""));
     };
     let mut maps = peers.cluster.map.clone();
     let mut before = maps.borrow_and_update().clone();
     if let Some(me) = before.peer(before.me) {
-        history.lock().await.push(Event::of_member("started", me));
+        history
+            .lock()
+            .await
+            .push(BrokerHistoryEvent::of_member("started", me));
     }
     while maps.changed().await.is_ok() {
         let now = maps.borrow_and_update().clone();
@@ -170,7 +176,7 @@ async fn watch_conditions(api: &ApiState) {
         let mut conditions = vec![("backup", bucket.failure), ("objects", bucket.loss)];
         let mut broker = String::new();
         if let Some(peers) = &api.peers {
-            broker.push_str(own_name(&peers.cluster.now()));
+            broker.push_str(own_name(&peers.cluster.current_map()));
             // An unresponsive cluster node is reported by a finding. Its recorded health stays
             // unchanged.
             if let Ok(node) = peers.cluster.status().await {
@@ -189,32 +195,33 @@ async fn watch_conditions(api: &ApiState) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use vela_engine::cluster::Placement;
+    use vela_engine::cluster::ShardOwnerInfo;
 
     /// Returns the events that broker 1 records when broker 2 leaves, and broker 2's shard then has
     /// this `owner`.
-    fn departure(leaving: bool, owner: Option<BrokerId>) -> Vec<Event> {
+    fn departure(leaving: bool, owner: Option<BrokerId>) -> Vec<BrokerHistoryEvent> {
         let map = |last, owner| ClusterMap {
             me: 1,
             format: Default::default(),
-            brokers: Vec::from_iter((1..=last).map(|id| Peer {
+            brokers: Vec::from_iter((1..=last).map(|id| ClusterBroker {
                 id,
                 leaving,
-                ..Peer::default()
+                ..ClusterBroker::default()
             })),
-            shards: vec![Placement {
+            shards: vec![ShardOwnerInfo {
                 owner,
-                ..Placement::default()
+                ..ShardOwnerInfo::default()
             }],
         };
-        let mut history = History::default();
+        let mut history = BrokerEventHistory::default();
         history.note_map(&map(2, Some(2)), &map(1, owner));
         history.events()
     }
 
     #[test]
     fn a_broker_is_lost_unless_it_was_seen_to_hand_its_shards_over() {
-        let kinds = |events: Vec<Event>| Vec::from_iter(events.into_iter().map(|it| it.kind));
+        let kinds =
+            |events: Vec<BrokerHistoryEvent>| Vec::from_iter(events.into_iter().map(|it| it.kind));
         assert_eq!(kinds(departure(false, None)), ["lost"]);
         assert_eq!(kinds(departure(true, None)), ["lost"]);
         assert_eq!(kinds(departure(true, Some(1))), ["gained", "left"]);
@@ -224,7 +231,7 @@ mod tests {
 
     #[test]
     fn only_changes_of_a_condition_are_kept_and_only_the_latest() {
-        let mut history = History::default();
+        let mut history = BrokerEventHistory::default();
         for round in 1..=EVENTS {
             for error in [None, Some("slow"), Some("gone"), None] {
                 history.note_condition("a", "etcd", error.map(str::to_owned));

@@ -7,7 +7,7 @@ use serde_json::{Map, Value};
 use vela_control::topic_list::{TopicList, is_system};
 use vela_engine::name::TopicName;
 
-use super::rows::Row;
+use super::rows::OverviewRow;
 use crate::ApiState;
 use crate::response::ApiError;
 
@@ -16,8 +16,8 @@ const FOUND_MAX: usize = 100;
 /// Builds the response to `group=idle`.
 pub(super) async fn page(
     api: &ApiState,
-    idle: &[&Row],
-    listed: &[Row],
+    idle: &[&OverviewRow],
+    listed: &[OverviewRow],
     lowercase: &str,
 ) -> Result<Map<String, Value>, ApiError> {
     let names = search(api, idle, listed, lowercase).await?;
@@ -31,8 +31,8 @@ pub(super) async fn page(
 /// `listed`, which must be sorted, are excluded.
 async fn search(
     api: &ApiState,
-    idle: &[&Row],
-    listed: &[Row],
+    idle: &[&OverviewRow],
+    listed: &[OverviewRow],
     lowercase: &str,
 ) -> Result<BTreeSet<String>, ApiError> {
     let is_listed = |name: &str| listed.binary_search_by(|it| (*it.name).cmp(name)).is_ok();

@@ -1,75 +1,77 @@
 //! Texts of the diagnostic findings about subscriptions that are used as job queues.
 
-use vela_engine::admin::diagnosis::JobCause;
+use vela_engine::admin::diagnosis::WorkQueueProblem;
 
-pub(super) fn reason(cause: JobCause) -> &'static str {
+pub(super) fn reason(cause: WorkQueueProblem) -> &'static str {
     match cause {
-        JobCause::LostDeliveries(..) => "lost-deliveries",
-        JobCause::ExpiredEarly => "expired-early",
-        JobCause::SelectorIgnored => "selector-ignored",
-        JobCause::Unfiltered(_) => "unfiltered",
-        JobCause::Unselected(_) => "unselected",
-        JobCause::Trial => "suspect-job",
-        JobCause::Oversized(_) => "oversized",
-        JobCause::RepeatedIds(_) => "repeated-ids",
-        JobCause::Discarded(..) => "discarded",
+        WorkQueueProblem::LostDeliveries(..) => "lost-deliveries",
+        WorkQueueProblem::ExpiredEarly => "expired-early",
+        WorkQueueProblem::SelectorIgnored => "selector-ignored",
+        WorkQueueProblem::Unfiltered(_) => "unfiltered",
+        WorkQueueProblem::Unselected(_) => "unselected",
+        WorkQueueProblem::Trial => "suspect-job",
+        WorkQueueProblem::Oversized(_) => "oversized",
+        WorkQueueProblem::RepeatedIds(_) => "repeated-ids",
+        WorkQueueProblem::Discarded(..) => "discarded",
     }
 }
 
-pub(super) fn cause(cause: JobCause) -> String {
+pub(super) fn cause(cause: WorkQueueProblem) -> String {
     match cause {
-        JobCause::LostDeliveries(at, times) => format!(
+        WorkQueueProblem::LostDeliveries(at, times) => format!(
             "{times} consumers in a row have lost their connections while entry {at} was their oldest"
         ),
-        JobCause::ExpiredEarly => {
+        WorkQueueProblem::ExpiredEarly => {
             "delayed messages were discarded because their delay counts toward their TTL".into()
         }
-        JobCause::SelectorIgnored => "a selector is ignored, so consumers get any message".into(),
-        JobCause::Unfiltered(count) => format!(
+        WorkQueueProblem::SelectorIgnored => {
+            "a selector is ignored, so consumers get any message".into()
+        }
+        WorkQueueProblem::Unfiltered(count) => format!(
             "selectors could not be applied to {count} of its entries, which were delivered whole"
         ),
-        JobCause::Discarded(reason, count) => {
+        WorkQueueProblem::Discarded(reason, count) => {
             format!("{count} of its messages because {}", reason.text())
         }
-        JobCause::RepeatedIds(count) => {
+        WorkQueueProblem::RepeatedIds(count) => {
             format!("deduplication has dropped {count} of its messages without a reconnect")
         }
-        JobCause::Oversized(at) => {
+        WorkQueueProblem::Oversized(at) => {
             format!("entry {at} exceeds `maxMessageSize`, so consumers may refuse it")
         }
-        JobCause::Trial => {
+        WorkQueueProblem::Trial => {
             "it is processing a message from a consumer whose connection was lost".into()
         }
-        JobCause::Unselected(count) => {
+        WorkQueueProblem::Unselected(count) => {
             format!("no connected consumer has a selector that matches {count} of its entries")
         }
     }
 }
 
-pub(super) fn remedy(cause: JobCause) -> &'static str {
+pub(super) fn remedy(cause: WorkQueueProblem) -> &'static str {
     match cause {
-        JobCause::LostDeliveries(..) => {
+        WorkQueueProblem::LostDeliveries(..) => {
             "if a message crashes its consumer, `--count-lost-deliveries` lets a dead letter policy set it aside"
         }
-        JobCause::ExpiredEarly => {
+        WorkQueueProblem::ExpiredEarly => {
             "with `--ttl-from-delivery-time` their age counts from their delivery time"
         }
-        JobCause::SelectorIgnored => {
+        WorkQueueProblem::SelectorIgnored => {
             "it needs the setting `entryFilterNames=jms`, and the property `jms.filtering=true`"
         }
-        JobCause::Unfiltered(_) => {
+        WorkQueueProblem::Unfiltered(_) => {
             "send encrypted messages without batching, and others in smaller batches"
         }
-        JobCause::Discarded(..) => "see `discardedMessages` in its statistics",
-        JobCause::RepeatedIds(_) => {
+        WorkQueueProblem::Discarded(..) => "see `discardedMessages` in its statistics",
+        WorkQueueProblem::RepeatedIds(_) => {
             "unless the application repeats them, its sequence ids are out of order and messages are lost"
         }
-        JobCause::Oversized(_) => {
+        WorkQueueProblem::Oversized(_) => {
             "start the broker with the limit under which it was stored, or skip it"
         }
-        JobCause::Trial => {
+        WorkQueueProblem::Trial => {
             "with `countLostDeliveries` it receives more when it has finished that message, or after 30 s"
         }
-        JobCause::Unselected(_) => "start a consumer that selects them, or skip them",
+        WorkQueueProblem::Unselected(_) => "start a consumer that selects them, or skip them",
     }
 }

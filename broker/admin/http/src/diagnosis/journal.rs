@@ -2,20 +2,20 @@
 //! the bucket, and why.
 
 use super::cluster::finding;
-use crate::Sample;
+use crate::BrokerStateSample;
 use serde_json::{Value, json};
-use vela_cluster::{DetourStatus, Reason};
-use vela_engine::admin::diagnosis::Severity::Slowed;
+use vela_cluster::{FastStoreStatus, JournalFallbackReason};
+use vela_engine::admin::diagnosis::WaitSeverity::Slowed;
 
 /// Returns the journal's status as JSON, for the web UI and `vela why`. The database fields are
 /// null until the database has responded.
-pub(super) fn json(detour: &DetourStatus, sample: &Sample) -> Value {
+pub(super) fn json(detour: &FastStoreStatus, sample: &BrokerStateSample) -> Value {
     let database = sample.bucket.as_ref().and_then(|it| it.database.as_ref());
     json!({
         "url": detour.url,
         "inUse": detour.avoided.is_none(),
-        "reason": detour.avoided.as_ref().map(Reason::label),
-        "cause": detour.avoided.as_ref().map(Reason::to_string),
+        "reason": detour.avoided.as_ref().map(JournalFallbackReason::label),
+        "cause": detour.avoided.as_ref().map(JournalFallbackReason::to_string),
         "switches": detour.switches,
         "tableBytes": database.and_then(|it| it.table_bytes),
         "synchronousStandby": database.and_then(|it| it.has_synchronous_standby),
@@ -25,19 +25,21 @@ pub(super) fn json(detour: &DetourStatus, sample: &Sample) -> Value {
 
 /// Returns the reason why the journal has fallen back to the bucket, with a remedy. Returns `None`
 /// during startup and shutdown, which need no remedy.
-fn trouble(detour: &DetourStatus) -> Option<(&Reason, &'static str)> {
+fn trouble(detour: &FastStoreStatus) -> Option<(&JournalFallbackReason, &'static str)> {
     let reason = detour.avoided.as_ref()?;
     let remedy = match reason {
-        Reason::Starting | Reason::Stopping => return None,
-        Reason::Upgrade => "upgrade all brokers",
-        Reason::Rate => {
+        JournalFallbackReason::Starting | JournalFallbackReason::Stopping => return None,
+        JournalFallbackReason::Upgrade => "upgrade all brokers",
+        JournalFallbackReason::Rate => {
             "the journal switches back when the rate falls, or raise `journalDatabaseMaxByteRate`"
         }
-        Reason::LoginRefused(_) => {
+        JournalFallbackReason::LoginRefused(_) => {
             "allow the journal's user to log in to the database, or correct the password: in the password file, or in the URL with a restart"
         }
-        Reason::Unfit(_) => "the journal switches back automatically when the cause is removed",
-        Reason::Failed(_) | Reason::Slow => {
+        JournalFallbackReason::Unfit(_) => {
+            "the journal switches back automatically when the cause is removed"
+        }
+        JournalFallbackReason::Failed(_) | JournalFallbackReason::Slow => {
             "the journal switches back automatically: check the store of `journalUrl`, its standbys and the network connection to it. If it has lost only the journal's table, restart a broker. If it has lost the metadata's tables too, restart none: finish `pg_restore`, or stop all brokers and run `vela restore`"
         }
     };
@@ -46,11 +48,11 @@ fn trouble(detour: &DetourStatus) -> Option<(&Reason, &'static str)> {
 
 /// Returns the event text for a journal that has fallen back to the bucket, or `None` if it has
 /// not.
-pub(super) fn condition(detour: &DetourStatus) -> Option<String> {
+pub(super) fn condition(detour: &FastStoreStatus) -> Option<String> {
     trouble(detour).map(|(reason, _)| reason.to_string())
 }
 
-pub(super) fn in_bucket(subject: &str, detour: &DetourStatus) -> Option<Value> {
+pub(super) fn in_bucket(subject: &str, detour: &FastStoreStatus) -> Option<Value> {
     let (reason, remedy) = trouble(detour)?;
     let cause = format!("its journal is in the bucket ({reason})");
     Some(finding(("store-avoided", Slowed, remedy), subject, &cause))

@@ -2,13 +2,16 @@
 //! them.
 
 use super::sentences::{amount, quoted, subject_text, topic_name};
-use super::{Question, scan_findings, transactions};
+use super::{DiagnosisRequest, scan_findings, transactions};
 use crate::response::ApiError;
-use crate::{ApiState, Sample};
+use crate::{ApiState, BrokerStateSample};
 use serde_json::{Value, json};
 use std::cmp::Reverse;
 use std::sync::Arc;
-use vela_engine::admin::diagnosis::{Cause, Filter, Finding, Keeper, Query, Subject, Unit};
+use vela_engine::admin::diagnosis::{
+    DiagnosisFilter, DiagnosisFinding, DiagnosisQuery, DiagnosisSubject, LimitUnit,
+    RetentionReason, WaitReason,
+};
 use vela_engine::name::TopicName;
 
 /// The JSON field of a diagnosis that lists the largest topics.
@@ -16,26 +19,29 @@ pub(super) const FIELD: &str = "keepers";
 /// Maximum number of topics listed in one response.
 const LISTED: usize = 10;
 
-pub(super) fn is_disk_full(sample: &Sample) -> bool {
+pub(super) fn is_disk_full(sample: &BrokerStateSample) -> bool {
     let mut shards = sample.cores.iter().flat_map(|core| &core.engine.shards);
     shards.any(|shard| shard.state.lacks_room())
 }
 
 /// Returns this broker's largest topics. Any topic may be the cause of a full disk, so the topic
 /// filter applies only if the list was requested explicitly.
-pub(super) async fn find(api: &ApiState, question: &Question) -> Result<Vec<Value>, ApiError> {
-    let filter = Filter {
+pub(super) async fn find(
+    api: &ApiState,
+    question: &DiagnosisRequest,
+) -> Result<Vec<Value>, ApiError> {
+    let filter = DiagnosisFilter {
         topic: question.filter.topic.clone().filter(|_| question.disk),
         keepers: true,
-        ..Filter::default()
+        ..DiagnosisFilter::default()
     };
-    let query = Arc::new(Query {
+    let query = Arc::new(DiagnosisQuery {
         filter,
-        ..Query::default()
+        ..DiagnosisQuery::default()
     });
     let (tenant, mut found) = (question.tenant.as_deref(), Vec::new());
-    scan_findings(&api.cores, &query, |Finding { subject, wait }| {
-        if let Cause::Kept(keeper, bytes) = &wait.cause
+    scan_findings(&api.cores, &query, |DiagnosisFinding { subject, wait }| {
+        if let WaitReason::Kept(keeper, bytes) = &wait.cause
             && (tenant.is_none() || subject.topic.as_ref().map(TopicName::tenant) == tenant)
             && found.get(LISTED - 1).is_none_or(|last| size(last) < *bytes)
         {
@@ -66,13 +72,13 @@ fn keep_largest(rows: &mut Vec<Value>) {
     rows.truncate(LISTED);
 }
 
-fn json(subject: &Subject, keeper: &Keeper, bytes: u64) -> Value {
+fn json(subject: &DiagnosisSubject, keeper: &RetentionReason, bytes: u64) -> Value {
     let (mut remedy, cause) = (remedy(keeper).to_owned(), cause(keeper));
-    if let Keeper::Transaction(holder) = keeper {
+    if let RetentionReason::Transaction(holder) = keeper {
         remedy += &transactions::abort_command(holder);
     }
-    let topic = subject_text(subject, subject.segment, &Cause::None);
-    let size = amount(bytes, Unit::Bytes);
+    let topic = subject_text(subject, subject.segment, &WaitReason::None);
+    let size = amount(bytes, LimitUnit::Bytes);
     json!({
         "topic": topic_name(subject),
         "segment": subject.segment,
@@ -83,66 +89,74 @@ fn json(subject: &Subject, keeper: &Keeper, bytes: u64) -> Value {
     })
 }
 
-fn name(keeper: &Keeper) -> Option<&str> {
+fn name(keeper: &RetentionReason) -> Option<&str> {
     match keeper {
-        Keeper::Subscription(name) | Keeper::Replicator(name) => name.as_deref(),
-        Keeper::Delayed(name) | Keeper::Reader(name) => Some(name),
+        RetentionReason::Subscription(name) | RetentionReason::Replicator(name) => name.as_deref(),
+        RetentionReason::Delayed(name) | RetentionReason::Reader(name) => Some(name),
         _ => None,
     }
 }
 
-pub(super) fn reason(keeper: &Keeper) -> &'static str {
+pub(super) fn reason(keeper: &RetentionReason) -> &'static str {
     match keeper {
-        Keeper::Subscription(_) => "subscription",
-        Keeper::Delayed(_) => "delayed",
-        Keeper::Replicator(_) => "replicator",
-        Keeper::Reader(_) => "reader",
-        Keeper::Transaction(_) => "transaction",
-        Keeper::Compaction => "compaction",
-        Keeper::View => "view",
-        Keeper::Retention => "retention",
-        Keeper::Grace => "grace",
-        Keeper::FirstSubscriber => "first-subscriber",
-        Keeper::Termination => "termination",
-        Keeper::Ledger => "ledger",
+        RetentionReason::Subscription(_) => "subscription",
+        RetentionReason::Delayed(_) => "delayed",
+        RetentionReason::Replicator(_) => "replicator",
+        RetentionReason::Reader(_) => "reader",
+        RetentionReason::Transaction(_) => "transaction",
+        RetentionReason::Compaction => "compaction",
+        RetentionReason::View => "view",
+        RetentionReason::Retention => "retention",
+        RetentionReason::Grace => "grace",
+        RetentionReason::FirstSubscriber => "first-subscriber",
+        RetentionReason::Termination => "termination",
+        RetentionReason::Ledger => "ledger",
     }
 }
 
-pub(super) fn cause(keeper: &Keeper) -> String {
+pub(super) fn cause(keeper: &RetentionReason) -> String {
     let name = name(keeper).map(quoted).unwrap_or_default();
     match keeper {
-        Keeper::Subscription(Some(_)) => format!("subscription {name} has a backlog"),
-        Keeper::Subscription(None) => "a subscription without consumers has a backlog".into(),
-        Keeper::Delayed(_) => format!("subscription {name} has a backlog with delayed messages"),
-        Keeper::Replicator(Some(_)) => format!("replication to {name} is behind"),
-        Keeper::Replicator(None) => "its replication is behind".into(),
-        Keeper::Reader(_) => format!("reader {name} is behind"),
-        Keeper::Transaction(holder) => transactions::holds_back(holder),
-        Keeper::Compaction => "its messages wait for a compaction".into(),
-        Keeper::View => "its compacted view has the last message of each key".into(),
-        Keeper::Retention => "its retention keeps messages".into(),
-        Keeper::Grace => "retention pauses after an upgrade".into(),
-        Keeper::FirstSubscriber => {
+        RetentionReason::Subscription(Some(_)) => format!("subscription {name} has a backlog"),
+        RetentionReason::Subscription(None) => {
+            "a subscription without consumers has a backlog".into()
+        }
+        RetentionReason::Delayed(_) => {
+            format!("subscription {name} has a backlog with delayed messages")
+        }
+        RetentionReason::Replicator(Some(_)) => format!("replication to {name} is behind"),
+        RetentionReason::Replicator(None) => "its replication is behind".into(),
+        RetentionReason::Reader(_) => format!("reader {name} is behind"),
+        RetentionReason::Transaction(holder) => transactions::holds_back(holder),
+        RetentionReason::Compaction => "its messages wait for a compaction".into(),
+        RetentionReason::View => "its compacted view has the last message of each key".into(),
+        RetentionReason::Retention => "its retention keeps messages".into(),
+        RetentionReason::Grace => "retention pauses after an upgrade".into(),
+        RetentionReason::FirstSubscriber => {
             "closed ledgers wait ten minutes for a first subscription".into()
         }
-        Keeper::Termination => "it is terminated, and its last ledger is kept".into(),
-        Keeper::Ledger => "only whole, closed ledgers are deleted".into(),
+        RetentionReason::Termination => "it is terminated, and its last ledger is kept".into(),
+        RetentionReason::Ledger => "only whole, closed ledgers are deleted".into(),
     }
 }
 
-pub(super) fn remedy(keeper: &Keeper) -> &'static str {
+pub(super) fn remedy(keeper: &RetentionReason) -> &'static str {
     match keeper {
-        Keeper::Subscription(_) => "consume or clear it, or set a TTL or a backlog quota",
-        Keeper::Delayed(_) => "cancel them, or set a TTL or a backlog quota",
-        Keeper::Replicator(_) => "see why it waits, or set a TTL or a backlog quota",
-        Keeper::Reader(_) => "close it, or set a retention, a TTL or an evicting backlog quota",
-        Keeper::Transaction(_) => transactions::REMEDY,
-        Keeper::Compaction => "compact it, or set a compaction threshold",
-        Keeper::View => "delete keys with null values, or truncate the topic",
-        Keeper::Retention => "lower its time or size",
-        Keeper::Grace => "this ends after `policyGraceMinutes`, or when its retention is changed",
-        Keeper::FirstSubscriber => "set a retention with a size",
-        Keeper::Termination => "delete it when it is no longer needed",
-        Keeper::Ledger => "lower `managedLedgerMaxSizePerLedgerMbytes`",
+        RetentionReason::Subscription(_) => "consume or clear it, or set a TTL or a backlog quota",
+        RetentionReason::Delayed(_) => "cancel them, or set a TTL or a backlog quota",
+        RetentionReason::Replicator(_) => "see why it waits, or set a TTL or a backlog quota",
+        RetentionReason::Reader(_) => {
+            "close it, or set a retention, a TTL or an evicting backlog quota"
+        }
+        RetentionReason::Transaction(_) => transactions::REMEDY,
+        RetentionReason::Compaction => "compact it, or set a compaction threshold",
+        RetentionReason::View => "delete keys with null values, or truncate the topic",
+        RetentionReason::Retention => "lower its time or size",
+        RetentionReason::Grace => {
+            "this ends after `policyGraceMinutes`, or when its retention is changed"
+        }
+        RetentionReason::FirstSubscriber => "set a retention with a size",
+        RetentionReason::Termination => "delete it when it is no longer needed",
+        RetentionReason::Ledger => "lower `managedLedgerMaxSizePerLedgerMbytes`",
     }
 }

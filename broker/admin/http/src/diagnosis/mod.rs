@@ -24,15 +24,15 @@ mod vitals;
 
 pub(crate) use self::overview::{OVERVIEW, forget_old, own_part};
 
-use self::overview::Snapshot;
-use crate::params::Params;
-use crate::pool::Pool;
+use self::overview::OverviewSnapshot;
+use crate::params::QueryParams;
+use crate::pool::FairPermitPool;
 use crate::publish_time::{OPTIONAL_READ, publish_time};
 use crate::response::{self, ApiError, unexpected};
 use crate::routes::Operation::{InspectTopic, ManageBroker, ReadTenant};
-use crate::routes::{Routes, get};
-use crate::upgrade::FormatStatus;
-use crate::{ApiResult, ApiState, Sample, wall_ms};
+use crate::routes::{AuthorizedRoutes, get};
+use crate::upgrade::StorageFormatStatus;
+use crate::{ApiResult, ApiState, BrokerStateSample, wall_ms};
 use axum::extract::Path;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -44,14 +44,15 @@ use vela_config::record::Difference;
 use vela_control::cores::CoreClient;
 use vela_control::error::shards_moving;
 use vela_engine::admin::diagnosis::{
-    BucketCause, Cause, Filter, Finding, Query, Severity, Subject, Usage,
+    DiagnosisFilter, DiagnosisFinding, DiagnosisQuery, DiagnosisSubject, LimitUsage,
+    ObjectStoreProblem, WaitReason, WaitSeverity,
 };
-use vela_engine::admin::{Answer, Request, TopicRequest};
+use vela_engine::admin::{AdminRequest, AdminResponse, TopicRequest};
 use vela_engine::name::TopicName;
 use vela_metadata::Table;
-use vela_system::stalls::Stall;
+use vela_system::stalls::DetectedStall;
 
-/// Name of the inter-broker call that returns a peer's [`Report`].
+/// Name of the inter-broker call that returns a peer's [`BrokerDiagnosisReport`].
 pub(crate) const WHY: &str = "why";
 /// Maximum number of findings in one response. The most severe findings are kept, and the others
 /// are only counted.
@@ -60,36 +61,36 @@ const FINDINGS: usize = 200;
 const DIAGNOSES: u64 = 2;
 
 /// The state that diagnoses and overviews share.
-pub(super) struct Diagnostics {
-    running: Pool,
-    snapshot: Mutex<Option<Arc<Snapshot>>>,
+pub(super) struct DiagnosticsState {
+    running: FairPermitPool,
+    snapshot: Mutex<Option<Arc<OverviewSnapshot>>>,
     /// The merged snapshot of all brokers. Requests from peers wait only for the `snapshot` lock,
     /// never for this lock.
-    joined: Mutex<Option<Arc<Snapshot>>>,
-    samples: backlogs::Samples,
-    pub(crate) tally: tally::Tally,
-    history: Mutex<events::History>,
+    joined: Mutex<Option<Arc<OverviewSnapshot>>>,
+    samples: backlogs::BacklogSampleCache,
+    pub(crate) tally: tally::FindingsMetric,
+    history: Mutex<events::BrokerEventHistory>,
     /// The settings on which the brokers disagree. Populated only on the leader.
     pub(crate) differences: Mutex<Vec<Difference>>,
 }
 
-impl Default for Diagnostics {
+impl Default for DiagnosticsState {
     fn default() -> Self {
         Self {
-            running: Pool::new(DIAGNOSES),
+            running: FairPermitPool::new(DIAGNOSES),
             snapshot: Mutex::default(),
             joined: Mutex::default(),
-            samples: backlogs::Samples::default(),
+            samples: backlogs::BacklogSampleCache::default(),
             history: Mutex::default(),
-            tally: tally::Tally::default(),
+            tally: tally::FindingsMetric::default(),
             differences: Mutex::default(),
         }
     }
 }
 
-pub(super) fn routes() -> Routes {
+pub(super) fn routes() -> AuthorizedRoutes {
     let partitions = |domain| {
-        Routes::under(&format!(
+        AuthorizedRoutes::under(&format!(
             "/admin/v2/{domain}/{{tenant}}/{{namespace}}/{{topic}}"
         ))
         .route(
@@ -101,10 +102,10 @@ pub(super) fn routes() -> Routes {
             get(InspectTopic, overview::of_topic),
         )
     };
-    let of_tenant = Routes::under("/admin/v2/tenants/{tenant}")
+    let of_tenant = AuthorizedRoutes::under("/admin/v2/tenants/{tenant}")
         .route("/why", get(ReadTenant, why_in_tenant))
         .route("/overview", get(ReadTenant, overview::of_tenant));
-    Routes::new()
+    AuthorizedRoutes::new()
         .route("/admin/v2/brokers/why", get(ManageBroker, why))
         .route(
             "/admin/v2/broker-stats/overview",
@@ -119,18 +120,22 @@ pub(super) fn routes() -> Routes {
         .merge(partitions("non-persistent"))
 }
 
-async fn why(api: ApiState, params: Params) -> ApiResult {
+async fn why(api: ApiState, params: QueryParams) -> ApiResult {
     explain(&api, &params, None).await
 }
 
-async fn why_in_tenant(api: ApiState, Path(tenant): Path<String>, params: Params) -> ApiResult {
+async fn why_in_tenant(
+    api: ApiState,
+    Path(tenant): Path<String>,
+    params: QueryParams,
+) -> ApiResult {
     explain(&api, &params, Some(&tenant)).await
 }
 
 /// The parameters of a diagnosis request.
 #[derive(Clone, Serialize, Deserialize)]
-pub(crate) struct Question {
-    filter: Filter,
+pub(crate) struct DiagnosisRequest {
+    filter: DiagnosisFilter,
     /// The tenant whose admin made the request, or `None` for a super user.
     tenant: Option<String>,
     only_waiting: bool,
@@ -141,7 +146,7 @@ pub(crate) struct Question {
 
 /// The diagnosis result of one broker.
 #[derive(Serialize, Deserialize)]
-pub(crate) struct Report {
+pub(crate) struct BrokerDiagnosisReport {
     /// Whether the broker has the topic, subscription or client that the filter names.
     matches: bool,
     /// False if a shard moved during the diagnosis.
@@ -150,8 +155,8 @@ pub(crate) struct Report {
     json: Value,
 }
 
-async fn explain(api: &ApiState, params: &Params, tenant: Option<&str>) -> ApiResult {
-    let question = Question {
+async fn explain(api: &ApiState, params: &QueryParams, tenant: Option<&str>) -> ApiResult {
+    let question = DiagnosisRequest {
         filter: filter(params)?,
         tenant: tenant.map(str::to_owned),
         only_waiting: params.flag("onlyWaiting"),
@@ -166,7 +171,7 @@ async fn explain(api: &ApiState, params: &Params, tenant: Option<&str>) -> ApiRe
     // findings.
     if tenant.is_none()
         && question.filter.is_empty()
-        && let Ok(format) = FormatStatus::read(api).await
+        && let Ok(format) = StorageFormatStatus::read(api).await
         && let Some(json) = report.json.as_object_mut()
     {
         json.insert("storageFormat".into(), json!(format));
@@ -179,12 +184,12 @@ async fn explain(api: &ApiState, params: &Params, tenant: Option<&str>) -> ApiRe
         json.insert("memory".into(), account::json(&api.account, &tenants));
     }
     match report {
-        Report {
+        BrokerDiagnosisReport {
             matches: true,
             json,
             ..
         } => Ok(response::value(&json)),
-        Report {
+        BrokerDiagnosisReport {
             complete: false, ..
         } => Err(shards_moving().into()),
         _ => {
@@ -199,13 +204,16 @@ async fn explain(api: &ApiState, params: &Params, tenant: Option<&str>) -> ApiRe
 }
 
 /// Diagnoses only the local broker.
-pub(crate) async fn own_report(api: &ApiState, question: Question) -> Result<Report, ApiError> {
+pub(crate) async fn own_report(
+    api: &ApiState,
+    question: DiagnosisRequest,
+) -> Result<BrokerDiagnosisReport, ApiError> {
     // Check for stalled threads first, because the rest of the diagnosis could block on such a
     // thread.
     let sample = question.tenant.is_none().then(|| api.broker.sample());
-    if let Some(sample) = sample.filter(|it| it.stalls.iter().any(Stall::is_of_thread)) {
+    if let Some(sample) = sample.filter(|it| it.stalls.iter().any(DetectedStall::is_of_thread)) {
         let json = cluster::join(stalls::findings(&sample), Vec::new(), FINDINGS);
-        return Ok(Report {
+        return Ok(BrokerDiagnosisReport {
             matches: true,
             complete: true,
             json,
@@ -229,7 +237,7 @@ pub(crate) async fn own_report(api: &ApiState, question: Question) -> Result<Rep
         let found = keepers::find(api, &question).await?;
         cluster::set(&mut json, keepers::FIELD, found);
     }
-    Ok(Report {
+    Ok(BrokerDiagnosisReport {
         matches,
         complete,
         json,
@@ -241,7 +249,7 @@ fn busy() -> ApiError {
     response::unavailable(text)
 }
 
-fn filter(params: &Params) -> Result<Filter, ApiError> {
+fn filter(params: &QueryParams) -> Result<DiagnosisFilter, ApiError> {
     let name = |key| {
         params
             .get(key)
@@ -254,15 +262,15 @@ fn filter(params: &Params) -> Result<Filter, ApiError> {
             None => TopicName::parse(&topic),
         })
         .transpose();
-    let filter = Filter {
-        topic: topic.map_err(|_| response::failed("Topic name is not valid"))?,
+    let filter = DiagnosisFilter {
+        topic: topic.map_err(|_| response::precondition_failed("Topic name is not valid"))?,
         subscription: name("subscription"),
         producer: name("producer"),
         consumer: name("consumer"),
         keepers: false,
     };
     if filter.producer.is_some() && (filter.consumer.is_some() || filter.subscription.is_some()) {
-        return Err(response::failed(
+        return Err(response::precondition_failed(
             "A producer has no consumer or subscription: ask about them separately",
         ));
     }
@@ -277,14 +285,14 @@ fn by_magnitude(entries: Option<u64>) -> Reverse<u32> {
 
 /// Collects the most severe findings of a diagnosis.
 #[derive(Debug, Default)]
-struct Diagnosis {
-    findings: Vec<Finding>,
+struct FindingsCollector {
+    findings: Vec<DiagnosisFinding>,
     /// The number of findings per severity, including findings that were dropped.
-    counts: BTreeMap<Severity, usize>,
+    counts: BTreeMap<WaitSeverity, usize>,
 }
 
-impl Diagnosis {
-    fn add(&mut self, finding: Finding) {
+impl FindingsCollector {
+    fn add(&mut self, finding: DiagnosisFinding) {
         *self.counts.entry(finding.wait.severity).or_default() += 1;
         self.findings.push(finding);
         if self.findings.len() >= 2 * FINDINGS {
@@ -298,7 +306,7 @@ impl Diagnosis {
     async fn finish(
         mut self,
         api: &ApiState,
-        sample: Option<&Sample>,
+        sample: Option<&BrokerStateSample>,
         only_waiting: bool,
         most: usize,
     ) -> Value {
@@ -309,7 +317,8 @@ impl Diagnosis {
         self.trim();
         // The findings are sorted by severity, so the findings about clients that are not waiting
         // come last.
-        let is_shown = |finding: &Finding| !only_waiting || finding.wait.severity != Severity::Ok;
+        let is_shown =
+            |finding: &DiagnosisFinding| !only_waiting || finding.wait.severity != WaitSeverity::Ok;
         let shown = self.findings.partition_point(is_shown).min(most);
         let mut mistakes = match sample {
             Some(_) => settings::findings(api).await,
@@ -323,9 +332,9 @@ impl Diagnosis {
         let Some(peers) = &api.peers else {
             return cluster::join(mistakes, vec![self.json(shown)], most);
         };
-        for Finding { wait, .. } in &mut self.findings {
-            if matches!(wait.cause, Cause::LogBuffer | Cause::SlowDisk) {
-                wait.cause = Cause::Bucket(BucketCause::JournalBehind);
+        for DiagnosisFinding { wait, .. } in &mut self.findings {
+            if matches!(wait.cause, WaitReason::LogBuffer | WaitReason::SlowDisk) {
+                wait.cause = WaitReason::Bucket(ObjectStoreProblem::JournalBehind);
             }
         }
         let own = cluster::join(mistakes, vec![self.json(shown)], most);
@@ -335,14 +344,14 @@ impl Diagnosis {
     /// Adds findings about rejected requests. A rejected lookup names only a topic, so if the
     /// filter names no topic, the rejection is reported only when other findings concern that
     /// topic.
-    fn add_refusals(&mut self, mut refusals: Vec<Finding>, filter: &Filter) {
+    fn add_refusals(&mut self, mut refusals: Vec<DiagnosisFinding>, filter: &DiagnosisFilter) {
         if filter.topic.is_none() && filter.is_below_topic() {
             let topics = self
                 .findings
                 .iter()
                 .filter_map(|each| each.subject.topic.as_ref());
             let topics: BTreeSet<&str> = topics.map(TopicName::base).collect();
-            refusals.retain(|Finding { subject, .. }| {
+            refusals.retain(|DiagnosisFinding { subject, .. }| {
                 subject.subscription.is_some() && filter.subscription.is_some()
                     || subject
                         .topic
@@ -355,8 +364,8 @@ impl Diagnosis {
 
     fn trim(&mut self) {
         self.findings
-            .sort_by_cached_key(|Finding { subject, wait }| {
-                let indirect = matches!(wait.cause, Cause::SharedConnection(_));
+            .sort_by_cached_key(|DiagnosisFinding { subject, wait }| {
+                let indirect = matches!(wait.cause, WaitReason::SharedConnection(_));
                 (
                     wait.severity,
                     indirect,
@@ -385,13 +394,20 @@ impl Diagnosis {
 }
 
 /// Collects the throttled connections of all cores.
-async fn collect_held(api: &ApiState, filter: Filter) -> Result<Arc<Query>, ApiError> {
+async fn collect_held(
+    api: &ApiState,
+    filter: DiagnosisFilter,
+) -> Result<Arc<DiagnosisQuery>, ApiError> {
     let mut held = BTreeMap::new();
     for core in api.cores.ids() {
         let mut next = Some(0);
         while let Some(from) = next {
-            let page = match api.cores.ask_core(core, Request::Held { from }).await? {
-                Answer::Held(page) => page,
+            let page = match api
+                .cores
+                .ask_core(core, AdminRequest::Held { from })
+                .await?
+            {
+                AdminResponse::Held(page) => page,
                 other => return Err(unexpected(&other)),
             };
             held.extend(page.held);
@@ -399,45 +415,46 @@ async fn collect_held(api: &ApiState, filter: Filter) -> Result<Arc<Query>, ApiE
         }
     }
     // The engines know neither inbound memory usage nor free disk space, so add those details here.
-    let Sample { memory, bucket, .. } = api.broker.sample();
+    let BrokerStateSample { memory, bucket, .. } = api.broker.sample();
     let is_offloading = bucket.is_some_and(|bucket| bucket.holds_publishes);
     let waits = held
         .values_mut()
         .flat_map(|connection| &mut connection.waits);
     for wait in waits {
         match wait.cause {
-            Cause::Memory if memory.limit > 0 => {
-                wait.usage = Some(Usage::bytes(memory.retained, memory.limit));
+            WaitReason::Memory if memory.limit > 0 => {
+                wait.usage = Some(LimitUsage::bytes(memory.retained, memory.limit));
             }
-            Cause::LogBuffer if is_offloading => {
-                (wait.cause, wait.usage) = (Cause::Bucket(BucketCause::Offloading), None)
+            WaitReason::LogBuffer if is_offloading => {
+                (wait.cause, wait.usage) =
+                    (WaitReason::Bucket(ObjectStoreProblem::Offloading), None)
             }
             _ => {}
         }
     }
-    Ok(Arc::new(Query { filter, held }))
+    Ok(Arc::new(DiagnosisQuery { filter, held }))
 }
 
 /// Passes the findings of all cores to `each`.
 async fn scan_findings(
     cores: &CoreClient,
-    query: &Arc<Query>,
-    mut each: impl FnMut(Finding),
+    query: &Arc<DiagnosisQuery>,
+    mut each: impl FnMut(DiagnosisFinding),
 ) -> Result<(), ApiError> {
     let scan = cores.scan();
     for core in cores.ids() {
         let mut next = Some(None);
         while let Some(from) = next {
             let query = Arc::clone(query);
-            let request = Request::Diagnose { query, from };
+            let request = AdminRequest::Diagnose { query, from };
             let page = match cores.ask_core(core, request).await? {
-                Answer::Findings(page) => page,
+                AdminResponse::Findings(page) => page,
                 other => return Err(unexpected(&other)),
             };
             for finding in page.findings {
                 // A rejected request is reported by the connection's core, regardless of which core
                 // owns the topic.
-                let refusal = matches!(finding.wait.cause, Cause::Unauthorized { .. });
+                let refusal = matches!(finding.wait.cause, WaitReason::Unauthorized { .. });
                 let topic = finding.subject.topic.as_ref();
                 if refusal || topic.is_none_or(|topic| scan.includes(core, topic)) {
                     each(finding);
@@ -453,14 +470,14 @@ async fn scan_findings(
 /// tenant's topics, and reveals no topic of another tenant.
 async fn diagnose(
     api: &ApiState,
-    query: &Arc<Query>,
+    query: &Arc<DiagnosisQuery>,
     tenant: Option<&str>,
-) -> Result<Diagnosis, ApiError> {
+) -> Result<FindingsCollector, ApiError> {
     let cores = &api.cores;
     let is_hidden = |topic: &Option<TopicName>| {
         tenant.is_some() && topic.as_ref().map(TopicName::tenant) != tenant
     };
-    let mut report = Diagnosis::default();
+    let mut report = FindingsCollector::default();
     let mut unexplained: BTreeSet<_> = query.held.keys().collect();
     let mut refusals = Vec::new();
     scan_findings(cores, query, |finding| {
@@ -469,7 +486,7 @@ async fn diagnose(
         }
         match finding.wait.cause {
             _ if is_hidden(&finding.subject.topic) => {}
-            Cause::Unauthorized { .. } => refusals.push(finding),
+            WaitReason::Unauthorized { .. } => refusals.push(finding),
             _ => report.add(finding),
         }
     })
@@ -478,19 +495,19 @@ async fn diagnose(
     for (session, held) in &query.held {
         if tenant.is_none() && query.filter.is_empty() && unexplained.contains(session) {
             for wait in held.waits.iter().cloned() {
-                let subject = Subject {
+                let subject = DiagnosisSubject {
                     connection: Some((*session, held.peer.to_string())),
-                    ..Subject::default()
+                    ..DiagnosisSubject::default()
                 };
-                report.add(Finding { subject, wait });
+                report.add(DiagnosisFinding { subject, wait });
             }
         }
     }
     report.trim();
     name_limited_topics(cores, query, &mut report).await?;
-    for Finding { wait, .. } in &mut report.findings {
-        if matches!(&wait.cause, Cause::SharedConnection(other) if is_hidden(other)) {
-            (wait.cause, wait.usage) = (Cause::SharedConnection(None), None);
+    for DiagnosisFinding { wait, .. } in &mut report.findings {
+        if matches!(&wait.cause, WaitReason::SharedConnection(other) if is_hidden(other)) {
+            (wait.cause, wait.usage) = (WaitReason::SharedConnection(None), None);
         }
     }
     date_poison_messages(cores, &mut report).await;
@@ -499,10 +516,10 @@ async fn diagnose(
 }
 
 /// Reads the publish times of entries that are redelivered repeatedly.
-async fn date_poison_messages(cores: &CoreClient, report: &mut Diagnosis) {
+async fn date_poison_messages(cores: &CoreClient, report: &mut FindingsCollector) {
     let deadline = tokio::time::Instant::now() + OPTIONAL_READ;
-    for Finding { subject, wait } in &mut report.findings {
-        if let Cause::Redelivered {
+    for DiagnosisFinding { subject, wait } in &mut report.findings {
+        if let WaitReason::Redelivered {
             position,
             published_ms,
             ..
@@ -519,19 +536,20 @@ async fn date_poison_messages(cores: &CoreClient, report: &mut Diagnosis) {
 /// producer's topic on all cores.
 async fn name_limited_topics(
     cores: &CoreClient,
-    query: &Query,
-    report: &mut Diagnosis,
+    query: &DiagnosisQuery,
+    report: &mut FindingsCollector,
 ) -> Result<(), ApiError> {
-    let session = |finding: &Finding| Some(finding.subject.connection.as_ref()?.0);
-    let is_open = |finding: &Finding| finding.wait.cause == Cause::SharedConnection(None);
+    let session = |finding: &DiagnosisFinding| Some(finding.subject.connection.as_ref()?.0);
+    let is_open =
+        |finding: &DiagnosisFinding| finding.wait.cause == WaitReason::SharedConnection(None);
     let open = report
         .findings
         .iter()
         .filter(|each| is_open(each))
         .filter_map(session);
     let held = open.filter_map(|session| Some((session, query.held.get(&session)?.clone())));
-    let others = Arc::new(Query {
-        filter: Filter::default(),
+    let others = Arc::new(DiagnosisQuery {
+        filter: DiagnosisFilter::default(),
         held: held.collect(),
     });
     if others.held.is_empty() {
@@ -539,7 +557,8 @@ async fn name_limited_topics(
     }
     let mut limited = BTreeMap::new();
     scan_findings(cores, &others, |finding| {
-        if let Cause::TopicRate(Some(_)) | Cause::GroupRate(Some(_)) = finding.wait.cause {
+        if let WaitReason::TopicRate(Some(_)) | WaitReason::GroupRate(Some(_)) = finding.wait.cause
+        {
             limited.insert(session(&finding), finding);
         }
     })
@@ -547,11 +566,11 @@ async fn name_limited_topics(
     for finding in report.findings.iter_mut().filter(|each| is_open(each)) {
         match limited.get(&session(finding)) {
             Some(other) => {
-                finding.wait.cause = Cause::SharedConnection(other.subject.topic.clone());
+                finding.wait.cause = WaitReason::SharedConnection(other.subject.topic.clone());
                 finding.wait.usage = other.wait.usage;
             }
             // The limit was lifted a moment ago, or the producer that exceeded it has left.
-            None => finding.wait.cause = Cause::TopicRate(None),
+            None => finding.wait.cause = WaitReason::TopicRate(None),
         }
     }
     Ok(())

@@ -5,32 +5,32 @@
 //! than one. In a cluster, the snapshot is merged from the snapshots of all brokers.
 
 use super::cluster::{self, PEER_TIMEOUT, set};
-use super::events::{self, Event};
+use super::events::{self, BrokerHistoryEvent};
 use super::idle_names;
-use super::rows::{self, COLUMNS, Column, Composites, Row};
+use super::rows::{self, COLUMNS, CompositeTopics, OverviewColumn, OverviewRow};
 use super::scalable::SCHEME;
-use super::survey::Survey;
+use super::survey::OverviewRowSet;
 use super::{busy, collect_held, diagnose, sentences, vitals};
-use crate::cluster::peers::Peers;
+use crate::cluster::peers::PeerBrokerClient;
 use crate::cluster::{own_name, placement};
-use crate::params::Params;
+use crate::params::QueryParams;
 use crate::response::{self, ApiError};
 use crate::target::TopicTarget;
-use crate::{ApiResult, ApiState, Sample, wall_ms};
+use crate::{ApiResult, ApiState, BrokerStateSample, wall_ms};
 use axum::extract::Path;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use vela_control::forward::owner;
-use vela_engine::admin::diagnosis::{Filter, Query, Severity};
+use vela_engine::admin::diagnosis::{DiagnosisFilter, DiagnosisQuery, WaitSeverity};
 use vela_engine::metadata::PartitionedTopic;
 use vela_engine::name::{SEGMENT_SCHEME, TopicName};
 use vela_engine::scalable::ScalableTopic;
 use vela_limiter::{Charge, Kind, Owner};
 use vela_metadata::Table;
 
-/// Name of the inter-broker call that returns a peer's [`Part`] of the overview.
+/// Name of the inter-broker call that returns a peer's [`BrokerOverview`] of the overview.
 pub(crate) const OVERVIEW: &str = "overview";
 /// Maximum number of topics, of findings and of throttled connections in one response.
 const ROWS: usize = 50;
@@ -50,14 +50,14 @@ const REUSE_MOST: Duration = Duration::from_secs(10);
 const RATE_SPAN: Duration = Duration::from_secs(30);
 
 /// A snapshot of the broker's topics and status, shared by all web UI viewers.
-pub(super) struct Snapshot {
+pub(super) struct OverviewSnapshot {
     taken: Instant,
     expires: Instant,
     /// The snapshot's time, in milliseconds since the Unix epoch.
     time_ms: u64,
-    survey: Survey,
+    survey: OverviewRowSet,
     /// One row for each topic, partitioned or not. Sorted by name.
-    topics: Vec<Row>,
+    topics: Vec<OverviewRow>,
     /// False if a shard moved during the scan. A missed topic would then look like a new topic when
     /// rates are computed.
     complete: bool,
@@ -68,34 +68,36 @@ pub(super) struct Snapshot {
 }
 
 /// The sorting, paging and search parameters of a list request.
-struct Selection {
+struct OverviewListQuery {
     /// The column to sort by. `None` keeps the list's default order.
-    sort: Option<&'static Column>,
+    sort: Option<&'static OverviewColumn>,
     offset: usize,
     /// The search text, in lowercase.
     search: String,
 }
 
-impl Selection {
-    fn read(params: &Params) -> Result<Self, ApiError> {
+impl OverviewListQuery {
+    fn read(params: &QueryParams) -> Result<Self, ApiError> {
         let name = params.get("sort").unwrap_or("name");
         let sort = COLUMNS.iter().find(|(column, _)| *column == name);
         if sort.is_none() && name != "name" {
             let names = COLUMNS.map(|(name, _)| name).join(", ");
             let text = format!("sort must be one of name, {names}");
-            return Err(response::failed(&text));
+            return Err(response::precondition_failed(&text));
         }
         let offset = params.get("offset").map_or(Ok(0), str::parse);
         Ok(Self {
             sort,
-            offset: offset.map_err(|_| response::failed("offset must be a non-negative number"))?,
+            offset: offset.map_err(|_| {
+                response::precondition_failed("offset must be a non-negative number")
+            })?,
             search: params.get("search").unwrap_or_default().to_lowercase(),
         })
     }
 
     /// Returns one page of `rows`, with totals over all rows.
-    fn page(&self, mut rows: Vec<&Row>, time_ms: u64) -> Map<String, Value> {
-        let mut totals = Row::default();
+    fn page(&self, mut rows: Vec<&OverviewRow>, time_ms: u64) -> Map<String, Value> {
+        let mut totals = OverviewRow::default();
         rows.iter().for_each(|row| totals.add(row));
         if !self.search.is_empty() {
             let matches = |name: &str| name.to_lowercase().contains(&self.search);
@@ -118,12 +120,12 @@ impl Selection {
     }
 }
 
-pub(super) async fn of_broker(api: ApiState, params: Params) -> ApiResult {
-    let selection = Selection::read(&params)?;
+pub(super) async fn of_broker(api: ApiState, params: QueryParams) -> ApiResult {
+    let selection = OverviewListQuery::read(&params)?;
     let snapshot = shared_snapshot(&api).await?;
     let mut page = list(&api, &snapshot, "", &params, &selection).await?;
     page.insert("broker".to_owned(), snapshot.broker.clone());
-    let format = crate::upgrade::FormatStatus::read(&api).await.ok();
+    let format = crate::upgrade::StorageFormatStatus::read(&api).await.ok();
     page.insert("storageFormat".to_owned(), json!(format));
     Ok(response::value(&page.into()))
 }
@@ -131,9 +133,9 @@ pub(super) async fn of_broker(api: ApiState, params: Params) -> ApiResult {
 pub(super) async fn of_tenant(
     api: ApiState,
     Path(tenant): Path<String>,
-    params: Params,
+    params: QueryParams,
 ) -> ApiResult {
-    let selection = Selection::read(&params)?;
+    let selection = OverviewListQuery::read(&params)?;
     if api.store.tenant(&tenant).await?.is_none() {
         return Err(response::not_found("Tenant does not exist"));
     }
@@ -143,8 +145,12 @@ pub(super) async fn of_tenant(
 }
 
 /// Lists a topic's partitions, ordered by index.
-pub(super) async fn of_partitions(api: ApiState, target: TopicTarget, params: Params) -> ApiResult {
-    let selection = Selection::read(&params)?;
+pub(super) async fn of_partitions(
+    api: ApiState,
+    target: TopicTarget,
+    params: QueryParams,
+) -> ApiResult {
+    let selection = OverviewListQuery::read(&params)?;
     let Some(partitions) = &target.partitions else {
         let text = format!("Partitioned Topic {} not found", target.name);
         return Err(response::not_found(&text));
@@ -152,7 +158,7 @@ pub(super) async fn of_partitions(api: ApiState, target: TopicTarget, params: Pa
     let snapshot = shared_snapshot(&api).await?;
     let belongs = |(base, index)| base == target.name.as_str() && index < partitions.topic.count;
     let rows = snapshot.survey.partitions.iter();
-    let mut rows: Vec<&Row> = rows
+    let mut rows: Vec<&OverviewRow> = rows
         .filter(|row| row.partition().is_some_and(belongs))
         .collect();
     rows.sort_by_key(|row| row.partition().map(|(_, index)| index));
@@ -188,7 +194,7 @@ pub(super) async fn of_topic(api: ApiState, target: TopicTarget) -> ApiResult {
     set(
         &mut answer,
         "rows",
-        Value::from_iter(largest_backlogs(&rows, BACKLOGS).map(Row::json)),
+        Value::from_iter(largest_backlogs(&rows, BACKLOGS).map(OverviewRow::json)),
     );
     Ok(response::value(&answer))
 }
@@ -204,17 +210,17 @@ pub(super) async fn of_scalable(api: ApiState, target: TopicTarget) -> ApiResult
     let similar = prefixes.map(|it| beginning_with(&snapshot.survey.subscriptions, &it));
     let mut rows = rows::by_subscription(&similar.concat(), &snapshot.topics);
     rows.retain(|row| *row.name == *name);
-    let rows = Value::from_iter(largest_backlogs(&rows, BACKLOGS).map(Row::json));
+    let rows = Value::from_iter(largest_backlogs(&rows, BACKLOGS).map(OverviewRow::json));
     Ok(response::value(&json!({ "rows": rows })))
 }
 
-fn beginning_with<'a>(sorted: &'a [Row], prefix: &str) -> &'a [Row] {
+fn beginning_with<'a>(sorted: &'a [OverviewRow], prefix: &str) -> &'a [OverviewRow] {
     let (_, rest) = sorted.split_at(sorted.partition_point(|row| *row.name < *prefix));
     rest.split_at(rest.partition_point(|row| row.name.starts_with(prefix)))
         .0
 }
 
-fn largest_backlogs(rows: &[Row], most: usize) -> impl Iterator<Item = &Row> {
+fn largest_backlogs(rows: &[OverviewRow], most: usize) -> impl Iterator<Item = &OverviewRow> {
     let mut rows = Vec::from_iter(rows);
     rows.sort_by_key(|row| std::cmp::Reverse(row.backlog));
     rows.into_iter().take(most)
@@ -224,7 +230,7 @@ fn largest_backlogs(rows: &[Row], most: usize) -> impl Iterator<Item = &Row> {
 fn locate(api: &ApiState, name: &TopicName, object: &mut Value) {
     let shard = name.shard(api.cores.routing.shards());
     set(object, "shard", shard);
-    if let Some(map) = api.peers.as_ref().map(|peers| peers.cluster.now()) {
+    if let Some(map) = api.peers.as_ref().map(|peers| peers.cluster.current_map()) {
         set(
             object,
             "broker",
@@ -237,21 +243,21 @@ fn locate(api: &ApiState, name: &TopicName, object: &mut Value) {
 /// their tenants, namespaces or subscriptions instead.
 async fn list(
     api: &ApiState,
-    snapshot: &Snapshot,
+    snapshot: &OverviewSnapshot,
     prefix: &str,
-    params: &Params,
-    selection: &Selection,
+    params: &QueryParams,
+    selection: &OverviewListQuery,
 ) -> Result<Map<String, Value>, ApiError> {
     let only = params.get("namespace").filter(|name| !name.is_empty());
     let is_wanted = |name: &str| name.starts_with(prefix) && only.is_none_or(|only| only == name);
     let topics = snapshot.topics.iter();
-    let topics: Vec<&Row> = topics.filter(|row| is_wanted(row.namespace())).collect();
+    let topics: Vec<&OverviewRow> = topics.filter(|row| is_wanted(row.namespace())).collect();
     let idle = snapshot.survey.idle.iter();
-    let idle: Vec<&Row> = idle.filter(|row| is_wanted(row.namespace())).collect();
+    let idle: Vec<&OverviewRow> = idle.filter(|row| is_wanted(row.namespace())).collect();
     let all = [topics.as_slice(), &idle].concat();
     match params.get("group") {
         None => {
-            let mut totals = Row::default();
+            let mut totals = OverviewRow::default();
             all.iter().for_each(|row| totals.add(row));
             let mut page = selection.page(topics, snapshot.time_ms);
             page.insert("totals".to_owned(), totals.json());
@@ -268,26 +274,26 @@ async fn list(
                 .iter()
                 .map(|rest| Arc::from(format!("{prefix}{rest}")));
             let names = names.filter(|name: &Arc<str>| is_wanted(name));
-            let sums = rows::by_group(&all, names.collect(), Row::namespace);
+            let sums = rows::by_group(&all, names.collect(), OverviewRow::namespace);
             Ok(selection.page(sums.iter().collect(), snapshot.time_ms))
         }
         Some("tenant") => {
             let names = api.store.names(Table::Tenant.all()).await?.into_iter();
             let names = names.filter(|name| format!("{name}/").starts_with(prefix));
-            let sums = rows::by_group(&all, names.map(Arc::from).collect(), Row::tenant);
+            let sums = rows::by_group(&all, names.map(Arc::from).collect(), OverviewRow::tenant);
             Ok(selection.page(sums.iter().collect(), snapshot.time_ms))
         }
         Some("subscription") => {
-            let Survey {
+            let OverviewRowSet {
                 partitions,
                 subscriptions,
                 idle,
             } = &snapshot.survey;
-            let is_wanted = |row: &&Row| is_wanted(row.namespace());
+            let is_wanted = |row: &&OverviewRow| is_wanted(row.namespace());
             let sums = rows::by_subscription(subscriptions, &snapshot.topics);
             let mut page =
                 selection.page(sums.iter().filter(is_wanted).collect(), snapshot.time_ms);
-            let count = |rows: &[Row]| {
+            let count = |rows: &[OverviewRow]| {
                 rows.iter()
                     .filter(is_wanted)
                     .map(|it| it.subscriptions)
@@ -298,7 +304,7 @@ async fn list(
             page.insert("idle".to_owned(), count(idle).into());
             Ok(page)
         }
-        Some(_) => Err(response::failed(
+        Some(_) => Err(response::precondition_failed(
             "group must be tenant, namespace, subscription or idle, or be left out",
         )),
     }
@@ -306,7 +312,7 @@ async fn list(
 
 /// Returns the shared snapshot, rebuilding it if necessary. The work runs in a separate task, so
 /// that a canceled request does not discard what the cores have already collected.
-async fn shared_snapshot(api: &ApiState) -> Result<Arc<Snapshot>, ApiError> {
+async fn shared_snapshot(api: &ApiState) -> Result<Arc<OverviewSnapshot>, ApiError> {
     let api = api.clone();
     let snapshot = tokio::spawn(async move {
         match &api.peers {
@@ -321,22 +327,22 @@ async fn shared_snapshot(api: &ApiState) -> Result<Arc<Snapshot>, ApiError> {
 
 /// One broker's contribution to the cluster overview.
 #[derive(Serialize, Deserialize)]
-pub(crate) struct Part {
+pub(crate) struct BrokerOverview {
     time_ms: u64,
-    rows: Vec<Row>,
+    rows: Vec<OverviewRow>,
     /// The subscription rows. `None` if the sending broker runs an earlier version.
-    subscriptions: Option<Vec<Row>>,
+    subscriptions: Option<Vec<OverviewRow>>,
     #[serde(default)]
-    idle: Vec<Row>,
+    idle: Vec<OverviewRow>,
     #[serde(default)]
-    events: Vec<Event>,
+    events: Vec<BrokerHistoryEvent>,
     broker: Value,
 }
 
-pub(crate) async fn own_part(api: &ApiState) -> Result<Part, ApiError> {
+pub(crate) async fn own_part(api: &ApiState) -> Result<BrokerOverview, ApiError> {
     let snapshot = current_snapshot(api).await?;
     let subscriptions = largest_backlogs(&snapshot.survey.subscriptions, PEER_SUBSCRIPTIONS);
-    Ok(Part {
+    Ok(BrokerOverview {
         time_ms: snapshot.time_ms,
         rows: snapshot.survey.partitions.clone(),
         idle: snapshot.survey.idle.clone(),
@@ -346,15 +352,15 @@ pub(crate) async fn own_part(api: &ApiState) -> Result<Part, ApiError> {
     })
 }
 
-impl Part {
-    fn add_rows_to(mut self, survey: &mut Survey) {
+impl BrokerOverview {
+    fn add_rows_to(mut self, survey: &mut OverviewRowSet) {
         match self.subscriptions {
             Some(rows) => survey.subscriptions.extend(rows),
             // Earlier versions send no subscription rows, and merge the subscriptions' states into
             // the topic's state.
             None => {
                 for row in self.rows.iter_mut().filter(|row| row.rates[0] > 0.0) {
-                    row.subscription_state = row.state.take_if(|it| *it != Severity::Slowed);
+                    row.subscription_state = row.state.take_if(|it| *it != WaitSeverity::Slowed);
                 }
             }
         }
@@ -365,7 +371,7 @@ impl Part {
     /// Adds the broker's metrics to its row in the broker list.
     fn describe(&self, row: &mut Value) {
         set(row, "vitals", self.broker.get("vitals").cloned());
-        let mut totals = Row::default();
+        let mut totals = OverviewRow::default();
         self.rows
             .iter()
             .chain(&self.idle)
@@ -384,19 +390,22 @@ impl Part {
 
 /// Merges the topics and findings of all responding brokers into one snapshot. Memory, cores and
 /// throttled connections are reported only for the local broker.
-async fn joined_snapshot(api: &ApiState, peers: &Peers) -> Result<Arc<Snapshot>, ApiError> {
+async fn joined_snapshot(
+    api: &ApiState,
+    peers: &PeerBrokerClient,
+) -> Result<Arc<OverviewSnapshot>, ApiError> {
     let last = tokio::time::timeout(api.cores.timeout, api.diagnostics.joined.lock()).await;
     let mut last = last.map_err(|_| busy())?;
     let taken = Instant::now();
     if let Some(fresh) = last.as_ref().filter(|last| taken < last.expires) {
         return Ok(Arc::clone(fresh));
     }
-    let others = peers.call_all::<Part>(OVERVIEW, &(), (taken + PEER_TIMEOUT).into());
+    let others = peers.call_all::<BrokerOverview>(OVERVIEW, &(), (taken + PEER_TIMEOUT).into());
     let (own, others, status) = tokio::join!(own_part(api), others, peers.cluster.status());
-    let (own, map) = (own?, peers.cluster.now());
+    let (own, map) = (own?, peers.cluster.current_map());
     let time_ms = own.time_ms;
     let (mut broker, mut brokers) = (own.broker.clone(), placement::brokers_json(&map));
-    let (mut survey, mut seen) = (Survey::default(), Vec::new());
+    let (mut survey, mut seen) = (OverviewRowSet::default(), Vec::new());
     let (mut found, mut diagnoses) = (cluster::of_map(&map), Vec::new());
     let others = others.into_iter().map(|(peer, part)| (peer.id, part));
     for (id, part) in others.chain([(map.me, Ok(own))]) {
@@ -428,7 +437,7 @@ async fn joined_snapshot(api: &ApiState, peers: &Peers) -> Result<Arc<Snapshot>,
         "cluster",
         json!({ "broker": own_name(&map), "brokers": brokers, "shards": shards }),
     );
-    let snapshot = Snapshot {
+    let snapshot = OverviewSnapshot {
         taken,
         expires: expiry(taken),
         _charge: charge(api, &survey),
@@ -443,14 +452,14 @@ async fn joined_snapshot(api: &ApiState, peers: &Peers) -> Result<Arc<Snapshot>,
 
 /// Charges a snapshot's memory to the broker's account. Partition rows count twice, because most of
 /// them also appear as topic rows.
-fn charge(api: &ApiState, survey: &Survey) -> Charge {
+fn charge(api: &ApiState, survey: &OverviewRowSet) -> Charge {
     let lists = [
         &survey.partitions,
         &survey.partitions,
         &survey.subscriptions,
         &survey.idle,
     ];
-    let bytes: usize = lists.into_iter().flatten().map(Row::bytes).sum();
+    let bytes: usize = lists.into_iter().flatten().map(OverviewRow::bytes).sum();
     api.account.charge(Kind::Web, Owner::BROKER, bytes as u64)
 }
 
@@ -471,7 +480,7 @@ fn expiry(taken: Instant) -> Instant {
     Instant::now() + (taken.elapsed() * REUSE_FACTOR).clamp(REUSE_LEAST, REUSE_MOST)
 }
 
-async fn current_snapshot(api: &ApiState) -> Result<Arc<Snapshot>, ApiError> {
+async fn current_snapshot(api: &ApiState) -> Result<Arc<OverviewSnapshot>, ApiError> {
     let last = tokio::time::timeout(api.cores.timeout, api.diagnostics.snapshot.lock()).await;
     let mut last = last.map_err(|_| busy())?;
     let taken = Instant::now();
@@ -480,7 +489,7 @@ async fn current_snapshot(api: &ApiState) -> Result<Arc<Snapshot>, ApiError> {
     }
     let (sample, time_ms) = (api.broker.sample(), wall_ms());
     let scan = api.cores.scan();
-    let mut survey = Survey::take(api, &scan).await?;
+    let mut survey = OverviewRowSet::take(api, &scan).await?;
     let complete = scan.is_complete();
     if let Some(last) = last
         .as_ref()
@@ -488,7 +497,7 @@ async fn current_snapshot(api: &ApiState) -> Result<Arc<Snapshot>, ApiError> {
     {
         survey.measure(&last.survey, (taken - last.taken).as_secs_f64());
     }
-    let query = collect_held(api, Filter::default()).await?;
+    let query = collect_held(api, DiagnosisFilter::default()).await?;
     let report = diagnose(api, &query, None).await?;
     report.findings.iter().for_each(|it| survey.mark(it));
     let why = report.finish(api, Some(&sample), false, ROWS).await;
@@ -507,7 +516,7 @@ async fn current_snapshot(api: &ApiState) -> Result<Arc<Snapshot>, ApiError> {
         "vitals": vitals,
         "events": events,
     });
-    let snapshot = Snapshot {
+    let snapshot = OverviewSnapshot {
         taken,
         expires: expiry(taken),
         _charge: charge(api, &survey),
@@ -520,7 +529,7 @@ async fn current_snapshot(api: &ApiState) -> Result<Arc<Snapshot>, ApiError> {
     Ok(Arc::clone(last.insert(Arc::new(snapshot))))
 }
 
-async fn composites(api: &ApiState) -> Result<Composites, ApiError> {
+async fn composites(api: &ApiState) -> Result<CompositeTopics, ApiError> {
     let stored = api.store.list(Table::Partitioned.all().into()).await?;
     let topics = stored.iter().filter_map(|(key, stored)| {
         let name = Table::Partitioned.topic(key)?;
@@ -539,13 +548,13 @@ async fn composites(api: &ApiState) -> Result<Composites, ApiError> {
             record.segments().len() as u32,
         )
     });
-    Ok(Composites {
+    Ok(CompositeTopics {
         partitioned: topics.collect(),
         scalable: scalable.collect(),
     })
 }
 
-fn memory(Sample { memory, .. }: &Sample) -> Value {
+fn memory(BrokerStateSample { memory, .. }: &BrokerStateSample) -> Value {
     json!({
         "budget": memory.budget,
         "holders": Value::from_iter(memory.holders),
@@ -554,7 +563,7 @@ fn memory(Sample { memory, .. }: &Sample) -> Value {
     })
 }
 
-fn cores(sample: &Sample) -> Value {
+fn cores(sample: &BrokerStateSample) -> Value {
     let cores = sample.cores.iter().map(|core| {
         json!({
             "connections": core.connections,
@@ -568,7 +577,7 @@ fn cores(sample: &Sample) -> Value {
 }
 
 /// Returns the connections that have been throttled longest, with their causes, as JSON.
-fn held(query: &Query, now_ms: u64) -> Value {
+fn held(query: &DiagnosisQuery, now_ms: u64) -> Value {
     let connections = query.held.values();
     let holds = connections.flat_map(|each| each.waits.iter().map(move |wait| (each, wait)));
     let mut holds: Vec<_> = holds.collect();

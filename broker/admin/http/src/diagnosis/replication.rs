@@ -6,114 +6,124 @@ use super::sentences::{entries, periodic_rate, printable, quoted, topic_path};
 use crate::ApiState;
 use crate::params::encode;
 use serde_json::Value;
-use vela_control::geo::Unconfirmed;
-use vela_control::jobs::Failures;
-use vela_engine::admin::diagnosis::{Cause, Finding, ReplicatorCause, Severity, Usage};
-use vela_engine::admin::replication::WaitCause;
-use vela_engine::name::Domain;
+use vela_control::geo::UnconfirmedClusterLists;
+use vela_control::jobs::NamespaceFailures;
+use vela_engine::admin::diagnosis::{
+    DiagnosisFinding, LimitUsage, ReplicatorWaitReason, WaitReason, WaitSeverity,
+};
+use vela_engine::admin::replication::ReplicationFailureStep;
+use vela_engine::name::TopicDomain;
 use vela_log::Position;
 
-pub(super) fn reason(cause: &ReplicatorCause) -> &'static str {
+pub(super) fn reason(cause: &ReplicatorWaitReason) -> &'static str {
     match cause {
-        ReplicatorCause::Failed { step, .. } => match step {
-            WaitCause::Cluster => "replication-cluster",
-            WaitCause::Connection => "replication-connection",
-            WaitCause::Topic => "replication-topic",
-            WaitCause::Producer => "replication-producer",
-            WaitCause::Schema => "replication-schema",
-            WaitCause::Entry => "replication-entry",
-            WaitCause::Source => "replication-source",
+        ReplicatorWaitReason::Failed { step, .. } => match step {
+            ReplicationFailureStep::Cluster => "replication-cluster",
+            ReplicationFailureStep::Connection => "replication-connection",
+            ReplicationFailureStep::Topic => "replication-topic",
+            ReplicationFailureStep::Producer => "replication-producer",
+            ReplicationFailureStep::Schema => "replication-schema",
+            ReplicationFailureStep::Entry => "replication-entry",
+            ReplicationFailureStep::Source => "replication-source",
         },
-        ReplicatorCause::Rate(_) => "replication-rate",
-        ReplicatorCause::Behind(_) => "replication-behind",
-        ReplicatorCause::Gap(..) | ReplicatorCause::Unreturned(_) => "replication-gap",
-        ReplicatorCause::Unloaded => "replication-source",
+        ReplicatorWaitReason::Rate(_) => "replication-rate",
+        ReplicatorWaitReason::Behind(_) => "replication-behind",
+        ReplicatorWaitReason::Gap(..) | ReplicatorWaitReason::Unreturned(_) => "replication-gap",
+        ReplicatorWaitReason::Unloaded => "replication-source",
     }
 }
 
-pub(super) fn cause(cause: &ReplicatorCause, usage: Option<Usage>) -> String {
+pub(super) fn cause(cause: &ReplicatorWaitReason, usage: Option<LimitUsage>) -> String {
     match cause {
-        ReplicatorCause::Failed { step, text, entry } => {
+        ReplicatorWaitReason::Failed { step, text, entry } => {
             format!("{} ({})", failure(*step, *entry), printable(text))
         }
-        ReplicatorCause::Unloaded => {
+        ReplicatorWaitReason::Unloaded => {
             "it has a backlog for another cluster and is not loaded".into()
         }
-        ReplicatorCause::Rate(period) => format!(
+        ReplicatorWaitReason::Rate(period) => format!(
             "it is at its dispatch rate limit{}",
             periodic_rate(*period, usage)
         ),
-        ReplicatorCause::Unreturned(count) => format!(
+        ReplicatorWaitReason::Unreturned(count) => format!(
             "the target may have lost its own messages among {} in a backlog on this cluster",
             entries(*count)
         ),
-        ReplicatorCause::Gap(first, count) => format!(
+        ReplicatorWaitReason::Gap(first, count) => format!(
             "the target has lost what it had confirmed of {} from {first} on",
             entries(*count)
         ),
-        ReplicatorCause::Behind(count) => {
+        ReplicatorWaitReason::Behind(count) => {
             format!("the target has yet to confirm {}", entries(*count))
         }
     }
 }
 
-fn failure(step: WaitCause, entry: Option<Position>) -> String {
+fn failure(step: ReplicationFailureStep, entry: Option<Position>) -> String {
     let entry = entry.map_or_else(|| "an entry".to_owned(), |at| format!("entry {at}"));
     match step {
-        WaitCause::Cluster => "the configuration of that cluster is not usable".into(),
-        WaitCause::Connection => "it has no connection to the target".into(),
-        WaitCause::Topic => "the check of the topic on the target has failed".into(),
-        WaitCause::Producer => "the target refuses its producer".into(),
-        WaitCause::Schema => format!("the target refuses the schema of {entry}"),
-        WaitCause::Entry => format!("the target refuses {entry}"),
-        WaitCause::Source => "this broker does not allow it to read the topic".into(),
+        ReplicationFailureStep::Cluster => "the configuration of that cluster is not usable".into(),
+        ReplicationFailureStep::Connection => "it has no connection to the target".into(),
+        ReplicationFailureStep::Topic => "the check of the topic on the target has failed".into(),
+        ReplicationFailureStep::Producer => "the target refuses its producer".into(),
+        ReplicationFailureStep::Schema => format!("the target refuses the schema of {entry}"),
+        ReplicationFailureStep::Entry => format!("the target refuses {entry}"),
+        ReplicationFailureStep::Source => "this broker does not allow it to read the topic".into(),
     }
 }
 
-pub(super) fn remedy(cause: &ReplicatorCause) -> &'static str {
+pub(super) fn remedy(cause: &ReplicatorWaitReason) -> &'static str {
     match cause {
-        ReplicatorCause::Failed { step, .. } => match step {
-            WaitCause::Cluster => "correct it with `vela api POST clusters/CLUSTER -d RECORD`",
-            WaitCause::Connection => {
+        ReplicatorWaitReason::Failed { step, .. } => match step {
+            ReplicationFailureStep::Cluster => {
+                "correct it with `vela api POST clusters/CLUSTER -d RECORD`"
+            }
+            ReplicationFailureStep::Connection => {
                 "check the target, the network, and the URLs and credentials in the cluster's configuration"
             }
-            WaitCause::Topic => {
+            ReplicationFailureStep::Topic => {
                 "check that the target's web port answers, that it has the namespace, and that the partitions agree"
             }
-            WaitCause::Producer => {
+            ReplicationFailureStep::Producer => {
                 "remove the cause on the target, such as a backlog quota, or a role that is not an admin of the tenant"
             }
-            WaitCause::Schema => "change the schema or the compatibility strategy on the target",
-            WaitCause::Entry => "remove the cause on the target",
-            WaitCause::Source => "see this broker's other findings and its log",
+            ReplicationFailureStep::Schema => {
+                "change the schema or the compatibility strategy on the target"
+            }
+            ReplicationFailureStep::Entry => "remove the cause on the target",
+            ReplicationFailureStep::Source => "see this broker's other findings and its log",
         },
-        ReplicatorCause::Unreturned(_) => {
+        ReplicatorWaitReason::Unreturned(_) => {
             "they are not replicated back, so consume them on this cluster before consumers move to the target"
         }
-        ReplicatorCause::Gap(..) => "they can be sent again, after the newer entries",
-        ReplicatorCause::Unloaded => "the broker loads it within seconds, unless memory is short",
-        ReplicatorCause::Rate(_) => {
+        ReplicatorWaitReason::Gap(..) => "they can be sent again, after the newer entries",
+        ReplicatorWaitReason::Unloaded => {
+            "the broker loads it within seconds, unless memory is short"
+        }
+        ReplicatorWaitReason::Rate(_) => {
             "raise it with `vela policies set TOPIC replicatorDispatchRate`"
         }
-        ReplicatorCause::Behind(_) => {
+        ReplicatorWaitReason::Behind(_) => {
             "if that number does not fall, check the bandwidth and what slows producers on the target"
         }
     }
 }
 
 /// Returns the position of the entry on which a replicator is blocked, if any.
-pub(super) fn refused_entry(cause: &Cause) -> Option<Position> {
+pub(super) fn refused_entry(cause: &WaitReason) -> Option<Position> {
     match cause {
-        Cause::Replicator(ReplicatorCause::Failed { entry, .. }) => *entry,
+        WaitReason::Replicator(ReplicatorWaitReason::Failed { entry, .. }) => *entry,
         _ => None,
     }
 }
 
 /// Returns the command that skips a replication gap or a rejected entry, for the end of the remedy
 /// text. The command names the entry, so a late or repeated call skips nothing else.
-pub(super) fn skip_command(Finding { subject, wait }: &Finding) -> Option<String> {
+pub(super) fn skip_command(
+    DiagnosisFinding { subject, wait }: &DiagnosisFinding,
+) -> Option<String> {
     let gap = match wait.cause {
-        Cause::Replicator(ReplicatorCause::Gap(first, _)) => Some(first),
+        WaitReason::Replicator(ReplicatorWaitReason::Gap(first, _)) => Some(first),
         _ => None,
     };
     let Position { ledger, entry } = gap.or(refused_entry(&wait.cause))?;
@@ -121,7 +131,7 @@ pub(super) fn skip_command(Finding { subject, wait }: &Finding) -> Option<String
         subject
             .topic
             .as_ref()
-            .filter(|it| it.domain() == Domain::Persistent)?,
+            .filter(|it| it.domain() == TopicDomain::Persistent)?,
     );
     let cursor = encode(&encode(subject.subscription.as_deref()?));
     if gap.is_some() {
@@ -150,8 +160,8 @@ pub(super) fn of_leader(api: &ApiState) -> impl Iterator<Item = Value> {
     findings.into_iter().flatten()
 }
 
-fn failed(round: &Failures, reason: &'static str, task: &str) -> Option<Value> {
-    let Failures { count, first } = round.clone();
+fn failed(round: &NamespaceFailures, reason: &'static str, task: &str) -> Option<Value> {
+    let NamespaceFailures { count, first } = round.clone();
     let (namespace, error) = first?;
     let mut subject = format!("{task} of {}", quoted(&namespace));
     if count > 1 {
@@ -160,13 +170,13 @@ fn failed(round: &Failures, reason: &'static str, task: &str) -> Option<Value> {
     let remedy = "remove the cause, and it continues automatically";
     let cause = format!("the last attempt has failed ({:.1024})", printable(&error));
     Some(finding(
-        (reason, Severity::Stopped, remedy),
+        (reason, WaitSeverity::Stopped, remedy),
         &subject,
         &cause,
     ))
 }
 
-fn unconfirmed_lists(lists: &Unconfirmed) -> Option<Value> {
+fn unconfirmed_lists(lists: &UnconfirmedClusterLists) -> Option<Value> {
     if lists.count == 0 {
         return None;
     }
@@ -176,7 +186,7 @@ fn unconfirmed_lists(lists: &Unconfirmed) -> Option<Value> {
     }
     let remedy = "set each list again with this cluster in it to start replication, or set it to this cluster alone";
     Some(finding(
-        ("replication-unconfirmed", Severity::Waiting, remedy),
+        ("replication-unconfirmed", WaitSeverity::Waiting, remedy),
         "Replication",
         &format!("the stored lists of clusters have no effect for {names}"),
     ))

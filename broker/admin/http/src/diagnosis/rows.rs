@@ -1,14 +1,14 @@
 //! The rows of the web UI's lists: statistics of subscriptions, partitions, topics, namespaces and
 //! tenants.
 
-use super::backlogs::Count;
+use super::backlogs::BacklogMessageCount;
 use super::scalable::SCHEME;
 use super::sentences;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use vela_engine::admin::diagnosis::Severity;
+use vela_engine::admin::diagnosis::WaitSeverity;
 use vela_engine::admin::{MetricValues, SubscriptionMetrics};
 use vela_engine::name::TopicName;
 
@@ -16,7 +16,7 @@ use vela_engine::name::TopicName;
 /// of several topics.
 #[derive(Debug, Default, Clone, Serialize, Deserialize)]
 #[serde(default)]
-pub(super) struct Row {
+pub(super) struct OverviewRow {
     #[serde(serialize_with = "write_name", deserialize_with = "read_name")]
     pub(super) name: Arc<str>,
     /// For a partition: the length of the partitioned topic's name, and the partition index.
@@ -26,10 +26,10 @@ pub(super) struct Row {
     subscription: Option<Box<str>>,
     /// The severity of the worst finding about the row itself, and (next field) about its
     /// subscriptions.
-    pub(super) state: Option<Severity>,
-    pub(super) subscription_state: Option<Severity>,
+    pub(super) state: Option<WaitSeverity>,
+    pub(super) subscription_state: Option<WaitSeverity>,
     /// The severity of the worst finding about the topic's replicators.
-    pub(super) replication_state: Option<Severity>,
+    pub(super) replication_state: Option<WaitSeverity>,
     pub(super) topics: u64,
     partitions: u64,
     /// Number of active segments of scalable topics.
@@ -78,9 +78,9 @@ fn read_name<'de, D: Deserializer<'de>>(input: D) -> Result<Arc<str>, D::Error> 
 }
 
 /// A numeric column: its name, and the function that reads its value from a row.
-pub(super) type Column = (&'static str, fn(&Row) -> f64);
+pub(super) type OverviewColumn = (&'static str, fn(&OverviewRow) -> f64);
 
-pub(super) const COLUMNS: [Column; 18] = [
+pub(super) const COLUMNS: [OverviewColumn; 18] = [
     ("topics", |row| row.topics as f64),
     ("partitions", |row| row.partitions as f64),
     ("segments", |row| row.segments as f64),
@@ -103,7 +103,7 @@ pub(super) const COLUMNS: [Column; 18] = [
     ("replicationDelayMs", |row| row.replication_delay_ms as f64),
 ];
 
-impl Row {
+impl OverviewRow {
     pub(super) fn named(name: Arc<str>) -> Self {
         Self {
             name,
@@ -196,16 +196,16 @@ impl Row {
     pub(super) fn add_subscription(
         &mut self,
         metrics: &SubscriptionMetrics,
-        count: Count,
+        count: BacklogMessageCount,
         now_ms: u64,
     ) -> Self {
         let MetricValues {
             backlog, oldest_ms, ..
         } = metrics.values;
         let (counted, estimated, messages) = match count {
-            Count::Exact(messages) => (backlog, 0, messages),
-            Count::Estimated(messages) => (0, backlog, messages),
-            Count::Unknown => (0, 0, backlog),
+            BacklogMessageCount::Exact(messages) => (backlog, 0, messages),
+            BacklogMessageCount::Estimated(messages) => (0, backlog, messages),
+            BacklogMessageCount::Unknown => (0, 0, backlog),
         };
         let row = Self {
             name: Arc::clone(&self.name),
@@ -312,7 +312,7 @@ impl Row {
 
 /// The partitioned and scalable topics, by full name.
 #[derive(Default)]
-pub(super) struct Composites {
+pub(super) struct CompositeTopics {
     /// Partitioned topics, each with its number of partitions.
     pub(super) partitioned: Vec<(Arc<str>, u32)>,
     /// Scalable topics, each with its number of active segments and its total number of segments.
@@ -322,10 +322,14 @@ pub(super) struct Composites {
 /// Aggregates partition and segment rows into one row per topic, sorted by name. A topic that is
 /// merely named like a partition keeps its own row. `idle` holds the totals of idle (unloaded)
 /// topics.
-pub(super) fn by_topic(rows: &[Row], idle: &[Row], composites: Composites) -> Vec<Row> {
+pub(super) fn by_topic(
+    rows: &[OverviewRow],
+    idle: &[OverviewRow],
+    composites: CompositeTopics,
+) -> Vec<OverviewRow> {
     let mut sums = BTreeMap::new();
     for (name, count) in composites.partitioned {
-        let mut sum = Row::named(Arc::clone(&name));
+        let mut sum = OverviewRow::named(Arc::clone(&name));
         (sum.topics, sum.partitions) = (1, count.into());
         sums.insert(name, (sum, count));
     }
@@ -333,7 +337,7 @@ pub(super) fn by_topic(rows: &[Row], idle: &[Row], composites: Composites) -> Ve
         // A topic migrated to a scalable topic keeps its partitioned metadata while the partitions
         // serve as segments. List it only as a scalable topic.
         sums.remove(&*name.replacen(SCHEME, "persistent://", 1));
-        let mut sum = Row::named(Arc::clone(&name));
+        let mut sum = OverviewRow::named(Arc::clone(&name));
         (sum.topics, sum.segments) = (1, active.into());
         sums.insert(name, (sum, all));
     }
@@ -359,8 +363,12 @@ pub(super) fn by_topic(rows: &[Row], idle: &[Row], composites: Composites) -> Ve
             None => topics.push(row.clone()),
         }
     }
-    let behind = BTreeSet::from_iter(idle.iter().filter(|it| it.backlog > 0).map(Row::namespace));
-    topics.extend(sums.into_values().map(|(sum, absent)| Row {
+    let behind = BTreeSet::from_iter(
+        idle.iter()
+            .filter(|it| it.backlog > 0)
+            .map(OverviewRow::namespace),
+    );
+    topics.extend(sums.into_values().map(|(sum, absent)| OverviewRow {
         is_partial: absent > 0 && behind.contains(sum.namespace()),
         ..sum
     }));
@@ -369,8 +377,8 @@ pub(super) fn by_topic(rows: &[Row], idle: &[Row], composites: Composites) -> Ve
 }
 
 /// Aggregates the subscription rows of partitions or segments into one row per subscription of each
-/// topic. `topics` must be sorted. The result is sorted by [`Row::key`].
-pub(super) fn by_subscription(rows: &[Row], topics: &[Row]) -> Vec<Row> {
+/// topic. `topics` must be sorted. The result is sorted by [`OverviewRow::key`].
+pub(super) fn by_subscription(rows: &[OverviewRow], topics: &[OverviewRow]) -> Vec<OverviewRow> {
     let find = |name: &str| topics.get(topics.binary_search_by(|it| (*it.name).cmp(name)).ok()?);
     let mut sums = BTreeMap::new();
     for row in rows {
@@ -380,7 +388,7 @@ pub(super) fn by_subscription(rows: &[Row], topics: &[Row]) -> Vec<Row> {
                 .and_then(|(base, index)| find(base).filter(|it| u64::from(index) < it.partitions))
                 .or(Some(row)),
         };
-        let Some(Row {
+        let Some(OverviewRow {
             name,
             partitions,
             segments,
@@ -392,12 +400,12 @@ pub(super) fn by_subscription(rows: &[Row], topics: &[Row]) -> Vec<Row> {
         };
         let sum = sums
             .entry((name, &row.subscription))
-            .or_insert_with(|| Row {
+            .or_insert_with(|| OverviewRow {
                 subscription: row.subscription.clone(),
                 partitions: *partitions,
                 segments: *segments,
                 is_partial: *is_partial,
-                ..Row::named(Arc::clone(name))
+                ..OverviewRow::named(Arc::clone(name))
             });
         sum.add_partition(row);
     }
@@ -406,11 +414,11 @@ pub(super) fn by_subscription(rows: &[Row], topics: &[Row]) -> Vec<Row> {
 
 /// Aggregates topic rows into one row per group (namespace or tenant), sorted by name.
 pub(super) fn by_group(
-    topics: &[&Row],
+    topics: &[&OverviewRow],
     groups: Vec<Arc<str>>,
-    group_of: fn(&Row) -> &str,
-) -> Vec<Row> {
-    let row = |name: Arc<str>| (Arc::clone(&name), Row::named(name));
+    group_of: fn(&OverviewRow) -> &str,
+) -> Vec<OverviewRow> {
+    let row = |name: Arc<str>| (Arc::clone(&name), OverviewRow::named(name));
     let mut sums: BTreeMap<_, _> = groups.into_iter().map(row).collect();
     for topic in topics {
         // The namespace or tenant may have been deleted since the topics were collected.
@@ -432,24 +440,24 @@ mod tests {
         let rows = locals
             .into_iter()
             .chain(["b-partition-0"])
-            .map(|local| Row {
+            .map(|local| OverviewRow {
                 backlog: 5,
                 subscriptions: 1,
-                ..Row::of_topic(&TopicName::parse(local).unwrap(), false)
+                ..OverviewRow::of_topic(&TopicName::parse(local).unwrap(), false)
             });
         let full = |local| Arc::from(format!("persistent://public/default/{local}"));
         let topics = by_topic(
             &rows.collect::<Vec<_>>(),
-            &[Row {
+            &[OverviewRow {
                 backlog: 1,
-                ..Row::named(full(""))
+                ..OverviewRow::named(full(""))
             }],
-            Composites {
+            CompositeTopics {
                 partitioned: vec![(full("a"), 2), (full("c"), 3)],
-                ..Composites::default()
+                ..CompositeTopics::default()
             },
         );
-        let figures = |row: &Row| (row.name.clone(), row.backlog, row.subscriptions);
+        let figures = |row: &OverviewRow| (row.name.clone(), row.backlog, row.subscriptions);
         assert_eq!(
             topics.iter().map(figures).collect::<Vec<_>>(),
             [

@@ -1,21 +1,22 @@
 //! Diagnostic findings about scalable topics. A core sees only individual segments, so findings
 //! that involve several segments are added here.
 
-use super::Diagnosis;
+use super::FindingsCollector;
 use super::sentences::{entries, printable, quoted};
 use crate::params::encode;
 use crate::publish_time::OPTIONAL_READ;
 use crate::response::ApiError;
-use crate::scalable::Progress;
+use crate::scalable::ScalableSubscriptionProgress;
 use crate::{ApiState, reports};
 use serde_json::Value;
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
-use vela_control::scalable::StoredTopic;
+use vela_control::scalable::StoredScalableTopic;
 use vela_engine::admin::diagnosis::{
-    Cause, Filter, Finding, Origin, ScalableCause, Severity, Subject, Wait,
+    DiagnosedWait, DiagnosisFilter, DiagnosisFinding, DiagnosisSubject, LimitSource,
+    ScalableTopicWaitReason, WaitReason, WaitSeverity,
 };
-use vela_engine::admin::{Answer, RateLevel, TopicRequest, TopicStats};
+use vela_engine::admin::{AdminResponse, DispatchRateScope, TopicRequest, TopicStats};
 use vela_engine::name::TopicName;
 use vela_engine::scalable::{MAX_SEGMENTS, ScalableTopic};
 use vela_metadata::Table;
@@ -25,23 +26,23 @@ const CROWDED: usize = MAX_SEGMENTS / 10 * 9;
 /// The URL scheme of scalable topic names.
 pub(super) const SCHEME: &str = "topic://";
 
-pub(super) fn reason(cause: &ScalableCause) -> &'static str {
+pub(super) fn reason(cause: &ScalableTopicWaitReason) -> &'static str {
     match cause {
-        ScalableCause::AwaitingParent { .. } => "awaiting-parent",
-        ScalableCause::Sealing => "segment-sealing",
-        ScalableCause::Crowded { .. } => "segment-limit",
-        ScalableCause::Unscaled(_) => "scaling-fails",
+        ScalableTopicWaitReason::AwaitingParent { .. } => "awaiting-parent",
+        ScalableTopicWaitReason::Sealing => "segment-sealing",
+        ScalableTopicWaitReason::Crowded { .. } => "segment-limit",
+        ScalableTopicWaitReason::Unscaled(_) => "scaling-fails",
     }
 }
 
-pub(super) fn cause(cause: &ScalableCause) -> String {
+pub(super) fn cause(cause: &ScalableTopicWaitReason) -> String {
     match cause {
-        ScalableCause::AwaitingParent { ancestor, backlog } => format!(
+        ScalableTopicWaitReason::AwaitingParent { ancestor, backlog } => format!(
             "its backlog of {} follows that of the sealed segment {ancestor}, which keeps each key in order",
             entries(*backlog)
         ),
-        ScalableCause::Sealing => "the segment is sealed and has no successor yet".into(),
-        ScalableCause::Crowded {
+        ScalableTopicWaitReason::Sealing => "the segment is sealed and has no successor yet".into(),
+        ScalableTopicWaitReason::Crowded {
             segments,
             oldest,
             holder,
@@ -58,7 +59,7 @@ pub(super) fn cause(cause: &ScalableCause) -> String {
                 "its layout has {segments} of at most {MAX_SEGMENTS} segments, and the oldest sealed one, {oldest}, is kept by {holder}"
             )
         }
-        ScalableCause::Unscaled(why) => {
+        ScalableTopicWaitReason::Unscaled(why) => {
             format!("it cannot be scaled or cleaned up ({})", printable(why))
         }
     }
@@ -72,43 +73,46 @@ fn admin_path(topic: &TopicName) -> String {
 
 /// Returns a remedy specific to scalable topics, if the `ordinary` remedy does not apply or is
 /// incomplete.
-pub(super) fn remedy(Finding { subject, wait }: &Finding, ordinary: &str) -> Option<String> {
+pub(super) fn remedy(
+    DiagnosisFinding { subject, wait }: &DiagnosisFinding,
+    ordinary: &str,
+) -> Option<String> {
     let topic = subject.topic.as_ref().filter(|_| subject.is_scalable)?;
     let delete = |name: &str| {
         let name = encode(name).replace('+', "%20");
         format!("`DELETE {}/subscriptions/{name}`", admin_path(topic))
     };
     Some(match (&wait.cause, &subject.subscription) {
-        (Cause::Scalable(ScalableCause::AwaitingParent { ancestor, .. }), _) => {
+        (WaitReason::Scalable(ScalableTopicWaitReason::AwaitingParent { ancestor, .. }), _) => {
             format!("it continues when the consumers have acknowledged all of segment {ancestor}")
         }
-        (Cause::Scalable(ScalableCause::Crowded { holder, .. }), _) => match holder {
+        (WaitReason::Scalable(ScalableTopicWaitReason::Crowded { holder, .. }), _) => match holder {
             Some((name, _)) => format!(
                 "splits and merges stop at the limit: consume that backlog, or delete the subscription with {}",
                 delete(name)
             ),
             None => "splits and merges stop at the limit: shorten the retention, or lengthen the scaling cooldowns".into(),
         },
-        (Cause::Scalable(ScalableCause::Unscaled(_)), _) => {
+        (WaitReason::Scalable(ScalableTopicWaitReason::Unscaled(_)), _) => {
             "it is retried every `scalableTopicAutoScaleIntervalSeconds`".into()
         }
-        (Cause::NoConsumer(_), Some(name)) => format!(
+        (WaitReason::NoConsumer(_), Some(name)) => format!(
             "start a consumer, or delete the subscription with {} if it is not needed",
             delete(name)
         ),
-        (Cause::AwaitingAcks(_), _) => {
+        (WaitReason::AwaitingAcks(_), _) => {
             "acknowledge it, or restart the consumers' clients: a closed stream consumer can keep a segment".into()
         }
-        (Cause::Redelivered { .. }, _) => {
+        (WaitReason::Redelivered { .. }, _) => {
             "give the consumers a dead letter policy, or have them acknowledge the entry".into()
         }
-        (Cause::Unreadable(_), _) => format!(
+        (WaitReason::Unreadable(_), _) => format!(
             "{ordinary}`POST /admin/v2/namespaces/{}/giveUpUnreadable`",
             topic.namespace()
         ),
         (
-            Cause::TopicRate(Some(Origin::Topic))
-            | Cause::DispatchRate(RateLevel::Topic | RateLevel::Subscription, _),
+            WaitReason::TopicRate(Some(LimitSource::Topic))
+            | WaitReason::DispatchRate(DispatchRateScope::Topic | DispatchRateScope::Subscription, _),
             _,
         ) => format!("{ordinary} on {}, or split the segment", quoted(topic.base())),
         _ => return None,
@@ -123,7 +127,7 @@ async fn with_stats<T>(
     read: impl FnOnce(&TopicStats) -> T,
 ) -> Option<T> {
     match reports::ask_one(api, segment, TopicRequest::Stats { oldest: false }).await {
-        Ok((Answer::Stats(stats), _lease)) => Some(read(&stats)),
+        Ok((AdminResponse::Stats(stats), _lease)) => Some(read(&stats)),
         _ => None,
     }
 }
@@ -132,7 +136,7 @@ async fn with_stats<T>(
 /// segment.
 async fn streams_on(api: &ApiState, segment: &TopicName) -> BTreeSet<String> {
     let clients = api.cores.ask(segment, TopicRequest::Clients).await;
-    if !matches!(clients, Ok(Answer::Clients { consumers: 1.., .. })) {
+    if !matches!(clients, Ok(AdminResponse::Clients { consumers: 1.., .. })) {
         return BTreeSet::new();
     }
     let streams = with_stats(api, segment, |stats| {
@@ -145,17 +149,19 @@ async fn streams_on(api: &ApiState, segment: &TopicName) -> BTreeSet<String> {
 }
 
 /// A scalable topic's layout, with cached subscription state of its sealed segments.
-struct Lineage {
-    stored: StoredTopic,
-    progress: Progress,
+struct SegmentAncestry {
+    stored: StoredScalableTopic,
+    progress: ScalableSubscriptionProgress,
     streams: BTreeMap<u64, BTreeSet<String>>,
 }
 
-impl Lineage {
+impl SegmentAncestry {
     async fn load(api: &ApiState, segment: &TopicName) -> Option<Self> {
-        let stored = StoredTopic::find(api, segment).await.ok()??;
+        let stored = StoredScalableTopic::find(api, segment).await.ok()??;
         Some(Self {
-            progress: Progress::load(api, &stored.name).await.ok()?,
+            progress: ScalableSubscriptionProgress::load(api, &stored.name)
+                .await
+                .ok()?,
             stored,
             streams: BTreeMap::new(),
         })
@@ -164,7 +170,7 @@ impl Lineage {
     /// Returns the ancestor of segment `id` that stream consumers are still reading. Considers only
     /// the subscription `wanted`, or any subscription if that is `None`.
     async fn awaited(&mut self, api: &ApiState, id: u64, wanted: Option<&str>) -> Option<u64> {
-        let StoredTopic { name, record, .. } = &self.stored;
+        let StoredScalableTopic { name, record, .. } = &self.stored;
         let mut ancestors = BTreeSet::from_iter(record.segment(id)?.parents.iter().copied());
         for segment in record.segments().iter().rev() {
             if ancestors.contains(&segment.id) {
@@ -195,11 +201,11 @@ impl Lineage {
 
 /// Replaces a "no consumer" finding on a segment with the real cause, if the subscription's stream
 /// consumers are still reading an ancestor segment.
-async fn name_ancestors(api: &ApiState, findings: &mut [Finding]) {
+async fn name_ancestors(api: &ApiState, findings: &mut [DiagnosisFinding]) {
     // Cache only the last topic, because findings of the same severity are sorted by topic.
-    let mut last: Option<Lineage> = None;
-    for Finding { subject, wait } in findings {
-        let (Cause::NoConsumer(backlog), Some(topic), Some(id)) =
+    let mut last: Option<SegmentAncestry> = None;
+    for DiagnosisFinding { subject, wait } in findings {
+        let (WaitReason::NoConsumer(backlog), Some(topic), Some(id)) =
             (&wait.cause, &subject.topic, subject.segment)
         else {
             continue;
@@ -208,7 +214,7 @@ async fn name_ancestors(api: &ApiState, findings: &mut [Finding]) {
             .as_ref()
             .is_none_or(|it| it.stored.name.path() != topic.path())
         {
-            last = Lineage::load(api, topic).await;
+            last = SegmentAncestry::load(api, topic).await;
         }
         if let Some(lineage) = &mut last
             && let Some(ancestor) = lineage
@@ -216,13 +222,18 @@ async fn name_ancestors(api: &ApiState, findings: &mut [Finding]) {
                 .await
         {
             let backlog = *backlog;
-            wait.cause = Cause::Scalable(ScalableCause::AwaitingParent { ancestor, backlog });
+            wait.cause =
+                WaitReason::Scalable(ScalableTopicWaitReason::AwaitingParent { ancestor, backlog });
         }
     }
 }
 
 /// Returns the cause to report if a layout is near its segment limit.
-async fn crowding(api: &ApiState, name: &TopicName, record: &ScalableTopic) -> Option<Wait> {
+async fn crowding(
+    api: &ApiState,
+    name: &TopicName,
+    record: &ScalableTopic,
+) -> Option<DiagnosedWait> {
     let segments = record.segments().len();
     let oldest = record.segments().iter().find(|it| !it.is_active());
     let oldest = oldest.filter(|_| segments >= CROWDED)?;
@@ -232,26 +243,26 @@ async fn crowding(api: &ApiState, name: &TopicName, record: &ScalableTopic) -> O
         let (name, stats) = behind.max_by_key(|(_, it)| it.backlog)?;
         Some((name.clone(), stats.backlog))
     });
-    let cause = ScalableCause::Crowded {
+    let cause = ScalableTopicWaitReason::Crowded {
         segments,
         oldest: oldest.id,
         holder: holder.await.flatten(),
     };
     // A split adds two segments.
     let severity = match segments + 2 > MAX_SEGMENTS {
-        true => Severity::Stopped,
-        false => Severity::Waiting,
+        true => WaitSeverity::Stopped,
+        false => WaitSeverity::Waiting,
     };
-    Some(Wait::new(Cause::Scalable(cause), severity, 0))
+    Some(DiagnosedWait::new(WaitReason::Scalable(cause), severity, 0))
 }
 
 /// Adds the findings about whole scalable topics. Only the leader does this, because the leader
 /// runs the scaling controller.
 async fn add_layouts(
     api: &ApiState,
-    filter: &Filter,
+    filter: &DiagnosisFilter,
     tenant: Option<&str>,
-    report: &mut Diagnosis,
+    report: &mut FindingsCollector,
 ) -> Result<(), ApiError> {
     let within = (filter.topic.as_ref().map(|it| it.path().to_owned()))
         .or_else(|| tenant.map(|it| format!("{it}/")));
@@ -277,18 +288,19 @@ async fn add_layouts(
         let failure = unscaled
             .get(name.path())
             .cloned()
-            .map(ScalableCause::Unscaled);
-        let failure = failure.map(|it| Wait::new(Cause::Scalable(it), Severity::Slowed, 0));
+            .map(ScalableTopicWaitReason::Unscaled);
+        let failure =
+            failure.map(|it| DiagnosedWait::new(WaitReason::Scalable(it), WaitSeverity::Slowed, 0));
         // Report a topic as existing even if no client has opened any of its segments.
         let is_named = filter.topic.is_some() && report.findings.is_empty();
-        let unused = is_named.then(|| Wait::new(Cause::None, Severity::Ok, 0));
+        let unused = is_named.then(|| DiagnosedWait::new(WaitReason::None, WaitSeverity::Ok, 0));
         for wait in [crowding, failure, unused].into_iter().flatten() {
-            let subject = Subject {
+            let subject = DiagnosisSubject {
                 topic: Some(name.clone()),
                 is_scalable: true,
-                ..Subject::default()
+                ..DiagnosisSubject::default()
             };
-            report.add(Finding { subject, wait });
+            report.add(DiagnosisFinding { subject, wait });
         }
     }
     Ok(())
@@ -298,9 +310,9 @@ async fn add_layouts(
 /// segments respond in time. The diagnosis must be served even when they do not respond.
 pub(super) async fn complete(
     api: &ApiState,
-    filter: &Filter,
+    filter: &DiagnosisFilter,
     tenant: Option<&str>,
-    report: &mut Diagnosis,
+    report: &mut FindingsCollector,
 ) {
     let naming = tokio::time::timeout(OPTIONAL_READ, name_ancestors(api, &mut report.findings));
     if naming.await.is_err() {

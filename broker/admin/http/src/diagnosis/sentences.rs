@@ -9,9 +9,10 @@ use crate::clock::time;
 use crate::params::encode;
 use serde_json::{Value, json};
 use std::net::SocketAddr;
-use vela_engine::admin::RateLevel;
+use vela_engine::admin::DispatchRateScope;
 use vela_engine::admin::diagnosis::{
-    Cause, Filter, Finding, JobCause, Origin, Severity, Subject, Unit, Usage, Wait,
+    DiagnosedWait, DiagnosisFilter, DiagnosisFinding, DiagnosisSubject, LimitSource, LimitUnit,
+    LimitUsage, WaitReason, WaitSeverity, WorkQueueProblem,
 };
 use vela_engine::name::TopicName;
 use vela_log::Position;
@@ -21,29 +22,29 @@ use vela_log::Position;
 const NAME_CHARS: usize = 200;
 
 /// Converts a finding to the admin API's JSON.
-pub(super) fn json(finding: &Finding, now_ms: u64) -> Value {
-    let Finding { subject, wait } = finding;
+pub(super) fn json(finding: &DiagnosisFinding, now_ms: u64) -> Value {
+    let DiagnosisFinding { subject, wait } = finding;
     let holder = transactions::holder(&wait.cause);
     let mut remedy = remedy(wait).to_owned();
     remedy.extend(holder.map(transactions::abort_command));
     remedy.extend(replication::skip_command(finding));
     if let Some(own) = scalable::remedy(finding, &remedy) {
         remedy = own;
-    } else if let (Cause::Unreadable(_), Some(topic)) = (&wait.cause, &subject.topic) {
+    } else if let (WaitReason::Unreadable(_), Some(topic)) = (&wait.cause, &subject.topic) {
         remedy += &format!("`POST {}/giveUpUnreadable`", topic_path(topic));
     }
     let cause = cause(wait);
     // Omit the segment from an "ok" finding, which is reported once for all segments.
-    let segment = subject.segment.filter(|_| wait.cause != Cause::None);
+    let segment = subject.segment.filter(|_| wait.cause != WaitReason::None);
     let (subject_text, state) = (
         subject_text(subject, segment, &wait.cause),
         state(wait.severity),
     );
     let sentence = match (wait.severity, now_ms.saturating_sub(wait.since_ms)) {
-        _ if matches!(wait.cause, Cause::Job(JobCause::Discarded(..))) => {
+        _ if matches!(wait.cause, WaitReason::Job(WorkQueueProblem::Discarded(..))) => {
             format!("{subject_text} has discarded {cause}.")
         }
-        (Severity::Ok, _) => format!("{subject_text} is not blocked by the broker."),
+        (WaitSeverity::Ok, _) => format!("{subject_text} is not blocked by the broker."),
         (_, ms) if wait.since_ms == 0 || ms < 1000 => {
             format!("{subject_text} is {state} because {cause}; {remedy}.")
         }
@@ -68,9 +69,9 @@ pub(super) fn json(finding: &Finding, now_ms: u64) -> Value {
         "value": wait.usage.map(|usage| usage.value),
         "limit": wait.usage.map(|usage| usage.limit),
         "unit": wait.usage.map(|usage| match usage.unit {
-            Unit::Messages => "messages",
-            Unit::Bytes => "bytes",
-            Unit::Seconds => "seconds",
+            LimitUnit::Messages => "messages",
+            LimitUnit::Bytes => "bytes",
+            LimitUnit::Seconds => "seconds",
         }),
         "transaction": holder.map(transactions::json),
         "entry": replication::refused_entry(&wait.cause).map(|at| at.to_string()),
@@ -80,7 +81,7 @@ pub(super) fn json(finding: &Finding, now_ms: u64) -> Value {
     })
 }
 
-pub(super) fn topic_name(subject: &Subject) -> Option<String> {
+pub(super) fn topic_name(subject: &DiagnosisSubject) -> Option<String> {
     subject
         .topic
         .as_ref()
@@ -96,68 +97,72 @@ pub(super) fn topic_path(topic: &TopicName) -> String {
     format!("/admin/v2/persistent/{namespace}/{local}")
 }
 
-pub(super) fn state(severity: Severity) -> &'static str {
+pub(super) fn state(severity: WaitSeverity) -> &'static str {
     match severity {
-        Severity::Stopped => "stopped",
-        Severity::Slowed => "slowed",
-        Severity::Waiting => "waiting",
-        Severity::Ok => "ok",
+        WaitSeverity::Stopped => "stopped",
+        WaitSeverity::Slowed => "slowed",
+        WaitSeverity::Waiting => "waiting",
+        WaitSeverity::Ok => "ok",
     }
 }
 
 /// Returns the machine-readable name of a cause.
-pub(super) fn reason(cause: &Cause) -> &'static str {
+pub(super) fn reason(cause: &WaitReason) -> &'static str {
     match cause {
-        Cause::None => "none",
-        Cause::Memory => "memory",
-        Cause::PendingRequests => "pending-requests",
-        Cause::FairShare => "fair-share",
-        Cause::PublishBuffer => "publish-buffer",
-        Cause::LogBuffer => "log-buffer",
-        Cause::SlowDisk => "slow-disk",
-        Cause::LogFailed(_) => "log-failed",
-        Cause::TopicRate(_) => "topic-rate",
-        Cause::GroupRate(_) => "resource-group-rate",
-        Cause::BrokerRate => "broker-rate",
-        Cause::SharedConnection(_) => "shared-connection",
-        Cause::OutboundFull => "outbound-full",
-        Cause::OutboundCooldown => "outbound-cooldown",
-        Cause::ExclusiveAccess(_) => "exclusive-access",
-        Cause::BacklogQuota(_) => "backlog-quota",
-        Cause::Terminated => "terminated",
-        Cause::Migrating => "migration-backlog",
-        Cause::NoConsumer(_) => "no-consumer",
-        Cause::DispatchRate(..) => "dispatch-rate",
-        Cause::NoPermits(_) => "no-permits",
-        Cause::DeliveryWindow => "delivery-window",
-        Cause::OutputPool => "output-pool",
-        Cause::ConsumerUnacked => "consumer-unacked",
-        Cause::SubscriptionUnacked => "subscription-unacked",
-        Cause::BrokerUnacked => "broker-unacked",
-        Cause::SubscriptionMemory(_) => "subscription-memory",
-        Cause::AwaitingAcks(_) => "awaiting-acks",
-        Cause::KeysDraining(_) => "keys-draining",
-        Cause::KeysUnassigned => "keys-unassigned",
-        Cause::Delayed { .. } => "delayed",
-        Cause::Standby => "standby",
-        Cause::FailoverDelay => "failover-delay",
-        Cause::Seeking => "seeking",
-        Cause::Reading => "reading",
-        Cause::Redelivered { .. } => "poison-message",
-        Cause::Job(cause) => super::jobs::reason(*cause),
-        Cause::Unauthorized { .. } => "unauthorized",
-        Cause::OpenTransaction(_) => "open-transaction",
-        Cause::TransactionAcks(_) => "transaction-acks",
-        Cause::Unreadable(_) => "unreadable-entry",
-        Cause::DamagedShard(_) => "damaged-shard",
-        Cause::Bucket(cause) => bucket::reason(cause),
-        Cause::Replicator(cause) => replication::reason(cause),
-        Cause::Scalable(cause) => scalable::reason(cause),
-        Cause::Kept(keeper, _) => keepers::reason(keeper),
+        WaitReason::None => "none",
+        WaitReason::Memory => "memory",
+        WaitReason::PendingRequests => "pending-requests",
+        WaitReason::FairShare => "fair-share",
+        WaitReason::PublishBuffer => "publish-buffer",
+        WaitReason::LogBuffer => "log-buffer",
+        WaitReason::SlowDisk => "slow-disk",
+        WaitReason::LogFailed(_) => "log-failed",
+        WaitReason::TopicRate(_) => "topic-rate",
+        WaitReason::GroupRate(_) => "resource-group-rate",
+        WaitReason::BrokerRate => "broker-rate",
+        WaitReason::SharedConnection(_) => "shared-connection",
+        WaitReason::OutboundFull => "outbound-full",
+        WaitReason::OutboundCooldown => "outbound-cooldown",
+        WaitReason::ExclusiveAccess(_) => "exclusive-access",
+        WaitReason::BacklogQuota(_) => "backlog-quota",
+        WaitReason::Terminated => "terminated",
+        WaitReason::Migrating => "migration-backlog",
+        WaitReason::NoConsumer(_) => "no-consumer",
+        WaitReason::DispatchRate(..) => "dispatch-rate",
+        WaitReason::NoPermits(_) => "no-permits",
+        WaitReason::DeliveryWindow => "delivery-window",
+        WaitReason::OutputPool => "output-pool",
+        WaitReason::ConsumerUnacked => "consumer-unacked",
+        WaitReason::SubscriptionUnacked => "subscription-unacked",
+        WaitReason::BrokerUnacked => "broker-unacked",
+        WaitReason::SubscriptionMemory(_) => "subscription-memory",
+        WaitReason::AwaitingAcks(_) => "awaiting-acks",
+        WaitReason::KeysDraining(_) => "keys-draining",
+        WaitReason::KeysUnassigned => "keys-unassigned",
+        WaitReason::Delayed { .. } => "delayed",
+        WaitReason::Standby => "standby",
+        WaitReason::FailoverDelay => "failover-delay",
+        WaitReason::Seeking => "seeking",
+        WaitReason::Reading => "reading",
+        WaitReason::Redelivered { .. } => "poison-message",
+        WaitReason::Job(cause) => super::jobs::reason(*cause),
+        WaitReason::Unauthorized { .. } => "unauthorized",
+        WaitReason::OpenTransaction(_) => "open-transaction",
+        WaitReason::TransactionAcks(_) => "transaction-acks",
+        WaitReason::Unreadable(_) => "unreadable-entry",
+        WaitReason::DamagedShard(_) => "damaged-shard",
+        WaitReason::Bucket(cause) => bucket::reason(cause),
+        WaitReason::Replicator(cause) => replication::reason(cause),
+        WaitReason::Scalable(cause) => scalable::reason(cause),
+        WaitReason::Kept(keeper, _) => keepers::reason(keeper),
     }
 }
 
-pub(super) fn subject_text(subject: &Subject, segment: Option<u64>, cause: &Cause) -> String {
+pub(super) fn subject_text(
+    subject: &DiagnosisSubject,
+    segment: Option<u64>,
+    cause: &WaitReason,
+) -> String {
     let topic = topic_name(subject).map(|name| match segment {
         Some(id) => format!("{} (segment {id})", quoted(&name)),
         None => quoted(&name),
@@ -168,8 +173,10 @@ pub(super) fn subject_text(subject: &Subject, segment: Option<u64>, cause: &Caus
             .as_ref()
             .map_or("", |(_, address)| address);
         return match cause {
-            Cause::DamagedShard(shard) => format!("Every topic of shard {shard}"),
-            Cause::Bucket(cause) if subject.connection.is_none() => bucket::subject(cause).into(),
+            WaitReason::DamagedShard(shard) => format!("Every topic of shard {shard}"),
+            WaitReason::Bucket(cause) if subject.connection.is_none() => {
+                bucket::subject(cause).into()
+            }
             _ => format!("The connection from {address}"),
         };
     };
@@ -183,79 +190,87 @@ pub(super) fn subject_text(subject: &Subject, segment: Option<u64>, cause: &Caus
             format!("Consumer {consumer} of subscription {sub} on {topic}")
         }
         [_, _, Some(sub)] => format!("Subscription {sub} on {topic}"),
-        _ if matches!(cause, Cause::Unauthorized { .. }) => format!("A client of {topic}"),
+        _ if matches!(cause, WaitReason::Unauthorized { .. }) => format!("A client of {topic}"),
         _ => format!("Topic {topic}"),
     }
 }
 
 /// Returns the clause that follows "because" in a finding's sentence.
-pub(super) fn cause(wait: &Wait) -> String {
+pub(super) fn cause(wait: &DiagnosedWait) -> String {
     let used = wait.usage.map_or_else(String::new, used);
     let rate = wait.usage.map_or_else(String::new, rate);
     let sub = |name| format!("subscription {}", quoted(name));
     match &wait.cause {
-        Cause::None => "nothing in the broker blocks it".into(),
-        Cause::Memory => format!("the broker is short of memory for incoming messages{used}"),
-        Cause::PendingRequests => format!("the connection has too many unanswered sends{used}"),
-        Cause::FairShare => format!("the connection has used its share of pending bytes{used}"),
-        Cause::PublishBuffer => format!("the publish buffer of its core is full{used}"),
-        Cause::LogBuffer => format!("the disk is behind and the log buffer is full{used}"),
-        Cause::SlowDisk => "a write to the log has not finished".into(),
-        Cause::LogFailed(_) => "messages cannot be stored".into(),
-        Cause::TopicRate(Some(_)) => format!("the topic is at its publish rate limit{rate}"),
-        Cause::TopicRate(None) | Cause::SharedConnection(None) => {
+        WaitReason::None => "nothing in the broker blocks it".into(),
+        WaitReason::Memory => format!("the broker is short of memory for incoming messages{used}"),
+        WaitReason::PendingRequests => {
+            format!("the connection has too many unanswered sends{used}")
+        }
+        WaitReason::FairShare => {
+            format!("the connection has used its share of pending bytes{used}")
+        }
+        WaitReason::PublishBuffer => format!("the publish buffer of its core is full{used}"),
+        WaitReason::LogBuffer => format!("the disk is behind and the log buffer is full{used}"),
+        WaitReason::SlowDisk => "a write to the log has not finished".into(),
+        WaitReason::LogFailed(_) => "messages cannot be stored".into(),
+        WaitReason::TopicRate(Some(_)) => format!("the topic is at its publish rate limit{rate}"),
+        WaitReason::TopicRate(None) | WaitReason::SharedConnection(None) => {
             "the connection has exceeded a topic's publish rate limit".into()
         }
-        Cause::GroupRate(name) => group_rate(name.as_deref(), &rate),
-        Cause::BrokerRate => format!("the broker is at its publish rate limit{rate}"),
-        Cause::SharedConnection(Some(topic)) => shared_connection(topic, &rate),
-        Cause::OutboundFull => format!("the client does not read what is sent to it{used}"),
-        Cause::OutboundCooldown => "the client has only just resumed reading".into(),
-        Cause::ExclusiveAccess(holder) => exclusive_access(holder.as_deref()),
-        Cause::BacklogQuota(name) => format!("{} is over the backlog quota{used}", sub(name)),
-        Cause::Terminated => "the topic is terminated".into(),
-        Cause::Migrating => "its producers migrate only when its replicators have caught up".into(),
-        Cause::NoConsumer(n) => format!("it has a backlog of {} and no consumer", entries(*n)),
-        Cause::DispatchRate(level, period) => dispatch_rate(*level, *period, wait.usage),
-        Cause::NoPermits(balance) => format!("it has no permits left (balance {balance})"),
-        Cause::DeliveryWindow => format!("its socket has not yet accepted its messages{used}"),
-        Cause::OutputPool => format!("other connections use up the output memory{used}"),
-        Cause::ConsumerUnacked => format!("it holds too many unacknowledged messages{used}"),
-        Cause::SubscriptionUnacked => {
+        WaitReason::GroupRate(name) => group_rate(name.as_deref(), &rate),
+        WaitReason::BrokerRate => format!("the broker is at its publish rate limit{rate}"),
+        WaitReason::SharedConnection(Some(topic)) => shared_connection(topic, &rate),
+        WaitReason::OutboundFull => format!("the client does not read what is sent to it{used}"),
+        WaitReason::OutboundCooldown => "the client has only just resumed reading".into(),
+        WaitReason::ExclusiveAccess(holder) => exclusive_access(holder.as_deref()),
+        WaitReason::BacklogQuota(name) => format!("{} is over the backlog quota{used}", sub(name)),
+        WaitReason::Terminated => "the topic is terminated".into(),
+        WaitReason::Migrating => {
+            "its producers migrate only when its replicators have caught up".into()
+        }
+        WaitReason::NoConsumer(n) => format!("it has a backlog of {} and no consumer", entries(*n)),
+        WaitReason::DispatchRate(level, period) => dispatch_rate(*level, *period, wait.usage),
+        WaitReason::NoPermits(balance) => format!("it has no permits left (balance {balance})"),
+        WaitReason::DeliveryWindow => format!("its socket has not yet accepted its messages{used}"),
+        WaitReason::OutputPool => format!("other connections use up the output memory{used}"),
+        WaitReason::ConsumerUnacked => format!("it holds too many unacknowledged messages{used}"),
+        WaitReason::SubscriptionUnacked => {
             format!("the subscription has too many unacknowledged messages{used}")
         }
-        Cause::BrokerUnacked => format!("its core has too many unacknowledged messages{used}"),
-        Cause::SubscriptionMemory(bytes) => subscription_memory(*bytes, &used),
-        Cause::AwaitingAcks(n) => awaiting_acks(*n),
-        Cause::KeysDraining(name) => format!(
+        WaitReason::BrokerUnacked => format!("its core has too many unacknowledged messages{used}"),
+        WaitReason::SubscriptionMemory(bytes) => subscription_memory(*bytes, &used),
+        WaitReason::AwaitingAcks(n) => awaiting_acks(*n),
+        WaitReason::KeysDraining(name) => format!(
             "keys have moved to another consumer while {} still holds messages with them",
             quoted(name)
         ),
-        Cause::KeysUnassigned => "some keys hash to ranges that no consumer has".into(),
-        Cause::Delayed { entries, until_ms } => delayed(*entries, *until_ms),
-        Cause::Redelivered {
+        WaitReason::KeysUnassigned => "some keys hash to ranges that no consumer has".into(),
+        WaitReason::Delayed { entries, until_ms } => delayed(*entries, *until_ms),
+        WaitReason::Redelivered {
             position,
             times,
             published_ms,
         } => redelivered(*position, *times, *published_ms),
-        Cause::Job(cause) => super::jobs::cause(*cause),
-        Cause::Unauthorized {
+        WaitReason::Job(cause) => super::jobs::cause(*cause),
+        WaitReason::Unauthorized {
             peer,
             times,
             reason,
         } => unauthorized(*peer, *times, reason),
-        Cause::OpenTransaction(holder) => transactions::holds_back(holder),
-        Cause::TransactionAcks(holder) => transactions::has_acknowledged(holder),
-        Cause::Standby => "another consumer of the Failover subscription is active".into(),
-        Cause::FailoverDelay => "it has only just become the active consumer".into(),
-        Cause::Seeking => "the cursor is being moved".into(),
-        Cause::Reading => "its next message is still being read from the disk or the bucket".into(),
-        Cause::Unreadable(position) => format!("entry {position} is damaged or missing"),
-        Cause::DamagedShard(shard) => format!("the log of shard {shard} is damaged"),
-        Cause::Bucket(cause) => bucket::cause(cause),
-        Cause::Replicator(cause) => replication::cause(cause, wait.usage),
-        Cause::Scalable(cause) => scalable::cause(cause),
-        Cause::Kept(keeper, _) => keepers::cause(keeper),
+        WaitReason::OpenTransaction(holder) => transactions::holds_back(holder),
+        WaitReason::TransactionAcks(holder) => transactions::has_acknowledged(holder),
+        WaitReason::Standby => "another consumer of the Failover subscription is active".into(),
+        WaitReason::FailoverDelay => "it has only just become the active consumer".into(),
+        WaitReason::Seeking => "the cursor is being moved".into(),
+        WaitReason::Reading => {
+            "its next message is still being read from the disk or the bucket".into()
+        }
+        WaitReason::Unreadable(position) => format!("entry {position} is damaged or missing"),
+        WaitReason::DamagedShard(shard) => format!("the log of shard {shard} is damaged"),
+        WaitReason::Bucket(cause) => bucket::cause(cause),
+        WaitReason::Replicator(cause) => replication::cause(cause, wait.usage),
+        WaitReason::Scalable(cause) => scalable::cause(cause),
+        WaitReason::Kept(keeper, _) => keepers::cause(keeper),
     }
 }
 
@@ -276,14 +291,14 @@ fn group_rate(name: Option<&str>, rate: &str) -> String {
 }
 
 fn subscription_memory(bytes: u64, used: &str) -> String {
-    let held = amount(bytes, Unit::Bytes);
+    let held = amount(bytes, LimitUnit::Bytes);
     format!("it needs {held} to track unacknowledged messages, and memory is full{used}")
 }
 
 /// Returns the size in entries of the backlog that a finding is about, if any.
-pub(super) fn backlog(cause: &Cause) -> Option<u64> {
+pub(super) fn backlog(cause: &WaitReason) -> Option<u64> {
     match cause {
-        Cause::NoConsumer(entries) | Cause::AwaitingAcks(entries) => Some(*entries),
+        WaitReason::NoConsumer(entries) | WaitReason::AwaitingAcks(entries) => Some(*entries),
         _ => None,
     }
 }
@@ -324,83 +339,107 @@ fn unauthorized(peer: SocketAddr, times: u64, reason: &str) -> String {
     }
 }
 
-fn remedy(wait: &Wait) -> &'static str {
-    let bytes = wait.usage.is_some_and(|usage| usage.unit == Unit::Bytes);
+fn remedy(wait: &DiagnosedWait) -> &'static str {
+    let bytes = wait
+        .usage
+        .is_some_and(|usage| usage.unit == LimitUnit::Bytes);
     match wait.cause {
-        Cause::None => "if it is slow, look at the client and the network",
-        Cause::Memory | Cause::PublishBuffer => {
+        WaitReason::None => "if it is slow, look at the client and the network",
+        WaitReason::Memory | WaitReason::PublishBuffer => {
             "send less at once, or raise `maxMessagePublishBufferSizeInMB`"
         }
-        Cause::PendingRequests => {
+        WaitReason::PendingRequests => {
             "batch messages, or raise `maxPendingPublishRequestsPerConnection`"
         }
-        Cause::FairShare => "send less at once, or turn `memoryFairness` off",
-        Cause::LogBuffer => "publish less or use a faster disk, or raise `logBufferMb` for bursts",
-        Cause::SlowDisk | Cause::Reading => "check the load and the health of the disk",
-        Cause::LogFailed(text) => text,
-        Cause::TopicRate(Some(origin)) => match origin {
-            Origin::Topic => "raise it with `vela policies set TOPIC publishRate`",
-            Origin::Namespace => "raise it with `vela policies set NAMESPACE publishRate`",
-            Origin::Setting if bytes => "raise `maxPublishRatePerTopicInBytes`",
-            Origin::Setting => "raise `maxPublishRatePerTopicInMessages`",
+        WaitReason::FairShare => "send less at once, or turn `memoryFairness` off",
+        WaitReason::LogBuffer => {
+            "publish less or use a faster disk, or raise `logBufferMb` for bursts"
+        }
+        WaitReason::SlowDisk | WaitReason::Reading => "check the load and the health of the disk",
+        WaitReason::LogFailed(text) => text,
+        WaitReason::TopicRate(Some(origin)) => match origin {
+            LimitSource::Topic => "raise it with `vela policies set TOPIC publishRate`",
+            LimitSource::Namespace => "raise it with `vela policies set NAMESPACE publishRate`",
+            LimitSource::Setting if bytes => "raise `maxPublishRatePerTopicInBytes`",
+            LimitSource::Setting => "raise `maxPublishRatePerTopicInMessages`",
         },
-        Cause::TopicRate(None) => "publish less on this connection, or raise that limit",
-        Cause::GroupRate(_) => "raise it with `vela api PUT resourcegroups/GROUP`",
-        Cause::BrokerRate if bytes => "raise `brokerPublisherThrottlingMaxByteRate`",
-        Cause::BrokerRate => "raise `brokerPublisherThrottlingMaxMessageRate`",
-        Cause::SharedConnection(_) => "give it a client of its own, or raise that limit",
-        Cause::OutboundFull | Cause::DeliveryWindow => "check the client's process and the network",
-        Cause::OutputPool => "look for consumers on slow links, or give the broker more memory",
-        Cause::OutboundCooldown => "this ends after `pulsarChannelPauseReceivingCooldownMs`",
-        Cause::ExclusiveAccess(_) => "it gets access when the producers ahead of it have closed",
-        Cause::BacklogQuota(_) => {
+        WaitReason::TopicRate(None) => "publish less on this connection, or raise that limit",
+        WaitReason::GroupRate(_) => "raise it with `vela api PUT resourcegroups/GROUP`",
+        WaitReason::BrokerRate if bytes => "raise `brokerPublisherThrottlingMaxByteRate`",
+        WaitReason::BrokerRate => "raise `brokerPublisherThrottlingMaxMessageRate`",
+        WaitReason::SharedConnection(_) => "give it a client of its own, or raise that limit",
+        WaitReason::OutboundFull | WaitReason::DeliveryWindow => {
+            "check the client's process and the network"
+        }
+        WaitReason::OutputPool => {
+            "look for consumers on slow links, or give the broker more memory"
+        }
+        WaitReason::OutboundCooldown => "this ends after `pulsarChannelPauseReceivingCooldownMs`",
+        WaitReason::ExclusiveAccess(_) => {
+            "it gets access when the producers ahead of it have closed"
+        }
+        WaitReason::BacklogQuota(_) => {
             "producers are refused until that backlog is consumed or skipped, or the quota is raised"
         }
-        Cause::Terminated => "publish to another topic",
-        Cause::Migrating => "see why the replicators wait, or stop replicating to their targets",
-        Cause::NoConsumer(_) => "start a consumer, or delete the subscription if it is not needed",
-        Cause::DispatchRate(level, _) => match level {
-            RateLevel::Subscription => {
+        WaitReason::Terminated => "publish to another topic",
+        WaitReason::Migrating => {
+            "see why the replicators wait, or stop replicating to their targets"
+        }
+        WaitReason::NoConsumer(_) => {
+            "start a consumer, or delete the subscription if it is not needed"
+        }
+        WaitReason::DispatchRate(level, _) => match level {
+            DispatchRateScope::Subscription => {
                 "raise it with `vela policies set TOPIC subscriptionDispatchRate`"
             }
-            RateLevel::Topic => "raise it with `vela policies set TOPIC dispatchRate`",
-            RateLevel::ResourceGroup => "raise it with `vela api PUT resourcegroups/GROUP`",
-            RateLevel::Broker if bytes => "raise `dispatchThrottlingRateInByte`",
-            RateLevel::Broker => "raise `dispatchThrottlingRateInMsg`",
+            DispatchRateScope::Topic => "raise it with `vela policies set TOPIC dispatchRate`",
+            DispatchRateScope::ResourceGroup => "raise it with `vela api PUT resourcegroups/GROUP`",
+            DispatchRateScope::Broker if bytes => "raise `dispatchThrottlingRateInByte`",
+            DispatchRateScope::Broker => "raise `dispatchThrottlingRateInMsg`",
         },
-        Cause::NoPermits(_) => "the application must take messages from its receiver queue",
-        Cause::ConsumerUnacked => {
+        WaitReason::NoPermits(_) => "the application must take messages from its receiver queue",
+        WaitReason::ConsumerUnacked => {
             "acknowledge or skip down to half the limit, or raise `maxUnackedMessagesPerConsumer` or its policy"
         }
-        Cause::SubscriptionUnacked => {
+        WaitReason::SubscriptionUnacked => {
             "acknowledge or skip below half the limit, or raise `maxUnackedMessagesPerSubscription` or its policy"
         }
-        Cause::BrokerUnacked => "acknowledge or skip them, or raise `maxUnackedMessagesPerBroker`",
-        Cause::SubscriptionMemory(_) => "acknowledge or skip them, or give the broker more memory",
-        Cause::AwaitingAcks(_) => "acknowledge or skip it, or unload the topic to redeliver it",
-        Cause::KeysDraining(_) => "that consumer must acknowledge them or disconnect",
-        Cause::KeysUnassigned => "start a consumer whose sticky hash ranges cover them",
-        Cause::Delayed { .. } | Cause::Seeking | Cause::Scalable(_) => "it continues automatically",
-        Cause::Standby => "a standby takes over when that consumer disconnects",
-        Cause::FailoverDelay => "it starts after `activeConsumerFailoverDelayTimeMillis`",
-        Cause::Redelivered { .. } => "give the consumers a dead letter policy, or skip the entry",
-        Cause::OpenTransaction(_) | Cause::TransactionAcks(_) => transactions::REMEDY,
-        Cause::Unauthorized { .. } => "grant the role that permission, or stop the client",
-        Cause::Unreadable(_) => "put its file back, or give up only what is unreadable with ",
-        Cause::DamagedShard(_) => "stop the broker, and run `vela check` and `vela repair`",
-        Cause::Job(cause) => super::jobs::remedy(cause),
-        Cause::Bucket(ref cause) => bucket::remedy(cause),
-        Cause::Replicator(ref cause) => replication::remedy(cause),
-        Cause::Kept(ref keeper, _) => keepers::remedy(keeper),
+        WaitReason::BrokerUnacked => {
+            "acknowledge or skip them, or raise `maxUnackedMessagesPerBroker`"
+        }
+        WaitReason::SubscriptionMemory(_) => {
+            "acknowledge or skip them, or give the broker more memory"
+        }
+        WaitReason::AwaitingAcks(_) => {
+            "acknowledge or skip it, or unload the topic to redeliver it"
+        }
+        WaitReason::KeysDraining(_) => "that consumer must acknowledge them or disconnect",
+        WaitReason::KeysUnassigned => "start a consumer whose sticky hash ranges cover them",
+        WaitReason::Delayed { .. } | WaitReason::Seeking | WaitReason::Scalable(_) => {
+            "it continues automatically"
+        }
+        WaitReason::Standby => "a standby takes over when that consumer disconnects",
+        WaitReason::FailoverDelay => "it starts after `activeConsumerFailoverDelayTimeMillis`",
+        WaitReason::Redelivered { .. } => {
+            "give the consumers a dead letter policy, or skip the entry"
+        }
+        WaitReason::OpenTransaction(_) | WaitReason::TransactionAcks(_) => transactions::REMEDY,
+        WaitReason::Unauthorized { .. } => "grant the role that permission, or stop the client",
+        WaitReason::Unreadable(_) => "put its file back, or give up only what is unreadable with ",
+        WaitReason::DamagedShard(_) => "stop the broker, and run `vela check` and `vela repair`",
+        WaitReason::Job(cause) => super::jobs::remedy(cause),
+        WaitReason::Bucket(ref cause) => bucket::remedy(cause),
+        WaitReason::Replicator(ref cause) => replication::remedy(cause),
+        WaitReason::Kept(ref keeper, _) => keepers::remedy(keeper),
     }
 }
 
 /// Returns the error message for a filter that matches nothing.
-pub(super) fn not_found(filter: &Filter, is_scalable: bool) -> String {
-    let topic = topic_name(&Subject {
+pub(super) fn not_found(filter: &DiagnosisFilter, is_scalable: bool) -> String {
+    let topic = topic_name(&DiagnosisSubject {
         topic: filter.topic.clone(),
         is_scalable,
-        ..Subject::default()
+        ..DiagnosisSubject::default()
     });
     let names = [
         ("connected producer", filter.producer.as_deref()),
@@ -433,16 +472,16 @@ pub(super) fn printable(text: &str) -> String {
     text.replace(char::is_control, " ")
 }
 
-fn used(Usage { value, limit, unit }: Usage) -> String {
+fn used(LimitUsage { value, limit, unit }: LimitUsage) -> String {
     match unit {
-        Unit::Messages => format!(" ({value}, limit {limit})"),
-        Unit::Bytes | Unit::Seconds => {
+        LimitUnit::Messages => format!(" ({value}, limit {limit})"),
+        LimitUnit::Bytes | LimitUnit::Seconds => {
             format!(" ({}, limit {})", amount(value, unit), amount(limit, unit))
         }
     }
 }
 
-fn rate(Usage { value, limit, unit }: Usage) -> String {
+fn rate(LimitUsage { value, limit, unit }: LimitUsage) -> String {
     match value {
         0 => format!(" of {}/s", amount(limit, unit)),
         _ => format!(
@@ -453,12 +492,16 @@ fn rate(Usage { value, limit, unit }: Usage) -> String {
     }
 }
 
-fn dispatch_rate(level: RateLevel, period_seconds: u32, usage: Option<Usage>) -> String {
+fn dispatch_rate(
+    level: DispatchRateScope,
+    period_seconds: u32,
+    usage: Option<LimitUsage>,
+) -> String {
     let rate = periodic_rate(period_seconds, usage);
     format!("the {} is at its dispatch rate limit{rate}", level.name())
 }
 
-pub(super) fn periodic_rate(period_seconds: u32, usage: Option<Usage>) -> String {
+pub(super) fn periodic_rate(period_seconds: u32, usage: Option<LimitUsage>) -> String {
     usage.map_or_else(String::new, |usage| match period_seconds {
         1 => rate(usage),
         _ => format!(
@@ -468,14 +511,16 @@ pub(super) fn periodic_rate(period_seconds: u32, usage: Option<Usage>) -> String
     })
 }
 
-pub(super) fn amount(value: u64, unit: Unit) -> String {
+pub(super) fn amount(value: u64, unit: LimitUnit) -> String {
     let sizes = [(1 << 30, "GiB"), (1 << 20, "MiB"), (1 << 10, "KiB")];
     match (unit, sizes.into_iter().find(|(size, _)| value >= *size)) {
-        (Unit::Messages, _) if value == 1 => "1 message".into(),
-        (Unit::Messages, _) => format!("{value} messages"),
-        (Unit::Seconds, _) => duration(value.saturating_mul(1000)),
-        (Unit::Bytes, Some((size, name))) => format!("{:.1} {name}", value as f64 / size as f64),
-        (Unit::Bytes, None) => format!("{value} B"),
+        (LimitUnit::Messages, _) if value == 1 => "1 message".into(),
+        (LimitUnit::Messages, _) => format!("{value} messages"),
+        (LimitUnit::Seconds, _) => duration(value.saturating_mul(1000)),
+        (LimitUnit::Bytes, Some((size, name))) => {
+            format!("{:.1} {name}", value as f64 / size as f64)
+        }
+        (LimitUnit::Bytes, None) => format!("{value} B"),
     }
 }
 

@@ -4,7 +4,7 @@ use super::cluster::finding;
 use crate::ApiState;
 use serde_json::Value;
 use vela_config::record::Difference;
-use vela_engine::admin::diagnosis::Severity::{Stopped, Waiting};
+use vela_engine::admin::diagnosis::WaitSeverity::{Stopped, Waiting};
 
 /// Returns the findings about suspicious settings. Differences between brokers are reported only by
 /// the leader.

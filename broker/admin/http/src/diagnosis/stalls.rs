@@ -1,16 +1,18 @@
 //! The findings about reads, writes, jobs and threads that make no progress.
 
 use super::cluster;
-use crate::Sample;
+use crate::BrokerStateSample;
 use serde_json::Value;
-use vela_engine::admin::diagnosis::Severity::Stopped;
-use vela_system::stalls::{Stall, Subject};
+use vela_engine::admin::diagnosis::WaitSeverity::Stopped;
+use vela_system::stalls::{DetectedStall, StallSubject};
 
-pub(super) fn findings(sample: &Sample) -> Vec<Value> {
-    let finding = |Stall { subject, seconds }: &Stall| {
+pub(super) fn findings(sample: &BrokerStateSample) -> Vec<Value> {
+    let finding = |DetectedStall { subject, seconds }: &DetectedStall| {
         let remedy = match subject {
-            Subject::Thread(_) => "check the disk and the kernel's log, then restart the broker",
-            Subject::Shard(..) => {
+            StallSubject::Thread(_) => {
+                "check the disk and the kernel's log, then restart the broker"
+            }
+            StallSubject::Shard(..) => {
                 "check the disk or the bucket, and restart the broker if they work"
             }
         };

@@ -1,42 +1,42 @@
 //! Collects the overview rows of this broker's partitions and subscriptions, and computes their
 //! rates and states.
 
-use super::backlogs::Census;
-use super::rows::Row;
+use super::backlogs::BacklogEstimator;
+use super::rows::OverviewRow;
 use crate::response::{ApiError, unexpected};
 use crate::{ApiState, wall_ms};
 use std::collections::BTreeMap;
 use vela_control::cores::ShardScan;
-use vela_engine::admin::diagnosis::{Cause, Finding, Severity};
-use vela_engine::admin::{Answer, MetricValues, Request, TopicMetrics};
+use vela_engine::admin::diagnosis::{DiagnosisFinding, WaitReason, WaitSeverity};
+use vela_engine::admin::{AdminRequest, AdminResponse, MetricValues, TopicMetrics};
 
 /// The overview rows collected from the cores. `partitions` and `subscriptions` are sorted by
-/// [`Row::key`].
+/// [`OverviewRow::key`].
 #[derive(Default)]
-pub(super) struct Survey {
+pub(super) struct OverviewRowSet {
     /// One row per partition or non-partitioned topic.
-    pub(super) partitions: Vec<Row>,
+    pub(super) partitions: Vec<OverviewRow>,
     /// One row per subscription of each partition or non-partitioned topic.
-    pub(super) subscriptions: Vec<Row>,
+    pub(super) subscriptions: Vec<OverviewRow>,
     /// Totals of the idle (unloaded) topics, per namespace and broker. Idle topics have no other
     /// rows.
-    pub(super) idle: Vec<Row>,
+    pub(super) idle: Vec<OverviewRow>,
 }
 
-impl Survey {
+impl OverviewRowSet {
     pub(super) async fn take(api: &ApiState, scan: &ShardScan) -> Result<Self, ApiError> {
-        let (mut survey, mut census) = (Self::default(), Census::new(api));
+        let (mut survey, mut census) = (Self::default(), BacklogEstimator::new(api));
         let mut idle = BTreeMap::<String, MetricValues>::new();
         for core in api.cores.ids() {
             let mut next = Some(None);
             while let Some(from) = next {
-                let request = Request::Metrics {
+                let request = AdminRequest::Metrics {
                     from,
                     clients: false,
                     things: usize::MAX,
                 };
                 let page = match api.cores.ask_core(core, request).await? {
-                    Answer::Metrics(page) => page,
+                    AdminResponse::Metrics(page) => page,
                     other => return Err(unexpected(&other)),
                 };
                 let now_ms = wall_ms();
@@ -55,7 +55,7 @@ impl Survey {
         }
         let idle = idle
             .iter()
-            .map(|(name, sum)| Row::of_idle(name, sum, wall_ms()));
+            .map(|(name, sum)| OverviewRow::of_idle(name, sum, wall_ms()));
         survey.idle = idle.collect();
         tokio::spawn(census.finish());
         survey.sort();
@@ -63,11 +63,12 @@ impl Survey {
     }
 
     /// Adds a topic's metrics, or further subscriptions of the previously added topic.
-    fn add(&mut self, topic: &TopicMetrics, census: &mut Census, now_ms: u64) {
+    fn add(&mut self, topic: &TopicMetrics, census: &mut BacklogEstimator, now_ms: u64) {
         let begun = self
             .partitions
             .pop_if(|last| *last.name == *topic.name.as_str());
-        let mut row = begun.unwrap_or_else(|| Row::of_topic(&topic.name, topic.segment.is_some()));
+        let mut row =
+            begun.unwrap_or_else(|| OverviewRow::of_topic(&topic.name, topic.segment.is_some()));
         if let Some(own) = &topic.own {
             row.add_own(own, now_ms);
         }
@@ -94,18 +95,18 @@ impl Survey {
 
     /// Applies a finding's severity to the row of its subscription, or else of its topic. A stopped
     /// client only marks the row as slowed if other clients keep messages flowing.
-    pub(super) fn mark(&mut self, Finding { subject, wait }: &Finding) {
+    pub(super) fn mark(&mut self, DiagnosisFinding { subject, wait }: &DiagnosisFinding) {
         // A rejected client does not affect the topic's state.
         let name = subject.topic.as_ref();
-        let name = name.filter(|_| !matches!(wait.cause, Cause::Unauthorized { .. }));
+        let name = name.filter(|_| !matches!(wait.cause, WaitReason::Unauthorized { .. }));
         let Some(topic) = name.and_then(|it| find(&mut self.partitions, (it.as_str(), None)))
         else {
             return;
         };
         let is_client = subject.producer.is_some() || subject.consumer.is_some();
-        let note = |state: &mut Option<Severity>, rate: f64| {
+        let note = |state: &mut Option<WaitSeverity>, rate: f64| {
             let severity = match is_client && rate > 0.0 {
-                true => wait.severity.max(Severity::Slowed),
+                true => wait.severity.max(WaitSeverity::Slowed),
                 false => wait.severity,
             };
             *state = Some(state.map_or(severity, |it| it.min(severity)));
@@ -122,12 +123,12 @@ impl Survey {
     }
 }
 
-fn find<'a>(rows: &'a mut [Row], key: (&str, Option<&str>)) -> Option<&'a mut Row> {
+fn find<'a>(rows: &'a mut [OverviewRow], key: (&str, Option<&str>)) -> Option<&'a mut OverviewRow> {
     let index = rows.binary_search_by(|row| row.key().cmp(&key)).ok()?;
     rows.get_mut(index)
 }
 
-fn measure(rows: &mut [Row], earlier: &[Row], seconds: f64) {
+fn measure(rows: &mut [OverviewRow], earlier: &[OverviewRow], seconds: f64) {
     let mut earlier = earlier.iter().peekable();
     for row in rows {
         while earlier.next_if(|old| old.key() < row.key()).is_some() {}

@@ -8,7 +8,7 @@ use std::time::Duration;
 use axum::response::IntoResponse;
 use metrics::{describe_gauge, gauge};
 use tokio::sync::watch;
-use vela_engine::admin::diagnosis::{Cause, Filter, Severity};
+use vela_engine::admin::diagnosis::{DiagnosisFilter, WaitReason, WaitSeverity};
 
 use super::{collect_held, scan_findings, sentences};
 use crate::ApiState;
@@ -17,15 +17,15 @@ use crate::response::ApiError;
 const INTERVAL: Duration = Duration::from_secs(30);
 
 /// Number of findings by reason and severity.
-type Counts = BTreeMap<(&'static str, Severity), u32>;
+type FindingCounts = BTreeMap<(&'static str, WaitSeverity), u32>;
 
 #[derive(Default)]
-pub(crate) struct Tally {
-    counts: watch::Sender<Counts>,
+pub(crate) struct FindingsMetric {
+    counts: watch::Sender<FindingCounts>,
     was_scraped: AtomicBool,
 }
 
-impl Tally {
+impl FindingsMetric {
     pub(crate) fn record(&self) {
         self.was_scraped.store(true, Ordering::Relaxed);
         describe_gauge!(
@@ -35,7 +35,10 @@ impl Tally {
         // Always export at least one series, so that a query can distinguish "none" from "no data".
         let mut counts = self.counts.borrow().clone();
         counts
-            .entry((sentences::reason(&Cause::NoPermits(0)), Severity::Stopped))
+            .entry((
+                sentences::reason(&WaitReason::NoPermits(0)),
+                WaitSeverity::Stopped,
+            ))
             .or_default();
         for ((reason, severity), count) in counts {
             gauge!("vela_findings", "reason" => reason, "state" => sentences::state(severity))
@@ -44,8 +47,11 @@ impl Tally {
     }
 }
 
-async fn count(api: &ApiState) -> Result<Counts, ApiError> {
-    let (query, mut counts) = (collect_held(api, Filter::default()).await?, Counts::new());
+async fn count(api: &ApiState) -> Result<FindingCounts, ApiError> {
+    let (query, mut counts) = (
+        collect_held(api, DiagnosisFilter::default()).await?,
+        FindingCounts::new(),
+    );
     scan_findings(&api.cores, &query, |it| {
         *counts
             .entry((sentences::reason(&it.wait.cause), it.wait.severity))

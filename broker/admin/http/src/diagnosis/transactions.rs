@@ -3,26 +3,26 @@
 use super::sentences::quoted;
 use crate::clock::time;
 use serde_json::{Value, json};
-use vela_engine::admin::diagnosis::{Cause, Holder};
+use vela_engine::admin::diagnosis::{BlockingTransaction, WaitReason};
 
 /// The start of the remedy text. The output of [`abort_command`] is appended.
 pub(super) const REMEDY: &str = "wait for it to end, or abort it with ";
 
-pub(super) fn holder(cause: &Cause) -> Option<&Holder> {
+pub(super) fn holder(cause: &WaitReason) -> Option<&BlockingTransaction> {
     match cause {
-        Cause::OpenTransaction(holder) | Cause::TransactionAcks(holder) => Some(holder),
+        WaitReason::OpenTransaction(holder) | WaitReason::TransactionAcks(holder) => Some(holder),
         _ => None,
     }
 }
 
-pub(super) fn abort_command(Holder { txn, .. }: &Holder) -> String {
+pub(super) fn abort_command(BlockingTransaction { txn, .. }: &BlockingTransaction) -> String {
     let (most, least) = (txn.coordinator(), txn.number());
     format!("`vela api POST /admin/v3/transactions/abortTransaction/{most}/{least}`")
 }
 
 /// Describes an open transaction as JSON. The transaction id is a string, because its second number
 /// can be too large for JavaScript.
-pub(super) fn json(holder: &Holder) -> Value {
+pub(super) fn json(holder: &BlockingTransaction) -> Value {
     json!({
         "id": holder.txn.to_string(),
         "role": (!holder.role.is_empty()).then_some(&holder.role),
@@ -30,7 +30,7 @@ pub(super) fn json(holder: &Holder) -> Value {
     })
 }
 
-fn name(holder: &Holder) -> String {
+fn name(holder: &BlockingTransaction) -> String {
     let role = match holder.role.as_str() {
         "" => String::new(),
         role => format!(" of role {}", quoted(role)),
@@ -39,7 +39,7 @@ fn name(holder: &Holder) -> String {
     format!("transaction {txn}{role}, which times out at {deadline},")
 }
 
-pub(super) fn holds_back(holder: &Holder) -> String {
+pub(super) fn holds_back(holder: &BlockingTransaction) -> String {
     format!(
         "{} holds back all messages starting at entry {}",
         name(holder),
@@ -47,7 +47,7 @@ pub(super) fn holds_back(holder: &Holder) -> String {
     )
 }
 
-pub(super) fn has_acknowledged(holder: &Holder) -> String {
+pub(super) fn has_acknowledged(holder: &BlockingTransaction) -> String {
     format!(
         "{} has acknowledged entry {} and is still open",
         name(holder),

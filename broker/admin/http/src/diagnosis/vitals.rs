@@ -2,10 +2,10 @@
 //! bucket.
 
 use super::journal;
-use crate::{ApiState, Sample};
+use crate::{ApiState, BrokerStateSample};
 use serde_json::{Value, json};
 
-pub(super) async fn of_broker(api: &ApiState, sample: &Sample) -> Value {
+pub(super) async fn of_broker(api: &ApiState, sample: &BrokerStateSample) -> Value {
     const MIB: f64 = 1_048_576.0;
     let process = &api.metrics.process;
     let [(_, cpu, cpu_limit), (_, memory, memory_limit), ..] =
@@ -30,7 +30,7 @@ pub(super) async fn of_broker(api: &ApiState, sample: &Sample) -> Value {
     })
 }
 
-fn bucket(status: &vela_object_store::Status) -> Value {
+fn bucket(status: &vela_object_store::BucketStatus) -> Value {
     let requests = [status.puts, status.gets, status.lists, status.deletes];
     json!({
         "url": status.url,
@@ -42,7 +42,7 @@ fn bucket(status: &vela_object_store::Status) -> Value {
     })
 }
 
-fn of_node(status: &vela_cluster::Status) -> Value {
+fn of_node(status: &vela_cluster::ClusterNodeStatus) -> Value {
     json!({
         "etcdError": status.etcd_error,
         "bucketError": status.journal_error.as_ref().or(status.upload_error.as_ref()),

@@ -2,7 +2,7 @@
 //! that client.
 
 use crate::body::texts_by_name;
-use crate::given::{Given, Items, Object};
+use crate::given::{RawJson, RawJsonItems, RawJsonObject};
 use base64::Engine as _;
 use base64::alphabet;
 use base64::engine::{DecodePaddingMode, GeneralPurpose, GeneralPurposeConfig};
@@ -19,21 +19,21 @@ pub(super) const BASE64: GeneralPurpose = GeneralPurpose::new(
 const ITEM_OVERHEAD: usize = 96;
 
 /// The fields of a client's JSON object. A field that is `null` counts as absent.
-pub(super) struct Fields<'a>(Object<'a>);
+pub(super) struct ClientJsonFields<'a>(RawJsonObject<'a>);
 
 /// Returns a scalar as a string. Numbers and booleans are converted to their text.
-fn scalar(value: Given<'_>) -> Option<String> {
+fn scalar(value: RawJson<'_>) -> Option<String> {
     value.lenient_text().map(String::from)
 }
 
-impl<'a> Fields<'a> {
+impl<'a> ClientJsonFields<'a> {
     pub(super) fn parse(text: &'a str) -> Result<Self, String> {
-        Given::parse(text)
+        RawJson::parse(text)
             .map_err(|error| format!("Not JSON: {error}"))
             .and_then(Self::of)
     }
 
-    pub(super) fn of(value: Given<'a>) -> Result<Self, String> {
+    pub(super) fn of(value: RawJson<'a>) -> Result<Self, String> {
         value
             .object()
             .map(Self)
@@ -44,7 +44,7 @@ impl<'a> Fields<'a> {
         &mut self,
         name: &str,
         what: &str,
-        read: impl FnOnce(Given<'a>) -> Option<T>,
+        read: impl FnOnce(RawJson<'a>) -> Option<T>,
     ) -> Result<Option<T>, String> {
         let value = self.0.get(name);
         value
@@ -79,8 +79,8 @@ impl<'a> Fields<'a> {
         })
     }
 
-    pub(super) fn list(&mut self, name: &str) -> Result<Option<Items<'a>>, String> {
-        self.take(name, "a list", Given::items)
+    pub(super) fn list(&mut self, name: &str) -> Result<Option<RawJsonItems<'a>>, String> {
+        self.take(name, "a list", RawJson::items)
     }
 
     pub(super) fn pairs(&mut self, name: &str) -> Result<Vec<(String, String)>, String> {
@@ -90,7 +90,7 @@ impl<'a> Fields<'a> {
 }
 
 /// The message metadata fields that the WebSocket and REST produce APIs have in common.
-pub(super) struct Envelope {
+pub(super) struct ProduceMessageFields {
     pub(super) key: Option<String>,
     properties: Vec<(String, String)>,
     clusters: Vec<String>,
@@ -98,8 +98,8 @@ pub(super) struct Envelope {
     deliver_after: Option<u64>,
 }
 
-impl Envelope {
-    pub(super) fn take(fields: &mut Fields) -> Result<Self, String> {
+impl ProduceMessageFields {
+    pub(super) fn take(fields: &mut ClientJsonFields) -> Result<Self, String> {
         let clusters = fields.list("replicationClusters")?;
         let clusters: Option<Vec<String>> = clusters.into_iter().flatten().map(scalar).collect();
         Ok(Self {

@@ -4,8 +4,8 @@
 //! entry at a time, and gets the next entry once the WebSocket has taken the previous entry's
 //! messages. Further entries stay in the core, within the consumer's delivery window.
 
-use super::memory::{Account, Charge};
-use super::unpacking::{JOINED_MAX, Unpacking};
+use super::memory::{GatewayMemoryCharge, SocketMemoryAccount};
+use super::unpacking::{EntryMemoryEstimator, JOINED_MAX};
 use bytes::{Buf, Bytes};
 use std::io;
 use std::pin::{Pin, pin};
@@ -27,12 +27,12 @@ const READ_MAX: usize = 8 << 10;
 const STALL_SIGNAL: Duration = Duration::from_secs(1);
 
 /// Flow control gate that passes entries to a gateway client one at a time.
-pub(super) struct Gate {
-    pub(super) account: Arc<Account>,
+pub(super) struct EntryFlowGate {
+    pub(super) account: Arc<SocketMemoryAccount>,
     /// The WebSocket's share of the memory pool for incomplete messages.
-    pub(super) incomplete: Arc<Account>,
+    pub(super) incomplete: Arc<SocketMemoryAccount>,
     turn: Arc<Semaphore>,
-    passed: Mutex<Option<Passed>>,
+    passed: Mutex<Option<AdmittedEntryGuard>>,
     has_passed: Notify,
     discarding: watch::Sender<bool>,
     shortage: watch::Sender<Option<OutOfMemory>>,
@@ -45,18 +45,21 @@ pub(super) struct Gate {
 
 /// Guard for the entry that the gateway client is currently processing. The next entry is blocked
 /// until this guard is dropped.
-pub(super) struct Passed {
-    pub(super) charge: Option<Charge>,
+pub(super) struct AdmittedEntryGuard {
+    pub(super) charge: Option<GatewayMemoryCharge>,
     /// For the first chunk of a message: the memory charge for the whole message, which the client
     /// keeps after this entry.
-    pub(super) begun: Option<Charge>,
+    pub(super) begun: Option<GatewayMemoryCharge>,
     /// For any chunk: the length in bytes of its message's UUID.
     pub(super) uuid_bytes: Option<usize>,
     _turn: OwnedSemaphorePermit,
 }
 
-impl Gate {
-    pub(super) fn new(account: Arc<Account>, incomplete: Arc<Account>) -> Self {
+impl EntryFlowGate {
+    pub(super) fn new(
+        account: Arc<SocketMemoryAccount>,
+        incomplete: Arc<SocketMemoryAccount>,
+    ) -> Self {
         Self {
             account,
             incomplete,
@@ -72,7 +75,7 @@ impl Gate {
 
     /// Waits until the client has processed another entry. The entry may not have produced a
     /// message.
-    pub(super) async fn next(&self) -> Passed {
+    pub(super) async fn next(&self) -> AdmittedEntryGuard {
         loop {
             if let Some(passed) = self
                 .passed
@@ -107,7 +110,7 @@ impl Gate {
             .ok()?
     }
 
-    fn pass(&self, passed: Passed) {
+    fn pass(&self, passed: AdmittedEntryGuard) {
         *self.passed.lock().unwrap_or_else(PoisonError::into_inner) = Some(passed);
         self.has_passed.notify_one();
     }
@@ -126,13 +129,13 @@ impl Gate {
         }
     }
 
-    async fn admit(&self, bytes: usize) -> Option<Passed> {
+    async fn admit(&self, bytes: usize) -> Option<AdmittedEntryGuard> {
         let turn = self
             .wait(Arc::clone(&self.turn).acquire_owned())
             .await?
             .ok()?;
         let charge = self.wait(self.account.admit(bytes)).await;
-        Some(Passed {
+        Some(AdmittedEntryGuard {
             charge: Some(charge?),
             begun: None,
             uuid_bytes: None,
@@ -144,10 +147,10 @@ impl Gate {
     /// Returns `None` once the gate discards entries.
     async fn admit_content(
         &self,
-        mut passed: Passed,
+        mut passed: AdmittedEntryGuard,
         bytes: usize,
-        entry: &Unpacking<'_>,
-    ) -> Option<Passed> {
+        entry: &EntryMemoryEstimator<'_>,
+    ) -> Option<AdmittedEntryGuard> {
         passed.uuid_bytes = entry.uuid_bytes();
         let (begun, completed, expanded) = (entry.begun(), entry.completed(), entry.expanded());
         if begun + completed + expanded > 0 {
@@ -178,7 +181,7 @@ impl Gate {
 
     /// Waits until the broker has memory for `bytes`. On failure, discards this and all later
     /// entries, because a cumulative acknowledgment of a later entry would cover the skipped one.
-    async fn afford(&self, account: &Account, bytes: usize) -> Option<()> {
+    async fn afford(&self, account: &SocketMemoryAccount, bytes: usize) -> Option<()> {
         let Err(shortage) = self.wait(account.afford(bytes)).await? else {
             return Some(());
         };
@@ -188,27 +191,31 @@ impl Gate {
     }
 }
 
-type Source = BufReader<Box<dyn AsyncRead + Send + Unpin>>;
-type Frame = (Bytes, Option<Passed>);
-type Reading = Pin<Box<dyn Future<Output = (Source, io::Result<Frame>)> + Send>>;
+type CoreStreamReader = BufReader<Box<dyn AsyncRead + Send + Unpin>>;
+type AdmittedFrame = (Bytes, Option<AdmittedEntryGuard>);
+type FrameReadFuture =
+    Pin<Box<dyn Future<Output = (CoreStreamReader, io::Result<AdmittedFrame>)> + Send>>;
 
-/// The byte stream from a core to a gateway client, with flow control by a [`Gate`].
-pub(super) struct Intake {
-    gate: Arc<Gate>,
+/// The byte stream from a core to a gateway client, with flow control by a [`EntryFlowGate`].
+pub(super) struct GatedCoreStream {
+    gate: Arc<EntryFlowGate>,
     /// The future that reads the next frame. It is not polled until the client has consumed the
     /// current frame.
-    reading: Reading,
-    current: Frame,
+    reading: FrameReadFuture,
+    current: AdmittedFrame,
     /// The permit of a tunnel to another broker. Held here because the WebSocket outlives the
     /// tunnel's stream.
     tunnel: Option<OwnedSemaphorePermit>,
 }
 
-impl Intake {
-    pub(super) fn new(socket: impl AsyncRead + Send + Unpin + 'static, gate: Arc<Gate>) -> Self {
+impl GatedCoreStream {
+    pub(super) fn new(
+        socket: impl AsyncRead + Send + Unpin + 'static,
+        gate: Arc<EntryFlowGate>,
+    ) -> Self {
         Self {
             reading: reading(BufReader::new(Box::new(socket)), Arc::clone(&gate)),
-            current: Frame::default(),
+            current: AdmittedFrame::default(),
             gate,
             tunnel: None,
         }
@@ -216,7 +223,7 @@ impl Intake {
 
     pub(super) fn of_tunnel(
         stream: impl AsyncRead + Send + Unpin + 'static,
-        gate: Arc<Gate>,
+        gate: Arc<EntryFlowGate>,
         permit: OwnedSemaphorePermit,
     ) -> Self {
         let mut intake = Self::new(stream, gate);
@@ -225,7 +232,7 @@ impl Intake {
     }
 }
 
-impl AsyncRead for Intake {
+impl AsyncRead for GatedCoreStream {
     fn poll_read(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -248,7 +255,7 @@ impl AsyncRead for Intake {
     }
 }
 
-impl Drop for Intake {
+impl Drop for GatedCoreStream {
     fn drop(&mut self) {
         if self.tunnel.is_none() {
             self.gate.lost.notify_one();
@@ -256,14 +263,17 @@ impl Drop for Intake {
     }
 }
 
-fn reading(mut source: Source, gate: Arc<Gate>) -> Reading {
+fn reading(mut source: CoreStreamReader, gate: Arc<EntryFlowGate>) -> FrameReadFuture {
     Box::pin(async move {
         let frame = next_frame(&mut source, &gate).await;
         (source, frame)
     })
 }
 
-async fn next_frame(source: &mut Source, gate: &Gate) -> io::Result<Frame> {
+async fn next_frame(
+    source: &mut CoreStreamReader,
+    gate: &EntryFlowGate,
+) -> io::Result<AdmittedFrame> {
     loop {
         let head = source.read_u64().await?;
         let (rest, command) = (
@@ -279,7 +289,10 @@ async fn next_frame(source: &mut Source, gate: &Gate) -> io::Result<Frame> {
             continue;
         };
         let frame = read_rest(source, head, rest).await?;
-        let passed = match frame.get(HEAD + command..).and_then(Unpacking::of) {
+        let passed = match frame
+            .get(HEAD + command..)
+            .and_then(EntryMemoryEstimator::of)
+        {
             Some(entry) => gate.admit_content(passed, rest, &entry).await,
             None => Some(passed),
         };
@@ -289,7 +302,7 @@ async fn next_frame(source: &mut Source, gate: &Gate) -> io::Result<Frame> {
     }
 }
 
-async fn read_rest(source: &mut Source, head: u64, rest: usize) -> io::Result<Bytes> {
+async fn read_rest(source: &mut CoreStreamReader, head: u64, rest: usize) -> io::Result<Bytes> {
     let mut frame = vec![0; HEAD + rest];
     let (start, end) = frame.split_at_mut(HEAD);
     start.copy_from_slice(&head.to_be_bytes());

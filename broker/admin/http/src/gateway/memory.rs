@@ -30,7 +30,7 @@ const RETRY: Duration = Duration::from_millis(100);
 pub(super) const SEND_OVERHEAD: usize = 1024;
 
 #[derive(Clone)]
-pub(super) struct Pool {
+pub(super) struct GatewayMemoryPool {
     limit: MemoryLimit,
     /// Extra capacity for tenants that are below their share in `shares`, used while `limit` is
     /// exhausted.
@@ -39,11 +39,11 @@ pub(super) struct Pool {
     shares: Arc<Mutex<Shares<Owner>>>,
     broker: vela_limiter::Account,
     limiter: Arc<MemoryLimiter>,
-    /// Ensures that only one account at a time overdraws the pool. See [`Account::admit_more`].
+    /// Ensures that only one account at a time overdraws the pool. See [`SocketMemoryAccount::admit_more`].
     overdraft: Arc<Semaphore>,
 }
 
-impl Pool {
+impl GatewayMemoryPool {
     pub(super) fn new(limiter: Arc<MemoryLimiter>, broker: vela_limiter::Account) -> Self {
         let size = match limiter.memory().budget() {
             0 => broker.limit() / 2 / POOL_DIVISOR,
@@ -88,17 +88,17 @@ impl Pool {
 }
 
 /// The memory usage of one WebSocket or REST request in one gateway pool.
-pub(super) struct Account {
-    pool: Pool,
+pub(super) struct SocketMemoryAccount {
+    pool: GatewayMemoryPool,
     owner: Owner,
     own: MemoryLimit,
-    pooled: Mutex<Pooled>,
+    pooled: Mutex<PooledCharges>,
     first_pooled: Notify,
 }
 
 /// Tracks when each of an account's live charges was taken from the pool, in order.
 #[derive(Default)]
-struct Pooled {
+struct PooledCharges {
     since: BTreeMap<u64, Instant>,
     next: u64,
     /// Total size of the tracked charges, in bytes.
@@ -108,16 +108,16 @@ struct Pooled {
 }
 
 /// A charge of gateway memory, which is released when this value is dropped.
-pub(super) struct Charge {
-    account: Arc<Account>,
+pub(super) struct GatewayMemoryCharge {
+    account: Arc<SocketMemoryAccount>,
     bytes: usize,
     _reservation: Option<Reservation>,
-    /// The key in [`Pooled::since`], if the bytes are from the pool.
+    /// The key in [`PooledCharges::since`], if the bytes are from the pool.
     pooled: Option<u64>,
 }
 
-impl Account {
-    pub(super) fn new(pool: &Pool, owner: Owner) -> Arc<Self> {
+impl SocketMemoryAccount {
+    pub(super) fn new(pool: &GatewayMemoryPool, owner: Owner) -> Arc<Self> {
         Arc::new(Self {
             pool: pool.clone(),
             owner,
@@ -128,7 +128,7 @@ impl Account {
     }
 
     /// Waits until `bytes` can be charged to the socket's own allowance, the pool or the reserve.
-    pub(super) async fn admit(self: &Arc<Self>, bytes: usize) -> Charge {
+    pub(super) async fn admit(self: &Arc<Self>, bytes: usize) -> GatewayMemoryCharge {
         tokio::select! {
             biased;
             own = self.own.reserve(bytes as u64), if bytes <= OWN_BYTES => self.charge(bytes, Some(own), None),
@@ -173,7 +173,11 @@ impl Account {
     /// Waits for pool space on behalf of an account that cannot release its current charges first.
     /// To keep such accounts from deadlocking on themselves or each other, one account at a time
     /// may overdraw the pool, up to `most` bytes in total.
-    pub(super) async fn admit_more(self: &Arc<Self>, bytes: usize, most: usize) -> Charge {
+    pub(super) async fn admit_more(
+        self: &Arc<Self>,
+        bytes: usize,
+        most: usize,
+    ) -> GatewayMemoryCharge {
         let (held, has_overdraft) = {
             let pooled = self.pooled();
             (pooled.bytes, pooled.overdraft.is_some())
@@ -196,7 +200,7 @@ impl Account {
     }
 
     /// Charges bytes that are already allocated, even if that overdraws the pool.
-    pub(super) fn force(self: &Arc<Self>, bytes: usize) -> Charge {
+    pub(super) fn force(self: &Arc<Self>, bytes: usize) -> GatewayMemoryCharge {
         match (bytes <= OWN_BYTES).then(|| self.own.try_reserve(bytes as u64)) {
             Some(Ok(own)) => self.charge(bytes, Some(own), None),
             _ => self.charge_pooled(bytes, self.pool.limit.force_reserve(bytes as u64)),
@@ -204,7 +208,7 @@ impl Account {
     }
 
     /// Counts `bytes` as broker buffer memory, without taking them from the pool.
-    pub(super) fn count(self: &Arc<Self>, bytes: usize) -> Charge {
+    pub(super) fn count(self: &Arc<Self>, bytes: usize) -> GatewayMemoryCharge {
         self.charge(bytes, None, None)
     }
 
@@ -226,11 +230,15 @@ impl Account {
         }
     }
 
-    fn pooled(&self) -> MutexGuard<'_, Pooled> {
+    fn pooled(&self) -> MutexGuard<'_, PooledCharges> {
         self.pooled.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn charge_pooled(self: &Arc<Self>, bytes: usize, reservation: Reservation) -> Charge {
+    fn charge_pooled(
+        self: &Arc<Self>,
+        bytes: usize,
+        reservation: Reservation,
+    ) -> GatewayMemoryCharge {
         let mut pooled = self.pooled();
         if pooled.since.is_empty() {
             self.first_pooled.notify_one();
@@ -252,13 +260,13 @@ impl Account {
         bytes: usize,
         reservation: Option<Reservation>,
         pooled: Option<u64>,
-    ) -> Charge {
+    ) -> GatewayMemoryCharge {
         self.pool
             .limiter
             .memory()
             .allocated(Holder::Outbound, bytes);
         self.pool.limiter.reconsider();
-        Charge {
+        GatewayMemoryCharge {
             account: Arc::clone(self),
             bytes,
             _reservation: reservation,
@@ -267,19 +275,19 @@ impl Account {
     }
 }
 
-impl Charge {
+impl GatewayMemoryCharge {
     pub(super) fn bytes(&self) -> usize {
         self.bytes
     }
 }
 
-impl Drop for Charge {
+impl Drop for GatewayMemoryCharge {
     fn drop(&mut self) {
         if let Some(key) = self.pooled {
             let mut pooled = self.account.pooled();
             pooled.since.remove(&key);
             pooled.bytes -= self.bytes;
-            let Account { pool, owner, .. } = &*self.account;
+            let SocketMemoryAccount { pool, owner, .. } = &*self.account;
             let weight = pool.weight(pooled.bytes + self.bytes) - pool.weight(pooled.bytes);
             pool.shares().give_back(owner, weight);
             if pooled.since.is_empty() {

@@ -16,13 +16,13 @@ mod rest;
 mod unpacking;
 mod websocket;
 
-use self::intake::{Gate, Intake};
-use self::memory::{Account, Pool};
-use crate::Broker;
-use crate::authentication::Expiry;
-use crate::cluster::peers::Peers;
+use self::intake::{EntryFlowGate, GatedCoreStream};
+use self::memory::{GatewayMemoryPool, SocketMemoryAccount};
+use crate::HttpBrokerAccess;
+use crate::authentication::CredentialExpiry;
+use crate::cluster::peers::PeerBrokerClient;
 use crate::response::{self, ApiError};
-use crate::routes::Routes;
+use crate::routes::AuthorizedRoutes;
 use crate::socket::BudgetedSocket;
 use axum::extract::{ConnectInfo, FromRequestParts, RawPathParams};
 use axum::http::StatusCode;
@@ -42,9 +42,9 @@ use vela_engine::admin::web_login;
 use vela_engine::principal::Principal;
 use vela_limiter::Owner;
 use vela_proto::ServerError;
-use vela_system::sockets::SocketBudget;
+use vela_system::sockets::SocketBufferBudget;
 
-pub(crate) use self::own_producer::OwnProducer;
+pub(crate) use self::own_producer::InternalProducer;
 pub(crate) use self::rest::NAME_LOCK;
 pub(crate) use self::websocket::misspelled_path;
 
@@ -58,54 +58,54 @@ const REOPEN_FIRST: Duration = Duration::from_millis(50);
 const REOPEN_LAST: Duration = Duration::from_millis(500);
 
 /// Opens binary protocol connections from the HTTP server to the cores.
-pub trait Dialer: Send + Sync {
+pub trait GatewayCoreDialer: Send + Sync {
     /// Returns a non-blocking socket connected to a core. The core sees a connection from `peer`,
     /// with the local address [`web_login::LOCAL_ADDRESS`].
     ///
     /// # Errors
-    /// [`io::ErrorKind::QuotaExceeded`] if a connection limit is reached. Any other error means
+    /// [`io::ControlErrorKind::QuotaExceeded`] if a connection limit is reached. Any other error means
     /// that the system is out of resources.
     fn dial(&self, peer: SocketAddr) -> io::Result<TcpStream>;
 }
 
 /// The state shared by all WebSockets and REST produce requests.
-pub(crate) struct Gateway {
-    dialer: Box<dyn Dialer>,
-    socket_budget: Arc<SocketBudget>,
-    peers: Option<Arc<Peers>>,
+pub(crate) struct MessagingGateway {
+    dialer: Box<dyn GatewayCoreDialer>,
+    socket_budget: Arc<SocketBufferBudget>,
+    peers: Option<Arc<PeerBrokerClient>>,
     /// Memory pool for messages being published. Separate from `outbound`, so that stalled
     /// consumers do not block producers.
-    inbound: Pool,
+    inbound: GatewayMemoryPool,
     /// Memory pool for messages being delivered to consumers.
-    outbound: Pool,
+    outbound: GatewayMemoryPool,
     /// Memory pool for chunked messages that are being reassembled. In `outbound`, they could block
     /// their own next chunk.
-    incomplete: Pool,
+    incomplete: GatewayMemoryPool,
     /// One permit per WebSocket. WebSockets get about half of the HTTP connection limit, so that
     /// the admin API stays reachable.
-    sockets: crate::pool::Pool,
-    replays: crate::pool::Pool,
-    pub(crate) producer_names: rest::ProducerNames,
+    sockets: crate::pool::FairPermitPool,
+    replays: crate::pool::FairPermitPool,
+    pub(crate) producer_names: rest::ProducerNameLocker,
 }
 
-pub(crate) fn routes() -> Routes {
+pub(crate) fn routes() -> AuthorizedRoutes {
     rest::routes()
         .merge(websocket::routes())
         .merge(replay::routes())
 }
 
-impl Gateway {
-    pub(crate) fn new(broker: &dyn Broker, peers: Option<Arc<Peers>>) -> Self {
+impl MessagingGateway {
+    pub(crate) fn new(broker: &dyn HttpBrokerAccess, peers: Option<Arc<PeerBrokerClient>>) -> Self {
         let connections = broker.configuration().settings.max_http_server_connections;
         Self {
             dialer: broker.dialer(),
             socket_budget: broker.sockets(),
-            inbound: Pool::new(broker.limiter(), broker.account()),
-            outbound: Pool::new(broker.limiter(), broker.account()),
-            incomplete: Pool::new(broker.limiter(), broker.account()),
-            sockets: crate::pool::Pool::new(connections.div_ceil(2)),
-            replays: crate::pool::Pool::new(replay::REPLAYS),
-            producer_names: rest::ProducerNames::new(peers.clone()),
+            inbound: GatewayMemoryPool::new(broker.limiter(), broker.account()),
+            outbound: GatewayMemoryPool::new(broker.limiter(), broker.account()),
+            incomplete: GatewayMemoryPool::new(broker.limiter(), broker.account()),
+            sockets: crate::pool::FairPermitPool::new(connections.div_ceil(2)),
+            replays: crate::pool::FairPermitPool::new(replay::REPLAYS),
+            producer_names: rest::ProducerNameLocker::new(peers.clone()),
             peers,
         }
     }
@@ -118,7 +118,7 @@ impl Gateway {
 
     /// Connects a client to a core on behalf of `caller`. `kind` becomes part of the client version
     /// shown in stats.
-    fn link(&self, caller: &Caller, kind: &str) -> Result<Link, Error> {
+    fn link(&self, caller: &GatewayCaller, kind: &str) -> Result<GatewayClient, Error> {
         let socket = self.dial(caller.peer).map_err(|error| Error::Broker {
             code: match error.kind() {
                 io::ErrorKind::QuotaExceeded => ServerError::TooManyRequests,
@@ -128,37 +128,41 @@ impl Gateway {
         })?;
         let (reader, writer) = tokio::io::split(socket);
         let (outbound, incomplete) = (
-            Account::new(&self.outbound, caller.payer),
-            Account::new(&self.incomplete, caller.payer),
+            SocketMemoryAccount::new(&self.outbound, caller.payer),
+            SocketMemoryAccount::new(&self.incomplete, caller.payer),
         );
-        let gate = Arc::new(Gate::new(outbound, incomplete));
+        let gate = Arc::new(EntryFlowGate::new(outbound, incomplete));
         let mut builder = Client::builder("pulsar://vela:0")
-            .connection(Intake::new(reader, Arc::clone(&gate)), ResetOnDrop(writer))
+            .connection(
+                GatedCoreStream::new(reader, Arc::clone(&gate)),
+                ResetOnDrop(writer),
+            )
             .client_version(format!("Vela-{kind}-v{}", env!("CARGO_PKG_VERSION")))
             .operation_timeout(OPEN_TIMEOUT)
             // Disable the client's own limit: messages are charged to the gateway's pool before
             // they are sent.
             .memory_limit(0);
         if let Some(principal) = &caller.principal {
-            builder = builder.auth(WebLogin(web_login::encode(principal).into()));
+            builder = builder.auth(GatewayAuthProvider(web_login::encode(principal).into()));
         }
         if let Some(peers) = &self.peers {
-            let owners = remote::Owners::new(Arc::clone(peers), caller.peer, Arc::clone(&gate));
+            let owners =
+                remote::TopicOwnerConnector::new(Arc::clone(peers), caller.peer, Arc::clone(&gate));
             builder = builder.other_brokers(Arc::new(owners));
             builder = builder.backoff(REOPEN_FIRST, REOPEN_LAST);
         }
         let client = builder.build_on(Handle::current())?;
-        Ok(Link { client, gate })
+        Ok(GatewayClient { client, gate })
     }
 }
 
 /// An internal client with its connection to a core. Dropping this value closes the connection.
-struct Link {
+struct GatewayClient {
     client: Client,
-    gate: Arc<Gate>,
+    gate: Arc<EntryFlowGate>,
 }
 
-impl Drop for Link {
+impl Drop for GatewayClient {
     fn drop(&mut self) {
         self.client.close();
     }
@@ -194,9 +198,9 @@ impl AsyncWrite for ResetOnDrop {
     }
 }
 
-struct WebLogin(Bytes);
+struct GatewayAuthProvider(Bytes);
 
-impl AuthProvider for WebLogin {
+impl AuthProvider for GatewayAuthProvider {
     fn method(&self) -> &str {
         "web"
     }
@@ -208,11 +212,11 @@ impl AuthProvider for WebLogin {
 
 /// The HTTP client that made a gateway request.
 #[derive(Clone)]
-struct Caller {
+struct GatewayCaller {
     peer: SocketAddr,
     /// The authenticated identity, or `None` if authentication is disabled.
     principal: Option<Principal>,
-    expiry: Option<Expiry>,
+    expiry: Option<CredentialExpiry>,
     /// The owner whose share of the gateway's pools is used: the tenant in the path, or else the
     /// role.
     owner: Owner,
@@ -221,7 +225,7 @@ struct Caller {
     payer: Owner,
 }
 
-impl<S: Sync> FromRequestParts<S> for Caller {
+impl<S: Sync> FromRequestParts<S> for GatewayCaller {
     type Rejection = ApiError;
 
     async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, ApiError> {

@@ -1,7 +1,7 @@
 //! A producer for messages that the broker itself publishes, such as topic policy events.
 
-use super::rest::Declared;
-use super::{Caller, Link, OPEN_TIMEOUT, reason_of};
+use super::rest::PassThroughSchema;
+use super::{GatewayCaller, GatewayClient, OPEN_TIMEOUT, reason_of};
 use async_trait::async_trait;
 use bytes::Bytes;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -9,22 +9,22 @@ use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 use vela_client::{Outgoing, Producer, SchemaInfo};
 use vela_config::Settings;
-use vela_control::host::EventProducer;
-use vela_control::{ControlError, ErrorKind};
+use vela_control::host::PolicyEventProducer;
+use vela_control::{ControlError, ControlErrorKind};
 use vela_engine::name::TopicName;
 use vela_engine::principal::Principal;
 use vela_limiter::Owner;
 
 /// An internal producer that uses the role of the first super user. Dropping the producer closes
 /// its connection.
-pub(crate) struct OwnProducer {
+pub(crate) struct InternalProducer {
     producer: Producer<Bytes>,
-    _link: Link,
+    _link: GatewayClient,
 }
 
-impl OwnProducer {
+impl InternalProducer {
     pub(crate) async fn open(
-        gateway: &Arc<super::Gateway>,
+        gateway: &Arc<super::MessagingGateway>,
         settings: &Settings,
         topic: &TopicName,
         schema: SchemaInfo,
@@ -34,7 +34,7 @@ impl OwnProducer {
             .0
             .first()
             .map_or("vela", String::as_str);
-        let caller = Caller {
+        let caller = GatewayCaller {
             peer: SocketAddr::from((Ipv4Addr::LOCALHOST, 0)),
             principal: Some(Principal::new(role)),
             expiry: None,
@@ -47,7 +47,10 @@ impl OwnProducer {
             .producer(topic.as_str())
             .batching(false)
             .send_timeout(OPEN_TIMEOUT);
-        let built = builder.schema(Declared(Some(schema))).build().await;
+        let built = builder
+            .schema(PassThroughSchema(Some(schema)))
+            .build()
+            .await;
         Ok(Self {
             producer: built.map_err(failure)?,
             _link: link,
@@ -56,11 +59,11 @@ impl OwnProducer {
 }
 
 fn failure(error: vela_client::Error) -> ControlError {
-    ErrorKind::Unavailable.with(&reason_of(&error))
+    ControlErrorKind::Unavailable.with(&reason_of(&error))
 }
 
 #[async_trait]
-impl EventProducer for OwnProducer {
+impl PolicyEventProducer for InternalProducer {
     async fn send(&self, key: String, payload: Bytes, event_ms: u64) -> Result<(), ControlError> {
         let message = Outgoing::new(payload)
             .key(key)

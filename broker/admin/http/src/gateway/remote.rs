@@ -1,8 +1,8 @@
 //! Connects a gateway client to the other brokers of a cluster.
 
 use super::OPEN_TIMEOUT;
-use super::intake::{Gate, Intake};
-use crate::cluster::peers::Peers;
+use super::intake::{EntryFlowGate, GatedCoreStream};
+use crate::cluster::peers::PeerBrokerClient;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -12,15 +12,19 @@ use vela_control::forward::owner;
 use vela_engine::name::TopicName;
 
 /// Finds the owners of topics, and opens tunnels to them on behalf of one HTTP client.
-pub(super) struct Owners {
-    peers: Arc<Peers>,
+pub(super) struct TopicOwnerConnector {
+    peers: Arc<PeerBrokerClient>,
     client: SocketAddr,
     /// The flow control gate, which entries from all brokers share.
-    gate: Arc<Gate>,
+    gate: Arc<EntryFlowGate>,
 }
 
-impl Owners {
-    pub(super) fn new(peers: Arc<Peers>, client: SocketAddr, gate: Arc<Gate>) -> Self {
+impl TopicOwnerConnector {
+    pub(super) fn new(
+        peers: Arc<PeerBrokerClient>,
+        client: SocketAddr,
+        gate: Arc<EntryFlowGate>,
+    ) -> Self {
         Self {
             peers,
             client,
@@ -29,11 +33,11 @@ impl Owners {
     }
 }
 
-impl OtherBrokers for Owners {
+impl OtherBrokers for TopicOwnerConnector {
     /// Returns the other broker that owns `topic`, or `None` to use the local broker. A topic
     /// without an owner is tried locally, where it is rejected, and the client retries.
     fn broker_of(&self, topic: &str) -> Option<String> {
-        let map = self.peers.cluster.now();
+        let map = self.peers.cluster.current_map();
         let shard = TopicName::parse(topic)
             .ok()?
             .shard(u32::try_from(map.shards.len()).ok()?);
@@ -43,7 +47,7 @@ impl OtherBrokers for Owners {
 
     fn open<'a>(&'a self, broker: &'a str) -> StreamFuture<'a> {
         Box::pin(async move {
-            let map = self.peers.cluster.now();
+            let map = self.peers.cluster.current_map();
             let peer = map.brokers.iter().rfind(|each| each.name == broker);
             let peer = peer.ok_or_else(|| io::Error::other("it has left the cluster"))?;
             let opened = self
@@ -52,7 +56,7 @@ impl OtherBrokers for Owners {
                 .await;
             let (stream, permit) = opened.map_err(|error| io::Error::other(error.to_string()))?;
             let (reader, writer) = tokio::io::split(stream);
-            let intake = Intake::of_tunnel(reader, Arc::clone(&self.gate), permit);
+            let intake = GatedCoreStream::of_tunnel(reader, Arc::clone(&self.gate), permit);
             Ok((Box::new(intake) as _, Box::new(writer) as _))
         })
     }

@@ -22,7 +22,7 @@ const SLIGHT: usize = 4 << 10;
 /// Bytes that the client keeps for each message of a batch.
 const PLACE: usize = 8;
 
-pub(super) struct Unpacking<'a> {
+pub(super) struct EntryMemoryEstimator<'a> {
     entry: Entry<'a>,
     metadata: MetadataView<'a>,
 }
@@ -31,7 +31,7 @@ fn with_copies(weight: usize) -> usize {
     if weight > SLIGHT { COPIES * weight } else { 0 }
 }
 
-impl<'a> Unpacking<'a> {
+impl<'a> EntryMemoryEstimator<'a> {
     /// Parses an entry's metadata. Returns `None` if the entry is malformed, in which case the
     /// client allocates nothing for it.
     pub(super) fn of(entry: &'a [u8]) -> Option<Self> {

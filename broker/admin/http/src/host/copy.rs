@@ -9,15 +9,15 @@ use std::collections::BTreeMap;
 use vela_control::migration::MigrationPlan;
 use vela_control::store::document;
 use vela_control::topic_list::{TopicList, parsed};
-use vela_control::{Control, Result};
-use vela_engine::admin::{Answer, TopicRequest};
+use vela_control::{ControlPlane, Result};
+use vela_engine::admin::{AdminResponse, TopicRequest};
 use vela_engine::authorization::permissions::{AUTH_POLICIES, DESTINATION_AUTH};
 use vela_engine::name::TopicName;
 use vela_engine::watch::is_system_topic;
 use vela_log::summary::COMPACTION_CURSOR;
 use vela_metadata::keys::DOMAINS;
 use vela_metadata::policy::namespace;
-use vela_metadata::{Document, Table};
+use vela_metadata::{JsonDocument, Table};
 use vela_replication_io::{RemoteCluster, encode, topic_path};
 
 /// Number of topics that are created concurrently on the target cluster.
@@ -31,15 +31,15 @@ const NOT_COPIED: [&str; 4] = [
     "resource_group_name",
 ];
 
-pub(super) struct Copier<'a> {
-    api: &'a Control,
+pub(super) struct NamespaceMigrationCopier<'a> {
+    api: &'a ControlPlane,
     remote: RemoteCluster,
     /// The namespace being migrated, as `tenant/namespace`.
     name: &'a str,
 }
 
-impl<'a> Copier<'a> {
-    pub(super) fn new(api: &'a Control, plan: &MigrationPlan, name: &'a str) -> Result<Self> {
+impl<'a> NamespaceMigrationCopier<'a> {
+    pub(super) fn new(api: &'a ControlPlane, plan: &MigrationPlan, name: &'a str) -> Result<Self> {
         let remote = RemoteCluster::new(plan.new_cluster().url(), &plan.urls, &api.settings())
             .map_err(unreached)?;
         Ok(Self { api, remote, name })
@@ -80,7 +80,7 @@ impl<'a> Copier<'a> {
 
     /// Creates the tenant, and the namespace with its policies and permissions, on the target
     /// cluster.
-    pub(super) async fn namespace(&self, policies: &Document) -> Result<()> {
+    pub(super) async fn namespace(&self, policies: &JsonDocument) -> Result<()> {
         let (tenant, local) = self.name.split_once('/').unwrap_or_default();
         let path = format!("/admin/v2/namespaces/{}/{}", encode(tenant), encode(local));
         if let Some(there) = self.get(&path).await? {
@@ -110,11 +110,11 @@ impl<'a> Copier<'a> {
         self.create(&path, policies.into()).await
     }
 
-    async fn policies_for(&self, cluster: &str, policies: Document) -> Result<Document> {
+    async fn policies_for(&self, cluster: &str, policies: JsonDocument) -> Result<JsonDocument> {
         let mut policies = namespace::moved(policies, &self.api.cluster, cluster);
         policies.retain(|field, _| !NOT_COPIED.contains(&field.as_str()));
         policies.insert("replication_clusters".into(), json!([cluster]));
-        let mut of_topics = Document::new();
+        let mut of_topics = JsonDocument::new();
         for domain in DOMAINS {
             let prefix = Table::TopicPolicies.below(format!("{domain}/{}", self.name));
             for (_, stored) in self.api.store.list(prefix).await? {
@@ -162,8 +162,8 @@ impl<'a> Copier<'a> {
     async fn topic(&self, name: &TopicName) -> Result<()> {
         let request = TopicRequest::Stats { oldest: false };
         let mut subscriptions = match self.api.cores.ask(name, request).await? {
-            Answer::Stats(stats) => stats.subscriptions,
-            Answer::NoTopic => return Ok(()),
+            AdminResponse::Stats(stats) => stats.subscriptions,
+            AdminResponse::NoTopic => return Ok(()),
             other => return Err(vela_control::error::unexpected(&other)),
         };
         if name.partition() < 0 {

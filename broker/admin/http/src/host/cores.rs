@@ -1,13 +1,13 @@
 //! Sends requests from the HTTP thread to this broker's cores, through their mailboxes.
 
-use crate::Broker;
-use crate::pool::Pool;
+use crate::HttpBrokerAccess;
+use crate::pool::FairPermitPool;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
-use vela_control::{ErrorKind, Result};
-use vela_engine::admin::{Answer, Request, Responder, TopicRequest};
+use vela_control::{ControlErrorKind, Result};
+use vela_engine::admin::{AdminRequest, AdminResponder, AdminResponse, TopicRequest};
 use vela_engine::message::CoreId;
 use vela_limiter::Owner;
 
@@ -20,24 +20,24 @@ const MEMORY_PER_REPORT: u64 = 64 << 20;
 const RETRY: Duration = Duration::from_millis(5);
 
 /// Sends requests to the local cores, and limits the number in flight.
-pub(super) struct CoreMail {
-    broker: Arc<dyn Broker>,
-    in_flight: Pool,
+pub(super) struct CoreRequestSender {
+    broker: Arc<dyn HttpBrokerAccess>,
+    in_flight: FairPermitPool,
     /// Per-core limits on concurrent stats requests.
-    reports: Vec<Pool>,
+    reports: Vec<FairPermitPool>,
     /// The request timeout, used only in error messages.
     timeout: Duration,
 }
 
-impl CoreMail {
-    pub(super) fn new(broker: Arc<dyn Broker>, timeout: Duration) -> Self {
+impl CoreRequestSender {
+    pub(super) fn new(broker: Arc<dyn HttpBrokerAccess>, timeout: Duration) -> Self {
         let reports = broker.account().part(MEMORY_PER_REPORT, IN_FLIGHT).max(1);
         Self {
             reports: (0..broker.topology().routing.cores())
-                .map(|_| Pool::new(reports))
+                .map(|_| FairPermitPool::new(reports))
                 .collect(),
             broker,
-            in_flight: Pool::new(IN_FLIGHT),
+            in_flight: FairPermitPool::new(IN_FLIGHT),
             timeout,
         }
     }
@@ -46,16 +46,16 @@ impl CoreMail {
     pub(super) async fn ask(
         &self,
         core: CoreId,
-        request: Request,
+        request: AdminRequest,
         owner: Owner,
         deadline: Instant,
-    ) -> Result<Answer> {
+    ) -> Result<AdminResponse> {
         let inner = match &request {
-            Request::Fenced { request, .. } => request,
+            AdminRequest::Fenced { request, .. } => request,
             other => other,
         };
         let pool = match inner {
-            Request::Topic {
+            AdminRequest::Topic {
                 request:
                     TopicRequest::Stats { .. }
                     | TopicRequest::InternalStats
@@ -67,13 +67,13 @@ impl CoreMail {
         let permit = pool.unwrap_or(&self.in_flight).take(owner);
         let Ok(_permit) = tokio::time::timeout_at(deadline, permit).await else {
             let seconds = self.timeout.as_secs();
-            return Err(ErrorKind::Unavailable.with(&format!(
+            return Err(ControlErrorKind::Unavailable.with(&format!(
                 "Other requests have been waiting for cores for {seconds} s; see GET /admin/v2/brokers/health"
             )));
         };
         match tokio::time::timeout_at(deadline, self.tell(core, request)).await {
-    Ok(answer) => answer.ok_or_else(|| ErrorKind::Unavailable.with("The broker is stopping")),
-    Err(_) => Err(ErrorKind::OutcomeUnknown.with(&format!(
+    Ok(answer) => answer.ok_or_else(|| ControlErrorKind::Unavailable.with("The broker is stopping")),
+    Err(_) => Err(ControlErrorKind::OutcomeUnknown.with(&format!(
         "Core {core} did not answer within {} s; whether a change was made is not known. See GET /admin/v2/brokers/health",
         self.timeout.as_secs()
     ))),
@@ -82,10 +82,10 @@ impl CoreMail {
 
     /// Sends a request to a core without a deadline or concurrency limit. Returns `None` if the
     /// core has stopped.
-    pub(super) async fn tell(&self, core: CoreId, request: Request) -> Option<Answer> {
+    pub(super) async fn tell(&self, core: CoreId, request: AdminRequest) -> Option<AdminResponse> {
         let (sender, receiver) = oneshot::channel();
         // Ignore a send failure: the HTTP client may have disconnected.
-        let responder = Responder::new(move |answer| drop(sender.send(answer)));
+        let responder = AdminResponder::new(move |answer| drop(sender.send(answer)));
         let mut message = (responder, Box::new(request));
         while let Err(back) = self.broker.ask(core, message.0, message.1) {
             message = back;

@@ -4,28 +4,28 @@
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{Mutex, OwnedMutexGuard};
-use vela_cluster::{Handle, Lock};
-use vela_control::{ErrorKind, Result};
+use vela_cluster::{ClusterLockGuard, ClusterNodeHandle};
+use vela_control::{ControlErrorKind, Result};
 
 /// Seconds that a change waits for the cluster-wide lock. After that, the response is 503.
 const LOCK_SECONDS: u64 = 20;
 
 /// The metadata lock: a local mutex and, in a cluster, a lock in the metadata store.
 #[derive(Clone)]
-pub(super) struct Changes {
+pub(super) struct MetadataChangeLock {
     local: Arc<Mutex<()>>,
-    node: Option<Handle>,
+    node: Option<ClusterNodeHandle>,
 }
 
 /// Guard of the metadata lock. Dropping it releases the cluster-wide lock first, then the local
 /// mutex.
-pub(super) struct Changing {
-    _cluster: Option<Lock>,
+pub(super) struct MetadataChangeGuard {
+    _cluster: Option<ClusterLockGuard>,
     _local: OwnedMutexGuard<()>,
 }
 
-impl Changes {
-    pub(super) fn new(node: Option<Handle>) -> Self {
+impl MetadataChangeLock {
+    pub(super) fn new(node: Option<ClusterNodeHandle>) -> Self {
         Self {
             local: Arc::default(),
             node,
@@ -34,10 +34,10 @@ impl Changes {
 
     /// Acquires the metadata lock. Fails if the cluster-wide lock is unavailable. Always succeeds
     /// on a single broker.
-    pub(super) async fn lock(&self) -> Result<Changing> {
+    pub(super) async fn lock(&self) -> Result<MetadataChangeGuard> {
         let local = Arc::clone(&self.local).lock_owned();
         let Some(node) = self.node.clone() else {
-            return Ok(Changing {
+            return Ok(MetadataChangeGuard {
                 _cluster: None,
                 _local: local.await,
             });
@@ -47,7 +47,7 @@ impl Changes {
             // A separate task keeps the local lock even if the request is canceled, because the
             // cluster node must not get two lock requests at once.
             let task = tokio::spawn(async move {
-                Ok(Changing {
+                Ok(MetadataChangeGuard {
                     _cluster: Some(node.lock().await?),
                     _local: local,
                 })
@@ -57,7 +57,7 @@ impl Changes {
         let taken = tokio::time::timeout(Duration::from_secs(LOCK_SECONDS), both).await;
         let late = |_| Err(format!("it was not free within {LOCK_SECONDS} s"));
         taken.unwrap_or_else(late).map_err(|why| {
-            ErrorKind::Unavailable.with(&format!(
+            ControlErrorKind::Unavailable.with(&format!(
                 "Nothing was changed, because the cluster's lock in the metadata store cannot be taken: {why}"
             ))
         })

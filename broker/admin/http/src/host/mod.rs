@@ -1,4 +1,4 @@
-//! Implements the control plane's `Host` traits on the HTTP thread.
+//! Implements the control plane's `ControlPlaneHost` traits on the HTTP thread.
 
 mod copy;
 mod cores;
@@ -6,13 +6,13 @@ mod lock;
 mod remote;
 mod store;
 
-use self::cores::CoreMail;
-use self::lock::Changes;
-use crate::Broker;
-use crate::cluster::peers::{FENCED_SHARD, INVENTORY, Peers, SHARD, TALLIES};
-use crate::gateway::Gateway;
-use crate::job_status::JobStatus;
-use crate::pool::{MemoryPool, Pool};
+use self::cores::CoreRequestSender;
+use self::lock::MetadataChangeLock;
+use crate::HttpBrokerAccess;
+use crate::cluster::peers::{FENCED_SHARD, INVENTORY, PeerBrokerClient, SHARD, TALLIES};
+use crate::gateway::MessagingGateway;
+use crate::job_status::BackgroundJobStatus;
+use crate::pool::{FairPermitPool, MemoryPool};
 use async_trait::async_trait;
 use futures_util::future::BoxFuture;
 use serde::Serialize;
@@ -22,11 +22,13 @@ use std::time::Duration;
 use tokio::time::Instant;
 use vela_base::format::Format;
 use vela_config::Settings;
-use vela_control::forward::{InventoryCall, ShardCall};
-use vela_control::host::{CallError, CallLimits, Guard, MemoryLease, ShardLinks};
-use vela_control::jobs::JobReport;
-use vela_control::{ControlError, ErrorKind, Host, Result};
-use vela_engine::admin::{Answer, Request, ShardInventory};
+use vela_control::forward::{ForwardedShardRequest, ListShardTopicsRequest};
+use vela_control::host::{
+    BrokerCallError, CallLimits, MemoryLease, OpaqueLockGuard, ShardRequestTransport,
+};
+use vela_control::jobs::BackgroundJobReport;
+use vela_control::{ControlError, ControlErrorKind, ControlPlaneHost, Result};
+use vela_engine::admin::{AdminRequest, AdminResponse, ShardInventory};
 use vela_engine::cluster::{BrokerId, ClusterMap};
 use vela_engine::message::CoreId;
 use vela_limiter::Owner;
@@ -40,37 +42,37 @@ const LISTS: u64 = 16;
 /// for their replicators to create.
 const CALLS: u64 = 32;
 
-pub(super) struct WebHost {
-    broker: Arc<dyn Broker>,
-    pub(super) peers: Option<Arc<Peers>>,
-    pub(super) gateway: Arc<Gateway>,
+pub(super) struct HttpControlPlaneHost {
+    broker: Arc<dyn HttpBrokerAccess>,
+    pub(super) peers: Option<Arc<PeerBrokerClient>>,
+    pub(super) gateway: Arc<MessagingGateway>,
     pub(super) answers: MemoryPool,
-    pub(super) jobs: JobStatus,
-    cores: CoreMail,
-    changes: Changes,
-    lists: Pool,
-    remote_calls: Pool,
+    pub(super) jobs: BackgroundJobStatus,
+    cores: CoreRequestSender,
+    changes: MetadataChangeLock,
+    lists: FairPermitPool,
+    remote_calls: FairPermitPool,
     start: Instant,
 }
 
 /// Returns the error for a failed call to a remote cluster.
 fn unreached(text: String) -> ControlError {
-    ErrorKind::Unavailable.with(&text)
+    ControlErrorKind::Unavailable.with(&text)
 }
 
-impl WebHost {
-    pub(super) fn new(broker: Arc<dyn Broker>, timeout: Duration) -> Self {
+impl HttpControlPlaneHost {
+    pub(super) fn new(broker: Arc<dyn HttpBrokerAccess>, timeout: Duration) -> Self {
         let peers = broker
             .cluster()
-            .map(|cluster| Arc::new(Peers::new(cluster, Arc::clone(&broker))));
+            .map(|cluster| Arc::new(PeerBrokerClient::new(cluster, Arc::clone(&broker))));
         Self {
-            gateway: Arc::new(Gateway::new(&*broker, peers.clone())),
+            gateway: Arc::new(MessagingGateway::new(&*broker, peers.clone())),
             answers: MemoryPool::new(&broker.account()),
-            jobs: JobStatus::default(),
-            cores: CoreMail::new(Arc::clone(&broker), timeout),
-            changes: Changes::new(peers.as_ref().map(|it| it.cluster.node.clone())),
-            lists: Pool::new(LISTS),
-            remote_calls: Pool::within(CALLS),
+            jobs: BackgroundJobStatus::default(),
+            cores: CoreRequestSender::new(Arc::clone(&broker), timeout),
+            changes: MetadataChangeLock::new(peers.as_ref().map(|it| it.cluster.node.clone())),
+            lists: FairPermitPool::new(LISTS),
+            remote_calls: FairPermitPool::within(CALLS),
             start: Instant::now(),
             broker,
             peers,
@@ -87,8 +89,8 @@ impl WebHost {
         name: &str,
         request: &impl Serialize,
         limits: CallLimits,
-    ) -> Result<A, CallError> {
-        let alone = || CallError::NotSent("The broker is not part of a cluster".into());
+    ) -> Result<A, BrokerCallError> {
+        let alone = || BrokerCallError::NotSent("The broker is not part of a cluster".into());
         let peers = self.peers.as_ref().ok_or_else(alone)?;
         peers
             .call_for(limits.owner, to, name, request, self.deadline(limits))
@@ -97,9 +99,9 @@ impl WebHost {
 }
 
 #[async_trait]
-impl ShardLinks for WebHost {
+impl ShardRequestTransport for HttpControlPlaneHost {
     fn map(&self) -> Option<Arc<ClusterMap>> {
-        self.peers.as_ref().map(|it| it.cluster.now())
+        self.peers.as_ref().map(|it| it.cluster.current_map())
     }
 
     async fn map_changed(&self, from: &Arc<ClusterMap>) {
@@ -109,27 +111,33 @@ impl ShardLinks for WebHost {
         }
     }
 
-    async fn ask_core(&self, core: CoreId, request: Request, limits: CallLimits) -> Result<Answer> {
+    async fn ask_core(
+        &self,
+        core: CoreId,
+        request: AdminRequest,
+        limits: CallLimits,
+    ) -> Result<AdminResponse> {
         self.cores
             .ask(core, request, limits.owner, self.deadline(limits))
             .await
     }
 
-    async fn tell_core(&self, core: CoreId, request: Request) -> Option<Answer> {
+    async fn tell_core(&self, core: CoreId, request: AdminRequest) -> Option<AdminResponse> {
         self.cores.tell(core, request).await
     }
 
     async fn call_shard(
         &self,
         to: BrokerId,
-        call: &ShardCall,
+        call: &ForwardedShardRequest,
         limits: CallLimits,
-    ) -> Result<Answer, CallError> {
+    ) -> Result<AdminResponse, BrokerCallError> {
         if call.fence.is_some() {
             match self.call(to, FENCED_SHARD, call, limits).await {
                 // Fall back to an unfenced call: brokers of earlier versions do not support fencing
                 // tokens.
-                Err(CallError::Answered(error)) if error.kind() == ErrorKind::Unsupported => {}
+                Err(BrokerCallError::Answered(error))
+                    if error.kind() == ControlErrorKind::Unsupported => {}
                 outcome => return outcome,
             }
         }
@@ -139,9 +147,9 @@ impl ShardLinks for WebHost {
     async fn call_inventory(
         &self,
         to: BrokerId,
-        wanted: &InventoryCall,
+        wanted: &ListShardTopicsRequest,
         limits: CallLimits,
-    ) -> Result<Vec<ShardInventory>, CallError> {
+    ) -> Result<Vec<ShardInventory>, BrokerCallError> {
         self.call(to, INVENTORY, wanted, limits).await
     }
 
@@ -150,20 +158,26 @@ impl ShardLinks for WebHost {
         to: BrokerId,
         namespaces: &[String],
         limits: CallLimits,
-    ) -> Result<Vec<(u32, u32)>, CallError> {
+    ) -> Result<Vec<(u32, u32)>, BrokerCallError> {
         self.call(to, TALLIES, &namespaces, limits).await
     }
 
     async fn stuck_without(&self, namespace: String) -> Result<Vec<u32>, String> {
         match &self.peers {
-            Some(peers) => peers.cluster.node.stuck_without(namespace).await,
+            Some(peers) => {
+                peers
+                    .cluster
+                    .node
+                    .unloadable_shards_without(namespace)
+                    .await
+            }
             None => Ok(Vec::new()),
         }
     }
 }
 
 #[async_trait]
-impl Host for WebHost {
+impl ControlPlaneHost for HttpControlPlaneHost {
     fn now_ms(&self) -> u64 {
         self.start.elapsed().as_millis() as u64
     }
@@ -190,7 +204,7 @@ impl Host for WebHost {
 
     fn format(&self) -> Format {
         match &self.peers {
-            Some(peers) => peers.cluster.now().format,
+            Some(peers) => peers.cluster.current_map().format,
             None => (self.broker.directory().map(|it| it.format())).unwrap_or_default(),
         }
     }
@@ -199,11 +213,11 @@ impl Host for WebHost {
         Box::new(self.answers.wait(owner, bytes).await)
     }
 
-    async fn list_place(&self, owner: Owner) -> Guard {
+    async fn list_place(&self, owner: Owner) -> OpaqueLockGuard {
         Box::new(self.lists.take(owner).await)
     }
 
-    fn report(&self, report: JobReport) {
+    fn report(&self, report: BackgroundJobReport) {
         self.jobs.note(report);
     }
 }

@@ -1,12 +1,12 @@
 //! Gives the control plane access to the metadata store, through the store's thread.
 
-use super::WebHost;
+use super::HttpControlPlaneHost;
 use async_trait::async_trait;
 use bytes::Bytes;
 use std::time::Duration;
 use tokio::sync::oneshot;
-use vela_control::host::{Guard, MetadataStore, Versioned};
-use vela_control::{ControlError, ErrorKind, Refusal, Result};
+use vela_control::host::{MetadataStore, OpaqueLockGuard, VersionedBytes};
+use vela_control::{AdminRejection, ControlError, ControlErrorKind, Result};
 use vela_log_io::meta::{MetaError, MetaReply, MetaRequest, MetaResult};
 
 /// Timeout for a change to be stored and applied by every core.
@@ -27,7 +27,7 @@ fn callback() -> (
 async fn reply(receiver: oneshot::Receiver<MetaResult>) -> Result<MetaResult> {
     match tokio::time::timeout(TIMEOUT, receiver).await {
         Ok(result) => Ok(result.unwrap_or(Err(MetaError::Closed))),
-        Err(_) => Err(ErrorKind::OutcomeUnknown.with(&format!(
+        Err(_) => Err(ControlErrorKind::OutcomeUnknown.with(&format!(
             "the change was not stored and applied by every core within {} s; see GET /admin/v2/brokers/health",
             TIMEOUT.as_secs()
         ))),
@@ -41,21 +41,21 @@ fn failure(result: MetaResult) -> ControlError {
         |reply| MetaError::Unavailable(format!("unexpected answer {reply:?}")),
     );
     let kind = match error {
-        MetaError::Backpressure | MetaError::Closed => ErrorKind::Unavailable,
-        MetaError::TooLarge { .. } => ErrorKind::Refused(Refusal::TooLarge),
-        MetaError::Conflict { .. } => ErrorKind::Refused(Refusal::Conflict),
-        _ => ErrorKind::Internal,
+        MetaError::Backpressure | MetaError::Closed => ControlErrorKind::Unavailable,
+        MetaError::TooLarge { .. } => ControlErrorKind::Refused(AdminRejection::TooLarge),
+        MetaError::Conflict { .. } => ControlErrorKind::Refused(AdminRejection::Conflict),
+        _ => ControlErrorKind::Internal,
     };
     kind.with(&error.to_string())
 }
 
 fn versioned(
-    vela_log_io::meta::Versioned { value, version }: vela_log_io::meta::Versioned,
-) -> Versioned {
-    Versioned { value, version }
+    vela_log_io::meta::VersionedValue { value, version }: vela_log_io::meta::VersionedValue,
+) -> VersionedBytes {
+    VersionedBytes { value, version }
 }
 
-impl WebHost {
+impl HttpControlPlaneHost {
     async fn send(&self, request: MetaRequest) -> Result<MetaResult> {
         let (done, receiver) = callback();
         self.broker.metadata(request, done);
@@ -64,15 +64,19 @@ impl WebHost {
 }
 
 #[async_trait]
-impl MetadataStore for WebHost {
-    async fn get(&self, key: String) -> Result<Option<Versioned>> {
+impl MetadataStore for HttpControlPlaneHost {
+    async fn get(&self, key: String) -> Result<Option<VersionedBytes>> {
         match self.send(MetaRequest::Get { key }).await? {
             Ok(MetaReply::Value(value)) => Ok(value.map(versioned)),
             other => Err(failure(other)),
         }
     }
 
-    async fn list(&self, prefix: String, with_values: bool) -> Result<Vec<(String, Versioned)>> {
+    async fn list(
+        &self,
+        prefix: String,
+        with_values: bool,
+    ) -> Result<Vec<(String, VersionedBytes)>> {
         let (done, receiver) = callback();
         match with_values {
             true => self.broker.metadata(MetaRequest::List { prefix }, done),
@@ -114,7 +118,7 @@ impl MetadataStore for WebHost {
         }
     }
 
-    async fn lock(&self) -> Result<Guard> {
+    async fn lock(&self) -> Result<OpaqueLockGuard> {
         Ok(Box::new(self.changes.lock().await?))
     }
 

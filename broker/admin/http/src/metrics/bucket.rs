@@ -3,16 +3,16 @@
 use super::float;
 use metrics::{counter, describe_counter, describe_gauge, gauge};
 use std::time::Instant;
-use vela_object_store::Status;
+use vela_object_store::BucketStatus;
 
 const REQUESTS: &str = "vela_bucket_requests_total";
 const ERRORS: &str = "vela_bucket_errors_total";
 const MISSING: &str = "vela_bucket_missing_objects";
 
 /// A metric's name, its help text, and the function that reads its value.
-type Metric<T> = (&'static str, &'static str, fn(&Status) -> T);
+type BucketMetricSpec<T> = (&'static str, &'static str, fn(&BucketStatus) -> T);
 
-const BACKUP: [Metric<f64>; 4] = [
+const BACKUP: [BucketMetricSpec<f64>; 4] = [
     (
         "vela_backup_lag_seconds",
         "Age of the newest restore point's contents; until this start has made one, the time since the start",
@@ -35,7 +35,7 @@ const BACKUP: [Metric<f64>; 4] = [
     ),
 ];
 
-const OFFLOAD: [Metric<f64>; 2] = [
+const OFFLOAD: [BucketMetricSpec<f64>; 2] = [
     (
         "vela_offloaded_bytes",
         "Bytes of the files that are only in the bucket",
@@ -48,7 +48,7 @@ const OFFLOAD: [Metric<f64>; 2] = [
     ),
 ];
 
-const COUNTERS: [Metric<u64>; 5] = [
+const COUNTERS: [BucketMetricSpec<u64>; 5] = [
     (
         "vela_bucket_uploaded_bytes_total",
         "Bytes that were stored in the bucket",
@@ -78,18 +78,18 @@ const COUNTERS: [Metric<u64>; 5] = [
 
 /// Records the backup metrics in the local recorder. In a cluster, only the leader knows the state
 /// of the restore points.
-pub(super) fn record_backup(status: &Status) {
+pub(super) fn record_backup(status: &BucketStatus) {
     if !status.is_passive {
         record_gauges(&BACKUP, status);
     }
 }
 
 /// Records the offloading metrics, which exist only on a single broker.
-pub(super) fn record_offload(status: &Status) {
+pub(super) fn record_offload(status: &BucketStatus) {
     record_gauges(&OFFLOAD, status);
 }
 
-fn record_gauges(metrics: &[Metric<f64>], status: &Status) {
+fn record_gauges(metrics: &[BucketMetricSpec<f64>], status: &BucketStatus) {
     for &(name, help, value) in metrics {
         describe_gauge!(name, help);
         gauge!(name).set(value(status));
@@ -99,17 +99,17 @@ fn record_gauges(metrics: &[Metric<f64>], status: &Status) {
 /// Records a failing backup if the broker was restarted without its previous backup configuration,
 /// so that the backup alert fires.
 pub(super) fn record_backup_off(since: Instant, interval_seconds: u64) {
-    record_offload(&Status::default());
-    record_backup(&Status {
+    record_offload(&BucketStatus::default());
+    record_backup(&BucketStatus {
         now_ms: since.elapsed().as_millis() as u64,
         interval_ms: interval_seconds * 1000,
         failure: Some("there is no storageUrl".to_owned()),
-        ..Status::default()
+        ..BucketStatus::default()
     });
 }
 
 /// Records the metrics of bucket requests, errors and missing objects.
-pub(super) fn record_requests(status: &Status) {
+pub(super) fn record_requests(status: &BucketStatus) {
     for (name, help, value) in COUNTERS {
         describe_counter!(name, help);
         counter!(name).absolute(value(status));

@@ -2,15 +2,15 @@
 
 use super::{float, journal};
 use metrics::{counter, describe_counter, describe_gauge, gauge};
-use vela_cluster::Status;
-use vela_engine::cluster::{ClusterMap, Placement};
+use vela_cluster::ClusterNodeStatus;
+use vela_engine::cluster::{ClusterMap, ShardOwnerInfo};
 
 const WAIT: &str = "vela_cluster_journal_wait_seconds";
 
 /// A metric's name, its help text, and the function that reads its value.
-type Metric<Of, T> = (&'static str, &'static str, fn(&Of) -> T);
+type ClusterMetricSpec<Of, T> = (&'static str, &'static str, fn(&Of) -> T);
 
-const PLACEMENT: [Metric<ClusterMap, usize>; 4] = [
+const PLACEMENT: [ClusterMetricSpec<ClusterMap, usize>; 4] = [
     (
         "vela_cluster_brokers",
         "Live brokers, as this broker sees them",
@@ -33,7 +33,7 @@ const PLACEMENT: [Metric<ClusterMap, usize>; 4] = [
     ),
 ];
 
-const GAUGES: [Metric<Status, u64>; 10] = [
+const GAUGES: [ClusterMetricSpec<ClusterNodeStatus, u64>; 10] = [
     (
         "vela_cluster_leader",
         "1 if this broker is the leader, else 0",
@@ -86,7 +86,7 @@ const GAUGES: [Metric<Status, u64>; 10] = [
     ),
 ];
 
-const COUNTERS: [Metric<Status, u64>; 6] = [
+const COUNTERS: [ClusterMetricSpec<ClusterNodeStatus, u64>; 6] = [
     (
         "vela_cluster_journal_objects_total",
         "Objects written to the journal",
@@ -119,13 +119,13 @@ const COUNTERS: [Metric<Status, u64>; 6] = [
     ),
 ];
 
-fn shards(map: &ClusterMap, counts: impl Fn(&Placement) -> bool) -> usize {
+fn shards(map: &ClusterMap, counts: impl Fn(&ShardOwnerInfo) -> bool) -> usize {
     map.shards.iter().filter(|each| counts(each)).count()
 }
 
 /// Records the cluster metrics in the local recorder. `status` is `None` if the cluster node did
 /// not respond.
-pub(super) fn record(map: &ClusterMap, status: Option<&Status>) {
+pub(super) fn record(map: &ClusterMap, status: Option<&ClusterNodeStatus>) {
     for (name, help, value) in PLACEMENT {
         describe_gauge!(name, help);
         gauge!(name).set(float(value(map) as u64));

@@ -2,7 +2,7 @@
 //! text lists them by metric family. In columns, each value takes only a few bytes, and writing the
 //! text reads memory sequentially.
 
-use super::families::{FAMILIES, Family, Level, Number};
+use super::families::{FAMILIES, MetricFamily, MetricLevel, MetricNumber};
 use std::collections::VecDeque;
 use std::ops::Range;
 use std::sync::Arc;
@@ -11,12 +11,12 @@ use vela_engine::admin::MetricValues;
 
 /// The preformatted label text of each row.
 #[derive(Default)]
-struct Labels {
+struct MetricRowLabels {
     text: Vec<u8>,
     rows: Vec<Range<usize>>,
 }
 
-impl Labels {
+impl MetricRowLabels {
     fn of(&self, row: u32) -> Option<&[u8]> {
         self.text.get(self.rows.get(row as usize)?.clone())
     }
@@ -24,64 +24,64 @@ impl Labels {
 
 /// The metric values of one level: a row per topic, subscription or client, and a column per metric
 /// family.
-pub(super) struct Sheet {
-    labels: Labels,
-    columns: Vec<Column>,
+pub(super) struct MetricValueTable {
+    labels: MetricRowLabels,
+    columns: Vec<MetricFamilyColumn>,
     /// Wall-clock time of the scrape, in milliseconds.
     now_ms: u64,
 }
 
 /// All series of one metric family at one level.
-pub(super) struct Column {
-    pub(super) family: &'static Family,
+pub(super) struct MetricFamilyColumn {
+    pub(super) family: &'static MetricFamily,
     /// The family's index in [`FAMILIES`].
     pub(super) order: usize,
     /// The row labels, shared between columns. Empty until all rows have been added.
-    labels: Arc<Labels>,
+    labels: Arc<MetricRowLabels>,
     /// Extra labels that are appended to every series in this column.
     more: &'static str,
     /// Run-length encoding of the rows still to be written: ranges of consecutive rows with the
     /// same value. Idle topics produce long ranges.
     ranges: VecDeque<Range<u32>>,
     /// The value of the last row.
-    last: Number,
+    last: MetricNumber,
     /// The formatted value of each range, one per line, and (next field) the number of these bytes
     /// already written.
     values: Vec<u8>,
     written: usize,
 }
 
-impl Sheet {
-    pub(super) fn new(level: Level, now_ms: u64) -> Self {
+impl MetricValueTable {
+    pub(super) fn new(level: MetricLevel, now_ms: u64) -> Self {
         let columns = FAMILIES.iter().enumerate().filter_map(|(order, family)| {
             let (_, more) = family.series.iter().find(|(of, _)| *of == level)?;
-            Some(Column {
+            Some(MetricFamilyColumn {
                 family,
                 order,
                 labels: Arc::default(),
                 more,
                 ranges: VecDeque::new(),
-                last: Number::None,
+                last: MetricNumber::None,
                 values: Vec::new(),
                 written: 0,
             })
         });
         Self {
-            labels: Labels::default(),
+            labels: MetricRowLabels::default(),
             columns: columns.collect(),
             now_ms,
         }
     }
 
     pub(super) fn push(&mut self, labels: &str, values: &MetricValues) {
-        let Labels { text, rows } = &mut self.labels;
+        let MetricRowLabels { text, rows } = &mut self.labels;
         let row = rows.len() as u32;
         rows.push(text.len()..text.len() + labels.len());
         text.extend_from_slice(labels.as_bytes());
         for column in &mut self.columns {
             let value = (column.family.value)(values, self.now_ms);
             let same = std::mem::replace(&mut column.last, value) == value;
-            if value == Number::None {
+            if value == MetricNumber::None {
                 continue;
             }
             match column.ranges.back_mut() {
@@ -96,7 +96,7 @@ impl Sheet {
     }
 
     /// Returns the columns that contain at least one series.
-    pub(super) fn into_columns(mut self) -> Vec<Column> {
+    pub(super) fn into_columns(mut self) -> Vec<MetricFamilyColumn> {
         let labels = Arc::new(self.labels);
         self.columns.retain(|column| !column.ranges.is_empty());
         for column in &mut self.columns {
@@ -106,7 +106,7 @@ impl Sheet {
     }
 }
 
-impl Column {
+impl MetricFamilyColumn {
     /// Returns the column's memory size in bytes, including its share of the labels common to all
     /// columns.
     pub(super) fn bytes(&self) -> usize {
@@ -159,19 +159,19 @@ impl Column {
 
 /// Formats a value much faster than the standard library does, because a scrape can have millions
 /// of values.
-fn number(out: &mut Vec<u8>, value: Number) {
+fn number(out: &mut Vec<u8>, value: MetricNumber) {
     match value {
-        Number::None => {}
-        Number::Count(count @ 0..10) => out.push(b'0' + count as u8),
-        Number::Rate(0.0) => out.extend_from_slice(b"0.0"),
-        Number::Count(count) => digits(out, count, 1),
-        Number::Signed(value) => {
+        MetricNumber::None => {}
+        MetricNumber::Count(count @ 0..10) => out.push(b'0' + count as u8),
+        MetricNumber::Rate(0.0) => out.extend_from_slice(b"0.0"),
+        MetricNumber::Count(count) => digits(out, count, 1),
+        MetricNumber::Signed(value) => {
             if value < 0 {
                 out.push(b'-');
             }
             digits(out, value.unsigned_abs(), 1);
         }
-        Number::Rate(rate) => {
+        MetricNumber::Rate(rate) => {
             // Rates are never negative, and far below `u64::MAX`.
             let thousandths = (rate * 1000.0).round() as u64;
             digits(out, thousandths / 1000, 1);
@@ -199,17 +199,17 @@ fn digits(out: &mut Vec<u8>, mut value: u64, least: usize) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use vela_engine::admin::Writes;
+    use vela_engine::admin::EntryWriteStats;
 
     #[test]
     fn values_keep_their_labels_over_gaps_and_pieces() {
         const NAME: &str = "pulsar_entry_size_sum";
-        let mut sheet = Sheet::new(Level::Topic, 0);
+        let mut sheet = MetricValueTable::new(MetricLevel::Topic, 0);
         for (row, bytes) in [0, 7, 120, 120, 0, 120, 0].into_iter().enumerate() {
             let writes = (bytes > 0).then(|| {
-                Box::new(Writes {
+                Box::new(EntryWriteStats {
                     bytes,
-                    ..Writes::default()
+                    ..EntryWriteStats::default()
                 })
             });
             let values = MetricValues {
@@ -235,13 +235,13 @@ mod tests {
             String::from_utf8(out).unwrap_or_default()
         };
         for (value, expected) in [
-            (Number::Count(0), "0"),
-            (Number::Count(u64::MAX), "18446744073709551615"),
-            (Number::Signed(-120), "-120"),
-            (Number::Rate(0.0), "0.0"),
-            (Number::Rate(19.998), "19.998"),
-            (Number::Rate(0.0514), "0.051"),
-            (Number::Rate(2.9996), "3.0"),
+            (MetricNumber::Count(0), "0"),
+            (MetricNumber::Count(u64::MAX), "18446744073709551615"),
+            (MetricNumber::Signed(-120), "-120"),
+            (MetricNumber::Rate(0.0), "0.0"),
+            (MetricNumber::Rate(19.998), "19.998"),
+            (MetricNumber::Rate(0.0514), "0.051"),
+            (MetricNumber::Rate(2.9996), "3.0"),
         ] {
             assert_eq!(text(value), expected);
         }

@@ -1,12 +1,14 @@
 //! Apache Pulsar's topic metrics, with Pulsar's names, labels, units and types. As in Pulsar, even
 //! counters are typed as gauges.
 
-use vela_engine::admin::transactions::{CoordinatorMetrics, TransactionTally};
-use vela_engine::admin::{CompactionStats, MetricValues, QuotaStats, ThrottleStats, Writes};
+use vela_engine::admin::transactions::{CoordinatorMetrics, TopicTransactionCounts};
+use vela_engine::admin::{
+    CompactionStats, EntryWriteStats, MetricValues, QuotaStats, ThrottleStats,
+};
 
 /// The kind of entity that a metric series describes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Level {
+pub(super) enum MetricLevel {
     Broker,
     Namespace,
     /// Namespace totals, which replace the topic series when topic-level metrics are disabled.
@@ -25,7 +27,7 @@ pub(super) enum Level {
 
 /// A metric value, with its output format.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub(super) enum Number {
+pub(super) enum MetricNumber {
     /// No value, so the series is omitted.
     None,
     Count(u64),
@@ -36,50 +38,55 @@ pub(super) enum Number {
 
 /// The definition of a metric family. Families that differ only in a label have the same name, and
 /// must be adjacent.
-pub(super) struct Family {
+pub(super) struct MetricFamily {
     pub(super) name: &'static str,
     /// The help text, including the unit.
     pub(super) help: &'static str,
     /// The levels at which the family has series, each with its extra labels.
-    pub(super) series: &'static [(Level, &'static str)],
+    pub(super) series: &'static [(MetricLevel, &'static str)],
     /// Reads the value from an entity's metrics, given the wall-clock time in milliseconds.
-    pub(super) value: fn(&MetricValues, u64) -> Number,
+    pub(super) value: fn(&MetricValues, u64) -> MetricNumber,
 }
 
-const BROKER: &[(Level, &str)] = &[(Level::Broker, "")];
-const TOPIC: &[(Level, &str)] = &[(Level::Topic, "")];
+const BROKER: &[(MetricLevel, &str)] = &[(MetricLevel::Broker, "")];
+const TOPIC: &[(MetricLevel, &str)] = &[(MetricLevel::Topic, "")];
 /// Levels of a metric that is exported per topic, or as namespace totals.
-const TOPICS: &[(Level, &str)] = &[(Level::Topic, ""), (Level::Sum, "")];
+const TOPICS: &[(MetricLevel, &str)] = &[(MetricLevel::Topic, ""), (MetricLevel::Sum, "")];
 /// Like `TOPICS`, for metrics that idle (unloaded) topics also have.
-const STORED: &[(Level, &str)] = &[(Level::Topic, ""), (Level::Sum, ""), (Level::Idle, "")];
-const BACKLOG: &[(Level, &str)] = &[(Level::Subscription, ""), (Level::Idle, "")];
-const SUBSCRIPTION: &[(Level, &str)] = &[(Level::Subscription, "")];
-const SUBSCRIPTIONS: &[(Level, &str)] = &[(Level::Subscription, ""), (Level::Sum, "")];
-const DELIVERED: &[(Level, &str)] = &[
-    (Level::Subscription, ""),
-    (Level::Consumer, ""),
-    (Level::Sum, ""),
+const STORED: &[(MetricLevel, &str)] = &[
+    (MetricLevel::Topic, ""),
+    (MetricLevel::Sum, ""),
+    (MetricLevel::Idle, ""),
 ];
-const CONSUMER: &[(Level, &str)] = &[(Level::Consumer, "")];
-const PRODUCER: &[(Level, &str)] = &[(Level::Producer, "")];
-const COORDINATOR: &[(Level, &str)] = &[(Level::Coordinator, "")];
-const REPLICATION: &[(Level, &str)] = &[(Level::Replication, "")];
-const SUCCEEDED: &[(Level, &str)] = &[(Level::Subscription, ",status=\"succeed\"")];
+const BACKLOG: &[(MetricLevel, &str)] = &[(MetricLevel::Subscription, ""), (MetricLevel::Idle, "")];
+const SUBSCRIPTION: &[(MetricLevel, &str)] = &[(MetricLevel::Subscription, "")];
+const SUBSCRIPTIONS: &[(MetricLevel, &str)] =
+    &[(MetricLevel::Subscription, ""), (MetricLevel::Sum, "")];
+const DELIVERED: &[(MetricLevel, &str)] = &[
+    (MetricLevel::Subscription, ""),
+    (MetricLevel::Consumer, ""),
+    (MetricLevel::Sum, ""),
+];
+const CONSUMER: &[(MetricLevel, &str)] = &[(MetricLevel::Consumer, "")];
+const PRODUCER: &[(MetricLevel, &str)] = &[(MetricLevel::Producer, "")];
+const COORDINATOR: &[(MetricLevel, &str)] = &[(MetricLevel::Coordinator, "")];
+const REPLICATION: &[(MetricLevel, &str)] = &[(MetricLevel::Replication, "")];
+const SUCCEEDED: &[(MetricLevel, &str)] = &[(MetricLevel::Subscription, ",status=\"succeed\"")];
 const BY_SIZE: &str = ",quota_type=\"size\"";
 const BY_TIME: &str = ",quota_type=\"time\"";
 
 /// Returns the seconds elapsed since the wall-clock time `at_ms`, or -1 if `at_ms` is 0 (unset).
-fn age(at_ms: u64, now_ms: u64) -> Number {
+fn age(at_ms: u64, now_ms: u64) -> MetricNumber {
     let age = now_ms.saturating_sub(at_ms) / 1000;
     match at_ms {
-        0 => Number::Signed(-1),
-        _ => Number::Count(age),
+        0 => MetricNumber::Signed(-1),
+        _ => MetricNumber::Count(age),
     }
 }
 
 /// Returns the average message size in bytes over the last rate window.
-fn average(of: &MetricValues) -> Number {
-    Number::Rate(match of.rate_in > 0.0 {
+fn average(of: &MetricValues) -> MetricNumber {
+    MetricNumber::Rate(match of.rate_in > 0.0 {
         true => of.throughput_in / of.rate_in,
         false => 0.0,
     })
@@ -98,7 +105,7 @@ macro_rules! family_name {
 macro_rules! families {
     ($($($own:ident)? $name:literal $series:expr, $help:literal, $kind:ident $value:expr;)*) => {
         /// All metric families, in output order.
-        pub(super) const FAMILIES: &[Family] = &[$(Family {
+        pub(super) const FAMILIES: &[MetricFamily] = &[$(MetricFamily {
             name: family_name!($($own)? $name),
             help: $help,
             series: $series,
@@ -107,43 +114,43 @@ macro_rules! families {
     };
     (count $value:expr) => {{
         const VALUE: fn(&MetricValues) -> u64 = $value;
-        |of, _| Number::Count(VALUE(of))
+        |of, _| MetricNumber::Count(VALUE(of))
     }};
     (rate $value:expr) => {{
         const VALUE: fn(&MetricValues) -> f64 = $value;
-        |of, _| Number::Rate(VALUE(of))
+        |of, _| MetricNumber::Rate(VALUE(of))
     }};
     // No series for a topic without writes.
     (writes $value:expr) => {{
-        const VALUE: fn(&Writes) -> Number = $value;
-        |of, _| of.writes.as_deref().map_or(Number::None, VALUE)
+        const VALUE: fn(&EntryWriteStats) -> MetricNumber = $value;
+        |of, _| of.writes.as_deref().map_or(MetricNumber::None, VALUE)
     }};
     // Omit the quota and dispatch rate series for a topic that never had such limits.
     (quota $value:expr) => {{
         const VALUE: fn(&QuotaStats) -> Option<u64> = $value;
-        |of, _| of.quota.as_deref().map_or(Number::None, |of| VALUE(of).map_or(Number::Signed(-1), Number::Count))
+        |of, _| of.quota.as_deref().map_or(MetricNumber::None, |of| VALUE(of).map_or(MetricNumber::Signed(-1), MetricNumber::Count))
     }};
     (throttle $value:expr) => {{
         const VALUE: fn(&ThrottleStats) -> u64 = $value;
-        |of, _| of.throttle.as_deref().map_or(Number::None, |of| Number::Count(VALUE(of)))
+        |of, _| of.throttle.as_deref().map_or(MetricNumber::None, |of| MetricNumber::Count(VALUE(of)))
     }};
     // No series for a topic that is not compacted.
     (compaction $value:expr) => {{
-        const VALUE: fn(&CompactionStats) -> Number = $value;
-        |of, _| of.compaction.as_deref().map_or(Number::None, VALUE)
+        const VALUE: fn(&CompactionStats) -> MetricNumber = $value;
+        |of, _| of.compaction.as_deref().map_or(MetricNumber::None, VALUE)
     }};
     // Omit the series for a topic or subscription that was never part of a transaction.
     (transactions $value:expr) => {{
-        const VALUE: fn(&TransactionTally) -> u64 = $value;
-        |of, _| of.transactions.as_deref().map_or(Number::None, |of| Number::Count(VALUE(of)))
+        const VALUE: fn(&TopicTransactionCounts) -> u64 = $value;
+        |of, _| of.transactions.as_deref().map_or(MetricNumber::None, |of| MetricNumber::Count(VALUE(of)))
     }};
     (acks $value:expr) => {{
-        const VALUE: fn(&TransactionTally) -> u64 = $value;
-        |of, _| of.transactional_acks.as_deref().map_or(Number::None, |of| Number::Count(VALUE(of)))
+        const VALUE: fn(&TopicTransactionCounts) -> u64 = $value;
+        |of, _| of.transactional_acks.as_deref().map_or(MetricNumber::None, |of| MetricNumber::Count(VALUE(of)))
     }};
     (coordinator $value:expr) => {{
         const VALUE: fn(&CoordinatorMetrics) -> u64 = $value;
-        |of, _| of.coordinator.as_deref().map_or(Number::None, |of| Number::Count(VALUE(of)))
+        |of, _| of.coordinator.as_deref().map_or(MetricNumber::None, |of| MetricNumber::Count(VALUE(of)))
     }};
     (other $value:expr) => { $value };
 }
@@ -159,14 +166,14 @@ families! {
     "broker_throughput_out" BROKER, "Bytes delivered by the broker per second, over the last whole minute", rate |of| of.throughput_out;
     "broker_storage_size" BROKER, "Bytes that the topics of the broker store", count |of| of.storage_size;
     "broker_storage_logical_size" BROKER, "Bytes that the topics of the broker store; there are no replicas", count |of| of.storage_size;
-    "broker_storage_write_rate" BROKER, "Entries stored per second, over the last whole minute", writes |of| Number::Rate(of.rate);
+    "broker_storage_write_rate" BROKER, "Entries stored per second, over the last whole minute", writes |of| MetricNumber::Rate(of.rate);
     "broker_storage_read_rate" BROKER, "Stored entries delivered per second, over the last whole minute",
         rate |of| of.read_rate;
     "broker_msg_backlog" BROKER, "Entries that subscriptions of the broker have not acknowledged", count |of| of.backlog;
-    "broker_in_bytes_total" &[(Level::Broker, ",system_topic=\"false\"")], "Bytes published since the start", count |of| of.bytes_in;
-    "broker_out_bytes_total" &[(Level::Broker, ",system_subscription=\"false\"")], "Bytes delivered since the start", count |of| of.bytes_out;
+    "broker_in_bytes_total" &[(MetricLevel::Broker, ",system_topic=\"false\"")], "Bytes published since the start", count |of| of.bytes_in;
+    "broker_out_bytes_total" &[(MetricLevel::Broker, ",system_subscription=\"false\"")], "Bytes delivered since the start", count |of| of.bytes_out;
 
-    "topics_count" &[(Level::Namespace, "")], "Topics of the namespace, each partition counted", count |of| of.topics;
+    "topics_count" &[(MetricLevel::Namespace, "")], "Topics of the namespace, each partition counted", count |of| of.topics;
     "subscriptions_count" STORED, "Subscriptions", count |of| of.subscriptions;
     "producers_count" TOPICS, "Connected producers", count |of| of.producers;
     "consumers_count" TOPICS, "Connected consumers", count |of| of.consumers;
@@ -179,82 +186,82 @@ families! {
     "in_bytes_total" TOPICS, "Bytes published since the topic was loaded; for a namespace, since the broker started", count |of| of.bytes_in;
     "out_messages_total" DELIVERED, "Messages delivered since the topic was loaded; for a namespace, since the broker started", count |of| of.messages_out;
     "out_bytes_total" DELIVERED, "Bytes delivered since the topic was loaded; for a namespace, since the broker started", count |of| of.bytes_out;
-    "msg_backlog" &[(Level::Topic, ""), (Level::Idle, ""), (Level::Sum, ",remote_cluster=\"local\"")], "Entries not acknowledged, of all subscriptions together", count |of| of.backlog;
+    "msg_backlog" &[(MetricLevel::Topic, ""), (MetricLevel::Idle, ""), (MetricLevel::Sum, ",remote_cluster=\"local\"")], "Entries not acknowledged, of all subscriptions together", count |of| of.backlog;
     "publish_rate_limit_times" TOPIC, "Times the publish rate of the topic throttled a connection, since the topic was loaded",
-        other |of, _| if of.rate_limited > 0 { Number::Count(of.rate_limited) } else { Number::None };
+        other |of, _| if of.rate_limited > 0 { MetricNumber::Count(of.rate_limited) } else { MetricNumber::None };
     "storage_size" STORED, "Bytes stored", count |of| of.storage_size;
     "storage_logical_size" STORED, "Bytes stored; there are no replicas", count |of| of.storage_size;
     "storage_backlog_size" STORED, "Bytes that the slowest durable subscription has not acknowledged", count |of| of.backlog_size;
-    "storage_backlog_age_seconds" &[(Level::Topic, ""), (Level::Idle, "")], "Age of the oldest message that a durable subscription has not acknowledged, seconds; -1: there is none, or its age is not known yet", other |of, now| age(of.oldest_ms, now);
+    "storage_backlog_age_seconds" &[(MetricLevel::Topic, ""), (MetricLevel::Idle, "")], "Age of the oldest message that a durable subscription has not acknowledged, seconds; -1: there is none, or its age is not known yet", other |of, now| age(of.oldest_ms, now);
     "delayed_message_index_size_bytes" TOPICS, "Memory that delayed messages take, bytes", count |of| of.delayed_memory;
     "storage_read_rate" TOPICS, "Stored entries delivered per second, over the last whole minute",
         rate |of| of.read_rate;
 
-    "storage_write_rate" TOPICS, "Entries stored per second, over the last whole minute", writes |of| Number::Rate(of.rate);
-    "storage_write_latency_le_0_5" TOPICS, "Entries that were on disk in up to half a millisecond, in the last whole minute", writes |of| Number::Count(of.times[0]);
-    "storage_write_latency_le_1" TOPICS, "Entries that were on disk in half to 1 ms, in the last whole minute", writes |of| Number::Count(of.times[1]);
-    "storage_write_latency_le_5" TOPICS, "Entries that were on disk in 1 to 5 ms, in the last whole minute", writes |of| Number::Count(of.times[2]);
-    "storage_write_latency_le_10" TOPICS, "Entries that were on disk in 5 to 10 ms, in the last whole minute", writes |of| Number::Count(of.times[3]);
-    "storage_write_latency_le_20" TOPICS, "Entries that were on disk in 10 to 20 ms, in the last whole minute", writes |of| Number::Count(of.times[4]);
-    "storage_write_latency_le_50" TOPICS, "Entries that were on disk in 20 to 50 ms, in the last whole minute", writes |of| Number::Count(of.times[5]);
-    "storage_write_latency_le_100" TOPICS, "Entries that were on disk in 50 to 100 ms, in the last whole minute", writes |of| Number::Count(of.times[6]);
-    "storage_write_latency_le_200" TOPICS, "Entries that were on disk in 100 to 200 ms, in the last whole minute", writes |of| Number::Count(of.times[7]);
-    "storage_write_latency_le_1000" TOPICS, "Entries that were on disk in 200 to 1000 ms, in the last whole minute", writes |of| Number::Count(of.times[8]);
-    "storage_write_latency_overflow" TOPICS, "Entries that were on disk in more than a second, in the last whole minute", writes |of| Number::Count(of.times[9]);
-    "storage_write_latency_count" TOPICS, "Entries stored in the last whole minute", writes |of| Number::Count(of.times.iter().sum());
-    "storage_write_latency_sum" TOPICS, "Total write latency of the entries stored in the last whole minute, microseconds", writes |of| Number::Count(of.ms * 1000);
-    "entry_size_le_128" TOPICS, "Entries up to 128 bytes, in the last whole minute", writes |of| Number::Count(of.sizes[0]);
-    "entry_size_le_512" TOPICS, "Entries of 129 to 512 bytes, in the last whole minute", writes |of| Number::Count(of.sizes[1]);
-    "entry_size_le_1_kb" TOPICS, "Entries of 513 bytes to 1 KiB, in the last whole minute", writes |of| Number::Count(of.sizes[2]);
-    "entry_size_le_2_kb" TOPICS, "Entries of 1 to 2 KiB, in the last whole minute", writes |of| Number::Count(of.sizes[3]);
-    "entry_size_le_4_kb" TOPICS, "Entries of 2 to 4 KiB, in the last whole minute", writes |of| Number::Count(of.sizes[4]);
-    "entry_size_le_16_kb" TOPICS, "Entries of 4 to 16 KiB, in the last whole minute", writes |of| Number::Count(of.sizes[5]);
-    "entry_size_le_100_kb" TOPICS, "Entries of 16 to 100 KiB, in the last whole minute", writes |of| Number::Count(of.sizes[6]);
-    "entry_size_le_1_mb" TOPICS, "Entries of 100 KiB to 1 MiB, in the last whole minute", writes |of| Number::Count(of.sizes[7]);
-    "entry_size_le_overflow" TOPICS, "Entries above 1 MiB, in the last whole minute", writes |of| Number::Count(of.sizes[8]);
-    "entry_size_count" TOPICS, "Entries published in the last whole minute", writes |of| Number::Count(of.sizes.iter().sum());
-    "entry_size_sum" TOPICS, "Bytes of the entries published in the last whole minute", writes |of| Number::Count(of.bytes);
+    "storage_write_rate" TOPICS, "Entries stored per second, over the last whole minute", writes |of| MetricNumber::Rate(of.rate);
+    "storage_write_latency_le_0_5" TOPICS, "Entries that were on disk in up to half a millisecond, in the last whole minute", writes |of| MetricNumber::Count(of.times[0]);
+    "storage_write_latency_le_1" TOPICS, "Entries that were on disk in half to 1 ms, in the last whole minute", writes |of| MetricNumber::Count(of.times[1]);
+    "storage_write_latency_le_5" TOPICS, "Entries that were on disk in 1 to 5 ms, in the last whole minute", writes |of| MetricNumber::Count(of.times[2]);
+    "storage_write_latency_le_10" TOPICS, "Entries that were on disk in 5 to 10 ms, in the last whole minute", writes |of| MetricNumber::Count(of.times[3]);
+    "storage_write_latency_le_20" TOPICS, "Entries that were on disk in 10 to 20 ms, in the last whole minute", writes |of| MetricNumber::Count(of.times[4]);
+    "storage_write_latency_le_50" TOPICS, "Entries that were on disk in 20 to 50 ms, in the last whole minute", writes |of| MetricNumber::Count(of.times[5]);
+    "storage_write_latency_le_100" TOPICS, "Entries that were on disk in 50 to 100 ms, in the last whole minute", writes |of| MetricNumber::Count(of.times[6]);
+    "storage_write_latency_le_200" TOPICS, "Entries that were on disk in 100 to 200 ms, in the last whole minute", writes |of| MetricNumber::Count(of.times[7]);
+    "storage_write_latency_le_1000" TOPICS, "Entries that were on disk in 200 to 1000 ms, in the last whole minute", writes |of| MetricNumber::Count(of.times[8]);
+    "storage_write_latency_overflow" TOPICS, "Entries that were on disk in more than a second, in the last whole minute", writes |of| MetricNumber::Count(of.times[9]);
+    "storage_write_latency_count" TOPICS, "Entries stored in the last whole minute", writes |of| MetricNumber::Count(of.times.iter().sum());
+    "storage_write_latency_sum" TOPICS, "Total write latency of the entries stored in the last whole minute, microseconds", writes |of| MetricNumber::Count(of.ms * 1000);
+    "entry_size_le_128" TOPICS, "Entries up to 128 bytes, in the last whole minute", writes |of| MetricNumber::Count(of.sizes[0]);
+    "entry_size_le_512" TOPICS, "Entries of 129 to 512 bytes, in the last whole minute", writes |of| MetricNumber::Count(of.sizes[1]);
+    "entry_size_le_1_kb" TOPICS, "Entries of 513 bytes to 1 KiB, in the last whole minute", writes |of| MetricNumber::Count(of.sizes[2]);
+    "entry_size_le_2_kb" TOPICS, "Entries of 1 to 2 KiB, in the last whole minute", writes |of| MetricNumber::Count(of.sizes[3]);
+    "entry_size_le_4_kb" TOPICS, "Entries of 2 to 4 KiB, in the last whole minute", writes |of| MetricNumber::Count(of.sizes[4]);
+    "entry_size_le_16_kb" TOPICS, "Entries of 4 to 16 KiB, in the last whole minute", writes |of| MetricNumber::Count(of.sizes[5]);
+    "entry_size_le_100_kb" TOPICS, "Entries of 16 to 100 KiB, in the last whole minute", writes |of| MetricNumber::Count(of.sizes[6]);
+    "entry_size_le_1_mb" TOPICS, "Entries of 100 KiB to 1 MiB, in the last whole minute", writes |of| MetricNumber::Count(of.sizes[7]);
+    "entry_size_le_overflow" TOPICS, "Entries above 1 MiB, in the last whole minute", writes |of| MetricNumber::Count(of.sizes[8]);
+    "entry_size_count" TOPICS, "Entries published in the last whole minute", writes |of| MetricNumber::Count(of.sizes.iter().sum());
+    "entry_size_sum" TOPICS, "Bytes of the entries published in the last whole minute", writes |of| MetricNumber::Count(of.bytes);
 
     "compaction_succeed_count" TOPIC, "Compactions that succeeded since the start",
-        compaction |of| Number::Count(of.succeeded);
+        compaction |of| MetricNumber::Count(of.succeeded);
     "compaction_failed_count" TOPIC, "Compactions that failed since the start",
-        compaction |of| Number::Count(of.failed);
+        compaction |of| MetricNumber::Count(of.failed);
     "compaction_removed_event_count" TOPIC, "Messages that compactions removed since the start",
-        compaction |of| Number::Count(of.removed);
+        compaction |of| MetricNumber::Count(of.removed);
     "compaction_duration_time_in_mills" TOPIC, "Time that compactions took since the start, milliseconds",
-        compaction |of| Number::Count(of.duration_ms);
+        compaction |of| MetricNumber::Count(of.duration_ms);
     "compaction_read_throughput" TOPIC, "Bytes that compaction read per second, over the last whole minute",
-        compaction |of| Number::Rate(of.read_throughput);
+        compaction |of| MetricNumber::Rate(of.read_throughput);
     "compaction_write_throughput" TOPIC, "Bytes that compaction wrote per second, over the last whole minute",
-        compaction |of| Number::Rate(of.write_throughput);
+        compaction |of| MetricNumber::Rate(of.write_throughput);
     "compaction_compacted_entries_count" TOPIC, "Entries of the compacted view",
-        compaction |of| Number::Count(of.entries);
+        compaction |of| MetricNumber::Count(of.entries);
     "compaction_compacted_entries_size" TOPIC, "Bytes of the compacted view",
-        compaction |of| Number::Count(of.bytes);
+        compaction |of| MetricNumber::Count(of.bytes);
     "compaction_latency_le_0_5" TOPIC, "Compacted entries on disk in 0 to 0.5 ms, in the last whole minute",
-        compaction |of| Number::Count(of.writes.times[0]);
+        compaction |of| MetricNumber::Count(of.writes.times[0]);
     "compaction_latency_le_1" TOPIC, "Compacted entries on disk in 0.5 to 1 ms, in the last whole minute",
-        compaction |of| Number::Count(of.writes.times[1]);
+        compaction |of| MetricNumber::Count(of.writes.times[1]);
     "compaction_latency_le_5" TOPIC, "Compacted entries on disk in 1 to 5 ms, in the last whole minute",
-        compaction |of| Number::Count(of.writes.times[2]);
+        compaction |of| MetricNumber::Count(of.writes.times[2]);
     "compaction_latency_le_10" TOPIC, "Compacted entries on disk in 5 to 10 ms, in the last whole minute",
-        compaction |of| Number::Count(of.writes.times[3]);
+        compaction |of| MetricNumber::Count(of.writes.times[3]);
     "compaction_latency_le_20" TOPIC, "Compacted entries on disk in 10 to 20 ms, in the last whole minute",
-        compaction |of| Number::Count(of.writes.times[4]);
+        compaction |of| MetricNumber::Count(of.writes.times[4]);
     "compaction_latency_le_50" TOPIC, "Compacted entries on disk in 20 to 50 ms, in the last whole minute",
-        compaction |of| Number::Count(of.writes.times[5]);
+        compaction |of| MetricNumber::Count(of.writes.times[5]);
     "compaction_latency_le_100" TOPIC, "Compacted entries on disk in 50 to 100 ms, in the last whole minute",
-        compaction |of| Number::Count(of.writes.times[6]);
+        compaction |of| MetricNumber::Count(of.writes.times[6]);
     "compaction_latency_le_200" TOPIC, "Compacted entries on disk in 100 to 200 ms, in the last whole minute",
-        compaction |of| Number::Count(of.writes.times[7]);
+        compaction |of| MetricNumber::Count(of.writes.times[7]);
     "compaction_latency_le_1000" TOPIC, "Compacted entries on disk in 200 to 1000 ms, in the last whole minute",
-        compaction |of| Number::Count(of.writes.times[8]);
+        compaction |of| MetricNumber::Count(of.writes.times[8]);
     "compaction_latency_overflow" TOPIC, "Compacted entries on disk in over a second, in the last whole minute",
-        compaction |of| Number::Count(of.writes.times[9]);
+        compaction |of| MetricNumber::Count(of.writes.times[9]);
     "compaction_latency_count" TOPIC, "Compacted entries stored in the last whole minute",
-        compaction |of| Number::Count(of.writes.times.iter().sum());
+        compaction |of| MetricNumber::Count(of.writes.times.iter().sum());
     "compaction_latency_sum" TOPIC, "Total write latency of the compacted entries stored in the last whole minute, microseconds",
-        compaction |of| Number::Count(of.writes.ms * 1000);
+        compaction |of| MetricNumber::Count(of.writes.ms * 1000);
 
     "subscription_back_log" BACKLOG, "Entries not acknowledged", count |of| of.backlog;
     "subscription_back_log_no_delayed" BACKLOG, "Unacknowledged entries, excluding delayed ones", count |of| of.backlog.saturating_sub(of.delayed);
@@ -279,25 +286,25 @@ families! {
 
     "storage_backlog_quota_limit" TOPIC, "Backlog quota, bytes; -1: none", quota |of| of.limit_bytes;
     "storage_backlog_quota_limit_time" TOPIC, "Backlog quota, seconds; -1: none", quota |of| of.limit_seconds;
-    "storage_backlog_quota_exceeded_evictions_total" &[(Level::Topic, BY_SIZE), (Level::Sum, BY_SIZE)],
+    "storage_backlog_quota_exceeded_evictions_total" &[(MetricLevel::Topic, BY_SIZE), (MetricLevel::Sum, BY_SIZE)],
         "Checks at which a backlog quota evicted entries", quota |of| Some(of.evictions[0]);
-    "storage_backlog_quota_exceeded_evictions_total" &[(Level::Topic, BY_TIME), (Level::Sum, BY_TIME)],
+    "storage_backlog_quota_exceeded_evictions_total" &[(MetricLevel::Topic, BY_TIME), (MetricLevel::Sum, BY_TIME)],
         "Checks at which a backlog quota evicted entries", quota |of| Some(of.evictions[1]);
-    "broker_storage_backlog_quota_exceeded_evictions_total" &[(Level::Broker, BY_SIZE)],
+    "broker_storage_backlog_quota_exceeded_evictions_total" &[(MetricLevel::Broker, BY_SIZE)],
         "Checks at which a backlog quota evicted entries", quota |of| Some(of.evictions[0]);
-    "broker_storage_backlog_quota_exceeded_evictions_total" &[(Level::Broker, BY_TIME)],
+    "broker_storage_backlog_quota_exceeded_evictions_total" &[(MetricLevel::Broker, BY_TIME)],
         "Checks at which a backlog quota evicted entries", quota |of| Some(of.evictions[1]);
-    "subscription_dispatch_throttled_msg_events" &[(Level::Subscription, ",reason=\"subscription\"")],
+    "subscription_dispatch_throttled_msg_events" &[(MetricLevel::Subscription, ",reason=\"subscription\"")],
         "Times dispatch was throttled by a message rate limit", throttle |of| of.events[0][0];
-    "subscription_dispatch_throttled_msg_events" &[(Level::Subscription, ",reason=\"topic\"")],
+    "subscription_dispatch_throttled_msg_events" &[(MetricLevel::Subscription, ",reason=\"topic\"")],
         "Times dispatch was throttled by a message rate limit", throttle |of| of.events[1][0];
-    "subscription_dispatch_throttled_msg_events" &[(Level::Subscription, ",reason=\"broker\"")],
+    "subscription_dispatch_throttled_msg_events" &[(MetricLevel::Subscription, ",reason=\"broker\"")],
         "Times dispatch was throttled by a message rate limit", throttle |of| of.events[2][0];
-    "subscription_dispatch_throttled_bytes_events" &[(Level::Subscription, ",reason=\"subscription\"")],
+    "subscription_dispatch_throttled_bytes_events" &[(MetricLevel::Subscription, ",reason=\"subscription\"")],
         "Times dispatch was throttled by a byte rate limit", throttle |of| of.events[0][1];
-    "subscription_dispatch_throttled_bytes_events" &[(Level::Subscription, ",reason=\"topic\"")],
+    "subscription_dispatch_throttled_bytes_events" &[(MetricLevel::Subscription, ",reason=\"topic\"")],
         "Times dispatch was throttled by a byte rate limit", throttle |of| of.events[1][1];
-    "subscription_dispatch_throttled_bytes_events" &[(Level::Subscription, ",reason=\"broker\"")],
+    "subscription_dispatch_throttled_bytes_events" &[(MetricLevel::Subscription, ",reason=\"broker\"")],
         "Times dispatch was throttled by a byte rate limit", throttle |of| of.events[2][1];
 
     "replication_rate_in" REPLICATION, "Messages received per second, over the last whole minute", rate |of| of.rate_in;
@@ -308,11 +315,11 @@ families! {
         rate |of| of.expire_rate;
     "replication_backlog" REPLICATION, "Entries that the remote cluster has not confirmed", count |of| of.backlog;
     "replication_delay_in_seconds" REPLICATION, "Age of the oldest entry that the remote cluster has not confirmed, seconds",
-        other |of, now| if of.oldest_ms > 0 { age(of.oldest_ms, now) } else { Number::Count(0) };
+        other |of, now| if of.oldest_ms > 0 { age(of.oldest_ms, now) } else { MetricNumber::Count(0) };
     "replication_connected_count" REPLICATION, "Replicators that can send", count |of| of.replicators - of.disconnected;
     "replication_disconnected_count" REPLICATION, "Replicators that cannot send; vela why has the reason", count |of| of.disconnected;
-    vela "replication_idle_topics_behind" &[(Level::Namespace, "")], "Topics that wait to be loaded to send their replication backlog",
-        other |of, _| if of.idle_behind > 0 { Number::Count(of.idle_behind) } else { Number::None };
+    vela "replication_idle_topics_behind" &[(MetricLevel::Namespace, "")], "Topics that wait to be loaded to send their replication backlog",
+        other |of, _| if of.idle_behind > 0 { MetricNumber::Count(of.idle_behind) } else { MetricNumber::None };
 
     "txn_tb_active_total" TOPICS, "Transactions that are open on the topic", transactions |of| of.open;
     "txn_tb_committed_total" TOPICS, "Transactions committed since the topic was loaded", transactions |of| of.committed;
@@ -324,7 +331,7 @@ families! {
     "txn_active_count" COORDINATOR, "Transactions that are open, or whose topics are being told the outcome",
         coordinator |of| of.active;
     vela "txn_oldest_active_seconds" COORDINATOR, "Age of the oldest active transaction, seconds; -1: there is none",
-        other |of, now| of.coordinator.as_deref().map_or(Number::None, |of| age(of.oldest_ms, now));
+        other |of, now| of.coordinator.as_deref().map_or(MetricNumber::None, |of| age(of.oldest_ms, now));
     "txn_created_total" COORDINATOR, "Transactions opened since the shard was loaded", coordinator |of| of.counts.created;
     "txn_committed_total" COORDINATOR, "Transactions committed since the shard was loaded", coordinator |of| of.counts.committed;
     "txn_aborted_total" COORDINATOR, "Transactions aborted since the shard was loaded, including those that timed out",
@@ -363,10 +370,10 @@ families! {
     "consumer_msg_rate_out" CONSUMER, "Messages delivered per second, over the last whole minute", rate |of| of.rate_out;
     "consumer_msg_throughput_out" CONSUMER, "Bytes delivered per second, over the last whole minute", rate |of| of.throughput_out;
     "consumer_msg_rate_redeliver" CONSUMER, "Messages redelivered per second, over the last whole minute", rate |of| of.redeliver_rate;
-    "consumer_msg_ack_rate" &[(Level::Consumer, ""), (Level::Sum, "")], "Messages acknowledged per second, over the last whole minute", rate |of| of.ack_rate;
+    "consumer_msg_ack_rate" &[(MetricLevel::Consumer, ""), (MetricLevel::Sum, "")], "Messages acknowledged per second, over the last whole minute", rate |of| of.ack_rate;
     "consumer_unacked_messages" CONSUMER, "Messages delivered and not acknowledged", count |of| of.unacked;
     "consumer_blocked_on_unacked_messages" CONSUMER, "1 while the consumer is blocked by unacknowledged messages", count |of| of.blocked;
-    "consumer_available_permits" CONSUMER, "Available permits of the consumer", other |of, _| Number::Signed(of.permits);
+    "consumer_available_permits" CONSUMER, "Available permits of the consumer", other |of, _| MetricNumber::Signed(of.permits);
 
     "producer_msg_rate_in" PRODUCER, "Messages published per second, over the last whole minute", rate |of| of.rate_in;
     "producer_msg_throughput_in" PRODUCER, "Bytes published per second, over the last whole minute", rate |of| of.throughput_in;

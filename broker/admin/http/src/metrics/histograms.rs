@@ -9,7 +9,7 @@ use vela_base::histogram::Histogram;
 
 /// Statistics of one core's event loop iterations (turns) since startup.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct TurnSample {
+pub struct EventLoopHistograms {
     /// The duration of each event loop iteration, in microseconds.
     pub micros: Histogram,
     /// Number of frames read per iteration, counting only iterations that read anything.
@@ -25,7 +25,7 @@ pub struct TurnSample {
 
 /// Statistics of one shard's log writes (blocks) since startup.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct WriteSample {
+pub struct LogWriteHistograms {
     /// The time from submitting each block to the log until it was committed, in microseconds.
     pub micros: Histogram,
     /// Number of records per block.
@@ -46,7 +46,7 @@ struct HistogramFamily<T> {
     of: fn(&T) -> &Histogram,
 }
 
-const TURNS: [HistogramFamily<TurnSample>; 3] = [
+const TURNS: [HistogramFamily<EventLoopHistograms>; 3] = [
     HistogramFamily {
         name: "vela_core_turn_duration_seconds",
         help: "Duration of one turn (iteration) of the core's event loop; the rate of the sum is the share of time that it is busy",
@@ -70,7 +70,7 @@ const TURNS: [HistogramFamily<TurnSample>; 3] = [
     },
 ];
 
-const WRITES: [HistogramFamily<WriteSample>; 3] = [
+const WRITES: [HistogramFamily<LogWriteHistograms>; 3] = [
     HistogramFamily {
         name: "vela_log_write_duration_seconds",
         help: "Time until a block of the log was acknowledged; with --sync always that includes its sync",
@@ -132,7 +132,7 @@ pub(super) fn write(out: &mut String, cores: &[CoreSample]) -> fmt::Result {
         .try_for_each(|family| family.write(out, &writes))
 }
 
-fn write_longest_turns(out: &mut String, turns: &[(String, &TurnSample)]) -> fmt::Result {
+fn write_longest_turns(out: &mut String, turns: &[(String, &EventLoopHistograms)]) -> fmt::Result {
     let name = "vela_core_longest_turn_cpu_seconds";
     let help = "CPU time of the core's longest turn since the start; up to 2 ms too high";
     writeln!(out, "# HELP {name} {help}\n# TYPE {name} gauge")?;

@@ -1,11 +1,11 @@
 //! `/admin/v2/broker-stats/metrics` and `load-report`: the traffic of namespaces and bundles as
 //! JSON, for admin consoles.
 
-use super::Scrape;
-use crate::answer::{self, Json, Members};
+use super::ScrapePermit;
+use crate::answer::{self, LazyJson, LazyJsonObject};
 use crate::response::{ApiError, unexpected};
 use crate::routes::Operation::ManageBroker;
-use crate::routes::{Routes, get};
+use crate::routes::{AuthorizedRoutes, get};
 use crate::{ApiResult, ApiState, wall_ms};
 use axum::http::HeaderMap;
 use serde_json::{Map, Value, json};
@@ -13,32 +13,37 @@ use std::collections::BTreeMap;
 use vela_control::bundles::{boundaries, bundle_of};
 use vela_control::error::shards_moving;
 use vela_control::store::document;
-use vela_engine::admin::{Answer, MetricValues, Page, Request, TopicMetrics};
+use vela_engine::admin::{
+    AdminRequest, AdminResponse, MetricValues, TopicMetrics, TopicMetricsPage,
+};
 use vela_metadata::Table;
 
 /// Number of topics and subscriptions requested from a core per page.
 const PAGE: usize = 300;
 
-pub(crate) fn routes() -> Routes {
-    Routes::under("/admin/v2/broker-stats")
+pub(crate) fn routes() -> AuthorizedRoutes {
+    AuthorizedRoutes::under("/admin/v2/broker-stats")
         .route("/metrics", get(ManageBroker, namespaces))
         .route("/load-report", get(ManageBroker, load_report))
 }
 
 /// Calls `each` with every page of topic metrics from all cores. Returns false if a shard moved
 /// during the scan.
-pub(crate) async fn visit(api: &ApiState, mut each: impl FnMut(Page)) -> Result<bool, ApiError> {
+pub(crate) async fn visit(
+    api: &ApiState,
+    mut each: impl FnMut(TopicMetricsPage),
+) -> Result<bool, ApiError> {
     let scan = api.cores.scan();
     for core in api.cores.ids() {
         let mut from = None;
         loop {
-            let request = Request::Metrics {
+            let request = AdminRequest::Metrics {
                 from,
                 clients: false,
                 things: PAGE,
             };
             let mut page = match api.cores.ask_core(core, request).await? {
-                Answer::Metrics(page) => page,
+                AdminResponse::Metrics(page) => page,
                 other => return Err(unexpected(&other)),
             };
             from = page.next.take();
@@ -51,13 +56,16 @@ pub(crate) async fn visit(api: &ApiState, mut each: impl FnMut(Page)) -> Result<
     Ok(scan.is_complete())
 }
 
-type Sums = BTreeMap<String, MetricValues>;
+type MetricTotalsByGroup = BTreeMap<String, MetricValues>;
 
 /// Aggregates all pages of metrics with `add`. Also returns the scrape permit, which bounds the
 /// number of such aggregates in memory.
-async fn sums(api: &ApiState, add: impl Fn(&mut Sums, Page)) -> Result<(Sums, Scrape), ApiError> {
+async fn sums(
+    api: &ApiState,
+    add: impl Fn(&mut MetricTotalsByGroup, TopicMetricsPage),
+) -> Result<(MetricTotalsByGroup, ScrapePermit), ApiError> {
     let mut scrape = api.metrics.admit(api).await?;
-    let mut sums = Sums::new();
+    let mut sums = MetricTotalsByGroup::new();
     if !visit(api, |page| add(&mut sums, page)).await? {
         return Err(shards_moving().into());
     }
@@ -65,7 +73,7 @@ async fn sums(api: &ApiState, add: impl Fn(&mut Sums, Page)) -> Result<(Sums, Sc
     Ok((sums, scrape))
 }
 
-fn add_topic(sums: &mut Sums, group: String, topic: &TopicMetrics) {
+fn add_topic(sums: &mut MetricTotalsByGroup, group: String, topic: &TopicMetrics) {
     let sum = sums.entry(group).or_default();
     let subscriptions = topic.subscriptions.iter().map(|each| &each.values);
     topic
@@ -87,7 +95,7 @@ async fn namespaces(api: ApiState) -> ApiResult {
     answer::of(&api, sums.await?, |(sums, _)| namespaces_json(sums)).await
 }
 
-fn namespaces_json(sums: &Sums) -> Json<'_> {
+fn namespaces_json(sums: &MetricTotalsByGroup) -> LazyJson<'_> {
     let rows = sums.iter().map(|(namespace, sum)| {
         json!({
             "dimensions": { "namespace": namespace },
@@ -100,7 +108,7 @@ fn namespaces_json(sums: &Sums) -> Json<'_> {
             },
         })
     });
-    Json::array(rows)
+    LazyJson::array(rows)
 }
 
 fn rates(sum: &MetricValues) -> Map<String, Value> {
@@ -137,7 +145,9 @@ pub(crate) async fn all_boundaries(
 }
 
 /// Returns the metric totals of this broker's loaded topics, keyed by `tenant/namespace/bundle`.
-pub(crate) async fn bundles(api: &ApiState) -> Result<(Sums, Scrape), ApiError> {
+pub(crate) async fn bundles(
+    api: &ApiState,
+) -> Result<(MetricTotalsByGroup, ScrapePermit), ApiError> {
     let bounds = all_boundaries(api).await?;
     sums(api, |sums, page| {
         for topic in &page.topics {
@@ -184,9 +194,12 @@ async fn load_report(api: ApiState, headers: HeaderMap) -> ApiResult {
     extend(&mut report, rest);
     answer::of(&api, (bundles, scrape), |(bundles, _)| {
         let each = bundles.iter().map(|(name, sum)| (name, bundle_json(sum)));
-        Members::of(report)
-            .with("bundles", Json::array(bundles.keys().map(|it| json!(it))))
-            .with("lastStats", Json::object(each))
+        LazyJsonObject::of(report)
+            .with(
+                "bundles",
+                LazyJson::array(bundles.keys().map(|it| json!(it))),
+            )
+            .with("lastStats", LazyJson::object(each))
             .into()
     })
     .await

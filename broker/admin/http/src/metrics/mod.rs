@@ -16,12 +16,12 @@ mod snapshots;
 mod storage;
 mod text;
 
-use self::process::Process;
-use self::rows::{Exposed, collect_columns};
+use self::process::ProcessMetrics;
+use self::rows::{EnabledMetricLevels, collect_columns};
 use self::text::ScrapeBody;
-use crate::pool::{Permit, Pool};
+use crate::pool::{FairPermitPool, FairPoolPermit};
 use crate::response::{self, ApiError};
-use crate::{ApiResult, ApiState, CoreSample, MemorySample, Sample};
+use crate::{ApiResult, ApiState, BrokerStateSample, CoreSample, MemorySample};
 use axum::body::Body;
 use axum::http::header;
 use axum::response::IntoResponse;
@@ -31,19 +31,19 @@ use std::sync::OnceLock;
 use tokio::sync::Mutex;
 use vela_base::invariant;
 use vela_engine::discards::Discard;
-use vela_engine::lapses::Lapse;
+use vela_engine::lapses::DroppedGuarantee;
 use vela_limiter::{Charge, HoldCounts, Kind, Reason};
 
 /// Maximum number of concurrent scrapes, each of which holds the metrics of all topics. Further scrapes wait, and get 503 on timeout.
 const SCRAPES: u64 = 4;
 
 /// One of the [`SCRAPES`] permits, with the memory charge for the collected metrics.
-pub(crate) struct Scrape {
-    _permit: Permit,
+pub(crate) struct ScrapePermit {
+    _permit: FairPoolPermit,
     charge: Charge,
 }
 
-impl Scrape {
+impl ScrapePermit {
     pub(crate) fn charge(&mut self, bytes: usize) {
         self.charge.set(bytes as u64);
     }
@@ -52,7 +52,7 @@ impl Scrape {
 pub(super) async fn scrape(api: ApiState) -> ApiResult {
     let permit = api.metrics.admit(&api).await?;
     let settings = api.settings();
-    let exposed = Exposed {
+    let exposed = EnabledMetricLevels {
         topics: settings.expose_topic_level_metrics_in_prometheus,
         consumers: settings.expose_consumer_level_metrics_in_prometheus,
         producers: settings.expose_producer_level_metrics_in_prometheus,
@@ -75,9 +75,9 @@ pub(super) async fn scrape(api: ApiState) -> ApiResult {
 }
 
 /// Renders the storage and cluster metrics. Each scrape uses a new exporter, so shards that have moved away leave no stale series.
-async fn render_storage(api: &ApiState, sample: &Sample) -> String {
+async fn render_storage(api: &ApiState, sample: &BrokerStateSample) -> String {
     let cluster = match &api.peers {
-        Some(peers) => Some((peers.cluster.status().await, peers.cluster.now())),
+        Some(peers) => Some((peers.cluster.status().await, peers.cluster.current_map())),
         None => None,
     };
     let mistakes = crate::diagnosis::settings::findings(api).await.len();
@@ -121,11 +121,11 @@ async fn render_storage(api: &ApiState, sample: &Sample) -> String {
 }
 
 /// The Prometheus exporter, which each scrape updates from a snapshot of the broker's state.
-pub(super) struct Metrics {
+pub(super) struct MetricsExporter {
     recorder: PrometheusRecorder,
     handle: PrometheusHandle,
-    pub(super) process: Process,
-    scrapes: Pool,
+    pub(super) process: ProcessMetrics,
+    scrapes: FairPermitPool,
     /// One lock per core, held during a page request, so that concurrent scrapes do not pile up in one event loop iteration of that core.
     page_locks: OnceLock<Vec<Mutex<()>>>,
     /// The `cluster` label of Pulsar's metrics.
@@ -133,177 +133,177 @@ pub(super) struct Metrics {
 }
 
 /// The definition of a metric that is read from a state snapshot. The help text includes the unit.
-struct Metric<T> {
+struct SampledMetricSpec<T> {
     name: &'static str,
     help: &'static str,
     value: fn(&T) -> u64,
 }
 
-const GAUGES: &[Metric<CoreSample>] = &[
-    Metric {
+const GAUGES: &[SampledMetricSpec<CoreSample>] = &[
+    SampledMetricSpec {
         name: "vela_connections",
         help: "Open client connections, by core",
         value: |core| core.connections,
     },
-    Metric {
+    SampledMetricSpec {
         name: "vela_producers",
         help: "Open producers, by core",
         value: |core| core.engine.producers,
     },
-    Metric {
+    SampledMetricSpec {
         name: "vela_consumers",
         help: "Open consumers, by core",
         value: |core| core.engine.consumers,
     },
-    Metric {
+    SampledMetricSpec {
         name: "vela_output_pool_bytes",
         help: "Bytes of dispatched messages not yet written to sockets, by the core that owns their topics",
         value: |core| core.engine.output.0,
     },
-    Metric {
+    SampledMetricSpec {
         name: "vela_output_pool_limit_bytes",
         help: "The core's share of the memory for dispatched messages not yet written to sockets; it may borrow from other cores",
         value: |core| core.engine.output.1,
     },
-    Metric {
+    SampledMetricSpec {
         name: "vela_output_pool_waiting_consumers",
         help: "Consumers whose next delivery is waiting for output memory, by core",
         value: |core| core.engine.consumers_awaiting_output,
     },
-    Metric {
+    SampledMetricSpec {
         name: "vela_topics",
         help: "Topics, by the core that owns them",
         value: |core| core.engine.topics,
     },
-    Metric {
+    SampledMetricSpec {
         name: "vela_subscriptions",
         help: "Subscriptions, by the core that owns their topics",
         value: |core| core.engine.subscriptions,
     },
-    Metric {
+    SampledMetricSpec {
         name: "vela_core_mailbox_depth",
         help: "Batches of internal messages from other cores and from HTTP that are queued for the core",
         value: |core| core.mailbox_depth,
     },
-    Metric {
+    SampledMetricSpec {
         name: "vela_core_stalled",
         help: "1 while the core's event loop has been stalled for a second, else 0",
         value: |core| u64::from(core.stalled),
     },
 ];
 
-const COUNTERS: &[Metric<CoreSample>] = &[
-    Metric {
+const COUNTERS: &[SampledMetricSpec<CoreSample>] = &[
+    SampledMetricSpec {
         name: "vela_messages_in_total",
         help: "Messages published",
         value: |core| core.engine.counters.messages_in,
     },
-    Metric {
+    SampledMetricSpec {
         name: "vela_messages_out_total",
         help: "Messages dispatched to consumers",
         value: |core| core.engine.counters.messages_out,
     },
-    Metric {
+    SampledMetricSpec {
         name: "vela_bytes_in_total",
         help: "Bytes of messages published",
         value: |core| core.engine.counters.bytes_in,
     },
-    Metric {
+    SampledMetricSpec {
         name: "vela_bytes_out_total",
         help: "Bytes of messages dispatched to consumers",
         value: |core| core.engine.counters.bytes_out,
     },
-    Metric {
+    SampledMetricSpec {
         name: "vela_acks_total",
         help: "Message ids acknowledged",
         value: |core| core.engine.counters.acks,
     },
-    Metric {
+    SampledMetricSpec {
         name: "vela_messages_dropped_total",
         help: "Messages of non-persistent topics dropped because no consumer could receive them, or because their connection sent too many",
         value: |core| core.engine.counters.messages_dropped,
     },
-    Metric {
+    SampledMetricSpec {
         name: "vela_entries_hidden_total",
         help: "Entries that a subscription skipped because they are not messages (markers, unreadable metadata); the log names each",
         value: |core| core.engine.counters.entries_hidden,
     },
-    Metric {
+    SampledMetricSpec {
         name: "vela_segment_cleaning_read_bytes_total",
         help: "Bytes that sorts and merges have read",
         value: |core| core.engine.counters.cleaning_read_bytes,
     },
-    Metric {
+    SampledMetricSpec {
         name: "vela_segment_cleaning_moved_bytes_total",
         help: "Bytes that sorts and merges have written",
         value: |core| core.engine.counters.cleaning_moved_bytes,
     },
-    Metric {
+    SampledMetricSpec {
         name: "vela_merge_errors_total",
         help: "Sorts and merges that failed and are retried",
         value: |core| core.engine.counters.merge_errors,
     },
-    Metric {
+    SampledMetricSpec {
         name: "vela_cold_reads_total",
         help: "Searches and reads of sorted entries",
         value: |core| core.engine.counters.cold_reads,
     },
-    Metric {
+    SampledMetricSpec {
         name: "vela_topic_loads_total",
         help: "Idle topics that were loaded",
         value: |core| core.engine.counters.topic_loads,
     },
-    Metric {
+    SampledMetricSpec {
         name: "vela_publish_errors_total",
         help: "Publishes refused",
         value: |core| core.engine.counters.publish_errors,
     },
-    Metric {
+    SampledMetricSpec {
         name: "vela_producers_refused_total",
         help: "Producers refused because their shard cannot store messages",
         value: |core| core.engine.counters.producers_refused,
     },
-    Metric {
+    SampledMetricSpec {
         name: "vela_log_write_errors_total",
         help: "Times a log stopped writing, for any reason",
         value: |core| core.engine.counters.log_write_errors,
     },
-    Metric {
+    SampledMetricSpec {
         name: "vela_log_read_errors_total",
         help: "Reads of the log that failed and are retried",
         value: |core| core.engine.counters.log_read_errors,
     },
-    Metric {
+    SampledMetricSpec {
         name: "vela_damaged_blocks_total",
         help: "Blocks of stored entries that were found damaged when they were read",
         value: |core| core.engine.counters.damaged_blocks,
     },
-    Metric {
+    SampledMetricSpec {
         name: "vela_publish_rate_limit_times_total",
         help: "Times the publish rate of a topic throttled a connection",
         value: |core| core.engine.counters.topic_rate_holds,
     },
-    Metric {
+    SampledMetricSpec {
         name: "vela_connection_moves_total",
         help: "Connections that have moved to this core from another one",
         value: |core| core.engine.counters.connections_moved,
     },
-    Metric {
+    SampledMetricSpec {
         name: "vela_protocol_errors_total",
         help: "Connections closed because of what they sent",
         value: |core| core.engine.counters.protocol_errors,
     },
-    Metric {
+    SampledMetricSpec {
         name: "vela_unauthorized_total",
         help: "Commands refused and clients closed for lack of a permission",
         value: |core| core.engine.counters.unauthorized,
     },
-    Metric {
+    SampledMetricSpec {
         name: "vela_core_turns_total",
         help: "Turns (iterations) of the core's event loop",
         value: |core| core.turns,
     },
-    Metric {
+    SampledMetricSpec {
         name: "vela_core_stalls_total",
         help: "Times the core's event loop stalled for a second",
         value: |core| core.stalls,
@@ -311,86 +311,86 @@ const COUNTERS: &[Metric<CoreSample>] = &[
 ];
 
 /// Memory gauges. The gauges with Pulsar's names also get the `cluster` label.
-const MEMORY_GAUGES: &[Metric<MemorySample>] = &[
-    Metric {
+const MEMORY_GAUGES: &[SampledMetricSpec<MemorySample>] = &[
+    SampledMetricSpec {
         name: "vela_retained_bytes",
         help: "Receive buffer capacity that inbound frames keep allocated, bytes",
         value: |memory| memory.retained,
     },
-    Metric {
+    SampledMetricSpec {
         name: "pulsar_broker_publish_in_progress_buffer_memory_usage",
         help: "Receive buffer capacity that inbound frames keep allocated, bytes",
         value: |memory| memory.retained,
     },
-    Metric {
+    SampledMetricSpec {
         name: "pulsar_broker_publish_in_progress_buffer_memory_throttled",
         help: "1 while no connection is read because inbound frames retain too much memory",
         value: |memory| memory.throttled.into(),
     },
-    Metric {
+    SampledMetricSpec {
         name: "vela_memory_crowded",
         help: "1 while connections over their fair share of inbound memory are not read",
         value: |memory| memory.crowded.into(),
     },
-    Metric {
+    SampledMetricSpec {
         name: "vela_memory_auto_active",
         help: "1 while the inbound memory limiter is active in mode auto",
         value: |memory| memory.active.into(),
     },
-    Metric {
+    SampledMetricSpec {
         name: "vela_memory_limit_bytes",
         help: "Limit of retained inbound memory, bytes; 0: none",
         value: |memory| memory.limit,
     },
-    Metric {
+    SampledMetricSpec {
         name: "vela_buffer_memory_budget_bytes",
         help: "Memory for all buffers together, bytes; 0: not known",
         value: |memory| memory.budget,
     },
-    Metric {
+    SampledMetricSpec {
         name: "vela_memory_held_connections",
         help: "Connections that are not read because of memory",
         value: |memory| memory.held_connections,
     },
 ];
 
-const MEMORY_COUNTERS: &[Metric<MemorySample>] = &[
-    Metric {
+const MEMORY_COUNTERS: &[SampledMetricSpec<MemorySample>] = &[
+    SampledMetricSpec {
         name: "vela_memory_throttles_total",
         help: "Times reading was stopped because of inbound memory",
         value: |memory| memory.throttles,
     },
-    Metric {
+    SampledMetricSpec {
         name: "vela_memory_clears_total",
         help: "Times reading was allowed again",
         value: |memory| memory.clears,
     },
-    Metric {
+    SampledMetricSpec {
         name: "vela_memory_auto_activations_total",
         help: "Times the inbound memory limiter became active in mode auto",
         value: |memory| memory.activations,
     },
-    Metric {
+    SampledMetricSpec {
         name: "vela_memory_auto_stand_downs_total",
         help: "Times the inbound memory limiter became inactive in mode auto",
         value: |memory| memory.stand_downs,
     },
-    Metric {
+    SampledMetricSpec {
         name: "vela_frame_timeouts_total",
         help: "Connections closed because a frame made no progress",
         value: |memory| memory.frames_stood,
     },
-    Metric {
+    SampledMetricSpec {
         name: "vela_frame_evictions_total",
         help: "Connections closed because others waited for the memory of their slow frame",
         value: |memory| memory.frames_evicted,
     },
-    Metric {
+    SampledMetricSpec {
         name: "vela_frame_trickles_total",
         help: "Times a frame began to arrive only a few bytes at a time",
         value: |memory| memory.trickles,
     },
-    Metric {
+    SampledMetricSpec {
         name: "vela_frame_debts_total",
         help: "Frames admitted above their publish rate, and charged to it later, because there was no memory to buffer them",
         value: |memory| memory.debts,
@@ -412,13 +412,13 @@ const MISSING: &str = "vela_metrics_missing_cores";
 const VERSION: &str = "pulsar_version_info";
 
 /// Returns the throttling counters of each core.
-fn counts(sample: &Sample) -> impl Iterator<Item = &HoldCounts> {
+fn counts(sample: &BrokerStateSample) -> impl Iterator<Item = &HoldCounts> {
     sample.cores.iter().map(|core| &core.engine.counters.holds)
 }
 
 /// Returns the number of connections currently throttled for `reason`, over all cores. Throttling for memory is counted by the runtime, not
 /// by the engines.
-fn held(sample: &Sample, reason: Reason) -> u64 {
+fn held(sample: &BrokerStateSample, reason: Reason) -> u64 {
     if reason == Reason::Memory {
         return sample.memory.held_connections;
     }
@@ -426,7 +426,7 @@ fn held(sample: &Sample, reason: Reason) -> u64 {
 }
 
 /// Returns how often connections were throttled for `reason` and how often they were released, over all cores.
-fn holds(sample: &Sample, reason: Reason) -> (u64, u64) {
+fn holds(sample: &BrokerStateSample, reason: Reason) -> (u64, u64) {
     if reason == Reason::Memory {
         return (sample.memory.holds, sample.memory.releases);
     }
@@ -437,7 +437,7 @@ fn holds(sample: &Sample, reason: Reason) -> (u64, u64) {
 }
 
 /// Returns each value of Pulsar's operation label, with its count.
-fn operations(sample: &Sample) -> [(&'static str, u64); 4] {
+fn operations(sample: &BrokerStateSample) -> [(&'static str, u64); 4] {
     let memory = &sample.memory;
     // Pulsar counts a connection as throttled only if it has too many pending publish requests.
     let (throttled, unthrottled) = holds(sample, Reason::PendingRequests);
@@ -455,9 +455,9 @@ fn operations(sample: &Sample) -> [(&'static str, u64); 4] {
     ]
 }
 
-impl Metrics {
+impl MetricsExporter {
     /// Waits for one of the [`SCRAPES`] permits, for at most half of the request timeout.
-    pub(super) async fn admit(&self, api: &ApiState) -> Result<Scrape, ApiError> {
+    pub(super) async fn admit(&self, api: &ApiState) -> Result<ScrapePermit, ApiError> {
         let permit = self.scrapes.take(api.owner());
         let Ok(_permit) = tokio::time::timeout(api.cores.timeout / 2, permit).await else {
             let text = format!(
@@ -466,7 +466,7 @@ impl Metrics {
             return Err(response::unavailable(&text));
         };
         let charge = api.account.charge(Kind::Web, api.owner(), 0);
-        Ok(Scrape { _permit, charge })
+        Ok(ScrapePermit { _permit, charge })
     }
 
     pub(super) fn new(cluster: &str) -> Self {
@@ -521,15 +521,15 @@ impl Metrics {
         Self {
             recorder,
             handle,
-            process: Process::new(),
-            scrapes: Pool::new(SCRAPES),
+            process: ProcessMetrics::new(),
+            scrapes: FairPermitPool::new(SCRAPES),
             page_locks: OnceLock::new(),
             cluster: cluster.to_owned(),
         }
     }
 
     /// Renders the core and memory metrics. `missing` is the number of cores that did not report their topics.
-    fn render(&self, sample: &Sample, missing: u64) -> String {
+    fn render(&self, sample: &BrokerStateSample, missing: u64) -> String {
         with_local_recorder(&self.recorder, || {
             gauge!(MISSING).set(float(missing));
             let version = env!("CARGO_PKG_VERSION");
@@ -557,7 +557,7 @@ impl Metrics {
             }
             handshakes::record(sample);
             counter!(BROKEN).absolute(invariant::broken_total());
-            for &lapse in Lapse::ALL {
+            for &lapse in DroppedGuarantee::ALL {
                 let count = |core: &CoreSample| core.engine.counters.lapses.count(lapse);
                 counter!(LAPSES, "cause" => lapse.name())
                     .absolute(sample.cores.iter().map(count).sum());

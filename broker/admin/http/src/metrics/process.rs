@@ -2,7 +2,7 @@
 //! of Pulsar's load report. A value that the system does not report is omitted.
 
 use super::rows::with;
-use crate::{CoreSample, Sample};
+use crate::{BrokerStateSample, CoreSample};
 use rustix::time::{ClockId, clock_gettime};
 use std::fmt::{self, Write};
 use std::fs;
@@ -17,7 +17,7 @@ use vela_system::capacity;
 const WINDOW: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
-struct Network {
+struct NetworkInterfaceTotals {
     received_bytes: f64,
     sent_bytes: f64,
     interfaces: f64,
@@ -25,7 +25,7 @@ struct Network {
     megabits: f64,
 }
 
-impl Network {
+impl NetworkInterfaceTotals {
     /// Returns the total bandwidth of all interfaces in bits per second. `gigabits` overrides each
     /// interface's speed, or is 0 to use the reported speeds.
     fn bits(&self, gigabits: f64) -> f64 {
@@ -65,19 +65,19 @@ impl Network {
 }
 
 #[derive(Clone, Copy)]
-struct UsageSample {
+struct ProcessUsageSample {
     at: Instant,
     cpu_seconds: f64,
-    network: Network,
+    network: NetworkInterfaceTotals,
 }
 
-impl UsageSample {
+impl ProcessUsageSample {
     fn now() -> Self {
         let cpu = clock_gettime(ClockId::ProcessCPUTime);
         Self {
             at: Instant::now(),
             cpu_seconds: cpu.tv_sec as f64 + cpu.tv_nsec as f64 / 1e9,
-            network: Network::read(Path::new("/sys/class/net")),
+            network: NetworkInterfaceTotals::read(Path::new("/sys/class/net")),
         }
     }
 
@@ -97,23 +97,23 @@ impl UsageSample {
     }
 }
 
-pub(crate) struct Process {
+pub(crate) struct ProcessMetrics {
     started: Duration,
     /// The usage readings at the start of the current measurement window and of the next window.
-    readings: Mutex<[UsageSample; 2]>,
+    readings: Mutex<[ProcessUsageSample; 2]>,
 }
 
-impl Process {
+impl ProcessMetrics {
     pub(super) fn new() -> Self {
         Self {
             started: SystemTime::now()
                 .duration_since(UNIX_EPOCH)
                 .unwrap_or_default(),
-            readings: Mutex::new([UsageSample::now(); 2]),
+            readings: Mutex::new([ProcessUsageSample::now(); 2]),
         }
     }
 
-    fn window_start(&self, now: UsageSample) -> UsageSample {
+    fn window_start(&self, now: ProcessUsageSample) -> ProcessUsageSample {
         let mut readings = self.readings.lock().unwrap_or_else(PoisonError::into_inner);
         let [start, next] = &mut *readings;
         if now.at - next.at >= WINDOW {
@@ -126,7 +126,7 @@ impl Process {
         &self,
         out: &mut String,
         cluster: &str,
-        now: &UsageSample,
+        now: &ProcessUsageSample,
         resident: f64,
     ) -> fmt::Result {
         for (name, help, value) in [
@@ -157,14 +157,14 @@ impl Process {
     /// that the system does not report are 0.
     pub(crate) fn usage(
         &self,
-        sample: &Sample,
+        sample: &BrokerStateSample,
         settings: &Settings,
     ) -> [(&'static str, f64, f64); 5] {
         const MIB: f64 = 1_048_576.0;
-        let now = UsageSample::now();
+        let now = ProcessUsageSample::now();
         let before = self.window_start(now);
         let seconds = (now.at - before.at).as_secs_f64().max(f64::EPSILON);
-        let rate = |of: fn(&UsageSample) -> f64| (of(&now) - of(&before)).max(0.0) / seconds;
+        let rate = |of: fn(&ProcessUsageSample) -> f64| (of(&now) - of(&before)).max(0.0) / seconds;
         let cpus = std::thread::available_parallelism().map_or(0, usize::from) as f64;
         let kilobits = now
             .network
@@ -196,10 +196,10 @@ impl Process {
     pub(super) fn write(
         &self,
         out: &mut String,
-        sample: &Sample,
+        sample: &BrokerStateSample,
         settings: &Settings,
     ) -> fmt::Result {
-        let now = UsageSample::now();
+        let now = ProcessUsageSample::now();
         let cpus = std::thread::available_parallelism().map_or(0, usize::from) as f64;
         let gigabits = settings.load_balancer_override_broker_nic_speed_gbps;
         let [cpu, received, sent] = now.shares_since(&self.window_start(now), cpus, gigabits);
@@ -249,7 +249,7 @@ impl Process {
 }
 
 /// Writes Pulsar's metrics about binary protocol connections.
-fn write_connections(out: &mut String, labels: &str, sample: &Sample) -> fmt::Result {
+fn write_connections(out: &mut String, labels: &str, sample: &BrokerStateSample) -> fmt::Result {
     type Value = fn(&CoreSample) -> u64;
     let families: [(&str, &str, Value); 5] = [
         (
@@ -328,17 +328,17 @@ mod tests {
             }
         }
         fs::create_dir(class.path().join("eth0/device")).unwrap();
-        let before = UsageSample {
+        let before = ProcessUsageSample {
             at: Instant::now(),
             cpu_seconds: 1.0,
-            network: Network::default(),
+            network: NetworkInterfaceTotals::default(),
         };
         let shares = |gigabits| {
             let at = before.at + Duration::from_secs(2);
-            UsageSample {
+            ProcessUsageSample {
                 at,
                 cpu_seconds: 3.0,
-                network: Network::read(class.path()),
+                network: NetworkInterfaceTotals::read(class.path()),
             }
             .shares_since(&before, 4.0, gigabits)
         };

@@ -11,13 +11,13 @@ const ASSURED_BYTES: u64 = 2 << 20;
 const ROW_BYTES: usize = 64;
 
 /// The memory budget for the metric rows collected from one core.
-pub(super) struct Room {
+pub(super) struct ScrapeMemoryBudget {
     account: Account,
     bytes: u64,
     charge: Charge,
 }
 
-impl Room {
+impl ScrapeMemoryBudget {
     pub(super) fn new(account: &Account) -> Self {
         Self {
             account: account.clone(),

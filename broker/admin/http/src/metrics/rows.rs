@@ -1,8 +1,8 @@
 //! Collects the metrics of topics, subscriptions and clients from all cores, page by page.
 
-use super::columns::{Column, Sheet};
-use super::families::Level;
-use super::room::Room;
+use super::columns::{MetricFamilyColumn, MetricValueTable};
+use super::families::MetricLevel;
+use super::room::ScrapeMemoryBudget;
 use crate::{ApiState, wall_ms};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -10,7 +10,8 @@ use std::time::{Duration, Instant};
 use tokio::task::JoinSet;
 use vela_control::cores::ShardScan;
 use vela_engine::admin::{
-    Answer, ClientMetrics, CoreTotals, MetricValues, Request, TopicMetrics, Totals,
+    AdminRequest, AdminResponse, ClientMetrics, CoreTrafficTotals, MetricValues, TopicMetrics,
+    TrafficTotals,
 };
 use vela_engine::message::CoreId;
 use vela_engine::name::TopicName;
@@ -25,7 +26,7 @@ const WAIT_PER_ITEM_US: u128 = 6;
 
 /// The groups of metric series that the settings enable.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Exposed {
+pub(super) struct EnabledMetricLevels {
     /// Whether topics and subscriptions get their own series. Otherwise only namespace totals are
     /// exported.
     pub(super) topics: bool,
@@ -36,28 +37,28 @@ pub(super) struct Exposed {
 }
 
 /// The metric rows collected from one core.
-struct Rows {
+struct CoreMetricRows {
     cluster: Arc<str>,
-    exposed: Exposed,
+    exposed: EnabledMetricLevels,
     /// The current topic, for which more subscriptions may follow, and (next field) its labels.
     open: Option<(TopicName, MetricValues)>,
     labels: String,
     /// Whether the current topic gets its own rows.
     is_shown: bool,
-    room: Room,
+    room: ScrapeMemoryBudget,
     /// Metric totals by namespace.
     sums: BTreeMap<String, MetricValues>,
     /// The part of the namespace totals that comes from idle (unloaded) topics, and from topics
     /// whose rows were omitted for lack of memory.
     idle: BTreeMap<String, MetricValues>,
     /// The core's own counters.
-    totals: Totals,
-    topics: Sheet,
-    subscriptions: Sheet,
-    consumers: Sheet,
-    producers: Sheet,
-    coordinators: Sheet,
-    replication: Sheet,
+    totals: TrafficTotals,
+    topics: MetricValueTable,
+    subscriptions: MetricValueTable,
+    consumers: MetricValueTable,
+    producers: MetricValueTable,
+    coordinators: MetricValueTable,
+    replication: MetricValueTable,
 }
 
 /// Appends a label. The value comes from users, so it is escaped.
@@ -81,7 +82,12 @@ fn label(out: &mut String, name: &str, value: &str) {
 
 /// Appends the labels that identify a topic. A segment is labeled with its scalable topic's name
 /// and its segment id.
-fn topic_labels(out: &mut String, name: &TopicName, segment: Option<u64>, exposed: Exposed) {
+fn topic_labels(
+    out: &mut String,
+    name: &TopicName,
+    segment: Option<u64>,
+    exposed: EnabledMetricLevels,
+) {
     if let Some(id) = segment {
         label(out, "topic", &name.scalable());
         label(out, "segment", &id.to_string());
@@ -103,7 +109,12 @@ pub(super) fn with(labels: &str, name: &str, value: &str) -> String {
 
 /// Adds a row per producer or consumer. Client ids are unique only within a connection, so clients
 /// with the same name and id share a series, because Prometheus rejects duplicate series.
-fn clients(sheet: &mut Sheet, clients: &[ClientMetrics], labels: &str, [name, id]: [&str; 2]) {
+fn clients(
+    sheet: &mut MetricValueTable,
+    clients: &[ClientMetrics],
+    labels: &str,
+    [name, id]: [&str; 2],
+) {
     let mut series: BTreeMap<(&str, u64), MetricValues> = BTreeMap::new();
     for client in clients {
         let sum = series.entry((&client.name, client.id)).or_default();
@@ -118,14 +129,19 @@ fn clients(sheet: &mut Sheet, clients: &[ClientMetrics], labels: &str, [name, id
 }
 
 /// Adds a row for each remote cluster with which a topic, or a sum of topics, replicates messages.
-fn remote_clusters(sheet: &mut Sheet, labels: &str, of: &MetricValues) {
+fn remote_clusters(sheet: &mut MetricValueTable, labels: &str, of: &MetricValues) {
     for (cluster, values) in &of.replication {
         sheet.push(&with(labels, "remote_cluster", cluster), values);
     }
 }
 
-impl Rows {
-    fn new(cluster: Arc<str>, exposed: Exposed, room: Room, now_ms: u64) -> Self {
+impl CoreMetricRows {
+    fn new(
+        cluster: Arc<str>,
+        exposed: EnabledMetricLevels,
+        room: ScrapeMemoryBudget,
+        now_ms: u64,
+    ) -> Self {
         Self {
             cluster,
             exposed,
@@ -135,13 +151,13 @@ impl Rows {
             room,
             sums: BTreeMap::new(),
             idle: BTreeMap::new(),
-            totals: Totals::default(),
-            topics: Sheet::new(Level::Topic, now_ms),
-            subscriptions: Sheet::new(Level::Subscription, now_ms),
-            consumers: Sheet::new(Level::Consumer, now_ms),
-            producers: Sheet::new(Level::Producer, now_ms),
-            coordinators: Sheet::new(Level::Coordinator, now_ms),
-            replication: Sheet::new(Level::Replication, now_ms),
+            totals: TrafficTotals::default(),
+            topics: MetricValueTable::new(MetricLevel::Topic, now_ms),
+            subscriptions: MetricValueTable::new(MetricLevel::Subscription, now_ms),
+            consumers: MetricValueTable::new(MetricLevel::Consumer, now_ms),
+            producers: MetricValueTable::new(MetricLevel::Producer, now_ms),
+            coordinators: MetricValueTable::new(MetricLevel::Coordinator, now_ms),
+            replication: MetricValueTable::new(MetricLevel::Replication, now_ms),
         }
     }
 
@@ -217,13 +233,13 @@ impl Rows {
     }
 
     /// Finishes the rows after the last page.
-    fn finish(&mut self, totals: CoreTotals) {
+    fn finish(&mut self, totals: CoreTrafficTotals) {
         self.close();
         self.totals = totals.core;
         for sum in self.sums.values_mut() {
             // Replace the summed counters with the core's totals. Traffic counted after a topic was
             // visited is not in the sums.
-            sum.set_totals(Totals::default());
+            sum.set_totals(TrafficTotals::default());
         }
         for (namespace, totals) in totals.namespaces {
             self.sums.entry(namespace).or_default().set_totals(totals);
@@ -235,17 +251,17 @@ impl Rows {
 fn totals(
     cluster: &str,
     sums: &BTreeMap<String, MetricValues>,
-    counters: Totals,
-    exposed: Exposed,
+    counters: TrafficTotals,
+    exposed: EnabledMetricLevels,
     now_ms: u64,
-) -> [Sheet; 4] {
+) -> [MetricValueTable; 4] {
     let levels = [
-        Level::Broker,
-        Level::Namespace,
-        Level::Sum,
-        Level::Replication,
+        MetricLevel::Broker,
+        MetricLevel::Namespace,
+        MetricLevel::Sum,
+        MetricLevel::Replication,
     ];
-    let mut sheets = levels.map(|level| Sheet::new(level, now_ms));
+    let mut sheets = levels.map(|level| MetricValueTable::new(level, now_ms));
     let [broker, namespaces, for_topics, replication] = &mut sheets;
     let cluster = with("", "cluster", cluster);
     let mut all = MetricValues::default();
@@ -265,8 +281,13 @@ fn totals(
 
 /// Builds the series for idle (unloaded) topics. They have no `topic` label, and make sums over the
 /// per-topic series complete.
-fn of_idle(cluster: &str, sums: &BTreeMap<String, MetricValues>, now_ms: u64) -> [Sheet; 2] {
-    let mut sheets = [Level::Idle, Level::Replication].map(|level| Sheet::new(level, now_ms));
+fn of_idle(
+    cluster: &str,
+    sums: &BTreeMap<String, MetricValues>,
+    now_ms: u64,
+) -> [MetricValueTable; 2] {
+    let mut sheets = [MetricLevel::Idle, MetricLevel::Replication]
+        .map(|level| MetricValueTable::new(level, now_ms));
     let [topics, replication] = &mut sheets;
     let cluster = with("", "cluster", cluster);
     for (namespace, values) in sums {
@@ -281,9 +302,9 @@ fn of_idle(cluster: &str, sums: &BTreeMap<String, MetricValues>, now_ms: u64) ->
 /// that did not deliver all their pages in time; none of their series are included.
 pub(super) async fn collect_columns(
     api: &ApiState,
-    exposed: Exposed,
+    exposed: EnabledMetricLevels,
     stalled: &[bool],
-) -> (Vec<Column>, u64) {
+) -> (Vec<MetricFamilyColumn>, u64) {
     let now_ms = wall_ms();
     let (scan, mut running) = (api.cores.scan(), JoinSet::new());
     let mut missing = 0;
@@ -303,7 +324,7 @@ pub(super) async fn collect_columns(
         });
     }
     let (mut sheets, mut sums) = (Vec::new(), BTreeMap::<String, MetricValues>::new());
-    let (mut counters, mut idle) = (Totals::default(), sums.clone());
+    let (mut counters, mut idle) = (TrafficTotals::default(), sums.clone());
     // Keep the rows' memory charged while waiting for the other cores.
     let mut rooms = Vec::new();
     while let Some(done) = running.join_next().await {
@@ -336,7 +357,7 @@ pub(super) async fn collect_columns(
             sheets.extend(of_idle(&api.cluster, &idle, now_ms));
         }
     }
-    let columns = sheets.into_iter().flat_map(Sheet::into_columns);
+    let columns = sheets.into_iter().flat_map(MetricValueTable::into_columns);
     (columns.collect(), missing)
 }
 
@@ -344,11 +365,11 @@ async fn rows_of(
     api: &ApiState,
     scan: &ShardScan,
     core: CoreId,
-    exposed: Exposed,
+    exposed: EnabledMetricLevels,
     now_ms: u64,
-) -> Option<Rows> {
-    let room = Room::new(&api.account);
-    let mut rows = Rows::new(Arc::clone(&api.cluster), exposed, room, now_ms);
+) -> Option<CoreMetricRows> {
+    let room = ScrapeMemoryBudget::new(&api.account);
+    let mut rows = CoreMetricRows::new(Arc::clone(&api.cluster), exposed, room, now_ms);
     let clients = exposed.topics && (exposed.consumers || exposed.producers);
     let locks = || api.cores.ids().map(|_| ().into()).collect();
     let page_locks = api
@@ -358,13 +379,13 @@ async fn rows_of(
         .get(usize::from(core))?;
     let (mut from, mut things) = (None, PAGE_LEAST);
     loop {
-        let request = Request::Metrics {
+        let request = AdminRequest::Metrics {
             from,
             clients,
             things,
         };
         let (guard, sent) = (page_locks.lock().await, Instant::now());
-        let Ok(Answer::Metrics(page)) = api.cores.ask_core(core, request).await else {
+        let Ok(AdminResponse::Metrics(page)) = api.cores.ask_core(core, request).await else {
             return None;
         };
         drop(guard);
@@ -404,7 +425,7 @@ mod tests {
                 ..MetricValues::default()
             },
         });
-        let mut sheet = Sheet::new(Level::Consumer, 0);
+        let mut sheet = MetricValueTable::new(MetricLevel::Consumer, 0);
         clients(&mut sheet, &consumers, "", ["name", "id"]);
         let mut out = Vec::new();
         for mut column in sheet.into_columns() {

@@ -1,7 +1,7 @@
 //! Metrics of the disk, the shards and the metadata store.
 
 use super::float;
-use crate::{Sample, health};
+use crate::{BrokerStateSample, health};
 use metrics::{counter, describe_counter, describe_gauge, gauge};
 use vela_base::format::Format;
 use vela_engine::TableStats;
@@ -39,7 +39,7 @@ const TABLES: [TableGauge; 4] = [
 ];
 
 /// Records the storage metrics in the local recorder.
-pub(super) fn record(sample: &Sample) {
+pub(super) fn record(sample: &BrokerStateSample) {
     describe_gauge!(
         ROOM,
         "About how many more bytes can be published before the disk counts as full; 0 while publishes are refused"

@@ -1,8 +1,8 @@
 //! Formats metric series as Prometheus text, chunk by chunk as the client reads the response.
 
-use super::Scrape;
-use super::columns::Column;
-use super::families::Family;
+use super::ScrapePermit;
+use super::columns::MetricFamilyColumn;
+use super::families::MetricFamily;
 use axum::body::HttpBody;
 use bytes::Bytes;
 use hyper::body::Frame;
@@ -19,18 +19,24 @@ const CHUNK: usize = 64 << 10;
 pub(super) struct ScrapeBody {
     /// The preformatted text that is sent before the topic metrics.
     head: Option<String>,
-    columns: VecDeque<Column>,
+    columns: VecDeque<MetricFamilyColumn>,
     /// The family whose HELP and TYPE lines were written last.
     begun: &'static str,
     since: Instant,
     /// The total time since `since` that this thread has yielded to other threads.
     yielded: Duration,
-    _scrape: Scrape,
+    _scrape: ScrapePermit,
 }
 
 impl ScrapeBody {
-    pub(super) fn new(head: String, mut columns: Vec<Column>, mut scrape: Scrape) -> Self {
-        scrape.charge(head.len() + 2 * CHUNK + columns.iter().map(Column::bytes).sum::<usize>());
+    pub(super) fn new(
+        head: String,
+        mut columns: Vec<MetricFamilyColumn>,
+        mut scrape: ScrapePermit,
+    ) -> Self {
+        scrape.charge(
+            head.len() + 2 * CHUNK + columns.iter().map(MetricFamilyColumn::bytes).sum::<usize>(),
+        );
         columns.sort_by_key(|column| column.order);
         Self {
             head: Some(head),
@@ -86,7 +92,7 @@ impl HttpBody for ScrapeBody {
     }
 }
 
-fn begin(out: &mut Vec<u8>, family: &Family) {
+fn begin(out: &mut Vec<u8>, family: &MetricFamily) {
     let (name, help) = (family.name, family.help);
     let head = format!("# HELP {name} {help}\n# TYPE {name} gauge\n");
     out.extend_from_slice(head.as_bytes());

@@ -3,7 +3,7 @@
 
 use super::{METADATA_MAX, metadata_too_large, parse_metadata};
 use crate::ApiState;
-use crate::admission::Unread;
+use crate::admission::UnreadRequestBody;
 use crate::body::RequestBody;
 use crate::response::{self, ApiError};
 use axum::http::{HeaderMap, StatusCode, header};
@@ -13,7 +13,7 @@ use multer::{Field, Multipart};
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use vela_control::packages::{PackageMetadata, Upload};
+use vela_control::packages::{PackageMetadata, PackageUpload};
 
 /// Maximum bytes of a form other than the file. Larger forms get 400, because the parser would
 /// buffer a preamble or header of any length.
@@ -25,15 +25,19 @@ pub(super) fn overhead(api: &ApiState) -> u64 {
     OVERHEAD_MAX + 4 * api.settings().http_max_request_header_size
 }
 
-pub(super) struct Form {
+pub(super) struct PackageUploadForm {
     fields: Multipart<'static>,
     /// Bytes that the parser has consumed but not returned as file content.
     besides_file: Arc<AtomicU64>,
 }
 
-impl Form {
+impl PackageUploadForm {
     /// Starts parsing a form. Fails with 415 if the body has another content type.
-    pub(super) fn new(api: &ApiState, headers: &HeaderMap, body: Unread) -> Result<Self, ApiError> {
+    pub(super) fn new(
+        api: &ApiState,
+        headers: &HeaderMap,
+        body: UnreadRequestBody,
+    ) -> Result<Self, ApiError> {
         let kind = headers
             .get(header::CONTENT_TYPE)
             .and_then(|it| it.to_str().ok());
@@ -62,7 +66,7 @@ impl Form {
     pub(super) async fn store(
         mut self,
         api: &ApiState,
-        upload: &mut Upload,
+        upload: &mut PackageUpload,
     ) -> Result<PackageMetadata, ApiError> {
         let (mut has_file, mut metadata) = (false, None);
         let wrong_fields = || {
@@ -96,7 +100,7 @@ impl Form {
         &self,
         api: &ApiState,
         mut file: Field<'_>,
-        upload: &mut Upload,
+        upload: &mut PackageUpload,
     ) -> Result<(), ApiError> {
         let (size, mut buffer, mut has_ended) = (upload.part_bytes(), BytesMut::new(), false);
         loop {

@@ -2,14 +2,14 @@
 
 mod form;
 
-use self::form::Form;
-use crate::admission::{Unread, leased};
+use self::form::PackageUploadForm;
+use crate::admission::{UnreadRequestBody, leased};
 use crate::body::{self, RequestBody};
-use crate::given::Given;
-use crate::pool::{MemoryPool, Pool};
+use crate::given::RawJson;
+use crate::pool::{FairPermitPool, MemoryPool};
 use crate::response::{self, ApiError};
 use crate::routes::Operation::ManagePackages;
-use crate::routes::{Routes, get, post};
+use crate::routes::{AuthorizedRoutes, get, post};
 use crate::{ApiResult, ApiState};
 use axum::body::Body;
 use axum::extract::{FromRequestParts, Path};
@@ -21,7 +21,9 @@ use ring::rand::{SystemRandom, generate};
 use std::collections::HashMap;
 use std::sync::Arc;
 use vela_control::ControlError;
-use vela_control::packages::{self, Download, PART_BYTES, PackageMetadata, PackageName, Upload};
+use vela_control::packages::{
+    self, PART_BYTES, PackageDownload, PackageMetadata, PackageName, PackageUpload,
+};
 use vela_limiter::Account;
 
 /// Maximum length of a package name or version, in bytes. Longer values get 412.
@@ -38,23 +40,23 @@ const PARTS: u64 = 4;
 /// The resource pools for package uploads and downloads. Transfers are long-running, so they do not
 /// use the pools of other requests.
 #[derive(Clone)]
-pub(super) struct Transfers {
+pub(super) struct PackageTransferPools {
     memory: MemoryPool,
-    parts: Pool,
+    parts: FairPermitPool,
 }
 
-impl Transfers {
+impl PackageTransferPools {
     pub(super) fn new(account: &Account) -> Self {
         Self {
             memory: MemoryPool::new(account),
-            parts: Pool::new(PARTS),
+            parts: FairPermitPool::new(PARTS),
         }
     }
 }
 
-pub(super) fn routes() -> Routes {
+pub(super) fn routes() -> AuthorizedRoutes {
     let file = post(ManagePackages, upload).streamed();
-    Routes::under("/admin/v3/packages/{type}/{tenant}/{namespace}")
+    AuthorizedRoutes::under("/admin/v3/packages/{type}/{tenant}/{namespace}")
         .route("", get(ManagePackages, list))
         .route("/{package}", get(ManagePackages, list))
         .route(
@@ -83,7 +85,7 @@ impl FromRequestParts<ApiState> for PackageName {
             .await
             .map_err(|_| response::bare(StatusCode::BAD_REQUEST))?;
         let mut take = |part, is_valid: fn(&str) -> bool, rule: &str| match path.remove(part) {
-            Some(text) if !is_valid(&text) => Err(response::failed(&format!(
+            Some(text) if !is_valid(&text) => Err(response::precondition_failed(&format!(
                 "Invalid {part} {text:?}: {rule}"
             ))),
             text => Ok(text.unwrap_or_default()),
@@ -111,12 +113,12 @@ fn is_name(text: &str) -> bool {
     text.len() <= NAME_MAX && !matches!(text, "" | "." | "..") && !text.contains(is_reserved)
 }
 
-fn parse_metadata(json: Given<'_>) -> Result<PackageMetadata, ApiError> {
+fn parse_metadata(json: RawJson<'_>) -> Result<PackageMetadata, ApiError> {
     if json.is_null() {
         return Ok(PackageMetadata::default());
     }
     let fields = body::object(json, "The metadata of a package")?;
-    let text = |name: &str| match fields.get(name).map(Given::lenient_text) {
+    let text = |name: &str| match fields.get(name).map(RawJson::lenient_text) {
         Some(None) => Err(response::invalid(&format!("{name} must be a string"))),
         text => Ok(text.flatten().map(String::from)),
     };
@@ -162,20 +164,25 @@ async fn to_its_end(
     response::no_content(outcome.map_err(|error| response::internal(&error.to_string()))?)
 }
 
-async fn upload(api: ApiState, name: PackageName, headers: HeaderMap, body: Unread) -> ApiResult {
+async fn upload(
+    api: ApiState,
+    name: PackageName,
+    headers: HeaderMap,
+    body: UnreadRequestBody,
+) -> ApiResult {
     let lease = api
         .transfers
         .memory
         .reserve(api.owner(), TRANSFER_BYTES)
         .await?;
     let length = body.length().await;
-    let form = Form::new(&api, &headers, body)?;
+    let form = PackageUploadForm::new(&api, &headers, body)?;
     let id = generate(&SystemRandom::new())
         .map_err(|_| response::internal("the operating system's random number generator failed"))?;
     let id = u128::from_le_bytes(id.expose());
     to_its_end(async move {
         let _lease = lease;
-        let mut upload = Upload::begin(&api, name, id, length.unwrap_or(u64::MAX)).await?;
+        let mut upload = PackageUpload::begin(&api, name, id, length.unwrap_or(u64::MAX)).await?;
         let outcome = async {
             upload.check_size(length.unwrap_or(0).saturating_sub(form::overhead(&api)))?;
             let metadata = form.store(&api, &mut upload).await?;
@@ -197,7 +204,7 @@ async fn download(api: ApiState, name: PackageName) -> ApiResult {
         .reserve(api.owner(), TRANSFER_BYTES)
         .await?;
     let _place = api.transfers.parts.take(api.owner()).await;
-    let file = Download::open(&api, name).await?;
+    let file = PackageDownload::open(&api, name).await?;
     let headers = [
         (header::CONTENT_TYPE, "application/octet-stream".to_owned()),
         (header::CONTENT_LENGTH, file.bytes.to_string()),

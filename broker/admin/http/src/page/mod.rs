@@ -9,15 +9,15 @@ use crate::policies::levels;
 use crate::routes::Operation::{
     ManageBroker, ManagePolicies, ReadMessages, ReadTenant, ReadVersion,
 };
-use crate::routes::{Routes, get, post};
+use crate::routes::{AuthorizedRoutes, get, post};
 use crate::{ApiResult, ApiState, response};
 use serde_json::json;
-use vela_control::audit::Actor;
-use vela_engine::authorization::{Authorizer, Permissions, Resource};
+use vela_control::audit::AdminCaller;
+use vela_engine::authorization::{Authorizer, ProtectedResource, RolePermissions};
 use vela_metadata::Table;
 
-pub(super) fn routes() -> Routes {
-    Routes::under("/admin/v2")
+pub(super) fn routes() -> AuthorizedRoutes {
+    AuthorizedRoutes::under("/admin/v2")
         .route("/brokers/access", get(ReadVersion, access))
         .route(
             "/namespaces/{tenant}/{namespace}/policyLevels",
@@ -27,9 +27,9 @@ pub(super) fn routes() -> Routes {
         .merge(topic_routes("non-persistent"))
 }
 
-fn topic_routes(domain: &str) -> Routes {
+fn topic_routes(domain: &str) -> AuthorizedRoutes {
     let base = format!("/admin/v2/{domain}/{{tenant}}/{{namespace}}/{{topic}}");
-    Routes::under(&base)
+    AuthorizedRoutes::under(&base)
         .route("/policyLevels", get(ManagePolicies, levels::of_topic))
         .route(
             "/searchMessages",
@@ -43,18 +43,18 @@ fn topic_routes(domain: &str) -> Routes {
 
 /// Returns the caller's role, whether the role is a super user, and the tenants that it
 /// administers. The web UI uses this to choose its start page.
-async fn access(api: ApiState, actor: Actor) -> ApiResult {
+async fn access(api: ApiState, actor: AdminCaller) -> ApiResult {
     let tenants = api.store.list(Table::Tenant.all().into()).await?;
     let authorizer = Authorizer::of(&api.settings());
     let principal = actor.principal.as_ref();
-    let allows = |permissions: &Permissions, operation, tenant| {
-        let resource = Resource::namespace(tenant);
+    let allows = |permissions: &RolePermissions, operation, tenant| {
+        let resource = ProtectedResource::namespace(tenant);
         let check = |each: &Authorizer| each.check(permissions, principal, operation, resource);
         authorizer.as_ref().is_none_or(|each| check(each).is_ok())
     };
-    let is_super_user = allows(&Permissions::default(), ManageBroker, "");
+    let is_super_user = allows(&RolePermissions::default(), ManageBroker, "");
     let administered = tenants.iter().filter_map(|(key, stored)| {
-        let mut permissions = Permissions::default();
+        let mut permissions = RolePermissions::default();
         permissions.apply(key, Some(&stored.value));
         let tenant = Table::Tenant.name(key)?;
         allows(&permissions, ReadTenant, tenant).then_some(tenant)
@@ -75,7 +75,7 @@ async fn access(api: ApiState, actor: Actor) -> ApiResult {
     if let Some((peers, access)) = api.peers.as_ref().zip(access.as_object_mut()) {
         access.insert(
             "broker".into(),
-            crate::cluster::own_name(&peers.cluster.now()).into(),
+            crate::cluster::own_name(&peers.cluster.current_map()).into(),
         );
     }
     Ok(response::value(&access))

@@ -4,7 +4,7 @@ use crate::response::{ApiError, no_content};
 use crate::target::TopicTarget;
 use crate::{ApiResult, ApiState};
 use vela_control::policies;
-use vela_metadata::Document;
+use vela_metadata::JsonDocument;
 use vela_metadata::policy::topic::PolicyScope;
 use vela_metadata::policy::{PolicyError, PolicySources};
 
@@ -14,7 +14,7 @@ pub(super) async fn change_namespace(
     api: &ApiState,
     name: &str,
     absent: &str,
-    change: impl Fn(&mut Document) -> Result<(), PolicyError>,
+    change: impl Fn(&mut JsonDocument) -> Result<(), PolicyError>,
 ) -> ApiResult {
     no_content(
         policies::change_namespace(api, name, absent, |it| change(it).map_err(ApiError::from))
@@ -26,7 +26,7 @@ pub(super) async fn change_topic(
     api: &ApiState,
     target: &TopicTarget,
     scope: PolicyScope,
-    change: impl Fn(&mut Document, &PolicySources<'_>) -> Result<(), PolicyError>,
+    change: impl Fn(&mut JsonDocument, &PolicySources<'_>) -> Result<(), PolicyError>,
 ) -> ApiResult {
     let changed = policies::change_topic(api, &target.name, scope, |own, sources| {
         change(own, sources).map_err(ApiError::from)

@@ -1,7 +1,7 @@
 //! The routes for the replication clusters of namespaces and topics.
 
 use crate::body::{self, RequestBody};
-use crate::params::Params;
+use crate::params::QueryParams;
 use crate::response::{self, ok};
 use crate::target::NamespacePath;
 use crate::{ApiResult, ApiState};
@@ -14,7 +14,7 @@ use vela_engine::metadata::cluster_list::OF_NAMESPACE;
 pub(super) async fn replication(
     api: ApiState,
     Path((tenant, name)): NamespacePath,
-    params: Params,
+    params: QueryParams,
 ) -> ApiResult {
     let stored = api.store.policies(&tenant, &name).await?;
     if params.flag("incarnation") {

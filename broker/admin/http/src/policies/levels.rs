@@ -8,14 +8,14 @@ use axum::extract::Path;
 use axum::response::Response;
 use serde_json::{Value, json};
 use vela_control::policies::topic_policies;
-use vela_metadata::Document;
+use vela_metadata::JsonDocument;
 use vela_metadata::policy::topic::PolicyScope;
-use vela_metadata::policy::{Policy, PolicyLevel, PolicySources};
+use vela_metadata::policy::{PolicyDefinition, PolicyLevel, PolicySources};
 
 pub(crate) async fn of_namespace(api: ApiState, Path((tenant, name)): NamespacePath) -> ApiResult {
     Ok(levels(&PolicySources {
         namespace: &api.store.policies(&tenant, &name).await?,
-        topic: &Document::new(),
+        topic: &JsonDocument::new(),
         settings: &api.settings(),
     }))
 }
@@ -28,10 +28,10 @@ pub(crate) async fn of_topic(api: ApiState, target: TopicTarget) -> ApiResult {
 /// Responds with `{"topic":...,"namespace":...,"broker":...}` for each topic policy, and for each
 /// namespace-only policy whose value is an object.
 fn levels(sources: &PolicySources<'_>) -> Response {
-    let of_namespaces = Policy::all(PolicyLevel::Namespace).filter(|(policy, _)| {
+    let of_namespaces = PolicyDefinition::all(PolicyLevel::Namespace).filter(|(policy, _)| {
         policy.name(PolicyLevel::Topic).is_empty() && policy.members().is_some()
     });
-    let policies = Policy::all(PolicyLevel::Topic)
+    let policies = PolicyDefinition::all(PolicyLevel::Topic)
         .chain(of_namespaces)
         .map(|(policy, place)| {
             let levels =

@@ -15,25 +15,26 @@ use self::clusters::*;
 use self::properties::*;
 use self::quotas::{quotas, remove_quota, set_quota};
 use crate::ApiState;
-use crate::params::Params;
+use crate::params::QueryParams;
 use crate::response::{self, ApiError};
 use crate::routes::Operation::{ManagePolicies, ManageProperties};
-use crate::routes::{Routes, delete, get, post, put};
+use crate::routes::{AuthorizedRoutes, delete, get, post, put};
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use serde_json::Value;
 use vela_engine::name::TopicName;
-use vela_metadata::Document;
+use vela_metadata::JsonDocument;
 use vela_metadata::policy::topic::PolicyScope;
 use vela_metadata::policy::{
-    OFFLOAD, Policy, PolicyLevel, PolicyPlace, PolicySources, UnsetAnswer,
+    OFFLOAD, PolicyDefinition, PolicyLevel, PolicyRouteAndField, PolicySources, UnsetPolicyResponse,
 };
 
 const BASE: &str = "/admin/v2/namespaces/{tenant}/{namespace}";
 
-pub(super) fn routes() -> Routes {
-    let mut router = Routes::under(BASE);
-    for (policy, place) in Policy::all(PolicyLevel::Namespace).filter(|it| it.1.is_routed) {
+pub(super) fn routes() -> AuthorizedRoutes {
+    let mut router = AuthorizedRoutes::under(BASE);
+    for (policy, place) in PolicyDefinition::all(PolicyLevel::Namespace).filter(|it| it.1.is_routed)
+    {
         let path = format!("/{}", place.name);
         router = router.route(&path, namespace::methods(policy, place));
     }
@@ -80,18 +81,25 @@ pub(super) fn routes() -> Routes {
 
 /// Builds the response to a GET of a policy. For an unset policy, the response depends on the
 /// policy, as in Pulsar.
-fn answer(api: &ApiState, policy: &Policy, place: &PolicyPlace, value: Option<&Value>) -> Response {
+fn answer(
+    api: &ApiState,
+    policy: &PolicyDefinition,
+    place: &PolicyRouteAndField,
+    value: Option<&Value>,
+) -> Response {
     match (value, place.unset) {
         (Some(value), _) => response::value(value),
-        (None, UnsetAnswer::Empty) => StatusCode::OK.into_response(),
-        (None, UnsetAnswer::Nothing) => StatusCode::NO_CONTENT.into_response(),
-        (None, UnsetAnswer::Json(text)) => response::text(text.to_owned()),
-        (None, UnsetAnswer::Setting) => response::value(&policy.default(&api.settings()).into()),
+        (None, UnsetPolicyResponse::Empty) => StatusCode::OK.into_response(),
+        (None, UnsetPolicyResponse::Nothing) => StatusCode::NO_CONTENT.into_response(),
+        (None, UnsetPolicyResponse::Json(text)) => response::text(text.to_owned()),
+        (None, UnsetPolicyResponse::Setting) => {
+            response::value(&policy.default(&api.settings()).into())
+        }
     }
 }
 
 /// Returns whether a request addresses a topic's local or global policies.
-fn scope_of(policy: &Policy, params: &Params) -> PolicyScope {
+fn scope_of(policy: &PolicyDefinition, params: &QueryParams) -> PolicyScope {
     match policy.has_global_form && params.flag("isGlobal") {
         true => PolicyScope::Global,
         false => PolicyScope::Local,
@@ -103,7 +111,7 @@ fn scope_of(policy: &Policy, params: &Params) -> PolicyScope {
 async fn with_sources<T>(
     api: &ApiState,
     topic: &TopicName,
-    own: &Document,
+    own: &JsonDocument,
     read: impl FnOnce(&PolicySources<'_>) -> T,
 ) -> Result<T, ApiError> {
     Ok(read(&PolicySources {

@@ -3,24 +3,27 @@
 use super::answer;
 use super::change::change_namespace;
 use crate::body::{self, RequestBody};
-use crate::params::Params;
+use crate::params::QueryParams;
 use crate::partitioned::check_default_partitions;
 use crate::routes::Operation::{ManageBroker, ManagePolicies, SetDelayedDelivery};
-use crate::routes::{Methods, get};
+use crate::routes::{MethodHandlers, get};
 use crate::target::NamespacePath;
 use crate::{ApiResult, ApiState, response};
 use axum::extract::Path;
 use axum::http::StatusCode;
 use axum::response::IntoResponse;
 use serde_json::Value;
-use vela_control::audit::Actor;
+use vela_control::audit::AdminCaller;
 use vela_control::policies::warn_if_inert;
 use vela_control::store::NO_NAMESPACE;
-use vela_metadata::Document;
+use vela_metadata::JsonDocument;
 use vela_metadata::policy::PolicyLevel::Namespace;
-use vela_metadata::policy::{self, Policy, PolicyPlace, namespace};
+use vela_metadata::policy::{self, PolicyDefinition, PolicyRouteAndField, namespace};
 
-pub(super) fn methods(policy: &'static Policy, place: &'static PolicyPlace) -> Methods {
+pub(super) fn methods(
+    policy: &'static PolicyDefinition,
+    place: &'static PolicyRouteAndField,
+) -> MethodHandlers {
     let (read, change) = match () {
         () if policy.is(&policy::DELAYED) => (ManagePolicies, SetDelayedDelivery),
         () if policy.is(&policy::BOOKIE_AFFINITY) => (ManageBroker, ManageBroker),
@@ -41,11 +44,11 @@ pub(super) fn methods(policy: &'static Policy, place: &'static PolicyPlace) -> M
 }
 
 async fn show(
-    policy: &Policy,
-    place: &PolicyPlace,
+    policy: &PolicyDefinition,
+    place: &PolicyRouteAndField,
     api: ApiState,
     Path((tenant, name)): NamespacePath,
-    params: Params,
+    params: QueryParams,
 ) -> ApiResult {
     let stored = api.store.policies(&tenant, &name).await?;
     let own = policy.stored(Namespace, &stored, &api.cluster);
@@ -55,11 +58,11 @@ async fn show(
 }
 
 async fn set(
-    policy: &Policy,
+    policy: &PolicyDefinition,
     api: ApiState,
-    actor: Actor,
+    actor: AdminCaller,
     Path((tenant, name)): NamespacePath,
-    params: Params,
+    params: QueryParams,
     body: RequestBody,
 ) -> ApiResult {
     let name = format!("{tenant}/{name}");
@@ -89,7 +92,7 @@ async fn set(
 }
 
 pub(super) async fn remove(
-    policy: &Policy,
+    policy: &PolicyDefinition,
     api: ApiState,
     Path((tenant, name)): NamespacePath,
 ) -> ApiResult {
@@ -102,19 +105,22 @@ pub(super) async fn remove(
 /// Handles DELETE of a policy that cannot be removed. As in Pulsar, the policy name is interpreted
 /// as an invalid bundle range.
 async fn no_bundle(name: &str) -> ApiResult {
-    Err(response::failed(&format!("Invalid bundle range: {name}")))
+    Err(response::precondition_failed(&format!(
+        "Invalid bundle range: {name}"
+    )))
 }
 
 pub(super) async fn store(
     api: &ApiState,
     name: &str,
-    policy: &Policy,
+    policy: &PolicyDefinition,
     value: Option<&Value>,
 ) -> ApiResult {
     let absent = match policy.is(&policy::RETENTION) {
         true => "Namespace policies does not exist",
         false => NO_NAMESPACE,
     };
-    let set = |stored: &mut Document| namespace::set(stored, policy, &api.cluster, value.cloned());
+    let set =
+        |stored: &mut JsonDocument| namespace::set(stored, policy, &api.cluster, value.cloned());
     change_namespace(api, name, absent, set).await
 }

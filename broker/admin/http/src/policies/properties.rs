@@ -8,14 +8,14 @@ use axum::extract::Path;
 use serde_json::Value;
 use vela_control::policies::warn_of_no_effect;
 use vela_control::store::NO_NAMESPACE;
-use vela_metadata::{Document, set_field};
+use vela_metadata::{JsonDocument, set_field};
 
 const PROPERTIES: &str = "properties";
 
-fn take(stored: &mut Document) -> Document {
+fn take(stored: &mut JsonDocument) -> JsonDocument {
     match stored.remove(PROPERTIES) {
         Some(Value::Object(properties)) => properties,
-        _ => Document::new(),
+        _ => JsonDocument::new(),
     }
 }
 
@@ -23,9 +23,9 @@ async fn change_properties(
     api: &ApiState,
     tenant: &str,
     name: &str,
-    change: impl Fn(&mut Document),
+    change: impl Fn(&mut JsonDocument),
 ) -> ApiResult {
-    let change = |stored: &mut Document| {
+    let change = |stored: &mut JsonDocument| {
         let mut properties = take(stored);
         change(&mut properties);
         stored.insert(PROPERTIES.into(), Value::Object(properties));
@@ -46,7 +46,7 @@ pub(super) async fn set_properties(
 ) -> ApiResult {
     let body = body.json()?;
     let given = body::string_map(body)?;
-    let change = |properties: &mut Document| {
+    let change = |properties: &mut JsonDocument| {
         let given = given.iter();
         properties.extend(given.map(|(key, value)| (key.clone(), Value::from(value.as_str()))));
     };
@@ -57,7 +57,7 @@ pub(super) async fn remove_properties(
     api: ApiState,
     Path((tenant, name)): NamespacePath,
 ) -> ApiResult {
-    change_properties(&api, &tenant, &name, Document::clear).await
+    change_properties(&api, &tenant, &name, JsonDocument::clear).await
 }
 
 pub(super) async fn property(
@@ -72,7 +72,7 @@ pub(super) async fn set_property(
     api: ApiState,
     Path((tenant, name, key, value)): Path<(String, String, String, String)>,
 ) -> ApiResult {
-    let change = |properties: &mut Document| {
+    let change = |properties: &mut JsonDocument| {
         properties.insert(key.clone(), Value::from(value.as_str()));
     };
     change_properties(&api, &tenant, &name, change).await
@@ -84,7 +84,7 @@ pub(super) async fn remove_property(
     Path((tenant, name, key)): Path<(String, String, String)>,
 ) -> ApiResult {
     let before = take(&mut api.store.policies(&tenant, &name).await?);
-    let change = |properties: &mut Document| {
+    let change = |properties: &mut JsonDocument| {
         properties.remove(&key);
     };
     change_properties(&api, &tenant, &name, change).await?;
@@ -110,7 +110,7 @@ pub(super) async fn set_affinity(
 ) -> ApiResult {
     let text = body.short_text(AFFINITY_MAX).unwrap_or_default();
     if text.trim().is_empty() {
-        return Err(response::failed(
+        return Err(response::precondition_failed(
             "anti-affinity-group can't be empty or longer than 4096 bytes",
         ));
     }
@@ -132,7 +132,7 @@ pub(super) async fn remove_affinity(
 }
 
 async fn store_affinity(api: &ApiState, name: &str, group: Option<&str>) -> ApiResult {
-    let change = |stored: &mut Document| {
+    let change = |stored: &mut JsonDocument| {
         set_field(stored, AFFINITY, group.map(Value::from));
         Ok(())
     };

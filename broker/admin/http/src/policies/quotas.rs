@@ -3,7 +3,7 @@
 
 use super::{namespace, scope_of, topic, with_sources};
 use crate::body::{self, RequestBody};
-use crate::params::Params;
+use crate::params::QueryParams;
 use crate::response::{self, ApiError};
 use crate::target::{NamespacePath, TopicTarget};
 use crate::{ApiResult, ApiState};
@@ -14,9 +14,9 @@ use serde_json::Value;
 use std::borrow::Cow;
 use vela_control::policies::topic_policies;
 use vela_metadata::policy::PolicyLevel::{Broker, Namespace, Topic};
-use vela_metadata::policy::{Policy, QUOTAS, SIZE_QUOTA};
+use vela_metadata::policy::{PolicyDefinition, QUOTAS, SIZE_QUOTA};
 
-fn quota_of(params: &Params) -> Result<&'static Policy, ApiError> {
+fn quota_of(params: &QueryParams) -> Result<&'static PolicyDefinition, ApiError> {
     let Some(wanted) = params.get("backlogQuotaType") else {
         return Ok(&SIZE_QUOTA);
     };
@@ -24,8 +24,8 @@ fn quota_of(params: &Params) -> Result<&'static Policy, ApiError> {
     known.ok_or_else(|| response::bare(StatusCode::NOT_FOUND).into())
 }
 
-fn by_type<'a>(value: impl Fn(&Policy) -> Option<Cow<'a, Value>>) -> Response {
-    let entry = |quota: &Policy| Some((quota.name(Topic), value(quota)?.into_owned()));
+fn by_type<'a>(value: impl Fn(&PolicyDefinition) -> Option<Cow<'a, Value>>) -> Response {
+    let entry = |quota: &PolicyDefinition| Some((quota.name(Topic), value(quota)?.into_owned()));
     response::value(&QUOTAS.into_iter().filter_map(entry).collect())
 }
 
@@ -37,7 +37,7 @@ pub(super) async fn quotas(api: ApiState, Path((tenant, name)): NamespacePath) -
 pub(super) async fn set_quota(
     api: ApiState,
     Path((tenant, name)): NamespacePath,
-    params: Params,
+    params: QueryParams,
     body: RequestBody,
 ) -> ApiResult {
     let (quota, body) = (quota_of(&params)?, body.json()?);
@@ -48,12 +48,20 @@ pub(super) async fn set_quota(
     namespace::store(&api, &name, quota, value.as_ref()).await
 }
 
-pub(super) async fn remove_quota(api: ApiState, path: NamespacePath, params: Params) -> ApiResult {
+pub(super) async fn remove_quota(
+    api: ApiState,
+    path: NamespacePath,
+    params: QueryParams,
+) -> ApiResult {
     let quota = quota_of(&params)?;
     namespace::remove(quota, api, path).await
 }
 
-pub(super) async fn topic_quotas(api: ApiState, target: TopicTarget, params: Params) -> ApiResult {
+pub(super) async fn topic_quotas(
+    api: ApiState,
+    target: TopicTarget,
+    params: QueryParams,
+) -> ApiResult {
     let scope = scope_of(&SIZE_QUOTA, &params);
     let (document, _) = topic_policies(&api, &target.name).await?;
     if !params.flag("applied") {
@@ -72,7 +80,7 @@ pub(super) async fn topic_quotas(api: ApiState, target: TopicTarget, params: Par
 pub(super) async fn set_topic_quota(
     api: ApiState,
     target: TopicTarget,
-    params: Params,
+    params: QueryParams,
     body: RequestBody,
 ) -> ApiResult {
     let (quota, body) = (quota_of(&params)?, body.json()?);
@@ -85,7 +93,7 @@ pub(super) async fn set_topic_quota(
 pub(super) async fn remove_topic_quota(
     api: ApiState,
     target: TopicTarget,
-    params: Params,
+    params: QueryParams,
 ) -> ApiResult {
     let quota = quota_of(&params)?;
     topic::store(quota, api, target, params, None).await

@@ -4,8 +4,8 @@
 use super::change::change_topic;
 use super::{scope_of, with_sources};
 use crate::body::{self, RequestBody};
-use crate::params::Params;
-use crate::routes::{Methods, Operation, get};
+use crate::params::QueryParams;
+use crate::routes::{MethodHandlers, Operation, get};
 use crate::target::TopicTarget;
 use crate::{ApiResult, ApiState, response};
 use serde_json::{Value, json};
@@ -15,7 +15,7 @@ use vela_metadata::policy::SUBSCRIPTION_RATE as RATE;
 use vela_metadata::policy::topic::SUBSCRIPTION_RATES as RATES;
 use vela_metadata::set_member;
 
-pub(super) fn methods() -> Methods {
+pub(super) fn methods() -> MethodHandlers {
     let operation = Operation::ManagePolicies;
     get(operation, show)
         .post(operation, set)
@@ -24,14 +24,14 @@ pub(super) fn methods() -> Methods {
         })
 }
 
-async fn show(api: ApiState, target: TopicTarget, params: Params) -> ApiResult {
+async fn show(api: ApiState, target: TopicTarget, params: QueryParams) -> ApiResult {
     let (scope, applied) = (scope_of(&RATE, &params), params.flag("applied"));
     let (document, _) = topic_policies(&api, &target.name).await?;
     let own = match applied {
         true => scope.applied(document),
         false => scope.stored(document),
     };
-    let name = target.part("subscription");
+    let name = target.path_param("subscription");
     let rate = match own.get(RATES).and_then(|rates| rates.get(name)) {
         None if applied => {
             with_sources(&api, &target.name, &own, |it| {
@@ -44,7 +44,12 @@ async fn show(api: ApiState, target: TopicTarget, params: Params) -> ApiResult {
     Ok(response::value(&rate))
 }
 
-async fn set(api: ApiState, target: TopicTarget, params: Params, body: RequestBody) -> ApiResult {
+async fn set(
+    api: ApiState,
+    target: TopicTarget,
+    params: QueryParams,
+    body: RequestBody,
+) -> ApiResult {
     let rate = body::policy(body.json()?, &RATE, Topic, target.name.as_str())?;
     store(api, target, params, rate).await
 }
@@ -52,11 +57,11 @@ async fn set(api: ApiState, target: TopicTarget, params: Params, body: RequestBo
 async fn store(
     api: ApiState,
     target: TopicTarget,
-    params: Params,
+    params: QueryParams,
     rate: Option<Value>,
 ) -> ApiResult {
     change_topic(&api, &target, scope_of(&RATE, &params), |own, _| {
-        set_member(own, RATES, target.part("subscription"), rate.clone());
+        set_member(own, RATES, target.path_param("subscription"), rate.clone());
         Ok(())
     })
     .await

@@ -4,9 +4,9 @@ use super::change::{change_topic, remove_all};
 use super::quotas::{remove_topic_quota, set_topic_quota, topic_quotas};
 use super::{answer, scope_of, subscription, with_sources};
 use crate::body::{self, RequestBody};
-use crate::params::Params;
+use crate::params::QueryParams;
 use crate::response::no_content;
-use crate::routes::{Methods, Operation, Routes, delete, get, post};
+use crate::routes::{AuthorizedRoutes, MethodHandlers, Operation, delete, get, post};
 use crate::target::TopicTarget;
 use crate::{ApiResult, ApiState};
 use axum::http::StatusCode;
@@ -16,11 +16,11 @@ use vela_control::geo::list_changes;
 use vela_control::policies::{topic_policies, warn_if_inert};
 use vela_metadata::policy::PolicyLevel::Topic;
 use vela_metadata::policy::topic::{self, GLOBAL, PolicyScope};
-use vela_metadata::policy::{self, Policy, PolicyPlace};
+use vela_metadata::policy::{self, PolicyDefinition, PolicyRouteAndField};
 
-pub(crate) fn routes(base: &str) -> Routes {
+pub(crate) fn routes(base: &str) -> AuthorizedRoutes {
     let operation = Operation::ManagePolicies;
-    let mut router = Routes::under(&format!("{base}/{{topic}}"))
+    let mut router = AuthorizedRoutes::under(&format!("{base}/{{topic}}"))
         .route("/policies", delete(operation, remove_all))
         .route("/backlogQuotaMap", get(operation, topic_quotas))
         .route(
@@ -28,15 +28,18 @@ pub(crate) fn routes(base: &str) -> Routes {
             post(operation, set_topic_quota).delete(operation, remove_topic_quota),
         )
         .route("/{subscription}/dispatchRate", subscription::methods());
-    for (policy, place) in Policy::all(Topic).filter(|(_, place)| place.is_routed) {
+    for (policy, place) in PolicyDefinition::all(Topic).filter(|(_, place)| place.is_routed) {
         router = router.route(&format!("/{}", place.name), methods(policy, place));
     }
     router
 }
 
-fn methods(policy: &'static Policy, place: &'static PolicyPlace) -> Methods {
+fn methods(
+    policy: &'static PolicyDefinition,
+    place: &'static PolicyRouteAndField,
+) -> MethodHandlers {
     let show = move |api, target, params| show(policy, place, api, target, params);
-    let set = move |api: ApiState, target: TopicTarget, params: Params, body: RequestBody| async move {
+    let set = move |api: ApiState, target: TopicTarget, params: QueryParams, body: RequestBody| async move {
         let topic = target.name.as_str();
         let value = if policy.is(&policy::TTL) || policy.is(&policy::EXPIRATION) {
             policy.parse(Topic, topic, params.get(place.name).into())?
@@ -64,11 +67,11 @@ fn methods(policy: &'static Policy, place: &'static PolicyPlace) -> Methods {
 }
 
 async fn show(
-    policy: &Policy,
-    place: &PolicyPlace,
+    policy: &PolicyDefinition,
+    place: &PolicyRouteAndField,
     api: ApiState,
     target: TopicTarget,
-    params: Params,
+    params: QueryParams,
 ) -> ApiResult {
     let scope = scope_of(policy, &params);
     let (document, version) = topic_policies(&api, &target.name).await?;
@@ -92,10 +95,10 @@ async fn show(
 }
 
 pub(super) async fn store(
-    policy: &Policy,
+    policy: &PolicyDefinition,
     api: ApiState,
     target: TopicTarget,
-    params: Params,
+    params: QueryParams,
     value: Option<Value>,
 ) -> ApiResult {
     let scope = scope_of(policy, &params);

@@ -6,20 +6,20 @@ mod stats;
 
 mod subscriptions;
 
-pub(super) use self::progress::Progress;
+pub(super) use self::progress::ScalableSubscriptionProgress;
 
 use crate::body::{self, RequestBody};
-use crate::params::{Params, decode};
+use crate::params::{QueryParams, decode};
 use crate::response::{self, ApiError, no_content};
 use crate::routes::Operation::{ListTopics, Lookup, MaintainTopic, ManageTopics};
-use crate::routes::{Routes, get, post};
+use crate::routes::{AuthorizedRoutes, get, post};
 use crate::target::{NamespaceTarget, TopicTarget};
 use crate::{ApiResult, ApiState, answer, permissions};
 use axum::http::Uri;
 use serde_json::{Map, Value, json};
-use vela_control::scalable::{self, StoredTopic};
+use vela_control::scalable::{self, StoredScalableTopic};
 use vela_engine::cost;
-use vela_engine::scalable::{Change, MAX_ACTIVE, ScalableTopic, Segment};
+use vela_engine::scalable::{LayoutChange, MAX_ACTIVE, ScalableTopic, TopicSegment};
 use vela_metadata::Table;
 
 const BASE: &str = "/admin/v2/scalable/{tenant}/{namespace}";
@@ -27,8 +27,8 @@ const BASE: &str = "/admin/v2/scalable/{tenant}/{namespace}";
 /// them. Larger properties are rejected.
 const PROPERTIES_MAX: u64 = 64 << 10;
 
-pub(super) fn routes() -> Routes {
-    Routes::under(BASE)
+pub(super) fn routes() -> AuthorizedRoutes {
+    AuthorizedRoutes::under(BASE)
         .route("", get(ListTopics, list))
         .route(
             "/{topic}",
@@ -48,9 +48,11 @@ pub(super) fn routes() -> Routes {
 
 /// Parses a numeric query parameter. Fails with 412 if it is not a number, or is missing and has no
 /// default.
-fn count(params: &Params, name: &str, default: Option<u32>) -> Result<u32, ApiError> {
+fn count(params: &QueryParams, name: &str, default: Option<u32>) -> Result<u32, ApiError> {
     let given = params.get(name).map_or(default, |text| text.parse().ok());
-    given.ok_or_else(|| response::failed(&format!("{name} must be a whole number of at least 1")))
+    given.ok_or_else(|| {
+        response::precondition_failed(&format!("{name} must be a whole number of at least 1"))
+    })
 }
 
 async fn list(api: ApiState, target: NamespaceTarget, uri: Uri) -> ApiResult {
@@ -60,7 +62,8 @@ async fn list(api: ApiState, target: NamespaceTarget, uri: Uri) -> ApiResult {
         .filter_map(|pair| pair.strip_prefix("property="))
         .map(decode)
     {
-        let wrong = || response::failed("A property filter must have the form key=value");
+        let wrong =
+            || response::precondition_failed("A property filter must have the form key=value");
         let (key, value) = filter.split_once('=').ok_or_else(wrong)?;
         filters.push((key.to_owned(), value.to_owned()));
     }
@@ -77,7 +80,7 @@ async fn list(api: ApiState, target: NamespaceTarget, uri: Uri) -> ApiResult {
         filters.is_empty() || ScalableTopic::read(&it.value).is_ok_and(is_selected)
     });
     answer::of(&api, found, |found| {
-        answer::Json::array(
+        answer::LazyJson::array(
             found
                 .iter()
                 .filter_map(|(key, _)| Table::Scalable.name(key))
@@ -90,25 +93,25 @@ async fn list(api: ApiState, target: NamespaceTarget, uri: Uri) -> ApiResult {
 async fn create(
     api: ApiState,
     target: TopicTarget,
-    params: Params,
+    params: QueryParams,
     body: RequestBody,
 ) -> ApiResult {
     let (name, segments) = (&target.name, count(&params, "numInitialSegments", Some(1))?);
     if !(1..=MAX_ACTIVE).contains(&(segments as usize)) {
-        return Err(response::failed(&format!(
+        return Err(response::precondition_failed(&format!(
             "numInitialSegments must be from 1 to {MAX_ACTIVE}, not {segments}"
         )));
     }
     let properties = Vec::from_iter(body::string_map(body.json()?)?);
     if cost::pairs(&properties) > PROPERTIES_MAX {
-        return Err(response::failed(&format!(
+        return Err(response::precondition_failed(&format!(
             "The properties of a topic may have at most {PROPERTIES_MAX} bytes"
         )));
     }
     no_content(scalable::create(&api, name, segments, properties).await)
 }
 
-fn segment_json(stored: &StoredTopic, segment: &Segment, children: &[u64]) -> Value {
+fn segment_json(stored: &StoredScalableTopic, segment: &TopicSegment, children: &[u64]) -> Value {
     let mut shown = json!({
         "segmentId": segment.id,
         "hashRange": { "start": segment.hashes.0, "end": segment.hashes.1 },
@@ -134,7 +137,7 @@ fn segment_json(stored: &StoredTopic, segment: &Segment, children: &[u64]) -> Va
 }
 
 async fn show(api: ApiState, target: TopicTarget) -> ApiResult {
-    let stored = StoredTopic::load(&api, &target.name).await?;
+    let stored = StoredScalableTopic::load(&api, &target.name).await?;
     let (record, children) = (&stored.record, stored.record.children());
     // The response's JSON tree needs about as much memory as a parsed request body of the layout's
     // size.
@@ -161,25 +164,25 @@ async fn show(api: ApiState, target: TopicTarget) -> ApiResult {
     })))
 }
 
-async fn remove(api: ApiState, target: TopicTarget, params: Params) -> ApiResult {
+async fn remove(api: ApiState, target: TopicTarget, params: QueryParams) -> ApiResult {
     no_content(scalable::delete(&api, &target.name, params.flag("force")).await)
 }
 
-async fn migrate(api: ApiState, target: TopicTarget, params: Params) -> ApiResult {
+async fn migrate(api: ApiState, target: TopicTarget, params: QueryParams) -> ApiResult {
     no_content(scalable::migrate(&api, &target.name, params.flag("force")).await)
 }
 
 async fn split(api: ApiState, target: TopicTarget) -> ApiResult {
-    let wanted = Change::Split(target.number("id")?);
+    let wanted = LayoutChange::Split(target.number("id")?);
     no_content(scalable::change(&api, &target.name, None, wanted).await)
 }
 
 async fn merge(api: ApiState, target: TopicTarget) -> ApiResult {
-    let wanted = Change::Merge(target.number("id")?, target.number("other")?);
+    let wanted = LayoutChange::Merge(target.number("id")?, target.number("other")?);
     no_content(scalable::change(&api, &target.name, None, wanted).await)
 }
 
-async fn rebucket(api: ApiState, target: TopicTarget, params: Params) -> ApiResult {
-    let wanted = Change::Rebucket(target.number("id")?, count(&params, "bucketCount", None)?);
+async fn rebucket(api: ApiState, target: TopicTarget, params: QueryParams) -> ApiResult {
+    let wanted = LayoutChange::Rebucket(target.number("id")?, count(&params, "bucketCount", None)?);
     no_content(scalable::change(&api, &target.name, None, wanted).await)
 }

@@ -5,18 +5,18 @@ use super::BASE;
 use crate::body::{self, RequestBody};
 use crate::response::{self, ApiError, no_content};
 use crate::routes::Operation::ManagePolicies;
-use crate::routes::{Routes, get};
+use crate::routes::{AuthorizedRoutes, get};
 use crate::target::{NamespacePath, TopicTarget};
 use crate::{ApiResult, ApiState};
 use axum::extract::Path;
 use axum::http::StatusCode;
 use axum::response::IntoResponse;
 use serde_json::{Value, json};
-use vela_control::scalable::StoredTopic;
+use vela_control::scalable::StoredScalableTopic;
 use vela_control::scalable::policy::{self, FIELD};
 use vela_engine::scalable::scaling::{Overrides, Policy};
 
-pub(super) fn routes() -> Routes {
+pub(super) fn routes() -> AuthorizedRoutes {
     let of_topic = get(ManagePolicies, show)
         .post(ManagePolicies, |api, target, body| {
             set(api, target, Some(body))
@@ -29,7 +29,7 @@ pub(super) fn routes() -> Routes {
         .delete(ManagePolicies, |api, path| {
             set_of_namespace(api, path, None)
         });
-    Routes::new()
+    AuthorizedRoutes::new()
         .route(&format!("{BASE}/{{topic}}/autoScalePolicy"), of_topic)
         .route(
             &format!("/admin/v2/namespaces/{{tenant}}/{{namespace}}/{FIELD}"),
@@ -47,8 +47,9 @@ fn checked(body: Option<&RequestBody>, inherited: Policy) -> Result<Option<Overr
     else {
         return Ok(None);
     };
-    let invalid =
-        |why: String| response::failed(&format!("Invalid auto split/merge configuration: {why}"));
+    let invalid = |why: String| {
+        response::precondition_failed(&format!("Invalid auto split/merge configuration: {why}"))
+    };
     let document = body::document(given, "the policy")?;
     let overrides = serde_json::from_value(document).map_err(|error| invalid(error.to_string()))?;
     inherited.with(Some(&overrides)).check().map_err(invalid)?;
@@ -63,7 +64,10 @@ fn shown(policy: Option<Value>) -> ApiResult {
 
 async fn show(api: ApiState, target: TopicTarget) -> ApiResult {
     shown(Some(json!(
-        StoredTopic::load(&api, &target.name).await?.record.scaling
+        StoredScalableTopic::load(&api, &target.name)
+            .await?
+            .record
+            .scaling
     )))
 }
 

@@ -4,20 +4,20 @@
 use crate::ApiState;
 use crate::response::ApiError;
 use std::collections::{BTreeMap, BTreeSet};
-use vela_engine::metadata::scalable::{Registration, subscription_key};
+use vela_engine::metadata::scalable::{ScalableSubscriptionRecord, subscription_key};
 use vela_engine::name::TopicName;
-use vela_engine::scalable::{ScalableTopic, Segment};
+use vela_engine::scalable::{ScalableTopic, TopicSegment};
 use vela_metadata::Table;
 
 /// A scalable topic's durable subscriptions by name. Each has a flag for whether it was created for
 /// queue consumers, and the ids of the segments that it has fully consumed (drained).
-pub(crate) struct Progress(BTreeMap<String, (bool, BTreeSet<u64>)>);
+pub(crate) struct ScalableSubscriptionProgress(BTreeMap<String, (bool, BTreeSet<u64>)>);
 
-impl Progress {
+impl ScalableSubscriptionProgress {
     pub(crate) async fn load(api: &ApiState, topic: &TopicName) -> Result<Self, ApiError> {
         let (prefix, mut all) = (subscription_key(topic, ""), BTreeMap::new());
         for (key, stored) in api.store.list(prefix.clone()).await? {
-            let registration = serde_json::from_slice::<Registration>(&stored.value);
+            let registration = serde_json::from_slice::<ScalableSubscriptionRecord>(&stored.value);
             let known = (registration.is_ok_and(|it| it.queue), BTreeSet::new());
             all.extend(
                 key.strip_prefix(&prefix)
@@ -50,7 +50,11 @@ impl Progress {
 
     /// Returns the segments that a subscription's stream consumers can currently read, ordered by
     /// id.
-    pub(crate) fn readable<'a>(&self, record: &'a ScalableTopic, name: &str) -> Vec<&'a Segment> {
+    pub(crate) fn readable<'a>(
+        &self,
+        record: &'a ScalableTopic,
+        name: &str,
+    ) -> Vec<&'a TopicSegment> {
         record.readable(|id| self.is_drained(name, id))
     }
 

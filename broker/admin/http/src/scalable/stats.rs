@@ -1,13 +1,13 @@
 //! The stats of a scalable topic and its segments, with Pulsar's field names.
 
 use super::BASE;
-use super::progress::Progress;
-use crate::answer::{self, Json, Members};
+use super::progress::ScalableSubscriptionProgress;
+use crate::answer::{self, LazyJson, LazyJsonObject};
 use crate::clock::time;
-use crate::pool::Lease;
+use crate::pool::HttpMemoryLease;
 use crate::response::{self, ApiError};
 use crate::routes::Operation::InspectTopic;
-use crate::routes::{Routes, get};
+use crate::routes::{AuthorizedRoutes, get};
 use crate::stats::{age, average, name_peers};
 use crate::target::{self, TopicTarget};
 use crate::{ApiResult, ApiState, reports};
@@ -15,13 +15,14 @@ use axum::http::HeaderMap;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use vela_control::forward::owner;
-use vela_control::scalable::{StoredTopic, policy};
+use vela_control::scalable::{StoredScalableTopic, policy};
 use vela_engine::admin::diagnosis::without_segment;
 use vela_engine::admin::{
-    Answer, ConsumerStats, ProducerStats, SessionInfo, SubscriptionStats, TopicRequest, TopicStats,
+    AdminResponse, ConsumerStats, ProducerStats, SessionInfo, SubscriptionStats, TopicRequest,
+    TopicStats,
 };
 use vela_engine::name::TopicName;
-use vela_engine::scalable::Segment;
+use vela_engine::scalable::TopicSegment;
 
 /// Maximum number of segments whose full stats are in memory at once. Only a few values of each
 /// segment are kept afterwards.
@@ -30,15 +31,15 @@ const AT_ONCE: usize = 16;
 const CLIENT_BYTES: usize = 512;
 const OLDEST: &str = "oldestBacklogMessageAgeSeconds";
 
-pub(super) fn routes() -> Routes {
-    Routes::under(&format!("{BASE}/{{topic}}"))
+pub(super) fn routes() -> AuthorizedRoutes {
+    AuthorizedRoutes::under(&format!("{BASE}/{{topic}}"))
         .route("/stats", get(InspectTopic, of_topic))
         .route("/segments/{id}/stats", get(InspectTopic, of_segment))
 }
 
 /// The traffic and size of one segment, or the sum over several segments.
 #[derive(Copy, Clone, Default)]
-struct Load {
+struct SegmentTrafficStats {
     /// Messages in, bytes in, messages out and bytes out: per second, and (next field) totals since
     /// the segments were loaded.
     rates: [f64; 4],
@@ -47,7 +48,7 @@ struct Load {
     backlog: u64,
 }
 
-impl Load {
+impl SegmentTrafficStats {
     fn add(&mut self, stats: &TopicStats) {
         let out =
             |rate: fn(&SubscriptionStats) -> f64| stats.subscriptions.values().map(rate).sum();
@@ -69,8 +70,8 @@ impl Load {
         self.backlog += stats.backlog_size;
     }
 
-    fn json<'a>(&self) -> Members<'a> {
-        Members::of(json!({
+    fn json<'a>(&self) -> LazyJsonObject<'a> {
+        LazyJsonObject::of(json!({
             "msgRateIn": self.rates[0],
             "byteRateIn": self.rates[1],
             "msgRateOut": self.rates[2],
@@ -88,7 +89,7 @@ impl Load {
 
 /// A subscription's stats on one segment, or summed over all segments.
 #[derive(Copy, Clone, Default)]
-struct Cursor {
+struct SegmentCursorStats {
     backlog: u64,
     backlog_size: u64,
     unacked: u64,
@@ -98,7 +99,7 @@ struct Cursor {
     consumers: u32,
 }
 
-impl Cursor {
+impl SegmentCursorStats {
     fn of(stats: &SubscriptionStats) -> Self {
         let mut cursor = Self::default();
         cursor.add(stats);
@@ -119,8 +120,8 @@ impl Cursor {
         self.consumers += stats.consumers.len() as u32;
     }
 
-    fn json<'a>(&self) -> Members<'a> {
-        Members::of(json!({
+    fn json<'a>(&self) -> LazyJsonObject<'a> {
+        LazyJsonObject::of(json!({
             "msgBacklog": self.backlog,
             "backlogSize": self.backlog_size,
             "unackedMessages": self.unacked,
@@ -132,26 +133,26 @@ impl Cursor {
 }
 
 #[derive(Default)]
-struct Subscription {
-    total: Cursor,
+struct ScalableSubscriptionStats {
+    total: SegmentCursorStats,
     messages_out: u64,
     redeliver_rate: f64,
     ack_rate: f64,
     /// Whether the subscription's consumers are queue consumers. `None` if there are no consumers.
     is_queue: Option<bool>,
     /// The subscription's stats per segment, sorted by segment id.
-    cursors: Vec<(u64, Cursor)>,
+    cursors: Vec<(u64, SegmentCursorStats)>,
     /// The consumers by name, each with the ids of the segments that it reads.
     consumers: BTreeMap<String, (ConsumerStats, Vec<u64>)>,
 }
 
-impl Subscription {
+impl ScalableSubscriptionStats {
     /// Adds the subscription's stats on segment `id`. Returns the approximate growth in memory, in
     /// bytes.
     fn add(&mut self, id: u64, stats: SubscriptionStats) -> usize {
-        let mut bytes = 2 * size_of::<(u64, Cursor)>();
+        let mut bytes = 2 * size_of::<(u64, SegmentCursorStats)>();
         self.total.add(&stats);
-        self.cursors.push((id, Cursor::of(&stats)));
+        self.cursors.push((id, SegmentCursorStats::of(&stats)));
         self.messages_out += stats.messages_out;
         self.redeliver_rate += stats.redeliver_rate;
         self.ack_rate += stats.ack_rate;
@@ -178,9 +179,9 @@ impl Subscription {
     fn json<'a>(
         &'a self,
         name: &'a str,
-        stored: &'a StoredTopic,
-        progress: &Progress,
-    ) -> Members<'a> {
+        stored: &'a StoredScalableTopic,
+        progress: &ScalableSubscriptionProgress,
+    ) -> LazyJsonObject<'a> {
         let registered = progress.is_queue(name);
         let is_queue = self.is_queue.or(registered).unwrap_or(false);
         let is_ordered = !is_queue && registered.is_some();
@@ -190,7 +191,7 @@ impl Subscription {
             // A segment that no client has opened has no cursors yet, so show empty stats for a
             // registered subscription.
             let cursor = found.ok().and_then(|at| Some(self.cursors.get(at)?.1));
-            let cursor = cursor.or(registered.map(|_| Cursor::default()))?;
+            let cursor = cursor.or(registered.map(|_| SegmentCursorStats::default()))?;
             let is_blocked = waiting.as_ref().is_some_and(|it| it.contains(&segment.id));
             let shown = cursor
                 .json()
@@ -210,29 +211,29 @@ impl Subscription {
             .with("msgRateRedeliver", json!(self.redeliver_rate))
             .with("messageAckRate", json!(self.ack_rate))
             .with("uncoveredSegmentIds", json!([]))
-            .with("segments", Json::object(segments))
-            .with("consumers", Json::array(consumers))
+            .with("segments", LazyJson::object(segments))
+            .with("consumers", LazyJson::array(consumers))
     }
 }
 
 /// The stats of a scalable topic, aggregated over all segments.
 #[derive(Default)]
-struct Sum {
-    total: Load,
-    loads: BTreeMap<u64, Load>,
+struct ScalableTopicTotals {
+    total: SegmentTrafficStats,
+    loads: BTreeMap<u64, SegmentTrafficStats>,
     /// The producers. The key is the name and 0 for a user-named producer, or else the connection's
     /// address and a 1-based ordinal.
     producers: BTreeMap<(String, u32), ProducerStats>,
-    subscriptions: BTreeMap<String, Subscription>,
+    subscriptions: BTreeMap<String, ScalableSubscriptionStats>,
     /// The approximate memory size of this value, in bytes.
     bytes: usize,
 }
 
-impl Sum {
-    fn subscription(&mut self, name: String) -> &mut Subscription {
+impl ScalableTopicTotals {
+    fn subscription(&mut self, name: String) -> &mut ScalableSubscriptionStats {
         self.subscriptions.entry(name).or_insert_with_key(|name| {
-            self.bytes += name.len() + 2 * size_of::<(String, Subscription)>();
-            Subscription::default()
+            self.bytes += name.len() + 2 * size_of::<(String, ScalableSubscriptionStats)>();
+            ScalableSubscriptionStats::default()
         })
     }
 
@@ -240,7 +241,7 @@ impl Sum {
     fn add(&mut self, id: u64, stats: TopicStats) {
         self.total.add(&stats);
         self.loads.entry(id).or_default().add(&stats);
-        self.bytes += 2 * size_of::<(u64, Load)>();
+        self.bytes += 2 * size_of::<(u64, SegmentTrafficStats)>();
         let mut unnamed = BTreeMap::<String, u32>::new();
         for mut producer in stats.publishers {
             let name = without_segment(&producer.name, id).to_owned();
@@ -270,8 +271,8 @@ impl Sum {
 
     async fn collect(
         api: &ApiState,
-        stored: &StoredTopic,
-        lease: &mut Lease,
+        stored: &StoredScalableTopic,
+        lease: &mut HttpMemoryLease,
     ) -> Result<Self, ApiError> {
         let mut sum = Self {
             bytes: stored.record.frame_bytes(&stored.name),
@@ -292,10 +293,10 @@ impl Sum {
 /// no client has opened has empty stats.
 async fn ask(
     api: &ApiState,
-    stored: &StoredTopic,
-    segments: &[Segment],
+    stored: &StoredScalableTopic,
+    segments: &[TopicSegment],
     oldest: bool,
-) -> Result<(Vec<TopicStats>, Lease), ApiError> {
+) -> Result<(Vec<TopicStats>, HttpMemoryLease), ApiError> {
     let names = Vec::from_iter(
         segments
             .iter()
@@ -305,8 +306,8 @@ async fn ask(
     let mut all = Vec::new();
     for (name, answer) in names.iter().zip(answers) {
         all.push(match answer {
-            Answer::Stats(stats) => *stats,
-            Answer::NoTopic => TopicStats::default(),
+            AdminResponse::Stats(stats) => *stats,
+            AdminResponse::NoTopic => TopicStats::default(),
             other => return Err(target::error(name, "", other)),
         });
     }
@@ -318,28 +319,28 @@ async fn ask(
 fn owner_of(api: &ApiState, segment: &TopicName, own: &str) -> Value {
     let shard = segment.shard(api.cores.routing.shards());
     match &api.peers {
-        Some(peers) => json!(owner(&peers.cluster.now(), shard).map(|it| &it.name)),
+        Some(peers) => json!(owner(&peers.cluster.current_map(), shard).map(|it| &it.name)),
         None => own.into(),
     }
 }
 
 /// Adds a timestamp member, unless `ms` is 0.
-fn with_time<'a>(members: Members<'a>, name: &str, ms: u64) -> Members<'a> {
+fn with_time<'a>(members: LazyJsonObject<'a>, name: &str, ms: u64) -> LazyJsonObject<'a> {
     match ms {
         0 => members,
         _ => members.with(name, json!(time(ms))),
     }
 }
 
-fn connection<'a>(members: Value, peer: Option<&SessionInfo>, since_ms: u64) -> Members<'a> {
+fn connection<'a>(members: Value, peer: Option<&SessionInfo>, since_ms: u64) -> LazyJsonObject<'a> {
     let peer = peer.cloned().unwrap_or_default();
-    Members::of(members)
+    LazyJsonObject::of(members)
         .with("address", json!(format!("/{}", peer.address)))
         .with("clientVersion", json!(peer.client_version))
         .with("connectedSince", json!(time(since_ms)))
 }
 
-fn producer<'a>(stats: &ProducerStats) -> Members<'a> {
+fn producer<'a>(stats: &ProducerStats) -> LazyJsonObject<'a> {
     let own = json!({
         "producerName": stats.name,
         "accessMode": stats.access_mode,
@@ -350,7 +351,7 @@ fn producer<'a>(stats: &ProducerStats) -> Members<'a> {
     connection(own, stats.peer.as_ref(), stats.connected_ms)
 }
 
-fn consumer<'a>(name: &str, stats: &ConsumerStats) -> Members<'a> {
+fn consumer<'a>(name: &str, stats: &ConsumerStats) -> LazyJsonObject<'a> {
     let own = json!({
         "consumerName": name,
         "msgRateOut": stats.rate_out,
@@ -364,15 +365,15 @@ fn consumer<'a>(name: &str, stats: &ConsumerStats) -> Members<'a> {
 
 fn layout<'a>(
     api: &'a ApiState,
-    stored: &'a StoredTopic,
-    sum: &'a Sum,
+    stored: &'a StoredScalableTopic,
+    sum: &'a ScalableTopicTotals,
     own: &'a str,
-) -> Members<'a> {
+) -> LazyJsonObject<'a> {
     let (record, mut children) = (&stored.record, stored.record.children());
     let segments = record.segments().iter().map(move |segment| {
         let name = record.topic_of(&stored.name, segment);
         let load = sum.loads.get(&segment.id).copied().unwrap_or_default();
-        let shown = Members::of(json!({
+        let shown = LazyJsonObject::of(json!({
             "name": name.as_str(),
             "state": if segment.is_active() { "ACTIVE" } else { "SEALED" },
             "hashRange": { "start": segment.hashes.0, "end": segment.hashes.1 },
@@ -386,10 +387,11 @@ fn layout<'a>(
         let shown = with_time(shown, "sealedAt", segment.sealed.map_or(0, |at| at.ms));
         (segment.id.to_string(), shown.with("load", load.json()))
     });
-    Members::of(json!({ "epoch": record.epoch() })).with("segments", Json::object(segments))
+    LazyJsonObject::of(json!({ "epoch": record.epoch() }))
+        .with("segments", LazyJson::object(segments))
 }
 
-async fn scaling(api: &ApiState, stored: &StoredTopic) -> Result<Value, ApiError> {
+async fn scaling(api: &ApiState, stored: &StoredScalableTopic) -> Result<Value, ApiError> {
     let mut shown = vec![("policy", json!(policy::applied(api, stored).await?))];
     let names = ["lastSplitAt", "lastMergeAt", "lastRebucketAt"];
     for (name, ms) in names.into_iter().zip(stored.record.last_changes()) {
@@ -405,16 +407,16 @@ async fn scaling(api: &ApiState, stored: &StoredTopic) -> Result<Value, ApiError
 }
 
 async fn of_topic(api: ApiState, target: TopicTarget, headers: HeaderMap) -> ApiResult {
-    let stored = StoredTopic::load(&api, &target.name).await?;
+    let stored = StoredScalableTopic::load(&api, &target.name).await?;
     let mut lease = api.answers.empty(api.owner());
-    let mut sum = Sum::collect(&api, &stored, &mut lease).await?;
-    let progress = Progress::load(&api, &stored.name).await?;
+    let mut sum = ScalableTopicTotals::collect(&api, &stored, &mut lease).await?;
+    let progress = ScalableSubscriptionProgress::load(&api, &stored.name).await?;
     for name in progress.subscriptions() {
         sum.subscription(name.to_owned());
     }
     lease.grow_to((sum.bytes + progress.bytes()) as u64)?;
     let (own, scaling) = (api.urls(&headers).broker_id, scaling(&api, &stored).await?);
-    let map = api.peers.as_ref().map(|peers| peers.cluster.now());
+    let map = api.peers.as_ref().map(|peers| peers.cluster.current_map());
     let leader = map.and_then(|map| Some(map.brokers.first()?.name.clone()));
     let data = (api.clone(), stored, sum, progress, own, lease);
     answer::of(&api, data, move |(api, stored, sum, progress, own, _)| {
@@ -425,14 +427,14 @@ async fn of_topic(api: ApiState, target: TopicTarget, headers: HeaderMap) -> Api
             .with("controllerBroker", json!(leader.as_ref().unwrap_or(own)))
             .with("autoScale", scaling)
             .with("layout", layout(api, stored, sum, own))
-            .with("producers", Json::array(producers))
-            .with("subscriptions", Json::object(subscriptions))
+            .with("producers", LazyJson::array(producers))
+            .with("subscriptions", LazyJson::object(subscriptions))
             .into()
     })
     .await
 }
 
-fn on_segment(stats: &SubscriptionStats) -> Members<'_> {
+fn on_segment(stats: &SubscriptionStats) -> LazyJsonObject<'_> {
     let with_times = |members, consumed_ms, acked_ms| {
         with_time(
             with_time(members, "lastConsumedTime", consumed_ms),
@@ -448,7 +450,7 @@ fn on_segment(stats: &SubscriptionStats) -> Members<'_> {
         with_times(shown, it.last_consumed_ms, it.last_acked_ms)
     });
     with_times(
-        Cursor::of(stats).json(),
+        SegmentCursorStats::of(stats).json(),
         stats.last_consumed_ms,
         stats.last_acked_ms,
     )
@@ -457,22 +459,25 @@ fn on_segment(stats: &SubscriptionStats) -> Members<'_> {
     .with("messageAckRate", json!(stats.ack_rate))
     .with(OLDEST, json!(age(stats.oldest_ms).unwrap_or(-1)))
     .with("blockedSubscriptionOnUnackedMsgs", json!(stats.blocked))
-    .with("consumers", Json::array(consumers))
+    .with("consumers", LazyJson::array(consumers))
 }
 
 async fn of_segment(api: ApiState, target: TopicTarget, headers: HeaderMap) -> ApiResult {
     let (stored, id) = (
-        StoredTopic::load(&api, &target.name).await?,
+        StoredScalableTopic::load(&api, &target.name).await?,
         target.number("id")?,
     );
     let missing =
         || response::not_found(&format!("{} has no segment {id}", stored.name.scalable()));
     let segment = stored.record.segment(id).ok_or_else(missing)?;
     let (mut all, lease) = ask(&api, &stored, std::slice::from_ref(segment), true).await?;
-    let (mut stats, mut load) = (all.pop().unwrap_or_default(), Load::default());
+    let (mut stats, mut load) = (
+        all.pop().unwrap_or_default(),
+        SegmentTrafficStats::default(),
+    );
     load.add(&stats);
     if stats.created_ms == 0 {
-        let progress = Progress::load(&api, &stored.name).await?;
+        let progress = ScalableSubscriptionProgress::load(&api, &stored.name).await?;
         for name in progress.subscriptions() {
             let entry = stats.subscriptions.entry(name.to_owned());
             entry.or_insert_with(|| SubscriptionStats {
@@ -502,8 +507,8 @@ async fn of_segment(api: ApiState, target: TopicTarget, headers: HeaderMap) -> A
             .fold(load.json(), |all, (name, value)| {
                 all.with(name, value.clone())
             })
-            .with("producers", Json::array(producers))
-            .with("subscriptions", Json::object(subscriptions))
+            .with("producers", LazyJson::array(producers))
+            .with("subscriptions", LazyJson::object(subscriptions))
             .into()
     })
     .await

@@ -1,17 +1,17 @@
 //! The routes for the subscriptions of a scalable topic.
 
 use super::BASE;
-use crate::params::Params;
+use crate::params::QueryParams;
 use crate::response::{self, no_content};
 use crate::routes::Operation::UseSubscription;
-use crate::routes::{Routes, post, put};
+use crate::routes::{AuthorizedRoutes, post, put};
 use crate::target::TopicTarget;
 use crate::{ApiResult, ApiState};
 use vela_control::scalable::subscriptions;
 use vela_engine::admin::SubscriptionRequest;
 
-pub(super) fn routes() -> Routes {
-    Routes::under(&format!("{BASE}/{{topic}}/subscriptions/{{subscription}}"))
+pub(super) fn routes() -> AuthorizedRoutes {
+    AuthorizedRoutes::under(&format!("{BASE}/{{topic}}/subscriptions/{{subscription}}"))
         .route(
             "",
             put(UseSubscription, create).delete(UseSubscription, remove),
@@ -21,13 +21,13 @@ pub(super) fn routes() -> Routes {
 }
 
 /// Creates a subscription at the earliest message, unless the subscription exists.
-async fn create(api: ApiState, target: TopicTarget, params: Params) -> ApiResult {
-    let (topic, name) = (&target.name, target.part("subscription"));
+async fn create(api: ApiState, target: TopicTarget, params: QueryParams) -> ApiResult {
+    let (topic, name) = (&target.name, target.path_param("subscription"));
     let queue = match params.get("type").unwrap_or("STREAM") {
         "STREAM" => false,
         "QUEUE" => true,
         _ => {
-            return Err(response::failed(
+            return Err(response::precondition_failed(
                 "The type of a subscription is STREAM or QUEUE",
             ));
         }
@@ -38,7 +38,9 @@ async fn create(api: ApiState, target: TopicTarget, params: Params) -> ApiResult
 /// Deletes a subscription. As in Pulsar, a missing subscription is not an error, and connected
 /// consumers are closed.
 async fn remove(api: ApiState, target: TopicTarget) -> ApiResult {
-    no_content(subscriptions::unsubscribe(&api, &target.name, target.part("subscription")).await)
+    no_content(
+        subscriptions::unsubscribe(&api, &target.name, target.path_param("subscription")).await,
+    )
 }
 
 async fn move_cursors(
@@ -47,16 +49,23 @@ async fn move_cursors(
     request: SubscriptionRequest,
 ) -> ApiResult {
     no_content(
-        subscriptions::move_cursors(api, &target.name, target.part("subscription"), request).await,
+        subscriptions::move_cursors(
+            api,
+            &target.name,
+            target.path_param("subscription"),
+            request,
+        )
+        .await,
     )
 }
 
-async fn seek(api: ApiState, target: TopicTarget, params: Params) -> ApiResult {
+async fn seek(api: ApiState, target: TopicTarget, params: QueryParams) -> ApiResult {
     let time = params
         .get("timestamp")
         .and_then(|text| text.parse::<i64>().ok());
-    let time = time
-        .ok_or_else(|| response::failed("timestamp must be a time in milliseconds since 1970"))?;
+    let time = time.ok_or_else(|| {
+        response::precondition_failed("timestamp must be a time in milliseconds since 1970")
+    })?;
     move_cursors(
         &api,
         &target,

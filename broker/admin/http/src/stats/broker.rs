@@ -1,8 +1,8 @@
 //! `/admin/v2/broker-stats/topics`: the stats of this broker's loaded topics by namespace, bundle
 //! and domain, in Pulsar's legacy format.
 
-use super::{StatsView, find_peers};
-use crate::answer::{self, Json, Members, Writer};
+use super::{TopicStatsRenderer, find_peers};
+use crate::answer::{self, JsonStreamWriter, LazyJson, LazyJsonObject};
 use crate::metrics::load;
 use crate::response::ApiError;
 use crate::{ApiResult, ApiState, reports};
@@ -12,8 +12,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use vela_control::bundles::bundle_of;
 use vela_control::error::shards_moving;
-use vela_engine::admin::{Answer, InternalStats, TopicRequest, TopicStats};
-use vela_engine::name::{Domain, TopicName};
+use vela_engine::admin::{AdminResponse, InternalStats, TopicRequest, TopicStats};
+use vela_engine::name::{TopicDomain, TopicName};
 
 /// Delay before listing the topics again, if a shard moved during the listing.
 const RETRY: Duration = Duration::from_millis(5);
@@ -57,8 +57,8 @@ pub(crate) async fn all_topics(api: ApiState) -> ApiResult {
             let bundles = namespaces.entry(name.namespace().to_owned()).or_default();
             let [persistent, others] = bundles.entry(bundle_of(bounds, name.as_str())).or_default();
             match name.domain() {
-                Domain::Persistent => persistent.push(name),
-                Domain::NonPersistent => others.push(name),
+                TopicDomain::Persistent => persistent.push(name),
+                TopicDomain::NonPersistent => others.push(name),
             }
         }
     }
@@ -85,7 +85,7 @@ pub(crate) async fn all_topics(api: ApiState) -> ApiResult {
 
 async fn write_domain(
     api: &ApiState,
-    out: &mut Writer,
+    out: &mut JsonStreamWriter,
     domain: &str,
     topics: &[TopicName],
 ) -> Result<(), ApiError> {
@@ -103,12 +103,16 @@ async fn write_domain(
         let mut found = Vec::new();
         for (name, answers) in names.iter().zip(answers.chunks(requests.len())) {
             // Any other response means that the topic was deleted in the meantime.
-            if let [Answer::Stats(stats), Answer::Internal(internal)] = answers {
+            if let [
+                AdminResponse::Stats(stats),
+                AdminResponse::Internal(internal),
+            ] = answers
+            {
                 found.push((name, stats.as_ref(), internal));
             }
         }
         let all: Vec<_> = found.iter().map(|(_, stats, _)| *stats).collect();
-        let view = StatsView {
+        let view = TopicStatsRenderer {
             publishers: true,
             consumers: true,
             backlog_sizes: true,
@@ -132,10 +136,10 @@ fn among(names: &str) -> impl Fn(&str) -> bool {
 }
 
 fn short<'a>(
-    view: &'a StatsView,
+    view: &'a TopicStatsRenderer,
     stats: &'a TopicStats,
     internal: &'a InternalStats,
-) -> Members<'a> {
+) -> LazyJsonObject<'a> {
     let subscriptions = stats.subscriptions.iter().map(|(name, each)| {
         let long = view.subscription(each);
         let Some(cursor) = internal.cursors.get(name) else {
@@ -162,5 +166,5 @@ fn short<'a>(
         .with("producerCount", json!(stats.publishers.len()))
         .with("pendingAddEntriesCount", json!(internal.pending))
         .with("filteredEntriesCount", json!(0))
-        .with("subscriptions", Json::object(subscriptions))
+        .with("subscriptions", LazyJson::object(subscriptions))
 }

@@ -1,16 +1,16 @@
 //! `internalStats`: the ledgers and cursors of a topic as JSON.
 
 use super::{absent, not_partitioned};
-use crate::answer::{self, Json, Members};
+use crate::answer::{self, LazyJson, LazyJsonObject};
 use crate::clock::time;
 use crate::partitioned::metadata_json;
-use crate::pool::Lease;
+use crate::pool::HttpMemoryLease;
 use crate::response::ApiError;
 use crate::target::TopicTarget;
 use crate::{ApiResult, ApiState, params, reports};
 use serde_json::{Map, Value, json};
 use std::collections::BTreeMap;
-use vela_engine::admin::{Answer, CursorStats, InternalStats, TopicRequest};
+use vela_engine::admin::{AdminResponse, CursorStats, InternalStats, TopicRequest};
 use vela_log::Position;
 
 pub(super) async fn internal_stats(api: ApiState, target: TopicTarget) -> ApiResult {
@@ -27,10 +27,10 @@ pub(super) async fn internal_stats(api: ApiState, target: TopicTarget) -> ApiRes
 pub(super) async fn of_topic(
     api: &ApiState,
     target: &TopicTarget,
-) -> Result<(Box<InternalStats>, Lease), ApiError> {
+) -> Result<(Box<InternalStats>, HttpMemoryLease), ApiError> {
     match reports::ask_one(api, &target.name, TopicRequest::InternalStats).await? {
-        (Answer::Internal(stats), lease) => Ok((stats, lease)),
-        (Answer::NoTopic, _) => Err(absent(api, target).await?),
+        (AdminResponse::Internal(stats), lease) => Ok((stats, lease)),
+        (AdminResponse::NoTopic, _) => Err(absent(api, target).await?),
         (other, _) => Err(target.error(other)),
     }
 }
@@ -39,13 +39,13 @@ pub(super) async fn of_topic(
 pub(super) async fn of_partitions(
     api: &ApiState,
     target: &TopicTarget,
-) -> Result<(BTreeMap<String, Box<InternalStats>>, Lease), ApiError> {
+) -> Result<(BTreeMap<String, Box<InternalStats>>, HttpMemoryLease), ApiError> {
     let (names, mut each) = (target.topics(), BTreeMap::new());
     let (answers, lease) = reports::ask(api, &names, &[TopicRequest::InternalStats]).await?;
     for (name, answer) in names.iter().zip(answers) {
         match answer {
-            Answer::Internal(stats) => drop(each.insert(name.to_string(), stats)),
-            Answer::NoTopic => {}
+            AdminResponse::Internal(stats) => drop(each.insert(name.to_string(), stats)),
+            AdminResponse::NoTopic => {}
             other => return Err(target.error(other)),
         }
     }
@@ -65,14 +65,14 @@ pub(super) async fn partitioned_internal_stats(api: ApiState, target: TopicTarge
         let each = each
             .iter()
             .map(move |(name, stats)| (name, internal(stats, persistent)));
-        Members::of(own)
-            .with("partitions", Json::object(each))
+        LazyJsonObject::of(own)
+            .with("partitions", LazyJson::object(each))
             .into()
     })
     .await
 }
 
-pub(crate) fn internal(stats: &InternalStats, persistent: bool) -> Members<'_> {
+pub(crate) fn internal(stats: &InternalStats, persistent: bool) -> LazyJsonObject<'_> {
     let current = stats.ledgers.last();
     let mut all = Map::new();
     let mut put = |name: &str, value: Value| {
@@ -120,16 +120,16 @@ pub(crate) fn internal(stats: &InternalStats, persistent: bool) -> Members<'_> {
         .cursors
         .iter()
         .map(move |(name, stats)| (params::encode(name), cursor(stats, persistent)));
-    let all = Members::of(all).with("cursors", Json::object(cursors));
+    let all = LazyJsonObject::of(all).with("cursors", LazyJson::object(cursors));
     match persistent {
         true => all.with("ledgers", ledgers(stats)),
         false => all,
     }
 }
 
-fn ledgers(stats: &InternalStats) -> Json<'_> {
+fn ledgers(stats: &InternalStats) -> LazyJson<'_> {
     let last = stats.ledgers.len().saturating_sub(1);
-    Json::array(stats.ledgers.iter().enumerate().map(move |(index, ledger)| {
+    LazyJson::array(stats.ledgers.iter().enumerate().map(move |(index, ledger)| {
         // As in Pulsar, the open ledger's size is reported as 0.
         let (entries, size) = if index == last { (0, 0) } else { (ledger.entries, ledger.bytes) };
         json!({

@@ -2,14 +2,14 @@
 //! its metadata store.
 
 use super::internal::{of_partitions, of_topic};
-use crate::answer::{self, Json, Members};
+use crate::answer::{self, LazyJson, LazyJsonObject};
 use crate::clock::time;
 use crate::response::{self, ApiError};
 use crate::target::TopicTarget;
 use crate::{ApiResult, ApiState, params, reports, wall_ms};
 use axum::http::HeaderMap;
 use serde_json::{Map, Value, json};
-use vela_engine::admin::{Answer, CursorStats, InternalStats, TopicRequest, TopicStats};
+use vela_engine::admin::{AdminResponse, CursorStats, InternalStats, TopicRequest, TopicStats};
 use vela_log::Position;
 
 /// The ledger id reported for cursors. Vela stores cursors in the shard's log, so they have no
@@ -33,14 +33,14 @@ pub(super) async fn internal_info(api: ApiState, target: TopicTarget) -> ApiResu
     }
     answer::of(&api, of_partitions(&api, &target).await?, |(each, _)| {
         let each = each.iter().map(|(name, stats)| (name, info(stats)));
-        Json::member("partitions", Json::object(each))
+        LazyJson::member("partitions", LazyJson::object(each))
     })
     .await
 }
 
 /// Builds the `internal-info` response. Pulsar also reports the version and dates of each metadata
 /// store record, but Vela has no such records.
-fn info(stats: &InternalStats) -> Members<'_> {
+fn info(stats: &InternalStats) -> LazyJsonObject<'_> {
     let ledgers = stats.ledgers.iter().map(|ledger| {
         json!({
             "ledgerId": ledger.id, "entries": ledger.entries, "size": ledger.bytes, "timestamp": ledger.opened_ms,
@@ -61,19 +61,21 @@ fn info(stats: &InternalStats) -> Members<'_> {
             Value::from_iter(stats.properties.clone()),
         );
     }
-    Members::of(info)
-        .with("ledgers", Json::array(ledgers))
-        .with("cursors", Json::object(cursors))
+    LazyJsonObject::of(info)
+        .with("ledgers", LazyJson::array(ledgers))
+        .with("cursors", LazyJson::object(cursors))
 }
 
-fn cursor_info(cursor: &CursorStats) -> Members<'_> {
+fn cursor_info(cursor: &CursorStats) -> LazyJsonObject<'_> {
     // As in Pulsar, a range's lower bound is exclusive.
     let range = |(first, last): &(Position, Position)| json!({ "from": position(Position::new(first.ledger, first.entry - 1)), "to": position(*last) });
-    Members::of(json!({ "cursorsLedgerId": NO_LEDGER, "markDelete": position(cursor.mark_delete) }))
-        .with(
-            "individualDeletedMessages",
-            Json::array(cursor.ranges.iter().map(range)),
-        )
+    LazyJsonObject::of(
+        json!({ "cursorsLedgerId": NO_LEDGER, "markDelete": position(cursor.mark_delete) }),
+    )
+    .with(
+        "individualDeletedMessages",
+        LazyJson::array(cursor.ranges.iter().map(range)),
+    )
 }
 
 fn position(at: Position) -> Value {
@@ -84,7 +86,7 @@ fn position(at: Position) -> Value {
 /// topic. Vela's figures are exact, and count entries as Pulsar does.
 pub(super) async fn backlog(api: ApiState, target: TopicTarget, headers: HeaderMap) -> ApiResult {
     check_persistent(&target)?;
-    target.one(
+    target.reject_partitioned(
         "The backlog of a partitioned topic is not available here: name one of its partitions",
     )?;
     let request = TopicRequest::Stats { oldest: false };
@@ -92,8 +94,10 @@ pub(super) async fn backlog(api: ApiState, target: TopicTarget, headers: HeaderM
     let (internal, second) =
         reports::ask_one(&api, &target.name, TopicRequest::InternalStats).await?;
     let found = match (stats, internal) {
-        (Answer::Stats(stats), Answer::Internal(internal)) => (stats, internal, [first, second]),
-        (Answer::Stats(_), other) | (other, _) => return Err(target.error(other)),
+        (AdminResponse::Stats(stats), AdminResponse::Internal(internal)) => {
+            (stats, internal, [first, second])
+        }
+        (AdminResponse::Stats(_), other) | (other, _) => return Err(target.error(other)),
     };
     let broker = api.urls(&headers).broker_id;
     answer::of(&api, found, move |(stats, internal, _)| {
@@ -107,7 +111,7 @@ fn backlog_json<'a>(
     broker: &str,
     stats: &'a TopicStats,
     internal: &'a InternalStats,
-) -> Members<'a> {
+) -> LazyJsonObject<'a> {
     let durable = || stats.subscriptions.iter().filter(|(_, each)| each.durable);
     let cursors = durable().map(|(name, each)| {
         (
@@ -118,7 +122,7 @@ fn backlog_json<'a>(
     let ledgers = internal.ledgers.iter().map(|ledger| {
         json!({ "ledgerId": ledger.id, "entries": ledger.entries, "size": ledger.bytes, "timestamp": ledger.opened_ms })
     });
-    Members::of(json!({
+    LazyJsonObject::of(json!({
         "topicName": topic,
         "brokerName": stats.owner.as_deref().unwrap_or(broker),
         "storageSize": internal.bytes,
@@ -126,6 +130,6 @@ fn backlog_json<'a>(
         "messageBacklog": durable().map(|(_, each)| each.backlog).sum::<u64>(),
         "statGeneratedAt": time(wall_ms()),
     }))
-    .with("dataLedgerDetails", Json::array(ledgers))
-    .with("cursorDetails", Json::object(cursors))
+    .with("dataLedgerDetails", LazyJson::array(ledgers))
+    .with("cursorDetails", LazyJson::object(cursors))
 }

@@ -11,14 +11,14 @@ pub(super) use self::broker::all_topics;
 
 use self::internal::{internal_stats, partitioned_internal_stats};
 use self::sum::sum;
-use crate::answer::{self, Json, Members};
+use crate::answer::{self, LazyJson, LazyJsonObject};
 use crate::clock::time;
-use crate::params::Params;
+use crate::params::QueryParams;
 use crate::partitioned::metadata_json;
 use crate::publish_time::{OPTIONAL_READ, publish_time};
 use crate::response::{self, ApiError};
 use crate::routes::Operation::{InspectTopic, ReadMessages};
-use crate::routes::{Routes, get};
+use crate::routes::{AuthorizedRoutes, get};
 use crate::target::TopicTarget;
 use crate::{ApiResult, ApiState, compaction, reports, wall_ms};
 use axum::http::HeaderMap;
@@ -28,15 +28,15 @@ use std::sync::Arc;
 use tokio::time::Instant;
 use vela_control::cores::CoreClient;
 use vela_engine::admin::{
-    Answer, ConsumerStats, ProducerStats, Request, SessionInfo, SubscriptionStats, TopicRequest,
-    TopicStats,
+    AdminRequest, AdminResponse, ConsumerStats, ProducerStats, SessionInfo, SubscriptionStats,
+    TopicRequest, TopicStats,
 };
 use vela_engine::message::{CoreId, SessionRef};
 use vela_engine::name::TopicName;
 use vela_log::RANGE_BYTES;
 
-pub(super) fn routes(base: &str) -> Routes {
-    Routes::under(&format!("{base}/{{topic}}"))
+pub(super) fn routes(base: &str) -> AuthorizedRoutes {
+    AuthorizedRoutes::under(&format!("{base}/{{topic}}"))
         .route("/stats", get(InspectTopic, stats))
         .route("/partitioned-stats", get(InspectTopic, partitioned_stats))
         .route(
@@ -54,18 +54,18 @@ pub(super) fn routes(base: &str) -> Routes {
 /// The query parameter that requests the age of backlogs.
 const OLDEST: &str = "getEarliestTimeInBacklog";
 
-type Peers = BTreeMap<SessionRef, SessionInfo>;
+type ClientInfoBySession = BTreeMap<SessionRef, SessionInfo>;
 
 /// Renders statistics with the options of one request.
 #[derive(Clone)]
-struct StatsView {
+struct TopicStatsRenderer {
     publishers: bool,
     consumers: bool,
     /// Whether to include the size of each subscription's backlog.
     backlog_sizes: bool,
     persistent: bool,
     owner: String,
-    peers: Arc<Peers>,
+    peers: Arc<ClientInfoBySession>,
     /// True for stats aggregated over partitions, where publishers and consumers keep only the
     /// fields that can be summed.
     is_anonymous: bool,
@@ -92,7 +92,10 @@ async fn find_last_publish(
 }
 
 /// Returns the address and client version of each connection that appears in the stats.
-async fn find_peers(cores: &CoreClient, stats: &[&TopicStats]) -> Result<Peers, ApiError> {
+async fn find_peers(
+    cores: &CoreClient,
+    stats: &[&TopicStats],
+) -> Result<ClientInfoBySession, ApiError> {
     let mut sessions: BTreeMap<CoreId, BTreeSet<SessionRef>> = BTreeMap::new();
     for stats in stats.iter().filter(|stats| stats.owner.is_none()) {
         let producers = stats.publishers.iter().map(|each| each.session);
@@ -108,11 +111,11 @@ async fn find_peers(cores: &CoreClient, stats: &[&TopicStats]) -> Result<Peers, 
         .collect();
     let requests = lists
         .iter()
-        .map(|(core, sessions)| (*core, Request::Sessions(sessions.clone())));
+        .map(|(core, sessions)| (*core, AdminRequest::Sessions(sessions.clone())));
     let answers = cores.ask_all(requests.collect()).await?;
-    let mut peers = Peers::new();
+    let mut peers = ClientInfoBySession::new();
     for ((_, sessions), answer) in lists.into_iter().zip(answers) {
-        if let Answer::Sessions(infos) = answer {
+        if let AdminResponse::Sessions(infos) = answer {
             let known = sessions.into_iter().zip(infos);
             peers.extend(known.filter_map(|(session, info)| Some((session, info?))));
         }
@@ -155,7 +158,7 @@ pub(super) async fn name_peers(cores: &CoreClient, all: &mut [TopicStats]) -> Re
 async fn stats(
     api: ApiState,
     target: TopicTarget,
-    params: Params,
+    params: QueryParams,
     headers: HeaderMap,
 ) -> ApiResult {
     if target.partitions.is_some() {
@@ -165,15 +168,15 @@ async fn stats(
     let request = TopicRequest::Stats { oldest };
     let (answer, lease) = reports::ask_one(&api, &target.name, request).await?;
     let mut stats = match answer {
-        Answer::Stats(stats) => stats,
-        Answer::NoTopic => return Err(absent(&api, &target).await?),
+        AdminResponse::Stats(stats) => stats,
+        AdminResponse::NoTopic => return Err(absent(&api, &target).await?),
         other => return Err(target.error(other)),
     };
     let deadline = Instant::now() + OPTIONAL_READ;
     find_last_publish(&api.cores, &target.name, &mut stats, deadline).await;
     let peers = find_peers(&api.cores, &[&stats]).await?;
     let urls = api.urls(&headers);
-    let view = StatsView::new(&target, &params, urls.broker_id, peers);
+    let view = TopicStatsRenderer::new(&target, &params, urls.broker_id, peers);
     answer::of(&api, (view, stats, lease), |(view, stats, _)| {
         view.topic(stats, true).into()
     })
@@ -197,7 +200,7 @@ fn not_partitioned(target: &TopicTarget) -> ApiError {
 async fn partitioned_stats(
     api: ApiState,
     target: TopicTarget,
-    params: Params,
+    params: QueryParams,
     headers: HeaderMap,
 ) -> ApiResult {
     let Some(partitions) = &target.partitions else {
@@ -211,22 +214,22 @@ async fn partitioned_stats(
     let deadline = Instant::now() + OPTIONAL_READ;
     for (name, answer) in names.iter().zip(answers) {
         match answer {
-            Answer::Stats(mut stats) => {
+            AdminResponse::Stats(mut stats) => {
                 find_last_publish(&api.cores, name, &mut stats, deadline).await;
                 found.push((name.to_string(), stats));
             }
-            Answer::NoTopic => {}
+            AdminResponse::NoTopic => {}
             other => return Err(target.error(other)),
         }
     }
     let all: Vec<&TopicStats> = found.iter().map(|(_, stats)| stats.as_ref()).collect();
     let peers = find_peers(&api.cores, &all).await?;
     let urls = api.urls(&headers);
-    let view = StatsView::new(&target, &params, urls.broker_id, peers);
+    let view = TopicStatsRenderer::new(&target, &params, urls.broker_id, peers);
     let sum = sum(&all);
     // With `withPeers`, which the web UI uses, each client is identified by its connection to the
     // first partition that it uses.
-    let of_sum = StatsView {
+    let of_sum = TopicStatsRenderer {
         is_anonymous: !params.flag("withPeers"),
         ..view.clone()
     };
@@ -245,7 +248,7 @@ async fn partitioned_stats(
         of_sum
             .topic(sum, false)
             .with("metadata", metadata)
-            .with("partitions", Json::object(each))
+            .with("partitions", LazyJson::object(each))
             .into()
     })
     .await
@@ -278,9 +281,14 @@ pub(super) fn age(at_ms: i64) -> Option<i64> {
     (at_ms > 0).then(|| now.saturating_sub(at_ms).max(0) / 1000)
 }
 
-impl StatsView {
-    fn new(target: &TopicTarget, params: &Params, owner: String, peers: Peers) -> Self {
-        StatsView {
+impl TopicStatsRenderer {
+    fn new(
+        target: &TopicTarget,
+        params: &QueryParams,
+        owner: String,
+        peers: ClientInfoBySession,
+    ) -> Self {
+        TopicStatsRenderer {
             publishers: !params.flag("excludePublishers"),
             consumers: !params.flag("excludeConsumers"),
             backlog_sizes: params.flag_or("subscriptionBacklogSize", true),
@@ -291,11 +299,11 @@ impl StatsView {
         }
     }
 
-    fn shown<'a>(&self, fields: impl Into<Value>) -> Members<'a> {
-        Members::of(fields).only(|name| !(self.is_anonymous && PEER.contains(&name)))
+    fn shown<'a>(&self, fields: impl Into<Value>) -> LazyJsonObject<'a> {
+        LazyJsonObject::of(fields).only(|name| !(self.is_anonymous && PEER.contains(&name)))
     }
 
-    fn topic<'a>(&'a self, stats: &'a TopicStats, owned: bool) -> Members<'a> {
+    fn topic<'a>(&'a self, stats: &'a TopicStats, owned: bool) -> LazyJsonObject<'a> {
         let subs = stats.subscriptions.values();
         let (mut rate_out, mut throughput_out, mut ranges) = (0.0, 0.0, 0);
         for sub in subs {
@@ -382,12 +390,12 @@ impl StatsView {
         let shown = stats.publishers.iter().filter(|_| self.publishers);
         let subscriptions = stats.subscriptions.iter();
         let subscriptions = subscriptions.map(|(name, sub)| (name, self.subscription(sub)));
-        Members::of(all)
+        LazyJsonObject::of(all)
             .with(
                 "publishers",
-                Json::array(shown.map(|it| self.publisher(it))),
+                LazyJson::array(shown.map(|it| self.publisher(it))),
             )
-            .with("subscriptions", Json::object(subscriptions))
+            .with("subscriptions", LazyJson::object(subscriptions))
             .with("replication", self.replication(stats))
     }
 
@@ -403,7 +411,7 @@ impl StatsView {
         }
     }
 
-    fn replication<'s>(&self, stats: &'s TopicStats) -> Json<'s> {
+    fn replication<'s>(&self, stats: &'s TopicStats) -> LazyJson<'s> {
         replication::json(&stats.replicators, self.persistent)
     }
 
@@ -421,7 +429,7 @@ impl StatsView {
             .unwrap_or_default()
     }
 
-    fn publisher(&self, stats: &ProducerStats) -> Members<'_> {
+    fn publisher(&self, stats: &ProducerStats) -> LazyJsonObject<'_> {
         let peer = self.peer(stats.session, stats.peer.as_ref());
         let mut value = json!({
             "accessMode": stats.access_mode,
@@ -445,7 +453,7 @@ impl StatsView {
         self.shown(value)
     }
 
-    fn subscription<'a>(&'a self, stats: &'a SubscriptionStats) -> Members<'a> {
+    fn subscription<'a>(&'a self, stats: &'a SubscriptionStats) -> LazyJsonObject<'a> {
         let mut all = Map::new();
         let mut put = |name: &str, value: Value| {
             all.insert(name.to_owned(), value);
@@ -524,11 +532,13 @@ impl StatsView {
         put("replicated", stats.replicated.into());
         put("durable", stats.durable.into());
         let shown = stats.consumers.iter().filter(|_| self.consumers);
-        self.shown(all)
-            .with("consumers", Json::array(shown.map(|it| self.consumer(it))))
+        self.shown(all).with(
+            "consumers",
+            LazyJson::array(shown.map(|it| self.consumer(it))),
+        )
     }
 
-    fn consumer<'a>(&self, stats: &'a ConsumerStats) -> Members<'a> {
+    fn consumer<'a>(&self, stats: &'a ConsumerStats) -> LazyJsonObject<'a> {
         let peer = self.peer(stats.session, stats.peer.as_ref());
         let mut all = Map::new();
         let mut put = |name: &str, value: Value| {
@@ -570,11 +580,11 @@ impl StatsView {
             let each = stats.draining.iter().map(|(hash, unacked, blocked)| {
                 json!({ "hash": hash, "unackMsgs": unacked, "blockedAttempts": blocked })
             });
-            all = all.with("drainingHashes", Json::array(each));
+            all = all.with("drainingHashes", LazyJson::array(each));
         }
         if let Some(ranges) = &stats.key_ranges {
             let ranges = ranges.iter().map(|(from, to)| json!([from, to]));
-            all = all.with("keyHashRangeArrays", Json::array(ranges));
+            all = all.with("keyHashRangeArrays", LazyJson::array(ranges));
         }
         all
     }

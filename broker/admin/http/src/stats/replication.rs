@@ -1,18 +1,18 @@
 //! The `replication` member of a topic's stats: inbound and outbound replication per remote
 //! cluster.
 
-use crate::answer::Json;
+use crate::answer::LazyJson;
 use crate::clock::time;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use vela_engine::admin::ReplicatorStats;
-use vela_engine::admin::replication::{OutboundStats, ReplicatorState};
+use vela_engine::admin::replication::{OutboundReplicationStats, ReplicatorState};
 
 /// Replicator stats by remote cluster name.
-type Replicators = BTreeMap<String, ReplicatorStats>;
+type ReplicatorStatsByCluster = BTreeMap<String, ReplicatorStats>;
 
-pub(super) fn json(all: &Replicators, persistent: bool) -> Json<'_> {
-    Json::object(
+pub(super) fn json(all: &ReplicatorStatsByCluster, persistent: bool) -> LazyJson<'_> {
+    LazyJson::object(
         all.iter()
             .map(move |(cluster, stats)| (cluster.clone(), of_cluster(stats, persistent))),
     )
@@ -55,7 +55,7 @@ fn of_cluster(stats: &ReplicatorStats, persistent: bool) -> Value {
 }
 
 /// Adds a partition's replicator stats to the totals of its partitioned topic.
-pub(super) fn add(sum: &mut Replicators, partition: &Replicators) {
+pub(super) fn add(sum: &mut ReplicatorStatsByCluster, partition: &ReplicatorStatsByCluster) {
     for (cluster, stats) in partition {
         let sum = sum.entry(cluster.clone()).or_default();
         sum.rate_in += stats.rate_in;
@@ -65,10 +65,12 @@ pub(super) fn add(sum: &mut Replicators, partition: &Replicators) {
         let Some(out) = &stats.outbound else {
             continue;
         };
-        let sum = sum.outbound.get_or_insert_with(|| OutboundStats {
-            connected: true,
-            ..OutboundStats::default()
-        });
+        let sum = sum
+            .outbound
+            .get_or_insert_with(|| OutboundReplicationStats {
+                connected: true,
+                ..OutboundReplicationStats::default()
+            });
         sum.connected &= out.connected;
         sum.backlog += out.backlog;
         sum.delay_ms = sum.delay_ms.max(out.delay_ms);

@@ -14,12 +14,12 @@ fn a_namespace_of_several_pages_is_listed_in_order_and_deleted() {
     let persistent = (0..1100).map(|number| name("persistent", number));
     let all = Vec::from_iter(persistent.chain([name("non-persistent", 0)]));
     let names = all.iter().map(|it| TopicName::parse(it).unwrap()).collect();
-    let create = Request::Create {
+    let create = AdminRequest::Create {
         names,
         properties: Vec::new(),
     };
     http.fake
-        .ask(0, Responder::new(drop), create.into())
+        .ask(0, AdminResponder::new(drop), create.into())
         .unwrap();
     let got = http.get("/admin/v2/namespaces/t/n/topics?mode=ALL");
     assert_eq!(got.header("transfer-encoding"), Some("chunked"));
@@ -99,7 +99,7 @@ fn an_answer_that_fails_is_never_complete() {
     });
 }
 
-/// Handlers must access a body only as `Given`. The exempt files parse stored metadata or
+/// Handlers must access a body only as `RawJson`. The exempt files parse stored metadata or
 /// inter-broker calls, or build no JSON tree.
 #[test]
 fn no_route_parses_its_body_into_a_tree() {

@@ -19,18 +19,18 @@ use std::net::TcpStream;
 use std::sync::Mutex;
 use std::time::Duration;
 use vela_engine::{
-    self, CoreEngine, Counters, Engine, EngineConfig, EngineStats, Metadata, Now, ServiceAddress,
-    ToCore,
+    self, CoreEngine, CoreMessage, CoreMetadataCache, Engine, EngineConfig, EngineCounters,
+    EngineStats, Now, ServiceAddress,
 };
 use vela_limiter::{Reason, Throttle};
 use vela_log::{ShardConfig, ShardLog, ShardState};
-use vela_log_io::meta::{MemoryMeta, Meta, MetaReply};
+use vela_log_io::meta::{LocalMetadataStore, MemoryMetadataStore, MetaReply};
 
 /// A fake broker without threads, with in-memory metadata, instant writes and editable state.
 pub(super) struct Fake {
     settings: Arc<Settings>,
-    sample: Mutex<Sample>,
-    meta: Mutex<MemoryMeta>,
+    sample: Mutex<BrokerStateSample>,
+    meta: Mutex<MemoryMetadataStore>,
     pub(super) engine: Mutex<Engine>,
     /// How the fake core handles requests.
     pub(super) core: Mutex<Core>,
@@ -65,7 +65,7 @@ fn engine() -> Engine {
         rates: Arc::new(vela_system::RateTable::default()),
     };
     let shard = ShardLog::new(0, 1, 1, ShardConfig::default());
-    let mut metadata = Metadata::default();
+    let mut metadata = CoreMetadataCache::default();
     metadata.apply(
         "namespace/t/n",
         Some(&Bytes::from_static(b"{}")),
@@ -76,7 +76,7 @@ fn engine() -> Engine {
 
 impl Fake {
     /// Modifies the state snapshot that the fake broker reports.
-    pub(super) fn change(&self, change: impl FnOnce(&mut Sample)) {
+    pub(super) fn change(&self, change: impl FnOnce(&mut BrokerStateSample)) {
         change(&mut self.sample.lock().unwrap());
     }
 
@@ -121,13 +121,13 @@ impl Fake {
 /// The fake broker has no sockets. The Python suite tests WebSocket and REST produce.
 struct NoDialer;
 
-impl Dialer for NoDialer {
+impl GatewayCoreDialer for NoDialer {
     fn dial(&self, _: std::net::SocketAddr) -> io::Result<TcpStream> {
         Err(io::ErrorKind::Unsupported.into())
     }
 }
 
-impl Broker for Fake {
+impl HttpBrokerAccess for Fake {
     fn account(&self) -> Account {
         self.account.clone()
     }
@@ -137,18 +137,18 @@ impl Broker for Fake {
         Arc::new(MemoryLimiter::new(vela_limiter::Mode::Disabled, 0, memory))
     }
 
-    fn dialer(&self) -> Box<dyn Dialer> {
+    fn dialer(&self) -> Box<dyn GatewayCoreDialer> {
         Box::new(NoDialer)
     }
 
-    fn sample(&self) -> Sample {
+    fn sample(&self) -> BrokerStateSample {
         self.sample.lock().unwrap().clone()
     }
 
-    fn configuration(&self) -> Configuration {
+    fn configuration(&self) -> SettingsSnapshot {
         let found = self.meta.lock().unwrap().list("config/").unwrap();
         let text = |value: &Bytes| String::from_utf8(value.to_vec()).unwrap();
-        Configuration {
+        SettingsSnapshot {
             settings: Arc::clone(&self.settings),
             overrides: found
                 .iter()
@@ -190,27 +190,27 @@ impl Broker for Fake {
         done(reply);
     }
 
-    fn topology(&self) -> Topology {
-        Topology {
+    fn topology(&self) -> BrokerTopology {
+        BrokerTopology {
             port: 6650,
             web_port: 8080,
             listeners: Arc::clone(&self.listeners),
-            ..Topology::default()
+            ..BrokerTopology::default()
         }
     }
 
     fn ask(
         &self,
         core: CoreId,
-        responder: Responder,
-        request: Box<Request>,
-    ) -> Result<(), (Responder, Box<Request>)> {
+        responder: AdminResponder,
+        request: Box<AdminRequest>,
+    ) -> Result<(), (AdminResponder, Box<AdminRequest>)> {
         let does = *self.core.lock().unwrap();
         match does {
             Core::Full => return Err((responder, request)),
             Core::Hangs => std::mem::forget(responder),
             Core::Answers | Core::DiskHangs => {
-                let mail = vec![ToCore::Admin { responder, request }.into()];
+                let mail = vec![CoreMessage::Admin { responder, request }.into()];
                 self.engine.lock().unwrap().mail(core, mail, NOW);
                 self.run(does == Core::Answers);
             }
@@ -236,7 +236,7 @@ fn joined(mut chunks: &str) -> String {
 pub(super) struct Http {
     pub(super) fake: Arc<Fake>,
     port: u16,
-    _server: Server,
+    _server: HttpServerHandle,
 }
 
 pub(super) struct Got {
@@ -279,7 +279,12 @@ impl Http {
             listener,
             tls: None,
         }];
-        let _server = start_with(ports, Arc::clone(&fake) as Arc<dyn Broker>, timeout).unwrap();
+        let _server = start_with(
+            ports,
+            Arc::clone(&fake) as Arc<dyn HttpBrokerAccess>,
+            timeout,
+        )
+        .unwrap();
         Self {
             fake,
             port,
@@ -320,14 +325,14 @@ impl Http {
     }
 
     fn made(limit: Duration, settings: Settings) -> Self {
-        let mut meta = MemoryMeta::default();
+        let mut meta = MemoryMetadataStore::default();
         meta.put("namespace/t/n", Bytes::from_static(b"{\"x\":1}"), None)
             .unwrap();
         let fake = Arc::new(Fake {
-            sample: Mutex::new(Sample {
+            sample: Mutex::new(BrokerStateSample {
                 ready: true,
                 cores: vec![CoreSample::default(), CoreSample::default()],
-                ..Sample::default()
+                ..BrokerStateSample::default()
             }),
             meta: Mutex::new(meta),
             account: Account::default(),
@@ -418,7 +423,7 @@ fn health_and_readiness_say_what_is_wrong() {
 fn metrics_of_cores_memory_and_throttles() {
     let http = Http::new();
     {
-        let (mut first, mut second) = (Counters::default(), Counters::default());
+        let (mut first, mut second) = (EngineCounters::default(), EngineCounters::default());
         for _ in 0..2 {
             let mut throttle = Throttle::new();
             throttle.hold(Reason::PendingRequests, &mut first.holds);

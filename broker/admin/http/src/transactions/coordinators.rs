@@ -2,14 +2,14 @@
 //! not exist has not opened any transaction yet.
 
 use super::{PathParams, number, path_number, topics, transaction_of};
-use crate::answer::{self, Json};
+use crate::answer::{self, LazyJson};
 use crate::body::{self, RequestBody};
-use crate::params::Params;
+use crate::params::QueryParams;
 use crate::response::{self, ApiError};
 use crate::routes::Operation::ManageBroker;
-use crate::routes::{Routes, get, post};
+use crate::routes::{AuthorizedRoutes, get, post};
 use crate::target::{self, TRANSACTIONS};
-use crate::urls::Urls;
+use crate::urls::BrokerUrls;
 use crate::{ApiResult, ApiState, wall_ms};
 use axum::extract::Path;
 use axum::http::{HeaderMap, StatusCode};
@@ -17,13 +17,13 @@ use axum::response::IntoResponse;
 use futures_util::{StreamExt as _, stream};
 use serde_json::{Map, Value, json};
 use std::collections::{BTreeMap, BTreeSet};
-use vela_control::audit::Actor;
+use vela_control::audit::AdminCaller;
 use vela_control::forward;
 use vela_engine::admin::transactions::{
-    ActiveTransaction, COORDINATORS, CoordinatorStats, Decision, JoinedTransaction,
-    TransactionAnswer, TransactionRequest, TxnId, coordinator_topic,
+    ActiveTransaction, COORDINATORS, CoordinatorStats, JoinedTransaction, TransactionRequest,
+    TransactionResponse, TxnDecision, TxnId, coordinator_topic,
 };
-use vela_engine::admin::{Answer, InternalStats, TopicRequest};
+use vela_engine::admin::{AdminResponse, InternalStats, TopicRequest};
 use vela_engine::name::TopicName;
 
 /// Maximum number of items in a list of slow transactions, counting each transaction and each of
@@ -34,8 +34,8 @@ const ITEM_BYTES: usize = 256;
 /// Maximum number of a role's transactions that are aborted concurrently.
 const ABORTS: usize = 128;
 
-pub(super) fn routes() -> Routes {
-    Routes::under(TRANSACTIONS)
+pub(super) fn routes() -> AuthorizedRoutes {
+    AuthorizedRoutes::under(TRANSACTIONS)
         .route("/coordinators", get(ManageBroker, list))
         .route("/coordinatorStats", get(ManageBroker, stats))
         .route(
@@ -74,7 +74,7 @@ fn all_topics() -> Vec<TopicName> {
 }
 
 /// Returns the `coordinatorId` query parameter, if it is present.
-fn named(params: &Params) -> Result<Option<u64>, ApiError> {
+fn named(params: &QueryParams) -> Result<Option<u64>, ApiError> {
     let id = params.get("coordinatorId");
     id.map(|id| number("coordinatorId", id)).transpose()
 }
@@ -92,10 +92,10 @@ pub(super) async fn describe(
     let request = || TopicRequest::Transaction(TransactionRequest::DescribeCoordinator);
     let answers = api.cores.ask_topics(&names, request).await?.into_iter();
     let all = answers.map(|(name, answer)| match answer {
-        Answer::Transaction(TransactionAnswer::Coordinator(stats)) => {
+        AdminResponse::Transaction(TransactionResponse::Coordinator(stats)) => {
             Ok((name.partition(), *stats))
         }
-        Answer::NoTopic => Ok((name.partition(), CoordinatorStats::default())),
+        AdminResponse::NoTopic => Ok((name.partition(), CoordinatorStats::default())),
         other => Err(target::error(name, "", other)),
     });
     all.collect()
@@ -115,11 +115,11 @@ pub(super) async fn find(
 ) -> Result<(Option<Box<ActiveTransaction>>, Option<bool>), ApiError> {
     let request = TopicRequest::Transaction(TransactionRequest::DescribeTransaction(*txn));
     match api.cores.ask(coordinator, request).await? {
-        Answer::Transaction(TransactionAnswer::Transaction {
+        AdminResponse::Transaction(TransactionResponse::Transaction {
             active,
             is_committed,
         }) => Ok((active, is_committed)),
-        Answer::NoTopic => Ok((None, None)),
+        AdminResponse::NoTopic => Ok((None, None)),
         other => Err(target::error(coordinator, "", other)),
     }
 }
@@ -128,7 +128,7 @@ async fn list(api: ApiState, headers: HeaderMap) -> ApiResult {
     let mut all = Vec::new();
     for name in all_topics() {
         let urls = match forward::locate(&api, &name).await? {
-            Some(owner) => Urls::of_peer(&owner),
+            Some(owner) => BrokerUrls::of_peer(&owner),
             None => api.urls(&headers),
         };
         all.push(
@@ -154,7 +154,7 @@ fn stats_json(stats: &CoordinatorStats) -> Value {
     })
 }
 
-async fn stats(api: ApiState, params: Params) -> ApiResult {
+async fn stats(api: ApiState, params: QueryParams) -> ApiResult {
     let id = named(&params)?;
     let all = describe(&api, id).await?;
     let mut all = all
@@ -169,22 +169,25 @@ async fn stats(api: ApiState, params: Params) -> ApiResult {
 async fn internal_stats(api: ApiState, Path(path): Path<PathParams>) -> ApiResult {
     let name = topic_of(path_number(&path, "coordinatorId")?)?;
     let log = match api.cores.ask(&name, TopicRequest::InternalStats).await? {
-        Answer::Internal(stats) => *stats,
-        Answer::NoTopic => InternalStats::default(),
+        AdminResponse::Internal(stats) => *stats,
+        AdminResponse::NoTopic => InternalStats::default(),
         other => return Err(target::error(&name, "", other)),
     };
     answer::of(&api, log, move |log| {
-        Json::member("transactionLogStats", topics::log_json(&name, log))
+        LazyJson::member("transactionLogStats", topics::log_json(&name, log))
     })
     .await
 }
 
 /// The topic-side state of open transactions, by topic and transaction id.
-type Parts = BTreeMap<String, BTreeMap<TxnId, JoinedTransaction>>;
+type TransactionsByTopic = BTreeMap<String, BTreeMap<TxnId, JoinedTransaction>>;
 
 /// Fetches the state of these transactions from the topics that they involve. Each topic is queried
 /// once.
-async fn parts_of(api: &ApiState, all: &[ActiveTransaction]) -> Result<Parts, ApiError> {
+async fn parts_of(
+    api: &ApiState,
+    all: &[ActiveTransaction],
+) -> Result<TransactionsByTopic, ApiError> {
     let wanted: BTreeSet<TxnId> = all.iter().map(|it| it.txn).collect();
     let names: BTreeSet<&String> = all.iter().flat_map(|it| &it.topics).collect();
     let names: Vec<_> = names
@@ -192,23 +195,23 @@ async fn parts_of(api: &ApiState, all: &[ActiveTransaction]) -> Result<Parts, Ap
         .filter_map(|name| TopicName::parse(name).ok())
         .collect();
     let request = || TopicRequest::Transaction(TransactionRequest::DescribeTopic);
-    let mut parts = Parts::new();
+    let mut parts = TransactionsByTopic::new();
     for (name, answer) in api.cores.ask_topics(&names, request).await? {
         match answer {
-            Answer::Transaction(TransactionAnswer::Topic(topic)) => {
+            AdminResponse::Transaction(TransactionResponse::Topic(topic)) => {
                 let open = topic.open.into_iter().filter(|it| wanted.contains(&it.txn));
                 parts.insert(name.to_string(), open.map(|it| (it.txn, it)).collect());
             }
             // List a deleted or damaged topic without positions. A damaged topic may be the reason
             // why a commit or abort is stuck.
-            Answer::NoTopic | Answer::Failed(_) => {}
+            AdminResponse::NoTopic | AdminResponse::Failed(_) => {}
             other => return Err(target::error(name, "", other)),
         }
     }
     Ok(parts)
 }
 
-fn metadata_json(transaction: &ActiveTransaction, parts: &Parts) -> Value {
+fn metadata_json(transaction: &ActiveTransaction, parts: &TransactionsByTopic) -> Value {
     let (mut produced, mut acked) = (Map::new(), Map::new());
     for name in &transaction.topics {
         let part = parts.get(name).and_then(|it| it.get(&transaction.txn));
@@ -273,7 +276,7 @@ async fn metadata(api: ApiState, Path(path): Path<PathParams>) -> ApiResult {
     }
 }
 
-async fn slow(api: ApiState, Path(path): Path<PathParams>, params: Params) -> ApiResult {
+async fn slow(api: ApiState, Path(path): Path<PathParams>, params: QueryParams) -> ApiResult {
     let before_ms = wall_ms().saturating_sub(path_number(&path, "timeout")?);
     let ids = named(&params)?.map_or(0..=u64::from(COORDINATORS) - 1, |id| id..=id);
     let mut slow = Vec::new();
@@ -293,7 +296,7 @@ async fn slow(api: ApiState, Path(path): Path<PathParams>, params: Params) -> Ap
     }
     let parts = parts_of(&api, &slow).await?;
     answer::of(&api, (slow, parts), |(slow, parts)| {
-        Json::object(
+        LazyJson::object(
             slow.iter()
                 .map(|it| (it.txn.to_string(), metadata_json(it, parts))),
         )
@@ -301,8 +304,12 @@ async fn slow(api: ApiState, Path(path): Path<PathParams>, params: Params) -> Ap
     .await
 }
 
-async fn cancel(api: &ApiState, txn: TxnId, coordinator: &TopicName) -> Result<Answer, ApiError> {
-    let (role, decision) = (None, Decision::Cancelled);
+async fn cancel(
+    api: &ApiState,
+    txn: TxnId,
+    coordinator: &TopicName,
+) -> Result<AdminResponse, ApiError> {
+    let (role, decision) = (None, TxnDecision::Cancelled);
     let request = TopicRequest::Transaction(TransactionRequest::End {
         txn,
         role,
@@ -311,14 +318,14 @@ async fn cancel(api: &ApiState, txn: TxnId, coordinator: &TopicName) -> Result<A
     Ok(api.cores.ask(coordinator, request).await?)
 }
 
-fn role_of(actor: &Actor) -> Option<&str> {
+fn role_of(actor: &AdminCaller) -> Option<&str> {
     let principal = actor.principal.as_ref()?;
     Some(principal.original.as_deref().unwrap_or(&principal.role))
 }
 
 /// Aborts all open transactions of a role. A failure at one coordinator does not stop the aborts at
 /// the others.
-async fn abort_role(api: ApiState, actor: Actor, params: Params) -> ApiResult {
+async fn abort_role(api: ApiState, actor: AdminCaller, params: QueryParams) -> ApiResult {
     let missing = || response::invalid("role must be given; it is empty without authentication");
     let role = params.get("role").ok_or_else(missing)?;
     let (mut aborted, mut outcome) = (0, Ok(()));
@@ -342,9 +349,9 @@ async fn abort_at(api: &ApiState, id: u64, role: &str, aborted: &mut u64) -> Res
     let mut answers = answers.buffer_unordered(ABORTS);
     while let Some(answer) = answers.next().await {
         match answer? {
-            Answer::Done => *aborted += 1,
+            AdminResponse::Done => *aborted += 1,
             // The client committed the transaction in the meantime.
-            Answer::Transaction(TransactionAnswer::WrongState(_)) => {}
+            AdminResponse::Transaction(TransactionResponse::WrongState(_)) => {}
             other => return Err(target::error(&coordinator, "", other)),
         }
     }
@@ -352,16 +359,18 @@ async fn abort_at(api: &ApiState, id: u64, role: &str, aborted: &mut u64) -> Res
 }
 
 /// Aborts a transaction. Aborting an already aborted transaction succeeds again.
-async fn abort(api: ApiState, actor: Actor, Path(path): Path<PathParams>) -> ApiResult {
+async fn abort(api: ApiState, actor: AdminCaller, Path(path): Path<PathParams>) -> ApiResult {
     let (txn, coordinator) = transaction_of(&path)?.ok_or_else(|| unknown(&path))?;
     match cancel(&api, txn, &coordinator).await? {
-        Answer::Done => {
+        AdminResponse::Done => {
             let by = role_of(&actor);
             tracing::info!(%txn, by, "a transaction was aborted through the admin API");
             Ok(StatusCode::NO_CONTENT.into_response())
         }
-        Answer::Transaction(TransactionAnswer::WrongState(text)) => Err(response::conflict(&text)),
-        Answer::Transaction(TransactionAnswer::NotFound(_)) | Answer::NoTopic => {
+        AdminResponse::Transaction(TransactionResponse::WrongState(text)) => {
+            Err(response::conflict(&text))
+        }
+        AdminResponse::Transaction(TransactionResponse::NotFound(_)) | AdminResponse::NoTopic => {
             Err(unknown(&path))
         }
         other => Err(target::error(&coordinator, "", other)),

@@ -6,7 +6,7 @@ mod topics;
 pub(super) use self::topics::{entry_state, put_counts};
 
 use crate::response::{self, ApiError};
-use crate::routes::Routes;
+use crate::routes::AuthorizedRoutes;
 use std::collections::HashMap;
 use std::str::FromStr;
 use vela_engine::admin::transactions::{TxnId, coordinator_topic};
@@ -15,7 +15,7 @@ use vela_engine::name::TopicName;
 /// The parameters of a request path, by name.
 type PathParams = HashMap<String, String>;
 
-pub(super) fn routes() -> Routes {
+pub(super) fn routes() -> AuthorizedRoutes {
     coordinators::routes().merge(topics::routes())
 }
 

@@ -2,20 +2,21 @@
 //! acknowledgments.
 
 use super::{coordinators, number, path_number, transaction_of};
-use crate::answer::{self, Json, Members};
-use crate::params::{self, Params};
-use crate::pool::Lease;
+use crate::answer::{self, LazyJson, LazyJsonObject};
+use crate::params::{self, QueryParams};
+use crate::pool::HttpMemoryLease;
 use crate::response::{self, ApiError};
 use crate::routes::Operation::InspectTopic;
-use crate::routes::{Routes, get};
+use crate::routes::{AuthorizedRoutes, get};
 use crate::stats::internal::internal;
 use crate::target::{TRANSACTIONS, TopicTarget};
 use crate::{ApiResult, ApiState, reports};
 use serde_json::{Value, json};
 use vela_engine::admin::transactions::{
-    EntryState, TopicTransactions, TransactionAnswer, TransactionRequest, TransactionTally,
+    EntryTransactionState, TopicTransactionCounts, TopicTransactions, TransactionRequest,
+    TransactionResponse,
 };
-use vela_engine::admin::{Answer, InternalStats, TopicRequest};
+use vela_engine::admin::{AdminResponse, InternalStats, TopicRequest};
 use vela_engine::name::TopicName;
 use vela_log::Position;
 
@@ -25,7 +26,7 @@ const PARTITIONED: &str =
 /// Pulsar's snapshot type for a transaction buffer whose state is not segmented.
 const SNAPSHOT_TYPE: &str = "Single";
 
-pub(super) fn routes() -> Routes {
+pub(super) fn routes() -> AuthorizedRoutes {
     let topic = "{tenant}/{namespace}/{topic}";
     let (subscription, id) = (
         format!("{topic}/{{subscription}}"),
@@ -62,13 +63,14 @@ pub(super) fn routes() -> Routes {
         ),
     ];
     let all = all.into_iter();
-    all.fold(Routes::under(TRANSACTIONS), |routes, (path, methods)| {
-        routes.route(&path, methods)
-    })
+    all.fold(
+        AuthorizedRoutes::under(TRANSACTIONS),
+        |routes, (path, methods)| routes.route(&path, methods),
+    )
 }
 
 /// Adds the transaction counters to a topic's stats.
-pub(crate) fn put_counts(tally: &TransactionTally, put: &mut impl FnMut(&str, Value)) {
+pub(crate) fn put_counts(tally: &TopicTransactionCounts, put: &mut impl FnMut(&str, Value)) {
     put("ongoingTxnCount", tally.open.into());
     put("abortedTxnCount", tally.aborted.into());
     put("committedTxnCount", tally.committed.into());
@@ -78,8 +80,8 @@ async fn ask(
     api: &ApiState,
     target: &TopicTarget,
     request: TopicRequest,
-) -> Result<Answer, ApiError> {
-    target.one(PARTITIONED)?;
+) -> Result<AdminResponse, ApiError> {
+    target.reject_partitioned(PARTITIONED)?;
     Ok(api.cores.ask(&target.name, request).await?)
 }
 
@@ -91,7 +93,7 @@ pub(crate) async fn entry_state(
     position: Position,
     subscription: Option<&str>,
     batch_index: Option<u32>,
-) -> Result<EntryState, ApiError> {
+) -> Result<EntryTransactionState, ApiError> {
     let subscription = subscription.map(str::to_owned);
     let request = TransactionRequest::DescribeEntry {
         position,
@@ -99,7 +101,7 @@ pub(crate) async fn entry_state(
         batch_index,
     };
     match ask(api, target, TopicRequest::Transaction(request)).await? {
-        Answer::Transaction(TransactionAnswer::Entry(state)) => Ok(state),
+        AdminResponse::Transaction(TransactionResponse::Entry(state)) => Ok(state),
         other => Err(target.error(other)),
     }
 }
@@ -121,14 +123,14 @@ async fn describe(api: &ApiState, target: &TopicTarget) -> Result<TopicTransacti
     )
     .await?
     {
-        Answer::Transaction(TransactionAnswer::Topic(topic)) => Ok(*topic),
+        AdminResponse::Transaction(TransactionResponse::Topic(topic)) => Ok(*topic),
         other => Err(target.error(other)),
     }
 }
 
 /// Responds with `stats`, adding an empty `lowWaterMarks` if requested. A Vela topic tracks its
 /// open transactions directly, and so has no low watermarks.
-fn with_marks(mut stats: Value, params: &Params) -> ApiResult {
+fn with_marks(mut stats: Value, params: &QueryParams) -> ApiResult {
     if let Some(fields) = stats
         .as_object_mut()
         .filter(|_| params.flag("lowWaterMarks"))
@@ -138,7 +140,7 @@ fn with_marks(mut stats: Value, params: &Params) -> ApiResult {
     Ok(response::value(&stats))
 }
 
-async fn buffer(api: ApiState, target: TopicTarget, params: Params) -> ApiResult {
+async fn buffer(api: ApiState, target: TopicTarget, params: QueryParams) -> ApiResult {
     let topic = describe(&api, &target).await?;
     let stats = json!({
         "state": "Ready",
@@ -181,8 +183,11 @@ async fn in_buffer(api: ApiState, target: TopicTarget) -> ApiResult {
     )))
 }
 
-async fn pending_acks(api: ApiState, target: TopicTarget, params: Params) -> ApiResult {
-    let (topic, name) = (describe(&api, &target).await?, target.part("subscription"));
+async fn pending_acks(api: ApiState, target: TopicTarget, params: QueryParams) -> ApiResult {
+    let (topic, name) = (
+        describe(&api, &target).await?,
+        target.path_param("subscription"),
+    );
     let open = topic
         .open
         .iter()
@@ -202,11 +207,11 @@ async fn in_pending_acks(api: ApiState, target: TopicTarget) -> ApiResult {
     let txn = transaction_of(&target.path)?.map(|(txn, _)| txn);
     let topic = describe(&api, &target).await?;
     let open = topic.open.iter().find(|it| Some(it.txn) == txn);
-    let cumulative = open.and_then(|it| *it.acknowledged.get(target.part("subscription"))?);
+    let cumulative = open.and_then(|it| *it.acknowledged.get(target.path_param("subscription"))?);
     Ok(response::value(&in_pending_ack_json(cumulative)))
 }
 
-async fn position(api: ApiState, target: TopicTarget, params: Params) -> ApiResult {
+async fn position(api: ApiState, target: TopicTarget, params: QueryParams) -> ApiResult {
     let at = Position::new(
         path_number(&target.path, "ledgerId")?,
         path_number(&target.path, "entryId")?,
@@ -214,39 +219,46 @@ async fn position(api: ApiState, target: TopicTarget, params: Params) -> ApiResu
     // A batch index of -1 means that the message is not in a batch.
     let index = params.get("batchIndex").filter(|index| *index != "-1");
     let index = index.map(|index| number("batchIndex", index)).transpose()?;
-    let state =
-        match entry_state(&api, &target, at, Some(target.part("subscription")), index).await? {
-            EntryState {
-                is_passed: true, ..
-            } => "MarkDelete",
-            EntryState {
-                is_reserved: true, ..
-            } => "PendingAck",
-            _ => "NotInPendingAck",
-        };
+    let state = match entry_state(
+        &api,
+        &target,
+        at,
+        Some(target.path_param("subscription")),
+        index,
+    )
+    .await?
+    {
+        EntryTransactionState {
+            is_passed: true, ..
+        } => "MarkDelete",
+        EntryTransactionState {
+            is_reserved: true, ..
+        } => "PendingAck",
+        _ => "NotInPendingAck",
+    };
     Ok(response::value(&json!({ "state": state })))
 }
 
 /// Describes a transaction log in Pulsar's format. Vela stores transaction state with the topic
 /// rather than in separate logs, so the topic's own log is reported.
-pub(super) fn log_json<'a>(name: &TopicName, stats: &'a InternalStats) -> Members<'a> {
+pub(super) fn log_json<'a>(name: &TopicName, stats: &'a InternalStats) -> LazyJsonObject<'a> {
     let name = format!(
         "{}/persistent/{}",
         name.namespace(),
         params::encode(name.local())
     );
-    Members::of(json!({ "managedLedgerName": name }))
+    LazyJsonObject::of(json!({ "managedLedgerName": name }))
         .with("managedLedgerInternalStats", internal(stats, true))
 }
 
 async fn log(
     api: &ApiState,
     target: &TopicTarget,
-) -> Result<(Box<InternalStats>, Lease), ApiError> {
+) -> Result<(Box<InternalStats>, HttpMemoryLease), ApiError> {
     check_subscription(api, target).await?;
-    target.one(PARTITIONED)?;
+    target.reject_partitioned(PARTITIONED)?;
     match reports::ask_one(api, &target.name, TopicRequest::InternalStats).await? {
-        (Answer::Internal(stats), lease) => Ok((stats, lease)),
+        (AdminResponse::Internal(stats), lease) => Ok((stats, lease)),
         (other, _) => Err(target.error(other)),
     }
 }
@@ -254,7 +266,7 @@ async fn log(
 async fn buffer_log(api: ApiState, target: TopicTarget) -> ApiResult {
     answer::of(&api, log(&api, &target).await?, move |(stats, _)| {
         let log = log_json(&target.name, stats);
-        Members::of(json!({ "snapshotType": SNAPSHOT_TYPE }))
+        LazyJsonObject::of(json!({ "snapshotType": SNAPSHOT_TYPE }))
             .with("singleSnapshotSystemTopicInternalStats", log)
             .into()
     })
@@ -263,7 +275,7 @@ async fn buffer_log(api: ApiState, target: TopicTarget) -> ApiResult {
 
 async fn pending_acks_log(api: ApiState, target: TopicTarget) -> ApiResult {
     answer::of(&api, log(&api, &target).await?, move |(stats, _)| {
-        Json::member("pendingAckLogStats", log_json(&target.name, stats))
+        LazyJson::member("pendingAckLogStats", log_json(&target.name, stats))
     })
     .await
 }

@@ -5,9 +5,9 @@ use serde_json::{Value, json};
 
 use super::PolicyLevel::Topic;
 use super::topic::{SUBSCRIPTION_RATES, TOPIC_QUOTAS};
-use super::{DELAYED, Policy, PolicyPlace, SUBSCRIPTION_RATE};
+use super::{DELAYED, PolicyDefinition, PolicyRouteAndField, SUBSCRIPTION_RATE};
 use crate::cluster_list::{CONFIRMED, OF_TOPIC};
-use crate::{Document, members, set_field, set_member};
+use crate::{JsonDocument, members, set_field, set_member};
 
 /// Maps each member of [`DELAYED`] to its top-level field in a policy event.
 const OF_DELAYED: [(&str, &str); 3] = [
@@ -22,17 +22,23 @@ const OF_SUBSCRIPTIONS: &str = "subscriptionPolicies";
 
 /// Returns the policies that are replicated between clusters, each with its field in the stored
 /// document and in an event.
-fn travelling() -> impl Iterator<Item = (&'static Policy, &'static PolicyPlace, PolicyPlace)> {
-    let global = Policy::all(Topic).filter(|(policy, _)| policy.has_global_form);
+fn travelling() -> impl Iterator<
+    Item = (
+        &'static PolicyDefinition,
+        &'static PolicyRouteAndField,
+        PolicyRouteAndField,
+    ),
+> {
+    let global = PolicyDefinition::all(Topic).filter(|(policy, _)| policy.has_global_form);
     global.map(|(policy, place)| {
         let field = policy.event.unwrap_or(place.field);
-        (policy, place, PolicyPlace { field, ..*place })
+        (policy, place, PolicyRouteAndField { field, ..*place })
     })
 }
 
 /// Converts stored policies to Pulsar's event format. The encoder ignores fields that Pulsar's
 /// schema does not have.
-pub fn export(stored: &Document) -> Document {
+pub fn export(stored: &JsonDocument) -> JsonDocument {
     let mut all = stored.clone();
     for (policy, place, in_event) in travelling() {
         place.set(&mut all, "", None);
@@ -67,8 +73,8 @@ pub fn export(stored: &Document) -> Document {
 
 /// Converts a topic's policies from Pulsar's event format to the stored format. A policy that the
 /// admin API would reject is omitted, and `refused` is called with its name.
-pub fn import(topic: &str, given: &Document, refused: impl Fn(&str)) -> Document {
-    let accepted = |policy: &Policy, value: Option<&Value>| {
+pub fn import(topic: &str, given: &JsonDocument, refused: impl Fn(&str)) -> JsonDocument {
+    let accepted = |policy: &PolicyDefinition, value: Option<&Value>| {
         let value = value.filter(|it| **it != json!([]))?;
         let member = |name| Some((name, value.get(name)?.clone()));
         let known = match policy.members().filter(|_| value.is_object()) {
@@ -80,7 +86,7 @@ pub fn import(topic: &str, given: &Document, refused: impl Fn(&str)) -> Document
     };
     let delayed = OF_DELAYED.map(|(member, field)| Some((member, given.get(field)?.clone())));
     let delayed: Value = delayed.into_iter().flatten().collect();
-    let mut stored = Document::new();
+    let mut stored = JsonDocument::new();
     for (policy, place, in_event) in travelling() {
         let value = match policy.is(&DELAYED) {
             true => delayed.get("active").and(Some(&delayed)),

@@ -17,14 +17,14 @@ use std::borrow::Cow;
 use serde_json::Value;
 use vela_config::Settings;
 
-pub use self::row::{Policy, PolicyLevel, PolicyPlace, UnsetAnswer};
+pub use self::row::{PolicyDefinition, PolicyLevel, PolicyRouteAndField, UnsetPolicyResponse};
 pub use self::shape::{boolean, integer, sized_integer};
 pub use self::table::*;
 pub use self::values::{
-    AutoCreation, BacklogQuota, DelayedDelivery, DispatchRate, InactivePolicy, Rate, Retention,
-    SubscribeRate,
+    BacklogQuota, DelayedDelivery, DispatchRate, InactiveTopicPolicy, MessageAndByteRate,
+    Retention, SubscribeRate, TopicAutoCreation,
 };
-use crate::Document;
+use crate::JsonDocument;
 
 /// The reason why a policy value is rejected. Pulsar's API uses a different response format for
 /// each kind.
@@ -45,16 +45,16 @@ pub enum PolicyError {
 #[derive(Copy, Clone)]
 pub struct PolicySources<'a> {
     /// The topic's policies, as returned by [`topic::PolicyScope::applied`].
-    pub topic: &'a Document,
+    pub topic: &'a JsonDocument,
     /// The policies of the topic's namespace.
-    pub namespace: &'a Document,
+    pub namespace: &'a JsonDocument,
     /// The broker's settings.
     pub settings: &'a Settings,
 }
 
 impl<'a> PolicySources<'a> {
     /// Returns a policy's value at one level, or `None` if that level inherits it.
-    pub fn at(&self, level: PolicyLevel, policy: &Policy) -> Option<Cow<'a, Value>> {
+    pub fn at(&self, level: PolicyLevel, policy: &PolicyDefinition) -> Option<Cow<'a, Value>> {
         let document = match level {
             PolicyLevel::Topic => self.topic,
             PolicyLevel::Namespace => self.namespace,
@@ -65,7 +65,11 @@ impl<'a> PolicySources<'a> {
 
     /// Returns a policy's value from the most specific level that sets it, searching no further
     /// than `last`.
-    pub fn inherited(&self, policy: &Policy, last: PolicyLevel) -> Option<Cow<'a, Value>> {
+    pub fn inherited(
+        &self,
+        policy: &PolicyDefinition,
+        last: PolicyLevel,
+    ) -> Option<Cow<'a, Value>> {
         let mut levels = PolicyLevel::ALL.into_iter().filter(|it| *it <= last);
         let forced = policy.forced(self.settings).map(Cow::Owned);
         forced.or_else(|| levels.find_map(|level| self.at(level, policy)))

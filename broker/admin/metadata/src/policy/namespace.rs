@@ -6,11 +6,13 @@ use serde_json::{Value, json};
 use vela_config::{Settings, Strategy};
 
 use super::PolicyLevel::Namespace;
-use super::row::FieldPart;
+use super::row::PolicyFieldLayout;
 use super::values::{BYTES_MEMBER, LAG_MEMBER, SECONDS_MEMBER};
-use super::{AppliedPolicies, Policy, PolicyError, PolicyPlace, PolicySet, rules, shape};
+use super::{
+    AppliedPolicies, PolicyDefinition, PolicyError, PolicyRouteAndField, PolicySet, rules, shape,
+};
 use super::{OFFLOAD, OFFLOAD_BYTES, OFFLOAD_LAG, OFFLOAD_SECONDS, OLD_STRATEGY};
-use crate::Document;
+use crate::JsonDocument;
 
 /// A field hidden from clients that lists the policies that are not enforced until the grace period
 /// ends.
@@ -31,7 +33,7 @@ const OTHER_FIELDS: [&str; 9] = [
 
 /// The offload thresholds. A namespace stores each twice: as a separate policy, and as a member of
 /// [`OFFLOAD`].
-static THRESHOLDS: [(&Policy, &str); 3] = [
+static THRESHOLDS: [(&PolicyDefinition, &str); 3] = [
     (&OFFLOAD_BYTES, BYTES_MEMBER),
     (&OFFLOAD_SECONDS, SECONDS_MEMBER),
     (&OFFLOAD_LAG, LAG_MEMBER),
@@ -39,7 +41,7 @@ static THRESHOLDS: [(&Policy, &str); 3] = [
 
 /// Returns the policy fields that clients can see, and can set when creating a namespace.
 pub fn fields() -> Vec<&'static str> {
-    let visible = Policy::all(Namespace).filter(|(policy, _)| !policy.is_hidden);
+    let visible = PolicyDefinition::all(Namespace).filter(|(policy, _)| !policy.is_hidden);
     let fields = visible.map(|(_, place)| place.field);
     fields.chain(OTHER_FIELDS).collect()
 }
@@ -51,20 +53,22 @@ pub fn fields() -> Vec<&'static str> {
 /// Fails if a value has the wrong type. The validation rules of the individual policy routes do not
 /// apply, because admin clients send whole documents with zero values, and a migration sends the
 /// values currently in effect.
-pub fn parse(document: &mut Document, cluster: &str) -> Result<(), PolicyError> {
+pub fn parse(document: &mut JsonDocument, cluster: &str) -> Result<(), PolicyError> {
     document.retain(|_, value| !value.is_null());
-    for (policy, place) in Policy::all(Namespace) {
+    for (policy, place) in PolicyDefinition::all(Namespace) {
         let field = document.get(place.field);
-        if place.part != FieldPart::All && field.is_some_and(|it| !it.is_object()) {
+        if place.part != PolicyFieldLayout::All && field.is_some_and(|it| !it.is_object()) {
             return Err(shape::no_object(place.field));
         }
         let given = place
             .set(document, cluster, None)
             .filter(|it| !it.is_null());
         let parse = |it| {
-            policy
-                .shape
-                .parse(Cow::Owned(it), place.field, shape::ValueOrigin::NewDocument)
+            policy.shape.parse(
+                Cow::Owned(it),
+                place.field,
+                shape::PolicyValueOrigin::NewDocument,
+            )
         };
         let value = given.map(parse).transpose()?.map(Cow::into_owned);
         let value = value.filter(|it| !it.is_null() && (!it.is_number() || (policy.acts)(it)));
@@ -78,17 +82,17 @@ pub fn parse(document: &mut Document, cluster: &str) -> Result<(), PolicyError> 
 }
 
 /// Returns the effective policies for a namespace's topics that have no policies of their own.
-pub fn applied(document: &Document, settings: &Settings) -> AppliedPolicies {
+pub fn applied(document: &JsonDocument, settings: &Settings) -> AppliedPolicies {
     let own = PolicySet::read(Namespace, document, &settings.cluster_name);
     AppliedPolicies::of(settings).with(Some(&own), None)
 }
 
 /// Converts a stored document to the form that clients see, with each policy shown as it is
 /// enforced.
-pub fn shown(mut document: Document, cluster: &str) -> Document {
+pub fn shown(mut document: JsonDocument, cluster: &str) -> JsonDocument {
     let fields = fields();
     document.retain(|field, value| fields.contains(&field.as_str()) && !value.is_null());
-    for (policy, place) in Policy::all(Namespace) {
+    for (policy, place) in PolicyDefinition::all(Namespace) {
         let value = policy.stored(Namespace, &document, cluster);
         if !matches!(value, Some(Cow::Borrowed(_))) {
             let value = value.map(Cow::into_owned);
@@ -100,9 +104,11 @@ pub fn shown(mut document: Document, cluster: &str) -> Document {
 
 /// Returns the document that gives a namespace the same policies on cluster `to` as it has on
 /// cluster `from`.
-pub fn moved(document: Document, from: &str, to: &str) -> Document {
+pub fn moved(document: JsonDocument, from: &str, to: &str) -> JsonDocument {
     let mut document = shown(document, from);
-    for (_, place) in Policy::all(Namespace).filter(|it| it.1.part == FieldPart::Cluster) {
+    for (_, place) in
+        PolicyDefinition::all(Namespace).filter(|it| it.1.part == PolicyFieldLayout::Cluster)
+    {
         if let Some(own) = place.set(&mut document, from, None) {
             place.set(&mut document, to, Some(own));
         }
@@ -113,44 +119,44 @@ pub fn moved(document: Document, from: &str, to: &str) -> Document {
 /// Returns the stored policies that could delete data, but are not enforced until they are set
 /// again.
 pub fn dormant<'a>(
-    document: &'a Document,
+    document: &'a JsonDocument,
     cluster: &'a str,
-) -> impl Iterator<Item = (&'static PolicyPlace, &'a Value)> {
-    Policy::all(Namespace).filter_map(move |(policy, place)| {
+) -> impl Iterator<Item = (&'static PolicyRouteAndField, &'a Value)> {
+    PolicyDefinition::all(Namespace).filter_map(move |(policy, place)| {
         let value = place.get(document, cluster)?;
         policy.shape.is_dormant(value).then_some((place, value))
     })
 }
 
 /// Returns the name under which a policy is listed in [`SUSPENDED`].
-pub fn suspended_name(policy: &Policy) -> &'static str {
+pub fn suspended_name(policy: &PolicyDefinition) -> &'static str {
     match policy.place(Namespace) {
-        Some(place) if place.part != FieldPart::Named => place.field,
+        Some(place) if place.part != PolicyFieldLayout::Named => place.field,
         _ => policy.name(Namespace),
     }
 }
 
 fn replace(
-    document: &mut Document,
-    policy: &Policy,
+    document: &mut JsonDocument,
+    policy: &PolicyDefinition,
     cluster: &str,
     value: Option<Value>,
 ) -> Option<Value> {
     policy.place(Namespace)?.set(document, cluster, value)
 }
 
-/// Sets a policy to a value returned by [`Policy::parse`], and ends any suspension of that policy.
+/// Sets a policy to a value returned by [`PolicyDefinition::parse`], and ends any suspension of that policy.
 ///
 /// # Errors
 /// Fails if a backlog quota would exceed the retention.
 pub fn set(
-    document: &mut Document,
-    policy: &Policy,
+    document: &mut JsonDocument,
+    policy: &PolicyDefinition,
     cluster: &str,
     value: Option<Value>,
 ) -> Result<(), PolicyError> {
     if let Some(value) = &value {
-        let other = |other: &Policy| other.stored(Namespace, document, cluster);
+        let other = |other: &PolicyDefinition| other.stored(Namespace, document, cluster);
         rules::within_retention(policy, Namespace, value, other)?;
     }
     if let Some(Value::Array(names)) = document.get_mut(SUSPENDED) {
@@ -177,7 +183,7 @@ pub fn set(
 /// age in a separate field means that the threshold is not set.
 pub(super) fn with_thresholds<'a>(
     mut all: Option<Cow<'a, Value>>,
-    document: &Document,
+    document: &JsonDocument,
 ) -> Option<Cow<'a, Value>> {
     for (threshold, member) in THRESHOLDS {
         let own = threshold.stored(Namespace, document, "");
@@ -191,7 +197,7 @@ pub(super) fn with_thresholds<'a>(
 
 pub(super) fn or_old_strategy<'a>(
     strategy: Option<Cow<'a, Value>>,
-    document: &Document,
+    document: &JsonDocument,
 ) -> Option<Cow<'a, Value>> {
     strategy.or_else(|| {
         let old = OLD_STRATEGY.stored(Namespace, document, "")?;

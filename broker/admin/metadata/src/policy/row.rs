@@ -6,9 +6,9 @@ use serde_json::Value;
 use vela_config::Settings;
 
 use super::PolicyError;
-use super::rules::{PolicyRule, RuleSubject};
-use super::shape::{Shape, ValueOrigin};
-use crate::{Document, set_field, set_member};
+use super::rules::{PolicyRule, PolicyRuleContext};
+use super::shape::{PolicyJsonType, PolicyValueOrigin};
+use crate::{JsonDocument, set_field, set_member};
 
 /// The level at which a policy is set. Each level overrides the levels listed after it.
 #[derive(Copy, Clone, Eq, PartialEq, Ord, PartialOrd, Debug)]
@@ -37,7 +37,7 @@ impl PolicyLevel {
 
 /// The response to a GET of a policy that is not set.
 #[derive(Copy, Clone, Eq, PartialEq)]
-pub enum UnsetAnswer {
+pub enum UnsetPolicyResponse {
     /// Respond with 200 and no body.
     Empty,
     /// Respond with 204.
@@ -50,7 +50,7 @@ pub enum UnsetAnswer {
 
 /// Which part of a document field holds a policy's value.
 #[derive(Copy, Clone, Eq, PartialEq)]
-pub(super) enum FieldPart {
+pub(super) enum PolicyFieldLayout {
     All,
     /// The field is an object, and the value is the member named after the local cluster.
     Cluster,
@@ -60,12 +60,12 @@ pub(super) enum FieldPart {
 
 /// A policy's REST route and document field at one level (namespace or topic).
 #[derive(Copy, Clone)]
-pub struct PolicyPlace {
+pub struct PolicyRouteAndField {
     /// The policy's user-facing name, which is also the last part of the route's path.
     pub name: &'static str,
     /// The field of the policy document that stores the value.
     pub field: &'static str,
-    pub(super) part: FieldPart,
+    pub(super) part: PolicyFieldLayout,
     /// Whether the admin API generates the route from this definition.
     pub is_routed: bool,
     /// Whether the policy is set with PUT rather than POST.
@@ -73,26 +73,26 @@ pub struct PolicyPlace {
     /// Whether the policy can be removed with DELETE.
     pub is_removable: bool,
     /// The response to a GET while the policy is not set.
-    pub unset: UnsetAnswer,
+    pub unset: UnsetPolicyResponse,
     /// The last level that a GET with `applied=true` falls back to. For some policies, Pulsar stops
     /// before the broker level.
     pub shows_to: PolicyLevel,
 }
 
-pub(super) const fn at(name: &'static str, field: &'static str) -> PolicyPlace {
-    PolicyPlace {
+pub(super) const fn at(name: &'static str, field: &'static str) -> PolicyRouteAndField {
+    PolicyRouteAndField {
         name,
         field,
-        part: FieldPart::All,
+        part: PolicyFieldLayout::All,
         is_routed: true,
         is_put: false,
         is_removable: true,
-        unset: UnsetAnswer::Empty,
+        unset: UnsetPolicyResponse::Empty,
         shows_to: PolicyLevel::Broker,
     }
 }
 
-pub(super) const fn named(name: &'static str) -> PolicyPlace {
+pub(super) const fn named(name: &'static str) -> PolicyRouteAndField {
     at(name, name)
 }
 
@@ -106,27 +106,27 @@ macro_rules! setters {
     };
 }
 
-impl PolicyPlace {
+impl PolicyRouteAndField {
     setters! {
-        by_cluster() => part = FieldPart::Cluster;
-        by_name() => part = FieldPart::Named;
+        by_cluster() => part = PolicyFieldLayout::Cluster;
+        by_name() => part = PolicyFieldLayout::Named;
         unrouted() => is_routed = false;
         put() => is_put = true;
         no_delete() => is_removable = false;
-        unset(answer: UnsetAnswer) => unset = answer;
+        unset(answer: UnsetPolicyResponse) => unset = answer;
         shows_to(level: PolicyLevel) => shows_to = level;
     }
 
     fn member<'a>(&self, cluster: &'a str) -> Option<&'a str> {
         match self.part {
-            FieldPart::All => None,
-            FieldPart::Cluster => Some(cluster),
-            FieldPart::Named => Some(self.name),
+            PolicyFieldLayout::All => None,
+            PolicyFieldLayout::Cluster => Some(cluster),
+            PolicyFieldLayout::Named => Some(self.name),
         }
     }
 
     /// Returns the policy's raw value in a document.
-    pub(super) fn get<'a>(&self, document: &'a Document, cluster: &str) -> Option<&'a Value> {
+    pub(super) fn get<'a>(&self, document: &'a JsonDocument, cluster: &str) -> Option<&'a Value> {
         let field = document.get(self.field)?;
         self.member(cluster).map_or(Some(field), |it| field.get(it))
     }
@@ -135,7 +135,7 @@ impl PolicyPlace {
     /// old value.
     pub(super) fn set(
         &self,
-        document: &mut Document,
+        document: &mut JsonDocument,
         cluster: &str,
         value: Option<Value>,
     ) -> Option<Value> {
@@ -147,14 +147,15 @@ impl PolicyPlace {
 }
 
 /// Fills in a namespace's policy value from Pulsar's legacy policies for the same setting.
-type OlderFields = for<'a> fn(Option<Cow<'a, Value>>, &Document) -> Option<Cow<'a, Value>>;
+type LegacyPolicyFallback =
+    for<'a> fn(Option<Cow<'a, Value>>, &JsonDocument) -> Option<Cow<'a, Value>>;
 
 /// The definition of one namespace or topic policy: a row of the policy table.
-pub struct Policy {
-    pub(super) shape: Shape,
+pub struct PolicyDefinition {
+    pub(super) shape: PolicyJsonType,
     rule: PolicyRule,
-    namespace: Option<PolicyPlace>,
-    topic: Option<PolicyPlace>,
+    namespace: Option<PolicyRouteAndField>,
+    topic: Option<PolicyRouteAndField>,
     /// The field name in Pulsar's policy events, if it differs from the topic document's field.
     pub(super) event: Option<&'static str>,
     /// Whether a topic can also have this policy as a global policy.
@@ -163,7 +164,7 @@ pub struct Policy {
     pub(super) is_hidden: bool,
     /// The reason why the policy never has an effect in Vela, if that is the case.
     pub inert: Option<&'static str>,
-    older: OlderFields,
+    older: LegacyPolicyFallback,
     /// Returns the broker-level value from the settings, in normalized form.
     setting: fn(&Settings) -> Value,
     /// Whether an enabled broker setting overrides the namespace and topic values.
@@ -172,8 +173,8 @@ pub struct Policy {
     pub(super) acts: fn(&Value) -> bool,
 }
 
-pub(super) const fn policy(shape: Shape) -> Policy {
-    Policy {
+pub(super) const fn policy(shape: PolicyJsonType) -> PolicyDefinition {
+    PolicyDefinition {
         shape,
         rule: |_, _| Ok(()),
         namespace: None,
@@ -189,33 +190,35 @@ pub(super) const fn policy(shape: Shape) -> Policy {
     }
 }
 
-impl Policy {
+impl PolicyDefinition {
     setters! {
         rule(rule: PolicyRule) => rule = rule;
-        namespace(place: PolicyPlace) => namespace = Some(place);
-        topic(place: PolicyPlace) => topic = Some(place);
+        namespace(place: PolicyRouteAndField) => namespace = Some(place);
+        topic(place: PolicyRouteAndField) => topic = Some(place);
         event(name: &'static str) => event = Some(name);
         local_only() => has_global_form = false;
         hidden() => is_hidden = true;
         inert(reason: &'static str) => inert = Some(reason);
-        older(complete: OlderFields) => older = complete;
+        older(complete: LegacyPolicyFallback) => older = complete;
         setting(value: fn(&Settings) -> Value) => setting = value;
         setting_wins() => setting_wins = true;
         acts(test: fn(&Value) -> bool) => acts = test;
     }
 
     /// Returns the policies that can be set at `level`.
-    pub fn all(level: PolicyLevel) -> impl Iterator<Item = (&'static Self, &'static PolicyPlace)> {
+    pub fn all(
+        level: PolicyLevel,
+    ) -> impl Iterator<Item = (&'static Self, &'static PolicyRouteAndField)> {
         let all = super::table::ALL.iter();
         all.filter_map(move |policy| Some((*policy, policy.place(level)?)))
     }
 
     /// Returns whether `self` and `other` are the same policy.
-    pub fn is(&self, other: &Policy) -> bool {
+    pub fn is(&self, other: &PolicyDefinition) -> bool {
         std::ptr::eq(self, other)
     }
 
-    pub(super) fn place(&self, level: PolicyLevel) -> Option<&PolicyPlace> {
+    pub(super) fn place(&self, level: PolicyLevel) -> Option<&PolicyRouteAndField> {
         match level {
             PolicyLevel::Topic => self.topic.as_ref(),
             PolicyLevel::Namespace => self.namespace.as_ref(),
@@ -262,7 +265,7 @@ impl Policy {
         }
         let value = self
             .shape
-            .parse(Cow::Owned(value), what, ValueOrigin::Client)?;
+            .parse(Cow::Owned(value), what, PolicyValueOrigin::Client)?;
         Ok(Some(value.into_owned()).filter(|it| !it.is_null()))
     }
 
@@ -273,7 +276,7 @@ impl Policy {
         value: &Value,
     ) -> Result<(), PolicyError> {
         let name = self.name(level);
-        (self.rule)(&RuleSubject { level, owner, name }, value)
+        (self.rule)(&PolicyRuleContext { level, owner, name }, value)
     }
 
     /// Returns the policy's value in a stored document, or `None` if it is absent or sets nothing.
@@ -282,11 +285,11 @@ impl Policy {
     pub fn stored<'a>(
         &self,
         level: PolicyLevel,
-        document: &'a Document,
+        document: &'a JsonDocument,
         cluster: &str,
     ) -> Option<Cow<'a, Value>> {
         let value = Cow::Borrowed(self.place(level)?.get(document, cluster)?);
-        let value = self.shape.parse(value, "", ValueOrigin::Store).ok()?;
+        let value = self.shape.parse(value, "", PolicyValueOrigin::Store).ok()?;
         // `"UNDEFINED"` and `[]` are Pulsar's ways to say that nothing is set.
         let is_shown = value.is_string() || value.is_array() || (self.acts)(&value);
         (is_shown && !value.is_null()).then_some(value)
@@ -296,7 +299,7 @@ impl Policy {
     pub(super) fn effective<'a>(
         &self,
         level: PolicyLevel,
-        document: &'a Document,
+        document: &'a JsonDocument,
         cluster: &str,
     ) -> Option<Cow<'a, Value>> {
         let value = self.stored(level, document, cluster);

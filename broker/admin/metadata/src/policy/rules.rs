@@ -4,13 +4,13 @@
 use serde_json::Value;
 
 use super::PolicyError::{self, Invalid, Precondition};
-use super::{Policy, PolicyLevel, QUOTAS, RETENTION};
+use super::{PolicyDefinition, PolicyLevel, QUOTAS, RETENTION};
 
-type Verdict = Result<(), PolicyError>;
-pub(super) type PolicyRule = fn(&RuleSubject<'_>, &Value) -> Verdict;
+type PolicyRuleResult = Result<(), PolicyError>;
+pub(super) type PolicyRule = fn(&PolicyRuleContext<'_>, &Value) -> PolicyRuleResult;
 
 /// The context of a policy validation, for use in error messages.
-pub(super) struct RuleSubject<'a> {
+pub(super) struct PolicyRuleContext<'a> {
     pub(super) level: PolicyLevel,
     /// The name of the namespace or topic.
     pub(super) owner: &'a str,
@@ -22,18 +22,18 @@ fn number(value: &Value, name: &str) -> i64 {
     value[name].as_i64().unwrap_or(0)
 }
 
-pub(super) fn at_least_0(value: &Value, refusal: &str) -> Verdict {
+pub(super) fn at_least_0(value: &Value, refusal: &str) -> PolicyRuleResult {
     match value.is_u64() {
         true => Ok(()),
         false => Err(Precondition(refusal.to_owned())),
     }
 }
 
-pub(super) fn not_negative(subject: &RuleSubject<'_>, value: &Value) -> Verdict {
+pub(super) fn not_negative(subject: &PolicyRuleContext<'_>, value: &Value) -> PolicyRuleResult {
     at_least_0(value, &format!("{} must be 0 or more", subject.name))
 }
 
-pub(super) fn ttl(subject: &RuleSubject<'_>, value: &Value) -> Verdict {
+pub(super) fn ttl(subject: &PolicyRuleContext<'_>, value: &Value) -> PolicyRuleResult {
     let refusal = match subject.level {
         PolicyLevel::Topic => "Invalid value for message TTL",
         _ => "Invalid value for message TTL, message TTL must >= 0",
@@ -41,7 +41,7 @@ pub(super) fn ttl(subject: &RuleSubject<'_>, value: &Value) -> Verdict {
     at_least_0(value, refusal)
 }
 
-pub(super) fn retention(_: &RuleSubject<'_>, value: &Value) -> Verdict {
+pub(super) fn retention(_: &PolicyRuleContext<'_>, value: &Value) -> PolicyRuleResult {
     let time = number(value, "retentionTimeInMinutes");
     let detail = match (time, number(value, "retentionSizeInMB")) {
         (..-1, _) => "time limit must be >= -1",
@@ -56,7 +56,7 @@ pub(super) fn retention(_: &RuleSubject<'_>, value: &Value) -> Verdict {
     Err(Invalid(format!("Invalid retention policy: {detail}")))
 }
 
-pub(super) fn quota(subject: &RuleSubject<'_>, value: &Value) -> Verdict {
+pub(super) fn quota(subject: &PolicyRuleContext<'_>, value: &Value) -> PolicyRuleResult {
     let (level, owner) = (subject.level.name(), subject.owner);
     match value["policy"].as_str().unwrap_or_default() {
         "producer_request_hold" | "producer_exception" | "consumer_backlog_eviction" => Ok(()),
@@ -67,7 +67,7 @@ pub(super) fn quota(subject: &RuleSubject<'_>, value: &Value) -> Verdict {
     }
 }
 
-pub(super) fn persistence(_: &RuleSubject<'_>, value: &Value) -> Verdict {
+pub(super) fn persistence(_: &PolicyRuleContext<'_>, value: &Value) -> PolicyRuleResult {
     let names = ["Ensemble", "WriteQuorum", "AckQuorum"];
     let size = |name: &str| number(value, &format!("bookkeeper{name}"));
     if let Some(name) = names.iter().find(|it| !(1..=5).contains(&size(it))) {
@@ -81,7 +81,7 @@ pub(super) fn persistence(_: &RuleSubject<'_>, value: &Value) -> Verdict {
     }
 }
 
-pub(super) fn auto_creation(_: &RuleSubject<'_>, value: &Value) -> Verdict {
+pub(super) fn auto_creation(_: &PolicyRuleContext<'_>, value: &Value) -> PolicyRuleResult {
     let count = value["defaultNumPartitions"].as_i64();
     let detail = match (value["topicType"].as_str(), count) {
         (None, _) if value["allowAutoTopicCreation"] == true => {
@@ -106,7 +106,7 @@ pub(super) fn auto_creation(_: &RuleSubject<'_>, value: &Value) -> Verdict {
 
 /// Rejects every entry filter policy. Vela does not select entry filters by policy, so every filter
 /// name is unknown. An empty list is rejected too.
-pub(super) fn entry_filters(_: &RuleSubject<'_>, value: &Value) -> Verdict {
+pub(super) fn entry_filters(_: &PolicyRuleContext<'_>, value: &Value) -> PolicyRuleResult {
     let names = value["entryFilterNames"].as_str().unwrap_or_default();
     let first = names.split(',').map(str::trim).find(|it| !it.is_empty());
     Err(Invalid(match first {
@@ -120,11 +120,11 @@ pub(super) fn entry_filters(_: &RuleSubject<'_>, value: &Value) -> Verdict {
 /// Rejects a backlog quota or retention policy that would let the backlog exceed the retention.
 /// `other` returns the value of another policy.
 pub(super) fn within_retention<'a>(
-    policy: &Policy,
+    policy: &PolicyDefinition,
     level: PolicyLevel,
     value: &Value,
-    other: impl Fn(&Policy) -> Option<std::borrow::Cow<'a, Value>>,
-) -> Verdict {
+    other: impl Fn(&PolicyDefinition) -> Option<std::borrow::Cow<'a, Value>>,
+) -> PolicyRuleResult {
     let exceeds = |quota: &Value, retention: &Value| {
         let size = number(retention, "retentionSizeInMB");
         let time = number(retention, "retentionTimeInMinutes");

@@ -13,16 +13,16 @@ use crate::set_field;
 const QUOTED: usize = 1024;
 const SUB_TYPES: [&str; 4] = ["Exclusive", "Failover", "Key_Shared", "Shared"];
 /// The members of a backlog quota. `limit` is the legacy name of `limitSize`.
-const QUOTA: &[ShapeMember] = &[
-    ("limit", Shape::Whole, Some(0)),
-    ("limitSize", Shape::Whole, None),
-    ("limitTime", Shape::Whole, Some(0)),
-    ("policy", Shape::Text, None),
+const QUOTA: &[PolicyJsonMember] = &[
+    ("limit", PolicyJsonType::Whole, Some(0)),
+    ("limitSize", PolicyJsonType::Whole, None),
+    ("limitTime", PolicyJsonType::Whole, Some(0)),
+    ("policy", PolicyJsonType::Text, None),
 ];
 
 /// The JSON type of a policy value.
 #[derive(Copy, Clone)]
-pub(super) enum Shape {
+pub(super) enum PolicyJsonType {
     Whole,
     /// An integer of the given bit width. See [`sized_integer`].
     Bits(u32),
@@ -35,25 +35,25 @@ pub(super) enum Shape {
     /// A set of strings, in the given order.
     Names,
     SubTypes,
-    Record(&'static [ShapeMember]),
+    Record(&'static [PolicyJsonMember]),
     /// An object that has more members in Pulsar than those listed. Any credentials among them are
     /// not stored.
-    Open(&'static [ShapeMember]),
-    /// A backlog quota, whose limits are treated like `Guarded` values.
+    Open(&'static [PolicyJsonMember]),
+    /// A backlog quota, whose limits are treated like `ImportGuardedDisk` values.
     Quota,
     /// A value that causes data to be deleted unless it is 0 or false. Earlier versions stored
     /// spellings like `"60"` without enforcing them, so such values have no effect until the policy
     /// is set again.
-    Guarded(&'static Shape),
+    Guarded(&'static PolicyJsonType),
 }
 
 /// A member of an object policy: its name, its type, and the default used if a client omits the
 /// member.
-pub(super) type ShapeMember = (&'static str, Shape, Option<i64>);
+pub(super) type PolicyJsonMember = (&'static str, PolicyJsonType, Option<i64>);
 
 /// The source of a policy value, which determines how strictly it is parsed.
 #[derive(Copy, Clone, Eq, PartialEq)]
-pub(super) enum ValueOrigin {
+pub(super) enum PolicyValueOrigin {
     Client,
     /// The document of a new namespace. Missing members are not filled in, because no earlier
     /// version did that.
@@ -100,12 +100,12 @@ fn wrong_type(what: &str, wanted: &str, value: &Value) -> PolicyError {
     PolicyError::Malformed(format!("{what} must be {wanted}, not {value:.QUOTED$}"))
 }
 
-impl Shape {
+impl PolicyJsonType {
     /// Returns the members of an object type, if Pulsar's type has no other members.
-    pub(super) fn members(self) -> Option<&'static [ShapeMember]> {
+    pub(super) fn members(self) -> Option<&'static [PolicyJsonMember]> {
         match self {
-            Shape::Record(members) => Some(members),
-            Shape::Quota => Some(QUOTA),
+            PolicyJsonType::Record(members) => Some(members),
+            PolicyJsonType::Quota => Some(QUOTA),
             _ => None,
         }
     }
@@ -115,30 +115,32 @@ impl Shape {
         self,
         value: Cow<'a, Value>,
         what: &str,
-        origin: ValueOrigin,
+        origin: PolicyValueOrigin,
     ) -> Result<Cow<'a, Value>, PolicyError> {
-        let is_stored = origin == ValueOrigin::Store;
+        let is_stored = origin == PolicyValueOrigin::Store;
         let wrong = |wanted: &str| wrong_type(what, wanted, &value);
         Ok(Cow::Owned(match self {
-            Shape::Whole | Shape::Bits(_) if is_stored && value.is_u64() => return Ok(value),
-            Shape::Whole => integer(&value)
+            PolicyJsonType::Whole | PolicyJsonType::Bits(_) if is_stored && value.is_u64() => {
+                return Ok(value);
+            }
+            PolicyJsonType::Whole => integer(&value)
                 .ok_or_else(|| wrong("a whole number"))?
                 .into(),
-            Shape::Bits(bits) => sized_integer(&value, bits)
+            PolicyJsonType::Bits(bits) => sized_integer(&value, bits)
                 .ok_or_else(|| wrong(&format!("a {bits}-bit integer")))?
                 .into(),
-            Shape::Real => {
+            PolicyJsonType::Real => {
                 let quoted = || value.as_str()?.trim().parse().ok();
                 let real = value.as_f64().or_else(quoted).filter(|it| it.is_finite());
                 real.ok_or_else(|| wrong("a number"))?.into()
             }
-            Shape::Flag => boolean(&value)
+            PolicyJsonType::Flag => boolean(&value)
                 .ok_or_else(|| wrong("true or false"))?
                 .into(),
-            Shape::Text => value.as_str().into(),
-            Shape::Word(is_known) => value.as_str().filter(|it| is_known(it)).into(),
-            Shape::Names => names(&value, what, origin)?.into(),
-            Shape::SubTypes => {
+            PolicyJsonType::Text => value.as_str().into(),
+            PolicyJsonType::Word(is_known) => value.as_str().filter(|it| is_known(it)).into(),
+            PolicyJsonType::Names => names(&value, what, origin)?.into(),
+            PolicyJsonType::SubTypes => {
                 let given = names(&value, "subscription types", origin)?;
                 let known = Vec::from_iter(SUB_TYPES.into_iter().filter(|it| given.contains(it)));
                 if known.len() < given.len() && !is_stored {
@@ -146,23 +148,27 @@ impl Shape {
                 }
                 known.into()
             }
-            Shape::Record(members) => return record(members, value, what, origin),
-            Shape::Open(members) => return record(members, value, what, origin).map(cleaned),
-            Shape::Quota => return quota(value, origin),
-            Shape::Guarded(_) if is_stored && self.is_dormant(&value) => Value::Null,
-            Shape::Guarded(shape) => return shape.parse(value, what, origin),
+            PolicyJsonType::Record(members) => return record(members, value, what, origin),
+            PolicyJsonType::Open(members) => {
+                return record(members, value, what, origin).map(cleaned);
+            }
+            PolicyJsonType::Quota => return quota(value, origin),
+            PolicyJsonType::Guarded(_) if is_stored && self.is_dormant(&value) => Value::Null,
+            PolicyJsonType::Guarded(shape) => return shape.parse(value, what, origin),
         }))
     }
 
-    /// Returns whether a stored value contains a data-deleting (`Guarded`) part that is not
+    /// Returns whether a stored value contains a data-deleting (`ImportGuardedDisk`) part that is not
     /// enforced because of its non-canonical spelling.
     pub(super) fn is_dormant(self, value: &Value) -> bool {
         let is_loose = |it: &Value, least| !it.is_i64() && integer(it) >= Some(least);
         match self {
-            Shape::Guarded(Shape::Flag) => !value.is_boolean() && boolean(value) == Some(true),
-            Shape::Guarded(_) => is_loose(value, 1),
-            Shape::Quota => limits(value).iter().flatten().any(|it| is_loose(it, 0)),
-            Shape::Record(members) => members
+            PolicyJsonType::Guarded(PolicyJsonType::Flag) => {
+                !value.is_boolean() && boolean(value) == Some(true)
+            }
+            PolicyJsonType::Guarded(_) => is_loose(value, 1),
+            PolicyJsonType::Quota => limits(value).iter().flatten().any(|it| is_loose(it, 0)),
+            PolicyJsonType::Record(members) => members
                 .iter()
                 .any(|(name, shape, _)| value.get(name).is_some_and(|it| shape.is_dormant(it))),
             _ => false,
@@ -173,9 +179,10 @@ impl Shape {
 fn names<'a>(
     value: &'a Value,
     what: &str,
-    origin: ValueOrigin,
+    origin: PolicyValueOrigin,
 ) -> Result<Vec<&'a str>, PolicyError> {
-    let fits = |all: &&Vec<Value>| origin == ValueOrigin::Store || all.iter().all(Value::is_string);
+    let fits =
+        |all: &&Vec<Value>| origin == PolicyValueOrigin::Store || all.iter().all(Value::is_string);
     let items = value.as_array().filter(fits);
     let items = items.ok_or_else(|| wrong_type(what, "a list of strings", value))?;
     let (texts, mut seen) = (items.iter().filter_map(Value::as_str), BTreeSet::new());
@@ -192,22 +199,22 @@ pub(super) fn put(object: &mut Cow<'_, Value>, name: &str, member: Option<Value>
 }
 
 fn record<'a>(
-    members: &[ShapeMember],
+    members: &[PolicyJsonMember],
     mut value: Cow<'a, Value>,
     what: &str,
-    origin: ValueOrigin,
+    origin: PolicyValueOrigin,
 ) -> Result<Cow<'a, Value>, PolicyError> {
     if !value.is_object() {
         return Err(no_object(what));
     }
     for &(name, shape, absent) in members {
-        let counts = |it: &&Value| !it.is_null() || matches!(shape, Shape::Bits(_));
+        let counts = |it: &&Value| !it.is_null() || matches!(shape, PolicyJsonType::Bits(_));
         let (given, absent) = (value.get(name).filter(counts), absent.map(Value::from));
         let parse = |it| shape.parse(Cow::Borrowed(it), name, origin);
         let parsed = match origin {
-            ValueOrigin::Client => given.or(absent.as_ref()).map(parse).transpose()?,
-            ValueOrigin::NewDocument => given.map(parse).transpose()?,
-            ValueOrigin::Store => given.and_then(|it| parse(it).ok()),
+            PolicyValueOrigin::Client => given.or(absent.as_ref()).map(parse).transpose()?,
+            PolicyValueOrigin::NewDocument => given.map(parse).transpose()?,
+            PolicyValueOrigin::Store => given.and_then(|it| parse(it).ok()),
         };
         let parsed = parsed.filter(|it| !it.is_null()).map(Cow::into_owned);
         put(&mut value, name, parsed);
@@ -232,8 +239,11 @@ fn limits(quota: &Value) -> [Option<&Value>; 2] {
     [size, quota.get("limitTime")]
 }
 
-fn quota(mut value: Cow<'_, Value>, origin: ValueOrigin) -> Result<Cow<'_, Value>, PolicyError> {
-    if origin != ValueOrigin::Store || !value.is_object() {
+fn quota(
+    mut value: Cow<'_, Value>,
+    origin: PolicyValueOrigin,
+) -> Result<Cow<'_, Value>, PolicyError> {
+    if origin != PolicyValueOrigin::Store || !value.is_object() {
         value = record(QUOTA, value, "a backlog quota", origin)?;
     }
     let [size, time] = limits(&value).map(|it| it.and_then(Value::as_i64).unwrap_or(-1));

@@ -4,13 +4,15 @@ use serde_json::{Value, json};
 use vela_config::{OffloadPolicy, Settings, Strategy, SubTypes, Value as _};
 
 use super::PolicyLevel::{self, Namespace, Topic};
-use super::UnsetAnswer::{Json, Nothing, Setting};
-use super::row::{Policy, at, named, policy};
-use super::shape::Shape::{self, Flag, Guarded, Names, Open, Real, Record, Text, Whole, Word};
+use super::UnsetPolicyResponse::{Json, Nothing, Setting};
+use super::row::{PolicyDefinition, at, named, policy};
+use super::shape::PolicyJsonType::{
+    self, Flag, Guarded, Names, Open, Real, Record, Text, Whole, Word,
+};
 use super::topic::TOPIC_QUOTAS;
 use super::values::*;
 use super::{namespace, rules};
-use crate::{Document, cluster_list};
+use crate::{JsonDocument, cluster_list};
 
 /// Declares the policies. A policy declared with `field: Type` is enforced, and gets that field in
 /// [`PolicySet`] and [`AppliedPolicies`].
@@ -18,10 +20,10 @@ macro_rules! policies {
     ($(#[doc = $doc:literal] $name:ident $(, $field:ident: $type:ty)? = $row:expr;)*) => {
         $(
             #[doc = $doc]
-            pub static $name: Policy = $row$(.acts(|value| <$type>::from_json(value).is_some()))?;
+            pub static $name: PolicyDefinition = $row$(.acts(|value| <$type>::from_json(value).is_some()))?;
         )*
 
-        pub(super) static ALL: &[&Policy] = &[$(&$name),*];
+        pub(super) static ALL: &[&PolicyDefinition] = &[$(&$name),*];
 
         /// The enforced policies that one namespace or topic sets. `None` means inherited.
         #[derive(Copy, Clone, Default, PartialEq, Debug)]
@@ -31,8 +33,8 @@ macro_rules! policies {
 
         impl PolicySet {
             /// Reads the policies from a stored document. `cluster` is the local cluster's name.
-            pub fn read(level: PolicyLevel, document: &Document, cluster: &str) -> Self {
-                let value = |policy: &Policy| policy.effective(level, document, cluster);
+            pub fn read(level: PolicyLevel, document: &JsonDocument, cluster: &str) -> Self {
+                let value = |policy: &PolicyDefinition| policy.effective(level, document, cluster);
                 Self { $($($field: value(&$name).and_then(|it| <$type>::from_json(&it)),)?)* }
             }
         }
@@ -49,7 +51,7 @@ macro_rules! policies {
                 Self::from_json(|policy| policy.default(settings).unwrap_or_default())
             }
 
-            pub(super) fn from_json(value: impl Fn(&Policy) -> Value) -> Self {
+            pub(super) fn from_json(value: impl Fn(&PolicyDefinition) -> Value) -> Self {
                 Self { $($($field: <$type>::from_json(&value(&$name)).unwrap_or_default(),)?)* }
             }
 
@@ -71,12 +73,12 @@ macro_rules! policies {
 }
 
 /// Defines a policy whose value is a non-negative integer.
-const fn limit() -> Policy {
+const fn limit() -> PolicyDefinition {
     policy(Whole).rule(rules::not_negative)
 }
 
-const fn quota(kind: &'static str) -> Policy {
-    policy(Shape::Quota)
+const fn quota(kind: &'static str) -> PolicyDefinition {
+    policy(PolicyJsonType::Quota)
         .rule(rules::quota)
         .namespace(at(kind, "backlog_quota_map").by_name().unrouted())
         .topic(at(kind, TOPIC_QUOTAS).by_name().unrouted())
@@ -84,7 +86,7 @@ const fn quota(kind: &'static str) -> Policy {
 }
 
 /// The two backlog quota policies, which share their REST routes.
-pub static QUOTAS: [&Policy; 2] = [&SIZE_QUOTA, &AGE_QUOTA];
+pub static QUOTAS: [&PolicyDefinition; 2] = [&SIZE_QUOTA, &AGE_QUOTA];
 
 const NO_BOOKIES: &str = "there are no bookies; --sync says how the log is written";
 const PAUSE_FIELD: &str = "dispatcherPauseOnAckStatePersistentEnabled";
@@ -114,10 +116,10 @@ policies! {
     /// The backlog quota by message age.
     AGE_QUOTA, age_quota: BacklogQuota = quota("message_age");
     /// The policy for deleting inactive topics.
-    INACTIVE, inactive: InactivePolicy = policy(InactivePolicy::SHAPE)
+    INACTIVE, inactive: InactiveTopicPolicy = policy(InactiveTopicPolicy::SHAPE)
         .namespace(at("inactiveTopicPolicies", "inactive_topic_policies"))
         .topic(named("inactiveTopicPolicies"))
-        .setting(InactivePolicy::setting);
+        .setting(InactiveTopicPolicy::setting);
     /// The uncompacted size in bytes at which a topic is compacted. 0 means never.
     COMPACTION_THRESHOLD, compaction_threshold: u64 =
         policy(Guarded(&Whole)).rule(rules::not_negative)
@@ -143,7 +145,7 @@ policies! {
         .namespace(at("offloadDeletionLagMs", "offload_deletion_lag_ms").put());
 
     /// The publish rate limit of each topic.
-    PUBLISH_RATE, publish_rate: Rate = policy(Rate::SHAPE)
+    PUBLISH_RATE, publish_rate: MessageAndByteRate = policy(MessageAndByteRate::SHAPE)
         .namespace(at("publishRate", "publishMaxMessageRate").by_cluster())
         .topic(named("publishRate").unset(Nothing).shows_to(Topic))
         .setting(|it| json!({
@@ -233,7 +235,7 @@ policies! {
             "maxDeliveryDelayInMillis": it.delayed_delivery_max_delay_in_millis,
         }));
     /// Whether missing topics are created automatically, and with how many partitions.
-    AUTO_CREATION, auto_creation: AutoCreation = policy(AutoCreation::SHAPE)
+    AUTO_CREATION, auto_creation: TopicAutoCreation = policy(TopicAutoCreation::SHAPE)
         .rule(rules::auto_creation)
         .namespace(at("autoTopicCreation", "autoTopicCreationOverride"))
         .setting(|it| json!({
@@ -248,7 +250,7 @@ policies! {
         .topic(named("autoSubscriptionCreation")).event("autoSubscriptionCreationOverride")
         .setting(|it| json!({ ALLOWS_SUBSCRIPTIONS: it.allow_auto_subscription_creation }));
     /// The allowed subscription types.
-    SUBSCRIPTION_TYPES, subscription_types: SubTypes = policy(Shape::SubTypes)
+    SUBSCRIPTION_TYPES, subscription_types: SubTypes = policy(PolicyJsonType::SubTypes)
         .namespace(at("subscriptionTypesEnabled", "subscription_types_enabled").unset(Json("[]")))
         .topic(named("subscriptionTypesEnabled").unset(Json("[]")).shows_to(Topic))
         .setting(|it| it.subscription_types_enabled.show().split(',').collect());

@@ -4,20 +4,24 @@ use serde_json::json;
 use vela_config::Strategy;
 
 use super::PolicyLevel::{Broker, Namespace, Topic};
-use super::shape::Shape;
+use super::shape::PolicyJsonType;
 use super::*;
 use crate::cluster_list::CONFIRMED;
 
 const HERE: &str = "standalone";
 
-fn document(value: Value) -> Document {
+fn document(value: Value) -> JsonDocument {
     serde_json::from_value(value).unwrap()
 }
 
 /// Calls `read` with policy sources that consist of one document at `level` and the default
 /// settings.
-fn with<T>(level: PolicyLevel, only: &Document, read: impl FnOnce(&PolicySources<'_>) -> T) -> T {
-    let none = Document::new();
+fn with<T>(
+    level: PolicyLevel,
+    only: &JsonDocument,
+    read: impl FnOnce(&PolicySources<'_>) -> T,
+) -> T {
+    let none = JsonDocument::new();
     read(&PolicySources {
         topic: if level == Topic { only } else { &none },
         namespace: if level == Topic { &none } else { only },
@@ -30,7 +34,7 @@ fn enforced(namespace: &Value) -> PolicySet {
 }
 
 /// Returns a valid, normalized value that differs from `default`.
-fn sample(shape: Shape, default: &Value) -> Value {
+fn sample(shape: PolicyJsonType, default: &Value) -> Value {
     let words = [
         "Prefix",
         "Forward",
@@ -38,20 +42,20 @@ fn sample(shape: Shape, default: &Value) -> Value {
         "delete_when_subscriptions_caught_up",
     ];
     match shape {
-        Shape::Whole | Shape::Bits(_) => json!(3),
-        Shape::Real => json!(0.5),
-        Shape::Flag => json!(*default != true),
-        Shape::Text => json!("partitioned"),
-        Shape::Word(is_known) => json!(words.into_iter().find(|it| is_known(it)).unwrap()),
-        Shape::Names | Shape::SubTypes => json!(["Shared"]),
-        Shape::Record(members) | Shape::Open(members) => members
+        PolicyJsonType::Whole | PolicyJsonType::Bits(_) => json!(3),
+        PolicyJsonType::Real => json!(0.5),
+        PolicyJsonType::Flag => json!(*default != true),
+        PolicyJsonType::Text => json!("partitioned"),
+        PolicyJsonType::Word(is_known) => json!(words.into_iter().find(|it| is_known(it)).unwrap()),
+        PolicyJsonType::Names | PolicyJsonType::SubTypes => json!(["Shared"]),
+        PolicyJsonType::Record(members) | PolicyJsonType::Open(members) => members
             .iter()
             .map(|(name, shape, _)| (*name, sample(*shape, &default[name])))
             .collect(),
-        Shape::Quota => {
+        PolicyJsonType::Quota => {
             json!({ "limit": 3, "limitSize": 3, "limitTime": 3, "policy": "producer_exception" })
         }
-        Shape::Guarded(shape) => sample(*shape, default),
+        PolicyJsonType::Guarded(shape) => sample(*shape, default),
     }
 }
 
@@ -72,11 +76,11 @@ fn spelled(value: &Value, spelling: &str) -> Value {
 
 /// Returns the stored document that results from each way of submitting a policy value.
 fn ways_in(
-    policy: &Policy,
+    policy: &PolicyDefinition,
     level: PolicyLevel,
     normal: &Value,
     spelling: &str,
-) -> Vec<(&'static str, Document)> {
+) -> Vec<(&'static str, JsonDocument)> {
     let holding = |value: Value| {
         let mut document = document(json!({ CONFIRMED: [] }));
         policy
@@ -95,9 +99,12 @@ fn ways_in(
     if policy.is(&ENTRY_FILTERS) {
         return ways;
     }
-    let (mut own, value) = (Document::new(), policy.parse(level, "x", given).unwrap());
+    let (mut own, value) = (
+        JsonDocument::new(),
+        policy.parse(level, "x", given).unwrap(),
+    );
     let done = match level {
-        Topic => with(level, &Document::new(), |it| {
+        Topic => with(level, &JsonDocument::new(), |it| {
             topic::set(&mut own, policy, it, value)
         }),
         _ => namespace::set(&mut own, policy, HERE, value),
@@ -122,7 +129,8 @@ fn ways_in(
 fn each_policy_is_enforced_as_it_is_shown_by_every_way_in() {
     let settings = Settings::default();
     let defaults = AppliedPolicies::of(&settings);
-    let rows = PolicyLevel::ALL.map(|level| Policy::all(level).map(move |it| (level, it.0)));
+    let rows =
+        PolicyLevel::ALL.map(|level| PolicyDefinition::all(level).map(move |it| (level, it.0)));
     for (level, policy) in rows.into_iter().flatten() {
         let normal = sample(policy.shape, &policy.default(&settings).unwrap_or_default());
         let is_applied =
@@ -176,7 +184,7 @@ fn a_stored_value_that_was_never_enforced_deletes_nothing() {
         ..BacklogQuota::default()
     });
     let harmless = PolicySet {
-        inactive: Some(InactivePolicy::default()),
+        inactive: Some(InactiveTopicPolicy::default()),
         size_quota: unlimited,
         age_quota: unlimited,
         ..PolicySet::default()
@@ -255,7 +263,7 @@ fn a_document_keeps_unknown_fields_but_no_credentials_or_negative_limits() {
 #[test]
 fn the_last_offload_threshold_that_was_set_counts() {
     let all = |bytes: i64| json!({ values::BYTES_MEMBER: bytes });
-    let mut stored = Document::new();
+    let mut stored = JsonDocument::new();
     for (policy, value, bytes) in [
         (&OFFLOAD, all(2), 2),
         (&OFFLOAD_BYTES, json!(1), 1),

@@ -7,8 +7,8 @@ use serde_json::Value;
 
 use super::PolicyLevel::{Broker, Topic};
 use super::values::PolicyValue;
-use super::{DispatchRate, MAX_MESSAGE_SIZE, Policy, PolicyError, PolicySources, rules};
-use crate::{Document, members};
+use super::{DispatchRate, MAX_MESSAGE_SIZE, PolicyDefinition, PolicyError, PolicySources, rules};
+use crate::{JsonDocument, members};
 
 /// The document member that holds a topic's global policies.
 pub const GLOBAL: &str = "global";
@@ -30,17 +30,17 @@ pub enum PolicyScope {
 
 impl PolicyScope {
     /// Extracts this scope's policies from a topic's document.
-    pub fn stored(self, mut document: Document) -> Document {
+    pub fn stored(self, mut document: JsonDocument) -> JsonDocument {
         match (self, document.remove(GLOBAL)) {
             (PolicyScope::Local, _) => document,
             (PolicyScope::Global, Some(Value::Object(global))) => global,
-            (PolicyScope::Global, _) => Document::new(),
+            (PolicyScope::Global, _) => JsonDocument::new(),
         }
     }
 
     /// Returns this scope's effective policies. The local scope inherits unset policies from the
     /// global scope.
-    pub fn applied(self, document: Document) -> Document {
+    pub fn applied(self, document: JsonDocument) -> JsonDocument {
         match self {
             PolicyScope::Local => effective_policies(document),
             PolicyScope::Global => self.stored(document),
@@ -48,7 +48,11 @@ impl PolicyScope {
     }
 
     /// Changes the policies of this scope in a topic's document.
-    pub fn change<T>(self, document: &mut Document, change: impl FnOnce(&mut Document) -> T) -> T {
+    pub fn change<T>(
+        self,
+        document: &mut JsonDocument,
+        change: impl FnOnce(&mut JsonDocument) -> T,
+    ) -> T {
         if self == PolicyScope::Local {
             return change(document);
         }
@@ -63,7 +67,7 @@ impl PolicyScope {
 
 /// Merges a topic's policies: the local policies, plus the global policies wherever no local policy
 /// is set.
-pub fn effective_policies(mut document: Document) -> Document {
+pub fn effective_policies(mut document: JsonDocument) -> JsonDocument {
     let Some(Value::Object(mut effective)) = document.remove(GLOBAL) else {
         return document;
     };
@@ -84,13 +88,13 @@ pub fn effective_policies(mut document: Document) -> Document {
     effective
 }
 
-/// Sets a policy in `own`, the policies of one scope, to a value returned by [`Policy::parse`].
+/// Sets a policy in `own`, the policies of one scope, to a value returned by [`PolicyDefinition::parse`].
 ///
 /// # Errors
 /// Fails if the value conflicts with a setting or another policy in `sources`.
 pub fn set(
-    own: &mut Document,
-    policy: &Policy,
+    own: &mut JsonDocument,
+    policy: &PolicyDefinition,
     sources: &PolicySources<'_>,
     value: Option<Value>,
 ) -> Result<(), PolicyError> {
@@ -110,7 +114,7 @@ pub fn set(
 }
 
 /// Returns the dispatch rates of individual subscriptions, by subscription name.
-pub fn subscription_rates(policies: &Document) -> BTreeMap<String, DispatchRate> {
+pub fn subscription_rates(policies: &JsonDocument) -> BTreeMap<String, DispatchRate> {
     members(policies, SUBSCRIPTION_RATES)
         .filter_map(|(name, rate)| Some((name.clone(), DispatchRate::from_json(rate)?)))
         .collect()

@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 use vela_config::{OffloadPolicy, QuotaPolicy, Settings, Strategy, SubTypes, Value as _};
 
-use super::shape::Shape::{self, Bits, Flag, Guarded, Open, Record, Text, Whole, Word};
+use super::shape::PolicyJsonType::{self, Bits, Flag, Guarded, Open, Record, Text, Whole, Word};
 
 /// Maximum number of partitions of an auto-created topic. A larger policy value is capped.
 const MAX_PARTITIONS: u32 = 100_000;
@@ -57,40 +57,40 @@ impl PolicyValue for SubTypes {
 /// A number of messages and of bytes per second, or per another period. When used as a limit, 0
 /// means unlimited in that dimension.
 #[derive(Copy, Clone, Eq, PartialEq, Debug, Default)]
-pub struct Rate {
+pub struct MessageAndByteRate {
     /// Number of messages per period.
     pub messages: u64,
     /// Number of bytes per period.
     pub bytes: u64,
 }
 
-impl Rate {
-    pub(super) const SHAPE: Shape = Record(&[
+impl MessageAndByteRate {
+    pub(super) const SHAPE: PolicyJsonType = Record(&[
         ("publishThrottlingRateInMsg", Bits(32), Some(-1)),
         ("publishThrottlingRateInByte", Bits(64), Some(-1)),
     ]);
 
     /// Reads a rate from two members of a JSON object. An absent or negative number means
     /// unlimited.
-    pub fn of_members(object: &Value, names: [&str; 2]) -> Rate {
+    pub fn of_members(object: &Value, names: [&str; 2]) -> MessageAndByteRate {
         let [messages, bytes] = names.map(|name| object[name].as_u64().unwrap_or(0));
-        Rate { messages, bytes }
+        MessageAndByteRate { messages, bytes }
     }
 
     /// Returns `self` minus `other`, saturating at zero.
     #[inline]
-    pub fn less(self, other: Rate) -> Rate {
-        Rate {
+    pub fn less(self, other: MessageAndByteRate) -> MessageAndByteRate {
+        MessageAndByteRate {
             messages: self.messages.saturating_sub(other.messages),
             bytes: self.bytes.saturating_sub(other.bytes),
         }
     }
 }
 
-impl PolicyValue for Rate {
+impl PolicyValue for MessageAndByteRate {
     fn from_json(value: &Value) -> Option<Self> {
         let names = ["publishThrottlingRateInMsg", "publishThrottlingRateInByte"];
-        Some(Rate::of_members(value, names))
+        Some(MessageAndByteRate::of_members(value, names))
     }
 }
 
@@ -102,7 +102,7 @@ fn period(rate: &Value) -> u32 {
 #[derive(Copy, Clone, Default, Eq, PartialEq, Debug)]
 pub struct DispatchRate {
     /// The limit per period. 0 means unlimited in that dimension.
-    pub limit: Rate,
+    pub limit: MessageAndByteRate,
     /// The length of the period, in seconds.
     pub period_seconds: u32,
     /// Whether the topic's publish rate is added to the limit.
@@ -112,7 +112,7 @@ pub struct DispatchRate {
 impl DispatchRate {
     const MESSAGES: &str = "dispatchThrottlingRateInMsg";
     const BYTES: &str = "dispatchThrottlingRateInByte";
-    pub(super) const SHAPE: Shape = Record(&[
+    pub(super) const SHAPE: PolicyJsonType = Record(&[
         (Self::MESSAGES, Whole, Some(0)),
         (Self::BYTES, Whole, Some(0)),
         ("relativeToPublishRate", Flag, Some(0)),
@@ -132,7 +132,7 @@ impl DispatchRate {
 impl PolicyValue for DispatchRate {
     fn from_json(value: &Value) -> Option<Self> {
         Some(Self {
-            limit: Rate::of_members(value, [Self::MESSAGES, Self::BYTES]),
+            limit: MessageAndByteRate::of_members(value, [Self::MESSAGES, Self::BYTES]),
             period_seconds: period(value),
             relative: value["relativeToPublishRate"] == true,
         })
@@ -150,7 +150,7 @@ pub struct SubscribeRate {
 
 impl SubscribeRate {
     pub(super) const ATTEMPTS: &str = "subscribeThrottlingRatePerConsumer";
-    pub(super) const SHAPE: Shape = Record(&[
+    pub(super) const SHAPE: PolicyJsonType = Record(&[
         (Self::ATTEMPTS, Whole, Some(-1)),
         ("ratePeriodInSecond", Whole, Some(30)),
     ]);
@@ -176,7 +176,7 @@ pub struct Retention {
 }
 
 impl Retention {
-    pub(super) const SHAPE: Shape = Record(&[
+    pub(super) const SHAPE: PolicyJsonType = Record(&[
         ("retentionTimeInMinutes", Whole, Some(0)),
         ("retentionSizeInMB", Whole, Some(0)),
     ]);
@@ -256,7 +256,7 @@ impl PolicyValue for BacklogQuota {
 
 /// The policy for deleting inactive topics.
 #[derive(Copy, Clone, Default, Eq, PartialEq, Debug)]
-pub struct InactivePolicy {
+pub struct InactiveTopicPolicy {
     /// Whether inactive topics are deleted at all.
     pub delete: bool,
     /// Whether a topic also counts as inactive if it has subscriptions but none has a backlog.
@@ -265,10 +265,11 @@ pub struct InactivePolicy {
     pub after_ms: u64,
 }
 
-impl InactivePolicy {
+impl InactiveTopicPolicy {
     const CAUGHT_UP: &str = "delete_when_subscriptions_caught_up";
-    const MODE: Shape = Word(|it| it == Self::CAUGHT_UP || it == "delete_when_no_subscriptions");
-    pub(super) const SHAPE: Shape = Record(&[
+    const MODE: PolicyJsonType =
+        Word(|it| it == Self::CAUGHT_UP || it == "delete_when_no_subscriptions");
+    pub(super) const SHAPE: PolicyJsonType = Record(&[
         ("inactiveTopicDeleteMode", Self::MODE, None),
         ("maxInactiveDurationSeconds", Whole, Some(0)),
         ("deleteWhileInactive", Guarded(&Flag), Some(0)),
@@ -287,7 +288,7 @@ impl InactivePolicy {
     }
 }
 
-impl PolicyValue for InactivePolicy {
+impl PolicyValue for InactiveTopicPolicy {
     fn from_json(value: &Value) -> Option<Self> {
         let seconds = value["maxInactiveDurationSeconds"].as_u64().unwrap_or(0);
         Some(Self {
@@ -300,15 +301,15 @@ impl PolicyValue for InactivePolicy {
 
 /// The policy for automatically creating missing topics.
 #[derive(Copy, Clone, Default, Eq, PartialEq, Debug)]
-pub struct AutoCreation {
+pub struct TopicAutoCreation {
     /// Whether topics are created on first use.
     pub allowed: bool,
     /// The number of partitions of auto-created topics. 0 means non-partitioned.
     pub partitions: u32,
 }
 
-impl AutoCreation {
-    pub(super) const SHAPE: Shape = Record(&[
+impl TopicAutoCreation {
+    pub(super) const SHAPE: PolicyJsonType = Record(&[
         ("allowAutoTopicCreation", Flag, Some(0)),
         ("topicType", Text, None),
         ("defaultNumPartitions", Whole, None),
@@ -323,7 +324,7 @@ impl AutoCreation {
     }
 }
 
-impl PolicyValue for AutoCreation {
+impl PolicyValue for TopicAutoCreation {
     fn from_json(value: &Value) -> Option<Self> {
         let count = u32::from_json(&value["defaultNumPartitions"]).unwrap_or(1);
         Some(Self {
@@ -348,7 +349,7 @@ pub struct DelayedDelivery {
 }
 
 impl DelayedDelivery {
-    pub(super) const SHAPE: Shape = Record(&[
+    pub(super) const SHAPE: PolicyJsonType = Record(&[
         ("tickTime", Whole, Some(0)),
         ("active", Flag, Some(0)),
         ("maxDeliveryDelayInMillis", Whole, Some(0)),
@@ -378,7 +379,7 @@ pub(super) const SECONDS_MEMBER: &str = "managedLedgerOffloadThresholdInSeconds"
 pub(super) const LAG_MEMBER: &str = "managedLedgerOffloadDeletionLagInMillis";
 /// The JSON shape of the offload policy. Pulsar's other members, which configure a bucket, are
 /// ignored.
-pub(super) const OFFLOAD_SHAPE: Shape = Open(&[
+pub(super) const OFFLOAD_SHAPE: PolicyJsonType = Open(&[
     (BYTES_MEMBER, Whole, None),
     (SECONDS_MEMBER, Whole, None),
     (LAG_MEMBER, Whole, None),

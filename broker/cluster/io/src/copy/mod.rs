@@ -5,11 +5,11 @@ mod source;
 mod target;
 mod upload;
 
-pub use self::choice::At;
-pub use self::source::{Destination, Source};
+pub use self::choice::RestoreTimeArg;
+pub use self::source::{CopyDestination, RestorePointSource};
 pub use self::target::{
-    Copied, NewCluster, check_target, check_unfinished_copy, migrate, open_target,
+    ClusterCopyOutcome, TargetCluster, check_target, check_unfinished_copy, migrate, open_target,
     refuse_foreign_objects, unfinished_copy,
 };
 
-type Failure = Box<dyn std::error::Error>;
+type CopyError = Box<dyn std::error::Error>;

@@ -7,25 +7,27 @@ use std::rc::Rc;
 use bytes::Bytes;
 use futures_util::future::{Either, select};
 use vela_backup::LEDGER_MARGIN;
-use vela_backup_io::StoredPoint;
+use vela_backup_io::OpenRestorePoint;
 use vela_base::format::Format;
-use vela_cluster::files::Files;
-use vela_cluster::format::Manifest;
-use vela_cluster::points::{Hold, Point};
+use vela_cluster::files::BucketShardFiles;
+use vela_cluster::format::ShardManifest;
+use vela_cluster::points::{ClusterRestorePoint, RestorePointHold};
 use vela_cluster::reader::brokers_after;
-use vela_cluster::repair::ClusterShard;
+use vela_cluster::repair::StoredClusterShard;
 use vela_config::Settings;
 use vela_log::stored::{self, StoredShard};
 use vela_log::wal::WalError;
 use vela_log::{RecoverError, TopicState};
-use vela_log_io::file::{FileOptions, random_nonce};
-use vela_log_io::reshard::{Floors, Plan, Progress, ReshardError, write_shards};
-use vela_object_store::{Client, Error, PointId};
-use vela_object_store_io::{Objects, connect, connect_journal, run};
+use vela_log_io::file::{FileWalOptions, random_nonce};
+use vela_log_io::reshard::{
+    CopyIdFloors, CopyProgressCallback, ReshardError, ReshardPlan, write_shards,
+};
+use vela_object_store::{BucketClient, ObjectStoreError, RestorePointId};
+use vela_object_store_io::{ObjectStoreBucket, connect, connect_journal, run};
 
-use super::Failure;
-use super::choice::{At, Request};
-use super::target::{CACHE_BYTES, Copied, NewCluster};
+use super::CopyError;
+use super::choice::{RestorePointQuery, RestoreTimeArg};
+use super::target::{CACHE_BYTES, ClusterCopyOutcome, TargetCluster};
 use crate::store::journal_bucket_url;
 
 /// Number of epochs that a copy skips, because the source may have used further epochs since its
@@ -33,25 +35,25 @@ use crate::store::journal_bucket_url;
 const EPOCH_MARGIN: u64 = 256;
 
 /// The destination to which a copy writes its shards.
-pub enum Destination<'a> {
+pub enum CopyDestination<'a> {
     /// A data directory. The fields are the arguments of [`write_shards`].
-    Directory(&'a Path, Format, [u64; 2], &'a FileOptions),
+    Directory(&'a Path, Format, [u64; 2], &'a FileWalOptions),
     /// A new cluster.
-    Cluster(&'a NewCluster<'a>),
+    Cluster(&'a TargetCluster<'a>),
 }
 
-impl Destination<'_> {
+impl CopyDestination<'_> {
     async fn fill(
         self,
-        plan: Plan<impl StoredShard>,
-        progress: Progress<'_>,
-    ) -> Result<Copied, Failure> {
+        plan: ReshardPlan<impl StoredShard>,
+        progress: CopyProgressCallback<'_>,
+    ) -> Result<ClusterCopyOutcome, CopyError> {
         match self {
             Self::Cluster(cluster) => cluster.fill(plan, progress).await,
             Self::Directory(dir, format, epochs, options) => {
                 let shards = plan.shards();
                 let summary = write_shards(plan, dir, format, epochs, options, progress).await?;
-                Ok(Copied { summary, shards })
+                Ok(ClusterCopyOutcome { summary, shards })
             }
         }
     }
@@ -60,43 +62,47 @@ impl Destination<'_> {
 /// An error whose message names a lost or damaged object of the source.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
-struct Loss(String);
+struct LostObjectError(String);
 
-enum Kind {
-    Cluster(Point),
-    Backup(StoredPoint),
+enum CopySourceKind {
+    Cluster(ClusterRestorePoint),
+    Backup(OpenRestorePoint),
 }
 
 /// A restore point that is open as the source of a copy. The only write to its bucket is the hold
 /// object that keeps the point from expiring.
-pub struct Source {
+pub struct RestorePointSource {
     /// The id of the restore point.
-    pub id: PointId,
+    pub id: RestorePointId,
     /// The resume token, which identifies the restore point and the arguments that selected it.
     pub token: Bytes,
     /// All metadata keys of the restore point, with their values.
     pub metadata: Vec<(String, Bytes)>,
     /// Lower bounds for new epochs and ledger ids. They exceed all values that the source may have
     /// assigned, even after the restore point.
-    pub floors: Floors,
+    pub floors: CopyIdFloors,
     /// The settings for accessing the source, with the source's own `journalUrl`.
     settings: Settings,
-    kind: Kind,
+    kind: CopySourceKind,
 }
 
-impl Source {
+impl RestorePointSource {
     /// Opens the newest restore point at `storageUrl`, or the last point not after `at`. If
     /// `earlier` starts with the resume token of an interrupted run with the same `at`, opens the
     /// point of that run.
     ///
     /// # Errors
     /// Returns a message for the operator.
-    pub fn open(settings: &Settings, at: Option<&At>, earlier: &[u8]) -> Result<Self, Failure> {
+    pub fn open(
+        settings: &Settings,
+        at: Option<&RestoreTimeArg>,
+        earlier: &[u8],
+    ) -> Result<Self, CopyError> {
         let is_cluster = crate::is_cluster_prefix(settings)?;
         let open = async {
             let bucket = connect(settings)?;
             let (url, points) = (&bucket.0.report().status().url, bucket.points().await?);
-            let request = Request { url, at };
+            let request = RestorePointQuery { url, at };
             let load = async |id| match is_cluster {
                 true => Self::of_cluster(settings, &bucket, id, &points).await,
                 false => Self::of_backup(settings, id),
@@ -123,16 +129,19 @@ impl Source {
 
     async fn of_cluster(
         settings: &Settings,
-        bucket: &Client<Objects>,
-        id: PointId,
-        points: &[PointId],
-    ) -> Result<Self, Error> {
-        let (point, mut newest) = (Point::load(bucket, id).await?, Point::default());
+        bucket: &BucketClient<ObjectStoreBucket>,
+        id: RestorePointId,
+        points: &[RestorePointId],
+    ) -> Result<Self, ObjectStoreError> {
+        let (point, mut newest) = (
+            ClusterRestorePoint::load(bucket, id).await?,
+            ClusterRestorePoint::default(),
+        );
         for later in points.iter().rev().take_while(|it| **it > id) {
-            newest = match Point::load(bucket, *later).await {
+            newest = match ClusterRestorePoint::load(bucket, *later).await {
                 // Damage in a newer restore point may be the reason why an older point was
                 // requested.
-                Err(Error::Absent(_) | Error::Damaged(_)) => continue,
+                Err(ObjectStoreError::Absent(_) | ObjectStoreError::Damaged(_)) => continue,
                 outcome => outcome?,
             };
             break;
@@ -142,7 +151,7 @@ impl Source {
             .iter()
             .chain(&newest.shards)
             .map(|it| &it.manifest);
-        let mark = |it: &Manifest| str::from_utf8(&it.ledger_mark).ok()?.parse::<u64>().ok();
+        let mark = |it: &ShardManifest| str::from_utf8(&it.ledger_mark).ok()?.parse::<u64>().ok();
         let reserved = manifests.clone().filter_map(mark).max().unwrap_or(0);
         let ledger_end = reserved.saturating_mul(point.cluster.shards.into());
         let keys = point.metadata(bucket).await?.into_iter();
@@ -158,12 +167,12 @@ impl Source {
                 journal_url: Some(point.cluster.journal_url.clone()).filter(|it| !it.is_empty()),
                 ..settings.clone()
             },
-            kind: Kind::Cluster(point),
+            kind: CopySourceKind::Cluster(point),
         })
     }
 
-    fn of_backup(settings: &Settings, id: PointId) -> Result<Self, Error> {
-        let point = StoredPoint::open(settings, Some(id.wall_ms))?;
+    fn of_backup(settings: &Settings, id: RestorePointId) -> Result<Self, ObjectStoreError> {
+        let point = OpenRestorePoint::open(settings, Some(id.wall_ms))?;
         let restore = &point.restore;
         if restore.point.is_partial {
             tracing::warn!(
@@ -183,23 +192,23 @@ impl Source {
                 journal_url: None,
                 ..settings.clone()
             },
-            kind: Kind::Backup(point),
+            kind: CopySourceKind::Backup(point),
         })
     }
 
     /// Returns the storage format in which the copy is written.
     pub fn format(&self) -> Format {
         match &self.kind {
-            Kind::Cluster(point) => point.cluster.format().max(Format::AUTOMATIC),
-            Kind::Backup(point) => point.restore.point.format(),
+            CopySourceKind::Cluster(point) => point.cluster.format().max(Format::AUTOMATIC),
+            CopySourceKind::Backup(point) => point.restore.point.format(),
         }
     }
 
     /// The number of shards, if the source is a cluster.
     pub fn cluster_shards(&self) -> Option<u32> {
         match &self.kind {
-            Kind::Cluster(point) => Some(point.cluster.shards),
-            Kind::Backup(_) => None,
+            CopySourceKind::Cluster(point) => Some(point.cluster.shards),
+            CopySourceKind::Backup(_) => None,
         }
     }
 
@@ -207,7 +216,7 @@ impl Source {
     ///
     /// # Errors
     /// Returns a message for the operator.
-    pub fn refuse_overlap(&self, new: &Settings) -> Result<(), Failure> {
+    pub fn refuse_overlap(&self, new: &Settings) -> Result<(), CopyError> {
         let url = |it: &Settings| connect(it).map(|it| it.0.report().status().url);
         let folder = |url: &str| format!("{}/", url.trim_end_matches('/'));
         let own = [
@@ -231,8 +240,10 @@ impl Source {
 
     fn is_of_a_stop(&self) -> bool {
         match &self.kind {
-            Kind::Cluster(point) => point.journals.is_empty(),
-            Kind::Backup(point) => point.restore.point.is_last && !point.restore.point.is_partial,
+            CopySourceKind::Cluster(point) => point.journals.is_empty(),
+            CopySourceKind::Backup(point) => {
+                point.restore.point.is_last && !point.restore.point.is_partial
+            }
         }
     }
 
@@ -241,9 +252,9 @@ impl Source {
     ///
     /// # Errors
     /// Returns the error of a failed bucket request.
-    pub fn has_everything(&self) -> Result<bool, Error> {
+    pub fn has_everything(&self) -> Result<bool, ObjectStoreError> {
         let is_newest = async {
-            if let Kind::Cluster(point) = &self.kind {
+            if let CopySourceKind::Cluster(point) = &self.kind {
                 // A broker with a different `journalUrl` keeps its journal in the `storageUrl`
                 // bucket.
                 for url in ["", &point.cluster.journal_url] {
@@ -270,24 +281,24 @@ impl Source {
         &self,
         needs_shard: &dyn Fn(u32, u32) -> bool,
         visit: &mut dyn FnMut(&TopicState),
-    ) -> Result<(), Failure> {
+    ) -> Result<(), CopyError> {
         let read = async {
             match &self.kind {
-                Kind::Backup(point) => {
+                CopySourceKind::Backup(point) => {
                     let shards = point.restore.catalog.shards.len() as u32;
                     for number in (0..shards).filter(|it| needs_shard(*it, shards)) {
                         visit_shard(&point.shard(number).map_err(ReshardError::Log)?, visit)
                             .await?;
                     }
                 }
-                Kind::Cluster(point) => {
-                    let files = Files::new(connect(&self.settings)?.0, CACHE_BYTES);
+                CopySourceKind::Cluster(point) => {
+                    let files = BucketShardFiles::new(connect(&self.settings)?.0, CACHE_BYTES);
                     let manifests = point.shards.iter().map(|it| &it.manifest);
                     for manifest in
                         manifests.filter(|it| needs_shard(it.shard, point.cluster.shards))
                     {
                         visit_shard(
-                            &ClusterShard::open(Rc::clone(&files), manifest).await?,
+                            &StoredClusterShard::open(Rc::clone(&files), manifest).await?,
                             visit,
                         )
                         .await?;
@@ -309,20 +320,20 @@ impl Source {
         &self,
         shards: u32,
         shard_of: &dyn Fn(&str) -> Option<u32>,
-        to: Destination<'_>,
-        progress: Progress<'_>,
-    ) -> Result<Copied, Failure> {
+        to: CopyDestination<'_>,
+        progress: CopyProgressCallback<'_>,
+    ) -> Result<ClusterCopyOutcome, CopyError> {
         let copy = async {
             match &self.kind {
-                Kind::Backup(point) => {
-                    let mut plan = Plan::new(shards);
+                CopySourceKind::Backup(point) => {
+                    let mut plan = ReshardPlan::new(shards);
                     for number in 0..point.restore.catalog.shards.len() as u32 {
                         plan.add_part(point.shard(number).map_err(ReshardError::Log)?, shard_of)
                             .await?;
                     }
                     to.fill(plan, progress).await
                 }
-                Kind::Cluster(point) => {
+                CopySourceKind::Cluster(point) => {
                     let copy = async {
                         let plan = self.plan(point, shards, shard_of, progress).await?;
                         to.fill(plan, progress).await
@@ -337,12 +348,12 @@ impl Source {
 
     async fn plan(
         &self,
-        point: &Point,
+        point: &ClusterRestorePoint,
         shards: u32,
         shard_of: &dyn Fn(&str) -> Option<u32>,
-        progress: Progress<'_>,
-    ) -> Result<Plan<ClusterShard<Objects>>, Failure> {
-        let bytes = |it: &Manifest| {
+        progress: CopyProgressCallback<'_>,
+    ) -> Result<ReshardPlan<StoredClusterShard<ObjectStoreBucket>>, CopyError> {
+        let bytes = |it: &ShardManifest| {
             let segments = it.segments.iter().map(|it| it.bytes);
             segments
                 .chain(it.checkpoint.map(|it| it.bytes))
@@ -350,13 +361,17 @@ impl Source {
         };
         let manifests = point.shards.iter().map(|it| &it.manifest);
         let (mut done, total) = (0, manifests.clone().map(bytes).sum());
-        let files = Files::new(connect(&self.settings)?.0, CACHE_BYTES);
-        let mut plan = Plan::new(shards);
+        let files = BucketShardFiles::new(connect(&self.settings)?.0, CACHE_BYTES);
+        let mut plan = ReshardPlan::new(shards);
         for manifest in manifests {
             progress("loading the shards", done, total);
-            let shard = ClusterShard::open(Rc::clone(&files), manifest).await?;
+            let shard = StoredClusterShard::open(Rc::clone(&files), manifest).await?;
             let mut losses = shard.inventory().damage.clone();
-            match plan.add_part(shard, shard_of).await.map_err(Failure::from) {
+            match plan
+                .add_part(shard, shard_of)
+                .await
+                .map_err(CopyError::from)
+            {
                 Ok(()) => {
                     losses = plan
                         .last_added()
@@ -368,7 +383,7 @@ impl Source {
                 Err(_) => {}
             }
             if let Some(loss) = losses.into_iter().next() {
-                return Err(Loss(loss).into());
+                return Err(LostObjectError(loss).into());
             }
             done += bytes(manifest);
         }
@@ -377,9 +392,12 @@ impl Source {
 
     /// Keeps the restore point from expiring while `work` runs. After a failure the hold is left to
     /// time out, so that a rerun still finds the point.
-    async fn held<T>(&self, work: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
+    async fn held<T>(
+        &self,
+        work: impl Future<Output = Result<T, CopyError>>,
+    ) -> Result<T, CopyError> {
         let bucket = connect(&self.settings)?;
-        let (mut hold, _) = Hold::take(&bucket, self.id, random_nonce()).await?;
+        let (mut hold, _) = RestorePointHold::take(&bucket, self.id, random_nonce()).await?;
         let outcome = match select(pin!(work), pin!(hold.keep(&bucket))).await {
             Either::Left((outcome, _)) => outcome,
             Either::Right((never, _)) => match never {},
@@ -408,15 +426,15 @@ async fn visit_shard(
     Ok(())
 }
 
-fn floors(epochs: impl Iterator<Item = u64>, first_ledger: u64) -> Floors {
-    Floors {
+fn floors(epochs: impl Iterator<Item = u64>, first_ledger: u64) -> CopyIdFloors {
+    CopyIdFloors {
         epoch: epochs.max().unwrap_or(0) + EPOCH_MARGIN,
         ledger: i64::try_from(first_ledger).unwrap_or(i64::MAX),
     }
 }
 
 /// Returns a description of the lost or damaged data, or `None` if `error` has another cause.
-fn damage(error: &Failure) -> Option<String> {
+fn damage(error: &CopyError) -> Option<String> {
     let text = match error.downcast_ref() {
         Some(ReshardError::Damaged {
             topic,
@@ -429,9 +447,12 @@ fn damage(error: &Failure) -> Option<String> {
             matches!(cause, WalError::Corrupt { .. }).then(|| cause.to_string())?
         }
         Some(ReshardError::Recover(cause)) => cause.to_string(),
-        _ if error.is::<Loss>() => error.to_string(),
-        _ => matches!(error.downcast_ref()?, Error::Absent(_) | Error::Damaged(_))
-            .then(|| error.to_string())?,
+        _ if error.is::<LostObjectError>() => error.to_string(),
+        _ => matches!(
+            error.downcast_ref()?,
+            ObjectStoreError::Absent(_) | ObjectStoreError::Damaged(_)
+        )
+        .then(|| error.to_string())?,
     };
     // Strip the log's repair advice, which applies only to a data directory.
     Some(
@@ -442,7 +463,7 @@ fn damage(error: &Failure) -> Option<String> {
 }
 
 /// Appends advice to `error` on how the operator can proceed.
-fn explain(error: Failure, is_cluster: bool) -> Failure {
+fn explain(error: CopyError, is_cluster: bool) -> CopyError {
     let remedy = match is_cluster {
         true => "run `vela repair` on the cluster, and give --at a time after that",
         false => {

@@ -6,21 +6,23 @@ use bytes::Bytes;
 use futures_util::future::{Either, select};
 use prost::Message;
 use vela_base::format::Format;
-use vela_cluster::files::{Files, Lane};
+use vela_cluster::files::{BucketShardFiles, FileWorkSender};
 use vela_cluster::format::{CLUSTER, ClusterRecord};
-use vela_cluster::import::{self, Import};
+use vela_cluster::import::{self, ClusterImport};
 use vela_cluster::store::CoordinationStore;
-use vela_cluster::{found_or_read, test_store};
+use vela_cluster::{create_or_read_cluster, test_store};
 use vela_config::Settings;
 use vela_log::stored::StoredShard;
-use vela_log_io::reshard::{Floors, Plan, Progress, Staged, Summary};
-use vela_object_store::{Bucket, Client, Error};
+use vela_log_io::reshard::{
+    CopyIdFloors, CopyProgressCallback, ReshardPlan, ReshardSummary, StagedShards,
+};
+use vela_object_store::{Bucket, BucketClient, ObjectStoreError};
 use vela_object_store_io::{connect, run};
 
-use super::Failure;
-use super::upload::Upload;
-use crate::snapshot::Snapshot;
-use crate::{Buckets, MetadataStore, founding};
+use super::CopyError;
+use super::upload::NewShardUploader;
+use crate::snapshot::DryRunMetadataStore;
+use crate::{ClusterBuckets, MetadataStore, founding};
 
 /// Size in bytes of each read cache that a copy uses for cluster files: one for the source and one
 /// for the target.
@@ -31,11 +33,13 @@ pub(super) const CACHE_BYTES: usize = 64 << 20;
 ///
 /// # Errors
 /// Fails if the metadata store is unavailable or already has an active cluster of this name.
-pub fn unfinished_copy(settings: &Settings) -> Result<Bytes, Error> {
-    run(async { import::unfinished(&MetadataStore::new(settings).map_err(Error::Refused)?).await })
+pub fn unfinished_copy(settings: &Settings) -> Result<Bytes, ObjectStoreError> {
+    run(async {
+        import::unfinished(&MetadataStore::new(settings).map_err(ObjectStoreError::Refused)?).await
+    })
 }
 
-async fn is_marked(bucket: &Client<impl Bucket>) -> Result<bool, Error> {
+async fn is_marked(bucket: &BucketClient<impl Bucket>) -> Result<bool, ObjectStoreError> {
     bucket.retry(async || bucket.0.has(CLUSTER).await).await
 }
 
@@ -44,9 +48,9 @@ async fn is_marked(bucket: &Client<impl Bucket>) -> Result<bool, Error> {
 ///
 /// # Errors
 /// Returns a message for the operator.
-pub fn refuse_foreign_objects(settings: &Settings) -> Result<(), Error> {
+pub fn refuse_foreign_objects(settings: &Settings) -> Result<(), ObjectStoreError> {
     run(async {
-        let buckets = Buckets::open(settings)?;
+        let buckets = ClusterBuckets::open(settings)?;
         let storage_url = buckets.storage.0.report().status().url;
         for (bucket, url) in [
             (&buckets.storage, &storage_url),
@@ -67,7 +71,7 @@ pub fn refuse_foreign_objects(settings: &Settings) -> Result<(), Error> {
                 .retry(async || bucket.0.list("", &mut found).await)
                 .await?;
             if let Some(name) = foreign {
-                return Err(Error::Refused(format!(
+                return Err(ObjectStoreError::Refused(format!(
                     "{url} is not empty: it has {name}. Give the new cluster an empty prefix"
                 )));
             }
@@ -81,16 +85,16 @@ pub fn refuse_foreign_objects(settings: &Settings) -> Result<(), Error> {
 ///
 /// # Errors
 /// Fails if the metadata store or a bucket cannot be used.
-pub fn open_target(settings: &Settings, format: Format) -> Result<ClusterRecord, Failure> {
+pub fn open_target(settings: &Settings, format: Format) -> Result<ClusterRecord, CopyError> {
     let open = async {
-        let etcd = MetadataStore::new(settings).map_err(Error::Refused)?;
-        let buckets = Buckets::open(settings)?;
+        let etcd = MetadataStore::new(settings).map_err(ObjectStoreError::Refused)?;
+        let buckets = ClusterBuckets::open(settings)?;
         check_prefix(settings, &etcd, &buckets).await?;
         let mut founding = founding(settings, &buckets, Vec::new())?;
         founding.record.migrating = true;
         founding.record.format = format.in_cluster();
         test_store(&buckets.journal, founding.record.id).await?;
-        found_or_read(&etcd, &buckets.storage, &buckets.journal, &founding).await
+        create_or_read_cluster(&etcd, &buckets.storage, &buckets.journal, &founding).await
     };
     let mut record = run(open)?;
     // An interrupted run may have copied a source of another format.
@@ -101,12 +105,12 @@ pub fn open_target(settings: &Settings, format: Format) -> Result<ClusterRecord,
 async fn check_prefix(
     settings: &Settings,
     etcd: &impl CoordinationStore,
-    buckets: &Buckets,
-) -> Result<(), Error> {
+    buckets: &ClusterBuckets,
+) -> Result<(), ObjectStoreError> {
     // The shards that the metadata store records as already copied would be missing under this
     // prefix.
     if !is_marked(&buckets.storage).await? && !import::unfinished(etcd).await?.is_empty() {
-        return Err(Error::Refused(format!(
+        return Err(ObjectStoreError::Refused(format!(
             "the metadata store has an unfinished copy whose objects are not at this prefix: \
                  give the prefix of that run, or delete the keys below /vela/{}/ to start over",
             settings.cluster_name
@@ -119,9 +123,9 @@ async fn check_prefix(
 ///
 /// # Errors
 /// Fails like [`unfinished_copy`].
-pub fn check_unfinished_copy(settings: &Settings) -> Result<Bytes, Error> {
+pub fn check_unfinished_copy(settings: &Settings) -> Result<Bytes, ObjectStoreError> {
     run(async {
-        let mut snapshot = Snapshot::take(settings).await?;
+        let mut snapshot = DryRunMetadataStore::take(settings).await?;
         snapshot.skips_initialize = true;
         import::unfinished(&snapshot).await
     })
@@ -133,21 +137,24 @@ pub fn check_unfinished_copy(settings: &Settings) -> Result<Bytes, Error> {
 /// # Errors
 /// Fails like `open_target`, except that the id of an existing cluster is not compared with the id
 /// in the buckets.
-pub fn check_target(settings: &Settings) -> Result<ClusterRecord, Failure> {
+pub fn check_target(settings: &Settings) -> Result<ClusterRecord, CopyError> {
     let check = async {
-        let (mut snapshot, buckets) = (Snapshot::take(settings).await?, Buckets::open(settings)?);
+        let (mut snapshot, buckets) = (
+            DryRunMetadataStore::take(settings).await?,
+            ClusterBuckets::open(settings)?,
+        );
         snapshot.skips_initialize = true;
         check_prefix(settings, &snapshot, &buckets).await?;
-        // If the cluster record exists, `found_or_read` would write the cluster id to the buckets,
+        // If the cluster record exists, `create_or_read_cluster` would write the cluster id to the buckets,
         // so return early.
         if let Some(found) = snapshot.entries.iter().find(|it| it.key == CLUSTER) {
             return ClusterRecord::decode(found.value.clone().unwrap_or_default())
-                .map_err(vela_object_store_io::local);
+                .map_err(vela_object_store_io::local_error);
         }
         let mut founding = founding(settings, &buckets, Vec::new())?;
         founding.record.migrating = true;
         snapshot.until_first_change(
-            found_or_read(&snapshot, &buckets.storage, &buckets.journal, &founding).await,
+            create_or_read_cluster(&snapshot, &buckets.storage, &buckets.journal, &founding).await,
         )?;
         Ok(founding.record)
     };
@@ -156,16 +163,16 @@ pub fn check_target(settings: &Settings) -> Result<ClusterRecord, Failure> {
 
 /// The result of a copy.
 #[derive(Debug)]
-pub struct Copied {
+pub struct ClusterCopyOutcome {
     /// Statistics about the copied entries.
-    pub summary: Summary,
+    pub summary: ReshardSummary,
     /// The number of shards that this run has completed.
     pub shards: u32,
 }
 
 /// A target cluster from [`open_target`], with the metadata and initial counters that a copy stores
 /// in addition to the shards.
-pub struct NewCluster<'a> {
+pub struct TargetCluster<'a> {
     /// The settings that name the cluster's bucket and metadata store.
     pub settings: &'a Settings,
     /// The cluster's record in the metadata store.
@@ -174,20 +181,20 @@ pub struct NewCluster<'a> {
     /// after the last complete shard. A run with another token starts over.
     pub token: Bytes,
     /// The initial values of the cluster's epochs and ledger ids.
-    pub floors: Floors,
+    pub floors: CopyIdFloors,
     /// The metadata to store, sorted by key.
     pub metadata: &'a [(String, Bytes)],
 }
 
-impl NewCluster<'_> {
+impl TargetCluster<'_> {
     /// Stores the resume token before [`Self::fill`] is called.
     ///
     /// # Errors
-    /// Fails like [`Import::begin`].
-    pub fn begin(&self) -> Result<(), Error> {
+    /// Fails like [`ClusterImport::begin`].
+    pub fn begin(&self) -> Result<(), ObjectStoreError> {
         run(async {
-            let etcd = MetadataStore::new(self.settings).map_err(Error::Refused)?;
-            Import::begin(&etcd, &connect(self.settings)?, self.token.clone())
+            let etcd = MetadataStore::new(self.settings).map_err(ObjectStoreError::Refused)?;
+            ClusterImport::begin(&etcd, &connect(self.settings)?, self.token.clone())
                 .await
                 .map(drop)
         })
@@ -200,20 +207,21 @@ impl NewCluster<'_> {
     /// Returns the error of the step that failed.
     pub async fn fill(
         &self,
-        plan: Plan<impl StoredShard>,
-        progress: Progress<'_>,
-    ) -> Result<Copied, Failure> {
+        plan: ReshardPlan<impl StoredShard>,
+        progress: CopyProgressCallback<'_>,
+    ) -> Result<ClusterCopyOutcome, CopyError> {
         let (etcd, storage) = (MetadataStore::new(self.settings)?, connect(self.settings)?);
-        let import = Import::begin(&etcd, &storage, self.token.clone()).await?;
+        let import = ClusterImport::begin(&etcd, &storage, self.token.clone()).await?;
         let (files, (_lane, end)) = (
-            Files::new(connect(self.settings)?.0, CACHE_BYTES),
-            Lane::new(),
+            BucketShardFiles::new(connect(self.settings)?.0, CACHE_BYTES),
+            FileWorkSender::new(),
         );
         let lacking = |shard| import.as_ref().filter(|it| !it.done.contains(&shard));
         let shards = (0..plan.shards()).filter_map(lacking).count() as u32;
-        let open =
-            |shard| Ok(lacking(shard).map(|import| Upload::new(self, import, &files, shard)));
-        // `serve` runs the read-ahead tasks, and returns only when the work channel (`Lane`) is
+        let open = |shard| {
+            Ok(lacking(shard).map(|import| NewShardUploader::new(self, import, &files, shard)))
+        };
+        // `serve` runs the read-ahead tasks, and returns only when the work channel (`FileWorkSender`) is
         // dropped.
         let serve = Rc::clone(&files).serve(end);
         let summary = match select(Box::pin(plan.copy(open, progress)), Box::pin(serve)).await {
@@ -225,11 +233,11 @@ impl NewCluster<'_> {
                 .finish_with_point(&storage, self.record.clone(), self.metadata)
                 .await?;
         }
-        Ok(Copied { summary, shards })
+        Ok(ClusterCopyOutcome { summary, shards })
     }
 }
 
-/// Runs [`NewCluster::fill`] with shards that are staged in a data directory. Returns the number of
+/// Runs [`TargetCluster::fill`] with shards that are staged in a data directory. Returns the number of
 /// shards that this run uploaded.
 ///
 /// # Errors
@@ -237,20 +245,20 @@ impl NewCluster<'_> {
 pub fn migrate(
     settings: &Settings,
     record: ClusterRecord,
-    staged: &Staged,
+    staged: &StagedShards,
     metadata: &[(String, Bytes)],
-) -> Result<u32, Failure> {
+) -> Result<u32, CopyError> {
     let fill = async {
-        let mut plan = Plan::new(record.shards);
+        let mut plan = ReshardPlan::new(record.shards);
         for shard in 0..record.shards {
             plan.add(staged.stored(shard)?, &|_| shard).await?;
         }
         let (token, epoch, ledger) = (staged.token.clone(), staged.epoch, staged.ledger_floor);
-        let cluster = NewCluster {
+        let cluster = TargetCluster {
             settings,
             record,
             token,
-            floors: Floors { epoch, ledger },
+            floors: CopyIdFloors { epoch, ledger },
             metadata,
         };
         Ok(cluster.fill(plan, &|_, _, _| {}).await?.shards)

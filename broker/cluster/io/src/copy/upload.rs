@@ -10,17 +10,17 @@ use std::sync::Arc;
 
 use bytes::{Buf, Bytes};
 use ring::hmac;
-use vela_cluster::files::{Files, PART_BYTES, ShardDisk, packed};
-use vela_cluster::format::{Manifest, SegmentRef, StoredCheckpoint};
-use vela_cluster::import::Import;
+use vela_cluster::files::{BucketShardDisk, BucketShardFiles, PART_BYTES, packed};
+use vela_cluster::format::{SegmentRef, ShardManifest, StoredCheckpoint};
+use vela_cluster::import::ClusterImport;
 use vela_log::block::{BLOCK_LEN_MAX, Block};
-use vela_log::sorted::{Disk, FileId, Output, Tables};
+use vela_log::sorted::{ShardFileAccess, ShardFileId, SortedTableList, TableOutputParams};
 use vela_log::wal::{Checkpoint, WalError};
 use vela_log::{Format, checkpoint};
-use vela_log_io::reshard::{Layout, NewShard, ReshardError};
-use vela_object_store_io::Objects;
+use vela_log_io::reshard::{CopyTargetShard, NewShardParams, ReshardError};
+use vela_object_store_io::ObjectStoreBucket;
 
-use super::target::NewCluster;
+use super::target::TargetCluster;
 use crate::MetadataStore;
 
 /// Maximum size of a segment in bytes, unless a single block is larger.
@@ -30,21 +30,21 @@ const FILE_BYTES: u64 = 64 << 20;
 /// The epoch of the blocks and the checkpoint, and the id of the table.
 const FIRST: u64 = 1;
 
-pub(super) struct Upload<'a> {
-    cluster: &'a NewCluster<'a>,
-    import: &'a Import<'a, MetadataStore>,
-    files: &'a Rc<Files<Objects>>,
+pub(super) struct NewShardUploader<'a> {
+    cluster: &'a TargetCluster<'a>,
+    import: &'a ClusterImport<'a, MetadataStore>,
+    files: &'a Rc<BucketShardFiles<ObjectStoreBucket>>,
     shard: u32,
     segments: Vec<SegmentRef>,
     /// The blocks of the next segment, and their bytes.
     waiting: (Vec<Bytes>, usize),
 }
 
-impl<'a> Upload<'a> {
+impl<'a> NewShardUploader<'a> {
     pub(super) fn new(
-        cluster: &'a NewCluster<'a>,
-        import: &'a Import<'a, MetadataStore>,
-        files: &'a Rc<Files<Objects>>,
+        cluster: &'a TargetCluster<'a>,
+        import: &'a ClusterImport<'a, MetadataStore>,
+        files: &'a Rc<BucketShardFiles<ObjectStoreBucket>>,
         shard: u32,
     ) -> Self {
         Self {
@@ -61,7 +61,7 @@ impl<'a> Upload<'a> {
         self.segments.last().map_or(0, |it| it.last)
     }
 
-    async fn put_segment(&mut self) -> Result<(), vela_object_store::Error> {
+    async fn put_segment(&mut self) -> Result<(), vela_object_store::ObjectStoreError> {
         let (blocks, bytes) = std::mem::take(&mut self.waiting);
         if !blocks.is_empty() {
             self.import.check().await?;
@@ -73,10 +73,10 @@ impl<'a> Upload<'a> {
         Ok(())
     }
 
-    fn stored(&self, tables: &Tables) -> ShardDisk<Objects> {
+    fn stored(&self, tables: &SortedTableList) -> BucketShardDisk<ObjectStoreBucket> {
         let sizes = tables.sizes();
         let segments = Arc::new(self.segments.clone());
-        ShardDisk::new(
+        BucketShardDisk::new(
             Rc::clone(self.files),
             self.shard,
             segments,
@@ -85,21 +85,21 @@ impl<'a> Upload<'a> {
     }
 }
 
-impl NewShard for Upload<'_> {
-    fn layout(&self) -> Layout {
+impl CopyTargetShard for NewShardUploader<'_> {
+    fn layout(&self) -> NewShardParams {
         let key = hmac::Key::new(hmac::HMAC_SHA256, &self.cluster.record.secret);
         let tag = hmac::sign(
             &key,
             &[b"salts of a copy ", &self.cluster.token[..]].concat(),
         );
         let mut random = tag.as_ref();
-        Layout {
+        NewShardParams {
             epoch: FIRST,
             nonce: random.get_u64(),
             next_seq: 1,
             block_len_max: BLOCK_LEN_MAX,
             last_entry: None,
-            table: Output {
+            table: TableOutputParams {
                 table: FIRST,
                 salt: random.get_u32(),
                 file_bytes: FILE_BYTES,
@@ -124,23 +124,23 @@ impl NewShard for Upload<'_> {
 
     async fn end_log(&mut self, mut take: impl FnMut(&Block)) -> Result<(), ReshardError> {
         self.put_segment().await.map_err(io::Error::other)?;
-        let stored = self.stored(&Tables::default());
+        let stored = self.stored(&SortedTableList::default());
         for seq in 1..=self.last() {
             take(&stored.block(seq).await.map_err(of_target)?);
         }
         Ok(())
     }
 
-    fn earlier_tables(&mut self) -> Result<Option<Tables>, ReshardError> {
+    fn earlier_tables(&mut self) -> Result<Option<SortedTableList>, ReshardError> {
         Ok(None)
     }
 
-    fn disk(&self, tables: &Tables) -> impl Disk {
-        Guarded(self.stored(tables), self.import)
+    fn disk(&self, tables: &SortedTableList) -> impl ShardFileAccess {
+        ImportGuardedDisk(self.stored(tables), self.import)
     }
 
     async fn commit(self, Checkpoint { upto, data }: Checkpoint) -> Result<(), ReshardError> {
-        let (shard, NewCluster { floors, record, .. }) = (self.shard, self.cluster);
+        let (shard, TargetCluster { floors, record, .. }) = (self.shard, self.cluster);
         self.import.check().await.map_err(io::Error::other)?;
         let stored = StoredCheckpoint {
             segments: self.segments,
@@ -148,14 +148,14 @@ impl NewShard for Upload<'_> {
         };
         let put = self.files.put_checkpoint(shard, (FIRST, 1), stored);
         let mark = floors.ledger.unsigned_abs().div_ceil(record.shards.into());
-        let mut manifest = Manifest {
+        let mut manifest = ShardManifest {
             shard,
             epoch: floors.epoch,
             last: upto,
             checkpoint: Some(put.await.map_err(io::Error::other)?),
             ledger_mark: mark.to_string().into(),
             last_table: FIRST,
-            ..Manifest::default()
+            ..ShardManifest::default()
         };
         let state = self
             .files
@@ -196,37 +196,40 @@ fn of_target(error: WalError) -> WalError {
 
 /// The files of a new shard, with a check before uploads that no other copy has taken over the
 /// target cluster.
-struct Guarded<'a>(ShardDisk<Objects>, &'a Import<'a, MetadataStore>);
+struct ImportGuardedDisk<'a>(
+    BucketShardDisk<ObjectStoreBucket>,
+    &'a ClusterImport<'a, MetadataStore>,
+);
 
-impl Guarded<'_> {
+impl ImportGuardedDisk<'_> {
     async fn check(&self) -> Result<(), WalError> {
         let outcome = self.1.check().await;
         outcome.map_err(|error| WalError::Unavailable(error.to_string()))
     }
 }
 
-impl Disk for Guarded<'_> {
+impl ShardFileAccess for ImportGuardedDisk<'_> {
     fn shard(&self) -> u32 {
         self.0.shard()
     }
 
-    async fn read(&self, file: FileId, offset: u64, len: usize) -> Result<Bytes, WalError> {
+    async fn read(&self, file: ShardFileId, offset: u64, len: usize) -> Result<Bytes, WalError> {
         self.0.read(file, offset, len).await.map_err(of_target)
     }
 
-    async fn append(&self, file: FileId, offset: u64, data: &[u8]) -> Result<(), WalError> {
+    async fn append(&self, file: ShardFileId, offset: u64, data: &[u8]) -> Result<(), WalError> {
         if offset % PART_BYTES + data.len() as u64 >= PART_BYTES {
             self.check().await?;
         }
         self.0.append(file, offset, data).await
     }
 
-    async fn finish(&self, file: FileId) -> Result<(), WalError> {
+    async fn finish(&self, file: ShardFileId) -> Result<(), WalError> {
         self.check().await?;
         self.0.finish(file).await
     }
 
-    fn damage(&self, file: FileId, offset: u64, what: &str) -> WalError {
+    fn damage(&self, file: ShardFileId, offset: u64, what: &str) -> WalError {
         of_target(self.0.damage(file, offset, what))
     }
 }

@@ -11,7 +11,7 @@ use vela_config::{Password, Settings};
 use vela_net::tls::{read_pem, system_roots};
 
 #[derive(Debug)]
-pub(super) struct Credentials {
+pub(super) struct EtcdCredentials {
     authorities: Option<String>,
     /// The paths of the client certificate and its private key.
     identity: Option<(String, String)>,
@@ -19,7 +19,7 @@ pub(super) struct Credentials {
     password: Password,
 }
 
-impl Credentials {
+impl EtcdCredentials {
     pub(super) fn of(settings: &Settings) -> Self {
         let certificate = settings.etcd_certificate_file_path.clone();
         Self {

@@ -1,7 +1,7 @@
 //! A single connection to etcd, with its auth token and the gRPC calls made on it.
 
-use super::credentials::Credentials;
-use super::messages::Call;
+use super::credentials::EtcdCredentials;
+use super::messages::EtcdRequest;
 use futures_util::{FutureExt, StreamExt, future, stream};
 use hyper::client::conn::http2::{self, SendRequest};
 use hyper::http::{self, uri::PathAndQuery};
@@ -20,14 +20,14 @@ use tonic::metadata::AsciiMetadataValue;
 use tonic::{Code, Request, Status, Streaming};
 use tonic_prost::ProstCodec;
 use vela_cluster::store::StoreError;
-use vela_net::{Dialer, Progress};
+use vela_net::{ConnectionActivity, TcpDialer};
 
 /// Maximum response size in bytes, equal to the largest response that etcd sends.
 const RESPONSE_BYTES_MAX: usize = i32::MAX as usize;
 
 /// The timeouts of a request to etcd.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Limits {
+pub(super) struct EtcdTimeouts {
     /// Maximum time without receiving any byte. While etcd reads a long request, it sends HTTP/2
     /// window updates, which count as progress.
     pub(super) silence: Duration,
@@ -39,7 +39,7 @@ pub(super) struct Limits {
     pub(super) is_large: bool,
 }
 
-impl Limits {
+impl EtcdTimeouts {
     pub(super) const USUAL: Self = Self {
         silence: Duration::from_secs(5),
         total: Duration::from_secs(60),
@@ -56,12 +56,12 @@ impl Limits {
 
     async fn apply<T>(
         self,
-        progress: &Progress,
+        progress: &ConnectionActivity,
         work: impl Future<Output = Result<T, Status>>,
     ) -> Result<T, Status> {
         let limit = match timeout(
             self.total,
-            progress.unless_silent(self.silence, Box::pin(work)),
+            progress.with_idle_timeout(self.silence, Box::pin(work)),
         )
         .await
         {
@@ -79,9 +79,9 @@ impl Limits {
 /// Adapts a hyper connection for tonic. Tonic's own channel would reconnect and queue requests
 /// without the caller noticing.
 #[derive(Clone, Debug)]
-struct Http2(SendRequest<Body>);
+struct Http2Service(SendRequest<Body>);
 
-impl tower_service::Service<http::Request<Body>> for Http2 {
+impl tower_service::Service<http::Request<Body>> for Http2Service {
     type Response = http::Response<hyper::body::Incoming>;
     type Error = hyper::Error;
     type Future = future::BoxFuture<'static, hyper::Result<Self::Response>>;
@@ -97,23 +97,23 @@ impl tower_service::Service<http::Request<Body>> for Http2 {
 
 /// A connection to etcd, with its auth token if a user is configured.
 #[derive(Debug)]
-pub(super) struct Link {
-    http: Http2,
+pub(super) struct EtcdConnection {
+    http: Http2Service,
     origin: http::Uri,
-    credentials: Arc<Credentials>,
+    credentials: Arc<EtcdCredentials>,
     token: Mutex<Option<AsciiMetadataValue>>,
-    progress: Progress,
+    progress: ConnectionActivity,
     has_failed: AtomicBool,
 }
 
-impl Link {
+impl EtcdConnection {
     /// Connects, and logs in.
     pub(super) async fn connect(
-        dialer: &mut Dialer,
+        dialer: &mut TcpDialer,
         origin: &http::Uri,
-        credentials: &Arc<Credentials>,
+        credentials: &Arc<EtcdCredentials>,
     ) -> Result<Self, StoreError> {
-        let progress = Progress::default();
+        let progress = ConnectionActivity::default();
         let steps = async {
             let socket = dialer.connect().await;
             let socket = progress.track(socket.map_err(|error| unavailable(&error))?);
@@ -138,7 +138,7 @@ impl Link {
             link.log_in().await?;
             Ok(link)
         };
-        let outcome = Limits::USUAL.apply(&progress, steps).await;
+        let outcome = EtcdTimeouts::USUAL.apply(&progress, steps).await;
         outcome.map_err(|status| meaning(origin, &status))
     }
 
@@ -146,7 +146,7 @@ impl Link {
         &self.origin
     }
 
-    pub(super) fn progress(&self) -> &Progress {
+    pub(super) fn progress(&self) -> &ConnectionActivity {
         &self.progress
     }
 
@@ -158,10 +158,10 @@ impl Link {
 
     /// Makes a gRPC call. The call is retried only if etcd rejected the auth token, and therefore
     /// did not execute the call.
-    pub(super) async fn ask<C: Call + Clone>(
+    pub(super) async fn ask<C: EtcdRequest + Clone>(
         &self,
         call: C,
-        limits: Limits,
+        limits: EtcdTimeouts,
     ) -> Result<C::Response, StoreError> {
         let steps = async {
             match self.call(self.request(call.clone())).await {
@@ -188,7 +188,7 @@ impl Link {
     /// Opens a stream and sends one request on it. The stream stays open until the sender of `end`
     /// is dropped. Dropping the responses is not enough: hyper keeps the stream, and thus the
     /// connection, open until the request side ends.
-    pub(super) async fn open<C: Call>(
+    pub(super) async fn open<C: EtcdRequest>(
         &self,
         call: C,
         end: oneshot::Receiver<()>,
@@ -205,14 +205,14 @@ impl Link {
     }
 
     /// Sends one request, and returns its response.
-    async fn call<C: Call>(&self, request: Request<C>) -> Result<C::Response, Status> {
+    async fn call<C: EtcdRequest>(&self, request: Request<C>) -> Result<C::Response, Status> {
         let path = PathAndQuery::from_static(C::PATH);
         let mut grpc = self.grpc().await?;
         let response = grpc.unary(request, path, ProstCodec::default());
         Ok(response.await?.into_inner())
     }
 
-    async fn grpc(&self) -> Result<tonic::client::Grpc<Http2>, Status> {
+    async fn grpc(&self) -> Result<tonic::client::Grpc<Http2Service>, Status> {
         let mut grpc = tonic::client::Grpc::with_origin(self.http.clone(), self.origin.clone())
             .max_decoding_message_size(RESPONSE_BYTES_MAX);
         grpc.ready().await.map_err(|error| unavailable(&error))?;
@@ -280,7 +280,7 @@ fn meaning(origin: &http::Uri, status: &Status) -> StoreError {
 
 async fn handshake(
     socket: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
-) -> Result<Http2, Status> {
+) -> Result<Http2Service, Status> {
     let (sender, connection) = http2::Builder::new(TokioExecutor::new())
         .handshake(TokioIo::new(socket))
         .await
@@ -291,7 +291,7 @@ async fn handshake(
             tracing::debug!("a connection to etcd has ended: {}", causes(&error));
         }
     });
-    Ok(Http2(sender))
+    Ok(Http2Service(sender))
 }
 
 /// Returns whether `message` says that the auth token has expired or predates a change of users or

@@ -4,9 +4,9 @@
 //! first response wins. A dead connection therefore costs little time, and a slow connection can
 //! still succeed.
 
-use super::credentials::Credentials;
-use super::link::{Limits, Link};
-use super::messages::Call;
+use super::credentials::EtcdCredentials;
+use super::link::{EtcdConnection, EtcdTimeouts};
+use super::messages::EtcdRequest;
 use futures_util::future::{Either, select};
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use hyper::http::Uri;
@@ -16,7 +16,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::time::{Instant, timeout};
 use vela_cluster::store::StoreError;
-use vela_net::Dialer;
+use vela_net::TcpDialer;
 
 /// If no response has arrived after this time, the request is also sent to the next member and on a
 /// new connection.
@@ -27,24 +27,24 @@ const PATIENCE: Duration = Duration::from_millis(400);
 const PATIENCE_MAX: Duration = Duration::from_secs(2);
 
 /// A response, and the connection on which it arrived.
-type Answer<C> = Result<(<C as Call>::Response, Arc<Link>), StoreError>;
+type EtcdCallResult<C> = Result<(<C as EtcdRequest>::Response, Arc<EtcdConnection>), StoreError>;
 
 /// All etcd members. Each member has at most one connection that accepts new requests.
 #[derive(Debug)]
-pub(super) struct Members {
-    all: Vec<Member>,
+pub(super) struct EtcdMembers {
+    all: Vec<EtcdMember>,
     /// The index of the member to try first, which is the last member that responded.
     preferred: AtomicUsize,
 }
 
-impl Members {
-    pub(super) fn new(origins: &[Uri], credentials: &Arc<Credentials>) -> Self {
+impl EtcdMembers {
+    pub(super) fn new(origins: &[Uri], credentials: &Arc<EtcdCredentials>) -> Self {
         let member = |origin: &Uri| {
             let (host, port) = (origin.host(), origin.port_u16());
-            Member {
+            EtcdMember {
                 origin: origin.clone(),
                 credentials: Arc::clone(credentials),
-                dialer: Dialer::new(host.unwrap_or_default(), port.unwrap_or_default()).into(),
+                dialer: TcpDialer::new(host.unwrap_or_default(), port.unwrap_or_default()).into(),
                 state: Mutex::default(),
             }
         };
@@ -56,7 +56,11 @@ impl Members {
 
     /// Sends the request to one member after another until a member responds or rejects the
     /// request.
-    pub(super) async fn ask<C: Call + Clone>(&self, call: C, limits: Limits) -> Answer<C> {
+    pub(super) async fn ask<C: EtcdRequest + Clone>(
+        &self,
+        call: C,
+        limits: EtcdTimeouts,
+    ) -> EtcdCallResult<C> {
         let first = self.preferred.load(Ordering::Relaxed);
         let all = self.all.iter().enumerate().cycle();
         let mut unasked = all.skip(first).take(self.all.len());
@@ -79,11 +83,11 @@ impl Members {
     }
 
     /// Sends the request to all members concurrently.
-    pub(super) fn ask_each<C: Call + Clone>(
+    pub(super) fn ask_each<C: EtcdRequest + Clone>(
         &self,
         call: C,
-        limits: Limits,
-    ) -> FuturesUnordered<impl Future<Output = Answer<C>>> {
+        limits: EtcdTimeouts,
+    ) -> FuturesUnordered<impl Future<Output = EtcdCallResult<C>>> {
         self.all
             .iter()
             .map(|member| member.ask(call.clone(), limits))
@@ -94,29 +98,33 @@ impl Members {
 /// One etcd endpoint URL. If its host name resolves to several servers, new connections rotate
 /// through them.
 #[derive(Debug)]
-struct Member {
+struct EtcdMember {
     origin: Uri,
-    credentials: Arc<Credentials>,
+    credentials: Arc<EtcdCredentials>,
     /// Locked while connecting, so that concurrent requests share the new connection.
-    dialer: tokio::sync::Mutex<Dialer>,
-    state: Mutex<State>,
+    dialer: tokio::sync::Mutex<TcpDialer>,
+    state: Mutex<EtcdMemberState>,
 }
 
 #[derive(Debug, Default)]
-struct State {
-    link: Option<Arc<Link>>,
+struct EtcdMemberState {
+    link: Option<Arc<EtcdConnection>>,
     /// The latency of the last response.
     round_trip: Duration,
 }
 
-impl Member {
-    fn state(&self) -> MutexGuard<'_, State> {
+impl EtcdMember {
+    fn state(&self) -> MutexGuard<'_, EtcdMemberState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Sends the request on the current connection, and also on a second connection if the first
     /// attempt fails or is slow.
-    async fn ask<C: Call + Clone>(&self, call: C, limits: Limits) -> Answer<C> {
+    async fn ask<C: EtcdRequest + Clone>(
+        &self,
+        call: C,
+        limits: EtcdTimeouts,
+    ) -> EtcdCallResult<C> {
         let link = self.link(None, limits).await?;
         let mut first = pin!(self.ask_on(Arc::clone(&link), call.clone(), limits));
         let second = pin!(async {
@@ -125,7 +133,11 @@ impl Member {
         });
         let patience = (2 * self.state().round_trip).clamp(PATIENCE, PATIENCE_MAX);
         let early = match limits.is_large {
-            true => link.progress().unless_silent(patience, &mut first).await,
+            true => {
+                link.progress()
+                    .with_idle_timeout(patience, &mut first)
+                    .await
+            }
             false => timeout(patience, &mut first).await.ok(),
         };
         let (answer, other) = match early {
@@ -138,7 +150,12 @@ impl Member {
         }
     }
 
-    async fn ask_on<C: Call + Clone>(&self, link: Arc<Link>, call: C, limits: Limits) -> Answer<C> {
+    async fn ask_on<C: EtcdRequest + Clone>(
+        &self,
+        link: Arc<EtcdConnection>,
+        call: C,
+        limits: EtcdTimeouts,
+    ) -> EtcdCallResult<C> {
         let began = Instant::now();
         let response = link.ask(call, limits).await?;
         self.state().round_trip = began.elapsed();
@@ -149,11 +166,12 @@ impl Member {
     /// `except`.
     async fn link(
         &self,
-        except: Option<&Arc<Link>>,
-        limits: Limits,
-    ) -> Result<Arc<Link>, StoreError> {
-        let fits =
-            |link: &Arc<Link>| link.is_usable() && except.is_none_or(|it| !Arc::ptr_eq(it, link));
+        except: Option<&Arc<EtcdConnection>>,
+        limits: EtcdTimeouts,
+    ) -> Result<Arc<EtcdConnection>, StoreError> {
+        let fits = |link: &Arc<EtcdConnection>| {
+            link.is_usable() && except.is_none_or(|it| !Arc::ptr_eq(it, link))
+        };
         let current = || self.state().link.clone().filter(fits);
         if let Some(link) = current() {
             return Ok(link);
@@ -167,7 +185,11 @@ impl Member {
         if let Some(link) = current() {
             return Ok(link);
         }
-        let link = Box::pin(Link::connect(&mut dialer, &self.origin, &self.credentials));
+        let link = Box::pin(EtcdConnection::connect(
+            &mut dialer,
+            &self.origin,
+            &self.credentials,
+        ));
         let link = Arc::new(link.await?);
         self.state().link = Some(Arc::clone(&link));
         Ok(link)

@@ -5,14 +5,14 @@ use bytes::Bytes;
 use prost::Message;
 
 /// An etcd gRPC request, with its method path and response type.
-pub(super) trait Call: Message + 'static {
+pub(super) trait EtcdRequest: Message + 'static {
     const PATH: &'static str;
     type Response: Message + Default + 'static;
 }
 
 macro_rules! calls {
     ($($request:ident -> $response:ty = $path:literal;)+) => { $(
-        impl Call for $request {
+        impl EtcdRequest for $request {
             const PATH: &'static str = concat!("/etcdserverpb.", $path);
             type Response = $response;
         }
@@ -72,15 +72,15 @@ pub(super) struct RangeResponse {
     pub more: bool,
 }
 
-/// Values of [`Compare::result`].
+/// Values of [`TxnCompare::result`].
 pub(super) const EQUAL: i32 = 0;
 pub(super) const GREATER: i32 = 1;
 
-/// The value of [`Compare::target`] for the revision of a key's last change.
+/// The value of [`TxnCompare::target`] for the revision of a key's last change.
 pub(super) const MOD: i32 = 2;
 
 #[derive(Clone, Message)]
-pub(super) struct Compare {
+pub(super) struct TxnCompare {
     #[prost(int32, tag = "1")]
     pub result: i32,
     #[prost(int32, tag = "2")]
@@ -119,7 +119,7 @@ pub(super) struct RequestOp {
 #[derive(Clone, Message)]
 pub(super) struct TxnRequest {
     #[prost(message, repeated, tag = "1")]
-    pub compare: Vec<Compare>,
+    pub compare: Vec<TxnCompare>,
     #[prost(message, repeated, tag = "2")]
     pub success: Vec<RequestOp>,
 }
@@ -149,7 +149,7 @@ pub(super) struct WatchRequest {
 }
 
 #[derive(Clone, Message)]
-pub(super) struct Event {
+pub(super) struct EtcdWatchEvent {
     /// The field `type`: `PUT` is 0 and `DELETE` is 1.
     #[prost(bool, tag = "1")]
     pub is_delete: bool,
@@ -166,7 +166,7 @@ pub(super) struct WatchResponse {
     #[prost(string, tag = "6")]
     pub cancel_reason: String,
     #[prost(message, repeated, tag = "11")]
-    pub events: Vec<Event>,
+    pub events: Vec<EtcdWatchEvent>,
 }
 
 #[derive(Clone, Message)]

@@ -9,15 +9,15 @@ mod member;
 mod messages;
 
 use bytes::Bytes;
-use credentials::Credentials;
+use credentials::EtcdCredentials;
 use futures_util::future::{self, Either};
 use futures_util::stream::StreamExt;
-use link::{Limits, Link};
-use member::Members;
+use link::{EtcdConnection, EtcdTimeouts};
+use member::EtcdMembers;
 use messages::{
-    Compare, DeleteRangeRequest, KeyValue, LeaseGrantRequest, LeaseKeepAliveRequest,
-    LeaseRevokeRequest, PutRequest, RangeRequest, RequestOp, StatusRequest, TxnRequest,
-    WatchCreateRequest, WatchRequest,
+    DeleteRangeRequest, KeyValue, LeaseGrantRequest, LeaseKeepAliveRequest, LeaseRevokeRequest,
+    PutRequest, RangeRequest, RequestOp, StatusRequest, TxnCompare, TxnRequest, WatchCreateRequest,
+    WatchRequest,
 };
 use std::collections::BTreeSet;
 use std::pin::pin;
@@ -27,7 +27,8 @@ use tokio::time::{Instant, sleep};
 use tonic::Status;
 use vela_base::invariant;
 use vela_cluster::store::{
-    Check, CoordinationStore, Entry, Lease, Op, StoreError, TRANSACTION_OPS_MAX,
+    CoordinationStore, KeyValueEntry, LeaseId, MetadataTxnCheck, MetadataTxnOp, StoreError,
+    TRANSACTION_OPS_MAX,
 };
 use vela_config::Settings;
 
@@ -51,10 +52,10 @@ const PAGE_BYTES: u64 = 4 << 20;
 /// runtime.
 #[derive(Debug)]
 pub struct EtcdClient {
-    members: Members,
+    members: EtcdMembers,
     /// The same members with separate connections, so that a lease renewal never waits behind a
     /// large request or response.
-    for_leases: Members,
+    for_leases: EtcdMembers,
     prefix: String,
 }
 
@@ -76,14 +77,14 @@ impl EtcdClient {
             .iter()
             .map(parse)
             .collect::<Result<_, _>>()?;
-        let credentials = Arc::new(Credentials::of(settings));
+        let credentials = Arc::new(EtcdCredentials::of(settings));
         credentials.login()?;
         if origins.iter().any(link::has_tls) {
             credentials.tls()?;
         }
         Ok(Self {
-            members: Members::new(&origins, &credentials),
-            for_leases: Members::new(&origins, &credentials),
+            members: EtcdMembers::new(&origins, &credentials),
+            for_leases: EtcdMembers::new(&origins, &credentials),
             prefix: cluster.prefix,
         })
     }
@@ -102,7 +103,7 @@ impl EtcdClient {
 
     /// Logs a warning for each etcd member whose version can revoke renewed leases.
     pub(crate) async fn check_versions(self) {
-        let mut answers = self.members.ask_each(StatusRequest {}, Limits::USUAL);
+        let mut answers = self.members.ask_each(StatusRequest {}, EtcdTimeouts::USUAL);
         while let Some(answer) = answers.next().await {
             match answer {
                 Ok((status, link)) if Self::revokes_good_leases(&status.version) => tracing::warn!(
@@ -128,12 +129,12 @@ impl EtcdClient {
 
     /// Probes `link` periodically and returns the first error. Only this connection is probed,
     /// because a response on another connection says nothing about its health.
-    async fn outage(&self, link: &Link, mut round_trip: Duration) -> StoreError {
+    async fn outage(&self, link: &EtcdConnection, mut round_trip: Duration) -> StoreError {
         // Use the long timeouts, because the response may be queued behind many watch events.
-        let mut limits = Limits::PAGE;
+        let mut limits = EtcdTimeouts::PAGE;
         loop {
             sleep(WATCH_PROBE).await;
-            limits.silence = Limits::PAGE.silence.min(WATCH_PROBE + 2 * round_trip);
+            limits.silence = EtcdTimeouts::PAGE.silence.min(WATCH_PROBE + 2 * round_trip);
             let began = Instant::now();
             if let Err(error) = link.ask(self.probe(), limits).await {
                 return error;
@@ -146,9 +147,9 @@ impl EtcdClient {
     /// watch, and `Err` for a gRPC error.
     async fn follow(
         &self,
-        link: &Link,
+        link: &EtcdConnection,
         from: u64,
-        apply: &mut dyn FnMut(Vec<Entry>),
+        apply: &mut dyn FnMut(Vec<KeyValueEntry>),
     ) -> Result<StoreError, Status> {
         let create_request = WatchCreateRequest {
             key: self.key(""),
@@ -190,21 +191,21 @@ impl EtcdClient {
         [&self.key(prefix)[..], &[0xff]].concat().into()
     }
 
-    fn entry(&self, found: KeyValue, is_deleted: bool) -> Entry {
+    fn entry(&self, found: KeyValue, is_deleted: bool) -> KeyValueEntry {
         let key = found.key.get(self.prefix.len()..).unwrap_or_default();
-        Entry {
+        KeyValueEntry {
             key: String::from_utf8_lossy(key).into_owned(),
             value: (!is_deleted).then(|| found.value.into()),
             revision: found.mod_revision,
         }
     }
 
-    fn compare(&self, check: &Check) -> Compare {
+    fn compare(&self, check: &MetadataTxnCheck) -> TxnCompare {
         let (key, result, revision) = match check {
-            Check::Revision(key, revision) => (key, messages::EQUAL, *revision),
-            Check::Exists(key) => (key, messages::GREATER, 0),
+            MetadataTxnCheck::Revision(key, revision) => (key, messages::EQUAL, *revision),
+            MetadataTxnCheck::Exists(key) => (key, messages::GREATER, 0),
         };
-        Compare {
+        TxnCompare {
             result,
             target: messages::MOD,
             key: self.key(key),
@@ -212,17 +213,17 @@ impl EtcdClient {
         }
     }
 
-    fn operation(&self, op: &Op) -> RequestOp {
+    fn operation(&self, op: &MetadataTxnOp) -> RequestOp {
         let mut request = RequestOp::default();
         match op {
-            Op::Put(key, value, lease) => {
+            MetadataTxnOp::Put(key, value, lease) => {
                 request.request_put = Some(PutRequest {
                     key: self.key(key),
                     value: value.clone(),
                     lease: lease.unwrap_or(0),
                 });
             }
-            Op::Delete(key) => {
+            MetadataTxnOp::Delete(key) => {
                 request.request_delete_range = Some(DeleteRangeRequest { key: self.key(key) });
             }
         }
@@ -231,7 +232,7 @@ impl EtcdClient {
 }
 
 impl CoordinationStore for EtcdClient {
-    async fn read(&self, prefix: &str) -> Result<(Vec<Entry>, u64), StoreError> {
+    async fn read(&self, prefix: &str) -> Result<(Vec<KeyValueEntry>, u64), StoreError> {
         let mut request = RangeRequest {
             key: self.key(prefix),
             range_end: self.end_of(prefix),
@@ -240,7 +241,10 @@ impl CoordinationStore for EtcdClient {
         };
         let mut entries = Vec::new();
         loop {
-            let (page, _) = self.members.ask(request.clone(), Limits::PAGE).await?;
+            let (page, _) = self
+                .members
+                .ask(request.clone(), EtcdTimeouts::PAGE)
+                .await?;
             if request.revision == 0 {
                 request.revision = page.header.revision;
             }
@@ -257,8 +261,14 @@ impl CoordinationStore for EtcdClient {
         }
     }
 
-    async fn commit(&self, checks: &[Check], ops: &[Op]) -> Result<Option<u64>, StoreError> {
-        let keys = ops.iter().map(|(Op::Put(key, ..) | Op::Delete(key))| key);
+    async fn commit(
+        &self,
+        checks: &[MetadataTxnCheck],
+        ops: &[MetadataTxnOp],
+    ) -> Result<Option<u64>, StoreError> {
+        let keys = ops
+            .iter()
+            .map(|(MetadataTxnOp::Put(key, ..) | MetadataTxnOp::Delete(key))| key);
         let size = checks.len().max(ops.len());
         if !invariant!(
             size <= TRANSACTION_OPS_MAX,
@@ -275,14 +285,14 @@ impl CoordinationStore for EtcdClient {
         };
         // A transaction cannot be retried, so send it to a member that has just responded to a
         // probe.
-        let (_, link) = self.members.ask(self.probe(), Limits::USUAL).await?;
-        let response = link.ask(request, Limits::USUAL).await?;
+        let (_, link) = self.members.ask(self.probe(), EtcdTimeouts::USUAL).await?;
+        let response = link.ask(request, EtcdTimeouts::USUAL).await?;
         Ok(response.succeeded.then_some(response.header.revision))
     }
 
-    async fn watch(&self, from: u64, apply: &mut dyn FnMut(Vec<Entry>)) -> StoreError {
+    async fn watch(&self, from: u64, apply: &mut dyn FnMut(Vec<KeyValueEntry>)) -> StoreError {
         let began = Instant::now();
-        let link = match self.members.ask(self.probe(), Limits::USUAL).await {
+        let link = match self.members.ask(self.probe(), EtcdTimeouts::USUAL).await {
             Ok((_, link)) => link,
             Err(error) => return error,
         };
@@ -293,22 +303,22 @@ impl CoordinationStore for EtcdClient {
         }
     }
 
-    async fn grant(&self, seconds: u64) -> Result<Lease, StoreError> {
+    async fn grant(&self, seconds: u64) -> Result<LeaseId, StoreError> {
         // If two attempts get a lease each, the unused one expires.
         let request = LeaseGrantRequest { ttl: seconds };
-        let (response, _) = self.for_leases.ask(request, Limits::USUAL).await?;
+        let (response, _) = self.for_leases.ask(request, EtcdTimeouts::USUAL).await?;
         Ok(response.id)
     }
 
-    async fn renew(&self, lease: Lease) -> Result<bool, StoreError> {
+    async fn renew(&self, lease: LeaseId) -> Result<bool, StoreError> {
         let request = LeaseKeepAliveRequest { id: lease };
-        let (response, _) = self.for_leases.ask(request, Limits::USUAL).await?;
+        let (response, _) = self.for_leases.ask(request, EtcdTimeouts::USUAL).await?;
         Ok(response.ttl > 0)
     }
 
-    async fn revoke(&self, lease: Lease) -> Result<(), StoreError> {
+    async fn revoke(&self, lease: LeaseId) -> Result<(), StoreError> {
         let request = LeaseRevokeRequest { id: lease };
-        match self.for_leases.ask(request, Limits::USUAL).await {
+        match self.for_leases.ask(request, EtcdTimeouts::USUAL).await {
             Err(StoreError::Refused(reason)) if reason.ends_with("lease not found") => Ok(()),
             outcome => outcome.map(|_| ()),
         }

@@ -17,29 +17,32 @@ use servers::Servers;
 use std::time::{Duration, Instant};
 use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
-use vela_cluster::store::{Check, CoordinationStore, Entry, Op, StoreError, TRANSACTION_OPS_MAX};
+use vela_cluster::store::{
+    CoordinationStore, KeyValueEntry, MetadataTxnCheck, MetadataTxnOp, StoreError,
+    TRANSACTION_OPS_MAX,
+};
 use vela_cluster_io::EtcdClient;
 
 const LIMIT: Duration = Duration::from_secs(30);
 
-fn put(key: &str, value: &str) -> Op {
-    Op::Put(key.to_owned(), value.to_owned().into(), None)
+fn put(key: &str, value: &str) -> MetadataTxnOp {
+    MetadataTxnOp::Put(key.to_owned(), value.to_owned().into(), None)
 }
 
-fn entry(key: &str, value: Option<&'static str>, revision: u64) -> Entry {
-    Entry {
+fn entry(key: &str, value: Option<&'static str>, revision: u64) -> KeyValueEntry {
+    KeyValueEntry {
         key: key.to_owned(),
         value: value.map(Bytes::from),
         revision,
     }
 }
 
-async fn write(client: &EtcdClient, ops: &[Op]) -> u64 {
+async fn write(client: &EtcdClient, ops: &[MetadataTxnOp]) -> u64 {
     client.commit(&[], ops).await.unwrap().unwrap()
 }
 
 /// Returns the first `count` changes that a watch reports from revision `from` on.
-async fn watched(client: &EtcdClient, from: u64, count: usize) -> Vec<Entry> {
+async fn watched(client: &EtcdClient, from: u64, count: usize) -> Vec<KeyValueEntry> {
     let (sender, mut receiver) = mpsc::unbounded_channel();
     let mut apply = |entries| sender.send(entries).unwrap();
     let mut all = Vec::new();
@@ -68,12 +71,12 @@ async fn transactions_are_checked_and_watched_within_one_cluster() {
     let servers = Servers::start(1, "http", &[]);
     let client = servers.client(&[]);
     let neighbour = servers.client(&[("clusterName", "blue2")]);
-    let absent = [Check::Revision("a".into(), 0)];
+    let absent = [MetadataTxnCheck::Revision("a".into(), 0)];
     let both = [put("a", "1"), put("b/é", "")];
     let first = client.commit(&absent, &both).await.unwrap().unwrap();
     write(&neighbour, &[put("a", "other")]).await;
     assert_eq!(client.commit(&absent, &[put("a", "2")]).await, Ok(None));
-    let missing = [Check::Exists("c".into())];
+    let missing = [MetadataTxnCheck::Exists("c".into())];
     assert_eq!(client.commit(&missing, &[put("a", "2")]).await, Ok(None));
     assert_eq!(
         servers.control("get /vela/blue/a --print-value-only"),
@@ -81,10 +84,12 @@ async fn transactions_are_checked_and_watched_within_one_cluster() {
     );
 
     let checks = [
-        Check::Revision("a".into(), first),
-        Check::Exists("b/é".into()),
+        MetadataTxnCheck::Revision("a".into(), first),
+        MetadataTxnCheck::Exists("b/é".into()),
     ];
-    let second = client.commit(&checks, &[Op::Delete("a".into())]).await;
+    let second = client
+        .commit(&checks, &[MetadataTxnOp::Delete("a".into())])
+        .await;
     let second = second.unwrap().unwrap();
     let changes = [
         entry("a", Some("1"), first),
@@ -109,7 +114,7 @@ async fn a_read_of_many_pages_is_of_one_revision() {
     let client = servers.client(&[]);
     let keys: Vec<String> = (0..3000).map(|n| format!("k/{n:04}")).collect();
     for some in keys.chunks(TRANSACTION_OPS_MAX) {
-        let ops: Vec<Op> = some.iter().map(|key| put(key, "0")).collect();
+        let ops: Vec<MetadataTxnOp> = some.iter().map(|key| put(key, "0")).collect();
         write(&client, &ops).await;
     }
     for key in &keys[1..7] {
@@ -250,7 +255,11 @@ async fn a_user_logs_in_again_when_the_token_has_expired() {
         servers.control(command);
     }
     let lease = client.grant(60).await.unwrap();
-    write(&client, &[Op::Put("b".into(), Bytes::new(), Some(lease))]).await;
+    write(
+        &client,
+        &[MetadataTxnOp::Put("b".into(), Bytes::new(), Some(lease))],
+    )
+    .await;
     // Each use extends the token's lifetime, so the test must sleep instead of polling for the
     // expiry.
     sleep(Duration::from_secs(3)).await;

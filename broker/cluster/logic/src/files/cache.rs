@@ -6,15 +6,15 @@ use std::rc::Rc;
 use bytes::Bytes;
 use futures_util::future::LocalBoxFuture;
 use futures_util::{StreamExt, TryStreamExt, stream};
-use vela_log::sorted::FileId;
+use vela_log::sorted::ShardFileId;
 use vela_log::wal::WalError;
-use vela_object_store::cache::{Memory, Origin, ReadAhead, ReadCache};
+use vela_object_store::cache::{ChunkReadCache, ChunkSource, MemoryChunkCache, ReadAheadTracker};
 use vela_object_store::object::FRAME_BYTES;
-use vela_object_store::{Bucket, Error};
+use vela_object_store::{Bucket, ObjectStoreError};
 
-use super::{Files, PART_BYTES, log_error};
-use crate::format::{File, SegmentRef};
-use crate::tasks::Limit;
+use super::{BucketShardFiles, PART_BYTES, log_error};
+use crate::format::{BucketFileId, SegmentRef};
+use crate::tasks::LocalSemaphore;
 
 /// Bytes of a file that are fetched and cached together.
 pub(super) const CHUNK_BYTES: u64 = 512 << 10;
@@ -26,7 +26,7 @@ const AHEAD_MAX: usize = 24;
 
 /// Whether a reader needs the entries of all topics in a file or of only one topic.
 #[derive(Copy, Clone, Debug)]
-pub(super) enum Interest {
+pub(super) enum FileReadScope {
     All,
     OneTopic,
 }
@@ -34,15 +34,15 @@ pub(super) enum Interest {
 /// A cacheable byte range of a file: a whole chunk or some of its checksum frames. The range may
 /// extend past the end of the file.
 #[derive(Copy, Clone, Debug, Eq, Hash, Ord, PartialEq, PartialOrd)]
-struct Chunk {
+struct ShardFileChunk {
     shard: u32,
-    file: File,
+    file: BucketFileId,
     start: u64,
     len: u64,
 }
 
-impl Chunk {
-    fn whole(shard: u32, file: File, number: u64) -> Self {
+impl ShardFileChunk {
+    fn whole(shard: u32, file: BucketFileId, number: u64) -> Self {
         Self {
             shard,
             file,
@@ -53,29 +53,29 @@ impl Chunk {
 }
 
 /// Returns the id under which sequential reads of `file` are tracked for read-ahead.
-fn stream_id(file: File) -> Option<u64> {
+fn stream_id(file: BucketFileId) -> Option<u64> {
     match file {
-        File::Segment(first, _) => Some(FileId::segment(first).0),
-        File::Table(id) => Some(id.0),
-        File::Checkpoint(..) => None,
+        BucketFileId::Segment(first, _) => Some(ShardFileId::segment(first).0),
+        BucketFileId::Table(id) => Some(id.0),
+        BucketFileId::Checkpoint(..) => None,
     }
 }
 
-pub(super) struct Cache {
-    chunks: Rc<ReadCache<Chunk, Memory<Chunk>>>,
+pub(super) struct ShardFileCache {
+    chunks: Rc<ChunkReadCache<ShardFileChunk, MemoryChunkCache<ShardFileChunk>>>,
     /// Maximum number of chunks to prefetch.
     ahead_max: usize,
-    fetches: Limit,
+    fetches: LocalSemaphore,
 }
 
-impl Cache {
+impl ShardFileCache {
     pub(super) fn new(bytes_max: usize) -> Self {
         let ahead_max = AHEAD_MAX.min(bytes_max / 4 / CHUNK_BYTES as usize);
-        let ahead = ReadAhead::new(bytes_max as u64).within(CHUNK_BYTES);
+        let ahead = ReadAheadTracker::new(bytes_max as u64).within(CHUNK_BYTES);
         Self {
-            chunks: ReadCache::new(Memory::new(bytes_max), ahead, ahead_max),
+            chunks: ChunkReadCache::new(MemoryChunkCache::new(bytes_max), ahead, ahead_max),
             ahead_max,
-            fetches: Limit::default(),
+            fetches: LocalSemaphore::default(),
         }
     }
 
@@ -83,7 +83,7 @@ impl Cache {
     /// including the chunks of the read itself.
     fn note(
         &self,
-        (shard, file, first): (u32, File, u64),
+        (shard, file, first): (u32, BucketFileId, u64),
         last: u64,
         has_following: bool,
     ) -> usize {
@@ -103,7 +103,7 @@ impl Cache {
     /// Like [`Self::note`], for a read of a single topic.
     fn note_selective(
         &self,
-        (shard, file, size): (u32, File, u64),
+        (shard, file, size): (u32, BucketFileId, u64),
         range: Range<u64>,
         next: Option<&SegmentRef>,
     ) -> usize {
@@ -121,7 +121,7 @@ impl Cache {
 
     /// Decides whether to fetch the `whole` chunk or only its checksum frames that overlap `range`.
     /// `size` is the file size in bytes.
-    fn choose(&self, whole: Chunk, size: u64, range: Range<u64>) -> Chunk {
+    fn choose(&self, whole: ShardFileChunk, size: u64, range: Range<u64>) -> ShardFileChunk {
         let end = size.min(whole.start + whole.len);
         let (from, to) = (range.start.max(whole.start), range.end.min(end));
         let start = from / FRAME_BYTES * FRAME_BYTES;
@@ -129,7 +129,7 @@ impl Cache {
         if len >= end - whole.start {
             return whole;
         }
-        let frames = Chunk {
+        let frames = ShardFileChunk {
             start,
             len,
             ..whole
@@ -138,8 +138,8 @@ impl Cache {
     }
 }
 
-impl<B: Bucket + 'static> Origin<Chunk> for Files<B> {
-    async fn fetch_chunk(&self, chunk: Chunk) -> Result<Bytes, Error> {
+impl<B: Bucket + 'static> ChunkSource<ShardFileChunk> for BucketShardFiles<B> {
+    async fn fetch_chunk(&self, chunk: ShardFileChunk) -> Result<Bytes, ObjectStoreError> {
         let name = chunk.file.name(chunk.shard, chunk.start / PART_BYTES);
         let start = chunk.start % PART_BYTES;
         let get = self.get_range(&name, start..start + chunk.len);
@@ -151,8 +151,8 @@ impl<B: Bucket + 'static> Origin<Chunk> for Files<B> {
     }
 }
 
-impl<B: Bucket + 'static> Files<B> {
-    async fn chunk(self: &Rc<Self>, chunk: Chunk) -> Result<Bytes, WalError> {
+impl<B: Bucket + 'static> BucketShardFiles<B> {
+    async fn chunk(self: &Rc<Self>, chunk: ShardFileChunk) -> Result<Bytes, WalError> {
         match self.cache.chunks.medium().get(&chunk) {
             Some(bytes) => Ok(bytes),
             None => self.cache.chunks.load(self, chunk).await.map_err(log_error),
@@ -164,10 +164,10 @@ impl<B: Bucket + 'static> Files<B> {
     /// `following` segments.
     pub(super) async fn read(
         self: &Rc<Self>,
-        (shard, file, size): (u32, File, u64),
+        (shard, file, size): (u32, BucketFileId, u64),
         (offset, len): (u64, usize),
         following: &[SegmentRef],
-        interest: Interest,
+        interest: FileReadScope,
     ) -> Result<Bytes, WalError> {
         let end = size.min(offset + len as u64);
         if offset >= end {
@@ -175,21 +175,23 @@ impl<B: Bucket + 'static> Files<B> {
         }
         let (first, last) = (offset / CHUNK_BYTES, (end - 1) / CHUNK_BYTES);
         let wanted = match interest {
-            Interest::All => (self.cache).note((shard, file, first), last, !following.is_empty()),
-            Interest::OneTopic => {
+            FileReadScope::All => {
+                (self.cache).note((shard, file, first), last, !following.is_empty())
+            }
+            FileReadScope::OneTopic => {
                 (self.cache).note_selective((shard, file, size), offset..end, following.first())
             }
         };
         let chunks = |file, from, size: u64| {
-            (from..size.div_ceil(CHUNK_BYTES)).map(move |n| Chunk::whole(shard, file, n))
+            (from..size.div_ceil(CHUNK_BYTES)).map(move |n| ShardFileChunk::whole(shard, file, n))
         };
         let following = (following.iter()).flat_map(|it| chunks((*it).into(), 0, it.bytes));
         let wanted = chunks(file, first, size).chain(following).take(wanted);
         self.cache.chunks.read_ahead(self, wanted);
-        let get = async |whole: Chunk| {
+        let get = async |whole: ShardFileChunk| {
             let chunk = match interest {
-                Interest::All => whole,
-                Interest::OneTopic => self.cache.choose(whole, size, offset..end),
+                FileReadScope::All => whole,
+                FileReadScope::OneTopic => self.cache.choose(whole, size, offset..end),
             };
             self.chunk(chunk).await.map(|bytes| (chunk, bytes))
         };

@@ -1,4 +1,4 @@
-//! The `Disk` implementation through which sorts, merges, queries and block reads access one
+//! The `ShardFileAccess` implementation through which sorts, merges, queries and block reads access one
 //! shard's files in the bucket.
 
 use std::cell::{Cell, RefCell};
@@ -11,48 +11,51 @@ use bytes::Bytes;
 use futures_util::future::try_join_all;
 use vela_base::invariant::invariant;
 use vela_log::block::{Block, BlockHeader, HEADER_LEN};
-use vela_log::sorted::{Disk, Done, FileId, Job, JobLimits, Output, SegmentMap, Table, Work};
-use vela_log::stored::{LiveSegment, Span};
+use vela_log::sorted::{
+    BackgroundWork, BackgroundWorkResult, SegmentBlockMap, ShardFileAccess, ShardFileId,
+    SortedTable, TableJob, TableJobLimits, TableOutputParams,
+};
+use vela_log::stored::{RunningShardSegment, SegmentSpan};
 use vela_log::wal::WalError;
-use vela_object_store::{Bucket, Error};
+use vela_object_store::{Bucket, ObjectStoreError};
 
-use super::cache::Interest;
+use super::cache::FileReadScope;
 use super::offsets::STRIDE;
-use super::remains::{Remains, is_known};
-use super::{Files, PART_BYTES, damage, log_error, packed_len, unpack};
-use crate::format::{File, SegmentRef};
+use super::remains::{DamagedObjectReader, is_known};
+use super::{BucketShardFiles, PART_BYTES, damage, log_error, packed_len, unpack};
+use crate::format::{BucketFileId, SegmentRef};
 
 /// Maximum number of bytes read at a time while searching for a block header.
 const SEARCH_BYTES: usize = 64 << 10;
 
 /// Gives sorts, merges, queries and block reads access to one shard's files in the bucket.
-pub struct ShardDisk<B> {
-    files: Rc<Files<B>>,
+pub struct BucketShardDisk<B> {
+    files: Rc<BucketShardFiles<B>>,
     shard: u32,
     /// The shard's segments, oldest first.
     segments: Arc<Vec<SegmentRef>>,
     /// The size in bytes of each readable table file.
-    sizes: Arc<BTreeMap<FileId, u64>>,
+    sizes: Arc<BTreeMap<ShardFileId, u64>>,
     /// The files being written, each with the number of bytes already uploaded and the bytes still
     /// buffered.
-    writing: RefCell<BTreeMap<FileId, (u64, Vec<u8>)>>,
-    limits: JobLimits,
-    interest: Interest,
+    writing: RefCell<BTreeMap<ShardFileId, (u64, Vec<u8>)>>,
+    limits: TableJobLimits,
+    interest: FileReadScope,
     /// Microseconds by which the job is ahead of its rate limit.
     ahead_us: Cell<u64>,
     /// Set when the shard has left this broker, which makes a running job useless.
     pub(crate) abandoned: Arc<AtomicBool>,
     /// The state for salvaging damaged objects, or `None` if damage makes a read fail.
-    remains: Option<Remains>,
+    remains: Option<DamagedObjectReader>,
 }
 
-impl<B: Bucket + 'static> ShardDisk<B> {
+impl<B: Bucket + 'static> BucketShardDisk<B> {
     /// Creates the accessor for a shard, given its segments and the sizes of its table files.
     pub fn new(
-        files: Rc<Files<B>>,
+        files: Rc<BucketShardFiles<B>>,
         shard: u32,
         segments: Arc<Vec<SegmentRef>>,
-        sizes: Arc<BTreeMap<FileId, u64>>,
+        sizes: Arc<BTreeMap<ShardFileId, u64>>,
     ) -> Self {
         Self {
             files,
@@ -60,8 +63,8 @@ impl<B: Bucket + 'static> ShardDisk<B> {
             segments,
             sizes,
             writing: RefCell::default(),
-            limits: JobLimits::default(),
-            interest: Interest::All,
+            limits: TableJobLimits::default(),
+            interest: FileReadScope::All,
             ahead_us: Cell::new(0),
             abandoned: Arc::default(),
             remains: None,
@@ -71,27 +74,27 @@ impl<B: Bucket + 'static> ShardDisk<B> {
     /// Makes reads return the salvageable bytes of damaged segments and data files. Index files
     /// must still be intact, because a page from another shard's index would pass its own checksum.
     pub(crate) fn salvaging(mut self) -> Self {
-        self.remains = Some(Remains::default());
+        self.remains = Some(DamagedObjectReader::default());
         self
     }
 
     /// Returns a scanner that searches one of the shard's segments for intact records.
-    pub(super) fn segment(&self, segment: &SegmentRef) -> LiveSegment<'_, Self> {
-        let span = |it: &SegmentRef| Span::packed(it.first, it.last, it.bytes);
+    pub(super) fn segment(&self, segment: &SegmentRef) -> RunningShardSegment<'_, Self> {
+        let span = |it: &SegmentRef| SegmentSpan::packed(it.first, it.last, it.bytes);
         let index = self.segments.partition_point(|it| it.first < segment.first);
         let around = self.segments.iter().skip(index.saturating_sub(1)).take(3);
-        LiveSegment::new(self, span(segment), around.map(span))
+        RunningShardSegment::new(self, span(segment), around.map(span))
     }
 
     /// Returns a table's files other than segments, each with its size.
-    pub fn sizes_of(table: &Table) -> impl Iterator<Item = (FileId, u64)> {
+    pub fn sizes_of(table: &SortedTable) -> impl Iterator<Item = (ShardFileId, u64)> {
         table.sizes()
     }
 
     /// Reads a committed block from the shard's segments.
     ///
     /// # Errors
-    /// Returns `Trimmed` if no segment contains the block, `Corrupt` if the block is damaged, or
+    /// Returns `TrimmedAmounts` if no segment contains the block, `Corrupt` if the block is damaged, or
     /// the error of a bucket request.
     pub async fn block(&self, seq: u64) -> Result<Block, WalError> {
         let index = self.segments.partition_point(|it| it.last < seq);
@@ -101,9 +104,9 @@ impl<B: Bucket + 'static> ShardDisk<B> {
         let (Err(WalError::Corrupt { .. }), Some(remains)) = (&found, &self.remains) else {
             return found;
         };
-        let name = File::from(*segment).name(self.shard, 0);
+        let name = BucketFileId::from(*segment).name(self.shard, 0);
         if segment.bytes <= PART_BYTES && remains.is_absent(&name) {
-            return Err(log_error(Error::Absent(name)));
+            return Err(log_error(ObjectStoreError::Absent(name)));
         }
         let scanned = Box::pin(self.segment(segment).scan(seq).next()).await?;
         let scanned = scanned.filter(|it| *it.seqs.end() == seq);
@@ -116,7 +119,7 @@ impl<B: Bucket + 'static> ShardDisk<B> {
     }
 
     async fn intact_block(&self, segment: &SegmentRef, seq: u64) -> Result<Block, WalError> {
-        let (file, offsets) = (FileId::segment(segment.first), &self.files.offsets);
+        let (file, offsets) = (ShardFileId::segment(segment.first), &self.files.offsets);
         let stride_bytes = segment.bytes / (segment.last - segment.first + 1) * STRIDE;
         let search_bytes = (stride_bytes as usize).clamp(HEADER_LEN, SEARCH_BYTES);
         let (mut offset, mut window) = (offsets.before(self.shard, segment, seq), Bytes::new());
@@ -140,20 +143,32 @@ impl<B: Bucket + 'static> ShardDisk<B> {
     }
 
     /// Runs a background job or read. A failed job deletes the files that it has written.
-    pub(crate) async fn run(mut self, work: Work, output: Output) -> Done {
+    pub(crate) async fn run(
+        mut self,
+        work: BackgroundWork,
+        output: TableOutputParams,
+    ) -> BackgroundWorkResult {
         match &work {
-            Work::Job(_, limits) => self.limits = limits.clone(),
-            Work::Read(_) | Work::Ranges(_) => self.interest = Interest::OneTopic,
-            Work::Load(_) => {}
+            BackgroundWork::Job(_, limits) => self.limits = limits.clone(),
+            BackgroundWork::Read(_) | BackgroundWork::Ranges(_) => {
+                self.interest = FileReadScope::OneTopic
+            }
+            BackgroundWork::Load(_) => {}
         }
         let maps: Vec<_> = match work {
-            Work::Job(Job::Sort(_), _) => (self.segments.iter())
-                .map(|it| SegmentMap::packed(it.segment()))
+            BackgroundWork::Job(TableJob::Sort(_), _) => (self.segments.iter())
+                .map(|it| SegmentBlockMap::packed(it.segment()))
                 .collect(),
-            Work::Job(..) | Work::Read(_) | Work::Ranges(_) | Work::Load(_) => Vec::new(),
+            BackgroundWork::Job(..)
+            | BackgroundWork::Read(_)
+            | BackgroundWork::Ranges(_)
+            | BackgroundWork::Load(_) => Vec::new(),
         };
         let done = work.run(&self, &self.files.pages, output, &maps).await;
-        if matches!(done, Done::Sorted(Err(_)) | Done::Merged(Err(_))) {
+        if matches!(
+            done,
+            BackgroundWorkResult::Sorted(Err(_)) | BackgroundWorkResult::Merged(Err(_))
+        ) {
             let begun = self.writing.take().into_iter();
             let begun: Vec<_> = begun
                 .filter(|(file, _)| {
@@ -162,7 +177,7 @@ impl<B: Bucket + 'static> ShardDisk<B> {
                         "a job has written {file} of a live table"
                     )
                 })
-                .map(|(file, (bytes, _))| (File::Table(file), bytes + 1))
+                .map(|(file, (bytes, _))| (BucketFileId::Table(file), bytes + 1))
                 .collect();
             self.files.delete(self.shard, &begun).await;
         }
@@ -180,7 +195,7 @@ impl<B: Bucket + 'static> ShardDisk<B> {
 
     /// Uploads the next part of a file if at least `least` bytes are buffered. Returns whether a
     /// part was uploaded.
-    async fn put_part(&self, file: FileId, least: usize) -> Result<bool, WalError> {
+    async fn put_part(&self, file: ShardFileId, least: usize) -> Result<bool, WalError> {
         let part = self
             .writing
             .borrow_mut()
@@ -194,7 +209,7 @@ impl<B: Bucket + 'static> ShardDisk<B> {
         let Some((number, content)) = part else {
             return Ok(false);
         };
-        let name = File::Table(file).name(self.shard, number);
+        let name = BucketFileId::Table(file).name(self.shard, number);
         let (files, bytes) = (&self.files, content.len() as u64);
         let put = files.put_part(&name, [content.into()]);
         (files.uploads.run(&files.bucket.0, bytes, put).await).map_err(log_error)?;
@@ -202,12 +217,12 @@ impl<B: Bucket + 'static> ShardDisk<B> {
     }
 }
 
-impl<B: Bucket + 'static> Disk for ShardDisk<B> {
+impl<B: Bucket + 'static> ShardFileAccess for BucketShardDisk<B> {
     fn shard(&self) -> u32 {
         self.shard
     }
 
-    async fn read(&self, file: FileId, offset: u64, len: usize) -> Result<Bytes, WalError> {
+    async fn read(&self, file: ShardFileId, offset: u64, len: usize) -> Result<Bytes, WalError> {
         if self.abandoned.load(Ordering::Relaxed) {
             return Err(WalError::Closed);
         }
@@ -216,9 +231,11 @@ impl<B: Bucket + 'static> Disk for ShardDisk<B> {
             Some(id) => {
                 let index = self.segments.binary_search_by_key(&id, |it| it.first).ok();
                 let from = index.and_then(|index| self.segments.get(index..)?.split_first());
-                from.map(|(segment, following)| (File::from(*segment), segment.bytes, following))
+                from.map(|(segment, following)| {
+                    (BucketFileId::from(*segment), segment.bytes, following)
+                })
             }
-            None => (self.sizes.get(&file)).map(|size| (File::Table(file), *size, &[][..])),
+            None => (self.sizes.get(&file)).map(|size| (BucketFileId::Table(file), *size, &[][..])),
         };
         let (stored, size, following) =
             found.ok_or_else(|| self.damage(file, 0, "the file does not exist"))?;
@@ -246,12 +263,12 @@ impl<B: Bucket + 'static> Disk for ShardDisk<B> {
         Box::pin(remains.read(&self.files, whole, range)).await
     }
 
-    async fn read_all(&self, ranges: &[(FileId, u64, usize)]) -> Result<Vec<Bytes>, WalError> {
-        let read = |&(file, offset, len): &(FileId, u64, usize)| self.read(file, offset, len);
+    async fn read_all(&self, ranges: &[(ShardFileId, u64, usize)]) -> Result<Vec<Bytes>, WalError> {
+        let read = |&(file, offset, len): &(ShardFileId, u64, usize)| self.read(file, offset, len);
         try_join_all(ranges.iter().map(read)).await
     }
 
-    async fn append(&self, file: FileId, _: u64, data: &[u8]) -> Result<(), WalError> {
+    async fn append(&self, file: ShardFileId, _: u64, data: &[u8]) -> Result<(), WalError> {
         self.writing
             .borrow_mut()
             .entry(file)
@@ -262,17 +279,17 @@ impl<B: Bucket + 'static> Disk for ShardDisk<B> {
         Ok(())
     }
 
-    async fn finish(&self, file: FileId) -> Result<(), WalError> {
+    async fn finish(&self, file: ShardFileId) -> Result<(), WalError> {
         self.put_part(file, 1).await.map(drop)
     }
 
-    fn damage(&self, file: FileId, offset: u64, what: &str) -> WalError {
+    fn damage(&self, file: ShardFileId, offset: u64, what: &str) -> WalError {
         let is_it = |it: &&SegmentRef| Some(it.first) == file.as_segment();
         let stored = self
             .segments
             .iter()
             .find(is_it)
-            .map_or(File::Table(file), |it| File::from(*it));
+            .map_or(BucketFileId::Table(file), |it| BucketFileId::from(*it));
         damage(
             stored.name(self.shard, offset / PART_BYTES),
             offset % PART_BYTES,

@@ -7,21 +7,21 @@ use bytes::Bytes;
 use futures_util::{StreamExt, stream};
 use prost::Message;
 use vela_log::block::{Block, BlockError, BlockHeader, padded};
-use vela_log::idle::Packing;
+use vela_log::idle::TopicPackingLimits;
 use vela_log::recover::{recover_packing, replay, replay_damaged};
 use vela_log::wal::WalError;
 use vela_log::{RecoverError, ShardState};
 use vela_object_store::Bucket;
 
-use super::{Files, ShardDisk, damage, packed_len};
-use crate::format::{File, Manifest, SegmentRef, StoredCheckpoint};
+use super::{BucketShardDisk, BucketShardFiles, damage, packed_len};
+use crate::format::{BucketFileId, SegmentRef, ShardManifest, StoredCheckpoint};
 
 /// Number of segments that one shard recovery downloads concurrently.
 const SEGMENTS_AHEAD: usize = 4;
 
 /// The recovered state of a shard, as of the last block in its manifest.
 #[derive(Debug)]
-pub struct Recovered {
+pub struct RecoveredBucketShard {
     /// The shard's topics and tables.
     pub state: ShardState,
     /// All segments of the shard, oldest first.
@@ -30,7 +30,7 @@ pub struct Recovered {
 
 /// Returns an upper bound on the bytes that a shard's recovery holds downloaded but not yet
 /// replayed.
-pub(crate) fn load_bytes(manifest: &Manifest) -> u64 {
+pub(crate) fn load_bytes(manifest: &ShardManifest) -> u64 {
     let sizes = manifest.segments.iter().map(|it| it.bytes);
     let ahead = SEGMENTS_AHEAD as u64 * sizes.clone().max().unwrap_or(0);
     ahead
@@ -54,16 +54,21 @@ pub(crate) fn unpack(packed: &[u8]) -> Result<Block, BlockError> {
         .map_or(Ok(parsed.block), |damage| Err(damage.what))
 }
 
-impl<B: Bucket + 'static> Files<B> {
+impl<B: Bucket + 'static> BucketShardFiles<B> {
     /// Reads the checkpoint of a manifest, and replays the blocks after it. Does not read any
     /// catalog file.
     ///
     /// # Errors
     /// Fails if the bucket is unavailable, or if an object is damaged or missing.
-    pub async fn recover(&self, manifest: &Manifest) -> Result<Recovered, RecoverError> {
-        self.replay_all(manifest, Packing::NONE, async |_, _, _, error| {
-            Err(error.into())
-        })
+    pub async fn recover(
+        &self,
+        manifest: &ShardManifest,
+    ) -> Result<RecoveredBucketShard, RecoverError> {
+        self.replay_all(
+            manifest,
+            TopicPackingLimits::NONE,
+            async |_, _, _, error| Err(error.into()),
+        )
         .await
     }
 
@@ -71,15 +76,15 @@ impl<B: Bucket + 'static> Files<B> {
     /// directories of the catalog files, and tolerates damage that affects only entry data.
     pub(crate) async fn load(
         self: &Rc<Self>,
-        manifest: &Manifest,
-        packing: Packing,
-    ) -> Result<Recovered, RecoverError> {
+        manifest: &ShardManifest,
+        packing: TopicPackingLimits,
+    ) -> Result<RecoveredBucketShard, RecoverError> {
         let shard = manifest.shard;
         let salvage = async |state: &mut ShardState,
                              last: &mut u64,
                              segment: SegmentRef,
                              error: WalError| {
-            let disk = ShardDisk::new(
+            let disk = BucketShardDisk::new(
                 Rc::clone(self),
                 shard,
                 Arc::new(vec![segment]),
@@ -94,7 +99,7 @@ impl<B: Bucket + 'static> Files<B> {
                 {
                     let loaded = state.topics.get(&topic).map(|it| it.name.as_str());
                     let topic = loaded.or_else(|| Some(state.idle.get(topic)?.name()));
-                    let object = File::from(segment).name(shard, 0);
+                    let object = BucketFileId::from(segment).name(shard, 0);
                     tracing::error!(shard, topic, %position, object, "an entry is damaged: its subscriptions will stop there");
                 }
             }
@@ -102,7 +107,7 @@ impl<B: Bucket + 'static> Files<B> {
         };
         let mut found = self.replay_all(manifest, packing, salvage).await?;
         let sizes = Arc::new(found.state.tables.catalogs().collect());
-        let disk = ShardDisk::new(Rc::clone(self), shard, Arc::default(), sizes).salvaging();
+        let disk = BucketShardDisk::new(Rc::clone(self), shard, Arc::default(), sizes).salvaging();
         Box::pin(found.state.read_directories(&disk)).await?;
         Ok(found)
     }
@@ -111,20 +116,20 @@ impl<B: Bucket + 'static> Files<B> {
     /// missing segment.
     async fn replay_all(
         &self,
-        manifest: &Manifest,
-        packing: Packing,
+        manifest: &ShardManifest,
+        packing: TopicPackingLimits,
         mut salvage: impl AsyncFnMut(
             &mut ShardState,
             &mut u64,
             SegmentRef,
             WalError,
         ) -> Result<(), RecoverError>,
-    ) -> Result<Recovered, RecoverError> {
+    ) -> Result<RecoveredBucketShard, RecoverError> {
         let (shard, mut checkpoint) = (manifest.shard, None);
         if let Some(stored) = manifest.checkpoint {
             let bytes = self.download(shard, stored.into(), stored.bytes).await?;
             let broken = |e: prost::DecodeError| {
-                damage(File::from(stored).name(shard, 0), 0, &e.to_string())
+                damage(BucketFileId::from(stored).name(shard, 0), 0, &e.to_string())
             };
             checkpoint = Some(StoredCheckpoint::decode(bytes).map_err(broken)?);
         }
@@ -135,7 +140,7 @@ impl<B: Bucket + 'static> Files<B> {
         let covered = segments.partition_point(|segment| segment.last <= last);
         let download = async |segment: &SegmentRef| {
             let bytes = self
-                .download(shard, File::from(*segment), segment.bytes)
+                .download(shard, BucketFileId::from(*segment), segment.bytes)
                 .await;
             (*segment, bytes)
         };
@@ -153,7 +158,11 @@ impl<B: Bucket + 'static> Files<B> {
             while !bytes.is_empty() {
                 let offset = segment.bytes - bytes.len() as u64;
                 let broken = |e: BlockError| {
-                    damage(File::from(segment).name(shard, 0), offset, &e.to_string())
+                    damage(
+                        BucketFileId::from(segment).name(shard, 0),
+                        offset,
+                        &e.to_string(),
+                    )
                 };
                 let header = BlockHeader::decode(&bytes).map_err(broken)?;
                 let block = bytes.split_to(packed_len(&header).min(bytes.len()));
@@ -164,7 +173,7 @@ impl<B: Bucket + 'static> Files<B> {
         }
         drop(downloads);
         match last == manifest.last {
-            true => Ok(Recovered { state, segments }),
+            true => Ok(RecoveredBucketShard { state, segments }),
             false => Err(RecoverError::Gap {
                 expected: last + 1,
                 found: manifest.last + 1,

@@ -1,7 +1,7 @@
 //! The shards' files in the bucket: writing, reading through a cache, and deleting.
 //!
 //! This work is CPU-heavy and would delay journal writes and lease renewals. The cluster node
-//! therefore sends it through a channel ([`Lane`]) to the [`Files`] of another thread.
+//! therefore sends it through a channel ([`FileWorkSender`]) to the [`BucketShardFiles`] of another thread.
 
 mod cache;
 mod disk;
@@ -22,41 +22,42 @@ use futures_util::future::{LocalBoxFuture, select, try_join_all};
 use futures_util::{StreamExt, TryStreamExt, stream};
 use prost::Message;
 use vela_log::block::{BlockHeader, HEADER_LEN};
-use vela_log::sorted::PageCache;
+use vela_log::sorted::IndexPageCache;
 use vela_log::wal::WalError;
-use vela_object_store::salvage::Losses;
-use vela_object_store::{Bucket, Client, Error, object};
+use vela_object_store::salvage::DamagedObjectTracker;
+use vela_object_store::{Bucket, BucketClient, ObjectStoreError, object};
 
-use self::cache::Cache;
-pub use self::disk::ShardDisk;
-pub use self::load::{Recovered, packed};
+use self::cache::ShardFileCache;
+pub use self::disk::BucketShardDisk;
+pub use self::load::{RecoveredBucketShard, packed};
 pub(crate) use self::load::{load_bytes, unpack};
-use self::offsets::Offsets;
-pub(crate) use self::sweep::{Needed, may_delete};
-use self::uploads::Uploads;
-use crate::format::{CheckpointRef, File, SegmentRef, StoredCheckpoint};
-use crate::node::note;
-use crate::tasks::Spawner;
+use self::offsets::BlockOffsetCache;
+pub(crate) use self::sweep::{NeededShardFiles, may_delete};
+use self::uploads::UploadLimiter;
+use crate::format::{BucketFileId, CheckpointRef, SegmentRef, StoredCheckpoint};
+use crate::node::record_retry_outcome;
+use crate::tasks::LocalTaskSpawner;
 
 /// Content size in bytes of each part (object) of a file. The last part may be smaller.
 pub const PART_BYTES: u64 = 8 << 20;
 /// Maximum number of parts of one file that are downloaded concurrently.
 const DOWNLOADS_MAX: usize = 4;
 
-type Task<B> = Box<dyn FnOnce(Rc<Files<B>>) -> LocalBoxFuture<'static, ()> + Send>;
+type FileWorkerTask<B> =
+    Box<dyn FnOnce(Rc<BucketShardFiles<B>>) -> LocalBoxFuture<'static, ()> + Send>;
 
-/// A channel that sends work to the [`Files`] of one or more other threads. The channel is
+/// A channel that sends work to the [`BucketShardFiles`] of one or more other threads. The channel is
 /// unbounded, so senders must limit their in-flight work.
-pub struct Lane<B>(Vec<mpsc::UnboundedSender<Task<B>>>);
+pub struct FileWorkSender<B>(Vec<mpsc::UnboundedSender<FileWorkerTask<B>>>);
 
-/// The receiving end of a [`Lane`], to be passed to [`Files::serve`].
-pub struct LaneEnd<B>(mpsc::UnboundedReceiver<Task<B>>);
+/// The receiving end of a [`FileWorkSender`], to be passed to [`BucketShardFiles::serve`].
+pub struct FileWorkReceiver<B>(mpsc::UnboundedReceiver<FileWorkerTask<B>>);
 
-impl<B: 'static> Lane<B> {
+impl<B: 'static> FileWorkSender<B> {
     /// Creates a work channel and its receiving end.
-    pub fn new() -> (Self, LaneEnd<B>) {
+    pub fn new() -> (Self, FileWorkReceiver<B>) {
         let (sender, receiver) = mpsc::unbounded();
-        (Self(vec![sender]), LaneEnd(receiver))
+        (Self(vec![sender]), FileWorkReceiver(receiver))
     }
 
     /// Adds the worker threads of `other` to this channel.
@@ -72,7 +73,7 @@ impl<B: 'static> Lane<B> {
     /// dropped.
     pub(crate) fn run<T: Send + 'static, F: Future<Output = T> + 'static>(
         &self,
-        work: impl FnOnce(Rc<Files<B>>) -> F + Send + 'static,
+        work: impl FnOnce(Rc<BucketShardFiles<B>>) -> F + Send + 'static,
     ) -> impl Future<Output = T> {
         self.run_for(0, work)
     }
@@ -82,10 +83,10 @@ impl<B: 'static> Lane<B> {
     pub(crate) async fn run_for<T: Send + 'static, F: Future<Output = T> + 'static>(
         &self,
         shard: u32,
-        work: impl FnOnce(Rc<Files<B>>) -> F + Send + 'static,
+        work: impl FnOnce(Rc<BucketShardFiles<B>>) -> F + Send + 'static,
     ) -> T {
         let (reply, outcome) = oneshot::channel();
-        let task: Task<B> =
+        let task: FileWorkerTask<B> =
             Box::new(|files| Box::pin(async { drop(reply.send(work(files).await)) }));
         // Select the thread by hash rather than modulo, because a broker may own exactly every
         // second shard.
@@ -100,42 +101,42 @@ impl<B: 'static> Lane<B> {
 }
 
 /// One thread's access to the files of all shards.
-pub struct Files<B> {
-    pub(crate) bucket: Client<B>,
+pub struct BucketShardFiles<B> {
+    pub(crate) bucket: BucketClient<B>,
     /// The reader that CLI commands use instead of the cache to salvage damaged objects.
-    pub(crate) salvage: vela_object_store::salvage::Reader,
-    cache: Cache,
-    pages: PageCache,
-    offsets: Offsets,
-    losses: Losses,
-    uploads: Uploads,
-    tasks: Spawner,
+    pub(crate) salvage: vela_object_store::salvage::SalvagingObjectReader,
+    cache: ShardFileCache,
+    pages: IndexPageCache,
+    offsets: BlockOffsetCache,
+    losses: DamagedObjectTracker,
+    uploads: UploadLimiter,
+    tasks: LocalTaskSpawner,
     /// The error message of the last bucket read, if that read failed.
     read_error: RefCell<Option<String>>,
 }
 
-impl<B: Bucket + 'static> Files<B> {
+impl<B: Bucket + 'static> BucketShardFiles<B> {
     /// Creates the file accessor with a read cache of `cache_bytes` bytes.
     pub fn new(bucket: B, cache_bytes: usize) -> Rc<Self> {
         Rc::new(Self {
-            bucket: Client(bucket),
-            salvage: vela_object_store::salvage::Reader::new(cache_bytes),
-            cache: Cache::new(cache_bytes),
-            pages: PageCache::new(cache_bytes / 8),
-            offsets: Offsets::default(),
-            losses: Losses::default(),
-            uploads: Uploads::default(),
-            tasks: Spawner::default(),
+            bucket: BucketClient(bucket),
+            salvage: vela_object_store::salvage::SalvagingObjectReader::new(cache_bytes),
+            cache: ShardFileCache::new(cache_bytes),
+            pages: IndexPageCache::new(cache_bytes / 8),
+            offsets: BlockOffsetCache::default(),
+            losses: DamagedObjectTracker::default(),
+            uploads: UploadLimiter::default(),
+            tasks: LocalTaskSpawner::default(),
             read_error: RefCell::default(),
         })
     }
 
-    pub(crate) fn bucket(&self) -> &Client<B> {
+    pub(crate) fn bucket(&self) -> &BucketClient<B> {
         &self.bucket
     }
 
     /// Executes the work received on `lane` until the sending side is dropped.
-    pub async fn serve(self: Rc<Self>, lane: LaneEnd<B>) {
+    pub async fn serve(self: Rc<Self>, lane: FileWorkReceiver<B>) {
         let accept = lane
             .0
             .for_each(async |task| self.tasks.spawn(task(Rc::clone(&self))));
@@ -146,7 +147,7 @@ impl<B: Bucket + 'static> Files<B> {
         &self,
         name: &str,
         content: impl IntoIterator<Item = Bytes>,
-    ) -> Result<(), Error> {
+    ) -> Result<(), ObjectStoreError> {
         let stored = object::encode_pieces(name, content);
         let put = async || self.bucket.0.put_pieces(name, &stored, false).await;
         self.bucket.retry(put).await
@@ -154,7 +155,7 @@ impl<B: Bucket + 'static> Files<B> {
 
     /// Reads a range of one part (object) of a file. The range must start at a checksum frame, and
     /// is truncated at the end of the part.
-    async fn get_range(&self, name: &str, range: Range<u64>) -> Result<Bytes, Error> {
+    async fn get_range(&self, name: &str, range: Range<u64>) -> Result<Bytes, ObjectStoreError> {
         let stored = object::stored_len(range.start)..object::stored_len(range.end);
         let get = async || {
             let bytes = self.bucket.get(name, Some(stored.clone())).await?;
@@ -164,17 +165,22 @@ impl<B: Bucket + 'static> Files<B> {
         let failure = outcome
             .as_ref()
             .err()
-            .filter(|it| matches!(it, Error::Failed(_)));
-        note(
+            .filter(|it| matches!(it, ObjectStoreError::Failed(_)));
+        record_retry_outcome(
             &mut self.read_error.borrow_mut(),
             "read from the bucket",
-            failure.map(Error::to_string),
+            failure.map(ObjectStoreError::to_string),
         );
         outcome
     }
 
     /// Downloads a whole file of `bytes` bytes.
-    async fn download(&self, shard: u32, file: File, bytes: u64) -> Result<Bytes, WalError> {
+    async fn download(
+        &self,
+        shard: u32,
+        file: BucketFileId,
+        bytes: u64,
+    ) -> Result<Bytes, WalError> {
         let get = async |part| {
             let (name, len) = (
                 file.name(shard, part),
@@ -183,7 +189,7 @@ impl<B: Bucket + 'static> Files<B> {
             let content = self.get_range(&name, 0..len).await.map_err(log_error)?;
             match content.len() as u64 == len {
                 true => Ok(content),
-                false => Err(log_error(Error::Damaged(name))),
+                false => Err(log_error(ObjectStoreError::Damaged(name))),
             }
         };
         let parts = stream::iter(0..bytes.div_ceil(PART_BYTES)).map(get);
@@ -208,7 +214,7 @@ impl<B: Bucket + 'static> Files<B> {
         first: u64,
         blocks: &[Bytes],
         segment_bytes: u64,
-    ) -> Result<Vec<SegmentRef>, Error> {
+    ) -> Result<Vec<SegmentRef>, ObjectStoreError> {
         let mut groups: Vec<(SegmentRef, Vec<Bytes>)> = Vec::new();
         for (seq, block) in (first..).zip(blocks) {
             let bytes = block.len() as u64;
@@ -225,7 +231,7 @@ impl<B: Bucket + 'static> Files<B> {
         }
         let put = async |(segment, group): (SegmentRef, Vec<Bytes>)| {
             for (part, content) in (0..).zip(object::split(group, PART_BYTES as usize)) {
-                self.put_part(&File::from(segment).name(shard, part), content)
+                self.put_part(&BucketFileId::from(segment).name(shard, part), content)
                     .await?;
             }
             Ok(segment)
@@ -247,11 +253,11 @@ impl<B: Bucket + 'static> Files<B> {
         shard: u32,
         (epoch, number): (u64, u64),
         checkpoint: StoredCheckpoint,
-    ) -> Result<CheckpointRef, Error> {
+    ) -> Result<CheckpointRef, ObjectStoreError> {
         let content = Bytes::from(checkpoint.encode_to_vec());
         drop(checkpoint);
         let put = async |(part, content): (u64, Vec<Bytes>)| {
-            let name = File::Checkpoint(epoch, number).name(shard, part);
+            let name = BucketFileId::Checkpoint(epoch, number).name(shard, part);
             let bytes = content.iter().map(|it| it.len() as u64).sum();
             let put = self.put_part(&name, content);
             self.uploads.run(&self.bucket.0, bytes, put).await
@@ -268,8 +274,8 @@ impl<B: Bucket + 'static> Files<B> {
 
     /// Deletes files, each given with an upper bound on its size. Objects that cannot be deleted
     /// are left for the next owner's cleanup (sweep).
-    pub(crate) async fn delete(&self, shard: u32, files: &[(File, u64)]) {
-        let parts = |&(file, bytes): &(File, u64)| {
+    pub(crate) async fn delete(&self, shard: u32, files: &[(BucketFileId, u64)]) {
+        let parts = |&(file, bytes): &(BucketFileId, u64)| {
             (0..bytes.div_ceil(PART_BYTES)).map(move |part| file.name(shard, part))
         };
         self.delete_objects(shard, files.iter().flat_map(parts).collect())
@@ -287,10 +293,10 @@ impl<B: Bucket + 'static> Files<B> {
 }
 
 /// Converts a bucket error into the log error that the engine expects.
-fn log_error(error: Error) -> WalError {
+fn log_error(error: ObjectStoreError) -> WalError {
     match error {
-        Error::Absent(name) => damage(name, 0, "the bucket has no such object"),
-        Error::Damaged(name) => damage(name, 0, "it does not match its checksum"),
+        ObjectStoreError::Absent(name) => damage(name, 0, "the bucket has no such object"),
+        ObjectStoreError::Damaged(name) => damage(name, 0, "it does not match its checksum"),
         error => WalError::Bucket(format!("a shard's file: {error}")),
     }
 }

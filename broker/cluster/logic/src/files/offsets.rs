@@ -14,13 +14,13 @@ const OFFSETS_MAX: usize = 16_384;
 
 /// Identifies a segment by its shard, first block and last block. The content under such a name
 /// never changes.
-type Name = (u32, u64, u64);
+type SegmentCacheKey = (u32, u64, u64);
 
 /// Cached byte offsets, keyed by segment and block sequence number.
 #[derive(Default)]
-pub(super) struct Offsets(RefCell<BTreeMap<(Name, u64), u64>>);
+pub(super) struct BlockOffsetCache(RefCell<BTreeMap<(SegmentCacheKey, u64), u64>>);
 
-impl Offsets {
+impl BlockOffsetCache {
     /// Returns the cached offset of block `seq` or of the nearest earlier block, or 0 if none is
     /// cached.
     pub(super) fn before(&self, shard: u32, segment: &SegmentRef, seq: u64) -> u64 {
@@ -53,7 +53,7 @@ mod tests {
             last: 1 << 20,
             bytes: 0,
         };
-        let offsets = Offsets::default();
+        let offsets = BlockOffsetCache::default();
         (5..100).for_each(|seq| offsets.note(1, &segment, seq, seq * 10));
         assert_eq!(
             [31, 32, 95, 500].map(|seq| offsets.before(1, &segment, seq)),

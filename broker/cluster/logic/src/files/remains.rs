@@ -8,36 +8,36 @@ use std::ops::Range;
 
 use bytes::Bytes;
 use vela_log::wal::WalError;
-use vela_object_store::{Bucket, Error};
+use vela_object_store::{Bucket, ObjectStoreError};
 
 use super::cache::CHUNK_BYTES;
-use super::{Files, PART_BYTES, log_error};
-use crate::format::File;
+use super::{BucketShardFiles, PART_BYTES, log_error};
+use crate::format::BucketFileId;
 
 /// A chunk of an object, and the damage found while reading it, if any.
-struct Chunk {
+struct SalvagedChunk {
     name: String,
     start: u64,
     content: Bytes,
-    loss: Option<Error>,
+    loss: Option<ObjectStoreError>,
 }
 
 /// A reader that salvages data from damaged objects. It keeps the last chunk, because the read
 /// cache does not store damaged chunks.
 #[derive(Default)]
-pub(super) struct Remains(RefCell<Option<Chunk>>);
+pub(super) struct DamagedObjectReader(RefCell<Option<SalvagedChunk>>);
 
-impl Remains {
+impl DamagedObjectReader {
     /// Returns whether the last read found the object `name` missing.
     pub(super) fn is_absent(&self, name: &str) -> bool {
-        matches!(&*self.0.borrow(), Some(Chunk { loss: Some(Error::Absent(it)), .. }) if it == name)
+        matches!(&*self.0.borrow(), Some(SalvagedChunk { loss: Some(ObjectStoreError::Absent(it)), .. }) if it == name)
     }
 
     /// Reads a range of a file of `size` bytes, salvaging damaged data.
     pub(super) async fn read<B: Bucket + 'static>(
         &self,
-        files: &Files<B>,
-        (shard, file, size): (u32, File, u64),
+        files: &BucketShardFiles<B>,
+        (shard, file, size): (u32, BucketFileId, u64),
         range: Range<u64>,
     ) -> Result<Bytes, WalError> {
         let mut content = Vec::with_capacity((range.end - range.start) as usize);
@@ -68,16 +68,21 @@ impl Remains {
 }
 
 /// Returns whether `range` overlaps an object that was damaged or missing when last read.
-pub(super) fn is_known<B>(files: &Files<B>, shard: u32, file: File, range: &Range<u64>) -> bool {
+pub(super) fn is_known<B>(
+    files: &BucketShardFiles<B>,
+    shard: u32,
+    file: BucketFileId,
+    range: &Range<u64>,
+) -> bool {
     let mut parts = range.start / PART_BYTES..range.end.div_ceil(PART_BYTES);
     !files.losses.is_empty() && parts.any(|part| files.losses.has(&file.name(shard, part)))
 }
 
 async fn fetch<B: Bucket + 'static>(
-    files: &Files<B>,
+    files: &BucketShardFiles<B>,
     name: String,
     range: Range<u64>,
-) -> Result<Chunk, WalError> {
+) -> Result<SalvagedChunk, WalError> {
     let (start, is_new) = (range.start, !files.losses.has(&name));
     let (content, loss) = files
         .losses
@@ -87,7 +92,7 @@ async fn fetch<B: Bucket + 'static>(
     if let Some(loss) = loss.as_ref().filter(|_| is_new) {
         tracing::warn!("only the intact records of a file are read: {loss}");
     }
-    Ok(Chunk {
+    Ok(SalvagedChunk {
         name,
         start,
         content,

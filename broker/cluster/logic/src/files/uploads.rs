@@ -6,9 +6,9 @@
 
 use std::cell::Cell;
 
-use vela_object_store::{Clock, Error};
+use vela_object_store::{Clock, ObjectStoreError};
 
-use crate::tasks::Limit;
+use crate::tasks::LocalSemaphore;
 
 /// Maximum number of segments and file parts that are uploaded concurrently. Further uploads wait.
 const UPLOADS_MAX: usize = 8;
@@ -26,13 +26,13 @@ const QUICK_MS: u64 = 200;
 /// The adaptive limit on concurrent large uploads: the number that the store handles without
 /// slowing down.
 #[derive(Copy, Clone, Debug)]
-struct Width {
+struct UploadConcurrency {
     uploads: usize,
     /// The highest upload speed observed since the limit was last 1.
     bytes_per_ms: u64,
 }
 
-impl Default for Width {
+impl Default for UploadConcurrency {
     fn default() -> Self {
         Self {
             uploads: 1,
@@ -41,7 +41,7 @@ impl Default for Width {
     }
 }
 
-impl Width {
+impl UploadConcurrency {
     fn after(self, bytes: u64, took_ms: u64) -> Self {
         let speed = bytes / took_ms.max(1);
         let bytes_per_ms = match self.uploads {
@@ -61,20 +61,20 @@ impl Width {
 
 /// Limits the number of concurrent uploads of one thread.
 #[derive(Default)]
-pub(super) struct Uploads {
-    all: Limit,
-    large: Limit,
-    width: Cell<Width>,
+pub(super) struct UploadLimiter {
+    all: LocalSemaphore,
+    large: LocalSemaphore,
+    width: Cell<UploadConcurrency>,
 }
 
-impl Uploads {
+impl UploadLimiter {
     /// Waits for a free upload slot, and then runs an upload of `bytes` bytes.
     pub(super) async fn run<T>(
         &self,
         clock: &impl Clock,
         bytes: u64,
-        upload: impl Future<Output = Result<T, Error>>,
-    ) -> Result<T, Error> {
+        upload: impl Future<Output = Result<T, ObjectStoreError>>,
+    ) -> Result<T, ObjectStoreError> {
         let _place = match bytes >= LARGE_BYTES {
             true => Some(self.large.enter(1, || self.width.get().uploads).await),
             false => None,
@@ -94,13 +94,13 @@ impl Uploads {
 mod tests {
     use super::*;
 
-    fn settled(from: Width, took_ms: impl Fn(u64) -> u64) -> Width {
+    fn settled(from: UploadConcurrency, took_ms: impl Fn(u64) -> u64) -> UploadConcurrency {
         (0..50).fold(from, |it, _| it.after(4 << 20, took_ms(it.uploads as u64)))
     }
 
     #[test]
     fn uploads_are_few_only_where_they_slow_each_other_down() {
-        let quick = settled(Width::default(), |uploads| 20 * uploads);
+        let quick = settled(UploadConcurrency::default(), |uploads| 20 * uploads);
         let narrow = settled(quick, |uploads| 150 * uploads);
         let distant = settled(narrow, |_| 900);
         assert_eq!((quick.uploads, distant.uploads), (UPLOADS_MAX, UPLOADS_MAX));

@@ -5,29 +5,29 @@
 
 use std::cell::Cell;
 
-use vela_object_store::{Bucket, Error};
+use vela_object_store::{Bucket, ObjectStoreError};
 
 use crate::format::JOURNAL_STORE;
-use crate::host::Host;
-use crate::node::Node;
-use crate::store::{CoordinationStore, Op};
-use crate::tasks::Signal;
+use crate::host::ClusterNodeHost;
+use crate::node::ClusterNode;
+use crate::store::{CoordinationStore, MetadataTxnOp};
+use crate::tasks::LocalNotify;
 
 /// Whether this broker knows that its journal store has been initialized.
 #[derive(Default)]
 pub(super) struct Adoption {
     is_initialized: Cell<bool>,
-    initialized: Signal,
+    initialized: LocalNotify,
 }
 
 impl Adoption {
     /// Initializes the store at `url`, unless any broker of the cluster has done that.
-    pub(super) async fn initialize<H: Host>(
+    pub(super) async fn initialize<H: ClusterNodeHost>(
         &self,
-        node: &Node<H>,
+        node: &ClusterNode<H>,
         store: &H::Bucket,
         url: &str,
-    ) -> Result<(), Error> {
+    ) -> Result<(), ObjectStoreError> {
         if !self.is_initialized.get() && !is_recorded(node, Some(url)) {
             store.initialize().await?;
         }
@@ -37,32 +37,32 @@ impl Adoption {
     }
 
     /// Records the URL once the store is initialized. The journal does not wait for this, so it needs no metadata store.
-    pub(super) async fn record<H: Host>(&self, node: &Node<H>, url: &str) {
+    pub(super) async fn record<H: ClusterNodeHost>(&self, node: &ClusterNode<H>, url: &str) {
         self.initialized.until(|| self.is_initialized.get()).await;
         set_record(node, Some(url)).await;
     }
 }
 
 /// Deletes the record for a broker without `journalUrl`, because the operator may then drop the table.
-pub(super) async fn forget<H: Host>(node: &Node<H>) {
+pub(super) async fn forget<H: ClusterNodeHost>(node: &ClusterNode<H>) {
     set_record(node, None).await;
 }
 
-fn is_recorded<H: Host>(node: &Node<H>, url: Option<&str>) -> bool {
+fn is_recorded<H: ClusterNodeHost>(node: &ClusterNode<H>, url: Option<&str>) -> bool {
     node.replica.borrow().journal_store.as_deref() == url.map(str::as_bytes)
 }
 
 /// Commits at most once, since brokers have different URLs during a rolling restart.
-async fn set_record<H: Host>(node: &Node<H>, url: Option<&str>) {
+async fn set_record<H: ClusterNodeHost>(node: &ClusterNode<H>, url: Option<&str>) {
     while !is_recorded(node, url) {
         let op = match url {
-            Some(url) => Op::Put(JOURNAL_STORE.into(), url.to_owned().into(), None),
-            None => Op::Delete(JOURNAL_STORE.into()),
+            Some(url) => MetadataTxnOp::Put(JOURNAL_STORE.into(), url.to_owned().into(), None),
+            None => MetadataTxnOp::Delete(JOURNAL_STORE.into()),
         };
         let seen = node.replica.borrow().revision;
         match node.etcd.commit(&[], &[op]).await {
             Ok(Some(_)) => return,
-            outcome => node.settle(seen, &outcome).await,
+            outcome => node.wait_after_commit(seen, &outcome).await,
         }
     }
 }

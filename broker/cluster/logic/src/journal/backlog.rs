@@ -7,20 +7,20 @@ use std::rc::Rc;
 use bytes::Bytes;
 use prost::Message;
 
-use crate::format::{JournalObject, Manifest};
-use crate::shard::Shard;
+use crate::format::{JournalObject, ShardManifest};
+use crate::shard::OwnedShard;
 
 /// Issues tickets to tasks that wait for the commit of a future journal object. The object's number
 /// cannot serve as the ticket, because the object may be abandoned.
 #[derive(Default)]
-pub(super) struct Tickets {
+pub(super) struct CommitTickets {
     issued: u64,
     /// The highest ticket that is covered by an in-flight object.
     taken: u64,
     served: u64,
 }
 
-impl Tickets {
+impl CommitTickets {
     pub(super) fn issue(&mut self) -> u64 {
         self.issued += 1;
         self.issued
@@ -51,14 +51,14 @@ impl Tickets {
 
 /// The payload of one journal object: the shards' blocks and manifests.
 #[derive(Default)]
-pub(super) struct Load {
-    pub(super) blocks: Vec<(Rc<Shard>, Bytes)>,
+pub(super) struct JournalPayload {
+    pub(super) blocks: Vec<(Rc<OwnedShard>, Bytes)>,
     pub(super) bytes: u64,
-    pub(super) manifests: BTreeMap<u32, Manifest>,
+    pub(super) manifests: BTreeMap<u32, ShardManifest>,
     pub(super) ticket: u64,
 }
 
-impl Load {
+impl JournalPayload {
     /// Encodes `object` with this payload. The blocks are replaced by slices of the encoded bytes,
     /// without padding, which frees the cores' buffers.
     pub(super) fn encode(&mut self, mut object: JournalObject) -> Bytes {
@@ -76,20 +76,20 @@ impl Load {
 }
 
 #[derive(Default)]
-pub(super) struct Backlog {
+pub(super) struct JournalWriteQueue {
     /// The queued blocks. The queue is bounded because each shard limits its number of uncommitted
     /// blocks.
-    blocks: VecDeque<(Rc<Shard>, Bytes)>,
+    blocks: VecDeque<(Rc<OwnedShard>, Bytes)>,
     bytes: u64,
     /// The total bytes of all blocks that were ever queued.
     total: u64,
     /// The shards whose manifests go into the next object.
     changed: BTreeSet<u32>,
-    pub(super) tickets: Tickets,
+    pub(super) tickets: CommitTickets,
 }
 
-impl Backlog {
-    pub(super) fn push(&mut self, shard: Rc<Shard>, block: Bytes) {
+impl JournalWriteQueue {
+    pub(super) fn push(&mut self, shard: Rc<OwnedShard>, block: Bytes) {
         self.bytes += block.len() as u64;
         self.total += block.len() as u64;
         self.blocks.push_back((shard, block));
@@ -111,14 +111,18 @@ impl Backlog {
     }
 
     /// Takes all queued manifests and about `most` bytes of blocks.
-    pub(super) fn take(&mut self, shards: &BTreeMap<u32, Rc<Shard>>, most: u64) -> Load {
+    pub(super) fn take(
+        &mut self,
+        shards: &BTreeMap<u32, Rc<OwnedShard>>,
+        most: u64,
+    ) -> JournalPayload {
         // Skip shards that were handed over after their manifests were queued.
         let manifest = |number| Some((number, shards.get(&number)?.manifest()));
         let changed = std::mem::take(&mut self.changed).into_iter();
-        let mut load = Load {
+        let mut load = JournalPayload {
             manifests: changed.filter_map(manifest).collect(),
             ticket: self.tickets.take(),
-            ..Load::default()
+            ..JournalPayload::default()
         };
         while load.bytes < most
             && let Some((shard, block)) = self.blocks.pop_front()
@@ -132,7 +136,7 @@ impl Backlog {
 
     /// Returns a payload from [`Self::take`] to the front of the queue. Payloads must be returned
     /// newest first.
-    pub(super) fn put_back(&mut self, load: Load) {
+    pub(super) fn put_back(&mut self, load: JournalPayload) {
         self.bytes += load.bytes;
         (load.blocks.into_iter().rev()).for_each(|it| self.blocks.push_front(it));
         self.changed.extend(load.manifests.into_keys());

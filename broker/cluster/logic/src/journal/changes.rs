@@ -5,25 +5,25 @@ use std::collections::{BTreeMap, VecDeque};
 use bytes::Bytes;
 use prost::Message;
 
-use crate::format::{MetadataChange, MetadataPart};
+use crate::format::{MetadataBatchPart, MetadataChange};
 use crate::metadata::KEYS_MAX;
-use crate::replica::{Replica, Stored};
+use crate::replica::{MetadataReplica, WithRevision};
 
 /// The metadata changes that are not yet in the journal. Each key appears once, and the values are
 /// shared with the metadata replica.
 #[derive(Default)]
-pub(super) struct Changes {
+pub(super) struct UnjournaledMetadata {
     /// The keys that have changed since the last batch began, each with the revision of its change.
     changed: BTreeMap<String, u64>,
     /// Whether the next batch is a full snapshot of all keys instead of only the changed keys.
     wants_all: bool,
     /// The header for the next part of the current batch. Its list of changes is empty.
-    batch: MetadataPart,
+    batch: MetadataBatchPart,
     /// The changes of the current batch that are not yet in any journal object.
     rest: VecDeque<MetadataChange>,
 }
 
-impl Changes {
+impl UnjournaledMetadata {
     pub(super) fn is_empty(&self) -> bool {
         !self.wants_all && self.changed.is_empty() && self.rest.is_empty()
     }
@@ -48,13 +48,13 @@ impl Changes {
         }
     }
 
-    fn begin_batch(&mut self, replica: &Replica) {
+    fn begin_batch(&mut self, replica: &MetadataReplica) {
         let change = |(key, revision): (String, u64)| MetadataChange {
             value: replica.metadata.get(&key).map(|(value, _)| value.clone()),
             key,
             revision,
         };
-        let existing = |(key, it): (&String, &Stored<Bytes>)| change((key.clone(), it.1));
+        let existing = |(key, it): (&String, &WithRevision<Bytes>)| change((key.clone(), it.1));
         let changed = std::mem::take(&mut self.changed).into_iter();
         (self.batch.after, self.rest) = match std::mem::take(&mut self.wants_all) {
             true => (0, replica.metadata.iter().map(existing).collect()),
@@ -64,7 +64,7 @@ impl Changes {
     }
 
     /// Takes the batch parts for the next journal object, up to about `most` bytes.
-    pub(super) fn take(&mut self, replica: &Replica, most: u64) -> Vec<MetadataPart> {
+    pub(super) fn take(&mut self, replica: &MetadataReplica, most: u64) -> Vec<MetadataBatchPart> {
         let (mut parts, mut bytes) = (Vec::new(), 0);
         while bytes < most && !self.is_empty() {
             if self.rest.is_empty() {

@@ -2,7 +2,7 @@
 //! objects are called *rows*.
 //!
 //! The bucket is authoritative. Rows are part of the journal only after a committed bucket object
-//! has opened the [`Detour`](crate::format::Detour), and the object that closes the detour records
+//! has opened the [`FastStoreRange`](crate::format::FastStoreRange), and the object that closes the detour records
 //! how many rows are valid. Readers fence the bucket first, so a broker that is being taken over
 //! can neither open nor close a detour. A failed row write is never retried: whatever its outcome,
 //! its payload is written to the bucket.
@@ -19,17 +19,17 @@ use futures_util::stream::FuturesOrdered;
 use prost::Message;
 use vela_base::format::Feature;
 use vela_base::invariant::{broken, subtract};
-use vela_object_store::{Bucket, Contact, Error, object};
+use vela_object_store::{Bucket, DatabaseReachability, ObjectStoreError, object};
 
 use super::adoption::{self, Adoption};
-use super::fitness::{Meter, next_wait_ms};
-use super::pace::{Demand, Pace};
+use super::fitness::{JournalRateMeter, next_wait_ms};
+use super::pace::{JournalWriteDemand, JournalWritePacer};
 use super::{FOLLOW_MS, give_up, object_bytes};
-use crate::format::{JournalObject, Kind, journal_folder, journal_name};
-use crate::host::Host;
-use crate::node::{Node, note};
-use crate::tasks::within;
-use crate::{Reason, rounds, upgrade};
+use crate::format::{JournalObject, JournalObjectKind, journal_folder, journal_name};
+use crate::host::ClusterNodeHost;
+use crate::node::{ClusterNode, record_retry_outcome};
+use crate::tasks::with_timeout_ms;
+use crate::{JournalFallbackReason, rounds, upgrade};
 
 /// Approximate size in bytes of the blocks in one row. Small enough that a full window of in-flight
 /// rows completes before the timeout.
@@ -57,12 +57,12 @@ const LAST_TRIM_MS: u64 = 2000;
 /// Configures a faster store for a node's journal, and when to use that store. All times are in
 /// milliseconds.
 #[derive(Clone, Debug)]
-pub struct DetourConfig {
+pub struct FastStoreConfig {
     /// The store's URL for [`Bucket::open`]. It contains no password, because it is stored and
     /// displayed.
     pub url: String,
     /// The journal's write interval in the fast store. See
-    /// [`Config::beat_ms`](crate::Config::beat_ms).
+    /// [`ClusterNodeConfig::beat_ms`](crate::ClusterNodeConfig::beat_ms).
     pub beat_ms: u64,
     /// Above this write rate the journal falls back to the bucket. 0 means no limit.
     pub bytes_per_second_max: u64,
@@ -73,23 +73,23 @@ pub struct DetourConfig {
     pub return_ms: u64,
 }
 
-struct Switch<'a, H: Host> {
-    node: &'a Node<H>,
-    config: &'a DetourConfig,
+struct JournalStoreSwitcher<'a, H: ClusterNodeHost> {
+    node: &'a ClusterNode<H>,
+    config: &'a FastStoreConfig,
     store: H::Bucket,
-    meter: RefCell<Meter>,
+    meter: RefCell<JournalRateMeter>,
     adoption: Adoption,
 }
 
 /// Runs the task that keeps the journal in the fast store whenever that store is healthy, until the
 /// broker stops.
-pub(crate) async fn run<H: Host>(node: Rc<Node<H>>) {
+pub(crate) async fn run<H: ClusterNodeHost>(node: Rc<ClusterNode<H>>) {
     let (node, journal) = (&*node, &node.journal);
     let Some(config) = node.detour.get() else {
         return adoption::forget(node).await;
     };
     let switch = match node.bucket.0.open(&config.url) {
-        Ok(store) => Switch {
+        Ok(store) => JournalStoreSwitcher {
             node,
             config,
             store,
@@ -107,8 +107,8 @@ pub(crate) async fn run<H: Host>(node: Rc<Node<H>>) {
             pin!(join3(switch.alternate(), switch.trim(), record)),
         )
         .await;
-        switch.leave(Reason::Stopping).await;
-        let deleted = within(node.clock(), LAST_TRIM_MS, switch.delete()).await;
+        switch.leave(JournalFallbackReason::Stopping).await;
+        let deleted = with_timeout_ms(node.clock(), LAST_TRIM_MS, switch.delete()).await;
         if !matches!(deleted, Some(Ok(_))) {
             tracing::warn!(
                 url = config.url,
@@ -120,33 +120,36 @@ pub(crate) async fn run<H: Host>(node: Rc<Node<H>>) {
 }
 
 /// Waits until the journal has permanently left the fast store and no longer needs any row there.
-pub(crate) async fn until_ended<H: Host>(node: &Node<H>) {
+pub(crate) async fn until_ended<H: ClusterNodeHost>(node: &ClusterNode<H>) {
     node.changed.notify();
     node.journal.switch.run(1, async {}).await;
 }
 
-fn failed(error: Error) -> Reason {
-    Reason::Failed(match error {
-        Error::Database(Contact::LoginRefused, text) => return Reason::LoginRefused(text),
-        Error::Failed(text) | Error::Database(_, text) => text,
-        Error::Refused(text) => return Reason::Unfit(text),
-        Error::Exists(name) => format!("{name} exists already"),
+fn failed(error: ObjectStoreError) -> JournalFallbackReason {
+    JournalFallbackReason::Failed(match error {
+        ObjectStoreError::Database(DatabaseReachability::LoginRefused, text) => {
+            return JournalFallbackReason::LoginRefused(text);
+        }
+        ObjectStoreError::Failed(text) | ObjectStoreError::Database(_, text) => text,
+        ObjectStoreError::Refused(text) => return JournalFallbackReason::Unfit(text),
+        ObjectStoreError::Exists(name) => format!("{name} exists already"),
         error => error.to_string(),
     })
 }
 
 /// Records why the journal is written to the bucket, or `None` if it uses the fast store. Logs each
 /// change in the kind of reason.
-fn report<H: Host>(node: &Node<H>, avoided: Option<Reason>) {
+fn report<H: ClusterNodeHost>(node: &ClusterNode<H>, avoided: Option<JournalFallbackReason>) {
     let mut status = node.status.borrow_mut();
     let Some(status) = &mut status.detour else {
         return;
     };
     let url = &status.url;
     match &avoided {
-        now if now.as_ref().map(Reason::label) == status.avoided.as_ref().map(Reason::label) => {}
+        now if now.as_ref().map(JournalFallbackReason::label)
+            == status.avoided.as_ref().map(JournalFallbackReason::label) => {}
         None => tracing::info!(url, "the journal is written to journalUrl"),
-        Some(Reason::Stopping) => {}
+        Some(JournalFallbackReason::Stopping) => {}
         Some(reason) => tracing::warn!(
             url,
             "the journal is written to the bucket, because {reason}"
@@ -156,11 +159,11 @@ fn report<H: Host>(node: &Node<H>, avoided: Option<Reason>) {
     status.avoided = avoided;
 }
 
-impl<H: Host> Switch<'_, H> {
+impl<H: ClusterNodeHost> JournalStoreSwitcher<'_, H> {
     async fn alternate(&self) {
         let (node, config, journal) = (self.node, self.config, &self.node.journal);
         if !node.replica.borrow().cluster.0.allows(Feature::Detours) {
-            report(node, Some(Reason::Upgrade));
+            report(node, Some(JournalFallbackReason::Upgrade));
         }
         upgrade::until_detours(node).await;
         let mut wait_ms = 0;
@@ -191,7 +194,7 @@ impl<H: Host> Switch<'_, H> {
         let (node, mut good_since_ms) = (self.node, None);
         loop {
             let outcome = match self.exceeds_rate() {
-                true => Err(Reason::Rate),
+                true => Err(JournalFallbackReason::Rate),
                 false => self.test().await,
             };
             match outcome {
@@ -214,7 +217,7 @@ impl<H: Host> Switch<'_, H> {
         }
     }
 
-    async fn test(&self) -> Result<(), Reason> {
+    async fn test(&self) -> Result<(), JournalFallbackReason> {
         let (node, timeout_ms) = (self.node, self.config.timeout_ms);
         let initialized = self
             .adoption
@@ -223,23 +226,29 @@ impl<H: Host> Switch<'_, H> {
         let began_ms = node.now();
         let number = node.journal.state.borrow_mut().rows.take_number();
         let empty = JournalObject {
-            kind: Kind::Data.into(),
+            kind: JournalObjectKind::Data.into(),
             ..JournalObject::default()
         };
         let put = self.put(number, empty.encode_to_vec().into(), 0..0);
-        let Some(outcome) = within(node.clock(), TEST_TIMEOUTS * timeout_ms, put).await else {
+        let Some(outcome) = with_timeout_ms(node.clock(), TEST_TIMEOUTS * timeout_ms, put).await
+        else {
             self.store.reconnect();
-            return Err(Reason::Slow);
+            return Err(JournalFallbackReason::Slow);
         };
         outcome.map_err(failed)?;
         (node.now() - began_ms < timeout_ms)
             .then_some(())
-            .ok_or(Reason::Slow)
+            .ok_or(JournalFallbackReason::Slow)
     }
 
     /// Stores a row, provided that the store still has the rows `earlier`. Returns the stored size
     /// in bytes.
-    async fn put(&self, number: u64, content: Bytes, earlier: Range<u64>) -> Result<u64, Error> {
+    async fn put(
+        &self,
+        number: u64,
+        content: Bytes,
+        earlier: Range<u64>,
+    ) -> Result<u64, ObjectStoreError> {
         let name = journal_name(self.node.me.get(), number);
         let bytes = object::stored_len(content.len() as u64);
         let stored = object::encode_pieces(&name, [content]);
@@ -252,7 +261,7 @@ impl<H: Host> Switch<'_, H> {
 
     /// Writes rows until a write fails, and returns the reason. If the cause is a fence, the
     /// journal in the bucket is fenced too.
-    async fn write(&self) -> Reason {
+    async fn write(&self) -> JournalFallbackReason {
         let (node, journal) = (self.node, &self.node.journal);
         let most = ROW_BYTES.min(object_bytes(&node.config));
         let demand = || {
@@ -261,13 +270,16 @@ impl<H: Host> Switch<'_, H> {
             let is_counted = state
                 .uncounted_since_ms()
                 .is_none_or(|it| node.now() < it + UNCOUNTED_MS);
-            Demand {
+            JournalWriteDemand {
                 has_work: is_counted && (bytes > 0 || state.backlog.tickets.wants_object()),
                 is_urgent: bytes >= most,
                 under_way: state.rows.under_way(),
             }
         };
-        let (mut pace, mut puts) = (Pace::new(self.config.beat_ms), FuturesOrdered::new());
+        let (mut pace, mut puts) = (
+            JournalWritePacer::new(self.config.beat_ms),
+            FuturesOrdered::new(),
+        );
         loop {
             let due = pin!(pace.next(node.clock(), &journal.row_work, &demand));
             match select(puts.next(), due).await {
@@ -286,7 +298,7 @@ impl<H: Host> Switch<'_, H> {
 
     /// Returns when a row write times out or the write rate exceeds the limit. A single loop checks
     /// this, to avoid a timer per row.
-    async fn watch(&self) -> Reason {
+    async fn watch(&self) -> JournalFallbackReason {
         let (node, config) = (self.node, self.config);
         let (mut known, mut idle_since_ms) = (0, 0);
         while !self.exceeds_rate() {
@@ -299,17 +311,17 @@ impl<H: Host> Switch<'_, H> {
                 (known, idle_since_ms) = (committed, now);
             } else if oldest.is_none() && now >= idle_since_ms + IDLE_MS {
                 node.journal.note_manifests([]);
-                rounds::ask(node, IDLE_ROUND_MS);
+                rounds::request_upload_round(node, IDLE_ROUND_MS);
             }
             match (oldest.unwrap_or(now) + config.timeout_ms).saturating_sub(now) {
                 0 => {
                     self.store.reconnect();
-                    return Reason::Slow;
+                    return JournalFallbackReason::Slow;
                 }
                 wait => node.sleep(wait).await,
             }
         }
-        Reason::Rate
+        JournalFallbackReason::Rate
     }
 
     /// Builds the next row. Returns its number and its content.
@@ -321,7 +333,7 @@ impl<H: Host> Switch<'_, H> {
             committed: state.rows.committed(),
             stamp: node.etcd.guard().stamp(),
             metadata: state.rows.metadata.take(&node.replica.borrow(), most),
-            kind: Kind::Data.into(),
+            kind: JournalObjectKind::Data.into(),
             ..JournalObject::default()
         };
         let is_behind = !state.rows.metadata.is_empty();
@@ -358,7 +370,7 @@ impl<H: Host> Switch<'_, H> {
 
     /// Switches the journal back to the bucket immediately. Returns once an upload round has made
     /// all rows obsolete.
-    async fn leave(&self, reason: Reason) {
+    async fn leave(&self, reason: JournalFallbackReason) {
         let (node, journal) = (self.node, &self.node.journal);
         report(node, Some(reason));
         if journal.state.borrow().rows.is_open() {
@@ -370,7 +382,7 @@ impl<H: Host> Switch<'_, H> {
                 }
             }
             node.host.beat_changed(node.config.beat_ms);
-            rounds::ask(node, 0);
+            rounds::request_upload_round(node, 0);
             journal.flush().await;
         }
         let is_over = || !journal.state.borrow().rows.is_needed();
@@ -393,14 +405,14 @@ impl<H: Host> Switch<'_, H> {
             journal.progress.until(is_due).await;
             let outcome = self.delete().await.map(|before| deleted = before);
             let error = outcome.err().map(|it| failed(it).to_string());
-            note(&mut failure, "delete rows of the journal", error);
+            record_retry_outcome(&mut failure, "delete rows of the journal", error);
             node.sleep(TRIM_MS.min(node.config.round_ms)).await;
         }
     }
 
     /// Deletes all obsolete rows, including abandoned rows that were stored late. Returns the
     /// number of the first row that is kept.
-    async fn delete(&self) -> Result<u64, Error> {
+    async fn delete(&self) -> Result<u64, ObjectStoreError> {
         let (me, first) = (
             self.node.me.get(),
             self.node.journal.state.borrow().rows.needless(),

@@ -8,7 +8,7 @@ const FIRST_WAIT_PART: u64 = 30;
 
 /// A leaky bucket that meters the bytes of written blocks.
 #[derive(Default)]
-pub(super) struct Meter {
+pub(super) struct JournalRateMeter {
     at_ms: u64,
     total: u64,
     level: u64,
@@ -16,7 +16,7 @@ pub(super) struct Meter {
     is_exceeded: bool,
 }
 
-impl Meter {
+impl JournalRateMeter {
     /// Updates the meter and returns whether `rate` is exceeded. `total` is the cumulative number
     /// of bytes. A `rate` of 0 means no limit.
     pub(super) fn exceeds(&mut self, now_ms: u64, total: u64, rate: u64) -> bool {
@@ -52,7 +52,7 @@ mod tests {
 
     /// Returns the seconds within one minute in which a limit of 8 bytes per second is exceeded.
     fn exceeded(bytes: impl Fn(u64) -> u64) -> Vec<u64> {
-        let (mut meter, mut total) = (Meter::default(), 0);
+        let (mut meter, mut total) = (JournalRateMeter::default(), 0);
         let seconds = (1..=60).filter(|second| {
             total += bytes(*second);
             meter.exceeds(1000 * second, total, 8)

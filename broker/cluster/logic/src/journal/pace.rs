@@ -4,27 +4,27 @@
 use vela_object_store::Clock;
 
 use super::WINDOW;
-use crate::tasks::{Signal, within};
+use crate::tasks::{LocalNotify, with_timeout_ms};
 
 /// How long to wait for the cores' blocks after each write interval elapses, in milliseconds.
 const GATHER_MS: u64 = 2;
 
 /// The pending and in-flight journal writes for one store.
-pub(super) struct Demand {
+pub(super) struct JournalWriteDemand {
     pub(super) has_work: bool,
     /// Whether the pending work fills a whole object or must not wait for another reason.
     pub(super) is_urgent: bool,
     pub(super) under_way: usize,
 }
 
-pub(super) struct Pace {
+pub(super) struct JournalWritePacer {
     /// The write interval in milliseconds. With 0 there is no timer: one small object is in flight
     /// while the next object accumulates.
     beat_ms: u64,
     due_ms: u64,
 }
 
-impl Pace {
+impl JournalWritePacer {
     pub(super) fn new(beat_ms: u64) -> Self {
         Self { beat_ms, due_ms: 0 }
     }
@@ -33,18 +33,18 @@ impl Pace {
     pub(super) async fn next(
         &mut self,
         clock: &impl Clock,
-        work: &Signal,
-        demand: impl Fn() -> Demand,
+        work: &LocalNotify,
+        demand: impl Fn() -> JournalWriteDemand,
     ) {
         let beat = self.beat_ms;
-        let is_ready = |it: Demand| {
+        let is_ready = |it: JournalWriteDemand| {
             let has_turn = beat > 0 || it.is_urgent || it.under_way == 0;
             it.has_work && has_turn && (it.under_way as u64) < WINDOW
         };
         work.until(|| is_ready(demand())).await;
         if beat > 0 {
             if let wait @ 1.. = self.due_ms.saturating_sub(clock.now_ms()) {
-                within(clock, wait, work.until(|| demand().is_urgent)).await;
+                with_timeout_ms(clock, wait, work.until(|| demand().is_urgent)).await;
             }
             self.due_ms =
                 clock.now_ms() + beat - (clock.wall_ms() - GATHER_MS.min(beat / 2)) % beat;

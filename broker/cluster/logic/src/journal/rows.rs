@@ -1,48 +1,48 @@
-//! Tracks the journal's rows in the fast store ([`Detour`]): their numbering, and the state that
+//! Tracks the journal's rows in the fast store ([`FastStoreRange`]): their numbering, and the state that
 //! bucket objects record about them.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
 
-use super::backlog::Load;
-use super::changes::Changes;
-use crate::format::{Detour, Manifest};
+use super::backlog::JournalPayload;
+use super::changes::UnjournaledMetadata;
+use crate::format::{FastStoreRange, ShardManifest};
 
 /// An in-flight row that is not committed yet.
-struct Sent {
+struct InFlightJournalRow {
     at_ms: u64,
     /// All rows below this number were committed when this row was sent.
     committed: u64,
-    load: Load,
+    load: JournalPayload,
 }
 
 #[derive(Default)]
-pub(super) struct Rows {
+pub(super) struct JournalRowTracker {
     /// The state of the fast store that the next bucket object will record.
-    detour: Option<Detour>,
+    detour: Option<FastStoreRange>,
     /// The state of the fast store that the last committed bucket object records.
-    stated: Option<Detour>,
+    stated: Option<FastStoreRange>,
     /// The next row number. Numbers are never reused, because an abandoned write may still be
     /// stored at any time.
     next: u64,
     /// The in-flight rows, at most `WINDOW`.
-    under_way: VecDeque<Sent>,
+    under_way: VecDeque<InFlightJournalRow>,
     /// If the store has the last committed row, it is known to have all rows below this number too.
     proven: u64,
     /// The send time of the oldest committed row with blocks that no bucket object records yet.
     pub(super) uncounted_since_ms: Option<u64>,
     /// The manifests in committed rows that are not yet in any bucket object.
-    manifests: BTreeMap<u32, Manifest>,
+    manifests: BTreeMap<u32, ShardManifest>,
     /// The blocks of all rows below this number have been uploaded as segments.
     uploaded: u64,
     /// Rows below this number will never be read again.
     needless: u64,
     /// The metadata changes to write to rows. The bucket receives the same changes, but blocks do
     /// not wait for that.
-    pub(super) metadata: Changes,
+    pub(super) metadata: UnjournaledMetadata,
 }
 
-impl Rows {
+impl JournalRowTracker {
     /// Returns whether blocks and manifests are currently written to rows instead of the bucket.
     pub(super) fn is_open(&self) -> bool {
         self.detour.as_ref().is_some_and(|it| it.is_open)
@@ -94,7 +94,7 @@ impl Rows {
     /// Starts using the fast store. The first valid row is the last one written, which is a
     /// successful test write.
     pub(super) fn open(&mut self, url: String) {
-        self.detour = Some(Detour {
+        self.detour = Some(FastStoreRange {
             url,
             first: self.next - 1,
             committed: self.next,
@@ -103,8 +103,8 @@ impl Rows {
     }
 
     /// Registers a new in-flight row, and returns its number.
-    pub(super) fn send(&mut self, load: Load, now_ms: u64) -> u64 {
-        self.under_way.push_back(Sent {
+    pub(super) fn send(&mut self, load: JournalPayload, now_ms: u64) -> u64 {
+        self.under_way.push_back(InFlightJournalRow {
             at_ms: now_ms,
             committed: self.committed(),
             load,
@@ -113,8 +113,8 @@ impl Rows {
     }
 
     /// Commits the oldest in-flight row. Returns its send time and its payload.
-    pub(super) fn commit(&mut self) -> Option<(u64, Load)> {
-        let Sent {
+    pub(super) fn commit(&mut self) -> Option<(u64, JournalPayload)> {
+        let InFlightJournalRow {
             at_ms: sent_ms,
             committed,
             mut load,
@@ -130,11 +130,11 @@ impl Rows {
 
     /// Stops using the fast store after the committed rows. Returns the payloads of the uncommitted
     /// rows, newest first.
-    pub(super) fn close(&mut self) -> Vec<Load> {
+    pub(super) fn close(&mut self) -> Vec<JournalPayload> {
         if let Some(detour) = &mut self.detour {
             detour.is_open = false;
         }
-        self.metadata = Changes::default();
+        self.metadata = UnjournaledMetadata::default();
         self.under_way.drain(..).rev().map(|it| it.load).collect()
     }
 
@@ -147,7 +147,11 @@ impl Rows {
     /// Adds the manifests of the committed rows to the next bucket object, and returns the fast
     /// store state for that object to record. Rows are released only if `has_metadata` says that
     /// the bucket then has all their metadata.
-    pub(super) fn state_in(&mut self, load: &mut Load, has_metadata: bool) -> Option<Detour> {
+    pub(super) fn state_in(
+        &mut self,
+        load: &mut JournalPayload,
+        has_metadata: bool,
+    ) -> Option<FastStoreRange> {
         for (shard, manifest) in std::mem::take(&mut self.manifests) {
             load.manifests.entry(shard).or_insert(manifest);
         }
@@ -159,12 +163,12 @@ impl Rows {
     }
 
     /// Records that a bucket object with this fast store state has been committed.
-    pub(super) fn note_stated(&mut self, detour: Option<Detour>) {
+    pub(super) fn note_stated(&mut self, detour: Option<FastStoreRange>) {
         self.needless = self.needless.max(detour.as_ref().map_or(0, |it| it.first));
         self.stated = detour;
     }
 
-    pub(super) fn stated(&self) -> Option<Detour> {
+    pub(super) fn stated(&self) -> Option<FastStoreRange> {
         self.stated.clone()
     }
 }

@@ -18,7 +18,7 @@ const SLOW_MS_MIN: u64 = 20;
 const SMALL_BYTES: u64 = 64 << 10;
 
 /// The size and latency of one successful journal write.
-pub(super) struct Took {
+pub(super) struct WriteLatencySample {
     pub(super) bytes: u64,
     pub(super) ms: u64,
     pub(super) was_raced: bool,
@@ -26,10 +26,10 @@ pub(super) struct Took {
 
 /// The latencies of recent journal writes, newest first.
 #[derive(Default)]
-pub(super) struct Times(VecDeque<Took>);
+pub(super) struct RecentWriteLatencies(VecDeque<WriteLatencySample>);
 
-impl Times {
-    pub(super) fn note(&mut self, took: Took) {
+impl RecentWriteLatencies {
+    pub(super) fn note(&mut self, took: WriteLatencySample) {
         self.0.truncate(WRITES_MAX - 1);
         self.0.push_front(took);
     }
@@ -41,7 +41,7 @@ impl Times {
     /// Returns the milliseconds after which a write of `bytes` is slow, based on recent writes of
     /// at least half that size. Returns `None` with too few samples.
     pub(super) fn slow_ms(&self, bytes: u64) -> Option<u64> {
-        let is_alike = |it: &&Took| bytes <= SMALL_BYTES.max(2 * it.bytes);
+        let is_alike = |it: &&WriteLatencySample| bytes <= SMALL_BYTES.max(2 * it.bytes);
         let mut times = Vec::from_iter(self.0.iter().filter(is_alike).map(|it| it.ms));
         let middle = (times.len() >= WRITES_MIN).then_some(times.len() / 2)?;
         Some(SLOW_MS_MIN.max(MEDIANS * *times.select_nth_unstable(middle).1))

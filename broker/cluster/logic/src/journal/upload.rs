@@ -18,13 +18,13 @@ use bytes::Bytes;
 use futures_util::future::{Either, select};
 use futures_util::{StreamExt, stream};
 use vela_base::backoff::Backoff;
-use vela_object_store::{Bucket, Error, object};
+use vela_object_store::{Bucket, ObjectStoreError, object};
 
-use super::times::Took;
+use super::times::WriteLatencySample;
 use super::{OBJECT_BYTES_MAX, commit};
 use crate::format::{CLUSTER, JournalObject, journal_name};
-use crate::host::Host;
-use crate::node::{End, Node, note};
+use crate::host::ClusterNodeHost;
+use crate::node::{ClusterNode, NodeExitReason, record_retry_outcome};
 
 /// Milliseconds after which a write attempt is overdue. Also the interval between pings of the
 /// bucket.
@@ -40,7 +40,7 @@ const PAUSE_MS: u64 = 20;
 const PAUSE_DOUBLINGS: u32 = 4;
 
 /// The retry state of one journal object's write.
-pub(super) struct Attempts {
+pub(super) struct JournalWriteAttempts {
     /// The start time of the current attempt, or of the next attempt during a backoff.
     began_ms: u64,
     /// Whether a ping that was sent after the attempt began has already been answered.
@@ -49,7 +49,7 @@ pub(super) struct Attempts {
     vain: u32,
 }
 
-impl Attempts {
+impl JournalWriteAttempts {
     pub(super) fn new(began_ms: u64) -> Self {
         Self {
             began_ms,
@@ -60,7 +60,7 @@ impl Attempts {
 }
 
 /// Pings the bucket for as long as the oldest write is overdue.
-pub(super) async fn watch<H: Host>(node: Rc<Node<H>>) {
+pub(super) async fn watch<H: ClusterNodeHost>(node: Rc<ClusterNode<H>>) {
     let (node, journal) = (&*node, &node.journal);
     let oldest = || Some(journal.state.borrow().writes.front()?.attempts.began_ms);
     let times = stream::unfold(0, |last_ms: u64| async move {
@@ -75,7 +75,7 @@ pub(super) async fn watch<H: Host>(node: Rc<Node<H>>) {
     times.for_each_concurrent(PINGS_MAX, |()| ping(node)).await;
 }
 
-async fn ping<H: Host>(node: &Node<H>) {
+async fn ping<H: ClusterNodeHost>(node: &ClusterNode<H>) {
     let asked_ms = node.now();
     node.bucket.0.reconnect();
     if let Err(error) = node.bucket.0.get(CLUSTER, None).await {
@@ -94,9 +94,13 @@ async fn ping<H: Host>(node: &Node<H>) {
 
 /// Creates an object. Returns `Ok(false)` if another writer has created it. An identical object
 /// from an earlier attempt counts as success.
-async fn create(bucket: &impl Bucket, name: &str, stored: &[Bytes]) -> Result<bool, Error> {
+async fn create(
+    bucket: &impl Bucket,
+    name: &str,
+    stored: &[Bytes],
+) -> Result<bool, ObjectStoreError> {
     match bucket.put_pieces(name, stored, true).await {
-        Err(Error::Exists(_)) => {}
+        Err(ObjectStoreError::Exists(_)) => {}
         outcome => return outcome.map(|()| true),
     }
     let found = bucket.get(name, Some(0..OBJECT_BYTES_MAX)).await?;
@@ -109,10 +113,10 @@ async fn create(bucket: &impl Bucket, name: &str, stored: &[Bytes]) -> Result<bo
 /// Runs `first`, and also starts `copy` once `due` completes. Returns the first success, and fails
 /// only if all started requests fail.
 async fn race<T>(
-    first: impl Future<Output = Result<T, Error>>,
+    first: impl Future<Output = Result<T, ObjectStoreError>>,
     due: impl Future<Output = ()>,
-    copy: impl AsyncFnOnce() -> Result<T, Error>,
-) -> Result<T, Error> {
+    copy: impl AsyncFnOnce() -> Result<T, ObjectStoreError>,
+) -> Result<T, ObjectStoreError> {
     let mut first = pin!(first);
     if let Either::Left((outcome, _)) = select(&mut first, pin!(due)).await {
         return outcome;
@@ -131,18 +135,18 @@ fn len(pieces: &[Bytes]) -> u64 {
 /// Runs [`create`] with hedging: sends a duplicate if the write is slow, and another on a new
 /// connection if a later ping completes first. To spare a slow link, only the oldest write is
 /// duplicated, and after a ping only once it takes twice as long as the previous write.
-async fn attempt<H: Host>(
-    node: &Node<H>,
+async fn attempt<H: ClusterNodeHost>(
+    node: &ClusterNode<H>,
     number: u64,
     name: &str,
     stored: &[Bytes],
-) -> Result<bool, Error> {
+) -> Result<bool, ObjectStoreError> {
     let (journal, began_ms) = (&node.journal, node.now());
     let (bytes, is_raced) = (len(stored), &Cell::new(false));
     let send = || async move {
         let sent_ms = node.now();
         let is_ours = create(&node.bucket.0, name, stored).await?;
-        journal.state.borrow_mut().times.note(Took {
+        journal.state.borrow_mut().times.note(WriteLatencySample {
             bytes,
             ms: node.now() - sent_ms,
             was_raced: is_raced.get(),
@@ -176,14 +180,14 @@ async fn attempt<H: Host>(
 
 /// Stores an object, retrying indefinitely, and then commits all objects that have no gap before
 /// them.
-pub(super) async fn put<H: Host>(node: Rc<Node<H>>, number: u64, content: Bytes) {
+pub(super) async fn put<H: ClusterNodeHost>(node: Rc<ClusterNode<H>>, number: u64, content: Bytes) {
     let name = journal_name(node.me.get(), number);
     let stored = object::encode_pieces(&name, [content]);
     for failures in 0.. {
         let error = match attempt(&node, number, &name, &stored).await {
             Ok(true) => break,
             Ok(false) => {
-                return node.end(End::Fenced(format!(
+                return node.end(NodeExitReason::Fenced(format!(
                     "another broker has fenced the journal at {name}"
                 )));
             }
@@ -191,7 +195,7 @@ pub(super) async fn put<H: Host>(node: Rc<Node<H>>, number: u64, content: Bytes)
         };
         // A single failed request is normal for a bucket, so only repeated failures are reported.
         if failures > 0 {
-            note(
+            record_retry_outcome(
                 &mut node.status.borrow_mut().journal_error,
                 "write the journal",
                 Some(error),
@@ -199,9 +203,9 @@ pub(super) async fn put<H: Host>(node: Rc<Node<H>>, number: u64, content: Bytes)
         }
         let pause_ms = Backoff::new(PAUSE_MS, PAUSE_MS << PAUSE_DOUBLINGS).delay_after(failures);
         if let Some(write) = node.journal.state.borrow_mut().write(number) {
-            write.attempts = Attempts {
+            write.attempts = JournalWriteAttempts {
                 vain: write.attempts.vain + u32::from(write.attempts.is_overtaken),
-                ..Attempts::new(node.now() + pause_ms)
+                ..JournalWriteAttempts::new(node.now() + pause_ms)
             };
         }
         node.sleep(pause_ms).await;
@@ -210,6 +214,6 @@ pub(super) async fn put<H: Host>(node: Rc<Node<H>>, number: u64, content: Bytes)
     status.journal_objects += 1;
     status.journal_bytes += len(&stored);
     if commit(&node, number) {
-        note(&mut status.journal_error, "write the journal", None);
+        record_retry_outcome(&mut status.journal_error, "write the journal", None);
     }
 }

@@ -9,32 +9,32 @@ use std::rc::Rc;
 
 use futures_util::future::join;
 
-use super::{CATCH_UP_MS, Done, MetadataError, MetadataReply};
+use super::{CATCH_UP_MS, MetadataCallback, MetadataError, MetadataReply};
 use crate::format::STAMP;
-use crate::host::Host;
-use crate::node::Node;
+use crate::host::ClusterNodeHost;
+use crate::node::ClusterNode;
 use crate::rollback::stamp_in;
 use crate::store::CoordinationStore;
-use crate::tasks::{Signal, within};
+use crate::tasks::{LocalNotify, with_timeout_ms};
 
 /// Minimum interval between reads of the metadata store, in milliseconds.
 const INTERVAL_MS: u64 = 10;
 
 /// The pending sync requests. Each core and each HTTP request has at most one entry.
 #[derive(Default)]
-pub(super) struct Queue {
-    waiting: RefCell<Vec<Done>>,
-    has_work: Signal,
+pub(super) struct MetadataSyncQueue {
+    waiting: RefCell<Vec<MetadataCallback>>,
+    has_work: LocalNotify,
 }
 
-impl Queue {
-    pub(super) fn push(&self, done: Done) {
+impl MetadataSyncQueue {
+    pub(super) fn push(&self, done: MetadataCallback) {
         self.waiting.borrow_mut().push(done);
         self.has_work.notify();
     }
 }
 
-pub(crate) async fn synchronize<H: Host>(node: Rc<Node<H>>) {
+pub(crate) async fn synchronize<H: ClusterNodeHost>(node: Rc<ClusterNode<H>>) {
     let queue = &node.metadata.syncs;
     loop {
         (queue.has_work)
@@ -42,7 +42,7 @@ pub(crate) async fn synchronize<H: Host>(node: Rc<Node<H>>) {
             .await;
         let round = async {
             let waiting = queue.waiting.take();
-            let outcome = within(node.clock(), CATCH_UP_MS, catch_up(&node))
+            let outcome = with_timeout_ms(node.clock(), CATCH_UP_MS, catch_up(&node))
                 .await
                 .unwrap_or_else(|| Err(format!("it takes longer than {CATCH_UP_MS} ms")))
                 .inspect_err(|error| {
@@ -58,7 +58,7 @@ pub(crate) async fn synchronize<H: Host>(node: Rc<Node<H>>) {
     }
 }
 
-async fn catch_up<H: Host>(node: &Node<H>) -> Result<(), String> {
+async fn catch_up<H: ClusterNodeHost>(node: &ClusterNode<H>) -> Result<(), String> {
     // Fail fast while the lease cannot be renewed, because waiting for the store would only delay
     // each rejection.
     let outage = node.status.borrow().etcd_error.clone();

@@ -9,14 +9,14 @@ use std::rc::Rc;
 use futures_channel::oneshot;
 use prost::Message;
 
-use super::{CATCH_UP_MS, ENTRY_BYTES_MAX, Held, MetadataError, applied_report};
+use super::{CATCH_UP_MS, ENTRY_BYTES_MAX, HeldClusterLock, MetadataError, applied_report};
 use crate::BrokerId;
 use crate::format::{BROKERS, LOCK, META, key};
-use crate::host::Host;
-use crate::node::Node;
-use crate::replica::Replica;
-use crate::store::{Check, CoordinationStore, Op, StoreError};
-use crate::tasks::Signal;
+use crate::host::ClusterNodeHost;
+use crate::node::ClusterNode;
+use crate::replica::MetadataReplica;
+use crate::store::{CoordinationStore, MetadataTxnCheck, MetadataTxnOp, StoreError};
+use crate::tasks::LocalNotify;
 
 /// When a transaction fails, the changes that have been queued for this many milliseconds also
 /// fail, without being sent.
@@ -25,24 +25,24 @@ const PATIENCE_MS: u64 = 4000;
 const YIELD_MS: u64 = 1000;
 
 /// The revision at which a change was committed, or `None` if one of its checks failed.
-type Committed = Result<Option<u64>, MetadataError>;
+type MetadataCommitResult = Result<Option<u64>, MetadataError>;
 
-struct Change {
-    checks: Vec<Check>,
-    op: Op,
-    held: Option<Rc<Held>>,
+struct QueuedMetadataChange {
+    checks: Vec<MetadataTxnCheck>,
+    op: MetadataTxnOp,
+    held: Option<Rc<HeldClusterLock>>,
     queued_ms: u64,
-    reply: oneshot::Sender<Committed>,
+    reply: oneshot::Sender<MetadataCommitResult>,
 }
 
-impl Change {
+impl QueuedMetadataChange {
     fn key(&self) -> &str {
-        let (Op::Put(key, ..) | Op::Delete(key)) = &self.op;
+        let (MetadataTxnOp::Put(key, ..) | MetadataTxnOp::Delete(key)) = &self.op;
         key
     }
 
     fn bytes(&self) -> usize {
-        let value = if let Op::Put(_, value, _) = &self.op {
+        let value = if let MetadataTxnOp::Put(_, value, _) = &self.op {
             value.len()
         } else {
             0
@@ -52,18 +52,18 @@ impl Change {
 
     /// Returns whether two changes may share a transaction. Deletions are batched separately,
     /// because a full etcd rejects any transaction that sets a key.
-    fn may_join(&self, other: &Change) -> bool {
-        let kind = |it: &Change| {
+    fn may_join(&self, other: &QueuedMetadataChange) -> bool {
+        let kind = |it: &QueuedMetadataChange| {
             (
                 it.held.as_ref().map(|it| it.revision),
-                matches!(it.op, Op::Delete(_)),
+                matches!(it.op, MetadataTxnOp::Delete(_)),
             )
         };
         self.key() != other.key() && kind(self) == kind(other)
     }
 
     /// Returns whether the replica already has a later version of the key than the change expects.
-    fn is_outdated(&self, replica: &Replica) -> bool {
+    fn is_outdated(&self, replica: &MetadataReplica) -> bool {
         let version = self
             .key()
             .strip_prefix(META)
@@ -71,10 +71,10 @@ impl Change {
             .map_or(0, |it| it.1);
         self.checks
             .iter()
-            .any(|it| matches!(it, Check::Revision(_, expected) if *expected < version))
+            .any(|it| matches!(it, MetadataTxnCheck::Revision(_, expected) if *expected < version))
     }
 
-    fn answer(self, outcome: Committed) {
+    fn answer(self, outcome: MetadataCommitResult) {
         // The receiving task exits only with the node, so a send error can be ignored.
         drop(self.reply.send(outcome));
     }
@@ -82,18 +82,18 @@ impl Change {
 
 /// The metadata changes that wait to be committed. The node limits their number.
 #[derive(Default)]
-pub(super) struct Queue {
-    changes: RefCell<VecDeque<Change>>,
-    has_work: Signal,
+pub(super) struct MetadataWriteQueue {
+    changes: RefCell<VecDeque<QueuedMetadataChange>>,
+    has_work: LocalNotify,
 }
 
-impl Queue {
+impl MetadataWriteQueue {
     pub(super) fn is_empty(&self) -> bool {
         self.changes.borrow().is_empty()
     }
 
     /// Takes the oldest changes that fit into a transaction of `ops_max` operations.
-    fn take_batch(&self, ops_max: usize) -> Vec<Change> {
+    fn take_batch(&self, ops_max: usize) -> Vec<QueuedMetadataChange> {
         // Maximum number of changes per transaction. Each change has up to two checks, and the transaction
         // adds a few more.
         let changes_max = ops_max / 2 - 4;
@@ -113,15 +113,15 @@ impl Queue {
     }
 }
 
-pub(super) async fn commit<H: Host>(
-    node: &Node<H>,
-    checks: Vec<Check>,
-    op: Op,
-    held: Option<Rc<Held>>,
-) -> Committed {
+pub(super) async fn commit<H: ClusterNodeHost>(
+    node: &ClusterNode<H>,
+    checks: Vec<MetadataTxnCheck>,
+    op: MetadataTxnOp,
+    held: Option<Rc<HeldClusterLock>>,
+) -> MetadataCommitResult {
     let (reply, outcome) = oneshot::channel();
     let queue = &node.metadata.queue;
-    queue.changes.borrow_mut().push_back(Change {
+    queue.changes.borrow_mut().push_back(QueuedMetadataChange {
         checks,
         op,
         held,
@@ -132,7 +132,7 @@ pub(super) async fn commit<H: Host>(
     outcome.await.unwrap_or(Err(MetadataError::Closed))
 }
 
-pub(crate) async fn write_changes<H: Host>(node: Rc<Node<H>>) {
+pub(crate) async fn write_changes<H: ClusterNodeHost>(node: Rc<ClusterNode<H>>) {
     let (queue, mut yielded_to) = (&node.metadata.queue, BTreeSet::new());
     loop {
         queue.has_work.until(|| !queue.is_empty()).await;
@@ -152,9 +152,12 @@ pub(crate) async fn write_changes<H: Host>(node: Rc<Node<H>>) {
 /// Waits until the shards of dead brokers have new owners, so that the takeover's commits do not
 /// queue behind the metadata changes of all brokers. A takeover can get stuck, so changes wait only
 /// once per dead broker, which `yielded_to` records.
-async fn yield_to_takeovers<H: Host>(node: &Node<H>, yielded_to: &mut BTreeSet<BrokerId>) {
+async fn yield_to_takeovers<H: ClusterNodeHost>(
+    node: &ClusterNode<H>,
+    yielded_to: &mut BTreeSet<BrokerId>,
+) {
     let is_live =
-        |replica: &Replica, id| replica.brokers.contains_key(&id) && !node.suspects.has(id);
+        |replica: &MetadataReplica, id| replica.brokers.contains_key(&id) && !node.suspects.has(id);
     let dead = {
         let replica = node.replica.borrow();
         BTreeSet::from_iter(
@@ -167,7 +170,7 @@ async fn yield_to_takeovers<H: Host>(node: &Node<H>, yielded_to: &mut BTreeSet<B
     };
     if !dead.is_subset(yielded_to) {
         let has_owners =
-            |replica: &Replica| replica.records().all(|(it, _)| is_live(replica, it.owner));
+            |replica: &MetadataReplica| replica.records().all(|(it, _)| is_live(replica, it.owner));
         node.until_within(YIELD_MS, has_owners).await;
     }
     *yielded_to = dead;
@@ -175,7 +178,10 @@ async fn yield_to_takeovers<H: Host>(node: &Node<H>, yielded_to: &mut BTreeSet<B
 
 /// Commits a batch of changes. On a conflict, the batch is split in half until the conflicting
 /// changes are isolated.
-async fn write_batch<H: Host>(node: &Node<H>, batch: Vec<Change>) -> Result<(), MetadataError> {
+async fn write_batch<H: ClusterNodeHost>(
+    node: &ClusterNode<H>,
+    batch: Vec<QueuedMetadataChange>,
+) -> Result<(), MetadataError> {
     let mut parts = vec![batch];
     while let Some(mut part) = parts.pop() {
         let checks = Vec::from_iter(part.iter().flat_map(|it| it.checks.clone()));
@@ -227,8 +233,11 @@ pub(super) fn lagging() -> MetadataError {
 
 /// Returns the revision of this broker's record, waiting until the replica has a revision later
 /// than `outdated`.
-async fn registration<H: Host>(node: &Node<H>, outdated: u64) -> Result<u64, MetadataError> {
-    let own = |replica: &Replica| replica.registrations.get(&node.me.get()).copied();
+async fn registration<H: ClusterNodeHost>(
+    node: &ClusterNode<H>,
+    outdated: u64,
+) -> Result<u64, MetadataError> {
+    let own = |replica: &MetadataReplica| replica.registrations.get(&node.me.get()).copied();
     match node
         .until_within(CATCH_UP_MS, |it| own(it).is_none_or(|it| it > outdated))
         .await
@@ -244,23 +253,27 @@ async fn registration<H: Host>(node: &Node<H>, outdated: u64) -> Result<u64, Met
 /// A change without a response may reach etcd much later and recreate a key that was deleted in the
 /// meantime. Each change is therefore conditional on the revision of the broker's record, which is
 /// increased before the next change after such a failure.
-async fn commit_as_member<H: Host>(
-    node: &Node<H>,
-    checks: &[Check],
-    ops: &[Op],
-    held: Option<&Held>,
+async fn commit_as_member<H: ClusterNodeHost>(
+    node: &ClusterNode<H>,
+    checks: &[MetadataTxnCheck],
+    ops: &[MetadataTxnOp],
+    held: Option<&HeldClusterLock>,
 ) -> Result<Option<u64>, MetadataError> {
     let (own_key, doubted) = (key(BROKERS, node.me.get()), &node.metadata.doubted);
     // A broker that was taken over must not delete the schema of a topic that another broker now
     // serves.
-    let mut is_live = vec![Check::Exists(own_key.clone())];
+    let mut is_live = vec![MetadataTxnCheck::Exists(own_key.clone())];
     // The lock expires with the lease. Neither a change under a new lease nor a delayed request may
     // modify data that the next lock holder has read.
-    is_live.extend(held.map(|it| Check::Revision(LOCK.into(), it.revision)));
+    is_live.extend(held.map(|it| MetadataTxnCheck::Revision(LOCK.into(), it.revision)));
     let mut revision = 0;
     loop {
         revision = registration(node, revision).await?;
-        let is_current = [&is_live[..], &[Check::Revision(own_key.clone(), revision)]].concat();
+        let is_current = [
+            &is_live[..],
+            &[MetadataTxnCheck::Revision(own_key.clone(), revision)],
+        ]
+        .concat();
         if revision <= doubted.get() {
             let record = node
                 .replica
@@ -269,7 +282,7 @@ async fn commit_as_member<H: Host>(
                 .get(&node.me.get())
                 .cloned()
                 .ok_or_else(lost_lease)?;
-            let same = Op::Put(
+            let same = MetadataTxnOp::Put(
                 own_key.clone(),
                 record.encode_to_vec().into(),
                 Some(record.lease),
@@ -282,7 +295,7 @@ async fn commit_as_member<H: Host>(
             }
         }
         // A full etcd would refuse deletions together with a report.
-        let report = applied_report(node).filter(|_| matches!(ops, [Op::Put(..), ..]));
+        let report = applied_report(node).filter(|_| matches!(ops, [MetadataTxnOp::Put(..), ..]));
         let ops = [ops, report.as_slice()].concat();
         let outcome = node
             .etcd

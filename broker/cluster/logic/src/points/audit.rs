@@ -5,41 +5,41 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
-use vela_object_store::Error;
+use vela_object_store::ObjectStoreError;
 
-use super::inventory::{INVENTORIES, Inventory, InventoryId};
+use super::inventory::{FileInventoryId, INVENTORIES, NeededFilesInventory};
 use super::keeper::{failure, report, report_failures};
 use super::{has, list, losses};
-use crate::files::Needed;
-use crate::format::{File, journal_name};
-use crate::host::Host;
-use crate::node::{Node, note};
-use crate::replica::Replica;
-use crate::shard::Shard;
+use crate::files::NeededShardFiles;
+use crate::format::{BucketFileId, journal_name};
+use crate::host::ClusterNodeHost;
+use crate::node::{ClusterNode, record_retry_outcome};
+use crate::replica::MetadataReplica;
+use crate::shard::OwnedShard;
 use crate::{reader, rounds};
 
 /// The audit state of one ownership epoch of a shard.
 #[derive(Default)]
-struct Audited {
+struct ShardAuditState {
     due_ms: u64,
-    lost: BTreeMap<String, File>,
+    lost: BTreeMap<String, BucketFileId>,
     /// The last inventory that was stored for the shard.
-    stored: Option<(InventoryId, Needed)>,
+    stored: Option<(FileInventoryId, NeededShardFiles)>,
 }
 
 #[derive(Default)]
-struct Audit {
+struct BucketAuditor {
     /// The audit state of each owned shard, keyed by shard number and epoch.
-    shards: BTreeMap<(u32, u64), Audited>,
+    shards: BTreeMap<(u32, u64), ShardAuditState>,
     journal_due_ms: u64,
 }
 
 /// Audits each shard soon after this broker acquires it, and then once per cleanup (sweep)
 /// interval.
-pub(crate) async fn audit<H: Host>(node: Rc<Node<H>>) {
-    node.until(Replica::has_points).await;
+pub(crate) async fn audit<H: ClusterNodeHost>(node: Rc<ClusterNode<H>>) {
+    node.until(MetadataReplica::has_points).await;
     node.spawn(audit_rows);
-    let mut audit = Audit::default();
+    let mut audit = BucketAuditor::default();
     loop {
         node.sleep(node.points.schedule.get().pause_ms(false)).await;
         if node.lease.leaving.get() {
@@ -47,22 +47,22 @@ pub(crate) async fn audit<H: Host>(node: Rc<Node<H>>) {
         }
         let outcome = audit.journal(&node).await.and(audit.shards(&node).await);
         report_failures(&node, |it| {
-            note(&mut it.audit, "audit the bucket", failure(&outcome))
+            record_retry_outcome(&mut it.audit, "audit the bucket", failure(&outcome))
         });
     }
 }
 
 /// Triggers an upload round if the journal's fast store has lost rows. A busy broker runs upload
 /// rounds anyway, but an idle broker would keep the gap.
-async fn audit_rows<H: Host>(node: Rc<Node<H>>) {
+async fn audit_rows<H: ClusterNodeHost>(node: Rc<ClusterNode<H>>) {
     let mut error = None;
     loop {
         node.sleep(node.points.schedule.get().pause_ms(false)).await;
         let outcome = lost_row(&node).await;
-        note(&mut error, "audit the journal's rows", failure(&outcome));
+        record_retry_outcome(&mut error, "audit the journal's rows", failure(&outcome));
         if let Ok(Some(name)) = outcome {
             // A broker that was fenced blocks here, so it does not report a false loss.
-            rounds::published(&node, 0).await;
+            rounds::wait_for_published_round(&node, 0).await;
             tracing::error!(
                 "journalUrl has lost the row {name}: an upload round has stored its content again"
             );
@@ -73,7 +73,9 @@ async fn audit_rows<H: Host>(node: Rc<Node<H>>) {
 
 /// Returns the name of a needed journal row that the fast store has lost. Checking two rows
 /// suffices: an emptied table lacks the first row, and a rolled-back table lacks the last.
-async fn lost_row<H: Host>(node: &Node<H>) -> Result<Option<String>, Error> {
+async fn lost_row<H: ClusterNodeHost>(
+    node: &ClusterNode<H>,
+) -> Result<Option<String>, ObjectStoreError> {
     let Some(detour) = node.journal.stated_detour().filter(|it| it.is_open) else {
         return Ok(None);
     };
@@ -92,12 +94,15 @@ async fn lost_row<H: Host>(node: &Node<H>) -> Result<Option<String>, Error> {
     Ok(None)
 }
 
-fn key(needed: &Needed) -> (u32, u64) {
+fn key(needed: &NeededShardFiles) -> (u32, u64) {
     (needed.manifest.shard, needed.manifest.epoch)
 }
 
-impl Audit {
-    async fn journal<H: Host>(&mut self, node: &Node<H>) -> Result<(), Error> {
+impl BucketAuditor {
+    async fn journal<H: ClusterNodeHost>(
+        &mut self,
+        node: &ClusterNode<H>,
+    ) -> Result<(), ObjectStoreError> {
         if node.now() < self.journal_due_ms {
             return Ok(());
         }
@@ -108,14 +113,17 @@ impl Audit {
         let lost = Vec::from_iter(lost.map(|number| journal_name(me, number)));
         if !lost.is_empty() {
             // A broker that was fenced blocks here, so it does not report a false loss.
-            rounds::published(node, 0).await;
+            rounds::wait_for_published_round(node, 0).await;
             losses::found(node, &lost, "an upload round has stored its content again");
         }
         self.journal_due_ms = node.now() + node.points.schedule.get().pause_ms(true);
         Ok(())
     }
 
-    async fn shards<H: Host>(&mut self, node: &Node<H>) -> Result<(), Error> {
+    async fn shards<H: ClusterNodeHost>(
+        &mut self,
+        node: &ClusterNode<H>,
+    ) -> Result<(), ObjectStoreError> {
         let (began, schedule) = (node.now(), node.points.schedule.get());
         let shards = Vec::from_iter(node.shards.borrow().values().cloned());
         let owned = BTreeSet::from_iter(shards.iter().filter_map(|it| Some(key(&it.needed()?))));
@@ -136,7 +144,7 @@ impl Audit {
         }
         // A lost checkpoint is not counted as missing, because it can be rewritten from memory.
         let lost = self.shards.values().flat_map(|it| &it.lost);
-        let missing = lost.filter(|(_, file)| !matches!(file, File::Checkpoint(..)));
+        let missing = lost.filter(|(_, file)| !matches!(file, BucketFileId::Checkpoint(..)));
         let missing = Vec::from_iter(missing.map(|(name, _)| name));
         node.points.losses.set_of_shards(node, &missing);
         if !untidy.is_empty() {
@@ -147,13 +155,13 @@ impl Audit {
 
     /// Stores an inventory of the files that `shards` need. Omits shards that are unchanged since
     /// an inventory that is still in the bucket.
-    async fn store_inventory<H: Host>(
+    async fn store_inventory<H: ClusterNodeHost>(
         &mut self,
-        node: &Node<H>,
-        mut shards: Vec<Needed>,
-    ) -> Result<(), Error> {
+        node: &ClusterNode<H>,
+        mut shards: Vec<NeededShardFiles>,
+    ) -> Result<(), ObjectStoreError> {
         let listed = (node.writes)
-            .run(async |files| list(files.bucket(), INVENTORIES, InventoryId::parse).await);
+            .run(async |files| list(files.bucket(), INVENTORIES, FileInventoryId::parse).await);
         let listed = listed.await?;
         shards.retain(|needed| {
             let stored = self
@@ -165,15 +173,15 @@ impl Audit {
         if shards.is_empty() {
             return Ok(());
         }
-        let revision = rounds::published(node, node.config.round_ms).await;
-        let id = InventoryId {
+        let revision = rounds::wait_for_published_round(node, node.config.round_ms).await;
+        let id = FileInventoryId {
             generation: node.replica.borrow().counter.0.generation,
             revision,
             broker: node.me.get(),
         };
         let content = shards.clone();
         let put = node.writes.run(async move |files| {
-            let (name, inventory) = (id.to_string(), Inventory::of(content));
+            let (name, inventory) = (id.to_string(), NeededFilesInventory::of(content));
             files.bucket().put_sealed(&name, &inventory, false).await
         });
         put.await?;
@@ -185,15 +193,15 @@ impl Audit {
     }
 }
 
-impl Audited {
+impl ShardAuditState {
     /// Compares a shard's needed files with the bucket listing and handles lost objects. Returns
     /// whether the shard has orphaned objects.
-    async fn compare<H: Host>(
+    async fn compare<H: ClusterNodeHost>(
         &mut self,
-        node: &Node<H>,
-        shard: &Shard,
-        needed: Needed,
-    ) -> Result<bool, Error> {
+        node: &ClusterNode<H>,
+        shard: &OwnedShard,
+        needed: NeededShardFiles,
+    ) -> Result<bool, ObjectStoreError> {
         let listing = node.writes.run(async move |files| {
             let is_orphan = |file| needed.is_orphan(file);
             files
@@ -220,7 +228,7 @@ impl Audited {
         // Restore points refer to a lost file until an upload round replaces it. Request a round,
         // because an idle broker runs none.
         if self.lost.keys().any(|it| !listing.missing.contains_key(it)) {
-            rounds::ask(node, 0);
+            rounds::request_upload_round(node, 0);
         }
         self.lost = listing.missing;
         Ok(!listing.orphans.is_empty())

@@ -11,9 +11,9 @@ use std::fmt;
 use std::pin::pin;
 
 use futures_util::future::{Either, select};
-use vela_object_store::{Bucket, Client, Error, PointId};
+use vela_object_store::{Bucket, BucketClient, ObjectStoreError, RestorePointId};
 
-use super::{Counter, Point, delete, has, list, numbers};
+use super::{ClusterRestorePoint, RestorePointCounter, delete, has, list, numbers};
 
 const HOLDS: &str = "holds";
 /// Lifetime of a hold on a restore point without renewal, in milliseconds.
@@ -22,24 +22,24 @@ const HOLD_MS: u64 = 900_000;
 const RENEW_MS: u64 = 60_000;
 
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
-struct Name {
-    from: Counter,
+struct HoldObjectName {
+    from: RestorePointCounter,
     until_ms: u64,
     nonce: u64,
 }
 
-impl fmt::Display for Name {
+impl fmt::Display for HoldObjectName {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Counter { generation, number } = self.from;
+        let RestorePointCounter { generation, number } = self.from;
         let (until_ms, nonce) = (self.until_ms, self.nonce);
         write!(f, "{HOLDS}/{generation:08}-{number:010}-{until_ms}-{nonce}")
     }
 }
 
-impl Name {
+impl HoldObjectName {
     fn parse(text: &str) -> Option<Self> {
         let [generation, number, until_ms, nonce] = numbers(text)?;
-        let from = Counter { generation, number };
+        let from = RestorePointCounter { generation, number };
         let name = Self {
             from,
             until_ms,
@@ -51,8 +51,13 @@ impl Name {
 
 /// Returns the oldest restore point that is protected by a hold. Expired holds are deleted, but
 /// still count until they disappear from a listing.
-pub(super) async fn oldest(bucket: &Client<impl Bucket>) -> Result<Option<Counter>, Error> {
-    let (holds, now) = (list(bucket, HOLDS, Name::parse).await?, bucket.0.wall_ms());
+pub(super) async fn oldest(
+    bucket: &BucketClient<impl Bucket>,
+) -> Result<Option<RestorePointCounter>, ObjectStoreError> {
+    let (holds, now) = (
+        list(bucket, HOLDS, HoldObjectName::parse).await?,
+        bucket.0.wall_ms(),
+    );
     delete(bucket, holds.iter().filter(|it| it.until_ms < now)).await?;
     Ok(holds.first().map(|it| it.from))
 }
@@ -60,19 +65,19 @@ pub(super) async fn oldest(bucket: &Client<impl Bucket>) -> Result<Option<Counte
 /// Protects a restore point from deletion while a command reads it. A hold that is dropped without
 /// being released expires after 15 minutes.
 #[derive(Debug)]
-pub struct Hold {
+pub struct RestorePointHold {
     /// The oldest protected restore point, or `None` if the hold protects all points and files.
-    point: Option<PointId>,
+    point: Option<RestorePointId>,
     nonce: u64,
     /// The object names of the latest renewals, oldest first. Two are kept, because a listing may
     /// miss both an object being created and an object being deleted.
-    stored: Vec<Name>,
+    stored: Vec<HoldObjectName>,
     tried_ms: u64,
     has_lapsed: bool,
 }
 
-impl Hold {
-    fn new(point: Option<PointId>, nonce: u64) -> Self {
+impl RestorePointHold {
+    fn new(point: Option<RestorePointId>, nonce: u64) -> Self {
         Self {
             point,
             nonce,
@@ -89,15 +94,15 @@ impl Hold {
     /// # Errors
     /// Fails if the restore point cannot be read.
     pub async fn take(
-        bucket: &Client<impl Bucket>,
-        id: PointId,
+        bucket: &BucketClient<impl Bucket>,
+        id: RestorePointId,
         nonce: u64,
-    ) -> Result<(Self, Point), Error> {
+    ) -> Result<(Self, ClusterRestorePoint), ObjectStoreError> {
         let mut hold = Self::new(Some(id), nonce);
         if let Err(error) = hold.extend(bucket).await {
             tracing::warn!(%error, "{id} is not protected by a hold, and may expire while it is read");
         }
-        match Point::load(bucket, id).await {
+        match ClusterRestorePoint::load(bucket, id).await {
             Ok(point) => Ok((hold, point)),
             Err(error) => {
                 hold.remove(bucket).await;
@@ -111,15 +116,21 @@ impl Hold {
     ///
     /// # Errors
     /// Returns the error of a failed bucket request.
-    pub async fn all(bucket: &Client<impl Bucket>, nonce: u64) -> Result<Self, Error> {
+    pub async fn all(
+        bucket: &BucketClient<impl Bucket>,
+        nonce: u64,
+    ) -> Result<Self, ObjectStoreError> {
         let mut hold = Self::new(None, nonce);
         hold.extend(bucket).await.map(|()| hold)
     }
 
-    async fn extend(&mut self, bucket: &Client<impl Bucket>) -> Result<(), Error> {
+    async fn extend(&mut self, bucket: &BucketClient<impl Bucket>) -> Result<(), ObjectStoreError> {
         self.tried_ms = bucket.0.now_ms();
-        let name = Name {
-            from: self.point.map(Counter::from).unwrap_or_default(),
+        let name = HoldObjectName {
+            from: self
+                .point
+                .map(RestorePointCounter::from)
+                .unwrap_or_default(),
             until_ms: bucket.0.wall_ms() + HOLD_MS,
             nonce: self.nonce,
         };
@@ -133,14 +144,14 @@ impl Hold {
     }
 
     /// Renews the hold if a renewal is due. Call this often: it makes requests only once a minute.
-    pub async fn renew(&mut self, bucket: &Client<impl Bucket>) {
+    pub async fn renew(&mut self, bucket: &BucketClient<impl Bucket>) {
         let is_due = !self.stored.is_empty() && bucket.0.now_ms() >= self.tried_ms + RENEW_MS;
         if is_due && let Err(error) = self.extend(bucket).await {
             tracing::warn!(%error, "cannot renew the hold on a restore point, will retry");
         }
     }
 
-    async fn remove(self, bucket: &Client<impl Bucket>) {
+    async fn remove(self, bucket: &BucketClient<impl Bucket>) {
         if let Err(error) = delete(bucket, self.stored).await {
             tracing::warn!(%error, "cannot release the hold on a restore point; it stays until it expires");
         }
@@ -151,10 +162,10 @@ impl Hold {
     /// # Errors
     /// Returns `Refused` if objects may have been deleted despite the hold, or the error of a
     /// failed bucket request.
-    pub async fn release(self, bucket: &Client<impl Bucket>) -> Result<(), Error> {
+    pub async fn release(self, bucket: &BucketClient<impl Bucket>) -> Result<(), ObjectStoreError> {
         let own = self.stored.last().filter(|_| !self.has_lapsed);
         let witnesses = [
-            own.map(Name::to_string),
+            own.map(HoldObjectName::to_string),
             self.point.map(|it| it.to_string()),
         ];
         let mut was_kept = false;
@@ -164,7 +175,7 @@ impl Hold {
         self.remove(bucket).await;
         let lapsed = "the restore point has expired while it was read, so what seemed lost may not be: run the command \
                       again, with credentials that may write to the bucket";
-        (was_kept.then_some(())).ok_or_else(|| Error::Refused(lapsed.into()))
+        (was_kept.then_some(())).ok_or_else(|| ObjectStoreError::Refused(lapsed.into()))
     }
 
     /// Renews the hold while `work` runs, and then releases the hold.
@@ -173,9 +184,9 @@ impl Hold {
     /// Fails like [`Self::release`].
     pub async fn during<T>(
         mut self,
-        bucket: &Client<impl Bucket>,
+        bucket: &BucketClient<impl Bucket>,
         work: impl Future<Output = T>,
-    ) -> Result<T, Error> {
+    ) -> Result<T, ObjectStoreError> {
         let output = match select(pin!(work), pin!(self.keep(bucket))).await {
             Either::Left((output, _)) => output,
             Either::Right((never, _)) => match never {},
@@ -184,7 +195,7 @@ impl Hold {
     }
 
     /// Renews the hold until this future is dropped.
-    pub async fn keep(&mut self, bucket: &Client<impl Bucket>) -> Infallible {
+    pub async fn keep(&mut self, bucket: &BucketClient<impl Bucket>) -> Infallible {
         loop {
             bucket.0.sleep(RENEW_MS).await;
             self.renew(bucket).await;

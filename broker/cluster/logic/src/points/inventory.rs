@@ -7,25 +7,25 @@ use std::fmt;
 use std::sync::Arc;
 
 use prost::Message;
-use vela_log::sorted::FileId;
+use vela_log::sorted::ShardFileId;
 
 use super::numbers;
 use crate::BrokerId;
-use crate::files::Needed;
-use crate::format::{Manifest, SegmentRef};
+use crate::files::NeededShardFiles;
+use crate::format::{SegmentRef, ShardManifest};
 
 /// The bucket folder that contains all inventories of needed files.
 pub(super) const INVENTORIES: &str = "inventories";
 
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
-pub(super) struct InventoryId {
+pub(super) struct FileInventoryId {
     pub(super) generation: u64,
     /// The metadata store revision at which the upload round was published.
     pub(super) revision: u64,
     pub(super) broker: BrokerId,
 }
 
-impl InventoryId {
+impl FileInventoryId {
     pub(super) fn parse(name: &str) -> Option<Self> {
         let [generation, revision, broker] = numbers(name)?;
         let id = Self {
@@ -37,7 +37,7 @@ impl InventoryId {
     }
 }
 
-impl fmt::Display for InventoryId {
+impl fmt::Display for FileInventoryId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (generation, revision, broker) = (self.generation, self.revision, self.broker);
         write!(f, "{INVENTORIES}/{generation:08}-{revision:012}-{broker}")
@@ -45,16 +45,16 @@ impl fmt::Display for InventoryId {
 }
 
 #[derive(Message)]
-pub(super) struct Inventory {
+pub(super) struct NeededFilesInventory {
     #[prost(message, repeated, tag = 1)]
-    shards: Vec<Stock>,
+    shards: Vec<ShardInventoryRecord>,
 }
 
-/// The serialized form of one shard's needed files ([`Needed`]).
+/// The serialized form of one shard's needed files ([`NeededShardFiles`]).
 #[derive(Message)]
-struct Stock {
+struct ShardInventoryRecord {
     #[prost(message, required, tag = 1)]
-    manifest: Manifest,
+    manifest: ShardManifest,
     #[prost(message, repeated, tag = 2)]
     segments: Vec<SegmentRef>,
     #[prost(btree_map = "uint64, uint64", tag = 3)]
@@ -63,9 +63,9 @@ struct Stock {
     jobs: Vec<u64>,
 }
 
-impl Inventory {
-    pub(super) fn of(shards: Vec<Needed>) -> Self {
-        let stock = |it: Needed| Stock {
+impl NeededFilesInventory {
+    pub(super) fn of(shards: Vec<NeededShardFiles>) -> Self {
+        let stock = |it: NeededShardFiles| ShardInventoryRecord {
             manifest: it.manifest,
             segments: it.segments.to_vec(),
             sizes: it
@@ -79,9 +79,9 @@ impl Inventory {
         Self { shards }
     }
 
-    pub(super) fn into_shards(self) -> impl Iterator<Item = Needed> {
-        let sized = |(file, bytes)| (FileId(file), bytes);
-        self.shards.into_iter().map(move |it| Needed {
+    pub(super) fn into_shards(self) -> impl Iterator<Item = NeededShardFiles> {
+        let sized = |(file, bytes)| (ShardFileId(file), bytes);
+        self.shards.into_iter().map(move |it| NeededShardFiles {
             manifest: it.manifest,
             segments: Arc::new(it.segments),
             sizes: Arc::new(it.sizes.into_iter().map(sized).collect()),

@@ -6,14 +6,14 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt, stream};
-use vela_object_store::{Bucket, Client, Error};
+use vela_object_store::{Bucket, BucketClient, ObjectStoreError};
 
-use super::{Point, delete, intact, list, losses};
+use super::{ClusterRestorePoint, delete, intact, list, losses};
 use crate::format::{
-    JOURNAL, JournalObject, JournalRecord, Kind, journal_name, parse_journal_name,
+    JOURNAL, JournalObject, JournalObjectKind, JournalRecord, journal_name, parse_journal_name,
 };
-use crate::host::Host;
-use crate::node::Node;
+use crate::host::ClusterNodeHost;
+use crate::node::ClusterNode;
 use crate::{BrokerId, reader};
 
 /// Upper bound on the size of a fence object, in bytes.
@@ -24,26 +24,26 @@ const LOOKS_MAX: usize = 16;
 const COPIES_MAX: usize = 64;
 
 /// The position of a journal object: the broker id and the object number.
-type Place = (BrokerId, u64);
+type JournalObjectPosition = (BrokerId, u64);
 
 /// The kind of store that one trim task handles. The tasks are separate so that an unavailable
 /// database does not delay trimming the buckets.
 #[derive(Clone, Copy, PartialEq)]
-pub(super) enum Stores {
+pub(super) enum JournalStoreKind {
     Buckets,
     /// The journals' fast stores. A running broker deletes its own rows, so only the rows of closed
     /// journals remain to be deleted.
     Detours,
 }
 
-pub(super) struct Journals<B> {
-    kind: Stores,
+pub(super) struct JournalTrimmer<B> {
+    kind: JournalStoreKind,
     /// The client and the trim progress of each store, keyed by URL.
-    stores: BTreeMap<String, (Client<B>, Progress)>,
+    stores: BTreeMap<String, (BucketClient<B>, JournalTrimProgress)>,
 }
 
-impl<B: Bucket> Journals<B> {
-    pub(super) fn new(kind: Stores) -> Self {
+impl<B: Bucket> JournalTrimmer<B> {
+    pub(super) fn new(kind: JournalStoreKind) -> Self {
         let stores = BTreeMap::new();
         Self { kind, stores }
     }
@@ -51,28 +51,28 @@ impl<B: Bucket> Journals<B> {
     /// Deletes the journal objects that `point` does not need. A store is listed only if `lists` is
     /// set or a journal has been opened or closed. A store that is no longer in use is trimmed one
     /// last time.
-    pub(super) async fn trim<H: Host<Bucket = B>>(
+    pub(super) async fn trim<H: ClusterNodeHost<Bucket = B>>(
         &mut self,
-        node: &Node<H>,
-        point: &Point,
+        node: &ClusterNode<H>,
+        point: &ClusterRestorePoint,
         lists: bool,
-    ) -> Result<(), Error> {
+    ) -> Result<(), ObjectStoreError> {
         let own = node.detour_url();
         let used: BTreeSet<&str> = match self.kind {
-            Stores::Buckets => ["", &*point.cluster.journal_url].into(),
+            JournalStoreKind::Buckets => ["", &*point.cluster.journal_url].into(),
             // Use only this broker's own fast store. In a cluster restored from a copy of the
             // bucket, the URLs in the journal records may belong to the original cluster.
-            Stores::Detours => own.as_deref().into_iter().collect(),
+            JournalStoreKind::Detours => own.as_deref().into_iter().collect(),
         };
         for &url in &used {
             if let Entry::Vacant(entry) = self.stores.entry(url.into()) {
-                entry.insert((node.open(url)?, Progress::default()));
+                entry.insert((node.open(url)?, JournalTrimProgress::default()));
             }
         }
         let mut outcome = Ok(());
         for (url, (store, progress)) in &mut self.stores {
             let is_here = |it: &JournalRecord| {
-                self.kind == Stores::Buckets && it.bucket_url(&point.cluster) == url
+                self.kind == JournalStoreKind::Buckets && it.bucket_url(&point.cluster) == url
             };
             let firsts = (point.journals.iter())
                 .map(|(id, it)| (*id, if is_here(it) { it.first } else { 0 }));
@@ -89,28 +89,29 @@ impl<B: Bucket> Journals<B> {
 
 /// Tracks how far the journals in one store have been trimmed.
 #[derive(Default)]
-struct Progress {
+struct JournalTrimProgress {
     /// The highest broker id of the last restore point, and the first needed object of each of its
     /// journals. All earlier objects are deleted.
     trimmed: (BrokerId, BTreeMap<BrokerId, u64>),
     /// The number of fences left in each closed journal. A different count reveals an object that a
     /// delayed request has added.
     cleared: BTreeMap<BrokerId, usize>,
-    fences: BTreeMap<Place, Bytes>,
+    fences: BTreeMap<JournalObjectPosition, Bytes>,
 }
 
-impl Progress {
-    async fn trim<H: Host>(
+impl JournalTrimProgress {
+    async fn trim<H: ClusterNodeHost>(
         &mut self,
-        node: &Node<H>,
-        store: &Client<H::Bucket>,
-        point: &Point,
+        node: &ClusterNode<H>,
+        store: &BucketClient<H::Bucket>,
+        point: &ClusterRestorePoint,
         firsts: BTreeMap<BrokerId, u64>,
         lists: bool,
-    ) -> Result<(), Error> {
+    ) -> Result<(), ObjectStoreError> {
         let (starts, before) = &self.trimmed;
         if lists || *starts != point.starts || !before.keys().eq(firsts.keys()) {
-            let is_early = |(id, number): &Place| firsts.get(id).is_some_and(|it| number < it);
+            let is_early =
+                |(id, number): &JournalObjectPosition| firsts.get(id).is_some_and(|it| number < it);
             let needless = |name: &str| {
                 parse_journal_name(name).filter(|it| is_early(it) || point.has_ended(it.0))
             };
@@ -131,7 +132,11 @@ impl Progress {
 
     /// Deletes all objects of closed journals except the fences. Fences are kept forever, because a
     /// suspended broker may resume at any time.
-    async fn clear(&mut self, bucket: &Client<impl Bucket>, ended: &[Place]) -> Result<(), Error> {
+    async fn clear(
+        &mut self,
+        bucket: &BucketClient<impl Bucket>,
+        ended: &[JournalObjectPosition],
+    ) -> Result<(), ObjectStoreError> {
         for (age, journal) in ended.chunk_by(|a, b| a.0 == b.0).rev().enumerate() {
             let (id, _) = journal.first().copied().unwrap_or_default();
             // If a closed journal has only one object left, that object is the fence.
@@ -162,12 +167,12 @@ impl Progress {
         Ok(())
     }
 
-    async fn restore_fences<H: Host>(
+    async fn restore_fences<H: ClusterNodeHost>(
         &self,
-        node: &Node<H>,
-        store: &Client<H::Bucket>,
-        ended: &[Place],
-    ) -> Result<(), Error> {
+        node: &ClusterNode<H>,
+        store: &BucketClient<H::Bucket>,
+        ended: &[JournalObjectPosition],
+    ) -> Result<(), ObjectStoreError> {
         let listed = BTreeSet::from_iter(ended.iter().map(|(id, _)| id));
         for (place, stored) in self
             .fences
@@ -184,9 +189,9 @@ impl Progress {
 /// For a long journal, deletes the objects that its last object records as committed. They need no
 /// inspection, because none can be a fence. Returns the remaining objects.
 async fn delete_committed<'a>(
-    store: &Client<impl Bucket>,
-    journal: &'a [Place],
-) -> Result<&'a [Place], Error> {
+    store: &BucketClient<impl Bucket>,
+    journal: &'a [JournalObjectPosition],
+) -> Result<&'a [JournalObjectPosition], ObjectStoreError> {
     let Some(&(id, last)) = journal.last().filter(|_| journal.len() > 2 * LOOKS_MAX) else {
         return Ok(journal);
     };
@@ -195,21 +200,21 @@ async fn delete_committed<'a>(
     delete(store, data.iter().map(name)).await.map(|_| rest)
 }
 
-fn name(&(broker, number): &Place) -> String {
+fn name(&(broker, number): &JournalObjectPosition) -> String {
     journal_name(broker, number)
 }
 
 /// Inspects a journal object, and returns its position together with its bytes if it is a fence.
 /// Returns `None` if the object is missing or may be a damaged fence.
 async fn look(
-    bucket: &Client<impl Bucket>,
-    place: Place,
-) -> Result<Option<(Place, Option<Bytes>)>, Error> {
+    bucket: &BucketClient<impl Bucket>,
+    place: JournalObjectPosition,
+) -> Result<Option<(JournalObjectPosition, Option<Bytes>)>, ObjectStoreError> {
     let name = name(&place);
     let get = async || {
         let stored = bucket.get(&name, Some(0..FENCE_BYTES)).await?;
         let is_fence = (stored.len() as u64) < FENCE_BYTES
-            && JournalObject::read(&name, &stored)?.kind() == Kind::Fence;
+            && JournalObject::read(&name, &stored)?.kind() == JournalObjectKind::Fence;
         Ok((place, is_fence.then(|| Bytes::copy_from_slice(&stored))))
     };
     intact(bucket.retry(get).await)

@@ -6,15 +6,15 @@ use std::pin::pin;
 use std::rc::Rc;
 
 use futures_util::future::{join4, select};
-use vela_object_store::{Bucket, Error, Status};
+use vela_object_store::{Bucket, BucketStatus, ObjectStoreError};
 
-use super::journals::{Journals, Stores};
-use super::losses::Losses;
+use super::journals::{JournalStoreKind, JournalTrimmer};
+use super::losses::LostObjectStatus;
 use super::sweep::sweep;
-use super::writer::{self, Writer};
-use crate::host::Host;
-use crate::node::{Node, note};
-use crate::replica::Replica;
+use super::writer::{self, RestorePointWriter};
+use crate::host::ClusterNodeHost;
+use crate::node::{ClusterNode, record_retry_outcome};
+use crate::replica::MetadataReplica;
 
 /// Minimum and maximum interval between cleanups (sweeps) of the bucket, in milliseconds.
 const SWEEP_MS_MIN: u64 = 1000;
@@ -26,14 +26,14 @@ const RETRY_MS: u64 = 2000;
 
 /// How often restore points are stored, and how long they are kept. All times are in milliseconds.
 #[derive(Clone, Copy, Debug)]
-pub struct Schedule {
+pub struct RestorePointSchedule {
     /// The interval between restore points while the cluster's state is changing.
     pub interval_ms: u64,
     /// How long restore points are kept, which is how far back a restore can go.
     pub retention_ms: u64,
 }
 
-impl Default for Schedule {
+impl Default for RestorePointSchedule {
     fn default() -> Self {
         Self {
             interval_ms: 10_000,
@@ -42,7 +42,7 @@ impl Default for Schedule {
     }
 }
 
-impl Schedule {
+impl RestorePointSchedule {
     /// Returns the milliseconds until the bucket is listed again. The delay is shorter if the last
     /// listing found a problem.
     pub(super) fn pause_ms(self, is_well: bool) -> u64 {
@@ -53,26 +53,32 @@ impl Schedule {
 
 /// A node's state for storing restore points and deleting expired data.
 #[derive(Default)]
-pub(crate) struct Keeper {
-    pub(crate) schedule: Cell<Schedule>,
-    pub(super) writer: Writer,
-    pub(super) losses: Losses,
-    failures: RefCell<Failures>,
+pub(crate) struct RestorePointManager {
+    pub(crate) schedule: Cell<RestorePointSchedule>,
+    pub(super) writer: RestorePointWriter,
+    pub(super) losses: LostObjectStatus,
+    failures: RefCell<CleanupTaskErrors>,
 }
 
 /// The last error of each deletion task.
 #[derive(Default)]
-pub(super) struct Failures {
+pub(super) struct CleanupTaskErrors {
     journals: Option<String>,
     sweep: Option<String>,
     pub(super) audit: Option<String>,
 }
 
-pub(super) fn report<H: Host>(node: &Node<H>, change: impl FnOnce(&mut Status)) {
+pub(super) fn report<H: ClusterNodeHost>(
+    node: &ClusterNode<H>,
+    change: impl FnOnce(&mut BucketStatus),
+) {
     node.bucket.0.change_status(change);
 }
 
-pub(super) fn report_failures<H: Host>(node: &Node<H>, change: impl FnOnce(&mut Failures)) {
+pub(super) fn report_failures<H: ClusterNodeHost>(
+    node: &ClusterNode<H>,
+    change: impl FnOnce(&mut CleanupTaskErrors),
+) {
     let mut all = node.points.failures.borrow_mut();
     change(&mut all);
     let first = [&all.journals, &all.sweep, &all.audit]
@@ -82,13 +88,13 @@ pub(super) fn report_failures<H: Host>(node: &Node<H>, change: impl FnOnce(&mut 
     report(node, |status| status.sweep_failure = first.cloned());
 }
 
-pub(super) fn failure<T>(outcome: &Result<T, Error>) -> Option<String> {
-    outcome.as_ref().err().map(Error::to_string)
+pub(super) fn failure<T>(outcome: &Result<T, ObjectStoreError>) -> Option<String> {
+    outcome.as_ref().err().map(ObjectStoreError::to_string)
 }
 
 /// Stores restore points and deletes expired data whenever this broker is the leader.
-pub(crate) async fn keep<H: Host>(node: Rc<Node<H>>) {
-    let leads = |it: &Replica| it.has_points() && it.leader() == Some(node.me.get());
+pub(crate) async fn keep<H: ClusterNodeHost>(node: Rc<ClusterNode<H>>) {
+    let leads = |it: &MetadataReplica| it.has_points() && it.leader() == Some(node.me.get());
     loop {
         report(&node, |it| (it.is_passive, it.failure) = (true, None));
         report_failures(&node, |it| (it.journals, it.sweep) = (None, None));
@@ -99,20 +105,20 @@ pub(crate) async fn keep<H: Host>(node: Rc<Node<H>>) {
         let trim = |stores| Box::pin(trim_journals(&node, stores));
         let work = join4(
             store_points(&node),
-            trim(Stores::Buckets),
-            trim(Stores::Detours),
+            trim(JournalStoreKind::Buckets),
+            trim(JournalStoreKind::Detours),
             sweeps(&node),
         );
         select(pin!(node.until(|it| !leads(it))), pin!(work)).await;
     }
 }
 
-async fn store_points<H: Host>(node: &Node<H>) {
+async fn store_points<H: ClusterNodeHost>(node: &ClusterNode<H>) {
     let (interval_ms, mut error) = (node.points.schedule.get().interval_ms, None);
     loop {
         let began = node.now();
         let outcome = writer::store(node).await;
-        note(&mut error, "store a restore point", failure(&outcome));
+        record_retry_outcome(&mut error, "store a restore point", failure(&outcome));
         // While the metadata store is unavailable, the state only appears unchanged, because upload
         // rounds cannot be published.
         let is_current = outcome.is_ok() && node.etcd_error().is_none();
@@ -131,8 +137,9 @@ async fn store_points<H: Host>(node: &Node<H>) {
 }
 
 /// Repeatedly deletes the journal objects that the second-newest restore point does not need.
-async fn trim_journals<H: Host>(node: &Node<H>, stores: Stores) {
-    let (schedule, mut journals, mut due) = (node.points.schedule.get(), Journals::new(stores), 0);
+async fn trim_journals<H: ClusterNodeHost>(node: &ClusterNode<H>, stores: JournalStoreKind) {
+    let (schedule, mut journals, mut due) =
+        (node.points.schedule.get(), JournalTrimmer::new(stores), 0);
     let mut error = None;
     let base = || node.points.writer.last_two().map(|[before, _]| before);
     loop {
@@ -143,11 +150,11 @@ async fn trim_journals<H: Host>(node: &Node<H>, stores: Stores) {
         let lists = node.now() >= due;
         let outcome = journals.trim(node, &written.point, lists).await;
         match stores {
-            Stores::Buckets => report_failures(node, |it| {
-                note(&mut it.journals, "trim the journals", failure(&outcome))
+            JournalStoreKind::Buckets => report_failures(node, |it| {
+                record_retry_outcome(&mut it.journals, "trim the journals", failure(&outcome))
             }),
             // Only log the error, because an unavailable database has its own alert.
-            Stores::Detours => note(
+            JournalStoreKind::Detours => record_retry_outcome(
                 &mut error,
                 "delete the rows of ended journals",
                 failure(&outcome),
@@ -156,13 +163,13 @@ async fn trim_journals<H: Host>(node: &Node<H>, stores: Stores) {
         if lists || outcome.is_err() {
             due = node.now() + schedule.pause_ms(outcome.is_ok());
         }
-        let has_next = |_: &Replica| base().is_some_and(|it| it.id != written.id);
+        let has_next = |_: &MetadataReplica| base().is_some_and(|it| it.id != written.id);
         node.until_within(due.saturating_sub(node.now()), has_next)
             .await;
     }
 }
 
-async fn sweeps<H: Host>(node: &Node<H>) {
+async fn sweeps<H: ClusterNodeHost>(node: &ClusterNode<H>) {
     let (schedule, mut is_well) = (node.points.schedule.get(), false);
     loop {
         node.sleep(schedule.pause_ms(is_well)).await;
@@ -170,7 +177,7 @@ async fn sweeps<H: Host>(node: &Node<H>) {
             let outcome = sweep(node, own.map(|it| it.id)).await;
             is_well = outcome == Ok(true);
             report_failures(node, |it| {
-                note(&mut it.sweep, "sweep the bucket", failure(&outcome))
+                record_retry_outcome(&mut it.sweep, "sweep the bucket", failure(&outcome))
             });
         }
     }

@@ -2,23 +2,27 @@
 
 use std::cell::RefCell;
 
-use vela_object_store::PointId;
+use vela_object_store::RestorePointId;
 
 use super::keeper::report;
-use crate::host::Host;
-use crate::node::Node;
+use crate::host::ClusterNodeHost;
+use crate::node::ClusterNode;
 
 /// The lost bucket objects that cannot be recreated from a copy.
 #[derive(Default)]
-pub(super) struct Losses {
+pub(super) struct LostObjectStatus {
     /// The first missing object of any shard of this broker.
     of_shards: RefCell<Option<String>>,
     /// The newest restore point that is known to lack an object, and the name of that object.
-    of_points: RefCell<Option<(PointId, String)>>,
+    of_points: RefCell<Option<(RestorePointId, String)>>,
 }
 
 /// Counts and logs objects that were just found to be lost.
-pub(super) fn found<H: Host>(node: &Node<H>, names: &[String], consequence: &str) {
+pub(super) fn found<H: ClusterNodeHost>(
+    node: &ClusterNode<H>,
+    names: &[String],
+    consequence: &str,
+) {
     if let Some(first) = names.first() {
         let objects = names.len() as u64;
         tracing::error!(objects, "the bucket has lost {first}: {consequence}");
@@ -26,14 +30,22 @@ pub(super) fn found<H: Host>(node: &Node<H>, names: &[String], consequence: &str
     }
 }
 
-impl Losses {
-    pub(super) fn set_of_shards<H: Host>(&self, node: &Node<H>, missing: &[&String]) {
+impl LostObjectStatus {
+    pub(super) fn set_of_shards<H: ClusterNodeHost>(
+        &self,
+        node: &ClusterNode<H>,
+        missing: &[&String],
+    ) {
         self.of_shards.replace(missing.first().copied().cloned());
         report(node, |status| status.missing_objects = missing.len() as u64);
         self.publish(node);
     }
 
-    pub(super) fn set_of_points<H: Host>(&self, node: &Node<H>, lack: Option<(PointId, String)>) {
+    pub(super) fn set_of_points<H: ClusterNodeHost>(
+        &self,
+        node: &ClusterNode<H>,
+        lack: Option<(RestorePointId, String)>,
+    ) {
         let before = self.of_points.replace(lack.clone()).map(|(_, name)| name);
         if let Some((id, name)) = lack.filter(|(_, name)| before.as_ref() != Some(name)) {
             found(node, &[name], &format!("{id} cannot be restored"));
@@ -41,7 +53,7 @@ impl Losses {
         self.publish(node);
     }
 
-    fn publish<H: Host>(&self, node: &Node<H>) {
+    fn publish<H: ClusterNodeHost>(&self, node: &ClusterNode<H>) {
         let loss = match (&*self.of_shards.borrow(), &*self.of_points.borrow()) {
             (Some(name), _) => Some(format!(
                 "the bucket has lost {name}. `vela check` shows what is affected, and `vela repair` gives up the lost data"

@@ -21,16 +21,16 @@ mod writer;
 
 use std::collections::BTreeSet;
 
-use vela_object_store::{Bucket, Client, Error};
+use vela_object_store::{Bucket, BucketClient, ObjectStoreError};
 
 pub(crate) use self::audit::audit;
-pub use self::hold::Hold;
-pub use self::keeper::Schedule;
-pub(crate) use self::keeper::{Keeper, keep};
+pub use self::hold::RestorePointHold;
+pub use self::keeper::RestorePointSchedule;
+pub(crate) use self::keeper::{RestorePointManager, keep};
 pub(crate) use self::parts::PARTS;
-pub use self::parts::{Key, Part};
+pub use self::parts::{MetadataRangeId, VersionedMetadataEntry};
 pub(crate) use self::point::refuse_older_etcd;
-pub use self::point::{COUNTER, Counter, Point, choose, newest_after};
+pub use self::point::{COUNTER, ClusterRestorePoint, RestorePointCounter, choose, newest_after};
 pub(crate) use self::writer::{store, store_first, store_last};
 
 /// Maximum number of objects per delete request.
@@ -45,10 +45,10 @@ fn numbers<const N: usize>(name: &str) -> Option<[u64; N]> {
 
 /// Lists a bucket folder, and returns the parsed form of each name that `parse` accepts.
 async fn list<T: Ord>(
-    bucket: &Client<impl Bucket>,
+    bucket: &BucketClient<impl Bucket>,
     folder: &str,
     parse: impl Fn(&str) -> Option<T>,
-) -> Result<BTreeSet<T>, Error> {
+) -> Result<BTreeSet<T>, ObjectStoreError> {
     let mut all = BTreeSet::new();
     let mut found = |name: &str| all.extend(parse(name));
     (bucket.retry(async || bucket.0.list(folder, &mut found).await)).await?;
@@ -57,9 +57,9 @@ async fn list<T: Ord>(
 
 /// Deletes objects in batches, and returns the number of deleted objects.
 pub(crate) async fn delete(
-    bucket: &Client<impl Bucket>,
+    bucket: &BucketClient<impl Bucket>,
     names: impl IntoIterator<Item = impl ToString>,
-) -> Result<u64, Error> {
+) -> Result<u64, ObjectStoreError> {
     let (mut names, mut count) = (names.into_iter().map(|it| it.to_string()).peekable(), 0);
     while names.peek().is_some() {
         let batch: Vec<_> = names.by_ref().take(DELETIONS_MAX).collect();
@@ -69,15 +69,15 @@ pub(crate) async fn delete(
     Ok(count)
 }
 
-async fn has(bucket: &Client<impl Bucket>, name: &str) -> Result<bool, Error> {
+async fn has(bucket: &BucketClient<impl Bucket>, name: &str) -> Result<bool, ObjectStoreError> {
     bucket.retry(async || bucket.0.has(name).await).await
 }
 
 /// Maps the error for a lost or damaged object to `Ok(None)`. Other errors are passed on, because
 /// they say nothing about the object.
-fn intact<T>(outcome: Result<T, Error>) -> Result<Option<T>, Error> {
+fn intact<T>(outcome: Result<T, ObjectStoreError>) -> Result<Option<T>, ObjectStoreError> {
     match outcome {
-        Err(Error::Absent(_) | Error::Damaged(_)) => Ok(None),
+        Err(ObjectStoreError::Absent(_) | ObjectStoreError::Damaged(_)) => Ok(None),
         outcome => outcome.map(Some),
     }
 }

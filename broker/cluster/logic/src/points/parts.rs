@@ -6,10 +6,10 @@ use std::ops::Bound::{Excluded, Included, Unbounded};
 use bytes::Bytes;
 use futures_util::future::try_join_all;
 use prost::Message;
-use vela_object_store::{Bucket, Client, Error};
+use vela_object_store::{Bucket, BucketClient, ObjectStoreError};
 
-use super::{Counter, intact, numbers};
-use crate::replica::{Replica, Stored};
+use super::{RestorePointCounter, intact, numbers};
+use crate::replica::{MetadataReplica, WithRevision};
 
 /// The bucket folder that contains the metadata parts of all restore points.
 pub(crate) const PARTS: &str = "metadata";
@@ -20,7 +20,7 @@ pub(super) const PARTS_AT_ONCE: usize = 8;
 
 /// A metadata key with its value and version, as stored in a restore point.
 #[derive(Clone, Eq, Message, PartialEq)]
-pub struct Key {
+pub struct VersionedMetadataEntry {
     /// The key, without its prefix in the metadata store.
     #[prost(string, tag = 1)]
     pub key: String,
@@ -32,8 +32,8 @@ pub struct Key {
     pub version: u64,
 }
 
-impl Key {
-    pub(super) fn of((key, (value, version)): (&String, &Stored<Bytes>)) -> Self {
+impl VersionedMetadataEntry {
+    pub(super) fn of((key, (value, version)): (&String, &WithRevision<Bytes>)) -> Self {
         Self {
             key: key.clone(),
             value: value.clone(),
@@ -43,66 +43,79 @@ impl Key {
 }
 
 #[derive(Message)]
-struct Content {
+struct MetadataRangeContent {
     #[prost(message, repeated, tag = 1)]
-    keys: Vec<Key>,
+    keys: Vec<VersionedMetadataEntry>,
 }
 
 /// Identifies a stored range of metadata keys.
 #[derive(Clone, Copy, Eq, Message, Ord, PartialEq, PartialOrd)]
-pub struct Part {
+pub struct MetadataRangeId {
     /// The first restore point that contained this part.
     #[prost(message, required, tag = 1)]
-    pub(super) point: Counter,
+    pub(super) point: RestorePointCounter,
     #[prost(uint64, tag = 2)]
     index: u64,
 }
 
-impl Part {
+impl MetadataRangeId {
     /// Returns the object names of the part's two copies.
     pub fn names(&self) -> [String; 2] {
-        let (Counter { generation, number }, index) = (self.point, self.index);
+        let (RestorePointCounter { generation, number }, index) = (self.point, self.index);
         [0, 1].map(|copy| format!("{PARTS}/{generation:08}-{number:010}-{index}.{copy}"))
     }
 
     pub(super) fn parse(name: &str) -> Option<Self> {
         let [generation, number, index, _] = numbers(name)?;
-        let point = Counter { generation, number };
+        let point = RestorePointCounter { generation, number };
         Some(Self { point, index }).filter(|part| part.names().iter().any(|it| it == name))
     }
 
     pub(crate) async fn put(
         self,
-        bucket: &Client<impl Bucket>,
-        keys: Vec<Key>,
-    ) -> Result<(), Error> {
-        let (content, names) = (Content { keys }, self.names());
+        bucket: &BucketClient<impl Bucket>,
+        keys: Vec<VersionedMetadataEntry>,
+    ) -> Result<(), ObjectStoreError> {
+        let (content, names) = (MetadataRangeContent { keys }, self.names());
         let puts = names
             .iter()
             .map(|it| bucket.put_sealed(it, &content, false));
         try_join_all(puts).await.map(drop)
     }
 
-    pub(crate) async fn load(self, bucket: &Client<impl Bucket>) -> Result<Vec<Key>, Error> {
+    pub(crate) async fn load(
+        self,
+        bucket: &BucketClient<impl Bucket>,
+    ) -> Result<Vec<VersionedMetadataEntry>, ObjectStoreError> {
         let [first, second] = self.names();
-        match intact(bucket.get_sealed::<Content>(&first).await)? {
+        match intact(bucket.get_sealed::<MetadataRangeContent>(&first).await)? {
             Some(content) => Ok(content.keys),
-            None => Ok(bucket.get_sealed::<Content>(&second).await?.keys),
+            None => Ok(bucket
+                .get_sealed::<MetadataRangeContent>(&second)
+                .await?
+                .keys),
         }
     }
 }
 
 /// Splits keys into new parts of about equal size, numbered from `first`.
-pub(super) fn divide(point: Counter, first: u64, keys: Vec<Key>) -> Vec<(Part, Vec<Key>)> {
-    let total: usize = keys.iter().map(Key::encoded_len).sum();
+pub(super) fn divide(
+    point: RestorePointCounter,
+    first: u64,
+    keys: Vec<VersionedMetadataEntry>,
+) -> Vec<(MetadataRangeId, Vec<VersionedMetadataEntry>)> {
+    let total: usize = keys.iter().map(VersionedMetadataEntry::encoded_len).sum();
     let most = total.div_ceil(total.div_ceil(PART_BYTES).max(1));
-    let (mut parts, mut bytes) = (Vec::<(Part, Vec<Key>)>::new(), 0);
+    let (mut parts, mut bytes) = (
+        Vec::<(MetadataRangeId, Vec<VersionedMetadataEntry>)>::new(),
+        0,
+    );
     for key in keys {
         let (index, len) = (first + parts.len() as u64, key.encoded_len());
         match parts.last_mut().filter(|_| bytes < most) {
             Some((_, open)) => open.push(key),
             None => {
-                parts.push((Part { point, index }, vec![key]));
+                parts.push((MetadataRangeId { point, index }, vec![key]));
                 bytes = 0;
             }
         }
@@ -112,32 +125,32 @@ pub(super) fn divide(point: Counter, first: u64, keys: Vec<Key>) -> Vec<(Part, V
 }
 
 #[derive(Clone)]
-struct Range {
+struct MetadataKeyRange {
     first: String,
     keys: usize,
-    part: Part,
+    part: MetadataRangeId,
 }
 
 /// The partitioning of a restore point's metadata into key ranges.
-pub(super) struct Ranges {
+pub(super) struct MetadataKeyRanges {
     revision: u64,
-    all: Vec<Range>,
+    all: Vec<MetadataKeyRange>,
 }
 
-impl Ranges {
+impl MetadataKeyRanges {
     /// Computes the key ranges for a restore point of `replica`. Also returns the parts that must
     /// be stored because they changed since `known`.
     pub(super) fn of(
-        replica: &Replica,
-        point: Counter,
+        replica: &MetadataReplica,
+        point: RestorePointCounter,
         known: Option<&Self>,
-    ) -> (Self, Vec<(Part, Vec<Key>)>) {
+    ) -> (Self, Vec<(MetadataRangeId, Vec<VersionedMetadataEntry>)>) {
         let (revision, old) = known.map_or((0, &[][..]), |it| (it.revision, &it.all));
         let (mut all, mut new, mut changed) = (Vec::new(), Vec::new(), Vec::new());
-        let mut flush = |all: &mut Vec<Range>, changed: Vec<Key>| {
+        let mut flush = |all: &mut Vec<MetadataKeyRange>, changed: Vec<VersionedMetadataEntry>| {
             for (part, keys) in divide(point, new.len() as u64, changed) {
                 let first = keys.first().map(|it| it.key.clone()).unwrap_or_default();
-                all.push(Range {
+                all.push(MetadataKeyRange {
                     first,
                     keys: keys.len(),
                     part,
@@ -146,7 +159,7 @@ impl Ranges {
             }
         };
         if old.is_empty() {
-            changed.extend(replica.metadata.iter().map(Key::of));
+            changed.extend(replica.metadata.iter().map(VersionedMetadataEntry::of));
         }
         for (index, range) in old.iter().enumerate() {
             let start = if index == 0 { "" } else { &range.first };
@@ -159,13 +172,18 @@ impl Ranges {
             // A range that has shrunk is merged with the next range, so that the number of ranges
             // stays proportional to the total size.
             let is_small = || {
-                (1..PART_BYTES / 4).contains(&changed.iter().map(Key::encoded_len).sum::<usize>())
+                (1..PART_BYTES / 4).contains(
+                    &changed
+                        .iter()
+                        .map(VersionedMetadataEntry::encoded_len)
+                        .sum::<usize>(),
+                )
             };
             if is_same && !is_small() {
                 flush(&mut all, std::mem::take(&mut changed));
                 all.push(range.clone());
             } else {
-                changed.extend(keys.map(Key::of));
+                changed.extend(keys.map(VersionedMetadataEntry::of));
             }
         }
         flush(&mut all, changed);
@@ -173,7 +191,7 @@ impl Ranges {
         (Self { revision, all }, new)
     }
 
-    pub(super) fn parts(&self) -> Vec<Part> {
+    pub(super) fn parts(&self) -> Vec<MetadataRangeId> {
         self.all.iter().map(|it| it.part).collect()
     }
 }

@@ -5,24 +5,24 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use prost::Message;
-use vela_object_store::{Bucket, Client, Error, PointId};
+use vela_object_store::{Bucket, BucketClient, ObjectStoreError, RestorePointId};
 
-use super::parts::{self, Key, PARTS_AT_ONCE, Part};
+use super::parts::{self, MetadataRangeId, PARTS_AT_ONCE, VersionedMetadataEntry};
 use crate::BrokerId;
 use crate::format::{CLUSTER, ClusterRecord, JournalRecord, ShardRecord};
 use crate::join::etcd_error;
-use crate::replica::{Replica, record};
-use crate::rollback::too_old;
-use crate::store::{Check, CoordinationStore, Op};
+use crate::replica::{MetadataReplica, record};
+use crate::rollback::stale_store_message;
+use crate::store::{CoordinationStore, MetadataTxnCheck, MetadataTxnOp};
 
-/// The metadata store key of the restore point [`Counter`].
+/// The metadata store key of the restore point [`RestorePointCounter`].
 pub const COUNTER: &str = "points";
 
 /// The last number assigned to a restore point. A writer copies the keys, increments the counter by
 /// compare-and-set, and then stores the point. Each point therefore includes all changes of earlier
 /// points, and so does any metadata store whose counter has reached that number.
 #[derive(Clone, Copy, Eq, Message, Ord, PartialEq, PartialOrd)]
-pub struct Counter {
+pub struct RestorePointCounter {
     /// The restore generation, which increases with each restore.
     #[prost(uint64, tag = 1)]
     pub generation: u64,
@@ -31,33 +31,33 @@ pub struct Counter {
     pub number: u64,
 }
 
-impl From<PointId> for Counter {
-    fn from(id: PointId) -> Self {
+impl From<RestorePointId> for RestorePointCounter {
+    fn from(id: RestorePointId) -> Self {
         let (generation, number) = (id.generation, id.number);
         Self { generation, number }
     }
 }
 
-impl Counter {
+impl RestorePointCounter {
     /// Reads the counter from the metadata store. Returns zero if the key does not exist.
     ///
     /// # Errors
     /// Returns the error of a failed request.
-    pub async fn read(etcd: &impl CoordinationStore) -> Result<Self, Error> {
+    pub async fn read(etcd: &impl CoordinationStore) -> Result<Self, ObjectStoreError> {
         let (entries, _) = etcd.read(COUNTER).await.map_err(etcd_error)?;
         let entry = entries.iter().find(|it| it.key == COUNTER);
         Ok(entry.and_then(record).unwrap_or_default())
     }
 
     /// Returns the operation that writes this counter to the metadata store.
-    pub fn put(self) -> Op {
-        Op::Put(COUNTER.into(), self.encode_to_vec().into(), None)
+    pub fn put(self) -> MetadataTxnOp {
+        MetadataTxnOp::Put(COUNTER.into(), self.encode_to_vec().into(), None)
     }
 
     /// Returns the id of the restore point with this number and the time `wall_ms`, in milliseconds
     /// since the Unix epoch.
-    pub fn at(self, wall_ms: u64) -> PointId {
-        PointId {
+    pub fn at(self, wall_ms: u64) -> RestorePointId {
+        RestorePointId {
             generation: self.generation,
             number: self.number,
             wall_ms,
@@ -73,7 +73,7 @@ impl Counter {
 /// A restore point: a snapshot of the metadata store at one revision. It can be restored without
 /// any journal, but then lacks the blocks since each broker's last upload round.
 #[derive(Clone, Eq, Message, PartialEq)]
-pub struct Point {
+pub struct ClusterRestorePoint {
     /// The cluster's record, without the secret.
     #[prost(message, required, tag = 1)]
     pub cluster: ClusterRecord,
@@ -92,25 +92,25 @@ pub struct Point {
     pub journals: BTreeMap<BrokerId, JournalRecord>,
     /// The stored parts of the metadata, in key order.
     #[prost(message, repeated, tag = 6)]
-    pub parts: Vec<Part>,
+    pub parts: Vec<MetadataRangeId>,
 }
 
-async fn read_replica(etcd: &impl CoordinationStore) -> Result<Replica, Error> {
+async fn read_replica(etcd: &impl CoordinationStore) -> Result<MetadataReplica, ObjectStoreError> {
     let (entries, revision) = etcd.read("").await.map_err(etcd_error)?;
     let cluster = entries.iter().find(|it| it.key == CLUSTER);
     let unknown =
         "the metadata store does not know this cluster: check metadataStoreUrl and clusterName";
     let cluster: ClusterRecord =
-        (cluster.and_then(record)).ok_or_else(|| Error::Refused(unknown.into()))?;
-    let mut replica = Replica::new(cluster.shards);
+        (cluster.and_then(record)).ok_or_else(|| ObjectStoreError::Refused(unknown.into()))?;
+    let mut replica = MetadataReplica::new(cluster.shards);
     entries.iter().for_each(|entry| replica.apply(entry));
     replica.revision = revision;
     Ok(replica)
 }
 
-impl Point {
+impl ClusterRestorePoint {
     /// Creates a restore point from a replica, without the metadata parts.
-    pub(super) fn of(replica: &Replica) -> Result<Self, Error> {
+    pub(super) fn of(replica: &MetadataReplica) -> Result<Self, ObjectStoreError> {
         let journals = replica.journals.iter();
         let journals = BTreeMap::from_iter(journals.map(|(id, (it, _))| (*id, it.clone())));
         let shard = |number| match replica.shard(number) {
@@ -118,7 +118,7 @@ impl Point {
                 manifest: record.newest(journals.get(&record.owner)).clone(),
                 ..record.clone()
             }),
-            None => Err(Error::Refused(format!(
+            None => Err(ObjectStoreError::Refused(format!(
                 "the record of shard {number} in the metadata store is damaged: run `vela repair`"
             ))),
         };
@@ -159,9 +159,15 @@ impl Point {
     /// # Errors
     /// Returns `Refused` if the store has no cluster or a shard record is damaged, or the error of
     /// a failed request.
-    pub async fn read(etcd: &impl CoordinationStore) -> Result<(Self, Vec<Key>), Error> {
+    pub async fn read(
+        etcd: &impl CoordinationStore,
+    ) -> Result<(Self, Vec<VersionedMetadataEntry>), ObjectStoreError> {
         let replica = read_replica(etcd).await?;
-        let metadata = replica.metadata.iter().map(Key::of).collect();
+        let metadata = replica
+            .metadata
+            .iter()
+            .map(VersionedMetadataEntry::of)
+            .collect();
         Ok((Self::of(&replica)?, metadata))
     }
 
@@ -174,8 +180,8 @@ impl Point {
     /// metadata store is older than the bucket.
     pub async fn store_now(
         etcd: &impl CoordinationStore,
-        bucket: &Client<impl Bucket>,
-    ) -> Result<Option<PointId>, Error> {
+        bucket: &BucketClient<impl Bucket>,
+    ) -> Result<Option<RestorePointId>, ObjectStoreError> {
         // The loop repeats only if the leader has stored a restore point concurrently.
         loop {
             refuse_older_etcd(etcd, bucket).await?;
@@ -185,10 +191,14 @@ impl Point {
             }
             let (point, (counter, revision)) = (Self::of(&replica)?, replica.counter);
             let id = counter.next().at(bucket.0.wall_ms());
-            let unchanged = Check::Revision(COUNTER.into(), revision);
+            let unchanged = MetadataTxnCheck::Revision(COUNTER.into(), revision);
             let outcome = etcd.commit(&[unchanged], &[counter.next().put()]).await;
             if outcome.map_err(etcd_error)?.is_some() {
-                let metadata = replica.metadata.iter().map(Key::of).collect();
+                let metadata = replica
+                    .metadata
+                    .iter()
+                    .map(VersionedMetadataEntry::of)
+                    .collect();
                 return point.store(bucket, id, metadata).await.map(|()| Some(id));
             }
         }
@@ -200,10 +210,10 @@ impl Point {
     /// Returns the error of a failed bucket request.
     pub async fn store(
         mut self,
-        bucket: &Client<impl Bucket>,
-        id: PointId,
-        metadata: Vec<Key>,
-    ) -> Result<(), Error> {
+        bucket: &BucketClient<impl Bucket>,
+        id: RestorePointId,
+        metadata: Vec<VersionedMetadataEntry>,
+    ) -> Result<(), ObjectStoreError> {
         let new = parts::divide(id.into(), 0, metadata);
         self.cluster.secret.clear();
         self.parts = new.iter().map(|(part, _)| *part).collect();
@@ -213,10 +223,10 @@ impl Point {
     /// Stores the `new` metadata parts, and then the restore point itself.
     pub(super) async fn put(
         &self,
-        bucket: &Client<impl Bucket>,
-        id: PointId,
-        new: Vec<(Part, Vec<Key>)>,
-    ) -> Result<(), Error> {
+        bucket: &BucketClient<impl Bucket>,
+        id: RestorePointId,
+        new: Vec<(MetadataRangeId, Vec<VersionedMetadataEntry>)>,
+    ) -> Result<(), ObjectStoreError> {
         let puts = stream::iter(new).map(|(part, keys)| part.put(bucket, keys));
         puts.buffered(PARTS_AT_ONCE).try_collect::<()>().await?;
         bucket.put_sealed(&id.to_string(), self, false).await
@@ -227,7 +237,10 @@ impl Point {
     /// # Errors
     /// Returns `Refused` if this build does not support the point's format, or the error of a
     /// failed bucket request.
-    pub async fn load(bucket: &Client<impl Bucket>, id: PointId) -> Result<Self, Error> {
+    pub async fn load(
+        bucket: &BucketClient<impl Bucket>,
+        id: RestorePointId,
+    ) -> Result<Self, ObjectStoreError> {
         let point: Self = bucket.get_sealed(&id.to_string()).await?;
         point.cluster.check_known().map(|()| point)
     }
@@ -237,7 +250,10 @@ impl Point {
     /// # Errors
     /// Returns the error of a failed bucket request. Returns `Absent` or `Damaged` only if both
     /// copies of a part are unusable.
-    pub async fn metadata(&self, bucket: &Client<impl Bucket>) -> Result<Vec<Key>, Error> {
+    pub async fn metadata(
+        &self,
+        bucket: &BucketClient<impl Bucket>,
+    ) -> Result<Vec<VersionedMetadataEntry>, ObjectStoreError> {
         let parts = stream::iter(&self.parts).map(|part| part.load(bucket));
         parts.buffered(PARTS_AT_ONCE).try_concat().await
     }
@@ -245,7 +261,7 @@ impl Point {
 
 /// Returns whether a restore point can be stored, which requires that the files of all manifests in
 /// the metadata store are kept. In format 1, shard owners delete those files.
-pub(super) fn is_possible(replica: &Replica) -> bool {
+pub(super) fn is_possible(replica: &MetadataReplica) -> bool {
     replica.has_points()
         && replica
             .journals
@@ -257,11 +273,14 @@ pub(super) fn is_possible(replica: &Replica) -> bool {
 ///
 /// # Errors
 /// Returns `Refused` if there is no such point, or the error of a failed bucket request.
-pub async fn choose(bucket: &Client<impl Bucket>, at: Option<u64>) -> Result<PointId, Error> {
+pub async fn choose(
+    bucket: &BucketClient<impl Bucket>,
+    at: Option<u64>,
+) -> Result<RestorePointId, ObjectStoreError> {
     let none = "the cluster has no restore point: it stores them once all its brokers are upgraded";
     match bucket.points().await?.as_slice() {
-        [] => Err(Error::Refused(none.into())),
-        points => PointId::choose(points, at),
+        [] => Err(ObjectStoreError::Refused(none.into())),
+        points => RestorePointId::choose(points, at),
     }
 }
 
@@ -270,27 +289,27 @@ pub async fn choose(bucket: &Client<impl Bucket>, at: Option<u64>) -> Result<Poi
 /// # Errors
 /// Returns the error of a failed bucket request.
 pub async fn newest_after(
-    bucket: &Client<impl Bucket>,
-    counter: Counter,
-) -> Result<Option<PointId>, Error> {
+    bucket: &BucketClient<impl Bucket>,
+    counter: RestorePointCounter,
+) -> Result<Option<RestorePointId>, ObjectStoreError> {
     let points = bucket.points_after(counter.at(0)).await?;
-    Ok((points.last().copied()).filter(|id| Counter::from(*id) > counter))
+    Ok((points.last().copied()).filter(|id| RestorePointCounter::from(*id) > counter))
 }
 
 /// Fails with `Refused` if the bucket has a restore point beyond the metadata store's counter,
 /// which means that the store was rolled back.
 pub(crate) async fn refuse_older_etcd(
     etcd: &impl CoordinationStore,
-    bucket: &Client<impl Bucket>,
-) -> Result<(), Error> {
-    match newest_after(bucket, Counter::read(etcd).await?).await? {
-        Some(id) if Counter::read(etcd).await? < id.into() => {
-            Err(Error::Refused(unknown_point(id)))
+    bucket: &BucketClient<impl Bucket>,
+) -> Result<(), ObjectStoreError> {
+    match newest_after(bucket, RestorePointCounter::read(etcd).await?).await? {
+        Some(id) if RestorePointCounter::read(etcd).await? < id.into() => {
+            Err(ObjectStoreError::Refused(unknown_point(id)))
         }
         _ => Ok(()),
     }
 }
 
-pub(super) fn unknown_point(id: PointId) -> String {
-    too_old(&format!("it does not know the restore point {id}"))
+pub(super) fn unknown_point(id: RestorePointId) -> String {
+    stale_store_message(&format!("it does not know the restore point {id}"))
 }

@@ -8,17 +8,20 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use vela_object_store::{Bucket, Client, Error, PointId};
+use vela_object_store::{Bucket, BucketClient, ObjectStoreError, RestorePointId};
 
-use super::inventory::{INVENTORIES, Inventory, InventoryId};
+use super::inventory::{FileInventoryId, INVENTORIES, NeededFilesInventory};
 use super::keeper::report;
 use super::parts::PARTS;
-use super::{Counter, Part, Point, delete, has, hold, intact, list, losses};
-use crate::files::{Files, Needed, may_delete};
+use super::{
+    ClusterRestorePoint, MetadataRangeId, RestorePointCounter, delete, has, hold, intact, list,
+    losses,
+};
+use crate::files::{BucketShardFiles, NeededShardFiles, may_delete};
 use crate::format::{CLUSTER, SHARDS, ShardRecord};
-use crate::host::Host;
-use crate::join::{etcd_error, restore_mark};
-use crate::node::Node;
+use crate::host::ClusterNodeHost;
+use crate::join::{etcd_error, restore_cluster_marker};
+use crate::node::ClusterNode;
 use crate::replica::record;
 use crate::store::CoordinationStore;
 
@@ -31,16 +34,20 @@ const AHEAD_MS: u64 = 86_400_000;
 
 /// Runs one cleanup as the leader, whose last two restore points are `own`. Returns false if the
 /// cleanup was postponed.
-pub(super) async fn sweep<H: Host>(node: &Node<H>, own: [PointId; 2]) -> Result<bool, Error> {
+pub(super) async fn sweep<H: ClusterNodeHost>(
+    node: &ClusterNode<H>,
+    own: [RestorePointId; 2],
+) -> Result<bool, ObjectStoreError> {
     // Postpone, and retry soon, while a command holds all restore points. Such a command may run on
     // the same schedule as the sweeps.
     let held = (node.writes).run(async |files| hold::oldest(files.bucket()).await);
-    if held.await? == Some(Counter::default()) {
+    if held.await? == Some(RestorePointCounter::default()) {
         return Ok(false);
     }
     let retention_ms = node.points.schedule.get().retention_ms;
-    let begin =
-        (node.writes).run(async move |files| Sweep::begin(files.bucket(), own, retention_ms).await);
+    let begin = (node.writes).run(async move |files| {
+        RestorePointCleanup::begin(files.bucket(), own, retention_ms).await
+    });
     let mut sweep = match begin.await? {
         Ok(sweep) => sweep,
         Err(lost) => {
@@ -55,16 +62,16 @@ pub(super) async fn sweep<H: Host>(node: &Node<H>, own: [PointId; 2]) -> Result<
     let records = entries.iter().filter_map(record::<ShardRecord>);
     let repaired = BTreeMap::from_iter(records.map(|it| (it.manifest.shard, it.repaired)));
     let cluster = node.replica.borrow().cluster.0.clone();
-    if restore_mark(&node.bucket, &cluster).await? {
+    if restore_cluster_marker(&node.bucket, &cluster).await? {
         sweep.restored.push(CLUSTER.into());
     }
     let finish = node.writes.run(async move |files| {
-        if restore_mark(files.bucket(), &cluster).await? {
+        if restore_cluster_marker(files.bucket(), &cluster).await? {
             sweep.restored.push(CLUSTER.into());
         }
         sweep.metadata(files.bucket()).await?;
         sweep.shards(&files, &repaired).await?;
-        Ok::<_, Error>(sweep)
+        Ok::<_, ObjectStoreError>(sweep)
     });
     let sweep = finish.await?;
     report(node, |status| status.swept_objects += sweep.deleted);
@@ -79,41 +86,47 @@ pub(super) async fn sweep<H: Host>(node: &Node<H>, own: [PointId; 2]) -> Result<
 /// Returns the restore points that are not needed for a retention from `since_ms` to `now_ms`. A
 /// point dated far in the future expires based on the times of its successors. Otherwise it would
 /// block all deletion until its date.
-fn expired(points: &[PointId], since_ms: u64, now_ms: u64) -> impl Iterator<Item = &PointId> {
+fn expired(
+    points: &[RestorePointId],
+    since_ms: u64,
+    now_ms: u64,
+) -> impl Iterator<Item = &RestorePointId> {
     let mut dated = points.to_vec();
     dated.retain(|it| it.wall_ms <= now_ms + AHEAD_MS);
-    let oldest = dated.get(PointId::expired(&dated, since_ms)).copied();
+    let oldest = dated
+        .get(RestorePointId::expired(&dated, since_ms))
+        .copied();
     let oldest = oldest.filter(|it| it.wall_ms <= since_ms);
     points.iter().take_while(move |it| Some(**it) < oldest)
 }
 
 #[derive(Default)]
-struct Sweep {
+struct RestorePointCleanup {
     generation: u64,
     /// The oldest restore point, if the objects that it does not need may be deleted.
-    floor: Option<(PointId, Point)>,
+    floor: Option<(RestorePointId, ClusterRestorePoint)>,
     /// The restore points to check for lost objects, newest first.
-    samples: Vec<(PointId, Point)>,
+    samples: Vec<(RestorePointId, ClusterRestorePoint)>,
     deleted: u64,
     /// The names of lost objects that this sweep has stored again.
     restored: Vec<String>,
     /// The newest sampled restore point that lacks an object, and the name of that object.
-    lack: Option<(PointId, String)>,
+    lack: Option<(RestorePointId, String)>,
     /// Whether the newest restore point has lost both copies of a metadata part.
     lacks_metadata: bool,
 }
 
-impl Sweep {
+impl RestorePointCleanup {
     /// Starts a sweep by deleting the expired restore points. If one of the two newest points is
     /// lost or damaged, returns `Err` with its id instead.
     async fn begin(
-        bucket: &Client<impl Bucket>,
-        [before, last]: [PointId; 2],
+        bucket: &BucketClient<impl Bucket>,
+        [before, last]: [RestorePointId; 2],
         retention_ms: u64,
-    ) -> Result<Result<Self, PointId>, Error> {
+    ) -> Result<Result<Self, RestorePointId>, ObjectStoreError> {
         let newest = [before, last].into_iter();
         for id in newest.filter(|it| it.number + 1 >= last.number) {
-            let is_lost = intact(Point::load(bucket, id).await)?.is_none();
+            let is_lost = intact(ClusterRestorePoint::load(bucket, id).await)?.is_none();
             if is_lost && bucket.points_after(last).await?.is_empty() {
                 return Ok(Err(id));
             }
@@ -121,7 +134,7 @@ impl Sweep {
         let (generation, mut points) = (last.generation, bucket.points().await?);
         if points.last().is_some_and(|it| it.generation > generation) {
             let text = "the cluster was restored into another metadata store: stop this broker";
-            return Err(Error::Refused(text.into()));
+            return Err(ObjectStoreError::Refused(text.into()));
         }
         let now_ms = bucket.0.wall_ms();
         let since_ms = now_ms.saturating_sub(retention_ms);
@@ -135,8 +148,8 @@ impl Sweep {
             points = bucket.points().await?;
         }
         let held = hold::oldest(bucket).await?;
-        let is_floor = |id: &&PointId| {
-            id.wall_ms <= since_ms && held.is_none_or(|it| it >= Counter::from(**id))
+        let is_floor = |id: &&RestorePointId| {
+            id.wall_ms <= since_ms && held.is_none_or(|it| it >= RestorePointCounter::from(**id))
         };
         let mut sweep = Self {
             generation,
@@ -144,11 +157,11 @@ impl Sweep {
         };
         // A damaged oldest point only delays deletion until that point expires.
         if let Some(&id) = points.first().filter(is_floor) {
-            sweep.floor = intact(Point::load(bucket, id).await)?.map(|it| (id, it));
+            sweep.floor = intact(ClusterRestorePoint::load(bucket, id).await)?.map(|it| (id, it));
         }
         let step = points.len().div_ceil(SAMPLES_MAX).max(1);
         for &id in points.iter().rev().step_by(step) {
-            match intact(Point::load(bucket, id).await)? {
+            match intact(ClusterRestorePoint::load(bucket, id).await)? {
                 Some(point) => sweep.samples.push((id, point)),
                 None => sweep.lack = sweep.lack.max(Some((id, id.to_string()))),
             }
@@ -158,11 +171,15 @@ impl Sweep {
 
     /// Deletes the metadata parts that only expired restore points used, and restores a lost copy
     /// of a part from the other copy.
-    async fn metadata(&mut self, bucket: &Client<impl Bucket>) -> Result<(), Error> {
-        let parse = |name: &str| Some((Part::parse(name)?, name.to_owned()));
+    async fn metadata(
+        &mut self,
+        bucket: &BucketClient<impl Bucket>,
+    ) -> Result<(), ObjectStoreError> {
+        let parse = |name: &str| Some((MetadataRangeId::parse(name)?, name.to_owned()));
         let listed = list(bucket, PARTS, parse).await?;
         if let Some((id, point)) = &self.floor {
-            let is_past = |part: &Part| part.point < (*id).into() && !point.parts.contains(part);
+            let is_past =
+                |part: &MetadataRangeId| part.point < (*id).into() && !point.parts.contains(part);
             let past = listed.iter().filter(|(part, _)| is_past(part));
             self.deleted += delete(bucket, past.map(|(_, name)| name)).await?;
         }
@@ -190,21 +207,24 @@ impl Sweep {
     /// readable record to the epoch of its last repair.
     async fn shards<B: Bucket + 'static>(
         &mut self,
-        files: &Files<B>,
+        files: &BucketShardFiles<B>,
         repaired: &BTreeMap<u32, u64>,
-    ) -> Result<(), Error> {
+    ) -> Result<(), ObjectStoreError> {
         let (bucket, generation) = (files.bucket(), self.generation);
         let floor = self
             .floor
             .take()
             .filter(|(id, _)| id.generation == generation);
         let floor = floor.map(|(_, point)| point).unwrap_or_default();
-        let mut due = list(bucket, INVENTORIES, InventoryId::parse).await?;
+        let mut due = list(bucket, INVENTORIES, FileInventoryId::parse).await?;
         due.retain(|it| (it.generation, it.revision) <= (generation, floor.revision));
-        let mut newest = BTreeMap::<u32, Needed>::new();
+        let mut newest = BTreeMap::<u32, NeededShardFiles>::new();
         for id in due.iter().filter(|it| it.generation == generation) {
             let inventory = intact(bucket.get_sealed(&id.to_string()).await)?;
-            for needed in inventory.into_iter().flat_map(Inventory::into_shards) {
+            for needed in inventory
+                .into_iter()
+                .flat_map(NeededFilesInventory::into_shards)
+            {
                 let (shard, epoch) = (needed.manifest.shard, needed.manifest.epoch);
                 if newest
                     .get(&shard)
@@ -260,12 +280,12 @@ impl Sweep {
 
 #[cfg(test)]
 mod tests {
-    use super::{AHEAD_MS, PointId, expired};
+    use super::{AHEAD_MS, RestorePointId, expired};
 
     #[test]
     fn a_point_that_is_dated_far_ahead_expires_with_those_after_it() {
         let count = |times: &[u64]| {
-            let point = |(number, &wall_ms): (u64, &u64)| PointId {
+            let point = |(number, &wall_ms): (u64, &u64)| RestorePointId {
                 generation: 0,
                 number,
                 wall_ms,

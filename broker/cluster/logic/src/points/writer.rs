@@ -3,41 +3,41 @@
 use std::cell::RefCell;
 use std::rc::Rc;
 
-use vela_object_store::{Clock, Error, PointId};
+use vela_object_store::{Clock, ObjectStoreError, RestorePointId};
 
-use super::parts::Ranges;
+use super::parts::MetadataKeyRanges;
 use super::point::{is_possible, unknown_point};
-use super::{COUNTER, Counter, Point, newest_after};
-use crate::host::Host;
+use super::{COUNTER, ClusterRestorePoint, RestorePointCounter, newest_after};
+use crate::host::ClusterNodeHost;
 use crate::join::etcd_error;
-use crate::node::{End, Node, RETRY_MS, note};
-use crate::store::{Check, CoordinationStore};
-use crate::tasks::Limit;
+use crate::node::{ClusterNode, NodeExitReason, RETRY_MS, record_retry_outcome};
+use crate::store::{CoordinationStore, MetadataTxnCheck};
+use crate::tasks::LocalSemaphore;
 
 /// A starting broker first looks for a restore point among this many recent numbers, before it
 /// lists all points.
 const RECENT: u64 = 16;
 
 /// A restore point that this node has stored.
-pub(super) struct Written {
-    pub(super) id: PointId,
-    pub(super) point: Point,
-    ranges: Ranges,
+pub(super) struct WrittenRestorePoint {
+    pub(super) id: RestorePointId,
+    pub(super) point: ClusterRestorePoint,
+    ranges: MetadataKeyRanges,
     /// Whether the previous restore point has the same state.
     is_repeat: bool,
 }
 
 #[derive(Default)]
-pub(super) struct Writer {
+pub(super) struct RestorePointWriter {
     /// The last two restore points that this node stored, oldest first.
-    last_two: RefCell<[Option<Rc<Written>>; 2]>,
-    turn: Limit,
+    last_two: RefCell<[Option<Rc<WrittenRestorePoint>>; 2]>,
+    turn: LocalSemaphore,
 }
 
-impl Writer {
+impl RestorePointWriter {
     /// Returns the last two restore points that this node stored, oldest first. Nothing is deleted
     /// until both exist.
-    pub(super) fn last_two(&self) -> Option<[Rc<Written>; 2]> {
+    pub(super) fn last_two(&self) -> Option<[Rc<WrittenRestorePoint>; 2]> {
         let [before, last] = self.last_two.borrow().clone();
         Some([before?, last?])
     }
@@ -51,7 +51,9 @@ impl Writer {
 
 /// Stores a restore point, unless the last two points already have the current state. Two points
 /// are stored so that either may be lost.
-pub(crate) async fn store<H: Host>(node: &Node<H>) -> Result<(), Error> {
+pub(crate) async fn store<H: ClusterNodeHost>(
+    node: &ClusterNode<H>,
+) -> Result<(), ObjectStoreError> {
     while !node.points.writer.turn.run(1, attempt(node)).await? {
         node.sleep(RETRY_MS).await;
     }
@@ -60,7 +62,7 @@ pub(crate) async fn store<H: Host>(node: &Node<H>) -> Result<(), Error> {
 
 /// Makes one attempt to store a restore point. Returns false if the replica is not ready for a
 /// point yet.
-async fn attempt<H: Host>(node: &Node<H>) -> Result<bool, Error> {
+async fn attempt<H: ClusterNodeHost>(node: &ClusterNode<H>) -> Result<bool, ObjectStoreError> {
     let (writer, (counter, revision)) = (&node.points.writer, node.replica.borrow().counter);
     if !is_possible(&node.replica.borrow()) {
         return Ok(false);
@@ -70,9 +72,9 @@ async fn attempt<H: Host>(node: &Node<H>) -> Result<bool, Error> {
     let [_, last] = writer.last_two.borrow().clone();
     let last = last.filter(|it| counter == it.id.into());
     let id = counter.next().at(node.clock().wall_ms());
-    let mut point = Point::of(&node.replica.borrow())?;
+    let mut point = ClusterRestorePoint::of(&node.replica.borrow())?;
     let known = last.as_ref().map(|it| &it.ranges);
-    let (ranges, new) = Ranges::of(&node.replica.borrow(), id.into(), known);
+    let (ranges, new) = MetadataKeyRanges::of(&node.replica.borrow(), id.into(), known);
     point.parts = ranges.parts();
     let same = last.filter(|it| it.point.has_state_of(&point));
     if same.as_ref().is_some_and(|it| it.is_repeat) {
@@ -82,13 +84,13 @@ async fn attempt<H: Host>(node: &Node<H>) -> Result<bool, Error> {
     // Check for a newer point before incrementing the counter. Otherwise the counter of a
     // rolled-back metadata store would catch up and hide the rollback.
     if let Some(newer) = newer_point(node, counter).await? {
-        if Counter::read(&node.etcd).await? < newer.into() {
-            node.end(End::Fenced(unknown_point(newer)));
+        if RestorePointCounter::read(&node.etcd).await? < newer.into() {
+            node.end(NodeExitReason::Fenced(unknown_point(newer)));
         }
         return Ok(false);
     }
     let (check, raise) = (
-        Check::Revision(COUNTER.into(), revision),
+        MetadataTxnCheck::Revision(COUNTER.into(), revision),
         counter.next().put(),
     );
     let outcome = node.etcd.commit(&[check], &[raise]).await;
@@ -97,7 +99,7 @@ async fn attempt<H: Host>(node: &Node<H>) -> Result<bool, Error> {
     }
     let put = (node.writes)
         .run(async move |files| point.put(files.bucket(), id, new).await.map(|()| point));
-    let written = Written {
+    let written = WrittenRestorePoint {
         id,
         point: put.await?,
         ranges,
@@ -109,18 +111,21 @@ async fn attempt<H: Host>(node: &Node<H>) -> Result<bool, Error> {
     Ok(true)
 }
 
-async fn newer_point<H: Host>(node: &Node<H>, than: Counter) -> Result<Option<PointId>, Error> {
+async fn newer_point<H: ClusterNodeHost>(
+    node: &ClusterNode<H>,
+    than: RestorePointCounter,
+) -> Result<Option<RestorePointId>, ObjectStoreError> {
     let list = (node.writes).run(async move |files| newest_after(files.bucket(), than).await);
     list.await
 }
 
 /// Waits until the bucket has a restore point that this broker's journal continues, and stores a
 /// point if needed. A cluster that is being upgraded gets its first point from the leader.
-pub(crate) async fn store_first<H: Host>(node: &Node<H>) {
+pub(crate) async fn store_first<H: ClusterNodeHost>(node: &ClusterNode<H>) {
     let ensure = async || {
         let (counter, _) = node.replica.borrow().counter;
         for number in [counter.number.saturating_sub(RECENT), 0] {
-            let since = Counter { number, ..counter };
+            let since = RestorePointCounter { number, ..counter };
             if since < counter && newer_point(node, since).await?.is_some() {
                 return Ok(true);
             }
@@ -132,10 +137,10 @@ pub(crate) async fn store_first<H: Host>(node: &Node<H>) {
         match ensure().await {
             // A damaged shard record must not block the other shards. The leader reports the
             // damage.
-            Ok(true) | Err(Error::Refused(_)) => return,
+            Ok(true) | Err(ObjectStoreError::Refused(_)) => return,
             Ok(false) => {}
             Err(error) => {
-                note(
+                record_retry_outcome(
                     &mut failure,
                     "find or store a restore point",
                     Some(error.to_string()),
@@ -151,11 +156,18 @@ pub(crate) async fn store_first<H: Host>(node: &Node<H>) {
 
 /// Stores a final restore point that does not need this broker's journal, unless another broker
 /// remains to store that point.
-pub(crate) async fn store_last<H: Host>(node: &Node<H>) -> Result<(), Error> {
+pub(crate) async fn store_last<H: ClusterNodeHost>(
+    node: &ClusterNode<H>,
+) -> Result<(), ObjectStoreError> {
     let me = node.me.get();
     node.until(|replica| !replica.brokers.contains_key(&me))
         .await;
-    let is_last = node.replica.borrow().takers().next().is_none();
+    let is_last = node
+        .replica
+        .borrow()
+        .brokers_accepting_shards()
+        .next()
+        .is_none();
     match is_last && is_possible(&node.replica.borrow()) {
         true => store(node).await,
         false => Ok(()),

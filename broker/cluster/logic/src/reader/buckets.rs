@@ -4,18 +4,18 @@
 use std::collections::BTreeMap;
 
 use vela_base::format::Feature;
-use vela_object_store::{Bucket, Client, Error};
+use vela_object_store::{Bucket, BucketClient, ObjectStoreError};
 
 use super::{brokers_after, find, list};
 use crate::BrokerId;
-use crate::format::{ClusterRecord, JournalRecord, Kind};
+use crate::format::{ClusterRecord, JournalObjectKind, JournalRecord};
 use crate::journal::WINDOW;
 
 /// The buckets that may contain journals of a cluster.
-pub(crate) struct Buckets<'a, B> {
-    storage: &'a Client<B>,
+pub(crate) struct JournalBuckets<'a, B> {
+    storage: &'a BucketClient<B>,
     /// The bucket of [`ClusterRecord::journal_url`], which the cluster was created with.
-    founding: Option<&'a Client<B>>,
+    founding: Option<&'a BucketClient<B>>,
 }
 
 /// Creates a placeholder record for a journal that exists in a bucket but has no record in the
@@ -28,20 +28,20 @@ fn unknown(broker: BrokerId, in_storage: bool) -> JournalRecord {
     }
 }
 
-impl<'a, B: Bucket> Buckets<'a, B> {
+impl<'a, B: Bucket> JournalBuckets<'a, B> {
     /// Selects the cluster's buckets. `journal` is used only if the cluster has a separate journal
     /// bucket.
     pub(crate) fn new(
         cluster: &ClusterRecord,
-        storage: &'a Client<B>,
-        journal: &'a Client<B>,
+        storage: &'a BucketClient<B>,
+        journal: &'a BucketClient<B>,
     ) -> Self {
         let founding = (!cluster.journal_url.is_empty()).then_some(journal);
         Self { storage, founding }
     }
 
     /// Returns the bucket of a journal, given its [`JournalRecord::in_storage`].
-    pub(crate) fn of(&self, in_storage: bool) -> &'a Client<B> {
+    pub(crate) fn of(&self, in_storage: bool) -> &'a BucketClient<B> {
         self.founding
             .filter(|_| !in_storage)
             .unwrap_or(self.storage)
@@ -49,7 +49,7 @@ impl<'a, B: Bucket> Buckets<'a, B> {
 
     /// Returns each bucket with a flag that is true for the storage bucket. The storage bucket
     /// comes first.
-    pub(crate) fn all(&self) -> impl Iterator<Item = (&'a Client<B>, bool)> {
+    pub(crate) fn all(&self) -> impl Iterator<Item = (&'a BucketClient<B>, bool)> {
         std::iter::once((self.storage, true)).chain(self.founding.map(|it| (it, false)))
     }
 
@@ -58,7 +58,7 @@ impl<'a, B: Bucket> Buckets<'a, B> {
     pub(crate) async fn after(
         &self,
         known: BrokerId,
-    ) -> Result<BTreeMap<BrokerId, JournalRecord>, Error> {
+    ) -> Result<BTreeMap<BrokerId, JournalRecord>, ObjectStoreError> {
         let mut journals = BTreeMap::new();
         for (bucket, in_storage) in self.all() {
             for broker in brokers_after(bucket, known).await? {
@@ -76,15 +76,17 @@ impl<'a, B: Bucket> Buckets<'a, B> {
         &self,
         cluster: &ClusterRecord,
         broker: BrokerId,
-    ) -> Result<Option<JournalRecord>, Error> {
+    ) -> Result<Option<JournalRecord>, ObjectStoreError> {
         for (bucket, in_storage) in self.all() {
             let numbers = list(bucket, broker, 0).await?;
             // Fewer than `WINDOW` objects can follow a fence, so only the tail needs to be
             // searched.
             let tail = || numbers.iter().rev().copied().take(WINDOW as usize);
-            if find(bucket, broker, tail(), |it| it.kind() == Kind::Fence)
-                .await?
-                .is_some()
+            if find(bucket, broker, tail(), |it| {
+                it.kind() == JournalObjectKind::Fence
+            })
+            .await?
+            .is_some()
             {
                 return Ok(None);
             }

@@ -1,7 +1,7 @@
 //! Reads and fences the chain of numbered objects that a journal has in one store.
 //!
 //! A number without an object is either the end of the chain or a loss. It is a loss if any source
-//! records that more objects were committed: the journal's record, its [`Detour`], a later object,
+//! records that more objects were committed: the journal's record, its [`FastStoreRange`], a later object,
 //! or a fence.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -10,11 +10,13 @@ use futures_util::future::try_join_all;
 use futures_util::{StreamExt, stream};
 use prost::Message;
 use vela_log::block::BlockHeader;
-use vela_object_store::{Bucket, Client, Error};
+use vela_object_store::{Bucket, BucketClient, ObjectStoreError};
 
-use super::{Contents, Loss, create_fence, get, list};
+use super::{JournalContents, LostJournalRange, create_fence, get, list};
 use crate::BrokerId;
-use crate::format::{Detour, JournalObject, JournalRecord, Kind, journal_name};
+use crate::format::{
+    FastStoreRange, JournalObject, JournalObjectKind, JournalRecord, journal_name,
+};
 use crate::journal::WINDOW;
 
 /// Maximum number of journal objects that are read concurrently. The actual number depends on the
@@ -26,14 +28,14 @@ const RANGE_ROWS: usize = 1024;
 const RANGE_BYTES: u64 = 8 << 20;
 
 /// The content that the store has under one object number.
-enum Slot {
+enum JournalSlotContent {
     Data(JournalObject, Vec<BlockHeader>),
     Fence,
     Damaged,
 }
 
 /// A reader for the chain of journal objects in one store.
-pub(super) struct Chain {
+pub(super) struct JournalChainReader {
     broker: BrokerId,
     /// The URL of the fast store, or `None` if the chain is in the journal's bucket.
     url: Option<String>,
@@ -45,7 +47,7 @@ pub(super) struct Chain {
     /// before reading it.
     confirmed: Option<u64>,
     /// The fast store state that the last object in `contents` records.
-    pub(super) detour: Option<Detour>,
+    pub(super) detour: Option<FastStoreRange>,
     memory_bytes: u64,
     /// The size in bytes of the largest object read so far.
     largest: u64,
@@ -53,7 +55,7 @@ pub(super) struct Chain {
     end: u64,
     /// The objects that were read from `end` on. These are fewer than `WINDOW` data objects,
     /// because a later object would prove that `end` was committed.
-    ahead: BTreeMap<u64, Slot>,
+    ahead: BTreeMap<u64, JournalSlotContent>,
     /// The highest `committed`, `first` and `stamp` values found in the journal record or in any
     /// object.
     committed: u64,
@@ -63,15 +65,15 @@ pub(super) struct Chain {
     /// those manifests.
     published: (u64, BTreeSet<(u32, u64)>),
     pub(super) keeps_metadata: bool,
-    pub(super) contents: Contents,
-    losses: Vec<Loss>,
+    pub(super) contents: JournalContents,
+    losses: Vec<LostJournalRange>,
 }
 
-impl Chain {
+impl JournalChainReader {
     /// Creates a reader that starts at the record's first object, and reads ahead about half of
     /// `memory_bytes`.
     pub(super) fn new(broker: BrokerId, record: &JournalRecord, memory_bytes: u64) -> Self {
-        let (mut contents, mut published) = (Contents::default(), BTreeSet::new());
+        let (mut contents, mut published) = (JournalContents::default(), BTreeSet::new());
         for manifest in &record.manifests {
             published.insert((manifest.shard, manifest.epoch));
             if let Some(found) = contents.shard(manifest.shard, manifest.epoch) {
@@ -102,7 +104,7 @@ impl Chain {
     }
 
     /// Creates a reader for this journal's rows in the fast store.
-    pub(super) fn of_rows(&self, detour: &Detour) -> Self {
+    pub(super) fn of_rows(&self, detour: &FastStoreRange) -> Self {
         let record = JournalRecord {
             first: detour.first,
             committed: detour.committed,
@@ -132,16 +134,16 @@ impl Chain {
     }
 
     fn is_fenced(&self) -> bool {
-        matches!(self.ahead.get(&self.end), Some(Slot::Fence))
+        matches!(self.ahead.get(&self.end), Some(JournalSlotContent::Fence))
     }
 
     /// Returns all unreadable objects before the end of the chain.
-    pub(super) fn losses(&self) -> &[Loss] {
+    pub(super) fn losses(&self) -> &[LostJournalRange] {
         &self.losses
     }
 
     /// Returns the losses that no later upload round has made irrelevant.
-    pub(super) fn gaps(&self) -> impl Iterator<Item = &Loss> {
+    pub(super) fn gaps(&self) -> impl Iterator<Item = &LostJournalRange> {
         self.losses.iter().filter(|it| it.numbers.end > self.first)
     }
 
@@ -173,7 +175,10 @@ impl Chain {
 
     /// Reads up to the chain's current end, skipping lost objects. After an error, the next call
     /// resumes at the same position.
-    pub(super) async fn read(&mut self, bucket: &Client<impl Bucket>) -> Result<(), Error> {
+    pub(super) async fn read(
+        &mut self,
+        bucket: &BucketClient<impl Bucket>,
+    ) -> Result<(), ObjectStoreError> {
         while self.limit.is_none_or(|limit| self.end < limit) {
             self.read_listed(bucket).await?;
             if self.end >= self.committed {
@@ -187,9 +192,9 @@ impl Chain {
     /// from `listed`. Only databases support range requests.
     async fn read_range(
         &self,
-        store: &Client<impl Bucket>,
+        store: &BucketClient<impl Bucket>,
         listed: &mut BTreeSet<u64>,
-    ) -> Result<Vec<(u64, JournalObject)>, Error> {
+    ) -> Result<Vec<(u64, JournalObject)>, ObjectStoreError> {
         let name = |number: Option<&u64>| journal_name(self.broker, number.copied().unwrap_or(0));
         let (first, last) = (
             name(listed.first()),
@@ -208,7 +213,10 @@ impl Chain {
     /// Lists the chain and reads the listed objects. A listing may miss an object that is stored
     /// concurrently, so it proves a loss only for objects that were already known to be committed.
     /// Returns early when another listing is needed.
-    async fn read_listed(&mut self, bucket: &Client<impl Bucket>) -> Result<(), Error> {
+    async fn read_listed(
+        &mut self,
+        bucket: &BucketClient<impl Bucket>,
+    ) -> Result<(), ObjectStoreError> {
         let (broker, known) = (self.broker, self.committed);
         let mut listed = list(bucket, broker, self.end).await?.split_off(&self.end);
         listed.retain(|it| {
@@ -234,8 +242,8 @@ impl Chain {
             while let Some((number, outcome)) = objects.next().await {
                 let slot = match outcome {
                     Ok(object) => self.inspect(number, object),
-                    Err(Error::Damaged(_)) => Slot::Damaged,
-                    Err(Error::Absent(_)) => continue,
+                    Err(ObjectStoreError::Damaged(_)) => JournalSlotContent::Damaged,
+                    Err(ObjectStoreError::Absent(_)) => continue,
                     Err(error) => return Err(error),
                 };
                 self.ahead.insert(number, slot);
@@ -251,19 +259,19 @@ impl Chain {
 
     /// Records the counters that an object carries about its journal. They are valid whether or not
     /// the object itself was committed.
-    fn inspect(&mut self, number: u64, object: JournalObject) -> Slot {
+    fn inspect(&mut self, number: u64, object: JournalObject) -> JournalSlotContent {
         self.committed = self.committed.max(object.committed);
         self.first = self.first.max(object.first);
         self.stamp = self.stamp.max(object.stamp);
-        if object.kind() == Kind::Fence {
-            return Slot::Fence;
+        if object.kind() == JournalObjectKind::Fence {
+            return JournalSlotContent::Fence;
         }
         self.committed = self.committed.max((number + 1).saturating_sub(WINDOW));
         self.largest = self.largest.max(object.encoded_len() as u64);
         let headers = object.blocks.iter().map(|it| BlockHeader::decode(it));
         match headers.collect() {
-            Ok(headers) => Slot::Data(object, headers),
-            Err(_) => Slot::Damaged,
+            Ok(headers) => JournalSlotContent::Data(object, headers),
+            Err(_) => JournalSlotContent::Damaged,
         }
     }
 
@@ -272,10 +280,10 @@ impl Chain {
     fn advance(&mut self, certain: u64) {
         while !self.is_fenced() || self.end < self.committed {
             match self.ahead.remove(&self.end) {
-                Some(Slot::Data(object, headers)) => self.take(object, headers),
-                Some(Slot::Damaged) => self.lose(self.end + 1, true),
+                Some(JournalSlotContent::Data(object, headers)) => self.take(object, headers),
+                Some(JournalSlotContent::Damaged) => self.lose(self.end + 1, true),
                 // A takeover in format 1 has put this fence in the place of a lost object.
-                Some(Slot::Fence) => self.lose(self.end + 1, false),
+                Some(JournalSlotContent::Fence) => self.lose(self.end + 1, false),
                 None if self.end < certain => {
                     let next = self.ahead.keys().next();
                     self.lose(next.map_or(certain, |next| certain.min(*next)), false);
@@ -291,7 +299,7 @@ impl Chain {
             Some(last) if (last.numbers.end, last.is_damaged) == (self.end, is_damaged) => {
                 last.numbers.end = upto;
             }
-            _ => self.losses.push(Loss {
+            _ => self.losses.push(LostJournalRange {
                 broker,
                 numbers,
                 is_damaged,
@@ -331,7 +339,10 @@ impl Chain {
     /// A writer that is still running takes numbers as fast as the reader tries them. The reader
     /// therefore tries a whole window at once, and puts an extra fence increasingly far ahead,
     /// where the writer must stop.
-    pub(super) async fn fence_at_end(&mut self, bucket: &Client<impl Bucket>) -> Result<(), Error> {
+    pub(super) async fn fence_at_end(
+        &mut self,
+        bucket: &BucketClient<impl Bucket>,
+    ) -> Result<(), ObjectStoreError> {
         let mut reach = WINDOW + 1;
         while !self.has_ended() {
             let (broker, end) = (self.broker, self.end);
@@ -350,7 +361,8 @@ impl Chain {
             let create = |number: &u64| create_fence(bucket, broker, *number, &fence);
             let created = try_join_all(free.iter().map(create)).await?;
             let own = free.into_iter().zip(created).filter(|(_, is_new)| *is_new);
-            self.ahead.extend(own.map(|(it, _)| (it, Slot::Fence)));
+            self.ahead
+                .extend(own.map(|(it, _)| (it, JournalSlotContent::Fence)));
             self.read(bucket).await?;
             reach = reach.saturating_mul(2).min(1 << 20);
         }

@@ -5,29 +5,29 @@ use std::collections::VecDeque;
 
 use bytes::Bytes;
 use vela_base::invariant;
-use vela_object_store::{Bucket, Error};
+use vela_object_store::{Bucket, ObjectStoreError};
 
-use crate::files::Files;
-use crate::format::Manifest;
+use crate::files::BucketShardFiles;
+use crate::format::ShardManifest;
 
 /// The data of one shard epoch that was found in a journal. The methods use their `recorded`
 /// argument if the journal has no manifest.
 #[derive(Clone, Debug, Default)]
-pub struct Found {
+pub struct JournaledShardData {
     /// The shard's ownership epoch.
     pub epoch: u64,
     /// The newest manifest found in the journal.
-    pub manifest: Option<Manifest>,
+    pub manifest: Option<ShardManifest>,
     /// The blocks after the manifest, with their sequence numbers, in order and without padding.
     /// Some may be missing if journal objects were lost.
     pub blocks: VecDeque<(u64, Bytes)>,
 }
 
-impl Found {
-    pub(super) fn set_manifest(&mut self, manifest: &Manifest) {
+impl JournaledShardData {
+    pub(super) fn set_manifest(&mut self, manifest: &ShardManifest) {
         let covered = self.blocks.partition_point(|it| it.0 <= manifest.last);
         self.blocks.drain(..covered);
-        self.manifest = Some(Manifest {
+        self.manifest = Some(ShardManifest {
             // Copy the bytes, because a slice would keep the whole journal object in memory.
             ledger_mark: Bytes::copy_from_slice(&manifest.ledger_mark),
             ..manifest.clone()
@@ -64,7 +64,7 @@ impl Found {
     }
 
     /// Returns the first missing block if there is a gap, that is, if a later block exists.
-    pub fn missing_block(&self, recorded: &Manifest) -> Option<u64> {
+    pub fn missing_block(&self, recorded: &ShardManifest) -> Option<u64> {
         let last = self.manifest.as_ref().unwrap_or(recorded).last;
         Some(last + self.consecutive(last).count() as u64 + 1).filter(|next| *next < self.last())
     }
@@ -76,10 +76,10 @@ impl Found {
     /// Returns the error of a failed bucket request.
     pub async fn upload<B: Bucket + 'static>(
         &self,
-        files: &Files<B>,
-        recorded: &Manifest,
+        files: &BucketShardFiles<B>,
+        recorded: &ShardManifest,
         segment_bytes: u64,
-    ) -> Result<Manifest, Error> {
+    ) -> Result<ShardManifest, ObjectStoreError> {
         let mut manifest = self.manifest.as_ref().unwrap_or(recorded).clone();
         let blocks = Vec::from_iter(self.consecutive(manifest.last).cloned());
         let (shard, first) = (manifest.shard, manifest.last + 1);
@@ -92,7 +92,7 @@ impl Found {
             next == Some(last + 1),
             "blocks {first} to {last} of shard {shard} are uploaded as {segments:?}"
         ) {
-            return Err(Error::Refused(
+            return Err(ObjectStoreError::Refused(
                 "an invariant is broken; see the broker's log".into(),
             ));
         }

@@ -5,7 +5,7 @@ use std::ops::Range;
 
 use bytes::Bytes;
 
-use crate::format::MetadataPart;
+use crate::format::MetadataBatchPart;
 
 /// A metadata snapshot at one revision, plus later changes. For each key, the highest revision
 /// wins.
@@ -20,7 +20,7 @@ pub struct MetadataLog {
     /// end.
     spans: Vec<(u64, u64)>,
     /// An incomplete batch of changes, whose last part has not been read yet.
-    open: Option<MetadataPart>,
+    open: Option<MetadataBatchPart>,
 }
 
 impl MetadataLog {
@@ -35,7 +35,7 @@ impl MetadataLog {
     }
 
     /// Adds the next batch part from a journal. A batch takes effect only once it is complete.
-    pub(crate) fn add(&mut self, mut part: MetadataPart) {
+    pub(crate) fn add(&mut self, mut part: MetadataBatchPart) {
         // Copy the values, because a slice would keep the whole journal object in memory.
         for value in part.changes.iter_mut().filter_map(|it| it.value.as_mut()) {
             *value = Bytes::copy_from_slice(value);
@@ -48,7 +48,7 @@ impl MetadataLog {
         }
         changes.append(&mut part.changes);
         if !part.is_last {
-            self.open = Some(MetadataPart { changes, ..part });
+            self.open = Some(MetadataBatchPart { changes, ..part });
             return;
         }
         let rows = changes.into_iter();

@@ -5,43 +5,44 @@ use std::rc::Rc;
 
 use futures_util::future::{join_all, select};
 
-use super::claim::{ASSISTED, REPAIR, Request};
+use super::claim::{ASSISTED, BrokerRepairRequest, REPAIR};
 use crate::format::key;
-use crate::host::Host;
-use crate::node::{Node, RETRY_MS};
-use crate::replica::Replica;
+use crate::host::ClusterNodeHost;
+use crate::node::{ClusterNode, RETRY_MS};
+use crate::replica::MetadataReplica;
 use crate::rounds;
-use crate::shard::Shard;
-use crate::store::{Check, CoordinationStore, Op};
+use crate::shard::OwnedShard;
+use crate::store::{CoordinationStore, MetadataTxnCheck, MetadataTxnOp};
 
 /// Executes each request of a repair command, and acknowledges it in the metadata store.
-pub(crate) async fn assist<H: Host>(node: Rc<Node<H>>) {
+pub(crate) async fn assist<H: ClusterNodeHost>(node: Rc<ClusterNode<H>>) {
     loop {
         node.until(|replica| replica.repair.is_some()).await;
         let (asked, lease) = (node.replica.borrow().repair.clone(), node.lease.id.get());
         let (request, revision) = asked.clone().unwrap_or_default();
         let work = async {
             carry_out(&node, &request).await;
-            let is_current = [Check::Revision(REPAIR.into(), revision)];
-            let answer = [Op::Put(
+            let is_current = [MetadataTxnCheck::Revision(REPAIR.into(), revision)];
+            let answer = [MetadataTxnOp::Put(
                 key(ASSISTED, node.me.get()),
                 revision.to_string().into(),
                 Some(lease),
             )];
-            // `Monitor` reports a failed request, so just retry.
+            // `MonitoredMetadataStore` reports a failed request, so just retry.
             while node.etcd.commit(&is_current, &answer).await.is_err() {
                 node.sleep(RETRY_MS).await;
             }
             std::future::pending::<()>().await;
         };
         // The acknowledgment key is deleted with its lease, so start over when the lease changes.
-        let is_over = |replica: &Replica| replica.repair != asked || node.lease.id.get() != lease;
+        let is_over =
+            |replica: &MetadataReplica| replica.repair != asked || node.lease.id.get() != lease;
         select(pin!(node.until(is_over)), pin!(work)).await;
     }
 }
 
-async fn carry_out<H: Host>(node: &Node<H>, request: &Request) {
-    let is_own = |replica: &Replica, shard| {
+async fn carry_out<H: ClusterNodeHost>(node: &ClusterNode<H>, request: &BrokerRepairRequest) {
+    let is_own = |replica: &MetadataReplica, shard| {
         let is_owner = replica
             .shard(shard)
             .is_some_and(|(it, _)| it.owner == node.me.get());
@@ -60,12 +61,12 @@ async fn carry_out<H: Host>(node: &Node<H>, request: &Request) {
             .iter()
             .filter_map(|it| node.shards.borrow().get(it).cloned());
         join_all(loaded.map(|shard| save(node, shard))).await;
-        rounds::published(node, 0).await;
+        rounds::wait_for_published_round(node, 0).await;
     }
 }
 
 /// Requests checkpoints until the shard has stored a new checkpoint or is closed.
-async fn save<H: Host>(node: &Node<H>, shard: Rc<Shard>) {
+async fn save<H: ClusterNodeHost>(node: &ClusterNode<H>, shard: Rc<OwnedShard>) {
     let before = shard.manifest().checkpoint;
     while shard.manifest().checkpoint == before && !shard.is_closed() {
         shard.ask_for_checkpoint();

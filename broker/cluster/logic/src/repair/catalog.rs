@@ -5,29 +5,29 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use futures_util::{StreamExt, stream};
 use prost::Message;
-use vela_object_store::{Bucket, Client, Error, PointId, object};
+use vela_object_store::{Bucket, BucketClient, ObjectStoreError, RestorePointId, object};
 
 use super::folder::READS_AT_ONCE;
-use super::{Access, or_loss};
+use super::{ClusterStores, or_loss};
 use crate::format::{
-    CLUSTER, File, JOURNAL, JournalObject, Manifest, journal_name, parse_journal_name,
+    BucketFileId, CLUSTER, JOURNAL, JournalObject, ShardManifest, journal_name, parse_journal_name,
 };
-use crate::join::{read_id, read_record, restore_mark};
-use crate::points::{Counter, Part, Point, refuse_older_etcd};
-use crate::replica::Replica;
+use crate::join::{read_id, read_record, restore_cluster_marker};
+use crate::points::{ClusterRestorePoint, MetadataRangeId, RestorePointCounter, refuse_older_etcd};
+use crate::replica::MetadataReplica;
 use crate::store::CoordinationStore;
 use crate::{BrokerId, generation, reader, rollback};
 
 /// A lost or damaged object that belongs to no shard.
 #[derive(Clone, Debug, Eq, PartialEq)]
-pub(super) enum Flaw {
+pub(super) enum ClusterObjectDamage {
     StorageMark,
     JournalMark,
     /// These restore points cannot be restored. An empty list means that the cluster has no restore
     /// point.
-    Points(Vec<PointId>),
+    Points(Vec<RestorePointId>),
     /// One of the two copies of a restore point's metadata part.
-    Copy(Part),
+    Copy(MetadataRangeId),
     /// An object of a closed journal, which may be the journal's fence.
     Ended {
         in_storage: bool,
@@ -35,12 +35,14 @@ pub(super) enum Flaw {
     },
 }
 
-type Flaws = Vec<(Flaw, String)>;
+type ClusterDamageList = Vec<(ClusterObjectDamage, String)>;
 
 /// Returns the newest readable restore point.
-pub(super) async fn newest_point(storage: &Client<impl Bucket>) -> Result<Option<Point>, Error> {
+pub(super) async fn newest_point(
+    storage: &BucketClient<impl Bucket>,
+) -> Result<Option<ClusterRestorePoint>, ObjectStoreError> {
     for id in storage.points().await?.into_iter().rev() {
-        if let Ok(point) = or_loss(Point::load(storage, id).await)? {
+        if let Ok(point) = or_loss(ClusterRestorePoint::load(storage, id).await)? {
             return Ok(Some(point));
         }
     }
@@ -50,18 +52,18 @@ pub(super) async fn newest_point(storage: &Client<impl Bucket>) -> Result<Option
 /// Returns a description of the problem with a bucket's cluster marker, if any. Fails with
 /// `Refused` if the marker belongs to another cluster.
 pub(super) async fn check_mark(
-    bucket: &Client<impl Bucket>,
+    bucket: &BucketClient<impl Bucket>,
     setting: &str,
     id: u64,
-) -> Result<Option<String>, Error> {
+) -> Result<Option<String>, ObjectStoreError> {
     match or_loss(read_id(bucket).await)? {
         Ok(Some(found)) if found == id => Ok(None),
-        Ok(Some(_)) => Err(Error::Refused(format!(
+        Ok(Some(_)) => Err(ObjectStoreError::Refused(format!(
             "{setting} is the bucket of another cluster"
         ))),
         Ok(None) => Ok(Some(format!(
             "{setting}: {}",
-            Error::Absent(CLUSTER.into())
+            ObjectStoreError::Absent(CLUSTER.into())
         ))),
         Err(loss) => Ok(Some(format!("{setting}: {loss}"))),
     }
@@ -69,14 +71,17 @@ pub(super) async fn check_mark(
 
 /// Returns whether a bucket without a cluster marker still belongs to this cluster. In the wrong
 /// bucket, all objects would appear lost.
-async fn is_recognised(storage: &Client<impl Bucket>, replica: &Replica) -> Result<bool, Error> {
+async fn is_recognised(
+    storage: &BucketClient<impl Bucket>,
+    replica: &MetadataReplica,
+) -> Result<bool, ObjectStoreError> {
     if let Some(point) = newest_point(storage).await? {
         return Ok(point.cluster.id == replica.cluster.0.id);
     }
     for manifest in replica.records().map(|(it, _)| &it.manifest) {
         let file = manifest
             .checkpoint
-            .map(File::from)
+            .map(BucketFileId::from)
             .or(manifest.segments.last().map(|it| (*it).into()));
         if let Some(name) = file.map(|it| it.name(manifest.shard, 0))
             && storage.retry(async || storage.0.has(&name).await).await?
@@ -90,13 +95,13 @@ async fn is_recognised(storage: &Client<impl Bucket>, replica: &Replica) -> Resu
 /// Rejects a storage bucket that does not belong to the cluster. Otherwise returns the problem with
 /// its cluster marker, if any.
 pub(super) async fn check_storage(
-    storage: &Client<impl Bucket>,
-    replica: &Replica,
-) -> Result<Option<String>, Error> {
+    storage: &BucketClient<impl Bucket>,
+    replica: &MetadataReplica,
+) -> Result<Option<String>, ObjectStoreError> {
     let mark = check_mark(storage, "storageUrl", replica.cluster.0.id).await?;
     match mark.is_none() || is_recognised(storage, replica).await? {
         true => Ok(mark),
-        false => Err(Error::Refused(
+        false => Err(ObjectStoreError::Refused(
             "storageUrl is not the bucket of the cluster that the metadata store knows".into(),
         )),
     }
@@ -105,21 +110,21 @@ pub(super) async fn check_storage(
 /// Returns whether the bucket lacks the last two restore points that the metadata store has
 /// counted. One missing point is normal, because it may still be uploading.
 pub(super) async fn is_behind(
-    storage: &Client<impl Bucket>,
-    replica: &Replica,
-) -> Result<bool, Error> {
+    storage: &BucketClient<impl Bucket>,
+    replica: &MetadataReplica,
+) -> Result<bool, ObjectStoreError> {
     let mut next = storage
         .points()
         .await?
         .pop()
-        .map(Counter::from)
+        .map(RestorePointCounter::from)
         .unwrap_or_default();
     next.number += 1;
     Ok(next < replica.counter.0)
 }
 
 /// Returns the newest manifest of a shard in the metadata store.
-fn published(replica: &Replica, shard: u32) -> Option<&Manifest> {
+fn published(replica: &MetadataReplica, shard: u32) -> Option<&ShardManifest> {
     let (record, _) = replica.shard(shard)?;
     Some(record.newest(replica.journals.get(&record.owner).map(|(it, _)| it)))
 }
@@ -128,15 +133,17 @@ fn published(replica: &Replica, shard: u32) -> Option<&Manifest> {
 /// the metadata store. Such a bucket is a stale copy: it has the cluster's marker, but all newer
 /// objects would appear lost.
 pub(super) async fn refuse_copy(
-    storage: &Client<impl Bucket>,
-    before: &Replica,
-    after: &Replica,
-) -> Result<(), Error> {
+    storage: &BucketClient<impl Bucket>,
+    before: &MetadataReplica,
+    after: &MetadataReplica,
+) -> Result<(), ObjectStoreError> {
     let mut lacking = None;
     for new in (0..after.cluster.0.shards).filter_map(|shard| published(after, shard)) {
         let old = published(before, new.shard);
         if old.is_some_and(|old| old.epoch == new.epoch && old.checkpoint != new.checkpoint)
-            && let Some(name) = new.checkpoint.map(|it| File::from(it).name(new.shard, 0))
+            && let Some(name) = new
+                .checkpoint
+                .map(|it| BucketFileId::from(it).name(new.shard, 0))
         {
             if storage.retry(async || storage.0.has(&name).await).await? {
                 return Ok(());
@@ -145,7 +152,7 @@ pub(super) async fn refuse_copy(
         }
     }
     lacking.map_or(Ok(()), |name| {
-        Err(Error::Refused(format!(
+        Err(ObjectStoreError::Refused(format!(
             "storageUrl lacks {name}, which a broker has just stored: name the brokers' own bucket, not a copy of it"
         )))
     })
@@ -154,21 +161,21 @@ pub(super) async fn refuse_copy(
 /// Rejects stores that do not belong to the same cluster. Otherwise returns the problems with the
 /// buckets' cluster markers.
 pub(super) async fn check_stores(
-    access: &Access<impl Bucket, impl CoordinationStore>,
-    replica: &Replica,
-) -> Result<Flaws, Error> {
+    access: &ClusterStores<impl Bucket, impl CoordinationStore>,
+    replica: &MetadataReplica,
+) -> Result<ClusterDamageList, ObjectStoreError> {
     let (cluster, storage) = (&replica.cluster.0, &*access.storage);
-    let refuse = |text: &str| Err(Error::Refused(text.into()));
+    let refuse = |text: &str| Err(ObjectStoreError::Refused(text.into()));
     if cluster.migrating {
         return refuse(
             "a command has begun to fill this cluster and has not finished: run that again",
         );
     }
     let mark = check_storage(storage, replica).await?;
-    let mut flaws = Vec::from_iter(mark.map(|it| (Flaw::StorageMark, it)));
+    let mut flaws = Vec::from_iter(mark.map(|it| (ClusterObjectDamage::StorageMark, it)));
     if !cluster.journal_url.is_empty() {
         let mark = check_mark(&access.journal, "journalUrl", cluster.id).await?;
-        flaws.extend(mark.map(|it| (Flaw::JournalMark, it)));
+        flaws.extend(mark.map(|it| (ClusterObjectDamage::JournalMark, it)));
     }
     generation::check(storage, cluster.generation).await?;
     rollback::check_journals(&access.etcd, &access.journal).await?;
@@ -178,16 +185,20 @@ pub(super) async fn check_stores(
 
 /// Verifies the restore points `ids`, including both copies of their metadata.
 pub(super) async fn check_points(
-    storage: &Client<impl Bucket>,
-    ids: &[PointId],
-) -> Result<Flaws, Error> {
-    let (mut found, mut parts) = (Vec::new(), BTreeMap::<Part, Vec<PointId>>::new());
-    let loads = stream::iter(ids).map(async |id| (*id, Point::load(storage, *id).await));
+    storage: &BucketClient<impl Bucket>,
+    ids: &[RestorePointId],
+) -> Result<ClusterDamageList, ObjectStoreError> {
+    let (mut found, mut parts) = (
+        Vec::new(),
+        BTreeMap::<MetadataRangeId, Vec<RestorePointId>>::new(),
+    );
+    let loads =
+        stream::iter(ids).map(async |id| (*id, ClusterRestorePoint::load(storage, *id).await));
     let mut loads = loads.buffered(READS_AT_ONCE);
     while let Some((id, outcome)) = loads.next().await {
         match or_loss(outcome)? {
             Ok(point) => (point.parts.iter()).for_each(|it| parts.entry(*it).or_default().push(id)),
-            Err(loss) => found.push((Some(id), Flaw::Points(vec![id]), loss)),
+            Err(loss) => found.push((Some(id), ClusterObjectDamage::Points(vec![id]), loss)),
         }
     }
     for (part, users) in parts {
@@ -198,14 +209,14 @@ pub(super) async fn check_points(
         let last = users.last().copied();
         match losses.as_slice() {
             [] => {}
-            [one] => found.push((last, Flaw::Copy(part), one.clone())),
+            [one] => found.push((last, ClusterObjectDamage::Copy(part), one.clone())),
             both => {
                 let what = format!(
                     "{} restore points lack their metadata: {}",
                     users.len(),
                     both.join(", and ")
                 );
-                found.push((last, Flaw::Points(users), what));
+                found.push((last, ClusterObjectDamage::Points(users), what));
             }
         }
     }
@@ -220,15 +231,15 @@ pub(super) async fn check_points(
 
 /// Verifies all restore points and all closed journals.
 pub(super) async fn check_history(
-    access: &Access<impl Bucket, impl CoordinationStore>,
-    replica: &Replica,
-) -> Result<Flaws, Error> {
+    access: &ClusterStores<impl Bucket, impl CoordinationStore>,
+    replica: &MetadataReplica,
+) -> Result<ClusterDamageList, ObjectStoreError> {
     let points = access.storage.points().await?;
     let mut flaws = check_points(&access.storage, &points).await?;
     // The first restore point may still be uploading.
     if points.is_empty() && replica.counter.0.number > 1 {
         flaws.push((
-            Flaw::Points(points),
+            ClusterObjectDamage::Points(points),
             "the bucket has no restore point".into(),
         ));
     }
@@ -239,9 +250,9 @@ pub(super) async fn check_history(
 /// Verifies the remaining objects of closed journals, which no longer have a record in the metadata
 /// store.
 pub(super) async fn check_ended(
-    access: &Access<impl Bucket, impl CoordinationStore>,
-    replica: &Replica,
-) -> Result<Flaws, Error> {
+    access: &ClusterStores<impl Bucket, impl CoordinationStore>,
+    replica: &MetadataReplica,
+) -> Result<ClusterDamageList, ObjectStoreError> {
     let mut flaws = Vec::new();
     for bucket in access.buckets(&replica.cluster.0).all() {
         flaws.extend(check_ended_in(bucket, replica).await?);
@@ -250,9 +261,9 @@ pub(super) async fn check_ended(
 }
 
 async fn check_ended_in(
-    (bucket, in_storage): (&Client<impl Bucket>, bool),
-    replica: &Replica,
-) -> Result<Flaws, Error> {
+    (bucket, in_storage): (&BucketClient<impl Bucket>, bool),
+    replica: &MetadataReplica,
+) -> Result<ClusterDamageList, ObjectStoreError> {
     let (mut ended, mut flaws) = (BTreeSet::new(), Vec::new());
     let has_ended =
         |(id, _): &(BrokerId, u64)| *id <= replica.starts && !replica.journals.contains_key(id);
@@ -260,14 +271,14 @@ async fn check_ended_in(
     (bucket.retry(async || bucket.0.list(JOURNAL, &mut found).await)).await?;
     let read = async |place @ (id, number)| {
         (
-            Flaw::Ended { in_storage, place },
+            ClusterObjectDamage::Ended { in_storage, place },
             reader::get(bucket, id, number).await,
         )
     };
     let mut reads = stream::iter(ended).map(read).buffered(READS_AT_ONCE);
     while let Some((flaw, outcome)) = reads.next().await {
         // A missing object is normal, because the leader deletes all objects except the fences.
-        if !matches!(outcome, Err(Error::Absent(_))) {
+        if !matches!(outcome, Err(ObjectStoreError::Absent(_))) {
             flaws.extend(or_loss(outcome)?.err().map(|loss| (flaw, loss)));
         }
     }
@@ -276,21 +287,21 @@ async fn check_ended_in(
 
 /// Fixes a flaw by replacing or deleting the affected object. The restore points that a restore
 /// would use must be newer than the check.
-pub(super) async fn mend(
-    access: &Access<impl Bucket, impl CoordinationStore>,
-    flaw: &Flaw,
-) -> Result<(), Error> {
+pub(super) async fn fix_damaged_object(
+    access: &ClusterStores<impl Bucket, impl CoordinationStore>,
+    flaw: &ClusterObjectDamage,
+) -> Result<(), ObjectStoreError> {
     let (storage, journal) = (&*access.storage, &access.journal);
     let mark = async |bucket| {
         let record = read_record(&access.etcd).await?;
-        restore_mark(bucket, &record).await.map(drop)
+        restore_cluster_marker(bucket, &record).await.map(drop)
     };
     match flaw {
-        Flaw::StorageMark => mark(storage).await,
-        Flaw::JournalMark => mark(journal).await,
-        Flaw::Points(ids) => crate::points::delete(storage, ids).await.map(drop),
-        Flaw::Copy(part) => part.put(storage, part.load(storage).await?).await,
-        Flaw::Ended {
+        ClusterObjectDamage::StorageMark => mark(storage).await,
+        ClusterObjectDamage::JournalMark => mark(journal).await,
+        ClusterObjectDamage::Points(ids) => crate::points::delete(storage, ids).await.map(drop),
+        ClusterObjectDamage::Copy(part) => part.put(storage, part.load(storage).await?).await,
+        ClusterObjectDamage::Ended {
             in_storage,
             place: (id, number),
         } => {

@@ -6,14 +6,14 @@ use std::pin::pin;
 
 use futures_util::future::{Either, select};
 use prost::Message;
-use vela_object_store::{Clock, Error};
+use vela_object_store::{Clock, ObjectStoreError};
 
 use crate::format::{BROKERS, BrokerRecord};
 use crate::join::etcd_error;
 use crate::replica::{number, record};
-use crate::store::{Check, CoordinationStore, Entry, Lease, Op};
+use crate::store::{CoordinationStore, KeyValueEntry, LeaseId, MetadataTxnCheck, MetadataTxnOp};
 
-/// The key that holds the repair command's current [`Request`].
+/// The key that holds the repair command's current [`BrokerRepairRequest`].
 pub(crate) const REPAIR: &str = "repair";
 /// The key prefix under which brokers acknowledge a repair request.
 pub(super) const ASSISTED: &str = "assisted/";
@@ -27,7 +27,7 @@ const POLL_MS: u64 = 100;
 
 /// A request from the repair command to the brokers.
 #[derive(Clone, Eq, Message, PartialEq)]
-pub(crate) struct Request {
+pub(crate) struct BrokerRepairRequest {
     /// The shards whose owners must store a checkpoint from memory and run an upload round.
     #[prost(uint32, repeated, tag = 1)]
     pub(crate) save: Vec<u32>,
@@ -38,25 +38,25 @@ pub(crate) struct Request {
 }
 
 /// The exclusive right to repair a cluster, held as a leased key in the metadata store.
-pub(super) struct Claim<'a, E, C> {
+pub(super) struct ClusterRepairLock<'a, E, C> {
     etcd: &'a E,
     clock: &'a C,
-    lease: Lease,
+    lease: LeaseId,
     /// The revision of the `repair` key, or 0 until this repair has acquired the key.
     revision: Cell<u64>,
 }
 
-fn lapsed() -> Error {
-    Error::Refused("the repair has lost its lease in the metadata store".into())
+fn lapsed() -> ObjectStoreError {
+    ObjectStoreError::Refused("the repair has lost its lease in the metadata store".into())
 }
 
-impl<'a, E: CoordinationStore, C: Clock> Claim<'a, E, C> {
+impl<'a, E: CoordinationStore, C: Clock> ClusterRepairLock<'a, E, C> {
     /// Acquires the cluster's repair lock, and runs `work` while holding it.
     pub(super) async fn during<T>(
         etcd: &'a E,
         clock: &'a C,
-        work: impl AsyncFnOnce(&Self) -> Result<T, Error>,
-    ) -> Result<T, Error> {
+        work: impl AsyncFnOnce(&Self) -> Result<T, ObjectStoreError>,
+    ) -> Result<T, ObjectStoreError> {
         let claim = Self {
             etcd,
             clock,
@@ -90,11 +90,11 @@ impl<'a, E: CoordinationStore, C: Clock> Claim<'a, E, C> {
     }
 
     /// Acquires the `repair` key. Waits long enough for the lease of a killed repair to expire.
-    async fn take(&self) -> Result<(), Error> {
+    async fn take(&self) -> Result<(), ObjectStoreError> {
         let until_ms = self.clock.now_ms() + 2 * LEASE_MS;
-        while !self.put(&Request::default()).await? {
+        while !self.put(&BrokerRepairRequest::default()).await? {
             if self.clock.now_ms() >= until_ms {
-                return Err(Error::Refused(
+                return Err(ObjectStoreError::Refused(
                     "another `vela repair` is working on this cluster".into(),
                 ));
             }
@@ -103,12 +103,12 @@ impl<'a, E: CoordinationStore, C: Clock> Claim<'a, E, C> {
         Ok(())
     }
 
-    fn guard(&self) -> Check {
-        Check::Revision(REPAIR.into(), self.revision.get())
+    fn guard(&self) -> MetadataTxnCheck {
+        MetadataTxnCheck::Revision(REPAIR.into(), self.revision.get())
     }
 
-    async fn put(&self, request: &Request) -> Result<bool, Error> {
-        let put = Op::Put(
+    async fn put(&self, request: &BrokerRepairRequest) -> Result<bool, ObjectStoreError> {
+        let put = MetadataTxnOp::Put(
             REPAIR.into(),
             request.encode_to_vec().into(),
             Some(self.lease),
@@ -123,7 +123,11 @@ impl<'a, E: CoordinationStore, C: Clock> Claim<'a, E, C> {
 
     /// Commits `op` if `checks` hold and this repair still owns the `repair` key. Returns whether
     /// `op` was committed.
-    pub(super) async fn commit(&self, checks: &[Check], op: Op) -> Result<bool, Error> {
+    pub(super) async fn commit(
+        &self,
+        checks: &[MetadataTxnCheck],
+        op: MetadataTxnOp,
+    ) -> Result<bool, ObjectStoreError> {
         let checks = [checks, &[self.guard()]].concat();
         Ok(self
             .etcd
@@ -134,12 +138,12 @@ impl<'a, E: CoordinationStore, C: Clock> Claim<'a, E, C> {
     }
 
     /// Publishes a new request, and waits until every broker has executed it or has lost its lease.
-    pub(super) async fn ask(&self, request: &Request) -> Result<(), Error> {
+    pub(super) async fn ask(&self, request: &BrokerRepairRequest) -> Result<(), ObjectStoreError> {
         self.put(request).await?.then_some(()).ok_or_else(lapsed)?;
         let until_ms = self.clock.now_ms() + ANSWER_MS;
         while let Some(name) = self.silent_broker().await? {
             if self.clock.now_ms() >= until_ms {
-                return Err(Error::Refused(format!(
+                return Err(ObjectStoreError::Refused(format!(
                     "broker {name} has not answered within {} s: see `vela why`, or stop it",
                     ANSWER_MS / 1000
                 )));
@@ -150,19 +154,19 @@ impl<'a, E: CoordinationStore, C: Clock> Claim<'a, E, C> {
     }
 
     /// Allows the leader to reassign the shard that was taken out of service.
-    pub(super) async fn give_back(&self) -> Result<(), Error> {
-        self.put(&Request::default())
+    pub(super) async fn give_back(&self) -> Result<(), ObjectStoreError> {
+        self.put(&BrokerRepairRequest::default())
             .await?
             .then_some(())
             .ok_or_else(lapsed)
     }
 
     /// Returns the name of a live broker that has not yet executed the current request.
-    pub(super) async fn silent_broker(&self) -> Result<Option<String>, Error> {
+    pub(super) async fn silent_broker(&self) -> Result<Option<String>, ObjectStoreError> {
         let (brokers, _) = self.etcd.read(BROKERS).await.map_err(etcd_error)?;
         let (mut answers, _) = self.etcd.read(ASSISTED).await.map_err(etcd_error)?;
         answers.retain(|it| it.value.as_deref().and_then(number) == Some(self.revision.get()));
-        let is_silent = |broker: &&Entry| {
+        let is_silent = |broker: &&KeyValueEntry| {
             let id = broker.key.strip_prefix(BROKERS);
             answers.iter().all(|it| it.key.strip_prefix(ASSISTED) != id)
         };

@@ -3,14 +3,17 @@
 
 use std::rc::Rc;
 
-use vela_log::repair::{self, Checked, Context};
-use vela_object_store::{Bucket, Client, Error};
+use vela_log::repair::{self, CheckedShard, RepairContext};
+use vela_object_store::{Bucket, BucketClient, ObjectStoreError};
 
-use super::catalog::{self, Flaw};
-use super::create_only::{CreateOnly, files};
-use super::logs::{Logs, Present};
-use super::{Access, ClusterShard, Command, Finding, Findings, local, or_loss};
-use crate::points::{self, Hold};
+use super::catalog::{self, ClusterObjectDamage};
+use super::create_only::{CreateOnlyBucket, files};
+use super::logs::{CurrentShardState, ShardStateReader};
+use super::{
+    ClusterCheckResult, ClusterStores, RepairCommandHooks, ShardCheckResult, StoredClusterShard,
+    local, or_loss,
+};
+use crate::points::{self, RestorePointHold};
 use crate::store::CoordinationStore;
 
 /// Maximum number of times that a shard is checked while brokers are running, if each check finds
@@ -18,22 +21,26 @@ use crate::store::CoordinationStore;
 const PASSES: usize = 4;
 
 /// The context for checking the shards of a cluster.
-pub(super) struct Examiner<'a, B> {
-    pub(super) storage: &'a Rc<Client<B>>,
-    pub(super) command: &'a dyn Command,
+pub(super) struct ClusterShardChecker<'a, B> {
+    pub(super) storage: &'a Rc<BucketClient<B>>,
+    pub(super) command: &'a dyn RepairCommandHooks,
     /// The number of shards in the cluster.
     pub(super) shards: u32,
 }
 
 /// A shard that has been fully read and checked.
-pub(super) struct Examined<B> {
-    pub(super) stored: ClusterShard<CreateOnly<B>>,
-    pub(super) checked: Checked,
+pub(super) struct CheckedClusterShard<B> {
+    pub(super) stored: StoredClusterShard<CreateOnlyBucket<B>>,
+    pub(super) checked: CheckedShard,
     topics: usize,
 }
 
-impl<'a, B: Bucket + 'static> Examiner<'a, B> {
-    pub(super) fn new(storage: &'a Rc<Client<B>>, command: &'a dyn Command, shards: u32) -> Self {
+impl<'a, B: Bucket + 'static> ClusterShardChecker<'a, B> {
+    pub(super) fn new(
+        storage: &'a Rc<BucketClient<B>>,
+        command: &'a dyn RepairCommandHooks,
+        shards: u32,
+    ) -> Self {
         Self {
             storage,
             command,
@@ -44,9 +51,9 @@ impl<'a, B: Bucket + 'static> Examiner<'a, B> {
     pub(super) async fn with_context<T>(
         &self,
         shard: u32,
-        work: impl AsyncFnOnce(&Context<'_>) -> T,
+        work: impl AsyncFnOnce(&RepairContext<'_>) -> T,
     ) -> T {
-        let cx = Context {
+        let cx = RepairContext {
             now_ms: self.storage.0.wall_ms(),
             memory: self.command.memory(),
             shard_of: &|topic| self.command.shard_of(topic, self.shards),
@@ -58,14 +65,18 @@ impl<'a, B: Bucket + 'static> Examiner<'a, B> {
         work(&cx).await
     }
 
-    pub(super) async fn examine(&self, present: &Present) -> Result<Examined<B>, Error> {
+    pub(super) async fn examine(
+        &self,
+        present: &CurrentShardState,
+    ) -> Result<CheckedClusterShard<B>, ObjectStoreError> {
         let shard = present.log.manifest.shard;
-        let check = async |stored: &ClusterShard<_>| {
+        let check = async |stored: &StoredClusterShard<_>| {
             let checked = self.with_context(shard, async |cx| repair::check(stored, cx).await);
             checked.await.map_err(local)
         };
         let mut stored =
-            ClusterShard::of_log(files(self.storage, self.command.memory()), &present.log).await?;
+            StoredClusterShard::of_log(files(self.storage, self.command.memory()), &present.log)
+                .await?;
         let mut checked = check(&stored).await?;
         if !checked.report.lost.is_empty() && stored.add_retired().await? {
             drop(checked);
@@ -85,16 +96,19 @@ impl<'a, B: Bucket + 'static> Examiner<'a, B> {
                 checked.next_seq() - 1
             ));
         }
-        Ok(Examined {
+        Ok(CheckedClusterShard {
             stored,
             checked,
             topics,
         })
     }
 
-    async fn finding(&self, present: &Present) -> Result<Finding, Error> {
+    async fn finding(
+        &self,
+        present: &CurrentShardState,
+    ) -> Result<ShardCheckResult, ObjectStoreError> {
         let examined = self.examine(present).await?;
-        Ok(Finding {
+        Ok(ShardCheckResult {
             report: examined.checked.report,
             topics: examined.topics,
             has_owner: present.has_owner,
@@ -108,20 +122,21 @@ impl<'a, B: Bucket + 'static> Examiner<'a, B> {
 /// A hold protects neither journals nor the files of a format 1 cluster. While brokers are running,
 /// damage therefore counts only if a later state of the shard has the same damage.
 pub(super) async fn check_shards<B: Bucket + 'static>(
-    access: &Access<B, impl CoordinationStore>,
-    command: &dyn Command,
+    access: &ClusterStores<B, impl CoordinationStore>,
+    command: &dyn RepairCommandHooks,
     mut shards: Vec<u32>,
-    findings: &mut Findings,
-) -> Result<(), Error> {
+    findings: &mut ClusterCheckResult,
+) -> Result<(), ObjectStoreError> {
     for _ in 0..PASSES {
-        let mut logs = Logs::read(access).await?.for_command(command);
-        let examiner = Examiner::new(&access.storage, command, logs.replica.cluster.0.shards);
+        let mut logs = ShardStateReader::read(access).await?.for_command(command);
+        let examiner =
+            ClusterShardChecker::new(&access.storage, command, logs.replica.cluster.0.shards);
         let (starts, was_stopped) = (logs.replica.starts, logs.replica.brokers.is_empty());
         for shard in logs.by_owner(shards.drain(..)) {
             logs.turn_to(shard).await?;
             let finding = examiner.finding(&logs.present(shard).await?).await?;
             let is_repeated =
-                |it: &Finding| it.report.damage.first() == finding.report.damage.first();
+                |it: &ShardCheckResult| it.report.damage.first() == finding.report.damage.first();
             if !finding.report.is_sound() && !findings.shards.get(&shard).is_some_and(is_repeated) {
                 shards.push(shard);
             }
@@ -143,21 +158,21 @@ pub(super) async fn check_shards<B: Bucket + 'static>(
 /// Returns `Refused` if the metadata store and the buckets belong to different clusters, or the
 /// error of a failed request. Damage is reported in the findings, not as an error.
 pub async fn check<B: Bucket + 'static>(
-    access: &Access<B, impl CoordinationStore>,
-    command: &dyn Command,
-) -> Result<Findings, Error> {
-    let replica = Logs::read(access).await?.replica;
-    let mut findings = Findings {
+    access: &ClusterStores<B, impl CoordinationStore>,
+    command: &dyn RepairCommandHooks,
+) -> Result<ClusterCheckResult, ObjectStoreError> {
+    let replica = ShardStateReader::read(access).await?.replica;
+    let mut findings = ClusterCheckResult {
         flaws: catalog::check_stores(access, &replica).await?,
         is_behind: catalog::is_behind(&access.storage, &replica).await?,
-        ..Findings::default()
+        ..ClusterCheckResult::default()
     };
     findings
         .flaws
         .extend(catalog::check_history(access, &replica).await?);
     let all = (0..replica.cluster.0.shards).collect();
     let work = Box::pin(check_shards(access, command, all, &mut findings));
-    match Hold::all(&access.storage, command.random()).await {
+    match RestorePointHold::all(&access.storage, command.random()).await {
         Ok(hold) => hold.during(&access.storage, work).await??,
         Err(error) => {
             tracing::warn!(%error, "files may be deleted during the check, which then reads their shards again");
@@ -174,21 +189,27 @@ pub async fn check<B: Bucket + 'static>(
 /// Returns `Refused` if there is no such point or it expires during the check, or the error of a
 /// failed request. Damage is reported in the findings, not as an error.
 pub async fn check_point<B: Bucket + 'static>(
-    storage: &Rc<Client<B>>,
+    storage: &Rc<BucketClient<B>>,
     at: Option<u64>,
-    command: &dyn Command,
-) -> Result<Findings, Error> {
+    command: &dyn RepairCommandHooks,
+) -> Result<ClusterCheckResult, ObjectStoreError> {
     let id = points::choose(storage, at).await?;
-    let mut findings = Findings {
+    let mut findings = ClusterCheckResult {
         point_ms: Some(id.wall_ms),
-        ..Findings::default()
+        ..ClusterCheckResult::default()
     };
-    let (hold, point) = match Hold::take(storage, id, command.random()).await {
-        Err(Error::Absent(_)) => return Err(Error::Refused(format!("{id} has expired just now"))),
+    let (hold, point) = match RestorePointHold::take(storage, id, command.random()).await {
+        Err(ObjectStoreError::Absent(_)) => {
+            return Err(ObjectStoreError::Refused(format!(
+                "{id} has expired just now"
+            )));
+        }
         outcome => match or_loss(outcome)? {
             Ok(held) => held,
             Err(loss) => {
-                findings.flaws.push((Flaw::Points(vec![id]), loss));
+                findings
+                    .flaws
+                    .push((ClusterObjectDamage::Points(vec![id]), loss));
                 return Ok(findings);
             }
         },
@@ -197,13 +218,13 @@ pub async fn check_point<B: Bucket + 'static>(
         let mark = catalog::check_mark(storage, "storageUrl", point.cluster.id).await?;
         findings
             .flaws
-            .extend(mark.map(|it| (Flaw::StorageMark, it)));
+            .extend(mark.map(|it| (ClusterObjectDamage::StorageMark, it)));
         findings
             .flaws
             .extend(catalog::check_points(storage, &[id]).await?);
-        let examiner = Examiner::new(storage, command, point.cluster.shards);
+        let examiner = ClusterShardChecker::new(storage, command, point.cluster.shards);
         for (shard, record) in (0..).zip(point.shards) {
-            let mut present = Present::default();
+            let mut present = CurrentShardState::default();
             present.log.manifest = record.manifest;
             findings
                 .shards

@@ -8,12 +8,12 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 use prost::Message;
 use vela_log::checkpoint;
 use vela_log::wal::Checkpoint;
-use vela_object_store::salvage::{Part, content_len};
-use vela_object_store::{Bucket, Error};
+use vela_object_store::salvage::{FilePartObject, content_len};
+use vela_object_store::{Bucket, ObjectStoreError};
 
 use super::frames;
-use crate::files::{Files, PART_BYTES};
-use crate::format::{File, SegmentRef, StoredCheckpoint, shard_folder};
+use crate::files::{BucketShardFiles, PART_BYTES};
+use crate::format::{BucketFileId, SegmentRef, StoredCheckpoint, shard_folder};
 
 /// Number of block sequence numbers that a repair skips, so that no owner ever reaches the repair's
 /// segments by counting up. The repair's checkpoint is numbered after its first block.
@@ -22,26 +22,29 @@ pub(super) const BLOCKS_SKIPPED: u64 = 1 << 32;
 pub(super) const READS_AT_ONCE: usize = 8;
 
 /// A checkpoint, and the segments that it lists.
-pub(super) type Base = (Checkpoint, Vec<SegmentRef>);
+pub(super) type CheckpointWithSegments = (Checkpoint, Vec<SegmentRef>);
 
 /// A listing of a shard's folder in the bucket.
-pub(super) struct Folder<B> {
-    pub(super) files: Rc<Files<B>>,
+pub(super) struct ShardFolderListing<B> {
+    pub(super) files: Rc<BucketShardFiles<B>>,
     pub(super) shard: u32,
     /// Each file with the number of its last part.
-    listed: BTreeMap<File, u64>,
+    listed: BTreeMap<BucketFileId, u64>,
 }
 
-impl<B: Bucket + 'static> Folder<B> {
-    pub(super) async fn list(files: Rc<Files<B>>, shard: u32) -> Result<Self, Error> {
+impl<B: Bucket + 'static> ShardFolderListing<B> {
+    pub(super) async fn list(
+        files: Rc<BucketShardFiles<B>>,
+        shard: u32,
+    ) -> Result<Self, ObjectStoreError> {
         let (bucket, folder) = (&files.bucket, shard_folder(shard));
-        let mut listed = BTreeMap::<File, u64>::new();
+        let mut listed = BTreeMap::<BucketFileId, u64>::new();
         let mut found = |name: &str| {
             let part = name
                 .rsplit('.')
                 .next()
                 .and_then(|it| it.parse::<u16>().ok());
-            if let Some((file, part)) = File::parse(shard, name).zip(part) {
+            if let Some((file, part)) = BucketFileId::parse(shard, name).zip(part) {
                 let last = listed.entry(file).or_default();
                 *last = u64::from(part).max(*last);
             }
@@ -54,18 +57,18 @@ impl<B: Bucket + 'static> Folder<B> {
         })
     }
 
-    pub(super) fn has(&self, file: File) -> bool {
+    pub(super) fn has(&self, file: BucketFileId) -> bool {
         self.listed.contains_key(&file)
     }
 
     /// Returns all listed files in sorted order.
-    pub(super) fn all(&self) -> impl DoubleEndedIterator<Item = File> {
+    pub(super) fn all(&self) -> impl DoubleEndedIterator<Item = BucketFileId> {
         self.listed.keys().copied()
     }
 
     /// Returns the objects (parts) that make up a file of `bytes` bytes.
-    pub(super) fn parts(&self, file: File, bytes: u64) -> Vec<Part> {
-        let part = |number| Part {
+    pub(super) fn parts(&self, file: BucketFileId, bytes: u64) -> Vec<FilePartObject> {
+        let part = |number| FilePartObject {
             name: file.name(self.shard, number),
             len: PART_BYTES.min(bytes - number * PART_BYTES),
         };
@@ -74,7 +77,7 @@ impl<B: Bucket + 'static> Folder<B> {
 
     /// Determines the size of a file whose size is not recorded anywhere, by downloading its last
     /// part.
-    pub(super) async fn measure(&self, file: File) -> Result<u64, Error> {
+    pub(super) async fn measure(&self, file: BucketFileId) -> Result<u64, ObjectStoreError> {
         let Some(&last) = self.listed.get(&file) else {
             return Ok(0);
         };
@@ -88,10 +91,10 @@ impl<B: Bucket + 'static> Folder<B> {
     pub(super) async fn segments(
         &self,
         blocks: RangeInclusive<u64>,
-    ) -> Result<Vec<SegmentRef>, Error> {
+    ) -> Result<Vec<SegmentRef>, ObjectStoreError> {
         let (mut chosen, (mut next, end)) = (Vec::new(), blocks.into_inner());
-        let mut later = self.listed.range(File::Segment(next, 0)..);
-        while let Some((&File::Segment(first, last), _)) = later.next()
+        let mut later = self.listed.range(BucketFileId::Segment(next, 0)..);
+        while let Some((&BucketFileId::Segment(first, last), _)) = later.next()
             && first <= end
             && (end < u64::MAX || first.saturating_sub(next) < BLOCKS_SKIPPED / 2)
         {
@@ -103,7 +106,7 @@ impl<B: Bucket + 'static> Folder<B> {
             }
         }
         let measured = stream::iter(chosen).map(async |(first, last)| {
-            let bytes = self.measure(File::Segment(first, last)).await?;
+            let bytes = self.measure(BucketFileId::Segment(first, last)).await?;
             Ok(SegmentRef { first, last, bytes })
         });
         measured.buffered(READS_AT_ONCE).try_collect().await
@@ -112,9 +115,9 @@ impl<B: Bucket + 'static> Folder<B> {
     /// Reads a checkpoint. Returns the checkpoint if it is usable, and any damage that was found.
     pub(super) async fn checkpoint(
         &self,
-        file: File,
+        file: BucketFileId,
         bytes: u64,
-    ) -> Result<(Option<Base>, Option<Error>), Error> {
+    ) -> Result<(Option<CheckpointWithSegments>, Option<ObjectStoreError>), ObjectStoreError> {
         let (bucket, mut content, mut damage) = (&self.files.bucket, Vec::new(), None);
         for part in self.parts(file, bytes) {
             let parts = std::slice::from_ref(&part);
@@ -139,7 +142,7 @@ impl<B: Bucket + 'static> Folder<B> {
         });
         let undecoded = base
             .is_none()
-            .then(|| Error::Damaged(file.name(self.shard, 0)));
+            .then(|| ObjectStoreError::Damaged(file.name(self.shard, 0)));
         Ok((base, damage.or(undecoded)))
     }
 }

@@ -5,19 +5,19 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use prost::Message;
 use vela_log::stored::header_in;
-use vela_object_store::{Bucket, Error};
+use vela_object_store::{Bucket, ObjectStoreError};
 
-use super::claim::Claim;
-use super::{Access, Command, Log, catalog, frames};
+use super::claim::ClusterRepairLock;
+use super::{ClusterStores, KnownShardLog, RepairCommandHooks, catalog, frames};
 use crate::format::{
-    BROKERS, CLUSTER, JOURNALS, JournalObject, JournalRecord, Manifest, SHARDS, ShardRecord,
+    BROKERS, CLUSTER, JOURNALS, JournalObject, JournalRecord, SHARDS, ShardManifest, ShardRecord,
     journal_folder, journal_name, key, shard_folder,
 };
 use crate::join::{etcd_error, has_objects, read_record};
 use crate::journal::OBJECT_BYTES_MAX;
-use crate::reader::{Found, Reader};
-use crate::replica::Replica;
-use crate::store::{Check, CoordinationStore, Op};
+use crate::reader::{JournalReader, JournaledShardData};
+use crate::replica::MetadataReplica;
+use crate::store::{CoordinationStore, MetadataTxnCheck, MetadataTxnOp};
 use crate::{BrokerId, strays};
 
 /// Maximum memory in bytes for reading ahead in a journal.
@@ -25,14 +25,14 @@ const JOURNAL_BYTES: u64 = 64 << 20;
 
 /// The current state of a shard, according to the metadata store and its owner's journal.
 #[derive(Default)]
-pub(super) struct Present {
-    pub(super) log: Log,
+pub(super) struct CurrentShardState {
+    pub(super) log: KnownShardLog,
     /// One message for each problem with the shard's record.
     pub(super) damage: Vec<String>,
     /// One message for each gap in the journal of the shard's owner.
     pub(super) gaps: Vec<String>,
     /// The URL of the owner's fast store, if that store has none of the journal's rows. See
-    /// [`Reader::empty_detour`].
+    /// [`JournalReader::empty_detour`].
     pub(super) empty_detour: Option<String>,
     /// Whether the shard's owner is alive, that is, has a lease.
     pub(super) has_owner: bool,
@@ -41,19 +41,19 @@ pub(super) struct Present {
 }
 
 /// The data that could be read or salvaged from a broker's journal.
-struct Journal {
+struct SalvagedJournal {
     broker: BrokerId,
     is_fenced: bool,
-    shards: BTreeMap<u32, Found>,
+    shards: BTreeMap<u32, JournaledShardData>,
     /// The blocks salvaged from damaged journal objects, keyed by shard, epoch and sequence number.
     salvaged: BTreeMap<(u32, u64, u64), Bytes>,
     gaps: Vec<String>,
     empty_detour: Option<String>,
 }
 
-impl Journal {
+impl SalvagedJournal {
     /// Adds this journal's blocks and manifest for the log's shard and epoch to `log`.
-    fn continue_log(&self, log: &mut Log) {
+    fn continue_log(&self, log: &mut KnownShardLog) {
         let (shard, epoch) = (log.manifest.shard, log.manifest.epoch);
         let salvaged = self
             .salvaged
@@ -77,21 +77,21 @@ impl Journal {
 
 /// Reads the state of shards from a snapshot of the metadata store and from the journals, caching
 /// one journal at a time.
-pub(super) struct Logs<'a, B, E> {
-    access: &'a Access<B, E>,
-    pub(super) replica: Replica,
+pub(super) struct ShardStateReader<'a, B, E> {
+    access: &'a ClusterStores<B, E>,
+    pub(super) replica: MetadataReplica,
     /// The revisions of the shards' keys, including keys whose value cannot be decoded.
     revisions: BTreeMap<String, u64>,
-    journal: Option<Journal>,
+    journal: Option<SalvagedJournal>,
     is_journal_lost: bool,
     journal_bytes: u64,
 }
 
-impl<'a, B: Bucket, E: CoordinationStore> Logs<'a, B, E> {
-    pub(super) async fn read(access: &'a Access<B, E>) -> Result<Self, Error> {
+impl<'a, B: Bucket, E: CoordinationStore> ShardStateReader<'a, B, E> {
+    pub(super) async fn read(access: &'a ClusterStores<B, E>) -> Result<Self, ObjectStoreError> {
         let mut logs = Self {
             access,
-            replica: Replica::new(read_record(&access.etcd).await?.shards),
+            replica: MetadataReplica::new(read_record(&access.etcd).await?.shards),
             revisions: BTreeMap::new(),
             journal: None,
             is_journal_lost: false,
@@ -100,16 +100,16 @@ impl<'a, B: Bucket, E: CoordinationStore> Logs<'a, B, E> {
         logs.refresh().await.map(|()| logs)
     }
 
-    pub(super) fn for_command(mut self, command: &dyn Command) -> Self {
+    pub(super) fn for_command(mut self, command: &dyn RepairCommandHooks) -> Self {
         self.is_journal_lost = command.is_journal_lost();
         self.journal_bytes = JOURNAL_BYTES.min(command.memory() / 4);
         self
     }
 
     /// Reloads the metadata store, and discards all cached state that may have changed.
-    pub(super) async fn refresh(&mut self) -> Result<(), Error> {
+    pub(super) async fn refresh(&mut self) -> Result<(), ObjectStoreError> {
         let (entries, _) = self.access.etcd.read("").await.map_err(etcd_error)?;
-        self.replica = Replica::new(self.replica.shards.len() as u32);
+        self.replica = MetadataReplica::new(self.replica.shards.len() as u32);
         entries.iter().for_each(|entry| self.replica.apply(entry));
         for owner in BTreeSet::from_iter(strays::all(&self.replica).map(|(it, _)| it.owner)) {
             let (cluster, name) = (&self.replica.cluster.0, key(JOURNALS, owner));
@@ -154,7 +154,7 @@ impl<'a, B: Bucket, E: CoordinationStore> Logs<'a, B, E> {
 
     /// Reloads the metadata store if `shard` needs a different journal than the cached one, because
     /// the start of that journal may have been deleted since.
-    pub(super) async fn turn_to(&mut self, shard: u32) -> Result<(), Error> {
+    pub(super) async fn turn_to(&mut self, shard: u32) -> Result<(), ObjectStoreError> {
         let known = self.journal.as_ref().map(|it| it.broker);
         match self.writers(shard).into_iter().all(|it| Some(it) == known) {
             true => Ok(()),
@@ -162,7 +162,11 @@ impl<'a, B: Bucket, E: CoordinationStore> Logs<'a, B, E> {
         }
     }
 
-    async fn journal(&mut self, broker: BrokerId, fences: bool) -> Result<&Journal, Error> {
+    async fn journal(
+        &mut self,
+        broker: BrokerId,
+        fences: bool,
+    ) -> Result<&SalvagedJournal, ObjectStoreError> {
         let known = self.journal.take();
         let journal = match known.filter(|it| it.broker == broker && (it.is_fenced || !fences)) {
             Some(journal) => journal,
@@ -171,7 +175,11 @@ impl<'a, B: Bucket, E: CoordinationStore> Logs<'a, B, E> {
         Ok(self.journal.insert(journal))
     }
 
-    async fn read_journal(&self, broker: BrokerId, fences: bool) -> Result<Journal, Error> {
+    async fn read_journal(
+        &self,
+        broker: BrokerId,
+        fences: bool,
+    ) -> Result<SalvagedJournal, ObjectStoreError> {
         let (record, _) = self
             .replica
             .journals
@@ -182,7 +190,7 @@ impl<'a, B: Bucket, E: CoordinationStore> Logs<'a, B, E> {
             .access
             .buckets(&self.replica.cluster.0)
             .of(record.in_storage);
-        let mut reader = Reader::new(broker, &record, self.journal_bytes)
+        let mut reader = JournalReader::new(broker, &record, self.journal_bytes)
             .with_waiver("--journal-is-lost", self.is_journal_lost);
         match fences {
             true => reader.fence(bucket).await?,
@@ -214,7 +222,7 @@ impl<'a, B: Bucket, E: CoordinationStore> Logs<'a, B, E> {
                 }
             }
         }
-        Ok(Journal {
+        Ok(SalvagedJournal {
             empty_detour: reader.empty_detour().map(str::to_owned),
             broker,
             is_fenced: reader.is_fenced(),
@@ -224,14 +232,17 @@ impl<'a, B: Bucket, E: CoordinationStore> Logs<'a, B, E> {
         })
     }
 
-    pub(super) async fn present(&mut self, shard: u32) -> Result<Present, Error> {
-        let mut present = Present {
+    pub(super) async fn present(
+        &mut self,
+        shard: u32,
+    ) -> Result<CurrentShardState, ObjectStoreError> {
+        let mut present = CurrentShardState {
             revision: self
                 .revisions
                 .get(&key(SHARDS, shard))
                 .copied()
                 .unwrap_or(0),
-            ..Present::default()
+            ..CurrentShardState::default()
         };
         let Some(record) = self.record(shard) else {
             return self.without_record(shard, present).await;
@@ -249,11 +260,15 @@ impl<'a, B: Bucket, E: CoordinationStore> Logs<'a, B, E> {
 
     /// Reconstructs the state of a shard that has no valid record. Uses the highest epoch found in
     /// the newest restore point or in any journal.
-    async fn without_record(&mut self, shard: u32, mut present: Present) -> Result<Present, Error> {
+    async fn without_record(
+        &mut self,
+        shard: u32,
+        mut present: CurrentShardState,
+    ) -> Result<CurrentShardState, ObjectStoreError> {
         let (storage, log) = (&*self.access.storage, &mut present.log);
         let point = catalog::newest_point(storage).await?;
         let known = point.and_then(|it| it.shards.into_iter().nth(shard as usize));
-        log.manifest = Manifest {
+        log.manifest = ShardManifest {
             shard,
             ..known.unwrap_or_default().manifest
         };
@@ -289,8 +304,8 @@ impl<'a, B: Bucket, E: CoordinationStore> Logs<'a, B, E> {
     pub(super) async fn fence(
         &mut self,
         shard: u32,
-        claim: &Claim<'_, E, B>,
-    ) -> Result<bool, Error> {
+        claim: &ClusterRepairLock<'_, E, B>,
+    ) -> Result<bool, ObjectStoreError> {
         for broker in self.writers(shard) {
             if self.replica.brokers.contains_key(&broker) {
                 continue;
@@ -303,8 +318,8 @@ impl<'a, B: Bucket, E: CoordinationStore> Logs<'a, B, E> {
                 .unwrap_or_default();
             if !record.taken {
                 let checks = [
-                    Check::Revision(key(JOURNALS, broker), revision),
-                    Check::Revision(key(BROKERS, broker), 0),
+                    MetadataTxnCheck::Revision(key(JOURNALS, broker), revision),
+                    MetadataTxnCheck::Revision(key(BROKERS, broker), 0),
                 ];
                 let taken = JournalRecord {
                     taken: true,
@@ -312,7 +327,10 @@ impl<'a, B: Bucket, E: CoordinationStore> Logs<'a, B, E> {
                 }
                 .encode_to_vec();
                 if !claim
-                    .commit(&checks, Op::Put(key(JOURNALS, broker), taken.into(), None))
+                    .commit(
+                        &checks,
+                        MetadataTxnOp::Put(key(JOURNALS, broker), taken.into(), None),
+                    )
                     .await?
                 {
                     return Ok(false);
@@ -324,8 +342,11 @@ impl<'a, B: Bucket, E: CoordinationStore> Logs<'a, B, E> {
     }
 
     /// Deletes the records of taken-over journals that no shard needs any more.
-    pub(super) async fn end_journals(&mut self, claim: &Claim<'_, E, B>) -> Result<(), Error> {
-        let is_needed = |replica: &Replica, id| {
+    pub(super) async fn end_journals(
+        &mut self,
+        claim: &ClusterRepairLock<'_, E, B>,
+    ) -> Result<(), ObjectStoreError> {
+        let is_needed = |replica: &MetadataReplica, id| {
             replica
                 .shards
                 .iter()
@@ -340,9 +361,9 @@ impl<'a, B: Bucket, E: CoordinationStore> Logs<'a, B, E> {
                 self.refresh().await?;
                 if !is_needed(&self.replica, broker) {
                     // A conflict means that the leader has already deleted the record.
-                    let unchanged = Check::Revision(key(JOURNALS, broker), revision);
+                    let unchanged = MetadataTxnCheck::Revision(key(JOURNALS, broker), revision);
                     claim
-                        .commit(&[unchanged], Op::Delete(key(JOURNALS, broker)))
+                        .commit(&[unchanged], MetadataTxnOp::Delete(key(JOURNALS, broker)))
                         .await?;
                 }
             }

@@ -1,18 +1,18 @@
 //! The steps of `vela repair` for a cluster.
 
 use prost::Message;
-use vela_log::repair::{LOST_AND_FOUND, Lost, Report};
-use vela_object_store::{Bucket, Error};
+use vela_log::repair::{LOST_AND_FOUND, LostEntryRange, ShardCheckReport};
+use vela_object_store::{Bucket, ObjectStoreError};
 
-use super::claim::{Claim, Request};
-use super::examine::{Examiner, check_shards};
-use super::logs::Logs;
+use super::claim::{BrokerRepairRequest, ClusterRepairLock};
+use super::examine::{ClusterShardChecker, check_shards};
+use super::logs::ShardStateReader;
 use super::rewrite::rewrite;
-use super::{Access, Command, Findings, catalog, local};
+use super::{ClusterCheckResult, ClusterStores, RepairCommandHooks, catalog, local};
 use crate::format::{META, SHARDS, ShardRecord, key};
-use crate::points::{Hold, Point};
-use crate::replica::Replica;
-use crate::store::{Check, CoordinationStore, Op};
+use crate::points::{ClusterRestorePoint, RestorePointHold};
+use crate::replica::MetadataReplica;
+use crate::store::{CoordinationStore, MetadataTxnCheck, MetadataTxnOp};
 
 /// Maximum number of attempts to repair a shard whose record keeps changing concurrently.
 const ATTEMPTS: usize = 5;
@@ -20,14 +20,14 @@ const ATTEMPTS: usize = 5;
 /// the second-newest point.
 const POINTS: usize = 2;
 
-fn refuse_earlier_versions(replica: &Replica) -> Result<(), Error> {
+fn refuse_earlier_versions(replica: &MetadataReplica) -> Result<(), ObjectStoreError> {
     let mut running = replica
         .brokers
         .keys()
         .filter_map(|id| replica.journals.get(id));
     match running.find(|(journal, _)| journal.format < 2) {
         None => Ok(()),
-        Some((journal, _)) => Err(Error::Refused(format!(
+        Some((journal, _)) => Err(ObjectStoreError::Refused(format!(
             "broker {} has an earlier version, which cannot release shards for a repair: upgrade it, or stop it",
             journal.name
         ))),
@@ -41,26 +41,31 @@ fn refuse_earlier_versions(replica: &Replica) -> Result<(), Error> {
 /// Returns `Refused` if another repair is running, or if a broker does not respond or writes to
 /// another bucket. Otherwise returns the error of a failed request.
 pub async fn save<B: Bucket + 'static>(
-    access: &Access<B, impl CoordinationStore>,
-    command: &dyn Command,
-    findings: &mut Findings,
-) -> Result<(), Error> {
+    access: &ClusterStores<B, impl CoordinationStore>,
+    command: &dyn RepairCommandHooks,
+    findings: &mut ClusterCheckResult,
+) -> Result<(), ObjectStoreError> {
     let owned = || findings.damaged().filter(|(_, it)| it.has_owner);
     let mut damage = Vec::from_iter(owned().flat_map(|(_, it)| it.report.damage.clone()));
-    let request = Request {
+    let request = BrokerRepairRequest {
         save: owned().map(|(shard, _)| shard).collect(),
         take: None,
     };
     if request.save.is_empty() {
         return Ok(());
     }
-    let before = Logs::read(access).await?.replica;
+    let before = ShardStateReader::read(access).await?.replica;
     refuse_earlier_versions(&before)?;
-    Claim::during(&access.etcd, &access.storage.0, async |claim| {
+    ClusterRepairLock::during(&access.etcd, &access.storage.0, async |claim| {
         claim.ask(&request).await
     })
     .await?;
-    catalog::refuse_copy(&access.storage, &before, &Logs::read(access).await?.replica).await?;
+    catalog::refuse_copy(
+        &access.storage,
+        &before,
+        &ShardStateReader::read(access).await?.replica,
+    )
+    .await?;
     Box::pin(check_shards(access, command, request.save, findings)).await?;
     damage.retain(|what| {
         findings
@@ -78,18 +83,19 @@ pub async fn save<B: Bucket + 'static>(
 /// Fails like [`save`], and with `Refused` if the command does not accept an additional loss. The
 /// repair can be run again.
 pub async fn repair<B: Bucket + 'static>(
-    access: &Access<B, impl CoordinationStore>,
-    command: &dyn Command,
-    findings: &Findings,
-) -> Result<(), Error> {
+    access: &ClusterStores<B, impl CoordinationStore>,
+    command: &dyn RepairCommandHooks,
+    findings: &ClusterCheckResult,
+) -> Result<(), ObjectStoreError> {
     let (etcd, storage) = (&access.etcd, &*access.storage);
-    Claim::during(etcd, &storage.0, async |claim| {
-        let mut logs = Logs::read(access).await?.for_command(command);
+    ClusterRepairLock::during(etcd, &storage.0, async |claim| {
+        let mut logs = ShardStateReader::read(access).await?.for_command(command);
         // Check the stores again, because the operator may have taken hours to confirm the repair.
         catalog::check_stores(access, &logs.replica).await?;
-        let examiner = Examiner::new(&access.storage, command, logs.replica.cluster.0.shards);
+        let examiner =
+            ClusterShardChecker::new(&access.storage, command, logs.replica.cluster.0.shards);
         let shards = Box::pin(repair_shards(&examiner, &mut logs, claim, findings));
-        Hold::all(storage, command.random())
+        RestorePointHold::all(storage, command.random())
             .await?
             .during(storage, shards)
             .await??;
@@ -99,12 +105,12 @@ pub async fn repair<B: Bucket + 'static>(
         logs.refresh().await?;
         let ended = catalog::check_ended(access, &logs.replica).await?;
         for _ in 0..POINTS {
-            Point::store_now(etcd, storage).await?;
+            ClusterRestorePoint::store_now(etcd, storage).await?;
         }
         // Fix the flaws last: while a bucket's cluster marker is missing, no broker mistakes an
         // emptied store for empty journals.
         for (flaw, _) in ended.iter().chain(&findings.flaws) {
-            catalog::mend(access, flaw).await?;
+            catalog::fix_damaged_object(access, flaw).await?;
         }
         Ok(())
     })
@@ -112,11 +118,11 @@ pub async fn repair<B: Bucket + 'static>(
 }
 
 async fn repair_shards<B: Bucket + 'static, E: CoordinationStore>(
-    examiner: &Examiner<'_, B>,
-    logs: &mut Logs<'_, B, E>,
-    claim: &Claim<'_, E, B>,
-    findings: &Findings,
-) -> Result<(), Error> {
+    examiner: &ClusterShardChecker<'_, B>,
+    logs: &mut ShardStateReader<'_, B, E>,
+    claim: &ClusterRepairLock<'_, E, B>,
+    findings: &ClusterCheckResult,
+) -> Result<(), ObjectStoreError> {
     let shards = logs.by_owner(findings.damaged().map(|(shard, _)| shard));
     'shards: for (shard, finding) in shards
         .iter()
@@ -134,8 +140,8 @@ async fn repair_shards<B: Bucket + 'static, E: CoordinationStore>(
 }
 
 /// Returns whether all losses and changes in `report` are also in the `listed` report.
-fn is_within(report: &Report, listed: &Report) -> bool {
-    let is_listed = |run: &Lost| {
+fn is_within(report: &ShardCheckReport, listed: &ShardCheckReport) -> bool {
+    let is_listed = |run: &LostEntryRange| {
         (listed.lost.iter())
             .any(|it| it.first <= run.first && run.last <= it.last && it.topic == run.topic)
     };
@@ -145,14 +151,14 @@ fn is_within(report: &Report, listed: &Report) -> bool {
 /// Takes a shard out of service, checks it again, and repairs it. Returns false if the metadata
 /// store has changed concurrently, for example because of a takeover.
 async fn attempt<B: Bucket + 'static, E: CoordinationStore>(
-    examiner: &Examiner<'_, B>,
-    logs: &mut Logs<'_, B, E>,
-    claim: &Claim<'_, E, B>,
+    examiner: &ClusterShardChecker<'_, B>,
+    logs: &mut ShardStateReader<'_, B, E>,
+    claim: &ClusterRepairLock<'_, E, B>,
     shard: u32,
-    listed: &Report,
-) -> Result<bool, Error> {
+    listed: &ShardCheckReport,
+) -> Result<bool, ObjectStoreError> {
     claim
-        .ask(&Request {
+        .ask(&BrokerRepairRequest {
             save: Vec::new(),
             take: Some(shard),
         })
@@ -176,7 +182,7 @@ async fn attempt<B: Bucket + 'static, E: CoordinationStore>(
     // every object as missing.
     catalog::check_storage(examiner.storage, &logs.replica).await?;
     if !is_within(report, listed) && !command.accepts(shard, report) {
-        return Err(Error::Refused(format!(
+        return Err(ObjectStoreError::Refused(format!(
             "shard {shard} has lost more than was listed, and is left unchanged"
         )));
     }
@@ -190,8 +196,8 @@ async fn attempt<B: Bucket + 'static, E: CoordinationStore>(
             let key = format!("{META}{key}");
             claim
                 .commit(
-                    &[Check::Revision(key.clone(), 0)],
-                    Op::Put(key, value, None),
+                    &[MetadataTxnCheck::Revision(key.clone(), 0)],
+                    MetadataTxnOp::Put(key, value, None),
                 )
                 .await?;
         }
@@ -202,10 +208,13 @@ async fn attempt<B: Bucket + 'static, E: CoordinationStore>(
         manifest,
         ..ShardRecord::default()
     };
-    let put = Op::Put(key(SHARDS, shard), record.encode_to_vec().into(), None);
+    let put = MetadataTxnOp::Put(key(SHARDS, shard), record.encode_to_vec().into(), None);
     claim
         .commit(
-            &[Check::Revision(key(SHARDS, shard), present.revision)],
+            &[MetadataTxnCheck::Revision(
+                key(SHARDS, shard),
+                present.revision,
+            )],
             put,
         )
         .await

@@ -25,27 +25,27 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use bytes::Bytes;
-use vela_log::repair::{Checked, Report};
-use vela_object_store::{Bucket, Client, Error};
+use vela_log::repair::{CheckedShard, ShardCheckReport};
+use vela_object_store::{Bucket, BucketClient, ObjectStoreError};
 
 pub(crate) use self::assist::assist;
-pub(crate) use self::claim::{REPAIR, Request};
+pub(crate) use self::claim::{BrokerRepairRequest, REPAIR};
 pub use self::examine::{check, check_point};
 pub use self::mend::{repair, save};
-pub use self::stored::ClusterShard;
-use self::stored::Log;
+use self::stored::KnownShardLog;
+pub use self::stored::StoredClusterShard;
 use crate::format::ClusterRecord;
 pub use crate::join::read_record;
-use crate::reader::Buckets;
+use crate::reader::JournalBuckets;
 
 /// The callbacks that the `vela check` or `vela repair` command provides to this crate.
-pub trait Command {
+pub trait RepairCommandHooks {
     /// Returns the shard of a topic, given the topic's name as stored in the log.
     fn shard_of(&self, topic: &str, shards: u32) -> u32;
 
     /// Adds the findings that require the engine to a shard's report. Returns the number of topics
     /// in the shard.
-    fn review(&self, shard: &mut Checked) -> usize;
+    fn review(&self, shard: &mut CheckedShard) -> usize;
 
     /// Returns the metadata keys that create the lost-and-found namespace, which receives topics
     /// whose names are lost.
@@ -53,7 +53,7 @@ pub trait Command {
 
     /// Returns whether to repair a shard even though it would lose more data than the check
     /// reported.
-    fn accepts(&self, shard: u32, report: &Report) -> bool;
+    fn accepts(&self, shard: u32, report: &ShardCheckReport) -> bool;
 
     /// Reports progress: a description of the work, the bytes done and the total bytes.
     fn progress(&self, work: &str, done: u64, all: u64);
@@ -74,27 +74,27 @@ pub trait Command {
 }
 
 /// The stores through which a command accesses a cluster.
-pub struct Access<B, E> {
+pub struct ClusterStores<B, E> {
     /// The metadata store (etcd or PostgreSQL).
     pub etcd: E,
     /// The bucket of the shards' files and the restore points.
-    pub storage: Rc<Client<B>>,
+    pub storage: Rc<BucketClient<B>>,
     /// The journal bucket that the cluster's record names, or else the storage bucket. Fast stores
     /// are opened by the URLs in the journals.
-    pub journal: Client<B>,
+    pub journal: BucketClient<B>,
 }
 
-impl<B: Bucket, E> Access<B, E> {
-    fn buckets(&self, cluster: &ClusterRecord) -> Buckets<'_, B> {
-        Buckets::new(cluster, &self.storage, &self.journal)
+impl<B: Bucket, E> ClusterStores<B, E> {
+    fn buckets(&self, cluster: &ClusterRecord) -> JournalBuckets<'_, B> {
+        JournalBuckets::new(cluster, &self.storage, &self.journal)
     }
 }
 
 /// The result of checking one shard.
 #[derive(Debug)]
-pub struct Finding {
+pub struct ShardCheckResult {
     /// The shard's damage, and the changes that a repair would make.
-    pub report: Report,
+    pub report: ShardCheckReport,
     /// The number of topics in the shard.
     pub topics: usize,
     /// Whether the shard's owner is running, and so may still have in memory the data that the
@@ -106,19 +106,19 @@ pub struct Finding {
 
 /// The result of checking a cluster.
 #[derive(Debug, Default)]
-pub struct Findings {
+pub struct ClusterCheckResult {
     /// The time of the checked restore point, in milliseconds since the Unix epoch.
     pub point_ms: Option<u64>,
     /// The result for each shard, keyed by shard number.
-    pub shards: BTreeMap<u32, Finding>,
+    pub shards: BTreeMap<u32, ShardCheckResult>,
     /// One message for each piece of damage that running brokers have fixed from memory.
     pub saved: Vec<String>,
-    flaws: Vec<(catalog::Flaw, String)>,
+    flaws: Vec<(catalog::ClusterObjectDamage, String)>,
     /// Whether the bucket lacks the newest restore points that the metadata store has counted.
     is_behind: bool,
 }
 
-impl Findings {
+impl ClusterCheckResult {
     /// Returns one message for each problem with objects that belong to no shard. Repairing these
     /// problems loses no messages.
     pub fn damage(&self) -> impl Iterator<Item = &String> {
@@ -126,7 +126,7 @@ impl Findings {
     }
 
     /// Returns the shards that need a repair.
-    pub fn damaged(&self) -> impl Iterator<Item = (u32, &Finding)> {
+    pub fn damaged(&self) -> impl Iterator<Item = (u32, &ShardCheckResult)> {
         let shards = self.shards.iter().map(|(shard, it)| (*shard, it));
         shards.filter(|(_, it)| !it.report.is_sound())
     }
@@ -141,7 +141,8 @@ impl Findings {
     /// store, such as a bare mount point.
     pub fn may_lack_the_journals(&self) -> bool {
         let mut flaws = self.flaws.iter().map(|(flaw, _)| flaw);
-        flaws.any(|it| *it == catalog::Flaw::JournalMark) && self.damaged().next().is_some()
+        flaws.any(|it| *it == catalog::ClusterObjectDamage::JournalMark)
+            && self.damaged().next().is_some()
     }
 
     /// Whether there is nothing to repair.
@@ -150,15 +151,17 @@ impl Findings {
     }
 }
 
-fn local(error: impl ToString) -> Error {
-    Error::Local(error.to_string())
+fn local(error: impl ToString) -> ObjectStoreError {
+    ObjectStoreError::Local(error.to_string())
 }
 
 /// Separates a confirmed loss from a failed request: a lost or damaged object becomes
 /// `Ok(Err(message))`.
-fn or_loss<T>(outcome: Result<T, Error>) -> Result<Result<T, String>, Error> {
+fn or_loss<T>(outcome: Result<T, ObjectStoreError>) -> Result<Result<T, String>, ObjectStoreError> {
     match outcome {
-        Err(loss @ (Error::Absent(_) | Error::Damaged(_))) => Ok(Err(loss.to_string())),
+        Err(loss @ (ObjectStoreError::Absent(_) | ObjectStoreError::Damaged(_))) => {
+            Ok(Err(loss.to_string()))
+        }
         outcome => outcome.map(Ok),
     }
 }

@@ -5,18 +5,18 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use vela_log::LedgerIds;
+use vela_log::LedgerIdAllocator;
 use vela_log::block::Block;
-use vela_log::idle::Packing;
-use vela_log::repair::Target;
-use vela_object_store::{Bucket, Error};
+use vela_log::idle::TopicPackingLimits;
+use vela_log::repair::RepairTarget;
+use vela_object_store::{Bucket, ObjectStoreError};
 
 use super::create_only::files;
-use super::examine::{Examined, Examiner};
+use super::examine::{CheckedClusterShard, ClusterShardChecker};
 use super::folder::BLOCKS_SKIPPED;
-use super::{Log, local};
-use crate::files::{Files, ShardDisk, packed};
-use crate::format::{File, Manifest, SegmentRef, StoredCheckpoint};
+use super::{KnownShardLog, local};
+use crate::files::{BucketShardDisk, BucketShardFiles, packed};
+use crate::format::{BucketFileId, SegmentRef, ShardManifest, StoredCheckpoint};
 
 /// Number of table ids to skip, because a job of an earlier owner may still be writing.
 const TABLES_SKIPPED: u64 = 1 << 20;
@@ -28,14 +28,22 @@ const LEDGERS_SKIPPED: u64 = 1 << 24;
 const SEGMENT_BYTES: u64 = 4 << 20;
 
 /// Returns the initial manifest of the repaired shard, before any file is written.
-fn beginning<B: Bucket + 'static>(examined: &Examined<B>, log: &Log, shards: u32) -> Manifest {
+fn beginning<B: Bucket + 'static>(
+    examined: &CheckedClusterShard<B>,
+    log: &KnownShardLog,
+    shards: u32,
+) -> ShardManifest {
     let (old, checked) = (&log.manifest, &examined.checked);
     let (mut epoch, mut last, mut table) = (old.epoch, checked.next_seq(), old.last_table);
     for file in examined.stored.listed() {
         match file {
-            File::Segment(_, end) => last = last.max(end),
-            File::Checkpoint(of, number) => (epoch, last) = (epoch.max(of), last.max(number)),
-            File::Table(id) => table = table.max(id.as_part().map_or(0, |(table, _)| table)),
+            BucketFileId::Segment(_, end) => last = last.max(end),
+            BucketFileId::Checkpoint(of, number) => {
+                (epoch, last) = (epoch.max(of), last.max(number))
+            }
+            BucketFileId::Table(id) => {
+                table = table.max(id.as_part().map_or(0, |(table, _)| table))
+            }
         }
     }
     let floor = checked
@@ -50,27 +58,34 @@ fn beginning<B: Bucket + 'static>(examined: &Examined<B>, log: &Log, shards: u32
     } else {
         (0, 0)
     };
-    Manifest {
+    ShardManifest {
         shard: old.shard,
         epoch: epoch + epochs + 1,
         last: last + BLOCKS_SKIPPED,
-        ledger_mark: LedgerIds::begin(old.shard, shards, Some(&old.ledger_mark), floor, ledgers).1,
+        ledger_mark: LedgerIdAllocator::begin(
+            old.shard,
+            shards,
+            Some(&old.ledger_mark),
+            floor,
+            ledgers,
+        )
+        .1,
         last_table: table + TABLES_SKIPPED,
-        ..Manifest::default()
+        ..ShardManifest::default()
     }
 }
 
 /// Uploads blocks as segments, and adds the segments to a manifest.
-struct Segments<'a, B> {
-    files: &'a Files<B>,
-    manifest: &'a mut Manifest,
+struct RepairSegmentUploader<'a, B> {
+    files: &'a BucketShardFiles<B>,
+    manifest: &'a mut ShardManifest,
     waiting: Vec<Bytes>,
     /// The memory used by the buffered blocks, in bytes.
     bytes: u64,
 }
 
-impl<B: Bucket + 'static> Segments<'_, B> {
-    async fn append(&mut self, block: Block) -> Result<(), Error> {
+impl<B: Bucket + 'static> RepairSegmentUploader<'_, B> {
+    async fn append(&mut self, block: Block) -> Result<(), ObjectStoreError> {
         if self.bytes + block.bytes().len() as u64 > SEGMENT_BYTES {
             self.flush().await?;
         }
@@ -79,7 +94,7 @@ impl<B: Bucket + 'static> Segments<'_, B> {
         Ok(())
     }
 
-    async fn flush(&mut self) -> Result<(), Error> {
+    async fn flush(&mut self) -> Result<(), ObjectStoreError> {
         let (manifest, blocks) = (&mut *self.manifest, std::mem::take(&mut self.waiting));
         let put =
             self.files
@@ -94,30 +109,30 @@ impl<B: Bucket + 'static> Segments<'_, B> {
 /// Writes the repaired shard's files, and returns the manifest that commits the repair. The
 /// manifest has been verified by loading it once.
 pub(super) async fn rewrite<B: Bucket + 'static>(
-    examiner: &Examiner<'_, B>,
-    examined: Examined<B>,
-    log: &Log,
-) -> Result<Manifest, Error> {
+    examiner: &ClusterShardChecker<'_, B>,
+    examined: CheckedClusterShard<B>,
+    log: &KnownShardLog,
+) -> Result<ShardManifest, ObjectStoreError> {
     let (files, mut manifest) = (
         files(examiner.storage, examiner.command.memory()),
         beginning(&examined, log, examiner.shards),
     );
     let (shard, epoch, first_seq) = (manifest.shard, manifest.epoch, manifest.last + 1);
-    let to = Target {
-        tables: &ShardDisk::new(Rc::clone(&files), shard, Arc::default(), Arc::default()),
+    let to = RepairTarget {
+        tables: &BucketShardDisk::new(Rc::clone(&files), shard, Arc::default(), Arc::default()),
         epoch,
         nonce: examiner.command.random(),
         first_seq,
         first_table: manifest.last_table + 1,
     };
-    let mut new = Segments {
+    let mut new = RepairSegmentUploader {
         files: &files,
         manifest: &mut manifest,
         waiting: Vec::new(),
         bytes: 0,
     };
     let append = async |block| new.append(block).await.map_err(io::Error::other);
-    let Examined {
+    let CheckedClusterShard {
         stored, checked, ..
     } = examined;
     let repair = examiner.with_context(shard, async |cx| {
@@ -142,6 +157,9 @@ pub(super) async fn rewrite<B: Bucket + 'static>(
             .put_checkpoint(shard, (epoch, first_seq), checkpoint)
             .await?,
     );
-    files.load(&manifest, Packing::ALL).await.map_err(local)?;
+    files
+        .load(&manifest, TopicPackingLimits::ALL)
+        .await
+        .map_err(local)?;
     Ok(manifest)
 }

@@ -7,20 +7,20 @@ use std::rc::Rc;
 
 use bytes::Bytes;
 use vela_log::TopicState;
-use vela_log::sorted::{FileId, Tables};
-use vela_log::stored::{Inventory, Salvaged, Span, StoredShard};
+use vela_log::sorted::{ShardFileId, SortedTableList};
+use vela_log::stored::{SalvagedBytes, SegmentSpan, StoredLogInventory, StoredShard};
 use vela_log::wal::{Checkpoint, WalError};
-use vela_object_store::{Bucket, Error};
+use vela_object_store::{Bucket, ObjectStoreError};
 
-use super::folder::{BLOCKS_SKIPPED, Base, Folder, READS_AT_ONCE};
-use crate::files::{Files, PART_BYTES};
-use crate::format::{File, Manifest, SegmentRef};
+use super::folder::{BLOCKS_SKIPPED, CheckpointWithSegments, READS_AT_ONCE, ShardFolderListing};
+use crate::files::{BucketShardFiles, PART_BYTES};
+use crate::format::{BucketFileId, SegmentRef, ShardManifest};
 
 /// A shard's log as recorded in the metadata store and the journals.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Log {
+pub(super) struct KnownShardLog {
     /// The shard's newest known manifest.
-    pub(super) manifest: Manifest,
+    pub(super) manifest: ShardManifest,
     /// The blocks from a journal without padding, keyed by sequence number. Some may be damaged or
     /// missing.
     pub(super) blocks: BTreeMap<u64, Bytes>,
@@ -30,41 +30,44 @@ pub(super) struct Log {
 }
 
 /// Reads a cluster's shard from the bucket as a [`StoredShard`]. While brokers are running, the
-/// caller must protect the shard's files from deletion with a `Hold`.
-pub struct ClusterShard<B> {
-    folder: Folder<B>,
-    inventory: Inventory,
+/// caller must protect the shard's files from deletion with a `RestorePointHold`.
+pub struct StoredClusterShard<B> {
+    folder: ShardFolderListing<B>,
+    inventory: StoredLogInventory,
     checkpoint: Option<Checkpoint>,
     /// All known segments, keyed by id.
     segments: BTreeMap<u64, SegmentRef>,
     /// Sequences of consecutive blocks that exist only in a journal, treated as virtual segments.
     in_journal: BTreeMap<u64, Bytes>,
     /// The sizes of the table files, where known.
-    sizes: RefCell<BTreeMap<FileId, u64>>,
+    sizes: RefCell<BTreeMap<ShardFileId, u64>>,
     /// The highest table id of this state of the shard. Tables with higher ids were written later.
     last_table: u64,
 }
 
-fn span(segment: &SegmentRef) -> Span {
-    Span::packed(segment.first, segment.last, segment.bytes)
+fn span(segment: &SegmentRef) -> SegmentSpan {
+    SegmentSpan::packed(segment.first, segment.last, segment.bytes)
 }
 
-fn failed(error: Error) -> WalError {
+fn failed(error: ObjectStoreError) -> WalError {
     WalError::Bucket(format!("a shard's file: {error}"))
 }
 
-impl<B: Bucket + 'static> ClusterShard<B> {
-    /// Opens the shard as of `manifest`. `Files::serve` does not need to be running.
+impl<B: Bucket + 'static> StoredClusterShard<B> {
+    /// Opens the shard as of `manifest`. `BucketShardFiles::serve` does not need to be running.
     ///
     /// # Errors
     /// Returns the error of a failed bucket request.
-    pub async fn open(files: Rc<Files<B>>, manifest: &Manifest) -> Result<Self, Error> {
+    pub async fn open(
+        files: Rc<BucketShardFiles<B>>,
+        manifest: &ShardManifest,
+    ) -> Result<Self, ObjectStoreError> {
         let manifest = manifest.clone();
         Self::of_log(
             files,
-            &Log {
+            &KnownShardLog {
                 manifest,
-                ..Log::default()
+                ..KnownShardLog::default()
             },
         )
         .await
@@ -74,18 +77,21 @@ impl<B: Bucket + 'static> ClusterShard<B> {
     ///
     /// # Errors
     /// Returns the error of a failed bucket request.
-    pub(super) async fn of_log(files: Rc<Files<B>>, log: &Log) -> Result<Self, Error> {
+    pub(super) async fn of_log(
+        files: Rc<BucketShardFiles<B>>,
+        log: &KnownShardLog,
+    ) -> Result<Self, ObjectStoreError> {
         let manifest = &log.manifest;
         let or_all = |known| if log.is_open_ended { u64::MAX } else { known };
         let mut shard = Self {
-            folder: Folder::list(files, manifest.shard).await?,
-            inventory: Inventory {
+            folder: ShardFolderListing::list(files, manifest.shard).await?,
+            inventory: StoredLogInventory {
                 shard: manifest.shard,
                 name: format!("shard {}", manifest.shard),
                 // Use at least epoch 1, so that a shard that never had an owner is not reported as
                 // having lost its log.
                 epoch: manifest.epoch.max(1),
-                ..Inventory::default()
+                ..StoredLogInventory::default()
             },
             checkpoint: None,
             segments: BTreeMap::new(),
@@ -120,7 +126,10 @@ impl<B: Bucket + 'static> ClusterShard<B> {
 
     /// Returns the manifest's checkpoint, or else the newest checkpoint that loads. Every
     /// checkpoint that an owner stored is a valid state of the shard.
-    async fn choose_checkpoint(&mut self, log: &Log) -> Result<Option<Base>, Error> {
+    async fn choose_checkpoint(
+        &mut self,
+        log: &KnownShardLog,
+    ) -> Result<Option<CheckpointWithSegments>, ObjectStoreError> {
         let (folder, manifest, mut named) = (&self.folder, &log.manifest, None);
         if let Some(it) = manifest.checkpoint {
             let (base, damage) = folder.checkpoint(it.into(), it.bytes).await?;
@@ -133,12 +142,13 @@ impl<B: Bucket + 'static> ClusterShard<B> {
             return Ok(named);
         }
         for file in folder.all().rev() {
-            let is_named = manifest.checkpoint.map(File::from) == Some(file);
+            let is_named = manifest.checkpoint.map(BucketFileId::from) == Some(file);
             match file {
                 _ if is_named && named.is_some() => break,
                 // Skip the checkpoint of an unfinished repair.
-                File::Checkpoint(_, first @ BLOCKS_SKIPPED..) if first > manifest.last + 1 => {}
-                File::Checkpoint(epoch, _)
+                BucketFileId::Checkpoint(_, first @ BLOCKS_SKIPPED..)
+                    if first > manifest.last + 1 => {}
+                BucketFileId::Checkpoint(epoch, _)
                     if !is_named && (log.is_open_ended || epoch <= manifest.epoch) =>
                 {
                     let (base, _) = folder.checkpoint(file, folder.measure(file).await?).await?;
@@ -156,7 +166,11 @@ impl<B: Bucket + 'static> ClusterShard<B> {
 
     /// Adds the listed segments that fill the gaps between known segments, from block `next` to
     /// `end`. Returns the added segments.
-    async fn add_unnamed(&mut self, mut next: u64, end: u64) -> Result<Vec<SegmentRef>, Error> {
+    async fn add_unnamed(
+        &mut self,
+        mut next: u64,
+        end: u64,
+    ) -> Result<Vec<SegmentRef>, ObjectStoreError> {
         let mut found = Vec::new();
         for known in self.segments.values().take_while(|it| it.first <= end) {
             found.extend(self.folder.segments(next..=known.first - 1).await?);
@@ -176,7 +190,8 @@ impl<B: Bucket + 'static> ClusterShard<B> {
         for run in new.chunk_by(|a, b| a.0 + 1 == b.0) {
             let content = Vec::from_iter(run.iter().map(|it| it.1)).concat();
             let first = run.first().map_or(0, |it| it.0);
-            let span = Span::packed(first, first + run.len() as u64 - 1, content.len() as u64);
+            let span =
+                SegmentSpan::packed(first, first + run.len() as u64 - 1, content.len() as u64);
             self.inventory.spans.push(span);
             self.inventory.bad_segments.push(first);
             self.in_journal.insert(first, content.into());
@@ -194,7 +209,7 @@ impl<B: Bucket + 'static> ClusterShard<B> {
     ///
     /// # Errors
     /// Returns the error of a failed bucket request.
-    pub(super) async fn add_retired(&mut self) -> Result<bool, Error> {
+    pub(super) async fn add_retired(&mut self) -> Result<bool, ObjectStoreError> {
         let found = self.add_unnamed(1, self.inventory.dropped_upto).await?;
         self.inventory.retired.extend(found.iter().map(span));
         Ok(!found.is_empty())
@@ -212,8 +227,11 @@ impl<B: Bucket + 'static> ClusterShard<B> {
         });
         let needed = blocks.filter_map(|seq| self.segment_with(seq));
         let covered = needed.filter(|it| it.last <= self.inventory.dropped_upto);
-        let absent = covered.map(File::from).filter(|it| !self.folder.has(*it));
-        let sentence = |it: File| Error::Absent(it.name(self.folder.shard, 0)).to_string();
+        let absent = covered
+            .map(BucketFileId::from)
+            .filter(|it| !self.folder.has(*it));
+        let sentence =
+            |it: BucketFileId| ObjectStoreError::Absent(it.name(self.folder.shard, 0)).to_string();
         BTreeSet::from_iter(absent)
             .into_iter()
             .map(sentence)
@@ -225,27 +243,30 @@ impl<B: Bucket + 'static> ClusterShard<B> {
         let mut said = BTreeSet::new();
         damage.retain_mut(|line| {
             let name = line.split([' ', ',', ':']).next().unwrap_or_default();
-            if File::parse(self.folder.shard, name).is_some_and(|it| !self.folder.has(it)) {
-                *line = Error::Absent(name.into()).to_string();
+            if BucketFileId::parse(self.folder.shard, name).is_some_and(|it| !self.folder.has(it)) {
+                *line = ObjectStoreError::Absent(name.into()).to_string();
             }
             said.insert(line.clone())
         });
     }
 
     /// Returns all files in the shard's folder, regardless of which manifest they belong to.
-    pub(super) fn listed(&self) -> impl Iterator<Item = File> {
+    pub(super) fn listed(&self) -> impl Iterator<Item = BucketFileId> {
         self.folder.all()
     }
 
     /// Returns the file with this id, and its size if known.
-    fn known(&self, id: FileId) -> (File, Option<u64>) {
+    fn known(&self, id: ShardFileId) -> (BucketFileId, Option<u64>) {
         match id.as_segment().and_then(|id| self.segments.get(&id)) {
             Some(segment) => ((*segment).into(), Some(segment.bytes)),
-            None => (File::Table(id), self.sizes.borrow().get(&id).copied()),
+            None => (
+                BucketFileId::Table(id),
+                self.sizes.borrow().get(&id).copied(),
+            ),
         }
     }
 
-    async fn sized(&self, id: FileId) -> Result<(File, u64), WalError> {
+    async fn sized(&self, id: ShardFileId) -> Result<(BucketFileId, u64), WalError> {
         let (file, known) = self.known(id);
         if let Some(size) = known {
             return Ok((file, size));
@@ -255,24 +276,24 @@ impl<B: Bucket + 'static> ClusterShard<B> {
         Ok((file, size))
     }
 
-    fn blocks_of_journal(&self, id: FileId) -> Option<&Bytes> {
+    fn blocks_of_journal(&self, id: ShardFileId) -> Option<&Bytes> {
         self.in_journal.get(&id.as_segment()?)
     }
 }
 
-impl<B: Bucket + 'static> StoredShard for ClusterShard<B> {
-    fn inventory(&self) -> &Inventory {
+impl<B: Bucket + 'static> StoredShard for StoredClusterShard<B> {
+    fn inventory(&self) -> &StoredLogInventory {
         &self.inventory
     }
 
-    fn name(&self, id: FileId) -> String {
+    fn name(&self, id: ShardFileId) -> String {
         let (shard, (file, size)) = (self.folder.shard, self.known(id));
         let name = file.name(shard, 0);
         match (id.as_segment(), file) {
             _ if self.blocks_of_journal(id).is_some() => {
                 format!("the journal's blocks of shard {shard}")
             }
-            (Some(first), File::Table(_)) => {
+            (Some(first), BucketFileId::Table(_)) => {
                 format!("the segment of shard {shard} from block {first}")
             }
             _ if size > Some(PART_BYTES) => format!("{}*", name.trim_end_matches('0')),
@@ -284,15 +305,15 @@ impl<B: Bucket + 'static> StoredShard for ClusterShard<B> {
         Ok(self.checkpoint.clone())
     }
 
-    async fn table_files(&self) -> Result<Vec<FileId>, WalError> {
+    async fn table_files(&self) -> Result<Vec<ShardFileId>, WalError> {
         let of_table = |file| match file {
-            File::Table(id) => (id.as_part()?.0 <= self.last_table).then_some(id),
-            File::Segment(..) | File::Checkpoint(..) => None,
+            BucketFileId::Table(id) => (id.as_part()?.0 <= self.last_table).then_some(id),
+            BucketFileId::Segment(..) | BucketFileId::Checkpoint(..) => None,
         };
         Ok(self.folder.all().filter_map(of_table).collect())
     }
 
-    async fn size(&self, id: FileId) -> Result<Option<u64>, WalError> {
+    async fn size(&self, id: ShardFileId) -> Result<Option<u64>, WalError> {
         if let Some(blocks) = self.blocks_of_journal(id) {
             return Ok(Some(blocks.len() as u64));
         }
@@ -300,12 +321,17 @@ impl<B: Bucket + 'static> StoredShard for ClusterShard<B> {
         Ok(self.folder.has(file).then_some(size))
     }
 
-    async fn read(&self, id: FileId, offset: u64, len: usize) -> Result<Salvaged, WalError> {
+    async fn read(
+        &self,
+        id: ShardFileId,
+        offset: u64,
+        len: usize,
+    ) -> Result<SalvagedBytes, WalError> {
         let (folder, range) = (&self.folder, offset..offset + len as u64);
         if let Some(blocks) = self.blocks_of_journal(id) {
             let [from, to] = [range.start, range.end].map(|at| blocks.len().min(at as usize));
             let (bytes, damage) = (blocks.slice(from..to), None);
-            return Ok(Salvaged { bytes, damage });
+            return Ok(SalvagedBytes { bytes, damage });
         }
         let (file, size) = self.sized(id).await?;
         let (bytes, loss) = if folder.has(file) {
@@ -315,7 +341,7 @@ impl<B: Bucket + 'static> StoredShard for ClusterShard<B> {
                 .flat_map(|id| self.segments.range(id + 1..));
             let later = later
                 .take(READS_AT_ONCE)
-                .map(|(_, it)| (File::from(*it), it.bytes));
+                .map(|(_, it)| (BucketFileId::from(*it), it.bytes));
             let later = later
                 .filter(|it| folder.has(it.0))
                 .flat_map(|it| folder.parts(it.0, it.1));
@@ -330,24 +356,24 @@ impl<B: Bucket + 'static> StoredShard for ClusterShard<B> {
                 .await)
                 .map_err(failed)?
         } else {
-            (Bytes::new(), Some(Error::Absent(self.name(id))))
+            (Bytes::new(), Some(ObjectStoreError::Absent(self.name(id))))
         };
         let damage = loss.map(|it| it.to_string());
-        Ok(Salvaged { bytes, damage })
+        Ok(SalvagedBytes { bytes, damage })
     }
 
-    async fn verify(&self, id: FileId) -> Result<Vec<String>, WalError> {
+    async fn verify(&self, id: ShardFileId) -> Result<Vec<String>, WalError> {
         let ((file, size), files) = (self.sized(id).await?, &self.folder.files);
         let parts = self.folder.parts(file, size);
         let losses = files.salvage.verify(&files.bucket, &parts).await;
         Ok(losses
             .map_err(failed)?
             .iter()
-            .map(Error::to_string)
+            .map(ObjectStoreError::to_string)
             .collect())
     }
 
-    fn learn_sizes(&self, tables: &Tables) {
+    fn learn_sizes(&self, tables: &SortedTableList) {
         self.sizes.borrow_mut().extend(tables.sizes());
     }
 }

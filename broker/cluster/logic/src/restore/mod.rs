@@ -12,18 +12,18 @@ mod target;
 use std::ops::Range;
 
 use bytes::Bytes;
-use vela_object_store::{Bucket, Client, Error, PointId};
+use vela_object_store::{Bucket, BucketClient, ObjectStoreError, RestorePointId};
 
-use self::replay::{Replayed, replay};
-use self::source::Base;
+use self::replay::{ReplayedCluster, replay};
+use self::source::BaseRestorePoint;
 pub use self::source::is_cluster;
-use self::target::{Occupant, Target};
-use crate::files::Files;
+use self::target::{PreRestoreStoreState, RestoreTargetStore};
+use crate::files::BucketShardFiles;
 use crate::format::ClusterRecord;
 use crate::generation;
-use crate::join::{etcd_error, restore_mark};
-use crate::points::Counter;
-use crate::reader::Buckets;
+use crate::join::{etcd_error, restore_cluster_marker};
+use crate::points::RestorePointCounter;
+use crate::reader::JournalBuckets;
 use crate::store::CoordinationStore;
 
 /// Number of broker ids that a restore skips. The lost metadata store may have assigned ids to
@@ -36,12 +36,12 @@ const FIRST_POINTS: u64 = 2;
 const JOURNALS_AT_ONCE: usize = 4;
 /// Approximate number of bytes that are downloaded concurrently per journal.
 const READ_BYTES: u64 = 64 << 20;
-/// The CLI flag that sets [`Request::salvage`].
+/// The CLI flag that sets [`ClusterRestoreRequest::salvage`].
 const SALVAGE: &str = "--salvage";
 
 /// The parameters of an in-place cluster restore.
 #[derive(Clone, Default)]
-pub struct Request {
+pub struct ClusterRestoreRequest {
     /// The new secret of the cluster.
     pub secret: Bytes,
     /// A random number that identifies this run when it claims a generation.
@@ -64,9 +64,9 @@ pub struct Request {
 
 /// The result of an in-place cluster restore.
 #[derive(Clone, Debug)]
-pub struct Restored {
+pub struct ClusterRestoreOutcome {
     /// The restore point that the restore started from.
-    pub point: PointId,
+    pub point: RestorePointId,
     /// The number of replayed journals.
     pub journals: usize,
     /// The number of shards in the cluster.
@@ -85,18 +85,18 @@ pub struct Restored {
 }
 
 /// The stores from which a restore reads the journals.
-struct Sources<'a, B> {
-    buckets: Buckets<'a, B>,
+struct RestoreJournalSources<'a, B> {
+    buckets: JournalBuckets<'a, B>,
     /// False if the journal bucket is lost.
     has_journals: bool,
     salvages: bool,
 }
 
-fn refuse<T>(text: impl Into<String>) -> Result<T, Error> {
-    Err(Error::Refused(text.into()))
+fn refuse<T>(text: impl Into<String>) -> Result<T, ObjectStoreError> {
+    Err(ObjectStoreError::Refused(text.into()))
 }
 
-fn overtaken<T>() -> Result<T, Error> {
+fn overtaken<T>() -> Result<T, ObjectStoreError> {
     refuse(
         "another `vela restore` of this cluster has started in the meantime, and supersedes this one",
     )
@@ -109,13 +109,13 @@ fn overtaken<T>() -> Result<T, Error> {
 /// may be repeated.
 pub async fn restore<B: Bucket + 'static>(
     etcd: &impl CoordinationStore,
-    files: &Files<B>,
-    journal: &Client<B>,
-    request: &Request,
-) -> Result<Restored, Error> {
+    files: &BucketShardFiles<B>,
+    journal: &BucketClient<B>,
+    request: &ClusterRestoreRequest,
+) -> Result<ClusterRestoreOutcome, ObjectStoreError> {
     let storage = &files.bucket;
     // Run all checks first, because a restore that cannot succeed must not fence any broker.
-    let planned = Base::newest(storage).await?;
+    let planned = BaseRestorePoint::newest(storage).await?;
     planned.check(storage, request).await?;
     let (recorded, mut request) = (&planned.point.cluster.journal_url, request.clone());
     // Any other `journalUrl` refers to a fast store, whose URL is recorded in the journals
@@ -123,18 +123,18 @@ pub async fn restore<B: Bucket + 'static>(
     let journal = match recorded.is_empty() || request.has_database {
         true => {
             request.journal_url.clone_from(recorded);
-            &Client(journal.0.open(recorded)?)
+            &BucketClient(journal.0.open(recorded)?)
         }
         false => journal,
     };
-    let sources = Sources {
-        buckets: Buckets::new(&planned.point.cluster, storage, journal),
+    let sources = RestoreJournalSources {
+        buckets: JournalBuckets::new(&planned.point.cluster, storage, journal),
         has_journals: planned.has_journals(journal, &request).await?,
         salvages: request.salvage,
     };
     let generation = claim(etcd, storage, planned, &sources.buckets, &request).await?;
 
-    let Replayed {
+    let ReplayedCluster {
         mut point,
         metadata,
         report,
@@ -150,17 +150,17 @@ pub async fn restore<B: Bucket + 'static>(
         ..point.cluster
     };
     tracing::info!(generation, "storing the result as a restore point");
-    let counter = |number| Counter { generation, number };
+    let counter = |number| RestorePointCounter { generation, number };
     for number in 1..=FIRST_POINTS {
         let id = counter(number).at(storage.0.wall_ms());
         point.clone().store(storage, id, metadata.clone()).await?;
     }
     // Write the cluster markers only after the restore points, because an empty journal store with
     // a marker no longer counts as lost.
-    restore_mark(storage, &point.cluster).await?;
-    restore_mark(journal, &point.cluster).await?;
+    restore_cluster_marker(storage, &point.cluster).await?;
+    restore_cluster_marker(journal, &point.cluster).await?;
 
-    let target = Target::seize(etcd, &point.cluster).await?;
+    let target = RestoreTargetStore::seize(etcd, &point.cluster).await?;
     target.fill(&point, counter(FIRST_POINTS), metadata).await?;
     // A restore that starts after this check will find the restore points stored above.
     if generation::last(storage).await? > generation {
@@ -173,15 +173,15 @@ pub async fn restore<B: Bucket + 'static>(
 /// Runs the final checks, and claims the next restore generation.
 async fn claim<B: Bucket>(
     etcd: &impl CoordinationStore,
-    storage: &Client<B>,
-    planned: Base,
-    buckets: &Buckets<'_, B>,
-    request: &Request,
-) -> Result<u64, Error> {
+    storage: &BucketClient<B>,
+    planned: BaseRestorePoint,
+    buckets: &JournalBuckets<'_, B>,
+    request: &ClusterRestoreRequest,
+) -> Result<u64, ObjectStoreError> {
     let last = generation::last(storage).await?;
     planned.check_lineage(storage, buckets, last).await?;
     let check_occupant = async || {
-        let occupant = Occupant::read(etcd, planned.point.cluster.id).await?;
+        let occupant = PreRestoreStoreState::read(etcd, planned.point.cluster.id).await?;
         if !request.force && !occupant.is_vacant() && !planned.is_unused(buckets).await? {
             return refuse(
                 "the metadata store has keys of this cluster. If they are out of date, stop all brokers and add --force to replace them",
@@ -212,13 +212,13 @@ async fn claim<B: Bucket>(
 }
 
 async fn replay_newest<B: Bucket + 'static>(
-    files: &Files<B>,
-    sources: &Sources<'_, B>,
-) -> Result<Replayed, Error> {
+    files: &BucketShardFiles<B>,
+    sources: &RestoreJournalSources<'_, B>,
+) -> Result<ReplayedCluster, ObjectStoreError> {
     // The loop repeats only if a leader that is still running has stored a restore point, and so
     // may have trimmed the journals.
     loop {
-        let base = Base::newest(&files.bucket).await?;
+        let base = BaseRestorePoint::newest(&files.bucket).await?;
         let newest = base.newest;
         let replayed = replay(base, files, sources).await?;
         if replayed.report.losses.is_empty() || files.bucket.points().await?.last() == Some(&newest)

@@ -5,15 +5,18 @@ use std::collections::BTreeMap;
 
 use futures_util::future::try_join_all;
 use futures_util::{StreamExt, TryStreamExt, stream};
-use vela_object_store::{Bucket, Client, Error, LEDGER_MARGIN};
+use vela_object_store::{Bucket, BucketClient, LEDGER_MARGIN, ObjectStoreError};
 
-use super::source::{Base, LISTS_AT_ONCE};
-use super::{JOURNALS_AT_ONCE, READ_BYTES, Restored, SALVAGE, STARTS_MARGIN, Sources};
+use super::source::{BaseRestorePoint, LISTS_AT_ONCE};
+use super::{
+    ClusterRestoreOutcome, JOURNALS_AT_ONCE, READ_BYTES, RestoreJournalSources, SALVAGE,
+    STARTS_MARGIN,
+};
 use crate::BrokerId;
-use crate::files::Files;
-use crate::format::{File, JournalRecord, Manifest, ShardRecord, shard_folder};
-use crate::points::{Key, Point};
-use crate::reader::{Found, MetadataLog, Reader};
+use crate::files::BucketShardFiles;
+use crate::format::{BucketFileId, JournalRecord, ShardManifest, ShardRecord, shard_folder};
+use crate::points::{ClusterRestorePoint, VersionedMetadataEntry};
+use crate::reader::{JournalReader, JournaledShardData, MetadataLog};
 use crate::replica::number;
 
 /// Target size of a segment in bytes.
@@ -23,29 +26,29 @@ const NUMBER_MARGIN: u64 = 1024;
 
 /// The cluster's state after replaying all confirmed writes. Only shards that need a repair have an
 /// owner.
-pub(super) struct Replayed {
-    pub(super) point: Point,
-    pub(super) metadata: Vec<Key>,
-    pub(super) report: Restored,
+pub(super) struct ReplayedCluster {
+    pub(super) point: ClusterRestorePoint,
+    pub(super) metadata: Vec<VersionedMetadataEntry>,
+    pub(super) report: ClusterRestoreOutcome,
 }
 
 /// The final state of one ownership epoch of a shard, according to the owner's journal.
-struct Tenure {
+struct ReplayedShardEpoch {
     shard: u32,
     epoch: u64,
     owner: BrokerId,
     /// The manifest that includes all blocks up to the first missing block, or `None` if the
     /// manifest is lost.
-    manifest: Option<Manifest>,
+    manifest: Option<ShardManifest>,
     is_whole: bool,
 }
 
 /// A journal that has been fenced and fully read.
-struct Ended {
+struct ReplayedJournal {
     broker: BrokerId,
     /// The journal's record, if the journal has a gap.
     broken: Option<JournalRecord>,
-    tenures: Vec<Tenure>,
+    tenures: Vec<ReplayedShardEpoch>,
     metadata: MetadataLog,
     losses: Vec<String>,
 }
@@ -53,11 +56,11 @@ struct Ended {
 /// Uploads the blocks of a shard that exist only in the journal. Returns `None` if the restore
 /// point already has all data of that epoch.
 async fn conclude<B: Bucket + 'static>(
-    files: &Files<B>,
+    files: &BucketShardFiles<B>,
     record: &ShardRecord,
     owner: BrokerId,
-    found: Option<Found>,
-) -> Result<Option<Tenure>, Error> {
+    found: Option<JournaledShardData>,
+) -> Result<Option<ReplayedShardEpoch>, ObjectStoreError> {
     let recorded = &record.manifest;
     let found = found.filter(|it| it.epoch >= recorded.epoch);
     let epoch = found.as_ref().map_or(recorded.epoch, |it| it.epoch);
@@ -73,7 +76,7 @@ async fn conclude<B: Bucket + 'static>(
             )
         }
     };
-    Ok(Some(Tenure {
+    Ok(Some(ReplayedShardEpoch {
         shard: recorded.shard,
         epoch,
         owner,
@@ -83,17 +86,17 @@ async fn conclude<B: Bucket + 'static>(
 }
 
 async fn end_journal<B: Bucket + 'static>(
-    point: &Point,
-    files: &Files<B>,
-    sources: &Sources<'_, B>,
+    point: &ClusterRestorePoint,
+    files: &BucketShardFiles<B>,
+    sources: &RestoreJournalSources<'_, B>,
     (broker, mut record): (BrokerId, JournalRecord),
-) -> Result<Ended, Error> {
+) -> Result<ReplayedJournal, ObjectStoreError> {
     // A broker gets shards only after writing a journal object, so an owner's journal must have at
     // least one object.
     let is_owner = point.shards.iter().any(|it| it.owner == broker);
     record.committed = record.committed.max(is_owner.into());
     let mut reader =
-        Reader::new(broker, &record, READ_BYTES).with_waiver(SALVAGE, sources.salvages);
+        JournalReader::new(broker, &record, READ_BYTES).with_waiver(SALVAGE, sources.salvages);
     if !record.restored {
         reader = reader.with_metadata();
     }
@@ -109,7 +112,7 @@ async fn end_journal<B: Bucket + 'static>(
     });
     let tenures = try_join_all(tenures).await?;
     tracing::info!(broker, objects, "a journal is fenced and replayed");
-    Ok(Ended {
+    Ok(ReplayedJournal {
         broker,
         broken,
         tenures: tenures.into_iter().flatten().collect(),
@@ -121,12 +124,12 @@ async fn end_journal<B: Bucket + 'static>(
 /// Returns the name of a segment that is newer than `manifest`, if any. Only committed blocks are
 /// uploaded, so such a segment proves that a journal has lost its end or is lost entirely.
 async fn segment_beyond(
-    storage: &Client<impl Bucket>,
-    manifest: &Manifest,
-) -> Result<Option<String>, Error> {
+    storage: &BucketClient<impl Bucket>,
+    manifest: &ShardManifest,
+) -> Result<Option<String>, ObjectStoreError> {
     let (shard, mut beyond) = (manifest.shard, None);
     let mut found = |name: &str| {
-        if matches!(File::parse(shard, name), Some(File::Segment(_, last)) if last > manifest.last)
+        if matches!(BucketFileId::parse(shard, name), Some(BucketFileId::Segment(_, last)) if last > manifest.last)
         {
             beyond = Some(name.to_owned());
         }
@@ -135,14 +138,17 @@ async fn segment_beyond(
         .segments
         .first()
         .map_or(manifest.last, |it| it.first);
-    let (folder, after) = (shard_folder(shard), File::Segment(from, 0).name(shard, 0));
+    let (folder, after) = (
+        shard_folder(shard),
+        BucketFileId::Segment(from, 0).name(shard, 0),
+    );
     (storage.retry(async || storage.0.list_after(&folder, &after, &mut found).await)).await?;
     Ok(beyond)
 }
 
 /// Advances a manifest's ledger ids, epoch and table ids past any values that an owner may have
 /// used in lost journal objects.
-fn skip_ids(manifest: &mut Manifest, shards: u32) {
+fn skip_ids(manifest: &mut ShardManifest, shards: u32) {
     let mark = number(&manifest.ledger_mark).unwrap_or(0) + LEDGER_MARGIN / u64::from(shards);
     manifest.ledger_mark = mark.to_string().into();
     manifest.epoch += NUMBER_MARGIN;
@@ -152,7 +158,7 @@ fn skip_ids(manifest: &mut Manifest, shards: u32) {
 /// Gives each shard its last manifest. A shard that may lack blocks keeps its owner, as after a
 /// failed takeover, if the restore point has that broker's journal. Otherwise its owner becomes the
 /// id `starts`, which no broker has had.
-fn settle(point: &mut Point, mut tenures: Vec<Tenure>) {
+fn settle(point: &mut ClusterRestorePoint, mut tenures: Vec<ReplayedShardEpoch>) {
     for record in &mut point.shards {
         (record.owner, record.next) = (0, 0);
     }
@@ -175,10 +181,10 @@ fn settle(point: &mut Point, mut tenures: Vec<Tenure>) {
 /// Keeps shards whose journal is unknown out of service, and retains only the journal records that
 /// a repair needs. Returns descriptions of the detected losses.
 async fn hold_back(
-    point: &mut Point,
-    storage: &Client<impl Bucket>,
+    point: &mut ClusterRestorePoint,
+    storage: &BucketClient<impl Bucket>,
     has_journals: bool,
-) -> Result<Vec<String>, Error> {
+) -> Result<Vec<String>, ObjectStoreError> {
     let looks = stream::iter(&point.shards).map(|it| segment_beyond(storage, &it.manifest));
     let beyond: Vec<_> = looks.buffered(LISTS_AT_ONCE).try_collect().await?;
     let mut losses =
@@ -214,10 +220,10 @@ async fn hold_back(
 /// Fences the journals that continue a restore point, and uploads the blocks that exist only in
 /// those journals.
 pub(super) async fn replay<B: Bucket + 'static>(
-    base: Base,
-    files: &Files<B>,
-    sources: &Sources<'_, B>,
-) -> Result<Replayed, Error> {
+    base: BaseRestorePoint,
+    files: &BucketShardFiles<B>,
+    sources: &RestoreJournalSources<'_, B>,
+) -> Result<ReplayedCluster, ObjectStoreError> {
     let (records, mut point) = (base.journals(&sources.buckets).await?, base.point);
     let (journals, starts) = (
         records.len(),
@@ -241,14 +247,14 @@ pub(super) async fn replay<B: Bucket + 'static>(
     losses.extend(hold_back(&mut point, &files.bucket, sources.has_journals).await?);
 
     let lost_revisions = metadata.missing();
-    let key = |(key, value)| Key {
+    let key = |(key, value)| VersionedMetadataEntry {
         key,
         value,
         version: 1,
     };
     let metadata: Vec<_> = metadata.into_keys().into_iter().map(key).collect();
     let waiting = point.shards.iter().filter(|it| it.owner != 0);
-    let report = Restored {
+    let report = ClusterRestoreOutcome {
         point: base.id,
         journals,
         shards: point.cluster.shards,
@@ -258,7 +264,7 @@ pub(super) async fn replay<B: Bucket + 'static>(
         lost_revisions,
         waiting: waiting.map(|it| it.manifest.shard).collect(),
     };
-    Ok(Replayed {
+    Ok(ReplayedCluster {
         point,
         metadata,
         report,

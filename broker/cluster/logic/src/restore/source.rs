@@ -9,13 +9,15 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use futures_util::{StreamExt, TryStreamExt, stream};
 use vela_base::counted;
-use vela_object_store::{Bucket, Client, Error, PointId};
+use vela_object_store::{Bucket, BucketClient, ObjectStoreError, RestorePointId};
 
-use super::{JOURNALS_AT_ONCE, READ_BYTES, Request, SALVAGE, STARTS_MARGIN, overtaken, refuse};
-use crate::format::{CLUSTER, ClusterRecord, JournalRecord, Kind};
+use super::{
+    ClusterRestoreRequest, JOURNALS_AT_ONCE, READ_BYTES, SALVAGE, STARTS_MARGIN, overtaken, refuse,
+};
+use crate::format::{CLUSTER, ClusterRecord, JournalObjectKind, JournalRecord};
 use crate::journal::PROBE_MS;
-use crate::points::{Key, PARTS, Point};
-use crate::reader::{Buckets, Reader};
+use crate::points::{ClusterRestorePoint, PARTS, VersionedMetadataEntry};
+use crate::reader::{JournalBuckets, JournalReader};
 use crate::{BrokerId, join, reader};
 
 /// How long the bucket is observed for writes of running brokers, in milliseconds. A broker that
@@ -28,42 +30,48 @@ pub(super) const LISTS_AT_ONCE: usize = 16;
 ///
 /// # Errors
 /// Returns the error of a failed bucket request.
-pub async fn is_cluster(storage: &Client<impl Bucket>) -> Result<bool, Error> {
+pub async fn is_cluster(storage: &BucketClient<impl Bucket>) -> Result<bool, ObjectStoreError> {
     Ok(join::has_objects(storage, PARTS).await? || read_mark(storage).await?.is_some())
 }
 
 /// Reads the id of the cluster that a bucket belongs to. Returns `None` if the bucket's cluster
 /// marker is lost or damaged.
-async fn read_mark(bucket: &Client<impl Bucket>) -> Result<Option<u64>, Error> {
+async fn read_mark(bucket: &BucketClient<impl Bucket>) -> Result<Option<u64>, ObjectStoreError> {
     match join::read_id(bucket).await {
-        Err(Error::Damaged(_)) => Ok(None),
+        Err(ObjectStoreError::Damaged(_)) => Ok(None),
         outcome => outcome,
     }
 }
 
 /// The newest readable restore point, which a restore starts from.
-pub(super) struct Base {
-    pub(super) id: PointId,
-    pub(super) point: Point,
-    pub(super) metadata: Vec<Key>,
+pub(super) struct BaseRestorePoint {
+    pub(super) id: RestorePointId,
+    pub(super) point: ClusterRestorePoint,
+    pub(super) metadata: Vec<VersionedMetadataEntry>,
     /// The newest restore point in the bucket listing, readable or not.
-    pub(super) newest: PointId,
+    pub(super) newest: RestorePointId,
     /// The reason why each newer restore point could not be read.
     pub(super) skipped: Vec<String>,
 }
 
-impl Base {
-    pub(super) async fn newest(storage: &Client<impl Bucket>) -> Result<Self, Error> {
+impl BaseRestorePoint {
+    pub(super) async fn newest(
+        storage: &BucketClient<impl Bucket>,
+    ) -> Result<Self, ObjectStoreError> {
         loop {
             let points = storage.points().await?;
             match Self::newest_of(storage, &points).await {
-                Err(Error::Refused(_)) if storage.points().await?.last() > points.last() => {}
+                Err(ObjectStoreError::Refused(_))
+                    if storage.points().await?.last() > points.last() => {}
                 outcome => return outcome,
             }
         }
     }
 
-    async fn newest_of(storage: &Client<impl Bucket>, points: &[PointId]) -> Result<Self, Error> {
+    async fn newest_of(
+        storage: &BucketClient<impl Bucket>,
+        points: &[RestorePointId],
+    ) -> Result<Self, ObjectStoreError> {
         let mut skipped = Vec::new();
         let Some(&newest) = points.last() else {
             return refuse(
@@ -74,7 +82,7 @@ impl Base {
         };
         for &id in points.iter().rev() {
             let load = async {
-                let point = Point::load(storage, id).await?;
+                let point = ClusterRestorePoint::load(storage, id).await?;
                 Ok((point.metadata(storage).await?, point))
             };
             match load.await {
@@ -87,7 +95,7 @@ impl Base {
                         skipped,
                     });
                 }
-                Err(error @ (Error::Absent(_) | Error::Damaged(_))) => {
+                Err(error @ (ObjectStoreError::Absent(_) | ObjectStoreError::Damaged(_))) => {
                     skipped.push(error.to_string())
                 }
                 Err(error) => return Err(error),
@@ -101,9 +109,9 @@ impl Base {
     /// specified.
     pub(super) async fn check(
         &self,
-        storage: &Client<impl Bucket>,
-        request: &Request,
-    ) -> Result<(), Error> {
+        storage: &BucketClient<impl Bucket>,
+        request: &ClusterRestoreRequest,
+    ) -> Result<(), ObjectStoreError> {
         let ClusterRecord { id, shards, .. } = self.point.cluster;
         let is_unknown = |key: &String| self.metadata.iter().all(|it| it.key != *key);
         if read_mark(storage).await?.is_some_and(|it| it != id) {
@@ -130,9 +138,9 @@ impl Base {
     /// `--salvage`, because a wrong URL looks the same.
     pub(super) async fn has_journals(
         &self,
-        journal: &Client<impl Bucket>,
-        request: &Request,
-    ) -> Result<bool, Error> {
+        journal: &BucketClient<impl Bucket>,
+        request: &ClusterRestoreRequest,
+    ) -> Result<bool, ObjectStoreError> {
         let (cluster, mark) = (&self.point.cluster, read_mark(journal).await?);
         let (url, remedy) = (
             &*cluster.journal_url,
@@ -159,17 +167,21 @@ impl Base {
     /// Fails if a journal needs rows from a fast store that is empty or unavailable.
     pub(super) async fn check_detours<B: Bucket>(
         &self,
-        storage: &Client<B>,
-        buckets: &Buckets<'_, B>,
-    ) -> Result<(), Error> {
+        storage: &BucketClient<B>,
+        buckets: &JournalBuckets<'_, B>,
+    ) -> Result<(), ObjectStoreError> {
         let check = async |(broker, record): (BrokerId, JournalRecord)| {
             let bucket = buckets.of(record.in_storage);
             let numbers = reader::list(bucket, broker, record.first)
                 .await?
                 .into_iter()
                 .rev();
-            let last = reader::find(bucket, broker, numbers, |it| it.kind() == Kind::Data).await?;
-            let mut reader = Reader::new(broker, &record, READ_BYTES).with_waiver(SALVAGE, false);
+            let last = reader::find(bucket, broker, numbers, |it| {
+                it.kind() == JournalObjectKind::Data
+            })
+            .await?;
+            let mut reader =
+                JournalReader::new(broker, &record, READ_BYTES).with_waiver(SALVAGE, false);
             if last.is_some_and(|it| it.detour.is_some()) {
                 reader.read(bucket).await?;
             }
@@ -190,10 +202,10 @@ impl Base {
     /// revisions refer to a different metadata store.
     pub(super) async fn check_lineage<B: Bucket>(
         &self,
-        storage: &Client<B>,
-        buckets: &Buckets<'_, B>,
+        storage: &BucketClient<B>,
+        buckets: &JournalBuckets<'_, B>,
         last_generation: u64,
-    ) -> Result<(), Error> {
+    ) -> Result<(), ObjectStoreError> {
         let known = self.point.starts + STARTS_MARGIN;
         if self.id.generation < last_generation && !buckets.after(known).await?.is_empty() {
             if Self::newest(storage).await?.id.generation > self.id.generation {
@@ -210,8 +222,8 @@ impl Base {
     /// Returns whether this point was stored by a restore and no broker has run since.
     pub(super) async fn is_unused(
         &self,
-        buckets: &Buckets<'_, impl Bucket>,
-    ) -> Result<bool, Error> {
+        buckets: &JournalBuckets<'_, impl Bucket>,
+    ) -> Result<bool, ObjectStoreError> {
         let is_restored = self.id.generation > 0 && self.point.revision == 0;
         Ok(is_restored && buckets.after(self.point.starts).await?.is_empty())
     }
@@ -219,8 +231,8 @@ impl Base {
     /// Returns the records of the journals that continue this restore point.
     pub(super) async fn journals(
         &self,
-        buckets: &Buckets<'_, impl Bucket>,
-    ) -> Result<BTreeMap<BrokerId, JournalRecord>, Error> {
+        buckets: &JournalBuckets<'_, impl Bucket>,
+    ) -> Result<BTreeMap<BrokerId, JournalRecord>, ObjectStoreError> {
         let mut journals = self.point.journals.clone();
         journals.extend(buckets.after(self.point.starts).await?);
         let owners = self.point.shards.iter().map(|it| it.owner);
@@ -236,19 +248,19 @@ impl Base {
     /// a dead cluster, and fencing it is harmless.
     pub(super) async fn await_silence<B: Bucket>(
         &self,
-        storage: &Client<B>,
-        buckets: &Buckets<'_, B>,
-    ) -> Result<(), Error> {
+        storage: &BucketClient<B>,
+        buckets: &JournalBuckets<'_, B>,
+    ) -> Result<(), ObjectStoreError> {
         let end = async |(broker, record): (BrokerId, JournalRecord)| {
             let last = reader::list(buckets.of(record.in_storage), broker, record.first)
                 .await?
                 .pop_last();
-            Ok::<_, Error>((broker, last))
+            Ok::<_, ObjectStoreError>((broker, last))
         };
         let look = async || {
             let ends = stream::iter(self.journals(buckets).await?).map(&end);
             let ends: Vec<_> = ends.buffered(LISTS_AT_ONCE).try_collect().await?;
-            Ok::<_, Error>((ends, storage.points().await?.pop()))
+            Ok::<_, ObjectStoreError>((ends, storage.points().await?.pop()))
         };
         tracing::info!("watching whether brokers still write to the bucket");
         let before = look().await?;

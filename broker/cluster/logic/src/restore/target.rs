@@ -2,40 +2,43 @@
 //! `restore` instead of `cluster`, so no broker can start.
 
 use prost::Message;
-use vela_object_store::Error;
+use vela_object_store::ObjectStoreError;
 
 use super::{overtaken, refuse};
 use crate::format::{CLUSTER, ClusterRecord, JOURNALS, META, SHARDS, STARTS, key};
 use crate::generation::ended_key;
 use crate::import::transactions;
 use crate::join::etcd_error;
-use crate::points::{Counter, Key, Point};
+use crate::points::{ClusterRestorePoint, RestorePointCounter, VersionedMetadataEntry};
 use crate::replica::record;
-use crate::store::{Check, CoordinationStore, Entry, Op, StoreError};
+use crate::store::{CoordinationStore, KeyValueEntry, MetadataTxnCheck, MetadataTxnOp, StoreError};
 
 /// The key that holds the [`ClusterRecord`] while a restore is in progress.
 const RESTORE: &str = "restore";
 /// Number of transactions between progress log lines.
 const PROGRESS_EVERY: usize = 256;
 
-fn put(key: impl Into<String>, record: &impl Message) -> Op {
-    Op::Put(key.into(), record.encode_to_vec().into(), None)
+fn put(key: impl Into<String>, record: &impl Message) -> MetadataTxnOp {
+    MetadataTxnOp::Put(key.into(), record.encode_to_vec().into(), None)
 }
 
 /// The state of the metadata store before a restore.
-pub(super) struct Occupant {
+pub(super) struct PreRestoreStoreState {
     /// False if the keys could not be read because the database tables do not exist.
     pub(super) is_initialized: bool,
     is_vacant: bool,
     generation: u64,
     /// Transaction checks that hold until a restore begins or ends.
-    unchanged: [Check; 2],
+    unchanged: [MetadataTxnCheck; 2],
 }
 
-impl Occupant {
+impl PreRestoreStoreState {
     /// Reads the store's state. Fails with `Refused` if the store has a cluster with an id other
     /// than `id`.
-    pub(super) async fn read(etcd: &impl CoordinationStore, id: u64) -> Result<Self, Error> {
+    pub(super) async fn read(
+        etcd: &impl CoordinationStore,
+        id: u64,
+    ) -> Result<Self, ObjectStoreError> {
         let (entries, is_initialized) = match etcd.read("").await {
             Err(StoreError::Uninitialized(_)) => (Vec::new(), false),
             read => (read.map_err(etcd_error)?.0, true),
@@ -47,12 +50,13 @@ impl Occupant {
                 "the metadata store has another cluster of this clusterName: check storageUrl and metadataStoreUrl, or use an empty metadata store",
             );
         }
-        let revision = |key| find(key).map_or(0, |it: &Entry| it.revision);
+        let revision = |key| find(key).map_or(0, |it: &KeyValueEntry| it.revision);
         Ok(Self {
             is_initialized,
             is_vacant: entries.is_empty() || find(RESTORE).is_some(),
             generation: cluster.map_or(0, |it| it.generation),
-            unchanged: [CLUSTER, RESTORE].map(|key| Check::Revision(key.into(), revision(key))),
+            unchanged: [CLUSTER, RESTORE]
+                .map(|key| MetadataTxnCheck::Revision(key.into(), revision(key))),
         })
     }
 
@@ -63,20 +67,23 @@ impl Occupant {
 }
 
 /// A metadata store to which one restore has exclusive access.
-pub(super) struct Target<'a, E> {
+pub(super) struct RestoreTargetStore<'a, E> {
     etcd: &'a E,
     /// A transaction check that fails once a later restore has taken over the store.
-    guard: [Check; 1],
+    guard: [MetadataTxnCheck; 1],
 }
 
-impl<'a, E: CoordinationStore> Target<'a, E> {
+impl<'a, E: CoordinationStore> RestoreTargetStore<'a, E> {
     /// Takes exclusive access to the store: locks out earlier restores and brokers, and deletes
     /// their keys.
-    pub(super) async fn seize(etcd: &'a E, cluster: &ClusterRecord) -> Result<Self, Error> {
-        let ops = [put(RESTORE, cluster), Op::Delete(CLUSTER.into())];
+    pub(super) async fn seize(
+        etcd: &'a E,
+        cluster: &ClusterRecord,
+    ) -> Result<Self, ObjectStoreError> {
+        let ops = [put(RESTORE, cluster), MetadataTxnOp::Delete(CLUSTER.into())];
         // The loop repeats only if an earlier restore has changed the store concurrently.
         let seized = loop {
-            let occupant = Occupant::read(etcd, cluster.id).await?;
+            let occupant = PreRestoreStoreState::read(etcd, cluster.id).await?;
             if occupant.generation > cluster.generation {
                 return overtaken();
             }
@@ -88,7 +95,7 @@ impl<'a, E: CoordinationStore> Target<'a, E> {
                 break revision;
             }
         };
-        let guard = [Check::Revision(RESTORE.into(), seized)];
+        let guard = [MetadataTxnCheck::Revision(RESTORE.into(), seized)];
         let (target, ended) = (
             Self { etcd, guard },
             Vec::from_iter((0..cluster.generation).map(ended_key)),
@@ -99,11 +106,11 @@ impl<'a, E: CoordinationStore> Target<'a, E> {
         let (entries, _) = etcd.read("").await.map_err(etcd_error)?;
         let keys = entries.into_iter().map(|it| it.key);
         let stale = keys.filter(|key| key != RESTORE && !ended.contains(key));
-        target.commit_all(stale.map(Op::Delete)).await?;
+        target.commit_all(stale.map(MetadataTxnOp::Delete)).await?;
         Ok(target)
     }
 
-    async fn commit(&self, ops: &[Op]) -> Result<(), Error> {
+    async fn commit(&self, ops: &[MetadataTxnOp]) -> Result<(), ObjectStoreError> {
         match self
             .etcd
             .commit(&self.guard, ops)
@@ -115,7 +122,10 @@ impl<'a, E: CoordinationStore> Target<'a, E> {
         }
     }
 
-    async fn commit_all(&self, ops: impl Iterator<Item = Op>) -> Result<(), Error> {
+    async fn commit_all(
+        &self,
+        ops: impl Iterator<Item = MetadataTxnOp>,
+    ) -> Result<(), ObjectStoreError> {
         let mut done = 0;
         for (number, ops) in (1..).zip(transactions(ops)) {
             self.commit(&ops).await?;
@@ -130,23 +140,24 @@ impl<'a, E: CoordinationStore> Target<'a, E> {
     /// Writes the keys of a restore point to the metadata store.
     pub(super) async fn fill(
         &self,
-        point: &Point,
-        counter: Counter,
-        metadata: Vec<Key>,
-    ) -> Result<(), Error> {
+        point: &ClusterRestorePoint,
+        counter: RestorePointCounter,
+        metadata: Vec<VersionedMetadataEntry>,
+    ) -> Result<(), ObjectStoreError> {
         tracing::info!(keys = metadata.len(), "filling the metadata store");
-        let starts = Op::Put(STARTS.into(), point.starts.to_string().into(), None);
+        let starts = MetadataTxnOp::Put(STARTS.into(), point.starts.to_string().into(), None);
         let shards = (point.shards.iter()).map(|it| put(key(SHARDS, it.manifest.shard), it));
         let journals = (point.journals.iter()).map(|(id, it)| put(key(JOURNALS, *id), it));
         let metadata = metadata.into_iter();
-        let metadata = metadata.map(|it| Op::Put(format!("{META}{}", it.key), it.value, None));
+        let metadata =
+            metadata.map(|it| MetadataTxnOp::Put(format!("{META}{}", it.key), it.value, None));
         let ops = journals.chain(shards).chain(metadata);
         self.commit_all(ops.chain([starts, counter.put()])).await
     }
 
     /// Completes the restore, which allows brokers to join.
-    pub(super) async fn open(self, cluster: &ClusterRecord) -> Result<(), Error> {
-        self.commit(&[put(CLUSTER, cluster), Op::Delete(RESTORE.into())])
+    pub(super) async fn open(self, cluster: &ClusterRecord) -> Result<(), ObjectStoreError> {
+        self.commit(&[put(CLUSTER, cluster), MetadataTxnOp::Delete(RESTORE.into())])
             .await
     }
 }

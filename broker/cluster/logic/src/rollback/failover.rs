@@ -16,17 +16,17 @@ use std::rc::Rc;
 
 use futures_util::future::select;
 use vela_base::format::Feature;
-use vela_object_store::Error;
+use vela_object_store::ObjectStoreError;
 
-use super::{check_start, stamp_in, too_old};
+use super::{check_start, stale_store_message, stamp_in};
 use crate::format::{ClusterRecord, STAMP, key};
 use crate::generation::ended_key;
-use crate::host::Host;
+use crate::host::ClusterNodeHost;
 use crate::join::{etcd_error, read_record};
-use crate::node::{Node, RETRY_MS, note};
+use crate::node::{ClusterNode, RETRY_MS, record_retry_outcome};
 use crate::points::refuse_older_etcd;
-use crate::store::{Check, CoordinationStore, Entry, Op, StoreError};
-use crate::tasks::{Limit, Signal};
+use crate::store::{CoordinationStore, KeyValueEntry, MetadataTxnCheck, MetadataTxnOp, StoreError};
+use crate::tasks::{LocalNotify, LocalSemaphore};
 
 const SERVERS: &str = "servers/";
 /// Maximum number of server records in the metadata store. Beyond that, the oldest record is
@@ -35,9 +35,9 @@ const SERVERS_MAX: usize = 64;
 
 /// Tracks which metadata server a broker has verified and is using.
 #[derive(Default)]
-pub(super) struct Binding {
+pub(super) struct MetadataServerBinding {
     /// The record of the last verified server; `None` for etcd.
-    record: RefCell<Option<Entry>>,
+    record: RefCell<Option<KeyValueEntry>>,
     /// The id of the server that was last examined, whether or not it passed verification.
     examined: Cell<Option<u64>>,
     is_verified: Cell<bool>,
@@ -45,14 +45,14 @@ pub(super) struct Binding {
     has_tried: Cell<bool>,
     /// A counter that increases whenever the server changes.
     term: Cell<u64>,
-    changed: Signal,
+    changed: LocalNotify,
     /// The highest metadata revision (stamp) whose loss on any later server is certain to be
     /// detected.
     anchored: Cell<u64>,
-    anchoring: Limit,
+    anchoring: LocalSemaphore,
 }
 
-impl Binding {
+impl MetadataServerBinding {
     pub(super) fn has_server(&self) -> bool {
         self.record.borrow().is_some()
     }
@@ -88,7 +88,7 @@ impl Binding {
 }
 
 /// Parses a server's record into the revision and the stamp at which that server became active.
-fn beginning(record: &Entry) -> Option<(u64, u64)> {
+fn beginning(record: &KeyValueEntry) -> Option<(u64, u64)> {
     let (revision, stamp) = std::str::from_utf8(record.value.as_ref()?)
         .ok()?
         .split_once(' ')?;
@@ -97,13 +97,17 @@ fn beginning(record: &Entry) -> Option<(u64, u64)> {
 
 /// Converts any store error into a retriable error. A running broker waits even for a store that
 /// rejects it or whose tables are being restored.
-fn unavailable(error: StoreError) -> Error {
-    Error::Local(error.to_string())
+fn unavailable(error: StoreError) -> ObjectStoreError {
+    ObjectStoreError::Local(error.to_string())
 }
 
 /// Fails with `Refused` if the store is behind the revision and stamp that this broker has seen,
 /// either `now` or when any later server in `servers` became active.
-fn compare<H: Host>(node: &Node<H>, servers: &[Entry], now: (u64, u64)) -> Result<(), Error> {
+fn compare<H: ClusterNodeHost>(
+    node: &ClusterNode<H>,
+    servers: &[KeyValueEntry],
+    now: (u64, u64),
+) -> Result<(), ObjectStoreError> {
     let guard = node.etcd.guard();
     let Some(own) = guard.binding.record.borrow().clone() else {
         return Ok(());
@@ -115,7 +119,7 @@ fn compare<H: Host>(node: &Node<H>, servers: &[Entry], now: (u64, u64)) -> Resul
     let is_behind = |(revision, stamp)| revision < guard.revision.get() || stamp < guard.stamp();
     if later.chain([now]).any(is_behind) || (servers.len() < SERVERS_MAX && !servers.contains(&own))
     {
-        return Err(Error::Refused(too_old(&format!(
+        return Err(ObjectStoreError::Refused(stale_store_message(&format!(
             "its new server has lost changes up to revision {}",
             guard.revision.get()
         ))));
@@ -127,7 +131,7 @@ fn compare<H: Host>(node: &Node<H>, servers: &[Entry], now: (u64, u64)) -> Resul
 ///
 /// # Errors
 /// Returns `Refused` if the server has lost changes, or the error of a failed request.
-async fn verify<H: Host>(node: &Node<H>) -> Result<(), Error> {
+async fn verify<H: ClusterNodeHost>(node: &ClusterNode<H>) -> Result<(), ObjectStoreError> {
     let guard = node.etcd.guard();
     let (store, binding) = (&guard.etcd, &guard.binding);
     while !binding.is_verified.get() {
@@ -146,7 +150,7 @@ async fn verify<H: Host>(node: &Node<H>) -> Result<(), Error> {
             break;
         }
         compare_with_bucket(node).await?;
-        let put = Op::Put(
+        let put = MetadataTxnOp::Put(
             name.clone(),
             format!("{revision} {}", stamp_in(&stamps)).into(),
             None,
@@ -157,12 +161,12 @@ async fn verify<H: Host>(node: &Node<H>) -> Result<(), Error> {
             .filter(|_| servers.len() >= SERVERS_MAX);
         let ops = Vec::from_iter(
             oldest
-                .map(|it| Op::Delete(it.key.clone()))
+                .map(|it| MetadataTxnOp::Delete(it.key.clone()))
                 .into_iter()
                 .chain([put]),
         );
         store
-            .commit(&[Check::Revision(name, 0)], &ops)
+            .commit(&[MetadataTxnCheck::Revision(name, 0)], &ops)
             .await
             .map_err(unavailable)?;
     }
@@ -172,7 +176,9 @@ async fn verify<H: Host>(node: &Node<H>) -> Result<(), Error> {
 
 /// Reads the cluster's record at startup, and verifies the server. Formats before 11 have no server
 /// records.
-pub(crate) async fn connect<H: Host>(node: &Node<H>) -> Result<ClusterRecord, Error> {
+pub(crate) async fn connect<H: ClusterNodeHost>(
+    node: &ClusterNode<H>,
+) -> Result<ClusterRecord, ObjectStoreError> {
     let guard = node.etcd.guard();
     if guard.binding.has_tried.get() {
         verify(node).await?;
@@ -187,7 +193,9 @@ pub(crate) async fn connect<H: Host>(node: &Node<H>) -> Result<ClusterRecord, Er
     verify(node).await.map(|()| cluster)
 }
 
-async fn compare_with_bucket<H: Host>(node: &Node<H>) -> Result<(), Error> {
+async fn compare_with_bucket<H: ClusterNodeHost>(
+    node: &ClusterNode<H>,
+) -> Result<(), ObjectStoreError> {
     let store = &node.etcd.guard().etcd;
     let compare = async {
         let cluster = read_record(store).await?;
@@ -201,7 +209,7 @@ async fn compare_with_bucket<H: Host>(node: &Node<H>) -> Result<(), Error> {
         refuse_older_etcd(store, &node.open("")?).await
     };
     let outcome = Box::pin(compare).await;
-    if matches!(outcome, Err(Error::Refused(_))) {
+    if matches!(outcome, Err(ObjectStoreError::Refused(_))) {
         // Confirm that the store is accessible, because a rejected login is no evidence of lost
         // changes.
         store.read(STAMP).await.map_err(unavailable)?;
@@ -210,7 +218,7 @@ async fn compare_with_bucket<H: Host>(node: &Node<H>) -> Result<(), Error> {
 }
 
 /// Runs the task that verifies each new metadata server after a restart or failover.
-pub(super) async fn follow<H: Host>(node: Rc<Node<H>>) {
+pub(super) async fn follow<H: ClusterNodeHost>(node: Rc<ClusterNode<H>>) {
     let (guard, mut failure) = (node.etcd.guard(), None);
     loop {
         guard
@@ -222,10 +230,10 @@ pub(super) async fn follow<H: Host>(node: Rc<Node<H>>) {
             return;
         }
         let error = match verify(&node).await {
-            Err(Error::Refused(reason)) => return guard.stop(reason),
+            Err(ObjectStoreError::Refused(reason)) => return guard.stop(reason),
             outcome => outcome.err(),
         };
-        note(
+        record_retry_outcome(
             &mut failure,
             "verify the metadata store's new server",
             error.map(|it| it.to_string()),
@@ -236,14 +244,14 @@ pub(super) async fn follow<H: Host>(node: Rc<Node<H>>) {
 
 /// Waits until a database failover can no longer silently lose any metadata change that the broker
 /// has seen so far.
-pub(crate) async fn anchor<H: Host>(node: &Node<H>) {
+pub(crate) async fn anchor<H: ClusterNodeHost>(node: &ClusterNode<H>) {
     let guard = node.etcd.guard();
     let (binding, wanted) = (&guard.binding, guard.stamp());
     let anchor = async {
         if binding.has_server() && binding.anchored.get() < wanted {
             let stamp = guard.stamp();
             node.journal.flush().await;
-            // `Monitor` reports a failed request, so just retry.
+            // `MonitoredMetadataStore` reports a failed request, so just retry.
             while node.etcd.read(STAMP).await.is_err() {
                 node.sleep(RETRY_MS).await;
             }
@@ -256,7 +264,7 @@ pub(crate) async fn anchor<H: Host>(node: &Node<H>) {
 /// Marks a metadata store that has lost changes. The mark fails all transactions, stops the other
 /// brokers, and blocks startups until a restore. The bucket is not modified, so an operator can
 /// still switch back to a server that has all changes.
-pub(super) async fn stop_all<H: Host>(node: &Node<H>) {
+pub(super) async fn stop_all<H: ClusterNodeHost>(node: &ClusterNode<H>) {
     let (guard, mut failure) = (node.etcd.guard(), None);
     let (store, own) = (&guard.etcd, node.replica.borrow().cluster.0.id);
     let stale = guard.binding.examined.get();
@@ -266,29 +274,29 @@ pub(super) async fn stop_all<H: Host>(node: &Node<H>) {
         if store.bind().await.map_err(etcd_error)? != stale {
             guard.binding.is_verified.set(false);
             match Box::pin(verify(node)).await {
-                Err(Error::Refused(_)) => {}
+                Err(ObjectStoreError::Refused(_)) => {}
                 outcome => return outcome,
             }
         }
         // Check the cluster id, because the address may now point to another cluster.
         if read_record(store).await?.id == own {
             let name = ended_key(guard.generation.get());
-            let put = Op::Put(
+            let put = MetadataTxnOp::Put(
                 name.clone(),
                 guard.refusal.get().cloned().unwrap_or_default().into(),
                 None,
             );
             store
-                .commit(&[Check::Revision(name, 0)], &[put])
+                .commit(&[MetadataTxnCheck::Revision(name, 0)], &[put])
                 .await
                 .map_err(etcd_error)?;
         }
-        Ok::<_, Error>(())
+        Ok::<_, ObjectStoreError>(())
     };
     while guard.binding.has_server()
         && let Err(error) = mark().await
     {
-        note(
+        record_retry_outcome(
             &mut failure,
             "tell the other brokers to stop",
             Some(error.to_string()),

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant, SystemTime};
 
-use vela_cluster::store::Lease;
+use vela_cluster::store::LeaseId;
 
 /// Interval between checks for expired leases.
 pub(super) const SWEEP: Duration = Duration::from_millis(700);
@@ -12,11 +12,11 @@ pub(super) const SWEEP: Duration = Duration::from_millis(700);
 const GAP: Duration = Duration::from_secs(3);
 
 /// A lease, and the server's time of its last renewal.
-type Renewal = (Lease, SystemTime);
+type LeaseRenewal = (LeaseId, SystemTime);
 
-pub(super) struct Witness {
+pub(super) struct LeaseExpiryTracker {
     /// The time at which this client first saw each renewal.
-    renewals: BTreeMap<Renewal, Instant>,
+    renewals: BTreeMap<LeaseRenewal, Instant>,
     /// The extra time that other clients may need to reconnect after an outage.
     grace: Duration,
     had_outage: bool,
@@ -25,7 +25,7 @@ pub(super) struct Witness {
     good: Option<(Instant, Instant)>,
 }
 
-impl Witness {
+impl LeaseExpiryTracker {
     pub(super) fn new(connect_timeout: Duration) -> Self {
         Self {
             grace: connect_timeout,
@@ -45,13 +45,13 @@ impl Witness {
         self.asked = Some(now);
     }
 
-    pub(super) fn note_renewals(&mut self, now: Instant, all: impl Iterator<Item = Renewal>) {
+    pub(super) fn note_renewals(&mut self, now: Instant, all: impl Iterator<Item = LeaseRenewal>) {
         self.renewals = all
             .map(|it| (it, *self.renewals.get(&it).unwrap_or(&now)))
             .collect();
     }
 
-    pub(super) fn unchanged_for(&self, now: Instant, renewal: Renewal) -> Duration {
+    pub(super) fn unchanged_for(&self, now: Instant, renewal: LeaseRenewal) -> Duration {
         now.saturating_duration_since(*self.renewals.get(&renewal).unwrap_or(&now))
     }
 
@@ -73,7 +73,10 @@ mod tests {
 
     #[test]
     fn a_failure_or_a_gap_begins_the_count_anew_after_a_grace() {
-        let (mut witness, start) = (Witness::new(Duration::from_secs(2)), Instant::now());
+        let (mut witness, start) = (
+            LeaseExpiryTracker::new(Duration::from_secs(2)),
+            Instant::now(),
+        );
         for (second, is_good, expected) in [
             (0, true, 0),
             (2, true, 2),

@@ -20,20 +20,23 @@ use tokio_postgres::error::SqlState;
 use tokio_postgres::types::Type;
 use tokio_postgres::{Error, Row};
 use vela_cluster::store::{
-    Check, CoordinationStore, Entry, Lease, Op, SERIAL_TRANSACTION_OPS_MAX, StoreError,
+    CoordinationStore, KeyValueEntry, LeaseId, MetadataTxnCheck, MetadataTxnOp,
+    SERIAL_TRANSACTION_OPS_MAX, StoreError,
 };
-use vela_object_store::Contact;
+use vela_object_store::DatabaseReachability;
 
-use self::expiry::{SWEEP, Witness};
-use self::renewals::Renewals;
-use crate::Location;
-use crate::connection::{Access, Connection, Parameter, Schema, only};
-use crate::health::Health;
-use crate::pool::{Pool, Target};
-use crate::session::Failure;
-use crate::table::Data;
+use self::expiry::{LeaseExpiryTracker, SWEEP};
+use self::renewals::LeaseRenewalCoalescer;
+use crate::PostgresConnectOptions;
+use crate::connection::{
+    PostgresConnection, PostgresSchema, RequiredServerAccess, SqlParameter, only,
+};
+use crate::health::PostgresHealth;
+use crate::pool::{PoolConnectTarget, PostgresPool};
+use crate::session::PostgresError;
+use crate::table::RedactedBytea;
 
-static SCHEMA: Schema = Schema {
+static SCHEMA: PostgresSchema = PostgresSchema {
     tables: &["vela_head", "vela_keys", "vela_leases"],
     create: include_str!("schema.sql"),
     probe: "insert into vela_leases values (-txid_current(), '', 0, now()); delete from vela_leases where id = -txid_current()",
@@ -73,28 +76,28 @@ fn check_server(bound: Option<u64>, server: u64) -> Result<(), StoreError> {
 
 /// A consistent set of keys as of one revision.
 #[derive(Default)]
-struct Snapshot {
-    entries: Vec<Entry>,
+struct KeysSnapshot {
+    entries: Vec<KeyValueEntry>,
     revision: u64,
     compacted: u64,
 }
 
 /// A result row of a snapshot query.
-enum Part {
+enum KeysSnapshotRow {
     /// The header row: the current revision, the compacted revision and the server id.
     Head(u64, u64, u64),
-    Key(Entry),
+    Key(KeyValueEntry),
 }
 
 fn number(row: &Row, index: usize) -> Result<u64, Error> {
     row.try_get(index).map(i64::unsigned_abs)
 }
 
-fn part(row: Row) -> Result<Part, Error> {
+fn part(row: Row) -> Result<KeysSnapshotRow, Error> {
     let (value, revision): (Option<&[u8]>, _) = (row.try_get(1)?, number(&row, 2)?);
     Ok(match row.try_get(0)? {
-        None => Part::Head(revision, number(&row, 3)?, number(&row, 4)?),
-        Some(key) => Part::Key(Entry {
+        None => KeysSnapshotRow::Head(revision, number(&row, 3)?, number(&row, 4)?),
+        Some(key) => KeysSnapshotRow::Key(KeyValueEntry {
             key: String::from_utf8_lossy(key).into_owned(),
             value: value.map(Bytes::copy_from_slice),
             revision,
@@ -115,10 +118,10 @@ fn id(key: &str) -> Vec<u8> {
     }
 }
 
-fn error(failure: Failure) -> StoreError {
+fn error(failure: PostgresError) -> StoreError {
     let text = failure.message();
     match failure.code == Some(SqlState::INSUFFICIENT_PRIVILEGE)
-        || failure.contact == Contact::LoginRefused
+        || failure.contact == DatabaseReachability::LoginRefused
     {
         true => StoreError::Refused(text),
         false if failure.code == Some(SqlState::UNDEFINED_TABLE) => StoreError::Uninitialized(text),
@@ -131,44 +134,44 @@ fn error(failure: Failure) -> StoreError {
 ///
 /// The server has no timers, so leases expire only while some client runs a watch or renews its own
 /// lease.
-pub struct Metadata {
-    target: Target,
+pub struct PostgresMetadataStore {
+    target: PoolConnectTarget,
     cluster: String,
     /// The id of the server that this client is bound to. See [`CoordinationStore::bind`].
     server: Cell<Option<u64>>,
-    keys: Pool,
+    keys: PostgresPool,
     /// Separate connections for reads, so that no read waits for the lock that commits take.
-    reads: Pool,
+    reads: PostgresPool,
     /// Separate connections for leases, so that no renewal waits behind a large request or
     /// response.
-    leases: Pool,
-    renewals: Renewals,
-    polls: Pool,
+    leases: PostgresPool,
+    renewals: LeaseRenewalCoalescer,
+    polls: PostgresPool,
     has_committed: Notify,
-    witness: RefCell<Witness>,
+    witness: RefCell<LeaseExpiryTracker>,
     compaction_due: Cell<Instant>,
     is_durable: Cell<bool>,
 }
 
-impl fmt::Debug for Metadata {
+impl fmt::Debug for PostgresMetadataStore {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} in {}", self.cluster, self.target.location)
     }
 }
 
-impl Metadata {
+impl PostgresMetadataStore {
     /// Creates the client without connecting.
-    pub fn new(location: Location, cluster: &str) -> Self {
+    pub fn new(location: PostgresConnectOptions, cluster: &str) -> Self {
         Self {
-            witness: RefCell::new(Witness::new(location.connect_timeout)),
-            target: Target::new(location.into(), &SCHEMA, Access::Commit),
+            witness: RefCell::new(LeaseExpiryTracker::new(location.connect_timeout)),
+            target: PoolConnectTarget::new(location.into(), &SCHEMA, RequiredServerAccess::Commit),
             cluster: cluster.to_owned(),
             server: Cell::new(None),
-            keys: Pool::new(3),
-            reads: Pool::new(2),
-            leases: Pool::new(3),
-            renewals: Renewals::default(),
-            polls: Pool::new(1),
+            keys: PostgresPool::new(3),
+            reads: PostgresPool::new(2),
+            leases: PostgresPool::new(3),
+            renewals: LeaseRenewalCoalescer::default(),
+            polls: PostgresPool::new(1),
             has_committed: Notify::new(),
             compaction_due: Cell::new(Instant::now()),
             is_durable: Cell::new(true),
@@ -177,10 +180,10 @@ impl Metadata {
 
     async fn run<T>(
         &self,
-        pool: &Pool,
-        request: impl AsyncFnOnce(&mut Connection) -> Result<T, Failure>,
+        pool: &PostgresPool,
+        request: impl AsyncFnOnce(&mut PostgresConnection) -> Result<T, PostgresError>,
     ) -> Result<T, StoreError> {
-        let request = async |connection: &mut Connection| {
+        let request = async |connection: &mut PostgresConnection| {
             // Reconnect after a failed request, because the primary may have changed. A failed
             // login closes no connection, because the open connections are then the only usable
             // ones.
@@ -197,47 +200,47 @@ impl Metadata {
     /// Runs one statement in a transaction. The cluster name is prepended to `parameters`, as `$1`.
     async fn transact<T>(
         &self,
-        (pool, limit): (&Pool, Duration),
+        (pool, limit): (&PostgresPool, Duration),
         text: &str,
-        parameters: &[Parameter<'_>],
+        parameters: &[SqlParameter<'_>],
         take: fn(Row) -> Result<T, Error>,
     ) -> Result<Vec<T>, StoreError> {
-        let cluster: Parameter<'_> = (&self.cluster, Type::TEXT);
+        let cluster: SqlParameter<'_> = (&self.cluster, Type::TEXT);
         let all = [&[cluster], parameters].concat();
         self.run(pool, async |it| it.transact(limit, text, &all, take).await)
             .await
     }
 
-    fn of_keys(&self) -> (&Pool, Duration) {
+    fn of_keys(&self) -> (&PostgresPool, Duration) {
         (&self.keys, SILENCE)
     }
 
-    fn of_leases(&self) -> (&Pool, Duration) {
+    fn of_leases(&self) -> (&PostgresPool, Duration) {
         (&self.leases, SHORT_SILENCE)
     }
 
     async fn snapshot(
         &self,
-        pool: &Pool,
+        pool: &PostgresPool,
         condition: &str,
-        parameters: &[Parameter<'_>],
-    ) -> Result<Snapshot, StoreError> {
+        parameters: &[SqlParameter<'_>],
+    ) -> Result<KeysSnapshot, StoreError> {
         let text = format!(
             "{} union all select key, value, revision, 0, 0 from vela_keys where cluster = $1 and {condition}",
             head()
         );
-        let mut snapshot = Snapshot::default();
+        let mut snapshot = KeysSnapshot::default();
         let bound = self.server.get();
         for part in self
             .transact((pool, SILENCE), &text, parameters, part)
             .await?
         {
             match part {
-                Part::Head(revision, compacted, server) => {
+                KeysSnapshotRow::Head(revision, compacted, server) => {
                     check_server(bound, server)?;
                     (snapshot.revision, snapshot.compacted) = (revision, compacted)
                 }
-                Part::Key(entry) => snapshot.entries.push(entry),
+                KeysSnapshotRow::Key(entry) => snapshot.entries.push(entry),
             }
         }
         Ok(snapshot)
@@ -246,10 +249,10 @@ impl Metadata {
     async fn follow(
         &self,
         mut known: u64,
-        apply: &mut dyn FnMut(Vec<Entry>),
+        apply: &mut dyn FnMut(Vec<KeyValueEntry>),
     ) -> Result<Infallible, StoreError> {
         let (text, bound) = (head(), self.server.get());
-        let poll = async |it: &mut Connection| {
+        let poll = async |it: &mut PostgresConnection| {
             let head = only(
                 it.ask(SHORT_SILENCE, &text, &[(&self.cluster, Type::TEXT)])
                     .await?,
@@ -306,7 +309,10 @@ impl Metadata {
     /// Warns if the database is not durable. This is only a warning, because the metadata has no
     /// alternative store and can be restored from the bucket.
     async fn check_durability(&self) -> Result<(), StoreError> {
-        let is_durable = self.run(&self.keys, Health::read).await?.is_durable();
+        let is_durable = self
+            .run(&self.keys, PostgresHealth::read)
+            .await?
+            .is_durable();
         if self.is_durable.replace(is_durable) && !is_durable {
             tracing::warn!(
                 "the metadata's database runs without fsync or a synchronous standby: if it loses a change, all brokers stop \
@@ -384,8 +390,8 @@ impl Metadata {
         Ok(())
     }
 
-    async fn end_lease(&self, lease: Lease, seen: Option<SystemTime>) -> Result<(), StoreError> {
-        let parameters: [Parameter<'_>; _] = [(&lease, Type::INT8), (&seen, Type::TIMESTAMPTZ)];
+    async fn end_lease(&self, lease: LeaseId, seen: Option<SystemTime>) -> Result<(), StoreError> {
+        let parameters: [SqlParameter<'_>; _] = [(&lease, Type::INT8), (&seen, Type::TIMESTAMPTZ)];
         self.transact(
             self.of_keys(),
             "select vela_end_lease_1($1, $2, $3) from vela_head where cluster = $1",
@@ -398,7 +404,7 @@ impl Metadata {
     }
 }
 
-impl CoordinationStore for Metadata {
+impl CoordinationStore for PostgresMetadataStore {
     fn transaction_ops_max(&self) -> usize {
         SERIAL_TRANSACTION_OPS_MAX
     }
@@ -408,8 +414,12 @@ impl CoordinationStore for Metadata {
         // above the head revision, which every watch would then return repeatedly.
         let text = "insert into vela_head select $1, coalesce(max(revision), 1) from vela_keys where cluster = $1 and revision > 0 \
             on conflict (cluster) do update set revision = greatest(vela_head.revision, excluded.revision)";
-        let target = Target::new(self.target.location.clone(), &SCHEMA, Access::Create);
-        let create = async |it: &mut Connection| {
+        let target = PoolConnectTarget::new(
+            self.target.location.clone(),
+            &SCHEMA,
+            RequiredServerAccess::Create,
+        );
+        let create = async |it: &mut PostgresConnection| {
             it.transact(SILENCE, text, &[(&self.cluster, Type::TEXT)], Ok)
                 .await
         };
@@ -437,14 +447,14 @@ impl CoordinationStore for Metadata {
         Ok(Some(server))
     }
 
-    async fn read(&self, prefix: &str) -> Result<(Vec<Entry>, u64), StoreError> {
+    async fn read(&self, prefix: &str) -> Result<(Vec<KeyValueEntry>, u64), StoreError> {
         let start = prefix
             .as_bytes()
             .get(..ID_BYTES)
             .unwrap_or(prefix.as_bytes());
         // The byte 0xff never occurs in UTF-8, so this is an exclusive upper bound for the prefix.
         let end = [start, &[0xff]].concat();
-        let bounds: [Parameter<'_>; _] = [(&start, Type::BYTEA), (&end, Type::BYTEA)];
+        let bounds: [SqlParameter<'_>; _] = [(&start, Type::BYTEA), (&end, Type::BYTEA)];
         let mut found = self
             .snapshot(
                 &self.reads,
@@ -457,24 +467,28 @@ impl CoordinationStore for Metadata {
         Ok((found.entries, found.revision))
     }
 
-    async fn commit(&self, checks: &[Check], ops: &[Op]) -> Result<Option<u64>, StoreError> {
+    async fn commit(
+        &self,
+        checks: &[MetadataTxnCheck],
+        ops: &[MetadataTxnOp],
+    ) -> Result<Option<u64>, StoreError> {
         let checks = checks.iter().map(|check| match check {
-            Check::Revision(key, revision) => (id(key), signed(*revision)),
-            Check::Exists(key) => (id(key), -1),
+            MetadataTxnCheck::Revision(key, revision) => (id(key), signed(*revision)),
+            MetadataTxnCheck::Exists(key) => (id(key), -1),
         });
         let ops = ops.iter().map(|op| match op {
-            Op::Put(key, value, lease) => (
+            MetadataTxnOp::Put(key, value, lease) => (
                 id(key),
                 key.as_bytes(),
-                Some(Data(std::slice::from_ref(value))),
+                Some(RedactedBytea(std::slice::from_ref(value))),
                 *lease,
             ),
-            Op::Delete(key) => (id(key), key.as_bytes(), None, None),
+            MetadataTxnOp::Delete(key) => (id(key), key.as_bytes(), None, None),
         });
         let (checked, wanted): (Vec<_>, Vec<_>) = checks.collect();
         let (ids, keys, values, leases): (Vec<_>, Vec<_>, Vec<_>, Vec<_>) = ops.collect();
         let server = self.server.get().map(signed);
-        let parameters: [Parameter<'_>; _] = [
+        let parameters: [SqlParameter<'_>; _] = [
             (&checked, Type::BYTEA_ARRAY),
             (&wanted, Type::INT8_ARRAY),
             (&ids, Type::BYTEA_ARRAY),
@@ -499,7 +513,7 @@ impl CoordinationStore for Metadata {
         }
     }
 
-    async fn watch(&self, from: u64, apply: &mut dyn FnMut(Vec<Entry>)) -> StoreError {
+    async fn watch(&self, from: u64, apply: &mut dyn FnMut(Vec<KeyValueEntry>)) -> StoreError {
         let (follow, tend) = (
             pin!(self.follow(from.saturating_sub(1), apply)),
             pin!(self.tend()),
@@ -509,7 +523,7 @@ impl CoordinationStore for Metadata {
         error
     }
 
-    async fn grant(&self, seconds: u64) -> Result<Lease, StoreError> {
+    async fn grant(&self, seconds: u64) -> Result<LeaseId, StoreError> {
         // Use a random lease id, because a sequence would repeat its numbers after a database
         // rollback.
         let random = generate(&SystemRandom::new()).map_err(|_| {
@@ -527,7 +541,7 @@ impl CoordinationStore for Metadata {
         Ok(lease)
     }
 
-    async fn renew(&self, lease: Lease) -> Result<bool, StoreError> {
+    async fn renew(&self, lease: LeaseId) -> Result<bool, StoreError> {
         let text = "update vela_leases set renewed = clock_timestamp() where id = $2 and cluster = $1 returning true";
         let request = async {
             let renewed = self
@@ -543,7 +557,7 @@ impl CoordinationStore for Metadata {
         Ok(is_running)
     }
 
-    async fn revoke(&self, lease: Lease) -> Result<(), StoreError> {
+    async fn revoke(&self, lease: LeaseId) -> Result<(), StoreError> {
         self.end_lease(lease, None).await
     }
 }

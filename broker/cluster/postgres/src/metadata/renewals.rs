@@ -4,25 +4,25 @@
 use std::cell::Cell;
 
 use tokio::sync::Mutex;
-use vela_cluster::store::{Lease, StoreError};
+use vela_cluster::store::{LeaseId, StoreError};
 
-type Outcome = Result<bool, StoreError>;
+type LeaseRenewalResult = Result<bool, StoreError>;
 
 #[derive(Default)]
-pub(super) struct Renewals {
+pub(super) struct LeaseRenewalCoalescer {
     started: Cell<u64>,
     /// The sequence number, the lease and the outcome of the last completed renewal request.
-    last: Mutex<Option<(u64, Lease, Outcome)>>,
+    last: Mutex<Option<(u64, LeaseId, LeaseRenewalResult)>>,
 }
 
-impl Renewals {
+impl LeaseRenewalCoalescer {
     /// Returns the outcome of a renewal that started after this call: another caller's renewal if
     /// there is one, or else that of `request`.
     pub(super) async fn share(
         &self,
-        lease: Lease,
-        request: impl Future<Output = Outcome>,
-    ) -> Outcome {
+        lease: LeaseId,
+        request: impl Future<Output = LeaseRenewalResult>,
+    ) -> LeaseRenewalResult {
         let earlier = self.started.get();
         let mut last = self.last.lock().await;
         if let Some((number, renewed, outcome)) = &*last

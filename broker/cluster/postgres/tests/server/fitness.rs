@@ -3,29 +3,33 @@
 
 use bytes::Bytes;
 use futures_util::future::try_join_all;
-use vela_object_store::{Bucket, Contact, Error};
-use vela_postgres::Database;
+use vela_object_store::{Bucket, DatabaseReachability, ObjectStoreError};
+use vela_postgres::JournalDatabase;
 
 use super::servers::Servers;
 use super::{WAITING, assert_fails, create, open};
 
-async fn append(database: &Database, name: &str, earlier: &[&str]) -> Result<(), Error> {
+async fn append(
+    database: &JournalDatabase,
+    name: &str,
+    earlier: &[&str],
+) -> Result<(), ObjectStoreError> {
     let earlier = Vec::from_iter(earlier.iter().map(ToString::to_string));
     database.append(name, &[Bytes::new()], &earlier).await
 }
 
 #[track_caller]
-fn assert_unfit(outcome: Result<(), Error>, cause: &str) {
+fn assert_unfit(outcome: Result<(), ObjectStoreError>, cause: &str) {
     assert!(
-        matches!(&outcome, Err(Error::Refused(it)) if it.contains(cause)),
+        matches!(&outcome, Err(ObjectStoreError::Refused(it)) if it.contains(cause)),
         "{outcome:?}"
     );
 }
 
 #[track_caller]
-fn contact<T: std::fmt::Debug>(outcome: Result<T, Error>) -> Contact {
+fn contact<T: std::fmt::Debug>(outcome: Result<T, ObjectStoreError>) -> DatabaseReachability {
     match outcome {
-        Err(Error::Database(contact, _)) => contact,
+        Err(ObjectStoreError::Database(contact, _)) => contact,
         other => panic!("{other:?} is no failure of the database"),
     }
 }
@@ -42,11 +46,11 @@ async fn a_row_needs_its_predecessors_a_sync_and_the_standby_that_there_was() {
     servers.sql("alter role vela set synchronous_commit = off; alter role vela set client_min_messages = error");
     let url = servers.ask("db.pool()");
     let refused = open(&format!("{url}?password=wrong")).has("1").await;
-    assert_eq!(contact(refused), Contact::LoginRefused);
+    assert_eq!(contact(refused), DatabaseReachability::LoginRefused);
     let database = open(&url);
     assert!(
         database
-            .tend()
+            .run_maintenance()
             .await
             .warnings
             .concat()
@@ -80,10 +84,10 @@ async fn open_connections_serve_a_fence_and_are_closed_when_a_login_fails() {
     try_join_all(["a", "b", "c", "d"].map(|it| create(&database, it)))
         .await
         .unwrap();
-    assert!(database.tend().await.error.is_some());
+    assert!(database.run_maintenance().await.error.is_some());
     assert_eq!(
         contact(append(&database, "2", &[]).await),
-        Contact::LoginRefused
+        DatabaseReachability::LoginRefused
     );
 }
 
@@ -114,9 +118,12 @@ async fn the_wording_of_an_error_does_not_decide_whether_a_server_has_the_databa
         .has("1")
         .await;
     assert_fails(missing.clone(), "it refuses the login");
-    assert_eq!(contact(missing), Contact::Unreachable);
+    assert_eq!(contact(missing), DatabaseReachability::Unreachable);
     servers.ask("db.primary.kill()");
-    assert_eq!(contact(open(&url).has("1").await), Contact::Answered);
+    assert_eq!(
+        contact(open(&url).has("1").await),
+        DatabaseReachability::Answered
+    );
 }
 
 #[tokio::test]
@@ -124,14 +131,14 @@ async fn the_wording_of_an_error_does_not_decide_whether_a_server_has_the_databa
 async fn a_table_that_a_snapshot_swells_is_left_and_shrinks_afterwards() {
     let mut servers = Servers::start(0, false);
     let database = open(&servers.ask("db.url"));
-    database.tend().await;
+    database.run_maintenance().await;
     servers.leave_open("select txid_current()");
     servers.sql("insert into vela_journal select 0, 'j/' || n, repeat('x', 100000)::bytea from generate_series(1, 400) n");
     servers.sql("delete from vela_journal");
-    assert!(database.tend().await.table_bytes > Some(40_000_000));
+    assert!(database.run_maintenance().await.table_bytes > Some(40_000_000));
     assert_unfit(append(&database, "1", &[]).await, "long transaction");
     servers.sql("select pg_terminate_backend(pid, 60000) from pg_stat_activity where state = 'idle in transaction'");
-    database.tend().await;
+    database.run_maintenance().await;
     append(&database, "1", &[]).await.unwrap();
-    assert!(database.tend().await.table_bytes < Some(2_000_000));
+    assert!(database.run_maintenance().await.table_bytes < Some(2_000_000));
 }

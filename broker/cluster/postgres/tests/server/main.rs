@@ -12,25 +12,25 @@ use std::fs;
 use bytes::Bytes;
 use futures_util::future::join_all;
 use servers::{Servers, write};
-use vela_object_store::{Bucket, Client, Error};
-use vela_postgres::{Database, Location};
+use vela_object_store::{Bucket, BucketClient, ObjectStoreError};
+use vela_postgres::{JournalDatabase, PostgresConnectOptions};
 
 const WAITING: &str = "from pg_stat_activity where wait_event = 'SyncRep'";
 
-fn locate(url: &str) -> Location {
+fn locate(url: &str) -> PostgresConnectOptions {
     let patient = |name: &str| (name == "PGCONNECT_TIMEOUT").then(|| "60".to_owned());
-    Location::parse(url, patient).unwrap()
+    PostgresConnectOptions::parse(url, patient).unwrap()
 }
 
-fn open(url: &str) -> Database {
-    Database::new(locate(url)).with_creation()
+fn open(url: &str) -> JournalDatabase {
+    JournalDatabase::new(locate(url)).with_creation()
 }
 
-async fn create(database: &Database, name: &str) -> Result<(), Error> {
+async fn create(database: &JournalDatabase, name: &str) -> Result<(), ObjectStoreError> {
     database.put(name, name.to_owned().into(), true).await
 }
 
-async fn names(database: &Database, folder: &str, after: &str) -> Vec<String> {
+async fn names(database: &JournalDatabase, folder: &str, after: &str) -> Vec<String> {
     let mut names = Vec::new();
     database
         .list_after(folder, after, &mut |it| names.push(it.to_owned()))
@@ -40,9 +40,9 @@ async fn names(database: &Database, folder: &str, after: &str) -> Vec<String> {
 }
 
 #[track_caller]
-fn assert_fails<T: std::fmt::Debug>(outcome: Result<T, Error>, cause: &str) {
+fn assert_fails<T: std::fmt::Debug>(outcome: Result<T, ObjectStoreError>, cause: &str) {
     assert!(
-        matches!(&outcome, Err(Error::Database(_, it)) if it.contains(cause)),
+        matches!(&outcome, Err(ObjectStoreError::Database(_, it)) if it.contains(cause)),
         "{outcome:?} lacks {cause:?}"
     );
 }
@@ -55,12 +55,12 @@ async fn rows_behave_as_objects_and_clusters_stay_apart() {
     let starting: [_; 6] = std::array::from_fn(|_| open(&format!("{url}?cluster=1")));
     let outcomes = join_all(starting.iter().map(|it| create(it, "j/0"))).await;
     let losers = Vec::from_iter(outcomes.into_iter().filter_map(Result::err));
-    assert_eq!(losers, vec![Error::Exists("j/0".into()); 5]);
+    assert_eq!(losers, vec![ObjectStoreError::Exists("j/0".into()); 5]);
 
     let ([own, ..], other) = (starting, open(&format!("{url}?cluster=2")));
     assert_eq!(
         other.get("j/0", None).await,
-        Err(Error::Absent("j/0".into()))
+        Err(ObjectStoreError::Absent("j/0".into()))
     );
     create(&other, "j/0").await.unwrap();
     assert_eq!(own.get("j/0", Some(1..99)).await.unwrap(), "/0");
@@ -69,7 +69,7 @@ async fn rows_behave_as_objects_and_clusters_stay_apart() {
         .await
         .unwrap();
     assert!(own.get("j0", None).await.unwrap() == large);
-    let status = own.tend().await;
+    let status = own.run_maintenance().await;
     assert!(status.table_bytes > Some(3 << 20), "compressed: {status:?}");
     assert_eq!(status.has_synchronous_standby, Some(false));
     own.put("j0", "new".into(), false).await.unwrap();
@@ -92,7 +92,7 @@ async fn rows_behave_as_objects_and_clusters_stay_apart() {
         (own.has("j/0").await, other.has("j/0").await),
         (Ok(false), Ok(true))
     );
-    assert_eq!(own.tend().await.error, None);
+    assert_eq!(own.run_maintenance().await.error, None);
     servers
         .until("select vacuum_count from pg_stat_user_tables", "1")
         .await;
@@ -103,7 +103,7 @@ async fn rows_behave_as_objects_and_clusters_stay_apart() {
     assert_fails(create(&open(&url), "a").await, "unlogged");
 }
 
-async fn an_insert_passes_a_slow_deletion(servers: &mut Servers, database: &Database) {
+async fn an_insert_passes_a_slow_deletion(servers: &mut Servers, database: &JournalDatabase) {
     servers.sql(
         "create function slow() returns trigger language plpgsql as 'begin perform pg_sleep(600); return old; end'; \
          create trigger slow before delete on vela_journal for each row when (old.name = 'j/5998') execute function slow()",
@@ -129,10 +129,10 @@ async fn a_role_needs_three_privileges(servers: &mut Servers) {
     create(&guest, "g/1").await.unwrap();
     assert_eq!(
         create(&guest, "g/1").await,
-        Err(Error::Exists("g/1".into()))
+        Err(ObjectStoreError::Exists("g/1".into()))
     );
     guest.delete_range("g", "g/2").await.unwrap();
-    assert_eq!(guest.tend().await.error, None);
+    assert_eq!(guest.run_maintenance().await.error, None);
     assert_fails(
         open(&format!("{url}&dbname=postgres")).has("a").await,
         "cannot create the table",
@@ -150,7 +150,10 @@ async fn only_a_primary_whose_standby_confirms_gives_answers() {
         create(database, name).await.unwrap();
     }
     assert_eq!(reader.has("a").await, Ok(true));
-    assert_eq!(writer.tend().await.has_synchronous_standby, Some(true));
+    assert_eq!(
+        writer.run_maintenance().await.has_synchronous_standby,
+        Some(true)
+    );
     assert_fails(
         open(&servers.ask("db.standbys[0].url")).has("a").await,
         "standby",
@@ -199,7 +202,7 @@ async fn only_a_primary_whose_standby_confirms_gives_answers() {
     servers.sql(
         "select pg_terminate_backend(pid, 60000) from pg_stat_activity where usename = 'vela'",
     );
-    let reader = Client(reader);
+    let reader = BucketClient(reader);
     assert_eq!(
         reader.retry(async || reader.0.has("f").await).await,
         Ok(true)

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::time::{sleep, timeout};
-use vela_cluster::store::{CoordinationStore, Op, StoreError};
-use vela_postgres::Metadata;
+use vela_cluster::store::{CoordinationStore, MetadataTxnOp, StoreError};
+use vela_postgres::PostgresMetadataStore;
 use vela_test_support::coordination_contract::violations;
 
 use super::locate;
@@ -13,9 +13,9 @@ use super::servers::Servers;
 
 const LIMIT: Duration = Duration::from_secs(120);
 
-async fn put(store: &Metadata, key: &str) -> Result<Option<u64>, StoreError> {
+async fn put(store: &PostgresMetadataStore, key: &str) -> Result<Option<u64>, StoreError> {
     store
-        .commit(&[], &[Op::Put(key.into(), Bytes::new(), None)])
+        .commit(&[], &[MetadataTxnOp::Put(key.into(), Bytes::new(), None)])
         .await
 }
 
@@ -25,7 +25,7 @@ async fn two_clusters_keep_the_contract_of_a_metadata_store_directly_and_through
     let mut servers = Servers::start(0, false);
     servers.sql("alter role vela set default_transaction_isolation = serializable");
     let [direct, pooled] =
-        ["db.url", "db.pool()"].map(|it| Metadata::new(locate(&servers.ask(it)), it));
+        ["db.url", "db.pool()"].map(|it| PostgresMetadataStore::new(locate(&servers.ask(it)), it));
     direct.initialize().await.unwrap();
     pooled.initialize().await.unwrap();
     pooled.bind().await.unwrap();
@@ -40,12 +40,14 @@ async fn two_clusters_keep_the_contract_of_a_metadata_store_directly_and_through
 #[ignore = "needs PostgreSQL"]
 async fn a_silent_holder_of_the_head_is_ended_and_old_tombstones_go() {
     let mut servers = Servers::start(0, false);
-    let store = Metadata::new(locate(&servers.ask("db.url")), "c");
+    let store = PostgresMetadataStore::new(locate(&servers.ask("db.url")), "c");
     store.initialize().await.unwrap();
     put(&store, "a").await.unwrap();
     servers.leave_open("select from vela_head for update");
     assert_eq!(
-        store.commit(&[], &[Op::Delete("a".into())]).await,
+        store
+            .commit(&[], &[MetadataTxnOp::Delete("a".into())])
+            .await,
         Ok(Some(3))
     );
     servers.sql("update vela_head set marked = revision, marked_at = now() - interval '2 h'");
@@ -64,7 +66,7 @@ async fn a_silent_holder_of_the_head_is_ended_and_old_tombstones_go() {
 async fn a_change_that_no_standby_has_is_not_shown_and_an_outage_ends_no_lease() {
     let mut servers = Servers::start(1, false);
     let url = servers.ask("db.url");
-    let [writer, watcher] = [(); 2].map(|()| Metadata::new(locate(&url), "c"));
+    let [writer, watcher] = [(); 2].map(|()| PostgresMetadataStore::new(locate(&url), "c"));
     writer.initialize().await.unwrap();
     let lease = writer.grant(4).await.unwrap();
     let (_, revision) = writer.read("").await.unwrap();
@@ -105,7 +107,7 @@ async fn a_change_that_no_standby_has_is_not_shown_and_an_outage_ends_no_lease()
 #[ignore = "needs PostgreSQL"]
 async fn only_initializing_creates_tables_and_a_bound_client_refuses_a_copy_of_them() {
     let mut servers = Servers::start(0, false);
-    let store = Metadata::new(locate(&servers.ask("db.url")), "c");
+    let store = PostgresMetadataStore::new(locate(&servers.ask("db.url")), "c");
     assert!(matches!(
         put(&store, "a").await,
         Err(StoreError::Uninitialized(_))
@@ -129,7 +131,7 @@ async fn only_initializing_creates_tables_and_a_bound_client_refuses_a_copy_of_t
 #[ignore = "needs PostgreSQL"]
 async fn a_lease_that_is_renewed_outlives_steps_of_the_servers_clock() {
     let mut servers = Servers::start(0, false);
-    let store = Metadata::new(locate(&servers.ask("db.url")), "c");
+    let store = PostgresMetadataStore::new(locate(&servers.ask("db.url")), "c");
     store.initialize().await.unwrap();
     let lease = store.grant(3).await.unwrap();
     let renew = async {
@@ -151,7 +153,7 @@ async fn a_lease_that_is_renewed_outlives_steps_of_the_servers_clock() {
 #[ignore = "needs PostgreSQL"]
 async fn waiting_renewals_share_a_slow_commit() {
     let mut servers = Servers::start(0, false);
-    let store = Metadata::new(locate(&servers.ask("db.url")), "c");
+    let store = PostgresMetadataStore::new(locate(&servers.ask("db.url")), "c");
     store.initialize().await.unwrap();
     let lease = store.grant(60).await.unwrap();
     servers.sql("create function slow() returns trigger language plpgsql as $$ begin perform pg_sleep(0.3); return new; end $$");

@@ -170,7 +170,7 @@ pub(super) fn is_writable(socket: BorrowedFd<'_>) -> io::Result<bool> {
 }
 
 /// The `TCP_INFO` statistics of a connection's network path.
-pub(super) struct Path {
+pub(super) struct TcpPathInfo {
     /// The shortest recent round-trip time.
     pub(super) round_trip: Duration,
     /// Bytes that may be in flight by the next round trip.
@@ -181,14 +181,14 @@ pub(super) struct Path {
     pub(super) receive_window_bound: usize,
 }
 
-pub(super) fn path(socket: BorrowedFd<'_>) -> io::Result<Path> {
+pub(super) fn path(socket: BorrowedFd<'_>) -> io::Result<TcpPathInfo> {
     // The array is `struct tcp_info` from linux/tcp.h. The C library's declaration ends before
     // `min_rtt`.
     let info: [usize; 59] = get(socket, IPPROTO_TCP, libc::TCP_INFO)?;
     let (snd_mss, rtt, snd_cwnd, min_rtt, snd_wnd) =
         (info[4], info[17], info[20], info[37], info[57]);
     let (rcv_ssthresh, rcv_wnd) = (info[16], info[58]);
-    Ok(Path {
+    Ok(TcpPathInfo {
         receive_window: (rcv_wnd != u32::MAX as usize).then_some(rcv_wnd),
         receive_window_bound: rcv_ssthresh,
         round_trip: Duration::from_micros(min_rtt.min(rtt) as u64),

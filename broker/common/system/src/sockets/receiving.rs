@@ -9,7 +9,7 @@ use std::os::fd::BorrowedFd;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
-use super::{SocketBudget, kernel};
+use super::{SocketBufferBudget, kernel};
 
 /// The receive buffer size in bytes of a new socket while memory is plentiful. This is enough for a
 /// low-latency link.
@@ -49,7 +49,11 @@ impl ReceiveBuffer {
         }
     }
 
-    pub(super) fn open(&mut self, budget: &SocketBudget, socket: BorrowedFd<'_>) -> io::Result<()> {
+    pub(super) fn open(
+        &mut self,
+        budget: &SocketBufferBudget,
+        socket: BorrowedFd<'_>,
+    ) -> io::Result<()> {
         // An old kernel cannot exceed `net.core.rmem_max` once a size is set. So leave the buffer
         // to auto-tuning if its maximum size fits in the pool.
         if !budget.can_unlock && budget.receiving.get() + budget.receive_max <= budget.pool() / 3 {
@@ -62,12 +66,12 @@ impl ReceiveBuffer {
 
     /// Returns this socket's fair share in bytes. A third of the pool is divided among all sockets,
     /// and another third among the busy sockets.
-    fn share(&self, budget: &SocketBudget) -> usize {
+    fn share(&self, budget: &SocketBufferBudget) -> usize {
         equal_share(budget)
             + usize::from(self.is_busy) * (budget.pool() / 3 / budget.busy.load(Relaxed).max(1))
     }
 
-    fn set_size(&mut self, budget: &SocketBudget, size: usize) {
+    fn set_size(&mut self, budget: &SocketBufferBudget, size: usize) {
         let excess = |size: usize| size.saturating_sub(budget.receive_min);
         budget
             .receiving
@@ -75,7 +79,7 @@ impl ReceiveBuffer {
         self.size = size as u32;
     }
 
-    fn set_busy(&mut self, budget: &SocketBudget, is_busy: bool) {
+    fn set_busy(&mut self, budget: &SocketBufferBudget, is_busy: bool) {
         match (std::mem::replace(&mut self.is_busy, is_busy), is_busy) {
             (false, true) => _ = budget.busy.fetch_add(1, Relaxed),
             (true, false) => _ = budget.busy.fetch_sub(1, Relaxed),
@@ -86,7 +90,7 @@ impl ReceiveBuffer {
     /// Counts bytes that were read, and enlarges the buffer if a quarter of it has arrived within two round trips.
     pub(super) fn note_read(
         &mut self,
-        budget: &SocketBudget,
+        budget: &SocketBufferBudget,
         socket: BorrowedFd<'_>,
         bytes: u32,
     ) -> io::Result<()> {
@@ -119,7 +123,7 @@ impl ReceiveBuffer {
     /// is reserved for high-latency links, whose throughput depends on the buffer size.
     fn enlarge(
         &mut self,
-        budget: &SocketBudget,
+        budget: &SocketBufferBudget,
         socket: BorrowedFd<'_>,
         wanted: usize,
         is_long: bool,
@@ -156,7 +160,11 @@ impl ReceiveBuffer {
     }
 
     /// Shrinks the buffer towards its target, as far as the queue and the offered window allow.
-    fn follow_window(&mut self, budget: &SocketBudget, socket: BorrowedFd<'_>) -> io::Result<()> {
+    fn follow_window(
+        &mut self,
+        budget: &SocketBufferBudget,
+        socket: BorrowedFd<'_>,
+    ) -> io::Result<()> {
         let (target, queued) = (self.target as usize, kernel::received_memory(socket)?);
         // Set the window limit again, because the kernel may have raised it since the last call.
         kernel::limit_window(socket, target / 2)?;
@@ -179,7 +187,7 @@ impl ReceiveBuffer {
     /// Starts shrinking a buffer that is well above its share, unless most of the pool is free.
     pub(super) fn rebalance(
         &mut self,
-        budget: &SocketBudget,
+        budget: &SocketBufferBudget,
         socket: BorrowedFd<'_>,
         now: Instant,
     ) -> io::Result<()> {
@@ -208,12 +216,12 @@ impl ReceiveBuffer {
         Ok(())
     }
 
-    pub(super) fn release(&mut self, budget: &SocketBudget) {
+    pub(super) fn release(&mut self, budget: &SocketBufferBudget) {
         self.set_busy(budget, false);
         self.set_size(budget, 0);
     }
 }
 
-fn equal_share(budget: &SocketBudget) -> usize {
+fn equal_share(budget: &SocketBufferBudget) -> usize {
     budget.receive_min + budget.pool() / 3 / budget.count.load(Relaxed).max(1)
 }

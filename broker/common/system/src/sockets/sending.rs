@@ -9,11 +9,11 @@ use std::io;
 use std::os::fd::BorrowedFd;
 use std::sync::atomic::Ordering::Relaxed;
 
-use super::{SocketBudget, kernel};
+use super::{SocketBufferBudget, kernel};
 
 /// The event that the socket's options are currently set to wake a poll for.
 #[derive(Clone, Copy, Default)]
-enum Awaited {
+enum SendWakeupEvent {
     #[default]
     Nothing,
     Transmission,
@@ -26,7 +26,7 @@ pub(super) struct SendQueue {
     charge: usize,
     /// The queue's length when the last write was rejected, or 0 if the last write was admitted.
     refused_at: usize,
-    awaited: Awaited,
+    awaited: SendWakeupEvent,
 }
 
 impl SendQueue {
@@ -34,7 +34,7 @@ impl SendQueue {
     /// or `WouldBlock`.
     pub(super) fn admit(
         &mut self,
-        budget: &SocketBudget,
+        budget: &SocketBufferBudget,
         socket: BorrowedFd<'_>,
         wanted: usize,
         credit: usize,
@@ -76,7 +76,7 @@ impl SendQueue {
     /// enough.
     fn limit(
         &self,
-        budget: &SocketBudget,
+        budget: &SocketBufferBudget,
         socket: BorrowedFd<'_>,
         wanted: usize,
     ) -> io::Result<usize> {
@@ -97,21 +97,25 @@ impl SendQueue {
     fn await_shorter_queue(&mut self, socket: BorrowedFd<'_>, queued: usize) -> io::Result<()> {
         match kernel::unsent(socket)? {
             0 => {
-                self.awaited = Awaited::Acknowledgment;
+                self.awaited = SendWakeupEvent::Acknowledgment;
                 kernel::set_send_buffer(socket, queued)
             }
             unsent => {
-                self.awaited = Awaited::Transmission;
+                self.awaited = SendWakeupEvent::Transmission;
                 kernel::set_unsent_mark(socket, unsent)
             }
         }
     }
 
-    fn restore_options(&mut self, budget: &SocketBudget, socket: BorrowedFd<'_>) -> io::Result<()> {
+    fn restore_options(
+        &mut self,
+        budget: &SocketBufferBudget,
+        socket: BorrowedFd<'_>,
+    ) -> io::Result<()> {
         match std::mem::take(&mut self.awaited) {
-            Awaited::Nothing => Ok(()),
-            Awaited::Transmission => kernel::set_unsent_mark(socket, 0),
-            Awaited::Acknowledgment => {
+            SendWakeupEvent::Nothing => Ok(()),
+            SendWakeupEvent::Transmission => kernel::set_unsent_mark(socket, 0),
+            SendWakeupEvent::Acknowledgment => {
                 kernel::set_send_buffer(socket, budget.pool())?;
                 match budget.can_unlock {
                     true => kernel::lock_only_receiving(socket),
@@ -121,7 +125,7 @@ impl SendQueue {
         }
     }
 
-    fn set_charge(&mut self, budget: &SocketBudget, bytes: usize) {
+    fn set_charge(&mut self, budget: &SocketBufferBudget, bytes: usize) {
         let excess = bytes.saturating_sub(budget.send_min());
         budget
             .sending
@@ -131,7 +135,7 @@ impl SendQueue {
     /// Releases the budget for bytes that the peer has acknowledged since the last write.
     pub(super) fn recount(
         &mut self,
-        budget: &SocketBudget,
+        budget: &SocketBufferBudget,
         socket: BorrowedFd<'_>,
     ) -> io::Result<()> {
         if self.charge > 0 {
@@ -140,7 +144,7 @@ impl SendQueue {
         Ok(())
     }
 
-    pub(super) fn release(&mut self, budget: &SocketBudget) {
+    pub(super) fn release(&mut self, budget: &SocketBufferBudget) {
         self.set_charge(budget, 0);
     }
 }

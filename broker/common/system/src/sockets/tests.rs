@@ -10,13 +10,13 @@ use super::*;
 static CHUNK: [u8; 256 << 10] = [7; 256 << 10];
 
 struct Connection {
-    share: SocketShare,
+    share: SocketBudgetShare,
     near: Arc<TcpStream>,
     peer: TcpStream,
 }
 
-fn connections(limit_mib: u64, count: usize) -> (Arc<SocketBudget>, Vec<Connection>) {
-    let budget = SocketBudget::new(Account::new(limit_mib << 20));
+fn connections(limit_mib: u64, count: usize) -> (Arc<SocketBufferBudget>, Vec<Connection>) {
+    let budget = SocketBufferBudget::new(Account::new(limit_mib << 20));
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     budget.prepare(listener.as_fd());
     let connect = |_| {

@@ -4,19 +4,22 @@
 use std::sync::{Arc, Weak};
 
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, unbounded};
-use vela_log::sorted::{Done, FileId, Job, JobLimits, Output, SegmentMap, Tables, Work, complete};
+use vela_log::sorted::{
+    BackgroundWork, BackgroundWorkResult, SegmentBlockMap, ShardFileId, SortedTableList, TableJob,
+    TableJobLimits, TableOutputParams, run_to_completion,
+};
 use vela_log::wal::{WalError, WalEvent};
 
 use super::errors::wal_error;
-use super::housekeeper::Chore;
+use super::housekeeper::HousekeepingTask;
 use super::segment::segment_path;
-use super::shared::{Completion, Shared};
-use super::table_files::{FileIo, OPEN_FOR, PlainIo, Worker, table_files};
-use super::{FileWal, KnownSegment, random_nonce, stub};
+use super::shared::{DiskCompletion, FileWalShared};
+use super::table_files::{BackgroundFileIo, BlockingFileIo, OPEN_FOR, TableIoWorker, table_files};
+use super::{FileWal, RetainedSegment, random_nonce, stub};
 
 /// The kinds of background task. A task never waits for a task of another kind.
 #[derive(Copy, Clone, Debug, Eq, PartialEq)]
-pub enum TaskKind {
+pub enum LogTaskKind {
     /// A read of old entries from sorted tables (a cold read). Many may run concurrently.
     Read,
     /// A read of byte ranges from local log segments, which never waits for a bucket. Many may run
@@ -33,53 +36,61 @@ pub enum TaskKind {
 /// A background task of a log. A queued task holds only a weak reference, so it does not prevent
 /// the log from closing.
 #[derive(Debug)]
-pub struct Task {
-    log: Weak<Shared>,
-    work: Work,
-    output: Output,
-    segments: Vec<SegmentMap>,
+pub struct LogBackgroundTask {
+    log: Weak<FileWalShared>,
+    work: BackgroundWork,
+    output: TableOutputParams,
+    segments: Vec<SegmentBlockMap>,
 }
 
 /// Callback that schedules the background tasks of a core's logs. It never blocks; the shards limit
 /// the number of tasks.
-pub type Dispatch = Box<dyn Fn(Task) + Send + Sync>;
+pub type LogTaskDispatcher = Box<dyn Fn(LogBackgroundTask) + Send + Sync>;
 
-impl Task {
+impl LogBackgroundTask {
     /// Returns the kind of the task.
-    pub fn kind(&self) -> TaskKind {
+    pub fn kind(&self) -> LogTaskKind {
         match self.work {
-            Work::Read(_) | Work::Load(_) => TaskKind::Read,
-            Work::Ranges(_) => TaskKind::Ranges,
-            Work::Job(Job::Sort(_), _) => TaskKind::Sort,
-            Work::Job(Job::Merge(_) | Job::Count(_) | Job::Catalog(_), _) => TaskKind::Merge,
+            BackgroundWork::Read(_) | BackgroundWork::Load(_) => LogTaskKind::Read,
+            BackgroundWork::Ranges(_) => LogTaskKind::Ranges,
+            BackgroundWork::Job(TableJob::Sort(_), _) => LogTaskKind::Sort,
+            BackgroundWork::Job(
+                TableJob::Merge(_) | TableJob::Count(_) | TableJob::Catalog(_),
+                _,
+            ) => LogTaskKind::Merge,
         }
     }
 
     /// Runs the task and reports the result to its log.
-    pub async fn run<F: FileIo>(self, worker: &Worker<F>) {
+    pub async fn run<F: BackgroundFileIo>(self, worker: &TableIoWorker<F>) {
         let Some(log) = self.log.upgrade() else {
             return;
         };
         let limits = match &self.work {
-            Work::Read(_) | Work::Ranges(_) | Work::Load(_) => JobLimits::default(),
-            Work::Job(_, limits) => limits.clone(),
+            BackgroundWork::Read(_) | BackgroundWork::Ranges(_) | BackgroundWork::Load(_) => {
+                TableJobLimits::default()
+            }
+            BackgroundWork::Job(_, limits) => limits.clone(),
         };
         let files = worker.online(Arc::clone(&log), limits);
         let done = (self.work)
             .run(&files, &worker.pages, self.output, &self.segments)
             .await;
-        if matches!(done, Done::Sorted(Err(_)) | Done::Merged(Err(_))) {
+        if matches!(
+            done,
+            BackgroundWorkResult::Sorted(Err(_)) | BackgroundWorkResult::Merged(Err(_))
+        ) {
             files.remove_new();
         }
         drop(self);
-        log.report(Completion::Done(Box::new(done)));
+        log.report(DiskCompletion::Done(Box::new(done)));
     }
 
     /// Fails the task because no thread was available to run it.
     pub fn refuse(self, why: &str) {
         if let Some(log) = self.log.upgrade() {
             let done = self.work.fail(WalError::Exhausted(why.to_owned()));
-            log.report(Completion::Done(Box::new(done)));
+            log.report(DiskCompletion::Done(Box::new(done)));
         }
     }
 }
@@ -87,18 +98,18 @@ impl Task {
 /// Returns a dispatcher that runs each kind of task on a dedicated thread with blocking file IO.
 /// Each thread starts with its first task, and inherits the CPU affinity and priority of the
 /// submitting thread.
-pub fn plain_threads(core: u16) -> Dispatch {
-    let queues = std::sync::Mutex::new([None::<Sender<Task>>, None, None, None]);
+pub fn plain_threads(core: u16) -> LogTaskDispatcher {
+    let queues = std::sync::Mutex::new([None::<Sender<LogBackgroundTask>>, None, None, None]);
     Box::new(move |task| {
         let mut queues = queues
             .lock()
             .unwrap_or_else(std::sync::PoisonError::into_inner);
         let [reads, ranges, sorts, merges] = &mut *queues;
         let (queue, name) = match task.kind() {
-            TaskKind::Read => (reads, "cold"),
-            TaskKind::Ranges => (ranges, "range"),
-            TaskKind::Sort => (sorts, "sort"),
-            TaskKind::Merge => (merges, "merge"),
+            LogTaskKind::Read => (reads, "cold"),
+            LogTaskKind::Ranges => (ranges, "range"),
+            LogTaskKind::Sort => (sorts, "sort"),
+            LogTaskKind::Merge => (merges, "merge"),
         };
         if queue.is_none() {
             let (sender, tasks) = unbounded();
@@ -116,11 +127,11 @@ pub fn plain_threads(core: u16) -> Dispatch {
     })
 }
 
-fn serve(tasks: &Receiver<Task>) {
-    let worker = Worker::new(PlainIo);
+fn serve(tasks: &Receiver<LogBackgroundTask>) {
+    let worker = TableIoWorker::new(BlockingFileIo);
     while let Ok(mut task) = tasks.recv() {
         loop {
-            complete(task.run(&worker));
+            run_to_completion(task.run(&worker));
             task = match tasks.recv_timeout(OPEN_FOR) {
                 Ok(next) => next,
                 Err(RecvTimeoutError::Timeout | RecvTimeoutError::Disconnected) => break,
@@ -130,9 +141,9 @@ fn serve(tasks: &Receiver<Task>) {
     }
 }
 
-impl KnownSegment {
-    fn map(&self) -> SegmentMap {
-        SegmentMap {
+impl RetainedSegment {
+    fn map(&self) -> SegmentBlockMap {
+        SegmentBlockMap {
             is_packed: false,
             segment: self.segment.clone(),
             nonce: self.header.nonce,
@@ -150,15 +161,15 @@ impl FileWal {
     /// # Errors
     /// Returns `Corrupt` if a file is missing. Nothing is removed in that case, because the other
     /// files may contain its entries.
-    pub fn keep_only(&mut self, tables: &Tables) -> Result<(), WalError> {
+    pub fn keep_only(&mut self, tables: &SortedTableList) -> Result<(), WalError> {
         let dir = &self.shared.dir;
         let mut found = table_files(dir).map_err(|e| wal_error("listing", dir, &e))?;
         let stubs = stub::list(dir).map_err(|e| wal_error("listing", dir, &e))?;
         found.extend(stubs.iter().filter(|file| file.as_part().is_some()));
         found.sort_unstable();
-        let mut needed: Vec<FileId> = tables.files().collect();
+        let mut needed: Vec<ShardFileId> = tables.files().collect();
         needed.sort_unstable();
-        let exists = |file: &FileId| match file.as_segment() {
+        let exists = |file: &ShardFileId| match file.as_segment() {
             Some(id) => (self.segments.binary_search_by_key(&id, |it| it.segment.id)).is_ok(),
             None => found.binary_search(file).is_ok(),
         };
@@ -177,14 +188,14 @@ impl FileWal {
         found.retain(|file| needed.binary_search(file).is_err());
         self.fill_mirror(&needed, &stubs)?;
         if !found.is_empty() {
-            self.chore(Chore::DropFiles(found));
+            self.chore(HousekeepingTask::DropFiles(found));
         }
         Ok(())
     }
 
     /// Registers the log's existing table files and offloaded files with the backup. Both lists
     /// must be sorted.
-    fn fill_mirror(&self, needed: &[FileId], stubs: &[FileId]) -> Result<(), WalError> {
+    fn fill_mirror(&self, needed: &[ShardFileId], stubs: &[ShardFileId]) -> Result<(), WalError> {
         let (dir, mirror) = (&self.shared.dir, &self.shared.options.mirror);
         let (Some(mirror), Some(chores)) = (mirror, &self.chores) else {
             let lacking = |file| WalError::Bucket(format!("{file}: the broker has no bucket"));
@@ -201,8 +212,11 @@ impl FileWal {
                     .map_err(|e| wal_error("opening a file in", dir, &e))?;
             }
         }
-        for KnownSegment { segment, .. } in &self.segments {
-            if stubs.binary_search(&FileId::segment(segment.id)).is_err() {
+        for RetainedSegment { segment, .. } in &self.segments {
+            if stubs
+                .binary_search(&ShardFileId::segment(segment.id))
+                .is_err()
+            {
                 let path = segment_path(dir, segment.id);
                 let closed = path.metadata().and_then(|it| it.modified());
                 mirror.closed(
@@ -215,15 +229,15 @@ impl FileWal {
         Ok(())
     }
 
-    pub(super) fn begin_work(&mut self, work: Work) {
+    pub(super) fn begin_work(&mut self, work: BackgroundWork) {
         if self.closed {
             let done = work.fail(WalError::Closed);
             return self.events.push(WalEvent::Done(Box::new(done)));
         }
-        let (mut output, mut segments) = (Output::default(), Vec::new());
-        if let Work::Job(..) = &work {
+        let (mut output, mut segments) = (TableOutputParams::default(), Vec::new());
+        if let BackgroundWork::Job(..) = &work {
             self.last_table += 1;
-            output = Output {
+            output = TableOutputParams {
                 table: self.last_table,
                 salt: random_nonce() as u32,
                 file_bytes: self.shared.segment_len,
@@ -234,9 +248,9 @@ impl FileWal {
                 (self.segments).partition_point(|it| it.segment.last_seq < *blocks.start());
             let read = self.segments.iter().skip(before);
             let read = read.take_while(|it| it.segment.first_seq <= *blocks.end());
-            segments.extend(read.map(KnownSegment::map));
+            segments.extend(read.map(RetainedSegment::map));
         }
-        self.shared.dispatch(Task {
+        self.shared.dispatch(LogBackgroundTask {
             log: Arc::downgrade(&self.shared),
             work,
             output,

@@ -14,8 +14,8 @@ use bytes::Bytes;
 use super::super::regular;
 use super::errors::{is_disk_failure, wal_error};
 use super::manifest::{SYNC_STEP, write_atomically_with, write_pieces};
-use super::mirror::Mirror;
-use super::segment::{Flush, numbered, read_at};
+use super::mirror::LogBackupTracker;
+use super::segment::{SyncFileFn, numbered, read_at};
 use vela_log::block::{put_at, u32_at, u64_at};
 use vela_log::wal::{Checkpoint, WalError};
 
@@ -25,7 +25,7 @@ const SUFFIX: &str = ".checkpoint";
 
 /// The checkpoint files of one shard.
 #[derive(Debug)]
-pub(super) struct Checkpoints {
+pub(super) struct CheckpointFiles {
     dir: PathBuf,
     shard: u32,
     /// Number of the next file.
@@ -35,10 +35,10 @@ pub(super) struct Checkpoints {
     /// The last block that the older checkpoint is known to cover.
     older_upto: u64,
     /// The state shared with the backup, which is notified of each new checkpoint.
-    mirror: Option<Arc<Mirror>>,
+    mirror: Option<Arc<LogBackupTracker>>,
 }
 
-impl Checkpoints {
+impl CheckpointFiles {
     /// Scans `dir` for the next free checkpoint number, without loading or verifying any
     /// checkpoint.
     pub(super) fn new(dir: &Path, shard: u32) -> io::Result<Self> {
@@ -60,7 +60,7 @@ impl Checkpoints {
     pub(super) fn load(
         dir: &Path,
         shard: u32,
-        mirror: Option<Arc<Mirror>>,
+        mirror: Option<Arc<LogBackupTracker>>,
     ) -> Result<(Self, Option<Checkpoint>), WalError> {
         let fail = |path: &Path, e: io::Error| wal_error("reading", path, &e);
         let mut all = Self::new(dir, shard).map_err(|e| fail(dir, e))?;
@@ -94,7 +94,11 @@ impl Checkpoints {
     }
 
     /// Writes a new checkpoint, keeps the previous one as a fallback, and removes all others.
-    pub(super) fn store(&mut self, checkpoint: &Checkpoint, flush: Flush<'_>) -> io::Result<()> {
+    pub(super) fn store(
+        &mut self,
+        checkpoint: &Checkpoint,
+        flush: SyncFileFn<'_>,
+    ) -> io::Result<()> {
         let mut head = Vec::new();
         [MAGIC, VERSION, 0, self.shard]
             .iter()
@@ -126,7 +130,7 @@ impl Checkpoints {
 
     /// Prepares for dropping the blocks up to `seq`. If the older checkpoint needs those blocks,
     /// replaces it with a copy of the newest checkpoint.
-    pub(super) fn prepare_drop(&mut self, seq: u64, flush: Flush<'_>) -> io::Result<()> {
+    pub(super) fn prepare_drop(&mut self, seq: u64, flush: SyncFileFn<'_>) -> io::Result<()> {
         if self.older_upto >= seq || self.newest().is_none_or(|(_, upto)| upto < seq) {
             return Ok(());
         }

@@ -7,71 +7,71 @@ use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
-use super::housekeeper::{Chore, Housekeeper, NextSegment};
-use super::shared::Shared;
-use super::threads::Job;
+use super::housekeeper::{HousekeepingTask, LogFileHousekeeper, OpenSegmentRequest};
+use super::shared::FileWalShared;
+use super::threads::DiskThreadJob;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Priority {
+pub(super) enum HousekeepingPriority {
     /// Opening a new segment. Block writes wait for this, so it has its own queue (lane).
     Opening,
     Background,
 }
 
 #[derive(Default)]
-struct Schedule {
+struct HousekeepingQueue {
     /// The housekeeper, or `None` while a thread is running it.
-    keeper: Option<Housekeeper>,
-    opening: Option<NextSegment>,
+    keeper: Option<LogFileHousekeeper>,
+    opening: Option<OpenSegmentRequest>,
     /// Queued maintenance requests. The log bounds them to one drop per segment, one checkpoint,
     /// and a few requests per filled segment.
-    chores: VecDeque<Chore>,
+    chores: VecDeque<HousekeepingTask>,
     /// For each priority, whether a job is already queued on the disk threads.
     queued: [bool; 2],
     /// Deadline of the current timer. A timer job with any other deadline is stale.
     timer: Option<Instant>,
 }
 
-impl Schedule {
-    fn queued(&mut self, priority: Priority) -> &mut bool {
+impl HousekeepingQueue {
+    fn queued(&mut self, priority: HousekeepingPriority) -> &mut bool {
         let [opening, background] = &mut self.queued;
         match priority {
-            Priority::Opening => opening,
-            Priority::Background => background,
+            HousekeepingPriority::Opening => opening,
+            HousekeepingPriority::Background => background,
         }
     }
 
     /// Takes the requests for one housekeeping step: a single request, or consecutive segment
     /// drops, which share one manifest write.
-    fn take_chores(&mut self) -> Vec<Chore> {
+    fn take_chores(&mut self) -> Vec<HousekeepingTask> {
         let drops = self
             .chores
             .iter()
-            .take_while(|chore| matches!(chore, Chore::Drop(_)));
+            .take_while(|chore| matches!(chore, HousekeepingTask::Drop(_)));
         let count = drops.count().max(1).min(self.chores.len());
         self.chores.drain(..count).collect()
     }
 }
 
 /// Scheduler that owns a log's housekeeper and its queue of file maintenance requests.
-pub(super) struct Chores {
-    shared: Arc<Shared>,
-    schedule: Mutex<Schedule>,
+pub(super) struct HousekeepingScheduler {
+    shared: Arc<FileWalShared>,
+    schedule: Mutex<HousekeepingQueue>,
 }
 
-impl Chores {
+impl HousekeepingScheduler {
     /// Creates the scheduler and queues the housekeeper's first step.
-    pub(super) fn start(shared: Arc<Shared>, keeper: Housekeeper) -> Arc<Self> {
-        let schedule = Mutex::new(Schedule {
+    pub(super) fn start(shared: Arc<FileWalShared>, keeper: LogFileHousekeeper) -> Arc<Self> {
+        let schedule = Mutex::new(HousekeepingQueue {
             keeper: Some(keeper),
-            ..Schedule::default()
+            ..HousekeepingQueue::default()
         });
         let chores = Arc::new(Self { shared, schedule });
         chores.restart();
         chores
     }
 
-    fn lock(&self) -> MutexGuard<'_, Schedule> {
+    fn lock(&self) -> MutexGuard<'_, HousekeepingQueue> {
         self.schedule.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -80,43 +80,48 @@ impl Chores {
     pub(super) fn restart(self: &Arc<Self>) {
         let mut schedule = self.lock();
         schedule.timer = None;
-        self.enqueue(schedule, Priority::Background);
+        self.enqueue(schedule, HousekeepingPriority::Background);
     }
 
-    pub(super) fn open_segment(self: &Arc<Self>, next: NextSegment) {
+    pub(super) fn open_segment(self: &Arc<Self>, next: OpenSegmentRequest) {
         let mut schedule = self.lock();
         schedule.opening = Some(next);
-        self.enqueue(schedule, Priority::Opening);
+        self.enqueue(schedule, HousekeepingPriority::Opening);
     }
 
-    pub(super) fn push(self: &Arc<Self>, chore: Chore) {
+    pub(super) fn push(self: &Arc<Self>, chore: HousekeepingTask) {
         let mut schedule = self.lock();
         schedule.chores.push_back(chore);
-        self.enqueue(schedule, Priority::Background);
+        self.enqueue(schedule, HousekeepingPriority::Background);
     }
 
     pub(super) fn on_timer(self: &Arc<Self>, at: Instant) {
         let mut schedule = self.lock();
         if schedule.timer.take_if(|due| *due == at).is_some() {
-            self.enqueue(schedule, Priority::Background);
+            self.enqueue(schedule, HousekeepingPriority::Background);
         }
     }
 
-    fn enqueue(self: &Arc<Self>, mut schedule: MutexGuard<'_, Schedule>, priority: Priority) {
+    fn enqueue(
+        self: &Arc<Self>,
+        mut schedule: MutexGuard<'_, HousekeepingQueue>,
+        priority: HousekeepingPriority,
+    ) {
         let queued = std::mem::replace(schedule.queued(priority), true);
         drop(schedule);
         if !queued {
-            self.shared.send(Job::Housekeep(Arc::clone(self), priority));
+            self.shared
+                .send(DiskThreadJob::Housekeep(Arc::clone(self), priority));
         }
     }
 
     /// Runs one housekeeping step on the calling thread, and schedules the next one.
-    pub(super) fn take_turn(self: &Arc<Self>, priority: Priority) {
+    pub(super) fn take_turn(self: &Arc<Self>, priority: HousekeepingPriority) {
         let mut schedule = self.lock();
         *schedule.queued(priority) = false;
         // If another thread is running the housekeeper, that thread schedules the pending work when
         // it finishes.
-        let wanted = priority == Priority::Background || schedule.opening.is_some();
+        let wanted = priority == HousekeepingPriority::Background || schedule.opening.is_some();
         let Some(mut keeper) = schedule.keeper.take_if(|_| wanted) else {
             return;
         };
@@ -132,13 +137,13 @@ impl Chores {
         let mut schedule = self.lock();
         schedule.keeper = Some(keeper);
         if schedule.opening.is_some() {
-            self.enqueue(schedule, Priority::Opening);
+            self.enqueue(schedule, HousekeepingPriority::Opening);
         } else if !schedule.chores.is_empty() || due.is_some_and(|at| at <= Instant::now()) {
-            self.enqueue(schedule, Priority::Background);
+            self.enqueue(schedule, HousekeepingPriority::Background);
         } else if let Some(at) = due.filter(|at| schedule.timer.is_none_or(|set| *at < set)) {
             schedule.timer = Some(at);
             self.shared
-                .send_at(at, Job::Timer(Arc::downgrade(self), at));
+                .send_at(at, DiskThreadJob::Timer(Arc::downgrade(self), at));
         }
     }
 }

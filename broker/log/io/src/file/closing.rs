@@ -6,8 +6,8 @@ use std::path::{Path, PathBuf};
 
 use super::super::regular;
 use super::errors::wal_error;
-use super::manifest::Manifest;
-use super::recover::{Covered, LiveSegment, corrupt};
+use super::manifest::LogManifest;
+use super::recover::{CheckpointCoverage, LiveSegment, corrupt};
 use super::segment::{SEGMENT_HEADER_LEN, find_block, read_at, segment_path};
 use vela_log::block::{Block, BlockHeader};
 use vela_log::wal::{TornTail, WalError};
@@ -29,8 +29,8 @@ struct BlockLocation {
 pub(super) fn check(
     dir: &Path,
     live: &[LiveSegment],
-    manifest: &Manifest,
-    covered: Option<Covered<'_>>,
+    manifest: &LogManifest,
+    covered: Option<CheckpointCoverage<'_>>,
 ) -> Result<Option<TornTail>, WalError> {
     let last = manifest.sealed_upto();
     let dropped = |seq: u64| {

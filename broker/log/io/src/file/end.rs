@@ -8,24 +8,24 @@ use rustix::fs::{Advice, fadvise};
 
 use super::super::regular;
 use super::errors::wal_error;
-use super::manifest::Manifest;
-use super::recover::{Covered, LiveSegment, corrupt, ends_early};
+use super::manifest::LogManifest;
+use super::recover::{CheckpointCoverage, LiveSegment, corrupt, ends_early};
 use super::segment::{SEGMENT_HEADER_LEN, read_at, read_header, segment_path};
 use vela_log::block::{Block, BlockError, PAGE};
-use vela_log::tail::{self, End, Seen};
+use vela_log::tail::{self, LogEndState, TailBlockHeader};
 use vela_log::wal::{TornTail, WalError};
 
 /// A readable block header met while scanning a segment.
 #[derive(Debug, Clone, Copy)]
-struct FoundBlock {
+struct ScannedBlock {
     segment: usize,
     offset: u64,
     end: u64,
-    seen: Seen,
+    seen: TailBlockHeader,
     bad: Option<(u32, BlockError)>,
 }
 
-pub(super) struct Ending {
+pub(super) struct RecoveredLogEnd {
     pub(super) last_seq: u64,
     pub(super) cut: Option<u32>,
     pub(super) torn: Option<TornTail>,
@@ -39,10 +39,10 @@ pub(super) struct Ending {
 pub(super) fn find_end(
     dir: &Path,
     segments: &[LiveSegment],
-    manifest: &Manifest,
+    manifest: &LogManifest,
     full_len: u64,
-    covered: Option<Covered<'_>>,
-) -> Result<Ending, WalError> {
+    covered: Option<CheckpointCoverage<'_>>,
+) -> Result<RecoveredLogEnd, WalError> {
     let proven = manifest
         .sealed_upto()
         .max(manifest.holes.last().map_or(0, |h| h.last_seq))
@@ -59,42 +59,44 @@ pub(super) fn find_end(
         .map(|h| (h.first_seq, h.last_seq))
         .collect();
     let seen: Vec<_> = blocks.iter().map(|s| s.seen).collect();
-    let tail = Tail {
+    let tail = ScannedLogTail {
         dir,
         segments,
         blocks: &blocks,
     };
     match tail::end(expected, proven, &holes, &seen) {
-        End::Whole { last } => {
+        LogEndState::Whole { last } => {
             let torn = tail.unreadable_end(last, full_len)?;
-            Ok(Ending {
+            Ok(RecoveredLogEnd {
                 last_seq: last,
                 cut: None,
                 torn,
             })
         }
-        End::Torn {
+        LogEndState::Torn {
             last,
             payload_len,
             bad,
         } => {
             let torn = Some(tail.describe(last, payload_len, bad));
-            Ok(Ending {
+            Ok(RecoveredLogEnd {
                 last_seq: last,
                 cut: payload_len,
                 torn,
             })
         }
-        End::Corrupt { seq } => {
+        LogEndState::Corrupt { seq } => {
             let (file, offset, what) = tail.locate(seq);
             let ends = blocks.iter().all(|s| s.seen.seq < seq);
             match covered.filter(|_| ends) {
                 // If a segment file is missing too, that error is reported first.
-                Some(c) if segments.is_empty() && c.upto > manifest.sealed_upto() => Ok(Ending {
-                    last_seq: manifest.sealed_upto(),
-                    cut: None,
-                    torn: None,
-                }),
+                Some(c) if segments.is_empty() && c.upto > manifest.sealed_upto() => {
+                    Ok(RecoveredLogEnd {
+                        last_seq: manifest.sealed_upto(),
+                        cut: None,
+                        torn: None,
+                    })
+                }
                 Some(covered) => Err(ends_early(&file, offset, seq, covered)),
                 None => Err(corrupt(&file, offset, seq, what)),
             }
@@ -109,8 +111,8 @@ fn scan_back(
     dir: &Path,
     segments: &[LiveSegment],
     proven: u64,
-) -> Result<(usize, Vec<FoundBlock>), WalError> {
-    let mut blocks: Vec<FoundBlock> = Vec::new();
+) -> Result<(usize, Vec<ScannedBlock>), WalError> {
+    let mut blocks: Vec<ScannedBlock> = Vec::new();
     let mut from = segments.len();
     let is_here = |at: usize| segments.get(at).is_some_and(|s| !s.is_offloaded);
     while from > 0 && is_here(from - 1) {
@@ -132,7 +134,7 @@ fn scan_back(
 
 /// Finds and verifies all blocks with a readable header in the segment at index `at`. After bytes
 /// that are not a block, the scan continues page by page.
-fn scan(dir: &Path, segments: &[LiveSegment], at: usize) -> Result<Vec<FoundBlock>, WalError> {
+fn scan(dir: &Path, segments: &[LiveSegment], at: usize) -> Result<Vec<ScannedBlock>, WalError> {
     let Some(segment) = segments.get(at) else {
         return Ok(Vec::new());
     };
@@ -159,14 +161,14 @@ fn scan(dir: &Path, segments: &[LiveSegment], at: usize) -> Result<Vec<FoundBloc
         if let Ok(parsed) = Block::parse(raw) {
             let payload_len = parsed.block.payload_len();
             let whole = parsed.is_whole();
-            let seen = Seen {
+            let seen = TailBlockHeader {
                 seq: header.seq,
                 synced: header.synced,
                 payload_len,
                 whole,
             };
             let bad = parsed.damage.map(|d| (d.offset, d.what));
-            blocks.push(FoundBlock {
+            blocks.push(ScannedBlock {
                 segment: at,
                 offset,
                 end,
@@ -180,13 +182,13 @@ fn scan(dir: &Path, segments: &[LiveSegment], at: usize) -> Result<Vec<FoundBloc
 }
 
 /// The blocks found by scanning the end of a log that was not closed cleanly.
-struct Tail<'a> {
+struct ScannedLogTail<'a> {
     dir: &'a Path,
     segments: &'a [LiveSegment],
-    blocks: &'a [FoundBlock],
+    blocks: &'a [ScannedBlock],
 }
 
-impl Tail<'_> {
+impl ScannedLogTail<'_> {
     fn path(&self, segment: usize) -> PathBuf {
         self.segments
             .get(segment)

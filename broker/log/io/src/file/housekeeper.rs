@@ -6,20 +6,20 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Instant;
 
-use super::checkpoints::Checkpoints;
+use super::checkpoints::CheckpointFiles;
 use super::errors::{is_disk_failure, is_full, wal_error};
-use super::manifest::{Hole, Manifest, Seal};
+use super::manifest::{DroppedSegmentRange, EpochEnd, LogManifest};
 use super::segment::put_in_service;
-use super::shared::{Completion, Shared};
-use super::spares::{Demand, RETRY, Spares};
-use super::threads::Job;
-use super::{Operation, SyncMode, stub};
-use vela_log::sorted::FileId;
+use super::shared::{DiskCompletion, FileWalShared};
+use super::spares::{LogUsageLevel, RETRY, SpareSegmentPool};
+use super::threads::DiskThreadJob;
+use super::{DiskOperation, SyncMode, stub};
+use vela_log::sorted::ShardFileId;
 use vela_log::wal::Checkpoint;
 
 /// A request to open the log's next segment.
 #[derive(Copy, Clone, Debug)]
-pub(super) struct NextSegment {
+pub(super) struct OpenSegmentRequest {
     pub(super) id: u64,
     pub(super) first_seq: u64,
     /// Size of the segment's first block, in bytes.
@@ -28,42 +28,42 @@ pub(super) struct NextSegment {
 
 /// A file maintenance request for the log's housekeeper.
 #[derive(Debug)]
-pub(super) enum Chore {
-    Drop(Hole),
+pub(super) enum HousekeepingTask {
+    Drop(DroppedSegmentRange),
     /// Remove indexes and sorted files.
-    DropFiles(Vec<FileId>),
+    DropFiles(Vec<ShardFileId>),
     /// Replace an uploaded file with a stub that points to its objects in the bucket.
-    Offload(FileId),
+    Offload(ShardFileId),
     Checkpoint {
         token: u64,
         checkpoint: Checkpoint,
     },
-    Seal(Seal),
+    Seal(EpochEnd),
     /// Sync the committed blocks.
     Sync,
     /// The log has become busy: keep a spare segment file ready from now on.
     KeepSpare,
-    /// A write failed for lack of disk space or another resource: send [`Completion::Retry`] after
+    /// A write failed for lack of disk space or another resource: send [`DiskCompletion::Retry`] after
     /// a delay.
     RetryLater,
 }
 
-pub(super) struct Housekeeper {
-    shared: Arc<Shared>,
-    manifest: Manifest,
-    spares: Spares,
-    checkpoints: Checkpoints,
+pub(super) struct LogFileHousekeeper {
+    shared: Arc<FileWalShared>,
+    manifest: LogManifest,
+    spares: SpareSegmentPool,
+    checkpoints: CheckpointFiles,
     /// A segment that could not be opened yet.
-    waiting: Option<NextSegment>,
+    waiting: Option<OpenSegmentRequest>,
     /// Id and size of the newest segment, until they are recorded in the manifest.
     opened: Option<(u64, u64)>,
     /// The number of the newest segment's first block.
     newest_seq: u64,
     retry_at: Option<Instant>,
     /// Dropped segments that the manifest on disk does not list yet.
-    to_drop: Vec<Hole>,
+    to_drop: Vec<DroppedSegmentRange>,
     /// Dropped files that the backup has yet to read.
-    pinned: Vec<FileId>,
+    pinned: Vec<ShardFileId>,
     /// Whether a failure to write the manifest, or the preceding checkpoint copy, has already been
     /// logged.
     manifest_failed: bool,
@@ -71,12 +71,12 @@ pub(super) struct Housekeeper {
     offload_failed: bool,
 }
 
-impl Housekeeper {
+impl LogFileHousekeeper {
     pub(super) fn new(
-        shared: Arc<Shared>,
-        manifest: Manifest,
-        spares: Spares,
-        checkpoints: Checkpoints,
+        shared: Arc<FileWalShared>,
+        manifest: LogManifest,
+        spares: SpareSegmentPool,
+        checkpoints: CheckpointFiles,
     ) -> Self {
         Self {
             shared,
@@ -97,10 +97,10 @@ impl Housekeeper {
     /// Runs one housekeeping step: the given requests or, if there are none, background
     /// maintenance. Returns when the next step is due. Files still awaiting removal when the log
     /// stops are removed at the next start.
-    pub(super) fn work(&mut self, chores: Vec<Chore>) -> Option<Instant> {
+    pub(super) fn work(&mut self, chores: Vec<HousekeepingTask>) -> Option<Instant> {
         let idle = chores.is_empty();
         let retry = self.retry_at.take_if(|at| *at <= Instant::now()).is_some();
-        let drops = matches!(chores.first(), Some(Chore::Drop(_)));
+        let drops = matches!(chores.first(), Some(HousekeepingTask::Drop(_)));
         chores.into_iter().for_each(|chore| self.do_chore(chore));
         if drops || retry {
             self.drop_segments();
@@ -108,7 +108,7 @@ impl Housekeeper {
         if retry {
             let pinned = std::mem::take(&mut self.pinned);
             self.discard(pinned);
-            self.shared.report(Completion::Retry);
+            self.shared.report(DiskCompletion::Retry);
             self.open_waiting();
         }
         if !idle {
@@ -122,37 +122,38 @@ impl Housekeeper {
         due.into_iter().chain(self.retry_at).min()
     }
 
-    fn do_chore(&mut self, chore: Chore) {
+    fn do_chore(&mut self, chore: HousekeepingTask) {
         match chore {
-            Chore::Drop(hole) => {
+            HousekeepingTask::Drop(hole) => {
                 self.manifest.drop_segments(hole);
                 self.to_drop.push(hole);
             }
-            Chore::DropFiles(files) => self.discard(files),
-            Chore::Offload(file) => self.offload(file),
-            Chore::Sync => {
+            HousekeepingTask::DropFiles(files) => self.discard(files),
+            HousekeepingTask::Offload(file) => self.offload(file),
+            HousekeepingTask::Sync => {
                 // `sync_dirty` reports any failure to the log itself.
                 let _ = self.shared.sync_dirty();
             }
-            Chore::Checkpoint { token, checkpoint } => {
+            HousekeepingTask::Checkpoint { token, checkpoint } => {
                 // Sync the covered blocks first, because recovery treats a checkpoint that is ahead
                 // of the log as data loss.
                 let result = self.shared.sync_dirty().and_then(|()| {
                     let stored = self.store_checkpoint(&checkpoint);
                     stored.map_err(|e| self.shared.classify("writing a checkpoint in", &e))
                 });
-                self.shared.report(Completion::Checkpoint { token, result });
+                self.shared
+                    .report(DiskCompletion::Checkpoint { token, result });
             }
-            Chore::Seal(seal) => {
+            HousekeepingTask::Seal(seal) => {
                 let result = self.shared.sync_dirty().and_then(|()| {
                     self.manifest.seal(seal);
                     let stored = self.store_manifest();
                     stored.map_err(|e| wal_error("sealing the shard in", &self.shared.dir, &e))
                 });
-                self.shared.report(Completion::Sealed { result });
+                self.shared.report(DiskCompletion::Sealed { result });
             }
-            Chore::KeepSpare => self.spares.raise_demand(Demand::Busy),
-            Chore::RetryLater => {
+            HousekeepingTask::KeepSpare => self.spares.raise_demand(LogUsageLevel::Busy),
+            HousekeepingTask::RetryLater => {
                 self.retry_at = Some(Instant::now() + RETRY);
                 self.spares.make_room();
             }
@@ -165,8 +166,8 @@ impl Housekeeper {
 
     fn store_checkpoint(&mut self, checkpoint: &Checkpoint) -> io::Result<()> {
         let shared = &self.shared;
-        let write = |checkpoints: &mut Checkpoints| {
-            shared.fault(Operation::Checkpoint)?;
+        let write = |checkpoints: &mut CheckpointFiles| {
+            shared.inject_fault(DiskOperation::Checkpoint)?;
             checkpoints.store(checkpoint, &|file| shared.flush(file))
         };
         match self.spares.with_reserve(|| write(&mut self.checkpoints)) {
@@ -184,7 +185,7 @@ impl Housekeeper {
     fn store_manifest(&mut self) -> io::Result<()> {
         let shared = &self.shared;
         self.spares.with_reserve(|| {
-            shared.fault(Operation::Manifest)?;
+            shared.inject_fault(DiskOperation::Manifest)?;
             self.manifest
                 .store_with(&shared.dir, &|file| shared.flush(file))
         })
@@ -192,7 +193,7 @@ impl Housekeeper {
 
     /// Opens the next segment and reports the result to the log. After a transient error, retries
     /// every second.
-    pub(super) fn open(&mut self, next: NextSegment) {
+    pub(super) fn open(&mut self, next: OpenSegmentRequest) {
         let shared = &self.shared;
         let header = shared.segment_header(next.id, next.first_seq);
         let dsync = shared.options.sync == SyncMode::Always;
@@ -202,12 +203,12 @@ impl Housekeeper {
             && shared.synced.load(Ordering::Acquire) + 1 < self.newest_seq
             && let Err(error) = shared.sync_dirty()
         {
-            return shared.report(Completion::OpenFailed { error });
+            return shared.report(DiskCompletion::OpenFailed { error });
         }
         let opened = self.spares.take(next.block_len).and_then(|(path, len)| {
             let put = || put_in_service(&shared.dir, &path, &header, dsync);
             let file = shared
-                .fault(Operation::UseSegment)
+                .inject_fault(DiskOperation::UseSegment)
                 .and_then(|()| shared.flushing(put));
             file.map(|file| (Arc::new(file), len))
                 .inspect_err(|_| self.spares.give_back(path, len))
@@ -215,17 +216,17 @@ impl Housekeeper {
         match opened {
             Ok((file, len)) => {
                 let id = next.id;
-                shared.report(Completion::Opened { id, len, file });
+                shared.report(DiskCompletion::Opened { id, len, file });
                 self.spares.opened(next.first_seq, len);
                 (self.opened, self.newest_seq) = (Some((id, len)), next.first_seq);
             }
             Err(e) => {
                 let error = wal_error("making a segment in", &shared.dir, &e);
-                if error.heals() {
+                if error.is_transient() {
                     self.waiting = Some(next);
                     self.retry_later();
                 }
-                self.shared.report(Completion::OpenFailed { error });
+                self.shared.report(DiskCompletion::OpenFailed { error });
             }
         }
     }
@@ -272,7 +273,7 @@ impl Housekeeper {
             if !std::mem::replace(&mut self.manifest_failed, true) {
                 tracing::warn!(shard = self.shared.shard, "{error}");
             }
-            if !error.heals() {
+            if !error.is_transient() {
                 // The older checkpoint may be the only intact one, and needs these segments.
                 return self.retry_later();
             }
@@ -290,14 +291,14 @@ impl Housekeeper {
         self.manifest_failed = false;
         let holes = self.to_drop.drain(..);
         let ids = holes.flat_map(|hole| hole.first_id..=hole.last_id);
-        let segments = ids.map(FileId::segment).collect();
+        let segments = ids.map(ShardFileId::segment).collect();
         self.discard(segments);
         self.open_waiting();
     }
 
     /// Deletes files that are no longer needed. For an offloaded file this deletes the stub.
     /// Deletion is deferred while the backup is reading the file.
-    fn discard(&mut self, mut files: Vec<FileId>) {
+    fn discard(&mut self, mut files: Vec<ShardFileId>) {
         if let Some(mirror) = &self.shared.options.mirror {
             (self.pinned).extend(files.extract_if(.., |file| mirror.is_pinned(*file)));
             files.retain(|file| !stub::remove(&self.shared.dir, *file));
@@ -308,7 +309,7 @@ impl Housekeeper {
         self.spares.discard(&files);
     }
 
-    fn offload(&mut self, file: FileId) {
+    fn offload(&mut self, file: ShardFileId) {
         let shared = Arc::clone(&self.shared);
         let Some((mirror, stub)) =
             (shared.options.mirror.as_ref()).and_then(|it| Some((it, it.stub_of(file)?)))
@@ -333,7 +334,7 @@ impl Housekeeper {
         let is_new = !std::mem::replace(&mut self.offload_failed, stored.is_err());
         match stored {
             Ok(()) => {
-                shared.send(Job::Forget(shared.dir.join(file.to_string())));
+                shared.send(DiskThreadJob::Forget(shared.dir.join(file.to_string())));
                 self.spares.discard(&[file]);
                 // Remove the file immediately, because the free space determines whether the next
                 // file is offloaded.

@@ -8,14 +8,16 @@ use std::sync::Arc;
 use super::super::regular;
 use super::end::find_end;
 use super::errors::is_disk_failure;
-use super::manifest::{Manifest, Seal};
-use super::recover::{Covered, LiveSegment, corrupt};
+use super::manifest::{EpochEnd, LogManifest};
+use super::recover::{CheckpointCoverage, LiveSegment, corrupt};
 use super::segment::{SegmentHeader, numbered, segment_path};
-use super::stored::{CheckpointAt, Offloaded, StoredFiles, read_around_errors};
+use super::stored::{
+    CheckpointLocation, OffloadedFileReader, StoredShardFiles, read_around_errors,
+};
 use super::{checkpoints, shard_dir, stub};
 use vela_log::block::{BlockHeader, HEADER_LEN, PAGE};
-use vela_log::sorted::{FileId, complete};
-use vela_log::stored::{Framing, Scan, Span, header_in};
+use vela_log::sorted::{ShardFileId, run_to_completion};
+use vela_log::stored::{SegmentBlockLayout, SegmentScanner, SegmentSpan, header_in};
 use vela_log::wal::WalError;
 
 /// Adds the file's name to an IO error.
@@ -42,7 +44,7 @@ fn read_small(path: &Path) -> io::Result<Option<Vec<u8>>> {
     }
 }
 
-impl StoredFiles {
+impl StoredShardFiles {
     /// Reads the manifest, checkpoints, offload stubs, segment headers and the end of the log. Any
     /// damage is recorded in the inventory.
     ///
@@ -51,7 +53,7 @@ impl StoredFiles {
     pub(crate) fn inspect(
         data: &Path,
         shard: u32,
-        bucket: Option<Arc<dyn Offloaded>>,
+        bucket: Option<Arc<dyn OffloadedFileReader>>,
     ) -> io::Result<Self> {
         let mut files = Self::new(shard_dir(data, shard), shard, bucket);
         files.read_stubs()?;
@@ -63,19 +65,19 @@ impl StoredFiles {
         let mut manifest = files.read_manifest()?;
         let mut live = files.read_headers(&ids, manifest.as_ref())?;
         let known =
-            |m: &Manifest, s: &LiveSegment| s.epoch == m.epoch || m.seal_of(s.epoch).is_some();
+            |m: &LogManifest, s: &LiveSegment| s.epoch == m.epoch || m.seal_of(s.epoch).is_some();
         if manifest
             .take_if(|m| !live.iter().all(|s| known(m, s)))
             .is_some()
         {
-            files.found(&Manifest::path(&files.dir), "is older than the segments");
+            files.found(&LogManifest::path(&files.dir), "is older than the segments");
         }
         if let Some(manifest) = &mut manifest {
             files.find_missing(&ids, manifest);
             files.check_last_segment(&live, manifest);
             let covered = covered
                 .as_ref()
-                .map(|(by, upto)| Covered { by, upto: *upto });
+                .map(|(by, upto)| CheckpointCoverage { by, upto: *upto });
             files.end_last_epoch(&live, manifest, covered)?;
             live.retain(|s| {
                 manifest
@@ -88,7 +90,7 @@ impl StoredFiles {
                 .max(manifest.sealed_upto())
                 .max(manifest.dropped_upto());
         }
-        files.inventory.dropped_upto = manifest.as_ref().map_or(0, Manifest::dropped_upto);
+        files.inventory.dropped_upto = manifest.as_ref().map_or(0, LogManifest::dropped_upto);
         if files.checkpoint.is_none() && files.inventory.dropped_upto > 0 {
             files.found(&files.dir.clone(), "has no intact checkpoint");
         }
@@ -139,7 +141,7 @@ impl StoredFiles {
 
     /// Returns the size of a segment, and its header if the header is intact.
     fn read_header(&self, id: u64) -> io::Result<(u64, Option<SegmentHeader>)> {
-        Ok(match self.offloaded.get(&FileId::segment(id)) {
+        Ok(match self.offloaded.get(&ShardFileId::segment(id)) {
             Some(Some(file)) => (
                 file.bytes(),
                 SegmentHeader::of_file(self.inventory.shard, file),
@@ -162,7 +164,7 @@ impl StoredFiles {
                 Some(_) if newest.is_some() => {}
                 Some(checkpoint) if vela_log::checkpoint::verify(&checkpoint.data).is_ok() => {
                     self.inventory.proven = checkpoint.upto;
-                    self.checkpoint = Some(CheckpointAt::Disk(path.clone()));
+                    self.checkpoint = Some(CheckpointLocation::Disk(path.clone()));
                     newest = Some((path, checkpoint.upto));
                 }
                 // Not fatal: recovery falls back to the other checkpoint.
@@ -175,13 +177,13 @@ impl StoredFiles {
         Ok(newest)
     }
 
-    fn read_manifest(&mut self) -> io::Result<Option<Manifest>> {
-        let path = Manifest::path(&self.dir);
+    fn read_manifest(&mut self) -> io::Result<Option<LogManifest>> {
+        let path = LogManifest::path(&self.dir);
         let Some(raw) = read_small(&path)? else {
             self.found(&path, "is missing");
             return Ok(None);
         };
-        let manifest = Manifest::decode(&raw);
+        let manifest = LogManifest::decode(&raw);
         match &manifest {
             Some(other) if other.shard != self.inventory.shard => {
                 return Err(misplaced(
@@ -206,7 +208,7 @@ impl StoredFiles {
     fn read_headers(
         &mut self,
         ids: &[u64],
-        manifest: Option<&Manifest>,
+        manifest: Option<&LogManifest>,
     ) -> io::Result<Vec<LiveSegment>> {
         self.last_id = self.last_id.max(ids.last().copied().unwrap_or(0));
         let mut read = Vec::new();
@@ -252,7 +254,7 @@ impl StoredFiles {
                     header,
                     last_seq,
                     len,
-                    is_offloaded: self.offloaded.contains_key(&FileId::segment(id)),
+                    is_offloaded: self.offloaded.contains_key(&ShardFileId::segment(id)),
                 });
             }
         }
@@ -269,7 +271,7 @@ impl StoredFiles {
         others: &[SegmentHeader],
         epoch_max: u64,
     ) -> io::Result<Option<SegmentHeader>> {
-        if self.offloaded.contains_key(&FileId::segment(id)) {
+        if self.offloaded.contains_key(&ShardFileId::segment(id)) {
             return Ok(None);
         }
         let file = regular::open(&self.path(id))?;
@@ -296,7 +298,7 @@ impl StoredFiles {
         Ok(None)
     }
 
-    fn find_missing(&mut self, ids: &[u64], manifest: &Manifest) {
+    fn find_missing(&mut self, ids: &[u64], manifest: &LogManifest) {
         let mut next = manifest.start_id;
         for &id in ids.iter().filter(|id| !manifest.dropped(**id)) {
             if let Some(hole) = manifest.holes.iter().find(|hole| hole.first_id == next) {
@@ -309,7 +311,7 @@ impl StoredFiles {
         }
     }
 
-    fn check_last_segment(&mut self, live: &[LiveSegment], manifest: &Manifest) {
+    fn check_last_segment(&mut self, live: &[LiveSegment], manifest: &LogManifest) {
         let Some((id, len)) = manifest.required() else {
             return;
         };
@@ -328,8 +330,8 @@ impl StoredFiles {
     fn end_last_epoch(
         &mut self,
         live: &[LiveSegment],
-        manifest: &mut Manifest,
-        covered: Option<Covered<'_>>,
+        manifest: &mut LogManifest,
+        covered: Option<CheckpointCoverage<'_>>,
     ) -> io::Result<()> {
         let epoch = manifest.epoch;
         if manifest.seal_of(epoch).is_some() {
@@ -350,19 +352,19 @@ impl StoredFiles {
         let first_bad = end.last_seq + u64::from(end.cut.is_none());
         let spans = spans(last, None);
         if let Some(span) = spans.iter().rfind(|span| span.first_seq <= first_bad) {
-            let span = Span {
+            let span = SegmentSpan {
                 complete: false,
                 ..*span
             };
-            let bad =
-                complete(Scan::new(self, span, first_bad).next()).map_err(io::Error::other)?;
+            let bad = run_to_completion(SegmentScanner::new(self, span, first_bad).next())
+                .map_err(io::Error::other)?;
             if bad.is_some_and(|bad| bad.one_byte) {
                 return Ok(());
             }
         }
         self.inventory.torn = end.torn;
         let (last_seq, cut) = (end.last_seq, end.cut);
-        manifest.seal(Seal {
+        manifest.seal(EpochEnd {
             epoch,
             last_seq,
             cut,
@@ -386,7 +388,7 @@ fn segment_ids(dir: &Path) -> io::Result<Vec<u64>> {
 
 /// Returns the block range of each non-empty segment. A range ends where the next live or dropped
 /// segment begins, or where its epoch ends.
-pub(super) fn spans(live: &[LiveSegment], manifest: Option<&Manifest>) -> Vec<Span> {
+pub(super) fn spans(live: &[LiveSegment], manifest: Option<&LogManifest>) -> Vec<SegmentSpan> {
     let mut spans = Vec::new();
     let mut next: Option<(u64, u64)> = None;
     for segment in live.iter().rev() {
@@ -401,7 +403,7 @@ pub(super) fn spans(live: &[LiveSegment], manifest: Option<&Manifest>) -> Vec<Sp
         let last_seq = end.unwrap_or(u64::MAX - 1);
         let adjacent = next.is_some_and(|(id, _)| id == segment.id + 1);
         if segment.first_seq <= last_seq {
-            spans.push(Span {
+            spans.push(SegmentSpan {
                 last_seq,
                 complete: end.is_some() && (manifest.is_some() || adjacent),
                 cut: seal
@@ -419,16 +421,16 @@ pub(super) fn spans(live: &[LiveSegment], manifest: Option<&Manifest>) -> Vec<Sp
 
 impl SegmentHeader {
     /// Returns the span of a segment file of `bytes` bytes, covering only its first block.
-    pub(super) fn span(&self, bytes: u64, is_offloaded: bool) -> Span {
+    pub(super) fn span(&self, bytes: u64, is_offloaded: bool) -> SegmentSpan {
         let (epoch, nonce) = (self.epoch, self.nonce);
-        Span {
+        SegmentSpan {
             id: self.id,
             first_seq: self.first_seq,
             last_seq: self.first_seq,
             bytes,
             complete: true,
             cut: None,
-            framing: Framing::Padded {
+            framing: SegmentBlockLayout::Padded {
                 epoch,
                 nonce,
                 is_offloaded,

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use super::super::regular;
 use super::errors::wal_error;
-use super::segment::Flush;
+use super::segment::SyncFileFn;
 use vela_base::invariant::invariant;
 use vela_log::block::{u32_at, u64_at};
 use vela_log::wal::WalError;
@@ -23,7 +23,7 @@ const UNCUT: u64 = u64::MAX;
 
 /// The permanent end of a log epoch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Seal {
+pub(super) struct EpochEnd {
     pub(super) epoch: u64,
     pub(super) last_seq: u64,
     /// The number of valid payload bytes in the last block, if that block was truncated.
@@ -32,7 +32,7 @@ pub(super) struct Seal {
 
 /// A range of consecutive dropped segments that follows a live segment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Hole {
+pub(super) struct DroppedSegmentRange {
     pub(super) first_id: u64,
     pub(super) last_id: u64,
     pub(super) first_seq: u64,
@@ -42,7 +42,7 @@ pub(super) struct Hole {
 /// A shard's on-disk record of epoch ends and dropped segments. The file is always replaced
 /// atomically.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Manifest {
+pub(super) struct LogManifest {
     pub(super) shard: u32,
     /// The newest epoch in which the shard was opened.
     pub(super) epoch: u64,
@@ -52,15 +52,15 @@ pub(super) struct Manifest {
     pub(super) start_seq: u64,
     /// The ends of epochs in ascending order: one for each epoch that still has blocks, and always
     /// one for the newest.
-    pub(super) seals: Vec<Seal>,
+    pub(super) seals: Vec<EpochEnd>,
     /// Ranges of dropped segments, in ascending order and never adjacent.
-    pub(super) holes: Vec<Hole>,
+    pub(super) holes: Vec<DroppedSegmentRange>,
     /// Id and size of a segment opened in `epoch`, usually the newest. This is the only way to
     /// detect lost trailing files after an unclean shutdown. Stored since format 3.
     pub(super) opened: Option<(u64, u64)>,
 }
 
-impl Manifest {
+impl LogManifest {
     pub(super) fn new(shard: u32) -> Self {
         Self {
             shard,
@@ -106,11 +106,11 @@ impl Manifest {
         self.store_with(dir, &File::sync_all)
     }
 
-    pub(super) fn store_with(&self, dir: &Path, flush: Flush<'_>) -> io::Result<()> {
+    pub(super) fn store_with(&self, dir: &Path, flush: SyncFileFn<'_>) -> io::Result<()> {
         write_atomically_with(dir, MANIFEST, &[&self.encode()], flush)
     }
 
-    pub(super) fn seal_of(&self, epoch: u64) -> Option<&Seal> {
+    pub(super) fn seal_of(&self, epoch: u64) -> Option<&EpochEnd> {
         self.seals.iter().find(|s| s.epoch == epoch)
     }
 
@@ -144,7 +144,7 @@ impl Manifest {
     }
 
     /// Records the end of an epoch.
-    pub(super) fn seal(&mut self, seal: Seal) {
+    pub(super) fn seal(&mut self, seal: EpochEnd) {
         if self.seal_of(seal.epoch).is_none() {
             self.seals.push(seal);
         }
@@ -159,7 +159,7 @@ impl Manifest {
     }
 
     /// Records a range of segments as dropped. None of them may have been dropped before.
-    pub(super) fn drop_segments(&mut self, hole: Hole) {
+    pub(super) fn drop_segments(&mut self, hole: DroppedSegmentRange) {
         invariant!(
             hole.first_id <= hole.last_id
                 && hole.first_seq <= hole.last_seq + 1
@@ -172,7 +172,7 @@ impl Manifest {
 
     fn normalize(&mut self) {
         self.holes.sort_by_key(|h| h.first_id);
-        let mut holes: Vec<Hole> = Vec::new();
+        let mut holes: Vec<DroppedSegmentRange> = Vec::new();
         for hole in self.holes.drain(..) {
             if hole.first_id <= self.start_id {
                 self.start_id = self.start_id.max(hole.last_id + 1);
@@ -234,7 +234,7 @@ impl Manifest {
         let mut seals = Vec::new();
         for _ in 0..words.next()? {
             let (epoch, last_seq, cut) = (words.next()?, words.next()?, words.next()?);
-            seals.push(Seal {
+            seals.push(EpochEnd {
                 epoch,
                 last_seq,
                 cut: u32::try_from(cut).ok(),
@@ -243,7 +243,7 @@ impl Manifest {
         let mut holes = Vec::new();
         for _ in 0..words.next()? {
             let (first_id, last_id) = (words.next()?, words.next()?);
-            holes.push(Hole {
+            holes.push(DroppedSegmentRange {
                 first_id,
                 last_id,
                 first_seq: words.next()?,
@@ -281,7 +281,7 @@ pub(super) fn write_atomically_with(
     dir: &Path,
     name: &str,
     parts: &[&[u8]],
-    flush: Flush<'_>,
+    flush: SyncFileFn<'_>,
 ) -> io::Result<()> {
     let pieces = parts.iter().flat_map(|part| part.chunks(SYNC_STEP));
     write_pieces(dir, name, pieces.map(Ok), flush)
@@ -293,7 +293,7 @@ pub(super) fn write_pieces(
     dir: &Path,
     name: &str,
     pieces: impl Iterator<Item = io::Result<impl AsRef<[u8]>>>,
-    flush: Flush<'_>,
+    flush: SyncFileFn<'_>,
 ) -> io::Result<()> {
     let temporary = dir.join(format!("{name}.tmp"));
     let write = || {

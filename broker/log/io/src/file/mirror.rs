@@ -13,16 +13,16 @@ use std::time::SystemTime;
 
 use bytes::Bytes;
 use futures_channel::oneshot;
-use vela_backup::Pressure;
-use vela_backup::format::{File, Run, Shard};
-use vela_log::sorted::{FileId, Table};
-use vela_log::wal::{LedgerMark, OffloadState, Offloadable, Segment, WalError};
+use vela_backup::DiskPressure;
+use vela_backup::format::{BackupFile, BackupShard, ObjectRun};
+use vela_log::sorted::{ShardFileId, SortedTable};
+use vela_log::wal::{LedgerOffloadMark, OffloadCandidates, OffloadState, WalError, WalSegment};
 
-use super::chores::Chores;
-use super::housekeeper::Chore;
-use super::manifest::Seal;
-use super::shared::{Completion, Shared};
-use super::snapshot::{OpenCheckpoint, Pins};
+use super::chores::HousekeepingScheduler;
+use super::housekeeper::HousekeepingTask;
+use super::manifest::EpochEnd;
+use super::shared::{DiskCompletion, FileWalShared};
+use super::snapshot::{OpenCheckpoint, SnapshotPins};
 
 /// Maximum bytes offloaded in one step under disk pressure. A single larger file may exceed it.
 const STEP_BYTES: u64 = 64 << 20;
@@ -31,13 +31,13 @@ const STEP_FILES: usize = 8;
 
 /// A request to read an offloaded file from the bucket.
 #[derive(Debug)]
-pub struct RemoteRead {
+pub struct OffloadedReadRequest {
     /// The number of the shard that owns the file.
     pub shard: u32,
     /// The offloaded file to read.
-    pub file: Arc<File>,
+    pub file: Arc<BackupFile>,
     /// The file that a sequential reader will probably read next, for read-ahead.
-    pub next: Option<Arc<File>>,
+    pub next: Option<Arc<BackupFile>>,
     /// The byte range to read, which may extend past the end of the file.
     pub range: Range<u64>,
     /// Channel that receives the bytes or an error message.
@@ -46,14 +46,14 @@ pub struct RemoteRead {
 
 /// Callback that submits reads of offloaded files. It never blocks; the shards limit the number of
 /// reads.
-pub type Remote = Arc<dyn Fn(RemoteRead) + Send + Sync>;
+pub type OffloadedReadSender = Arc<dyn Fn(OffloadedReadRequest) + Send + Sync>;
 
 /// The work that one offload step hands to the backup thread.
 #[derive(Debug, Default)]
-pub struct Step {
+pub struct OffloadStep {
     /// Files to verify and then remove from the disk. No further files are chosen until each of
     /// these is removed, kept or reported lost.
-    pub leaving: Vec<File>,
+    pub leaving: Vec<BackupFile>,
     /// Whether a backup round should start now, because disk space is low and a file still awaits
     /// upload.
     pub wants_round: bool,
@@ -61,8 +61,8 @@ pub struct Step {
 
 /// A file that is completely uploaded and still on the local disk.
 #[derive(Debug)]
-struct Uploaded {
-    file: File,
+struct UploadedFile {
+    file: BackupFile,
     /// The file's sequence number in upload order.
     serial: u64,
     /// Whether the file is being offloaded: it is being verified, or is queued for the housekeeper.
@@ -70,30 +70,30 @@ struct Uploaded {
 }
 
 #[derive(Default)]
-pub(super) struct State {
-    log: Weak<Shared>,
-    chores: Weak<Chores>,
+pub(super) struct BackupTrackerState {
+    log: Weak<FileWalShared>,
+    chores: Weak<HousekeepingScheduler>,
     /// The last block of each earlier epoch of the log.
-    seals: Vec<Seal>,
+    seals: Vec<EpochEnd>,
     /// The completed catalog and table files on the local disk, each with its backup identity.
-    pub(super) tables: BTreeMap<FileId, Vec<u64>>,
+    pub(super) tables: BTreeMap<ShardFileId, Vec<u64>>,
     pub(super) checkpoint: Option<OpenCheckpoint>,
-    uploaded: BTreeMap<FileId, Uploaded>,
+    uploaded: BTreeMap<ShardFileId, UploadedFile>,
     uploads: u64,
-    pub(super) offloaded: BTreeMap<FileId, Arc<File>>,
+    pub(super) offloaded: BTreeMap<ShardFileId, Arc<BackupFile>>,
     offloaded_bytes: u64,
     /// The files pinned by the current backup snapshot.
-    pub(super) pins: Pins,
+    pub(super) pins: SnapshotPins,
     /// The final snapshot, taken when the log was closed.
-    pub(super) last: Option<(Shard, Pins)>,
+    pub(super) last: Option<(BackupShard, SnapshotPins)>,
     /// The closed segments on the local disk, each with the time at which the previous segment was
     /// closed.
-    closed: BTreeMap<FileId, u64>,
+    closed: BTreeMap<ShardFileId, u64>,
     /// The last block of the newest closed segment, and (`closed_ms`) its closing time in
     /// milliseconds since the Unix epoch.
     closed_block: u64,
     closed_ms: u64,
-    offloadable: Offloadable,
+    offloadable: OffloadCandidates,
     /// Whether files or tables have changed since [`OffloadState::gone_through`] was last computed.
     has_changed: bool,
     told: Option<OffloadState>,
@@ -101,8 +101,8 @@ pub(super) struct State {
     is_news: bool,
 }
 
-impl State {
-    pub(super) fn is_uploaded(&self, file: FileId) -> bool {
+impl BackupTrackerState {
+    pub(super) fn is_uploaded(&self, file: ShardFileId) -> bool {
         self.uploaded.contains_key(&file)
     }
 
@@ -112,19 +112,19 @@ impl State {
 
     /// Returns whether a file may be offloaded. Catalogs never are, because startup reads them and
     /// must not wait for the bucket.
-    fn can_leave(&self, file: FileId) -> bool {
+    fn can_leave(&self, file: ShardFileId) -> bool {
         !file.is_catalog()
             && (file.as_segment()).is_none_or(|id| id <= self.offloadable.sorted_through)
     }
 
     /// Returns the local files that offload policies select. The active segment is never included.
-    fn wanted(&self) -> BTreeSet<FileId> {
+    fn wanted(&self) -> BTreeSet<ShardFileId> {
         let Some(mark) = self.offloadable.wanted else {
             return BTreeSet::new();
         };
         let tables = (self.offloadable.tables.iter()).take_while(|it| it.sorts.0 <= mark.sort);
         let files = tables.flat_map(|table| &table.sources).map(|it| it.file);
-        let is_early = |file: &FileId| {
+        let is_early = |file: &ShardFileId| {
             self.closed
                 .get(file)
                 .is_some_and(|it| *it <= mark.closed_ms)
@@ -134,13 +134,14 @@ impl State {
             .collect()
     }
 
-    fn gone_through(&self) -> Option<LedgerMark> {
+    fn gone_through(&self) -> Option<LedgerOffloadMark> {
         let tables = self.offloadable.tables.iter();
         let segments = tables.clone().flat_map(|table| &table.sources);
         let opened_ms = segments.filter_map(|it| self.closed.get(&it.file)).min();
-        let is_here =
-            |table: &Table| (table.sources.iter()).any(|it| self.tables.contains_key(&it.file));
-        Some(LedgerMark {
+        let is_here = |table: &SortedTable| {
+            (table.sources.iter()).any(|it| self.tables.contains_key(&it.file))
+        };
+        Some(LedgerOffloadMark {
             sort: tables.take_while(|it| !is_here(it)).last()?.sorts.1,
             closed_ms: opened_ms.map_or(Some(u64::MAX), |it| it.checked_sub(1))?,
         })
@@ -148,15 +149,15 @@ impl State {
 
     /// Chooses the next files to offload: those selected by policies and, under disk pressure, the
     /// oldest ones.
-    fn choose(&self, pressure: Pressure, wanted: &BTreeSet<FileId>) -> Vec<FileId> {
+    fn choose(&self, pressure: DiskPressure, wanted: &BTreeSet<ShardFileId>) -> Vec<ShardFileId> {
         if self.uploaded.values().any(|it| it.is_leaving) {
             return Vec::new();
         }
-        let is_index = |file: FileId| file.as_part().is_some_and(|(_, part)| part == 0);
-        let is_due = |file: FileId| match pressure {
-            Pressure::None => wanted.contains(&file),
-            Pressure::Offload => !is_index(file),
-            Pressure::Hurry | Pressure::Hold => true,
+        let is_index = |file: ShardFileId| file.as_part().is_some_and(|(_, part)| part == 0);
+        let is_due = |file: ShardFileId| match pressure {
+            DiskPressure::None => wanted.contains(&file),
+            DiskPressure::Offload => !is_index(file),
+            DiskPressure::Hurry | DiskPressure::Hold => true,
         };
         let mut files: Vec<_> = (self.uploaded.iter())
             .filter(|(file, _)| self.can_leave(**file) && is_due(**file))
@@ -164,7 +165,7 @@ impl State {
         files.sort_by_key(|(file, it)| (!wanted.contains(file), is_index(**file), it.serial));
         let mut bytes = 0;
         files.truncate(STEP_FILES);
-        let fits = |(file, it): &(&FileId, &Uploaded)| {
+        let fits = |(file, it): &(&ShardFileId, &UploadedFile)| {
             let is_first = bytes == 0;
             bytes += it.file.bytes();
             is_first || (bytes <= STEP_BYTES && !is_index(**file))
@@ -175,23 +176,23 @@ impl State {
 
 /// State shared between a shard's log and the backup thread. Tracks uploaded, offloaded and pinned
 /// files.
-pub struct Mirror {
+pub struct LogBackupTracker {
     pub(super) shard: u32,
     pub(super) dir: PathBuf,
-    remote: Remote,
-    state: Mutex<State>,
+    remote: OffloadedReadSender,
+    state: Mutex<BackupTrackerState>,
     is_making_room: AtomicBool,
 }
 
-impl std::fmt::Debug for Mirror {
+impl std::fmt::Debug for LogBackupTracker {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "Mirror({})", self.dir.display())
     }
 }
 
-impl Mirror {
+impl LogBackupTracker {
     /// Creates the shared backup state for a shard whose log is about to be opened.
-    pub fn new(data: &std::path::Path, shard: u32, remote: Remote) -> Arc<Self> {
+    pub fn new(data: &std::path::Path, shard: u32, remote: OffloadedReadSender) -> Arc<Self> {
         Arc::new(Self {
             shard,
             dir: super::shard_dir(data, shard),
@@ -201,16 +202,21 @@ impl Mirror {
         })
     }
 
-    pub(super) fn lock(&self) -> MutexGuard<'_, State> {
+    pub(super) fn lock(&self) -> MutexGuard<'_, BackupTrackerState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(super) fn log(&self) -> Option<Arc<Shared>> {
+    pub(super) fn log(&self) -> Option<Arc<FileWalShared>> {
         self.lock().log.upgrade()
     }
 
     /// Attaches the log once it is fully recovered, which enables backup snapshots.
-    pub(super) fn attach(&self, log: &Arc<Shared>, chores: &Arc<Chores>, seals: Vec<Seal>) {
+    pub(super) fn attach(
+        &self,
+        log: &Arc<FileWalShared>,
+        chores: &Arc<HousekeepingScheduler>,
+        seals: Vec<EpochEnd>,
+    ) {
         let mut state = self.lock();
         (state.log, state.chores) = (Arc::downgrade(log), Arc::downgrade(chores));
         state.seals = seals;
@@ -229,29 +235,29 @@ impl Mirror {
     }
 
     /// Returns the object runs that store the offloaded files.
-    pub fn offloaded_runs(&self) -> Vec<Run> {
+    pub fn offloaded_runs(&self) -> Vec<ObjectRun> {
         let state = self.lock();
         let runs = state.offloaded.values().flat_map(|file| &file.runs);
         runs.copied().collect()
     }
 
     /// Records that a file of the current snapshot has been uploaded, and unpins it.
-    pub fn uploaded(&self, file: &File) {
+    pub fn uploaded(&self, file: &BackupFile) {
         let mut state = self.lock();
-        if state.pins.files.remove(&FileId(file.id)) == Some(true) {
+        if state.pins.files.remove(&ShardFileId(file.id)) == Some(true) {
             state.uploads += 1;
-            let uploaded = Uploaded {
+            let uploaded = UploadedFile {
                 file: file.clone(),
                 serial: state.uploads,
                 is_leaving: false,
             };
-            state.uploaded.insert(FileId(file.id), uploaded);
+            state.uploaded.insert(ShardFileId(file.id), uploaded);
         }
     }
 
     /// Releases the current snapshot, which unpins its files.
     pub fn release(&self) {
-        self.lock().pins = Pins::default();
+        self.lock().pins = SnapshotPins::default();
     }
 
     /// Returns whether any local file could be offloaded once it is sorted and uploaded.
@@ -268,17 +274,22 @@ impl Mirror {
     /// Runs one offload step: chooses files to offload if the bucket `is_trusted`, and publishes
     /// the offload state to the engine. Sort jobs rely on offloading to free space only if the
     /// backup `is_working`.
-    pub fn offload(&self, pressure: Pressure, is_trusted: bool, is_working: bool) -> Step {
+    pub fn offload(
+        &self,
+        pressure: DiskPressure,
+        is_trusted: bool,
+        is_working: bool,
+    ) -> OffloadStep {
         let mut state = self.lock();
         let Some(log) = state.log.upgrade() else {
-            return Step::default();
+            return OffloadStep::default();
         };
         let wanted = if is_trusted {
             state.wanted()
         } else {
             BTreeSet::new()
         };
-        let leaving = match pressure == Pressure::None && wanted.is_empty() {
+        let leaving = match pressure == DiskPressure::None && wanted.is_empty() {
             true => Vec::new(),
             false => state.choose(pressure, &wanted),
         };
@@ -288,7 +299,7 @@ impl Mirror {
             Some(uploaded.file.clone())
         };
         let leaving = leaving.into_iter().filter_map(mark).collect();
-        let is_hurried = pressure >= Pressure::Hurry;
+        let is_hurried = pressure >= DiskPressure::Hurry;
         let has_unsorted =
             (state.closed.keys().next_back()).is_some_and(|it| !state.can_leave(*it));
         let wants_round = is_hurried
@@ -301,7 +312,7 @@ impl Mirror {
         let sorts = (is_hurried && has_unsorted) || wanted.iter().any(|it| !state.can_leave(*it));
         let now = OffloadState {
             sort_through: if sorts { state.closed_block } else { 0 },
-            holds: pressure == Pressure::Hold,
+            holds: pressure == DiskPressure::Hold,
             makes_room: is_hurried && is_working,
             gone_through,
         };
@@ -310,32 +321,32 @@ impl Mirror {
         drop(state);
         self.is_making_room.store(now.makes_room, Ordering::Relaxed);
         if is_news {
-            log.report(Completion::Offload);
+            log.report(DiskCompletion::Offload);
         }
-        Step {
+        OffloadStep {
             leaving,
             wants_round,
         }
     }
 
-    /// Schedules the local removal of a file from a [`Step`], after the file was verified in the
+    /// Schedules the local removal of a file from a [`OffloadStep`], after the file was verified in the
     /// bucket.
-    pub fn remove(&self, file: &File) {
+    pub fn remove(&self, file: &BackupFile) {
         let chores = self.lock().chores.upgrade();
-        (chores.iter()).for_each(|it| it.push(Chore::Offload(FileId(file.id))));
+        (chores.iter()).for_each(|it| it.push(HousekeepingTask::Offload(ShardFileId(file.id))));
     }
 
-    /// Cancels the offloading of a file from a [`Step`], so that the file stays on disk for now.
-    pub fn keep(&self, file: &File) {
-        (self.lock().uploaded.entry(FileId(file.id))).and_modify(|it| it.is_leaving = false);
+    /// Cancels the offloading of a file from a [`OffloadStep`], so that the file stays on disk for now.
+    pub fn keep(&self, file: &BackupFile) {
+        (self.lock().uploaded.entry(ShardFileId(file.id))).and_modify(|it| it.is_leaving = false);
     }
 
     /// Records that the bucket has lost part of a file. Returns true if the file is offloaded, in
     /// which case no local copy remains.
     pub fn lost(&self, file: u64) -> bool {
         let mut state = self.lock();
-        state.uploaded.remove(&FileId(file));
-        state.offloaded.contains_key(&FileId(file))
+        state.uploaded.remove(&ShardFileId(file));
+        state.offloaded.contains_key(&ShardFileId(file))
     }
 
     /// Returns the latest offload state for the engine, and marks it as fetched.
@@ -351,7 +362,7 @@ impl Mirror {
         self.is_making_room.load(Ordering::Relaxed)
     }
 
-    pub(super) fn set_offloadable(&self, mut offloadable: Offloadable) {
+    pub(super) fn set_offloadable(&self, mut offloadable: OffloadCandidates) {
         let mut state = self.lock();
         let sorted_through = &mut offloadable.sorted_through;
         *sorted_through = state.offloadable.sorted_through.max(*sorted_through);
@@ -359,18 +370,20 @@ impl Mirror {
     }
 
     /// Records that a local segment was closed at time `at`.
-    pub(super) fn closed(&self, segment: &Segment, at: SystemTime) {
+    pub(super) fn closed(&self, segment: &WalSegment, at: SystemTime) {
         let mut state = self.lock();
         let since = at
             .duration_since(SystemTime::UNIX_EPOCH)
             .unwrap_or_default();
         let opened_ms = std::mem::replace(&mut state.closed_ms, since.as_millis() as u64);
-        state.closed.insert(FileId::segment(segment.id), opened_ms);
+        state
+            .closed
+            .insert(ShardFileId::segment(segment.id), opened_ms);
         (state.closed_block, state.has_changed) = (segment.last_seq, true);
     }
 
     /// Stops tracking a file that the log no longer needs.
-    pub(super) fn forget(&self, file: FileId) {
+    pub(super) fn forget(&self, file: ShardFileId) {
         let mut state = self.lock();
         state.tables.remove(&file);
         state.closed.remove(&file);
@@ -381,27 +394,27 @@ impl Mirror {
 
     /// Schedules the removal of a failed job's output file. If the log is closed, its final
     /// snapshot may include the file, so the next start removes it instead.
-    pub(super) fn discard(&self, file: FileId) {
+    pub(super) fn discard(&self, file: ShardFileId) {
         self.forget(file);
         let chores = self.lock().chores.upgrade();
-        (chores.iter()).for_each(|it| it.push(Chore::DropFiles(vec![file])));
+        (chores.iter()).for_each(|it| it.push(HousekeepingTask::DropFiles(vec![file])));
     }
 
     /// Returns whether the current backup snapshot still needs to read the file.
-    pub(super) fn is_pinned(&self, file: FileId) -> bool {
+    pub(super) fn is_pinned(&self, file: ShardFileId) -> bool {
         self.lock().pins.files.contains_key(&file)
     }
 
     /// Returns the contents for a file's offload stub, or `None` if the file was dropped in the
     /// meantime.
-    pub(super) fn stub_of(&self, file: FileId) -> Option<File> {
+    pub(super) fn stub_of(&self, file: ShardFileId) -> Option<BackupFile> {
         Some(self.lock().uploaded.get(&file)?.file.clone())
     }
 
     /// Records that a file's stub is written, so that reads of the file go to the bucket. A file
     /// dropped in the meantime is ignored.
-    pub(super) fn has_stub(&self, file: File) {
-        let (mut state, id) = (self.lock(), FileId(file.id));
+    pub(super) fn has_stub(&self, file: BackupFile) {
+        let (mut state, id) = (self.lock(), ShardFileId(file.id));
         state.uploaded.remove(&id);
         if state.closed.contains_key(&id) || state.tables.contains_key(&id) {
             add_offloaded(&mut state, file);
@@ -409,7 +422,7 @@ impl Mirror {
     }
 
     /// Registers an offloaded file whose stub was found at startup.
-    pub(super) fn found_offloaded(&self, file: File) {
+    pub(super) fn found_offloaded(&self, file: BackupFile) {
         add_offloaded(&mut self.lock(), file);
     }
 
@@ -417,19 +430,19 @@ impl Mirror {
     /// not offloaded.
     pub(super) fn read_remote(
         &self,
-        id: FileId,
+        id: ShardFileId,
         range: Range<u64>,
     ) -> Option<impl Future<Output = Result<Bytes, WalError>> + use<>> {
         let state = self.lock();
         let file = Arc::clone(state.offloaded.get(&id)?);
-        let kind = |file: &FileId| file.as_part().map(|(_, part)| (part == 0, part % 2));
+        let kind = |file: &ShardFileId| file.as_part().map(|(_, part)| (part == 0, part % 2));
         let later = (state.offloaded).range((Bound::Excluded(id), Bound::Unbounded));
         let next = later.take(4).find(|(other, _)| kind(other) == kind(&id));
         let next = next.map(|(_, file)| Arc::clone(file));
         drop(state);
         let (done, outcome) = oneshot::channel();
         let shard = self.shard;
-        (self.remote)(RemoteRead {
+        (self.remote)(OffloadedReadRequest {
             shard,
             file,
             next,
@@ -443,10 +456,10 @@ impl Mirror {
     }
 }
 
-fn add_offloaded(state: &mut State, file: File) {
-    state.tables.remove(&FileId(file.id));
-    state.closed.remove(&FileId(file.id));
+fn add_offloaded(state: &mut BackupTrackerState, file: BackupFile) {
+    state.tables.remove(&ShardFileId(file.id));
+    state.closed.remove(&ShardFileId(file.id));
     state.offloaded_bytes += file.bytes();
-    state.offloaded.insert(FileId(file.id), Arc::new(file));
+    state.offloaded.insert(ShardFileId(file.id), Arc::new(file));
     state.has_changed = true;
 }

@@ -10,14 +10,14 @@ const EXPECTED_SECONDS: u64 = 10;
 
 /// Tracks which of the shards on one disk have recently made short writes.
 #[derive(Debug)]
-pub struct Neighbours {
+pub struct ShortWriteTracker {
     start: Instant,
     /// For each shard, the time until which it is expected to make short writes, in seconds since
     /// `start`.
     short_until: Box<[AtomicU64]>,
 }
 
-impl Neighbours {
+impl ShortWriteTracker {
     /// Creates the tracker for `shards` shards, none of which has written yet. Higher shard numbers
     /// are ignored.
     pub fn new(shards: u32) -> Self {
@@ -62,7 +62,7 @@ mod tests {
 
     #[test]
     fn a_short_write_concerns_the_other_shards_for_a_while() {
-        let disk = Neighbours::new(2);
+        let disk = ShortWriteTracker::new(2);
         let at = |seconds| disk.start + Duration::from_secs(seconds);
         let waits = |seconds| [0, 1].map(|shard| disk.would_wait_for(shard, at(seconds)));
         assert_eq!(waits(0), [false, false]);

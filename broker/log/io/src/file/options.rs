@@ -5,9 +5,9 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::{DiskThreads, Mirror, Neighbours, need};
+use super::{DiskThreads, LogBackupTracker, ShortWriteTracker, need};
 use vela_log::block::{PAGE, padded};
-use vela_log::wal::Wake;
+use vela_log::wal::WalWaker;
 
 /// The durability that a block must reach to count as committed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -21,9 +21,9 @@ pub enum SyncMode {
     Never,
 }
 
-/// A disk operation into which [`Faults`] can inject an error.
+/// A disk operation into which [`DiskFaultInjector`] can inject an error.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Operation {
+pub enum DiskOperation {
     /// Write block `seq`.
     Write {
         /// Number of the block.
@@ -59,10 +59,10 @@ pub enum Operation {
 }
 
 /// Fault injection hook that makes disk operations fail in tests.
-pub trait Faults: Send + Sync {
+pub trait DiskFaultInjector: Send + Sync {
     /// Called before each operation. A returned error is treated as if the operation had failed
     /// with it.
-    fn before(&self, operation: Operation) -> io::Result<()>;
+    fn before(&self, operation: DiskOperation) -> io::Result<()>;
 
     /// Returns the free disk space to simulate, in bytes, or `None` to use the file system's value.
     fn free_bytes(&self) -> Option<u64> {
@@ -78,7 +78,7 @@ pub fn random_nonce() -> u64 {
 
 /// Settings of a [`FileWal`](super::FileWal).
 #[derive(Clone)]
-pub struct FileOptions {
+pub struct FileWalOptions {
     /// Size of a segment file in bytes; rounded up to whole pages, at least 8192.
     pub segment_bytes: usize,
     /// Maximum total size of the submitted but uncommitted blocks, in bytes.
@@ -112,18 +112,18 @@ pub struct FileOptions {
     /// [`Wal::take_writes`](vela_log::wal::Wal::take_writes).
     pub hand_out: bool,
     /// Tracks the short writes of all shards on the same disk.
-    pub neighbours: Arc<Neighbours>,
+    pub neighbours: Arc<ShortWriteTracker>,
     /// The disk threads of the log's core. If `None`, the log starts its own threads.
     pub threads: Option<Arc<DiskThreads>>,
     /// Called when there is an event to poll, or more blocks are synced.
-    pub wake: Option<Wake>,
+    pub wake: Option<WalWaker>,
     /// The state that the log shares with the backup thread, if backups are enabled.
-    pub mirror: Option<Arc<Mirror>>,
+    pub mirror: Option<Arc<LogBackupTracker>>,
     /// Failures to inject, for tests.
-    pub faults: Option<Arc<dyn Faults>>,
+    pub faults: Option<Arc<dyn DiskFaultInjector>>,
 }
 
-impl Default for FileOptions {
+impl Default for FileWalOptions {
     fn default() -> Self {
         Self {
             segment_bytes: 64 << 20,
@@ -140,7 +140,7 @@ impl Default for FileOptions {
             nonce: 0,
             close_wait: Duration::from_secs(1),
             hand_out: false,
-            neighbours: Arc::new(Neighbours::new(0)),
+            neighbours: Arc::new(ShortWriteTracker::new(0)),
             threads: None,
             wake: None,
             mirror: None,
@@ -149,7 +149,7 @@ impl Default for FileOptions {
     }
 }
 
-impl FileOptions {
+impl FileWalOptions {
     /// Size of a segment file, bytes.
     pub(super) fn segment_len(&self) -> u64 {
         padded(self.segment_bytes).max(2 * PAGE) as u64
@@ -161,7 +161,7 @@ impl FileOptions {
     }
 }
 
-impl std::fmt::Debug for FileOptions {
+impl std::fmt::Debug for FileWalOptions {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("FileOptions")
             .field("segment_bytes", &self.segment_bytes)

@@ -3,50 +3,50 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use super::housekeeper::Chore;
-use super::pending::Writer;
+use super::housekeeper::HousekeepingTask;
+use super::pending::WriteExecutor;
 use super::segment::{SEGMENT_HEADER_LEN, SegmentFile};
-use super::shared::Completion;
-use super::{ActiveSegment, FileWal, KnownSegment};
+use super::shared::DiskCompletion;
+use super::{ActiveSegment, FileWal, RetainedSegment};
 use vela_base::invariant::{invariant, subtract};
 use vela_log::block::Block;
-use vela_log::wal::{Segment, Space, WalError, WalEvent};
+use vela_log::wal::{DiskSpaceState, WalError, WalEvent, WalSegment};
 
 impl FileWal {
-    pub(super) fn on_completion(&mut self, done: Completion) {
+    pub(super) fn on_completion(&mut self, done: DiskCompletion) {
         match done {
-            Completion::Written {
+            DiskCompletion::Written {
                 seq,
                 result: Ok(()),
             } => self.on_written(seq),
-            Completion::Written {
+            DiskCompletion::Written {
                 seq,
                 result: Err(error),
-            } if error.heals() => self.on_refused(seq, error),
-            Completion::Opened { id, file, len } => self.on_opened(id, file, len),
-            Completion::OpenFailed { error } if error.heals() => self.stall(error),
-            Completion::Written {
+            } if error.is_transient() => self.on_refused(seq, error),
+            DiskCompletion::Opened { id, file, len } => self.on_opened(id, file, len),
+            DiskCompletion::OpenFailed { error } if error.is_transient() => self.stall(error),
+            DiskCompletion::Written {
                 result: Err(error), ..
             }
-            | Completion::Sealed { result: Err(error) }
-            | Completion::OpenFailed { error }
-            | Completion::Failed { error } => self.fail(error),
-            Completion::Space(space) => {
+            | DiskCompletion::Sealed { result: Err(error) }
+            | DiskCompletion::OpenFailed { error }
+            | DiskCompletion::Failed { error } => self.fail(error),
+            DiskCompletion::Space(space) => {
                 self.outlook = space;
                 // Stay in the `Full` state until the log can write blocks again.
-                if self.space != Space::Full || self.can_write() {
+                if self.space != DiskSpaceState::Full || self.can_write() {
                     self.set_space(space);
                 }
             }
-            Completion::Done(done) => self.events.push(WalEvent::Done(done)),
-            Completion::Snapshot(reply) => {
+            DiskCompletion::Done(done) => self.events.push(WalEvent::Done(done)),
+            DiskCompletion::Snapshot(reply) => {
                 if let Some(mirror) = &self.shared.options.mirror {
                     // Ignore a send error: the backup round that requested the snapshot may have
                     // been cancelled.
                     drop(reply.send(self.snapshot(mirror)));
                 }
             }
-            Completion::Offload => {
+            DiskCompletion::Offload => {
                 let mirror = self.shared.options.mirror.iter();
                 (self.events).extend(
                     mirror
@@ -54,22 +54,22 @@ impl FileWal {
                         .map(WalEvent::Offload),
                 );
             }
-            Completion::Flushed => self.commit(),
-            Completion::Retry => self.write_refused(),
-            Completion::Read {
+            DiskCompletion::Flushed => self.commit(),
+            DiskCompletion::Retry => self.write_refused(),
+            DiskCompletion::Read {
                 token,
                 seq,
                 segment,
                 result,
             } => self.on_read(token, seq, segment, result),
-            Completion::Checkpoint { token, result } => {
+            DiskCompletion::Checkpoint { token, result } => {
                 let requested = std::mem::replace(&mut self.checkpointing, false);
                 invariant!(requested, "checkpoint {token} was written twice");
                 self.events.push(WalEvent::Checkpoint { token, result });
             }
-            Completion::Sealed { result: Ok(()) } => self.sealed = true,
+            DiskCompletion::Sealed { result: Ok(()) } => self.sealed = true,
         }
-        self.pump();
+        self.place_and_write_blocks();
     }
 
     /// Activates the new segment that the housekeeper has opened.
@@ -87,14 +87,14 @@ impl FileWal {
             next: SEGMENT_HEADER_LEN as u64,
             len,
         });
-        let segment = Segment {
+        let segment = WalSegment {
             id,
             first_seq: self.pending.unplaced(),
             last_seq: self.pending.unplaced() - 1,
             bytes: 0,
             open: true,
         };
-        self.segments.push(KnownSegment {
+        self.segments.push(RetainedSegment {
             segment,
             header: self.shared.segment_header(id, self.pending.unplaced()),
             pages: Vec::new(),
@@ -121,7 +121,7 @@ impl FileWal {
     /// log.
     fn on_refused(&mut self, seq: u64, error: WalError) {
         if self.refused.is_empty() {
-            self.chore(Chore::RetryLater);
+            self.chore(HousekeepingTask::RetryLater);
         }
         let in_flight = self.pending.refused(seq);
         invariant!(
@@ -142,14 +142,14 @@ impl FileWal {
             return;
         }
         for seq in std::mem::take(&mut self.refused) {
-            self.write(seq, Writer::Thread);
+            self.write(seq, WriteExecutor::Thread);
         }
     }
 
     /// Retries the write of a block at its assigned offset.
     pub(super) fn write_again(&mut self, seq: u64) {
         if self.failed.is_none() {
-            self.write(seq, Writer::Thread);
+            self.write(seq, WriteExecutor::Thread);
             // The earlier attempt has ended, which may allow blocks that overlapped it to commit.
             self.commit();
         }

@@ -11,14 +11,14 @@
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
 
-use super::shared::WriteJob;
+use super::shared::BlockWriteJob;
 use vela_base::invariant::subtract;
 use vela_log::block::Block;
 
 /// Counts the started and completed flushes of a log's housekeeper and background jobs. Only one
 /// such flush runs at a time.
 #[derive(Debug, Default)]
-pub(super) struct Flushes {
+pub(super) struct FlushCounter {
     begun: AtomicU64,
     /// Number of completed flushes. It stops advancing at the first flush that hits a disk failure.
     ended: AtomicU64,
@@ -26,7 +26,7 @@ pub(super) struct Flushes {
     awaited: AtomicBool,
 }
 
-impl Flushes {
+impl FlushCounter {
     /// Records the start of a flush, and returns its number for [`Self::end`].
     pub(super) fn begin(&self) -> u64 {
         self.begun.fetch_add(1, SeqCst) + 1
@@ -53,19 +53,19 @@ impl Flushes {
 
 /// The component that performs a block write.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Writer {
+pub(super) enum WriteExecutor {
     /// The log's caller, using the core's io_uring.
     Caller,
     Thread,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum State {
+enum BlockWriteState {
     /// The block has no file offset yet, or its write must be retried.
     Waiting,
     /// The write is in flight. `number` is its sequence number among the log's writes, starting at
     /// 0.
-    Writing { number: u64, by: Writer },
+    Writing { number: u64, by: WriteExecutor },
     /// The block is written, and commits once the log's first `writes` writes and first `flushes`
     /// flushes have completed.
     Written { writes: u64, flushes: u64 },
@@ -75,12 +75,12 @@ enum State {
 struct PendingBlock {
     block: Block,
     /// `None` until the block has a location in a segment.
-    job: Option<WriteJob>,
-    state: State,
+    job: Option<BlockWriteJob>,
+    state: BlockWriteState,
 }
 
 /// The queue of submitted but uncommitted blocks, in order.
-pub(super) struct Pending {
+pub(super) struct UncommittedBlocks {
     blocks: VecDeque<PendingBlock>,
     bytes: usize,
     committed: u64,
@@ -93,7 +93,7 @@ pub(super) struct Pending {
     synced_writes: bool,
 }
 
-impl Pending {
+impl UncommittedBlocks {
     pub(super) fn new(committed: u64, synced_writes: bool) -> Self {
         Self {
             blocks: VecDeque::new(),
@@ -128,7 +128,7 @@ impl Pending {
     /// Adds the block numbered [`Self::next_seq`].
     pub(super) fn push(&mut self, block: Block) {
         self.bytes += block.bytes().len();
-        let (job, state) = (None, State::Waiting);
+        let (job, state) = (None, BlockWriteState::Waiting);
         self.blocks.push_back(PendingBlock { block, job, state });
     }
 
@@ -143,7 +143,7 @@ impl Pending {
     }
 
     /// Assigns a file and offset to the block returned by `next_unplaced`.
-    pub(super) fn place(&mut self, job: WriteJob) {
+    pub(super) fn place(&mut self, job: BlockWriteJob) {
         if let Some(pending) = self.get(self.unplaced) {
             pending.job = Some(job);
             self.unplaced += 1;
@@ -151,38 +151,39 @@ impl Pending {
     }
 
     /// Returns the write job of block `seq`, if the block has an assigned file offset.
-    pub(super) fn job(&mut self, seq: u64) -> Option<&WriteJob> {
+    pub(super) fn job(&mut self, seq: u64) -> Option<&BlockWriteJob> {
         self.get(seq)?.job.as_ref()
     }
 
     /// Records the start of a write of block `seq`, and returns its job. Returns `None` if the
     /// block is not pending or has no file offset.
-    pub(super) fn begin_write(&mut self, seq: u64, by: Writer) -> Option<WriteJob> {
+    pub(super) fn begin_write(&mut self, seq: u64, by: WriteExecutor) -> Option<BlockWriteJob> {
         let number = self.writes_begun;
         self.writes_begun += 1;
         let pending = self.get(seq)?;
-        pending.state = State::Writing { number, by };
+        pending.state = BlockWriteState::Writing { number, by };
         pending.job.clone()
     }
 
     /// Records that the write of block `seq` succeeded. Returns false if no such write was in
     /// flight.
-    pub(super) fn written(&mut self, seq: u64, flushes: &Flushes) -> bool {
+    pub(super) fn written(&mut self, seq: u64, flushes: &FlushCounter) -> bool {
         let (writes, flushes) = match self.synced_writes {
             true => (self.writes_begun, flushes.begun.load(SeqCst)),
             false => (0, 0),
         };
-        self.end_write(seq, State::Written { writes, flushes })
+        self.end_write(seq, BlockWriteState::Written { writes, flushes })
     }
 
     /// Records that the write of block `seq` failed with a transient error. Returns false if no
     /// such write was in flight.
     pub(super) fn refused(&mut self, seq: u64) -> bool {
-        self.end_write(seq, State::Waiting)
+        self.end_write(seq, BlockWriteState::Waiting)
     }
 
-    fn end_write(&mut self, seq: u64, state: State) -> bool {
-        let writing = |pending: &&mut PendingBlock| matches!(pending.state, State::Writing { .. });
+    fn end_write(&mut self, seq: u64, state: BlockWriteState) -> bool {
+        let writing =
+            |pending: &&mut PendingBlock| matches!(pending.state, BlockWriteState::Writing { .. });
         let pending = self.get(seq).filter(writing);
         pending.map(|pending| pending.state = state).is_some()
     }
@@ -190,25 +191,26 @@ impl Pending {
     /// Returns the blocks to rewrite if the caller will never report the results of its writes: the
     /// blocks that it was writing, and the written but uncommitted blocks that a failure of those
     /// writes may have destroyed.
-    pub(super) fn in_doubt(&self) -> Vec<u64> {
-        let with_caller =
-            |state| matches!(state, State::Writing { by, .. } if by == Writer::Caller);
+    pub(super) fn blocks_to_rewrite(&self) -> Vec<u64> {
+        let with_caller = |state| matches!(state, BlockWriteState::Writing { by, .. } if by == WriteExecutor::Caller);
         if !self.blocks.iter().any(|pending| with_caller(pending.state)) {
             return Vec::new();
         }
         let states = (self.committed + 1..).zip(self.blocks.iter().map(|pending| pending.state));
         states
-            .filter(|(_, state)| with_caller(*state) || matches!(state, State::Written { .. }))
+            .filter(|(_, state)| {
+                with_caller(*state) || matches!(state, BlockWriteState::Written { .. })
+            })
             .map(|(seq, _)| seq)
             .collect()
     }
 
     /// Commits blocks in order, as far as the overlap rule in the module documentation allows. This
     /// is the only place where blocks are committed. Returns whether any block was committed.
-    pub(super) fn commit(&mut self, housekeeper: &Flushes) -> bool {
+    pub(super) fn commit(&mut self, housekeeper: &FlushCounter) -> bool {
         let before = self.committed;
         while let Some(first) = self.blocks.front()
-            && let State::Written { writes, flushes } = first.state
+            && let BlockWriteState::Written { writes, flushes } = first.state
             && !self.is_writing_any_of(writes)
             && housekeeper.have_ended(flushes)
         {
@@ -223,6 +225,8 @@ impl Pending {
     /// Whether one of the log's first `writes` writes is still in flight.
     fn is_writing_any_of(&self, writes: u64) -> bool {
         let mut states = self.blocks.iter().map(|pending| pending.state);
-        states.any(|state| matches!(state, State::Writing { number, .. } if number < writes))
+        states.any(
+            |state| matches!(state, BlockWriteState::Writing { number, .. } if number < writes),
+        )
     }
 }

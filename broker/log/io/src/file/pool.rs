@@ -12,30 +12,30 @@ use std::io;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use vela_system::stalls::{STALLS, Subject};
+use vela_system::stalls::{STALLS, StallSubject};
 
 /// Number of idle threads that are kept indefinitely.
 const IDLE_MAX: usize = 2;
 /// Additional idle threads are kept for this long after the most recent thread was started.
 const LINGER: Duration = Duration::from_secs(10);
 
-type Call = Box<dyn FnOnce() + Send>;
+type BlockingCall = Box<dyn FnOnce() + Send>;
 
 #[derive(Copy, Clone, Debug)]
-struct LaneId(usize);
+struct BlockingQueueId(usize);
 
-struct Queue {
+struct BlockingQueueState {
     free: usize,
-    waiting: VecDeque<Call>,
+    waiting: VecDeque<BlockingCall>,
 }
 
 #[derive(Default)]
-struct State {
-    lanes: Vec<Queue>,
+struct ThreadPoolState {
+    lanes: Vec<BlockingQueueState>,
     /// Calls that are within their lane's concurrency limit and are ready to run.
-    ready: VecDeque<(LaneId, Call)>,
+    ready: VecDeque<(BlockingQueueId, BlockingCall)>,
     /// Delayed calls, keyed by due time and a serial number.
-    timed: BTreeMap<(Instant, u64), (LaneId, Call)>,
+    timed: BTreeMap<(Instant, u64), (BlockingQueueId, BlockingCall)>,
     serial: u64,
     /// Number of idle threads, including threads that are still starting.
     idle: usize,
@@ -45,10 +45,10 @@ struct State {
     is_closed: bool,
 }
 
-impl State {
+impl ThreadPoolState {
     /// Queues `call` in a lane or, if `call` is `None`, releases one of the lane's concurrency
     /// slots. Returns true if a call became ready to run.
-    fn advance(&mut self, id: LaneId, call: Option<Call>) -> bool {
+    fn advance(&mut self, id: BlockingQueueId, call: Option<BlockingCall>) -> bool {
         let Some(lane) = self.lanes.get_mut(id.0) else {
             return false;
         };
@@ -63,20 +63,23 @@ impl State {
     }
 }
 
-struct Threads {
-    state: Mutex<State>,
+struct ThreadPoolShared {
+    state: Mutex<ThreadPoolState>,
     changed: Condvar,
     name: &'static str,
     prepare: fn(),
 }
 
-impl Threads {
-    fn lock(&self) -> MutexGuard<'_, State> {
+impl ThreadPoolShared {
+    fn lock(&self) -> MutexGuard<'_, ThreadPoolState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Starts a thread if none is idle.
-    fn keep_one_idle(self: &Arc<Self>, mut state: MutexGuard<'_, State>) -> io::Result<()> {
+    fn keep_one_idle(
+        self: &Arc<Self>,
+        mut state: MutexGuard<'_, ThreadPoolState>,
+    ) -> io::Result<()> {
         if state.idle > 0 {
             return Ok(());
         }
@@ -93,7 +96,7 @@ impl Threads {
     fn serve(self: Arc<Self>) {
         (self.prepare)();
         let (activity, mut calls) = (
-            STALLS.watch_counter(Subject::this_thread(), Arc::default()),
+            STALLS.watch_counter(StallSubject::this_thread(), Arc::default()),
             0,
         );
         let mut state = self.lock();
@@ -109,7 +112,10 @@ impl Threads {
     }
 
     /// Blocks until a call is ready and returns it. Returns `None` if the thread should exit.
-    fn next(self: &Arc<Self>, mut state: MutexGuard<'_, State>) -> Option<(LaneId, Call)> {
+    fn next(
+        self: &Arc<Self>,
+        mut state: MutexGuard<'_, ThreadPoolState>,
+    ) -> Option<(BlockingQueueId, BlockingCall)> {
         loop {
             let now = Instant::now();
             while let Some(due) = state.timed.first_entry().filter(|it| it.key().0 <= now) {
@@ -152,13 +158,13 @@ impl Threads {
 
 /// An on-demand thread pool for blocking calls. When the pool is dropped, its threads finish the
 /// calls that are due and exit.
-pub(super) struct Pool(Arc<Threads>);
+pub(super) struct BlockingThreadPool(Arc<ThreadPoolShared>);
 
-impl Pool {
+impl BlockingThreadPool {
     /// Starts the pool. Each thread calls `prepare` first, and inherits the CPU affinity of this
     /// function's caller.
     pub(super) fn start(name: &'static str, prepare: fn()) -> io::Result<Arc<Self>> {
-        let threads = Arc::new(Threads {
+        let threads = Arc::new(ThreadPoolShared {
             state: Mutex::default(),
             changed: Condvar::new(),
             name,
@@ -169,25 +175,25 @@ impl Pool {
     }
 
     /// Creates a queue (lane) that runs at most `free` calls concurrently.
-    pub(super) fn lane(self: &Arc<Self>, free: usize) -> Lane {
+    pub(super) fn lane(self: &Arc<Self>, free: usize) -> BlockingCallQueue {
         let (lanes, waiting) = (&mut self.0.lock().lanes, VecDeque::new());
-        lanes.push(Queue { free, waiting });
-        Lane {
+        lanes.push(BlockingQueueState { free, waiting });
+        BlockingCallQueue {
             pool: Arc::clone(self),
-            id: LaneId(lanes.len() - 1),
+            id: BlockingQueueId(lanes.len() - 1),
         }
     }
 }
 
 /// A queue of blocking calls that start in order with bounded concurrency. Its calls never wait for
 /// those of another lane.
-pub(super) struct Lane {
-    pool: Arc<Pool>,
-    id: LaneId,
+pub(super) struct BlockingCallQueue {
+    pool: Arc<BlockingThreadPool>,
+    id: BlockingQueueId,
 }
 
-impl Lane {
-    pub(super) fn pool(&self) -> &Arc<Pool> {
+impl BlockingCallQueue {
+    pub(super) fn pool(&self) -> &Arc<BlockingThreadPool> {
         &self.pool
     }
 
@@ -213,7 +219,7 @@ impl Lane {
     }
 }
 
-impl Drop for Pool {
+impl Drop for BlockingThreadPool {
     fn drop(&mut self) {
         self.0.lock().is_closed = true;
         self.0.changed.notify_all();
@@ -228,7 +234,7 @@ mod tests {
 
     #[test]
     fn a_full_lane_holds_up_only_its_own_calls_and_spare_threads_end() {
-        let pool = Pool::start("test", || {}).unwrap();
+        let pool = BlockingThreadPool::start("test", || {}).unwrap();
         let (wide, other) = (pool.lane(5), pool.lane(1));
         let ((began, begun), (release, hold)) = (unbounded(), bounded::<()>(0));
         for number in 0..6 {

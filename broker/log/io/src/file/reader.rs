@@ -6,14 +6,14 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use super::super::regular;
-use super::Operation;
+use super::DiskOperation;
 use super::errors::wal_error;
 use super::recover::corrupt;
 use super::segment::{
-    Expected, SEGMENT_HEADER_LEN, read_at, read_block, read_header, segment_path,
+    ExpectedBlock, SEGMENT_HEADER_LEN, read_at, read_block, read_header, segment_path,
 };
-use super::shared::{Completion, Shared};
-use vela_log::block::salvage::pieces;
+use super::shared::{DiskCompletion, FileWalShared};
+use vela_log::block::salvage::salvage_records;
 use vela_log::block::{Block, HEADER_LEN, PAGE, salt_of};
 use vela_log::stored::header_in;
 use vela_log::wal::WalError;
@@ -30,15 +30,15 @@ const LAST_BLOCK_BYTES: usize = 8 << 20;
 
 /// A request to read one block.
 #[derive(Debug)]
-pub(super) struct ReadJob {
+pub(super) struct BlockReadJob {
     pub(super) token: u64,
-    pub(super) block: Expected,
+    pub(super) block: ExpectedBlock,
     /// The block's offset in its segment, or `None` if the reader must scan for it.
     pub(super) offset: Option<u64>,
 }
 
 /// The reader's cached file handle and block offsets for one segment.
-struct Table {
+struct SegmentBlockOffsets {
     path: PathBuf,
     file: Option<File>,
     /// The page number at which each block starts, from the first block up to where the file has
@@ -51,17 +51,17 @@ struct Table {
 #[derive(Default)]
 pub(super) struct BlockReader {
     /// Cached block offsets per segment, with the most recently read segment last.
-    tables: VecDeque<Table>,
+    tables: VecDeque<SegmentBlockOffsets>,
 }
 
 impl BlockReader {
     /// Reads a block and reports the result to its log.
-    pub(super) fn read(&mut self, log: &Shared, job: &ReadJob) {
+    pub(super) fn read(&mut self, log: &FileWalShared, job: &BlockReadJob) {
         let result = match log.stopping() {
             true => Err(WalError::Closed),
             false => self.try_read(log, job),
         };
-        log.report(Completion::Read {
+        log.report(DiskCompletion::Read {
             token: job.token,
             seq: job.block.seq,
             segment: job.block.segment.id,
@@ -75,19 +75,20 @@ impl BlockReader {
         self.tables.retain(|table| !table.path.starts_with(path));
     }
 
-    fn try_read(&mut self, log: &Shared, job: &ReadJob) -> Result<Block, WalError> {
+    fn try_read(&mut self, log: &FileWalShared, job: &BlockReadJob) -> Result<Block, WalError> {
         let path = segment_path(&log.dir, job.block.segment.id);
-        log.fault(Operation::Read { seq: job.block.seq })
+        log.inject_fault(DiskOperation::Read { seq: job.block.seq })
             .map_err(|e| wal_error("reading", &path, &e))?;
         let known = self.tables.iter().rposition(|table| table.path == path);
-        let mut table = known
-            .and_then(|at| self.tables.remove(at))
-            .unwrap_or(Table {
-                path,
-                file: None,
-                pages: Vec::new(),
-                next: SEGMENT_HEADER_LEN as u64,
-            });
+        let mut table =
+            known
+                .and_then(|at| self.tables.remove(at))
+                .unwrap_or(SegmentBlockOffsets {
+                    path,
+                    file: None,
+                    pages: Vec::new(),
+                    next: SEGMENT_HEADER_LEN as u64,
+                });
         let file = table
             .file
             .take()
@@ -126,12 +127,12 @@ impl BlockReader {
     }
 }
 
-impl Table {
+impl SegmentBlockOffsets {
     /// Recovers the intact entries of a damaged block. If the block's header is lost, searches for
     /// records up to the next block.
-    fn salvage(&mut self, file: &File, job: &ReadJob) -> Result<Option<Block>, WalError> {
-        let Expected { segment, seq, .. } = job.block;
-        let mut place = |seq| match self.locate(file, Expected { seq, ..job.block }) {
+    fn salvage(&mut self, file: &File, job: &BlockReadJob) -> Result<Option<Block>, WalError> {
+        let ExpectedBlock { segment, seq, .. } = job.block;
+        let mut place = |seq| match self.locate(file, ExpectedBlock { seq, ..job.block }) {
             Err(WalError::Corrupt { .. }) => Ok(None),
             offset => offset.map(Some),
         };
@@ -156,13 +157,13 @@ impl Table {
         Ok(Block::salvaged(
             segment.shard,
             seq,
-            &pieces(&read(len)?, len, salt),
+            &salvage_records(&read(len)?, len, salt),
         ))
     }
 
     /// Returns the file offset of a block. Scans from header to header, and page by page past a
     /// damaged header.
-    fn locate(&mut self, file: &File, want: Expected) -> Result<u64, WalError> {
+    fn locate(&mut self, file: &File, want: ExpectedBlock) -> Result<u64, WalError> {
         let first_seq = want.segment.first_seq;
         let index = (want.seq - first_seq) as usize;
         let fail = |e: io::Error| wal_error("reading", &self.path, &e);

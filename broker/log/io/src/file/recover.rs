@@ -9,11 +9,11 @@ use std::path::{Path, PathBuf};
 use super::super::regular;
 use super::end::find_end;
 use super::errors::{is_full, wal_error};
-use super::manifest::{Manifest, Seal};
+use super::manifest::{EpochEnd, LogManifest};
 use super::removal::REMOVING_SUFFIX;
 use super::segment::{SegmentHeader, numbered, segment_path, sync_dir};
 use super::{closing, stub};
-use vela_log::sorted::FileId;
+use vela_log::sorted::ShardFileId;
 use vela_log::wal::{TornTail, WalError};
 
 /// A live (not dropped) segment found when the log was opened.
@@ -38,8 +38,8 @@ impl Deref for LiveSegment {
 
 /// The state of a shard's directory after recovery has permanently truncated any torn tail.
 #[derive(Debug)]
-pub(super) struct Opened {
-    pub(super) manifest: Manifest,
+pub(super) struct RecoveredLogDir {
+    pub(super) manifest: LogManifest,
     pub(super) live: Vec<LiveSegment>,
     /// Spare files that can be reused as segments.
     pub(super) spares: Vec<PathBuf>,
@@ -50,7 +50,7 @@ pub(super) struct Opened {
 
 /// The part of the log that the newest checkpoint covers. A checkpoint covers only synced blocks.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Covered<'a> {
+pub(super) struct CheckpointCoverage<'a> {
     /// Path of the checkpoint file.
     pub(super) by: &'a Path,
     /// The last block that the checkpoint covers.
@@ -76,27 +76,27 @@ pub(super) fn open(
     epoch: u64,
     spare_len: u64,
     spares_max: usize,
-    covered: Option<Covered<'_>>,
-) -> Result<Opened, WalError> {
+    covered: Option<CheckpointCoverage<'_>>,
+) -> Result<RecoveredLogDir, WalError> {
     let fail = |e: io::Error| wal_error("opening", dir, &e);
     fs::create_dir_all(dir).map_err(fail)?;
     if let Some(parent) = dir.parent().filter(|p| !p.as_os_str().is_empty()) {
         sync_dir(parent).map_err(fail)?;
     }
     let (ids, mut spares) = list(dir)?;
-    let mut manifest = match Manifest::load(dir)? {
+    let mut manifest = match LogManifest::load(dir)? {
         Some(manifest) if manifest.shard == shard => manifest,
         Some(manifest) => {
             let what = format!(
                 "it belongs to shard {}, not to shard {shard}",
                 manifest.shard
             );
-            return Err(corrupt(&Manifest::path(dir), 0, 0, what));
+            return Err(corrupt(&LogManifest::path(dir), 0, 0, what));
         }
-        None if ids.is_empty() && covered.is_none() => Manifest::new(shard),
+        None if ids.is_empty() && covered.is_none() => LogManifest::new(shard),
         None => {
             return Err(corrupt(
-                &Manifest::path(dir),
+                &LogManifest::path(dir),
                 0,
                 0,
                 "the shard has segments or checkpoints but no manifest".into(),
@@ -128,7 +128,7 @@ pub(super) fn open(
             .filter(|s| !s.is_offloaded)
             .try_for_each(|s| sync_file(&segment_path(dir, s.id)))
             .map_err(fail)?;
-        manifest.seal(Seal {
+        manifest.seal(EpochEnd {
             epoch: tail_epoch,
             last_seq: end.last_seq,
             cut: end.cut,
@@ -151,7 +151,7 @@ pub(super) fn open(
     (manifest.epoch, manifest.opened) = (epoch, None);
     store_manifest(dir, &manifest, &mut spares).map_err(fail)?;
     set_ends(&mut live, &manifest);
-    unused.retain(|id| !stub::remove(dir, FileId::segment(*id)));
+    unused.retain(|id| !stub::remove(dir, ShardFileId::segment(*id)));
     for id in unused {
         fs::rename(segment_path(dir, id), spare_path(dir, id)).map_err(fail)?;
         spares.push(spare_path(dir, id));
@@ -166,7 +166,7 @@ pub(super) fn open(
         .max(manifest.holes.last().map_or(0, |h| h.last_id));
     let next_id = manifest.start_id.max(highest + 1);
     let last_seq = manifest.sealed_upto();
-    Ok(Opened {
+    Ok(RecoveredLogDir {
         manifest,
         live,
         spares,
@@ -178,7 +178,7 @@ pub(super) fn open(
 
 /// Writes the manifest. If the disk is full, frees space by removing the reserve file and then the
 /// spare segments.
-fn store_manifest(dir: &Path, manifest: &Manifest, spares: &mut Vec<PathBuf>) -> io::Result<()> {
+fn store_manifest(dir: &Path, manifest: &LogManifest, spares: &mut Vec<PathBuf>) -> io::Result<()> {
     while let Err(e) = manifest.store(dir) {
         let freed = fs::remove_file(reserve_path(dir)).is_ok()
             || spares
@@ -202,7 +202,12 @@ pub(super) fn corrupt(file: &Path, offset: u64, seq: u64, what: String) -> WalEr
 
 /// Returns the corruption error for a log that ends before the last block covered by its newest
 /// checkpoint.
-pub(super) fn ends_early(file: &Path, offset: u64, seq: u64, covered: Covered<'_>) -> WalError {
+pub(super) fn ends_early(
+    file: &Path,
+    offset: u64,
+    seq: u64,
+    covered: CheckpointCoverage<'_>,
+) -> WalError {
     let what = format!(
         "the log ends before it, but {} was made when there were blocks up to {}: the end of the log was lost, or comes from \
          an older backup than the rest",
@@ -259,7 +264,7 @@ fn list(dir: &Path) -> Result<(Vec<u64>, Vec<PathBuf>), WalError> {
 fn classify(
     dir: &Path,
     ids: &[u64],
-    manifest: &Manifest,
+    manifest: &LogManifest,
 ) -> Result<(Vec<LiveSegment>, Vec<u64>), WalError> {
     let (mut live, mut unused): (Vec<LiveSegment>, _) = (Vec::new(), Vec::new());
     for &id in ids {
@@ -308,7 +313,7 @@ fn read_segment(dir: &Path, id: u64, shard: u32, expected: u64) -> Result<LiveSe
     let fail = |e: io::Error| wal_error("opening", &path, &e);
     let (header, len, is_offloaded) = match regular::open(&path) {
         Err(e) if e.kind() == io::ErrorKind::NotFound => {
-            let stub = stub::load(dir, FileId::segment(id))?;
+            let stub = stub::load(dir, ShardFileId::segment(id))?;
             let header = SegmentHeader::of_file(shard, &stub);
             (
                 header.ok_or_else(|| "its stub is that of no segment".into()),
@@ -335,7 +340,11 @@ fn read_segment(dir: &Path, id: u64, shard: u32, expected: u64) -> Result<LiveSe
 
 /// Checks that every segment from the first live one onwards exists, unless the manifest lists it
 /// as dropped.
-fn check_complete(dir: &Path, live: &[LiveSegment], manifest: &Manifest) -> Result<(), WalError> {
+fn check_complete(
+    dir: &Path,
+    live: &[LiveSegment],
+    manifest: &LogManifest,
+) -> Result<(), WalError> {
     let mut next = manifest.start_id;
     let missing = |id: u64, seq: u64| {
         Err(corrupt(
@@ -377,7 +386,7 @@ fn check_complete(dir: &Path, live: &[LiveSegment], manifest: &Manifest) -> Resu
 
 /// Fills in each segment's last block number. A segment ends before the next live or dropped
 /// segment, or at the end of its epoch.
-fn set_ends(live: &mut [LiveSegment], manifest: &Manifest) {
+fn set_ends(live: &mut [LiveSegment], manifest: &LogManifest) {
     let starts: Vec<u64> = live.iter().map(|s| s.first_seq).collect();
     for segment in live {
         let first = segment.first_seq;

@@ -11,8 +11,8 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Instant;
 
-use super::Operation;
-use super::shared::Shared;
+use super::DiskOperation;
+use super::shared::FileWalShared;
 
 /// The suffix of a file that is being removed.
 pub(super) const REMOVING_SUFFIX: &str = ".removing";
@@ -22,7 +22,7 @@ const WAITING_MAX: usize = 1024;
 
 /// A file that is being truncated step by step before its deletion.
 #[derive(Debug)]
-struct Shrinking {
+struct TruncatingFile {
     path: PathBuf,
     file: File,
     len: u64,
@@ -30,19 +30,19 @@ struct Shrinking {
 
 /// The queue of files to delete gradually, oldest first.
 #[derive(Debug, Default)]
-pub(super) struct Removals {
+pub(super) struct FileRemovalQueue {
     /// Files that are still untouched and have their original names. Each is a spare, a segment
     /// that the stored manifest lists as dropped, or a table file that the newest checkpoint does
     /// not reference.
     waiting: VecDeque<PathBuf>,
-    shrinking: Option<Shrinking>,
+    shrinking: Option<TruncatingFile>,
     /// The number used in the most recent `*.removing` file name.
     named: u64,
     /// The time at which the last removal step finished.
     stepped: Option<Instant>,
 }
 
-impl Removals {
+impl FileRemovalQueue {
     pub(super) fn push(&mut self, path: PathBuf) {
         if self.waiting.len() >= WAITING_MAX
             && let Some(oldest) = self.waiting.pop_front()
@@ -60,7 +60,7 @@ impl Removals {
     }
 
     /// Returns when the next removal step is due, or `None` if no files are queued.
-    pub(super) fn due(&self, shared: &Shared) -> Option<Instant> {
+    pub(super) fn due(&self, shared: &FileWalShared) -> Option<Instant> {
         if self.shrinking.is_none() && self.waiting.is_empty() {
             return None;
         }
@@ -69,7 +69,7 @@ impl Removals {
     }
 
     /// Performs one removal step, which frees at most `remove_step` bytes.
-    pub(super) fn step(&mut self, shared: &Shared) {
+    pub(super) fn step(&mut self, shared: &FileWalShared) {
         if let Err(e) = self.shorten(shared) {
             let error = shared.classify("shortening a file in", &e);
             tracing::warn!(shard = shared.shard, %error, "a log segment is removed at once, it could not be shortened");
@@ -80,7 +80,7 @@ impl Removals {
         self.stepped = Some(Instant::now());
     }
 
-    fn shorten(&mut self, shared: &Shared) -> io::Result<()> {
+    fn shorten(&mut self, shared: &FileWalShared) -> io::Result<()> {
         let Some(shrinking) = &mut self.shrinking else {
             let Some(path) = self.waiting.pop_front() else {
                 return Ok(());
@@ -90,7 +90,7 @@ impl Removals {
             self.shrinking = Some(shrinking);
             return Ok(());
         };
-        shared.fault(Operation::Remove)?;
+        shared.inject_fault(DiskOperation::Remove)?;
         shrinking.len = shrinking
             .len
             .saturating_sub(shared.options.remove_step.max(1));
@@ -116,8 +116,8 @@ impl Removals {
     }
 }
 
-fn begin(shared: &Shared, path: &Path, number: u64) -> io::Result<Shrinking> {
-    shared.fault(Operation::Remove)?;
+fn begin(shared: &FileWalShared, path: &Path, number: u64) -> io::Result<TruncatingFile> {
+    shared.inject_fault(DiskOperation::Remove)?;
     let name = shared.dir.join(format!("{number:08}{REMOVING_SUFFIX}"));
     fs::rename(path, &name)?;
     let open = || {
@@ -126,7 +126,7 @@ fn begin(shared: &Shared, path: &Path, number: u64) -> io::Result<Shrinking> {
         Ok((file, len))
     };
     let (file, len) = open().inspect_err(|_: &io::Error| remove(&name))?;
-    Ok(Shrinking {
+    Ok(TruncatingFile {
         path: name,
         file,
         len,

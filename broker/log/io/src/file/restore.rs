@@ -5,46 +5,46 @@ use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use vela_backup::format::{CHECKPOINT, File, Shard};
-use vela_log::idle::Packing;
+use vela_backup::format::{BackupFile, BackupShard, CHECKPOINT};
+use vela_log::idle::TopicPackingLimits;
 use vela_log::recover::recover_packing;
-use vela_log::sorted::FileId;
+use vela_log::sorted::ShardFileId;
 
 use super::checkpoints;
-use super::manifest::Manifest;
+use super::manifest::LogManifest;
 use super::segment::SegmentHeader;
 use super::{shard_dir, stub};
 
 /// The directory of a shard that is being restored. Its files are not synced here.
 #[derive(Debug)]
-pub struct RestoredShard<'a> {
+pub struct RestoredShardDir<'a> {
     dir: PathBuf,
     number: u32,
-    shard: &'a Shard,
+    shard: &'a BackupShard,
 }
 
-impl<'a> RestoredShard<'a> {
+impl<'a> RestoredShardDir<'a> {
     /// Creates the shard's directory and writes its manifest.
     ///
     /// # Errors
     /// Returns any file system error.
-    pub fn create(data: &Path, number: u32, shard: &'a Shard) -> io::Result<Self> {
+    pub fn create(data: &Path, number: u32, shard: &'a BackupShard) -> io::Result<Self> {
         let dir = shard_dir(data, number);
         fs::create_dir(&dir)?;
-        fs::write(Manifest::path(&dir), &shard.manifest)?;
+        fs::write(LogManifest::path(&dir), &shard.manifest)?;
         Ok(Self { dir, number, shard })
     }
 
     /// Returns the shard's checkpoint file in the restore point, if there is one.
-    pub fn checkpoint(&self) -> Option<&'a File> {
+    pub fn checkpoint(&self) -> Option<&'a BackupFile> {
         self.shard.files.first().filter(|it| it.id == CHECKPOINT)
     }
 
     /// Returns the local path to which `file` must be downloaded.
-    pub fn path(&self, file: &File) -> PathBuf {
+    pub fn path(&self, file: &BackupFile) -> PathBuf {
         match file.id {
             CHECKPOINT => self.dir.join(checkpoints::name(1)),
-            id => self.dir.join(FileId(id).to_string()),
+            id => self.dir.join(ShardFileId(id).to_string()),
         }
     }
 
@@ -60,11 +60,11 @@ impl<'a> RestoredShard<'a> {
             let damaged = || io::Error::other("the checkpoint is damaged");
             let raw = fs::read(self.path(file))?.into();
             let checkpoint = checkpoints::decode(raw, self.number).ok_or_else(damaged)?;
-            let packed = recover_packing(Some(&checkpoint.data), [], Packing::ALL);
+            let packed = recover_packing(Some(&checkpoint.data), [], TopicPackingLimits::ALL);
             blocks.extend(packed.map_err(|_| damaged())?.0.unsorted_blocks());
             upto = checkpoint.upto;
         }
-        let is_needed = |file: &&File| {
+        let is_needed = |file: &&BackupFile| {
             SegmentHeader::of_file(self.number, file).is_some_and(|header| {
                 let first = blocks.range(header.first_seq..).next();
                 file.version > upto || first.is_some_and(|seq| *seq <= file.version)
@@ -78,7 +78,7 @@ impl<'a> RestoredShard<'a> {
     ///
     /// # Errors
     /// Returns any file system error.
-    pub fn leave_offloaded(&self, file: &File) -> io::Result<()> {
+    pub fn leave_offloaded(&self, file: &BackupFile) -> io::Result<()> {
         stub::write(&self.dir, file, &|_| Ok(()))
     }
 }

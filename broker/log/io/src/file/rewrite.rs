@@ -10,34 +10,34 @@ use std::fs::{self, File};
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
-use super::checkpoints::{self, Checkpoints};
+use super::checkpoints::{self, CheckpointFiles};
 use super::inspect::in_file;
-use super::manifest::{Hole, Manifest, Seal};
+use super::manifest::{DroppedSegmentRange, EpochEnd, LogManifest};
 use super::segment::{SEGMENT_HEADER_LEN, SegmentHeader, sync_dir};
-use super::{StoredFiles, random_nonce, stub};
+use super::{StoredShardFiles, random_nonce, stub};
 use vela_base::invariant::broken;
 use vela_log::block::{Block, BlockBuilder, BufferPool, PAGE};
-use vela_log::repair::Repaired;
-use vela_log::stored::{Framing, Span};
+use vela_log::repair::RepairOutput;
+use vela_log::stored::{SegmentBlockLayout, SegmentSpan};
 
 /// A new segment is closed at this size, in bytes.
 const SEGMENT_LEN: u64 = 64 << 20;
 
 /// An in-progress repair of one shard's files.
 #[derive(Debug)]
-pub(crate) struct Rewrite<'a> {
-    files: &'a StoredFiles,
+pub(crate) struct ShardRepairWriter<'a> {
+    files: &'a StoredShardFiles,
     /// The header for the next new segment. Its `first_seq` is the number of the next block to
     /// append.
     next: SegmentHeader,
     /// The new segments. They have temporary names, so a broker start deletes them.
-    written: Vec<Span>,
+    written: Vec<SegmentSpan>,
     open: Option<File>,
 }
 
-impl<'a> Rewrite<'a> {
+impl<'a> ShardRepairWriter<'a> {
     /// Starts a repair that continues the log in `epoch` with block `first_seq`.
-    pub(crate) fn new(files: &'a StoredFiles, epoch: u64, first_seq: u64) -> Self {
+    pub(crate) fn new(files: &'a StoredShardFiles, epoch: u64, first_seq: u64) -> Self {
         let next = SegmentHeader {
             shard: files.inventory.shard,
             // Skip one segment id, so that the manifest can list blocks lost from the end of the
@@ -99,7 +99,7 @@ impl<'a> Rewrite<'a> {
 
     /// Commits the repair. Moves the replaced files and stubs, the old manifest and the old
     /// checkpoints into the folder `aside`.
-    pub(crate) fn finish(mut self, repaired: &Repaired, aside: &Path) -> io::Result<()> {
+    pub(crate) fn finish(mut self, repaired: &RepairOutput, aside: &Path) -> io::Result<()> {
         let SegmentHeader {
             shard,
             epoch,
@@ -113,9 +113,9 @@ impl<'a> Rewrite<'a> {
         self.close().map_err(in_file(dir))?;
         let replaced = replaced_paths(dir, repaired).map_err(in_file(dir))?;
         let mut old = checkpoints::files(dir).map_err(in_file(dir))?;
-        old.push((0, Manifest::path(dir)));
+        old.push((0, LogManifest::path(dir)));
         for file in old.iter().map(|(_, file)| file).chain(&replaced) {
-            keep(file, aside)?;
+            preserve_in_folder(file, aside)?;
         }
         let manifest = manifest_of(shard, repaired.kept.iter().chain(&self.written));
         let switch = || {
@@ -123,7 +123,7 @@ impl<'a> Rewrite<'a> {
                 fs::rename(self.unfinished(span.id), files.path(span.id))?;
             }
             sync_dir(dir)?;
-            let mut checkpoints = Checkpoints::new(dir, shard)?;
+            let mut checkpoints = CheckpointFiles::new(dir, shard)?;
             checkpoints.store(&repaired.checkpoint, &File::sync_all)?;
             checkpoints.store(&repaired.checkpoint, &File::sync_all)?;
             // Remove the replaced files before the manifest lists them as dropped. Otherwise a
@@ -137,7 +137,7 @@ impl<'a> Rewrite<'a> {
     }
 }
 
-impl Drop for Rewrite<'_> {
+impl Drop for ShardRepairWriter<'_> {
     fn drop(&mut self) {
         for span in &self.written {
             // Free the disk space after an error. If this fails, the next start removes the file.
@@ -148,7 +148,7 @@ impl Drop for Rewrite<'_> {
 
 /// Returns the paths that a repair removes. Stubs come last, because a file that exists alongside
 /// its stub may have been recycled and must not outlive the stub.
-fn replaced_paths(dir: &Path, repaired: &Repaired) -> io::Result<Vec<PathBuf>> {
+fn replaced_paths(dir: &Path, repaired: &RepairOutput) -> io::Result<Vec<PathBuf>> {
     let mut stubs = stub::list(dir)?;
     stubs.retain(|file| match file.as_segment() {
         Some(id) => repaired.kept.binary_search_by_key(&id, |it| it.id).is_err(),
@@ -162,7 +162,7 @@ fn replaced_paths(dir: &Path, repaired: &Repaired) -> io::Result<Vec<PathBuf>> {
 
 /// Preserves a file in the folder `aside` as a hard link, or as a copy if linking fails. A missing
 /// file is skipped.
-pub fn keep(file: &Path, aside: &Path) -> io::Result<()> {
+pub fn preserve_in_folder(file: &Path, aside: &Path) -> io::Result<()> {
     let Some(name) = file.file_name().filter(|_| file.exists()) else {
         return Ok(());
     };
@@ -184,14 +184,14 @@ pub fn keep(file: &Path, aside: &Path) -> io::Result<()> {
 }
 
 /// Builds the manifest of a cleanly closed log that consists of the given segments.
-fn manifest_of<'a>(shard: u32, spans: impl Iterator<Item = &'a Span>) -> Manifest {
-    let mut manifest = Manifest::new(shard);
-    let mut before: Option<&Span> = None;
+fn manifest_of<'a>(shard: u32, spans: impl Iterator<Item = &'a SegmentSpan>) -> LogManifest {
+    let mut manifest = LogManifest::new(shard);
+    let mut before: Option<&SegmentSpan> = None;
     for span in spans {
         let (id, first_seq) = (span.id, span.first_seq);
         match before.replace(span) {
             None => (manifest.start_id, manifest.start_seq) = (id, first_seq),
-            Some(before) if before.id + 1 < id => manifest.holes.push(Hole {
+            Some(before) if before.id + 1 < id => manifest.holes.push(DroppedSegmentRange {
                 first_id: before.id + 1,
                 last_id: id - 1,
                 first_seq: before.last_seq + 1,
@@ -204,14 +204,14 @@ fn manifest_of<'a>(shard: u32, spans: impl Iterator<Item = &'a Span>) -> Manifes
         if let Some(seal) = manifest.seals.last_mut().filter(|seal| seal.cut.is_none()) {
             seal.last_seq = first_seq - 1;
         }
-        let Framing::Padded { epoch, .. } = span.framing else {
+        let SegmentBlockLayout::Padded { epoch, .. } = span.framing else {
             broken!("segment {id} of a directory is packed");
             continue;
         };
         manifest.epoch = epoch;
         manifest.seals.pop_if(|seal| seal.epoch == epoch);
         let (last_seq, cut) = (span.last_seq, span.cut);
-        manifest.seals.push(Seal {
+        manifest.seals.push(EpochEnd {
             epoch,
             last_seq,
             cut,

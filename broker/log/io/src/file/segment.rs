@@ -32,7 +32,7 @@ const O_DSYNC: OFlags = OFlags::from_bits_retain(libc::O_DSYNC.cast_unsigned());
 pub(super) const STEP: usize = 256 << 10;
 
 /// A function that syncs a file or a directory to disk.
-pub(super) type Flush<'a> = &'a dyn Fn(&File) -> io::Result<()>;
+pub(super) type SyncFileFn<'a> = &'a dyn Fn(&File) -> io::Result<()>;
 
 /// The header of a segment file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -173,12 +173,12 @@ impl SegmentFile {
 
 /// The system calls that open and write segment files. A test replaces them to imitate other file systems.
 #[derive(Debug, Clone, Copy)]
-struct Calls {
+struct SegmentSyscalls {
     open: fn(&Path, OFlags) -> io::Result<File>,
     write: fn(&File, &[u8], u64) -> io::Result<()>,
 }
 
-impl Calls {
+impl SegmentSyscalls {
     const SYSTEM: Self = Self {
         open: |path, flags| {
             let mut options = OpenOptions::new();
@@ -228,11 +228,11 @@ pub(super) fn put_in_service(
     header: &SegmentHeader,
     dsync: bool,
 ) -> io::Result<SegmentFile> {
-    put_in_service_by(Calls::SYSTEM, dir, from, header, dsync)
+    put_in_service_by(SegmentSyscalls::SYSTEM, dir, from, header, dsync)
 }
 
 fn put_in_service_by(
-    calls: Calls,
+    calls: SegmentSyscalls,
     dir: &Path,
     from: &Path,
     header: &SegmentHeader,
@@ -281,11 +281,11 @@ pub(super) fn allocate(path: &Path, len: u64, stop: &AtomicBool) -> io::Result<F
 /// Writes zeros to whole pages of a file, so that later writes neither extend it nor convert extents. Does not sync it.
 /// Ends early, with an error, when `stop` is set.
 pub(super) fn write_zeros(path: &Path, range: Range<u64>, stop: &AtomicBool) -> io::Result<File> {
-    write_zeros_by(Calls::SYSTEM, path, range, stop)
+    write_zeros_by(SegmentSyscalls::SYSTEM, path, range, stop)
 }
 
 fn write_zeros_by(
-    calls: Calls,
+    calls: SegmentSyscalls,
     path: &Path,
     range: Range<u64>,
     stop: &AtomicBool,
@@ -310,7 +310,7 @@ pub(super) fn sync_dir(dir: &Path) -> io::Result<()> {
 
 /// Identifies the block that a read expects to find in a segment file.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Expected {
+pub(super) struct ExpectedBlock {
     pub(super) segment: SegmentHeader,
     pub(super) seq: u64,
     /// Number of payload bytes to keep, if recovery has truncated the block.
@@ -322,7 +322,7 @@ pub(super) fn read_block(
     file: &File,
     path: &Path,
     offset: u64,
-    want: Expected,
+    want: ExpectedBlock,
 ) -> Result<Block, WalError> {
     let corrupt = |at: u64, what: String| WalError::Corrupt {
         file: path.to_path_buf(),
@@ -456,20 +456,20 @@ mod tests {
     }
 
     /// Imitates a file system without direct IO, like some overlay and network file systems.
-    const NONE: Calls = Calls {
+    const NONE: SegmentSyscalls = SegmentSyscalls {
         open: |path, flags| match flags.contains(OFlags::DIRECT) {
             true => Err(Errno::INVAL.into()),
-            false => (Calls::SYSTEM.open)(path, flags),
+            false => (SegmentSyscalls::SYSTEM.open)(path, flags),
         },
-        write: Calls::SYSTEM.write,
+        write: SegmentSyscalls::SYSTEM.write,
     };
 
     /// Imitates a file system whose direct IO requires an alignment other than 4096 bytes.
-    const OTHER: Calls = Calls {
-        open: Calls::SYSTEM.open,
+    const OTHER: SegmentSyscalls = SegmentSyscalls {
+        open: SegmentSyscalls::SYSTEM.open,
         write: |file, data, at| match direct(file) {
             true => Err(Errno::INVAL.into()),
-            false => (Calls::SYSTEM.write)(file, data, at),
+            false => (SegmentSyscalls::SYSTEM.write)(file, data, at),
         },
     };
 
@@ -477,7 +477,7 @@ mod tests {
     fn without_our_direct_io_writes_are_still_synced_when_they_return() {
         let dir = tempfile::tempdir().unwrap();
         let (spare, len) = (dir.path().join("spare"), 4 * STEP as u64);
-        for (id, (calls, dsync)) in [NONE, OTHER, Calls::SYSTEM]
+        for (id, (calls, dsync)) in [NONE, OTHER, SegmentSyscalls::SYSTEM]
             .into_iter()
             .flat_map(|calls| [(calls, true), (calls, false)])
             .enumerate()

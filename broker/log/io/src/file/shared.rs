@@ -13,21 +13,21 @@ use bytes::Bytes;
 use crossbeam_channel::Sender;
 use futures_channel::oneshot;
 
-use super::background::{Task, plain_threads};
+use super::background::{LogBackgroundTask, plain_threads};
 use super::errors::{is_disk_failure, wal_error};
-use super::pending::Flushes;
+use super::pending::FlushCounter;
 use super::segment::{STEP, SegmentFile, SegmentHeader};
-use super::threads::{DiskThreads, Job};
-use super::{FileOptions, Operation, SyncMode};
+use super::threads::{DiskThreadJob, DiskThreads};
+use super::{DiskOperation, FileWalOptions, SyncMode};
 use vela_log::block::Block;
-use vela_log::sorted::Done;
-use vela_log::wal::{Space, Wake, WalError};
+use vela_log::sorted::BackgroundWorkResult;
+use vela_log::wal::{DiskSpaceState, WalError, WalWaker};
 
 /// A result or notification that another thread sends to the log. The queue is bounded by the
 /// outstanding requests: block writes by the byte budget, reads by their limit, one segment
 /// opening, one checkpoint, one seal, two jobs, one snapshot, and one offload update.
 #[derive(Debug)]
-pub(super) enum Completion {
+pub(super) enum DiskCompletion {
     Written {
         seq: u64,
         result: Result<(), WalError>,
@@ -47,11 +47,11 @@ pub(super) enum Completion {
     OpenFailed {
         error: WalError,
     },
-    Space(Space),
+    Space(DiskSpaceState),
     /// A background task (read, sort or merge) has finished.
-    Done(Box<Done>),
+    Done(Box<BackgroundWorkResult>),
     /// The backup thread requests a snapshot of the log's files.
-    Snapshot(oneshot::Sender<vela_backup::format::Shard>),
+    Snapshot(oneshot::Sender<vela_backup::format::BackupShard>),
     /// The offload state has changed, and the engine must be notified.
     Offload,
     /// The retry delay has passed, so writes that failed temporarily should be retried.
@@ -73,7 +73,7 @@ pub(super) enum Completion {
 
 /// A request to write one block at an offset in a segment file.
 #[derive(Debug, Clone)]
-pub(super) struct WriteJob {
+pub(super) struct BlockWriteJob {
     pub(super) seq: u64,
     pub(super) file: Arc<SegmentFile>,
     pub(super) offset: u64,
@@ -81,23 +81,23 @@ pub(super) struct WriteJob {
 }
 
 /// The disk threads and waker of the core that currently owns a log.
-pub(super) struct Attachment {
+pub(super) struct CoreAttachment {
     pub(super) threads: Arc<DiskThreads>,
-    pub(super) wake: Option<Wake>,
+    pub(super) wake: Option<WalWaker>,
 }
 
-pub(super) struct Shared {
+pub(super) struct FileWalShared {
     pub(super) dir: PathBuf,
     pub(super) shard: u32,
     pub(super) epoch: u64,
     /// The log's options, except for `threads` and `wake`, which are moved to `attachment`.
-    pub(super) options: FileOptions,
+    pub(super) options: FileWalOptions,
     /// Size of a full-size segment file, in bytes.
     pub(super) segment_len: u64,
-    attachment: RwLock<Attachment>,
-    done: Sender<Completion>,
+    attachment: RwLock<CoreAttachment>,
+    done: Sender<DiskCompletion>,
     pub(super) stop: AtomicBool,
-    pub(super) flushes: Flushes,
+    pub(super) flushes: FlushCounter,
     /// Held during each flush, so that flushes complete in the order of their numbers.
     flushing: Mutex<()>,
     committed: AtomicU64,
@@ -114,16 +114,16 @@ pub(super) struct Shared {
     sync_due: AtomicBool,
 }
 
-impl Shared {
+impl FileWalShared {
     /// Creates the shared state of a log whose blocks up to `upto` are on disk. Starts disk threads
     /// if `options` provides none.
     pub(super) fn new(
         dir: PathBuf,
         shard: u32,
         epoch: u64,
-        mut options: FileOptions,
+        mut options: FileWalOptions,
         upto: u64,
-        done: Sender<Completion>,
+        done: Sender<DiskCompletion>,
     ) -> Result<Self, WalError> {
         let threads = options
             .threads
@@ -136,10 +136,10 @@ impl Shared {
             epoch,
             segment_len: options.segment_len(),
             options,
-            attachment: RwLock::new(Attachment { threads, wake }),
+            attachment: RwLock::new(CoreAttachment { threads, wake }),
             done,
             stop: AtomicBool::new(false),
-            flushes: Flushes::default(),
+            flushes: FlushCounter::default(),
             flushing: Mutex::default(),
             committed: AtomicU64::new(upto),
             submitted: Default::default(),
@@ -161,35 +161,35 @@ impl Shared {
         }
     }
 
-    fn attachment(&self) -> RwLockReadGuard<'_, Attachment> {
+    fn attachment(&self) -> RwLockReadGuard<'_, CoreAttachment> {
         self.attachment
             .read()
             .unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Redirects all future jobs and wake-ups to another core.
-    pub(super) fn attach(self: &Arc<Self>, attachment: Attachment) {
+    pub(super) fn attach(self: &Arc<Self>, attachment: CoreAttachment) {
         *self
             .attachment
             .write()
             .unwrap_or_else(PoisonError::into_inner) = attachment;
         if self.sync_due.load(Ordering::SeqCst) {
             // Sync now, because the old core's threads may exit before their timer fires.
-            self.send(Job::Sync(Arc::downgrade(self)));
+            self.send(DiskThreadJob::Sync(Arc::downgrade(self)));
         }
         // Wake the new core, because the wake-ups for pending completions went to the old core.
         self.wake();
     }
 
-    pub(super) fn send(&self, job: Job) {
+    pub(super) fn send(&self, job: DiskThreadJob) {
         self.attachment().threads.send(job);
     }
 
-    pub(super) fn send_at(&self, at: Instant, job: Job) {
+    pub(super) fn send_at(&self, at: Instant, job: DiskThreadJob) {
         self.attachment().threads.send_at(at, job);
     }
 
-    pub(super) fn dispatch(&self, task: Task) {
+    pub(super) fn dispatch(&self, task: LogBackgroundTask) {
         // Release the lock before dispatching: a task that is rejected immediately takes the lock
         // again to report that.
         let threads = Arc::clone(&self.attachment().threads);
@@ -202,7 +202,7 @@ impl Shared {
         }
     }
 
-    pub(super) fn report(&self, done: Completion) {
+    pub(super) fn report(&self, done: DiskCompletion) {
         // Sending fails only if the log was dropped, in which case the result is not needed.
         let _ = self.done.send(done);
         self.wake();
@@ -212,7 +212,7 @@ impl Shared {
     pub(super) fn classify(&self, what: &str, cause: &io::Error) -> WalError {
         let error = wal_error(what, &self.dir, cause);
         if is_disk_failure(cause) {
-            self.report(Completion::Failed {
+            self.report(DiskCompletion::Failed {
                 error: error.clone(),
             });
         }
@@ -225,13 +225,15 @@ impl Shared {
     pub(super) fn flushing<T>(&self, work: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
         let _turn = self.flushing.lock();
         let number = self.flushes.begin();
-        let result = self.fault(Operation::Flush).and_then(|()| work());
+        let result = self
+            .inject_fault(DiskOperation::Flush)
+            .and_then(|()| work());
         match &result {
             Err(cause) if is_disk_failure(cause) => {
                 let error = wal_error("syncing a file in", &self.dir, cause);
-                self.report(Completion::Failed { error });
+                self.report(DiskCompletion::Failed { error });
             }
-            _ if self.flushes.end(number) => self.report(Completion::Flushed),
+            _ if self.flushes.end(number) => self.report(DiskCompletion::Flushed),
             _ => {}
         }
         result
@@ -242,7 +244,7 @@ impl Shared {
         self.flushing(|| file.sync_all())
     }
 
-    pub(super) fn fault(&self, operation: Operation) -> io::Result<()> {
+    pub(super) fn inject_fault(&self, operation: DiskOperation) -> io::Result<()> {
         let faults = self.options.faults.as_ref();
         faults.map_or(Ok(()), |f| f.before(operation))
     }
@@ -286,23 +288,23 @@ impl Shared {
     }
 
     /// Writes a block on the calling thread and reports the outcome.
-    pub(super) fn write(&self, job: WriteJob) {
-        let WriteJob {
+    pub(super) fn write(&self, job: BlockWriteJob) {
+        let BlockWriteJob {
             seq,
             file,
             offset,
             bytes,
         } = job;
-        let result = self.fault(Operation::Write { seq }).and_then(|()| {
-            match self.writes_in_pieces(&bytes) {
+        let result = self
+            .inject_fault(DiskOperation::Write { seq })
+            .and_then(|()| match self.writes_in_pieces(&bytes) {
                 true => file.write_in_pieces(&bytes, offset),
                 false => file.write(&bytes, offset),
-            }
-        });
+            });
         // Drop this reference before reporting, so that the commit can free the block's memory.
         drop(bytes);
         let result = result.map_err(|e| wal_error("writing a block in", &self.dir, &e));
-        self.report(Completion::Written { seq, result });
+        self.report(DiskCompletion::Written { seq, result });
     }
 
     /// Registers a completed write to `file` for the next sync. Call this on the core thread before
@@ -322,7 +324,7 @@ impl Shared {
             && !self.sync_due.swap(true, Ordering::SeqCst)
             && let Some(at) = Instant::now().checked_add(interval)
         {
-            self.send_at(at, Job::Sync(Arc::downgrade(self)));
+            self.send_at(at, DiskThreadJob::Sync(Arc::downgrade(self)));
         }
     }
 
@@ -354,11 +356,14 @@ impl Shared {
         let upto = self.committed.load(Ordering::Acquire);
         let files = std::mem::take(&mut *self.dirty.lock().unwrap_or_else(PoisonError::into_inner));
         for file in files {
-            if let Err(e) = self.fault(Operation::Sync).and_then(|()| file.sync()) {
+            if let Err(e) = self
+                .inject_fault(DiskOperation::Sync)
+                .and_then(|()| file.sync())
+            {
                 *failed = true;
                 let text = format!("syncing a segment in {}: {e}", self.dir.display());
                 let error = WalError::Unavailable(text);
-                self.report(Completion::Failed {
+                self.report(DiskCompletion::Failed {
                     error: error.clone(),
                 });
                 return Err(error);

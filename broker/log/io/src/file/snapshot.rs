@@ -14,19 +14,19 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_channel::oneshot;
-use vela_backup::format::{CHECKPOINT, File, Shard};
+use vela_backup::format::{BackupFile, BackupShard, CHECKPOINT};
 use vela_log::block::PAGE;
-use vela_log::sorted::FileId;
+use vela_log::sorted::ShardFileId;
 use vela_log::wal::WalError;
 
 use super::super::regular;
 use super::FileWal;
 use super::errors::wal_error;
-use super::manifest::{Hole, Manifest, Seal};
-use super::mirror::{Mirror, State};
+use super::manifest::{DroppedSegmentRange, EpochEnd, LogManifest};
+use super::mirror::{BackupTrackerState, LogBackupTracker};
 use super::recover::corrupt;
 use super::segment::{SEGMENT_HEADER_LEN, STEP, SegmentHeader, find_block};
-use super::shared::Completion;
+use super::shared::DiskCompletion;
 
 /// An open checkpoint file, which stays readable even after it is deleted.
 #[derive(Clone, Debug)]
@@ -39,13 +39,13 @@ pub(super) struct OpenCheckpoint {
 
 /// The state that keeps a snapshot's files readable until they are uploaded.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Pins {
+pub(super) struct SnapshotPins {
     /// The files that are not uploaded yet. The value is true if the upload will cover the whole
     /// file and the log still needs the file.
-    pub(super) files: BTreeMap<FileId, bool>,
+    pub(super) files: BTreeMap<ShardFileId, bool>,
     checkpoint: Option<OpenCheckpoint>,
     /// The size in bytes of each segment in the snapshot, if the log knows it without a scan.
-    ends: BTreeMap<FileId, u64>,
+    ends: BTreeMap<ShardFileId, u64>,
 }
 
 /// Returns a file's backup identity: its size and modification time, which no earlier file of the
@@ -56,7 +56,7 @@ fn identity_of(path: &Path) -> io::Result<Vec<u64>> {
     Ok([found.len()].into_iter().chain(time).collect())
 }
 
-impl Mirror {
+impl LogBackupTracker {
     /// Registers the log's new checkpoint for future snapshots. If this fails, nothing that the
     /// previous checkpoint needs may be dropped.
     pub(super) fn set_checkpoint(&self, path: &Path) -> io::Result<()> {
@@ -70,7 +70,7 @@ impl Mirror {
     }
 
     /// Registers a completed table file for future snapshots.
-    pub(super) fn add_table_file(&self, file: FileId) -> io::Result<()> {
+    pub(super) fn add_table_file(&self, file: ShardFileId) -> io::Result<()> {
         let identity = identity_of(&self.dir.join(file.to_string()))?;
         self.lock().tables.insert(file, identity);
         Ok(())
@@ -78,10 +78,10 @@ impl Mirror {
 
     /// Takes a snapshot of the committed data. The caller must then call [`Self::sync`]. Returns
     /// `None` if the log is out of service.
-    pub async fn snapshot(&self) -> Option<Shard> {
+    pub async fn snapshot(&self) -> Option<BackupShard> {
         let (reply, snapshot) = oneshot::channel();
         if let Some(log) = self.log() {
-            log.report(Completion::Snapshot(reply));
+            log.report(DiskCompletion::Snapshot(reply));
         } else {
             drop(reply);
         }
@@ -112,12 +112,15 @@ impl Mirror {
     ///
     /// # Errors
     /// Fails if the file cannot be read or does not contain that block.
-    pub fn length(&self, file: &File) -> Result<u64, WalError> {
+    pub fn length(&self, file: &BackupFile) -> Result<u64, WalError> {
         let Some(header) = SegmentHeader::of_file(self.shard, file) else {
             return Ok(file.identity.first().copied().unwrap_or(0));
         };
-        let (path, last) = (self.dir.join(FileId(file.id).to_string()), file.version);
-        let known = self.lock().pins.ends.get(&FileId(file.id)).copied();
+        let (path, last) = (
+            self.dir.join(ShardFileId(file.id).to_string()),
+            file.version,
+        );
+        let known = self.lock().pins.ends.get(&ShardFileId(file.id)).copied();
         if let Some(end) = known {
             return Ok(end);
         }
@@ -139,7 +142,7 @@ impl Mirror {
     pub fn read(&self, file: u64, range: Range<u64>) -> Result<Bytes, WalError> {
         let len = (range.end - range.start) as usize;
         if file != CHECKPOINT {
-            let path = self.dir.join(FileId(file).to_string());
+            let path = self.dir.join(ShardFileId(file).to_string());
             let read = match read_pages(&path, libc::O_DIRECT, range.start, len) {
                 Err(e) if e.kind() == io::ErrorKind::InvalidInput => {
                     read_pages(&path, 0, range.start, len)
@@ -177,7 +180,7 @@ fn read_pages(path: &Path, flags: i32, offset: u64, len: usize) -> io::Result<By
 impl FileWal {
     /// Lists the log's files as of the last committed block, and pins the files that are not
     /// uploaded yet.
-    pub(super) fn snapshot(&self, mirror: &Mirror) -> Shard {
+    pub(super) fn snapshot(&self, mirror: &LogBackupTracker) -> BackupShard {
         let mut state = mirror.lock();
         let (snapshot, pins) = self.list(&state);
         state.pins = pins;
@@ -186,25 +189,25 @@ impl FileWal {
 
     /// Stores a final snapshot for the backup round that runs after the log is closed. A round in
     /// progress keeps its own snapshot.
-    pub(super) fn leave_last_snapshot(&self, mirror: &Mirror) {
+    pub(super) fn leave_last_snapshot(&self, mirror: &LogBackupTracker) {
         let mut state = mirror.lock();
         state.last = Some(self.list(&state));
     }
 
-    fn list(&self, state: &State) -> (Shard, Pins) {
+    fn list(&self, state: &BackupTrackerState) -> (BackupShard, SnapshotPins) {
         let last_block = self.pending.committed();
-        let mut pins = Pins {
+        let mut pins = SnapshotPins {
             checkpoint: state.checkpoint.clone(),
-            ..Pins::default()
+            ..SnapshotPins::default()
         };
-        let mut files = Vec::from_iter(state.checkpoint.as_ref().map(|open| File {
+        let mut files = Vec::from_iter(state.checkpoint.as_ref().map(|open| BackupFile {
             id: CHECKPOINT,
             identity: open.identity.clone(),
-            ..File::default()
+            ..BackupFile::default()
         }));
         let begun = self.segments.iter();
         for known in begun.take_while(|it| it.segment.first_seq <= last_block) {
-            let (id, segment) = (FileId::segment(known.segment.id), &known.segment);
+            let (id, segment) = (ShardFileId::segment(known.segment.id), &known.segment);
             if state.offloaded.contains_key(&id) {
                 continue;
             }
@@ -224,18 +227,18 @@ impl FileWal {
             pins.ends.extend(end.map(|end| (id, end)));
         }
         for (id, identity) in &state.tables {
-            files.push(File {
+            files.push(BackupFile {
                 id: id.0,
                 identity: identity.clone(),
-                ..File::default()
+                ..BackupFile::default()
             });
             if !state.is_uploaded(*id) {
                 pins.files.insert(*id, true);
             }
         }
-        files.extend(state.offloaded.values().map(|file| File::clone(file)));
+        files.extend(state.offloaded.values().map(|file| BackupFile::clone(file)));
         files.sort_by_key(|file| file.id);
-        let snapshot = Shard {
+        let snapshot = BackupShard {
             epoch: self.shared.epoch,
             last_block,
             manifest: self.manifest_through(last_block).encode().into(),
@@ -246,8 +249,8 @@ impl FileWal {
 
     /// Builds the manifest that the log would have if it were closed after block `last_seq` with
     /// all pending segment drops applied.
-    fn manifest_through(&self, last_seq: u64) -> Manifest {
-        let mut manifest = Manifest::new(self.shared.shard);
+    fn manifest_through(&self, last_seq: u64) -> LogManifest {
+        let mut manifest = LogManifest::new(self.shared.shard);
         manifest.epoch = self.shared.epoch;
         manifest.seals.clone_from(&self.seals);
         let (mut next_id, mut next_seq) = (1, 1);
@@ -255,7 +258,7 @@ impl FileWal {
         let starts = segments.map(|it| (it.id, it.first_seq, it.last_seq));
         for (id, first, last) in starts.chain([(self.next_id, last_seq + 1, last_seq)]) {
             if id > next_id {
-                manifest.holes.push(Hole {
+                manifest.holes.push(DroppedSegmentRange {
                     first_id: next_id,
                     last_id: id - 1,
                     first_seq: next_seq,
@@ -267,7 +270,7 @@ impl FileWal {
             }
             (next_id, next_seq) = (id + 1, last + 1);
         }
-        manifest.seal(Seal {
+        manifest.seal(EpochEnd {
             epoch: self.shared.epoch,
             last_seq,
             cut: None,

@@ -5,22 +5,22 @@ use std::path::{Path, PathBuf};
 
 use super::super::regular;
 use super::errors::wal_error;
-use super::manifest::Seal;
+use super::manifest::EpochEnd;
 use super::recover::LiveSegment;
-use super::segment::{Expected, SEGMENT_HEADER_LEN, find_block, read_block, segment_path};
+use super::segment::{ExpectedBlock, SEGMENT_HEADER_LEN, find_block, read_block, segment_path};
 use vela_log::block::Block;
 use vela_log::wal::{BlockSource, WalError};
 
 /// Reads a shard's blocks in order from its segment files, for recovery.
-pub(super) struct FileSource {
+pub(super) struct FileBlockSource {
     dir: PathBuf,
     segments: Vec<LiveSegment>,
-    seals: Vec<Seal>,
+    seals: Vec<EpochEnd>,
     /// The segment being read, and the offset of its next block.
-    at: Option<Reading>,
+    at: Option<SegmentReadPosition>,
 }
 
-struct Reading {
+struct SegmentReadPosition {
     file: File,
     path: PathBuf,
     segment: LiveSegment,
@@ -28,8 +28,8 @@ struct Reading {
     next: u64,
 }
 
-impl FileSource {
-    pub(super) fn new(dir: &Path, segments: Vec<LiveSegment>, seals: Vec<Seal>) -> Self {
+impl FileBlockSource {
+    pub(super) fn new(dir: &Path, segments: Vec<LiveSegment>, seals: Vec<EpochEnd>) -> Self {
         Self {
             dir: dir.to_path_buf(),
             segments,
@@ -57,7 +57,7 @@ impl FileSource {
                 let path = segment_path(&self.dir, segment.id);
                 let file = regular::open(&path).map_err(|e| wal_error("reading", &path, &e))?;
                 let (offset, next) = (SEGMENT_HEADER_LEN as u64, segment.first_seq);
-                Reading {
+                SegmentReadPosition {
                     file,
                     path,
                     segment: segment.clone(),
@@ -79,7 +79,7 @@ impl FileSource {
             reading.next = seq;
         }
         let cut = cut_of(&self.seals, segment.epoch, seq);
-        let want = Expected { segment, seq, cut };
+        let want = ExpectedBlock { segment, seq, cut };
         let block = read_block(&reading.file, &reading.path, reading.offset, want)?;
         reading.offset += block.bytes().len() as u64;
         reading.next += 1;
@@ -90,14 +90,14 @@ impl FileSource {
 
 /// Returns the number of valid payload bytes of block `seq`, if that block was truncated at the end
 /// of its epoch.
-pub(super) fn cut_of(seals: &[Seal], epoch: u64, seq: u64) -> Option<u32> {
+pub(super) fn cut_of(seals: &[EpochEnd], epoch: u64, seq: u64) -> Option<u32> {
     seals
         .iter()
         .find(|s| s.epoch == epoch && s.last_seq == seq)
         .and_then(|s| s.cut)
 }
 
-impl BlockSource for FileSource {
+impl BlockSource for FileBlockSource {
     fn next(&mut self, seq: u64) -> Option<Result<Block, WalError>> {
         self.read(seq).transpose()
     }

@@ -1,7 +1,7 @@
 //! Manages the disk space that a log holds besides its segments: spare segments, the reserve file,
 //! and files queued for removal.
 //!
-//! A log takes more space as its usage grows; see [`Demand`]. A new spare is allocated in full and
+//! A log takes more space as its usage grows; see [`LogUsageLevel`]. A new spare is allocated in full and
 //! then zeroed in slices, so it can become a segment at any time.
 
 use std::fs;
@@ -11,16 +11,16 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use super::errors::is_full;
-use super::need::{Need, SPARES_MIN};
+use super::need::{SPARES_MIN, SpareSegmentDemand};
 use super::recover::{reserve_path, spare_path};
-use super::removal::Removals;
+use super::removal::FileRemovalQueue;
 use super::segment::{SEGMENT_HEADER_LEN, allocate, segment_path, write_zeros};
-use super::shared::{Completion, Shared};
-use super::streaming::Streaming;
-use super::zeroing::Zeroing;
-use super::{Operation, SyncMode};
-use vela_log::sorted::FileId;
-use vela_log::wal::Space;
+use super::shared::{DiskCompletion, FileWalShared};
+use super::streaming::LargeBlockDetector;
+use super::zeroing::SegmentZeroingPacer;
+use super::{DiskOperation, SyncMode};
+use vela_log::sorted::ShardFileId;
+use vela_log::wal::DiskSpaceState;
 
 /// Interval for retrying on a full disk, and for checking the spare segments while any of them may
 /// need to change.
@@ -43,7 +43,7 @@ pub(super) const BUSY_AFTER: u64 = STARTER / 8;
 /// A log's usage level, which determines how much disk space it preallocates. The level never
 /// decreases while the log is open.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Demand {
+pub(super) enum LogUsageLevel {
     /// No block was ever written. The log has only a minimal reserve file.
     Unwritten,
     /// The log has a full reserve file, and begins each epoch with a small starter segment.
@@ -52,46 +52,54 @@ pub(super) enum Demand {
     Busy,
 }
 
-pub(super) struct Spares {
-    shared: Arc<Shared>,
-    demand: Demand,
+pub(super) struct SpareSegmentPool {
+    shared: Arc<FileWalShared>,
+    demand: LogUsageLevel,
     /// Spare segment files that are ready for use, newest last.
     ready: Vec<PathBuf>,
     /// The spare that is allocated and not yet zeroed, and the offset at which zeroing continues.
     unzeroed: Option<(PathBuf, u64)>,
-    zeroing: Zeroing,
-    streaming: Streaming,
-    need: Need,
-    removals: Removals,
+    zeroing: SegmentZeroingPacer,
+    streaming: LargeBlockDetector,
+    need: SpareSegmentDemand,
+    removals: FileRemovalQueue,
     /// The number used in the most recent spare file name.
     last_name: u64,
     /// The last reported disk space state. Never `Full`, because only the `FileWal` knows whether
     /// blocks are waiting for space.
-    space: Space,
+    space: DiskSpaceState,
     /// Whether the last attempt to create a spare segment failed and the failure has been logged.
     failed: bool,
 }
 
-impl Spares {
-    pub(super) fn new(shared: Arc<Shared>, ready: Vec<PathBuf>, demand: Demand) -> Self {
+impl SpareSegmentPool {
+    pub(super) fn new(
+        shared: Arc<FileWalShared>,
+        ready: Vec<PathBuf>,
+        demand: LogUsageLevel,
+    ) -> Self {
         Self {
             demand,
             // Initialize the demand from the existing spares, which the log chose to keep when it
             // was last open.
-            need: Need::new(ready.len(), Instant::now(), shared.options.spares_half_life),
+            need: SpareSegmentDemand::new(
+                ready.len(),
+                Instant::now(),
+                shared.options.spares_half_life,
+            ),
             ready,
             unzeroed: None,
-            zeroing: Zeroing::default(),
-            streaming: Streaming::new(shared.options.streaming_within),
-            removals: Removals::default(),
+            zeroing: SegmentZeroingPacer::default(),
+            streaming: LargeBlockDetector::new(shared.options.streaming_within),
+            removals: FileRemovalQueue::default(),
             last_name: 0,
-            space: Space::Ok,
+            space: DiskSpaceState::Ok,
             failed: false,
             shared,
         }
     }
 
-    pub(super) fn raise_demand(&mut self, demand: Demand) {
+    pub(super) fn raise_demand(&mut self, demand: LogUsageLevel) {
         self.demand = self.demand.max(demand);
     }
 
@@ -107,7 +115,9 @@ impl Spares {
         if let Some(due) = self.removals.due(&self.shared) {
             // When disk space is low, delete the queued files immediately, because another shard
             // may be about to run out.
-            if self.space != Space::Ok || self.shared.free_bytes() < self.shared.segment_len {
+            if self.space != DiskSpaceState::Ok
+                || self.shared.free_bytes() < self.shared.segment_len
+            {
                 self.removals.finish();
             } else if due <= Instant::now() {
                 self.removals.step(&self.shared);
@@ -123,7 +133,7 @@ impl Spares {
     }
 
     /// Queues table files for removal, and recycles segment files.
-    pub(super) fn discard(&mut self, files: &[FileId]) {
+    pub(super) fn discard(&mut self, files: &[ShardFileId]) {
         for file in files.iter().filter(|file| file.as_part().is_some()) {
             self.removals.push(self.shared.dir.join(file.to_string()));
         }
@@ -179,14 +189,16 @@ impl Spares {
     fn make_reserve(&mut self) -> bool {
         let path = reserve_path(&self.shared.dir);
         let len = match self.demand {
-            Demand::Unwritten => RESERVE_UNWRITTEN,
-            Demand::Light | Demand::Busy => RESERVE,
+            LogUsageLevel::Unwritten => RESERVE_UNWRITTEN,
+            LogUsageLevel::Light | LogUsageLevel::Busy => RESERVE,
         };
         let len = len.min(self.shared.segment_len);
         if fs::metadata(&path).is_ok_and(|found| !found.is_file() || found.len() >= len) {
             return true;
         }
-        if !self.shared.has_room_for(len) || self.shared.fault(Operation::NewSegment).is_err() {
+        if !self.shared.has_room_for(len)
+            || self.shared.inject_fault(DiskOperation::NewSegment).is_err()
+        {
             return false;
         }
         let unfinished = path.with_extension("tmp");
@@ -203,15 +215,15 @@ impl Spares {
     fn prepare_spare(&mut self) -> bool {
         let outcome = match self.demand {
             _ if !self.ready.is_empty() => Ok(()),
-            Demand::Busy => self
+            LogUsageLevel::Busy => self
                 .with_room(Self::make_spare)
                 .map(|path| self.ready.push(path)),
-            Demand::Unwritten | Demand::Light => self.check_room(),
+            LogUsageLevel::Unwritten | LogUsageLevel::Light => self.check_room(),
         };
         match &outcome {
             Ok(()) => {
                 self.failed = false;
-                self.announce(Space::Ok);
+                self.announce(DiskSpaceState::Ok);
             }
             Err(cause) => self.on_no_spare(cause),
         }
@@ -247,16 +259,16 @@ impl Spares {
             // the remaining quota is unknown.
             let copies = shared.segment_len * 7 / 8..shared.segment_len + shared.options.headroom;
             self.announce(match copies.contains(&shared.free_bytes()) {
-                true => Space::Low,
-                false => Space::Scarce,
+                true => DiskSpaceState::Low,
+                false => DiskSpaceState::Scarce,
             });
         }
     }
 
-    fn announce(&mut self, space: Space) {
+    fn announce(&mut self, space: DiskSpaceState) {
         if self.space != space {
             self.space = space;
-            self.shared.report(Completion::Space(space));
+            self.shared.report(DiskCompletion::Space(space));
         }
     }
 
@@ -277,7 +289,7 @@ impl Spares {
         };
         let shared = &self.shared;
         let to = (from + self.zeroing.step(now)).min(shared.segment_len);
-        let zeroed = shared.fault(Operation::Zero).and_then(|()| {
+        let zeroed = shared.inject_fault(DiskOperation::Zero).and_then(|()| {
             let file = write_zeros(&path, from..to, &shared.stop)?;
             match to < shared.segment_len {
                 true => self.unzeroed = Some((path, to)),
@@ -298,7 +310,7 @@ impl Spares {
     /// Returns the number of spare segments to keep now.
     fn worth_keeping(&self) -> usize {
         let shared = &self.shared;
-        if self.space != Space::Ok {
+        if self.space != DiskSpaceState::Ok {
             // When disk space is low, restoring the free headroom takes priority over keeping
             // spares.
             return if shared.has_room_for(0) {
@@ -332,7 +344,7 @@ impl Spares {
                 Err(_) => self.removals.push(whole),
             }
         }
-        self.shared.fault(Operation::NewSegment)?;
+        self.shared.inject_fault(DiskOperation::NewSegment)?;
         self.check_room()?;
         make_file(&self.shared, &path.with_extension("zeroing"), &path, len)?;
         // Only synced writes benefit from a zeroed file.
@@ -348,7 +360,7 @@ impl Spares {
             Arc::clone(&self.shared),
         );
         self.with_reserve(|| {
-            shared.fault(Operation::NewSegment)?;
+            shared.inject_fault(DiskOperation::NewSegment)?;
             make_file(&shared, &path, &path, len)
         })?;
         Ok((path, len))
@@ -365,7 +377,7 @@ impl Spares {
             }
         }
         let starter = STARTER.max(header + block_len);
-        if self.demand < Demand::Busy && starter < len && self.check_room().is_ok() {
+        if self.demand < LogUsageLevel::Busy && starter < len && self.check_room().is_ok() {
             match self.make_small(starter) {
                 Err(e) if is_full(&e) => {}
                 made => return made,
@@ -400,9 +412,9 @@ impl Spares {
         let now = Instant::now();
         self.need.opened(now, self.shared.options.spares_max());
         self.zeroing.opened(first_seq, len, now);
-        self.raise_demand(Demand::Light);
+        self.raise_demand(LogUsageLevel::Light);
         if len == self.shared.segment_len {
-            self.raise_demand(Demand::Busy);
+            self.raise_demand(LogUsageLevel::Busy);
         }
     }
 
@@ -414,7 +426,7 @@ impl Spares {
             let fits = fs::metadata(&path).is_ok_and(|m| m.len() == self.shared.segment_len);
             if fits && self.ready.len() < kept {
                 let spare = self.free_name();
-                let renamed = self.shared.fault(Operation::Recycle);
+                let renamed = self.shared.inject_fault(DiskOperation::Recycle);
                 if renamed.and_then(|()| fs::rename(&path, &spare)).is_ok() {
                     self.ready.push(spare);
                     continue;
@@ -422,14 +434,14 @@ impl Spares {
             }
             self.removals.push(path);
         }
-        if self.space != Space::Ok {
+        if self.space != DiskSpaceState::Ok {
             self.removals.finish();
         }
     }
 }
 
 /// Allocates a file of `len` bytes at `unfinished`, syncs it and renames it to `path`.
-fn make_file(shared: &Shared, unfinished: &Path, path: &Path, len: u64) -> io::Result<()> {
+fn make_file(shared: &FileWalShared, unfinished: &Path, path: &Path, len: u64) -> io::Result<()> {
     allocate(unfinished, len, &shared.stop)
         .and_then(|file| shared.flush(&file))
         .and_then(|()| fs::rename(unfinished, path))

@@ -10,15 +10,15 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use bytes::Bytes;
-use vela_backup::format::{CHECKPOINT, File, Shard};
+use vela_backup::format::{BackupFile, BackupShard, CHECKPOINT};
 use vela_log::block::PAGE;
-use vela_log::sorted::FileId;
-use vela_log::stored::{Inventory, Salvaged, StoredShard};
+use vela_log::sorted::ShardFileId;
+use vela_log::stored::{SalvagedBytes, StoredLogInventory, StoredShard};
 use vela_log::wal::{Checkpoint, WalError};
 
 use super::errors::{is_disk_failure, wal_error};
 use super::inspect::spans;
-use super::manifest::Manifest;
+use super::manifest::LogManifest;
 use super::recover::{LiveSegment, corrupt};
 use super::segment::{SegmentHeader, read_at};
 use super::{checkpoints, table_files};
@@ -28,15 +28,15 @@ const BAD_STUB: &str = "its stub does not match its checksum";
 
 /// Blocking read access to files in a bucket. As with [`StoredShard`], an error means that the
 /// file's state is unknown; only a confirmed loss counts as damage.
-pub trait Offloaded: Debug + Send + Sync {
+pub trait OffloadedFileReader: Debug + Send + Sync {
     /// Reads a byte range of a file. Returns fewer bytes at the end of the file.
-    fn read(&self, file: &File, range: Range<u64>) -> Result<Salvaged, WalError>;
+    fn read(&self, file: &BackupFile, range: Range<u64>) -> Result<SalvagedBytes, WalError>;
 
     /// Returns a description of each missing or damaged object of a file.
-    fn verify(&self, file: &File) -> Result<Vec<String>, WalError>;
+    fn verify(&self, file: &BackupFile) -> Result<Vec<String>, WalError>;
 
     /// Looks up a file in the data directory's newest restore point.
-    fn find(&self, _shard: u32, _file: FileId) -> Result<Option<File>, WalError> {
+    fn find(&self, _shard: u32, _file: ShardFileId) -> Result<Option<BackupFile>, WalError> {
         Ok(None)
     }
 
@@ -49,40 +49,44 @@ pub trait Offloaded: Debug + Send + Sync {
 /// The location of a shard's checkpoint. It is loaded on demand to save memory, because all shards
 /// may be open at once.
 #[derive(Debug)]
-pub(super) enum CheckpointAt {
+pub(super) enum CheckpointLocation {
     Disk(PathBuf),
-    Bucket(File),
+    Bucket(BackupFile),
 }
 
 /// Read-only access to a shard in a data directory or in a single broker's restore point. Its async
-/// methods block and never return `Pending`.
+/// methods block and never return `UncommittedBlocks`.
 #[derive(Debug)]
-pub struct StoredFiles {
+pub struct StoredShardFiles {
     /// The shard's directory, or an empty path for a restore point.
     pub(crate) dir: PathBuf,
-    pub(super) inventory: Inventory,
+    pub(super) inventory: StoredLogInventory,
     /// The newest checkpoint that is intact and could be decoded.
-    pub(super) checkpoint: Option<CheckpointAt>,
+    pub(super) checkpoint: Option<CheckpointLocation>,
     /// The files that are only in the bucket. The value is `None` if the file's objects are
     /// unknown.
-    pub(super) offloaded: BTreeMap<FileId, Option<File>>,
+    pub(super) offloaded: BTreeMap<ShardFileId, Option<BackupFile>>,
     /// The offloaded files whose stubs are damaged.
-    pub(super) bad_stubs: BTreeSet<FileId>,
+    pub(super) bad_stubs: BTreeSet<ShardFileId>,
     /// The first damage found that would prevent a broker from opening the shard.
     pub(super) refusal: Option<WalError>,
     /// The highest segment id that any of the shard's files mentions.
     pub(super) last_id: u64,
-    bucket: Option<Arc<dyn Offloaded>>,
+    bucket: Option<Arc<dyn OffloadedFileReader>>,
     /// The most recently read local file, kept open.
-    open: Mutex<Option<(FileId, fs::File)>>,
+    open: Mutex<Option<(ShardFileId, fs::File)>>,
 }
 
 /// Reads up to `len` bytes at `offset`, substituting zeros for pages that the disk cannot read.
-pub(super) fn read_around_errors(file: &fs::File, offset: u64, len: usize) -> io::Result<Salvaged> {
+pub(super) fn read_around_errors(
+    file: &fs::File,
+    offset: u64,
+    len: usize,
+) -> io::Result<SalvagedBytes> {
     let damage = match read_at(file, offset, len) {
         Err(error) if is_disk_failure(&error) => Some(format!("the disk cannot read it: {error}")),
         other => {
-            return other.map(|bytes| Salvaged {
+            return other.map(|bytes| SalvagedBytes {
                 bytes,
                 damage: None,
             });
@@ -97,20 +101,20 @@ pub(super) fn read_around_errors(file: &fs::File, offset: u64, len: usize) -> io
         }
     }
     let bytes = raw.into();
-    Ok(Salvaged { bytes, damage })
+    Ok(SalvagedBytes { bytes, damage })
 }
 
 /// Builds the inventory of a snapshot or restore point. `size` returns an upper bound for each
 /// segment's size.
 pub(super) fn inventory_of(
     number: u32,
-    shard: &Shard,
-    size: impl Fn(&File) -> u64,
-) -> Result<Inventory, WalError> {
+    shard: &BackupShard,
+    size: impl Fn(&BackupFile) -> u64,
+) -> Result<StoredLogInventory, WalError> {
     let name = format!("shard {number}");
-    let manifest = Manifest::decode(&shard.manifest)
+    let manifest = LogManifest::decode(&shard.manifest)
         .ok_or_else(|| corrupt(name.as_ref(), 0, 0, "its manifest cannot be read".into()))?;
-    let segment = |file: &File| {
+    let segment = |file: &BackupFile| {
         Some(LiveSegment {
             header: SegmentHeader::of_file(number, file)?,
             last_seq: file.version,
@@ -120,31 +124,35 @@ pub(super) fn inventory_of(
     };
     let mut live: Vec<_> = shard.files.iter().filter_map(segment).collect();
     live.retain(|it| !manifest.dropped(it.id));
-    Ok(Inventory {
+    Ok(StoredLogInventory {
         shard: number,
         name,
         spans: spans(&live, Some(&manifest)),
         epoch: manifest.epoch,
         proven: manifest.sealed_upto().max(manifest.dropped_upto()),
         dropped_upto: manifest.dropped_upto(),
-        ..Inventory::default()
+        ..StoredLogInventory::default()
     })
 }
 
-pub(super) fn nothing(why: &str) -> Salvaged {
-    Salvaged {
+pub(super) fn nothing(why: &str) -> SalvagedBytes {
+    SalvagedBytes {
         bytes: Bytes::new(),
         damage: Some(why.to_owned()),
     }
 }
 
-impl StoredFiles {
-    pub(super) fn new(dir: PathBuf, shard: u32, bucket: Option<Arc<dyn Offloaded>>) -> Self {
+impl StoredShardFiles {
+    pub(super) fn new(
+        dir: PathBuf,
+        shard: u32,
+        bucket: Option<Arc<dyn OffloadedFileReader>>,
+    ) -> Self {
         Self {
-            inventory: Inventory {
+            inventory: StoredLogInventory {
                 shard,
                 name: dir.display().to_string(),
-                ..Inventory::default()
+                ..StoredLogInventory::default()
             },
             dir,
             checkpoint: None,
@@ -166,7 +174,7 @@ impl StoredFiles {
     pub fn open(
         data: &Path,
         shard: u32,
-        bucket: Option<Arc<dyn Offloaded>>,
+        bucket: Option<Arc<dyn OffloadedFileReader>>,
     ) -> Result<Self, WalError> {
         let mut files =
             Self::inspect(data, shard, bucket).map_err(|e| wal_error("opening", data, &e))?;
@@ -180,20 +188,22 @@ impl StoredFiles {
     /// Fails if the bucket cannot be read, or the restore point has no manifest for the shard.
     pub fn of_point(
         number: u32,
-        shard: &Shard,
-        bucket: Arc<dyn Offloaded>,
+        shard: &BackupShard,
+        bucket: Arc<dyn OffloadedFileReader>,
     ) -> Result<Self, WalError> {
         let mut files = Self::new(PathBuf::new(), number, Some(Arc::clone(&bucket)));
-        files.inventory = inventory_of(number, shard, File::bytes)?;
+        files.inventory = inventory_of(number, shard, BackupFile::bytes)?;
         for file in &shard.files {
-            files.offloaded.insert(FileId(file.id), Some(file.clone()));
+            files
+                .offloaded
+                .insert(ShardFileId(file.id), Some(file.clone()));
             if file.id != CHECKPOINT {
                 continue;
             }
             let read = bucket.read(file, 0..file.bytes())?;
             let found = checkpoints::decode(read.bytes, number);
             let is_intact = found.is_some_and(|it| vela_log::checkpoint::verify(&it.data).is_ok());
-            files.checkpoint = is_intact.then(|| CheckpointAt::Bucket(file.clone()));
+            files.checkpoint = is_intact.then(|| CheckpointLocation::Bucket(file.clone()));
             let damage = read
                 .damage
                 .or_else(|| (!is_intact).then(|| "it is damaged".into()));
@@ -212,7 +222,7 @@ impl StoredFiles {
     }
 
     /// Returns the bucket from which to read an offloaded file, or an error if none is configured.
-    pub(super) fn bucket(&self, file: FileId) -> Result<&dyn Offloaded, WalError> {
+    pub(super) fn bucket(&self, file: ShardFileId) -> Result<&dyn OffloadedFileReader, WalError> {
         let lacking = || WalError::Bucket(format!("{}: none is named", self.name(file)));
         self.bucket.as_deref().ok_or_else(lacking)
     }
@@ -220,7 +230,7 @@ impl StoredFiles {
     /// Runs `call` on a local file. Returns `None` if the file does not exist on disk.
     fn with_file<T>(
         &self,
-        id: FileId,
+        id: ShardFileId,
         call: impl FnOnce(&fs::File) -> io::Result<T>,
     ) -> Result<Option<T>, WalError> {
         let path = || self.dir.join(id.to_string());
@@ -239,12 +249,12 @@ impl StoredFiles {
     }
 }
 
-impl StoredShard for StoredFiles {
-    fn inventory(&self) -> &Inventory {
+impl StoredShard for StoredShardFiles {
+    fn inventory(&self) -> &StoredLogInventory {
         &self.inventory
     }
 
-    fn name(&self, file: FileId) -> String {
+    fn name(&self, file: ShardFileId) -> String {
         match self.is_point() {
             true => format!("{file} of {}", self.inventory.name),
             false => format!("{}/{file}", self.inventory.name),
@@ -254,16 +264,16 @@ impl StoredShard for StoredFiles {
     async fn checkpoint(&self) -> Result<Option<Checkpoint>, WalError> {
         let raw = match &self.checkpoint {
             None => return Ok(None),
-            Some(CheckpointAt::Disk(path)) => regular::read(path)
+            Some(CheckpointLocation::Disk(path)) => regular::read(path)
                 .map_err(|e| wal_error("reading", path, &e))?
                 .into(),
-            Some(CheckpointAt::Bucket(file)) => {
-                self.bucket(FileId(file.id))?
+            Some(CheckpointLocation::Bucket(file)) => {
+                self.bucket(ShardFileId(file.id))?
                     .read(file, 0..file.bytes())?
                     .bytes
             }
         };
-        let Inventory { shard, name, .. } = &self.inventory;
+        let StoredLogInventory { shard, name, .. } = &self.inventory;
         let changed = || {
             WalError::Unavailable(format!(
                 "the checkpoint of {name} was readable once, but a second read failed"
@@ -274,7 +284,7 @@ impl StoredShard for StoredFiles {
             .ok_or_else(changed)
     }
 
-    async fn table_files(&self) -> Result<Vec<FileId>, WalError> {
+    async fn table_files(&self) -> Result<Vec<ShardFileId>, WalError> {
         let mut files = match (!self.is_point()).then(|| table_files(&self.dir)) {
             None => Vec::new(),
             Some(Err(error)) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
@@ -286,15 +296,20 @@ impl StoredShard for StoredFiles {
         Ok(files)
     }
 
-    async fn size(&self, file: FileId) -> Result<Option<u64>, WalError> {
+    async fn size(&self, file: ShardFileId) -> Result<Option<u64>, WalError> {
         match self.offloaded.get(&file) {
             Some(_) if self.is_bucket_lost() => Ok(None),
-            Some(stored) => Ok(stored.as_ref().map(File::bytes)),
+            Some(stored) => Ok(stored.as_ref().map(BackupFile::bytes)),
             None => self.with_file(file, |open| Ok(open.metadata()?.len())),
         }
     }
 
-    async fn read(&self, file: FileId, offset: u64, len: usize) -> Result<Salvaged, WalError> {
+    async fn read(
+        &self,
+        file: ShardFileId,
+        offset: u64,
+        len: usize,
+    ) -> Result<SalvagedBytes, WalError> {
         match self.offloaded.get(&file) {
             Some(Some(stored)) => self.bucket(file)?.read(stored, offset..offset + len as u64),
             Some(None) => Ok(nothing(BAD_STUB)),
@@ -305,7 +320,7 @@ impl StoredShard for StoredFiles {
         }
     }
 
-    async fn verify(&self, file: FileId) -> Result<Vec<String>, WalError> {
+    async fn verify(&self, file: ShardFileId) -> Result<Vec<String>, WalError> {
         let mut found = match self.offloaded.get(&file) {
             Some(Some(stored)) => self.bucket(file)?.verify(stored)?,
             _ => Vec::new(),

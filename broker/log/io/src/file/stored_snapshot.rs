@@ -4,38 +4,38 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
-use vela_backup::format::{CHECKPOINT, File, Shard};
-use vela_log::sorted::FileId;
-use vela_log::stored::{Inventory, Salvaged, StoredShard};
+use vela_backup::format::{BackupFile, BackupShard, CHECKPOINT};
+use vela_log::sorted::ShardFileId;
+use vela_log::stored::{SalvagedBytes, StoredLogInventory, StoredShard};
 use vela_log::wal::{Checkpoint, WalError};
 
 use super::checkpoints;
-use super::mirror::Mirror;
+use super::mirror::LogBackupTracker;
 use super::stored::{inventory_of, nothing};
 
 /// The snapshot of a shard that a backup round reads. Its async methods block on disk IO, and
-/// return `Pending` only for offloaded files.
+/// return `UncommittedBlocks` only for offloaded files.
 ///
 /// A file is pinned until it is uploaded or the snapshot is released; later reads may fail. Disk
 /// errors are returned as errors, so that no zero-filled data gets into a backup. The checkpoint
 /// can also be read as the file [`CHECKPOINT`].
 #[derive(Debug)]
-pub struct StoredSnapshot {
-    mirror: Arc<Mirror>,
-    shard: Shard,
+pub struct ShardSnapshotReader {
+    mirror: Arc<LogBackupTracker>,
+    shard: BackupShard,
     /// File sizes, computed lazily because finding the end of a segment from an earlier epoch
     /// requires a scan.
-    sizes: BTreeMap<FileId, OnceLock<Result<u64, WalError>>>,
-    inventory: OnceLock<Inventory>,
+    sizes: BTreeMap<ShardFileId, OnceLock<Result<u64, WalError>>>,
+    inventory: OnceLock<StoredLogInventory>,
 }
 
-impl StoredSnapshot {
-    /// Wraps the snapshot that [`Mirror::snapshot`] has just returned.
-    pub fn new(mirror: Arc<Mirror>, shard: Shard) -> Self {
+impl ShardSnapshotReader {
+    /// Wraps the snapshot that [`LogBackupTracker::snapshot`] has just returned.
+    pub fn new(mirror: Arc<LogBackupTracker>, shard: BackupShard) -> Self {
         let sizes = shard
             .files
             .iter()
-            .map(|it| (FileId(it.id), OnceLock::new()));
+            .map(|it| (ShardFileId(it.id), OnceLock::new()));
         Self {
             mirror,
             sizes: sizes.collect(),
@@ -44,7 +44,7 @@ impl StoredSnapshot {
         }
     }
 
-    fn length(&self, id: FileId) -> Option<Result<u64, WalError>> {
+    fn length(&self, id: ShardFileId) -> Option<Result<u64, WalError>> {
         let index = self.shard.files.binary_search_by_key(&id.0, |it| it.id);
         let file = self.shard.files.get(index.ok()?)?;
         let size = self.sizes.get(&id)?.get_or_init(|| match file.bytes() {
@@ -55,37 +55,48 @@ impl StoredSnapshot {
     }
 }
 
-impl StoredShard for StoredSnapshot {
-    fn inventory(&self) -> &Inventory {
+impl StoredShard for ShardSnapshotReader {
+    fn inventory(&self) -> &StoredLogInventory {
         // Use 0 if a segment's size cannot be determined. Reading that segment returns the error.
-        let size = |it: &File| self.length(FileId(it.id)).and_then(Result::ok).unwrap_or(0);
+        let size = |it: &BackupFile| {
+            self.length(ShardFileId(it.id))
+                .and_then(Result::ok)
+                .unwrap_or(0)
+        };
         self.inventory.get_or_init(|| {
-            inventory_of(self.mirror.shard, &self.shard, size).unwrap_or_else(|error| Inventory {
-                damage: vec![error.to_string()],
-                ..Inventory::default()
+            inventory_of(self.mirror.shard, &self.shard, size).unwrap_or_else(|error| {
+                StoredLogInventory {
+                    damage: vec![error.to_string()],
+                    ..StoredLogInventory::default()
+                }
             })
         })
     }
 
-    fn name(&self, file: FileId) -> String {
+    fn name(&self, file: ShardFileId) -> String {
         format!("{}/{file}", self.mirror.dir.display())
     }
 
     async fn checkpoint(&self) -> Result<Option<Checkpoint>, WalError> {
-        let raw = self.read(FileId(CHECKPOINT), 0, usize::MAX).await?;
+        let raw = self.read(ShardFileId(CHECKPOINT), 0, usize::MAX).await?;
         Ok(checkpoints::decode(raw.bytes, self.mirror.shard))
     }
 
-    async fn table_files(&self) -> Result<Vec<FileId>, WalError> {
+    async fn table_files(&self) -> Result<Vec<ShardFileId>, WalError> {
         let files = self.sizes.keys().copied();
         Ok(files.filter(|it| it.as_part().is_some()).collect())
     }
 
-    async fn size(&self, file: FileId) -> Result<Option<u64>, WalError> {
+    async fn size(&self, file: ShardFileId) -> Result<Option<u64>, WalError> {
         self.length(file).transpose()
     }
 
-    async fn read(&self, file: FileId, offset: u64, len: usize) -> Result<Salvaged, WalError> {
+    async fn read(
+        &self,
+        file: ShardFileId,
+        offset: u64,
+        len: usize,
+    ) -> Result<SalvagedBytes, WalError> {
         let Some(size) = self.size(file).await? else {
             return Ok(nothing("the snapshot has no such file"));
         };
@@ -97,7 +108,7 @@ impl StoredShard for StoredSnapshot {
         } else {
             self.mirror.read(file.0, range)?
         };
-        Ok(Salvaged {
+        Ok(SalvagedBytes {
             bytes,
             damage: None,
         })

@@ -8,25 +8,25 @@ use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use vela_backup::format::{self, File};
-use vela_log::sorted::FileId;
+use vela_backup::format::{self, BackupFile};
+use vela_log::sorted::ShardFileId;
 use vela_log::wal::WalError;
 
 use super::super::regular;
 use super::errors::wal_error;
 use super::manifest::write_atomically_with;
 use super::recover::corrupt;
-use super::segment::{Flush, SegmentHeader, numbered};
+use super::segment::{SegmentHeader, SyncFileFn, numbered};
 
 const SUFFIX: &str = ".offloaded";
 
-fn name(file: FileId) -> String {
+fn name(file: ShardFileId) -> String {
     format!("{file}{SUFFIX}")
 }
 
 /// Returns the string that seeds a stub's checksum, so that a stub moved to another name or shard
 /// fails verification.
-fn place(dir: &Path, file: FileId) -> String {
+fn place(dir: &Path, file: ShardFileId) -> String {
     format!(
         "{}/{}",
         dir.file_name().unwrap_or_default().display(),
@@ -34,14 +34,14 @@ fn place(dir: &Path, file: FileId) -> String {
     )
 }
 
-pub(super) fn path(dir: &Path, file: FileId) -> PathBuf {
+pub(super) fn path(dir: &Path, file: ShardFileId) -> PathBuf {
     dir.join(name(file))
 }
 
 /// Parses a stub's file name and returns the id of the offloaded file.
-fn parse(name: &str) -> Option<FileId> {
+fn parse(name: &str) -> Option<ShardFileId> {
     let name = name.strip_suffix(SUFFIX)?;
-    (numbered(name, ".seg").map(FileId::segment)).or_else(|| FileId::parse(name))
+    (numbered(name, ".seg").map(ShardFileId::segment)).or_else(|| ShardFileId::parse(name))
 }
 
 /// Returns whether `name` is a temporary stub file left behind by a crash.
@@ -49,8 +49,8 @@ pub(super) fn is_unfinished(name: &str) -> bool {
     name.strip_suffix(".tmp").and_then(parse).is_some()
 }
 
-pub(super) fn write(dir: &Path, file: &File, flush: Flush<'_>) -> io::Result<()> {
-    let id = FileId(file.id);
+pub(super) fn write(dir: &Path, file: &BackupFile, flush: SyncFileFn<'_>) -> io::Result<()> {
+    let id = ShardFileId(file.id);
     write_atomically_with(
         dir,
         &name(id),
@@ -61,7 +61,7 @@ pub(super) fn write(dir: &Path, file: &File, flush: Flush<'_>) -> io::Result<()>
 
 /// Deletes the stub of a file. Returns false if there is no stub. If deletion fails, the next start
 /// deletes the stub.
-pub(super) fn remove(dir: &Path, file: FileId) -> bool {
+pub(super) fn remove(dir: &Path, file: ShardFileId) -> bool {
     match fs::remove_file(path(dir, file)) {
         Err(e) if e.kind() == io::ErrorKind::NotFound => return false,
         Err(error) => {
@@ -73,7 +73,7 @@ pub(super) fn remove(dir: &Path, file: FileId) -> bool {
 }
 
 /// Lists the offloaded files of a shard, sorted by id.
-pub(super) fn list(dir: &Path) -> io::Result<Vec<FileId>> {
+pub(super) fn list(dir: &Path) -> io::Result<Vec<ShardFileId>> {
     let mut files = Vec::new();
     for entry in fs::read_dir(dir)? {
         files.extend(entry?.file_name().to_str().and_then(parse));
@@ -82,7 +82,7 @@ pub(super) fn list(dir: &Path) -> io::Result<Vec<FileId>> {
     Ok(files)
 }
 
-pub(super) fn load(dir: &Path, file: FileId) -> Result<File, WalError> {
+pub(super) fn load(dir: &Path, file: ShardFileId) -> Result<BackupFile, WalError> {
     let path = path(dir, file);
     let raw = regular::read(&path).map_err(|e| wal_error("reading", &path, &e))?;
     format::unseal(&place(dir, file), &raw)
@@ -93,7 +93,7 @@ pub(super) fn load(dir: &Path, file: FileId) -> Result<File, WalError> {
 ///
 /// # Errors
 /// Fails if a stub is damaged or cannot be read.
-pub fn offloaded_files(data: &Path, shards: u32) -> Result<Vec<File>, WalError> {
+pub fn offloaded_files(data: &Path, shards: u32) -> Result<Vec<BackupFile>, WalError> {
     let mut files = Vec::new();
     for dir in (0..shards).map(|shard| super::shard_dir(data, shard)) {
         for file in list(&dir).map_err(|e| wal_error("listing", &dir, &e))? {
@@ -105,8 +105,8 @@ pub fn offloaded_files(data: &Path, shards: u32) -> Result<Vec<File>, WalError> 
 
 impl SegmentHeader {
     /// Describes the segment, up to block `last_seq`, as a file in a backup snapshot.
-    pub(super) fn as_file(&self, last_seq: u64) -> File {
-        File {
+    pub(super) fn as_file(&self, last_seq: u64) -> BackupFile {
+        BackupFile {
             id: self.id,
             identity: vec![self.epoch, self.nonce, self.first_seq],
             version: last_seq,
@@ -116,8 +116,8 @@ impl SegmentHeader {
 
     /// Reconstructs the segment header from a file in a backup snapshot. Returns `None` if the file
     /// is not a segment.
-    pub(super) fn of_file(shard: u32, file: &File) -> Option<Self> {
-        let id = FileId(file.id).as_segment();
+    pub(super) fn of_file(shard: u32, file: &BackupFile) -> Option<Self> {
+        let id = ShardFileId(file.id).as_segment();
         let id = id.filter(|id| *id != format::CHECKPOINT)?;
         let &[epoch, nonce, first_seq] = &file.identity[..] else {
             return None;

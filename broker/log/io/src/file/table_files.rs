@@ -1,4 +1,4 @@
-//! Implements the [`Disk`] trait over a shard's files, for sorts, merges and reads of old entries.
+//! Implements the [`ShardFileAccess`] trait over a shard's files, for sorts, merges and reads of old entries.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -17,16 +17,16 @@ use futures_channel::oneshot;
 use futures_util::future::join_all;
 use rustix::fs::{AtFlags, OFlags, StatxFlags, fcntl_setfl, statx};
 use vela_log::block::{AlignedBuf, PAGE};
-use vela_log::sorted::{Disk, FileId, JobLimits, PageCache};
+use vela_log::sorted::{IndexPageCache, ShardFileAccess, ShardFileId, TableJobLimits};
 use vela_log::wal::WalError;
 
 use super::super::regular;
 use super::errors::wal_error;
 use super::recover::reserve_path;
 use super::segment::read_at;
-use super::shared::Shared;
-use super::threads::Job;
-use super::{Mirror, Operation};
+use super::shared::FileWalShared;
+use super::threads::DiskThreadJob;
+use super::{DiskOperation, LogBackupTracker};
 
 /// Maximum number of files that a background thread keeps open for reading. The most recently read
 /// files are kept.
@@ -55,7 +55,7 @@ const HURRIED_RATE: u64 = 128 << 20;
 
 /// The IO strategy of a background thread: blocking calls, or an async executor with direct IO.
 #[allow(async_fn_in_trait)] // The futures stay on their thread.
-pub trait FileIo {
+pub trait BackgroundFileIo {
     /// A file that is open for direct reads.
     type Direct;
 
@@ -82,11 +82,11 @@ pub trait FileIo {
     async fn pause(&self, time: Duration);
 }
 
-/// Blocking file IO through the page cache. Its futures never return `Pending`.
+/// Blocking file IO through the page cache. Its futures never return `UncommittedBlocks`.
 #[derive(Copy, Clone, Debug, Default)]
-pub struct PlainIo;
+pub struct BlockingFileIo;
 
-impl FileIo for PlainIo {
+impl BackgroundFileIo for BlockingFileIo {
     type Direct = Infallible;
 
     const WRITES_DIRECTLY: bool = false;
@@ -121,39 +121,39 @@ pub fn enable_direct_io(file: &File) -> bool {
     alignment as usize <= PAGE && enabled().is_ok()
 }
 
-enum Reading<D> {
+enum TableReadHandle<D> {
     Direct(D),
     Plain(File),
 }
 
 /// A cached open file: its shard and file id, the time at which it was opened, and its handle.
-type OpenFile<D> = ((u32, FileId), Instant, Rc<Reading<D>>);
+type CachedOpenFile<D> = ((u32, ShardFileId), Instant, Rc<TableReadHandle<D>>);
 /// A newly created file, and whether it uses direct IO.
-type NewFile = (Arc<File>, bool);
+type TableWriteHandle = (Arc<File>, bool);
 /// A file created by a job, with its handle, which becomes `None` once the file is finished.
-type Created = (FileId, Option<NewFile>);
+type CreatedTableFile = (ShardFileId, Option<TableWriteHandle>);
 
 /// The caches that one background thread keeps between tasks.
-pub struct Worker<F: FileIo> {
+pub struct TableIoWorker<F: BackgroundFileIo> {
     io: F,
     /// Cache of recently read index pages.
-    pub pages: PageCache,
+    pub pages: IndexPageCache,
     /// Files kept open for reading, with the most recently read file last.
-    open: RefCell<VecDeque<OpenFile<F::Direct>>>,
+    open: RefCell<VecDeque<CachedOpenFile<F::Direct>>>,
 }
 
-impl<F: FileIo> std::fmt::Debug for Worker<F> {
+impl<F: BackgroundFileIo> std::fmt::Debug for TableIoWorker<F> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Worker").finish_non_exhaustive()
     }
 }
 
-impl<F: FileIo> Worker<F> {
+impl<F: BackgroundFileIo> TableIoWorker<F> {
     /// Creates a worker with empty caches.
     pub fn new(io: F) -> Self {
         Self {
             io,
-            pages: PageCache::new(PAGES_BYTES),
+            pages: IndexPageCache::new(PAGES_BYTES),
             open: RefCell::default(),
         }
     }
@@ -171,7 +171,7 @@ impl<F: FileIo> Worker<F> {
             dir: dir.to_path_buf(),
             shard,
             log: None,
-            limits: JobLimits::default(),
+            limits: TableJobLimits::default(),
             is_fitted: Cell::new(false),
             read_at: Cell::new(Instant::now()),
             new: RefCell::default(),
@@ -179,13 +179,21 @@ impl<F: FileIo> Worker<F> {
     }
 
     /// Returns access to the files of an open log, for one background task.
-    pub(super) fn online(&self, log: Arc<Shared>, limits: JobLimits) -> TableFiles<'_, F> {
+    pub(super) fn online(
+        &self,
+        log: Arc<FileWalShared>,
+        limits: TableJobLimits,
+    ) -> TableFiles<'_, F> {
         let mut files = self.offline(&log.dir, log.shard);
         (files.log, files.limits) = (Some(log), limits);
         files
     }
 
-    fn open(&self, key: (u32, FileId), dir: &Path) -> io::Result<Rc<Reading<F::Direct>>> {
+    fn open(
+        &self,
+        key: (u32, ShardFileId),
+        dir: &Path,
+    ) -> io::Result<Rc<TableReadHandle<F::Direct>>> {
         let known = {
             let (mut open, now) = (self.open.borrow_mut(), Instant::now());
             open.retain(|(_, since, _)| now < *since + OPEN_FOR);
@@ -199,7 +207,7 @@ impl<F: FileIo> Worker<F> {
                 let file = self
                     .io
                     .direct(file)
-                    .map_or_else(Reading::Plain, Reading::Direct);
+                    .map_or_else(TableReadHandle::Plain, TableReadHandle::Direct);
                 (Instant::now(), Rc::new(file))
             }
         };
@@ -212,33 +220,33 @@ impl<F: FileIo> Worker<F> {
     }
 }
 
-/// Gives one sort, merge or read task access to a shard's files, as a [`Disk`].
-pub struct TableFiles<'a, F: FileIo> {
-    worker: &'a Worker<F>,
+/// Gives one sort, merge or read task access to a shard's files, as a [`ShardFileAccess`].
+pub struct TableFiles<'a, F: BackgroundFileIo> {
+    worker: &'a TableIoWorker<F>,
     dir: PathBuf,
     shard: u32,
-    log: Option<Arc<Shared>>,
-    limits: JobLimits,
+    log: Option<Arc<FileWalShared>>,
+    limits: TableJobLimits,
     /// Whether the job is a sort that was sized to fit the free disk space, and whose output will
     /// soon be offloaded.
     is_fitted: Cell<bool>,
     /// The earliest time at which the job's rate limit allows the next read.
     read_at: Cell<Instant>,
-    new: RefCell<Vec<Created>>,
+    new: RefCell<Vec<CreatedTableFile>>,
 }
 
-impl<F: FileIo> std::fmt::Debug for TableFiles<'_, F> {
+impl<F: BackgroundFileIo> std::fmt::Debug for TableFiles<'_, F> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "TableFiles({})", self.dir.display())
     }
 }
 
-impl<F: FileIo> TableFiles<'_, F> {
-    fn path(&self, file: FileId) -> PathBuf {
+impl<F: BackgroundFileIo> TableFiles<'_, F> {
+    fn path(&self, file: ShardFileId) -> PathBuf {
         self.dir.join(file.to_string())
     }
 
-    fn mirror(&self) -> Option<&Arc<Mirror>> {
+    fn mirror(&self) -> Option<&Arc<LogBackupTracker>> {
         self.log.as_ref()?.options.mirror.as_ref()
     }
 
@@ -246,7 +254,7 @@ impl<F: FileIo> TableFiles<'_, F> {
     /// offloaded.
     async fn read_remote(
         &self,
-        file: FileId,
+        file: ShardFileId,
         offset: u64,
         len: usize,
     ) -> Option<Result<Bytes, WalError>> {
@@ -257,10 +265,10 @@ impl<F: FileIo> TableFiles<'_, F> {
     }
 
     /// Like [`Self::check_room`], but waits for disk space while offloading is freeing some.
-    async fn await_room(&self, file: FileId, len: usize) -> Result<(), WalError> {
+    async fn await_room(&self, file: ShardFileId, len: usize) -> Result<(), WalError> {
         let until = Instant::now() + ROOM_WAIT;
         loop {
-            self.check(Operation::WriteSorted, file)?;
+            self.check(DiskOperation::WriteSorted, file)?;
             let is_coming =
                 || self.mirror().is_some_and(|it| it.is_making_room()) && Instant::now() < until;
             match self.check_room(len) {
@@ -281,11 +289,11 @@ impl<F: FileIo> TableFiles<'_, F> {
         }
     }
 
-    fn check(&self, operation: Operation, file: FileId) -> Result<(), WalError> {
+    fn check(&self, operation: DiskOperation, file: ShardFileId) -> Result<(), WalError> {
         match &self.log {
             Some(log) if log.stopping() => Err(WalError::Closed),
             Some(log) => {
-                (log.fault(operation)).map_err(|e| wal_error("using", &self.path(file), &e))
+                (log.inject_fault(operation)).map_err(|e| wal_error("using", &self.path(file), &e))
             }
             None => Ok(()),
         }
@@ -329,13 +337,13 @@ impl<F: FileIo> TableFiles<'_, F> {
     }
 
     /// Syncs a file or a directory. The sync goes through the log, which must track every flush;
-    /// see [`Shared::flushing`].
+    /// see [`FileWalShared::flushing`].
     async fn sync(&self, file: Arc<File>) -> io::Result<()> {
         let Some(log) = &self.log else {
             return file.sync_all();
         };
         let (reply, outcome) = oneshot::channel();
-        log.send(Job::Flush(Arc::clone(log), file, reply));
+        log.send(DiskThreadJob::Flush(Arc::clone(log), file, reply));
         self.worker
             .io
             .wait(outcome)
@@ -343,7 +351,7 @@ impl<F: FileIo> TableFiles<'_, F> {
             .map_err(io::Error::other)?
     }
 
-    fn new_file(&self, file: FileId) -> io::Result<NewFile> {
+    fn new_file(&self, file: ShardFileId) -> io::Result<TableWriteHandle> {
         let known = self
             .new
             .borrow()
@@ -365,12 +373,12 @@ impl<F: FileIo> TableFiles<'_, F> {
         Ok(open)
     }
 
-    async fn write(&self, file: FileId, offset: u64, data: &[u8]) -> io::Result<()> {
+    async fn write(&self, file: ShardFileId, offset: u64, data: &[u8]) -> io::Result<()> {
         let (plain, is_direct) = self.new_file(file)?;
         if let Some(log) = self.log.as_ref().filter(|_| is_direct) {
             let (mut pages, (reply, outcome)) = (AlignedBuf::new(data.len()), oneshot::channel());
             pages.put(0, data);
-            log.send(Job::Append(plain, offset, pages, reply));
+            log.send(DiskThreadJob::Append(plain, offset, pages, reply));
             return self
                 .worker
                 .io
@@ -385,7 +393,7 @@ impl<F: FileIo> TableFiles<'_, F> {
         }
     }
 
-    async fn sync_new(&self, file: FileId) -> io::Result<()> {
+    async fn sync_new(&self, file: ShardFileId) -> io::Result<()> {
         let open = self.new_file(file)?;
         self.sync(Arc::clone(&open.0)).await?;
         for (_, open) in self
@@ -406,21 +414,21 @@ impl<F: FileIo> TableFiles<'_, F> {
     }
 }
 
-impl<F: FileIo> Disk for TableFiles<'_, F> {
+impl<F: BackgroundFileIo> ShardFileAccess for TableFiles<'_, F> {
     fn shard(&self) -> u32 {
         self.shard
     }
 
-    async fn read(&self, file: FileId, offset: u64, len: usize) -> Result<Bytes, WalError> {
+    async fn read(&self, file: ShardFileId, offset: u64, len: usize) -> Result<Bytes, WalError> {
         self.keep_to_rate(len).await;
-        self.check(Operation::ReadRange, file)?;
+        self.check(DiskOperation::ReadRange, file)?;
         if let Some(read) = self.read_remote(file, offset, len).await {
             return read;
         }
         let read = async {
             match &*self.worker.open((self.shard, file), &self.dir)? {
-                Reading::Direct(direct) => self.worker.io.read(direct, offset, len).await,
-                Reading::Plain(plain) => read_at(plain, offset, len),
+                TableReadHandle::Direct(direct) => self.worker.io.read(direct, offset, len).await,
+                TableReadHandle::Plain(plain) => read_at(plain, offset, len),
             }
         };
         let read = read.await;
@@ -435,10 +443,10 @@ impl<F: FileIo> Disk for TableFiles<'_, F> {
         })
     }
 
-    async fn read_all(&self, ranges: &[(FileId, u64, usize)]) -> Result<Vec<Bytes>, WalError> {
+    async fn read_all(&self, ranges: &[(ShardFileId, u64, usize)]) -> Result<Vec<Bytes>, WalError> {
         // Start all bucket reads up front. Each begins when its future is created, not when it is
         // awaited.
-        let begin = |&(file, offset, len): &(FileId, u64, usize)| {
+        let begin = |&(file, offset, len): &(ShardFileId, u64, usize)| {
             self.mirror()?
                 .read_remote(file, offset..offset + len as u64)
         };
@@ -457,13 +465,13 @@ impl<F: FileIo> Disk for TableFiles<'_, F> {
         join_all(reads).await.into_iter().collect()
     }
 
-    async fn append(&self, file: FileId, offset: u64, data: &[u8]) -> Result<(), WalError> {
+    async fn append(&self, file: ShardFileId, offset: u64, data: &[u8]) -> Result<(), WalError> {
         self.await_room(file, data.len()).await?;
         let written = self.write(file, offset, data).await;
         written.map_err(|e| wal_error("writing", &self.path(file), &e))
     }
 
-    async fn finish(&self, file: FileId) -> Result<(), WalError> {
+    async fn finish(&self, file: ShardFileId) -> Result<(), WalError> {
         let synced = self.sync_new(file).await;
         synced.map_err(|e| wal_error("syncing", &self.path(file), &e))
     }
@@ -501,7 +509,7 @@ impl<F: FileIo> Disk for TableFiles<'_, F> {
         !(1..HURRIED_RATE).contains(&self.limits.rate.load(Ordering::Relaxed))
     }
 
-    fn damage(&self, file: FileId, offset: u64, what: &str) -> WalError {
+    fn damage(&self, file: ShardFileId, offset: u64, what: &str) -> WalError {
         WalError::Corrupt {
             file: self.path(file),
             offset,
@@ -512,10 +520,10 @@ impl<F: FileIo> Disk for TableFiles<'_, F> {
 }
 
 /// Lists the index files, sorted files and catalogs in a shard's directory, sorted by id.
-pub fn table_files(dir: &Path) -> io::Result<Vec<FileId>> {
+pub fn table_files(dir: &Path) -> io::Result<Vec<ShardFileId>> {
     let mut files = Vec::new();
     for entry in fs::read_dir(dir)? {
-        files.extend(entry?.file_name().to_str().and_then(FileId::parse));
+        files.extend(entry?.file_name().to_str().and_then(ShardFileId::parse));
     }
     files.sort_unstable();
     Ok(files)

@@ -10,7 +10,7 @@ use bytes::Bytes;
 
 use super::*;
 use vela_log::block::{Block, BlockBuilder, BlockHeader, BufferPool, HEADER_LEN};
-use vela_log::wal::{TornTail, Wake, Wal};
+use vela_log::wal::{TornTail, Wal, WalWaker};
 
 mod crash;
 mod damage;
@@ -34,22 +34,22 @@ type Contents = Vec<(u64, Vec<Vec<u8>>)>;
 /// Timeout for an event that must occur. It is generous because the machine may be slow.
 const LIMIT: Duration = Duration::from_secs(60);
 
-fn small() -> FileOptions {
-    FileOptions {
+fn small() -> FileWalOptions {
+    FileWalOptions {
         segment_bytes: 64 << 10,
         // Use a long timeout, so that a slow disk does not fail the test.
         close_wait: LIMIT,
         nonce: random_nonce(),
-        ..FileOptions::default()
+        ..FileWalOptions::default()
     }
 }
 
-fn open(data: &Path, epoch: u64, options: FileOptions) -> (FileWal, Recovery) {
+fn open(data: &Path, epoch: u64, options: FileWalOptions) -> (FileWal, WalRecovery) {
     FileWal::open(data, 0, epoch, options).unwrap()
 }
 
 /// Opens a new log in a new temporary data directory.
-fn fresh(options: FileOptions) -> (TempDir, FileWal) {
+fn fresh(options: FileWalOptions) -> (TempDir, FileWal) {
     let data = tempfile::tempdir().unwrap();
     let (wal, _) = open(data.path(), 1, options);
     (data, wal)
@@ -57,15 +57,17 @@ fn fresh(options: FileOptions) -> (TempDir, FileWal) {
 
 /// Returns options that call `hook` before each disk operation. The hook may make the operation
 /// fail.
-fn before_each(hook: impl Fn(Operation) -> io::Result<()> + Send + Sync + 'static) -> FileOptions {
+fn before_each(
+    hook: impl Fn(DiskOperation) -> io::Result<()> + Send + Sync + 'static,
+) -> FileWalOptions {
     struct Hook<F>(F);
-    impl<F: Fn(Operation) -> io::Result<()> + Send + Sync> Faults for Hook<F> {
-        fn before(&self, operation: Operation) -> io::Result<()> {
+    impl<F: Fn(DiskOperation) -> io::Result<()> + Send + Sync> DiskFaultInjector for Hook<F> {
+        fn before(&self, operation: DiskOperation) -> io::Result<()> {
             self.0(operation)
         }
     }
     let faults = Some(Arc::new(Hook(hook)) as _);
-    FileOptions { faults, ..small() }
+    FileWalOptions { faults, ..small() }
 }
 
 fn block(wal: &FileWal, bodies: &[Vec<u8>]) -> Block {
@@ -150,7 +152,7 @@ fn drop_below(wal: &mut FileWal, seq: u64) {
     }
 }
 
-fn contents(recovery: &mut Recovery) -> Result<Contents, WalError> {
+fn contents(recovery: &mut WalRecovery) -> Result<Contents, WalError> {
     let all = recovery.blocks(0).collect::<Result<Vec<_>, _>>()?;
     let bodies = |b: &Block| b.records().map(|(_, r)| b.bytes()[r].to_vec()).collect();
     Ok(all.iter().map(|b| (b.seq(), bodies(b))).collect())
@@ -244,7 +246,7 @@ fn many_blocks_in_flight_are_acknowledged_in_order() {
         SyncMode::Interval(Duration::from_millis(5)),
         SyncMode::Never,
     ] {
-        let (data, mut wal) = fresh(FileOptions { sync, ..small() });
+        let (data, mut wal) = fresh(FileWalOptions { sync, ..small() });
         for i in 0..200 {
             submit(&mut wal, &[vec![i as u8; 3000]]);
         }
@@ -341,8 +343,8 @@ fn flip(path: &Path, at: usize) {
 
 #[test]
 fn bounds_and_numbers_are_enforced() {
-    let (faults, options) = broken(full, |o| matches!(o, Operation::Write { .. }));
-    let (data, mut wal) = fresh(FileOptions {
+    let (faults, options) = broken(full, |o| matches!(o, DiskOperation::Write { .. }));
+    let (data, mut wal) = fresh(FileWalOptions {
         uncommitted_bytes_max: 16384,
         reads_max: 1,
         ..options
@@ -374,10 +376,10 @@ fn bounds_and_numbers_are_enforced() {
 #[test]
 fn outcomes_wake_the_executor_and_helpers_end_with_the_log() {
     let (woken, wakes) = crossbeam_channel::bounded(1);
-    let wake: Wake = Arc::new(move || {
+    let wake: WalWaker = Arc::new(move || {
         let _ = woken.try_send(());
     });
-    let (_data, mut wal) = fresh(FileOptions {
+    let (_data, mut wal) = fresh(FileWalOptions {
         wake: Some(wake),
         ..small()
     });

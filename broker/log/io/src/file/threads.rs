@@ -13,11 +13,11 @@ use std::time::Instant;
 
 use futures_channel::oneshot;
 
-use super::background::Dispatch;
-use super::chores::{Chores, Priority};
-use super::pool::{Lane, Pool};
-use super::reader::{BlockReader, ReadJob};
-use super::shared::{Shared, WriteJob};
+use super::background::LogTaskDispatcher;
+use super::chores::{HousekeepingPriority, HousekeepingScheduler};
+use super::pool::{BlockingCallQueue, BlockingThreadPool};
+use super::reader::{BlockReadJob, BlockReader};
+use super::shared::{BlockWriteJob, FileWalShared};
 use vela_log::block::AlignedBuf;
 use vela_log::wal::WalError;
 
@@ -28,24 +28,28 @@ const APPENDERS: usize = 2;
 
 /// A blocking job for the disk threads. Timer jobs hold only a weak reference, so that closing the
 /// log does not wait for them.
-pub(super) enum Job {
-    Write(Arc<Shared>, WriteJob),
-    Read(Arc<Shared>, ReadJob),
+pub(super) enum DiskThreadJob {
+    Write(Arc<FileWalShared>, BlockWriteJob),
+    Read(Arc<FileWalShared>, BlockReadJob),
     /// Evicts the block reader's cached state for this segment, or for all segments in this
     /// directory.
     Forget(PathBuf),
     /// The periodic sync of `--sync interval`.
-    Sync(Weak<Shared>),
+    Sync(Weak<FileWalShared>),
     /// Writes pages at this offset to a file of a sort or a merge.
     Append(Arc<File>, u64, AlignedBuf, oneshot::Sender<io::Result<()>>),
     /// Syncs a file of a sort or a merge.
-    Flush(Arc<Shared>, Arc<File>, oneshot::Sender<io::Result<()>>),
-    Housekeep(Arc<Chores>, Priority),
+    Flush(
+        Arc<FileWalShared>,
+        Arc<File>,
+        oneshot::Sender<io::Result<()>>,
+    ),
+    Housekeep(Arc<HousekeepingScheduler>, HousekeepingPriority),
     /// Fires the housekeeper's timer that was scheduled for the given time.
-    Timer(Weak<Chores>, Instant),
+    Timer(Weak<HousekeepingScheduler>, Instant),
 }
 
-impl Job {
+impl DiskThreadJob {
     fn run(self, reader: &Mutex<BlockReader>) {
         let reader = || reader.lock().unwrap_or_else(PoisonError::into_inner);
         match self {
@@ -69,15 +73,15 @@ impl Job {
 /// One core's queues on the shared disk threads, for the writes, reads, syncs and housekeeping of
 /// its logs.
 pub struct DiskThreads {
-    writes: Lane,
-    reads: Lane,
-    syncs: Lane,
-    appends: Lane,
-    flushes: Lane,
-    openings: Lane,
-    housekeeping: Lane,
+    writes: BlockingCallQueue,
+    reads: BlockingCallQueue,
+    syncs: BlockingCallQueue,
+    appends: BlockingCallQueue,
+    flushes: BlockingCallQueue,
+    openings: BlockingCallQueue,
+    housekeeping: BlockingCallQueue,
     reader: Arc<Mutex<BlockReader>>,
-    pub(super) background: Dispatch,
+    pub(super) background: LogTaskDispatcher,
 }
 
 impl std::fmt::Debug for DiskThreads {
@@ -93,19 +97,26 @@ impl DiskThreads {
     ///
     /// # Errors
     /// Returns `Unavailable` if a thread cannot be spawned.
-    pub fn start(prepare_writer: fn(), background: Dispatch) -> Result<Arc<Self>, WalError> {
+    pub fn start(
+        prepare_writer: fn(),
+        background: LogTaskDispatcher,
+    ) -> Result<Arc<Self>, WalError> {
         let refused = |e| WalError::Unavailable(format!("starting a helper thread: {e}"));
-        let writers = Pool::start("vela-write", prepare_writer).map_err(refused)?;
-        let others = Pool::start("vela-disk", || {}).map_err(refused)?;
+        let writers = BlockingThreadPool::start("vela-write", prepare_writer).map_err(refused)?;
+        let others = BlockingThreadPool::start("vela-disk", || {}).map_err(refused)?;
         Ok(Self::on(&writers, &others, background))
     }
 
     /// Creates a set of queues for another core that uses the same thread pools.
-    pub fn for_another_core(&self, background: Dispatch) -> Arc<Self> {
+    pub fn for_another_core(&self, background: LogTaskDispatcher) -> Arc<Self> {
         Self::on(self.writes.pool(), self.reads.pool(), background)
     }
 
-    fn on(writers: &Arc<Pool>, others: &Arc<Pool>, background: Dispatch) -> Arc<Self> {
+    fn on(
+        writers: &Arc<BlockingThreadPool>,
+        others: &Arc<BlockingThreadPool>,
+        background: LogTaskDispatcher,
+    ) -> Arc<Self> {
         Arc::new(Self {
             writes: writers.lane(WRITERS),
             reads: others.lane(1),
@@ -119,24 +130,25 @@ impl DiskThreads {
         })
     }
 
-    fn lane_for(&self, job: &Job) -> &Lane {
+    fn lane_for(&self, job: &DiskThreadJob) -> &BlockingCallQueue {
         match job {
-            Job::Write(..) => &self.writes,
-            Job::Read(..) | Job::Forget(_) => &self.reads,
-            Job::Sync(_) => &self.syncs,
-            Job::Append(..) => &self.appends,
-            Job::Flush(..) => &self.flushes,
-            Job::Housekeep(_, Priority::Opening) => &self.openings,
-            Job::Housekeep(_, Priority::Background) | Job::Timer(..) => &self.housekeeping,
+            DiskThreadJob::Write(..) => &self.writes,
+            DiskThreadJob::Read(..) | DiskThreadJob::Forget(_) => &self.reads,
+            DiskThreadJob::Sync(_) => &self.syncs,
+            DiskThreadJob::Append(..) => &self.appends,
+            DiskThreadJob::Flush(..) => &self.flushes,
+            DiskThreadJob::Housekeep(_, HousekeepingPriority::Opening) => &self.openings,
+            DiskThreadJob::Housekeep(_, HousekeepingPriority::Background)
+            | DiskThreadJob::Timer(..) => &self.housekeeping,
         }
     }
 
-    pub(super) fn send(&self, job: Job) {
+    pub(super) fn send(&self, job: DiskThreadJob) {
         let reader = Arc::clone(&self.reader);
         self.lane_for(&job).run(move || job.run(&reader));
     }
 
-    pub(super) fn send_at(&self, at: Instant, job: Job) {
+    pub(super) fn send_at(&self, at: Instant, job: DiskThreadJob) {
         let reader = Arc::clone(&self.reader);
         self.lane_for(&job).run_at(at, move || job.run(&reader));
     }

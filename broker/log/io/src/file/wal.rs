@@ -8,16 +8,19 @@ use std::time::Instant;
 use bytes::Bytes;
 
 use super::errors::{wal_error, was_not_tried};
-use super::housekeeper::Chore;
-use super::manifest::{Hole, Seal};
-use super::reader::ReadJob;
-use super::segment::{Expected, SEGMENT_HEADER_LEN, STEP, segment_path};
+use super::housekeeper::HousekeepingTask;
+use super::manifest::{DroppedSegmentRange, EpochEnd};
+use super::reader::BlockReadJob;
+use super::segment::{ExpectedBlock, SEGMENT_HEADER_LEN, STEP, segment_path};
 use super::source::cut_of;
-use super::threads::Job;
-use super::{FileWal, KnownSegment, SyncMode};
+use super::threads::DiskThreadJob;
+use super::{FileWal, RetainedSegment, SyncMode};
 use vela_log::block::{BLOCK_LEN_MAX, Block, BlockBuilder, BufferPool, PAGE};
-use vela_log::sorted::{FileId, Work};
-use vela_log::wal::{Checkpoint, FileWrite, Offloadable, Segment, Space, Wal, WalError, WalEvent};
+use vela_log::sorted::{BackgroundWork, ShardFileId};
+use vela_log::wal::{
+    BlockFileWrite, Checkpoint, DiskSpaceState, OffloadCandidates, Wal, WalError, WalEvent,
+    WalSegment,
+};
 
 impl Wal for FileWal {
     fn epoch(&self) -> u64 {
@@ -88,7 +91,7 @@ impl Wal for FileWal {
         }
         self.shared.note_submitted(len);
         self.pending.push(block);
-        self.pump();
+        self.place_and_write_blocks();
         Ok(())
     }
 
@@ -97,7 +100,7 @@ impl Wal for FileWal {
         events.append(&mut self.events);
     }
 
-    fn take_writes(&mut self, writes: &mut Vec<FileWrite>) {
+    fn take_writes(&mut self, writes: &mut Vec<BlockFileWrite>) {
         writes.append(&mut self.handed);
     }
 
@@ -110,7 +113,7 @@ impl Wal for FileWal {
 
     fn write_failed(&mut self, seq: u64, error: &std::io::Error) {
         match wal_error("writing a block in", &self.shared.dir, error) {
-            fatal if !fatal.heals() && !was_not_tried(error) => self.fail(fatal),
+            fatal if !fatal.is_transient() && !was_not_tried(error) => self.fail(fatal),
             // Retry on a disk thread, which determines whether the error persists.
             _ => self.write_again(seq),
         }
@@ -131,22 +134,23 @@ impl Wal for FileWal {
         let offset = page.map(|p| u64::from(*p) * PAGE as u64);
         let segment = known.header;
         let cut = cut_of(&self.seals, segment.epoch, seq);
-        let block = Expected { segment, seq, cut };
-        let job = ReadJob {
+        let block = ExpectedBlock { segment, seq, cut };
+        let job = BlockReadJob {
             token,
             block,
             offset,
         };
-        self.shared.send(Job::Read(Arc::clone(&self.shared), job));
+        self.shared
+            .send(DiskThreadJob::Read(Arc::clone(&self.shared), job));
         self.reads += 1;
         Ok(())
     }
 
-    fn space(&self) -> Space {
+    fn space(&self) -> DiskSpaceState {
         self.space
     }
 
-    fn segments(&self) -> Vec<Segment> {
+    fn segments(&self) -> Vec<WalSegment> {
         self.segments.iter().map(|k| k.segment.clone()).collect()
     }
 
@@ -167,12 +171,12 @@ impl Wal for FileWal {
         if dropped.open || dropped.last_seq > self.synced() {
             return Err(WalError::Backpressure);
         }
-        let KnownSegment { segment, .. } = self.segments.remove(at);
+        let RetainedSegment { segment, .. } = self.segments.remove(at);
         self.shared
-            .send(Job::Forget(segment_path(&self.shared.dir, id)));
-        self.forget(&[FileId::segment(id)]);
+            .send(DiskThreadJob::Forget(segment_path(&self.shared.dir, id)));
+        self.forget(&[ShardFileId::segment(id)]);
         let (first_seq, last_seq) = (segment.first_seq, segment.last_seq);
-        self.chore(Chore::Drop(Hole {
+        self.chore(HousekeepingTask::Drop(DroppedSegmentRange {
             first_id: id,
             last_id: id,
             first_seq,
@@ -181,16 +185,16 @@ impl Wal for FileWal {
         Ok(())
     }
 
-    fn begin(&mut self, work: Work) {
+    fn begin(&mut self, work: BackgroundWork) {
         self.begin_work(work);
     }
 
-    fn drop_files(&mut self, files: Vec<FileId>) {
+    fn drop_files(&mut self, files: Vec<ShardFileId>) {
         self.forget(&files);
-        self.chore(Chore::DropFiles(files));
+        self.chore(HousekeepingTask::DropFiles(files));
     }
 
-    fn offloadable(&mut self, files: Offloadable) {
+    fn offloadable(&mut self, files: OffloadCandidates) {
         if let Some(mirror) = &self.shared.options.mirror {
             mirror.set_offloadable(files);
         }
@@ -205,7 +209,7 @@ impl Wal for FileWal {
             return Err(WalError::Backpressure);
         }
         self.checkpointing = true;
-        self.chore(Chore::Checkpoint {
+        self.chore(HousekeepingTask::Checkpoint {
             token,
             checkpoint: Checkpoint { upto, data },
         });
@@ -232,7 +236,7 @@ impl Wal for FileWal {
             self.wait(deadline, |w| w.pending.is_empty());
         }
         if self.failed.is_none() && self.pending.is_empty() && !self.sealed {
-            self.chore(Chore::Seal(Seal {
+            self.chore(HousekeepingTask::Seal(EpochEnd {
                 epoch: self.shared.epoch,
                 last_seq: self.pending.committed(),
                 cut: None,
@@ -255,7 +259,7 @@ impl Wal for FileWal {
 
 impl FileWal {
     /// Excludes `files` from future backup snapshots.
-    fn forget(&self, files: &[FileId]) {
+    fn forget(&self, files: &[ShardFileId]) {
         if let Some(mirror) = &self.shared.options.mirror {
             files.iter().for_each(|file| mirror.forget(*file));
         }
@@ -265,7 +269,7 @@ impl FileWal {
     /// close deadline.
     fn finish_writes(&mut self) -> Instant {
         let deadline = Instant::now() + self.shared.options.close_wait;
-        self.take_back();
+        self.reclaim_caller_writes();
         self.wait(deadline, |w| w.pending.is_empty());
         deadline
     }

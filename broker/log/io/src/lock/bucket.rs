@@ -5,7 +5,7 @@ use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
 
-use vela_backup::format::{self, Binding};
+use vela_backup::format::{self, BucketBinding};
 use vela_base::format::Format;
 
 use super::{
@@ -24,7 +24,7 @@ pub(super) const STAGING: &str = "restoring";
 ///
 /// # Errors
 /// Returns any file system error.
-pub fn bind(dir: &Path, binding: &Binding) -> Result<(), DataDirError> {
+pub fn bind(dir: &Path, binding: &BucketBinding) -> Result<(), DataDirError> {
     let stored = write_atomically(dir, BUCKET, &[&format::seal(BUCKET, binding)]);
     stored.map_err(io_at(&dir.join(BUCKET)))
 }
@@ -35,13 +35,13 @@ impl DataDir {
     ///
     /// # Errors
     /// Fails if the `bucket` file is damaged or cannot be read.
-    pub fn binding(&self) -> Result<Binding, DataDirError> {
+    pub fn binding(&self) -> Result<BucketBinding, DataDirError> {
         let path = self.path.join(BUCKET);
         match regular::read(&path) {
             Ok(raw) => {
                 format::unseal(BUCKET, &raw).map_err(|_| DataDirError::Binding { file: path })
             }
-            Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(Binding::default()),
+            Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(BucketBinding::default()),
             Err(error) => Err(DataDirError::Io { path, error }),
         }
     }
@@ -50,7 +50,7 @@ impl DataDir {
     ///
     /// # Errors
     /// Returns any file system error.
-    pub fn rebind(&self, binding: &Binding) -> Result<(), DataDirError> {
+    pub fn rebind(&self, binding: &BucketBinding) -> Result<(), DataDirError> {
         bind(&self.path, binding)
     }
 
@@ -62,7 +62,7 @@ impl DataDir {
     /// Checks that the directory has no offloaded files, for operations that run without a bucket.
     ///
     /// # Errors
-    /// Returns `Offloaded` if some files exist only in a bucket.
+    /// Returns `OffloadedFileReader` if some files exist only in a bucket.
     pub fn check_nothing_offloaded(&self) -> Result<(), DataDirError> {
         let may_have = self.version >= OFFLOAD_SINCE || self.has_used_bucket();
         if !may_have || !has_offloaded(&self.path, self.shards).map_err(io_at(&self.path))? {
@@ -94,12 +94,12 @@ fn check_empty(path: &Path) -> Result<(), DataDirError> {
 
 /// A locked, empty data directory that is the target of a restore.
 #[derive(Debug)]
-pub struct Vacancy {
+pub struct RestoreTargetDir {
     path: PathBuf,
     _lock: File,
 }
 
-impl Vacancy {
+impl RestoreTargetDir {
     /// Locks the directory, creating it if necessary, and discards any files left by an unfinished
     /// restore.
     ///
@@ -148,7 +148,7 @@ impl Vacancy {
         &self,
         format: Format,
         shards: u32,
-        binding: Option<&Binding>,
+        binding: Option<&BucketBinding>,
     ) -> Result<(), DataDirError> {
         let (io, staging) = (io_at(&self.path), self.staging());
         let move_up = || {
@@ -171,7 +171,7 @@ impl Vacancy {
 
 /// Deletes the staged files of a failed restore. The empty staging folder remains, so that a broker
 /// cannot start without the data.
-impl Drop for Vacancy {
+impl Drop for RestoreTargetDir {
     fn drop(&mut self) {
         match fs::remove_dir_all(self.staging()).and_then(|()| fs::create_dir(self.staging())) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => {

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use vela_base::format::Format;
 
 use super::bucket::STAGING;
-use super::{DataDirError, FORMAT, Vacancy, format, io_at, lock, sync_ancestors};
+use super::{DataDirError, FORMAT, RestoreTargetDir, format, io_at, lock, sync_ancestors};
 use crate::file::write_atomically;
 use crate::regular;
 
@@ -15,15 +15,15 @@ use crate::regular;
 const TOKEN: &str = "token";
 
 /// A locked target directory of a resumable copy. No broker can start on it before
-/// [`Self::finish`]. Unlike a [`Vacancy`], it keeps its files when an attempt fails.
+/// [`Self::finish`]. Unlike a [`RestoreTargetDir`], it keeps its files when an attempt fails.
 #[derive(Debug)]
-pub struct Filling {
+pub struct CopyTargetDir {
     path: PathBuf,
     token: Option<Vec<u8>>,
     _lock: File,
 }
 
-impl Filling {
+impl CopyTargetDir {
     /// Locks the directory, creating it if necessary.
     ///
     /// # Errors
@@ -33,7 +33,7 @@ impl Filling {
         let (staging, io) = (path.join(STAGING), io_at(path));
         let file = staging.join(TOKEN);
         if !file.exists() {
-            drop(Vacancy::lock(path)?);
+            drop(RestoreTargetDir::lock(path)?);
         }
         let _lock = lock(path)?;
         let token = file.exists().then(|| regular::read(&file));
@@ -56,7 +56,7 @@ impl Filling {
         let file = path.join(STAGING).join(TOKEN);
         match file.exists() {
             true => regular::read(&file).map_err(io_at(path)),
-            false => Vacancy::check(path).map(|()| Vec::new()),
+            false => RestoreTargetDir::check(path).map(|()| Vec::new()),
         }
     }
 
@@ -142,7 +142,10 @@ mod tests {
 
     fn half_made() -> (tempfile::TempDir, PathBuf) {
         let dir = tempfile::tempdir().unwrap();
-        let staging = Filling::lock(dir.path()).unwrap().begin(b"a").unwrap();
+        let staging = CopyTargetDir::lock(dir.path())
+            .unwrap()
+            .begin(b"a")
+            .unwrap();
         for name in FILES {
             fs::write(staging.join(name), name).unwrap();
         }
@@ -159,13 +162,13 @@ mod tests {
             }
             let opened = DataDir::open(path, None, 1);
             assert!(matches!(opened, Err(DataDirError::Restoring { .. })));
-            let filling = Filling::lock(path).unwrap();
+            let filling = CopyTargetDir::lock(path).unwrap();
             assert_eq!(filling.token(), Some(&b"a"[..]));
             assert_eq!(data_in(&filling.begin(b"a").unwrap()).unwrap().len(), 4);
             filling.finish(Format::NEWEST, 2).unwrap();
             assert_eq!(DataDir::open(path, None, 1).unwrap().shards(), 2);
             assert!(matches!(
-                Filling::lock(path),
+                CopyTargetDir::lock(path),
                 Err(DataDirError::NotEmpty { .. })
             ));
             assert!(FILES.iter().all(|name| path.join(name).exists()));
@@ -175,7 +178,10 @@ mod tests {
     #[test]
     fn another_copy_begins_with_no_files() {
         let (dir, staging) = half_made();
-        Filling::lock(dir.path()).unwrap().begin(b"b").unwrap();
+        CopyTargetDir::lock(dir.path())
+            .unwrap()
+            .begin(b"b")
+            .unwrap();
         assert!(data_in(&staging).unwrap().is_empty());
     }
 }

@@ -19,53 +19,53 @@ pub(super) const RESERVE: u64 = 1 << 20;
 
 /// A file system call into which tests can inject a failure.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Call {
+pub(super) enum RedbFileCall {
     Allocate,
     Write,
     Sync,
 }
 
 #[cfg(test)]
-pub(super) type Fault = Box<dyn FnMut(Call) -> io::Result<()> + Send>;
+pub(super) type RedbFaultHook = Box<dyn FnMut(RedbFileCall) -> io::Result<()> + Send>;
 
 /// Flags that the metadata store shares with the backends of its files.
 #[derive(Default)]
-pub(super) struct Control {
+pub(super) struct RedbBackendFlags {
     /// Whether the current transaction adds a key, in which case it must leave half of the reserve
     /// for deletions and updates.
     pub(super) adds_key: AtomicBool,
     #[cfg(test)]
-    pub(super) fault: Mutex<Option<Fault>>,
+    pub(super) fault: Mutex<Option<RedbFaultHook>>,
 }
 
-impl Control {
+impl RedbBackendFlags {
     #[cfg(not(test))]
-    fn before(&self, _: Call) -> io::Result<()> {
+    fn before(&self, _: RedbFileCall) -> io::Result<()> {
         Ok(())
     }
 
     #[cfg(test)]
-    fn before(&self, call: Call) -> io::Result<()> {
+    fn before(&self, call: RedbFileCall) -> io::Result<()> {
         let mut fault = self.fault.lock().unwrap_or_else(PoisonError::into_inner);
         fault.as_mut().map_or(Ok(()), |fault| fault(call))
     }
 }
 
-impl std::fmt::Debug for Control {
+impl std::fmt::Debug for RedbBackendFlags {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Control").finish_non_exhaustive()
     }
 }
 
 #[derive(Debug)]
-pub(super) struct Backend {
+pub(super) struct RedbFileBackend {
     file: File,
-    control: Arc<Control>,
-    state: Mutex<State>,
+    control: Arc<RedbBackendFlags>,
+    state: Mutex<RedbBackendState>,
 }
 
 #[derive(Debug, Default)]
-struct State {
+struct RedbBackendState {
     /// Number of bytes from the start of the file for which disk space is allocated.
     allocated: u64,
     /// The CRC-32C of each page as it was first read or last written. redb verifies its own checksums only when it
@@ -73,7 +73,7 @@ struct State {
     checksums: Vec<Option<u32>>,
 }
 
-impl State {
+impl RedbBackendState {
     /// Returns the checksum slot for the page at `offset`. The first page has none, because redb
     /// reads it only when opening the file.
     fn checksum(&mut self, offset: u64) -> Option<&mut Option<u32>> {
@@ -93,9 +93,9 @@ fn pages(offset: u64, data: &[u8]) -> impl Iterator<Item = (u64, &[u8])> {
     (offset..).step_by(PAGE).zip(data.chunks_exact(PAGE))
 }
 
-impl Backend {
+impl RedbFileBackend {
     /// Opens an existing file.
-    pub(super) fn open(path: &Path, control: &Arc<Control>) -> io::Result<Self> {
+    pub(super) fn open(path: &Path, control: &Arc<RedbBackendFlags>) -> io::Result<Self> {
         let file = OpenOptions::new().read(true).write(true).open(path)?;
         // After a failed sync the page cache may hold pages that the device does not have.
         if let Err(error) = fadvise(&file, 0, None, Advice::DontNeed) {
@@ -110,12 +110,12 @@ impl Backend {
         Ok(backend)
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
+    fn state(&self) -> MutexGuard<'_, RedbBackendState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Preallocates the reserve after the end of the file, if the disk has enough space.
-    fn renew_reserve(&self, state: &mut State) -> io::Result<()> {
+    fn renew_reserve(&self, state: &mut RedbBackendState) -> io::Result<()> {
         let metadata = self.file.metadata()?;
         state.allocated = metadata.blocks() * 512;
         self.allocate(state, metadata.len() + RESERVE)
@@ -123,8 +123,8 @@ impl Backend {
 
     /// Allocates disk space for the first `len` bytes. A full disk is not an error, and leaves
     /// `state.allocated` unchanged.
-    fn allocate(&self, state: &mut State, len: u64) -> io::Result<()> {
-        let allocated = self.control.before(Call::Allocate).and_then(|()| {
+    fn allocate(&self, state: &mut RedbBackendState, len: u64) -> io::Result<()> {
+        let allocated = self.control.before(RedbFileCall::Allocate).and_then(|()| {
             fallocate(&self.file, FallocateFlags::KEEP_SIZE, 0, len).map_err(io::Error::from)
         });
         match allocated {
@@ -141,7 +141,7 @@ impl Backend {
     }
 }
 
-impl redb::StorageBackend for Backend {
+impl redb::StorageBackend for RedbFileBackend {
     fn len(&self) -> io::Result<u64> {
         Ok(self.file.metadata()?.len())
     }
@@ -176,7 +176,7 @@ impl redb::StorageBackend for Backend {
     }
 
     fn sync_data(&self) -> io::Result<()> {
-        self.control.before(Call::Sync)?;
+        self.control.before(RedbFileCall::Sync)?;
         self.file.sync_data()
     }
 
@@ -189,7 +189,7 @@ impl redb::StorageBackend for Backend {
         if end + RESERVE / 2 > state.allocated && self.control.adds_key.load(Ordering::Relaxed) {
             return Err(Errno::NOSPC.into());
         }
-        self.control.before(Call::Write)?;
+        self.control.before(RedbFileCall::Write)?;
         self.file.write_all_at(data, offset)?;
         for (offset, page) in pages(offset, data) {
             if let Some(known) = state.checksum(offset) {

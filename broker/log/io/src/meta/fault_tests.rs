@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use super::backend::{Call, Control, RESERVE};
+use super::backend::{RESERVE, RedbBackendFlags, RedbFileCall};
 use super::file::CACHE_BYTES;
 use super::*;
 
@@ -20,7 +20,10 @@ fn new_path() -> (tempfile::TempDir, PathBuf) {
     (dir, path)
 }
 
-fn inject(control: &Control, mut errno: impl FnMut(Call) -> Option<i32> + Send + 'static) {
+fn inject(
+    control: &RedbBackendFlags,
+    mut errno: impl FnMut(RedbFileCall) -> Option<i32> + Send + 'static,
+) {
     let fault = move |call| errno(call).map_or(Ok(()), |n| Err(io::Error::from_raw_os_error(n)));
     *control.fault.lock().unwrap() = Some(Box::new(fault));
 }
@@ -37,15 +40,15 @@ fn put_back(path: &Path, images: &[Vec<u8>; 2]) {
 
 /// Fills a store, and returns images of its two files after a crash and after a clean shutdown,
 /// along with the stored contents.
-fn filled(path: &Path) -> ([[Vec<u8>; 2]; 2], Contents) {
-    let mut meta = RedbMeta::open(path).unwrap();
+fn filled(path: &Path) -> ([[Vec<u8>; 2]; 2], MetadataContents) {
+    let mut meta = RedbMetadataStore::open(path).unwrap();
     meta.new_epoch().unwrap();
     for n in 0..12 {
         let value = vec![n; 500].into();
         meta.put(&format!("namespace/{n}"), value, None).unwrap();
     }
     meta.delete("namespace/3", None).unwrap();
-    let contents = Contents {
+    let contents = MetadataContents {
         entries: meta.list("").unwrap().into_iter().collect(),
         epoch: 1,
         revision: 12,
@@ -55,7 +58,7 @@ fn filled(path: &Path) -> ([[Vec<u8>; 2]; 2], Contents) {
     ([crashed, images(path)], contents)
 }
 
-fn assert_sound(path: &Path, contents: &Contents, case: &str) {
+fn assert_sound(path: &Path, contents: &MetadataContents, case: &str) {
     let found = inspect(path).unwrap();
     assert_eq!(found.damage, [], "{case}");
     assert_eq!(found.contents.as_ref(), Some(contents), "{case}");
@@ -124,7 +127,7 @@ fn a_flipped_bit_or_a_truncated_file_loses_nothing() {
             assert!(images(&path) == damaged, "{case}: inspecting wrote");
             noticed += found.damage.len();
             if !found.damage.is_empty() || n % 8 == 0 {
-                drop(RedbMeta::open(&path).expect(&case));
+                drop(RedbMetadataStore::open(&path).expect(&case));
                 assert_sound(&path, &contents, &case);
             }
         }
@@ -137,7 +140,7 @@ fn a_store_without_an_intact_file_is_refused_and_can_be_rebuilt() {
     let (_dir, path) = new_path();
     let ([_, whole], mut contents) = filled(&path);
     put_back(&path, &whole.map(|image| image[..5000].to_vec()));
-    let text = RedbMeta::open(&path).unwrap_err().to_string();
+    let text = RedbMetadataStore::open(&path).unwrap_err().to_string();
     for part in ["meta.redb", "meta.copy.redb", "vela check", "vela repair"] {
         assert!(text.contains(part), "{text}");
     }
@@ -147,7 +150,7 @@ fn a_store_without_an_intact_file_is_refused_and_can_be_rebuilt() {
     rebuild(&path, &contents).unwrap();
     contents.revision = 12;
     assert_sound(&path, &contents, "rebuilt");
-    assert_eq!(RedbMeta::open(&path).unwrap().new_epoch(), Ok(41));
+    assert_eq!(RedbMetadataStore::open(&path).unwrap().new_epoch(), Ok(41));
 }
 
 /// If a missing store were recreated empty, each failed start would increment its epoch until the
@@ -157,12 +160,18 @@ fn a_missing_store_is_never_replaced_by_an_empty_one() {
     let (dir, path) = new_path();
     let (_, contents) = filled(&path);
     fs::remove_file(&path).unwrap();
-    assert!(matches!(RedbMeta::open(&path), Err(MetaError::Damaged(_))));
+    assert!(matches!(
+        RedbMetadataStore::open(&path),
+        Err(MetaError::Damaged(_))
+    ));
     let found = inspect(&path).unwrap();
     assert_eq!((found.contents, found.damage.len()), (Some(contents), 1));
     fs::remove_file(&files_of(&path)[1]).unwrap();
     fs::create_dir(dir.path().join("lane-0")).unwrap();
-    assert!(matches!(RedbMeta::open(&path), Err(MetaError::Damaged(_))));
+    assert!(matches!(
+        RedbMetadataStore::open(&path),
+        Err(MetaError::Damaged(_))
+    ));
     assert!(!path.exists());
 }
 
@@ -172,14 +181,14 @@ fn a_crash_while_the_store_is_made_does_not_stop_the_next_start() {
     for name in ["meta.redb.tmp", "meta.copy.redb.tmp"] {
         fs::write(dir.path().join(name), [0; 70_000]).unwrap();
     }
-    assert_eq!(RedbMeta::open(&path).unwrap().new_epoch(), Ok(1));
+    assert_eq!(RedbMetadataStore::open(&path).unwrap().new_epoch(), Ok(1));
     assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 2);
 }
 
 #[test]
 fn a_page_that_changes_under_a_running_broker_is_not_used() {
     let (_dir, path) = new_path();
-    let mut meta = RedbMeta::open(&path).unwrap();
+    let mut meta = RedbMetadataStore::open(&path).unwrap();
     for n in 0..2 * CACHE_BYTES / 60_000 {
         let value = vec![0x55; 60_000].into();
         meta.put(&format!("schema/{n}"), value, None).unwrap();
@@ -201,7 +210,7 @@ fn a_page_that_changes_under_a_running_broker_is_not_used() {
 #[test]
 fn a_change_that_fails_at_any_call_does_not_happen() {
     let (_dir, path) = new_path();
-    let mut meta = RedbMeta::open(&path).unwrap();
+    let mut meta = RedbMetadataStore::open(&path).unwrap();
     meta.put("k", "old".into(), None).unwrap();
     for (errno, calls) in [(libc::EIO, 1), (libc::EIO, 9), (libc::ENOSPC, 3)] {
         for first in 0.. {
@@ -209,7 +218,8 @@ fn a_change_that_fails_at_any_call_does_not_happen() {
             let mut count = 0..;
             inject(&meta.control, move |call| {
                 let failing = first..first + calls;
-                (call != Call::Allocate && failing.contains(&count.next()?)).then_some(errno)
+                (call != RedbFileCall::Allocate && failing.contains(&count.next()?))
+                    .then_some(errno)
             });
             let Err(error) = meta.put("k", format!("{first}").into(), None) else {
                 assert!(first > 4);
@@ -230,7 +240,7 @@ fn a_change_that_fails_at_any_call_does_not_happen() {
 #[test]
 fn epochs_and_keys_of_many_shards_take_one_transaction_each() {
     let (_dir, path) = new_path();
-    let mut meta = RedbMeta::open(&path).unwrap();
+    let mut meta = RedbMetadataStore::open(&path).unwrap();
     assert_eq!(
         (meta.new_epochs(256), meta.new_epoch()),
         (Ok(1..257), Ok(257))
@@ -256,17 +266,17 @@ fn epochs_and_keys_of_many_shards_take_one_transaction_each() {
     let stored = inspect(&path).unwrap().contents.unwrap();
     assert_eq!((stored.entries.len(), stored.epoch), (256, 257));
     for ((key, value), version) in entries.into_iter().zip(stored.revision - 255..) {
-        assert_eq!(stored.entries[&key], Versioned { value, version });
+        assert_eq!(stored.entries[&key], VersionedValue { value, version });
     }
 }
 
 #[test]
 fn a_full_disk_refuses_new_keys_while_deletions_and_updates_go_on() {
     let (_dir, path) = new_path();
-    let mut meta = RedbMeta::open(&path).unwrap();
+    let mut meta = RedbMetadataStore::open(&path).unwrap();
     meta.put("ledger-ids", "1".into(), None).unwrap();
     inject(&meta.control, |call| {
-        (call == Call::Allocate).then_some(libc::ENOSPC)
+        (call == RedbFileCall::Allocate).then_some(libc::ENOSPC)
     });
     let value = Bytes::from(vec![1; 30_000]);
     let mut add = |n: &u64| meta.put(&format!("k{n}"), value.clone(), None);
@@ -285,7 +295,7 @@ fn a_full_disk_refuses_new_keys_while_deletions_and_updates_go_on() {
 #[test]
 fn the_service_reports_a_failed_disk_serves_reads_and_recovers_by_itself() {
     let (_dir, path) = new_path();
-    let meta = RedbMeta::open(&path).unwrap();
+    let meta = RedbMetadataStore::open(&path).unwrap();
     let failing = Arc::new(AtomicBool::new(false));
     let flag = Arc::clone(&failing);
     inject(&meta.control, move |_| {

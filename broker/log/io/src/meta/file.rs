@@ -10,14 +10,14 @@ use redb::backends::InMemoryBackend;
 use redb::{Database, ReadableDatabase, ReadableTable, StorageBackend, Table, TableDefinition};
 
 use super::super::regular;
-use super::backend::{Backend, Control};
-use super::{MetaError, Versioned};
+use super::backend::{RedbBackendFlags, RedbFileBackend};
+use super::{MetaError, VersionedValue};
 
-type Stored = (u64, &'static [u8]);
+type RedbStoredValue = (u64, &'static [u8]);
 /// The table of keys and values, open for writing.
-pub(super) type Entries<'a> = Table<'a, &'static str, Stored>;
+pub(super) type RedbEntriesTable<'a> = Table<'a, &'static str, RedbStoredValue>;
 
-const ENTRIES: TableDefinition<'_, &str, Stored> = TableDefinition::new("entries");
+const ENTRIES: TableDefinition<'_, &str, RedbStoredValue> = TableDefinition::new("entries");
 const COUNTERS: TableDefinition<'_, &str, u64> = TableDefinition::new("counters");
 const REVISION: &str = "revision";
 const EPOCH: &str = "epoch";
@@ -27,7 +27,7 @@ pub(super) const CACHE_BYTES: usize = 2 << 20;
 
 /// The monotonically increasing counters of a metadata store.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(super) struct Counters {
+pub(super) struct MetadataCounters {
     /// The highest version assigned to a value.
     pub(super) revision: u64,
     /// The highest epoch assigned.
@@ -43,7 +43,7 @@ pub(super) struct Counters {
 pub(super) struct MetaFile {
     path: PathBuf,
     database: Database,
-    counters: Counters,
+    counters: MetadataCounters,
 }
 
 /// Converts a redb error into a `MetaError`, distinguishing a full disk and a damaged file from
@@ -87,8 +87,8 @@ fn database(backend: impl StorageBackend) -> Result<Database, redb::Error> {
     Ok(builder.create_with_backend(backend)?)
 }
 
-fn versioned((version, value): (u64, &[u8])) -> Versioned {
-    Versioned {
+fn versioned((version, value): (u64, &[u8])) -> VersionedValue {
+    VersionedValue {
         value: Bytes::copy_from_slice(value),
         version,
     }
@@ -96,8 +96,11 @@ fn versioned((version, value): (u64, &[u8])) -> Versioned {
 
 impl MetaFile {
     /// Verifies the file and opens it for writing. Returns `None` if the file does not exist.
-    pub(super) fn open(path: &Path, control: &Arc<Control>) -> Result<Option<Self>, MetaError> {
-        Self::verify(path, || Backend::open(path, control))
+    pub(super) fn open(
+        path: &Path,
+        control: &Arc<RedbBackendFlags>,
+    ) -> Result<Option<Self>, MetaError> {
+        Self::verify(path, || RedbFileBackend::open(path, control))
     }
 
     /// Loads and verifies an in-memory copy of the file, leaving the file unchanged. Returns `None`
@@ -141,9 +144,9 @@ impl MetaFile {
     /// partly written file.
     pub(super) fn create(
         path: &Path,
-        control: &Arc<Control>,
-        counters: Counters,
-        fill: impl FnOnce(&mut Entries<'_>) -> Result<(), redb::Error>,
+        control: &Arc<RedbBackendFlags>,
+        counters: MetadataCounters,
+        fill: impl FnOnce(&mut RedbEntriesTable<'_>) -> Result<(), redb::Error>,
     ) -> Result<Self, MetaError> {
         let mut temporary = path.as_os_str().to_owned();
         temporary.push(".tmp");
@@ -151,7 +154,7 @@ impl MetaFile {
         let begin = || {
             regular::check(&temporary)?;
             File::create(&temporary)?;
-            database(Backend::open(&temporary, control)?)
+            database(RedbFileBackend::open(&temporary, control)?)
         };
         let create = || {
             let mut file = Self {
@@ -171,11 +174,11 @@ impl MetaFile {
         })
     }
 
-    pub(super) fn counters(&self) -> Counters {
+    pub(super) fn counters(&self) -> MetadataCounters {
         self.counters
     }
 
-    pub(super) fn get(&self, key: &str) -> Result<Option<Versioned>, MetaError> {
+    pub(super) fn get(&self, key: &str) -> Result<Option<VersionedValue>, MetaError> {
         let get = || -> Result<_, redb::Error> {
             let entries = self.database.begin_read()?.open_table(ENTRIES)?;
             Ok(entries.get(key)?.map(|entry| versioned(entry.value())))
@@ -183,7 +186,7 @@ impl MetaFile {
         get().map_err(|error| classify(&self.path, error))
     }
 
-    pub(super) fn list(&self, prefix: &str) -> Result<Vec<(String, Versioned)>, MetaError> {
+    pub(super) fn list(&self, prefix: &str) -> Result<Vec<(String, VersionedValue)>, MetaError> {
         self.list_up_to(prefix, usize::MAX)
     }
 
@@ -192,7 +195,7 @@ impl MetaFile {
         &self,
         prefix: &str,
         length: usize,
-    ) -> Result<Vec<(String, Versioned)>, MetaError> {
+    ) -> Result<Vec<(String, VersionedValue)>, MetaError> {
         let list = || -> Result<_, redb::Error> {
             let entries = self.database.begin_read()?.open_table(ENTRIES)?;
             let mut found = Vec::new();
@@ -213,8 +216,8 @@ impl MetaFile {
     /// Changes entries and counters in one synced transaction.
     pub(super) fn commit(
         &mut self,
-        counters: Counters,
-        change: impl FnOnce(&mut Entries<'_>) -> Result<(), redb::Error>,
+        counters: MetadataCounters,
+        change: impl FnOnce(&mut RedbEntriesTable<'_>) -> Result<(), redb::Error>,
     ) -> Result<(), MetaError> {
         let commit = || -> Result<(), redb::Error> {
             let transaction = self.database.begin_write()?;
@@ -232,7 +235,7 @@ impl MetaFile {
     }
 
     /// Makes `target` equal to this file's entries. Only differences are written, so little disk space is needed.
-    pub(super) fn copy_to(&self, target: &mut Entries<'_>) -> Result<(), redb::Error> {
+    pub(super) fn copy_to(&self, target: &mut RedbEntriesTable<'_>) -> Result<(), redb::Error> {
         let source = self.database.begin_read()?.open_table(ENTRIES)?;
         let mut removed = Vec::new();
         for entry in target.iter()? {
@@ -255,10 +258,10 @@ impl MetaFile {
     }
 }
 
-fn read_counters(database: &Database) -> Result<Counters, redb::Error> {
+fn read_counters(database: &Database) -> Result<MetadataCounters, redb::Error> {
     let table = database.begin_read()?.open_table(COUNTERS)?;
     let read = |name| table.get(name).map(|n| n.map_or(0, |n| n.value()));
-    Ok(Counters {
+    Ok(MetadataCounters {
         revision: read(REVISION)?,
         epoch: read(EPOCH)?,
         commits: read(COMMITS)?,

@@ -4,15 +4,15 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use super::file::{Counters, Entries, MetaFile};
+use super::file::{MetaFile, MetadataCounters, RedbEntriesTable};
 use super::redb::{copy_is_newer, files_of};
-use super::{MetaError, Versioned};
+use super::{MetaError, VersionedValue};
 
 /// The complete contents of a metadata store.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Contents {
+pub struct MetadataContents {
     /// All keys with their values.
-    pub entries: BTreeMap<String, Versioned>,
+    pub entries: BTreeMap<String, VersionedValue>,
     /// The last epoch that was assigned.
     pub epoch: u64,
     /// The last version that was assigned.
@@ -21,7 +21,7 @@ pub struct Contents {
 
 /// A file of the metadata store that is missing or damaged.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Damage {
+pub struct MetadataFileDamage {
     /// The path of the affected file.
     pub file: PathBuf,
     /// A description of the problem, including the file name.
@@ -30,13 +30,13 @@ pub struct Damage {
 
 /// The outcome of [`inspect`].
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Inspection {
+pub struct MetadataInspection {
     /// The complete, verified contents, or `None` if neither file is intact and no value can be
     /// trusted.
-    pub contents: Option<Contents>,
+    pub contents: Option<MetadataContents>,
     /// The damaged files, if any. A missing copy does not count as damage, because the next start
     /// recreates it.
-    pub damage: Vec<Damage>,
+    pub damage: Vec<MetadataFileDamage>,
 }
 
 /// Verifies the store at `path` and its copy without changing them. Both files are read into
@@ -45,17 +45,17 @@ pub struct Inspection {
 /// # Errors
 /// Returns `Unavailable` if a file cannot be read for a reason other than damage, such as its
 /// permissions.
-pub fn inspect(path: &Path) -> Result<Inspection, MetaError> {
+pub fn inspect(path: &Path) -> Result<MetadataInspection, MetaError> {
     let (files, damage) = load(path)?;
     let contents = match newest(&files) {
-        Some(file) => Some(Contents {
+        Some(file) => Some(MetadataContents {
             entries: file.list("")?.into_iter().collect(),
             epoch: file.counters().epoch,
             revision: file.counters().revision,
         }),
         None => None,
     };
-    Ok(Inspection { contents, damage })
+    Ok(MetadataInspection { contents, damage })
 }
 
 /// Replaces the store at `path` and its copy. A crash leaves either the old store or the new one.
@@ -64,15 +64,15 @@ pub fn inspect(path: &Path) -> Result<Inspection, MetaError> {
 ///
 /// # Errors
 /// `Full` or `Unavailable` if a file cannot be read or written.
-pub fn rebuild(path: &Path, contents: &Contents) -> Result<(), MetaError> {
+pub fn rebuild(path: &Path, contents: &MetadataContents) -> Result<(), MetaError> {
     let (old, _) = load(path)?;
     let versions = contents.entries.values().map(|entry| entry.version.max(1));
-    let counters = Counters {
+    let counters = MetadataCounters {
         revision: versions.fold(contents.revision, u64::max),
         epoch: contents.epoch,
         commits: newest(&old).map_or(0, |file| file.counters().commits) + 1,
     };
-    let fill = |entries: &mut Entries<'_>| {
+    let fill = |entries: &mut RedbEntriesTable<'_>| {
         for (key, entry) in &contents.entries {
             entries.insert(&key[..], (entry.version.max(1), &entry.value[..]))?;
         }
@@ -91,7 +91,7 @@ fn newest(files: &[Option<MetaFile>; 2]) -> Option<&MetaFile> {
 
 /// Loads the store's two files. Returns the intact files, and a description of the damage to the
 /// others.
-fn load(path: &Path) -> Result<([Option<MetaFile>; 2], Vec<Damage>), MetaError> {
+fn load(path: &Path) -> Result<([Option<MetaFile>; 2], Vec<MetadataFileDamage>), MetaError> {
     let (mut files, mut damage) = ([None, None], Vec::new());
     for (file, slot) in files_of(path).into_iter().zip(&mut files) {
         let what = match MetaFile::load(&file) {
@@ -103,11 +103,11 @@ fn load(path: &Path) -> Result<([Option<MetaFile>; 2], Vec<Damage>), MetaError> 
             Err(MetaError::Damaged(what)) => what,
             Err(error) => return Err(error),
         };
-        damage.push(Damage { file, what });
+        damage.push(MetadataFileDamage { file, what });
     }
     // The copy is always written second, so a newer copy indicates damage rather than a crash.
     if files[0].is_some() && copy_is_newer(&files) {
-        damage.push(Damage {
+        damage.push(MetadataFileDamage {
             file: path.to_path_buf(),
             what: format!("{} lacks changes that its copy has", path.display()),
         });

@@ -16,9 +16,9 @@ use std::sync::atomic::Ordering;
 use bytes::Bytes;
 
 use super::super::file::shard_dir;
-use super::backend::Control;
-use super::file::{Counters, Entries, MetaFile, classify, sync_parent};
-use super::{Meta, MetaError, Versioned, check_size, check_version};
+use super::backend::RedbBackendFlags;
+use super::file::{MetaFile, MetadataCounters, RedbEntriesTable, classify, sync_parent};
+use super::{LocalMetadataStore, MetaError, VersionedValue, check_size, check_version};
 
 /// Returns the paths of the store at `path` and of its copy, in the order in which they are
 /// written.
@@ -31,35 +31,35 @@ pub fn files_of(path: &Path) -> [PathBuf; 2] {
 /// A failed change is rolled back, and is not visible to reads in the meantime. It can persist only
 /// if the process crashes before the rollback.
 #[derive(Debug)]
-pub struct RedbMeta {
+pub struct RedbMetadataStore {
     paths: [PathBuf; 2],
-    /// The two open files. A file is closed at its first error, until [`Meta::recover`] reopens it.
+    /// The two open files. A file is closed at its first error, until [`LocalMetadataStore::recover`] reopens it.
     files: RefCell<[Option<MetaFile>; 2]>,
     /// Whether the store runs without a copy because the disk was full. The next start tries again
     /// to create the copy.
     without_copy: bool,
-    pub(super) control: Arc<Control>,
+    pub(super) control: Arc<RedbBackendFlags>,
     /// The counters as of the last confirmed change.
-    counters: Counters,
+    counters: MetadataCounters,
     /// The pending rollback of a failed change, which may or may not have reached either file.
-    undo: Option<Change>,
+    undo: Option<RedbTransactionChange>,
 }
 
 /// Keys and their values; `None` stands for a key that does not exist.
-type Values = BTreeMap<String, Option<Versioned>>;
+type MetadataValueUpdates = BTreeMap<String, Option<VersionedValue>>;
 
-fn one(key: &str, value: Option<Versioned>) -> Values {
-    Values::from([(key.to_owned(), value)])
+fn one(key: &str, value: Option<VersionedValue>) -> MetadataValueUpdates {
+    MetadataValueUpdates::from([(key.to_owned(), value)])
 }
 
 /// The key changes and new counters of one metadata transaction.
 #[derive(Debug)]
-struct Change {
-    values: Values,
-    counters: Counters,
+struct RedbTransactionChange {
+    values: MetadataValueUpdates,
+    counters: MetadataCounters,
 }
 
-impl Change {
+impl RedbTransactionChange {
     fn commit(&self, file: &mut MetaFile) -> Result<(), MetaError> {
         file.commit(self.counters, |entries| {
             for (key, value) in &self.values {
@@ -73,7 +73,7 @@ impl Change {
     }
 }
 
-impl RedbMeta {
+impl RedbMetadataStore {
     /// Opens the store, or creates it if the data directory has no logs yet. The caller must hold
     /// the directory's lock.
     ///
@@ -86,7 +86,7 @@ impl RedbMeta {
             files: RefCell::default(),
             without_copy: false,
             control: Arc::default(),
-            counters: Counters::default(),
+            counters: MetadataCounters::default(),
             undo: None,
         };
         let exists = |path: &Path| path.try_exists().map_err(|error| classify(path, error));
@@ -110,7 +110,7 @@ impl RedbMeta {
         self.counters.epoch
     }
 
-    /// Allocates `count` epochs in one transaction. Equivalent to calling [`Meta::new_epoch`]
+    /// Allocates `count` epochs in one transaction. Equivalent to calling [`LocalMetadataStore::new_epoch`]
     /// `count` times.
     ///
     /// # Errors
@@ -120,7 +120,11 @@ impl RedbMeta {
         let mut counters = self.counters;
         let first = counters.epoch + 1;
         counters.epoch += u64::from(count);
-        self.write(Values::new(), Values::new(), counters)?;
+        self.write(
+            MetadataValueUpdates::new(),
+            MetadataValueUpdates::new(),
+            counters,
+        )?;
         Ok(first..counters.epoch + 1)
     }
 
@@ -130,13 +134,17 @@ impl RedbMeta {
     /// Fails if a key or value is too large, or on a storage error. No key is changed in that case.
     pub fn put_all(&mut self, entries: Vec<(String, Bytes)>) -> Result<(), MetaError> {
         self.recover()?;
-        let (mut new, mut old, mut counters) = (Values::new(), Values::new(), self.counters);
+        let (mut new, mut old, mut counters) = (
+            MetadataValueUpdates::new(),
+            MetadataValueUpdates::new(),
+            self.counters,
+        );
         for (key, value) in entries {
             check_size(&key, &value)?;
             counters.revision += 1;
             let version = counters.revision;
             old.insert(key.clone(), self.get(&key)?);
-            new.insert(key, Some(Versioned { value, version }));
+            new.insert(key, Some(VersionedValue { value, version }));
         }
         self.write(new, old, counters)
     }
@@ -155,7 +163,7 @@ impl RedbMeta {
     }
 
     /// Returns the keys affected by a failed change, with their previous values.
-    fn reverted(&self) -> impl Iterator<Item = (&String, &Option<Versioned>)> {
+    fn reverted(&self) -> impl Iterator<Item = (&String, &Option<VersionedValue>)> {
         self.undo.iter().flat_map(|undo| &undo.values)
     }
 
@@ -163,12 +171,12 @@ impl RedbMeta {
     /// rollback.
     fn write(
         &mut self,
-        values: Values,
-        old: Values,
-        mut counters: Counters,
+        values: MetadataValueUpdates,
+        old: MetadataValueUpdates,
+        mut counters: MetadataCounters,
     ) -> Result<(), MetaError> {
         counters.commits += 1;
-        let change = Change { values, counters };
+        let change = RedbTransactionChange { values, counters };
         let adds_key = old.values().any(Option::is_none);
         self.control.adds_key.store(adds_key, Ordering::Relaxed);
         let mut failure = None;
@@ -185,7 +193,7 @@ impl RedbMeta {
         };
         *slot = None;
         counters.commits += 1;
-        self.undo = Some(Change {
+        self.undo = Some(RedbTransactionChange {
             values: old,
             counters,
         });
@@ -217,7 +225,7 @@ impl RedbMeta {
         intact: Option<MetaFile>,
         source: &MetaFile,
     ) -> Result<Option<MetaFile>, MetaError> {
-        let fill = |entries: &mut Entries<'_>| source.copy_to(entries);
+        let fill = |entries: &mut RedbEntriesTable<'_>| source.copy_to(entries);
         if let Some(mut file) = intact {
             file.commit(source.counters(), fill)?;
             return Ok(Some(file));
@@ -244,15 +252,15 @@ pub(super) fn copy_is_newer(files: &[Option<MetaFile>; 2]) -> bool {
     commits(&files[1]) > commits(&files[0])
 }
 
-impl Meta for RedbMeta {
-    fn get(&self, key: &str) -> Result<Option<Versioned>, MetaError> {
+impl LocalMetadataStore for RedbMetadataStore {
+    fn get(&self, key: &str) -> Result<Option<VersionedValue>, MetaError> {
         match self.reverted().find(|(reverted, _)| *reverted == key) {
             Some((_, old)) => Ok(old.clone()),
             None => self.read(|file| file.get(key)),
         }
     }
 
-    fn list(&self, prefix: &str) -> Result<Vec<(String, Versioned)>, MetaError> {
+    fn list(&self, prefix: &str) -> Result<Vec<(String, VersionedValue)>, MetaError> {
         let mut found = self.read(|file| file.list(prefix))?;
         for (key, old) in self.reverted().filter(|(key, _)| key.starts_with(prefix)) {
             found.retain(|(other, _)| other != key);
@@ -262,7 +270,7 @@ impl Meta for RedbMeta {
         Ok(found)
     }
 
-    fn list_keys(&self, prefix: &str) -> Result<Vec<(String, Versioned)>, MetaError> {
+    fn list_keys(&self, prefix: &str) -> Result<Vec<(String, VersionedValue)>, MetaError> {
         match self.reverted().any(|(key, _)| key.starts_with(prefix)) {
             true => self.list(prefix),
             false => self.read(|file| file.list_up_to(prefix, 0)),
@@ -277,7 +285,7 @@ impl Meta for RedbMeta {
         let mut counters = self.counters;
         counters.revision += 1;
         let version = counters.revision;
-        let new = one(key, Some(Versioned { value, version }));
+        let new = one(key, Some(VersionedValue { value, version }));
         self.write(new, one(key, old), counters).map(|()| version)
     }
 

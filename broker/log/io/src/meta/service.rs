@@ -6,28 +6,28 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, TrySendError, bounded};
-use vela_system::stalls::{STALLS, Subject};
+use vela_system::stalls::{STALLS, StallSubject};
 
-use super::{Meta, MetaError, Versioned};
+use super::{LocalMetadataStore, MetaError, VersionedValue};
 use vela_system::RateLimitedWarning;
 
 /// Time between two attempts to recover a store that has failed.
 const RECOVERY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// A request for one [`Meta`] operation.
+/// A request for one [`LocalMetadataStore`] operation.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum MetaRequest {
-    /// [`Meta::get`], answered by [`MetaReply::Value`].
+    /// [`LocalMetadataStore::get`], answered by [`MetaReply::Value`].
     Get {
         /// The key to read.
         key: String,
     },
-    /// [`Meta::list`], answered by [`MetaReply::List`].
+    /// [`LocalMetadataStore::list`], answered by [`MetaReply::List`].
     List {
         /// The prefix of the keys to list.
         prefix: String,
     },
-    /// [`Meta::put`], answered by [`MetaReply::Version`].
+    /// [`LocalMetadataStore::put`], answered by [`MetaReply::Version`].
     Put {
         /// The key to write.
         key: String,
@@ -36,14 +36,14 @@ pub enum MetaRequest {
         /// The version that the key must have, or `None` for an unconditional write.
         expected: Option<u64>,
     },
-    /// [`Meta::delete`], answered by [`MetaReply::Deleted`].
+    /// [`LocalMetadataStore::delete`], answered by [`MetaReply::Deleted`].
     Delete {
         /// The key to delete.
         key: String,
         /// The version that the key must have, or `None` for an unconditional delete.
         expected: Option<u64>,
     },
-    /// [`Meta::new_epoch`], answered by [`MetaReply::Epoch`].
+    /// [`LocalMetadataStore::new_epoch`], answered by [`MetaReply::Epoch`].
     NewEpoch,
 }
 
@@ -51,9 +51,9 @@ pub enum MetaRequest {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum MetaReply {
     /// The key's value, or `None` if the key does not exist.
-    Value(Option<Versioned>),
+    Value(Option<VersionedValue>),
     /// The matching keys and their values.
-    List(Vec<(String, Versioned)>),
+    List(Vec<(String, VersionedValue)>),
     /// The new version of the written key.
     Version(u64),
     /// The key was deleted.
@@ -65,11 +65,11 @@ pub enum MetaReply {
 /// The response to a metadata request, or its error.
 pub type MetaResult = Result<MetaReply, MetaError>;
 
-type Callback = Box<dyn FnOnce(MetaResult) + Send>;
+type MetaReplyCallback = Box<dyn FnOnce(MetaResult) + Send>;
 
-enum Job {
-    Run(MetaRequest, Callback),
-    Keys(String, Callback),
+enum MetaServiceJob {
+    Run(MetaRequest, MetaReplyCallback),
+    Keys(String, MetaReplyCallback),
     Stop,
 }
 
@@ -96,7 +96,7 @@ fn lock(status: &Mutex<MetaStatus>) -> MutexGuard<'_, MetaStatus> {
 /// executed.
 #[derive(Debug)]
 pub struct MetaService {
-    jobs: Sender<Job>,
+    jobs: Sender<MetaServiceJob>,
     thread: Option<JoinHandle<()>>,
     status: Arc<Mutex<MetaStatus>>,
 }
@@ -104,10 +104,13 @@ pub struct MetaService {
 impl MetaService {
     /// Starts the metadata thread. At most `requests_max` requests are queued; further requests are
     /// rejected with `Backpressure`.
-    pub fn spawn(meta: Box<dyn Meta>, requests_max: usize) -> Result<Self, MetaError> {
+    pub fn spawn(
+        meta: Box<dyn LocalMetadataStore>,
+        requests_max: usize,
+    ) -> Result<Self, MetaError> {
         let (jobs, receiver) = bounded(requests_max.max(1));
         let status = Arc::default();
-        let worker = Worker {
+        let worker = MetaServiceWorker {
             meta,
             status: Arc::clone(&status),
             complaint: RateLimitedWarning::default(),
@@ -138,20 +141,20 @@ impl MetaService {
         request: MetaRequest,
         done: impl FnOnce(MetaResult) + Send + 'static,
     ) -> Result<(), MetaError> {
-        self.submit(Job::Run(request, Box::new(done)))
+        self.submit(MetaServiceJob::Run(request, Box::new(done)))
     }
 
-    /// Submits a [`Meta::list_keys`] request. `done` receives a [`MetaReply::List`] on the
+    /// Submits a [`LocalMetadataStore::list_keys`] request. `done` receives a [`MetaReply::List`] on the
     /// service's thread and must not block.
     pub fn list_keys(
         &self,
         prefix: String,
         done: impl FnOnce(MetaResult) + Send + 'static,
     ) -> Result<(), MetaError> {
-        self.submit(Job::Keys(prefix, Box::new(done)))
+        self.submit(MetaServiceJob::Keys(prefix, Box::new(done)))
     }
 
-    fn submit(&self, job: Job) -> Result<(), MetaError> {
+    fn submit(&self, job: MetaServiceJob) -> Result<(), MetaError> {
         self.jobs.try_send(job).map_err(|e| match e {
             TrySendError::Full(_) => MetaError::Backpressure,
             TrySendError::Disconnected(_) => MetaError::Closed,
@@ -161,7 +164,9 @@ impl MetaService {
 
 impl Drop for MetaService {
     fn drop(&mut self) {
-        let stopped = self.jobs.send_timeout(Job::Stop, Duration::from_secs(1));
+        let stopped = self
+            .jobs
+            .send_timeout(MetaServiceJob::Stop, Duration::from_secs(1));
         if let Some(thread) = self.thread.take().filter(|_| stopped.is_ok())
             && thread.join().is_err()
         {
@@ -171,27 +176,27 @@ impl Drop for MetaService {
 }
 
 /// State of the thread that executes metadata requests.
-struct Worker {
-    meta: Box<dyn Meta>,
+struct MetaServiceWorker {
+    meta: Box<dyn LocalMetadataStore>,
     status: Arc<Mutex<MetaStatus>>,
     complaint: RateLimitedWarning,
 }
 
-impl Worker {
-    fn serve(mut self, jobs: &Receiver<Job>) {
+impl MetaServiceWorker {
+    fn serve(mut self, jobs: &Receiver<MetaServiceJob>) {
         let mut recovery_due = None;
         loop {
             let job = match recovery_due {
                 Some(due) => jobs.recv_deadline(due),
                 None => jobs.recv().map_err(RecvTimeoutError::from),
             };
-            let _activity = STALLS.watch(Subject::this_thread());
+            let _activity = STALLS.watch(StallSubject::this_thread());
             lock(&self.status).busy_since = Some(Instant::now());
             if recovery_due.take_if(|due| *due <= Instant::now()).is_some() {
                 self.recover();
             }
             match job {
-                Ok(Job::Run(request, done)) => {
+                Ok(MetaServiceJob::Run(request, done)) => {
                     let changes = matches!(
                         request,
                         MetaRequest::Put { .. } | MetaRequest::Delete { .. }
@@ -200,11 +205,11 @@ impl Worker {
                     lock(&self.status).changes += u64::from(changes);
                     done(result);
                 }
-                Ok(Job::Keys(prefix, done)) => {
+                Ok(MetaServiceJob::Keys(prefix, done)) => {
                     done(self.run(|meta| meta.list_keys(&prefix).map(MetaReply::List)))
                 }
                 Err(RecvTimeoutError::Timeout) => {}
-                Ok(Job::Stop) | Err(RecvTimeoutError::Disconnected) => break,
+                Ok(MetaServiceJob::Stop) | Err(RecvTimeoutError::Disconnected) => break,
             }
             let mut status = lock(&self.status);
             status.busy_since = None;
@@ -215,7 +220,7 @@ impl Worker {
     }
 
     /// Executes a request. After an IO error, retries it once if the store recovers.
-    fn run(&mut self, request: impl Fn(&mut dyn Meta) -> MetaResult) -> MetaResult {
+    fn run(&mut self, request: impl Fn(&mut dyn LocalMetadataStore) -> MetaResult) -> MetaResult {
         let error = match request(self.meta.as_mut()) {
             Err(error) if error.is_storage_failure() => error,
             result => return result,
@@ -258,7 +263,7 @@ impl Worker {
     }
 }
 
-fn run(meta: &mut dyn Meta, request: MetaRequest) -> MetaResult {
+fn run(meta: &mut dyn LocalMetadataStore, request: MetaRequest) -> MetaResult {
     Ok(match request {
         MetaRequest::Get { key } => MetaReply::Value(meta.get(&key)?),
         MetaRequest::List { prefix } => MetaReply::List(meta.list(&prefix)?),

@@ -4,8 +4,8 @@ use proptest::prelude::*;
 
 use super::*;
 
-fn redb(dir: &tempfile::TempDir) -> RedbMeta {
-    RedbMeta::open(&dir.path().join("meta.redb")).unwrap()
+fn redb(dir: &tempfile::TempDir) -> RedbMetadataStore {
+    RedbMetadataStore::open(&dir.path().join("meta.redb")).unwrap()
 }
 
 #[test]
@@ -17,11 +17,11 @@ fn a_list_of_keys_copies_no_values() {
     let value = Bytes::new();
     assert_eq!(
         meta.list_keys("a/").unwrap(),
-        [("a/x".to_owned(), Versioned { value, version })]
+        [("a/x".to_owned(), VersionedValue { value, version })]
     );
 }
 
-fn compare_and_set(meta: &mut dyn Meta) {
+fn compare_and_set(meta: &mut dyn LocalMetadataStore) {
     let one = meta.put("a/x", "1".into(), Some(0)).unwrap();
     let again = meta.put("a/x", "2".into(), Some(0));
     assert_eq!(
@@ -40,7 +40,7 @@ fn compare_and_set(meta: &mut dyn Meta) {
     ));
     assert_eq!(
         meta.get("a/x").unwrap(),
-        Some(Versioned {
+        Some(VersionedValue {
             value: "2".into(),
             version: two
         })
@@ -80,7 +80,7 @@ fn compare_and_set(meta: &mut dyn Meta) {
 
 #[test]
 fn both_stores_compare_and_set() {
-    compare_and_set(&mut MemoryMeta::default());
+    compare_and_set(&mut MemoryMetadataStore::default());
     compare_and_set(&mut redb(&tempfile::tempdir().unwrap()));
 }
 
@@ -94,7 +94,7 @@ fn values_versions_and_epochs_survive_a_restart() {
     let mut meta = redb(&dir);
     assert_eq!(
         meta.get("k").unwrap().unwrap(),
-        Versioned {
+        VersionedValue {
             value: "v".into(),
             version
         }
@@ -108,7 +108,7 @@ fn a_file_that_is_no_store_is_named() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("meta.redb");
     std::fs::write(&path, vec![7u8; 100_000]).unwrap();
-    let text = RedbMeta::open(&path).unwrap_err().to_string();
+    let text = RedbMetadataStore::open(&path).unwrap_err().to_string();
     assert!(
         text.contains("meta.redb") && text.contains("backup"),
         "{text}"
@@ -120,7 +120,7 @@ proptest! {
     #[test]
     fn both_stores_agree(steps in prop::collection::vec((0u8..3, 0u8..4, prop::option::of(0u64..12)), 1..40)) {
         let dir = tempfile::tempdir().unwrap();
-        let (mut a, mut b) = (MemoryMeta::default(), redb(&dir));
+        let (mut a, mut b) = (MemoryMetadataStore::default(), redb(&dir));
         for (what, key, expected) in steps {
             let key = format!("k{key}");
             match what {
@@ -134,16 +134,16 @@ proptest! {
 
 /// A store whose every call waits for a permit.
 struct Slow {
-    inner: MemoryMeta,
+    inner: MemoryMetadataStore,
     permits: crossbeam_channel::Receiver<()>,
 }
 
-impl Meta for Slow {
-    fn get(&self, key: &str) -> Result<Option<Versioned>, MetaError> {
+impl LocalMetadataStore for Slow {
+    fn get(&self, key: &str) -> Result<Option<VersionedValue>, MetaError> {
         self.permits.recv().unwrap();
         self.inner.get(key)
     }
-    fn list(&self, prefix: &str) -> Result<Vec<(String, Versioned)>, MetaError> {
+    fn list(&self, prefix: &str) -> Result<Vec<(String, VersionedValue)>, MetaError> {
         self.inner.list(prefix)
     }
     fn put(&mut self, key: &str, value: Bytes, expected: Option<u64>) -> Result<u64, MetaError> {
@@ -160,7 +160,7 @@ impl Meta for Slow {
 #[test]
 fn the_service_bounds_its_queue_and_answers_in_order() {
     let (permit, permits) = crossbeam_channel::unbounded();
-    let inner = MemoryMeta::default();
+    let inner = MemoryMetadataStore::default();
     let service = MetaService::spawn(Box::new(Slow { inner, permits }), 2).unwrap();
     let (reply, replies) = crossbeam_channel::unbounded();
     let request = |token: u64, request| {

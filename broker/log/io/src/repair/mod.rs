@@ -8,28 +8,30 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
-use vela_log::repair::{self, Target};
-pub use vela_log::repair::{Context, LOST_AND_FOUND, Lost, Report};
-use vela_log::sorted::complete;
+use vela_log::repair::{self, RepairTarget};
+pub use vela_log::repair::{LOST_AND_FOUND, LostEntryRange, RepairContext, ShardCheckReport};
+use vela_log::sorted::run_to_completion;
 use vela_log::stored::StoredShard;
 use vela_log::{Format, TopicState};
 
-use crate::file::{Offloaded, PlainIo, Rewrite, StoredFiles, Worker};
+use crate::file::{
+    BlockingFileIo, OffloadedFileReader, ShardRepairWriter, StoredShardFiles, TableIoWorker,
+};
 
 /// A shard of a data directory that has been checked and can now be repaired.
 #[derive(Debug)]
-pub struct Checked {
+pub struct CheckedShardDir {
     /// The damage and lost entries that the check found.
-    pub report: Report,
-    files: StoredFiles,
-    checked: repair::Checked,
+    pub report: ShardCheckReport,
+    files: StoredShardFiles,
+    checked: repair::CheckedShard,
 }
 
 /// Checks all files of a shard in the data directory `data`, without changing any.
 ///
 /// # Errors
 /// Fails if a file is offloaded, or cannot be read for a reason other than damage.
-pub fn check(data: &Path, shard: u32, cx: &Context<'_>) -> io::Result<Checked> {
+pub fn check(data: &Path, shard: u32, cx: &RepairContext<'_>) -> io::Result<CheckedShardDir> {
     check_with(data, shard, None, cx)
 }
 
@@ -40,35 +42,35 @@ pub fn check(data: &Path, shard: u32, cx: &Context<'_>) -> io::Result<Checked> {
 pub fn check_with(
     data: &Path,
     shard: u32,
-    bucket: Option<Arc<dyn Offloaded>>,
-    cx: &Context<'_>,
-) -> io::Result<Checked> {
-    let files = StoredFiles::inspect(data, shard, bucket)?;
-    let mut checked = complete(repair::check(&files, cx))?;
-    Ok(Checked {
+    bucket: Option<Arc<dyn OffloadedFileReader>>,
+    cx: &RepairContext<'_>,
+) -> io::Result<CheckedShardDir> {
+    let files = StoredShardFiles::inspect(data, shard, bucket)?;
+    let mut checked = run_to_completion(repair::check(&files, cx))?;
+    Ok(CheckedShardDir {
         report: std::mem::take(&mut checked.report),
         files,
         checked,
     })
 }
 
-impl Checked {
+impl CheckedShardDir {
     /// The highest epoch in the shard's files.
     pub fn epoch(&self) -> u64 {
         self.files.inventory().epoch
     }
 
-    /// Returns the shard's topics; see [`repair::Checked::topics`].
+    /// Returns the shard's topics; see [`repair::CheckedShardDir::topics`].
     pub fn topics(&self) -> impl Iterator<Item = Cow<'_, TopicState>> {
         self.checked.topics()
     }
 
-    /// Calls `visit` with the full state of each topic; see [`repair::Checked::read_topics`].
+    /// Calls `visit` with the full state of each topic; see [`repair::CheckedShardDir::read_topics`].
     ///
     /// # Errors
     /// Fails if the state of a topic cannot be read.
     pub fn read_topics(&self, visit: impl FnMut(TopicState)) -> io::Result<()> {
-        complete(self.checked.read_topics(&self.files, visit))
+        run_to_completion(self.checked.read_topics(&self.files, visit))
     }
 
     /// Sets the storage format that a repair writes, which must be the data directory's format.
@@ -82,12 +84,15 @@ impl Checked {
     /// # Errors
     /// Returns file system and bucket errors. No data is lost in that case, and the repair can be
     /// run again.
-    pub fn repair(self, epoch: u64, aside: &Path, cx: &Context<'_>) -> io::Result<()> {
-        let (files, first_seq, worker) =
-            (&self.files, self.checked.next_seq(), Worker::new(PlainIo));
+    pub fn repair(self, epoch: u64, aside: &Path, cx: &RepairContext<'_>) -> io::Result<()> {
+        let (files, first_seq, worker) = (
+            &self.files,
+            self.checked.next_seq(),
+            TableIoWorker::new(BlockingFileIo),
+        );
         let tables = &worker.offline(&files.dir, files.inventory().shard);
-        let mut rewrite = Rewrite::new(files, epoch, first_seq);
-        let to = Target {
+        let mut rewrite = ShardRepairWriter::new(files, epoch, first_seq);
+        let to = RepairTarget {
             tables,
             epoch,
             nonce: rewrite.nonce(),
@@ -95,7 +100,7 @@ impl Checked {
             first_table: 1,
         };
         let append = async |block| rewrite.append(&block);
-        let repaired = complete(self.checked.repair(files, to, append, cx));
+        let repaired = run_to_completion(self.checked.repair(files, to, append, cx));
         rewrite.finish(&repaired.inspect_err(|_| tables.remove_new())?, aside)
     }
 }

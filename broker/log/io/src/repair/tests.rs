@@ -17,9 +17,9 @@ use crate::file::{FileWal, shard_dir};
 use crate::testing::{Served, Writer, options, served};
 use vela_log::block::PAGE;
 use vela_log::wal::Wal;
-use vela_log::{Position, Record};
+use vela_log::{LogRecord, Position};
 
-const CX: Context<'static> = Context {
+const CX: RepairContext<'static> = RepairContext {
     now_ms: 99,
     // With no memory budget, every topic is packed after each record, and searches use the smallest
     // step size.
@@ -97,7 +97,7 @@ impl Sample {
     }
 
     /// Returns the data that the sample shard should serve once the `lost` entries are discarded.
-    fn without(&self, lost: &[Lost]) -> Served {
+    fn without(&self, lost: &[LostEntryRange]) -> Served {
         let mut served = self.served.clone();
         for ((topic, at), data) in &mut served.entries {
             if lost
@@ -112,7 +112,7 @@ impl Sample {
 }
 
 /// Checks the shard, repairs it if needed, and asserts that a second check finds no damage.
-fn repaired(data: &Path) -> Report {
+fn repaired(data: &Path) -> ShardCheckReport {
     let mut checked = check(data, 0, &CX).unwrap();
     let report = std::mem::take(&mut checked.report);
     if !report.is_sound() {
@@ -161,7 +161,7 @@ fn a_damaged_message_is_named_and_costs_no_other() {
         let (topic, waiting) = ("persistent://t/n/b".to_owned(), vec!["s".to_owned()]);
         assert_eq!(
             report.lost,
-            [Lost {
+            [LostEntryRange {
                 topic,
                 first: at,
                 last: at,
@@ -229,13 +229,13 @@ fn the_only_segment_of_an_epoch_is_read_without_its_first_pages() {
     shard.checkpoint();
     shard.wal.close().unwrap();
     let mut shard = Writer::open(data.path());
-    shard.append(Record::LedgerOpened {
+    shard.append(LogRecord::LedgerOpened {
         topic: 0,
         ledger: 1,
         opened_ms: 2,
     });
     for entry in 0..5 {
-        shard.append(Record::Entry {
+        shard.append(LogRecord::Entry {
             topic: 0,
             ledger: 1,
             entry,
@@ -339,7 +339,7 @@ fn a_lost_subscription_that_left_a_gap_in_the_numbers_keeps_its_backlog() {
     let mut shard = Writer::open(data.path());
     for (cursor, name) in [(1, "to be wiped"), (2, "later")] {
         let (mark_delete, properties) = (Position::EARLIEST, Vec::new().into());
-        shard.append(Record::CursorCreated {
+        shard.append(LogRecord::CursorCreated {
             topic: 0,
             cursor,
             name,

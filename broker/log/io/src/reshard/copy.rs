@@ -2,29 +2,29 @@
 //! each old log.
 
 use super::ReshardError;
-use super::plan::{Meter, NewShard, Source, Topic};
+use super::plan::{CopyProgressMeter, CopyTargetShard, ReshardedTopic, SourceShard};
 use vela_log::block::Block;
 use vela_log::record::{entry_data, entry_head, entry_of};
-use vela_log::stored::{Blocks, StoredShard};
+use vela_log::stored::{StoredShard, VerifiedBlockReader};
 use vela_log::wal::WalError;
-use vela_log::{Position, Record, ShardConfig, ShardLog, TooLarge, TopicId};
+use vela_log::{LogRecord, Position, RecordTooLarge, ShardConfig, ShardLog, TopicId};
 
 /// The source of an entry: the index of the old shard and a block number in its log. Sorts in copy
 /// order.
-type Origin = (usize, u64);
+type SourceBlockRef = (usize, u64);
 
 /// Copies all unsorted entries from the old logs into the new logs. `writers` must be sorted by
 /// shard number.
 pub(super) async fn copy_unsorted(
-    sources: &[Source<impl StoredShard>],
-    writers: &mut [LogWriter<impl NewShard>],
-    meter: &Meter<'_>,
+    sources: &[SourceShard<impl StoredShard>],
+    writers: &mut [ReshardLogWriter<impl CopyTargetShard>],
+    meter: &CopyProgressMeter<'_>,
 ) -> Result<(), ReshardError> {
     for (number, source) in sources.iter().enumerate() {
         let mut wanted = Vec::from_iter(writers.iter().flat_map(|writer| writer.wanted(number)));
         wanted.sort_unstable();
         wanted.dedup();
-        let mut blocks = Blocks::new(&source.stored);
+        let mut blocks = VerifiedBlockReader::new(&source.stored);
         for seq in wanted {
             let block = blocks.get(seq).await;
             let block = block.map_err(|cause| unreadable(writers, (number, seq), cause))?;
@@ -35,7 +35,7 @@ pub(super) async fn copy_unsorted(
                     && let Ok(index) = writers.binary_search_by_key(&shard, |it| it.shard)
                     && let Some(writer) = writers.get_mut(index)
                     && writer
-                        .offer((number, seq), &Stored { topic, ..entry })
+                        .offer((number, seq), &BlockEntryRecord { topic, ..entry })
                         .await?
                 {
                     meter.count(entry.data);
@@ -49,9 +49,13 @@ pub(super) async fn copy_unsorted(
 
 /// Builds the error for an unreadable block of an old log, naming an affected topic and entry if
 /// possible.
-fn unreadable<N>(writers: &[LogWriter<N>], (source, seq): Origin, cause: WalError) -> ReshardError {
+fn unreadable<N>(
+    writers: &[ReshardLogWriter<N>],
+    (source, seq): SourceBlockRef,
+    cause: WalError,
+) -> ReshardError {
     let topics = writers.iter().flat_map(|writer| &writer.topics);
-    for Topic { state, .. } in topics.filter(|topic| topic.source == source) {
+    for ReshardedTopic { state, .. } in topics.filter(|topic| topic.source == source) {
         for ledger in state.ledgers.ledgers() {
             if let Some(extent) = ledger.extents.iter().find(|extent| extent.seq == seq) {
                 let (topic, at) = (
@@ -66,20 +70,20 @@ fn unreadable<N>(writers: &[LogWriter<N>], (source, seq): Origin, cause: WalErro
 }
 
 /// Writes the log of one new shard during resharding.
-pub(super) struct LogWriter<N> {
+pub(super) struct ReshardLogWriter<N> {
     shard: u32,
     new: N,
     blocks: ShardLog,
-    topics: Vec<Topic>,
+    topics: Vec<ReshardedTopic>,
     /// For each topic, the block and the position of the entry that was appended last.
     last: Vec<(u64, Position)>,
     /// When resuming, the last entry that the interrupted attempt copied. Cleared once this attempt
     /// has passed that entry.
-    resume: Option<(Origin, TopicId, Position)>,
+    resume: Option<(SourceBlockRef, TopicId, Position)>,
 }
 
-impl<N: NewShard> LogWriter<N> {
-    pub(super) fn new(shard: u32, new: N, topics: Vec<Topic>) -> Self {
+impl<N: CopyTargetShard> ReshardLogWriter<N> {
+    pub(super) fn new(shard: u32, new: N, topics: Vec<ReshardedTopic>) -> Self {
         let layout = new.layout();
         let config = ShardConfig {
             // An entry may be from a time when maxMessageSize was larger.
@@ -117,7 +121,11 @@ impl<N: NewShard> LogWriter<N> {
 
     /// Appends an entry, unless it was trimmed, moved to another block, or already copied. Returns
     /// whether it was appended.
-    async fn offer(&mut self, from: Origin, entry: &Stored<'_>) -> Result<bool, ReshardError> {
+    async fn offer(
+        &mut self,
+        from: SourceBlockRef,
+        entry: &BlockEntryRecord<'_>,
+    ) -> Result<bool, ReshardError> {
         let (topic, at) = (entry.topic, entry.at);
         let live = origin(&self.topics, topic, at) == Some(from);
         let Some(last) = self.last.get_mut(topic as usize).filter(|_| live) else {
@@ -130,7 +138,7 @@ impl<N: NewShard> LogWriter<N> {
         // Start a new block if the entry is out of order. Moved entries arrive after their
         // successors, and readers scan a block only forwards.
         if last.0 == self.blocks.open_seq() && at < last.1 {
-            self.blocks.cut();
+            self.blocks.seal_open_block();
         }
         let appended = self
             .blocks
@@ -151,20 +159,20 @@ impl<N: NewShard> LogWriter<N> {
         Ok(())
     }
 
-    pub(super) async fn finish(mut self) -> Result<(N, Vec<Topic>), ReshardError> {
+    pub(super) async fn finish(mut self) -> Result<(N, Vec<ReshardedTopic>), ReshardError> {
         if !self.topics.is_empty() {
             // Topics are created only by the checkpoint. If the checkpoint is lost, this record for
             // an unknown topic makes recovery fail, rather than yield an empty shard when no topic
             // has entries.
             self.blocks
-                .append(&Record::TopicProperty {
+                .append(&LogRecord::TopicProperty {
                     topic: 0,
                     key: "",
                     value: &[],
                 })
                 .map_err(too_large)?;
         }
-        self.blocks.cut();
+        self.blocks.seal_open_block();
         self.submit().await?;
         Ok((self.new, self.topics))
     }
@@ -172,29 +180,29 @@ impl<N: NewShard> LogWriter<N> {
 
 /// Returns the old shard and block that hold an entry, or `None` if its topic no longer retains the
 /// entry.
-fn origin(topics: &[Topic], topic: TopicId, at: Position) -> Option<Origin> {
+fn origin(topics: &[ReshardedTopic], topic: TopicId, at: Position) -> Option<SourceBlockRef> {
     let topic = topics.get(topic as usize)?;
     Some((topic.source, topic.state.ledgers.locate(at)?.seq))
 }
 
-fn too_large(TooLarge { bytes, max }: TooLarge) -> WalError {
+fn too_large(RecordTooLarge { bytes, max }: RecordTooLarge) -> WalError {
     WalError::TooLarge { bytes, max }
 }
 
 /// A decoded entry record in a log block.
-pub(super) struct Stored<'a> {
+pub(super) struct BlockEntryRecord<'a> {
     pub(super) topic: TopicId,
     pub(super) at: Position,
     pub(super) offset: u32,
     pub(super) data: &'a [u8],
 }
 
-pub(super) fn entries(block: &Block) -> impl Iterator<Item = Stored<'_>> {
+pub(super) fn entries(block: &Block) -> impl Iterator<Item = BlockEntryRecord<'_>> {
     block.records().filter_map(|(offset, body)| {
         let body = block.bytes().get(body)?;
         let (topic, at) = entry_of(body)?;
         let data = body.get(entry_data(body, &entry_head(topic, at.ledger, at.entry))?..)?;
-        Some(Stored {
+        Some(BlockEntryRecord {
             topic,
             at,
             offset,

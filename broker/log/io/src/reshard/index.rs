@@ -4,28 +4,28 @@ use rustc_hash::FxHashMap;
 
 use super::ReshardError;
 use super::copy::entries;
-use super::plan::{Meter, NewShard, Source, Topic};
-use super::table::{SortedLedgers, copy_sorted, read_back, written};
+use super::plan::{CopyProgressMeter, CopyTargetShard, ReshardedTopic, SourceShard};
+use super::table::{SortedLedgerSizes, copy_sorted, read_back, written};
 use vela_log::block::Block;
 use vela_log::ledgers::ENTRY_OVERHEAD;
-use vela_log::sorted::Tables;
+use vela_log::sorted::SortedTableList;
 use vela_log::stored::StoredShard;
 use vela_log::wal::Checkpoint;
-use vela_log::{Extent, Feature, LedgerInfo, TopicId, TopicState, catalog, checkpoint};
+use vela_log::{EntryExtent, Feature, LedgerInfo, TopicId, TopicState, catalog, checkpoint};
 
 /// The entries of one ledger in the new log.
 #[derive(Default)]
 struct CopiedLedger {
     /// The ledger's extents (runs of consecutive entries in one block), each with the id of the
     /// entry that follows it.
-    extents: Vec<(Extent, i64)>,
+    extents: Vec<(EntryExtent, i64)>,
     bytes: u64,
 }
 
 impl CopiedLedger {
     /// Returns the extents in entry order, or `None` unless they cover exactly the ledger's
     /// unsorted entries.
-    fn extents(&mut self, ledger: &LedgerInfo) -> Option<Vec<Extent>> {
+    fn extents(&mut self, ledger: &LedgerInfo) -> Option<Vec<EntryExtent>> {
         let mut extents = std::mem::take(&mut self.extents);
         extents.sort_unstable_by_key(|(extent, _)| extent.first);
         let end = (extents.iter()).try_fold(ledger.sorted.entries, |next, (extent, end)| {
@@ -39,10 +39,10 @@ type CopiedLedgers = FxHashMap<(TopicId, i64), CopiedLedger>;
 
 /// Completes a new shard whose log is written, by writing its table, catalogs and checkpoint.
 pub(super) async fn complete_shard(
-    mut new: impl NewShard,
-    mut topics: Vec<Topic>,
-    sources: &[Source<impl StoredShard>],
-    meter: &Meter<'_>,
+    mut new: impl CopyTargetShard,
+    mut topics: Vec<ReshardedTopic>,
+    sources: &[SourceShard<impl StoredShard>],
+    meter: &CopyProgressMeter<'_>,
 ) -> Result<(), ReshardError> {
     let (mut ledgers, mut upto) = (CopiedLedgers::default(), 0);
     let take = |block: &Block| {
@@ -60,18 +60,18 @@ pub(super) async fn complete_shard(
     let mut tables = match earlier {
         Some(tables) => tables,
         None => {
-            let (none, output) = (Tables::default(), new.layout().table);
+            let (none, output) = (SortedTableList::default(), new.layout().table);
             copy_sorted(sources, &topics, &new.disk(&none), output, meter).await?
         }
     };
     let sorted = read_back(&new.disk(&tables), &tables, &topics, meter).await?;
-    for Topic { state, .. } in &mut topics {
+    for ReshardedTopic { state, .. } in &mut topics {
         relocate(state, &sorted, &mut ledgers)
             .ok_or_else(|| ReshardError::Mismatch(state.name.clone()))?;
     }
     let states = topics.iter().map(|topic| &topic.state);
     if stores {
-        let (none, mut output) = (Tables::default(), new.layout().table);
+        let (none, mut output) = (SortedTableList::default(), new.layout().table);
         output.table += 1;
         catalog::store_all(states.clone(), &mut tables, &new.disk(&none), output)
             .await
@@ -90,7 +90,11 @@ pub(super) async fn complete_shard(
 
 /// Updates a topic's index to the locations of its entries in the new shard. Returns `None` if the
 /// copied entries do not match the topic.
-fn relocate(state: &mut TopicState, sorted: &SortedLedgers, log: &mut CopiedLedgers) -> Option<()> {
+fn relocate(
+    state: &mut TopicState,
+    sorted: &SortedLedgerSizes,
+    log: &mut CopiedLedgers,
+) -> Option<()> {
     let (id, ledgers) = (state.id, &mut state.ledgers);
     ledgers.replace_extents(|ledger| log.entry((id, ledger.id)).or_default().extents(ledger))?;
     let table = |ledger: i64| sorted.get(&(id, ledger)).copied().unwrap_or_default();
@@ -125,7 +129,7 @@ fn index_block(ledgers: &mut CopiedLedgers, block: &Block) {
                 *end += 1;
             }
             _ => found.extents.push((
-                Extent {
+                EntryExtent {
                     seq,
                     first: number as u32,
                     offset: entry.offset,

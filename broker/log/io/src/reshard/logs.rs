@@ -6,15 +6,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::copy::entries;
-use super::plan::{Layout, NewShard, Plan, Progress};
-use super::{ReshardError, Summary};
+use super::plan::{CopyProgressCallback, CopyTargetShard, NewShardParams, ReshardPlan};
+use super::{ReshardError, ReshardSummary};
 use crate::file::{
-    FileOptions, FileWal, PlainIo, SyncMode, Worker, in_file, random_nonce, shard_dir, table_files,
+    BlockingFileIo, FileWal, FileWalOptions, SyncMode, TableIoWorker, in_file, random_nonce,
+    shard_dir, table_files,
 };
 use vela_log::block::Block;
-use vela_log::sorted::{Disk, Output, Tables};
+use vela_log::sorted::{ShardFileAccess, SortedTableList, TableOutputParams};
 use vela_log::stored::StoredShard;
-use vela_log::wal::{Checkpoint, Recovery, Wal, WalError, WalEvent};
+use vela_log::wal::{Checkpoint, Wal, WalError, WalEvent, WalRecovery};
 use vela_log::{Format, Position, TopicId, checkpoint};
 
 /// Writes the new shards of `plan` into `dir`, or resumes doing so. The two `epochs` must be
@@ -23,42 +24,42 @@ use vela_log::{Format, Position, TopicId, checkpoint};
 /// # Errors
 /// See [`ReshardError`].
 pub async fn write_shards(
-    plan: Plan<impl StoredShard>,
+    plan: ReshardPlan<impl StoredShard>,
     dir: &Path,
     format: Format,
     epochs: [u64; 2],
-    options: &FileOptions,
-    progress: Progress<'_>,
-) -> Result<Summary, ReshardError> {
-    let [writing, checking] = epochs.map(|epoch| Logs::new(dir, epoch, options));
+    options: &FileWalOptions,
+    progress: CopyProgressCallback<'_>,
+) -> Result<ReshardSummary, ReshardError> {
+    let [writing, checking] = epochs.map(|epoch| ReshardLogOpener::new(dir, epoch, options));
     let open = |shard| {
         let (log, mut recovery) = writing.open(shard)?;
-        let layout = Layout {
+        let layout = NewShardParams {
             epoch: log.0.epoch(),
             nonce: log.0.nonce(),
             next_seq: log.0.next_seq(),
             block_len_max: log.0.block_len_max(),
             last_entry: last_entry(&mut recovery)?,
-            table: Output {
+            table: TableOutputParams {
                 table: 1,
                 salt: random_nonce() as u32,
                 file_bytes: options.segment_bytes as u64,
             },
         };
-        Ok(Some(Folder {
+        Ok(Some(NewShardFolder {
             shard,
             layout,
             format,
             log: Some(log),
             checking: &checking,
             earlier: None,
-            worker: Worker::new(PlainIo),
+            worker: TableIoWorker::new(BlockingFileIo),
         }))
     };
     plan.copy(open, progress).await
 }
 
-fn last_entry(log: &mut Recovery) -> Result<Option<(TopicId, Position)>, WalError> {
+fn last_entry(log: &mut WalRecovery) -> Result<Option<(TopicId, Position)>, WalError> {
     for seq in (log.first_seq..=log.last_seq).rev() {
         let block = log.blocks(seq).next().ok_or(WalError::Absent)??;
         if let Some(entry) = entries(&block).last() {
@@ -69,20 +70,20 @@ fn last_entry(log: &mut Recovery) -> Result<Option<(TopicId, Position)>, WalErro
 }
 
 /// A new shard that is being written into a local folder.
-struct Folder<'a> {
+struct NewShardFolder<'a> {
     shard: u32,
-    layout: Layout,
+    layout: NewShardParams,
     format: Format,
     /// The shard's open log, or `None` while it is being reopened.
-    log: Option<Log>,
-    checking: &'a Logs<'a>,
+    log: Option<BlockingFileWal>,
+    checking: &'a ReshardLogOpener<'a>,
     /// The checkpoint written by an earlier, interrupted attempt.
     earlier: Option<Checkpoint>,
-    worker: Worker<PlainIo>,
+    worker: TableIoWorker<BlockingFileIo>,
 }
 
-impl NewShard for Folder<'_> {
-    fn layout(&self) -> Layout {
+impl CopyTargetShard for NewShardFolder<'_> {
+    fn layout(&self) -> NewShardParams {
         self.layout
     }
 
@@ -109,7 +110,7 @@ impl NewShard for Folder<'_> {
         Ok(())
     }
 
-    fn earlier_tables(&mut self) -> Result<Option<Tables>, ReshardError> {
+    fn earlier_tables(&mut self) -> Result<Option<SortedTableList>, ReshardError> {
         if let Some(Ok((_, state))) = self.earlier.take().map(|it| checkpoint::decode(&it.data)) {
             return Ok(Some(state.tables));
         }
@@ -121,7 +122,7 @@ impl NewShard for Folder<'_> {
         Ok(None)
     }
 
-    fn disk(&self, _: &Tables) -> impl Disk {
+    fn disk(&self, _: &SortedTableList) -> impl ShardFileAccess {
         self.worker
             .offline(&shard_dir(self.checking.dir, self.shard), self.shard)
     }
@@ -143,16 +144,16 @@ impl NewShard for Folder<'_> {
 }
 
 /// Opens the logs in one directory. Their events unpark the thread that created this value.
-pub(super) struct Logs<'a> {
+pub(super) struct ReshardLogOpener<'a> {
     dir: &'a Path,
     epoch: u64,
-    options: FileOptions,
+    options: FileWalOptions,
 }
 
-impl<'a> Logs<'a> {
-    pub(super) fn new(dir: &'a Path, epoch: u64, options: &FileOptions) -> Self {
+impl<'a> ReshardLogOpener<'a> {
+    pub(super) fn new(dir: &'a Path, epoch: u64, options: &FileWalOptions) -> Self {
         let thread = std::thread::current();
-        let options = FileOptions {
+        let options = FileWalOptions {
             // Always sync, regardless of the broker's setting, because the old logs are deleted
             // afterwards.
             sync: SyncMode::Always,
@@ -172,15 +173,15 @@ impl<'a> Logs<'a> {
         }
     }
 
-    pub(super) fn open(&self, shard: u32) -> Result<(Log, Recovery), WalError> {
+    pub(super) fn open(&self, shard: u32) -> Result<(BlockingFileWal, WalRecovery), WalError> {
         let (wal, recovery) = FileWal::open(self.dir, shard, self.epoch, self.options.clone())?;
-        Ok((Log(wal), recovery))
+        Ok((BlockingFileWal(wal), recovery))
     }
 }
 
-pub(super) struct Log(FileWal);
+pub(super) struct BlockingFileWal(FileWal);
 
-impl Log {
+impl BlockingFileWal {
     fn wait_for_blocks_before(&mut self, seq: u64) -> Result<(), ReshardError> {
         while self.0.committed() + 1 < seq {
             self.wait()?;
@@ -215,7 +216,7 @@ impl Log {
     }
 }
 
-impl Drop for Log {
+impl Drop for BlockingFileWal {
     /// Abandons the log instead of waiting for its writes, which after an error may wait forever
     /// for disk space.
     fn drop(&mut self) {

@@ -1,4 +1,4 @@
-//! Resharding: copies shards into any number of new shards ([`Plan`]), which changes a data
+//! Resharding: copies shards into any number of new shards ([`ReshardPlan`]), which changes a data
 //! directory's shard count.
 //!
 //! 1. The retained unsorted entries are copied into new logs ([`copy`]).
@@ -22,16 +22,16 @@ mod tests;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use self::logs::Logs;
+use self::logs::ReshardLogOpener;
 pub use self::logs::write_shards;
-pub use self::plan::{Layout, NewShard, Plan, Progress};
+pub use self::plan::{CopyProgressCallback, CopyTargetShard, NewShardParams, ReshardPlan};
 use super::REMEDY;
-use super::file::{FileOptions, FileWal, Offloaded, StoredFiles, shard_dir};
+use super::file::{FileWal, FileWalOptions, OffloadedFileReader, StoredShardFiles, shard_dir};
 use super::lock::DataDir;
-use super::meta::{Meta, MetaError};
+use super::meta::{LocalMetadataStore, MetaError};
 use bytes::Bytes;
-use vela_log::sorted::complete;
-use vela_log::wal::{Recovery, WalError};
+use vela_log::sorted::run_to_completion;
+use vela_log::wal::{WalError, WalRecovery};
 use vela_log::{Position, RecoverError};
 use vela_metadata::keys::{LEDGER_FLOOR, Table};
 
@@ -80,7 +80,7 @@ pub enum ReshardError {
 
 /// Entry counts of a completed copy.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub struct Summary {
+pub struct ReshardSummary {
     /// Total number of entries in the new shards.
     pub entries: u64,
     /// Number of entries copied by this attempt. The rest were copied by an earlier, interrupted
@@ -90,9 +90,9 @@ pub struct Summary {
 
 /// Complete and verified new shards in the staging directory, while the old shards are still in
 /// use.
-pub struct Staged {
+pub struct StagedShards {
     /// Entry counts of the new shards.
-    pub summary: Summary,
+    pub summary: ReshardSummary,
     /// Identifies the copy, and stays the same when the copy is resumed. A broker discards the copy
     /// before it changes the old shards.
     pub token: Bytes,
@@ -101,17 +101,17 @@ pub struct Staged {
     /// A ledger id higher than any that the data directory has assigned.
     pub ledger_floor: i64,
     dir: PathBuf,
-    options: FileOptions,
+    options: FileWalOptions,
 }
 
-impl Staged {
+impl StagedShards {
     /// Opens a new shard, and returns its directory and its recovered log. The shard's tables
     /// reference none of its segments.
     ///
     /// # Errors
     /// Fails if the log cannot be read.
-    pub fn open(&self, shard: u32) -> Result<(PathBuf, Recovery), WalError> {
-        let (_, log) = Logs::new(&self.dir, self.epoch, &self.options).open(shard)?;
+    pub fn open(&self, shard: u32) -> Result<(PathBuf, WalRecovery), WalError> {
+        let (_, log) = ReshardLogOpener::new(&self.dir, self.epoch, &self.options).open(shard)?;
         Ok((shard_dir(&self.dir, shard), log))
     }
 
@@ -119,21 +119,21 @@ impl Staged {
     ///
     /// # Errors
     /// Fails if the shard cannot be read.
-    pub fn stored(&self, shard: u32) -> Result<StoredFiles, WalError> {
-        StoredFiles::open(&self.dir, shard, None)
+    pub fn stored(&self, shard: u32) -> Result<StoredShardFiles, WalError> {
+        StoredShardFiles::open(&self.dir, shard, None)
     }
 }
 
 /// The lowest epoch and ledger id that a copy may use without reusing any from its source.
 #[derive(Clone, Copy, Debug)]
-pub struct Floors {
+pub struct CopyIdFloors {
     /// Higher than every epoch of the source. Generated producer names contain the epoch.
     pub epoch: u64,
     /// Higher than every ledger id of the source. Transaction ids are derived from ledger ids.
     pub ledger: i64,
 }
 
-impl Plan<StoredFiles> {
+impl ReshardPlan<StoredShardFiles> {
     /// Builds the copy plan for a data directory whose offloaded files are in `bucket`. `shard_of`
     /// maps a topic name to its new shard.
     ///
@@ -141,7 +141,7 @@ impl Plan<StoredFiles> {
     /// Fails if a shard is damaged or cannot be read.
     pub fn of_directory(
         data: &DataDir,
-        bucket: Option<&Arc<dyn Offloaded>>,
+        bucket: Option<&Arc<dyn OffloadedFileReader>>,
         shards: u32,
         shard_of: &dyn Fn(&str) -> u32,
     ) -> Result<Self, ReshardError> {
@@ -150,13 +150,13 @@ impl Plan<StoredFiles> {
             if !FileWal::exists(data.path(), shard) {
                 return Err(ReshardError::NoLog(shard));
             }
-            let stored = StoredFiles::open(data.path(), shard, bucket.cloned())?;
-            complete(plan.add(stored, shard_of))?;
+            let stored = StoredShardFiles::open(data.path(), shard, bucket.cloned())?;
+            run_to_completion(plan.add(stored, shard_of))?;
         }
         Ok(plan)
     }
 
-    /// Marks the directory as being copied. Returns the copy's token (see [`Staged::token`]) and
+    /// Marks the directory as being copied. Returns the copy's token (see [`StagedShards::token`]) and
     /// the lowest epoch and ledger id that the copy may use.
     ///
     /// # Errors
@@ -164,13 +164,13 @@ impl Plan<StoredFiles> {
     pub fn begin(
         &self,
         data: &DataDir,
-        meta: &mut dyn Meta,
-    ) -> Result<(Bytes, Floors), ReshardError> {
+        meta: &mut dyn LocalMetadataStore,
+    ) -> Result<(Bytes, CopyIdFloors), ReshardError> {
         let epoch = meta.new_epoch()?;
         retire_ledger_ids(meta, data.shards(), self.newest_ledger(), epoch)?;
         let token = staging::token(&staging::begin(data, self.shards())?)?;
         let ledger = ledger_floor(meta, epoch)?;
-        Ok((token, Floors { epoch, ledger }))
+        Ok((token, CopyIdFloors { epoch, ledger }))
     }
 
     /// Replaces the directory's shards with the new shards, or resumes doing so.
@@ -181,10 +181,10 @@ impl Plan<StoredFiles> {
     pub fn replace(
         self,
         data: DataDir,
-        meta: &mut dyn Meta,
-        options: &FileOptions,
-        progress: Progress<'_>,
-    ) -> Result<Summary, ReshardError> {
+        meta: &mut dyn LocalMetadataStore,
+        options: &FileWalOptions,
+        progress: CopyProgressCallback<'_>,
+    ) -> Result<ReshardSummary, ReshardError> {
         staging::check(&data)?;
         let staged = self.stage(&data, meta, options, progress)?;
         staging::commit(data.path())?;
@@ -195,15 +195,15 @@ impl Plan<StoredFiles> {
     fn stage(
         self,
         data: &DataDir,
-        meta: &mut dyn Meta,
-        options: &FileOptions,
-        progress: Progress<'_>,
-    ) -> Result<Staged, ReshardError> {
+        meta: &mut dyn LocalMetadataStore,
+        options: &FileWalOptions,
+        progress: CopyProgressCallback<'_>,
+    ) -> Result<StagedShards, ReshardError> {
         let (token, floors) = self.begin(data, meta)?;
         let (dir, epochs) = (staging::path(data), [floors.epoch, meta.new_epoch()?]);
         let written = write_shards(self, &dir, data.format(), epochs, options, progress);
-        Ok(Staged {
-            summary: complete(written)?,
+        Ok(StagedShards {
+            summary: run_to_completion(written)?,
             token,
             epoch: meta.new_epoch()?,
             ledger_floor: floors.ledger,
@@ -213,18 +213,23 @@ impl Plan<StoredFiles> {
     }
 }
 
-/// Reshards a data directory that has no offloaded files; see [`Plan::replace`].
+/// Reshards a data directory that has no offloaded files; see [`ReshardPlan::replace`].
 ///
 /// # Errors
-/// Same as `Plan::replace`.
+/// Same as `ReshardPlan::replace`.
 pub fn reshard(
     data: DataDir,
-    meta: &mut dyn Meta,
+    meta: &mut dyn LocalMetadataStore,
     shards: u32,
     shard_of: &dyn Fn(&str) -> u32,
-    options: &FileOptions,
-) -> Result<Summary, ReshardError> {
-    Plan::of_directory(&data, None, shards, shard_of)?.replace(data, meta, options, &|_, _, _| {})
+    options: &FileWalOptions,
+) -> Result<ReshardSummary, ReshardError> {
+    ReshardPlan::of_directory(&data, None, shards, shard_of)?.replace(
+        data,
+        meta,
+        options,
+        &|_, _, _| {},
+    )
 }
 
 /// Steps 1 and 2 of [`reshard`]: makes the new shards in the staging directory. The old ones stay in use.
@@ -233,18 +238,23 @@ pub fn reshard(
 /// As [`reshard`].
 pub fn stage(
     data: &DataDir,
-    meta: &mut dyn Meta,
+    meta: &mut dyn LocalMetadataStore,
     shards: u32,
     shard_of: &dyn Fn(&str) -> u32,
-    options: &FileOptions,
-) -> Result<Staged, ReshardError> {
-    Plan::of_directory(data, None, shards, shard_of)?.stage(data, meta, options, &|_, _, _| {})
+    options: &FileWalOptions,
+) -> Result<StagedShards, ReshardError> {
+    ReshardPlan::of_directory(data, None, shards, shard_of)?.stage(
+        data,
+        meta,
+        options,
+        &|_, _, _| {},
+    )
 }
 
 /// Replaces the per-shard ledger id reservations, whose meaning depends on the shard count, with a
 /// single floor above all of them. The floor is valid for both the old and the new shard count.
 fn retire_ledger_ids(
-    meta: &mut dyn Meta,
+    meta: &mut dyn LocalMetadataStore,
     shards: u32,
     newest: i64,
     epoch: u64,
@@ -264,13 +274,13 @@ fn retire_ledger_ids(
 ///
 /// # Errors
 /// Fails if the metadata store cannot be read.
-pub fn ledger_floor(meta: &dyn Meta, epoch: u64) -> Result<i64, MetaError> {
+pub fn ledger_floor(meta: &dyn LocalMetadataStore, epoch: u64) -> Result<i64, MetaError> {
     // Older builds did not reserve ledger ids, and assigned them from `epoch << 24` upwards.
     let by_epoch = i64::try_from(epoch << 24).unwrap_or(i64::MAX);
     Ok(number(meta, LEDGER_FLOOR)?.unwrap_or(by_epoch))
 }
 
-fn number(meta: &dyn Meta, key: &str) -> Result<Option<i64>, MetaError> {
+fn number(meta: &dyn LocalMetadataStore, key: &str) -> Result<Option<i64>, MetaError> {
     Ok(meta
         .get(key)?
         .and_then(|found| std::str::from_utf8(&found.value).ok()?.parse().ok()))

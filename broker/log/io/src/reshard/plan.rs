@@ -1,4 +1,4 @@
-//! Copies any set of [`StoredShard`]s into any number of [`NewShard`]s.
+//! Copies any set of [`StoredShard`]s into any number of [`CopyTargetShard`]s.
 //!
 //! The same old shards always yield the same sequence of entries, so an interrupted copy can resume
 //! from the contents of the new shards alone.
@@ -7,25 +7,25 @@ use std::cell::Cell;
 
 use rustc_hash::FxHashMap;
 use vela_log::block::Block;
-use vela_log::sorted::{Disk, Output, Tables};
+use vela_log::sorted::{ShardFileAccess, SortedTableList, TableOutputParams};
 use vela_log::stored::{self, StoredShard};
 use vela_log::wal::Checkpoint;
 use vela_log::{Format, Position, TopicId, TopicState};
 
-use super::copy::{LogWriter, copy_unsorted};
+use super::copy::{ReshardLogWriter, copy_unsorted};
 use super::index::complete_shard;
-use super::{ReshardError, Summary};
+use super::{ReshardError, ReshardSummary};
 
 /// Maximum number of new logs written at once, each with its own buffers. Further logs need another
 /// pass over the old logs.
 const WRITERS_MAX: usize = 32;
 
 /// Progress callback. Receives a description of the work, the bytes done and the total bytes.
-pub type Progress<'a> = &'a dyn Fn(&str, u64, u64);
+pub type CopyProgressCallback<'a> = &'a dyn Fn(&str, u64, u64);
 
 /// Parameters for writing the files of a new shard.
 #[derive(Clone, Copy, Debug)]
-pub struct Layout {
+pub struct NewShardParams {
     /// The epoch of the blocks.
     pub epoch: u64,
     /// The nonce of the blocks.
@@ -37,15 +37,15 @@ pub struct Layout {
     /// The last entry that an earlier, interrupted attempt wrote to the log.
     pub last_entry: Option<(TopicId, Position)>,
     /// Output parameters for the shard's sorted table.
-    pub table: Output,
+    pub table: TableOutputParams,
 }
 
 /// The destination shard of a copy, in a directory or in a cluster. The methods are called in the
 /// order in which they are declared.
 #[allow(async_fn_in_trait)] // The futures stay on the thread that runs them.
-pub trait NewShard {
+pub trait CopyTargetShard {
     /// Returns the parameters for writing this shard's files.
-    fn layout(&self) -> Layout;
+    fn layout(&self) -> NewShardParams;
 
     /// Returns the storage format version that may be written to this shard.
     fn format(&self) -> Format;
@@ -59,19 +59,19 @@ pub trait NewShard {
 
     /// Returns the table completed by an earlier, interrupted attempt. If there is none, a new
     /// table can be written.
-    fn earlier_tables(&mut self) -> Result<Option<Tables>, ReshardError>;
+    fn earlier_tables(&mut self) -> Result<Option<SortedTableList>, ReshardError>;
 
-    /// Returns a `Disk` that writes new table files and reads the files of `tables`.
-    fn disk(&self, tables: &Tables) -> impl Disk;
+    /// Returns a `ShardFileAccess` that writes new table files and reads the files of `tables`.
+    fn disk(&self, tables: &SortedTableList) -> impl ShardFileAccess;
 
     /// Stores `checkpoint`, which completes the shard.
     async fn commit(self, checkpoint: Checkpoint) -> Result<(), ReshardError>;
 }
 
 /// A source shard of a copy.
-pub(super) struct Source<S> {
+pub(super) struct SourceShard<S> {
     pub(super) stored: S,
-    pub(super) tables: Tables,
+    pub(super) tables: SortedTableList,
     /// Whether some of the shard's topics were stored in catalog files.
     pub(super) has_stored: bool,
     /// Maps each topic id in this shard to its new shard and new topic id.
@@ -80,7 +80,7 @@ pub(super) struct Source<S> {
 
 /// A topic assigned to a new shard, where topic ids start at 0. Its index refers to blocks of the
 /// old log until the new log is read back.
-pub(super) struct Topic {
+pub(super) struct ReshardedTopic {
     pub(super) source: usize,
     /// The topic's id in the old shard.
     pub(super) old_id: TopicId,
@@ -88,12 +88,12 @@ pub(super) struct Topic {
 }
 
 /// A copy plan, which assigns the topics of the old shards to the new shards.
-pub struct Plan<S> {
-    sources: Vec<Source<S>>,
-    targets: Vec<Vec<Topic>>,
+pub struct ReshardPlan<S> {
+    sources: Vec<SourceShard<S>>,
+    targets: Vec<Vec<ReshardedTopic>>,
 }
 
-impl<S: StoredShard> Plan<S> {
+impl<S: StoredShard> ReshardPlan<S> {
     /// Creates an empty plan with `shards` new shards.
     pub fn new(shards: u32) -> Self {
         Self {
@@ -133,13 +133,13 @@ impl<S: StoredShard> Plan<S> {
             let topics = topics.ok_or_else(|| ReshardError::Mismatch(state.name.clone()))?;
             state.id = topics.len() as TopicId;
             destinations.insert(old_id, (shard, state.id));
-            topics.push(Topic {
+            topics.push(ReshardedTopic {
                 source,
                 old_id,
                 state,
             });
         }
-        self.sources.push(Source {
+        self.sources.push(SourceShard {
             stored,
             tables: state.tables,
             has_stored: in_catalogs > 0,
@@ -184,12 +184,12 @@ impl<S: StoredShard> Plan<S> {
     ///
     /// # Errors
     /// See [`ReshardError`]. The old shards are never modified.
-    pub async fn copy<N: NewShard>(
+    pub async fn copy<N: CopyTargetShard>(
         self,
         open: impl Fn(u32) -> Result<Option<N>, ReshardError>,
-        progress: Progress<'_>,
-    ) -> Result<Summary, ReshardError> {
-        let bytes = |topics: &[Topic]| {
+        progress: CopyProgressCallback<'_>,
+    ) -> Result<ReshardSummary, ReshardError> {
+        let bytes = |topics: &[ReshardedTopic]| {
             topics
                 .iter()
                 .map(|it| it.state.ledgers.bytes())
@@ -197,7 +197,7 @@ impl<S: StoredShard> Plan<S> {
         };
         let topics = self.targets.iter().flatten();
         let entries = topics.map(|it| it.state.ledgers.entries()).sum();
-        let meter = Meter {
+        let meter = CopyProgressMeter {
             entries: Cell::new(0),
             bytes: Cell::new(0),
             total: self.targets.iter().map(|it| bytes(it)).sum(),
@@ -209,7 +209,7 @@ impl<S: StoredShard> Plan<S> {
             for (shard, topics) in targets.by_ref().take(WRITERS_MAX) {
                 bytes_after += bytes(&topics);
                 match open(shard)? {
-                    Some(new) => writers.push(LogWriter::new(shard, new, topics)),
+                    Some(new) => writers.push(ReshardLogWriter::new(shard, new, topics)),
                     None => meter.bytes.update(|done| done + bytes(&topics)),
                 }
             }
@@ -221,7 +221,7 @@ impl<S: StoredShard> Plan<S> {
             meter.bytes.set(bytes_after);
             meter.report();
         }
-        Ok(Summary {
+        Ok(ReshardSummary {
             entries,
             copied: meter.entries.get(),
         })
@@ -229,15 +229,15 @@ impl<S: StoredShard> Plan<S> {
 }
 
 /// Tracks and reports the progress of a copy.
-pub(super) struct Meter<'a> {
+pub(super) struct CopyProgressMeter<'a> {
     /// Number of entries copied by this attempt.
     entries: Cell<u64>,
     bytes: Cell<u64>,
     total: u64,
-    progress: Progress<'a>,
+    progress: CopyProgressCallback<'a>,
 }
 
-impl Meter<'_> {
+impl CopyProgressMeter<'_> {
     pub(super) fn count(&self, entry: &[u8]) {
         self.entries.update(|entries| entries + 1);
         self.bytes.update(|bytes| bytes + entry.len() as u64);

@@ -8,39 +8,42 @@ use std::sync::Arc;
 use rustc_hash::FxHashMap;
 
 use super::ReshardError;
-use super::plan::{Meter, Source, Topic};
-use vela_log::sorted::{Change, Disk, Output, Row, StoredEntry, TableWriter, Tables};
-use vela_log::stored::rows::{MergedRows, sorted_part, whole_piece};
-use vela_log::stored::{Intact, StoredShard};
+use super::plan::{CopyProgressMeter, ReshardedTopic, SourceShard};
+use vela_log::sorted::{
+    ShardFileAccess, SortedTableList, StoredEntry, TableIndexRow, TableListChange,
+    TableOutputParams, TableWriter,
+};
+use vela_log::stored::rows::{MergedIndexRows, sorted_part, whole_piece};
+use vela_log::stored::{StoredShard, StrictReadOnlyDisk};
 use vela_log::wal::WalError;
 use vela_log::{Position, TopicId};
 
 /// Summary of one ledger's entries in the new table.
 #[derive(Copy, Clone, Default)]
-pub(super) struct SortedLedger {
+pub(super) struct SortedLedgerSize {
     /// Total size in bytes of the entries that are not trimmed.
     pub(super) bytes: u64,
     /// Whether a merge has removed some acknowledged entries, whose sizes are no longer known.
     pub(super) is_purged: bool,
 }
 
-pub(super) type SortedLedgers = FxHashMap<(TopicId, i64), SortedLedger>;
+pub(super) type SortedLedgerSizes = FxHashMap<(TopicId, i64), SortedLedgerSize>;
 
 /// Writes the table of a new shard.
 pub(super) async fn copy_sorted(
-    sources: &[Source<impl StoredShard>],
-    topics: &[Topic],
-    disk: &impl Disk,
-    output: Output,
-    meter: &Meter<'_>,
-) -> Result<Tables, ReshardError> {
+    sources: &[SourceShard<impl StoredShard>],
+    topics: &[ReshardedTopic],
+    disk: &impl ShardFileAccess,
+    output: TableOutputParams,
+    meter: &CopyProgressMeter<'_>,
+) -> Result<SortedTableList, ReshardError> {
     let (mut writer, mut level) = (TableWriter::new(disk, output), 0);
     for topics in topics.chunk_by(|a, b| a.source == b.source) {
         let source = topics.first().and_then(|topic| sources.get(topic.source));
         let source = source.ok_or(WalError::Absent)?;
-        let (tables, old) = (source.tables.all(), Intact(&source.stored));
+        let (tables, old) = (source.tables.all(), StrictReadOnlyDisk(&source.stored));
         level = tables.iter().map(|it| it.level).fold(level, u8::max);
-        let (mut rows, mut before) = (MergedRows::new(tables), Before::default());
+        let (mut rows, mut before) = (MergedIndexRows::new(tables), LedgerBytesSoFar::default());
         while let Some(row) = rows.next(&old).await? {
             let index = topics.binary_search_by_key(&row.topic, |topic| topic.old_id);
             if let Some(topic) = index.ok().and_then(|index| topics.get(index)) {
@@ -49,18 +52,18 @@ pub(super) async fn copy_sorted(
         }
     }
     let table = writer.finish((0, 0), level).await.map_err(written)?;
-    let change = Change {
+    let change = TableListChange {
         added: table.map(Arc::new),
-        ..Change::default()
+        ..TableListChange::default()
     };
-    let mut tables = Tables::default();
+    let mut tables = SortedTableList::default();
     tables.apply(&change).map_err(std::io::Error::other)?;
     Ok(tables)
 }
 
 /// The topic and ledger of the last copied entry, and the ledger's cumulative size in bytes up to
 /// and including that entry.
-type Before = Option<((TopicId, i64), u64)>;
+type LedgerBytesSoFar = Option<((TopicId, i64), u64)>;
 
 pub(super) fn written(error: WalError) -> ReshardError {
     match error {
@@ -71,12 +74,12 @@ pub(super) fn written(error: WalError) -> ReshardError {
 
 /// Copies the untrimmed entries of one table row (a piece) into the new table.
 async fn copy_piece(
-    old: &impl Disk,
-    row: &Row,
-    Topic { state, .. }: &Topic,
-    before: &mut Before,
-    writer: &mut TableWriter<'_, impl Disk>,
-    meter: &Meter<'_>,
+    old: &impl ShardFileAccess,
+    row: &TableIndexRow,
+    ReshardedTopic { state, .. }: &ReshardedTopic,
+    before: &mut LedgerBytesSoFar,
+    writer: &mut TableWriter<'_, impl ShardFileAccess>,
+    meter: &CopyProgressMeter<'_>,
 ) -> Result<(), ReshardError> {
     let wanted = sorted_part(row, &state.ledgers);
     let ledger = state.ledgers.ledger(row.ledger);
@@ -115,20 +118,24 @@ async fn copy_piece(
 /// Reads a new shard's entire table back, and verifies that it contains exactly the sorted entries
 /// of its topics.
 pub(super) async fn read_back(
-    disk: &impl Disk,
-    tables: &Tables,
-    topics: &[Topic],
-    meter: &Meter<'_>,
-) -> Result<SortedLedgers, ReshardError> {
-    let (mut rows, mut sorted) = (MergedRows::new(tables.all()), SortedLedgers::default());
-    for Topic { state, .. } in topics {
+    disk: &impl ShardFileAccess,
+    tables: &SortedTableList,
+    topics: &[ReshardedTopic],
+    meter: &CopyProgressMeter<'_>,
+) -> Result<SortedLedgerSizes, ReshardError> {
+    let (mut rows, mut sorted) = (
+        MergedIndexRows::new(tables.all()),
+        SortedLedgerSizes::default(),
+    );
+    for ReshardedTopic { state, .. } in topics {
         let mismatch = || ReshardError::Mismatch(state.name.clone());
         for ledger in state.ledgers.ledgers().filter(|it| it.has_sorted()) {
             let (mut next, mut before) = (ledger.first(), ledger.trimmed.bytes);
             let mut is_purged = false;
             while next.entry != ledger.sorted.entries {
-                let follows =
-                    |row: &Row| (row.topic, row.start(), row.before) == (state.id, next, before);
+                let follows = |row: &TableIndexRow| {
+                    (row.topic, row.start(), row.before) == (state.id, next, before)
+                };
                 let row = rows
                     .next(disk)
                     .await?
@@ -144,7 +151,7 @@ pub(super) async fn read_back(
                 meter.report();
             }
             let bytes = before - ledger.trimmed.bytes;
-            sorted.insert((state.id, ledger.id), SortedLedger { bytes, is_purged });
+            sorted.insert((state.id, ledger.id), SortedLedgerSize { bytes, is_purged });
         }
     }
     match rows.next(disk).await? {

@@ -8,12 +8,13 @@ use std::{fs, io};
 use bytes::Bytes;
 
 use super::*;
-use crate::file::{Faults, Operation, shard_dir};
-use crate::meta::MemoryMeta;
+use crate::file::{DiskFaultInjector, DiskOperation, shard_dir};
+use crate::meta::MemoryMetadataStore;
 use vela_log::state::whole_ids;
 use vela_log::wal::Wal;
 use vela_log::{
-    Position, Read, ReadHint, Record, ShardConfig, ShardLog, TopicState, recover_shard,
+    LogEntryRead, LogRecord, Position, SequentialReadHint, ShardConfig, ShardLog, TopicState,
+    recover_shard,
 };
 
 const TOPICS: u32 = 4;
@@ -21,13 +22,13 @@ const ENTRIES: i64 = 12;
 
 struct Directory {
     dir: tempfile::TempDir,
-    meta: MemoryMeta,
+    meta: MemoryMetadataStore,
 }
 
-fn options() -> FileOptions {
-    FileOptions {
+fn options() -> FileWalOptions {
+    FileWalOptions {
         segment_bytes: 2 << 20,
-        ..FileOptions::default()
+        ..FileWalOptions::default()
     }
 }
 
@@ -38,13 +39,13 @@ fn history(log: &mut ShardLog) {
     for topic in 0..TOPICS {
         let name = &topic.to_string();
         let (mark_delete, properties) = (Position::EARLIEST, vec![("k", "v")].into());
-        log.append(&Record::TopicCreated {
+        log.append(&LogRecord::TopicCreated {
             topic,
             name,
             created_ms: 1,
         })
         .unwrap();
-        log.append(&Record::CursorCreated {
+        log.append(&LogRecord::CursorCreated {
             topic,
             cursor: 0,
             name,
@@ -52,14 +53,14 @@ fn history(log: &mut ShardLog) {
             properties,
         })
         .unwrap();
-        log.append(&Record::SequenceOpened {
+        log.append(&LogRecord::SequenceOpened {
             topic,
             producer: 0,
             name,
         })
         .unwrap();
         for ledger in [7, 8] {
-            log.append(&Record::LedgerOpened {
+            log.append(&LogRecord::LedgerOpened {
                 topic,
                 ledger,
                 opened_ms: 2,
@@ -76,7 +77,7 @@ fn history(log: &mut ShardLog) {
                 .unwrap();
             }
         }
-        log.append(&Record::Acked {
+        log.append(&LogRecord::Acked {
             topic,
             cursor: 0,
             ids: whole_ids([Position::new(8, 3)]),
@@ -84,26 +85,26 @@ fn history(log: &mut ShardLog) {
         .unwrap();
     }
     for (topic, entry) in [(1, 9), (1, 2), (2, 5), (1, 3), (1, 8), (1, 2)] {
-        log.cut();
-        log.append(&Record::Moved {
+        log.seal_open_block();
+        log.append(&LogRecord::Moved {
             topic,
             at: Position::new(7, entry),
             data: &data(topic, entry),
         })
         .unwrap();
     }
-    log.append(&Record::Trimmed {
+    log.append(&LogRecord::Trimmed {
         topic: 3,
         through_ledger: 7,
     })
     .unwrap();
-    log.append(&Record::TopicDeleted { topic: 0 }).unwrap();
-    log.cut();
+    log.append(&LogRecord::TopicDeleted { topic: 0 }).unwrap();
+    log.seal_open_block();
 }
 
 impl Directory {
     fn new() -> Self {
-        let (dir, mut meta) = (tempfile::tempdir().unwrap(), MemoryMeta::default());
+        let (dir, mut meta) = (tempfile::tempdir().unwrap(), MemoryMetadataStore::default());
         DataDir::open(dir.path(), None, 1).unwrap();
         let epoch = meta.new_epoch().unwrap();
         let (mut wal, _) = FileWal::open(dir.path(), 0, epoch, options()).unwrap();
@@ -130,11 +131,11 @@ impl Directory {
     fn reshard(
         &mut self,
         shards: u32,
-        faults: Option<Arc<dyn Faults>>,
-    ) -> Result<Summary, ReshardError> {
+        faults: Option<Arc<dyn DiskFaultInjector>>,
+    ) -> Result<ReshardSummary, ReshardError> {
         let number = |name: &str| name.rsplit('/').next()?.parse::<u32>().ok();
         let shard_of = |name: &str| number(name).unwrap() % shards;
-        let options = FileOptions {
+        let options = FileWalOptions {
             faults,
             ..options()
         };
@@ -145,7 +146,7 @@ impl Directory {
     /// them.
     fn contents(&mut self) -> BTreeMap<String, (TopicState, Vec<Bytes>)> {
         let (data, mut all) = (self.open(), BTreeMap::new());
-        let logs = Logs::new(data.path(), self.meta.new_epoch().unwrap(), &options());
+        let logs = ReshardLogOpener::new(data.path(), self.meta.new_epoch().unwrap(), &options());
         for shard in 0..data.shards() {
             let (_, mut recovery) = logs.open(shard).unwrap();
             for mut topic in recover_shard(&mut recovery).unwrap().0.topics.into_values() {
@@ -160,19 +161,22 @@ impl Directory {
     }
 }
 
-fn read(recovery: &mut Recovery, topic: &TopicState) -> Vec<Bytes> {
+fn read(recovery: &mut WalRecovery, topic: &TopicState) -> Vec<Bytes> {
     let mut log = ShardLog::new(0, 1, recovery.last_seq + 1, ShardConfig::default());
-    let (mut next, mut hint, mut entries) =
-        (topic.ledgers.first(), ReadHint::default(), Vec::new());
+    let (mut next, mut hint, mut entries) = (
+        topic.ledgers.first(),
+        SequentialReadHint::default(),
+        Vec::new(),
+    );
     while let Some(at) = next {
         match log.read_entry(&topic.ledgers, topic.id, at, &mut hint) {
-            Read::Entry(data) => {
+            LogEntryRead::Entry(data) => {
                 entries.push(data);
                 next = topic.ledgers.next(at);
             }
-            Read::Miss => {
+            LogEntryRead::Miss => {
                 for seq in log.take_reads() {
-                    log.loaded(seq, recovery.blocks(seq).next().unwrap())
+                    log.on_block_read(seq, recovery.blocks(seq).next().unwrap())
                         .unwrap();
                 }
             }
@@ -182,10 +186,10 @@ fn read(recovery: &mut Recovery, topic: &TopicState) -> Vec<Bytes> {
     entries
 }
 
-struct FullAt(Operation);
+struct FullAt(DiskOperation);
 
-impl Faults for FullAt {
-    fn before(&self, operation: Operation) -> io::Result<()> {
+impl DiskFaultInjector for FullAt {
+    fn before(&self, operation: DiskOperation) -> io::Result<()> {
         match operation == self.0 {
             true => Err(rustix::io::Errno::NOSPC.into()),
             false => Ok(()),
@@ -210,7 +214,7 @@ fn shards_of_a_later_pass_get_their_entries_and_the_progress_only_rises() {
     let mut directory = Directory::new();
     let (before, data) = (directory.contents(), directory.open());
     let apart = |name: &str| name.parse::<u32>().unwrap() * 11;
-    let plan = Plan::of_directory(&data, None, 34, &apart).unwrap();
+    let plan = ReshardPlan::of_directory(&data, None, 34, &apart).unwrap();
     let reached = std::cell::Cell::new((0, 0));
     let progress = |_: &str, done, all| assert!(reached.replace((done, all)).0 <= done);
     plan.replace(data, &mut directory.meta, &options(), &progress)
@@ -222,7 +226,7 @@ fn shards_of_a_later_pass_get_their_entries_and_the_progress_only_rises() {
 
 #[test]
 fn a_run_that_ran_out_of_space_is_continued() {
-    for operation in [Operation::Write { seq: 2 }, Operation::Checkpoint] {
+    for operation in [DiskOperation::Write { seq: 2 }, DiskOperation::Checkpoint] {
         let mut directory = Directory::new();
         let before = directory.contents();
         directory
@@ -274,7 +278,7 @@ fn opening_completes_a_switch_from_any_point() {
 
 #[test]
 fn ledger_ids_go_on_just_above_all_that_were_reserved() {
-    let mut meta = MemoryMeta::default();
+    let mut meta = MemoryMetadataStore::default();
     meta.put(&Table::Ledgers.key(0), "500".into(), None)
         .unwrap();
     meta.put(&Table::Ledgers.key(1), "100".into(), None)

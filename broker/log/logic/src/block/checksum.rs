@@ -27,12 +27,12 @@ const fn multiply(mut a: u32, mut b: u32) -> u32 {
 /// The length and already verified CRC-32C of a record's trailing bytes, which need not be
 /// checksummed again.
 #[derive(Copy, Clone, Debug, Default)]
-pub(crate) struct Verified {
+pub(crate) struct VerifiedSuffixCrc {
     pub(crate) len: u32,
     pub(crate) crc: u32,
 }
 
-impl Verified {
+impl VerifiedSuffixCrc {
     /// Returns the CRC-32C of `bytes` seeded with `salt`. `bytes` must end with the trailing bytes
     /// that `self` describes.
     #[inline]
@@ -69,7 +69,7 @@ mod tests {
             let bytes = &bytes[..30 + len as usize];
             let crc = crc32c::crc32c(&bytes[30..]);
             assert_eq!(
-                Verified { len, crc }.checksum(7, bytes),
+                VerifiedSuffixCrc { len, crc }.checksum(7, bytes),
                 crc32c::crc32c_append(7, bytes)
             );
         }

@@ -76,10 +76,10 @@ pub fn salt_of(epoch: u64, nonce: u64, seq: u64) -> u32 {
 /// sizes ([`size_class`]).
 #[derive(Clone)]
 pub struct BufferPool {
-    inner: Arc<PoolInner>,
+    inner: Arc<BufferPoolInner>,
 }
 
-struct PoolInner {
+struct BufferPoolInner {
     epoch: u64,
     nonce: u64,
     salts: AtomicU64,
@@ -124,7 +124,7 @@ impl BufferPool {
 
     fn with_idle(epoch: u64, nonce: u64, first_seq: u64, idle: Arc<IdleBuffers>) -> Self {
         let salts = AtomicU64::new(first_seq);
-        let inner = Arc::new(PoolInner {
+        let inner = Arc::new(BufferPoolInner {
             epoch,
             nonce,
             salts,
@@ -136,7 +136,7 @@ impl BufferPool {
     /// Makes this pool share the idle buffers and the size limit of `other` instead of keeping its
     /// own.
     pub fn share_with(&mut self, other: &Self) {
-        let PoolInner {
+        let BufferPoolInner {
             epoch,
             nonce,
             salts,
@@ -240,13 +240,13 @@ impl BufferPool {
 }
 
 /// Owns a finished block's memory, and returns it to the pool when the last slice is dropped.
-pub(super) struct Pooled {
+pub(super) struct PooledBlockBuffer {
     pub(super) buf: Option<AlignedBuf>,
     pub(super) len: usize,
     pub(super) pool: BufferPool,
 }
 
-impl AsRef<[u8]> for Pooled {
+impl AsRef<[u8]> for PooledBlockBuffer {
     fn as_ref(&self) -> &[u8] {
         self.buf
             .as_ref()
@@ -255,7 +255,7 @@ impl AsRef<[u8]> for Pooled {
     }
 }
 
-impl Drop for Pooled {
+impl Drop for PooledBlockBuffer {
     fn drop(&mut self) {
         if let Some(buf) = self.buf.take() {
             self.pool.give(buf);

@@ -25,7 +25,7 @@ const SEARCH_MAX: usize = 1 << 30;
 
 /// The integrity of a record recovered from a damaged block.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Condition {
+pub enum RecordIntegrity {
     /// The body matches its checksum.
     Intact,
     /// The body matches its checksum after one byte was corrected.
@@ -36,22 +36,22 @@ pub enum Condition {
 
 /// A record recovered from a damaged block, or the damaged bytes between two intact records.
 #[derive(Debug, Clone)]
-pub struct Piece {
+pub struct SalvagedRecord {
     /// Offset of the record's frame in the block.
     pub offset: u32,
     /// The body of the record.
     pub body: Bytes,
     /// Whether the record is intact, corrected or damaged.
-    pub condition: Condition,
+    pub condition: RecordIntegrity,
 }
 
 impl Block {
     /// Builds a read-only block from the intact entries of the damaged block `seq`. The entries
     /// have different offsets than in the original. Returns `None` if no entry is intact.
-    pub fn salvaged(shard: u32, seq: u64, pieces: &[Piece]) -> Option<Self> {
+    pub fn salvaged(shard: u32, seq: u64, pieces: &[SalvagedRecord]) -> Option<Self> {
         let mut builder = BlockBuilder::new(&BufferPool::new(0, 0), BLOCK_LEN_MAX);
         for piece in pieces {
-            if piece.condition == Condition::Intact && entry_of(&piece.body).is_some() {
+            if piece.condition == RecordIntegrity::Intact && entry_of(&piece.body).is_some() {
                 builder.append(&[&piece.body])?;
             }
         }
@@ -112,21 +112,21 @@ pub fn corrected_header(raw: &[u8]) -> Option<BlockHeader> {
 
 /// Splits a possibly damaged block, whose payload ends at `end`, into intact, corrected and damaged
 /// records.
-pub fn pieces(block: &Bytes, end: usize, salt: u32) -> Vec<Piece> {
+pub fn salvage_records(block: &Bytes, end: usize, salt: u32) -> Vec<SalvagedRecord> {
     let end = end.min(block.len());
     let (mut pieces, mut at, mut budget) = (Vec::new(), HEADER_LEN, SEARCH_MAX);
     let begins_record = |at: usize| at == end || check_record(block, at, end, salt).is_ok();
     while at < end {
         let stated = at + FRAME_LEN + u32_at(block, at) as usize;
         let (piece, next) = if check_record(block, at, end, salt).is_ok() {
-            (piece(block, at, stated, Condition::Intact), stated)
+            (piece(block, at, stated, RecordIntegrity::Intact), stated)
         } else {
             let stated = Some(stated).filter(|stated| *stated <= end && begins_record(*stated));
             let mended = stated.and_then(|next| Some((mend(block, at, next, salt)?, next)));
             mended.unwrap_or_else(|| {
                 let next = search(block, at, end, salt, &mut budget);
                 let next = next.or(stated).unwrap_or(end);
-                let damaged = || piece(block, at, next, Condition::Damaged);
+                let damaged = || piece(block, at, next, RecordIntegrity::Damaged);
                 (mend(block, at, next, salt).unwrap_or_else(damaged), next)
             })
         };
@@ -136,8 +136,8 @@ pub fn pieces(block: &Bytes, end: usize, salt: u32) -> Vec<Piece> {
     pieces
 }
 
-fn piece(block: &Bytes, at: usize, next: usize, condition: Condition) -> Piece {
-    Piece {
+fn piece(block: &Bytes, at: usize, next: usize, condition: RecordIntegrity) -> SalvagedRecord {
+    SalvagedRecord {
         offset: at as u32,
         body: block.slice((at + FRAME_LEN).min(next)..next),
         condition,
@@ -146,7 +146,7 @@ fn piece(block: &Bytes, at: usize, next: usize, condition: Condition) -> Piece {
 
 /// Tries to recover the bytes from `at` to `next` as one record. Succeeds if only its length field,
 /// or else only one byte, is wrong.
-fn mend(block: &Bytes, at: usize, next: usize, salt: u32) -> Option<Piece> {
+fn mend(block: &Bytes, at: usize, next: usize, salt: u32) -> Option<SalvagedRecord> {
     let mut body = block.get(at + FRAME_LEN..next)?.to_vec();
     let crc = crc32c::crc32c_append(salt, &(body.len() as u32).to_le_bytes());
     let crc = crc32c::crc32c_append(crc, &body);
@@ -154,10 +154,10 @@ fn mend(block: &Bytes, at: usize, next: usize, salt: u32) -> Option<Piece> {
         // Reject a correction if the length is wrong too: several wiped records could pass for one
         // record with one wrong byte, hiding their loss.
         true if u32_at(block, at) as usize != body.len() => return None,
-        true => Condition::Corrected,
-        false => Condition::Intact,
+        true => RecordIntegrity::Corrected,
+        false => RecordIntegrity::Intact,
     };
-    Some(Piece {
+    Some(SalvagedRecord {
         offset: at as u32,
         body: body.into(),
         condition,
@@ -195,9 +195,9 @@ mod tests {
         (builder.seal(1, 0, 1, 0), bodies)
     }
 
-    fn salvaged(block: &Block, raw: Vec<u8>) -> Vec<Piece> {
+    fn salvaged(block: &Block, raw: Vec<u8>) -> Vec<SalvagedRecord> {
         let end = HEADER_LEN + block.payload_len() as usize;
-        pieces(&raw.into(), end, block.header().salt)
+        salvage_records(&raw.into(), end, block.header().salt)
     }
 
     #[test]
@@ -211,7 +211,9 @@ mod tests {
                 let pieces = salvaged(&block, raw);
                 assert!(pieces.iter().map(|p| &p.body).eq(&bodies), "{at} {error}");
                 let in_body = at >= HEADER_LEN && at % 32 >= FRAME_LEN;
-                let corrected = pieces.iter().any(|p| p.condition == Condition::Corrected);
+                let corrected = pieces
+                    .iter()
+                    .any(|p| p.condition == RecordIntegrity::Corrected);
                 assert_eq!(corrected, in_body, "{at} {error}");
             }
         }
@@ -228,7 +230,7 @@ mod tests {
         let crc = crc32c::crc32c_append(crc, &raw[at + FRAME_LEN..at + 96]);
         put_at(&mut raw, at + 4, &crc.to_le_bytes());
         raw[at + 50] ^= 0x5a;
-        assert_eq!(salvaged(&block, raw)[1].condition, Condition::Damaged);
+        assert_eq!(salvaged(&block, raw)[1].condition, RecordIntegrity::Damaged);
     }
 
     #[test]
@@ -237,9 +239,11 @@ mod tests {
         let mut raw = block.bytes().to_vec();
         raw[HEADER_LEN + 34..HEADER_LEN + 100].fill(0xee);
         let pieces = salvaged(&block, raw);
-        let intact = pieces.iter().filter(|p| p.condition == Condition::Intact);
+        let intact = pieces
+            .iter()
+            .filter(|p| p.condition == RecordIntegrity::Intact);
         assert!(intact.map(|p| &p.body).eq([0, 4, 5].map(|n| &bodies[n])));
-        assert_eq!(pieces[1].condition, Condition::Damaged);
+        assert_eq!(pieces[1].condition, RecordIntegrity::Damaged);
         assert_eq!(pieces.len(), 4);
     }
 }

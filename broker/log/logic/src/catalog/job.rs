@@ -3,13 +3,15 @@
 
 use std::collections::BTreeSet;
 
-use super::read::States;
-use super::{Catalog, CatalogChange, FRAME_LEN, SEED_LEN, put_frame, salt_of};
+use super::read::CatalogStateReader;
+use super::{CatalogChange, FRAME_LEN, IdleTopicCatalog, SEED_LEN, put_frame, salt_of};
 use crate::TopicState;
 use crate::block::padded;
 use crate::fields::put_blob;
-use crate::idle::{IdleTopic, Place, Snapshot, TopicIds, decode_state};
-use crate::sorted::{Disk, FileId, Output, Report, Tables};
+use crate::idle::{CatalogLocation, IdleTopic, IdleTopicsSnapshot, TopicIds, decode_state};
+use crate::sorted::{
+    ShardFileAccess, ShardFileId, SortedTableList, TableJobReport, TableOutputParams,
+};
 use crate::wal::WalError;
 
 /// Maximum number of topics in one catalog. Further topics wait for the next job.
@@ -23,37 +25,37 @@ const WRITE_BYTES: usize = 256 << 10;
 /// A background job that writes the states of idle topics into a new catalog file; see
 /// [`IdleTopics::begin_catalog`](crate::idle::IdleTopics::begin_catalog).
 #[derive(Debug)]
-pub struct CatalogJob {
-    pub(crate) topics: Snapshot,
+pub struct CatalogWriteJob {
+    pub(crate) topics: IdleTopicsSnapshot,
     /// The topics to store: those packed in memory that have no unsorted entries.
     pub(crate) packed: TopicIds,
     /// The existing catalogs that the job may merge into the new one.
-    pub(crate) catalogs: Vec<Catalog>,
+    pub(crate) catalogs: Vec<IdleTopicCatalog>,
     /// The ids of the catalogs in which damage was found.
     pub(crate) flawed: BTreeSet<u64>,
     /// Average memory use of a packed topic, in bytes.
     pub(crate) topic_bytes: u64,
 }
 
-/// The result of a [`CatalogJob`].
+/// The result of a [`CatalogWriteJob`].
 #[derive(Clone, Debug, Default)]
-pub struct Written {
+pub struct CatalogJobResult {
     /// The change to the list of catalogs, assuming that no topic was used since the job started.
     pub change: CatalogChange,
     /// The catalogs that were left in place because a read failed, which does not prove damage.
-    pub unread: Vec<(FileId, WalError)>,
+    pub unread: Vec<(ShardFileId, WalError)>,
     /// The idle topic records that point into the new catalog, sorted by topic id.
     pub(crate) topics: Vec<IdleTopic>,
 }
 
 /// The topics collected for a new catalog, each with its encoded state.
 #[derive(Default)]
-struct Gathered {
+struct CatalogTopicBuffer {
     topics: Vec<(IdleTopic, Vec<u8>)>,
     bytes: usize,
 }
 
-impl Gathered {
+impl CatalogTopicBuffer {
     fn push(&mut self, topic: &IdleTopic, state: Vec<u8>) {
         self.bytes += FRAME_LEN + state.len();
         self.topics.push((topic.clone(), state));
@@ -65,7 +67,7 @@ impl Gathered {
     }
 }
 
-impl CatalogJob {
+impl CatalogWriteJob {
     /// Returns the estimated memory use of the job, in bytes.
     pub fn memory(&self) -> u64 {
         let sparse = self
@@ -81,8 +83,12 @@ impl CatalogJob {
         4 * (topics * self.topic_bytes).min(STATES_MAX as u64)
     }
 
-    pub(crate) async fn run(&self, disk: &impl Disk, output: Output) -> Result<Report, WalError> {
-        let (mut report, mut gathered) = (Report::default(), Gathered::default());
+    pub(crate) async fn run(
+        &self,
+        disk: &impl ShardFileAccess,
+        output: TableOutputParams,
+    ) -> Result<TableJobReport, WalError> {
+        let (mut report, mut gathered) = (TableJobReport::default(), CatalogTopicBuffer::default());
         for topic in self.packed.iter().filter_map(|id| self.topics.get(id)) {
             // Check the size estimate first, to avoid encoding a large state that does not fit.
             if !gathered.has_room(1, topic.state_bytes()) {
@@ -119,7 +125,11 @@ impl CatalogJob {
         }
         let mut written = write(gathered, disk, output).await?;
         (written.change.removed, written.unread) = (removed, unread);
-        report.written_bytes = written.change.added.as_ref().map_or(0, Catalog::bytes);
+        report.written_bytes = written
+            .change
+            .added
+            .as_ref()
+            .map_or(0, IdleTopicCatalog::bytes);
         report.catalog = Some(written);
         Ok(report)
     }
@@ -127,11 +137,11 @@ impl CatalogJob {
     /// Adds all live topics of an existing catalog to `gathered`, or none of them on error.
     async fn gather(
         &self,
-        catalog: &Catalog,
-        disk: &impl Disk,
-        gathered: &mut Gathered,
+        catalog: &IdleTopicCatalog,
+        disk: &impl ShardFileAccess,
+        gathered: &mut CatalogTopicBuffer,
     ) -> Result<(), WalError> {
-        let (mut states, mut found) = (States::new(catalog, disk), Vec::new());
+        let (mut states, mut found) = (CatalogStateReader::new(catalog, disk), Vec::new());
         for id in &catalog.live {
             let known = self.topics.get(id).and_then(|it| Some((it, it.place()?)));
             let (topic, place) = known.ok_or_else(|| states.loss())?;
@@ -154,11 +164,11 @@ impl CatalogJob {
 /// Returns any disk error.
 pub async fn store_all<'a>(
     topics: impl Iterator<Item = &'a TopicState>,
-    tables: &mut Tables,
-    disk: &impl Disk,
-    output: Output,
+    tables: &mut SortedTableList,
+    disk: &impl ShardFileAccess,
+    output: TableOutputParams,
 ) -> Result<(), WalError> {
-    let mut storer = Storer::new(tables, disk, output);
+    let mut storer = CatalogWriter::new(tables, disk, output);
     for topic in topics {
         storer.offer(topic).await?;
     }
@@ -167,20 +177,24 @@ pub async fn store_all<'a>(
 
 /// An incremental version of [`store_all`] that receives topics one at a time. It buffers one
 /// catalog's topics in memory.
-pub(crate) struct Storer<'a, D> {
-    tables: &'a mut Tables,
+pub(crate) struct CatalogWriter<'a, D> {
+    tables: &'a mut SortedTableList,
     disk: &'a D,
-    output: Output,
-    gathered: Gathered,
+    output: TableOutputParams,
+    gathered: CatalogTopicBuffer,
 }
 
-impl<'a, D: Disk> Storer<'a, D> {
-    pub(crate) fn new(tables: &'a mut Tables, disk: &'a D, output: Output) -> Self {
+impl<'a, D: ShardFileAccess> CatalogWriter<'a, D> {
+    pub(crate) fn new(
+        tables: &'a mut SortedTableList,
+        disk: &'a D,
+        output: TableOutputParams,
+    ) -> Self {
         Self {
             tables,
             disk,
             output,
-            gathered: Gathered::default(),
+            gathered: CatalogTopicBuffer::default(),
         }
     }
 
@@ -211,20 +225,24 @@ impl<'a, D: Disk> Storer<'a, D> {
 }
 
 async fn write(
-    mut gathered: Gathered,
-    disk: &impl Disk,
-    output: Output,
-) -> Result<Written, WalError> {
+    mut gathered: CatalogTopicBuffer,
+    disk: &impl ShardFileAccess,
+    output: TableOutputParams,
+) -> Result<CatalogJobResult, WalError> {
     if gathered.topics.is_empty() {
-        return Ok(Written::default());
+        return Ok(CatalogJobResult::default());
     }
     gathered.topics.sort_unstable_by(|a, b| a.0.cmp(&b.0));
     let mut states = Vec::with_capacity(padded(SEED_LEN + gathered.bytes));
     states.extend(output.salt.to_le_bytes());
-    let salt = salt_of(output.salt, disk.shard(), FileId::catalog(output.table));
+    let salt = salt_of(
+        output.salt,
+        disk.shard(),
+        ShardFileId::catalog(output.table),
+    );
     let (mut records, mut topics) = (Vec::new(), Vec::with_capacity(gathered.topics.len()));
     for (topic, state) in gathered.topics {
-        let place = Place {
+        let place = CatalogLocation {
             catalog: output.table,
             offset: states.len() as u32,
             len: (FRAME_LEN + state.len()) as u32,
@@ -237,7 +255,7 @@ async fn write(
     topics.sort_unstable_by_key(IdleTopic::id);
     let mut directory = Vec::with_capacity(padded(FRAME_LEN + records.len()));
     put_frame(&mut directory, salt, &std::mem::take(&mut records));
-    let mut catalog = Catalog {
+    let mut catalog = IdleTopicCatalog {
         id: output.table,
         topics: topics.len() as u32,
         live: topics.iter().map(IdleTopic::id).collect(),
@@ -261,7 +279,7 @@ async fn write(
         removed: Vec::new(),
         added: Some(catalog),
     };
-    Ok(Written {
+    Ok(CatalogJobResult {
         change,
         unread: Vec::new(),
         topics,

@@ -19,18 +19,18 @@ mod read;
 #[cfg(test)]
 mod tests;
 
-pub(crate) use self::job::Storer;
-pub use self::job::{CatalogJob, TOPICS_MAX, Written, store_all};
-pub(crate) use self::outlines::Outlines;
+pub(crate) use self::job::CatalogWriter;
+pub use self::job::{CatalogJobResult, CatalogWriteJob, TOPICS_MAX, store_all};
+pub(crate) use self::outlines::StoredTopicOutlines;
 pub(crate) use self::read::states_in;
-pub use self::read::{Load, Loaded, Lost, Scan};
-use crate::Malformed;
+pub use self::read::{CatalogScanResult, LoadedTopicState, LostCatalogTopic, TopicLoadRequest};
+use crate::RecordDecodeError;
 use crate::block::{padded, put_at, u32_at};
-use crate::fields::{Reader, put_blob, put_len, put_u32, put_u64};
+use crate::fields::{FieldReader, put_blob, put_len, put_u32, put_u64};
 #[cfg(doc)]
 use crate::idle::IdleTopic;
 use crate::idle::TopicIds;
-use crate::sorted::FileId;
+use crate::sorted::ShardFileId;
 
 const FRAME_LEN: usize = 8;
 const SEED_LEN: usize = 4;
@@ -41,7 +41,7 @@ const SECTION_MAX: u32 = 64 << 20;
 /// The descriptor of a catalog file (a file of idle topic states), as stored in the log and in
 /// checkpoints.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Catalog {
+pub struct IdleTopicCatalog {
     /// The catalog's id, which is the number in its file name.
     pub id: u64,
     /// The number of topics that were written into the catalog.
@@ -54,12 +54,12 @@ pub struct Catalog {
     directory_len: u32,
 }
 
-impl Eq for Catalog {}
+impl Eq for IdleTopicCatalog {}
 
-impl Catalog {
+impl IdleTopicCatalog {
     /// Returns the id of the catalog's file.
-    pub fn file(&self) -> FileId {
-        FileId::catalog(self.id)
+    pub fn file(&self) -> ShardFileId {
+        ShardFileId::catalog(self.id)
     }
 
     /// Returns the size of the catalog's file, in bytes.
@@ -91,8 +91,8 @@ impl Catalog {
         let _ = self.live.serialize_into(out);
     }
 
-    pub(crate) fn decode(r: &mut Reader<'_>) -> Result<Self, Malformed> {
-        let malformed = Malformed::Inconsistent("a catalog");
+    pub(crate) fn decode(r: &mut FieldReader<'_>) -> Result<Self, RecordDecodeError> {
+        let malformed = RecordDecodeError::Inconsistent("a catalog");
         let catalog = Self {
             id: r.u64()?,
             topics: r.u32()?,
@@ -109,14 +109,14 @@ impl Catalog {
     }
 }
 
-/// The content of [`Record::Catalogs`](crate::Record::Catalogs): an atomic change to the list of
+/// The content of [`LogRecord::Catalogs`](crate::LogRecord::Catalogs): an atomic change to the list of
 /// catalog files.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub struct CatalogChange {
     /// The ids of the catalogs to remove. Their live topics move to the added catalog.
     pub removed: Vec<u64>,
     /// The new catalog, if any.
-    pub added: Option<Catalog>,
+    pub added: Option<IdleTopicCatalog>,
 }
 
 impl CatalogChange {
@@ -133,14 +133,14 @@ impl CatalogChange {
     /// Decodes the change from the payload of a log record.
     ///
     /// # Errors
-    /// Returns [`Malformed`] if the bytes are not a valid catalog change.
-    pub fn decode(bytes: &[u8]) -> Result<Self, Malformed> {
-        let (mut r, mut change) = (Reader::new(bytes), Self::default());
+    /// Returns [`RecordDecodeError`] if the bytes are not a valid catalog change.
+    pub fn decode(bytes: &[u8]) -> Result<Self, RecordDecodeError> {
+        let (mut r, mut change) = (FieldReader::new(bytes), Self::default());
         for _ in 0..r.count(8)? {
             change.removed.push(r.u64()?);
         }
         if r.u8()? != 0 {
-            change.added = Some(Catalog::decode(&mut r)?);
+            change.added = Some(IdleTopicCatalog::decode(&mut r)?);
         }
         r.end().map(|()| change)
     }
@@ -148,7 +148,7 @@ impl CatalogChange {
 
 /// Derives the checksum salt of a catalog file. The shard and file id are mixed in because a
 /// cluster broker uses one seed for all files, and no file may verify as another.
-fn salt_of(seed: u32, shard: u32, file: FileId) -> u32 {
+fn salt_of(seed: u32, shard: u32, file: ShardFileId) -> u32 {
     let of_shard = crc32c::crc32c_append(seed, &shard.to_le_bytes());
     crc32c::crc32c_append(of_shard, &file.0.to_le_bytes())
 }

@@ -5,36 +5,36 @@
 
 use vela_base::invariant::broken;
 
-use super::read::States;
-use super::{Catalog, Scan};
+use super::read::CatalogStateReader;
+use super::{CatalogScanResult, IdleTopicCatalog};
 use crate::idle::{TopicIds, decode_state, encode_state};
-use crate::sorted::Disk;
+use crate::sorted::ShardFileAccess;
 use crate::summary::COMPACTION_CURSOR;
 use crate::wal::WalError;
 use crate::{TopicId, TopicState};
 
 #[derive(Debug)]
-struct Slot {
+struct OutlineLocation {
     id: TopicId,
     /// Offset of the topic's full state in the catalog's states section.
     frame: u32,
-    /// Byte range (`start..end`) of the topic's encoded outline in [`Part::encoded`].
+    /// Byte range (`start..end`) of the topic's encoded outline in [`CatalogOutlines::encoded`].
     start: u32,
     end: u32,
 }
 
 /// The topic outlines (name and ledgers) read from one catalog.
 #[derive(Debug)]
-struct Part {
+struct CatalogOutlines {
     /// The catalog's descriptor. Only the outlines of its live topics are valid.
-    catalog: Catalog,
+    catalog: IdleTopicCatalog,
     /// The location of each topic's outline, sorted by topic id.
-    slots: Vec<Slot>,
+    slots: Vec<OutlineLocation>,
     encoded: Vec<u8>,
 }
 
-impl Part {
-    fn slot(&self, id: TopicId) -> Option<&Slot> {
+impl CatalogOutlines {
+    fn slot(&self, id: TopicId) -> Option<&OutlineLocation> {
         self.slots
             .get(self.slots.binary_search_by_key(&id, |it| it.id).ok()?)
     }
@@ -43,8 +43,8 @@ impl Part {
 /// The names and ledgers (outlines) of all topics stored in catalogs, kept in memory during a
 /// check.
 #[derive(Debug, Default)]
-pub(crate) struct Outlines {
-    parts: Vec<Part>,
+pub(crate) struct StoredTopicOutlines {
+    parts: Vec<CatalogOutlines>,
     ids: TopicIds,
 }
 
@@ -59,21 +59,21 @@ fn outline_of(mut state: TopicState) -> TopicState {
     outline
 }
 
-impl Outlines {
+impl StoredTopicOutlines {
     /// Scans a catalog and adds the outlines of its intact live topics, replacing any from earlier
     /// catalogs. Returns the damage found and the ids of those topics.
     pub(crate) async fn add(
         &mut self,
-        catalog: &Catalog,
-        disk: &impl Disk,
-    ) -> Result<(Scan, TopicIds), WalError> {
+        catalog: &IdleTopicCatalog,
+        disk: &impl ShardFileAccess,
+    ) -> Result<(CatalogScanResult, TopicIds), WalError> {
         let (mut slots, mut encoded) =
             (Vec::with_capacity(catalog.live.len() as usize), Vec::new());
         let visit = |state: TopicState, frame| {
             let (id, start) = (state.id, encoded.len() as u32);
             encode_state(&mut encoded, &outline_of(state));
             let end = encoded.len() as u32;
-            slots.push(Slot {
+            slots.push(OutlineLocation {
                 id,
                 frame,
                 start,
@@ -86,11 +86,11 @@ impl Outlines {
         let intact = TopicIds::from_iter(slots.iter().map(|it| it.id));
         self.remove_all(&intact);
         self.ids |= &intact;
-        let catalog = Catalog {
+        let catalog = IdleTopicCatalog {
             live: intact.clone(),
             ..*catalog
         };
-        self.parts.push(Part {
+        self.parts.push(CatalogOutlines {
             catalog,
             slots,
             encoded,
@@ -128,11 +128,11 @@ impl Outlines {
     pub(crate) async fn read(
         &self,
         ids: &TopicIds,
-        disk: &impl Disk,
+        disk: &impl ShardFileAccess,
         mut visit: impl AsyncFnMut(TopicState) -> Result<(), WalError>,
     ) -> Result<(), WalError> {
         for part in &self.parts {
-            let mut states = States::new(&part.catalog, disk);
+            let mut states = CatalogStateReader::new(&part.catalog, disk);
             for id in ids & &part.catalog.live {
                 let frame = part.slot(id).ok_or_else(|| states.loss())?.frame;
                 let state = states.at(frame as usize).await?;

@@ -5,11 +5,11 @@
 
 use bytes::Bytes;
 
-use super::{Catalog, FRAME_LEN, SEED_LEN, frame_at, salt_of};
+use super::{FRAME_LEN, IdleTopicCatalog, SEED_LEN, frame_at, salt_of};
 use crate::block::u32_at;
-use crate::fields::Reader;
-use crate::idle::{IdleTopic, Place, decode_state};
-use crate::sorted::{Disk, FileId, Tables};
+use crate::fields::FieldReader;
+use crate::idle::{CatalogLocation, IdleTopic, decode_state};
+use crate::sorted::{ShardFileAccess, ShardFileId, SortedTableList};
 use crate::wal::WalError;
 use crate::{TopicId, TopicState};
 
@@ -18,17 +18,17 @@ const PART_BYTES: usize = 64 << 10;
 
 /// A request to read one idle topic's state from its catalog file.
 #[derive(Clone, Debug, Eq, PartialEq)]
-pub struct Load {
+pub struct TopicLoadRequest {
     /// The in-memory record of the idle topic to load.
     pub topic: IdleTopic,
-    place: Place,
+    place: CatalogLocation,
     salt: u32,
     copy_at: u64,
 }
 
-/// The result of a [`Load`].
+/// The result of a [`TopicLoadRequest`].
 #[derive(Clone, Debug)]
-pub struct Loaded {
+pub struct LoadedTopicState {
     /// The topic's record, now with the state packed in memory.
     pub topic: IdleTopic,
     /// The topic's [encoded state](IdleTopic::encoded_state).
@@ -37,8 +37,8 @@ pub struct Loaded {
     pub flawed: Option<u64>,
 }
 
-impl Load {
-    pub(crate) fn new(topic: &IdleTopic, tables: &Tables) -> Option<Self> {
+impl TopicLoadRequest {
+    pub(crate) fn new(topic: &IdleTopic, tables: &SortedTableList) -> Option<Self> {
         let place = topic.place()?;
         let catalog = tables
             .catalog_list()
@@ -53,9 +53,12 @@ impl Load {
     }
 
     /// Reads the topic's state. This needs a single read unless the first copy is damaged.
-    pub(crate) async fn run(&self, disk: &impl Disk) -> Result<Loaded, WalError> {
+    pub(crate) async fn run(
+        &self,
+        disk: &impl ShardFileAccess,
+    ) -> Result<LoadedTopicState, WalError> {
         let (file, offset) = (
-            FileId::catalog(self.place.catalog),
+            ShardFileId::catalog(self.place.catalog),
             u64::from(self.place.offset),
         );
         let mut failure = None;
@@ -66,7 +69,7 @@ impl Load {
             )?;
             let state = frame_at(&bytes, 0, self.salt).and_then(|it| decode_state(it).ok());
             if let Some(state) = state.filter(|it| it.id == self.topic.id()) {
-                return Ok(Loaded {
+                return Ok(LoadedTopicState {
                     topic: IdleTopic::of(&state, self.topic.since()),
                     state: bytes.slice(FRAME_LEN..),
                     flawed: (copy > offset).then_some(self.place.catalog),
@@ -96,15 +99,15 @@ fn tolerate(
 }
 
 /// Reader for the two copies of a catalog's topic states. Each copy is read on first use.
-pub(super) struct States<'a, D> {
-    catalog: &'a Catalog,
+pub(super) struct CatalogStateReader<'a, D> {
+    catalog: &'a IdleTopicCatalog,
     disk: &'a D,
     copies: Vec<Bytes>,
     failure: Option<WalError>,
 }
 
-impl<'a, D: Disk> States<'a, D> {
-    pub(super) fn new(catalog: &'a Catalog, disk: &'a D) -> Self {
+impl<'a, D: ShardFileAccess> CatalogStateReader<'a, D> {
+    pub(super) fn new(catalog: &'a IdleTopicCatalog, disk: &'a D) -> Self {
         Self {
             catalog,
             disk,
@@ -151,7 +154,10 @@ impl<'a, D: Disk> States<'a, D> {
     }
 
     /// Scans for the intact states of the live topics without using the directory.
-    async fn search(&mut self, mut found: impl FnMut(TopicState, Place)) -> Result<(), WalError> {
+    async fn search(
+        &mut self,
+        mut found: impl FnMut(TopicState, CatalogLocation),
+    ) -> Result<(), WalError> {
         let (catalog, mut offset, mut at_frame) = (self.catalog, SEED_LEN as u32, true);
         while offset < catalog.states_len {
             let state = self.at(offset as usize).await?;
@@ -166,7 +172,7 @@ impl<'a, D: Disk> States<'a, D> {
             if let Some(state) = state.and_then(|it| decode_state(&it).ok()) {
                 found(
                     state,
-                    Place {
+                    CatalogLocation {
                         catalog: catalog.id,
                         offset,
                         len,
@@ -191,7 +197,7 @@ impl<'a, D: Disk> States<'a, D> {
 pub(crate) fn states_in(
     bytes: &[u8],
     shard: u32,
-    file: FileId,
+    file: ShardFileId,
 ) -> impl Iterator<Item = TopicState> {
     let (salt, mut offset) = (salt_of(u32_at(bytes, 0), shard, file), SEED_LEN);
     std::iter::from_fn(move || {
@@ -203,30 +209,30 @@ pub(crate) fn states_in(
 
 /// A topic in a catalog for which both copies of the state are damaged.
 #[derive(Clone, Debug, Eq, PartialEq)]
-pub struct Lost {
+pub struct LostCatalogTopic {
     /// The topic's id.
     pub id: TopicId,
     /// The topic's name, if the catalog's directory is intact.
     pub name: Option<String>,
     /// The catalog file that stored the topic.
-    pub file: FileId,
+    pub file: ShardFileId,
 }
 
 /// The damage found by scanning a catalog.
 #[derive(Debug, Default)]
-pub struct Scan {
+pub struct CatalogScanResult {
     /// The live topics whose state is lost.
-    pub lost: Vec<Lost>,
+    pub lost: Vec<LostCatalogTopic>,
     /// Whether any part of the file is damaged, even if no topic is lost.
     pub is_damaged: bool,
 }
 
-impl Catalog {
+impl IdleTopicCatalog {
     /// Reads the directory and returns the records of the live topics, sorted by name. Returns
     /// `None` if the directory is damaged.
     pub(crate) async fn directory(
         &self,
-        disk: &impl Disk,
+        disk: &impl ShardFileAccess,
     ) -> Result<Option<Vec<IdleTopic>>, WalError> {
         let read = disk.read(
             self.file(),
@@ -235,7 +241,7 @@ impl Catalog {
         );
         let bytes = tolerate(read.await, &mut None)?;
         let topics = frame_at(&bytes, 0, self.salt).map(|content| {
-            let mut r = Reader::new(content);
+            let mut r = FieldReader::new(content);
             let live =
                 std::iter::from_fn(|| r.blob().ok()).filter(|it| self.live.contains(u32_at(it, 0)));
             Vec::from_iter(live.map(IdleTopic::from_bytes))
@@ -247,9 +253,9 @@ impl Catalog {
     /// is damaged.
     pub(crate) async fn rebuild_directory(
         &self,
-        disk: &impl Disk,
+        disk: &impl ShardFileAccess,
     ) -> Result<Vec<IdleTopic>, WalError> {
-        let (mut states, mut topics) = (States::new(self, disk), Vec::new());
+        let (mut states, mut topics) = (CatalogStateReader::new(self, disk), Vec::new());
         let found = |state, place| topics.push(IdleTopic::of(&state, 0).stored_at(place, 0));
         states.search(found).await?;
         match topics.len() as u64 == self.live.len() {
@@ -262,7 +268,7 @@ impl Catalog {
     ///
     /// # Errors
     /// Returns disk errors that do not indicate damage.
-    pub async fn scan(&self, disk: &impl Disk) -> Result<Scan, WalError> {
+    pub async fn scan(&self, disk: &impl ShardFileAccess) -> Result<CatalogScanResult, WalError> {
         self.scan_with(disk, |_, _| {}).await
     }
 
@@ -270,12 +276,15 @@ impl Catalog {
     /// its frame.
     pub(crate) async fn scan_with(
         &self,
-        disk: &impl Disk,
+        disk: &impl ShardFileAccess,
         mut visit: impl FnMut(TopicState, u32),
-    ) -> Result<Scan, WalError> {
-        let (mut states, mut scan, mut missing) =
-            (States::new(self, disk), Scan::default(), self.live.clone());
-        let found = |state: TopicState, place: Place| {
+    ) -> Result<CatalogScanResult, WalError> {
+        let (mut states, mut scan, mut missing) = (
+            CatalogStateReader::new(self, disk),
+            CatalogScanResult::default(),
+            self.live.clone(),
+        );
+        let found = |state: TopicState, place: CatalogLocation| {
             if missing.remove(state.id) {
                 visit(state, place.offset);
             }
@@ -294,7 +303,7 @@ impl Catalog {
         for id in missing {
             let at = directory.binary_search_by_key(&id, IdleTopic::id).ok();
             let name = at.and_then(|at| Some(directory.get(at)?.name().to_owned()));
-            scan.lost.push(Lost {
+            scan.lost.push(LostCatalogTopic {
                 id,
                 name,
                 file: self.file(),

@@ -7,9 +7,11 @@ use proptest::sample::Index;
 use super::*;
 use crate::idle::IdleTopic;
 use crate::sorted::tests::Files;
-use crate::sorted::{Floors, Output, Report, Row, complete};
+use crate::sorted::{
+    FirstRetainedEntries, TableIndexRow, TableJobReport, TableOutputParams, run_to_completion,
+};
 use crate::wal::WalError;
-use crate::{Damage, Position, Record, ShardState, TopicId, TopicState, checkpoint};
+use crate::{LogInconsistency, LogRecord, Position, ShardState, TopicId, TopicState, checkpoint};
 
 /// A topic with a name of 50 bytes, a subscription and a sorted entry.
 fn device(id: TopicId) -> TopicState {
@@ -56,27 +58,27 @@ impl Shard {
         self.model.insert(state.id, state);
     }
 
-    fn write(&mut self) -> Report {
+    fn write(&mut self) -> TableJobReport {
         while self.live.idle.take_in_next() {}
         let job = self
             .live
             .idle
             .begin_catalog(self.live.tables.catalog_list().to_vec());
         self.jobs += 1;
-        let output = Output {
+        let output = TableOutputParams {
             table: self.jobs,
             salt: 77,
             file_bytes: 0,
         };
-        complete(job.run(&self.disk, output)).unwrap()
+        run_to_completion(job.run(&self.disk, output)).unwrap()
     }
 
-    fn adopt(&mut self, report: Report) {
+    fn adopt(&mut self, report: TableJobReport) {
         let change = self.live.idle.adopt(report.catalog.unwrap());
         for gone in self.live.tables.change_catalogs(&change).unwrap() {
             self.disk.files.get_mut().remove(&gone.file());
         }
-        self.log(Record::Catalogs {
+        self.log(LogRecord::Catalogs {
             change: &change.encode(),
         });
     }
@@ -88,15 +90,15 @@ impl Shard {
         while self.live.idle.take_in_next() {}
     }
 
-    fn log(&mut self, record: Record<'_>) {
+    fn log(&mut self, record: LogRecord<'_>) {
         self.replayed
-            .apply(Record::decode(&record.to_vec()).unwrap(), 1, 0)
+            .apply(LogRecord::decode(&record.to_vec()).unwrap(), 1, 0)
             .unwrap();
     }
 
     fn load(&self, of: &ShardState, id: TopicId) -> Result<IdleTopic, WalError> {
         match of.idle.load(id, &of.tables) {
-            Some(load) => complete(load.run(&self.disk)).map(|it| it.topic),
+            Some(load) => run_to_completion(load.run(&self.disk)).map(|it| it.topic),
             None => Ok(of.idle.get(id).unwrap().clone()),
         }
     }
@@ -104,12 +106,12 @@ impl Shard {
     fn change(&mut self, topic: TopicId, value: &[u8]) {
         let packed = self.load(&self.live, topic).unwrap();
         if self.live.tables.supersede(topic) {
-            self.log(Record::TopicLoaded {
+            self.log(LogRecord::TopicLoaded {
                 topic,
                 state: &packed.encoded_state().unwrap(),
             });
         }
-        self.log(Record::TopicProperty {
+        self.log(LogRecord::TopicProperty {
             topic,
             key: "k",
             value,
@@ -123,21 +125,21 @@ impl Shard {
     fn delete(&mut self, topic: TopicId) {
         self.live.forget(topic);
         self.model.remove(&topic);
-        self.log(Record::TopicDeleted { topic });
+        self.log(LogRecord::TopicDeleted { topic });
     }
 
     fn start(&self) -> Result<ShardState, WalError> {
         let it = &self.replayed;
         let bytes = checkpoint::encode(1, it.next_topic, &it.tables, it.topics.values());
         let (_, mut state) = checkpoint::decode(&bytes).unwrap();
-        complete(state.read_directories(&self.disk)).map(|()| state)
+        run_to_completion(state.read_directories(&self.disk)).map(|()| state)
     }
 
     fn assert_whole(&self) {
         let mut started = self.start().unwrap();
         assert_eq!(started.names().count(), self.model.len());
         for of in [&self.live, &started] {
-            let floors = Floors::new(of.idle.snapshot(), Vec::new());
+            let floors = FirstRetainedEntries::new(of.idle.snapshot(), Vec::new());
             for (&topic, state) in self
                 .model
                 .iter()
@@ -145,19 +147,22 @@ impl Shard {
             {
                 assert_eq!(of.idle.named(&state.name).unwrap().id(), topic);
                 assert_eq!(self.load(of, topic).unwrap().state().as_ref(), Some(state));
-                assert!(floors.keep(&Row {
+                assert!(floors.keep(&TableIndexRow {
                     topic,
                     ledger: 1 << 20,
                     count: 1,
-                    ..Row::default()
+                    ..TableIndexRow::default()
                 }));
             }
         }
-        assert_eq!(complete(started.load_all(&self.disk)), Ok(Vec::new()));
+        assert_eq!(
+            run_to_completion(started.load_all(&self.disk)),
+            Ok(Vec::new())
+        );
         assert_eq!(started.topics, self.model);
     }
 
-    fn catalog(&self) -> Catalog {
+    fn catalog(&self) -> IdleTopicCatalog {
         self.live.tables.catalog_list()[0].clone()
     }
 
@@ -196,10 +201,10 @@ proptest! {
         let catalog = shard.catalog();
         shard.flip(u64::from(is_second) * catalog.copy_at() + state.index(catalog.states_len as usize) as u64);
         record.inspect(|it| shard.flip(catalog.directory_at() + it.index(catalog.directory_len as usize) as u64));
-        prop_assert!(complete(catalog.scan(&shard.disk)).unwrap().is_damaged);
+        prop_assert!(run_to_completion(catalog.scan(&shard.disk)).unwrap().is_damaged);
         shard.assert_whole();
         shard.store(2);
-        prop_assert!(!complete(shard.catalog().scan(&shard.disk)).unwrap().is_damaged);
+        prop_assert!(!run_to_completion(shard.catalog().scan(&shard.disk)).unwrap().is_damaged);
     }
 }
 
@@ -218,12 +223,15 @@ fn damage_in_both_copies_costs_one_topic_and_names_it() {
             .to_string()
             .contains(&name)
     );
-    let lost = Lost {
+    let lost = LostCatalogTopic {
         id: 2,
         name: Some(name),
         file: catalog.file(),
     };
-    assert_eq!(complete(started.load_all(&shard.disk)), Ok(vec![lost]));
+    assert_eq!(
+        run_to_completion(started.load_all(&shard.disk)),
+        Ok(vec![lost])
+    );
     (0..5).for_each(|_| shard.create());
     let report = shard.write();
     assert_eq!(report.damaged, [catalog.file()]);
@@ -290,12 +298,15 @@ fn records_that_would_lose_a_stored_topic_are_damage() {
     }
     .encode();
     assert_eq!(
-        state.apply(Record::Catalogs { change }, 1, 0),
-        Err(Damage::Tables)
+        state.apply(LogRecord::Catalogs { change }, 1, 0),
+        Err(LogInconsistency::Tables)
     );
-    let deleted = Record::CursorDeleted {
+    let deleted = LogRecord::CursorDeleted {
         topic: 0,
         cursor: 0,
     };
-    assert_eq!(state.apply(deleted, 1, 0), Err(Damage::Stored { topic: 0 }));
+    assert_eq!(
+        state.apply(deleted, 1, 0),
+        Err(LogInconsistency::Stored { topic: 0 })
+    );
 }

@@ -4,11 +4,11 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use super::super::fields::{put_blob, put_i64, put_len, put_position, put_text, put_u32, put_u64};
-use super::super::ledgers::{Extent, put_ledger};
-use super::super::pieces::{Pieces, Sink};
+use super::super::ledgers::{EntryExtent, put_ledger};
+use super::super::pieces::{EncodeSink, IncrementalEncode};
 use super::super::record::TopicId;
-use super::super::sorted::Tables;
-use super::super::transactions::Transactions;
+use super::super::sorted::SortedTableList;
+use super::super::transactions::TopicTxnState;
 use super::super::{CursorState, Feature, Format, TopicState};
 use super::MAGIC;
 use vela_base::invariant::invariant;
@@ -24,22 +24,22 @@ const EXTENT_BYTES: usize = 20;
 
 /// Checkpoint data that was added to the encoder but not yet written to the output.
 #[derive(Debug)]
-enum Part {
+enum PendingCheckpointData {
     Bytes(Vec<u8>),
     /// A ledger's shared extents, and the index of the next one to encode.
-    Extents(Arc<VecDeque<Extent>>, usize),
-    Pieces(Box<dyn Pieces>),
+    Extents(Arc<VecDeque<EntryExtent>>, usize),
+    Pieces(Box<dyn IncrementalEncode>),
 }
 
 /// A checkpoint that is being encoded. Topics may be added in any order, each once.
 #[derive(Debug)]
-pub struct Encoder {
+pub struct CheckpointEncoder {
     version: u32,
     seq: u64,
     out: Vec<u8>,
     /// The checksum of `out`.
     crc: u32,
-    parts: VecDeque<Part>,
+    parts: VecDeque<PendingCheckpointData>,
     /// Encoded bytes that follow the last queued part.
     tail: Vec<u8>,
 }
@@ -55,10 +55,10 @@ fn version(format: Format) -> u32 {
     }
 }
 
-impl Encoder {
+impl CheckpointEncoder {
     /// Starts a checkpoint of the state after block `seq`. `capacity` is the initial size of the
     /// output buffer, in bytes.
-    pub fn new(seq: u64, next_topic: TopicId, tables: &Tables, capacity: usize) -> Self {
+    pub fn new(seq: u64, next_topic: TopicId, tables: &SortedTableList, capacity: usize) -> Self {
         Self::with_format(Format::default(), seq, next_topic, tables, capacity)
     }
 
@@ -67,7 +67,7 @@ impl Encoder {
         mut format: Format,
         seq: u64,
         next_topic: TopicId,
-        tables: &Tables,
+        tables: &SortedTableList,
         capacity: usize,
     ) -> Self {
         if !invariant!(
@@ -111,14 +111,16 @@ impl Encoder {
             if ledger.extents.len() <= SHARED_FROM {
                 put_runs(&mut self.tail, ledger.extents.iter());
             } else {
-                let before = Part::Bytes(std::mem::take(&mut self.tail));
-                self.parts
-                    .extend([before, Part::Extents(ledger.extents.share(), 0)]);
+                let before = PendingCheckpointData::Bytes(std::mem::take(&mut self.tail));
+                self.parts.extend([
+                    before,
+                    PendingCheckpointData::Extents(ledger.extents.share(), 0),
+                ]);
             }
         }
         end_topic(self, topic, self.version);
         if self.tail.len() >= PART_BYTES {
-            let part = Part::Bytes(std::mem::take(&mut self.tail));
+            let part = PendingCheckpointData::Bytes(std::mem::take(&mut self.tail));
             self.parts.push_back(part);
         }
     }
@@ -153,18 +155,19 @@ impl Encoder {
         let start = self.out.len();
         while self.out.len() - start < *budget {
             match self.parts.pop_front() {
-                Some(Part::Bytes(bytes)) => self.out.extend_from_slice(&bytes),
-                Some(Part::Extents(extents, from)) => {
+                Some(PendingCheckpointData::Bytes(bytes)) => self.out.extend_from_slice(&bytes),
+                Some(PendingCheckpointData::Extents(extents, from)) => {
                     let fit = (*budget - (self.out.len() - start)).div_ceil(EXTENT_BYTES);
                     let to = extents.len().min(from.saturating_add(fit));
                     put_runs(&mut self.out, extents.range(from..to));
                     if to < extents.len() {
-                        self.parts.push_front(Part::Extents(extents, to));
+                        self.parts
+                            .push_front(PendingCheckpointData::Extents(extents, to));
                     }
                 }
-                Some(Part::Pieces(mut pieces)) => {
+                Some(PendingCheckpointData::Pieces(mut pieces)) => {
                     if pieces.write_next(&mut self.out) {
-                        self.parts.push_front(Part::Pieces(pieces));
+                        self.parts.push_front(PendingCheckpointData::Pieces(pieces));
                     }
                 }
                 None => {
@@ -187,14 +190,15 @@ impl Encoder {
     }
 }
 
-impl Sink for Encoder {
+impl EncodeSink for CheckpointEncoder {
     fn now(&mut self) -> &mut Vec<u8> {
         &mut self.tail
     }
 
-    fn later(&mut self, pieces: impl Pieces + 'static) {
-        let before = Part::Bytes(std::mem::take(&mut self.tail));
-        self.parts.extend([before, Part::Pieces(Box::new(pieces))]);
+    fn later(&mut self, pieces: impl IncrementalEncode + 'static) {
+        let before = PendingCheckpointData::Bytes(std::mem::take(&mut self.tail));
+        self.parts
+            .extend([before, PendingCheckpointData::Pieces(Box::new(pieces))]);
     }
 }
 
@@ -247,7 +251,7 @@ fn put_ledgers(out: &mut Vec<u8>, topic: &TopicState) {
     }
 }
 
-fn put_runs<'a>(out: &mut Vec<u8>, extents: impl Iterator<Item = &'a Extent>) {
+fn put_runs<'a>(out: &mut Vec<u8>, extents: impl Iterator<Item = &'a EntryExtent>) {
     for extent in extents {
         put_u64(out, extent.seq);
         put_u32(out, extent.first);
@@ -257,7 +261,7 @@ fn put_runs<'a>(out: &mut Vec<u8>, extents: impl Iterator<Item = &'a Extent>) {
 }
 
 /// Encodes the fields after a topic's ledgers.
-fn end_topic(sink: &mut impl Sink, topic: &TopicState, version: u32) {
+fn end_topic(sink: &mut impl EncodeSink, topic: &TopicState, version: u32) {
     put_u32(sink.now(), topic.next_cursor);
     put_len(sink.now(), topic.cursors.len());
     for (id, cursor) in &topic.cursors {
@@ -274,10 +278,10 @@ fn end_topic(sink: &mut impl Sink, topic: &TopicState, version: u32) {
         put_i64(out, sequence.source_ledger);
     }
     put_u64(out, topic.next_index);
-    Transactions::encode(topic.transactions.as_deref(), version, sink);
+    TopicTxnState::encode(topic.transactions.as_deref(), version, sink);
 }
 
-fn put_cursor(sink: &mut impl Sink, cursor: &CursorState, version: u32) {
+fn put_cursor(sink: &mut impl EncodeSink, cursor: &CursorState, version: u32) {
     let CursorState {
         name,
         properties,
@@ -318,8 +322,8 @@ mod tests {
     fn steps_are_bounded_and_later_changes_do_not_show() {
         const STEP: usize = 1000;
         let mut topics = [topic(0, 2000), topic(1, 2)];
-        let expected = encode(6000, 2, &Tables::default(), &topics);
-        let mut encoder = Encoder::new(6000, 2, &Tables::default(), 0);
+        let expected = encode(6000, 2, &SortedTableList::default(), &topics);
+        let mut encoder = CheckpointEncoder::new(6000, 2, &SortedTableList::default(), 0);
         for topic in &mut topics {
             encoder.add_shared(topic);
             let ledgers = &mut topic.ledgers;
@@ -351,8 +355,8 @@ mod tests {
             acks.ack(&topic.ledgers, at);
             acks.ack_partial(&topic.ledgers, at.before(), &[6], Some(3));
         }
-        let expected = encode(30_000, 1, &Tables::default(), [&topic]);
-        let mut encoder = Encoder::new(30_000, 1, &Tables::default(), 0);
+        let expected = encode(30_000, 1, &SortedTableList::default(), [&topic]);
+        let mut encoder = CheckpointEncoder::new(30_000, 1, &SortedTableList::default(), 0);
         encoder.add_shared(&mut topic);
         topic.ack_cumulative(0, Position::new(2, 5000), &[2]);
         let mut budget = 0;

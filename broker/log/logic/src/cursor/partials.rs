@@ -20,7 +20,7 @@ fn base_of(at: Position) -> Position {
 }
 
 #[derive(Copy, Clone, Debug)]
-struct Slot {
+struct AckSetSlot {
     /// The entry id relative to the page's base position.
     offset: u16,
     /// The index of the ack set's first word in the page's `words`.
@@ -28,13 +28,13 @@ struct Slot {
 }
 
 #[derive(Clone, Debug)]
-struct Page {
+struct AckSetPage {
     base: Position,
-    slots: Vec<Slot>,
+    slots: Vec<AckSetSlot>,
     words: Vec<i64>,
 }
 
-impl Page {
+impl AckSetPage {
     fn new(base: Position) -> Self {
         Self {
             base,
@@ -44,10 +44,10 @@ impl Page {
     }
 
     fn bytes(&self) -> usize {
-        OVERHEAD_BYTES + self.slots.capacity() * size_of::<Slot>() + self.words.capacity() * 8
+        OVERHEAD_BYTES + self.slots.capacity() * size_of::<AckSetSlot>() + self.words.capacity() * 8
     }
 
-    fn position(&self, slot: &Slot) -> Position {
+    fn position(&self, slot: &AckSetSlot) -> Position {
         Position::new(self.base.ledger, self.base.entry + i64::from(slot.offset))
     }
 
@@ -86,11 +86,11 @@ impl Page {
             later.for_each(|slot| slot.start += set.len() as u16);
         }
         let (offset, start) = (at.entry as u16, start as u16);
-        self.slots.insert(slot, Slot { offset, start });
+        self.slots.insert(slot, AckSetSlot { offset, start });
     }
 
     /// Appends the ack sets of `other`, starting at index `slot`.
-    fn append(&mut self, other: &Page, slot: usize) {
+    fn append(&mut self, other: &AckSetPage, slot: usize) {
         for (at, set) in other.starting_at(slot) {
             self.insert(self.slots.len(), at, set);
         }
@@ -111,15 +111,15 @@ impl Page {
 
 /// A map from entries to ack sets, none of which is empty.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Partials {
+pub(super) struct PartialAckMap {
     /// The pages in position order. A page may be empty only if it is the only one, which avoids
     /// allocations when batches are completed one after another.
-    pages: VecDeque<Arc<Page>>,
+    pages: VecDeque<Arc<AckSetPage>>,
     len: usize,
     bytes: usize,
 }
 
-impl Partials {
+impl PartialAckMap {
     pub(super) const fn new() -> Self {
         Self {
             pages: VecDeque::new(),
@@ -154,7 +154,7 @@ impl Partials {
             0 | 1 => 0,
             len => (len - 1).min(self.pages.partition_point(|page| page.ends_before(at))),
         };
-        let slot = |page: &Arc<Page>| page.slots.partition_point(|it| page.position(it) < at);
+        let slot = |page: &Arc<AckSetPage>| page.slots.partition_point(|it| page.position(it) < at);
         (index, self.pages.get(index).map_or(0, slot))
     }
 
@@ -201,11 +201,11 @@ impl Partials {
     }
 
     fn insert_new(&mut self, index: usize, slot: usize, at: Position, set: &[i64]) {
-        let has_room = |page: &Arc<Page>| page.has_room(at, set.len());
+        let has_room = |page: &Arc<AckSetPage>| page.has_room(at, set.len());
         match self.pages.get(index) {
             Some(page) if has_room(page) => self.change(index, |page| page.insert(slot, at, set)),
             Some(page) if (1..page.slots.len()).contains(&slot) => {
-                let (mut second, len) = (Page::new(page.base), page.slots.len());
+                let (mut second, len) = (AckSetPage::new(page.base), page.slots.len());
                 second.append(page, len / 2);
                 self.change(index, |page| page.remove(len / 2, len));
                 self.add_page(index + 1, second);
@@ -215,7 +215,7 @@ impl Partials {
                 self.change(index - 1, |page| page.insert(page.slots.len(), at, set));
             }
             _ => {
-                let mut page = Page::new(base_of(at));
+                let mut page = AckSetPage::new(base_of(at));
                 page.insert(0, at, set);
                 self.add_page(index + slot.min(1), page);
             }
@@ -262,7 +262,7 @@ impl Partials {
         }
     }
 
-    fn change(&mut self, index: usize, change: impl FnOnce(&mut Page)) {
+    fn change(&mut self, index: usize, change: impl FnOnce(&mut AckSetPage)) {
         if let Some(page) = self.pages.get_mut(index) {
             let (len, bytes) = (page.slots.len(), page.bytes());
             change(Arc::make_mut(page));
@@ -271,13 +271,13 @@ impl Partials {
         }
     }
 
-    fn add_page(&mut self, index: usize, page: Page) {
+    fn add_page(&mut self, index: usize, page: AckSetPage) {
         self.len += page.slots.len();
         self.bytes += page.bytes();
         self.pages.insert(index, Arc::new(page));
     }
 
-    fn remove_page(&mut self, index: usize) -> Option<Arc<Page>> {
+    fn remove_page(&mut self, index: usize) -> Option<Arc<AckSetPage>> {
         let page = self.pages.remove(index)?;
         self.len -= page.slots.len();
         self.bytes -= page.bytes();
@@ -288,13 +288,13 @@ impl Partials {
     }
 }
 
-impl PartialEq for Partials {
+impl PartialEq for PartialAckMap {
     fn eq(&self, other: &Self) -> bool {
         self.iter().eq(other.iter())
     }
 }
 
-impl Eq for Partials {}
+impl Eq for PartialAckMap {}
 
 #[cfg(test)]
 mod tests {
@@ -310,7 +310,7 @@ mod tests {
     fn a_set_takes_few_bytes_in_any_order() {
         const SETS: i64 = 10_007;
         for (stride, bytes) in [(1, 14), (SETS - 1, 14), (6151, 25)] {
-            let mut sets = Partials::new();
+            let mut sets = PartialAckMap::new();
             let entries = (0..SETS).map(|n| p(1, n * stride % SETS));
             entries.clone().for_each(|at| sets.insert(at, &[6]));
             assert!(sets.bytes() <= bytes * sets.len(), "{}", sets.bytes());
@@ -329,7 +329,7 @@ mod tests {
         fn pages_answer_like_a_plain_map(
             steps in vec((0..20, position(), position(), prop_oneof![1usize..3, 1usize..70, 1usize..300]), 1..120),
         ) {
-            let (mut sets, mut model) = (Partials::new(), BTreeMap::<Position, Vec<i64>>::new());
+            let (mut sets, mut model) = (PartialAckMap::new(), BTreeMap::<Position, Vec<i64>>::new());
             for (n, (kind, at, other, words)) in (0..).zip(steps) {
                 let snapshot = (sets.clone(), model.get(&at).cloned());
                 if kind > 5 {

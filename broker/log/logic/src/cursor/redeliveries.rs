@@ -1,18 +1,18 @@
 //! The redelivery counts of a cursor's unacknowledged entries.
 
-use super::partials::Partials;
+use super::partials::PartialAckMap;
 use crate::Position;
 
 /// A map from entries to their non-zero redelivery counts. Each count is stored like a one-word ack
 /// set, and an empty map is just a null pointer.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
-pub struct Redeliveries(Option<Box<Partials>>);
+pub struct RedeliveryCountMap(Option<Box<PartialAckMap>>);
 
 fn count_of(words: &[i64]) -> u32 {
     words.first().map_or(0, |word| *word as u32)
 }
 
-impl Redeliveries {
+impl RedeliveryCountMap {
     pub(super) const NONE: Self = Self(None);
 
     /// Returns whether no entry has a redelivery count.
@@ -23,7 +23,7 @@ impl Redeliveries {
 
     /// Returns the number of entries that have a redelivery count.
     pub fn len(&self) -> usize {
-        self.pages().map_or(0, Partials::len)
+        self.pages().map_or(0, PartialAckMap::len)
     }
 
     /// Returns the redelivery count of an entry, or 0 if it has none.
@@ -39,7 +39,7 @@ impl Redeliveries {
     }
 
     #[inline]
-    pub(super) fn pages(&self) -> Option<&Partials> {
+    pub(super) fn pages(&self) -> Option<&PartialAckMap> {
         self.0.as_deref()
     }
 

@@ -1,11 +1,11 @@
 //! A cursor in a checkpoint: the mark-delete position, the acknowledged entries, the ack sets, and the redelivery counts.
 
 use super::AckState;
-use super::partials::Partials;
-use crate::fields::{Reader, put_i64, put_len, put_position, put_words};
-use crate::pieces::{Pieces, Sink};
+use super::partials::PartialAckMap;
+use crate::fields::{FieldReader, put_i64, put_len, put_position, put_words};
+use crate::pieces::{EncodeSink, IncrementalEncode};
 use crate::positions::following;
-use crate::{Ledgers, Malformed, Position, PositionSet, RANGE_BYTES};
+use crate::{Position, PositionSet, RANGE_BYTES, RecordDecodeError, TopicLedgers};
 
 /// The first checkpoint version that stores acknowledgments as bitmaps and uses the short ack set
 /// encoding.
@@ -14,12 +14,12 @@ const COMPACT_VERSION: u32 = 7;
 const COUNTS_VERSION: u32 = 8;
 /// Number of bytes encoded in one incremental step. Smaller data is encoded immediately.
 const PIECE_BYTES: usize = 4096;
-const INCONSISTENT: Malformed = Malformed::Inconsistent("acknowledged ranges");
+const INCONSISTENT: RecordDecodeError = RecordDecodeError::Inconsistent("acknowledged ranges");
 
 impl AckState {
     /// Encodes the cursor for checkpoint version `version`. Large parts are passed to `out` as
     /// snapshots to be encoded later.
-    pub(crate) fn encode(&self, out: &mut impl Sink, version: u32) {
+    pub(crate) fn encode(&self, out: &mut impl EncodeSink, version: u32) {
         let compact = version >= COMPACT_VERSION;
         put_position(out.now(), self.mark_delete);
         if compact {
@@ -27,7 +27,7 @@ impl AckState {
         } else {
             let ranges = self.acked.range_count();
             put_len(out.now(), ranges);
-            let pieces = Ranges(self.acked.clone(), Position::EARLIEST);
+            let pieces = AckedRangesEncoder(self.acked.clone(), Position::EARLIEST);
             put_pieces(out, ranges * RANGE_BYTES as usize, pieces);
         }
         put_sets(out, &self.partial, compact);
@@ -41,10 +41,10 @@ impl AckState {
 
     /// Reads a cursor of a checkpoint of this version, and checks it against the ledgers.
     pub(crate) fn decode(
-        r: &mut Reader<'_>,
+        r: &mut FieldReader<'_>,
         version: u32,
-        ledgers: &Ledgers,
-    ) -> Result<Self, Malformed> {
+        ledgers: &TopicLedgers,
+    ) -> Result<Self, RecordDecodeError> {
         let compact = version >= COMPACT_VERSION;
         // Clamp to the last entry: as when replaying records, future entries must never be
         // acknowledged in advance.
@@ -79,11 +79,15 @@ impl AckState {
         if version >= COUNTS_VERSION {
             state.decode_counts(r, ledgers)?;
         }
-        state.settle(ledgers);
+        state.advance_mark_delete(ledgers);
         Ok(state)
     }
 
-    fn decode_counts(&mut self, r: &mut Reader<'_>, ledgers: &Ledgers) -> Result<(), Malformed> {
+    fn decode_counts(
+        &mut self,
+        r: &mut FieldReader<'_>,
+        ledgers: &TopicLedgers,
+    ) -> Result<(), RecordDecodeError> {
         let mut last = Position::EARLIEST;
         for _ in 0..r.count(3)? {
             let (at, words) = short_set(r, last)?;
@@ -92,7 +96,7 @@ impl AckState {
                 _ => None,
             };
             if !count.is_some_and(|count| self.set_redeliveries(ledgers, at, count)) {
-                return Err(Malformed::Inconsistent("redelivery counts"));
+                return Err(RecordDecodeError::Inconsistent("redelivery counts"));
             }
             last = at;
         }
@@ -100,9 +104,9 @@ impl AckState {
     }
 }
 
-fn put_sets(out: &mut impl Sink, sets: &Partials, compact: bool) {
+fn put_sets(out: &mut impl EncodeSink, sets: &PartialAckMap, compact: bool) {
     put_len(out.now(), sets.len());
-    let pieces = Sets {
+    let pieces = AckSetsEncoder {
         sets: sets.clone(),
         last: Position::EARLIEST,
         compact,
@@ -110,7 +114,7 @@ fn put_sets(out: &mut impl Sink, sets: &Partials, compact: bool) {
     put_pieces(out, sets.bytes(), pieces);
 }
 
-fn put_pieces(out: &mut impl Sink, bytes: usize, pieces: impl Pieces + 'static) {
+fn put_pieces(out: &mut impl EncodeSink, bytes: usize, pieces: impl IncrementalEncode + 'static) {
     match bytes < PIECE_BYTES {
         true => out.now().later(pieces),
         false => out.later(pieces),
@@ -120,9 +124,9 @@ fn put_pieces(out: &mut impl Sink, bytes: usize, pieces: impl Pieces + 'static) 
 /// Incremental encoder of acknowledged ranges for checkpoint versions up to 6. Holds the set and
 /// the next position to encode.
 #[derive(Debug)]
-struct Ranges(PositionSet, Position);
+struct AckedRangesEncoder(PositionSet, Position);
 
-impl Pieces for Ranges {
+impl IncrementalEncode for AckedRangesEncoder {
     fn write_next(&mut self, out: &mut Vec<u8>) -> bool {
         for _ in 0..PIECE_BYTES / RANGE_BYTES as usize {
             let Some((first, last)) = self.0.range_from(self.1) else {
@@ -136,7 +140,10 @@ impl Pieces for Ranges {
     }
 }
 
-fn ranges(r: &mut Reader<'_>, ledgers: &Ledgers) -> Result<PositionSet, Malformed> {
+fn ranges(
+    r: &mut FieldReader<'_>,
+    ledgers: &TopicLedgers,
+) -> Result<PositionSet, RecordDecodeError> {
     let (mut set, mut hole) = (PositionSet::new(), Position::EARLIEST);
     for _ in 0..r.count(RANGE_BYTES as usize)? {
         let first = r.position()?;
@@ -151,13 +158,13 @@ fn ranges(r: &mut Reader<'_>, ledgers: &Ledgers) -> Result<PositionSet, Malforme
 
 /// Incremental encoder of ack sets, which continues after the position `last`.
 #[derive(Debug)]
-struct Sets {
-    sets: Partials,
+struct AckSetsEncoder {
+    sets: PartialAckMap,
     last: Position,
     compact: bool,
 }
 
-impl Pieces for Sets {
+impl IncrementalEncode for AckSetsEncoder {
     fn write_next(&mut self, out: &mut Vec<u8>) -> bool {
         let end = out.len() + PIECE_BYTES;
         for (at, open) in self.sets.starting_at(following(self.last)) {
@@ -194,7 +201,10 @@ fn put_short_set(out: &mut Vec<u8>, last: Position, at: Position, open: &[i64]) 
     }
 }
 
-fn short_set(r: &mut Reader<'_>, last: Position) -> Result<(Position, Vec<i64>), Malformed> {
+fn short_set(
+    r: &mut FieldReader<'_>,
+    last: Position,
+) -> Result<(Position, Vec<i64>), RecordDecodeError> {
     let at = match r.u8()? {
         0 => r.position()?,
         distance => Position::new(last.ledger, last.entry.saturating_add(distance.into())),

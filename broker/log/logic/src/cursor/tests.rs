@@ -5,12 +5,12 @@ use proptest::prelude::*;
 use proptest::sample::Index;
 
 use super::*;
-use crate::Malformed;
-use crate::fields::Reader;
+use crate::RecordDecodeError;
+use crate::fields::FieldReader;
 use crate::testing::{p, pick, positions};
 
-fn topic(shape: &[(i64, i64)]) -> Ledgers {
-    let mut ledgers = Ledgers::new();
+fn topic(shape: &[(i64, i64)]) -> TopicLedgers {
+    let mut ledgers = TopicLedgers::new();
     for &(id, entries) in shape {
         ledgers.open(id, 0).unwrap();
         for entry in 0..entries {
@@ -41,9 +41,9 @@ fn holes_close_over_ledger_ends() {
         (c.mark_delete(), c.ranges().len(), c.backlog(&t, p(6, 0))),
         (p(4, 0), 0, 2)
     );
-    assert_eq!(c.ack(&t, p(1, 0)), Outcome::default());
-    assert_eq!(c.ack(&t, p(9, 0)), Outcome::default());
-    assert_eq!(c.ack(&t, p(4, -1)), Outcome::default());
+    assert_eq!(c.ack(&t, p(1, 0)), CursorAckOutcome::default());
+    assert_eq!(c.ack(&t, p(9, 0)), CursorAckOutcome::default());
+    assert_eq!(c.ack(&t, p(4, -1)), CursorAckOutcome::default());
 }
 
 #[test]
@@ -64,7 +64,7 @@ fn sets_are_anded_until_empty() {
     // An ack set that acknowledges no batch index is not stored.
     assert_eq!(
         c.ack_partial(&t, p(1, 0), &[0b11], Some(2)),
-        Outcome::default()
+        CursorAckOutcome::default()
     );
     assert_eq!(c.partials().len(), 0);
     // Without a batch size, only the bits below the highest set bit count as acknowledged.
@@ -92,7 +92,10 @@ fn cumulative() {
     let mut t = topic(&[(1, 5)]);
     let mut c = AckState::new(p(1, 0));
     c.ack(&t, p(1, 3));
-    assert_eq!(c.ack_cumulative(&t, p(1, 0), &[]), Ok(Outcome::default()));
+    assert_eq!(
+        c.ack_cumulative(&t, p(1, 0), &[]),
+        Ok(CursorAckOutcome::default())
+    );
     assert_eq!(
         c.ack_cumulative(&t, p(0, 7), &[]),
         Err(AlreadyMarkDeleted {
@@ -153,10 +156,14 @@ fn many_holes() {
 
 /// Encodes and decodes the cursor in checkpoint version `version`. Returns the decoded cursor and
 /// its encoded size in bytes.
-fn reloaded(c: &AckState, version: u32, t: &Ledgers) -> Result<(AckState, usize), Malformed> {
+fn reloaded(
+    c: &AckState,
+    version: u32,
+    t: &TopicLedgers,
+) -> Result<(AckState, usize), RecordDecodeError> {
     let mut bytes = Vec::new();
     c.encode(&mut bytes, version);
-    let mut reader = Reader::new(&bytes);
+    let mut reader = FieldReader::new(&bytes);
     let again = AckState::decode(&mut reader, version, t)?;
     reader.end().map(|()| (again, bytes.len()))
 }
@@ -174,7 +181,7 @@ fn a_redelivery_count_takes_few_bytes_and_ends_with_any_acknowledgment() {
     c.ack(&t, p(1, 2));
     c.ack_partial(&t, p(1, 3), &[0b10], Some(2));
     c.ack_partial(&t, p(1, 4), &[0b11], Some(2));
-    c.ack_run(&t, p(1, 5), p(1, 9999));
+    c.ack_range(&t, p(1, 5), p(1, 9999));
     assert!(!c.set_redeliveries(&t, p(1, 2), 1) && !c.set_redeliveries(&t, p(2, 0), 1));
     assert!(c.redeliveries().iter().eq([(p(1, 1), 3), (p(1, 4), 3)]));
     c.ack_cumulative(&t, p(1, 4), &[]).unwrap();
@@ -324,7 +331,7 @@ proptest! {
                     let run: Vec<_> = (0..=more).map(|n| p(first.ledger, first.entry + n)).collect();
                     let fresh = run.iter().all(|at| all.contains(at) && *at > m.mark && !m.acked.contains(at));
                     let mut singly = c.clone();
-                    prop_assert_eq!(c.ack_run(&t, first, p(first.ledger, first.entry + more)), fresh);
+                    prop_assert_eq!(c.ack_range(&t, first, p(first.ledger, first.entry + more)), fresh);
                     for at in run.into_iter().filter(|_| fresh) {
                         m.acked.insert(at);
                         singly.ack(&t, at);
@@ -369,7 +376,7 @@ proptest! {
                 }
                 Op::Trim(through) => {
                     t.trim(through);
-                    c.trimmed(&t);
+                    c.drop_trimmed_entries(&t);
                 }
                 Op::Push(n) => {
                     for _ in 0..n {

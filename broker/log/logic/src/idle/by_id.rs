@@ -11,15 +11,15 @@ use crate::TopicId;
 const LEAF_BITS: u32 = 5;
 const BRANCH_BITS: u32 = 12;
 
-type Leaf = Arc<Vec<IdleTopic>>;
-type Branch = Arc<BTreeMap<u32, Leaf>>;
+type IdleTopicLeaf = Arc<Vec<IdleTopic>>;
+type IdleTopicBranch = Arc<BTreeMap<u32, IdleTopicLeaf>>;
 
 /// A copy-on-write snapshot of the idle topic records. Checkpoints and background jobs read it
 /// while the shard keeps changing.
 #[derive(Clone, Debug, Default)]
-pub struct Snapshot(BTreeMap<u32, Branch>);
+pub struct IdleTopicsSnapshot(BTreeMap<u32, IdleTopicBranch>);
 
-impl Snapshot {
+impl IdleTopicsSnapshot {
     /// The topic with this id.
     pub fn get(&self, id: TopicId) -> Option<&IdleTopic> {
         let leaf = self.0.get(&(id >> BRANCH_BITS))?.get(&(id >> LEAF_BITS))?;

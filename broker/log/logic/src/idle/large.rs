@@ -26,12 +26,12 @@ pub fn bitmap_bytes(state: &TopicState) -> usize {
 /// The encoded bytes of an idle topic's record. For a large topic that is still in memory, the
 /// unencoded state is held alongside.
 #[derive(Clone)]
-pub(super) enum Content {
+pub(super) enum IdleTopicContent {
     Encoded(Arc<[u8]>),
     Large(Arc<(Box<[u8]>, TopicState)>),
 }
 
-impl Content {
+impl IdleTopicContent {
     pub(super) fn large(&self) -> Option<&TopicState> {
         match self {
             Self::Encoded(_) => None,
@@ -40,13 +40,13 @@ impl Content {
     }
 }
 
-impl<T: Into<Arc<[u8]>> + AsRef<[u8]>> From<T> for Content {
+impl<T: Into<Arc<[u8]>> + AsRef<[u8]>> From<T> for IdleTopicContent {
     fn from(bytes: T) -> Self {
         Self::Encoded(bytes.into())
     }
 }
 
-impl Deref for Content {
+impl Deref for IdleTopicContent {
     type Target = [u8];
 
     #[inline]

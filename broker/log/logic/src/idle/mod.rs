@@ -18,12 +18,14 @@ use std::collections::BTreeSet;
 
 use roaring::RoaringBitmap;
 
-pub use self::by_id::Snapshot;
-pub use self::start::Packing;
+pub use self::by_id::IdleTopicsSnapshot;
+pub use self::start::TopicPackingLimits;
 pub use self::topic::IdleTopic;
-pub(crate) use self::topic::{Place, decode_state, encode_state};
-use crate::catalog::{Catalog, CatalogChange, CatalogJob, Load, Written};
-use crate::sorted::Tables;
+pub(crate) use self::topic::{CatalogLocation, decode_state, encode_state};
+use crate::catalog::{
+    CatalogChange, CatalogJobResult, CatalogWriteJob, IdleTopicCatalog, TopicLoadRequest,
+};
+use crate::sorted::SortedTableList;
 use crate::{Position, TopicId};
 
 /// A set of topic ids.
@@ -31,7 +33,7 @@ pub type TopicIds = RoaringBitmap;
 
 /// Running totals over all idle topic records.
 #[derive(Copy, Clone, Debug, Default)]
-struct Sums {
+struct IdleTopicTotals {
     topics: usize,
     record_bytes: usize,
     state_bytes: usize,
@@ -43,7 +45,7 @@ struct Sums {
     sorted_bytes: usize,
 }
 
-impl Sums {
+impl IdleTopicTotals {
     fn change(&mut self, topic: &IdleTopic, by: impl Fn(usize, usize) -> usize) {
         let facts = topic.facts();
         self.topics = by(self.topics, 1);
@@ -65,9 +67,9 @@ impl Sums {
 /// grow with the number of topics.
 #[derive(Clone, Debug, Default)]
 pub struct IdleTopics {
-    by_id: Snapshot,
+    by_id: IdleTopicsSnapshot,
     by_name: BTreeSet<IdleTopic>,
-    sums: Sums,
+    sums: IdleTopicTotals,
     /// The topics packed in memory that still have unsorted entries in the log.
     unsorted: TopicIds,
     /// The topics packed in memory without unsorted entries, which can be stored in a catalog.
@@ -75,7 +77,7 @@ pub struct IdleTopics {
     /// The topics packed in memory that have large acknowledgment bitmaps.
     large: TopicIds,
     /// The parts of a multi-record topic state that log replay has collected so far.
-    pub(crate) parts: parts::Parts,
+    pub(crate) parts: parts::TopicStateAssembler,
     /// Set while a catalog is being written and adopted: the topics whose records have changed
     /// since the job took its snapshot.
     outdated: Option<TopicIds>,
@@ -85,7 +87,7 @@ pub struct IdleTopics {
     /// The ids of catalogs with damage that has not caused data loss yet.
     flawed: BTreeSet<u64>,
     /// Tracks the packing of topics during recovery. `None` once recovery has ended.
-    start: Option<start::Progress>,
+    start: Option<start::ReplayPackingState>,
 }
 
 impl PartialEq for IdleTopics {
@@ -183,7 +185,7 @@ impl IdleTopics {
         self.sums.extents
     }
 
-    /// Returns the sum of [`Ledgers::sorted_bytes`](crate::Ledgers::sorted_bytes) over all idle
+    /// Returns the sum of [`TopicLedgers::sorted_bytes`](crate::TopicLedgers::sorted_bytes) over all idle
     /// topics.
     pub fn sorted_bytes(&self) -> u64 {
         self.sums.sorted_bytes as u64
@@ -211,7 +213,7 @@ impl IdleTopics {
     }
 
     /// Returns a snapshot of the idle topic records. It costs one pointer copy per 4,096 topic ids.
-    pub fn snapshot(&self) -> Snapshot {
+    pub fn snapshot(&self) -> IdleTopicsSnapshot {
         self.by_id.clone()
     }
 
@@ -258,7 +260,7 @@ impl IdleTopics {
         }
     }
 
-    /// Applies [`Ledgers::sort_through`](crate::Ledgers::sort_through) to topic `id` if it is idle.
+    /// Applies [`TopicLedgers::sort_through`](crate::TopicLedgers::sort_through) to topic `id` if it is idle.
     /// Returns the number of extents removed from memory.
     pub fn sort_through(&mut self, id: TopicId, through: Position, sort: u64) -> usize {
         let topic = self.get(id).filter(|_| self.unsorted.contains(id));
@@ -272,9 +274,9 @@ impl IdleTopics {
 
     /// Creates a job that writes packed topics into a new catalog, and may merge any of `catalogs`
     /// into it. Finish it with [`Self::adopt`] or [`Self::abandon`].
-    pub fn begin_catalog(&mut self, catalogs: Vec<Catalog>) -> CatalogJob {
+    pub fn begin_catalog(&mut self, catalogs: Vec<IdleTopicCatalog>) -> CatalogWriteJob {
         self.outdated = Some(TopicIds::new());
-        CatalogJob {
+        CatalogWriteJob {
             topics: self.snapshot(),
             packed: self.storable.clone(),
             catalogs,
@@ -308,7 +310,7 @@ impl IdleTopics {
     /// Accepts the result of a catalog job and returns the change to append to the log, excluding
     /// topics that were used while the job ran. The other topics count as stored from that log
     /// record on, and [`Self::take_in_next`] replaces their in-memory records.
-    pub fn adopt(&mut self, written: Written) -> CatalogChange {
+    pub fn adopt(&mut self, written: CatalogJobResult) -> CatalogChange {
         let mut change = written.change;
         if let Some((catalog, outdated)) = change.added.as_mut().zip(self.outdated.as_ref()) {
             catalog.live -= outdated;
@@ -366,10 +368,10 @@ impl IdleTopics {
 
     /// Returns a request to read a topic's state from its catalog, or `None` if the topic is not
     /// stored in one.
-    pub fn load(&self, id: TopicId, tables: &Tables) -> Option<Load> {
+    pub fn load(&self, id: TopicId, tables: &SortedTableList) -> Option<TopicLoadRequest> {
         let known = self.get(id).filter(|it| it.is_stored())?;
         let newer = self.arriving.binary_search_by_key(&id, IdleTopic::id).ok();
         let topic = newer.and_then(|at| self.arriving.get(at)).unwrap_or(known);
-        Load::new(topic, tables)
+        TopicLoadRequest::new(topic, tables)
     }
 }

@@ -1,5 +1,5 @@
 //! When a topic with a long state is loaded, the state is written back to the log as several
-//! [`Record::TopicLoaded`](crate::Record::TopicLoaded) records, each holding one part:
+//! [`LogRecord::TopicLoaded`](crate::LogRecord::TopicLoaded) records, each holding one part:
 //!
 //! ```text
 //! part   0xffffffff, which is no topic's id | offset u32 | length of the state u32 | bytes
@@ -10,7 +10,7 @@
 
 use std::borrow::Cow;
 
-use crate::Malformed;
+use crate::RecordDecodeError;
 use crate::block::u32_at;
 
 /// Maximum bytes of a topic's state appended to the log per event loop iteration. The rest follows
@@ -40,9 +40,9 @@ pub fn is_unfinished(payload: &[u8]) -> bool {
 
 /// The parts of a topic's state that log replay has collected so far.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Parts(Vec<u8>);
+pub(crate) struct TopicStateAssembler(Vec<u8>);
 
-impl Parts {
+impl TopicStateAssembler {
     /// Whether [`Self::add`] would return a state.
     pub(crate) fn is_completed_by(&self, payload: &[u8]) -> bool {
         split(payload).is_none_or(|(offset, _, is_last)| is_last && offset == self.0.len())
@@ -53,7 +53,7 @@ impl Parts {
     pub(super) fn add<'a>(
         &mut self,
         payload: &'a [u8],
-    ) -> Result<Option<Cow<'a, [u8]>>, Malformed> {
+    ) -> Result<Option<Cow<'a, [u8]>>, RecordDecodeError> {
         let Some((offset, bytes, is_last)) = split(payload) else {
             return Ok(Some(payload.into()));
         };
@@ -61,7 +61,9 @@ impl Parts {
             self.0.clear();
         }
         if offset != self.0.len() {
-            return Err(Malformed::Inconsistent("the parts of a loaded topic"));
+            return Err(RecordDecodeError::Inconsistent(
+                "the parts of a loaded topic",
+            ));
         }
         self.0.extend_from_slice(bytes);
         Ok(is_last.then(|| std::mem::take(&mut self.0).into()))
@@ -76,7 +78,7 @@ mod tests {
     fn a_state_is_whole_only_after_all_its_parts_in_order() {
         let state = Vec::from_iter((0..3 * PART_BYTES).map(|n| (n % 251) as u8));
         let [first, second, last] = [0, 1, 2].map(|n| part_at(&state, n * PART_BYTES));
-        let mut parts = Parts::default();
+        let mut parts = TopicStateAssembler::default();
         assert_eq!(parts.add(&first), Ok(None));
         assert!(!parts.is_completed_by(&last) && parts.add(&last).is_err());
         for part in [&first, &second, &first, &second] {

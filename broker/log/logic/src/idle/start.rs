@@ -6,13 +6,13 @@ use std::collections::BTreeMap;
 
 use vela_base::invariant::invariant;
 
-use super::parts::Parts;
+use super::parts::TopicStateAssembler;
 use super::weight::{growth, loaded_bytes, unpacked_bytes};
 use super::{IdleTopic, IdleTopics, TopicIds, decode_state, encode_state};
-use crate::catalog::{CatalogChange, Lost};
-use crate::sorted::Disk;
+use crate::catalog::{CatalogChange, LostCatalogTopic};
+use crate::sorted::ShardFileAccess;
 use crate::wal::WalError;
-use crate::{Damage, Malformed, Record, ShardState, TopicId, TopicState};
+use crate::{LogInconsistency, LogRecord, RecordDecodeError, ShardState, TopicId, TopicState};
 
 /// Maximum memory in bytes of the topics that recovery leaves unpacked, across all shards. A core
 /// loads a shard's unpacked topics in one event loop iteration.
@@ -26,7 +26,7 @@ const REPLAYS: usize = 8;
 /// Memory limits for the topics that recovery leaves unpacked in one shard, by their estimated size
 /// ([weight](super::weight)) in bytes.
 #[derive(Copy, Clone, Debug)]
-pub struct Packing {
+pub struct TopicPackingLimits {
     /// The limit at the end of recovery. The topics within it become loaded topics.
     pub keep: usize,
     /// The higher limit allowed during replay, if records keep arriving for topics that were
@@ -34,7 +34,7 @@ pub struct Packing {
     pub most: usize,
 }
 
-impl Packing {
+impl TopicPackingLimits {
     /// No limit: recovery packs no topics.
     pub const NONE: Self = Self {
         keep: usize::MAX,
@@ -63,8 +63,8 @@ impl Packing {
 }
 
 #[derive(Clone, Debug)]
-pub(super) struct Progress {
-    packing: Packing,
+pub(super) struct ReplayPackingState {
+    packing: TopicPackingLimits,
     /// The estimated memory in bytes of each unpacked topic. Topics that could not be packed are
     /// omitted.
     weights: BTreeMap<TopicId, usize>,
@@ -78,7 +78,7 @@ pub(super) struct Progress {
     verifies: bool,
 }
 
-impl Progress {
+impl ReplayPackingState {
     fn remove(&mut self, id: TopicId) {
         self.bytes -= self.weights.remove(&id).unwrap_or(0);
     }
@@ -98,8 +98,8 @@ impl Progress {
 }
 
 impl IdleTopics {
-    pub(crate) fn for_start(packing: Packing) -> Self {
-        let start = (packing.keep < usize::MAX).then(|| Progress {
+    pub(crate) fn for_start(packing: TopicPackingLimits) -> Self {
+        let start = (packing.keep < usize::MAX).then(|| ReplayPackingState {
             packing,
             weights: BTreeMap::new(),
             bytes: 0,
@@ -177,7 +177,7 @@ impl ShardState {
     /// # Errors
     /// Returns any disk error. Returns `Corrupt` if a catalog has lost even a topic's name, because
     /// a client could then recreate that topic.
-    pub async fn read_directories(&mut self, disk: &impl Disk) -> Result<(), WalError> {
+    pub async fn read_directories(&mut self, disk: &impl ShardFileAccess) -> Result<(), WalError> {
         self.end_replay();
         let mut stored = Vec::new();
         for catalog in self
@@ -209,7 +209,10 @@ impl ShardState {
     ///
     /// # Errors
     /// Returns disk errors that do not indicate damage.
-    pub async fn load_all(&mut self, disk: &impl Disk) -> Result<Vec<Lost>, WalError> {
+    pub async fn load_all(
+        &mut self,
+        disk: &impl ShardFileAccess,
+    ) -> Result<Vec<LostCatalogTopic>, WalError> {
         let mut lost = Vec::new();
         for catalog in self.tables.catalog_list() {
             let found = |state: TopicState, _| _ = self.topics.insert(state.id, state);
@@ -222,7 +225,7 @@ impl ShardState {
         Ok(lost)
     }
 
-    /// Packs all topics except the newest ones that fit within [`Packing::keep`].
+    /// Packs all topics except the newest ones that fit within [`TopicPackingLimits::keep`].
     pub(crate) fn end_replay(&mut self) {
         if let Some(mut room) = self.idle.start.as_ref().map(|it| it.packing.keep) {
             let weights = self.topics.values().map(|it| (it.id, loaded_bytes(it)));
@@ -233,7 +236,7 @@ impl ShardState {
                 }
             }
         }
-        (self.idle.start, self.idle.parts) = (None, Parts::default());
+        (self.idle.start, self.idle.parts) = (None, TopicStateAssembler::default());
     }
 
     /// Packs a topic if possible. A topic with large bitmaps is left to the engine, because packing
@@ -274,9 +277,9 @@ impl ShardState {
 
     /// Like [`Self::weigh`], but only adds the growth caused by `record`, so the cost does not
     /// depend on the topic's size.
-    pub(crate) fn weigh_record(&mut self, record: &Record<'_>) {
+    pub(crate) fn weigh_record(&mut self, record: &LogRecord<'_>) {
         let (id, bytes) = (record.topic(), growth(record));
-        let may_end_transaction = matches!(record, Record::Transaction { .. });
+        let may_end_transaction = matches!(record, LogRecord::Transaction { .. });
         let Some(start) = self
             .idle
             .start
@@ -342,12 +345,12 @@ impl ShardState {
         self.tables.supersede(id);
     }
 
-    /// Applies a [`Record::Catalogs`](crate::Record::Catalogs).
-    pub(crate) fn change_catalogs(&mut self, change: &[u8]) -> Result<(), Damage> {
+    /// Applies a [`LogRecord::Catalogs`](crate::LogRecord::Catalogs).
+    pub(crate) fn change_catalogs(&mut self, change: &[u8]) -> Result<(), LogInconsistency> {
         let (change, next) = (CatalogChange::decode(change)?, self.next_topic);
         let live = change.added.as_ref().map(|it| &it.live);
         if let Some(topic) = live.and_then(TopicIds::max).filter(|id| *id >= next) {
-            return Err(Damage::Topic { topic, next });
+            return Err(LogInconsistency::Topic { topic, next });
         }
         self.tables.change_catalogs(&change)?;
         for id in live.into_iter().flatten() {
@@ -356,14 +359,14 @@ impl ShardState {
         Ok(())
     }
 
-    /// Applies a [`Record::TopicLoaded`](crate::Record::TopicLoaded).
-    pub(crate) fn put_back(&mut self, id: TopicId, state: &[u8]) -> Result<(), Damage> {
+    /// Applies a [`LogRecord::TopicLoaded`](crate::LogRecord::TopicLoaded).
+    pub(crate) fn put_back(&mut self, id: TopicId, state: &[u8]) -> Result<(), LogInconsistency> {
         let Some(state) = self.idle.parts.add(state)? else {
             return Ok(());
         };
         let state = decode_state(&state)?;
         if state.id != id || state.ledgers.extents() > 0 {
-            return Err(Malformed::Inconsistent("a loaded topic").into());
+            return Err(RecordDecodeError::Inconsistent("a loaded topic").into());
         }
         self.forget(id);
         self.add(state);

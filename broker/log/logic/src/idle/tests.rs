@@ -5,11 +5,11 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::recover::recover_packing;
-use crate::sorted::complete;
+use crate::sorted::run_to_completion;
 use crate::sorted::tests::Files;
-use crate::summary::Summary;
+use crate::summary::IdleTopicSummary;
 use crate::testing::{run, shard_ops};
-use crate::{Format, Record, ShardState, TopicState, checkpoint};
+use crate::{Format, LogRecord, ShardState, TopicState, checkpoint};
 
 fn name(id: TopicId) -> String {
     format!("persistent://t/n/{}", id.reverse_bits())
@@ -21,7 +21,7 @@ proptest! {
         for state in run(&ops).state.topics.into_values() {
             let topic = IdleTopic::pack(&state, since).unwrap();
             prop_assert_eq!((topic.id(), topic.name(), topic.since()), (state.id, &*state.name, since));
-            prop_assert_eq!((topic.summary(), topic.facts().first), (Summary::of(&state), state.ledgers.first()));
+            prop_assert_eq!((topic.summary(), topic.facts().first), (IdleTopicSummary::of(&state), state.ledgers.first()));
             prop_assert_eq!(&decode_state(&topic.encoded_state().unwrap()).unwrap(), &state);
             prop_assert_eq!(topic.state(), Some(state));
         }
@@ -49,13 +49,13 @@ proptest! {
             checkpoint::encode_as(format, seq, it.next_topic, &it.tables, it.topics.values())
         });
         let blocks = run.blocks.values().cloned().map(Ok);
-        let (mut state, _) = recover_packing(checkpoint.as_deref(), blocks, Packing { keep: keep * 6000, most: 6000 }).unwrap();
+        let (mut state, _) = recover_packing(checkpoint.as_deref(), blocks, TopicPackingLimits { keep: keep * 6000, most: 6000 }).unwrap();
         prop_assert!(state.topics.len() <= 2);
-        complete(state.read_directories(&Files::default())).unwrap();
+        run_to_completion(state.read_directories(&Files::default())).unwrap();
         prop_assert!(state.topics.len() <= keep);
         let facts = |it: &ShardState| (it.topic_count(), it.last_ledger(), BTreeSet::from_iter(it.unsorted_blocks()));
         prop_assert_eq!(facts(&state), facts(&run.state));
-        complete(state.load_all(&Files::default())).unwrap();
+        run_to_completion(state.load_all(&Files::default())).unwrap();
         prop_assert_eq!(state, run.state);
     }
 
@@ -83,11 +83,13 @@ proptest! {
 
 #[test]
 fn a_start_passes_over_topics_that_cannot_be_packed() {
-    let mut state = recover_packing(None, [], Packing::ALL).unwrap().0;
+    let mut state = recover_packing(None, [], TopicPackingLimits::ALL)
+        .unwrap()
+        .0;
     for (topic, name) in (0..).zip(["compacted/1/t", &name(1), &name(2)]) {
         state
             .apply(
-                Record::TopicCreated {
+                LogRecord::TopicCreated {
                     topic,
                     name,
                     created_ms: 0,
@@ -99,7 +101,7 @@ fn a_start_passes_over_topics_that_cannot_be_packed() {
         let value = &vec![0; if topic == 1 { 1 << 20 } else { 1000 }];
         state
             .apply(
-                Record::TopicProperty {
+                LogRecord::TopicProperty {
                     topic,
                     key: "k",
                     value,
@@ -109,7 +111,7 @@ fn a_start_passes_over_topics_that_cannot_be_packed() {
             )
             .unwrap();
     }
-    complete(state.read_directories(&Files::default())).unwrap();
+    run_to_completion(state.read_directories(&Files::default())).unwrap();
     assert!(state.topics.keys().eq(&[0, 1]));
     assert_eq!(
         state.idle.get(2).unwrap().state().unwrap().properties["k"],
@@ -119,7 +121,7 @@ fn a_start_passes_over_topics_that_cannot_be_packed() {
 
 #[test]
 fn a_replay_packs_topics_that_grow_after_all_were_created() {
-    let packing = Packing {
+    let packing = TopicPackingLimits {
         keep: 400_000,
         most: 500_000,
     };
@@ -127,7 +129,7 @@ fn a_replay_packs_topics_that_grow_after_all_were_created() {
     (0..100).for_each(|id| state.add(TopicState::new(id, &name(id), 0)));
     state.next_topic = 100;
     for (cursor, topic) in (0..30).flat_map(|it| (0..100).map(move |id| (it, id))) {
-        let record = Record::CursorCreated {
+        let record = LogRecord::CursorCreated {
             topic,
             cursor,
             name: &cursor.to_string(),
@@ -144,7 +146,7 @@ fn a_replay_packs_topics_that_grow_after_all_were_created() {
                 <= packing.most
         );
     }
-    complete(state.read_directories(&Files::default())).unwrap();
+    run_to_completion(state.read_directories(&Files::default())).unwrap();
     assert_eq!(
         (state.topics.len(), state.idle.subscriptions()),
         (8, 92 * 30)

@@ -17,13 +17,13 @@ use std::sync::Arc;
 
 use vela_base::invariant::broken;
 
-use super::large::{BITMAPS_MAX, Content, LARGE_BYTES, bitmap_bytes};
+use super::large::{BITMAPS_MAX, IdleTopicContent, LARGE_BYTES, bitmap_bytes};
 use super::weight::{SUBSCRIPTION_BYTES, TOPIC_BYTES};
 use crate::block::u32_at;
 use crate::checkpoint::{VERSION, decode_unnamed, encode_unnamed};
-use crate::fields::{Reader, put_u32, put_varint, take_varint};
-use crate::summary::{Summary, summed_ranges};
-use crate::{Malformed, Position, TopicId, TopicState};
+use crate::fields::{FieldReader, put_u32, put_varint, take_varint};
+use crate::summary::{IdleTopicSummary, summed_ranges};
+use crate::{Position, RecordDecodeError, TopicId, TopicState};
 
 /// Maximum size in bytes of a topic state that can be packed, excluding its bitmaps. A larger topic
 /// stays loaded, because packing must finish within one event loop iteration.
@@ -37,7 +37,7 @@ const NAME_AT: usize = 6;
 const CHECKPOINT_KEY_BYTES: usize = 9;
 
 /// The values of an idle topic that the log can read without decoding the topic's state.
-pub(crate) struct Facts {
+pub(crate) struct IdleTopicLogInfo {
     pub(crate) first: Option<Position>,
     pub(super) last_ledger: i64,
     pub(super) sorted_bytes: u64,
@@ -45,7 +45,7 @@ pub(crate) struct Facts {
     pub(super) subscriptions: usize,
 }
 
-impl Facts {
+impl IdleTopicLogInfo {
     fn put(state: &TopicState, subscriptions: u64, out: &mut Vec<u8>) {
         let (ledgers, first) = (&state.ledgers, state.ledgers.first());
         for number in [
@@ -75,7 +75,7 @@ impl Facts {
 
 /// The location of a topic's state in a catalog file.
 #[derive(Copy, Clone, Debug, Eq, PartialEq)]
-pub(crate) struct Place {
+pub(crate) struct CatalogLocation {
     pub(crate) catalog: u64,
     /// Offset and length of the state's frame in the catalog's states section, in bytes.
     pub(crate) offset: u32,
@@ -84,7 +84,7 @@ pub(crate) struct Place {
 
 /// The compact record of an idle (unloaded) topic. Records are compared by name and id only.
 #[derive(Clone)]
-pub struct IdleTopic(Content);
+pub struct IdleTopic(IdleTopicContent);
 
 impl IdleTopic {
     /// Encodes a topic's state into a compact record. `since` is an opaque value for the caller.
@@ -93,7 +93,7 @@ impl IdleTopic {
         let fits = state.name.len() < usize::from(u16::MAX)
             && estimate(state) <= STATE_MAX
             && bitmap_bytes(state) <= BITMAPS_MAX;
-        let topic = (fits && Summary::may_idle(state)).then(|| Self::of(state, since));
+        let topic = (fits && IdleTopicSummary::may_idle(state)).then(|| Self::of(state, since));
         topic.filter(|it| it.weight() <= STATE_MAX)
     }
 
@@ -102,8 +102,8 @@ impl IdleTopic {
         let (mut out, mut part) = (Vec::with_capacity(512), Vec::with_capacity(512));
         put_u32(&mut out, state.id);
         put_short(&mut out, state.name.as_bytes());
-        let summary = Summary::of(state);
-        Facts::put(state, summary.cursors, &mut part);
+        let summary = IdleTopicSummary::of(state);
+        IdleTopicLogInfo::put(state, summary.cursors, &mut part);
         summary.put(&mut part);
         let large = Some(bitmap_bytes(state)).filter(|bytes| *bytes >= LARGE_BYTES);
         if let Some(bytes) = large {
@@ -113,7 +113,10 @@ impl IdleTopic {
         put_varint(&mut out, since.into());
         out.extend([0, state.packed_version() as u8]);
         if large.is_some() {
-            return Self(Content::Large(Arc::new((out.into(), state.clone()))));
+            return Self(IdleTopicContent::Large(Arc::new((
+                out.into(),
+                state.clone(),
+            ))));
         }
         part.clear();
         encode_unnamed(&mut part, state);
@@ -141,7 +144,7 @@ impl IdleTopic {
     }
 
     /// Returns a record for the same topic that points to its state at `place` in a catalog.
-    pub(crate) fn stored_at(&self, place: Place, since: u32) -> Self {
+    pub(crate) fn stored_at(&self, place: CatalogLocation, since: u32) -> Self {
         let head = self.0.get(..self.0.len() - self.fields().1.len());
         let mut out = Vec::with_capacity(256);
         out.extend_from_slice(head.unwrap_or_default());
@@ -172,18 +175,18 @@ impl IdleTopic {
         split_short(split_key(&self.0).1)
     }
 
-    pub(crate) fn facts(&self) -> Facts {
-        Facts::take(&mut self.fields().0)
+    pub(crate) fn facts(&self) -> IdleTopicLogInfo {
+        IdleTopicLogInfo::take(&mut self.fields().0)
     }
 
     /// Returns the topic's summary, which periodic checks and metrics use without loading the
     /// topic.
-    pub fn summary(&self) -> Summary {
+    pub fn summary(&self) -> IdleTopicSummary {
         let mut bytes = self.fields().0;
-        Facts::take(&mut bytes);
-        Summary::take(&mut bytes).unwrap_or_else(|| {
+        IdleTopicLogInfo::take(&mut bytes);
+        IdleTopicSummary::take(&mut bytes).unwrap_or_else(|| {
             broken!("{self:?} has no summary");
-            Summary::default()
+            IdleTopicSummary::default()
         })
     }
 
@@ -191,8 +194,8 @@ impl IdleTopic {
     /// does not count as large.
     pub fn large_bytes(&self) -> usize {
         let mut bytes = self.fields().0;
-        Facts::take(&mut bytes);
-        Summary::take(&mut bytes);
+        IdleTopicLogInfo::take(&mut bytes);
+        IdleTopicSummary::take(&mut bytes);
         take_varint(&mut bytes).unwrap_or(0) as usize
     }
 
@@ -233,9 +236,9 @@ impl IdleTopic {
         (catalog == 0).then_some(rest)
     }
 
-    pub(crate) fn place(&self) -> Option<Place> {
+    pub(crate) fn place(&self) -> Option<CatalogLocation> {
         let [_, catalog, offset, len] = numbers(&mut self.fields().1);
-        (catalog > 0).then_some(Place {
+        (catalog > 0).then_some(CatalogLocation {
             catalog,
             offset: offset as u32,
             len: len as u32,
@@ -249,7 +252,8 @@ impl IdleTopic {
 
     /// Estimates [`loaded_bytes`](super::weight::loaded_bytes) without decoding the topic's state.
     pub fn loaded_bytes(&self) -> usize {
-        let stored = |place: Place| (place.len as usize).saturating_sub(self.large_bytes());
+        let stored =
+            |place: CatalogLocation| (place.len as usize).saturating_sub(self.large_bytes());
         let encoded = self.place().map_or(self.weight(), stored).min(STATE_MAX);
         TOPIC_BYTES + SUBSCRIPTION_BYTES * self.facts().subscriptions + 2 * encoded
     }
@@ -289,7 +293,7 @@ impl IdleTopic {
     }
 
     /// Returns the topic's state as encoded in a catalog or a
-    /// [`Record::TopicLoaded`](crate::Record::TopicLoaded), or `None` if it is stored in a catalog.
+    /// [`LogRecord::TopicLoaded`](crate::LogRecord::TopicLoaded), or `None` if it is stored in a catalog.
     /// For a large topic this is too slow to run in the event loop.
     pub fn encoded_state(&self) -> Option<Vec<u8>> {
         let key = self.0.get(..NAME_AT + split_key(&self.0).0.len())?;
@@ -359,29 +363,29 @@ pub(crate) fn encode_state(out: &mut Vec<u8>, state: &TopicState) {
 }
 
 /// Decodes the output of [`IdleTopic::encoded_state`].
-pub(crate) fn decode_state(bytes: &[u8]) -> Result<TopicState, Malformed> {
+pub(crate) fn decode_state(bytes: &[u8]) -> Result<TopicState, RecordDecodeError> {
     let (name, body) = split_key(bytes);
-    let name = std::str::from_utf8(name).map_err(|_| Malformed::NotText)?;
+    let name = std::str::from_utf8(name).map_err(|_| RecordDecodeError::NotText)?;
     decode_body(u32_at(bytes, 0), name, body)
 }
 
-fn decode_body(id: TopicId, name: &str, body: &[u8]) -> Result<TopicState, Malformed> {
-    let (version, squeezed) = body.split_first().ok_or(Malformed::Short)?;
+fn decode_body(id: TopicId, name: &str, body: &[u8]) -> Result<TopicState, RecordDecodeError> {
+    let (version, squeezed) = body.split_first().ok_or(RecordDecodeError::Short)?;
     let version = u32::from(*version);
     if !(crate::checkpoint::VERSION_7..=VERSION).contains(&version) {
-        return Err(Malformed::Version(version));
+        return Err(RecordDecodeError::Version(version));
     }
     let (mut plain, mut bytes) = (Vec::with_capacity(3 * squeezed.len()), squeezed.iter());
     while let Some(byte) = bytes.next() {
         match byte {
             0 => {
-                let zeros = bytes.next().ok_or(Malformed::Short)?;
+                let zeros = bytes.next().ok_or(RecordDecodeError::Short)?;
                 plain.resize(plain.len() + usize::from(*zeros), 0);
             }
             _ => plain.push(*byte),
         }
     }
-    let mut r = Reader::new(&plain);
+    let mut r = FieldReader::new(&plain);
     let state = decode_unnamed(&mut r, version, id, name)?;
     r.end().map(|()| state)
 }

@@ -5,7 +5,7 @@
 //! and they have their own limits.
 
 use super::large::{LARGE_BYTES, bitmap_bytes};
-use crate::{CursorState, Record, TopicState};
+use crate::{CursorState, LogRecord, TopicState};
 
 /// Estimated memory of a loaded topic in bytes, excluding subscriptions and strings.
 pub const TOPIC_BYTES: usize = 3072;
@@ -59,14 +59,14 @@ pub(super) fn unpacked_bytes(state: &TopicState) -> usize {
 }
 
 /// Returns how many bytes applying `record` may add to [`unpacked_bytes`], excluding bitmaps.
-pub(super) fn growth(record: &Record<'_>) -> usize {
+pub(super) fn growth(record: &LogRecord<'_>) -> usize {
     match record {
-        Record::CursorCreated {
+        LogRecord::CursorCreated {
             name, properties, ..
         } => cursor(name, properties),
-        Record::TopicProperty { key, value, .. } => property(key, value),
-        Record::SequenceOpened { name, .. } => producer(name),
-        Record::LedgerOpened { .. } => ITEM_BYTES,
+        LogRecord::TopicProperty { key, value, .. } => property(key, value),
+        LogRecord::SequenceOpened { name, .. } => producer(name),
+        LogRecord::LedgerOpened { .. } => ITEM_BYTES,
         _ => 0,
     }
 }

@@ -4,18 +4,18 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use super::Extent;
+use super::EntryExtent;
 
 /// The extents of one ledger in entry order, of which a prefix may be shared with a checkpoint. New
 /// extents are appended after the shared prefix; any other change copies that prefix first.
 #[derive(Clone, Debug, Default)]
-pub struct Extents {
-    shared: Option<Arc<VecDeque<Extent>>>,
+pub struct LedgerExtentList {
+    shared: Option<Arc<VecDeque<EntryExtent>>>,
     /// The extents that follow the shared prefix.
-    own: VecDeque<Extent>,
+    own: VecDeque<EntryExtent>,
 }
 
-impl Extents {
+impl LedgerExtentList {
     #[inline]
     /// The number of extents.
     pub fn len(&self) -> usize {
@@ -28,7 +28,7 @@ impl Extents {
     }
 
     /// The extents, in entry order.
-    pub fn iter(&self) -> impl DoubleEndedIterator<Item = &Extent> {
+    pub fn iter(&self) -> impl DoubleEndedIterator<Item = &EntryExtent> {
         self.shared
             .as_deref()
             .into_iter()
@@ -37,12 +37,12 @@ impl Extents {
     }
 
     #[inline]
-    pub(super) fn last(&self) -> Option<&Extent> {
+    pub(super) fn last(&self) -> Option<&EntryExtent> {
         self.own.back().or_else(|| self.shared.as_ref()?.back())
     }
 
     #[inline]
-    pub(crate) fn get(&self, index: usize) -> Option<&Extent> {
+    pub(crate) fn get(&self, index: usize) -> Option<&EntryExtent> {
         match &self.shared {
             Some(shared) => shared
                 .get(index)
@@ -53,7 +53,7 @@ impl Extents {
 
     /// Returns the number of extents that start at or before entry id `entry`.
     pub(crate) fn up_to(&self, entry: i64) -> usize {
-        let begun = |extents: &VecDeque<Extent>| {
+        let begun = |extents: &VecDeque<EntryExtent>| {
             extents.partition_point(|extent| i64::from(extent.first) <= entry)
         };
         self.shared.as_deref().map_or(0, begun) + begun(&self.own)
@@ -74,7 +74,7 @@ impl Extents {
     }
 
     #[inline]
-    pub(super) fn last_mut(&mut self) -> Option<&mut Extent> {
+    pub(super) fn last_mut(&mut self) -> Option<&mut EntryExtent> {
         match self.own.is_empty() {
             true => self.to_mut().back_mut(),
             false => self.own.back_mut(),
@@ -82,7 +82,7 @@ impl Extents {
     }
 
     #[inline]
-    pub(super) fn push(&mut self, extent: Extent) {
+    pub(super) fn push(&mut self, extent: EntryExtent) {
         // If the checkpoint has released the shared prefix, join both parts now, while few extents
         // have been appended, rather than at the next checkpoint.
         if self.shared.as_ref().map(Arc::strong_count) == Some(1) {
@@ -92,7 +92,7 @@ impl Extents {
     }
 
     /// Returns all extents for modification, copying the prefix if it is still shared.
-    pub(super) fn to_mut(&mut self) -> &mut VecDeque<Extent> {
+    pub(super) fn to_mut(&mut self) -> &mut VecDeque<EntryExtent> {
         if let Some(shared) = self.shared.take() {
             let appended = std::mem::replace(&mut self.own, Arc::unwrap_or_clone(shared));
             self.own.extend(appended);
@@ -101,7 +101,7 @@ impl Extents {
     }
 
     /// A snapshot of the extents, which later changes of the ledger do not affect.
-    pub(crate) fn share(&mut self) -> Arc<VecDeque<Extent>> {
+    pub(crate) fn share(&mut self) -> Arc<VecDeque<EntryExtent>> {
         if self.own.is_empty()
             && let Some(shared) = &self.shared
         {
@@ -112,8 +112,8 @@ impl Extents {
     }
 }
 
-impl From<Vec<Extent>> for Extents {
-    fn from(extents: Vec<Extent>) -> Self {
+impl From<Vec<EntryExtent>> for LedgerExtentList {
+    fn from(extents: Vec<EntryExtent>) -> Self {
         Self {
             shared: None,
             own: extents.into(),
@@ -121,20 +121,20 @@ impl From<Vec<Extent>> for Extents {
     }
 }
 
-impl PartialEq for Extents {
+impl PartialEq for LedgerExtentList {
     fn eq(&self, other: &Self) -> bool {
         self.iter().eq(other.iter())
     }
 }
 
-impl Eq for Extents {}
+impl Eq for LedgerExtentList {}
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn extent(number: u32) -> Extent {
-        Extent {
+    fn extent(number: u32) -> EntryExtent {
+        EntryExtent {
             seq: number.into(),
             first: 10 * number,
             offset: 64,
@@ -144,7 +144,7 @@ mod tests {
 
     #[test]
     fn extents_are_added_after_shared_ones_without_a_copy() {
-        let mut extents = Extents::from(vec![extent(0), extent(1)]);
+        let mut extents = LedgerExtentList::from(vec![extent(0), extent(1)]);
         let first = extents.share();
         assert_eq!(extents.last(), Some(&extent(1)));
         extents.push(extent(2));
@@ -152,7 +152,7 @@ mod tests {
         assert_eq!(Arc::strong_count(&first), 2);
         assert_eq!(
             extents,
-            Extents::from(vec![extent(0), extent(1), extent(2)])
+            LedgerExtentList::from(vec![extent(0), extent(1), extent(2)])
         );
         assert_eq!(
             [9, 10, 19, 20, 99].map(|n| extents.up_to(n)),

@@ -1,23 +1,23 @@
 //! Index updates that move entries to other log locations. Only recovery and the offline tools use
 //! them.
 
-use super::{ENTRY_OVERHEAD, Extent, LedgerInfo, Ledgers};
-use crate::{Damage, Position};
+use super::{ENTRY_OVERHEAD, EntryExtent, LedgerInfo, TopicLedgers};
+use crate::{LogInconsistency, Position};
 
-impl Ledgers {
+impl TopicLedgers {
     /// Records that the entry at `at`, of `len` bytes, was copied to `offset` in block `seq` and
     /// must be read from there.
     ///
     /// # Errors
-    /// Returns [`Damage::LedgerExtents`] and changes nothing if there is no such entry.
+    /// Returns [`LogInconsistency::LedgerExtents`] and changes nothing if there is no such entry.
     pub fn relocate(
         &mut self,
         at: Position,
         len: u32,
         seq: u64,
         offset: u32,
-    ) -> Result<(), Damage> {
-        let damage = Damage::LedgerExtents { ledger: at.ledger };
+    ) -> Result<(), LogInconsistency> {
+        let damage = LogInconsistency::LedgerExtents { ledger: at.ledger };
         let end = self.locate(at).ok_or(damage)?.end;
         let first = u32::try_from(at.entry).map_err(|_| damage)?;
         let ledger = self.ledgers.partition_point(|ledger| ledger.id < at.ledger);
@@ -31,7 +31,7 @@ impl Ledgers {
         if old.first < first {
             // Split the extent, leaving the earlier entries in place. Both halves are in the same
             // block, so either may carry the byte count.
-            let rest = Extent {
+            let rest = EntryExtent {
                 first,
                 bytes: 0,
                 ..*old
@@ -47,7 +47,7 @@ impl Ledgers {
                 extent.bytes = extent.bytes.saturating_add(bytes);
                 None
             }
-            None => Some(Extent {
+            None => Some(EntryExtent {
                 seq,
                 first,
                 offset,
@@ -72,7 +72,7 @@ impl Ledgers {
     /// `None` if `extents` returns `None` for any ledger.
     pub fn replace_extents(
         &mut self,
-        mut extents: impl FnMut(&LedgerInfo) -> Option<Vec<Extent>>,
+        mut extents: impl FnMut(&LedgerInfo) -> Option<Vec<EntryExtent>>,
     ) -> Option<()> {
         for ledger in &mut self.ledgers {
             ledger.extents = extents(ledger)?.into();

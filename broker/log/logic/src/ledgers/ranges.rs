@@ -3,7 +3,7 @@
 use std::cmp::Ordering;
 use std::ops::Range;
 
-use super::{LedgerInfo, Ledgers, Position};
+use super::{LedgerInfo, Position, TopicLedgers};
 
 impl LedgerInfo {
     /// Returns the id of the entry that follows the last entry of extent `index`.
@@ -63,7 +63,7 @@ impl LedgerInfo {
     }
 }
 
-impl Ledgers {
+impl TopicLedgers {
     /// Returns the published size in bytes of the entries after `from` up to and including `to`.
     /// The result is exact, except that average sizes are used for entries in the same block as
     /// either end of the range, and for the sorted entries of that end's ledger.

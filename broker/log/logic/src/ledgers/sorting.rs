@@ -3,13 +3,13 @@
 //!
 //! Both sets are prefixes of the topic, and both end at a former extent boundary.
 
-use super::{ENTRY_OVERHEAD, LedgerInfo, Ledgers, Position};
-use crate::sorted::{PlannedExtent, Target};
-use crate::{TopicId, Trimmed};
+use super::{ENTRY_OVERHEAD, LedgerInfo, Position, TopicLedgers};
+use crate::sorted::{ExtentToSort, TableQueryTarget};
+use crate::{TopicId, TrimmedAmounts};
 
 /// The size of a ledger's prefix, meaning its first entries.
 #[derive(Copy, Clone, Debug, Default, Eq, PartialEq)]
-pub struct Prefix {
+pub struct LedgerPrefix {
     /// Number of entries in the prefix.
     pub entries: i64,
     /// Total size of the prefix's entries as published, in bytes.
@@ -52,7 +52,7 @@ impl LedgerInfo {
     fn drop_extents(&mut self, count: usize) {
         let bytes: u64 = (0..count).map(|index| self.extent_bytes(index)).sum();
         let rest = self.extents.get(count);
-        self.sorted = Prefix {
+        self.sorted = LedgerPrefix {
             entries: rest.map_or(self.entries, |extent| extent.first.into()),
             // Cap at the ledger's size, because the sizes of extents from format 1 are estimates.
             bytes: rest.map_or(self.bytes, |_| self.bytes.min(self.sorted.bytes + bytes)),
@@ -65,7 +65,7 @@ impl LedgerInfo {
     }
 }
 
-impl Ledgers {
+impl TopicLedgers {
     /// Returns the index of the first ledger with unsorted entries, or of the newest ledger if
     /// there is none.
     fn first_unsorted(&self) -> usize {
@@ -137,10 +137,10 @@ impl Ledgers {
 
     /// Returns the range of sort numbers whose tables may contain `target`, and the target's
     /// estimated relative position in that range, in units of 1/65,536.
-    pub(crate) fn sorts_with(&self, target: Target) -> Option<((u64, u64), u64)> {
+    pub(crate) fn sorts_with(&self, target: TableQueryTarget) -> Option<((u64, u64), u64)> {
         let share = |part: u64, all: u64| (u128::from(part) << 16) / (u128::from(all) + 1);
         let (sorts, share) = match target {
-            Target::Entry(at) => {
+            TableQueryTarget::Entry(at) => {
                 let ledger = self.sorted_ledger(at)?;
                 let (first, end) = (ledger.trimmed.entries, ledger.sorted.entries);
                 (
@@ -148,7 +148,7 @@ impl Ledgers {
                     share(at.entry.abs_diff(first), end.abs_diff(first)),
                 )
             }
-            Target::Byte(ledger, byte) => {
+            TableQueryTarget::Byte(ledger, byte) => {
                 let ledger = self.find(ledger).filter(|ledger| ledger.has_sorted())?;
                 let (first, end) = (ledger.trimmed.bytes, ledger.sorted.bytes);
                 (
@@ -156,8 +156,10 @@ impl Ledgers {
                     share(byte.clamp(first, end) - first, end - first),
                 )
             }
-            Target::Published(_) | Target::Stored(_) => (self.sorts()?, 1 << 15),
-            Target::Schedule(_, first, last) => (self.sorts_between(first, last)?, 0),
+            TableQueryTarget::Published(_) | TableQueryTarget::Stored(_) => {
+                (self.sorts()?, 1 << 15)
+            }
+            TableQueryTarget::Schedule(_, first, last) => (self.sorts_between(first, last)?, 0),
         };
         Some((sorts, share as u64))
     }
@@ -165,12 +167,12 @@ impl Ledgers {
     /// Appends the topic's oldest extents to the sort `plan`: at most `most`, and up to the last
     /// extent in a block no later than `upto`. Returns the oldest block among the remaining
     /// extents.
-    pub fn plan(
+    pub fn plan_sort(
         &self,
         topic: TopicId,
         upto: u64,
         most: usize,
-        plan: &mut Vec<PlannedExtent>,
+        plan: &mut Vec<ExtentToSort>,
     ) -> Option<u64> {
         let backwards = || self.unsorted().rev().flat_map(|it| it.extents.iter().rev());
         let all = self.extents();
@@ -180,7 +182,7 @@ impl Ledgers {
         for ledger in self.unsorted() {
             let (mut before, left) = (ledger.sorted.bytes, start + count - plan.len());
             for (index, extent) in ledger.extents.iter().enumerate().take(left) {
-                plan.push(PlannedExtent {
+                plan.push(ExtentToSort {
                     topic,
                     ledger: ledger.id,
                     extent: *extent,
@@ -234,15 +236,15 @@ impl Ledgers {
 
     /// Trims the oldest ledger partially: removes its sorted entries and the extents that end at or
     /// before `through`, but never its last extent.
-    pub fn trim_entries(&mut self, through: Position) -> Trimmed {
+    pub fn trim_entries(&mut self, through: Position) -> TrimmedAmounts {
         let count = self.trimmable_extents(through);
         let Some(ledger) = self.ledgers.front_mut().filter(|_| count > 0) else {
-            return Trimmed::default();
+            return TrimmedAmounts::default();
         };
         ledger.drop_extents(count);
         let before = std::mem::replace(&mut ledger.trimmed, ledger.sorted);
         ledger.sorts = (0, 0);
-        let trimmed = Trimmed {
+        let trimmed = TrimmedAmounts {
             ledgers: 0,
             entries: ledger.trimmed.entries.abs_diff(before.entries),
             bytes: ledger.trimmed.bytes - before.bytes,

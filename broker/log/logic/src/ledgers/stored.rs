@@ -1,9 +1,9 @@
 //! Encodes and decodes the ledgers of a topic in a checkpoint.
 
-use super::{ENTRY_OVERHEAD, Extent, LedgerInfo, Ledgers, Prefix};
-use crate::Malformed;
+use super::{ENTRY_OVERHEAD, EntryExtent, LedgerInfo, LedgerPrefix, TopicLedgers};
+use crate::RecordDecodeError;
 use crate::checkpoint::{VERSION_2, VERSION_4};
-use crate::fields::{Reader, put_i64, put_len, put_u32, put_u64};
+use crate::fields::{FieldReader, put_i64, put_len, put_u32, put_u64};
 use crate::sorted::SORTS_MAX;
 
 /// Upper bound on the number of entries that a topic has ever had. A checkpoint that exceeds it is
@@ -26,10 +26,14 @@ pub(crate) fn put_ledger(out: &mut Vec<u8>, ledger: &LedgerInfo) {
     put_len(out, ledger.extents.len());
 }
 
-fn ledger(r: &mut Reader<'_>, version: u32, base: u64) -> Result<LedgerInfo, Malformed> {
+fn ledger(
+    r: &mut FieldReader<'_>,
+    version: u32,
+    base: u64,
+) -> Result<LedgerInfo, RecordDecodeError> {
     let (id, opened_ms, entries, bytes) = (r.i64()?, r.u64()?, r.i64()?, r.u64()?);
     let closed_ms = if version > VERSION_2 { r.u64()? } else { 0 };
-    let (mut prefixes, mut sorts) = ([Prefix::default(); 2], (0, 0));
+    let (mut prefixes, mut sorts) = ([LedgerPrefix::default(); 2], (0, 0));
     if version > VERSION_4 {
         for prefix in &mut prefixes {
             (prefix.entries, prefix.bytes) = (r.u32()?.into(), r.u64()?);
@@ -40,7 +44,7 @@ fn ledger(r: &mut Reader<'_>, version: u32, base: u64) -> Result<LedgerInfo, Mal
     let count = r.count(16)?;
     let mut extents = Vec::with_capacity(count);
     for _ in 0..count {
-        extents.push(Extent {
+        extents.push(EntryExtent {
             seq: r.u64()?,
             first: r.u32()?,
             offset: r.u32()?,
@@ -60,7 +64,7 @@ fn ledger(r: &mut Reader<'_>, version: u32, base: u64) -> Result<LedgerInfo, Mal
         && extents.is_sorted_by(|a, b| a.first < b.first)
         && base <= BASE_MAX;
     if !fits {
-        return Err(Malformed::Inconsistent("ledgers"));
+        return Err(RecordDecodeError::Inconsistent("ledgers"));
     }
     if version <= VERSION_2 {
         estimate_sizes(&mut extents, entries.unsigned_abs(), bytes);
@@ -81,7 +85,7 @@ fn ledger(r: &mut Reader<'_>, version: u32, base: u64) -> Result<LedgerInfo, Mal
 
 /// Estimates extent sizes from the ledger's average entry size, for old checkpoints that do not
 /// store them.
-fn estimate_sizes(extents: &mut [Extent], entries: u64, bytes: u64) {
+fn estimate_sizes(extents: &mut [EntryExtent], entries: u64, bytes: u64) {
     let each = (bytes / entries.max(1)).saturating_add(u64::from(ENTRY_OVERHEAD));
     let mut end = entries;
     for extent in extents.iter_mut().rev() {
@@ -91,9 +95,9 @@ fn estimate_sizes(extents: &mut [Extent], entries: u64, bytes: u64) {
     }
 }
 
-impl Ledgers {
+impl TopicLedgers {
     /// Reads the ledgers of a topic from a checkpoint of this version.
-    pub(crate) fn decode(r: &mut Reader<'_>, version: u32) -> Result<Self, Malformed> {
+    pub(crate) fn decode(r: &mut FieldReader<'_>, version: u32) -> Result<Self, RecordDecodeError> {
         let (mut all, mut base) = (Self::new(), r.u64()?);
         let count = r.count(36)?;
         all.ledgers.reserve_exact(count);
@@ -103,12 +107,12 @@ impl Ledgers {
                 let is_in_order = last.extents.is_empty() || ledger.sorted.entries == 0;
                 last.id < ledger.id
                     && last.entries > 0
-                    && ledger.trimmed == Prefix::default()
+                    && ledger.trimmed == LedgerPrefix::default()
                     && is_in_order
             });
             let sum = all.bytes.checked_add(ledger.kept_bytes());
             let sum = sum.filter(|sum| follows && *sum <= BASE_MAX);
-            all.bytes = sum.ok_or(Malformed::Inconsistent("ledgers"))?;
+            all.bytes = sum.ok_or(RecordDecodeError::Inconsistent("ledgers"))?;
             all.entries += ledger.entries.abs_diff(ledger.trimmed.entries);
             base += ledger.entries.unsigned_abs();
             if let Some(last) = all.ledgers.back_mut().filter(|_| version <= VERSION_2) {

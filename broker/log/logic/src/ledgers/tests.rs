@@ -5,8 +5,8 @@ use super::*;
 use crate::testing::p;
 
 /// Ledgers with the given ids and entry counts; each block takes three entries of 10 bytes.
-fn topic(shape: &[(i64, i64)]) -> Ledgers {
-    let (mut ledgers, mut n) = (Ledgers::new(), 0u32);
+fn topic(shape: &[(i64, i64)]) -> TopicLedgers {
+    let (mut ledgers, mut n) = (TopicLedgers::new(), 0u32);
     for &(id, entries) in shape {
         ledgers.open(id, 1000).unwrap();
         for entry in 0..entries {
@@ -19,7 +19,7 @@ fn topic(shape: &[(i64, i64)]) -> Ledgers {
     ledgers
 }
 
-fn uses_blocks(ledgers: &Ledgers, first: u64, last: u64) -> bool {
+fn uses_blocks(ledgers: &TopicLedgers, first: u64, last: u64) -> bool {
     let extents = ledgers.ledgers().flat_map(|ledger| ledger.extents.iter());
     extents
         .map(|extent| extent.seq)
@@ -35,7 +35,7 @@ fn entries_that_move_together_share_an_extent() {
     let bytes = 30 * (10 + ENTRY_OVERHEAD);
     assert_eq!(
         Vec::from_iter(t.current().unwrap().extents.iter().copied()),
-        [Extent {
+        [EntryExtent {
             seq: 50,
             first: 0,
             offset: 64,
@@ -51,14 +51,14 @@ fn entries_that_move_together_share_an_extent() {
 
 #[test]
 fn empty() {
-    let mut t = Ledgers::new();
+    let mut t = TopicLedgers::new();
     assert_eq!((t.first(), t.last(), t.next_position()), (None, None, None));
     assert_eq!(t.next(Position::EARLIEST), None);
     assert_eq!(t.entries_after(Position::EARLIEST), 0);
-    assert_eq!(t.trimmable(Position::LATEST), None);
+    assert_eq!(t.last_trimmable_ledger(Position::LATEST), None);
     assert!(t.push(p(1, 0), 1, 1, 0).is_err());
     assert!(t.open(-1, 0).is_err());
-    assert!(!t.should_roll(&RollPolicy::default(), u64::MAX));
+    assert!(!t.should_roll(&LedgerRolloverPolicy::default(), u64::MAX));
 }
 
 #[test]
@@ -67,12 +67,12 @@ fn order_is_checked() {
     let before = t.clone();
     assert_eq!(
         t.open(5, 0),
-        Err(Damage::LedgerOrder { ledger: 5, last: 5 })
+        Err(LogInconsistency::LedgerOrder { ledger: 5, last: 5 })
     );
     for wrong in [p(5, 1), p(5, 3), p(4, 2), p(6, 0), p(5, -1)] {
         assert_eq!(
             t.push(wrong, 1, 9, 0),
-            Err(Damage::EntryOrder {
+            Err(LogInconsistency::EntryOrder {
                 entry: wrong,
                 expected: Some(p(5, 2))
             })
@@ -102,7 +102,7 @@ fn hops() {
     assert_eq!((t.first(), t.last()), (Some(p(2, 0)), Some(p(7, 1))));
     assert_eq!(t.prev(p(7, 0)), p(7, -1));
     assert_eq!(
-        (t.end(), topic(&[(2, 3)]).end(), Ledgers::new().end()),
+        (t.end(), topic(&[(2, 3)]).end(), TopicLedgers::new().end()),
         (p(9, -1), p(2, 2), Position::EARLIEST)
     );
 }
@@ -110,11 +110,11 @@ fn hops() {
 #[test]
 fn trimming() {
     let mut t = topic(&[(1, 3), (2, 3), (3, 3), (5, 0)]);
-    assert_eq!(t.trimmable(p(1, 1)), None);
-    assert_eq!(t.trimmable(p(1, 2)), Some(1));
-    assert_eq!(t.trimmable(p(2, -1)), Some(1));
-    assert_eq!(t.trimmable(p(3, 2)), Some(3));
-    assert_eq!(t.trimmable(Position::LATEST), Some(3));
+    assert_eq!(t.last_trimmable_ledger(p(1, 1)), None);
+    assert_eq!(t.last_trimmable_ledger(p(1, 2)), Some(1));
+    assert_eq!(t.last_trimmable_ledger(p(2, -1)), Some(1));
+    assert_eq!(t.last_trimmable_ledger(p(3, 2)), Some(3));
+    assert_eq!(t.last_trimmable_ledger(Position::LATEST), Some(3));
     assert!(uses_blocks(&t, 1, 1) && uses_blocks(&t, 0, 99) && !uses_blocks(&t, 4, 9));
     let trimmed = t.trim(2);
     assert_eq!(
@@ -133,7 +133,7 @@ fn trimming() {
 
 #[test]
 fn rolling() {
-    let policy = RollPolicy {
+    let policy = LedgerRolloverPolicy {
         entries: 3,
         bytes: 1000,
         age_ms: 500,
@@ -142,7 +142,7 @@ fn rolling() {
     assert!(topic(&[(1, 2)]).should_roll(&policy, 1500));
     assert!(topic(&[(1, 3)]).should_roll(&policy, 1000));
     assert!(topic(&[(1, 2)]).should_roll(
-        &RollPolicy {
+        &LedgerRolloverPolicy {
             bytes: 20,
             ..policy
         },
@@ -154,7 +154,7 @@ fn rolling() {
 #[test]
 fn entries_written_through_a_block_are_never_newer() {
     let mut t = topic(&[(1, 9), (2, 9), (3, 0)]);
-    let found = |t: &Ledgers| [0, 1, 3, 4, 99].map(|seq| t.written_through(seq));
+    let found = |t: &TopicLedgers| [0, 1, 3, 4, 99].map(|seq| t.written_through(seq));
     let last = [p(1, 2), p(1, 8), p(2, 2), p(2, 8)].map(Some);
     assert_eq!(found(&t), [None, last[0], last[1], last[2], last[3]]);
     for entry in 0..3 {
@@ -171,7 +171,7 @@ proptest! {
         blocks in vec((1u32..100_000, 1usize..4, any::<bool>()), 1..20),
         moved in 0usize..30,
     ) {
-        let (mut t, mut list) = (Ledgers::new(), Vec::new());
+        let (mut t, mut list) = (TopicLedgers::new(), Vec::new());
         for (seq, (len, count, rolls)) in (1..).zip(blocks) {
             if rolls || seq == 1 {
                 t.open(seq as i64, 0).unwrap();
@@ -256,7 +256,7 @@ proptest! {
                 }
                 prop_assert!(!list.iter().any(|x| x.0 == p(at.ledger, place.end) && x.1 == place.seq));
             }
-            let done = t.trimmable(at);
+            let done = t.last_trimmable_ledger(at);
             let model = t.ledgers().take(t.ledgers().len() - 1).take_while(|ledger| ledger.last() <= at).last();
             prop_assert_eq!(done, model.map(|ledger| ledger.id));
         }

@@ -3,11 +3,11 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use super::chunk::{Chunk, END};
+use super::chunk::{BitmapChunk, END};
 use super::{LAST_ENTRY, following};
-use crate::fields::{Reader, put_len, put_position};
-use crate::pieces::{Pieces, Sink};
-use crate::{Malformed, Position};
+use crate::fields::{FieldReader, put_len, put_position};
+use crate::pieces::{EncodeSink, IncrementalEncode};
+use crate::{Position, RecordDecodeError};
 
 /// Splits a position into the first position of its chunk and its offset in that chunk.
 fn split(at: Position) -> (Position, u32) {
@@ -20,16 +20,16 @@ fn join(base: Position, offset: u32) -> Position {
 }
 
 #[derive(Clone, Debug, Default)]
-pub(super) struct Bitmaps {
+pub(super) struct PositionBitmaps {
     /// The non-empty chunks, keyed by their first position.
-    chunks: BTreeMap<Position, Chunk>,
+    chunks: BTreeMap<Position, BitmapChunk>,
     /// Number of ranges of consecutive entries. A range that continues into the next chunk counts
     /// once.
     ranges: usize,
     bytes: usize,
 }
 
-impl Bitmaps {
+impl PositionBitmaps {
     pub(super) fn range_count(&self) -> usize {
         self.ranges
     }
@@ -55,7 +55,7 @@ impl Bitmaps {
 
     /// Iterates over the chunks from `from` on. Yields each chunk's base position, the chunk, and
     /// its first offset that is not before `from`.
-    fn starting_at(&self, from: Position) -> impl Iterator<Item = (Position, &Chunk, u32)> {
+    fn starting_at(&self, from: Position) -> impl Iterator<Item = (Position, &BitmapChunk, u32)> {
         let (start, offset) = split(from);
         let chunks = self.chunks.range(start..);
         chunks.map(move |(&base, chunk)| (base, chunk, if base == start { offset } else { 0 }))
@@ -114,7 +114,7 @@ impl Bitmaps {
         while first.entry <= last.entry {
             let (base, from) = split(first);
             let to = (last.entry - base.entry).min(END.into()) as u32;
-            let chunk = self.chunks.entry(base).or_insert_with(Chunk::new);
+            let chunk = self.chunks.entry(base).or_insert_with(BitmapChunk::new);
             let (ranges, bytes) = (chunk.ranges as usize, chunk.bytes());
             if !chunk.insert_new(from, to) {
                 return false;
@@ -153,7 +153,7 @@ impl Bitmaps {
     }
 
     /// Calls `remove` to take entries off the front of the first chunk, and updates the totals.
-    fn shorten<T>(&mut self, remove: impl FnOnce(Position, &mut Chunk) -> T) -> Option<T> {
+    fn shorten<T>(&mut self, remove: impl FnOnce(Position, &mut BitmapChunk) -> T) -> Option<T> {
         let mut entry = self.chunks.first_entry()?;
         let (base, chunk) = (*entry.key(), entry.get_mut());
         let (ranges, bytes) = (chunk.ranges, chunk.bytes());
@@ -168,23 +168,23 @@ impl Bitmaps {
     }
 
     /// Encodes the number of chunks, and then the first position and the bitmap of each.
-    pub(super) fn encode(self: Arc<Self>, out: &mut impl Sink) {
+    pub(super) fn encode(self: Arc<Self>, out: &mut impl EncodeSink) {
         put_len(out.now(), self.chunks.len());
-        out.later(Unwritten {
+        out.later(BitmapsEncoder {
             bitmaps: self,
             from: Position::new(i64::MIN, 0),
         });
     }
 
     /// Decodes the bitmaps, and returns them with the number of entries that they contain.
-    pub(super) fn decode(r: &mut Reader<'_>) -> Result<(Self, u64), Malformed> {
+    pub(super) fn decode(r: &mut FieldReader<'_>) -> Result<(Self, u64), RecordDecodeError> {
         let (mut bitmaps, mut len, mut last) = (Self::default(), 0, None);
         for _ in 0..r.count(20)? {
             let base = r.position()?;
             if Some(base) <= last || split(base).1 != 0 || !(0..=LAST_ENTRY).contains(&base.entry) {
-                return Err(Malformed::Inconsistent("positions of bitmaps"));
+                return Err(RecordDecodeError::Inconsistent("positions of bitmaps"));
             }
-            let chunk = Chunk::decode(r)?;
+            let chunk = BitmapChunk::decode(r)?;
             let continues = last.map(following) == Some(join(base, chunk.first));
             bitmaps.ranges += chunk.ranges as usize - usize::from(continues);
             bitmaps.bytes += chunk.bytes();
@@ -198,12 +198,12 @@ impl Bitmaps {
 
 /// Incremental encoder for the chunks of a bitmap snapshot. `from` is the next chunk to encode.
 #[derive(Debug)]
-struct Unwritten {
-    bitmaps: Arc<Bitmaps>,
+struct BitmapsEncoder {
+    bitmaps: Arc<PositionBitmaps>,
     from: Position,
 }
 
-impl Pieces for Unwritten {
+impl IncrementalEncode for BitmapsEncoder {
     fn write_next(&mut self, out: &mut Vec<u8>) -> bool {
         let Some((base, chunk)) = self.bitmaps.chunks.range(self.from..).next() else {
             return false;

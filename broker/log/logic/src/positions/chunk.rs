@@ -6,8 +6,8 @@ use std::sync::Arc;
 use roaring::RoaringBitmap;
 use vela_base::invariant::invariant;
 
-use crate::Malformed;
-use crate::fields::{Reader, put_len};
+use crate::RecordDecodeError;
+use crate::fields::{FieldReader, put_len};
 
 /// The last offset in a chunk.
 pub(super) const END: u32 = u16::MAX as u32;
@@ -22,7 +22,7 @@ const OVERHEAD_BYTES: u32 = 256;
 /// A Roaring bitmap of entry offsets up to [`END`]. The owner drops the chunk when it becomes
 /// empty.
 #[derive(Clone, Debug)]
-pub(super) struct Chunk {
+pub(super) struct BitmapChunk {
     bits: Arc<RoaringBitmap>,
     pub(super) len: u32,
     pub(super) ranges: u32,
@@ -33,7 +33,7 @@ pub(super) struct Chunk {
     peak_bytes: u32,
 }
 
-impl Chunk {
+impl BitmapChunk {
     pub(super) fn new() -> Self {
         Self {
             bits: Arc::default(),
@@ -164,8 +164,8 @@ impl Chunk {
         invariant!(written.is_ok(), "a bitmap was not encoded: {written:?}");
     }
 
-    pub(super) fn decode(r: &mut Reader<'_>) -> Result<Self, Malformed> {
-        const DAMAGED: Malformed = Malformed::Inconsistent("bitmap of entries");
+    pub(super) fn decode(r: &mut FieldReader<'_>) -> Result<Self, RecordDecodeError> {
+        const DAMAGED: RecordDecodeError = RecordDecodeError::Inconsistent("bitmap of entries");
         let encoded = r.blob()?;
         let mut bytes = encoded;
         let bits = RoaringBitmap::deserialize_from(&mut bytes).map_err(|_| DAMAGED)?;

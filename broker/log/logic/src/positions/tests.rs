@@ -12,8 +12,8 @@ fn encoded(set: &PositionSet) -> Vec<u8> {
     bytes
 }
 
-fn decoded(bytes: &[u8]) -> Result<PositionSet, Malformed> {
-    let mut reader = Reader::new(bytes);
+fn decoded(bytes: &[u8]) -> Result<PositionSet, RecordDecodeError> {
+    let mut reader = FieldReader::new(bytes);
     let set = PositionSet::decode(&mut reader)?;
     reader.end().map(|()| set)
 }

@@ -14,16 +14,16 @@ use std::collections::{BTreeMap, VecDeque};
 
 use vela_base::invariant::{broken, subtract};
 
-use self::outlines::Outlines;
-use self::read::Part;
-pub use self::read::RangeRead;
+use self::outlines::BlockLayoutCache;
+use self::read::BlockByteRange;
+pub use self::read::BlockRangeRead;
 use crate::ledgers::ENTRY_OVERHEAD;
-use crate::sorted::{Entries, EntryCache, Row};
-use crate::{Ledgers, Position, TopicId};
+use crate::sorted::{EntryCache, ReadEntryBatch, TableIndexRow};
+use crate::{Position, TopicId, TopicLedgers};
 
 /// A range read that is queued or in flight.
 #[derive(Debug)]
-struct Asked {
+struct PendingRangeRead {
     end: Position,
     bytes: usize,
     /// The read's first block, and the id of the entry after its first extent.
@@ -32,21 +32,21 @@ struct Asked {
 
 /// A shard's state for reads that fetch only one topic's byte ranges from log blocks.
 #[derive(Debug)]
-pub(crate) struct RangeReads {
-    pub(crate) outlines: Outlines,
+pub(crate) struct RangeReadTracker {
+    pub(crate) outlines: BlockLayoutCache,
     pub(crate) entries: EntryCache,
-    /// The queued and in-flight reads, keyed by [`RangeRead::from`].
-    asked: BTreeMap<(TopicId, Position), Asked>,
+    /// The queued and in-flight reads, keyed by [`BlockRangeRead::from`].
+    asked: BTreeMap<(TopicId, Position), PendingRangeRead>,
     /// The reads that have been granted memory and are ready for the runtime to execute.
-    admitted: VecDeque<RangeRead>,
+    admitted: VecDeque<BlockRangeRead>,
     under_way: usize,
     asked_bytes: usize,
 }
 
-impl RangeReads {
+impl RangeReadTracker {
     pub(crate) fn new(next_seq: u64, outline_bytes: usize) -> Self {
         Self {
-            outlines: Outlines::new(next_seq, outline_bytes),
+            outlines: BlockLayoutCache::new(next_seq, outline_bytes),
             entries: EntryCache::default(),
             asked: BTreeMap::new(),
             admitted: VecDeque::new(),
@@ -76,7 +76,7 @@ impl RangeReads {
             .next_back()
             .map(|(_, it)| it.end)
             .filter(|end| at < *end);
-        asked.or_else(|| self.entries.around(topic, at).map(Entries::end))
+        asked.or_else(|| self.entries.around(topic, at).map(ReadEntryBatch::end))
     }
 
     /// Plans a read of the extent that contains `at`, and of further extents up to `ahead` bytes.
@@ -84,19 +84,19 @@ impl RangeReads {
     /// [admit](Self::admit) it.
     pub(crate) fn plan(
         &mut self,
-        ledgers: &Ledgers,
+        ledgers: &TopicLedgers,
         (topic, at): (TopicId, Position),
         ahead: usize,
         is_for_ranges: impl Fn(u64) -> bool,
-    ) -> Option<RangeRead> {
+    ) -> Option<BlockRangeRead> {
         let (place, ledger) = (ledgers.locate(at)?, ledgers.starting_at(at.ledger).next()?);
-        let entries = Row {
+        let entries = TableIndexRow {
             topic,
             ledger: at.ledger,
             first: place.first as u32,
-            ..Row::default()
+            ..TableIndexRow::default()
         };
-        let mut read = RangeRead {
+        let mut read = BlockRangeRead {
             entries,
             parts: Vec::new(),
         };
@@ -112,32 +112,40 @@ impl RangeReads {
             else {
                 break;
             };
-            read.parts
-                .extend(ranges.into_iter().map(|range| Part { seq, salt, range }));
+            read.parts.extend(
+                ranges
+                    .into_iter()
+                    .map(|range| BlockByteRange { seq, salt, range }),
+            );
             read.entries.count += count;
             read.entries.bytes += extent.bytes.saturating_sub(count * ENTRY_OVERHEAD);
         }
         let (end, first) = (read.entries.end(), (read.parts.first()?.seq, place.end));
         let bytes = read.bytes();
         self.asked_bytes += bytes;
-        self.asked.insert(read.from(), Asked { end, bytes, first });
+        self.asked
+            .insert(read.from(), PendingRangeRead { end, bytes, first });
         Some(read)
     }
 
-    pub(crate) fn admit(&mut self, read: RangeRead) {
+    pub(crate) fn admit(&mut self, read: BlockRangeRead) {
         self.under_way += 1;
         self.admitted.push_back(read);
     }
 
     #[inline]
-    pub(crate) fn next_admitted(&mut self) -> Option<RangeRead> {
+    pub(crate) fn next_admitted(&mut self) -> Option<BlockRangeRead> {
         self.admitted.pop_front()
     }
 
-    /// Caches the entries of a completed read, and returns the read's [size](RangeRead::bytes). If
+    /// Caches the entries of a completed read, and returns the read's [size](BlockRangeRead::bytes). If
     /// not even its first extent was read, the next request reads the whole block.
-    pub(crate) fn ended(&mut self, from: (TopicId, Position), entries: Option<Entries>) -> usize {
-        let Some(Asked {
+    pub(crate) fn ended(
+        &mut self,
+        from: (TopicId, Position),
+        entries: Option<ReadEntryBatch>,
+    ) -> usize {
+        let Some(PendingRangeRead {
             first: (seq, end),
             bytes,
             ..

@@ -7,7 +7,7 @@ use std::ops::Range;
 use crate::block::{Block, HEADER_LEN};
 use crate::record::{ENTRY_HEAD, SEQUENCED_HEAD, entry_of};
 use crate::sorted::LONG_BYTES;
-use crate::{Extent, TopicId};
+use crate::{EntryExtent, TopicId};
 
 /// A block is indexed by topic only if its records average at least this many bytes.
 const RECORD_MIN: u32 = 512;
@@ -15,7 +15,7 @@ const RECORD_MIN: u32 = 512;
 const REQUEST_BYTES: u32 = 32 << 10;
 
 #[derive(Copy, Clone, Debug)]
-struct Outline {
+struct BlockTopicLayout {
     salt: u32,
     /// Offset in the block at which its last record ends.
     len: u32,
@@ -27,16 +27,16 @@ struct Outline {
 
 /// The byte ranges of each topic in the newest blocks, kept within a memory limit.
 #[derive(Debug)]
-pub(crate) struct Outlines {
+pub(crate) struct BlockLayoutCache {
     bytes_max: usize,
     first_seq: u64,
-    blocks: VecDeque<Outline>,
+    blocks: VecDeque<BlockTopicLayout>,
     /// The topic and start offset of each run of consecutive records of one topic, in block order.
     runs: VecDeque<(TopicId, u32)>,
     runs_dropped: u32,
 }
 
-impl Outlines {
+impl BlockLayoutCache {
     pub(super) fn new(first_seq: u64, bytes_max: usize) -> Self {
         Self {
             bytes_max,
@@ -58,7 +58,7 @@ impl Outlines {
             return;
         }
         let header = block.header();
-        self.blocks.push_back(Outline {
+        self.blocks.push_back(BlockTopicLayout {
             salt: header.salt,
             len: HEADER_LEN as u32 + header.payload_len,
             runs_before: self.runs_dropped.wrapping_add(self.runs.len() as u32),
@@ -122,8 +122,8 @@ impl Outlines {
     pub(super) fn take_ranges(
         &mut self,
         topic: TopicId,
-        (extent, count): (&Extent, u32),
-        next: Option<&Extent>,
+        (extent, count): (&EntryExtent, u32),
+        next: Option<&EntryExtent>,
     ) -> Option<(u32, Vec<Range<u32>>)> {
         let index = self
             .index(extent.seq)
@@ -160,5 +160,5 @@ impl Outlines {
 }
 
 fn memory(blocks: usize, runs: usize) -> usize {
-    blocks * size_of::<Outline>() + runs * size_of::<(TopicId, u32)>()
+    blocks * size_of::<BlockTopicLayout>() + runs * size_of::<(TopicId, u32)>()
 }

@@ -3,7 +3,10 @@
 use std::ops::{Range, RangeInclusive};
 
 use crate::block::PAGE;
-use crate::sorted::{Disk, Entries, FileId, RANGES_MAX, Row, SegmentMap, entries_of, segment_of};
+use crate::sorted::{
+    RANGES_MAX, ReadEntryBatch, SegmentBlockMap, ShardFileAccess, ShardFileId, TableIndexRow,
+    entries_of, segment_of,
+};
 use crate::wal::WalError;
 use crate::{Position, TopicId};
 
@@ -13,7 +16,7 @@ const GAP_MAX: usize = 2 * PAGE;
 /// A byte range of one block that holds whole records, possibly followed by the start of another
 /// record.
 #[derive(Clone, Debug)]
-pub(super) struct Part {
+pub(super) struct BlockByteRange {
     pub(super) seq: u64,
     pub(super) salt: u32,
     pub(super) range: Range<u32>,
@@ -21,20 +24,20 @@ pub(super) struct Part {
 
 /// Reads consecutive entries of one ledger from committed blocks.
 #[derive(Clone, Debug)]
-pub struct RangeRead {
+pub struct BlockRangeRead {
     /// Describes the entries to read and their size. The row's file location is unused.
-    pub(super) entries: Row,
-    pub(super) parts: Vec<Part>,
+    pub(super) entries: TableIndexRow,
+    pub(super) parts: Vec<BlockByteRange>,
 }
 
-impl RangeRead {
+impl BlockRangeRead {
     /// Returns the topic id and the position of the first requested entry.
     pub fn from(&self) -> (TopicId, Position) {
         (self.entries.topic, self.entries.start())
     }
 
     pub(crate) fn blocks(&self) -> RangeInclusive<u64> {
-        let seq = |part: Option<&Part>| part.map_or(0, |it| it.seq);
+        let seq = |part: Option<&BlockByteRange>| part.map_or(0, |it| it.seq);
         seq(self.parts.first())..=seq(self.parts.last())
     }
 
@@ -46,27 +49,27 @@ impl RangeRead {
     /// Performs the read, and returns the entries up to the first one that is damaged or missing.
     pub(crate) async fn run(
         &self,
-        disk: &impl Disk,
-        segments: &[SegmentMap],
-    ) -> Result<Entries, WalError> {
-        let place = |part: &Part| {
+        disk: &impl ShardFileAccess,
+        segments: &[SegmentBlockMap],
+    ) -> Result<ReadEntryBatch, WalError> {
+        let place = |part: &BlockByteRange| {
             let map = segment_of(segments, part.seq)?;
             let offset = map.offset_of(part.seq)? + u64::from(part.range.start);
-            Some(Row {
-                file: FileId::segment(map.segment.id),
+            Some(TableIndexRow {
+                file: ShardFileId::segment(map.segment.id),
                 offset: offset.try_into().ok()?,
                 len: part.range.end - part.range.start,
                 salt: part.salt,
                 ..self.entries
             })
         };
-        let rows: Vec<Row> = self.parts.iter().map_while(place).collect();
+        let rows: Vec<TableIndexRow> = self.parts.iter().map_while(place).collect();
         let (mut runs, start) = (rows.chunk_by(are_near), self.entries.start());
         let ranges: Vec<_> = runs.clone().filter_map(range_of).collect();
-        let mut entries = Entries::new(&self.entries, start, 0);
+        let mut entries = ReadEntryBatch::new(&self.entries, start, 0);
         for ranges in ranges.chunks(RANGES_MAX) {
             for (buffer, (_, offset, _)) in disk.read_all(ranges).await?.iter().zip(ranges) {
-                let of_row = |row: &Row| {
+                let of_row = |row: &TableIndexRow| {
                     let at = (u64::from(row.offset) - offset) as usize;
                     entries_of(
                         row,
@@ -83,14 +86,14 @@ impl RangeRead {
     }
 }
 
-fn are_near(a: &Row, b: &Row) -> bool {
+fn are_near(a: &TableIndexRow, b: &TableIndexRow) -> bool {
     a.file == b.file
         && b.offset
             .checked_sub(a.offset)
             .is_some_and(|it| it < a.len + GAP_MAX as u32)
 }
 
-fn range_of(run: &[Row]) -> Option<(FileId, u64, usize)> {
+fn range_of(run: &[TableIndexRow]) -> Option<(ShardFileId, u64, usize)> {
     let (first, last) = run.first().zip(run.last())?;
     Some((
         first.file,

@@ -3,10 +3,12 @@ use std::cell::Cell;
 use bytes::Bytes;
 
 use crate::block::{Block, PAGE};
-use crate::sorted::{Disk, FileId, SegmentMap, complete};
+use crate::sorted::{SegmentBlockMap, ShardFileAccess, ShardFileId, run_to_completion};
 use crate::testing::p;
-use crate::wal::{Segment, WalError};
-use crate::{Ledgers, Read, ReadHint, Record, ShardConfig, ShardLog, TopicId};
+use crate::wal::{WalError, WalSegment};
+use crate::{
+    LogEntryRead, LogRecord, SequentialReadHint, ShardConfig, ShardLog, TopicId, TopicLedgers,
+};
 
 const CONFIG: ShardConfig = ShardConfig {
     block_bytes: 1 << 20,
@@ -20,35 +22,35 @@ const CONFIG: ShardConfig = ShardConfig {
 /// A test shard with lagging readers, whose blocks are all in one segment.
 struct Lagging {
     log: ShardLog,
-    topics: Vec<(Ledgers, Vec<Vec<u8>>)>,
+    topics: Vec<(TopicLedgers, Vec<Vec<u8>>)>,
     blocks: Vec<Block>,
     file: Vec<u8>,
-    map: SegmentMap,
+    map: SegmentBlockMap,
     range_bytes: Cell<usize>,
     whole_blocks: usize,
     /// The largest number of reads that were started together.
     at_once: usize,
 }
 
-impl Disk for Lagging {
+impl ShardFileAccess for Lagging {
     fn shard(&self) -> u32 {
         0
     }
 
-    async fn read(&self, _: FileId, offset: u64, len: usize) -> Result<Bytes, WalError> {
+    async fn read(&self, _: ShardFileId, offset: u64, len: usize) -> Result<Bytes, WalError> {
         self.range_bytes.update(|bytes| bytes + len);
         Ok(Bytes::copy_from_slice(&self.file[offset as usize..][..len]))
     }
 
-    async fn append(&self, _: FileId, _: u64, _: &[u8]) -> Result<(), WalError> {
+    async fn append(&self, _: ShardFileId, _: u64, _: &[u8]) -> Result<(), WalError> {
         Err(WalError::Closed)
     }
 
-    async fn finish(&self, _: FileId) -> Result<(), WalError> {
+    async fn finish(&self, _: ShardFileId) -> Result<(), WalError> {
         Err(WalError::Closed)
     }
 
-    fn damage(&self, _: FileId, _: u64, _: &str) -> WalError {
+    fn damage(&self, _: ShardFileId, _: u64, _: &str) -> WalError {
         WalError::Closed
     }
 }
@@ -57,7 +59,7 @@ impl Lagging {
     /// Builds a shard whose entries cycle through `sizes`, each assigned to a random topic. Every
     /// second topic uses deduplication.
     fn new(config: ShardConfig, topics: usize, entries: usize, sizes: &[usize]) -> Self {
-        let (mut log, mut ledgers) = (ShardLog::new(0, 1, 1, config), Ledgers::new());
+        let (mut log, mut ledgers) = (ShardLog::new(0, 1, 1, config), TopicLedgers::new());
         ledgers.open(1, 0).unwrap();
         let mut topics = vec![(ledgers, Vec::new()); topics];
         for (number, size) in (0..entries).zip(sizes.iter().cycle()) {
@@ -71,21 +73,22 @@ impl Lagging {
             ledgers.push(at, *size as u32, to.seq, to.offset).unwrap();
             sent.push(data);
             if number % 7 == 0 {
-                log.append(&Record::TopicDeleted { topic: 999 }).unwrap();
+                log.append(&LogRecord::TopicDeleted { topic: 999 }).unwrap();
             }
         }
         for _ in 0..20 {
-            log.append(&Record::TopicDeleted { topic: 999 }).unwrap();
-            log.cut();
+            log.append(&LogRecord::TopicDeleted { topic: 999 }).unwrap();
+            log.seal_open_block();
         }
-        let segment = Segment {
+        let segment = WalSegment {
             id: 1,
             first_seq: 1,
-            last_seq: log.cut(),
+            last_seq: log.seal_open_block(),
             bytes: 0,
             open: true,
         };
-        let (mut map, mut file, mut blocks) = (SegmentMap::packed(segment), Vec::new(), Vec::new());
+        let (mut map, mut file, mut blocks) =
+            (SegmentBlockMap::packed(segment), Vec::new(), Vec::new());
         while let Some(block) = log.next_write() {
             map.pages.push((file.len() / PAGE) as u32);
             file.extend_from_slice(block.bytes());
@@ -108,13 +111,13 @@ impl Lagging {
         for seq in self.log.take_reads() {
             self.whole_blocks += 1;
             self.log
-                .loaded(seq, Ok(self.blocks[seq as usize - 1].clone()))
+                .on_block_read(seq, Ok(self.blocks[seq as usize - 1].clone()))
                 .unwrap();
         }
         let reads = Vec::from_iter(std::iter::from_fn(|| self.log.next_range_read()));
         self.at_once = self.at_once.max(reads.len());
         for read in reads {
-            let entries = complete(read.run(self, std::slice::from_ref(&self.map)));
+            let entries = run_to_completion(read.run(self, std::slice::from_ref(&self.map)));
             self.log.ranges_read(read.from(), entries.ok());
         }
     }
@@ -122,12 +125,14 @@ impl Lagging {
     /// Reads all entries of a topic and compares them with the published data. Returns their total
     /// size in bytes.
     fn consume(&mut self, topic: TopicId) -> usize {
-        let ((ledgers, sent), mut hint) =
-            (self.topics[topic as usize].clone(), ReadHint::default());
+        let ((ledgers, sent), mut hint) = (
+            self.topics[topic as usize].clone(),
+            SequentialReadHint::default(),
+        );
         for (entry, data) in (0..).zip(&sent) {
             let read = (0..5).find_map(|_| {
                 let read = self.log.read_entry(&ledgers, topic, p(1, entry), &mut hint);
-                if read != Read::Miss {
+                if read != LogEntryRead::Miss {
                     return Some(read);
                 }
                 self.serve();
@@ -135,7 +140,7 @@ impl Lagging {
                 None
             });
             assert!(
-                read == Some(Read::Entry(data.clone().into())),
+                read == Some(LogEntryRead::Entry(data.clone().into())),
                 "entry {entry} of {topic}"
             );
             self.log.end_turn();
@@ -195,10 +200,10 @@ fn readers_that_have_left_do_not_end_reading_ahead() {
     let mut shard = Lagging::new(CONFIG, 1, 600, &[100_000]);
     let ledgers = shard.topics[0].0.clone();
     for entry in 550..600 {
-        let hint = &mut ReadHint::default();
+        let hint = &mut SequentialReadHint::default();
         assert_eq!(
             shard.log.read_entry(&ledgers, 0, p(1, entry), hint),
-            Read::Miss
+            LogEntryRead::Miss
         );
         shard.serve();
     }

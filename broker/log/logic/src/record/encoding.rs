@@ -2,9 +2,9 @@
 
 use super::super::Position;
 use super::super::fields::{
-    Reader, put_i64, put_len, put_position, put_text, put_u32, put_u64, put_words,
+    FieldReader, put_i64, put_len, put_position, put_text, put_u32, put_u64, put_words,
 };
-use super::{AckedId, Malformed, Record, TopicId, entry_head, sequenced_head};
+use super::{AckedId, LogRecord, RecordDecodeError, TopicId, entry_head, sequenced_head};
 
 pub(super) const TOPIC_CREATED: u8 = 1;
 const TOPIC_DELETED: u8 = 2;
@@ -30,7 +30,7 @@ const CATALOGS: u8 = 21;
 const TOPIC_LOADED: u8 = 22;
 const REDELIVERED: u8 = 23;
 
-impl<'a> Record<'a> {
+impl<'a> LogRecord<'a> {
     /// Encodes all fields except the payload into `head`. The full record is that header followed
     /// by [`Self::payload`].
     pub fn encode_head(&self, head: &mut Vec<u8>) {
@@ -182,12 +182,12 @@ impl<'a> Record<'a> {
     /// multiple of `bytes.len()`.
     ///
     /// # Errors
-    /// Returns [`Malformed`] with the cause.
-    pub fn decode(bytes: &'a [u8]) -> Result<Self, Malformed> {
-        let mut r = Reader::new(bytes);
+    /// Returns [`RecordDecodeError`] with the cause.
+    pub fn decode(bytes: &'a [u8]) -> Result<Self, RecordDecodeError> {
+        let mut r = FieldReader::new(bytes);
         let kind = r.u8()?;
         if !(TOPIC_CREATED..=REDELIVERED).contains(&kind) {
-            return Err(Malformed::UnknownKind(kind));
+            return Err(RecordDecodeError::UnknownKind(kind));
         }
         let topic = r.u32()?;
         let record = match kind {
@@ -263,13 +263,17 @@ impl<'a> Record<'a> {
                 key: r.text()?,
                 value: r.rest(),
             },
-            other => return Err(Malformed::UnknownKind(other)),
+            other => return Err(RecordDecodeError::UnknownKind(other)),
         };
         r.end().map(|()| record)
     }
 
     /// Reads the fields of a record about a cursor.
-    fn of_cursor(kind: u8, topic: TopicId, r: &mut Reader<'a>) -> Result<Self, Malformed> {
+    fn of_cursor(
+        kind: u8,
+        topic: TopicId,
+        r: &mut FieldReader<'a>,
+    ) -> Result<Self, RecordDecodeError> {
         let cursor = r.u32()?;
         Ok(match kind {
             CURSOR_CREATED => Self::CursorCreated {
@@ -302,7 +306,7 @@ impl<'a> Record<'a> {
                 cursor,
                 counts: read_counts(r)?.into(),
             },
-            other => return Err(Malformed::UnknownKind(other)),
+            other => return Err(RecordDecodeError::UnknownKind(other)),
         })
     }
 }
@@ -315,7 +319,7 @@ fn put_counts(head: &mut Vec<u8>, counts: &[(Position, u32)]) {
     }
 }
 
-fn read_counts(r: &mut Reader<'_>) -> Result<Vec<(Position, u32)>, Malformed> {
+fn read_counts(r: &mut FieldReader<'_>) -> Result<Vec<(Position, u32)>, RecordDecodeError> {
     (0..r.count(20)?)
         .map(|_| Ok((r.position()?, r.u32()?)))
         .collect()
@@ -332,7 +336,7 @@ fn put_ids(head: &mut Vec<u8>, ids: &[AckedId<'_>]) {
     }
 }
 
-fn read_ids<'a>(r: &mut Reader<'a>) -> Result<Vec<AckedId<'a>>, Malformed> {
+fn read_ids<'a>(r: &mut FieldReader<'a>) -> Result<Vec<AckedId<'a>>, RecordDecodeError> {
     let count = r.count(20)?;
     let mut ids = Vec::with_capacity(count);
     for _ in 0..count {
@@ -348,7 +352,9 @@ fn read_ids<'a>(r: &mut Reader<'a>) -> Result<Vec<AckedId<'a>>, Malformed> {
     Ok(ids)
 }
 
-fn read_properties<'a>(r: &mut Reader<'a>) -> Result<Vec<(&'a str, &'a str)>, Malformed> {
+fn read_properties<'a>(
+    r: &mut FieldReader<'a>,
+) -> Result<Vec<(&'a str, &'a str)>, RecordDecodeError> {
     (0..r.count(8)?)
         .map(|_| Ok((r.text()?, r.text()?)))
         .collect()

@@ -1,8 +1,8 @@
 //! Fast paths for entry records, which make up most of a log. Their headers are encoded and decoded
-//! without going through [`Record`](super::Record).
+//! without going through [`LogRecord`](super::LogRecord).
 
 use super::super::Position;
-use super::super::sequences::SequenceId;
+use super::super::sequences::DedupProducerId;
 use super::TopicId;
 use super::encoding::{ENTRY, MOVED, SEQUENCED};
 
@@ -29,7 +29,7 @@ pub fn entry_head(topic: TopicId, ledger: i64, entry: i64) -> [u8; ENTRY_HEAD] {
 pub fn sequenced_head(
     topic: TopicId,
     at: Position,
-    producer: SequenceId,
+    producer: DedupProducerId,
     highest: i64,
 ) -> [u8; SEQUENCED_HEAD] {
     let mut head = [0; SEQUENCED_HEAD];

@@ -3,7 +3,7 @@ use proptest::prelude::*;
 
 use super::*;
 
-/// An owned version of [`Record`] that proptest can generate.
+/// An owned version of [`LogRecord`] that proptest can generate.
 #[derive(Clone, Debug)]
 struct Owned {
     kind: u8,
@@ -31,7 +31,7 @@ prop_compose! {
     }
 }
 
-fn with<T>(o: &Owned, f: impl FnOnce(Record<'_>) -> T) -> T {
+fn with<T>(o: &Owned, f: impl FnOnce(LogRecord<'_>) -> T) -> T {
     let (topic, cursor) = o.ids;
     let at = Position::new(o.numbers.0, o.numbers.1);
     let pairs: Vec<(&str, &str)> = o
@@ -48,61 +48,61 @@ fn with<T>(o: &Owned, f: impl FnOnce(Record<'_>) -> T) -> T {
             batch_size: if set.is_empty() { None } else { *batch },
         })
         .collect();
-    let words = List::Borrowed(o.words.as_slice());
+    let words = BorrowedOrOwnedList::Borrowed(o.words.as_slice());
     f(match o.kind {
-        1 => Record::TopicCreated {
+        1 => LogRecord::TopicCreated {
             topic,
             name: &o.text,
             created_ms: o.numbers.2,
         },
-        2 => Record::TopicDeleted { topic },
-        3 => Record::LedgerOpened {
+        2 => LogRecord::TopicDeleted { topic },
+        3 => LogRecord::LedgerOpened {
             topic,
             ledger: at.ledger,
             opened_ms: o.numbers.2,
         },
-        4 => Record::Entry {
+        4 => LogRecord::Entry {
             topic,
             ledger: at.ledger,
             entry: at.entry,
             data: &o.data,
         },
-        5 => Record::CursorCreated {
+        5 => LogRecord::CursorCreated {
             topic,
             cursor,
             name: &o.text,
             mark_delete: at,
             properties: pairs.as_slice().into(),
         },
-        6 => Record::CursorDeleted { topic, cursor },
-        7 => Record::Acked {
+        6 => LogRecord::CursorDeleted { topic, cursor },
+        7 => LogRecord::Acked {
             topic,
             cursor,
             ids: acks.as_slice().into(),
         },
-        8 => Record::MarkDeleted {
+        8 => LogRecord::MarkDeleted {
             topic,
             cursor,
             to: at,
             ack_set: words,
         },
-        9 => Record::CursorReset {
+        9 => LogRecord::CursorReset {
             topic,
             cursor,
             to: at,
             ack_set_of_next: words,
         },
-        18 => Record::Redelivered {
+        18 => LogRecord::Redelivered {
             topic,
             cursor,
             counts: vec![(at, topic); o.words.len()].into(),
         },
-        10 => Record::Trimmed {
+        10 => LogRecord::Trimmed {
             topic,
             through_ledger: at.ledger,
         },
-        11 => Record::Terminated { topic, at },
-        13 => Record::Sequenced {
+        11 => LogRecord::Terminated { topic, at },
+        13 => LogRecord::Sequenced {
             topic,
             ledger: at.ledger,
             entry: at.entry,
@@ -110,21 +110,21 @@ fn with<T>(o: &Owned, f: impl FnOnce(Record<'_>) -> T) -> T {
             highest: o.numbers.2 as i64,
             data: &o.data,
         },
-        14 => Record::SequenceOpened {
+        14 => LogRecord::SequenceOpened {
             topic,
             producer: cursor,
             name: &o.text,
         },
-        17 => Record::SourceLedger {
+        17 => LogRecord::SourceLedger {
             topic,
             producer: cursor,
             ledger: at.ledger,
         },
-        15 => Record::SequenceClosed {
+        15 => LogRecord::SequenceClosed {
             topic,
             producer: cursor,
         },
-        _ => Record::TopicProperty {
+        _ => LogRecord::TopicProperty {
             topic,
             key: &o.text,
             value: &o.data,
@@ -137,7 +137,7 @@ proptest! {
     fn round_trip(o in owned()) {
         with(&o, |record| {
             let bytes = record.to_vec();
-            assert_eq!(Record::decode(&bytes).as_ref(), Ok(&record));
+            assert_eq!(LogRecord::decode(&bytes).as_ref(), Ok(&record));
             assert_eq!(record.topic(), o.ids.0);
             let entry = entry_of(&bytes);
             assert_eq!(entry.is_some(), matches!(o.kind, 4 | 13));
@@ -157,12 +157,12 @@ proptest! {
         let mut bytes = with(&o, |record| record.to_vec());
         let i = at.index(bytes.len());
         bytes[i] = byte;
-        if let Ok(record) = Record::decode(&bytes) {
+        if let Ok(record) = LogRecord::decode(&bytes) {
             let again = record.to_vec();
-            prop_assert_eq!(Record::decode(&again), Ok(record));
+            prop_assert_eq!(LogRecord::decode(&again), Ok(record));
         }
         bytes.truncate(cut.index(bytes.len()));
-        let _ = Record::decode(&bytes);
+        let _ = LogRecord::decode(&bytes);
         if let Some((topic, at)) = entry_of(&bytes) {
             let begin = entry_data(&bytes, &entry_head(topic, at.ledger, at.entry));
             prop_assert!(begin.is_none_or(|begin| begin <= bytes.len()));
@@ -171,7 +171,7 @@ proptest! {
 
     #[test]
     fn noise(bytes in vec(any::<u8>(), 0..300)) {
-        let _ = Record::decode(&bytes);
+        let _ = LogRecord::decode(&bytes);
         let _ = entry_of(&bytes);
     }
 
@@ -182,46 +182,52 @@ proptest! {
             let bytes = record.to_vec();
             let n = at.index(bytes.len());
             let head = bytes.len() - record.payload().len();
-            assert_eq!(Record::decode(&bytes[..n]).is_ok(), n >= head);
+            assert_eq!(LogRecord::decode(&bytes[..n]).is_ok(), n >= head);
         });
     }
 }
 
 #[test]
 fn refusals() {
-    assert_eq!(Record::decode(&[]), Err(Malformed::Short));
+    assert_eq!(LogRecord::decode(&[]), Err(RecordDecodeError::Short));
     assert_eq!(
-        Record::decode(&[0, 1, 2, 3, 4]),
-        Err(Malformed::UnknownKind(0))
+        LogRecord::decode(&[0, 1, 2, 3, 4]),
+        Err(RecordDecodeError::UnknownKind(0))
     );
-    assert_eq!(Record::decode(&[99]), Err(Malformed::UnknownKind(99)));
-    let mut bytes = Record::TopicDeleted { topic: 9 }.to_vec();
+    assert_eq!(
+        LogRecord::decode(&[99]),
+        Err(RecordDecodeError::UnknownKind(99))
+    );
+    let mut bytes = LogRecord::TopicDeleted { topic: 9 }.to_vec();
     bytes.push(0);
-    assert_eq!(Record::decode(&bytes), Err(Malformed::Trailing(1)));
+    assert_eq!(
+        LogRecord::decode(&bytes),
+        Err(RecordDecodeError::Trailing(1))
+    );
     // A list count too large for the remaining bytes is rejected before any allocation.
-    let mut bytes = Record::Acked {
+    let mut bytes = LogRecord::Acked {
         topic: 1,
         cursor: 1,
-        ids: List::Borrowed(&[]),
+        ids: BorrowedOrOwnedList::Borrowed(&[]),
     }
     .to_vec();
     let n = bytes.len();
     bytes[n - 4..].copy_from_slice(&u32::MAX.to_le_bytes());
-    assert_eq!(Record::decode(&bytes), Err(Malformed::Short));
-    let name = Record::TopicCreated {
+    assert_eq!(LogRecord::decode(&bytes), Err(RecordDecodeError::Short));
+    let name = LogRecord::TopicCreated {
         topic: 1,
         name: "ab",
         created_ms: 0,
     };
     let mut bytes = name.to_vec();
     bytes[9] = 0xff;
-    assert_eq!(Record::decode(&bytes), Err(Malformed::NotText));
+    assert_eq!(LogRecord::decode(&bytes), Err(RecordDecodeError::NotText));
 }
 
 /// The format on disk is fixed: these bytes must decode the same in every later version.
 #[test]
 fn golden() {
-    let entry = Record::Entry {
+    let entry = LogRecord::Entry {
         topic: 0x01020304,
         ledger: 5,
         entry: 6,
@@ -233,7 +239,7 @@ fn golden() {
             4, 4, 3, 2, 1, 5, 0, 0, 0, 0, 0, 0, 0, 6, 0, 0, 0, 0, 0, 0, 0, b'x', b'y'
         ],
     );
-    let sequenced = Record::Sequenced {
+    let sequenced = LogRecord::Sequenced {
         topic: 0x01020304,
         ledger: 5,
         entry: 6,
@@ -252,7 +258,7 @@ fn golden() {
         ack_set: vec![3].into(),
         batch_size: Some(2),
     };
-    let acked = Record::Acked {
+    let acked = LogRecord::Acked {
         topic: 1,
         cursor: 2,
         ids: vec![id].into(),

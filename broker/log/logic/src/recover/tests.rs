@@ -3,10 +3,10 @@ use proptest::prelude::*;
 use proptest::sample::Index;
 
 use super::super::testing::{Run, ShardOp, run, shard_ops};
-use super::super::{Position, Read, ReadHint, TopicState};
+use super::super::{LogEntryRead, Position, SequentialReadHint, TopicState};
 use super::*;
 use crate::block::{BlockBuilder, BufferPool, PAGE};
-use crate::memory::{Kept, MemoryOptions, MemoryWal};
+use crate::memory::{MemoryWal, MemoryWalOptions, TornWrite};
 use crate::wal::{Wal, WalEvent};
 
 proptest! {
@@ -103,7 +103,7 @@ fn failures_are_named() {
     // Blocks that the checkpoint covers may be missing.
     let blocks = [1, 3, 5].map(|seq| Ok(block(seq, &[])));
     assert_eq!(recover(Some(&bytes), blocks).unwrap().1, 5);
-    let deleted = Record::TopicDeleted { topic: 2 }.to_vec();
+    let deleted = LogRecord::TopicDeleted { topic: 2 }.to_vec();
     let error = recover(None, [Ok(block(1, &[&deleted]))]).unwrap_err();
     assert_eq!(
         error.to_string(),
@@ -115,7 +115,7 @@ fn failures_are_named() {
     assert!(error.to_string().contains("kind 99"), "{error}");
     let topic = TopicState::new(0, "t", 0);
     let bytes = checkpoint::encode(1, 1, &Default::default(), [&topic]);
-    let entry = Record::Entry {
+    let entry = LogRecord::Entry {
         topic: 0,
         ledger: 5,
         entry: 0,
@@ -132,7 +132,7 @@ fn failures_are_named() {
     };
     assert_eq!(
         damage,
-        Damage::EntryOrder {
+        LogInconsistency::EntryOrder {
             entry: Position::new(5, 0),
             expected: None
         }
@@ -184,7 +184,7 @@ impl Life {
     }
 
     fn finish(&mut self) {
-        self.run.shard.cut();
+        self.run.shard.seal_open_block();
         while !self.run.shard.is_idle() {
             self.run.write();
             self.submit();
@@ -196,17 +196,17 @@ impl Life {
     fn read_all(&mut self) {
         let Self { run, wal, events } = self;
         for topic in run.state.topics.values() {
-            let (mut at, mut hint) = (Position::EARLIEST, ReadHint::default());
+            let (mut at, mut hint) = (Position::EARLIEST, SequentialReadHint::default());
             while let Some(next) = topic.ledgers.next(at) {
                 match run
                     .shard
                     .read_entry(&topic.ledgers, topic.id, next, &mut hint)
                 {
-                    Read::Entry(data) => {
+                    LogEntryRead::Entry(data) => {
                         assert_eq!(&data[..], &run.entries[&(topic.id, next)][..], "{next}");
                         at = next;
                     }
-                    Read::Miss => {
+                    LogEntryRead::Miss => {
                         for seq in run.shard.take_reads() {
                             wal.read(0, seq).unwrap();
                         }
@@ -214,7 +214,7 @@ impl Life {
                         wal.poll(events);
                         for event in events.drain(..) {
                             if let WalEvent::Read { seq, result, .. } = event {
-                                run.shard.loaded(seq, result).unwrap();
+                                run.shard.on_block_read(seq, result).unwrap();
                             }
                         }
                     }
@@ -225,11 +225,11 @@ impl Life {
     }
 }
 
-fn kept() -> impl Strategy<Value = Kept> {
+fn kept() -> impl Strategy<Value = TornWrite> {
     prop_oneof![
-        Just(Kept::Nothing),
-        Just(Kept::All),
-        (0usize..3).prop_map(|pages| Kept::Prefix(pages * PAGE))
+        Just(TornWrite::Nothing),
+        Just(TornWrite::All),
+        (0usize..3).prop_map(|pages| TornWrite::Prefix(pages * PAGE))
     ]
 }
 
@@ -239,7 +239,7 @@ proptest! {
     /// from whichever checkpoint exists.
     #[test]
     fn crashes(lives in vec((shard_ops(120), vec(kept(), 2)), 1..4), last in shard_ops(60)) {
-        let wal = MemoryWal::new(3, 1, MemoryOptions::default(), None);
+        let wal = MemoryWal::new(3, 1, MemoryWalOptions::default(), None);
         let mut life = Life { run: Run::new(ShardState::default(), 1, 1), wal, events: Vec::new() };
         for (epoch, (ops, kept)) in (2..).zip(&lives) {
             life.live(ops);
@@ -270,13 +270,13 @@ proptest! {
             life.read_all();
             // Write those deletions again, so that the log matches the state.
             for topic in replayed.0.topics.keys().filter(|id| !life.run.state.topics.contains_key(id)) {
-                life.run.shard.append(&Record::TopicDeleted { topic: *topic }).unwrap();
+                life.run.shard.append(&LogRecord::TopicDeleted { topic: *topic }).unwrap();
             }
         }
         life.live(&last);
         life.finish();
         life.read_all();
-        let (_, mut recovery) = life.wal.crash(|_| Kept::Nothing).reopen(99, None).unwrap();
+        let (_, mut recovery) = life.wal.crash(|_| TornWrite::Nothing).reopen(99, None).unwrap();
         prop_assert_eq!(recover_shard(&mut recovery).unwrap().0, life.run.state);
     }
 }

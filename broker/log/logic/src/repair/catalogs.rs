@@ -4,18 +4,18 @@
 use std::collections::BTreeMap;
 use std::io;
 
-use super::reader::Reader;
-use crate::catalog::{Catalog, CatalogChange, states_in};
-use crate::salvage::{LastEntries, Salvage};
-use crate::sorted::{Rows, Tables};
+use super::reader::DamageTolerantReader;
+use crate::catalog::{CatalogChange, IdleTopicCatalog, states_in};
+use crate::salvage::{DamagedLogReplay, LastEntryByLedger};
+use crate::sorted::{IndexRowReader, SortedTableList};
 use crate::stored::StoredShard;
 use crate::wal::WalError;
 
 /// The catalogs that a shard needs, by id, each with descriptions of its damage.
 #[derive(Default)]
-pub(super) struct Catalogs(BTreeMap<u64, Vec<String>>);
+pub(super) struct CatalogDamageMap(BTreeMap<u64, Vec<String>>);
 
-impl Catalogs {
+impl CatalogDamageMap {
     pub(super) fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
@@ -27,9 +27,9 @@ impl Catalogs {
 
     pub(super) async fn change(
         &mut self,
-        reader: &Reader<'_, impl StoredShard>,
+        reader: &DamageTolerantReader<'_, impl StoredShard>,
         change: CatalogChange,
-        salvage: &mut Salvage,
+        salvage: &mut DamagedLogReplay,
     ) -> io::Result<()> {
         self.0.retain(|id, _| !change.removed.contains(id));
         match change.added {
@@ -41,11 +41,15 @@ impl Catalogs {
     /// Scans a catalog, adds its live topics to the replay in `salvage`, and records any damage.
     pub(super) async fn add(
         &mut self,
-        reader: &Reader<'_, impl StoredShard>,
-        catalog: &Catalog,
-        salvage: &mut Salvage,
+        reader: &DamageTolerantReader<'_, impl StoredShard>,
+        catalog: &IdleTopicCatalog,
+        salvage: &mut DamagedLogReplay,
     ) -> io::Result<()> {
-        let (mut alone, removed, added) = (Tables::default(), Vec::new(), Some(catalog.clone()));
+        let (mut alone, removed, added) = (
+            SortedTableList::default(),
+            Vec::new(),
+            Some(catalog.clone()),
+        );
         alone
             .change_catalogs(&CatalogChange { removed, added })
             .map_err(io::Error::other)?;
@@ -71,13 +75,13 @@ impl Catalogs {
 /// Adds to `found` the ledgers of topics whose state is lost. The table indexes are read for this,
 /// because only they list the entries that a sort left in their segments.
 pub(super) async fn find_ledgers(
-    reader: &Reader<'_, impl StoredShard>,
-    salvage: &Salvage,
-    found: &mut LastEntries,
+    reader: &DamageTolerantReader<'_, impl StoredShard>,
+    salvage: &DamagedLogReplay,
+    found: &mut LastEntryByLedger,
 ) -> io::Result<()> {
     reader.stored.learn_sizes(salvage.tables());
     for table in salvage.tables().all() {
-        let mut rows = Rows::new(table);
+        let mut rows = IndexRowReader::new(table);
         loop {
             match rows.next(reader).await {
                 Ok(None) => break,
@@ -97,8 +101,8 @@ pub(super) async fn find_ledgers(
 /// Searches all existing catalog files, newest first, for the names of topics whose state is lost.
 /// This includes catalogs that the log no longer references.
 pub(super) async fn find_names(
-    reader: &Reader<'_, impl StoredShard>,
-    salvage: &mut Salvage,
+    reader: &DamageTolerantReader<'_, impl StoredShard>,
+    salvage: &mut DamagedLogReplay,
 ) -> io::Result<()> {
     let files = reader.list().await?;
     for file in files.into_iter().rev().filter(|it| it.is_catalog()) {

@@ -3,12 +3,12 @@
 
 use std::collections::BTreeMap;
 
-use super::search::Run;
-use super::topics::Topics;
+use super::search::TopicEntryRange;
+use super::topics::ReplayedTopics;
 use crate::{Position, TopicId};
 
 #[derive(Debug)]
-struct Ledger {
+struct LedgerBitRange {
     topic: TopicId,
     id: i64,
     /// The ids of the first untrimmed entry, the first unsorted entry, and the entry after the
@@ -20,7 +20,7 @@ struct Ledger {
     bit: usize,
 }
 
-impl Ledger {
+impl LedgerBitRange {
     /// Returns the word index and mask of an entry's bit, or `None` if the ledger does not contain
     /// the entry.
     fn place(&self, entry: i64) -> Option<(usize, u64)> {
@@ -32,9 +32,9 @@ impl Ledger {
 
 /// A bitmap of the entries that a check has found intact.
 #[derive(Debug)]
-pub(super) struct Found {
+pub(super) struct IntactEntryBitmap {
     /// All ledgers of the shard, sorted by topic and ledger id.
-    ledgers: Vec<Ledger>,
+    ledgers: Vec<LedgerBitRange>,
     bits: Vec<u64>,
     /// Total size in bytes of the intact unsorted entries, keyed by the ledger's index in
     /// `ledgers`.
@@ -43,13 +43,13 @@ pub(super) struct Found {
     pub(super) entries: u64,
 }
 
-impl Found {
+impl IntactEntryBitmap {
     /// Creates a bitmap for the ledgers of `topics`, with no entry marked as found.
-    pub(super) fn new(topics: &Topics) -> Self {
+    pub(super) fn new(topics: &ReplayedTopics) -> Self {
         let (mut ledgers, mut bit) = (Vec::new(), 0);
         for topic in topics.outlines() {
             for ledger in topic.ledgers.ledgers() {
-                ledgers.push(Ledger {
+                ledgers.push(LedgerBitRange {
                     topic: topic.id,
                     id: ledger.id,
                     first: ledger.trimmed.entries as u32,
@@ -98,7 +98,7 @@ impl Found {
         false
     }
 
-    fn is_set(&self, ledger: &Ledger, entry: i64) -> bool {
+    fn is_set(&self, ledger: &LedgerBitRange, entry: i64) -> bool {
         let bit = ledger
             .place(entry)
             .and_then(|(word, mask)| Some(self.bits.get(word)? & mask));
@@ -121,8 +121,8 @@ impl Found {
     }
 
     /// Returns the ranges of entries that were not found intact, in order.
-    pub(super) fn missing(&self) -> Vec<Run> {
-        let mut runs: Vec<Run> = Vec::new();
+    pub(super) fn missing(&self) -> Vec<TopicEntryRange> {
+        let mut runs: Vec<TopicEntryRange> = Vec::new();
         for ledger in &self.ledgers {
             let entries = (ledger.first..ledger.end).map(i64::from);
             for entry in entries.filter(|it| !self.is_set(ledger, *it)) {

@@ -29,15 +29,15 @@ use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 
-use self::reader::{Reader, Salts};
-pub use self::rescue::{Repaired, Target};
-use self::search::{Run, Search};
-use self::tables::Findings;
-use self::topics::Topics;
-use self::verify::Verified;
-use crate::catalog::Outlines;
-use crate::salvage::Assumed;
-use crate::sorted::FileId;
+use self::reader::{DamageTolerantReader, TableChecksumSalts};
+pub use self::rescue::{RepairOutput, RepairTarget};
+use self::search::{MissingEntrySearch, TopicEntryRange};
+use self::tables::TableDamageFindings;
+use self::topics::ReplayedTopics;
+use self::verify::BlockCheckResult;
+use crate::catalog::StoredTopicOutlines;
+use crate::salvage::ReplayAssumption;
+use crate::sorted::ShardFileId;
 use crate::stored::StoredShard;
 use crate::wal::TornTail;
 use crate::{Format, Position, ShardState, TopicId, TopicState};
@@ -47,7 +47,7 @@ pub const LOST_AND_FOUND: &str = "pulsar/lost-found";
 
 /// Consecutive lost entries of one ledger.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Lost {
+pub struct LostEntryRange {
     /// The name of the entries' topic, as stored in the log.
     pub topic: String,
     /// The position of the first lost entry.
@@ -60,11 +60,11 @@ pub struct Lost {
 
 /// The findings of a check of one shard.
 #[derive(Debug, Default)]
-pub struct Report {
+pub struct ShardCheckReport {
     /// Descriptions of the damage to the shard's files, one sentence each.
     pub damage: Vec<String>,
     /// The lost entries, which a repair replaces with empty ones.
-    pub lost: Vec<Lost>,
+    pub lost: Vec<LostEntryRange>,
     /// Whether records of unknown content are lost, so that further entries may be missing.
     pub may_lose_more: bool,
     /// Descriptions of other state that a repair discards or creates, one sentence each.
@@ -76,10 +76,10 @@ pub struct Report {
     pub entries: u64,
 }
 
-impl Report {
+impl ShardCheckReport {
     /// Returns the number of lost entries.
     pub fn lost_entries(&self) -> u64 {
-        let count = |run: &Lost| run.last.entry.abs_diff(run.first.entry) + 1;
+        let count = |run: &LostEntryRange| run.last.entry.abs_diff(run.first.entry) + 1;
         self.lost.iter().map(count).sum()
     }
 
@@ -91,7 +91,7 @@ impl Report {
 
 /// The environment for a check or repair: time, memory limit, topic placement and progress
 /// reporting.
-pub struct Context<'a> {
+pub struct RepairContext<'a> {
     /// The current time, in milliseconds since the Unix epoch.
     pub now_ms: u64,
     /// The command's memory limit, in bytes.
@@ -104,37 +104,37 @@ pub struct Context<'a> {
 
 /// The result of checking a shard, with the state needed to repair it.
 #[derive(Debug)]
-pub struct Checked {
+pub struct CheckedShard {
     /// The damage and lost entries that the check found.
-    pub report: Report,
+    pub report: ShardCheckReport,
     /// The storage format that a repair writes. Defaults to the newest format.
     pub format: Format,
     /// Whether the shard has catalogs. If so, a repair writes catalogs too, so that the next start
     /// needs no more memory than the last.
     has_catalogs: bool,
     next_seq: u64,
-    topics: Topics,
-    verified: Verified,
-    findings: Findings,
-    salts: Salts,
+    topics: ReplayedTopics,
+    verified: BlockCheckResult,
+    findings: TableDamageFindings,
+    salts: TableChecksumSalts,
     /// The entries that are not intact at their indexed location. Some may have intact copies
     /// elsewhere.
-    missing: Vec<Run>,
+    missing: Vec<TopicEntryRange>,
 }
 
 /// Checks all files of a shard, without changing any.
 ///
 /// # Errors
 /// Fails if a file cannot be read for a reason other than damage.
-pub async fn check(stored: &impl StoredShard, cx: &Context<'_>) -> io::Result<Checked> {
+pub async fn check(stored: &impl StoredShard, cx: &RepairContext<'_>) -> io::Result<CheckedShard> {
     let inventory = stored.inventory();
     let (shard, name, proven) = (inventory.shard, &inventory.name, inventory.proven);
-    let mut report = Report {
+    let mut report = ShardCheckReport {
         damage: inventory.damage.clone(),
         torn: inventory.torn.clone(),
-        ..Report::default()
+        ..ShardCheckReport::default()
     };
-    let reader = &Reader::new(stored, Salts::default());
+    let reader = &DamageTolerantReader::new(stored, TableChecksumSalts::default());
     let (salvage, has_catalogs) = replay::replay(reader, cx, &mut report).await?;
     let has_lost = salvage.has_lost();
     report.may_lose_more = has_lost;
@@ -143,7 +143,7 @@ pub async fn check(stored: &impl StoredShard, cx: &Context<'_>) -> io::Result<Ch
     report
         .changes
         .extend(adopt_all(&mut state, &outlines, assumed, shard, cx));
-    let topics = Topics::new(state, outlines);
+    let topics = ReplayedTopics::new(state, outlines);
     let mut verified = verify::verify(reader, &topics, cx, &mut report).await?;
     let last = verified.segments.last().map_or(0, |span| span.last_seq);
     if last.max(inventory.dropped_upto) < proven {
@@ -152,7 +152,7 @@ pub async fn check(stored: &impl StoredShard, cx: &Context<'_>) -> io::Result<Ch
         ));
     }
     let mut findings = tables::check(reader, &topics, &mut verified, cx, &mut report).await?;
-    let is_index = |file: &FileId| matches!(file.as_part(), Some((_, 0)));
+    let is_index = |file: &ShardFileId| matches!(file.as_part(), Some((_, 0)));
     let are_gaps_explained = !has_lost && findings.bad.keys().any(is_index);
     findings.contradict |= !findings.gaps.is_empty() && !are_gaps_explained;
     let missing = verified.found.missing();
@@ -161,14 +161,14 @@ pub async fn check(stored: &impl StoredShard, cx: &Context<'_>) -> io::Result<Ch
             "{name} does not have all entries where its log says"
         ));
     }
-    let search = Search {
+    let search = MissingEntrySearch {
         reader,
         missing: &missing,
     };
     search.run(&mut verified.found, cx, drop).await?;
     report.entries = verified.found.entries;
     report.lost = describe_all(&verified.found.missing(), &topics, reader).await?;
-    Ok(Checked {
+    Ok(CheckedShard {
         report,
         format: Format::default(),
         has_catalogs,
@@ -181,7 +181,7 @@ pub async fn check(stored: &impl StoredShard, cx: &Context<'_>) -> io::Result<Ch
     })
 }
 
-impl Checked {
+impl CheckedShard {
     /// Returns a block number higher than any that the shard is known to have used.
     pub fn next_seq(&self) -> u64 {
         self.next_seq
@@ -206,7 +206,7 @@ impl Checked {
             visit(topic);
             Ok(())
         };
-        let reader = &Reader::new(stored, Salts::default());
+        let reader = &DamageTolerantReader::new(stored, TableChecksumSalts::default());
         self.topics.read(&self.topics.ids(), reader, visit).await
     }
 }
@@ -215,10 +215,10 @@ impl Checked {
 /// descriptions.
 fn adopt_all(
     state: &mut ShardState,
-    stored: &Outlines,
-    assumed: Vec<Assumed>,
+    stored: &StoredTopicOutlines,
+    assumed: Vec<ReplayAssumption>,
     shard: u32,
-    cx: &Context<'_>,
+    cx: &RepairContext<'_>,
 ) -> Vec<String> {
     if assumed.is_empty() {
         return Vec::new();
@@ -242,26 +242,28 @@ fn adopt_all(
 /// lost. Returns `None` if the topic was later deleted.
 fn adopt(
     state: &mut ShardState,
-    assumed: Assumed,
+    assumed: ReplayAssumption,
     free_name: impl Fn(TopicId) -> Option<String>,
 ) -> Option<String> {
     let (id, subscription, why) = match assumed {
-        Assumed::Topic(id) if !state.topic(id)?.name.is_empty() => {
+        ReplayAssumption::Topic(id) if !state.topic(id)?.name.is_empty() => {
             return Some(format!(
                 "{}: it is rebuilt from its entries. Acknowledged and aborted messages may be delivered, and \
                  subscriptions, properties and the state of deduplication may be lost",
                 state.topic(id)?.name.escape_debug()
             ));
         }
-        Assumed::Topic(id) => {
+        ReplayAssumption::Topic(id) => {
             let name = free_name(id)?;
             state.topic_mut(id)?.name.clone_from(&name);
             return Some(format!(
                 "the name of a topic is lost: its entries go to {name}"
             ));
         }
-        Assumed::Cursor(id, name) => (id, name, "stands for a subscription whose name is lost"),
-        Assumed::Hold(id, name) => (
+        ReplayAssumption::Cursor(id, name) => {
+            (id, name, "stands for a subscription whose name is lost")
+        }
+        ReplayAssumption::Hold(id, name) => (
             id,
             name,
             "keeps the entries, in case a subscription was lost",
@@ -280,10 +282,10 @@ fn adopt(
 
 /// Calls [`describe`] for each range of lost entries. `runs` must be sorted.
 async fn describe_all(
-    runs: &[Run],
-    topics: &Topics,
-    reader: &Reader<'_, impl StoredShard>,
-) -> io::Result<Vec<Lost>> {
+    runs: &[TopicEntryRange],
+    topics: &ReplayedTopics,
+    reader: &DamageTolerantReader<'_, impl StoredShard>,
+) -> io::Result<Vec<LostEntryRange>> {
     let (ids, mut lost) = (runs.iter().map(|run| run.0).collect(), BTreeMap::new());
     let visit = async |topic: TopicState| {
         let own = runs
@@ -298,12 +300,12 @@ async fn describe_all(
     Ok(lost.into_values().collect())
 }
 
-fn describe(topic: &TopicState, first: Position, last: Position) -> Lost {
+fn describe(topic: &TopicState, first: Position, last: Position) -> LostEntryRange {
     let waiting = topic.cursors.values().filter(|cursor| {
         let next = cursor.acks.next_unacked(&topic.ledgers, first.before());
         next.is_some_and(|next| next <= last)
     });
-    Lost {
+    LostEntryRange {
         topic: topic.name.clone(),
         first,
         last,

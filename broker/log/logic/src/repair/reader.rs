@@ -6,14 +6,16 @@ use std::io;
 use bytes::Bytes;
 use rustc_hash::FxHashMap;
 
-use super::Context;
+use super::RepairContext;
 use super::verify::intact_entry;
 use crate::Position;
-use crate::block::salvage::{Piece, pieces};
+use crate::block::salvage::{SalvagedRecord, salvage_records};
 use crate::block::{FRAME_LEN, HEADER_LEN, PAGE, u32_at};
-use crate::sorted::{DATA_HEADER_LEN, DataHeader, Disk, FileId, REMOVED, Row};
+use crate::sorted::{
+    DATA_HEADER_LEN, DataFileHeader, REMOVED, ShardFileAccess, ShardFileId, TableIndexRow,
+};
 use crate::stored::rows::whole_piece;
-use crate::stored::{Intact, StoredShard};
+use crate::stored::{StoredShard, StrictReadOnlyDisk};
 use crate::wal::WalError;
 
 /// A search reads `1 / WINDOW_PARTS` of the command's memory limit at a time.
@@ -21,24 +23,24 @@ const WINDOW_PARTS: u64 = 128;
 
 /// The checksum salt of each table's data files by table id, for those learned so far from an index
 /// row or a file header.
-pub(super) type Salts = FxHashMap<u64, u32>;
+pub(super) type TableChecksumSalts = FxHashMap<u64, u32>;
 
 /// Damage-tolerant reader of a shard's files. A missing file reads as empty, and ranges lost by the
 /// disk or the bucket read as zeros.
-pub(super) struct Reader<'a, S> {
+pub(super) struct DamageTolerantReader<'a, S> {
     pub(super) stored: &'a S,
-    pub(super) salts: RefCell<Salts>,
+    pub(super) salts: RefCell<TableChecksumSalts>,
 }
 
 /// The intact entries recovered from one entry range (piece) of a table.
-pub(super) struct Remains {
+pub(super) struct SalvagedEntries {
     /// The intact entries, in order.
     entries: Vec<(Position, Bytes)>,
     /// Whether the piece is undamaged, so that a broker can read all its entries.
     pub(super) is_whole: bool,
 }
 
-impl Remains {
+impl SalvagedEntries {
     pub(super) fn get(&self, at: Position) -> Option<&Bytes> {
         let index = self.entries.binary_search_by_key(&at, |(at, _)| *at).ok()?;
         self.entries.get(index).map(|(_, data)| data)
@@ -52,9 +54,13 @@ impl Remains {
 
 /// Builds an index row for `record` if it is an intact entry. The record's offset is relative to
 /// byte `base` of `file`.
-pub(super) fn row_of(record: &Piece, (file, base): (FileId, i64), salt: u32) -> Option<Row> {
+pub(super) fn row_of(
+    record: &SalvagedRecord,
+    (file, base): (ShardFileId, i64),
+    salt: u32,
+) -> Option<TableIndexRow> {
     let (topic, at, data) = intact_entry(record)?;
-    Some(Row {
+    Some(TableIndexRow {
         topic,
         ledger: at.ledger,
         first: u32::try_from(at.entry).ok()?,
@@ -64,60 +70,65 @@ pub(super) fn row_of(record: &Piece, (file, base): (FileId, i64), salt: u32) -> 
         offset: u32::try_from(base + i64::from(record.offset)).ok()?,
         len: (FRAME_LEN + record.body.len()) as u32,
         salt,
-        ..Row::default()
+        ..TableIndexRow::default()
     })
 }
 
 /// Finds the records in `bytes` by salvaging them as from a damaged block. The returned offsets
 /// include the length of a block header.
-fn records(bytes: &[u8], salt: u32) -> Vec<Piece> {
+fn records(bytes: &[u8], salt: u32) -> Vec<SalvagedRecord> {
     if bytes.iter().all(|byte| *byte == 0) {
         return Vec::new();
     }
     let block = Bytes::from([&[0; HEADER_LEN], bytes].concat());
-    pieces(&block, block.len(), salt)
+    salvage_records(&block, block.len(), salt)
 }
 
-impl<'a, S: StoredShard> Reader<'a, S> {
-    pub(super) fn new(stored: &'a S, salts: Salts) -> Self {
+impl<'a, S: StoredShard> DamageTolerantReader<'a, S> {
+    pub(super) fn new(stored: &'a S, salts: TableChecksumSalts) -> Self {
         let salts = RefCell::new(salts);
         Self { stored, salts }
     }
 
-    pub(super) async fn list(&self) -> io::Result<Vec<FileId>> {
+    pub(super) async fn list(&self) -> io::Result<Vec<ShardFileId>> {
         self.stored.table_files().await.map_err(io::Error::other)
     }
 
-    pub(super) async fn size(&self, file: FileId) -> io::Result<Option<u64>> {
+    pub(super) async fn size(&self, file: ShardFileId) -> io::Result<Option<u64>> {
         self.stored.size(file).await.map_err(io::Error::other)
     }
 
     /// Verifies the bucket objects of a file, and returns a report line for each problem.
-    pub(super) async fn verify(&self, file: FileId) -> io::Result<Vec<String>> {
+    pub(super) async fn verify(&self, file: ShardFileId) -> io::Result<Vec<String>> {
         let found = self.stored.verify(file).await.map_err(io::Error::other)?;
         let line = |what| format!("{}: {what}", self.stored.name(file));
         Ok(found.into_iter().map(line).collect())
     }
 
-    pub(super) async fn bytes(&self, file: FileId, offset: u64, len: usize) -> io::Result<Bytes> {
+    pub(super) async fn bytes(
+        &self,
+        file: ShardFileId,
+        offset: u64,
+        len: usize,
+    ) -> io::Result<Bytes> {
         self.read(file, offset, len).await.map_err(io::Error::other)
     }
 
     /// Whether a data file has an intact header.
-    pub(super) async fn has_header(&self, file: FileId) -> io::Result<bool> {
-        let header = DataHeader::decode(&self.bytes(file, 0, DATA_HEADER_LEN).await?);
+    pub(super) async fn has_header(&self, file: ShardFileId) -> io::Result<bool> {
+        let header = DataFileHeader::decode(&self.bytes(file, 0, DATA_HEADER_LEN).await?);
         let header = header.filter(|header| header.file == file);
         header.inspect(|header| self.learn_salt(file, header.salt));
         Ok(header.is_some())
     }
 
-    pub(super) fn learn_salt(&self, file: FileId, salt: u32) {
+    pub(super) fn learn_salt(&self, file: ShardFileId, salt: u32) {
         if let Some((table, _)) = file.as_part() {
             self.salts.borrow_mut().insert(table, salt);
         }
     }
 
-    pub(super) async fn piece(&self, row: &Row) -> io::Result<Remains> {
+    pub(super) async fn piece(&self, row: &TableIndexRow) -> io::Result<SalvagedEntries> {
         let raw = match row.len {
             0 => Bytes::new(),
             len => {
@@ -130,19 +141,19 @@ impl<'a, S: StoredShard> Reader<'a, S> {
                 REMOVED => (it.at, Bytes::from_static(REMOVED)),
                 data => (it.at, raw.slice_ref(data)),
             });
-            return Ok(Remains {
+            return Ok(SalvagedEntries {
                 entries: entries.collect(),
                 is_whole: true,
             });
         }
-        let own = |record: &Piece| {
+        let own = |record: &SalvagedRecord| {
             let (topic, at, data) = intact_entry(record)?;
             row.holds(topic, at)
                 .then(|| (at, record.body.slice_ref(data)))
         };
         let mut entries: Vec<_> = records(&raw, row.salt).iter().filter_map(own).collect();
         entries.sort_by_key(|(at, _)| *at);
-        Ok(Remains {
+        Ok(SalvagedEntries {
             entries,
             is_whole: false,
         })
@@ -151,8 +162,8 @@ impl<'a, S: StoredShard> Reader<'a, S> {
     /// Scans all sorted data files, and calls `visit` with an index row for each intact entry.
     pub(super) async fn each_entry(
         &self,
-        cx: &Context<'_>,
-        mut visit: impl FnMut(Row),
+        cx: &RepairContext<'_>,
+        mut visit: impl FnMut(TableIndexRow),
     ) -> io::Result<()> {
         let mut files = Vec::new();
         for file in self.list().await? {
@@ -180,10 +191,10 @@ impl<'a, S: StoredShard> Reader<'a, S> {
     /// last intact entry, and grows until it contains one.
     async fn search_file(
         &self,
-        (file, size): (FileId, u64),
+        (file, size): (ShardFileId, u64),
         salt: u32,
-        cx: &Context<'_>,
-        visit: &mut impl FnMut(Row),
+        cx: &RepairContext<'_>,
+        visit: &mut impl FnMut(TableIndexRow),
     ) -> io::Result<()> {
         let least = (cx.memory / WINDOW_PARTS).max(PAGE as u64);
         let (mut at, mut window) = (DATA_HEADER_LEN as u64, least);
@@ -224,24 +235,26 @@ fn whole_frames(bytes: &[u8]) -> usize {
     std::iter::successors(Some(0), next).last().unwrap_or(0)
 }
 
-impl<S: StoredShard> Disk for Reader<'_, S> {
+impl<S: StoredShard> ShardFileAccess for DamageTolerantReader<'_, S> {
     fn shard(&self) -> u32 {
-        Intact(self.stored).shard()
+        StrictReadOnlyDisk(self.stored).shard()
     }
 
-    async fn read(&self, file: FileId, offset: u64, len: usize) -> Result<Bytes, WalError> {
+    async fn read(&self, file: ShardFileId, offset: u64, len: usize) -> Result<Bytes, WalError> {
         Ok(self.stored.read(file, offset, len).await?.bytes)
     }
 
-    async fn append(&self, file: FileId, offset: u64, data: &[u8]) -> Result<(), WalError> {
-        Intact(self.stored).append(file, offset, data).await
+    async fn append(&self, file: ShardFileId, offset: u64, data: &[u8]) -> Result<(), WalError> {
+        StrictReadOnlyDisk(self.stored)
+            .append(file, offset, data)
+            .await
     }
 
-    async fn finish(&self, file: FileId) -> Result<(), WalError> {
-        Intact(self.stored).finish(file).await
+    async fn finish(&self, file: ShardFileId) -> Result<(), WalError> {
+        StrictReadOnlyDisk(self.stored).finish(file).await
     }
 
-    fn damage(&self, file: FileId, offset: u64, what: &str) -> WalError {
-        Intact(self.stored).damage(file, offset, what)
+    fn damage(&self, file: ShardFileId, offset: u64, what: &str) -> WalError {
+        StrictReadOnlyDisk(self.stored).damage(file, offset, what)
     }
 }

@@ -9,48 +9,58 @@ use std::io;
 use std::ops::Range;
 use std::sync::Arc;
 
-use super::reader::Reader;
-use super::search::Copies;
-use super::tables::{Findings, is_dead};
-use super::topics::Topics;
-use super::verify::Verified;
-use super::{Context, Target};
+use super::reader::DamageTolerantReader;
+use super::search::FoundEntryCopies;
+use super::tables::{TableDamageFindings, is_dead};
+use super::topics::ReplayedTopics;
+use super::verify::BlockCheckResult;
+use super::{RepairContext, RepairTarget};
 use crate::Position;
 use crate::block::salt_of;
-use crate::sorted::{Change, Disk, FileId, Output, Row, StoredEntry, Table, TableWriter, Tables};
+use crate::sorted::{
+    ShardFileAccess, ShardFileId, SortedTable, SortedTableList, StoredEntry, TableIndexRow,
+    TableListChange, TableOutputParams, TableWriter,
+};
 use crate::stored::StoredShard;
-use crate::stored::rows::{MergedRows, numbers, sorted_part};
+use crate::stored::rows::{MergedIndexRows, entry_id_range, sorted_part};
 use crate::wal::WalError;
 
 /// A new data file is closed at this size, in bytes.
 const FILE_BYTES: u64 = 64 << 20;
 
 /// The size in bytes of each ledger's untrimmed sorted entries, indexed by the ledger's
-/// [rank](super::found::Found::rank).
-pub(super) type SortedBytes = Vec<u64>;
+/// [rank](super::found::IntactEntryBitmap::rank).
+pub(super) type SortedBytesPerLedger = Vec<u64>;
 
-fn bytes_of<'a>(bytes: &'a mut [u64], verified: &Verified, row: &Row) -> io::Result<&'a mut u64> {
+fn bytes_of<'a>(
+    bytes: &'a mut [u64],
+    verified: &BlockCheckResult,
+    row: &TableIndexRow,
+) -> io::Result<&'a mut u64> {
     let rank = verified.found.rank(row.topic, row.ledger);
     let unknown = || io::Error::other(format!("the check has not seen ledger {}", row.ledger));
     rank.and_then(|it| bytes.get_mut(it)).ok_or_else(unknown)
 }
 
 /// State for rebuilding one shard's sorted tables during a repair.
-pub(super) struct Rebuild<'a, S, D> {
-    pub(super) reader: &'a Reader<'a, S>,
-    pub(super) to: &'a Target<'a, D>,
-    pub(super) topics: &'a Topics,
-    pub(super) verified: &'a Verified,
-    pub(super) findings: &'a Findings,
-    pub(super) copies: &'a mut Copies,
+pub(super) struct TableRebuilder<'a, S, D> {
+    pub(super) reader: &'a DamageTolerantReader<'a, S>,
+    pub(super) to: &'a RepairTarget<'a, D>,
+    pub(super) topics: &'a ReplayedTopics,
+    pub(super) verified: &'a BlockCheckResult,
+    pub(super) findings: &'a TableDamageFindings,
+    pub(super) copies: &'a mut FoundEntryCopies,
     /// The sorted bytes of each ledger in the tables processed so far.
-    pub(super) bytes: SortedBytes,
+    pub(super) bytes: SortedBytesPerLedger,
 }
 
-impl<S: StoredShard, D: Disk> Rebuild<'_, S, D> {
+impl<S: StoredShard, D: ShardFileAccess> TableRebuilder<'_, S, D> {
     /// Writes the replacement tables. Returns the resulting list of tables and each ledger's sorted
     /// bytes.
-    pub(super) async fn run(mut self, cx: &Context<'_>) -> io::Result<(Tables, SortedBytes)> {
+    pub(super) async fn run(
+        mut self,
+        cx: &RepairContext<'_>,
+    ) -> io::Result<(SortedTableList, SortedBytesPerLedger)> {
         let (old, mut new) = (self.topics.tables().all(), self.topics.tables().clone());
         let ids = self.reader.list().await?.into_iter().chain(new.files());
         let last_id = ids.filter_map(|file| Some(file.as_part()?.0)).max();
@@ -76,7 +86,7 @@ impl<S: StoredShard, D: Disk> Rebuild<'_, S, D> {
             let table = self
                 .write(id, tables, gaps.unwrap_or_default(), sorts)
                 .await?;
-            let change = Change {
+            let change = TableListChange {
                 removed: tables.iter().map(|table| table.id).collect(),
                 added: table.map(Arc::new),
                 sorted: Vec::new(),
@@ -93,7 +103,8 @@ impl<S: StoredShard, D: Disk> Rebuild<'_, S, D> {
         if findings.contradict {
             return Some((0..tables.len(), (0, self.topics.tables().next_sort() - 1)));
         }
-        let is_bad = |table: &Arc<Table>| findings.bad.contains_key(&FileId::index(table.id));
+        let is_bad =
+            |table: &Arc<SortedTable>| findings.bad.contains_key(&ShardFileId::index(table.id));
         let first = tables.iter().position(is_bad)?;
         let last = tables.iter().rposition(is_bad)?;
         let sorts = (tables.get(first)?.sorts.0, tables.get(last)?.sorts.1);
@@ -101,13 +112,13 @@ impl<S: StoredShard, D: Disk> Rebuild<'_, S, D> {
     }
 
     /// Returns whether a file is undamaged and will be kept, so that table entries may stay in it.
-    fn is_sound(&self, file: FileId) -> bool {
+    fn is_sound(&self, file: ShardFileId) -> bool {
         let goes = |id| self.verified.damaged.contains(&id);
         !self.findings.bad.contains_key(&file) && !file.as_segment().is_some_and(goes)
     }
 
     /// Returns the size in bytes of the trimmed entries in the ledger of `row`.
-    fn trimmed_bytes(&self, row: &Row) -> u64 {
+    fn trimmed_bytes(&self, row: &TableIndexRow) -> u64 {
         let ledgers = self.topics.ledgers(row.topic);
         let ledger = ledgers.as_ref().and_then(|it| it.ledger(row.ledger));
         ledger.map_or(0, |ledger| ledger.trimmed.bytes)
@@ -115,14 +126,14 @@ impl<S: StoredShard, D: Disk> Rebuild<'_, S, D> {
 
     /// Returns whether `tables` can be kept unchanged. If so, adds their bytes to the per-ledger
     /// totals.
-    async fn keeps(&mut self, tables: &[Arc<Table>]) -> io::Result<bool> {
-        let is_sound = |table: &Arc<Table>| {
+    async fn keeps(&mut self, tables: &[Arc<SortedTable>]) -> io::Result<bool> {
+        let is_sound = |table: &Arc<SortedTable>| {
             !self.findings.inexact.contains(&table.id) && table.files().all(|it| self.is_sound(it))
         };
         if !tables.iter().all(is_sound) {
             return Ok(false);
         }
-        let (mut rows, mut counted) = (MergedRows::new(tables), self.bytes.clone());
+        let (mut rows, mut counted) = (MergedIndexRows::new(tables), self.bytes.clone());
         while let Some(row) = rows.next(self.reader).await.map_err(io::Error::other)? {
             if is_dead(self.topics, &row) {
                 continue;
@@ -139,7 +150,7 @@ impl<S: StoredShard, D: Disk> Rebuild<'_, S, D> {
 
     /// Returns the next index row, skipping pages that the check found damaged. New damage is an
     /// error, because no recorded gap would replace its rows.
-    async fn next_row(&self, rows: &mut MergedRows) -> io::Result<Option<Row>> {
+    async fn next_row(&self, rows: &mut MergedIndexRows) -> io::Result<Option<TableIndexRow>> {
         loop {
             match rows.next(self.reader).await {
                 Err(WalError::Corrupt { file, offset, .. })
@@ -152,22 +163,22 @@ impl<S: StoredShard, D: Disk> Rebuild<'_, S, D> {
     async fn write(
         &mut self,
         id: u64,
-        tables: &[Arc<Table>],
-        mut gaps: &[Row],
+        tables: &[Arc<SortedTable>],
+        mut gaps: &[TableIndexRow],
         sorts: (u64, u64),
-    ) -> io::Result<Option<Table>> {
-        let output = Output {
+    ) -> io::Result<Option<SortedTable>> {
+        let output = TableOutputParams {
             table: id,
-            salt: salt_of(self.to.epoch, self.to.nonce, FileId::index(id).0),
+            salt: salt_of(self.to.epoch, self.to.nonce, ShardFileId::index(id).0),
             file_bytes: FILE_BYTES,
         };
         let mut writer = TableWriter::new(self.to.tables, output);
-        let mut rows = MergedRows::new(tables);
+        let mut rows = MergedIndexRows::new(tables);
         let mut head = self.next_row(&mut rows).await?;
         let mut end = (0, Position::EARLIEST);
         loop {
-            let key = |row: &Row| (row.topic, row.start());
-            let is_next = |gap: &Row| head.is_none_or(|head| key(gap) < key(&head));
+            let key = |row: &TableIndexRow| (row.topic, row.start());
+            let is_next = |gap: &TableIndexRow| head.is_none_or(|head| key(gap) < key(&head));
             let row = match (gaps.first().is_some_and(is_next), head) {
                 (true, _) => gaps.split_off_first().copied().unwrap_or_default(),
                 (false, Some(row)) => {
@@ -196,16 +207,16 @@ impl<S: StoredShard, D: Disk> Rebuild<'_, S, D> {
     /// row's file, or `None` if no table lists that file.
     async fn write_piece(
         &mut self,
-        row: &Row,
+        row: &TableIndexRow,
         wanted: Range<i64>,
         file_bytes: Option<u64>,
         writer: &mut TableWriter<'_, D>,
     ) -> io::Result<()> {
         let (piece, trimmed) = (self.reader.piece(row).await?, self.trimmed_bytes(row));
-        let stays = piece.is_whole && wanted == numbers(row) && self.is_sound(row.file);
+        let stays = piece.is_whole && wanted == entry_id_range(row) && self.is_sound(row.file);
         let bytes = bytes_of(&mut self.bytes, self.verified, row)?;
         if let Some(file_bytes) = file_bytes.filter(|_| stays) {
-            let row = Row {
+            let row = TableIndexRow {
                 before: trimmed + *bytes,
                 bytes: piece.bytes() as u32,
                 ..*row

@@ -3,29 +3,29 @@
 
 use std::io;
 
-use super::catalogs::{self, Catalogs};
-use super::reader::Reader;
-use super::walk::Walk;
-use super::{Context, Report};
-use crate::block::salvage::{Condition, Piece};
+use super::catalogs::{self, CatalogDamageMap};
+use super::reader::DamageTolerantReader;
+use super::walk::SegmentBlockWalker;
+use super::{RepairContext, ShardCheckReport};
+use crate::block::salvage::{RecordIntegrity, SalvagedRecord};
 use crate::catalog::CatalogChange;
-use crate::idle::Packing;
+use crate::idle::TopicPackingLimits;
 use crate::record::entry_of;
 use crate::recover::recover_packing;
-use crate::salvage::{LastEntries, Salvage};
-use crate::sorted::{Change, Disk};
+use crate::salvage::{DamagedLogReplay, LastEntryByLedger};
+use crate::sorted::{ShardFileAccess, TableListChange};
 use crate::stored::StoredShard;
 use crate::wal::WalError;
-use crate::{Damage, Record};
+use crate::{LogInconsistency, LogRecord};
 
 /// Replays the shard's log, tolerating damage. Returns the recovered state, and whether the shard
 /// has catalogs.
 pub(super) async fn replay(
-    reader: &Reader<'_, impl StoredShard>,
-    cx: &Context<'_>,
-    report: &mut Report,
-) -> io::Result<(Salvage, bool)> {
-    let mut replay = once(reader, LastEntries::new(), cx).await?;
+    reader: &DamageTolerantReader<'_, impl StoredShard>,
+    cx: &RepairContext<'_>,
+    report: &mut ShardCheckReport,
+) -> io::Result<(DamagedLogReplay, bool)> {
+    let mut replay = once(reader, LastEntryByLedger::new(), cx).await?;
     let mut orphans = replay.salvage.take_orphans();
     if replay.salvage.has_lost() {
         // Sorted files may hold ledgers, or even whole topics, for which no log record survives.
@@ -58,13 +58,13 @@ pub(super) async fn replay(
 }
 
 async fn once(
-    reader: &Reader<'_, impl StoredShard>,
-    last_entries: LastEntries,
-    cx: &Context<'_>,
-) -> io::Result<Replay> {
+    reader: &DamageTolerantReader<'_, impl StoredShard>,
+    last_entries: LastEntryByLedger,
+    cx: &RepairContext<'_>,
+) -> io::Result<CheckReplayPass> {
     let (stored, inventory) = (reader.stored, reader.stored.inventory());
     let checkpoint = stored.checkpoint().await.map_err(io::Error::other)?;
-    let packing = Packing {
+    let packing = TopicPackingLimits {
         keep: 0,
         most: usize::try_from(cx.memory / 8).unwrap_or(usize::MAX),
     };
@@ -72,9 +72,9 @@ async fn once(
     let (mut state, mut last) = recovered.map_err(io::Error::other)?;
     let named = state.tables.catalog_list().to_vec();
     state.tables.drop_catalogs();
-    let mut replay = Replay {
-        catalogs: Catalogs::default(),
-        salvage: Salvage::new(state, last_entries, cx.now_ms),
+    let mut replay = CheckReplayPass {
+        catalogs: CatalogDamageMap::default(),
+        salvage: DamagedLogReplay::new(state, last_entries, cx.now_ms),
         notes: Vec::new(),
         unknown: None,
     };
@@ -84,7 +84,7 @@ async fn once(
             .add(reader, catalog, &mut replay.salvage)
             .await?;
     }
-    let mut walk = Walk::new(stored, &inventory.spans, "replaying", last + 1);
+    let mut walk = SegmentBlockWalker::new(stored, &inventory.spans, "replaying", last + 1);
     while let Some((_, block)) = walk.next(cx).await? {
         let seq = *block.seqs.end();
         if block.has_gap || seq > last + 1 {
@@ -120,27 +120,27 @@ async fn once(
     Ok(replay)
 }
 
-struct Replay {
-    catalogs: Catalogs,
-    salvage: Salvage,
+struct CheckReplayPass {
+    catalogs: CatalogDamageMap,
+    salvage: DamagedLogReplay,
     notes: Vec<String>,
     /// A range of blocks with unreadable records that has not been added to `notes` yet.
     unknown: Option<(u64, u64)>,
 }
 
-impl Replay {
+impl CheckReplayPass {
     async fn take(
         &mut self,
-        reader: &Reader<'_, impl StoredShard>,
-        piece: &Piece,
+        reader: &DamageTolerantReader<'_, impl StoredShard>,
+        piece: &SalvagedRecord,
         seq: u64,
     ) -> io::Result<()> {
-        let record = Record::decode(&piece.body).map_err(Damage::Malformed);
+        let record = LogRecord::decode(&piece.body).map_err(LogInconsistency::Malformed);
         let trusted = record
             .as_ref()
             .ok()
-            .filter(|_| piece.condition != Condition::Damaged);
-        if let Some(Record::Catalogs { change }) = trusted
+            .filter(|_| piece.condition != RecordIntegrity::Damaged);
+        if let Some(LogRecord::Catalogs { change }) = trusted
             && let Ok(change) = CatalogChange::decode(change)
         {
             return self
@@ -159,30 +159,37 @@ impl Replay {
     /// record that originally loaded a topic is lost.
     async fn load_for(
         &mut self,
-        piece: &Piece,
-        record: Option<&Record<'_>>,
-        disk: &impl Disk,
+        piece: &SalvagedRecord,
+        record: Option<&LogRecord<'_>>,
+        disk: &impl ShardFileAccess,
     ) -> Result<(), WalError> {
         let topic = match record {
-            Some(Record::Tables { change }) => {
-                let sorted = Change::decode(change).into_iter().flat_map(|it| it.sorted);
+            Some(LogRecord::Tables { change }) => {
+                let sorted = TableListChange::decode(change)
+                    .into_iter()
+                    .flat_map(|it| it.sorted);
                 return self.salvage.load(sorted.map(|(id, _)| id), disk).await;
             }
-            Some(Record::TopicLoaded { .. } | Record::TopicDeleted { .. }) => None,
+            Some(LogRecord::TopicLoaded { .. } | LogRecord::TopicDeleted { .. }) => None,
             Some(record) => Some(record.topic()),
             None => entry_of(&piece.body).map(|(id, _)| id),
         };
         self.salvage.load(topic, disk).await
     }
 
-    fn apply(&mut self, piece: &Piece, record: Result<Record<'_>, Damage>, seq: u64) {
+    fn apply(
+        &mut self,
+        piece: &SalvagedRecord,
+        record: Result<LogRecord<'_>, LogInconsistency>,
+        seq: u64,
+    ) {
         let record = match (piece.condition, entry_of(&piece.body)) {
-            (Condition::Intact, _) => record,
+            (RecordIntegrity::Intact, _) => record,
             // A single-byte correction can be wrong, so never apply it to message data. The entry
             // only keeps its position.
-            (Condition::Corrected, Some(_)) => return self.keep_position(piece, seq),
-            (Condition::Corrected, None) => record,
-            (Condition::Damaged, _) => {
+            (RecordIntegrity::Corrected, Some(_)) => return self.keep_position(piece, seq),
+            (RecordIntegrity::Corrected, None) => record,
+            (RecordIntegrity::Damaged, _) => {
                 self.lose(seq, seq);
                 return self.keep_position(piece, seq);
             }
@@ -197,13 +204,13 @@ impl Replay {
 
     /// Adds a damaged entry to the index as an empty entry, if its header has the position that the
     /// index expects.
-    fn keep_position(&mut self, piece: &Piece, seq: u64) {
+    fn keep_position(&mut self, piece: &SalvagedRecord, seq: u64) {
         let head = entry_of(&piece.body).filter(|(topic, at)| self.salvage.expects(*topic, *at));
         let Some((topic, at)) = head else {
             return self.lose(seq, seq);
         };
         let (ledger, entry, data) = (at.ledger, at.entry, &[][..]);
-        let empty = Record::Entry {
+        let empty = LogRecord::Entry {
             topic,
             ledger,
             entry,

@@ -5,35 +5,35 @@ use std::io;
 use rustc_hash::FxHashMap;
 use vela_base::invariant::invariant;
 
-use super::found::Found;
-use super::reader::Reader;
-use super::rebuild::{Rebuild, SortedBytes};
-use super::search::{Copies, Run, Search};
-use super::topics::Topics;
-use super::verify::{Verified, intact_entry, is_live};
-use super::walk::Walk;
-use super::{Checked, Context};
+use super::found::IntactEntryBitmap;
+use super::reader::DamageTolerantReader;
+use super::rebuild::{SortedBytesPerLedger, TableRebuilder};
+use super::search::{FoundEntryCopies, MissingEntrySearch, TopicEntryRange};
+use super::topics::ReplayedTopics;
+use super::verify::{BlockCheckResult, intact_entry, is_live};
+use super::walk::SegmentBlockWalker;
+use super::{CheckedShard, RepairContext};
 use crate::block::{BLOCK_LEN_MAX, Block};
-use crate::catalog::Storer;
-use crate::checkpoint::Encoder;
+use crate::catalog::CatalogWriter;
+use crate::checkpoint::CheckpointEncoder;
 use crate::idle::TopicIds;
-use crate::sorted::{Disk, FileId, Output, Tables};
+use crate::sorted::{ShardFileAccess, ShardFileId, SortedTableList, TableOutputParams};
 use crate::state::{BOOKMARKS, REPAIRED};
-use crate::stored::rows::numbers;
-use crate::stored::{Span, StoredShard};
+use crate::stored::rows::entry_id_range;
+use crate::stored::{SegmentSpan, StoredShard};
 use crate::wal::Checkpoint;
-use crate::{Feature, Format, Position, Record, ShardConfig, ShardLog, TopicId, TopicState};
+use crate::{Feature, Format, LogRecord, Position, ShardConfig, ShardLog, TopicId, TopicState};
 
 /// The destination for a repair's new tables, and the epoch and numbers with which it continues the
 /// shard.
-pub struct Target<'a, D> {
+pub struct RepairTarget<'a, D> {
     /// The disk to which new table files are written. It is never read.
     pub tables: &'a D,
     /// The epoch of the new blocks.
     pub epoch: u64,
     /// The random nonce for the new blocks, which also seeds the new tables' checksums.
     pub nonce: u64,
-    /// The number of the first new block: at least [`Checked::next_seq`].
+    /// The number of the first new block: at least [`CheckedShard::next_seq`].
     pub first_seq: u64,
     /// The lowest id of a new table. The ids are also above those of all files that exist.
     pub first_table: u64,
@@ -42,19 +42,19 @@ pub struct Target<'a, D> {
 /// The output of a repair. After writing the new blocks and tables, the storage backend must store
 /// this to commit the repair.
 #[derive(Debug)]
-pub struct Repaired {
+pub struct RepairOutput {
     /// The shard's tables and catalogs.
-    pub tables: Tables,
+    pub tables: SortedTableList,
     /// The shard's state as of the last new block or, if there is none, as of the block before
-    /// [`Target::first_seq`].
+    /// [`RepairTarget::first_seq`].
     pub checkpoint: Checkpoint,
     /// The old segments that are kept, each with its block range.
-    pub kept: Vec<Span>,
+    pub kept: Vec<SegmentSpan>,
     /// The damaged segments, and the table files that no table needs.
-    pub replaced: Vec<FileId>,
+    pub replaced: Vec<ShardFileId>,
 }
 
-impl Checked {
+impl CheckedShard {
     /// Writes the replacements for the damaged files, without changing any existing file. `append`
     /// receives the new blocks in order.
     ///
@@ -63,10 +63,10 @@ impl Checked {
     pub async fn repair(
         mut self,
         stored: &impl StoredShard,
-        to: Target<'_, impl Disk>,
+        to: RepairTarget<'_, impl ShardFileAccess>,
         append: impl AsyncFnMut(Block) -> io::Result<()>,
-        cx: &Context<'_>,
-    ) -> io::Result<Repaired> {
+        cx: &RepairContext<'_>,
+    ) -> io::Result<RepairOutput> {
         if !invariant!(
             to.first_seq >= self.next_seq,
             "block {} exists",
@@ -76,22 +76,27 @@ impl Checked {
                 "the repair would use a block number again",
             ));
         }
-        let (reader, missing) = (&Reader::new(stored, self.salts), &self.missing);
-        let mut copies = Search { reader, missing }.copies(&self.topics, cx).await?;
+        let (reader, missing) = (
+            &DamageTolerantReader::new(stored, self.salts),
+            &self.missing,
+        );
+        let mut copies = MissingEntrySearch { reader, missing }
+            .copies(&self.topics, cx)
+            .await?;
         replace_guessed(&mut self.verified, &self.topics, &copies);
         let (verified, found) = (&self.verified, &self.verified.found);
-        let is_damaged = |span: &Span| verified.damaged.contains(&span.id);
+        let is_damaged = |span: &SegmentSpan| verified.damaged.contains(&span.id);
         let (damaged, kept): (Vec<_>, _) = verified.segments.iter().copied().partition(is_damaged);
-        let mut copier = Copier::new(append, self.topics, stored.inventory().shard, &to);
+        let mut copier = RepairEntryCopier::new(append, self.topics, stored.inventory().shard, &to);
         copier.copy_live(stored, &damaged, cx).await?;
         let with_losses = copier
             .replace_missing(missing, found, &mut copies, reader)
             .await?;
-        let upto = copier.log.cut();
+        let upto = copier.log.seal_open_block();
         copier.write().await?;
         let topics = &copier.topics;
         check_extents(topics, &kept, to.first_seq)?;
-        let rebuild = Rebuild {
+        let rebuild = TableRebuilder {
             reader,
             to: &to,
             topics,
@@ -101,7 +106,7 @@ impl Checked {
             bytes: vec![0; found.ledgers()],
         };
         let (mut tables, sorted) = rebuild.run(cx).await?;
-        let mended = Mended {
+        let mended = RepairedTopicWriter {
             reader,
             topics,
             found,
@@ -115,8 +120,8 @@ impl Checked {
         }
         let data = mended.checkpoint(self.format, upto, &tables).await?.into();
         replaced.retain(|file| !tables.needs(*file));
-        replaced.extend(verified.damaged.iter().copied().map(FileId::segment));
-        Ok(Repaired {
+        replaced.extend(verified.damaged.iter().copied().map(ShardFileId::segment));
+        Ok(RepairOutput {
             tables,
             checkpoint: Checkpoint { upto, data },
             kept,
@@ -126,16 +131,16 @@ impl Checked {
 }
 
 /// Produces the repaired state of each topic as it is written into a catalog or the checkpoint.
-struct Mended<'a, S> {
-    reader: &'a Reader<'a, S>,
-    topics: &'a Topics,
-    found: &'a Found,
-    sorted: SortedBytes,
+struct RepairedTopicWriter<'a, S> {
+    reader: &'a DamageTolerantReader<'a, S>,
+    topics: &'a ReplayedTopics,
+    found: &'a IntactEntryBitmap,
+    sorted: SortedBytesPerLedger,
     /// The topics that have lost at least one entry.
     with_losses: TopicIds,
 }
 
-impl<S: StoredShard> Mended<'_, S> {
+impl<S: StoredShard> RepairedTopicWriter<'_, S> {
     fn mend(&self, mut topic: TopicState) -> TopicState {
         topic.ledgers.recount(|ledger| {
             let rank = self.found.rank(topic.id, ledger);
@@ -158,18 +163,18 @@ impl<S: StoredShard> Mended<'_, S> {
     /// `listed` files.
     async fn store_idle(
         &self,
-        tables: &mut Tables,
-        listed: &[FileId],
-        to: &Target<'_, impl Disk>,
+        tables: &mut SortedTableList,
+        listed: &[ShardFileId],
+        to: &RepairTarget<'_, impl ShardFileAccess>,
     ) -> io::Result<()> {
         let files = listed.iter().copied().chain(tables.files());
         let free = files.filter_map(|file| Some(file.as_part()?.0 + 1));
-        let output = Output {
+        let output = TableOutputParams {
             table: free.fold(to.first_table, u64::max),
             salt: to.nonce as u32,
-            ..Output::default()
+            ..TableOutputParams::default()
         };
-        let mut storer = Storer::new(tables, to.tables, output);
+        let mut storer = CatalogWriter::new(tables, to.tables, output);
         let offer = async |topic| storer.offer(&self.mend(topic)).await;
         self.topics
             .read(&self.topics.ids(), self.reader, offer)
@@ -178,8 +183,14 @@ impl<S: StoredShard> Mended<'_, S> {
     }
 
     /// Encodes a checkpoint with all topics that are not stored in a catalog of `tables`.
-    async fn checkpoint(&self, format: Format, upto: u64, tables: &Tables) -> io::Result<Vec<u8>> {
-        let mut encoder = Encoder::with_format(format, upto, self.topics.next_topic(), tables, 0);
+    async fn checkpoint(
+        &self,
+        format: Format,
+        upto: u64,
+        tables: &SortedTableList,
+    ) -> io::Result<Vec<u8>> {
+        let mut encoder =
+            CheckpointEncoder::with_format(format, upto, self.topics.next_topic(), tables, 0);
         let catalogs = tables.catalog_list().iter();
         let rest = catalogs.fold(self.topics.ids(), |ids, it| ids - &it.live);
         let add = async |topic| {
@@ -195,25 +206,29 @@ impl<S: StoredShard> Mended<'_, S> {
 /// Marks segments with guessed entry locations for replacement. Replay gives an entry whose record
 /// is lost a size of zero and the location of a later record. If such an entry has a copy,
 /// replacing that segment ensures that all extents end up with their true sizes.
-fn replace_guessed(verified: &mut Verified, topics: &Topics, copies: &Copies) {
+fn replace_guessed(
+    verified: &mut BlockCheckResult,
+    topics: &ReplayedTopics,
+    copies: &FoundEntryCopies,
+) {
     for row in &copies.rows {
         let ledgers = topics.unsorted(row.topic);
         let locate = |entry| ledgers?.locate(Position::new(row.ledger, entry));
-        for place in numbers(row).filter_map(locate) {
+        for place in entry_id_range(row).filter_map(locate) {
             let span = span_of(&verified.segments, place.seq);
             verified.damaged.extend(span.map(|it| it.id));
         }
     }
 }
 
-fn span_of(segments: &[Span], seq: u64) -> Option<&Span> {
+fn span_of(segments: &[SegmentSpan], seq: u64) -> Option<&SegmentSpan> {
     let span = segments.get(segments.partition_point(|it| it.last_seq < seq))?;
     span.seqs().contains(&seq).then_some(span)
 }
 
 /// Checks that no extent points into a segment that the repair removes, which a new disk failure
 /// during the repair could cause.
-fn check_extents(topics: &Topics, kept: &[Span], first_seq: u64) -> io::Result<()> {
+fn check_extents(topics: &ReplayedTopics, kept: &[SegmentSpan], first_seq: u64) -> io::Result<()> {
     for topic in topics.outlines() {
         let mut extents = topic.ledgers.ledgers().flat_map(|it| it.extents.iter());
         if !extents.all(|extent| extent.seq >= first_seq || span_of(kept, extent.seq).is_some()) {
@@ -228,16 +243,21 @@ fn check_extents(topics: &Topics, kept: &[Span], first_seq: u64) -> io::Result<(
 }
 
 /// Appends copies of entries to the log, and points the index at them.
-struct Copier<A> {
+struct RepairEntryCopier<A> {
     log: ShardLog,
     append: A,
-    topics: Topics,
+    topics: ReplayedTopics,
     /// For each topic, the block and position of the most recently copied entry.
     last: FxHashMap<TopicId, (u64, Position)>,
 }
 
-impl<A: AsyncFnMut(Block) -> io::Result<()>> Copier<A> {
-    fn new(append: A, topics: Topics, shard: u32, to: &Target<'_, impl Disk>) -> Self {
+impl<A: AsyncFnMut(Block) -> io::Result<()>> RepairEntryCopier<A> {
+    fn new(
+        append: A,
+        topics: ReplayedTopics,
+        shard: u32,
+        to: &RepairTarget<'_, impl ShardFileAccess>,
+    ) -> Self {
         let config = ShardConfig {
             max_entry: BLOCK_LEN_MAX,
             cache_bytes: 0,
@@ -261,9 +281,9 @@ impl<A: AsyncFnMut(Block) -> io::Result<()>> Copier<A> {
             .get(&topic)
             .is_some_and(|(seq, last)| *seq == open && at < *last)
         {
-            self.log.cut();
+            self.log.seal_open_block();
         }
-        let record = Record::Moved { topic, at, data };
+        let record = LogRecord::Moved { topic, at, data };
         let to = self.log.append(&record).map_err(io::Error::other)?;
         let unknown = || io::Error::other(format!("topic {topic} has no entries in the log"));
         let ledgers = self.topics.unsorted_mut(topic).ok_or_else(unknown)?;
@@ -279,10 +299,10 @@ impl<A: AsyncFnMut(Block) -> io::Result<()>> Copier<A> {
     async fn copy_live(
         &mut self,
         stored: &impl StoredShard,
-        spans: &[Span],
-        cx: &Context<'_>,
+        spans: &[SegmentSpan],
+        cx: &RepairContext<'_>,
     ) -> io::Result<()> {
-        let mut walk = Walk::new(stored, spans, "copying", 0);
+        let mut walk = SegmentBlockWalker::new(stored, spans, "copying", 0);
         while let Some((_, block)) = walk.next(cx).await? {
             for (topic, at, data) in block.pieces.iter().filter_map(intact_entry) {
                 if is_live(&self.topics, topic, at, *block.seqs.end()) {
@@ -297,10 +317,10 @@ impl<A: AsyncFnMut(Block) -> io::Result<()>> Copier<A> {
     /// topics that have lost any entry.
     async fn replace_missing(
         &mut self,
-        missing: &[Run],
-        found: &Found,
-        copies: &mut Copies,
-        reader: &Reader<'_, impl StoredShard>,
+        missing: &[TopicEntryRange],
+        found: &IntactEntryBitmap,
+        copies: &mut FoundEntryCopies,
+        reader: &DamageTolerantReader<'_, impl StoredShard>,
     ) -> io::Result<TopicIds> {
         let mut with_losses = TopicIds::new();
         for &(id, first, last) in missing {

@@ -5,12 +5,12 @@ use std::io;
 
 use bytes::Bytes;
 
-use super::Context;
-use super::found::Found;
-use super::reader::{Reader, Remains, row_of};
-use super::topics::Topics;
-use super::walk::Walk;
-use crate::sorted::Row;
+use super::RepairContext;
+use super::found::IntactEntryBitmap;
+use super::reader::{DamageTolerantReader, SalvagedEntries, row_of};
+use super::topics::ReplayedTopics;
+use super::walk::SegmentBlockWalker;
+use crate::sorted::TableIndexRow;
 use crate::stored::StoredShard;
 use crate::{Position, TopicId};
 
@@ -18,31 +18,31 @@ use crate::{Position, TopicId};
 const RUN_BYTES: u32 = 128 << 10;
 
 /// A range of consecutive entries in one ledger: topic id, first position and last position.
-pub(super) type Run = (TopicId, Position, Position);
+pub(super) type TopicEntryRange = (TopicId, Position, Position);
 
 /// A search of a shard's files for intact copies of missing entries.
-pub(super) struct Search<'a, S> {
-    pub(super) reader: &'a Reader<'a, S>,
+pub(super) struct MissingEntrySearch<'a, S> {
+    pub(super) reader: &'a DamageTolerantReader<'a, S>,
     /// The ranges of entries to search for, in sorted order.
-    pub(super) missing: &'a [Run],
+    pub(super) missing: &'a [TopicEntryRange],
 }
 
-impl<S: StoredShard> Search<'_, S> {
+impl<S: StoredShard> MissingEntrySearch<'_, S> {
     /// Adds each missing entry that has an intact copy to `found`, and calls `visit` with an index
     /// row for that copy.
     pub(super) async fn run(
         &self,
-        found: &mut Found,
-        cx: &Context<'_>,
-        mut visit: impl FnMut(Row),
+        found: &mut IntactEntryBitmap,
+        cx: &RepairContext<'_>,
+        mut visit: impl FnMut(TableIndexRow),
     ) -> io::Result<()> {
         if self.missing.is_empty() {
             return Ok(());
         }
-        let mut offer = |row: Row| {
+        let mut offer = |row: TableIndexRow| {
             let (topic, at, missing) = (row.topic, row.start(), self.missing);
             let next = missing.partition_point(|(of, _, last)| (*of, *last) < (topic, at));
-            let is_missing = |(of, first, _): &Run| *of == topic && *first <= at;
+            let is_missing = |(of, first, _): &TopicEntryRange| *of == topic && *first <= at;
             // Skip empty entries, which an earlier repair wrote in place of lost ones.
             if row.bytes > 0
                 && missing.get(next).is_some_and(is_missing)
@@ -54,7 +54,7 @@ impl<S: StoredShard> Search<'_, S> {
         self.reader.each_entry(cx, &mut offer).await?;
         let stored = self.reader.stored;
         for spans in [&stored.inventory().spans, &stored.inventory().retired] {
-            let mut walk = Walk::new(stored, spans, "searching", 0);
+            let mut walk = SegmentBlockWalker::new(stored, spans, "searching", 0);
             while let Some((span, block)) = walk.next(cx).await? {
                 let base = (span.file(), block.offset.cast_signed());
                 let rows = block.pieces.iter().map(|it| row_of(it, base, block.salt));
@@ -65,10 +65,14 @@ impl<S: StoredShard> Search<'_, S> {
     }
 
     /// Searches for the missing entries and returns the locations of their intact copies.
-    pub(super) async fn copies(&self, topics: &Topics, cx: &Context<'_>) -> io::Result<Copies> {
-        let mut rows: Vec<Row> = Vec::new();
-        self.run(&mut Found::new(topics), cx, |row| {
-            let adjoins = |run: &&mut Row| {
+    pub(super) async fn copies(
+        &self,
+        topics: &ReplayedTopics,
+        cx: &RepairContext<'_>,
+    ) -> io::Result<FoundEntryCopies> {
+        let mut rows: Vec<TableIndexRow> = Vec::new();
+        self.run(&mut IntactEntryBitmap::new(topics), cx, |row| {
+            let adjoins = |run: &&mut TableIndexRow| {
                 (run.file, run.salt, run.topic, run.end())
                     == (row.file, row.salt, row.topic, row.start())
                     && run.offset.checked_add(run.len) == Some(row.offset)
@@ -81,24 +85,24 @@ impl<S: StoredShard> Search<'_, S> {
         })
         .await?;
         rows.sort_unstable_by_key(|row| (row.topic, row.start()));
-        Ok(Copies { rows, last: None })
+        Ok(FoundEntryCopies { rows, last: None })
     }
 }
 
 /// The locations of the intact copies that a search has found.
-pub(super) struct Copies {
+pub(super) struct FoundEntryCopies {
     /// Index rows for the copies, sorted by topic and position.
-    pub(super) rows: Vec<Row>,
+    pub(super) rows: Vec<TableIndexRow>,
     /// Cache of the most recently read entries, with the index of their row in `rows`.
-    last: Option<(usize, Remains)>,
+    last: Option<(usize, SalvagedEntries)>,
 }
 
-impl Copies {
+impl FoundEntryCopies {
     /// Reads a missing entry from its copy. Returns empty bytes if the entry is lost.
     pub(super) async fn get(
         &mut self,
-        reader: &Reader<'_, impl StoredShard>,
-        found: &Found,
+        reader: &DamageTolerantReader<'_, impl StoredShard>,
+        found: &IntactEntryBitmap,
         (topic, at): (TopicId, Position),
     ) -> io::Result<Bytes> {
         if !found.has(topic, at) {

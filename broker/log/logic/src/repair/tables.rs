@@ -5,35 +5,35 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::PathBuf;
 
-use super::reader::Reader;
-use super::topics::Topics;
-use super::verify::{NAMED_MAX, Verified};
-use super::{Context, Report};
+use super::reader::DamageTolerantReader;
+use super::topics::ReplayedTopics;
+use super::verify::{BlockCheckResult, NAMED_MAX};
+use super::{RepairContext, ShardCheckReport};
 use crate::idle::TopicIds;
-use crate::sorted::{FileId, Row, Rows, Table, verify_schedule};
+use crate::sorted::{IndexRowReader, ShardFileId, SortedTable, TableIndexRow, verify_schedule};
 use crate::stored::StoredShard;
-use crate::stored::rows::{numbers, sorted_part};
+use crate::stored::rows::{entry_id_range, sorted_part};
 use crate::wal::WalError;
-use crate::{Ledgers, Position, TopicId};
+use crate::{Position, TopicId, TopicLedgers};
 
 /// The damage found in a shard's sorted tables.
 #[derive(Debug, Default)]
-pub(super) struct Findings {
+pub(super) struct TableDamageFindings {
     /// The damaged or missing files, each with the number of problems found in it.
-    pub(super) bad: BTreeMap<FileId, usize>,
+    pub(super) bad: BTreeMap<ShardFileId, usize>,
     /// The damaged index pages, as file name and offset.
     pub(super) bad_pages: BTreeSet<(PathBuf, u64)>,
     /// The ids of tables whose index rows must be rebuilt even if their files are intact.
     pub(super) inexact: BTreeSet<u64>,
     /// Placeholder rows without a location, in order, for the sorted entries that no intact index
     /// row covers.
-    pub(super) gaps: Vec<Row>,
+    pub(super) gaps: Vec<TableIndexRow>,
     /// Whether the tables contradict the topics' state because log records are lost.
     pub(super) contradict: bool,
 }
 
 /// Whether all entries of a row are trimmed or deleted.
-pub(super) fn is_dead(topics: &Topics, row: &Row) -> bool {
+pub(super) fn is_dead(topics: &ReplayedTopics, row: &TableIndexRow) -> bool {
     let Some(ledgers) = topics.ledgers(row.topic) else {
         return row.topic < topics.next_topic();
     };
@@ -42,19 +42,19 @@ pub(super) fn is_dead(topics: &Topics, row: &Row) -> bool {
 }
 
 pub(super) async fn check(
-    reader: &Reader<'_, impl StoredShard>,
-    topics: &Topics,
-    verified: &mut Verified,
-    cx: &Context<'_>,
-    report: &mut Report,
-) -> io::Result<Findings> {
+    reader: &DamageTolerantReader<'_, impl StoredShard>,
+    topics: &ReplayedTopics,
+    verified: &mut BlockCheckResult,
+    cx: &RepairContext<'_>,
+    report: &mut ShardCheckReport,
+) -> io::Result<TableDamageFindings> {
     let (tables, ids) = (topics.tables().all(), topics.ids());
-    let mut pass = Pass {
+    let mut pass = TableCheckPass {
         reader,
         topics,
         verified,
         report,
-        findings: Findings::default(),
+        findings: TableDamageFindings::default(),
         ends: vec![(Position::EARLIEST, 0); ids.len() as usize],
         ids,
     };
@@ -63,11 +63,11 @@ pub(super) async fn check(
         pass.check_files(table).await?;
         match verify_schedule(table, reader).await {
             Err(WalError::Corrupt { offset, what, .. }) => {
-                pass.name(FileId::index(table.id), offset, &what)
+                pass.name(ShardFileId::index(table.id), offset, &what)
             }
             verified => verified.map_err(io::Error::other)?,
         }
-        let mut rows = Rows::new(table);
+        let mut rows = IndexRowReader::new(table);
         loop {
             match rows.next(reader).await {
                 Ok(None) => break,
@@ -81,7 +81,7 @@ pub(super) async fn check(
                     file, offset, what, ..
                 }) => {
                     pass.findings.bad_pages.insert((file, offset));
-                    pass.name(FileId::index(table.id), offset, &what);
+                    pass.name(ShardFileId::index(table.id), offset, &what);
                 }
                 Err(error) => return Err(io::Error::other(error)),
             }
@@ -106,26 +106,26 @@ pub(super) async fn check(
     Ok(findings)
 }
 
-struct Pass<'a, S> {
-    reader: &'a Reader<'a, S>,
-    topics: &'a Topics,
-    verified: &'a mut Verified,
-    report: &'a mut Report,
-    findings: Findings,
+struct TableCheckPass<'a, S> {
+    reader: &'a DamageTolerantReader<'a, S>,
+    topics: &'a ReplayedTopics,
+    verified: &'a mut BlockCheckResult,
+    report: &'a mut ShardCheckReport,
+    findings: TableDamageFindings,
     ids: TopicIds,
     /// For each topic in `ids`, the end position and storage time of its last index row seen so
     /// far.
     ends: Vec<(Position, u64)>,
 }
 
-impl<S: StoredShard> Pass<'_, S> {
+impl<S: StoredShard> TableCheckPass<'_, S> {
     fn end_of(&mut self, topic: TopicId) -> Option<&mut (Position, u64)> {
         self.ends
             .get_mut(self.ids.rank(topic).checked_sub(1)? as usize)
     }
 
     /// Reports damage at an offset in a file.
-    fn name(&mut self, file: FileId, offset: u64, what: &str) {
+    fn name(&mut self, file: ShardFileId, offset: u64, what: &str) {
         let named = self.findings.bad.entry(file).or_default();
         *named += 1;
         // Do not report a segment's damage again if the second pass has already reported it.
@@ -141,7 +141,7 @@ impl<S: StoredShard> Pass<'_, S> {
     }
 
     /// Reports a problem with a whole file, and suppresses further reports about offsets in it.
-    fn name_file(&mut self, file: FileId, what: &str) {
+    fn name_file(&mut self, file: ShardFileId, what: &str) {
         self.findings.bad.insert(file, NAMED_MAX + 1);
         let line = format!("{} {what}", self.reader.stored.name(file));
         if !self.report.damage.contains(&line) {
@@ -149,9 +149,9 @@ impl<S: StoredShard> Pass<'_, S> {
         }
     }
 
-    async fn check_files(&mut self, table: &Table) -> io::Result<()> {
+    async fn check_files(&mut self, table: &SortedTable) -> io::Result<()> {
         let sources = table.sources.iter().map(|it| (it.file, it.bytes));
-        for (file, bytes) in sources.chain([(FileId::index(table.id), table.index_bytes())]) {
+        for (file, bytes) in sources.chain([(ShardFileId::index(table.id), table.index_bytes())]) {
             let segments = &self.verified.segments;
             let is_in_log = |id| {
                 self.verified.damaged.contains(&id)
@@ -169,7 +169,7 @@ impl<S: StoredShard> Pass<'_, S> {
         Ok(())
     }
 
-    async fn check_row(&mut self, table: &Table, row: &Row) -> io::Result<()> {
+    async fn check_row(&mut self, table: &SortedTable, row: &TableIndexRow) -> io::Result<()> {
         let ledgers = self.topics.ledgers(row.topic);
         let ledger = ledgers.as_ref().and_then(|it| it.ledger(row.ledger));
         let (Some(ledgers), Some(ledger)) = (&ledgers, ledger) else {
@@ -181,7 +181,7 @@ impl<S: StoredShard> Pass<'_, S> {
         let is_searched = ledger.sorts.0 <= table.sorts.1 && table.sorts.0 <= ledger.sorts.1;
         self.findings.contradict |= !follows
             || !is_searched
-            || numbers(row).end > ledger.sorted.entries
+            || entry_id_range(row).end > ledger.sorted.entries
             || table.source(row.file).is_none();
         if !follows {
             return Ok(());
@@ -216,7 +216,7 @@ impl<S: StoredShard> Pass<'_, S> {
 
     /// Records the sorted entries between the topic's last index row and `next` as a gap in the
     /// index. Those entries were stored no later than `stored_ms`.
-    fn skip_to(&mut self, topic: TopicId, ledgers: &Ledgers, next: Position, stored_ms: u64) {
+    fn skip_to(&mut self, topic: TopicId, ledgers: &TopicLedgers, next: Position, stored_ms: u64) {
         let last = self.end_of(topic).copied();
         let (end, last_ms) = last.unwrap_or((Position::EARLIEST, 0));
         if end == next {
@@ -226,14 +226,16 @@ impl<S: StoredShard> Pass<'_, S> {
         for ledger in ledgers.take_while(|it| it.id <= next.ledger) {
             let from = end.max(ledger.first());
             let to = next.min(Position::new(ledger.id, ledger.sorted.entries));
-            self.findings.gaps.extend((from < to).then(|| Row {
-                topic,
-                ledger: ledger.id,
-                first: from.entry as u32,
-                count: (to.entry - from.entry) as u32,
-                stored_ms: stored_ms.max(last_ms),
-                ..Row::default()
-            }));
+            self.findings
+                .gaps
+                .extend((from < to).then(|| TableIndexRow {
+                    topic,
+                    ledger: ledger.id,
+                    first: from.entry as u32,
+                    count: (to.entry - from.entry) as u32,
+                    stored_ms: stored_ms.max(last_ms),
+                    ..TableIndexRow::default()
+                }));
         }
     }
 }

@@ -5,24 +5,24 @@ use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::io;
 
-use crate::catalog::Outlines;
+use crate::catalog::StoredTopicOutlines;
 use crate::idle::TopicIds;
-use crate::sorted::{Disk, Tables};
+use crate::sorted::{ShardFileAccess, SortedTableList};
 use crate::wal::WalError;
-use crate::{Ledgers, ShardState, TopicId, TopicState};
+use crate::{ShardState, TopicId, TopicLedgers, TopicState};
 
 /// The topics of a checked shard, kept in compact form and decoded on demand.
 #[derive(Debug)]
-pub(super) struct Topics {
+pub(super) struct ReplayedTopics {
     state: ShardState,
-    stored: Outlines,
+    stored: StoredTopicOutlines,
     /// Decoded ledgers of the packed topics with unsorted entries, because every log record is
     /// looked up in them. A repair updates these copies, not the packed states.
-    unsorted: BTreeMap<TopicId, Ledgers>,
+    unsorted: BTreeMap<TopicId, TopicLedgers>,
 }
 
-impl Topics {
-    pub(super) fn new(mut state: ShardState, stored: Outlines) -> Self {
+impl ReplayedTopics {
+    pub(super) fn new(mut state: ShardState, stored: StoredTopicOutlines) -> Self {
         state.end_replay();
         let ledgers = |id| Some((id, state.topic(id)?.into_owned().ledgers));
         let unsorted = state.idle.unsorted().iter().filter_map(ledgers).collect();
@@ -34,7 +34,7 @@ impl Topics {
     }
 
     /// Returns the shard's sorted tables. The list includes no catalogs.
-    pub(super) fn tables(&self) -> &Tables {
+    pub(super) fn tables(&self) -> &SortedTableList {
         &self.state.tables
     }
 
@@ -48,23 +48,23 @@ impl Topics {
 
     /// Returns a topic's ledgers without decoding its state. May return `None` if the topic has no
     /// unsorted entries.
-    pub(super) fn unsorted(&self, id: TopicId) -> Option<&Ledgers> {
+    pub(super) fn unsorted(&self, id: TopicId) -> Option<&TopicLedgers> {
         self.unsorted
             .get(&id)
             .or_else(|| Some(&self.state.topics.get(&id)?.ledgers))
     }
 
-    pub(super) fn unsorted_mut(&mut self, id: TopicId) -> Option<&mut Ledgers> {
+    pub(super) fn unsorted_mut(&mut self, id: TopicId) -> Option<&mut TopicLedgers> {
         let unpacked = self.state.topics.get_mut(&id).map(|it| &mut it.ledgers);
         unpacked.or_else(|| self.unsorted.get_mut(&id))
     }
 
-    pub(super) fn ledgers(&self, id: TopicId) -> Option<Cow<'_, Ledgers>> {
+    pub(super) fn ledgers(&self, id: TopicId) -> Option<Cow<'_, TopicLedgers>> {
         let decoded = || Some(Cow::Owned(self.outline(id)?.into_owned().ledgers));
         self.unsorted(id).map(Cow::Borrowed).or_else(decoded)
     }
 
-    /// Returns a topic's state, or only its [outline](Outlines) (name and ledgers) if the topic is
+    /// Returns a topic's state, or only its [outline](StoredTopicOutlines) (name and ledgers) if the topic is
     /// stored in a catalog.
     fn outline(&self, id: TopicId) -> Option<Cow<'_, TopicState>> {
         let Some(mut topic) = self.state.topic(id) else {
@@ -86,7 +86,7 @@ impl Topics {
     pub(super) async fn read(
         &self,
         ids: &TopicIds,
-        disk: &impl Disk,
+        disk: &impl ShardFileAccess,
         mut visit: impl AsyncFnMut(TopicState) -> Result<(), WalError>,
     ) -> io::Result<()> {
         for id in ids - self.stored.ids() {

@@ -3,14 +3,14 @@
 use std::collections::BTreeSet;
 use std::io;
 
-use super::found::Found;
-use super::reader::Reader;
-use super::topics::Topics;
-use super::walk::Walk;
-use super::{Context, Report};
-use crate::block::salvage::{Condition, Piece};
+use super::found::IntactEntryBitmap;
+use super::reader::DamageTolerantReader;
+use super::topics::ReplayedTopics;
+use super::walk::SegmentBlockWalker;
+use super::{RepairContext, ShardCheckReport};
+use crate::block::salvage::{RecordIntegrity, SalvagedRecord};
 use crate::record::{entry_data, entry_head, entry_of};
-use crate::stored::{Framing, Span, StoredShard};
+use crate::stored::{SegmentBlockLayout, SegmentSpan, StoredShard};
 use crate::{Position, TopicId};
 
 /// Maximum number of damaged locations reported for one file.
@@ -18,42 +18,43 @@ pub(super) const NAMED_MAX: usize = 10;
 
 /// The result of verifying all log blocks, which is the second pass of a check.
 #[derive(Debug)]
-pub(super) struct Verified {
+pub(super) struct BlockCheckResult {
     /// The entries found intact so far. Later passes add more.
-    pub(super) found: Found,
+    pub(super) found: IntactEntryBitmap,
     /// The non-empty segments, each with its block range.
-    pub(super) segments: Vec<Span>,
+    pub(super) segments: Vec<SegmentSpan>,
     /// The ids of the segments with any damage.
     pub(super) damaged: BTreeSet<u64>,
 }
 
 /// Returns the topic, position and data of a record if it is an intact entry.
-pub(super) fn intact_entry(piece: &Piece) -> Option<(TopicId, Position, &[u8])> {
-    let (topic, at) = entry_of(&piece.body).filter(|_| piece.condition == Condition::Intact)?;
+pub(super) fn intact_entry(piece: &SalvagedRecord) -> Option<(TopicId, Position, &[u8])> {
+    let (topic, at) =
+        entry_of(&piece.body).filter(|_| piece.condition == RecordIntegrity::Intact)?;
     let begin = entry_data(&piece.body, &entry_head(topic, at.ledger, at.entry))?;
     Some((topic, at, piece.body.get(begin..)?))
 }
 
 /// Returns whether the index locates the entry at `at` in block `seq`.
-pub(super) fn is_live(topics: &Topics, topic: TopicId, at: Position, seq: u64) -> bool {
+pub(super) fn is_live(topics: &ReplayedTopics, topic: TopicId, at: Position, seq: u64) -> bool {
     let place = topics.unsorted(topic).and_then(|it| it.locate(at));
     place.is_some_and(|place| place.seq == seq)
 }
 
 pub(super) async fn verify(
-    reader: &Reader<'_, impl StoredShard>,
-    topics: &Topics,
-    cx: &Context<'_>,
-    report: &mut Report,
-) -> io::Result<Verified> {
+    reader: &DamageTolerantReader<'_, impl StoredShard>,
+    topics: &ReplayedTopics,
+    cx: &RepairContext<'_>,
+    report: &mut ShardCheckReport,
+) -> io::Result<BlockCheckResult> {
     let inventory = reader.stored.inventory();
-    let mut verified = Verified {
+    let mut verified = BlockCheckResult {
         damaged: inventory.bad_segments.iter().copied().collect(),
-        found: Found::new(topics),
+        found: IntactEntryBitmap::new(topics),
         segments: Vec::new(),
     };
     let mut named = 0;
-    let mut walk = Walk::new(reader.stored, &inventory.spans, "reading", 0);
+    let mut walk = SegmentBlockWalker::new(reader.stored, &inventory.spans, "reading", 0);
     while let Some((span, block)) = walk.next(cx).await? {
         let (first, seq) = (*block.seqs.start(), *block.seqs.end());
         if verified
@@ -63,7 +64,7 @@ pub(super) async fn verify(
         {
             named = 0;
         }
-        verified.segments.push(Span {
+        verified.segments.push(SegmentSpan {
             last_seq: seq,
             ..span
         });
@@ -72,7 +73,7 @@ pub(super) async fn verify(
                 verified.found.add(topic, at, data.len());
                 // An unsorted entry in an offloaded segment means that the record of its sort is
                 // lost, so the segment must be replaced.
-                if let Framing::Padded {
+                if let SegmentBlockLayout::Padded {
                     is_offloaded: true, ..
                 } = span.framing
                 {

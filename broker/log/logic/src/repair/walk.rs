@@ -2,15 +2,15 @@
 
 use std::io;
 
-use super::Context;
-use crate::stored::{Scan, Scanned, Span, StoredShard};
+use super::RepairContext;
+use crate::stored::{SegmentScanItem, SegmentScanner, SegmentSpan, StoredShard};
 
 /// Iterates in order over the blocks of a list of segments, and reports its progress.
-pub(super) struct Walk<'a, S> {
+pub(super) struct SegmentBlockWalker<'a, S> {
     stored: &'a S,
     /// The remaining segments. The first one is being scanned.
-    spans: &'a [Span],
-    scan: Option<Scan<'a, S>>,
+    spans: &'a [SegmentSpan],
+    scan: Option<SegmentScanner<'a, S>>,
     work: &'a str,
     /// Blocks below this number are skipped.
     from: u64,
@@ -19,8 +19,8 @@ pub(super) struct Walk<'a, S> {
     all: u64,
 }
 
-impl<'a, S: StoredShard> Walk<'a, S> {
-    pub(super) fn new(stored: &'a S, spans: &'a [Span], work: &'a str, from: u64) -> Self {
+impl<'a, S: StoredShard> SegmentBlockWalker<'a, S> {
+    pub(super) fn new(stored: &'a S, spans: &'a [SegmentSpan], work: &'a str, from: u64) -> Self {
         let (_, spans) = spans.split_at(spans.partition_point(|it| it.last_seq < from));
         Self {
             stored,
@@ -33,9 +33,13 @@ impl<'a, S: StoredShard> Walk<'a, S> {
         }
     }
 
-    pub(super) async fn next(&mut self, cx: &Context<'_>) -> io::Result<Option<(Span, Scanned)>> {
+    pub(super) async fn next(
+        &mut self,
+        cx: &RepairContext<'_>,
+    ) -> io::Result<Option<(SegmentSpan, SegmentScanItem)>> {
         while let Some((&span, rest)) = self.spans.split_first() {
-            let scan = (self.scan).get_or_insert_with(|| Scan::new(self.stored, span, self.from));
+            let scan = (self.scan)
+                .get_or_insert_with(|| SegmentScanner::new(self.stored, span, self.from));
             if let Some(block) = scan.next().await.map_err(io::Error::other)? {
                 (cx.progress)(self.work, self.done + block.end.min(span.bytes), self.all);
                 return Ok(Some((span, block)));

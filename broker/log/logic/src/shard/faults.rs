@@ -16,7 +16,7 @@ fn shard() -> (ShardLog, TopicState) {
         let at = shard.append_entry(0, 1, entry, b"x").unwrap();
         let position = Position::new(1, entry);
         topic.ledgers.push(position, 1, at.seq, at.offset).unwrap();
-        shard.cut();
+        shard.seal_open_block();
         shard.next_write().unwrap();
     }
     (shard, topic)
@@ -59,7 +59,7 @@ fn a_sealed_block_is_lost() {
     let (mut shard, _) = shard();
     shard.uncommitted.pop_back();
     shard.append_entry(0, 1, 2, b"x").unwrap();
-    shard.cut();
+    shard.seal_open_block();
 }
 
 #[test]
@@ -90,5 +90,5 @@ fn an_entry_stands_before_the_one_that_it_follows() {
 #[should_panic(expected = "block 1 was read, and was not requested")]
 fn a_read_is_answered_twice() {
     let (mut shard, _) = shard();
-    shard.loaded(1, Err(WalError::Trimmed)).unwrap();
+    shard.on_block_read(1, Err(WalError::Trimmed)).unwrap();
 }

@@ -2,10 +2,10 @@
 //! topic's [byte ranges](crate::ranges), and how far to read ahead.
 
 use super::loading::NEW_BLOCKS;
-use super::{Read, ReadHint, ShardLog};
-use crate::ranges::RangeRead;
-use crate::sorted::Entries;
-use crate::{Ledgers, Position, TopicId};
+use super::{LogEntryRead, SequentialReadHint, ShardLog};
+use crate::ranges::BlockRangeRead;
+use crate::sorted::ReadEntryBatch;
+use crate::{Position, TopicId, TopicLedgers};
 
 /// Maximum size in bytes of one range read for a sequential reader. A single extent may exceed it.
 const AHEAD_MAX: usize = 512 << 10;
@@ -20,18 +20,18 @@ impl ShardLog {
     /// whole block must be read instead.
     pub(super) fn read_in_ranges(
         &mut self,
-        ledgers: &Ledgers,
+        ledgers: &TopicLedgers,
         topic: TopicId,
         at: Position,
-        hint: &mut ReadHint,
-    ) -> Option<Read> {
+        hint: &mut SequentialReadHint,
+    ) -> Option<LogEntryRead> {
         let in_order = hint.leads_to(topic, at, SKIPPED_MAX);
         let Some((data, mut end)) = self.ranges.entries.read(topic, at, in_order) else {
             return self
                 .want_ranges(ledgers, topic, at, in_order)
-                .map(|_| Read::Miss);
+                .map(|_| LogEntryRead::Miss);
         };
-        *hint = ReadHint::after(topic, at);
+        *hint = SequentialReadHint::after(topic, at);
         for _ in 0..READS_AHEAD {
             // Limit read-ahead so that it neither delays nor evicts the entries that readers are
             // waiting for.
@@ -45,14 +45,14 @@ impl ShardLog {
             };
             end = self.want_ranges(ledgers, topic, next, true);
         }
-        Some(Read::Entry(data))
+        Some(LogEntryRead::Entry(data))
     }
 
     /// Requests a range read of an entry unless it is already cached or requested. Returns the end
     /// of the run of entries that the read covers.
     fn want_ranges(
         &mut self,
-        ledgers: &Ledgers,
+        ledgers: &TopicLedgers,
         topic: TopicId,
         at: Position,
         in_order: bool,
@@ -78,12 +78,12 @@ impl ShardLog {
     /// Returns the next range read that [`Self::take_reads`] has admitted. Pass its result to
     /// [`Self::ranges_read`].
     #[inline]
-    pub fn next_range_read(&mut self) -> Option<RangeRead> {
+    pub fn next_range_read(&mut self) -> Option<BlockRangeRead> {
         self.ranges.next_admitted()
     }
 
     /// Handles the result of a range read. `entries` is `None` if the read failed.
-    pub fn ranges_read(&mut self, from: (TopicId, Position), entries: Option<Entries>) {
+    pub fn ranges_read(&mut self, from: (TopicId, Position), entries: Option<ReadEntryBatch>) {
         let bytes = self.ranges.ended(from, entries);
         self.ranges.entries.abandon_after(self.config.cold_bytes);
         self.loading.ranges_read(from.0, bytes);

@@ -7,14 +7,16 @@ use std::ops::Range;
 use bytes::Bytes;
 use rustc_hash::{FxHashMap, FxHashSet};
 
-use super::{Read, ReadHint, ReadRoom, ShardLog, probable_len};
+use super::{LogEntryRead, ReadMemoryBudget, SequentialReadHint, ShardLog, probable_len};
 use crate::block::Block;
 use crate::cache::BlockCache;
-use crate::catalog::{Catalog, CatalogChange};
-use crate::ranges::RangeRead;
-use crate::sorted::{Change, Found, Query, Table, Tables, Target};
+use crate::catalog::{CatalogChange, IdleTopicCatalog};
+use crate::ranges::BlockRangeRead;
+use crate::sorted::{
+    SortedTable, SortedTableList, TableListChange, TableQuery, TableQueryResult, TableQueryTarget,
+};
 use crate::wal::WalError;
-use crate::{Damage, Ledgers, Position, TopicId, TopicState, given_up};
+use crate::{LogInconsistency, Position, TopicId, TopicLedgers, TopicState, given_up};
 use vela_base::invariant::invariant;
 
 /// Maximum number of block reads and range reads in flight.
@@ -32,32 +34,32 @@ const BAD_MAX: usize = 1024;
 const RANGE_COPIES: usize = 2;
 
 #[derive(Copy, Clone, Debug, Eq, PartialEq)]
-enum Bad {
+enum UnreadableBlock {
     Gone,
     Corrupt,
 }
 
 /// A queued read that has not started yet.
 #[derive(Debug)]
-enum Wanted {
+enum QueuedBlockRead {
     /// A read of the whole block, with a lower estimate of its size in bytes.
     Block(usize),
-    Ranges(Box<RangeRead>),
+    Ranges(Box<BlockRangeRead>),
 }
 
 /// A shard's queued and in-flight block reads, and the topics waiting for any read. A topic appears
 /// in each list at most once per read, so the lists are bounded by the number of topics and their
 /// readers.
 #[derive(Debug, Default)]
-pub(super) struct Loading {
+pub(super) struct BlockReadQueue {
     /// The queued reads, each with the number of its first block.
-    wanted: VecDeque<(u64, Wanted)>,
+    wanted: VecDeque<(u64, QueuedBlockRead)>,
     /// Whether the next read should be the newest queued block instead of the first in the queue.
     takes_newest: bool,
-    room: ReadRoom,
+    room: ReadMemoryBudget,
     wanted_set: FxHashSet<u64>,
     requested: FxHashSet<u64>,
-    bad: FxHashMap<u64, Bad>,
+    bad: FxHashMap<u64, UnreadableBlock>,
     /// Whether the block cache may contain blocks salvaged from damage.
     has_salvaged: bool,
     /// Pairs of a block number and a topic that is waiting for that block.
@@ -68,11 +70,11 @@ pub(super) struct Loading {
     woken: Vec<TopicId>,
 }
 
-impl Loading {
+impl BlockReadQueue {
     /// Returns the next queued read if there is memory for it. Every second read is the newest
     /// queued block, if that was committed recently. This keeps tailing consumers from waiting
     /// behind all lagging ones when memory is too short to cache anything.
-    fn next_read(&mut self, committed: u64) -> Option<(u64, Wanted)> {
+    fn next_read(&mut self, committed: u64) -> Option<(u64, QueuedBlockRead)> {
         let &(first, _) = self.wanted.front()?;
         let is_new = |seq: u64| seq + NEW_BLOCKS > committed;
         let mut at = 0;
@@ -82,8 +84,8 @@ impl Loading {
             at = newest.filter(|(_, it)| is_new(it.0)).map_or(0, |it| it.0);
         }
         self.wanted.get(at).filter(|(_, wanted)| match wanted {
-            Wanted::Block(bytes) => self.room.begin(*bytes, 1),
-            Wanted::Ranges(read) => self.room.begin_known(read.bytes() * RANGE_COPIES),
+            QueuedBlockRead::Block(bytes) => self.room.begin(*bytes, 1),
+            QueuedBlockRead::Ranges(read) => self.room.begin_known(read.bytes() * RANGE_COPIES),
         })?;
         self.takes_newest = at == 0;
         self.wanted.remove(at)
@@ -103,9 +105,10 @@ impl Loading {
             && !self.bad.contains_key(&seq)
     }
 
-    pub(super) fn want_ranges(&mut self, read: RangeRead) {
+    pub(super) fn want_ranges(&mut self, read: BlockRangeRead) {
         let seq = *read.blocks().start();
-        self.wanted.push_back((seq, Wanted::Ranges(Box::new(read))));
+        self.wanted
+            .push_back((seq, QueuedBlockRead::Ranges(Box::new(read))));
     }
 
     pub(super) fn ranges_read(&mut self, topic: TopicId, bytes: usize) {
@@ -124,14 +127,21 @@ impl ShardLog {
     /// Like [`Self::read_entry`], but returns an unreadable entry that the operator has [given
     /// up](given_up) as an empty entry, as after a repair.
     #[inline]
-    pub fn read_kept(&mut self, topic: &TopicState, at: Position, hint: &mut ReadHint) -> Read {
+    pub fn read_skipping_lost(
+        &mut self,
+        topic: &TopicState,
+        at: Position,
+        hint: &mut SequentialReadHint,
+    ) -> LogEntryRead {
         match self.read_entry(&topic.ledgers, topic.id, at, hint) {
-            Read::Corrupt if given_up::contains(topic, at) => Read::Entry(Bytes::new()),
+            LogEntryRead::Corrupt if given_up::contains(topic, at) => {
+                LogEntryRead::Entry(Bytes::new())
+            }
             read => read,
         }
     }
 
-    /// For an entry that reads as [`Read::Corrupt`], returns whether the entry's own bytes are
+    /// For an entry that reads as [`LogEntryRead::Corrupt`], returns whether the entry's own bytes are
     /// damaged or missing, rather than only the index that leads to it.
     pub fn is_lost(&self, topic: &TopicState, at: Position) -> bool {
         topic.ledgers.sorted_ledger(at).is_none() || self.cold.is_lost(topic.id, at)
@@ -140,7 +150,9 @@ impl ShardLog {
     /// Clears the remembered damage, so that damaged data is read again when next needed. A file
     /// may have been restored.
     pub fn forget_damage(&mut self) {
-        self.loading.bad.retain(|_, bad| *bad == Bad::Gone);
+        self.loading
+            .bad
+            .retain(|_, bad| *bad == UnreadableBlock::Gone);
         self.cold.forget_damage();
         if std::mem::take(&mut self.loading.has_salvaged) {
             self.cache.evict_salvaged();
@@ -152,16 +164,16 @@ impl ShardLog {
     #[inline(never)]
     pub(super) fn missed(
         &mut self,
-        ledgers: &Ledgers,
+        ledgers: &TopicLedgers,
         topic: TopicId,
         at: Position,
-        hint: &mut ReadHint,
-    ) -> Read {
+        hint: &mut SequentialReadHint,
+    ) -> LogEntryRead {
         if ledgers.sorted_ledger(at).is_none() {
             // Look the entry up in the index. The hint is of no use here, because it can only name
             // the same block.
             let Some(place) = ledgers.locate(at) else {
-                return Read::Gone;
+                return LogEntryRead::Gone;
             };
             let read = self.read_in_ranges(ledgers, topic, at, hint);
             return read.unwrap_or_else(|| {
@@ -171,27 +183,27 @@ impl ShardLog {
         }
         let in_order = hint.leads_to(topic, at, 0);
         let Some(read) = self.cold.read(ledgers, topic, at, in_order) else {
-            return self.want_sorted(ledgers, topic, Target::Entry(at), in_order);
+            return self.want_sorted(ledgers, topic, TableQueryTarget::Entry(at), in_order);
         };
-        *hint = ReadHint::after(topic, at);
+        *hint = SequentialReadHint::after(topic, at);
         read
     }
 
     #[cold]
     pub(super) fn want_sorted(
         &mut self,
-        ledgers: &Ledgers,
+        ledgers: &TopicLedgers,
         topic: TopicId,
-        target: Target,
+        target: TableQueryTarget,
         in_order: bool,
-    ) -> Read {
+    ) -> LogEntryRead {
         if self.cold.is_damaged(topic, target) {
-            return Read::Corrupt;
+            return LogEntryRead::Corrupt;
         }
         if !self.cold.want(ledgers, topic, target, in_order) {
             self.loading.refuse(topic);
         }
-        Read::Miss
+        LogEntryRead::Miss
     }
 
     /// Returns the in-memory block cache.
@@ -223,12 +235,12 @@ impl ShardLog {
 
     /// Returns the memory admission controls for block reads and for table queries, in that order.
     #[inline]
-    pub fn read_rooms(&mut self) -> [&mut ReadRoom; 2] {
+    pub fn read_budgets(&mut self) -> [&mut ReadMemoryBudget; 2] {
         [&mut self.loading.room, &mut self.cold.read_room]
     }
 
     /// Returns whether [`Self::read_entry`] can serve the entry without reading from disk.
-    pub fn has_cached(&self, ledgers: &Ledgers, topic: TopicId, at: Position) -> bool {
+    pub fn has_cached(&self, ledgers: &TopicLedgers, topic: TopicId, at: Position) -> bool {
         match ledgers.locate(at) {
             Some(place) => {
                 self.cache.contains(place.seq) || self.ranges.entries.around(topic, at).is_some()
@@ -248,9 +260,9 @@ impl ShardLog {
     /// range (piece), if any. Returns the outer `None` if the index must be read from disk first.
     pub fn find_piece(
         &mut self,
-        ledgers: &Ledgers,
+        ledgers: &TopicLedgers,
         topic: TopicId,
-        target: Target,
+        target: TableQueryTarget,
     ) -> Option<Option<Range<Position>>> {
         if ledgers.last_sorted().is_none() {
             return Some(None);
@@ -267,14 +279,15 @@ impl ShardLog {
     /// first.
     pub fn bytes_before(
         &mut self,
-        ledgers: &Ledgers,
+        ledgers: &TopicLedgers,
         topic: TopicId,
         at: Position,
     ) -> Option<Option<u64>> {
         if let Some(entries) = self.cold.entries.around(topic, at) {
             return Some(entries.bytes_before(at));
         }
-        (self.want_sorted(ledgers, topic, Target::Entry(at), false) != Read::Miss).then_some(None)
+        (self.want_sorted(ledgers, topic, TableQueryTarget::Entry(at), false) != LogEntryRead::Miss)
+            .then_some(None)
     }
 
     /// Returns the sorted entry that contains byte offset `byte` of its ledger, or the offset from
@@ -282,47 +295,49 @@ impl ShardLog {
     /// that it must be read from disk first.
     pub fn entry_with_byte(
         &mut self,
-        ledgers: &Ledgers,
+        ledgers: &TopicLedgers,
         topic: TopicId,
         (ledger, byte): (i64, u64),
     ) -> Option<Option<Position>> {
         if let Some(at) = self.cold.take_with_byte(topic, ledger, byte) {
             return Some(Some(at));
         }
-        let target = Target::Byte(ledger, byte);
-        (self.want_sorted(ledgers, topic, target, false) != Read::Miss).then_some(None)
+        let target = TableQueryTarget::Byte(ledger, byte);
+        (self.want_sorted(ledgers, topic, target, false) != LogEntryRead::Miss).then_some(None)
     }
 
     #[cold]
-    fn want(&mut self, seq: u64, bytes: usize, topic: TopicId) -> Read {
+    fn want(&mut self, seq: u64, bytes: usize, topic: TopicId) -> LogEntryRead {
         let loading = &mut self.loading;
         match loading.bad.get(&seq) {
-            Some(Bad::Gone) => return Read::Gone,
-            Some(Bad::Corrupt) => return Read::Corrupt,
-            None if seq > self.committed => return Read::Miss,
+            Some(UnreadableBlock::Gone) => return LogEntryRead::Gone,
+            Some(UnreadableBlock::Corrupt) => return LogEntryRead::Corrupt,
+            None if seq > self.committed => return LogEntryRead::Miss,
             None => {}
         }
         if !loading.requested.contains(&seq) && !loading.wanted_set.contains(&seq) {
             if loading.wanted.len() >= WANTED_MAX {
                 loading.refuse(topic);
-                return Read::Miss;
+                return LogEntryRead::Miss;
             }
-            loading.wanted.push_back((seq, Wanted::Block(bytes)));
+            loading
+                .wanted
+                .push_back((seq, QueuedBlockRead::Block(bytes)));
             loading.wanted_set.insert(seq);
         }
         loading.waiting.insert((seq, topic));
-        Read::Miss
+        LogEntryRead::Miss
     }
 
     /// Returns the numbers of the blocks to read from the log now. The caller passes each result to
     /// [`Self::loaded`]. At most [`READS_MAX`] reads are in flight, subject to their [memory
-    /// budget](ReadRoom); the rest stay queued.
+    /// budget](ReadMemoryBudget); the rest stay queued.
     pub fn take_reads(&mut self) -> Vec<u64> {
         let (loading, mut reads) = (&mut self.loading, Vec::new());
         while loading.requested.len() + self.ranges.under_way() < READS_MAX
             && let Some((seq, wanted)) = loading.next_read(self.committed)
         {
-            if let Wanted::Ranges(read) = wanted {
+            if let QueuedBlockRead::Ranges(read) = wanted {
                 self.ranges.admit(*read);
                 continue;
             }
@@ -333,9 +348,9 @@ impl ShardLog {
         reads
     }
 
-    /// Returns the next table query to start. The caller passes its result to [`Self::found`].
+    /// Returns the next table query to start. The caller passes its result to [`Self::on_query_result`].
     #[inline]
-    pub fn next_query(&mut self) -> Option<Query> {
+    pub fn next_query(&mut self) -> Option<TableQuery> {
         self.cold.next_query(&self.tables)
     }
 
@@ -350,7 +365,11 @@ impl ShardLog {
     /// # Errors
     /// Returns any other error without waking a topic. The error may be temporary, and the next
     /// [`Self::read_entry`] requests the block again.
-    pub fn loaded(&mut self, seq: u64, result: Result<Block, WalError>) -> Result<(), WalError> {
+    pub fn on_block_read(
+        &mut self,
+        seq: u64,
+        result: Result<Block, WalError>,
+    ) -> Result<(), WalError> {
         let loading = &mut self.loading;
         let requested = loading.requested.remove(&seq);
         invariant!(requested, "block {seq} was read, and was not requested");
@@ -365,8 +384,12 @@ impl ShardLog {
             Ok(block) if block.seq() == seq => {
                 self.cache.insert_read(block, self.config.cache_growth);
             }
-            Ok(_) | Err(WalError::Corrupt { .. }) => drop(loading.bad.insert(seq, Bad::Corrupt)),
-            Err(WalError::Trimmed | WalError::Absent) => drop(loading.bad.insert(seq, Bad::Gone)),
+            Ok(_) | Err(WalError::Corrupt { .. }) => {
+                drop(loading.bad.insert(seq, UnreadableBlock::Corrupt))
+            }
+            Err(WalError::Trimmed | WalError::Absent) => {
+                drop(loading.bad.insert(seq, UnreadableBlock::Gone))
+            }
             Err(error) => return Err(error),
         }
         let topics = waiting.into_iter().map(|(_, topic)| topic);
@@ -379,11 +402,11 @@ impl ShardLog {
     /// # Errors
     /// Returns the query's error, unless a concurrent merge explains it. Damage is remembered; any
     /// other error wakes no topic.
-    pub fn found(
+    pub fn on_query_result(
         &mut self,
         topic: TopicId,
-        target: Target,
-        result: Result<Found, WalError>,
+        target: TableQueryTarget,
+        result: Result<TableQueryResult, WalError>,
     ) -> Result<(), WalError> {
         let outcome = self.cold.loaded(topic, target, result);
         if matches!(outcome, Ok(()) | Err(WalError::Corrupt { .. })) {
@@ -410,42 +433,48 @@ impl ShardLog {
 
     /// Evicts the cached entries of topics from which a merge has purged acknowledged entries.
     /// `topics` must be sorted.
-    pub fn purged(&mut self, topics: &[TopicId]) {
+    pub fn evict_purged_topics(&mut self, topics: &[TopicId]) {
         self.cold.purged(topics);
     }
 
     /// Returns the shard's sorted tables.
-    pub fn tables(&self) -> &Tables {
+    pub fn tables(&self) -> &SortedTableList {
         &self.tables
     }
 
     /// Sets the tables that recovery has found.
-    pub fn set_tables(&mut self, tables: Tables) {
+    pub fn set_tables(&mut self, tables: SortedTableList) {
         for table in tables.all() {
             self.scheduled |= table.schedule.topics();
         }
         self.tables = tables;
     }
 
-    /// Marks a topic's state in its catalog as obsolete; see [`Tables::supersede`].
+    /// Marks a topic's state in its catalog as obsolete; see [`SortedTableList::supersede`].
     pub fn supersede(&mut self, topic: TopicId) -> bool {
         self.tables.supersede(topic)
     }
 
-    /// Applies a change to the shard's catalogs; see [`Tables::change_catalogs`].
+    /// Applies a change to the shard's catalogs; see [`SortedTableList::change_catalogs`].
     ///
     /// # Errors
-    /// Same as `Tables::change_catalogs`.
-    pub fn change_catalogs(&mut self, change: &CatalogChange) -> Result<Vec<Catalog>, Damage> {
+    /// Same as `SortedTableList::change_catalogs`.
+    pub fn change_catalogs(
+        &mut self,
+        change: &CatalogChange,
+    ) -> Result<Vec<IdleTopicCatalog>, LogInconsistency> {
         self.tables.change_catalogs(change)
     }
 
     /// Applies a change to the shard's tables, and returns the removed tables; see
-    /// [`Tables::apply`].
+    /// [`SortedTableList::apply`].
     ///
     /// # Errors
-    /// Same as `Tables::apply`.
-    pub fn change_tables(&mut self, change: &Change) -> Result<Vec<std::sync::Arc<Table>>, Damage> {
+    /// Same as `SortedTableList::apply`.
+    pub fn change_tables(
+        &mut self,
+        change: &TableListChange,
+    ) -> Result<Vec<std::sync::Arc<SortedTable>>, LogInconsistency> {
         if !change.removed.is_empty() {
             self.cold.tables_changed();
         }

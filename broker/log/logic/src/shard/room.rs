@@ -2,13 +2,13 @@
 
 use std::collections::VecDeque;
 
-use crate::{Ledgers, Position};
+use crate::{Position, TopicLedgers};
 
 /// The assumed size of a read's result until the first read has completed, in bytes.
 const FIRST_GUESS: usize = 1 << 20;
 
 /// Estimates the size of an entry in bytes, from the average of the entries stored next to it.
-pub fn probable_len(ledgers: &Ledgers, at: Position) -> usize {
+pub fn probable_len(ledgers: &TopicLedgers, at: Position) -> usize {
     let Some(ledger) = ledgers.starting_at(at.ledger).next() else {
         return 0;
     };
@@ -25,7 +25,7 @@ pub fn probable_len(ledgers: &Ledgers, at: Position) -> usize {
 /// Admits one kind of read against a memory budget, based on each read's expected size. The last
 /// admitted read may exceed the budget. There is no limit until the first budget is offered.
 #[derive(Debug)]
-pub struct ReadRoom {
+pub struct ReadMemoryBudget {
     offered: usize,
     alone: usize,
     begun: usize,
@@ -38,7 +38,7 @@ pub struct ReadRoom {
     recent: usize,
 }
 
-impl Default for ReadRoom {
+impl Default for ReadMemoryBudget {
     fn default() -> Self {
         Self {
             offered: usize::MAX,
@@ -52,7 +52,7 @@ impl Default for ReadRoom {
     }
 }
 
-impl ReadRoom {
+impl ReadMemoryBudget {
     /// Sets the budget for new reads to `bytes`. If no read is in flight, one read of up to `alone`
     /// bytes may start regardless.
     #[inline]

@@ -3,8 +3,11 @@
 
 use super::ShardLog;
 use crate::idle::TopicIds;
-use crate::sorted::{DueKey, DueRows, Lookup, Question, Reply, SCHEDULED_MAX, Table, Target};
-use crate::{Feature, Ledgers, Position, TopicId};
+use crate::sorted::{
+    DelayIndexLookup, DelayIndexQuery, DelayIndexReply, DelayedEntryRows, DeliveryTimeKey,
+    SCHEDULED_MAX, SortedTable, TableQueryTarget,
+};
+use crate::{Feature, Position, TopicId, TopicLedgers};
 
 impl ShardLog {
     /// Returns the topics whose delayed entries new tables index by delivery time, or `None` if the
@@ -23,13 +26,13 @@ impl ShardLog {
     }
 
     /// Returns whether `table` has a usable schedule (index of delayed entries) for `topic`.
-    pub fn has_schedule(&self, table: &Table, topic: TopicId) -> bool {
+    pub fn has_schedule(&self, table: &SortedTable, topic: TopicId) -> bool {
         table.schedule.serves(topic) && !self.cold.schedules.damaged.contains(&table.id)
     }
 
     /// Returns the last entry of the topic's prefix whose delayed entries are all indexed in table
     /// schedules.
-    pub fn indexed_through(&self, ledgers: &Ledgers, topic: TopicId) -> Option<Position> {
+    pub fn indexed_through(&self, ledgers: &TopicLedgers, topic: TopicId) -> Option<Position> {
         let tables = self.tables.of_sorts(ledgers.sorts()?);
         match tables.iter().find(|it| !self.has_schedule(it, topic)) {
             Some(table) => ledgers.last_sorted_before(table.sorts.0),
@@ -41,16 +44,16 @@ impl ShardLog {
     /// positions from `first` to `last`.
     pub fn due_rows(
         &mut self,
-        ledgers: &Ledgers,
+        ledgers: &TopicLedgers,
         topic: TopicId,
-        from: DueKey,
+        from: DeliveryTimeKey,
         first: Position,
         last: Position,
-    ) -> Lookup<DueRows> {
-        match self.ask(ledgers, topic, Question::Rows(from), (first, last)) {
-            None => Lookup::Miss,
-            Some(Reply::Rows(rows)) => Lookup::Ready(rows),
-            Some(_) => Lookup::Unindexed,
+    ) -> DelayIndexLookup<DelayedEntryRows> {
+        match self.ask(ledgers, topic, DelayIndexQuery::Rows(from), (first, last)) {
+            None => DelayIndexLookup::Miss,
+            Some(DelayIndexReply::Rows(rows)) => DelayIndexLookup::Ready(rows),
+            Some(_) => DelayIndexLookup::Unindexed,
         }
     }
 
@@ -58,38 +61,38 @@ impl ShardLog {
     /// counted, so the result may include trimmed entries and entries after `last`.
     pub fn due_from(
         &mut self,
-        ledgers: &Ledgers,
+        ledgers: &TopicLedgers,
         topic: TopicId,
         ms: u64,
         last: Position,
-    ) -> Lookup<u64> {
+    ) -> DelayIndexLookup<u64> {
         match self.ask(
             ledgers,
             topic,
-            Question::Count(ms),
+            DelayIndexQuery::Count(ms),
             (Position::EARLIEST, last),
         ) {
-            None => Lookup::Miss,
-            Some(Reply::Count(count)) => Lookup::Ready(count),
-            Some(_) => Lookup::Unindexed,
+            None => DelayIndexLookup::Miss,
+            Some(DelayIndexReply::Count(count)) => DelayIndexLookup::Ready(count),
+            Some(_) => DelayIndexLookup::Unindexed,
         }
     }
 
     /// Returns the reply to a schedule query, or `None` if it must be read from disk first.
     fn ask(
         &mut self,
-        ledgers: &Ledgers,
+        ledgers: &TopicLedgers,
         topic: TopicId,
-        question: Question,
+        question: DelayIndexQuery,
         (first, last): (Position, Position),
-    ) -> Option<Reply> {
-        let target = Target::Schedule(question, first, last);
+    ) -> Option<DelayIndexReply> {
+        let target = TableQueryTarget::Schedule(question, first, last);
         if let Some(reply) = self.cold.schedules.take(topic, target) {
             return Some(reply);
         }
         let is_indexed = self.indexed_through(ledgers, topic) >= Some(last);
         if !is_indexed || ledgers.sorts_with(target).is_none() {
-            return Some(Reply::Unindexed);
+            return Some(DelayIndexReply::Unindexed);
         }
         self.want_sorted(ledgers, topic, target, false);
         None

@@ -21,12 +21,12 @@ const BLOCK: usize = 2 * PAGE;
 /// A test shard with a single topic (id 0) that has a single ledger (id 1).
 struct One {
     shard: ShardLog,
-    ledgers: Ledgers,
+    ledgers: TopicLedgers,
 }
 
 impl One {
     fn new(config: ShardConfig) -> Self {
-        let mut ledgers = Ledgers::new();
+        let mut ledgers = TopicLedgers::new();
         ledgers.open(1, 0).unwrap();
         Self {
             shard: ShardLog::new(0, 1, 1, config),
@@ -34,7 +34,7 @@ impl One {
         }
     }
 
-    fn publish(&mut self, data: &[u8]) -> Appended {
+    fn publish(&mut self, data: &[u8]) -> AppendLocation {
         let at = self.ledgers.next_position().unwrap();
         let to = self
             .shard
@@ -51,9 +51,13 @@ impl One {
         self.shard.commit_all();
     }
 
-    fn read(&mut self, entry: i64) -> Read {
-        self.shard
-            .read_entry(&self.ledgers, 0, p(1, entry), &mut ReadHint::default())
+    fn read(&mut self, entry: i64) -> LogEntryRead {
+        self.shard.read_entry(
+            &self.ledgers,
+            0,
+            p(1, entry),
+            &mut SequentialReadHint::default(),
+        )
     }
 }
 
@@ -105,8 +109,12 @@ fn budget() {
     }
     assert!((3 * 4096..5 * 4096).contains(&one.shard.uncommitted_bytes()));
     // Records other than entries, such as acks, are accepted even when the budget is full.
-    assert!(one.shard.append(&Record::TopicDeleted { topic: 0 }).is_ok());
-    one.shard.cut();
+    assert!(
+        one.shard
+            .append(&LogRecord::TopicDeleted { topic: 0 })
+            .is_ok()
+    );
+    one.shard.seal_open_block();
     while one.shard.next_write().is_some() {
         one.shard.commit_all();
     }
@@ -125,9 +133,9 @@ fn large_entries_stand_alone_and_too_large_ones_are_refused() {
     let error = one.shard.append_entry(0, 1, 4, &[0; 10_001]).unwrap_err();
     assert_eq!((error.bytes, error.max), (10_022, 10_021));
     assert_eq!(one.shard.append_entry(0, 1, 4, b"c").unwrap().seq, 3);
-    one.shard.cut();
-    assert_eq!(one.read(1), Read::Entry(big.into()));
-    assert_eq!(one.read(2), Read::Entry(Bytes::from_static(b"b")));
+    one.shard.seal_open_block();
+    assert_eq!(one.read(1), LogEntryRead::Entry(big.into()));
+    assert_eq!(one.read(2), LogEntryRead::Entry(Bytes::from_static(b"b")));
 }
 
 #[test]
@@ -135,10 +143,10 @@ fn checkpoints_reset_the_count() {
     let mut one = One::new(CONFIG);
     one.publish(b"a");
     assert_eq!(one.shard.bytes_since_checkpoint(), 64 + 8 + 21 + 1);
-    let cut = one.shard.cut();
+    let cut = one.shard.seal_open_block();
     assert_eq!((cut, one.shard.bytes_since_checkpoint()), (1, 4096));
     one.publish(b"b");
-    one.shard.cut();
+    one.shard.seal_open_block();
     while one.shard.next_write().is_some() {}
     one.shard.commit_all();
     one.shard.checkpoint_done(cut);
@@ -158,7 +166,7 @@ fn new_blocks_take_turns_with_old_ones_that_were_wanted_before() {
         one.commit_block();
     }
     for entry in [0, 1, 2, 3, 35, 36] {
-        assert_eq!(one.read(entry), Read::Miss);
+        assert_eq!(one.read(entry), LogEntryRead::Miss);
     }
     assert_eq!(one.shard.take_reads(), [1, 37, 2, 36, 3, 4]);
 }
@@ -174,7 +182,7 @@ fn reads_are_bounded_and_failures_told_apart() {
         one.publish(&[n]);
         assert_eq!(
             one.read(i64::from(n)),
-            Read::Miss,
+            LogEntryRead::Miss,
             "an open block cannot be read"
         );
         one.shard.end_turn();
@@ -184,14 +192,14 @@ fn reads_are_bounded_and_failures_told_apart() {
     // Append more blocks, so that the earlier blocks no longer count as new and are read in queue
     // order.
     for _ in 0..16 {
-        let other = Record::TopicDeleted { topic: 1 };
+        let other = LogRecord::TopicDeleted { topic: 1 };
         one.shard.append(&other).unwrap();
         one.commit_block();
     }
     assert!(one.shard.take_reads().is_empty());
     for entry in 0..39 {
-        assert_eq!(one.read(entry), Read::Miss);
-        assert_eq!(one.read(entry), Read::Miss);
+        assert_eq!(one.read(entry), LogEntryRead::Miss);
+        assert_eq!(one.read(entry), LogEntryRead::Miss);
     }
     assert!(one.shard.has_reads());
     let reads = one.shard.take_reads();
@@ -203,44 +211,54 @@ fn reads_are_bounded_and_failures_told_apart() {
         seq: 1,
         what: String::new(),
     };
-    one.shard.loaded(1, Err(corrupt)).unwrap();
-    one.shard.loaded(2, Err(WalError::Trimmed)).unwrap();
+    one.shard.on_block_read(1, Err(corrupt)).unwrap();
+    one.shard.on_block_read(2, Err(WalError::Trimmed)).unwrap();
     one.shard
-        .loaded(3, Err(WalError::Backpressure))
+        .on_block_read(3, Err(WalError::Backpressure))
         .unwrap_err();
-    one.shard.loaded(4, Ok(blocks[4].clone())).unwrap();
-    one.shard.loaded(5, Ok(blocks[4].clone())).unwrap();
+    one.shard.on_block_read(4, Ok(blocks[4].clone())).unwrap();
+    one.shard.on_block_read(5, Ok(blocks[4].clone())).unwrap();
     assert_eq!(
         (one.read(0), one.read(1), one.read(2)),
-        (Read::Corrupt, Read::Gone, Read::Miss)
+        (
+            LogEntryRead::Corrupt,
+            LogEntryRead::Gone,
+            LogEntryRead::Miss
+        )
     );
     assert_eq!(
         (one.read(3), one.read(4)),
-        (Read::Corrupt, Read::Entry(Bytes::from_static(&[4])))
+        (
+            LogEntryRead::Corrupt,
+            LogEntryRead::Entry(Bytes::from_static(&[4]))
+        )
     );
     assert_eq!(one.shard.take_reads(), [33, 34, 35, 36, 37]);
     let load = |seq: u64| Ok(blocks[seq as usize - 1].clone());
     for seq in 6..=37 {
-        one.shard.loaded(seq, load(seq)).unwrap();
+        one.shard.on_block_read(seq, load(seq)).unwrap();
         // However small the cache is, a reader that reads immediately gets the block that it
         // requested.
         assert_eq!(
             one.read(seq as i64 - 1),
-            Read::Entry(Bytes::copy_from_slice(&[seq as u8 - 1]))
+            LogEntryRead::Entry(Bytes::copy_from_slice(&[seq as u8 - 1]))
         );
         assert!(one.shard.cache().len() <= 2);
     }
-    assert_eq!(one.read(40), Read::Gone);
+    assert_eq!(one.read(40), LogEntryRead::Gone);
     // Point the index at blocks that do not contain the expected entries.
-    one.ledgers = Ledgers::new();
+    one.ledgers = TopicLedgers::new();
     one.ledgers.open(1, 0).unwrap();
     one.ledgers.push(p(1, 0), 1, 38, 64).unwrap();
     one.ledgers.push(p(1, 1), 1, 39, u32::MAX).unwrap();
-    assert_eq!((one.read(0), one.read(1)), (Read::Miss, Read::Miss));
+    assert_eq!(
+        (one.read(0), one.read(1)),
+        (LogEntryRead::Miss, LogEntryRead::Miss)
+    );
     assert_eq!(one.shard.take_reads(), [38, 39, 3]);
     for (entry, seq) in [(0, 38), (1, 39)] {
-        one.shard.loaded(seq, load(seq)).unwrap();
-        assert_eq!(one.read(entry), Read::Corrupt);
+        one.shard.on_block_read(seq, load(seq)).unwrap();
+        assert_eq!(one.read(entry), LogEntryRead::Corrupt);
     }
 }
 
@@ -254,9 +272,12 @@ fn uncommitted_blocks_are_pinned_and_the_rest_is_bounded() {
     for n in 0..50u8 {
         one.publish(&[n; 2000]);
     }
-    one.shard.cut();
+    one.shard.seal_open_block();
     for n in 0..50u8 {
-        assert_eq!(one.read(n.into()), Read::Entry(vec![n; 2000].into()));
+        assert_eq!(
+            one.read(n.into()),
+            LogEntryRead::Entry(vec![n; 2000].into())
+        );
     }
     assert!(one.shard.cache().len() >= 25 && one.shard.cache().bytes() >= 50 * 2000);
     while one.shard.next_write().is_some() {}
@@ -265,8 +286,8 @@ fn uncommitted_blocks_are_pinned_and_the_rest_is_bounded() {
         (one.shard.cache().len(), one.shard.cache().bytes()),
         (3, 3 * committed(2000))
     );
-    assert_eq!(one.read(49), Read::Entry(vec![49; 2000].into()));
-    assert_eq!(one.read(0), Read::Miss);
+    assert_eq!(one.read(49), LogEntryRead::Entry(vec![49; 2000].into()));
+    assert_eq!(one.read(0), LogEntryRead::Miss);
 }
 
 #[test]
@@ -279,32 +300,41 @@ fn a_cache_gives_way_and_what_it_gave_up_is_read_again() {
     let mut blocks = Vec::new();
     for n in 0..10u8 {
         one.publish(&[n; 3500]);
-        one.shard.cut();
+        one.shard.seal_open_block();
         blocks.extend(one.shard.next_write());
     }
     assert_eq!(spare_bytes(&one.shard), 0, "no block is committed");
     assert_eq!(one.shard.shrink(usize::MAX), 0);
     for n in 0..10 {
-        assert!(matches!(one.read(n), Read::Entry(_)), "and so it stays");
+        assert!(
+            matches!(one.read(n), LogEntryRead::Entry(_)),
+            "and so it stays"
+        );
     }
     one.shard.commit(8, 8);
     assert_eq!(spare_bytes(&one.shard), 8 * committed(3500));
     one.shard.shrink(1);
-    assert!(matches!(one.read(0), Read::Miss), "the oldest goes first");
+    assert!(
+        matches!(one.read(0), LogEntryRead::Miss),
+        "the oldest goes first"
+    );
     assert_eq!(spare_bytes(&one.shard), 7 * committed(3500));
-    assert!(matches!(one.read(1), Read::Entry(_)));
+    assert!(matches!(one.read(1), LogEntryRead::Entry(_)));
     one.shard.shrink(2 * committed(3500));
     assert!(
-        matches!(one.read(1), Read::Entry(_)),
+        matches!(one.read(1), LogEntryRead::Entry(_)),
         "what was read goes last"
     );
-    assert!(matches!(one.read(2), Read::Miss) && matches!(one.read(3), Read::Miss));
+    assert!(matches!(one.read(2), LogEntryRead::Miss) && matches!(one.read(3), LogEntryRead::Miss));
     assert_eq!(one.shard.shrink(usize::MAX), 5 * committed(3500));
     assert_eq!((spare_bytes(&one.shard), one.shard.cache().len()), (0, 2));
-    assert!(matches!(one.read(9), Read::Entry(_)), "not committed yet");
+    assert!(
+        matches!(one.read(9), LogEntryRead::Entry(_)),
+        "not committed yet"
+    );
     assert_eq!(one.shard.take_reads(), [1, 3, 4]);
-    one.shard.loaded(1, Ok(blocks[0].clone())).unwrap();
-    assert_eq!(one.read(0), Read::Entry(vec![0; 3500].into()));
+    one.shard.on_block_read(1, Ok(blocks[0].clone())).unwrap();
+    assert_eq!(one.read(0), LogEntryRead::Entry(vec![0; 3500].into()));
 }
 
 #[test]
@@ -316,7 +346,7 @@ fn small_committed_blocks_take_what_they_hold_and_idle_memory_counts() {
     });
     for n in 0..100u8 {
         one.publish(&[n; 50]);
-        one.shard.cut();
+        one.shard.seal_open_block();
         assert!(one.shard.next_write().is_some());
         assert!(one.shard.uncommitted_bytes() >= BLOCK);
         one.shard.commit_all();
@@ -324,7 +354,7 @@ fn small_committed_blocks_take_what_they_hold_and_idle_memory_counts() {
     let cached = one.shard.cache().committed_bytes();
     assert!(cached < 100 * (200 + SLOT_COST), "{cached}");
     for n in 0..100u8 {
-        assert_eq!(one.read(n.into()), Read::Entry(vec![n; 50].into()));
+        assert_eq!(one.read(n.into()), LogEntryRead::Entry(vec![n; 50].into()));
     }
     let idle = spare_bytes(&one.shard) - cached;
     assert!((BLOCK..=3 * BLOCK).contains(&idle), "{idle}");
@@ -348,7 +378,7 @@ fn the_slots_of_small_blocks_count() {
     });
     for n in 0..20_000u32 {
         one.publish(&n.to_le_bytes());
-        one.shard.cut();
+        one.shard.seal_open_block();
         assert!(one.shard.next_write().is_some());
         one.shard.commit_all();
     }
@@ -367,7 +397,7 @@ fn the_slots_of_small_blocks_count() {
 fn shared_blocks() {
     const TOPICS: u32 = 300;
     let mut shard = ShardLog::new(0, 1, 1, ShardConfig::default());
-    let mut topics: Vec<Ledgers> = (0..TOPICS).map(|_| Ledgers::new()).collect();
+    let mut topics: Vec<TopicLedgers> = (0..TOPICS).map(|_| TopicLedgers::new()).collect();
     topics.iter_mut().for_each(|t| t.open(7, 0).unwrap());
     for entry in 0..20 {
         for topic in 0..TOPICS {
@@ -378,15 +408,20 @@ fn shared_blocks() {
                 .push(p(7, entry), 4, place.seq, place.offset)
                 .unwrap();
         }
-        shard.append(&Record::TopicDeleted { topic: 999 }).unwrap();
+        shard
+            .append(&LogRecord::TopicDeleted { topic: 999 })
+            .unwrap();
     }
-    shard.cut();
+    shard.seal_open_block();
     let before = shard.cache().bytes();
     for topic in (0..TOPICS).rev() {
-        let mut hint = ReadHint::default();
+        let mut hint = SequentialReadHint::default();
         for entry in (0..20).chain([3]) {
             let read = shard.read_entry(&topics[topic as usize], topic, p(7, entry), &mut hint);
-            assert_eq!(read, Read::Entry(topic.to_le_bytes().to_vec().into()));
+            assert_eq!(
+                read,
+                LogEntryRead::Entry(topic.to_le_bytes().to_vec().into())
+            );
         }
     }
     // The block's index counts towards the cache's memory.
@@ -400,23 +435,23 @@ proptest! {
         let mut run = run(&ops);
         let mut loads = 0;
         let shard = &mut run.shard;
-        let mut read = |ledgers: &Ledgers, topic, at, hint: &mut ReadHint| loop {
+        let mut read = |ledgers: &TopicLedgers, topic, at, hint: &mut SequentialReadHint| loop {
             match shard.read_entry(ledgers, topic, at, hint) {
-                Read::Miss => {
+                LogEntryRead::Miss => {
                     let reads = shard.take_reads();
                     assert_eq!(reads.len(), 1, "one miss wants one block");
                     loads += 1;
                     let parsed = Block::parse(run.blocks[&reads[0]].bytes().clone()).unwrap();
-                    shard.loaded(reads[0], Ok(parsed.block)).unwrap();
+                    shard.on_block_read(reads[0], Ok(parsed.block)).unwrap();
                 }
-                Read::Entry(data) => return Some(data),
-                Read::Gone => return None,
-                Read::Corrupt => panic!("{topic} {at}"),
+                LogEntryRead::Entry(data) => return Some(data),
+                LogEntryRead::Gone => return None,
+                LogEntryRead::Corrupt => panic!("{topic} {at}"),
             }
         };
         let mut existing = Vec::new();
         for topic in run.state.topics.values() {
-            let mut hint = ReadHint::default();
+            let mut hint = SequentialReadHint::default();
             let mut at = Position::EARLIEST;
             while let Some(next) = topic.ledgers.next(at) {
                 let data = read(&topic.ledgers, topic.id, next, &mut hint);
@@ -426,7 +461,7 @@ proptest! {
             }
         }
         // Read at random positions, with each reader using one hint for all topics.
-        let mut hints = vec![ReadHint::default(); readers];
+        let mut hints = vec![SequentialReadHint::default(); readers];
         for (n, pick) in picks.iter().enumerate() {
             if existing.is_empty() {
                 break;
@@ -437,7 +472,7 @@ proptest! {
         }
         // Entries that were trimmed or never existed cannot be read.
         for (topic, at) in run.entries.keys().filter(|key| !existing.contains(key)) {
-            let data = read(&run.state.topics[topic].ledgers, *topic, *at, &mut ReadHint::default());
+            let data = read(&run.state.topics[topic].ledgers, *topic, *at, &mut SequentialReadHint::default());
             prop_assert_eq!(data, None);
         }
     }

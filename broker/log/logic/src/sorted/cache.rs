@@ -11,11 +11,13 @@ use std::ops::Range;
 use rustc_hash::{FxHashMap, FxHashSet};
 use vela_base::invariant::{invariant, subtract};
 
-use super::schedule::Answers;
-use super::{EntryCache, Found, Query, Reply, Tables, Target};
-use crate::shard::{ReadRoom, probable_len};
+use super::schedule::DelayIndexReplies;
+use super::{
+    DelayIndexReply, EntryCache, SortedTableList, TableQuery, TableQueryResult, TableQueryTarget,
+};
+use crate::shard::{ReadMemoryBudget, probable_len};
 use crate::wal::WalError;
-use crate::{Ledgers, Position, Read, TopicId};
+use crate::{LogEntryRead, Position, TopicId, TopicLedgers};
 
 /// Maximum number of in-flight table queries per shard.
 pub const COLD_READS_MAX: usize = 8;
@@ -31,9 +33,9 @@ const AHEAD_MAX: usize = 512 << 10;
 
 /// A queued table query. The tables to search are chosen when it starts.
 #[derive(Debug)]
-struct Wanted {
+struct QueuedTableQuery {
     topic: TopicId,
-    target: Target,
+    target: TableQueryTarget,
     floor: Position,
     sorts: (u64, u64),
     /// The target's estimated relative position within `sorts`, in units of 1/65,536.
@@ -44,7 +46,7 @@ struct Wanted {
 }
 
 #[derive(Debug)]
-enum Answer {
+enum CachedQueryResult {
     Piece(Option<Range<Position>>),
     /// A byte offset in the ledger, and the position of the entry that contains it.
     Byte(u64, Position),
@@ -54,34 +56,34 @@ enum Answer {
 /// A shard's cache of entries read from sorted tables, together with its queued and in-flight table
 /// queries.
 #[derive(Debug, Default)]
-pub struct ColdCache {
+pub struct TableReadCache {
     pub(crate) entries: EntryCache,
     bytes_max: usize,
-    answers: FxHashMap<(TopicId, Target), Answer>,
+    answers: FxHashMap<(TopicId, TableQueryTarget), CachedQueryResult>,
     /// Ranges of lost entries. Maps the topic and the position after each range to the range's
     /// first position.
     lost: BTreeMap<(TopicId, Position), Position>,
-    wanted: VecDeque<Wanted>,
+    wanted: VecDeque<QueuedTableQuery>,
     /// The queued and in-flight queries. The value is true if the tables have changed since the
     /// query was made.
-    asked: FxHashMap<(TopicId, Target), bool>,
+    asked: FxHashMap<(TopicId, TableQueryTarget), bool>,
     under_way: usize,
-    pub(crate) read_room: ReadRoom,
+    pub(crate) read_room: ReadMemoryBudget,
     /// The pending queries that may return entries which a merge has purged in the meantime.
-    outdated: FxHashSet<(TopicId, Target)>,
-    pub(crate) schedules: Answers,
+    outdated: FxHashSet<(TopicId, TableQueryTarget)>,
+    pub(crate) schedules: DelayIndexReplies,
 }
 
 /// Returns the key that identifies a query. All queries by byte offset in one ledger share a key,
 /// because the offset that a backlog quota searches for changes with every publish.
-fn key(topic: TopicId, target: Target) -> (TopicId, Target) {
+fn key(topic: TopicId, target: TableQueryTarget) -> (TopicId, TableQueryTarget) {
     match target {
-        Target::Byte(ledger, _) => (topic, Target::Byte(ledger, 0)),
+        TableQueryTarget::Byte(ledger, _) => (topic, TableQueryTarget::Byte(ledger, 0)),
         other => (topic, other),
     }
 }
 
-impl ColdCache {
+impl TableReadCache {
     pub(crate) fn new(bytes_max: usize) -> Self {
         Self {
             bytes_max,
@@ -103,8 +105,8 @@ impl ColdCache {
         ledger: i64,
         byte: u64,
     ) -> Option<Position> {
-        let key = key(topic, Target::Byte(ledger, byte));
-        let &Answer::Byte(found, at) = self.answers.get(&key)? else {
+        let key = key(topic, TableQueryTarget::Byte(ledger, byte));
+        let &CachedQueryResult::Byte(found, at) = self.answers.get(&key)? else {
             return None;
         };
         self.answers.remove(&key);
@@ -116,34 +118,40 @@ impl ColdCache {
     #[inline]
     pub(crate) fn read(
         &mut self,
-        ledgers: &Ledgers,
+        ledgers: &TopicLedgers,
         topic: TopicId,
         at: Position,
         in_order: bool,
-    ) -> Option<Read> {
+    ) -> Option<LogEntryRead> {
         let goes_on = in_order && self.wanted.is_empty();
         let (data, end) = self.entries.read(topic, at, goes_on)?;
         if let Some(end) = end {
             let next = ledgers.next(end.before());
             if let Some(next) = next.filter(|next| self.entries.around(topic, *next).is_none()) {
-                self.want(ledgers, topic, Target::Entry(next), true);
+                self.want(ledgers, topic, TableQueryTarget::Entry(next), true);
             }
         }
-        Some(Read::Entry(data))
+        Some(LogEntryRead::Entry(data))
     }
 
     /// Returns the cached result of a search by time, if there is one. A damaged index counts as
     /// having no match.
-    pub(crate) fn piece(&self, topic: TopicId, target: Target) -> Option<Option<Range<Position>>> {
+    pub(crate) fn piece(
+        &self,
+        topic: TopicId,
+        target: TableQueryTarget,
+    ) -> Option<Option<Range<Position>>> {
         match self.answers.get(&(topic, target))? {
-            Answer::Piece(piece) => Some(piece.clone()),
-            Answer::Byte(..) | Answer::Damaged => Some(None),
+            CachedQueryResult::Piece(piece) => Some(piece.clone()),
+            CachedQueryResult::Byte(..) | CachedQueryResult::Damaged => Some(None),
         }
     }
 
-    pub(crate) fn is_damaged(&self, topic: TopicId, target: Target) -> bool {
-        matches!(self.answers.get(&key(topic, target)), Some(Answer::Damaged))
-            || matches!(target, Target::Entry(at) if self.is_lost(topic, at))
+    pub(crate) fn is_damaged(&self, topic: TopicId, target: TableQueryTarget) -> bool {
+        matches!(
+            self.answers.get(&key(topic, target)),
+            Some(CachedQueryResult::Damaged)
+        ) || matches!(target, TableQueryTarget::Entry(at) if self.is_lost(topic, at))
     }
 
     pub(crate) fn is_lost(&self, topic: TopicId, at: Position) -> bool {
@@ -154,7 +162,8 @@ impl ColdCache {
 
     pub(crate) fn forget_damage(&mut self) {
         self.lost.clear();
-        self.answers.retain(|_, it| !matches!(it, Answer::Damaged));
+        self.answers
+            .retain(|_, it| !matches!(it, CachedQueryResult::Damaged));
     }
 
     fn note_lost(&mut self, topic: TopicId, run: Range<Position>) {
@@ -171,9 +180,9 @@ impl ColdCache {
     /// Queues a table query. Returns false if the queue is full.
     pub(crate) fn want(
         &mut self,
-        ledgers: &Ledgers,
+        ledgers: &TopicLedgers,
         topic: TopicId,
-        target: Target,
+        target: TableQueryTarget,
         in_order: bool,
     ) -> bool {
         if self.asked.contains_key(&key(topic, target)) || self.is_damaged(topic, target) {
@@ -184,7 +193,7 @@ impl ColdCache {
         }
         if let Some((sorts, share)) = ledgers.sorts_with(target) {
             self.asked.insert(key(topic, target), false);
-            self.wanted.push_back(Wanted {
+            self.wanted.push_back(QueuedTableQuery {
                 topic,
                 target,
                 floor: ledgers.first().unwrap_or(Position::LATEST),
@@ -192,7 +201,7 @@ impl ColdCache {
                 share,
                 in_order,
                 bytes: match target {
-                    Target::Entry(at) => probable_len(ledgers, at),
+                    TableQueryTarget::Entry(at) => probable_len(ledgers, at),
                     _ => 0,
                 },
             });
@@ -207,7 +216,7 @@ impl ColdCache {
 
     /// Returns the next query to start. The caller passes its result to [`Self::loaded`].
     #[inline]
-    pub(crate) fn next_query(&mut self, tables: &Tables) -> Option<Query> {
+    pub(crate) fn next_query(&mut self, tables: &SortedTableList) -> Option<TableQuery> {
         if self.under_way >= COLD_READS_MAX {
             return None;
         }
@@ -221,7 +230,7 @@ impl ColdCache {
         let probable = first + (((last - first + 1) * wanted.share) >> 16);
         // Divide the read-ahead budget among all readers with pending queries.
         let ahead = self.bytes_max / 2 / self.asked.len().max(1);
-        Some(Query {
+        Some(TableQuery {
             topic: wanted.topic,
             target: wanted.target,
             floor: wanted.floor,
@@ -260,13 +269,13 @@ impl ColdCache {
     pub(crate) fn loaded(
         &mut self,
         topic: TopicId,
-        target: Target,
-        result: Result<Found, WalError>,
+        target: TableQueryTarget,
+        result: Result<TableQueryResult, WalError>,
     ) -> Result<(), WalError> {
         let key = key(topic, target);
         subtract!(self.under_way, 1, "queries under way");
         self.read_room.end(match &result {
-            Ok(Found::Entries(entries)) => entries.memory(),
+            Ok(TableQueryResult::Entries(entries)) => entries.memory(),
             _ => 0,
         });
         let stale = self.asked.remove(&key);
@@ -276,37 +285,46 @@ impl ColdCache {
         }
         let is_outdated = self.outdated.remove(&key);
         match result {
-            Ok(Found::Entries(_)) if is_outdated => {}
-            Ok(Found::Entries(entries)) => {
-                if let Target::Byte(_, byte) = target {
+            Ok(TableQueryResult::Entries(_)) if is_outdated => {}
+            Ok(TableQueryResult::Entries(entries)) => {
+                if let TableQueryTarget::Byte(_, byte) = target {
                     // If no entry contains the byte offset, an entry in the range is damaged or the
                     // recorded sizes are estimates.
                     let answer = entries
                         .with_byte(byte)
-                        .map_or(Answer::Damaged, |at| Answer::Byte(byte, at));
+                        .map_or(CachedQueryResult::Damaged, |at| {
+                            CachedQueryResult::Byte(byte, at)
+                        });
                     self.answers.insert(key, answer);
                 }
                 self.entries.insert(topic, entries);
             }
-            Ok(Found::Piece(piece)) => drop(self.answers.insert(key, Answer::Piece(piece))),
-            Ok(Found::Lost(..) | Found::Schedule(Reply::Damaged(..))) | Err(_)
+            Ok(TableQueryResult::Piece(piece)) => {
+                drop(self.answers.insert(key, CachedQueryResult::Piece(piece)))
+            }
+            Ok(
+                TableQueryResult::Lost(..)
+                | TableQueryResult::Schedule(DelayIndexReply::Damaged(..)),
+            )
+            | Err(_)
                 if stale == Some(true) => {}
-            Ok(Found::Schedule(Reply::Damaged(table, error))) => {
+            Ok(TableQueryResult::Schedule(DelayIndexReply::Damaged(table, error))) => {
                 self.schedules.damaged.insert(table);
-                self.schedules.insert(topic, target, Reply::Unindexed);
+                self.schedules
+                    .insert(topic, target, DelayIndexReply::Unindexed);
                 return Err(error);
             }
-            Ok(Found::Schedule(reply)) => {
+            Ok(TableQueryResult::Schedule(reply)) => {
                 self.schedules.insert(topic, target, reply);
                 self.schedules.evict_to(self.bytes_max / 4, COLD_READS_MAX);
             }
-            Ok(Found::Lost(run, error)) => {
+            Ok(TableQueryResult::Lost(run, error)) => {
                 self.note_lost(topic, run);
                 return Err(error);
             }
             Err(error) => {
                 if matches!(error, WalError::Corrupt { .. }) {
-                    self.answers.insert(key, Answer::Damaged);
+                    self.answers.insert(key, CachedQueryResult::Damaged);
                 }
                 return Err(error);
             }

@@ -14,9 +14,9 @@ const PART_BITS: u32 = 20;
 
 /// The id of a shard's file: a log segment, a table file or a catalog.
 #[derive(Copy, Clone, Debug, Default, Eq, Hash, Ord, PartialEq, PartialOrd)]
-pub struct FileId(pub u64);
+pub struct ShardFileId(pub u64);
 
-impl FileId {
+impl ShardFileId {
     /// The part number reserved for catalogs. The data files of a table have lower part numbers.
     pub(super) const PART_MAX: u32 = (1 << PART_BITS) - 1;
 
@@ -93,7 +93,7 @@ impl FileId {
 }
 
 /// Formats the id as the file's name in its shard's directory.
-impl fmt::Display for FileId {
+impl fmt::Display for ShardFileId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.as_part() {
             None => write!(f, "{:08}.seg", self.0),
@@ -106,17 +106,17 @@ impl fmt::Display for FileId {
 
 /// Access to a shard's files: range reads of existing files, and sequential writes of new files.
 #[allow(async_fn_in_trait)] // The futures stay on the thread that runs them.
-pub trait Disk {
+pub trait ShardFileAccess {
     /// Returns the number of the shard that owns the files.
     fn shard(&self) -> u32;
 
     /// Reads `len` bytes at `offset`, or fewer at the end of the file. Returns `Corrupt` if the
     /// file does not exist.
-    async fn read(&self, file: FileId, offset: u64, len: usize) -> Result<Bytes, WalError>;
+    async fn read(&self, file: ShardFileId, offset: u64, len: usize) -> Result<Bytes, WalError>;
 
     /// Performs [`Self::read`] for several ranges at once, for a query. Each returned buffer
     /// retains no memory beyond its own range.
-    async fn read_all(&self, ranges: &[(FileId, u64, usize)]) -> Result<Vec<Bytes>, WalError> {
+    async fn read_all(&self, ranges: &[(ShardFileId, u64, usize)]) -> Result<Vec<Bytes>, WalError> {
         let mut all = Vec::with_capacity(ranges.len());
         for &(file, offset, len) in ranges {
             all.push(self.read(file, offset, len).await?);
@@ -126,10 +126,10 @@ pub trait Disk {
 
     /// Appends whole pages to a new file whose current length is `offset`. The first call creates
     /// the file.
-    async fn append(&self, file: FileId, offset: u64, data: &[u8]) -> Result<(), WalError>;
+    async fn append(&self, file: ShardFileId, offset: u64, data: &[u8]) -> Result<(), WalError>;
 
     /// Completes and syncs a new file, so that it survives a power loss.
-    async fn finish(&self, file: FileId) -> Result<(), WalError>;
+    async fn finish(&self, file: ShardFileId) -> Result<(), WalError>;
 
     /// Returns the approximate maximum number of bytes that a sort should write. Called once at the
     /// start of the sort.
@@ -144,37 +144,37 @@ pub trait Disk {
     }
 
     /// Builds the error that reports damage at `offset` in `file`.
-    fn damage(&self, file: FileId, offset: u64, what: &str) -> WalError;
+    fn damage(&self, file: ShardFileId, offset: u64, what: &str) -> WalError;
 }
 
-/// A `Disk` wrapper that counts the reads and writes started, for stall detection.
-pub(super) struct Counting<'a, D>(pub(super) &'a D, pub(super) &'a AtomicU64);
+/// A `ShardFileAccess` wrapper that counts the reads and writes started, for stall detection.
+pub(super) struct CallCountingDisk<'a, D>(pub(super) &'a D, pub(super) &'a AtomicU64);
 
-impl<D> Counting<'_, D> {
+impl<D> CallCountingDisk<'_, D> {
     fn step(&self) -> &D {
         self.1.fetch_add(1, Ordering::Relaxed);
         self.0
     }
 }
 
-impl<D: Disk> Disk for Counting<'_, D> {
+impl<D: ShardFileAccess> ShardFileAccess for CallCountingDisk<'_, D> {
     fn shard(&self) -> u32 {
         self.0.shard()
     }
 
-    async fn read(&self, file: FileId, offset: u64, len: usize) -> Result<Bytes, WalError> {
+    async fn read(&self, file: ShardFileId, offset: u64, len: usize) -> Result<Bytes, WalError> {
         self.step().read(file, offset, len).await
     }
 
-    async fn read_all(&self, ranges: &[(FileId, u64, usize)]) -> Result<Vec<Bytes>, WalError> {
+    async fn read_all(&self, ranges: &[(ShardFileId, u64, usize)]) -> Result<Vec<Bytes>, WalError> {
         self.step().read_all(ranges).await
     }
 
-    async fn append(&self, file: FileId, offset: u64, data: &[u8]) -> Result<(), WalError> {
+    async fn append(&self, file: ShardFileId, offset: u64, data: &[u8]) -> Result<(), WalError> {
         self.step().append(file, offset, data).await
     }
 
-    async fn finish(&self, file: FileId) -> Result<(), WalError> {
+    async fn finish(&self, file: ShardFileId) -> Result<(), WalError> {
         self.step().finish(file).await
     }
 
@@ -186,14 +186,14 @@ impl<D: Disk> Disk for Counting<'_, D> {
         self.0.is_hurried()
     }
 
-    fn damage(&self, file: FileId, offset: u64, what: &str) -> WalError {
+    fn damage(&self, file: ShardFileId, offset: u64, what: &str) -> WalError {
         self.0.damage(file, offset, what)
     }
 }
 
-/// Runs a future to completion without an executor. Use it only over a [`Disk`] whose calls block,
+/// Runs a future to completion without an executor. Use it only over a [`ShardFileAccess`] whose calls block,
 /// so that the future never returns `Pending`.
-pub fn complete<T>(future: impl Future<Output = T>) -> T {
+pub fn run_to_completion<T>(future: impl Future<Output = T>) -> T {
     let mut future = pin!(future);
     loop {
         let polled = future
@@ -207,21 +207,21 @@ pub fn complete<T>(future: impl Future<Output = T>) -> T {
 
 /// A read-ahead buffer that holds the most recently read range of a file.
 #[derive(Debug, Default)]
-pub(super) struct Window {
-    file: FileId,
+pub(super) struct ReadAheadBuffer {
+    file: ShardFileId,
     offset: u64,
     bytes: Bytes,
     /// Total number of bytes read from disk so far.
     pub(super) read_bytes: u64,
 }
 
-impl Window {
+impl ReadAheadBuffer {
     /// Returns `len` bytes at `offset`, or fewer at the end of the file. On a buffer miss, reads at
     /// least `ahead` bytes from disk.
     pub(super) async fn get(
         &mut self,
-        disk: &impl Disk,
-        (file, offset): (FileId, u64),
+        disk: &impl ShardFileAccess,
+        (file, offset): (ShardFileId, u64),
         len: usize,
         ahead: usize,
     ) -> Result<Bytes, WalError> {

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use vela_base::invariant::subtract;
 
-use super::Entries;
+use super::ReadEntryBatch;
 use crate::{Position, TopicId};
 
 /// Memory overhead in bytes of each cached batch of entries.
@@ -14,8 +14,8 @@ const SLOT_COST: usize = 256;
 const UNREAD: u64 = 1 << 63;
 
 #[derive(Debug)]
-struct Slot {
-    entries: Entries,
+struct CachedEntryBatch {
+    entries: ReadEntryBatch,
     /// The batch's key in the eviction queue.
     serial: u64,
     /// Whether read-ahead has been requested for the entries after this batch.
@@ -27,7 +27,7 @@ struct Slot {
 #[derive(Debug, Default)]
 pub(crate) struct EntryCache {
     /// The cached batches, keyed by topic and the position after the batch's last entry.
-    slots: BTreeMap<(TopicId, Position), Slot>,
+    slots: BTreeMap<(TopicId, Position), CachedEntryBatch>,
     /// The keys of the cached batches in eviction order.
     queue: BTreeMap<u64, (TopicId, Position)>,
     /// Total bytes ever inserted, used as the serial number of the next batch.
@@ -48,7 +48,7 @@ impl EntryCache {
     }
 
     /// Returns the cached batch that contains the entry at `at`.
-    pub(crate) fn around(&self, topic: TopicId, at: Position) -> Option<&Entries> {
+    pub(crate) fn around(&self, topic: TopicId, at: Position) -> Option<&ReadEntryBatch> {
         let after = Position::new(at.ledger, at.entry + 1);
         let (_, slot) = self
             .slots
@@ -100,7 +100,7 @@ impl EntryCache {
         }
     }
 
-    pub(crate) fn insert(&mut self, topic: TopicId, entries: Entries) {
+    pub(crate) fn insert(&mut self, topic: TopicId, entries: ReadEntryBatch) {
         let (start, end) = ((topic, entries.start), (topic, entries.end()));
         // Remove batches that end inside the new batch, because `around` would find them instead of
         // it.
@@ -117,7 +117,7 @@ impl EntryCache {
         self.bytes += entries.memory() + SLOT_COST;
         self.queue.insert(serial, end);
         let followed = false;
-        let slot = Slot {
+        let slot = CachedEntryBatch {
             entries,
             serial,
             followed,
@@ -127,7 +127,7 @@ impl EntryCache {
 
     /// Evicts the cached batch that contains the entry at `at`.
     pub(crate) fn forget(&mut self, topic: TopicId, at: Position) {
-        if let Some(end) = self.around(topic, at).map(Entries::end) {
+        if let Some(end) = self.around(topic, at).map(ReadEntryBatch::end) {
             self.remove((topic, end));
         }
     }

@@ -19,8 +19,8 @@ use std::collections::VecDeque;
 use bytes::Bytes;
 use rustc_hash::FxHashMap;
 
-use super::disk::Window;
-use super::{Disk, FileId, Table};
+use super::disk::ReadAheadBuffer;
+use super::{ShardFileAccess, ShardFileId, SortedTable};
 use crate::block::{PAGE, put_at, u32_at, u64_at};
 use crate::fields::{put_i64, put_u32, put_u64};
 use crate::ledgers::ENTRY_OVERHEAD;
@@ -40,7 +40,7 @@ pub(super) const SCAN_BYTES: usize = 16 * PAGE;
 /// A row of a table's index. It describes a *piece*: consecutive entries of one ledger, stored in
 /// one byte range of a file.
 #[derive(Copy, Clone, Debug, Default, Eq, PartialEq)]
-pub struct Row {
+pub struct TableIndexRow {
     /// The id of the entries' topic.
     pub topic: TopicId,
     /// The id of the entries' ledger.
@@ -62,7 +62,7 @@ pub struct Row {
     /// Unix epoch.
     pub stored_ms: u64,
     /// The file that holds the entries.
-    pub file: FileId,
+    pub file: ShardFileId,
     /// Offset of the first record in the file.
     pub offset: u32,
     /// Length of the byte range that holds all the records. 0 means that the sort could not find
@@ -73,7 +73,7 @@ pub struct Row {
     pub salt: u32,
 }
 
-impl Row {
+impl TableIndexRow {
     /// The position of the first entry.
     pub fn start(&self) -> Position {
         Position::new(self.ledger, self.first.into())
@@ -130,7 +130,7 @@ impl Row {
             before: u64_at(raw, 24),
             published_ms: u64_at(raw, 32),
             stored_ms: u64_at(raw, 40),
-            file: FileId(u64_at(raw, 48)),
+            file: ShardFileId(u64_at(raw, 48)),
             offset: u32_at(raw, 56),
             len: u32_at(raw, 60),
             salt: u32_at(raw, 64),
@@ -140,11 +140,11 @@ impl Row {
 
 /// A verified page of an index.
 #[derive(Clone, Debug)]
-pub(super) struct Page(Bytes);
+pub(super) struct TableIndexPage(Bytes);
 
-impl Page {
+impl TableIndexPage {
     pub(super) fn verify(
-        disk: &impl Disk,
+        disk: &impl ShardFileAccess,
         table: u64,
         number: u32,
         raw: Bytes,
@@ -154,7 +154,7 @@ impl Page {
         if !ours || crc != u32_at(&raw, 0) {
             let offset = u64::from(number) * PAGE as u64;
             let what = "a page of the index does not match its checksum";
-            return Err(disk.damage(FileId::index(table), offset, what));
+            return Err(disk.damage(ShardFileId::index(table), offset, what));
         }
         Ok(Self(raw))
     }
@@ -177,14 +177,15 @@ impl Page {
         rows.get(..self.count()).unwrap_or_default()
     }
 
-    pub(super) fn row(&self, index: usize) -> Option<Row> {
-        self.rows().get(index).map(Row::decode)
+    pub(super) fn row(&self, index: usize) -> Option<TableIndexRow> {
+        self.rows().get(index).map(TableIndexRow::decode)
     }
 
     /// Returns the number of leading rows for which `before` is true. The rows must be partitioned
     /// by that predicate.
-    pub(super) fn partition_point(&self, before: impl Fn(&Row) -> bool) -> usize {
-        self.rows().partition_point(|raw| before(&Row::decode(raw)))
+    pub(super) fn partition_point(&self, before: impl Fn(&TableIndexRow) -> bool) -> usize {
+        self.rows()
+            .partition_point(|raw| before(&TableIndexRow::decode(raw)))
     }
 }
 
@@ -211,7 +212,7 @@ pub(super) fn put_page(
 pub(super) struct IndexBuilder {
     table: u64,
     /// The rows of the unfinished page at each level.
-    levels: Vec<Vec<Row>>,
+    levels: Vec<Vec<TableIndexRow>>,
     pub(super) pages: u32,
 }
 
@@ -225,7 +226,7 @@ impl IndexBuilder {
     }
 
     /// Adds a row at a level, and appends the pages that this completes to `out`.
-    pub(super) fn push(&mut self, level: usize, row: Row, out: &mut Vec<u8>) {
+    pub(super) fn push(&mut self, level: usize, row: TableIndexRow, out: &mut Vec<u8>) {
         if self.levels.get(level).map(Vec::len) == Some(ROWS_PER_PAGE) {
             let parent = self.write_page(level, out);
             self.push(level + 1, parent, out);
@@ -250,14 +251,14 @@ impl IndexBuilder {
 
     /// Writes the unfinished page of `level` to `out`, and returns the parent row that points to
     /// it.
-    fn write_page(&mut self, level: usize, out: &mut Vec<u8>) -> Row {
+    fn write_page(&mut self, level: usize, out: &mut Vec<u8>) -> TableIndexRow {
         let rows = self.levels.get_mut(level).map(std::mem::take);
         let (rows, number) = (rows.unwrap_or_default(), self.pages);
         put_page(out, (self.table, number), level, rows.len(), |out| {
             rows.iter().for_each(|row| row.encode(out));
         });
         self.pages += 1;
-        Row {
+        TableIndexRow {
             offset: number,
             ..rows.first().copied().unwrap_or_default()
         }
@@ -266,21 +267,21 @@ impl IndexBuilder {
 
 /// An iterator over all leaf rows of a table's index, in order.
 #[derive(Debug)]
-pub struct Rows {
+pub struct IndexRowReader {
     table: u64,
     pages: std::ops::Range<u32>,
-    leaf: Option<(Page, usize)>,
-    pub(super) window: Window,
+    leaf: Option<(TableIndexPage, usize)>,
+    pub(super) window: ReadAheadBuffer,
 }
 
-impl Rows {
+impl IndexRowReader {
     /// Creates an iterator positioned before the table's first row.
-    pub fn new(table: &Table) -> Self {
+    pub fn new(table: &SortedTable) -> Self {
         Self {
             table: table.id,
             pages: 0..table.pages,
             leaf: None,
-            window: Window::default(),
+            window: ReadAheadBuffer::default(),
         }
     }
 
@@ -288,7 +289,10 @@ impl Rows {
     ///
     /// # Errors
     /// Fails if a page is unreadable or damaged. The next call continues after that page.
-    pub async fn next(&mut self, disk: &impl Disk) -> Result<Option<Row>, WalError> {
+    pub async fn next(
+        &mut self,
+        disk: &impl ShardFileAccess,
+    ) -> Result<Option<TableIndexRow>, WalError> {
         loop {
             if let Some((page, index)) = &mut self.leaf
                 && let Some(row) = page.row(*index)
@@ -299,29 +303,32 @@ impl Rows {
             let Some(number) = self.pages.next() else {
                 return Ok(None);
             };
-            let at = (FileId::index(self.table), u64::from(number) * PAGE as u64);
+            let at = (
+                ShardFileId::index(self.table),
+                u64::from(number) * PAGE as u64,
+            );
             let raw = self.window.get(disk, at, PAGE, SCAN_BYTES).await?;
-            let page = Page::verify(disk, self.table, number, raw)?;
+            let page = TableIndexPage::verify(disk, self.table, number, raw)?;
             self.leaf = (page.level() == 0).then_some((page, 0));
         }
     }
 }
 
 /// The cache key of an index page: shard, table id and page number.
-type PageKey = (u32, u64, u32);
+type IndexPageKey = (u32, u64, u32);
 
 /// A cache of recently used index pages, shared by all shards of one thread. Uses second-chance
 /// eviction.
 #[derive(Debug)]
-pub struct PageCache {
+pub struct IndexPageCache {
     pages_max: usize,
     /// The cached pages, each with a flag for whether it was used since it was last considered for
     /// eviction.
-    pages: RefCell<FxHashMap<PageKey, (Page, bool)>>,
-    queue: RefCell<VecDeque<PageKey>>,
+    pages: RefCell<FxHashMap<IndexPageKey, (TableIndexPage, bool)>>,
+    queue: RefCell<VecDeque<IndexPageKey>>,
 }
 
-impl PageCache {
+impl IndexPageCache {
     /// Creates an empty cache with a capacity of `bytes_max` bytes.
     pub fn new(bytes_max: usize) -> Self {
         Self {
@@ -333,23 +340,23 @@ impl PageCache {
 
     pub(super) async fn get(
         &self,
-        disk: &impl Disk,
+        disk: &impl ShardFileAccess,
         table: u64,
         number: u32,
-    ) -> Result<Page, WalError> {
+    ) -> Result<TableIndexPage, WalError> {
         let key = (disk.shard(), table, number);
         if let Some((page, used)) = self.pages.borrow_mut().get_mut(&key) {
             *used = true;
             return Ok(page.clone());
         }
         let offset = u64::from(number) * PAGE as u64;
-        let raw = disk.read(FileId::index(table), offset, PAGE).await?;
-        let page = Page::verify(disk, table, number, raw)?;
+        let raw = disk.read(ShardFileId::index(table), offset, PAGE).await?;
+        let page = TableIndexPage::verify(disk, table, number, raw)?;
         self.insert(key, page.clone());
         Ok(page)
     }
 
-    fn insert(&self, key: PageKey, page: Page) {
+    fn insert(&self, key: IndexPageKey, page: TableIndexPage) {
         let (mut pages, mut queue) = (self.pages.borrow_mut(), self.queue.borrow_mut());
         // Another search may have read the page meanwhile.
         if pages.insert(key, (page, false)).is_none() {

@@ -6,9 +6,12 @@
 use std::ops::Range;
 use std::sync::Arc;
 
-use super::index::Page;
+use super::index::TableIndexPage;
 use super::records::entries_of;
-use super::{Disk, Entries, FileId, PageCache, Question, REMOVED, Reply, Row, Table, salvage};
+use super::{
+    DelayIndexQuery, DelayIndexReply, IndexPageCache, REMOVED, ReadEntryBatch, ShardFileAccess,
+    ShardFileId, SortedTable, TableIndexRow, salvage,
+};
 use crate::wal::WalError;
 use crate::{Position, TopicId};
 
@@ -18,7 +21,7 @@ pub(crate) const RANGES_MAX: usize = 8;
 
 /// The target of a query on a topic's sorted entries.
 #[derive(Copy, Clone, Debug, Eq, Hash, PartialEq)]
-pub enum Target {
+pub enum TableQueryTarget {
     /// Read the entry at this position.
     Entry(Position),
     /// Read the entry that contains the given byte offset (second field) of the given ledger (first
@@ -31,12 +34,12 @@ pub enum Target {
     /// since the Unix epoch.
     Stored(u64),
     /// Query the tables' schedules of delayed entries, for the entries between the two positions.
-    Schedule(Question, Position, Position),
+    Schedule(DelayIndexQuery, Position, Position),
 }
 
-impl Target {
+impl TableQueryTarget {
     /// Returns whether the target is in `row` or in a later row.
-    fn is_at_or_after(self, row: &Row) -> bool {
+    fn is_at_or_after(self, row: &TableIndexRow) -> bool {
         match self {
             Self::Entry(at) => row.start() <= at,
             Self::Byte(ledger, byte) => (row.ledger, row.before) <= (ledger, byte),
@@ -51,16 +54,16 @@ impl Target {
 
 /// A search in the sorted entries of one topic.
 #[derive(Clone, Debug)]
-pub struct Query {
+pub struct TableQuery {
     /// The id of the topic to search.
     pub topic: TopicId,
     /// The entry, time or schedule information to search for.
-    pub target: Target,
+    pub target: TableQueryTarget,
     /// The topic's first untrimmed entry. Rows before it are obsolete, and their files may be
     /// deleted.
     pub floor: Position,
     /// The tables that may contain the target, oldest first.
-    pub tables: Vec<Arc<Table>>,
+    pub tables: Vec<Arc<SortedTable>>,
     /// The index of the table to try first.
     pub guess: usize,
     /// Read-ahead size in bytes. Entry ranges that follow the target are read with it, up to this
@@ -68,54 +71,65 @@ pub struct Query {
     pub ahead: usize,
 }
 
-/// The result of a [`Query`].
+/// The result of a [`TableQuery`].
 #[derive(Clone, Debug)]
-pub enum Found {
-    /// The entries read for [`Target::Entry`] or [`Target::Byte`].
-    Entries(Entries),
+pub enum TableQueryResult {
+    /// The entries read for [`TableQueryTarget::Entry`] or [`TableQueryTarget::Byte`].
+    Entries(ReadEntryBatch),
     /// The result of a search by time: the positions of the matching entry range, if any.
     Piece(Option<Range<Position>>),
-    /// The reply to a [`Target::Schedule`] query.
-    Schedule(Reply),
-    /// This range of entries around a [`Target::Entry`] is damaged or missing. Only
-    /// [`Work`](super::Work) produces this result.
+    /// The reply to a [`TableQueryTarget::Schedule`] query.
+    Schedule(DelayIndexReply),
+    /// This range of entries around a [`TableQueryTarget::Entry`] is damaged or missing. Only
+    /// [`BackgroundWork`](super::BackgroundWork) produces this result.
     Lost(Range<Position>, WalError),
 }
 
 /// The result of searching one table's index for the target.
-struct Probe {
+struct TableProbeResult {
     /// The topic's last live row that is not after the target, with its leaf page and its index in
     /// that page.
-    last: Option<(Page, usize, Row)>,
+    last: Option<(TableIndexPage, usize, TableIndexRow)>,
     /// Whether the table has a row of the topic after the target.
     has_later: bool,
 }
 
-impl Query {
+impl TableQuery {
     /// Runs the search and, if the target is an entry, reads it.
     ///
     /// # Errors
     /// Returns any disk error, or `Corrupt` if the entry or an index page leading to it is damaged.
-    pub async fn run(&self, disk: &impl Disk, pages: &PageCache) -> Result<Found, WalError> {
-        if let Target::Schedule(question, first, last) = self.target {
+    pub async fn run(
+        &self,
+        disk: &impl ShardFileAccess,
+        pages: &IndexPageCache,
+    ) -> Result<TableQueryResult, WalError> {
+        if let TableQueryTarget::Schedule(question, first, last) = self.target {
             let reply = Box::pin(question.answer(self, (first, last), disk, pages));
-            return reply.await.map(Found::Schedule);
+            return reply.await.map(TableQueryResult::Schedule);
         }
         let found = self.search(disk, pages).await?;
         let at = match (self.target, &found) {
-            (Target::Published(_) | Target::Stored(_) | Target::Schedule(..), _) => {
-                return Ok(Found::Piece(found.map(|(.., row)| row.start()..row.end())));
+            (
+                TableQueryTarget::Published(_)
+                | TableQueryTarget::Stored(_)
+                | TableQueryTarget::Schedule(..),
+                _,
+            ) => {
+                return Ok(TableQueryResult::Piece(
+                    found.map(|(.., row)| row.start()..row.end()),
+                ));
             }
-            (Target::Entry(at), _) => at,
-            (Target::Byte(..), Some((.., row))) => row.start(),
-            (Target::Byte(..), None) => Position::EARLIEST,
+            (TableQueryTarget::Entry(at), _) => at,
+            (TableQueryTarget::Byte(..), Some((.., row))) => row.start(),
+            (TableQueryTarget::Byte(..), None) => Position::EARLIEST,
         };
         let Some((leaf, index, _)) = found.filter(|(.., row)| row.holds(self.topic, at)) else {
             let table = self.tables.first().map_or(0, |table| table.id);
             let what = format!("no table has {:?} of topic {}", self.target, self.topic);
-            return Err(disk.damage(FileId::index(table), 0, &what));
+            return Err(disk.damage(ShardFileId::index(table), 0, &what));
         };
-        let (mut rows, mut bytes) = (Vec::<Row>::new(), 0);
+        let (mut rows, mut bytes) = (Vec::<TableIndexRow>::new(), 0);
         while let Some(row) = leaf.row(index + rows.len())
             && rows.last().is_none_or(|last| {
                 bytes + memory(&row) <= self.ahead && row.holds(last.topic, last.end())
@@ -124,18 +138,18 @@ impl Query {
             bytes += memory(&row);
             rows.push(row);
         }
-        read(disk, &rows, at).await.map(Found::Entries)
+        read(disk, &rows, at).await.map(TableQueryResult::Entries)
     }
 
     /// Like [`Self::run`], but searches a damaged entry range record by record. For an entry
     /// target, `Corrupt` therefore means that the index does not lead to the entry.
     pub(super) async fn run_salvaging(
         &self,
-        disk: &impl Disk,
-        pages: &PageCache,
-    ) -> Result<Found, WalError> {
+        disk: &impl ShardFileAccess,
+        pages: &IndexPageCache,
+    ) -> Result<TableQueryResult, WalError> {
         let found = self.run(disk, pages).await;
-        if let (Err(WalError::Corrupt { .. }), Target::Entry(at)) = (&found, self.target)
+        if let (Err(WalError::Corrupt { .. }), TableQueryTarget::Entry(at)) = (&found, self.target)
             && let Some((.., row)) = self.search(disk, pages).await?
             && row.holds(self.topic, at)
         {
@@ -146,14 +160,17 @@ impl Query {
 
     async fn search(
         &self,
-        disk: &impl Disk,
-        pages: &PageCache,
-    ) -> Result<Option<(Page, usize, Row)>, WalError> {
-        let mut tables: Vec<&Table> = self.tables.iter().map(Arc::as_ref).collect();
+        disk: &impl ShardFileAccess,
+        pages: &IndexPageCache,
+    ) -> Result<Option<(TableIndexPage, usize, TableIndexRow)>, WalError> {
+        let mut tables: Vec<&SortedTable> = self.tables.iter().map(Arc::as_ref).collect();
         let (mut next, mut best) = (self.guess.min(tables.len().saturating_sub(1)), None);
         let mut damage = None;
         // A wrong guess is usually off by one table, so try the neighboring table before bisecting.
-        let mut is_guess = matches!(self.target, Target::Entry(_) | Target::Byte(..));
+        let mut is_guess = matches!(
+            self.target,
+            TableQueryTarget::Entry(_) | TableQueryTarget::Byte(..)
+        );
         while let Some(table) = tables.get(next) {
             let probe = match self.probe(table, disk, pages).await {
                 // Continue despite the damaged index, because the entry may be in another table.
@@ -190,24 +207,26 @@ impl Query {
     }
 
     /// Returns whether `row` definitely contains the target.
-    fn is_in(&self, row: &Row) -> bool {
+    fn is_in(&self, row: &TableIndexRow) -> bool {
         match self.target {
-            Target::Entry(at) => row.holds(self.topic, at),
-            Target::Byte(ledger, byte) => {
+            TableQueryTarget::Entry(at) => row.holds(self.topic, at),
+            TableQueryTarget::Byte(ledger, byte) => {
                 row.ledger == ledger && byte < row.before + u64::from(row.bytes)
             }
-            Target::Published(_) | Target::Stored(_) | Target::Schedule(..) => false,
+            TableQueryTarget::Published(_)
+            | TableQueryTarget::Stored(_)
+            | TableQueryTarget::Schedule(..) => false,
         }
     }
 
     async fn probe(
         &self,
-        table: &Table,
-        disk: &impl Disk,
-        pages: &PageCache,
-    ) -> Result<Probe, WalError> {
-        let is_live = |row: &Row| row.topic == self.topic && self.floor < row.end();
-        let is_passed = |row: &Row| match is_live(row) {
+        table: &SortedTable,
+        disk: &impl ShardFileAccess,
+        pages: &IndexPageCache,
+    ) -> Result<TableProbeResult, WalError> {
+        let is_live = |row: &TableIndexRow| row.topic == self.topic && self.floor < row.end();
+        let is_passed = |row: &TableIndexRow| match is_live(row) {
             true => self.target.is_at_or_after(row),
             false => row.topic <= self.topic,
         };
@@ -223,7 +242,7 @@ impl Query {
                 Some((_, row)) if page.level() > 0 && row.offset < number => number = row.offset,
                 last => {
                     let last = last.filter(|(_, row)| page.level() == 0 && is_live(row));
-                    return Ok(Probe {
+                    return Ok(TableProbeResult {
                         last: last.map(|(index, row)| (page, index, row)),
                         has_later: later.is_some_and(|row| row.topic == self.topic),
                     });
@@ -233,13 +252,13 @@ impl Query {
     }
 }
 
-fn adjoin(a: &Row, b: &Row) -> bool {
+fn adjoin(a: &TableIndexRow, b: &TableIndexRow) -> bool {
     a.file == b.file && a.offset.checked_add(a.len) == Some(b.offset)
 }
 
 /// Returns one byte range for each run of rows that are adjacent in their file (see [`adjoin`]).
-fn ranges_of(rows: &[Row]) -> Vec<(FileId, u64, usize)> {
-    let range = |run: &[Row]| {
+fn ranges_of(rows: &[TableIndexRow]) -> Vec<(ShardFileId, u64, usize)> {
+    let range = |run: &[TableIndexRow]| {
         let len: usize = run.iter().map(|row| row.len as usize).sum();
         let head = run.first().filter(|_| len > 0)?;
         Some((head.file, u64::from(head.offset), len))
@@ -248,15 +267,19 @@ fn ranges_of(rows: &[Row]) -> Vec<(FileId, u64, usize)> {
 }
 
 /// Returns an upper bound on the memory in bytes that the entries of `row` use once read.
-fn memory(row: &Row) -> usize {
+fn memory(row: &TableIndexRow) -> usize {
     row.len as usize + row.removed as usize * (REMOVED.len() + size_of::<u32>())
 }
 
 /// Reads the entries of consecutive rows, and returns the run of intact entries around `wanted`,
 /// which must be in the first row.
-async fn read(disk: &impl Disk, rows: &[Row], wanted: Position) -> Result<Entries, WalError> {
+async fn read(
+    disk: &impl ShardFileAccess,
+    rows: &[TableIndexRow],
+    wanted: Position,
+) -> Result<ReadEntryBatch, WalError> {
     let first = rows.first().copied().unwrap_or_default();
-    let mut entries = Entries::new(&first, first.start(), 0);
+    let mut entries = ReadEntryBatch::new(&first, first.start(), 0);
     let (ranges, mut fetched) = (ranges_of(rows), Vec::new());
     for ranges in ranges.chunks(RANGES_MAX) {
         fetched.extend(disk.read_all(ranges).await?);
@@ -286,8 +309,8 @@ async fn read(disk: &impl Disk, rows: &[Row], wanted: Position) -> Result<Entrie
         );
     }
     entries.stored_ms = rows.iter().map(|row| row.stored_ms).max().unwrap_or(0);
-    let is_whole =
-        entries.start == first.start() && Some(entries.end()) == rows.last().map(Row::end);
+    let is_whole = entries.start == first.start()
+        && Some(entries.end()) == rows.last().map(TableIndexRow::end);
     if is_whole && rows.iter().any(|row| row.removed > 0) {
         entries.set_published_bytes(rows.iter().map(|row| u64::from(row.bytes)).sum());
     }

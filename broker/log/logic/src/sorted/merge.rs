@@ -4,13 +4,14 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap, VecDeque};
 use std::sync::Arc;
 
-use super::disk::Window;
+use super::disk::ReadAheadBuffer;
 use super::records::entries_of;
 use super::{
-    Acknowledged, Change, Disk, FileId, Output, REMOVED, Report, Row, Rows, Source, StoredEntry,
-    Table, TableWriter,
+    IndexRowReader, PurgeableEntries, REMOVED, ShardFileAccess, ShardFileId, SortedTable,
+    StoredEntry, TableDataFile, TableIndexRow, TableJobReport, TableListChange, TableOutputParams,
+    TableWriter,
 };
-use crate::idle::{Snapshot, TopicIds};
+use crate::idle::{IdleTopicsSnapshot, TopicIds};
 use crate::wal::WalError;
 use crate::{Position, PositionSet, TopicId};
 
@@ -23,19 +24,19 @@ const WINDOWS_MAX: usize = 64;
 /// The first untrimmed entry of each non-empty topic. All earlier entries are obsolete, as are all
 /// entries of topics that are not listed.
 #[derive(Clone, Debug)]
-pub struct Floors {
-    idle: Snapshot,
+pub struct FirstRetainedEntries {
+    idle: IdleTopicsSnapshot,
     /// The first entry of each non-idle topic, sorted by topic id.
     others: Vec<(TopicId, Position)>,
     /// For each topic, the later entries that may also be removed because all cursors have
     /// acknowledged them.
-    acknowledged: BTreeMap<TopicId, Acknowledged>,
+    acknowledged: BTreeMap<TopicId, PurgeableEntries>,
 }
 
-impl Floors {
+impl FirstRetainedEntries {
     /// Builds the first-entry map from the `idle` topics and from `others`, which must be sorted by
     /// topic id.
-    pub fn new(idle: Snapshot, others: Vec<(TopicId, Position)>) -> Self {
+    pub fn new(idle: IdleTopicsSnapshot, others: Vec<(TopicId, Position)>) -> Self {
         Self {
             idle,
             others,
@@ -50,12 +51,12 @@ impl Floors {
 
     /// Allows a merge to remove the given acknowledged entries of a topic from the data that it
     /// copies.
-    pub fn allow_purge(&mut self, topic: TopicId, entries: Acknowledged) {
+    pub fn allow_purge(&mut self, topic: TopicId, entries: PurgeableEntries) {
         self.acknowledged.insert(topic, entries);
     }
 
     /// Estimates the bytes that purging acknowledged entries would free in a live row.
-    fn waste(&self, row: &Row) -> u64 {
+    fn waste(&self, row: &TableIndexRow) -> u64 {
         self.acknowledged
             .get(&row.topic)
             .map_or(0, |it| it.waste(row))
@@ -70,11 +71,15 @@ impl Floors {
     }
 
     /// Returns whether the row's topic still retains any of the row's entries.
-    pub fn keep(&self, row: &Row) -> bool {
+    pub fn keep(&self, row: &TableIndexRow) -> bool {
         self.first(row.topic).is_some_and(|first| first < row.end())
     }
 
-    async fn next_live(&self, rows: &mut Rows, disk: &impl Disk) -> Result<Option<Row>, WalError> {
+    async fn next_live(
+        &self,
+        rows: &mut IndexRowReader,
+        disk: &impl ShardFileAccess,
+    ) -> Result<Option<TableIndexRow>, WalError> {
         loop {
             match rows.next(disk).await? {
                 Some(row) if !self.keep(&row) => {}
@@ -86,16 +91,16 @@ impl Floors {
 
 /// A job that merges adjacent sorted tables into one.
 #[derive(Debug)]
-pub struct MergeJob {
+pub struct TableMergeJob {
     /// The tables to merge, oldest first.
-    pub tables: Vec<Arc<Table>>,
+    pub tables: Vec<Arc<SortedTable>>,
     /// The files whose live entries are copied out, so that the files can be deleted. Entries in
     /// other files stay in place.
-    pub empty: BTreeSet<FileId>,
+    pub empty: BTreeSet<ShardFileId>,
     /// The merge level of the new table.
     pub level: u8,
     /// The first retained entry of each topic, captured at a moment when all input tables existed.
-    pub floors: Floors,
+    pub floors: FirstRetainedEntries,
     /// Additional topics whose delayed entries the new table must index, besides those already
     /// indexed in any input table.
     pub scheduled: TopicIds,
@@ -107,18 +112,25 @@ pub struct MergeJob {
     pub gives_up: bool,
 }
 
-impl MergeJob {
-    pub(super) async fn run(&self, disk: &impl Disk, output: Output) -> Result<Report, WalError> {
-        let mut report = Report::default();
+impl TableMergeJob {
+    pub(super) async fn run(
+        &self,
+        disk: &impl ShardFileAccess,
+        output: TableOutputParams,
+    ) -> Result<TableJobReport, WalError> {
+        let mut report = TableJobReport::default();
         let (mut inputs, mut heads) = (Vec::new(), BinaryHeap::new());
         for (index, table) in self.tables.iter().enumerate() {
-            let mut rows = Rows::new(table);
+            let mut rows = IndexRowReader::new(table);
             let head = self.floors.next_live(&mut rows, disk).await?;
             heads.extend(head.map(|row| Reverse((row.topic, row.start(), index))));
             inputs.push((table, rows, head));
         }
         let mut writer = TableWriter::with_schedule(disk, output, self.topics_to_schedule());
-        let (mut windows, mut purged) = (Windows::default(), Purged::new(&self.floors));
+        let (mut windows, mut purged) = (
+            ReadAheadBuffers::default(),
+            PurgedEntryTracker::new(&self.floors),
+        );
         while let Some(Reverse((.., index))) = heads.pop()
             && let Some((table, rows, head)) = inputs.get_mut(index)
             && let Some(row) = head.take()
@@ -140,8 +152,12 @@ impl MergeJob {
         drop((inputs, windows));
         report.purged = purged.pieces.keys().copied().collect();
         let table = Box::pin(self.finish(writer, &purged, disk, &mut report)).await?;
-        report.written_bytes = table.iter().flat_map(Table::written).map(|it| it.1).sum();
-        report.changes.push(Change {
+        report.written_bytes = table
+            .iter()
+            .flat_map(SortedTable::written)
+            .map(|it| it.1)
+            .sum();
+        report.changes.push(TableListChange {
             removed: self.tables.iter().map(|table| table.id).collect(),
             added: table.map(Arc::new),
             sorted: Vec::new(),
@@ -159,13 +175,13 @@ impl MergeJob {
 
     /// Merges the tables' schedules of delayed entries, adds missing topics by reading their
     /// entries, and completes the new table.
-    async fn finish<D: Disk>(
+    async fn finish<D: ShardFileAccess>(
         &self,
         writer: TableWriter<'_, D>,
-        purged: &Purged<'_>,
+        purged: &PurgedEntryTracker<'_>,
         disk: &D,
-        report: &mut Report,
-    ) -> Result<Option<Table>, WalError> {
+        report: &mut TableJobReport,
+    ) -> Result<Option<SortedTable>, WalError> {
         let first = self.tables.first().map_or(0, |table| table.sorts.0);
         let last = self.tables.last().map_or(0, |table| table.sorts.1);
         let Some(mut schedule) = writer.end_pieces((first, last), self.level).await? else {
@@ -177,7 +193,7 @@ impl MergeJob {
         };
         schedule.add_tables(&self.tables, stays, report).await?;
         for table in &self.tables {
-            let (known, mut rows) = (table.schedule.topics(), Rows::new(table));
+            let (known, mut rows) = (table.schedule.topics(), IndexRowReader::new(table));
             if schedule.topics().is_subset(known) {
                 continue;
             }
@@ -193,14 +209,14 @@ impl MergeJob {
 }
 
 /// Tracks the acknowledged entries that a merge has purged so far.
-struct Purged<'a> {
-    acknowledged: &'a BTreeMap<TopicId, Acknowledged>,
+struct PurgedEntryTracker<'a> {
+    acknowledged: &'a BTreeMap<TopicId, PurgeableEntries>,
     /// For each topic, the positions of the rows from which entries were purged.
     pieces: BTreeMap<TopicId, PositionSet>,
 }
 
-impl<'a> Purged<'a> {
-    fn new(floors: &'a Floors) -> Self {
+impl<'a> PurgedEntryTracker<'a> {
+    fn new(floors: &'a FirstRetainedEntries) -> Self {
         Self {
             acknowledged: &floors.acknowledged,
             pieces: BTreeMap::new(),
@@ -218,9 +234,9 @@ impl<'a> Purged<'a> {
     /// Writes the entries of a row to the new table, marking the acknowledged ones as removed.
     async fn write(
         &mut self,
-        row: &Row,
+        row: &TableIndexRow,
         entries: &[StoredEntry<'_>],
-        writer: &mut TableWriter<'_, impl Disk>,
+        writer: &mut TableWriter<'_, impl ShardFileAccess>,
     ) -> Result<(), WalError> {
         let acknowledged = self.acknowledged.get(&row.topic);
         // The sizes of previously purged entries are unknown, so divide the row's remaining bytes
@@ -241,7 +257,7 @@ impl<'a> Purged<'a> {
                 writer
                     .remove(
                         entry,
-                        &Row {
+                        &TableIndexRow {
                             bytes,
                             before,
                             ..*row
@@ -265,19 +281,19 @@ impl<'a> Purged<'a> {
 
 /// The read-ahead buffers of the files being copied by a merge, most recently used last.
 #[derive(Default)]
-struct Windows {
-    windows: VecDeque<(FileId, Window)>,
+struct ReadAheadBuffers {
+    windows: VecDeque<(ShardFileId, ReadAheadBuffer)>,
     read_bytes: u64,
 }
 
 /// Copies the entries of a row into the new table. Returns false and copies nothing if any of them
 /// is damaged or unreadable.
 async fn copy(
-    row: &Row,
-    disk: &impl Disk,
-    all: &mut Windows,
-    purged: &mut Purged<'_>,
-    writer: &mut TableWriter<'_, impl Disk>,
+    row: &TableIndexRow,
+    disk: &impl ShardFileAccess,
+    all: &mut ReadAheadBuffers,
+    purged: &mut PurgedEntryTracker<'_>,
+    writer: &mut TableWriter<'_, impl ShardFileAccess>,
 ) -> Result<bool, WalError> {
     if row.len == 0 {
         return Ok(false);
@@ -309,34 +325,37 @@ async fn copy(
 /// A job that reads table indexes to count the live bytes in each file. Files and tables without
 /// live entries are removed.
 #[derive(Debug)]
-pub struct CountJob {
+pub struct LiveBytesCountJob {
     /// The tables whose live bytes are counted.
-    pub tables: Vec<Arc<Table>>,
+    pub tables: Vec<Arc<SortedTable>>,
     /// The first retained entry of each topic, captured at a moment when all of the tables existed.
-    pub floors: Floors,
+    pub floors: FirstRetainedEntries,
 }
 
-impl CountJob {
-    pub(super) async fn run(&self, disk: &impl Disk) -> Result<Report, WalError> {
-        let mut report = Report::default();
+impl LiveBytesCountJob {
+    pub(super) async fn run(
+        &self,
+        disk: &impl ShardFileAccess,
+    ) -> Result<TableJobReport, WalError> {
+        let mut report = TableJobReport::default();
         for table in &self.tables {
-            let mut rows = Rows::new(table);
+            let mut rows = IndexRowReader::new(table);
             let counted = self.count(table, &mut rows, disk).await;
             report.read_bytes += rows.window.read_bytes;
             match counted {
                 Ok(sources) if sources == table.sources => {}
-                Ok(sources) => report.changes.push(Change {
+                Ok(sources) => report.changes.push(TableListChange {
                     removed: vec![table.id],
                     added: (!sources.is_empty()).then(|| {
-                        Arc::new(Table {
+                        Arc::new(SortedTable {
                             sources,
-                            ..Table::clone(table)
+                            ..SortedTable::clone(table)
                         })
                     }),
                     sorted: Vec::new(),
                 }),
                 Err(WalError::Corrupt { .. } | WalError::Unavailable(_)) => {
-                    report.damaged.push(FileId::index(table.id))
+                    report.damaged.push(ShardFileId::index(table.id))
                 }
                 Err(error) => return Err(error),
             }
@@ -346,17 +365,17 @@ impl CountJob {
 
     async fn count(
         &self,
-        table: &Table,
-        rows: &mut Rows,
-        disk: &impl Disk,
-    ) -> Result<Vec<Source>, WalError> {
-        let mut live = BTreeMap::<FileId, u64>::new();
+        table: &SortedTable,
+        rows: &mut IndexRowReader,
+        disk: &impl ShardFileAccess,
+    ) -> Result<Vec<TableDataFile>, WalError> {
+        let mut live = BTreeMap::<ShardFileId, u64>::new();
         while let Some(row) = self.floors.next_live(rows, disk).await? {
             *live.entry(row.file).or_default() += row.stored_bytes() - self.floors.waste(&row);
         }
-        let counted = |source: &Source| {
+        let counted = |source: &TableDataFile| {
             let live = *live.get(&source.file)?;
-            Some(Source { live, ..*source })
+            Some(TableDataFile { live, ..*source })
         };
         Ok(table.sources.iter().filter_map(counted).collect())
     }

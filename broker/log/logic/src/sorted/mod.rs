@@ -5,15 +5,15 @@
 //! records in the same format as a log block, so a piece may be in a sorted file or still in its
 //! original log segment.
 //!
-//! - A [`SortJob`] builds a table from the oldest extents of the in-memory index.
-//! - A [`MergeJob`] merges adjacent tables into one. It copies the pieces out of the files to be
-//!   deleted, joins consecutive pieces, and drops entries that are trimmed or [`Acknowledged`].
-//! - A [`Query`] finds a piece by position, size or time, and reads it. It can also query the
-//!   tables' [`Schedule`]s of delayed entries.
+//! - A [`LogSortJob`] builds a table from the oldest extents of the in-memory index.
+//! - A [`TableMergeJob`] merges adjacent tables into one. It copies the pieces out of the files to be
+//!   deleted, joins consecutive pieces, and drops entries that are trimmed or [`PurgeableEntries`].
+//! - A [`TableQuery`] finds a piece by position, size or time, and reads it. It can also query the
+//!   tables' [`DelayedEntryIndex`]s of delayed entries.
 //!
-//! Each is an `async` function over a [`Disk`], so the runtime, the offline tools and the simulator
+//! Each is an `async` function over a [`ShardFileAccess`], so the runtime, the offline tools and the simulator
 //! run the same code. A job never modifies existing files, and its table takes effect only with the
-//! [`Change`] record that lists it.
+//! [`TableListChange`] record that lists it.
 
 mod cache;
 mod disk;
@@ -33,31 +33,34 @@ mod tables;
 pub(crate) mod tests;
 mod writer;
 
-pub use self::cache::{COLD_READS_MAX, ColdCache};
-use self::disk::Counting;
-pub use self::disk::{Disk, FileId, complete};
-pub use self::entries::Entries;
+pub use self::cache::{COLD_READS_MAX, TableReadCache};
+use self::disk::CallCountingDisk;
+pub use self::disk::{ShardFileAccess, ShardFileId, run_to_completion};
+pub use self::entries::ReadEntryBatch;
 pub(crate) use self::entry_cache::EntryCache;
-pub use self::index::{PageCache, Row, Rows};
+pub use self::index::{IndexPageCache, IndexRowReader, TableIndexRow};
 pub(crate) use self::lookup::RANGES_MAX;
-pub use self::lookup::{Found, Query, Target};
-pub use self::merge::{CountJob, Floors, MergeJob};
-pub use self::purge::{Acknowledged, REMOVED};
-pub use self::records::{DATA_HEADER_LEN, DataHeader, StoredEntry, entries_of, entry_at};
-pub use self::schedule::{DueKey, DueRow, DueRows, Lookup, Question, Reply, Schedule};
+pub use self::lookup::{TableQuery, TableQueryResult, TableQueryTarget};
+pub use self::merge::{FirstRetainedEntries, LiveBytesCountJob, TableMergeJob};
+pub use self::purge::{PurgeableEntries, REMOVED};
+pub use self::records::{DATA_HEADER_LEN, DataFileHeader, StoredEntry, entries_of, entry_at};
+pub use self::schedule::{
+    DelayIndexLookup, DelayIndexQuery, DelayIndexReply, DelayedEntryIndex, DelayedEntryRow,
+    DelayedEntryRows, DeliveryTimeKey,
+};
 pub(crate) use self::schedule::{SCHEDULED_MAX, verify_schedule};
 pub(crate) use self::sort::segment_of;
-pub use self::sort::{BlockPlace, PlannedExtent, SegmentMap, SortJob};
+pub use self::sort::{BlockFilePosition, ExtentToSort, LogSortJob, SegmentBlockMap};
 pub(crate) use self::tables::SORTS_MAX;
-pub use self::tables::{Change, Source, Table, Tables};
-pub use self::writer::{Output, TableWriter};
+pub use self::tables::{SortedTable, SortedTableList, TableDataFile, TableListChange};
+pub use self::writer::{TableOutputParams, TableWriter};
 
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
-use crate::catalog::{CatalogJob, Load, Loaded, Written};
-use crate::ranges::RangeRead;
+use crate::catalog::{CatalogJobResult, CatalogWriteJob, LoadedTopicState, TopicLoadRequest};
+use crate::ranges::BlockRangeRead;
 use crate::wal::WalError;
 use crate::{Position, TopicId};
 
@@ -68,33 +71,33 @@ pub const LONG_BYTES: u32 = 32 << 10;
 /// A background job that changes a shard's tables or catalogs. A shard runs at most one sort and
 /// one other job at a time.
 #[derive(Debug)]
-pub enum Job {
-    /// Builds a table from the oldest entries of the log; see [`SortJob`].
-    Sort(SortJob),
-    /// Merges adjacent tables into one; see [`MergeJob`].
-    Merge(MergeJob),
-    /// Counts the live bytes of tables; see [`CountJob`].
-    Count(CountJob),
-    /// Writes the states of idle topics into a catalog; see [`CatalogJob`].
-    Catalog(CatalogJob),
+pub enum TableJob {
+    /// Builds a table from the oldest entries of the log; see [`LogSortJob`].
+    Sort(LogSortJob),
+    /// Merges adjacent tables into one; see [`TableMergeJob`].
+    Merge(TableMergeJob),
+    /// Counts the live bytes of tables; see [`LiveBytesCountJob`].
+    Count(LiveBytesCountJob),
+    /// Writes the states of idle topics into a catalog; see [`CatalogWriteJob`].
+    Catalog(CatalogWriteJob),
 }
 
 /// A read or job that a shard submits to a background thread.
 #[derive(Debug)]
-pub enum Work {
+pub enum BackgroundWork {
     /// A read of old entries from the sorted tables.
-    Read(Query),
+    Read(TableQuery),
     /// A read of one topic's byte ranges from blocks that are still in the log.
-    Ranges(RangeRead),
+    Ranges(BlockRangeRead),
     /// A read of an idle topic's state from its catalog.
-    Load(Load),
+    Load(TopicLoadRequest),
     /// A sort, merge, count or catalog job, with its resource limits.
-    Job(Job, JobLimits),
+    Job(TableJob, TableJobLimits),
 }
 
 /// Limits on the disk bandwidth and space that a background job may use.
 #[derive(Clone, Debug, Default)]
-pub struct JobLimits {
+pub struct TableJobLimits {
     /// Maximum read rate in bytes per second, or 0 for no limit. The shard may change it while the
     /// job runs.
     pub rate: Arc<AtomicU64>,
@@ -106,15 +109,15 @@ pub struct JobLimits {
 
 /// The result of a background job.
 #[derive(Clone, Debug, Default)]
-pub struct Report {
+pub struct TableJobReport {
     /// The table changes to append to the log.
-    pub changes: Vec<Change>,
+    pub changes: Vec<TableListChange>,
     /// Number of bytes that the job read.
     pub read_bytes: u64,
     /// Number of bytes that the job wrote.
     pub written_bytes: u64,
     /// Files in which the job found damage, and which are therefore kept.
-    pub damaged: Vec<FileId>,
+    pub damaged: Vec<ShardFileId>,
     /// For a merge, the topics from which acknowledged entries were purged.
     pub purged: Vec<TopicId>,
     /// For a merge, the error that prevented carrying over the input tables' schedules of delayed
@@ -123,63 +126,63 @@ pub struct Report {
     /// For a sort, the oldest block with a planned extent that was left for the next sort.
     pub rest: Option<u64>,
     /// For a sort, the location of the last block found, from which the next sort can continue.
-    pub resume: BlockPlace,
-    /// The result of a [`CatalogJob`].
-    pub catalog: Option<Written>,
+    pub resume: BlockFilePosition,
+    /// The result of a [`CatalogWriteJob`].
+    pub catalog: Option<CatalogJobResult>,
 }
 
-impl Report {
-    fn note_damage(&mut self, file: FileId) {
+impl TableJobReport {
+    fn note_damage(&mut self, file: ShardFileId) {
         if !self.damaged.contains(&file) {
             self.damaged.push(file);
         }
     }
 
     /// Returns the id and size in bytes of the catalog file that the job wrote, if any.
-    pub fn catalog_file(&self) -> Option<(FileId, u64)> {
+    pub fn catalog_file(&self) -> Option<(ShardFileId, u64)> {
         let catalog = self.catalog.as_ref()?.change.added.as_ref()?;
         Some((catalog.file(), catalog.bytes()))
     }
 }
 
-/// The outcome of [`Work`].
+/// The outcome of [`BackgroundWork`].
 #[derive(Clone, Debug)]
-pub enum Done {
-    /// The result of a [`Query`].
+pub enum BackgroundWorkResult {
+    /// The result of a [`TableQuery`].
     Read {
         /// The topic of the query.
         topic: TopicId,
         /// The target of the query.
-        target: Target,
+        target: TableQueryTarget,
         /// The query's result or error.
-        result: Result<Found, WalError>,
+        result: Result<TableQueryResult, WalError>,
     },
-    /// The result of a [`RangeRead`].
+    /// The result of a [`BlockRangeRead`].
     Ranges {
         /// The topic and the first requested entry.
         from: (TopicId, Position),
         /// The intact entries, starting with the first requested one.
-        result: Result<Entries, WalError>,
+        result: Result<ReadEntryBatch, WalError>,
     },
-    /// The result of a [`Load`] of an idle topic's state.
+    /// The result of a [`TopicLoadRequest`] of an idle topic's state.
     Loaded {
         /// The original load request.
-        load: Load,
+        load: TopicLoadRequest,
         /// The loaded topic state, or the read error.
-        result: Result<Loaded, WalError>,
+        result: Result<LoadedTopicState, WalError>,
     },
     /// The result of a sort job.
-    Sorted(Result<Report, WalError>),
+    Sorted(Result<TableJobReport, WalError>),
     /// The result of a merge, count or catalog job.
-    Merged(Result<Report, WalError>),
+    Merged(Result<TableJobReport, WalError>),
 }
 
-impl Work {
+impl BackgroundWork {
     /// Returns the range of log blocks that this work must locate in the segments, if any.
     pub fn blocks(&self) -> Option<RangeInclusive<u64>> {
         match self {
             Self::Ranges(read) => Some(read.blocks()),
-            Self::Job(Job::Sort(sort), _) => Some(sort.blocks.clone()),
+            Self::Job(TableJob::Sort(sort), _) => Some(sort.blocks.clone()),
             Self::Read(_) | Self::Load(_) | Self::Job(..) => None,
         }
     }
@@ -188,60 +191,62 @@ impl Work {
     /// work's [blocks](Self::blocks).
     pub async fn run(
         &self,
-        disk: &impl Disk,
-        pages: &PageCache,
-        output: Output,
-        segments: &[SegmentMap],
-    ) -> Done {
+        disk: &impl ShardFileAccess,
+        pages: &IndexPageCache,
+        output: TableOutputParams,
+        segments: &[SegmentBlockMap],
+    ) -> BackgroundWorkResult {
         match self {
-            Self::Read(query) => Done::Read {
+            Self::Read(query) => BackgroundWorkResult::Read {
                 topic: query.topic,
                 target: query.target,
                 result: query.run_salvaging(disk, pages).await,
             },
-            Self::Ranges(read) => Done::Ranges {
+            Self::Ranges(read) => BackgroundWorkResult::Ranges {
                 from: read.from(),
                 result: read.run(disk, segments).await,
             },
-            Self::Load(load) => Done::Loaded {
+            Self::Load(load) => BackgroundWorkResult::Loaded {
                 load: load.clone(),
                 result: load.run(disk).await,
             },
-            Self::Job(Job::Catalog(job), limits) => {
-                Done::Merged(job.run(&Counting(disk, &limits.steps), output).await)
-            }
-            Self::Job(Job::Sort(job), limits) => Done::Sorted(
-                job.run(&Counting(disk, &limits.steps), output, segments)
+            Self::Job(TableJob::Catalog(job), limits) => BackgroundWorkResult::Merged(
+                job.run(&CallCountingDisk(disk, &limits.steps), output)
                     .await,
             ),
-            Self::Job(Job::Merge(job), limits) => {
-                Done::Merged(job.run(&Counting(disk, &limits.steps), output).await)
-            }
-            Self::Job(Job::Count(job), limits) => {
-                Done::Merged(job.run(&Counting(disk, &limits.steps)).await)
+            Self::Job(TableJob::Sort(job), limits) => BackgroundWorkResult::Sorted(
+                job.run(&CallCountingDisk(disk, &limits.steps), output, segments)
+                    .await,
+            ),
+            Self::Job(TableJob::Merge(job), limits) => BackgroundWorkResult::Merged(
+                job.run(&CallCountingDisk(disk, &limits.steps), output)
+                    .await,
+            ),
+            Self::Job(TableJob::Count(job), limits) => {
+                BackgroundWorkResult::Merged(job.run(&CallCountingDisk(disk, &limits.steps)).await)
             }
         }
     }
 
     /// Returns the result that reports `error` for work that could not be executed.
-    pub fn fail(&self, error: WalError) -> Done {
+    pub fn fail(&self, error: WalError) -> BackgroundWorkResult {
         match self {
-            Self::Read(query) => Done::Read {
+            Self::Read(query) => BackgroundWorkResult::Read {
                 topic: query.topic,
                 target: query.target,
                 result: Err(error),
             },
-            Self::Load(load) => Done::Loaded {
+            Self::Load(load) => BackgroundWorkResult::Loaded {
                 load: load.clone(),
                 result: Err(error),
             },
-            Self::Ranges(read) => Done::Ranges {
+            Self::Ranges(read) => BackgroundWorkResult::Ranges {
                 from: read.from(),
                 result: Err(error),
             },
-            Self::Job(Job::Sort(_), _) => Done::Sorted(Err(error)),
-            Self::Job(Job::Merge(_) | Job::Count(_) | Job::Catalog(_), _) => {
-                Done::Merged(Err(error))
+            Self::Job(TableJob::Sort(_), _) => BackgroundWorkResult::Sorted(Err(error)),
+            Self::Job(TableJob::Merge(_) | TableJob::Count(_) | TableJob::Catalog(_), _) => {
+                BackgroundWorkResult::Merged(Err(error))
             }
         }
     }

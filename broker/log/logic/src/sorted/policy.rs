@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use super::{DATA_HEADER_LEN, FileId, Table};
+use super::{DATA_HEADER_LEN, ShardFileId, SortedTable};
 use crate::block::PAGE;
 
 /// A file with at least this percentage of live bytes is never rewritten to reclaim space.
@@ -31,18 +31,18 @@ const SCHEDULE_FACTOR: u64 = 3;
 
 /// A merge chosen by the policy.
 #[derive(Debug, Eq, PartialEq)]
-pub struct Choice {
+pub struct MergeChoice {
     /// The adjacent tables to merge, oldest first.
-    pub tables: Vec<Arc<Table>>,
+    pub tables: Vec<Arc<SortedTable>>,
     /// The files whose live entries the merge copies out, so that the files can be deleted.
-    pub empty: BTreeSet<FileId>,
+    pub empty: BTreeSet<ShardFileId>,
     /// The merge level of the new table.
     pub level: u8,
 }
 
-impl Choice {
+impl MergeChoice {
     /// Returns a merge that only rewrites the index of `table`.
-    pub fn index_of(table: &Arc<Table>) -> Self {
+    pub fn index_of(table: &Arc<SortedTable>) -> Self {
         Self {
             tables: vec![Arc::clone(table)],
             empty: BTreeSet::new(),
@@ -59,19 +59,19 @@ impl Choice {
     }
 }
 
-fn sources(tables: &[Arc<Table>]) -> usize {
+fn sources(tables: &[Arc<SortedTable>]) -> usize {
     tables.iter().map(|table| table.sources.len()).sum()
 }
 
 /// Chooses a merge that keeps the number of tables logarithmic: the oldest tables of the lowest
 /// level that has enough of them. `is_stuck` reports whether a file is damaged.
 pub fn by_number(
-    tables: &[Arc<Table>],
+    tables: &[Arc<SortedTable>],
     segment_bytes: u64,
-    is_stuck: impl Fn(FileId) -> bool,
-) -> Option<Choice> {
-    let can_merge = |table: &Table| {
-        !is_stuck(FileId::index(table.id)) && table.sources.len() <= SOURCES_MAX / INDEX_FAN_IN
+    is_stuck: impl Fn(ShardFileId) -> bool,
+) -> Option<MergeChoice> {
+    let can_merge = |table: &SortedTable| {
+        !is_stuck(ShardFileId::index(table.id)) && table.sources.len() <= SOURCES_MAX / INDEX_FAN_IN
     };
     let levels = tables.chunk_by(|a, b| a.level == b.level && can_merge(a) && can_merge(b));
     levels.rev().find_map(|level| {
@@ -85,7 +85,7 @@ pub fn by_number(
             let is_small = (1..segment_bytes / SMALL_SHARE).contains(&source.bytes);
             (source.file.has_short_pieces() || is_small) && !is_stuck(source.file)
         });
-        let choice = Choice {
+        let choice = MergeChoice {
             tables: tables.to_vec(),
             empty: empty.map(|source| source.file).collect(),
             level: tables.first()?.level.saturating_add(1),
@@ -98,7 +98,7 @@ pub fn by_number(
 
 /// Parameters for choosing a merge that reclaims disk space.
 #[derive(Copy, Clone, Debug)]
-pub struct Reclaim {
+pub struct SpaceReclaimParams {
     /// The size of a log segment, in bytes.
     pub segment_bytes: u64,
     /// Only files with less than this percentage of live bytes are rewritten.
@@ -109,14 +109,14 @@ pub struct Reclaim {
 }
 
 /// The total and live bytes of a file, summed over all tables that reference it.
-struct Use {
+struct FileLiveness {
     bytes: u64,
     live: u64,
     /// The indexes of the first and last table that reference the file.
     tables: (usize, usize),
 }
 
-impl Use {
+impl FileLiveness {
     fn waste(&self) -> u64 {
         self.bytes.saturating_sub(self.live)
     }
@@ -135,12 +135,12 @@ pub fn is_wasteful(wasted: u64, live: u64, segment_bytes: u64) -> bool {
 /// Chooses a merge that rewrites the sparsest files, if too much space is wasted. `segment` returns
 /// the size of a log segment if only tables keep it from being deleted.
 pub fn by_waste(
-    tables: &[Arc<Table>],
-    reclaim: Reclaim,
+    tables: &[Arc<SortedTable>],
+    reclaim: SpaceReclaimParams,
     segment: impl Fn(u64) -> Option<u64>,
-    is_stuck: impl Fn(FileId) -> bool,
-) -> Option<Choice> {
-    let mut files = BTreeMap::<FileId, Use>::new();
+    is_stuck: impl Fn(ShardFileId) -> bool,
+) -> Option<MergeChoice> {
+    let mut files = BTreeMap::<ShardFileId, FileLiveness>::new();
     for (index, table) in tables.iter().enumerate() {
         for source in &table.sources {
             // Do not count the header and padding as waste, because a rewritten file would have
@@ -149,7 +149,7 @@ pub fn by_waste(
             let bytes = source.file.as_segment().map_or(Some(sorted), &segment);
             if let Some(bytes) = bytes.filter(|_| !is_stuck(source.file)) {
                 let (live, tables) = (0, (index, index));
-                let used = files.entry(source.file).or_insert(Use {
+                let used = files.entry(source.file).or_insert(FileLiveness {
                     bytes,
                     live,
                     tables,
@@ -159,14 +159,14 @@ pub fn by_waste(
         }
     }
     let live: u64 = tables.iter().map(|table| table.live()).sum();
-    let mut wasted: u64 = files.values().map(Use::waste).sum();
-    let span = |used: &Use| {
+    let mut wasted: u64 = files.values().map(FileLiveness::waste).sum();
+    let span = |used: &FileLiveness| {
         tables
             .get(used.tables.0..=used.tables.1)
             .unwrap_or_default()
     };
-    let can_merge = |used: &Use| {
-        let is_damaged = |table: &Arc<Table>| is_stuck(FileId::index(table.id));
+    let can_merge = |used: &FileLiveness| {
+        let is_damaged = |table: &Arc<SortedTable>| is_stuck(ShardFileId::index(table.id));
         sources(span(used)) <= SOURCES_MAX && !span(used).iter().any(is_damaged)
     };
     let mut thin: Vec<_> = files.into_iter().collect();
@@ -197,20 +197,20 @@ pub fn by_waste(
             room = room.saturating_sub(used.live);
         }
     }
-    (!empty.is_empty()).then(|| Choice {
+    (!empty.is_empty()).then(|| MergeChoice {
         tables: tables.to_vec(),
         empty,
         level: tables.iter().map(|table| table.level).max().unwrap_or(0),
     })
 }
 
-fn schedule_bytes(tables: &[Arc<Table>]) -> u64 {
+fn schedule_bytes(tables: &[Arc<SortedTable>]) -> u64 {
     tables.iter().map(|table| table.schedule.bytes()).sum()
 }
 
 /// Keeps only the sparse files whose tables waste enough space to justify rewriting their
 /// delayed-entry schedules.
-fn keep_worthwhile(thin: &mut Vec<(FileId, Use)>, tables: &[Arc<Table>]) {
+fn keep_worthwhile(thin: &mut Vec<(ShardFileId, FileLiveness)>, tables: &[Arc<SortedTable>]) {
     let mut wasted = BTreeMap::<(usize, usize), u64>::new();
     for (_, used) in thin.iter() {
         *wasted.entry(used.tables).or_default() += used.waste();
@@ -224,14 +224,14 @@ fn keep_worthwhile(thin: &mut Vec<(FileId, Use)>, tables: &[Arc<Table>]) {
 /// Chooses a merge that drops the rows of trimmed entries from a large delayed-entry schedule.
 /// Their data files were deleted without a merge, which left the schedule unchanged.
 pub fn by_schedule(
-    tables: &[Arc<Table>],
+    tables: &[Arc<SortedTable>],
     segment_bytes: u64,
-    is_stuck: impl Fn(FileId) -> bool,
-) -> Option<Choice> {
-    let is_due = |table: &&Arc<Table>| {
+    is_stuck: impl Fn(ShardFileId) -> bool,
+) -> Option<MergeChoice> {
+    let is_due = |table: &&Arc<SortedTable>| {
         table.schedule.bytes() > segment_bytes / 2
             && table.schedule.is_outdated(table.live())
-            && !is_stuck(FileId::index(table.id))
+            && !is_stuck(ShardFileId::index(table.id))
     };
-    tables.iter().find(is_due).map(Choice::index_of)
+    tables.iter().find(is_due).map(MergeChoice::index_of)
 }

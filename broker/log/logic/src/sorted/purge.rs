@@ -8,7 +8,7 @@
 #[cfg(test)]
 mod tests;
 
-use super::Row;
+use super::TableIndexRow;
 use crate::ledgers::ENTRY_OVERHEAD;
 use crate::{AckState, Position, PositionSet};
 
@@ -19,14 +19,14 @@ pub const REMOVED: &[u8] = b"\xffremoved";
 /// A snapshot of the entries of a topic that all cursors have acknowledged and that may be purged.
 /// It shares its bitmaps with the cursors.
 #[derive(Clone, Debug)]
-pub struct Acknowledged {
+pub struct PurgeableEntries {
     through: Position,
     /// Each cursor's mark-delete position and its individually acknowledged entries. There is at
     /// least one cursor.
     cursors: Vec<(Position, PositionSet)>,
 }
 
-impl Acknowledged {
+impl PurgeableEntries {
     /// Captures the entries up to `through` that all `cursors` have acknowledged. Returns `None` if
     /// there is no cursor.
     pub fn new<'a>(through: Position, cursors: impl Iterator<Item = &'a AckState>) -> Option<Self> {
@@ -44,7 +44,7 @@ impl Acknowledged {
 
     /// Estimates the bytes that purging `row` would free, assuming that all its entries have the
     /// same size.
-    pub(super) fn waste(&self, row: &Row) -> u64 {
+    pub(super) fn waste(&self, row: &TableIndexRow) -> u64 {
         let stored = u64::from(row.count.saturating_sub(row.removed));
         let dead = self.count(row).saturating_sub(row.removed.into());
         let bytes = row.stored_bytes().saturating_sub(ENTRY_OVERHEAD.into());
@@ -52,7 +52,7 @@ impl Acknowledged {
     }
 
     /// Returns the number of entries in `row` that all cursors have acknowledged.
-    fn count(&self, row: &Row) -> u64 {
+    fn count(&self, row: &TableIndexRow) -> u64 {
         let (first, last) = (row.start(), row.end().before());
         let all = u64::from(row.count);
         if last > self.through || self.cursors.iter().any(|it| (first..last).contains(&it.0)) {
@@ -69,7 +69,7 @@ impl Acknowledged {
         }
     }
 
-    fn count_singly(&self, row: &Row) -> u64 {
+    fn count_singly(&self, row: &TableIndexRow) -> u64 {
         let positions =
             (row.start().entry..row.end().entry).map(|entry| Position::new(row.ledger, entry));
         positions

@@ -5,10 +5,10 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
-use super::disk::Window;
-use super::{Disk, Entries, Found, Row};
+use super::disk::ReadAheadBuffer;
+use super::{ReadEntryBatch, ShardFileAccess, TableIndexRow, TableQueryResult};
 use crate::Position;
-use crate::block::salvage::{Condition, Piece, pieces};
+use crate::block::salvage::{RecordIntegrity, SalvagedRecord, salvage_records};
 use crate::block::{BlockHeader, HEADER_LEN};
 use crate::record::{entry_data, entry_head, entry_of};
 use crate::wal::WalError;
@@ -18,7 +18,11 @@ const AHEAD_BYTES: usize = 256 << 10;
 
 /// Returns the run of intact entries that starts at `wanted` or, if that entry is lost, the run of
 /// lost entries around it.
-pub(super) async fn read(disk: &impl Disk, row: &Row, wanted: Position) -> Result<Found, WalError> {
+pub(super) async fn read(
+    disk: &impl ShardFileAccess,
+    row: &TableIndexRow,
+    wanted: Position,
+) -> Result<TableQueryResult, WalError> {
     let damage = |what: &str| disk.damage(row.file, row.offset.into(), what);
     let records = match (row.len, row.salt) {
         (0, 0) => return Err(damage("a sort has lost track of entries")),
@@ -27,14 +31,14 @@ pub(super) async fn read(disk: &impl Disk, row: &Row, wanted: Position) -> Resul
     };
     let records = match records {
         Err(missing @ WalError::Corrupt { .. }) => {
-            return Ok(Found::Lost(row.start()..row.end(), missing));
+            return Ok(TableQueryResult::Lost(row.start()..row.end(), missing));
         }
         records => records?,
     };
     let intact = records
         .iter()
-        .filter(|it| it.condition == Condition::Intact);
-    let intact = BTreeMap::from_iter(intact.filter_map(|Piece { body, .. }| {
+        .filter(|it| it.condition == RecordIntegrity::Intact);
+    let intact = BTreeMap::from_iter(intact.filter_map(|SalvagedRecord { body, .. }| {
         let (topic, at) = entry_of(body).filter(|(topic, at)| row.holds(*topic, *at))?;
         let begin = entry_data(body, &entry_head(topic, at.ledger, at.entry))?;
         Some((at, body.get(begin..)?))
@@ -45,30 +49,36 @@ pub(super) async fn read(disk: &impl Disk, row: &Row, wanted: Position) -> Resul
             .zip(wanted.entry..)
             .map_while(|((at, data), entry)| (at.entry == entry).then_some(*data));
         let skipped = before.map(|(_, data)| data.len()).sum();
-        let mut entries = Entries::new(row, wanted, skipped);
+        let mut entries = ReadEntryBatch::new(row, wanted, skipped);
         entries.extend(&Vec::from_iter(run), None);
-        return Ok(Found::Entries(entries));
+        return Ok(TableQueryResult::Entries(entries));
     }
     let start = before.next_back().map_or(row.start(), |(at, _)| {
         Position::new(at.ledger, at.entry + 1)
     });
     let end = after.next().map_or(row.end(), |(at, _)| *at);
     let what = format!("entry {start} does not match its checksum");
-    Ok(Found::Lost(start..end, damage(&what)))
+    Ok(TableQueryResult::Lost(start..end, damage(&what)))
 }
 
-async fn of_piece(disk: &impl Disk, row: &Row) -> Result<Vec<Piece>, WalError> {
+async fn of_piece(
+    disk: &impl ShardFileAccess,
+    row: &TableIndexRow,
+) -> Result<Vec<SalvagedRecord>, WalError> {
     let records = disk
         .read(row.file, row.offset.into(), row.len as usize)
         .await?;
     let block = Bytes::from([&[0; HEADER_LEN], &records[..]].concat());
-    Ok(pieces(&block, block.len(), row.salt))
+    Ok(salvage_records(&block, block.len(), row.salt))
 }
 
 /// Returns the records of a block that was missing when it was sorted, if its segment has since
 /// been restored.
-async fn of_block(disk: &impl Disk, row: &Row) -> Result<Vec<Piece>, WalError> {
-    let mut window = Window::default();
+async fn of_block(
+    disk: &impl ShardFileAccess,
+    row: &TableIndexRow,
+) -> Result<Vec<SalvagedRecord>, WalError> {
+    let mut window = ReadAheadBuffer::default();
     // The candidate offsets of the next block, which differ between segments with and without page
     // padding.
     let mut places = vec![u64::from(row.offset)];
@@ -82,7 +92,7 @@ async fn of_block(disk: &impl Disk, row: &Row) -> Result<Vec<Piece>, WalError> {
         let len = HEADER_LEN + header.payload_len as usize;
         if header.seq as u32 == row.salt {
             let block = window.get(disk, (row.file, offset), len, 0).await?;
-            return Ok(pieces(&block, len, header.salt));
+            return Ok(salvage_records(&block, len, header.salt));
         }
         places = vec![offset + header.padded_len() as u64, offset + len as u64];
     }

@@ -11,17 +11,20 @@ use std::sync::Arc;
 
 use rustc_hash::{FxBuildHasher, FxHashMap};
 
-use self::blocks::Blocks;
+use self::blocks::SortBlockReader;
 use super::index::ROW_LEN;
 use super::records::{StoredEntry, claim, entry_at, frames};
-use super::schedule::{SCHEDULED_MAX, Unsorted, due_time};
-use super::{Change, Disk, FileId, Output, Report, Row, Table, TableWriter};
+use super::schedule::{SCHEDULED_MAX, UnsortedDelayedRows, due_time};
+use super::{
+    ShardFileAccess, ShardFileId, SortedTable, TableIndexRow, TableJobReport, TableListChange,
+    TableOutputParams, TableWriter,
+};
 use crate::block::PAGE;
 use crate::idle::TopicIds;
 use crate::ledgers::ENTRY_OVERHEAD;
-use crate::stored::{Framing, Span};
-use crate::wal::{Segment, WalError};
-use crate::{Extent, Position, TopicId};
+use crate::stored::{SegmentBlockLayout, SegmentSpan};
+use crate::wal::{WalError, WalSegment};
+use crate::{EntryExtent, Position, TopicId};
 
 /// A sort job stops after reading this multiple of its buffer size.
 const READ_FACTOR: u64 = 8;
@@ -31,9 +34,9 @@ const SAMPLE_STEP: i64 = 13;
 
 /// A log segment, with the information needed to locate its blocks.
 #[derive(Clone, Debug)]
-pub struct SegmentMap {
+pub struct SegmentBlockMap {
     /// The segment's id, block range and size.
-    pub segment: Segment,
+    pub segment: WalSegment,
     /// The nonce that the segment's blocks carry.
     pub nonce: u64,
     /// The epoch of the segment's blocks.
@@ -45,9 +48,9 @@ pub struct SegmentMap {
     pub is_packed: bool,
 }
 
-impl SegmentMap {
+impl SegmentBlockMap {
     /// Creates the map of a segment whose blocks are contiguous and unpadded.
-    pub fn packed(segment: Segment) -> Self {
+    pub fn packed(segment: WalSegment) -> Self {
         Self {
             segment,
             nonce: 0,
@@ -63,26 +66,26 @@ impl SegmentMap {
         Some(u64::from(*page) * PAGE as u64)
     }
 
-    fn span(&self) -> Span {
-        let Segment {
+    fn span(&self) -> SegmentSpan {
+        let WalSegment {
             id,
             first_seq,
             last_seq,
             bytes,
             ..
         } = self.segment;
-        let packed = Span {
+        let packed = SegmentSpan {
             id,
-            ..Span::packed(first_seq, last_seq, bytes)
+            ..SegmentSpan::packed(first_seq, last_seq, bytes)
         };
-        let framing = Framing::Padded {
+        let framing = SegmentBlockLayout::Padded {
             epoch: self.epoch,
             nonce: self.nonce,
             is_offloaded: false,
         };
         match self.is_packed {
             true => packed,
-            false => Span {
+            false => SegmentSpan {
                 bytes: bytes + PAGE as u64,
                 framing,
                 ..packed
@@ -94,7 +97,7 @@ impl SegmentMap {
 /// The location at which a block was found, so that the search for a later block need not start at
 /// the beginning of the segment.
 #[derive(Copy, Clone, Debug, Default)]
-pub struct BlockPlace {
+pub struct BlockFilePosition {
     segment: u64,
     seq: u64,
     offset: u64,
@@ -102,13 +105,13 @@ pub struct BlockPlace {
 
 /// An extent of the in-memory index that a sort job will move into a table.
 #[derive(Copy, Clone, Debug)]
-pub struct PlannedExtent {
+pub struct ExtentToSort {
     /// The id of the extent's topic.
     pub topic: TopicId,
     /// The id of the extent's ledger.
     pub ledger: i64,
     /// The extent's location and size in the log.
-    pub extent: Extent,
+    pub extent: EntryExtent,
     /// Number of entries in the extent.
     pub count: u32,
     /// Total size of all earlier entries in the ledger, in bytes.
@@ -118,18 +121,18 @@ pub struct PlannedExtent {
     pub turn: u64,
 }
 
-impl PlannedExtent {
+impl ExtentToSort {
     /// Returns an index row that covers the whole extent, without a file location.
-    fn row(&self) -> Row {
+    fn row(&self) -> TableIndexRow {
         let overhead = self.count.saturating_mul(ENTRY_OVERHEAD);
-        Row {
+        TableIndexRow {
             topic: self.topic,
             ledger: self.ledger,
             first: self.extent.first,
             count: self.count,
             bytes: self.extent.bytes.saturating_sub(overhead),
             before: self.before,
-            ..Row::default()
+            ..TableIndexRow::default()
         }
     }
 }
@@ -137,12 +140,12 @@ impl PlannedExtent {
 /// A job that sorts the oldest of the given extents into a new table, as many as fit in its memory
 /// and on disk.
 #[derive(Debug)]
-pub struct SortJob {
+pub struct LogSortJob {
     /// The sequence number of this sort within its shard.
     pub sort: u64,
     /// The oldest unsorted extents of some topics, ordered by topic and position. All are in
     /// committed blocks.
-    pub extents: Vec<PlannedExtent>,
+    pub extents: Vec<ExtentToSort>,
     /// The range of blocks that contain the extents.
     pub blocks: RangeInclusive<u64>,
     /// Ascending pairs of block number and wall-clock time: all blocks up to that number were
@@ -154,7 +157,7 @@ pub struct SortJob {
     /// All their extents stay in place.
     pub dense: Vec<u64>,
     /// The block location at which the previous sort ended.
-    pub resume: BlockPlace,
+    pub resume: BlockFilePosition,
     /// Whether a few unreadable ranges are treated as damage. Set after reads have failed for a
     /// long time.
     pub gives_up: bool,
@@ -163,9 +166,9 @@ pub struct SortJob {
     pub scheduled: Option<TopicIds>,
 }
 
-/// The location of a copied entry in [`Gathered::data`].
+/// The location of a copied entry in [`SortBuffer::data`].
 #[derive(Copy, Clone, Debug, Eq, Ord, PartialEq, PartialOrd)]
-struct Copied {
+struct CopiedEntryRef {
     /// The index of the entry's extent in the job's list.
     extent: u32,
     entry: u32,
@@ -175,19 +178,19 @@ struct Copied {
 
 /// The entries and index rows that a sort job has collected from the blocks.
 #[derive(Debug, Default)]
-struct Gathered {
+struct SortBuffer {
     data: Vec<u8>,
-    copied: Vec<Copied>,
+    copied: Vec<CopiedEntryRef>,
     /// The rows of the extents that stay in their segments, each with the index of the extent.
-    kept: Vec<(u32, Row)>,
+    kept: Vec<(u32, TableIndexRow)>,
     /// For each block whose records could not all be copied, the location of those records, as a
     /// row with no other fields set.
-    damaged: FxHashMap<u64, Row>,
-    /// The topics whose delayed entries the table indexes; see [`SortJob::scheduled`].
+    damaged: FxHashMap<u64, TableIndexRow>,
+    /// The topics whose delayed entries the table indexes; see [`LogSortJob::scheduled`].
     scheduled: Option<TopicIds>,
 }
 
-impl Gathered {
+impl SortBuffer {
     /// Estimates the size of the table in bytes, assuming one index row for each of `extents`
     /// extents.
     fn table_bytes(&self, extents: usize) -> u64 {
@@ -217,17 +220,17 @@ impl Gathered {
         let (offset, len) = (offset as u32 + records.start, records.end - records.start);
         self.damaged.insert(
             seq,
-            Row {
+            TableIndexRow {
                 offset,
                 len,
                 salt,
-                ..Row::default()
+                ..TableIndexRow::default()
             },
         );
     }
 
     /// Copies the intact entries of the given extents from the `records` of their block.
-    fn copy(&mut self, to_copy: &[(u32, &PlannedExtent)], records: &[u8], salt: u32) {
+    fn copy(&mut self, to_copy: &[(u32, &ExtentToSort)], records: &[u8], salt: u32) {
         // For each topic, the index of the extent in which its next entry is expected.
         let mut next = FxHashMap::with_capacity_and_hasher(to_copy.len(), FxBuildHasher);
         next.extend(
@@ -251,7 +254,7 @@ impl Gathered {
             };
             let search = || {
                 let begun =
-                    |(_, it): &(u32, &PlannedExtent)| (it.topic, it.row().start()) <= (topic, at);
+                    |(_, it): &(u32, &ExtentToSort)| (it.topic, it.row().start()) <= (topic, at);
                 to_copy.partition_point(begun).checked_sub(1).filter(holds)
             };
             if let Some(index) = Some(*expected).filter(holds).or_else(search)
@@ -259,7 +262,7 @@ impl Gathered {
                 && let Some((entry, _)) = entry_at(frame, salt)
             {
                 *expected = index;
-                self.copied.push(Copied {
+                self.copied.push(CopiedEntryRef {
                     extent,
                     entry: at.entry as u32,
                     offset: self.data.len() as u32,
@@ -274,22 +277,22 @@ impl Gathered {
     }
 }
 
-impl SortJob {
-    /// Returns the request size in bytes to use when the job is [urgent](Disk::is_hurried).
+impl LogSortJob {
+    /// Returns the request size in bytes to use when the job is [urgent](ShardFileAccess::is_hurried).
     fn long_request(&self) -> usize {
         self.gather_bytes / 8
     }
 
     pub(super) async fn run(
         &self,
-        disk: &impl Disk,
-        output: Output,
-        segments: &[SegmentMap],
-    ) -> Result<Report, WalError> {
-        let mut order: Vec<(u32, &PlannedExtent)> = (0..).zip(&self.extents).collect();
+        disk: &impl ShardFileAccess,
+        output: TableOutputParams,
+        segments: &[SegmentBlockMap],
+    ) -> Result<TableJobReport, WalError> {
+        let mut order: Vec<(u32, &ExtentToSort)> = (0..).zip(&self.extents).collect();
         order.sort_unstable_by_key(|(index, planned)| (planned.turn, *index));
-        let mut blocks = Blocks::new(disk, segments, self);
-        let (mut gathered, mut taken) = (Gathered::default(), 0);
+        let mut blocks = SortBlockReader::new(disk, segments, self);
+        let (mut gathered, mut taken) = (SortBuffer::default(), 0);
         let (mut read_max, write_max) = (u64::MAX, disk.room_for_sort().await);
         let planned = self.extents.iter().map(|it| it.extent.bytes as usize);
         let room = planned.sum::<usize>().min(self.gather_bytes + (1 << 20));
@@ -311,11 +314,11 @@ impl SortJob {
             read_max =
                 read_max.min(blocks.window.read_bytes + READ_FACTOR * self.gather_bytes as u64);
         }
-        let mut report = Report {
+        let mut report = TableJobReport {
             read_bytes: blocks.window.read_bytes,
             resume: blocks.last,
             rest: order.get(taken).map(|(_, planned)| planned.turn),
-            ..Report::default()
+            ..TableJobReport::default()
         };
         order.truncate(taken);
         order.sort_unstable_by_key(|(index, _)| *index);
@@ -329,8 +332,12 @@ impl SortJob {
         let table = Box::pin(self.finish(writer, gathered, &mut report)).await?;
         let topics = order.chunk_by(|(_, a), (_, b)| a.topic == b.topic);
         let lasts = topics.filter_map(|extents| extents.last());
-        report.written_bytes = table.iter().flat_map(Table::written).map(|it| it.1).sum();
-        report.changes.push(Change {
+        report.written_bytes = table
+            .iter()
+            .flat_map(SortedTable::written)
+            .map(|it| it.1)
+            .sum();
+        report.changes.push(TableListChange {
             removed: Vec::new(),
             added: table.map(Arc::new),
             sorted: lasts
@@ -343,10 +350,10 @@ impl SortJob {
     /// Writes the schedule of delayed entries, and completes the table.
     async fn finish(
         &self,
-        writer: TableWriter<'_, impl Disk>,
-        gathered: Gathered,
-        report: &mut Report,
-    ) -> Result<Option<Table>, WalError> {
+        writer: TableWriter<'_, impl ShardFileAccess>,
+        gathered: SortBuffer,
+        report: &mut TableJobReport,
+    ) -> Result<Option<SortedTable>, WalError> {
         let Some(mut schedule) = writer.end_pieces((self.sort, self.sort), 0).await? else {
             return Ok(None);
         };
@@ -358,7 +365,7 @@ impl SortJob {
                 let entry = (planned.topic, at, it.offset..it.offset + it.len);
                 schedule.topics().contains(planned.topic).then_some(entry)
             });
-            let unsorted = Unsorted::of(gathered.data, entries);
+            let unsorted = UnsortedDelayedRows::of(gathered.data, entries);
             schedule.add_tree(unsorted).await?;
             for (_, row) in &gathered.kept {
                 schedule.add_piece(row, |_, _| true, report).await?;
@@ -369,11 +376,11 @@ impl SortJob {
 
     async fn write(
         &self,
-        extents: &[(u32, &PlannedExtent)],
-        gathered: &mut Gathered,
-        segments: &[SegmentMap],
-        writer: &mut TableWriter<'_, impl Disk>,
-        report: &mut Report,
+        extents: &[(u32, &ExtentToSort)],
+        gathered: &mut SortBuffer,
+        segments: &[SegmentBlockMap],
+        writer: &mut TableWriter<'_, impl ShardFileAccess>,
+        report: &mut TableJobReport,
     ) -> Result<(), WalError> {
         gathered.copied.sort_unstable();
         gathered.copied.dedup_by_key(|it| (it.extent, it.entry));
@@ -383,7 +390,7 @@ impl SortJob {
         for &(index, planned) in extents {
             let stored_ms = self.stored_ms(planned.extent.seq);
             if let Some((_, row)) = kept.next_if(|(of, _)| *of == index) {
-                writer.keep(Row { stored_ms, ..row }, 0).await?;
+                writer.keep(TableIndexRow { stored_ms, ..row }, 0).await?;
                 continue;
             }
             let count = copied.iter().take_while(|it| it.extent == index).count();
@@ -392,14 +399,14 @@ impl SortJob {
                 // Some entries are damaged. Point the row into the segment, which keeps the segment
                 // alive so that reads can recover the intact entries.
                 let place = gathered.damaged.get(&{ planned.extent.seq });
-                let Row {
+                let TableIndexRow {
                     offset, len, salt, ..
                 } = place.copied().unwrap_or_default();
                 let map = segment_of(segments, planned.extent.seq);
-                let file = FileId::segment(map.map_or(0, |map| map.segment.id));
+                let file = ShardFileId::segment(map.map_or(0, |map| map.segment.id));
                 report.note_damage(file);
                 writer.unschedule(planned.topic);
-                let lost = Row {
+                let lost = TableIndexRow {
                     stored_ms,
                     file,
                     offset,
@@ -431,7 +438,7 @@ impl SortJob {
     }
 }
 
-pub(crate) fn segment_of(segments: &[SegmentMap], seq: u64) -> Option<&SegmentMap> {
+pub(crate) fn segment_of(segments: &[SegmentBlockMap], seq: u64) -> Option<&SegmentBlockMap> {
     let index = segments.partition_point(|map| map.segment.last_seq < seq);
     segments
         .get(index)

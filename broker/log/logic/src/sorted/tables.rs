@@ -2,12 +2,12 @@
 
 use std::sync::Arc;
 
-use super::{FileId, Schedule};
+use super::{DelayedEntryIndex, ShardFileId};
 use crate::block::PAGE;
-use crate::catalog::{Catalog, CatalogChange};
-use crate::fields::{Reader, put_i64, put_len, put_u32, put_u64};
+use crate::catalog::{CatalogChange, IdleTopicCatalog};
+use crate::fields::{FieldReader, put_i64, put_len, put_u32, put_u64};
 use crate::idle::TopicIds;
-use crate::{Damage, Malformed, Position, TopicId};
+use crate::{LogInconsistency, Position, RecordDecodeError, TopicId};
 
 /// Upper bound on a shard's sort numbers. A higher number indicates damage; the bound keeps
 /// multiplications from overflowing.
@@ -18,12 +18,12 @@ const HAS_SCHEDULE: u32 = 1 << 31;
 
 /// A data file or log segment that the rows of a table point into.
 #[derive(Copy, Clone, Debug, Eq, PartialEq)]
-pub struct Source {
+pub struct TableDataFile {
     /// The id of the data file or segment.
-    pub file: FileId,
+    pub file: ShardFileId,
     /// The file's size in bytes, or 0 for a log segment.
     pub bytes: u64,
-    /// The sum of [`Row::stored_bytes`](super::Row::stored_bytes) over the file's rows that were
+    /// The sum of [`TableIndexRow::stored_bytes`](super::TableIndexRow::stored_bytes) over the file's rows that were
     /// live at the last count.
     pub live: u64,
 }
@@ -31,7 +31,7 @@ pub struct Source {
 /// The descriptor of a sorted table: an immutable index file, and the data files that it points
 /// into.
 #[derive(Clone, Debug, Eq, PartialEq)]
-pub struct Table {
+pub struct SortedTable {
     /// The table's id, which is the number in its index file's name.
     pub id: u64,
     /// The numbers of the first and last sort jobs whose entries the table holds. Sorts are
@@ -42,29 +42,29 @@ pub struct Table {
     /// Number of pages in the index, excluding the schedule.
     pub pages: u32,
     /// The data files and segments that the table points into, sorted by id.
-    pub sources: Vec<Source>,
+    pub sources: Vec<TableDataFile>,
     /// The table's index of delayed entries by delivery time.
-    pub schedule: Schedule,
+    pub schedule: DelayedEntryIndex,
 }
 
-impl Table {
+impl SortedTable {
     /// Iterates over the table's data files, segments and index file.
-    pub fn files(&self) -> impl Iterator<Item = FileId> {
+    pub fn files(&self) -> impl Iterator<Item = ShardFileId> {
         let sources = self.sources.iter().map(|source| source.file);
-        sources.chain([FileId::index(self.id)])
+        sources.chain([ShardFileId::index(self.id)])
     }
 
     /// Iterates over the table's files other than log segments, each with its size in bytes.
-    pub fn sizes(&self) -> impl Iterator<Item = (FileId, u64)> {
+    pub fn sizes(&self) -> impl Iterator<Item = (ShardFileId, u64)> {
         let sorted = self.sources.iter().filter(|it| it.file.as_part().is_some());
-        let index = (FileId::index(self.id), self.index_bytes());
+        let index = (ShardFileId::index(self.id), self.index_bytes());
         sorted.map(|it| (it.file, it.bytes)).chain([index])
     }
 
     /// Iterates over the files in [`Self::sizes`] that were written by the job that created this
     /// table.
-    pub fn written(&self) -> impl Iterator<Item = (FileId, u64)> {
-        let own = FileId::index(self.id)..FileId::index(self.id + 1);
+    pub fn written(&self) -> impl Iterator<Item = (ShardFileId, u64)> {
+        let own = ShardFileId::index(self.id)..ShardFileId::index(self.id + 1);
         self.sizes().filter(move |(file, _)| own.contains(file))
     }
 
@@ -79,7 +79,7 @@ impl Table {
     }
 
     /// Returns the table's entry for the data file or segment `file`.
-    pub fn source(&self, file: FileId) -> Option<&Source> {
+    pub fn source(&self, file: ShardFileId) -> Option<&TableDataFile> {
         let index = self.sources.binary_search_by_key(&file, |it| it.file);
         self.sources.get(index.ok()?)
     }
@@ -102,24 +102,24 @@ impl Table {
         }
     }
 
-    fn decode(r: &mut Reader<'_>) -> Result<Self, Malformed> {
+    fn decode(r: &mut FieldReader<'_>) -> Result<Self, RecordDecodeError> {
         let (id, sorts, level, pages) = (r.u64()?, (r.u64()?, r.u64()?), r.u8()?, r.u32()?);
         let mut sources = Vec::new();
         for _ in 0..r.count(24)? {
-            let (file, bytes, live) = (FileId(r.u64()?), r.u64()?, r.u64()?);
-            sources.push(Source { file, bytes, live });
+            let (file, bytes, live) = (ShardFileId(r.u64()?), r.u64()?, r.u64()?);
+            sources.push(TableDataFile { file, bytes, live });
         }
         let (pages, has_schedule) = (pages & !HAS_SCHEDULE, pages >= HAS_SCHEDULE);
         let schedule = match has_schedule {
-            true => Schedule::decode(r, pages)?,
-            false => Schedule::default(),
+            true => DelayedEntryIndex::decode(r, pages)?,
+            false => DelayedEntryIndex::default(),
         };
         if pages == 0
             || sorts.0 > sorts.1
             || sorts.1 > SORTS_MAX
             || !sources.is_sorted_by(|a, b| a.file < b.file)
         {
-            return Err(Malformed::Inconsistent("a table"));
+            return Err(RecordDecodeError::Inconsistent("a table"));
         }
         Ok(Self {
             id,
@@ -132,20 +132,20 @@ impl Table {
     }
 }
 
-/// The content of [`Record::Tables`](crate::Record::Tables): an atomic change to the list of sorted
+/// The content of [`LogRecord::Tables`](crate::LogRecord::Tables): an atomic change to the list of sorted
 /// tables.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
-pub struct Change {
+pub struct TableListChange {
     /// The ids of the tables to remove.
     pub removed: Vec<u64>,
     /// The table to add, if any.
-    pub added: Option<Arc<Table>>,
+    pub added: Option<Arc<SortedTable>>,
     /// For a sort, the last entry of each topic that is now read from the new table, sorted by
     /// topic id.
     pub sorted: Vec<(TopicId, Position)>,
 }
 
-impl Change {
+impl TableListChange {
     /// Returns the last sort number of the added table, or 0 if no table is added.
     pub fn sort(&self) -> u64 {
         self.added.as_ref().map_or(0, |table| table.sorts.1)
@@ -170,14 +170,14 @@ impl Change {
     /// Decodes the change from the payload of a log record.
     ///
     /// # Errors
-    /// Returns [`Malformed`] if the bytes are not a valid table change.
-    pub fn decode(bytes: &[u8]) -> Result<Self, Malformed> {
-        let (mut r, mut change) = (Reader::new(bytes), Self::default());
+    /// Returns [`RecordDecodeError`] if the bytes are not a valid table change.
+    pub fn decode(bytes: &[u8]) -> Result<Self, RecordDecodeError> {
+        let (mut r, mut change) = (FieldReader::new(bytes), Self::default());
         for _ in 0..r.count(8)? {
             change.removed.push(r.u64()?);
         }
         if r.u8()? != 0 {
-            change.added = Some(Arc::new(Table::decode(&mut r)?));
+            change.added = Some(Arc::new(SortedTable::decode(&mut r)?));
         }
         for _ in 0..r.count(16)? {
             let topic = r.u32()?;
@@ -191,18 +191,18 @@ impl Change {
 /// The sorted tables and catalogs of a shard. Tables are ordered oldest first, so each topic's
 /// entries appear in position order.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
-pub struct Tables {
-    tables: Vec<Arc<Table>>,
+pub struct SortedTableList {
+    tables: Vec<Arc<SortedTable>>,
     /// The number of the most recent sort job.
     sorts: u64,
     /// The shard's catalogs. They are listed here so that all code that keeps, copies or deletes
     /// table files also handles them.
-    catalogs: Vec<Catalog>,
+    catalogs: Vec<IdleTopicCatalog>,
 }
 
-impl Tables {
+impl SortedTableList {
     /// The tables, oldest first.
-    pub fn all(&self) -> &[Arc<Table>] {
+    pub fn all(&self) -> &[Arc<SortedTable>] {
         &self.tables
     }
 
@@ -217,7 +217,7 @@ impl Tables {
     }
 
     /// Returns the tables that hold entries from the sort jobs numbered `first` to `last`.
-    pub fn of_sorts(&self, (first, last): (u64, u64)) -> &[Arc<Table>] {
+    pub fn of_sorts(&self, (first, last): (u64, u64)) -> &[Arc<SortedTable>] {
         let start = self.tables.partition_point(|table| table.sorts.1 < first);
         let end = self.tables.partition_point(|table| table.sorts.0 <= last);
         self.tables.get(start..end).unwrap_or_default()
@@ -225,14 +225,14 @@ impl Tables {
 
     /// Iterates over all files that the tables need, and the catalog files. A segment may appear
     /// more than once.
-    pub fn files(&self) -> impl Iterator<Item = FileId> {
+    pub fn files(&self) -> impl Iterator<Item = ShardFileId> {
         let files = self.tables.iter().flat_map(|table| table.files());
-        files.chain(self.catalogs.iter().map(Catalog::file))
+        files.chain(self.catalogs.iter().map(IdleTopicCatalog::file))
     }
 
     /// Iterates over the files in [`Self::files`] that are not log segments, each with its size in
     /// bytes.
-    pub fn sizes(&self) -> impl Iterator<Item = (FileId, u64)> {
+    pub fn sizes(&self) -> impl Iterator<Item = (ShardFileId, u64)> {
         self.tables
             .iter()
             .flat_map(|it| it.sizes())
@@ -247,19 +247,20 @@ impl Tables {
     }
 
     /// Returns whether `file` is referenced by a table or is one of the catalogs.
-    pub fn needs(&self, file: FileId) -> bool {
-        let has =
-            |table: &Arc<Table>| file == FileId::index(table.id) || table.source(file).is_some();
+    pub fn needs(&self, file: ShardFileId) -> bool {
+        let has = |table: &Arc<SortedTable>| {
+            file == ShardFileId::index(table.id) || table.source(file).is_some()
+        };
         self.tables.iter().any(has) || self.catalogs.iter().any(|it| it.file() == file)
     }
 
     /// Returns the descriptors of the shard's catalogs (files of idle topic states).
-    pub fn catalog_list(&self) -> &[Catalog] {
+    pub fn catalog_list(&self) -> &[IdleTopicCatalog] {
         &self.catalogs
     }
 
     /// The file of each catalog, and its size.
-    pub fn catalogs(&self) -> impl Iterator<Item = (FileId, u64)> {
+    pub fn catalogs(&self) -> impl Iterator<Item = (ShardFileId, u64)> {
         self.catalogs.iter().map(|it| (it.file(), it.bytes()))
     }
 
@@ -287,18 +288,21 @@ impl Tables {
     /// Applies a change to the list of catalogs, and returns the removed catalogs.
     ///
     /// # Errors
-    /// Returns [`Damage::Tables`] and changes nothing if a catalog to remove is unknown, or if a
+    /// Returns [`LogInconsistency::Tables`] and changes nothing if a catalog to remove is unknown, or if a
     /// stored topic would end up in no catalog or in two.
-    pub fn change_catalogs(&mut self, change: &CatalogChange) -> Result<Vec<Catalog>, Damage> {
-        let goes = |catalog: &Catalog| change.removed.contains(&catalog.id);
-        let fits = |old: &Catalog| match (&change.added, goes(old)) {
+    pub fn change_catalogs(
+        &mut self,
+        change: &CatalogChange,
+    ) -> Result<Vec<IdleTopicCatalog>, LogInconsistency> {
+        let goes = |catalog: &IdleTopicCatalog| change.removed.contains(&catalog.id);
+        let fits = |old: &IdleTopicCatalog| match (&change.added, goes(old)) {
             (Some(new), true) => old.live.is_subset(&new.live),
             (Some(new), false) => old.id != new.id && old.live.is_disjoint(&new.live),
             (None, goes) => !goes || old.live.is_empty(),
         };
         let known = self.catalogs.iter().filter(|it| goes(it)).count();
         if known != change.removed.len() || !self.catalogs.iter().all(fits) {
-            return Err(Damage::Tables);
+            return Err(LogInconsistency::Tables);
         }
         let removed = self.catalogs.extract_if(.., |it| goes(it)).collect();
         self.catalogs.extend(change.added.clone());
@@ -312,31 +316,37 @@ impl Tables {
 
     /// Decodes the list of catalogs from a checkpoint, and returns the ids of the topics stored in
     /// them.
-    pub(crate) fn decode_catalogs(&mut self, r: &mut Reader<'_>) -> Result<TopicIds, Malformed> {
+    pub(crate) fn decode_catalogs(
+        &mut self,
+        r: &mut FieldReader<'_>,
+    ) -> Result<TopicIds, RecordDecodeError> {
         let mut stored = TopicIds::new();
         for _ in 0..r.count(28)? {
-            let catalog = Catalog::decode(r)?;
+            let catalog = IdleTopicCatalog::decode(r)?;
             stored |= &catalog.live;
             self.catalogs.push(catalog);
         }
         match stored.len() == self.stored() as u64 {
             true => Ok(stored),
-            false => Err(Malformed::Inconsistent("a topic in two catalogs")),
+            false => Err(RecordDecodeError::Inconsistent("a topic in two catalogs")),
         }
     }
 
     /// Applies a change to the list of tables, and returns the removed tables.
     ///
     /// # Errors
-    /// Returns [`Damage::Tables`] and changes nothing if a table to remove is unknown, or if the
+    /// Returns [`LogInconsistency::Tables`] and changes nothing if a table to remove is unknown, or if the
     /// new table overlaps a remaining one.
-    pub fn apply(&mut self, change: &Change) -> Result<Vec<Arc<Table>>, Damage> {
+    pub fn apply(
+        &mut self,
+        change: &TableListChange,
+    ) -> Result<Vec<Arc<SortedTable>>, LogInconsistency> {
         let (removed, mut tables): (Vec<_>, Vec<_>) =
             (self.tables.iter().cloned()).partition(|table| change.removed.contains(&table.id));
         tables.extend(change.added.clone());
         tables.sort_by_key(|table| table.sorts);
         if removed.len() != change.removed.len() || !are_apart(&tables) {
-            return Err(Damage::Tables);
+            return Err(LogInconsistency::Tables);
         }
         (self.tables, self.sorts) = (tables, self.sorts.max(change.sort()));
         Ok(removed)
@@ -348,16 +358,16 @@ impl Tables {
         self.tables.iter().for_each(|table| table.encode(out));
     }
 
-    pub(crate) fn decode(r: &mut Reader<'_>) -> Result<Self, Malformed> {
+    pub(crate) fn decode(r: &mut FieldReader<'_>) -> Result<Self, RecordDecodeError> {
         let (sorts, mut tables) = (r.u64()?, Vec::new());
         for _ in 0..r.count(33)? {
-            tables.push(Arc::new(Table::decode(r)?));
+            tables.push(Arc::new(SortedTable::decode(r)?));
         }
         if !are_apart(&tables)
             || sorts > SORTS_MAX
             || tables.last().is_some_and(|last| last.sorts.1 > sorts)
         {
-            return Err(Malformed::Inconsistent("the order of the tables"));
+            return Err(RecordDecodeError::Inconsistent("the order of the tables"));
         }
         Ok(Self {
             tables,
@@ -367,6 +377,6 @@ impl Tables {
     }
 }
 
-fn are_apart(tables: &[Arc<Table>]) -> bool {
+fn are_apart(tables: &[Arc<SortedTable>]) -> bool {
     tables.is_sorted_by(|a, b| a.sorts.1 < b.sorts.0)
 }

@@ -13,18 +13,18 @@ use crate::Position;
 
 #[derive(Default)]
 pub(crate) struct Files {
-    pub(crate) files: RefCell<BTreeMap<FileId, Vec<u8>>>,
+    pub(crate) files: RefCell<BTreeMap<ShardFileId, Vec<u8>>>,
     pub(crate) reads: Cell<u64>,
     pub(crate) read_error: Option<WalError>,
     last_table: Cell<u64>,
 }
 
-impl Disk for Files {
+impl ShardFileAccess for Files {
     fn shard(&self) -> u32 {
         0
     }
 
-    async fn read(&self, file: FileId, offset: u64, len: usize) -> Result<Bytes, WalError> {
+    async fn read(&self, file: ShardFileId, offset: u64, len: usize) -> Result<Bytes, WalError> {
         self.reads.update(|reads| reads + 1);
         self.read_error.clone().map_or(Ok(()), Err)?;
         let files = self.files.borrow();
@@ -32,7 +32,7 @@ impl Disk for Files {
         Ok(Bytes::copy_from_slice(&rest[..len.min(rest.len())]))
     }
 
-    async fn append(&self, file: FileId, offset: u64, data: &[u8]) -> Result<(), WalError> {
+    async fn append(&self, file: ShardFileId, offset: u64, data: &[u8]) -> Result<(), WalError> {
         let mut files = self.files.borrow_mut();
         let bytes = files.entry(file).or_default();
         assert_eq!((bytes.len() as u64, data.len() % 4096), (offset, 0));
@@ -40,11 +40,11 @@ impl Disk for Files {
         Ok(())
     }
 
-    async fn finish(&self, _: FileId) -> Result<(), WalError> {
+    async fn finish(&self, _: ShardFileId) -> Result<(), WalError> {
         Ok(())
     }
 
-    fn damage(&self, file: FileId, offset: u64, what: &str) -> WalError {
+    fn damage(&self, file: ShardFileId, offset: u64, what: &str) -> WalError {
         WalError::Corrupt {
             file: file.to_string().into(),
             offset,
@@ -80,15 +80,15 @@ fn bytes_before(topic: TopicId, number: u64) -> u64 {
 #[derive(Default)]
 struct Model {
     files: Files,
-    tables: Tables,
+    tables: SortedTableList,
     /// The range of entry numbers that each topic retains.
     topics: BTreeMap<TopicId, std::ops::Range<u64>>,
 }
 
 impl Model {
-    fn output(&self) -> Output {
+    fn output(&self) -> TableOutputParams {
         self.files.last_table.update(|id| id + 1);
-        Output {
+        TableOutputParams {
             table: self.files.last_table.get(),
             salt: self.files.last_table.get() as u32,
             file_bytes: 100_000,
@@ -103,37 +103,45 @@ impl Model {
             for number in numbers.end..numbers.end + count {
                 let (at, data) = (position(number), &data(topic, number));
                 let entry = StoredEntry { topic, at, data };
-                complete(writer.copy(&entry, bytes_before(topic, number), number)).unwrap();
+                run_to_completion(writer.copy(&entry, bytes_before(topic, number), number))
+                    .unwrap();
             }
             numbers.end += count;
         }
         let sort = self.tables.next_sort();
-        let table = complete(writer.finish((sort, sort), 0)).unwrap();
-        self.apply(&Change {
+        let table = run_to_completion(writer.finish((sort, sort), 0)).unwrap();
+        self.apply(&TableListChange {
             added: table.map(Arc::new),
-            ..Change::default()
+            ..TableListChange::default()
         });
     }
 
-    fn apply(&mut self, change: &Change) {
-        assert_eq!(Change::decode(&change.encode()).as_ref(), Ok(change));
+    fn apply(&mut self, change: &TableListChange) {
+        assert_eq!(
+            TableListChange::decode(&change.encode()).as_ref(),
+            Ok(change)
+        );
         self.tables.apply(change).unwrap();
         let needed: Vec<_> = self.tables.files().collect();
         let mut files = self.files.files.borrow_mut();
         files.retain(|file, _| needed.contains(file));
     }
 
-    fn floors(&self) -> Floors {
+    fn floors(&self) -> FirstRetainedEntries {
         let topics = self.topics.iter().filter(|(_, it)| !it.is_empty());
-        Floors::new(
+        FirstRetainedEntries::new(
             Default::default(),
             topics.map(|(id, it)| (*id, position(it.start))).collect(),
         )
     }
 
-    fn merge(&mut self, tables: Vec<Arc<Table>>, empties: impl Fn(&FileId) -> bool) -> Report {
+    fn merge(
+        &mut self,
+        tables: Vec<Arc<SortedTable>>,
+        empties: impl Fn(&ShardFileId) -> bool,
+    ) -> TableJobReport {
         let sources = tables.iter().flat_map(|table| &table.sources);
-        let job = MergeJob {
+        let job = TableMergeJob {
             empty: sources.map(|it| it.file).filter(empties).collect(),
             tables,
             level: 1,
@@ -142,22 +150,27 @@ impl Model {
             gives_up: false,
             floors: self.floors(),
         };
-        let report = complete(job.run(&self.files, self.output())).unwrap();
+        let report = run_to_completion(job.run(&self.files, self.output())).unwrap();
         report.changes.iter().for_each(|change| self.apply(change));
         report
     }
 
     fn count(&mut self) {
-        let job = CountJob {
+        let job = LiveBytesCountJob {
             tables: self.tables.all().to_vec(),
             floors: self.floors(),
         };
-        let report = complete(job.run(&self.files)).unwrap();
+        let report = run_to_completion(job.run(&self.files)).unwrap();
         report.changes.iter().for_each(|change| self.apply(change));
     }
 
-    fn find(&self, topic: TopicId, target: Target, guess: usize) -> Result<Found, WalError> {
-        let query = Query {
+    fn find(
+        &self,
+        topic: TopicId,
+        target: TableQueryTarget,
+        guess: usize,
+    ) -> Result<TableQueryResult, WalError> {
+        let query = TableQuery {
             topic,
             target,
             floor: position(self.topics[&topic].start),
@@ -165,27 +178,39 @@ impl Model {
             guess,
             ahead: guess * 10_000,
         };
-        complete(query.run(&self.files, &PageCache::new(0)))
+        run_to_completion(query.run(&self.files, &IndexPageCache::new(0)))
     }
 
-    fn entries(&self, topic: TopicId, target: Target, guess: usize) -> Result<Entries, WalError> {
+    fn entries(
+        &self,
+        topic: TopicId,
+        target: TableQueryTarget,
+        guess: usize,
+    ) -> Result<ReadEntryBatch, WalError> {
         self.find(topic, target, guess).map(|found| match found {
-            Found::Entries(entries) => entries,
+            TableQueryResult::Entries(entries) => entries,
             other => panic!("{other:?}"),
         })
     }
 
     fn check(&self, topic: TopicId, number: u64, guess: usize) {
         let (at, before) = (position(number), bytes_before(topic, number));
-        let entries = self.entries(topic, Target::Entry(at), guess).unwrap();
+        let entries = self
+            .entries(topic, TableQueryTarget::Entry(at), guess)
+            .unwrap();
         assert_eq!(entries.get(at).unwrap(), data(topic, number));
         assert_eq!(entries.bytes_before(at), Some(before));
-        let entries = self.entries(topic, Target::Byte(at.ledger, before), guess);
+        let entries = self.entries(topic, TableQueryTarget::Byte(at.ledger, before), guess);
         assert_eq!(entries.unwrap().with_byte(before), Some(at));
         // A search by storage time must find the index row just before the row that holds this
         // entry.
-        let own = self.entries(topic, Target::Entry(at), 0).unwrap().start;
-        let Ok(Found::Piece(older)) = self.find(topic, Target::Stored(number), guess) else {
+        let own = self
+            .entries(topic, TableQueryTarget::Entry(at), 0)
+            .unwrap()
+            .start;
+        let Ok(TableQueryResult::Piece(older)) =
+            self.find(topic, TableQueryTarget::Stored(number), guess)
+        else {
             panic!("no answer");
         };
         let next = older.map(|piece| match piece.end.entry as u64 {
@@ -259,7 +284,7 @@ fn a_search_reads_one_page_of_each_level() {
         model.add(&(0..rows).map(|topic| (topic * 11, 1)).collect());
         for topic in [0, 59, rows / 2, rows - 1] {
             model.files.reads.set(0);
-            let entries = model.entries(topic * 11, Target::Entry(position(0)), 0);
+            let entries = model.entries(topic * 11, TableQueryTarget::Entry(position(0)), 0);
             assert_eq!(
                 entries.unwrap().get(position(0)).unwrap(),
                 data(topic * 11, 0)
@@ -271,7 +296,7 @@ fn a_search_reads_one_page_of_each_level() {
 
 #[test]
 fn a_flipped_byte_never_changes_an_entry_and_a_merge_leaves_its_piece_in_place() {
-    let (file, counts) = (FileId::part(1, 1), BTreeMap::from([(0, 4), (1, 4)]));
+    let (file, counts) = (ShardFileId::part(1, 1), BTreeMap::from([(0, 4), (1, 4)]));
     let piece_len = (0..4).map(|it| data(0, it).len() + 29).sum::<usize>();
     for offset in DATA_HEADER_LEN..DATA_HEADER_LEN + piece_len {
         let mut model = Model::default();
@@ -280,7 +305,9 @@ fn a_flipped_byte_never_changes_an_entry_and_a_merge_leaves_its_piece_in_place()
         let report = model.merge(model.tables.all().to_vec(), |_| true);
         assert_eq!(report.damaged, [file]);
         let read = |number| {
-            let entries = model.entries(0, Target::Entry(position(number)), 1).ok()?;
+            let entries = model
+                .entries(0, TableQueryTarget::Entry(position(number)), 1)
+                .ok()?;
             assert_eq!(entries.get(position(number)).unwrap(), data(0, number));
             Some(())
         };
@@ -293,11 +320,11 @@ fn a_flipped_byte_never_changes_an_entry_and_a_merge_leaves_its_piece_in_place()
 #[test]
 fn file_names_are_read_back_and_no_others() {
     for file in [
-        FileId::index(7),
-        FileId::catalog(7),
-        FileId::part(123_456_789, 12_345),
+        ShardFileId::index(7),
+        ShardFileId::catalog(7),
+        ShardFileId::part(123_456_789, 12_345),
     ] {
-        assert_eq!(FileId::parse(&file.to_string()), Some(file));
+        assert_eq!(ShardFileId::parse(&file.to_string()), Some(file));
     }
     for name in [
         "00000007.seg",
@@ -306,6 +333,6 @@ fn file_names_are_read_back_and_no_others() {
         "00000007-0000.sorted",
         "00000007.index.tmp",
     ] {
-        assert_eq!(FileId::parse(name), None);
+        assert_eq!(ShardFileId::parse(name), None);
     }
 }

@@ -6,9 +6,12 @@ use vela_base::invariant::invariant;
 use vela_codec::entry::Entry;
 
 use super::index::IndexBuilder;
-use super::records::{DataHeader, StoredEntry, put_entry};
-use super::schedule::{INLINE_MAX, ScheduleWriter, due_time};
-use super::{Disk, FileId, LONG_BYTES, REMOVED, Row, Schedule, Source, Table};
+use super::records::{DataFileHeader, StoredEntry, put_entry};
+use super::schedule::{DelayIndexWriter, INLINE_MAX, due_time};
+use super::{
+    DelayedEntryIndex, LONG_BYTES, REMOVED, ShardFileAccess, ShardFileId, SortedTable,
+    TableDataFile, TableIndexRow,
+};
 use crate::block::{PAGE, padded};
 use crate::idle::TopicIds;
 use crate::wal::WalError;
@@ -28,10 +31,10 @@ pub(super) const WRITE_BYTES: usize = 256 << 10;
 
 /// The parameters that the storage layer assigns to a new table.
 #[derive(Copy, Clone, Debug, Default)]
-pub struct Output {
+pub struct TableOutputParams {
     /// The table's id, which no existing file of the shard uses.
     pub table: u64,
-    /// The checksum seed, which no client knows; see [`DataHeader::salt`].
+    /// The checksum seed, which no client knows; see [`DataFileHeader::salt`].
     pub salt: u32,
     /// The size in bytes at which a data file is closed. Disk space is freed one file at a time.
     pub file_bytes: u64,
@@ -39,14 +42,14 @@ pub struct Output {
 
 /// A buffered writer for a new table file.
 #[derive(Debug)]
-pub(super) struct Appender {
-    file: FileId,
+pub(super) struct BufferedFileAppender {
+    file: ShardFileId,
     written: u64,
     pub(super) buffer: Vec<u8>,
 }
 
-impl Appender {
-    fn new(file: FileId) -> Self {
+impl BufferedFileAppender {
+    fn new(file: ShardFileId) -> Self {
         Self {
             file,
             written: 0,
@@ -59,7 +62,11 @@ impl Appender {
     }
 
     /// Writes the whole pages of the buffer, if it has at least `least` bytes.
-    pub(super) async fn write(&mut self, disk: &impl Disk, least: usize) -> Result<(), WalError> {
+    pub(super) async fn write(
+        &mut self,
+        disk: &impl ShardFileAccess,
+        least: usize,
+    ) -> Result<(), WalError> {
         if self.buffer.len() >= least {
             let len = self.buffer.len() / PAGE * PAGE;
             let pages = self.buffer.get(..len).unwrap_or_default();
@@ -70,7 +77,7 @@ impl Appender {
         Ok(())
     }
 
-    pub(super) async fn finish(&mut self, disk: &impl Disk) -> Result<u64, WalError> {
+    pub(super) async fn finish(&mut self, disk: &impl ShardFileAccess) -> Result<u64, WalError> {
         self.buffer.resize(padded(self.buffer.len()), 0);
         self.write(disk, PAGE).await?;
         disk.finish(self.file).await.map(|()| self.written)
@@ -80,7 +87,7 @@ impl Appender {
 /// The kind of entries that the current index row (piece) accepts. Only topics with delayed entries
 /// use kinds other than `Plain`.
 #[derive(Copy, Clone, Eq, PartialEq, Debug)]
-enum PieceKind {
+enum RowEntryKind {
     Plain,
     /// Large entries without a delay. They are kept apart because purging assumes that a row's
     /// entries have similar sizes.
@@ -94,40 +101,40 @@ enum PieceKind {
 #[derive(Debug)]
 pub struct TableWriter<'a, D> {
     disk: &'a D,
-    output: Output,
+    output: TableOutputParams,
     index: IndexBuilder,
-    index_file: Appender,
-    short: Option<Appender>,
-    long: Option<Appender>,
+    index_file: BufferedFileAppender,
+    short: Option<BufferedFileAppender>,
+    long: Option<BufferedFileAppender>,
     /// Number of data files started so far.
     parts: u32,
     /// The index row that entries are currently added to, and (`records`) its encoded records.
-    piece: Option<Row>,
+    piece: Option<TableIndexRow>,
     records: Vec<u8>,
-    kind: PieceKind,
+    kind: RowEntryKind,
     /// Number of bytes of entries to buffer before each write.
     write_bytes: usize,
     /// The topics whose delayed entries the table's schedule will index.
     scheduled: TopicIds,
     /// The topic and end position of the last row written.
     end: (TopicId, Position),
-    sources: BTreeMap<FileId, Source>,
+    sources: BTreeMap<ShardFileId, TableDataFile>,
 }
 
-impl<'a, D: Disk> TableWriter<'a, D> {
+impl<'a, D: ShardFileAccess> TableWriter<'a, D> {
     /// Starts a new table. No file is created until the table has a row.
-    pub fn new(disk: &'a D, output: Output) -> Self {
+    pub fn new(disk: &'a D, output: TableOutputParams) -> Self {
         Self {
             disk,
             output,
             index: IndexBuilder::new(output.table),
-            index_file: Appender::new(FileId::index(output.table)),
+            index_file: BufferedFileAppender::new(ShardFileId::index(output.table)),
             short: None,
             long: None,
             parts: 0,
             piece: None,
             records: Vec::new(),
-            kind: PieceKind::Plain,
+            kind: RowEntryKind::Plain,
             write_bytes: WRITE_BYTES,
             scheduled: TopicIds::new(),
             end: (0, Position::EARLIEST),
@@ -137,7 +144,11 @@ impl<'a, D: Disk> TableWriter<'a, D> {
 
     /// Starts a table with a delayed-entry schedule for the `scheduled` topics. The schedule is
     /// written after [`Self::end_pieces`].
-    pub(super) fn with_schedule(disk: &'a D, output: Output, scheduled: TopicIds) -> Self {
+    pub(super) fn with_schedule(
+        disk: &'a D,
+        output: TableOutputParams,
+        scheduled: TopicIds,
+    ) -> Self {
         Self {
             scheduled,
             ..Self::new(disk, output)
@@ -165,20 +176,21 @@ impl<'a, D: Disk> TableWriter<'a, D> {
         stored_ms: u64,
     ) -> Result<(), WalError> {
         if entry.data == REMOVED {
-            let piece = Row {
+            let piece = TableIndexRow {
                 before,
                 stored_ms,
                 bytes: REMOVED.len() as u32,
-                ..Row::default()
+                ..TableIndexRow::default()
             };
             return Box::pin(self.remove(entry, &piece)).await;
         }
         let kind = match entry.data.len() > INLINE_MAX && self.scheduled.contains(entry.topic) {
-            true if due_time(entry.data).is_some() => PieceKind::Single,
-            true => PieceKind::Large,
-            false => PieceKind::Plain,
+            true if due_time(entry.data).is_some() => RowEntryKind::Single,
+            true => RowEntryKind::Large,
+            false => RowEntryKind::Plain,
         };
-        let is_apart = std::mem::replace(&mut self.kind, kind) != kind || kind == PieceKind::Single;
+        let is_apart =
+            std::mem::replace(&mut self.kind, kind) != kind || kind == RowEntryKind::Single;
         let fits = !is_apart && self.records.len() + entry.data.len() <= PIECE_BYTES;
         if !(fits && self.continues(entry)) {
             self.end_piece().await?;
@@ -193,7 +205,7 @@ impl<'a, D: Disk> TableWriter<'a, D> {
     pub(super) async fn remove(
         &mut self,
         entry: &StoredEntry<'_>,
-        piece: &Row,
+        piece: &TableIndexRow,
     ) -> Result<(), WalError> {
         if !self.continues(entry) {
             self.end_piece().await?;
@@ -203,7 +215,7 @@ impl<'a, D: Disk> TableWriter<'a, D> {
                 ..*entry
             };
             put_entry(&mut self.records, self.output.salt, &first);
-            self.kind = PieceKind::Plain;
+            self.kind = RowEntryKind::Plain;
         }
         let open = self.extend(entry, piece.bytes, piece.before, piece.stored_ms);
         open.removed += 1;
@@ -232,14 +244,14 @@ impl<'a, D: Disk> TableWriter<'a, D> {
         bytes: u32,
         before: u64,
         stored_ms: u64,
-    ) -> &mut Row {
-        let piece = self.piece.get_or_insert(Row {
+    ) -> &mut TableIndexRow {
+        let piece = self.piece.get_or_insert(TableIndexRow {
             topic: entry.topic,
             ledger: entry.at.ledger,
             first: entry.at.entry as u32,
             before,
             salt: self.output.salt,
-            ..Row::default()
+            ..TableIndexRow::default()
         });
         if piece.published_ms == 0 {
             piece.published_ms = publish_time(entry.data);
@@ -252,7 +264,7 @@ impl<'a, D: Disk> TableWriter<'a, D> {
 
     /// Subtracts `bytes` from the live bytes of `file`, for obsolete entries in the row that was
     /// last passed to `keep`.
-    pub(super) fn discount(&mut self, file: FileId, bytes: u64) {
+    pub(super) fn discount(&mut self, file: ShardFileId, bytes: u64) {
         self.sources.entry(file).and_modify(|it| it.live -= bytes);
     }
 
@@ -261,7 +273,7 @@ impl<'a, D: Disk> TableWriter<'a, D> {
     ///
     /// # Errors
     /// Returns any disk error.
-    pub async fn keep(&mut self, row: Row, file_bytes: u64) -> Result<(), WalError> {
+    pub async fn keep(&mut self, row: TableIndexRow, file_bytes: u64) -> Result<(), WalError> {
         self.end_piece().await?;
         self.add_row(row, file_bytes).await
     }
@@ -277,11 +289,11 @@ impl<'a, D: Disk> TableWriter<'a, D> {
         };
         let out = slot.get_or_insert_with(|| {
             self.parts += 1;
-            let file = FileId::part(self.output.table, 2 * self.parts - u32::from(is_short));
+            let file = ShardFileId::part(self.output.table, 2 * self.parts - u32::from(is_short));
             let salt = self.output.salt;
-            Appender {
-                buffer: DataHeader { file, salt }.encode().into(),
-                ..Appender::new(file)
+            BufferedFileAppender {
+                buffer: DataFileHeader { file, salt }.encode().into(),
+                ..BufferedFileAppender::new(file)
             }
         });
         (row.file, row.offset, row.len) = (out.file, out.len() as u32, self.records.len() as u32);
@@ -293,7 +305,7 @@ impl<'a, D: Disk> TableWriter<'a, D> {
         self.end_file(full).await
     }
 
-    async fn end_file(&mut self, out: Option<Appender>) -> Result<(), WalError> {
+    async fn end_file(&mut self, out: Option<BufferedFileAppender>) -> Result<(), WalError> {
         if let Some(mut out) = out {
             let bytes = out.finish(self.disk).await?;
             let source = self.sources.entry(out.file);
@@ -302,10 +314,10 @@ impl<'a, D: Disk> TableWriter<'a, D> {
         Ok(())
     }
 
-    async fn add_row(&mut self, row: Row, bytes: u64) -> Result<(), WalError> {
+    async fn add_row(&mut self, row: TableIndexRow, bytes: u64) -> Result<(), WalError> {
         let (end, parts) = (self.end, self.parts);
         if !invariant!(
-            end <= (row.topic, row.start()) && parts <= FileId::PART_MAX / 2,
+            end <= (row.topic, row.start()) && parts <= ShardFileId::PART_MAX / 2,
             "{row:?} follows {end:?} in a table of {parts} files"
         ) {
             let text = "the rows of a table are out of order, or it has too many files";
@@ -314,7 +326,7 @@ impl<'a, D: Disk> TableWriter<'a, D> {
         self.end = (row.topic, row.end());
         let (file, live) = (row.file, 0);
         let source = self.sources.entry(file);
-        source.or_insert(Source { file, bytes, live }).live += row.stored_bytes();
+        source.or_insert(TableDataFile { file, bytes, live }).live += row.stored_bytes();
         self.index.push(0, row, &mut self.index_file.buffer);
         self.index_file.write(self.disk, WRITE_BYTES).await
     }
@@ -323,7 +335,11 @@ impl<'a, D: Disk> TableWriter<'a, D> {
     ///
     /// # Errors
     /// Returns any disk error.
-    pub async fn finish(self, sorts: (u64, u64), level: u8) -> Result<Option<Table>, WalError> {
+    pub async fn finish(
+        self,
+        sorts: (u64, u64),
+        level: u8,
+    ) -> Result<Option<SortedTable>, WalError> {
         match self.end_pieces(sorts, level).await? {
             Some(schedule) => schedule.finish().await.map(Some),
             None => Ok(None),
@@ -336,7 +352,7 @@ impl<'a, D: Disk> TableWriter<'a, D> {
         mut self,
         sorts: (u64, u64),
         level: u8,
-    ) -> Result<Option<ScheduleWriter<'a, D>>, WalError> {
+    ) -> Result<Option<DelayIndexWriter<'a, D>>, WalError> {
         self.end_piece().await?;
         if self.sources.is_empty() {
             return Ok(None);
@@ -345,15 +361,15 @@ impl<'a, D: Disk> TableWriter<'a, D> {
             self.end_file(out).await?;
         }
         self.index.finish(&mut self.index_file.buffer);
-        let table = Table {
+        let table = SortedTable {
             id: self.output.table,
             sorts,
             level,
             pages: self.index.pages,
             sources: self.sources.into_values().collect(),
-            schedule: Schedule::default(),
+            schedule: DelayedEntryIndex::default(),
         };
-        Ok(Some(ScheduleWriter::new(
+        Ok(Some(DelayIndexWriter::new(
             self.disk,
             table,
             self.index_file,

@@ -2,10 +2,10 @@
 
 use bytes::Bytes;
 
-use super::{Scan, StoredShard};
+use super::{SegmentScanner, StoredShard};
 use crate::block::Block;
 use crate::recover::replay;
-use crate::sorted::{Disk, FileId};
+use crate::sorted::{ShardFileAccess, ShardFileId};
 use crate::wal::WalError;
 use crate::{RecoverError, ShardState};
 
@@ -35,7 +35,7 @@ pub async fn recover(stored: &impl StoredShard) -> Result<(ShardState, u64), Rec
 pub async fn recover_counting(
     stored: &impl StoredShard,
 ) -> Result<(ShardState, u64, usize), RecoverError> {
-    let (inventory, mut blocks) = (stored.inventory(), Blocks::new(stored));
+    let (inventory, mut blocks) = (stored.inventory(), VerifiedBlockReader::new(stored));
     let checkpoint = stored.checkpoint().await?;
     let (mut state, mut last) = crate::recover(checkpoint.as_ref().map(|it| &*it.data), [])?;
     drop(checkpoint);
@@ -48,7 +48,7 @@ pub async fn recover_counting(
     }
     stored.learn_sizes(&state.tables);
     let count = state.tables.stored();
-    if let Some(lost) = state.load_all(&Intact(stored)).await?.first() {
+    if let Some(lost) = state.load_all(&StrictReadOnlyDisk(stored)).await?.first() {
         let what = "the states of idle topics are damaged or missing";
         return Err(corrupt(stored.name(lost.file), 0, 0, what).into());
     }
@@ -57,13 +57,13 @@ pub async fn recover_counting(
 
 /// Reads the verified blocks of a stored shard by block number. Reading in ascending order is
 /// cheapest.
-pub struct Blocks<'a, S> {
+pub struct VerifiedBlockReader<'a, S> {
     stored: &'a S,
     /// The scan of the most recently read segment.
-    scan: Option<Scan<'a, S>>,
+    scan: Option<SegmentScanner<'a, S>>,
 }
 
-impl<'a, S: StoredShard> Blocks<'a, S> {
+impl<'a, S: StoredShard> VerifiedBlockReader<'a, S> {
     /// Creates a block reader for `stored`.
     pub fn new(stored: &'a S) -> Self {
         Self { stored, scan: None }
@@ -92,7 +92,7 @@ impl<'a, S: StoredShard> Blocks<'a, S> {
             self.scan.take_if(|scan| !scan.skip_to(span, seq));
             let scan = self
                 .scan
-                .get_or_insert_with(|| Scan::new(stored, *span, seq));
+                .get_or_insert_with(|| SegmentScanner::new(stored, *span, seq));
             if let Some(found) = scan.next().await? {
                 let seq = seq.max(*found.seqs.start());
                 let damaged =
@@ -104,28 +104,28 @@ impl<'a, S: StoredShard> Blocks<'a, S> {
     }
 }
 
-/// Adapts a stored shard into a read-only [`Disk`] that reports any damage as an error.
-pub struct Intact<'a, S>(pub &'a S);
+/// Adapts a stored shard into a read-only [`ShardFileAccess`] that reports any damage as an error.
+pub struct StrictReadOnlyDisk<'a, S>(pub &'a S);
 
-impl<S: StoredShard> Disk for Intact<'_, S> {
+impl<S: StoredShard> ShardFileAccess for StrictReadOnlyDisk<'_, S> {
     fn shard(&self) -> u32 {
         self.0.inventory().shard
     }
 
-    async fn read(&self, file: FileId, offset: u64, len: usize) -> Result<Bytes, WalError> {
+    async fn read(&self, file: ShardFileId, offset: u64, len: usize) -> Result<Bytes, WalError> {
         let read = self.0.read(file, offset, len).await?;
         (read.damage).map_or(Ok(read.bytes), |what| Err(self.damage(file, offset, &what)))
     }
 
-    async fn append(&self, _: FileId, _: u64, _: &[u8]) -> Result<(), WalError> {
+    async fn append(&self, _: ShardFileId, _: u64, _: &[u8]) -> Result<(), WalError> {
         Err(WalError::Closed)
     }
 
-    async fn finish(&self, _: FileId) -> Result<(), WalError> {
+    async fn finish(&self, _: ShardFileId) -> Result<(), WalError> {
         Err(WalError::Closed)
     }
 
-    fn damage(&self, file: FileId, offset: u64, what: &str) -> WalError {
+    fn damage(&self, file: ShardFileId, offset: u64, what: &str) -> WalError {
         corrupt(self.0.name(file), offset, 0, what)
     }
 }

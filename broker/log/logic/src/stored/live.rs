@@ -1,26 +1,30 @@
 //! Exposes one segment of a running shard as a stored shard, so that a broker can salvage a damaged
 //! segment in the same way as a repair.
 
-use super::{Inventory, Salvaged, Scan, Span, StoredShard};
-use crate::sorted::{Disk, FileId};
+use super::{SalvagedBytes, SegmentScanner, SegmentSpan, StoredLogInventory, StoredShard};
+use crate::sorted::{ShardFileAccess, ShardFileId};
 use crate::wal::{Checkpoint, WalError};
 
-/// One segment of a running shard, read through a `Disk` that returns damaged bytes unchanged.
-pub struct LiveSegment<'a, D> {
+/// One segment of a running shard, read through a `ShardFileAccess` that returns damaged bytes unchanged.
+pub struct RunningShardSegment<'a, D> {
     disk: &'a D,
-    span: Span,
-    inventory: Inventory,
+    span: SegmentSpan,
+    inventory: StoredLogInventory,
 }
 
-impl<'a, D: Disk> LiveSegment<'a, D> {
+impl<'a, D: ShardFileAccess> RunningShardSegment<'a, D> {
     /// Wraps the segment `span` of the disk's shard. For a packed (unpadded) segment, the nonce is
     /// taken from the `others` if necessary.
-    pub fn new(disk: &'a D, span: Span, others: impl IntoIterator<Item = Span>) -> Self {
-        let inventory = Inventory {
+    pub fn new(
+        disk: &'a D,
+        span: SegmentSpan,
+        others: impl IntoIterator<Item = SegmentSpan>,
+    ) -> Self {
+        let inventory = StoredLogInventory {
             shard: disk.shard(),
             spans: others.into_iter().collect(),
             epoch: u64::MAX,
-            ..Inventory::default()
+            ..StoredLogInventory::default()
         };
         Self {
             disk,
@@ -30,17 +34,17 @@ impl<'a, D: Disk> LiveSegment<'a, D> {
     }
 
     /// Returns a scan of the segment's blocks, starting at block number `from`.
-    pub fn scan(&self, from: u64) -> Scan<'_, Self> {
-        Scan::new(self, self.span, from)
+    pub fn scan(&self, from: u64) -> SegmentScanner<'_, Self> {
+        SegmentScanner::new(self, self.span, from)
     }
 }
 
-impl<D: Disk> StoredShard for LiveSegment<'_, D> {
-    fn inventory(&self) -> &Inventory {
+impl<D: ShardFileAccess> StoredShard for RunningShardSegment<'_, D> {
+    fn inventory(&self) -> &StoredLogInventory {
         &self.inventory
     }
 
-    fn name(&self, file: FileId) -> String {
+    fn name(&self, file: ShardFileId) -> String {
         file.to_string()
     }
 
@@ -48,23 +52,28 @@ impl<D: Disk> StoredShard for LiveSegment<'_, D> {
         Ok(None)
     }
 
-    async fn table_files(&self) -> Result<Vec<FileId>, WalError> {
+    async fn table_files(&self) -> Result<Vec<ShardFileId>, WalError> {
         Ok(Vec::new())
     }
 
-    async fn size(&self, file: FileId) -> Result<Option<u64>, WalError> {
+    async fn size(&self, file: ShardFileId) -> Result<Option<u64>, WalError> {
         Ok((file == self.span.file()).then_some(self.span.bytes))
     }
 
-    async fn read(&self, file: FileId, offset: u64, len: usize) -> Result<Salvaged, WalError> {
+    async fn read(
+        &self,
+        file: ShardFileId,
+        offset: u64,
+        len: usize,
+    ) -> Result<SalvagedBytes, WalError> {
         match self.disk.read(file, offset, len).await {
-            Ok(bytes) => Ok(Salvaged {
+            Ok(bytes) => Ok(SalvagedBytes {
                 bytes,
                 damage: None,
             }),
-            Err(WalError::Corrupt { what, .. }) => Ok(Salvaged {
+            Err(WalError::Corrupt { what, .. }) => Ok(SalvagedBytes {
                 damage: Some(what),
-                ..Salvaged::default()
+                ..SalvagedBytes::default()
             }),
             Err(error) => Err(error),
         }

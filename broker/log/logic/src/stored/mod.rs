@@ -1,8 +1,8 @@
 //! Read-only access to a stored shard, for the commands that check, repair or copy it.
 //!
 //! A data directory, a restore point and a cluster store the same blocks and tables in different
-//! layouts. Each implements [`StoredShard`], which returns whatever bytes survive. [`Scan`] finds
-//! the records in those bytes despite damage, whereas [`recover`], [`Blocks`] and [`Intact`] fail
+//! layouts. Each implements [`StoredShard`], which returns whatever bytes survive. [`SegmentScanner`] finds
+//! the records in those bytes despite damage, whereas [`recover`], [`VerifiedBlockReader`] and [`StrictReadOnlyDisk`] fail
 //! at the first damage.
 
 mod intact;
@@ -17,10 +17,10 @@ use std::ops::RangeInclusive;
 
 use bytes::Bytes;
 
-pub use self::intact::{Blocks, Intact, recover, recover_counting};
-pub use self::live::LiveSegment;
-pub use self::scan::{Scan, Scanned, header_in};
-use crate::sorted::{FileId, Tables};
+pub use self::intact::{StrictReadOnlyDisk, VerifiedBlockReader, recover, recover_counting};
+pub use self::live::RunningShardSegment;
+pub use self::scan::{SegmentScanItem, SegmentScanner, header_in};
+use crate::sorted::{ShardFileId, SortedTableList};
 use crate::wal::{Checkpoint, TornTail, WalError};
 
 /// Read-only access to the checkpoint, segments and table files of a shard, as of one block.
@@ -31,34 +31,39 @@ use crate::wal::{Checkpoint, TornTail, WalError};
 #[allow(async_fn_in_trait)] // The futures stay on the thread that runs them.
 pub trait StoredShard {
     /// Returns the list of segments and the damage found when the shard was opened.
-    fn inventory(&self) -> &Inventory;
+    fn inventory(&self) -> &StoredLogInventory;
 
     /// Returns a human-readable name for a file.
-    fn name(&self, file: FileId) -> String;
+    fn name(&self, file: ShardFileId) -> String;
 
     /// Returns the newest checkpoint that is intact and can be decoded.
     async fn checkpoint(&self) -> Result<Option<Checkpoint>, WalError>;
 
     /// Lists all existing index files, data files and catalogs by ascending id, whether or not a
     /// table references them.
-    async fn table_files(&self) -> Result<Vec<FileId>, WalError>;
+    async fn table_files(&self) -> Result<Vec<ShardFileId>, WalError>;
 
     /// The size of a file in bytes; `None` if it is missing.
-    async fn size(&self, file: FileId) -> Result<Option<u64>, WalError>;
+    async fn size(&self, file: ShardFileId) -> Result<Option<u64>, WalError>;
 
     /// Reads `len` bytes at `offset`, or fewer at the end of the file. A missing file reads as
     /// empty and damaged.
-    async fn read(&self, file: FileId, offset: u64, len: usize) -> Result<Salvaged, WalError>;
+    async fn read(
+        &self,
+        file: ShardFileId,
+        offset: u64,
+        len: usize,
+    ) -> Result<SalvagedBytes, WalError>;
 
     /// Returns a description of each problem with the bucket objects that store a file. A broker
     /// cannot read such a file, even if all its records are intact.
-    async fn verify(&self, _file: FileId) -> Result<Vec<String>, WalError> {
+    async fn verify(&self, _file: ShardFileId) -> Result<Vec<String>, WalError> {
         Ok(Vec::new())
     }
 
     /// Passes the tables found by a replay to an implementation that has no other record of their
     /// file sizes.
-    fn learn_sizes(&self, _tables: &Tables) {
+    fn learn_sizes(&self, _tables: &SortedTableList) {
         // Nothing to do by default: a data directory and a restore point already know their file
         // sizes.
     }
@@ -66,7 +71,7 @@ pub trait StoredShard {
 
 /// The bytes read from a possibly damaged range of a file.
 #[derive(Clone, Debug, Default)]
-pub struct Salvaged {
+pub struct SalvagedBytes {
     /// The bytes read. Damaged parts are zeros or unverified data.
     pub bytes: Bytes,
     /// A description of any part of the range that the disk or the bucket has lost.
@@ -75,15 +80,15 @@ pub struct Salvaged {
 
 /// The segments that make up a stored shard's log, and the damage found when opening it.
 #[derive(Clone, Debug, Default)]
-pub struct Inventory {
+pub struct StoredLogInventory {
     /// The shard's number.
     pub shard: u32,
     /// A human-readable name or location of the shard.
     pub name: String,
     /// The non-empty segments, in order.
-    pub spans: Vec<Span>,
+    pub spans: Vec<SegmentSpan>,
     /// Dropped segments that still exist. They are only searched for copies of lost entries.
-    pub retired: Vec<Span>,
+    pub retired: Vec<SegmentSpan>,
     /// The highest epoch that any of the files mentions, or 0 if no log is left.
     pub epoch: u64,
     /// The highest block number that is known to have been written.
@@ -102,7 +107,7 @@ pub struct Inventory {
 
 /// How the blocks of a segment are laid out.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub enum Framing {
+pub enum SegmentBlockLayout {
     /// After a header of one page, each block takes whole pages. The file may have stale blocks of an earlier use.
     Padded {
         /// The epoch of the blocks that belong to this segment.
@@ -119,7 +124,7 @@ pub enum Framing {
 
 /// A log segment and the range of blocks expected in it.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub struct Span {
+pub struct SegmentSpan {
     /// The id of the segment.
     pub id: u64,
     /// The number of the segment's first block.
@@ -134,10 +139,10 @@ pub struct Span {
     /// tail.
     pub cut: Option<u32>,
     /// The layout of the segment's blocks.
-    pub framing: Framing,
+    pub framing: SegmentBlockLayout,
 }
 
-impl Span {
+impl SegmentSpan {
     /// Creates the span of a cluster's unpadded segment, whose id is the number of its first block.
     pub fn packed(first_seq: u64, last_seq: u64, bytes: u64) -> Self {
         Self {
@@ -147,13 +152,13 @@ impl Span {
             bytes,
             complete: true,
             cut: None,
-            framing: Framing::Packed,
+            framing: SegmentBlockLayout::Packed,
         }
     }
 
     /// Returns the id of the segment's file.
-    pub fn file(&self) -> FileId {
-        FileId::segment(self.id)
+    pub fn file(&self) -> ShardFileId {
+        ShardFileId::segment(self.id)
     }
 
     /// Returns the range of block numbers that the segment may contain.

@@ -5,23 +5,27 @@ use std::collections::BinaryHeap;
 use std::ops::Range;
 use std::sync::Arc;
 
-use crate::sorted::{Disk, Row, Rows, StoredEntry, Table, entries_of};
+use crate::sorted::{
+    IndexRowReader, ShardFileAccess, SortedTable, StoredEntry, TableIndexRow, entries_of,
+};
 use crate::wal::WalError;
-use crate::{Ledgers, Position, TopicId};
+use crate::{Position, TopicId, TopicLedgers};
 
 /// Merges the index rows of several tables in topic and position order.
-pub struct MergedRows {
+pub struct MergedIndexRows {
     /// The row iterator of each table, with its most recently read row.
-    inputs: Vec<(Rows, Row)>,
+    inputs: Vec<(IndexRowReader, TableIndexRow)>,
     heads: BinaryHeap<Reverse<(TopicId, Position, usize)>>,
     /// The indexes of the inputs whose next row must be read.
     due: Vec<usize>,
 }
 
-impl MergedRows {
+impl MergedIndexRows {
     /// Creates an iterator positioned before the first row of `tables`.
-    pub fn new(tables: &[Arc<Table>]) -> Self {
-        let inputs = tables.iter().map(|it| (Rows::new(it), Row::default()));
+    pub fn new(tables: &[Arc<SortedTable>]) -> Self {
+        let inputs = tables
+            .iter()
+            .map(|it| (IndexRowReader::new(it), TableIndexRow::default()));
         Self {
             inputs: inputs.collect(),
             heads: BinaryHeap::new(),
@@ -30,7 +34,10 @@ impl MergedRows {
     }
 
     /// Returns the next row. After an error, the next call continues after the page that caused it.
-    pub async fn next(&mut self, disk: &impl Disk) -> Result<Option<Row>, WalError> {
+    pub async fn next(
+        &mut self,
+        disk: &impl ShardFileAccess,
+    ) -> Result<Option<TableIndexRow>, WalError> {
         while let Some(&index) = self.due.last() {
             if let Some((rows, head)) = self.inputs.get_mut(index)
                 && let Some(row) = rows.next(disk).await?
@@ -47,13 +54,13 @@ impl MergedRows {
 }
 
 /// Returns the range of entry ids that a row covers.
-pub fn numbers(row: &Row) -> Range<i64> {
+pub fn entry_id_range(row: &TableIndexRow) -> Range<i64> {
     row.start().entry..row.end().entry
 }
 
 /// Returns the entry ids in `row` that its topic still reads from tables, meaning those that are
 /// sorted and not trimmed.
-pub fn sorted_part(row: &Row, ledgers: &Ledgers) -> Range<i64> {
+pub fn sorted_part(row: &TableIndexRow, ledgers: &TopicLedgers) -> Range<i64> {
     ledgers.ledger(row.ledger).map_or(0..0, |ledger| {
         row.start().entry.max(ledger.trimmed.entries)..row.end().entry.min(ledger.sorted.entries)
     })
@@ -61,8 +68,8 @@ pub fn sorted_part(row: &Row, ledgers: &Ledgers) -> Range<i64> {
 
 /// Returns the entries of `row` if all of them are intact in `bytes`, the contents of its byte
 /// range.
-pub fn whole_piece<'a>(row: &Row, bytes: &'a [u8]) -> Option<Vec<StoredEntry<'a>>> {
+pub fn whole_piece<'a>(row: &TableIndexRow, bytes: &'a [u8]) -> Option<Vec<StoredEntry<'a>>> {
     let entries: Vec<_> = entries_of(row, bytes).collect();
     let found = entries.iter().map(|entry| entry.at.entry);
-    found.eq(numbers(row)).then_some(entries)
+    found.eq(entry_id_range(row)).then_some(entries)
 }

@@ -2,14 +2,14 @@
 
 use std::ops::RangeInclusive;
 
-use super::{Framing, Salvaged, Span, StoredShard, packed};
-use crate::block::salvage::{Condition, Piece, corrected_header, pieces};
+use super::{SalvagedBytes, SegmentBlockLayout, SegmentSpan, StoredShard, packed};
+use crate::block::salvage::{RecordIntegrity, SalvagedRecord, corrected_header, salvage_records};
 use crate::block::{BLOCK_LEN_MAX, Block, BlockHeader, HEADER_LEN, PAGE, salt_of};
 use crate::wal::WalError;
 
 /// One result of a segment scan: a block, or a run of consecutive blocks whose headers are lost.
 #[derive(Debug)]
-pub struct Scanned {
+pub struct SegmentScanItem {
     /// The numbers of the blocks. `pieces` holds the records of the last one.
     pub seqs: RangeInclusive<u64>,
     /// The file offset at which the first of the blocks begins.
@@ -17,7 +17,7 @@ pub struct Scanned {
     /// The file offset at which the next block begins.
     pub end: u64,
     /// The records that were found.
-    pub pieces: Vec<Piece>,
+    pub pieces: Vec<SalvagedRecord>,
     /// The checksum seed of the records in `pieces`.
     pub salt: u32,
     /// The number of records according to the block header, or 0 if the header is lost.
@@ -43,12 +43,12 @@ pub fn header_in(raw: &[u8]) -> Option<(BlockHeader, bool)> {
 
 /// The result of searching for a block header: its offset, the header, and whether a corrupted byte
 /// in it was corrected.
-type FoundHeader = Option<(u64, BlockHeader, bool)>;
+type FoundBlockHeader = Option<(u64, BlockHeader, bool)>;
 
 /// A damage-tolerant scan over the blocks of one segment, in order.
-pub struct Scan<'a, S> {
+pub struct SegmentScanner<'a, S> {
     stored: &'a S,
-    span: Span,
+    span: SegmentSpan,
     /// Blocks below this number are skipped.
     from: u64,
     /// The number of the next block, and (`offset`) the file offset at which it should begin.
@@ -58,12 +58,12 @@ pub struct Scan<'a, S> {
     nonces: Vec<(u64, u64)>,
 }
 
-impl<'a, S: StoredShard> Scan<'a, S> {
+impl<'a, S: StoredShard> SegmentScanner<'a, S> {
     /// A scan that skips the blocks below number `from`.
-    pub fn new(stored: &'a S, span: Span, from: u64) -> Self {
+    pub fn new(stored: &'a S, span: SegmentSpan, from: u64) -> Self {
         let (offset, nonces) = match span.framing {
-            Framing::Padded { epoch, nonce, .. } => (PAGE as u64, vec![(epoch, nonce)]),
-            Framing::Packed => (0, Vec::new()),
+            SegmentBlockLayout::Padded { epoch, nonce, .. } => (PAGE as u64, vec![(epoch, nonce)]),
+            SegmentBlockLayout::Packed => (0, Vec::new()),
         };
         Self {
             stored,
@@ -77,29 +77,29 @@ impl<'a, S: StoredShard> Scan<'a, S> {
 
     /// Makes the scan skip the blocks below `seq`. Returns false if the scan has already passed
     /// that block, or is of a different segment.
-    pub(super) fn skip_to(&mut self, span: &Span, seq: u64) -> bool {
+    pub(super) fn skip_to(&mut self, span: &SegmentSpan, seq: u64) -> bool {
         self.from = seq;
         self.span.id == span.id && self.seq <= seq
     }
 
-    async fn read(&self, offset: u64, len: usize) -> Result<Salvaged, WalError> {
+    async fn read(&self, offset: u64, len: usize) -> Result<SalvagedBytes, WalError> {
         self.stored.read(self.span.file(), offset, len).await
     }
 
     fn len_of(&self, header: &BlockHeader) -> usize {
         match self.span.framing {
-            Framing::Padded { .. } => header.padded_len(),
-            Framing::Packed => packed::len(header),
+            SegmentBlockLayout::Padded { .. } => header.padded_len(),
+            SegmentBlockLayout::Packed => packed::len(header),
         }
     }
 
     /// The next block; `None` at the end.
-    pub async fn next(&mut self) -> Result<Option<Scanned>, WalError> {
+    pub async fn next(&mut self) -> Result<Option<SegmentScanItem>, WalError> {
         while self.seq <= self.span.last_seq {
             let (seq, offset) = (self.seq, self.offset);
             let found = match self.span.framing {
-                Framing::Padded { .. } => self.find_padded().await?,
-                Framing::Packed => self.find_packed().await?,
+                SegmentBlockLayout::Padded { .. } => self.find_padded().await?,
+                SegmentBlockLayout::Packed => self.find_packed().await?,
             };
             let (last, end) = match found {
                 Some((_, header, _)) if header.seq == seq => {
@@ -123,7 +123,7 @@ impl<'a, S: StoredShard> Scan<'a, S> {
 
     /// Finds the next header that can belong to this padded segment, and its offset. Each skipped
     /// block must occupy at least one page.
-    async fn find_padded(&self) -> Result<FoundHeader, WalError> {
+    async fn find_padded(&self) -> Result<FoundBlockHeader, WalError> {
         for (pages, at) in (0..).zip((self.offset..self.span.bytes).step_by(PAGE)) {
             let possible = self.seq + pages.min(1)..=self.seq + pages;
             let raw = self.read(at, HEADER_LEN).await?.bytes;
@@ -141,7 +141,7 @@ impl<'a, S: StoredShard> Scan<'a, S> {
         Ok(None)
     }
 
-    async fn find_packed(&mut self) -> Result<FoundHeader, WalError> {
+    async fn find_packed(&mut self) -> Result<FoundBlockHeader, WalError> {
         let (stored, span, next) = (self.stored, self.span, (self.seq, self.offset));
         let found = match packed::header_at(stored, &span, next).await? {
             Some((header, corrected)) => Some((self.offset, header, corrected)),
@@ -168,12 +168,12 @@ impl<'a, S: StoredShard> Scan<'a, S> {
         offset: u64,
         header: &BlockHeader,
         corrected: bool,
-    ) -> Result<Scanned, WalError> {
-        let Salvaged {
+    ) -> Result<SegmentScanItem, WalError> {
+        let SalvagedBytes {
             bytes: mut raw,
             damage,
         } = self.read(offset, self.len_of(header)).await?;
-        if self.span.framing == Framing::Packed && raw.len() == packed::len(header) {
+        if self.span.framing == SegmentBlockLayout::Packed && raw.len() == packed::len(header) {
             raw = [&raw[..], &vec![0; header.padded_len() - raw.len()]]
                 .concat()
                 .into();
@@ -186,30 +186,32 @@ impl<'a, S: StoredShard> Scan<'a, S> {
                     || cut.is_some_and(|cut| parsed.block.payload_len() >= cut) =>
             {
                 parsed.block.truncate((end - HEADER_LEN) as u32);
-                let intact = parsed.block.records().map(|(offset, body)| Piece {
+                let intact = parsed.block.records().map(|(offset, body)| SalvagedRecord {
                     offset,
                     body: raw.slice(body),
-                    condition: Condition::Intact,
+                    condition: RecordIntegrity::Intact,
                 });
                 (intact.collect(), Ok(parsed.block))
             }
             Ok(parsed) => (
-                pieces(&raw, end, header.salt),
+                salvage_records(&raw, end, header.salt),
                 parsed.damage.map_or(Ok(parsed.block), |it| Err(it.what)),
             ),
-            Err(what) => (pieces(&raw, end, header.salt), Err(what)),
+            Err(what) => (salvage_records(&raw, end, header.salt), Err(what)),
         };
         let padding = raw.get(end..).unwrap_or_default();
         let one_byte = block.is_err()
             && raw.len() == header.padded_len()
-            && pieces.iter().all(|p| p.condition != Condition::Damaged)
+            && pieces
+                .iter()
+                .all(|p| p.condition != RecordIntegrity::Damaged)
             && padding.iter().filter(|byte| **byte != 0).count() <= 1;
         let block = match damage {
             Some(what) => Err(what),
             None if corrected => Err("the block header does not match its checksum".to_owned()),
             None => block.map_err(|what| what.to_string()),
         };
-        Ok(Scanned {
+        Ok(SegmentScanItem {
             seqs: header.seq..=header.seq,
             offset,
             end: self.offset,
@@ -229,14 +231,14 @@ impl<'a, S: StoredShard> Scan<'a, S> {
         seqs: RangeInclusive<u64>,
         offset: u64,
         end: u64,
-    ) -> Result<Scanned, WalError> {
+    ) -> Result<SegmentScanItem, WalError> {
         let len = (end - offset).min(BLOCK_LEN_MAX as u64) as usize;
-        let Salvaged { bytes: raw, damage } = self.read(offset, len).await?;
+        let SalvagedBytes { bytes: raw, damage } = self.read(offset, len).await?;
         let search = |&(epoch, nonce): &(u64, u64)| {
             let salt = salt_of(epoch, nonce, *seqs.end());
-            let mut pieces = pieces(&raw, raw.len(), salt);
+            let mut pieces = salvage_records(&raw, raw.len(), salt);
             // Padding and other bytes between records are discarded.
-            pieces.retain(|piece| piece.condition == Condition::Intact);
+            pieces.retain(|piece| piece.condition == RecordIntegrity::Intact);
             (!pieces.is_empty()).then_some((pieces, salt))
         };
         let has_bytes = raw.iter().any(|byte| *byte != 0);
@@ -246,7 +248,7 @@ impl<'a, S: StoredShard> Scan<'a, S> {
             true => "the file ends before it",
             false => "no block header is left",
         };
-        Ok(Scanned {
+        Ok(SegmentScanItem {
             seqs,
             offset,
             end,

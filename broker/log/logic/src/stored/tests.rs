@@ -3,19 +3,19 @@
 use proptest::prelude::*;
 
 use super::*;
-use crate::block::salvage::Condition;
+use crate::block::salvage::RecordIntegrity;
 use crate::block::{BlockBuilder, BufferPool, HEADER_LEN, PAGE};
-use crate::sorted::complete;
+use crate::sorted::run_to_completion;
 
 /// An in-memory shard with a single packed segment.
-struct Packed(Inventory, Vec<u8>);
+struct Packed(StoredLogInventory, Vec<u8>);
 
 impl StoredShard for Packed {
-    fn inventory(&self) -> &Inventory {
+    fn inventory(&self) -> &StoredLogInventory {
         &self.0
     }
 
-    fn name(&self, file: FileId) -> String {
+    fn name(&self, file: ShardFileId) -> String {
         file.to_string()
     }
 
@@ -23,15 +23,20 @@ impl StoredShard for Packed {
         Ok(None)
     }
 
-    async fn table_files(&self) -> Result<Vec<FileId>, WalError> {
+    async fn table_files(&self) -> Result<Vec<ShardFileId>, WalError> {
         Ok(Vec::new())
     }
 
-    async fn size(&self, _: FileId) -> Result<Option<u64>, WalError> {
+    async fn size(&self, _: ShardFileId) -> Result<Option<u64>, WalError> {
         Ok(Some(self.1.len() as u64))
     }
 
-    async fn read(&self, _: FileId, offset: u64, len: usize) -> Result<Salvaged, WalError> {
+    async fn read(
+        &self,
+        _: ShardFileId,
+        offset: u64,
+        len: usize,
+    ) -> Result<SalvagedBytes, WalError> {
         let bytes = self
             .1
             .iter()
@@ -39,7 +44,7 @@ impl StoredShard for Packed {
             .take(len)
             .copied()
             .collect();
-        Ok(Salvaged {
+        Ok(SalvagedBytes {
             bytes,
             damage: None,
         })
@@ -63,10 +68,10 @@ fn sample() -> (Packed, usize) {
     let raw: Vec<_> = (1..=6)
         .flat_map(|seq| block(77, seq, &message(seq)))
         .collect();
-    let inventory = Inventory {
-        spans: vec![Span::packed(1, 6, raw.len() as u64)],
+    let inventory = StoredLogInventory {
+        spans: vec![SegmentSpan::packed(1, 6, raw.len() as u64)],
         epoch: 1,
-        ..Inventory::default()
+        ..StoredLogInventory::default()
     };
     let len = raw.len() / 6;
     (Packed(inventory, raw), len)
@@ -74,12 +79,15 @@ fn sample() -> (Packed, usize) {
 
 /// Scans the shard, and returns the numbers of the blocks whose message is recovered.
 fn salvaged(stored: &Packed) -> Vec<u64> {
-    let (mut scan, mut found) = (Scan::new(stored, stored.0.spans[0], 0), Vec::new());
-    while let Some(block) = complete(scan.next()).unwrap() {
+    let (mut scan, mut found) = (
+        SegmentScanner::new(stored, stored.0.spans[0], 0),
+        Vec::new(),
+    );
+    while let Some(block) = run_to_completion(scan.next()).unwrap() {
         for piece in block
             .pieces
             .iter()
-            .filter(|it| it.condition == Condition::Intact)
+            .filter(|it| it.condition == RecordIntegrity::Intact)
         {
             assert_eq!(piece.body, message(*block.seqs.end()));
             found.push(*block.seqs.end());
@@ -94,9 +102,12 @@ fn a_lost_header_of_a_packed_block_costs_no_record_but_fails_a_copy() {
         let (mut stored, len) = sample();
         stored.1[(lost as usize - 1) * len..][..HEADER_LEN].fill(0);
         assert_eq!(salvaged(&stored), [1, 2, 3, 4, 5, 6]);
-        let mut blocks = Blocks::new(&stored);
+        let mut blocks = VerifiedBlockReader::new(&stored);
         for seq in (1..=7).chain([2]) {
-            assert_eq!(complete(blocks.get(seq)).is_err(), seq == lost || seq == 7);
+            assert_eq!(
+                run_to_completion(blocks.get(seq)).is_err(),
+                seq == lost || seq == 7
+            );
         }
     }
 }

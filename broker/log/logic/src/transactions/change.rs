@@ -1,16 +1,16 @@
-//! The content of [`Record::Transaction`](crate::Record::Transaction).
+//! The content of [`LogRecord::Transaction`](crate::LogRecord::Transaction).
 
 use std::num::NonZeroU64;
 
-use super::{Decision, Reservation, TxnId};
-use crate::fields::{Reader, put_i64, put_position, put_text, put_u32, put_u64, put_words};
-use crate::{CursorId, Malformed, Position};
+use super::{PendingTxnAck, TxnDecision, TxnId};
+use crate::fields::{FieldReader, put_i64, put_position, put_text, put_u32, put_u64, put_words};
+use crate::{CursorId, Position, RecordDecodeError};
 
-/// One change to a topic's [`Transactions`](super::Transactions) state. Times are in milliseconds
+/// One change to a topic's [`TopicTxnState`](super::TopicTxnState) state. Times are in milliseconds
 /// since the Unix epoch.
 #[derive(Clone, Debug, Eq, PartialEq)]
 #[allow(missing_docs)] // Each variant says what it is.
-pub enum Change {
+pub enum TxnStateChange {
     /// The topic has joined a transaction, and accepts its entries and acknowledgments from now on.
     Joined {
         txn: TxnId,
@@ -33,7 +33,7 @@ pub enum Change {
         txn: TxnId,
         cursor: CursorId,
         at: Position,
-        reservation: Reservation,
+        reservation: PendingTxnAck,
     },
     /// The transaction has acknowledged cumulatively, pending its commit.
     ReservedThrough {
@@ -44,7 +44,7 @@ pub enum Change {
     },
     /// The transaction has ended on this topic. On commit, its acknowledgments precede this record
     /// as ordinary acknowledgments.
-    Ended { txn: TxnId, decision: Decision },
+    Ended { txn: TxnId, decision: TxnDecision },
     /// Used in checkpoints: a range of entries of aborted transactions.
     AbortedEntries { first: Position, last: i64 },
     /// Used in checkpoints: a recent transaction that its client has committed or aborted.
@@ -60,7 +60,7 @@ pub enum Change {
     /// A topic was added to the transaction, and must be notified of the outcome.
     Added { txn: TxnId, topic: String },
     /// The coordinator has decided the transaction's outcome. This is the commit point.
-    Decided { txn: TxnId, decision: Decision },
+    Decided { txn: TxnId, decision: TxnDecision },
     /// All topics of the transaction have stored its outcome.
     Done { txn: TxnId },
     /// Used in checkpoints: a range of committed transaction numbers.
@@ -71,7 +71,7 @@ pub enum Change {
 }
 
 /// Change kinds that exist only in checkpoints from version 7 on: a bitmap that replaces all
-/// [`Change::AbortedEntries`], and a block that replaces many [`Change::CommittedNumbers`].
+/// [`TxnStateChange::AbortedEntries`], and a block that replaces many [`TxnStateChange::CommittedNumbers`].
 pub(super) const ABORTED_SET: u8 = 15;
 pub(super) const COMMITTED_BLOCK: u8 = 16;
 
@@ -92,22 +92,24 @@ fn put_pair(out: &mut Vec<u8>, kind: u8, a: u64, b: u64) {
     put_u64(out, b);
 }
 
-fn txn(r: &mut Reader<'_>) -> Result<TxnId, Malformed> {
+fn txn(r: &mut FieldReader<'_>) -> Result<TxnId, RecordDecodeError> {
     NonZeroU64::new(r.u64()?)
         .map(TxnId)
-        .ok_or(Malformed::Inconsistent("a transaction id"))
+        .ok_or(RecordDecodeError::Inconsistent("a transaction id"))
 }
 
-fn decision(r: &mut Reader<'_>) -> Result<Decision, Malformed> {
+fn decision(r: &mut FieldReader<'_>) -> Result<TxnDecision, RecordDecodeError> {
     match r.u8()? {
-        0 => Ok(Decision::Committed),
-        1 => Ok(Decision::Aborted),
-        2 => Ok(Decision::Cancelled),
-        _ => Err(Malformed::Inconsistent("the outcome of a transaction")),
+        0 => Ok(TxnDecision::Committed),
+        1 => Ok(TxnDecision::Aborted),
+        2 => Ok(TxnDecision::Cancelled),
+        _ => Err(RecordDecodeError::Inconsistent(
+            "the outcome of a transaction",
+        )),
     }
 }
 
-impl Change {
+impl TxnStateChange {
     /// Appends the encoded change to `out`.
     pub fn encode(&self, out: &mut Vec<u8>) {
         match self {
@@ -170,22 +172,22 @@ impl Change {
     /// Decodes a change that fills `bytes` exactly.
     ///
     /// # Errors
-    /// Returns [`Malformed`] if the bytes are not a valid transaction change.
-    pub fn decode(bytes: &[u8]) -> Result<Self, Malformed> {
-        let mut r = Reader::new(bytes);
+    /// Returns [`RecordDecodeError`] if the bytes are not a valid transaction change.
+    pub fn decode(bytes: &[u8]) -> Result<Self, RecordDecodeError> {
+        let mut r = FieldReader::new(bytes);
         let change = Self::decode_kind(r.u8()?, &mut r)?;
         r.end().map(|()| change)
     }
 
     #[rustfmt::skip]
-    pub(super) fn decode_kind(kind: u8, r: &mut Reader<'_>) -> Result<Self, Malformed> {
+    pub(super) fn decode_kind(kind: u8, r: &mut FieldReader<'_>) -> Result<Self, RecordDecodeError> {
         Ok(match kind {
             1 => Self::Joined { txn: txn(r)?, role: r.text()?.into(), deadline_ms: r.u64()? },
             2 => Self::Sent { txn: txn(r)?, first: r.position()?, last: r.i64()? },
             3 => Self::Unsent { txn: txn(r)? },
             4 => {
                 let (txn, cursor, at) = (txn(r)?, r.u32()?, r.position()?);
-                let reservation = Reservation { ack_set: r.words()?, batch_size: r.u32()?, redeliveries: r.u32()? };
+                let reservation = PendingTxnAck { ack_set: r.words()?, batch_size: r.u32()?, redeliveries: r.u32()? };
                 Self::Reserved { txn, cursor, at, reservation }
             }
             5 => Self::ReservedThrough { txn: txn(r)?, cursor: r.u32()?, at: r.position()?, ack_set: r.words()? },
@@ -198,7 +200,7 @@ impl Change {
             12 => Self::Done { txn: txn(r)? },
             13 => Self::CommittedNumbers { first: r.u64()?, last: r.u64()? },
             14 => Self::Numbers { forgotten: r.u64()?, last: r.u64()? },
-            _ => return Err(Malformed::Inconsistent("the kind of a change of transactions")),
+            _ => return Err(RecordDecodeError::Inconsistent("the kind of a change of transactions")),
         })
     }
 }

@@ -7,17 +7,17 @@
 
 use std::collections::VecDeque;
 
-use crate::Malformed;
-use crate::fields::{Reader, put_blob, put_varint, take_varint};
+use crate::RecordDecodeError;
+use crate::fields::{FieldReader, put_blob, put_varint, take_varint};
 
 /// Maximum number of ranges per block. An update rewrites one block.
 const BLOCK_RANGES: usize = 128;
 
 /// An inclusive range of transaction numbers.
-type Range = (u64, u64);
+type TxnNumberRange = (u64, u64);
 
 #[derive(Clone, Debug, Default)]
-struct Block {
+struct TxnRangeBlock {
     /// Two varints per range: its zigzag-encoded distance from the previous range, and its length
     /// minus one.
     bytes: Vec<u8>,
@@ -25,18 +25,18 @@ struct Block {
     /// The last transaction number of the block's newest range.
     newest: u64,
     /// The lowest and highest transaction number in the block.
-    span: Option<Range>,
+    span: Option<TxnNumberRange>,
 }
 
-fn unpack(bytes: &mut &[u8], before: &mut u64) -> Option<Range> {
+fn unpack(bytes: &mut &[u8], before: &mut u64) -> Option<TxnNumberRange> {
     let zigzag = take_varint(bytes)?;
     let first = before.wrapping_add((zigzag >> 1) ^ (zigzag & 1).wrapping_neg());
     *before = first.wrapping_add(take_varint(bytes)?);
     Some((first, *before))
 }
 
-impl Block {
-    fn push(&mut self, (first, last): Range) {
+impl TxnRangeBlock {
+    fn push(&mut self, (first, last): TxnNumberRange) {
         let distance = first.wrapping_sub(self.newest).cast_signed();
         put_varint(
             &mut self.bytes,
@@ -48,21 +48,21 @@ impl Block {
         (self.newest, self.ranges) = (last, self.ranges + 1);
     }
 
-    fn iter(&self) -> impl Iterator<Item = Range> {
+    fn iter(&self) -> impl Iterator<Item = TxnNumberRange> {
         let (mut bytes, mut before) = (&*self.bytes, 0);
         std::iter::from_fn(move || unpack(&mut bytes, &mut before))
     }
 
-    fn find(&self, number: u64) -> Option<Range> {
-        let has = |&(first, last): &Range| first <= number && number <= last;
+    fn find(&self, number: u64) -> Option<TxnNumberRange> {
+        let has = |&(first, last): &TxnNumberRange| first <= number && number <= last;
         self.span.filter(has).and_then(|_| self.iter().find(has))
     }
 }
 
 #[derive(Clone, Debug, Default)]
-pub(super) struct Committed {
+pub(super) struct CommittedTxnRanges {
     /// The non-empty blocks of encoded ranges, oldest first.
-    blocks: VecDeque<Block>,
+    blocks: VecDeque<TxnRangeBlock>,
     ranges: usize,
     /// Total capacity of the blocks' buffers, in bytes.
     bytes: usize,
@@ -71,28 +71,28 @@ pub(super) struct Committed {
 }
 
 /// Compares the ranges in order and ignores block boundaries, which a checkpoint does not preserve.
-impl PartialEq for Committed {
+impl PartialEq for CommittedTxnRanges {
     fn eq(&self, other: &Self) -> bool {
         self.iter().eq(other.iter())
     }
 }
 
-impl Eq for Committed {}
+impl Eq for CommittedTxnRanges {}
 
-impl Committed {
+impl CommittedTxnRanges {
     pub(super) fn len(&self) -> usize {
         self.ranges
     }
 
     pub(super) fn bytes(&self) -> usize {
-        self.bytes + self.blocks.capacity() * size_of::<Block>()
+        self.bytes + self.blocks.capacity() * size_of::<TxnRangeBlock>()
     }
 
     pub(super) fn contains(&self, number: u64) -> bool {
         self.find(number).is_some()
     }
 
-    fn find(&self, number: u64) -> Option<(usize, Range)> {
+    fn find(&self, number: u64) -> Option<(usize, TxnNumberRange)> {
         if number > self.highest {
             return None;
         }
@@ -114,7 +114,7 @@ impl Committed {
     }
 
     /// Appends `range` as the newest range. It must not be adjacent to any other.
-    pub(super) fn push(&mut self, range: Range) {
+    pub(super) fn push(&mut self, range: TxnNumberRange) {
         let open = self.blocks.pop_back_if(|it| it.ranges < BLOCK_RANGES);
         let mut block = open.unwrap_or_default();
         self.bytes -= block.bytes.capacity();
@@ -134,7 +134,7 @@ impl Committed {
         Some(oldest.1)
     }
 
-    fn remove(&mut self, index: usize, range: Range) {
+    fn remove(&mut self, index: usize, range: TxnNumberRange) {
         let Some(block) = self.blocks.get_mut(index) else {
             return;
         };
@@ -152,8 +152,8 @@ impl Committed {
     }
 
     /// Iterates over the ranges of committed transaction numbers, oldest first.
-    pub(super) fn iter(&self) -> impl Iterator<Item = Range> {
-        self.blocks.iter().flat_map(Block::iter)
+    pub(super) fn iter(&self) -> impl Iterator<Item = TxnNumberRange> {
+        self.blocks.iter().flat_map(TxnRangeBlock::iter)
     }
 
     /// Encodes each block into `out`, prefixed with the byte `kind`.
@@ -165,10 +165,13 @@ impl Committed {
     }
 
     /// Adds the ranges of one encoded block.
-    pub(super) fn decode_block(&mut self, r: &mut Reader<'_>) -> Result<(), Malformed> {
+    pub(super) fn decode_block(
+        &mut self,
+        r: &mut FieldReader<'_>,
+    ) -> Result<(), RecordDecodeError> {
         let (mut bytes, mut before) = (r.blob()?, 0);
         while !bytes.is_empty() {
-            self.push(unpack(&mut bytes, &mut before).ok_or(Malformed::Short)?);
+            self.push(unpack(&mut bytes, &mut before).ok_or(RecordDecodeError::Short)?);
         }
         Ok(())
     }

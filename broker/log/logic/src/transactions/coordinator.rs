@@ -3,8 +3,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::committed::Committed;
-use super::{Change, Decision, TxnId};
+use super::committed::CommittedTxnRanges;
+use super::{TxnDecision, TxnId, TxnStateChange};
 
 /// Maximum number of ranges of committed transaction numbers that a coordinator remembers. Each
 /// aborted transaction ends a range. The least recently extended range is evicted first.
@@ -12,7 +12,7 @@ pub const OUTCOMES_MAX: usize = 65_536;
 
 /// A transaction that is open, or whose topics have not all stored its outcome.
 #[derive(Clone, Debug, Eq, PartialEq)]
-pub struct Coordinated {
+pub struct CoordinatedTxn {
     /// The role that opened the transaction, or an empty string without authentication.
     pub role: String,
     /// The time at which the transaction was opened, in milliseconds since the Unix epoch.
@@ -23,23 +23,23 @@ pub struct Coordinated {
     /// The full names of the topics that take part in the transaction.
     pub topics: BTreeSet<String>,
     /// The transaction's outcome, or `None` while it is open.
-    pub decision: Option<Decision>,
+    pub decision: Option<TxnDecision>,
 }
 
 /// The state of a transaction coordinator: its unfinished transactions and the outcomes of finished
 /// ones.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
-pub struct Coordinator {
-    active: BTreeMap<TxnId, Coordinated>,
-    pub(super) committed: Committed,
+pub struct TxnCoordinatorState {
+    active: BTreeMap<TxnId, CoordinatedTxn>,
+    pub(super) committed: CommittedTxnRanges,
     forgotten: u64,
     last: u64,
 }
 
-impl Coordinator {
+impl TxnCoordinatorState {
     /// Returns the transactions that are open, or whose outcome is not yet stored by all their
     /// topics.
-    pub fn active(&self) -> &BTreeMap<TxnId, Coordinated> {
+    pub fn active(&self) -> &BTreeMap<TxnId, CoordinatedTxn> {
         &self.active
     }
 
@@ -60,25 +60,27 @@ impl Coordinator {
 
     /// Returns a transaction's outcome, or `None` if it is open, was never assigned, or is no
     /// longer remembered. A finished transaction that was not committed is reported as cancelled.
-    pub fn decision(&self, txn: TxnId) -> Option<Decision> {
+    pub fn decision(&self, txn: TxnId) -> Option<TxnDecision> {
         let number = txn.number();
         match self.active.get(&txn) {
             Some(active) => active.decision,
-            None if self.committed.contains(number) => Some(Decision::Committed),
-            None => (self.forgotten < number && number <= self.last).then_some(Decision::Cancelled),
+            None if self.committed.contains(number) => Some(TxnDecision::Committed),
+            None => {
+                (self.forgotten < number && number <= self.last).then_some(TxnDecision::Cancelled)
+            }
         }
     }
 
-    pub(super) fn apply(&mut self, change: &Change) {
+    pub(super) fn apply(&mut self, change: &TxnStateChange) {
         match change {
-            Change::Opened {
+            TxnStateChange::Opened {
                 txn,
                 role,
                 opened_ms,
                 deadline_ms,
             } => {
                 let (role, opened_ms, deadline_ms) = (role.clone(), *opened_ms, *deadline_ms);
-                let opened = Coordinated {
+                let opened = CoordinatedTxn {
                     role,
                     opened_ms,
                     deadline_ms,
@@ -88,30 +90,30 @@ impl Coordinator {
                 self.active.entry(*txn).or_insert(opened);
                 self.last = self.last.max(txn.number());
             }
-            Change::Added { txn, topic } => {
+            TxnStateChange::Added { txn, topic } => {
                 self.active
                     .get_mut(txn)
                     .into_iter()
                     .for_each(|it| _ = it.topics.insert(topic.clone()));
             }
-            Change::Decided { txn, decision } => {
+            TxnStateChange::Decided { txn, decision } => {
                 self.active
                     .get_mut(txn)
                     .into_iter()
                     .for_each(|it| _ = it.decision.get_or_insert(*decision));
             }
-            Change::Done { txn } => {
+            TxnStateChange::Done { txn } => {
                 let decision = self.active.remove(txn).and_then(|done| done.decision);
-                if decision == Some(Decision::Committed) {
+                if decision == Some(TxnDecision::Committed) {
                     self.committed.add(txn.number());
                     self.forget_surplus();
                 }
             }
-            Change::CommittedNumbers { first, last } => {
+            TxnStateChange::CommittedNumbers { first, last } => {
                 self.committed.push((*first, *last));
                 self.forget_surplus();
             }
-            Change::Numbers { forgotten, last } => {
+            TxnStateChange::Numbers { forgotten, last } => {
                 (self.forgotten, self.last) = (*forgotten, *last)
             }
             _ => {}
@@ -128,18 +130,18 @@ impl Coordinator {
 
     /// Returns the changes that rebuild the coordinator's state. The ranges of committed numbers
     /// are included only if `with_ranges` is set.
-    pub(super) fn changes(&self, with_ranges: bool) -> impl Iterator<Item = Change> {
+    pub(super) fn changes(&self, with_ranges: bool) -> impl Iterator<Item = TxnStateChange> {
         let active = self.active.iter().flat_map(|(&txn, it)| {
             let (role, opened_ms, deadline_ms) = (it.role.clone(), it.opened_ms, it.deadline_ms);
             let added = it
                 .topics
                 .iter()
                 .cloned()
-                .map(move |topic| Change::Added { txn, topic });
+                .map(move |topic| TxnStateChange::Added { txn, topic });
             let decided = it
                 .decision
-                .map(|decision| Change::Decided { txn, decision });
-            [Change::Opened {
+                .map(|decision| TxnStateChange::Decided { txn, decision });
+            [TxnStateChange::Opened {
                 txn,
                 role,
                 opened_ms,
@@ -153,8 +155,8 @@ impl Coordinator {
             .committed
             .iter()
             .take_while(move |_| with_ranges)
-            .map(|(first, last)| Change::CommittedNumbers { first, last });
-        let numbers = (self.last > 0 || self.forgotten > 0).then_some(Change::Numbers {
+            .map(|(first, last)| TxnStateChange::CommittedNumbers { first, last });
+        let numbers = (self.last > 0 || self.forgotten > 0).then_some(TxnStateChange::Numbers {
             forgotten: self.forgotten,
             last: self.last,
         });

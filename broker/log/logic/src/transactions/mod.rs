@@ -2,7 +2,7 @@
 //! coordinators.
 //!
 //! A coordinator is the state of a system topic, so it is stored, checkpointed and moved like any
-//! other topic. All of this state changes only through [`Transactions::apply`], both at runtime and
+//! other topic. All of this state changes only through [`TopicTxnState::apply`], both at runtime and
 //! in recovery. A checkpoint stores the list of changes that rebuilds it.
 
 mod change;
@@ -15,13 +15,13 @@ mod tests;
 use std::fmt;
 use std::num::NonZeroU64;
 
-pub use self::change::Change;
+pub use self::change::TxnStateChange;
 use self::change::{ABORTED_SET, COMMITTED_BLOCK};
-pub use self::coordinator::{Coordinated, Coordinator, OUTCOMES_MAX};
-pub use self::participant::{FIRST_TRANSIENT, Joined, Participant, Reservation};
-use crate::fields::Reader;
-use crate::pieces::Sink;
-use crate::{Malformed, PositionSet};
+pub use self::coordinator::{CoordinatedTxn, OUTCOMES_MAX, TxnCoordinatorState};
+pub use self::participant::{FIRST_TRANSIENT, OpenTopicTxn, PendingTxnAck, TxnParticipantState};
+use crate::fields::FieldReader;
+use crate::pieces::EncodeSink;
+use crate::{PositionSet, RecordDecodeError};
 
 /// Number of low bits in a transaction id that hold its sequence number within the coordinator.
 const NUMBER_BITS: u32 = 56;
@@ -62,7 +62,7 @@ impl fmt::Display for TxnId {
 
 /// The outcome of a transaction.
 #[derive(Copy, Clone, Debug, Eq, PartialEq)]
-pub enum Decision {
+pub enum TxnDecision {
     /// The client committed the transaction.
     Committed,
     /// The client aborted the transaction.
@@ -75,38 +75,38 @@ pub enum Decision {
 /// The transaction state of one topic. It exists only for topics that have taken part in a
 /// transaction.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
-pub struct Transactions {
+pub struct TopicTxnState {
     /// The topic's entries and acknowledgments in transactions.
-    pub participant: Participant,
+    pub participant: TxnParticipantState,
     /// The coordinator state. Empty unless this is a transaction coordinator's system topic.
-    pub coordinator: Coordinator,
+    pub coordinator: TxnCoordinatorState,
 }
 
-impl Transactions {
+impl TopicTxnState {
     /// Applies a change. A change for a transaction that is not open is ignored, so a repair may
     /// omit any change.
-    pub fn apply(&mut self, change: &Change) {
+    pub fn apply(&mut self, change: &TxnStateChange) {
         match change {
-            Change::Joined { .. }
-            | Change::Sent { .. }
-            | Change::Unsent { .. }
-            | Change::Reserved { .. }
-            | Change::ReservedThrough { .. }
-            | Change::Ended { .. }
-            | Change::AbortedEntries { .. }
-            | Change::EndedByClient { .. } => self.participant.apply(change),
-            Change::Opened { .. }
-            | Change::Added { .. }
-            | Change::Decided { .. }
-            | Change::Done { .. }
-            | Change::CommittedNumbers { .. }
-            | Change::Numbers { .. } => self.coordinator.apply(change),
+            TxnStateChange::Joined { .. }
+            | TxnStateChange::Sent { .. }
+            | TxnStateChange::Unsent { .. }
+            | TxnStateChange::Reserved { .. }
+            | TxnStateChange::ReservedThrough { .. }
+            | TxnStateChange::Ended { .. }
+            | TxnStateChange::AbortedEntries { .. }
+            | TxnStateChange::EndedByClient { .. } => self.participant.apply(change),
+            TxnStateChange::Opened { .. }
+            | TxnStateChange::Added { .. }
+            | TxnStateChange::Decided { .. }
+            | TxnStateChange::Done { .. }
+            | TxnStateChange::CommittedNumbers { .. }
+            | TxnStateChange::Numbers { .. } => self.coordinator.apply(change),
         }
     }
 
     /// Encodes the state for a checkpoint, as the list of changes that rebuilds it followed by a
     /// zero byte.
-    pub(crate) fn encode(this: Option<&Self>, version: u32, out: &mut impl Sink) {
+    pub(crate) fn encode(this: Option<&Self>, version: u32, out: &mut impl EncodeSink) {
         out.now().push(this.is_some().into());
         let Some(Self {
             participant,
@@ -128,7 +128,7 @@ impl Transactions {
         out.now().push(0);
     }
 
-    pub(crate) fn decode(r: &mut Reader<'_>) -> Result<Option<Box<Self>>, Malformed> {
+    pub(crate) fn decode(r: &mut FieldReader<'_>) -> Result<Option<Box<Self>>, RecordDecodeError> {
         if r.u8()? == 0 {
             return Ok(None);
         }
@@ -137,7 +137,7 @@ impl Transactions {
             match kind {
                 ABORTED_SET => this.participant.aborted = PositionSet::decode(r)?,
                 COMMITTED_BLOCK => this.coordinator.committed.decode_block(r)?,
-                _ => this.apply(&Change::decode_kind(kind, r)?),
+                _ => this.apply(&TxnStateChange::decode_kind(kind, r)?),
             }
         }
         Ok(Some(this))

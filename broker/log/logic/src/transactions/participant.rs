@@ -8,8 +8,8 @@ use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::RangeInclusive;
 
-use super::{Change, Decision, TxnId};
-use crate::{CursorId, Ledgers, Position, PositionSet};
+use super::{TxnDecision, TxnId, TxnStateChange};
+use crate::{CursorId, Position, PositionSet, TopicLedgers};
 
 /// Number of recent transactions that a topic remembers as ended by their clients.
 const ENDED_MAX: usize = 64;
@@ -20,7 +20,7 @@ pub const FIRST_TRANSIENT: CursorId = 0xff00_0000;
 
 /// A pending acknowledgment (reservation) of one entry, or part of a batch, by one transaction.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
-pub struct Reservation {
+pub struct PendingTxnAck {
     /// A bitset of the batch indexes that the transaction has *not* acknowledged. Empty if it has
     /// acknowledged the whole entry.
     pub ack_set: Vec<i64>,
@@ -30,7 +30,7 @@ pub struct Reservation {
     pub redeliveries: u32,
 }
 
-impl Reservation {
+impl PendingTxnAck {
     /// Returns how much a pending acknowledgment with `ack_set` counts against the limit: one per
     /// word, and at least one.
     pub fn weight(ack_set: &[i64]) -> usize {
@@ -40,7 +40,7 @@ impl Reservation {
 
 /// A transaction that is open on the topic.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
-pub struct Joined {
+pub struct OpenTopicTxn {
     /// The role that opened the transaction.
     pub role: String,
     /// The time at which the coordinator aborts the transaction, in milliseconds since the Unix
@@ -51,7 +51,7 @@ pub struct Joined {
     reserved: BTreeSet<(CursorId, Position)>,
 }
 
-impl Joined {
+impl OpenTopicTxn {
     /// Returns the position of the transaction's first entry on this topic.
     pub fn first(&self) -> Option<Position> {
         self.entries.first().map(|(first, _)| *first)
@@ -61,8 +61,8 @@ impl Joined {
 /// A topic's state as a transaction participant: open transactions, aborted entries and pending
 /// acknowledgments.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
-pub struct Participant {
-    open: BTreeMap<TxnId, Joined>,
+pub struct TxnParticipantState {
+    open: BTreeMap<TxnId, OpenTopicTxn>,
     /// The first entry of each open transaction that has published to this topic.
     firsts: BTreeSet<(Position, TxnId)>,
     /// Total number of entry ranges of all open transactions.
@@ -71,7 +71,7 @@ pub struct Participant {
     pub(super) aborted: PositionSet,
     /// The pending individual acknowledgments by cursor and entry, sorted by transaction id.
     /// Usually there is one per entry.
-    reserved: BTreeMap<(CursorId, Position), Vec<(TxnId, Reservation)>>,
+    reserved: BTreeMap<(CursorId, Position), Vec<(TxnId, PendingTxnAck)>>,
     /// The sum of the weights of all pending acknowledgments in `reserved`.
     reserved_weight: usize,
     /// Each cursor's pending cumulative acknowledgment: the transaction, the position, and the ack
@@ -83,7 +83,7 @@ pub struct Participant {
     variable_bytes: usize,
 }
 
-fn remove_holder(holders: &mut Vec<(TxnId, Reservation)>, txn: TxnId) -> Option<Reservation> {
+fn remove_holder(holders: &mut Vec<(TxnId, PendingTxnAck)>, txn: TxnId) -> Option<PendingTxnAck> {
     let index = holders.iter().position(|(holder, _)| *holder == txn)?;
     Some(holders.remove(index).1)
 }
@@ -92,7 +92,7 @@ fn set_bytes((.., ack_set): (TxnId, Position, Vec<i64>)) -> usize {
     size_of_val(&*ack_set)
 }
 
-impl Participant {
+impl TxnParticipantState {
     /// Estimated memory of an open transaction in bytes, excluding its role name.
     pub const JOINED_BYTES: usize = 768;
     /// Estimated memory of one entry range of an open transaction, in bytes.
@@ -114,7 +114,7 @@ impl Participant {
     }
 
     /// The open transactions.
-    pub fn open(&self) -> &BTreeMap<TxnId, Joined> {
+    pub fn open(&self) -> &BTreeMap<TxnId, OpenTopicTxn> {
         &self.open
     }
 
@@ -127,7 +127,7 @@ impl Participant {
 
     /// The open transaction that an entry belongs to.
     pub fn sender_of(&self, at: Position) -> Option<TxnId> {
-        let has = |joined: &Joined| {
+        let has = |joined: &OpenTopicTxn| {
             let begun = joined.entries.partition_point(|(first, _)| *first <= at);
             let range = begun
                 .checked_sub(1)
@@ -160,7 +160,7 @@ impl Participant {
         self.open_ranges + self.aborted.range_count()
     }
 
-    /// Returns the total [weight](Reservation::weight) of all pending individual acknowledgments.
+    /// Returns the total [weight](PendingTxnAck::weight) of all pending individual acknowledgments.
     pub fn reserved_weight(&self) -> usize {
         self.reserved_weight
     }
@@ -170,7 +170,7 @@ impl Participant {
         &self,
         cursor: CursorId,
         at: Position,
-    ) -> impl Iterator<Item = (TxnId, &Reservation)> {
+    ) -> impl Iterator<Item = (TxnId, &PendingTxnAck)> {
         self.reserved
             .get(&(cursor, at))
             .into_iter()
@@ -189,7 +189,7 @@ impl Participant {
     pub fn reserved_by(
         &self,
         txn: TxnId,
-    ) -> impl Iterator<Item = (CursorId, Position, &Reservation)> {
+    ) -> impl Iterator<Item = (CursorId, Position, &PendingTxnAck)> {
         let keys = self
             .open
             .get(&txn)
@@ -234,24 +234,24 @@ impl Participant {
         self.ended_by_clients.contains(&txn)
     }
 
-    pub(super) fn apply(&mut self, change: &Change) {
+    pub(super) fn apply(&mut self, change: &TxnStateChange) {
         match change {
-            Change::Joined {
+            TxnStateChange::Joined {
                 txn,
                 role,
                 deadline_ms,
             } if !self.open.contains_key(txn) => {
-                let joined = Joined {
+                let joined = OpenTopicTxn {
                     role: role.clone(),
                     deadline_ms: *deadline_ms,
-                    ..Joined::default()
+                    ..OpenTopicTxn::default()
                 };
                 self.variable_bytes += role.len();
                 self.open.insert(*txn, joined);
             }
-            Change::Sent { txn, first, last } => self.add_entries(*txn, *first, *last),
-            Change::Unsent { txn } => self.remove_last_entry(*txn),
-            Change::Reserved {
+            TxnStateChange::Sent { txn, first, last } => self.add_entries(*txn, *first, *last),
+            TxnStateChange::Unsent { txn } => self.remove_last_entry(*txn),
+            TxnStateChange::Reserved {
                 txn,
                 cursor,
                 at,
@@ -264,11 +264,12 @@ impl Participant {
                     let index = holders.partition_point(|(holder, _)| holder < txn);
                     holders.reserve_exact(1);
                     holders.insert(index, (*txn, reservation.clone()));
-                    self.reserved_weight += Reservation::weight(&reservation.ack_set);
-                    self.reserved_weight -= before.map_or(0, |it| Reservation::weight(&it.ack_set));
+                    self.reserved_weight += PendingTxnAck::weight(&reservation.ack_set);
+                    self.reserved_weight -=
+                        before.map_or(0, |it| PendingTxnAck::weight(&it.ack_set));
                 }
             }
-            Change::ReservedThrough {
+            TxnStateChange::ReservedThrough {
                 txn,
                 cursor,
                 at,
@@ -278,9 +279,11 @@ impl Participant {
                 self.variable_bytes += size_of_val(&**ack_set);
                 self.variable_bytes -= before.map_or(0, set_bytes);
             }
-            Change::Ended { txn, decision } => self.end(*txn, *decision),
-            Change::AbortedEntries { first, last } => _ = self.aborted.insert_range(*first, *last),
-            Change::EndedByClient { txn } => self.note_end(*txn),
+            TxnStateChange::Ended { txn, decision } => self.end(*txn, *decision),
+            TxnStateChange::AbortedEntries { first, last } => {
+                _ = self.aborted.insert_range(*first, *last)
+            }
+            TxnStateChange::EndedByClient { txn } => self.note_end(*txn),
             _ => {}
         }
     }
@@ -315,18 +318,18 @@ impl Participant {
         }
     }
 
-    fn end(&mut self, txn: TxnId, decision: Decision) {
+    fn end(&mut self, txn: TxnId, decision: TxnDecision) {
         let Some(joined) = self.open.remove(&txn) else {
             return;
         };
         self.open_ranges -= joined.entries.len();
         if let Some(first) = joined.first() {
             self.firsts.remove(&(first, txn));
-            if decision != Decision::Cancelled {
+            if decision != TxnDecision::Cancelled {
                 self.note_end(txn);
             }
         }
-        if decision != Decision::Committed {
+        if decision != TxnDecision::Committed {
             joined
                 .entries
                 .into_iter()
@@ -335,7 +338,7 @@ impl Participant {
         for key in joined.reserved {
             if let Entry::Occupied(mut holders) = self.reserved.entry(key) {
                 let held = remove_holder(holders.get_mut(), txn);
-                self.reserved_weight -= held.map_or(0, |it| Reservation::weight(&it.ack_set));
+                self.reserved_weight -= held.map_or(0, |it| PendingTxnAck::weight(&it.ack_set));
                 if holders.get().is_empty() {
                     holders.remove();
                 }
@@ -356,7 +359,7 @@ impl Participant {
     }
 
     /// Drops the aborted ranges before the topic's first remaining entry. Call this after a trim.
-    pub(crate) fn trimmed(&mut self, ledgers: &Ledgers) {
+    pub(crate) fn trimmed(&mut self, ledgers: &TopicLedgers) {
         let kept = ledgers.first().unwrap_or(Position::LATEST);
         self.aborted.remove_before(kept);
     }
@@ -369,7 +372,7 @@ impl Participant {
         }
         self.reserved.retain(|(of, _), _| *of != cursor);
         let left = self.reserved.values().flatten().map(|(_, it)| it);
-        self.reserved_weight = left.map(|it| Reservation::weight(&it.ack_set)).sum();
+        self.reserved_weight = left.map(|it| PendingTxnAck::weight(&it.ack_set)).sum();
         self.open
             .values_mut()
             .for_each(|joined| joined.reserved.retain(|(of, _)| *of != cursor));
@@ -377,9 +380,9 @@ impl Participant {
 
     /// Returns the changes that rebuild the participant's state. The ranges of aborted entries are
     /// included only if `with_ranges` is set.
-    pub(super) fn changes(&self, with_ranges: bool) -> impl Iterator<Item = Change> {
+    pub(super) fn changes(&self, with_ranges: bool) -> impl Iterator<Item = TxnStateChange> {
         let open = self.open.iter().flat_map(move |(&txn, joined)| {
-            let join = Change::Joined {
+            let join = TxnStateChange::Joined {
                 txn,
                 role: joined.role.clone(),
                 deadline_ms: joined.deadline_ms,
@@ -387,13 +390,14 @@ impl Participant {
             let sent = joined
                 .entries
                 .iter()
-                .map(move |&(first, last)| Change::Sent { txn, first, last });
-            let reserve = move |(cursor, at, it): (_, _, &Reservation)| Change::Reserved {
-                txn,
-                cursor,
-                at,
-                reservation: it.clone(),
-            };
+                .map(move |&(first, last)| TxnStateChange::Sent { txn, first, last });
+            let reserve =
+                move |(cursor, at, it): (_, _, &PendingTxnAck)| TxnStateChange::Reserved {
+                    txn,
+                    cursor,
+                    at,
+                    reservation: it.clone(),
+                };
             [join].into_iter().chain(sent).chain(
                 self.reserved_by(txn)
                     .filter(|it| it.0 < FIRST_TRANSIENT)
@@ -403,24 +407,26 @@ impl Participant {
         let through = self
             .through
             .range(..FIRST_TRANSIENT)
-            .map(|(&cursor, (txn, at, ack_set))| Change::ReservedThrough {
-                txn: *txn,
-                cursor,
-                at: *at,
-                ack_set: ack_set.clone(),
-            });
+            .map(
+                |(&cursor, (txn, at, ack_set))| TxnStateChange::ReservedThrough {
+                    txn: *txn,
+                    cursor,
+                    at: *at,
+                    ack_set: ack_set.clone(),
+                },
+            );
         let aborted =
             self.aborted
                 .ranges()
                 .take_while(move |_| with_ranges)
-                .map(|(first, last)| Change::AbortedEntries {
+                .map(|(first, last)| TxnStateChange::AbortedEntries {
                     first,
                     last: last.entry,
                 });
         let ended = self
             .ended_by_clients
             .iter()
-            .map(|&txn| Change::EndedByClient { txn });
+            .map(|&txn| TxnStateChange::EndedByClient { txn });
         open.chain(through).chain(aborted).chain(ended)
     }
 }

@@ -9,23 +9,24 @@ fn id(number: u64) -> TxnId {
     TxnId::new(3, number).unwrap()
 }
 
-fn encoded(state: &Transactions, version: u32) -> Vec<u8> {
+fn encoded(state: &TopicTxnState, version: u32) -> Vec<u8> {
     let mut bytes = Vec::new();
-    Transactions::encode(Some(state), version, &mut bytes);
+    TopicTxnState::encode(Some(state), version, &mut bytes);
     bytes
 }
 
-fn rebuilt(state: &Transactions) -> Transactions {
-    let [old, new] = [6, 7].map(|it| Transactions::decode(&mut Reader::new(&encoded(state, it))));
+fn rebuilt(state: &TopicTxnState) -> TopicTxnState {
+    let [old, new] =
+        [6, 7].map(|it| TopicTxnState::decode(&mut FieldReader::new(&encoded(state, it))));
     assert_eq!(old, new);
     *new.unwrap().unwrap()
 }
 
-fn apply(state: &mut Transactions, change: Change) {
+fn apply(state: &mut TopicTxnState, change: TxnStateChange) {
     let mut bytes = Vec::new();
     change.encode(&mut bytes);
-    assert_eq!(Change::decode(&bytes).as_ref(), Ok(&change));
-    assert!(Change::decode(&bytes[..bytes.len() - 1]).is_err());
+    assert_eq!(TxnStateChange::decode(&bytes).as_ref(), Ok(&change));
+    assert!(TxnStateChange::decode(&bytes[..bytes.len() - 1]).is_err());
     state.apply(&change);
 }
 
@@ -39,23 +40,23 @@ fn only_ids_that_fit_are_ids() {
 
 #[test]
 fn the_oldest_outcomes_are_forgotten_and_never_taken_for_an_abort() {
-    let mut state = Transactions::default();
+    let mut state = TopicTxnState::default();
     for number in 1..=2 * OUTCOMES_MAX as u64 + 4 {
         let (txn, decision) = (
             id(number),
-            [Decision::Aborted, Decision::Committed][number as usize % 2],
+            [TxnDecision::Aborted, TxnDecision::Committed][number as usize % 2],
         );
         apply(
             &mut state,
-            Change::Opened {
+            TxnStateChange::Opened {
                 txn,
                 role: String::new(),
                 opened_ms: 0,
                 deadline_ms: 0,
             },
         );
-        apply(&mut state, Change::Decided { txn, decision });
-        apply(&mut state, Change::Done { txn });
+        apply(&mut state, TxnStateChange::Decided { txn, decision });
+        apply(&mut state, TxnStateChange::Done { txn });
     }
     let decisions = [1, 3, 4, 5, 1 << 40].map(|number| state.coordinator.decision(id(number)));
     assert_eq!(
@@ -63,8 +64,8 @@ fn the_oldest_outcomes_are_forgotten_and_never_taken_for_an_abort() {
         [
             None,
             None,
-            Some(Decision::Cancelled),
-            Some(Decision::Committed),
+            Some(TxnDecision::Cancelled),
+            Some(TxnDecision::Committed),
             None
         ]
     );
@@ -75,7 +76,10 @@ fn the_oldest_outcomes_are_forgotten_and_never_taken_for_an_abort() {
 
 #[test]
 fn commits_in_any_order_are_kept_as_a_list_of_ranges_keeps_them() {
-    let (mut committed, mut list) = (committed::Committed::default(), Vec::<(u64, u64)>::new());
+    let (mut committed, mut list) = (
+        committed::CommittedTxnRanges::default(),
+        Vec::<(u64, u64)>::new(),
+    );
     for number in (1..1500).map(|step| step * 733 % 2003 + (1 << 40)) {
         assert!(!committed.contains(number));
         committed.add(number);
@@ -101,30 +105,30 @@ proptest! {
     /// model.
     #[test]
     fn entries_are_open_or_aborted_as_a_model_says(steps in prop::collection::vec((0..8u8, 0..4usize, 1..64i64), 0..120)) {
-        let (mut state, mut txns, mut next) = (Transactions::default(), [1, 2, 3, 4].map(id), Position::new(1, 0));
+        let (mut state, mut txns, mut next) = (TopicTxnState::default(), [1, 2, 3, 4].map(id), Position::new(1, 0));
         let mut senders = BTreeMap::<Position, Result<TxnId, ()>>::new();
         for (step, slot, bits) in steps {
             let txn = txns[slot];
-            apply(&mut state, Change::Joined { txn, role: "r".into(), deadline_ms: 9 });
+            apply(&mut state, TxnStateChange::Joined { txn, role: "r".into(), deadline_ms: 9 });
             match step {
                 0..=2 => {
-                    apply(&mut state, Change::Sent { txn, first: next, last: next.entry });
+                    apply(&mut state, TxnStateChange::Sent { txn, first: next, last: next.entry });
                     match step {
-                        0 => apply(&mut state, Change::Unsent { txn }),
+                        0 => apply(&mut state, TxnStateChange::Unsent { txn }),
                         _ => _ = senders.insert(next, Ok(txn)),
                     }
                     next.entry += 1;
                 }
                 3 => next = Position::new(next.ledger + 1, 0),
                 4 => {
-                    let reservation = Reservation { ack_set: vec![bits], batch_size: 6, redeliveries: 1 };
-                    apply(&mut state, Change::Reserved { txn, cursor: 0, at: Position::new(0, bits % 3), reservation });
-                    apply(&mut state, Change::ReservedThrough { txn, cursor: slot as u32, at: next, ack_set: vec![] });
+                    let reservation = PendingTxnAck { ack_set: vec![bits], batch_size: 6, redeliveries: 1 };
+                    apply(&mut state, TxnStateChange::Reserved { txn, cursor: 0, at: Position::new(0, bits % 3), reservation });
+                    apply(&mut state, TxnStateChange::ReservedThrough { txn, cursor: slot as u32, at: next, ack_set: vec![] });
                 }
                 _ => {
-                    let decision = [Decision::Committed, Decision::Aborted, Decision::Cancelled][usize::from(step - 5)];
-                    apply(&mut state, Change::Ended { txn, decision });
-                    senders.retain(|_, sender| *sender != Ok(txn) || decision != Decision::Committed);
+                    let decision = [TxnDecision::Committed, TxnDecision::Aborted, TxnDecision::Cancelled][usize::from(step - 5)];
+                    apply(&mut state, TxnStateChange::Ended { txn, decision });
+                    senders.retain(|_, sender| *sender != Ok(txn) || decision != TxnDecision::Committed);
                     senders.values_mut().filter(|sender| **sender == Ok(txn)).for_each(|sender| *sender = Err(()));
                     txns[slot] = id(txn.number() + 4);
                 }
@@ -137,7 +141,7 @@ proptest! {
         }
         prop_assert_eq!(part.first_open(), senders.iter().find_map(|(at, sender)| Some((*at, sender.ok()?))));
         prop_assert_eq!(&rebuilt(&state), &state);
-        txns.into_iter().for_each(|txn| apply(&mut state, Change::Ended { txn, decision: Decision::Aborted }));
+        txns.into_iter().for_each(|txn| apply(&mut state, TxnStateChange::Ended { txn, decision: TxnDecision::Aborted }));
         prop_assert_eq!((state.participant.reserved_weight(), state.participant.through().len()), (0, 0));
     }
 }

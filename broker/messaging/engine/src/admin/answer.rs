@@ -5,17 +5,17 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
 use super::compaction::{CompactionStats, CompactionStatus};
-use super::diagnosis::{FindingsPage, HeldPage};
-use super::metrics::Page;
+use super::diagnosis::{DiagnosisFindingsPage, ThrottledConnectionPage};
+use super::metrics::TopicMetricsPage;
 use super::policies::{QuotaStats, ThrottleStats};
-use super::transactions::TransactionTally;
-use super::wire::{self, Word};
+use super::transactions::TopicTransactionCounts;
+use super::wire::{self, PulsarEnumName};
 use crate::client::SessionRef;
 use vela_log::Position;
 
 /// The response to an admin [`super::Request`].
 #[derive(Debug, Serialize, Deserialize)]
-pub enum Answer {
+pub enum AdminResponse {
     /// The request was carried out and is committed.
     Done,
     /// There is no such topic.
@@ -66,23 +66,23 @@ pub enum Answer {
     /// A size in bytes.
     Size(u64),
     /// The response to a transaction request.
-    Transaction(super::transactions::TransactionAnswer),
+    Transaction(super::transactions::TransactionResponse),
     /// The analysis of a backlog.
     Backlog(BacklogAnalysis),
     /// The delayed entries that are not due yet.
-    Scheduled(super::Scheduled),
+    Scheduled(super::DelayedEntrySummary),
     /// Entries that are damaged or missing.
-    Unreadable(Box<super::Unreadable>),
+    Unreadable(Box<super::UnreadableSearchResult>),
     /// The traffic and state of a segment of a scalable topic.
     Usage(super::SegmentUsage),
     /// The state that a segment of a scalable topic passes on to its child segments.
-    Heritage(Box<super::Heritage>),
+    Heritage(Box<super::InheritedSegmentState>),
     /// The sizes of the largest consumer groups of a scalable topic.
-    GroupSizes(crate::layout::scalable::scaling::GroupSizes),
+    GroupSizes(crate::layout::scalable::scaling::ConsumerGroupSizes),
     /// A list of topic or subscription names.
     Names(Vec<String>),
     /// Counters by resource group.
-    GroupUsage(Vec<(String, super::GroupUsage)>),
+    GroupUsage(Vec<(String, super::ResourceGroupUsage)>),
     /// Shards and their topics.
     Inventory(Vec<ShardInventory>),
     /// The properties of a topic or subscription.
@@ -104,13 +104,13 @@ pub enum Answer {
     },
     /// Calls that the HTTP thread must make to other brokers on behalf of the core.
     #[serde(skip)]
-    Calls(Vec<super::calls::Call>),
+    Calls(Vec<super::calls::PeerCall>),
     /// Replicators that have entries to send, but whose cursor is not being read yet.
     #[serde(skip)]
-    Wanted(Vec<super::replication::Wanted>),
+    Wanted(Vec<super::replication::PendingReplicator>),
     /// The topic counts of the requested namespaces, in request order.
     #[serde(skip)]
-    Tallies(Vec<crate::watch::Tally>),
+    Tallies(Vec<crate::watch::TopicSetDigest>),
     /// The status of the last compaction.
     Compaction(CompactionStatus),
     /// The status of the last request to offload.
@@ -119,13 +119,13 @@ pub enum Answer {
     Stats(Box<TopicStats>),
     /// One page of topic metrics.
     #[serde(skip)]
-    Metrics(Page),
+    Metrics(TopicMetricsPage),
     /// One page of throttled connections.
     #[serde(skip)]
-    Held(HeldPage),
+    Held(ThrottledConnectionPage),
     /// One page of diagnosis results, which explain why clients are waiting.
     #[serde(skip)]
-    Findings(FindingsPage),
+    Findings(DiagnosisFindingsPage),
     /// The ledgers and cursors of the topic.
     Internal(Box<InternalStats>),
     /// The address and client version of each requested session; `None` for a session that has
@@ -248,7 +248,7 @@ pub struct TopicStats {
     /// Compaction statistics; `None` unless the topic is compacted.
     pub compaction: Option<Box<CompactionStats>>,
     /// Counts of the transactions that the topic takes part in.
-    pub transactions: TransactionTally,
+    pub transactions: TopicTransactionCounts,
     /// Producers that wait for exclusive access.
     pub waiting_publishers: u64,
     /// Subscriptions by name.
@@ -272,7 +272,7 @@ pub struct ReplicatorStats {
     /// aggregated over partitions.
     pub connection: Option<(String, u64)>,
     /// Outbound statistics; `None` unless the topic is replicated to the remote cluster.
-    pub outbound: Option<super::replication::OutboundStats>,
+    pub outbound: Option<super::replication::OutboundReplicationStats>,
 }
 
 /// The statistics of one producer.
@@ -293,7 +293,7 @@ pub struct ProducerStats {
     pub metadata: Vec<(String, String)>,
     /// The producer's access mode, under its Pulsar name.
     #[serde(deserialize_with = "wire::word")]
-    pub access_mode: Word,
+    pub access_mode: PulsarEnumName,
     /// Messages per second.
     pub rate_in: f64,
     /// Bytes per second.
@@ -312,7 +312,7 @@ pub struct ProducerStats {
 pub struct SubscriptionStats {
     /// The subscription type, under its Pulsar name; `"None"` until a consumer has connected.
     #[serde(deserialize_with = "wire::word")]
-    pub kind: Word,
+    pub kind: PulsarEnumName,
     /// The subscription's cursor outlives consumers.
     pub durable: bool,
     /// Whether this is a replicated subscription, whose position is synchronized to other clusters.
@@ -379,7 +379,7 @@ pub struct SubscriptionStats {
     pub allow_out_of_order: bool,
     /// `AUTO_SPLIT` or `STICKY` for Key_Shared.
     #[serde(deserialize_with = "wire::optional_word")]
-    pub key_shared_mode: Option<Word>,
+    pub key_shared_mode: Option<PulsarEnumName>,
     /// The subscription's properties.
     pub properties: Vec<(String, String)>,
     /// Connected consumers.

@@ -2,7 +2,7 @@
 //! the core and executes them.
 
 use crate::name::TopicName;
-use crate::watch::Tally;
+use crate::watch::TopicSetDigest;
 
 /// How long a client's request waits for a shard that is moving or has no owner, in milliseconds. Clients give up after
 /// 30 s.
@@ -10,76 +10,76 @@ pub const WAIT_MS: u64 = 20_000;
 
 /// A query to other brokers, with an id that correlates the result.
 #[derive(Debug)]
-pub struct Call {
-    /// The correlation id, which is returned in [`Request::CallDone`](super::Request::CallDone).
+pub struct PeerCall {
+    /// The correlation id, which is returned in [`AdminRequest::CallDone`](super::AdminRequest::CallDone).
     pub id: u64,
     /// The query to send to the other brokers.
-    pub question: Question,
+    pub question: PeerQuery,
 }
 
 /// A query that only other brokers can answer.
 #[derive(Debug)]
-pub enum Question {
+pub enum PeerQuery {
     /// Asks the owner of the topic's shard whether the topic exists. The result is
-    /// [`Outcome::Exists`].
+    /// [`PeerQueryResult::Exists`].
     Exists(TopicName),
     /// Lists the topics of a namespace across all shards of the cluster. The result is
-    /// [`Outcome::Topics`].
+    /// [`PeerQueryResult::Topics`].
     Topics(String),
-    /// Sends [`Request::Tallies`](super::Request::Tallies) to all other brokers and sums their
-    /// topic counts. The result is [`Outcome::Tallies`].
+    /// Sends [`AdminRequest::Tallies`](super::AdminRequest::Tallies) to all other brokers and sums their
+    /// topic counts. The result is [`PeerQueryResult::Tallies`].
     Tallies(Vec<String>),
-    /// Sends an idempotent request to a topic on another broker. The result is [`Outcome::Answer`].
+    /// Sends an idempotent request to a topic on another broker. The result is [`PeerQueryResult::Answer`].
     Topic(TopicName, super::TopicRequest),
 }
 
-/// The result of a query to other brokers ([`Question`]).
+/// The result of a query to other brokers ([`PeerQuery`]).
 #[derive(Debug)]
-pub enum Outcome {
+pub enum PeerQueryResult {
     /// Whether the topic exists.
     Exists(bool),
     /// Full topic names, sorted and without duplicates.
     Topics(Vec<String>),
     /// The topic count of each namespace, in query order.
-    Tallies(Vec<Tally>),
+    Tallies(Vec<TopicSetDigest>),
     /// The topic's response to the forwarded request.
-    Answer(Box<super::Answer>),
+    Answer(Box<super::AdminResponse>),
     /// The query failed or its result is incomplete. Holds the error message.
     Failed(String),
 }
 
-impl Outcome {
+impl PeerQueryResult {
     pub(crate) fn exists(self) -> Result<bool, String> {
         match self {
-            Outcome::Exists(exists) => Ok(exists),
+            PeerQueryResult::Exists(exists) => Ok(exists),
             other => Err(other.failure()),
         }
     }
 
     pub(crate) fn topics(self) -> Result<Vec<String>, String> {
         match self {
-            Outcome::Topics(names) => Ok(names),
+            PeerQueryResult::Topics(names) => Ok(names),
             other => Err(other.failure()),
         }
     }
 
-    pub(crate) fn tallies(self) -> Result<Vec<Tally>, String> {
+    pub(crate) fn tallies(self) -> Result<Vec<TopicSetDigest>, String> {
         match self {
-            Outcome::Tallies(tallies) => Ok(tallies),
+            PeerQueryResult::Tallies(tallies) => Ok(tallies),
             other => Err(other.failure()),
         }
     }
 
     /// Converts the result into an admin response. A failed call becomes a retryable error.
-    pub(crate) fn answer(self) -> super::Answer {
+    pub(crate) fn answer(self) -> super::AdminResponse {
         match self {
-            Outcome::Answer(answer) => *answer,
-            other => super::Answer::Crowded(other.failure()),
+            PeerQueryResult::Answer(answer) => *answer,
+            other => super::AdminResponse::Crowded(other.failure()),
         }
     }
 
     fn failure(self) -> String {
-        let Outcome::Failed(text) = self else {
+        let PeerQueryResult::Failed(text) = self else {
             vela_base::broken!("{self:?} does not answer its question");
             return "The request was not handled; the broker's own log names the cause".into();
         };

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::meter::Writes;
+use crate::meter::EntryWriteStats;
 
 /// The status of the last compaction since the start of the broker.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -47,5 +47,5 @@ pub struct CompactionStats {
     /// Bytes written per second, over the last whole window.
     pub write_throughput: f64,
     /// Write latencies of the compacted entries written in the last complete statistics window.
-    pub writes: Writes,
+    pub writes: EntryWriteStats,
 }

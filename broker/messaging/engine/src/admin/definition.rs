@@ -4,19 +4,19 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use vela_metadata::Table;
 
-use crate::client::{Lookup, SessionRef};
+use crate::client::{PendingLookup, SessionRef};
 use crate::name::TopicName;
 
 /// The kind of topic to create under an unused name, with the metadata value to store.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub enum Definition {
+pub enum TopicDefinition {
     /// A value of [`Table::Partitioned`].
     Partitioned(String),
     /// A value of [`Table::Scalable`].
     Scalable(String),
 }
 
-impl Definition {
+impl TopicDefinition {
     /// Returns the metadata key and value that define `name` as this kind of topic.
     pub fn entry(&self, name: &TopicName) -> (String, Bytes) {
         let (key, value) = match self {
@@ -27,11 +27,11 @@ impl Definition {
     }
 }
 
-/// A pending client lookup that is auto-creating its missing topic by sending a [`Definition`].
+/// A pending client lookup that is auto-creating its missing topic by sending a [`TopicDefinition`].
 #[derive(Debug)]
-pub struct DefiningLookup {
+pub struct AutoCreatingLookup {
     pub(crate) session: SessionRef,
-    pub(crate) lookup: Lookup,
+    pub(crate) lookup: PendingLookup,
     pub(crate) topic: TopicName,
     /// The number of partitions; `None` for a scalable topic.
     pub(crate) partitions: Option<u32>,

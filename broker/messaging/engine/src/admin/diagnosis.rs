@@ -7,9 +7,9 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
-use super::metrics::PageStart;
-use super::policies::RateLevel;
-use super::replication::WaitCause;
+use super::metrics::TopicPageStart;
+use super::policies::DispatchRateScope;
+use super::replication::ReplicationFailureStep;
 use crate::client::SessionRef;
 use crate::name::TopicName;
 use crate::time::Now;
@@ -22,7 +22,7 @@ pub(crate) const STOPPED_MS: u64 = 5000;
 /// Selects the clients and topics to diagnose. An empty filter selects everything that is waiting.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Filter {
+pub struct DiagnosisFilter {
     /// Selects this topic, including its partitions or segments.
     pub topic: Option<TopicName>,
     /// Subscriptions of this name, and their consumers.
@@ -31,12 +31,12 @@ pub struct Filter {
     pub producer: Option<String>,
     /// Consumers of this name.
     pub consumer: Option<String>,
-    /// Reports why each large topic retains its data ([`Cause::Kept`]), instead of reporting waits.
+    /// Reports why each large topic retains its data ([`WaitReason::Kept`]), instead of reporting waits.
     #[serde(skip)]
     pub keepers: bool,
 }
 
-impl Filter {
+impl DiagnosisFilter {
     /// Returns whether the filter names a producer, a consumer or a subscription.
     pub fn is_below_topic(&self) -> bool {
         self.subscription.is_some() || self.producer.is_some() || self.consumer.is_some()
@@ -50,56 +50,56 @@ impl Filter {
 
 /// The input that a core needs to diagnose its topics.
 #[derive(Debug, Clone, Default)]
-pub struct Query {
+pub struct DiagnosisQuery {
     /// The subjects to diagnose.
-    pub filter: Filter,
+    pub filter: DiagnosisFilter,
     /// The throttled connections of all cores.
-    pub held: BTreeMap<SessionRef, HeldConnection>,
+    pub held: BTreeMap<SessionRef, ThrottledConnection>,
 }
 
 /// A connection that is throttled, or was throttled a moment ago.
 #[derive(Debug, Clone)]
-pub struct HeldConnection {
+pub struct ThrottledConnection {
     /// The client's address.
     pub peer: SocketAddr,
     /// The client's version string.
     pub client_version: String,
     /// The reasons why the connection is throttled; never empty.
-    pub waits: Vec<Wait>,
+    pub waits: Vec<DiagnosedWait>,
 }
 
 /// One page of a core's throttled connections.
 #[derive(Debug, Default)]
-pub struct HeldPage {
+pub struct ThrottledConnectionPage {
     /// The throttled connections on this page.
-    pub held: Vec<(SessionRef, HeldConnection)>,
+    pub held: Vec<(SessionRef, ThrottledConnection)>,
     /// The session slot at which the next page begins; `None` on the last page.
     pub next: Option<usize>,
 }
 
 /// One page of diagnosis results for a core's topics.
 #[derive(Debug, Default)]
-pub struct FindingsPage {
+pub struct DiagnosisFindingsPage {
     /// The findings, sorted by topic name.
-    pub findings: Vec<Finding>,
+    pub findings: Vec<DiagnosisFinding>,
     /// The start of the next page; `None` on the last page.
-    pub next: Option<PageStart>,
+    pub next: Option<TopicPageStart>,
 }
 
 /// One diagnosis result: a client, subscription or topic, and a reason why it waits. Each cause
 /// gets its own finding.
 #[derive(Debug, Clone)]
-pub struct Finding {
+pub struct DiagnosisFinding {
     /// The client, subscription or topic that is waiting.
-    pub subject: Subject,
+    pub subject: DiagnosisSubject,
     /// The reason for the wait.
-    pub wait: Wait,
+    pub wait: DiagnosedWait,
 }
 
 /// The entity that a finding is about. The first field that is set decides whether that is a
 /// producer, consumer, replicator, subscription, topic or connection.
 #[derive(Debug, Clone, Default)]
-pub struct Subject {
+pub struct DiagnosisSubject {
     /// Name of the producer.
     pub producer: Option<String>,
     /// Name of the consumer.
@@ -130,7 +130,7 @@ pub fn without_segment(name: &str, id: u64) -> &str {
 
 /// The severity of a wait, ordered from most to least severe.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub enum Severity {
+pub enum WaitSeverity {
     /// Traffic has stopped completely.
     Stopped,
     /// Traffic moves, but slower than it could.
@@ -143,21 +143,21 @@ pub enum Severity {
 
 /// A reason why a client, subscription or topic is waiting, with its severity and start time.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Wait {
+pub struct DiagnosedWait {
     /// The cause of the wait.
-    pub cause: Cause,
+    pub cause: WaitReason,
     /// The severity of the wait.
-    pub severity: Severity,
+    pub severity: WaitSeverity,
     /// The start of the wait, in milliseconds since the Unix epoch; 0 if unknown.
     pub since_ms: u64,
     /// The limit that causes the wait and its current usage, if known.
-    pub usage: Option<Usage>,
+    pub usage: Option<LimitUsage>,
 }
 
-impl Wait {
+impl DiagnosedWait {
     /// Creates a wait that has no associated limit.
-    pub fn new(cause: Cause, severity: Severity, since_ms: u64) -> Self {
-        Wait {
+    pub fn new(cause: WaitReason, severity: WaitSeverity, since_ms: u64) -> Self {
+        DiagnosedWait {
             cause,
             severity,
             since_ms,
@@ -166,20 +166,20 @@ impl Wait {
     }
 
     pub(crate) fn none() -> Self {
-        Wait::new(Cause::None, Severity::Ok, 0)
+        DiagnosedWait::new(WaitReason::None, WaitSeverity::Ok, 0)
     }
 
     /// Creates a wait whose severity depends on the time elapsed since the last progress at
     /// `since_ms`.
-    pub(crate) fn since(cause: Cause, since_ms: u64, now: Now) -> Self {
+    pub(crate) fn since(cause: WaitReason, since_ms: u64, now: Now) -> Self {
         let severity = match now.wall_ms.saturating_sub(since_ms) {
-            ..STOPPED_MS => Severity::Slowed,
-            _ => Severity::Stopped,
+            ..STOPPED_MS => WaitSeverity::Slowed,
+            _ => WaitSeverity::Stopped,
         };
-        Wait::new(cause, severity, since_ms)
+        DiagnosedWait::new(cause, severity, since_ms)
     }
 
-    pub(crate) fn with(mut self, usage: Usage) -> Self {
+    pub(crate) fn with(mut self, usage: LimitUsage) -> Self {
         self.usage = Some(usage);
         self
     }
@@ -187,26 +187,26 @@ impl Wait {
 
 /// A limit, and how much of it is used.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Usage {
+pub struct LimitUsage {
     /// The amount in use. For a publish rate this is the token bucket's deficit; for a dispatch
     /// rate it is 0.
     pub value: u64,
     /// The amount allowed. For a rate limit this is the amount per period.
     pub limit: u64,
     /// The unit of `value` and `limit`.
-    pub unit: Unit,
+    pub unit: LimitUnit,
 }
 
-impl Usage {
+impl LimitUsage {
     pub(crate) fn messages(value: u64, limit: u64) -> Self {
-        let unit = Unit::Messages;
-        Usage { value, limit, unit }
+        let unit = LimitUnit::Messages;
+        LimitUsage { value, limit, unit }
     }
 
     /// A usage in bytes.
     pub fn bytes(value: u64, limit: u64) -> Self {
-        let unit = Unit::Bytes;
-        Usage { value, limit, unit }
+        let unit = LimitUnit::Bytes;
+        LimitUsage { value, limit, unit }
     }
 
     /// Returns the usage of a rate limiter's exhausted token bucket, if any. Each argument is the
@@ -215,11 +215,14 @@ impl Usage {
     /// A busy limiter admits a little traffic whenever tokens are added, so a bucket counts as
     /// exhausted until it is half full.
     pub(crate) fn of_rate(messages: Option<(u64, i64)>, bytes: Option<(u64, i64)>) -> Option<Self> {
-        let dimensions = [(messages, Unit::Messages), (bytes, Unit::Bytes)];
+        let dimensions = [(messages, LimitUnit::Messages), (bytes, LimitUnit::Bytes)];
         let levels = dimensions.into_iter().filter_map(|(bucket, unit)| {
             let (limit, balance) = bucket?;
             let value = balance.min(0).unsigned_abs();
-            Some((balance as f64 / limit as f64, Usage { value, limit, unit }))
+            Some((
+                balance as f64 / limit as f64,
+                LimitUsage { value, limit, unit },
+            ))
         });
         let (level, usage) = levels.min_by(|a, b| a.0.total_cmp(&b.0))?;
         (level <= 0.5).then_some(usage)
@@ -228,7 +231,7 @@ impl Usage {
 
 /// The unit of a limit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Unit {
+pub enum LimitUnit {
     /// The limit counts messages.
     Messages,
     /// The limit counts bytes.
@@ -239,7 +242,7 @@ pub enum Unit {
 
 /// The configuration level at which a topic's limit is set.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Origin {
+pub enum LimitSource {
     /// The limit is set in the topic's policies.
     Topic,
     /// The limit is set in the policies of the topic's namespace.
@@ -250,7 +253,7 @@ pub enum Origin {
 
 /// The reason why a client, subscription or topic is waiting.
 #[derive(Debug, Clone, PartialEq)]
-pub enum Cause {
+pub enum WaitReason {
     /// Nothing is waiting.
     None,
     /// Inbound frames retain too much memory.
@@ -269,7 +272,7 @@ pub enum Cause {
     LogFailed(&'static str),
     /// The topic's publish rate limit is reached. Holds the level at which the limit is set, if the
     /// topic is known.
-    TopicRate(Option<Origin>),
+    TopicRate(Option<LimitSource>),
     /// A resource group's publish rate limit is reached. Holds the group's name, if known.
     GroupRate(Option<String>),
     /// The publish rate of the broker.
@@ -288,14 +291,14 @@ pub enum Cause {
     /// The topic is terminated.
     Terminated,
     /// A work queue problem: messages are lost, are stuck, or reach the wrong consumer.
-    Job(JobCause),
+    Job(WorkQueueProblem),
     /// The topic is migrating: it rejects messages, and redirects its producers to another cluster
     /// once its replicators have caught up.
     Migrating,
     /// The subscription has no consumer. Holds the number of backlog entries.
     NoConsumer(u64),
     /// A dispatch rate limit is reached. Holds the limit's level and its period in seconds.
-    DispatchRate(RateLevel, u32),
+    DispatchRate(DispatchRateScope, u32),
     /// The consumer has no permits. Holds its permit balance.
     NoPermits(i64),
     /// The consumer has not yet read the messages that were already sent to it.
@@ -354,27 +357,27 @@ pub enum Cause {
     },
     /// An open transaction blocks delivery of all entries from the transaction's first entry
     /// onward.
-    OpenTransaction(Holder),
+    OpenTransaction(BlockingTransaction),
     /// An open transaction has acknowledged the first entry of the backlog.
-    TransactionAcks(Holder),
+    TransactionAcks(BlockingTransaction),
     /// This entry is damaged.
     Unreadable(Position),
     /// The log of this shard could not be read at startup.
     DamagedShard(u32),
     /// An object storage problem. Only the HTTP server detects these.
-    Bucket(BucketCause),
+    Bucket(ObjectStoreProblem),
     /// A cause that applies only to replicators.
-    Replicator(ReplicatorCause),
+    Replicator(ReplicatorWaitReason),
     /// A cause that applies only to scalable topics.
-    Scalable(ScalableCause),
+    Scalable(ScalableTopicWaitReason),
     /// Explains a topic's storage use: the main reason why entries are retained, and the
     /// approximate stored bytes.
-    Kept(Keeper, u64),
+    Kept(RetentionReason, u64),
 }
 
 /// The reason why a topic's entries cannot be deleted.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Keeper {
+pub enum RetentionReason {
     /// The backlog of a durable subscription. The subscription's name is unknown for an unloaded
     /// (idle) topic.
     Subscription(Option<String>),
@@ -386,7 +389,7 @@ pub enum Keeper {
     /// A reader, identified by its subscription name, still needs the entries.
     Reader(String),
     /// An open transaction.
-    Transaction(Holder),
+    Transaction(BlockingTransaction),
     /// The entries are not compacted yet.
     Compaction,
     /// The compacted view.
@@ -406,7 +409,7 @@ pub enum Keeper {
 
 /// Why a scalable topic or one of its segments waits.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum ScalableCause {
+pub enum ScalableTopicWaitReason {
     /// The stream consumers are assigned this segment only after they have drained an ancestor
     /// segment.
     AwaitingParent {
@@ -433,11 +436,11 @@ pub enum ScalableCause {
 
 /// Why a replicator does not keep up.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum ReplicatorCause {
+pub enum ReplicatorWaitReason {
     /// An attempt to send has failed.
     Failed {
         /// The step that has failed.
-        step: WaitCause,
+        step: ReplicationFailureStep,
         /// The error message, which may come from the target cluster.
         text: String,
         /// The entry that cannot be replicated, if a single entry causes the failure.
@@ -460,7 +463,7 @@ pub enum ReplicatorCause {
 
 /// A problem with the messages (jobs) of a topic that is used as a work queue.
 #[derive(Debug, Copy, Clone, PartialEq, Eq)]
-pub enum JobCause {
+pub enum WorkQueueProblem {
     /// Several consumers in a row lost their connection while this was their oldest unacknowledged
     /// entry. Holds the entry and the number of consumers.
     LostDeliveries(Position, u32),
@@ -488,7 +491,7 @@ pub enum JobCause {
 
 /// An open transaction that blocks delivery or deletion of entries.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Holder {
+pub struct BlockingTransaction {
     /// The transaction's id.
     pub txn: TxnId,
     /// The role that opened the transaction; empty without authentication.
@@ -501,7 +504,7 @@ pub struct Holder {
 
 /// A problem with object storage (the bucket).
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum BucketCause {
+pub enum ObjectStoreProblem {
     /// The disk is nearly full, and files are being offloaded to object storage.
     Offloading,
     /// In a cluster: messages arrive faster than the broker's journal can be written.

@@ -4,13 +4,13 @@ use std::collections::BTreeMap;
 
 use super::compaction::CompactionStats;
 use super::policies::{QuotaStats, ThrottleStats};
-use super::transactions::{CoordinatorMetrics, TransactionTally};
-use crate::meter::Writes;
+use super::transactions::{CoordinatorMetrics, TopicTransactionCounts};
+use crate::meter::EntryWriteStats;
 use crate::name::TopicName;
 
 /// The position at which a page of metrics or findings begins.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct PageStart {
+pub struct TopicPageStart {
     /// The page's first topic. If that topic was deleted, the page begins with the next topic.
     pub topic: String,
     /// The page's first subscription, if earlier ones were on the previous page.
@@ -19,30 +19,30 @@ pub struct PageStart {
 
 /// One page of the metrics of a core's topics, sorted by full topic name.
 #[derive(Debug, Default)]
-pub struct Page {
+pub struct TopicMetricsPage {
     /// The metrics of the loaded topics on this page.
     pub topics: Vec<TopicMetrics>,
     /// Aggregated metrics of the unloaded (idle) topics in this page's range, by
     /// `tenant/namespace`. These topics are not listed in `topics`.
     pub idle: Vec<(String, MetricValues)>,
     /// The start of the next page; `None` on the last page.
-    pub next: Option<PageStart>,
+    pub next: Option<TopicPageStart>,
     /// The core's counters since the broker started. Set only on the last page.
-    pub totals: Option<Box<CoreTotals>>,
+    pub totals: Option<Box<CoreTrafficTotals>>,
 }
 
 /// The counters of a core since the start, including the traffic of deleted and unloaded topics.
 #[derive(Debug, Default)]
-pub struct CoreTotals {
+pub struct CoreTrafficTotals {
     /// Counters summed over all namespaces, including deleted namespaces.
-    pub core: Totals,
+    pub core: TrafficTotals,
     /// Counters by `tenant/namespace`. Namespaces whose counters are all zero are omitted.
-    pub namespaces: BTreeMap<String, Totals>,
+    pub namespaces: BTreeMap<String, TrafficTotals>,
 }
 
 /// Cumulative traffic counters of a namespace or of the broker.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Totals {
+pub struct TrafficTotals {
     /// Messages published.
     pub messages_in: u64,
     /// Bytes published.
@@ -55,10 +55,10 @@ pub struct Totals {
     pub evictions: [u64; 2],
 }
 
-impl Totals {
-    fn combine(self, other: Totals, with: fn(u64, u64) -> u64) -> Totals {
+impl TrafficTotals {
+    fn combine(self, other: TrafficTotals, with: fn(u64, u64) -> u64) -> TrafficTotals {
         let ([size, age], [other_size, other_age]) = (self.evictions, other.evictions);
-        Totals {
+        TrafficTotals {
             messages_in: with(self.messages_in, other.messages_in),
             bytes_in: with(self.bytes_in, other.bytes_in),
             messages_out: with(self.messages_out, other.messages_out),
@@ -68,12 +68,12 @@ impl Totals {
     }
 
     /// Adds other counters.
-    pub fn add(&mut self, other: Totals) {
+    pub fn add(&mut self, other: TrafficTotals) {
         *self = self.combine(other, u64::saturating_add);
     }
 
     /// Returns the increase of each counter since the `earlier` reading.
-    pub(crate) fn since(self, earlier: Totals) -> Totals {
+    pub(crate) fn since(self, earlier: TrafficTotals) -> TrafficTotals {
         self.combine(earlier, u64::saturating_sub)
     }
 }
@@ -203,14 +203,14 @@ pub struct MetricValues {
     pub last_advanced_ms: u64,
     /// Write statistics of the last complete window; `None` if no entry was stored since the topic
     /// was loaded.
-    pub writes: Option<Box<Writes>>,
+    pub writes: Option<Box<EntryWriteStats>>,
     /// Compaction statistics, if the topic is compacted.
     pub compaction: Option<Box<CompactionStats>>,
     /// Transaction counts, if the topic has taken part in a transaction.
-    pub transactions: Option<Box<TransactionTally>>,
+    pub transactions: Option<Box<TopicTransactionCounts>>,
     /// Transaction counts, if the subscription has received transactional acknowledgments. Omitted
     /// from aggregated metrics.
-    pub transactional_acks: Option<Box<TransactionTally>>,
+    pub transactional_acks: Option<Box<TopicTransactionCounts>>,
     /// Transaction coordinator metrics, if this is a coordinator's topic. Omitted from aggregated
     /// metrics.
     pub coordinator: Option<Box<CoordinatorMetrics>>,
@@ -296,7 +296,7 @@ impl MetricValues {
 
     /// Overwrites the traffic counters with `totals`, because a sum over topics misses the traffic
     /// of deleted and unloaded topics.
-    pub fn set_totals(&mut self, totals: Totals) {
+    pub fn set_totals(&mut self, totals: TrafficTotals) {
         (self.messages_in, self.bytes_in) = (totals.messages_in, totals.bytes_in);
         (self.messages_out, self.bytes_out) = (totals.messages_out, totals.bytes_out);
         if totals.evictions != [0; 2] {

@@ -19,25 +19,25 @@ pub mod web_login;
 mod wire;
 
 pub use self::answer::{
-    Answer, BacklogAnalysis, ConsumerStats, CursorStats, FilterCounts, InternalStats, LedgerStats,
-    OffloadStatus, ProducerStats, ReplicatorStats, SessionInfo, ShardInventory, SubscriptionStats,
-    TopicStats,
+    AdminResponse, BacklogAnalysis, ConsumerStats, CursorStats, FilterCounts, InternalStats,
+    LedgerStats, OffloadStatus, ProducerStats, ReplicatorStats, SessionInfo, ShardInventory,
+    SubscriptionStats, TopicStats,
 };
 pub use self::compaction::{CompactionStats, CompactionStatus};
-pub use self::definition::{DefiningLookup, Definition};
+pub use self::definition::{AutoCreatingLookup, TopicDefinition};
 pub use self::metrics::{
-    ClientMetrics, CoreTotals, MetricValues, Page, PageStart, SubscriptionMetrics, TopicMetrics,
-    Totals,
+    ClientMetrics, CoreTrafficTotals, MetricValues, SubscriptionMetrics, TopicMetrics,
+    TopicMetricsPage, TopicPageStart, TrafficTotals,
 };
 pub use self::policies::{
-    GroupCharge, GroupUsage, QuotaExceeded, QuotaKind, QuotaStats, RateLevel, ThrottleStats,
-    Throttled,
+    DispatchRateScope, ExceededDispatchRate, QuotaExceeded, QuotaKind, QuotaStats,
+    RemoteResourceGroupUsage, ResourceGroupUsage, ThrottleStats,
 };
-pub use self::scheduled::{Scheduled, ScheduledEntry};
-pub use self::segment::{Heritage, SegmentUsage};
-pub use self::unreadable::{Unreadable, UnreadableSearch};
+pub use self::scheduled::{DelayedEntrySummary, ScheduledEntry};
+pub use self::segment::{InheritedSegmentState, SegmentUsage};
+pub use self::unreadable::{UnreadableSearch, UnreadableSearchResult};
 
-pub use super::meter::Writes;
+pub use super::meter::EntryWriteStats;
 
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
@@ -48,16 +48,16 @@ use vela_log::Position;
 
 /// The handle for responding to an admin request. Dropping the handle signals that no response will
 /// follow.
-pub struct Responder(pub(crate) Requester);
+pub struct AdminResponder(pub(crate) AdminRequester);
 
-pub(crate) enum Requester {
-    Outside(Box<OutsideCaller>),
-    Engine(Box<Caller>),
+pub(crate) enum AdminRequester {
+    Outside(Box<ExternalAdminCaller>),
+    Engine(Box<InternalAdminCaller>),
 }
 
-pub(crate) struct OutsideCaller {
-    done: Box<dyn FnOnce(Answer) + Send>,
-    /// The metadata key of the multi-step admin operation (intent) from [`Request::Fenced`]. The
+pub(crate) struct ExternalAdminCaller {
+    done: Box<dyn FnOnce(AdminResponse) + Send>,
+    /// The metadata key of the multi-step admin operation (intent) from [`AdminRequest::Fenced`]. The
     /// key stays with the request while it is queued.
     intent: Option<String>,
 }
@@ -65,9 +65,9 @@ pub(crate) struct OutsideCaller {
 /// An internal sender of a request to a topic. The sender receives the response as an engine
 /// message.
 #[derive(Debug)]
-pub enum Caller {
+pub enum InternalAdminCaller {
     /// A client lookup that auto-creates its topic.
-    Lookup(DefiningLookup),
+    Lookup(AutoCreatingLookup),
     /// A session that sent a transaction request, with the session's id for that request.
     #[allow(missing_docs)]
     Session { session: SessionRef, call: u64 },
@@ -81,19 +81,22 @@ pub enum Caller {
     },
 }
 
-impl Responder {
+impl AdminResponder {
     /// Creates a responder that calls `done` with the response. `done` runs on the core's thread
     /// and must not block.
-    pub fn new(done: impl FnOnce(Answer) + Send + 'static) -> Self {
+    pub fn new(done: impl FnOnce(AdminResponse) + Send + 'static) -> Self {
         let (done, intent) = (Box::new(done), None);
-        Self(Requester::Outside(Box::new(OutsideCaller { done, intent })))
+        Self(AdminRequester::Outside(Box::new(ExternalAdminCaller {
+            done,
+            intent,
+        })))
     }
 
     /// Delivers the response. Only the runtime calls this; the engine emits responses as effects.
-    pub fn answer(self, answer: Answer) {
+    pub fn answer(self, answer: AdminResponse) {
         match self.0 {
-            Requester::Outside(caller) => (caller.done)(answer),
-            Requester::Engine(caller) => {
+            AdminRequester::Outside(caller) => (caller.done)(answer),
+            AdminRequester::Engine(caller) => {
                 vela_base::broken!("the answer for {caller:?} has left the engine")
             }
         }
@@ -103,25 +106,25 @@ impl Responder {
     /// admin operation.
     pub(crate) fn fenced(mut self, intent: String) -> Self {
         match &mut self.0 {
-            Requester::Outside(caller) => caller.intent = Some(intent),
-            Requester::Engine(caller) => vela_base::broken!("{caller:?} has no intents"),
+            AdminRequester::Outside(caller) => caller.intent = Some(intent),
+            AdminRequester::Engine(caller) => vela_base::broken!("{caller:?} has no intents"),
         }
         self
     }
 
     pub(crate) fn intent(&self) -> Option<&str> {
         match &self.0 {
-            Requester::Outside(caller) => caller.intent.as_deref(),
-            Requester::Engine(_) => None,
+            AdminRequester::Outside(caller) => caller.intent.as_deref(),
+            AdminRequester::Engine(_) => None,
         }
     }
 
     pub(crate) fn is_engine(&self) -> bool {
-        matches!(self.0, Requester::Engine(_))
+        matches!(self.0, AdminRequester::Engine(_))
     }
 }
 
-impl std::fmt::Debug for Responder {
+impl std::fmt::Debug for AdminResponder {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str("Asker")
     }
@@ -129,14 +132,14 @@ impl std::fmt::Debug for Responder {
 
 /// An admin request to one core.
 #[derive(Debug)]
-pub enum Request {
-    /// Lists this core's topics of a namespace (`tenant/namespace`). Answered by [`Answer::Names`].
+pub enum AdminRequest {
+    /// Lists this core's topics of a namespace (`tenant/namespace`). Answered by [`AdminResponse::Names`].
     Topics {
         /// The namespace whose topics are listed.
         namespace: String,
     },
     /// Lists the given shards that this core currently owns, with their topics. Answered by
-    /// [`Answer::Inventory`].
+    /// [`AdminResponse::Inventory`].
     Inventory {
         /// The numbers of the shards to list.
         shards: Vec<u32>,
@@ -148,81 +151,81 @@ pub enum Request {
         /// The numbers of the shards to list.
         shards: Vec<u32>,
         /// The range of topic names that each shard lists.
-        range: NameRange,
+        range: TopicNameRange,
     },
-    /// One page of the metrics of this core's topics. Answered by [`Answer::Metrics`], which names the next page.
+    /// One page of the metrics of this core's topics. Answered by [`AdminResponse::Metrics`], which names the next page.
     Metrics {
         /// The start of the page; `None` begins with the first topic.
-        from: Option<PageStart>,
+        from: Option<TopicPageStart>,
         /// Whether to include the metrics of individual producers and consumers.
         clients: bool,
         /// Approximate number of topics, subscriptions and clients to visit. The core also applies
         /// its own limit.
         things: usize,
     },
-    /// Requests one page of this core's throttled connections. Answered by [`Answer::Held`], which
+    /// Requests one page of this core's throttled connections. Answered by [`AdminResponse::Held`], which
     /// names the next page.
     Held {
         /// The session slot at which the page begins.
         from: usize,
     },
-    /// One page of the diagnosis of this core's topics. Answered by [`Answer::Findings`], which names the next page.
+    /// One page of the diagnosis of this core's topics. Answered by [`AdminResponse::Findings`], which names the next page.
     Diagnose {
         /// The subjects to diagnose.
-        query: Arc<diagnosis::Query>,
+        query: Arc<diagnosis::DiagnosisQuery>,
         /// The start of the page; `None` begins with the first topic.
-        from: Option<PageStart>,
+        from: Option<TopicPageStart>,
     },
-    /// Requests the address and client version of these sessions. Answered by [`Answer::Sessions`],
+    /// Requests the address and client version of these sessions. Answered by [`AdminResponse::Sessions`],
     /// in the same order.
     Sessions(Vec<SessionRef>),
     /// Requests the sizes of the largest consumer groups of a scalable topic that this core
-    /// coordinates. Answered by [`Answer::GroupSizes`].
+    /// coordinates. Answered by [`AdminResponse::GroupSizes`].
     GroupSizes(TopicName),
-    /// Checks that all shards of this core can list their topics. Answered by [`Answer::Done`], or
-    /// by [`Answer::Failed`] if a shard is damaged.
+    /// Checks that all shards of this core can list their topics. Answered by [`AdminResponse::Done`], or
+    /// by [`AdminResponse::Failed`] if a shard is damaged.
     CheckShards,
-    /// Begins a check of backlog quotas now. Answered by [`Answer::Done`], at once.
+    /// Begins a check of backlog quotas now. Answered by [`AdminResponse::Done`], at once.
     CheckQuotas,
     /// Requests this core's usage of the resource group rate limits. Answered by
-    /// [`Answer::GroupUsage`].
+    /// [`AdminResponse::GroupUsage`].
     GroupUsage,
     /// Charges the usage of other brokers to this broker's resource group rate limiters. Answered
-    /// by [`Answer::Done`].
-    ChargeGroups(Vec<GroupCharge>),
-    /// Moves a shard to another core. Answered by [`Answer::Done`] once the shard has begun to
-    /// drain, or by [`Answer::Conflict`].
+    /// by [`AdminResponse::Done`].
+    ChargeGroups(Vec<RemoteResourceGroupUsage>),
+    /// Moves a shard to another core. Answered by [`AdminResponse::Done`] once the shard has begun to
+    /// drain, or by [`AdminResponse::Conflict`].
     MoveShard {
         /// The number of the shard to move.
         shard: u32,
         /// The destination core.
         to: super::client::CoreId,
     },
-    /// Long-polls for the core's pending calls to other brokers. Answered by [`Answer::Calls`] when
+    /// Long-polls for the core's pending calls to other brokers. Answered by [`AdminResponse::Calls`] when
     /// there are any.
     NextCalls,
-    /// Reports the result of a call to other brokers. Answered by [`Answer::Done`].
+    /// Reports the result of a call to other brokers. Answered by [`AdminResponse::Done`].
     CallDone {
         /// The call's correlation id.
         id: u64,
         /// The call's result.
-        outcome: calls::Outcome,
+        outcome: calls::PeerQueryResult,
     },
     /// Counts the persistent topics of the given namespaces across all cores of this broker.
-    /// Answered by [`Answer::Tallies`].
+    /// Answered by [`AdminResponse::Tallies`].
     Tallies {
         /// The namespaces whose topics are counted.
         namespaces: Vec<String>,
     },
     /// Long-polls for this core's replicators that have entries to send but are not being read.
-    /// Answered by [`Answer::Wanted`] when there are any, or when the next such request arrives.
+    /// Answered by [`AdminResponse::Wanted`] when there are any, or when the next such request arrives.
     NextWanted,
     /// Reports a replicator's state from the replication sender (pump). Answered by
-    /// [`Answer::Done`], even if the topic is unloaded or missing.
-    ReplicatorState(replication::Report),
-    /// Creates topics. Answered by [`Answer::Created`]. A name that is taken by another kind of
+    /// [`AdminResponse::Done`], even if the topic is unloaded or missing.
+    ReplicatorState(replication::ReplicatorReport),
+    /// Creates topics. Answered by [`AdminResponse::Created`]. A name that is taken by another kind of
     /// topic counts as existing. If the metadata has no capacity for one of the topics, none is
-    /// created and the response is [`Answer::Crowded`].
+    /// created and the response is [`AdminResponse::Crowded`].
     Create {
         /// The topics' names. All belong to the same shard of this core.
         names: Vec<TopicName>,
@@ -237,20 +240,20 @@ pub enum Request {
         request: TopicRequest,
     },
     /// One step of a multi-step admin operation. The shard executes the step only while the
-    /// operation's record (intent) is in the core's metadata, and answers [`Answer::NotOwner`]
+    /// operation's record (intent) is in the core's metadata, and answers [`AdminResponse::NotOwner`]
     /// otherwise.
     Fenced {
         /// The metadata key of the operation's record. See
         /// [`intent_id`](crate::metadata::intent_id).
         intent: String,
-        /// A [`Request::Topic`] or a [`Request::Create`].
-        request: Box<Request>,
+        /// A [`AdminRequest::Topic`] or a [`AdminRequest::Create`].
+        request: Box<AdminRequest>,
     },
 }
 
 /// A range within a shard's sorted topic names. The default range is empty.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
-pub struct NameRange {
+pub struct TopicNameRange {
     /// The prefix that all names in the range have.
     pub prefix: String,
     /// The exclusive lower bound of the range.
@@ -260,7 +263,7 @@ pub struct NameRange {
     pub bytes: usize,
 }
 
-impl NameRange {
+impl TopicNameRange {
     /// Returns the approximate size of a name in a listing, in bytes. All brokers must compute the
     /// same size, because they use it to decide whether more names may follow.
     pub fn cost(name: &str) -> usize {
@@ -268,67 +271,67 @@ impl NameRange {
     }
 }
 
-/// A request to read or change a topic. A missing topic is [`Answer::NoTopic`].
+/// A request to read or change a topic. A missing topic is [`AdminResponse::NoTopic`].
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub enum TopicRequest {
-    /// Whether the topic exists, and its connected clients: [`Answer::Clients`].
+    /// Whether the topic exists, and its connected clients: [`AdminResponse::Clients`].
     Clients,
     /// Creates a partitioned or scalable topic under an unused name. The caller is responsible for
     /// memory admission.
     ///
-    /// Answered by [`Answer::Exists`] if any kind of topic has the name, [`Answer::NoTopic`] if the
-    /// namespace is missing, and [`Answer::TooLarge`] if the metadata store rejects the write
-    /// permanently. After [`Answer::Failed`] the definition may still take effect.
-    Define(Definition),
-    /// Deletes the topic. Refused with [`Answer::Clients`] while clients are connected, unless `force` closes them.
+    /// Answered by [`AdminResponse::Exists`] if any kind of topic has the name, [`AdminResponse::NoTopic`] if the
+    /// namespace is missing, and [`AdminResponse::TooLarge`] if the metadata store rejects the write
+    /// permanently. After [`AdminResponse::Failed`] the definition may still take effect.
+    Define(TopicDefinition),
+    /// Deletes the topic. Refused with [`AdminResponse::Clients`] while clients are connected, unless `force` closes them.
     Delete {
         /// Close producers and consumers.
         force: bool,
     },
-    /// Requests the topic's statistics. Answered by [`Answer::Stats`].
+    /// Requests the topic's statistics. Answered by [`AdminResponse::Stats`].
     Stats {
         /// Include the publish time of each backlog's oldest entry, which may have to be read from disk.
         oldest: bool,
     },
-    /// Requests the topic's internal statistics. Answered by [`Answer::Internal`].
+    /// Requests the topic's internal statistics. Answered by [`AdminResponse::Internal`].
     InternalStats,
-    /// The last message: [`Answer::Id`].
+    /// The last message: [`AdminResponse::Id`].
     LastMessageId,
     /// Closes producers and consumers, which reconnect, and resets the counters.
     Unload,
-    /// Terminates the topic. Answered with its last message, also when repeated: [`Answer::Id`].
+    /// Terminates the topic. Answered with its last message, also when repeated: [`AdminResponse::Id`].
     Terminate,
-    /// Starts a compaction. Answered by [`Answer::Conflict`] if a compaction is already running.
+    /// Starts a compaction. Answered by [`AdminResponse::Conflict`] if a compaction is already running.
     Compact,
-    /// Requests the status of the last compaction. Answered by [`Answer::Compaction`].
+    /// Requests the status of the last compaction. Answered by [`AdminResponse::Compaction`].
     CompactionStatus,
     /// Offloads the closed ledgers that precede this position's ledger. Answered by
-    /// [`Answer::Conflict`] if an offload is already running.
+    /// [`AdminResponse::Conflict`] if an offload is already running.
     Offload(Position),
-    /// Requests the status of the last offload. Answered by [`Answer::Offload`].
+    /// Requests the status of the last offload. Answered by [`AdminResponse::Offload`].
     OffloadStatus,
     /// Moves every subscription to the end, and removes the stored entries.
     Truncate,
     /// Ledgers that are due are closed and removed now.
     Trim,
-    /// Requests the topic's properties. Answered by [`Answer::Properties`].
+    /// Requests the topic's properties. Answered by [`AdminResponse::Properties`].
     Properties,
     /// Sets properties; `None` removes one.
     SetProperties(Vec<(String, Option<String>)>),
-    /// Names of all subscriptions: [`Answer::Names`].
+    /// Names of all subscriptions: [`AdminResponse::Names`].
     Subscriptions,
-    /// The first message published at this time or later, milliseconds since the Unix epoch: [`Answer::Id`].
+    /// The first message published at this time or later, milliseconds since the Unix epoch: [`AdminResponse::Id`].
     MessageIdByTime(u64),
-    /// The n-th entry, from 1, counted from the first or from the last: [`Answer::Entry`].
+    /// The n-th entry, from 1, counted from the first or from the last: [`AdminResponse::Entry`].
     Examine {
         /// Whether to count from the first entry instead of the last.
         earliest: bool,
         /// The 1-based index of the entry.
         number: u64,
     },
-    /// One entry by its id: [`Answer::Entry`].
+    /// One entry by its id: [`AdminResponse::Entry`].
     Entry(Position),
-    /// Bytes of the entries after this one: [`Answer::Size`].
+    /// Bytes of the entries after this one: [`AdminResponse::Size`].
     BacklogSize(Position),
     /// Every subscription acknowledges everything.
     ClearBacklog,
@@ -338,16 +341,16 @@ pub enum TopicRequest {
         before_ms: u64,
     },
     /// Finds damaged or missing entries, and optionally marks them as lost. Answered by
-    /// [`Answer::Unreadable`].
+    /// [`AdminResponse::Unreadable`].
     Unreadable(UnreadableSearch),
     /// Requests the data that decides whether a scalable topic's segment is split, merged or
-    /// deleted: [`Answer::Usage`]. Loads an unloaded segment only if necessary.
+    /// deleted: [`AdminResponse::Usage`]. Loads an unloaded segment only if necessary.
     Usage,
     /// Requests the state that a segment passes on to its child segments, listing producers from
-    /// this offset: [`Answer::Heritage`].
+    /// this offset: [`AdminResponse::Heritage`].
     Heritage(u32),
     /// Applies a parent segment's state to a child segment that has not had a client yet.
-    Inherit(Box<Heritage>),
+    Inherit(Box<InheritedSegmentState>),
     /// Makes the topic's replicators connect to their target clusters, and announces its replicated
     /// subscriptions again.
     CompareTargets,
@@ -431,7 +434,7 @@ pub struct CursorTarget {
 
 /// A message that is to be skipped.
 #[derive(Copy, Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct SkippedId {
+pub struct SkippedMessageId {
     /// The message's entry; for a chunked message, the entry of the last chunk.
     pub position: Position,
     /// The message's batch index; `None` skips the whole entry.
@@ -440,12 +443,12 @@ pub struct SkippedId {
     pub first_chunk: Option<Position>,
 }
 
-/// A request to read or change a subscription. A missing one is [`Answer::NoSubscription`].
+/// A request to read or change a subscription. A missing one is [`AdminResponse::NoSubscription`].
 ///
 /// Consumers that are connected when the cursor moves are closed, and reconnect.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub enum SubscriptionRequest {
-    /// Creates the subscription: [`Answer::Exists`] if it exists.
+    /// Creates the subscription: [`AdminResponse::Exists`] if it exists.
     Create {
         /// The initial position.
         at: CursorTarget,
@@ -454,7 +457,7 @@ pub enum SubscriptionRequest {
         /// A missing topic may be created.
         create_topic: bool,
     },
-    /// Deletes the subscription. Refused with [`Answer::Clients`] while consumers are connected, unless `force` closes
+    /// Deletes the subscription. Refused with [`AdminResponse::Clients`] while consumers are connected, unless `force` closes
     /// them.
     Delete {
         /// Whether to disconnect the subscription's consumers instead of failing.
@@ -464,24 +467,24 @@ pub enum SubscriptionRequest {
     Skip(u64),
     /// Acknowledges the subscription's whole backlog.
     SkipAll,
-    /// Acknowledges single messages, and leaves consumers connected. [`Answer::Conflict`] if one does not exist.
-    SkipIds(Vec<SkippedId>),
+    /// Acknowledges single messages, and leaves consumers connected. [`AdminResponse::Conflict`] if one does not exist.
+    SkipIds(Vec<SkippedMessageId>),
     /// Resets the cursor to the first message published at or after this time, in milliseconds
     /// since the Unix epoch.
     ResetToTime(u64),
     /// Resets the cursor backward or forward to a message.
     ResetTo(CursorTarget),
     /// Acknowledges the messages published before this time, in milliseconds since the Unix epoch.
-    /// Answered by [`Answer::NothingToExpire`] if there are none.
+    /// Answered by [`AdminResponse::NothingToExpire`] if there are none.
     ExpireBefore(u64),
     /// Acknowledges everything up to a message, that one included if it is not `excluded`.
     ExpireTo(CursorTarget),
-    /// The n-th unacknowledged entry, from 1: [`Answer::Entry`].
+    /// The n-th unacknowledged entry, from 1: [`AdminResponse::Entry`].
     Peek(u64),
     /// Analyzes the subscription's backlog, starting at this entry. Answered by
-    /// [`Answer::Backlog`].
+    /// [`AdminResponse::Backlog`].
     Analyze(Position),
-    /// Counts the delayed entries that are not due yet. Answered by [`Answer::Scheduled`].
+    /// Counts the delayed entries that are not due yet. Answered by [`AdminResponse::Scheduled`].
     Scheduled {
         /// Histogram bounds for the delivery times: at most 100, ascending, in milliseconds since
         /// the Unix epoch.
@@ -491,11 +494,11 @@ pub enum SubscriptionRequest {
     },
     /// Enables or disables replication of the subscription to other clusters.
     SetReplicated(bool),
-    /// Asks whether the subscription is replicated. Answered by [`Answer::Replicated`].
+    /// Asks whether the subscription is replicated. Answered by [`AdminResponse::Replicated`].
     IsReplicated,
     /// Replaces the subscription's properties.
     SetProperties(Vec<(String, String)>),
-    /// Requests the subscription's properties. Answered by [`Answer::Properties`].
+    /// Requests the subscription's properties. Answered by [`AdminResponse::Properties`].
     Properties,
 }
 

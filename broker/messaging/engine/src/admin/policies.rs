@@ -96,7 +96,7 @@ impl QuotaStats {
 
 /// The scope of a dispatch rate.
 #[derive(Copy, Clone, Eq, PartialEq, Debug, Serialize, Deserialize)]
-pub enum RateLevel {
+pub enum DispatchRateScope {
     /// The rate of one subscription.
     Subscription,
     /// The rate of all subscriptions of a topic.
@@ -107,23 +107,23 @@ pub enum RateLevel {
     Broker,
 }
 
-impl RateLevel {
+impl DispatchRateScope {
     /// The level's name in diagnoses.
     pub fn name(self) -> &'static str {
         match self {
-            RateLevel::Subscription => "subscription",
-            RateLevel::Topic => "topic",
-            RateLevel::ResourceGroup => "resource group",
-            RateLevel::Broker => "broker",
+            DispatchRateScope::Subscription => "subscription",
+            DispatchRateScope::Topic => "topic",
+            DispatchRateScope::ResourceGroup => "resource group",
+            DispatchRateScope::Broker => "broker",
         }
     }
 }
 
 /// The dispatch rate limit that throttles a subscription which has both entries and permits.
 #[derive(Copy, Clone, PartialEq, Debug, Serialize, Deserialize)]
-pub struct Throttled {
+pub struct ExceededDispatchRate {
     /// The scope of the rate.
-    pub level: RateLevel,
+    pub level: DispatchRateScope,
     /// The limit is in bytes, not in messages.
     pub bytes: bool,
     /// The number of messages or bytes allowed per period.
@@ -135,7 +135,7 @@ pub struct Throttled {
     pub since_ms: u64,
 }
 
-impl fmt::Display for Throttled {
+impl fmt::Display for ExceededDispatchRate {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (level, limit, period) = (self.level.name(), self.limit, self.period_seconds);
         let unit = if self.bytes { "bytes" } else { "messages" };
@@ -154,17 +154,17 @@ pub struct ThrottleStats {
     /// broker's. Pulsar has no counter for resource groups, so they count as the broker.
     pub events: [[u64; 2]; 3],
     /// The rate limit that currently throttles the subscription.
-    pub held: Option<Throttled>,
+    pub held: Option<ExceededDispatchRate>,
 }
 
 impl ThrottleStats {
     /// Counts the start of a throttling event. As in Pulsar, the event counts once for each unit
     /// (messages, bytes) that the rate limits.
-    pub(crate) fn count(&mut self, level: RateLevel, in_messages: bool, in_bytes: bool) {
+    pub(crate) fn count(&mut self, level: DispatchRateScope, in_messages: bool, in_bytes: bool) {
         let [messages, bytes] = match level {
-            RateLevel::Subscription => &mut self.events[0],
-            RateLevel::Topic => &mut self.events[1],
-            RateLevel::ResourceGroup | RateLevel::Broker => &mut self.events[2],
+            DispatchRateScope::Subscription => &mut self.events[0],
+            DispatchRateScope::Topic => &mut self.events[1],
+            DispatchRateScope::ResourceGroup | DispatchRateScope::Broker => &mut self.events[2],
         };
         *messages += u64::from(in_messages);
         *bytes += u64::from(in_bytes);
@@ -181,15 +181,15 @@ impl ThrottleStats {
 }
 
 /// Counters of a resource group: messages and bytes published, then messages and bytes delivered.
-pub type GroupUsage = [u64; 4];
+pub type ResourceGroupUsage = [u64; 4];
 
 /// The recent usage of a resource group's rate limits by the other brokers of the cluster.
 #[derive(Clone, Default, PartialEq, Eq, Debug)]
-pub struct GroupCharge {
+pub struct RemoteResourceGroupUsage {
     /// The group's name.
     pub group: String,
     /// The usage summed over the other brokers.
-    pub used: GroupUsage,
+    pub used: ResourceGroupUsage,
     /// Number of brokers that contributed to each counter of `used`.
     pub brokers: [u64; 4],
     /// The time span that the usage covers, in milliseconds.

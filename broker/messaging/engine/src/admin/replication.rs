@@ -9,7 +9,7 @@ use vela_log::Position;
 
 pub use vela_log::replicators::CURSOR_PREFIX;
 
-use super::policies::Throttled;
+use super::policies::ExceededDispatchRate;
 use crate::name::TopicName;
 
 /// The local address that identifies the replication sender's in-process connection. That
@@ -29,7 +29,7 @@ pub fn cursor_name(cluster: &str) -> String {
 /// A replicator that has entries to send, but whose cursor the replication sender is not reading
 /// yet.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Wanted {
+pub struct PendingReplicator {
     /// The replicated topic.
     pub topic: TopicName,
     /// The target cluster.
@@ -38,7 +38,7 @@ pub struct Wanted {
 
 /// A status report from the replication sender (pump) about one replicator.
 #[derive(Clone, Debug)]
-pub struct Report {
+pub struct ReplicatorReport {
     /// The replicated topic.
     pub topic: TopicName,
     /// The target cluster.
@@ -50,10 +50,10 @@ pub struct Report {
     pub dropped: u64,
     /// The target's handshake response, if the target has accepted a producer since the last
     /// report.
-    pub greeting: Option<Greeting>,
+    pub greeting: Option<TargetTopicState>,
 }
 
-/// The key in the metadata of PRODUCER by which a replicator asks for a [`Greeting`].
+/// The key in the metadata of PRODUCER by which a replicator asks for a [`TargetTopicState`].
 pub const GREETING_WANTED: &str = "vela.replication.greeting";
 /// The PRODUCER metadata key by which a replicator declares that it shares its connection, and can
 /// switch to another connection on [`SLOWED`].
@@ -67,7 +67,7 @@ pub const SLOWED: &str =
 /// producer name in PRODUCER_SUCCESS.
 #[derive(Copy, Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Greeting {
+pub struct TargetTopicState {
     /// The topic's creation time on the target; `None` if the target is Pulsar, or a Vela broker
     /// that does not accept acknowledgments by origin position.
     pub created_ms: Option<u64>,
@@ -75,7 +75,7 @@ pub struct Greeting {
     pub last: Option<Position>,
 }
 
-impl Greeting {
+impl TargetTopicState {
     pub(crate) fn after(self, name: &str) -> String {
         format!("{name}\n{}", serde_json::json!(self))
     }
@@ -101,7 +101,7 @@ pub enum ReplicatorState {
     /// The replicator cannot send, and will retry.
     Waiting {
         /// The step that has failed.
-        cause: WaitCause,
+        cause: ReplicationFailureStep,
         /// The error message, which may come from the target cluster. The engine truncates it to
         /// 512 bytes.
         text: String,
@@ -112,7 +112,7 @@ pub enum ReplicatorState {
 
 /// The step of replication that has failed.
 #[derive(Copy, Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum WaitCause {
+pub enum ReplicationFailureStep {
     /// The target cluster has no usable configuration in the metadata.
     Cluster,
     /// Connecting, logging in or looking the topic up has failed, or the target does not answer.
@@ -133,7 +133,7 @@ pub enum WaitCause {
 /// second over the last complete window.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct OutboundStats {
+pub struct OutboundReplicationStats {
     /// Whether the replicator can send. A replicator with nothing to send counts as connected until
     /// an attempt fails.
     pub connected: bool,
@@ -164,7 +164,7 @@ pub struct OutboundStats {
     /// Messages per second of a non-persistent topic that could not be sent.
     pub drop_rate: f64,
     /// Set while `replicatorDispatchRate` throttles the replicator.
-    pub throttled: Option<Throttled>,
+    pub throttled: Option<ExceededDispatchRate>,
     /// The damaged entry that blocks the replicator.
     pub unreadable: Option<Position>,
 }

@@ -6,7 +6,7 @@ use vela_log::Position;
 /// A histogram of the delivery times of unacknowledged delayed entries, and the entries that are
 /// due next.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub struct Scheduled {
+pub struct DelayedEntrySummary {
     /// For each requested bound, the number of entries due between the previous bound (inclusive)
     /// and this bound. A final element counts all later entries.
     pub counts: Vec<u64>,

@@ -2,14 +2,14 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::layout::scalable::scaling::Traffic;
+use crate::layout::scalable::scaling::TrafficCounts;
 
 /// The data that decides whether a segment of a scalable topic is split, merged or deleted.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct SegmentUsage {
     /// The segment's traffic counters since it was loaded.
-    pub traffic: Traffic<u64>,
+    pub traffic: TrafficCounts<u64>,
     /// Whether the segment is terminated and rejects new messages.
     pub is_terminated: bool,
     /// Whether the segment still accepts messages, or has messages that a subscription, reader,
@@ -25,7 +25,7 @@ pub struct SegmentUsage {
 /// inherited.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Heritage {
+pub struct InheritedSegmentState {
     /// The last topic epoch of exclusive producer access.
     pub epoch: Option<u64>,
     /// The addresses of the connections whose producers are fenced.

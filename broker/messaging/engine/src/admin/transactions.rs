@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 use vela_log::Position;
-pub use vela_log::transactions::{Decision, TxnId};
+pub use vela_log::transactions::{TxnDecision, TxnId};
 
 use crate::name::TopicName;
 
@@ -31,34 +31,34 @@ pub fn coordinator_topic(coordinator: u64) -> Option<TopicName> {
 #[allow(missing_docs)] // Each variant says what it is.
 pub enum TransactionRequest {
     /// Opens a transaction, creating the coordinator's topic if needed. Answered by
-    /// [`TransactionAnswer::Opened`].
+    /// [`TransactionResponse::Opened`].
     Open { role: String, timeout_ms: u64 },
     /// Registers topics as participants that must be notified of the outcome:
-    /// [`TransactionAnswer::Added`]. If `role` is set, that role must own the transaction.
+    /// [`TransactionResponse::Added`]. If `role` is set, that role must own the transaction.
     Add {
         #[serde(with = "id")]
         txn: TxnId,
         role: Option<String>,
         topics: Vec<String>,
     },
-    /// Commits or aborts a transaction. Answered by [`Answer::Done`](super::Answer::Done), even if
+    /// Commits or aborts a transaction. Answered by [`AdminResponse::Done`](super::AdminResponse::Done), even if
     /// the transaction already ended with the same decision.
     End {
         #[serde(with = "id")]
         txn: TxnId,
         role: Option<String>,
-        #[serde(with = "DecisionWire")]
-        decision: Decision,
+        #[serde(with = "TxnDecisionWire")]
+        decision: TxnDecision,
     },
-    /// Asks whether a transaction has ended: [`TransactionAnswer::Outcome`].
+    /// Asks whether a transaction has ended: [`TransactionResponse::Outcome`].
     Outcome(#[serde(with = "id")] TxnId),
-    /// Requests a coordinator's statistics. Answered by [`TransactionAnswer::Coordinator`].
+    /// Requests a coordinator's statistics. Answered by [`TransactionResponse::Coordinator`].
     DescribeCoordinator,
-    /// Requests the state of one transaction. Answered by [`TransactionAnswer::Transaction`].
+    /// Requests the state of one transaction. Answered by [`TransactionResponse::Transaction`].
     DescribeTransaction(#[serde(with = "id")] TxnId),
 
     /// Allows a topic to accept a transaction's entries and acknowledgments. Answered by
-    /// [`Answer::Done`](super::Answer::Done).
+    /// [`AdminResponse::Done`](super::AdminResponse::Done).
     Join {
         #[serde(with = "id")]
         txn: TxnId,
@@ -66,16 +66,16 @@ pub enum TransactionRequest {
         deadline_ms: u64,
     },
     /// Notifies a participating topic of the transaction's outcome. Answered by
-    /// [`Answer::Done`](super::Answer::Done).
+    /// [`AdminResponse::Done`](super::AdminResponse::Done).
     Finish {
         #[serde(with = "id")]
         txn: TxnId,
-        #[serde(with = "DecisionWire")]
-        decision: Decision,
+        #[serde(with = "TxnDecisionWire")]
+        decision: TxnDecision,
     },
-    /// Requests a topic's transaction state. Answered by [`TransactionAnswer::Topic`].
+    /// Requests a topic's transaction state. Answered by [`TransactionResponse::Topic`].
     DescribeTopic,
-    /// Requests the transactional state of an entry. Answered by [`TransactionAnswer::Entry`].
+    /// Requests the transactional state of an entry. Answered by [`TransactionResponse::Entry`].
     DescribeEntry {
         position: Position,
         subscription: Option<String>,
@@ -87,7 +87,7 @@ pub enum TransactionRequest {
 /// The response to a [`TransactionRequest`].
 #[derive(Debug, Serialize, Deserialize)]
 #[allow(missing_docs)] // Each variant says what it is.
-pub enum TransactionAnswer {
+pub enum TransactionResponse {
     /// The new transaction.
     Opened(#[serde(with = "id")] TxnId),
     /// The topics were registered. Holds the transaction's owner role and deadline, which the
@@ -100,7 +100,7 @@ pub enum TransactionAnswer {
     Open,
     /// The transaction has ended. A transaction that the coordinator does not know counts as
     /// cancelled.
-    Outcome(#[serde(with = "DecisionWire")] Decision),
+    Outcome(#[serde(with = "TxnDecisionWire")] TxnDecision),
     /// The transaction does not exist or was aborted. The error message says which.
     NotFound(String),
     /// The transaction has already ended with an outcome that conflicts with the request.
@@ -113,7 +113,7 @@ pub enum TransactionAnswer {
         is_committed: Option<bool>,
     },
     Topic(Box<TopicTransactions>),
-    Entry(EntryState),
+    Entry(EntryTransactionState),
 }
 
 /// The statistics of a transaction coordinator. The counters reset when the coordinator's shard is
@@ -145,7 +145,7 @@ pub struct TransactionCounts {
 
 /// The transactions of a topic or a subscription, since the topic was loaded.
 #[derive(Copy, Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct TransactionTally {
+pub struct TopicTransactionCounts {
     /// Number of currently open transactions. Counted only for topics.
     pub open: u64,
     /// Number of committed transactions.
@@ -154,7 +154,7 @@ pub struct TransactionTally {
     pub aborted: u64,
 }
 
-impl TransactionTally {
+impl TopicTransactionCounts {
     /// Adds the transaction counts of another topic.
     pub fn add(&mut self, other: &Self) {
         self.open += other.open;
@@ -234,7 +234,7 @@ pub struct JoinedTransaction {
 
 /// The transactional state of an entry.
 #[derive(Copy, Clone, Debug, Default, Serialize, Deserialize)]
-pub struct EntryState {
+pub struct EntryTransactionState {
     /// Whether the entry belongs to an aborted transaction.
     pub is_aborted: bool,
     /// Whether the entry belongs to an open transaction.
@@ -249,8 +249,8 @@ pub struct EntryState {
 }
 
 #[derive(Serialize, Deserialize)]
-#[serde(remote = "Decision")]
-enum DecisionWire {
+#[serde(remote = "TxnDecision")]
+enum TxnDecisionWire {
     Committed,
     Aborted,
     Cancelled,

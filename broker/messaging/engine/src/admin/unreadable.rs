@@ -3,7 +3,7 @@
 
 use serde::{Deserialize, Serialize};
 use vela_log::Position;
-use vela_log::given_up::Run;
+use vela_log::given_up::SkippedEntryRange;
 
 /// One step of the search for unreadable entries. A step is safe to retry.
 #[derive(Copy, Clone, Debug, Eq, PartialEq, Serialize, Deserialize)]
@@ -21,10 +21,10 @@ pub struct UnreadableSearch {
 /// The result of one search step. If the step marked entries as lost, that change is already
 /// committed.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub struct Unreadable {
+pub struct UnreadableSearchResult {
     /// The ranges of damaged or missing entries, including entries that were marked as lost
     /// earlier.
-    pub runs: Vec<Run>,
+    pub runs: Vec<SkippedEntryRange>,
     /// The next search step, if any. The same step is returned while the disk or the object store
     /// keeps failing.
     pub next: Option<UnreadableSearch>,

@@ -5,10 +5,10 @@ use serde::de::Error;
 use serde::{Deserialize, Deserializer};
 
 /// One of Pulsar's names in [`WORDS`]. The alias keeps serde from borrowing it from the input.
-pub(super) type Word = &'static str;
+pub(super) type PulsarEnumName = &'static str;
 
 /// Access modes, subscription types and modes of Key_Shared.
-const WORDS: [Word; 10] = [
+const WORDS: [PulsarEnumName; 10] = [
     "",
     "None",
     "Shared",
@@ -21,16 +21,18 @@ const WORDS: [Word; 10] = [
     "STICKY",
 ];
 
-fn known<E: Error>(text: &str) -> Result<Word, E> {
+fn known<E: Error>(text: &str) -> Result<PulsarEnumName, E> {
     let found = WORDS.into_iter().find(|word| *word == text);
     found.ok_or_else(|| E::unknown_variant(text, &WORDS))
 }
 
-pub(super) fn word<'de, D: Deserializer<'de>>(input: D) -> Result<Word, D::Error> {
+pub(super) fn word<'de, D: Deserializer<'de>>(input: D) -> Result<PulsarEnumName, D::Error> {
     known(&String::deserialize(input)?)
 }
 
-pub(super) fn optional_word<'de, D: Deserializer<'de>>(input: D) -> Result<Option<Word>, D::Error> {
+pub(super) fn optional_word<'de, D: Deserializer<'de>>(
+    input: D,
+) -> Result<Option<PulsarEnumName>, D::Error> {
     let text = Option::<String>::deserialize(input)?;
     text.as_deref().map(known).transpose()
 }

@@ -7,9 +7,9 @@ pub(crate) mod refusals;
 
 use std::collections::BTreeSet;
 
-pub use self::operation::{Need, Operation};
-pub use self::permissions::Permissions;
-use self::permissions::{Grants, Holders};
+pub use self::operation::{Operation, RequiredPermission};
+pub use self::permissions::RolePermissions;
+use self::permissions::{PermittedRoles, ProduceConsumeGrants};
 use super::metadata::global::is_events_topic;
 use super::name::TopicName;
 use super::principal::Principal;
@@ -18,7 +18,7 @@ use vela_log::replicators::CURSOR_PREFIX;
 
 /// The resource that an operation acts on. The default is the broker as a whole.
 #[derive(Copy, Clone, Debug, Default)]
-pub struct Resource<'a> {
+pub struct ProtectedResource<'a> {
     /// The tenant; empty if there is none.
     pub tenant: &'a str,
     /// `tenant/namespace`; empty if there is none.
@@ -29,7 +29,7 @@ pub struct Resource<'a> {
     pub subscription: Option<&'a str>,
 }
 
-impl<'a> Resource<'a> {
+impl<'a> ProtectedResource<'a> {
     /// Returns the resource for a namespace, given as `tenant/namespace`.
     pub fn namespace(namespace: &'a str) -> Self {
         Self {
@@ -51,29 +51,32 @@ impl<'a> Resource<'a> {
     /// Returns the permission required for an operation on this resource. Two cases need a tenant
     /// admin: `__change_events`, whose messages are policies, and a replicator's cursor, whose
     /// backlog serves all subscriptions on the target cluster.
-    fn need(&self, operation: Operation) -> Need {
+    fn need(&self, operation: Operation) -> RequiredPermission {
         match operation.need() {
-            Need::Produce | Need::Consume | Need::ConsumeAll | Need::ProduceAndConsume
+            RequiredPermission::Produce
+            | RequiredPermission::Consume
+            | RequiredPermission::ConsumeAll
+            | RequiredPermission::ProduceAndConsume
                 if self.topic.is_some_and(is_events_topic) =>
             {
-                Need::TenantAdmin
+                RequiredPermission::TenantAdmin
             }
-            Need::Consume | Need::ConsumeAll
+            RequiredPermission::Consume | RequiredPermission::ConsumeAll
                 if self
                     .subscription
                     .is_some_and(|it| it.starts_with(CURSOR_PREFIX)) =>
             {
-                Need::TenantAdmin
+                RequiredPermission::TenantAdmin
             }
             need => need,
         }
     }
 
     /// The narrowest resource on which `need` can be granted.
-    fn scope(&self, need: Need) -> &str {
+    fn scope(&self, need: RequiredPermission) -> &str {
         match need {
-            Need::SuperUser => "this broker",
-            Need::TenantAdmin => self.tenant,
+            RequiredPermission::SuperUser => "this broker",
+            RequiredPermission::TenantAdmin => self.tenant,
             _ => self.topic.map_or(self.namespace, TopicName::as_str),
         }
     }
@@ -81,7 +84,7 @@ impl<'a> Resource<'a> {
 
 /// Why a role is refused.
 #[derive(Copy, Clone, Debug)]
-enum Denial {
+enum DenialReason {
     /// The role lacks the permission that the operation requires.
     Missing,
     /// The subscription is reserved for other roles.
@@ -126,15 +129,15 @@ impl Authorizer {
     /// Returns the error message for the client, which does not reveal whether the resource exists.
     pub fn check(
         &self,
-        permissions: &Permissions,
+        permissions: &RolePermissions,
         principal: Option<&Principal>,
         operation: Operation,
-        resource: Resource<'_>,
+        resource: ProtectedResource<'_>,
     ) -> Result<(), String> {
         let need = resource.need(operation);
         let Some(principal) = principal else {
             return match need {
-                Need::Nothing => Ok(()),
+                RequiredPermission::Nothing => Ok(()),
                 _ => Err("Authentication required".to_owned()),
             };
         };
@@ -147,19 +150,19 @@ impl Authorizer {
 
     fn check_role(
         &self,
-        permissions: &Permissions,
+        permissions: &RolePermissions,
         role: &str,
-        need: Need,
-        resource: Resource<'_>,
-    ) -> Result<(), Denial> {
+        need: RequiredPermission,
+        resource: ProtectedResource<'_>,
+    ) -> Result<(), DenialReason> {
         let admins = permissions.admins.get(resource.tenant);
         let is_admin = admins.is_some_and(|admins| admins.contains(role));
-        if self.super_users.contains(role) || is_admin && need != Need::SuperUser {
+        if self.super_users.contains(role) || is_admin && need != RequiredPermission::SuperUser {
             return Ok(());
         }
         let namespace = permissions.namespaces.get(resource.namespace);
-        let holds = |action: fn(&Grants) -> &Holders| {
-            let has = |grants: &Grants| action(grants).contains(role, self.wildcards);
+        let holds = |action: fn(&ProduceConsumeGrants) -> &PermittedRoles| {
+            let has = |grants: &ProduceConsumeGrants| action(grants).contains(role, self.wildcards);
             let on_topic = |topic| permissions.of_topic(topic).any(has);
             namespace.is_some_and(|namespace| has(&namespace.grants))
                 || resource.topic.is_some_and(on_topic)
@@ -167,31 +170,31 @@ impl Authorizer {
         let produces = || holds(|grants| &grants.produce);
         let consumes = || holds(|grants| &grants.consume);
         let granted = match need {
-            Need::Nothing | Need::Login => return Ok(()),
-            Need::ProduceOrConsume => produces() || consumes(),
-            Need::Produce => produces(),
-            Need::Consume | Need::ConsumeAll => consumes(),
-            Need::ProduceAndConsume => produces() && consumes(),
-            Need::Packages => {
+            RequiredPermission::Nothing | RequiredPermission::Login => return Ok(()),
+            RequiredPermission::ProduceOrConsume => produces() || consumes(),
+            RequiredPermission::Produce => produces(),
+            RequiredPermission::Consume | RequiredPermission::ConsumeAll => consumes(),
+            RequiredPermission::ProduceAndConsume => produces() && consumes(),
+            RequiredPermission::Packages => {
                 namespace.is_some_and(|it| it.packages.contains(role, self.wildcards))
             }
-            Need::TenantAdmin | Need::SuperUser => false,
+            RequiredPermission::TenantAdmin | RequiredPermission::SuperUser => false,
         };
         if !granted {
-            return Err(Denial::Missing);
+            return Err(DenialReason::Missing);
         }
         let Some(namespace) = namespace else {
             return Ok(());
         };
         let excludes = |roles: &BTreeSet<String>| !roles.contains(role);
-        let all = need == Need::ConsumeAll;
+        let all = need == RequiredPermission::ConsumeAll;
         match resource.subscription {
             Some(name) if namespace.reserved.get(name).is_some_and(excludes) => {
-                Err(Denial::Reserved)
+                Err(DenialReason::Reserved)
             }
-            Some(name) if namespace.prefix && !name.starts_with(role) => Err(Denial::Prefix),
-            None if all && namespace.reserved.values().any(excludes) => Err(Denial::Reserved),
-            None if all && namespace.prefix => Err(Denial::Prefix),
+            Some(name) if namespace.prefix && !name.starts_with(role) => Err(DenialReason::Prefix),
+            None if all && namespace.reserved.values().any(excludes) => Err(DenialReason::Reserved),
+            None if all && namespace.prefix => Err(DenialReason::Prefix),
             _ => Ok(()),
         }
     }
@@ -199,17 +202,24 @@ impl Authorizer {
 
 /// Builds the error message for a denied operation. Client-supplied names are truncated to keep the
 /// message short.
-fn explain(denial: Denial, role: &str, operation: Operation, resource: Resource<'_>) -> String {
+fn explain(
+    denial: DenialReason,
+    role: &str,
+    operation: Operation,
+    resource: ProtectedResource<'_>,
+) -> String {
     let need = resource.need(operation);
     let reason = match (denial, resource.subscription) {
-        (Denial::Missing, _) => format!(
+        (DenialReason::Missing, _) => format!(
             "it needs '{}' on {:.512}",
             need.name(),
             resource.scope(need)
         ),
-        (Denial::Reserved, Some(name)) => format!("'{name:.256}' is reserved for other roles"),
-        (Denial::Reserved, None) => "some are reserved for other roles".to_owned(),
-        (Denial::Prefix, _) => {
+        (DenialReason::Reserved, Some(name)) => {
+            format!("'{name:.256}' is reserved for other roles")
+        }
+        (DenialReason::Reserved, None) => "some are reserved for other roles".to_owned(),
+        (DenialReason::Prefix, _) => {
             "subscriptionAuthMode is Prefix, so a subscription's name must begin with the role"
                 .to_owned()
         }

@@ -4,7 +4,7 @@
 /// The permission that an operation requires. A super user has all permissions, and a tenant admin
 /// has all permissions within the tenant.
 #[derive(Copy, Clone, Eq, PartialEq, Debug)]
-pub enum Need {
+pub enum RequiredPermission {
     /// No permission and no credentials are required.
     Nothing,
     /// Valid credentials of any role.
@@ -27,19 +27,19 @@ pub enum Need {
     SuperUser,
 }
 
-impl Need {
+impl RequiredPermission {
     /// Returns the permission's name, as shown in error messages and in the list of routes.
     pub fn name(self) -> &'static str {
         match self {
-            Need::Nothing => "nothing",
-            Need::Login => "login",
-            Need::ProduceOrConsume => "produce or consume",
-            Need::Produce => "produce",
-            Need::Consume | Need::ConsumeAll => "consume",
-            Need::ProduceAndConsume => "produce and consume",
-            Need::Packages => "packages",
-            Need::TenantAdmin => "tenant admin",
-            Need::SuperUser => "super user",
+            RequiredPermission::Nothing => "nothing",
+            RequiredPermission::Login => "login",
+            RequiredPermission::ProduceOrConsume => "produce or consume",
+            RequiredPermission::Produce => "produce",
+            RequiredPermission::Consume | RequiredPermission::ConsumeAll => "consume",
+            RequiredPermission::ProduceAndConsume => "produce and consume",
+            RequiredPermission::Packages => "packages",
+            RequiredPermission::TenantAdmin => "tenant admin",
+            RequiredPermission::SuperUser => "super user",
         }
     }
 }
@@ -54,8 +54,8 @@ macro_rules! operations {
 
         impl Operation {
             /// Returns the permission that the operation requires.
-            pub fn need(self) -> Need {
-                match self { $( Self::$name => Need::$need, )+ }
+            pub fn need(self) -> RequiredPermission {
+                match self { $( Self::$name => RequiredPermission::$need, )+ }
             }
 
             /// The HTTP status of a refusal. Pulsar answers 401 for some operations and 403 for others.

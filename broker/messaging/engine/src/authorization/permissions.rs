@@ -22,13 +22,13 @@ pub const DESTINATION_AUTH: &str = "destination_auth";
 
 /// The roles that have one permission.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
-pub(super) struct Holders {
+pub(super) struct PermittedRoles {
     roles: BTreeSet<String>,
     /// The roles that begin or end with `*`.
     wildcards: Vec<String>,
 }
 
-impl Holders {
+impl PermittedRoles {
     fn read(by_role: Option<&Value>, action: &str) -> Self {
         let roles: BTreeSet<String> = fields(by_role)
             .filter(|(_, actions)| texts(Some(actions)).contains(action))
@@ -51,38 +51,38 @@ impl Holders {
 
 /// The grants on one namespace or topic.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
-pub(super) struct Grants {
-    pub(super) produce: Holders,
-    pub(super) consume: Holders,
+pub(super) struct ProduceConsumeGrants {
+    pub(super) produce: PermittedRoles,
+    pub(super) consume: PermittedRoles,
 }
 
-impl Grants {
+impl ProduceConsumeGrants {
     fn read(by_role: Option<&Value>) -> Self {
         Self {
-            produce: Holders::read(by_role, "produce"),
-            consume: Holders::read(by_role, "consume"),
+            produce: PermittedRoles::read(by_role, "produce"),
+            consume: PermittedRoles::read(by_role, "consume"),
         }
     }
 }
 
 /// A namespace's grants and its rules for subscriptions.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
-pub(super) struct Namespace {
-    pub(super) grants: Grants,
-    pub(super) packages: Holders,
+pub(super) struct NamespacePermissions {
+    pub(super) grants: ProduceConsumeGrants,
+    pub(super) packages: PermittedRoles,
     /// Subscriptions that are reserved for some roles. No set is empty.
     pub(super) reserved: BTreeMap<String, BTreeSet<String>>,
-    /// `subscriptionAuthMode` is `Prefix`.
+    /// `subscriptionAuthMode` is `LedgerPrefix`.
     pub(super) prefix: bool,
 }
 
-impl Namespace {
+impl NamespacePermissions {
     fn read(document: &Value) -> Self {
         let part = |name| document.get(AUTH_POLICIES)?.get(name);
         let mode = document.get("subscription_auth_mode");
         Self {
-            grants: Grants::read(part(NAMESPACE_AUTH)),
-            packages: Holders::read(part(NAMESPACE_AUTH), "packages"),
+            grants: ProduceConsumeGrants::read(part(NAMESPACE_AUTH)),
+            packages: PermittedRoles::read(part(NAMESPACE_AUTH), "packages"),
             reserved: fields(part(SUBSCRIPTION_ROLES))
                 .map(|(name, roles)| (name.clone(), texts(Some(roles))))
                 .filter(|(_, roles)| !roles.is_empty())
@@ -94,18 +94,18 @@ impl Namespace {
 
 /// A replica of the permissions in the metadata store. Documents without grants take no memory.
 #[derive(Clone, Debug, Default)]
-pub struct Permissions {
+pub struct RolePermissions {
     /// The admin roles of each tenant.
     pub(super) admins: BTreeMap<String, BTreeSet<String>>,
     /// The grants of each namespace, keyed by `tenant/namespace`.
-    pub(super) namespaces: BTreeMap<String, Namespace>,
+    pub(super) namespaces: BTreeMap<String, NamespacePermissions>,
     /// Topic-level grants, keyed by the metadata key of the topic's policies and then by full topic
     /// name.
-    topics: BTreeMap<String, BTreeMap<String, Grants>>,
+    topics: BTreeMap<String, BTreeMap<String, ProduceConsumeGrants>>,
     revision: u64,
 }
 
-impl Permissions {
+impl RolePermissions {
     /// Applies one key of the metadata store. A document that cannot be read grants nothing.
     pub fn apply(&mut self, key: &str, value: Option<&[u8]>) {
         let document =
@@ -117,10 +117,14 @@ impl Permissions {
                 texts(document().get("adminRoles")),
             )
         } else if let Some(name) = Table::Namespace.name(key) {
-            replace(&mut self.namespaces, name, Namespace::read(&document()))
+            replace(
+                &mut self.namespaces,
+                name,
+                NamespacePermissions::read(&document()),
+            )
         } else if Table::TopicPolicies.has(key) {
             let by_name = fields(document().get(DESTINATION_AUTH))
-                .map(|(name, by_role)| (name.clone(), Grants::read(Some(by_role))))
+                .map(|(name, by_role)| (name.clone(), ProduceConsumeGrants::read(Some(by_role))))
                 .collect();
             replace(&mut self.topics, key, by_name)
         } else {
@@ -136,7 +140,10 @@ impl Permissions {
     }
 
     /// The grants on a topic, and for a partition also those on its partitioned topic.
-    pub(super) fn of_topic<'a>(&'a self, topic: &'a TopicName) -> impl Iterator<Item = &'a Grants> {
+    pub(super) fn of_topic<'a>(
+        &'a self,
+        topic: &'a TopicName,
+    ) -> impl Iterator<Item = &'a ProduceConsumeGrants> {
         let by_name = self.topics.get(&topic_policies_key(topic));
         let names = [topic.base(), topic.as_str()].into_iter();
         names.filter_map(move |name| by_name?.get(name))

@@ -4,7 +4,7 @@
 use std::collections::VecDeque;
 use std::net::SocketAddr;
 
-use super::{Operation, Resource};
+use super::{Operation, ProtectedResource};
 use crate::name::TopicName;
 use crate::principal::Principal;
 use crate::time::Now;
@@ -20,7 +20,7 @@ const RECENT_MS: u64 = 120_000;
 
 /// An authorization failure of one role for one operation, with the number of times it occurred.
 #[derive(Debug)]
-pub(crate) struct Refused {
+pub(crate) struct DeniedRequest {
     pub(crate) principal: Principal,
     pub(crate) operation: Operation,
     pub(crate) topic: TopicName,
@@ -34,9 +34,9 @@ pub(crate) struct Refused {
     last_ms: u64,
 }
 
-impl Refused {
-    pub(crate) fn resource(&self) -> Resource<'_> {
-        Resource::topic(&self.topic, self.subscription.as_deref())
+impl DeniedRequest {
+    pub(crate) fn resource(&self) -> ProtectedResource<'_> {
+        ProtectedResource::topic(&self.topic, self.subscription.as_deref())
     }
 
     fn is_recent(&self, now: Now) -> bool {
@@ -46,16 +46,16 @@ impl Refused {
 
 /// A core's recent authorization failures, oldest first.
 #[derive(Debug, Default)]
-pub(crate) struct Refusals(VecDeque<Refused>);
+pub(crate) struct RecentDenials(VecDeque<DeniedRequest>);
 
-impl Refusals {
+impl RecentDenials {
     /// Records a refusal that concerns a topic.
     pub(crate) fn record(
         &mut self,
         principal: Option<&Principal>,
         peer: SocketAddr,
         operation: Operation,
-        resource: Resource<'_>,
+        resource: ProtectedResource<'_>,
         now: Now,
     ) {
         let (Some(principal), Some(topic)) = (principal, resource.topic) else {
@@ -77,7 +77,7 @@ impl Refusals {
         if self.0.len() == REFUSALS_MAX {
             self.0.pop_front();
         }
-        self.0.push_back(Refused {
+        self.0.push_back(DeniedRequest {
             principal: principal.clone(),
             operation,
             topic: topic.clone(),
@@ -89,7 +89,7 @@ impl Refusals {
         });
     }
 
-    pub(crate) fn recent(&self, now: Now) -> impl Iterator<Item = &Refused> {
+    pub(crate) fn recent(&self, now: Now) -> impl Iterator<Item = &DeniedRequest> {
         self.0.iter().filter(move |each| each.is_recent(now))
     }
 }

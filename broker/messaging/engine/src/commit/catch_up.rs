@@ -24,13 +24,13 @@ const WAITING_MAX: usize = 8;
 /// The catch-up read budget of the current event loop iteration, and the queue of topics waiting
 /// for a later iteration.
 #[derive(Debug, Default)]
-pub(crate) struct CatchUp {
+pub(crate) struct CatchUpReadBudget {
     used: usize,
     waiting: VecDeque<TopicKey>,
     is_waiting: BTreeSet<TopicKey>,
 }
 
-impl CatchUp {
+impl CatchUpReadBudget {
     /// Returns whether the topic may deliver another [`STRIDE`] of backlog entries. If not, the
     /// topic is queued for a later event loop iteration.
     pub(crate) fn admits(&mut self, topic: TopicKey) -> bool {

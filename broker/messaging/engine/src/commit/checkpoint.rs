@@ -13,8 +13,8 @@ use bytes::Bytes;
 
 use vela_base::invariant::invariant;
 use vela_limiter::{Account, Charge, Promise};
-use vela_log::checkpoint::Encoder;
-use vela_log::idle::{IdleTopic, IdleTopics, Snapshot, TopicIds};
+use vela_log::checkpoint::CheckpointEncoder;
+use vela_log::idle::{IdleTopic, IdleTopics, IdleTopicsSnapshot, TopicIds};
 use vela_log::{ShardLog, TopicId, TopicState};
 
 /// Maximum milliseconds of encoding budget that one event loop iteration may use when it runs late.
@@ -34,13 +34,13 @@ const ROOM_STEP: u64 = 16 << 10;
 /// A topic's state, guarded for checkpointing. Reads are unrestricted, but a change first lets the
 /// running checkpoint copy the old state.
 #[derive(Debug)]
-pub(crate) struct Checkpointed {
+pub(crate) struct CheckpointedTopicState {
     state: TopicState,
     /// The number of the last checkpoint that already contains this state, or does not need it.
     cut: u64,
 }
 
-impl Checkpointed {
+impl CheckpointedTopicState {
     /// Wraps the state of a persistent topic.
     pub(crate) fn new(state: TopicState) -> Self {
         Self { state, cut: 0 }
@@ -76,7 +76,7 @@ impl Checkpointed {
     }
 }
 
-impl Deref for Checkpointed {
+impl Deref for CheckpointedTopicState {
     type Target = TopicState;
 
     #[inline]
@@ -86,8 +86,8 @@ impl Deref for Checkpointed {
 }
 
 #[derive(Debug)]
-struct Encoding {
-    encoder: Encoder,
+struct CheckpointEncoding {
+    encoder: CheckpointEncoder,
     /// Topics with this id or a higher id were created after the checkpoint began.
     next_topic: TopicId,
     /// Number of topics that belong in the checkpoint and are not added yet.
@@ -96,7 +96,7 @@ struct Encoding {
     from: TopicId,
     /// `idle` is a snapshot of the topics that were unloaded when the checkpoint began. `packed`
     /// lists those with in-memory state that are not added yet.
-    idle: Snapshot,
+    idle: IdleTopicsSnapshot,
     packed: TopicIds,
     /// The loaded topics that were already added. This set is needed because a topic loses its own
     /// marker when it is unloaded and loaded again.
@@ -105,7 +105,7 @@ struct Encoding {
     due_ms: u64,
 }
 
-impl Encoding {
+impl CheckpointEncoding {
     /// Encodes unloaded topics whose state is packed in memory, within `budget` bytes. Returns
     /// `true` if none is left.
     fn add_packed(&mut self, budget: &mut usize) -> bool {
@@ -129,10 +129,10 @@ impl Encoding {
 }
 
 #[derive(Debug, Default)]
-enum Stage {
+enum CheckpointStage {
     #[default]
     Idle,
-    Encoding(Box<Encoding>),
+    Encoding(Box<CheckpointEncoding>),
     /// The checkpoint waits for the commit of this block.
     Encoded(u64, Bytes),
     Writing,
@@ -140,7 +140,7 @@ enum Stage {
 
 #[derive(Debug, Default)]
 pub(crate) struct Checkpoint {
-    stage: Stage,
+    stage: CheckpointStage,
     /// The number of checkpoints begun.
     cuts: u64,
     pub(super) last_len: u64,
@@ -163,15 +163,15 @@ pub(crate) struct Checkpoint {
 impl Checkpoint {
     /// Returns whether no checkpoint is in progress.
     pub(crate) fn is_idle(&self) -> bool {
-        matches!(self.stage, Stage::Idle)
+        matches!(self.stage, CheckpointStage::Idle)
     }
 
     pub(crate) fn is_being_encoded(&self) -> bool {
-        matches!(self.stage, Stage::Encoding(_))
+        matches!(self.stage, CheckpointStage::Encoding(_))
     }
 
     pub(crate) fn is_being_written(&self) -> bool {
-        matches!(self.stage, Stage::Writing)
+        matches!(self.stage, CheckpointStage::Writing)
     }
 
     /// Requests a checkpoint, unless one is already in progress.
@@ -187,8 +187,8 @@ impl Checkpoint {
 
     pub(crate) fn next_wakeup(&self) -> Option<u64> {
         match &self.stage {
-            Stage::Encoding(encoding) => Some(encoding.due_ms),
-            Stage::Idle | Stage::Encoded(..) | Stage::Writing => None,
+            CheckpointStage::Encoding(encoding) => Some(encoding.due_ms),
+            CheckpointStage::Idle | CheckpointStage::Encoded(..) | CheckpointStage::Writing => None,
         }
     }
 
@@ -220,8 +220,14 @@ impl Checkpoint {
         self.charge.set(expected);
         self.cuts += 1;
         (self.requested, self.stored_since) = (false, 0);
-        self.stage = Stage::Encoding(Box::new(Encoding {
-            encoder: Encoder::with_format(log.format(), seq, next_topic, log.tables(), capacity),
+        self.stage = CheckpointStage::Encoding(Box::new(CheckpointEncoding {
+            encoder: CheckpointEncoder::with_format(
+                log.format(),
+                seq,
+                next_topic,
+                log.tables(),
+                capacity,
+            ),
             next_topic,
             missing: (topics + idle.packed()) as i64,
             from: 0,
@@ -233,12 +239,12 @@ impl Checkpoint {
     }
 
     /// Adds a topic, if the checkpoint that is being encoded lacks it.
-    pub(crate) fn add(&mut self, topic: &mut Checkpointed) {
+    pub(crate) fn add(&mut self, topic: &mut CheckpointedTopicState) {
         if topic.cut >= self.cuts {
             return;
         }
         topic.cut = self.cuts;
-        if let Stage::Encoding(encoding) = &mut self.stage
+        if let CheckpointStage::Encoding(encoding) = &mut self.stage
             && topic.id < encoding.next_topic
             && encoding.idle.get(topic.id).is_none()
             && encoding.added.insert(topic.id)
@@ -251,7 +257,7 @@ impl Checkpoint {
     /// Returns the number of bytes that may be encoded now at `bytes_per_ms`, or `None` if no
     /// encoding step is due.
     pub(crate) fn begin_part(&mut self, bytes_per_ms: usize, now_ms: u64) -> Option<usize> {
-        let Stage::Encoding(encoding) = &mut self.stage else {
+        let CheckpointStage::Encoding(encoding) = &mut self.stage else {
             return None;
         };
         let late_ms = now_ms.checked_sub(encoding.due_ms)?;
@@ -267,7 +273,7 @@ impl Checkpoint {
         budget: &mut usize,
         first: impl FnOnce(TopicId) -> Option<TopicId>,
     ) -> Option<TopicId> {
-        let Stage::Encoding(encoding) = &mut self.stage else {
+        let CheckpointStage::Encoding(encoding) = &mut self.stage else {
             return None;
         };
         encoding.encoder.write(budget);
@@ -281,14 +287,14 @@ impl Checkpoint {
         }
         encoding.from = encoding.next_topic;
         if encoding.add_packed(budget)
-            && let Stage::Encoding(encoding) = std::mem::take(&mut self.stage)
+            && let CheckpointStage::Encoding(encoding) = std::mem::take(&mut self.stage)
         {
             self.complete(*encoding);
         }
         None
     }
 
-    fn complete(&mut self, encoding: Encoding) {
+    fn complete(&mut self, encoding: CheckpointEncoding) {
         let (seq, missing) = (encoding.encoder.seq(), encoding.missing);
         if invariant!(
             missing == 0,
@@ -297,7 +303,7 @@ impl Checkpoint {
             let bytes = encoding.encoder.finish();
             self.last_len = bytes.len() as u64;
             self.charge.set(self.last_len);
-            self.stage = Stage::Encoded(seq, Bytes::from(bytes));
+            self.stage = CheckpointStage::Encoded(seq, Bytes::from(bytes));
         } else {
             // The log continues without this checkpoint, as it does after a failed checkpoint
             // write.
@@ -308,18 +314,18 @@ impl Checkpoint {
     /// Takes the encoded checkpoint for writing, with the last block that it covers, once that
     /// block is `committed`.
     pub(super) fn take(&mut self, committed: u64) -> Option<(u64, Bytes)> {
-        let Stage::Encoded(seq, bytes) = &mut self.stage else {
+        let CheckpointStage::Encoded(seq, bytes) = &mut self.stage else {
             return None;
         };
         let due = (*seq <= committed).then(|| (*seq, std::mem::take(bytes)))?;
-        self.stage = Stage::Writing;
+        self.stage = CheckpointStage::Writing;
         Some(due)
     }
 
     /// Ends the checkpoint. After a failure, `penalty` is the number of additional log bytes to
     /// wait for before the next attempt.
     pub(crate) fn end(&mut self, penalty: Option<u64>) {
-        self.stage = Stage::Idle;
+        self.stage = CheckpointStage::Idle;
         self.charge.set(0);
         self.penalty = penalty.map_or(0, |more| self.penalty + more.max(1));
     }

@@ -1,7 +1,7 @@
 //! Diagnoses why a shard's producers are waiting for its log.
 
-use super::{CommitLog, MAX_PENDING, Pending};
-use crate::admin::diagnosis::{Cause, Severity, Usage, Wait};
+use super::{AfterCommitAction, CommitLog, MAX_PENDING};
+use crate::admin::diagnosis::{DiagnosedWait, LimitUsage, WaitReason, WaitSeverity};
 use crate::time::Now;
 
 /// Time that a publish waits for the log before the disk counts as slow, milliseconds.
@@ -11,31 +11,39 @@ const LOOKS: usize = 64;
 
 impl CommitLog {
     /// Returns the diagnosis for a log that cannot be written, or `None` if the log is writable.
-    pub(crate) fn failure_wait(&self, now: Now) -> Option<Wait> {
+    pub(crate) fn failure_wait(&self, now: Now) -> Option<DiagnosedWait> {
         let (_, text) = self.refusal()?;
         let since = self.oldest_publish_ms().map_or(0, |ms| now.wall_ms_of(ms));
-        Some(Wait::new(Cause::LogFailed(text), Severity::Stopped, since))
+        Some(DiagnosedWait::new(
+            WaitReason::LogFailed(text),
+            WaitSeverity::Stopped,
+            since,
+        ))
     }
 
     /// Returns a slow disk diagnosis if the oldest pending publish has waited at least `SLOW_MS`
     /// for the log.
-    pub(crate) fn slow_disk_wait(&self, now: Now) -> Option<Wait> {
+    pub(crate) fn slow_disk_wait(&self, now: Now) -> Option<DiagnosedWait> {
         let came = self
             .oldest_publish_ms()
             .filter(|came| came + SLOW_MS <= now.ms)?;
-        Some(Wait::since(Cause::SlowDisk, now.wall_ms_of(came), now))
+        Some(DiagnosedWait::since(
+            WaitReason::SlowDisk,
+            now.wall_ms_of(came),
+            now,
+        ))
     }
 
     /// Returns the usage of whichever log limit is closest to full: uncommitted bytes, pending
     /// responses or in-memory index items.
-    pub(crate) fn usage(&self) -> Usage {
+    pub(crate) fn usage(&self) -> LimitUsage {
         if self.index.is_full() {
-            return Usage::messages(self.index.extents() as u64, self.index.max as u64);
+            return LimitUsage::messages(self.index.extents() as u64, self.index.max as u64);
         }
         let bytes = self.log.uncommitted_bytes();
         match self.answers.saturating_mul(self.budget) > bytes.saturating_mul(MAX_PENDING) {
-            true => Usage::messages(self.answers as u64, MAX_PENDING as u64),
-            false => Usage::bytes(bytes as u64, self.budget as u64),
+            true => LimitUsage::messages(self.answers as u64, MAX_PENDING as u64),
+            false => LimitUsage::bytes(bytes as u64, self.budget as u64),
         }
     }
 
@@ -44,7 +52,7 @@ impl CommitLog {
             .iter()
             .take(LOOKS)
             .find_map(|(_, pending)| match pending {
-                Pending::Receipts { arrived_ms, .. } => Some(*arrived_ms),
+                AfterCommitAction::Receipts { arrived_ms, .. } => Some(*arrived_ms),
                 _ => None,
             })
     }

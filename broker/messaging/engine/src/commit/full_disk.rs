@@ -14,13 +14,13 @@ const PURGE_MS: u64 = 600_000;
 /// Tracks how long the disk has been full, which decides when retention ignores slow readers. Times
 /// are monotonic milliseconds.
 #[derive(Debug, Default)]
-pub(crate) struct FullDisk {
+pub(crate) struct FullDiskTracker {
     since: Option<u64>,
     overtakes_readers: bool,
     purges_until: u64,
 }
 
-impl FullDisk {
+impl FullDiskTracker {
     /// Records whether the disk is full now. Returns `true` if it has just become full.
     pub(crate) fn note(&mut self, is_full: bool, now_ms: u64) -> bool {
         let before = self.since;

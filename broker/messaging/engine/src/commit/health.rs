@@ -1,8 +1,8 @@
 //! The condition of a shard's log, for health checks and metrics.
 
 use super::CommitLog;
-use crate::message::Refusal;
-use vela_log::wal::{Space, WalError};
+use crate::message::StaticServerError;
+use vela_log::wal::{DiskSpaceState, WalError};
 
 /// Whether a shard takes writes.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -58,7 +58,7 @@ pub struct TableStats {
 impl CommitLog {
     pub(crate) fn stats(&self, tables: TableStats) -> ShardStats {
         let state = match &self.failure {
-            None if self.is_short_of_room() => ShardHealth::ShortOfRoom,
+            None if self.is_disk_space_low() => ShardHealth::ShortOfRoom,
             None => ShardHealth::Writable,
             Some(WalError::Full(_)) => ShardHealth::DiskFull,
             Some(WalError::Exhausted(_)) => ShardHealth::Exhausted,
@@ -75,8 +75,8 @@ impl CommitLog {
 
     /// Returns the reason why a compacted view cannot be written, if any. Compaction frees space,
     /// so like a merge it may run when disk space is low.
-    pub(crate) fn compaction_refusal(&self) -> Option<Refusal> {
+    pub(crate) fn compaction_refusal(&self) -> Option<StaticServerError> {
         self.refusal()
-            .filter(|_| self.is_stuck() || self.space != Space::Low)
+            .filter(|_| self.is_stuck() || self.space != DiskSpaceState::Low)
     }
 }

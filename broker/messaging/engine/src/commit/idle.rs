@@ -5,20 +5,20 @@ use std::collections::VecDeque;
 
 use vela_base::invariant::{broken, subtract};
 use vela_limiter::Account;
-use vela_log::catalog::{Load, Loaded};
+use vela_log::catalog::{LoadedTopicState, TopicLoadRequest};
 use vela_log::idle::parts::{PART_BYTES, part_at};
 use vela_log::idle::{IdleTopic, IdleTopics, TopicIds};
 use vela_log::wal::WalError;
-use vela_log::{Position, Record, TopicId, TopicState};
+use vela_log::{LogRecord, Position, TopicId, TopicState};
 
-use super::{Checkpointed, CommitLog};
+use super::{CheckpointedTopicState, CommitLog};
 
 /// Maximum number of concurrent reads of topic state from catalog files per shard. Further topics
 /// are queued in order.
 const LOADS_MAX: usize = 64;
 
 #[derive(Debug, Default)]
-pub(super) struct Idle {
+pub(super) struct IdleTopicLoader {
     pub(super) topics: IdleTopics,
     /// The unloaded topics that an index scan (survey) must visit: they had in-memory index items
     /// when the scan began, or were unloaded since.
@@ -31,15 +31,15 @@ pub(super) struct Idle {
     loads: usize,
     /// Topics whose large state was read and is being appended to the log in parts, one topic at a
     /// time. These still count in `loads`.
-    returning: VecDeque<Loaded>,
+    returning: VecDeque<LoadedTopicState>,
     /// Number of state bytes of the first topic in `returning` that were already appended to the
     /// log.
     pub(super) returned: usize,
 }
 
 /// The next action for a topic whose load was requested.
-pub(crate) enum NextLoad {
-    Read(Load),
+pub(crate) enum NextTopicLoad {
+    Read(TopicLoadRequest),
     /// The topic was deleted while its load was queued.
     Gone(TopicId),
 }
@@ -78,7 +78,7 @@ impl CommitLog {
 
     /// Unloads a topic by packing its state into a compact record. Returns `false` if the state
     /// cannot be packed; otherwise the caller must drop the state in the same event loop iteration.
-    pub(crate) fn pack(&mut self, state: &mut Checkpointed, since: u32) -> bool {
+    pub(crate) fn pack(&mut self, state: &mut CheckpointedTopicState, since: u32) -> bool {
         if !self
             .log
             .format()
@@ -119,7 +119,7 @@ impl CommitLog {
         if self.log.supersede(topic)
             && let Some(state) = &packed.encoded_state()
         {
-            self.append(&Record::TopicLoaded { topic, state });
+            self.append(&LogRecord::TopicLoaded { topic, state });
         }
     }
 
@@ -128,7 +128,7 @@ impl CommitLog {
         if let Some(record) = self.idle.topics.remove(topic) {
             self.idle_totals.remove(&record);
             self.log.supersede(topic);
-            self.append(&Record::TopicDeleted { topic });
+            self.append(&LogRecord::TopicDeleted { topic });
         }
     }
 
@@ -150,15 +150,15 @@ impl CommitLog {
         std::mem::take(&mut self.idle.newly_packed)
     }
 
-    pub(crate) fn next_load(&mut self) -> Option<NextLoad> {
+    pub(crate) fn next_load(&mut self) -> Option<NextTopicLoad> {
         let idle = &mut self.idle;
         let id = idle.waiting.pop_front_if(|_| idle.loads < LOADS_MAX)?;
         let Some(load) = idle.topics.load(id, self.log.tables()) else {
             idle.requested.remove(id);
-            return Some(NextLoad::Gone(id));
+            return Some(NextTopicLoad::Gone(id));
         };
         idle.loads += 1;
-        Some(NextLoad::Read(load))
+        Some(NextTopicLoad::Read(load))
     }
 
     /// Handles the result of reading a topic's state. Returns `None` if the load is not finished:
@@ -166,8 +166,8 @@ impl CommitLog {
     /// continues it.
     pub(crate) fn loaded(
         &mut self,
-        load: &Load,
-        result: Result<Loaded, WalError>,
+        load: &TopicLoadRequest,
+        result: Result<LoadedTopicState, WalError>,
     ) -> Option<Result<(), WalError>> {
         let id = load.topic.id();
         subtract!(self.idle.loads, 1, "reads of stored topics");
@@ -201,7 +201,7 @@ impl CommitLog {
     fn end_load(&mut self, packed: IdleTopic, state: &[u8]) {
         let topic = packed.id();
         if self.log.supersede(topic) {
-            self.append(&Record::TopicLoaded { topic, state });
+            self.append(&LogRecord::TopicLoaded { topic, state });
             self.change_record(topic, |topics| topics.insert(packed));
         }
     }
@@ -221,7 +221,7 @@ impl CommitLog {
         let (topic, state) = (first.topic.id(), &part_at(&first.state, self.idle.returned));
         self.idle.returned += PART_BYTES;
         if self.idle.returned < first.state.len() {
-            self.append(&Record::TopicLoaded { topic, state });
+            self.append(&LogRecord::TopicLoaded { topic, state });
             return None;
         }
         self.idle.returned = 0;

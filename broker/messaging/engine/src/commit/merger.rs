@@ -1,6 +1,6 @@
 //! Decides when a shard sorts its log into tables, merges tables, and deletes unneeded files.
 //!
-//! Every decision is based on a [`Survey`], a scan of the shard's in-memory index. Job results are
+//! Every decision is based on a [`IndexSurvey`], a scan of the shard's in-memory index. Job results are
 //! applied only between two surveys, so each survey sees a consistent set of tables. The actions
 //! that follow a survey are in [`decisions`].
 
@@ -16,15 +16,18 @@ use std::sync::atomic::Ordering;
 use vela_base::invariant::{broken, invariant};
 use vela_log::block::PAGE;
 use vela_log::sorted::policy::FAN_IN;
-use vela_log::sorted::{BlockPlace, Change, FileId, Floors, JobLimits, Report};
-use vela_log::wal::{Segment, WalError};
-use vela_log::{Position, Record, TopicId};
+use vela_log::sorted::{
+    BlockFilePosition, FirstRetainedEntries, ShardFileId, TableJobLimits, TableJobReport,
+    TableListChange,
+};
+use vela_log::wal::{WalError, WalSegment};
+use vela_log::{LogRecord, Position, TopicId};
 
 use super::CommitLog;
 use super::health::TableStats;
-use super::retired::Retired;
-use super::survey::{Amount, Plan, Survey};
-use crate::context::Context;
+use super::retired::RetiredFiles;
+use super::survey::{ExtentTotals, IndexSurvey, SortPlan};
+use crate::context::EngineContext;
 use crate::settings::Settings;
 use crate::time::Now;
 
@@ -42,11 +45,11 @@ const TABLES_MAX: usize = 1024;
 
 /// The state of one background job. A shard has one slot for sorts, and one for all other jobs.
 #[derive(Debug, Default)]
-struct Slot {
-    limits: JobLimits,
+struct BackgroundJobSlot {
+    limits: TableJobLimits,
     is_running: bool,
     /// The result of a finished job, kept until the running index scan (survey) ends.
-    outcome: Option<Result<Report, WalError>>,
+    outcome: Option<Result<TableJobReport, WalError>>,
     /// After a failure, the earliest time at which the next job may start.
     retry_at: Option<u64>,
     /// The last job has failed, and that was logged.
@@ -55,13 +58,13 @@ struct Slot {
     errors: u32,
 }
 
-impl Slot {
+impl BackgroundJobSlot {
     fn is_free(&self) -> bool {
         !self.is_running && self.retry_at.is_none()
     }
 
     /// Takes the report of a successful job. A failure is logged instead, and delays the next job.
-    fn take(&mut self, shard: u32, cx: &mut Context, now: Now) -> Option<Report> {
+    fn take(&mut self, shard: u32, cx: &mut EngineContext, now: Now) -> Option<TableJobReport> {
         let outcome = self.outcome.take()?;
         self.is_running = false;
         let is_disk_error = matches!(outcome, Err(WalError::Unavailable(_)));
@@ -83,17 +86,17 @@ impl Slot {
 /// Schedules the sort and merge jobs of one shard. Moves between cores with the shard, including
 /// running jobs. Times are monotonic.
 #[derive(Debug, Default)]
-pub(crate) struct Merger {
+pub(crate) struct SortMergeScheduler {
     /// Closed log segments that a checkpoint covers. Only the message entries in these segments are
     /// still needed.
-    segments: Vec<Segment>,
+    segments: Vec<WalSegment>,
     /// Total bytes of the segments not covered by the last checkpoint, when it completed.
     uncovered: u64,
     /// The last block covered by the last checkpoint.
     checkpointed: u64,
-    retired: Retired,
+    retired: RetiredFiles,
     /// The running scan of the shard's in-memory index.
-    pub(crate) survey: Option<Survey>,
+    pub(crate) survey: Option<IndexSurvey>,
     wants_survey: bool,
     /// Whether the next index scan (survey) also looks for reclaimable space in the tables.
     seeks_waste: bool,
@@ -104,9 +107,9 @@ pub(crate) struct Merger {
     /// are consumed before they need sorting.
     checks: [u64; 3],
 
-    intake: intake::Intake,
-    sort: Slot,
-    small_sorts: small_sorts::SmallSorts,
+    intake: intake::LogGrowthRate,
+    sort: BackgroundJobSlot,
+    small_sorts: small_sorts::SmallSortDelay,
     /// The block range of the running sort, and the oldest block with index items (extents) that
     /// the sort does not include.
     sorting: Option<(RangeInclusive<u64>, u64)>,
@@ -114,7 +117,7 @@ pub(crate) struct Merger {
     /// sort.
     unapplied: (VecDeque<(TopicId, Position)>, u64),
     /// The log position at which the last sort ended.
-    resume: BlockPlace,
+    resume: BlockFilePosition,
     /// The oldest block that the in-memory index may still refer to.
     oldest: u64,
     /// Maximum number of blocks, starting at `oldest`, that one sort covers; 0 before the first
@@ -131,11 +134,11 @@ pub(crate) struct Merger {
     /// The lowest size of the in-memory index, in extents, since sorting was last unavailable.
     floor: usize,
 
-    merge: Slot,
+    merge: BackgroundJobSlot,
     /// Set after a merge failed, possibly for lack of disk space. Merges that free space then take
     /// priority until none is left.
     frees_first: bool,
-    catalogs: catalogs::Catalogs,
+    catalogs: catalogs::CatalogJobState,
     /// While a job recounts the tables' live bytes: the amount by which the tables' recorded live
     /// bytes exceeded the topics' own total.
     counting: Option<i64>,
@@ -143,14 +146,14 @@ pub(crate) struct Merger {
     /// and unreadable tables.
     explained: i64,
     /// Damaged files, each with the time at which it is tried again.
-    stuck: BTreeMap<FileId, u64>,
+    stuck: BTreeMap<ShardFileId, u64>,
     /// The bytes waiting to be sorted, and the bytes that the running merge writes.
     pending: (u64, u64),
     /// The broker is stopping.
     stopped: bool,
 }
 
-impl Merger {
+impl SortMergeScheduler {
     /// Creates the merger for a shard whose in-memory index has `extents` items, for example after
     /// startup.
     pub(crate) fn new(extents: usize) -> Self {
@@ -217,7 +220,7 @@ impl Merger {
 
     /// Handles a durable checkpoint up to block `seq`, given the log's current `segments`. Returns
     /// the table files that can now be deleted.
-    pub(crate) fn covered(&mut self, seq: u64, segments: &[Segment]) -> Vec<FileId> {
+    pub(crate) fn covered(&mut self, seq: u64, segments: &[WalSegment]) -> Vec<ShardFileId> {
         let (covered, others): (Vec<_>, Vec<_>) = segments
             .iter()
             .cloned()
@@ -258,7 +261,7 @@ impl Merger {
 
     /// Records the result of a finished job: a sort if `is_sort`, otherwise a merge or a recount of
     /// live bytes.
-    pub(crate) fn job_ended(&mut self, is_sort: bool, outcome: Result<Report, WalError>) {
+    pub(crate) fn job_ended(&mut self, is_sort: bool, outcome: Result<TableJobReport, WalError>) {
         let slot = if is_sort {
             &mut self.sort
         } else {
@@ -291,7 +294,7 @@ impl Merger {
         (self.wants_survey, self.seeks_waste) = (true, true);
         self.catalogs.may_hurry = true;
         let unknown = self.uncovered + log.bytes_since_checkpoint() + PAGE as u64;
-        let worth = commits.space.is_short()
+        let worth = commits.space.is_low()
             || unknown > log.segment_bytes().max(commits.checkpoint.last_len)
             || commits.checkpoint.is_outweighed();
         if log.bytes_since_checkpoint() > 0 && worth {
@@ -322,7 +325,12 @@ impl Merger {
 
     /// Appends the table changes of finished jobs to the log, unless an index scan (survey) is
     /// running.
-    pub(crate) fn take_outcomes(&mut self, commits: &mut CommitLog, cx: &mut Context, now: Now) {
+    pub(crate) fn take_outcomes(
+        &mut self,
+        commits: &mut CommitLog,
+        cx: &mut EngineContext,
+        now: Now,
+    ) {
         if self.survey.is_some() || commits.is_stuck() {
             return;
         }
@@ -361,7 +369,13 @@ impl Merger {
         }
     }
 
-    fn take_report(&mut self, report: Report, commits: &mut CommitLog, cx: &mut Context, now: Now) {
+    fn take_report(
+        &mut self,
+        report: TableJobReport,
+        commits: &mut CommitLog,
+        cx: &mut EngineContext,
+        now: Now,
+    ) {
         cx.counters.cleaning_read_bytes += report.read_bytes;
         cx.counters.cleaning_moved_bytes += report.written_bytes;
         for file in report.damaged {
@@ -384,7 +398,7 @@ impl Merger {
             tracing::warn!(shard = commits.number, %error, "an index of delivery times cannot be read, and is rebuilt");
         }
         if !report.purged.is_empty() {
-            commits.log.purged(&report.purged);
+            commits.log.evict_purged_topics(&report.purged);
         }
         for change in report.changes {
             self.change_tables(change, commits);
@@ -396,21 +410,23 @@ impl Merger {
         self.wants_survey = true;
     }
 
-    fn change_tables(&mut self, change: Change, commits: &mut CommitLog) {
+    fn change_tables(&mut self, change: TableListChange, commits: &mut CommitLog) {
         let removed = match commits.log.change_tables(&change) {
             Ok(removed) => removed,
             Err(damage) => return broken!("shard {}: {damage}", commits.number),
         };
-        commits.append(&Record::Tables {
+        commits.append(&LogRecord::Tables {
             change: &change.encode(),
         });
-        let stays = |file: FileId| {
+        let stays = |file: ShardFileId| {
             let added = change.added.as_ref();
-            added.is_some_and(|it| file == FileId::index(it.id) || it.source(file).is_some())
+            added.is_some_and(|it| file == ShardFileId::index(it.id) || it.source(file).is_some())
         };
         for table in removed {
             let sources = table.sources.iter().map(|it| (it.file, it.bytes));
-            for (file, bytes) in sources.chain([(FileId::index(table.id), table.index_bytes())]) {
+            for (file, bytes) in
+                sources.chain([(ShardFileId::index(table.id), table.index_bytes())])
+            {
                 // Only a log segment can also be used by another table, and the index scan checks
                 // that before deleting the segment.
                 if !stays(file) {
@@ -455,7 +471,7 @@ impl Merger {
             self.window = FIRST_WINDOW;
         }
         let sorts = self.can_sort(commits, settings) && goal >= self.oldest.max(1);
-        let plan = sorts.then(|| Plan {
+        let plan = sorts.then(|| SortPlan {
             upto: goal.min(self.oldest + self.window - 1),
             due: 0,
             most: commits.log.config().extents.div_ceil(3),
@@ -469,24 +485,24 @@ impl Merger {
         if !self.merge.is_running {
             commits.purge.clear();
         }
-        let unused = |segment: &Segment| (segment.clone(), Amount::default());
+        let unused = |segment: &WalSegment| (segment.clone(), ExtentTotals::default());
         commits.idle.to_survey = commits.idle().unsorted().clone();
         let idle = commits.idle();
-        self.survey = Some(Survey {
+        self.survey = Some(IndexSurvey {
             idle: idle.snapshot(),
             newest_packed: 0,
             topics: 0..commits.next_topic,
             segments: self.segments.iter().map(unused).collect(),
             aged: self.checks[0],
             oldest: committed + 1,
-            needed: Amount::default(),
-            needed_aged: Amount::default(),
-            consumed_aged: Amount::default(),
+            needed: ExtentTotals::default(),
+            needed_aged: ExtentTotals::default(),
+            consumed_aged: ExtentTotals::default(),
             extents: 0,
             added: commits.index.added,
             sorted_bytes: idle.sorted_bytes(),
             purgeable_bytes: 0,
-            floors: merges.then(|| Floors::new(idle.snapshot(), Vec::new())),
+            floors: merges.then(|| FirstRetainedEntries::new(idle.snapshot(), Vec::new())),
             plan,
         });
         true
@@ -531,8 +547,10 @@ impl Merger {
         // Throttle publishes only while sorts are succeeding, and only for the index growth that
         // the publishes caused themselves.
         let (extents, limit) = (commits.index.extents(), commits.log.config().extents);
-        let works =
-            rate > 0 && !self.sort.has_failed && !commits.is_stuck() && !commits.is_short_of_room();
+        let works = rate > 0
+            && !self.sort.has_failed
+            && !commits.is_stuck()
+            && !commits.is_disk_space_low();
         self.floor = if works {
             self.floor.min(extents)
         } else {
@@ -569,7 +587,7 @@ impl Merger {
 /// sort.
 #[inline]
 fn is_pressed(commits: &CommitLog) -> bool {
-    commits.index.extents() >= commits.log.config().extents / 2 && !commits.is_short_of_room()
+    commits.index.extents() >= commits.log.config().extents / 2 && !commits.is_disk_space_low()
 }
 
 /// Returns the total live bytes as recorded in the shard's tables.

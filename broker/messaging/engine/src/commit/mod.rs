@@ -22,24 +22,28 @@ use bytes::Bytes;
 use vela_limiter::{Account, Charge, Kind, Owner};
 use vela_proto::ServerError;
 
-use self::catch_up::CatchUp;
-pub(crate) use self::checkpoint::{Checkpoint, Checkpointed};
+use self::catch_up::CatchUpReadBudget;
+pub(crate) use self::checkpoint::{Checkpoint, CheckpointedTopicState};
 pub use self::health::{ShardHealth, ShardStats, TableStats};
-use self::idle::Idle;
-pub(crate) use self::idle::NextLoad;
-pub(crate) use self::merger::Merger;
-pub(crate) use self::offload::Offload;
-pub(crate) use self::survey::Survey;
-use self::write_times::WriteTimes;
+use self::idle::IdleTopicLoader;
+pub(crate) use self::idle::NextTopicLoad;
+pub(crate) use self::merger::SortMergeScheduler;
+pub(crate) use self::offload::ShardOffloadState;
+pub(crate) use self::survey::IndexSurvey;
+use self::write_times::BlockWriteTimes;
 use super::admin;
-use super::idle_totals::IdleTotals;
+use super::idle_totals::ShardIdleTotals;
 use super::keys::{ProducerKey, TopicKey};
-use super::message::{ClientEvent, ClientRef, Receipt, Refusal, SendId, SessionRef};
-use super::runs::Pool;
+use super::message::{
+    ClientEvent, ClientRef, PublishReceipt, SendId, SessionRef, StaticServerError,
+};
+use super::runs::BatchVecPool;
 use vela_base::invariant::{broken, invariant, subtract};
-use vela_log::transactions::{Change, TxnId};
-use vela_log::wal::{Offloadable, Space, WalError};
-use vela_log::{AckedId, CursorId, Extent, Position, Record, ShardLog, TopicId, TopicState};
+use vela_log::transactions::{TxnId, TxnStateChange};
+use vela_log::wal::{DiskSpaceState, OffloadCandidates, WalError};
+use vela_log::{
+    AckedId, CursorId, EntryExtent, LogRecord, Position, ShardLog, TopicId, TopicState,
+};
 
 /// Approximate maximum number of message ids and ack set words in one `Acked` log record. This is far below the record size limit.
 const IDS_PER_RECORD: usize = 4096;
@@ -54,13 +58,13 @@ const SHORT_INTERVAL: u64 = 1 << 20;
 
 /// An action that is deferred until the preceding log records are committed.
 #[derive(Debug)]
-pub(crate) enum Pending {
+pub(crate) enum AfterCommitAction {
     /// Send receipts for consecutive SENDs of one producer.
     Receipts {
         topic: TopicKey,
         producer: ProducerKey,
         client: ClientRef,
-        run: Vec<Receipt>,
+        run: Vec<PublishReceipt>,
         /// Arrival time of the first SEND, in monotonic milliseconds.
         arrived_ms: u64,
     },
@@ -69,38 +73,38 @@ pub(crate) enum Pending {
         send: SendId,
         topic: TopicKey,
         producer: ProducerKey,
-        refusal: Refusal,
+        refusal: StaticServerError,
     },
     /// An answer to the admin API that belongs to no single topic.
-    Admin(admin::Responder, Box<admin::Answer>),
+    Admin(admin::AdminResponder, Box<admin::AdminResponse>),
     /// Store the partitioned or scalable topic definition with this id, now that the log confirms its name is unused.
     Definition(u64),
     /// Any other response.
-    Response(TopicKey, Response),
+    Response(TopicKey, AfterCommitResponse),
     /// Delete these segments, now that the records which freed them are committed.
     Drop { segments: Vec<u64> },
     /// Offload these files, now that the records which made them eligible are committed.
-    Offloadable(Box<Offloadable>),
+    Offloadable(Box<OffloadCandidates>),
 }
 
-impl Pending {
+impl AfterCommitAction {
     /// Returns the number of responses that this queue item stands for.
     fn answers(&self) -> usize {
         match self {
-            Pending::Receipts { run, .. } => run.len(),
-            Pending::Refused { .. }
-            | Pending::Admin(..)
-            | Pending::Definition(_)
-            | Pending::Response(..)
-            | Pending::Drop { .. }
-            | Pending::Offloadable(_) => 1,
+            AfterCommitAction::Receipts { run, .. } => run.len(),
+            AfterCommitAction::Refused { .. }
+            | AfterCommitAction::Admin(..)
+            | AfterCommitAction::Definition(_)
+            | AfterCommitAction::Response(..)
+            | AfterCommitAction::Drop { .. }
+            | AfterCommitAction::Offloadable(_) => 1,
         }
     }
 }
 
 /// A response that is sent once the change it reports is committed to the log.
 #[derive(Debug)]
-pub(crate) enum Response {
+pub(crate) enum AfterCommitResponse {
     /// The response to PRODUCER, SUBSCRIBE, or the closing of a producer or consumer.
     Client {
         client: ClientRef,
@@ -110,14 +114,14 @@ pub(crate) enum Response {
     Acked {
         client: ClientRef,
         request_id: u64,
-        error: Option<Refusal>,
+        error: Option<StaticServerError>,
     },
     /// The response to SEEK or UNSUBSCRIBE.
     Done { client: ClientRef, request_id: u64 },
     /// The response to a topic termination, with the topic's last position.
     Terminated {
         at: Position,
-        responder: admin::Responder,
+        responder: admin::AdminResponder,
     },
     /// Internal event: the transaction's decision is committed, so the participating topics may be notified.
     Decided(TxnId),
@@ -127,30 +131,30 @@ pub(crate) enum Response {
     Mark(crate::keys::SubscriptionKey, bool),
     /// The response to an admin request.
     Admin {
-        responder: admin::Responder,
-        answer: admin::Answer,
+        responder: admin::AdminResponder,
+        answer: admin::AdminResponse,
     },
 }
 
-impl Response {
+impl AfterCommitResponse {
     /// Returns the session that is waiting for this response, if any.
     pub(crate) fn session(&self) -> Option<SessionRef> {
         match self {
-            Response::Client { client, .. }
-            | Response::Acked { client, .. }
-            | Response::Done { client, .. } => Some(client.session),
-            Response::Terminated { .. }
-            | Response::Admin { .. }
-            | Response::Decided(_)
-            | Response::Mark(..)
-            | Response::Marker(_) => None,
+            AfterCommitResponse::Client { client, .. }
+            | AfterCommitResponse::Acked { client, .. }
+            | AfterCommitResponse::Done { client, .. } => Some(client.session),
+            AfterCommitResponse::Terminated { .. }
+            | AfterCommitResponse::Admin { .. }
+            | AfterCommitResponse::Decided(_)
+            | AfterCommitResponse::Mark(..)
+            | AfterCommitResponse::Marker(_) => None,
         }
     }
 }
 
 /// The size of a shard's in-memory entry index, in items (extents). Trimmed items are subtracted only after the next index scan.
 #[derive(Debug)]
-pub(crate) struct IndexLoad {
+pub(crate) struct MemoryIndexSize {
     /// Total number of index items (extents) ever added.
     pub(crate) added: usize,
     removed: usize,
@@ -160,7 +164,7 @@ pub(crate) struct IndexLoad {
     charge: Charge,
 }
 
-impl IndexLoad {
+impl MemoryIndexSize {
     pub(crate) fn new(extents: usize) -> Self {
         Self {
             added: extents,
@@ -182,7 +186,7 @@ impl IndexLoad {
 
     /// Returns the index's memory use in bytes, including the spare capacity of its queues.
     fn bytes(&self) -> u64 {
-        (self.extents() * size_of::<Extent>() * 3 / 2) as u64
+        (self.extents() * size_of::<EntryExtent>() * 3 / 2) as u64
     }
 
     /// Removes the size limit, because no further sort will run to shrink the index.
@@ -208,7 +212,7 @@ pub(crate) struct CommitLog {
     pub(crate) log: ShardLog,
     /// The number of uncommitted bytes at which publishing connections are throttled.
     budget: usize,
-    pending: VecDeque<(u64, Pending)>,
+    pending: VecDeque<(u64, AfterCommitAction)>,
     /// Number of responses in the `pending` queue.
     answers: usize,
     /// The sequence number of the block that contains the newest record.
@@ -219,19 +223,19 @@ pub(crate) struct CommitLog {
     failed_at: u64,
     pub(crate) next_topic: TopicId,
     /// Topics in the log that clients cannot address: the storage of compacted views, and topics whose stored name is invalid.
-    pub(crate) companions: BTreeMap<TopicId, Checkpointed>,
-    idle: Idle,
-    pub(crate) idle_totals: IdleTotals,
+    pub(crate) companions: BTreeMap<TopicId, CheckpointedTopicState>,
+    idle: IdleTopicLoader,
+    pub(crate) idle_totals: ShardIdleTotals,
     pub(crate) checkpoint: Checkpoint,
     /// How much free space the disk has.
-    pub(crate) space: Space,
-    pub(crate) disk: full_disk::FullDisk,
-    pub(crate) index: IndexLoad,
-    pub(crate) offload: Offload,
-    schedules: schedules::Schedules,
-    pub(crate) purge: purge::Purge,
-    pub(crate) write_times: WriteTimes,
-    pub(crate) catch_up: CatchUp,
+    pub(crate) space: DiskSpaceState,
+    pub(crate) disk: full_disk::FullDiskTracker,
+    pub(crate) index: MemoryIndexSize,
+    pub(crate) offload: ShardOffloadState,
+    schedules: schedules::DelayIndexRequests,
+    pub(crate) purge: purge::PurgeCandidates,
+    pub(crate) write_times: BlockWriteTimes,
+    pub(crate) catch_up: CatchUpReadBudget,
     /// Topics that wait for a block to be read from the disk.
     pub(crate) readers: BTreeSet<TopicKey>,
     /// Deadline (monotonic milliseconds) until which topics without cursors keep their ledgers, so that readers disconnected by a shard
@@ -240,9 +244,9 @@ pub(crate) struct CommitLog {
 }
 
 /// The responses and throttled sessions left over when a log fails permanently.
-pub(crate) struct Drained {
+pub(crate) struct FailedLogBacklog {
     /// The responses that were waiting for a commit, in order.
-    pub(crate) pending: Vec<Pending>,
+    pub(crate) pending: Vec<AfterCommitAction>,
     /// The sessions that were throttled because the log was full.
     pub(crate) held: BTreeSet<SessionRef>,
 }
@@ -265,19 +269,19 @@ impl CommitLog {
             failed_at: 0,
             next_topic,
             companions: BTreeMap::new(),
-            idle: Idle::default(),
-            idle_totals: IdleTotals::default(),
+            idle: IdleTopicLoader::default(),
+            idle_totals: ShardIdleTotals::default(),
             checkpoint,
-            catch_up: CatchUp::default(),
+            catch_up: CatchUpReadBudget::default(),
             readers: BTreeSet::new(),
             readers_expected_until: 0,
-            space: Space::Ok,
-            disk: full_disk::FullDisk::default(),
-            index: IndexLoad::new(0),
-            offload: Offload::default(),
-            schedules: schedules::Schedules::default(),
-            purge: purge::Purge::default(),
-            write_times: WriteTimes::default(),
+            space: DiskSpaceState::Ok,
+            disk: full_disk::FullDiskTracker::default(),
+            index: MemoryIndexSize::new(0),
+            offload: ShardOffloadState::default(),
+            schedules: schedules::DelayIndexRequests::default(),
+            purge: purge::PurgeCandidates::default(),
+            write_times: BlockWriteTimes::default(),
         }
     }
 
@@ -289,17 +293,17 @@ impl CommitLog {
     }
 
     /// Appends a record to the log. A rejected record is a bug and stops the shard, so that no later response reports the record as stored.
-    pub(crate) fn append(&mut self, record: &Record<'_>) {
+    pub(crate) fn append(&mut self, record: &LogRecord<'_>) {
         if self.is_broken() {
             // The record would never be written. It would only use memory, and at the limit throttle acknowledging consumers forever.
             return;
         }
-        if let Record::CursorCreated {
+        if let LogRecord::CursorCreated {
             topic,
             mark_delete: to,
             ..
         }
-        | Record::CursorReset { topic, to, .. } = record
+        | LogRecord::CursorReset { topic, to, .. } = record
         {
             self.purge.revoke(*topic, *to);
         }
@@ -332,15 +336,15 @@ impl CommitLog {
             return;
         }
         let topic = state.id;
-        self.append(&Record::TopicProperty { topic, key, value });
+        self.append(&LogRecord::TopicProperty { topic, key, value });
         state.set_property(key, value);
     }
 
     /// Applies a change to a topic's transaction state, and appends the change to the log.
-    pub(crate) fn change_transactions(&mut self, state: &mut TopicState, change: &Change) {
+    pub(crate) fn change_transactions(&mut self, state: &mut TopicState, change: &TxnStateChange) {
         let mut bytes = Vec::with_capacity(64);
         change.encode(&mut bytes);
-        self.append(&Record::Transaction {
+        self.append(&LogRecord::Transaction {
             topic: state.id,
             change: &bytes,
         });
@@ -358,7 +362,7 @@ impl CommitLog {
                 before < IDS_PER_RECORD
             };
             let (part, behind) = rest.split_at(rest.iter().take_while(fits).count().max(1));
-            self.append(&Record::Acked {
+            self.append(&LogRecord::Acked {
                 topic,
                 cursor,
                 ids: part.into(),
@@ -373,8 +377,8 @@ impl CommitLog {
         seq: u64,
         topic: TopicKey,
         producer: ProducerKey,
-        receipt: Receipt,
-        runs: &mut Pool<Receipt>,
+        receipt: PublishReceipt,
+        runs: &mut BatchVecPool<PublishReceipt>,
         now_ms: u64,
     ) {
         let client = receipt.send.client;
@@ -387,7 +391,7 @@ impl CommitLog {
         self.answers += 1;
         if let Some((
             last,
-            Pending::Receipts {
+            AfterCommitAction::Receipts {
                 client: of, run, ..
             },
         )) = self.pending.back_mut()
@@ -400,7 +404,7 @@ impl CommitLog {
         self.last_seq = seq;
         self.pending.push_back((
             seq,
-            Pending::Receipts {
+            AfterCommitAction::Receipts {
                 topic,
                 producer,
                 client,
@@ -413,11 +417,14 @@ impl CommitLog {
     /// Queues the confirmation of a marker in block `seq`, which must be the newest block.
     pub(crate) fn push_marker(&mut self, seq: u64, topic: TopicKey, position: Position) {
         self.last_seq = seq;
-        self.push_after(Pending::Response(topic, Response::Marker(position)));
+        self.push_after(AfterCommitAction::Response(
+            topic,
+            AfterCommitResponse::Marker(position),
+        ));
     }
 
     /// Queues an action to run once all records appended so far are committed.
-    pub(crate) fn push_after(&mut self, pending: Pending) {
+    pub(crate) fn push_after(&mut self, pending: AfterCommitAction) {
         self.answers += 1;
         self.pending.push_back((self.last_seq, pending));
     }
@@ -429,7 +436,7 @@ impl CommitLog {
     }
 
     /// Removes the first item of the queue if its block is committed.
-    pub(crate) fn next_committed(&mut self) -> Option<Pending> {
+    pub(crate) fn next_committed(&mut self) -> Option<AfterCommitAction> {
         if !self.has_committed_answers() {
             return None;
         }
@@ -445,7 +452,7 @@ impl CommitLog {
     }
 
     /// Registers a session as throttled if the log is full. Returns `true` if the session was newly registered.
-    pub(crate) fn holds(&mut self, session: SessionRef) -> bool {
+    pub(crate) fn throttle_if_full(&mut self, session: SessionRef) -> bool {
         self.is_full() && self.held.insert(session)
     }
 
@@ -464,20 +471,20 @@ impl CommitLog {
     pub(crate) fn commit(&mut self, upto: u64, synced: u64) {
         self.log.commit(upto, synced);
         let over = self.log.committed() >= self.failed_at;
-        if over && self.failure.as_ref().is_some_and(WalError::heals) {
+        if over && self.failure.as_ref().is_some_and(WalError::is_transient) {
             self.failure = None;
         }
     }
 
     /// Handles a failed write. If the failure is permanent, drains and returns the response queue.
-    pub(crate) fn fail(&mut self, error: WalError) -> Option<Drained> {
-        let lasts = !error.heals();
+    pub(crate) fn fail(&mut self, error: WalError) -> Option<FailedLogBacklog> {
+        let lasts = !error.is_transient();
         self.failure = Some(error);
         self.failed_at = self.log.submitted();
         lasts.then(|| {
             self.answers = 0;
             let pending = std::mem::take(&mut self.pending).into_iter();
-            Drained {
+            FailedLogBacklog {
                 pending: pending.map(|(_, pending)| pending).collect(),
                 held: std::mem::take(&mut self.held),
             }
@@ -485,15 +492,15 @@ impl CommitLog {
     }
 
     /// Returns whether only the disk's reserved space is left. The log then accepts all records except new entries.
-    pub(crate) fn is_short_of_room(&self) -> bool {
-        self.space.is_short()
+    pub(crate) fn is_disk_space_low(&self) -> bool {
+        self.space.is_low()
     }
 
     /// Returns the error with which new entries must currently be rejected, or `None` if entries can be stored.
     #[inline]
-    pub(crate) fn refusal(&self) -> Option<Refusal> {
+    pub(crate) fn refusal(&self) -> Option<StaticServerError> {
         let text = match &self.failure {
-            None if !self.is_short_of_room() => return None,
+            None if !self.is_disk_space_low() => return None,
             None | Some(WalError::Full(_)) => DISK_FULL,
             Some(WalError::Exhausted(_)) => {
                 "the broker is out of open files or memory; its own log names the cause. Try again later"
@@ -507,7 +514,7 @@ impl CommitLog {
     pub(crate) fn is_broken(&self) -> bool {
         self.failure
             .as_ref()
-            .is_some_and(|failure| !failure.heals())
+            .is_some_and(|failure| !failure.is_transient())
     }
 
     /// Returns whether the log could not be read at startup, in which case the shard has none of its topics.
@@ -551,13 +558,13 @@ impl CommitLog {
                 .min(self.log.segment_bytes() / 4)
                 .max(SHORT_INTERVAL)
         };
-        self.is_short_of_room() && self.log.sealed_bytes() - self.checkpoint.cut_at >= every()
+        self.is_disk_space_low() && self.log.sealed_bytes() - self.checkpoint.cut_at >= every()
     }
 
     /// Seals the open block, and begins a checkpoint of the shard's current state.
     pub(crate) fn begin_checkpoint(&mut self, topics: usize, now_ms: u64) {
         // The in-memory index already includes the open block's entries, so seal the block to let the checkpoint cover all of it.
-        let seq = self.log.cut();
+        let seq = self.log.seal_open_block();
         // Restart any topic state that is being appended in parts, because a replay from this checkpoint must find all parts.
         self.idle.returned = 0;
         let topics = topics + self.companions.len();

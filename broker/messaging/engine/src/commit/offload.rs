@@ -2,15 +2,15 @@
 //! which data is due.
 
 use vela_log::LedgerInfo;
-use vela_log::wal::{LedgerMark, OffloadState};
+use vela_log::wal::{LedgerOffloadMark, OffloadState};
 
 /// The offload progress and offload requests of one shard. Moves between cores with the shard.
 #[derive(Copy, Clone, Debug, Default)]
-pub(crate) struct Offload {
+pub(crate) struct ShardOffloadState {
     /// The log's last offload report; `None` if no object store is configured.
     pub(crate) state: Option<OffloadState>,
     /// The ledgers up to this mark should be offloaded.
-    pub(crate) wanted: Option<LedgerMark>,
+    pub(crate) wanted: Option<LedgerOffloadMark>,
     /// Blocks up to this sequence number are sorted into tables immediately, regardless of age.
     pub(crate) hurried: u64,
     /// Whether a new index scan is needed: `wanted` or `hurried` has advanced, or a subscription
@@ -18,7 +18,7 @@ pub(crate) struct Offload {
     pub(crate) has_news: bool,
 }
 
-impl Offload {
+impl ShardOffloadState {
     /// Returns whether a ledger is closed and offloaded, so that it is read from object storage.
     pub(crate) fn has_left(&self, ledger: &LedgerInfo) -> bool {
         let gone_through = self.state.and_then(|state| state.gone_through);
@@ -33,12 +33,12 @@ impl Offload {
     pub(crate) fn want(&mut self, ledger: &LedgerInfo) {
         let (sort, closed_ms) = (ledger.sorts.1, ledger.closed_ms);
         let unsorted = ledger.extents.iter().next_back().map(|last| last.seq);
-        self.want_through(LedgerMark { sort, closed_ms }, unsorted);
+        self.want_through(LedgerOffloadMark { sort, closed_ms }, unsorted);
     }
 
     /// Requests offloading up to `ledger`. If the ledger still has `unsorted` entries, requests a
     /// sort up to that block first.
-    pub(crate) fn want_through(&mut self, ledger: LedgerMark, unsorted: Option<u64>) {
+    pub(crate) fn want_through(&mut self, ledger: LedgerOffloadMark, unsorted: Option<u64>) {
         let before = (self.wanted, self.hurried);
         match unsorted {
             Some(seq) => self.hurried = self.hurried.max(seq),

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use vela_log::sorted::{Acknowledged, Floors};
+use vela_log::sorted::{FirstRetainedEntries, PurgeableEntries};
 use vela_log::{Position, ShardLog, TopicId, TopicState};
 
 use super::CommitLog;
@@ -22,7 +22,7 @@ const PAUSE_MS: u64 = 600_000;
 
 /// The topics whose acknowledged entries a merge may remove. Moves between cores with the shard.
 #[derive(Debug, Default)]
-pub(crate) struct Purge {
+pub(crate) struct PurgeCandidates {
     /// For each topic, the last entry that may be removed.
     topics: BTreeMap<TopicId, Position>,
     cursors: usize,
@@ -52,7 +52,7 @@ impl CommitLog {
     }
 }
 
-impl Purge {
+impl PurgeCandidates {
     /// Clears the purge snapshot.
     pub(super) fn clear(&mut self) {
         self.topics.clear();
@@ -67,7 +67,7 @@ impl Purge {
         state: &TopicState,
         through: Position,
         log: &ShardLog,
-        floors: &mut Floors,
+        floors: &mut FirstRetainedEntries,
     ) -> Option<u64> {
         let (ledgers, cursors) = (&state.ledgers, || state.cursors.values().map(|it| &it.acks));
         if through == Position::EARLIEST || self.cursors + state.cursors.len() > CURSORS_MAX {
@@ -83,7 +83,7 @@ impl Purge {
         if waiting == 0 || bytes < log.segment_bytes() / WORTH_SHARE {
             return None;
         }
-        floors.allow_purge(state.id, Acknowledged::new(through, cursors())?);
+        floors.allow_purge(state.id, PurgeableEntries::new(through, cursors())?);
         self.topics.insert(state.id, through);
         self.cursors += state.cursors.len();
         self.memory += cursors().map(|it| it.acked().bytes() as u64).sum::<u64>();

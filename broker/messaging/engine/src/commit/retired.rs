@@ -6,21 +6,21 @@
 
 use std::ops::RangeInclusive;
 
-use vela_log::sorted::FileId;
-use vela_log::wal::Segment;
+use vela_log::sorted::ShardFileId;
+use vela_log::wal::WalSegment;
 
 /// Files and block ranges that wait for a checkpoint before deletion, each with the block of the
 /// record that made it obsolete. A checkpoint is requested before much accumulates.
 #[derive(Debug, Default)]
-pub(super) struct Retired {
+pub(super) struct RetiredFiles {
     /// The obsolete files, each with its size in bytes unless it is a log segment.
-    files: Vec<(u64, FileId, u64)>,
+    files: Vec<(u64, ShardFileId, u64)>,
     /// The blocks that sorts have read.
     blocks: Vec<(u64, RangeInclusive<u64>)>,
 }
 
-impl Retired {
-    pub(super) fn add_file(&mut self, record: u64, file: FileId, bytes: u64) {
+impl RetiredFiles {
+    pub(super) fn add_file(&mut self, record: u64, file: ShardFileId, bytes: u64) {
         self.files.push((record, file, bytes));
     }
 
@@ -29,8 +29,8 @@ impl Retired {
     }
 
     /// Returns whether a segment must be kept until a later checkpoint.
-    pub(super) fn keeps(&self, segment: &Segment) -> bool {
-        let file = FileId::segment(segment.id);
+    pub(super) fn keeps(&self, segment: &WalSegment) -> bool {
+        let file = ShardFileId::segment(segment.id);
         self.blocks.iter().any(|(_, it)| overlaps(it, segment))
             || self.files.iter().any(|(_, it, _)| *it == file)
     }
@@ -47,7 +47,7 @@ impl Retired {
 
     /// Handles a stored checkpoint up to block `seq`. Returns the table files that can now be
     /// deleted.
-    pub(super) fn covered(&mut self, seq: u64) -> Vec<FileId> {
+    pub(super) fn covered(&mut self, seq: u64) -> Vec<ShardFileId> {
         self.blocks.retain(|(record, _)| *record > seq);
         let files = self.files.extract_if(.., |(record, ..)| *record <= seq);
         let files = files.map(|(_, file, _)| file);
@@ -56,6 +56,6 @@ impl Retired {
 }
 
 /// Whether a segment has any of these blocks.
-pub(super) fn overlaps(blocks: &RangeInclusive<u64>, segment: &Segment) -> bool {
+pub(super) fn overlaps(blocks: &RangeInclusive<u64>, segment: &WalSegment) -> bool {
     *blocks.start() <= segment.last_seq && segment.first_seq <= *blocks.end()
 }

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use vela_log::sorted::{FileId, Floors, Table};
+use vela_log::sorted::{FirstRetainedEntries, ShardFileId, SortedTable};
 use vela_log::{TopicId, TopicState};
 
 use super::CommitLog;
@@ -18,7 +18,7 @@ const HURRY_MS: u64 = 1000;
 /// A shard's pending requests for delivery time indexes and early sorts. Moves between cores with
 /// the shard.
 #[derive(Debug, Default)]
-pub(super) struct Schedules {
+pub(super) struct DelayIndexRequests {
     /// The topics that need a delivery time index, each with the number of the first sort that
     /// contains its entries.
     wanted: BTreeMap<TopicId, u64>,
@@ -58,9 +58,9 @@ impl CommitLog {
     /// damaged file (`is_stuck`), which would only fail again.
     pub(super) fn next_to_schedule(
         &mut self,
-        floors: &Floors,
-        is_stuck: impl Fn(FileId) -> bool,
-    ) -> Option<Arc<Table>> {
+        floors: &FirstRetainedEntries,
+        is_stuck: impl Fn(ShardFileId) -> bool,
+    ) -> Option<Arc<SortedTable>> {
         let (log, mut next) = (&mut self.log, None);
         self.schedules.wanted.retain(|&topic, &mut first| {
             if floors.first(topic).is_none() || !log.schedule(topic) {

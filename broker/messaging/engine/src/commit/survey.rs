@@ -9,10 +9,10 @@
 
 use std::ops::Range;
 
-use vela_log::idle::Snapshot;
-use vela_log::sorted::{Floors, PlannedExtent};
-use vela_log::wal::Segment;
-use vela_log::{Ledgers, Position, TopicId, TopicState};
+use vela_log::idle::IdleTopicsSnapshot;
+use vela_log::sorted::{ExtentToSort, FirstRetainedEntries};
+use vela_log::wal::WalSegment;
+use vela_log::{Position, TopicId, TopicLedgers, TopicState};
 
 use super::CommitLog;
 
@@ -21,12 +21,12 @@ const SORT_TOPICS_MAX: usize = 65_536;
 
 /// A count of in-memory index items (extents), and the bytes of their entries.
 #[derive(Copy, Clone, Debug, Default)]
-pub(super) struct Amount {
+pub(super) struct ExtentTotals {
     pub(super) extents: usize,
     pub(super) bytes: u64,
 }
 
-impl Amount {
+impl ExtentTotals {
     fn add(&mut self, bytes: u32) {
         self.extents += 1;
         self.bytes += u64::from(bytes);
@@ -35,7 +35,7 @@ impl Amount {
 
 /// The in-memory index items (extents) selected for the next sort.
 #[derive(Debug)]
-pub(super) struct Plan {
+pub(super) struct SortPlan {
     /// The last log block that the sort covers.
     pub(super) upto: u64,
     /// Number of extents in the blocks up to `upto`.
@@ -44,7 +44,7 @@ pub(super) struct Plan {
     pub(super) most: usize,
     /// Whether consumed entries that retention does not keep are trimmed instead of sorted.
     pub(super) trims: bool,
-    pub(super) extents: Vec<PlannedExtent>,
+    pub(super) extents: Vec<ExtentToSort>,
     pub(super) topics: usize,
     /// The oldest block among the extents that the sort does not include.
     pub(super) rest: u64,
@@ -53,16 +53,16 @@ pub(super) struct Plan {
 /// The state of an incremental scan of a shard's in-memory index, which drives sorts, merges and
 /// file deletion.
 #[derive(Debug)]
-pub(crate) struct Survey {
+pub(crate) struct IndexSurvey {
     /// The ids of the topics still to visit. Newer topics have no entries in the blocks that were
     /// committed when the scan began.
     pub(crate) topics: Range<TopicId>,
     /// The topics that were unloaded when the scan began.
-    pub(super) idle: Snapshot,
+    pub(super) idle: IdleTopicsSnapshot,
     /// The newest block that holds unsorted entries of an unloaded topic.
     pub(super) newest_packed: u64,
     /// The closed log segments, oldest first, each with the amount of live unsorted data in it.
-    pub(super) segments: Vec<(Segment, Amount)>,
+    pub(super) segments: Vec<(WalSegment, ExtentTotals)>,
     /// Blocks up to this one are old enough to be sorted.
     pub(super) aged: u64,
     /// The oldest block with unsorted entries, or the first block that was uncommitted when the
@@ -70,13 +70,13 @@ pub(crate) struct Survey {
     pub(super) oldest: u64,
     /// The extents that a subscription or a retention policy needs: in total, and those old enough
     /// to sort.
-    pub(super) needed: Amount,
-    pub(super) needed_aged: Amount,
+    pub(super) needed: ExtentTotals,
+    pub(super) needed_aged: ExtentTotals,
     /// The extents that are old enough to sort, but that no subscription or retention policy needs.
-    pub(super) consumed_aged: Amount,
+    pub(super) consumed_aged: ExtentTotals,
     /// Total number of extents, summed over the topics at the time each was visited.
     pub(super) extents: usize,
-    /// The value of [`IndexLoad::added`](super::IndexLoad::added) when the scan began.
+    /// The value of [`MemoryIndexSize::added`](super::MemoryIndexSize::added) when the scan began.
     pub(super) added: usize,
     /// Bytes of the entries that are read from tables.
     pub(super) sorted_bytes: u64,
@@ -84,11 +84,11 @@ pub(crate) struct Survey {
     pub(super) purgeable_bytes: u64,
     /// The first retained position of each topic, collected for the next merge; `None` while a
     /// merge is running.
-    pub(super) floors: Option<Floors>,
-    pub(super) plan: Option<Plan>,
+    pub(super) floors: Option<FirstRetainedEntries>,
+    pub(super) plan: Option<SortPlan>,
 }
 
-impl Survey {
+impl IndexSurvey {
     /// Whether consumed entries are to be trimmed before a topic is visited.
     pub(crate) fn trims(&self) -> bool {
         self.plan.as_ref().is_some_and(|plan| plan.trims)
@@ -112,7 +112,7 @@ impl Survey {
     pub(crate) fn visit_packed(
         &mut self,
         id: TopicId,
-        ledgers: &Ledgers,
+        ledgers: &TopicLedgers,
         consumed: Position,
     ) -> usize {
         let extents = ledgers.unsorted().flat_map(|it| it.extents.iter());
@@ -122,7 +122,12 @@ impl Survey {
 
     /// Adds a topic to the scan's totals. Entries up to `consumed` are no longer needed. Returns
     /// the number of the topic's extents.
-    pub(crate) fn visit(&mut self, id: TopicId, ledgers: &Ledgers, consumed: Position) -> usize {
+    pub(crate) fn visit(
+        &mut self,
+        id: TopicId,
+        ledgers: &TopicLedgers,
+        consumed: Position,
+    ) -> usize {
         let Some(first) = ledgers.first() else {
             return 0;
         };
@@ -149,7 +154,7 @@ impl Survey {
                 if is_needed {
                     self.needed.add(bytes);
                 }
-                let holds = |it: &Segment| (it.first_seq..=it.last_seq).contains(&seq);
+                let holds = |it: &WalSegment| (it.first_seq..=it.last_seq).contains(&seq);
                 // Avoid the binary search if possible: most index items (extents) are in the same
                 // segment as the previous item.
                 if !self.segments.get(at).is_some_and(|(it, _)| holds(it)) {
@@ -169,7 +174,7 @@ impl Survey {
             }
             let planned = plan.extents.len();
             let most = usize::from(plan.topics < SORT_TOPICS_MAX) * (plan.most - planned);
-            let rest = ledgers.plan(id, plan.upto, most, &mut plan.extents);
+            let rest = ledgers.plan_sort(id, plan.upto, most, &mut plan.extents);
             plan.rest = plan.rest.min(rest.unwrap_or(u64::MAX));
             plan.topics += usize::from(plan.extents.len() > planned);
         }

@@ -13,7 +13,7 @@ const UNLEARNT: u8 = 2;
 
 /// The part of a topic's entry that compaction has kept.
 #[derive(Clone, Debug, Eq, PartialEq)]
-pub(crate) struct ViewEntry {
+pub(crate) struct CompactedEntry {
     /// The entry's position in the topic: message ids do not change.
     pub(crate) position: Position,
     /// The retained messages of a batch, as an ack set in which a set bit means retained. Empty
@@ -27,10 +27,10 @@ pub(crate) struct ViewEntry {
     pub(crate) data: Bytes,
 }
 
-impl ViewEntry {
+impl CompactedEntry {
     /// Wraps an uncompacted entry of the topic.
     pub(super) fn original(position: Position, data: Bytes) -> Self {
-        ViewEntry {
+        CompactedEntry {
             position,
             kept: Vec::new(),
             unfinished: true,
@@ -69,7 +69,7 @@ impl ViewEntry {
         let flags = data.try_get_u8().ok()?;
         let words = data.try_get_u16_le().ok()?;
         let kept = (0..words).map(|_| data.try_get_i64_le().ok());
-        Some(ViewEntry {
+        Some(CompactedEntry {
             position: Position::new(ledger, entry.into()),
             kept: kept.collect::<Option<_>>()?,
             unfinished: flags & UNFINISHED != 0,

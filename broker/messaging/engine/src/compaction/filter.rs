@@ -14,8 +14,8 @@ use vela_codec::hot::MetadataView;
 use vela_codec::{FRAME_PADDING, compress, weight};
 use vela_proto::{CompressionType, SingleMessageMetadata};
 
-use super::ViewEntry;
-use super::keys::{Keys, MessageId};
+use super::CompactedEntry;
+use super::keys::{LatestKeyIndex, MessageId};
 use crate::settings::Settings;
 
 /// Maximum number of messages in a batch that compaction unpacks, which is the maximum number of
@@ -27,7 +27,7 @@ const MESSAGE_COST: usize = 512;
 const GCM_TAG: usize = 16;
 
 /// The kinds of entries that compaction distinguishes.
-enum Content<'a> {
+enum CompactionEntryKind<'a> {
     /// An entry that no consumer would receive.
     Hidden,
     /// An unbatched message, or the last chunk of a chunked message.
@@ -42,13 +42,13 @@ enum Content<'a> {
 
 /// The compaction filter. It first indexes the keys of a topic's new entries, then filters the old
 /// compacted view and the new entries in order.
-pub(super) struct Filter {
-    keys: Keys,
+pub(super) struct CompactionFilter {
+    keys: LatestKeyIndex,
     /// The last chunks of messages, by their uuids.
-    chunked: Keys,
+    chunked: LatestKeyIndex,
     /// For each chunked message's uuid, the number of chunks seen in order, starting with the first
     /// chunk.
-    begun: Keys,
+    begun: LatestKeyIndex,
     retain_keyless: bool,
     /// Maximum uncompressed size of a batch, in bytes.
     unpacked_max: usize,
@@ -67,12 +67,12 @@ pub(super) struct Filter {
     pub(super) cost: usize,
 }
 
-impl Filter {
+impl CompactionFilter {
     pub(super) fn new(settings: &Settings, decoded_max: usize, keeps_deletions: bool) -> Self {
-        Filter {
-            keys: Keys::default(),
-            chunked: Keys::default(),
-            begun: Keys::default(),
+        CompactionFilter {
+            keys: LatestKeyIndex::default(),
+            chunked: LatestKeyIndex::default(),
+            begun: LatestKeyIndex::default(),
             retain_keyless: settings.topic_compaction_retain_null_key,
             unpacked_max: settings.max_message_size as usize,
             decoded_max,
@@ -96,16 +96,16 @@ impl Filter {
     }
 
     /// Records each message of an entry as the latest message for its key.
-    pub(super) fn learn(&mut self, entry: &ViewEntry) {
+    pub(super) fn learn(&mut self, entry: &CompactedEntry) {
         match self.open(&entry.data) {
-            Content::Hidden => {}
-            Content::Chunk(metadata, uuid) => {
+            CompactionEntryKind::Hidden => {}
+            CompactionEntryKind::Chunk(metadata, uuid) => {
                 if let Some(chunk) = self.chunk_in_order(&metadata) {
                     self.begun.set(uuid, (entry.position, chunk + 1));
                 }
             }
-            Content::Opaque(_) => self.unopened += 1,
-            Content::Single(metadata) => {
+            CompactionEntryKind::Opaque(_) => self.unopened += 1,
+            CompactionEntryKind::Single(metadata) => {
                 // A message that may have lost chunks replaces no earlier value, since no consumer could read it.
                 if let Some(key) = metadata.partition_key
                     && self.chunk_in_order(&metadata).is_some()
@@ -116,7 +116,7 @@ impl Filter {
                     self.chunked.set(uuid, (entry.position, 0));
                 }
             }
-            Content::Batch(payload, count) => {
+            CompactionEntryKind::Batch(payload, count) => {
                 for (index, message) in BatchReader::new(&payload, count).flatten().enumerate() {
                     if let Some(key) = key_of(&message) {
                         self.keys.set(key, (entry.position, index));
@@ -126,18 +126,18 @@ impl Filter {
         }
     }
 
-    pub(super) fn lacks_chunks(&self, entry: &ViewEntry) -> bool {
+    pub(super) fn lacks_chunks(&self, entry: &CompactedEntry) -> bool {
         metadata_of(entry).is_some_and(|it| self.chunk_in_order(&it).is_none())
     }
 
     /// Indexes an entry of the old compacted view, if it is a chunk of an incomplete message.
-    pub(super) fn learn_unfinished(&mut self, entry: &ViewEntry, has_room: bool) {
+    pub(super) fn learn_unfinished(&mut self, entry: &CompactedEntry, has_room: bool) {
         self.cost += MESSAGE_COST + entry.data.len();
         let is_chunk = metadata_of(entry).is_some_and(|it| it.uuid.is_some());
         if has_room
             && entry.unfinished
             && is_chunk
-            && matches!(self.open(&entry.data), Content::Chunk(..))
+            && matches!(self.open(&entry.data), CompactionEntryKind::Chunk(..))
         {
             self.learn(entry);
         }
@@ -154,27 +154,27 @@ impl Filter {
 
     /// Reduces an entry to the messages that compaction keeps. Returns the batch index of the last
     /// kept message, -1 if the entry is not a batch, or `None` if nothing is kept.
-    pub(super) fn apply(&mut self, entry: &mut ViewEntry) -> Option<i32> {
+    pub(super) fn apply(&mut self, entry: &mut CompactedEntry) -> Option<i32> {
         let data = entry.data.clone();
         // A larger `maxMessageSize` may allow unpacking this batch now, but no compaction will
         // index the tombstones that are already in the view.
         self.keeps_deletions |= entry.unlearnt;
         match self.open(&data) {
-            Content::Hidden => None,
-            Content::Opaque(count) => {
+            CompactionEntryKind::Hidden => None,
+            CompactionEntryKind::Opaque(count) => {
                 (self.keeps_deletions, entry.unlearnt) = (true, true);
                 // An earlier compaction may have unpacked this batch and removed some of its
                 // messages.
                 let last = (0..entry.kept.len() * 64).rfind(|index| entry.has(*index));
                 Some(last.map_or(count.max(1) - 1, |last| last as i32))
             }
-            Content::Single(metadata) => {
+            CompactionEntryKind::Single(metadata) => {
                 let id = (entry.position, 0);
                 let stays = self.stays(metadata.partition_key, id, metadata.null_value);
                 self.removed += u64::from(!stays);
                 stays.then_some(-1)
             }
-            Content::Chunk(metadata, uuid) => {
+            CompactionEntryKind::Chunk(metadata, uuid) => {
                 let end = self.chunked.get(uuid).filter(|_| entry.unfinished);
                 entry.unfinished &= end.is_none();
                 let stays = match entry.unfinished {
@@ -187,7 +187,9 @@ impl Filter {
                 };
                 stays.then_some(-1)
             }
-            Content::Batch(payload, count) => self.apply_to_batch(entry, &payload, count),
+            CompactionEntryKind::Batch(payload, count) => {
+                self.apply_to_batch(entry, &payload, count)
+            }
         }
     }
 
@@ -200,7 +202,12 @@ impl Filter {
         is_last && (!deletes || self.keeps_deletions)
     }
 
-    fn apply_to_batch(&mut self, entry: &mut ViewEntry, payload: &[u8], count: i32) -> Option<i32> {
+    fn apply_to_batch(
+        &mut self,
+        entry: &mut CompactedEntry,
+        payload: &[u8],
+        count: i32,
+    ) -> Option<i32> {
         let mut kept = vec![0_i64; (count as usize).div_ceil(64)];
         let (mut last, mut removed) = (None, 0);
         let messages = BatchReader::new(payload, count).flatten().enumerate();
@@ -228,32 +235,32 @@ impl Filter {
         last
     }
 
-    fn open<'a>(&mut self, data: &'a [u8]) -> Content<'a> {
+    fn open<'a>(&mut self, data: &'a [u8]) -> CompactionEntryKind<'a> {
         self.cost += MESSAGE_COST + data.len();
         let Ok(entry) = Entry::parse(data) else {
-            return Content::Hidden;
+            return CompactionEntryKind::Hidden;
         };
         let Some(mut metadata) = entry
             .metadata_view()
             .filter(|view| view.marker_type.is_none())
         else {
-            return Content::Hidden;
+            return CompactionEntryKind::Hidden;
         };
         if let Some(count) = metadata.num_messages_in_batch {
             return match self.unpack(&entry, &metadata, count, data.len()) {
-                Some(payload) => Content::Batch(payload, count),
-                None => Content::Opaque(count),
+                Some(payload) => CompactionEntryKind::Batch(payload, count),
+                None => CompactionEntryKind::Opaque(count),
             };
         }
         if let (Some(uuid), Some(chunk), Some(chunks)) =
             (metadata.uuid, metadata.chunk_id, metadata.num_chunks)
             && chunk < chunks.saturating_sub(1)
         {
-            return Content::Chunk(metadata, uuid);
+            return CompactionEntryKind::Chunk(metadata, uuid);
         }
         // An empty value is a tombstone like a null one, because not every client can send null.
         metadata.null_value |= is_empty(&entry, &metadata, self.decoded_max);
-        Content::Single(metadata)
+        CompactionEntryKind::Single(metadata)
     }
 
     fn unpack<'a>(
@@ -266,7 +273,7 @@ impl Filter {
         // The log rejects entries larger than a frame, which would make every compaction of this
         // topic fail.
         let room = (self.unpacked_max + FRAME_PADDING).saturating_sub(stored_len);
-        if !(1..=BATCH_MAX).contains(&count) || ViewEntry::header_len(count as usize) > room {
+        if !(1..=BATCH_MAX).contains(&count) || CompactedEntry::header_len(count as usize) > room {
             return None;
         }
         if metadata.compression != CompressionType::None as i32 {
@@ -283,7 +290,7 @@ impl Filter {
     }
 }
 
-fn metadata_of(entry: &ViewEntry) -> Option<MetadataView<'_>> {
+fn metadata_of(entry: &CompactedEntry) -> Option<MetadataView<'_>> {
     Entry::parse(&entry.data).ok()?.metadata_view()
 }
 
@@ -319,7 +326,7 @@ fn key_of<'a>(message: &'a BatchMessage<'_>) -> Option<&'a [u8]> {
 }
 
 /// Rebuilds a batch without the keys and values of the removed messages.
-fn rebuild(entry: &ViewEntry, payload: &[u8], count: i32) -> Option<Bytes> {
+fn rebuild(entry: &CompactedEntry, payload: &[u8], count: i32) -> Option<Bytes> {
     let mut batch = BatchWriter::new(usize::MAX, usize::MAX);
     for (index, message) in BatchReader::new(payload, count).flatten().enumerate() {
         if entry.has(index) {

@@ -14,12 +14,12 @@ pub(super) type MessageId = (Position, usize);
 /// Maps each key to its latest message. A B-tree is used because it grows without rehashing pauses
 /// and has no worst-case keys.
 #[derive(Default)]
-pub(super) struct Keys {
+pub(super) struct LatestKeyIndex {
     last: BTreeMap<Box<[u8]>, MessageId>,
     bytes: usize,
 }
 
-impl Keys {
+impl LatestKeyIndex {
     pub(super) fn set(&mut self, key: &[u8], id: MessageId) {
         if let Some(last) = self.last.get_mut(key) {
             *last = id;

@@ -10,11 +10,11 @@ mod pass;
 mod reader;
 mod view;
 
-pub(crate) use self::entry::{ViewEntry, intersect};
-pub(crate) use self::pass::{Meters, Pass, PassContext, Pause};
-pub(crate) use self::reader::{Search, Unread, ViewReader};
+pub(crate) use self::entry::{CompactedEntry, intersect};
+pub(crate) use self::pass::{CompactionContext, CompactionMeters, CompactionPass, CompactionPause};
+pub(crate) use self::reader::{CompactedReadError, CompactedViewReader, CompactedViewSearch};
 pub use self::view::unclaimed_views;
-pub(crate) use self::view::{View, delete_companion, is_companion};
+pub(crate) use self::view::{CompactedView, delete_companion, is_companion};
 
 /// The durable subscription that retains the entries that are not compacted yet. The name is Pulsar's.
 pub(crate) const SUBSCRIPTION: &str = vela_log::summary::COMPACTION_CURSOR;

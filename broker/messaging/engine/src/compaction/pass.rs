@@ -5,14 +5,14 @@
 //! new horizon. It then copies the retained messages of the old view and of the new entries. The
 //! old view's keys need no memory, because each occurs there only once.
 
-use super::filter::Filter;
-use super::{Unread, View, ViewEntry, ViewReader};
+use super::filter::CompactionFilter;
+use super::{CompactedEntry, CompactedReadError, CompactedView, CompactedViewReader};
 use crate::commit::CommitLog;
-use crate::context::Context;
-use crate::meter::{Meter, WriteMeter};
+use crate::context::EngineContext;
+use crate::meter::{EventRateMeter, WriteMeter};
 use crate::time::Now;
 use vela_limiter::{Account, Charge, Kind, Owner};
-use vela_log::{Position, ReadHint, TopicState};
+use vela_log::{Position, SequentialReadHint, TopicState};
 
 /// Bytes that a compaction appends before waiting for the log to commit. This bounds the delay that
 /// compaction adds to a publish.
@@ -25,14 +25,14 @@ const ABANDONED_MS: u64 = 24 * 3_600_000;
 
 /// Read and write statistics of a topic's compactions.
 #[derive(Default)]
-pub(crate) struct Meters {
-    pub(crate) read: Meter,
-    pub(crate) written: Meter,
+pub(crate) struct CompactionMeters {
+    pub(crate) read: EventRateMeter,
+    pub(crate) written: EventRateMeter,
     pub(crate) latency: WriteMeter,
 }
 
 /// The reason why a compaction pass cannot continue now.
-pub(crate) enum Pause {
+pub(crate) enum CompactionPause {
     /// The budget is used up for now.
     Budget,
     /// A block is being read.
@@ -43,25 +43,27 @@ pub(crate) enum Pause {
     Failed(String),
 }
 
-impl From<Unread> for Pause {
-    fn from(unread: Unread) -> Self {
+impl From<CompactedReadError> for CompactionPause {
+    fn from(unread: CompactedReadError) -> Self {
         match unread {
-            Unread::Miss => Pause::Read,
-            Unread::Damaged(at) => Pause::Failed(format!("entry {at} cannot be read")),
+            CompactedReadError::Miss => CompactionPause::Read,
+            CompactedReadError::Damaged(at) => {
+                CompactionPause::Failed(format!("entry {at} cannot be read"))
+            }
         }
     }
 }
 
 /// The state that one step of a compaction pass needs from its topic and shard.
-pub(crate) struct PassContext<'a> {
+pub(crate) struct CompactionContext<'a> {
     pub(crate) commits: &'a mut CommitLog,
     pub(crate) topic: &'a TopicState,
-    pub(crate) meters: &'a mut Meters,
+    pub(crate) meters: &'a mut CompactionMeters,
     pub(crate) now: Now,
 }
 
 #[derive(Copy, Clone)]
-enum Phase {
+enum CompactionPhase {
     Learn,
     Copy,
     Free,
@@ -69,7 +71,7 @@ enum Phase {
 
 /// Entries that were appended and may not be committed yet.
 #[derive(Default)]
-struct Window {
+struct CompactionWriteWindow {
     entries: usize,
     bytes: usize,
     /// The block of the last appended entry, and the time when the first entry was appended.
@@ -78,56 +80,56 @@ struct Window {
 }
 
 /// A compaction pass in progress.
-pub(crate) struct Pass {
-    old: Option<View>,
+pub(crate) struct CompactionPass {
+    old: Option<CompactedView>,
     /// The view being built. A caller that abandons the pass must delete the view's hidden storage
     /// topic (companion).
-    pub(crate) new: View,
-    phase: Phase,
+    pub(crate) new: CompactedView,
+    phase: CompactionPhase,
     /// The last position that this phase has processed.
     done: Position,
     /// Whether the search of the old view for the first chunks of messages has started. Key
     /// indexing then continues after `resume`.
     has_searched: bool,
     resume: Option<Position>,
-    filter: Filter,
+    filter: CompactionFilter,
     key_memory: usize,
     account: Account,
     charge: Charge,
-    reader: ViewReader,
-    hint: ReadHint,
-    window: Window,
+    reader: CompactedViewReader,
+    hint: SequentialReadHint,
+    window: CompactionWriteWindow,
     buffer: Vec<u8>,
 }
 
-impl Pass {
+impl CompactionPass {
     /// Begins a pass that ends at `target` or before.
     ///
     /// # Errors
     /// The new view cannot be created.
     pub(crate) fn begin(
-        step: &mut PassContext<'_>,
-        old: Option<View>,
+        step: &mut CompactionContext<'_>,
+        old: Option<CompactedView>,
         target: Position,
         keeps_deletions: bool,
-        cx: &Context,
-    ) -> Result<Pass, String> {
-        let mut new = View::create(step.commits, step.topic, step.now.wall_ms)?;
+        cx: &EngineContext,
+    ) -> Result<CompactionPass, String> {
+        let mut new = CompactedView::create(step.commits, step.topic, step.now.wall_ms)?;
         new.horizon = target;
-        Ok(Pass {
+        Ok(CompactionPass {
             old,
             new,
-            phase: Phase::Learn,
+            phase: CompactionPhase::Learn,
             has_searched: false,
             resume: None,
             done: old.map_or(Position::EARLIEST, |old| old.horizon),
-            filter: Filter::new(&cx.settings, cx.decoded_max(), keeps_deletions),
+            filter: CompactionFilter::new(&cx.settings, cx.decoded_max(), keeps_deletions),
             key_memory: cx.settings.compaction_key_memory as usize,
             account: cx.account.clone(),
             charge: cx.account.charge(Kind::Compaction, Owner::BROKER, 0),
-            reader: ViewReader::default(),
-            hint: ReadHint::default(),
-            window: Window::default(),
+            reader: CompactedViewReader::default(),
+            hint: SequentialReadHint::default(),
+            window: CompactionWriteWindow::default(),
             buffer: Vec::new(),
         })
     }
@@ -146,25 +148,29 @@ impl Pass {
     /// it. Returns `Ok` once the new view is committed.
     pub(crate) fn advance(
         &mut self,
-        step: &mut PassContext<'_>,
+        step: &mut CompactionContext<'_>,
         budget: &mut i64,
-    ) -> Result<(), Pause> {
+    ) -> Result<(), CompactionPause> {
         while *budget > 0 {
             let written = self.is_written(step);
             match self.phase {
-                Phase::Learn => self.learn(step)?,
-                Phase::Copy if self.window.bytes >= WRITE_WINDOW => return Err(Pause::Write),
-                Phase::Copy => self.copy(step)?,
-                Phase::Free if self.filter.free_one() => {}
-                Phase::Free => return written.then_some(()).ok_or(Pause::Write),
+                CompactionPhase::Learn => self.learn(step)?,
+                CompactionPhase::Copy if self.window.bytes >= WRITE_WINDOW => {
+                    return Err(CompactionPause::Write);
+                }
+                CompactionPhase::Copy => self.copy(step)?,
+                CompactionPhase::Free if self.filter.free_one() => {}
+                CompactionPhase::Free => {
+                    return written.then_some(()).ok_or(CompactionPause::Write);
+                }
             }
             *budget -= std::mem::take(&mut self.filter.cost) as i64;
         }
-        Err(Pause::Budget)
+        Err(CompactionPause::Budget)
     }
 
     /// Returns whether all appended entries are committed, and resets the write window if so.
-    fn is_written(&mut self, step: &mut PassContext<'_>) -> bool {
+    fn is_written(&mut self, step: &mut CompactionContext<'_>) -> bool {
         if self.window.entries > 0 && self.window.seq <= step.commits.log.committed() {
             let window = std::mem::take(&mut self.window);
             let latency = &mut step.meters.latency;
@@ -173,7 +179,7 @@ impl Pass {
         self.window.entries == 0
     }
 
-    fn learn(&mut self, step: &mut PassContext<'_>) -> Result<(), Pause> {
+    fn learn(&mut self, step: &mut CompactionContext<'_>) -> Result<(), CompactionPause> {
         let before = self.done;
         if let Some(entry) = self.next(step)? {
             if self.search_view(&entry, before) {
@@ -191,13 +197,13 @@ impl Pass {
             // Only a pass that has read to the end knows that a last chunk is missing.
             self.filter.abandoned_ms = step.now.wall_ms.saturating_sub(ABANDONED_MS);
         }
-        (self.phase, self.done) = (Phase::Copy, Position::EARLIEST);
+        (self.phase, self.done) = (CompactionPhase::Copy, Position::EARLIEST);
         Ok(())
     }
 
     /// Scans the old view once if a chunked message began before the new entries. Returns `false`
     /// if the caller should index `entry` now.
-    fn search_view(&mut self, entry: &ViewEntry, before: Position) -> bool {
+    fn search_view(&mut self, entry: &CompactedEntry, before: Position) -> bool {
         let Some(old) = self.old else { return false };
         if entry.position <= old.horizon {
             self.filter
@@ -223,16 +229,16 @@ impl Pass {
                 .saturating_add(self.account.held(Kind::Buffers))
     }
 
-    fn copy(&mut self, step: &mut PassContext<'_>) -> Result<(), Pause> {
+    fn copy(&mut self, step: &mut CompactionContext<'_>) -> Result<(), CompactionPause> {
         let Some(mut entry) = self.next(step)? else {
-            self.phase = Phase::Free;
+            self.phase = CompactionPhase::Free;
             return Ok(());
         };
         let Some(last_index) = self.filter.apply(&mut entry) else {
             return Ok(());
         };
         let appended = self.new.append(step.commits, &entry, &mut self.buffer);
-        self.window.seq = appended.map_err(Pause::Failed)?;
+        self.window.seq = appended.map_err(CompactionPause::Failed)?;
         self.new.last_index = last_index;
         if self.window.entries == 0 {
             self.window.since_ms = step.now.ms;
@@ -246,7 +252,10 @@ impl Pass {
     }
 
     /// Takes the next entry up to the new horizon.
-    fn next(&mut self, step: &mut PassContext<'_>) -> Result<Option<ViewEntry>, Unread> {
+    fn next(
+        &mut self,
+        step: &mut CompactionContext<'_>,
+    ) -> Result<Option<CompactedEntry>, CompactedReadError> {
         let entry = match &self.old {
             Some(old) if self.done < old.last => self.reader.next(old, step.commits, self.done)?,
             Some(old) => self.original(step, self.done.max(old.horizon))?,
@@ -261,9 +270,9 @@ impl Pass {
 
     fn original(
         &mut self,
-        step: &mut PassContext<'_>,
+        step: &mut CompactionContext<'_>,
         after: Position,
-    ) -> Result<Option<ViewEntry>, Unread> {
+    ) -> Result<Option<CompactedEntry>, CompactedReadError> {
         let ledgers = &step.topic.ledgers;
         let mut next = ledgers.next(after);
         while let Some(aborted) = next.and_then(|at| step.topic.aborted(at)) {
@@ -272,7 +281,13 @@ impl Pass {
         let Some(at) = next.filter(|at| *at <= self.new.horizon) else {
             return Ok(None);
         };
-        let read = step.commits.log.read_kept(step.topic, at, &mut self.hint);
-        Ok(Some(ViewEntry::original(at, Unread::check(read, at)?)))
+        let read = step
+            .commits
+            .log
+            .read_skipping_lost(step.topic, at, &mut self.hint);
+        Ok(Some(CompactedEntry::original(
+            at,
+            CompactedReadError::check(read, at)?,
+        )))
     }
 }

@@ -3,50 +3,50 @@
 
 use bytes::Bytes;
 
-use super::{View, ViewEntry};
+use super::{CompactedEntry, CompactedView};
 use crate::commit::CommitLog;
 use vela_base::invariant::broken;
-use vela_log::{Position, Read, ReadHint};
+use vela_log::{LogEntryRead, Position, SequentialReadHint};
 
 /// Why an entry cannot be read now.
 #[derive(Copy, Clone, Debug, Eq, PartialEq)]
-pub(crate) enum Unread {
+pub(crate) enum CompactedReadError {
     /// The entry's block is being read from disk.
     Miss,
     /// The log does not match the index at this position.
     Damaged(Position),
 }
 
-impl Unread {
+impl CompactedReadError {
     /// Converts the result of reading an entry that must exist. A missing entry counts as damage.
-    pub(super) fn check(read: Read, at: Position) -> Result<Bytes, Unread> {
+    pub(super) fn check(read: LogEntryRead, at: Position) -> Result<Bytes, CompactedReadError> {
         match read {
-            Read::Entry(data) => Ok(data),
-            Read::Miss => Err(Unread::Miss),
-            Read::Gone | Read::Corrupt => Err(Unread::Damaged(at)),
+            LogEntryRead::Entry(data) => Ok(data),
+            LogEntryRead::Miss => Err(CompactedReadError::Miss),
+            LogEntryRead::Gone | LogEntryRead::Corrupt => Err(CompactedReadError::Damaged(at)),
         }
     }
 }
 
-/// A binary search over a compacted view. The search resumes after an [`Unread::Miss`], and
+/// A binary search over a compacted view. The search resumes after an [`CompactedReadError::Miss`], and
 /// restarts if the view was replaced.
 #[derive(Debug, Default)]
-pub(crate) struct Search {
+pub(crate) struct CompactedViewSearch {
     ledger: Option<i64>,
     low: u64,
     high: u64,
-    hint: ReadHint,
+    hint: SequentialReadHint,
 }
 
-impl Search {
+impl CompactedViewSearch {
     /// Returns the first entry for which `wanted` is true. The predicate must also be true for all
     /// later entries.
     pub(crate) fn first(
         &mut self,
-        view: &View,
+        view: &CompactedView,
         commits: &mut CommitLog,
-        wanted: impl Fn(&ViewEntry) -> bool,
-    ) -> Result<Option<ViewEntry>, Unread> {
+        wanted: impl Fn(&CompactedEntry) -> bool,
+    ) -> Result<Option<CompactedEntry>, CompactedReadError> {
         if self.ledger.replace(view.ledger) != Some(view.ledger) {
             (self.low, self.high) = (0, view.entries);
         }
@@ -74,53 +74,56 @@ impl Search {
     /// is the view's last entry.
     fn read(
         &mut self,
-        view: &View,
+        view: &CompactedView,
         commits: &mut CommitLog,
         index: u64,
-    ) -> Result<(u64, ViewEntry), Unread> {
+    ) -> Result<(u64, CompactedEntry), CompactedReadError> {
         for index in index..view.entries {
             let at = Position::new(view.ledger, index as i64);
             let data = self.read_at(view, commits, at)?;
             if !data.is_empty() {
-                return Ok((index, ViewEntry::decode(data).ok_or(Unread::Damaged(at))?));
+                return Ok((
+                    index,
+                    CompactedEntry::decode(data).ok_or(CompactedReadError::Damaged(at))?,
+                ));
             }
         }
-        let last = ViewEntry::original(view.last, Bytes::new());
+        let last = CompactedEntry::original(view.last, Bytes::new());
         Ok((view.entries.saturating_sub(1), last))
     }
 
     fn read_at(
         &mut self,
-        view: &View,
+        view: &CompactedView,
         commits: &mut CommitLog,
         at: Position,
-    ) -> Result<Bytes, Unread> {
+    ) -> Result<Bytes, CompactedReadError> {
         let Some(state) = commits.companions.get(&view.companion) else {
             broken!("{view:?} has no companion");
-            return Err(Unread::Damaged(at));
+            return Err(CompactedReadError::Damaged(at));
         };
-        let read = commits.log.read_kept(state, at, &mut self.hint);
-        Unread::check(read, at)
+        let read = commits.log.read_skipping_lost(state, at, &mut self.hint);
+        CompactedReadError::check(read, at)
     }
 }
 
 /// Reads a compacted view by topic position. Sequential reads need no search.
 #[derive(Debug, Default)]
-pub(crate) struct ViewReader {
-    search: Search,
+pub(crate) struct CompactedViewReader {
+    search: CompactedViewSearch,
     /// The position that the current search starts after, and the position that it found.
     after: Option<Position>,
     found: Option<Position>,
 }
 
-impl ViewReader {
+impl CompactedViewReader {
     /// The first entry of the view after a position of the topic.
     pub(crate) fn next(
         &mut self,
-        view: &View,
+        view: &CompactedView,
         commits: &mut CommitLog,
         after: Position,
-    ) -> Result<Option<ViewEntry>, Unread> {
+    ) -> Result<Option<CompactedEntry>, CompactedReadError> {
         if after >= view.last {
             return Ok(None);
         }
@@ -129,7 +132,7 @@ impl ViewReader {
             self.search.low += 1;
             self.search.high = self.search.low;
         } else if before != self.after && !(before..found).contains(&self.after) {
-            self.search = Search::default();
+            self.search = CompactedViewSearch::default();
         }
         let entry = self
             .search

@@ -9,17 +9,17 @@ use std::collections::BTreeSet;
 
 use bytes::{Buf, BufMut};
 
-use super::{SUBSCRIPTION, ViewEntry};
-use crate::commit::{Checkpointed, CommitLog};
+use super::{CompactedEntry, SUBSCRIPTION};
+use crate::commit::{CheckpointedTopicState, CommitLog};
 use crate::name::COMPANION_PREFIX;
 use vela_log::state::REPAIRED;
-use vela_log::{Position, Record, TopicId, TopicState};
+use vela_log::{LogRecord, Position, TopicId, TopicState};
 
 const PROPERTY: &str = "compaction";
 
 /// A topic's compacted view, which holds the latest message for each key.
 #[derive(Copy, Clone, Debug)]
-pub(crate) struct View {
+pub(crate) struct CompactedView {
     /// The id of the hidden topic in [`CommitLog::companions`] that stores the view's entries.
     pub(crate) companion: TopicId,
     pub(crate) ledger: i64,
@@ -67,10 +67,10 @@ pub(crate) fn delete_companion(commits: &mut CommitLog, companion: TopicId) {
     if let Some(mut state) = commits.companions.remove(&companion) {
         state.delete(&mut commits.checkpoint);
     }
-    commits.append(&Record::TopicDeleted { topic: companion });
+    commits.append(&LogRecord::TopicDeleted { topic: companion });
 }
 
-impl View {
+impl CompactedView {
     /// Creates an empty view that the topic does not refer to yet.
     ///
     /// # Errors
@@ -79,7 +79,7 @@ impl View {
         commits: &mut CommitLog,
         topic: &TopicState,
         wall_ms: u64,
-    ) -> Result<View, String> {
+    ) -> Result<CompactedView, String> {
         let ledger = commits
             .log
             .ids
@@ -90,20 +90,20 @@ impl View {
         let opened = state.ledgers.open(ledger, wall_ms);
         opened.map_err(|damage| damage.to_string())?;
         commits.next_topic += 1;
-        commits.append(&Record::TopicCreated {
+        commits.append(&LogRecord::TopicCreated {
             topic: companion,
             name: &state.name,
             created_ms: wall_ms,
         });
-        commits.append(&Record::LedgerOpened {
+        commits.append(&LogRecord::LedgerOpened {
             topic: companion,
             ledger,
             opened_ms: wall_ms,
         });
         commits
             .companions
-            .insert(companion, Checkpointed::new(state));
-        Ok(View {
+            .insert(companion, CheckpointedTopicState::new(state));
+        Ok(CompactedView {
             companion,
             ledger,
             horizon: Position::EARLIEST,
@@ -121,7 +121,7 @@ impl View {
     pub(super) fn append(
         &mut self,
         commits: &mut CommitLog,
-        entry: &ViewEntry,
+        entry: &CompactedEntry,
         buffer: &mut Vec<u8>,
     ) -> Result<u64, String> {
         buffer.clear();
@@ -152,7 +152,11 @@ impl View {
 
     /// Stores the topic's current compacted view as a topic property, or removes the property if
     /// `view` is `None`.
-    pub(crate) fn store(view: Option<&View>, commits: &mut CommitLog, topic: &mut TopicState) {
+    pub(crate) fn store(
+        view: Option<&CompactedView>,
+        commits: &mut CommitLog,
+        topic: &mut TopicState,
+    ) {
         let mut value = Vec::new();
         if let Some(view) = view {
             value.put_i64_le(view.ledger);
@@ -170,7 +174,7 @@ impl View {
     pub(crate) fn load<'a>(
         topic: &TopicState,
         find: impl FnOnce(&str) -> Option<&'a TopicState>,
-    ) -> Option<View> {
+    ) -> Option<CompactedView> {
         let mut value = topic.properties.get(PROPERTY)?.as_slice();
         let mut number = || value.try_get_i64_le().ok();
         let ledger = number()?;
@@ -185,7 +189,7 @@ impl View {
             );
             return None;
         };
-        Some(View {
+        Some(CompactedView {
             companion: companion.id,
             ledger,
             horizon,

@@ -1,8 +1,8 @@
 //! Serves the consumers that wait for memory, and takes memory back from subscriptions.
 
-use super::Host;
-use crate::context::{Context, POLL_WORK};
-use crate::message::{OutletRef, Prober, ToSession};
+use super::ShardHost;
+use crate::context::{EngineContext, POLL_WORK};
+use crate::message::{ConnectionOutputRef, LivenessProbeRequester, SessionMessage};
 use crate::subscription::{delayed, memory};
 use crate::time::Now;
 use vela_log::block::BufferPool;
@@ -15,9 +15,9 @@ const RECLAIMED_PER_TURN: usize = 8;
 /// The time after which an idle buffer of the log is freed, in milliseconds.
 const UNUSED_BUFFER_MS: u64 = 10_000;
 
-impl Host {
+impl ShardHost {
     /// Adapts buffer pools and limits to the memory that is currently available.
-    pub(crate) fn follow_account(&mut self, engine: &Context, now: Now) {
+    pub(crate) fn follow_account(&mut self, engine: &EngineContext, now: Now) {
         if now.ms >= self.buffers_checked_ms + UNUSED_BUFFER_MS {
             self.buffers_checked_ms = now.ms;
             self.buffers.iter().for_each(BufferPool::free_unused);
@@ -29,7 +29,7 @@ impl Host {
 
     /// While memory is short, schedules the next few subscriptions to release the memory of their
     /// delayed entries.
-    pub(super) fn reclaim(&mut self, engine: &Context) {
+    pub(super) fn reclaim(&mut self, engine: &EngineContext) {
         let limits = &mut self.common.limits;
         self.reclaims = !limits.dispensable.is_empty() && delayed::is_short(&engine.account);
         if self.reclaims {
@@ -38,7 +38,7 @@ impl Host {
         }
     }
 
-    pub(super) fn resume_consumers(&mut self, engine: &mut Context, now: Now) {
+    pub(super) fn resume_consumers(&mut self, engine: &mut EngineContext, now: Now) {
         for _ in 0..RESUMED_PER_ROUND {
             let Some(who) = engine.output.next_woken() else {
                 return;
@@ -57,15 +57,16 @@ impl Host {
 
 /// Runs the periodic review of the output memory pool, which reclaims memory from slow connections
 /// and probes them.
-pub(super) fn review_output(engine: &mut Context, now: Now) {
+pub(super) fn review_output(engine: &mut EngineContext, now: Now) {
     if engine.output.next_deadline().is_some_and(|at| at <= now.ms) {
         let shortage = engine.output.review(now.ms);
         for session in shortage.holders {
-            engine.post_to_session(session, ToSession::OutputWanted { session });
+            engine.post_to_session(session, SessionMessage::OutputWanted { session });
         }
         for (session, outlet) in shortage.to_probe {
-            let asker = Prober::OutputPool(engine.core, OutletRef(outlet));
-            engine.post_to_session(session, ToSession::Probe { session, asker });
+            let asker =
+                LivenessProbeRequester::OutputPool(engine.core, ConnectionOutputRef(outlet));
+            engine.post_to_session(session, SessionMessage::Probe { session, asker });
         }
     }
 }

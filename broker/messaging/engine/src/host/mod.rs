@@ -18,21 +18,22 @@ use vela_base::invariant::{broken, invariant};
 use vela_base::rates::SharedRates;
 use vela_log::block::BufferPool;
 
-use self::reads::ReadPools;
-use self::waiting::Waiting;
+use self::reads::ReadMemoryPools;
+use self::waiting::ClientsAwaitingShards;
 use crate::cluster::BrokerId;
-use crate::context::{Context, POLL_WORK};
+use crate::context::{EngineContext, POLL_WORK};
 use crate::contract::EngineStats;
-use crate::grace::Grace;
+use crate::grace::PolicyGraceTimer;
 use crate::limits::CoreLimits;
-use crate::message::{CoreId, Route, ShardId, ToShard, ToTopic};
-use crate::namespaces::Namespaces;
+use crate::message::{CoreId, ShardId, ShardMessage, ShardRoute, TopicCommand};
+use crate::namespaces::NamespaceTracker;
 use crate::parts::ShardParts;
 use crate::shard::{
-    Common, Destination, Intervals, Load, Scope, Shard, ShardContext, definitions, unload_unused,
+    PeriodicCheckIntervals, PolicyChangeScope, Shard, ShardContext, ShardDestination,
+    ShardResourceUsage, SharedShardState, definitions, unload_unused,
 };
 use crate::subscription::ORPHAN_MS;
-use crate::subscription::consumers::ConsumerAccount;
+use crate::subscription::consumers::ConsumerPermitStats;
 use crate::time::Now;
 use crate::topic::clients::answer_unknown;
 
@@ -47,35 +48,35 @@ const UNLOADS_PER_TURN: usize = 64;
 const RELEASES_PER_TURN: usize = 256;
 
 /// A shard that is attached to this core, with its scheduling state.
-struct Hosted {
+struct HostedShard {
     shard: Shard,
     /// `None` while the shard is active. Otherwise its time in the wakeup queue, and its contribution to
     /// `resting_load`.
-    resting: Option<(Option<u64>, Load)>,
+    resting: Option<(Option<u64>, ShardResourceUsage)>,
 }
 
-pub(crate) struct Host {
+pub(crate) struct ShardHost {
     /// The attached shards, indexed by shard number.
-    shards: Vec<Option<Box<Hosted>>>,
+    shards: Vec<Option<Box<HostedShard>>>,
     active: Vec<ShardId>,
     /// The next timer deadline of each inactive (resting) shard, in monotonic milliseconds.
     wakeups: BTreeSet<(u64, ShardId)>,
-    resting_load: Load,
+    resting_load: ShardResourceUsage,
     /// The pool of unused log buffers, shared by all shards. A buffer may be freed while its shard is inactive, so it
     /// is not counted in any shard's load.
     buffers: Option<BufferPool>,
     buffers_checked_ms: u64,
-    pub(crate) common: Common,
-    reads: ReadPools,
+    pub(crate) common: SharedShardState,
+    reads: ReadMemoryPools,
     /// Whether subscriptions may have to release memory.
     reclaims: bool,
     /// Requests for shards that are draining, or on their way to this core.
-    parked: VecDeque<(ShardId, ToShard)>,
+    parked: VecDeque<(ShardId, ShardMessage)>,
     /// Clients whose shards have not arrived at this broker of a cluster.
-    pub(crate) waiting: Waiting,
+    pub(crate) waiting: ClientsAwaitingShards,
     /// Settings or policies have changed since the shared limits and the intervals of checks were set.
     stale: bool,
-    grace: Grace,
+    grace: PolicyGraceTimer,
     /// Number of block reads that the running metrics scrape has requested to determine backlog ages.
     age_reads: usize,
     log_budget: usize,
@@ -83,29 +84,29 @@ pub(crate) struct Host {
     clock: Now,
 }
 
-impl Host {
+impl ShardHost {
     pub(crate) fn new(shards: u32, log_budget: usize, rates: Arc<dyn SharedRates>) -> Self {
-        Host {
+        ShardHost {
             shards: (0..shards).map(|_| None).collect(),
             active: Vec::new(),
             wakeups: BTreeSet::new(),
-            resting_load: Load::default(),
+            resting_load: ShardResourceUsage::default(),
             buffers: None,
             buffers_checked_ms: 0,
-            reads: ReadPools::default(),
+            reads: ReadMemoryPools::default(),
             reclaims: false,
-            common: Common {
+            common: SharedShardState {
                 limits: CoreLimits::new(rates),
-                namespaces: Namespaces::default(),
-                intervals: Intervals::default(),
+                namespaces: NamespaceTracker::default(),
+                intervals: PeriodicCheckIntervals::default(),
                 merge_work: 0,
                 idle_loads_paid_at: 0,
                 quota_checks: Histogram::default(),
             },
             parked: VecDeque::new(),
-            waiting: Waiting::default(),
+            waiting: ClientsAwaitingShards::default(),
             stale: true,
-            grace: Grace::default(),
+            grace: PolicyGraceTimer::default(),
             age_reads: 0,
             log_budget,
             clock: Now::default(),
@@ -127,7 +128,7 @@ impl Host {
     #[inline]
     fn enter<'a>(
         &'a mut self,
-        engine: &'a mut Context,
+        engine: &'a mut EngineContext,
         number: ShardId,
         now: Now,
     ) -> Option<(&'a mut Shard, ShardContext<'a>)> {
@@ -147,7 +148,7 @@ impl Host {
     #[inline]
     pub(crate) fn notify(
         &mut self,
-        engine: &mut Context,
+        engine: &mut EngineContext,
         number: ShardId,
         now: Now,
         event: impl FnOnce(&mut Shard, &mut ShardContext<'_>),
@@ -161,7 +162,7 @@ impl Host {
     /// Hands an event to every attached shard.
     pub(crate) fn notify_all(
         &mut self,
-        engine: &mut Context,
+        engine: &mut EngineContext,
         now: Option<Now>,
         mut event: impl FnMut(&mut Shard, &mut ShardContext<'_>),
     ) {
@@ -176,7 +177,7 @@ impl Host {
     #[inline]
     fn notify_active(
         &mut self,
-        engine: &mut Context,
+        engine: &mut EngineContext,
         now: Now,
         mut event: impl FnMut(&mut Shard, &mut ShardContext<'_>),
     ) {
@@ -193,7 +194,7 @@ impl Host {
 
     /// Builds a shard from its parts and attaches it. Its periodic checks are scheduled at the end of the event loop
     /// iteration.
-    pub(crate) fn attach(&mut self, engine: &mut Context, mut parts: ShardParts, now: Now) {
+    pub(crate) fn attach(&mut self, engine: &mut EngineContext, mut parts: ShardParts, now: Now) {
         let number = parts.number();
         let Some(slot @ None) = self.shards.get_mut(number as usize) else {
             return broken!(
@@ -209,7 +210,7 @@ impl Host {
         }
         parts.log.share_buffers(&mut self.buffers);
         let shard = Shard::new(parts, self.log_budget);
-        *slot = Some(Box::new(Hosted {
+        *slot = Some(Box::new(HostedShard {
             shard,
             resting: None,
         }));
@@ -221,7 +222,7 @@ impl Host {
     /// Begins to drain a shard for a move to another core.
     pub(crate) fn begin_move(
         &mut self,
-        engine: &mut Context,
+        engine: &mut EngineContext,
         number: ShardId,
         to: CoreId,
         now: Now,
@@ -231,14 +232,14 @@ impl Host {
             None => Err(format!("core {core} does not have shard {number}")),
             Some(_) if to >= cores => Err(format!("there is no core {to}: the broker has {cores}")),
             Some((shard, _)) if to == core && !shard.is_draining() => Ok(()),
-            Some((shard, mut cx)) => shard.begin_drain(&mut cx, Destination::Core(to)),
+            Some((shard, mut cx)) => shard.begin_drain(&mut cx, ShardDestination::Core(to)),
         }
     }
 
     /// Begins to drain a shard for another broker.
     pub(crate) fn begin_release(
         &mut self,
-        engine: &mut Context,
+        engine: &mut EngineContext,
         number: ShardId,
         to: Option<BrokerId>,
         now: Now,
@@ -246,7 +247,7 @@ impl Host {
         let core = engine.core;
         match self.enter(engine, number, now) {
             None => Err(format!("core {core} does not have shard {number}")),
-            Some((shard, mut cx)) => shard.begin_drain(&mut cx, Destination::Broker(to)),
+            Some((shard, mut cx)) => shard.begin_drain(&mut cx, ShardDestination::Broker(to)),
         }
     }
 
@@ -254,21 +255,21 @@ impl Host {
     #[inline]
     pub(crate) fn command(
         &mut self,
-        engine: &mut Context,
+        engine: &mut EngineContext,
         number: ShardId,
-        command: ToTopic,
+        command: TopicCommand,
         now: Now,
     ) {
         match self.enter(engine, number, now) {
             Some((shard, mut cx)) => shard.command(&mut cx, command),
-            None if number == Route::WAITING => self.waiting.add(engine, command, now),
+            None if number == ShardRoute::WAITING => self.waiting.add(engine, command, now),
             None => answer_unknown(engine, command),
         }
     }
 
     /// Marks the topics in `scope` as affected by changed settings or policies. The changes are applied starting at the
     /// end of this event loop iteration.
-    pub(crate) fn invalidate(&mut self, engine: &mut Context, scope: &Scope) {
+    pub(crate) fn invalidate(&mut self, engine: &mut EngineContext, scope: &PolicyChangeScope) {
         self.stale = true;
         for number in 0..self.shards.len() as ShardId {
             if self
@@ -285,7 +286,7 @@ impl Host {
     /// Resumes the requests that were waiting for a metadata key of a partitioned or scalable topic to be stored.
     pub(crate) fn resume_openings(
         &mut self,
-        engine: &mut Context,
+        engine: &mut EngineContext,
         topic: &crate::name::TopicName,
         subscription: Option<&str>,
     ) {
@@ -299,7 +300,7 @@ impl Host {
     /// Retries the producer and consumer creations that are waiting for a topic's metadata.
     pub(crate) fn retry_openings(
         &mut self,
-        engine: &mut Context,
+        engine: &mut EngineContext,
         topic: &crate::name::TopicName,
         subscription: Option<&str>,
     ) {
@@ -317,11 +318,11 @@ impl Host {
 
     /// Applies changed settings and policies: immediately to the core's limits, and to a bounded number of topics per
     /// call.
-    pub(crate) fn apply_policies(&mut self, engine: &mut Context, now: Now) {
+    pub(crate) fn apply_policies(&mut self, engine: &mut EngineContext, now: Now) {
         if std::mem::take(&mut self.stale) {
             self.grace.configure(engine, now);
             self.common.limits.configure(engine, now);
-            let intervals = Intervals::new(engine);
+            let intervals = PeriodicCheckIntervals::new(engine);
             match std::mem::replace(&mut self.common.intervals, intervals) == self.common.intervals
             {
                 true => self.notify_active(engine, now, Shard::schedule),
@@ -335,7 +336,7 @@ impl Host {
     }
 
     /// Polls every topic that has pending events. Returns `true` if some topics need to be polled again.
-    pub(crate) fn poll_topics(&mut self, engine: &mut Context, now: Now) -> bool {
+    pub(crate) fn poll_topics(&mut self, engine: &mut EngineContext, now: Now) -> bool {
         self.mark_released(engine, now);
         if engine.output.has_work() {
             self.resume_consumers(engine, now);
@@ -344,7 +345,7 @@ impl Host {
         !self.common.limits.released.is_empty() || self.active().any(Shard::has_dirty_topics)
     }
 
-    fn mark_released(&mut self, engine: &mut Context, now: Now) {
+    fn mark_released(&mut self, engine: &mut EngineContext, now: Now) {
         while let Some(topic) = self.common.limits.released.pop() {
             // The topic's shard may have left this core in the meantime.
             if let Some((shard, _)) = self.enter(engine, topic.shard, now) {
@@ -355,7 +356,7 @@ impl Host {
 
     /// Ends an event loop iteration: the active shards flush their logs, then become inactive or leave the core if they
     /// can. Returns `true` if work remains.
-    pub(crate) fn end_turn(&mut self, engine: &mut Context, now: Now) -> bool {
+    pub(crate) fn end_turn(&mut self, engine: &mut EngineContext, now: Now) -> bool {
         (self.clock, self.common.merge_work) = (now, 0);
         self.common.limits.wanted.end_turn(engine);
         if self.reclaims {
@@ -389,12 +390,12 @@ impl Host {
 
     /// Returns whether open blocks are waiting for an earlier block to commit. That block's shard may have left the
     /// core since.
-    fn awaits_commit(&self, engine: &Context) -> bool {
+    fn awaits_commit(&self, engine: &EngineContext) -> bool {
         let is_writing = |(number, seq)| self.get(number).is_some_and(|it| it.is_writing(seq));
         engine.sealing.awaited().is_some_and(is_writing)
     }
 
-    fn flush(&mut self, engine: &mut Context, now: Now) {
+    fn flush(&mut self, engine: &mut EngineContext, now: Now) {
         if engine.sealing.awaited().is_some() && !self.awaits_commit(engine) {
             for number in engine.sealing.release() {
                 // Activate the shard so that it seals its block. A shard that has left the core has already done so.
@@ -419,7 +420,7 @@ impl Host {
 
     /// Returns whether a shard has more work. If not, deactivates the shard, or detaches it if it has finished
     /// draining.
-    fn stays_active(&mut self, engine: &mut Context, number: ShardId, now: Now) -> bool {
+    fn stays_active(&mut self, engine: &mut EngineContext, number: ShardId, now: Now) -> bool {
         let Some(slot) = self.shards.get_mut(number as usize) else {
             return false;
         };
@@ -437,7 +438,7 @@ impl Host {
             }
             return false;
         }
-        let (wakeup, load) = (hosted.shard.next_deadline(), hosted.shard.load());
+        let (wakeup, load) = (hosted.shard.next_deadline(), hosted.shard.resource_usage());
         hosted.resting = Some((wakeup, load));
         self.wakeups.extend(wakeup.map(|at| (at, number)));
         self.resting_load = self.resting_load.plus(load);
@@ -457,7 +458,7 @@ impl Host {
     }
 
     /// Runs the timers that are due, of the core's limits and of its shards.
-    pub(crate) fn run_timers(&mut self, engine: &mut Context, now: Now) {
+    pub(crate) fn run_timers(&mut self, engine: &mut EngineContext, now: Now) {
         let limits = &mut self.common.limits;
         limits.publish.release_due(engine, now);
         limits.released.extend(limits.compactor.resume_due(now));
@@ -477,7 +478,7 @@ impl Host {
     }
 
     /// Resumes the subscriptions queued at dispatch rate limiters that have tokens again.
-    fn release_throttled(&mut self, engine: &mut Context, now: Now) {
+    fn release_throttled(&mut self, engine: &mut EngineContext, now: Now) {
         let mut left = RELEASES_PER_TURN;
         while left > 0
             && let Some(limiter) = self.common.limits.dispatch.pop_due(now)
@@ -499,10 +500,10 @@ impl Host {
 
     /// Returns the combined resource usage of all shards of this core.
     #[inline]
-    pub(crate) fn load(&self) -> Load {
+    pub(crate) fn load(&self) -> ShardResourceUsage {
         self.active()
-            .map(Shard::load)
-            .fold(self.resting_load, Load::plus)
+            .map(Shard::resource_usage)
+            .fold(self.resting_load, ShardResourceUsage::plus)
     }
 
     /// Bytes of the buffers that no block uses.
@@ -518,12 +519,12 @@ impl Host {
         let all = self.load().cache.max(1) as u128;
         for hosted in self.shards.iter_mut().flatten() {
             // Rounded up, so that the sum is never less than what was asked for.
-            let part = (bytes as u128 * hosted.shard.load().cache as u128).div_ceil(all);
+            let part = (bytes as u128 * hosted.shard.resource_usage().cache as u128).div_ceil(all);
             hosted
                 .shard
                 .shrink_cache(usize::try_from(part).unwrap_or(usize::MAX));
             if let Some((_, load)) = &mut hosted.resting {
-                let before = std::mem::replace(load, hosted.shard.load());
+                let before = std::mem::replace(load, hosted.shard.resource_usage());
                 self.resting_load = self.resting_load.minus(before).plus(*load);
             }
         }
@@ -540,7 +541,7 @@ impl Host {
         stats.quota_checks = self.common.quota_checks;
         stats.pending_snapshots = self.common.limits.snapshots.running() as u64;
         for (_, shard) in self.attached() {
-            let [topics, subscriptions, producers, consumers] = shard.population();
+            let [topics, subscriptions, producers, consumers] = shard.object_counts();
             stats.topics += topics as u64;
             stats.subscriptions += subscriptions as u64;
             stats.producers += producers as u64;
@@ -551,7 +552,7 @@ impl Host {
 
     /// Checks the permit and unacknowledged message accounting of all consumers, and returns it. An error describes an
     /// inconsistency, or an unexplained stall.
-    pub(crate) fn audit(&self, engine: &Context) -> Result<Vec<ConsumerAccount>, String> {
+    pub(crate) fn audit(&self, engine: &EngineContext) -> Result<Vec<ConsumerPermitStats>, String> {
         let (limits, mut accounts, mut unacked) = (&self.common.limits, Vec::new(), 0);
         for (_, shard) in self.attached() {
             unacked += shard.audit(limits, &mut accounts)?;
@@ -569,14 +570,14 @@ impl Host {
 }
 
 /// Hands a drained shard to the runtime for its next core, or drops it.
-fn hand_out(engine: &mut Context, parts: ShardParts, to: Destination) {
+fn hand_out(engine: &mut EngineContext, parts: ShardParts, to: ShardDestination) {
     let number = parts.number();
     match to {
-        Destination::Core(core) => {
+        ShardDestination::Core(core) => {
             engine.routing.depart(number, core);
             engine.effects.detached.push((core, parts));
         }
-        Destination::Broker(_) => {
+        ShardDestination::Broker(_) => {
             engine.routing.dismiss(number);
             engine.effects.released.push(number);
             engine.announce_shards();

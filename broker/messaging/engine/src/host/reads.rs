@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 
 use vela_log::ShardLog;
 
-use crate::context::Context;
+use crate::context::EngineContext;
 use crate::message::ShardId;
 
 /// The size of each read pool, summed over all cores, in 32nds of the memory working size.
@@ -18,7 +18,7 @@ const SMALL: usize = 256 << 10;
 const OVERDRAFT: usize = 3;
 
 #[derive(Default)]
-struct Pool {
+struct ReadMemoryPool {
     used: usize,
     /// The shards whose next read is waiting for memory, without duplicates.
     waiting: VecDeque<ShardId>,
@@ -27,20 +27,20 @@ struct Pool {
 /// Separate memory budgets for reads of log blocks and reads from tables, so that recent entries
 /// never wait for object storage.
 #[derive(Default)]
-pub(super) struct ReadPools {
+pub(super) struct ReadMemoryPools {
     size: usize,
-    pools: [Pool; 2],
+    pools: [ReadMemoryPool; 2],
 }
 
-impl ReadPools {
-    pub(super) fn resize(&mut self, cx: &Context) {
+impl ReadMemoryPools {
+    pub(super) fn resize(&mut self, cx: &EngineContext) {
         self.size = cx.pool_size(PARTS).max(1) as usize;
     }
 
     /// Reclaims the memory of a shard's finished reads, and offers the shard all free memory if it
     /// is next in the queue.
     pub(super) fn lend(&mut self, shard: ShardId, log: &mut ShardLog) {
-        for (pool, room) in self.pools.iter_mut().zip(log.read_rooms()) {
+        for (pool, room) in self.pools.iter_mut().zip(log.read_budgets()) {
             pool.used -= room.take_finished();
             let free = self.size.saturating_sub(pool.used);
             let is_next = pool.waiting.is_empty()
@@ -56,7 +56,7 @@ impl ReadPools {
 
     /// Counts the reads that the shard has begun since [`Self::lend`].
     pub(super) fn settle(&mut self, shard: ShardId, log: &mut ShardLog) {
-        for (pool, room) in self.pools.iter_mut().zip(log.read_rooms()) {
+        for (pool, room) in self.pools.iter_mut().zip(log.read_budgets()) {
             let (begun, wants_more) = room.end_offer();
             pool.used += begun;
             if wants_more && !pool.waiting.contains(&shard) {
@@ -68,7 +68,8 @@ impl ReadPools {
     /// Returns a waiting shard for which read memory is now available.
     #[inline]
     pub(super) fn next(&self) -> Option<ShardId> {
-        let next = |it: &Pool| it.waiting.front().copied().filter(|_| it.used < self.size);
+        let next =
+            |it: &ReadMemoryPool| it.waiting.front().copied().filter(|_| it.used < self.size);
         self.pools.iter().find_map(next)
     }
 

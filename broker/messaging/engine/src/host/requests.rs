@@ -2,17 +2,23 @@
 
 use std::sync::Arc;
 
-use super::Host;
-use crate::admin::diagnosis::{FindingsPage, Query};
-use crate::admin::{Answer, NameRange, Page, PageStart, Request, Responder, ShardInventory};
-use crate::context::Context;
-use crate::message::{ForPeers, ListScope, Route, SessionRef, ShardId, ToSession, ToShard};
-use crate::name::{Domain, shard_of_stored};
+use super::ShardHost;
+use crate::admin::diagnosis::{DiagnosisFindingsPage, DiagnosisQuery};
+use crate::admin::{
+    AdminRequest, AdminResponder, AdminResponse, ShardInventory, TopicMetricsPage, TopicNameRange,
+    TopicPageStart,
+};
+use crate::context::EngineContext;
+use crate::message::{
+    ClusterTaskMessage, SessionMessage, SessionRef, ShardId, ShardMessage, ShardRoute,
+    TopicListScope,
+};
+use crate::name::{TopicDomain, shard_of_stored};
 use crate::shard::replication;
 use crate::time::Now;
-use crate::timers::Check;
-use crate::topic::admin::diagnosis::Diagnosis;
-use crate::topic::admin::metrics::PageBudget;
+use crate::timers::PeriodicCheck;
+use crate::topic::admin::diagnosis::DiagnosisPage;
+use crate::topic::admin::metrics::MetricsPageBudget;
 use crate::watch::{is_full_page, is_system_topic};
 
 /// Maximum number of requests that may wait on a core for moving shards. Further admin requests are
@@ -30,9 +36,9 @@ const PAGE_READS: usize = 8;
 /// The shards that a paged listing of topics has not visited yet, each with the topic name at which it resumes.
 /// Pages are ordered by shard number, then by topic name.
 fn remaining<'a>(
-    engine: &Context,
-    from: Option<&'a PageStart>,
-) -> impl Iterator<Item = (ShardId, Option<&'a PageStart>)> + use<'a> {
+    engine: &EngineContext,
+    from: Option<&'a TopicPageStart>,
+) -> impl Iterator<Item = (ShardId, Option<&'a TopicPageStart>)> + use<'a> {
     let shards = engine.routing.shards();
     let first = from.map_or(0, |from| shard_of_stored(&from.topic, shards));
     (first..shards).map(move |number| (number, from.filter(|_| number == first)))
@@ -40,38 +46,40 @@ fn remaining<'a>(
 
 /// Returns the shard that a request targets, or `None` if the request does not target a single
 /// shard.
-fn shard_of(request: &Request, shards: u32) -> Option<ShardId> {
+fn shard_of(request: &AdminRequest, shards: u32) -> Option<ShardId> {
     match request {
-        Request::ReplicatorState(report) => Some(report.topic.shard(shards)),
-        Request::Topic { name, .. } => Some(name.shard(shards)),
-        Request::Create { names, .. } => Some(names.first().map_or(0, |name| name.shard(shards))),
-        Request::MoveShard { shard, .. } => Some(*shard).filter(|shard| *shard < shards),
+        AdminRequest::ReplicatorState(report) => Some(report.topic.shard(shards)),
+        AdminRequest::Topic { name, .. } => Some(name.shard(shards)),
+        AdminRequest::Create { names, .. } => {
+            Some(names.first().map_or(0, |name| name.shard(shards)))
+        }
+        AdminRequest::MoveShard { shard, .. } => Some(*shard).filter(|shard| *shard < shards),
         _ => None,
     }
 }
 
-impl Host {
+impl ShardHost {
     /// Delivers a message to its shard. If the shard is moving or has moved, a request is queued or
     /// forwarded, and other messages are dropped.
     pub(crate) fn deliver(
         &mut self,
-        engine: &mut Context,
+        engine: &mut EngineContext,
         number: ShardId,
-        message: ToShard,
+        message: ShardMessage,
         now: Now,
     ) {
         let is_request = match &message {
-            ToShard::FindTopic { .. } | ToShard::SchemaOfTopic { .. } | ToShard::Admin { .. } => {
-                true
-            }
+            ShardMessage::FindTopic { .. }
+            | ShardMessage::SchemaOfTopic { .. }
+            | ShardMessage::Admin { .. } => true,
             // These responses can be dropped: their producers and consumers were rejected when the
             // shard began to drain.
-            ToShard::Probed { .. } | ToShard::SchemaDecided { .. } => false,
+            ShardMessage::Probed { .. } | ShardMessage::SchemaDecided { .. } => false,
             // This response can be dropped: the shard's next owner repeats the transaction request.
-            ToShard::Transaction(_) => false,
+            ShardMessage::Transaction(_) => false,
         };
         // A draining shard refuses a second move at once.
-        let is_move = matches!(&message, ToShard::Admin { request, .. } if matches!(**request, Request::MoveShard { .. }));
+        let is_move = matches!(&message, ShardMessage::Admin { request, .. } if matches!(**request, AdminRequest::MoveShard { .. }));
         let Some((shard, mut cx)) = self
             .enter(engine, number, now)
             .filter(|(shard, _)| is_move || !shard.is_draining())
@@ -82,33 +90,34 @@ impl Host {
             return;
         };
         match message {
-            ToShard::Probed { probe, alive } => shard.probed(&mut cx, probe, alive),
-            ToShard::Transaction(answer) => shard.transaction_answered(&mut cx, &answer),
-            ToShard::SchemaDecided { client, decided } => {
+            ShardMessage::Probed { probe, alive } => shard.probed(&mut cx, probe, alive),
+            ShardMessage::Transaction(answer) => shard.transaction_answered(&mut cx, &answer),
+            ShardMessage::SchemaDecided { client, decided } => {
                 shard.schema_decided(&mut cx, client, decided)
             }
-            ToShard::FindTopic {
+            ShardMessage::FindTopic {
                 session,
                 lookup,
                 topic,
             } => shard.find_topic(&mut cx, session, lookup, topic),
-            ToShard::SchemaOfTopic { topic, request } => {
+            ShardMessage::SchemaOfTopic { topic, request } => {
                 shard.schema_of_topic(&mut cx, &topic, request)
             }
-            ToShard::Admin { responder, request } => match *request {
-                Request::Topic { name, request } => {
+            ShardMessage::Admin { responder, request } => match *request {
+                AdminRequest::Topic { name, request } => {
                     shard.topic_request(&mut cx, responder, &name, request)
                 }
-                Request::Create { names, properties } => {
+                AdminRequest::Create { names, properties } => {
                     shard.create_topics(&mut cx, responder, &names, &properties)
                 }
-                Request::ReplicatorState(report) => {
+                AdminRequest::ReplicatorState(report) => {
                     replication::report(shard, &mut cx, report);
-                    engine.answer(responder, Answer::Done);
+                    engine.answer(responder, AdminResponse::Done);
                 }
-                Request::MoveShard { to, .. } => {
+                AdminRequest::MoveShard { to, .. } => {
                     let begun = self.begin_move(engine, number, to, now);
-                    let answer = begun.map_or_else(Answer::Conflict, |()| Answer::Done);
+                    let answer =
+                        begun.map_or_else(AdminResponse::Conflict, |()| AdminResponse::Done);
                     engine.answer(responder, answer);
                 }
                 request => self.admin(engine, responder, request, now),
@@ -116,34 +125,36 @@ impl Host {
         }
     }
 
-    fn redirect(&mut self, engine: &mut Context, shard: ShardId, request: ToShard) {
+    fn redirect(&mut self, engine: &mut EngineContext, shard: ShardId, request: ShardMessage) {
         let core = engine.routing.owner(shard);
         match request {
-            ToShard::Admin { ref responder, .. }
-                if responder.is_engine() && engine.is_elsewhere(shard) =>
+            ShardMessage::Admin { ref responder, .. }
+                if responder.is_engine() && engine.is_on_other_broker(shard) =>
             {
-                engine.post_for_peers(ForPeers::Shard(request))
+                engine.post_for_peers(ClusterTaskMessage::Shard(request))
             }
-            ToShard::Admin { responder, .. } if engine.is_elsewhere(shard) => {
-                engine.answer(responder, Answer::NotOwner)
+            ShardMessage::Admin { responder, .. } if engine.is_on_other_broker(shard) => {
+                engine.answer(responder, AdminResponse::NotOwner)
             }
-            ToShard::FindTopic { .. } | ToShard::SchemaOfTopic { .. }
+            ShardMessage::FindTopic { .. } | ShardMessage::SchemaOfTopic { .. }
                 if !engine.routing.is_here(shard) =>
             {
-                engine.post_for_peers(ForPeers::Shard(request))
+                engine.post_for_peers(ClusterTaskMessage::Shard(request))
             }
-            request if core != engine.core => engine.post_to_shard(Route { core, shard }, request),
-            ToShard::Admin { responder, .. } if self.parked.len() >= MAX_PARKED => {
+            request if core != engine.core => {
+                engine.post_to_shard(ShardRoute { core, shard }, request)
+            }
+            ShardMessage::Admin { responder, .. } if self.parked.len() >= MAX_PARKED => {
                 let text =
                     format!("{MAX_PARKED} requests wait for shards that are moving; try again");
-                engine.answer(responder, Answer::Crowded(text));
+                engine.answer(responder, AdminResponse::Crowded(text));
             }
             request => self.parked.push_back((shard, request)),
         }
     }
 
     /// Delivers the parked requests whose shards have arrived, left, or stopped draining.
-    pub(crate) fn unpark(&mut self, engine: &mut Context, now: Now) {
+    pub(crate) fn unpark(&mut self, engine: &mut EngineContext, now: Now) {
         for (shard, request) in std::mem::take(&mut self.parked) {
             match self.get(shard) {
                 Some(attached) if !attached.is_draining() => {
@@ -157,66 +168,71 @@ impl Host {
     /// Handles a request of the admin API about topics or shards.
     pub(crate) fn admin(
         &mut self,
-        engine: &mut Context,
-        responder: Responder,
-        request: Request,
+        engine: &mut EngineContext,
+        responder: AdminResponder,
+        request: AdminRequest,
         now: Now,
     ) {
         let shards = engine.routing.shards();
         if let Some(shard) = shard_of(&request, shards) {
             let request = Box::new(request);
-            return self.deliver(engine, shard, ToShard::Admin { responder, request }, now);
+            return self.deliver(
+                engine,
+                shard,
+                ShardMessage::Admin { responder, request },
+                now,
+            );
         }
         let answer = match request {
-            Request::Fenced { intent, request } => {
+            AdminRequest::Fenced { intent, request } => {
                 return self.admin(engine, responder.fenced(intent), *request, now);
             }
-            Request::Topics { namespace } => {
-                let prefixes = Domain::ALL.map(|domain| domain.prefix(&namespace));
+            AdminRequest::Topics { namespace } => {
+                let prefixes = TopicDomain::ALL.map(|domain| domain.prefix(&namespace));
                 let names = prefixes.iter().flat_map(|prefix| self.names(prefix));
-                Answer::Names(names.map(|name| name.to_string()).collect())
+                AdminResponse::Names(names.map(|name| name.to_string()).collect())
             }
-            Request::Inventory { shards, namespace } => self.inventory(&shards, namespace),
-            Request::InventoryPage { shards, range } => self.inventory_page(&shards, &range),
-            Request::Metrics {
+            AdminRequest::Inventory { shards, namespace } => self.inventory(&shards, namespace),
+            AdminRequest::InventoryPage { shards, range } => self.inventory_page(&shards, &range),
+            AdminRequest::Metrics {
                 from,
                 clients,
                 things,
-            } => Answer::Metrics(self.metrics(engine, from.as_ref(), clients, things, now)),
-            Request::Diagnose { query, from } => {
-                Answer::Findings(self.diagnose(engine, &query, from.as_ref(), now))
+            } => AdminResponse::Metrics(self.metrics(engine, from.as_ref(), clients, things, now)),
+            AdminRequest::Diagnose { query, from } => {
+                AdminResponse::Findings(self.diagnose(engine, &query, from.as_ref(), now))
             }
-            Request::NextWanted => return self.common.limits.wanted.fetch(engine, responder),
-            Request::CheckShards => {
+            AdminRequest::NextWanted => return self.common.limits.wanted.fetch(engine, responder),
+            AdminRequest::CheckShards => {
                 let damage = self.attached().find_map(|(_, it)| it.out_of_service());
-                damage.map_or(Answer::Done, Answer::Failed)
+                damage.map_or(AdminResponse::Done, AdminResponse::Failed)
             }
-            Request::CheckQuotas => {
+            AdminRequest::CheckQuotas => {
                 self.notify_all(engine, Some(now), |shard, cx| {
-                    shard.check_now(cx, Check::BacklogQuota)
+                    shard.check_now(cx, PeriodicCheck::BacklogQuota)
                 });
-                Answer::Done
+                AdminResponse::Done
             }
-            Request::GroupUsage => Answer::GroupUsage(self.common.limits.group_usage()),
-            Request::ChargeGroups(charges) => {
+            AdminRequest::GroupUsage => AdminResponse::GroupUsage(self.common.limits.group_usage()),
+            AdminRequest::ChargeGroups(charges) => {
                 let limits = &self.common.limits;
                 charges.iter().for_each(|it| limits.charge_group(it, now));
-                Answer::Done
+                AdminResponse::Done
             }
-            Request::MoveShard { shard, .. } => Answer::Conflict(format!(
+            AdminRequest::MoveShard { shard, .. } => AdminResponse::Conflict(format!(
                 "there is no shard {shard}: the data directory has {shards}"
             )),
-            Request::Topic { .. }
-            | Request::Create { .. }
-            | Request::ReplicatorState(_)
-            | Request::NextCalls
-            | Request::CallDone { .. }
-            | Request::Tallies { .. }
-            | Request::Sessions(_)
-            | Request::GroupSizes(_)
-            | Request::Held { .. } => {
+            AdminRequest::Topic { .. }
+            | AdminRequest::Create { .. }
+            | AdminRequest::ReplicatorState(_)
+            | AdminRequest::NextCalls
+            | AdminRequest::CallDone { .. }
+            | AdminRequest::Tallies { .. }
+            | AdminRequest::Sessions(_)
+            | AdminRequest::GroupSizes(_)
+            | AdminRequest::Held { .. } => {
                 vela_base::broken!("{request:?} has reached the wrong part of the engine");
-                Answer::Failed(
+                AdminResponse::Failed(
                     "the request was not handled; the broker's own log names the cause".into(),
                 )
             }
@@ -224,13 +240,13 @@ impl Host {
         engine.answer(responder, answer);
     }
 
-    fn inventory_page(&self, shards: &[ShardId], range: &NameRange) -> Answer {
+    fn inventory_page(&self, shards: &[ShardId], range: &TopicNameRange) -> AdminResponse {
         let here = shards.iter().filter_map(|number| self.get(*number));
-        Answer::Inventory(here.map(|shard| shard.inventory(range)).collect())
+        AdminResponse::Inventory(here.map(|shard| shard.inventory(range)).collect())
     }
 
-    fn inventory(&self, shards: &[ShardId], namespace: Option<String>) -> Answer {
-        let prefixes = namespace.map(|name| Domain::ALL.map(|domain| domain.prefix(&name)));
+    fn inventory(&self, shards: &[ShardId], namespace: Option<String>) -> AdminResponse {
+        let prefixes = namespace.map(|name| TopicDomain::ALL.map(|domain| domain.prefix(&name)));
         let found = shards.iter().filter_map(|number| {
             let shard = self.get(*number)?;
             let names = prefixes.iter().flatten().flat_map(|it| shard.names(it));
@@ -240,7 +256,7 @@ impl Host {
                 damage: shard.out_of_service(),
             })
         });
-        Answer::Inventory(found.collect())
+        AdminResponse::Inventory(found.collect())
     }
 
     /// Returns the full names of this core's topics that begin with `prefix`.
@@ -251,9 +267,9 @@ impl Host {
     /// Sends a session a page of the topics on this core, without system topics: by shard, then by name, after `after`.
     pub(crate) fn list(
         &self,
-        cx: &mut Context,
+        cx: &mut EngineContext,
         session: SessionRef,
-        scope: &ListScope,
+        scope: &TopicListScope,
         after: &str,
     ) {
         let mut prefixes =
@@ -279,31 +295,31 @@ impl Host {
                 }
             }
         }
-        cx.post_to_session(session, ToSession::Topics { session, names });
+        cx.post_to_session(session, SessionMessage::Topics { session, names });
     }
 
     /// One page of the metrics of topics.
     fn metrics(
         &mut self,
-        engine: &mut Context,
-        from: Option<&PageStart>,
+        engine: &mut EngineContext,
+        from: Option<&TopicPageStart>,
         clients: bool,
         units: usize,
         now: Now,
-    ) -> Page {
+    ) -> TopicMetricsPage {
         if from.is_none() {
             self.age_reads = 0;
         }
         let reads = PAGE_READS.min(SCRAPE_READS - self.age_reads);
         let (left, steady) = (units.clamp(1, PAGE_UNITS), engine.wall_offset.steady(now));
-        let mut budget = PageBudget {
+        let mut budget = MetricsPageBudget {
             left,
             reads,
             requested: Vec::new(),
             clients,
             now: steady,
         };
-        let mut page = Page::default();
+        let mut page = TopicMetricsPage::default();
         for (number, from) in remaining(engine, from) {
             if let Some((shard, mut cx)) = self.enter(engine, number, now)
                 && let next @ Some(_) = shard.metrics(&mut cx, from, &mut budget, &mut page)
@@ -323,13 +339,13 @@ impl Host {
     /// waiting.
     fn diagnose(
         &self,
-        cx: &Context,
-        query: &Query,
-        from: Option<&PageStart>,
+        cx: &EngineContext,
+        query: &DiagnosisQuery,
+        from: Option<&TopicPageStart>,
         now: Now,
-    ) -> FindingsPage {
+    ) -> DiagnosisFindingsPage {
         let limits = &self.common.limits;
-        let mut diagnosis = Diagnosis {
+        let mut diagnosis = DiagnosisPage {
             cx,
             limits,
             query,
@@ -348,7 +364,7 @@ impl Host {
         }
         let next = remaining(cx, from)
             .find_map(|(number, from)| self.get(number)?.diagnose(from, &mut diagnosis));
-        FindingsPage {
+        DiagnosisFindingsPage {
             findings: diagnosis.findings,
             next,
         }

@@ -1,6 +1,6 @@
 //! Producers and consumers that wait for their shard to arrive at this broker of a cluster.
 //!
-//! Such a client has the route [`Route::waiting`], so its commands are queued here in order, on the
+//! Such a client has the route [`ShardRoute::waiting`], so its commands are queued here in order, on the
 //! core of its session. Once the shard is attached, the client gets its real route, and its open
 //! request and queued commands are forwarded to the shard.
 
@@ -10,24 +10,24 @@ use vela_limiter::{FixedShares, Owner};
 use vela_proto::ServerError;
 
 use crate::admin::calls::WAIT_MS;
-use crate::context::Context;
-use crate::message::{ClientKey, ClientRef, Message, Route, ShardId, ToTopic};
+use crate::context::EngineContext;
+use crate::message::{ClientKey, ClientRef, EngineMessage, ShardId, ShardRoute, TopicCommand};
 use crate::time::Now;
-use crate::topic::clients::{Clients, Opening};
+use crate::topic::clients::{OpenRequest, ShardClients};
 
 /// Maximum number of producer and consumer open requests that may wait on a core. Further requests
 /// are rejected, and their clients repeat the topic lookup.
 const MAX_OPENINGS: usize = 50_000;
 
-struct Waiter {
+struct ClientAwaitingShard {
     client: ClientRef,
     shard: ShardId,
-    opening: Opening,
+    opening: OpenRequest,
     /// The deadline at which the open request is rejected, in monotonic milliseconds.
     until: u64,
 }
 
-impl Waiter {
+impl ClientAwaitingShard {
     fn owner(&self) -> Owner {
         Owner::tenant(self.opening.topic().tenant())
     }
@@ -36,21 +36,21 @@ impl Waiter {
 /// The producers and consumers of one core that are waiting for their shard to arrive at this
 /// broker.
 #[derive(Default)]
-pub(crate) struct Waiting {
+pub(crate) struct ClientsAwaitingShards {
     /// The pending open requests. Within a session, the keys sort in the order of the requests.
-    openings: BTreeMap<ClientKey, Waiter>,
+    openings: BTreeMap<ClientKey, ClientAwaitingShard>,
     shares: FixedShares<MAX_OPENINGS>,
     /// The commands that the clients sent after their open requests.
-    commands: Clients,
+    commands: ShardClients,
 }
 
-impl Waiting {
-    /// Takes a command whose route is [`Route::waiting`].
-    pub(super) fn add(&mut self, cx: &mut Context, command: ToTopic, now: Now) {
+impl ClientsAwaitingShards {
+    /// Takes a command whose route is [`ShardRoute::waiting`].
+    pub(super) fn add(&mut self, cx: &mut EngineContext, command: TopicCommand, now: Now) {
         let client = command.client();
         let opening = match command {
-            ToTopic::OpenProducer { open, .. } => Opening::Producer(open),
-            ToTopic::OpenConsumer { open, .. } => Opening::Consumer(open),
+            TopicCommand::OpenProducer { open, .. } => OpenRequest::Producer(open),
+            TopicCommand::OpenConsumer { open, .. } => OpenRequest::Consumer(open),
             command => {
                 self.commands.queue(cx, command);
                 // A close command has cancelled the pending open request.
@@ -62,7 +62,7 @@ impl Waiting {
                 return;
             }
         };
-        let waiter = Waiter {
+        let waiter = ClientAwaitingShard {
             client,
             shard: opening.topic().shard(cx.routing.shards()),
             opening,
@@ -82,16 +82,16 @@ impl Waiting {
     /// wait is futile or has timed out. `reroute` updates a client's route in its session.
     pub(crate) fn review(
         &mut self,
-        cx: &mut Context,
+        cx: &mut EngineContext,
         now: Now,
-        mut reroute: impl FnMut(ClientRef, Route),
+        mut reroute: impl FnMut(ClientRef, ShardRoute),
     ) {
         // First collect the commands still in the core's message queue, because none may be in
         // transit when a route changes.
         let mut late = Vec::new();
         for message in std::mem::take(&mut cx.local) {
             match message {
-                Message::Topic(Route::WAITING, command) => late.push(command),
+                EngineMessage::Topic(ShardRoute::WAITING, command) => late.push(command),
                 other => cx.local.push_back(other),
             }
         }
@@ -105,8 +105,8 @@ impl Waiting {
                 let route = cx.routing.route(waiter.opening.topic());
                 reroute(client, route);
                 let opening = match waiter.opening {
-                    Opening::Producer(open) => ToTopic::OpenProducer { client, open },
-                    Opening::Consumer(open) => ToTopic::OpenConsumer { client, open },
+                    OpenRequest::Producer(open) => TopicCommand::OpenProducer { client, open },
+                    OpenRequest::Consumer(open) => TopicCommand::OpenConsumer { client, open },
                 };
                 for command in [opening].into_iter().chain(self.commands.resume(client)) {
                     cx.post_to_topic(route, command);
@@ -121,7 +121,7 @@ impl Waiting {
         }
     }
 
-    fn refuse(&mut self, cx: &mut Context, waiter: &Waiter) {
+    fn refuse(&mut self, cx: &mut EngineContext, waiter: &ClientAwaitingShard) {
         let text = format!(
             "Topic {} is not served by this broker at present: look it up again",
             waiter.opening.topic()

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use super::Sums;
+use super::IdleTopicSums;
 use crate::name::split_stored;
 
 /// Maximum number of concurrent metrics scrapes that a shard tracks. An abandoned scrape is not
@@ -13,36 +13,36 @@ use crate::name::split_stored;
 const SCRAPES: usize = 4;
 
 /// The adjustments that a metrics scrape must add to the totals of unloaded topics, by namespace.
-pub(crate) type Corrections = BTreeMap<String, Sums<i64>>;
+pub(crate) type ScrapeCorrections = BTreeMap<String, IdleTopicSums<i64>>;
 
 /// The metrics scrapes that are paused between two pages, each with the topic name at which it
 /// resumes.
 #[derive(Debug, Default)]
-pub(crate) struct Scrapes(Vec<(String, Corrections)>);
+pub(crate) struct PausedScrapes(Vec<(String, ScrapeCorrections)>);
 
-impl Scrapes {
-    pub(crate) fn pause(&mut self, at: &str, corrections: Corrections) {
+impl PausedScrapes {
+    pub(crate) fn pause(&mut self, at: &str, corrections: ScrapeCorrections) {
         if self.0.len() == SCRAPES {
             self.0.remove(0);
         }
         self.0.push((at.to_owned(), corrections));
     }
 
-    pub(crate) fn resume(&mut self, at: &str) -> Corrections {
+    pub(crate) fn resume(&mut self, at: &str) -> ScrapeCorrections {
         let found = self.0.iter().rposition(|(next, _)| next == at);
-        found.map_or_else(Corrections::new, |index| self.0.remove(index).1)
+        found.map_or_else(ScrapeCorrections::new, |index| self.0.remove(index).1)
     }
 
     /// Records that the totals changed by `sign` times a topic's `share`. Scrapes that have already
     /// passed the topic get a compensating correction.
-    pub(super) fn note(&mut self, topic: &str, share: Sums, sign: i64) {
+    pub(super) fn note(&mut self, topic: &str, share: IdleTopicSums, sign: i64) {
         for (_, corrections) in self.0.iter_mut().filter(|(next, _)| topic < next.as_str()) {
             let namespace = split_stored(topic).0;
             let sums = corrections.entry(namespace.to_owned()).or_default();
             for (sum, own) in sums.iter_mut().zip(share) {
                 *sum = sum.saturating_sub(own.cast_signed().saturating_mul(sign));
             }
-            if *sums == Sums::<i64>::default() {
+            if *sums == IdleTopicSums::<i64>::default() {
                 corrections.remove(namespace);
             }
         }

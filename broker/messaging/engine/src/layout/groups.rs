@@ -13,12 +13,14 @@ use std::sync::Arc;
 
 use vela_proto::ServerError;
 
-use super::renewals::Renewals;
-use super::scalable::scaling::GroupSizes;
+use super::renewals::ResubscribeTimers;
+use super::scalable::scaling::ConsumerGroupSizes;
 use super::scalable::shares::deal;
-use super::{GroupName, Member, Segments, Share, Stride};
-use crate::context::Context;
-use crate::message::{ClientRef, ToSession};
+use super::{
+    AssignedSegments, ConsumerGroupMember, ConsumerGroupName, MemberAssignment, PartitionAssignment,
+};
+use crate::context::EngineContext;
+use crate::message::{ClientRef, SessionMessage};
 use crate::time::Now;
 use vela_base::invariant::broken;
 
@@ -27,7 +29,7 @@ use vela_base::invariant::broken;
 pub(crate) const MAX_MEMBERS: usize = 1000;
 
 /// Returns the error for a consumer group that has reached [`MAX_MEMBERS`].
-pub(crate) fn too_many(group: &GroupName) -> (ServerError, String) {
+pub(crate) fn too_many(group: &ConsumerGroupName) -> (ServerError, String) {
     let text = format!(
         "The group {} of {} has {MAX_MEMBERS} consumers, which is the limit",
         group.subscription, group.topic
@@ -36,20 +38,24 @@ pub(crate) fn too_many(group: &GroupName) -> (ServerError, String) {
 }
 
 #[derive(Debug)]
-struct Membership {
+struct GroupMembership {
     client: ClientRef,
     /// Whether the member addressed the topic as a scalable topic.
     is_scalable: bool,
     /// The id of the join request, until that request is answered.
     request_id: Option<u64>,
     /// The segment assignment that was last sent to the member.
-    assigned: Option<Share>,
+    assigned: Option<MemberAssignment>,
 }
 
-impl Membership {
+impl GroupMembership {
     /// Sends the member its segment assignment, which also answers a pending join request.
-    fn assign(&mut self, cx: &mut Context, share: Result<Share, (ServerError, String)>) {
-        let message = ToSession::Assigned {
+    fn assign(
+        &mut self,
+        cx: &mut EngineContext,
+        share: Result<MemberAssignment, (ServerError, String)>,
+    ) {
+        let message = SessionMessage::Assigned {
             client: self.client,
             request_id: self.request_id.take(),
             share,
@@ -59,7 +65,7 @@ impl Membership {
 
     /// Sends the member its segment assignment if that has changed, or if its join request is
     /// pending.
-    fn update(&mut self, cx: &mut Context, share: &Share) {
+    fn update(&mut self, cx: &mut EngineContext, share: &MemberAssignment) {
         let is_known = self
             .assigned
             .replace(share.clone())
@@ -71,7 +77,7 @@ impl Membership {
 
     /// Rejects a pending join because the scalable topic does not exist. A member that joined
     /// before the topic was deleted is not notified.
-    fn refuse(&mut self, cx: &mut Context, group: &GroupName) {
+    fn refuse(&mut self, cx: &mut EngineContext, group: &ConsumerGroupName) {
         if self.request_id.is_some() {
             let text = format!(
                 "Topic {} does not exist",
@@ -83,35 +89,35 @@ impl Membership {
 
     /// Ends the membership after the member left or was replaced. A pending join request is
     /// answered with an empty assignment.
-    fn end(mut self, cx: &mut Context) {
+    fn end(mut self, cx: &mut EngineContext) {
         if self.request_id.is_some() {
-            self.assign(cx, Ok(Share::NOTHING));
+            self.assign(cx, Ok(MemberAssignment::NOTHING));
         }
     }
 }
 
 /// The consumer groups of the topics on one core.
 #[derive(Debug, Default)]
-pub(crate) struct Groups {
-    groups: BTreeMap<GroupName, BTreeMap<String, Membership>>,
+pub(crate) struct ConsumerGroups {
+    groups: BTreeMap<ConsumerGroupName, BTreeMap<String, GroupMembership>>,
     /// The names of the members at other brokers, sorted.
-    others: BTreeMap<GroupName, Vec<String>>,
+    others: BTreeMap<ConsumerGroupName, Vec<String>>,
     /// The groups to rebalance at the end of the event loop iteration.
-    changed: BTreeSet<GroupName>,
-    renewals: Renewals,
+    changed: BTreeSet<ConsumerGroupName>,
+    renewals: ResubscribeTimers,
 }
 
-impl Groups {
-    /// Adds a member to its group. Answered by [`ToSession::Assigned`] no later than the end of the
+impl ConsumerGroups {
+    /// Adds a member to its group. Answered by [`SessionMessage::Assigned`] no later than the end of the
     /// event loop iteration.
     pub(crate) fn join(
         &mut self,
-        cx: &mut Context,
+        cx: &mut EngineContext,
         client: ClientRef,
         request_id: u64,
-        member: &Arc<Member>,
+        member: &Arc<ConsumerGroupMember>,
     ) {
-        let mut membership = Membership {
+        let mut membership = GroupMembership {
             client,
             is_scalable: member.is_scalable,
             request_id: Some(request_id),
@@ -128,7 +134,12 @@ impl Groups {
     }
 
     /// Removes a member, unless it has rejoined from another connection.
-    pub(crate) fn leave(&mut self, cx: &mut Context, client: ClientRef, member: &Member) {
+    pub(crate) fn leave(
+        &mut self,
+        cx: &mut EngineContext,
+        client: ClientRef,
+        member: &ConsumerGroupMember,
+    ) {
         let Some(group) = self.groups.get_mut(&member.group) else {
             return;
         };
@@ -144,7 +155,7 @@ impl Groups {
     }
 
     /// Sets the sorted names of a group's members at other brokers.
-    pub(crate) fn set_others(&mut self, group: &GroupName, names: Vec<String>) {
+    pub(crate) fn set_others(&mut self, group: &ConsumerGroupName, names: Vec<String>) {
         match names.is_empty() {
             true => self.others.remove(group),
             false => self.others.insert(group.clone(), names),
@@ -155,9 +166,12 @@ impl Groups {
     }
 
     /// Returns the sizes of a topic's largest consumer groups, including members on other brokers.
-    pub(crate) fn sizes(&self, topic: &str) -> GroupSizes {
-        let (first, mut sizes) = (GroupName::first_of(topic), GroupSizes::default());
-        let is_of_topic = |name: &&GroupName| &*name.topic == topic;
+    pub(crate) fn sizes(&self, topic: &str) -> ConsumerGroupSizes {
+        let (first, mut sizes) = (
+            ConsumerGroupName::first_of(topic),
+            ConsumerGroupSizes::default(),
+        );
+        let is_of_topic = |name: &&ConsumerGroupName| &*name.topic == topic;
         let own = self
             .groups
             .range(&first..)
@@ -184,7 +198,7 @@ impl Groups {
     /// Schedules a rebalance because a subscription has drained a segment, or was reset back into a
     /// drained segment.
     pub(crate) fn drained_changed(&mut self, topic: &str, subscription: &str) {
-        let group = GroupName {
+        let group = ConsumerGroupName {
             topic: topic.into(),
             subscription: subscription.to_owned(),
             checkpoint: false,
@@ -196,7 +210,7 @@ impl Groups {
 
     /// Schedules a rebalance of all groups of a topic whose segment layout has changed.
     pub(crate) fn layout_changed(&mut self, topic: &str) {
-        let first = GroupName::first_of(topic);
+        let first = ConsumerGroupName::first_of(topic);
         let of_topic = self.groups.range(first..).map(|(name, _)| name);
         let of_topic = of_topic.take_while(|name| &*name.topic == topic);
         self.changed.extend(of_topic.cloned());
@@ -204,7 +218,7 @@ impl Groups {
 
     /// Rebalances the changed consumer groups, and notifies the members whose assignment has
     /// changed.
-    pub(crate) fn share_out(&mut self, cx: &mut Context, now: Now) {
+    pub(crate) fn share_out(&mut self, cx: &mut EngineContext, now: Now) {
         for name in std::mem::take(&mut self.changed) {
             let sealed = self.share_out_group(cx, &name);
             self.renewals.reschedule(name, &sealed, now.ms);
@@ -221,7 +235,7 @@ impl Groups {
 
     /// Rebalances one group. Returns the sealed segments that a local stream consumer reads
     /// exclusively, even while they are temporarily withheld.
-    fn share_out_group(&mut self, cx: &mut Context, name: &GroupName) -> Vec<u64> {
+    fn share_out_group(&mut self, cx: &mut EngineContext, name: &ConsumerGroupName) -> Vec<u64> {
         let Some(group) = self.groups.get_mut(name) else {
             broken!("{name:?} has changed and does not exist");
             return Vec::new();
@@ -236,7 +250,9 @@ impl Groups {
         for (index, (member, membership)) in group.iter_mut().enumerate() {
             let index = index + others.partition_point(|other| other < member);
             match shares.get(index) {
-                Some(Share::Partitions(_)) if membership.is_scalable => membership.refuse(cx, name),
+                Some(MemberAssignment::Partitions(_)) if membership.is_scalable => {
+                    membership.refuse(cx, name)
+                }
                 Some(share) => {
                     let (rest, ids) = share.without_sealed().filter(|_| !name.checkpoint).unzip();
                     sealed.extend(ids.unwrap_or_default());
@@ -250,7 +266,7 @@ impl Groups {
 }
 
 /// Computes the segment assignment of each member of a group, in the order of member names.
-fn shares(cx: &Context, group: &GroupName, members: usize) -> Vec<Share> {
+fn shares(cx: &EngineContext, group: &ConsumerGroupName, members: usize) -> Vec<MemberAssignment> {
     let path = group.topic.strip_prefix("persistent://");
     let Some(scalable) = path.and_then(|path| cx.metadata.scalable_at(path)) else {
         let partitions = cx
@@ -259,7 +275,7 @@ fn shares(cx: &Context, group: &GroupName, members: usize) -> Vec<Share> {
             .filter(|count| *count > 0);
         let members = members as u32;
         let stride = |index| {
-            Share::Partitions(Stride {
+            MemberAssignment::Partitions(PartitionAssignment {
                 index,
                 members,
                 partitions,
@@ -274,7 +290,7 @@ fn shares(cx: &Context, group: &GroupName, members: usize) -> Vec<Share> {
         false => topic.readable(|id| scalable.is_drained(&group.subscription, id)),
     };
     let share = |parts| {
-        Share::Segments(Arc::new(Segments {
+        MemberAssignment::Segments(Arc::new(AssignedSegments {
             topic: Arc::clone(topic),
             parts,
         }))

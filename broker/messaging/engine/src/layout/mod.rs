@@ -13,9 +13,9 @@ use std::sync::Arc;
 use vela_proto::{self as proto, ServerError};
 pub use vela_scalable as scalable;
 
-use self::scalable::shares::Part;
+use self::scalable::shares::AssignedSegment;
 use self::scalable::{SEGMENT_BYTES, ScalableTopic, equal_range};
-use super::name::{Domain, TopicName};
+use super::name::{TopicDomain, TopicName};
 
 /// Parses a topic name, converting a scalable topic's `topic://` name to the `persistent://` name
 /// with the same path.
@@ -41,15 +41,15 @@ pub(super) fn means_scalable(text: &str) -> bool {
 /// The segment layout that V5 clients see for an ordinary (non-scalable) topic: one segment per
 /// partition.
 #[derive(Clone, Debug)]
-pub(super) struct Layout {
+pub(super) struct OrdinaryTopicLayout {
     topic: TopicName,
     /// The number of partitions; `None` if the topic is not partitioned.
     partitions: Option<u32>,
 }
 
-impl Layout {
-    pub(super) fn new(topic: TopicName, partitions: Option<u32>) -> Layout {
-        Layout {
+impl OrdinaryTopicLayout {
+    pub(super) fn new(topic: TopicName, partitions: Option<u32>) -> OrdinaryTopicLayout {
+        OrdinaryTopicLayout {
             topic,
             partitions: partitions.filter(|count| *count > 0),
         }
@@ -62,7 +62,7 @@ impl Layout {
 
     /// Checks that a topic has a layout: it must be persistent, and neither a partition nor a segment.
     pub(super) fn check(topic: &TopicName) -> Result<(), (ServerError, String)> {
-        if topic.domain() == Domain::NonPersistent {
+        if topic.domain() == TopicDomain::NonPersistent {
             let text = format!(
                 "{topic} is not persistent; this kind of client supports only persistent topics"
             );
@@ -124,7 +124,7 @@ impl Layout {
 
 /// Identifies a group of consumers that divide the segments of a topic among them.
 #[derive(Clone, Eq, PartialEq, Ord, PartialOrd, Debug)]
-pub struct GroupName {
+pub struct ConsumerGroupName {
     /// Full name of the topic.
     pub topic: Arc<str>,
     /// The group's subscription name, or the group name chosen by consumers that have no
@@ -134,10 +134,10 @@ pub struct GroupName {
     pub checkpoint: bool,
 }
 
-impl GroupName {
+impl ConsumerGroupName {
     /// Returns a name that sorts before all groups of `topic`, for range scans.
-    fn first_of(topic: &str) -> GroupName {
-        GroupName {
+    fn first_of(topic: &str) -> ConsumerGroupName {
+        ConsumerGroupName {
             topic: Arc::from(topic),
             subscription: String::new(),
             checkpoint: false,
@@ -147,9 +147,9 @@ impl GroupName {
 
 /// A consumer in a group.
 #[derive(Debug)]
-pub struct Member {
+pub struct ConsumerGroupMember {
     /// The consumer group that the consumer belongs to.
-    pub group: GroupName,
+    pub group: ConsumerGroupName,
     /// The topic that the group consumes.
     pub topic: TopicName,
     /// The consumer's name, by which the group knows it.
@@ -160,48 +160,58 @@ pub struct Member {
 
 /// The segments assigned to one member of a consumer group.
 #[derive(Clone, Debug)]
-pub enum Share {
+pub enum MemberAssignment {
     /// The assigned partitions of an ordinary topic.
-    Partitions(Stride),
+    Partitions(PartitionAssignment),
     /// The assigned segments of a scalable topic.
-    Segments(Arc<Segments>),
+    Segments(Arc<AssignedSegments>),
 }
 
 /// The segments of a scalable topic that are assigned to one group member.
 #[derive(Debug)]
-pub struct Segments {
+pub struct AssignedSegments {
     topic: Arc<ScalableTopic>,
-    parts: Vec<Part>,
+    parts: Vec<AssignedSegment>,
 }
 
-impl Share {
+impl MemberAssignment {
     /// The empty assignment, for a member that is on standby.
-    pub(crate) const NOTHING: Share = Share::Partitions(Stride {
-        index: 1,
-        members: 1,
-        partitions: None,
-    });
+    pub(crate) const NOTHING: MemberAssignment =
+        MemberAssignment::Partitions(PartitionAssignment {
+            index: 1,
+            members: 1,
+            partitions: None,
+        });
 
     /// Returns the assignment without the sealed segments that the member reads exclusively, and
     /// the ids of those segments; `None` if there are none.
-    fn without_sealed(&self) -> Option<(Share, Vec<u64>)> {
-        let Share::Segments(all) = self else {
+    fn without_sealed(&self) -> Option<(MemberAssignment, Vec<u64>)> {
+        let MemberAssignment::Segments(all) = self else {
             return None;
         };
         let is_active = |id| all.topic.segment(id).is_some_and(|it| it.is_active());
-        let is_kept = |it: &&Part| it.is_shared || is_active(it.id);
+        let is_kept = |it: &&AssignedSegment| it.is_shared || is_active(it.id);
         let sealed = all.parts.iter().filter(|it| !is_kept(it));
         let ids = Vec::from_iter(sealed.map(|it| it.id));
         let parts = all.parts.iter().filter(is_kept).cloned().collect();
         let topic = Arc::clone(&all.topic);
-        (!ids.is_empty()).then(|| (Share::Segments(Arc::new(Segments { topic, parts })), ids))
+        (!ids.is_empty()).then(|| {
+            (
+                MemberAssignment::Segments(Arc::new(AssignedSegments { topic, parts })),
+                ids,
+            )
+        })
     }
 
     /// Returns whether both assignments cover the same segments.
-    fn is(&self, other: &Share) -> bool {
+    fn is(&self, other: &MemberAssignment) -> bool {
         match (self, other) {
-            (Share::Partitions(one), Share::Partitions(other)) => one.is(*other),
-            (Share::Segments(one), Share::Segments(other)) => one.parts == other.parts,
+            (MemberAssignment::Partitions(one), MemberAssignment::Partitions(other)) => {
+                one.is(*other)
+            }
+            (MemberAssignment::Segments(one), MemberAssignment::Segments(other)) => {
+                one.parts == other.parts
+            }
             _ => false,
         }
     }
@@ -210,8 +220,8 @@ impl Share {
     /// SCALABLE_TOPIC_ASSIGNMENT_UPDATE.
     pub(super) fn assignment(&self, name: &TopicName) -> proto::ScalableConsumerAssignment {
         match self {
-            Share::Partitions(stride) => stride.assignment(name),
-            Share::Segments(it) => it.topic.assignment(name, &it.parts),
+            MemberAssignment::Partitions(stride) => stride.assignment(name),
+            MemberAssignment::Segments(it) => it.topic.assignment(name, &it.parts),
         }
     }
 }
@@ -219,7 +229,7 @@ impl Share {
 /// A round-robin assignment of partitions to a group member: `index`, `index + members`,
 /// `index + 2 * members`, and so on.
 #[derive(Copy, Clone, Eq, PartialEq, Debug)]
-pub struct Stride {
+pub struct PartitionAssignment {
     /// The member's index in the order of names.
     pub index: u32,
     /// How many members there are, at least 1.
@@ -228,18 +238,18 @@ pub struct Stride {
     pub partitions: Option<u32>,
 }
 
-impl Stride {
+impl PartitionAssignment {
     fn segments(self) -> impl Iterator<Item = u32> {
         (self.index..self.partitions.unwrap_or(1)).step_by(self.members.max(1) as usize)
     }
 
-    fn is(self, other: Stride) -> bool {
+    fn is(self, other: PartitionAssignment) -> bool {
         self.partitions.is_some() == other.partitions.is_some()
             && self.segments().eq(other.segments())
     }
 
     fn assignment(self, topic: &TopicName) -> proto::ScalableConsumerAssignment {
-        let layout = Layout::new(topic.clone(), self.partitions);
+        let layout = OrdinaryTopicLayout::new(topic.clone(), self.partitions);
         let segment = |id: u32| {
             let (hash_start, hash_end) = equal_range(id, layout.len());
             proto::ScalableAssignedSegment {

@@ -10,7 +10,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use super::GroupName;
+use super::ConsumerGroupName;
 
 /// Time that a group may stay on one sealed segment before it is first forced to resubscribe, in
 /// milliseconds. The delay doubles each time.
@@ -21,7 +21,7 @@ const LONGEST_PAUSE_MS: u64 = 600_000;
 const GAP_MS: u64 = 250;
 
 #[derive(Debug)]
-struct Renewal {
+struct ResubscribeTimer {
     at: u64,
     pause_ms: u64,
     is_withheld: bool,
@@ -31,16 +31,16 @@ struct Renewal {
 
 /// The timers that force consumer groups with sealed segments to resubscribe.
 #[derive(Debug, Default)]
-pub(super) struct Renewals {
-    groups: BTreeMap<Arc<GroupName>, Renewal>,
-    deadlines: BTreeSet<(u64, Arc<GroupName>)>,
+pub(super) struct ResubscribeTimers {
+    groups: BTreeMap<Arc<ConsumerGroupName>, ResubscribeTimer>,
+    deadlines: BTreeSet<(u64, Arc<ConsumerGroupName>)>,
 }
 
-impl Renewals {
+impl ResubscribeTimers {
     /// Updates a group's resubscribe timer after a rebalance, given its `sealed` segments. Only
     /// finishing the watched segment postpones the timer, because members and other segments may
     /// keep changing while the group is stuck there. A running withholding period keeps its length.
-    pub(super) fn reschedule(&mut self, group: GroupName, sealed: &[u64], now_ms: u64) {
+    pub(super) fn reschedule(&mut self, group: ConsumerGroupName, sealed: &[u64], now_ms: u64) {
         let before = self.groups.remove_entry(&group).map(|(name, renewal)| {
             self.deadlines.remove(&(renewal.at, name));
             renewal
@@ -48,7 +48,7 @@ impl Renewals {
         let Some(&oldest) = sealed.iter().min() else {
             return;
         };
-        let mut renewal = Renewal {
+        let mut renewal = ResubscribeTimer {
             at: now_ms + FIRST_PAUSE_MS,
             pause_ms: FIRST_PAUSE_MS,
             is_withheld: false,
@@ -65,7 +65,7 @@ impl Renewals {
     }
 
     /// Returns whether the group's sealed segments are currently withheld.
-    pub(super) fn withholds(&self, group: &GroupName) -> bool {
+    pub(super) fn withholds(&self, group: &ConsumerGroupName) -> bool {
         self.groups.get(group).is_some_and(|it| it.is_withheld)
     }
 
@@ -75,7 +75,7 @@ impl Renewals {
 
     /// Returns a group whose sealed segments must now be withheld or handed back, and toggles its
     /// state.
-    pub(super) fn pop_due(&mut self, now_ms: u64) -> Option<Arc<GroupName>> {
+    pub(super) fn pop_due(&mut self, now_ms: u64) -> Option<Arc<ConsumerGroupName>> {
         self.next_deadline().filter(|at| *at <= now_ms)?;
         let (_, name) = self.deadlines.pop_first()?;
         let renewal = self.groups.get_mut(&name)?;

@@ -2,8 +2,8 @@
 
 use super::*;
 
-fn layout(partitions: Option<u32>) -> Layout {
-    Layout::new(TopicName::parse("t").unwrap(), partitions)
+fn layout(partitions: Option<u32>) -> OrdinaryTopicLayout {
+    OrdinaryTopicLayout::new(TopicName::parse("t").unwrap(), partitions)
 }
 
 #[test]
@@ -34,7 +34,7 @@ fn members_of_a_group_read_every_segment_once() {
         for members in 1..8 {
             let mut read: Vec<u32> = (0..members)
                 .flat_map(|index| {
-                    let share = Stride {
+                    let share = PartitionAssignment {
                         index,
                         members,
                         partitions,
@@ -47,7 +47,12 @@ fn members_of_a_group_read_every_segment_once() {
             assert_eq!(read, all, "{members} members, {partitions:?}");
         }
     }
-    assert_eq!(Share::NOTHING.assignment(&layout(None).topic).segments, []);
+    assert_eq!(
+        MemberAssignment::NOTHING
+            .assignment(&layout(None).topic)
+            .segments,
+        []
+    );
 }
 
 #[test]
@@ -70,7 +75,9 @@ fn a_scalable_name_has_an_ordinary_one_and_dead_letters_mean_either() {
 fn a_layout_that_no_frame_holds_is_refused() {
     assert!(layout(Some(10_000)).fits(5 << 20).is_ok());
     let long = TopicName::parse(&"x".repeat(4000)).unwrap();
-    let (error, text) = Layout::new(long, Some(10_000)).fits(5 << 20).unwrap_err();
+    let (error, text) = OrdinaryTopicLayout::new(long, Some(10_000))
+        .fits(5 << 20)
+        .unwrap_err();
     assert_eq!(error, ServerError::NotAllowedError);
     assert!(text.contains("maxMessageSize is 5242880"), "{text}");
 }

@@ -12,7 +12,7 @@ use crate::time::Now;
 const BUDGET: i64 = 256 << 10;
 
 #[derive(Default)]
-pub(crate) struct Compactor {
+pub(crate) struct CompactionScheduler {
     /// The topics with a pending compaction, without duplicates. The first topic's compaction is
     /// running.
     queue: VecDeque<TopicKey>,
@@ -25,7 +25,7 @@ pub(crate) struct Compactor {
     stopped: bool,
 }
 
-impl Compactor {
+impl CompactionScheduler {
     pub(super) fn next_deadline(&self) -> Option<u64> {
         self.resume_at
     }

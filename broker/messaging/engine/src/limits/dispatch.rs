@@ -12,26 +12,26 @@ use std::sync::Arc;
 
 use vela_limiter::SharedRate;
 
-use super::limiter::Limiter;
+use super::limiter::DispatchLimiter;
 use super::nanos;
-use crate::admin::{RateLevel, Throttled};
-use crate::context::Context;
+use crate::admin::{DispatchRateScope, ExceededDispatchRate};
+use crate::context::EngineContext;
 use crate::keys::{GroupKey, SubscriptionKey, TopicKey};
-use crate::metadata::{DispatchRate, Rate};
-use crate::subscription::throttle::{Budget, LimiterKey, Throttle};
-use crate::subscription::{Log, Subscription};
+use crate::metadata::{DispatchRate, MessageAndByteRate};
+use crate::subscription::throttle::{DispatchBudget, DispatchLimiterKey, DispatchThrottle};
+use crate::subscription::{Subscription, TopicLogView};
 use crate::time::Now;
 
 /// The dispatch rate limiters of one core.
 #[derive(Default)]
-pub(crate) struct DispatchRates {
-    limiters: BTreeMap<LimiterKey, Limiter>,
+pub(crate) struct DispatchRateLimiters {
+    limiters: BTreeMap<DispatchLimiterKey, DispatchLimiter>,
     /// The time at which each limiter's wait queue is served next, in monotonic milliseconds.
-    due: BTreeSet<(u64, LimiterKey)>,
+    due: BTreeSet<(u64, DispatchLimiterKey)>,
     last_ticket: u64,
 }
 
-impl DispatchRates {
+impl DispatchRateLimiters {
     pub(crate) fn next_deadline(&self) -> Option<u64> {
         self.due.first().map(|(at, _)| *at)
     }
@@ -44,7 +44,7 @@ impl DispatchRates {
     /// Sets the rate of a limiter. If the rate is unchanged, the limiter keeps its token balance.
     fn set(
         &mut self,
-        key: LimiterKey,
+        key: DispatchLimiterKey,
         rate: DispatchRate,
         shared: Option<Arc<SharedRate>>,
         now: Now,
@@ -57,16 +57,17 @@ impl DispatchRates {
             return;
         }
         self.remove(key);
-        if rate.limit != Rate::default() {
-            self.limiters.insert(key, Limiter::new(rate, shared, now));
+        if rate.limit != MessageAndByteRate::default() {
+            self.limiters
+                .insert(key, DispatchLimiter::new(rate, shared, now));
         }
     }
 
     /// Sets the dispatch rate of the broker or of a resource group, per second.
     pub(crate) fn set_shared(
         &mut self,
-        key: LimiterKey,
-        limit: Rate,
+        key: DispatchLimiterKey,
+        limit: MessageAndByteRate,
         shared: Arc<SharedRate>,
         now: Now,
     ) {
@@ -81,12 +82,12 @@ impl DispatchRates {
 
     /// Returns the messages and bytes that this core has charged to a resource group since its rate
     /// was set.
-    pub(super) fn charged(&self, group: GroupKey) -> Rate {
-        let limiter = self.limiters.get(&LimiterKey::Group(group));
+    pub(super) fn charged(&self, group: GroupKey) -> MessageAndByteRate {
+        let limiter = self.limiters.get(&DispatchLimiterKey::Group(group));
         limiter.map(|limiter| limiter.charged).unwrap_or_default()
     }
 
-    fn remove(&mut self, key: LimiterKey) {
+    fn remove(&mut self, key: DispatchLimiterKey) {
         if let Some(at) = self.limiters.remove(&key).and_then(|gone| gone.due_ms) {
             self.due.remove(&(at, key));
         }
@@ -97,13 +98,13 @@ impl DispatchRates {
     pub(crate) fn forget(&mut self, topic: TopicKey, key: SubscriptionKey, sub: &mut Subscription) {
         if let Some(mut throttle) = sub.throttle.take() {
             self.dequeue(&mut throttle);
-            self.remove(LimiterKey::Subscription(topic, key));
+            self.remove(DispatchLimiterKey::Subscription(topic, key));
         }
     }
 
     /// Removes the limiter of a topic.
     pub(crate) fn forget_topic(&mut self, topic: TopicKey) {
-        self.remove(LimiterKey::Topic(topic));
+        self.remove(DispatchLimiterKey::Topic(topic));
     }
 
     /// Sets the dispatch rates of a subscription and its topic, and attaches all applicable
@@ -118,15 +119,15 @@ impl DispatchRates {
         now: Now,
     ) -> bool {
         let (own, of_topic) = (
-            LimiterKey::Subscription(topic, key),
-            LimiterKey::Topic(topic),
+            DispatchLimiterKey::Subscription(topic, key),
+            DispatchLimiterKey::Topic(topic),
         );
         self.set(own, own_rate, None, now);
         self.set(of_topic, topic_rate, None, now);
         let keys = [own, of_topic]
             .into_iter()
-            .chain(group.map(LimiterKey::Group))
-            .chain([LimiterKey::Broker]);
+            .chain(group.map(DispatchLimiterKey::Group))
+            .chain([DispatchLimiterKey::Broker]);
         // As in Pulsar, a replicator shares no rate with consumers.
         let keys = keys.filter(|key| *key == own || !sub.is_replicator());
         let limiters: Vec<_> = keys.filter(|key| self.limiters.contains_key(key)).collect();
@@ -135,9 +136,9 @@ impl DispatchRates {
         }
         let throttle = sub.throttle.get_or_insert_with(|| {
             let ticket = self.next_ticket();
-            Box::new(Throttle {
+            Box::new(DispatchThrottle {
                 ticket,
-                ..Throttle::default()
+                ..DispatchThrottle::default()
             })
         });
         throttle.limiters = limiters;
@@ -154,11 +155,11 @@ impl DispatchRates {
         &mut self,
         topic: TopicKey,
         subs: impl Iterator<Item = SubscriptionKey>,
-        totals: Rate,
+        totals: MessageAndByteRate,
         now: Now,
     ) {
-        let subs = subs.map(|sub| LimiterKey::Subscription(topic, sub));
-        for key in subs.chain([LimiterKey::Topic(topic)]) {
+        let subs = subs.map(|sub| DispatchLimiterKey::Subscription(topic, sub));
+        for key in subs.chain([DispatchLimiterKey::Topic(topic)]) {
             if let Some(limiter) = self.limiters.get_mut(&key) {
                 limiter.follow(totals, now);
             }
@@ -167,7 +168,7 @@ impl DispatchRates {
 
     /// Returns the next limiter whose wait queue is due. The caller [releases](Self::release)
     /// subscriptions from the limiter, then [schedules](Self::schedule) it again.
-    pub(crate) fn pop_due(&mut self, now: Now) -> Option<LimiterKey> {
+    pub(crate) fn pop_due(&mut self, now: Now) -> Option<DispatchLimiterKey> {
         self.next_deadline().filter(|at| *at <= now.ms)?;
         let (_, key) = self.due.pop_first()?;
         if let Some(limiter) = self.limiters.get_mut(&key) {
@@ -180,9 +181,9 @@ impl DispatchRates {
     /// Gives a subscription its budget for a dispatch pass.
     pub(crate) fn begin_pass(
         &mut self,
-        cx: &Context,
+        cx: &EngineContext,
         sub: &mut Subscription,
-        log: &Log<'_>,
+        log: &TopicLogView<'_>,
         now: Now,
     ) {
         let (settings, replicates) = (&cx.settings, sub.is_replicator());
@@ -201,7 +202,7 @@ impl DispatchRates {
         let Some(throttle) = &mut sub.throttle else {
             return;
         };
-        let mut allowed = Rate {
+        let mut allowed = MessageAndByteRate {
             messages: u64::MAX,
             bytes: u64::MAX,
         };
@@ -213,10 +214,10 @@ impl DispatchRates {
                 allowed.bytes = allowed.bytes.min(available.bytes);
             }
         }
-        throttle.budget = Some(Budget {
+        throttle.budget = Some(DispatchBudget {
             allowed,
             by_entries: replicates || settings.dispatch_throttling_on_batch_message_enabled,
-            ..Budget::default()
+            ..DispatchBudget::default()
         });
     }
 
@@ -224,7 +225,7 @@ impl DispatchRates {
     /// more to deliver. Returns `true` if the subscription may continue immediately.
     pub(crate) fn end_pass(
         &mut self,
-        throttle: &mut Throttle,
+        throttle: &mut DispatchThrottle,
         whose: (TopicKey, SubscriptionKey),
         now: Now,
     ) -> bool {
@@ -253,7 +254,7 @@ impl DispatchRates {
     /// because another core has raised a shared rate since the dispatch pass began.
     fn enqueue(
         &mut self,
-        throttle: &mut Throttle,
+        throttle: &mut DispatchThrottle,
         whose: (TopicKey, SubscriptionKey),
         now: Now,
     ) -> bool {
@@ -268,7 +269,7 @@ impl DispatchRates {
                     .held
                     .map_or(now.wall_ms, |held| held.since_ms);
                 let held = describe(key, limiter, since_ms);
-                let Rate { messages, bytes } = limiter.rate.limit;
+                let MessageAndByteRate { messages, bytes } = limiter.rate.limit;
                 throttle.stats.count(held.level, messages > 0, bytes > 0);
                 throttle.stats.held = Some(held);
                 self.schedule(key, now);
@@ -278,7 +279,7 @@ impl DispatchRates {
         false
     }
 
-    fn dequeue(&mut self, throttle: &mut Throttle) {
+    fn dequeue(&mut self, throttle: &mut DispatchThrottle) {
         if let Some(key) = throttle.queued.take()
             && let Some(limiter) = self.limiters.get_mut(&key)
         {
@@ -288,7 +289,7 @@ impl DispatchRates {
 
     /// Sets the deadline of a limiter that has waiting subscriptions, unless a deadline is already
     /// set.
-    pub(crate) fn schedule(&mut self, key: LimiterKey, now: Now) {
+    pub(crate) fn schedule(&mut self, key: DispatchLimiterKey, now: Now) {
         if let Some(limiter) = self.limiters.get_mut(&key)
             && limiter.due_ms.is_none()
             && !limiter.queue.is_empty()
@@ -302,7 +303,7 @@ impl DispatchRates {
     /// Dequeues the first subscription waiting at a limiter, if tokens are available for it.
     pub(crate) fn release(
         &mut self,
-        key: LimiterKey,
+        key: DispatchLimiterKey,
         now: Now,
     ) -> Option<(TopicKey, SubscriptionKey)> {
         let limiter = self.limiters.get_mut(&key)?;
@@ -328,15 +329,19 @@ impl DispatchRates {
     }
 }
 
-fn describe(key: LimiterKey, limiter: &Limiter, since_ms: u64) -> Throttled {
-    let Rate { messages, bytes } = limiter.rate.limit;
+fn describe(
+    key: DispatchLimiterKey,
+    limiter: &DispatchLimiter,
+    since_ms: u64,
+) -> ExceededDispatchRate {
+    let MessageAndByteRate { messages, bytes } = limiter.rate.limit;
     let in_bytes = limiter.out_of_bytes;
-    Throttled {
+    ExceededDispatchRate {
         level: match key {
-            LimiterKey::Subscription(..) => RateLevel::Subscription,
-            LimiterKey::Topic(_) => RateLevel::Topic,
-            LimiterKey::Group(_) => RateLevel::ResourceGroup,
-            LimiterKey::Broker => RateLevel::Broker,
+            DispatchLimiterKey::Subscription(..) => DispatchRateScope::Subscription,
+            DispatchLimiterKey::Topic(_) => DispatchRateScope::Topic,
+            DispatchLimiterKey::Group(_) => DispatchRateScope::ResourceGroup,
+            DispatchLimiterKey::Broker => DispatchRateScope::Broker,
         },
         bytes: in_bytes,
         limit: if in_bytes { bytes } else { messages },

@@ -8,7 +8,7 @@ use vela_limiter::{PeriodBucket, SharedBucket, SharedRate};
 
 use super::{NANOS_PER_MS, nanos};
 use crate::keys::{SubscriptionKey, TopicKey};
-use crate::metadata::{DispatchRate, Rate};
+use crate::metadata::{DispatchRate, MessageAndByteRate};
 use crate::time::Now;
 
 /// Minimum wait for tokens, in milliseconds, so that a high rate is served in batches instead of
@@ -21,27 +21,27 @@ const RELATIVE_WAIT_MS: u64 = 100;
 const PORTIONS_PER_SECOND: u64 = 50;
 const _: () = assert!(PORTIONS_PER_SECOND * STEP < SECOND);
 
-enum Tokens {
+enum DispatchTokens {
     /// Token buckets owned by one topic or subscription.
     Own {
         /// The token buckets for messages and for bytes.
         buckets: [Option<PeriodBucket>; 2],
         /// The topic's publish totals when they were last credited to a rate that is relative to
         /// the publish rate.
-        published: Option<Rate>,
+        published: Option<MessageAndByteRate>,
     },
     /// Token buckets of the broker or a resource group, shared by all cores.
     Shared {
         rate: Arc<SharedRate>,
         /// Tokens that this core has prepaid and waited for, and may use regardless of the shared
         /// balance.
-        reserved: Rate,
+        reserved: MessageAndByteRate,
     },
 }
 
-pub(super) struct Limiter {
+pub(super) struct DispatchLimiter {
     pub(super) rate: DispatchRate,
-    tokens: Tokens,
+    tokens: DispatchTokens,
     /// The waiting subscriptions, ordered by ticket (least recently served first). A subscription
     /// is in at most one queue.
     pub(super) queue: BTreeMap<u64, (TopicKey, SubscriptionKey)>,
@@ -50,41 +50,45 @@ pub(super) struct Limiter {
     /// Whether the byte limit, rather than the message limit, was the last to be exhausted.
     pub(super) out_of_bytes: bool,
     /// The shared tokens that this core has consumed.
-    pub(super) charged: Rate,
+    pub(super) charged: MessageAndByteRate,
 }
 
-impl Limiter {
+impl DispatchLimiter {
     /// Creates a limiter that uses the `shared` tokens if given, and its own token buckets
     /// otherwise.
-    pub(super) fn new(rate: DispatchRate, shared: Option<Arc<SharedRate>>, now: Now) -> Limiter {
-        let Rate { messages, bytes } = rate.limit;
+    pub(super) fn new(
+        rate: DispatchRate,
+        shared: Option<Arc<SharedRate>>,
+        now: Now,
+    ) -> DispatchLimiter {
+        let MessageAndByteRate { messages, bytes } = rate.limit;
         let bucket =
             |limit| (limit > 0).then(|| PeriodBucket::new(limit, rate.period_seconds, now.ms));
         let tokens = match shared {
-            Some(rate) => Tokens::Shared {
+            Some(rate) => DispatchTokens::Shared {
                 rate,
-                reserved: Rate::default(),
+                reserved: MessageAndByteRate::default(),
             },
-            None => Tokens::Own {
+            None => DispatchTokens::Own {
                 buckets: [messages, bytes].map(bucket),
                 published: None,
             },
         };
-        Limiter {
+        DispatchLimiter {
             rate,
             tokens,
             queue: BTreeMap::new(),
             due_ms: None,
             out_of_bytes: messages == 0,
-            charged: Rate::default(),
+            charged: MessageAndByteRate::default(),
         }
     }
 
     /// Updates the topic's publish totals. A limiter that is relative to the publish rate is
     /// credited with their increase.
-    pub(super) fn follow(&mut self, totals: Rate, now: Now) {
+    pub(super) fn follow(&mut self, totals: MessageAndByteRate, now: Now) {
         if self.rate.relative
-            && let Tokens::Own { buckets, published } = &mut self.tokens
+            && let DispatchTokens::Own { buckets, published } = &mut self.tokens
             && let Some(before) = published.replace(totals)
         {
             let new = totals.less(before);
@@ -98,16 +102,16 @@ impl Limiter {
 
     /// Returns the tokens available to the subscription with this `ticket`: none while a less
     /// recently served subscription is waiting.
-    pub(super) fn available(&mut self, ticket: u64, now: Now) -> Rate {
+    pub(super) fn available(&mut self, ticket: u64, now: Now) -> MessageAndByteRate {
         let first = self.queue.keys().next();
         if first.is_some_and(|first| *first < ticket) {
-            return Rate::default();
+            return MessageAndByteRate::default();
         }
         let [messages, bytes] = match &mut self.tokens {
-            Tokens::Own { buckets, .. } => buckets
+            DispatchTokens::Own { buckets, .. } => buckets
                 .each_mut()
                 .map(|bucket| Some(bucket.as_mut()?.available(now.ms))),
-            Tokens::Shared { rate, reserved } => {
+            DispatchTokens::Shared { rate, reserved } => {
                 let of = |bucket: &SharedBucket, paid: u64| {
                     let balance = bucket.balance(nanos(now))?;
                     Some(u64::try_from(balance).unwrap_or(0).saturating_add(paid))
@@ -121,7 +125,7 @@ impl Limiter {
         if messages == Some(0) || bytes == Some(0) {
             self.out_of_bytes = messages != Some(0);
         }
-        Rate {
+        MessageAndByteRate {
             messages: messages.unwrap_or(u64::MAX),
             bytes: bytes.unwrap_or(u64::MAX),
         }
@@ -133,16 +137,16 @@ impl Limiter {
         available.messages == 0 || available.bytes == 0
     }
 
-    pub(super) fn consume(&mut self, used: Rate, now: Now) {
+    pub(super) fn consume(&mut self, used: MessageAndByteRate, now: Now) {
         match &mut self.tokens {
-            Tokens::Own { buckets, .. } => {
+            DispatchTokens::Own { buckets, .. } => {
                 for (bucket, tokens) in buckets.iter_mut().zip([used.messages, used.bytes]) {
                     bucket
                         .iter_mut()
                         .for_each(|bucket| bucket.consume(now.ms, tokens));
                 }
             }
-            Tokens::Shared { rate, reserved } => {
+            DispatchTokens::Shared { rate, reserved } => {
                 let unpaid = used.less(*reserved);
                 rate.consume(nanos(now), unpaid.messages, unpaid.bytes);
                 *reserved = reserved.less(used);
@@ -153,8 +157,8 @@ impl Limiter {
     }
 
     /// Returns the tokens that a core takes from a shared rate after each wait.
-    fn portion(&self) -> Rate {
-        Rate {
+    fn portion(&self) -> MessageAndByteRate {
+        MessageAndByteRate {
             messages: self.rate.limit.messages.div_ceil(PORTIONS_PER_SECOND),
             bytes: self.rate.limit.bytes.div_ceil(PORTIONS_PER_SECOND),
         }
@@ -164,7 +168,7 @@ impl Limiter {
     /// prepaid.
     pub(super) fn end_wait(&mut self) {
         let portion = self.portion();
-        if let Tokens::Shared { reserved, .. } = &mut self.tokens {
+        if let DispatchTokens::Shared { reserved, .. } = &mut self.tokens {
             *reserved = portion;
         }
     }
@@ -175,14 +179,14 @@ impl Limiter {
     pub(super) fn begin_wait(&mut self, now: Now) -> u64 {
         let portion = self.portion();
         let wait = match &mut self.tokens {
-            Tokens::Own { buckets, .. } => {
+            DispatchTokens::Own { buckets, .. } => {
                 let waits = buckets
                     .iter_mut()
                     .flatten()
                     .map(|bucket| bucket.wait_ms(now.ms));
                 waits.max().unwrap_or(0)
             }
-            Tokens::Shared { rate, reserved } => {
+            DispatchTokens::Shared { rate, reserved } => {
                 let wait = rate.wait(nanos(now));
                 let unpaid = portion.less(std::mem::take(reserved));
                 rate.consume(nanos(now), unpaid.messages, unpaid.bytes);

@@ -13,16 +13,16 @@ use std::sync::Arc;
 
 use vela_base::rates::SharedRates;
 
-pub(crate) use self::compactor::Compactor;
-pub(crate) use self::dispatch::DispatchRates;
-pub(crate) use self::publish::{PublishRates, RELEASES_PER_TICK, charge, release};
-use self::subscribes::SubscribeRates;
-use self::wanted::WantedQueue;
-use crate::admin::{GroupCharge, GroupUsage};
-use crate::context::Context;
+pub(crate) use self::compactor::CompactionScheduler;
+pub(crate) use self::dispatch::DispatchRateLimiters;
+pub(crate) use self::publish::{PublishRateLimiters, RELEASES_PER_TICK, charge, release};
+use self::subscribes::SubscribeRateLimiter;
+use self::wanted::PendingReplicatorQueue;
+use crate::admin::{RemoteResourceGroupUsage, ResourceGroupUsage};
+use crate::context::EngineContext;
 use crate::keys::{GroupKey, SubscriptionKey, TopicKey};
-use crate::subscription::throttle::LimiterKey;
-use crate::subscription::unacked::CoreUnacked;
+use crate::subscription::throttle::DispatchLimiterKey;
+use crate::subscription::unacked::CoreUnackedCounter;
 use crate::time::Now;
 
 const NANOS_PER_MS: u64 = 1_000_000;
@@ -34,7 +34,7 @@ pub(crate) fn nanos(now: Now) -> u64 {
 
 /// Counts the jobs of one kind that run on a core.
 #[derive(Default, Debug)]
-pub(crate) struct Jobs(Arc<()>);
+pub(crate) struct RunningJobCounter(Arc<()>);
 
 /// An RAII guard that counts one running job. Dropping it decrements the count, so a job deleted
 /// with its topic cannot leak.
@@ -43,7 +43,7 @@ pub(crate) struct JobGuard {
     _counted: Arc<()>,
 }
 
-impl Jobs {
+impl RunningJobCounter {
     pub(crate) fn running(&self) -> usize {
         Arc::strong_count(&self.0) - 1
     }
@@ -56,12 +56,12 @@ impl Jobs {
 
 pub(crate) struct CoreLimits {
     rates: Arc<dyn SharedRates>,
-    pub(crate) publish: PublishRates,
-    pub(crate) dispatch: DispatchRates,
-    pub(crate) subscribes: SubscribeRates,
-    pub(crate) unacked: CoreUnacked,
-    pub(crate) compactor: Compactor,
-    pub(crate) wanted: WantedQueue,
+    pub(crate) publish: PublishRateLimiters,
+    pub(crate) dispatch: DispatchRateLimiters,
+    pub(crate) subscribes: SubscribeRateLimiter,
+    pub(crate) unacked: CoreUnackedCounter,
+    pub(crate) compactor: CompactionScheduler,
+    pub(crate) wanted: PendingReplicatorQueue,
     /// Number of subscriptions that have a timer for delayed messages. These subscriptions share
     /// the memory for delivery times.
     pub(crate) delayed_subscriptions: usize,
@@ -70,10 +70,10 @@ pub(crate) struct CoreLimits {
     /// Whether memory was [under pressure](crate::subscription::memory::is_pressed) at the last
     /// check.
     pub(crate) is_memory_pressed: bool,
-    pub(crate) expiry_searches: Jobs,
-    pub(crate) quota_searches: Jobs,
-    pub(crate) deletions: Jobs,
-    pub(crate) snapshots: Jobs,
+    pub(crate) expiry_searches: RunningJobCounter,
+    pub(crate) quota_searches: RunningJobCounter,
+    pub(crate) deletions: RunningJobCounter,
+    pub(crate) snapshots: RunningJobCounter,
     /// Topics of any shard that are no longer blocked by a limit. They are polled before the event
     /// loop iteration ends.
     pub(crate) released: Vec<TopicKey>,
@@ -82,20 +82,20 @@ pub(crate) struct CoreLimits {
 impl CoreLimits {
     pub(crate) fn new(rates: Arc<dyn SharedRates>) -> Self {
         CoreLimits {
-            publish: PublishRates::new(rates.broker()),
+            publish: PublishRateLimiters::new(rates.broker()),
             rates,
-            dispatch: DispatchRates::default(),
-            subscribes: SubscribeRates::default(),
-            unacked: CoreUnacked::default(),
-            compactor: Compactor::default(),
-            wanted: WantedQueue::default(),
+            dispatch: DispatchRateLimiters::default(),
+            subscribes: SubscribeRateLimiter::default(),
+            unacked: CoreUnackedCounter::default(),
+            compactor: CompactionScheduler::default(),
+            wanted: PendingReplicatorQueue::default(),
             delayed_subscriptions: 0,
             dispensable: BTreeSet::new(),
             is_memory_pressed: false,
-            expiry_searches: Jobs::default(),
-            quota_searches: Jobs::default(),
-            deletions: Jobs::default(),
-            snapshots: Jobs::default(),
+            expiry_searches: RunningJobCounter::default(),
+            quota_searches: RunningJobCounter::default(),
+            deletions: RunningJobCounter::default(),
+            snapshots: RunningJobCounter::default(),
             released: Vec::new(),
         }
     }
@@ -111,14 +111,14 @@ impl CoreLimits {
 
     /// Applies the rate limits of the broker and of resource groups. Raising a rate resumes its
     /// throttled connections immediately.
-    pub(crate) fn configure(&mut self, cx: &mut Context, now: Now) {
+    pub(crate) fn configure(&mut self, cx: &mut EngineContext, now: Now) {
         self.publish.configure_broker(cx, now);
         let (limit, shared) = (
             cx.settings.dispatch_throttling_rate,
             self.rates.dispatch(None),
         );
         self.dispatch
-            .set_shared(LimiterKey::Broker, limit, shared, now);
+            .set_shared(DispatchLimiterKey::Broker, limit, shared, now);
         for (name, group) in self.publish.groups() {
             self.configure_group(cx, &name, group, now);
         }
@@ -126,7 +126,7 @@ impl CoreLimits {
     }
 
     /// Returns the key of a resource group, registering the group on this core if it is new.
-    pub(crate) fn group(&mut self, cx: &mut Context, name: &str, now: Now) -> GroupKey {
+    pub(crate) fn group(&mut self, cx: &mut EngineContext, name: &str, now: Now) -> GroupKey {
         self.publish.find_group(name).unwrap_or_else(|| {
             let group = self.publish.add_group(name, self.rates.group(name));
             self.configure_group(cx, name, group, now);
@@ -134,16 +134,20 @@ impl CoreLimits {
         })
     }
 
-    fn configure_group(&mut self, cx: &mut Context, name: &str, group: GroupKey, now: Now) {
+    fn configure_group(&mut self, cx: &mut EngineContext, name: &str, group: GroupKey, now: Now) {
         let rates = cx.metadata.resource_group(name).unwrap_or_default();
         self.publish.configure_group(cx, group, rates.publish, now);
         let shared = self.rates.dispatch(Some(name));
-        self.dispatch
-            .set_shared(LimiterKey::Group(group), rates.dispatch, shared, now);
+        self.dispatch.set_shared(
+            DispatchLimiterKey::Group(group),
+            rates.dispatch,
+            shared,
+            now,
+        );
     }
 
     /// Returns the usage counters of the resource groups whose rate limits this core has used.
-    pub(crate) fn group_usage(&self) -> Vec<(String, GroupUsage)> {
+    pub(crate) fn group_usage(&self) -> Vec<(String, ResourceGroupUsage)> {
         let groups = self.publish.groups().into_iter().map(|(name, key)| {
             let (published, sent) = (self.publish.charged(key), self.dispatch.charged(key));
             (
@@ -157,13 +161,13 @@ impl CoreLimits {
             )
         });
         groups
-            .filter(|(_, usage)| *usage != GroupUsage::default())
+            .filter(|(_, usage)| *usage != ResourceGroupUsage::default())
             .collect()
     }
 
     /// Deducts other brokers' usage from a resource group's tokens, but always leaves this broker
     /// an equal share of the rate.
-    pub(crate) fn charge_group(&self, charge: &GroupCharge, now: Now) {
+    pub(crate) fn charge_group(&self, charge: &RemoteResourceGroupUsage, now: Now) {
         let (publish, dispatch) = (
             self.rates.group(&charge.group),
             self.rates.dispatch(Some(&charge.group)),

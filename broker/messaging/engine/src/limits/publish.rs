@@ -12,11 +12,11 @@ use std::sync::Arc;
 use vela_limiter::{Pace, RateLimiter, Reason, SharedBucket, SharedRate};
 
 use super::{NANOS_PER_MS, nanos};
-use crate::admin::diagnosis::Usage;
-use crate::context::Context;
-use crate::keys::{GroupKey, Table};
+use crate::admin::diagnosis::LimitUsage;
+use crate::context::EngineContext;
+use crate::keys::{GroupKey, SlotTable};
 use crate::message::SessionRef;
-use crate::metadata::Rate;
+use crate::metadata::MessageAndByteRate;
 use crate::time::Now;
 
 /// Maximum number of connections that one limiter resumes per millisecond. Their publishes are
@@ -36,13 +36,13 @@ fn deadline<P: Pace>(limiter: &mut RateLimiter<P, SessionRef>, now: Now) -> Opti
 #[inline]
 pub(crate) fn charge<P: Pace>(
     limiter: &mut RateLimiter<P, SessionRef>,
-    cx: &mut Context,
+    cx: &mut EngineContext,
     (session, reason): (SessionRef, Reason),
-    published: Rate,
+    published: MessageAndByteRate,
     now: Now,
 ) -> Option<u64> {
     let _ticket = limiter.charge(nanos(now), session, published.messages, published.bytes)?;
-    cx.hold(session, reason);
+    cx.throttle_connection(session, reason);
     Some(deadline(limiter, now).unwrap_or(now.ms + 1))
 }
 
@@ -50,34 +50,34 @@ pub(crate) fn charge<P: Pace>(
 /// returns the time to call again.
 pub(crate) fn release<P: Pace>(
     limiter: &mut RateLimiter<P, SessionRef>,
-    cx: &mut Context,
+    cx: &mut EngineContext,
     reason: Reason,
     most: usize,
     now: Now,
 ) -> Option<u64> {
     for (session, _ticket) in std::iter::from_fn(|| limiter.release(nanos(now))).take(most) {
-        cx.release(session, reason);
+        cx.unthrottle_connection(session, reason);
     }
     deadline(limiter, now)
 }
 
 /// One core's view of the publish rate limiters of the broker and of resource groups.
-pub(crate) struct PublishRates {
+pub(crate) struct PublishRateLimiters {
     broker: SharedLimiter,
     /// For each resource group: its name, its limiter, and the traffic that this core has charged
     /// to it.
-    groups: Table<GroupKey, (String, SharedLimiter, Rate)>,
+    groups: SlotTable<GroupKey, (String, SharedLimiter, MessageAndByteRate)>,
     group_names: BTreeMap<String, GroupKey>,
     /// When to resume throttled connections, in monotonic milliseconds, for a resource group's
     /// limiter or (`None`) the broker's limiter.
     due: BTreeSet<(u64, Option<GroupKey>)>,
 }
 
-impl PublishRates {
+impl PublishRateLimiters {
     pub(super) fn new(broker: Arc<SharedRate>) -> Self {
-        PublishRates {
+        PublishRateLimiters {
             broker: RateLimiter::new(broker),
-            groups: Table::default(),
+            groups: SlotTable::default(),
             group_names: BTreeMap::new(),
             due: BTreeSet::new(),
         }
@@ -96,14 +96,16 @@ impl PublishRates {
     }
 
     pub(super) fn add_group(&mut self, name: &str, rate: Arc<SharedRate>) -> GroupKey {
-        let group = self
-            .groups
-            .insert((name.to_owned(), RateLimiter::new(rate), Rate::default()));
+        let group = self.groups.insert((
+            name.to_owned(),
+            RateLimiter::new(rate),
+            MessageAndByteRate::default(),
+        ));
         self.group_names.insert(name.to_owned(), group);
         group
     }
 
-    pub(super) fn configure_broker(&mut self, cx: &mut Context, now: Now) {
+    pub(super) fn configure_broker(&mut self, cx: &mut EngineContext, now: Now) {
         let messages = cx.settings.broker_publisher_throttling_max_message_rate;
         let bytes = cx.settings.broker_publisher_throttling_max_byte_rate;
         self.broker.shared().set(nanos(now), messages, bytes);
@@ -112,9 +114,9 @@ impl PublishRates {
 
     pub(super) fn configure_group(
         &mut self,
-        cx: &mut Context,
+        cx: &mut EngineContext,
         group: GroupKey,
-        rate: Rate,
+        rate: MessageAndByteRate,
         now: Now,
     ) {
         self.groups[group]
@@ -128,10 +130,10 @@ impl PublishRates {
     #[inline]
     pub(crate) fn charge(
         &mut self,
-        cx: &mut Context,
+        cx: &mut EngineContext,
         session: SessionRef,
         group: Option<GroupKey>,
-        published: Rate,
+        published: MessageAndByteRate,
         now: Now,
     ) {
         if let Some(key) = group {
@@ -150,7 +152,7 @@ impl PublishRates {
     }
 
     /// Resumes the throttled connections whose rate limiter has tokens again.
-    pub(crate) fn release_due(&mut self, cx: &mut Context, now: Now) {
+    pub(crate) fn release_due(&mut self, cx: &mut EngineContext, now: Now) {
         while let Some(&(at, group)) = self.due.first()
             && at <= now.ms
         {
@@ -159,7 +161,7 @@ impl PublishRates {
         }
     }
 
-    fn release(&mut self, cx: &mut Context, group: Option<GroupKey>, most: usize, now: Now) {
+    fn release(&mut self, cx: &mut EngineContext, group: Option<GroupKey>, most: usize, now: Now) {
         let (limiter, reason) = match group {
             Some(key) => (&mut self.groups[key].1, Reason::ResourceGroupRate),
             None => (&mut self.broker, Reason::BrokerRate),
@@ -170,12 +172,12 @@ impl PublishRates {
 
     /// Returns the traffic that this core has charged to a resource group, or zero if the group has
     /// no publish rate.
-    pub(super) fn charged(&self, group: GroupKey) -> Rate {
+    pub(super) fn charged(&self, group: GroupKey) -> MessageAndByteRate {
         let (_, limiter, charged) = &self.groups[group];
         let rate = limiter.shared();
         match rate.messages.rate() > 0 || rate.bytes.rate() > 0 {
             true => *charged,
-            false => Rate::default(),
+            false => MessageAndByteRate::default(),
         }
     }
 
@@ -185,11 +187,11 @@ impl PublishRates {
 
     /// Returns the exhausted publish limit of a resource group, or of the broker if `group` is
     /// `None`, for diagnosis.
-    pub(crate) fn usage(&self, group: Option<GroupKey>, now: Now) -> Option<Usage> {
+    pub(crate) fn usage(&self, group: Option<GroupKey>, now: Now) -> Option<LimitUsage> {
         let rate = group
             .map_or(&self.broker, |key| &self.groups[key].1)
             .shared();
         let level = |bucket: &SharedBucket| Some((bucket.rate(), bucket.balance(nanos(now))?));
-        Usage::of_rate(level(&rate.messages), level(&rate.bytes))
+        LimitUsage::of_rate(level(&rate.messages), level(&rate.bytes))
     }
 }

@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hash, Hasher};
 
-use crate::lapses::{Lapse, Lapses};
+use crate::lapses::{DroppedGuarantee, DroppedGuaranteeCounts};
 use crate::metadata::SubscribeRate;
 use crate::time::Now;
 
@@ -15,20 +15,20 @@ const MAX_COUNTED: usize = 65_536;
 /// The subscribe attempts of each consumer in its current period. Consumers are keyed by hash, so
 /// their names use no memory.
 #[derive(Default)]
-pub(crate) struct SubscribeRates {
+pub(crate) struct SubscribeRateLimiter {
     counts: BTreeMap<u64, u64>,
     /// When each period ends, monotonic milliseconds.
     ends: BTreeSet<(u64, u64)>,
 }
 
-impl SubscribeRates {
+impl SubscribeRateLimiter {
     /// Counts a subscribe attempt, and returns `false` if it exceeds the rate. Changing the period
     /// restarts the count.
     pub(crate) fn admit(
         &mut self,
         consumer: impl Hash,
         rate: SubscribeRate,
-        lapses: &mut Lapses,
+        lapses: &mut DroppedGuaranteeCounts,
         now: Now,
     ) -> bool {
         while let Some(&(end, first)) = self.ends.first()
@@ -46,7 +46,7 @@ impl SubscribeRates {
         {
             self.counts.remove(&first);
             let subject = format_args!("{MAX_COUNTED} consumers of a core");
-            lapses.report(Lapse::SubscribeRates, subject, now);
+            lapses.report(DroppedGuarantee::SubscribeRates, subject, now);
         }
         let count = self.counts.entry(consumer).or_default();
         if *count == 0 {
@@ -64,7 +64,10 @@ mod tests {
 
     #[test]
     fn only_a_new_consumer_replaces_the_one_whose_period_ends_first() {
-        let (mut rates, mut lapses) = (SubscribeRates::default(), Lapses::default());
+        let (mut rates, mut lapses) = (
+            SubscribeRateLimiter::default(),
+            DroppedGuaranteeCounts::default(),
+        );
         let rate = SubscribeRate {
             attempts: 1,
             period_seconds: 60,
@@ -74,6 +77,6 @@ mod tests {
         assert!(admit(0, 0) && (1..MAX_COUNTED).all(|consumer| admit(consumer, 1)));
         let admitted = [0, MAX_COUNTED, 1, 0].map(|consumer| admit(consumer, 2));
         assert_eq!(admitted, [false, true, false, true]);
-        assert_eq!(lapses.count(Lapse::SubscribeRates), 2);
+        assert_eq!(lapses.count(DroppedGuarantee::SubscribeRates), 2);
     }
 }

@@ -2,23 +2,23 @@
 
 use std::any::Any;
 
-use super::{CoreId, SessionRef, ToSession};
+use super::{CoreId, SessionMessage, SessionRef};
 
 /// An opaque value that travels with a moving session. Only its sender and its receiver know the
 /// concrete type.
-pub type Parcel = Box<dyn Any + Send>;
+pub type SessionMovePayload = Box<dyn Any + Send>;
 
 /// The protocol steps for moving a session to another core, in order.
 #[derive(Debug)]
 #[allow(missing_docs)] // Each variant says what it is.
-pub enum Move {
+pub enum SessionMoveStep {
     /// From the old core to every core: buffer all further messages to the session.
     Pause { session: SessionRef, from: CoreId },
-    /// The response to `Pause`. The sending core has handled all of the session's commands, and its
+    /// The response to `CompactionPause`. The sending core has handled all of the session's commands, and its
     /// earlier messages to the session precede this one.
     Paused(SessionRef),
     /// To the new core, after all cores have paused: the session itself.
-    Arrive(Parcel),
+    Arrive(SessionMovePayload),
     /// From the new core to every other core: send the session's messages to core `on` from now on.
     Arrived { session: SessionRef, on: CoreId },
     /// From the session's last core to every core: the session has ended, and all its SENDs are
@@ -26,32 +26,32 @@ pub enum Move {
     Ended(SessionRef),
 }
 
-impl ToSession {
+impl SessionMessage {
     /// The session that the message is for.
     pub(crate) fn session(&self) -> SessionRef {
         match self {
-            ToSession::Receipts { client, .. }
-            | ToSession::Deliver { client, .. }
-            | ToSession::Acked { client, .. }
-            | ToSession::Client { client, .. }
-            | ToSession::Assigned { client, .. } => client.session,
-            ToSession::SendRefused { send, .. }
-            | ToSession::NoSuchProducer { send }
-            | ToSession::SendIgnored { send } => send.client.session,
-            ToSession::Reply { session, .. }
-            | ToSession::Disconnect { session }
-            | ToSession::OutputWanted { session, .. }
-            | ToSession::Probe { session, .. }
-            | ToSession::Hold { session, .. }
-            | ToSession::Release { session, .. }
-            | ToSession::Topics { session, .. }
-            | ToSession::NoTopics { session, .. }
-            | ToSession::Transaction { session, .. }
-            | ToSession::SchemaAnswer { session, .. }
-            | ToSession::Authenticated { session, .. } => *session,
-            ToSession::TopicExists(found) => found.session,
-            ToSession::TopicUnknown(asked) => asked.0.session,
-            ToSession::Defined(answered) => answered.0.session,
+            SessionMessage::Receipts { client, .. }
+            | SessionMessage::Deliver { client, .. }
+            | SessionMessage::Acked { client, .. }
+            | SessionMessage::Client { client, .. }
+            | SessionMessage::Assigned { client, .. } => client.session,
+            SessionMessage::SendRefused { send, .. }
+            | SessionMessage::NoSuchProducer { send }
+            | SessionMessage::SendIgnored { send } => send.client.session,
+            SessionMessage::Reply { session, .. }
+            | SessionMessage::Disconnect { session }
+            | SessionMessage::OutputWanted { session, .. }
+            | SessionMessage::Probe { session, .. }
+            | SessionMessage::Hold { session, .. }
+            | SessionMessage::Release { session, .. }
+            | SessionMessage::Topics { session, .. }
+            | SessionMessage::NoTopics { session, .. }
+            | SessionMessage::Transaction { session, .. }
+            | SessionMessage::SchemaAnswer { session, .. }
+            | SessionMessage::Authenticated { session, .. } => *session,
+            SessionMessage::TopicExists(found) => found.session,
+            SessionMessage::TopicUnknown(asked) => asked.0.session,
+            SessionMessage::Defined(answered) => answered.0.session,
         }
     }
 }

@@ -56,9 +56,9 @@ pub struct OpenProducer {
     /// A subscription to create from the earliest message, if it is missing.
     pub initial_subscription: Option<String>,
     /// The producer's schema.
-    pub schema: OpenSchema,
+    pub schema: ClientSchemaState,
     /// The producer is the replicator of another cluster.
-    pub replicator: Option<Replicator>,
+    pub replicator: Option<ReplicatorDedupMode>,
 }
 
 impl OpenProducer {
@@ -69,13 +69,13 @@ impl OpenProducer {
     }
 
     pub(crate) fn has_stamps(&self) -> bool {
-        self.replicator == Some(Replicator::ByStamp)
+        self.replicator == Some(ReplicatorDedupMode::ByStamp)
     }
 }
 
 /// How the replicator of another cluster identifies its entries, in receipts and for deduplication.
 #[derive(Copy, Clone, Eq, PartialEq, Debug)]
-pub enum Replicator {
+pub enum ReplicatorDedupMode {
     /// Entries are identified by the name and sequence id of the original producer.
     BySequenceId,
     /// Entries are identified by their position in the source cluster. The replicator's CONNECT
@@ -86,7 +86,7 @@ pub enum Replicator {
     ByStamp,
 }
 
-impl Replicator {
+impl ReplicatorDedupMode {
     /// The source cluster in a producer name of the form `pulsar.repl.SOURCE-->TARGET`; `None` for an ordinary producer.
     pub fn source(producer_name: &str) -> Option<&str> {
         let clusters = producer_name.strip_prefix("pulsar.repl.")?;
@@ -96,7 +96,7 @@ impl Replicator {
 
 /// The schema of a producer or consumer that is being opened.
 #[derive(Debug)]
-pub enum OpenSchema {
+pub enum ClientSchemaState {
     /// The client sent no schema, or a schema that accepts whatever the topic has.
     Absent,
     /// The registry has yet to check this schema.
@@ -163,7 +163,7 @@ pub struct OpenConsumer {
     /// Protocol version of the client.
     pub version: i32,
     /// The consumer's schema.
-    pub schema: OpenSchema,
+    pub schema: ClientSchemaState,
     /// The consumer takes messages of any schema (AUTO_CONSUME).
     pub any_schema: bool,
     /// The consumer reads the compacted view of the topic.

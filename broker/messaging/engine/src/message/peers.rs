@@ -1,7 +1,7 @@
 //! Messages to a core's cluster component, for work that involves other brokers.
 
-use super::{ListScope, SessionRef, ShardId, ToShard};
-use crate::admin::calls::Outcome;
+use super::{SessionRef, ShardId, ShardMessage, TopicListScope};
+use crate::admin::calls::PeerQueryResult;
 
 /// A LOOKUP request that must wait because its shard is moving or has no reachable owner.
 #[derive(Debug)]
@@ -19,22 +19,22 @@ pub struct OwnerLookup {
 /// A message to the core's cluster component, which handles work that involves other brokers.
 #[derive(Debug)]
 #[allow(missing_docs)] // Each variant says what it is.
-pub enum ForPeers {
+pub enum ClusterTaskMessage {
     /// A lookup that must wait for its shard to have an owner.
     Lookup(OwnerLookup),
     /// A question about a topic whose shard this broker does not have.
-    Shard(ToShard),
-    /// The topics of a namespace in the whole cluster. Answered by [`ToSession::Topics`](super::ToSession::Topics) or
-    /// [`ToSession::NoTopics`](super::ToSession::NoTopics).
+    Shard(ShardMessage),
+    /// The topics of a namespace in the whole cluster. Answered by [`SessionMessage::Topics`](super::SessionMessage::Topics) or
+    /// [`SessionMessage::NoTopics`](super::SessionMessage::NoTopics).
     List {
         session: SessionRef,
-        scope: ListScope,
+        scope: TopicListScope,
     },
-    /// Like `List`, for a new topic list watcher, which then receives all changes after that list.
+    /// Like `BorrowedOrOwnedList`, for a new topic list watcher, which then receives all changes after that list.
     Watch {
         session: SessionRef,
         namespace: String,
     },
     /// A call to other brokers has ended.
-    CallDone { id: u64, outcome: Outcome },
+    CallDone { id: u64, outcome: PeerQueryResult },
 }

@@ -1,18 +1,18 @@
-//! The senders of [`ToSession::Probe`](super::ToSession::Probe).
+//! The senders of [`SessionMessage::Probe`](super::SessionMessage::Probe).
 
-use super::{CoreId, Route};
+use super::{CoreId, ShardRoute};
 use crate::keys::OutletKey;
 
 /// The requester of a liveness probe, which checks whether a client is still connected.
 #[derive(Copy, Clone, Debug)]
-pub enum Prober {
+pub enum LivenessProbeRequester {
     /// A topic, with the probe id and the route for the result. The connection is closed unless the
     /// client responds in time.
-    Topic(u64, Route),
+    Topic(u64, ShardRoute),
     /// The output memory pool of this core. This probe has no timeout.
-    OutputPool(CoreId, OutletRef),
+    OutputPool(CoreId, ConnectionOutputRef),
 }
 
 /// An opaque reference to a connection's entry in a core's output memory pool.
 #[derive(Copy, Clone, Debug)]
-pub struct OutletRef(pub(crate) OutletKey);
+pub struct ConnectionOutputRef(pub(crate) OutletKey);

@@ -1,13 +1,13 @@
 //! The payloads of engine messages about transactions.
 
 use super::AckedId;
-use crate::admin::Answer;
+use crate::admin::AdminResponse;
 use crate::admin::transactions::TxnId;
 use crate::name::TopicName;
 
 /// The transaction that a SEND names.
 #[derive(Debug)]
-pub struct NamedTransaction {
+pub struct SendTransaction {
     /// The id of the transaction that the SEND belongs to.
     pub txn: TxnId,
     /// The role that must own the transaction; `None` allows any role.
@@ -28,9 +28,9 @@ pub struct TransactionalAck {
 }
 
 /// The response to a transaction request that a topic sent, with the fields of its
-/// [`Caller::Topic`](crate::admin::Caller::Topic).
+/// [`InternalAdminCaller::Topic`](crate::admin::InternalAdminCaller::Topic).
 #[derive(Debug)]
-pub struct TopicAnswer {
+pub struct TopicTransactionResponse {
     /// The topic that has asked.
     pub topic: TopicName,
     /// The id of the transaction that the request was about.
@@ -38,5 +38,5 @@ pub struct TopicAnswer {
     /// The participating topic that responded; `None` if the coordinator responded.
     pub participant: Option<String>,
     /// The response to the transaction request.
-    pub answer: Box<Answer>,
+    pub answer: Box<AdminResponse>,
 }

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::Metadata;
+use super::CoreMetadataCache;
 use crate::name::TopicName;
 
 /// A topic that is being deleted, or its new partitions until they have their subscriptions.
@@ -27,12 +27,12 @@ impl ClosedTopic {
 
 /// A core's cached summary of a running multi-step admin operation (intent).
 #[derive(Clone, Debug)]
-pub(super) struct KnownIntent {
+pub(super) struct RunningAdminOperation {
     id: String,
     closed: Option<ClosedTopic>,
 }
 
-impl KnownIntent {
+impl RunningAdminOperation {
     pub(super) fn read(key: &str, value: &Bytes) -> Self {
         Self {
             id: intent_id(key, value),
@@ -47,7 +47,7 @@ pub fn intent_id(key: &str, value: &[u8]) -> String {
     format!("{key}{:08x}", crc32c::crc32c(value))
 }
 
-impl Metadata {
+impl CoreMetadataCache {
     /// Returns whether a request must be rejected because its admin operation (intent) has ended,
     /// or is not known to this core yet.
     pub(crate) fn fences(&self, intent: Option<&str>) -> bool {

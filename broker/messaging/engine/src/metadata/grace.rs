@@ -9,13 +9,13 @@
 use std::borrow::Cow;
 
 use serde_json::Value;
-use vela_metadata::Document;
+use vela_metadata::JsonDocument;
 use vela_metadata::policy::namespace::{SUSPENDED, suspended_name};
 use vela_metadata::policy::{
-    AGE_QUOTA, EXPIRATION, Policy, PolicyLevel, PolicySet, SIZE_QUOTA, TTL,
+    AGE_QUOTA, EXPIRATION, PolicyDefinition, PolicyLevel, PolicySet, SIZE_QUOTA, TTL,
 };
 
-use super::{Metadata, NamespacePolicy, Quotas};
+use super::{BacklogQuotaLimits, CoreMetadataCache, NamespacePolicy};
 use crate::admin::QuotaKind;
 use crate::name::TopicName;
 
@@ -25,7 +25,7 @@ pub const GRACE_RUNNING: &[u8] = b"running";
 pub const GRACE_OVER: &[u8] = b"over";
 
 /// The names of the suspended policies in a namespace's document.
-pub(super) fn read(policies: &Document) -> Vec<String> {
+pub(super) fn read(policies: &JsonDocument) -> Vec<String> {
     let names = policies.get(SUSPENDED).and_then(Value::as_array);
     let names = names.into_iter().flatten().filter_map(Value::as_str);
     names.map(str::to_owned).collect()
@@ -34,7 +34,7 @@ pub(super) fn read(policies: &Document) -> Vec<String> {
 /// Returns the namespace's policy document with all destructive or rejecting policies marked as
 /// suspended; `None` if it has no such policy.
 pub fn suspend(stored: &bytes::Bytes) -> Option<String> {
-    let mut document: Document = serde_json::from_slice(stored).ok()?;
+    let mut document: JsonDocument = serde_json::from_slice(stored).ok()?;
     // The cluster name can be empty, because none of these policies is stored per cluster.
     let set = PolicySet::read(PolicyLevel::Namespace, &document, "");
     let effects = effects(&set, &PolicySet::default());
@@ -45,7 +45,7 @@ pub fn suspend(stored: &bytes::Bytes) -> Option<String> {
 
 /// Returns the namespace policies that would delete or reject something on a topic with topic-level
 /// policies `own`, each with a description of its effect.
-fn effects(namespace: &PolicySet, own: &PolicySet) -> Vec<(&'static Policy, String)> {
+fn effects(namespace: &PolicySet, own: &PolicySet) -> Vec<(&'static PolicyDefinition, String)> {
     let mut effects = Vec::new();
     if let (Some(seconds @ 1..), None) = (namespace.ttl_seconds, own.ttl_seconds) {
         let text = format!("messageTTL deletes unacknowledged messages older than {seconds} s");
@@ -58,7 +58,8 @@ fn effects(namespace: &PolicySet, own: &PolicySet) -> Vec<(&'static Policy, Stri
         effects.push((&EXPIRATION, text));
     }
     for (policy, kind) in [(&SIZE_QUOTA, QuotaKind::Size), (&AGE_QUOTA, QuotaKind::Age)] {
-        if let [Some(quota), None] = [namespace, own].map(|it| Quotas::set_by(it).get(kind))
+        if let [Some(quota), None] =
+            [namespace, own].map(|it| BacklogQuotaLimits::set_by(it).get(kind))
             && let Some(limit) = quota.limit
         {
             let (does, unit) = (quota.policy.effect(), kind.unit());
@@ -68,13 +69,13 @@ fn effects(namespace: &PolicySet, own: &PolicySet) -> Vec<(&'static Policy, Stri
     effects
 }
 
-impl Metadata {
+impl CoreMetadataCache {
     /// Are policies suspended until the grace period ends?
     pub fn in_grace(&self) -> bool {
         self.in_grace
     }
 
-    fn is_suspended(&self, namespace: &NamespacePolicy, policy: &Policy) -> bool {
+    fn is_suspended(&self, namespace: &NamespacePolicy, policy: &PolicyDefinition) -> bool {
         let mut names = namespace.suspended.iter();
         self.in_grace && names.any(|name| name == suspended_name(policy))
     }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
-use super::{Metadata, document, flag};
+use super::{CoreMetadataCache, document, flag};
 use crate::name::TopicName;
 
 /// A partitioned topic as the metadata store has it: the number of partitions in decimal, or a JSON document
@@ -103,7 +103,7 @@ impl PartitionCheck {
                 ),
             ),
             Self::Beyond if auto => (
-                if name.domain() == crate::name::Domain::Persistent {
+                if name.domain() == crate::name::TopicDomain::Persistent {
                     TopicNotFound
                 } else {
                     NotAllowedError
@@ -115,7 +115,7 @@ impl PartitionCheck {
     }
 }
 
-impl Metadata {
+impl CoreMetadataCache {
     /// Classifies a topic name against the known partitioned topics, following the same rules as
     /// Apache Pulsar (apache/pulsar #24118).
     pub fn check_partition(&self, name: &TopicName) -> PartitionCheck {
@@ -161,9 +161,9 @@ mod tests {
 
     #[test]
     fn partitions_are_checked_by_base_and_index() {
-        let mut metadata = Metadata::default();
+        let mut metadata = CoreMetadataCache::default();
         let name = |text: &str| TopicName::parse(text).unwrap();
-        let (key, value) = Metadata::partitioned_entry(&name("t"), 3);
+        let (key, value) = CoreMetadataCache::partitioned_entry(&name("t"), 3);
         assert_eq!(key, "partitioned/persistent/public/default/t");
         metadata.apply(&key, Some(&value), "c");
         let check = |text: &str| metadata.check_partition(&name(text));

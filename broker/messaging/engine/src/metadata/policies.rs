@@ -5,14 +5,16 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use serde_json::Value;
 use vela_config::Strategy;
-use vela_metadata::Document;
-use vela_metadata::cluster_list::ClusterList;
-use vela_metadata::policy::{AppliedPolicies, DispatchRate, PolicyLevel, PolicySet, Rate};
+use vela_metadata::JsonDocument;
+use vela_metadata::cluster_list::ReplicationClusterList;
+use vela_metadata::policy::{
+    AppliedPolicies, DispatchRate, MessageAndByteRate, PolicyLevel, PolicySet,
+};
 use vela_metadata::policy::{Retention, namespace, topic};
 
-use super::migration::{self, Migration};
-use super::replication::Replication;
-use super::{Metadata, global, grace};
+use super::migration::{self, ClusterMigrationState};
+use super::replication::ReplicationClusters;
+use super::{CoreMetadataCache, global, grace};
 use crate::name::TopicName;
 use crate::schema::SchemaId;
 
@@ -26,9 +28,9 @@ pub struct NamespacePolicy {
     /// The resource group that the namespace belongs to.
     pub resource_group: Option<String>,
     /// The clusters that the namespace's topics are replicated to.
-    pub replication: Replication,
+    pub replication: ReplicationClusters,
     /// The state of migrating the namespace's clients to another cluster.
-    pub migration: Option<Migration>,
+    pub migration: Option<ClusterMigrationState>,
 }
 
 /// The parts of a topic's stored policies that the engine uses.
@@ -39,7 +41,7 @@ pub struct TopicPolicy {
     /// Dispatch rates of single subscriptions, by name.
     pub subscription_rates: BTreeMap<String, DispatchRate>,
     /// The clusters that the topic is replicated to.
-    pub replication: Replication,
+    pub replication: ReplicationClusters,
 }
 
 /// A subscription's limits of unacknowledged messages; 0 = none, `None` = the broker's.
@@ -55,8 +57,9 @@ impl NamespacePolicy {
     /// Parses a namespace's policies; an invalid document yields no policies. Returns `None` if the
     /// namespace is being deleted, because it then no longer exists for clients.
     pub(super) fn read(name: &str, value: &Bytes, cluster: &str) -> Option<Self> {
-        let document = serde_json::from_slice::<Document>(value).ok();
-        let replication = Replication::read(document.as_ref(), ClusterList::of_namespace);
+        let document = serde_json::from_slice::<JsonDocument>(value).ok();
+        let replication =
+            ReplicationClusters::read(document.as_ref(), ReplicationClusterList::of_namespace);
         let document = document.unwrap_or_default();
         if document.get("deleted") == Some(&Value::Bool(true)) {
             return None;
@@ -73,7 +76,7 @@ impl NamespacePolicy {
             suspended: grace::read(&document),
             resource_group: group.map(str::to_owned),
             replication,
-            migration: Migration::read(document.get(migration::FIELD)),
+            migration: ClusterMigrationState::read(document.get(migration::FIELD)),
         })
     }
 }
@@ -82,7 +85,8 @@ impl TopicPolicy {
     /// Parses a topic's policies; an invalid document yields no policies.
     pub(super) fn read(value: &Bytes) -> Self {
         let own = serde_json::from_slice(value).map(topic::effective_policies);
-        let replication = Replication::read(own.as_ref().ok(), ClusterList::of_topic);
+        let replication =
+            ReplicationClusters::read(own.as_ref().ok(), ReplicationClusterList::of_topic);
         let own = own.unwrap_or_default();
         Self {
             set: PolicySet::read(PolicyLevel::Topic, &own, ""),
@@ -92,7 +96,7 @@ impl TopicPolicy {
     }
 }
 
-impl Metadata {
+impl CoreMetadataCache {
     /// Returns the effective policies of a topic, with `broker` as the broker-level defaults.
     pub fn policies(&self, topic: &TopicName, broker: &AppliedPolicies) -> AppliedPolicies {
         let namespace = self.namespace(topic.namespace());
@@ -144,6 +148,8 @@ impl Metadata {
     pub(crate) fn has_rates(&self) -> bool {
         let mut namespaces = self.namespaces.values();
         namespaces.any(|it| it.resource_group.is_some())
-            || self.any_policy(|it| it.publish_rate.unwrap_or_default() != Rate::default())
+            || self.any_policy(|it| {
+                it.publish_rate.unwrap_or_default() != MessageAndByteRate::default()
+            })
     }
 }

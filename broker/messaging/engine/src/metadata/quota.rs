@@ -7,7 +7,7 @@ use crate::admin::QuotaKind;
 
 /// One backlog quota.
 #[derive(Copy, Clone, Eq, PartialEq, Debug)]
-pub struct Quota {
+pub struct BacklogQuotaLimit {
     /// Bytes or seconds; `None` = no limit.
     pub limit: Option<u64>,
     /// The action to take when the limit is reached.
@@ -17,32 +17,32 @@ pub struct Quota {
 /// The backlog quotas of a topic, a namespace or the broker. The size quota and the age quota are
 /// inherited independently.
 #[derive(Copy, Clone, Default, Eq, PartialEq, Debug)]
-pub struct Quotas {
-    size: Option<Quota>,
-    age: Option<Quota>,
+pub struct BacklogQuotaLimits {
+    size: Option<BacklogQuotaLimit>,
+    age: Option<BacklogQuotaLimit>,
 }
 
-impl Quotas {
-    fn new(size: Option<BacklogQuota>, age: Option<BacklogQuota>) -> Quotas {
-        let quota = |limit, policy| Quota { limit, policy };
-        Quotas {
+impl BacklogQuotaLimits {
+    fn new(size: Option<BacklogQuota>, age: Option<BacklogQuota>) -> BacklogQuotaLimits {
+        let quota = |limit, policy| BacklogQuotaLimit { limit, policy };
+        BacklogQuotaLimits {
             size: size.map(|it| quota(it.bytes, it.policy)),
             age: age.map(|it| quota(it.seconds, it.policy)),
         }
     }
 
     /// Returns the effective backlog quotas of the applied policies.
-    pub fn of(policies: &AppliedPolicies) -> Quotas {
-        Quotas::new(Some(policies.size_quota), Some(policies.age_quota))
+    pub fn of(policies: &AppliedPolicies) -> BacklogQuotaLimits {
+        BacklogQuotaLimits::new(Some(policies.size_quota), Some(policies.age_quota))
     }
 
     /// Returns the backlog quotas that a namespace or a topic sets itself.
-    pub fn set_by(set: &PolicySet) -> Quotas {
-        Quotas::new(set.size_quota, set.age_quota)
+    pub fn set_by(set: &PolicySet) -> BacklogQuotaLimits {
+        BacklogQuotaLimits::new(set.size_quota, set.age_quota)
     }
 
     /// The quota of a kind; `None` = it is inherited.
-    pub fn get(&self, kind: QuotaKind) -> Option<Quota> {
+    pub fn get(&self, kind: QuotaKind) -> Option<BacklogQuotaLimit> {
         match kind {
             QuotaKind::Size => self.size,
             QuotaKind::Age => self.age,

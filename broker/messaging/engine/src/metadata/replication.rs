@@ -5,30 +5,30 @@
 
 use serde_json::{Map, Value};
 
-use super::Metadata;
-use super::cluster_list::ClusterList;
+use super::CoreMetadataCache;
+use super::cluster_list::ReplicationClusterList;
 use super::global::EVENTS;
 use crate::name::{TopicName, base_of};
 use crate::watch::is_system_topic;
 
 /// The replication clusters configured in the policies of a namespace or a topic.
 #[derive(Clone, Debug, Default)]
-pub enum Replication {
+pub enum ReplicationClusters {
     /// The policies do not list any replication clusters.
     #[default]
     Absent,
     /// The policy document is missing or cannot be parsed.
     Unknown,
     /// The configured list of replication clusters.
-    Listed(Box<ClusterList>),
+    Listed(Box<ReplicationClusterList>),
 }
 
-impl Replication {
+impl ReplicationClusters {
     /// Extracts the replication clusters from a policy document. `policies` is `None` if the
     /// document is invalid.
     pub(super) fn read(
         policies: Option<&Map<String, Value>>,
-        list: impl Fn(&Map<String, Value>) -> Option<ClusterList>,
+        list: impl Fn(&Map<String, Value>) -> Option<ReplicationClusterList>,
     ) -> Self {
         let Some(policies) = policies else {
             return Self::Unknown;
@@ -58,18 +58,21 @@ impl Replication {
 
 /// Returns the topic's own replication clusters, or else its namespace's. Segments of scalable
 /// topics are not replicated, and [`EVENTS`] is the only replicated system topic.
-pub(crate) fn of_topic<'a>(metadata: &'a Metadata, topic: &TopicName) -> &'a Replication {
+pub(crate) fn of_topic<'a>(
+    metadata: &'a CoreMetadataCache,
+    topic: &TopicName,
+) -> &'a ReplicationClusters {
     if is_system_topic(topic.local()) && base_of(topic.local()) != EVENTS {
-        return &Replication::Absent;
+        return &ReplicationClusters::Absent;
     }
     if topic.segment().is_some() {
-        return &Replication::Absent;
+        return &ReplicationClusters::Absent;
     }
     let Some(namespace) = metadata.namespace(topic.namespace()) else {
-        return &Replication::Unknown;
+        return &ReplicationClusters::Unknown;
     };
     match metadata.topic_policy(topic).map(|own| &own.replication) {
-        None | Some(Replication::Absent) => &namespace.replication,
+        None | Some(ReplicationClusters::Absent) => &namespace.replication,
         Some(own) => own,
     }
 }

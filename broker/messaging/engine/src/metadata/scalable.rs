@@ -9,9 +9,9 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use vela_metadata::Table;
 
-use super::{Metadata, set};
-use crate::layout::scalable::{ScalableTopic, Segment};
-use crate::name::{Domain, TopicName};
+use super::{CoreMetadataCache, set};
+use crate::layout::scalable::{ScalableTopic, TopicSegment};
+use crate::name::{TopicDomain, TopicName};
 
 /// Maximum number of subscriptions of a scalable topic. Each subscription has a cursor on every
 /// segment.
@@ -58,7 +58,7 @@ pub fn subscription_refusal(topic: &TopicName, count: usize, name: &str) -> Opti
 /// A durable subscription of a scalable topic, for which each segment creates its own cursor. The
 /// field names are persisted.
 #[derive(Clone, Eq, PartialEq, Debug, Serialize, Deserialize)]
-pub struct Registration {
+pub struct ScalableSubscriptionRecord {
     /// Cursors start at the earliest message in segments with at least this id, and at the latest
     /// message in older segments.
     pub since: u64,
@@ -69,7 +69,7 @@ pub struct Registration {
     pub properties: Vec<(String, String)>,
 }
 
-impl Registration {
+impl ScalableSubscriptionRecord {
     /// Serializes the subscription as JSON for the metadata store.
     pub fn write(&self) -> String {
         serde_json::json!(self).to_string()
@@ -79,22 +79,22 @@ impl Registration {
 /// The cached metadata keys of one scalable topic. The keys may be created and deleted in any
 /// order.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Keys {
+pub(super) struct ScalableTopicMetadata {
     record: Option<Arc<ScalableTopic>>,
-    subscriptions: BTreeMap<String, Registration>,
+    subscriptions: BTreeMap<String, ScalableSubscriptionRecord>,
     /// The ids of the drained segments, by subscription name.
     drained: BTreeMap<String, BTreeSet<u64>>,
 }
 
 /// A borrowed view of an existing scalable topic's layout and subscriptions.
 #[derive(Copy, Clone)]
-pub(crate) struct Scalable<'a> {
+pub(crate) struct ScalableTopicView<'a> {
     pub(crate) record: &'a Arc<ScalableTopic>,
-    keys: &'a Keys,
+    keys: &'a ScalableTopicMetadata,
 }
 
-impl<'a> Scalable<'a> {
-    pub(crate) fn subscriptions(self) -> &'a BTreeMap<String, Registration> {
+impl<'a> ScalableTopicView<'a> {
+    pub(crate) fn subscriptions(self) -> &'a BTreeMap<String, ScalableSubscriptionRecord> {
         &self.keys.subscriptions
     }
 
@@ -106,7 +106,7 @@ impl<'a> Scalable<'a> {
 
 /// The kind of data that a scalable topic's metadata key stores.
 #[derive(Copy, Clone)]
-pub(crate) enum Item<'a> {
+pub(crate) enum ScalableKeyKind<'a> {
     Record,
     Subscription(&'a str),
     Drained(u64, &'a str),
@@ -114,27 +114,32 @@ pub(crate) enum Item<'a> {
 
 /// Parses a scalable topic's metadata key into the topic's path and the kind of key. Returns `None`
 /// for other keys.
-pub(crate) fn parse_key(key: &str) -> Option<(&str, Item<'_>)> {
+pub(crate) fn parse_key(key: &str) -> Option<(&str, ScalableKeyKind<'_>)> {
     fn split(rest: &str) -> Option<(&str, &str)> {
         let (end, _) = rest.match_indices('/').nth(2)?;
         Some((rest.get(..end)?, rest.get(end + 1..)?))
     }
     if let Some(path) = Table::Scalable.name(key) {
-        return Some((path, Item::Record));
+        return Some((path, ScalableKeyKind::Record));
     }
     if let Some(rest) = Table::ScalableSubscription.name(key) {
-        return split(rest).map(|(path, name)| (path, Item::Subscription(name)));
+        return split(rest).map(|(path, name)| (path, ScalableKeyKind::Subscription(name)));
     }
     let (path, rest) = split(Table::Drained.name(key)?)?;
     let (id, name) = rest.split_once('/')?;
-    Some((path, Item::Drained(id.parse().ok()?, name)))
+    Some((path, ScalableKeyKind::Drained(id.parse().ok()?, name)))
 }
 
-impl Metadata {
-    pub(super) fn apply_scalable(&mut self, path: &str, item: Item<'_>, value: Option<&Bytes>) {
+impl CoreMetadataCache {
+    pub(super) fn apply_scalable(
+        &mut self,
+        path: &str,
+        item: ScalableKeyKind<'_>,
+        value: Option<&Bytes>,
+    ) {
         let keys = self.scalable.entry(path.to_owned()).or_default();
         match item {
-            Item::Record => {
+            ScalableKeyKind::Record => {
                 let unreadable = |error: &String| {
                     tracing::error!(
                         path,
@@ -145,10 +150,10 @@ impl Metadata {
                 let read = |value: &Bytes| ScalableTopic::read(value).inspect_err(unreadable).ok();
                 keys.record = value.and_then(read).map(Arc::new);
             }
-            Item::Subscription(name) => {
+            ScalableKeyKind::Subscription(name) => {
                 // Treat an unreadable subscription record as starting from the earliest message, so
                 // that no message is skipped.
-                let from_the_start = |_| Registration {
+                let from_the_start = |_| ScalableSubscriptionRecord {
                     since: 0,
                     queue: false,
                     properties: Vec::new(),
@@ -157,7 +162,7 @@ impl Metadata {
                     |value: &Bytes| serde_json::from_slice(value).unwrap_or_else(from_the_start);
                 set(&mut keys.subscriptions, name, value.map(read));
             }
-            Item::Drained(id, name) => {
+            ScalableKeyKind::Drained(id, name) => {
                 let mut ids = keys.drained.remove(name).unwrap_or_default();
                 match value {
                     Some(_) => ids.insert(id),
@@ -172,16 +177,16 @@ impl Metadata {
     }
 
     /// The scalable topic with the path `tenant/namespace/topic`.
-    pub(crate) fn scalable_at(&self, path: &str) -> Option<Scalable<'_>> {
+    pub(crate) fn scalable_at(&self, path: &str) -> Option<ScalableTopicView<'_>> {
         let keys = self.scalable.get(path)?;
         let record = keys.record.as_ref()?;
-        Some(Scalable { record, keys })
+        Some(ScalableTopicView { record, keys })
     }
 
     /// Returns the scalable topic that has the same base name as `name`.
     #[inline]
-    pub(crate) fn scalable(&self, name: &TopicName) -> Option<Scalable<'_>> {
-        if self.scalable.is_empty() || name.domain() != Domain::Persistent {
+    pub(crate) fn scalable(&self, name: &TopicName) -> Option<ScalableTopicView<'_>> {
+        if self.scalable.is_empty() || name.domain() != TopicDomain::Persistent {
             return None;
         }
         self.scalable_at(name.path())
@@ -189,7 +194,10 @@ impl Metadata {
 
     /// Returns the scalable topic and the segment of its layout that the topic `name` backs.
     #[inline]
-    pub(crate) fn segment(&self, name: &TopicName) -> Option<(Scalable<'_>, &Segment)> {
+    pub(crate) fn segment(
+        &self,
+        name: &TopicName,
+    ) -> Option<(ScalableTopicView<'_>, &TopicSegment)> {
         let scalable = self.scalable(name)?;
         Some((scalable, scalable.record.segment_of(name)?))
     }

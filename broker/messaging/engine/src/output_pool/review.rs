@@ -3,10 +3,10 @@
 
 use std::collections::BTreeSet;
 
-use super::{Outlet, OutputPool, Ticket};
+use super::{ConnectionOutputUsage, OutputPool, OutputWaitTicket};
 use crate::client::SessionRef;
 use crate::keys::OutletKey;
-use crate::name::Domain;
+use crate::name::TopicDomain;
 
 /// The time between two reviews while consumers wait or have grants, in milliseconds.
 const REVIEW_MS: u64 = 1000;
@@ -14,7 +14,7 @@ const REVIEW_MS: u64 = 1000;
 /// The result of a periodic review of the output memory pool. Both lists are empty while memory is
 /// available.
 #[derive(Default)]
-pub(crate) struct Shortage {
+pub(crate) struct OutputMemoryShortage {
     /// The sessions that cause the memory shortage. They are closed if their clients have stopped
     /// reading.
     pub(crate) holders: Vec<SessionRef>,
@@ -31,7 +31,7 @@ impl OutputPool {
         (!self.grants.is_empty() || !self.waiting.is_empty()).then_some(self.review_at)
     }
 
-    pub(crate) fn review(&mut self, now_ms: u64) -> Shortage {
+    pub(crate) fn review(&mut self, now_ms: u64) -> OutputMemoryShortage {
         (self.review_at, self.is_settled) = (now_ms + REVIEW_MS, false);
         self.end_old_grants();
         let [before_last, last] = self.reviewed_serials;
@@ -40,12 +40,12 @@ impl OutputPool {
         let tickets = self
             .candidates
             .iter()
-            .map(|&(_, class, number, outlet)| Ticket {
+            .map(|&(_, class, number, outlet)| OutputWaitTicket {
                 outlet,
                 class,
                 number,
             });
-        let lacks_room = |it: &Ticket| {
+        let lacks_room = |it: &OutputWaitTicket| {
             self.is_open(it.outlet)
                 && self
                     .waiting
@@ -53,17 +53,17 @@ impl OutputPool {
                     .is_some_and(|(_, bytes)| !self.has_room(it.outlet, *bytes, free))
         };
         let short = Vec::from_iter(tickets.filter(|it| it.number <= last).filter(lacks_room));
-        let of_tenant = |outlet: &Outlet| self.tenants[outlet.tenant].held;
+        let of_tenant = |outlet: &ConnectionOutputUsage| self.tenants[outlet.tenant].held;
         let Some(least) = short
             .iter()
             .map(|it| of_tenant(&self.outlets[it.outlet]))
             .min()
         else {
-            return Shortage::default();
+            return OutputMemoryShortage::default();
         };
-        let causes = |(key, it): &(OutletKey, &Outlet)| {
+        let causes = |(key, it): &(OutletKey, &ConnectionOutputUsage)| {
             self.overdrafts.contains(key)
-                || it.domain != Domain::NonPersistent
+                || it.domain != TopicDomain::NonPersistent
                     && it.held > self.minimum()
                     && of_tenant(it) >= least
         };
@@ -76,7 +76,7 @@ impl OutputPool {
                 (self.outlets[key].session, key)
             });
         let to_probe = to_probe.collect();
-        Shortage { holders, to_probe }
+        OutputMemoryShortage { holders, to_probe }
     }
 
     /// Handles a client's response to a liveness probe. The connection's consumers may have closed
@@ -99,7 +99,7 @@ impl OutputPool {
         for key in BTreeSet::from_iter(ended.filter(|it| it.bytes > 0).map(|it| it.outlet)) {
             // The connection's next reads may hang too, so reserve no memory for them. Consumers
             // whose entries are already cached queue again.
-            for (_, (_, bytes)) in self.waiting.range_mut(Ticket::from_class(key, 0)) {
+            for (_, (_, bytes)) in self.waiting.range_mut(OutputWaitTicket::from_class(key, 0)) {
                 *bytes = 0;
             }
         }
@@ -108,9 +108,10 @@ impl OutputPool {
     /// Checks the pool's counters against the consumers' unwritten bytes, and that no waiting
     /// consumer has been forgotten.
     pub(crate) fn audit(&self, consumers: usize, unwritten: usize) -> Result<(), String> {
-        let sum = |of: fn(&Outlet) -> usize| self.outlets.values().map(of).sum::<usize>();
+        let sum =
+            |of: fn(&ConnectionOutputUsage) -> usize| self.outlets.values().map(of).sum::<usize>();
         let granted: usize = self.grants.values().map(|it| it.bytes).sum();
-        let is_forgotten = |(key, it): (OutletKey, &Outlet)| {
+        let is_forgotten = |(key, it): (OutletKey, &ConnectionOutputUsage)| {
             let first = self
                 .first_waiting(key, 0)
                 .filter(|_| it.held == 0 && !it.is_silent);
@@ -119,7 +120,7 @@ impl OutputPool {
         };
         let agrees = sum(|it| it.consumers as usize) == consumers
             && sum(|it| it.held) == unwritten + granted
-            && sum(|it| it.held * usize::from(it.domain != Domain::NonPersistent)) as u64
+            && sum(|it| it.held * usize::from(it.domain != TopicDomain::NonPersistent)) as u64
                 == self.usage().0
             && self.tenants.values().map(|it| it.held).sum::<usize>() == self.used
             && sum(|it| usize::from(it.held > 0)) == self.holders

@@ -8,11 +8,11 @@ use std::collections::{BTreeMap, VecDeque};
 
 use vela_limiter::{FixedShares, Owner};
 
-use crate::admin::calls::{Call, Outcome, Question, WAIT_MS};
-use crate::admin::{Answer, Responder};
-use crate::context::Context;
+use crate::admin::calls::{PeerCall, PeerQuery, PeerQueryResult, WAIT_MS};
+use crate::admin::{AdminResponder, AdminResponse};
+use crate::context::EngineContext;
 use crate::cost;
-use crate::message::{ForPeers, ListScope, SessionRef, ToShard};
+use crate::message::{ClusterTaskMessage, SessionRef, ShardMessage, TopicListScope};
 use crate::time::Now;
 
 /// Maximum number of pending calls to other brokers per core. Further calls fail immediately.
@@ -20,13 +20,13 @@ const MAX_CALLS: usize = 8192;
 
 /// The operation that is waiting for the result of a call to other brokers.
 #[derive(Debug)]
-pub(super) enum Purpose {
+pub(super) enum PeerCallPurpose {
     /// A transaction request, or the creation of a partitioned or scalable topic.
-    Answer(Responder),
+    Answer(AdminResponder),
     /// A request for a shard that this broker does not have.
-    Shard(ToShard),
+    Shard(ShardMessage),
     /// A client's GET_TOPICS_OF_NAMESPACE request.
-    List(SessionRef, ListScope),
+    List(SessionRef, TopicListScope),
     /// A topic listing for the watchers of this namespace.
     Watched(String),
     /// A poll of the topic counts of these namespaces.
@@ -35,34 +35,34 @@ pub(super) enum Purpose {
 
 /// One core's pending calls to other brokers, which the HTTP thread executes.
 #[derive(Default)]
-pub(super) struct Calls {
+pub(super) struct PendingPeerCalls {
     /// The pending calls by id, each with its deadline. Deadlines increase with ids.
-    open: BTreeMap<u64, (u64, Owner, Purpose)>,
+    open: BTreeMap<u64, (u64, Owner, PeerCallPurpose)>,
     shares: FixedShares<MAX_CALLS>,
     /// The calls that the HTTP thread has not fetched, oldest first.
-    unfetched: VecDeque<Call>,
+    unfetched: VecDeque<PeerCall>,
     /// The HTTP thread's pending long-poll request for calls.
-    fetcher: Option<Responder>,
+    fetcher: Option<AdminResponder>,
 }
 
-fn fail(cx: &mut Context, id: u64, text: String) {
-    let outcome = Outcome::Failed(text);
-    cx.post_for_peers(ForPeers::CallDone { id, outcome });
+fn fail(cx: &mut EngineContext, id: u64, text: String) {
+    let outcome = PeerQueryResult::Failed(text);
+    cx.post_for_peers(ClusterTaskMessage::CallDone { id, outcome });
 }
 
-impl Calls {
+impl PendingPeerCalls {
     pub(super) fn make(
         &mut self,
-        cx: &mut Context,
-        question: Question,
-        purpose: Purpose,
+        cx: &mut EngineContext,
+        question: PeerQuery,
+        purpose: PeerCallPurpose,
         now: Now,
     ) {
         let (id, until) = (cx.next_id(), now.ms + WAIT_MS);
         let owner = match &question {
-            Question::Exists(topic) | Question::Topic(topic, _) => Owner::tenant(topic.tenant()),
-            Question::Topics(namespace) => cost::owner_of(namespace),
-            Question::Tallies(_) => Owner::BROKER,
+            PeerQuery::Exists(topic) | PeerQuery::Topic(topic, _) => Owner::tenant(topic.tenant()),
+            PeerQuery::Topics(namespace) => cost::owner_of(namespace),
+            PeerQuery::Tallies(_) => Owner::BROKER,
         };
         let is_allowed = self.shares.allows(owner, 1);
         self.shares.take(owner, 1);
@@ -72,29 +72,32 @@ impl Calls {
             return fail(cx, id, text);
         }
         cx.wake_for_peers(until);
-        self.unfetched.push_back(Call { id, question });
+        self.unfetched.push_back(PeerCall { id, question });
         if let Some(fetcher) = self.fetcher.take() {
             self.fetch(cx, fetcher);
         }
     }
 
     /// Hands the new calls to the HTTP thread, as soon as there are any.
-    pub(super) fn fetch(&mut self, cx: &mut Context, fetcher: Responder) {
+    pub(super) fn fetch(&mut self, cx: &mut EngineContext, fetcher: AdminResponder) {
         match self.unfetched.is_empty() {
             true => self.fetcher = Some(fetcher),
-            false => cx.answer(fetcher, Answer::Calls(self.unfetched.drain(..).collect())),
+            false => cx.answer(
+                fetcher,
+                AdminResponse::Calls(self.unfetched.drain(..).collect()),
+            ),
         }
     }
 
     /// Removes a pending call and returns its purpose, or `None` if the call has already ended.
-    pub(super) fn finish(&mut self, id: u64) -> Option<Purpose> {
+    pub(super) fn finish(&mut self, id: u64) -> Option<PeerCallPurpose> {
         let (_, owner, purpose) = self.open.remove(&id)?;
         self.shares.give_back(owner, 1);
         Some(purpose)
     }
 
     /// Fails the calls whose time is up.
-    pub(super) fn expire(&mut self, cx: &mut Context, now: Now) {
+    pub(super) fn expire(&mut self, cx: &mut EngineContext, now: Now) {
         for (id, (until, ..)) in &self.open {
             if *until > now.ms {
                 return cx.wake_for_peers(*until);

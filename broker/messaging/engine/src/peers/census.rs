@@ -1,7 +1,7 @@
 //! The census: a periodic poll of the topics that a namespace has on all brokers, for topic list
 //! watchers and `maxTopicsPerNamespace`.
 //!
-//! While a core has watchers, it asks the other brokers twice a second for the [`Tally`] (count and
+//! While a core has watchers, it asks the other brokers twice a second for the [`TopicSetDigest`] (count and
 //! checksum) of each watched namespace. If that differs from the tally of the names known to the
 //! core, the core lists the namespace and sends the difference to the watchers. A tally may be
 //! wrong while shards move or brokers die, but a listing is either complete or fails. So watchers
@@ -13,15 +13,15 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use super::calls::{Calls, Purpose};
-use crate::admin::calls::Question;
-use crate::context::Context;
-use crate::message::{ListScope, SessionRef, ToCore, ToSession};
-use crate::name::Domain;
-use crate::namespaces::{Namespaces, OTHER_BROKERS};
-use crate::session::Sessions;
+use super::calls::{PeerCallPurpose, PendingPeerCalls};
+use crate::admin::calls::PeerQuery;
+use crate::context::EngineContext;
+use crate::message::{CoreMessage, SessionMessage, SessionRef, TopicListScope};
+use crate::name::TopicDomain;
+use crate::namespaces::{NamespaceTracker, OTHER_BROKERS};
+use crate::session::SessionTable;
 use crate::time::Now;
-use crate::watch::{MAX_ALL_WATCHERS, Tally};
+use crate::watch::{MAX_ALL_WATCHERS, TopicSetDigest};
 
 /// Interval between the end of one poll of other brokers' topic counts and the next, in
 /// milliseconds.
@@ -33,9 +33,9 @@ const NAMES_PER_MS: usize = 50;
 /// A namespace that has topic list watchers on this core. At most one listing is in flight, so
 /// listings cannot be reordered.
 #[derive(Default)]
-struct Watched {
+struct PolledNamespace {
     /// The last topic list, sorted, with its count and checksum.
-    known: Option<(Vec<Arc<str>>, Tally)>,
+    known: Option<(Vec<Arc<str>>, TopicSetDigest)>,
     /// While a listing is in flight: the sessions whose new watchers start with its result.
     listing: Option<Vec<SessionRef>>,
     /// The sessions whose watchers arrived after the running listing was requested. They start with
@@ -46,18 +46,29 @@ struct Watched {
     rests_until: u64,
 }
 
-impl Watched {
-    fn list(&mut self, cx: &mut Context, calls: &mut Calls, namespace: &str, now: Now) {
+impl PolledNamespace {
+    fn list(
+        &mut self,
+        cx: &mut EngineContext,
+        calls: &mut PendingPeerCalls,
+        namespace: &str,
+        now: Now,
+    ) {
         if self.listing.is_none() {
             self.listing = Some(std::mem::take(&mut self.later));
-            let question = Question::Topics(namespace.to_owned());
-            calls.make(cx, question, Purpose::Watched(namespace.to_owned()), now);
+            let question = PeerQuery::Topics(namespace.to_owned());
+            calls.make(
+                cx,
+                question,
+                PeerCallPurpose::Watched(namespace.to_owned()),
+                now,
+            );
         }
     }
 }
 
 #[derive(Copy, Clone, Default)]
-enum Schedule {
+enum TopicPollSchedule {
     /// No namespace needs to be polled.
     #[default]
     Idle,
@@ -69,25 +80,25 @@ enum Schedule {
 /// Periodically polls other brokers for the topics of namespaces that are watched or have a topic
 /// limit.
 #[derive(Default)]
-pub(super) struct Census {
-    watched: BTreeMap<String, Watched>,
+pub(super) struct ClusterTopicPoller {
+    watched: BTreeMap<String, PolledNamespace>,
     /// On core 0, the cached set of namespaces that have a topic limit; `None` if it must be
     /// recomputed.
     limited: Option<BTreeSet<String>>,
-    schedule: Schedule,
+    schedule: TopicPollSchedule,
 }
 
-impl Census {
-    pub(super) fn limits_changed(&mut self, cx: &mut Context) {
+impl ClusterTopicPoller {
+    pub(super) fn limits_changed(&mut self, cx: &mut EngineContext) {
         if cx.core == 0 {
             self.limited = None;
             self.plan(cx, 0);
         }
     }
 
-    fn plan(&mut self, cx: &mut Context, at: u64) {
-        if let Schedule::Idle = self.schedule {
-            self.schedule = Schedule::Due(at);
+    fn plan(&mut self, cx: &mut EngineContext, at: u64) {
+        if let TopicPollSchedule::Idle = self.schedule {
+            self.schedule = TopicPollSchedule::Due(at);
             cx.wake_for_peers(at);
         }
     }
@@ -95,8 +106,8 @@ impl Census {
     /// Registers a session's new topic list watcher, which waits for its initial list.
     pub(super) fn watch(
         &mut self,
-        cx: &mut Context,
-        calls: &mut Calls,
+        cx: &mut EngineContext,
+        calls: &mut PendingPeerCalls,
         session: SessionRef,
         namespace: String,
         now: Now,
@@ -105,18 +116,23 @@ impl Census {
         // The queue may include sessions that have ended, so its length needs its own limit.
         if watched.later.len() >= MAX_ALL_WATCHERS {
             let text = format!("{MAX_ALL_WATCHERS} watchers wait for this list; try again");
-            return cx.post_to_session(session, ToSession::NoTopics { session, text });
+            return cx.post_to_session(session, SessionMessage::NoTopics { session, text });
         }
         watched.later.push(session);
         watched.list(cx, calls, &namespace, now);
         self.plan(cx, now.ms + INTERVAL_MS);
     }
 
-    pub(super) fn run_if_due(&mut self, cx: &mut Context, calls: &mut Calls, now: Now) {
+    pub(super) fn run_if_due(
+        &mut self,
+        cx: &mut EngineContext,
+        calls: &mut PendingPeerCalls,
+        now: Now,
+    ) {
         match self.schedule {
-            Schedule::Due(at) if at <= now.ms => self.schedule = Schedule::Idle,
-            Schedule::Due(at) => return cx.wake_for_peers(at),
-            Schedule::Idle | Schedule::Running => return,
+            TopicPollSchedule::Due(at) if at <= now.ms => self.schedule = TopicPollSchedule::Idle,
+            TopicPollSchedule::Due(at) => return cx.wake_for_peers(at),
+            TopicPollSchedule::Idle | TopicPollSchedule::Running => return,
         }
         let watchers = &cx.watch.by_namespace;
         self.watched
@@ -128,9 +144,9 @@ impl Census {
         let watched = self.watched.keys().filter(|name| !limited.contains(*name));
         let names: Vec<String> = watched.chain(limited.iter()).cloned().collect();
         if !names.is_empty() {
-            self.schedule = Schedule::Running;
-            let question = Question::Tallies(names.clone());
-            calls.make(cx, question, Purpose::Census(names), now);
+            self.schedule = TopicPollSchedule::Running;
+            let question = PeerQuery::Tallies(names.clone());
+            calls.make(cx, question, PeerCallPurpose::Census(names), now);
         }
     }
 
@@ -138,14 +154,14 @@ impl Census {
     /// makes up for it.
     pub(super) fn counted(
         &mut self,
-        cx: &mut Context,
-        calls: &mut Calls,
-        own: &Namespaces,
+        cx: &mut EngineContext,
+        calls: &mut PendingPeerCalls,
+        own: &NamespaceTracker,
         names: &[String],
-        others: Result<Vec<Tally>, String>,
+        others: Result<Vec<TopicSetDigest>, String>,
         now: Now,
     ) {
-        self.schedule = Schedule::Idle;
+        self.schedule = TopicPollSchedule::Idle;
         self.plan(cx, now.ms + INTERVAL_MS);
         let others = others.inspect_err(|error| tracing::debug!(error, "a census has failed"));
         for (name, tally) in names.iter().zip(others.into_iter().flatten()) {
@@ -153,7 +169,7 @@ impl Census {
                 && own.of_other_brokers(name) != tally
             {
                 for core in 0..cx.cores {
-                    let message = ToCore::TopicCount {
+                    let message = CoreMessage::TopicCount {
                         from: OTHER_BROKERS,
                         namespace: name.clone(),
                         tally,
@@ -174,9 +190,9 @@ impl Census {
     /// Handles the result of listing a watched namespace's topics.
     pub(super) fn listed(
         &mut self,
-        cx: &mut Context,
-        calls: &mut Calls,
-        sessions: &mut Sessions,
+        cx: &mut EngineContext,
+        calls: &mut PendingPeerCalls,
+        sessions: &mut SessionTable,
         namespace: &str,
         names: Result<Vec<String>, String>,
         now: Now,
@@ -184,15 +200,15 @@ impl Census {
         let Some(watched) = self.watched.get_mut(namespace) else {
             return vela_base::broken!("{namespace} was listed and is not watched");
         };
-        let scope = ListScope {
+        let scope = TopicListScope {
             namespace: namespace.to_owned(),
-            domains: &[Domain::Persistent],
+            domains: &[TopicDomain::Persistent],
         };
         let names = names.map(|names| scope.select(names));
         for session in watched.listing.take().into_iter().flatten() {
             let message = match names.clone() {
-                Ok(names) => ToSession::Topics { session, names },
-                Err(text) => ToSession::NoTopics { session, text },
+                Ok(names) => SessionMessage::Topics { session, names },
+                Err(text) => SessionMessage::NoTopics { session, text },
             };
             cx.post_to_session(session, message);
         }
@@ -202,8 +218,8 @@ impl Census {
                     sessions.topic_changed(cx, namespace, name, created);
                 }
             }
-            let tallies = names.iter().map(|name| Tally::of(name));
-            let tally = tallies.fold(Tally::default(), Tally::plus);
+            let tallies = names.iter().map(|name| TopicSetDigest::of(name));
+            let tally = tallies.fold(TopicSetDigest::default(), TopicSetDigest::plus);
             watched.rests_until = now.ms + (names.len() / NAMES_PER_MS) as u64;
             watched.known = Some((names, tally));
         }

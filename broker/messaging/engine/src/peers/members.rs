@@ -18,11 +18,11 @@ use vela_metadata::Table;
 use vela_proto::ServerError;
 
 use crate::cluster::{BrokerId, ClusterMap};
-use crate::context::{Context, MetadataRequest, MetadataToken};
+use crate::context::{EngineContext, MetadataRequest, MetadataToken};
 use crate::cost::owner_of;
-use crate::layout::groups::{Groups, MAX_MEMBERS, too_many};
-use crate::layout::{GroupName, Member, Share};
-use crate::message::{ClientRef, ToSession};
+use crate::layout::groups::{ConsumerGroups, MAX_MEMBERS, too_many};
+use crate::layout::{ConsumerGroupMember, ConsumerGroupName, MemberAssignment};
+use crate::message::{ClientRef, SessionMessage};
 use crate::name::shard_of_stored;
 use crate::time::Now;
 
@@ -37,7 +37,7 @@ const RETRY_MS: u64 = 1000;
 
 /// The stored record of a consumer group member, apart from its group name.
 #[derive(Clone, Eq, PartialEq, Debug)]
-struct Record {
+struct GroupMemberRecord {
     name: String,
     /// A number higher than that of all earlier members with the same name, which this member
     /// replaces.
@@ -47,18 +47,18 @@ struct Record {
 
 /// The serialized form of a member record: topic, subscription, whether the group has checkpoint
 /// consumers, member name, generation, broker.
-type Stored = (String, String, bool, String, u64, BrokerId);
+type StoredMemberRecord = (String, String, bool, String, u64, BrokerId);
 
-impl Record {
-    fn read(value: &[u8]) -> Result<(GroupName, Record), serde_json::Error> {
-        let (topic, subscription, checkpoint, name, generation, broker): Stored =
+impl GroupMemberRecord {
+    fn read(value: &[u8]) -> Result<(ConsumerGroupName, GroupMemberRecord), serde_json::Error> {
+        let (topic, subscription, checkpoint, name, generation, broker): StoredMemberRecord =
             serde_json::from_slice(value)?;
-        let group = GroupName {
+        let group = ConsumerGroupName {
             topic: topic.into(),
             subscription,
             checkpoint,
         };
-        let record = Record {
+        let record = GroupMemberRecord {
             name,
             generation,
             broker,
@@ -66,7 +66,7 @@ impl Record {
         Ok((group, record))
     }
 
-    fn write(&self, group: &GroupName) -> Bytes {
+    fn write(&self, group: &ConsumerGroupName) -> Bytes {
         let (topic, subscription) = (&*group.topic, &group.subscription);
         let (name, generation, broker) = (&self.name, self.generation, self.broker);
         let stored = serde_json::json!([
@@ -82,18 +82,18 @@ impl Record {
 }
 
 /// A member that is connected to this broker.
-struct Local {
+struct LocalGroupMember {
     key: String,
     generation: u64,
     client: ClientRef,
-    member: Arc<Member>,
+    member: Arc<ConsumerGroupMember>,
     /// The id of the member's join request, which is pending until the member's record is stored.
     request_id: Option<u64>,
 }
 
-impl Local {
-    fn record(&self, broker: BrokerId) -> Record {
-        Record {
+impl LocalGroupMember {
+    fn record(&self, broker: BrokerId) -> GroupMemberRecord {
+        GroupMemberRecord {
             name: self.member.name.clone(),
             generation: self.generation,
             broker,
@@ -101,21 +101,21 @@ impl Local {
     }
 
     /// Ends the membership after the member left or was replaced.
-    fn end(&self, cx: &mut Context, groups: &mut Groups) {
+    fn end(&self, cx: &mut EngineContext, groups: &mut ConsumerGroups) {
         match self.request_id {
-            Some(request_id) => answer(cx, self.client, request_id, Ok(Share::NOTHING)),
+            Some(request_id) => answer(cx, self.client, request_id, Ok(MemberAssignment::NOTHING)),
             None => groups.leave(cx, self.client, &self.member),
         }
     }
 }
 
 fn answer(
-    cx: &mut Context,
+    cx: &mut EngineContext,
     client: ClientRef,
     request_id: u64,
-    share: Result<Share, (ServerError, String)>,
+    share: Result<MemberAssignment, (ServerError, String)>,
 ) {
-    let message = ToSession::Assigned {
+    let message = SessionMessage::Assigned {
         client,
         request_id: Some(request_id),
         share,
@@ -124,14 +124,14 @@ fn answer(
 }
 
 #[derive(Default)]
-struct Group {
+struct ClusterConsumerGroup {
     /// The member records in the metadata store, by key.
-    stored: BTreeMap<String, Record>,
+    stored: BTreeMap<String, GroupMemberRecord>,
     /// The members connected to this broker, by name.
-    local: BTreeMap<String, Local>,
+    local: BTreeMap<String, LocalGroupMember>,
 }
 
-impl Group {
+impl ClusterConsumerGroup {
     /// Returns the members on other live brokers by name, each with the generation and broker of
     /// its newest record.
     fn others(&self, map: &ClusterMap) -> BTreeMap<String, (u64, BrokerId)> {
@@ -147,7 +147,7 @@ impl Group {
 
     /// Returns the writes needed to reconcile the metadata store: each key with its new record, or
     /// `None` to delete it.
-    fn repairs(&self, map: &ClusterMap) -> Vec<(&String, Option<Record>)> {
+    fn repairs(&self, map: &ClusterMap) -> Vec<(&String, Option<GroupMemberRecord>)> {
         let is_oldest = map.brokers.first().is_some_and(|peer| peer.id == map.me);
         let missing = self.local.values().filter_map(|local| {
             let record = Some(local.record(map.me));
@@ -166,30 +166,30 @@ impl Group {
 
 /// The members of the groups that this core coordinates.
 #[derive(Default)]
-pub(crate) struct Members {
-    groups: BTreeMap<GroupName, Group>,
+pub(crate) struct ClusterGroupMembers {
+    groups: BTreeMap<ConsumerGroupName, ClusterConsumerGroup>,
     /// The group of each stored record.
-    keys: BTreeMap<String, GroupName>,
+    keys: BTreeMap<String, ConsumerGroupName>,
     /// The number of local members, by tenant.
     locals: FixedShares<MAX_RECORDS>,
     /// The member record writes in flight, by request token.
-    writes: BTreeMap<u64, (String, GroupName)>,
+    writes: BTreeMap<u64, (String, ConsumerGroupName)>,
     /// The groups that need writes which have not started yet.
-    behind: BTreeSet<GroupName>,
+    behind: BTreeSet<ConsumerGroupName>,
     /// The time until which member record writes are paused after a failure, in monotonic
     /// milliseconds.
     paused_until: Option<u64>,
 }
 
-impl Members {
+impl ClusterGroupMembers {
     /// Adds a member. In a cluster, the member joins its group only after its record is stored.
     pub(crate) fn join(
         &mut self,
-        cx: &mut Context,
-        groups: &mut Groups,
+        cx: &mut EngineContext,
+        groups: &mut ConsumerGroups,
         client: ClientRef,
         request_id: u64,
-        member: Arc<Member>,
+        member: Arc<ConsumerGroupMember>,
     ) {
         let Some(map) = cx.cluster.clone() else {
             return groups.join(cx, client, request_id, &member);
@@ -222,7 +222,7 @@ impl Members {
         };
         match place {
             Ok((key, generation)) => {
-                let local = Local {
+                let local = LocalGroupMember {
                     key,
                     generation,
                     client,
@@ -239,10 +239,10 @@ impl Members {
     /// Removes a member, unless it has rejoined from another connection.
     pub(crate) fn leave(
         &mut self,
-        cx: &mut Context,
-        groups: &mut Groups,
+        cx: &mut EngineContext,
+        groups: &mut ConsumerGroups,
         client: ClientRef,
-        member: &Member,
+        member: &ConsumerGroupMember,
     ) {
         if cx.cluster.is_none() {
             return groups.leave(cx, client, member);
@@ -262,17 +262,19 @@ impl Members {
     /// coordinates that group.
     pub(super) fn note(
         &mut self,
-        cx: &Context,
+        cx: &EngineContext,
         key: &str,
         value: Option<&Bytes>,
-    ) -> Option<GroupName> {
+    ) -> Option<ConsumerGroupName> {
         let Some(value) = value else {
             let name = self.keys.remove(key)?;
             self.groups.get_mut(&name)?.stored.remove(key);
             return Some(name);
         };
         let unreadable = |error: &_| tracing::warn!(key, %error, "a group's member is unreadable");
-        let (name, record) = Record::read(value).inspect_err(unreadable).ok()?;
+        let (name, record) = GroupMemberRecord::read(value)
+            .inspect_err(unreadable)
+            .ok()?;
         let shard = shard_of_stored(&name.topic, cx.routing.shards());
         if cx.routing.coordinator(shard) != cx.core {
             return None;
@@ -284,7 +286,12 @@ impl Members {
     }
 
     /// Reconciles a group's segment assignments and stored member records with its current members.
-    pub(super) fn settle(&mut self, cx: &mut Context, groups: &mut Groups, name: &GroupName) {
+    pub(super) fn settle(
+        &mut self,
+        cx: &mut EngineContext,
+        groups: &mut ConsumerGroups,
+        name: &ConsumerGroupName,
+    ) {
         let (Some(map), Some(group)) = (cx.cluster.clone(), self.groups.get_mut(name)) else {
             return;
         };
@@ -329,7 +336,7 @@ impl Members {
     }
 
     /// Reconciles all groups after brokers have joined or left the cluster.
-    pub(super) fn settle_all(&mut self, cx: &mut Context, groups: &mut Groups) {
+    pub(super) fn settle_all(&mut self, cx: &mut EngineContext, groups: &mut ConsumerGroups) {
         for name in Vec::from_iter(self.groups.keys().cloned()) {
             self.settle(cx, groups, &name);
         }
@@ -338,8 +345,8 @@ impl Members {
     /// Handles the result of writing a member record to the metadata store.
     pub(crate) fn written(
         &mut self,
-        cx: &mut Context,
-        groups: &mut Groups,
+        cx: &mut EngineContext,
+        groups: &mut ConsumerGroups,
         token: u64,
         error: Option<String>,
         now: Now,
@@ -362,7 +369,12 @@ impl Members {
     }
 
     /// Starts the queued member record writes, unless writes are paused after a failure.
-    pub(super) fn retry_if_due(&mut self, cx: &mut Context, groups: &mut Groups, now: Now) {
+    pub(super) fn retry_if_due(
+        &mut self,
+        cx: &mut EngineContext,
+        groups: &mut ConsumerGroups,
+        now: Now,
+    ) {
         self.paused_until.take_if(|until| *until <= now.ms);
         if let Some(until) = self.paused_until {
             return cx.wake_for_peers(until);

@@ -15,17 +15,17 @@ use vela_base::invariant::broken;
 use vela_metadata::Table;
 use vela_proto::ServerError;
 
-use self::calls::{Calls, Purpose};
-use self::census::Census;
-use self::members::Members;
+use self::calls::{PeerCallPurpose, PendingPeerCalls};
+use self::census::ClusterTopicPoller;
+use self::members::ClusterGroupMembers;
 use crate::Engine;
-use crate::admin::calls::{Outcome, Question, WAIT_MS};
-use crate::admin::{Answer, Request, Responder};
+use crate::admin::calls::{PeerQuery, PeerQueryResult, WAIT_MS};
+use crate::admin::{AdminRequest, AdminResponder, AdminResponse};
 use crate::cluster::{BrokerId, ClusterMap};
-use crate::context::Context;
+use crate::context::EngineContext;
 use crate::message::{
-    ClientRef, ForPeers, ListScope, OwnerLookup, SessionRef, ShardId, ToSession, ToShard,
-    TopicExists,
+    ClientRef, ClusterTaskMessage, FindTopicResponse, OwnerLookup, SessionMessage, SessionRef,
+    ShardId, ShardMessage, TopicListScope,
 };
 use crate::name::TopicName;
 use crate::schema::registry::{post_request, refuse_request};
@@ -37,18 +37,18 @@ const MAX_LOOKUPS: usize = 50_000;
 /// A core's cluster state: pending lookups, calls to other brokers, topic count polls, and consumer
 /// group members.
 #[derive(Default)]
-pub(crate) struct Peers {
+pub(crate) struct CoreClusterState {
     /// Lookups that wait for an owner, each with the time at which it fails. The oldest is first.
     lookups: VecDeque<(u64, OwnerLookup)>,
-    calls: Calls,
-    census: Census,
-    pub(crate) members: Members,
+    calls: PendingPeerCalls,
+    census: ClusterTopicPoller,
+    pub(crate) members: ClusterGroupMembers,
 }
 
-impl Peers {
+impl CoreClusterState {
     /// Handles a change of policies or settings that may have set or removed a namespace's topic
     /// limit.
-    pub(crate) fn limits_changed(&mut self, cx: &mut Context) {
+    pub(crate) fn limits_changed(&mut self, cx: &mut EngineContext) {
         if cx.cluster.is_some() {
             self.census.limits_changed(cx);
         }
@@ -58,11 +58,11 @@ impl Peers {
 impl Engine {
     /// Starts draining a shard for handover to another broker, and redirects its clients to `to`.
     /// Once drained, the shard is dropped and listed in
-    /// [`Effects::released`](crate::Effects::released).
+    /// [`EngineEffects::released`](crate::EngineEffects::released).
     ///
     /// # Errors
     /// This core does not have the shard, the shard is already moving, or its log cannot commit.
-    pub fn release(
+    pub fn release_shard(
         &mut self,
         shard: ShardId,
         to: Option<BrokerId>,
@@ -73,13 +73,13 @@ impl Engine {
 
     /// Sets the interval at which the broker's journal is written, in milliseconds. With 0, each
     /// write starts when the previous write completes.
-    pub fn beat_changed(&mut self, beat_ms: u64) {
+    pub fn set_journal_interval(&mut self, beat_ms: u64) {
         self.cx.sealing.set_beat(beat_ms);
     }
 
     /// Reports whether the broker's journal is full: it has only its reserve left, and waits for
     /// the next upload to object storage.
-    pub fn journal_filled(&mut self, is_full: bool) {
+    pub fn set_journal_is_full(&mut self, is_full: bool) {
         self.cx.window.set_journal_full(is_full);
     }
 
@@ -135,55 +135,59 @@ impl Engine {
         self.cx.peers_wakeup = None;
         self.review_waiting(now);
         self.peers.calls.expire(&mut self.cx, now);
-        let Peers { calls, census, .. } = &mut *self.peers;
+        let CoreClusterState { calls, census, .. } = &mut *self.peers;
         census.run_if_due(&mut self.cx, calls, now);
         let members = &mut self.peers.members;
         members.retry_if_due(&mut self.cx, &mut self.groups, now);
     }
 
     /// Handles a request from a session or the shard host that needs other brokers.
-    pub(crate) fn for_peers(&mut self, message: ForPeers, now: Now) {
+    pub(crate) fn for_peers(&mut self, message: ClusterTaskMessage, now: Now) {
         let (cx, peers) = (&mut self.cx, &mut *self.peers);
         match message {
-            ForPeers::Lookup(lookup) => {
+            ClusterTaskMessage::Lookup(lookup) => {
                 let is_crowded = peers.lookups.len() >= MAX_LOOKUPS;
                 if !self.sessions.name_owner(cx, &lookup, is_crowded) {
                     cx.wake_for_peers(now.ms + WAIT_MS);
                     peers.lookups.push_back((now.ms + WAIT_MS, lookup));
                 }
             }
-            ForPeers::Shard(ToShard::Admin { responder, request }) => match *request {
-                Request::Topic { name, request } => peers.calls.make(
+            ClusterTaskMessage::Shard(ShardMessage::Admin { responder, request }) => match *request
+            {
+                AdminRequest::Topic { name, request } => peers.calls.make(
                     cx,
-                    Question::Topic(name, request),
-                    Purpose::Answer(responder),
+                    PeerQuery::Topic(name, request),
+                    PeerCallPurpose::Answer(responder),
                     now,
                 ),
                 request => broken!("{request:?} is not for another broker"),
             },
-            ForPeers::Shard(request) => match &request {
-                ToShard::FindTopic { topic, .. } | ToShard::SchemaOfTopic { topic, .. } => {
-                    let question = Question::Exists(topic.clone());
-                    peers.calls.make(cx, question, Purpose::Shard(request), now);
+            ClusterTaskMessage::Shard(request) => match &request {
+                ShardMessage::FindTopic { topic, .. }
+                | ShardMessage::SchemaOfTopic { topic, .. } => {
+                    let question = PeerQuery::Exists(topic.clone());
+                    peers
+                        .calls
+                        .make(cx, question, PeerCallPurpose::Shard(request), now);
                 }
-                ToShard::Admin { .. }
-                | ToShard::Probed { .. }
-                | ToShard::SchemaDecided { .. }
-                | ToShard::Transaction(_) => {
+                ShardMessage::Admin { .. }
+                | ShardMessage::Probed { .. }
+                | ShardMessage::SchemaDecided { .. }
+                | ShardMessage::Transaction(_) => {
                     broken!("{request:?} is not for another broker")
                 }
             },
-            ForPeers::List { session, scope } => {
-                let question = Question::Topics(scope.namespace.clone());
+            ClusterTaskMessage::List { session, scope } => {
+                let question = PeerQuery::Topics(scope.namespace.clone());
                 peers
                     .calls
-                    .make(cx, question, Purpose::List(session, scope), now);
+                    .make(cx, question, PeerCallPurpose::List(session, scope), now);
             }
-            ForPeers::Watch { session, namespace } => {
+            ClusterTaskMessage::Watch { session, namespace } => {
                 let calls = &mut peers.calls;
                 peers.census.watch(cx, calls, session, namespace, now);
             }
-            ForPeers::CallDone { id, outcome } => self.call_done(id, outcome, now),
+            ClusterTaskMessage::CallDone { id, outcome } => self.call_done(id, outcome, now),
         }
     }
 
@@ -191,48 +195,50 @@ impl Engine {
     /// returned to the caller.
     pub(crate) fn peer_request(
         &mut self,
-        responder: Responder,
-        request: Request,
+        responder: AdminResponder,
+        request: AdminRequest,
         now: Now,
-    ) -> Option<(Responder, Request)> {
+    ) -> Option<(AdminResponder, AdminRequest)> {
         match request {
-            Request::NextCalls => self.peers.calls.fetch(&mut self.cx, responder),
-            Request::CallDone { id, outcome } => {
+            AdminRequest::NextCalls => self.peers.calls.fetch(&mut self.cx, responder),
+            AdminRequest::CallDone { id, outcome } => {
                 self.call_done(id, outcome, now);
-                self.cx.answer(responder, Answer::Done);
+                self.cx.answer(responder, AdminResponse::Done);
             }
-            Request::Tallies { namespaces } => {
+            AdminRequest::Tallies { namespaces } => {
                 let own = &self.host.common.namespaces;
                 let tallies = namespaces.iter().map(|name| own.of_this_broker(name));
                 self.cx
-                    .answer(responder, Answer::Tallies(tallies.collect()));
+                    .answer(responder, AdminResponse::Tallies(tallies.collect()));
             }
             request => return Some((responder, request)),
         }
         None
     }
 
-    fn call_done(&mut self, id: u64, outcome: Outcome, now: Now) {
-        let (cx, Peers { calls, census, .. }) = (&mut self.cx, &mut *self.peers);
+    fn call_done(&mut self, id: u64, outcome: PeerQueryResult, now: Now) {
+        let (cx, CoreClusterState { calls, census, .. }) = (&mut self.cx, &mut *self.peers);
         // The call may have timed out.
         let Some(purpose) = calls.finish(id) else {
             return;
         };
         let namespaces = &mut self.host.common.namespaces;
         match purpose {
-            Purpose::Shard(request) => {
-                let is_full = |cx: &Context, topic: &TopicName| {
+            PeerCallPurpose::Shard(request) => {
+                let is_full = |cx: &EngineContext, topic: &TopicName| {
                     namespaces.is_full(cx, topic, cx.auto_creation(topic).partitions.max(1))
                 };
                 answer_for_shard(cx, request, outcome.exists(), is_full);
             }
-            Purpose::Answer(responder) => cx.answer(responder, outcome.answer()),
-            Purpose::List(session, scope) => send_list(cx, session, &scope, outcome.topics()),
-            Purpose::Watched(namespace) => {
+            PeerCallPurpose::Answer(responder) => cx.answer(responder, outcome.answer()),
+            PeerCallPurpose::List(session, scope) => {
+                send_list(cx, session, &scope, outcome.topics())
+            }
+            PeerCallPurpose::Watched(namespace) => {
                 let sessions = &mut self.sessions;
                 census.listed(cx, calls, sessions, &namespace, outcome.topics(), now);
             }
-            Purpose::Census(names) => {
+            PeerCallPurpose::Census(names) => {
                 census.counted(cx, calls, namespaces, &names, outcome.tallies(), now)
             }
         }
@@ -242,18 +248,18 @@ impl Engine {
 /// Answers a request on behalf of a shard that another broker owns, given whether the topic
 /// `exists` there.
 fn answer_for_shard(
-    cx: &mut Context,
-    request: ToShard,
+    cx: &mut EngineContext,
+    request: ShardMessage,
     exists: Result<bool, String>,
-    is_full: impl FnOnce(&Context, &TopicName) -> bool,
+    is_full: impl FnOnce(&EngineContext, &TopicName) -> bool,
 ) {
     match request {
-        ToShard::FindTopic {
+        ShardMessage::FindTopic {
             session,
             lookup,
             topic,
         } => {
-            let found = TopicExists {
+            let found = FindTopicResponse {
                 session,
                 lookup,
                 exists: exists == Ok(true),
@@ -261,12 +267,12 @@ fn answer_for_shard(
                 topic,
             };
             let message = match exists {
-                Ok(_) => ToSession::TopicExists(found),
-                Err(text) => ToSession::TopicUnknown(Box::new((found, text))),
+                Ok(_) => SessionMessage::TopicExists(found),
+                Err(text) => SessionMessage::TopicUnknown(Box::new((found, text))),
             };
             cx.post_to_session(session, message);
         }
-        ToShard::SchemaOfTopic { topic, request } => match exists {
+        ShardMessage::SchemaOfTopic { topic, request } => match exists {
             Ok(true) => post_request(cx, request),
             Ok(false) => {
                 let text = format!("Topic not found {topic}");
@@ -274,27 +280,27 @@ fn answer_for_shard(
             }
             Err(text) => refuse_request(cx, &request, (ServerError::MetadataError, text)),
         },
-        ToShard::Admin { .. }
-        | ToShard::Probed { .. }
-        | ToShard::SchemaDecided { .. }
-        | ToShard::Transaction(_) => {
+        ShardMessage::Admin { .. }
+        | ShardMessage::Probed { .. }
+        | ShardMessage::SchemaDecided { .. }
+        | ShardMessage::Transaction(_) => {
             broken!("{request:?} was not for another broker")
         }
     }
 }
 
 fn send_list(
-    cx: &mut Context,
+    cx: &mut EngineContext,
     session: SessionRef,
-    scope: &ListScope,
+    scope: &TopicListScope,
     names: Result<Vec<String>, String>,
 ) {
     let message = match names {
-        Ok(names) => ToSession::Topics {
+        Ok(names) => SessionMessage::Topics {
             session,
             names: scope.select(names),
         },
-        Err(text) => ToSession::NoTopics { session, text },
+        Err(text) => SessionMessage::NoTopics { session, text },
     };
     cx.post_to_session(session, message);
 }

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use vela_proto::{self as proto, BaseCommand, ServerError, base_command::Type};
 
-use super::request::Decided;
+use super::request::SchemaCheckResult;
 use super::{read_version, version_bytes};
 use crate::reply;
 
@@ -28,7 +28,7 @@ pub(crate) fn got(
 }
 
 /// Builds a GET_OR_CREATE_SCHEMA_RESPONSE command.
-pub(crate) fn got_or_created(request_id: u64, decided: Decided) -> BaseCommand {
+pub(crate) fn got_or_created(request_id: u64, decided: SchemaCheckResult) -> BaseCommand {
     let (version, error) = match decided {
         // Clients expect the field in every success: it is empty for "no schema".
         Ok(version) => (Some(version.map(version_bytes).unwrap_or_default()), None),

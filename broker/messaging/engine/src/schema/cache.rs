@@ -7,7 +7,7 @@ use vela_base::invariant::subtract;
 use super::{SchemaId, SchemaRecord, StoredSchema};
 
 #[derive(Debug)]
-pub(super) struct CachedRecord {
+pub(super) struct CachedSchemaRecord {
     pub(super) record: SchemaRecord,
     /// The record's version in the store, 0 if it is absent; `None` after a change notification.
     pub(super) stored: Option<u64>,
@@ -17,7 +17,7 @@ pub(super) struct CachedRecord {
 
 #[derive(Debug, Default)]
 pub(super) struct SchemaCache {
-    known: BTreeMap<SchemaId, CachedRecord>,
+    known: BTreeMap<SchemaId, CachedSchemaRecord>,
     bytes: usize,
     clock: u64,
 }
@@ -28,7 +28,7 @@ impl SchemaCache {
     }
 
     /// Returns the cached record of a schema, and marks it as recently used.
-    pub(super) fn get(&mut self, id: &SchemaId) -> Option<&CachedRecord> {
+    pub(super) fn get(&mut self, id: &SchemaId) -> Option<&CachedSchemaRecord> {
         let known = self.known.get_mut(id)?;
         self.clock += 1;
         known.used = self.clock;
@@ -44,7 +44,7 @@ impl SchemaCache {
         }
         let size = record.versions().size() + 2 * id.as_str().len();
         self.bytes += size;
-        let cached = CachedRecord {
+        let cached = CachedSchemaRecord {
             record,
             stored,
             size,
@@ -64,7 +64,7 @@ impl SchemaCache {
         }
     }
 
-    pub(super) fn remove(&mut self, id: &SchemaId) -> Option<CachedRecord> {
+    pub(super) fn remove(&mut self, id: &SchemaId) -> Option<CachedSchemaRecord> {
         let gone = self.known.remove(id)?;
         subtract!(self.bytes, gone.size, "bytes of cached schemas");
         Some(gone)

@@ -4,19 +4,20 @@ use vela_limiter::{Account, Kind};
 use vela_proto::ServerError;
 
 use super::registry::asker;
-use super::request::{Decided, SchemaQuery, SchemaRequest};
+use super::request::{SchemaCheckResult, SchemaQuery, SchemaRequest};
 use super::{
-    Put, Schema, SchemaError, SchemaId, SchemaPolicy, SchemaRecord, StoredSchema, Versions,
+    Schema, SchemaError, SchemaId, SchemaPolicy, SchemaPutOutcome, SchemaRecord, SchemaVersions,
+    StoredSchema,
 };
 use crate::cost;
 use crate::time::Now;
 
 /// The registry's next action for a request, given the cached schema versions.
-pub(super) enum Decision {
-    Answer(Decided),
+pub(super) enum SchemaRequestAction {
+    Answer(SchemaCheckResult),
     Schema(Option<StoredSchema>),
     Fetch(u64, String),
-    Store(Versions, u64),
+    Store(SchemaVersions, u64),
 }
 
 /// Decides whether a schema request can be answered from the cached versions, or needs a read or
@@ -27,7 +28,7 @@ pub(super) fn decide(
     request: &SchemaRequest,
     record: &SchemaRecord,
     now: Now,
-) -> Decision {
+) -> SchemaRequestAction {
     let versions = record.versions();
     if let (Some(schema), Some((version, key))) = (request.schema(), record.missing()) {
         // Most producers send the latest schema version, which can be answered without reading
@@ -37,24 +38,26 @@ pub(super) fn decide(
             && (latest.schema.kind, &latest.schema.data) == (schema.kind, &schema.data)
             && versions.validate(schema).is_ok()
         {
-            return Decision::Answer(Ok(Some(latest.version)));
+            return SchemaRequestAction::Answer(Ok(Some(latest.version)));
         }
         // Check memory first, because the versions read so far cannot be evicted until all the
         // others have been read.
         let bytes = versions.size() as u64;
         return match account.admit(Kind::Consumers, asker(&request.id), bytes) {
-            Ok(()) => Decision::Fetch(version, key),
-            Err(cause) => Decision::Answer(Err(cost::refusal(cause))),
+            Ok(()) => SchemaRequestAction::Fetch(version, key),
+            Err(cause) => SchemaRequestAction::Answer(Err(cost::refusal(cause))),
         };
     }
     let bring = |schema| bring(account, &request.id, versions, schema, policy, now);
     match &request.query {
-        SchemaQuery::Get(None) => Decision::Schema(versions.latest().cloned()),
-        SchemaQuery::GetLive(version) if record.is_deleted(*version) => Decision::Schema(None),
+        SchemaQuery::Get(None) => SchemaRequestAction::Schema(versions.latest().cloned()),
+        SchemaQuery::GetLive(version) if record.is_deleted(*version) => {
+            SchemaRequestAction::Schema(None)
+        }
         SchemaQuery::Get(Some(version)) | SchemaQuery::GetLive(version) => {
             match (versions.get(*version), record.key_of(*version)) {
-                (None, Some(key)) => Decision::Fetch(*version, key),
-                (found, _) => Decision::Schema(found.cloned()),
+                (None, Some(key)) => SchemaRequestAction::Fetch(*version, key),
+                (found, _) => SchemaRequestAction::Schema(found.cloned()),
             }
         }
         SchemaQuery::Bring(schema) | SchemaQuery::Replicate(schema) => bring(schema),
@@ -64,15 +67,15 @@ pub(super) fn decide(
             is_replicated,
         } if *idle && versions.latest().is_none() => {
             if *is_replicated {
-                Decision::Answer(Ok(None))
+                SchemaRequestAction::Answer(Ok(None))
             } else {
                 bring(schema)
             }
         }
         SchemaQuery::Consume { schema, .. } => match versions.check_consumer(schema, policy) {
-            Ok(()) => Decision::Answer(Ok(None)),
+            Ok(()) => SchemaRequestAction::Answer(Ok(None)),
             Err(error) => match record.last_deleted() {
-                Some((version, key)) => Decision::Fetch(version, key),
+                Some((version, key)) => SchemaRequestAction::Fetch(version, key),
                 None => refused(error),
             },
         },
@@ -81,39 +84,39 @@ pub(super) fn decide(
                 "Topic {} has a schema and its namespace has schemaValidationEnforced: producers need a schema",
                 request.id
             );
-            Decision::Answer(Err((ServerError::IncompatibleSchema, text)))
+            SchemaRequestAction::Answer(Err((ServerError::IncompatibleSchema, text)))
         }
-        SchemaQuery::Plain => Decision::Answer(Ok(None)),
+        SchemaQuery::Plain => SchemaRequestAction::Answer(Ok(None)),
     }
 }
 
-fn refused(error: SchemaError) -> Decision {
-    Decision::Answer(Err((ServerError::IncompatibleSchema, error.to_string())))
+fn refused(error: SchemaError) -> SchemaRequestAction {
+    SchemaRequestAction::Answer(Err((ServerError::IncompatibleSchema, error.to_string())))
 }
 
 /// Finds the version of a client's schema, or adds one.
 fn bring(
     account: &Account,
     id: &SchemaId,
-    versions: &Versions,
+    versions: &SchemaVersions,
     schema: &Schema,
     policy: SchemaPolicy,
     now: Now,
-) -> Decision {
+) -> SchemaRequestAction {
     // Look for a known schema first, which avoids cloning all versions.
     if versions.validate(schema).is_ok()
         && let Some(version) = versions.find(schema)
     {
-        return Decision::Answer(Ok(Some(version)));
+        return SchemaRequestAction::Answer(Ok(Some(version)));
     }
     let mut versions = versions.clone();
     match versions.bring(schema.clone(), policy, now.wall_ms) {
-        Ok(Put::Exists(version)) => Decision::Answer(Ok(Some(version))),
-        Ok(Put::Added(version)) => {
+        Ok(SchemaPutOutcome::Exists(version)) => SchemaRequestAction::Answer(Ok(Some(version))),
+        Ok(SchemaPutOutcome::Added(version)) => {
             let (owner, bytes) = (cost::owner_of(id.as_str()), versions.size() as u64);
             match account.admit(Kind::Metadata, owner, bytes) {
-                Ok(()) => Decision::Store(versions, version),
-                Err(cause) => Decision::Answer(Err(cost::refusal(cause))),
+                Ok(()) => SchemaRequestAction::Store(versions, version),
+                Err(cause) => SchemaRequestAction::Answer(Err(cost::refusal(cause))),
             }
         }
         Err(error) => refused(error),
@@ -126,8 +129,8 @@ pub(super) fn check_deleted(
     policy: SchemaPolicy,
     schema: &Schema,
     found: Option<StoredSchema>,
-) -> Decided {
-    let mut versions = Versions::default();
+) -> SchemaCheckResult {
+    let mut versions = SchemaVersions::default();
     found.into_iter().for_each(|it| versions.insert(it));
     match versions.check_consumer(schema, policy) {
         Ok(()) => Ok(None),

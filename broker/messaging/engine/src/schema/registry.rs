@@ -13,12 +13,12 @@ use vela_proto::ServerError;
 
 pub(crate) use super::answers::{asked_version, got, got_or_created};
 use super::cache::SchemaCache;
-use super::decision::{Decision, check_deleted, decide};
-use super::request::{Decided, Requester, SchemaQuery, SchemaRequest};
+use super::decision::{SchemaRequestAction, check_deleted, decide};
+use super::request::{SchemaCheckResult, SchemaQuery, SchemaRequest, SchemaRequester};
 use super::{SchemaChange, SchemaId, SchemaPolicy, SchemaRecord, StoredSchema};
-use crate::context::{Context, MetadataRequest, MetadataToken, WriteError};
+use crate::context::{EngineContext, MetadataRequest, MetadataToken, MetadataWriteError};
 use crate::cost;
-use crate::message::{ToSession, ToShard};
+use crate::message::{SessionMessage, ShardMessage};
 use crate::time::Now;
 use vela_base::invariant::broken;
 
@@ -36,7 +36,7 @@ const REPEATED_DELETIONS: u64 = 16;
 
 /// The metadata read that a schema's pending requests are waiting for.
 #[derive(Debug)]
-enum State {
+enum SchemaReadState {
     /// The record is being read.
     Reading {
         /// Whether the record has changed since the read started.
@@ -50,7 +50,7 @@ enum State {
 
 /// A version that is being stored, one write after another.
 #[derive(Debug)]
-struct NewVersion {
+struct NewSchemaVersion {
     version: u64,
     change: SchemaChange,
     /// Number of version copies that have been stored so far.
@@ -60,42 +60,42 @@ struct NewVersion {
 }
 
 /// The pending requests for one schema id, in order, each with its memory charge.
-type Waiting = VecDeque<(SchemaRequest, Charge)>;
+type SchemaRequestQueue = VecDeque<(SchemaRequest, Charge)>;
 
 /// A metadata read in flight for one schema id, and the requests that wait for it.
 #[derive(Debug)]
-struct Busy {
-    state: State,
+struct PendingSchemaRead {
+    state: SchemaReadState,
     tries: u32,
-    waiting: Waiting,
+    waiting: SchemaRequestQueue,
 }
 
 /// A write of a new schema version in flight. The first waiting request caused it, and the other
 /// requests also need a write.
 #[derive(Debug)]
-struct Write {
-    new: NewVersion,
+struct PendingSchemaWrite {
+    new: NewSchemaVersion,
     tries: u32,
-    waiting: Waiting,
+    waiting: SchemaRequestQueue,
 }
 
-impl Write {
+impl PendingSchemaWrite {
     /// Returns whether a decision must wait for this write. No producer gets the new version before
     /// all brokers have it, because a consumer may request it from any broker.
-    fn delays(&self, decision: &Decision) -> bool {
+    fn delays(&self, decision: &SchemaRequestAction) -> bool {
         match decision {
-            Decision::Answer(Ok(Some(version))) => *version >= self.new.version,
-            other => matches!(other, Decision::Store(..)),
+            SchemaRequestAction::Answer(Ok(Some(version))) => *version >= self.new.version,
+            other => matches!(other, SchemaRequestAction::Store(..)),
         }
     }
 }
 
 /// The schema registry of one core, which serves the schema ids that the core coordinates.
 #[derive(Debug, Default)]
-pub(crate) struct Registry {
+pub(crate) struct CoreSchemaRegistry {
     cache: SchemaCache,
-    busy: BTreeMap<SchemaId, Busy>,
-    writes: BTreeMap<SchemaId, Write>,
+    busy: BTreeMap<SchemaId, PendingSchemaRead>,
+    writes: BTreeMap<SchemaId, PendingSchemaWrite>,
     tokens: BTreeMap<u64, SchemaId>,
     next_token: u64,
     /// The memory charge for the cached schema versions.
@@ -104,8 +104,8 @@ pub(crate) struct Registry {
     waiting_bytes: FixedShares<MAX_WAITING_BYTES>,
 }
 
-impl Registry {
-    pub(crate) fn ask(&mut self, cx: &mut Context, request: SchemaRequest, now: Now) {
+impl CoreSchemaRegistry {
+    pub(crate) fn ask(&mut self, cx: &mut EngineContext, request: SchemaRequest, now: Now) {
         let (owner, bytes) = (cost::owner_of(request.id.as_str()), request.bytes());
         if !self.waiting.allows(owner, 1) || !self.waiting_bytes.allows(owner, bytes) {
             let text = format!(
@@ -132,9 +132,9 @@ impl Registry {
     /// Answers an id's requests in order, until one has to wait for the store.
     fn work(
         &mut self,
-        cx: &mut Context,
+        cx: &mut EngineContext,
         id: SchemaId,
-        mut waiting: Waiting,
+        mut waiting: SchemaRequestQueue,
         mut tries: u32,
         now: Now,
     ) {
@@ -159,7 +159,7 @@ impl Registry {
                     write.waiting.extend(waiting.pop_front());
                     continue;
                 }
-                Decision::Store(versions, version) => {
+                SchemaRequestAction::Store(versions, version) => {
                     let Some(expected) = known.stored else {
                         // A compare-and-set needs the record's version in the store.
                         return self.read(cx, id, Vec::new(), waiting, tries);
@@ -167,7 +167,7 @@ impl Registry {
                     if tries < MAX_TRIES {
                         let format = cx.format.unwrap_or_default();
                         let change = known.record.change(&versions, expected, format);
-                        let new = NewVersion {
+                        let new = NewSchemaVersion {
                             version,
                             change,
                             copied: 0,
@@ -177,7 +177,7 @@ impl Registry {
                             cx,
                             id.clone(),
                             new,
-                            Waiting::from_iter(waiting.pop_front()),
+                            SchemaRequestQueue::from_iter(waiting.pop_front()),
                             tries + 1,
                         );
                         continue;
@@ -185,14 +185,18 @@ impl Registry {
                     let text = "The topic's schema keeps changing; try again".to_owned();
                     answer(cx, request, Err((ServerError::ServiceNotReady, text)));
                 }
-                Decision::Fetch(version, key) => {
-                    let token =
-                        self.wait(id, State::Fetching(version, key.clone()), waiting, tries);
+                SchemaRequestAction::Fetch(version, key) => {
+                    let token = self.wait(
+                        id,
+                        SchemaReadState::Fetching(version, key.clone()),
+                        waiting,
+                        tries,
+                    );
                     cx.effects.metadata_reads.push((token, key));
                     break;
                 }
-                Decision::Schema(found) => answer_schema(cx, request, found),
-                Decision::Answer(decided) => answer(cx, request, decided),
+                SchemaRequestAction::Schema(found) => answer_schema(cx, request, found),
+                SchemaRequestAction::Answer(decided) => answer(cx, request, decided),
             }
             self.done(waiting.pop_front());
             tries = 0;
@@ -209,10 +213,16 @@ impl Registry {
     }
 
     /// Makes an id's requests wait for the store. Returns the token of the request to the store.
-    fn wait(&mut self, id: SchemaId, state: State, waiting: Waiting, tries: u32) -> u64 {
+    fn wait(
+        &mut self,
+        id: SchemaId,
+        state: SchemaReadState,
+        waiting: SchemaRequestQueue,
+        tries: u32,
+    ) -> u64 {
         self.next_token += 1;
         self.tokens.insert(self.next_token, id.clone());
-        let busy = Busy {
+        let busy = PendingSchemaRead {
             state,
             tries,
             waiting,
@@ -223,33 +233,38 @@ impl Registry {
 
     fn read(
         &mut self,
-        cx: &mut Context,
+        cx: &mut EngineContext,
         id: SchemaId,
         copied: Vec<String>,
-        waiting: Waiting,
+        waiting: SchemaRequestQueue,
         tries: u32,
     ) {
         if let Some(busy) = self.busy.get_mut(&id) {
             // A write hit a version conflict while a read was already in flight, so join that read.
             busy.waiting.extend(waiting);
-            if let State::Reading { stale, copied: all } = &mut busy.state {
+            if let SchemaReadState::Reading { stale, copied: all } = &mut busy.state {
                 *stale = true;
                 all.extend(copied);
             }
             return;
         }
         let (key, stale) = (id.key(), false);
-        let token = self.wait(id, State::Reading { stale, copied }, waiting, tries);
+        let token = self.wait(
+            id,
+            SchemaReadState::Reading { stale, copied },
+            waiting,
+            tries,
+        );
         cx.effects.metadata_reads.push((token, key));
     }
 
     /// Makes the next write of a new version.
     fn store(
         &mut self,
-        cx: &mut Context,
+        cx: &mut EngineContext,
         id: SchemaId,
-        new: NewVersion,
-        waiting: Waiting,
+        new: NewSchemaVersion,
+        waiting: SchemaRequestQueue,
         tries: u32,
     ) {
         let ((key, value), expected) = match new.change.copies.get(new.copied) {
@@ -261,7 +276,7 @@ impl Registry {
         self.tokens.insert(token, id.clone());
         self.writes.insert(
             id,
-            Write {
+            PendingSchemaWrite {
                 new,
                 tries,
                 waiting,
@@ -278,10 +293,10 @@ impl Registry {
     /// Handles an earlier schema version that was read for the first waiting request.
     fn fetched(
         &mut self,
-        cx: &mut Context,
+        cx: &mut EngineContext,
         (id, key): (&SchemaId, &str),
         found: Option<StoredSchema>,
-        waiting: &mut Waiting,
+        waiting: &mut SchemaRequestQueue,
     ) {
         match waiting.front() {
             Some((request, _))
@@ -323,7 +338,7 @@ impl Registry {
     }
 
     /// Removes and returns the pending read that belongs to a metadata request's `token`.
-    fn take(&mut self, token: u64) -> Option<(SchemaId, Busy)> {
+    fn take(&mut self, token: u64) -> Option<(SchemaId, PendingSchemaRead)> {
         self.busy.remove_entry(&self.tokens.remove(&token)?)
     }
 
@@ -331,7 +346,7 @@ impl Registry {
     /// missing.
     pub(crate) fn read_done(
         &mut self,
-        cx: &mut Context,
+        cx: &mut EngineContext,
         token: u64,
         result: Result<Option<(Bytes, u64)>, String>,
         now: Now,
@@ -342,10 +357,10 @@ impl Registry {
         let (mut waiting, tries) = (busy.waiting, busy.tries);
         let read = match (busy.state, result) {
             (_, Err(text)) => return self.fail(cx, waiting, ServerError::MetadataError, &text),
-            (State::Reading { stale, copied }, _) if stale => {
+            (SchemaReadState::Reading { stale, copied }, _) if stale => {
                 return self.read(cx, id, copied, waiting, tries);
             }
-            (State::Reading { copied, .. }, Ok(found)) => {
+            (SchemaReadState::Reading { copied, .. }, Ok(found)) => {
                 let (value, stored) = found.unwrap_or_default();
                 SchemaRecord::read(id.clone(), value).map(|record| {
                     let leftovers = copied
@@ -356,16 +371,21 @@ impl Registry {
                     self.cache.keep(record, Some(stored));
                 })
             }
-            (State::Fetching(version, key), Ok(None))
+            (SchemaReadState::Fetching(version, key), Ok(None))
                 if waiting
                     .front()
                     .is_some_and(|it| matches!(it.0.query, SchemaQuery::Consume { .. }))
                     && let Some((earlier, key)) = self.before_deletion(&id, version, &key) =>
             {
-                let token = self.wait(id, State::Fetching(earlier, key.clone()), waiting, tries);
+                let token = self.wait(
+                    id,
+                    SchemaReadState::Fetching(earlier, key.clone()),
+                    waiting,
+                    tries,
+                );
                 return cx.effects.metadata_reads.push((token, key));
             }
-            (State::Fetching(version, key), Ok(found)) => {
+            (SchemaReadState::Fetching(version, key), Ok(found)) => {
                 let found = found.map(|(value, _)| SchemaRecord::read_version(version, value));
                 found
                     .transpose()
@@ -388,9 +408,9 @@ impl Registry {
     /// compare-and-set.
     pub(crate) fn store_done(
         &mut self,
-        cx: &mut Context,
+        cx: &mut EngineContext,
         token: u64,
-        result: Result<bool, WriteError>,
+        result: Result<bool, MetadataWriteError>,
         now: Now,
     ) {
         let Some((id, write)) = self
@@ -400,7 +420,7 @@ impl Registry {
         else {
             return broken!("the metadata store answers schema write {token}, which is unknown");
         };
-        let Write {
+        let PendingSchemaWrite {
             mut new,
             tries,
             mut waiting,
@@ -421,14 +441,14 @@ impl Registry {
                 let copied = new.change.copies.into_iter().map(|(key, _)| key);
                 return self.read(cx, id, copied.collect(), waiting, tries);
             }
-            Err(WriteError::Refused(text)) => {
+            Err(MetadataWriteError::Refused(text)) => {
                 let mut text = format!("The schema cannot be stored: {text}");
                 if let Err(too_old) = cx.format.unwrap_or_default().require(Feature::SchemaKeys) {
                     text = format!("{text}. A key for each version {too_old}");
                 }
                 Err((ServerError::IncompatibleSchema, text))
             }
-            Err(WriteError::NotMade(text) | WriteError::Failed(text)) => {
+            Err(MetadataWriteError::NotMade(text) | MetadataWriteError::Failed(text)) => {
                 self.cache.remove(&id);
                 return self.fail(cx, waiting, ServerError::MetadataError, &text);
             }
@@ -440,7 +460,13 @@ impl Registry {
         self.work(cx, id, waiting, 0, now);
     }
 
-    fn fail(&mut self, cx: &mut Context, waiting: Waiting, code: ServerError, text: &str) {
+    fn fail(
+        &mut self,
+        cx: &mut EngineContext,
+        waiting: SchemaRequestQueue,
+        code: ServerError,
+        text: &str,
+    ) {
         for request in waiting {
             answer(cx, &request.0, Err((code, text.into())));
             self.done(Some(request));
@@ -457,7 +483,7 @@ impl Registry {
             return;
         };
         if let Some(busy) = self.busy.get_mut(&id)
-            && let State::Reading { stale, .. } = &mut busy.state
+            && let SchemaReadState::Reading { stale, .. } = &mut busy.state
         {
             *stale = true;
         }
@@ -472,7 +498,7 @@ impl Registry {
     /// Evicts cached schemas down to the cache limit, which shrinks under memory pressure, and
     /// updates the memory charge. Schemas with a pending read or write stay cached, because their
     /// changes must be noticed.
-    pub(crate) fn shrink(&mut self, cx: &Context) {
+    pub(crate) fn shrink(&mut self, cx: &EngineContext) {
         if self.cache.bytes() > 0 {
             let limit = cx.account.part(16 * u64::from(cx.cores), MAX_KEPT as u64);
             let limit = cx.account.left_for_buffers(limit) as usize;
@@ -493,7 +519,7 @@ pub(super) fn asker(id: &SchemaId) -> Owner {
     Owner::consumers_of(cost::tenant_of(id.as_str()))
 }
 
-fn policy_for(cx: &Context, request: &SchemaRequest) -> SchemaPolicy {
+fn policy_for(cx: &EngineContext, request: &SchemaRequest) -> SchemaPolicy {
     let mut policy = policy(cx, &request.id);
     if let SchemaQuery::Replicate(_) = request.query {
         let policies = cx
@@ -505,7 +531,7 @@ fn policy_for(cx: &Context, request: &SchemaRequest) -> SchemaPolicy {
 }
 
 /// The effective policy for the schemas of an id.
-pub(crate) fn policy(cx: &Context, id: &SchemaId) -> SchemaPolicy {
+pub(crate) fn policy(cx: &EngineContext, id: &SchemaId) -> SchemaPolicy {
     let policies = cx.metadata.schema_policies(id, &cx.settings.policies);
     SchemaPolicy {
         strategy: policies.schema_strategy,
@@ -515,16 +541,16 @@ pub(crate) fn policy(cx: &Context, id: &SchemaId) -> SchemaPolicy {
 }
 
 /// Posts a request to the core that coordinates its schema id.
-pub(crate) fn post_request(cx: &mut Context, request: Box<SchemaRequest>) {
+pub(crate) fn post_request(cx: &mut EngineContext, request: Box<SchemaRequest>) {
     let core = cx
         .routing
         .coordinator(request.id.shard(cx.routing.shards()));
-    cx.post(core, crate::message::ToCore::Schema(request));
+    cx.post(core, crate::message::CoreMessage::Schema(request));
 }
 
 /// Refuses a request that has not reached the registry.
 pub(crate) fn refuse_request(
-    cx: &mut Context,
+    cx: &mut EngineContext,
     request: &SchemaRequest,
     error: (ServerError, String),
 ) {
@@ -532,12 +558,12 @@ pub(crate) fn refuse_request(
 }
 
 /// Sends the outcome to the requester.
-fn answer(cx: &mut Context, request: &SchemaRequest, decided: Decided) {
+fn answer(cx: &mut EngineContext, request: &SchemaRequest, decided: SchemaCheckResult) {
     match request.requester {
-        Requester::Opening { route, client } => {
-            cx.post_to_shard(route, ToShard::SchemaDecided { client, decided });
+        SchemaRequester::Opening { route, client } => {
+            cx.post_to_shard(route, ShardMessage::SchemaDecided { client, decided });
         }
-        Requester::Session {
+        SchemaRequester::Session {
             session,
             request_id,
         } => {
@@ -548,12 +574,12 @@ fn answer(cx: &mut Context, request: &SchemaRequest, decided: Decided) {
                 _ => got_or_created(request_id, decided),
             };
             let command = Box::new(command);
-            cx.post_to_session(session, ToSession::SchemaAnswer { session, command });
+            cx.post_to_session(session, SessionMessage::SchemaAnswer { session, command });
         }
     }
 }
 
-fn answer_schema(cx: &mut Context, request: &SchemaRequest, found: Option<StoredSchema>) {
+fn answer_schema(cx: &mut EngineContext, request: &SchemaRequest, found: Option<StoredSchema>) {
     let Some(found) = found else {
         let which = match request.query {
             SchemaQuery::Get(Some(version)) => format!(" of version {}", version as i64),
@@ -563,7 +589,7 @@ fn answer_schema(cx: &mut Context, request: &SchemaRequest, found: Option<Stored
         return answer(cx, request, Err((ServerError::TopicNotFound, text)));
     };
     let (schema, version) = (found.schema.to_wire(&request.id), found.version);
-    let Requester::Session {
+    let SchemaRequester::Session {
         session,
         request_id,
     } = request.requester
@@ -571,5 +597,5 @@ fn answer_schema(cx: &mut Context, request: &SchemaRequest, found: Option<Stored
         return broken!("{:?} is no session and gets a schema", request.requester);
     };
     let command = Box::new(got(request_id, Some((schema, version)), None));
-    cx.post_to_session(session, ToSession::SchemaAnswer { session, command });
+    cx.post_to_session(session, SessionMessage::SchemaAnswer { session, command });
 }

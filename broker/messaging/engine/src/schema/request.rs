@@ -3,15 +3,15 @@
 use vela_proto::ServerError;
 
 use super::{Schema, SchemaId};
-use crate::client::{ClientRef, Route, SessionRef};
+use crate::client::{ClientRef, SessionRef, ShardRoute};
 
 /// The sender of a schema request, which receives the result.
 #[derive(Copy, Clone, Debug)]
-pub enum Requester {
+pub enum SchemaRequester {
     /// A topic at which a producer or consumer is being opened.
     Opening {
         /// The shard of the topic.
-        route: Route,
+        route: ShardRoute,
         /// The producer or consumer.
         client: ClientRef,
     },
@@ -55,7 +55,7 @@ pub struct SchemaRequest {
     /// The schema that the request is about.
     pub id: SchemaId,
     /// The sender, which receives the result.
-    pub requester: Requester,
+    pub requester: SchemaRequester,
     /// The schema operation to perform.
     pub query: SchemaQuery,
 }
@@ -82,4 +82,4 @@ impl SchemaRequest {
 }
 
 /// The outcome for a producer or consumer: the version of its schema, if that is stored.
-pub(crate) type Decided = Result<Option<u64>, (ServerError, String)>;
+pub(crate) type SchemaCheckResult = Result<Option<u64>, (ServerError, String)>;

@@ -3,19 +3,19 @@
 use vela_config::endpoints::{PULSAR, PULSAR_TLS, url};
 use vela_proto::ServerError;
 
-use super::{Connection, Failure};
-use crate::cluster::Peer;
-use crate::context::Context;
+use super::{RequestError, SessionConnection};
+use crate::cluster::ClusterBroker;
+use crate::context::EngineContext;
 use crate::message::ShardId;
-use crate::reply::Urls;
+use crate::reply::BrokerServiceUrls;
 use crate::settings::ServiceAddress;
 
 /// Resolves the advertised listener for a client that requested `wanted`, which may be empty.
 pub(super) fn listener<'a>(
-    conn: &Connection,
-    cx: &'a Context,
+    conn: &SessionConnection,
+    cx: &'a EngineContext,
     wanted: &'a str,
-) -> Result<&'a str, Failure> {
+) -> Result<&'a str, RequestError> {
     // Retrying does not help, and with Pulsar's ServiceNotReady clients would retry until they time out.
     let found = cx.service.listeners.find(wanted, conn.local.port());
     found.map_err(|text| (ServerError::NotAllowedError, format!("The broker {text}")))
@@ -24,11 +24,11 @@ pub(super) fn listener<'a>(
 /// Returns the URLs at which a listener's clients reach a shard on this broker, and whether they
 /// should keep using their current address.
 pub(super) fn of_this_broker(
-    conn: &Connection,
-    cx: &Context,
+    conn: &SessionConnection,
+    cx: &EngineContext,
     listener: &str,
     shard: ShardId,
-) -> (Urls, bool) {
+) -> (BrokerServiceUrls, bool) {
     let service = &cx.service;
     let mut urls = configured(service, listener);
     if listener != service.listeners.internal {
@@ -53,7 +53,11 @@ pub(super) fn of_this_broker(
 }
 
 /// Returns the URLs of another broker for the clients of one of this broker's listeners.
-pub(super) fn of_peer(cx: &Context, peer: &Peer, listener: &str) -> Result<Urls, Failure> {
+pub(super) fn of_peer(
+    cx: &EngineContext,
+    peer: &ClusterBroker,
+    listener: &str,
+) -> Result<BrokerServiceUrls, RequestError> {
     let service = &peer.service;
     let listener = match listener == cx.service.listeners.internal {
         true => &service.listeners.internal,
@@ -81,7 +85,10 @@ pub(super) fn of_peer(cx: &Context, peer: &Peer, listener: &str) -> Result<Urls,
 
 /// Returns a connection's listener if the local port identifies it. A listener without its own port
 /// is instead named in each lookup.
-pub(super) fn listener_of_port<'a>(conn: &Connection, cx: &'a Context) -> Option<&'a str> {
+pub(super) fn listener_of_port<'a>(
+    conn: &SessionConnection,
+    cx: &'a EngineContext,
+) -> Option<&'a str> {
     let listeners = &cx.service.listeners;
     let name = listeners.find("", conn.local.port()).ok()?;
     let has_port = |name: &str| listeners.ports.iter().any(|(_, bound)| bound == name);
@@ -93,7 +100,11 @@ pub(super) fn listener_of_port<'a>(conn: &Connection, cx: &'a Context) -> Option
 
 /// Returns the URLs of a moved shard's new broker, so that clients reconnect without a lookup
 /// (PIP-307). If the URLs are empty, clients look the topic up.
-pub(super) fn assigned(conn: &Connection, cx: &Context, shard: ShardId) -> Urls {
+pub(super) fn assigned(
+    conn: &SessionConnection,
+    cx: &EngineContext,
+    shard: ShardId,
+) -> BrokerServiceUrls {
     let urls = || {
         let peer = cx.cluster.as_ref()?.peer(cx.routing.assigned(shard)?)?;
         let peer = Some(peer).filter(|peer| !peer.suspect)?;
@@ -102,13 +113,13 @@ pub(super) fn assigned(conn: &Connection, cx: &Context, shard: ShardId) -> Urls 
     urls().unwrap_or_default()
 }
 
-fn configured(service: &ServiceAddress, listener: &str) -> Urls {
+fn configured(service: &ServiceAddress, listener: &str) -> BrokerServiceUrls {
     let [plain, tls] = [PULSAR, PULSAR_TLS].map(|scheme| service.listeners.url(listener, scheme));
-    Urls { plain, tls }
+    BrokerServiceUrls { plain, tls }
 }
 
 /// Adds the broker's own ports where its internal listener has no address.
-fn complete(urls: &mut Urls, host: &str, port: u16, service: &ServiceAddress) {
+fn complete(urls: &mut BrokerServiceUrls, host: &str, port: u16, service: &ServiceAddress) {
     urls.plain = urls.plain.take().or_else(|| url(PULSAR, host, port));
     let tls = || url(PULSAR_TLS, host, service.port_tls);
     urls.tls = urls.tls.take().or_else(tls);

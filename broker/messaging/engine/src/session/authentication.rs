@@ -1,16 +1,16 @@
 //! Authentication of one connection: from the accepted socket to CONNECTED, and the refresh of credentials that expire.
 //!
 //! While a CONNECT is being verified the session takes no frames and its socket is not read. A refresh does not hold
-//! up traffic. Every state but [`State::Valid`] has a deadline, at which the connection is closed.
+//! up traffic. Every state but [`SessionAuthStage::Valid`] has a deadline, at which the connection is closed.
 
 use std::sync::Arc;
 
 use vela_proto::{self as proto, BaseCommand, ServerError, base_command::Type};
 
-use super::{Session, Sessions, Stage};
+use super::{ConnectionStage, Session, SessionTable};
 use crate::admin::web_login;
-use crate::authentication::{AuthError, AuthRequest, Credentials, Identity};
-use crate::context::{ConnId, Context};
+use crate::authentication::{AuthError, AuthRequest, Credentials, VerifiedIdentity};
+use crate::context::{ConnId, EngineContext};
 use crate::message::SessionRef;
 use crate::principal::{PeerCertificate, Principal};
 use crate::reply;
@@ -33,7 +33,7 @@ const CHALLENGE_DELAY_MS: u64 = 2000;
 /// connection acts on its own behalf.
 const WEBSOCKET_PROXY: &str = "__websocket_dummy_original_principle";
 
-enum State {
+enum SessionAuthStage {
     /// Waiting for CONNECT.
     Accepted {
         certificate: Option<PeerCertificate>,
@@ -41,12 +41,12 @@ enum State {
     },
     /// The peer's own credentials are being verified.
     VerifyingPeer {
-        original: Option<Original>,
+        original: Option<ProxiedClient>,
         claims_proxy: bool,
     },
     /// The credentials that a proxy has forwarded are being verified.
     VerifyingOriginal {
-        proxy: Identity,
+        proxy: VerifiedIdentity,
     },
     Valid,
     /// Waiting for AUTH_RESPONSE.
@@ -56,7 +56,7 @@ enum State {
 }
 
 /// The client behind a proxy.
-enum Original {
+enum ProxiedClient {
     /// The proxy names the client's role, and is trusted.
     Named(Arc<str>),
     /// The proxy forwards the client's credentials, which decide the role.
@@ -66,20 +66,20 @@ enum Original {
 }
 
 /// The authentication state of a session, which exists only if authentication is enabled.
-pub(super) struct Authentication {
-    state: State,
+pub(super) struct SessionAuthentication {
+    state: SessionAuthStage,
     /// The deadline of the state, or the next check for expiry; monotonic milliseconds.
     due: Option<u64>,
     /// Whether the client supports refreshing its credentials through AUTH_CHALLENGE.
     can_refresh: bool,
     principal: Option<Principal>,
     /// The identity that answers a challenge: the peer's, or that of the client whose credentials the peer forwards.
-    refreshable: Option<Identity>,
+    refreshable: Option<VerifiedIdentity>,
     /// Expiry of a proxy's own credentials. Pulsar's proxy passes challenges on, so these cannot be refreshed.
     proxy_expires_ms: Option<u64>,
 }
 
-impl Authentication {
+impl SessionAuthentication {
     /// Returns the time at which the client must be challenged for fresh credentials, in Unix
     /// milliseconds.
     fn challenge_ms(&self) -> Option<u64> {
@@ -87,15 +87,15 @@ impl Authentication {
         Some(expires.saturating_add(CHALLENGE_DELAY_MS))
     }
 
-    /// Enters [`State::Valid`]. Expiry is checked when it is expected, and at intervals in case the wall clock jumps.
-    fn watch_expiry(&mut self, cx: &Context, now: Now) {
+    /// Enters [`SessionAuthStage::Valid`]. Expiry is checked when it is expected, and at intervals in case the wall clock jumps.
+    fn watch_expiry(&mut self, cx: &EngineContext, now: Now) {
         let interval = cx.settings.authentication_refresh_check_ms;
         let first = self
             .challenge_ms()
             .into_iter()
             .chain(self.proxy_expires_ms)
             .min();
-        self.state = State::Valid;
+        self.state = SessionAuthStage::Valid;
         self.due = first
             .filter(|_| interval > 0)
             .map(|at| now.ms + at.saturating_sub(now.wall_ms).min(interval));
@@ -112,7 +112,7 @@ impl Session {
     /// Counts a PING or PONG before CONNECT. True if there were too many.
     pub(super) fn pings_too_often(&mut self) -> bool {
         match self.authentication.as_mut().map(|auth| &mut auth.state) {
-            Some(State::Accepted { pings, .. }) => {
+            Some(SessionAuthStage::Accepted { pings, .. }) => {
                 *pings += 1;
                 *pings > PINGS
             }
@@ -121,11 +121,11 @@ impl Session {
     }
 
     /// Starts the verification of a CONNECT's credentials, or answers it at once if authentication is off.
-    pub(super) fn authenticate(&mut self, cx: &mut Context, connect: &proto::CommandConnect) {
+    pub(super) fn authenticate(&mut self, cx: &mut EngineContext, connect: &proto::CommandConnect) {
         let Some(auth) = &mut self.authentication else {
             return self.connected(cx);
         };
-        let State::Accepted { certificate, .. } = &mut auth.state else {
+        let SessionAuthStage::Accepted { certificate, .. } = &mut auth.state else {
             broken!("a session takes a second CONNECT");
             return self.conn.close(cx);
         };
@@ -135,7 +135,8 @@ impl Session {
                 broken!("the HTTP server connects without a principal");
                 return self.conn.close(cx);
             };
-            (auth.state, auth.due, auth.principal) = (State::Valid, None, Some(principal));
+            (auth.state, auth.due, auth.principal) =
+                (SessionAuthStage::Valid, None, Some(principal));
             return self.connected(cx);
         }
         let named = connect.original_principal();
@@ -151,31 +152,31 @@ impl Session {
         let original = if named.trim().is_empty() {
             None
         } else if named == WEBSOCKET_PROXY {
-            Some(Original::Itself)
+            Some(ProxiedClient::Itself)
         } else if cx.settings.authenticate_original_auth_data {
-            Some(Original::Forwarded(Credentials {
+            Some(ProxiedClient::Forwarded(Credentials {
                 method: connect.original_auth_method().to_owned(),
                 data: forwarded.to_vec(),
                 // The connection's certificate is the proxy's, and proves nothing about its client.
                 certificate: None,
             }))
         } else {
-            Some(Original::Named(named.into()))
+            Some(ProxiedClient::Named(named.into()))
         };
         let flags = connect.feature_flags.as_ref();
         auth.can_refresh = flags.is_some_and(|flags| flags.supports_auth_refresh());
-        auth.state = State::VerifyingPeer {
+        auth.state = SessionAuthStage::VerifyingPeer {
             original,
             claims_proxy: !connect.proxy_version().is_empty(),
         };
-        self.conn.stage = Stage::Authenticating;
+        self.conn.stage = ConnectionStage::Authenticating;
         self.verify(cx, credentials);
     }
 
     /// Handles an AUTH_RESPONSE command. An unsolicited response closes the connection.
     pub(super) fn auth_response(
         &mut self,
-        cx: &mut Context,
+        cx: &mut EngineContext,
         answer: Option<proto::CommandAuthResponse>,
     ) {
         let Some(proto::AuthData {
@@ -185,7 +186,7 @@ impl Session {
         else {
             return self.conn.protocol_error(cx);
         };
-        let Some(state @ State::Challenged) =
+        let Some(state @ SessionAuthStage::Challenged) =
             self.authentication.as_mut().map(|auth| &mut auth.state)
         else {
             let text = "No authentication is in progress on this connection";
@@ -196,7 +197,7 @@ impl Session {
         if method.len() + data.len() > CREDENTIALS_MAX {
             return self.refuse_size(cx);
         }
-        *state = State::Refreshing;
+        *state = SessionAuthStage::Refreshing;
         let credentials = Credentials {
             method,
             data: data.to_vec(),
@@ -205,7 +206,7 @@ impl Session {
         self.verify(cx, credentials);
     }
 
-    fn verify(&self, cx: &mut Context, credentials: Credentials) {
+    fn verify(&self, cx: &mut EngineContext, credentials: Credentials) {
         cx.effects.authentications.push(AuthRequest {
             session: self.conn.me,
             peer: self.conn.peer.address.ip(),
@@ -214,58 +215,60 @@ impl Session {
     }
 
     /// Continues the handshake or refresh after the credentials were verified successfully.
-    fn verified(&mut self, cx: &mut Context, identity: Identity, now: Now) {
+    fn verified(&mut self, cx: &mut EngineContext, identity: VerifiedIdentity, now: Now) {
         let Some(auth) = &mut self.authentication else {
             broken!("credentials were verified although authentication is off");
             return self.conn.close(cx);
         };
         let proxies = &cx.settings.proxy_roles;
         let role = Arc::clone(&identity.role);
-        auth.principal = match std::mem::replace(&mut auth.state, State::Valid) {
-            State::VerifyingPeer {
-                original: Some(Original::Forwarded(credentials)),
+        auth.principal = match std::mem::replace(&mut auth.state, SessionAuthStage::Valid) {
+            SessionAuthStage::VerifyingPeer {
+                original: Some(ProxiedClient::Forwarded(credentials)),
                 ..
             } => {
-                auth.state = State::VerifyingOriginal { proxy: identity };
+                auth.state = SessionAuthStage::VerifyingOriginal { proxy: identity };
                 return self.verify(cx, credentials);
             }
-            State::VerifyingPeer {
+            SessionAuthStage::VerifyingPeer {
                 claims_proxy: true, ..
             } if !proxies.allows(&role) => {
                 let text = "Must not set proxyVersion without connecting as a ProxyRole.";
                 return self.refuse_connection(cx, ServerError::AuthorizationError, text);
             }
-            State::VerifyingPeer {
-                original: Some(Original::Named(original)),
+            SessionAuthStage::VerifyingPeer {
+                original: Some(ProxiedClient::Named(original)),
                 ..
             } => {
                 auth.proxy_expires_ms = identity.expires_ms;
                 proxies.principal(role, Some(original))
             }
-            State::VerifyingPeer {
-                original: Some(Original::Itself),
+            SessionAuthStage::VerifyingPeer {
+                original: Some(ProxiedClient::Itself),
                 ..
             } => {
                 auth.refreshable = Some(identity);
                 Some(Principal::new(role))
             }
-            State::VerifyingPeer { original: None, .. } => {
+            SessionAuthStage::VerifyingPeer { original: None, .. } => {
                 auth.refreshable = Some(identity);
                 proxies.principal(role, None)
             }
-            State::VerifyingOriginal { proxy } => {
+            SessionAuthStage::VerifyingOriginal { proxy } => {
                 auth.proxy_expires_ms = proxy.expires_ms;
                 auth.refreshable = Some(identity);
                 proxies.principal(proxy.role, Some(role))
             }
-            State::Refreshing => {
+            SessionAuthStage::Refreshing => {
                 // Producers and consumers were authorized for the old role, so it must not change.
                 return match auth.refreshable.replace(identity) {
                     Some(old) if old.role == role => auth.watch_expiry(cx, now),
                     _ => self.conn.close(cx),
                 };
             }
-            State::Accepted { .. } | State::Valid | State::Challenged => {
+            SessionAuthStage::Accepted { .. }
+            | SessionAuthStage::Valid
+            | SessionAuthStage::Challenged => {
                 broken!("credentials were verified that the session has not handed out");
                 return self.conn.close(cx);
             }
@@ -281,28 +284,33 @@ impl Session {
         cx.effects.resumed.push(self.conn.id);
     }
 
-    fn refuse_size(&mut self, cx: &mut Context) {
+    fn refuse_size(&mut self, cx: &mut EngineContext) {
         let text =
             format!("Failed to authenticate: credentials may have {CREDENTIALS_MAX} bytes at most");
         self.refuse_connection(cx, ServerError::AuthenticationError, &text);
     }
 
-    pub(super) fn refuse_connection(&mut self, cx: &mut Context, error: ServerError, text: &str) {
+    pub(super) fn refuse_connection(
+        &mut self,
+        cx: &mut EngineContext,
+        error: ServerError,
+        text: &str,
+    ) {
         self.conn.send_error(cx, reply::NO_REQUEST, error, text);
         self.conn.close(cx);
     }
 
     /// Handles a due authentication deadline or credential expiry. Returns the time of the next
     /// check, if one was scheduled.
-    pub(super) fn check_authentication(&mut self, cx: &mut Context, now: Now) -> Option<u64> {
+    pub(super) fn check_authentication(&mut self, cx: &mut EngineContext, now: Now) -> Option<u64> {
         let auth = self
             .authentication
             .as_mut()
-            .filter(|_| self.conn.stage != Stage::Closing)?;
+            .filter(|_| self.conn.stage != ConnectionStage::Closing)?;
         auth.due.take_if(|due| *due <= now.ms)?;
         let passed = |at: Option<u64>| at.is_some_and(|at| at <= now.wall_ms);
         let expired = passed(auth.challenge_ms());
-        if !matches!(auth.state, State::Valid)
+        if !matches!(auth.state, SessionAuthStage::Valid)
             || passed(auth.proxy_expires_ms)
             || expired && !auth.can_refresh
         {
@@ -314,7 +322,7 @@ impl Session {
             return auth.due;
         }
         let deadline = now.ms + cx.settings.authentication_refresh_check_ms;
-        (auth.state, auth.due) = (State::Challenged, Some(deadline));
+        (auth.state, auth.due) = (SessionAuthStage::Challenged, Some(deadline));
         self.conn.send(cx, &challenge(self.conn.peer.version));
         Some(deadline)
     }
@@ -335,15 +343,15 @@ fn challenge(protocol_version: i32) -> BaseCommand {
     }
 }
 
-impl Sessions {
+impl SessionTable {
     /// Requires a session that was just accepted to authenticate.
     pub(crate) fn require_authentication(&mut self, conn_id: ConnId, now: Now) {
         let Some(session) = self.get(conn_id) else {
             return broken!("{conn_id:?} was just accepted and has no session");
         };
         let deadline = now.ms + HANDSHAKE_MS;
-        session.authentication = Some(Box::new(Authentication {
-            state: State::Accepted {
+        session.authentication = Some(Box::new(SessionAuthentication {
+            state: SessionAuthStage::Accepted {
                 certificate: None,
                 pings: 0,
             },
@@ -360,7 +368,7 @@ impl Sessions {
     pub(crate) fn peer_certificate(&mut self, conn_id: ConnId, shown: PeerCertificate) {
         if let Some(session) = self.get(conn_id)
             && let Some(auth) = &mut session.authentication
-            && let State::Accepted { certificate, .. } = &mut auth.state
+            && let SessionAuthStage::Accepted { certificate, .. } = &mut auth.state
         {
             *certificate = Some(shown);
         }
@@ -375,14 +383,14 @@ impl Sessions {
     /// Handles the outcome of a verification. The peer may have left or timed out meanwhile.
     pub(super) fn authenticated(
         &mut self,
-        cx: &mut Context,
+        cx: &mut EngineContext,
         target: SessionRef,
-        outcome: Result<Identity, AuthError>,
+        outcome: Result<VerifiedIdentity, AuthError>,
         now: Now,
     ) {
         let Some(session) = self
             .find(target)
-            .filter(|session| session.conn.stage != Stage::Closing)
+            .filter(|session| session.conn.stage != ConnectionStage::Closing)
         else {
             return;
         };

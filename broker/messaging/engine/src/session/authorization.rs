@@ -2,18 +2,18 @@
 
 use vela_proto::{BaseCommand, ServerError, base_command::Type};
 
-use super::{Connection, Session, layouts};
-use crate::authorization::{Operation, Resource};
-use crate::context::Context;
+use super::{Session, SessionConnection, layouts};
+use crate::authorization::{Operation, ProtectedResource};
+use crate::context::EngineContext;
 use crate::layout::ordinary;
-use crate::message::Replicator;
+use crate::message::ReplicatorDedupMode;
 use crate::reply;
 use crate::schema::registry::{got, got_or_created};
 use crate::time::Now;
 
 /// The resource that a command names.
 #[derive(Copy, Clone)]
-enum Named<'a> {
+enum CommandResource<'a> {
     Namespace(&'a str),
     Topic(&'a str),
     /// A topic and one of its subscriptions.
@@ -26,12 +26,12 @@ enum Named<'a> {
 /// The match lists every command type, so a new command does not compile until it is classified
 /// here.
 #[rustfmt::skip]
-fn required(kind: Type, command: &BaseCommand) -> Option<(Operation, Named<'_>, u64)> {
-    use Named::{Namespace, Subscription, Topic};
+fn required(kind: Type, command: &BaseCommand) -> Option<(Operation, CommandResource<'_>, u64)> {
+    use CommandResource::{Namespace, Subscription, Topic};
     use Operation::{AddSchema, ListTopics, Lookup, Produce, ProduceAndSubscribe, ReadSchema, Replicate, UseSubscription};
     // Any client can use a replicator's name. It could then bypass a ban on new schemas, or claim a source position so
     // high that the real replicator's messages are dropped as duplicates.
-    let replicates = |name| Replicator::source(name).is_some();
+    let replicates = |name| ReplicatorDedupMode::source(name).is_some();
     match kind {
         Type::Lookup => command.lookup_topic.as_ref()
             .map(|c| (Lookup, Topic(&c.topic), c.request_id)),
@@ -98,7 +98,7 @@ pub(super) fn response_id(kind: Type, command: &BaseCommand) -> Option<u64> {
 /// error response has been sent.
 pub(super) fn authorize(
     session: &mut Session,
-    cx: &mut Context,
+    cx: &mut EngineContext,
     kind: Type,
     command: &BaseCommand,
     now: Now,
@@ -110,22 +110,22 @@ pub(super) fn authorize(
         return true;
     };
     // Every client with transactions looks their coordinators up.
-    if let (Operation::Lookup, Named::Topic(topic)) = (operation, named)
+    if let (Operation::Lookup, CommandResource::Topic(topic)) = (operation, named)
         && ordinary(topic).is_ok_and(|name| cx.is_coordinator(&name))
     {
         return true;
     }
-    let mut check = |resource: Resource<'_>| {
+    let mut check = |resource: ProtectedResource<'_>| {
         check_and_record(session, cx, operation, resource, now)
             .map_err(|reason| (ServerError::AuthorizationError, reason))
     };
     // A name that cannot be read is refused here, so that no command passes unchecked.
     let mut on_topic =
-        |topic, subscription| check(Resource::topic(&ordinary(topic)?, subscription));
+        |topic, subscription| check(ProtectedResource::topic(&ordinary(topic)?, subscription));
     let checked = match named {
-        Named::Namespace(namespace) => check(Resource::namespace(namespace)),
-        Named::Topic(topic) => on_topic(topic, None),
-        Named::Subscription(topic, subscription) => on_topic(topic, Some(subscription)),
+        CommandResource::Namespace(namespace) => check(ProtectedResource::namespace(namespace)),
+        CommandResource::Topic(topic) => on_topic(topic, None),
+        CommandResource::Subscription(topic, subscription) => on_topic(topic, Some(subscription)),
     };
     let Err((error, reason)) = checked else {
         return true;
@@ -141,12 +141,12 @@ pub(super) fn authorize(
 /// reason for the denial.
 pub(super) fn permits(
     session: &Session,
-    cx: &Context,
+    cx: &EngineContext,
     operation: Operation,
-    resource: Resource<'_>,
+    resource: ProtectedResource<'_>,
 ) -> Result<(), String> {
     let authorizer = cx.settings.authorizer.as_ref();
-    let Some(authorizer) = authorizer.filter(|_| !session.conn.is_pump()) else {
+    let Some(authorizer) = authorizer.filter(|_| !session.conn.is_replication_sender()) else {
         return Ok(());
     };
     let permissions = &cx.metadata.permissions;
@@ -156,9 +156,9 @@ pub(super) fn permits(
 /// Like [`permits`], and records a refusal for `vela why`.
 pub(super) fn check_and_record(
     session: &Session,
-    cx: &mut Context,
+    cx: &mut EngineContext,
     operation: Operation,
-    resource: Resource<'_>,
+    resource: ProtectedResource<'_>,
     now: Now,
 ) -> Result<(), String> {
     let (role, peer) = (session.principal(), session.conn.peer.address);
@@ -172,8 +172,8 @@ pub(super) fn check_and_record(
 /// Sends the error for a rejected command, using the command's own response type where clients
 /// expect that.
 pub(super) fn refuse_command(
-    conn: &mut Connection,
-    cx: &mut Context,
+    conn: &mut SessionConnection,
+    cx: &mut EngineContext,
     kind: Type,
     id: u64,
     error: ServerError,

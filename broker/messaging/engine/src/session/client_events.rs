@@ -5,13 +5,14 @@ use std::collections::BTreeMap;
 use vela_codec::encode;
 use vela_proto::{BaseCommand, ServerError};
 
-use super::rechecks::{self, Id};
+use super::rechecks::{self, ClientChosenId};
 use super::{
-    Client, ClientState, Clients, ClosedByBroker, Failure, Opened, Session, addresses, migration,
+    BrokerClosedProducer, ClientLifecycle, OpenedProducerInfo, ProducerOrConsumer, RequestError,
+    Session, SessionClients, addresses, migration,
 };
-use crate::context::Context;
-use crate::lapses::Lapse;
-use crate::message::{ClientEvent, ClientRef, SendId, ToTopic};
+use crate::context::EngineContext;
+use crate::lapses::DroppedGuarantee;
+use crate::message::{ClientEvent, ClientRef, SendId, TopicCommand};
 use crate::reply;
 use crate::time::Now;
 
@@ -26,7 +27,7 @@ const MAX_CLOSED_BY_BROKER: usize = 50_000;
 impl Session {
     pub(super) fn client_event(
         &mut self,
-        cx: &mut Context,
+        cx: &mut EngineContext,
         client: ClientRef,
         event: ClientEvent,
         now: Now,
@@ -39,7 +40,7 @@ impl Session {
                 schema_version,
                 topic_epoch,
             } => {
-                let open = Opened {
+                let open = OpenedProducerInfo {
                     name,
                     last_sequence_id,
                     schema_version,
@@ -65,7 +66,7 @@ impl Session {
                 by_broker,
             } => self.producer_closed(cx, client, request_id, by_broker, now),
             ClientEvent::ConsumerOpened { request_id } => {
-                opened(&mut self.consumers, client, Opened::default());
+                opened(&mut self.consumers, client, OpenedProducerInfo::default());
                 self.succeed(cx, Some(request_id));
             }
             ClientEvent::ConsumerRefused {
@@ -91,7 +92,7 @@ impl Session {
         }
     }
 
-    fn active_changed(&mut self, cx: &mut Context, client: ClientRef, active: bool) {
+    fn active_changed(&mut self, cx: &mut EngineContext, client: ClientRef, active: bool) {
         if is_current(&self.consumers, client) && self.conn.peer.version >= ACTIVE_CONSUMER_VERSION
         {
             self.conn
@@ -101,10 +102,10 @@ impl Session {
 
     fn producer_opened(
         &mut self,
-        cx: &mut Context,
+        cx: &mut EngineContext,
         client: ClientRef,
         request_id: u64,
-        open: Opened,
+        open: OpenedProducerInfo,
     ) {
         if self.was_closed(client) {
             let text = "The producer was closed while it was being opened: open it again";
@@ -119,7 +120,7 @@ impl Session {
 
     fn producer_closed(
         &mut self,
-        cx: &mut Context,
+        cx: &mut EngineContext,
         client: ClientRef,
         request_id: Option<u64>,
         by_broker: bool,
@@ -134,7 +135,7 @@ impl Session {
 
     pub(super) fn consumer_closed(
         &mut self,
-        cx: &mut Context,
+        cx: &mut EngineContext,
         client: ClientRef,
         request_id: Option<u64>,
         by_broker: bool,
@@ -143,7 +144,7 @@ impl Session {
         // another consumer.
         if let Some(removed) = remove(&mut self.consumers, client)
             && by_broker
-            && !matches!(removed.state, ClientState::Opening)
+            && !matches!(removed.state, ClientLifecycle::Opening)
         {
             let assigned = addresses::assigned(&self.conn, cx, removed.route.shard);
             self.notify_closed(cx, &reply::close_consumer(client.id, assigned));
@@ -155,20 +156,23 @@ impl Session {
     /// still considers its consumer connected, and resubscribes only after CLOSE_CONSUMER.
     pub(super) fn refuse_consumer(
         &mut self,
-        cx: &mut Context,
+        cx: &mut EngineContext,
         id: u64,
         request_id: u64,
-        (error, message): Failure,
+        (error, message): RequestError,
     ) {
         self.conn.send_error(cx, request_id, error, message);
         let is_cpp = self.conn.peer.is_cpp();
         // A later SUBSCRIBE may have taken the id.
         if is_cpp && error == ServerError::ServiceNotReady && !self.consumers.contains_key(&id) {
-            self.notify_closed(cx, &reply::close_consumer(id, reply::Urls::default()));
+            self.notify_closed(
+                cx,
+                &reply::close_consumer(id, reply::BrokerServiceUrls::default()),
+            );
         }
     }
 
-    fn end_of_topic(&mut self, cx: &mut Context, client: ClientRef) {
+    fn end_of_topic(&mut self, cx: &mut EngineContext, client: ClientRef) {
         let knows = self.conn.peer.version >= END_OF_TOPIC_VERSION && !self.conn.peer.brittle;
         if knows && is_current(&self.consumers, client) {
             self.conn.send(cx, &reply::end_of_topic(client.id));
@@ -176,23 +180,23 @@ impl Session {
     }
 
     /// Answers PRODUCER, with the name exactly as the client sent it.
-    pub(super) fn answer_producer(&mut self, cx: &mut Context, id: u64, answer: BaseCommand) {
+    pub(super) fn answer_producer(&mut self, cx: &mut EngineContext, id: u64, answer: BaseCommand) {
         let sent = self.producers.get(&id).and_then(|c| c.sent_name.as_ref());
         self.conn.send(cx, &reply::with_sent_name(answer, sent));
     }
 
     /// Answers SUCCESS to a request, if there was one.
-    fn succeed(&mut self, cx: &mut Context, request_id: Option<u64>) {
+    fn succeed(&mut self, cx: &mut EngineContext, request_id: Option<u64>) {
         if let Some(request_id) = request_id {
-            rechecks::forget(&mut self.conn, Id::Request(request_id));
+            rechecks::forget(&mut self.conn, ClientChosenId::Request(request_id));
             self.conn.out.encode(|buf| encode::success(buf, request_id));
-            self.conn.touch(cx);
+            self.conn.mark_output_pending(cx);
         }
     }
 
     /// Removes a producer that the broker closes, and notifies the client. SENDs that race with the
     /// notification are dropped for a while.
-    pub(super) fn closed_by_broker(&mut self, cx: &mut Context, client: ClientRef, now: Now) {
+    pub(super) fn closed_by_broker(&mut self, cx: &mut EngineContext, client: ClientRef, now: Now) {
         let removed = self.producers.remove(&client.id);
         if self.closed_by_broker.len() >= MAX_CLOSED_BY_BROKER
             && !self.closed_by_broker.contains_key(&client.id)
@@ -201,7 +205,7 @@ impl Session {
             let subject = format_args!("{}", self.conn.peer.address);
             cx.counters
                 .lapses
-                .report(Lapse::ClosedProducers, subject, now);
+                .report(DroppedGuarantee::ClosedProducers, subject, now);
         }
         // Remember the closed producer for one keep-alive interval, as Pulsar does, or for the
         // default interval if keep-alive is off.
@@ -209,7 +213,7 @@ impl Session {
             0 => 30,
             seconds => u64::from(seconds),
         };
-        let closed = ClosedByBroker {
+        let closed = BrokerClosedProducer {
             incarnation: client.incarnation,
             until: now.ms + seconds * 1000,
             open_again: false,
@@ -218,9 +222,9 @@ impl Session {
         // While PRODUCER is unanswered, its response reports the close. An earlier notice would seem to be about
         // another producer.
         let assigned = match removed {
-            Some(removed) if matches!(removed.state, ClientState::Opening) => return,
+            Some(removed) if matches!(removed.state, ClientLifecycle::Opening) => return,
             Some(removed) => addresses::assigned(&self.conn, cx, removed.route.shard),
-            None => reply::Urls::default(),
+            None => reply::BrokerServiceUrls::default(),
         };
         self.notify_closed(cx, &reply::close_producer(client.id, assigned));
     }
@@ -229,7 +233,7 @@ impl Session {
     /// closed instead: the client reopens it and resends the messages that have no receipt.
     pub(super) fn refuse_send(
         &mut self,
-        cx: &mut Context,
+        cx: &mut EngineContext,
         send: &SendId,
         error: ServerError,
         message: &str,
@@ -250,7 +254,7 @@ impl Session {
         }
         let open = self.producers.get(&client.id).filter(|producer| {
             producer.incarnation == client.incarnation
-                && matches!(producer.state, ClientState::Open(_))
+                && matches!(producer.state, ClientLifecycle::Open(_))
         });
         let Some(route) = open.map(|producer| producer.route) else {
             return;
@@ -259,12 +263,12 @@ impl Session {
         self.conn.send_error(cx, reply::NO_REQUEST, error, message);
         self.closed_by_broker(cx, client, now);
         let request_id = None;
-        cx.post_to_topic(route, ToTopic::CloseProducer { client, request_id });
+        cx.post_to_topic(route, TopicCommand::CloseProducer { client, request_id });
     }
 
     /// Handles a SEND that reached a topic which does not know its producer. This is a protocol
     /// error, unless the SEND raced with the broker's CLOSE_PRODUCER.
-    pub(super) fn no_such_producer(&mut self, cx: &mut Context, client: ClientRef) {
+    pub(super) fn no_such_producer(&mut self, cx: &mut EngineContext, client: ClientRef) {
         if !self.was_closed(client) {
             self.conn.protocol_error(cx);
         }
@@ -280,7 +284,7 @@ impl Session {
 
     /// Sends CLOSE_PRODUCER or CLOSE_CONSUMER. Clients before protocol version 5 lack these
     /// commands, so their connection is closed instead.
-    fn notify_closed(&mut self, cx: &mut Context, command: &BaseCommand) {
+    fn notify_closed(&mut self, cx: &mut EngineContext, command: &BaseCommand) {
         if self.conn.peer.version >= 5 {
             self.conn.send(cx, command);
         } else {
@@ -291,7 +295,7 @@ impl Session {
 
 /// Evicts the oldest eighth of the closed producers, so that eviction is rare. Returns the latest
 /// expiry time among the evicted entries.
-fn forget_oldest(closed: &mut BTreeMap<u64, ClosedByBroker>) -> u64 {
+fn forget_oldest(closed: &mut BTreeMap<u64, BrokerClosedProducer>) -> u64 {
     let mut by_age: Vec<_> = closed.iter().map(|(id, it)| (it.until, *id)).collect();
     let (_, &mut last, _) = by_age.select_nth_unstable(closed.len() / 8);
     closed.retain(|id, it| (it.until, *id) > last);
@@ -299,22 +303,25 @@ fn forget_oldest(closed: &mut BTreeMap<u64, ClosedByBroker>) -> u64 {
 }
 
 /// Marks a producer or consumer as open, if it is still being opened.
-fn opened(clients: &mut Clients, client: ClientRef, open: Opened) {
+fn opened(clients: &mut SessionClients, client: ClientRef, open: OpenedProducerInfo) {
     if let Some(entry) = clients.get_mut(&client.id)
         && entry.incarnation == client.incarnation
-        && matches!(entry.state, ClientState::Opening)
+        && matches!(entry.state, ClientLifecycle::Opening)
     {
-        entry.state = ClientState::Open(open);
+        entry.state = ClientLifecycle::Open(open);
     }
 }
 
 /// Whether the session has this incarnation of a producer or consumer.
-pub(super) fn is_current(clients: &Clients, client: ClientRef) -> bool {
+pub(super) fn is_current(clients: &SessionClients, client: ClientRef) -> bool {
     let known = clients.get(&client.id);
     known.is_some_and(|known| known.incarnation == client.incarnation)
 }
 
-pub(super) fn remove(clients: &mut Clients, client: ClientRef) -> Option<Box<Client>> {
+pub(super) fn remove(
+    clients: &mut SessionClients,
+    client: ClientRef,
+) -> Option<Box<ProducerOrConsumer>> {
     match is_current(clients, client) {
         true => clients.remove(&client.id),
         false => None,
@@ -327,7 +334,7 @@ mod tests {
 
     #[test]
     fn closed_producers_are_forgotten_by_age_and_not_by_id() {
-        let closed = |until| ClosedByBroker {
+        let closed = |until| BrokerClosedProducer {
             incarnation: 1,
             until,
             open_again: false,

@@ -2,16 +2,16 @@
 
 use std::collections::BTreeMap;
 
-use super::revocation::Authorized;
-use super::{Client, ClientState, Failure, Session, memory};
+use super::revocation::ClientAuthorization;
+use super::{ClientLifecycle, ProducerOrConsumer, RequestError, Session, memory};
 use crate::authorization::Operation;
-use crate::context::Context;
+use crate::context::EngineContext;
 use crate::message::{
-    AccessMode, KeySharedMeta, MAX_NAME, OpenConsumer, OpenProducer, OpenSchema, SubType, ToTopic,
-    is_reserved_subscription,
+    AccessMode, ClientSchemaState, KeySharedMeta, MAX_NAME, OpenConsumer, OpenProducer, SubType,
+    TopicCommand, is_reserved_subscription,
 };
 use crate::metadata::PartitionCheck;
-use crate::name::{Domain, TopicName};
+use crate::name::{TopicDomain, TopicName};
 use crate::reply;
 use crate::schema::Schema;
 use crate::time::Now;
@@ -27,7 +27,11 @@ const MAX_PROPERTIES: usize = 64 << 10;
 
 impl Session {
     /// The checks that PRODUCER and SUBSCRIBE share. Returns the topic and whether it may be created.
-    fn check_topic(&self, cx: &Context, text: &str) -> Result<(TopicName, bool), Failure> {
+    fn check_topic(
+        &self,
+        cx: &EngineContext,
+        text: &str,
+    ) -> Result<(TopicName, bool), RequestError> {
         let name = TopicName::parse_public(text)
             .map_err(|e| (ServerError::InvalidTopicName, e.to_string()))?;
         if !cx.metadata.has_namespace(name.namespace()) {
@@ -38,12 +42,12 @@ impl Session {
             return Err((ServerError::ServiceNotReady, text));
         }
         let (served, kind, setting) = match name.domain() {
-            Domain::Persistent => (
+            TopicDomain::Persistent => (
                 cx.settings.enable_persistent_topics,
                 "Persistent",
                 "enablePersistentTopics",
             ),
-            Domain::NonPersistent => (
+            TopicDomain::NonPersistent => (
                 cx.settings.enable_non_persistent_topics,
                 "Non-persistent",
                 "enableNonPersistentTopics",
@@ -71,7 +75,7 @@ impl Session {
     }
 
     /// May the connection have one more producer or consumer?
-    fn check_clients(&self, cx: &Context) -> Result<(), Failure> {
+    fn check_clients(&self, cx: &EngineContext) -> Result<(), RequestError> {
         let limit = cx.settings.max_clients_per_connection as usize;
         let clients = self.producers.len() + self.consumers.len();
         if limit == 0 || clients < limit {
@@ -84,13 +88,16 @@ impl Session {
 
     /// After PersistenceError the Java client repeats PRODUCER on the same connection without closing the producer, and
     /// resends in order. That needs a new producer, because the old one stores nothing more.
-    fn drop_failed_producer(&mut self, cx: &mut Context, id: u64) {
+    fn drop_failed_producer(&mut self, cx: &mut EngineContext, id: u64) {
         if let Some(old) = self.producers.get(&id)
             && old.failed
-            && matches!(old.state, ClientState::Open(_))
+            && matches!(old.state, ClientLifecycle::Open(_))
         {
             let (client, request_id) = (self.client_ref(old, id), None);
-            cx.post_to_topic(old.route, ToTopic::CloseProducer { client, request_id });
+            cx.post_to_topic(
+                old.route,
+                TopicCommand::CloseProducer { client, request_id },
+            );
             self.producers.remove(&id);
         }
     }
@@ -98,7 +105,7 @@ impl Session {
     /// Handles a PRODUCER command: validates it and forwards it to the topic.
     pub(super) fn open_producer(
         &mut self,
-        cx: &mut Context,
+        cx: &mut EngineContext,
         producer: proto::CommandProducer,
         frame: Frame,
         now: Now,
@@ -106,17 +113,17 @@ impl Session {
         let (id, request_id) = (producer.producer_id, producer.request_id);
         self.drop_failed_producer(cx, id);
         match self.producers.get(&id).map(|client| &client.state) {
-            Some(ClientState::Closing) => {
+            Some(ClientLifecycle::Closing) => {
                 self.conn.held_frame = Some(Box::new(frame));
                 return;
             }
-            Some(ClientState::Opening) => {
+            Some(ClientLifecycle::Opening) => {
                 let text = format!("Producer {id} is still being created on this connection");
                 return self
                     .conn
                     .send_error(cx, request_id, ServerError::ServiceNotReady, text);
             }
-            Some(ClientState::Open(open)) => {
+            Some(ClientLifecycle::Open(open)) => {
                 let answer = open.producer_success(request_id);
                 return self.answer_producer(cx, id, answer);
             }
@@ -137,23 +144,23 @@ impl Session {
             Some(_) => Operation::Replicate,
             None => Operation::Produce,
         };
-        let known = Client {
+        let known = ProducerOrConsumer {
             sent_name,
-            authorized: Authorized::keep(cx, operation, &open.topic, None, request_id),
-            ..Client::opening(cx, client, &open.topic, charge)
+            authorized: ClientAuthorization::keep(cx, operation, &open.topic, None, request_id),
+            ..ProducerOrConsumer::opening(cx, client, &open.topic, charge)
         };
         let route = known.route;
         self.producers.insert(id, Box::new(known));
-        cx.post_to_topic(route, ToTopic::OpenProducer { client, open });
+        cx.post_to_topic(route, TopicCommand::OpenProducer { client, open });
     }
 
     /// Checks a PRODUCER and extracts the fields that the topic needs.
     fn read_producer(
         &self,
-        cx: &Context,
+        cx: &EngineContext,
         producer: proto::CommandProducer,
         now: Now,
-    ) -> Result<OpenProducer, Failure> {
+    ) -> Result<OpenProducer, RequestError> {
         let (topic, create) = self.check_topic(cx, &producer.topic)?;
         self.check_clients(cx)?;
         check_producer(&producer)?;
@@ -198,35 +205,41 @@ impl Session {
         })
     }
 
-    pub(super) fn close_producer(&mut self, cx: &mut Context, close: &proto::CommandCloseProducer) {
+    pub(super) fn close_producer(
+        &mut self,
+        cx: &mut EngineContext,
+        close: &proto::CommandCloseProducer,
+    ) {
         let (id, request_id) = (close.producer_id, Some(close.request_id));
         let known = self.producers.get_mut(&id);
         let Some((route, client)) = known.and_then(|c| c.begin_close(self.conn.me, id)) else {
             return self.conn.send(cx, &reply::success(close.request_id));
         };
-        cx.post_to_topic(route, ToTopic::CloseProducer { client, request_id });
+        cx.post_to_topic(route, TopicCommand::CloseProducer { client, request_id });
     }
 
     /// Handles a SUBSCRIBE command: validates it and forwards it to the topic.
     pub(super) fn open_consumer(
         &mut self,
-        cx: &mut Context,
+        cx: &mut EngineContext,
         subscribe: proto::CommandSubscribe,
         frame: Frame,
     ) {
         let (id, request_id) = (subscribe.consumer_id, subscribe.request_id);
         match self.consumers.get(&id).map(|client| &client.state) {
-            Some(ClientState::Closing) => {
+            Some(ClientLifecycle::Closing) => {
                 self.conn.held_frame = Some(Box::new(frame));
                 return;
             }
-            Some(ClientState::Opening) => {
+            Some(ClientLifecycle::Opening) => {
                 let text = format!("Consumer {id} is still being created on this connection");
                 return self
                     .conn
                     .send_error(cx, request_id, ServerError::ServiceNotReady, text);
             }
-            Some(ClientState::Open(_)) => return self.conn.send(cx, &reply::success(request_id)),
+            Some(ClientLifecycle::Open(_)) => {
+                return self.conn.send(cx, &reply::success(request_id));
+            }
             None => {}
         }
         let Some(sub_type) = sub_type(&subscribe) else {
@@ -239,24 +252,30 @@ impl Session {
         };
         let client = self.next_client(id);
         let (operation, subscription) = (Operation::UseSubscription, Some(&*open.subscription));
-        let known = Client {
-            authorized: Authorized::keep(cx, operation, &open.topic, subscription, request_id),
-            ..Client::opening(cx, client, &open.topic, charge)
+        let known = ProducerOrConsumer {
+            authorized: ClientAuthorization::keep(
+                cx,
+                operation,
+                &open.topic,
+                subscription,
+                request_id,
+            ),
+            ..ProducerOrConsumer::opening(cx, client, &open.topic, charge)
         };
         let route = known.route;
         self.consumers.insert(id, Box::new(known));
-        cx.post_to_topic(route, ToTopic::OpenConsumer { client, open });
+        cx.post_to_topic(route, TopicCommand::OpenConsumer { client, open });
     }
 
     /// Checks a SUBSCRIBE and extracts the fields that the topic needs.
     fn read_subscribe(
         &self,
-        cx: &Context,
+        cx: &EngineContext,
         subscribe: proto::CommandSubscribe,
         sub_type: SubType,
-    ) -> Result<OpenConsumer, Failure> {
+    ) -> Result<OpenConsumer, RequestError> {
         let (topic, create_topic) = self.check_topic(cx, &subscribe.topic)?;
-        let is_pump = self.conn.is_pump();
+        let is_pump = self.conn.is_replication_sender();
         if !is_pump {
             self.check_clients(cx)?;
             check_subscribe(cx, &subscribe, topic.domain())?;
@@ -304,13 +323,17 @@ impl Session {
         })
     }
 
-    pub(super) fn close_consumer(&mut self, cx: &mut Context, close: &proto::CommandCloseConsumer) {
+    pub(super) fn close_consumer(
+        &mut self,
+        cx: &mut EngineContext,
+        close: &proto::CommandCloseConsumer,
+    ) {
         let (id, request_id) = (close.consumer_id, Some(close.request_id));
         let known = self.consumers.get_mut(&id);
         let Some((route, client)) = known.and_then(|c| c.begin_close(self.conn.me, id)) else {
             return self.conn.send(cx, &reply::success(close.request_id));
         };
-        cx.post_to_topic(route, ToTopic::CloseConsumer { client, request_id });
+        cx.post_to_topic(route, TopicCommand::CloseConsumer { client, request_id });
     }
 }
 
@@ -324,7 +347,7 @@ fn key_shared_meta(meta: proto::KeySharedMeta) -> KeySharedMeta {
     }
 }
 
-fn not_allowed<T>(text: impl Into<String>) -> Result<T, Failure> {
+fn not_allowed<T>(text: impl Into<String>) -> Result<T, RequestError> {
     Err((ServerError::NotAllowedError, text.into()))
 }
 
@@ -334,7 +357,7 @@ fn memory_of(pairs: &[proto::KeyValue]) -> usize {
     pairs.iter().map(size).sum()
 }
 
-pub(super) fn check_name(what: &str, name: Option<&str>) -> Result<(), Failure> {
+pub(super) fn check_name(what: &str, name: Option<&str>) -> Result<(), RequestError> {
     match name.map_or(0, str::len) {
         0..=MAX_NAME => Ok(()),
         len => not_allowed(format!(
@@ -343,7 +366,7 @@ pub(super) fn check_name(what: &str, name: Option<&str>) -> Result<(), Failure> 
     }
 }
 
-fn check_producer(producer: &proto::CommandProducer) -> Result<(), Failure> {
+fn check_producer(producer: &proto::CommandProducer) -> Result<(), RequestError> {
     let size = memory_of(&producer.metadata);
     if size > MAX_PRODUCER_METADATA {
         let text =
@@ -372,10 +395,10 @@ fn sub_type(subscribe: &proto::CommandSubscribe) -> Option<SubType> {
 }
 
 fn check_subscribe(
-    cx: &Context,
+    cx: &EngineContext,
     subscribe: &proto::CommandSubscribe,
-    domain: Domain,
-) -> Result<(), Failure> {
+    domain: TopicDomain,
+) -> Result<(), RequestError> {
     use proto::command_subscribe::SubType;
     let metadata = subscribe.metadata.iter();
     let size: usize = metadata.map(|p| p.key.len() + p.value.len()).sum();
@@ -401,7 +424,7 @@ fn check_subscribe(
             format!("'{name}' cannot be a subscription name: it is blank or reserved"),
         ));
     }
-    if subscribe.read_compacted == Some(true) && domain == Domain::NonPersistent {
+    if subscribe.read_compacted == Some(true) && domain == TopicDomain::NonPersistent {
         return not_allowed("readCompacted is for persistent topics only");
     }
     let sub_type = subscribe.sub_type;
@@ -413,10 +436,10 @@ fn check_subscribe(
 }
 
 /// Converts and checks the schema that a PRODUCER or SUBSCRIBE command carries.
-fn open_schema(schema: Option<&proto::Schema>) -> Result<OpenSchema, Failure> {
+fn open_schema(schema: Option<&proto::Schema>) -> Result<ClientSchemaState, RequestError> {
     match schema.map(Schema::from_wire) {
-        None => Ok(OpenSchema::Absent),
-        Some(Ok(schema)) => Ok(OpenSchema::Given(schema)),
+        None => Ok(ClientSchemaState::Absent),
+        Some(Ok(schema)) => Ok(ClientSchemaState::Given(schema)),
         Some(Err(error)) => Err((ServerError::IncompatibleSchema, error.to_string())),
     }
 }

@@ -7,11 +7,11 @@ use vela_proto::{self as proto, BaseCommand, ServerError, base_command::Type};
 
 use super::memory::{self, ConnectionCharge};
 use super::{
-    ClientState, Session, Stage, authorization, layouts, lookup, rechecks, scalable_lists, schemas,
-    transactions, unsupported,
+    ClientLifecycle, ConnectionStage, Session, authorization, layouts, lookup, rechecks,
+    scalable_lists, schemas, transactions, unsupported,
 };
-use crate::context::Context;
-use crate::message::{ClientRef, Route, SeekTarget, ToTopic};
+use crate::context::EngineContext;
+use crate::message::{ClientRef, SeekTarget, ShardRoute, TopicCommand};
 use crate::reply;
 use crate::time::Now;
 use vela_log::Position;
@@ -21,14 +21,14 @@ const SERVER_VERSION: &str = concat!("Pulsar Server (Vela ", env!("CARGO_PKG_VER
 const NO_CONSUMER: &str = "Consumer not found on this connection";
 
 impl Session {
-    pub(super) fn command(&mut self, cx: &mut Context, kind: Type, frame: Frame, now: Now) {
+    pub(super) fn command(&mut self, cx: &mut EngineContext, kind: Type, frame: Frame, now: Now) {
         if !memory::may_decode(&mut self.conn, cx, frame.command().len()) {
             return;
         }
         let Ok(command) = decode_command(frame.command()) else {
             return self.conn.protocol_error(cx);
         };
-        if self.conn.stage != Stage::Connected {
+        if self.conn.stage != ConnectionStage::Connected {
             return match (kind, command.connect) {
                 (Type::Connect, Some(connect)) => {
                     self.conn.peer.identify(&connect);
@@ -51,7 +51,7 @@ impl Session {
     /// Handles an authorized command. `None` if it lacks the body of its type: such a command is ignored.
     pub(super) fn request(
         &mut self,
-        cx: &mut Context,
+        cx: &mut EngineContext,
         kind: Type,
         command: BaseCommand,
         frame: Frame,
@@ -118,7 +118,7 @@ impl Session {
     }
 
     /// Completes the handshake: charges the connection's memory to its owner, and sends CONNECTED.
-    pub(super) fn connected(&mut self, cx: &mut Context) {
+    pub(super) fn connected(&mut self, cx: &mut EngineContext) {
         match ConnectionCharge::reserve(cx, memory::owner(self, Kind::Connections)) {
             Ok(charge) => self.charge = charge,
             Err(cause) => {
@@ -129,7 +129,7 @@ impl Session {
                 );
             }
         }
-        self.conn.stage = Stage::Connected;
+        self.conn.stage = ConnectionStage::Connected;
         cx.counters.connections_established += 1;
         self.holds.follow_pending_bytes(cx, cx.bytes_held);
         let settings = &cx.settings;
@@ -157,27 +157,31 @@ impl Session {
     }
 
     /// A consumer and the route to its topic, unless it is unknown or closing.
-    fn consumer(&self, id: u64) -> Option<(Route, ClientRef)> {
+    fn consumer(&self, id: u64) -> Option<(ShardRoute, ClientRef)> {
         let client = self.consumers.get(&id)?;
-        (!matches!(client.state, ClientState::Closing))
+        (!matches!(client.state, ClientLifecycle::Closing))
             .then(|| (client.route, self.client_ref(client, id)))
     }
 
-    fn redeliver(&self, cx: &mut Context, request: &proto::CommandRedeliverUnacknowledgedMessages) {
+    fn redeliver(
+        &self,
+        cx: &mut EngineContext,
+        request: &proto::CommandRedeliverUnacknowledgedMessages,
+    ) {
         if let Some((route, client)) = self.consumer(request.consumer_id) {
             let ids: Vec<Position> = request.message_ids.iter().map(reply::position).collect();
             let (ids, epoch) = ((!ids.is_empty()).then_some(ids), request.consumer_epoch);
-            cx.post_to_topic(route, ToTopic::Redeliver { client, ids, epoch });
+            cx.post_to_topic(route, TopicCommand::Redeliver { client, ids, epoch });
         }
     }
 
     /// Forwards a request about a consumer to its topic.
     fn forward_request(
         &mut self,
-        cx: &mut Context,
+        cx: &mut EngineContext,
         id: u64,
         request_id: u64,
-        message: impl FnOnce(ClientRef) -> ToTopic,
+        message: impl FnOnce(ClientRef) -> TopicCommand,
     ) {
         match self.consumer(id) {
             Some((route, client)) => cx.post_to_topic(route, message(client)),
@@ -187,22 +191,26 @@ impl Session {
         }
     }
 
-    fn unsubscribe(&mut self, cx: &mut Context, request: &proto::CommandUnsubscribe) {
+    fn unsubscribe(&mut self, cx: &mut EngineContext, request: &proto::CommandUnsubscribe) {
         let (id, request_id) = (request.consumer_id, request.request_id);
-        self.forward_request(cx, id, request_id, |client| ToTopic::Unsubscribe {
+        self.forward_request(cx, id, request_id, |client| TopicCommand::Unsubscribe {
             client,
             request_id,
             force: request.force.unwrap_or(false),
         });
     }
 
-    fn last_message_id(&mut self, cx: &mut Context, request: &proto::CommandGetLastMessageId) {
+    fn last_message_id(
+        &mut self,
+        cx: &mut EngineContext,
+        request: &proto::CommandGetLastMessageId,
+    ) {
         let request_id = request.request_id;
-        let message = |client| ToTopic::LastMessageId { client, request_id };
+        let message = |client| TopicCommand::LastMessageId { client, request_id };
         self.forward_request(cx, request.consumer_id, request_id, message);
     }
 
-    fn seek(&mut self, cx: &mut Context, seek: &proto::CommandSeek) {
+    fn seek(&mut self, cx: &mut EngineContext, seek: &proto::CommandSeek) {
         let (id, request_id) = (seek.consumer_id, seek.request_id);
         let target = match (&seek.message_id, seek.message_publish_time) {
             (Some(id), _) => SeekTarget::Position(reply::position(id), id.ack_set.clone()),
@@ -215,7 +223,7 @@ impl Session {
                     .send_error(cx, request_id, ServerError::MetadataError, text);
             }
         };
-        self.forward_request(cx, id, request_id, |client| ToTopic::Seek {
+        self.forward_request(cx, id, request_id, |client| TopicCommand::Seek {
             client,
             request_id,
             target,
@@ -223,10 +231,10 @@ impl Session {
     }
 
     /// Handles CONSUMER_STATS. An unknown consumer id closes the connection, as in Pulsar 5.0.1.
-    fn consumer_stats(&mut self, cx: &mut Context, stats: &proto::CommandConsumerStats) {
+    fn consumer_stats(&mut self, cx: &mut EngineContext, stats: &proto::CommandConsumerStats) {
         if self.consumers.contains_key(&stats.consumer_id) {
             let request_id = stats.request_id;
-            let message = |client| ToTopic::ConsumerStats { client, request_id };
+            let message = |client| TopicCommand::ConsumerStats { client, request_id };
             self.forward_request(cx, stats.consumer_id, request_id, message);
         } else {
             self.conn.protocol_error(cx);

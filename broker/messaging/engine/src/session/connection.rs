@@ -2,21 +2,21 @@
 
 use std::net::SocketAddr;
 
-use vela_base::sparse::{Empty, Sparse};
+use vela_base::sparse::{BoxedIfNonEmpty, EmptyCollection};
 use vela_codec::{Frame, encode};
 use vela_proto::{BaseCommand, ServerError};
 
-use super::peer::Peer;
-use super::rechecks::{self, Rechecks};
+use super::peer::RemoteClient;
+use super::rechecks::{self, RequestRechecks};
 use crate::admin::replication;
-use crate::context::{ConnId, Context};
+use crate::context::{ConnId, EngineContext};
 use crate::message::SessionRef;
 use crate::output::OutBuf;
 use crate::reply;
 
 /// The stage of the handshake.
 #[derive(Copy, Clone, Eq, PartialEq, Debug)]
-pub(super) enum Stage {
+pub(super) enum ConnectionStage {
     /// Accepted, waiting for CONNECT.
     Start,
     /// CONNECTED was sent.
@@ -30,28 +30,28 @@ pub(super) enum Stage {
     Closing,
 }
 
-impl Stage {
+impl ConnectionStage {
     #[inline]
     pub(super) fn takes_frames(self) -> bool {
-        matches!(self, Stage::Start | Stage::Connected)
+        matches!(self, ConnectionStage::Start | ConnectionStage::Connected)
     }
 }
 
-pub(super) struct Connection {
+pub(super) struct SessionConnection {
     pub(super) me: SessionRef,
     /// The connection's id on the core that currently serves it.
     pub(super) id: ConnId,
-    pub(super) peer: Peer,
+    pub(super) peer: RemoteClient,
     pub(super) local: SocketAddr,
-    pub(super) stage: Stage,
+    pub(super) stage: ConnectionStage,
     /// A deferred frame, which waits for the close of the producer or consumer id that it names, or
     /// for the next event loop iteration.
     pub(super) held_frame: Option<Box<Frame>>,
     /// The progress of a large ACK, if `held_frame` is an ACK that has been partly handled.
-    pub(super) long_ack: Option<Box<super::long_ack::LongAck>>,
+    pub(super) long_ack: Option<Box<super::long_ack::LargeAckProgress>>,
     /// LOOKUPs that wait on this core until their shard has an owner.
     pub(super) owner_lookups: u32,
-    pub(super) rechecks: Sparse<Rechecks>,
+    pub(super) rechecks: BoxedIfNonEmpty<RequestRechecks>,
     /// Whether the current command is being retried after a rejection that has already been
     /// counted.
     pub(super) is_repeating: bool,
@@ -60,18 +60,18 @@ pub(super) struct Connection {
     pub(super) dirty: bool,
 }
 
-impl Connection {
+impl SessionConnection {
     pub(super) fn new(me: SessionRef, peer: SocketAddr, local: SocketAddr) -> Self {
-        Connection {
+        SessionConnection {
             me,
             id: me.into(),
-            peer: Peer::new(peer),
+            peer: RemoteClient::new(peer),
             local,
-            stage: Stage::Start,
+            stage: ConnectionStage::Start,
             held_frame: None,
             long_ack: None,
             owner_lookups: 0,
-            rechecks: Sparse::default(),
+            rechecks: BoxedIfNonEmpty::default(),
             is_repeating: false,
             out: OutBuf::default(),
             dirty: false,
@@ -80,29 +80,29 @@ impl Connection {
 
     /// Returns whether this is the in-process connection of the replication sender (pump), which
     /// reads topics for other clusters.
-    pub(super) fn is_pump(&self) -> bool {
+    pub(super) fn is_replication_sender(&self) -> bool {
         self.local == replication::LOCAL_ADDRESS
     }
 
     /// Notifies the runtime that output is pending, at most once until the output is sent.
-    pub(super) fn touch(&mut self, cx: &mut Context) {
+    pub(super) fn mark_output_pending(&mut self, cx: &mut EngineContext) {
         if !self.dirty && !self.out.is_empty() {
             self.dirty = true;
             cx.effects.dirty.push(self.id);
         }
     }
 
-    pub(super) fn send(&mut self, cx: &mut Context, command: &BaseCommand) {
+    pub(super) fn send(&mut self, cx: &mut EngineContext, command: &BaseCommand) {
         if !self.rechecks.is_empty() && rechecks::withholds(self, cx, command) {
             return;
         }
         self.out.encode(|buf| encode::command(command, buf));
-        self.touch(cx);
+        self.mark_output_pending(cx);
     }
 
     pub(super) fn send_error(
         &mut self,
-        cx: &mut Context,
+        cx: &mut EngineContext,
         request_id: u64,
         error: ServerError,
         message: impl Into<String>,
@@ -111,28 +111,31 @@ impl Connection {
     }
 
     /// Enters the `Closing` stage, and counts a failed connection if the handshake did not finish.
-    pub(super) fn begin_closing(&mut self, cx: &mut Context) {
-        let before = std::mem::replace(&mut self.stage, Stage::Closing);
-        let failed = matches!(before, Stage::Start | Stage::Authenticating);
+    pub(super) fn begin_closing(&mut self, cx: &mut EngineContext) {
+        let before = std::mem::replace(&mut self.stage, ConnectionStage::Closing);
+        let failed = matches!(
+            before,
+            ConnectionStage::Start | ConnectionStage::Authenticating
+        );
         cx.counters.connections_failed += u64::from(failed);
     }
 
     /// Asks the runtime to flush the output if it can, and to close the socket. The session ends when the runtime
     /// reports that.
-    pub(super) fn close(&mut self, cx: &mut Context) {
-        if self.stage != Stage::Closing {
+    pub(super) fn close(&mut self, cx: &mut EngineContext) {
+        if self.stage != ConnectionStage::Closing {
             self.begin_closing(cx);
             (self.held_frame, self.long_ack) = (None, None);
             cx.effects.close.push(self.id);
         }
     }
 
-    /// Stops handling frames for a graceful shutdown. See [`Stage::Draining`].
+    /// Stops handling frames for a graceful shutdown. See [`ConnectionStage::Draining`].
     pub(super) fn drain(&mut self) {
-        (self.stage, self.held_frame, self.long_ack) = (Stage::Draining, None, None);
+        (self.stage, self.held_frame, self.long_ack) = (ConnectionStage::Draining, None, None);
     }
 
-    pub(super) fn protocol_error(&mut self, cx: &mut Context) {
+    pub(super) fn protocol_error(&mut self, cx: &mut EngineContext) {
         cx.counters.protocol_errors += 1;
         self.close(cx);
     }

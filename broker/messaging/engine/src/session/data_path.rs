@@ -1,18 +1,19 @@
 //! The data path of a session: SEND, FLOW and ACK come in; SEND_RECEIPT, MESSAGE and ACK_RESPONSE go out.
 
 use bytes::Buf;
-use vela_base::sparse::Empty;
+use vela_base::sparse::EmptyCollection;
 use vela_codec::entry::{self, Entry};
 use vela_codec::{Frame, encode, hot};
 use vela_proto::{ServerError, command_ack::AckType};
 
-use super::long_ack::{LongAck, SHORT_BYTES};
-use super::rechecks::{self, Id};
-use super::{Client, ClientState, Session, Stage, transactions};
-use crate::context::Context;
-use crate::lapses::Lapse;
+use super::long_ack::{LargeAckProgress, SHORT_BYTES};
+use super::rechecks::{self, ClientChosenId};
+use super::{ClientLifecycle, ConnectionStage, ProducerOrConsumer, Session, transactions};
+use crate::context::EngineContext;
+use crate::lapses::DroppedGuarantee;
 use crate::message::{
-    AckedId, ClientRef, Delivery, Publish, Receipt, Refusal, Route, SendId, SendKind, ToTopic,
+    AckedId, ClientRef, EntryDelivery, PublishReceipt, PublishRequest, SendId, SendKind,
+    ShardRoute, StaticServerError, TopicCommand,
 };
 use crate::subscription::ENTRY_COST;
 use crate::time::Now;
@@ -24,7 +25,7 @@ const SMALLEST_IN_BATCH: u32 = 6;
 impl Session {
     /// Handles a SEND: validates it and forwards it to its topic. Responses are sent in the order
     /// of the SENDs.
-    pub(super) fn publish(&mut self, cx: &mut Context, frame: Frame, now: Now) {
+    pub(super) fn publish(&mut self, cx: &mut EngineContext, frame: Frame, now: Now) {
         let Ok(send) = hot::SendView::parse(frame.command()) else {
             return self.conn.protocol_error(cx);
         };
@@ -40,13 +41,13 @@ impl Session {
             }
             return self.conn.protocol_error(cx);
         };
-        if matches!(client.state, ClientState::Closing) {
+        if matches!(client.state, ClientLifecycle::Closing) {
             return self.conn.protocol_error(cx);
         }
         let Ok(entry) = Entry::parse(frame.rest()) else {
             return self.conn.protocol_error(cx);
         };
-        let (mut refused, mut txn) = (refusal(&send, &entry, client), None);
+        let (mut refused, mut txn) = (validate_send(&send, &entry, client), None);
         if send.has_txn {
             let named = transactions::of_send(self, cx, client.non_persistent, &frame);
             (refused, txn) = (refused.or(named.as_ref().err().copied()), named.ok());
@@ -64,7 +65,7 @@ impl Session {
         }
         cx.publish(
             route,
-            Publish {
+            PublishRequest {
                 send: SendId {
                     client: client_ref,
                     sequence_id: send.sequence_id,
@@ -91,7 +92,7 @@ impl Session {
 
     /// Handles a FLOW. Unknown consumers are ignored, and an invalid number of permits closes the
     /// connection.
-    pub(super) fn flow(&mut self, cx: &mut Context, frame: &Frame) {
+    pub(super) fn flow(&mut self, cx: &mut EngineContext, frame: &Frame) {
         let Ok(flow) = hot::FlowView::parse(frame.command()) else {
             return self.conn.protocol_error(cx);
         };
@@ -99,15 +100,15 @@ impl Session {
             return self.conn.protocol_error(cx);
         }
         if !self.conn.rechecks.is_empty() {
-            rechecks::cancel(self, cx, Id::Consumer(flow.consumer_id));
+            rechecks::cancel(self, cx, ClientChosenId::Consumer(flow.consumer_id));
         }
         if let Some(client) = self.consumers.get(&flow.consumer_id)
-            && !matches!(client.state, ClientState::Closing)
+            && !matches!(client.state, ClientLifecycle::Closing)
         {
             let client_ref = self.client_ref(client, flow.consumer_id);
             cx.post_to_topic(
                 client.route,
-                ToTopic::Flow {
+                TopicCommand::Flow {
                     client: client_ref,
                     permits: flow.permits,
                 },
@@ -116,7 +117,7 @@ impl Session {
     }
 
     /// Handles an ACK. An ACK for an unknown consumer is ignored, even if it has a request id.
-    pub(super) fn ack(&mut self, cx: &mut Context, frame: Frame, now: Now) {
+    pub(super) fn ack(&mut self, cx: &mut EngineContext, frame: Frame, now: Now) {
         if let Some(rest) = self.conn.long_ack.take() {
             return rest.advance(self, cx, frame);
         }
@@ -126,13 +127,13 @@ impl Session {
         let Some(client) = self.consumers.get(&ack.consumer_id) else {
             return;
         };
-        if matches!(client.state, ClientState::Closing) {
+        if matches!(client.state, ClientLifecycle::Closing) {
             return;
         }
         let (client_ref, route) = (self.client_ref(client, ack.consumer_id), client.route);
         let (length, cumulative) = (frame.command().len(), ack.ack_type == AckType::Cumulative);
         if length > SHORT_BYTES && !cumulative && !ack.has_txn && ack.validation_error.is_none() {
-            return LongAck::new(&ack, client_ref, route).advance(self, cx, frame);
+            return LargeAckProgress::new(&ack, client_ref, route).advance(self, cx, frame);
         }
         if !super::memory::may_decode(&mut self.conn, cx, length) {
             return;
@@ -145,7 +146,7 @@ impl Session {
             return match (named, request_id) {
                 (Ok(ack), _) => cx.post_to_topic(
                     route,
-                    ToTopic::Reserve {
+                    TopicCommand::Reserve {
                         client: client_ref,
                         ack,
                         request_id,
@@ -159,7 +160,7 @@ impl Session {
             && let Some(id) = ack.ids().next()
         {
             let at = Position::new(id.ledger as i64, id.entry as i64).stored();
-            self.note_discarded(cx, (client_ref, route), at, error, now);
+            self.on_client_discard(cx, (client_ref, route), at, error, now);
         }
         let ids = ack.ids().map(|id| AckedId {
             position: Position::new(id.ledger as i64, id.entry as i64),
@@ -171,7 +172,7 @@ impl Session {
         let ids = cx.runs.acks.run(ids);
         cx.post_to_topic(
             route,
-            ToTopic::Ack {
+            TopicCommand::Ack {
                 client: client_ref,
                 ids,
                 cumulative,
@@ -183,25 +184,25 @@ impl Session {
     /// Handles an ACK with a validation error, by which a consumer reports that it discarded an
     /// unreadable entry.
     #[cold]
-    fn note_discarded(
+    fn on_client_discard(
         &self,
-        cx: &mut Context,
-        (client, route): (ClientRef, Route),
+        cx: &mut EngineContext,
+        (client, route): (ClientRef, ShardRoute),
         at: Position,
         error: i32,
         now: Now,
     ) {
         let subject = format_args!("message {at} at {}", self.conn.peer.address);
-        (cx.counters.lapses).report(Lapse::DiscardedMessages, subject, now);
+        (cx.counters.lapses).report(DroppedGuarantee::DiscardedMessages, subject, now);
         if !self.conn.peer.returns_permits_after(error) {
-            cx.post_to_topic(route, ToTopic::Discarded { client, at });
+            cx.post_to_topic(route, TopicCommand::Discarded { client, at });
         }
     }
 
     /// Returns whether a receipt must be dropped because its producer was closed in the meantime.
     /// The C++ and Go clients (`brittle`) would attribute it to the next producer with that id, and
     /// close the connection over the wrong sequence id.
-    fn is_stale(&self, client: ClientRef) -> bool {
+    fn is_stale_receipt(&self, client: ClientRef) -> bool {
         self.conn.peer.brittle
             && !self.closed_by_broker.is_empty()
             && self
@@ -210,13 +211,13 @@ impl Session {
                 .is_none_or(|producer| producer.incarnation != client.incarnation)
     }
 
-    pub(super) fn write_receipts(&mut self, client: ClientRef, run: &[Receipt]) {
-        if self.is_stale(client) {
+    pub(super) fn write_receipts(&mut self, client: ClientRef, run: &[PublishReceipt]) {
+        if self.is_stale_receipt(client) {
             return;
         }
         self.conn.out.reserve(run.iter().map(|_| 0));
         self.conn.out.encode(|buf| {
-            for Receipt { send, position } in run {
+            for PublishReceipt { send, position } in run {
                 encode::send_receipt(
                     buf,
                     client.id,
@@ -231,28 +232,29 @@ impl Session {
 
     pub(super) fn ack_response(
         &mut self,
-        cx: &mut Context,
+        cx: &mut EngineContext,
         client: ClientRef,
         request_id: u64,
-        error: Option<Refusal>,
+        error: Option<StaticServerError>,
     ) {
         self.conn
             .out
             .encode(|buf| encode::ack_response(buf, client.id, Some(request_id), error));
-        self.conn.touch(cx);
+        self.conn.mark_output_pending(cx);
     }
 
     pub(super) fn deliver(
         &mut self,
-        cx: &mut Context,
+        cx: &mut EngineContext,
         client: ClientRef,
-        mut run: Vec<Delivery>,
+        mut run: Vec<EntryDelivery>,
         now: Now,
     ) {
         let Some(consumer) = self.consumers.get_mut(&client.id) else {
             return;
         };
-        if consumer.incarnation != client.incarnation || self.conn.stage == Stage::Closing {
+        if consumer.incarnation != client.incarnation || self.conn.stage == ConnectionStage::Closing
+        {
             return;
         }
         let (before, route, entries) = (self.conn.out.len(), consumer.route, run.len());
@@ -289,9 +291,9 @@ impl Session {
         }
         cx.runs.deliveries.recycle(run);
         if self.holds.outbound.blocked {
-            self.conn.out.own();
+            self.conn.out.copy_borrowed_payloads();
         }
-        if !self.conn.is_pump() {
+        if !self.conn.is_replication_sender() {
             cx.counters.messages_out += permits;
             cx.counters.bytes_out += (self.conn.out.len() - before) as u64;
         }
@@ -299,7 +301,7 @@ impl Session {
             self.unwritten.push(client.id);
         }
         consumer.unwritten = consumer.unwritten.saturating_add(cost as u32);
-        self.conn.touch(cx);
+        self.conn.mark_output_pending(cx);
         if cx.cores > 1 {
             self.count_traffic(cx, route, entries, now);
         }
@@ -320,7 +322,7 @@ impl Session {
     /// Reports the delivered bytes that were written to the socket to their topics, which reopens
     /// the consumers' delivery windows. Bytes still in the output buffer are attributed to the
     /// consumers that were served last.
-    pub(super) fn report_written(&mut self, cx: &mut Context) {
+    pub(super) fn report_written(&mut self, cx: &mut EngineContext) {
         let mut written = match self.conn.out.len() as u64 {
             0 => u64::MAX,
             left => {
@@ -348,7 +350,7 @@ impl Session {
                     incarnation: consumer.incarnation,
                     id,
                 };
-                cx.post_to_topic(consumer.route, ToTopic::Written { client, bytes });
+                cx.post_to_topic(consumer.route, TopicCommand::Written { client, bytes });
             }
             consumer.unwritten > 0
         });
@@ -356,7 +358,11 @@ impl Session {
 }
 
 /// Returns the error for a SEND that is invalid regardless of its topic.
-fn refusal(send: &hot::SendView, entry: &Entry<'_>, client: &Client) -> Option<Refusal> {
+fn validate_send(
+    send: &hot::SendView,
+    entry: &Entry<'_>,
+    client: &ProducerOrConsumer,
+) -> Option<StaticServerError> {
     if send.has_message_id {
         let text = "a SEND may name its message id on a shadow topic only";
         return Some((ServerError::NotAllowedError, text));

@@ -6,34 +6,38 @@
 
 use vela_limiter::Reason;
 
-use super::Holds;
-use crate::admin::diagnosis::{Cause, Usage, Wait};
-use crate::context::Context;
+use super::SessionThrottling;
+use crate::admin::diagnosis::{DiagnosedWait, LimitUsage, WaitReason};
+use crate::context::EngineContext;
 use crate::time::Now;
 
 /// An unthrottled gap of this many milliseconds ends a throttling episode.
 const GAP_MS: u64 = 1000;
 
 /// A predicate that tells whether a session is throttled for a particular cause.
-type Applies = fn(&Holds) -> bool;
+type ThrottlePredicate = fn(&SessionThrottling) -> bool;
 
 /// The causes of throttling, each with its predicate. [`Reason::PendingBytes`] is split into three
 /// causes, because each has a different remedy.
-static KINDS: [(Cause, Applies); 10] = [
-    (Cause::Memory, |h| h.memory),
-    (Cause::PendingRequests, |h| {
+static KINDS: [(WaitReason, ThrottlePredicate); 10] = [
+    (WaitReason::Memory, |h| h.memory),
+    (WaitReason::PendingRequests, |h| {
         h.is_held(Reason::PendingRequests)
     }),
-    (Cause::FairShare, |h| h.over_share.is_on() || h.window),
-    (Cause::PublishBuffer, |h| h.pending_bytes.is_on()),
-    (Cause::LogBuffer, Holds::is_held_by_shard),
-    (Cause::TopicRate(None), |h| h.is_held(Reason::TopicRate)),
-    (Cause::GroupRate(None), |h| {
+    (WaitReason::FairShare, |h| h.over_share.is_on() || h.window),
+    (WaitReason::PublishBuffer, |h| h.pending_bytes.is_on()),
+    (WaitReason::LogBuffer, SessionThrottling::is_held_by_shard),
+    (WaitReason::TopicRate(None), |h| {
+        h.is_held(Reason::TopicRate)
+    }),
+    (WaitReason::GroupRate(None), |h| {
         h.is_held(Reason::ResourceGroupRate)
     }),
-    (Cause::BrokerRate, |h| h.is_held(Reason::BrokerRate)),
-    (Cause::OutboundFull, |h| h.is_held(Reason::OutboundFull)),
-    (Cause::OutboundCooldown, |h| {
+    (WaitReason::BrokerRate, |h| h.is_held(Reason::BrokerRate)),
+    (WaitReason::OutboundFull, |h| {
+        h.is_held(Reason::OutboundFull)
+    }),
+    (WaitReason::OutboundCooldown, |h| {
         h.is_held(Reason::OutboundCooldown)
     }),
 ];
@@ -41,14 +45,14 @@ static KINDS: [(Cause, Applies); 10] = [
 /// A period in which a connection was throttled for one cause with only short gaps. Times are
 /// monotonic milliseconds.
 #[derive(Debug, Clone, Copy)]
-struct Episode {
+struct ThrottleEpisode {
     began_ms: u64,
     /// When `held` last changed.
     changed_ms: u64,
     held: bool,
 }
 
-impl Episode {
+impl ThrottleEpisode {
     fn lasts(&self, now: Now) -> bool {
         self.held || now.ms < self.changed_ms + GAP_MS
     }
@@ -56,13 +60,13 @@ impl Episode {
 
 /// The most recent throttling episode for each cause.
 #[derive(Debug, Default)]
-pub(super) struct History {
-    episodes: [Option<Episode>; KINDS.len()],
+pub(super) struct ThrottleHistory {
+    episodes: [Option<ThrottleEpisode>; KINDS.len()],
     /// Whether the connection is currently throttled for any cause.
     held: bool,
 }
 
-impl Holds {
+impl SessionThrottling {
     fn is_held(&self, reason: Reason) -> bool {
         self.throttle.is_held(reason)
     }
@@ -82,7 +86,7 @@ impl Holds {
             history.held |= held;
             if held != last.is_some_and(|last| last.held) {
                 let running = last.filter(|last| last.lasts(now));
-                *last = Some(Episode {
+                *last = Some(ThrottleEpisode {
                     began_ms: running.map_or(now.ms, |last| last.began_ms),
                     changed_ms: now.ms,
                     held,
@@ -102,7 +106,12 @@ impl Holds {
 
     /// Returns the connection's current throttling episodes as diagnosis results. `output` is the
     /// number of pending output bytes.
-    pub(super) fn waits(&mut self, cx: &Context, output: usize, now: Now) -> Vec<Wait> {
+    pub(super) fn waits(
+        &mut self,
+        cx: &EngineContext,
+        output: usize,
+        now: Now,
+    ) -> Vec<DiagnosedWait> {
         // Throttling that the session inherited from its core at the handshake has not been
         // recorded yet.
         if !self.throttle.may_read() {
@@ -112,26 +121,34 @@ impl Holds {
         let episodes = self.history.iter().flat_map(|history| &history.episodes);
         let waits = episodes.zip(&KINDS).filter_map(|(episode, (cause, _))| {
             let episode = episode.filter(|episode| episode.lasts(now))?;
-            Some(Wait {
+            Some(DiagnosedWait {
                 since_ms: now.wall_ms_of(episode.began_ms),
                 usage: self.usage(cx, cause, output),
-                ..Wait::since(cause.clone(), now.wall_ms_of(episode.changed_ms), now)
+                ..DiagnosedWait::since(cause.clone(), now.wall_ms_of(episode.changed_ms), now)
             })
         });
         waits.collect()
     }
 
     /// The limit that a cause refers to, if sessions enforce it.
-    fn usage(&self, cx: &Context, cause: &Cause, output: usize) -> Option<Usage> {
+    fn usage(&self, cx: &EngineContext, cause: &WaitReason, output: usize) -> Option<LimitUsage> {
         let requests = cx.settings.max_pending_publish_requests_per_connection;
         Some(match cause {
-            Cause::PendingRequests => Usage::messages(self.pending_sends.into(), requests.into()),
-            Cause::FairShare if self.window => Usage::bytes(cx.pending_bytes, cx.window.size()),
-            Cause::FairShare if cx.several_publish() => {
-                Usage::bytes(self.unanswered, cx.publish_share())
+            WaitReason::PendingRequests => {
+                LimitUsage::messages(self.pending_sends.into(), requests.into())
             }
-            Cause::PublishBuffer => Usage::bytes(cx.pending_bytes, cx.pending_bytes_limit),
-            Cause::OutboundFull => Usage::bytes(output as u64, super::outbound::limit(cx) as u64),
+            WaitReason::FairShare if self.window => {
+                LimitUsage::bytes(cx.pending_bytes, cx.window.size())
+            }
+            WaitReason::FairShare if cx.has_competing_publishers() => {
+                LimitUsage::bytes(self.unanswered, cx.publish_share())
+            }
+            WaitReason::PublishBuffer => {
+                LimitUsage::bytes(cx.pending_bytes, cx.pending_bytes_limit)
+            }
+            WaitReason::OutboundFull => {
+                LimitUsage::bytes(output as u64, super::outbound::limit(cx) as u64)
+            }
             _ => return None,
         })
     }

@@ -3,8 +3,8 @@
 use std::collections::VecDeque;
 
 use super::{Session, layouts};
-use crate::context::Context;
-use crate::message::{SessionRef, ToTopic};
+use crate::context::EngineContext;
+use crate::message::{SessionRef, TopicCommand};
 
 /// Maximum number of producers and consumers of an ended session that are closed per event loop
 /// iteration.
@@ -12,11 +12,11 @@ const CLOSES_PER_TURN: usize = 32;
 
 /// The sessions whose socket is closed, but whose producers and consumers are still being closed.
 #[derive(Default)]
-pub(super) struct Ending(VecDeque<Box<Session>>);
+pub(super) struct EndingSessions(VecDeque<Box<Session>>);
 
-impl Ending {
+impl EndingSessions {
     /// Starts releasing a session's producers, consumers and watches after its socket has closed.
-    pub(super) fn begin(&mut self, cx: &mut Context, mut session: Box<Session>) {
+    pub(super) fn begin(&mut self, cx: &mut EngineContext, mut session: Box<Session>) {
         session.conn.begin_closing(cx);
         session.holds.throttle.end(&mut cx.counters.holds);
         session.topic_lists.close_all(&session.conn, cx);
@@ -28,7 +28,7 @@ impl Ending {
 
     /// Closes the next batch of producers and consumers of the oldest ended session.
     #[inline]
-    pub(super) fn advance(&mut self, cx: &mut Context) {
+    pub(super) fn advance(&mut self, cx: &mut EngineContext) {
         if self.0.front_mut().is_some_and(|it| close_clients(it, cx)) {
             self.0.pop_front();
         }
@@ -45,17 +45,17 @@ impl Ending {
 
 /// Closes up to `CLOSES_PER_TURN` producers and consumers of a session. Returns `true` if none is
 /// left.
-fn close_clients(session: &mut Session, cx: &mut Context) -> bool {
+fn close_clients(session: &mut Session, cx: &mut EngineContext) -> bool {
     let request_id = None;
     for _ in 0..CLOSES_PER_TURN {
         // This includes producers whose close is waiting for the log: no client is left to answer,
         // and their names must be freed.
         if let Some((id, producer)) = session.producers.pop_first() {
             let (client, route) = (session.client_ref(&producer, id), producer.route);
-            cx.post_to_topic(route, ToTopic::CloseProducer { client, request_id });
+            cx.post_to_topic(route, TopicCommand::CloseProducer { client, request_id });
         } else if let Some((id, mut consumer)) = session.consumers.pop_first() {
             if let Some((route, client)) = consumer.begin_close(session.conn.me, id) {
-                cx.post_to_topic(route, ToTopic::CloseConsumer { client, request_id });
+                cx.post_to_topic(route, TopicCommand::CloseConsumer { client, request_id });
             }
         } else {
             // Fail the liveness probes last, so that the producer or consumer holding a name has

@@ -11,21 +11,27 @@ use vela_limiter::{Charge, Kind};
 use vela_proto::{self as proto, BaseCommand, ServerError, base_command::Type};
 
 use super::clients::check_name;
-use super::scalable_lists::{self, Watch};
-use super::{Connection, Failure, Session, Sessions, Stage, WRITTEN_BELOW, lookup, memory};
-use crate::admin::Definition;
-use crate::authorization::{Operation, Resource};
-use crate::context::Context;
+use super::scalable_lists::{self, ScalableTopicsWatch};
+use super::{
+    ConnectionStage, RequestError, Session, SessionConnection, SessionTable, WRITTEN_BELOW, lookup,
+    memory,
+};
+use crate::admin::TopicDefinition;
+use crate::authorization::{Operation, ProtectedResource};
+use crate::context::EngineContext;
 use crate::cost;
-use crate::layout::scalable::{Obstacle, ScalableTopic, name_refusal};
-use crate::layout::{GroupName, Layout, Member, Share, means_scalable, ordinary};
-use crate::message::{ClientRef, Lookup, SessionRef, ToCore};
+use crate::layout::scalable::{ScalableCreationBlocker, ScalableTopic, name_refusal};
+use crate::layout::{
+    ConsumerGroupMember, ConsumerGroupName, MemberAssignment, OrdinaryTopicLayout, means_scalable,
+    ordinary,
+};
+use crate::message::{ClientRef, CoreMessage, PendingLookup, SessionRef};
 use crate::metadata::replication;
 use crate::name::TopicName;
 use crate::reply;
 use crate::time::Now;
 use vela_base::invariant::broken;
-use vela_base::sparse::Empty;
+use vela_base::sparse::EmptyCollection;
 
 /// Maximum number of segments in the layout updates sent per event loop iteration. Remaining
 /// updates follow in later iterations.
@@ -35,7 +41,7 @@ pub(super) const SEGMENTS_PER_UNIT: u32 = 256;
 
 /// A topic whose layout a client follows.
 #[derive(Debug)]
-struct Followed {
+struct FollowedLayout {
     topic: TopicName,
     /// Whether the client addressed the topic as a scalable topic.
     is_scalable: bool,
@@ -44,22 +50,22 @@ struct Followed {
 
 /// The layouts, groups and lists of scalable topics that a connection follows, by the ids that its client chose.
 #[derive(Debug, Default)]
-pub(super) struct Layouts {
-    followed: BTreeMap<u64, Followed>,
-    pub(super) watches: BTreeMap<u64, Watch>,
+pub(super) struct SessionLayoutWatches {
+    followed: BTreeMap<u64, FollowedLayout>,
+    pub(super) watches: BTreeMap<u64, ScalableTopicsWatch>,
     /// Watches with changes that have not been sent.
     pub(super) changed_lists: BTreeSet<u64>,
     /// The connection's consumers in groups.
-    members: BTreeMap<u64, (ClientRef, Arc<Member>, Charge)>,
+    members: BTreeMap<u64, (ClientRef, Arc<ConsumerGroupMember>, Charge)>,
     /// Layouts whose change has not been sent.
     changed: BTreeSet<u64>,
     /// Assignments of members that have not been sent.
-    shares: BTreeMap<u64, Share>,
+    shares: BTreeMap<u64, MemberAssignment>,
     /// Whether the session is queued to send updates in this event loop iteration or the next.
     queued: bool,
 }
 
-impl Empty for Layouts {
+impl EmptyCollection for SessionLayoutWatches {
     const EMPTY: &'static Self = &Self {
         followed: BTreeMap::new(),
         watches: BTreeMap::new(),
@@ -80,15 +86,21 @@ impl Empty for Layouts {
     }
 }
 
-impl Layouts {
+impl SessionLayoutWatches {
     /// The operations that the connection must stay authorized for.
-    pub(super) fn operations(&self) -> impl Iterator<Item = (Operation, Resource<'_>)> {
+    pub(super) fn operations(&self) -> impl Iterator<Item = (Operation, ProtectedResource<'_>)> {
         let followed = self.followed.values();
-        let lookups = followed.map(|it| (Operation::Lookup, Resource::topic(&it.topic, None)));
+        let lookups =
+            followed.map(|it| (Operation::Lookup, ProtectedResource::topic(&it.topic, None)));
         let watches = self.watches.values();
-        let lists = watches.map(|it| (Operation::ListTopics, Resource::namespace(&it.namespace)));
+        let lists = watches.map(|it| {
+            (
+                Operation::ListTopics,
+                ProtectedResource::namespace(&it.namespace),
+            )
+        });
         let groups = self.members.values().map(|(_, member, _)| {
-            let group = Resource::topic(&member.topic, Some(&member.group.subscription));
+            let group = ProtectedResource::topic(&member.topic, Some(&member.group.subscription));
             (Operation::UseSubscription, group)
         });
         lookups.chain(lists).chain(groups)
@@ -99,7 +111,7 @@ impl Layouts {
 /// a response.
 pub(super) fn look_up(
     session: &mut Session,
-    cx: &mut Context,
+    cx: &mut EngineContext,
     request: &proto::CommandScalableTopicLookup,
 ) {
     let id = request.session_id;
@@ -113,13 +125,13 @@ pub(super) fn look_up(
 
 fn follow(
     session: &mut Session,
-    cx: &mut Context,
+    cx: &mut EngineContext,
     id: u64,
     text: &str,
     create: bool,
-) -> Result<(), Failure> {
+) -> Result<(), RequestError> {
     let topic = ordinary(text)?;
-    Layout::check(&topic)?;
+    OrdinaryTopicLayout::check(&topic)?;
     let _charge = admit(session, cx, 2 * topic.as_str().len() as u64)?;
     let (is_scalable, is_partitioned) = (
         means_scalable(text),
@@ -130,10 +142,16 @@ fn follow(
         lookup::check_namespace(cx, &topic)?;
         let create =
             create && cx.auto_creation(&topic).allowed && !text.ends_with(char::is_whitespace);
-        lookup::find_topic(session, cx, Lookup::Layout(id), topic.clone(), create);
-    } else if create && !is_partitioned && cx.makes_partitions(&topic) {
+        lookup::find_topic(
+            session,
+            cx,
+            PendingLookup::Layout(id),
+            topic.clone(),
+            create,
+        );
+    } else if create && !is_partitioned && cx.auto_creates_partitioned(&topic) {
         // The client cannot handle a topic that becomes partitioned only when it is opened.
-        lookup::find_topic(session, cx, Lookup::Layout(id), topic.clone(), true);
+        lookup::find_topic(session, cx, PendingLookup::Layout(id), topic.clone(), true);
     } else {
         let dag = layout_of(
             cx,
@@ -144,7 +162,7 @@ fn follow(
         send_layout(session, cx, id, (&topic, dag));
     }
     cx.followers.add(topic.as_str(), session.conn.me, id);
-    let followed = Followed {
+    let followed = FollowedLayout {
         topic,
         is_scalable,
         _charge,
@@ -157,15 +175,15 @@ fn follow(
 
 /// The layout of the scalable topic with this name, or else that of the ordinary topic with these `partitions`.
 fn layout_of(
-    cx: &Context,
+    cx: &EngineContext,
     topic: &TopicName,
     is_scalable: bool,
-    partitions: Result<Option<u32>, Failure>,
-) -> Result<proto::ScalableTopicDag, Failure> {
+    partitions: Result<Option<u32>, RequestError>,
+) -> Result<proto::ScalableTopicDag, RequestError> {
     if let Some(scalable) = cx.metadata.scalable(topic) {
         return Ok(scalable.record.dag(topic));
     }
-    let layout = Layout::new(topic.clone(), partitions?);
+    let layout = OrdinaryTopicLayout::new(topic.clone(), partitions?);
     if is_scalable {
         let (name, path) = (topic.scalable(), topic.path());
         let text = format!(
@@ -180,10 +198,10 @@ fn layout_of(
 /// The definition that makes a missing topic a scalable one, if the lookup `id` has named it as such.
 pub(super) fn creation(
     session: &Session,
-    cx: &Context,
+    cx: &EngineContext,
     id: u64,
     now: Now,
-) -> Option<Result<Definition, Failure>> {
+) -> Option<Result<TopicDefinition, RequestError>> {
     let topic = &session
         .layouts
         .followed
@@ -198,19 +216,19 @@ pub(super) fn creation(
         cx.settings.scalable_topic_entry_bucket_budget,
         now.wall_ms,
     );
-    Some(Ok(Definition::Scalable(record.write())))
+    Some(Ok(TopicDefinition::Scalable(record.write())))
 }
 
-fn creation_refusal(cx: &Context, topic: &TopicName) -> Option<String> {
+fn creation_refusal(cx: &EngineContext, topic: &TopicName) -> Option<String> {
     let mut targets = replication::of_topic(&cx.metadata, topic).targets(&cx.settings.cluster_name);
     let namespace = cx.metadata.namespace(topic.namespace());
     let format = cx.format.unwrap_or_default();
     let obstacle = if let Err(too_old) = format.require(Feature::ScalableTopics) {
-        Obstacle::Upgrade(too_old)
+        ScalableCreationBlocker::Upgrade(too_old)
     } else if targets.next().is_some() {
-        Obstacle::Replication
+        ScalableCreationBlocker::Replication
     } else if namespace.is_some_and(|it| it.migration.is_some()) {
-        Obstacle::Migration
+        ScalableCreationBlocker::Migration
     } else {
         return None;
     };
@@ -220,7 +238,11 @@ fn creation_refusal(cx: &Context, topic: &TopicName) -> Option<String> {
 /// Checks the limits for following one more layout, group or topic list, and reserves its memory.
 /// `names` is the size of its names in bytes. The connection's owner is charged, because the topic
 /// may not exist.
-pub(super) fn admit(session: &Session, cx: &Context, names: u64) -> Result<Charge, Failure> {
+pub(super) fn admit(
+    session: &Session,
+    cx: &EngineContext,
+    names: u64,
+) -> Result<Charge, RequestError> {
     let (limit, layouts) = (
         cx.settings.max_clients_per_connection as usize,
         &session.layouts,
@@ -248,11 +270,11 @@ pub(super) fn follows(session: &Session, id: u64, topic: &str) -> bool {
 /// Answers a lookup that had to wait for the topic's shard or the metadata store.
 pub(super) fn found(
     session: &mut Session,
-    cx: &mut Context,
+    cx: &mut EngineContext,
     id: u64,
-    partitions: Result<Option<u32>, Failure>,
+    partitions: Result<Option<u32>, RequestError>,
 ) {
-    let Some(Followed {
+    let Some(FollowedLayout {
         topic, is_scalable, ..
     }) = session.layouts.followed.get(&id)
     else {
@@ -274,7 +296,7 @@ pub(super) fn found(
 
 fn send_layout(
     session: &mut Session,
-    cx: &mut Context,
+    cx: &mut EngineContext,
     id: u64,
     (topic, dag): (&TopicName, proto::ScalableTopicDag),
 ) {
@@ -293,21 +315,21 @@ fn send_layout(
 }
 
 /// Handles SCALABLE_TOPIC_CLOSE, which stops following a layout and has no response.
-pub(super) fn unfollow(session: &mut Session, cx: &mut Context, id: u64) {
+pub(super) fn unfollow(session: &mut Session, cx: &mut EngineContext, id: u64) {
     let followed = session.layouts.change(|layouts| {
         layouts.changed.remove(&id);
         layouts.followed.remove(&id)
     });
-    if let Some(Followed { topic, .. }) = followed {
+    if let Some(FollowedLayout { topic, .. }) = followed {
         cx.followers.remove(topic.as_str(), session.conn.me, id);
-        session.lookups.remove(&Lookup::Layout(id));
+        session.lookups.remove(&PendingLookup::Layout(id));
     }
 }
 
 /// Handles SCALABLE_TOPIC_SUBSCRIBE, which joins a consumer group.
 pub(super) fn join_group(
     session: &mut Session,
-    cx: &mut Context,
+    cx: &mut EngineContext,
     join: proto::CommandScalableTopicSubscribe,
 ) {
     let (id, request_id) = (join.consumer_id, join.request_id);
@@ -321,7 +343,7 @@ pub(super) fn join_group(
                 .layouts
                 .change(|layouts| layouts.members.insert(id, joined));
             let core = cx.routing.coordinator(member.topic.shard(shards));
-            let message = ToCore::Join {
+            let message = CoreMessage::Join {
                 client,
                 request_id,
                 member,
@@ -334,20 +356,20 @@ pub(super) fn join_group(
 
 fn check_member(
     session: &Session,
-    cx: &Context,
+    cx: &EngineContext,
     join: proto::CommandScalableTopicSubscribe,
-) -> Result<(Member, Charge), Failure> {
+) -> Result<(ConsumerGroupMember, Charge), RequestError> {
     let topic = ordinary(&join.topic)?;
-    Layout::check(&topic)?;
+    OrdinaryTopicLayout::check(&topic)?;
     lookup::check_namespace(cx, &topic)?;
     check_name("Subscription", Some(&join.subscription))?;
     check_name("Consumer", Some(&join.consumer_name))?;
     let names = join.topic.len() + join.subscription.len() + join.consumer_name.len();
     let charge = admit(session, cx, 2 * names as u64)?;
-    Layout::new(topic.clone(), cx.metadata.partitions(topic.base()))
+    OrdinaryTopicLayout::new(topic.clone(), cx.metadata.partitions(topic.base()))
         .fits(cx.settings.max_message_size)?;
-    let member = Member {
-        group: GroupName {
+    let member = ConsumerGroupMember {
+        group: ConsumerGroupName {
             topic: topic.shared(),
             subscription: join.subscription,
             checkpoint: join.consumer_type == proto::ScalableConsumerType::Checkpoint as i32,
@@ -360,7 +382,7 @@ fn check_member(
 }
 
 /// A consumer leaves its group, if it is in one.
-pub(super) fn leave_group(session: &mut Session, cx: &mut Context, id: u64) {
+pub(super) fn leave_group(session: &mut Session, cx: &mut EngineContext, id: u64) {
     let joined = session.layouts.change(|layouts| {
         layouts.shares.remove(&id);
         layouts.members.remove(&id)
@@ -368,13 +390,13 @@ pub(super) fn leave_group(session: &mut Session, cx: &mut Context, id: u64) {
     if let Some((client, member, _)) = joined {
         let shard = member.topic.shard(cx.routing.shards());
         let core = cx.routing.coordinator(shard);
-        cx.post(core, ToCore::Leave { client, member });
+        cx.post(core, CoreMessage::Leave { client, member });
     }
 }
 
 /// Stops following all layouts and leaves all groups, when the session ends.
-pub(super) fn close_all(session: &mut Session, cx: &mut Context) {
-    while let Some((id, Followed { topic, .. })) = session
+pub(super) fn close_all(session: &mut Session, cx: &mut EngineContext) {
+    while let Some((id, FollowedLayout { topic, .. })) = session
         .layouts
         .change(|layouts| layouts.followed.pop_first())
     {
@@ -390,8 +412,13 @@ pub(super) fn close_all(session: &mut Session, cx: &mut Context) {
 
 /// Sends pending updates while the client keeps reading and the budget of `left` segments lasts.
 /// Returns `true` if updates remain only because the budget ran out.
-pub(super) fn send_updates(session: &mut Session, cx: &mut Context, left: &mut usize) -> bool {
-    while session.conn.stage == Stage::Connected && session.conn.out.len() < WRITTEN_BELOW {
+pub(super) fn send_updates(
+    session: &mut Session,
+    cx: &mut EngineContext,
+    left: &mut usize,
+) -> bool {
+    while session.conn.stage == ConnectionStage::Connected && session.conn.out.len() < WRITTEN_BELOW
+    {
         if *left == 0 {
             let layouts = &session.layouts;
             return !layouts.changed.is_empty()
@@ -402,7 +429,7 @@ pub(super) fn send_updates(session: &mut Session, cx: &mut Context, left: &mut u
             .layouts
             .change(|layouts| layouts.changed.pop_first())
         {
-            let Some(Followed {
+            let Some(FollowedLayout {
                 topic, is_scalable, ..
             }) = session.layouts.followed.get(&id)
             else {
@@ -448,7 +475,12 @@ fn layout_update(update: proto::CommandScalableTopicUpdate) -> BaseCommand {
     }
 }
 
-pub(super) fn refuse(conn: &mut Connection, cx: &mut Context, id: u64, (error, message): Failure) {
+pub(super) fn refuse(
+    conn: &mut SessionConnection,
+    cx: &mut EngineContext,
+    id: u64,
+    (error, message): RequestError,
+) {
     let update = proto::CommandScalableTopicUpdate {
         session_id: id,
         error: Some(error as i32),
@@ -459,10 +491,10 @@ pub(super) fn refuse(conn: &mut Connection, cx: &mut Context, id: u64, (error, m
 }
 
 pub(super) fn answer_member(
-    conn: &mut Connection,
-    cx: &mut Context,
+    conn: &mut SessionConnection,
+    cx: &mut EngineContext,
     request_id: u64,
-    answer: Result<proto::ScalableConsumerAssignment, Failure>,
+    answer: Result<proto::ScalableConsumerAssignment, RequestError>,
 ) {
     let mut response = proto::CommandScalableTopicSubscribeResponse {
         request_id,
@@ -481,9 +513,9 @@ pub(super) fn answer_member(
     conn.send(cx, &command);
 }
 
-impl Sessions {
+impl SessionTable {
     /// Queues a layout update for every session that follows a topic whose segments have changed.
-    pub(crate) fn layout_changed(&mut self, cx: &Context, topic: &str) {
+    pub(crate) fn layout_changed(&mut self, cx: &EngineContext, topic: &str) {
         for (target, id) in cx.followers.of(topic) {
             if let Some(session) = self.find(target) {
                 session.layouts.change(|layouts| layouts.changed.insert(id));
@@ -496,10 +528,10 @@ impl Sessions {
     /// member.
     pub(super) fn assigned(
         &mut self,
-        cx: &mut Context,
+        cx: &mut EngineContext,
         client: ClientRef,
         request_id: Option<u64>,
-        share: Result<Share, Failure>,
+        share: Result<MemberAssignment, RequestError>,
         now: Now,
     ) {
         let Some(session) = self.find(client.session) else {
@@ -547,7 +579,7 @@ impl Sessions {
 
     /// Sends pending layout changes to the sessions that follow them, at the end of an event loop
     /// iteration.
-    pub(super) fn send_layout_updates(&mut self, cx: &mut Context) {
+    pub(super) fn send_layout_updates(&mut self, cx: &mut EngineContext) {
         let mut left = SEGMENTS_PER_TURN;
         while left > 0
             && let Some(target) = self.turns.layouts.pop_front()

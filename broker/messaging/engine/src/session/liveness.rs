@@ -18,12 +18,12 @@
 
 use vela_codec::encode;
 
-use super::{Connection, Session, Stage};
-use crate::context::Context;
-use crate::contract::ReadRule;
-use crate::message::{Prober, ToCore, ToShard};
+use super::{ConnectionStage, Session, SessionConnection};
+use crate::context::EngineContext;
+use crate::contract::SocketReadMode;
+use crate::message::{CoreMessage, LivenessProbeRequester, ShardMessage};
 use crate::time::Now;
-use vela_base::sparse::Sparse;
+use vela_base::sparse::BoxedIfNonEmpty;
 
 /// Number of keep-alive intervals without a frame after which a rate-limited connection is subject
 /// to the keep-alive timeout again. By default that is five minutes, ten times the clients' default
@@ -37,11 +37,11 @@ const EXCUSES_MS: u64 = 500;
 
 /// The keep-alive and liveness probe state of one connection. Times are monotonic milliseconds.
 #[derive(Debug)]
-pub(super) struct Liveness {
+pub(super) struct ConnectionLiveness {
     next_keep_alive: u64,
     /// Whether a keep-alive PING is unanswered although the broker was reading the socket.
     pinged: bool,
-    probes: Sparse<Vec<Probe>>,
+    probes: BoxedIfNonEmpty<Vec<LivenessProbe>>,
     /// The time of the last sign of life.
     last_alive: u64,
     /// The last time that the client's silence was excused because the broker was not reading the
@@ -51,23 +51,27 @@ pub(super) struct Liveness {
 
 /// A request to check that the peer is alive.
 #[derive(Debug)]
-struct Probe {
-    asker: Prober,
+struct LivenessProbe {
+    asker: LivenessProbeRequester,
     started: u64,
     deadline: u64,
 }
 
-impl Probe {
-    fn answer(&self, cx: &mut Context, alive: bool) {
+impl LivenessProbe {
+    fn answer(&self, cx: &mut EngineContext, alive: bool) {
         match self.asker {
-            Prober::Topic(probe, from) => cx.post_to_shard(from, ToShard::Probed { probe, alive }),
-            Prober::OutputPool(core, outlet) => cx.post(core, ToCore::PeerAnswered(outlet)),
+            LivenessProbeRequester::Topic(probe, from) => {
+                cx.post_to_shard(from, ShardMessage::Probed { probe, alive })
+            }
+            LivenessProbeRequester::OutputPool(core, outlet) => {
+                cx.post(core, CoreMessage::PeerAnswered(outlet))
+            }
         }
     }
 }
 
 /// The keep-alive interval in milliseconds; `None` if the keep-alive is off.
-pub(super) fn interval_ms(cx: &Context) -> Option<u64> {
+pub(super) fn interval_ms(cx: &EngineContext) -> Option<u64> {
     Some(u64::from(cx.settings.keep_alive_interval_seconds) * 1000).filter(|ms| *ms > 0)
 }
 
@@ -75,13 +79,13 @@ pub(super) fn interval_ms(cx: &Context) -> Option<u64> {
 /// by the next sign of life, the end of the session, or after `connectionLivenessCheckTimeoutMillis`.
 pub(super) fn probe(
     session: Option<&mut Session>,
-    cx: &mut Context,
-    asker: Prober,
+    cx: &mut EngineContext,
+    asker: LivenessProbeRequester,
     now: Now,
 ) -> Option<u64> {
     let timeout = u64::from(cx.settings.connection_liveness_check_timeout_millis);
     let deadline = now.ms + timeout;
-    let probe = Probe {
+    let probe = LivenessProbe {
         asker,
         started: now.ms,
         deadline,
@@ -90,28 +94,28 @@ pub(super) fn probe(
         probe.answer(cx, false);
         return None;
     };
-    if conn.stage == Stage::Closing {
+    if conn.stage == ConnectionStage::Closing {
         // The probe is answered when the session ends.
         liveness.probes.change(|probes| probes.push(probe));
         return None;
     }
-    if conn.stage != Stage::Connected || conn.peer.version < 1 || timeout == 0 {
+    if conn.stage != ConnectionStage::Connected || conn.peer.version < 1 || timeout == 0 {
         probe.answer(cx, true);
         return None;
     }
     liveness.probes.change(|probes| probes.push(probe));
     conn.out.encode(encode::ping);
-    conn.touch(cx);
+    conn.mark_output_pending(cx);
     Some(deadline)
 }
 
-impl Liveness {
+impl ConnectionLiveness {
     /// Creates the liveness state of a newly accepted connection.
-    pub(super) fn new(cx: &Context, now: Now) -> Self {
+    pub(super) fn new(cx: &EngineContext, now: Now) -> Self {
         Self {
             next_keep_alive: now.ms + interval_ms(cx).unwrap_or(0),
             pinged: false,
-            probes: Sparse::default(),
+            probes: BoxedIfNonEmpty::default(),
             last_alive: now.ms,
             excused: None,
         }
@@ -119,7 +123,7 @@ impl Liveness {
 
     /// Records a sign of life.
     #[inline]
-    pub(super) fn note_alive(&mut self, cx: &mut Context, now: Now) {
+    pub(super) fn note_alive(&mut self, cx: &mut EngineContext, now: Now) {
         self.last_alive = now.ms;
         self.pinged = false;
         if !self.probes.is_empty() {
@@ -128,17 +132,17 @@ impl Liveness {
     }
 
     #[cold]
-    fn answer_probes(&mut self, cx: &mut Context) {
+    fn answer_probes(&mut self, cx: &mut EngineContext) {
         for probe in self.probes.take() {
             probe.answer(cx, true);
         }
     }
 
     /// Exempts a silent client from the keep-alive timeout while its socket is not fully read. The
-    /// exemption for rate limiting (`ReadRule::Ahead`) is time-limited.
-    pub(super) fn excuse(&mut self, cx: &Context, rule: ReadRule, now: Now) {
+    /// exemption for rate limiting (`SocketReadMode::Ahead`) is time-limited.
+    pub(super) fn excuse(&mut self, cx: &EngineContext, rule: SocketReadMode, now: Now) {
         let limit = RATE_EXCUSES.saturating_mul(interval_ms(cx).unwrap_or(NO_INTERVAL_MS));
-        if rule != ReadRule::Ahead || now.ms.saturating_sub(self.last_alive) <= limit {
+        if rule != SocketReadMode::Ahead || now.ms.saturating_sub(self.last_alive) <= limit {
             self.pinged = false;
             self.excused = Some(now.ms);
         }
@@ -149,22 +153,23 @@ impl Liveness {
     /// the client counts as alive, and the next conflicting client probes again.
     pub(super) fn expire_probes(
         &mut self,
-        conn: &mut Connection,
-        cx: &mut Context,
+        conn: &mut SessionConnection,
+        cx: &mut EngineContext,
         unread: bool,
         now: Now,
     ) {
-        if conn.stage == Stage::Closing {
+        if conn.stage == ConnectionStage::Closing {
             // The probes are answered when the session ends.
             return;
         }
         let excused_until = self.excused.map(|at| at.saturating_add(EXCUSES_MS));
-        let is_due = |probe: &Probe| probe.deadline <= now.ms;
-        let fails = |probe: &Probe| is_due(probe) && !unread && excused_until < Some(probe.started);
+        let is_due = |probe: &LivenessProbe| probe.deadline <= now.ms;
+        let fails =
+            |probe: &LivenessProbe| is_due(probe) && !unread && excused_until < Some(probe.started);
         if self
             .probes
             .iter()
-            .any(|it| fails(it) && matches!(it.asker, Prober::Topic(..)))
+            .any(|it| fails(it) && matches!(it.asker, LivenessProbeRequester::Topic(..)))
         {
             return conn.close(cx);
         }
@@ -175,7 +180,7 @@ impl Liveness {
         });
     }
 
-    pub(super) fn is_keep_alive_due(&self, cx: &Context, now: Now) -> bool {
+    pub(super) fn is_keep_alive_due(&self, cx: &EngineContext, now: Now) -> bool {
         interval_ms(cx).is_some() && self.next_keep_alive <= now.ms
     }
 
@@ -183,13 +188,13 @@ impl Liveness {
     /// Returns the time of the next keep-alive.
     pub(super) fn keep_alive(
         &mut self,
-        conn: &mut Connection,
-        cx: &mut Context,
+        conn: &mut SessionConnection,
+        cx: &mut EngineContext,
         unread: bool,
         now: Now,
     ) -> Option<u64> {
-        if conn.stage != Stage::Connected || (self.pinged && !unread) {
-            if conn.stage == Stage::Connected {
+        if conn.stage != ConnectionStage::Connected || (self.pinged && !unread) {
+            if conn.stage == ConnectionStage::Connected {
                 tracing::info!(peer = %conn.peer.address, "the client has not answered the keep-alive: the connection is closed");
             }
             conn.close(cx);
@@ -198,14 +203,14 @@ impl Liveness {
         if conn.peer.version >= 1 {
             self.pinged = true;
             conn.out.encode(encode::ping);
-            conn.touch(cx);
+            conn.mark_output_pending(cx);
         }
         self.next_keep_alive = now.ms + interval_ms(cx)?;
         Some(self.next_keep_alive)
     }
 
     /// Answers all probes with "dead": the connection is closed.
-    pub(super) fn fail_probes(&mut self, cx: &mut Context) {
+    pub(super) fn fail_probes(&mut self, cx: &mut EngineContext) {
         for probe in self.probes.take() {
             probe.answer(cx, false);
         }

@@ -7,8 +7,8 @@ use vela_codec::hot::{AckMark, AckView};
 use vela_log::Position;
 
 use super::{Session, turns};
-use crate::context::Context;
-use crate::message::{AckPart, AckedId, ClientRef, Route, ToTopic};
+use crate::context::EngineContext;
+use crate::message::{AckPart, AckedId, ClientRef, ShardRoute, TopicCommand};
 use crate::subscription::ack::MAX_WORDS;
 
 /// Maximum size in bytes of an ACK that is handled in one step. Larger ACKs are handled in parts.
@@ -18,15 +18,15 @@ const PART_IDS: usize = 2048;
 
 /// The progress of a large ACK whose frame is being handled in parts.
 #[derive(Debug)]
-pub(super) struct LongAck {
+pub(super) struct LargeAckProgress {
     client: ClientRef,
-    route: Route,
+    route: ShardRoute,
     request_id: Option<u64>,
     next: AckMark,
 }
 
-impl LongAck {
-    pub(super) fn new(ack: &AckView<'_>, client: ClientRef, route: Route) -> Box<Self> {
+impl LargeAckProgress {
+    pub(super) fn new(ack: &AckView<'_>, client: ClientRef, route: ShardRoute) -> Box<Self> {
         Box::new(Self {
             client,
             route,
@@ -40,7 +40,7 @@ impl LongAck {
     pub(super) fn advance(
         mut self: Box<Self>,
         session: &mut Session,
-        cx: &mut Context,
+        cx: &mut EngineContext,
         frame: Frame,
     ) {
         let (mut rest, mut ids, mut weight) = (self.next.resume(frame.command()), Vec::new(), 0);
@@ -62,7 +62,7 @@ impl LongAck {
             is_last,
             request_id,
         });
-        cx.post_to_topic(self.route, ToTopic::AckPart { client, part });
+        cx.post_to_topic(self.route, TopicCommand::AckPart { client, part });
         cx.turn_units = cx.turn_units.saturating_sub(turns::UNITS / 2);
         if !is_last {
             session.holds.await_charge(cx);

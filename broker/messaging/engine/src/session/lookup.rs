@@ -2,14 +2,18 @@
 
 use vela_proto::{self as proto, BaseCommand, CommandLookupTopic, ServerError};
 
-use super::{Connection, Failure, Session, Sessions, addresses, layouts};
+use super::{RequestError, Session, SessionConnection, SessionTable, addresses, layouts};
 use crate::TOO_MANY;
 use crate::admin::transactions::COORDINATORS;
-use crate::admin::{Answer, Caller, DefiningLookup, Definition, TopicRequest};
-use crate::context::Context;
+use crate::admin::{
+    AdminResponse, AutoCreatingLookup, InternalAdminCaller, TopicDefinition, TopicRequest,
+};
+use crate::context::EngineContext;
 use crate::cost;
 use crate::layout::ordinary;
-use crate::message::{ForPeers, Lookup, OwnerLookup, ShardId, ToShard, TopicExists};
+use crate::message::{
+    ClusterTaskMessage, FindTopicResponse, OwnerLookup, PendingLookup, ShardId, ShardMessage,
+};
 use crate::metadata::{PartitionCheck, footprint, may_be_partitioned};
 use crate::name::TopicName;
 use crate::reply;
@@ -21,7 +25,7 @@ use vela_base::invariant::subtract;
 /// disrupting all its topics.
 pub(super) const MAX_LOOKUPS: usize = 1000;
 
-pub(super) fn check_namespace(cx: &Context, topic: &TopicName) -> Result<(), Failure> {
+pub(super) fn check_namespace(cx: &EngineContext, topic: &TopicName) -> Result<(), RequestError> {
     if cx.metadata.has_namespace(topic.namespace()) || cx.is_coordinator(topic) {
         return Ok(());
     }
@@ -31,10 +35,10 @@ pub(super) fn check_namespace(cx: &Context, topic: &TopicName) -> Result<(), Fai
 
 pub(super) fn partitioned_metadata(
     session: &mut Session,
-    cx: &mut Context,
+    cx: &mut EngineContext,
     request: &proto::CommandPartitionedTopicMetadata,
 ) {
-    let lookup = Lookup::Partitions(request.request_id);
+    let lookup = PendingLookup::Partitions(request.request_id);
     let name = TopicName::parse_public(&request.topic)
         .map_err(|e| (ServerError::InvalidTopicName, e.to_string()));
     let name = match name.and_then(|name| check_namespace(cx, &name).map(|()| name)) {
@@ -74,15 +78,15 @@ pub(super) fn partitioned_metadata(
 /// a scalable topic.
 pub(super) fn find_topic(
     session: &mut Session,
-    cx: &mut Context,
-    lookup: Lookup,
+    cx: &mut EngineContext,
+    lookup: PendingLookup,
     topic: TopicName,
     create: bool,
 ) {
     session.lookups.insert(lookup, create);
     let route = cx.routing.route(&topic);
     let session = session.conn.me;
-    let message = ToShard::FindTopic {
+    let message = ShardMessage::FindTopic {
         session,
         lookup,
         topic,
@@ -93,19 +97,19 @@ pub(super) fn find_topic(
 /// Answers a lookup with the number of partitions; 0 for a non-partitioned topic.
 fn answer_partitions(
     session: &mut Session,
-    cx: &mut Context,
-    lookup: Lookup,
-    answer: Result<u32, Failure>,
+    cx: &mut EngineContext,
+    lookup: PendingLookup,
+    answer: Result<u32, RequestError>,
 ) {
     match lookup {
-        Lookup::Partitions(request_id) => {
+        PendingLookup::Partitions(request_id) => {
             let answer = match answer {
                 Ok(count) => reply::partitions(request_id, count),
                 Err((error, text)) => reply::partitions_failed(request_id, error, text),
             };
             session.conn.send(cx, &answer);
         }
-        Lookup::Layout(id) => layouts::found(session, cx, id, answer.map(Some)),
+        PendingLookup::Layout(id) => layouts::found(session, cx, id, answer.map(Some)),
     }
 }
 
@@ -113,17 +117,17 @@ fn answer_partitions(
 /// Fails if there is no memory for the topic.
 fn definition(
     session: &Session,
-    cx: &Context,
-    found: &TopicExists,
+    cx: &EngineContext,
+    found: &FindTopicResponse,
     now: Now,
-) -> Result<(Definition, Option<u32>), Failure> {
+) -> Result<(TopicDefinition, Option<u32>), RequestError> {
     let scalable = match found.lookup {
-        Lookup::Layout(id) => layouts::creation(session, cx, id, now).transpose()?,
-        Lookup::Partitions(_) => None,
+        PendingLookup::Layout(id) => layouts::creation(session, cx, id, now).transpose()?,
+        PendingLookup::Partitions(_) => None,
     };
     let count = cx.auto_creation(&found.topic).partitions.max(1);
     let partitions = scalable.is_none().then_some(count);
-    let definition = scalable.unwrap_or_else(|| Definition::Partitioned(count.to_string()));
+    let definition = scalable.unwrap_or_else(|| TopicDefinition::Partitioned(count.to_string()));
     let (key, value) = definition.entry(&found.topic);
     footprint::admit(&cx.account, &key, None, &value).map_err(cost::refusal)?;
     Ok((definition, partitions))
@@ -131,14 +135,18 @@ fn definition(
 
 /// Returns whether a lookup is still wanted. The client may have closed a layout id, and reused it
 /// for another topic, while the lookup was in progress.
-fn is_current(session: &Session, lookup: Lookup, topic: &str) -> bool {
+fn is_current(session: &Session, lookup: PendingLookup, topic: &str) -> bool {
     match lookup {
-        Lookup::Partitions(_) => true,
-        Lookup::Layout(id) => layouts::follows(session, id, topic),
+        PendingLookup::Partitions(_) => true,
+        PendingLookup::Layout(id) => layouts::follows(session, id, topic),
     }
 }
 
-pub(super) fn find_broker(conn: &mut Connection, cx: &mut Context, request: &CommandLookupTopic) {
+pub(super) fn find_broker(
+    conn: &mut SessionConnection,
+    cx: &mut EngineContext,
+    request: &CommandLookupTopic,
+) {
     let request_id = request.request_id;
     let (shard, listener) = match check_lookup(conn, cx, request) {
         Ok(checked) => checked,
@@ -154,17 +162,17 @@ pub(super) fn find_broker(conn: &mut Connection, cx: &mut Context, request: &Com
         Some(answer) => conn.send(cx, &answer),
         None => {
             conn.owner_lookups += 1;
-            cx.post_for_peers(ForPeers::Lookup(lookup));
+            cx.post_for_peers(ClusterTaskMessage::Lookup(lookup));
         }
     }
 }
 
 /// Validates a LOOKUP, and returns the topic's shard and the listener name.
 fn check_lookup(
-    conn: &Connection,
-    cx: &Context,
+    conn: &SessionConnection,
+    cx: &EngineContext,
     request: &CommandLookupTopic,
-) -> Result<(ShardId, String), Failure> {
+) -> Result<(ShardId, String), RequestError> {
     let name = ordinary(&request.topic)?;
     check_namespace(cx, &name)?;
     let listener = addresses::listener(conn, cx, request.advertised_listener_name())?;
@@ -172,7 +180,11 @@ fn check_lookup(
 }
 
 /// The answer to a lookup; `None` while no broker of the cluster serves its shard.
-fn owner_of(conn: &Connection, cx: &Context, lookup: &OwnerLookup) -> Option<BaseCommand> {
+fn owner_of(
+    conn: &SessionConnection,
+    cx: &EngineContext,
+    lookup: &OwnerLookup,
+) -> Option<BaseCommand> {
     if let Some(text) = cx.routing.stuck_refusal(lookup.shard) {
         return Some(reply::lookup_failed(
             lookup.request_id,
@@ -199,12 +211,12 @@ fn owner_of(conn: &Connection, cx: &Context, lookup: &OwnerLookup) -> Option<Bas
     })
 }
 
-impl Sessions {
+impl SessionTable {
     /// Answers a waiting lookup if its shard now has an owner, or with an error if `give_up` is
     /// set. Returns `true` if the lookup is finished.
     pub(crate) fn name_owner(
         &mut self,
-        cx: &mut Context,
+        cx: &mut EngineContext,
         lookup: &OwnerLookup,
         give_up: bool,
     ) -> bool {
@@ -231,8 +243,8 @@ impl Sessions {
     /// Fails a lookup because the topic's owner could not be asked whether the topic exists.
     pub(super) fn topic_unknown(
         &mut self,
-        cx: &mut Context,
-        (asked, text): (TopicExists, String),
+        cx: &mut EngineContext,
+        (asked, text): (FindTopicResponse, String),
         now: Now,
     ) {
         if let Some(session) = self.find(asked.session)
@@ -241,13 +253,18 @@ impl Sessions {
         {
             let failure = (ServerError::MetadataError, text);
             answer_partitions(session, cx, asked.lookup, Err(failure));
-            session.settle(cx, now);
+            session.resume_if_unblocked(cx, now);
         }
     }
 
     /// Handles a shard's report on whether a topic exists. A missing topic may be auto-created as a
     /// partitioned or scalable topic.
-    pub(super) fn topic_exists(&mut self, cx: &mut Context, found: &TopicExists, now: Now) {
+    pub(super) fn topic_exists(
+        &mut self,
+        cx: &mut EngineContext,
+        found: &FindTopicResponse,
+        now: Now,
+    ) {
         let (lookup, topic) = (found.lookup, &found.topic);
         let Some(session) = self.find(found.session) else {
             return;
@@ -266,18 +283,18 @@ impl Sessions {
                 (false, true) => Err((ServerError::NotAllowedError, TOO_MANY.to_owned())),
             };
             answer_partitions(session, cx, lookup, answer);
-            return session.settle(cx, now);
+            return session.resume_if_unblocked(cx, now);
         }
         let (definition, partitions) = match definition(session, cx, found, now) {
             Ok(admitted) => admitted,
             Err(refusal) => {
                 answer_partitions(session, cx, lookup, Err(refusal));
-                return session.settle(cx, now);
+                return session.resume_if_unblocked(cx, now);
             }
         };
         // The lookup stays open until the shard has answered.
         session.lookups.insert(lookup, create);
-        let caller = Caller::Lookup(DefiningLookup {
+        let caller = InternalAdminCaller::Lookup(AutoCreatingLookup {
             session: found.session,
             lookup,
             topic: topic.clone(),
@@ -289,8 +306,8 @@ impl Sessions {
     /// Handles a shard's response to a lookup's request to auto-create its topic.
     pub(super) fn defined(
         &mut self,
-        cx: &mut Context,
-        (asked, answer): (DefiningLookup, Answer),
+        cx: &mut EngineContext,
+        (asked, answer): (AutoCreatingLookup, AdminResponse),
         now: Now,
     ) {
         let (lookup, topic) = (asked.lookup, &asked.topic);
@@ -308,17 +325,23 @@ impl Sessions {
         };
         let answer = match answer {
             _ if let Some(count) = known => Ok(count),
-            Answer::Done if let Some(count) = asked.partitions => Ok(count),
+            AdminResponse::Done if let Some(count) = asked.partitions => Ok(count),
             // The name belongs to a non-partitioned topic, unless this core's metadata is stale.
             // Ask the topic to confirm.
-            Answer::Exists => {
-                return cx.ask_topic(topic.clone(), TopicRequest::Clients, Caller::Lookup(asked));
+            AdminResponse::Exists => {
+                return cx.ask_topic(
+                    topic.clone(),
+                    TopicRequest::Clients,
+                    InternalAdminCaller::Lookup(asked),
+                );
             }
-            Answer::Clients { .. } => Ok(0),
-            Answer::TooLarge(text) | Answer::NotAllowed(text) => {
+            AdminResponse::Clients { .. } => Ok(0),
+            AdminResponse::TooLarge(text) | AdminResponse::NotAllowed(text) => {
                 Err((ServerError::NotAllowedError, text))
             }
-            Answer::Failed(text) | Answer::Crowded(text) => Err((ServerError::MetadataError, text)),
+            AdminResponse::Failed(text) | AdminResponse::Crowded(text) => {
+                Err((ServerError::MetadataError, text))
+            }
             _ => check_namespace(cx, topic).and(Err((
                 again,
                 "The topic is being created; try again".to_owned(),
@@ -326,6 +349,6 @@ impl Sessions {
         };
         session.lookups.remove(&lookup);
         answer_partitions(session, cx, lookup, answer);
-        session.settle(cx, now);
+        session.resume_if_unblocked(cx, now);
     }
 }

@@ -3,9 +3,11 @@
 
 use vela_limiter::{Account, Charge, Kind, OutOfMemory, Owner};
 
-use super::{Connection, Failure, Session, Sessions, Stage, WRITTEN_BELOW};
+use super::{
+    ConnectionStage, RequestError, Session, SessionConnection, SessionTable, WRITTEN_BELOW,
+};
 use crate::client::SubType;
-use crate::context::Context;
+use crate::context::EngineContext;
 use crate::cost;
 use crate::message::{OpenConsumer, OpenProducer};
 use crate::time::Now;
@@ -21,12 +23,16 @@ const PATIENCE_MS: u32 = 5000;
 /// Returns whether there is memory to decode a command of this length. If not, the connection is
 /// closed, because an error response would need the undecoded request id.
 #[inline]
-pub(super) fn may_decode(conn: &mut Connection, cx: &mut Context, length: usize) -> bool {
+pub(super) fn may_decode(
+    conn: &mut SessionConnection,
+    cx: &mut EngineContext,
+    length: usize,
+) -> bool {
     length <= SHORT_COMMAND || may_decode_long(conn, cx, length)
 }
 
 #[cold]
-fn may_decode_long(conn: &mut Connection, cx: &mut Context, length: usize) -> bool {
+fn may_decode_long(conn: &mut SessionConnection, cx: &mut EngineContext, length: usize) -> bool {
     let fits = cx.account.used() + EXPANSION * length as u64 <= cx.account.limit();
     if !fits {
         let peer = conn.peer.address;
@@ -44,7 +50,7 @@ pub(super) struct ConnectionCharge(Option<(Account, Owner)>);
 impl ConnectionCharge {
     /// Reserves the memory of a connection for `owner`. Until the handshake ends, the owner is the
     /// broker itself.
-    pub(super) fn reserve(cx: &Context, owner: Owner) -> Result<Self, OutOfMemory> {
+    pub(super) fn reserve(cx: &EngineContext, owner: Owner) -> Result<Self, OutOfMemory> {
         let account = &cx.account;
         account.admit(Kind::Connections, owner, cost::CONNECTION)?;
         account.add(Kind::Connections, owner, cost::CONNECTION);
@@ -80,9 +86,9 @@ pub(super) fn owner(session: &Session, kind: Kind) -> Owner {
 /// Reserves the memory of a new producer. The name is charged three times: once in the session and
 /// twice in the topic.
 pub(super) fn of_producer(
-    cx: &Context,
+    cx: &EngineContext,
     open: OpenProducer,
-) -> Result<(Box<OpenProducer>, Charge), Failure> {
+) -> Result<(Box<OpenProducer>, Charge), RequestError> {
     let length = |name: &Option<String>| name.as_ref().map_or(0, String::len);
     let names =
         3 * length(&open.name) + length(&open.initial_subscription) + open.topic.as_str().len();
@@ -96,9 +102,9 @@ pub(super) fn of_producer(
 /// Reserves the memory of a new consumer. The memory of a new subscription is admitted separately
 /// by the topic.
 pub(super) fn of_consumer(
-    cx: &Context,
+    cx: &EngineContext,
     open: OpenConsumer,
-) -> Result<(Box<OpenConsumer>, Charge), Failure> {
+) -> Result<(Box<OpenConsumer>, Charge), RequestError> {
     let ranges = open
         .key_shared
         .as_ref()
@@ -122,11 +128,11 @@ pub(super) fn of_consumer(
 
 /// Closes a connection whose client has stopped reading while other connections wait for its output
 /// memory.
-pub(super) fn evict(session: &mut Session, cx: &mut Context, now: Now) {
+pub(super) fn evict(session: &mut Session, cx: &mut EngineContext, now: Now) {
     let conn = &mut session.conn;
     let has_stopped =
         !conn.out.is_empty() && session.holds.outbound.blocked_for(now) >= PATIENCE_MS;
-    if conn.stage != Stage::Closing && has_stopped {
+    if conn.stage != ConnectionStage::Closing && has_stopped {
         let (peer, bytes) = (conn.peer.address, conn.out.len());
         tracing::warn!(%peer, bytes, "other connections are waiting for memory and the peer does not read: the connection is closed");
         conn.close(cx);
@@ -139,7 +145,7 @@ pub(super) fn evict(session: &mut Session, cx: &mut Context, now: Now) {
 /// Responses and non-persistent messages cannot wait for the output pool, so their total has no
 /// other bound. All cores together allow them a quarter of the memory headroom, and each core
 /// spares one connection, so that a large message can still be sent.
-pub(crate) fn shed_output(sessions: &mut Sessions, cx: &mut Context, now: Now) {
+pub(crate) fn shed_output(sessions: &mut SessionTable, cx: &mut EngineContext, now: Now) {
     let (account, spared) = (&cx.account, cx.account.headroom() / 4);
     if account.held(Kind::Buffers) <= spared || account.used() <= account.full_mark() {
         return;
@@ -157,7 +163,7 @@ pub(crate) fn shed_output(sessions: &mut Sessions, cx: &mut Context, now: Now) {
         .filter(|it| it.holds.outbound.blocked && unread(it) > least)
         .collect();
     // Connections that are already closing count first toward the memory to free.
-    stalled.sort_by_cached_key(|it| (it.conn.stage == Stage::Closing, unread(it)));
+    stalled.sort_by_cached_key(|it| (it.conn.stage == ConnectionStage::Closing, unread(it)));
     let total: u64 = stalled.iter().map(|it| unread(it)).sum();
     let mut wanted = excess.min(total.saturating_sub(spared / cores));
     for session in stalled.into_iter().skip(1).rev() {
@@ -166,7 +172,7 @@ pub(crate) fn shed_output(sessions: &mut Sessions, cx: &mut Context, now: Now) {
         }
         let bytes = unread(session);
         wanted = wanted.saturating_sub(bytes);
-        if session.conn.stage != Stage::Closing {
+        if session.conn.stage != ConnectionStage::Closing {
             let peer = session.conn.peer.address;
             tracing::warn!(%peer, bytes, "memory is full and the peer does not read: the connection is closed");
             session.conn.close(cx);

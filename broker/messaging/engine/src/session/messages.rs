@@ -5,78 +5,84 @@ use std::sync::Arc;
 use vela_proto::BaseCommand;
 
 use super::memory::evict;
-use super::throttling::Answered;
-use super::{Session, Sessions, liveness, transactions};
-use crate::admin::Answer;
-use crate::context::Context;
-use crate::message::{ClientRef, Prober, Receipt, SendId, SessionRef, ToSession};
+use super::throttling::AnsweredSends;
+use super::{Session, SessionTable, liveness, transactions};
+use crate::admin::AdminResponse;
+use crate::context::EngineContext;
+use crate::message::{
+    ClientRef, LivenessProbeRequester, PublishReceipt, SendId, SessionMessage, SessionRef,
+};
 use crate::time::Now;
 
-impl Sessions {
+impl SessionTable {
     /// Handles a message. It is dropped if the connection has been closed meanwhile.
-    pub(crate) fn message(&mut self, cx: &mut Context, message: ToSession, now: Now) {
+    pub(crate) fn message(&mut self, cx: &mut EngineContext, message: SessionMessage, now: Now) {
         let Some(message) = self.moves.intercept(message) else {
             return;
         };
         match message {
-            ToSession::Receipts { client, run } => {
+            SessionMessage::Receipts { client, run } => {
                 self.receipts(cx, client, &run, now);
                 cx.runs.receipts.recycle(run);
             }
-            ToSession::SendRefused {
+            SessionMessage::SendRefused {
                 send,
                 error,
                 message,
             } => self.send_answered(cx, send, now, |session, cx| {
                 session.refuse_send(cx, &send, error, message, now);
             }),
-            ToSession::NoSuchProducer { send } => {
+            SessionMessage::NoSuchProducer { send } => {
                 self.send_answered(cx, send, now, |session, cx| {
                     session.no_such_producer(cx, send.client);
                 });
             }
-            ToSession::SendIgnored { send } => self.send_answered(cx, send, now, |_, _| {}),
-            ToSession::Hold { session, reason } => self.throttle(cx, session, reason, true, now),
-            ToSession::Release { session, reason } => {
+            SessionMessage::SendIgnored { send } => self.send_answered(cx, send, now, |_, _| {}),
+            SessionMessage::Hold { session, reason } => {
+                self.throttle(cx, session, reason, true, now)
+            }
+            SessionMessage::Release { session, reason } => {
                 self.throttle(cx, session, reason, false, now);
             }
-            ToSession::Probe { session, asker } => self.probe(cx, session, asker, now),
-            ToSession::TopicExists(found) => self.topic_exists(cx, &found, now),
-            ToSession::TopicUnknown(asked) => self.topic_unknown(cx, *asked, now),
-            ToSession::Defined(answered) => self.defined(cx, *answered, now),
-            ToSession::NoTopics { session, text } => self.not_listed(cx, session, text, now),
-            ToSession::Assigned {
+            SessionMessage::Probe { session, asker } => self.probe(cx, session, asker, now),
+            SessionMessage::TopicExists(found) => self.topic_exists(cx, &found, now),
+            SessionMessage::TopicUnknown(asked) => self.topic_unknown(cx, *asked, now),
+            SessionMessage::Defined(answered) => self.defined(cx, *answered, now),
+            SessionMessage::NoTopics { session, text } => self.not_listed(cx, session, text, now),
+            SessionMessage::Assigned {
                 client,
                 request_id,
                 share,
             } => self.assigned(cx, client, request_id, share, now),
-            ToSession::Topics { session, names } => self.listed(cx, session, names),
-            ToSession::Deliver { client, run } => {
+            SessionMessage::Topics { session, names } => self.listed(cx, session, names),
+            SessionMessage::Deliver { client, run } => {
                 self.with(client.session, |it| it.deliver(cx, client, run, now))
             }
-            ToSession::Acked {
+            SessionMessage::Acked {
                 client,
                 request_id,
                 error,
             } => self.with(client.session, |session| {
                 session.ack_response(cx, client, request_id, error)
             }),
-            ToSession::Client { client, event } => self.with(client.session, |session| {
+            SessionMessage::Client { client, event } => self.with(client.session, |session| {
                 session.client_event(cx, client, event, now);
-                session.settle(cx, now);
+                session.resume_if_unblocked(cx, now);
             }),
-            ToSession::Disconnect { session } => {
+            SessionMessage::Disconnect { session } => {
                 self.with(session, |it| it.conn.protocol_error(cx))
             }
-            ToSession::OutputWanted { session } => self.with(session, |it| evict(it, cx, now)),
-            ToSession::Reply { session, command } => self.reply(cx, session, &command, now),
-            ToSession::Transaction {
+            SessionMessage::OutputWanted { session } => self.with(session, |it| evict(it, cx, now)),
+            SessionMessage::Reply { session, command } => self.reply(cx, session, &command, now),
+            SessionMessage::Transaction {
                 session,
                 call,
                 answer,
             } => self.transaction(cx, session, call, *answer, now),
-            ToSession::SchemaAnswer { session, command } => self.schema(cx, session, &command, now),
-            ToSession::Authenticated { session, outcome } => {
+            SessionMessage::SchemaAnswer { session, command } => {
+                self.schema(cx, session, &command, now)
+            }
+            SessionMessage::Authenticated { session, outcome } => {
                 self.authenticated(cx, session, *outcome, now)
             }
         }
@@ -90,7 +96,13 @@ impl Sessions {
         }
     }
 
-    fn probe(&mut self, cx: &mut Context, target: SessionRef, asker: Prober, now: Now) {
+    fn probe(
+        &mut self,
+        cx: &mut EngineContext,
+        target: SessionRef,
+        asker: LivenessProbeRequester,
+        now: Now,
+    ) {
         let session = self.find_or_ending(target);
         let conn_id = session.as_ref().map(|session| session.conn.id);
         if let Some((at, conn_id)) = liveness::probe(session, cx, asker, now).zip(conn_id) {
@@ -99,10 +111,16 @@ impl Sessions {
     }
 
     /// Writes the receipts of a run of SENDs.
-    fn receipts(&mut self, cx: &mut Context, client: ClientRef, run: &[Receipt], now: Now) {
-        let answered = Answered::all(run.iter().map(|receipt| &receipt.send));
-        cx.answer_bytes(answered.bytes);
-        self.reconsider_bytes(cx, now);
+    fn receipts(
+        &mut self,
+        cx: &mut EngineContext,
+        client: ClientRef,
+        run: &[PublishReceipt],
+        now: Now,
+    ) {
+        let answered = AnsweredSends::all(run.iter().map(|receipt| &receipt.send));
+        cx.release_pending_bytes(answered.bytes);
+        self.check_pending_bytes(cx, now);
         let Some(session) = self.find(client.session) else {
             return self.moves.answered(cx, client.session, answered.bytes);
         };
@@ -112,31 +130,37 @@ impl Sessions {
             session.count_traffic(cx, producer.route, run.len(), now);
         }
         session.write_receipts(client, run);
-        session.conn.touch(cx);
+        session.conn.mark_output_pending(cx);
         session.sends_answered(cx, answered, now);
     }
 
     /// Counts a SEND without a receipt as answered. `respond` writes the response, if there is one.
     fn send_answered(
         &mut self,
-        cx: &mut Context,
+        cx: &mut EngineContext,
         send: SendId,
         now: Now,
-        respond: impl FnOnce(&mut Session, &mut Context),
+        respond: impl FnOnce(&mut Session, &mut EngineContext),
     ) {
-        cx.answer_bytes(u64::from(send.bytes));
-        self.reconsider_bytes(cx, now);
+        cx.release_pending_bytes(u64::from(send.bytes));
+        self.check_pending_bytes(cx, now);
         let Some(session) = self.find(send.client.session) else {
             return self
                 .moves
                 .answered(cx, send.client.session, send.bytes.into());
         };
         respond(session, cx);
-        session.conn.touch(cx);
-        session.sends_answered(cx, Answered::all([&send]), now);
+        session.conn.mark_output_pending(cx);
+        session.sends_answered(cx, AnsweredSends::all([&send]), now);
     }
 
-    fn reply(&mut self, cx: &mut Context, target: SessionRef, answer: &BaseCommand, now: Now) {
+    fn reply(
+        &mut self,
+        cx: &mut EngineContext,
+        target: SessionRef,
+        answer: &BaseCommand,
+        now: Now,
+    ) {
         self.with(target, |session| {
             session.conn.send(cx, answer);
             // Requests may be much shorter than their responses: take no more until these are read.
@@ -146,37 +170,43 @@ impl Sessions {
 
     fn transaction(
         &mut self,
-        cx: &mut Context,
+        cx: &mut EngineContext,
         target: SessionRef,
         call: u64,
-        answer: Answer,
+        answer: AdminResponse,
         now: Now,
     ) {
         self.with(target, |session| {
             transactions::answered(session, cx, call, answer);
             session.holds.check_answers(cx, session.conn.out.len(), now);
-            session.settle(cx, now);
+            session.resume_if_unblocked(cx, now);
         });
     }
 
-    fn schema(&mut self, cx: &mut Context, target: SessionRef, answer: &BaseCommand, now: Now) {
+    fn schema(
+        &mut self,
+        cx: &mut EngineContext,
+        target: SessionRef,
+        answer: &BaseCommand,
+        now: Now,
+    ) {
         self.with(target, |session| {
             session.awaits_schema = false;
             session.conn.send(cx, answer);
-            session.settle(cx, now);
+            session.resume_if_unblocked(cx, now);
         });
     }
 
-    fn not_listed(&mut self, cx: &mut Context, target: SessionRef, text: String, now: Now) {
+    fn not_listed(&mut self, cx: &mut EngineContext, target: SessionRef, text: String, now: Now) {
         self.with(target, |session| {
             session.topic_lists.fail(&mut session.conn, cx, text);
-            session.settle(cx, now);
+            session.resume_if_unblocked(cx, now);
         });
     }
 
     /// Adds a core's part of a topic list. The complete list is filtered at the end of the event
     /// loop iteration.
-    fn listed(&mut self, cx: &mut Context, target: SessionRef, names: Vec<Arc<str>>) {
+    fn listed(&mut self, cx: &mut EngineContext, target: SessionRef, names: Vec<Arc<str>>) {
         if let Some(session) = self.find(target)
             && session.topic_lists.add_names(&session.conn, cx, names)
         {

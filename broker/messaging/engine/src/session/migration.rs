@@ -8,12 +8,12 @@ use vela_proto::ServerError;
 use vela_proto::command_topic_migrated::ResourceType;
 
 use super::client_events::{is_current, remove};
-use super::rechecks::{self, Id};
-use super::{ClientState, Session};
-use crate::context::Context;
-use crate::message::{ClientRef, ToTopic};
-use crate::metadata::migration::NewCluster;
-use crate::reply::{self, Urls};
+use super::rechecks::{self, ClientChosenId};
+use super::{ClientLifecycle, Session};
+use crate::context::EngineContext;
+use crate::message::{ClientRef, TopicCommand};
+use crate::metadata::migration::MigrationTargetCluster;
+use crate::reply::{self, BrokerServiceUrls};
 
 /// Since this protocol version a peer understands TOPIC_MIGRATED.
 const MIGRATION_VERSION: i32 = 20;
@@ -24,19 +24,24 @@ fn can_follow(session: &Session) -> bool {
     session.conn.peer.version >= MIGRATION_VERSION && session.conn.local.port() != 0
 }
 
-fn refuse(session: &mut Session, cx: &mut Context, request_id: u64, to: &NewCluster) {
+fn refuse(
+    session: &mut Session,
+    cx: &mut EngineContext,
+    request_id: u64,
+    to: &MigrationTargetCluster,
+) {
     let text = format!("The topic has migrated to the cluster at {}", to.url());
     (session.conn).send_error(cx, request_id, ServerError::TopicTerminatedError, text);
 }
 
 pub(super) fn redirect_producer(
     session: &mut Session,
-    cx: &mut Context,
+    cx: &mut EngineContext,
     client: ClientRef,
     request_id: u64,
-    to: &NewCluster,
+    to: &MigrationTargetCluster,
 ) {
-    rechecks::forget(&mut session.conn, Id::Request(request_id));
+    rechecks::forget(&mut session.conn, ClientChosenId::Request(request_id));
     if remove(&mut session.producers, client).is_none() || !can_follow(session) {
         return refuse(session, cx, request_id, to);
     }
@@ -45,27 +50,33 @@ pub(super) fn redirect_producer(
         cx,
         &reply::topic_migrated(ResourceType::Producer, client.id, to),
     );
-    conn.send(cx, &reply::close_producer(client.id, Urls::default()));
+    conn.send(
+        cx,
+        &reply::close_producer(client.id, BrokerServiceUrls::default()),
+    );
 }
 
 pub(super) fn redirect_consumer(
     session: &mut Session,
-    cx: &mut Context,
+    cx: &mut EngineContext,
     client: ClientRef,
     request_id: Option<u64>,
-    to: &NewCluster,
+    to: &MigrationTargetCluster,
 ) {
     let follows = can_follow(session) && is_current(&session.consumers, client);
     match (request_id, session.consumers.get(&client.id)) {
         (Some(request_id), _) if follows => {
-            rechecks::forget(&mut session.conn, Id::Request(request_id))
+            rechecks::forget(&mut session.conn, ClientChosenId::Request(request_id))
         }
         (Some(request_id), _) => {
             remove(&mut session.consumers, client);
             return refuse(session, cx, request_id, to);
         }
-        (None, Some(known)) if follows && matches!(known.state, ClientState::Open(_)) => {
-            cx.post_to_topic(known.route, ToTopic::CloseConsumer { client, request_id });
+        (None, Some(known)) if follows && matches!(known.state, ClientLifecycle::Open(_)) => {
+            cx.post_to_topic(
+                known.route,
+                TopicCommand::CloseConsumer { client, request_id },
+            );
         }
         (None, _) => return,
     }
@@ -75,5 +86,8 @@ pub(super) fn redirect_consumer(
         cx,
         &reply::topic_migrated(ResourceType::Consumer, client.id, to),
     );
-    conn.send(cx, &reply::close_consumer(client.id, Urls::default()));
+    conn.send(
+        cx,
+        &reply::close_consumer(client.id, BrokerServiceUrls::default()),
+    );
 }

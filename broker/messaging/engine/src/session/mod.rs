@@ -45,47 +45,47 @@ use vela_codec::{Frame, encode};
 use vela_limiter::Charge;
 use vela_proto::{BaseCommand, ServerError, base_command::Type};
 
-use self::authentication::Authentication;
-use self::connection::{Connection, Stage};
-use self::layouts::Layouts;
-use self::liveness::Liveness;
-pub(super) use self::sessions::Sessions;
-use self::throttling::Holds;
-use self::topic_lists::TopicLists;
-use self::traffic::Traffic;
-use super::context::Context;
-use super::message::{ClientRef, Lookup, Route, SessionRef};
-use super::name::{Domain, TopicName};
+use self::authentication::SessionAuthentication;
+use self::connection::{ConnectionStage, SessionConnection};
+use self::layouts::SessionLayoutWatches;
+use self::liveness::ConnectionLiveness;
+pub(super) use self::sessions::SessionTable;
+use self::throttling::SessionThrottling;
+use self::topic_lists::SessionTopicLists;
+use self::traffic::DominantCoreTracker;
+use super::context::EngineContext;
+use super::message::{ClientRef, PendingLookup, SessionRef, ShardRoute};
+use super::name::{TopicDomain, TopicName};
 use super::reply;
 use super::time::Now;
-use vela_base::sparse::Sparse;
+use vela_base::sparse::BoxedIfNonEmpty;
 
 /// Pending output below which delivered bytes count as written, so that their consumers may be sent more.
 const WRITTEN_BELOW: usize = 128 << 10;
 
 /// Why a request is refused.
-type Failure = (ServerError, String);
+type RequestError = (ServerError, String);
 
 #[derive(Debug)]
-enum ClientState {
+enum ClientLifecycle {
     /// The topic has not yet answered PRODUCER or SUBSCRIBE. Later commands are forwarded to the
     /// topic in order.
     Opening,
-    Open(Opened),
+    Open(OpenedProducerInfo),
     /// The client has sent a close command, and the topic has not finished the close.
     Closing,
 }
 
 /// The data for answering a repeated PRODUCER command for an open producer. Unused for consumers.
 #[derive(Debug, Default)]
-struct Opened {
+struct OpenedProducerInfo {
     name: String,
     last_sequence_id: i64,
     schema_version: Option<u64>,
     topic_epoch: Option<u64>,
 }
 
-impl Opened {
+impl OpenedProducerInfo {
     fn producer_success(&self, request_id: u64) -> BaseCommand {
         let (name, last) = (self.name.clone(), self.last_sequence_id);
         reply::producer_success(
@@ -100,9 +100,9 @@ impl Opened {
 
 /// A producer or consumer of a session.
 #[derive(Debug)]
-struct Client {
+struct ProducerOrConsumer {
     incarnation: u32,
-    route: Route,
+    route: ShardRoute,
     /// The client's topic is non-persistent.
     non_persistent: bool,
     /// A SEND of the producer could not be stored, so its topic refuses all later ones.
@@ -111,18 +111,18 @@ struct Client {
     unwritten: u32,
     /// A producer's name as it was sent, if that is not valid UTF-8. Responses repeat it.
     sent_name: Option<Bytes>,
-    authorized: Option<Box<revocation::Authorized>>,
-    state: ClientState,
+    authorized: Option<Box<revocation::ClientAuthorization>>,
+    state: ClientLifecycle,
     charge: Charge,
 }
 
 /// A session's producers or consumers by id. Values are boxed because a B-tree node has space for
 /// eleven, and most connections have only one.
-type Clients = BTreeMap<u64, Box<Client>>;
+type SessionClients = BTreeMap<u64, Box<ProducerOrConsumer>>;
 
 /// A producer that the broker closed.
 #[derive(Copy, Clone, Debug)]
-struct ClosedByBroker {
+struct BrokerClosedProducer {
     incarnation: u32,
     /// SENDs are dropped until this time, monotonic milliseconds.
     until: u64,
@@ -130,79 +130,79 @@ struct ClosedByBroker {
     open_again: bool,
 }
 
-impl Client {
+impl ProducerOrConsumer {
     /// Creates the state of a producer or consumer whose open request is being sent to its topic.
-    fn opening(cx: &Context, client: ClientRef, topic: &TopicName, charge: Charge) -> Self {
-        Client {
+    fn opening(cx: &EngineContext, client: ClientRef, topic: &TopicName, charge: Charge) -> Self {
+        ProducerOrConsumer {
             incarnation: client.incarnation,
-            route: cx.route_of_opening(topic),
-            non_persistent: topic.domain() == Domain::NonPersistent,
+            route: cx.route_for_new_client(topic),
+            non_persistent: topic.domain() == TopicDomain::NonPersistent,
             failed: false,
             unwritten: 0,
             sent_name: None,
             authorized: None,
-            state: ClientState::Opening,
+            state: ClientLifecycle::Opening,
             charge,
         }
     }
 
     /// Marks the client as closing, and returns its route and reference. `None` if it was closing already.
-    fn begin_close(&mut self, session: SessionRef, id: u64) -> Option<(Route, ClientRef)> {
-        let before = std::mem::replace(&mut self.state, ClientState::Closing);
+    fn begin_close(&mut self, session: SessionRef, id: u64) -> Option<(ShardRoute, ClientRef)> {
+        let before = std::mem::replace(&mut self.state, ClientLifecycle::Closing);
         let client = ClientRef {
             session,
             incarnation: self.incarnation,
             id,
         };
-        (!matches!(before, ClientState::Closing)).then_some((self.route, client))
+        (!matches!(before, ClientLifecycle::Closing)).then_some((self.route, client))
     }
 }
 
 /// The broker's end of one connection.
 struct Session {
-    conn: Connection,
+    conn: SessionConnection,
     /// The authentication state; `None` if authentication is disabled.
-    authentication: Option<Box<Authentication>>,
-    producers: Clients,
-    consumers: Clients,
+    authentication: Option<Box<SessionAuthentication>>,
+    producers: SessionClients,
+    consumers: SessionClients,
     /// Producers that the broker has closed. SENDs that race with the CLOSE_PRODUCER are dropped
     /// for a while.
-    closed_by_broker: Sparse<BTreeMap<u64, ClosedByBroker>>,
+    closed_by_broker: BoxedIfNonEmpty<BTreeMap<u64, BrokerClosedProducer>>,
     next_incarnation: u32,
     /// Consumers with delivered bytes that are not yet written to the socket. Some may have been closed since.
     unwritten: Vec<u64>,
-    holds: Holds,
-    liveness: Liveness,
+    holds: SessionThrottling,
+    liveness: ConnectionLiveness,
     /// Lookups that wait for a topic's shard, and whether each may create a missing topic.
-    lookups: Sparse<BTreeMap<Lookup, bool>>,
+    lookups: BoxedIfNonEmpty<BTreeMap<PendingLookup, bool>>,
     /// Whether a schema request is pending. Further frames wait for its response, because that
     /// response may be large.
     awaits_schema: bool,
-    layouts: Sparse<Layouts>,
-    topic_lists: TopicLists,
-    transactions: Option<Box<transactions::Requests>>,
-    traffic: Traffic,
+    layouts: BoxedIfNonEmpty<SessionLayoutWatches>,
+    topic_lists: SessionTopicLists,
+    transactions: Option<Box<transactions::PendingTxnCommands>>,
+    traffic: DominantCoreTracker,
     charge: memory::ConnectionCharge,
 }
 
 impl Session {
-    fn new(conn: Connection, liveness: Liveness) -> Self {
+    fn new(conn: SessionConnection, liveness: ConnectionLiveness) -> Self {
         Session {
             conn,
             authentication: None,
             producers: BTreeMap::new(),
             consumers: BTreeMap::new(),
-            closed_by_broker: Sparse::default(),
+            closed_by_broker: BoxedIfNonEmpty::default(),
             next_incarnation: 0,
             unwritten: Vec::new(),
-            holds: Holds::new(),
+            holds: SessionThrottling::new(),
             liveness,
-            lookups: Sparse::default(),
+            lookups: BoxedIfNonEmpty::default(),
             awaits_schema: false,
-            layouts: Sparse::default(),
-            topic_lists: TopicLists::default(),
+            layouts: BoxedIfNonEmpty::default(),
+            topic_lists: SessionTopicLists::default(),
             transactions: None,
-            traffic: Traffic::default(),
+            traffic: DominantCoreTracker::default(),
             charge: memory::ConnectionCharge::default(),
         }
     }
@@ -216,7 +216,7 @@ impl Session {
         }
     }
 
-    fn client_ref(&self, client: &Client, id: u64) -> ClientRef {
+    fn client_ref(&self, client: &ProducerOrConsumer, id: u64) -> ClientRef {
         ClientRef {
             session: self.conn.me,
             incarnation: client.incarnation,
@@ -226,7 +226,13 @@ impl Session {
 
     /// Counts receipts or deliveries by the core they come from, and reports a dominant core so
     /// that the connection can move there.
-    fn count_traffic(&mut self, cx: &mut Context, route: Route, entries: usize, now: Now) {
+    fn count_traffic(
+        &mut self,
+        cx: &mut EngineContext,
+        route: ShardRoute,
+        entries: usize,
+        now: Now,
+    ) {
         if let Some(core) = self.traffic.count(route.core, entries as u32, now) {
             cx.effects.traffic.push((self.conn.id, core));
         }
@@ -234,30 +240,30 @@ impl Session {
 
     /// Handles a frame. `kind` is the command type, or `None` if the type cannot be parsed.
     #[inline]
-    fn handle(&mut self, cx: &mut Context, kind: Option<Type>, frame: Frame, now: Now) {
+    fn handle(&mut self, cx: &mut EngineContext, kind: Option<Type>, frame: Frame, now: Now) {
         let Some(kind) = kind else {
             return self.conn.protocol_error(cx);
         };
         cx.turn_units = cx.turn_units.saturating_sub(turns::cost(kind));
         match (self.conn.stage, kind) {
-            (Stage::Start, Type::Ping | Type::Pong) if self.pings_too_often() => {
+            (ConnectionStage::Start, Type::Ping | Type::Pong) if self.pings_too_often() => {
                 self.conn.protocol_error(cx)
             }
-            (Stage::Closing, _) | (_, Type::Pong) => {}
+            (ConnectionStage::Closing, _) | (_, Type::Pong) => {}
             (_, Type::Ping) => {
                 self.conn.out.encode(encode::pong);
-                self.conn.touch(cx);
+                self.conn.mark_output_pending(cx);
             }
-            (Stage::Connected, Type::Send) => self.publish(cx, frame, now),
-            (Stage::Connected, Type::Flow) => self.flow(cx, &frame),
-            (Stage::Connected, Type::Ack) => self.ack(cx, frame, now),
+            (ConnectionStage::Connected, Type::Send) => self.publish(cx, frame, now),
+            (ConnectionStage::Connected, Type::Flow) => self.flow(cx, &frame),
+            (ConnectionStage::Connected, Type::Ack) => self.ack(cx, frame, now),
             _ => self.command(cx, kind, frame, now),
         }
     }
 
     /// Handles output having been written to the socket. Returns the time of the next topic list
     /// update, if one is pending.
-    fn sent(&mut self, cx: &mut Context, now: Now) -> Option<u64> {
+    fn sent(&mut self, cx: &mut EngineContext, now: Now) -> Option<u64> {
         self.conn.dirty = false;
         if self.conn.out.is_empty() {
             self.conn.out.release_idle();
@@ -273,21 +279,22 @@ impl Session {
         let due = self.topic_lists.send_updates(&mut self.conn, cx, now);
         layouts::send_updates(self, cx, &mut usize::MAX.to_owned());
         self.holds.check_output(cx, self.conn.out.len(), now);
-        self.settle(cx, now);
+        self.resume_if_unblocked(cx, now);
         due
     }
 
     /// Runs the session's due timers. Returns the next deadlines for topic list watchers,
     /// keep-alive and authentication.
-    fn run_timers(&mut self, cx: &mut Context, now: Now) -> [Option<u64>; 3] {
+    fn run_timers(&mut self, cx: &mut EngineContext, now: Now) -> [Option<u64>; 3] {
         if self.holds.end_pause(cx, now) {
-            self.settle(cx, now);
+            self.resume_if_unblocked(cx, now);
         }
         let watchers = self.topic_lists.send_updates(&mut self.conn, cx, now);
         let unread = self.is_unread();
         self.liveness.expire_probes(&mut self.conn, cx, unread, now);
         let credentials = self.check_authentication(cx, now);
-        if self.conn.stage == Stage::Closing || !self.liveness.is_keep_alive_due(cx, now) {
+        if self.conn.stage == ConnectionStage::Closing || !self.liveness.is_keep_alive_due(cx, now)
+        {
             return [watchers, None, credentials];
         }
         self.closed_by_broker

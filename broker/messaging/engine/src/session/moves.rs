@@ -5,37 +5,40 @@
 //! in transit when it moves. The old core removes the session from its table, and asks every core
 //! to pause. Once all cores have responded, they have handled the session's commands, and the old
 //! core has received their messages. The old core then sends the session and those messages to the
-//! new core, which tells the other cores to resume. [`Move`] lists the steps.
+//! new core, which tells the other cores to resume. [`SessionMoveStep`] lists the steps.
 
 use std::collections::BTreeMap;
 
 use rustc_hash::FxHashMap;
 use vela_base::invariant::{broken, invariant, subtract};
 
-use super::{Session, Sessions, Stage, revocation};
+use super::{ConnectionStage, Session, SessionTable, revocation};
 use crate::admin::SessionInfo;
-use crate::context::{ConnId, Context};
-use crate::message::{CoreId, Message, Move, Parcel, Route, SessionRef, ToCore, ToSession};
+use crate::context::{ConnId, EngineContext};
+use crate::message::{
+    CoreId, CoreMessage, EngineMessage, SessionMessage, SessionMovePayload, SessionMoveStep,
+    SessionRef, ShardRoute,
+};
 use crate::time::Now;
 
 /// A session in transit between two cores.
-struct Traveller {
+struct MovingSession {
     session: Box<Session>,
-    socket: Parcel,
+    socket: SessionMovePayload,
     to: CoreId,
     /// Number of cores that have not yet confirmed the pause.
     awaited: CoreId,
     /// The deadlines of the session's timers, in monotonic milliseconds.
     timers: Vec<u64>,
     /// The messages that reached the old core after the session had left its table.
-    missed: Vec<Message>,
+    missed: Vec<EngineMessage>,
 }
 
 /// A core's state about sessions that are moving or have moved. Each map has at most one entry per
 /// session.
 #[derive(Default)]
-pub(super) struct Moves {
-    leaving: BTreeMap<SessionRef, Traveller>,
+pub(super) struct SessionMoves {
+    leaving: BTreeMap<SessionRef, MovingSession>,
     /// The sessions that have moved here, and their connections on this core.
     arrived: FxHashMap<SessionRef, ConnId>,
     /// Sessions that moved here and have ended, with the bytes of their unanswered SENDs. The
@@ -46,7 +49,7 @@ pub(super) struct Moves {
     emigrants: BTreeMap<SessionRef, SessionInfo>,
 }
 
-impl Moves {
+impl SessionMoves {
     /// The connection of a session that has moved here.
     pub(super) fn conn_of(&self, session: SessionRef) -> Option<ConnId> {
         self.arrived.get(&session).copied()
@@ -59,7 +62,7 @@ impl Moves {
     /// Buffers a message if its session is leaving this core. Otherwise returns the message to be
     /// handled normally.
     #[inline]
-    pub(super) fn intercept(&mut self, message: ToSession) -> Option<ToSession> {
+    pub(super) fn intercept(&mut self, message: SessionMessage) -> Option<SessionMessage> {
         if !self.leaving.is_empty()
             && let Some(traveller) = self.leaving.get_mut(&message.session())
         {
@@ -70,7 +73,7 @@ impl Moves {
     }
 
     /// A session of this core has ended.
-    pub(super) fn end(&mut self, cx: &mut Context, session: SessionRef, unanswered: u64) {
+    pub(super) fn end(&mut self, cx: &mut EngineContext, session: SessionRef, unanswered: u64) {
         if self.arrived.remove(&session).is_some() {
             self.ended.insert(session, unanswered);
             self.answered(cx, session, 0);
@@ -79,7 +82,7 @@ impl Moves {
 
     /// Records that `bytes` of an ended session's SENDs were answered. After the last one, all
     /// cores are told to forget the session.
-    pub(super) fn answered(&mut self, cx: &mut Context, session: SessionRef, bytes: u64) {
+    pub(super) fn answered(&mut self, cx: &mut EngineContext, session: SessionRef, bytes: u64) {
         // The session is not in `ended` if it never moved.
         let Some(unanswered) = self.ended.get_mut(&session) else {
             return;
@@ -88,7 +91,7 @@ impl Moves {
         if *unanswered == 0 {
             self.ended.remove(&session);
             for core in 0..cx.cores {
-                cx.post(core, ToCore::Move(Move::Ended(session)));
+                cx.post(core, CoreMessage::Move(SessionMoveStep::Ended(session)));
             }
         }
     }
@@ -97,28 +100,28 @@ impl Moves {
 /// Returns whether a session can move to another core now. It cannot while this core has pending
 /// state for it: a deferred frame, a lookup, a topic listing, a watch, a layout, a withheld error,
 /// or a producer or consumer waiting for its shard.
-pub(crate) fn is_possible(sessions: &mut Sessions, conn: ConnId) -> bool {
+pub(crate) fn is_possible(sessions: &mut SessionTable, conn: ConnId) -> bool {
     sessions.get(conn).is_some_and(|session| {
         let mut clients = session.producers.values().chain(session.consumers.values());
-        session.conn.stage == Stage::Connected
+        session.conn.stage == ConnectionStage::Connected
             && session.conn.held_frame.is_none()
             && session.lookups.is_empty()
             && !session.conn.rechecks.has_withheld()
             && session.conn.owner_lookups == 0
             && session.topic_lists.is_idle()
-            && vela_base::sparse::Empty::is_empty(&*session.layouts)
-            && clients.all(|client| client.route.shard != Route::WAITING)
+            && vela_base::sparse::EmptyCollection::is_empty(&*session.layouts)
+            && clients.all(|client| client.route.shard != ShardRoute::WAITING)
     })
 }
 
 /// Starts a move: removes the session from this core, and asks all cores to pause their messages to
 /// it.
 pub(crate) fn begin(
-    sessions: &mut Sessions,
-    cx: &mut Context,
+    sessions: &mut SessionTable,
+    cx: &mut EngineContext,
     conn: ConnId,
     to: CoreId,
-    socket: Parcel,
+    socket: SessionMovePayload,
 ) {
     let open = sessions.get(conn).map(|_| conn.key());
     let Some(session) = open.and_then(|key| sessions.sessions.remove(key)) else {
@@ -129,9 +132,9 @@ pub(crate) fn begin(
     if me.core == from {
         moves.emigrants.insert(me, session.conn.peer.describe());
     }
-    cx.answer_bytes(session.holds.unanswered);
+    cx.release_pending_bytes(session.holds.unanswered);
     session.holds.throttle.count_out(&mut cx.counters.holds);
-    let traveller = Traveller {
+    let traveller = MovingSession {
         session,
         socket,
         to,
@@ -141,29 +144,37 @@ pub(crate) fn begin(
     };
     moves.leaving.insert(me, traveller);
     for core in 0..cx.cores {
-        cx.post(core, ToCore::Move(Move::Pause { session: me, from }));
+        cx.post(
+            core,
+            CoreMessage::Move(SessionMoveStep::Pause { session: me, from }),
+        );
     }
 }
 
 /// Handles one step of a move.
-pub(crate) fn step(sessions: &mut Sessions, cx: &mut Context, step: Move, now: Now) {
+pub(crate) fn step(
+    sessions: &mut SessionTable,
+    cx: &mut EngineContext,
+    step: SessionMoveStep,
+    now: Now,
+) {
     match step {
-        Move::Pause { session, from } => {
+        SessionMoveStep::Pause { session, from } => {
             invariant!(cx.places.pause(session), "{session:?} moves twice at once");
-            cx.post(from, ToCore::Move(Move::Paused(session)));
+            cx.post(from, CoreMessage::Move(SessionMoveStep::Paused(session)));
         }
-        Move::Paused(session) => {
+        SessionMoveStep::Paused(session) => {
             paused(&mut sessions.moves, cx, session);
             // The session's unanswered bytes no longer count on this core, so re-evaluate
             // throttling now: no later receipt may arrive to resume the other connections.
-            sessions.reconsider_bytes(cx, now);
+            sessions.check_pending_bytes(cx, now);
         }
-        Move::Arrive(parcel) => match parcel.downcast() {
+        SessionMoveStep::Arrive(parcel) => match parcel.downcast() {
             Ok(traveller) => arrive(sessions, cx, *traveller, now),
             Err(_) => broken!("something other than a session arrives"),
         },
-        Move::Arrived { session, on } => resume(cx, session, on),
-        Move::Ended(session) => {
+        SessionMoveStep::Arrived { session, on } => resume(cx, session, on),
+        SessionMoveStep::Ended(session) => {
             cx.places.forget(session);
             sessions.moves.emigrants.remove(&session);
         }
@@ -172,7 +183,7 @@ pub(crate) fn step(sessions: &mut Sessions, cx: &mut Context, step: Move, now: N
 
 /// Counts one core's pause confirmation, and sends the session to its new core after the last
 /// confirmation.
-fn paused(moves: &mut Moves, cx: &mut Context, session: SessionRef) {
+fn paused(moves: &mut SessionMoves, cx: &mut EngineContext, session: SessionRef) {
     let Some(traveller) = moves.leaving.get_mut(&session) else {
         return broken!("a core has paused for {session:?}, which is not leaving");
     };
@@ -181,18 +192,21 @@ fn paused(moves: &mut Moves, cx: &mut Context, session: SessionRef) {
         && let Some(traveller) = moves.leaving.remove(&session)
     {
         let to = traveller.to;
-        cx.post(to, ToCore::Move(Move::Arrive(Box::new(traveller))));
+        cx.post(
+            to,
+            CoreMessage::Move(SessionMoveStep::Arrive(Box::new(traveller))),
+        );
     }
 }
 
-fn resume(cx: &mut Context, session: SessionRef, on: CoreId) {
+fn resume(cx: &mut EngineContext, session: SessionRef, on: CoreId) {
     match cx.places.resume(session, on) {
         Some(kept) => kept.into_iter().for_each(|message| cx.post(on, message)),
         None => broken!("{session:?} has arrived without having left"),
     }
 }
 
-fn arrive(sessions: &mut Sessions, cx: &mut Context, traveller: Traveller, now: Now) {
+fn arrive(sessions: &mut SessionTable, cx: &mut EngineContext, traveller: MovingSession, now: Now) {
     let me = traveller.session.conn.me;
     let conn = sessions.insert(|conn| {
         let mut session = traveller.session;
@@ -209,7 +223,10 @@ fn arrive(sessions: &mut Sessions, cx: &mut Context, traveller: Traveller, now: 
     let on = cx.core;
     resume(cx, me, on);
     for core in (0..cx.cores).filter(|core| *core != on) {
-        cx.post(core, ToCore::Move(Move::Arrived { session: me, on }));
+        cx.post(
+            core,
+            CoreMessage::Move(SessionMoveStep::Arrived { session: me, on }),
+        );
     }
     let session = &mut sessions.sessions[conn.key()];
     session.holds.enter_core(cx, now);
@@ -218,7 +235,7 @@ fn arrive(sessions: &mut Sessions, cx: &mut Context, traveller: Traveller, now: 
         revocation::recheck(session, cx, now);
     }
     session.conn.dirty = false;
-    session.conn.touch(cx);
-    session.settle(cx, now);
-    sessions.reconsider_bytes(cx, now);
+    session.conn.mark_output_pending(cx);
+    session.resume_if_unblocked(cx, now);
+    sessions.check_pending_bytes(cx, now);
 }

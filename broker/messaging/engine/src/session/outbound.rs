@@ -8,8 +8,8 @@
 use vela_limiter::{Latch, Reason};
 use vela_proto::base_command::Type;
 
-use super::throttling::Holds;
-use crate::context::Context;
+use super::throttling::SessionThrottling;
+use crate::context::EngineContext;
 use crate::time::Now;
 
 /// Pending output at which a session stops reading, in bytes. Far above one batch of responses, so that only a peer
@@ -19,7 +19,7 @@ const HIGH: usize = 8 << 20;
 const LOW: usize = 1 << 20;
 
 /// Returns the pending output, in bytes, at which a session with an unwritable socket is throttled.
-pub(super) fn limit(cx: &Context) -> usize {
+pub(super) fn limit(cx: &EngineContext) -> usize {
     match cx.settings.pause_receiving_if_unwritable {
         true => HIGH.min(cx.settings.write_buffer_high_water_mark as usize),
         false => HIGH,
@@ -27,16 +27,16 @@ pub(super) fn limit(cx: &Context) -> usize {
 }
 
 #[derive(Default, Debug)]
-pub(super) struct Outbound {
+pub(super) struct OutboundBackpressure {
     full: Latch,
     /// Whether the socket was unwritable at the last write attempt.
     pub(super) blocked: bool,
     /// When the socket became unwritable, in wrapping monotonic milliseconds.
     blocked_at: u32,
-    cooldown: Option<Box<Cooldown>>,
+    cooldown: Option<Box<RequestCooldown>>,
 }
 
-impl Outbound {
+impl OutboundBackpressure {
     pub(super) fn block(&mut self, now: Now) {
         if !std::mem::replace(&mut self.blocked, true) {
             self.blocked_at = now.ms as u32;
@@ -59,7 +59,7 @@ impl Outbound {
 /// The PIP-434 cooldown, which rate-limits a client's requests after it resumes reading. Times are
 /// monotonic milliseconds.
 #[derive(Debug, Default)]
-struct Cooldown {
+struct RequestCooldown {
     until: u64,
     /// The end of the current period.
     period_end: u64,
@@ -68,14 +68,14 @@ struct Cooldown {
     pause: Latch,
 }
 
-impl Holds {
+impl SessionThrottling {
     /// Returns whether the session is throttled because its client does not read the output.
     pub(super) fn is_choked(&self) -> bool {
         self.throttle.is_held(Reason::OutboundFull)
     }
 
     /// Throttles or resumes the session according to its `pending` bytes of output.
-    pub(super) fn check_output(&mut self, cx: &mut Context, pending: usize, now: Now) {
+    pub(super) fn check_output(&mut self, cx: &mut EngineContext, pending: usize, now: Now) {
         let (settings, counts) = (&cx.settings, &mut cx.counters.holds);
         let (throttle, outbound) = (&mut self.throttle, &mut self.outbound);
         let early = settings.pause_receiving_if_unwritable;
@@ -106,7 +106,7 @@ impl Holds {
 
     /// Throttles the session if its output exceeds [`HIGH`]. Called after writing a response that
     /// was produced asynchronously.
-    pub(super) fn check_answers(&mut self, cx: &mut Context, pending: usize, now: Now) {
+    pub(super) fn check_answers(&mut self, cx: &mut EngineContext, pending: usize, now: Now) {
         if pending > HIGH {
             self.check_output(cx, pending, now);
         }
@@ -117,7 +117,7 @@ impl Holds {
     #[inline]
     pub(super) fn count_request(
         &mut self,
-        cx: &mut Context,
+        cx: &mut EngineContext,
         kind: Option<Type>,
         now: Now,
     ) -> Option<u64> {
@@ -147,7 +147,7 @@ impl Holds {
     }
 
     /// Ends a cooldown pause whose period is over. Returns `true` if a pause was ended.
-    pub(super) fn end_pause(&mut self, cx: &mut Context, now: Now) -> bool {
+    pub(super) fn end_pause(&mut self, cx: &mut EngineContext, now: Now) -> bool {
         let Some(cooldown) = &mut self.outbound.cooldown else {
             return false;
         };

@@ -7,10 +7,10 @@ use vela_log::MARK_PREFIX;
 use vela_proto::command_ack::ValidationError;
 use vela_proto::{CommandConnect, CommandProducer, ServerError};
 
-use super::Failure;
+use super::RequestError;
 use crate::admin::SessionInfo;
-use crate::message::Replicator;
-use crate::name::{Domain, TopicName};
+use crate::message::ReplicatorDedupMode;
+use crate::name::{TopicDomain, TopicName};
 
 /// The newest protocol version that this broker knows.
 const PROTOCOL_VERSION: i32 = 21;
@@ -19,7 +19,7 @@ const VERSION_MAX: usize = 256;
 /// Since this protocol version a peer may be sent broker entry metadata.
 const ENTRY_METADATA_VERSION: i32 = 18;
 
-pub(super) struct Peer {
+pub(super) struct RemoteClient {
     pub(super) address: SocketAddr,
     /// The negotiated protocol version.
     pub(super) version: i32,
@@ -29,19 +29,19 @@ pub(super) struct Peer {
     /// [`is_brittle`].
     pub(super) brittle: bool,
     /// How the peer's replicators, if it has any, identify their entries.
-    replicator: Replicator,
+    replicator: ReplicatorDedupMode,
     /// The peer can read broker entry metadata.
     pub(super) reads_entry_metadata: bool,
 }
 
-impl Peer {
+impl RemoteClient {
     pub(super) fn new(address: SocketAddr) -> Self {
-        Peer {
+        RemoteClient {
             address,
             version: 0,
             client_version: Box::default(),
             brittle: false,
-            replicator: Replicator::BySequenceId,
+            replicator: ReplicatorDedupMode::BySequenceId,
             reads_entry_metadata: false,
         }
     }
@@ -75,17 +75,19 @@ impl Peer {
         &self,
         producer: &CommandProducer,
         topic: &TopicName,
-    ) -> Result<Option<Replicator>, Failure> {
+    ) -> Result<Option<ReplicatorDedupMode>, RequestError> {
         let name = producer.producer_name();
         if name.starts_with(MARK_PREFIX) {
             let text = "The name of a replicator must have its source cluster: pulsar.repl.SOURCE-->TARGET";
             return Err((ServerError::NotAllowedError, text.into()));
         }
         let offers = || producer.metadata.iter().any(|it| it.key == STAMPS_OFFERED);
-        Ok(Replicator::source(name).map(|_| match topic.domain() {
-            Domain::Persistent if offers() => Replicator::ByStamp,
-            _ => self.replicator,
-        }))
+        Ok(
+            ReplicatorDedupMode::source(name).map(|_| match topic.domain() {
+                TopicDomain::Persistent if offers() => ReplicatorDedupMode::ByStamp,
+                _ => self.replicator,
+            }),
+        )
     }
 
     /// Whether the client is known to return all permits of a batch that it discards for this `ValidationError`.
@@ -105,7 +107,7 @@ impl Peer {
             self.reads_entry_metadata =
                 flags.supports_broker_entry_metadata() && self.version >= ENTRY_METADATA_VERSION;
             if flags.supports_repl_dedup_by_lid_and_eid() {
-                self.replicator = Replicator::ByPosition;
+                self.replicator = ReplicatorDedupMode::ByPosition;
             }
         }
     }

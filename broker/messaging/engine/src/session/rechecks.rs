@@ -9,14 +9,14 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use vela_base::invariant::broken;
-use vela_base::sparse::Empty;
+use vela_base::sparse::EmptyCollection;
 use vela_codec::{Frame, decode_command};
 use vela_limiter::{Charge, Kind};
 use vela_proto::{BaseCommand, ServerError, base_command::Type};
 
-use super::{Connection, Failure, Session, Sessions, Stage};
+use super::{ConnectionStage, RequestError, Session, SessionConnection, SessionTable};
 use super::{authorization, memory, transactions, turns};
-use crate::context::Context;
+use crate::context::EngineContext;
 use crate::reply;
 use crate::time::Now;
 
@@ -29,7 +29,7 @@ const REQUEST_BYTES: u64 = 512;
 
 /// A client-chosen id. Each variant is a separate id space.
 #[derive(Copy, Clone, Eq, PartialEq, Ord, PartialOrd)]
-pub(super) enum Id {
+pub(super) enum ClientChosenId {
     Request(u64),
     Producer(u64),
     Consumer(u64),
@@ -39,12 +39,12 @@ pub(super) enum Id {
     ScalableWatcher(u64),
 }
 
-struct Request {
+struct RecheckableRequest {
     kind: Type,
     /// The id that the request's response carries.
     number: u64,
     /// The producer, consumer, layout or watcher that the request opens.
-    subject: Option<Id>,
+    subject: Option<ClientChosenId>,
     /// The transaction id that the request's response must include.
     transaction: Option<(u64, u64)>,
     /// The request asks whether something exists, so clients treat `TopicNotFound` as a normal answer.
@@ -54,25 +54,25 @@ struct Request {
     frame: Option<(Frame, Charge)>,
 }
 
-struct Withheld {
-    request: Request,
-    refusal: Failure,
+struct WithheldRejection {
+    request: RecheckableRequest,
+    refusal: RequestError,
     /// The number of the metadata synchronization that must finish before the recheck.
     round: u64,
 }
 
 /// The requests of one connection that may have to be handled again.
 #[derive(Default)]
-pub(super) struct Rechecks {
+pub(super) struct RequestRechecks {
     /// The pending requests, keyed by the id of their response.
-    unanswered: BTreeMap<Id, Request>,
+    unanswered: BTreeMap<ClientChosenId, RecheckableRequest>,
     /// Maps each producer, consumer or watcher being opened to its request's key in `unanswered`.
-    by_subject: BTreeMap<Id, Id>,
+    by_subject: BTreeMap<ClientChosenId, ClientChosenId>,
     /// The rejected requests that wait for a metadata synchronization, oldest first.
-    withheld: VecDeque<Withheld>,
+    withheld: VecDeque<WithheldRejection>,
 }
 
-impl Empty for Rechecks {
+impl EmptyCollection for RequestRechecks {
     const EMPTY: &'static Self = &Self {
         unanswered: BTreeMap::new(),
         by_subject: BTreeMap::new(),
@@ -84,13 +84,13 @@ impl Empty for Rechecks {
     }
 }
 
-impl Rechecks {
+impl RequestRechecks {
     #[inline]
     pub(super) fn has_withheld(&self) -> bool {
         !self.withheld.is_empty()
     }
 
-    fn remove(&mut self, id: Id) -> Option<Request> {
+    fn remove(&mut self, id: ClientChosenId) -> Option<RecheckableRequest> {
         let request = self.unanswered.remove(&id)?;
         if let Some(subject) = &request.subject {
             self.by_subject.remove(subject);
@@ -100,29 +100,39 @@ impl Rechecks {
 }
 
 /// Returns the id of the producer, consumer, layout or watcher that a command opens or closes.
-fn subject_of(kind: Type, command: &BaseCommand) -> Option<Id> {
+fn subject_of(kind: Type, command: &BaseCommand) -> Option<ClientChosenId> {
     Some(match kind {
-        Type::Producer => Id::Producer(command.producer.as_ref()?.producer_id),
-        Type::CloseProducer => Id::Producer(command.close_producer.as_ref()?.producer_id),
-        Type::Subscribe => Id::Consumer(command.subscribe.as_ref()?.consumer_id),
-        Type::CloseConsumer => Id::Consumer(command.close_consumer.as_ref()?.consumer_id),
+        Type::Producer => ClientChosenId::Producer(command.producer.as_ref()?.producer_id),
+        Type::CloseProducer => {
+            ClientChosenId::Producer(command.close_producer.as_ref()?.producer_id)
+        }
+        Type::Subscribe => ClientChosenId::Consumer(command.subscribe.as_ref()?.consumer_id),
+        Type::CloseConsumer => {
+            ClientChosenId::Consumer(command.close_consumer.as_ref()?.consumer_id)
+        }
         Type::ScalableTopicSubscribe => {
-            Id::Member(command.scalable_topic_subscribe.as_ref()?.consumer_id)
+            ClientChosenId::Member(command.scalable_topic_subscribe.as_ref()?.consumer_id)
         }
         Type::ScalableTopicUnsubscribe => {
-            Id::Member(command.scalable_topic_unsubscribe.as_ref()?.consumer_id)
+            ClientChosenId::Member(command.scalable_topic_unsubscribe.as_ref()?.consumer_id)
         }
-        Type::ScalableTopicLookup => Id::Layout(command.scalable_topic_lookup.as_ref()?.session_id),
-        Type::ScalableTopicClose => Id::Layout(command.scalable_topic_close.as_ref()?.session_id),
-        Type::WatchTopicList => Id::TopicWatcher(command.watch_topic_list.as_ref()?.watcher_id),
+        Type::ScalableTopicLookup => {
+            ClientChosenId::Layout(command.scalable_topic_lookup.as_ref()?.session_id)
+        }
+        Type::ScalableTopicClose => {
+            ClientChosenId::Layout(command.scalable_topic_close.as_ref()?.session_id)
+        }
+        Type::WatchTopicList => {
+            ClientChosenId::TopicWatcher(command.watch_topic_list.as_ref()?.watcher_id)
+        }
         Type::WatchTopicListClose => {
-            Id::TopicWatcher(command.watch_topic_list_close.as_ref()?.watcher_id)
+            ClientChosenId::TopicWatcher(command.watch_topic_list_close.as_ref()?.watcher_id)
         }
         Type::WatchScalableTopics => {
-            Id::ScalableWatcher(command.watch_scalable_topics.as_ref()?.watch_id)
+            ClientChosenId::ScalableWatcher(command.watch_scalable_topics.as_ref()?.watch_id)
         }
         Type::WatchScalableTopicsClose => {
-            Id::ScalableWatcher(command.watch_scalable_topics_close.as_ref()?.watch_id)
+            ClientChosenId::ScalableWatcher(command.watch_scalable_topics_close.as_ref()?.watch_id)
         }
         _ => return None,
     })
@@ -151,19 +161,25 @@ fn request_of(kind: Type, command: &BaseCommand) -> Option<(u64, Option<(u64, u6
 
 /// Extracts the id, the error code and the error message from a response to a metadata-dependent
 /// request.
-fn response_of(command: &BaseCommand) -> Option<(Id, Option<i32>, &str)> {
+fn response_of(command: &BaseCommand) -> Option<(ClientChosenId, Option<i32>, &str)> {
     macro_rules! fields {
         ($body:ident) => {
             fields!($body, Request, request_id, error, message)
         };
         ($body:ident, $range:ident, $id:ident, $error:ident, $text:ident) => {
-            (command.$body.as_ref()).map(|it| (Id::$range(it.$id), it.$error, it.$text()))
+            (command.$body.as_ref())
+                .map(|it| (ClientChosenId::$range(it.$id), it.$error, it.$text()))
         };
     }
-    let plain = |request_id| (Id::Request(request_id), None, "");
+    let plain = |request_id| (ClientChosenId::Request(request_id), None, "");
     match Type::try_from(command.r#type).ok()? {
-        Type::Error => (command.error.as_ref())
-            .map(|it| (Id::Request(it.request_id), Some(it.error), &*it.message)),
+        Type::Error => (command.error.as_ref()).map(|it| {
+            (
+                ClientChosenId::Request(it.request_id),
+                Some(it.error),
+                &*it.message,
+            )
+        }),
         Type::Success => Some(plain(command.success.as_ref()?.request_id)),
         Type::ProducerSuccess => Some(plain(command.producer_success.as_ref()?.request_id)),
         Type::GetTopicsOfNamespaceResponse => Some(plain(
@@ -234,12 +250,12 @@ fn is_limit(error: ServerError) -> bool {
 /// Keeps a command that is about to be handled for the first time, if its response depends on metadata. Returns the id of that response.
 pub(super) fn keep(
     session: &mut Session,
-    cx: &mut Context,
+    cx: &mut EngineContext,
     (kind, command): (Type, &BaseCommand),
     frame: &Frame,
-) -> Option<Id> {
+) -> Option<ClientChosenId> {
     // The replication sender (pump) retries after every error, so it needs no recheck.
-    if cx.cluster.is_none() || session.conn.is_pump() {
+    if cx.cluster.is_none() || session.conn.is_replication_sender() {
         return None;
     }
     let subject = subject_of(kind, command);
@@ -249,7 +265,7 @@ pub(super) fn keep(
     let (number, transaction) = request_of(kind, command)?;
     let id = match kind {
         Type::ScalableTopicLookup | Type::WatchScalableTopics => subject?,
-        _ => Id::Request(number),
+        _ => ClientChosenId::Request(number),
     };
     // The responses to two requests with the same id cannot be told apart.
     if session.conn.rechecks.change(|it| it.remove(id)).is_some() {
@@ -264,7 +280,7 @@ pub(super) fn keep(
         )
     };
     let lookup = command.partition_metadata.as_ref();
-    let request = Request {
+    let request = RecheckableRequest {
         kind,
         number,
         subject,
@@ -280,8 +296,8 @@ pub(super) fn keep(
     Some(id)
 }
 
-/// Forgets a request that gets no response through [`Connection::send`].
-pub(super) fn forget(conn: &mut Connection, id: Id) {
+/// Forgets a request that gets no response through [`SessionConnection::send`].
+pub(super) fn forget(conn: &mut SessionConnection, id: ClientChosenId) {
     if !conn.rechecks.is_empty() {
         conn.rechecks.change(|it| it.remove(id));
     }
@@ -291,7 +307,7 @@ pub(super) fn forget(conn: &mut Connection, id: Id) {
 /// `subject` without waiting for the response. Repeating the request would make it take effect
 /// after the later command.
 #[inline(never)]
-pub(super) fn cancel(session: &mut Session, cx: &mut Context, subject: Id) {
+pub(super) fn cancel(session: &mut Session, cx: &mut EngineContext, subject: ClientChosenId) {
     let withheld = session.conn.rechecks.change(|it| {
         if let Some(id) = it.by_subject.remove(&subject) {
             it.unanswered.remove(&id);
@@ -307,18 +323,22 @@ pub(super) fn cancel(session: &mut Session, cx: &mut Context, subject: Id) {
 /// Intercepts an outgoing response. Returns `true` if it is an error that was withheld for a
 /// recheck, or replaced by another error.
 #[inline(never)]
-pub(super) fn withholds(conn: &mut Connection, cx: &mut Context, response: &BaseCommand) -> bool {
+pub(super) fn withholds(
+    conn: &mut SessionConnection,
+    cx: &mut EngineContext,
+    response: &BaseCommand,
+) -> bool {
     if let Some((id, error, text)) = response_of(response)
         && let Some(request) = conn.rechecks.change(|it| it.remove(id))
         && let Some(error) = error.and_then(|it| ServerError::try_from(it).ok())
         && (is_denial(error) || is_limit(error))
-        && conn.stage == Stage::Connected
+        && conn.stage == ConnectionStage::Connected
     {
         if request.frame.is_none() || conn.rechecks.withheld.len() >= MAX_WITHHELD {
             refuse_unconfirmed(conn, cx, &request, (error, text.into()), "is overloaded");
             return true;
         }
-        let withheld = Withheld {
+        let withheld = WithheldRejection {
             request,
             // Truncate the error message, which can quote a name of any length.
             refusal: (error, text.chars().take(400).collect()),
@@ -332,13 +352,13 @@ pub(super) fn withholds(conn: &mut Connection, cx: &mut Context, response: &Base
 
 /// Resumes the sessions whose metadata synchronization has finished, and starts the next
 /// synchronization.
-pub(super) fn advance(sessions: &mut Sessions, cx: &mut Context, now: Now) {
+pub(super) fn advance(sessions: &mut SessionTable, cx: &mut EngineContext, now: Now) {
     while cx.turn_units > 0
         && let Some(target) = cx.metadata_sync.next_ready()
     {
         // The connection may have ended meanwhile.
         if let Some(session) = sessions.find(target) {
-            session.settle(cx, now);
+            session.resume_if_unblocked(cx, now);
         }
     }
     cx.effects.metadata_sync |= cx.metadata_sync.start();
@@ -347,8 +367,8 @@ pub(super) fn advance(sessions: &mut Sessions, cx: &mut Context, now: Now) {
 /// Rechecks the rejected requests whose metadata synchronization has finished. A session that
 /// cannot handle a request now is retried later.
 #[inline(never)]
-pub(super) fn answer_due(session: &mut Session, cx: &mut Context, now: Now) {
-    while session.conn.stage == Stage::Connected
+pub(super) fn answer_due(session: &mut Session, cx: &mut EngineContext, now: Now) {
+    while session.conn.stage == ConnectionStage::Connected
         && session.conn.held_frame.is_none()
         && !session.awaits_answer()
         && (session.conn.rechecks.withheld.front())
@@ -365,7 +385,7 @@ pub(super) fn answer_due(session: &mut Session, cx: &mut Context, now: Now) {
     }
 }
 
-fn answer(session: &mut Session, cx: &mut Context, withheld: Withheld, now: Now) {
+fn answer(session: &mut Session, cx: &mut EngineContext, withheld: WithheldRejection, now: Now) {
     let mut request = withheld.request;
     match request.frame.take() {
         Some((frame, _)) if cx.metadata_sync.has_succeeded(withheld.round) => {
@@ -382,10 +402,10 @@ fn answer(session: &mut Session, cx: &mut Context, withheld: Withheld, now: Now)
 /// original, unless applications need the original error to keep working while the metadata store
 /// is unavailable.
 fn refuse_unconfirmed(
-    conn: &mut Connection,
-    cx: &mut Context,
-    request: &Request,
-    (error, text): Failure,
+    conn: &mut SessionConnection,
+    cx: &mut EngineContext,
+    request: &RecheckableRequest,
+    (error, text): RequestError,
     cause: &str,
 ) {
     // While the Java client retries the schema of one message, all later messages of its producer wait.
@@ -406,7 +426,7 @@ fn refuse_unconfirmed(
     refuse(conn, cx, request, (retriable, text));
 }
 
-fn repeat(session: &mut Session, cx: &mut Context, kind: Type, frame: Frame, now: Now) {
+fn repeat(session: &mut Session, cx: &mut EngineContext, kind: Type, frame: Frame, now: Now) {
     let Ok(command) = decode_command(frame.command()) else {
         broken!("a command of type {kind:?} cannot be decoded a second time");
         return session.conn.close(cx);
@@ -418,7 +438,12 @@ fn repeat(session: &mut Session, cx: &mut Context, kind: Type, frame: Frame, now
     session.conn.is_repeating = false;
 }
 
-fn refuse(conn: &mut Connection, cx: &mut Context, request: &Request, (error, text): Failure) {
+fn refuse(
+    conn: &mut SessionConnection,
+    cx: &mut EngineContext,
+    request: &RecheckableRequest,
+    (error, text): RequestError,
+) {
     let (kind, number) = (request.kind, request.number);
     match request.transaction {
         Some(bits) => conn.send(
@@ -429,10 +454,13 @@ fn refuse(conn: &mut Connection, cx: &mut Context, request: &Request, (error, te
     }
     // After this error, the C++ client resubscribes only if it gets CLOSE_CONSUMER. See
     // `Session::refuse_consumer`.
-    if let Some(Id::Consumer(id)) = request.subject
+    if let Some(ClientChosenId::Consumer(id)) = request.subject
         && error == ServerError::ServiceNotReady
         && conn.peer.is_cpp()
     {
-        conn.send(cx, &reply::close_consumer(id, reply::Urls::default()));
+        conn.send(
+            cx,
+            &reply::close_consumer(id, reply::BrokerServiceUrls::default()),
+        );
     }
 }

@@ -4,11 +4,11 @@
 use vela_proto::ServerError;
 
 use super::authorization::{check_and_record, permits};
-use super::{Client, ClientState, Clients, Session};
-use crate::authorization::{Operation, Resource};
-use crate::context::Context;
-use crate::keys::{Key, SessionKey, Table};
-use crate::message::{ClientRef, Route, ToTopic};
+use super::{ClientLifecycle, ProducerOrConsumer, Session, SessionClients};
+use crate::authorization::{Operation, ProtectedResource};
+use crate::context::EngineContext;
+use crate::keys::{SessionKey, SlotKey, SlotTable};
+use crate::message::{ClientRef, ShardRoute, TopicCommand};
 use crate::name::TopicName;
 use crate::time::Now;
 
@@ -19,7 +19,7 @@ const CHECKS_PER_TURN: usize = 1024;
 /// The operation and resource that a producer or consumer was authorized for, kept so they can be
 /// checked again.
 #[derive(Debug)]
-pub(super) struct Authorized {
+pub(super) struct ClientAuthorization {
     operation: Operation,
     topic: TopicName,
     subscription: Option<Box<str>>,
@@ -27,7 +27,7 @@ pub(super) struct Authorized {
     request_id: u64,
 }
 
-impl Authorized {
+impl ClientAuthorization {
     /// Whether the client was admitted as the replicator of another cluster.
     pub(super) fn replicates(&self) -> bool {
         matches!(self.operation, Operation::Replicate)
@@ -36,7 +36,7 @@ impl Authorized {
     /// Records a client's authorization. Returns `None` if authorization is disabled, which cannot
     /// change while the broker runs.
     pub(super) fn keep(
-        cx: &Context,
+        cx: &EngineContext,
         operation: Operation,
         topic: &TopicName,
         subscription: Option<&str>,
@@ -55,7 +55,7 @@ impl Authorized {
 /// An incremental scan that re-authorizes all sessions. It wraps around instead of restarting, so
 /// frequent permission changes starve no session.
 #[derive(Debug, Default)]
-pub(super) struct Recheck {
+pub(super) struct ReauthorizationScan {
     slot: usize,
     /// The size of the table at the last change. Sessions in later slots never had the earlier permissions.
     span: usize,
@@ -63,7 +63,7 @@ pub(super) struct Recheck {
     left: usize,
 }
 
-impl Recheck {
+impl ReauthorizationScan {
     /// Schedules a permission check of every session in a table with `slots` slots.
     pub(super) fn schedule(&mut self, slots: usize) {
         (self.span, self.left) = (slots, slots);
@@ -76,8 +76,8 @@ impl Recheck {
     /// Re-authorizes the next batch of sessions, up to `CHECKS_PER_TURN` checks.
     pub(super) fn advance(
         &mut self,
-        sessions: &mut Table<SessionKey, Box<Session>>,
-        cx: &mut Context,
+        sessions: &mut SlotTable<SessionKey, Box<Session>>,
+        cx: &mut EngineContext,
         now: Now,
     ) {
         let mut checks = 0;
@@ -91,31 +91,37 @@ impl Recheck {
 }
 
 /// A producer or consumer that has lost its permission.
-struct Revoked {
+struct RevokedClient {
     client: ClientRef,
-    route: Route,
+    route: ShardRoute,
     /// The request id of the client's PRODUCER or SUBSCRIBE, if that is still unanswered.
     unanswered: Option<u64>,
     reason: String,
 }
 
 /// Closes the producers, consumers and watches that are no longer allowed. Returns the number of checks.
-pub(super) fn recheck(session: &mut Session, cx: &mut Context, now: Now) -> usize {
+pub(super) fn recheck(session: &mut Session, cx: &mut EngineContext, now: Now) -> usize {
     let checks = session.producers.len() + session.consumers.len() + watched(session).count();
     let request_id = None;
     for revoked in revoked(session, cx, &session.producers, now) {
         let client = revoked.client;
         if revoked.unanswered.is_none() {
-            cx.post_to_topic(revoked.route, ToTopic::RevokeProducer { client });
+            cx.post_to_topic(revoked.route, TopicCommand::RevokeProducer { client });
         } else {
-            cx.post_to_topic(revoked.route, ToTopic::CloseProducer { client, request_id });
+            cx.post_to_topic(
+                revoked.route,
+                TopicCommand::CloseProducer { client, request_id },
+            );
             session.closed_by_broker(cx, client, now);
         }
         report_revoked(session, cx, revoked);
     }
     for revoked in revoked(session, cx, &session.consumers, now) {
         let client = revoked.client;
-        cx.post_to_topic(revoked.route, ToTopic::CloseConsumer { client, request_id });
+        cx.post_to_topic(
+            revoked.route,
+            TopicCommand::CloseConsumer { client, request_id },
+        );
         session.consumer_closed(cx, client, None, true);
         report_revoked(session, cx, revoked);
     }
@@ -131,23 +137,32 @@ pub(super) fn recheck(session: &mut Session, cx: &mut Context, now: Now) -> usiz
 }
 
 /// The topic lists, layouts and groups whose changes are sent to the client.
-fn watched(session: &Session) -> impl Iterator<Item = (Operation, Resource<'_>)> {
-    let namespaces = session.topic_lists.namespaces().map(Resource::namespace);
+fn watched(session: &Session) -> impl Iterator<Item = (Operation, ProtectedResource<'_>)> {
+    let namespaces = session
+        .topic_lists
+        .namespaces()
+        .map(ProtectedResource::namespace);
     let lists = namespaces.map(|namespace| (Operation::ListTopics, namespace));
     lists.chain(session.layouts.operations())
 }
 
-fn revoked(session: &Session, cx: &mut Context, clients: &Clients, now: Now) -> Vec<Revoked> {
-    let mut check = |id: u64, client: &Client| {
+fn revoked(
+    session: &Session,
+    cx: &mut EngineContext,
+    clients: &SessionClients,
+    now: Now,
+) -> Vec<RevokedClient> {
+    let mut check = |id: u64, client: &ProducerOrConsumer| {
         let authorized = client.authorized.as_ref()?;
         let unanswered = match client.state {
-            ClientState::Opening => Some(authorized.request_id),
-            ClientState::Open(_) => None,
-            ClientState::Closing => return None,
+            ClientLifecycle::Opening => Some(authorized.request_id),
+            ClientLifecycle::Open(_) => None,
+            ClientLifecycle::Closing => return None,
         };
-        let resource = Resource::topic(&authorized.topic, authorized.subscription.as_deref());
+        let resource =
+            ProtectedResource::topic(&authorized.topic, authorized.subscription.as_deref());
         let reason = check_and_record(session, cx, authorized.operation, resource, now).err()?;
-        Some(Revoked {
+        Some(RevokedClient {
             reason,
             client: session.client_ref(client, id),
             route: client.route,
@@ -160,7 +175,7 @@ fn revoked(session: &Session, cx: &mut Context, clients: &Clients, now: Now) -> 
 
 /// Logs a revocation, and answers the client's pending open request, because a topic does not
 /// answer a waiting client that gets closed.
-fn report_revoked(session: &mut Session, cx: &mut Context, revoked: Revoked) {
+fn report_revoked(session: &mut Session, cx: &mut EngineContext, revoked: RevokedClient) {
     tracing::info!(peer = %session.conn.peer.address, reason = ?revoked.reason, "permission revoked: a producer or consumer is closed");
     cx.counters.unauthorized += 1;
     if let Some(request_id) = revoked.unanswered {

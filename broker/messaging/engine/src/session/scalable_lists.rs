@@ -7,8 +7,8 @@ use vela_limiter::Charge;
 use vela_proto::command_watch_scalable_topics_update::Event;
 use vela_proto::{self as proto, BaseCommand, ServerError, base_command::Type};
 
-use super::{Failure, Session, Sessions, layouts};
-use crate::context::Context;
+use super::{RequestError, Session, SessionTable, layouts};
+use crate::context::EngineContext;
 use crate::layout::scalable::ScalableTopic;
 use crate::name::TopicName;
 use crate::{cost, reply};
@@ -19,7 +19,7 @@ const MAX_UNSENT: usize = 1024;
 
 /// A connection's watch on the scalable topics of a namespace.
 #[derive(Debug)]
-pub(super) struct Watch {
+pub(super) struct ScalableTopicsWatch {
     pub(super) namespace: String,
     /// Properties that a topic must have.
     filters: Vec<(String, String)>,
@@ -28,7 +28,7 @@ pub(super) struct Watch {
     charge: Charge,
 }
 
-impl Watch {
+impl ScalableTopicsWatch {
     fn selects(&self, topic: &ScalableTopic) -> bool {
         (self.filters.iter()).all(|(key, value)| topic.properties.get(key) == Some(value))
     }
@@ -60,7 +60,7 @@ fn update(watch_id: u64, event: Event) -> BaseCommand {
 /// client already has it.
 pub(super) fn watch(
     session: &mut Session,
-    cx: &mut Context,
+    cx: &mut EngineContext,
     request: proto::CommandWatchScalableTopics,
 ) {
     let id = request.watch_id;
@@ -83,9 +83,9 @@ pub(super) fn watch(
 
 fn begin(
     session: &Session,
-    cx: &mut Context,
+    cx: &mut EngineContext,
     request: proto::CommandWatchScalableTopics,
-) -> Result<(Watch, Vec<String>), Failure> {
+) -> Result<(ScalableTopicsWatch, Vec<String>), RequestError> {
     let namespace = request.namespace;
     if !TopicName::parse(&format!("{namespace}/t")).is_ok_and(|it| it.namespace() == namespace) {
         let text = format!("Invalid namespace name: '{namespace:.256}': expected tenant/namespace");
@@ -98,7 +98,7 @@ fn begin(
             .map(|it| (it.key, it.value)),
     );
     let filters = Vec::from_iter(filters);
-    let watch = Watch {
+    let watch = ScalableTopicsWatch {
         charge: layouts::admit(
             session,
             cx,
@@ -128,7 +128,7 @@ fn begin(
 }
 
 /// Handles WATCH_SCALABLE_TOPICS_CLOSE, which has no response.
-pub(super) fn close(session: &mut Session, cx: &mut Context, id: u64) {
+pub(super) fn close(session: &mut Session, cx: &mut EngineContext, id: u64) {
     let watch = session.layouts.change(|layouts| {
         layouts.changed_lists.remove(&id);
         layouts.watches.remove(&id)
@@ -139,7 +139,7 @@ pub(super) fn close(session: &mut Session, cx: &mut Context, id: u64) {
 }
 
 /// Sends the changes of one watcher, in order. Returns how many they were; `None` if no watcher has any.
-pub(super) fn send_next(session: &mut Session, cx: &mut Context) -> Option<usize> {
+pub(super) fn send_next(session: &mut Session, cx: &mut EngineContext) -> Option<usize> {
     let (id, unsent) = session.layouts.change(|layouts| {
         let id = layouts.changed_lists.pop_first()?;
         let watch = layouts.watches.get_mut(&id)?;
@@ -160,8 +160,8 @@ pub(super) fn send_next(session: &mut Session, cx: &mut Context) -> Option<usize
 
 /// Notifies the watchers of a namespace that a scalable topic was created or deleted.
 pub(crate) fn topic_changed(
-    sessions: &mut Sessions,
-    cx: &mut Context,
+    sessions: &mut SessionTable,
+    cx: &mut EngineContext,
     name: &TopicName,
     topic: &ScalableTopic,
     exists: bool,

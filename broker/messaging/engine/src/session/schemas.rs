@@ -4,12 +4,12 @@ use vela_proto::{self as proto, ServerError};
 
 use super::Session;
 use crate::admin::replication::UNLESS_DELETED;
-use crate::context::Context;
+use crate::context::EngineContext;
 use crate::layout::ordinary;
-use crate::message::{Replicator, ToShard};
+use crate::message::{ReplicatorDedupMode, ShardMessage};
 use crate::name::TopicName;
 use crate::schema::registry::{asked_version, got, got_or_created, post_request};
-use crate::schema::request::{Requester, SchemaQuery, SchemaRequest};
+use crate::schema::request::{SchemaQuery, SchemaRequest, SchemaRequester};
 use crate::schema::{Schema, SchemaId, SchemaType};
 
 /// Builds a schema registry request, and pauses the session's frames until its response arrives.
@@ -22,7 +22,7 @@ fn begin(
     session.awaits_schema = true;
     Box::new(SchemaRequest {
         id: SchemaId::of(topic),
-        requester: Requester::Session {
+        requester: SchemaRequester::Session {
             session: session.conn.me,
             request_id,
         },
@@ -30,7 +30,11 @@ fn begin(
     })
 }
 
-pub(super) fn get(session: &mut Session, cx: &mut Context, request: &proto::CommandGetSchema) {
+pub(super) fn get(
+    session: &mut Session,
+    cx: &mut EngineContext,
+    request: &proto::CommandGetSchema,
+) {
     let request_id = request.request_id;
     let version = asked_version(request.schema_version.as_ref());
     let (error, text) = match (version, ordinary(&request.topic)) {
@@ -57,7 +61,7 @@ pub(super) fn get(session: &mut Session, cx: &mut Context, request: &proto::Comm
 
 pub(super) fn get_or_create(
     session: &mut Session,
-    cx: &mut Context,
+    cx: &mut EngineContext,
     request: &proto::CommandGetOrCreateSchema,
 ) {
     let request_id = request.request_id;
@@ -76,12 +80,12 @@ pub(super) fn get_or_create(
     // Here, unlike in PRODUCER, type None stands for a message without a schema.
     let query = match schema.kind {
         SchemaType::None => SchemaQuery::Plain,
-        _ if Replicator::source(request.producer_name()).is_some() => {
+        _ if ReplicatorDedupMode::source(request.producer_name()).is_some() => {
             SchemaQuery::Replicate(schema)
         }
         _ => SchemaQuery::Bring(schema),
     };
     let request = begin(session, &topic, request_id, query);
     let route = cx.routing.route(&topic);
-    cx.post_to_shard(route, ToShard::SchemaOfTopic { topic, request });
+    cx.post_to_shard(route, ShardMessage::SchemaOfTopic { topic, request });
 }

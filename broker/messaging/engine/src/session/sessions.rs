@@ -6,18 +6,18 @@ use vela_codec::{Frame, hot};
 use vela_limiter::Owner;
 use vela_proto::ServerError;
 
-use super::liveness::{self, Liveness};
+use super::liveness::{self, ConnectionLiveness};
 use super::memory::ConnectionCharge;
-use super::moves::Moves;
-use super::timers::Timers;
-use super::turns::{self, Turns};
-use super::{Connection, Session, Stage};
+use super::moves::SessionMoves;
+use super::timers::SessionTimers;
+use super::turns::{self, SessionWorkQueues};
+use super::{ConnectionStage, Session, SessionConnection};
 use crate::admin::SessionInfo;
-use crate::admin::diagnosis::{HeldConnection, HeldPage};
-use crate::context::{ConnId, Context};
-use crate::contract::ReadRule;
-use crate::keys::{Key, SessionKey, Table};
-use crate::message::{ClientRef, Route, SessionRef};
+use crate::admin::diagnosis::{ThrottledConnection, ThrottledConnectionPage};
+use crate::context::{ConnId, EngineContext};
+use crate::contract::SocketReadMode;
+use crate::keys::{SessionKey, SlotKey, SlotTable};
+use crate::message::{ClientRef, SessionRef, ShardRoute};
 use crate::output::OutBuf;
 use crate::time::Now;
 use vela_base::invariant::broken;
@@ -27,18 +27,18 @@ const SLOTS_PER_PAGE: usize = 1000;
 
 /// The sessions of one core.
 #[derive(Default)]
-pub(crate) struct Sessions {
-    pub(super) sessions: Table<SessionKey, Box<Session>>,
+pub(crate) struct SessionTable {
+    pub(super) sessions: SlotTable<SessionKey, Box<Session>>,
     /// The generation of the newest session.
     generation: u32,
     /// The sessions' timers for keep-alive, probes, pauses, watchers and authentication. An
     /// obsolete timer fires without effect.
-    pub(super) timers: Timers,
-    pub(super) turns: Turns,
-    pub(super) moves: Moves,
+    pub(super) timers: SessionTimers,
+    pub(super) turns: SessionWorkQueues,
+    pub(super) moves: SessionMoves,
 }
 
-impl Sessions {
+impl SessionTable {
     pub(crate) fn len(&self) -> usize {
         self.sessions.len()
     }
@@ -88,7 +88,7 @@ impl Sessions {
     }
 
     /// Updates the route of a producer or consumer whose shard has now arrived.
-    pub(crate) fn reroute(&mut self, client: ClientRef, route: Route) {
+    pub(crate) fn reroute(&mut self, client: ClientRef, route: ShardRoute) {
         let Some(session) = self.find_or_ending(client.session) else {
             return;
         };
@@ -103,7 +103,7 @@ impl Sessions {
 
     pub(crate) fn accept(
         &mut self,
-        cx: &mut Context,
+        cx: &mut EngineContext,
         peer: SocketAddr,
         local: SocketAddr,
         now: Now,
@@ -115,8 +115,8 @@ impl Sessions {
                 slot,
                 generation,
             };
-            let conn = Connection::new(me, peer, local);
-            Box::new(Session::new(conn, Liveness::new(cx, now)))
+            let conn = SessionConnection::new(me, peer, local);
+            Box::new(Session::new(conn, ConnectionLiveness::new(cx, now)))
         });
         let session = &mut self.sessions[conn_id.key()];
         match ConnectionCharge::reserve(cx, Owner::BROKER) {
@@ -138,7 +138,13 @@ impl Sessions {
 
     /// Handles one frame of a connection, or defers it to the next event loop iteration if the work
     /// budget is used up.
-    pub(crate) fn frame(&mut self, cx: &mut Context, conn_id: ConnId, frame: Frame, now: Now) {
+    pub(crate) fn frame(
+        &mut self,
+        cx: &mut EngineContext,
+        conn_id: ConnId,
+        frame: Frame,
+        now: Now,
+    ) {
         let Some(session) = self.get(conn_id) else {
             return;
         };
@@ -147,10 +153,10 @@ impl Sessions {
         let kind = hot::command_type(command).ok();
         let cost = kind.map_or(0, turns::cost);
         let waits = match cost {
-            0 => turns::has_had_its_turn(session, command.len()),
+            0 => turns::must_yield(session, command.len()),
             _ => cx.turn_units == 0,
         };
-        if waits && session.conn.stage == Stage::Connected {
+        if waits && session.conn.stage == ConnectionStage::Connected {
             session.conn.held_frame = Some(Box::new(frame));
             session.holds.turn = true;
             session.holds.reading = false;
@@ -163,32 +169,32 @@ impl Sessions {
         session.handle(cx, kind, frame, now);
         session.holds.check_output(cx, session.conn.out.len(), now);
         session.holds.reading = session.wants_frames(cx.settings.publish_pacing)
-            && session.read_rule() == ReadRule::Read;
+            && session.read_rule() == SocketReadMode::Read;
         if let Some(pause_end) = session.holds.count_request(cx, kind, now) {
             self.timers.set(pause_end, conn_id);
         }
-        self.reconsider_bytes(cx, now);
+        self.check_pending_bytes(cx, now);
     }
 
     /// Handles output having been written to a connection's socket.
-    pub(crate) fn sent(&mut self, cx: &mut Context, conn_id: ConnId, now: Now) {
+    pub(crate) fn sent(&mut self, cx: &mut EngineContext, conn_id: ConnId, now: Now) {
         if let Some(due) = self.get(conn_id).and_then(|session| session.sent(cx, now)) {
             self.timers.set(due, conn_id);
         }
     }
 
     /// Handles a connection's socket becoming unwritable.
-    pub(crate) fn blocked(&mut self, cx: &mut Context, conn_id: ConnId, now: Now) {
+    pub(crate) fn blocked(&mut self, cx: &mut EngineContext, conn_id: ConnId, now: Now) {
         if let Some(Session { conn, holds, .. }) = self.get(conn_id) {
             holds.outbound.block(now);
-            conn.out.own();
+            conn.out.copy_borrowed_payloads();
             holds.check_output(cx, conn.out.len(), now);
         }
     }
 
     /// Handles a closed socket by ending its session. The runtime may report the same close more
     /// than once.
-    pub(crate) fn closed(&mut self, cx: &mut Context, conn_id: ConnId) {
+    pub(crate) fn closed(&mut self, cx: &mut EngineContext, conn_id: ConnId) {
         let open = self.get(conn_id).map(|_| conn_id.key());
         if let Some(session) = open.and_then(|key| self.sessions.remove(key)) {
             self.timers.end(conn_id);
@@ -199,10 +205,12 @@ impl Sessions {
         }
     }
 
-    pub(crate) fn close_all(&mut self, cx: &mut Context) {
+    pub(crate) fn close_all(&mut self, cx: &mut EngineContext) {
         for session in self.sessions.values_mut() {
             match session.conn.stage {
-                Stage::Connected if session.holds.pending_sends > 0 => session.conn.drain(),
+                ConnectionStage::Connected if session.holds.pending_sends > 0 => {
+                    session.conn.drain()
+                }
                 _ => session.conn.close(cx),
             }
         }
@@ -212,7 +220,7 @@ impl Sessions {
         self.timers.first()
     }
 
-    pub(crate) fn run_timers(&mut self, cx: &mut Context, now: Now) {
+    pub(crate) fn run_timers(&mut self, cx: &mut EngineContext, now: Now) {
         while let Some(conn_id) = self.timers.pop(now.ms) {
             let Some(session) = self.get(conn_id) else {
                 broken!("{conn_id:?} has a timer and no session");
@@ -239,7 +247,7 @@ impl Sessions {
     /// Records that the socket is not being read far enough to see a PONG. Must be called every
     /// quarter of a second while that lasts. [`liveness`] defines how long this suspends the
     /// keep-alive timeout.
-    pub(crate) fn excused(&mut self, cx: &Context, conn_id: ConnId, now: Now) {
+    pub(crate) fn excuse_silence(&mut self, cx: &EngineContext, conn_id: ConnId, now: Now) {
         if let Some(session) = self.get(conn_id)
             && !session.holds.is_choked()
         {
@@ -268,13 +276,18 @@ impl Sessions {
     }
 
     /// Returns one page of throttled connections, starting at session slot `from`.
-    pub(crate) fn held(&mut self, cx: &Context, from: usize, now: Now) -> HeldPage {
+    pub(crate) fn throttled_connections(
+        &mut self,
+        cx: &EngineContext,
+        from: usize,
+        now: Now,
+    ) -> ThrottledConnectionPage {
         let next = Some(from + SLOTS_PER_PAGE).filter(|next| *next < self.sessions.slots());
         let held = (from..from + SLOTS_PER_PAGE).filter_map(|slot| {
             let session = self.sessions.find_mut(SessionKey::new(slot as u32))?;
             let waits = session.holds.waits(cx, session.conn.out.len(), now);
             let waits = Some(waits).filter(|waits| !waits.is_empty())?;
-            let connection = HeldConnection {
+            let connection = ThrottledConnection {
                 peer: session.conn.peer.address,
                 client_version: session.conn.peer.client_version.to_string(),
                 waits,
@@ -282,7 +295,7 @@ impl Sessions {
             Some((session.conn.me, connection))
         });
         let held = held.collect();
-        HeldPage { held, next }
+        ThrottledConnectionPage { held, next }
     }
 
     /// Returns the client address and version of sessions that this core has accepted; `None` for a

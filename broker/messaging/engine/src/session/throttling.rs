@@ -10,12 +10,12 @@ use vela_codec::{Frame, hot};
 use vela_limiter::{Latch, Reason, Throttle};
 use vela_proto::base_command::Type;
 
-use super::diagnosis::History;
+use super::diagnosis::ThrottleHistory;
 use super::lookup::MAX_LOOKUPS;
-use super::outbound::Outbound;
-use super::{Session, Sessions, Stage};
-use crate::context::{ConnId, Context};
-use crate::contract::ReadRule;
+use super::outbound::OutboundBackpressure;
+use super::{ConnectionStage, Session, SessionTable};
+use crate::context::{ConnId, EngineContext};
+use crate::contract::SocketReadMode;
 use crate::message::{SendId, SessionRef};
 use crate::settings::PublishPacing;
 use crate::time::Now;
@@ -23,7 +23,7 @@ use vela_base::invariant::subtract;
 
 /// The throttling state of one session, and the counters that drive it.
 #[derive(Default, Debug)]
-pub(super) struct Holds {
+pub(super) struct SessionThrottling {
     pub(super) throttle: Throttle,
     pending_requests: Latch,
     pub(super) pending_bytes: Latch,
@@ -36,13 +36,13 @@ pub(super) struct Holds {
     pub(super) unanswered: u64,
     /// The second in which the session last published.
     published: u32,
-    pub(super) outbound: Outbound,
+    pub(super) outbound: OutboundBackpressure,
     /// The runtime does not read the socket for lack of memory.
     pub(super) memory: bool,
     /// Whether the runtime has paused reading because the core's publish window is full.
     pub(super) window: bool,
     /// The throttling history for diagnosis; `None` if the session was never throttled.
-    pub(super) history: Option<Box<History>>,
+    pub(super) history: Option<Box<ThrottleHistory>>,
     /// Whether the deferred frame is waiting for the next event loop iteration.
     pub(super) turn: bool,
     /// Number of frames counted since the session was last checked for yielding to other sessions.
@@ -52,17 +52,17 @@ pub(super) struct Holds {
     pub(super) reading: bool,
 }
 
-impl Holds {
+impl SessionThrottling {
     pub(super) fn new() -> Self {
-        Holds {
+        SessionThrottling {
             reading: true,
-            ..Holds::default()
+            ..SessionThrottling::default()
         }
     }
 
     /// Counts a SEND as unanswered, and throttles the session if that reaches a limit.
     #[inline]
-    pub(super) fn send_begun(&mut self, cx: &mut Context, bytes: u32, now: Now) {
+    pub(super) fn send_begun(&mut self, cx: &mut EngineContext, bytes: u32, now: Now) {
         self.pending_sends += 1;
         cx.pending_bytes += u64::from(bytes);
         self.unanswered += u64::from(bytes);
@@ -82,7 +82,7 @@ impl Holds {
 
     /// Counts a SEND to a non-persistent topic. Returns `false` if too many are unanswered, in
     /// which case the SEND is dropped.
-    pub(super) fn admit_non_persistent(&mut self, cx: &Context) -> bool {
+    pub(super) fn admit_non_persistent(&mut self, cx: &EngineContext) -> bool {
         let limit = cx
             .settings
             .max_concurrent_non_persistent_message_per_connection;
@@ -93,14 +93,18 @@ impl Holds {
 
     /// Pauses the session until the topic's core has charged the publish to its rate limiters, or
     /// has processed a part of a large ACK.
-    pub(super) fn await_charge(&mut self, cx: &mut Context) {
+    pub(super) fn await_charge(&mut self, cx: &mut EngineContext) {
         self.throttle
             .hold(Reason::PublishCharge, &mut cx.counters.holds);
     }
 
     /// Counts SENDs as answered. Returns `true` if that ended a reason for throttling.
-    pub(super) fn sends_answered(&mut self, cx: &mut Context, answered: Answered) -> bool {
-        let Answered {
+    pub(super) fn sends_answered(
+        &mut self,
+        cx: &mut EngineContext,
+        answered: AnsweredSends,
+    ) -> bool {
+        let AnsweredSends {
             sends,
             non_persistent,
             bytes,
@@ -118,7 +122,7 @@ impl Holds {
 
     /// Ends fair-share throttling once the unanswered bytes drop to three quarters of the
     /// connection's share. Returns `true` if nothing else throttles for pending bytes.
-    fn release_share(&mut self, cx: &mut Context) -> bool {
+    fn release_share(&mut self, cx: &mut EngineContext) -> bool {
         if !self.over_share.is_on() || self.unanswered > cx.publish_share() / 4 * 3 {
             return false;
         }
@@ -129,7 +133,7 @@ impl Holds {
 
     /// Ends throttling for too many unanswered SENDs once they drop to half of the limit, or the
     /// limit is removed. Returns `true` if that cleared the reason.
-    fn release_requests(&mut self, cx: &mut Context) -> bool {
+    fn release_requests(&mut self, cx: &mut EngineContext) -> bool {
         let limit = cx.settings.max_pending_publish_requests_per_connection;
         if !self.pending_requests.is_on() || (limit > 0 && self.pending_sends > limit / 2) {
             return false;
@@ -141,7 +145,7 @@ impl Holds {
 
     /// Registers a session that has moved to this core with the core's counters, and applies the
     /// current limits.
-    pub(super) fn enter_core(&mut self, cx: &mut Context, now: Now) {
+    pub(super) fn enter_core(&mut self, cx: &mut EngineContext, now: Now) {
         self.throttle.count_in(&mut cx.counters.holds);
         cx.pending_bytes += self.unanswered;
         (self.published, self.window) = (0, false);
@@ -152,7 +156,7 @@ impl Holds {
     }
 
     /// Throttles or resumes this session according to the core-wide limit on pending publish bytes.
-    pub(super) fn follow_pending_bytes(&mut self, cx: &mut Context, held: bool) {
+    pub(super) fn follow_pending_bytes(&mut self, cx: &mut EngineContext, held: bool) {
         let (latch, counts) = (&mut self.pending_bytes, &mut cx.counters.holds);
         let _ = latch.set(&mut self.throttle, Reason::PendingBytes, held, counts);
         self.reading &= !held;
@@ -161,14 +165,14 @@ impl Holds {
 
 /// The totals of a batch of answered SENDs.
 #[derive(Copy, Clone, Default, Debug)]
-pub(super) struct Answered {
+pub(super) struct AnsweredSends {
     sends: u32,
     /// The answered SENDs that went to non-persistent topics.
     non_persistent: u32,
     pub(super) bytes: u64,
 }
 
-impl Answered {
+impl AnsweredSends {
     #[inline]
     pub(super) fn all<'a>(sends: impl IntoIterator<Item = &'a SendId>) -> Self {
         let mut sum = Self::default();
@@ -209,7 +213,7 @@ impl Session {
     /// While only a rate limit throttles it, PING, PONG, FLOW, ACK and CLOSE_CONSUMER overtake
     /// earlier SENDs. They overtake nothing else, so that dependent commands keep their order.
     fn passing(&self, frames: &VecDeque<Frame>) -> Option<usize> {
-        if self.conn.stage != Stage::Connected
+        if self.conn.stage != ConnectionStage::Connected
             || self.conn.held_frame.is_some()
             || self.awaits_answer()
             || !self.holds.throttle.only_rate()
@@ -229,30 +233,30 @@ impl Session {
 
     /// Whether the socket may be read.
     #[inline]
-    pub(super) fn read_rule(&self) -> ReadRule {
+    pub(super) fn read_rule(&self) -> SocketReadMode {
         if !self.conn.stage.takes_frames() || self.conn.held_frame.is_some() || self.awaits_answer()
         {
-            ReadRule::Stop
+            SocketReadMode::Stop
         } else if self.holds.throttle.may_read() {
-            ReadRule::Read
+            SocketReadMode::Read
         } else if self.holds.throttle.only_rate() {
-            ReadRule::Ahead
+            SocketReadMode::Ahead
         } else {
-            ReadRule::Stop
+            SocketReadMode::Stop
         }
     }
 
     /// Returns whether the broker has stopped reading the socket for its own reasons, rather than
     /// because the client does not read.
     pub(super) fn is_unread(&self) -> bool {
-        self.read_rule() == ReadRule::Stop && !self.holds.is_choked()
+        self.read_rule() == SocketReadMode::Stop && !self.holds.is_choked()
     }
 
     /// Resumes the session if possible: handles its deferred frame, and notifies the runtime when
     /// the session accepts input again.
-    pub(super) fn settle(&mut self, cx: &mut Context, now: Now) {
+    pub(super) fn resume_if_unblocked(&mut self, cx: &mut EngineContext, now: Now) {
         self.holds.record_releases(now);
-        if self.conn.stage != Stage::Closing
+        if self.conn.stage != ConnectionStage::Closing
             && !self.holds.turn
             // A rate limit does not delay the deferred frame, or all later frames would wait in
             // memory behind it.
@@ -268,29 +272,34 @@ impl Session {
         }
         self.holds.check_answers(cx, self.conn.out.len(), now);
         let rule = self.read_rule();
-        let wants = self.wants_frames(cx.settings.publish_pacing) && rule == ReadRule::Read;
+        let wants = self.wants_frames(cx.settings.publish_pacing) && rule == SocketReadMode::Read;
         // If a rate limit is the only remaining reason for throttling, the runtime must start
         // reading ahead.
-        if wants && !self.holds.reading || rule == ReadRule::Ahead {
+        if wants && !self.holds.reading || rule == SocketReadMode::Ahead {
             cx.effects.resumed.push(self.conn.id);
         }
         self.holds.reading = wants;
     }
 
     #[inline]
-    pub(super) fn sends_answered(&mut self, cx: &mut Context, answered: Answered, now: Now) {
+    pub(super) fn sends_answered(
+        &mut self,
+        cx: &mut EngineContext,
+        answered: AnsweredSends,
+        now: Now,
+    ) {
         if self.holds.sends_answered(cx, answered) {
-            self.settle(cx, now);
+            self.resume_if_unblocked(cx, now);
         }
-        if self.conn.stage == Stage::Draining && self.holds.pending_sends == 0 {
+        if self.conn.stage == ConnectionStage::Draining && self.holds.pending_sends == 0 {
             self.conn.close(cx);
         }
     }
 }
 
-impl Sessions {
+impl SessionTable {
     #[inline]
-    pub(crate) fn wants_frames(&mut self, cx: &Context, conn_id: ConnId) -> bool {
+    pub(crate) fn wants_frames(&mut self, cx: &EngineContext, conn_id: ConnId) -> bool {
         self.get(conn_id)
             .is_some_and(|session| session.wants_frames(cx.settings.publish_pacing))
     }
@@ -300,16 +309,16 @@ impl Sessions {
     }
 
     #[inline]
-    pub(crate) fn read_rule(&mut self, conn_id: ConnId) -> ReadRule {
+    pub(crate) fn read_rule(&mut self, conn_id: ConnId) -> SocketReadMode {
         self.get(conn_id)
-            .map_or(ReadRule::Stop, |session| session.read_rule())
+            .map_or(SocketReadMode::Stop, |session| session.read_rule())
     }
 
     /// Applies a request from a topic or shard to throttle a session (`hold`), or to undo one such
     /// request.
     pub(super) fn throttle(
         &mut self,
-        cx: &mut Context,
+        cx: &mut EngineContext,
         target: SessionRef,
         reason: Reason,
         hold: bool,
@@ -331,19 +340,19 @@ impl Sessions {
             {
                 return self.turns.commands.push_back(target);
             }
-            session.settle(cx, now);
+            session.resume_if_unblocked(cx, now);
         }
     }
 
     /// Checks the core's bytes of unanswered SENDs. Above the core's limit, all its connections are
     /// throttled. They resume at half of the limit, or when the limit is raised or removed.
     #[inline]
-    pub(crate) fn reconsider_bytes(&mut self, cx: &mut Context, now: Now) {
+    pub(crate) fn check_pending_bytes(&mut self, cx: &mut EngineContext, now: Now) {
         let limit = cx.pending_bytes_limit;
         if cx.bytes_held && (limit == 0 || cx.pending_bytes <= limit / 2) {
             self.hold_bytes(cx, false, now);
             for session in self.sessions.values_mut() {
-                session.settle(cx, now);
+                session.resume_if_unblocked(cx, now);
             }
         } else if !cx.bytes_held && limit > 0 && cx.pending_bytes > limit {
             self.hold_bytes(cx, true, now);
@@ -351,20 +360,23 @@ impl Sessions {
     }
 
     /// Checks each connection's number of unanswered SENDs against a changed limit.
-    pub(crate) fn reconsider_requests(&mut self, cx: &mut Context, now: Now) {
+    pub(crate) fn check_pending_requests(&mut self, cx: &mut EngineContext, now: Now) {
         for session in self.sessions.values_mut() {
             if session.holds.release_requests(cx) {
-                session.settle(cx, now);
+                session.resume_if_unblocked(cx, now);
             }
         }
     }
 
-    fn hold_bytes(&mut self, cx: &mut Context, held: bool, now: Now) {
+    fn hold_bytes(&mut self, cx: &mut EngineContext, held: bool, now: Now) {
         cx.bytes_held = held;
         for session in self.sessions.values_mut() {
             // A handshake is never throttled. The session inherits the core's throttling once it is
             // connected.
-            if !matches!(session.conn.stage, Stage::Start | Stage::Authenticating) {
+            if !matches!(
+                session.conn.stage,
+                ConnectionStage::Start | ConnectionStage::Authenticating
+            ) {
                 session.holds.follow_pending_bytes(cx, held);
                 session.holds.record(now);
             }

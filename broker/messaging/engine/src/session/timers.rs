@@ -6,12 +6,12 @@ use crate::context::ConnId;
 
 /// The timers of one core's sessions, in monotonic milliseconds.
 #[derive(Default)]
-pub(super) struct Timers {
+pub(super) struct SessionTimers {
     by_time: BTreeSet<(u64, ConnId)>,
     by_session: BTreeSet<(ConnId, u64)>,
 }
 
-impl Timers {
+impl SessionTimers {
     /// Sets a timer. The session must exist.
     pub(super) fn set(&mut self, at: u64, conn: ConnId) {
         self.by_time.insert((at, conn));
@@ -62,7 +62,7 @@ mod tests {
     fn times_come_in_order_and_go_with_their_session() {
         let [first, other, next] =
             [(0, 7), (1, 7), (0, 8)].map(|(slot, generation)| ConnId { slot, generation });
-        let mut timers = Timers::default();
+        let mut timers = SessionTimers::default();
         for (at, conn) in [
             (30, first),
             (10, other),

@@ -7,24 +7,25 @@ use std::sync::Arc;
 
 use vela_proto::{self as proto, ServerError, command_get_topics_of_namespace::Mode};
 
-use self::listing::{Listing, ListingFor};
-use super::{Connection, Sessions, Stage, WRITTEN_BELOW};
-use crate::context::Context;
-use crate::message::{ForPeers, ListScope, ToCore};
-use crate::name::{Domain, MAX_ENTITY};
+use self::listing::{PendingTopicListing, TopicListingPurpose};
+use super::{ConnectionStage, SessionConnection, SessionTable, WRITTEN_BELOW};
+use crate::context::EngineContext;
+use crate::message::{ClusterTaskMessage, CoreMessage, TopicListScope};
+use crate::name::{MAX_ENTITY, TopicDomain};
 use crate::reply;
 use crate::time::Now;
 use crate::watch::{
-    MAX_PATTERNS, MAX_WATCHERS, PatternError, TopicPattern, Watcher, is_full_page, topics_hash,
+    MAX_PATTERNS, MAX_WATCHERS, PatternError, TopicListWatcher, TopicPattern, is_full_page,
+    topics_hash,
 };
 use vela_base::invariant::{broken, subtract};
-use vela_base::sparse::Sparse;
+use vela_base::sparse::BoxedIfNonEmpty;
 
 /// The highest value of `subscriptionPatternMaxLength`. A longer pattern is always left to the client.
 const LONGEST_PATTERN: usize = 1000;
 
 /// The watchers of a session, by the ids that its client chose.
-type Watchers = BTreeMap<u64, Watcher>;
+type SessionWatchers = BTreeMap<u64, TopicListWatcher>;
 
 /// Whether the text has the form `tenant/namespace`. Watchers keep it, so it is bounded like the parts of a topic name.
 fn is_namespace(text: &str) -> bool {
@@ -34,16 +35,16 @@ fn is_namespace(text: &str) -> bool {
 
 /// The list requests and watchers of one session.
 #[derive(Default)]
-pub(super) struct TopicLists {
+pub(super) struct SessionTopicLists {
     /// The topic listing in progress. Only one runs at a time, because a short request may have a
     /// large response. Further frames wait for it.
-    listing: Option<Box<Listing>>,
-    watchers: Sparse<Watchers>,
+    listing: Option<Box<PendingTopicListing>>,
+    watchers: BoxedIfNonEmpty<SessionWatchers>,
     /// A watcher has changes to send, and the session is in the core's list of such sessions.
     dirty: bool,
 }
 
-impl TopicLists {
+impl SessionTopicLists {
     pub(super) fn is_listing(&self) -> bool {
         self.listing.is_some()
     }
@@ -66,8 +67,8 @@ impl TopicLists {
 
     pub(super) fn list(
         &mut self,
-        conn: &mut Connection,
-        cx: &mut Context,
+        conn: &mut SessionConnection,
+        cx: &mut EngineContext,
         request: proto::CommandGetTopicsOfNamespace,
     ) {
         let request_id = request.request_id;
@@ -93,22 +94,27 @@ impl TopicLists {
                 return conn.send_error(cx, request_id, ServerError::NotAllowedError, text);
             }
         };
-        let scope = ListScope {
+        let scope = TopicListScope {
             namespace: request.namespace,
             domains: match request.mode.and_then(|m| Mode::try_from(m).ok()) {
-                Some(Mode::NonPersistent) => &[Domain::NonPersistent],
-                Some(Mode::All) => &Domain::ALL,
-                Some(Mode::Persistent) | None => &[Domain::Persistent],
+                Some(Mode::NonPersistent) => &[TopicDomain::NonPersistent],
+                Some(Mode::All) => &TopicDomain::ALL,
+                Some(Mode::Persistent) | None => &[TopicDomain::Persistent],
             },
         };
-        let answer = ListingFor::List(pattern);
-        let mut listing = Listing::new(request_id, request.topics_hash, answer, scope);
+        let answer = TopicListingPurpose::List(pattern);
+        let mut listing = PendingTopicListing::new(request_id, request.topics_hash, answer, scope);
         listing.long_pattern = long_pattern;
         self.collect(conn, cx, listing);
     }
 
     /// Asks every core for its part of the list, or the cluster for all of it.
-    fn collect(&mut self, conn: &Connection, cx: &mut Context, mut listing: Box<Listing>) {
+    fn collect(
+        &mut self,
+        conn: &SessionConnection,
+        cx: &mut EngineContext,
+        mut listing: Box<PendingTopicListing>,
+    ) {
         listing.names.clear();
         listing.unfinished.clear();
         listing.matched.clear();
@@ -116,8 +122,8 @@ impl TopicLists {
         if cx.cluster.is_some() {
             let (session, scope) = (conn.me, listing.scope.clone());
             cx.post_for_peers(match listing.answer {
-                ListingFor::List(_) => ForPeers::List { session, scope },
-                ListingFor::Watcher(_) => ForPeers::Watch {
+                TopicListingPurpose::List(_) => ClusterTaskMessage::List { session, scope },
+                TopicListingPurpose::Watcher(_) => ClusterTaskMessage::Watch {
                     session,
                     namespace: scope.namespace,
                 },
@@ -129,7 +135,7 @@ impl TopicLists {
         (listing.missing, listing.routing) = (cx.cores, cx.routing.version());
         for core in 0..cx.cores {
             let (session, scope) = (conn.me, listing.scope.clone());
-            cx.post(core, ToCore::ListTopics { session, scope });
+            cx.post(core, CoreMessage::ListTopics { session, scope });
         }
         self.listing = Some(listing);
     }
@@ -137,8 +143,8 @@ impl TopicLists {
     /// Adds a core's part of the list. True if all that were asked have answered.
     pub(super) fn add_names(
         &mut self,
-        conn: &Connection,
-        cx: &mut Context,
+        conn: &SessionConnection,
+        cx: &mut EngineContext,
         more: Vec<Arc<str>>,
     ) -> bool {
         let Some(listing) = &mut self.listing else {
@@ -155,7 +161,7 @@ impl TopicLists {
             return false;
         }
         // The topics of a shard that has moved meanwhile may be missing or duplicated.
-        let moved = |listing: &mut Box<Listing>| {
+        let moved = |listing: &mut Box<PendingTopicListing>| {
             !listing.of_cluster
                 && (listing.routing.is_none() || listing.routing != cx.routing.version())
         };
@@ -170,7 +176,12 @@ impl TopicLists {
 
     /// Fails a topic listing that is incomplete or does not fit in memory. A partial list would
     /// make the client drop topics.
-    pub(super) fn fail(&mut self, conn: &mut Connection, cx: &mut Context, text: String) {
+    pub(super) fn fail(
+        &mut self,
+        conn: &mut SessionConnection,
+        cx: &mut EngineContext,
+        text: String,
+    ) {
         let Some(listing) = self.listing.take() else {
             return broken!("{:?} is refused a list that it has not asked for", conn.me);
         };
@@ -179,13 +190,13 @@ impl TopicLists {
 
     fn refuse(
         &mut self,
-        conn: &mut Connection,
-        cx: &mut Context,
-        listing: &Listing,
+        conn: &mut SessionConnection,
+        cx: &mut EngineContext,
+        listing: &PendingTopicListing,
         error: ServerError,
         text: String,
     ) {
-        if let ListingFor::Watcher(id) = listing.answer
+        if let TopicListingPurpose::Watcher(id) = listing.answer
             && let Some(watcher) = self.watchers.remove(&id)
         {
             forget_watcher(conn, cx, id, &watcher);
@@ -197,15 +208,15 @@ impl TopicLists {
     /// client can filter, and a watcher is rejected.
     fn give_up_pattern(
         &mut self,
-        conn: &mut Connection,
-        cx: &mut Context,
-        mut listing: Box<Listing>,
+        conn: &mut SessionConnection,
+        cx: &mut EngineContext,
+        mut listing: Box<PendingTopicListing>,
         error: PatternError,
     ) {
-        if let ListingFor::Watcher(_) = listing.answer {
+        if let TopicListingPurpose::Watcher(_) = listing.answer {
             return self.refuse(conn, cx, &listing, error.code(), error.to_string());
         }
-        listing.answer = ListingFor::List(None);
+        listing.answer = TopicListingPurpose::List(None);
         self.collect(conn, cx, listing);
     }
 
@@ -213,8 +224,8 @@ impl TopicLists {
     /// or further pages were requested.
     pub(super) fn filter(
         &mut self,
-        conn: &mut Connection,
-        cx: &mut Context,
+        conn: &mut SessionConnection,
+        cx: &mut EngineContext,
         left: &mut usize,
     ) -> bool {
         let Some(mut listing) = self.listing.take() else {
@@ -246,7 +257,7 @@ impl TopicLists {
             self.listing = Some(listing);
             return true;
         }
-        let Listing {
+        let PendingTopicListing {
             request_id,
             matched: mut names,
             hash,
@@ -254,7 +265,7 @@ impl TopicLists {
             ..
         } = *listing;
         match answer {
-            ListingFor::List(pattern) => {
+            TopicListingPurpose::List(pattern) => {
                 let filtered = pattern.is_some();
                 // The names consist of runs that each shard has already sorted, which this stable
                 // sort merges cheaply.
@@ -273,15 +284,17 @@ impl TopicLists {
                 let answer = reply::topics(request_id, names, filtered, new_hash, changed);
                 conn.send(cx, &answer);
             }
-            ListingFor::Watcher(id) => self.begin_watch(conn, cx, request_id, id, names, hash),
+            TopicListingPurpose::Watcher(id) => {
+                self.begin_watch(conn, cx, request_id, id, names, hash)
+            }
         }
         true
     }
 
     pub(super) fn watch(
         &mut self,
-        conn: &mut Connection,
-        cx: &mut Context,
+        conn: &mut SessionConnection,
+        cx: &mut EngineContext,
         watch: proto::CommandWatchTopicList,
     ) {
         let (request_id, id) = (watch.request_id, watch.watcher_id);
@@ -305,7 +318,7 @@ impl TopicLists {
         }
         if let Some(watcher) = self.watchers.get_mut(&id) {
             // The client asks for a new snapshot (PIP-145, reconcile). The watcher keeps its pattern.
-            let snapshot = cx.watch.change(watcher, Watcher::snapshot);
+            let snapshot = cx.watch.change(watcher, TopicListWatcher::snapshot);
             return send_snapshot(conn, cx, request_id, id, snapshot, watch.topics_hash);
         }
         let pattern = match TopicPattern::parse(&watch.topics_pattern) {
@@ -326,12 +339,12 @@ impl TopicLists {
         };
         // Register for changes before listing the topics, so that no change is missed in between.
         notify_cores(cx, &watch.namespace, true);
-        let scope = ListScope {
+        let scope = TopicListScope {
             namespace: watch.namespace,
-            domains: &[Domain::Persistent],
+            domains: &[TopicDomain::Persistent],
         };
-        let answer = ListingFor::Watcher(id);
-        let listing = Listing::new(request_id, watch.topics_hash, answer, scope);
+        let answer = TopicListingPurpose::Watcher(id);
+        let listing = PendingTopicListing::new(request_id, watch.topics_hash, answer, scope);
         self.collect(conn, cx, listing);
     }
 
@@ -357,8 +370,8 @@ impl TopicLists {
 
     fn begin_watch(
         &mut self,
-        conn: &mut Connection,
-        cx: &mut Context,
+        conn: &mut SessionConnection,
+        cx: &mut EngineContext,
         request_id: u64,
         id: u64,
         names: Vec<Arc<str>>,
@@ -376,8 +389,8 @@ impl TopicLists {
 
     pub(super) fn close_watcher(
         &mut self,
-        conn: &mut Connection,
-        cx: &mut Context,
+        conn: &mut SessionConnection,
+        cx: &mut EngineContext,
         close: &proto::CommandWatchTopicListClose,
     ) {
         if let Some(watcher) = self.watchers.remove(&close.watcher_id) {
@@ -387,7 +400,7 @@ impl TopicLists {
     }
 
     /// Removes all watchers, when the session ends.
-    pub(super) fn close_all(&mut self, conn: &Connection, cx: &mut Context) {
+    pub(super) fn close_all(&mut self, conn: &SessionConnection, cx: &mut EngineContext) {
         for (id, watcher) in self.watchers.take() {
             forget_watcher(conn, cx, id, &watcher);
         }
@@ -396,11 +409,11 @@ impl TopicLists {
     /// Sends the watchers' updates while the peer reads. Returns when the next is due, in monotonic milliseconds.
     pub(super) fn send_updates(
         &mut self,
-        conn: &mut Connection,
-        cx: &mut Context,
+        conn: &mut SessionConnection,
+        cx: &mut EngineContext,
         now: Now,
     ) -> Option<u64> {
-        if conn.stage != Stage::Connected {
+        if conn.stage != ConnectionStage::Connected {
             return None;
         }
         let (mut next, count) = (None::<u64>, cx.watch.count());
@@ -420,14 +433,14 @@ impl TopicLists {
     }
 }
 
-fn notify_cores(cx: &mut Context, namespace: &str, on: bool) {
+fn notify_cores(cx: &mut EngineContext, namespace: &str, on: bool) {
     // In a cluster, all topic changes are detected by the periodic poll (census), including the
     // changes on this broker.
     if cx.cluster.is_some() {
         return;
     }
     for core in 0..cx.cores {
-        let message = ToCore::WatchTopics {
+        let message = CoreMessage::WatchTopics {
             core: cx.core,
             namespace: namespace.to_owned(),
             on,
@@ -437,8 +450,8 @@ fn notify_cores(cx: &mut Context, namespace: &str, on: bool) {
 }
 
 fn send_snapshot(
-    conn: &mut Connection,
-    cx: &mut Context,
+    conn: &mut SessionConnection,
+    cx: &mut EngineContext,
     request_id: u64,
     id: u64,
     (mut names, hash): (Vec<String>, String),
@@ -450,16 +463,21 @@ fn send_snapshot(
     conn.send(cx, &reply::watched_topics(request_id, id, names, hash));
 }
 
-fn forget_watcher(conn: &Connection, cx: &mut Context, id: u64, watcher: &Watcher) {
+fn forget_watcher(
+    conn: &SessionConnection,
+    cx: &mut EngineContext,
+    id: u64,
+    watcher: &TopicListWatcher,
+) {
     cx.watch.remove((conn.me, id), watcher);
     notify_cores(cx, &watcher.namespace, false);
 }
 
-impl Sessions {
+impl SessionTable {
     /// Notifies the watchers of a namespace that a topic was created or deleted.
     pub(crate) fn topic_changed(
         &mut self,
-        cx: &mut Context,
+        cx: &mut EngineContext,
         namespace: &str,
         name: &Arc<str>,
         created: bool,
@@ -492,7 +510,7 @@ impl Sessions {
     }
 
     /// Sends the topic changes of this event loop iteration to their watchers.
-    pub(crate) fn send_watcher_updates(&mut self, cx: &mut Context, now: Now) {
+    pub(crate) fn send_watcher_updates(&mut self, cx: &mut EngineContext, now: Now) {
         for target in std::mem::take(&mut cx.watch.dirty) {
             let Some(session) = self.find(target) else {
                 continue;

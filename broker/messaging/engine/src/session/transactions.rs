@@ -4,18 +4,18 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use vela_codec::{Frame, decode_command};
 use vela_limiter::{Charge, Kind, Owner};
-use vela_log::transactions::{Decision, TxnId};
+use vela_log::transactions::{TxnDecision, TxnId};
 use vela_proto::{self as proto, BaseCommand, ServerError, base_command::Type};
 
-use super::{Failure, Session, addresses, authorization};
+use super::{RequestError, Session, addresses, authorization};
 use crate::admin::transactions::{
-    COORDINATORS, TransactionAnswer, TransactionRequest, coordinator_topic,
+    COORDINATORS, TransactionRequest, TransactionResponse, coordinator_topic,
 };
-use crate::admin::{Answer, Caller};
-use crate::authorization::{Operation, Resource};
-use crate::context::Context;
+use crate::admin::{AdminResponse, InternalAdminCaller};
+use crate::authorization::{Operation, ProtectedResource};
+use crate::context::EngineContext;
 use crate::layout::ordinary;
-use crate::message::{AckedId, NamedTransaction, Refusal, TransactionalAck};
+use crate::message::{AckedId, SendTransaction, StaticServerError, TransactionalAck};
 use crate::name::TopicName;
 use crate::reply;
 use crate::time::Now;
@@ -24,19 +24,19 @@ use crate::time::Now;
 /// in flight. At the limit, further frames wait.
 const MAX_REQUESTS: usize = 1000;
 
-const OFF: Refusal = (
+const OFF: StaticServerError = (
     ServerError::NotAllowedError,
     "transactions are off: transactionCoordinatorEnabled",
 );
-const UNKNOWN: Refusal = (ServerError::NotAllowedError, "there is no such transaction");
-const NOT_PERSISTENT: Refusal = (
+const UNKNOWN: StaticServerError = (ServerError::NotAllowedError, "there is no such transaction");
+const NOT_PERSISTENT: StaticServerError = (
     ServerError::NotAllowedError,
     "a non-persistent topic cannot be used in transactions",
 );
 
 /// The fields of a transaction command that its response must echo.
 #[derive(Copy, Clone, Debug)]
-struct Asked {
+struct TxnCommandIds {
     kind: Type,
     request_id: u64,
     /// The most and the least significant bits of the transaction id.
@@ -45,35 +45,39 @@ struct Asked {
 
 /// A transaction command that has not been answered yet.
 #[derive(Debug)]
-struct Pending {
-    asked: Asked,
+struct PendingTxnCommand {
+    asked: TxnCommandIds,
     /// The topics that must join the transaction once the coordinator has registered them.
     topics: Vec<TopicName>,
     /// Whether the coordinator has answered, so that the command now waits for the topics to join.
     is_joining: bool,
     /// Number of responses still outstanding.
     awaited: usize,
-    failure: Option<Failure>,
+    failure: Option<RequestError>,
     _charge: Charge,
 }
 
 /// A connection's pending transaction commands, by call id.
 #[derive(Debug, Default)]
-pub(super) struct Requests {
-    pending: BTreeMap<u64, Pending>,
+pub(super) struct PendingTxnCommands {
+    pending: BTreeMap<u64, PendingTxnCommand>,
     /// The load counted against `MAX_REQUESTS`: one for each command, and one for each of its
     /// topics.
     weight: usize,
 }
 
-impl Requests {
+impl PendingTxnCommands {
     pub(super) fn is_full(&self) -> bool {
         self.weight >= MAX_REQUESTS
     }
 }
 
 /// The transaction that a SEND or an ACK names.
-fn named(cx: &Context, non_persistent: bool, (most, least): (u64, u64)) -> Result<TxnId, Refusal> {
+fn named(
+    cx: &EngineContext,
+    non_persistent: bool,
+    (most, least): (u64, u64),
+) -> Result<TxnId, StaticServerError> {
     match () {
         () if !cx.settings.transaction_coordinator_enabled => Err(OFF),
         () if non_persistent => Err(NOT_PERSISTENT),
@@ -86,27 +90,27 @@ fn named(cx: &Context, non_persistent: bool, (most, least): (u64, u64)) -> Resul
 #[cold]
 pub(super) fn of_send(
     session: &Session,
-    cx: &Context,
+    cx: &EngineContext,
     non_persistent: bool,
     frame: &Frame,
-) -> Result<Box<NamedTransaction>, Refusal> {
+) -> Result<Box<SendTransaction>, StaticServerError> {
     let send = decode_command(frame.command())
         .ok()
         .and_then(|command| command.send)
         .ok_or(UNKNOWN)?;
     let bits = (send.txnid_most_bits(), send.txnid_least_bits());
     let (txn, role) = (named(cx, non_persistent, bits)?, owner(session, cx));
-    Ok(Box::new(NamedTransaction { txn, role }))
+    Ok(Box::new(SendTransaction { txn, role }))
 }
 
 /// Decodes an ACK that is part of a transaction.
 #[cold]
 pub(super) fn of_ack(
     session: &Session,
-    cx: &Context,
+    cx: &EngineContext,
     non_persistent: bool,
     frame: &Frame,
-) -> Result<Box<TransactionalAck>, Refusal> {
+) -> Result<Box<TransactionalAck>, StaticServerError> {
     let ack = decode_command(frame.command())
         .ok()
         .and_then(|command| command.ack)
@@ -136,7 +140,7 @@ pub(super) fn of_ack(
 }
 
 /// Whether [`command`] handles this type.
-pub(super) fn handles(cx: &Context, kind: Type) -> bool {
+pub(super) fn handles(cx: &EngineContext, kind: Type) -> bool {
     use Type::{
         AddPartitionToTxn, AddSubscriptionToTxn, EndTxn, NewTxn, TcClientConnectRequest,
         WatchTcAssignments,
@@ -155,12 +159,12 @@ pub(super) fn handles(cx: &Context, kind: Type) -> bool {
 /// Handles a command. `None` if it lacks the body of its type.
 pub(super) fn command(
     session: &mut Session,
-    cx: &mut Context,
+    cx: &mut EngineContext,
     kind: Type,
     command: BaseCommand,
     now: Now,
 ) -> Option<()> {
-    let asked = |request_id, bits| Asked {
+    let asked = |request_id, bits| TxnCommandIds {
         kind,
         request_id,
         bits,
@@ -217,7 +221,11 @@ pub(super) fn command(
 
 /// Reserves memory for a command's topic names, which are stored here and in the forwarded request.
 /// END_TXN has no names, so it is never rejected.
-fn reserve(session: &Session, cx: &Context, topics: &[TopicName]) -> Result<Charge, Failure> {
+fn reserve(
+    session: &Session,
+    cx: &EngineContext,
+    topics: &[TopicName],
+) -> Result<Charge, RequestError> {
     if topics.is_empty() {
         return Ok(Charge::default());
     }
@@ -230,8 +238,8 @@ fn reserve(session: &Session, cx: &Context, topics: &[TopicName]) -> Result<Char
 /// Passes a command on to its coordinator.
 fn ask(
     session: &mut Session,
-    cx: &mut Context,
-    asked: Asked,
+    cx: &mut EngineContext,
+    asked: TxnCommandIds,
     coordinator: TopicName,
     (request, topics): (TransactionRequest, Vec<TopicName>),
 ) {
@@ -244,7 +252,7 @@ fn ask(
     let call = cx.next_id() * u64::from(cx.cores) + u64::from(cx.core);
     let requests = session.transactions.get_or_insert_default();
     requests.weight += 1 + topics.len();
-    let pending = Pending {
+    let pending = PendingTxnCommand {
         asked,
         topics,
         is_joining: false,
@@ -254,16 +262,20 @@ fn ask(
     };
     requests.pending.insert(call, pending);
     let session = session.conn.me;
-    cx.ask_topic(coordinator, request, Caller::Session { session, call });
+    cx.ask_topic(
+        coordinator,
+        request,
+        InternalAdminCaller::Session { session, call },
+    );
 }
 
-fn coordinator(number: u64) -> Result<TopicName, Failure> {
+fn coordinator(number: u64) -> Result<TopicName, RequestError> {
     let text =
         || format!("There is no transaction coordinator {number}: the broker has {COORDINATORS}");
     coordinator_topic(number).ok_or_else(|| (ServerError::TransactionCoordinatorNotFound, text()))
 }
 
-fn transaction(asked: Asked) -> Result<TxnId, Failure> {
+fn transaction(asked: TxnCommandIds) -> Result<TxnId, RequestError> {
     let (most, least) = asked.bits;
     TxnId::new(most, least).ok_or_else(|| {
         (
@@ -283,9 +295,14 @@ fn role(session: &Session) -> &str {
 
 /// Returns the role whose transactions this connection may use, or `None` for a super user, who may
 /// use all.
-fn owner(session: &Session, cx: &Context) -> Option<String> {
-    let is_super_user =
-        authorization::permits(session, cx, Operation::ManageBroker, Resource::default()).is_ok();
+fn owner(session: &Session, cx: &EngineContext) -> Option<String> {
+    let is_super_user = authorization::permits(
+        session,
+        cx,
+        Operation::ManageBroker,
+        ProtectedResource::default(),
+    )
+    .is_ok();
     (!is_super_user).then(|| role(session).to_owned())
 }
 
@@ -293,11 +310,11 @@ fn owner(session: &Session, cx: &Context) -> Option<String> {
 /// paired with the subscription to acknowledge on, if any.
 fn adding<'a>(
     session: &Session,
-    cx: &mut Context,
-    asked: Asked,
+    cx: &mut EngineContext,
+    asked: TxnCommandIds,
     named: impl Iterator<Item = (&'a str, Option<&'a str>)>,
     now: Now,
-) -> Result<(TransactionRequest, Vec<TopicName>), Failure> {
+) -> Result<(TransactionRequest, Vec<TopicName>), RequestError> {
     let (txn, mut names, mut topics) = (transaction(asked)?, BTreeSet::new(), Vec::new());
     for (topic, subscription) in named {
         let topic = ordinary(topic).map_err(|(_, text)| (ServerError::NotAllowedError, text))?;
@@ -306,7 +323,7 @@ fn adding<'a>(
             session,
             cx,
             operation,
-            Resource::topic(&topic, subscription),
+            ProtectedResource::topic(&topic, subscription),
             now,
         );
         checked.map_err(|text| (ServerError::AuthorizationError, text))?;
@@ -332,13 +349,13 @@ fn adding<'a>(
 
 fn ending(
     session: &Session,
-    cx: &Context,
-    asked: Asked,
+    cx: &EngineContext,
+    asked: TxnCommandIds,
     action: Option<i32>,
-) -> Result<(TransactionRequest, Vec<TopicName>), Failure> {
+) -> Result<(TransactionRequest, Vec<TopicName>), RequestError> {
     let decision = match action.map(proto::TxnAction::try_from) {
-        Some(Ok(proto::TxnAction::Commit)) => Decision::Committed,
-        Some(Ok(proto::TxnAction::Abort)) => Decision::Aborted,
+        Some(Ok(proto::TxnAction::Commit)) => TxnDecision::Committed,
+        Some(Ok(proto::TxnAction::Abort)) => TxnDecision::Aborted,
         _ => {
             return Err((
                 ServerError::NotAllowedError,
@@ -357,7 +374,12 @@ fn ending(
 }
 
 /// Handles a response from the coordinator, or from a topic that was asked to join the transaction.
-pub(super) fn answered(session: &mut Session, cx: &mut Context, call: u64, answer: Answer) {
+pub(super) fn answered(
+    session: &mut Session,
+    cx: &mut EngineContext,
+    call: u64,
+    answer: AdminResponse,
+) {
     let Some(requests) = &mut session.transactions else {
         return;
     };
@@ -367,13 +389,16 @@ pub(super) fn answered(session: &mut Session, cx: &mut Context, call: u64, answe
     pending.awaited -= 1;
     let (most, least) = pending.asked.bits;
     match (answer, TxnId::new(most, least)) {
-        (Answer::Done, _) => {}
+        (AdminResponse::Done, _) => {}
         // A topic that does not exist is simply left out of the transaction.
-        (Answer::NoTopic, _) if pending.is_joining => {}
-        (Answer::Transaction(TransactionAnswer::Opened(txn)), _) => {
+        (AdminResponse::NoTopic, _) if pending.is_joining => {}
+        (AdminResponse::Transaction(TransactionResponse::Opened(txn)), _) => {
             pending.asked.bits = (txn.coordinator(), txn.number())
         }
-        (Answer::Transaction(TransactionAnswer::Added { role, deadline_ms }), Some(txn)) => {
+        (
+            AdminResponse::Transaction(TransactionResponse::Added { role, deadline_ms }),
+            Some(txn),
+        ) => {
             pending.is_joining = true;
             for topic in pending.topics.iter().cloned() {
                 let join = TransactionRequest::Join {
@@ -384,7 +409,7 @@ pub(super) fn answered(session: &mut Session, cx: &mut Context, call: u64, answe
                 cx.ask_topic(
                     topic,
                     join,
-                    Caller::Session {
+                    InternalAdminCaller::Session {
                         session: session.conn.me,
                         call,
                     },
@@ -395,7 +420,7 @@ pub(super) fn answered(session: &mut Session, cx: &mut Context, call: u64, answe
         (answer, _) => pending.failure = Some(failure(answer, pending.asked)),
     }
     if pending.awaited == 0
-        && let Some(Pending {
+        && let Some(PendingTxnCommand {
             asked,
             topics,
             failure,
@@ -413,34 +438,34 @@ pub(super) fn answered(session: &mut Session, cx: &mut Context, call: u64, answe
 }
 
 fn failure(
-    answer: Answer,
-    Asked {
+    answer: AdminResponse,
+    TxnCommandIds {
         bits: (most, least),
         ..
-    }: Asked,
-) -> Failure {
+    }: TxnCommandIds,
+) -> RequestError {
     match answer {
-        Answer::NoTopic => (
+        AdminResponse::NoTopic => (
             ServerError::TransactionNotFound,
             format!("Transaction ({most},{least}) is not known"),
         ),
-        Answer::Transaction(TransactionAnswer::NotFound(text)) => {
+        AdminResponse::Transaction(TransactionResponse::NotFound(text)) => {
             (ServerError::TransactionNotFound, text)
         }
-        Answer::Transaction(TransactionAnswer::WrongState(text)) => {
+        AdminResponse::Transaction(TransactionResponse::WrongState(text)) => {
             (ServerError::InvalidTxnStatus, text)
         }
-        Answer::NotAllowed(text) => (ServerError::NotAllowedError, text),
+        AdminResponse::NotAllowed(text) => (ServerError::NotAllowedError, text),
         // `TransactionCoordinatorNotFound` is the only error after which the Java client retries
         // the command.
-        Answer::Crowded(text) | Answer::Conflict(text) => {
+        AdminResponse::Crowded(text) | AdminResponse::Conflict(text) => {
             (ServerError::TransactionCoordinatorNotFound, text)
         }
-        Answer::NotOwner => (
+        AdminResponse::NotOwner => (
             ServerError::TransactionCoordinatorNotFound,
             "The shard has moved; try again".into(),
         ),
-        Answer::Failed(text) => (ServerError::PersistenceError, text),
+        AdminResponse::Failed(text) => (ServerError::PersistenceError, text),
         other => {
             vela_base::broken!("{other:?} answers a command of a transaction");
             (
@@ -454,12 +479,12 @@ fn failure(
 /// Builds the response to a transaction command. Errors also include the transaction id, because
 /// the Java client uses it to find the request.
 fn response(
-    Asked {
+    TxnCommandIds {
         kind,
         request_id,
         bits,
-    }: Asked,
-    outcome: Result<(), Failure>,
+    }: TxnCommandIds,
+    outcome: Result<(), RequestError>,
 ) -> BaseCommand {
     let (error, message) = outcome
         .err()
@@ -509,9 +534,9 @@ pub(super) fn refusal(
     kind: Type,
     request_id: u64,
     bits: (u64, u64),
-    failure: Failure,
+    failure: RequestError,
 ) -> BaseCommand {
-    let asked = Asked {
+    let asked = TxnCommandIds {
         kind,
         request_id,
         bits,
@@ -521,7 +546,7 @@ pub(super) fn refusal(
 
 /// Builds the response that assigns all transaction coordinators to this broker, for a V5 client.
 /// The assignment never changes, so no update follows.
-fn assignments(session: &Session, cx: &Context, watch_id: u64) -> BaseCommand {
+fn assignments(session: &Session, cx: &EngineContext, watch_id: u64) -> BaseCommand {
     let listener =
         addresses::listener(&session.conn, cx, "").unwrap_or(&cx.service.listeners.internal);
     let assignment = |tc_id: u32| {

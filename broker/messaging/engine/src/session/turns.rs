@@ -11,9 +11,9 @@ use std::collections::VecDeque;
 use vela_codec::hot;
 use vela_proto::base_command::Type;
 
-use super::ending::Ending;
-use super::{Session, Sessions, rechecks};
-use crate::context::Context;
+use super::ending::EndingSessions;
+use super::{Session, SessionTable, rechecks};
+use crate::context::EngineContext;
 use crate::message::SessionRef;
 use crate::time::Now;
 
@@ -38,7 +38,7 @@ const RESUMED: usize = 2;
 /// add up if each is for a different topic, because they then share no dispatch pass and no cache
 /// lines.
 #[inline]
-pub(super) fn has_had_its_turn(session: &mut Session, command_len: usize) -> bool {
+pub(super) fn must_yield(session: &mut Session, command_len: usize) -> bool {
     let count = usize::from(session.holds.frames) + 1 + command_len / COMMAND_BYTES;
     if count < FRAMES.into() {
         session.holds.frames = count as u8;
@@ -73,10 +73,10 @@ pub(super) fn cost(kind: Type) -> u32 {
 /// The queues of sessions with work deferred to a later event loop iteration. A session is in each
 /// queue at most once, because its later frames wait too.
 #[derive(Default)]
-pub(super) struct Turns {
+pub(super) struct SessionWorkQueues {
     /// The sessions whose next command is waiting for budget.
     pub(super) commands: VecDeque<SessionRef>,
-    /// The sessions that [had to yield](has_had_its_turn) after many cheap frames. They need no
+    /// The sessions that [had to yield](must_yield) after many cheap frames. They need no
     /// budget to resume.
     pub(super) paused: VecDeque<SessionRef>,
     /// The sessions whose topic list is being filtered.
@@ -84,20 +84,20 @@ pub(super) struct Turns {
     /// The sessions that have layout updates to send.
     pub(super) layouts: VecDeque<SessionRef>,
     /// The scan that re-authorizes all sessions after a permission change.
-    recheck: super::revocation::Recheck,
-    pub(super) ending: Ending,
+    recheck: super::revocation::ReauthorizationScan,
+    pub(super) ending: EndingSessions,
 }
 
-impl Sessions {
+impl SessionTable {
     /// Schedules the re-authorization of every session after permissions or super users have
     /// changed.
-    pub(crate) fn permissions_changed(&mut self, cx: &Context) {
+    pub(crate) fn permissions_changed(&mut self, cx: &EngineContext) {
         if cx.settings.authorizer.is_some() {
             self.turns.recheck.schedule(self.sessions.slots());
         }
     }
 
-    fn resume_paused(&mut self, cx: &mut Context, now: Now) {
+    fn resume_paused(&mut self, cx: &mut EngineContext, now: Now) {
         for _ in 0..RESUMED {
             let Some(session) = self.turns.paused.pop_front().and_then(|it| self.find(it)) else {
                 continue;
@@ -108,13 +108,13 @@ impl Sessions {
             if let Some(frame) = session.conn.held_frame.take() {
                 session.handle(cx, hot::command_type(frame.command()).ok(), *frame, now);
             }
-            session.settle(cx, now);
+            session.resume_if_unblocked(cx, now);
         }
     }
 
     /// Renews the command budget and continues deferred session work. Returns `true` if work
     /// remains for the next event loop iteration.
-    pub(crate) fn next_turn(&mut self, cx: &mut Context, now: Now) -> bool {
+    pub(crate) fn next_turn(&mut self, cx: &mut EngineContext, now: Now) -> bool {
         cx.turn_units = UNITS;
         self.turns.ending.advance(cx);
         self.turns.recheck.advance(&mut self.sessions, cx, now);
@@ -129,7 +129,7 @@ impl Sessions {
             waiting -= 1;
             if let Some(session) = self.find(target) {
                 session.holds.turn = false;
-                session.settle(cx, now);
+                session.resume_if_unblocked(cx, now);
             }
         }
         if !self.turns.paused.is_empty() {
@@ -143,7 +143,7 @@ impl Sessions {
                 continue;
             };
             if session.topic_lists.filter(&mut session.conn, cx, &mut left) {
-                session.settle(cx, now);
+                session.resume_if_unblocked(cx, now);
             } else {
                 // Requeue at the back, so that other sessions' listings are served first.
                 self.turns.lists.push_back(target);

@@ -2,8 +2,8 @@
 
 use vela_proto::{self as proto, BaseCommand, ServerError, base_command::Type};
 
-use super::Connection;
-use crate::context::Context;
+use super::SessionConnection;
+use crate::context::EngineContext;
 use crate::reply;
 
 const NO_TXN: &str = "Transactions are not enabled on this broker: transactionCoordinatorEnabled";
@@ -11,7 +11,12 @@ const OF_BROKERS: &str = "Only the coordinator ends a transaction on a topic: se
 
 /// Rejects an unsupported command. If the protocol has no error response for the command, the
 /// connection is closed.
-pub(super) fn refuse(conn: &mut Connection, cx: &mut Context, kind: Type, command: BaseCommand) {
+pub(super) fn refuse(
+    conn: &mut SessionConnection,
+    cx: &mut EngineContext,
+    kind: Type,
+    command: BaseCommand,
+) {
     // WATCH_TC_ASSIGNMENTS_CLOSE has no response, so it is ignored.
     if kind == Type::WatchTcAssignmentsClose {
         return;

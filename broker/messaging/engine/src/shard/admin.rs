@@ -2,24 +2,27 @@
 
 use vela_log::TopicId;
 
-use super::definitions::{self, NameObstacle, NameWaiter};
-use super::loading::{self, Waiter};
+use super::definitions::{self, TopicCreationBlocker, TopicCreationWaiter};
+use super::loading::{self, TopicLoadWaiter};
 use super::{Shard, ShardContext, unloading};
-use crate::admin::diagnosis::{Cause, Finding, Severity, Subject, Wait};
+use crate::admin::diagnosis::{
+    DiagnosedWait, DiagnosisFinding, DiagnosisSubject, WaitReason, WaitSeverity,
+};
 use crate::admin::transactions::TransactionRequest;
 use crate::admin::{
-    Answer, Page, PageStart, Request, Responder, SubscriptionRequest, TopicRequest,
+    AdminRequest, AdminResponder, AdminResponse, SubscriptionRequest, TopicMetricsPage,
+    TopicPageStart, TopicRequest,
 };
-use crate::commit::{BROKEN, Pending};
+use crate::commit::{AfterCommitAction, BROKEN};
 use crate::cost;
 use crate::keys::TopicKey;
-use crate::message::TopicAnswer;
-use crate::name::{Domain, SEGMENT_SCHEME, TopicName};
+use crate::message::TopicTransactionResponse;
+use crate::name::{SEGMENT_SCHEME, TopicDomain, TopicName};
 use crate::namespaces::TOO_MANY;
-use crate::topic::admin::diagnosis::Diagnosis;
-use crate::topic::admin::metrics::{self, PageBudget};
+use crate::topic::admin::diagnosis::DiagnosisPage;
+use crate::topic::admin::metrics::{self, MetricsPageBudget};
 use crate::topic::admin::{self, properties};
-use crate::topic::footprint::Size;
+use crate::topic::footprint::FootprintSize;
 use crate::topic::segment;
 use crate::topic::transactions;
 
@@ -54,9 +57,9 @@ fn is_made_for_transaction(
 }
 
 /// Returns the error if a limit prevents a subscription request from creating its topic.
-fn creation_refusal(cx: &ShardContext<'_>, name: &TopicName) -> Option<Answer> {
+fn creation_refusal(cx: &ShardContext<'_>, name: &TopicName) -> Option<AdminResponse> {
     match cx.common.namespaces.is_full(cx.engine, name, 1) {
-        true => Some(Answer::Conflict(TOO_MANY.into())),
+        true => Some(AdminResponse::Conflict(TOO_MANY.into())),
         false => memory_refusal(cx, name, &[]),
     }
 }
@@ -66,22 +69,22 @@ fn memory_refusal(
     cx: &ShardContext<'_>,
     name: &TopicName,
     properties: &[(String, String)],
-) -> Option<Answer> {
-    let size = Size::topic(name) + Size::properties(cost::pairs(properties));
+) -> Option<AdminResponse> {
+    let size = FootprintSize::topic(name) + FootprintSize::properties(cost::pairs(properties));
     let cause = size.admit(&cx.engine.account, name).err()?;
-    Some(Answer::Crowded(cause.to_string()))
+    Some(AdminResponse::Crowded(cause.to_string()))
 }
 
 /// Returns the subscription at which a page resumes `topic`, if the previous page ended within that
 /// topic.
-fn resumed<'a>(from: Option<&'a PageStart>, topic: &str) -> Option<&'a str> {
+fn resumed<'a>(from: Option<&'a TopicPageStart>, topic: &str) -> Option<&'a str> {
     from.filter(|from| from.topic == topic)?
         .subscription
         .as_deref()
 }
 
-fn page_start(topic: &str, subscription: Option<String>) -> Option<PageStart> {
-    Some(PageStart {
+fn page_start(topic: &str, subscription: Option<String>) -> Option<TopicPageStart> {
+    Some(TopicPageStart {
         topic: topic.to_owned(),
         subscription,
     })
@@ -92,26 +95,28 @@ impl Shard {
     pub(crate) fn create_topics(
         &mut self,
         cx: &mut ShardContext<'_>,
-        responder: Responder,
+        responder: AdminResponder,
         names: &[TopicName],
         properties: &[(String, String)],
     ) {
         if cx.engine.metadata.fences(responder.intent()) {
-            return cx.engine.answer(responder, Answer::NotOwner);
+            return cx.engine.answer(responder, AdminResponse::NotOwner);
         }
         if let Some(text) = names.iter().find_map(|name| self.damage(name)) {
-            return cx.engine.answer(responder, Answer::Failed(text));
+            return cx.engine.answer(responder, AdminResponse::Failed(text));
         }
         for name in names.iter().filter(|name| !self.has_topic(name)) {
             match self.definitions.obstacle(cx.engine, name) {
-                None | Some(NameObstacle::OtherKind(_)) => {}
-                Some(NameObstacle::Unlisted(text) | NameObstacle::Closed(text)) => {
-                    return cx.engine.answer(responder, Answer::Crowded(text));
+                None | Some(TopicCreationBlocker::OtherKind(_)) => {}
+                Some(TopicCreationBlocker::Unlisted(text) | TopicCreationBlocker::Closed(text)) => {
+                    return cx.engine.answer(responder, AdminResponse::Crowded(text));
                 }
-                Some(NameObstacle::Held(id)) => {
+                Some(TopicCreationBlocker::Held(id)) => {
                     let (names, properties) = (names.to_vec(), properties.to_vec());
-                    let waiter =
-                        NameWaiter::Request(Box::new(Request::Create { names, properties }));
+                    let waiter = TopicCreationWaiter::Request(Box::new(AdminRequest::Create {
+                        names,
+                        properties,
+                    }));
                     return self.definitions.wait(cx.engine, id, responder, waiter);
                 }
             }
@@ -134,7 +139,7 @@ impl Shard {
                 properties::store(topic, &mut self.commits, property, Some(value));
             }
         }
-        self.answer_after_commit(cx, names, responder, Answer::Created { existed });
+        self.answer_after_commit(cx, names, responder, AdminResponse::Created { existed });
     }
 
     /// Sends a response about the existence of topics once the log has committed, so that a crash
@@ -144,17 +149,20 @@ impl Shard {
         &mut self,
         cx: &mut ShardContext<'_>,
         names: &[TopicName],
-        responder: Responder,
-        answer: Answer,
+        responder: AdminResponder,
+        answer: AdminResponse,
     ) {
-        let is_logged = names.iter().any(|name| name.domain() == Domain::Persistent);
+        let is_logged = names
+            .iter()
+            .any(|name| name.domain() == TopicDomain::Persistent);
         if !is_logged || self.commits.is_committed() {
             cx.engine.answer(responder, answer);
         } else if self.commits.is_broken() {
-            cx.engine.answer(responder, Answer::Failed(BROKEN.into()));
+            cx.engine
+                .answer(responder, AdminResponse::Failed(BROKEN.into()));
         } else {
             self.commits
-                .push_after(Pending::Admin(responder, Box::new(answer)));
+                .push_after(AfterCommitAction::Admin(responder, Box::new(answer)));
         }
     }
 
@@ -162,15 +170,15 @@ impl Shard {
     pub(crate) fn topic_request(
         &mut self,
         cx: &mut ShardContext<'_>,
-        responder: Responder,
+        responder: AdminResponder,
         name: &TopicName,
         request: TopicRequest,
     ) {
         if cx.engine.metadata.fences(responder.intent()) {
-            return cx.engine.answer(responder, Answer::NotOwner);
+            return cx.engine.answer(responder, AdminResponse::NotOwner);
         }
         if let Some(text) = self.damage(name) {
-            return cx.engine.answer(responder, Answer::Failed(text));
+            return cx.engine.answer(responder, AdminResponse::Failed(text));
         }
         if let TopicRequest::Define(definition) = request {
             return definitions::define(self, cx, responder, name, definition);
@@ -186,7 +194,7 @@ impl Shard {
             }
         );
         if creates && let Some(text) = cx.engine.metadata.closed(name) {
-            return cx.engine.answer(responder, Answer::Crowded(text));
+            return cx.engine.answer(responder, AdminResponse::Crowded(text));
         }
         let key = match self.topics.named(name) {
             Some(key) => key,
@@ -200,7 +208,7 @@ impl Shard {
                 return definitions::answer_missing(self, cx, responder, name.clone(), u64::MAX);
             }
             None if creates => return self.create_for_subscription(cx, responder, name, request),
-            None => return cx.engine.answer(responder, Answer::NoTopic),
+            None => return cx.engine.answer(responder, AdminResponse::NoTopic),
         };
         self.loaded_request(cx, responder, (name, key), request);
     }
@@ -208,19 +216,20 @@ impl Shard {
     fn create_for_subscription(
         &mut self,
         cx: &mut ShardContext<'_>,
-        responder: Responder,
+        responder: AdminResponder,
         name: &TopicName,
         request: TopicRequest,
     ) {
         let refusal = match self.definitions.obstacle(cx.engine, name) {
             None => creation_refusal(cx, name),
-            Some(NameObstacle::OtherKind(text)) => Some(Answer::Conflict(text)),
-            Some(NameObstacle::Unlisted(text) | NameObstacle::Closed(text)) => {
-                Some(Answer::Crowded(text))
+            Some(TopicCreationBlocker::OtherKind(text)) => Some(AdminResponse::Conflict(text)),
+            Some(TopicCreationBlocker::Unlisted(text) | TopicCreationBlocker::Closed(text)) => {
+                Some(AdminResponse::Crowded(text))
             }
-            Some(NameObstacle::Held(id)) => {
+            Some(TopicCreationBlocker::Held(id)) => {
                 let name = name.clone();
-                let waiter = NameWaiter::Request(Box::new(Request::Topic { name, request }));
+                let waiter =
+                    TopicCreationWaiter::Request(Box::new(AdminRequest::Topic { name, request }));
                 return self.definitions.wait(cx.engine, id, responder, waiter);
             }
         };
@@ -234,31 +243,34 @@ impl Shard {
     fn idle_request(
         &mut self,
         cx: &mut ShardContext<'_>,
-        responder: Responder,
+        responder: AdminResponder,
         (name, id): (&TopicName, TopicId),
         request: TopicRequest,
     ) {
         match request {
             TopicRequest::Clients => cx.engine.answer(
                 responder,
-                Answer::Clients {
+                AdminResponse::Clients {
                     producers: 0,
                     consumers: 0,
                 },
             ),
-            TopicRequest::Unload => {
-                self.answer_after_commit(cx, std::slice::from_ref(name), responder, Answer::Done)
-            }
+            TopicRequest::Unload => self.answer_after_commit(
+                cx,
+                std::slice::from_ref(name),
+                responder,
+                AdminResponse::Done,
+            ),
             TopicRequest::Usage
                 if let Some(idle) = self.commits.idle().get(id)
                     && let Some(usage) =
                         segment::idle_usage(cx.engine, name, &idle.summary(), cx.now) =>
             {
-                cx.engine.answer(responder, Answer::Usage(usage))
+                cx.engine.answer(responder, AdminResponse::Usage(usage))
             }
             request => {
                 let request = Box::new((responder, name.clone(), request));
-                loading::load_for(self, cx, id, Waiter::Request(request));
+                loading::load_for(self, cx, id, TopicLoadWaiter::Request(request));
             }
         }
     }
@@ -266,7 +278,7 @@ impl Shard {
     fn loaded_request(
         &mut self,
         cx: &mut ShardContext<'_>,
-        responder: Responder,
+        responder: AdminResponder,
         (name, key): (&TopicName, TopicKey),
         request: TopicRequest,
     ) {
@@ -280,7 +292,7 @@ impl Shard {
         match request {
             TopicRequest::Delete { force: false } if self.topics[key].client_counts() != (0, 0) => {
                 let (producers, consumers) = self.topics[key].client_counts();
-                let answer = Answer::Clients {
+                let answer = AdminResponse::Clients {
                     producers,
                     consumers,
                 };
@@ -298,7 +310,7 @@ impl Shard {
                     .add_traffic(name, metrics::take_traffic(&mut self.topics[key], cx.now));
                 metrics::reset(&mut self.topics[key], cx.now);
                 self.with_topic(cx, key, |topic, cx| {
-                    topic.answer_after_commit(cx, responder, Answer::Done)
+                    topic.answer_after_commit(cx, responder, AdminResponse::Done)
                 });
             }
             request => self.with_topic(cx, key, |topic, cx| {
@@ -310,7 +322,11 @@ impl Shard {
 
     /// Passes the response to a transaction request to the topic that sent it, unless the topic was
     /// deleted.
-    pub(crate) fn transaction_answered(&mut self, cx: &mut ShardContext<'_>, answer: &TopicAnswer) {
+    pub(crate) fn transaction_answered(
+        &mut self,
+        cx: &mut ShardContext<'_>,
+        answer: &TopicTransactionResponse,
+    ) {
         if let Some(key) = self.topics.named(&answer.topic) {
             self.with_topic(cx, key, |topic, cx| {
                 topic.ensure_policies(cx);
@@ -330,10 +346,10 @@ impl Shard {
     pub(crate) fn metrics(
         &mut self,
         cx: &mut ShardContext<'_>,
-        from: Option<&PageStart>,
-        budget: &mut PageBudget,
-        page: &mut Page,
-    ) -> Option<PageStart> {
+        from: Option<&TopicPageStart>,
+        budget: &mut MetricsPageBudget,
+        page: &mut TopicMetricsPage,
+    ) -> Option<TopicPageStart> {
         if from.is_none() {
             self.age_reads.clear();
         }
@@ -371,20 +387,25 @@ impl Shard {
 
     /// Returns a diagnosis finding if the shard is damaged and out of service. The finding is about
     /// `topic`, or else about the whole broker.
-    pub(crate) fn damage_finding(&self, topic: Option<&TopicName>) -> Option<Finding> {
-        let cause = Cause::DamagedShard(self.commits.number);
-        self.commits.is_damaged().then(|| Finding {
-            subject: Subject {
+    pub(crate) fn damage_finding(&self, topic: Option<&TopicName>) -> Option<DiagnosisFinding> {
+        let cause = WaitReason::DamagedShard(self.commits.number);
+        self.commits.is_damaged().then(|| DiagnosisFinding {
+            subject: DiagnosisSubject {
                 topic: topic.cloned(),
-                ..Subject::default()
+                ..DiagnosisSubject::default()
             },
-            wait: Wait::new(cause, Severity::Stopped, 0),
+            wait: DiagnosedWait::new(cause, WaitSeverity::Stopped, 0),
         })
     }
 
     /// Diagnoses the unloaded topic `wanted` with its partitions and segments. If `wanted` is
     /// empty, diagnoses the unloaded topics with the largest backlogs.
-    fn diagnose_idle(&self, wanted: &str, segments: Option<&str>, diagnosis: &mut Diagnosis<'_>) {
+    fn diagnose_idle(
+        &self,
+        wanted: &str,
+        segments: Option<&str>,
+        diagnosis: &mut DiagnosisPage<'_>,
+    ) {
         let (idle, prefix) = (self.commits.idle(), format!("{wanted}-partition-"));
         let partitions = [&*prefix].into_iter().chain(segments).flat_map(|prefix| {
             (idle.names_from(prefix)).take_while(move |it| it.name().starts_with(prefix))
@@ -403,7 +424,11 @@ impl Shard {
 
     /// Adds the reasons why the shard's loaded and unloaded topics retain their data to a page, in
     /// topic name order.
-    fn find_keepers(&self, from: &str, diagnosis: &mut Diagnosis<'_>) -> Option<PageStart> {
+    fn find_keepers(
+        &self,
+        from: &str,
+        diagnosis: &mut DiagnosisPage<'_>,
+    ) -> Option<TopicPageStart> {
         let mut loaded = self.topics.names_from(from).peekable();
         let mut idle = self.commits.idle().names_from(from).peekable();
         loop {
@@ -423,9 +448,9 @@ impl Shard {
     /// the start of the next page if the page is full.
     pub(crate) fn diagnose(
         &self,
-        from: Option<&PageStart>,
-        diagnosis: &mut Diagnosis<'_>,
-    ) -> Option<PageStart> {
+        from: Option<&TopicPageStart>,
+        diagnosis: &mut DiagnosisPage<'_>,
+    ) -> Option<TopicPageStart> {
         if diagnosis.query.filter.keepers {
             return self.find_keepers(from.map_or("", |it| &it.topic), diagnosis);
         }

@@ -12,15 +12,15 @@ use bytes::Bytes;
 use vela_base::invariant::broken;
 use vela_limiter::{Charge, FixedShares, Kind, Owner};
 
-use super::{Destination, Shard, ShardContext};
-use crate::admin::{Answer, Definition, Request, Responder, TopicRequest};
-use crate::commit::Pending;
-use crate::context::{Context, MetadataRequest, MetadataToken, WriteError};
-use crate::message::ToShard;
+use super::{Shard, ShardContext, ShardDestination};
+use crate::admin::{AdminRequest, AdminResponder, AdminResponse, TopicDefinition, TopicRequest};
+use crate::commit::AfterCommitAction;
+use crate::context::{EngineContext, MetadataRequest, MetadataToken, MetadataWriteError};
+use crate::message::ShardMessage;
 use crate::metadata::PartitionCheck;
-use crate::name::{Domain, TopicName};
-use crate::timers::Timer;
-use crate::topic::segment::{self, Listing};
+use crate::name::{TopicDomain, TopicName};
+use crate::timers::ShardTimer;
+use crate::topic::segment::{self, SegmentListing};
 
 /// Maximum number of a shard's reserved topic names plus the requests waiting for them. Further
 /// requests get a retryable error.
@@ -37,7 +37,7 @@ const DOUBT_MS: u64 = 30_000;
 const HOLD_BYTES: usize = 512;
 
 /// The reason why a shard cannot create a missing topic.
-pub(super) enum NameObstacle {
+pub(super) enum TopicCreationBlocker {
     /// The name is reserved by the pending partitioned or scalable topic creation with this id.
     Held(u64),
     /// The name is that of a partitioned or scalable topic.
@@ -49,38 +49,38 @@ pub(super) enum NameObstacle {
 }
 
 /// A request that waits for the creation of a partitioned or scalable topic to finish.
-pub(super) enum NameWaiter {
+pub(super) enum TopicCreationWaiter {
     /// An admin request, which is handled again afterwards.
-    Request(Box<Request>),
+    Request(Box<AdminRequest>),
     /// A request to delete this missing topic, which is answered once earlier creations in its
     /// namespace have finished.
     Barrier(TopicName),
 }
 
-struct NameHold {
+struct TopicNameReservation {
     name: TopicName,
     entry: (String, Bytes),
     /// The requester; `None` after it was sent the error of a write with an unknown outcome.
-    responder: Option<Responder>,
+    responder: Option<AdminResponder>,
     /// When a write last ended with an unknown outcome, monotonic milliseconds.
     doubted_at: Option<u64>,
     /// Whether the metadata write is waiting to be retried.
     is_paused: bool,
-    waiters: Vec<(Responder, NameWaiter)>,
+    waiters: Vec<(AdminResponder, TopicCreationWaiter)>,
     _charge: Charge,
 }
 
 /// The topic names that a shard has reserved while it creates partitioned or scalable topics.
 #[derive(Default)]
-pub(super) struct Definitions {
+pub(super) struct TopicNameReservations {
     /// The name reservations, keyed by the increasing ids in their metadata request tokens.
-    holds: BTreeMap<u64, NameHold>,
+    holds: BTreeMap<u64, TopicNameReservation>,
     ids: BTreeMap<TopicName, u64>,
     shares: FixedShares<MAX_PENDING>,
     retry_at: Option<u64>,
 }
 
-impl Definitions {
+impl TopicNameReservations {
     pub(super) fn is_empty(&self) -> bool {
         self.holds.is_empty()
     }
@@ -97,33 +97,41 @@ impl Definitions {
 
     /// Returns the reason why a missing topic cannot be created, if any. The request's sender has
     /// checked most of this, but possibly long ago.
-    pub(super) fn obstacle(&self, cx: &Context, name: &TopicName) -> Option<NameObstacle> {
+    pub(super) fn obstacle(
+        &self,
+        cx: &EngineContext,
+        name: &TopicName,
+    ) -> Option<TopicCreationBlocker> {
         if !cx.metadata.has_namespace(name.namespace()) {
             let text = format!("Namespace {} does not exist", name.namespace());
-            return Some(NameObstacle::Closed(text));
+            return Some(TopicCreationBlocker::Closed(text));
         }
         if let Some(id) = self.ids.get(name) {
-            return Some(NameObstacle::Held(*id));
+            return Some(TopicCreationBlocker::Held(*id));
         }
-        let closed = || cx.metadata.being_deleted(name).map(NameObstacle::Closed);
+        let closed = || {
+            cx.metadata
+                .being_deleted(name)
+                .map(TopicCreationBlocker::Closed)
+        };
         match segment::listing(cx, name) {
-            Listing::Ordinary => {}
-            Listing::Listed => return closed(),
+            SegmentListing::Ordinary => {}
+            SegmentListing::Listed => return closed(),
             // The child segments of a split or merge are created before the stored layout lists
             // them.
-            Listing::Unknown(_) if cx.metadata.scalable(name).is_some() => return closed(),
-            Listing::Taken((_, text)) => return Some(NameObstacle::OtherKind(text)),
-            Listing::Unknown((_, text)) | Listing::Gone((_, text)) => {
-                return Some(NameObstacle::Unlisted(text));
+            SegmentListing::Unknown(_) if cx.metadata.scalable(name).is_some() => return closed(),
+            SegmentListing::Taken((_, text)) => return Some(TopicCreationBlocker::OtherKind(text)),
+            SegmentListing::Unknown((_, text)) | SegmentListing::Gone((_, text)) => {
+                return Some(TopicCreationBlocker::Unlisted(text));
             }
         }
         match cx.metadata.check_partition(name) {
             PartitionCheck::Plain | PartitionCheck::Partition => closed(),
-            PartitionCheck::IsPartitioned => Some(NameObstacle::OtherKind(format!(
+            PartitionCheck::IsPartitioned => Some(TopicCreationBlocker::OtherKind(format!(
                 "{name} is a partitioned topic; use one of its partitions, {name}-partition-0 and so on"
             ))),
             PartitionCheck::NotPartitioned | PartitionCheck::Beyond => {
-                Some(NameObstacle::Unlisted(format!(
+                Some(TopicCreationBlocker::Unlisted(format!(
                     "{} has no partition {}",
                     name.base(),
                     name.partition()
@@ -136,17 +144,17 @@ impl Definitions {
     /// unknown outcome, which may last long, the request gets a retryable error instead.
     pub(super) fn wait(
         &mut self,
-        cx: &mut Context,
+        cx: &mut EngineContext,
         id: u64,
-        responder: Responder,
-        waiter: NameWaiter,
+        responder: AdminResponder,
+        waiter: TopicCreationWaiter,
     ) {
         let Some(hold) = self.holds.get_mut(&id) else {
             return broken!("there is no definition {id} to wait for");
         };
         let owner = Owner::tenant(hold.name.tenant());
         if hold.doubted_at.is_some() || !self.shares.allows(owner, 1) {
-            return cx.answer(responder, Answer::Crowded(being_created(&hold.name)));
+            return cx.answer(responder, AdminResponse::Crowded(being_created(&hold.name)));
         }
         self.shares.take(owner, 1);
         hold.waiters.push((responder, waiter));
@@ -157,21 +165,25 @@ pub(super) fn being_created(name: &TopicName) -> String {
     format!("Topic {name} is being created; try again")
 }
 
-fn has_key(cx: &Context, name: &TopicName) -> bool {
+fn has_key(cx: &EngineContext, name: &TopicName) -> bool {
     cx.metadata.partitions(name.base()).is_some() || cx.metadata.is_scalable(name)
 }
 
 /// Returns the error response if this core's metadata forbids creating a partitioned or scalable
 /// topic under `name`.
-fn refusal(cx: &Context, name: &TopicName, responder: &Responder) -> Option<Answer> {
+fn refusal(
+    cx: &EngineContext,
+    name: &TopicName,
+    responder: &AdminResponder,
+) -> Option<AdminResponse> {
     if cx.metadata.fences(responder.intent()) {
-        Some(Answer::NotOwner)
+        Some(AdminResponse::NotOwner)
     } else if has_key(cx, name) {
-        Some(Answer::Exists)
+        Some(AdminResponse::Exists)
     } else if !cx.metadata.has_namespace(name.namespace()) {
-        Some(Answer::NoTopic)
+        Some(AdminResponse::NoTopic)
     } else {
-        cx.metadata.closed(name).map(Answer::Crowded)
+        cx.metadata.closed(name).map(AdminResponse::Crowded)
     }
 }
 
@@ -179,28 +191,29 @@ fn refusal(cx: &Context, name: &TopicName, responder: &Responder) -> Option<Answ
 pub(super) fn define(
     shard: &mut Shard,
     cx: &mut ShardContext<'_>,
-    responder: Responder,
+    responder: AdminResponder,
     name: &TopicName,
-    definition: Definition,
+    definition: TopicDefinition,
 ) {
-    let is_logged = name.domain() == Domain::Persistent;
-    if name.as_str() != name.base() || (!is_logged && matches!(definition, Definition::Scalable(_)))
+    let is_logged = name.domain() == TopicDomain::Persistent;
+    if name.as_str() != name.base()
+        || (!is_logged && matches!(definition, TopicDefinition::Scalable(_)))
     {
         let text = format!("{name} cannot be the name of such a topic");
-        return cx.engine.answer(responder, Answer::NotAllowed(text));
+        return cx.engine.answer(responder, AdminResponse::NotAllowed(text));
     }
     if shard.has_topic(name) {
         return shard.answer_after_commit(
             cx,
             std::slice::from_ref(name),
             responder,
-            Answer::Exists,
+            AdminResponse::Exists,
         );
     }
     let (all, owner) = (&mut shard.definitions, Owner::tenant(name.tenant()));
     if let Some(id) = all.ids.get(name).copied() {
         let (name, request) = (name.clone(), TopicRequest::Define(definition));
-        let waiter = NameWaiter::Request(Box::new(Request::Topic { name, request }));
+        let waiter = TopicCreationWaiter::Request(Box::new(AdminRequest::Topic { name, request }));
         return all.wait(cx.engine, id, responder, waiter);
     }
     if let Some(answer) = refusal(cx.engine, name, &responder) {
@@ -208,7 +221,7 @@ pub(super) fn define(
     }
     if !all.shares.allows(owner, 1) {
         let text = format!("{MAX_PENDING} creations wait for the metadata store; try again");
-        return cx.engine.answer(responder, Answer::Crowded(text));
+        return cx.engine.answer(responder, AdminResponse::Crowded(text));
     }
     // Wait for the log to commit first, because a crash could bring back a plain topic of this name
     // whose deletion is uncommitted.
@@ -217,11 +230,13 @@ pub(super) fn define(
         && shard.commits.is_stuck()
         && let Some((_, why)) = shard.commits.refusal()
     {
-        return cx.engine.answer(responder, Answer::Failed(why.into()));
+        return cx
+            .engine
+            .answer(responder, AdminResponse::Failed(why.into()));
     }
     let (id, entry) = (cx.engine.next_id(), definition.entry(name));
     let bytes = HOLD_BYTES + name.as_str().len() + entry.0.len() + entry.1.len();
-    let hold = NameHold {
+    let hold = TopicNameReservation {
         name: name.clone(),
         entry,
         responder: Some(responder),
@@ -237,7 +252,7 @@ pub(super) fn define(
     all.ids.insert(name.clone(), id);
     all.holds.insert(id, hold);
     match awaits_log {
-        true => shard.commits.push_after(Pending::Definition(id)),
+        true => shard.commits.push_after(AfterCommitAction::Definition(id)),
         false => write(shard, cx, id),
     }
 }
@@ -269,25 +284,25 @@ pub(crate) fn written(
     shard: &mut Shard,
     cx: &mut ShardContext<'_>,
     id: u64,
-    result: Result<bool, WriteError>,
+    result: Result<bool, MetadataWriteError>,
 ) {
     let Some(hold) = shard.definitions.holds.get_mut(&id) else {
         return broken!("the metadata store answers definition {id}, which is unknown");
     };
     let answer = match result {
-        Ok(true) => return end(shard, cx, id, Answer::Done),
-        Ok(false) => return end(shard, cx, id, Answer::Exists),
-        Err(WriteError::Refused(text)) => {
+        Ok(true) => return end(shard, cx, id, AdminResponse::Done),
+        Ok(false) => return end(shard, cx, id, AdminResponse::Exists),
+        Err(MetadataWriteError::Refused(text)) => {
             hold.doubted_at.take_if(|at| *at + DOUBT_MS <= cx.now.ms);
-            Answer::TooLarge(text)
+            AdminResponse::TooLarge(text)
         }
-        Err(WriteError::NotMade(text)) => {
+        Err(MetadataWriteError::NotMade(text)) => {
             hold.doubted_at.take_if(|at| *at + DOUBT_MS <= cx.now.ms);
-            Answer::Failed(text)
+            AdminResponse::Failed(text)
         }
-        Err(WriteError::Failed(text)) => {
+        Err(MetadataWriteError::Failed(text)) => {
             hold.doubted_at = Some(cx.now.ms);
-            Answer::Failed(text)
+            AdminResponse::Failed(text)
         }
     };
     if hold.doubted_at.is_none() || has_key(cx.engine, &hold.name) {
@@ -305,12 +320,12 @@ pub(crate) fn written(
             .shares
             .give_back(Owner::tenant(hold.name.tenant()), 1);
         cx.engine
-            .answer(responder, Answer::Crowded(being_created(&hold.name)));
+            .answer(responder, AdminResponse::Crowded(being_created(&hold.name)));
     }
     plan_retry(shard, cx);
     // Cancel only a move to another core. A move to another broker needs the metadata store anyway,
     // so it can wait.
-    if matches!(shard.leaving_for, Some(Destination::Core(_))) {
+    if matches!(shard.leaving_for, Some(ShardDestination::Core(_))) {
         shard.cancel_drain(cx);
     }
 }
@@ -320,7 +335,7 @@ fn plan_retry(shard: &mut Shard, cx: &ShardContext<'_>) {
         .definitions
         .retry_at
         .get_or_insert(cx.now.ms + RETRY_MS);
-    shard.timers.set(*at, Timer::Definitions);
+    shard.timers.set(*at, ShardTimer::Definitions);
 }
 
 /// Repeats writes with an unknown outcome, if that is due.
@@ -329,7 +344,7 @@ pub(super) fn retry(shard: &mut Shard, cx: &mut ShardContext<'_>) {
     let Some(at) = shard.definitions.retry_at.take_if(|at| *at <= cx.now.ms) else {
         return;
     };
-    shard.timers.cancel(at, Timer::Definitions);
+    shard.timers.cancel(at, ShardTimer::Definitions);
     let paused = shard
         .definitions
         .holds
@@ -349,13 +364,13 @@ pub(crate) fn key_stored(shard: &mut Shard, cx: &mut ShardContext<'_>, name: &To
     if let Some(id) = all.ids.get(name).copied()
         && all.holds.get(&id).is_some_and(|it| it.is_paused)
     {
-        end(shard, cx, id, Answer::Done);
+        end(shard, cx, id, AdminResponse::Done);
     }
 }
 
 /// Releases a reserved topic name, sends `answer`, and resumes the requests that waited for the
 /// name.
-pub(super) fn end(shard: &mut Shard, cx: &mut ShardContext<'_>, id: u64, answer: Answer) {
+pub(super) fn end(shard: &mut Shard, cx: &mut ShardContext<'_>, id: u64, answer: AdminResponse) {
     let all = &mut shard.definitions;
     let Some(hold) = all.holds.remove(&id) else {
         return broken!("there is no definition {id} to end");
@@ -368,13 +383,13 @@ pub(super) fn end(shard: &mut Shard, cx: &mut ShardContext<'_>, id: u64, answer:
     }
     for (responder, waiter) in hold.waiters {
         match waiter {
-            NameWaiter::Barrier(name) => answer_missing(shard, cx, responder, name, id),
+            TopicCreationWaiter::Barrier(name) => answer_missing(shard, cx, responder, name, id),
             // Repost the request as a message, so that it follows the shard if the shard is
             // draining.
-            NameWaiter::Request(request) => {
+            TopicCreationWaiter::Request(request) => {
                 let route = cx.engine.routing.route(&hold.name);
                 cx.engine
-                    .post_to_shard(route, ToShard::Admin { responder, request });
+                    .post_to_shard(route, ShardMessage::Admin { responder, request });
             }
         }
     }
@@ -388,7 +403,7 @@ pub(super) fn end(shard: &mut Shard, cx: &mut ShardContext<'_>, id: u64, answer:
 pub(super) fn answer_missing(
     shard: &mut Shard,
     cx: &mut ShardContext<'_>,
-    responder: Responder,
+    responder: AdminResponder,
     name: TopicName,
     below: u64,
 ) {
@@ -398,7 +413,7 @@ pub(super) fn answer_missing(
         .range(..below)
         .rfind(|(_, it)| it.name.namespace() == name.namespace());
     match last.map(|(id, _)| *id) {
-        Some(id) => all.wait(cx.engine, id, responder, NameWaiter::Barrier(name)),
-        None => shard.answer_after_commit(cx, &[name], responder, Answer::NoTopic),
+        Some(id) => all.wait(cx.engine, id, responder, TopicCreationWaiter::Barrier(name)),
+        None => shard.answer_after_commit(cx, &[name], responder, AdminResponse::NoTopic),
     }
 }

@@ -7,12 +7,12 @@
 //! an inactive topic is evaluated again.
 
 use vela_base::invariant::{broken, subtract};
-use vela_log::Record;
-use vela_metadata::keys::{self, KeySet, Table};
+use vela_log::LogRecord;
+use vela_metadata::keys::{self, MetadataKeySet, Table};
 
 use super::{Shard, ShardContext};
-use crate::admin::{Answer, Responder};
-use crate::context::{Context, MetadataRequest, MetadataToken};
+use crate::admin::{AdminResponder, AdminResponse};
+use crate::context::{EngineContext, MetadataRequest, MetadataToken};
 use crate::keys::TopicKey;
 use crate::limits::JobGuard;
 use crate::name::TopicName;
@@ -23,10 +23,10 @@ use crate::topic::compaction;
 const KEYS_AT_ONCE: usize = 8;
 
 /// A topic deletion that is waiting for the metadata store.
-pub(super) struct Deletion {
+pub(super) struct PendingTopicDeletion {
     topic: TopicKey,
     /// The sets of metadata keys that remain to be deleted, in order.
-    sets: std::vec::IntoIter<KeySet>,
+    sets: std::vec::IntoIter<MetadataKeySet>,
     /// The remaining keys of the current key set.
     keys: Vec<String>,
     /// Number of metadata requests in flight.
@@ -35,19 +35,19 @@ pub(super) struct Deletion {
     error: Option<String>,
     /// The admin requests waiting for this deletion; empty if the topic is deleted for inactivity.
     /// The HTTP server bounds their number.
-    responders: Vec<Responder>,
+    responders: Vec<AdminResponder>,
     _job: JobGuard,
 }
 
 /// Returns the metadata keys to delete with a topic. Partitions and segments have none, because
 /// their shared keys belong to the partitioned or scalable topic.
-fn metadata_keys(cx: &Context, name: &TopicName) -> Vec<KeySet> {
+fn metadata_keys(cx: &EngineContext, name: &TopicName) -> Vec<MetadataKeySet> {
     if name.partition() >= 0 || cx.metadata.is_scalable(name) {
         return Vec::new();
     }
     let mut sets = keys::of_topic(name.base());
-    sets.retain(
-        |(KeySet::One(key) | KeySet::Below(key))| match Table::of(key).map(|it| it.0) {
+    sets.retain(|(MetadataKeySet::One(key) | MetadataKeySet::Below(key))| {
+        match Table::of(key).map(|it| it.0) {
             // Skip these keys: they would belong to a partitioned or scalable topic that has taken
             // the same name.
             Some(
@@ -55,8 +55,8 @@ fn metadata_keys(cx: &Context, name: &TopicName) -> Vec<KeySet> {
             ) => false,
             Some(Table::TopicPolicies) => cx.metadata.topic_policy(name).is_some(),
             _ => true,
-        },
-    );
+        }
+    });
     sets
 }
 
@@ -66,7 +66,7 @@ impl Shard {
         &mut self,
         cx: &mut ShardContext<'_>,
         topic: TopicKey,
-        responder: Option<Responder>,
+        responder: Option<AdminResponder>,
     ) {
         if let Some(deletion) = self
             .deletions
@@ -87,7 +87,7 @@ impl Shard {
             topic.close_clients(cx, false);
         });
         let (id, _job) = (cx.engine.next_id(), cx.common.limits.deletions.begin());
-        let deletion = Deletion {
+        let deletion = PendingTopicDeletion {
             topic,
             sets: keys.into_iter(),
             keys: Vec::new(),
@@ -101,13 +101,18 @@ impl Shard {
 
     /// Issues the next metadata requests of a topic deletion, or removes the topic if no key is
     /// left.
-    fn delete_keys(&mut self, cx: &mut ShardContext<'_>, id: u64, mut deletion: Deletion) {
+    fn delete_keys(
+        &mut self,
+        cx: &mut ShardContext<'_>,
+        id: u64,
+        mut deletion: PendingTopicDeletion,
+    ) {
         let (shard, effects) = (deletion.topic.shard, &mut cx.engine.effects);
         if deletion.keys.is_empty() {
             match deletion.sets.next() {
                 None => return self.remove_topic(cx, deletion.topic, deletion.responders),
-                Some(KeySet::One(key)) => deletion.keys.push(key),
-                Some(KeySet::Below(prefix)) => {
+                Some(MetadataKeySet::One(key)) => deletion.keys.push(key),
+                Some(MetadataKeySet::Below(prefix)) => {
                     deletion.requests += 1;
                     effects.metadata_lists.push((shard, id, prefix));
                 }
@@ -164,7 +169,7 @@ impl Shard {
                 "the metadata of {} could not be deleted: {text}",
                 topic.name
             );
-            cx.engine.answer(responder, Answer::Failed(text));
+            cx.engine.answer(responder, AdminResponse::Failed(text));
         }
     }
 
@@ -174,13 +179,13 @@ impl Shard {
         &mut self,
         cx: &mut ShardContext<'_>,
         key: TopicKey,
-        responders: Vec<Responder>,
+        responders: Vec<AdminResponder>,
     ) {
         self.with_topic(cx, key, |topic, cx| {
             topic.state.delete(&mut cx.commits.checkpoint);
             topic.tear_down(cx);
             if topic.is_persistent() {
-                cx.commits.append(&Record::TopicDeleted {
+                cx.commits.append(&LogRecord::TopicDeleted {
                     topic: topic.state.id,
                 });
                 // Discard the compacted view only after the deletion record, so that a crash cannot
@@ -188,7 +193,7 @@ impl Shard {
                 compaction::discard_view(topic, cx);
             }
             for responder in responders {
-                topic.answer_after_commit(cx, responder, Answer::Done);
+                topic.answer_after_commit(cx, responder, AdminResponse::Done);
             }
         });
         let (topic, namespaces) = (&mut self.topics[key], &mut cx.common.namespaces);

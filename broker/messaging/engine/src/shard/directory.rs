@@ -7,25 +7,25 @@ use std::sync::Arc;
 use vela_log::{TopicId, TopicState};
 
 use crate::client::ShardId;
-use crate::keys::{Table, TopicKey, TopicSlot};
+use crate::keys::{SlotTable, TopicKey, TopicSlot};
 use crate::name::TopicName;
 use crate::topic::Topic;
 
-pub(super) struct Directory {
+pub(super) struct LoadedTopics {
     shard: ShardId,
     /// The loaded topics. They are boxed, or growing the table would copy megabytes in one event
     /// loop iteration, and never free that memory.
-    topics: Table<TopicSlot, Box<Topic>>,
+    topics: SlotTable<TopicSlot, Box<Topic>>,
     by_name: BTreeMap<Arc<str>, TopicKey>,
     /// The persistent topics.
     by_id: BTreeMap<TopicId, TopicKey>,
 }
 
-impl Directory {
+impl LoadedTopics {
     pub(super) fn new(shard: ShardId) -> Self {
-        Directory {
+        LoadedTopics {
             shard,
-            topics: Table::default(),
+            topics: SlotTable::default(),
             by_name: BTreeMap::new(),
             by_id: BTreeMap::new(),
         }
@@ -103,7 +103,7 @@ impl Directory {
     }
 }
 
-impl Index<TopicKey> for Directory {
+impl Index<TopicKey> for LoadedTopics {
     type Output = Topic;
 
     #[inline]
@@ -112,7 +112,7 @@ impl Index<TopicKey> for Directory {
     }
 }
 
-impl IndexMut<TopicKey> for Directory {
+impl IndexMut<TopicKey> for LoadedTopics {
     #[inline]
     fn index_mut(&mut self, key: TopicKey) -> &mut Topic {
         &mut self.topics[key.slot]

@@ -8,9 +8,9 @@ use vela_limiter::Level;
 use vela_log::TopicId;
 use vela_log::idle::weight::loaded_bytes;
 
-use super::loading::{self, Waiter};
+use super::loading::{self, TopicLoadWaiter};
 use super::{Shard, ShardContext};
-use crate::context::Context;
+use crate::context::EngineContext;
 use crate::idle_totals::NOTABLE_BACKLOG;
 use crate::topic::Topic;
 
@@ -20,9 +20,9 @@ const FEATURED: usize = 32;
 /// The unused topics that stay loaded because of their large backlogs, each with its backlog in
 /// entries.
 #[derive(Default)]
-pub(super) struct Featured(BTreeMap<TopicId, u64>);
+pub(super) struct LargestBacklogTopics(BTreeMap<TopicId, u64>);
 
-fn room(cx: &Context) -> usize {
+fn room(cx: &EngineContext) -> usize {
     match cx.account.level() == Level::Roomy && !cx.settings.unload_topics_at_once {
         true => (FEATURED / cx.routing.shards().max(1) as usize).max(2),
         false => 0,
@@ -31,11 +31,11 @@ fn room(cx: &Context) -> usize {
 
 /// Returns the maximum size in bytes of one topic kept loaded for its backlog, so that all of them
 /// together use at most 1/64 of the memory.
-fn weight_max(cx: &Context) -> usize {
+fn weight_max(cx: &EngineContext) -> usize {
     cx.account.working_size() as usize / 64 / FEATURED.max(2 * cx.routing.shards() as usize)
 }
 
-impl Featured {
+impl LargestBacklogTopics {
     /// Records a topic's backlog, and returns whether it is among the `room` largest backlogs.
     fn offer(&mut self, id: TopicId, backlog: u64, room: usize) -> bool {
         self.0.insert(id, backlog);
@@ -49,7 +49,7 @@ impl Featured {
     }
 
     /// Returns whether a topic that is due for unloading stays loaded because of its large backlog.
-    pub(super) fn keeps(&mut self, topic: &Topic, cx: &Context) -> bool {
+    pub(super) fn keeps(&mut self, topic: &Topic, cx: &EngineContext) -> bool {
         let state = &*topic.state;
         let backlogs = state
             .cursors
@@ -95,6 +95,6 @@ pub(super) fn load(shard: &mut Shard, cx: &mut ShardContext<'_>) {
         !featured.0.contains_key(&it.id()) && featured.offer(it.id(), it.summary().backlog, room)
     });
     for id in Vec::from_iter(new.map(|it| it.id())) {
-        loading::load_for(shard, cx, id, Waiter::Featured);
+        loading::load_for(shard, cx, id, TopicLoadWaiter::Featured);
     }
 }

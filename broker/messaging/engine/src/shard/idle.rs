@@ -11,15 +11,15 @@ use vela_limiter::{Account, Charge, Kind, Owner};
 use vela_log::TopicId;
 use vela_log::idle::IdleTopic;
 
-use super::loading::{self, Waiter};
+use super::loading::{self, TopicLoadWaiter};
 use super::unloading::UNIT_BYTES;
 use super::{Shard, ShardContext};
-use crate::context::Context;
+use crate::context::EngineContext;
 use crate::name::{TopicName, is_package_topic, split_stored};
-use crate::timers::{Check, Timer};
+use crate::timers::{PeriodicCheck, ShardTimer};
 use crate::topic::lifetime;
-use crate::topic::lifetime::idle::{Due, Idle, Rules};
-use crate::topic::residence::{Notes, seconds};
+use crate::topic::lifetime::idle::{IdleCheckVerdict, IdleTopicInfo, IdleTopicRules};
+use crate::topic::residence::{IdleTopicNotes, seconds};
 
 /// Maximum number of topics that a core's periodic checks load per second.
 const LOADS_PER_SECOND: u64 = 1000;
@@ -35,7 +35,7 @@ const RECHECK_SECONDS: u32 = 3600;
 pub(super) const PAUSE_MS: u64 = 100;
 
 /// A running or scheduled pass of a periodic check over the unloaded topics.
-struct Pass {
+struct IdleTopicCheckPass {
     /// The deadline of the pass's timer, in monotonic milliseconds.
     at: u64,
     /// The topic name at which the pass continues.
@@ -45,8 +45,8 @@ struct Pass {
 /// A shard's in-memory state about its unloaded (idle) topics, and the progress of periodic checks
 /// over them.
 #[derive(Default)]
-pub(super) struct IdleState {
-    notes: BTreeMap<TopicId, Notes>,
+pub(super) struct ShardIdleTopicState {
+    notes: BTreeMap<TopicId, IdleTopicNotes>,
     notes_bytes: usize,
     /// Pairs of an unloaded topic and the hidden topic (companion) that stores its compacted view.
     pub(super) views: BTreeSet<(TopicId, TopicId)>,
@@ -55,31 +55,31 @@ pub(super) struct IdleState {
     pub(super) attached: Option<u32>,
     /// The time the policies of unloaded topics last changed, in monotonic seconds.
     changed: u32,
-    passes: BTreeMap<Check, Pass>,
+    passes: BTreeMap<PeriodicCheck, IdleTopicCheckPass>,
     /// Whether the timer for loading topics with a replication backlog is set.
     pub(super) loads_behind: bool,
     /// The memory charge for `notes`.
     charge: Charge,
 }
 
-fn size(notes: &Notes) -> usize {
-    2 * size_of::<Notes>() + size_of_val(&*notes.absences)
+fn size(notes: &IdleTopicNotes) -> usize {
+    2 * size_of::<IdleTopicNotes>() + size_of_val(&*notes.absences)
 }
 
-impl IdleState {
+impl ShardIdleTopicState {
     pub(super) fn charge_to(&mut self, account: &Account) {
         self.charge = account.charge(Kind::IdleTopics, Owner::BROKER, 0);
     }
 
-    pub(super) fn put_notes(&mut self, id: TopicId, notes: Notes) {
-        if notes != Notes::default() {
+    pub(super) fn put_notes(&mut self, id: TopicId, notes: IdleTopicNotes) {
+        if notes != IdleTopicNotes::default() {
             self.notes_bytes += size(&notes);
             self.charge.set_roughly(self.notes_bytes as u64);
             self.notes.insert(id, notes);
         }
     }
 
-    pub(super) fn take_notes(&mut self, id: TopicId) -> Notes {
+    pub(super) fn take_notes(&mut self, id: TopicId) -> IdleTopicNotes {
         let notes = self.notes.remove(&id);
         subtract!(
             self.notes_bytes,
@@ -108,20 +108,23 @@ impl IdleState {
     }
 }
 
-fn take_pass(shard: &mut Shard, check: Check) -> Option<Pass> {
+fn take_pass(shard: &mut Shard, check: PeriodicCheck) -> Option<IdleTopicCheckPass> {
     let pass = shard.idle.passes.remove(&check)?;
-    shard.timers.cancel(pass.at, Timer::IdleSweep(check));
+    shard.timers.cancel(pass.at, ShardTimer::IdleSweep(check));
     Some(pass)
 }
 
-fn plan_pass(shard: &mut Shard, check: Check, at: u64, next: String) {
-    shard.timers.set(at, Timer::IdleSweep(check));
-    shard.idle.passes.insert(check, Pass { at, next });
+fn plan_pass(shard: &mut Shard, check: PeriodicCheck, at: u64, next: String) {
+    shard.timers.set(at, ShardTimer::IdleSweep(check));
+    shard
+        .idle
+        .passes
+        .insert(check, IdleTopicCheckPass { at, next });
 }
 
 /// Schedules a check's pass over the unloaded topics to begin by `at`, unless it is already
 /// running. `None` cancels the pass.
-pub(super) fn plan(shard: &mut Shard, check: Check, at: Option<u64>) {
+pub(super) fn plan(shard: &mut Shard, check: PeriodicCheck, at: Option<u64>) {
     let at = at.filter(|_| !shard.commits.idle().is_empty());
     match (take_pass(shard, check), at) {
         (Some(pass), Some(_)) if !pass.next.is_empty() => {
@@ -139,7 +142,7 @@ pub(super) fn plan(shard: &mut Shard, check: Check, at: Option<u64>) {
 pub(super) fn policies_changed(shard: &mut Shard, now_ms: u64) {
     shard.idle.changed = seconds(now_ms);
     let wait_ms = shard.commits.idle().len() as u64 / 50;
-    plan(shard, Check::MessageExpiry, Some(now_ms + wait_ms));
+    plan(shard, PeriodicCheck::MessageExpiry, Some(now_ms + wait_ms));
 }
 
 /// Whether passes that load topics have to pause.
@@ -162,7 +165,7 @@ pub(super) fn pay_for_loads(cx: &mut ShardContext<'_>, loads: usize) -> u64 {
 pub(super) fn sweep(
     shard: &mut Shard,
     cx: &mut ShardContext<'_>,
-    check: Check,
+    check: PeriodicCheck,
     budget: &mut usize,
 ) {
     let from = take_pass(shard, check)
@@ -173,14 +176,14 @@ pub(super) fn sweep(
     };
     if lifetime::pause(check, &cx.common.limits).is_some()
         || is_too_busy(shard)
-        || (check == Check::CompactionThreshold && shard.unused.is_crowded(cx.engine))
+        || (check == PeriodicCheck::CompactionThreshold && shard.unused.is_crowded(cx.engine))
     {
         return plan_pass(shard, check, now + PAUSE_MS, from);
     }
     let (due, next) = find_due(shard, cx, check, &from, budget);
     let resumes = pay_for_loads(cx, due.len());
     for (id, due) in due {
-        loading::load_for(shard, cx, id, Waiter::Check(check, due));
+        loading::load_for(shard, cx, id, TopicLoadWaiter::Check(check, due));
     }
     match next {
         Some(next) => plan_pass(shard, check, resumes, next),
@@ -191,18 +194,26 @@ pub(super) fn sweep(
 /// A cache of the lifetime rules of the last visited topic, with its namespace if the rules apply
 /// to the whole namespace.
 #[derive(Default)]
-struct LastRules<'a>(Option<&'a str>, Option<Rules>);
+struct LifetimeRulesCache<'a>(Option<&'a str>, Option<IdleTopicRules>);
 
-impl<'a> LastRules<'a> {
+impl<'a> LifetimeRulesCache<'a> {
     /// Returns the lifetime rules for a topic, or `None` if its name is invalid. Such a topic is
     /// left untouched.
-    fn of(&mut self, cx: &Context, name: &'a str, work: &mut usize) -> Option<&Rules> {
+    fn of(
+        &mut self,
+        cx: &EngineContext,
+        name: &'a str,
+        work: &mut usize,
+    ) -> Option<&IdleTopicRules> {
         let (namespace, local) = split_stored(name);
         let has_own = cx.metadata.has_policy_of(name) || is_package_topic(local);
         let shared = (!has_own).then_some(namespace);
         if shared.is_none() || shared != self.0 {
             *work += 2 * RECORDS_PER_UNIT;
-            *self = LastRules(shared, Some(Rules::of(cx, &TopicName::parse(name).ok()?)));
+            *self = LifetimeRulesCache(
+                shared,
+                Some(IdleTopicRules::of(cx, &TopicName::parse(name).ok()?)),
+            );
         }
         self.1.as_ref()
     }
@@ -213,13 +224,17 @@ impl<'a> LastRules<'a> {
 fn find_due(
     shard: &mut Shard,
     cx: &ShardContext<'_>,
-    check: Check,
+    check: PeriodicCheck,
     from: &str,
     budget: &mut usize,
-) -> (Vec<(TopicId, Due)>, Option<String>) {
+) -> (Vec<(TopicId, IdleCheckVerdict)>, Option<String>) {
     let (state, commits, now) = (&mut shard.idle, &shard.commits, cx.now);
     let (mut found, mut next, mut work) = (Vec::new(), None, 0);
-    let (mut last, mut offload, none) = (LastRules::default(), commits.offload, Notes::default());
+    let (mut last, mut offload, none) = (
+        LifetimeRulesCache::default(),
+        commits.offload,
+        IdleTopicNotes::default(),
+    );
     let outdated = state
         .changed
         .max(seconds(now.ms).saturating_sub(RECHECK_SECONDS));
@@ -240,15 +255,15 @@ fn find_due(
                 .is_some_and(|it| it.ledgers.entries() > 0)
         };
         let summary = record.summary();
-        let topic = Idle {
+        let topic = IdleTopicInfo {
             summary,
             since: state.since(record, now.ms),
             notes: state.notes.get(&id).unwrap_or(&none),
             has_view: summary.is_compacted && state.companions(id).any(has_entries),
         };
         match rules.due(check, &topic, (cx.engine, commits), &mut offload, now) {
-            Due::No => {}
-            Due::Perhaps if *{ topic.notes.checked }.of(check) > outdated => {}
+            IdleCheckVerdict::No => {}
+            IdleCheckVerdict::Perhaps if *{ topic.notes.checked }.of(check) > outdated => {}
             due => {
                 work += RECORDS_PER_UNIT
                     * (8 + summary.cursors as usize + record.weight() / UNIT_BYTES);
@@ -256,7 +271,7 @@ fn find_due(
             }
         }
         let was_unused = topic.notes.unused_since.is_some();
-        if check == Check::InactiveTopics
+        if check == PeriodicCheck::InactiveTopics
             && rules.unused_for_at_most(&topic).is_some() != was_unused
         {
             let mut notes = state.take_notes(id);

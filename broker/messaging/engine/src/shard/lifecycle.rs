@@ -13,24 +13,24 @@ use std::collections::BTreeMap;
 
 use vela_log::ShardState;
 
-use super::definitions::Definitions;
-use super::directory::Directory;
-use super::idle::IdleState;
-use super::loading::{self, Loading};
-use super::overdue::Overdue;
-use super::sweep::{Scope, Sweep};
-use super::unloading::Unused;
+use super::definitions::TopicNameReservations;
+use super::directory::LoadedTopics;
+use super::idle::ShardIdleTopicState;
+use super::loading::{self, PendingTopicLoads};
+use super::overdue::OverduePollQueue;
+use super::sweep::{PolicyChangeScope, TopicSweeps};
+use super::unloading::UnusedTopicQueue;
 use super::{Shard, ShardContext};
 use crate::cluster::BrokerId;
-use crate::commit::{Checkpointed, CommitLog, IndexLoad, Merger};
+use crate::commit::{CheckpointedTopicState, CommitLog, MemoryIndexSize, SortMergeScheduler};
 use crate::compaction::is_companion;
 use crate::message::CoreId;
 use crate::name::TopicName;
 use crate::parts::ShardParts;
 use crate::subscription::ORPHAN_MS;
-use crate::timers::Timers;
+use crate::timers::ShardTimers;
 use crate::topic::admin::metrics::take_traffic;
-use crate::topic::clients::{Clients, moving_error};
+use crate::topic::clients::{ShardClients, moving_error};
 use crate::topic::{Topic, compaction};
 
 /// How long a draining shard keeps starting reads for GET_LAST_MESSAGE_ID, in milliseconds. A
@@ -39,18 +39,18 @@ const DRAIN_READS_MS: u64 = 5000;
 
 /// Where a shard goes when it has drained.
 #[derive(Copy, Clone, Debug)]
-pub(crate) enum Destination {
+pub(crate) enum ShardDestination {
     /// To another core of this broker.
     Core(CoreId),
     /// To another broker of the cluster, which may not be chosen yet.
     Broker(Option<BrokerId>),
 }
 
-impl std::fmt::Display for Destination {
+impl std::fmt::Display for ShardDestination {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
-            Destination::Core(core) => write!(f, "core {core}"),
-            Destination::Broker(_) => f.write_str("another broker"),
+            ShardDestination::Core(core) => write!(f, "core {core}"),
+            ShardDestination::Broker(_) => f.write_str("another broker"),
         }
     }
 }
@@ -67,12 +67,12 @@ impl Shard {
         (commits.space, commits.offload) = (parts.space, parts.offload);
         let extents = state.topics.values().map(|it| it.ledgers.extents());
         let extents = extents.sum::<usize>() + commits.idle().extents();
-        commits.index = IndexLoad::new(extents);
+        commits.index = MemoryIndexSize::new(extents);
         let merger = parts
             .merger
-            .unwrap_or_else(|| Box::new(Merger::new(extents)));
+            .unwrap_or_else(|| Box::new(SortMergeScheduler::new(extents)));
         commits.readers_expected_until = parts.readers_expected_until;
-        let mut topics = Directory::new(number);
+        let mut topics = LoadedTopics::new(number);
         for topic in state.topics.into_values() {
             if !is_companion(&topic.name) {
                 match TopicName::parse(&topic.name) {
@@ -87,13 +87,13 @@ impl Shard {
             }
             commits
                 .companions
-                .insert(topic.id, Checkpointed::new(topic));
+                .insert(topic.id, CheckpointedTopicState::new(topic));
         }
-        let (mut idle, mut unused) = (IdleState::default(), Unused::default());
+        let (mut idle, mut unused) = (ShardIdleTopicState::default(), UnusedTopicQueue::default());
         idle.views = compaction::load_views(topics.iter_mut(), &mut commits);
         topics.iter_mut().for_each(|it| unused.place(it, Some(0)));
         commits.idle_totals = parts.idle_totals;
-        let mut clients = Clients::default();
+        let mut clients = ShardClients::default();
         clients.subscriptions = topics.iter().map(Topic::subscription_count).sum();
         clients.names_generated = parts.names_generated;
         Shard {
@@ -102,18 +102,18 @@ impl Shard {
             topics,
             unused,
             idle,
-            loading: Loading::default(),
+            loading: PendingTopicLoads::default(),
             clients,
-            timers: Timers::default(),
+            timers: ShardTimers::default(),
             dirty: Vec::new(),
-            overdue: Overdue::new(),
-            sweep: Sweep::default(),
+            overdue: OverduePollQueue::new(),
+            sweep: TopicSweeps::default(),
             deletions: BTreeMap::new(),
-            definitions: Definitions::default(),
+            definitions: TopicNameReservations::default(),
             age_reads: Vec::new(),
             requests: 0,
             rereading: false,
-            damage: super::Damage::default(),
+            damage: super::DamageTracker::default(),
             beat_at: None,
             leaving_for: None,
             reads_until: 0,
@@ -136,7 +136,7 @@ impl Shard {
             self.unused.review_at = Some(0);
         }
         super::replication::plan(self, cx.now.ms);
-        self.invalidate(&Scope::all());
+        self.invalidate(&PolicyChangeScope::all());
     }
 
     pub(crate) fn is_draining(&self) -> bool {
@@ -152,7 +152,7 @@ impl Shard {
     pub(crate) fn begin_drain(
         &mut self,
         cx: &mut ShardContext<'_>,
-        to: Destination,
+        to: ShardDestination,
     ) -> Result<(), String> {
         let number = self.commits.number;
         if let Some(to) = self.leaving_for {
@@ -161,14 +161,14 @@ impl Shard {
         if let Some((_, why)) = self.commits.refusal().filter(|_| self.commits.is_stuck()) {
             return Err(format!("shard {number} cannot move: {why}"));
         }
-        if matches!(to, Destination::Core(_)) && self.definitions.has_doubts() {
+        if matches!(to, ShardDestination::Core(_)) && self.definitions.has_doubts() {
             return Err(format!(
                 "shard {number} cannot move: the metadata store has not confirmed a write"
             ));
         }
         self.leaving_for = Some(to);
         self.reads_until = cx.now.ms + DRAIN_READS_MS;
-        if let Destination::Broker(broker) = to {
+        if let ShardDestination::Broker(broker) = to {
             cx.engine.routing.assign(number, broker);
         }
         self.release_sessions(cx);
@@ -207,7 +207,7 @@ impl Shard {
 
     /// Returns the shard's destination once it has finished draining, with nothing in flight in the
     /// log or the metadata store.
-    pub(crate) fn drained_for(&self) -> Option<Destination> {
+    pub(crate) fn drained_for(&self) -> Option<ShardDestination> {
         let is_quiet = || {
             self.commits.is_quiet()
                 && self.requests == 0
@@ -230,7 +230,8 @@ impl Shard {
         namespaces.count(cx.engine, names, false);
         let idle = self.commits.take_idle();
         namespaces.count_tallies(cx.engine, self.commits.idle_totals.tallies(), false);
-        let mut states: Vec<Checkpointed> = self.commits.companions.into_values().collect();
+        let mut states: Vec<CheckpointedTopicState> =
+            self.commits.companions.into_values().collect();
         for mut topic in self.topics.into_topics() {
             let traffic = take_traffic(&mut topic, cx.now);
             namespaces.add_traffic(&topic.name, traffic);

@@ -17,14 +17,14 @@ use vela_log::{REMEDY, TopicId};
 use vela_proto::ServerError;
 
 use super::{Shard, ShardContext};
-use crate::admin::{Answer, Request, Responder, TopicRequest};
+use crate::admin::{AdminRequest, AdminResponder, AdminResponse, TopicRequest};
 use crate::compaction::delete_companion;
 use crate::cost;
 use crate::keys::TopicKey;
-use crate::message::{ClientRef, ToShard};
+use crate::message::{ClientRef, ShardMessage};
 use crate::name::TopicName;
-use crate::timers::Check;
-use crate::topic::lifetime::idle::Due;
+use crate::timers::PeriodicCheck;
+use crate::topic::lifetime::idle::IdleCheckVerdict;
 use crate::topic::{compaction, residence, segment};
 
 /// Maximum number of clients and requests that may wait for topics to load in one shard. Further
@@ -38,14 +38,14 @@ const READ_PARTS: u64 = 16;
 const REPORT_MS: u64 = 10_000;
 
 /// A client, request or task that is waiting for an unloaded topic to be loaded.
-pub(super) enum Waiter {
+pub(super) enum TopicLoadWaiter {
     /// A producer or consumer whose open request is suspended.
     Opening {
         client: ClientRef,
         consumes: bool,
     },
-    Request(Box<(Responder, TopicName, TopicRequest)>),
-    Check(Check, Due),
+    Request(Box<(AdminResponder, TopicName, TopicRequest)>),
+    Check(PeriodicCheck, IdleCheckVerdict),
     /// The topic's replicators, which start working once it is loaded.
     Replicators,
     /// Listings and metrics, which show the subscriptions of topics with a large backlog.
@@ -54,8 +54,8 @@ pub(super) enum Waiter {
 
 /// The topics that a shard is loading, and the requests waiting for them.
 #[derive(Default)]
-pub(super) struct Loading {
-    waiters: BTreeMap<TopicId, Vec<Waiter>>,
+pub(super) struct PendingTopicLoads {
+    waiters: BTreeMap<TopicId, Vec<TopicLoadWaiter>>,
     /// The queues of large (heavy) topics that wait to be read, and to be unpacked.
     to_read: VecDeque<TopicId>,
     to_unpack: VecDeque<TopicId>,
@@ -67,7 +67,7 @@ pub(super) struct Loading {
     silent_until: u64,
 }
 
-impl Loading {
+impl PendingTopicLoads {
     pub(super) fn len(&self) -> usize {
         self.len
     }
@@ -78,14 +78,14 @@ impl Loading {
         !self.to_unpack.is_empty()
     }
 
-    fn push(&mut self, id: TopicId, waiter: Waiter) {
+    fn push(&mut self, id: TopicId, waiter: TopicLoadWaiter) {
         self.waiters.entry(id).or_default().push(waiter);
         self.len += 1;
     }
 
     /// Takes a topic's waiters, and releases the memory charged for its load. There may be no
     /// waiters if the shard has started draining.
-    fn take(&mut self, id: TopicId) -> Vec<Waiter> {
+    fn take(&mut self, id: TopicId) -> Vec<TopicLoadWaiter> {
         let bytes = self.charges.remove(&id).map_or(0, |it| it.bytes());
         subtract!(self.charged, bytes, "bytes of topics that are read");
         let waiters = self.waiters.remove(&id).unwrap_or_default();
@@ -95,7 +95,12 @@ impl Loading {
 }
 
 /// Loads an unloaded topic, and then resumes `waiter`.
-pub(super) fn load_for(shard: &mut Shard, cx: &mut ShardContext<'_>, id: TopicId, waiter: Waiter) {
+pub(super) fn load_for(
+    shard: &mut Shard,
+    cx: &mut ShardContext<'_>,
+    id: TopicId,
+    waiter: TopicLoadWaiter,
+) {
     let growth = growth_at_load(shard, cx, id);
     if growth > 0 && !fits(&cx.engine.account, growth) {
         let why = "the broker is short of memory for its subscriptions (memoryLimit); try again";
@@ -205,14 +210,18 @@ fn finish(shard: &mut Shard, cx: &mut ShardContext<'_>, id: TopicId) {
 }
 
 /// Takes a topic's waiters, rejecting those for which there is not enough memory to load the topic.
-fn take_admitted(shard: &mut Shard, cx: &mut ShardContext<'_>, id: TopicId) -> Vec<Waiter> {
+fn take_admitted(
+    shard: &mut Shard,
+    cx: &mut ShardContext<'_>,
+    id: TopicId,
+) -> Vec<TopicLoadWaiter> {
     let mut admitted = Vec::new();
     for waiter in shard.loading.take(id) {
         let record = shard.commits.idle().get(id);
         let refusal = record.and_then(|it| admit(&cx.engine.account, it, &waiter).err());
         match (refusal, waiter) {
             (None, waiter) => admitted.push(waiter),
-            (Some(cause), Waiter::Opening { client, .. }) => {
+            (Some(cause), TopicLoadWaiter::Opening { client, .. }) => {
                 if let Some((opening, _)) = shard.clients.take_opening(client) {
                     shard
                         .clients
@@ -228,18 +237,25 @@ fn take_admitted(shard: &mut Shard, cx: &mut ShardContext<'_>, id: TopicId) -> V
 /// Checks whether there is memory to load a topic for `waiter`. A client keeps the topic loaded, so
 /// that counts as growth of its tenant. Consumers may use part of the reserve, because they free
 /// memory. After any other waiter, the topic can be unloaded again.
-fn admit(account: &Account, record: &IdleTopic, waiter: &Waiter) -> Result<(), OutOfMemory> {
+fn admit(
+    account: &Account,
+    record: &IdleTopic,
+    waiter: &TopicLoadWaiter,
+) -> Result<(), OutOfMemory> {
     let bytes = record.loaded_bytes() as u64;
     let is_light = bytes < HEAVY_BYTES as u64;
     let is_exempt = match waiter {
-        Waiter::Opening {
+        TopicLoadWaiter::Opening {
             consumes: false, ..
         } => false,
-        Waiter::Opening { .. } if is_light => fits(account, bytes),
-        Waiter::Opening { .. } => account.needed() <= account.full_mark() + account.headroom() / 4,
-        Waiter::Request(_) | Waiter::Check(..) | Waiter::Replicators | Waiter::Featured => {
-            is_light || fits(account, bytes)
+        TopicLoadWaiter::Opening { .. } if is_light => fits(account, bytes),
+        TopicLoadWaiter::Opening { .. } => {
+            account.needed() <= account.full_mark() + account.headroom() / 4
         }
+        TopicLoadWaiter::Request(_)
+        | TopicLoadWaiter::Check(..)
+        | TopicLoadWaiter::Replicators
+        | TopicLoadWaiter::Featured => is_light || fits(account, bytes),
     };
     match is_exempt {
         true => Ok(()),
@@ -284,7 +300,7 @@ fn unpack(shard: &mut Shard, cx: &mut ShardContext<'_>, id: TopicId) -> Option<T
 }
 
 /// Resumes a waiter after its topic was loaded. An earlier waiter may have deleted the topic.
-fn resume(shard: &mut Shard, cx: &mut ShardContext<'_>, id: TopicId, waiter: Waiter) {
+fn resume(shard: &mut Shard, cx: &mut ShardContext<'_>, id: TopicId, waiter: TopicLoadWaiter) {
     match waiter {
         _ if shard.commits.idle().get(id).is_some() => refuse(
             shard,
@@ -293,20 +309,20 @@ fn resume(shard: &mut Shard, cx: &mut ShardContext<'_>, id: TopicId, waiter: Wai
             "the broker's own log names the cause",
             true,
         ),
-        Waiter::Opening { client, .. } => {
+        TopicLoadWaiter::Opening { client, .. } => {
             // The client may have closed the producer or consumer while it waited.
             if let Some((opening, _)) = shard.clients.take_opening(client) {
                 shard.open(cx, client, opening);
             }
         }
-        Waiter::Request(request) => {
+        TopicLoadWaiter::Request(request) => {
             let (responder, name, request) = *request;
             shard.topic_request(cx, responder, &name, request);
         }
-        Waiter::Replicators | Waiter::Featured => {}
-        Waiter::Check(check, due) => {
+        TopicLoadWaiter::Replicators | TopicLoadWaiter::Featured => {}
+        TopicLoadWaiter::Check(check, due) => {
             if let Some(key) = shard.topics.logged().get(&id).copied() {
-                if due == Due::Perhaps {
+                if due == IdleCheckVerdict::Perhaps {
                     *shard.topics[key].residence.checked.of(check) = residence::seconds(cx.now.ms);
                 }
                 shard.check_topic(cx, key, check);
@@ -315,10 +331,16 @@ fn resume(shard: &mut Shard, cx: &mut ShardContext<'_>, id: TopicId, waiter: Wai
     }
 }
 
-fn refuse(shard: &mut Shard, cx: &mut ShardContext<'_>, waiter: Waiter, why: &str, lasts: bool) {
+fn refuse(
+    shard: &mut Shard,
+    cx: &mut ShardContext<'_>,
+    waiter: TopicLoadWaiter,
+    why: &str,
+    lasts: bool,
+) {
     let text = |name: &TopicName| format!("Topic {name} cannot be loaded: {why}");
     match waiter {
-        Waiter::Opening { client, .. } => {
+        TopicLoadWaiter::Opening { client, .. } => {
             // For a lasting failure, avoid `ServiceNotReady`: clients would repeatedly close the
             // connection, disrupting all its topics.
             let error = if lasts {
@@ -331,17 +353,17 @@ fn refuse(shard: &mut Shard, cx: &mut ShardContext<'_>, waiter: Waiter, why: &st
                 shard.clients.refuse(cx.engine, client, &opening, error);
             }
         }
-        Waiter::Request(request) => {
+        TopicLoadWaiter::Request(request) => {
             let (responder, name, _) = *request;
             let answer = if lasts {
-                Answer::Failed
+                AdminResponse::Failed
             } else {
-                Answer::Crowded
+                AdminResponse::Crowded
             };
             cx.engine.answer(responder, answer(text(&name)));
         }
         // Background tasks need no response, because their next pass finds the topic again.
-        Waiter::Check(..) | Waiter::Replicators | Waiter::Featured => {}
+        TopicLoadWaiter::Check(..) | TopicLoadWaiter::Replicators | TopicLoadWaiter::Featured => {}
     }
 }
 
@@ -367,7 +389,7 @@ pub(super) fn topic_read(
     }
     for waiter in waiters {
         match &waiter {
-            Waiter::Request(it)
+            TopicLoadWaiter::Request(it)
                 if is_damaged && matches!(it.2, TopicRequest::Delete { force: true }) =>
             {
                 give_up(shard, cx, id, &it.1);
@@ -409,12 +431,12 @@ pub(super) fn begin_drain(shard: &mut Shard, cx: &mut ShardContext<'_>) {
         .into_values()
         .flatten()
     {
-        if let Waiter::Request(request) = waiter {
+        if let TopicLoadWaiter::Request(request) = waiter {
             let (responder, name, request) = *request;
             let route = cx.engine.routing.route(&name);
-            let request = Box::new(Request::Topic { name, request });
+            let request = Box::new(AdminRequest::Topic { name, request });
             cx.engine
-                .post_to_shard(route, ToShard::Admin { responder, request });
+                .post_to_shard(route, ShardMessage::Admin { responder, request });
         }
     }
 }

@@ -1,16 +1,16 @@
 //! A shard's part in sorting and merging: iterating over its topics on behalf of the
-//! [`Merger`](crate::commit::Merger).
+//! [`SortMergeScheduler`](crate::commit::SortMergeScheduler).
 
 use vela_base::invariant::subtract;
 use vela_limiter::Reason;
-use vela_log::sorted::Done;
+use vela_log::sorted::BackgroundWorkResult;
 use vela_log::wal::{OffloadState, WalError};
 use vela_log::{Feature, Position, TopicId};
 
-use super::damage::Place;
+use super::damage::DamagedLocation;
 use super::storage::first_id;
 use super::{Shard, ShardContext, loading};
-use crate::commit::Survey;
+use crate::commit::IndexSurvey;
 use crate::topic::lifetime::{offload, retention};
 
 /// Approximate number of in-memory index items (extents) that a core's shards scan or drop per
@@ -39,45 +39,49 @@ const SURVEY_EXTENTS: usize = 1024;
 
 impl Shard {
     /// Handles the result of background work, such as a read, a sort or a merge.
-    pub(crate) fn work_done(&mut self, cx: &mut ShardContext<'_>, done: Done) {
+    pub(crate) fn work_done(&mut self, cx: &mut ShardContext<'_>, done: BackgroundWorkResult) {
         match done {
-            Done::Read {
+            BackgroundWorkResult::Read {
                 topic,
                 target,
                 result,
             } => {
                 subtract!(self.requests, 1, "requests of a shard");
                 cx.engine.counters.cold_reads += 1;
-                match self.commits.log.found(topic, target, result) {
+                match self.commits.log.on_query_result(topic, target, result) {
                     Ok(()) => {}
                     Err(error @ WalError::Corrupt { .. }) => {
-                        self.note_damage(cx, Place::Sorted(topic, target), &error.to_string());
+                        self.note_damage(
+                            cx,
+                            DamagedLocation::Sorted(topic, target),
+                            &error.to_string(),
+                        );
                     }
                     Err(error) => self.read_failed(cx, &error),
                 }
-                self.wake_served();
+                self.wake_completed_reads();
             }
-            Done::Ranges { from, result } => {
+            BackgroundWorkResult::Ranges { from, result } => {
                 subtract!(self.requests, 1, "requests of a shard");
                 // Fall back to reading the whole block. That read reports the error if it persists.
                 let result = result.inspect_err(|error| {
                     tracing::debug!(shard = self.commits.number, %error, "a block is read whole");
                 });
                 self.commits.log.ranges_read(from, result.ok());
-                self.wake_served();
+                self.wake_completed_reads();
             }
-            Done::Loaded { load, result } => {
+            BackgroundWorkResult::Loaded { load, result } => {
                 subtract!(self.requests, 1, "requests of a shard");
                 cx.engine.counters.cold_reads += 1;
                 if let Some(outcome) = self.commits.loaded(&load, result) {
                     loading::topic_read(self, cx, load.topic.id(), outcome);
                 }
             }
-            Done::Sorted(outcome) => {
+            BackgroundWorkResult::Sorted(outcome) => {
                 self.merger.job_ended(true, outcome);
                 self.merge(cx);
             }
-            Done::Merged(outcome) => {
+            BackgroundWorkResult::Merged(outcome) => {
                 self.merger.job_ended(false, outcome);
                 self.merge(cx);
             }
@@ -180,7 +184,8 @@ impl Shard {
             self.commits.index.lift_bound();
         }
         for session in self.commits.take_released() {
-            cx.engine.release(session, Reason::PendingBytes);
+            cx.engine
+                .unthrottle_connection(session, Reason::PendingBytes);
         }
     }
 
@@ -251,7 +256,12 @@ impl Shard {
 
     /// Adds one topic to the index scan (survey). Returns the number of index items (extents)
     /// visited.
-    fn survey_topic(&mut self, cx: &ShardContext<'_>, survey: &mut Survey, id: TopicId) -> usize {
+    fn survey_topic(
+        &mut self,
+        cx: &ShardContext<'_>,
+        survey: &mut IndexSurvey,
+        id: TopicId,
+    ) -> usize {
         if let Some(idle) = self.commits.idle().get(id) {
             // The topic's state must be in memory, because no topic moves to a catalog file while a
             // scan is running.

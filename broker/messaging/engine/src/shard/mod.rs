@@ -25,32 +25,32 @@ use std::collections::BTreeMap;
 
 use vela_base::histogram::Histogram;
 
-use self::damage::Damage;
-use self::deletion::Deletion;
-use self::directory::Directory;
-pub(crate) use self::lifecycle::Destination;
-pub(crate) use self::storage::Load;
-use self::sweep::Sweep;
-pub(crate) use self::sweep::{Intervals, Scope};
+use self::damage::DamageTracker;
+use self::deletion::PendingTopicDeletion;
+use self::directory::LoadedTopics;
+pub(crate) use self::lifecycle::ShardDestination;
+pub(crate) use self::storage::ShardResourceUsage;
+use self::sweep::TopicSweeps;
+pub(crate) use self::sweep::{PeriodicCheckIntervals, PolicyChangeScope};
 pub(crate) use self::unloading::unload_unused;
-use crate::commit::{CommitLog, Merger, ShardStats};
-use crate::context::{Context, POLL_WORK, VISIT_WORK};
+use crate::commit::{CommitLog, ShardStats, SortMergeScheduler};
+use crate::context::{EngineContext, POLL_WORK, VISIT_WORK};
 use crate::keys::{SubscriptionKey, TopicKey};
 use crate::limits::CoreLimits;
-use crate::message::ToTopic;
-use crate::namespaces::Namespaces;
-use crate::subscription::consumers::ConsumerAccount;
+use crate::message::TopicCommand;
+use crate::namespaces::NamespaceTracker;
+use crate::subscription::consumers::ConsumerPermitStats;
 use crate::time::Now;
-use crate::timers::{Timer, Timers};
-use crate::topic::clients::{Clients, Role};
+use crate::timers::{ShardTimer, ShardTimers};
+use crate::topic::clients::{ShardClients, TopicClientRole};
 use crate::topic::replication::cursors;
 use crate::topic::{Topic, TopicContext};
 
 /// The state shared by all shards of a core.
-pub(crate) struct Common {
+pub(crate) struct SharedShardState {
     pub(crate) limits: CoreLimits,
-    pub(crate) namespaces: Namespaces,
-    pub(crate) intervals: Intervals,
+    pub(crate) namespaces: NamespaceTracker,
+    pub(crate) intervals: PeriodicCheckIntervals,
     /// Number of index items (extents) that index scans and sorts have processed in this event loop
     /// iteration.
     pub(crate) merge_work: usize,
@@ -61,9 +61,13 @@ pub(crate) struct Common {
     pub(crate) quota_checks: Histogram,
 }
 
-impl Common {
+impl SharedShardState {
     #[inline]
-    pub(crate) fn context<'a>(&'a mut self, engine: &'a mut Context, now: Now) -> ShardContext<'a> {
+    pub(crate) fn context<'a>(
+        &'a mut self,
+        engine: &'a mut EngineContext,
+        now: Now,
+    ) -> ShardContext<'a> {
         ShardContext {
             engine,
             common: self,
@@ -75,39 +79,39 @@ impl Common {
 /// The parts of its core that a shard uses while it handles an event.
 pub(crate) struct ShardContext<'a> {
     /// The engine's settings, metadata, message queues and effects.
-    pub(crate) engine: &'a mut Context,
-    pub(crate) common: &'a mut Common,
+    pub(crate) engine: &'a mut EngineContext,
+    pub(crate) common: &'a mut SharedShardState,
     pub(crate) now: Now,
 }
 
 pub(crate) struct Shard {
     commits: CommitLog,
-    merger: Box<Merger>,
+    merger: Box<SortMergeScheduler>,
     /// The loaded topics. The records of unloaded topics are kept in `commits`.
-    topics: Directory,
-    unused: unloading::Unused,
-    idle: idle::IdleState,
-    loading: loading::Loading,
-    clients: Clients,
-    timers: Timers,
+    topics: LoadedTopics,
+    unused: unloading::UnusedTopicQueue,
+    idle: idle::ShardIdleTopicState,
+    loading: loading::PendingTopicLoads,
+    clients: ShardClients,
+    timers: ShardTimers,
     /// The topics to poll before the event loop iteration ends.
     dirty: Vec<TopicKey>,
-    overdue: overdue::Overdue<TopicKey>,
-    sweep: Sweep,
+    overdue: overdue::OverduePollQueue<TopicKey>,
+    sweep: TopicSweeps,
     /// The topic deletions that wait for the metadata store, by the id in their request tokens.
-    deletions: BTreeMap<u64, Deletion>,
-    definitions: definitions::Definitions,
+    deletions: BTreeMap<u64, PendingTopicDeletion>,
+    definitions: definitions::TopicNameReservations,
     /// Subscriptions whose first entry is read for the age of their backlog in metrics.
     age_reads: Vec<(TopicKey, SubscriptionKey)>,
     /// Number of pending reads and ledger id reservations.
     requests: usize,
     /// A read has failed, and the timer for the next attempt is set.
     rereading: bool,
-    damage: Damage,
+    damage: DamageTracker,
     /// The time at which the open block is sealed, if it is waiting for the log's write interval.
     beat_at: Option<u64>,
     /// The destination, if the shard is moving. A moving shard drains, and accepts no new work.
-    leaving_for: Option<Destination>,
+    leaving_for: Option<ShardDestination>,
     /// While the shard drains, the deadline for starting reads for pending requests, in monotonic
     /// milliseconds.
     reads_until: u64,
@@ -119,7 +123,7 @@ impl Shard {
     fn split<'a>(
         &'a mut self,
         cx: &'a mut ShardContext<'_>,
-    ) -> (&'a mut Directory, TopicContext<'a>) {
+    ) -> (&'a mut LoadedTopics, TopicContext<'a>) {
         let context = TopicContext {
             engine: cx.engine,
             limits: &mut cx.common.limits,
@@ -148,11 +152,11 @@ impl Shard {
 
     /// Handles a command of a producer or consumer.
     #[inline]
-    pub(crate) fn command(&mut self, cx: &mut ShardContext<'_>, command: ToTopic) {
+    pub(crate) fn command(&mut self, cx: &mut ShardContext<'_>, command: TopicCommand) {
         let Some(client) = self.clients.get(command.client()) else {
             return self.command_of_unopened(cx, command);
         };
-        if self.sweep.has_stale_topics() && matches!(client.role, Role::Producer(_)) {
+        if self.sweep.has_stale_topics() && matches!(client.role, TopicClientRole::Producer(_)) {
             // Apply pending changes of replication clusters or scalable topic subscriptions now, so
             // that they cover the producer's next entry.
             self.with_topic(cx, client.topic, cursors::configure);
@@ -251,20 +255,20 @@ impl Shard {
         {
             *budget -= 1;
             match timer {
-                Timer::Topic(key, timer) => {
+                ShardTimer::Topic(key, timer) => {
                     self.with_topic(cx, key, |topic, cx| topic.on_timer(cx, timer, at))
                 }
-                Timer::Sweep(check) => self.sweep(cx, check, budget),
-                Timer::IdleSweep(check) => idle::sweep(self, cx, check, budget),
-                Timer::RestartSweep(check) => self.restart_pass(cx, check, budget),
-                Timer::LoadBehind(from) => replication::load_behind(self, cx, from, budget),
-                Timer::Openings => self.clients.refuse_overdue(cx.engine, cx.now),
-                Timer::Definitions => definitions::retry(self, cx),
-                Timer::Recheck => {
+                ShardTimer::Sweep(check) => self.sweep(cx, check, budget),
+                ShardTimer::IdleSweep(check) => idle::sweep(self, cx, check, budget),
+                ShardTimer::RestartSweep(check) => self.restart_pass(cx, check, budget),
+                ShardTimer::LoadBehind(from) => replication::load_behind(self, cx, from, budget),
+                ShardTimer::Openings => self.clients.refuse_overdue(cx.engine, cx.now),
+                ShardTimer::Definitions => definitions::retry(self, cx),
+                ShardTimer::Recheck => {
                     self.damage.recheck(&mut self.commits);
                     self.wake_readers();
                 }
-                Timer::Reread => {
+                ShardTimer::Reread => {
                     self.rereading = false;
                     self.wake_readers();
                 }
@@ -273,8 +277,8 @@ impl Shard {
     }
 
     /// Returns the numbers of topics, subscriptions, producers and consumers in the shard.
-    pub(crate) fn population(&self) -> [usize; 4] {
-        let Clients {
+    pub(crate) fn object_counts(&self) -> [usize; 4] {
+        let ShardClients {
             subscriptions,
             producers,
             consumers,
@@ -299,7 +303,7 @@ impl Shard {
     pub(crate) fn audit(
         &self,
         limits: &CoreLimits,
-        accounts: &mut Vec<ConsumerAccount>,
+        accounts: &mut Vec<ConsumerPermitStats>,
     ) -> Result<u64, String> {
         let idle = self.commits.idle();
         if !self.commits.idle_totals.agrees_with(idle) {
@@ -321,11 +325,11 @@ impl Shard {
                 .zip(own)
                 .for_each(|(sum, own)| *sum += own);
         }
-        match population == self.population() {
+        match population == self.object_counts() {
             true => Ok(unacked),
             false => Err(format!(
                 "a shard has {population:?} topics and clients, and has counted {:?}",
-                self.population()
+                self.object_counts()
             )),
         }
     }

@@ -1,25 +1,26 @@
 //! Finds or creates the topic that a producer or consumer names, and resumes open requests
 //! (openings) that had to wait.
 
-use vela_log::{Record, TopicId, TopicState};
+use vela_log::{LogRecord, TopicId, TopicState};
 use vela_proto::ServerError;
 
-use super::definitions::{NameObstacle, being_created};
-use super::loading::{self, Waiter};
+use super::definitions::{TopicCreationBlocker, being_created};
+use super::loading::{self, TopicLoadWaiter};
 use super::{Shard, ShardContext, unloading};
-use crate::admin::{NameRange, ShardInventory};
+use crate::admin::{ShardInventory, TopicNameRange};
 use crate::cost;
 use crate::keys::TopicKey;
 use crate::message::{
-    ClientRef, Lookup, OpenConsumer, OpenSchema, SessionRef, ToSession, ToTopic, TopicExists,
+    ClientRef, ClientSchemaState, FindTopicResponse, OpenConsumer, PendingLookup, SessionMessage,
+    SessionRef, TopicCommand,
 };
-use crate::name::{Domain, TopicName};
+use crate::name::{TopicDomain, TopicName};
 use crate::namespaces::TOO_MANY;
 use crate::schema::registry::{post_request, refuse_request};
-use crate::schema::request::{Decided, SchemaRequest};
-use crate::topic::clients::{Awaited, OpenError, Opening, host, moving_error};
+use crate::schema::request::{SchemaCheckResult, SchemaRequest};
+use crate::topic::clients::{ClientOpenError, OpenRequest, OpenWaitReason, host, moving_error};
 use crate::topic::new_dispatcher;
-use crate::topic::segment::{self, Listing};
+use crate::topic::segment::{self, SegmentListing};
 
 /// Runs the SUBSCRIBE checks that do not need the topic. A SUBSCRIBE counts against the subscribe
 /// rate only once, however often it is suspended.
@@ -27,7 +28,7 @@ fn check_subscribe(
     cx: &mut ShardContext<'_>,
     client: ClientRef,
     open: &OpenConsumer,
-) -> Result<(), OpenError> {
+) -> Result<(), ClientOpenError> {
     let rate = cx.engine.policies(&open.topic).subscribe_rate;
     // As in Pulsar, a consumer is identified by its host, name and id.
     let consumer = (
@@ -42,7 +43,7 @@ fn check_subscribe(
     );
     if rate.attempts > 0
         && !open.is_pump
-        && open.topic.domain() == Domain::Persistent
+        && open.topic.domain() == TopicDomain::Persistent
         && !rates.admit(consumer, rate, lapses, cx.now)
     {
         let text = format!(
@@ -58,23 +59,29 @@ impl Shard {
     /// Handles a command of a producer or consumer that is not open yet, including its open
     /// request.
     #[inline(never)]
-    pub(super) fn command_of_unopened(&mut self, cx: &mut ShardContext<'_>, command: ToTopic) {
+    pub(super) fn command_of_unopened(&mut self, cx: &mut ShardContext<'_>, command: TopicCommand) {
         match command {
-            ToTopic::OpenProducer { client, open } => {
-                self.open(cx, client, Opening::Producer(open))
+            TopicCommand::OpenProducer { client, open } => {
+                self.open(cx, client, OpenRequest::Producer(open))
             }
-            ToTopic::OpenConsumer { client, open } => match check_subscribe(cx, client, &open) {
-                Ok(()) => self.open(cx, client, Opening::Consumer(open)),
+            TopicCommand::OpenConsumer { client, open } => match check_subscribe(cx, client, &open)
+            {
+                Ok(()) => self.open(cx, client, OpenRequest::Consumer(open)),
                 Err(error) => {
                     self.clients
-                        .refuse(cx.engine, client, &Opening::Consumer(open), error)
+                        .refuse(cx.engine, client, &OpenRequest::Consumer(open), error)
                 }
             },
             command => self.clients.queue(cx.engine, command),
         }
     }
 
-    pub(super) fn open(&mut self, cx: &mut ShardContext<'_>, client: ClientRef, opening: Opening) {
+    pub(super) fn open(
+        &mut self,
+        cx: &mut ShardContext<'_>,
+        client: ClientRef,
+        opening: OpenRequest,
+    ) {
         let name = opening.topic();
         let check = cx.engine.metadata.check_partition(name);
         let unlisted = (check.is_unlisted() && cx.engine.cluster.is_some())
@@ -98,19 +105,19 @@ impl Shard {
         self.open_listed(cx, client, opening);
     }
 
-    fn open_listed(&mut self, cx: &mut ShardContext<'_>, client: ClientRef, opening: Opening) {
+    fn open_listed(&mut self, cx: &mut ShardContext<'_>, client: ClientRef, opening: OpenRequest) {
         let (name, create) = match &opening {
-            Opening::Producer(open) => (&open.topic, open.create),
-            Opening::Consumer(open) => (&open.topic, open.create_topic),
+            OpenRequest::Producer(open) => (&open.topic, open.create),
+            OpenRequest::Consumer(open) => (&open.topic, open.create_topic),
         };
         let refusal = self
             .damage(name)
             .or_else(|| cx.engine.metadata.closed(name));
         let (create, missing) = match segment::listing(cx.engine, name) {
-            Listing::Ordinary => (create, None),
-            Listing::Listed => (true, None),
-            Listing::Taken(error) => (false, Some(error)),
-            Listing::Unknown(error) if !self.is_draining() => {
+            SegmentListing::Ordinary => (create, None),
+            SegmentListing::Listed => (true, None),
+            SegmentListing::Taken(error) => (false, Some(error)),
+            SegmentListing::Unknown(error) if !self.is_draining() => {
                 return self.clients.await_metadata(
                     &mut self.timers,
                     cx.now,
@@ -119,18 +126,25 @@ impl Shard {
                     error,
                 );
             }
-            Listing::Unknown(_) => (false, None),
-            Listing::Gone(error) => return self.clients.refuse(cx.engine, client, &opening, error),
+            SegmentListing::Unknown(_) => (false, None),
+            SegmentListing::Gone(error) => {
+                return self.clients.refuse(cx.engine, client, &opening, error);
+            }
         };
         let found = match (refusal, self.topics.named(name)) {
             _ if self.is_draining() => Err(moving_error(name)),
             (Some(text), _) => Err((ServerError::ServiceNotReady, text)),
             (None, Some(key)) => Ok(key),
             (None, None) if let Some(id) = self.idle_id(name) => {
-                let consumes = matches!(opening, Opening::Consumer(_));
+                let consumes = matches!(opening, OpenRequest::Consumer(_));
                 self.clients
-                    .suspend(client, Some((opening, Awaited::Topic)));
-                return loading::load_for(self, cx, id, Waiter::Opening { client, consumes });
+                    .suspend(client, Some((opening, OpenWaitReason::Topic)));
+                return loading::load_for(
+                    self,
+                    cx,
+                    id,
+                    TopicLoadWaiter::Opening { client, consumes },
+                );
             }
             (None, None) if !create => Err(missing.unwrap_or_else(|| {
                 (
@@ -170,15 +184,17 @@ impl Shard {
         &mut self,
         cx: &mut ShardContext<'_>,
         client: ClientRef,
-        opening: Opening,
-        obstacle: NameObstacle,
+        opening: OpenRequest,
+        obstacle: TopicCreationBlocker,
     ) {
         use ServerError::{MetadataError, NotAllowedError, ServiceNotReady};
         let (waits, error) = match obstacle {
-            NameObstacle::Held(_) => (true, (MetadataError, being_created(opening.topic()))),
-            NameObstacle::Unlisted(text) => (true, (MetadataError, text)),
-            NameObstacle::OtherKind(text) => (false, (NotAllowedError, text)),
-            NameObstacle::Closed(text) => (false, (ServiceNotReady, text)),
+            TopicCreationBlocker::Held(_) => {
+                (true, (MetadataError, being_created(opening.topic())))
+            }
+            TopicCreationBlocker::Unlisted(text) => (true, (MetadataError, text)),
+            TopicCreationBlocker::OtherKind(text) => (false, (NotAllowedError, text)),
+            TopicCreationBlocker::Closed(text) => (false, (ServiceNotReady, text)),
         };
         let clients = &mut self.clients;
         match waits {
@@ -190,10 +206,10 @@ impl Shard {
     /// Creates a topic that does not exist.
     pub(super) fn create_topic(&mut self, cx: &mut ShardContext<'_>, name: &TopicName) -> TopicKey {
         let (mut id, created_ms) = (TopicId::MAX, cx.now.wall_ms);
-        if name.domain() == Domain::Persistent {
+        if name.domain() == TopicDomain::Persistent {
             id = self.commits.next_topic;
             self.commits.next_topic += 1;
-            self.commits.append(&Record::TopicCreated {
+            self.commits.append(&LogRecord::TopicCreated {
                 topic: id,
                 name: name.as_str(),
                 created_ms,
@@ -238,7 +254,7 @@ impl Shard {
             return;
         };
         match self.clients.take_opening(client) {
-            Some((opening, Awaited::Probe(_, error))) if alive => {
+            Some((opening, OpenWaitReason::Probe(_, error))) if alive => {
                 self.clients.refuse(cx.engine, client, &opening, error)
             }
             Some((opening, _)) => self.open(cx, client, opening),
@@ -252,9 +268,10 @@ impl Shard {
         &mut self,
         cx: &mut ShardContext<'_>,
         client: ClientRef,
-        mut decided: Decided,
+        mut decided: SchemaCheckResult,
     ) {
-        let Some((mut opening, Awaited::Schema((key, id)))) = self.clients.take_opening(client)
+        let Some((mut opening, OpenWaitReason::Schema((key, id)))) =
+            self.clients.take_opening(client)
         else {
             return;
         };
@@ -266,8 +283,12 @@ impl Shard {
             decided = Err((ServerError::ServiceNotReady, text));
         }
         match (decided, &mut opening) {
-            (Ok(version), Opening::Producer(open)) => open.schema = OpenSchema::Decided(version),
-            (Ok(version), Opening::Consumer(open)) => open.schema = OpenSchema::Decided(version),
+            (Ok(version), OpenRequest::Producer(open)) => {
+                open.schema = ClientSchemaState::Decided(version)
+            }
+            (Ok(version), OpenRequest::Consumer(open)) => {
+                open.schema = ClientSchemaState::Decided(version)
+            }
             (Err(error), _) => return self.clients.refuse(cx.engine, client, &opening, error),
         }
         self.open(cx, client, opening);
@@ -298,7 +319,7 @@ impl Shard {
         &self,
         cx: &mut ShardContext<'_>,
         session: SessionRef,
-        lookup: Lookup,
+        lookup: PendingLookup,
         topic: TopicName,
     ) {
         let known = self.has_topic(&topic);
@@ -309,7 +330,7 @@ impl Shard {
         let full = !known && cx.common.namespaces.is_full(cx.engine, &topic, partitions);
         cx.engine.post_to_session(
             session,
-            ToSession::TopicExists(TopicExists {
+            SessionMessage::TopicExists(FindTopicResponse {
                 session,
                 lookup,
                 topic,
@@ -345,14 +366,14 @@ impl Shard {
     }
 
     /// A page of the names of the topics.
-    pub(crate) fn inventory(&self, range: &NameRange) -> ShardInventory {
+    pub(crate) fn inventory(&self, range: &TopicNameRange) -> ShardInventory {
         let (mut topics, mut bytes) = (Vec::new(), 0);
         for name in self.names_from(range.after.as_str().max(&range.prefix)) {
             if bytes >= range.bytes || !name.starts_with(&range.prefix) {
                 break;
             }
             if name != range.after {
-                bytes += NameRange::cost(name);
+                bytes += TopicNameRange::cost(name);
                 topics.push(name.to_string());
             }
         }
@@ -380,7 +401,7 @@ impl Shard {
     pub(super) fn damage(&self, name: &TopicName) -> Option<String> {
         let text = self
             .out_of_service()
-            .filter(|_| name.domain() == Domain::Persistent)?;
+            .filter(|_| name.domain() == TopicDomain::Persistent)?;
         Some(format!("topic {name}: its {text}"))
     }
 }

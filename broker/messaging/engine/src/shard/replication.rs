@@ -5,10 +5,10 @@
 use vela_log::TopicId;
 
 use super::idle::{self, PAUSE_MS, STEP_LOADS};
-use super::loading::{self, Waiter};
+use super::loading::{self, TopicLoadWaiter};
 use super::{Shard, ShardContext};
-use crate::admin::replication::Report;
-use crate::timers::Timer;
+use crate::admin::replication::ReplicatorReport;
+use crate::timers::ShardTimer;
 use crate::topic::replication::reading::{self, REPEAT_MS};
 
 /// Schedules a pass at time `at` that loads the topics with a replication backlog, unless there are
@@ -16,7 +16,7 @@ use crate::topic::replication::reading::{self, REPEAT_MS};
 pub(super) fn plan(shard: &mut Shard, at: u64) {
     let behind = shard.commits.idle_totals.behind();
     if !behind.is_empty() && !std::mem::replace(&mut shard.idle.loads_behind, true) {
-        shard.timers.set(at, Timer::LoadBehind(0));
+        shard.timers.set(at, ShardTimer::LoadBehind(0));
     }
 }
 
@@ -33,7 +33,9 @@ pub(super) fn load_behind(
         || cx.common.limits.wanted.is_full()
         || shard.unused.is_crowded(cx.engine)
     {
-        return shard.timers.set(now + PAUSE_MS, Timer::LoadBehind(from));
+        return shard
+            .timers
+            .set(now + PAUSE_MS, ShardTimer::LoadBehind(from));
     }
     let mut behind = shard.commits.idle_totals.behind().range(from..);
     let (due, next) = (
@@ -44,10 +46,10 @@ pub(super) fn load_behind(
     // Loading a topic costs about as much time as eight timers.
     *budget = budget.saturating_sub(8 * due.len());
     for id in due {
-        loading::load_for(shard, cx, id, Waiter::Replicators);
+        loading::load_for(shard, cx, id, TopicLoadWaiter::Replicators);
     }
     match next {
-        Some(next) => shard.timers.set(resumes, Timer::LoadBehind(next)),
+        Some(next) => shard.timers.set(resumes, ShardTimer::LoadBehind(next)),
         None => {
             shard.idle.loads_behind = false;
             plan(shard, resumes + REPEAT_MS);
@@ -57,7 +59,7 @@ pub(super) fn load_behind(
 
 /// Passes a status report from the replication sender to its topic. Reports for unloaded topics are
 /// dropped.
-pub(crate) fn report(shard: &mut Shard, cx: &mut ShardContext<'_>, report: Report) {
+pub(crate) fn report(shard: &mut Shard, cx: &mut ShardContext<'_>, report: ReplicatorReport) {
     if let Some(key) = shard.topics.named(&report.topic) {
         shard.with_topic(cx, key, |topic, cx| reading::report(topic, cx, report));
     }

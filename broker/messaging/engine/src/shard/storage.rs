@@ -5,20 +5,20 @@ use std::collections::BTreeMap;
 use vela_base::invariant::{broken, invariant, subtract};
 use vela_limiter::Reason;
 use vela_log::block::Block;
-use vela_log::sorted::Work;
-use vela_log::wal::{Segment, Space, WalError};
+use vela_log::sorted::BackgroundWork;
+use vela_log::wal::{DiskSpaceState, WalError, WalSegment};
 use vela_log::{REMEDY, TopicId};
 use vela_metadata::Table;
 use vela_proto::ServerError;
 
-use super::damage::Place;
-use super::directory::Directory;
+use super::damage::DamagedLocation;
+use super::directory::LoadedTopics;
 use super::{Shard, ShardContext, definitions, loading};
-use crate::admin::Answer;
-use crate::commit::{BROKEN, Checkpointed, NextLoad, Pending};
+use crate::admin::AdminResponse;
+use crate::commit::{AfterCommitAction, BROKEN, CheckpointedTopicState, NextTopicLoad};
 use crate::context::{MetadataRequest, MetadataToken};
-use crate::message::ToSession;
-use crate::timers::Timer;
+use crate::message::SessionMessage;
+use crate::timers::ShardTimer;
 use crate::topic::admin::metrics::note_age;
 use crate::topic::commands::{respond, respond_failed};
 
@@ -33,7 +33,7 @@ const ANSWERS_AT_ONCE: usize = 1024;
 
 /// A shard's usage of the resources that it shares with the core's other shards.
 #[derive(Copy, Clone, Default, Debug)]
-pub(crate) struct Load {
+pub(crate) struct ShardResourceUsage {
     /// Bytes of blocks that are not committed.
     pub(crate) log: usize,
     /// Bytes of cached blocks and entries.
@@ -42,10 +42,10 @@ pub(crate) struct Load {
     pub(crate) encoding: usize,
 }
 
-impl Load {
+impl ShardResourceUsage {
     #[inline]
-    pub(crate) fn plus(self, other: Load) -> Load {
-        Load {
+    pub(crate) fn plus(self, other: ShardResourceUsage) -> ShardResourceUsage {
+        ShardResourceUsage {
             log: self.log + other.log,
             cache: self.cache + other.cache,
             encoding: self.encoding + other.encoding,
@@ -53,8 +53,8 @@ impl Load {
     }
 
     #[inline]
-    pub(crate) fn minus(self, part: Load) -> Load {
-        Load {
+    pub(crate) fn minus(self, part: ShardResourceUsage) -> ShardResourceUsage {
+        ShardResourceUsage {
             log: self.log - part.log,
             cache: self.cache - part.cache,
             encoding: self.encoding - part.encoding,
@@ -65,8 +65,8 @@ impl Load {
 /// Returns the lowest id at or above `from` among the loaded topics and the hidden topics of
 /// compacted views.
 pub(super) fn first_id(
-    topics: &Directory,
-    companions: &BTreeMap<TopicId, Checkpointed>,
+    topics: &LoadedTopics,
+    companions: &BTreeMap<TopicId, CheckpointedTopicState>,
     from: TopicId,
 ) -> Option<TopicId> {
     let topic = topics.logged().range(from..).next().map(|(id, _)| *id);
@@ -78,8 +78,8 @@ pub(super) fn first_id(
 
 impl Shard {
     #[inline]
-    pub(crate) fn load(&self) -> Load {
-        Load {
+    pub(crate) fn resource_usage(&self) -> ShardResourceUsage {
+        ShardResourceUsage {
             log: self.commits.log.uncommitted_bytes(),
             cache: self.commits.log.cached_bytes(),
             encoding: usize::from(self.commits.checkpoint.is_being_encoded()),
@@ -137,13 +137,13 @@ impl Shard {
         }
         while let Some(read) = log.next_range_read() {
             self.requests += 1;
-            effects.work.push((number, Work::Ranges(read)));
+            effects.work.push((number, BackgroundWork::Ranges(read)));
         }
         while (is_draining || self.commits.catch_up.wants_reads())
             && let Some(query) = log.next_query()
         {
             self.requests += 1;
-            effects.work.push((number, Work::Read(query)));
+            effects.work.push((number, BackgroundWork::Read(query)));
         }
         if is_draining {
             return;
@@ -177,14 +177,14 @@ impl Shard {
     fn flush_idle(&mut self, cx: &mut ShardContext<'_>) {
         while let Some(next) = self.commits.next_load() {
             match next {
-                NextLoad::Read(load) => {
+                NextTopicLoad::Read(load) => {
                     self.requests += 1;
                     cx.engine
                         .effects
                         .work
-                        .push((self.commits.number, Work::Load(load)));
+                        .push((self.commits.number, BackgroundWork::Load(load)));
                 }
-                NextLoad::Gone(id) => loading::topic_read(self, cx, id, Ok(())),
+                NextTopicLoad::Gone(id) => loading::topic_read(self, cx, id, Ok(())),
             }
         }
         let packed = self.commits.take_newly_packed();
@@ -246,10 +246,10 @@ impl Shard {
 
     /// Runs an action that was waiting for a commit. Its topic may have been deleted in the
     /// meantime.
-    fn complete(&mut self, shard_cx: &mut ShardContext<'_>, pending: Pending) {
+    fn complete(&mut self, shard_cx: &mut ShardContext<'_>, pending: AfterCommitAction) {
         let (topics, mut cx) = self.split(shard_cx);
         match pending {
-            Pending::Receipts {
+            AfterCommitAction::Receipts {
                 topic,
                 producer,
                 client,
@@ -261,12 +261,12 @@ impl Shard {
                     topic.confirm(&mut cx, &run, arrived_ms);
                 }
                 cx.engine
-                    .post_to_session(client.session, ToSession::Receipts { client, run });
+                    .post_to_session(client.session, SessionMessage::Receipts { client, run });
                 if let Some(topic) = topic {
                     topic.sends_answered(&mut cx, producer, sends);
                 }
             }
-            Pending::Refused {
+            AfterCommitAction::Refused {
                 send,
                 topic,
                 producer,
@@ -277,16 +277,16 @@ impl Shard {
                     topic.sends_answered(&mut cx, producer, 1);
                 }
             }
-            Pending::Response(topic, response) => {
+            AfterCommitAction::Response(topic, response) => {
                 respond(topics.find_mut(topic), &mut cx, response)
             }
-            Pending::Admin(responder, answer) => cx.engine.answer(responder, *answer),
-            Pending::Definition(id) => definitions::write(self, shard_cx, id),
-            Pending::Offloadable(files) => {
+            AfterCommitAction::Admin(responder, answer) => cx.engine.answer(responder, *answer),
+            AfterCommitAction::Definition(id) => definitions::write(self, shard_cx, id),
+            AfterCommitAction::Offloadable(files) => {
                 let effects = &mut cx.engine.effects;
                 effects.offloadable.push((cx.commits.number, *files));
             }
-            Pending::Drop { segments } => cx
+            AfterCommitAction::Drop { segments } => cx
                 .engine
                 .effects
                 .drop_segments
@@ -305,15 +305,19 @@ impl Shard {
         if let Some(drained) = self.commits.fail(error) {
             // Fail SENDs before open requests, because a client whose PRODUCER is rejected may
             // reuse the producer id immediately.
-            let is_send = |pending: &Pending| {
-                matches!(pending, Pending::Receipts { .. } | Pending::Refused { .. })
+            let is_send = |pending: &AfterCommitAction| {
+                matches!(
+                    pending,
+                    AfterCommitAction::Receipts { .. } | AfterCommitAction::Refused { .. }
+                )
             };
             let (sends, others): (Vec<_>, Vec<_>) = drained.pending.into_iter().partition(is_send);
             for pending in sends.into_iter().chain(others) {
                 self.fail_pending(cx, pending);
             }
             for session in drained.held {
-                cx.engine.release(session, Reason::PendingBytes);
+                cx.engine
+                    .unthrottle_connection(session, Reason::PendingBytes);
             }
             // Wake the topics that wait for reads, because a truncation may be among them, waiting
             // for its last entry.
@@ -322,9 +326,9 @@ impl Shard {
         self.cancel_drain(cx);
     }
 
-    fn fail_pending(&mut self, cx: &mut ShardContext<'_>, pending: Pending) {
+    fn fail_pending(&mut self, cx: &mut ShardContext<'_>, pending: AfterCommitAction) {
         match pending {
-            Pending::Receipts {
+            AfterCommitAction::Receipts {
                 topic,
                 producer,
                 run,
@@ -338,19 +342,19 @@ impl Shard {
                     topic.sends_answered(cx, producer, run.len())
                 });
             }
-            Pending::Response(topic, response) => {
+            AfterCommitAction::Response(topic, response) => {
                 let (topics, mut cx) = self.split(cx);
                 respond_failed(topics.find_mut(topic), &mut cx, response);
             }
-            Pending::Admin(responder, _) => {
-                cx.engine.answer(responder, Answer::Failed(BROKEN.into()))
+            AfterCommitAction::Admin(responder, _) => cx
+                .engine
+                .answer(responder, AdminResponse::Failed(BROKEN.into())),
+            AfterCommitAction::Definition(id) => {
+                definitions::end(self, cx, id, AdminResponse::Failed(BROKEN.into()))
             }
-            Pending::Definition(id) => {
-                definitions::end(self, cx, id, Answer::Failed(BROKEN.into()))
-            }
-            refused @ Pending::Refused { .. } => self.complete(cx, refused),
+            refused @ AfterCommitAction::Refused { .. } => self.complete(cx, refused),
             // The records that freed these segments may be lost.
-            Pending::Drop { .. } | Pending::Offloadable(_) => {}
+            AfterCommitAction::Drop { .. } | AfterCommitAction::Offloadable(_) => {}
         }
     }
 
@@ -364,23 +368,28 @@ impl Shard {
         subtract!(self.requests, 1, "requests of a shard");
         match &block {
             Err(error @ WalError::Corrupt { .. }) => {
-                self.note_damage(cx, Place::Block(seq), &error.to_string())
+                self.note_damage(cx, DamagedLocation::Block(seq), &error.to_string())
             }
             Ok(block) if block.is_salvaged() => {
                 let error = format!(
                     "block {seq} is damaged, and only its intact entries are served. {REMEDY}"
                 );
-                self.note_damage(cx, Place::Block(seq), &error);
+                self.note_damage(cx, DamagedLocation::Block(seq), &error);
             }
             _ => {}
         }
-        if let Err(error) = self.commits.log.loaded(seq, block) {
+        if let Err(error) = self.commits.log.on_block_read(seq, block) {
             self.read_failed(cx, &error);
         }
-        self.wake_served();
+        self.wake_completed_reads();
     }
 
-    pub(super) fn note_damage(&mut self, cx: &mut ShardContext<'_>, place: Place, error: &str) {
+    pub(super) fn note_damage(
+        &mut self,
+        cx: &mut ShardContext<'_>,
+        place: DamagedLocation,
+        error: &str,
+    ) {
         self.damage
             .note(cx, &mut self.commits, &mut self.timers, place, error);
     }
@@ -396,12 +405,12 @@ impl Shard {
             if is_disk {
                 tracing::warn!(shard = self.commits.number, %error, "a block of the log cannot be read; it is retried every second");
             }
-            self.timers.set(cx.now.ms + REREAD_MS, Timer::Reread);
+            self.timers.set(cx.now.ms + REREAD_MS, ShardTimer::Reread);
         }
     }
 
     /// Schedules polling of the topics whose reads have completed.
-    pub(super) fn wake_served(&mut self) {
+    pub(super) fn wake_completed_reads(&mut self) {
         for id in self.commits.log.take_woken() {
             let Some(key) = self.topics.logged().get(&id).copied() else {
                 // The read may be for a compacted view, which does not know its topic, so wake all
@@ -439,7 +448,7 @@ impl Shard {
         if self.commits.checkpoint.is_idle() || self.is_draining() {
             return;
         }
-        let haste = if self.commits.is_short_of_room() {
+        let haste = if self.commits.is_disk_space_low() {
             SHORT_OF_ROOM_HASTE
         } else {
             1
@@ -496,7 +505,7 @@ impl Shard {
         &mut self,
         cx: &mut ShardContext<'_>,
         seq: u64,
-        segments: &[Segment],
+        segments: &[WalSegment],
     ) {
         let commits = &mut self.commits;
         invariant!(
@@ -522,7 +531,7 @@ impl Shard {
     }
 
     /// Handles a change in the disk space available to the log.
-    pub(crate) fn set_space(&mut self, cx: &mut ShardContext<'_>, space: Space) {
+    pub(crate) fn set_space(&mut self, cx: &mut ShardContext<'_>, space: DiskSpaceState) {
         self.commits.space = space;
         if self.note_full_disk(cx) {
             self.schedule(cx);
@@ -535,7 +544,7 @@ impl Shard {
     /// `true` if the disk has just become full.
     pub(super) fn note_full_disk(&mut self, cx: &ShardContext<'_>) -> bool {
         let (routing, commits) = (&cx.engine.routing, &mut self.commits);
-        routing.set_short_of_room(commits.number, commits.is_short_of_room());
+        routing.set_short_of_room(commits.number, commits.is_disk_space_low());
         commits.disk.note(routing.is_disk_full(), cx.now.ms)
     }
 }

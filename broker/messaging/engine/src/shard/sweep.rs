@@ -5,12 +5,12 @@ use std::collections::BTreeMap;
 
 use super::{Shard, ShardContext, idle, loading};
 use crate::commit::full_disk::PATIENCE_MS;
-use crate::context::Context;
-use crate::keys::{Key, TopicKey};
-use crate::metadata::Quotas;
-use crate::name::{Domain, SEGMENT_SCHEME};
-use crate::timers::{Check, Timer};
-use crate::topic::lifetime::{self, Fate};
+use crate::context::EngineContext;
+use crate::keys::{SlotKey, TopicKey};
+use crate::metadata::BacklogQuotaLimits;
+use crate::name::{SEGMENT_SCHEME, TopicDomain};
+use crate::timers::{PeriodicCheck, ShardTimer};
+use crate::topic::lifetime::{self, TopicCheckOutcome};
 
 /// Maximum number of topic name ranges with pending policy changes per shard. Beyond that, policies
 /// are reapplied to all topics of the shard.
@@ -20,49 +20,51 @@ const SUBSCRIPTIONS_PER_UNIT: usize = 8;
 
 /// The milliseconds between two passes of each check that some setting or policy needs.
 #[derive(Clone, Default, Eq, PartialEq, Debug)]
-pub(crate) struct Intervals {
-    by_check: BTreeMap<Check, u64>,
+pub(crate) struct PeriodicCheckIntervals {
+    by_check: BTreeMap<PeriodicCheck, u64>,
     /// Whether any backlog quota is configured. If not, the quota check visits no topic.
     has_quotas: bool,
 }
 
-impl Intervals {
-    pub(super) fn of_idle_topics(&self, check: Check) -> Option<u64> {
+impl PeriodicCheckIntervals {
+    pub(super) fn of_idle_topics(&self, check: PeriodicCheck) -> Option<u64> {
         let interval = self.by_check.get(&check).copied();
-        interval.filter(|_| check != Check::BacklogQuota || self.has_quotas)
+        interval.filter(|_| check != PeriodicCheck::BacklogQuota || self.has_quotas)
     }
 
-    pub(crate) fn new(cx: &Context) -> Self {
-        let wanted = Check::ALL
+    pub(crate) fn new(cx: &EngineContext) -> Self {
+        let wanted = PeriodicCheck::ALL
             .into_iter()
             .filter_map(|check| Some((check, lifetime::interval(check, cx)?)));
-        Intervals {
+        PeriodicCheckIntervals {
             by_check: wanted.collect(),
-            has_quotas: Quotas::of(&cx.settings.policies).is_limited()
-                || cx.metadata.any_policy(|it| Quotas::set_by(it).is_limited()),
+            has_quotas: BacklogQuotaLimits::of(&cx.settings.policies).is_limited()
+                || cx
+                    .metadata
+                    .any_policy(|it| BacklogQuotaLimits::set_by(it).is_limited()),
         }
     }
 }
 
 /// The topics affected by a policy change, as half-open ranges of full topic names.
 #[derive(Clone, Debug)]
-pub(crate) struct Scope(Vec<(String, String)>);
+pub(crate) struct PolicyChangeScope(Vec<(String, String)>);
 
 fn with_prefix(prefix: String) -> (String, String) {
     let end = format!("{prefix}{}", char::MAX);
     (prefix, end)
 }
 
-impl Scope {
+impl PolicyChangeScope {
     pub(crate) fn all() -> Self {
-        Scope(vec![with_prefix(String::new())])
+        PolicyChangeScope(vec![with_prefix(String::new())])
     }
 
     /// The topics of `tenant/namespace`.
     pub(crate) fn namespace(namespace: &str) -> Self {
-        let prefixes = Domain::ALL.map(|domain| domain.prefix(namespace));
+        let prefixes = TopicDomain::ALL.map(|domain| domain.prefix(namespace));
         let segments = format!("{SEGMENT_SCHEME}{namespace}/");
-        Scope(
+        PolicyChangeScope(
             prefixes
                 .into_iter()
                 .chain([segments])
@@ -80,13 +82,13 @@ impl Scope {
             (name.to_owned(), format!("{name}\0")),
             with_prefix(format!("{name}-partition-")),
         ];
-        Scope(own.into_iter().chain(segments).collect())
+        PolicyChangeScope(own.into_iter().chain(segments).collect())
     }
 }
 
 /// A running or scheduled pass of a periodic check over the shard's loaded topics.
 #[derive(Default, Debug)]
-struct Pass {
+struct PeriodicCheckPass {
     /// The deadline of the pass's timer, in monotonic milliseconds.
     at: u64,
     /// The slot of the next topic.
@@ -95,15 +97,15 @@ struct Pass {
 }
 
 #[derive(Default, Debug)]
-pub(super) struct Sweep {
-    passes: BTreeMap<Check, Pass>,
+pub(super) struct TopicSweeps {
+    passes: BTreeMap<PeriodicCheck, PeriodicCheckPass>,
     /// The topic name ranges whose policies have changed, keyed by the end of each range.
-    stale: BTreeMap<String, StaleRange>,
+    stale: BTreeMap<String, StalePolicyRange>,
 }
 
 /// A range of topic names to which changed policies are being applied.
 #[derive(Debug)]
-struct StaleRange {
+struct StalePolicyRange {
     /// The topic name at which applying the policies continues.
     next: String,
     /// The name at which to start over after finishing, because the policies changed again
@@ -111,7 +113,7 @@ struct StaleRange {
     again: Option<String>,
 }
 
-impl Sweep {
+impl TopicSweeps {
     pub(super) fn has_stale_topics(&self) -> bool {
         !self.stale.is_empty()
     }
@@ -121,7 +123,7 @@ impl Shard {
     /// Plans the checks and the merger, after settings or policies have changed. An empty shard has no timers.
     pub(crate) fn schedule(&mut self, cx: &mut ShardContext<'_>) {
         self.note_full_disk(cx);
-        for check in Check::ALL {
+        for check in PeriodicCheck::ALL {
             let pass = self.take_pass(check);
             let at = self.next_pass_at(cx, check);
             let at = at.map(|at| pass.as_ref().map_or(at, |pass| pass.at.min(at)));
@@ -135,9 +137,9 @@ impl Shard {
         }
     }
 
-    fn next_pass_at(&self, cx: &ShardContext<'_>, check: Check) -> Option<u64> {
+    fn next_pass_at(&self, cx: &ShardContext<'_>, check: PeriodicCheck) -> Option<u64> {
         let mut interval = *cx.common.intervals.by_check.get(&check)?;
-        if check == Check::Retention && self.commits.disk.is_full() {
+        if check == PeriodicCheck::Retention && self.commits.disk.is_full() {
             interval = interval.min(PATIENCE_MS);
         }
         let has_topics = !self.topics.is_empty() || !self.commits.idle().is_empty();
@@ -147,49 +149,61 @@ impl Shard {
     pub(super) fn restart_pass(
         &mut self,
         cx: &mut ShardContext<'_>,
-        check: Check,
+        check: PeriodicCheck,
         budget: &mut usize,
     ) {
         self.take_pass(check);
         self.sweep(cx, check, budget);
     }
 
-    fn take_pass(&mut self, check: Check) -> Option<Pass> {
+    fn take_pass(&mut self, check: PeriodicCheck) -> Option<PeriodicCheckPass> {
         let pass = self.sweep.passes.remove(&check)?;
-        self.timers.cancel(pass.at, Timer::Sweep(check));
+        self.timers.cancel(pass.at, ShardTimer::Sweep(check));
         Some(pass)
     }
 
-    fn plan_pass(&mut self, check: Check, at: u64, pass: Pass) {
-        self.timers.set(at, Timer::Sweep(check));
-        self.sweep.passes.insert(check, Pass { at, ..pass });
+    fn plan_pass(&mut self, check: PeriodicCheck, at: u64, pass: PeriodicCheckPass) {
+        self.timers.set(at, ShardTimer::Sweep(check));
+        self.sweep
+            .passes
+            .insert(check, PeriodicCheckPass { at, ..pass });
     }
 
     /// Starts a periodic check now, ahead of its schedule.
-    pub(crate) fn check_now(&mut self, cx: &ShardContext<'_>, check: Check) {
-        self.timers.set(cx.now.ms, Timer::Sweep(check));
+    pub(crate) fn check_now(&mut self, cx: &ShardContext<'_>, check: PeriodicCheck) {
+        self.timers.set(cx.now.ms, ShardTimer::Sweep(check));
         idle::plan(self, check, Some(cx.now.ms));
     }
 
     /// Applies a check to a loaded topic.
-    pub(super) fn check_topic(&mut self, cx: &mut ShardContext<'_>, key: TopicKey, check: Check) {
+    pub(super) fn check_topic(
+        &mut self,
+        cx: &mut ShardContext<'_>,
+        key: TopicKey,
+        check: PeriodicCheck,
+    ) {
         let (topics, mut context) = self.split(cx);
         match lifetime::check(&mut topics[key], &mut context, check) {
-            Fate::Keep => {}
-            Fate::Delete => self.delete_topic(cx, key, None),
-            Fate::Close => self.remove_topic(cx, key, Vec::new()),
+            TopicCheckOutcome::Keep => {}
+            TopicCheckOutcome::Delete => self.delete_topic(cx, key, None),
+            TopicCheckOutcome::Close => self.remove_topic(cx, key, Vec::new()),
         }
     }
 
     /// Begins or continues a periodic check's pass over the loaded topics. Each topic costs one
     /// unit of `budget`, plus more for its subscriptions.
-    pub(super) fn sweep(&mut self, cx: &mut ShardContext<'_>, check: Check, budget: &mut usize) {
+    pub(super) fn sweep(
+        &mut self,
+        cx: &mut ShardContext<'_>,
+        check: PeriodicCheck,
+        budget: &mut usize,
+    ) {
         let mut pass = self.take_pass(check).unwrap_or_default();
-        if check == Check::Retention && self.note_full_disk(cx) {
+        if check == PeriodicCheck::Retention && self.note_full_disk(cx) {
             idle::plan(self, check, Some(cx.now.ms));
         }
         let began_ms = *pass.began_ms.get_or_insert(cx.now.ms);
-        let visits = check != Check::BacklogQuota || cx.common.intervals.has_quotas;
+        let visits = check != PeriodicCheck::BacklogQuota || cx.common.intervals.has_quotas;
         while visits && let Some(key) = self.topics.next_from_slot(pass.slot) {
             if let Some(pause) =
                 lifetime::pause(check, &cx.common.limits).or((*budget == 0).then_some(0))
@@ -200,23 +214,23 @@ impl Shard {
             (pass.slot, *budget) = (key.slot.slot() + 1, budget.saturating_sub(units));
             self.check_topic(cx, key, check);
         }
-        if check == Check::BacklogQuota {
+        if check == PeriodicCheck::BacklogQuota {
             cx.common
                 .quota_checks
                 .record(cx.now.ms.saturating_sub(began_ms));
         }
-        if check == Check::Retention && self.commits.disk.is_full() {
+        if check == PeriodicCheck::Retention && self.commits.disk.is_full() {
             // Schedule a merger check, because a shard without writes would otherwise never look
             // for entries to purge.
             self.merger.plan_check(&cx.engine.settings, cx.now);
         }
         if let Some(at) = self.next_pass_at(cx, check) {
-            self.plan_pass(check, at.max(cx.now.ms + 1), Pass::default());
+            self.plan_pass(check, at.max(cx.now.ms + 1), PeriodicCheckPass::default());
         }
     }
 
     /// Whether the shard has a topic in `scope`.
-    pub(crate) fn is_concerned(&self, scope: &Scope) -> bool {
+    pub(crate) fn is_concerned(&self, scope: &PolicyChangeScope) -> bool {
         let has_topic = |(from, end): &(String, String)| {
             self.names_from(from)
                 .next()
@@ -226,7 +240,7 @@ impl Shard {
     }
 
     /// Notes that the policies of the topics in `scope` have changed.
-    pub(crate) fn policies_changed(&mut self, scope: &Scope, now_ms: u64) {
+    pub(crate) fn policies_changed(&mut self, scope: &PolicyChangeScope, now_ms: u64) {
         let has_idle_topic = |(from, end): &(String, String)| {
             let first = self.commits.idle().names_from(from).next();
             first.is_some_and(|topic| *topic.name() < **end)
@@ -239,18 +253,18 @@ impl Shard {
 
     /// Schedules reapplying policies to the loaded topics in `scope`. Unloaded topics get their
     /// policies when they are loaded.
-    pub(crate) fn invalidate(&mut self, scope: &Scope) {
+    pub(crate) fn invalidate(&mut self, scope: &PolicyChangeScope) {
         if !self.is_concerned(scope) {
             return;
         }
         let stale = &mut self.sweep.stale;
         let mut ranges = scope.0.clone();
         if stale.len() >= MAX_STALE_RANGES {
-            ranges = Scope::all().0;
+            ranges = PolicyChangeScope::all().0;
             stale.retain(|end, _| ranges.iter().any(|(_, all)| all == end));
         }
         for (from, end) in ranges {
-            let range = stale.entry(end).or_insert_with(|| StaleRange {
+            let range = stale.entry(end).or_insert_with(|| StalePolicyRange {
                 next: from.clone(),
                 again: None,
             });
@@ -279,7 +293,9 @@ impl Shard {
                 keys.push(key);
             }
             if let Some(next) = next.or_else(|| again.take()) {
-                self.sweep.stale.insert(end, StaleRange { next, again });
+                self.sweep
+                    .stale
+                    .insert(end, StalePolicyRange { next, again });
             }
             for key in keys {
                 self.with_topic(cx, key, |topic, cx| topic.apply_policies(cx));

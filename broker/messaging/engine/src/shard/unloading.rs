@@ -14,14 +14,14 @@ use vela_log::TopicState;
 use vela_log::idle::large::{LARGE_BYTES, LOAD_COPIES, bitmap_bytes};
 use vela_log::idle::weight::{TOPIC_BYTES, loaded_bytes};
 
-use super::featured::{self, Featured};
+use super::featured::{self, LargestBacklogTopics};
 use super::idle::STEP_LOADS;
 use super::{Shard, ShardContext};
-use crate::context::Context;
+use crate::context::EngineContext;
 use crate::keys::TopicKey;
 use crate::topic::admin::metrics::take_traffic;
 use crate::topic::replication::reading::REPEAT_MS;
-use crate::topic::residence::{self, Checked};
+use crate::topic::residence::{self, IdleCheckTimes};
 use crate::topic::{Topic, compaction};
 
 /// Bytes of topics without clients that a broker keeps loaded however short memory is.
@@ -44,7 +44,7 @@ pub(super) const UNIT_BYTES: usize = 1024;
 
 /// The persistent topics of a shard that had no clients when they were last seen.
 #[derive(Default)]
-pub(super) struct Unused {
+pub(super) struct UnusedTopicQueue {
     /// The size in bytes of each unused topic, ordered by its last use or next unload attempt
     /// (monotonic milliseconds).
     queue: BTreeMap<(u64, TopicKey), usize>,
@@ -56,13 +56,13 @@ pub(super) struct Unused {
     large: BTreeSet<(u64, TopicKey)>,
     /// The time of the next check of the unload queue.
     pub(super) review_at: Option<u64>,
-    pub(super) featured: Featured,
+    pub(super) featured: LargestBacklogTopics,
     /// The next time that unloaded topics are checked for a backlog large enough to keep them
     /// loaded.
     featured_at: u64,
 }
 
-impl Unused {
+impl UnusedTopicQueue {
     /// Queues a topic for unloading with timestamp `at`, or removes it from the queue if `at` is
     /// `None`.
     pub(super) fn place(&mut self, topic: &mut Topic, at: Option<u64>) {
@@ -93,19 +93,19 @@ impl Unused {
 
     /// Returns whether unused topics are piling up because they are too busy to unload. A few large
     /// topics may stay busy indefinitely, so they alone do not count.
-    pub(super) fn is_crowded(&self, cx: &Context) -> bool {
+    pub(super) fn is_crowded(&self, cx: &EngineContext) -> bool {
         self.queue.len() > STEP_LOADS
             && self.bytes > kept(cx).saturating_mul(2).saturating_add(least(cx))
     }
 
     /// Returns whether memory is tight and the next event loop iteration will free some by
     /// unloading topics.
-    pub(super) fn is_making_room(&self, cx: &Context) -> bool {
+    pub(super) fn is_making_room(&self, cx: &EngineContext) -> bool {
         self.is_behind && cx.account.level() > Level::Roomy
     }
 
     /// The next topic to unload.
-    fn due(&self, cx: &Context, now_ms: u64) -> Option<TopicKey> {
+    fn due(&self, cx: &EngineContext, now_ms: u64) -> Option<TopicKey> {
         let (kept, is_roomy) = (kept(cx), cx.account.level() == Level::Roomy);
         let is_short = cx.account.needed() >= cx.account.tight_mark();
         // A single topic may exceed its shard's whole share, and must not be reloaded for each
@@ -129,12 +129,12 @@ impl Unused {
     }
 }
 
-fn least(cx: &Context) -> usize {
+fn least(cx: &EngineContext) -> usize {
     ALWAYS_KEPT / cx.routing.shards().max(1) as usize
 }
 
 /// The bytes of unused topics that a shard keeps at present.
-fn kept(cx: &Context) -> usize {
+fn kept(cx: &EngineContext) -> usize {
     let roomy = cx.account.working_size() / KEPT_PARTS / u64::from(cx.routing.shards().max(1));
     match cx.account.level() {
         _ if cx.settings.unload_topics_at_once => 0,
@@ -147,7 +147,8 @@ fn kept(cx: &Context) -> usize {
 /// may have been deleted since.
 pub(super) fn note_use(shard: &mut Shard, key: TopicKey, now_ms: u64) {
     if let Some(topic) = shard.topics.find_mut(key) {
-        (topic.residence.used_ms, topic.residence.checked) = (Some(now_ms), Checked::default());
+        (topic.residence.used_ms, topic.residence.checked) =
+            (Some(now_ms), IdleCheckTimes::default());
         let at = (!residence::has_clients(topic)).then_some(now_ms);
         shard.unused.place(topic, at);
     }

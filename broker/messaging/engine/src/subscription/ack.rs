@@ -3,29 +3,29 @@
 use vela_proto::ServerError;
 
 use super::content::stored_batch_size;
-use super::pending_acks::Recall;
-use super::selection::excerpts::Mapping;
-use super::{Log, Subscription, memory, recall, selection};
-use crate::context::Context;
+use super::pending_acks::RecallReason;
+use super::selection::excerpts::ExcerptAckMapper;
+use super::{Subscription, TopicLogView, memory, recall, selection};
+use crate::context::EngineContext;
 use crate::keys::ConsumerKey;
-use crate::message::{AckedId, Refusal};
+use crate::message::{AckedId, StaticServerError};
 use crate::time::Now;
 use vela_base::invariant::broken;
-use vela_log::{self as log, Outcome, Position, Record};
+use vela_log::{self as log, CursorAckOutcome, LogRecord, Position};
 
-const BEYOND: Refusal = (
+const BEYOND: StaticServerError = (
     ServerError::UnknownError,
     "the position is beyond the last message of the topic",
 );
-const BEFORE_MARK_DELETE: Refusal = (
+const BEFORE_MARK_DELETE: StaticServerError = (
     ServerError::UnknownError,
     "the position is behind the mark-delete position of the subscription",
 );
-pub(super) const WIDE_SET: Refusal = (
+pub(super) const WIDE_SET: StaticServerError = (
     ServerError::UnknownError,
     "the ack set is wider than the batch can be",
 );
-const RESETTING: Refusal = (ServerError::UnknownError, "the subscription is being reset");
+const RESETTING: StaticServerError = (ServerError::UnknownError, "the subscription is being reset");
 /// Maximum number of 64-bit words in the ack set of an undelivered entry whose batch size is
 /// unknown. This covers twice the clients' default batch size.
 pub(super) const UNCHECKED_WORDS: usize = 32;
@@ -39,7 +39,7 @@ const APPENDED_IDS: usize = 8192;
 
 /// Returns whether an ack set covers only part of a batch while batch index acknowledgment is
 /// disabled. Subscriptions with message selectors always have it enabled.
-fn is_partial(sub: &Subscription, cx: &Context, ack_set: &[i64]) -> bool {
+fn is_partial(sub: &Subscription, cx: &EngineContext, ack_set: &[i64]) -> bool {
     !cx.settings.acknowledgment_at_batch_index_level_enabled
         && ack_set.iter().any(|word| *word != 0)
         && sub.selection.is_none()
@@ -47,7 +47,7 @@ fn is_partial(sub: &Subscription, cx: &Context, ack_set: &[i64]) -> bool {
 
 /// Returns whether both ids acknowledge whole entries and `next` directly follows `id`.
 #[inline]
-pub(super) fn continues(id: &AckedId, next: &AckedId) -> bool {
+pub(super) fn is_next_whole_entry(id: &AckedId, next: &AckedId) -> bool {
     id.position.ledger == next.position.ledger
         && id.position.entry.checked_add(1) == Some(next.position.entry)
         && id.ack_set.is_empty()
@@ -56,9 +56,9 @@ pub(super) fn continues(id: &AckedId, next: &AckedId) -> bool {
 
 /// The outcome of an ACK.
 #[derive(Default)]
-pub(crate) struct Acknowledged {
+pub(crate) struct AckResult {
     /// Why part of the ACK was refused, if it was.
-    pub(crate) refusal: Option<Refusal>,
+    pub(crate) refusal: Option<StaticServerError>,
     /// Whether the mark-delete position has moved to a later ledger, so that ledgers may be
     /// trimmed.
     pub(crate) trims: bool,
@@ -71,24 +71,24 @@ impl Subscription {
     /// committed.
     pub(crate) fn ack(
         &mut self,
-        cx: &Context,
-        log: &mut Log<'_>,
+        cx: &EngineContext,
+        log: &mut TopicLogView<'_>,
         consumer: ConsumerKey,
         ids: &mut Vec<AckedId>,
         cumulative: bool,
         now: Now,
-    ) -> Acknowledged {
+    ) -> AckResult {
         if self.resetting {
-            return Acknowledged {
+            return AckResult {
                 refusal: Some(RESETTING),
-                ..Acknowledged::default()
+                ..AckResult::default()
             };
         }
         let before = self.mark_delete(log.state);
-        let mut done = Acknowledged::default();
+        let mut done = AckResult::default();
         let mut unmapped = None;
         if self.selection.is_some() {
-            unmapped = Mapping::new(self, cx, log, consumer).plain(ids);
+            unmapped = ExcerptAckMapper::new(self, cx, log, consumer).plain(ids);
             done.unblocks = self.memory.holds_due();
         }
         let deferring = log
@@ -123,28 +123,34 @@ impl Subscription {
         if unmapped.is_some() {
             done.refusal = unmapped;
         }
-        done.trims = self.end_ack(log, before, ids.len(), now);
+        done.trims = self.finish_ack(log, before, ids.len(), now);
         done
     }
 
     /// Acknowledges the messages that the consumers' message selectors have rejected.
     pub(crate) fn ack_rejected(
         &mut self,
-        cx: &Context,
-        log: &mut Log<'_>,
+        cx: &EngineContext,
+        log: &mut TopicLogView<'_>,
         ids: &[AckedId],
         now: Now,
-    ) -> Acknowledged {
-        let (before, mut done) = (self.mark_delete(log.state), Acknowledged::default());
+    ) -> AckResult {
+        let (before, mut done) = (self.mark_delete(log.state), AckResult::default());
         self.ack_individually(cx, log, ids, &mut done);
-        done.trims = self.end_ack(log, before, ids.len(), now);
+        done.trims = self.finish_ack(log, before, ids.len(), now);
         done
     }
 
     /// Updates the read position and statistics after an ACK. Returns `true` if the mark-delete
     /// position has moved from `before` to another ledger.
     #[inline]
-    fn end_ack(&mut self, log: &Log<'_>, before: Position, ids: usize, now: Now) -> bool {
+    fn finish_ack(
+        &mut self,
+        log: &TopicLogView<'_>,
+        before: Position,
+        ids: usize,
+        now: Now,
+    ) -> bool {
         self.memory.note(ids.max(1));
         let after = self.mark_delete(log.state);
         self.read = self.read.max(self.view_position.unwrap_or(after));
@@ -154,7 +160,12 @@ impl Subscription {
         before.ledger != after.ledger
     }
 
-    fn ack_cumulative(&mut self, cx: &Context, log: &mut Log<'_>, id: &AckedId) -> Option<Refusal> {
+    fn ack_cumulative(
+        &mut self,
+        cx: &EngineContext,
+        log: &mut TopicLogView<'_>,
+        id: &AckedId,
+    ) -> Option<StaticServerError> {
         if id.position > log.confirmed || id.position.is_excerpt() {
             return Some(BEYOND);
         }
@@ -181,15 +192,15 @@ impl Subscription {
     #[inline]
     pub(super) fn mark_through(
         &mut self,
-        log: &mut Log<'_>,
+        log: &mut TopicLogView<'_>,
         to: Position,
         ack_set: &[i64],
-    ) -> Option<Refusal> {
+    ) -> Option<StaticServerError> {
         let Some(cursor) = self.cursor else {
             let outcome = self.own.ack_cumulative(&log.state.ledgers, to, ack_set);
             return outcome.err().map(|_| BEFORE_MARK_DELETE);
         };
-        let in_part = |log: &Log<'_>| self.acks(log.state).ack_set(to).is_some();
+        let in_part = |log: &TopicLogView<'_>| self.acks(log.state).ack_set(to).is_some();
         let was_in_part = in_part(log);
         let outcome = log.state.ack_cumulative(cursor, to, ack_set);
         let Some(outcome) = outcome else {
@@ -200,7 +211,7 @@ impl Subscription {
         // is unknown here.
         let first_set = !was_in_part && in_part(log);
         if outcome.is_ok_and(|o| o.newly_acked || o.cleared > 0 || first_set) {
-            log.commits.append(&Record::MarkDeleted {
+            log.commits.append(&LogRecord::MarkDeleted {
                 topic: log.state.id,
                 cursor,
                 to,
@@ -212,7 +223,7 @@ impl Subscription {
 
     /// Returns whether the ack set has more words than the entry's batch can need, as far as the
     /// batch size is known.
-    fn is_too_wide(&self, log: &mut Log<'_>, id: &AckedId) -> bool {
+    fn is_too_wide(&self, log: &mut TopicLogView<'_>, id: &AckedId) -> bool {
         let words = id.ack_set.len();
         words > UNCHECKED_WORDS
             && (words > MAX_WORDS
@@ -226,14 +237,14 @@ impl Subscription {
     /// number of newly acknowledged messages.
     fn ack_individually(
         &mut self,
-        cx: &Context,
-        log: &mut Log<'_>,
+        cx: &EngineContext,
+        log: &mut TopicLogView<'_>,
         ids: &[AckedId],
-        done: &mut Acknowledged,
+        done: &mut AckResult,
     ) -> u64 {
         let before = self.mark_delete(log.state);
-        let (mut released, mut changed) = (Released::default(), Vec::new());
-        for run in ids.chunk_by(continues) {
+        let (mut released, mut changed) = (ReleasedPendingAcks::default(), Vec::new());
+        for run in ids.chunk_by(is_next_whole_entry) {
             if let [first, .., last] = run
                 && self.ack_run(log, first.position, last.position, &mut released)
             {
@@ -265,16 +276,16 @@ impl Subscription {
     /// an excerpt (a batch filtered by a selector).
     fn ack_run(
         &mut self,
-        log: &mut Log<'_>,
+        log: &mut TopicLogView<'_>,
         first: Position,
         last: Position,
-        released: &mut Released,
+        released: &mut ReleasedPendingAcks,
     ) -> bool {
         let acked = last <= log.confirmed
             && !self.selection.as_ref().is_some_and(|it| it.has_excerpts())
             && match self.cursor {
                 Some(cursor) => log.state.ack_run(cursor, first, last),
-                None => self.own.ack_run(&log.state.ledgers, first, last),
+                None => self.own.ack_range(&log.state.ledgers, first, last),
             };
         if acked {
             self.release_run(first, last, released);
@@ -285,11 +296,11 @@ impl Subscription {
     /// Acknowledges one entry or part of its batch. Returns the id to append to the log, if any.
     fn ack_one<'a>(
         &mut self,
-        cx: &Context,
-        log: &mut Log<'_>,
+        cx: &EngineContext,
+        log: &mut TopicLogView<'_>,
         id: &'a AckedId,
-        released: &mut Released,
-    ) -> Result<Option<log::AckedId<'a>>, Refusal> {
+        released: &mut ReleasedPendingAcks,
+    ) -> Result<Option<log::AckedId<'a>>, StaticServerError> {
         if id.position > log.confirmed || id.position.is_excerpt() {
             return Err(BEYOND);
         }
@@ -309,13 +320,18 @@ impl Subscription {
 
     /// Appends individual acknowledgments to the log. A single mark-delete record replaces all ids
     /// that the mark-delete position has passed since `before`.
-    fn append_acks(&self, log: &mut Log<'_>, before: Position, mut ids: Vec<log::AckedId<'_>>) {
+    fn append_acks(
+        &self,
+        log: &mut TopicLogView<'_>,
+        before: Position,
+        mut ids: Vec<log::AckedId<'_>>,
+    ) {
         let Some(cursor) = self.cursor else {
             return;
         };
         let (topic, to) = (log.state.id, self.mark_delete(log.state));
         if to > before {
-            log.commits.append(&Record::MarkDeleted {
+            log.commits.append(&LogRecord::MarkDeleted {
                 topic,
                 cursor,
                 to,
@@ -331,7 +347,11 @@ impl Subscription {
     /// # Errors
     /// The ack set is wider than any batch, or too wide to be accepted without knowing the batch
     /// size.
-    pub(super) fn batch_size(&self, log: &mut Log<'_>, id: &AckedId) -> Result<Option<u32>, ()> {
+    pub(super) fn batch_size(
+        &self,
+        log: &mut TopicLogView<'_>,
+        id: &AckedId,
+    ) -> Result<Option<u32>, ()> {
         let words = id.ack_set.len();
         if words == 0 {
             return Ok(None);
@@ -348,12 +368,16 @@ impl Subscription {
     }
 
     /// Applies an individual acknowledgment to the cursor.
-    pub(super) fn apply(&mut self, log: &mut Log<'_>, id: &log::AckedId<'_>) -> Outcome {
+    pub(super) fn apply(
+        &mut self,
+        log: &mut TopicLogView<'_>,
+        id: &log::AckedId<'_>,
+    ) -> CursorAckOutcome {
         let ledgers = &log.state.ledgers;
         match self.cursor {
             Some(cursor) => log.state.ack(cursor, id).unwrap_or_else(|| {
                 broken!("{} has no cursor {cursor}", self.name);
-                Outcome::default()
+                CursorAckOutcome::default()
             }),
             None if id.ack_set.is_empty() => self.own.ack(ledgers, id.position),
             None => self
@@ -365,10 +389,10 @@ impl Subscription {
     /// Removes the acknowledged messages from the pending acks.
     pub(super) fn release_acked(
         &mut self,
-        log: &Log<'_>,
+        log: &TopicLogView<'_>,
         position: Position,
-        outcome: Outcome,
-        released: &mut Released,
+        outcome: CursorAckOutcome,
+        released: &mut ReleasedPendingAcks,
     ) {
         let open = self.acks(log.state).ack_set(position);
         let open = open.map(|open| {
@@ -388,14 +412,14 @@ impl Subscription {
     /// Handles REDELIVER_UNACKNOWLEDGED_MESSAGES. Returns `false` if nothing will be redelivered.
     pub(crate) fn redeliver(
         &mut self,
-        cx: &Context,
+        cx: &EngineContext,
         mark_delete: Position,
         consumer: ConsumerKey,
         ids: Option<Vec<Position>>,
         epoch: Option<u64>,
     ) -> bool {
         if self.dispatcher.tracks_pending() {
-            self.give_back(consumer, ids);
+            self.requeue_pending(consumer, ids);
             self.unblock(cx, Some(consumer));
             // A consumer that requests redelivery is unblocked as soon as it is below its
             // unacked-message limit, not only at half of the limit.
@@ -427,7 +451,7 @@ impl Subscription {
 
 /// The effect of acknowledgments on the pending acks.
 #[derive(Default)]
-pub(super) struct Released {
+pub(super) struct ReleasedPendingAcks {
     /// The consumers that held the entries.
     holders: Vec<ConsumerKey>,
     /// The number of newly acknowledged messages.
@@ -448,7 +472,7 @@ pub(super) fn messages_left(whole: bool, open: Option<&[i64]>) -> u32 {
     }
 }
 
-impl Released {
+impl ReleasedPendingAcks {
     pub(super) fn add(&mut self, holder: ConsumerKey, messages: u32) {
         self.messages += u64::from(messages);
         if self.holders.last() != Some(&holder) {
@@ -464,7 +488,7 @@ impl Subscription {
         position: Position,
         whole: bool,
         open: Option<&[i64]>,
-        released: &mut Released,
+        released: &mut ReleasedPendingAcks,
     ) {
         if self.selection.is_some() && selection::release(self, position, whole, open, released) {
             return;
@@ -488,7 +512,7 @@ impl Subscription {
     }
 
     /// Like [`Self::release`], for the whole entries `first..=last` of one ledger.
-    fn release_run(&mut self, first: Position, last: Position, released: &mut Released) {
+    fn release_run(&mut self, first: Position, last: Position, released: &mut ReleasedPendingAcks) {
         if !self.dispatcher.tracks_pending() {
             released.messages += last.entry.abs_diff(first.entry) + 1;
             return;
@@ -509,20 +533,20 @@ impl Subscription {
 
     /// Removes an acknowledged entry that is not pending at any consumer from all queues in which
     /// it may be waiting for delivery.
-    fn release_unheld(&mut self, position: Position, released: &mut Released) {
+    fn release_unheld(&mut self, position: Position, released: &mut ReleasedPendingAcks) {
         self.replay.remove(&position);
         self.selection
             .iter_mut()
             .for_each(|it| it.unqueue(position));
         released.unblocks |= self.delayed.take(position);
         released.messages += 1;
-        released.unblocks |= self.dispatcher.forget(position);
+        released.unblocks |= self.dispatcher.remove_parked(position);
     }
 
     /// Moves a consumer's pending entries to the replay set; `None` means all of them.
-    fn give_back(&mut self, consumer: ConsumerKey, ids: Option<Vec<Position>>) {
+    fn requeue_pending(&mut self, consumer: ConsumerKey, ids: Option<Vec<Position>>) {
         let Some(ids) = ids else {
-            return recall::begin(self, consumer, Recall::Requested);
+            return recall::begin(self, consumer, RecallReason::Requested);
         };
         for id in ids.into_iter().map(Position::stored) {
             let earlier = self
@@ -531,7 +555,7 @@ impl Subscription {
                 .map(|it| it.take_earlier(id, consumer, &self.pending_acks));
             for at in earlier.into_iter().flatten().chain([id]) {
                 if let Some(held) = self.pending_acks.take(at, consumer) {
-                    recall::requeue(self, at, held, Recall::Requested);
+                    recall::requeue(self, at, held, RecallReason::Requested);
                 }
             }
         }

@@ -80,9 +80,9 @@ impl Chunk {
 ///
 /// A message that its producer has abandoned stays in the count.
 #[derive(Copy, Clone, Default, Debug)]
-pub(super) struct Unfinished(u16);
+pub(super) struct UnfinishedChunkCount(u16);
 
-impl Unfinished {
+impl UnfinishedChunkCount {
     pub(super) fn note_sent(&mut self, chunk: Chunk) {
         self.0 = match chunk {
             Chunk { first: true, .. } => self.0.saturating_add(1),
@@ -99,7 +99,7 @@ impl Unfinished {
 
 /// Binds an incomplete chunked message to the consumer that receives its chunks.
 #[derive(Debug)]
-struct Binding {
+struct ChunkBinding {
     message: u64,
     /// The position of the message's first dispatched chunk. The uuid alone does not identify a
     /// message, because a named producer repeats its uuids when it is reopened.
@@ -109,14 +109,14 @@ struct Binding {
 
 /// The consumers that unfinished messages are bound to, and the parked chunks.
 #[derive(Default, Debug)]
-pub(crate) struct Chunks {
+pub(crate) struct ChunkRouter {
     /// The bindings, ordered by their most recently dispatched chunk; at most [`MAX_BOUND`].
-    bound: VecDeque<Binding>,
+    bound: VecDeque<ChunkBinding>,
     /// The chunks that wait for their consumer; at most [`MAX_PARKED`].
     parked: BTreeMap<Position, ConsumerKey>,
 }
 
-impl Chunks {
+impl ChunkRouter {
     /// Returns the index of the binding for a chunk's message: the latest binding with the same
     /// uuid that began at or before the chunk.
     fn find(&self, chunk: Chunk, at: Position) -> Option<usize> {
@@ -147,7 +147,7 @@ impl Chunks {
         if is_full {
             self.bound.pop_front();
         }
-        self.bound.push_back(Binding {
+        self.bound.push_back(ChunkBinding {
             message: chunk.message,
             since: earlier.map_or(at, |it| it.since),
             consumer,
@@ -177,7 +177,7 @@ impl Chunks {
     }
 
     pub(crate) fn bound_bytes(&self) -> usize {
-        self.bound.capacity() * size_of::<Binding>()
+        self.bound.capacity() * size_of::<ChunkBinding>()
     }
 
     pub(crate) fn is_parked(&self, position: Position) -> bool {
@@ -214,7 +214,7 @@ mod tests {
     #![allow(clippy::expect_used)]
 
     use super::*;
-    use crate::keys::Key;
+    use crate::keys::SlotKey;
 
     fn c(place: u32) -> ConsumerKey {
         ConsumerKey::new(place)
@@ -236,7 +236,7 @@ mod tests {
 
     #[test]
     fn chunks_follow_the_first_until_the_last() {
-        let mut chunks = Chunks::default();
+        let mut chunks = ChunkRouter::default();
         assert_eq!(chunks.owner(chunk("a", 0, 3), at(0)), None);
         chunks.sent(chunk("a", 0, 3), at(0), c(1));
         chunks.sent(chunk("b", 0, 3), at(0), c(2));
@@ -252,7 +252,7 @@ mod tests {
 
     #[test]
     fn messages_with_one_uuid_keep_their_own_consumers() {
-        let mut chunks = Chunks::default();
+        let mut chunks = ChunkRouter::default();
         chunks.sent(chunk("a", 0, 2), at(0), c(1));
         chunks.sent(chunk("a", 0, 2), at(2), c(2));
         assert_eq!(chunks.owner(chunk("a", 1, 2), at(3)), Some(c(2)));
@@ -273,7 +273,7 @@ mod tests {
 
     #[test]
     fn a_leaver_frees_what_waited_for_it() {
-        let mut chunks = Chunks::default();
+        let mut chunks = ChunkRouter::default();
         chunks.sent(chunk("a", 0, 4), at(0), c(1));
         assert!(chunks.park(Position::new(1, 1), c(1)));
         assert!(chunks.park(Position::new(1, 2), c(2)));
@@ -284,7 +284,7 @@ mod tests {
 
     #[test]
     fn both_lists_are_bounded() {
-        let mut chunks = Chunks::default();
+        let mut chunks = ChunkRouter::default();
         for n in 0..=MAX_BOUND {
             chunks.sent(chunk(&n.to_string(), 0, 2), at(0), c(n as u32));
         }

@@ -10,28 +10,30 @@
 use vela_proto::ServerError;
 
 use super::ack::{UNCHECKED_WORDS, WIDE_SET};
-use super::deferred::{DEFERRED_MAX, Deferred};
+use super::deferred::{DEFERRED_MAX, DeferredAcks};
 use super::dispatcher::Dispatcher;
-use super::{Log, Subscription, roles, view_position};
+use super::{Subscription, TopicLogView, roles, view_position};
 use crate::commit::CommitLog;
-use crate::compaction::{Unread, View, ViewEntry, ViewReader, intersect};
-use crate::message::{AckedId, Refusal};
+use crate::compaction::{
+    CompactedEntry, CompactedReadError, CompactedView, CompactedViewReader, intersect,
+};
+use crate::message::{AckedId, StaticServerError};
 use vela_log::{self as log, CursorRole, Position, TopicState};
 
 /// Maximum number of compacted entries that the mark-delete position advances over in one catch-up
 /// step.
 const CATCH_UP_MAX: usize = 4096;
-const TOO_MANY: Refusal = (
+const TOO_MANY: StaticServerError = (
     ServerError::TooManyRequests,
     "too many compacted messages are acknowledged out of order: acknowledge the oldest one",
 );
 
 /// The state of a subscription that reads the topic's compacted view.
 #[derive(Default)]
-pub(crate) struct Compacted {
-    delivery: ViewReader,
-    catch_up: ViewReader,
-    deferred: Deferred,
+pub(crate) struct CompactedReadState {
+    delivery: CompactedViewReader,
+    catch_up: CompactedViewReader,
+    deferred: DeferredAcks,
     /// Whether the mark-delete position still has to catch up with the acknowledgments in the
     /// compacted view.
     lags: bool,
@@ -42,14 +44,14 @@ pub(crate) struct Compacted {
     met: Option<i64>,
 }
 
-impl Compacted {
+impl CompactedReadState {
     /// Approximate memory of the deferred acknowledgments.
     pub(super) fn bytes(&self) -> usize {
         self.deferred.bytes()
     }
 
     /// Removes the acknowledged messages from `entry.kept`. Returns `false` if no message is left.
-    fn is_open(&self, sub: &Subscription, state: &TopicState, entry: &mut ViewEntry) -> bool {
+    fn is_open(&self, sub: &Subscription, state: &TopicState, entry: &mut CompactedEntry) -> bool {
         let acks = sub.acks(state);
         let deferred = self.deferred.get(entry.position);
         for open in [acks.ack_set(entry.position), deferred]
@@ -94,7 +96,7 @@ impl Subscription {
     /// Schedules one catch-up of a durable cursor for each new compacted view. If compaction
     /// removed the whole backlog, no acknowledgment would ever arrive, and that backlog would
     /// retain its ledgers and count against the backlog quota forever.
-    pub(crate) fn meet_view(&mut self, state: &TopicState, view: &View) {
+    pub(crate) fn meet_view(&mut self, state: &TopicState, view: &CompactedView) {
         if self.cursor.is_some() && !self.resetting && self.reads_compacted() {
             let mut compacted = self.take_compacted(state);
             let is_new = compacted.met.replace(view.ledger) != Some(view.ledger);
@@ -104,11 +106,11 @@ impl Subscription {
         }
     }
 
-    fn take_compacted(&mut self, state: &TopicState) -> Box<Compacted> {
+    fn take_compacted(&mut self, state: &TopicState) -> Box<CompactedReadState> {
         self.compacted.take().unwrap_or_else(|| {
-            Box::new(Compacted {
-                deferred: Deferred::load(state, self.cursor),
-                ..Compacted::default()
+            Box::new(CompactedReadState {
+                deferred: DeferredAcks::load(state, self.cursor),
+                ..CompactedReadState::default()
             })
         })
     }
@@ -125,7 +127,7 @@ impl Subscription {
     /// Stores acknowledgments that the cursor is about to lose as deferred acknowledgments, each
     /// with its entry's unacknowledged messages. Those that exceed the limit are dropped, and their
     /// messages are redelivered.
-    fn defer_all(&mut self, log: &mut Log<'_>, acked: Vec<(Position, Vec<i64>)>) {
+    fn defer_all(&mut self, log: &mut TopicLogView<'_>, acked: Vec<(Position, Vec<i64>)>) {
         let mut compacted = self.take_compacted(log.state);
         for (position, open) in acked {
             compacted.deferred.add(position, &open);
@@ -139,7 +141,7 @@ impl Subscription {
     /// Defers the acknowledgment of hidden entries (such as markers) that the cursor cannot record
     /// yet, and removes them from `hidden`.
     #[cold]
-    pub(super) fn defer_hidden(&mut self, log: &mut Log<'_>, hidden: &mut Vec<Position>) {
+    pub(super) fn defer_hidden(&mut self, log: &mut TopicLogView<'_>, hidden: &mut Vec<Position>) {
         if let Some(view) = log.view
             && self.reads_compacted()
         {
@@ -167,9 +169,9 @@ impl Subscription {
     /// unacknowledged.
     pub(super) fn next_compacted(
         &mut self,
-        log: &mut Log<'_>,
-        view: &View,
-    ) -> Result<Option<(ViewEntry, bool)>, Unread> {
+        log: &mut TopicLogView<'_>,
+        view: &CompactedView,
+    ) -> Result<Option<(CompactedEntry, bool)>, CompactedReadError> {
         let mut compacted = self.take_compacted(log.state);
         let next = compacted.delivery.next(view, log.commits, self.read);
         let judge = |mut entry| {
@@ -185,11 +187,11 @@ impl Subscription {
     #[cold]
     pub(super) fn defer_acks(
         &mut self,
-        log: &mut Log<'_>,
-        view: &View,
+        log: &mut TopicLogView<'_>,
+        view: &CompactedView,
         ids: &mut Vec<AckedId>,
         cumulative: bool,
-    ) -> Option<Refusal> {
+    ) -> Option<StaticServerError> {
         let mark_delete = self.mark_delete(log.state);
         let had_position = self.view_position.is_some();
         if had_position && !self.reads_compacted() {
@@ -234,7 +236,11 @@ impl Subscription {
 
     /// Completes an ACK: the cursor catches up, and the remaining deferred acknowledgments are stored.
     #[cold]
-    pub(super) fn settle_deferred(&mut self, log: &mut Log<'_>, view: &View) -> Option<Refusal> {
+    pub(super) fn settle_deferred(
+        &mut self,
+        log: &mut TopicLogView<'_>,
+        view: &CompactedView,
+    ) -> Option<StaticServerError> {
         self.catch_up(log, view);
         (!self.compacted.as_mut()?.deferred.save(log)).then_some(TOO_MANY)
     }
@@ -242,7 +248,7 @@ impl Subscription {
     /// Advances the mark-delete position over acknowledged and compacted-away entries. Returns
     /// `true` if a block must be read from storage first.
     #[cold]
-    pub(crate) fn catch_up(&mut self, log: &mut Log<'_>, view: &View) -> bool {
+    pub(crate) fn catch_up(&mut self, log: &mut TopicLogView<'_>, view: &CompactedView) -> bool {
         let Some(mut compacted) = self.compacted.take_if(|compacted| compacted.lags) else {
             return false;
         };
@@ -263,7 +269,7 @@ impl Subscription {
                     to = view.horizon;
                 }
                 // A damaged entry is reported by dispatch, not here.
-                Err(unread) => waits = unread == Unread::Miss,
+                Err(unread) => waits = unread == CompactedReadError::Miss,
             }
             compacted.lags = waits;
             compacted.acked &= waits;
@@ -294,7 +300,7 @@ impl Subscription {
 
     /// Returns the last position whose acknowledgment the cursor cannot record yet and must be
     /// deferred, if any.
-    fn deferred_through(&self, log: &Log<'_>, view: &View) -> Option<Position> {
+    fn deferred_through(&self, log: &TopicLogView<'_>, view: &CompactedView) -> Option<Position> {
         let (ledgers, mark_delete) = (&log.state.ledgers, self.mark_delete(log.state));
         let first = match self.view_position {
             Some(_) => ledgers.next(mark_delete),
@@ -332,7 +338,7 @@ impl Subscription {
 
     /// Keeps the compacted view unacknowledged while the cursor moves. Call this before entries are
     /// removed from the backlog. Not needed while a consumer without `readCompacted` is connected.
-    pub(crate) fn keep_view(&mut self, log: &mut Log<'_>) {
+    pub(crate) fn keep_view(&mut self, log: &mut TopicLogView<'_>) {
         if log.view.is_none() || !roles::of_applications(self.role) {
             return;
         }
@@ -356,7 +362,7 @@ impl Subscription {
     /// Acknowledges the entries up to `to` in the compacted view, but not the earlier keys that
     /// exist only in the view. Call this before the entries are skipped. Returns `false` and does
     /// nothing if there are no such keys.
-    pub(crate) fn skip_in_view(&mut self, log: &mut Log<'_>, to: Position) -> bool {
+    pub(crate) fn skip_in_view(&mut self, log: &mut TopicLogView<'_>, to: Position) -> bool {
         let ledgers = &log.state.ledgers;
         let first = ledgers.next(self.mark_delete(log.state));
         let before = first.map_or(Position::LATEST, Position::before);
@@ -378,7 +384,7 @@ impl Subscription {
     }
 
     /// Acknowledges the compacted view up to and including `to`.
-    pub(crate) fn pass_view(&mut self, log: &mut Log<'_>, to: Position) {
+    pub(crate) fn pass_view(&mut self, log: &mut TopicLogView<'_>, to: Position) {
         if self.view_position.is_some_and(|position| position < to) {
             let to = Some(to).filter(|to| *to < self.mark_delete(log.state));
             self.set_view_position(log.commits, log.state, to);

@@ -7,11 +7,11 @@
 use std::collections::BTreeSet;
 use std::ops::{Index, IndexMut};
 
-use super::chunks::{Chunk, Unfinished};
-use super::permits::{Account, Permits};
-use crate::keys::{ConsumerKey, FilterKey, OutletKey, Table};
-use crate::message::{ClientRef, OpenConsumer, Refusal};
-use crate::meter::{EntryMeter, Meter, Times};
+use super::chunks::{Chunk, UnfinishedChunkCount};
+use super::permits::{PermitAccount, Permits};
+use crate::keys::{ConsumerKey, FilterKey, OutletKey, SlotTable};
+use crate::message::{ClientRef, OpenConsumer, StaticServerError};
+use crate::meter::{EntryMeter, EventRateMeter, FirstAndLastTime};
 use vela_base::invariant::subtract;
 
 /// Maximum number of bytes dispatched to a consumer but not yet written to its socket. Dispatch to
@@ -46,11 +46,11 @@ pub(crate) struct Consumer {
     pub(super) group: FilterKey,
     /// The value of the pick counter when selector-based dispatch last chose this consumer.
     picked: u64,
-    account: Account,
+    account: PermitAccount,
     expires_chunks: bool,
     /// The number of partly delivered chunked messages. Their remaining chunks are sent even
     /// without permits, because the next FLOW could arrive after the client's chunk timeout.
-    unfinished: Unfinished,
+    unfinished: UnfinishedChunkCount,
     /// SUBSCRIBE was answered, so deliveries arrive after that response.
     opened: bool,
     /// The consumer has too many unacknowledged messages.
@@ -72,16 +72,16 @@ pub(crate) struct Consumer {
     window: usize,
     /// The sum of the permits of the MESSAGEs posted to the consumer.
     delivered: u64,
-    pub(crate) sent: Meter,
+    pub(crate) sent: EventRateMeter,
     pub(crate) sent_bytes: EntryMeter,
     /// The number of chunks of chunked messages sent to the consumer.
-    pub(crate) sent_chunks: Meter,
-    pub(crate) redelivered: Meter,
-    pub(crate) acked: Meter,
+    pub(crate) sent_chunks: EventRateMeter,
+    pub(crate) redelivered: EventRateMeter,
+    pub(crate) acked: EventRateMeter,
     /// The times at which the consumer sent FLOW commands.
-    pub(crate) flowed: Times,
+    pub(crate) flowed: FirstAndLastTime,
     /// The error from an earlier part of a large ACK that is processed in several parts.
-    pub(crate) refused_part: Option<Refusal>,
+    pub(crate) refused_part: Option<StaticServerError>,
 }
 
 impl Consumer {
@@ -106,9 +106,9 @@ impl Consumer {
             connected_ms: wall_ms,
             group: FilterKey::default(),
             picked: 0,
-            account: Account::new(open.returns_whole_batches),
+            account: PermitAccount::new(open.returns_whole_batches),
             expires_chunks: open.expires_chunks,
-            unfinished: Unfinished::default(),
+            unfinished: UnfinishedChunkCount::default(),
             opened: false,
             blocked: false,
             barred: false,
@@ -120,18 +120,18 @@ impl Consumer {
             unwritten: 0,
             window: (WINDOW / (open.siblings as usize).saturating_add(1)).max(WINDOW_MIN),
             delivered: 0,
-            sent: Meter::default(),
+            sent: EventRateMeter::default(),
             sent_bytes: EntryMeter::default(),
-            sent_chunks: Meter::default(),
-            redelivered: Meter::default(),
-            acked: Meter::default(),
-            flowed: Times::default(),
+            sent_chunks: EventRateMeter::default(),
+            redelivered: EventRateMeter::default(),
+            acked: EventRateMeter::default(),
+            flowed: FirstAndLastTime::default(),
             refused_part: None,
         }
     }
 
     /// The consumer's permits.
-    pub(crate) fn account(&self) -> &Account {
+    pub(crate) fn account(&self) -> &PermitAccount {
         &self.account
     }
 
@@ -160,7 +160,7 @@ impl Consumer {
 
     /// Returns whether the consumer can receive an entry, ignoring permits.
     #[inline]
-    pub(crate) fn takes(&self) -> bool {
+    pub(crate) fn accepts_entries(&self) -> bool {
         self.opened
             && !self.blocked
             && !self.barred
@@ -171,23 +171,23 @@ impl Consumer {
     /// Whether the consumer can receive an entry.
     #[inline]
     pub(crate) fn available(&self) -> bool {
-        self.takes() && (self.account.balance() > 0 || self.unfinished.any())
+        self.accepts_entries() && (self.account.balance() > 0 || self.unfinished.any())
     }
 
     /// Whether the consumer is available only for the remaining chunks of its unfinished messages.
     #[inline]
-    pub(super) fn only_finishes(&self) -> bool {
+    pub(super) fn only_accepts_chunks(&self) -> bool {
         self.unfinished.any() && self.account.balance() <= 0
     }
 
-    fn key(&self, index: ConsumerKey) -> Ready {
+    fn key(&self, index: ConsumerKey) -> ReadyConsumerOrder {
         (self.priority, self.arrival, index)
     }
 }
 
 /// A snapshot of a consumer's permit accounting since it subscribed. Permits count messages.
 #[derive(Copy, Clone, Debug)]
-pub struct ConsumerAccount {
+pub struct ConsumerPermitStats {
     /// The consumer.
     pub client: ClientRef,
     /// The total permits granted by the consumer's FLOW commands.
@@ -205,29 +205,29 @@ pub struct ConsumerAccount {
 }
 
 /// The sort key of the ready list: priority level, arrival order, consumer handle.
-type Ready = (i32, u64, ConsumerKey);
+type ReadyConsumerOrder = (i32, u64, ConsumerKey);
 
 #[derive(Default, Debug)]
-pub(crate) struct Consumers {
-    consumers: Table<ConsumerKey, Consumer>,
+pub(crate) struct ConsumerSet {
+    consumers: SlotTable<ConsumerKey, Consumer>,
     arrivals: u64,
     /// The sum of all consumers' available permits.
     total: i64,
     /// The consumers that can be sent another entry, in the order of service.
-    ready: BTreeSet<Ready>,
+    ready: BTreeSet<ReadyConsumerOrder>,
     blocked: BTreeSet<ConsumerKey>,
     /// The round-robin state: the priority and arrival order of the current consumer, and
     /// (`turn_left`) how many more entries it gets.
     turn: (i32, u64),
     turn_left: u32,
     picks: u64,
-    /// The consumers that were sent something since the last [`Consumers::settle`].
+    /// The consumers that were sent something since the last [`ConsumerSet::finish_pass`].
     served: Vec<ConsumerKey>,
-    /// The consumers that became ready since the last [`Consumers::settle`].
+    /// The consumers that became ready since the last [`ConsumerSet::finish_pass`].
     risen: Vec<ConsumerKey>,
 }
 
-impl Index<ConsumerKey> for Consumers {
+impl Index<ConsumerKey> for ConsumerSet {
     type Output = Consumer;
 
     #[inline]
@@ -237,14 +237,14 @@ impl Index<ConsumerKey> for Consumers {
 }
 
 /// Use only for fields that do not affect dispatch: the ready and blocked lists are not updated.
-impl IndexMut<ConsumerKey> for Consumers {
+impl IndexMut<ConsumerKey> for ConsumerSet {
     #[inline]
     fn index_mut(&mut self, consumer: ConsumerKey) -> &mut Consumer {
         &mut self.consumers[consumer]
     }
 }
 
-impl Consumers {
+impl ConsumerSet {
     pub(crate) fn len(&self) -> usize {
         self.consumers.len()
     }
@@ -281,7 +281,7 @@ impl Consumers {
         self.ready.iter().map(|(.., index)| *index)
     }
 
-    pub(crate) fn admit(&mut self, mut consumer: Consumer) -> ConsumerKey {
+    pub(crate) fn add(&mut self, mut consumer: Consumer) -> ConsumerKey {
         self.arrivals += 1;
         consumer.arrival = self.arrivals;
         self.total += consumer.account.balance();
@@ -292,7 +292,7 @@ impl Consumers {
     }
 
     /// Removes a consumer, and subtracts its balance from the total.
-    pub(crate) fn dismiss(&mut self, index: ConsumerKey) -> Option<Consumer> {
+    pub(crate) fn remove(&mut self, index: ConsumerKey) -> Option<Consumer> {
         let gone = self.consumers.remove(index)?;
         self.ready.remove(&gone.key(index));
         self.blocked.remove(&index);
@@ -347,7 +347,7 @@ impl Consumers {
     }
 
     /// Stops dispatch to a consumer whose connection is being closed.
-    pub(crate) fn bar(&mut self, index: ConsumerKey) {
+    pub(crate) fn stop_delivery(&mut self, index: ConsumerKey) {
         self.change(index, |consumer| {
             consumer.barred = true;
             0
@@ -373,12 +373,12 @@ impl Consumers {
     /// Stops sending chunks to the consumer without permits, because another message precedes the
     /// remaining chunks.
     #[cold]
-    pub(super) fn stop_finishing(&mut self, index: ConsumerKey) {
-        self.consumers[index].unfinished = Unfinished::default();
+    pub(super) fn end_chunk_overdraft(&mut self, index: ConsumerKey) {
+        self.consumers[index].unfinished = UnfinishedChunkCount::default();
         self.refresh(index);
     }
 
-    /// See [`Account::refund`].
+    /// See [`PermitAccount::refund`].
     pub(crate) fn refund(&mut self, index: ConsumerKey, permits: Option<u32>) {
         self.change(index, |consumer| consumer.account.refund(permits));
     }
@@ -425,7 +425,7 @@ impl Consumers {
         count: u32,
         bytes: usize,
     ) {
-        if self.consumers[index].account.is_settled() {
+        if self.consumers[index].account.is_average_current() {
             self.served.push(index);
         }
         self.change(index, |consumer| {
@@ -454,7 +454,7 @@ impl Consumers {
             );
             0
         });
-        was_full && self.consumers[index].takes()
+        was_full && self.consumers[index].accepts_entries()
     }
 
     /// The consumers that became ready since the last dispatch pass.
@@ -464,11 +464,11 @@ impl Consumers {
 
     /// Ends a dispatch pass: updates the average number of messages per entry for each consumer
     /// that received entries.
-    pub(crate) fn settle(&mut self) {
+    pub(crate) fn finish_pass(&mut self) {
         self.risen.clear();
         for index in self.served.drain(..) {
             if let Some(consumer) = self.consumers.find_mut(index) {
-                consumer.account.settle();
+                consumer.account.update_average();
             }
         }
     }
@@ -526,10 +526,10 @@ impl Consumers {
     }
 
     /// Returns the permit accounting of all consumers.
-    pub(crate) fn accounts(&self) -> impl Iterator<Item = ConsumerAccount> + '_ {
+    pub(crate) fn accounts(&self) -> impl Iterator<Item = ConsumerPermitStats> + '_ {
         self.iter().map(|(_, consumer)| {
             let (granted, _, reclaimed) = consumer.account.totals();
-            ConsumerAccount {
+            ConsumerPermitStats {
                 client: consumer.client,
                 granted,
                 delivered: consumer.delivered,

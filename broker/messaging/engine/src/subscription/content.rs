@@ -6,21 +6,21 @@ use vela_codec::hot::{MetadataView, entry_hash_min};
 use super::chunks::Chunk;
 use super::sticky::key_hash;
 use crate::commit::CommitLog;
-use crate::context::Context;
+use crate::context::EngineContext;
 use vela_log::sorted::REMOVED;
-use vela_log::{Position, Read, ReadHint, TopicState};
+use vela_log::{LogEntryRead, Position, SequentialReadHint, TopicState};
 
 /// The classification of a stored entry for dispatch, based on its metadata.
-pub(crate) enum Content {
+pub(crate) enum EntryContent {
     /// Messages, or a part of one.
-    Messages(Messages),
+    Messages(EntryMessageInfo),
     /// Not a message. Dispatch acknowledges, logs and counts it.
-    Hidden(NoMessage),
+    Hidden(HiddenEntryKind),
 }
 
 /// The metadata of the messages in an entry.
 #[derive(Copy, Clone, Debug)]
-pub(crate) struct Messages {
+pub(crate) struct EntryMessageInfo {
     /// The number of messages, at least one.
     pub(crate) count: u32,
     /// The entry is a batch, even if of one message.
@@ -35,7 +35,7 @@ pub(crate) struct Messages {
 
 /// Why an entry is not a message.
 #[derive(Copy, Clone, Eq, PartialEq, Debug)]
-pub(crate) enum NoMessage {
+pub(crate) enum HiddenEntryKind {
     /// A marker, which the protocol reserves for brokers.
     Marker,
     /// The metadata is malformed. Such a SEND is refused, so the entry is from an older log, or damaged.
@@ -47,33 +47,33 @@ pub(crate) enum NoMessage {
     Removed,
 }
 
-impl NoMessage {
+impl HiddenEntryKind {
     /// Returns whether skipping the entry loses a message that consumers should have received.
     pub(crate) fn is_loss(self) -> bool {
-        matches!(self, NoMessage::Unreadable | NoMessage::GivenUp)
+        matches!(self, HiddenEntryKind::Unreadable | HiddenEntryKind::GivenUp)
     }
 
     /// Logs and counts a skipped entry. An entry emptied by a repair is not logged if it `follows`
     /// another skipped entry, because one lost file produces many of them.
     pub(crate) fn report(
         self,
-        cx: &mut Context,
+        cx: &mut EngineContext,
         topic: &str,
         sub: &str,
         position: Position,
         follows: bool,
     ) {
-        cx.counters.entries_hidden += u64::from(self != NoMessage::Removed);
+        cx.counters.entries_hidden += u64::from(self != HiddenEntryKind::Removed);
         match self {
-            NoMessage::Marker => {
+            HiddenEntryKind::Marker => {
                 tracing::debug!(topic, subscription = sub, %position, "a marker is not delivered");
             }
-            NoMessage::Removed => {}
-            NoMessage::GivenUp if follows => {}
-            NoMessage::GivenUp => {
+            HiddenEntryKind::Removed => {}
+            HiddenEntryKind::GivenUp if follows => {}
+            HiddenEntryKind::GivenUp => {
                 tracing::warn!(topic, subscription = sub, %position, "an entry is not delivered: `vela repair` or an admin call has given it up");
             }
-            NoMessage::Unreadable => {
+            HiddenEntryKind::Unreadable => {
                 tracing::warn!(topic, subscription = sub, %position, "an entry is not delivered: its metadata cannot be read");
             }
         }
@@ -82,7 +82,7 @@ impl NoMessage {
 
 /// The kind of hash by which a dispatcher routes an entry.
 #[derive(Copy, Clone, Eq, PartialEq, Debug)]
-pub(crate) enum Hashed {
+pub(crate) enum DispatchHashKind {
     Nothing,
     Key,
     /// The hash of the entry bucket for which the producer built the batch, or the key hash if
@@ -96,29 +96,29 @@ fn bucket_hash(encoded: &[u8], metadata: &MetadataView<'_>) -> u32 {
 }
 
 /// Parses the metadata that dispatch needs from a stored entry.
-pub(crate) fn content(data: &[u8], hashed: Hashed) -> Content {
+pub(crate) fn content(data: &[u8], hashed: DispatchHashKind) -> EntryContent {
     let Some(encoded) = Entry::parse(data).ok().and_then(|entry| entry.metadata) else {
-        return Content::Hidden(match data {
-            [] => NoMessage::GivenUp,
-            REMOVED => NoMessage::Removed,
-            _ => NoMessage::Unreadable,
+        return EntryContent::Hidden(match data {
+            [] => HiddenEntryKind::GivenUp,
+            REMOVED => HiddenEntryKind::Removed,
+            _ => HiddenEntryKind::Unreadable,
         });
     };
     let Ok(metadata) = MetadataView::parse_inline(encoded) else {
-        return Content::Hidden(NoMessage::Unreadable);
+        return EntryContent::Hidden(HiddenEntryKind::Unreadable);
     };
     if metadata.marker_type.is_some() {
-        return Content::Hidden(NoMessage::Marker);
+        return EntryContent::Hidden(HiddenEntryKind::Marker);
     }
     let count = metadata.num_messages_in_batch;
-    Content::Messages(Messages {
+    EntryContent::Messages(EntryMessageInfo {
         count: count.unwrap_or(1).max(1) as u32,
         batch: count.is_some(),
         chunk: Chunk::of(&metadata),
         key_hash: match hashed {
-            Hashed::Nothing => 0,
-            Hashed::Key => key_hash(&metadata),
-            Hashed::Bucket => bucket_hash(encoded, &metadata),
+            DispatchHashKind::Nothing => 0,
+            DispatchHashKind::Key => key_hash(&metadata),
+            DispatchHashKind::Bucket => bucket_hash(encoded, &metadata),
         },
         deliver_at: metadata
             .deliver_at_time
@@ -128,17 +128,17 @@ pub(crate) fn content(data: &[u8], hashed: Hashed) -> Content {
 
 /// The delivery time of a stored entry, if it has one.
 pub(crate) fn delivery_time(data: &[u8]) -> Option<u64> {
-    match content(data, Hashed::Nothing) {
-        Content::Messages(content) => content.deliver_at.filter(|at| *at > 0),
-        Content::Hidden(_) => None,
+    match content(data, DispatchHashKind::Nothing) {
+        EntryContent::Messages(content) => content.deliver_at.filter(|at| *at > 0),
+        EntryContent::Hidden(_) => None,
     }
 }
 
 /// Returns the number of messages in a stored entry, at least one.
 pub(crate) fn stored_messages(data: &[u8]) -> u32 {
-    match content(data, Hashed::Nothing) {
-        Content::Messages(content) => content.count,
-        Content::Hidden(_) => 1,
+    match content(data, DispatchHashKind::Nothing) {
+        EntryContent::Messages(content) => content.count,
+        EntryContent::Hidden(_) => 1,
     }
 }
 
@@ -148,14 +148,14 @@ pub(crate) fn stored_batch_size(
     commits: &mut CommitLog,
     position: Position,
 ) -> Option<u32> {
-    let hint = &mut ReadHint::default();
+    let hint = &mut SequentialReadHint::default();
     match commits
         .log
         .read_entry(&state.ledgers, state.id, position, hint)
     {
-        Read::Entry(data) => match content(&data, Hashed::Nothing) {
-            Content::Messages(content) => Some(content.count),
-            Content::Hidden(_) => None,
+        LogEntryRead::Entry(data) => match content(&data, DispatchHashKind::Nothing) {
+            EntryContent::Messages(content) => Some(content.count),
+            EntryContent::Hidden(_) => None,
         },
         _ => None,
     }

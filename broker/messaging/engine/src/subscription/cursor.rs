@@ -3,13 +3,13 @@
 //! During a seek nothing is dispatched or acknowledged, and new consumers wait.
 
 use super::delayed::bookmark;
-use super::{Log, Subscription, properties, roles};
+use super::{Subscription, TopicLogView, properties, roles};
 
-use crate::context::Context;
+use crate::context::EngineContext;
 use crate::message::{ClientRef, OpenConsumer};
 use crate::time::Now;
 use vela_base::invariant::invariant;
-use vela_log::{AckState, Position, Record, TopicState};
+use vela_log::{AckState, LogRecord, Position, TopicState};
 
 impl Subscription {
     pub(crate) fn mark_delete(&self, state: &TopicState) -> Position {
@@ -45,13 +45,13 @@ impl Subscription {
     }
 
     /// Acknowledges the log up to and including `to`.
-    pub(crate) fn move_cursor(&mut self, log: &mut Log<'_>, to: Position) {
+    pub(crate) fn move_cursor(&mut self, log: &mut TopicLogView<'_>, to: Position) {
         if to <= self.mark_delete(log.state) {
             return;
         }
         let moved = if let Some(cursor) = self.cursor {
             let (topic, ack_set) = (log.state.id, Vec::new().into());
-            log.commits.append(&Record::MarkDeleted {
+            log.commits.append(&LogRecord::MarkDeleted {
                 topic,
                 cursor,
                 to,
@@ -72,12 +72,12 @@ impl Subscription {
 
     /// Resets the mark-delete position to `to`. In the following entry, only the messages in
     /// `ack_set` stay unacknowledged, or all messages if `ack_set` is empty.
-    pub(crate) fn seek(&mut self, log: &mut Log<'_>, to: Position, ack_set: &[i64]) {
+    pub(crate) fn seek(&mut self, log: &mut TopicLogView<'_>, to: Position, ack_set: &[i64]) {
         self.leave_view(log.commits, log.state);
         bookmark::forget(self, log.commits, log.state);
         match self.cursor {
             Some(cursor) => {
-                log.commits.append(&Record::CursorReset {
+                log.commits.append(&LogRecord::CursorReset {
                     topic: log.state.id,
                     cursor,
                     to,
@@ -106,8 +106,8 @@ impl Subscription {
     /// entries, or `None` if the cursor did not move, as a non-durable one never does.
     pub(crate) fn expire(
         &mut self,
-        cx: &Context,
-        log: &mut Log<'_>,
+        cx: &EngineContext,
+        log: &mut TopicLogView<'_>,
         to: Position,
         now: Now,
     ) -> Option<u64> {
@@ -126,14 +126,14 @@ impl Subscription {
     }
 
     /// The number of unacknowledged entries.
-    fn backlog(&self, log: &Log<'_>) -> u64 {
+    fn backlog(&self, log: &TopicLogView<'_>) -> u64 {
         let ledgers = &log.state.ledgers;
         self.acks(log.state).backlog(ledgers, log.confirmed)
     }
 
     /// Drops the pending and replay entries that the mark-delete position has passed. Entries that wait elsewhere are
     /// found to be acknowledged when dispatch reaches them.
-    pub(super) fn release_passed(&mut self, log: &Log<'_>, now: Now) {
+    pub(super) fn release_passed(&mut self, log: &TopicLogView<'_>, now: Now) {
         let done = self.mark_delete(log.state);
         self.advanced.note(now.ms);
         self.read = self.read.max(self.view_mark_delete(log.state));

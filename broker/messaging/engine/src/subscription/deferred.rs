@@ -7,7 +7,7 @@
 
 use std::collections::BTreeMap;
 
-use super::Log;
+use super::TopicLogView;
 use crate::commit::CommitLog;
 use crate::compaction::intersect;
 use vela_log::{CursorId, Position, TopicState};
@@ -20,7 +20,7 @@ const ENTRY_BYTES: usize = 96;
 
 /// The unacknowledged messages of each entry that has a deferred acknowledgment.
 #[derive(Default)]
-pub(super) struct Deferred {
+pub(super) struct DeferredAcks {
     /// The subscription's cursor, or `None` if the subscription is not durable.
     cursor: Option<CursorId>,
     saved: BTreeMap<Position, Vec<i64>>,
@@ -32,10 +32,10 @@ fn prefix(cursor: CursorId) -> String {
     format!("ack/{cursor}/")
 }
 
-impl Deferred {
+impl DeferredAcks {
     pub(super) fn load(state: &TopicState, cursor: Option<CursorId>) -> Self {
         let Some(prefix) = cursor.map(prefix) else {
-            return Deferred::default();
+            return DeferredAcks::default();
         };
         let stored = state.properties.range(prefix.clone()..);
         let saved = stored.map_while(|(key, value)| {
@@ -44,7 +44,7 @@ impl Deferred {
             let words = value.as_chunks().0.iter().copied().map(i64::from_le_bytes);
             Some((position, words.collect()))
         });
-        Deferred {
+        DeferredAcks {
             cursor,
             saved: saved.collect(),
             new: BTreeMap::new(),
@@ -86,7 +86,7 @@ impl Deferred {
 
     /// Stores the new acknowledgments that are still needed. Returns `false` if some were dropped
     /// because of the limit.
-    pub(super) fn save(&mut self, log: &mut Log<'_>) -> bool {
+    pub(super) fn save(&mut self, log: &mut TopicLogView<'_>) -> bool {
         let mut all = true;
         while let Some((at, open)) = self.new.pop_first() {
             // Allow one extra ack at the front, for part of the first unacknowledged batch:

@@ -8,14 +8,15 @@ use std::cmp::Reverse;
 
 use super::Subscription;
 use super::consumers::Consumer;
-use super::unacked::CoreUnacked;
-use super::waiting::Waiting;
+use super::unacked::CoreUnackedCounter;
+use super::waiting::UndeliveredCounts;
 use crate::admin::diagnosis::{
-    Cause, JobCause, ReplicatorCause, STOPPED_MS, Severity, Usage, Wait,
+    DiagnosedWait, LimitUsage, ReplicatorWaitReason, STOPPED_MS, WaitReason, WaitSeverity,
+    WorkQueueProblem,
 };
 use crate::admin::replication::ReplicatorState;
-use crate::admin::{RateLevel, Throttled};
-use crate::context::Context;
+use crate::admin::{DispatchRateScope, ExceededDispatchRate};
+use crate::context::EngineContext;
 use crate::keys::ConsumerKey;
 use crate::time::Now;
 use vela_log::{Position, TopicState};
@@ -30,7 +31,7 @@ const POISON_SCAN: usize = 100;
 
 /// A summary of a subscription's backlog.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Backlog {
+pub(crate) struct BacklogSummary {
     /// The number of unacknowledged entries.
     entries: u64,
     /// The number of unacknowledged entries that wait for their delivery time.
@@ -45,7 +46,7 @@ pub(crate) struct Backlog {
     paused: bool,
 }
 
-impl Backlog {
+impl BacklogSummary {
     /// Returns whether a consumer has not acknowledged anything for a long time although it was
     /// sent messages since.
     pub(crate) fn misses_acks_of(&self, consumer: &Consumer, now: Now) -> bool {
@@ -60,29 +61,34 @@ fn last_delivery_ms(consumer: &Consumer, now: Now) -> u64 {
     consumer.sent.last_wall_ms(now).max(consumer.connected_ms)
 }
 
-fn rate_wait(held: Throttled) -> Wait {
+fn rate_wait(held: ExceededDispatchRate) -> DiagnosedWait {
     let usage = if held.bytes {
-        Usage::bytes
+        LimitUsage::bytes
     } else {
-        Usage::messages
+        LimitUsage::messages
     };
-    let cause = Cause::DispatchRate(held.level, held.period_seconds);
-    Wait::new(cause, Severity::Slowed, held.since_ms).with(usage(0, held.limit))
+    let cause = WaitReason::DispatchRate(held.level, held.period_seconds);
+    DiagnosedWait::new(cause, WaitSeverity::Slowed, held.since_ms).with(usage(0, held.limit))
 }
 
 impl Subscription {
     /// Summarizes the subscription's backlog up to the last visible position, `confirmed`.
-    pub(crate) fn survey(&self, state: &TopicState, confirmed: Position, now: Now) -> Backlog {
+    pub(crate) fn survey(
+        &self,
+        state: &TopicState,
+        confirmed: Position,
+        now: Now,
+    ) -> BacklogSummary {
         let acks = self.acks(state);
         let next = acks.next_unacked(&state.ledgers, self.read);
-        let Waiting {
+        let UndeliveredCounts {
             delayed,
             queued,
             unselected,
-        } = Waiting::of(self, state);
+        } = UndeliveredCounts::of(self, state);
         let entries = acks.backlog(&state.ledgers, confirmed);
         let drops = self.dropped.last_wall_ms(now) + DROPPED_MS > now.wall_ms;
-        Backlog {
+        BacklogSummary {
             entries,
             delayed,
             unselected,
@@ -97,13 +103,17 @@ impl Subscription {
     /// Returns the reason why the whole subscription is not delivering, if any.
     pub(crate) fn wait(
         &self,
-        cx: &Context,
-        core: &CoreUnacked,
-        backlog: Backlog,
+        cx: &EngineContext,
+        core: &CoreUnackedCounter,
+        backlog: BacklogSummary,
         now: Now,
-    ) -> Option<Wait> {
+    ) -> Option<DiagnosedWait> {
         if self.resetting {
-            return Some(Wait::new(Cause::Seeking, Severity::Waiting, 0));
+            return Some(DiagnosedWait::new(
+                WaitReason::Seeking,
+                WaitSeverity::Waiting,
+                0,
+            ));
         }
         // The compactor's subscription never has a consumer. Reporting that could lead an operator
         // to delete it and lose the compacted view.
@@ -112,21 +122,21 @@ impl Subscription {
         }
         let Some(since) = self.last_delivery_ms(now) else {
             let since = self.idle_since.map_or(0, |ms| now.wall_ms_of(ms));
-            return Some(Wait::new(
-                Cause::NoConsumer(backlog.entries),
-                Severity::Waiting,
+            return Some(DiagnosedWait::new(
+                WaitReason::NoConsumer(backlog.entries),
+                WaitSeverity::Waiting,
                 since,
             ));
         };
         if let Some(position) = backlog.unreadable {
-            return Some(Wait::new(
-                Cause::Unreadable(position),
-                Severity::Stopped,
+            return Some(DiagnosedWait::new(
+                WaitReason::Unreadable(position),
+                WaitSeverity::Stopped,
                 since,
             ));
         }
         if let Some((cause, usage)) = self.reached_limit(cx, core, backlog) {
-            return Some(Wait::since(cause, since, now).with(usage));
+            return Some(DiagnosedWait::since(cause, since, now).with(usage));
         }
         if let Some(held) = self.throttle_stats().held.filter(|_| backlog.deliverable) {
             return Some(rate_wait(held));
@@ -136,24 +146,24 @@ impl Subscription {
         let keys = self
             .dispatcher
             .keys()
-            .filter(|_| !super::recall::is_under_way(self));
+            .filter(|_| !super::recall::is_in_progress(self));
         if let Some(holder) = keys.and_then(|keys| keys.blocker()) {
             let cause = match holder {
-                Some(holder) => Cause::KeysDraining(self.consumers[holder].name.clone()),
-                None => Cause::KeysUnassigned,
+                Some(holder) => WaitReason::KeysDraining(self.consumers[holder].name.clone()),
+                None => WaitReason::KeysUnassigned,
             };
-            return Some(Wait::since(cause, since, now));
+            return Some(DiagnosedWait::since(cause, since, now));
         }
         (!backlog.deliverable).then(|| self.idle_wait(backlog, since, now))?
     }
 
     /// For a topic that is waiting for a storage read: reports the read if it alone has delayed
     /// delivery for a long time.
-    pub(crate) fn read_wait(&self, backlog: Backlog, now: Now) -> Option<Wait> {
+    pub(crate) fn read_wait(&self, backlog: BacklogSummary, now: Now) -> Option<DiagnosedWait> {
         let since = self.last_delivery_ms(now)?;
         let is_due = backlog.deliverable && self.dispatcher.is_ready(&self.consumers);
         (is_due && since + STOPPED_MS <= now.wall_ms)
-            .then(|| Wait::since(Cause::Reading, since, now))
+            .then(|| DiagnosedWait::since(WaitReason::Reading, since, now))
     }
 
     /// The time of the latest delivery to any consumer; `None` without consumers.
@@ -163,72 +173,81 @@ impl Subscription {
     }
 
     /// Returns the reason why a non-empty backlog has nothing to deliver.
-    fn idle_wait(&self, backlog: Backlog, since: u64, now: Now) -> Option<Wait> {
+    fn idle_wait(&self, backlog: BacklogSummary, since: u64, now: Now) -> Option<DiagnosedWait> {
         if backlog.unselected > 0 {
-            return Some(Wait::new(
-                Cause::Job(JobCause::Unselected(backlog.unselected)),
-                Severity::Waiting,
+            return Some(DiagnosedWait::new(
+                WaitReason::Job(WorkQueueProblem::Unselected(backlog.unselected)),
+                WaitSeverity::Waiting,
                 0,
             ));
         }
         if let Some(until_ms) = self.delayed.next_time().filter(|_| backlog.delayed > 0) {
             let entries = backlog.delayed;
-            return Some(Wait::new(
-                Cause::Delayed { entries, until_ms },
-                Severity::Waiting,
+            return Some(DiagnosedWait::new(
+                WaitReason::Delayed { entries, until_ms },
+                WaitSeverity::Waiting,
                 0,
             ));
         }
         // Messages that were delivered a moment ago are simply being processed.
-        let wait = Wait::since(Cause::AwaitingAcks(backlog.entries), since, now);
-        (wait.severity == Severity::Stopped)
-            .then(|| Wait::new(wait.cause, Severity::Waiting, since))
+        let wait = DiagnosedWait::since(WaitReason::AwaitingAcks(backlog.entries), since, now);
+        (wait.severity == WaitSeverity::Stopped)
+            .then(|| DiagnosedWait::new(wait.cause, WaitSeverity::Waiting, since))
     }
 
     /// Returns the reason why a replicator's subscription is not making progress, if any.
-    pub(crate) fn replicator_wait(&self, backlog: Backlog, now: Now) -> Option<Wait> {
+    pub(crate) fn replicator_wait(
+        &self,
+        backlog: BacklogSummary,
+        now: Now,
+    ) -> Option<DiagnosedWait> {
         let replicator = self.replicator.as_ref()?;
         if let Some(position) = backlog.unreadable {
-            return Some(Wait::new(Cause::Unreadable(position), Severity::Stopped, 0));
+            return Some(DiagnosedWait::new(
+                WaitReason::Unreadable(position),
+                WaitSeverity::Stopped,
+                0,
+            ));
         }
         if let Some((ReplicatorState::Waiting { cause, text, entry }, since_ms)) =
             replicator.state()
         {
             let (step, text, entry) = (*cause, text.clone(), *entry);
-            let cause = Cause::Replicator(ReplicatorCause::Failed { step, text, entry });
-            return Some(Wait::since(cause, *since_ms, now));
+            let cause = WaitReason::Replicator(ReplicatorWaitReason::Failed { step, text, entry });
+            return Some(DiagnosedWait::since(cause, *since_ms, now));
         }
         if let Some(held) = self.throttle_stats().held.filter(|_| backlog.deliverable) {
             let mut wait = rate_wait(held);
-            if held.level == RateLevel::Subscription {
-                wait.cause = Cause::Replicator(ReplicatorCause::Rate(held.period_seconds));
+            if held.level == DispatchRateScope::Subscription {
+                wait.cause =
+                    WaitReason::Replicator(ReplicatorWaitReason::Rate(held.period_seconds));
             }
             return Some(wait);
         }
         let oldest_ms = replicator.oldest_ms().filter(|_| backlog.entries > 0)?;
-        let cause = Cause::Replicator(ReplicatorCause::Behind(backlog.entries));
+        let cause = WaitReason::Replicator(ReplicatorWaitReason::Behind(backlog.entries));
         (now.wall_ms.saturating_sub(oldest_ms) >= STOPPED_MS)
-            .then(|| Wait::new(cause, Severity::Slowed, oldest_ms))
+            .then(|| DiagnosedWait::new(cause, WaitSeverity::Slowed, oldest_ms))
     }
 
     /// The limit that keeps the subscription from reading new entries.
     fn reached_limit(
         &self,
-        cx: &Context,
-        core: &CoreUnacked,
-        backlog: Backlog,
-    ) -> Option<(Cause, Usage)> {
+        cx: &EngineContext,
+        core: &CoreUnackedCounter,
+        backlog: BacklogSummary,
+    ) -> Option<(WaitReason, LimitUsage)> {
         if self.blocked {
             let limit = self.max_unacked_per_subscription(cx);
-            let usage = Usage::messages(self.pending_acks.unacked(), limit);
-            return Some((Cause::SubscriptionUnacked, usage));
+            let usage = LimitUsage::messages(self.pending_acks.unacked(), limit);
+            return Some((WaitReason::SubscriptionUnacked, usage));
         }
         if self.stopped {
-            let usage = Usage::messages(core.total(), CoreUnacked::limit(cx));
-            return Some((Cause::BrokerUnacked, usage));
+            let usage = LimitUsage::messages(core.total(), CoreUnackedCounter::limit(cx));
+            return Some((WaitReason::BrokerUnacked, usage));
         }
-        let usage = Usage::bytes(cx.account.needed(), cx.account.limit());
-        let cause = Cause::SubscriptionMemory(self.memory.bytes());
+        let usage = LimitUsage::bytes(cx.account.needed(), cx.account.limit());
+        let cause = WaitReason::SubscriptionMemory(self.memory.bytes());
         backlog.paused.then_some((cause, usage))
     }
 
@@ -236,16 +255,16 @@ impl Subscription {
     /// failures.
     pub(crate) fn job_waits(
         &self,
-        cx: &Context,
+        cx: &EngineContext,
         state: &TopicState,
-    ) -> impl Iterator<Item = Wait> + use<> {
+    ) -> impl Iterator<Item = DiagnosedWait> + use<> {
         self.poison_wait(state)
             .into_iter()
             .chain(super::selection::wait(self, cx, state))
     }
 
     /// Reports the entry that consumers reject most often, if it looks like a poison message.
-    fn poison_wait(&self, state: &TopicState) -> Option<Wait> {
+    fn poison_wait(&self, state: &TopicState) -> Option<DiagnosedWait> {
         if let lost @ Some(_) = super::losses::wait(self, state) {
             return lost;
         }
@@ -254,61 +273,71 @@ impl Subscription {
         }
         let oldest = self.acks(state).redeliveries().iter().take(POISON_SCAN);
         let (position, times) = oldest.min_by_key(|(_, times)| Reverse(*times))?;
-        let cause = Cause::Redelivered {
+        let cause = WaitReason::Redelivered {
             position,
             times,
             published_ms: 0,
         };
-        (times >= POISON_REDELIVERIES).then(|| Wait::new(cause, Severity::Slowed, 0))
+        (times >= POISON_REDELIVERIES).then(|| DiagnosedWait::new(cause, WaitSeverity::Slowed, 0))
     }
 
     /// Returns the reason why a consumer could not receive the next message, whether or not such a
     /// message exists.
     pub(crate) fn consumer_wait(
         &self,
-        cx: &Context,
+        cx: &EngineContext,
         key: ConsumerKey,
-        backlog: Backlog,
+        backlog: BacklogSummary,
         now: Now,
-    ) -> Option<Wait> {
+    ) -> Option<DiagnosedWait> {
         let consumer = &self.consumers[key];
         if !self.dispatcher.is_active(key) {
-            return Some(Wait::new(Cause::Standby, Severity::Waiting, 0));
+            return Some(DiagnosedWait::new(
+                WaitReason::Standby,
+                WaitSeverity::Waiting,
+                0,
+            ));
         }
         if !self.dispatcher.is_served(key) {
-            return Some(Wait::new(Cause::FailoverDelay, Severity::Waiting, 0));
+            return Some(DiagnosedWait::new(
+                WaitReason::FailoverDelay,
+                WaitSeverity::Waiting,
+                0,
+            ));
         }
         let since = last_delivery_ms(consumer, now);
         if super::losses::holds_suspect(self, key) {
-            return Some(Wait::new(
-                Cause::Job(JobCause::Trial),
-                Severity::Slowed,
+            return Some(DiagnosedWait::new(
+                WaitReason::Job(WorkQueueProblem::Trial),
+                WaitSeverity::Slowed,
                 since,
             ));
         }
         if consumer.is_blocked() {
             let limit = self.max_unacked_per_consumer(cx);
-            let usage = Usage::messages(self.pending_acks.unacked_of(key), limit);
-            return Some(Wait::since(Cause::ConsumerUnacked, since, now).with(usage));
+            let usage = LimitUsage::messages(self.pending_acks.unacked_of(key), limit);
+            return Some(DiagnosedWait::since(WaitReason::ConsumerUnacked, since, now).with(usage));
         }
         let (unwritten, window) = consumer.window();
         let mut wait = match consumer.account().balance() {
             _ if unwritten >= window => {
-                let usage = Usage::bytes(unwritten as u64, window as u64);
-                Wait::since(Cause::DeliveryWindow, since, now).with(usage)
+                let usage = LimitUsage::bytes(unwritten as u64, window as u64);
+                DiagnosedWait::since(WaitReason::DeliveryWindow, since, now).with(usage)
             }
             _ if consumer.awaits_pool() => {
                 let (cause, (used, limit)) = match cx.output.full_window(consumer.outlet) {
-                    None => (Cause::OutputPool, cx.output.usage()),
-                    Some((held, share)) => (Cause::DeliveryWindow, (held as u64, share as u64)),
+                    None => (WaitReason::OutputPool, cx.output.usage()),
+                    Some((held, share)) => {
+                        (WaitReason::DeliveryWindow, (held as u64, share as u64))
+                    }
                 };
-                Wait::since(cause, since, now).with(Usage::bytes(used, limit))
+                DiagnosedWait::since(cause, since, now).with(LimitUsage::bytes(used, limit))
             }
-            balance @ ..=0 => Wait::since(Cause::NoPermits(balance), since, now),
+            balance @ ..=0 => DiagnosedWait::since(WaitReason::NoPermits(balance), since, now),
             _ => return None,
         };
         if !backlog.deliverable {
-            wait.severity = Severity::Waiting;
+            wait.severity = WaitSeverity::Waiting;
         }
         Some(wait)
     }

@@ -11,21 +11,21 @@ mod reading;
 
 use bytes::Bytes;
 
-pub(crate) use self::outgoing::{Chosen, Label, prepare};
+pub(crate) use self::outgoing::{DeliveryLabel, OutgoingEntry, prepare};
 use super::chunks::Chunk;
-use super::content::{Content, Hashed, content};
-use super::delayed::{self, Rule};
-use super::dispatcher::{Candidate, Choice};
+use super::content::{DispatchHashKind, EntryContent, content};
+use super::delayed::{self, DelayedDeliveryRule};
+use super::dispatcher::{DispatchCandidate, DispatchChoice};
 use super::permits::Permits;
 use super::selection::{choice, ordered_ids};
-use super::unacked::CoreUnacked;
-use super::{Log, Subscription, held_chunks};
+use super::unacked::CoreUnackedCounter;
+use super::{Subscription, TopicLogView, held_chunks};
 use crate::commit::catch_up::{RECENT_BLOCKS, STRIDE};
-use crate::compaction::ViewEntry;
-use crate::context::{Context, POLL_WORK, VISIT_WORK};
+use crate::compaction::CompactedEntry;
+use crate::context::{EngineContext, POLL_WORK, VISIT_WORK};
 use crate::keys::{ConsumerKey, SubscriptionKey, TopicKey};
-use crate::lapses::Lapse;
-use crate::message::{Delivery, ToSession};
+use crate::lapses::DroppedGuarantee;
+use crate::message::{EntryDelivery, SessionMessage};
 use crate::time::Now;
 use vela_log::shard::probable_len;
 use vela_log::{AckedId, Position};
@@ -42,7 +42,7 @@ const BATCH_VERSION: i32 = 4;
 
 /// Where a dispatched entry comes from.
 #[derive(Copy, Clone, Eq, PartialEq, Debug)]
-enum Source {
+enum DispatchSource {
     /// The dispatcher had parked the entry because its consumer could not receive it.
     Aside,
     /// The entry is redelivered.
@@ -58,7 +58,7 @@ enum Source {
 }
 
 /// Acknowledges entries that no client may see.
-fn acknowledge_hidden(log: &mut Log<'_>, sub: &mut Subscription, hidden: &[Position]) {
+fn acknowledge_hidden(log: &mut TopicLogView<'_>, sub: &mut Subscription, hidden: &[Position]) {
     let ids: Vec<AckedId<'_>> = hidden.iter().copied().map(AckedId::whole).collect();
     for id in &ids {
         sub.apply(log, id);
@@ -69,9 +69,9 @@ fn acknowledge_hidden(log: &mut Log<'_>, sub: &mut Subscription, hidden: &[Posit
 }
 
 /// The result of inspecting an entry.
-enum Inspected {
+enum InspectOutcome {
     /// The entry is to be delivered, if a consumer can take it.
-    Open(Candidate, Chosen),
+    Open(DispatchCandidate, OutgoingEntry),
     /// The entry is skipped.
     Passed,
     /// The entry cannot be read now, so the subscription waits.
@@ -82,13 +82,13 @@ impl Subscription {
     /// Makes one dispatch pass: delivers the entries that consumers have permits for.
     pub(crate) fn dispatch(
         &mut self,
-        cx: &mut Context,
-        mut log: Log<'_>,
-        unacked: &mut CoreUnacked,
+        cx: &mut EngineContext,
+        mut log: TopicLogView<'_>,
+        unacked: &mut CoreUnackedCounter,
         key: (TopicKey, SubscriptionKey),
-        rule: Rule,
+        rule: DelayedDeliveryRule,
         now: Now,
-    ) -> Dispatched {
+    ) -> DispatchOutcome {
         let mut pass = DispatchPass {
             has_redeliveries: self.dispatcher.tracks_pending()
                 && !self.acks(log.state).redeliveries().is_empty(),
@@ -116,7 +116,7 @@ impl Subscription {
         }
         // Account for the entries after the last full `STRIDE`, which the dispatch loop has not counted.
         self.memory.note(2);
-        Dispatched {
+        DispatchOutcome {
             again,
             trims,
             unreadable,
@@ -126,7 +126,7 @@ impl Subscription {
 
 /// The outcome of a dispatch pass.
 #[derive(Default)]
-pub(crate) struct Dispatched {
+pub(crate) struct DispatchOutcome {
     /// Whether the pass yielded with work remaining, so that another pass should run.
     pub(crate) again: bool,
     /// Whether entries were acknowledged, so that ledgers may be trimmed.
@@ -137,14 +137,14 @@ pub(crate) struct Dispatched {
 
 /// One dispatch pass of one subscription.
 struct DispatchPass<'a, 'l> {
-    log: &'a mut Log<'l>,
+    log: &'a mut TopicLogView<'l>,
     sub: &'a mut Subscription,
-    unacked: &'a mut CoreUnacked,
+    unacked: &'a mut CoreUnackedCounter,
     key: (TopicKey, SubscriptionKey),
     hidden: Vec<Position>,
     unreadable: u32,
-    /// The current entry for [`Source::Compacted`], or `None` if it is acknowledged.
-    compacted: Option<ViewEntry>,
+    /// The current entry for [`DispatchSource::Compacted`], or `None` if it is acknowledged.
+    compacted: Option<CompactedEntry>,
     /// The end of a range of new entries that need no cursor lookup: all entries of this ledger from the read position
     /// up to here are committed and wholly unacknowledged. The cursor does not change during a pass.
     untouched: Option<Position>,
@@ -152,12 +152,12 @@ struct DispatchPass<'a, 'l> {
     /// Bytes of their output pool grants that consumers keep after the pass, because it stopped only for a read or to
     /// yield.
     kept: usize,
-    rule: Rule,
+    rule: DelayedDeliveryRule,
 }
 
 impl DispatchPass<'_, '_> {
     /// Runs the pass. Returns `true` if it yielded with work remaining.
-    fn dispatch(&mut self, cx: &mut Context, now: Now) -> bool {
+    fn dispatch(&mut self, cx: &mut EngineContext, now: Now) -> bool {
         if !self.sub.delayed.is_empty() {
             cx.work += delayed::read_on(self.log, self.sub, self.key.0, &self.rule, now);
         }
@@ -169,8 +169,8 @@ impl DispatchPass<'_, '_> {
                 .begin_pass(&sub.consumers, mark_delete, &cx.settings);
         }
         let more = match self.sub.selection {
-            None => self.hand_out::<false>(cx, now),
-            Some(_) => self.hand_out_selected(cx, now),
+            None => self.dispatch_entries::<false>(cx, now),
+            Some(_) => self.dispatch_selected(cx, now),
         };
         cx.output
             .end_pass(self.key, if more { usize::MAX } else { self.kept });
@@ -178,20 +178,20 @@ impl DispatchPass<'_, '_> {
         // A Shared consumer's round-robin turn ends with the pass, so that messages arriving one by one rotate among
         // the consumers.
         self.sub.consumers.end_turn();
-        self.sub.consumers.settle();
+        self.sub.consumers.finish_pass();
         more
     }
 
     #[inline(never)]
-    fn hand_out_selected(&mut self, cx: &mut Context, now: Now) -> bool {
-        self.hand_out::<true>(cx, now)
+    fn dispatch_selected(&mut self, cx: &mut EngineContext, now: Now) -> bool {
+        self.dispatch_entries::<true>(cx, now)
     }
 
     /// Dispatches entries while a consumer can receive one. Returns `true` if the loop yielded with work remaining.
     ///
     /// The loop is compiled twice, so that subscriptions without message selectors do not pay for them. Its steps are
     /// `#[inline(always)]` because the compiler would not inline them into two callers.
-    fn hand_out<const SELECTS: bool>(&mut self, cx: &mut Context, now: Now) -> bool {
+    fn dispatch_entries<const SELECTS: bool>(&mut self, cx: &mut EngineContext, now: Now) -> bool {
         for done in 1..=self.sub.memory.pass_entries() {
             if !self.sub.dispatcher.is_ready(&self.sub.consumers)
                 || (done % STRIDE == 0 && !self.may_catch_up())
@@ -207,13 +207,13 @@ impl DispatchPass<'_, '_> {
             if !self.sub.within_budget() {
                 return false;
             }
-            if done == 1 && !self.may_read(cx, position, source) {
+            if done == 1 && !self.reserve_for_read(cx, position, source) {
                 return false;
             }
             let (candidate, mut chosen) = match self.inspect(cx, position, source, now) {
-                Inspected::Open(candidate, chosen) => (candidate, chosen),
-                Inspected::Passed => continue,
-                Inspected::Waits => return false,
+                InspectOutcome::Open(candidate, chosen) => (candidate, chosen),
+                InspectOutcome::Passed => continue,
+                InspectOutcome::Waits => return false,
             };
             let sub = &mut *self.sub;
             let choice = if SELECTS {
@@ -229,10 +229,10 @@ impl DispatchPass<'_, '_> {
                 continue;
             };
             match choice {
-                Choice::Send(to) if !self.admit(cx, to, &candidate, &mut chosen.data) => {}
-                Choice::Send(consumer) => {
+                DispatchChoice::Send(to) if !self.admit(cx, to, &candidate, &mut chosen.data) => {}
+                DispatchChoice::Send(consumer) => {
                     self.taken(position, source);
-                    let mut label = Label::whole(position);
+                    let mut label = DeliveryLabel::whole(position);
                     if SELECTS && let Some(selection) = &mut self.sub.selection {
                         let (dispatcher, who) =
                             (&self.sub.dispatcher, &self.sub.consumers[consumer]);
@@ -242,7 +242,9 @@ impl DispatchPass<'_, '_> {
                     }
                     if self.sub.dispatcher.sent(&candidate, consumer) {
                         let who = format_args!("{} of {}", self.sub.name, self.log.state.name);
-                        cx.counters.lapses.report(Lapse::ChunkedMessages, who, now);
+                        cx.counters
+                            .lapses
+                            .report(DroppedGuarantee::ChunkedMessages, who, now);
                     }
                     let bytes = chosen.data.len() + ENTRY_COST;
                     if !self.send(cx, consumer, &candidate, (chosen, label), now) {
@@ -250,9 +252,9 @@ impl DispatchPass<'_, '_> {
                             .release(self.sub.consumers[consumer].outlet, bytes);
                     }
                 }
-                Choice::Aside if source == Source::Aside => {}
-                Choice::Aside => self.taken(position, source),
-                Choice::Nobody => return false,
+                DispatchChoice::Aside if source == DispatchSource::Aside => {}
+                DispatchChoice::Aside => self.taken(position, source),
+                DispatchChoice::Nobody => return false,
             }
         }
         true
@@ -260,9 +262,14 @@ impl DispatchPass<'_, '_> {
 
     /// Reserves output memory for an entry that must be read from storage. Returns `false` if all consumers are waiting
     /// for output memory.
-    fn may_read(&mut self, cx: &mut Context, position: Position, source: Source) -> bool {
+    fn reserve_for_read(
+        &mut self,
+        cx: &mut EngineContext,
+        position: Position,
+        source: DispatchSource,
+    ) -> bool {
         let (state, log, sub) = (&*self.log.state, &self.log.commits.log, &mut *self.sub);
-        if source != Source::New || log.has_cached(&state.ledgers, state.id, position) {
+        if source != DispatchSource::New || log.has_cached(&state.ledgers, state.id, position) {
             return true;
         }
         let bytes = probable_len(&state.ledgers, position) + ENTRY_COST;
@@ -288,14 +295,14 @@ impl DispatchPass<'_, '_> {
     #[inline(always)]
     fn admit(
         &mut self,
-        cx: &mut Context,
+        cx: &mut EngineContext,
         index: ConsumerKey,
-        candidate: &Candidate,
+        candidate: &DispatchCandidate,
         data: &mut Bytes,
     ) -> bool {
         let (consumer, who) = (&self.sub.consumers[index], (self.key.0, self.key.1, index));
-        if consumer.only_finishes() && candidate.chunk.is_none_or(Chunk::is_first) {
-            self.sub.consumers.stop_finishing(index);
+        if consumer.only_accepts_chunks() && candidate.chunk.is_none_or(Chunk::is_first) {
+            self.sub.consumers.end_chunk_overdraft(index);
         } else if cx
             .output
             .admit(consumer.outlet, who, prepare(consumer, data))
@@ -326,11 +333,11 @@ impl DispatchPass<'_, '_> {
     #[inline(always)]
     fn inspect(
         &mut self,
-        cx: &mut Context,
+        cx: &mut EngineContext,
         position: Position,
-        source: Source,
+        source: DispatchSource,
         now: Now,
-    ) -> Inspected {
+    ) -> InspectOutcome {
         let mut unreserved = None;
         if self.log.state.transactions.is_some()
             && let Some(passed) = self.inspect_transactions(position, source, &mut unreserved)
@@ -338,34 +345,34 @@ impl DispatchPass<'_, '_> {
             return passed;
         }
         let Some(data) = self.read(position, source) else {
-            return Inspected::Waits;
+            return InspectOutcome::Waits;
         };
         let Some(data) = data else {
-            return self.pass(position, source);
+            return self.skip_entry(position, source);
         };
         cx.work += 1;
         if data.len() >= 1 << 10 {
             self.note_size(cx, position, data.len());
         }
-        let content = match content(&data, self.sub.dispatcher.hashed()) {
-            Content::Messages(content) => content,
-            Content::Hidden(why) => {
+        let content = match content(&data, self.sub.dispatcher.hash_kind()) {
+            EntryContent::Messages(content) => content,
+            EntryContent::Hidden(why) => {
                 let follows = self.hidden.last() == Some(&position.before());
                 why.report(cx, &self.log.state.name, &self.sub.name, position, follows);
                 self.unreadable += u32::from(why.is_loss());
-                return self.hide(position, source);
+                return self.ack_hidden_entry(position, source);
             }
         };
         if !self.sub.dispatcher.wants(content.key_hash) {
             // Skipped but not acknowledged: a later consumer may want it.
             self.taken(position, source);
-            return Inspected::Passed;
+            return InspectOutcome::Passed;
         }
         if let Some(at) = content.deliver_at
             && self.delay((at, position), source, &data, now.wall_ms)
         {
             // The entry costs nothing, and dispatch continues with later entries.
-            return self.pass(position, source);
+            return self.skip_entry(position, source);
         }
         let ack_set = unreserved
             .or_else(|| self.ack_set(position, source).map(<[i64]>::to_vec))
@@ -374,17 +381,17 @@ impl DispatchPass<'_, '_> {
             if self.sub.unreserved(self.log.state, position).is_some() {
                 // The ack set's remaining bits lie beyond the batch. Skip the entry without acknowledging it, because a
                 // transaction abort may still release messages.
-                return self.pass(position, source);
+                return self.skip_entry(position, source);
             }
             // The entry's consumers have acknowledged each of its messages.
-            return self.hide(position, source);
+            return self.ack_hidden_entry(position, source);
         };
-        let candidate = Candidate {
+        let candidate = DispatchCandidate {
             position,
             chunk: content.chunk,
             key_hash: content.key_hash,
         };
-        let chosen = Chosen {
+        let chosen = OutgoingEntry {
             data,
             count: content.count,
             sent_count: content.count,
@@ -392,11 +399,11 @@ impl DispatchPass<'_, '_> {
             permits,
             ack_set,
         };
-        Inspected::Open(candidate, chosen)
+        InspectOutcome::Open(candidate, chosen)
     }
 
     #[inline]
-    fn note_size(&mut self, cx: &mut Context, position: Position, bytes: usize) {
+    fn note_size(&mut self, cx: &mut EngineContext, position: Position, bytes: usize) {
         cx.work += bytes >> 10;
         cx.size_work += bytes >> 10;
         if bytes > cx.settings.max_message_size as usize + vela_codec::FRAME_PADDING {
@@ -406,19 +413,28 @@ impl DispatchPass<'_, '_> {
 
     /// Holds an entry back if its delivery time has not been reached. Returns `true` if the entry was delayed.
     #[inline(never)]
-    fn delay(&mut self, key: (u64, Position), source: Source, data: &[u8], now_ms: u64) -> bool {
+    fn delay(
+        &mut self,
+        key: (u64, Position),
+        source: DispatchSource,
+        data: &[u8],
+        now_ms: u64,
+    ) -> bool {
         let (delayed, rule) = (&mut self.sub.delayed, &self.rule);
         let is_early = match source {
             _ if key.0 == 0 || !self.sub.dispatcher.tracks_pending() => return false,
             // Stream subscriptions of scalable topics ignore delivery times, whether the consumer group has one member
             // or shares the segment.
-            _ if self.sub.dispatcher.hashed() == Hashed::Bucket => return false,
-            Source::New => delayed.holds_back(rule, key.0, now_ms),
-            Source::Replay if self.sub.pending_acks.get(key.1).is_some() => return false,
+            _ if self.sub.dispatcher.hash_kind() == DispatchHashKind::Bucket => return false,
+            DispatchSource::New => delayed.holds_back(rule, key.0, now_ms),
+            DispatchSource::Replay if self.sub.pending_acks.get(key.1).is_some() => return false,
             // A transaction abort also requeues entries that were acknowledged by id before their delivery time.
-            Source::Replay if rule.delays(key.0, now_ms) || delayed.has(key) => true,
-            Source::Replay | Source::Aside | Source::Queued | Source::Compacted => return false,
-            Source::Due => false,
+            DispatchSource::Replay if rule.delays(key.0, now_ms) || delayed.has(key) => true,
+            DispatchSource::Replay
+            | DispatchSource::Aside
+            | DispatchSource::Queued
+            | DispatchSource::Compacted => return false,
+            DispatchSource::Due => false,
         };
         match is_early {
             true => delayed.put_aside(key, data, rule, now_ms),
@@ -429,10 +445,10 @@ impl DispatchPass<'_, '_> {
 
     /// Returns the ack set of an entry's remaining messages, if the entry is partly acknowledged or partly compacted.
     #[inline(always)]
-    fn ack_set(&self, position: Position, source: Source) -> Option<&[i64]> {
+    fn ack_set(&self, position: Position, source: DispatchSource) -> Option<&[i64]> {
         match source {
-            Source::Compacted => self.compacted.as_ref().map(|entry| entry.kept.as_slice()),
-            Source::New if Some(position) <= self.untouched => None,
+            DispatchSource::Compacted => self.compacted.as_ref().map(|entry| entry.kept.as_slice()),
+            DispatchSource::New if Some(position) <= self.untouched => None,
             _ => self.sub.acks(self.log.state).ack_set(position),
         }
     }
@@ -443,28 +459,28 @@ impl DispatchPass<'_, '_> {
     fn inspect_transactions(
         &mut self,
         position: Position,
-        source: Source,
+        source: DispatchSource,
         unreserved: &mut Option<Vec<i64>>,
-    ) -> Option<Inspected> {
-        if source == Source::Compacted {
+    ) -> Option<InspectOutcome> {
+        if source == DispatchSource::Compacted {
             return None;
         }
         let transactions = self.log.state.transactions.as_ref()?;
         if transactions.participant.is_aborted(position) {
-            return Some(self.hide(position, source));
+            return Some(self.ack_hidden_entry(position, source));
         }
         *unreserved = self.sub.unreserved(self.log.state, position);
         unreserved.as_ref().filter(|left| left.is_empty())?;
-        Some(self.pass(position, source))
+        Some(self.skip_entry(position, source))
     }
 
     /// Skips an entry that is not to be delivered now.
-    fn pass(&mut self, position: Position, source: Source) -> Inspected {
+    fn skip_entry(&mut self, position: Position, source: DispatchSource) -> InspectOutcome {
         self.taken(position, source);
-        Inspected::Passed
+        InspectOutcome::Passed
     }
 
-    fn pass_unselected(&mut self, position: Position, source: Source) {
+    fn pass_unselected(&mut self, position: Position, source: DispatchSource) {
         self.taken(position, source);
         let sub = &mut *self.sub;
         let is_reserved = sub.unreserved(self.log.state, position).is_some();
@@ -474,9 +490,9 @@ impl DispatchPass<'_, '_> {
     }
 
     /// Skips an entry that must never be delivered, and marks it for acknowledgment.
-    fn hide(&mut self, position: Position, source: Source) -> Inspected {
+    fn ack_hidden_entry(&mut self, position: Position, source: DispatchSource) -> InspectOutcome {
         self.hidden.push(position);
-        self.pass(position, source)
+        self.skip_entry(position, source)
     }
 
     /// Adds an entry to the pending acks, deducts its permits and sends it. Returns `false`, without deducting permits,
@@ -484,10 +500,10 @@ impl DispatchPass<'_, '_> {
     #[inline(always)]
     fn send(
         &mut self,
-        cx: &mut Context,
+        cx: &mut EngineContext,
         index: ConsumerKey,
-        candidate: &Candidate,
-        (chosen, Label { id, retries }): (Chosen, Label),
+        candidate: &DispatchCandidate,
+        (chosen, DeliveryLabel { id, retries }): (OutgoingEntry, DeliveryLabel),
         now: Now,
     ) -> bool {
         let (position, count, permits) = (candidate.position, chosen.count, chosen.permits);
@@ -519,7 +535,7 @@ impl DispatchPass<'_, '_> {
             return false;
         }
         let consumer = &sub.consumers[index];
-        let delivery = Delivery {
+        let delivery = EntryDelivery {
             position: id,
             partition: self.log.partition,
             redelivery_count: match tracks && self.has_redeliveries {
@@ -540,7 +556,7 @@ impl DispatchPass<'_, '_> {
         if tracks {
             limits::block_if_reached(sub, cx, index, candidate, unacked);
             // The unacked count only rises here, so no subscription can become unblocked.
-            self.unacked.settle(cx, self.key, sub);
+            self.unacked.update_unacked(cx, self.key, sub);
         }
         true
     }
@@ -550,14 +566,19 @@ impl Subscription {
     /// Returns whether the consumer's protocol version supports the entry. Disconnects a client that is too old for
     /// batches.
     #[inline]
-    pub(crate) fn can_read(&mut self, cx: &mut Context, index: ConsumerKey, batch: bool) -> bool {
+    pub(crate) fn can_read(
+        &mut self,
+        cx: &mut EngineContext,
+        index: ConsumerKey,
+        batch: bool,
+    ) -> bool {
         let consumer = &self.consumers[index];
         if !batch || consumer.version >= BATCH_VERSION {
             return true;
         }
         let session = consumer.client.session;
-        self.consumers.bar(index);
-        cx.post_to_session(session, ToSession::Disconnect { session });
+        self.consumers.stop_delivery(index);
+        cx.post_to_session(session, SessionMessage::Disconnect { session });
         false
     }
 
@@ -566,11 +587,11 @@ impl Subscription {
     #[inline(always)]
     pub(crate) fn deliver(
         &mut self,
-        cx: &mut Context,
+        cx: &mut EngineContext,
         index: ConsumerKey,
         permits: Permits,
         count: u32,
-        delivery: Delivery,
+        delivery: EntryDelivery,
         now: Now,
     ) {
         let consumer = &mut self.consumers[index];

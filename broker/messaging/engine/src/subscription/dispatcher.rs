@@ -3,13 +3,13 @@
 //! A dispatcher only decides. Permits, pending acks and redelivery are the same for all types ([`super::permits`],
 //! [`super::pending_acks`], [`super::consumers`]).
 
-use super::chunks::{Chunk, Chunks};
-use super::consumers::{Consumer, Consumers};
-use super::content::Hashed;
-use super::key_shared::KeyShared;
-use super::leftovers::Leftovers;
-use super::single::Single;
-use super::sticky::{Mode, Refused, Slot};
+use super::chunks::{Chunk, ChunkRouter};
+use super::consumers::{Consumer, ConsumerSet};
+use super::content::DispatchHashKind;
+use super::key_shared::KeySharedDispatcher;
+use super::leftovers::DeferredDrops;
+use super::single::SingleActiveConsumer;
+use super::sticky::{HashSlot, SlotAssignError, SlotAssignMode};
 use crate::keys::ConsumerKey;
 use crate::message::{OpenConsumer, SubType};
 use crate::settings::Settings;
@@ -17,7 +17,7 @@ use vela_log::Position;
 
 /// The properties of an entry that a dispatcher uses to choose a consumer.
 #[derive(Copy, Clone, Debug)]
-pub(crate) struct Candidate {
+pub(crate) struct DispatchCandidate {
     pub(crate) position: Position,
     /// Set if the entry is a chunk.
     pub(crate) chunk: Option<Chunk>,
@@ -27,7 +27,7 @@ pub(crate) struct Candidate {
 
 /// The dispatcher's decision for an entry.
 #[derive(Copy, Clone, Eq, PartialEq, Debug)]
-pub(crate) enum Choice {
+pub(crate) enum DispatchChoice {
     /// The entry goes to this consumer.
     Send(ConsumerKey),
     /// The entry waits for a consumer that cannot take it now. The dispatcher keeps it and offers it again, and
@@ -43,17 +43,17 @@ pub(crate) enum Dispatcher {
     /// Exclusive and Failover.
     Single {
         failover: bool,
-        single: Single,
+        single: SingleActiveConsumer,
     },
-    Shared(Chunks),
-    KeyShared(Box<KeyShared>),
+    Shared(ChunkRouter),
+    KeyShared(Box<KeySharedDispatcher>),
 }
 
 impl Default for Dispatcher {
     fn default() -> Self {
         Dispatcher::Single {
             failover: false,
-            single: Single::default(),
+            single: SingleActiveConsumer::default(),
         }
     }
 }
@@ -63,18 +63,18 @@ impl Dispatcher {
     ///
     /// # Errors
     /// The consumer's hash ranges are invalid.
-    pub(crate) fn new(open: &OpenConsumer, settings: &Settings) -> Result<Self, Refused> {
+    pub(crate) fn new(open: &OpenConsumer, settings: &Settings) -> Result<Self, SlotAssignError> {
         Ok(match open.sub_type {
             SubType::Exclusive | SubType::Failover => {
-                Single::check(open)?;
+                SingleActiveConsumer::check(open)?;
                 Dispatcher::Single {
                     failover: open.sub_type == SubType::Failover,
-                    single: Single::default(),
+                    single: SingleActiveConsumer::default(),
                 }
             }
-            SubType::Shared => Dispatcher::Shared(Chunks::default()),
+            SubType::Shared => Dispatcher::Shared(ChunkRouter::default()),
             SubType::KeyShared => {
-                let keys = KeyShared::new(open.key_shared.as_ref(), settings);
+                let keys = KeySharedDispatcher::new(open.key_shared.as_ref(), settings);
                 keys.check(open.key_shared.as_ref())?;
                 Dispatcher::KeyShared(Box::new(keys))
             }
@@ -82,7 +82,7 @@ impl Dispatcher {
     }
 
     /// The policies of two Key_Shared dispatchers, if they differ.
-    pub(crate) fn differs(&self, other: &Dispatcher) -> Option<(String, String)> {
+    pub(crate) fn policy_mismatch(&self, other: &Dispatcher) -> Option<(String, String)> {
         match (self, other) {
             (Dispatcher::KeyShared(one), Dispatcher::KeyShared(other))
                 if one.policy() != other.policy() =>
@@ -97,7 +97,7 @@ impl Dispatcher {
     ///
     /// # Errors
     /// The consumer cannot have the hash ranges that it asks for.
-    pub(crate) fn check(&self, open: &OpenConsumer) -> Result<(), Refused> {
+    pub(crate) fn check(&self, open: &OpenConsumer) -> Result<(), SlotAssignError> {
         match self {
             Dispatcher::KeyShared(keys) => keys.check(open.key_shared.as_ref()),
             _ => Ok(()),
@@ -105,7 +105,7 @@ impl Dispatcher {
     }
 
     /// The Key_Shared state, if the subscription has that type.
-    pub(crate) fn keys(&self) -> Option<&KeyShared> {
+    pub(crate) fn keys(&self) -> Option<&KeySharedDispatcher> {
         match self {
             Dispatcher::KeyShared(keys) => Some(keys),
             _ => None,
@@ -113,12 +113,14 @@ impl Dispatcher {
     }
 
     /// Returns the kind of hash by which this dispatcher routes entries.
-    pub(crate) fn hashed(&self) -> Hashed {
+    pub(crate) fn hash_kind(&self) -> DispatchHashKind {
         match self {
-            Dispatcher::Single { single, .. } if single.filters() => Hashed::Key,
-            Dispatcher::Single { .. } | Dispatcher::Shared(_) => Hashed::Nothing,
-            Dispatcher::KeyShared(keys) if keys.policy().mode == Mode::Buckets => Hashed::Bucket,
-            Dispatcher::KeyShared(_) => Hashed::Key,
+            Dispatcher::Single { single, .. } if single.filters() => DispatchHashKind::Key,
+            Dispatcher::Single { .. } | Dispatcher::Shared(_) => DispatchHashKind::Nothing,
+            Dispatcher::KeyShared(keys) if keys.policy().mode == SlotAssignMode::Buckets => {
+                DispatchHashKind::Bucket
+            }
+            Dispatcher::KeyShared(_) => DispatchHashKind::Key,
         }
     }
 
@@ -163,7 +165,7 @@ impl Dispatcher {
     }
 
     /// The Failover state, if the subscription has that type.
-    pub(crate) fn failover(&mut self) -> Option<&mut Single> {
+    pub(crate) fn failover(&mut self) -> Option<&mut SingleActiveConsumer> {
         match self {
             Dispatcher::Single {
                 failover: true,
@@ -235,7 +237,7 @@ impl Dispatcher {
     /// Prepares the dispatcher for a dispatch pass.
     pub(crate) fn begin_pass(
         &mut self,
-        consumers: &Consumers,
+        consumers: &ConsumerSet,
         mark_delete: Position,
         settings: &Settings,
     ) {
@@ -245,22 +247,22 @@ impl Dispatcher {
     }
 
     /// Whether a consumer can receive an entry.
-    pub(crate) fn is_ready(&self, consumers: &Consumers) -> bool {
+    pub(crate) fn is_ready(&self, consumers: &ConsumerSet) -> bool {
         match self {
             Dispatcher::Single { single, .. } => single.is_ready(consumers),
             Dispatcher::Shared(_) | Dispatcher::KeyShared(_) => consumers.is_ready(),
         }
     }
 
-    /// Chooses the consumer for an entry. If the result is [`Choice::Aside`], the dispatcher has
+    /// Chooses the consumer for an entry. If the result is [`DispatchChoice::Aside`], the dispatcher has
     /// parked the entry.
     #[inline(always)]
     pub(crate) fn choose(
         &mut self,
-        consumers: &mut Consumers,
-        candidate: &Candidate,
+        consumers: &mut ConsumerSet,
+        candidate: &DispatchCandidate,
         settings: &Settings,
-    ) -> Choice {
+    ) -> DispatchChoice {
         let to = match self {
             Dispatcher::Single { single, .. } => single.choose(consumers, settings),
             Dispatcher::Shared(chunks) => {
@@ -272,8 +274,8 @@ impl Dispatcher {
                     Some((owner, consumer)) if consumer.available() => Some(owner),
                     Some((owner, _)) => {
                         return match chunks.park(candidate.position, owner) {
-                            true => Choice::Aside,
-                            false => Choice::Nobody,
+                            true => DispatchChoice::Aside,
+                            false => DispatchChoice::Nobody,
                         };
                     }
                     None => consumers.pick(settings.dispatcher_max_round_robin_batch_size),
@@ -281,13 +283,13 @@ impl Dispatcher {
             }
             Dispatcher::KeyShared(keys) => return keys.choose(consumers, candidate),
         };
-        to.map_or(Choice::Nobody, Choice::Send)
+        to.map_or(DispatchChoice::Nobody, DispatchChoice::Send)
     }
 
     /// Records that an entry was sent to the chosen consumer. Returns `true` if another chunked
     /// message's consumer binding was evicted as a result.
     #[inline(always)]
-    pub(crate) fn sent(&mut self, candidate: &Candidate, index: ConsumerKey) -> bool {
+    pub(crate) fn sent(&mut self, candidate: &DispatchCandidate, index: ConsumerKey) -> bool {
         match (self, candidate.chunk) {
             (Dispatcher::Shared(chunks), Some(chunk)) => {
                 chunks.sent(chunk, candidate.position, index)
@@ -297,14 +299,14 @@ impl Dispatcher {
     }
 
     /// Returns the Key_Shared hash slot of an entry's key, or 0 for other subscription types.
-    pub(crate) fn slot(&self, candidate: &Candidate) -> Slot {
+    pub(crate) fn slot(&self, candidate: &DispatchCandidate) -> HashSlot {
         self.keys().map_or(0, |keys| keys.slot(candidate))
     }
 
     /// Records that an entry is pending at a consumer. Returns `false` if that would break per-key
     /// ordering.
     #[inline(always)]
-    pub(crate) fn admit(&mut self, index: ConsumerKey, candidate: &Candidate) -> bool {
+    pub(crate) fn admit(&mut self, index: ConsumerKey, candidate: &DispatchCandidate) -> bool {
         match self {
             Dispatcher::KeyShared(keys) => keys.admit(index, candidate),
             _ => true,
@@ -314,7 +316,7 @@ impl Dispatcher {
     /// Records that an entry is no longer pending at a consumer. Returns `true` if that unblocks
     /// another entry.
     #[inline(always)]
-    pub(crate) fn released(&mut self, index: ConsumerKey, slot: Slot) -> bool {
+    pub(crate) fn released(&mut self, index: ConsumerKey, slot: HashSlot) -> bool {
         match self {
             Dispatcher::KeyShared(keys) => keys.released(index, slot),
             _ => false,
@@ -323,7 +325,7 @@ impl Dispatcher {
 
     /// Requeues an entry that is not pending at any consumer. Returns `false` if the caller must
     /// add it to the replay set instead.
-    pub(crate) fn put_back(&mut self, position: Position, slot: Slot) -> bool {
+    pub(crate) fn put_back(&mut self, position: Position, slot: HashSlot) -> bool {
         match self {
             Dispatcher::KeyShared(keys) => {
                 keys.put_back(position, slot);
@@ -334,13 +336,13 @@ impl Dispatcher {
     }
 
     /// Whether new entries may be read.
-    pub(crate) fn reads_on(&self) -> bool {
-        self.keys().is_none_or(KeyShared::reads_on)
+    pub(crate) fn may_read_new(&self) -> bool {
+        self.keys().is_none_or(KeySharedDispatcher::reads_on)
     }
 
     /// Returns whether a parked entry could be delivered now. Intended for tests: it scans all
     /// parked entries.
-    pub(crate) fn has_aside(&self, consumers: &Consumers) -> bool {
+    pub(crate) fn has_aside(&self, consumers: &ConsumerSet) -> bool {
         match self {
             Dispatcher::Single { .. } => false,
             Dispatcher::Shared(chunks) => chunks
@@ -352,7 +354,7 @@ impl Dispatcher {
 
     /// Returns the first parked entry that can be delivered now.
     #[inline(always)]
-    pub(crate) fn aside(&mut self, consumers: &Consumers) -> Option<Position> {
+    pub(crate) fn next_parked(&mut self, consumers: &ConsumerSet) -> Option<Position> {
         match self {
             Dispatcher::Single { .. } => None,
             Dispatcher::Shared(chunks) => chunks.parked().find_map(|(position, owner)| {
@@ -393,7 +395,7 @@ impl Dispatcher {
 
     /// Removes a parked entry when it is delivered or acknowledged. Returns `true` if that frees
     /// capacity for new entries.
-    pub(crate) fn forget(&mut self, position: Position) -> bool {
+    pub(crate) fn remove_parked(&mut self, position: Position) -> bool {
         match self {
             Dispatcher::Single { .. } => false,
             Dispatcher::Shared(chunks) => {
@@ -404,7 +406,7 @@ impl Dispatcher {
         }
     }
 
-    pub(crate) fn rewind(&mut self, leftovers: &mut Leftovers) {
+    pub(crate) fn rewind(&mut self, leftovers: &mut DeferredDrops) {
         match self {
             Dispatcher::Single { single, .. } => single.end_pass(),
             Dispatcher::Shared(chunks) => chunks.clear(),

@@ -23,7 +23,7 @@ const SWEEP_STEPS_AT_REST: usize = 256;
 const CHUNKS_BEYOND: usize = 1024;
 
 #[derive(Copy, Clone)]
-struct Held {
+struct PendingChunk {
     chunk: Chunk,
     /// The serial number of the chunk's latest delivery.
     serial: u64,
@@ -33,8 +33,8 @@ struct Held {
 /// The chunks that are pending at consumers. Acknowledged chunks are removed lazily, by an
 /// incremental sweep.
 #[derive(Default)]
-pub(super) struct HeldChunks {
-    chunks: BTreeMap<Position, Held>,
+pub(super) struct PendingChunks {
+    chunks: BTreeMap<Position, PendingChunk>,
     /// All chunks except last chunks, ordered by message and delivery serial number.
     inner: BTreeSet<(u64, u64, Position)>,
     /// The chunks of messages whose last chunk has not been delivered yet, ordered by consumer and
@@ -44,7 +44,7 @@ pub(super) struct HeldChunks {
     swept: Option<Position>,
 }
 
-impl HeldChunks {
+impl PendingChunks {
     fn sent(&mut self, at: Position, chunk: Chunk, consumer: ConsumerKey, pending: &PendingAcks) {
         self.sweep(pending, SWEEP_STEPS);
         self.remove(at);
@@ -52,7 +52,7 @@ impl HeldChunks {
         let serial = self.deliveries;
         self.chunks.insert(
             at,
-            Held {
+            PendingChunk {
                 chunk,
                 serial,
                 consumer,
@@ -90,7 +90,7 @@ impl HeldChunks {
             .chunks
             .get(&at)
             .filter(|it| it.chunk.is_last() && pending.held_by(at, consumer).is_some());
-        let Some(&Held { chunk, serial, .. }) = last else {
+        let Some(&PendingChunk { chunk, serial, .. }) = last else {
             return Vec::new();
         };
         let key = |serial| (chunk.message(), serial, Position::EARLIEST);

@@ -5,10 +5,10 @@ use vela_proto::ServerError;
 use super::Subscription;
 use super::consumers::Consumer;
 use super::dispatcher::Dispatcher;
-use super::sticky::Refused;
+use super::sticky::SlotAssignError;
 use crate::client::{ClientRef, SessionRef, SubType};
-use crate::context::Context;
-use crate::keys::{ConsumerKey, Key};
+use crate::context::EngineContext;
+use crate::keys::{ConsumerKey, SlotKey};
 use crate::message::OpenConsumer;
 use crate::time::Now;
 
@@ -16,7 +16,7 @@ use crate::time::Now;
 const MAX_WAITING: usize = 4096;
 
 /// The decision on a consumer's request to join a subscription.
-pub(crate) enum Admission {
+pub(crate) enum ConsumerAdmission {
     Granted,
     /// A seek is in progress. The admission is repeated when it has finished.
     Later,
@@ -34,7 +34,7 @@ impl Subscription {
         open: &OpenConsumer,
         dispatcher: &Dispatcher,
         non_persistent: bool,
-    ) -> Admission {
+    ) -> ConsumerAdmission {
         let named = format_args!("Subscription '{}' of {}", self.name, open.topic).to_string();
         if self.cursor.is_some() != open.durable && !non_persistent {
             let (is, asked) = match open.durable {
@@ -42,19 +42,19 @@ impl Subscription {
                 false => ("durable", "non-durable"),
             };
             let text = format!("{named} is {is}, not {asked}");
-            return Admission::Refused(ServerError::NotAllowedError, text);
+            return ConsumerAdmission::Refused(ServerError::NotAllowedError, text);
         }
         if self.resetting && self.waiting.len() >= MAX_WAITING {
             let text = format!(
                 "{named} is being reset and {MAX_WAITING} consumers wait for it; try again"
             );
-            return Admission::Refused(ServerError::ServiceNotReady, text);
+            return ConsumerAdmission::Refused(ServerError::ServiceNotReady, text);
         }
         if self.resetting {
-            return Admission::Later;
+            return ConsumerAdmission::Later;
         }
         match self.consumers.is_empty() {
-            true => Admission::Granted,
+            true => ConsumerAdmission::Granted,
             false => self.admission_beside(client, open, dispatcher, &named),
         }
     }
@@ -66,23 +66,25 @@ impl Subscription {
         open: &OpenConsumer,
         dispatcher: &Dispatcher,
         named: &str,
-    ) -> Admission {
+    ) -> ConsumerAdmission {
         if self.sub_type() != open.sub_type {
             let text = format!(
                 "{named} is {} while consumers are connected, not {}",
                 self.sub_type().name(),
                 open.sub_type.name()
             );
-            return Admission::Refused(ServerError::ConsumerBusy, text);
+            return ConsumerAdmission::Refused(ServerError::ConsumerBusy, text);
         }
-        if let Some((is, asked)) = self.dispatcher.differs(dispatcher) {
+        if let Some((is, asked)) = self.dispatcher.policy_mismatch(dispatcher) {
             let text =
                 format!("{named} is Key_Shared {is} while consumers are connected, not {asked}");
-            return Admission::Refused(ServerError::ConsumerBusy, text);
+            return ConsumerAdmission::Refused(ServerError::ConsumerBusy, text);
         }
         if let Err(refused) = self.dispatcher.check(open) {
             let holder = match refused {
-                Refused::Taken { holder, .. } => Some(&self.consumers[ConsumerKey::new(holder)]),
+                SlotAssignError::Taken { holder, .. } => {
+                    Some(&self.consumers[ConsumerKey::new(holder)])
+                }
                 _ => None,
             };
             let text = format!("{named}: {refused}");
@@ -96,7 +98,7 @@ impl Subscription {
             let holder = self.consumers.first();
             return taken_by(holder, client, ServerError::ConsumerBusy, text);
         }
-        Admission::Granted
+        ConsumerAdmission::Granted
     }
 
     /// Adds a consumer that was [admitted](Self::admission).
@@ -105,7 +107,7 @@ impl Subscription {
         client: ClientRef,
         open: &OpenConsumer,
         dispatcher: Dispatcher,
-        cx: &mut Context,
+        cx: &mut EngineContext,
         now: Now,
     ) -> ConsumerKey {
         let (outlet, settings) = (cx.output.join(client.session, &open.topic), &cx.settings);
@@ -117,7 +119,7 @@ impl Subscription {
         self.idle_since = None;
         let consumer = self
             .consumers
-            .admit(Consumer::new(client, outlet, open, now.wall_ms));
+            .add(Consumer::new(client, outlet, open, now.wall_ms));
         let (topic, partition) = (open.topic.as_str(), open.topic.partition());
         let newcomer = &self.consumers[consumer];
         self.dispatcher
@@ -134,9 +136,9 @@ fn taken_by(
     client: ClientRef,
     error: ServerError,
     text: String,
-) -> Admission {
+) -> ConsumerAdmission {
     match holder.map(|holder| holder.client.session) {
-        Some(holder) if holder != client.session => Admission::Unless(holder, error, text),
-        _ => Admission::Refused(error, text),
+        Some(holder) if holder != client.session => ConsumerAdmission::Unless(holder, error, text),
+        _ => ConsumerAdmission::Refused(error, text),
     }
 }

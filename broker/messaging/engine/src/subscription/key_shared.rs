@@ -7,13 +7,16 @@
 
 use std::collections::BTreeMap;
 
-use super::consumers::{Consumer, Consumers};
-use super::dispatcher::{Candidate, Choice};
-use super::leftovers::Leftovers;
+use super::consumers::{Consumer, ConsumerSet};
+use super::dispatcher::{DispatchCandidate, DispatchChoice};
+use super::leftovers::DeferredDrops;
 use super::memory::POSITION_BYTES;
-use super::pending_acks::Held;
-use super::sticky::{Destination, Draining, Keys, Member, Mode, Policy, Refused, Selector, Slot};
-use crate::keys::{ConsumerKey, Key};
+use super::pending_acks::PendingEntry;
+use super::sticky::{
+    ConsumerIndex, DrainingSlot, HashSlot, KeyDestination, KeyRouter, SlotAssignError,
+    SlotAssignMode, SlotAssignPolicy, StickyKeySelector,
+};
+use crate::keys::{ConsumerKey, SlotKey};
 use crate::message::KeySharedMeta;
 use crate::settings::Settings;
 use vela_log::Position;
@@ -23,55 +26,55 @@ const MAX_WAITING: usize = 1 << 20;
 
 /// The state of a Key_Shared subscription, apart from its consumers and pending acks.
 #[derive(Debug)]
-pub(crate) struct KeyShared {
-    policy: Policy,
-    keys: Keys,
+pub(crate) struct KeySharedDispatcher {
+    policy: SlotAssignPolicy,
+    keys: KeyRouter,
     /// The maximum number of waiting entries, as computed in the last dispatch pass.
     look_ahead: usize,
 }
 
 /// Statistics on the key distribution of a Key_Shared subscription.
 #[derive(Debug)]
-pub(crate) struct KeyStatistics {
+pub(crate) struct KeySharedStatistics {
     /// The Key_Shared mode, reported as `keySharedMode`.
     pub(crate) mode: &'static str,
     /// Whether per-key ordering is relaxed, reported as `allowOutOfOrderDelivery`.
     pub(crate) allow_out_of_order: bool,
     /// The statistics per consumer. Consumers without hash ranges may be absent.
-    pub(crate) consumers: BTreeMap<ConsumerKey, ConsumerKeys>,
+    pub(crate) consumers: BTreeMap<ConsumerKey, ConsumerKeyStatistics>,
 }
 
 /// Statistics on the hash ranges of one Key_Shared consumer.
 #[derive(Default, Debug)]
-pub(crate) struct ConsumerKeys {
+pub(crate) struct ConsumerKeyStatistics {
     /// The consumer's hash ranges, reported as `keyHashRangeArrays`.
     pub(crate) ranges: Vec<(u32, u32)>,
     /// Hash slots that move to another consumer as soon as this consumer has none of their entries
     /// pending, reported as `drainingHashes`.
-    pub(crate) draining: Vec<Draining>,
+    pub(crate) draining: Vec<DrainingSlot>,
     /// The number of hash slots that have finished draining, reported as
     /// `drainingHashesClearedTotal`.
     pub(crate) drained: u64,
 }
 
 /// A consumer's index in [`super::sticky`].
-fn member(consumer: ConsumerKey) -> Member {
-    consumer.slot() as Member
+fn member(consumer: ConsumerKey) -> ConsumerIndex {
+    consumer.slot() as ConsumerIndex
 }
 
-fn consumer(member: Member) -> ConsumerKey {
+fn consumer(member: ConsumerIndex) -> ConsumerKey {
     ConsumerKey::new(member)
 }
 
 /// The policy that a consumer asks for.
-fn policy(meta: Option<&KeySharedMeta>) -> Policy {
+fn policy(meta: Option<&KeySharedMeta>) -> SlotAssignPolicy {
     match meta {
-        None => Policy::default(),
-        Some(meta) => Policy {
+        None => SlotAssignPolicy::default(),
+        Some(meta) => SlotAssignPolicy {
             mode: match meta.sticky {
-                true if meta.buckets => Mode::Buckets,
-                true => Mode::Sticky,
-                false => Mode::AutoSplit,
+                true if meta.buckets => SlotAssignMode::Buckets,
+                true => SlotAssignMode::Sticky,
+                false => SlotAssignMode::AutoSplit,
             },
             allow_out_of_order: meta.allow_out_of_order,
         },
@@ -84,29 +87,29 @@ fn ranges(meta: Option<&KeySharedMeta>) -> &[(i32, i32)] {
         .map_or(&[], |meta| meta.ranges.as_slice())
 }
 
-impl KeyShared {
+impl KeySharedDispatcher {
     /// Creates the state with the Key_Shared policy of the subscription's first consumer.
     pub(crate) fn new(meta: Option<&KeySharedMeta>, settings: &Settings) -> Self {
         let policy = policy(meta);
         let ring_points = settings
             .subscription_key_shared_use_consistent_hashing
             .then_some(settings.subscription_key_shared_consistent_hashing_replica_points);
-        let selector = Selector::new(policy.mode, ring_points);
-        KeyShared {
+        let selector = StickyKeySelector::new(policy.mode, ring_points);
+        KeySharedDispatcher {
             policy,
-            keys: Keys::new(selector, !policy.allow_out_of_order),
+            keys: KeyRouter::new(selector, !policy.allow_out_of_order),
             look_ahead: 0,
         }
     }
 
     /// The policy that all consumers share.
-    pub(crate) fn policy(&self) -> Policy {
+    pub(crate) fn policy(&self) -> SlotAssignPolicy {
         self.policy
     }
 
     /// Collects the statistics. Scans every hash slot that has pending entries.
-    pub(crate) fn statistics(&self) -> KeyStatistics {
-        let mut consumers: BTreeMap<ConsumerKey, ConsumerKeys> = BTreeMap::new();
+    pub(crate) fn statistics(&self) -> KeySharedStatistics {
+        let mut consumers: BTreeMap<ConsumerKey, ConsumerKeyStatistics> = BTreeMap::new();
         for (slots, owner) in self.keys.shares() {
             let of = consumers.entry(consumer(owner)).or_default();
             of.ranges
@@ -119,7 +122,7 @@ impl KeyShared {
         for (index, drained) in self.keys.drained() {
             consumers.entry(consumer(index)).or_default().drained = drained;
         }
-        KeyStatistics {
+        KeySharedStatistics {
             mode: self.policy.mode.name(),
             allow_out_of_order: self.policy.allow_out_of_order,
             consumers,
@@ -130,7 +133,7 @@ impl KeyShared {
     ///
     /// # Errors
     /// No hash slots can be assigned to the consumer.
-    pub(crate) fn check(&self, meta: Option<&KeySharedMeta>) -> Result<(), Refused> {
+    pub(crate) fn check(&self, meta: Option<&KeySharedMeta>) -> Result<(), SlotAssignError> {
         self.keys.check(ranges(meta))
     }
 
@@ -153,7 +156,7 @@ impl KeyShared {
         self.keys.is_settled()
     }
 
-    /// See [`Keys::settle`].
+    /// See [`KeyRouter::settle`].
     pub(crate) fn settle(&mut self, lines: usize) {
         self.keys.settle(lines);
     }
@@ -180,7 +183,7 @@ impl KeyShared {
     /// changed.
     pub(crate) fn begin_pass(
         &mut self,
-        consumers: &Consumers,
+        consumers: &ConsumerSet,
         mark_delete: Position,
         settings: &Settings,
     ) {
@@ -191,14 +194,18 @@ impl KeyShared {
         self.look_ahead = look_ahead(consumers.len(), settings);
     }
 
-    pub(crate) fn slot(&self, candidate: &Candidate) -> Slot {
+    pub(crate) fn slot(&self, candidate: &DispatchCandidate) -> HashSlot {
         self.keys.slot(candidate.key_hash)
     }
 
     /// Chooses the consumer for a waiting or new entry. A new entry that cannot be delivered starts to wait.
     #[inline(always)]
-    pub(crate) fn choose(&mut self, consumers: &Consumers, candidate: &Candidate) -> Choice {
-        let available = |index: Member| {
+    pub(crate) fn choose(
+        &mut self,
+        consumers: &ConsumerSet,
+        candidate: &DispatchCandidate,
+    ) -> DispatchChoice {
+        let available = |index: ConsumerIndex| {
             consumers
                 .find(consumer(index))
                 .is_some_and(Consumer::available)
@@ -206,23 +213,23 @@ impl KeyShared {
         if self.keys.waits(candidate.position) {
             let to = self.keys.first_of_line(candidate.position);
             return match to.filter(|index| available(*index)) {
-                Some(index) => Choice::Send(consumer(index)),
-                None => Choice::Aside,
+                Some(index) => DispatchChoice::Send(consumer(index)),
+                None => DispatchChoice::Aside,
             };
         }
         let slot = self.slot(candidate);
         match self.keys.route(slot) {
-            Destination::To(index) if available(index) => Choice::Send(consumer(index)),
+            KeyDestination::To(index) if available(index) => DispatchChoice::Send(consumer(index)),
             _ => {
                 self.keys.wait(candidate.position, slot);
-                Choice::Aside
+                DispatchChoice::Aside
             }
         }
     }
 
     /// Records that a consumer holds an entry. False if another consumer holds entries of the key.
     #[inline(always)]
-    pub(crate) fn admit(&mut self, index: ConsumerKey, candidate: &Candidate) -> bool {
+    pub(crate) fn admit(&mut self, index: ConsumerKey, candidate: &DispatchCandidate) -> bool {
         let slot = self.slot(candidate);
         let admitted = self.keys.admit(member(index), slot, candidate.chunk);
         self.keys.pass_turn();
@@ -231,19 +238,19 @@ impl KeyShared {
 
     /// Records that an entry is no longer pending at a consumer. Returns `true` if a waiting entry
     /// can now be delivered.
-    pub(crate) fn released(&mut self, index: ConsumerKey, slot: Slot) -> bool {
+    pub(crate) fn released(&mut self, index: ConsumerKey, slot: HashSlot) -> bool {
         self.keys.released(member(index), slot)
     }
 
     /// Queues an entry that no consumer holds.
-    pub(crate) fn put_back(&mut self, position: Position, slot: Slot) {
+    pub(crate) fn put_back(&mut self, position: Position, slot: HashSlot) {
         self.keys.wait(position, slot);
     }
 
     /// The next waiting entry that can be delivered.
     #[inline(always)]
-    pub(crate) fn next(&mut self, consumers: &Consumers) -> Option<Position> {
-        let available = |index: Member| {
+    pub(crate) fn next(&mut self, consumers: &ConsumerSet) -> Option<Position> {
+        let available = |index: ConsumerIndex| {
             consumers
                 .find(consumer(index))
                 .is_some_and(Consumer::available)
@@ -259,7 +266,7 @@ impl KeyShared {
         self.keys.all_waiting()
     }
 
-    /// See [`Keys::blocker`].
+    /// See [`KeyRouter::blocker`].
     pub(crate) fn blocker(&self) -> Option<Option<ConsumerKey>> {
         self.keys.blocker().map(|holder| holder.map(consumer))
     }
@@ -273,7 +280,7 @@ impl KeyShared {
         self.keys.take(position)
     }
 
-    pub(crate) fn rewind(&mut self, leftovers: &mut Leftovers) {
+    pub(crate) fn rewind(&mut self, leftovers: &mut DeferredDrops) {
         self.keys.clear(leftovers);
     }
 
@@ -285,7 +292,7 @@ impl KeyShared {
 
     /// Returns whether a waiting entry could be delivered now. Intended for tests: it scans all
     /// per-key queues.
-    pub(crate) fn has_next(&self, consumers: &Consumers) -> bool {
+    pub(crate) fn has_next(&self, consumers: &ConsumerSet) -> bool {
         let mut ready = self.keys.ready();
         ready.any(|index| {
             consumers
@@ -295,7 +302,10 @@ impl KeyShared {
     }
 
     /// Checks the slots against the pending acks.
-    pub(crate) fn audit<'a>(&self, held: impl Iterator<Item = &'a Held>) -> Result<(), String> {
+    pub(crate) fn audit<'a>(
+        &self,
+        held: impl Iterator<Item = &'a PendingEntry>,
+    ) -> Result<(), String> {
         self.keys
             .audit(held.map(|held| (held.slot, member(held.owner))))
     }
@@ -349,8 +359,8 @@ mod tests {
         assert_eq!(look_ahead(1, &settings), MAX_WAITING);
     }
 
-    fn candidate(entry: i64, key_hash: u32) -> Candidate {
-        Candidate {
+    fn candidate(entry: i64, key_hash: u32) -> DispatchCandidate {
+        DispatchCandidate {
             position: Position::new(1, entry),
             chunk: None,
             key_hash,
@@ -359,7 +369,7 @@ mod tests {
 
     #[test]
     fn statistics_tell_ranges_and_what_drains() {
-        let mut keys = KeyShared::new(None, &Settings::default());
+        let mut keys = KeySharedDispatcher::new(None, &Settings::default());
         keys.keys.join(0, "alpha", &[]);
         let stats = keys.statistics();
         assert_eq!(

@@ -13,10 +13,10 @@ use vela_log::{Position, TopicState};
 
 use super::Subscription;
 use super::chunks::Chunk;
-use super::dispatcher::Candidate;
+use super::dispatcher::DispatchCandidate;
 use super::memory::POSITION_BYTES;
-use super::redeliveries::Failure;
-use crate::admin::diagnosis::{Cause, JobCause, Severity, Wait};
+use super::redeliveries::RedeliveryCause;
+use crate::admin::diagnosis::{DiagnosedWait, WaitReason, WaitSeverity, WorkQueueProblem};
 use crate::keys::ConsumerKey;
 
 /// Number of a lost consumer's oldest pending entries that become suspected of having crashed it.
@@ -33,13 +33,13 @@ const NAMED_FROM: u32 = 3;
 const TRIAL_MS: u64 = 15_000;
 
 #[derive(Copy, Clone)]
-struct Trial {
+struct SuspectTrial {
     entry: Position,
     /// The number of timer periods that have ended since the delivery.
     age: u8,
 }
 
-impl Trial {
+impl SuspectTrial {
     fn is_over(self) -> bool {
         self.age >= 2
     }
@@ -47,27 +47,27 @@ impl Trial {
 
 /// The latest delivery of an entry that is suspected of crashing consumers.
 #[derive(Copy, Clone, Default)]
-struct Suspect {
+struct SuspectDelivery {
     serial: u64,
     chunk: Option<Chunk>,
 }
 
 #[derive(Default)]
-pub(crate) struct Losses {
+pub(crate) struct LostDeliveryTracker {
     /// The oldest pending entry of the last lost consumer, and how many consecutive lost consumers
     /// had that same oldest entry.
     oldest: Option<(Position, u32)>,
     /// The last entry that was sent although it exceeds `maxMessageSize`. The Java client drops its connection then.
     oversized: Option<Position>,
-    suspects: BTreeMap<Position, Suspect>,
+    suspects: BTreeMap<Position, SuspectDelivery>,
     /// The total number of deliveries of suspected entries.
     deliveries: u64,
     /// The suspected entry that each consumer received last.
-    trials: BTreeMap<ConsumerKey, Trial>,
+    trials: BTreeMap<ConsumerKey, SuspectTrial>,
     has_timer: bool,
 }
 
-impl Losses {
+impl LostDeliveryTracker {
     /// Returns the deadline for a new timer, if a consumer is blocked on a suspected entry and no
     /// timer is set.
     #[cold]
@@ -103,7 +103,7 @@ impl Losses {
         let Some((_, first)) = suspects.clone().min_by_key(|it| it.1.serial) else {
             return Vec::new();
         };
-        let belongs = |it: &Suspect| {
+        let belongs = |it: &SuspectDelivery| {
             it.serial == first.serial
                 || it
                     .chunk
@@ -153,7 +153,7 @@ pub(crate) fn note(
     };
     counted
         .iter()
-        .for_each(|at| sub.uncounted.push(*at, Failure::Of(consumer)));
+        .for_each(|at| sub.uncounted.push(*at, RedeliveryCause::Of(consumer)));
     losses
         .trials
         .retain(|key, _| sub.consumers.find(*key).is_some());
@@ -162,7 +162,7 @@ pub(crate) fn note(
     losses.suspects.extend(
         held.into_iter()
             .take(SUSPECTS_EACH)
-            .map(|at| (at, Suspect::default())),
+            .map(|at| (at, SuspectDelivery::default())),
     );
 }
 
@@ -172,7 +172,7 @@ pub(crate) fn note(
 pub(super) fn tries_suspect(
     sub: &mut Subscription,
     consumer: ConsumerKey,
-    entry: &Candidate,
+    entry: &DispatchCandidate,
 ) -> bool {
     let Some(losses) = &mut sub.losses else {
         return false;
@@ -185,7 +185,7 @@ pub(super) fn tries_suspect(
     let is_trial = entry.chunk.is_none_or(|it| it.is_last());
     losses.trials.extend(is_trial.then_some((
         consumer,
-        Trial {
+        SuspectTrial {
             entry: entry.position,
             age: 0,
         },
@@ -213,25 +213,25 @@ pub(super) fn note_oversized(sub: &mut Subscription, at: Position) {
 
 /// Returns a diagnosis for an oversized entry, or for an entry that repeatedly coincides with lost
 /// connections that are not counted.
-pub(super) fn wait(sub: &Subscription, state: &TopicState) -> Option<Wait> {
+pub(super) fn wait(sub: &Subscription, state: &TopicState) -> Option<DiagnosedWait> {
     if let Some(at) = sub
         .losses
         .as_ref()?
         .oversized
         .filter(|at| !sub.acks(state).is_acked(*at))
     {
-        return Some(Wait::new(
-            Cause::Job(JobCause::Oversized(at)),
-            Severity::Slowed,
+        return Some(DiagnosedWait::new(
+            WaitReason::Job(WorkQueueProblem::Oversized(at)),
+            WaitSeverity::Slowed,
             0,
         ));
     }
     let (position, times) = sub.losses.as_ref()?.oldest?;
     let is_named = times >= NAMED_FROM && !sub.acks(state).is_acked(position);
     is_named.then(|| {
-        Wait::new(
-            Cause::Job(JobCause::LostDeliveries(position, times)),
-            Severity::Slowed,
+        DiagnosedWait::new(
+            WaitReason::Job(WorkQueueProblem::LostDeliveries(position, times)),
+            WaitSeverity::Slowed,
             0,
         )
     })

@@ -10,12 +10,12 @@ use vela_log::{Position, TopicState};
 use vela_proto::ServerError;
 
 use super::Subscription;
-use super::ack::continues;
+use super::ack::is_next_whole_entry;
 use super::dispatch::TURN_ENTRIES;
 use super::dispatcher::Dispatcher;
-use super::leftovers::Leftovers;
-use crate::message::{AckedId, Refusal};
-use crate::name::{Domain, TopicName};
+use super::leftovers::DeferredDrops;
+use crate::message::{AckedId, StaticServerError};
+use crate::name::{TopicDomain, TopicName};
 
 /// Bytes of acknowledgment state, or of in-flight entry state, above which a subscription pauses if
 /// its tenant gets no more memory.
@@ -53,19 +53,19 @@ const RETRY_MS: u64 = 250;
 /// Approximate bytes for one position with a small value in a half-full B-tree.
 pub(super) const POSITION_BYTES: usize = 40;
 
-pub(super) const NO_ROOM: Refusal = (
+pub(super) const NO_ROOM: StaticServerError = (
     ServerError::ServiceNotReady,
     "the broker is short of memory for acknowledgments out of order (memoryLimit): acknowledge older messages first",
 );
 
-struct Charges {
+struct SubscriptionCharges {
     acknowledgments: Charge,
     deliveries: Charge,
 }
 
 /// A subscription's charges in the broker's memory account, and its pause state.
-pub(crate) struct Memory {
-    charges: Option<Box<Charges>>,
+pub(crate) struct SubscriptionMemoryState {
+    charges: Option<Box<SubscriptionCharges>>,
     promise: Promise,
     pass_entries: usize,
     /// The last entry that may be read: [`Position::LATEST`] if not paused, the end of the
@@ -77,12 +77,12 @@ pub(crate) struct Memory {
     has_timer: bool,
     has_sent_chunks: bool,
     /// Collections waiting to be freed; each memory measurement frees a part.
-    pub(super) leftovers: Leftovers,
+    pub(super) leftovers: DeferredDrops,
 }
 
-impl Default for Memory {
+impl Default for SubscriptionMemoryState {
     fn default() -> Self {
-        Memory {
+        SubscriptionMemoryState {
             charges: None,
             promise: Promise::default(),
             pass_entries: TURN_ENTRIES,
@@ -90,12 +90,12 @@ impl Default for Memory {
             credit: 0,
             has_timer: false,
             has_sent_chunks: false,
-            leftovers: Leftovers::default(),
+            leftovers: DeferredDrops::default(),
         }
     }
 }
 
-impl Memory {
+impl SubscriptionMemoryState {
     /// Counts work that may have changed the memory.
     #[inline]
     pub(super) fn note(&mut self, work: usize) {
@@ -207,7 +207,7 @@ fn is_too_much(account: &Account, kind: Kind, charge: &Charge, bytes: usize) -> 
 /// matter how short memory is.
 fn promised_bytes(sub: &Subscription, topic: &TopicName, in_flight: usize) -> usize {
     let whole = match sub.dispatcher {
-        _ if sub.consumers.is_empty() || topic.domain() == Domain::NonPersistent => 0,
+        _ if sub.consumers.is_empty() || topic.domain() == TopicDomain::NonPersistent => 0,
         Dispatcher::Single { .. } => 0,
         Dispatcher::Shared(_) => SHARED_PROMISE,
         Dispatcher::KeyShared(_) => KEY_SHARED_PROMISE,
@@ -312,7 +312,7 @@ pub(crate) fn measure(
     if sub.memory.charges.is_some() || cursor + in_flight + waiting >= CHARGED_BYTES {
         let charges = sub.memory.charges.get_or_insert_with(|| {
             let owner = Owner::tenant(topic.tenant());
-            Box::new(Charges {
+            Box::new(SubscriptionCharges {
                 acknowledgments: account.charge(Kind::Acknowledgments, owner, cursor as u64),
                 deliveries: account.charge(Kind::Deliveries, owner, (in_flight + waiting) as u64),
             })
@@ -333,7 +333,11 @@ pub(crate) fn measure(
     let is_slowed = is_pressed && is_slowed(account, topic);
     if is_slowed
         && !sub.memory.has_sent_chunks
-        && sub.pending_acks.held().nth(SMALL_WINDOW - 1).is_some()
+        && sub
+            .pending_acks
+            .pending_entries()
+            .nth(SMALL_WINDOW - 1)
+            .is_some()
     {
         through = Position::EARLIEST;
     }
@@ -346,14 +350,14 @@ pub(crate) fn measure(
 }
 
 /// Decides which acknowledgments a large cursor accepts while memory is full.
-pub(super) struct Shortage<'a> {
+pub(super) struct AckShortageFilter<'a> {
     sub: &'a Subscription,
     state: &'a TopicState,
     /// Whether the memory reserve is used up too, so that no entry may get a new ack set.
     is_severe: bool,
 }
 
-impl<'a> Shortage<'a> {
+impl<'a> AckShortageFilter<'a> {
     /// Returns a filter for the ids, or `None` if there is enough memory for all of them.
     pub(super) fn of<'i>(
         sub: &'a Subscription,
@@ -368,7 +372,7 @@ impl<'a> Shortage<'a> {
         if cursor + more <= LEAST_BYTES || account.has_room(kind, owner, more as u64) {
             return None;
         }
-        (cursor + more > allowance(account, kind)).then(|| Shortage {
+        (cursor + more > allowance(account, kind)).then(|| AckShortageFilter {
             sub,
             state,
             is_severe: cursor + more > MUCH_BYTES && is_exhausted(account, kind),
@@ -399,11 +403,11 @@ pub(super) fn screen(
     state: &TopicState,
     account: &Account,
     ids: &mut Vec<AckedId>,
-) -> Option<Refusal> {
-    let shortage = Shortage::of(sub, state, account, ids.iter())?;
+) -> Option<StaticServerError> {
+    let shortage = AckShortageFilter::of(sub, state, account, ids.iter())?;
     ids.sort_unstable_by_key(|id| id.position);
     let mut taken = Vec::with_capacity(ids.len());
-    for run in ids.chunk_by(continues) {
+    for run in ids.chunk_by(is_next_whole_entry) {
         // If one id of a consecutive range is accepted, the others only extend its range and need
         // no memory.
         let takes = run.iter().any(|id| shortage.takes(id));

@@ -38,30 +38,30 @@ pub(crate) use self::dispatch::{ENTRY_COST, prepare};
 
 use std::collections::BTreeSet;
 
-use self::compacted::Compacted;
-use self::consumers::{Consumer, Consumers};
-use self::delayed::Delayed;
+use self::compacted::CompactedReadState;
+use self::consumers::{Consumer, ConsumerSet};
+use self::delayed::DelayedTracker;
 use self::dispatcher::Dispatcher;
-use self::memory::Memory;
-use self::pending_acks::{PendingAcks, Recall};
-use self::redeliveries::Uncounted;
+use self::memory::SubscriptionMemoryState;
+use self::pending_acks::{PendingAcks, RecallReason};
+use self::redeliveries::UncountedRedeliveries;
 use self::replicator::Replicator;
-use self::sticky::Slot;
-use self::throttle::Throttle;
+use self::sticky::HashSlot;
+use self::throttle::DispatchThrottle;
 use crate::commit::CommitLog;
-use crate::compaction::View;
-use crate::context::Context;
+use crate::compaction::CompactedView;
+use crate::context::EngineContext;
 use crate::keys::ConsumerKey;
 use crate::message::{ClientKey, ClientRef, OpenConsumer, SubType};
 use crate::metadata::MaxUnacked;
-use crate::meter::{Meter, Times};
-use vela_log::{AckState, CursorId, CursorRole, Position, ReadHint, TopicState};
+use crate::meter::{EventRateMeter, FirstAndLastTime};
+use vela_log::{AckState, CursorId, CursorRole, Position, SequentialReadHint, TopicState};
 
 /// How long a non-durable subscription waits for its consumer to reconnect after a seek, in milliseconds.
 pub(crate) const ORPHAN_MS: u64 = 60_000;
 
 /// A topic's log as its subscriptions see it.
-pub(crate) struct Log<'a> {
+pub(crate) struct TopicLogView<'a> {
     pub(crate) state: &'a mut TopicState,
     pub(crate) commits: &'a mut CommitLog,
     /// The last position visible to consumers: the last committed entry that no open transaction
@@ -70,7 +70,7 @@ pub(crate) struct Log<'a> {
     /// Index of the topic in its partitioned topic, or -1.
     pub(crate) partition: i32,
     /// The topic's compacted view, if it has one.
-    pub(crate) view: Option<&'a View>,
+    pub(crate) view: Option<&'a CompactedView>,
 }
 
 /// A cursor and the consumers that read from it.
@@ -88,30 +88,30 @@ pub(crate) struct Subscription {
     pub(crate) own_properties: Vec<(String, String)>,
     /// The dispatcher, whose type is set by the first consumer.
     pub(crate) dispatcher: Dispatcher,
-    pub(crate) consumers: Consumers,
+    pub(crate) consumers: ConsumerSet,
     /// The delivered but unacknowledged entries. Used only by Shared and Key_Shared subscriptions.
     pub(crate) pending_acks: PendingAcks,
-    held_chunks: Option<Box<held_chunks::HeldChunks>>,
+    held_chunks: Option<Box<held_chunks::PendingChunks>>,
     /// The read position: the last entry that was dispatched for the first time.
     pub(crate) read: Position,
     /// Entries to redeliver. The limits on pending acks bound them too, because no new entry is read while there are
     /// any.
     pub(crate) replay: BTreeSet<Position>,
     /// Entries that wait for their delivery time.
-    pub(crate) delayed: Delayed,
-    pub(crate) uncounted: Uncounted,
-    pub(crate) memory: Memory,
-    hint: ReadHint,
-    replay_hint: ReadHint,
+    pub(crate) delayed: DelayedTracker,
+    pub(crate) uncounted: UncountedRedeliveries,
+    pub(crate) memory: SubscriptionMemoryState,
+    hint: SequentialReadHint,
+    replay_hint: SequentialReadHint,
     /// The state for reading the compacted view, if the subscription has read that view.
-    compacted: Option<Box<Compacted>>,
+    compacted: Option<Box<CompactedReadState>>,
     /// The mark-delete position within the compacted view, if the cursor was moved beyond that
     /// position.
     view_position: Option<Position>,
     /// The damaged entry that stops dispatch. It has been logged.
     unreadable: Option<Position>,
     /// The subscription's dispatch rate limiting state.
-    pub(crate) throttle: Option<Box<Throttle>>,
+    pub(crate) throttle: Option<Box<DispatchThrottle>>,
     /// The limits on unacknowledged messages that policies set.
     pub(crate) max_unacked: MaxUnacked,
     /// Whether the subscription has reached its limit of unacknowledged messages, so that no new
@@ -132,13 +132,13 @@ pub(crate) struct Subscription {
     /// Consumers that arrived during a seek.
     pub(crate) waiting: Vec<(ClientRef, Box<OpenConsumer>)>,
     /// Messages of a non-persistent topic that no consumer could take.
-    pub(crate) dropped: Meter,
+    pub(crate) dropped: EventRateMeter,
     /// The times at which consumers sent FLOW, including consumers that have since left.
-    pub(crate) flowed: Times,
+    pub(crate) flowed: FirstAndLastTime,
     /// The times at which the mark-delete position advanced.
-    pub(crate) advanced: Times,
+    pub(crate) advanced: FirstAndLastTime,
     /// Entries that were acknowledged because of their age.
-    pub(crate) expired: Meter,
+    pub(crate) expired: EventRateMeter,
     /// The first entry of the backlog at the last metrics scrape, and its publish time.
     pub(crate) oldest: (Position, u64),
     /// A non-durable subscription whose consumers were closed by a seek is deleted at this time, unless one reconnects.
@@ -154,9 +154,9 @@ pub(crate) struct Subscription {
     /// cut off by the seal. Set to [`Position::LATEST`] once a search for such an entry starts.
     pub(crate) whole_message: Position,
     /// The entries that were pending at consumers whose connections were lost.
-    pub(crate) losses: Option<Box<losses::Losses>>,
+    pub(crate) losses: Option<Box<losses::LostDeliveryTracker>>,
     /// The message selector state, created when the first selector appears.
-    pub(crate) selection: Option<Box<selection::Selection>>,
+    pub(crate) selection: Option<Box<selection::SelectorState>>,
     /// Whether a warning about an ignored selector has been logged.
     has_ignored_selector: bool,
     /// The replication state, if the subscription is a geo-replication cursor for another cluster.
@@ -178,15 +178,15 @@ impl Subscription {
             own: AckState::new(mark_delete),
             own_properties: Vec::new(),
             dispatcher: Dispatcher::default(),
-            consumers: Consumers::default(),
+            consumers: ConsumerSet::default(),
             pending_acks: PendingAcks::default(),
             read: mark_delete,
             replay: BTreeSet::new(),
-            delayed: Delayed::default(),
-            uncounted: Uncounted::default(),
-            memory: Memory::default(),
-            hint: ReadHint::default(),
-            replay_hint: ReadHint::default(),
+            delayed: DelayedTracker::default(),
+            uncounted: UncountedRedeliveries::default(),
+            memory: SubscriptionMemoryState::default(),
+            hint: SequentialReadHint::default(),
+            replay_hint: SequentialReadHint::default(),
             throttle: None,
             max_unacked: MaxUnacked::default(),
             compacted: None,
@@ -205,10 +205,10 @@ impl Subscription {
             has_ignored_selector: false,
             reset_for: None,
             waiting: Vec::new(),
-            dropped: Meter::default(),
-            flowed: Times::default(),
-            advanced: Times::default(),
-            expired: Meter::default(),
+            dropped: EventRateMeter::default(),
+            flowed: FirstAndLastTime::default(),
+            advanced: FirstAndLastTime::default(),
+            expired: EventRateMeter::default(),
             oldest: (Position::EARLIEST, 0),
             orphaned_until: None,
             unreadable: None,
@@ -297,7 +297,7 @@ impl Subscription {
         self.selection
             .iter_mut()
             .for_each(|it| it.rewind(leftovers));
-        self.uncounted = Uncounted::default();
+        self.uncounted = UncountedRedeliveries::default();
         self.pending_acks.clear();
         self.whole_message = Position::EARLIEST;
         self.blocked = false;
@@ -327,7 +327,7 @@ impl Subscription {
 
     /// Queues an entry for redelivery. Parts of its batch may still be pending at consumers with
     /// selectors.
-    pub(crate) fn put_back(&mut self, position: Position, slot: Slot) {
+    pub(crate) fn put_back(&mut self, position: Position, slot: HashSlot) {
         if let Some(selection) = &mut self.selection {
             selection.unqueue(position);
         }
@@ -363,31 +363,31 @@ impl Subscription {
 
     /// Removes a consumer. The entries that it held, or that waited for it, are dispatched again.
     pub(crate) fn dismiss(&mut self, index: ConsumerKey) -> Option<Consumer> {
-        let gone = self.consumers.dismiss(index)?;
+        let gone = self.consumers.remove(index)?;
         self.sent_to_departed.0 += gone.sent.total();
         self.sent_to_departed.1 += gone.sent_bytes.total();
         self.replay.extend(self.dispatcher.left(index));
         if let Some(selection) = &mut self.selection {
             selection.leave(&gone, &mut self.memory.leftovers);
         }
-        recall::begin(self, index, Recall::Left);
+        recall::begin(self, index, RecallReason::Left);
         Some(gone)
     }
 
     /// The limit of unacknowledged messages for one consumer; 0 = no limit.
-    fn max_unacked_per_consumer(&self, cx: &Context) -> u64 {
+    fn max_unacked_per_consumer(&self, cx: &EngineContext) -> u64 {
         let broker = cx.settings.policies.max_unacked_per_consumer;
         self.max_unacked.consumer.unwrap_or(broker).into()
     }
 
     /// The limit of unacknowledged messages for all consumers together.
-    fn max_unacked_per_subscription(&self, cx: &Context) -> u64 {
+    fn max_unacked_per_subscription(&self, cx: &EngineContext) -> u64 {
         let broker = cx.settings.policies.max_unacked_per_subscription;
         self.max_unacked.subscription.unwrap_or(broker).into()
     }
 
     /// Unblocks the subscription, and one consumer or all, if enough has been acknowledged. True if any was unblocked.
-    pub(crate) fn unblock(&mut self, cx: &Context, consumer: Option<ConsumerKey>) -> bool {
+    pub(crate) fn unblock(&mut self, cx: &EngineContext, consumer: Option<ConsumerKey>) -> bool {
         let limit = self.max_unacked_per_subscription(cx);
         let mut freed = false;
         if self.blocked
@@ -423,7 +423,7 @@ impl Subscription {
         if self.awaits_acks {
             return false;
         }
-        if recall::is_under_way(self) {
+        if recall::is_in_progress(self) {
             return !self.resetting;
         }
         if self.resetting || self.is_throttled() || !self.dispatcher.is_ready(&self.consumers) {
@@ -437,13 +437,13 @@ impl Subscription {
             let next = self.acks(state).next_unacked(&state.ledgers, self.read);
             let reads = !self.blocked
                 && !self.stopped
-                && self.dispatcher.reads_on()
+                && self.dispatcher.may_read_new()
                 && !self.delayed.holds_new();
             reads && next.is_some_and(|next| next <= confirmed.min(self.memory.reads_through()))
         };
         let due = !self.blocked && !self.memory.holds_due() && self.delayed.due() > 0;
         let due = due || (!self.blocked && selection::next(self, state).is_some());
-        let due = due && !self.stopped && self.dispatcher.reads_on();
+        let due = due && !self.stopped && self.dispatcher.may_read_new();
         !self.replay.is_empty() || due || self.dispatcher.has_aside(&self.consumers) || new()
     }
 
@@ -454,7 +454,7 @@ impl Subscription {
             && !self.blocked
             && !self.stopped
             && self.dispatcher.is_ready(&self.consumers)
-            && self.dispatcher.reads_on();
+            && self.dispatcher.may_read_new();
         let next = || self.acks(state).next_unacked(&state.ledgers, self.read);
         reads && next().is_none_or(|next| next > confirmed)
     }
@@ -476,7 +476,7 @@ impl Subscription {
             return Err(format!("{twice} waits for a selector and is out"));
         }
         if let Some(keys) = self.dispatcher.keys() {
-            keys.audit(self.pending_acks.held())?;
+            keys.audit(self.pending_acks.pending_entries())?;
         }
         // After an abort, an entry that is not due is also in the replay set until dispatch has read its time.
         self.delayed.audit(|at| {

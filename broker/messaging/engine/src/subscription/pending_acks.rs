@@ -12,31 +12,31 @@ use rustc_hash::FxHashMap;
 
 use super::memory::POSITION_BYTES;
 use super::permits::Permits;
-use super::sticky::Slot;
+use super::sticky::HashSlot;
 use crate::keys::ConsumerKey;
 use vela_base::invariant::{broken, subtract};
 use vela_log::Position;
 
-/// Number of positions in a page, equal to the number of bits in a [`Mask`].
+/// Number of positions in a page, equal to the number of bits in a [`PendingPageMask`].
 const PAGE: i64 = 64;
 
 /// Memory overhead of a page in bytes, excluding its entries.
 const PAGE_BYTES: usize = 128;
 
 /// A bit set of the entries in a page; the lowest bit is the first entry.
-type Mask = u64;
+type PendingPageMask = u64;
 
 /// Returns the first position of the page that contains `position`, and the entry's bit within that
 /// page.
-fn locate(position: Position) -> (Position, Mask) {
+fn locate(position: Position) -> (Position, PendingPageMask) {
     let first = Position::new(position.ledger, position.entry & !(PAGE - 1));
     (first, 1 << (position.entry & (PAGE - 1)))
 }
 
 /// Returns the positions of the bits in `mask` for the page that starts at `first`. The mask must
 /// not be zero.
-fn positions_of(first: Position, mask: Mask) -> impl Iterator<Item = Position> {
-    let rest = |mask: &Mask| Some(mask & (mask - 1)).filter(|rest| *rest != 0);
+fn positions_of(first: Position, mask: PendingPageMask) -> impl Iterator<Item = Position> {
+    let rest = |mask: &PendingPageMask| Some(mask & (mask - 1)).filter(|rest| *rest != 0);
     std::iter::successors(Some(mask), rest).map(move |mask| {
         Position::new(first.ledger, first.entry + i64::from(mask.trailing_zeros()))
     })
@@ -44,19 +44,19 @@ fn positions_of(first: Position, mask: Mask) -> impl Iterator<Item = Position> {
 
 /// An entry that was delivered to a consumer and is not fully acknowledged.
 #[derive(Copy, Clone, Eq, PartialEq, Debug)]
-pub(crate) struct Held {
+pub(crate) struct PendingEntry {
     pub(crate) owner: ConsumerKey,
     /// The number of unacknowledged messages of the entry.
     pub(crate) open: u32,
     /// The total number of messages in the entry.
     pub(crate) batch: u32,
     /// The hash slot of the entry's key on a Key_Shared subscription, otherwise 0.
-    pub(crate) slot: Slot,
+    pub(crate) slot: HashSlot,
 }
 
 /// The reason why all of a consumer's pending entries are [requeued](super::recall).
 #[derive(Copy, Clone, Eq, PartialEq, Debug)]
-pub(super) enum Recall {
+pub(super) enum RecallReason {
     /// The consumer has left.
     Left,
     /// The consumer has requested redelivery, which raises the entries' redelivery counts.
@@ -64,19 +64,19 @@ pub(super) enum Recall {
 }
 
 #[derive(Default, Debug)]
-struct Page {
-    mask: Mask,
+struct PendingAckPage {
+    mask: PendingPageMask,
     /// One item for each bit of the mask, in order.
-    held: Vec<Held>,
+    held: Vec<PendingEntry>,
 }
 
-impl Page {
+impl PendingAckPage {
     /// The index in `held` that belongs to this bit.
-    fn index(&self, bit: Mask) -> usize {
+    fn index(&self, bit: PendingPageMask) -> usize {
         (self.mask & (bit - 1)).count_ones() as usize
     }
 
-    fn get(&self, bit: Mask) -> Option<&Held> {
+    fn get(&self, bit: PendingPageMask) -> Option<&PendingEntry> {
         self.held
             .get(self.index(bit))
             .filter(|_| self.mask & bit != 0)
@@ -84,7 +84,11 @@ impl Page {
 
     /// Removes the page's entries that are in `wanted`, and calls `each` with each entry and its
     /// bit, in order.
-    fn take(&mut self, wanted: Mask, mut each: impl FnMut(Mask, Held)) {
+    fn take(
+        &mut self,
+        wanted: PendingPageMask,
+        mut each: impl FnMut(PendingPageMask, PendingEntry),
+    ) {
         let mut left = self.mask;
         self.held.retain(|held| {
             let bit = left & left.wrapping_neg();
@@ -103,24 +107,30 @@ impl Page {
 
 /// The pending entries of one consumer.
 #[derive(Default, PartialEq, Debug)]
-struct Share {
-    pages: BTreeMap<Position, Mask>,
+struct ConsumerPendingAcks {
+    pages: BTreeMap<Position, PendingPageMask>,
     /// The number of unacknowledged messages. A single entry may claim `i32::MAX` messages, so 32
     /// bits are not enough.
     unacked: u64,
 }
 
 #[derive(Default, Debug)]
-struct Shares {
-    by_owner: FxHashMap<ConsumerKey, Share>,
+struct PendingAcksByConsumer {
+    by_owner: FxHashMap<ConsumerKey, ConsumerPendingAcks>,
     unacked: u64,
 }
 
-impl Shares {
+impl PendingAcksByConsumer {
     /// Adds an entry to a consumer's pending entries. Returns the consumer's new number of
     /// unacknowledged messages.
     #[inline(always)]
-    fn add(&mut self, owner: ConsumerKey, page: Position, bit: Mask, messages: u64) -> u64 {
+    fn add(
+        &mut self,
+        owner: ConsumerKey,
+        page: Position,
+        bit: PendingPageMask,
+        messages: u64,
+    ) -> u64 {
         let share = self.by_owner.entry(owner).or_default();
         match share.pages.last_entry() {
             Some(mut last) if *last.key() == page => *last.get_mut() |= bit,
@@ -133,7 +143,7 @@ impl Shares {
 
     /// Subtracts `messages` from a consumer's unacknowledged count, and removes the entries in
     /// `mask` from its pending entries.
-    fn remove(&mut self, owner: ConsumerKey, page: Position, mask: Mask, messages: u64) {
+    fn remove(&mut self, owner: ConsumerKey, page: Position, mask: PendingPageMask, messages: u64) {
         let Some(share) = self.by_owner.get_mut(&owner) else {
             return broken!("{owner:?} holds entries after {page} and has no share");
         };
@@ -158,13 +168,13 @@ impl Shares {
 #[derive(Default, Debug)]
 pub(crate) struct PendingAcks {
     /// The pages, keyed by their first position. No page is empty.
-    pages: BTreeMap<Position, Page>,
+    pages: BTreeMap<Position, PendingAckPage>,
     /// Additional consumers that hold part of an entry, besides the one recorded in its page. No
     /// list is empty.
-    further: BTreeMap<Position, Vec<Held>>,
-    shares: Shares,
+    further: BTreeMap<Position, Vec<PendingEntry>>,
+    shares: PendingAcksByConsumer,
     /// The consumers whose pending entries are being requeued, with the reason.
-    recalls: BTreeMap<ConsumerKey, Recall>,
+    recalls: BTreeMap<ConsumerKey, RecallReason>,
 }
 
 impl PendingAcks {
@@ -177,7 +187,7 @@ impl PendingAcks {
         owner: ConsumerKey,
         permits: Permits,
         batch: u32,
-        slot: Slot,
+        slot: HashSlot,
     ) -> Option<u64> {
         let (first, bit) = locate(position);
         let page = match self.pages.last_entry() {
@@ -185,8 +195,8 @@ impl PendingAcks {
             last => {
                 // A full previous page suggests a long sequence of consecutive entries, so
                 // preallocate the next page.
-                let full = last.is_some_and(|last| last.get().mask == Mask::MAX);
-                self.pages.entry(first).or_insert_with(|| Page {
+                let full = last.is_some_and(|last| last.get().mask == PendingPageMask::MAX);
+                self.pages.entry(first).or_insert_with(|| PendingAckPage {
                     mask: 0,
                     held: Vec::with_capacity(if full { PAGE as usize } else { 0 }),
                 })
@@ -196,7 +206,7 @@ impl PendingAcks {
             return None;
         }
         let open = permits.get();
-        let held = Held {
+        let held = PendingEntry {
             owner,
             open,
             batch,
@@ -207,12 +217,12 @@ impl PendingAcks {
         Some(self.shares.add(owner, first, bit, open.into()))
     }
 
-    pub(crate) fn get(&self, position: Position) -> Option<&Held> {
+    pub(crate) fn get(&self, position: Position) -> Option<&PendingEntry> {
         let (first, bit) = locate(position);
         self.pages.get(&first)?.get(bit)
     }
 
-    pub(crate) fn held(&self) -> impl Iterator<Item = &Held> {
+    pub(crate) fn pending_entries(&self) -> impl Iterator<Item = &PendingEntry> {
         self.pages.values().flat_map(|page| &page.held)
     }
 
@@ -239,7 +249,7 @@ impl PendingAcks {
 
     /// Leaves at most `open` messages of an entry unacknowledged, and removes it at 0. Returns its record and the
     /// number of messages that this freed.
-    pub(crate) fn shrink(&mut self, position: Position, open: u32) -> Option<(Held, u32)> {
+    pub(crate) fn shrink(&mut self, position: Position, open: u32) -> Option<(PendingEntry, u32)> {
         let (first, bit) = locate(position);
         let page = self.pages.get_mut(&first)?;
         let mut held = *page.get(bit)?;
@@ -256,7 +266,7 @@ impl PendingAcks {
     }
 
     /// Removes an entry, if `owner` holds it.
-    pub(crate) fn take(&mut self, position: Position, owner: ConsumerKey) -> Option<Held> {
+    pub(crate) fn take(&mut self, position: Position, owner: ConsumerKey) -> Option<PendingEntry> {
         let held = *self.held_by(position, owner)?;
         self.shrink_of(position, owner, 0);
         Some(held)
@@ -267,11 +277,11 @@ impl PendingAcks {
         &mut self,
         first: Position,
         last: Position,
-        mut each: impl FnMut(Position, Held),
+        mut each: impl FnMut(Position, PendingEntry),
     ) {
         let ((from, from_bit), (to, to_bit)) = (locate(first), locate(last));
         for entry in (from.entry..=to.entry).step_by(PAGE as usize) {
-            let mut wanted = Mask::MAX;
+            let mut wanted = PendingPageMask::MAX;
             if entry == from.entry {
                 wanted &= !(from_bit - 1);
             }
@@ -283,7 +293,7 @@ impl PendingAcks {
     }
 
     /// Marks all of a consumer's pending entries to be requeued.
-    pub(super) fn recall(&mut self, owner: ConsumerKey, why: Recall) {
+    pub(super) fn recall(&mut self, owner: ConsumerKey, why: RecallReason) {
         if self.unacked_of(owner) > 0 {
             self.recalls.entry(owner).or_insert(why);
         }
@@ -294,7 +304,7 @@ impl PendingAcks {
         !self.recalls.is_empty()
     }
 
-    pub(super) fn first_recall(&self) -> Option<(ConsumerKey, Recall)> {
+    pub(super) fn first_recall(&self) -> Option<(ConsumerKey, RecallReason)> {
         self.recalls
             .iter()
             .next()
@@ -308,7 +318,7 @@ impl PendingAcks {
         &mut self,
         owner: ConsumerKey,
         count: usize,
-    ) -> Vec<(Position, Held)> {
+    ) -> Vec<(Position, PendingEntry)> {
         let mut taken = Vec::new();
         while let Some(share) = self.shares.by_owner.get(&owner)
             && let Some((&first, &mask)) = share.pages.first_key_value()
@@ -326,11 +336,11 @@ impl PendingAcks {
     }
 
     /// Removes all entries up to and including `to`.
-    pub(crate) fn take_through(&mut self, to: Position) -> Vec<Held> {
+    pub(crate) fn take_through(&mut self, to: Position) -> Vec<PendingEntry> {
         let (last, bit) = locate(to);
         let mut taken = self.take_further_through(to);
         while let Some((&first, _)) = self.pages.range(..last).next() {
-            self.take_of_page(first, Mask::MAX, |_, held| taken.push(held));
+            self.take_of_page(first, PendingPageMask::MAX, |_, held| taken.push(held));
         }
         self.take_of_page(last, bit | (bit - 1), |_, held| taken.push(held));
         taken
@@ -340,14 +350,14 @@ impl PendingAcks {
     fn take_of_page(
         &mut self,
         first: Position,
-        wanted: Mask,
-        mut each: impl FnMut(Position, Held),
+        wanted: PendingPageMask,
+        mut each: impl FnMut(Position, PendingEntry),
     ) {
         let Entry::Occupied(mut page) = self.pages.entry(first) else {
             return;
         };
         // Update the per-consumer counts once for each sequence of entries with the same consumer.
-        let mut run: Option<(ConsumerKey, Mask, u64)> = None;
+        let mut run: Option<(ConsumerKey, PendingPageMask, u64)> = None;
         page.get_mut().take(wanted, |bit, held| {
             if let Some((owner, mask, messages)) = run.take_if(|run| run.0 != held.owner) {
                 self.shares.remove(owner, first, mask, messages);
@@ -403,7 +413,7 @@ impl PendingAcks {
         let pages = self.pages.len();
         let entries = (pages * PAGE as usize).min(self.unacked() as usize);
         let masks = entries.min(pages * self.shares.by_owner.len());
-        pages * PAGE_BYTES + entries * size_of::<Held>() + masks * POSITION_BYTES
+        pages * PAGE_BYTES + entries * size_of::<PendingEntry>() + masks * POSITION_BYTES
     }
 
     pub(crate) fn clear(&mut self) {
@@ -412,7 +422,7 @@ impl PendingAcks {
 
     /// Checks that the pages and the per-consumer counts are consistent.
     pub(crate) fn audit(&self) -> Result<(), String> {
-        let mut shares = Shares::default();
+        let mut shares = PendingAcksByConsumer::default();
         for (first, page) in &self.pages {
             if page.mask == 0 || page.mask.count_ones() as usize != page.held.len() {
                 return Err(format!("the page at {first} is {page:?}"));

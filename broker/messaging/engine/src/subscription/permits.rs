@@ -4,7 +4,7 @@
 //! leaves the consumer's balance and the dispatcher's total, counts as unacknowledged, feeds the average, and is
 //! written into the MESSAGE. Nothing computes it again.
 //!
-//! Permits belong to one incarnation of a consumer. Its [`Account`] is dropped with it, so a later incarnation inherits
+//! Permits belong to one incarnation of a consumer. Its [`PermitAccount`] is dropped with it, so a later incarnation inherits
 //! neither credit nor debt.
 
 /// The cost of one delivery, in messages; never 0.
@@ -64,7 +64,7 @@ fn open_messages(ack_set: &[i64], count: u32) -> u32 {
 /// **Permits of discarded batches.** Most clients return one permit for a batch that they cannot read, and would run
 /// out. The broker refunds the others. If the client returns them after all, they are taken back by the same rule.
 #[derive(Debug, Default)]
-pub(crate) struct Account {
+pub(crate) struct PermitAccount {
     returns_whole_batches: bool,
     balance: i64,
     /// Permits that arrived while the consumer was blocked.
@@ -90,12 +90,12 @@ pub(crate) struct Account {
     recent: (u32, u64),
 }
 
-impl Account {
+impl PermitAccount {
     /// An account without permits.
     pub(crate) fn new(returns_whole_batches: bool) -> Self {
-        Account {
+        PermitAccount {
             returns_whole_batches,
-            ..Account::default()
+            ..PermitAccount::default()
         }
     }
 
@@ -162,13 +162,13 @@ impl Account {
         -cost
     }
 
-    /// Returns whether nothing was sent since the last [`Account::settle`].
-    pub(crate) fn is_settled(&self) -> bool {
+    /// Returns whether nothing was sent since the last [`PermitAccount::update_average`].
+    pub(crate) fn is_average_current(&self) -> bool {
         self.recent.0 == 0
     }
 
     /// Updates the average with the recent deliveries. The first sample sets it, later ones weigh a tenth.
-    pub(crate) fn settle(&mut self) {
+    pub(crate) fn update_average(&mut self) {
         let (entries, messages) = std::mem::take(&mut self.recent);
         if entries == 0 {
             return;
@@ -228,7 +228,7 @@ mod tests {
 
     #[test]
     fn balances_go_below_zero_and_come_back_exactly() {
-        let mut account = Account::default();
+        let mut account = PermitAccount::default();
         assert_eq!(account.flow(1, false), 1);
         assert_eq!(account.debit(whole(1000), 1000), -1000);
         assert_eq!(account.balance(), -999);
@@ -239,7 +239,7 @@ mod tests {
 
     #[test]
     fn credit_for_a_blocked_consumer_waits() {
-        let mut account = Account::default();
+        let mut account = PermitAccount::default();
         assert_eq!(account.flow(7, true), 0);
         assert_eq!(account.balance(), 0);
         account.audit().unwrap();
@@ -250,17 +250,17 @@ mod tests {
 
     #[test]
     fn the_average_follows_what_was_sent() {
-        let mut account = Account::default();
-        account.settle();
+        let mut account = PermitAccount::default();
+        account.update_average();
         assert_eq!(account.average(), 1.0);
         account.debit(whole(10), 10);
         account.debit(whole(20), 20);
-        account.settle();
+        account.update_average();
         assert_eq!(account.average(), 15.0);
-        account.settle();
+        account.update_average();
         assert_eq!(account.average(), 15.0);
         account.debit(whole(25), 25);
-        account.settle();
+        account.update_average();
         assert!((account.average() - 16.0).abs() < 1e-9);
     }
 
@@ -268,7 +268,7 @@ mod tests {
     /// permits for each whole batch.
     #[test]
     fn whole_returns_of_half_batches_do_not_inflate() {
-        let mut account = Account::new(true);
+        let mut account = PermitAccount::new(true);
         account.flow(1000, false);
         account.debit(whole(100), 100);
         account.flow(100, false);
@@ -284,7 +284,7 @@ mod tests {
 
     #[test]
     fn exact_returns_lose_nothing() {
-        let mut account = Account::new(true);
+        let mut account = PermitAccount::new(true);
         account.flow(1000, false);
         let half = Permits::finalize(100, &[-1 << 50, (1 << 36) - 1]).unwrap();
         for _ in 0..10 {
@@ -294,7 +294,7 @@ mod tests {
         }
         assert_eq!(account.totals(), (1500, 500, 0));
         // Without partial batches, no credit is taken back.
-        let mut account = Account::new(true);
+        let mut account = PermitAccount::new(true);
         for _ in 0..10 {
             account.flow(1000, false);
         }

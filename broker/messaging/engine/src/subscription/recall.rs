@@ -11,24 +11,24 @@
 use vela_log::Position;
 
 use super::dispatcher::Dispatcher;
-use super::pending_acks::{Held, Recall};
-use super::redeliveries::Failure;
-use super::{Log, Subscription, redeliveries};
+use super::pending_acks::{PendingEntry, RecallReason};
+use super::redeliveries::RedeliveryCause;
+use super::{Subscription, TopicLogView, redeliveries};
 use crate::commit::catch_up::STRIDE;
-use crate::context::Context;
+use crate::context::EngineContext;
 use crate::keys::{ConsumerKey, TopicKey};
 use crate::time::Now;
 
 /// Starts requeuing all pending entries of a consumer. Completes immediately if there are only a
 /// few.
-pub(super) fn begin(sub: &mut Subscription, consumer: ConsumerKey, why: Recall) {
+pub(super) fn begin(sub: &mut Subscription, consumer: ConsumerKey, why: RecallReason) {
     sub.pending_acks.recall(consumer, why);
     step(sub);
 }
 
 /// Whether dispatch has to wait for [`finish`].
 #[inline]
-pub(crate) fn is_under_way(sub: &Subscription) -> bool {
+pub(crate) fn is_in_progress(sub: &Subscription) -> bool {
     sub.pending_acks.has_recalls()
         || !sub.uncounted.is_empty()
         || sub.dispatcher.keys().is_some_and(|keys| !keys.is_settled())
@@ -39,12 +39,12 @@ pub(crate) fn is_under_way(sub: &Subscription) -> bool {
 #[cold]
 pub(crate) fn finish(
     sub: &mut Subscription,
-    cx: &mut Context,
-    log: &mut Log<'_>,
+    cx: &mut EngineContext,
+    log: &mut TopicLogView<'_>,
     topic: TopicKey,
     now: Now,
 ) -> bool {
-    while is_under_way(sub) {
+    while is_in_progress(sub) {
         if !log.commits.catch_up.admits(topic) {
             return false;
         }
@@ -65,18 +65,24 @@ fn step(sub: &mut Subscription) {
     for (position, held) in sub.pending_acks.take_oldest(consumer, STRIDE) {
         requeue(sub, position, held, why);
     }
-    if why == Recall::Left {
+    if why == RecallReason::Left {
         sub.dispatcher.forget_drained(consumer);
     }
     sub.memory.note(STRIDE);
 }
 
 /// Queues an entry that was taken out of the pending acks.
-pub(super) fn requeue(sub: &mut Subscription, position: Position, held: Held, why: Recall) {
+pub(super) fn requeue(
+    sub: &mut Subscription,
+    position: Position,
+    held: PendingEntry,
+    why: RecallReason,
+) {
     sub.dispatcher.released(held.owner, held.slot);
     sub.put_back(position, held.slot);
-    if why == Recall::Requested {
-        sub.uncounted.push(position, Failure::Of(held.owner));
+    if why == RecallReason::Requested {
+        sub.uncounted
+            .push(position, RedeliveryCause::Of(held.owner));
         let is_part =
             held.open < held.batch && sub.selection.as_ref().is_some_and(|it| it.divides());
         sub.losses

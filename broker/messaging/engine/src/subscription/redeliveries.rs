@@ -3,12 +3,12 @@
 use std::collections::VecDeque;
 
 use vela_base::invariant::broken;
-use vela_log::{Feature, Position, Record};
+use vela_log::{Feature, LogRecord, Position};
 
-use super::{Log, Subscription};
-use crate::context::Context;
+use super::{Subscription, TopicLogView};
+use crate::context::EngineContext;
 use crate::keys::ConsumerKey;
-use crate::lapses::Lapse;
+use crate::lapses::DroppedGuarantee;
 use crate::time::Now;
 
 /// Number of redelivery counts updated per step. Dispatch waits for the remaining steps, as it does
@@ -21,7 +21,7 @@ const ASSURED_COUNTS: usize = 1024;
 
 /// The reason why an entry's redelivery count increases.
 #[derive(Copy, Clone)]
-pub(super) enum Failure {
+pub(super) enum RedeliveryCause {
     /// This consumer negatively acknowledged the entry or its part of the batch, or lost its
     /// connection while holding it.
     Of(ConsumerKey),
@@ -32,10 +32,10 @@ pub(super) enum Failure {
 /// Requeued entries whose redelivery counts have not been incremented yet. Bounded, because all of
 /// them were pending acks.
 #[derive(Default)]
-pub(crate) struct Uncounted(VecDeque<(Position, Failure)>);
+pub(crate) struct UncountedRedeliveries(VecDeque<(Position, RedeliveryCause)>);
 
-impl Uncounted {
-    pub(super) fn push(&mut self, position: Position, failure: Failure) {
+impl UncountedRedeliveries {
+    pub(super) fn push(&mut self, position: Position, failure: RedeliveryCause) {
         self.0.push_back((position, failure));
     }
 
@@ -45,10 +45,10 @@ impl Uncounted {
     }
 
     pub(super) fn bytes(&self) -> usize {
-        self.0.capacity() * size_of::<(Position, Failure)>()
+        self.0.capacity() * size_of::<(Position, RedeliveryCause)>()
     }
 
-    fn take_step(&mut self) -> Vec<(Position, Failure)> {
+    fn take_step(&mut self) -> Vec<(Position, RedeliveryCause)> {
         match self.0.len() > STEP_ENTRIES {
             true => self.0.drain(..STEP_ENTRIES).collect(),
             false => std::mem::take(&mut self.0).into(),
@@ -56,9 +56,14 @@ impl Uncounted {
     }
 }
 
-/// Increments the redelivery counts of the next batch of [`Uncounted`] entries.
+/// Increments the redelivery counts of the next batch of [`UncountedRedeliveries`] entries.
 #[cold]
-pub(crate) fn count(sub: &mut Subscription, cx: &mut Context, log: &mut Log<'_>, now: Now) {
+pub(crate) fn count(
+    sub: &mut Subscription,
+    cx: &mut EngineContext,
+    log: &mut TopicLogView<'_>,
+    now: Now,
+) {
     let (failures, state) = (sub.uncounted.take_step(), &mut *log.state);
     let acks = match sub.cursor {
         Some(cursor) => state.cursors.get_mut(&cursor).map(|it| &mut it.acks),
@@ -71,18 +76,18 @@ pub(crate) fn count(sub: &mut Subscription, cx: &mut Context, log: &mut Log<'_>,
     let may_grow = sub.memory.may_cursor_grow(&cx.account);
     // The last free disk space is reserved for acknowledgments, and negative acks could keep
     // writing records without limit.
-    let lacks_disk = sub.cursor.is_some() && log.commits.is_short_of_room();
+    let lacks_disk = sub.cursor.is_some() && log.commits.is_disk_space_low();
     let mut counts = Vec::new();
     for (at, failure) in failures {
         let known = acks.redeliveries().get(at);
         let (before, of_part) = match failure {
-            Failure::Of(holder) => (
+            RedeliveryCause::Of(holder) => (
                 0,
                 sub.selection
                     .as_mut()
                     .and_then(|it| it.count_failure(at, holder, may_grow)),
             ),
-            Failure::Aborted(before) => (before, None),
+            RedeliveryCause::Aborted(before) => (before, None),
         };
         let lacks_memory = known == 0 && !may_grow && acks.redeliveries().len() >= ASSURED_COUNTS;
         let count = known.max(before).saturating_add(1);
@@ -90,7 +95,9 @@ pub(crate) fn count(sub: &mut Subscription, cx: &mut Context, log: &mut Log<'_>,
             sub.memory.note(usize::MAX);
         } else if lacks_disk || lacks_memory || of_part.is_some() {
             let who = format_args!("{} of {}", sub.name, state.name);
-            cx.counters.lapses.report(Lapse::RedeliveryCounts, who, now);
+            cx.counters
+                .lapses
+                .report(DroppedGuarantee::RedeliveryCounts, who, now);
         } else if acks.set_redeliveries(&state.ledgers, at, count) {
             counts.push((at, count));
         }
@@ -100,7 +107,7 @@ pub(crate) fn count(sub: &mut Subscription, cx: &mut Context, log: &mut Log<'_>,
         && !counts.is_empty()
         && log.commits.log.format().allows(Feature::RedeliveryCounts)
     {
-        log.commits.append(&Record::Redelivered {
+        log.commits.append(&LogRecord::Redelivered {
             topic: state.id,
             cursor,
             counts: counts.into(),

@@ -8,57 +8,59 @@
 
 use std::collections::BTreeMap;
 
-use vela_log::transactions::{Change, FIRST_TRANSIENT, Participant, Reservation, TxnId};
+use vela_log::transactions::{
+    FIRST_TRANSIENT, PendingTxnAck, TxnId, TxnParticipantState, TxnStateChange,
+};
 use vela_log::{self as log, CursorId, Position, TopicState};
 use vela_proto::ServerError;
 
-use super::ack::{MAX_WORDS, Released, WIDE_SET};
-use super::memory::{NO_ROOM, Shortage};
-use super::redeliveries::Failure;
-use super::{Log, Subscription};
-use crate::context::Context;
-use crate::keys::{Key, SubscriptionKey};
-use crate::message::{AckedId, Refusal, SubType, TransactionalAck};
+use super::ack::{MAX_WORDS, ReleasedPendingAcks, WIDE_SET};
+use super::memory::{AckShortageFilter, NO_ROOM};
+use super::redeliveries::RedeliveryCause;
+use super::{Subscription, TopicLogView};
+use crate::context::EngineContext;
+use crate::keys::{SlotKey, SubscriptionKey};
+use crate::message::{AckedId, StaticServerError, SubType, TransactionalAck};
 use crate::time::Now;
 
 /// Maximum number of transactional ack reservations per topic; a batch counts once per 64 messages.
 /// Bounded because a transaction is ended within one event loop iteration.
 const RESERVED_MAX: usize = 100_000;
 
-const ACKNOWLEDGED: Refusal = (
+const ACKNOWLEDGED: StaticServerError = (
     ServerError::TransactionConflict,
     "the message is acknowledged already, or does not exist",
 );
-const RESERVED: Refusal = (
+const RESERVED: StaticServerError = (
     ServerError::TransactionConflict,
     "another transaction has acknowledged the message",
 );
-const REPEATED: Refusal = (
+const REPEATED: StaticServerError = (
     ServerError::TransactionConflict,
     "this transaction has acknowledged the message already: it may have been received twice",
 );
 
-const COMPACTED: Refusal = (
+const COMPACTED: StaticServerError = (
     ServerError::NotAllowedError,
     "a consumer with readCompacted cannot acknowledge in a transaction",
 );
-const RESETTING: Refusal = (
+const RESETTING: StaticServerError = (
     ServerError::TransactionConflict,
     "the subscription is being reset",
 );
-const TOO_MANY: Refusal = (
+const TOO_MANY: StaticServerError = (
     ServerError::NotAllowedError,
     "open transactions have acknowledged too many entries of this topic: end them sooner",
 );
 
 /// The acknowledgments that one transaction has made on one subscription.
 #[derive(Default)]
-pub(crate) struct Held {
-    entries: Vec<(Position, Reservation)>,
+pub(crate) struct TxnPendingAcks {
+    entries: Vec<(Position, PendingTxnAck)>,
     through: Option<AckedId>,
 }
 
-impl Held {
+impl TxnPendingAcks {
     pub(crate) fn is_cumulative(&self) -> bool {
         self.through.is_some()
     }
@@ -68,8 +70,11 @@ impl Held {
     }
 }
 
-pub(crate) fn held_by(part: &Participant, txn: TxnId) -> BTreeMap<CursorId, Held> {
-    let mut all = BTreeMap::<_, Held>::new();
+pub(crate) fn held_by(
+    part: &TxnParticipantState,
+    txn: TxnId,
+) -> BTreeMap<CursorId, TxnPendingAcks> {
+    let mut all = BTreeMap::<_, TxnPendingAcks>::new();
     for (cursor, at, reservation) in part.reserved_by(txn) {
         all.entry(cursor)
             .or_default()
@@ -125,10 +130,10 @@ fn left_by_both(a: &[i64], b: &[i64]) -> Vec<i64> {
 pub(crate) fn reserve(
     sub: &mut Subscription,
     key: SubscriptionKey,
-    cx: &Context,
-    log: &mut Log<'_>,
+    cx: &EngineContext,
+    log: &mut TopicLogView<'_>,
     ack: &TransactionalAck,
-) -> Result<(), Refusal> {
+) -> Result<(), StaticServerError> {
     let (cursor, txn) = (
         *sub.reserver
             .get_or_insert(FIRST_TRANSIENT + key.slot() as CursorId),
@@ -153,7 +158,7 @@ pub(crate) fn reserve(
         };
     }
     check_room(sub, cx, log, ack)?;
-    let mut wanted = BTreeMap::<Position, Reservation>::new();
+    let mut wanted = BTreeMap::<Position, PendingTxnAck>::new();
     for (id, claimed_size) in &ack.ids {
         let earlier = wanted.get(&id.position);
         let reservation = check(sub, log, (txn, cursor), id, *claimed_size, earlier)?;
@@ -163,7 +168,7 @@ pub(crate) fn reserve(
         record(
             sub,
             log,
-            &Change::Reserved {
+            &TxnStateChange::Reserved {
                 txn,
                 cursor,
                 at,
@@ -172,7 +177,12 @@ pub(crate) fn reserve(
         );
         let left = sub.unreserved(log.state, at).unwrap_or_default();
         let was_held = sub.pending_acks.get(at).is_some();
-        sub.release(at, left.is_empty(), Some(&left), &mut Released::default());
+        sub.release(
+            at,
+            left.is_empty(),
+            Some(&left),
+            &mut ReleasedPendingAcks::default(),
+        );
         if was_held
             && sub.pending_acks.get(at).is_none()
             && !sub.selection.as_ref().is_some_and(|it| it.divides())
@@ -187,10 +197,10 @@ pub(crate) fn reserve(
 
 fn check_room(
     sub: &Subscription,
-    cx: &Context,
-    log: &Log<'_>,
+    cx: &EngineContext,
+    log: &TopicLogView<'_>,
     ack: &TransactionalAck,
-) -> Result<(), Refusal> {
+) -> Result<(), StaticServerError> {
     let reserved = log
         .state
         .transactions
@@ -199,12 +209,12 @@ fn check_room(
     let weights = ack
         .ids
         .iter()
-        .map(|(id, _)| Reservation::weight(&id.ack_set));
+        .map(|(id, _)| PendingTxnAck::weight(&id.ack_set));
     if reserved + weights.sum::<usize>() > RESERVED_MAX {
         return Err(TOO_MANY);
     }
     let mut ids = ack.ids.iter().map(|(id, _)| id);
-    let shortage = Shortage::of(sub, log.state, &cx.account, ids.clone());
+    let shortage = AckShortageFilter::of(sub, log.state, &cx.account, ids.clone());
     if shortage.is_some_and(|it| !ids.all(|id| it.takes(id))) {
         return Err(NO_ROOM);
     }
@@ -212,7 +222,7 @@ fn check_room(
 }
 
 /// Applies a change to the reservations, and logs it if the subscription is durable.
-fn record(sub: &Subscription, log: &mut Log<'_>, change: &Change) {
+fn record(sub: &Subscription, log: &mut TopicLogView<'_>, change: &TxnStateChange) {
     match sub.cursor {
         Some(_) => log.commits.change_transactions(log.state, change),
         None => log.state.change_transactions(change),
@@ -227,15 +237,15 @@ pub(crate) fn forget(sub: &Subscription, state: &mut TopicState) {
 }
 
 /// Merges two reservations of the same entry by the same transaction.
-fn merge(before: &Reservation, new: Reservation) -> Reservation {
-    Reservation {
+fn merge(before: &PendingTxnAck, new: PendingTxnAck) -> PendingTxnAck {
+    PendingTxnAck {
         ack_set: left_by_both(&before.ack_set, &new.ack_set),
         batch_size: before.batch_size.max(new.batch_size),
         redeliveries: before.redeliveries.max(new.redeliveries),
     }
 }
 
-fn is_gone(sub: &Subscription, log: &Log<'_>, at: Position) -> bool {
+fn is_gone(sub: &Subscription, log: &TopicLogView<'_>, at: Position) -> bool {
     at > log.confirmed || !log.state.ledgers.contains(at) || sub.acks(log.state).is_acked(at)
 }
 
@@ -243,12 +253,12 @@ fn is_gone(sub: &Subscription, log: &Log<'_>, at: Position) -> bool {
 /// `earlier` is the reservation built from preceding ids of the same ACK.
 fn check(
     sub: &Subscription,
-    log: &mut Log<'_>,
+    log: &mut TopicLogView<'_>,
     (txn, cursor): (TxnId, CursorId),
     id: &AckedId,
     claimed_size: u32,
-    earlier: Option<&Reservation>,
-) -> Result<Reservation, Refusal> {
+    earlier: Option<&PendingTxnAck>,
+) -> Result<PendingTxnAck, StaticServerError> {
     let (at, set) = (id.position, &id.ack_set);
     if is_gone(sub, log, at) {
         return Err(ACKNOWLEDGED);
@@ -274,7 +284,7 @@ fn check(
             .enumerate()
             .for_each(|(index, word)| *word &= taken(&[], batch_size, index));
     }
-    let new = Reservation {
+    let new = PendingTxnAck {
         ack_set,
         batch_size,
         redeliveries: sub.acks(log.state).redeliveries().get(at),
@@ -308,10 +318,10 @@ fn check(
 /// subscription, and it can only move forward. Dispatch does not skip the covered entries.
 fn reserve_through(
     sub: &Subscription,
-    log: &mut Log<'_>,
+    log: &mut TopicLogView<'_>,
     (txn, cursor): (TxnId, CursorId),
     id: &AckedId,
-) -> Result<(), Refusal> {
+) -> Result<(), StaticServerError> {
     let (at, ack_set) = (id.position, id.ack_set.clone());
     if is_gone(sub, log, at) {
         return Err(ACKNOWLEDGED);
@@ -342,7 +352,7 @@ fn reserve_through(
     record(
         sub,
         log,
-        &Change::ReservedThrough {
+        &TxnStateChange::ReservedThrough {
             txn,
             cursor,
             at,
@@ -355,9 +365,9 @@ fn reserve_through(
 /// Turns reservations into acknowledgments.
 pub(crate) fn commit(
     sub: &mut Subscription,
-    cx: &Context,
-    log: &mut Log<'_>,
-    held: &Held,
+    cx: &EngineContext,
+    log: &mut TopicLogView<'_>,
+    held: &TxnPendingAcks,
     now: Now,
 ) {
     let (before, mut ids) = (sub.mark_delete(log.state), Vec::new());
@@ -369,7 +379,7 @@ pub(crate) fn commit(
             batch_size,
         };
         let outcome = sub.apply(log, &id);
-        sub.release_acked(log, *position, outcome, &mut Released::default());
+        sub.release_acked(log, *position, outcome, &mut ReleasedPendingAcks::default());
         ids.push(id);
     }
     if let Some(cursor) = sub.cursor {
@@ -386,7 +396,7 @@ pub(crate) fn commit(
 
 /// Redispatches the entries of which a committed transaction acknowledged only the part that
 /// matched a selector.
-pub(crate) fn pass_on(sub: &mut Subscription, state: &TopicState, held: &Held) {
+pub(crate) fn pass_on(sub: &mut Subscription, state: &TopicState, held: &TxnPendingAcks) {
     if sub.selection.is_none() || sub.sub_type() != SubType::Shared {
         return;
     }
@@ -401,7 +411,12 @@ pub(crate) fn pass_on(sub: &mut Subscription, state: &TopicState, held: &Held) {
 
 /// Redelivers the messages of an aborted transaction. Its reservations must already be removed from
 /// `state`.
-pub(crate) fn give_back(sub: &mut Subscription, cx: &Context, state: &TopicState, held: &Held) {
+pub(crate) fn give_back(
+    sub: &mut Subscription,
+    cx: &EngineContext,
+    state: &TopicState,
+    held: &TxnPendingAcks,
+) {
     let is_due = |at: &Position| {
         *at <= sub.read && !sub.acks(state).is_acked(*at) && state.ledgers.contains(*at)
     };
@@ -444,7 +459,7 @@ pub(crate) fn give_back(sub: &mut Subscription, cx: &Context, state: &TopicState
             .is_some_and(|it| it.count_abort(*at, reservation, may_grow))
         {
             sub.uncounted
-                .push(*at, Failure::Aborted(reservation.redeliveries));
+                .push(*at, RedeliveryCause::Aborted(reservation.redeliveries));
         }
     }
     sub.unblock(cx, None);

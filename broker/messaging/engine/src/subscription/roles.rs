@@ -6,7 +6,7 @@ use std::ops::{Index, IndexMut};
 use vela_log::CursorRole::{self, Compaction, Durable, Reader, Replicator};
 
 use super::Subscription;
-use crate::keys::{SubscriptionKey, Table};
+use crate::keys::{SlotTable, SubscriptionKey};
 
 /// Defines predicates on cursor roles. Each predicate lists every role, so a new role does not
 /// compile until every predicate handles it.
@@ -45,9 +45,9 @@ sets! {
     replicators: [Replicator] not [Durable | Reader | Compaction];
 }
 
-/// A [`Table`] of subscriptions that cannot be iterated without a set of roles.
+/// A [`SlotTable`] of subscriptions that cannot be iterated without a set of roles.
 #[derive(Default)]
-pub(crate) struct SubscriptionTable(Table<SubscriptionKey, Subscription>);
+pub(crate) struct SubscriptionTable(SlotTable<SubscriptionKey, Subscription>);
 
 impl SubscriptionTable {
     pub(crate) fn insert(&mut self, sub: Subscription) -> SubscriptionKey {

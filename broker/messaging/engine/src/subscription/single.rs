@@ -8,9 +8,9 @@
 //! An Exclusive consumer may name ranges of key hashes, and is then sent only entries whose key falls into them. The
 //! others are skipped at no cost in permits and stay unacknowledged, for a later consumer with other ranges or none.
 
-use super::consumers::{Consumer, Consumers};
-use super::sticky::{Fixed, Refused, range_slot};
-use crate::keys::{ConsumerKey, Key};
+use super::consumers::{Consumer, ConsumerSet};
+use super::sticky::{FixedRangeSelector, SlotAssignError, range_slot};
+use crate::keys::{ConsumerKey, SlotKey};
 use crate::message::{OpenConsumer, SubType};
 use crate::murmur::murmur3;
 use crate::settings::Settings;
@@ -24,7 +24,7 @@ const RING: u32 = 1 << 31;
 const MAX_RUN: u32 = 100;
 
 #[derive(Debug)]
-struct Candidate {
+struct FailoverCandidate {
     priority: i32,
     name: String,
     arrival: u64,
@@ -36,9 +36,9 @@ struct Candidate {
 /// The dispatcher state of an Exclusive or Failover subscription: the active consumer, and when
 /// delivery to it starts.
 #[derive(Default, Debug)]
-pub(crate) struct Single {
+pub(crate) struct SingleActiveConsumer {
     /// All consumers, in the order of priority, name, arrival.
-    candidates: Vec<Candidate>,
+    candidates: Vec<FailoverCandidate>,
     active: Option<ConsumerKey>,
     /// After a change of the active consumer: the time at which delivery to it starts, in monotonic
     /// milliseconds.
@@ -47,7 +47,7 @@ pub(crate) struct Single {
     /// again.
     run_left: u32,
     /// The key hashes that an Exclusive consumer wants; `None` = all.
-    wanted: Option<Fixed>,
+    wanted: Option<FixedRangeSelector>,
 }
 
 /// The key hashes that an Exclusive consumer has named, if any; both ends of a range included.
@@ -59,13 +59,13 @@ fn ranges(open: &OpenConsumer) -> Option<&[(i32, i32)]> {
 
 /// The outcome of an election.
 #[derive(Copy, Clone, Eq, PartialEq, Debug)]
-pub(crate) enum Elected {
+pub(crate) enum ElectionOutcome {
     Same,
     /// Another consumer is active.
     Changed,
 }
 
-impl Single {
+impl SingleActiveConsumer {
     /// Returns the active consumer.
     pub(crate) fn active(&self) -> Option<ConsumerKey> {
         self.active
@@ -85,15 +85,15 @@ impl Single {
     ///
     /// # Errors
     /// Too many ranges, one that is backwards, or two that overlap.
-    pub(crate) fn check(open: &OpenConsumer) -> Result<(), Refused> {
-        ranges(open).map_or(Ok(()), |ranges| Fixed::default().check(ranges))
+    pub(crate) fn check(open: &OpenConsumer) -> Result<(), SlotAssignError> {
+        ranges(open).map_or(Ok(()), |ranges| FixedRangeSelector::default().check(ranges))
     }
 
-    /// Records the hash ranges of an Exclusive consumer that was [checked](Single::check). A
+    /// Records the hash ranges of an Exclusive consumer that was [checked](SingleActiveConsumer::check). A
     /// consumer without ranges receives all keys.
     pub(crate) fn want(&mut self, index: ConsumerKey, open: &OpenConsumer) {
         self.wanted = ranges(open).map(|ranges| {
-            let mut wanted = Fixed::default();
+            let mut wanted = FixedRangeSelector::default();
             wanted.join(index.slot() as u32, ranges);
             wanted
         });
@@ -114,14 +114,14 @@ impl Single {
 
     /// Adds a consumer. Linear in the number of candidates, but hashes only the newcomer's name.
     pub(crate) fn join(&mut self, index: ConsumerKey, consumer: &Consumer, topic: &str) {
-        let newcomer = Candidate {
+        let newcomer = FailoverCandidate {
             priority: consumer.priority(),
             name: consumer.name.clone(),
             arrival: consumer.arrival(),
             index,
             distance: distance(&consumer.name, murmur3(topic.as_bytes())),
         };
-        let key = |c: &Candidate| (c.priority, c.arrival);
+        let key = |c: &FailoverCandidate| (c.priority, c.arrival);
         let at = self.candidates.partition_point(|c| {
             (c.priority, c.name.as_str(), key(c).1)
                 < (newcomer.priority, newcomer.name.as_str(), newcomer.arrival)
@@ -142,10 +142,10 @@ impl Single {
     }
 
     /// Elects the active consumer. `partition` is the topic's index, or negative.
-    pub(crate) fn elect(&mut self, partition: i32, settings: &Settings) -> Elected {
+    pub(crate) fn elect(&mut self, partition: i32, settings: &Settings) -> ElectionOutcome {
         let Some(best) = self.candidates.first().map(|c| c.priority) else {
             self.active = None;
-            return Elected::Same;
+            return ElectionOutcome::Same;
         };
         let level = self.candidates.partition_point(|c| c.priority == best);
         let candidates = self.candidates.get(..level).unwrap_or_default();
@@ -158,21 +158,24 @@ impl Single {
         };
         let elected = elected.map(|c| c.index);
         if elected == self.active {
-            return Elected::Same;
+            return ElectionOutcome::Same;
         }
         self.active = elected;
         self.run_left = 0;
-        Elected::Changed
+        ElectionOutcome::Changed
     }
 
     /// Whether the active consumer can receive an entry.
     #[inline]
-    pub(crate) fn is_ready(&self, consumers: &Consumers) -> bool {
+    pub(crate) fn is_ready(&self, consumers: &ConsumerSet) -> bool {
         self.active_consumer(consumers)
-            .is_some_and(|(_, c)| c.available() || (self.run_left > 0 && c.takes()))
+            .is_some_and(|(_, c)| c.available() || (self.run_left > 0 && c.accepts_entries()))
     }
 
-    fn active_consumer<'a>(&self, consumers: &'a Consumers) -> Option<(ConsumerKey, &'a Consumer)> {
+    fn active_consumer<'a>(
+        &self,
+        consumers: &'a ConsumerSet,
+    ) -> Option<(ConsumerKey, &'a Consumer)> {
         if self.takeover_at.is_some() {
             return None;
         }
@@ -188,11 +191,11 @@ impl Single {
     /// without further checks.
     pub(crate) fn choose(
         &mut self,
-        consumers: &Consumers,
+        consumers: &ConsumerSet,
         settings: &Settings,
     ) -> Option<ConsumerKey> {
         let (index, consumer) = self.active_consumer(consumers)?;
-        if !consumer.takes() {
+        if !consumer.accepts_entries() {
             return None;
         }
         if settings.precise_dispatcher_flow_control {

@@ -1,19 +1,19 @@
 //! Acknowledgments by id that come from the admin API. No consumer is needed, and those that are connected stay.
 
-use super::ack::Released;
-use super::{Log, Subscription, memory};
-use crate::context::Context;
-use crate::message::{AckedId, Refusal};
+use super::ack::ReleasedPendingAcks;
+use super::{Subscription, TopicLogView, memory};
+use crate::context::EngineContext;
+use crate::message::{AckedId, StaticServerError};
 use crate::time::Now;
 
 /// Acknowledges readable entries, or parts of them. Returns the refusal if there was no memory for all.
 pub(crate) fn acknowledge(
     sub: &mut Subscription,
-    cx: &Context,
-    log: &mut Log<'_>,
+    cx: &EngineContext,
+    log: &mut TopicLogView<'_>,
     mut ids: Vec<AckedId>,
     now: Now,
-) -> Option<Refusal> {
+) -> Option<StaticServerError> {
     let refusal = memory::screen(sub, log.state, &cx.account, &mut ids);
     let before = sub.mark_delete(log.state);
     let oldest = log.state.ledgers.next(before);
@@ -28,7 +28,12 @@ pub(crate) fn acknowledge(
             batch_size: None,
         };
         let outcome = sub.apply(log, &id);
-        sub.release_acked(log, id.position, outcome, &mut Released::default());
+        sub.release_acked(
+            log,
+            id.position,
+            outcome,
+            &mut ReleasedPendingAcks::default(),
+        );
         applied.push(id);
     }
     if let Some(cursor) = sub.cursor {

@@ -4,11 +4,11 @@
 use super::Subscription;
 use crate::admin::ThrottleStats;
 use crate::keys::{GroupKey, SubscriptionKey, TopicKey};
-use crate::metadata::Rate;
+use crate::metadata::MessageAndByteRate;
 
 /// Names a dispatch rate limiter of this core.
 #[derive(Copy, Clone, Eq, PartialEq, Ord, PartialOrd, Debug)]
-pub(crate) enum LimiterKey {
+pub(crate) enum DispatchLimiterKey {
     Subscription(TopicKey, SubscriptionKey),
     Topic(TopicKey),
     Group(GroupKey),
@@ -17,25 +17,25 @@ pub(crate) enum LimiterKey {
 
 /// The state of a subscription to which a dispatch rate applies, or did.
 #[derive(Default, Debug)]
-pub(crate) struct Throttle {
+pub(crate) struct DispatchThrottle {
     /// The limiters that apply, the narrowest first.
-    pub(crate) limiters: Vec<LimiterKey>,
+    pub(crate) limiters: Vec<DispatchLimiterKey>,
     /// The subscription's place in a limiter's wait queue. It increases whenever the subscription
     /// is served, and the lowest value goes first.
     pub(crate) ticket: u64,
     /// The limiter in whose queue the subscription is waiting.
-    pub(crate) queued: Option<LimiterKey>,
+    pub(crate) queued: Option<DispatchLimiterKey>,
     /// The budget of the current pass, or `None` if the pass is neither limited nor charged.
-    pub(crate) budget: Option<Budget>,
+    pub(crate) budget: Option<DispatchBudget>,
     pub(crate) stats: ThrottleStats,
 }
 
 /// The messages and bytes that one dispatch pass may deliver. The last entry may exceed the budget,
 /// and the limiters carry the excess as debt.
 #[derive(Default, Debug)]
-pub(crate) struct Budget {
-    pub(crate) allowed: Rate,
-    pub(crate) used: Rate,
+pub(crate) struct DispatchBudget {
+    pub(crate) allowed: MessageAndByteRate,
+    pub(crate) used: MessageAndByteRate,
     /// Whether a batch counts as one message.
     pub(crate) by_entries: bool,
     /// The pass has ended because of the budget.
@@ -44,7 +44,7 @@ pub(crate) struct Budget {
 
 impl Subscription {
     #[inline]
-    fn budget(&mut self) -> Option<&mut Budget> {
+    fn budget(&mut self) -> Option<&mut DispatchBudget> {
         self.throttle.as_mut()?.budget.as_mut()
     }
 

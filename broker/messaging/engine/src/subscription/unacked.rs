@@ -6,7 +6,7 @@
 
 use std::collections::BTreeSet;
 
-use crate::context::Context;
+use crate::context::EngineContext;
 use crate::keys::{SubscriptionKey, TopicKey};
 use crate::subscription::Subscription;
 use crate::subscription::held_chunks::acknowledgeable;
@@ -14,20 +14,20 @@ use vela_base::invariant::subtract;
 
 /// The unacknowledged messages of a core's subscriptions.
 #[derive(Default, Debug)]
-pub(crate) struct CoreUnacked {
+pub(crate) struct CoreUnackedCounter {
     total: u64,
     over: bool,
     /// The subscriptions that the limit has stopped.
     blocked: BTreeSet<(TopicKey, SubscriptionKey)>,
 }
 
-impl CoreUnacked {
+impl CoreUnackedCounter {
     /// Updates the core's total with a subscription's unacknowledged messages, and decides whether
     /// the subscription may read. Returns `true` if other stopped subscriptions may continue.
     #[inline(always)]
-    pub(crate) fn settle(
+    pub(crate) fn update_unacked(
         &mut self,
-        cx: &Context,
+        cx: &EngineContext,
         key: (TopicKey, SubscriptionKey),
         sub: &mut Subscription,
     ) -> bool {
@@ -61,7 +61,7 @@ impl CoreUnacked {
     }
 
     /// Returns this core's share of the broker's unacked-message limit, or 0 if there is no limit.
-    pub(crate) fn limit(cx: &Context) -> u64 {
+    pub(crate) fn limit(cx: &EngineContext) -> u64 {
         match u64::from(cx.settings.max_unacked_messages_per_broker) {
             0 => 0,
             limit => (limit / u64::from(cx.cores.max(1))).max(1),

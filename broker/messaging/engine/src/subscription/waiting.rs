@@ -11,7 +11,7 @@ use super::Subscription;
 
 /// Counts of the entries that a subscription has read but that are not pending at any consumer.
 #[derive(Copy, Clone, Default, Debug)]
-pub(crate) struct Waiting {
+pub(crate) struct UndeliveredCounts {
     /// Entries that wait for their delivery time.
     pub(crate) delayed: u64,
     /// Entries that wait for a consumer: redeliveries, due delayed entries, and entries parked by
@@ -21,12 +21,12 @@ pub(crate) struct Waiting {
     pub(crate) unselected: u64,
 }
 
-impl Waiting {
+impl UndeliveredCounts {
     pub(crate) fn of(sub: &Subscription, state: &TopicState) -> Self {
         let acks = sub.acks(state);
         // The queues keep entries that have expired or were trimmed until dispatch reaches them.
         let Some(first) = acks.next_unacked(&state.ledgers, acks.mark_delete()) else {
-            return Waiting::default();
+            return UndeliveredCounts::default();
         };
         let replay = sub.replay.len() - sub.replay.range(..first).count();
         let (selected, is_wanted) = sub
@@ -42,7 +42,7 @@ impl Waiting {
             let read = acks.backlog(&state.ledgers, sub.read);
             delayed = read.saturating_sub(others as u64);
         }
-        Waiting {
+        UndeliveredCounts {
             delayed,
             queued: queued as u64,
             unselected: if is_wanted { 0 } else { selected as u64 },

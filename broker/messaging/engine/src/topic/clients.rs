@@ -14,19 +14,19 @@ use vela_limiter::Reason;
 use vela_log::TopicId;
 use vela_proto::ServerError;
 
-use crate::context::Context;
+use crate::context::EngineContext;
 use crate::keys::{ConsumerKey, ProducerKey, SubscriptionKey, TopicKey};
 use crate::message::{
-    ClientEvent, ClientKey, ClientRef, OpenConsumer, OpenProducer, Prober, Publish, SendId,
-    SessionRef, ToSession, ToShard, ToTopic,
+    ClientEvent, ClientKey, ClientRef, LivenessProbeRequester, OpenConsumer, OpenProducer,
+    PublishRequest, SendId, SessionMessage, SessionRef, ShardMessage, TopicCommand,
 };
 use crate::name::TopicName;
 use crate::reply;
 use crate::schema::SchemaId;
 use crate::schema::registry::post_request;
-use crate::schema::request::{Requester, SchemaQuery, SchemaRequest};
+use crate::schema::request::{SchemaQuery, SchemaRequest, SchemaRequester};
 use crate::time::Now;
-use crate::timers::{Timer, Timers};
+use crate::timers::{ShardTimer, ShardTimers};
 
 /// Maximum number of commands, plus the message ids in them, queued behind a pending open request.
 /// A client that sends more is disconnected.
@@ -40,18 +40,18 @@ const METADATA_WAIT_MS: u64 = 2000;
 const METADATA_GRAIN_MS: u64 = 250;
 
 /// The error code and message with which a PRODUCER or SUBSCRIBE is rejected.
-pub(crate) type OpenError = (ServerError, String);
+pub(crate) type ClientOpenError = (ServerError, String);
 
 /// A producer or consumer of a topic.
 #[derive(Copy, Clone, Debug)]
-pub(crate) struct Client {
+pub(crate) struct TopicClient {
     pub(crate) topic: TopicKey,
-    pub(crate) role: Role,
+    pub(crate) role: TopicClientRole,
 }
 
 /// Whether a client is a producer or a consumer of its topic, with its handles.
 #[derive(Copy, Clone, Debug)]
-pub(crate) enum Role {
+pub(crate) enum TopicClientRole {
     Producer(ProducerKey),
     /// A producer that waits for exclusive access.
     QueuedProducer,
@@ -59,35 +59,35 @@ pub(crate) enum Role {
 }
 
 /// A request to open a producer (PRODUCER) or a consumer (SUBSCRIBE).
-pub(crate) enum Opening {
+pub(crate) enum OpenRequest {
     Producer(Box<OpenProducer>),
     Consumer(Box<OpenConsumer>),
 }
 
-impl Opening {
+impl OpenRequest {
     pub(crate) fn topic(&self) -> &TopicName {
         match self {
-            Opening::Producer(open) => &open.topic,
-            Opening::Consumer(open) => &open.topic,
+            OpenRequest::Producer(open) => &open.topic,
+            OpenRequest::Consumer(open) => &open.topic,
         }
     }
 
     /// Returns the subscription that the request creates if it does not exist.
     pub(crate) fn subscription(&self) -> Option<&str> {
         match self {
-            Opening::Producer(open) => open.initial_subscription.as_deref(),
-            Opening::Consumer(open) => Some(&open.subscription),
+            OpenRequest::Producer(open) => open.initial_subscription.as_deref(),
+            OpenRequest::Consumer(open) => Some(&open.subscription),
         }
     }
 
-    pub(super) fn refused(&self, (error, message): OpenError) -> ClientEvent {
+    pub(super) fn refused(&self, (error, message): ClientOpenError) -> ClientEvent {
         match self {
-            Opening::Producer(open) => ClientEvent::ProducerRefused {
+            OpenRequest::Producer(open) => ClientEvent::ProducerRefused {
                 request_id: open.request_id,
                 error,
                 message,
             },
-            Opening::Consumer(open) => ClientEvent::ConsumerRefused {
+            OpenRequest::Consumer(open) => ClientEvent::ConsumerRefused {
                 request_id: open.request_id,
                 error,
                 message,
@@ -97,10 +97,10 @@ impl Opening {
 }
 
 /// The event that a suspended open request is waiting for.
-pub(crate) enum Awaited {
+pub(crate) enum OpenWaitReason {
     /// The result of the liveness probe with this id. If the probed connection is alive, the
     /// request is rejected with the error.
-    Probe(u64, OpenError),
+    Probe(u64, ClientOpenError),
     /// The schema registry's response about a schema of this topic. The topic id identifies the
     /// topic even after an unload.
     Schema((TopicKey, TopicId)),
@@ -108,16 +108,16 @@ pub(crate) enum Awaited {
     Topic,
     /// A change to the topic's keys in the metadata store. If none arrives in time, the request is
     /// rejected with the error.
-    Metadata(OpenError),
+    Metadata(ClientOpenError),
 }
 
 /// A client whose open request is still pending.
-struct Suspended {
+struct SuspendedClient {
     client: ClientRef,
     /// The request and what it waits for, or `None` while the subscription holds the request during
     /// a seek.
-    opening: Option<(Opening, Awaited)>,
-    commands: VecDeque<ToTopic>,
+    opening: Option<(OpenRequest, OpenWaitReason)>,
+    commands: VecDeque<TopicCommand>,
     /// The number of queued commands, plus the message ids and ack set words in them.
     weight: usize,
     /// The deadline for waiting for metadata, in monotonic milliseconds. Metadata changes that do
@@ -128,9 +128,9 @@ struct Suspended {
 /// The open and suspended clients of a shard. The counts are maintained incrementally, because
 /// metrics read them many times a second.
 #[derive(Default)]
-pub(crate) struct Clients {
-    open: FxHashMap<ClientKey, Client>,
-    suspended: BTreeMap<ClientKey, Suspended>,
+pub(crate) struct ShardClients {
+    open: FxHashMap<ClientKey, TopicClient>,
+    suspended: BTreeMap<ClientKey, SuspendedClient>,
     probes: BTreeMap<u64, ClientKey>,
     /// The topics from which a client disconnected during this event loop iteration.
     pub(crate) left: BTreeSet<TopicKey>,
@@ -144,26 +144,26 @@ pub(crate) struct Clients {
     pub(crate) names_generated: u64,
 }
 
-impl Clients {
+impl ShardClients {
     #[inline]
-    pub(crate) fn get(&self, client: ClientRef) -> Option<Client> {
+    pub(crate) fn get(&self, client: ClientRef) -> Option<TopicClient> {
         self.open.get(&client.key()).copied()
     }
 
-    pub(super) fn insert(&mut self, client: ClientRef, topic: TopicKey, role: Role) {
+    pub(super) fn insert(&mut self, client: ClientRef, topic: TopicKey, role: TopicClientRole) {
         self.remove(client);
-        self.producers += usize::from(matches!(role, Role::Producer(_)));
-        self.consumers += usize::from(matches!(role, Role::Consumer(..)));
-        self.open.insert(client.key(), Client { topic, role });
+        self.producers += usize::from(matches!(role, TopicClientRole::Producer(_)));
+        self.consumers += usize::from(matches!(role, TopicClientRole::Consumer(..)));
+        self.open.insert(client.key(), TopicClient { topic, role });
     }
 
     pub(super) fn remove(&mut self, client: ClientRef) {
         let gone = self.open.remove(&client.key());
         self.left.extend(gone.map(|client| client.topic));
         match gone.map(|client| client.role) {
-            Some(Role::Producer(_)) => subtract!(self.producers, 1, "producers"),
-            Some(Role::Consumer(..)) => subtract!(self.consumers, 1, "consumers"),
-            Some(Role::QueuedProducer) | None => {}
+            Some(TopicClientRole::Producer(_)) => subtract!(self.producers, 1, "producers"),
+            Some(TopicClientRole::Consumer(..)) => subtract!(self.consumers, 1, "consumers"),
+            Some(TopicClientRole::QueuedProducer) | None => {}
         }
     }
 
@@ -173,11 +173,15 @@ impl Clients {
 
     /// Suspends a client, so that its commands are queued. Commands that are already queued are
     /// kept.
-    pub(crate) fn suspend(&mut self, client: ClientRef, opening: Option<(Opening, Awaited)>) {
+    pub(crate) fn suspend(
+        &mut self,
+        client: ClientRef,
+        opening: Option<(OpenRequest, OpenWaitReason)>,
+    ) {
         let suspended = self
             .suspended
             .entry(client.key())
-            .or_insert_with(|| Suspended {
+            .or_insert_with(|| SuspendedClient {
                 client,
                 opening: None,
                 commands: VecDeque::new(),
@@ -188,11 +192,11 @@ impl Clients {
     }
 
     /// Ends the wait of a client, and returns the commands that it has sent meanwhile.
-    pub(crate) fn resume(&mut self, client: ClientRef) -> VecDeque<ToTopic> {
+    pub(crate) fn resume(&mut self, client: ClientRef) -> VecDeque<TopicCommand> {
         let Some(suspended) = self.suspended.remove(&client.key()) else {
             return VecDeque::new();
         };
-        if let Some((_, Awaited::Probe(probe, _))) = suspended.opening {
+        if let Some((_, OpenWaitReason::Probe(probe, _))) = suspended.opening {
             self.probes.remove(&probe);
         }
         suspended.commands
@@ -202,59 +206,59 @@ impl Clients {
     /// is alive.
     pub(super) fn await_probe(
         &mut self,
-        cx: &mut Context,
+        cx: &mut EngineContext,
         client: ClientRef,
-        opening: Opening,
+        opening: OpenRequest,
         holder: SessionRef,
-        error: OpenError,
+        error: ClientOpenError,
     ) {
         let (probe, from) = (cx.next_id(), cx.routing.route(opening.topic()));
         match self.probes.len() < MAX_PROBES {
             true => cx.post_to_session(
                 holder,
-                ToSession::Probe {
+                SessionMessage::Probe {
                     session: holder,
-                    asker: Prober::Topic(probe, from),
+                    asker: LivenessProbeRequester::Topic(probe, from),
                 },
             ),
-            false => cx.post_to_shard(from, ToShard::Probed { probe, alive: true }),
+            false => cx.post_to_shard(from, ShardMessage::Probed { probe, alive: true }),
         }
         self.probes.insert(probe, client.key());
-        self.suspend(client, Some((opening, Awaited::Probe(probe, error))));
+        self.suspend(client, Some((opening, OpenWaitReason::Probe(probe, error))));
     }
 
     /// Suspends an open request until the schema registry has responded.
     pub(super) fn await_schema(
         &mut self,
-        cx: &mut Context,
+        cx: &mut EngineContext,
         client: ClientRef,
-        opening: Opening,
+        opening: OpenRequest,
         topic: (TopicKey, TopicId),
         query: SchemaQuery,
     ) {
         let route = cx.routing.route(opening.topic());
         let request = SchemaRequest {
             id: SchemaId::of(opening.topic()),
-            requester: Requester::Opening { route, client },
+            requester: SchemaRequester::Opening { route, client },
             query,
         };
         post_request(cx, Box::new(request));
-        self.suspend(client, Some((opening, Awaited::Schema(topic))));
+        self.suspend(client, Some((opening, OpenWaitReason::Schema(topic))));
     }
 
     /// Suspends an open request until its topic's metadata changes.
     pub(crate) fn await_metadata(
         &mut self,
-        timers: &mut Timers,
+        timers: &mut ShardTimers,
         now: Now,
         client: ClientRef,
-        opening: Opening,
-        error: OpenError,
+        opening: OpenRequest,
+        error: ClientOpenError,
     ) {
-        self.suspend(client, Some((opening, Awaited::Metadata(error))));
+        self.suspend(client, Some((opening, OpenWaitReason::Metadata(error))));
         if let Some(suspended) = self.suspended.get_mut(&client.key()) {
             let at = (now.ms + METADATA_WAIT_MS).next_multiple_of(METADATA_GRAIN_MS);
-            timers.set(*suspended.deadline.get_or_insert(at), Timer::Openings);
+            timers.set(*suspended.deadline.get_or_insert(at), ShardTimer::Openings);
         }
     }
 
@@ -262,10 +266,10 @@ impl Clients {
     /// satisfy `is_wanted`.
     pub(crate) fn awaiting_metadata(
         &self,
-        is_wanted: impl Fn(&Opening, u64) -> bool,
+        is_wanted: impl Fn(&OpenRequest, u64) -> bool,
     ) -> Vec<ClientRef> {
-        let waits = |each: &&Suspended| match (&each.opening, each.deadline) {
-            (Some((opening, Awaited::Metadata(_))), Some(at)) => is_wanted(opening, at),
+        let waits = |each: &&SuspendedClient| match (&each.opening, each.deadline) {
+            (Some((opening, OpenWaitReason::Metadata(_))), Some(at)) => is_wanted(opening, at),
             _ => false,
         };
         self.suspended
@@ -276,9 +280,9 @@ impl Clients {
     }
 
     /// Rejects the open requests whose metadata has not arrived in time.
-    pub(crate) fn refuse_overdue(&mut self, cx: &mut Context, now: Now) {
+    pub(crate) fn refuse_overdue(&mut self, cx: &mut EngineContext, now: Now) {
         for client in self.awaiting_metadata(|_, deadline| deadline <= now.ms) {
-            if let Some((opening, Awaited::Metadata(error))) = self.take_opening(client) {
+            if let Some((opening, OpenWaitReason::Metadata(error))) = self.take_opening(client) {
                 self.refuse(cx, client, &opening, error);
             }
         }
@@ -292,17 +296,20 @@ impl Clients {
 
     /// Takes a client's suspended open request, unless the client was closed meanwhile. The
     /// client's commands stay queued.
-    pub(crate) fn take_opening(&mut self, client: ClientRef) -> Option<(Opening, Awaited)> {
+    pub(crate) fn take_opening(
+        &mut self,
+        client: ClientRef,
+    ) -> Option<(OpenRequest, OpenWaitReason)> {
         self.suspended.get_mut(&client.key())?.opening.take()
     }
 
     /// Rejects a PRODUCER or SUBSCRIBE request.
     pub(crate) fn refuse(
         &mut self,
-        cx: &mut Context,
+        cx: &mut EngineContext,
         client: ClientRef,
-        opening: &Opening,
-        error: OpenError,
+        opening: &OpenRequest,
+        error: ClientOpenError,
     ) {
         self.refuse_with(cx, client, opening.refused(error));
     }
@@ -311,7 +318,7 @@ impl Clients {
     /// for an unknown client, as the protocol requires.
     pub(super) fn refuse_with(
         &mut self,
-        cx: &mut Context,
+        cx: &mut EngineContext,
         client: ClientRef,
         refused: ClientEvent,
     ) {
@@ -326,8 +333,8 @@ impl Clients {
     /// the schema registry.
     pub(crate) fn refuse_suspended(
         &mut self,
-        cx: &mut Context,
-        error: impl Fn(&TopicName) -> OpenError,
+        cx: &mut EngineContext,
+        error: impl Fn(&TopicName) -> ClientOpenError,
     ) {
         self.probes.clear();
         let suspended = self.suspended.values_mut();
@@ -341,19 +348,19 @@ impl Clients {
 
     /// Handles a command from a client that is not open. The command is queued behind the pending
     /// open request, cancels that request, or is answered immediately.
-    pub(crate) fn queue(&mut self, cx: &mut Context, command: ToTopic) {
+    pub(crate) fn queue(&mut self, cx: &mut EngineContext, command: TopicCommand) {
         let client = command.client();
         let Some(suspended) = self.suspended.get_mut(&client.key()) else {
             return answer_unknown(cx, command);
         };
         if matches!(
             command,
-            ToTopic::CloseProducer { .. } | ToTopic::CloseConsumer { .. }
+            TopicCommand::CloseProducer { .. } | TopicCommand::CloseConsumer { .. }
         ) {
             for earlier in self.resume(client) {
                 match earlier {
-                    ToTopic::Publish { run, .. } => {
-                        answer_sends(cx, &run, |send| ToSession::SendRefused {
+                    TopicCommand::Publish { run, .. } => {
+                        answer_sends(cx, &run, |send| SessionMessage::SendRefused {
                             send,
                             error: ServerError::ServiceNotReady,
                             message: "the producer was closed before it was open",
@@ -369,7 +376,7 @@ impl Clients {
             return suspended.commands.push_back(command);
         }
         let session = client.session;
-        cx.post_to_session(session, ToSession::Disconnect { session });
+        cx.post_to_session(session, SessionMessage::Disconnect { session });
         // SENDs count against their session until they are answered.
         answer_unknown(cx, command);
     }
@@ -378,85 +385,85 @@ impl Clients {
 /// Responds to SENDs that will not be stored, and resumes a session that is paused until they are
 /// charged to the publish rates.
 pub(crate) fn answer_sends(
-    cx: &mut Context,
-    run: &[Publish],
-    answer: impl Fn(SendId) -> ToSession,
+    cx: &mut EngineContext,
+    run: &[PublishRequest],
+    answer: impl Fn(SendId) -> SessionMessage,
 ) {
     for publish in run {
         let session = publish.send.client.session;
         cx.post_to_session(session, answer(publish.send));
         if publish.awaits {
-            cx.release(session, Reason::PublishCharge);
+            cx.unthrottle_connection(session, Reason::PublishCharge);
         }
     }
 }
 
 /// Answers a command whose client is not open here: it was closed or refused, or its shard has moved.
-pub(crate) fn answer_unknown(cx: &mut Context, command: ToTopic) {
+pub(crate) fn answer_unknown(cx: &mut EngineContext, command: TopicCommand) {
     let client = command.client();
-    let moving = |opening: Opening| opening.refused(moving_error(opening.topic()));
+    let moving = |opening: OpenRequest| opening.refused(moving_error(opening.topic()));
     let by_broker = false;
     let event = match command {
-        ToTopic::OpenProducer { open, .. } => moving(Opening::Producer(open)),
-        ToTopic::OpenConsumer { open, .. } => moving(Opening::Consumer(open)),
-        ToTopic::CloseProducer {
+        TopicCommand::OpenProducer { open, .. } => moving(OpenRequest::Producer(open)),
+        TopicCommand::OpenConsumer { open, .. } => moving(OpenRequest::Consumer(open)),
+        TopicCommand::CloseProducer {
             request_id: request_id @ Some(_),
             ..
         } => ClientEvent::ProducerClosed {
             request_id,
             by_broker,
         },
-        ToTopic::CloseConsumer {
+        TopicCommand::CloseConsumer {
             request_id: request_id @ Some(_),
             ..
         } => ClientEvent::ConsumerClosed {
             request_id,
             by_broker,
         },
-        ToTopic::Publish { run, .. } => {
-            return answer_sends(cx, &run, |send| ToSession::NoSuchProducer { send });
+        TopicCommand::Publish { run, .. } => {
+            return answer_sends(cx, &run, |send| SessionMessage::NoSuchProducer { send });
         }
-        ToTopic::AckPart { part, .. } if !part.is_last => {
-            return cx.release(client.session, Reason::PublishCharge);
+        TopicCommand::AckPart { part, .. } if !part.is_last => {
+            return cx.unthrottle_connection(client.session, Reason::PublishCharge);
         }
-        ToTopic::Unsubscribe { request_id, .. }
-        | ToTopic::Seek { request_id, .. }
-        | ToTopic::LastMessageId { request_id, .. }
-        | ToTopic::ConsumerStats { request_id, .. } => {
+        TopicCommand::Unsubscribe { request_id, .. }
+        | TopicCommand::Seek { request_id, .. }
+        | TopicCommand::LastMessageId { request_id, .. }
+        | TopicCommand::ConsumerStats { request_id, .. } => {
             let (error, text) = (ServerError::MetadataError, "The consumer is gone");
             return cx.reply(client.session, reply::error(request_id, error, text));
         }
-        ToTopic::Reserve {
+        TopicCommand::Reserve {
             request_id: Some(request_id),
             ..
         } => {
             let error = Some((ServerError::ConsumerNotFound, "The consumer is gone"));
             return cx.post_to_session(
                 client.session,
-                ToSession::Acked {
+                SessionMessage::Acked {
                     client,
                     request_id,
                     error,
                 },
             );
         }
-        ToTopic::CloseProducer { .. }
-        | ToTopic::RevokeProducer { .. }
-        | ToTopic::CloseConsumer { .. }
-        | ToTopic::Reserve { .. }
-        | ToTopic::Flow { .. }
-        | ToTopic::Ack { .. }
-        | ToTopic::AckPart { .. }
-        | ToTopic::Redeliver { .. }
-        | ToTopic::Discarded { .. }
-        | ToTopic::Written { .. } => return,
+        TopicCommand::CloseProducer { .. }
+        | TopicCommand::RevokeProducer { .. }
+        | TopicCommand::CloseConsumer { .. }
+        | TopicCommand::Reserve { .. }
+        | TopicCommand::Flow { .. }
+        | TopicCommand::Ack { .. }
+        | TopicCommand::AckPart { .. }
+        | TopicCommand::Redeliver { .. }
+        | TopicCommand::Discarded { .. }
+        | TopicCommand::Written { .. } => return,
     };
     cx.notify_client(client, event);
 }
 
 /// Returns the error for open requests while the topic's shard moves to another core. Clients then
 /// look the topic up again.
-pub(crate) fn moving_error(topic: &TopicName) -> OpenError {
+pub(crate) fn moving_error(topic: &TopicName) -> ClientOpenError {
     let text = format!("Topic {topic} is moving; try again");
     (ServerError::ServiceNotReady, text)
 }

@@ -4,15 +4,17 @@
 use vela_limiter::Reason;
 use vela_proto::ServerError;
 
-use super::clients::{Opening, Role, answer_unknown};
+use super::clients::{OpenRequest, TopicClientRole, answer_unknown};
 use super::consume::{cursor, selectors, stats};
 use super::produce::{access, terminate};
 use super::{Topic, TopicContext, reads, replicated_subscriptions, transactions};
-use crate::admin::{Answer, Responder};
-use crate::commit::{BROKEN, Pending, Response};
-use crate::context::Context;
+use crate::admin::{AdminResponder, AdminResponse};
+use crate::commit::{AfterCommitAction, AfterCommitResponse, BROKEN};
+use crate::context::EngineContext;
 use crate::keys::{ConsumerKey, SubscriptionKey};
-use crate::message::{AckPart, ClientEvent, ClientRef, Refusal, ToSession, ToTopic};
+use crate::message::{
+    AckPart, ClientEvent, ClientRef, SessionMessage, StaticServerError, TopicCommand,
+};
 use crate::reply;
 use crate::subscription::losses;
 
@@ -25,12 +27,12 @@ pub(super) struct ConsumerRequest {
 }
 
 impl ConsumerRequest {
-    pub(super) fn fail(self, cx: &mut Context, error: ServerError, text: impl Into<String>) {
+    pub(super) fn fail(self, cx: &mut EngineContext, error: ServerError, text: impl Into<String>) {
         cx.reply(self.client.session, reply::error(self.id, error, text));
     }
 
-    pub(super) fn done(self) -> Response {
-        Response::Done {
+    pub(super) fn done(self) -> AfterCommitResponse {
+        AfterCommitResponse::Done {
             client: self.client,
             request_id: self.id,
         }
@@ -39,13 +41,18 @@ impl ConsumerRequest {
 
 impl Topic {
     /// Opens a producer or a consumer, refuses it, or suspends it until it can be decided.
-    pub(crate) fn open(&mut self, cx: &mut TopicContext<'_>, client: ClientRef, opening: Opening) {
+    pub(crate) fn open(
+        &mut self,
+        cx: &mut TopicContext<'_>,
+        client: ClientRef,
+        opening: OpenRequest,
+    ) {
         if let Some(answer) = super::migration::turn_away(self, cx.engine, &opening) {
             return cx.clients.refuse_with(cx.engine, client, answer);
         }
         match opening {
-            Opening::Producer(open) => self.open_producer(cx, client, open),
-            Opening::Consumer(open) => self.open_consumer(cx, client, open),
+            OpenRequest::Producer(open) => self.open_producer(cx, client, open),
+            OpenRequest::Consumer(open) => self.open_consumer(cx, client, open),
         }
     }
 
@@ -61,30 +68,38 @@ impl Topic {
 
     /// Handles a command from one of the topic's producers or consumers.
     #[inline]
-    pub(crate) fn command(&mut self, cx: &mut TopicContext<'_>, role: Role, command: ToTopic) {
+    pub(crate) fn command(
+        &mut self,
+        cx: &mut TopicContext<'_>,
+        role: TopicClientRole,
+        command: TopicCommand,
+    ) {
         match (role, command) {
-            (Role::Producer(producer), ToTopic::Publish { client, run }) => {
+            (TopicClientRole::Producer(producer), TopicCommand::Publish { client, run }) => {
                 self.publish(cx, producer, client, &run);
                 for _ in run.iter().filter(|publish| publish.awaits) {
                     // Release this pause only after the publish has added pauses for any rate
                     // limits that it exceeded.
-                    cx.engine.release(client.session, Reason::PublishCharge);
+                    cx.engine
+                        .unthrottle_connection(client.session, Reason::PublishCharge);
                 }
                 cx.engine.runs.publishes.recycle(run);
             }
-            (Role::Consumer(sub, consumer), command) => {
+            (TopicClientRole::Consumer(sub, consumer), command) => {
                 self.consumer_command(cx, sub, consumer, command)
             }
-            (Role::Producer(producer), ToTopic::CloseProducer { request_id, .. }) => {
-                self.close_producer(cx, producer, request_id)
-            }
-            (Role::Producer(producer), ToTopic::RevokeProducer { .. }) => {
+            (
+                TopicClientRole::Producer(producer),
+                TopicCommand::CloseProducer { request_id, .. },
+            ) => self.close_producer(cx, producer, request_id),
+            (TopicClientRole::Producer(producer), TopicCommand::RevokeProducer { .. }) => {
                 super::produce::closing::revoke(self, cx, producer)
             }
-            (Role::QueuedProducer, ToTopic::CloseProducer { client, request_id }) => {
-                access::leave_queue(self, cx, client, request_id)
-            }
-            (Role::Producer(_) | Role::QueuedProducer, command) => {
+            (
+                TopicClientRole::QueuedProducer,
+                TopicCommand::CloseProducer { client, request_id },
+            ) => access::leave_queue(self, cx, client, request_id),
+            (TopicClientRole::Producer(_) | TopicClientRole::QueuedProducer, command) => {
                 answer_unknown(cx.engine, command)
             }
         }
@@ -96,11 +111,11 @@ impl Topic {
         cx: &mut TopicContext<'_>,
         sub: SubscriptionKey,
         consumer: ConsumerKey,
-        command: ToTopic,
+        command: TopicCommand,
     ) {
         let request = |client, id| ConsumerRequest { client, sub, id };
         match command {
-            ToTopic::Ack {
+            TopicCommand::Ack {
                 client,
                 mut ids,
                 cumulative,
@@ -110,8 +125,10 @@ impl Topic {
                 cx.engine.runs.acks.recycle(ids);
                 self.respond_to_ack(cx, client, request_id, error);
             }
-            ToTopic::AckPart { client, part } => self.ack_part(cx, client, sub, consumer, *part),
-            ToTopic::Reserve {
+            TopicCommand::AckPart { client, part } => {
+                self.ack_part(cx, client, sub, consumer, *part)
+            }
+            TopicCommand::Reserve {
                 client,
                 ack,
                 request_id,
@@ -120,42 +137,42 @@ impl Topic {
                 selectors::acknowledge_rejected(self, cx, sub);
                 self.respond_to_ack(cx, client, request_id, error);
             }
-            ToTopic::Flow { client, permits } => {
+            TopicCommand::Flow { client, permits } => {
                 self.subs[sub].flow(consumer, permits, cx.now.ms);
                 self.mark_dirty(cx.dirty);
                 terminate::announce_on_flow(self, cx, sub, client);
             }
-            ToTopic::Written { bytes, .. } => self.written(cx, sub, consumer, bytes as usize),
-            ToTopic::Discarded { at, .. } => self.refund(cx, sub, consumer, at),
-            ToTopic::Redeliver { client, ids, epoch } => {
+            TopicCommand::Written { bytes, .. } => self.written(cx, sub, consumer, bytes as usize),
+            TopicCommand::Discarded { at, .. } => self.refund(cx, sub, consumer, at),
+            TopicCommand::Redeliver { client, ids, epoch } => {
                 self.redeliver(cx, sub, consumer, ids, epoch);
                 self.hold_if_log_is_full(cx, client);
             }
-            ToTopic::Unsubscribe {
+            TopicCommand::Unsubscribe {
                 client,
                 request_id,
                 force,
             } => self.unsubscribe(cx, request(client, request_id), consumer, force),
-            ToTopic::Seek {
+            TopicCommand::Seek {
                 client,
                 request_id,
                 target,
             } => cursor::seek(self, cx, request(client, request_id), consumer, target),
-            ToTopic::LastMessageId { client, request_id } => {
+            TopicCommand::LastMessageId { client, request_id } => {
                 reads::last_message_id(self, cx, request(client, request_id))
             }
-            ToTopic::ConsumerStats { client, request_id } => {
+            TopicCommand::ConsumerStats { client, request_id } => {
                 stats::answer(self, cx, request(client, request_id), consumer)
             }
-            command @ ToTopic::CloseConsumer { request_id, .. } => {
+            command @ TopicCommand::CloseConsumer { request_id, .. } => {
                 self.close_consumer(cx, sub, consumer, request_id.is_none());
                 answer_unknown(cx.engine, command);
             }
-            ToTopic::OpenProducer { .. }
-            | ToTopic::OpenConsumer { .. }
-            | ToTopic::Publish { .. }
-            | ToTopic::CloseProducer { .. }
-            | ToTopic::RevokeProducer { .. } => answer_unknown(cx.engine, command),
+            TopicCommand::OpenProducer { .. }
+            | TopicCommand::OpenConsumer { .. }
+            | TopicCommand::Publish { .. }
+            | TopicCommand::CloseProducer { .. }
+            | TopicCommand::RevokeProducer { .. } => answer_unknown(cx.engine, command),
         }
     }
 
@@ -174,15 +191,16 @@ impl Topic {
                 consumer,
                 cx.engine.settings.count_lost_deliveries,
             );
-            self.count_unacked(cx, sub);
+            self.update_unacked_state(cx, sub);
         }
         self.remove_consumer(cx, sub, consumer, false);
     }
 
     #[inline]
     fn hold_if_log_is_full(&self, cx: &mut TopicContext<'_>, client: ClientRef) {
-        if self.is_persistent() && cx.commits.holds(client.session) {
-            cx.engine.hold(client.session, Reason::PendingBytes);
+        if self.is_persistent() && cx.commits.throttle_if_full(client.session) {
+            cx.engine
+                .throttle_connection(client.session, Reason::PendingBytes);
         }
     }
 
@@ -192,13 +210,13 @@ impl Topic {
         cx: &mut TopicContext<'_>,
         client: ClientRef,
         request_id: Option<u64>,
-        error: Option<Refusal>,
+        error: Option<StaticServerError>,
     ) {
         self.hold_if_log_is_full(cx, client);
         if let Some(request_id) = request_id {
             self.respond_after_commit(
                 cx,
-                Response::Acked {
+                AfterCommitResponse::Acked {
                     client,
                     request_id,
                     error,
@@ -224,13 +242,18 @@ impl Topic {
         consumer.refused_part = error.filter(|_| !part.is_last);
         self.respond_to_ack(cx, client, part.request_id, error);
         if !part.is_last {
-            cx.engine.release(client.session, Reason::PublishCharge);
+            cx.engine
+                .unthrottle_connection(client.session, Reason::PublishCharge);
         }
     }
 
     /// Responds once everything appended so far is committed, or with an error if it never will be. A non-persistent
     /// topic responds at once.
-    pub(super) fn respond_after_commit(&mut self, cx: &mut TopicContext<'_>, response: Response) {
+    pub(super) fn respond_after_commit(
+        &mut self,
+        cx: &mut TopicContext<'_>,
+        response: AfterCommitResponse,
+    ) {
         if !self.is_persistent() || cx.commits.is_committed() {
             return respond(Some(self), cx, response);
         }
@@ -238,11 +261,12 @@ impl Topic {
             return respond_failed(Some(self), cx, response);
         }
         let session = response.session();
-        cx.commits.push_after(Pending::Response(self.key, response));
+        cx.commits
+            .push_after(AfterCommitAction::Response(self.key, response));
         if let Some(session) = session
-            && cx.commits.holds(session)
+            && cx.commits.throttle_if_full(session)
         {
-            cx.engine.hold(session, Reason::PendingBytes);
+            cx.engine.throttle_connection(session, Reason::PendingBytes);
         }
     }
 
@@ -250,10 +274,10 @@ impl Topic {
     pub(crate) fn answer_after_commit(
         &mut self,
         cx: &mut TopicContext<'_>,
-        responder: Responder,
-        answer: Answer,
+        responder: AdminResponder,
+        answer: AdminResponse,
     ) {
-        self.respond_after_commit(cx, Response::Admin { responder, answer });
+        self.respond_after_commit(cx, AfterCommitResponse::Admin { responder, answer });
     }
 
     /// Sends an event to a client once everything appended so far is committed.
@@ -263,17 +287,21 @@ impl Topic {
         client: ClientRef,
         event: ClientEvent,
     ) {
-        self.respond_after_commit(cx, Response::Client { client, event });
+        self.respond_after_commit(cx, AfterCommitResponse::Client { client, event });
     }
 }
 
 /// Sends a response whose log records are now committed. The topic may have been deleted meanwhile.
-pub(crate) fn respond(topic: Option<&mut Topic>, cx: &mut TopicContext<'_>, response: Response) {
+pub(crate) fn respond(
+    topic: Option<&mut Topic>,
+    cx: &mut TopicContext<'_>,
+    response: AfterCommitResponse,
+) {
     match response {
-        Response::Client { client, mut event } => {
+        AfterCommitResponse::Client { client, mut event } => {
             if let ClientEvent::ConsumerOpened { request_id } = event {
                 match (topic, cx.clients.get(client).map(|open| open.role)) {
-                    (Some(topic), Some(Role::Consumer(sub, consumer))) => {
+                    (Some(topic), Some(TopicClientRole::Consumer(sub, consumer))) => {
                         topic.subs[sub].consumers.open(consumer);
                         topic.mark_dirty(cx.dirty);
                     }
@@ -292,36 +320,37 @@ pub(crate) fn respond(topic: Option<&mut Topic>, cx: &mut TopicContext<'_>, resp
             }
             cx.engine.notify_client(client, event);
         }
-        Response::Acked {
+        AfterCommitResponse::Acked {
             client,
             request_id,
             error,
         } => cx.engine.post_to_session(
             client.session,
-            ToSession::Acked {
+            SessionMessage::Acked {
                 client,
                 request_id,
                 error,
             },
         ),
-        Response::Done { client, request_id } => {
+        AfterCommitResponse::Done { client, request_id } => {
             cx.engine.reply(client.session, reply::success(request_id))
         }
-        Response::Terminated { at, responder } => {
+        AfterCommitResponse::Terminated { at, responder } => {
             if let Some(topic) = topic {
                 terminate::committed(topic, cx);
             }
             let (position, batch) = (at, None);
-            cx.engine.answer(responder, Answer::Id { position, batch });
+            cx.engine
+                .answer(responder, AdminResponse::Id { position, batch });
         }
-        Response::Admin { responder, answer } => cx.engine.answer(responder, answer),
-        Response::Decided(txn) => topic
+        AfterCommitResponse::Admin { responder, answer } => cx.engine.answer(responder, answer),
+        AfterCommitResponse::Decided(txn) => topic
             .into_iter()
             .for_each(|topic| transactions::coordinator::decided(topic, cx, txn)),
-        Response::Mark(sub, is_drained) => topic
+        AfterCommitResponse::Mark(sub, is_drained) => topic
             .into_iter()
             .for_each(|topic| super::segment::write_mark(topic, cx, sub, is_drained)),
-        Response::Marker(at) => topic
+        AfterCommitResponse::Marker(at) => topic
             .into_iter()
             .for_each(|topic| replicated_subscriptions::committed(topic, cx, at)),
     }
@@ -331,39 +360,40 @@ pub(crate) fn respond(topic: Option<&mut Topic>, cx: &mut TopicContext<'_>, resp
 pub(crate) fn respond_failed(
     topic: Option<&mut Topic>,
     cx: &mut TopicContext<'_>,
-    response: Response,
+    response: AfterCommitResponse,
 ) {
     let error = ServerError::PersistenceError;
     match response {
-        Response::Client { client, event } => fail_opening(topic, cx, client, event),
-        Response::Acked {
+        AfterCommitResponse::Client { client, event } => fail_opening(topic, cx, client, event),
+        AfterCommitResponse::Acked {
             client,
             request_id,
             error: refusal,
         } => {
             let error = refusal.or(Some((error, BROKEN)));
-            let acked = ToSession::Acked {
+            let acked = SessionMessage::Acked {
                 client,
                 request_id,
                 error,
             };
             cx.engine.post_to_session(client.session, acked);
         }
-        Response::Done { client, request_id } => cx
+        AfterCommitResponse::Done { client, request_id } => cx
             .engine
             .reply(client.session, reply::error(request_id, error, BROKEN)),
-        Response::Decided(txn) => topic
+        AfterCommitResponse::Decided(txn) => topic
             .into_iter()
             .for_each(|topic| transactions::coordinator::decision_failed(topic, cx, txn)),
-        Response::Mark(sub, _) => {
+        AfterCommitResponse::Mark(sub, _) => {
             if let Some(sub) = topic.and_then(|topic| topic.subs.find_mut(sub)) {
                 sub.awaits_mark = false;
             }
         }
-        Response::Marker(_) => {}
-        Response::Terminated { responder, .. } | Response::Admin { responder, .. } => {
-            cx.engine.answer(responder, Answer::Failed(BROKEN.into()))
-        }
+        AfterCommitResponse::Marker(_) => {}
+        AfterCommitResponse::Terminated { responder, .. }
+        | AfterCommitResponse::Admin { responder, .. } => cx
+            .engine
+            .answer(responder, AdminResponse::Failed(BROKEN.into())),
     }
 }
 
@@ -382,7 +412,7 @@ fn fail_opening(
         | ClientEvent::ProducerQueued { request_id, .. } => {
             cx.engine.counters.producers_refused += 1;
             (
-                ToTopic::CloseProducer {
+                TopicCommand::CloseProducer {
                     client,
                     request_id: None,
                 },
@@ -394,7 +424,7 @@ fn fail_opening(
             )
         }
         ClientEvent::ConsumerOpened { request_id } => (
-            ToTopic::CloseConsumer {
+            TopicCommand::CloseConsumer {
                 client,
                 request_id: None,
             },

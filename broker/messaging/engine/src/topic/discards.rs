@@ -4,13 +4,13 @@ use std::collections::BTreeMap;
 
 use super::consume::cursor::backlog;
 use super::{Topic, TopicContext};
-use crate::context::Context;
+use crate::context::EngineContext;
 use crate::discards::Discard;
 use crate::keys::SubscriptionKey;
 use crate::subscription::roles;
 
 #[inline]
-pub(super) fn count(topic: &mut Topic, cx: &mut Context, reason: Discard, count: u64) {
+pub(super) fn count(topic: &mut Topic, cx: &mut EngineContext, reason: Discard, count: u64) {
     if count > 0 {
         topic
             .counters

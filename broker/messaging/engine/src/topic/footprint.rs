@@ -13,15 +13,15 @@ use crate::cost;
 use crate::name::TopicName;
 use crate::subscription::{self, Subscription, roles};
 
-/// The memory categories under which the parts of a [`Size`] are charged.
+/// The memory categories under which the parts of a [`FootprintSize`] are charged.
 const KINDS: [Kind; 3] = [Kind::Topics, Kind::Properties, Kind::ProducerNames];
 
 /// A memory size, in bytes for each of [`KINDS`]. One copy of each string is counted as stored
 /// state.
 #[derive(Copy, Clone, Default, Eq, PartialEq, Debug)]
-pub(crate) struct Size([u64; 3]);
+pub(crate) struct FootprintSize([u64; 3]);
 
-impl Add for Size {
+impl Add for FootprintSize {
     type Output = Self;
 
     fn add(self, Self([a, b, c]): Self) -> Self {
@@ -30,7 +30,7 @@ impl Add for Size {
     }
 }
 
-impl Size {
+impl FootprintSize {
     pub(crate) fn topic(name: &TopicName) -> Self {
         let name = name.as_str().len() as u64;
         Self([cost::TOPIC + name, name, 0])
@@ -151,12 +151,12 @@ impl Size {
 
 /// The memory charges of a topic. Charging starts when the topic's policies are first applied.
 #[derive(Default)]
-pub(super) struct Footprint {
+pub(super) struct TopicFootprint {
     charges: [Charge; 3],
     first_entry: Promise,
 }
 
-impl Footprint {
+impl TopicFootprint {
     pub(super) fn of(topic: &Topic, account: &Account) -> Self {
         let owner = Owner::tenant(topic.name.tenant());
         let mut footprint = Self {
@@ -166,7 +166,7 @@ impl Footprint {
         if topic.is_persistent() && topic.state.ledgers.current().is_none() {
             footprint.first_entry.set(account, cost::FIRST_ENTRY);
         }
-        footprint.add(Size::whole(topic));
+        footprint.add(FootprintSize::whole(topic));
         footprint
     }
 
@@ -176,15 +176,15 @@ impl Footprint {
         self.first_entry = Promise::default();
     }
 
-    pub(super) fn add(&mut self, size: Size) {
-        self.replace(Size::default(), size);
+    pub(super) fn add(&mut self, size: FootprintSize) {
+        self.replace(FootprintSize::default(), size);
     }
 
-    pub(super) fn remove(&mut self, size: Size) {
-        self.replace(size, Size::default());
+    pub(super) fn remove(&mut self, size: FootprintSize) {
+        self.replace(size, FootprintSize::default());
     }
 
-    pub(super) fn replace(&mut self, before: Size, after: Size) {
+    pub(super) fn replace(&mut self, before: FootprintSize, after: FootprintSize) {
         for ((charge, before), after) in self.charges.iter_mut().zip(before.0).zip(after.0) {
             charge.set((charge.bytes() + after).saturating_sub(before));
         }
@@ -194,8 +194,8 @@ impl Footprint {
 /// Checks that the charges have followed every change of the topic.
 pub(super) fn audit(topic: &Topic) -> Result<(), String> {
     let (charged, whole) = (
-        Size(topic.footprint.charges.each_ref().map(Charge::bytes)),
-        Size::whole(topic),
+        FootprintSize(topic.footprint.charges.each_ref().map(Charge::bytes)),
+        FootprintSize::whole(topic),
     );
     match topic.limits.is_none() || charged == whole {
         true => Ok(()),

@@ -1,27 +1,27 @@
 //! A topic's ledgers: opening and deleting them, and finding and reading entries.
 
 use vela_base::invariant::broken;
-use vela_log::{Position, Read, ReadHint, Record, RollPolicy};
+use vela_log::{LedgerRolloverPolicy, LogEntryRead, LogRecord, Position, SequentialReadHint};
 use vela_proto::ServerError;
 
 use super::Topic;
 use super::lifetime::{readers, retention};
 use crate::commit::CommitLog;
-use crate::context::Context;
-use crate::message::Refusal;
+use crate::context::EngineContext;
+use crate::message::StaticServerError;
 use crate::subscription::roles;
 use crate::time::Now;
 
 /// The error for a SEND whose entry could not be added to the topic's index because of a bug.
-pub(super) const NOT_INDEXED: Refusal = (
+pub(super) const NOT_INDEXED: StaticServerError = (
     ServerError::PersistenceError,
     "the message cannot be stored; the broker's own log names the cause",
 );
 
 /// Returns the ledger rollover policy from the settings.
 #[inline]
-pub(super) fn roll_policy(cx: &Context) -> RollPolicy {
-    RollPolicy {
+pub(super) fn roll_policy(cx: &EngineContext) -> LedgerRolloverPolicy {
+    LedgerRolloverPolicy {
         entries: u64::from(cx.settings.managed_ledger_max_entries_per_ledger),
         bytes: cx.settings.managed_ledger_max_size_per_ledger,
         age_ms: cx.settings.managed_ledger_max_ledger_rollover_time_ms,
@@ -34,9 +34,9 @@ impl Topic {
     pub(super) fn roll_if_due(
         &mut self,
         commits: &mut CommitLog,
-        cx: &Context,
+        cx: &EngineContext,
         now: Now,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), StaticServerError> {
         // A ledger belongs to one start of the broker, so that the ids of entries lost in a crash are not used again.
         let current = self.state.ledgers.current();
         if current.is_some_and(|ledger| commits.log.ids.is_own(ledger.id))
@@ -52,13 +52,17 @@ impl Topic {
 
     /// Closes the current ledger, if there is one, and opens the next.
     #[cold]
-    pub(super) fn roll(&mut self, commits: &mut CommitLog, now: Now) -> Result<(), Refusal> {
+    pub(super) fn roll(
+        &mut self,
+        commits: &mut CommitLog,
+        now: Now,
+    ) -> Result<(), StaticServerError> {
         let Ok(ledger) = commits.log.ids.assign() else {
             let text = "the metadata store has not reserved ledger ids yet; try again";
             return Err((ServerError::PersistenceError, text));
         };
         let (topic, opened_ms) = (self.state.id, now.wall_ms);
-        commits.append(&Record::LedgerOpened {
+        commits.append(&LogRecord::LedgerOpened {
             topic,
             ledger,
             opened_ms,
@@ -90,7 +94,7 @@ impl Topic {
     /// Deletes the closed ledgers up to this one. Readers that have not read them continue after them.
     pub(super) fn delete_ledgers(&mut self, commits: &mut CommitLog, through_ledger: i64) {
         let topic = self.state.id;
-        commits.append(&Record::Trimmed {
+        commits.append(&LogRecord::Trimmed {
             topic,
             through_ledger,
         });
@@ -99,7 +103,7 @@ impl Topic {
             .trim(through_ledger);
         self.clamp_confirmed();
         for sub in self.subs.values_mut(roles::readers) {
-            sub.own.trimmed(&self.state.ledgers);
+            sub.own.drop_trimmed_entries(&self.state.ledgers);
         }
     }
 
@@ -136,9 +140,9 @@ impl Topic {
     }
 
     /// Reads an entry from memory. On a miss its block is requested from the disk.
-    pub(super) fn read(&self, commits: &mut CommitLog, position: Position) -> Read {
-        let hint = &mut ReadHint::default();
-        commits.log.read_kept(&self.state, position, hint)
+    pub(super) fn read(&self, commits: &mut CommitLog, position: Position) -> LogEntryRead {
+        let hint = &mut SequentialReadHint::default();
+        commits.log.read_skipping_lost(&self.state, position, hint)
     }
 
     /// Whether there are entries after the compacted view's horizon, up to and including `end`.

@@ -9,18 +9,18 @@ use std::sync::Arc;
 
 use vela_proto::ServerError;
 
-use super::clients::Opening;
+use super::clients::OpenRequest;
 use super::produce::access;
-use super::produce::closing::{self, CloseReason};
+use super::produce::closing::{self, ProducerCloseReason};
 use super::{Topic, TopicContext, replication};
-use crate::context::Context;
+use crate::context::EngineContext;
 use crate::message::ClientEvent;
-use crate::metadata::migration::{Migration, NewCluster};
+use crate::metadata::migration::{ClusterMigrationState, MigrationTargetCluster};
 use crate::watch::is_system_topic;
 
 /// Returns the migration state that applies to the topic. System topics do not migrate because each
 /// cluster has its own, and terminated topics have nothing to continue.
-fn state<'a>(topic: &Topic, cx: &'a Context) -> Option<&'a Migration> {
+fn state<'a>(topic: &Topic, cx: &'a EngineContext) -> Option<&'a ClusterMigrationState> {
     let namespace = cx.metadata.namespace(topic.name.namespace())?;
     let state = namespace.migration.as_ref();
     state.filter(|_| {
@@ -29,10 +29,13 @@ fn state<'a>(topic: &Topic, cx: &'a Context) -> Option<&'a Migration> {
 }
 
 /// The cluster that has taken the topic over, if one has.
-pub(super) fn new_cluster<'a>(topic: &Topic, cx: &'a Context) -> Option<&'a Arc<NewCluster>> {
+pub(super) fn new_cluster<'a>(
+    topic: &Topic,
+    cx: &'a EngineContext,
+) -> Option<&'a Arc<MigrationTargetCluster>> {
     match state(topic, cx)? {
-        Migration::Moved(to) => Some(to),
-        Migration::Failed(_) | Migration::Copying => None,
+        ClusterMigrationState::Moved(to) => Some(to),
+        ClusterMigrationState::Failed(_) | ClusterMigrationState::Copying => None,
     }
 }
 
@@ -47,7 +50,7 @@ pub(super) fn configure(topic: &mut Topic, cx: &mut TopicContext<'_>) {
     if has_ended {
         let text = format!("Topic {} has migrated; try again", topic.name);
         access::refuse_queued(topic, cx, ServerError::ServiceNotReady, &text);
-        closing::close(topic, cx, CloseReason::Migrated, |_| true);
+        closing::close(topic, cx, ProducerCloseReason::Migrated, |_| true);
         topic.mark_dirty(cx.dirty);
     }
 }
@@ -55,51 +58,62 @@ pub(super) fn configure(topic: &mut Topic, cx: &mut TopicContext<'_>) {
 /// Whether a producer on the new cluster could overtake its own messages that replicators have yet to send.
 fn is_replicating(topic: &Topic) -> bool {
     replication::targets(topic).next().is_some()
-        && (replication::backlog(topic) > 0 || topic.state.ledgers.last() > Some(topic.readable()))
+        && (replication::backlog(topic) > 0
+            || topic.state.ledgers.last() > Some(topic.last_readable()))
 }
 
 /// Returns whether producers are blocked: the topic has migrated, but they cannot be redirected
 /// until replication has caught up.
-pub(super) fn holds_producers(topic: &Topic, cx: &Context) -> bool {
+pub(super) fn holds_producers(topic: &Topic, cx: &EngineContext) -> bool {
     new_cluster(topic, cx).is_some() && is_replicating(topic)
 }
 
-fn adds_subscription(topic: &Topic, opening: &Opening) -> bool {
+fn adds_subscription(topic: &Topic, opening: &OpenRequest) -> bool {
     let name = match opening {
-        Opening::Producer(open) => open.initial_subscription.as_ref(),
-        Opening::Consumer(open) => open.durable.then_some(&open.subscription),
+        OpenRequest::Producer(open) => open.initial_subscription.as_ref(),
+        OpenRequest::Consumer(open) => open.durable.then_some(&open.subscription),
     };
     name.is_some_and(|name| !topic.sub_names.contains_key(name))
 }
 
 /// Returns the rejection or redirect for a PRODUCER or SUBSCRIBE that the migration does not allow.
-pub(super) fn turn_away(topic: &Topic, cx: &Context, opening: &Opening) -> Option<ClientEvent> {
+pub(super) fn turn_away(
+    topic: &Topic,
+    cx: &EngineContext,
+    opening: &OpenRequest,
+) -> Option<ClientEvent> {
     let later = |why: &str| {
         let text = format!("Topic {} {why}", topic.name);
         Some(opening.refused((ServerError::ServiceNotReady, text)))
     };
     match (state(topic, cx)?, opening) {
         // The entries stay in the backlog of their source, which may be the new cluster itself.
-        (Migration::Moved(_), Opening::Producer(open)) if open.replicator.is_some() => {
+        (ClusterMigrationState::Moved(_), OpenRequest::Producer(open))
+            if open.replicator.is_some() =>
+        {
             later("has migrated: remove this cluster from the source's replication clusters")
         }
-        (Migration::Moved(_), Opening::Producer(_)) if is_replicating(topic) => {
+        (ClusterMigrationState::Moved(_), OpenRequest::Producer(_)) if is_replicating(topic) => {
             later("migrates when its replicators have sent their backlog; try again")
         }
-        (Migration::Moved(to), Opening::Producer(open)) => Some(ClientEvent::ProducerMigrated {
-            request_id: open.request_id,
-            to: Arc::clone(to),
-        }),
-        (Migration::Failed(_), _) => None,
+        (ClusterMigrationState::Moved(to), OpenRequest::Producer(open)) => {
+            Some(ClientEvent::ProducerMigrated {
+                request_id: open.request_id,
+                to: Arc::clone(to),
+            })
+        }
+        (ClusterMigrationState::Failed(_), _) => None,
         // A new subscription that was confirmed here but is missing on the new cluster would lose
         // messages, so only existing ones are allowed.
         _ if !adds_subscription(topic, opening) => None,
-        (Migration::Copying, _) => {
+        (ClusterMigrationState::Copying, _) => {
             later("accepts no new subscription while it migrates; try again")
         }
-        (Migration::Moved(to), Opening::Consumer(open)) => Some(ClientEvent::ConsumerMigrated {
-            request_id: Some(open.request_id),
-            to: Arc::clone(to),
-        }),
+        (ClusterMigrationState::Moved(to), OpenRequest::Consumer(open)) => {
+            Some(ClientEvent::ConsumerMigrated {
+                request_id: Some(open.request_id),
+                to: Arc::clone(to),
+            })
+        }
     }
 }

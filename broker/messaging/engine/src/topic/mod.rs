@@ -30,44 +30,44 @@ use vela_log::replicators::target_of;
 use vela_log::{Position, TopicState};
 use vela_proto::ServerError;
 
-use self::clients::Clients;
-use self::compaction::{Compaction, view_of};
-use self::consume::cursor::Disconnect;
+use self::clients::ShardClients;
+use self::compaction::{TopicCompaction, view_of};
+use self::consume::cursor::DisconnectReason;
 pub(crate) use self::consume::new_dispatcher;
 use self::lifetime::quota::TopicQuota;
-use self::policies::Limits;
-use self::produce::access::{self, Access};
-use self::produce::closing::{self, CloseReason};
+use self::policies::TopicLimits;
+use self::produce::access::{self, ProducerAccess};
+use self::produce::closing::{self, ProducerCloseReason};
 use self::produce::inactive::InactiveProducers;
 use self::produce::rate::{self, TopicRate};
 use self::produce::{Producer, dedup, terminate};
-use self::reads::{Markers, PendingRead};
-use crate::admin::Totals;
-use crate::commit::{Checkpointed, CommitLog};
-use crate::compaction::View;
-use crate::context::Context;
-use crate::discards::{Discard, Discards};
-use crate::keys::{GroupKey, ProducerKey, SubscriptionKey, Table, TopicKey};
+use self::reads::{PendingRead, TrailingMarkers};
+use crate::admin::TrafficTotals;
+use crate::commit::{CheckpointedTopicState, CommitLog};
+use crate::compaction::CompactedView;
+use crate::context::EngineContext;
+use crate::discards::{Discard, DiscardCounts};
+use crate::keys::{GroupKey, ProducerKey, SlotTable, SubscriptionKey, TopicKey};
 use crate::limits::CoreLimits;
 use crate::metadata::Retention;
-use crate::meter::{Traffic, WriteMeter};
-use crate::name::{Domain, TopicName};
-use crate::subscription::consumers::ConsumerAccount;
+use crate::meter::{TrafficMeters, WriteMeter};
+use crate::name::{TopicDomain, TopicName};
+use crate::subscription::consumers::ConsumerPermitStats;
 use crate::subscription::delayed::bookmark;
 use crate::subscription::replicator::Replicator;
 use crate::subscription::roles::{self, SubscriptionTable};
-use crate::subscription::{Log, Subscription};
+use crate::subscription::{Subscription, TopicLogView};
 use crate::time::Now;
-use crate::timers::{Timer, Timers, TopicTimer};
+use crate::timers::{ShardTimer, ShardTimers, TopicTimer};
 
 /// The shard and core state that a topic uses while it handles an event.
 pub(crate) struct TopicContext<'a> {
     /// The core's settings, metadata, outgoing messages to other cores, and I/O effects.
-    pub(crate) engine: &'a mut Context,
+    pub(crate) engine: &'a mut EngineContext,
     pub(crate) limits: &'a mut CoreLimits,
     pub(crate) commits: &'a mut CommitLog,
-    pub(crate) clients: &'a mut Clients,
-    pub(crate) timers: &'a mut Timers,
+    pub(crate) clients: &'a mut ShardClients,
+    pub(crate) timers: &'a mut ShardTimers,
     /// The shard's topics that must be polled before the current event loop iteration ends.
     pub(crate) dirty: &'a mut Vec<TopicKey>,
     pub(crate) now: Now,
@@ -77,7 +77,7 @@ pub(crate) struct Topic {
     pub(crate) name: TopicName,
     pub(crate) key: TopicKey,
     /// The topic's persisted state: ledgers, cursors, sequence ids and properties.
-    pub(crate) state: Checkpointed,
+    pub(crate) state: CheckpointedTopicState,
     /// The last committed entry: consumers see the topic up to here at most. While there is none, it is `ledger:-1` of the
     /// oldest ledger, as a restart finds it, or [`Position::EARLIEST`] without ledgers.
     confirmed: Position,
@@ -89,9 +89,9 @@ pub(crate) struct Topic {
     /// Whether the topic is being torn down and no longer writes to the log.
     deleted: bool,
 
-    producers: Table<ProducerKey, Producer>,
+    producers: SlotTable<ProducerKey, Producer>,
     producer_names: FxHashMap<String, ProducerKey>,
-    access: Access,
+    access: ProducerAccess,
     inactive_producers: InactiveProducers,
     /// Whether the topic's termination is committed.
     terminated: bool,
@@ -107,13 +107,13 @@ pub(crate) struct Topic {
 
     /// Requests and checks that wait for a block to be read from disk.
     reads: Vec<PendingRead>,
-    markers: Option<Box<Markers>>,
-    compaction: Option<Box<Compaction>>,
-    transactions: Option<Box<transactions::Live>>,
-    replicated_subscriptions: Option<Box<replicated_subscriptions::Controller>>,
+    markers: Option<Box<TrailingMarkers>>,
+    compaction: Option<Box<TopicCompaction>>,
+    transactions: Option<Box<transactions::LiveTransactionState>>,
+    replicated_subscriptions: Option<Box<replicated_subscriptions::ReplicatedSubsController>>,
 
     /// `None` until settings and policies were first applied.
-    limits: Option<Limits>,
+    limits: Option<TopicLimits>,
     retention: Option<Retention>,
     quota: Option<Box<TopicQuota>>,
     /// The topic's publish rate limiter, if it has or had a limit.
@@ -129,18 +129,18 @@ pub(crate) struct Topic {
     pub(crate) unused_since: Option<u64>,
     /// The ledger id from the last offload request; all earlier ledgers are to be offloaded.
     offload_before: Option<i64>,
-    pub(crate) residence: residence::Residence,
+    pub(crate) residence: residence::TopicResidency,
 
-    footprint: footprint::Footprint,
-    counters: Counters,
+    footprint: footprint::TopicFootprint,
+    counters: TopicCounters,
     /// Size and latency statistics of recently stored entries.
     writes: Option<Box<WriteMeter>>,
 }
 
 /// A topic's counters since it was loaded. An unload resets them.
 #[derive(Default)]
-struct Counters {
-    inbound: Traffic,
+struct TopicCounters {
+    inbound: TrafficMeters,
     entries_added: u64,
     /// Messages and bytes delivered to subscriptions that were deleted since.
     delivered_to_deleted: (u64, u64),
@@ -148,9 +148,9 @@ struct Counters {
     rate_limited: u64,
     /// The wall-clock time at which delayed messages last expired before their delivery time.
     expired_early_ms: Option<u64>,
-    discards: Option<Box<Discards>>,
+    discards: Option<Box<DiscardCounts>>,
     /// The part of these counters that is already included in the namespace's totals.
-    reported: Totals,
+    reported: TrafficTotals,
 }
 
 impl Topic {
@@ -175,9 +175,9 @@ impl Topic {
             dirty: false,
             deleting: false,
             deleted: false,
-            producers: Table::default(),
+            producers: SlotTable::default(),
             producer_names: FxHashMap::default(),
-            access: Access::new(&state),
+            access: ProducerAccess::new(&state),
             inactive_producers: InactiveProducers::default(),
             terminated: state.terminated.is_some(),
             has_ended: state.terminated.is_some(),
@@ -199,13 +199,13 @@ impl Topic {
             in_grace: state.ledgers.entries() > 0,
             unused_since: None,
             offload_before: None,
-            residence: residence::Residence::default(),
-            footprint: footprint::Footprint::default(),
-            counters: Counters::default(),
+            residence: residence::TopicResidency::default(),
+            footprint: footprint::TopicFootprint::default(),
+            counters: TopicCounters::default(),
             writes: None,
             state: match name.domain() {
-                Domain::Persistent => Checkpointed::new(state),
-                Domain::NonPersistent => Checkpointed::unlogged(state),
+                TopicDomain::Persistent => CheckpointedTopicState::new(state),
+                TopicDomain::NonPersistent => CheckpointedTopicState::unlogged(state),
             },
             name,
         }
@@ -213,7 +213,7 @@ impl Topic {
 
     #[inline]
     pub(crate) fn is_persistent(&self) -> bool {
-        self.name.domain() == Domain::Persistent
+        self.name.domain() == TopicDomain::Persistent
     }
 
     /// Returns the number of subscriptions, excluding replicators.
@@ -239,7 +239,7 @@ impl Topic {
     /// Returns the last position that consumers may read: the last committed entry, or the entry
     /// before the first one of an open transaction.
     #[inline]
-    fn readable(&self) -> Position {
+    fn last_readable(&self) -> Position {
         let first_open = self
             .state
             .transactions
@@ -251,7 +251,7 @@ impl Topic {
     }
 
     /// Returns the topic's compacted view, if any.
-    fn view(&self) -> Option<&View> {
+    fn view(&self) -> Option<&CompactedView> {
         view_of(&self.compaction)
     }
 
@@ -260,9 +260,9 @@ impl Topic {
     fn subscriptions<'a>(
         &'a mut self,
         commits: &'a mut CommitLog,
-    ) -> (&'a mut SubscriptionTable, Log<'a>) {
-        let log = Log {
-            confirmed: self.readable(),
+    ) -> (&'a mut SubscriptionTable, TopicLogView<'a>) {
+        let log = TopicLogView {
+            confirmed: self.last_readable(),
             state: self.state.change(&mut commits.checkpoint),
             commits,
             partition: self.name.partition(),
@@ -280,8 +280,8 @@ impl Topic {
         }
     }
 
-    fn timer(&self, timer: TopicTimer) -> Timer {
-        Timer::Topic(self.key, timer)
+    fn timer(&self, timer: TopicTimer) -> ShardTimer {
+        ShardTimer::Topic(self.key, timer)
     }
 
     /// Advances the topic's pending work: compaction, pending reads and dispatch.
@@ -326,8 +326,8 @@ impl Topic {
         let text = format!("Topic {} was unloaded or deleted; try again", self.name);
         access::refuse_queued(self, cx, ServerError::ServiceNotReady, &text);
         let (reason, why) = match unload {
-            true => (CloseReason::Unloaded, Disconnect::Unload),
-            false => (CloseReason::TopicDeleted, Disconnect::End),
+            true => (ProducerCloseReason::Unloaded, DisconnectReason::Unload),
+            false => (ProducerCloseReason::TopicDeleted, DisconnectReason::End),
         };
         closing::close(self, cx, reason, |_| true);
         for sub in self.subs.keys(roles::any) {
@@ -349,7 +349,7 @@ impl Topic {
             );
             self.remove_subscription(cx, sub);
         }
-        reads::cancel(self, cx, reads::Cancelled::Deleted);
+        reads::cancel(self, cx, reads::ReadCancelReason::Deleted);
         self.leave_core(cx);
     }
 
@@ -358,14 +358,18 @@ impl Topic {
     pub(crate) fn begin_drain(&mut self, cx: &mut TopicContext<'_>) {
         let text = format!("Topic {} is moving; try again", self.name);
         access::refuse_queued(self, cx, ServerError::ServiceNotReady, &text);
-        closing::close(self, cx, CloseReason::ShardMoves, |_| true);
+        closing::close(self, cx, ProducerCloseReason::ShardMoves, |_| true);
         for sub in self.subs.keys(roles::any) {
             for (client, open) in std::mem::take(&mut self.subs[sub].waiting) {
                 let error = (ServerError::ServiceNotReady, text.clone());
-                cx.clients
-                    .refuse(cx.engine, client, &clients::Opening::Consumer(open), error);
+                cx.clients.refuse(
+                    cx.engine,
+                    client,
+                    &clients::OpenRequest::Consumer(open),
+                    error,
+                );
             }
-            self.disconnect_consumers(cx, sub, None, Disconnect::Unload);
+            self.disconnect_consumers(cx, sub, None, DisconnectReason::Unload);
         }
         transactions::coordinator::begin_drain(self, cx);
         reads::begin_drain(self, cx);
@@ -379,7 +383,7 @@ impl Topic {
     /// Removes the topic from its core's rate and unacked-message limits, and fails its remaining
     /// reads. The topic must have no clients.
     pub(crate) fn leave_core(&mut self, cx: &mut TopicContext<'_>) {
-        reads::cancel(self, cx, reads::Cancelled::Moving);
+        reads::cancel(self, cx, reads::ReadCancelReason::Moving);
         for sub in self.subs.keys(roles::any) {
             self.release_limits(cx, sub);
         }
@@ -395,7 +399,7 @@ impl Topic {
         &self,
         limits: &CoreLimits,
         busy: bool,
-    ) -> Result<(Vec<ConsumerAccount>, u64), String> {
+    ) -> Result<(Vec<ConsumerPermitStats>, u64), String> {
         footprint::audit(self)?;
         let (mut accounts, mut unacked) = (Vec::new(), 0);
         for sub in self.subs.values(roles::any) {
@@ -404,7 +408,7 @@ impl Topic {
             if !busy && limits.dispatch.has_lost(sub) {
                 return Err(wrong("no rate limiter will release it"));
             }
-            if !busy && !self.dirty && sub.could_dispatch(&self.state, self.readable()) {
+            if !busy && !self.dirty && sub.could_dispatch(&self.state, self.last_readable()) {
                 return Err(wrong(
                     "there are entries and a consumer that can receive them, but nothing is dispatched",
                 ));

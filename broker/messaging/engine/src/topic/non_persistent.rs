@@ -15,17 +15,17 @@ use vela_log::Position;
 use super::produce::dedup::DUPLICATE;
 use super::produce::rate;
 use super::{Topic, TopicContext, discards};
-use crate::context::Context;
+use crate::context::EngineContext;
 use crate::discards::Discard;
 use crate::keys::{ConsumerKey, ProducerKey};
-use crate::message::{Delivery, Publish, Receipt, ToSession};
-use crate::metadata::Rate;
+use crate::message::{EntryDelivery, PublishReceipt, PublishRequest, SessionMessage};
+use crate::metadata::MessageAndByteRate;
 use crate::output::COPY_LIMIT;
-use crate::subscription::content::{Content, Hashed, content};
-use crate::subscription::dispatch::Chosen;
-use crate::subscription::dispatcher::{Candidate, Choice};
+use crate::subscription::content::{DispatchHashKind, EntryContent, content};
+use crate::subscription::dispatch::OutgoingEntry;
+use crate::subscription::dispatcher::{DispatchCandidate, DispatchChoice};
 use crate::subscription::permits::Permits;
-use crate::subscription::replicator::dispatch::{Verdict, judge};
+use crate::subscription::replicator::dispatch::{ReplicationVerdict, judge};
 use crate::subscription::{Subscription, prepare, roles};
 use crate::time::Now;
 
@@ -37,7 +37,7 @@ pub(super) fn publish(
     topic: &mut Topic,
     cx: &mut TopicContext<'_>,
     producer: ProducerKey,
-    publish: &Publish,
+    publish: &PublishRequest,
 ) {
     let (send, data, now) = (publish.send, publish.frame.rest(), cx.now);
     let (client, messages, bytes) = (
@@ -45,9 +45,9 @@ pub(super) fn publish(
         u64::from(publish.num_messages),
         data.len() as u64,
     );
-    let receipt = |position| ToSession::Receipts {
+    let receipt = |position| SessionMessage::Receipts {
         client,
-        run: vec![Receipt { send, position }],
+        run: vec![PublishReceipt { send, position }],
     };
     if publish.surplus {
         topic.producers[producer].dropped.add(messages, now.ms);
@@ -74,12 +74,17 @@ pub(super) fn publish(
     topic.producers[producer].inbound.add(messages, bytes, now);
     cx.engine.post_to_session(client.session, receipt(ID));
     dispatch(topic, cx.engine, &publish.frame, now);
-    rate::charge(topic, cx, client.session, Rate { messages, bytes });
+    rate::charge(
+        topic,
+        cx,
+        client.session,
+        MessageAndByteRate { messages, bytes },
+    );
 }
 
 /// The entry of a frame: in the frame's own memory, or in a copy if the frame would pin much of its receive buffer.
 /// Sessions copy small entries at once anyway.
-fn entry_of(cx: &Context, frame: &Frame) -> Bytes {
+fn entry_of(cx: &EngineContext, frame: &Frame) -> Bytes {
     let mut data = if frame.pins_much() && frame.rest().len() > COPY_LIMIT {
         frame.compact(cx.accounting.clone()).rest_bytes()
     } else {
@@ -91,29 +96,34 @@ fn entry_of(cx: &Context, frame: &Frame) -> Bytes {
 }
 
 /// Delivers an entry to one consumer of each subscription. Its delivery time is ignored, since nothing is kept.
-fn dispatch(topic: &mut Topic, cx: &mut Context, frame: &Frame, now: Now) {
+fn dispatch(topic: &mut Topic, cx: &mut EngineContext, frame: &Frame, now: Now) {
     let partition = topic.name.partition();
     let hashed = match topic
         .subs
         .values(roles::any)
-        .all(|sub| sub.dispatcher.hashed() == Hashed::Nothing)
+        .all(|sub| sub.dispatcher.hash_kind() == DispatchHashKind::Nothing)
     {
-        true => Hashed::Nothing,
-        false => Hashed::Key,
+        true => DispatchHashKind::Nothing,
+        false => DispatchHashKind::Key,
     };
     let messages = match content(frame.rest(), hashed) {
-        Content::Messages(messages) => messages,
-        Content::Hidden(why) => return why.report(cx, topic.name.as_str(), "", ID, false),
+        EntryContent::Messages(messages) => messages,
+        EntryContent::Hidden(why) => return why.report(cx, topic.name.as_str(), "", ID, false),
     };
     let key_hash = messages.key_hash;
-    let candidate = Candidate {
+    let candidate = DispatchCandidate {
         position: ID,
         chunk: messages.chunk,
         key_hash,
     };
     let (mut data, dropped) = (None, cx.counters.messages_dropped);
     for sub in topic.subs.values_mut(roles::any) {
-        let stays = |cluster| !matches!(judge(frame.rest(), cluster), Verdict::Travels { .. });
+        let stays = |cluster| {
+            !matches!(
+                judge(frame.rest(), cluster),
+                ReplicationVerdict::Travels { .. }
+            )
+        };
         if !sub.dispatcher.wants(key_hash) || sub.replicates_to().is_some_and(stays) {
             continue;
         }
@@ -123,7 +133,7 @@ fn dispatch(topic: &mut Topic, cx: &mut Context, frame: &Frame, now: Now) {
         {
             let data = data.get_or_insert_with(|| entry_of(cx, frame)).clone();
             let (count, batch) = (messages.count, messages.batch);
-            let chosen = Chosen {
+            let chosen = OutgoingEntry {
                 data,
                 count,
                 sent_count: count,
@@ -145,9 +155,9 @@ fn dispatch(topic: &mut Topic, cx: &mut Context, frame: &Frame, now: Now) {
 /// Delivers or drops an entry. Returns the ack set of what a selector has left for other consumers.
 fn deliver(
     sub: &mut Subscription,
-    cx: &mut Context,
-    candidate: &Candidate,
-    mut chosen: Chosen,
+    cx: &mut EngineContext,
+    candidate: &DispatchCandidate,
+    mut chosen: OutgoingEntry,
     partition: i32,
     now: Now,
 ) -> Option<Vec<i64>> {
@@ -174,7 +184,7 @@ fn deliver(
         permits = Permits::of_bytes(&chosen.data);
         count = permits.get();
     }
-    let delivery = Delivery {
+    let delivery = EntryDelivery {
         position: ID,
         partition,
         redelivery_count: 0,
@@ -191,9 +201,9 @@ fn deliver(
 /// The dispatcher's choice, if that consumer can take the entry now.
 fn choose(
     sub: &mut Subscription,
-    cx: &mut Context,
-    candidate: &Candidate,
-    chosen: &mut Chosen,
+    cx: &mut EngineContext,
+    candidate: &DispatchCandidate,
+    chosen: &mut OutgoingEntry,
 ) -> Option<ConsumerKey> {
     let (dispatcher, consumers) = (&mut sub.dispatcher, &mut sub.consumers);
     let choice = match &mut sub.selection {
@@ -211,12 +221,12 @@ fn choose(
         None => return None,
     };
     match choice {
-        Choice::Send(consumer) => Some(consumer),
-        Choice::Aside => {
-            sub.dispatcher.forget(candidate.position);
+        DispatchChoice::Send(consumer) => Some(consumer),
+        DispatchChoice::Aside => {
+            sub.dispatcher.remove_parked(candidate.position);
             None
         }
-        Choice::Nobody => None,
+        DispatchChoice::Nobody => None,
     }
 }
 
@@ -225,5 +235,5 @@ fn choose(
 pub(super) fn end_pass(sub: &mut Subscription) {
     sub.dispatcher.end_pass();
     sub.consumers.end_turn();
-    sub.consumers.settle();
+    sub.consumers.finish_pass();
 }

@@ -1,20 +1,20 @@
 //! Applying settings and policies to a topic. Its own policy overrides its namespace's, and that the broker's setting.
 
 use super::lifetime::{expiry, quota, retention};
-use super::produce::closing::{self, CloseReason};
+use super::produce::closing::{self, ProducerCloseReason};
 use super::produce::{dedup, rate};
 use super::{Topic, TopicContext, compaction};
-use crate::context::Context;
+use crate::context::EngineContext;
 use crate::keys::SubscriptionKey;
 use crate::metadata::MaxUnacked;
 use crate::metadata::global::is_events_topic;
-use crate::name::{Domain, TopicName};
+use crate::name::{TopicDomain, TopicName};
 use crate::subscription::roles;
 use vela_config::SubTypes;
 
 /// The effective limits and feature switches of a topic. A limit of 0 means unlimited.
 #[derive(Copy, Clone, Default, Eq, PartialEq, Debug)]
-pub(super) struct Limits {
+pub(super) struct TopicLimits {
     /// Messages are deduplicated by their sequence ids.
     pub(super) dedup: bool,
     /// Messages must be encrypted.
@@ -45,12 +45,12 @@ pub(super) struct Limits {
     schema_erasures: u32,
 }
 
-impl Limits {
-    pub(super) fn of(cx: &Context, name: &TopicName) -> Limits {
+impl TopicLimits {
+    pub(super) fn of(cx: &EngineContext, name: &TopicName) -> TopicLimits {
         let policies = cx.policies(name);
-        let is_persistent = name.domain() != Domain::NonPersistent;
+        let is_persistent = name.domain() != TopicDomain::NonPersistent;
         let if_persistent = |limit: u64| if is_persistent { limit } else { 0 };
-        Limits {
+        TopicLimits {
             dedup: is_persistent && policies.deduplication,
             encryption: policies.encryption_required && !is_events_topic(name),
             producers: policies.max_producers,
@@ -111,13 +111,13 @@ impl Topic {
         retention::configure(self, cx.engine);
         quota::configure(self, cx.engine);
         super::migration::configure(self, cx);
-        let limits = Limits::of(cx.engine, &self.name);
+        let limits = TopicLimits::of(cx.engine, &self.name);
         let before = self.limits.replace(limits);
         if before == Some(limits) {
             return;
         }
         if before.is_none() {
-            self.footprint = super::footprint::Footprint::of(self, &cx.engine.account);
+            self.footprint = super::footprint::TopicFootprint::of(self, &cx.engine.account);
         }
         // Delayed messages may be due now.
         self.mark_dirty(cx.dirty);
@@ -135,7 +135,7 @@ impl Topic {
         }
         if limits.encryption {
             // A producer that does not encrypt reconnects, and is refused then.
-            closing::close(self, cx, CloseReason::Policy, |producer| {
+            closing::close(self, cx, ProducerCloseReason::Policy, |producer| {
                 !producer.open.encrypted
             });
         }

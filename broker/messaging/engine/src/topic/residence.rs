@@ -3,7 +3,7 @@
 
 use vela_limiter::TokenBucket;
 use vela_log::Position;
-use vela_log::summary::Summary;
+use vela_log::summary::IdleTopicSummary;
 
 use super::lifetime::{offload, quota};
 use super::{Topic, TopicContext, compaction};
@@ -11,7 +11,7 @@ use crate::admin::{CompactionStatus, OffloadStatus};
 use crate::keys::SubscriptionKey;
 use crate::limits::nanos;
 use crate::subscription::roles;
-use crate::timers::Check;
+use crate::timers::PeriodicCheck;
 
 /// How long a topic with a pollable status, such as that of a compaction, stays loaded after its
 /// last use, in milliseconds.
@@ -19,7 +19,7 @@ const STATUS_MS: u64 = 60_000;
 
 /// The state that a loaded topic keeps to decide on its unloading.
 #[derive(Default)]
-pub(crate) struct Residence {
+pub(crate) struct TopicResidency {
     /// The time at which a client last left the topic or a request named it, in monotonic
     /// milliseconds. `None` if only a policy check has needed the topic.
     pub(crate) used_ms: Option<u64>,
@@ -28,21 +28,21 @@ pub(crate) struct Residence {
     /// The position and wall-clock timestamp of the backlog's first entry, as of the last search by
     /// age.
     pub(super) oldest: Option<(Position, u64)>,
-    pub(crate) checked: Checked,
+    pub(crate) checked: IdleCheckTimes,
 }
 
 /// The times at which an idle topic was last loaded for checks that its summary cannot decide, in
 /// monotonic seconds; 0 if not since its last use.
 #[derive(Copy, Clone, Default, Eq, PartialEq)]
-pub(crate) struct Checked {
+pub(crate) struct IdleCheckTimes {
     quota: u32,
     offload: u32,
 }
 
-impl Checked {
-    pub(crate) fn of(&mut self, check: Check) -> &mut u32 {
+impl IdleCheckTimes {
+    pub(crate) fn of(&mut self, check: PeriodicCheck) -> &mut u32 {
         match check {
-            Check::BacklogQuota => &mut self.quota,
+            PeriodicCheck::BacklogQuota => &mut self.quota,
             _ => &mut self.offload,
         }
     }
@@ -50,12 +50,12 @@ impl Checked {
 
 /// The policy timestamps that are kept in memory for an unloaded topic. Most topics need none.
 #[derive(Default, Eq, PartialEq)]
-pub(crate) struct Notes {
+pub(crate) struct IdleTopicNotes {
     /// The saved value of [`Topic::unused_since`].
     pub(crate) unused_since: Option<u64>,
     /// The time of the backlog's first entry on the wall clock, milliseconds; 0 = unknown.
     pub(crate) oldest_ms: u64,
-    pub(crate) checked: Checked,
+    pub(crate) checked: IdleCheckTimes,
     /// The time since which each subscription (by name) has had no consumer, followed by the
     /// disconnect time of each deduplicated producer (by rank), in monotonic seconds. Empty if all
     /// equal the idle record's timestamp.
@@ -127,7 +127,7 @@ pub(crate) fn is_busy(topic: &Topic, cx: &TopicContext<'_>) -> bool {
         || !reads.is_empty()
         || state.ledgers.last() > Some(*confirmed)
         || *terminated != state.terminated.is_some()
-        || !Summary::may_idle(state)
+        || !IdleTopicSummary::may_idle(state)
         || compaction::is_running(topic)
         || super::replicated_subscriptions::is_busy(topic)
         || super::replication::is_searching(topic)
@@ -177,7 +177,7 @@ fn first_held(topic: &Topic) -> Option<Position> {
 
 /// Prepares a topic for unloading. Returns the timestamp for its idle record, in monotonic seconds,
 /// and the policy timestamps to keep.
-pub(crate) fn take_notes(topic: &mut Topic, cx: &mut TopicContext<'_>) -> (u32, Notes) {
+pub(crate) fn take_notes(topic: &mut Topic, cx: &mut TopicContext<'_>) -> (u32, IdleTopicNotes) {
     topic.inactive_producers.store(cx.commits, &mut topic.state);
     let consumers = expiring(topic).map(|key| topic.subs[key].idle_since.unwrap_or(cx.now.ms));
     let mut absences: Vec<u32> = consumers.map(seconds).collect();
@@ -188,7 +188,7 @@ pub(crate) fn take_notes(topic: &mut Topic, cx: &mut TopicContext<'_>) -> (u32, 
     }
     let oldest = topic.residence.oldest;
     let oldest = oldest.filter(|(at, _)| Some(*at) == first_held(topic));
-    let notes = Notes {
+    let notes = IdleTopicNotes {
         unused_since: topic.unused_since,
         oldest_ms: oldest.map_or(0, |(_, ms)| ms.max(1)),
         checked: topic.residence.checked,
@@ -199,7 +199,12 @@ pub(crate) fn take_notes(topic: &mut Topic, cx: &mut TopicContext<'_>) -> (u32, 
 
 /// Applies the policies to a topic that was just reloaded, and restores its policy timestamps as if
 /// it had stayed in memory.
-pub(crate) fn resume(topic: &mut Topic, cx: &mut TopicContext<'_>, since: u32, notes: &Notes) {
+pub(crate) fn resume(
+    topic: &mut Topic,
+    cx: &mut TopicContext<'_>,
+    since: u32,
+    notes: &IdleTopicNotes,
+) {
     // `notes.absences` has one idle time for each subscription that existed at the unload, in the order of their names.
     // List those first: applying the policies may create further subscriptions on a segment.
     let noted = Vec::from_iter(expiring(topic));

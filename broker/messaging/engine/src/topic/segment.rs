@@ -7,21 +7,21 @@
 
 use bytes::Bytes;
 use vela_log::Position;
-use vela_log::summary::Summary;
+use vela_log::summary::IdleTopicSummary;
 use vela_proto::ServerError;
 
-use super::clients::OpenError;
-use super::footprint::Size;
+use super::clients::ClientOpenError;
+use super::footprint::FootprintSize;
 use super::lifetime::{inactive, readers, retention};
 use super::produce::terminate;
 use super::{Topic, TopicContext, transactions};
-use crate::admin::{Responder, SegmentUsage};
-use crate::commit::Response;
-use crate::context::Context;
+use crate::admin::{AdminResponder, SegmentUsage};
+use crate::commit::AfterCommitResponse;
+use crate::context::EngineContext;
 use crate::keys::SubscriptionKey;
 use crate::message::SubType;
 use crate::metadata::footprint;
-use crate::metadata::scalable::{self, Registration};
+use crate::metadata::scalable::{self, ScalableSubscriptionRecord};
 use crate::name::TopicName;
 use crate::subscription::roles;
 use crate::time::Now;
@@ -33,36 +33,36 @@ use crate::{cost, key_writes};
 const RETRY_MS: u64 = 1000;
 
 /// How a topic name that a client opens relates to the known scalable topics.
-pub(crate) enum Listing {
+pub(crate) enum SegmentListing {
     /// The name belongs to no scalable topic.
     Ordinary,
     /// The name is a segment in a scalable topic's layout, and the segment is created if it is
     /// missing.
     Listed,
     /// The topic is not created, because a scalable topic has the same name.
-    Taken(OpenError),
+    Taken(ClientOpenError),
     /// The name is a segment that this core does not know. The client may have a newer layout.
-    Unknown(OpenError),
+    Unknown(ClientOpenError),
     /// The name is a segment that no longer exists, or never did.
-    Gone(OpenError),
+    Gone(ClientOpenError),
 }
 
-pub(crate) fn listing(cx: &Context, name: &TopicName) -> Listing {
+pub(crate) fn listing(cx: &EngineContext, name: &TopicName) -> SegmentListing {
     let record = cx.metadata.scalable(name).map(|it| it.record);
     let missing = || format!("Topic {name} does not exist");
     // In a cluster, a broker's metadata may lag for long. Clients retry after MetadataError, but
     // skip a segment that is not found.
     let unknown = || match cx.cluster {
-        Some(_) => Listing::Unknown((ServerError::MetadataError, missing())),
-        None => Listing::Unknown((ServerError::TopicNotFound, missing())),
+        Some(_) => SegmentListing::Unknown((ServerError::MetadataError, missing())),
+        None => SegmentListing::Unknown((ServerError::TopicNotFound, missing())),
     };
     match (record, name.segment()) {
-        (None, None) => Listing::Ordinary,
+        (None, None) => SegmentListing::Ordinary,
         (None, Some(_)) => unknown(),
-        (Some(record), _) if record.segment_of(name).is_some() => Listing::Listed,
+        (Some(record), _) if record.segment_of(name).is_some() => SegmentListing::Listed,
         (Some(record), Some(segment)) if segment.id >= record.next_id() => unknown(),
-        (Some(_), Some(_)) => Listing::Gone((ServerError::TopicNotFound, missing())),
-        (Some(_), None) => Listing::Taken((
+        (Some(_), Some(_)) => SegmentListing::Gone((ServerError::TopicNotFound, missing())),
+        (Some(_), None) => SegmentListing::Taken((
             ServerError::NotAllowedError,
             format!(
                 "{} is a scalable topic, which needs a client of the V5 API",
@@ -74,17 +74,21 @@ pub(crate) fn listing(cx: &Context, name: &TopicName) -> Listing {
 
 /// Returns the memory of a newly created topic, including the cursors that it gets if it is a
 /// segment.
-pub(crate) fn initial_size(cx: &Context, name: &TopicName) -> Size {
+pub(crate) fn initial_size(cx: &EngineContext, name: &TopicName) -> FootprintSize {
     let subscriptions = cx.metadata.segment(name).map(|(it, _)| it.subscriptions());
     let cursors = subscriptions.into_iter().flatten();
-    cursors.fold(Size::topic(name), |sum, (name, it)| {
-        sum + Size::subscription(name, &it.properties)
+    cursors.fold(FootprintSize::topic(name), |sum, (name, it)| {
+        sum + FootprintSize::subscription(name, &it.properties)
     })
 }
 
 /// Returns the most memory that an idle segment can gain on loading, when it gets cursors for newer
 /// subscriptions.
-pub(crate) fn growth_at_load(cx: &Context, name: &TopicName, summary: &Summary) -> u64 {
+pub(crate) fn growth_at_load(
+    cx: &EngineContext,
+    name: &TopicName,
+    summary: &IdleTopicSummary,
+) -> u64 {
     let registered = (cx.metadata.segment(name)).map_or(0, |(it, _)| it.subscriptions().len());
     match registered as u64 + u64::from(summary.is_compacted) > summary.cursors {
         true => initial_size(cx, name).bytes(),
@@ -113,14 +117,14 @@ pub(crate) fn configure(topic: &mut Topic, cx: &mut TopicContext<'_>) {
     for (name, it) in Vec::from_iter(missing.map(|(name, it)| (name.clone(), it.clone()))) {
         let start = match id >= it.since {
             true => Position::EARLIEST,
-            false => topic.readable(),
+            false => topic.last_readable(),
         };
         topic.create_durable(cx, &name, start, &it.properties);
     }
     // After a restore, the segment's log may be older than the scalable topic's metadata, and lack
     // the termination.
     if is_sealed && topic.state.terminated.is_none() {
-        terminate::terminate(topic, cx, Responder::new(drop));
+        terminate::terminate(topic, cx, AdminResponder::new(drop));
     }
     if is_sealed {
         terminate::review_withheld(topic, cx);
@@ -131,7 +135,7 @@ pub(crate) fn configure(topic: &mut Topic, cx: &mut TopicContext<'_>) {
 }
 
 /// A durable subscription that a client requests on a segment.
-pub(super) struct Wanted<'a> {
+pub(super) struct RequestedSubscription<'a> {
     pub(super) name: &'a str,
     pub(super) earliest: bool,
     pub(super) queue: bool,
@@ -144,8 +148,8 @@ pub(super) struct Wanted<'a> {
 pub(super) fn register(
     topic: &Topic,
     cx: &mut TopicContext<'_>,
-    wanted: &Wanted<'_>,
-) -> Result<Option<OpenError>, OpenError> {
+    wanted: &RequestedSubscription<'_>,
+) -> Result<Option<ClientOpenError>, ClientOpenError> {
     let name = wanted.name;
     let Some((scalable, _)) = cx.engine.metadata.segment(&topic.name) else {
         return Ok(None);
@@ -158,7 +162,7 @@ pub(super) fn register(
     {
         return Err((ServerError::NotAllowedError, text));
     }
-    let registration = Registration {
+    let registration = ScalableSubscriptionRecord {
         since: if wanted.earliest {
             0
         } else {
@@ -173,7 +177,7 @@ pub(super) fn register(
     );
     // Registrations in progress have been admitted but not charged yet, so count their memory too.
     let count = scalable.record.segments().len() * (1 + cx.engine.key_writes.beside(&key));
-    let cursors = Size::subscription(name, wanted.properties).times(count);
+    let cursors = FootprintSize::subscription(name, wanted.properties).times(count);
     cursors
         .admit(&cx.engine.account, &topic.name)
         .map_err(cost::refusal)?;
@@ -188,7 +192,11 @@ pub(super) fn register(
 
 /// Returns an error text if the subscription belongs to a whole scalable topic and may not be
 /// deleted from this segment alone.
-pub(super) fn deletion_refusal(topic: &Topic, cx: &Context, subscription: &str) -> Option<String> {
+pub(super) fn deletion_refusal(
+    topic: &Topic,
+    cx: &EngineContext,
+    subscription: &str,
+) -> Option<String> {
     let (scalable, _) = cx.metadata.segment(&topic.name)?;
     scalable.subscriptions().contains_key(subscription).then(|| {
         format!(
@@ -201,7 +209,11 @@ pub(super) fn deletion_refusal(topic: &Topic, cx: &Context, subscription: &str) 
 
 /// Returns an error text if this topic is a segment, on which a subscription may not be created
 /// alone.
-pub(super) fn creation_refusal(topic: &Topic, cx: &Context, subscription: &str) -> Option<String> {
+pub(super) fn creation_refusal(
+    topic: &Topic,
+    cx: &EngineContext,
+    subscription: &str,
+) -> Option<String> {
     cx.metadata.segment(&topic.name)?;
     let is_new = !topic.sub_names.contains_key(subscription);
     (is_new && subscription != crate::compaction::SUBSCRIPTION).then(|| {
@@ -218,7 +230,7 @@ pub(super) fn creation_refusal(topic: &Topic, cx: &Context, subscription: &str) 
 ///
 /// Only consumers that preserve key order need the mark. A consumer group is assigned each sealed
 /// segment until that segment is marked.
-fn wrong_mark(topic: &Topic, cx: &Context, key: SubscriptionKey) -> Option<(String, bool)> {
+fn wrong_mark(topic: &Topic, cx: &EngineContext, key: SubscriptionKey) -> Option<(String, bool)> {
     let (scalable, segment) = cx.metadata.segment(&topic.name)?;
     let sub = (topic.subs.find(key)).filter(|sub| sub.cursor.is_some() && topic.terminated)?;
     let is_drained = terminate::is_finished(topic, key);
@@ -242,7 +254,7 @@ pub(super) fn review_mark(topic: &mut Topic, cx: &mut TopicContext<'_>, key: Sub
         && !std::mem::replace(&mut topic.subs[key].awaits_mark, true)
     {
         let is_drained = terminate::is_finished(topic, key);
-        topic.respond_after_commit(cx, Response::Mark(key, is_drained));
+        topic.respond_after_commit(cx, AfterCommitResponse::Mark(key, is_drained));
     }
 }
 
@@ -269,7 +281,7 @@ pub(super) fn write_mark(
 }
 
 /// Whether an earlier segment may still have values of the keys that this one deletes.
-pub(super) fn has_parents(cx: &Context, name: &TopicName) -> bool {
+pub(super) fn has_parents(cx: &EngineContext, name: &TopicName) -> bool {
     cx.metadata.segment(name).is_some_and(|(scalable, it)| {
         it.parents
             .iter()
@@ -278,13 +290,13 @@ pub(super) fn has_parents(cx: &Context, name: &TopicName) -> bool {
 }
 
 /// The milliseconds since a segment was sealed, if it was.
-fn sealed_for(cx: &Context, name: &TopicName, now: Now) -> Option<u64> {
+fn sealed_for(cx: &EngineContext, name: &TopicName, now: Now) -> Option<u64> {
     let (_, segment) = cx.metadata.segment(name)?;
     Some(now.wall_ms.saturating_sub(segment.sealed?.ms))
 }
 
 /// Whether time or a policy keeps the entries of a sealed segment.
-fn is_retained(cx: &Context, name: &TopicName, is_subscribed: bool, now: Now) -> bool {
+fn is_retained(cx: &EngineContext, name: &TopicName, is_subscribed: bool, now: Now) -> bool {
     sealed_for(cx, name, now).is_none_or(|age_ms| {
         retention::applied(cx, name).keeps(age_ms, 0)
             || (!is_subscribed && age_ms < retention::UNCLAIMED_MS)
@@ -332,7 +344,7 @@ pub(crate) fn usage(topic: &mut Topic, cx: &mut TopicContext<'_>) -> SegmentUsag
 }
 
 /// Whether the metadata is ahead of an idle segment, as after a restore. No client would load it to correct that.
-fn is_behind_metadata(cx: &Context, name: &TopicName, summary: &Summary) -> bool {
+fn is_behind_metadata(cx: &EngineContext, name: &TopicName, summary: &IdleTopicSummary) -> bool {
     cx.metadata
         .segment(name)
         .is_some_and(|(scalable, segment)| {
@@ -346,9 +358,9 @@ fn is_behind_metadata(cx: &Context, name: &TopicName, summary: &Summary) -> bool
 /// Returns the usage of an idle segment from its summary, or `None` if the segment must be loaded
 /// for that.
 pub(crate) fn idle_usage(
-    cx: &Context,
+    cx: &EngineContext,
     name: &TopicName,
-    summary: &Summary,
+    summary: &IdleTopicSummary,
     now: Now,
 ) -> Option<SegmentUsage> {
     let is_needed = summary.backlog > 0

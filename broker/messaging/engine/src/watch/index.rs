@@ -4,14 +4,16 @@
 use vela_limiter::{Account, FixedShares, Kind};
 use vela_proto::ServerError;
 
-use super::{Followers, MAX_ALL_PATTERNS, MAX_ALL_WATCHERS, MAX_NAMES, TopicPattern, Watcher};
+use super::{
+    MAX_ALL_PATTERNS, MAX_ALL_WATCHERS, MAX_NAMES, TopicListWatcher, TopicPattern, WatchingSessions,
+};
 use crate::client::SessionRef;
 use crate::cost;
 
 /// The watchers of this core.
 #[derive(Debug, Default)]
-pub(crate) struct WatchIndex {
-    pub(crate) by_namespace: Followers,
+pub(crate) struct TopicListWatcherIndex {
+    pub(crate) by_namespace: WatchingSessions,
     count: FixedShares<MAX_ALL_WATCHERS>,
     /// Number of topic names that the watchers track, plus their unsent changes.
     names: FixedShares<MAX_NAMES>,
@@ -21,12 +23,12 @@ pub(crate) struct WatchIndex {
     pub(crate) dirty: Vec<SessionRef>,
 }
 
-fn memory_of(watcher: &Watcher) -> u64 {
+fn memory_of(watcher: &TopicListWatcher) -> u64 {
     (watcher.pattern().bytes() + watcher.namespace.len() + watcher.own_text()) as u64
         + watcher.weight() as u64 * cost::ITEM / 2
 }
 
-impl WatchIndex {
+impl TopicListWatcherIndex {
     /// The number of watchers.
     pub(crate) fn count(&self) -> usize {
         self.count.total()
@@ -39,7 +41,7 @@ impl WatchIndex {
         (session, id): (SessionRef, u64),
         namespace: &str,
         pattern: TopicPattern,
-    ) -> Result<Watcher, (ServerError, String)> {
+    ) -> Result<TopicListWatcher, (ServerError, String)> {
         let (owner, bytes) = (cost::owner_of(namespace), pattern.bytes());
         if !self.count.allows(owner, 1) || !self.names.allows(owner, 1) {
             let (count, names) = (self.count(), self.names.total());
@@ -55,7 +57,7 @@ impl WatchIndex {
             );
             return Err((ServerError::TooManyRequests, text));
         }
-        let mut watcher = Watcher::new(namespace.to_owned(), pattern);
+        let mut watcher = TopicListWatcher::new(namespace.to_owned(), pattern);
         let charge = account.reserve(Kind::Watchers, owner, memory_of(&watcher));
         watcher.charge = charge.map_err(cost::refusal)?;
         self.by_namespace.add(namespace, session, id);
@@ -67,8 +69,8 @@ impl WatchIndex {
     /// Applies `change` to a watcher, and updates the accounting of its tracked names.
     pub(crate) fn change<R>(
         &mut self,
-        watcher: &mut Watcher,
-        change: impl FnOnce(&mut Watcher) -> R,
+        watcher: &mut TopicListWatcher,
+        change: impl FnOnce(&mut TopicListWatcher) -> R,
     ) -> R {
         let (owner, before) = (watcher.charge.owner(), watcher.weight());
         let result = change(watcher);
@@ -81,11 +83,11 @@ impl WatchIndex {
     }
 
     /// Whether the tenant of a watcher has more than its share of the names.
-    pub(crate) fn is_over_share(&self, watcher: &Watcher) -> bool {
+    pub(crate) fn is_over_share(&self, watcher: &TopicListWatcher) -> bool {
         !self.names.allows(watcher.charge.owner(), 0)
     }
 
-    pub(crate) fn remove(&mut self, (session, id): (SessionRef, u64), watcher: &Watcher) {
+    pub(crate) fn remove(&mut self, (session, id): (SessionRef, u64), watcher: &TopicListWatcher) {
         let owner = watcher.charge.owner();
         self.by_namespace.remove(&watcher.namespace, session, id);
         self.count.give_back(owner, 1);

@@ -18,7 +18,7 @@ const NAMES_PER_MS: usize = 500;
 
 /// The content of a WATCH_TOPIC_UPDATE.
 #[derive(Debug, Eq, PartialEq)]
-pub(crate) struct Update {
+pub(crate) struct TopicListUpdate {
     pub(crate) new: Vec<String>,
     pub(crate) deleted: Vec<String>,
     pub(crate) hash: String,
@@ -26,7 +26,7 @@ pub(crate) struct Update {
 
 /// A topic list watcher, created by a session's WATCH_TOPIC_LIST command.
 #[derive(Debug)]
-pub(crate) struct Watcher {
+pub(crate) struct TopicListWatcher {
     pub(crate) namespace: String,
     pattern: TopicPattern,
     /// The last topic name tested against the pattern, and the result. This is cached because the
@@ -45,9 +45,9 @@ pub(crate) struct Watcher {
     pub(super) charge: Charge,
 }
 
-impl Watcher {
+impl TopicListWatcher {
     pub(crate) fn new(namespace: String, pattern: TopicPattern) -> Self {
-        Watcher {
+        TopicListWatcher {
             namespace,
             pattern,
             last_tried: None,
@@ -131,11 +131,11 @@ impl Watcher {
     /// Takes the next update, of at most about 1 MiB. The pause after it grows with `watchers`, the
     /// number of watchers on this core, so that all of them together use no more CPU time than a
     /// single watcher.
-    pub(crate) fn take_update(&mut self, now_ms: u64, watchers: usize) -> Option<Update> {
+    pub(crate) fn take_update(&mut self, now_ms: u64, watchers: usize) -> Option<TopicListUpdate> {
         if self.unsent.is_empty() || self.rests_until > now_ms {
             return None;
         }
-        let mut update = Update {
+        let mut update = TopicListUpdate {
             new: Vec::new(),
             deleted: Vec::new(),
             hash: topics_hash(self.names.iter()),
@@ -169,9 +169,9 @@ mod tests {
         Arc::from(format!("persistent://t/n/{local}"))
     }
 
-    fn watcher(names: &[&str]) -> Watcher {
+    fn watcher(names: &[&str]) -> TopicListWatcher {
         let pattern = TopicPattern::parse("persistent://t/n/a.*").unwrap();
-        let mut watcher = Watcher::new("t/n".into(), pattern);
+        let mut watcher = TopicListWatcher::new("t/n".into(), pattern);
         let names = names.iter().map(|local| name(local));
         let meant: Vec<_> = names
             .filter(|name| watcher.pattern().matches(name).unwrap())
@@ -217,7 +217,7 @@ mod tests {
     #[test]
     fn changes_before_the_list_is_whole_are_applied_to_it() {
         let pattern = TopicPattern::parse("t/n/a.*").unwrap();
-        let mut watcher = Watcher::new("t/n".into(), pattern);
+        let mut watcher = TopicListWatcher::new("t/n".into(), pattern);
         watcher.changed(&name("a3"), true).unwrap();
         watcher.changed(&name("a1"), false).unwrap();
         watcher.changed(&name("b"), true).unwrap();

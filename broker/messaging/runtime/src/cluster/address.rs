@@ -5,13 +5,13 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use serde_json::{Value, json};
-use vela_cluster::Member;
+use vela_cluster::ClusterMember;
 use vela_config::endpoints::{Endpoint, Listeners};
 use vela_engine::ServiceAddress;
-use vela_engine::cluster::Peer;
-use vela_http::Topology;
+use vela_engine::cluster::ClusterBroker;
+use vela_http::BrokerTopology;
 
-pub(super) fn encode(topology: &Topology) -> Bytes {
+pub(super) fn encode(topology: &BrokerTopology) -> Bytes {
     let endpoints: Vec<_> = topology
         .listeners
         .endpoints
@@ -33,7 +33,7 @@ pub(super) fn encode(topology: &Topology) -> Bytes {
 
 /// Decodes a member's addresses. A missing or invalid field means that the port or listener is
 /// disabled.
-pub(super) fn decode(member: &Member) -> Peer {
+pub(super) fn decode(member: &ClusterMember) -> ClusterBroker {
     let address: Value = serde_json::from_slice(&member.address).unwrap_or_default();
     let text = |name| {
         address
@@ -53,7 +53,7 @@ pub(super) fn decode(member: &Member) -> Peer {
         internal: text("internalListenerName").to_owned(),
         ports: Vec::new(),
     };
-    Peer {
+    ClusterBroker {
         id: member.id,
         name: member.name.clone(),
         service: ServiceAddress {
@@ -83,7 +83,7 @@ mod tests {
             internal: "in".into(),
             ports: Vec::new(),
         };
-        let topology = Topology {
+        let topology = BrokerTopology {
             advertised: Some("b".into()),
             port: 1,
             port_tls: 2,
@@ -91,12 +91,12 @@ mod tests {
             web_port_tls: 4,
             core_ports: vec![5, 6],
             listeners: Arc::new(listeners),
-            ..Topology::default()
+            ..BrokerTopology::default()
         };
-        let peer = decode(&Member {
+        let peer = decode(&ClusterMember {
             name: "b:3".into(),
             address: encode(&topology),
-            ..Member::default()
+            ..ClusterMember::default()
         });
         let service = &peer.service;
         assert_eq!(
@@ -118,7 +118,7 @@ mod tests {
         );
         assert_eq!(service.listeners.internal, "in");
         assert_eq!(peer.call_address(), "b:4");
-        let plain = Peer {
+        let plain = ClusterBroker {
             web_port_tls: 0,
             ..peer
         };

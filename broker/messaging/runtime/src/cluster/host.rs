@@ -7,10 +7,12 @@ use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 use tokio::sync::watch;
-use vela_cluster::{Applied, BrokerId, Handle, Loaded, View};
-use vela_cluster_io::{MetadataStore, Probes, Reach};
+use vela_cluster::{
+    BrokerId, ClusterMembershipView, ClusterNodeHandle, LoadedClusterShard, MetadataApplyToken,
+};
+use vela_cluster_io::{MetadataStore, PeerProbes, PeerReachability};
 use vela_driver::{MovingShard, ShardIo};
-use vela_engine::cluster::{ClusterMap, Placement};
+use vela_engine::cluster::{ClusterMap, ShardOwnerInfo};
 use vela_engine::{RoutingTable, ShardParts};
 use vela_limiter::{Account, Holder, MemoryLimiter};
 use vela_log::wal::Wal;
@@ -18,20 +20,22 @@ use vela_log::{ShardConfig, ShardLog};
 use vela_log_io::file::random_nonce;
 
 use super::address;
-use crate::hosts::Host;
-use crate::metadata::Subscribers;
+use crate::hosts::CoreLogHost;
+use crate::metadata::MetaChangeSubscribers;
 use crate::wal::AnyWal;
 
 /// Publishes the cluster map (members and shard owners) to the cores and the HTTP thread.
-pub(super) struct Maps {
+pub(super) struct ClusterMapPublisher {
     current: watch::Sender<Arc<ClusterMap>>,
-    hosts: Vec<Arc<Host>>,
+    hosts: Vec<Arc<CoreLogHost>>,
     /// The cluster node, which is notified of brokers that refuse connections.
-    pub(super) node: OnceLock<Handle>,
+    pub(super) node: OnceLock<ClusterNodeHandle>,
 }
 
-impl Maps {
-    pub(super) fn new(hosts: Vec<Arc<Host>>) -> (Arc<Self>, watch::Receiver<Arc<ClusterMap>>) {
+impl ClusterMapPublisher {
+    pub(super) fn new(
+        hosts: Vec<Arc<CoreLogHost>>,
+    ) -> (Arc<Self>, watch::Receiver<Arc<ClusterMap>>) {
         let (current, receiver) = watch::channel(Arc::default());
         (
             Arc::new(Self {
@@ -61,25 +65,25 @@ impl Maps {
         }
     }
 
-    fn suspect(&self, id: BrokerId, reach: Reach) {
+    fn suspect(&self, id: BrokerId, reach: PeerReachability) {
         if let Some(node) = self.node.get() {
-            node.note_refusal(id, reach == Reach::Refusing);
+            node.note_refusal(id, reach == PeerReachability::Refusing);
         }
         let mut map = ClusterMap::clone(&self.now());
         map.brokers
             .iter_mut()
             .filter(|peer| peer.id == id)
-            .for_each(|peer| peer.suspect = reach != Reach::Unsuspected);
+            .for_each(|peer| peer.suspect = reach != PeerReachability::Unsuspected);
         self.publish(map);
     }
 }
 
-pub(super) struct NodeHost {
-    maps: Arc<Maps>,
-    probes: Probes,
+pub(super) struct BrokerNodeHost {
+    maps: Arc<ClusterMapPublisher>,
+    probes: PeerProbes,
     routing: Arc<RoutingTable>,
     sizes: ShardConfig,
-    subscribers: Arc<Subscribers>,
+    subscribers: Arc<MetaChangeSubscribers>,
     limiter: Arc<MemoryLimiter>,
     account: Account,
     /// The bytes of journal memory last reported to the memory limiter.
@@ -87,19 +91,19 @@ pub(super) struct NodeHost {
     joined: SyncSender<Result<(), String>>,
 }
 
-impl NodeHost {
+impl BrokerNodeHost {
     pub(super) fn new(
-        maps: Arc<Maps>,
+        maps: Arc<ClusterMapPublisher>,
         routing: Arc<RoutingTable>,
         sizes: ShardConfig,
-        subscribers: Arc<Subscribers>,
+        subscribers: Arc<MetaChangeSubscribers>,
         limiter: Arc<MemoryLimiter>,
         account: Account,
         joined: SyncSender<Result<(), String>>,
     ) -> Self {
         maps.set_beat(sizes.beat_ms);
         let of_probes = Arc::clone(&maps);
-        let probes = Probes::new(move |id, reach| of_probes.suspect(id, reach));
+        let probes = PeerProbes::new(move |id, reach| of_probes.suspect(id, reach));
         Self {
             maps,
             probes,
@@ -114,10 +118,10 @@ impl NodeHost {
     }
 
     /// Returns the host of the core with the fewest shards.
-    fn emptiest(&self) -> Option<&Arc<Host>> {
+    fn emptiest(&self) -> Option<&Arc<CoreLogHost>> {
         let routing = &self.routing;
         let is_on =
-            |host: &Host, shard| routing.is_here(shard) && routing.owner(shard) == host.core;
+            |host: &CoreLogHost, shard| routing.is_here(shard) && routing.owner(shard) == host.core;
         (self.maps.hosts.iter()).min_by_key(|host| {
             (0..routing.shards())
                 .filter(|shard| is_on(host, *shard))
@@ -126,8 +130,8 @@ impl NodeHost {
     }
 }
 
-impl vela_cluster::Host for NodeHost {
-    type Bucket = vela_cluster_io::Store;
+impl vela_cluster::ClusterNodeHost for BrokerNodeHost {
+    type Bucket = vela_cluster_io::BucketOrDatabase;
     type CoordinationStore = MetadataStore;
 
     fn is_healthy(&self) -> bool {
@@ -142,7 +146,7 @@ impl vela_cluster::Host for NodeHost {
         self.probes.has_reached(broker)
     }
 
-    fn view_changed(&self, view: View) {
+    fn view_changed(&self, view: ClusterMembershipView) {
         let (me, before) = (view.me, self.maps.now());
         let mut brokers: Vec<_> = view.members.iter().map(address::decode).collect();
         for peer in &mut brokers {
@@ -151,7 +155,7 @@ impl vela_cluster::Host for NodeHost {
         let others = brokers.iter().filter(|peer| peer.id != me);
         self.probes
             .watch(others.map(|peer| (peer.id, peer.call_address())).collect());
-        let placement = |it: vela_cluster::Placement| Placement {
+        let placement = |it: vela_cluster::ShardOwnership| ShardOwnerInfo {
             owner: it.owner,
             next: it.next,
             epoch: it.epoch,
@@ -171,7 +175,7 @@ impl vela_cluster::Host for NodeHost {
         self.maps.publish(ClusterMap::clone(&self.maps.now()));
     }
 
-    fn metadata_changed(&self, key: &str, value: Option<&Bytes>, applied: Applied) {
+    fn metadata_changed(&self, key: &str, value: Option<&Bytes>, applied: MetadataApplyToken) {
         self.subscribers.notify(key, value, Some(Arc::new(applied)));
     }
 
@@ -180,7 +184,7 @@ impl vela_cluster::Host for NodeHost {
         drop(self.joined.try_send(Ok(())));
     }
 
-    fn attach(&self, shard: Loaded) {
+    fn attach(&self, shard: LoadedClusterShard) {
         let (number, wal) = (shard.wal.shard(), shard.wal);
         let mut log = ShardLog::new(number, wal.epoch(), wal.next_seq(), self.sizes)
             .with_nonce(random_nonce());

@@ -14,26 +14,26 @@ use std::time::Duration;
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use vela_cluster::format::ClusterRecord;
-use vela_cluster::{Config, End, Handle};
-use vela_cluster_io::Caches;
+use vela_cluster::{ClusterNodeConfig, ClusterNodeHandle, NodeExitReason};
+use vela_cluster_io::ReadCacheSizes;
 use vela_config::endpoints::authority;
 use vela_config::record::Profile;
 use vela_config::{ClusterSettings, Settings};
 use vela_engine::metadata::grace::GRACE_OVER;
-use vela_http::Topology;
+use vela_http::BrokerTopology;
 use vela_limiter::{Account, MemoryLimiter};
 use vela_log::ShardConfig;
 use vela_log_io::file::random_nonce;
 use vela_log_io::lock::DataDir;
 use vela_metadata::Table;
-use vela_object_store_io::Report;
+use vela_object_store_io::BucketStatusHandle;
 
-use self::host::{Maps, NodeHost};
+use self::host::{BrokerNodeHost, ClusterMapPublisher};
 use super::bootstrap::first_keys;
 use super::dynamic::read_cache;
 use super::error::StartError;
-use super::hosts::Host;
-use super::metadata::Subscribers;
+use super::hosts::CoreLogHost;
+use super::metadata::MetaChangeSubscribers;
 use super::shards::{idle_blocks, shard_config, share};
 use super::start::to_usize;
 
@@ -59,15 +59,15 @@ const INDEX_MAX: usize = 1 << 20;
 const IN_FLIGHT: usize = 32;
 
 /// The configured cluster, as found or created at startup.
-pub(super) struct Found {
+pub(super) struct DiscoveredCluster {
     settings: ClusterSettings,
     pub(super) record: ClusterRecord,
-    pub(super) report: Report,
+    pub(super) report: BucketStatusHandle,
 }
 
 /// This broker's running cluster node.
-pub(super) struct Member {
-    pub(super) http: vela_http::Cluster,
+pub(super) struct ClusterMembership {
+    pub(super) http: vela_http::ClusterContext,
     joined: Receiver<Result<(), String>>,
 }
 
@@ -100,7 +100,7 @@ pub(super) fn find(
     settings: &Settings,
     cluster: ClusterSettings,
     stop: &UnixStream,
-) -> Result<Found, StartError> {
+) -> Result<DiscoveredCluster, StartError> {
     if DataDir::exists(Path::new(&settings.data_dir)) {
         tracing::warn!(
             "a broker of a cluster does not use the data directory {}; `vela migrate` copies it into a new cluster",
@@ -111,7 +111,7 @@ pub(super) fn find(
     keys.push((Table::Grace.all().to_owned(), GRACE_OVER.into()));
     let read = vela_cluster_io::read_cluster(settings, keys, &waits(stop));
     let (record, report) = read.map_err(StartError::Cluster)?;
-    Ok(Found {
+    Ok(DiscoveredCluster {
         settings: cluster,
         record,
         report,
@@ -120,7 +120,7 @@ pub(super) fn find(
 
 /// Returns the size limits for each shard. The number of shards per core varies, so each shard may
 /// use much of its core's cache, which has its own limit.
-fn sizes(settings: &Settings, found: &Found, cores: u16) -> ShardConfig {
+fn sizes(settings: &Settings, found: &DiscoveredCluster, cores: u16) -> ShardConfig {
     let (alone, cache) = (
         shard_config(settings, found.record.shards),
         to_usize(read_cache(settings, cores)) / usize::from(cores),
@@ -129,7 +129,9 @@ fn sizes(settings: &Settings, found: &Found, cores: u16) -> ShardConfig {
         segment_bytes: share(settings, 128, 1, 1 << 20, SEGMENT_MAX),
         cache_bytes: cache / 2,
         cold_bytes: cache / 2,
-        extents: alone.extents.min(INDEX_MAX / size_of::<vela_log::Extent>()),
+        extents: alone
+            .extents
+            .min(INDEX_MAX / size_of::<vela_log::EntryExtent>()),
         sort_bytes: share(settings, 64, 1, 1 << 20, 16 << 20),
         pool_bytes: idle_blocks(settings, cores),
         in_flight: IN_FLIGHT,
@@ -146,10 +148,10 @@ pub(super) fn cache_max(settings: &Settings, cores: u16) -> u64 {
 
 /// Sizes the bucket read caches and worker threads: one thread of each kind per core, as long as
 /// the memory budget gives each thread a full cache.
-fn caches(settings: &Settings, cores: u16) -> Caches {
+fn caches(settings: &Settings, cores: u16) -> ReadCacheSizes {
     let all = share(settings, 16, 1, 4 << 20, FILE_CACHE_MAX * u64::from(cores));
     let reads = all.min(to_usize(FILE_CACHE_MAX));
-    Caches {
+    ReadCacheSizes {
         reads,
         jobs: (reads / 4).max(4 << 20),
         threads: all / reads,
@@ -158,15 +160,15 @@ fn caches(settings: &Settings, cores: u16) -> Caches {
 
 fn node_config(
     settings: &Settings,
-    found: &Found,
-    topology: &Topology,
+    found: &DiscoveredCluster,
+    topology: &BrokerTopology,
     shard: &ShardConfig,
-) -> Config {
+) -> ClusterNodeConfig {
     let cluster = &found.settings;
     let web_port = Some(topology.web_port)
         .filter(|port| *port != 0)
         .unwrap_or(topology.web_port_tls);
-    Config {
+    ClusterNodeConfig {
         name: authority(&cluster.advertised_address, web_port),
         address: address::encode(topology),
         shards: found.record.shards,
@@ -184,14 +186,14 @@ fn node_config(
     }
 }
 
-impl Member {
+impl ClusterMembership {
     /// Starts the cluster node, which finishes joining once the cores are running.
     pub(super) fn start(
         settings: &Settings,
-        found: &Found,
-        topology: &Topology,
-        hosts: &[Arc<Host>],
-        subscribers: Arc<Subscribers>,
+        found: &DiscoveredCluster,
+        topology: &BrokerTopology,
+        hosts: &[Arc<CoreLogHost>],
+        subscribers: Arc<MetaChangeSubscribers>,
         limiter: Arc<MemoryLimiter>,
         account: Account,
     ) -> Result<Self, StartError> {
@@ -199,8 +201,8 @@ impl Member {
         let config = node_config(settings, found, topology, &shard);
         let caches = caches(settings, topology.routing.cores());
         let (sender, joined) = sync_channel(2);
-        let (maps, map) = Maps::new(hosts.to_vec());
-        let host = NodeHost::new(
+        let (maps, map) = ClusterMapPublisher::new(hosts.to_vec());
+        let host = BrokerNodeHost::new(
             Arc::clone(&maps),
             Arc::clone(&topology.routing),
             shard,
@@ -210,10 +212,10 @@ impl Member {
             sender.clone(),
         );
         let ended = move |end| match end {
-            End::Left => {}
-            End::Refused(text) => drop(sender.try_send(Err(text))),
-            End::Fenced(cause) => begin_again(&cause),
-            End::Replaced => give_way(),
+            NodeExitReason::Left => {}
+            NodeExitReason::Refused(text) => drop(sender.try_send(Err(text))),
+            NodeExitReason::Fenced(cause) => begin_again(&cause),
+            NodeExitReason::Replaced => give_way(),
         };
         let known = (&found.record, &found.report);
         let running = vela_cluster_io::start(
@@ -229,12 +231,12 @@ impl Member {
         );
         maps.node.get_or_init(|| node.clone());
         Ok(Self {
-            http: vela_http::Cluster { map, node, secret },
+            http: vela_http::ClusterContext { map, node, secret },
             joined,
         })
     }
 
-    pub(super) fn handle(&self) -> Handle {
+    pub(super) fn handle(&self) -> ClusterNodeHandle {
         self.http.node.clone()
     }
 

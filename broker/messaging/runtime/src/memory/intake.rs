@@ -5,13 +5,13 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use vela_base::invariant::invariant;
 use vela_codec::Sizes;
 use vela_limiter::{Account, MemoryLimiter};
-use vela_system::sockets::SocketBudget;
+use vela_system::sockets::SocketBufferBudget;
 
 /// The limiter, settings and counters for inbound memory, which all cores share.
 #[derive(Debug)]
-pub(crate) struct Intake {
+pub(crate) struct SharedInboundMemory {
     pub(crate) limiter: Arc<MemoryLimiter>,
-    pub(crate) sockets: Arc<SocketBudget>,
+    pub(crate) sockets: Arc<SocketBufferBudget>,
     /// The size parameters of each core's receive buffer.
     pub(crate) sizes: Sizes,
     /// Whether connections that exceed their fair share of memory are paused before other
@@ -38,7 +38,7 @@ pub(crate) struct Intake {
     pub(super) releases: AtomicU64,
 }
 
-impl Intake {
+impl SharedInboundMemory {
     pub(crate) fn new(
         limiter: Arc<MemoryLimiter>,
         account: Account,
@@ -48,7 +48,7 @@ impl Intake {
     ) -> Self {
         Self {
             limiter,
-            sockets: SocketBudget::new(account),
+            sockets: SocketBufferBudget::new(account),
             sizes,
             fairness,
             frame_timeout_ms,
@@ -131,7 +131,7 @@ mod tests {
             initial: 64,
             max: 64,
         };
-        let intake = Intake::new(limiter, Account::default(), sizes, true, 1);
+        let intake = SharedInboundMemory::new(limiter, Account::default(), sizes, true, 1);
         intake.hold();
         intake.release();
         intake.release();

@@ -6,9 +6,9 @@
 use vela_base::invariant::subtract;
 use vela_codec::Frame;
 
-use super::{Inbound, Memory};
+use super::{ConnInboundMemory, CoreInboundMemory};
 use crate::conn::Conn;
-use crate::contract::{CoreEngine, Now, ReadRule};
+use crate::contract::{CoreEngine, Now, SocketReadMode};
 
 /// A rate-limited connection is read ahead until this many bytes are queued, so that its other
 /// commands, such as ACK and FLOW, are still seen.
@@ -22,14 +22,14 @@ const FRAME_COST: usize = 2 * size_of::<Frame>() + 64;
 
 /// The memory accounting of one connection's rate-limited frames.
 #[derive(Debug, Default)]
-pub(super) struct Paced {
+pub(super) struct RateLimitedFrames {
     bytes: u32,
     /// Whether frames have bypassed the rate limit as debt. Reading ahead must then stop, or more
     /// frames would follow and the limit would never take effect.
     in_debt: bool,
 }
 
-impl Paced {
+impl RateLimitedFrames {
     pub(super) fn is_empty(&self) -> bool {
         self.bytes == 0
     }
@@ -41,14 +41,14 @@ impl Paced {
     }
 }
 
-impl Inbound {
+impl ConnInboundMemory {
     /// Returns the memory in bytes of the connection's frames that are waiting for a rate limit.
     pub(crate) fn paced_bytes(&self) -> usize {
         self.paced.bytes as usize
     }
 }
 
-impl Memory {
+impl CoreInboundMemory {
     fn paced_exceeds(&self, parts: u64) -> bool {
         self.paced > self.share / parts || self.intake.limiter.is_crowded()
     }
@@ -76,12 +76,12 @@ impl Memory {
         let Some(id) = conn.id.filter(|_| has_any) else {
             return;
         };
-        let waits = engine.read_rule(id) == ReadRule::Ahead;
+        let waits = engine.read_rule(id) == SocketReadMode::Ahead;
         self.count_paced(conn, waits);
         if waits && self.paced_exceeds(PARTS) {
             // Bypass only rate limits. Any other pause ends through the broker's own progress,
             // which then resumes the connection.
-            while engine.read_rule(id) == ReadRule::Ahead
+            while engine.read_rule(id) == SocketReadMode::Ahead
                 && let Some(frame) = conn.pop_queued()
             {
                 conn.inbound.paced.in_debt = true;

@@ -5,11 +5,11 @@ use std::sync::atomic::Ordering;
 
 use vela_limiter::Owner;
 
-use super::{Memory, UNAUTHENTICATED_POOL};
-use crate::conn::{Conn, Reading, State};
-use crate::contract::{CoreEngine, Now, Output, ReadRule, Storage};
-use crate::core::Core;
-use crate::reactor::Token;
+use super::{CoreInboundMemory, UNAUTHENTICATED_POOL};
+use crate::conn::{Conn, ConnectionPhase, NextReadTrigger};
+use crate::contract::{ConnectionOutput, CoreEngine, CoreStorageIo, Now, SocketReadMode};
+use crate::core::CoreEventLoop;
+use crate::reactor::SocketToken;
 
 /// The period over which the rate of a frame is measured while other connections wait for its memory, in milliseconds.
 const PATIENCE_MS: u64 = 2000;
@@ -25,10 +25,10 @@ const WATCH_LEAST: usize = 64;
 /// The periodic scan of connections that have an incomplete frame, unsent output, or paused reads.
 /// Other connections are not scanned.
 #[derive(Debug, Default)]
-pub(super) struct Watch {
+pub(super) struct StalledFrameScan {
     /// The connections to check. A connection that no longer needs checking is removed when the
     /// scan reaches it.
-    list: VecDeque<Token>,
+    list: VecDeque<SocketToken>,
     /// The number of connections left in this scan, the time at which its next step is due, and its
     /// start time, in milliseconds.
     left: usize,
@@ -39,14 +39,14 @@ pub(super) struct Watch {
     /// The bytes of incomplete frames and of unsent output that the last complete scan found.
     unfinished: u64,
     pub(super) outbound: usize,
-    /// The shared payloads that this scan has already counted. See [`Output::memory`].
+    /// The shared payloads that this scan has already counted. See [`ConnectionOutput::memory`].
     payloads: BTreeSet<usize>,
     /// For each pool of authenticated connections, the number of evictions since it last completed
     /// a frame, capped at [`HALVINGS`].
     evictions: [u8; UNAUTHENTICATED_POOL],
 }
 
-impl Watch {
+impl StalledFrameScan {
     /// Records that a frame of `pool` has arrived completely, which resets the pool's eviction
     /// count.
     pub(super) fn note_completed(&mut self, pool: u8) {
@@ -58,14 +58,14 @@ impl Watch {
 
 /// The reason why a connection is closed because of its incomplete frame.
 #[derive(Debug, Clone, Copy)]
-enum Lag {
+enum FrameTimeoutReason {
     /// The frame made no progress for `frameTimeout`.
     Stood,
     /// The frame arrived too slowly while other connections waited for its memory.
     Slow,
 }
 
-impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
+impl<E: CoreEngine, S: CoreStorageIo<E>> CoreEventLoop<E, S> {
     /// Adds a connection to the periodic scan, where it stays until it has no incomplete frame,
     /// unsent output or pause.
     pub(crate) fn watch(&mut self, key: usize, now: Now) {
@@ -127,15 +127,18 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
     /// Polls for conditions that no event signals: memory for rate-limited frames, and a little
     /// space in a full socket.
     fn retry(&mut self, key: usize, now: Now) {
-        let open = self.conns.get(key).filter(|it| it.state == State::Open);
+        let open = self
+            .conns
+            .get(key)
+            .filter(|it| it.state == ConnectionPhase::Open);
         let Some(id) = open.and_then(|it| it.id) else {
             return;
         };
-        if self.engine.read_rule(id) == ReadRule::Ahead {
+        if self.engine.read_rule(id) == SocketReadMode::Ahead {
             self.feed(key, now);
             self.wake(key);
         }
-        self.top_up(key, now);
+        self.retry_blocked_send(key, now);
     }
 
     /// Keeps a connection in the scan if it still has an incomplete frame, unsent output, or paused
@@ -145,9 +148,11 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
             return;
         };
         let waits = conn.id.and_then(|id| self.engine.output(id));
-        let unfinished = conn.state == State::Open
-            && (matches!(conn.reading, Reading::Held | Reading::Flooding)
-                || conn.inbound.held
+        let unfinished = conn.state == ConnectionPhase::Open
+            && (matches!(
+                conn.reading,
+                NextReadTrigger::Held | NextReadTrigger::Flooding
+            ) || conn.inbound.held
                 || conn.write_blocked
                 || !conn.queue.is_empty()
                 || !conn.decoder.is_between_frames()
@@ -168,7 +173,7 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
             };
             let Some(id) = conn
                 .id
-                .filter(|_| conn.state == State::Open && !conn.inbound.closing)
+                .filter(|_| conn.state == ConnectionPhase::Open && !conn.inbound.closing)
             else {
                 continue;
             };
@@ -177,15 +182,15 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
             let output = self.engine.output(id);
             watch.seen.1 += output.map_or(0, |it| it.memory(&mut watch.payloads));
             let rule = self.engine.read_rule(id);
-            let stops = rule != ReadRule::Read;
+            let stops = rule != SocketReadMode::Read;
             let floods = conn.awaits_turn();
             let unread = mail_stuck
                 || floods
                 || conn.inbound.held
                 || match rule {
-                    ReadRule::Read => false,
-                    ReadRule::Ahead => conn.may_hide_life(&self.engine, &self.memory),
-                    ReadRule::Stop => true,
+                    SocketReadMode::Read => false,
+                    SocketReadMode::Ahead => conn.may_hide_life(&self.engine, &self.memory),
+                    SocketReadMode::Stop => true,
                 };
             if unread {
                 self.engine.excused(id, now);
@@ -203,7 +208,7 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
             // A peer that does not read its output causes its own pause. Keep checking its frame,
             // or it could block a pool forever.
             let choked = stops && self.engine.is_choked(id);
-            let is_read = !stops || rule == ReadRule::Ahead && claim.is_some();
+            let is_read = !stops || rule == SocketReadMode::Ahead && claim.is_some();
             if mail_stuck || waits || !is_read && !choked {
                 conn.excuse(now);
                 continue;
@@ -217,31 +222,31 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
             }
             let tenant = self.engine.publishing_tenant(id);
             match self.memory.judge(conn, tenant, pressing, still_ms, now) {
-                Some(Lag::Stood) => stood.push(key),
-                Some(Lag::Slow) => slow.push(key),
+                Some(FrameTimeoutReason::Stood) => stood.push(key),
+                Some(FrameTimeoutReason::Slow) => slow.push(key),
                 None => {}
             }
         }
         self.find_closed_peers(&held);
-        self.end_frames(&stood, Lag::Stood);
-        self.end_frames(&slow, Lag::Slow);
+        self.end_frames(&stood, FrameTimeoutReason::Stood);
+        self.end_frames(&slow, FrameTimeoutReason::Slow);
     }
 
-    fn end_frames(&mut self, keys: &[usize], lag: Lag) {
+    fn end_frames(&mut self, keys: &[usize], lag: FrameTimeoutReason) {
         let Some(conn) = keys.first().and_then(|key| self.conns.get(*key)) else {
             return;
         };
         let peer = conn.stream.peer_addr().map(|peer| peer.to_string());
         let intake = &self.memory.intake;
         let (count, why) = match lag {
-            Lag::Stood => {
+            FrameTimeoutReason::Stood => {
                 let seconds = intake.frame_timeout_ms / 1000;
                 (
                     &intake.stood,
                     format!("its frame made no progress for frameTimeout ({seconds} s)"),
                 )
             }
-            Lag::Slow => {
+            FrameTimeoutReason::Slow => {
                 let why = "its incomplete frame held memory that other connections needed: the frame arrived too slowly, or reading was paused \
                            because the peer does not read its responses in time; if that is not an attack, raise maxMessagePublishBufferSizeInMB";
                 (&intake.evicted, why.to_owned())
@@ -275,14 +280,14 @@ impl Conn {
     /// Returns whether a keep-alive command may be hidden although the connection is read ahead. It
     /// may be in or after the incomplete frame, behind a queued frame that cannot be overtaken, or
     /// in the socket once reading ahead has stopped.
-    fn may_hide_life<E: CoreEngine>(&self, engine: &E, memory: &Memory) -> bool {
+    fn may_hide_life<E: CoreEngine>(&self, engine: &E, memory: &CoreInboundMemory) -> bool {
         !self.decoder.is_between_frames()
             || engine.may_hide_life(&self.queue)
             || !memory.reads_ahead(self) && self.has_unread()
     }
 }
 
-impl Memory {
+impl CoreInboundMemory {
     /// Returns the time in milliseconds at which the next step of the scan is due.
     pub(crate) fn watch_due_ms(&self) -> Option<u64> {
         (!self.watch.list.is_empty()).then_some(self.watch.due_ms)
@@ -305,13 +310,13 @@ impl Memory {
         pressing: bool,
         still_ms: u64,
         now: Now,
-    ) -> Option<Lag> {
-        if conn.reading == Reading::Due && conn.has_unread() {
+    ) -> Option<FrameTimeoutReason> {
+        if conn.reading == NextReadTrigger::Due && conn.has_unread() {
             // The connection has unread bytes and is only waiting for the core to read them.
             return None;
         }
         if still_ms >= self.intake.frame_timeout_ms {
-            return Some(Lag::Stood);
+            return Some(FrameTimeoutReason::Stood);
         }
         let pool = conn
             .inbound
@@ -330,7 +335,7 @@ impl Memory {
             }
             *evictions = HALVINGS.min(*evictions + 1);
         }
-        Some(Lag::Slow)
+        Some(FrameTimeoutReason::Slow)
     }
 
     /// Checks whether a frame whose memory other connections need arrives too slowly to fill that

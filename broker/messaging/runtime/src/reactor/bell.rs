@@ -8,9 +8,9 @@ use std::task::Wake;
 
 /// An eventfd that other threads signal to wake a sleeping core.
 #[derive(Debug)]
-pub(crate) struct Bell(OwnedFd);
+pub(crate) struct WakeupEventFd(OwnedFd);
 
-impl Bell {
+impl WakeupEventFd {
     pub(super) fn new() -> io::Result<Self> {
         let flags = EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK;
         Ok(Self(eventfd(0, flags)?))
@@ -29,13 +29,13 @@ impl Bell {
     }
 }
 
-impl AsFd for Bell {
+impl AsFd for WakeupEventFd {
     fn as_fd(&self) -> BorrowedFd<'_> {
         self.0.as_fd()
     }
 }
 
-impl Wake for Bell {
+impl Wake for WakeupEventFd {
     fn wake(self: Arc<Self>) {
         self.ring();
     }

@@ -18,7 +18,7 @@ pub(super) const MOST: usize = 64;
 
 /// The socket operation of a batched call.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Operation {
+pub(crate) enum SocketOperation {
     Receive,
     /// Receives, and leaves the bytes in the socket.
     Peek,
@@ -27,7 +27,7 @@ pub(crate) enum Operation {
     Send,
 }
 
-impl Operation {
+impl SocketOperation {
     /// Returns the `recv` or `send` flags for this operation.
     pub(super) fn flags(self) -> libc::c_int {
         let own = match self {
@@ -41,10 +41,10 @@ impl Operation {
 
 /// One socket call in a batch.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Call {
+pub(super) struct BatchedSocketCall {
     key: usize,
     pub(super) socket: RawFd,
-    pub(super) operation: Operation,
+    pub(super) operation: SocketOperation,
     /// The number of bytes to transfer, at most [`SLOT`].
     pub(super) len: usize,
     /// The kernel's result: the number of bytes transferred, or a negative errno.
@@ -53,10 +53,10 @@ pub(super) struct Call {
 
 /// The result of one batched socket call.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Outcome<'a> {
+pub(crate) struct SocketCallResult<'a> {
     /// The connection's key.
     pub(crate) key: usize,
-    pub(crate) operation: Operation,
+    pub(crate) operation: SocketOperation,
     /// The number of bytes requested to be read or sent.
     pub(crate) asked: usize,
     /// The number of bytes that were read or sent, or the error.
@@ -68,13 +68,13 @@ pub(crate) struct Outcome<'a> {
 /// A batch of socket calls. The caller fills it, the reactor executes it, and the caller then reads
 /// the results and clears it.
 #[derive(Default)]
-pub(crate) struct Calls {
-    list: Vec<Call>,
+pub(crate) struct SocketCallBatch {
+    list: Vec<BatchedSocketCall>,
     /// One buffer slot for each of [`MOST`] calls. The kernel allocates each page on first use.
     memory: Vec<u8>,
 }
 
-impl Calls {
+impl SocketCallBatch {
     /// Returns whether the calls for one more connection (at most two) might not fit.
     pub(crate) fn is_full(&self) -> bool {
         self.list.len() + 2 > MOST
@@ -98,9 +98,9 @@ impl Calls {
         slot
     }
 
-    fn push(&mut self, key: usize, socket: BorrowedFd<'_>, operation: Operation, len: usize) {
+    fn push(&mut self, key: usize, socket: BorrowedFd<'_>, operation: SocketOperation, len: usize) {
         invariant!(len <= SLOT, "a call has {len} bytes, its slot {SLOT}");
-        self.list.push(Call {
+        self.list.push(BatchedSocketCall {
             key,
             socket: socket.as_raw_fd(),
             operation,
@@ -116,7 +116,7 @@ impl Calls {
         &mut self,
         key: usize,
         socket: BorrowedFd<'_>,
-        operation: Operation,
+        operation: SocketOperation,
         len: usize,
     ) {
         if self.slot().is_some() {
@@ -134,12 +134,12 @@ impl Calls {
     ) {
         if let Some(slot) = self.slot() {
             let len = fill(slot);
-            self.push(key, socket, Operation::Send, len);
+            self.push(key, socket, SocketOperation::Send, len);
         }
     }
 
     /// Returns the result of each call in the batch.
-    pub(crate) fn outcomes(&self) -> impl Iterator<Item = Outcome<'_>> {
+    pub(crate) fn outcomes(&self) -> impl Iterator<Item = SocketCallResult<'_>> {
         self.list
             .iter()
             .zip(self.memory.chunks_exact(SLOT))
@@ -148,7 +148,7 @@ impl Calls {
                     Ok(bytes) => Ok(bytes.min(call.len)),
                     Err(_) => Err(Errno::from_raw_os_error(-call.result)),
                 };
-                Outcome {
+                SocketCallResult {
                     key: call.key,
                     operation: call.operation,
                     asked: call.len,
@@ -163,24 +163,26 @@ impl Calls {
     }
 
     /// Returns the calls, and a pointer to the start of their contiguous buffer slots.
-    pub(super) fn parts(&mut self) -> (&mut [Call], *mut u8) {
+    pub(super) fn parts(&mut self) -> (&mut [BatchedSocketCall], *mut u8) {
         (&mut self.list, self.memory.as_mut_ptr())
     }
 
     /// Executes the batch with one system call per entry.
-    pub(super) fn carry_out(&mut self) {
+    pub(super) fn execute_with_syscalls(&mut self) {
         for (call, slot) in self.list.iter_mut().zip(self.memory.chunks_exact_mut(SLOT)) {
             let flags = call.operation.flags();
             let done = loop {
                 // SAFETY: the batch owns the slot, which is at least `len` bytes long. A closed
                 // descriptor would fail or refer to another connection's socket, which is why
-                // [`Calls::receive`] requires open sockets.
+                // [`SocketCallBatch::receive`] requires open sockets.
                 let done = unsafe {
                     match call.operation {
-                        Operation::Receive | Operation::Peek | Operation::Discard => {
+                        SocketOperation::Receive
+                        | SocketOperation::Peek
+                        | SocketOperation::Discard => {
                             libc::recv(call.socket, slot.as_mut_ptr().cast(), call.len, flags)
                         }
-                        Operation::Send => {
+                        SocketOperation::Send => {
                             libc::send(call.socket, slot.as_ptr().cast(), call.len, flags)
                         }
                     }
@@ -198,7 +200,7 @@ impl Calls {
     }
 }
 
-impl fmt::Debug for Calls {
+impl fmt::Debug for SocketCallBatch {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_tuple("Calls").field(&self.list).finish()
     }

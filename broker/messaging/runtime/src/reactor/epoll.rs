@@ -1,7 +1,7 @@
 //! The fallback reactor for systems without io_uring: epoll for readiness, and plain system calls
 //! for all I/O.
 
-use super::{Bell, FileWrite, Ready, Token};
+use super::{BlockFileWrite, ReactorEvent, SocketToken, WakeupEventFd};
 use rustix::buffer::spare_capacity;
 use rustix::event::epoll::{self, CreateFlags, Event, EventData, EventFlags};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
@@ -19,7 +19,7 @@ const BELL: u64 = u64::MAX;
 
 /// The armed directions of a socket. Closing the descriptor removes its registration.
 #[derive(Debug, Clone, Copy, Default)]
-struct Armed {
+struct EpollInterest {
     incarnation: u32,
     /// Whether the socket is registered with epoll.
     known: bool,
@@ -27,18 +27,18 @@ struct Armed {
     write: bool,
 }
 
-pub(crate) struct Epoll {
+pub(crate) struct EpollReactor {
     epoll: OwnedFd,
-    bell: Arc<Bell>,
+    bell: Arc<WakeupEventFd>,
     /// The armed directions of each socket, indexed by connection key.
-    armed: Vec<Armed>,
+    armed: Vec<EpollInterest>,
     events: Vec<Event>,
     /// Synthetic events for operations that failed, so that the caller retries and sees the error.
-    failed: Vec<Ready>,
+    failed: Vec<ReactorEvent>,
 }
 
-impl Epoll {
-    pub(super) fn new(bell: Arc<Bell>) -> io::Result<Self> {
+impl EpollReactor {
+    pub(super) fn new(bell: Arc<WakeupEventFd>) -> io::Result<Self> {
         let epoll = epoll::create(CreateFlags::CLOEXEC)?;
         epoll::add(&epoll, &*bell, EventData::new_u64(BELL), EventFlags::IN)?;
         Ok(Self {
@@ -50,26 +50,26 @@ impl Epoll {
         })
     }
 
-    pub(super) fn bell(&self) -> Arc<Bell> {
+    pub(super) fn bell(&self) -> Arc<WakeupEventFd> {
         Arc::clone(&self.bell)
     }
 
-    pub(super) fn arm_read(&mut self, token: Token, socket: BorrowedFd<'_>) {
+    pub(super) fn arm_read(&mut self, token: SocketToken, socket: BorrowedFd<'_>) {
         let armed = self.arm(token, socket, |armed| armed.read = true);
         if armed.is_err() {
-            self.failed.push(Ready::Read(token));
+            self.failed.push(ReactorEvent::Read(token));
         }
     }
 
-    pub(super) fn arm_write(&mut self, token: Token, socket: BorrowedFd<'_>) {
+    pub(super) fn arm_write(&mut self, token: SocketToken, socket: BorrowedFd<'_>) {
         let armed = self.arm(token, socket, |armed| armed.write = true);
         if armed.is_err() {
-            self.failed.push(Ready::Write(token));
+            self.failed.push(ReactorEvent::Write(token));
         }
     }
 
-    pub(super) fn refuse(&mut self, shard: u32, write: &FileWrite) {
-        self.failed.push(Ready::Wrote {
+    pub(super) fn refuse(&mut self, shard: u32, write: &BlockFileWrite) {
+        self.failed.push(ReactorEvent::Wrote {
             shard,
             seq: write.seq,
             result: Ok(false),
@@ -78,21 +78,21 @@ impl Epoll {
 
     fn arm(
         &mut self,
-        token: Token,
+        token: SocketToken,
         socket: BorrowedFd<'_>,
-        add: impl FnOnce(&mut Armed),
+        add: impl FnOnce(&mut EpollInterest),
     ) -> Result<(), Errno> {
         let at = token.key as usize;
         if self.armed.len() <= at {
-            self.armed.resize(at + 1, Armed::default());
+            self.armed.resize(at + 1, EpollInterest::default());
         }
         let Some(armed) = self.armed.get_mut(at) else {
             return Ok(());
         };
         if armed.incarnation != token.incarnation {
-            *armed = Armed {
+            *armed = EpollInterest {
                 incarnation: token.incarnation,
-                ..Armed::default()
+                ..EpollInterest::default()
             };
         }
         add(armed);
@@ -109,7 +109,7 @@ impl Epoll {
         epoll::modify(&self.epoll, socket, data, flags)
     }
 
-    pub(super) fn wait(&mut self, time: Option<Duration>, ready: &mut Vec<Ready>) {
+    pub(super) fn wait(&mut self, time: Option<Duration>, ready: &mut Vec<ReactorEvent>) {
         ready.append(&mut self.failed);
         let time = match ready.is_empty() {
             true => time,
@@ -138,7 +138,7 @@ impl Epoll {
         for event in events.drain(..) {
             match event.data.u64() {
                 BELL => self.bell.reset(),
-                socket => self.report(Token::from_bits(socket), ready),
+                socket => self.report(SocketToken::from_bits(socket), ready),
             }
         }
         self.events = events;
@@ -146,28 +146,28 @@ impl Epoll {
 
     /// Reports both armed directions, because a one-shot event disarms both. A spurious read or
     /// write attempt is harmless, and arms the socket again.
-    fn report(&mut self, token: Token, ready: &mut Vec<Ready>) {
+    fn report(&mut self, token: SocketToken, ready: &mut Vec<ReactorEvent>) {
         let armed = self.armed.get_mut(token.key as usize);
         let Some(armed) = armed.filter(|armed| armed.incarnation == token.incarnation) else {
             return;
         };
         if std::mem::take(&mut armed.read) {
-            ready.push(Ready::Read(token));
+            ready.push(ReactorEvent::Read(token));
         }
         if std::mem::take(&mut armed.write) {
-            ready.push(Ready::Write(token));
+            ready.push(ReactorEvent::Write(token));
         }
     }
 }
 
-fn flags(armed: Armed) -> EventFlags {
+fn flags(armed: EpollInterest) -> EventFlags {
     let mut flags = EventFlags::ONESHOT;
     flags.set(EventFlags::IN, armed.read);
     flags.set(EventFlags::OUT, armed.write);
     flags
 }
 
-impl fmt::Debug for Epoll {
+impl fmt::Debug for EpollReactor {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Epoll")
             .field("failed", &self.failed)

@@ -1,20 +1,20 @@
 //! One core's interface to the kernel: socket I/O, readiness notification, and sleeping.
 //!
-//! There are two implementations: [`Ring`] (io_uring), and [`Epoll`] for systems where io_uring is
+//! There are two implementations: [`IoUringReactor`] (io_uring), and [`EpollReactor`] for systems where io_uring is
 //! forbidden or too old. Both can *arm* a socket for a one-shot readable or writable notification,
-//! execute a batch of non-blocking [`Calls`], and sleep until an armed socket is ready, the
-//! [`Bell`] is signaled, or a timeout expires.
+//! execute a batch of non-blocking [`SocketCallBatch`], and sleep until an armed socket is ready, the
+//! [`WakeupEventFd`] is signaled, or a timeout expires.
 
 mod bell;
 mod calls;
 mod epoll;
 mod ring;
 
-pub(super) use self::bell::Bell;
-pub(super) use self::calls::{Calls, Operation, Outcome, SLOT};
-use self::epoll::Epoll;
-use self::ring::Ring;
-use super::contract::FileWrite;
+pub(super) use self::bell::WakeupEventFd;
+pub(super) use self::calls::{SLOT, SocketCallBatch, SocketCallResult, SocketOperation};
+use self::epoll::EpollReactor;
+use self::ring::IoUringReactor;
+use super::contract::BlockFileWrite;
 use std::io;
 use std::os::fd::BorrowedFd;
 use std::sync::Arc;
@@ -22,7 +22,7 @@ use std::time::Duration;
 
 /// The reactor implementation that the cores use.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Kind {
+pub(super) enum ReactorKind {
     /// io_uring.
     Uring,
     /// epoll with plain system calls.
@@ -32,13 +32,13 @@ pub(super) enum Kind {
 /// The reactor's id for a socket: the connection's key, and a generation that distinguishes reuses
 /// of that key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Token {
+pub(super) struct SocketToken {
     pub(super) key: u32,
     /// The generation of the key, which increases modulo 2^28.
     pub(super) incarnation: u32,
 }
 
-impl Token {
+impl SocketToken {
     const INCARNATIONS: u32 = 1 << 28;
 
     pub(super) fn new(key: usize, incarnation: u32) -> Self {
@@ -66,11 +66,11 @@ impl Token {
 
 /// An event from the reactor. A readiness event disarms that direction of the socket.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Ready {
+pub(super) enum ReactorEvent {
     /// The socket is readable, or closed.
-    Read(Token),
+    Read(SocketToken),
     /// The socket is writable, or closed.
-    Write(Token),
+    Write(SocketToken),
     /// The write of a log block has completed.
     Wrote {
         /// The block's shard.
@@ -87,8 +87,8 @@ pub(super) enum Ready {
 #[derive(Debug)]
 #[allow(clippy::large_enum_variant)] // There is one per core.
 pub(super) enum Reactor {
-    Ring(Ring),
-    Epoll(Epoll),
+    Ring(IoUringReactor),
+    Epoll(EpollReactor),
 }
 
 impl Reactor {
@@ -96,16 +96,16 @@ impl Reactor {
     ///
     /// # Errors
     /// Fails if the kernel cannot create the io_uring, epoll or eventfd instance.
-    pub(super) fn new(kind: Kind) -> io::Result<Self> {
-        let bell = Arc::new(Bell::new()?);
+    pub(super) fn new(kind: ReactorKind) -> io::Result<Self> {
+        let bell = Arc::new(WakeupEventFd::new()?);
         match kind {
-            Kind::Uring => Ring::new(bell).map(Self::Ring),
-            Kind::Epoll => Epoll::new(bell).map(Self::Epoll),
+            ReactorKind::Uring => IoUringReactor::new(bell).map(Self::Ring),
+            ReactorKind::Epoll => EpollReactor::new(bell).map(Self::Epoll),
         }
     }
 
     /// Returns the handle with which any thread can wake this reactor.
-    pub(super) fn bell(&self) -> Arc<Bell> {
+    pub(super) fn bell(&self) -> Arc<WakeupEventFd> {
         match self {
             Self::Ring(ring) => ring.bell(),
             Self::Epoll(epoll) => epoll.bell(),
@@ -113,7 +113,7 @@ impl Reactor {
     }
 
     /// Requests a one-shot event for when the socket is readable.
-    pub(super) fn arm_read(&mut self, token: Token, socket: BorrowedFd<'_>) {
+    pub(super) fn arm_read(&mut self, token: SocketToken, socket: BorrowedFd<'_>) {
         match self {
             Self::Ring(ring) => ring.arm_read(token, socket),
             Self::Epoll(epoll) => epoll.arm_read(token, socket),
@@ -121,15 +121,15 @@ impl Reactor {
     }
 
     /// Requests a one-shot event for when the socket is writable.
-    pub(super) fn arm_write(&mut self, token: Token, socket: BorrowedFd<'_>) {
+    pub(super) fn arm_write(&mut self, token: SocketToken, socket: BorrowedFd<'_>) {
         match self {
             Self::Ring(ring) => ring.arm_write(token, socket),
             Self::Epoll(epoll) => epoll.arm_write(token, socket),
         }
     }
 
-    /// Queues the write of a log block of `shard`. Completion is reported as [`Ready::Wrote`].
-    pub(super) fn write(&mut self, shard: u32, write: FileWrite) {
+    /// Queues the write of a log block of `shard`. Completion is reported as [`ReactorEvent::Wrote`].
+    pub(super) fn write(&mut self, shard: u32, write: BlockFileWrite) {
         match self {
             Self::Ring(ring) => ring.write(shard, write),
             // Logs never pass writes to a core without io_uring. If that happens anyway, the write
@@ -146,16 +146,16 @@ impl Reactor {
     }
 
     /// Executes all socket calls in the batch. No call blocks.
-    pub(super) fn carry_out(&mut self, calls: &mut Calls) {
+    pub(super) fn execute_batch(&mut self, calls: &mut SocketCallBatch) {
         match self {
-            Self::Ring(ring) => ring.carry_out(calls),
-            Self::Epoll(_) => calls.carry_out(),
+            Self::Ring(ring) => ring.execute_batch(calls),
+            Self::Epoll(_) => calls.execute_with_syscalls(),
         }
     }
 
     /// Sleeps until an armed socket is ready, another thread wakes the reactor, or `time` has
     /// passed (`None` means no timeout). Appends the events to `ready`.
-    pub(super) fn wait(&mut self, time: Option<Duration>, ready: &mut Vec<Ready>) {
+    pub(super) fn wait(&mut self, time: Option<Duration>, ready: &mut Vec<ReactorEvent>) {
         match self {
             Self::Ring(ring) => ring.wait(time, ready),
             Self::Epoll(epoll) => epoll.wait(time, ready),

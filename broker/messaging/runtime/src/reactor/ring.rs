@@ -1,12 +1,12 @@
 //! The io_uring reactor. One `io_uring_enter` call executes a batch of socket calls, and another
 //! submits the armed polls and sleeps.
 //!
-//! No memory is freed while the kernel uses it: a batch is complete when [`Ring::carry_out`]
+//! No memory is freed while the kernel uses it: a batch is complete when [`IoUringReactor::execute_batch`]
 //! returns, a block is kept until its write completes, and polls reference no memory.
 #![allow(unsafe_code)]
 
-use super::calls::{Call, Calls, Operation, SLOT};
-use super::{Bell, FileWrite, Ready, Token};
+use super::calls::{BatchedSocketCall, SLOT, SocketCallBatch, SocketOperation};
+use super::{BlockFileWrite, ReactorEvent, SocketToken, WakeupEventFd};
 use io_uring::types::{Fd, SubmitArgs, Timespec};
 use io_uring::{EnterFlags, IoUring, cqueue, opcode, squeue};
 use slab::Slab;
@@ -30,28 +30,28 @@ const BELL: u64 = 3 << 60;
 const CALL: u64 = 4 << 60;
 const LOG: u64 = 5 << 60;
 
-pub(crate) struct Ring {
+pub(crate) struct IoUringReactor {
     ring: IoUring,
-    bell: Arc<Bell>,
+    bell: Arc<WakeupEventFd>,
     bell_armed: bool,
     /// Keeps sleep from being accounted as iowait, where the kernel supports that.
     flags: EnterFlags,
     /// The log blocks being written, each with its shard. They are kept alive here while the kernel
     /// reads their memory.
-    writes: Slab<(u32, FileWrite)>,
+    writes: Slab<(u32, BlockFileWrite)>,
     /// Events that arrived while a batch of socket calls was executing.
-    early: Vec<Ready>,
+    early: Vec<ReactorEvent>,
     /// Completions that were drained early to make space for new submissions. There is at most one
     /// per request.
     overflow: Vec<cqueue::Entry>,
 }
 
-impl Ring {
+impl IoUringReactor {
     /// Creates the ring.
     ///
     /// # Errors
     /// Fails if the kernel forbids io_uring or lacks timeout support for it (before Linux 5.11).
-    pub(super) fn new(bell: Arc<Bell>) -> io::Result<Self> {
+    pub(super) fn new(bell: Arc<WakeupEventFd>) -> io::Result<Self> {
         let ring = IoUring::builder()
             .setup_single_issuer()
             .setup_defer_taskrun()
@@ -81,15 +81,15 @@ impl Ring {
         })
     }
 
-    pub(super) fn bell(&self) -> Arc<Bell> {
+    pub(super) fn bell(&self) -> Arc<WakeupEventFd> {
         Arc::clone(&self.bell)
     }
 
-    pub(super) fn arm_read(&mut self, token: Token, socket: BorrowedFd<'_>) {
+    pub(super) fn arm_read(&mut self, token: SocketToken, socket: BorrowedFd<'_>) {
         self.poll(socket, libc::POLLIN, READ | token.to_bits());
     }
 
-    pub(super) fn arm_write(&mut self, token: Token, socket: BorrowedFd<'_>) {
+    pub(super) fn arm_write(&mut self, token: SocketToken, socket: BorrowedFd<'_>) {
         self.poll(socket, libc::POLLOUT, WRITE | token.to_bits());
     }
 
@@ -100,7 +100,7 @@ impl Ring {
         unsafe { self.push(&poll.build().user_data(data)) };
     }
 
-    pub(super) fn write(&mut self, shard: u32, write: FileWrite) {
+    pub(super) fn write(&mut self, shard: u32, write: BlockFileWrite) {
         let file = Fd(write.file.as_fd().as_raw_fd());
         let (bytes, offset) = (write.bytes.clone(), write.offset);
         let index = self.writes.insert((shard, write));
@@ -164,13 +164,17 @@ impl Ring {
 
     /// Drains all completions, collecting events and storing the results of `calls`. Returns the
     /// number of completed calls.
-    fn reap(&mut self, calls: &mut [Call]) -> usize {
+    fn reap(&mut self, calls: &mut [BatchedSocketCall]) -> usize {
         let mut done = 0;
         for completion in self.overflow.drain(..).chain(self.ring.completion()) {
             let (data, result) = (completion.user_data(), completion.result());
             match data & KIND {
-                READ => self.early.push(Ready::Read(Token::from_bits(data))),
-                WRITE => self.early.push(Ready::Write(Token::from_bits(data))),
+                READ => self
+                    .early
+                    .push(ReactorEvent::Read(SocketToken::from_bits(data))),
+                WRITE => self
+                    .early
+                    .push(ReactorEvent::Write(SocketToken::from_bits(data))),
                 BELL => {
                     self.bell_armed = false;
                     self.bell.reset();
@@ -182,7 +186,7 @@ impl Ring {
                         continue;
                     };
                     let written = usize::try_from(result).map_err(|_| -result);
-                    self.early.push(Ready::Wrote {
+                    self.early.push(ReactorEvent::Wrote {
                         shard,
                         seq: write.seq,
                         result: written.map(|len| len == write.bytes.len()),
@@ -202,18 +206,18 @@ impl Ring {
         done
     }
 
-    pub(super) fn carry_out(&mut self, batch: &mut Calls) {
+    pub(super) fn execute_batch(&mut self, batch: &mut SocketCallBatch) {
         let (calls, memory) = batch.parts();
         for (index, call) in calls.iter().enumerate() {
-            // SAFETY: each call has its slot, see `Calls::memory`.
+            // SAFETY: each call has its slot, see `SocketCallBatch::memory`.
             let slot = unsafe { memory.add(index * SLOT) };
             let (socket, len) = (Fd(call.socket), u32::try_from(call.len).unwrap_or(0));
             let flags = call.operation.flags();
             let entry = match call.operation {
-                Operation::Receive | Operation::Peek | Operation::Discard => {
+                SocketOperation::Receive | SocketOperation::Peek | SocketOperation::Discard => {
                     opcode::Recv::new(socket, slot, len).flags(flags).build()
                 }
-                Operation::Send => opcode::Send::new(socket, slot, len).flags(flags).build(),
+                SocketOperation::Send => opcode::Send::new(socket, slot, len).flags(flags).build(),
             };
             // SAFETY: the slots belong to the batch, which is borrowed until every call is done.
             unsafe { self.push(&entry.user_data(CALL | index as u64)) };
@@ -230,7 +234,7 @@ impl Ring {
         }
     }
 
-    pub(super) fn wait(&mut self, time: Option<Duration>, ready: &mut Vec<Ready>) {
+    pub(super) fn wait(&mut self, time: Option<Duration>, ready: &mut Vec<ReactorEvent>) {
         if !std::mem::replace(&mut self.bell_armed, true) {
             let bell = Arc::clone(&self.bell);
             self.poll(bell.as_fd(), libc::POLLIN, BELL);
@@ -245,7 +249,7 @@ impl Ring {
     }
 }
 
-impl Drop for Ring {
+impl Drop for IoUringReactor {
     fn drop(&mut self) {
         while !self.writes.is_empty() {
             self.enter(1, Some(PAUSE));
@@ -254,7 +258,7 @@ impl Drop for Ring {
     }
 }
 
-impl fmt::Debug for Ring {
+impl fmt::Debug for IoUringReactor {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Ring")
             .field("early", &self.early)

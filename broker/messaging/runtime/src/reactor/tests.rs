@@ -10,12 +10,12 @@ use std::time::Instant;
 const SOON: Option<Duration> = Some(Duration::from_secs(10));
 
 fn both(test: impl Fn(Reactor)) {
-    for kind in [Kind::Uring, Kind::Epoll] {
+    for kind in [ReactorKind::Uring, ReactorKind::Epoll] {
         test(Reactor::new(kind).unwrap());
     }
 }
 
-fn ready(reactor: &mut Reactor, time: Option<Duration>) -> Vec<Ready> {
+fn ready(reactor: &mut Reactor, time: Option<Duration>) -> Vec<ReactorEvent> {
     let mut ready = Vec::new();
     reactor.wait(time, &mut ready);
     ready
@@ -23,10 +23,10 @@ fn ready(reactor: &mut Reactor, time: Option<Duration>) -> Vec<Ready> {
 
 #[test]
 fn a_write_that_is_submitted_needs_no_wait() {
-    let mut reactor = Reactor::new(Kind::Uring).unwrap();
+    let mut reactor = Reactor::new(ReactorKind::Uring).unwrap();
     let (ours, mut theirs) = UnixStream::pair().unwrap();
     theirs.set_read_timeout(SOON).unwrap();
-    let write = FileWrite {
+    let write = BlockFileWrite {
         seq: 5,
         file: std::sync::Arc::new(ours),
         offset: 0,
@@ -35,7 +35,7 @@ fn a_write_that_is_submitted_needs_no_wait() {
     reactor.write(2, write);
     reactor.submit();
     theirs.read_exact(&mut [0; 5]).unwrap();
-    let wrote = Ready::Wrote {
+    let wrote = ReactorEvent::Wrote {
         shard: 2,
         seq: 5,
         result: Ok(true),
@@ -45,16 +45,16 @@ fn a_write_that_is_submitted_needs_no_wait() {
 
 #[test]
 fn a_write_that_fails_has_the_error_of_the_kernel() {
-    let mut reactor = Reactor::new(Kind::Uring).unwrap();
+    let mut reactor = Reactor::new(ReactorKind::Uring).unwrap();
     let full = std::fs::File::options().write(true).open("/dev/full");
-    let write = FileWrite {
+    let write = BlockFileWrite {
         seq: 5,
         file: std::sync::Arc::new(full.unwrap()),
         offset: 0,
         bytes: bytes::Bytes::from_static(b"block"),
     };
     reactor.write(2, write);
-    let wrote = Ready::Wrote {
+    let wrote = ReactorEvent::Wrote {
         shard: 2,
         seq: 5,
         result: Err(libc::ENOSPC),
@@ -66,21 +66,21 @@ fn a_write_that_fails_has_the_error_of_the_kernel() {
 fn an_armed_socket_is_told_once_for_each_time_it_was_armed() {
     both(|mut reactor| {
         let (ours, mut theirs) = UnixStream::pair().unwrap();
-        let token = Token::new(7, 3);
+        let token = SocketToken::new(7, 3);
         reactor.arm_read(token, ours.as_fd());
         assert!(ready(&mut reactor, Some(Duration::ZERO)).is_empty());
         theirs.write_all(b"x").unwrap();
-        assert_eq!(ready(&mut reactor, SOON), [Ready::Read(token)]);
+        assert_eq!(ready(&mut reactor, SOON), [ReactorEvent::Read(token)]);
         assert!(ready(&mut reactor, Some(Duration::from_millis(1))).is_empty());
         reactor.arm_read(token, ours.as_fd());
-        assert_eq!(ready(&mut reactor, SOON), [Ready::Read(token)]);
+        assert_eq!(ready(&mut reactor, SOON), [ReactorEvent::Read(token)]);
         reactor.arm_write(token, ours.as_fd());
-        assert_eq!(ready(&mut reactor, SOON), [Ready::Write(token)]);
+        assert_eq!(ready(&mut reactor, SOON), [ReactorEvent::Write(token)]);
         // End of stream counts as readable.
         (&ours).read_exact(&mut [0]).unwrap();
         reactor.arm_read(token, ours.as_fd());
         drop(theirs);
-        assert_eq!(ready(&mut reactor, SOON), [Ready::Read(token)]);
+        assert_eq!(ready(&mut reactor, SOON), [ReactorEvent::Read(token)]);
     });
 }
 
@@ -89,10 +89,10 @@ fn a_place_that_is_taken_again_has_a_token_of_its_own() {
     both(|mut reactor| {
         for incarnation in 0..3 {
             let (ours, mut theirs) = UnixStream::pair().unwrap();
-            let token = Token::new(1, incarnation);
+            let token = SocketToken::new(1, incarnation);
             reactor.arm_read(token, ours.as_fd());
             theirs.write_all(b"x").unwrap();
-            assert_eq!(ready(&mut reactor, SOON), [Ready::Read(token)]);
+            assert_eq!(ready(&mut reactor, SOON), [ReactorEvent::Read(token)]);
         }
     });
 }
@@ -125,17 +125,17 @@ fn a_batch_says_of_each_call_what_came_of_it() {
         let (mut sends, mut receives) = UnixStream::pair().unwrap();
         sends.write_all(&[5; 100]).unwrap();
         (&_full).write_all(&vec![9; 2 * SLOT]).unwrap();
-        let mut calls = Calls::default();
-        calls.receive(0, full.as_fd(), Operation::Receive, SLOT);
-        calls.receive(1, empty.as_fd(), Operation::Receive, SLOT);
-        calls.receive(2, ended.as_fd(), Operation::Receive, SLOT);
-        calls.receive(3, receives.as_fd(), Operation::Receive, 60);
+        let mut calls = SocketCallBatch::default();
+        calls.receive(0, full.as_fd(), SocketOperation::Receive, SLOT);
+        calls.receive(1, empty.as_fd(), SocketOperation::Receive, SLOT);
+        calls.receive(2, ended.as_fd(), SocketOperation::Receive, SLOT);
+        calls.receive(3, receives.as_fd(), SocketOperation::Receive, 60);
         calls.send(4, receives.as_fd(), |slot| {
             slot[..3].copy_from_slice(b"abc");
             3
         });
         calls.send(5, ended.as_fd(), |_| 1);
-        reactor.carry_out(&mut calls);
+        reactor.execute_batch(&mut calls);
         let found: Vec<_> = calls
             .outcomes()
             .map(|done| (done.key, done.result, done.bytes.first().copied()))
@@ -166,21 +166,21 @@ fn a_full_batch_and_more_armed_sockets_than_a_ring_has_entries() {
     both(|mut reactor| {
         let pairs: Vec<_> = (0..700).map(|_| UnixStream::pair().unwrap()).collect();
         for (key, (ours, _)) in pairs.iter().enumerate() {
-            reactor.arm_read(Token::new(key, 0), ours.as_fd());
+            reactor.arm_read(SocketToken::new(key, 0), ours.as_fd());
         }
-        let mut calls = Calls::default();
+        let mut calls = SocketCallBatch::default();
         for (key, (_, theirs)) in pairs.iter().enumerate() {
             calls.send(key, theirs.as_fd(), |slot| {
                 slot[0] = 1;
                 1
             });
             if calls.is_full() {
-                reactor.carry_out(&mut calls);
+                reactor.execute_batch(&mut calls);
                 assert!(calls.outcomes().all(|done| done.result == Ok(1)));
                 calls.clear();
             }
         }
-        reactor.carry_out(&mut calls);
+        reactor.execute_batch(&mut calls);
         let mut found = Vec::new();
         while found.len() < pairs.len() {
             reactor.wait(SOON, &mut found);
@@ -188,7 +188,7 @@ fn a_full_batch_and_more_armed_sockets_than_a_ring_has_entries() {
         let mut keys: Vec<u32> = found
             .iter()
             .map(|ready| match ready {
-                Ready::Read(token) => token.key,
+                ReactorEvent::Read(token) => token.key,
                 other => panic!("{other:?}"),
             })
             .collect();

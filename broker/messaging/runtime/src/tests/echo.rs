@@ -1,14 +1,14 @@
 //! A test engine that responds to each frame according to its first command byte, and a harness
 //! that runs the engine.
 
-use crate::connection_limits::Limits;
+use crate::connection_limits::ConnectionLimitConfig;
 use crate::contract::*;
-use crate::cores::{Cores, CoresConfig};
-use crate::listen::{self, Acceptor, BinaryListener};
-use crate::memory::Intake;
-use crate::post::Post;
+use crate::cores::{CoreThreads, CoresConfig};
+use crate::listen::{self, BinaryListener, ConnectionAcceptor};
+use crate::memory::SharedInboundMemory;
+use crate::post::CoreMailboxes;
 use crate::preflight;
-use crate::reactor::Kind;
+use crate::reactor::ReactorKind;
 use bytes::{BufMut, Bytes, BytesMut};
 use std::collections::{BTreeMap, VecDeque};
 use std::io::{IoSlice, Read, Write};
@@ -20,7 +20,7 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 use vela_codec::{Frame, Sizes};
 use vela_config::Settings;
-use vela_engine::Counters;
+use vela_engine::EngineCounters;
 use vela_limiter::{BufferMemory, MemoryLimiter, Mode};
 
 /// The maximum frame size in bytes.
@@ -48,7 +48,7 @@ pub(super) const LIMIT: Duration = Duration::from_secs(60);
 #[derive(Default)]
 pub(super) struct Out(VecDeque<Bytes>);
 
-impl Output for Out {
+impl ConnectionOutput for Out {
     fn io_slices<'a>(&'a self, into: &mut [IoSlice<'a>]) -> usize {
         into.iter_mut()
             .zip(&self.0)
@@ -287,9 +287,9 @@ impl CoreEngine for Echo {
     fn stats(&self) -> EngineStats {
         EngineStats {
             connections: self.peers.iter().filter(|peer| peer.open).count() as u64,
-            counters: Counters {
+            counters: EngineCounters {
                 messages_in: self.frames,
-                ..Counters::default()
+                ..EngineCounters::default()
             },
             ..EngineStats::default()
         }
@@ -298,7 +298,7 @@ impl CoreEngine for Echo {
 
 pub(super) struct NoStorage;
 
-impl<E> Storage<E> for NoStorage {
+impl<E> CoreStorageIo<E> for NoStorage {
     fn carry_out(&mut self, _: &mut E, _: Now) -> bool {
         false
     }
@@ -312,10 +312,10 @@ impl<E> Storage<E> for NoStorage {
 }
 
 /// Returns the reactor for the cores under test: io_uring, unless `VELA_IO_URING` is `off`.
-fn kind() -> Kind {
+fn kind() -> ReactorKind {
     match std::env::var("VELA_IO_URING").as_deref() {
-        Ok("off") => Kind::Epoll,
-        _ => Kind::Uring,
+        Ok("off") => ReactorKind::Epoll,
+        _ => ReactorKind::Uring,
     }
 }
 
@@ -326,8 +326,8 @@ pub(super) type Server = Running<Traveller>;
 pub(super) struct Running<M> {
     pub(super) addr: SocketAddr,
     pub(super) core_addrs: Vec<SocketAddr>,
-    pub(super) intake: Arc<Intake>,
-    pub(super) threads: Cores<M>,
+    pub(super) intake: Arc<SharedInboundMemory>,
+    pub(super) threads: CoreThreads<M>,
     stop: UnixStream,
     acceptor: JoinHandle<()>,
 }
@@ -341,11 +341,15 @@ impl Server {
 
     /// Creates a server's inbound memory settings from the limiter mode, the limit in bytes, and
     /// the frame timeout in milliseconds.
-    pub(super) fn intake(mode: Mode, limit: i64, frame_timeout_ms: u64) -> Arc<Intake> {
+    pub(super) fn intake(
+        mode: Mode,
+        limit: i64,
+        frame_timeout_ms: u64,
+    ) -> Arc<SharedInboundMemory> {
         let memory = Arc::new(BufferMemory::new(0));
         let limiter = Arc::new(MemoryLimiter::new(mode, limit, memory));
         let sizes = Sizes::default();
-        Arc::new(Intake::new(
+        Arc::new(SharedInboundMemory::new(
             limiter,
             Default::default(),
             sizes,
@@ -354,7 +358,7 @@ impl Server {
         ))
     }
 
-    pub(super) fn with(cores: u16, tick_us: u64, intake: Arc<Intake>) -> Self {
+    pub(super) fn with(cores: u16, tick_us: u64, intake: Arc<SharedInboundMemory>) -> Self {
         Self::of(cores, tick_us, intake, move |core| {
             (Echo::new(core, cores), NoStorage)
         })
@@ -363,10 +367,15 @@ impl Server {
 
 impl<M: Send + 'static> Running<M> {
     /// Starts a test broker with the engines and storages that `parts` creates.
-    pub(super) fn of<E, S, F>(cores: u16, tick_us: u64, intake: Arc<Intake>, parts: F) -> Self
+    pub(super) fn of<E, S, F>(
+        cores: u16,
+        tick_us: u64,
+        intake: Arc<SharedInboundMemory>,
+        parts: F,
+    ) -> Self
     where
         E: CoreEngine<Message = M>,
-        S: Storage<E>,
+        S: CoreStorageIo<E>,
         F: Fn(CoreId) -> (E, S) + Clone + Send + 'static,
     {
         let kind = kind();
@@ -375,14 +384,14 @@ impl<M: Send + 'static> Running<M> {
             .map(|n| allowed[n % allowed.len()])
             .collect();
         let common = CoresConfig::new(cpus, kind, tick_us, &intake);
-        let post = Arc::new(Post::new(cores));
+        let post = Arc::new(CoreMailboxes::new(cores));
         let parts = (0..cores)
             .map(|core| {
                 let parts = parts.clone();
                 move || parts(core)
             })
             .collect();
-        let threads = Cores::start(&common, post, parts).unwrap();
+        let threads = CoreThreads::start(&common, post, parts).unwrap();
         let local = "127.0.0.1".parse().unwrap();
         let mut listeners = vec![BinaryListener {
             socket: listen::listen(local, 0).unwrap(),
@@ -403,8 +412,8 @@ impl<M: Send + 'static> Running<M> {
         let (stop, stopped) = UnixStream::pair().unwrap();
         let post = Arc::clone(&threads.post);
         let acceptor = std::thread::spawn(move || {
-            Acceptor::new(post, &Settings::default(), None)
-                .run(&listeners, &Limits::default, &stopped)
+            ConnectionAcceptor::new(post, &Settings::default(), None)
+                .run(&listeners, &ConnectionLimitConfig::default, &stopped)
                 .unwrap();
         });
         Self {

@@ -6,7 +6,7 @@
 use super::echo::*;
 use super::network::eventually;
 use crate::contract::*;
-use crate::memory::Intake;
+use crate::memory::SharedInboundMemory;
 use std::collections::{BTreeMap, VecDeque};
 use std::io::{Read, Write};
 use std::net::SocketAddr;
@@ -77,13 +77,13 @@ impl CoreEngine for Told {
             .is_some_and(Throttle::may_deliver)
     }
 
-    fn read_rule(&mut self, conn: ConnId) -> ReadRule {
+    fn read_rule(&mut self, conn: ConnId) -> SocketReadMode {
         match &self.peers[conn.slot as usize] {
-            Some(throttle) if throttle.may_read() => ReadRule::Read,
+            Some(throttle) if throttle.may_read() => SocketReadMode::Read,
             Some(throttle) if throttle.only_rate() && self.script.lock().unwrap().ahead => {
-                ReadRule::Ahead
+                SocketReadMode::Ahead
             }
-            _ => ReadRule::Stop,
+            _ => SocketReadMode::Stop,
         }
     }
 
@@ -194,7 +194,7 @@ struct Stage {
 }
 
 impl Stage {
-    fn with(intake: Arc<Intake>) -> Self {
+    fn with(intake: Arc<SharedInboundMemory>) -> Self {
         let script = Arc::new(Mutex::new(Script::default()));
         let shared = Arc::clone(&script);
         let server = Running::of(1, 0, intake, move |_| {
@@ -467,7 +467,7 @@ fn silence_is_excused_where_a_sign_of_life_may_wait_unseen() {
 
 #[test]
 fn a_change_of_mode_or_limit_is_felt_at_once() {
-    type Change = fn(&Intake);
+    type Change = fn(&SharedInboundMemory);
     let changes: [Change; 4] = [
         |intake| intake.limiter.set_mode(Mode::Tracking),
         |intake| intake.limiter.set_mode(Mode::Disabled),

@@ -4,7 +4,7 @@
 use super::echo::*;
 use super::network::eventually;
 use crate::contract::*;
-use crate::memory::Intake;
+use crate::memory::SharedInboundMemory;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -64,10 +64,10 @@ impl CoreEngine for Hoarder {
         into.mail.resize_with(2, Vec::new);
     }
 
-    fn buffer_memory(&self) -> Buffers {
-        Buffers {
+    fn buffer_memory(&self) -> EngineBufferMemory {
+        EngineBufferMemory {
             cache: self.caches[self.core].load(Ordering::SeqCst) as usize,
-            ..Buffers::default()
+            ..EngineBufferMemory::default()
         }
     }
 
@@ -86,7 +86,7 @@ impl CoreEngine for Hoarder {
 fn caches_give_way_and_never_keep_auto_active() {
     let memory = Arc::new(BufferMemory::new(1000));
     let limiter = MemoryLimiter::new(Mode::Auto, 100, Arc::clone(&memory));
-    let intake = Arc::new(Intake::new(
+    let intake = Arc::new(SharedInboundMemory::new(
         Arc::new(limiter),
         Default::default(),
         Sizes::default(),

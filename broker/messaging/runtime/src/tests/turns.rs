@@ -2,13 +2,13 @@
 
 use super::echo::*;
 use super::network::eventually;
-use crate::clock::Clock;
-use crate::conn::Reading;
-use crate::connection_limits::{ConnectionLimits, Limits};
-use crate::contract::{CoreEngine, Output};
-use crate::core::{Core, Setup};
-use crate::post::{Accepted, Post};
-use crate::reactor::{Kind, Reactor};
+use crate::clock::MonotonicClock;
+use crate::conn::NextReadTrigger;
+use crate::connection_limits::{ConnectionLimitConfig, ConnectionLimits};
+use crate::contract::{ConnectionOutput, CoreEngine};
+use crate::core::{CoreEventLoop, CoreStartParams};
+use crate::post::{AcceptedSocket, CoreMailboxes};
+use crate::reactor::{Reactor, ReactorKind};
 use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
 use std::sync::Arc;
@@ -17,26 +17,26 @@ use vela_limiter::Mode;
 
 /// Returns a core and a connected client. The core has accepted the connection under key 0, but has
 /// not read from it.
-fn with_client(kind: Kind) -> (Core<Echo, NoStorage>, Client) {
+fn with_client(kind: ReactorKind) -> (CoreEventLoop<Echo, NoStorage>, Client) {
     let (mut core, post) = core(kind);
     let client = connect(&mut core, &post);
     (core, client)
 }
 
-type EchoPost = Post<<Echo as CoreEngine>::Message>;
+type EchoPost = CoreMailboxes<<Echo as CoreEngine>::Message>;
 
-fn core(kind: Kind) -> (Core<Echo, NoStorage>, Arc<EchoPost>) {
-    let post = Arc::new(Post::new(1));
-    let setup = Setup {
+fn core(kind: ReactorKind) -> (CoreEventLoop<Echo, NoStorage>, Arc<EchoPost>) {
+    let post = Arc::new(CoreMailboxes::new(1));
+    let setup = CoreStartParams {
         id: 0,
-        clock: Clock::start(),
+        clock: MonotonicClock::start(),
         tick_us: 500,
         spacing: None,
         intake: Server::intake(Mode::Tracking, 0, 30_000),
         metrics: Arc::default(),
     };
     let reactor = Reactor::new(kind).unwrap();
-    let core = Core::new(
+    let core = CoreEventLoop::new(
         setup,
         Arc::clone(&post),
         reactor,
@@ -46,16 +46,16 @@ fn core(kind: Kind) -> (Core<Echo, NoStorage>, Arc<EchoPost>) {
     (core, post)
 }
 
-fn connect(core: &mut Core<Echo, NoStorage>, post: &EchoPost) -> Client {
+fn connect(core: &mut CoreEventLoop<Echo, NoStorage>, post: &EchoPost) -> Client {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let client = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
     client.set_read_timeout(Some(LIMIT)).unwrap();
     let (socket, peer) = listener.accept().unwrap();
     let connection_limits = Arc::new(ConnectionLimits::default());
     let ticket = connection_limits
-        .admit(peer.ip(), Limits::default())
+        .admit(peer.ip(), ConnectionLimitConfig::default())
         .unwrap();
-    let accepted = Accepted {
+    let accepted = AcceptedSocket {
         socket: Arc::new(socket),
         pending: None,
         tls: None,
@@ -70,9 +70,9 @@ fn connect(core: &mut Core<Echo, NoStorage>, post: &EchoPost) -> Client {
 
 #[test]
 fn a_read_learns_the_size_of_frames() {
-    for kind in [Kind::Uring, Kind::Epoll] {
+    for kind in [ReactorKind::Uring, ReactorKind::Epoll] {
         let (mut core, mut client) = with_client(kind);
-        let portion = |core: &Core<Echo, NoStorage>| core.conns[0].portion.bytes(true);
+        let portion = |core: &CoreEventLoop<Echo, NoStorage>| core.conns[0].portion.bytes(true);
         assert_eq!(portion(&core), 256 * 1024, "nothing is known yet");
         let frame = encode(&[ECHO, 0], &[1; 90]);
         client.0.write_all(&frame.repeat(200)).unwrap();
@@ -86,7 +86,11 @@ fn a_read_learns_the_size_of_frames() {
 
 /// Sends distinct frames, one per loop iteration, until the core reads with `MSG_PEEK`. Returns the
 /// updated count of sent frames.
-fn until_peeked(core: &mut Core<Echo, NoStorage>, client: &mut Client, mut sent: u8) -> u8 {
+fn until_peeked(
+    core: &mut CoreEventLoop<Echo, NoStorage>,
+    client: &mut Client,
+    mut sent: u8,
+) -> u8 {
     client.0.set_nodelay(true).unwrap();
     eventually("a tick peeks", || {
         for _ in 0..100 {
@@ -109,7 +113,7 @@ fn until_peeked(core: &mut Core<Echo, NoStorage>, client: &mut Client, mut sent:
 
 #[test]
 fn bytes_that_were_peeked_at_count_once_whatever_follows() {
-    for kind in [Kind::Uring, Kind::Epoll] {
+    for kind in [ReactorKind::Uring, ReactorKind::Epoll] {
         let (mut core, mut client) = with_client(kind);
         // Peeked bytes are not read again by further ticks.
         let mut sent = 0;
@@ -129,12 +133,12 @@ fn bytes_that_were_peeked_at_count_once_whatever_follows() {
         until_peeked(&mut core, &mut client, sent);
         eventually("the socket is armed", || {
             core.turn_after(Duration::from_millis(1));
-            core.conns[0].reading == Reading::Armed
+            core.conns[0].reading == NextReadTrigger::Armed
         });
         assert!(!core.conns[0].has_unread() && core.conns[0].peeked == 0);
         // Closing a connection with peeked bytes must not reset it.
         until_peeked(&mut core, &mut client, sent);
-        core.drop_conn(0, Clock::at(core.clock.us()));
+        core.drop_conn(0, MonotonicClock::at(core.clock.us()));
         assert_eq!(client.0.read(&mut [0]).unwrap(), 0);
     }
 }
@@ -142,7 +146,7 @@ fn bytes_that_were_peeked_at_count_once_whatever_follows() {
 #[test]
 fn a_turn_reads_all_who_send_little_and_some_of_the_large_frames() {
     const FLOODS: usize = 200;
-    let (mut core, post) = core(Kind::Uring);
+    let (mut core, post) = core(ReactorKind::Uring);
     let mut clients: Vec<Client> = (0..=FLOODS).map(|_| connect(&mut core, &post)).collect();
     // Each high-volume client sends only part of one frame, small enough to fit in its socket
     // buffer.
@@ -158,7 +162,7 @@ fn a_turn_reads_all_who_send_little_and_some_of_the_large_frames() {
         core.turn_after(Duration::from_millis(1));
         core.conns
             .iter()
-            .all(|(_, conn)| conn.reading == Reading::Armed)
+            .all(|(_, conn)| conn.reading == NextReadTrigger::Armed)
     });
     for client in &mut floods {
         client.0.write_all(&flood[1000..60_000]).unwrap();
@@ -168,7 +172,7 @@ fn a_turn_reads_all_who_send_little_and_some_of_the_large_frames() {
         core.reactor.wait(Some(Duration::ZERO), &mut core.ready);
         core.ready.len() > FLOODS
     });
-    let unread = |core: &Core<Echo, NoStorage>| {
+    let unread = |core: &CoreEventLoop<Echo, NoStorage>| {
         let conns = core.conns.iter();
         conns.filter(|(_, conn)| conn.has_unread()).count()
     };
@@ -188,7 +192,7 @@ fn a_turn_reads_all_who_send_little_and_some_of_the_large_frames() {
 
 #[test]
 fn who_sends_little_is_answered_before_a_large_frame_is_read() {
-    let (mut core, post) = core(Kind::Uring);
+    let (mut core, post) = core(ReactorKind::Uring);
     let [mut flood, mut quiet] = [(); 2].map(|()| connect(&mut core, &post));
     let large = encode(&[ECHO, 0], &vec![1; 140_000]);
     let mut at = 0;
@@ -204,7 +208,7 @@ fn who_sends_little_is_answered_before_a_large_frame_is_read() {
         core.turn_after(Duration::from_millis(1));
         core.conns
             .iter()
-            .all(|(_, conn)| conn.reading == Reading::Armed)
+            .all(|(_, conn)| conn.reading == NextReadTrigger::Armed)
     });
     flood.0.write_all(&large[at..]).unwrap();
     quiet.0.write_all(&encode(&[ECHO, 0], b"me")).unwrap();
@@ -221,7 +225,7 @@ fn who_sends_little_is_answered_before_a_large_frame_is_read() {
 #[test]
 fn doomed_connections_are_dropped_a_few_in_each_turn() {
     const DOOMED: usize = 200;
-    let (mut core, post) = core(Kind::Uring);
+    let (mut core, post) = core(ReactorKind::Uring);
     let mut clients: Vec<Client> = (0..=DOOMED).map(|_| connect(&mut core, &post)).collect();
     for key in (0..DOOMED).chain(0..DOOMED) {
         core.close_later(key);
@@ -238,18 +242,18 @@ fn doomed_connections_are_dropped_a_few_in_each_turn() {
 
 #[test]
 fn a_connection_that_is_named_twice_sends_its_output_once() {
-    for kind in [Kind::Uring, Kind::Epoll] {
+    for kind in [ReactorKind::Uring, ReactorKind::Epoll] {
         let (mut core, mut client) = with_client(kind);
         let id = core.conns[0].id.unwrap();
         for text in [b"once", b"more"] {
             core.engine.answer(id, encode(&[ECHO, 0], text));
-            core.flush_all([id, id].into_iter(), Clock::at(core.clock.us()));
+            core.flush_all([id, id].into_iter(), MonotonicClock::at(core.clock.us()));
             assert_eq!(core.engine.output(id).unwrap().queued(), 0);
         }
         assert_eq!(client.receive().1, b"once");
         assert_eq!(client.receive().1, b"more");
         core.engine.answer(id, encode(&[ECHO, 0], b"end"));
-        core.flush_all([id].into_iter(), Clock::at(core.clock.us()));
+        core.flush_all([id].into_iter(), MonotonicClock::at(core.clock.us()));
         assert_eq!(client.receive().1, b"end");
     }
 }

@@ -6,32 +6,32 @@
 use serde_json::Value;
 
 use super::resolve::MAX_DEPTH;
-use super::{Avro, Field, Kind};
+use super::{AvroField, AvroTypeKind, ParsedAvroSchema};
 
 /// Returns whether a field's default is valid for its type. `left` is the remaining budget of
 /// steps. A record's default can consist of its fields' defaults, so a short default can expand to
 /// a huge or infinite value, which is invalid.
-pub(super) fn is_valid(avro: &Avro, field: &Field, left: &mut usize) -> bool {
-    Checker { avro, left }.default(field, 0)
+pub(super) fn is_valid(avro: &ParsedAvroSchema, field: &AvroField, left: &mut usize) -> bool {
+    DefaultValueChecker { avro, left }.default(field, 0)
 }
 
-struct Checker<'a> {
-    avro: &'a Avro,
+struct DefaultValueChecker<'a> {
+    avro: &'a ParsedAvroSchema,
     left: &'a mut usize,
 }
 
-impl Checker<'_> {
+impl DefaultValueChecker<'_> {
     /// Deducts `steps` from the budget. Returns `false` once the budget is exhausted.
     fn spend(&mut self, steps: usize) -> bool {
         *self.left = self.left.saturating_sub(steps);
         *self.left > 0
     }
 
-    fn default(&mut self, field: &Field, depth: usize) -> bool {
+    fn default(&mut self, field: &AvroField, depth: usize) -> bool {
         match (self.avro.kind(field.schema), &field.default) {
             (_, None) => false,
             // "NaN" and the like; the parser has checked the text.
-            (Kind::Float | Kind::Double, Some(Value::String(_))) => self.spend(1),
+            (AvroTypeKind::Float | AvroTypeKind::Double, Some(Value::String(_))) => self.spend(1),
             (_, Some(default)) => self.value(field.schema, default, depth),
         }
     }
@@ -42,23 +42,23 @@ impl Checker<'_> {
         }
         let (avro, depth) = (self.avro, depth + 1);
         match (avro.kind(node), value) {
-            (Kind::Record { fields, .. }, _) => {
+            (AvroTypeKind::Record { fields, .. }, _) => {
                 fields.iter().all(|field| match value.get(&field.name) {
                     Some(given) => self.value(field.schema, given, depth),
                     None => self.default(field, depth),
                 })
             }
-            (Kind::Enum { symbols, .. }, _) => symbols
+            (AvroTypeKind::Enum { symbols, .. }, _) => symbols
                 .iter()
                 .any(|symbol| self.spend(1) && value == symbol),
-            (Kind::Array(inner), Value::Array(items)) => {
+            (AvroTypeKind::Array(inner), Value::Array(items)) => {
                 items.iter().all(|item| self.value(*inner, item, depth))
             }
-            (Kind::Array(inner) | Kind::Map(inner), Value::Object(items)) => {
+            (AvroTypeKind::Array(inner) | AvroTypeKind::Map(inner), Value::Object(items)) => {
                 items.values().all(|item| self.value(*inner, item, depth))
             }
-            (Kind::Map(_), Value::Array(items)) => items.is_empty(),
-            (Kind::Union(branches), _) => {
+            (AvroTypeKind::Map(_), Value::Array(items)) => items.is_empty(),
+            (AvroTypeKind::Union(branches), _) => {
                 let mut branches = branches.iter().copied();
                 let first =
                     branches.find(|branch| self.spend(1) && may_fit(avro.kind(*branch), value));
@@ -71,16 +71,20 @@ impl Checker<'_> {
 
 /// Whether a simple type accepts the value; true for all other types. A union uses its first branch for which this is
 /// true.
-fn may_fit(kind: &Kind, value: &Value) -> bool {
+fn may_fit(kind: &AvroTypeKind, value: &Value) -> bool {
     match kind {
-        Kind::Null => value.is_null(),
-        Kind::Boolean => value.is_boolean(),
-        Kind::Int | Kind::Long | Kind::Float | Kind::Double => value.is_number(),
-        Kind::Bytes | Kind::String | Kind::Fixed { .. } => value.is_string(),
-        Kind::Array(_)
-        | Kind::Map(_)
-        | Kind::Union(_)
-        | Kind::Record { .. }
-        | Kind::Enum { .. } => true,
+        AvroTypeKind::Null => value.is_null(),
+        AvroTypeKind::Boolean => value.is_boolean(),
+        AvroTypeKind::Int | AvroTypeKind::Long | AvroTypeKind::Float | AvroTypeKind::Double => {
+            value.is_number()
+        }
+        AvroTypeKind::Bytes | AvroTypeKind::String | AvroTypeKind::Fixed { .. } => {
+            value.is_string()
+        }
+        AvroTypeKind::Array(_)
+        | AvroTypeKind::Map(_)
+        | AvroTypeKind::Union(_)
+        | AvroTypeKind::Record { .. }
+        | AvroTypeKind::Enum { .. } => true,
     }
 }

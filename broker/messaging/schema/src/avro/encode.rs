@@ -2,9 +2,9 @@
 
 use serde_json::Value;
 
-use super::{Avro, AvroError, Field, Kind};
+use super::{AvroError, AvroField, AvroTypeKind, ParsedAvroSchema};
 
-impl Avro {
+impl ParsedAvroSchema {
     /// The binary encoding of a value in the JSON encoding. As in Avro's Java decoder, unknown fields are ignored and
     /// defaults do not stand in for missing ones. The recursion is as deep as the value.
     ///
@@ -19,14 +19,14 @@ impl Avro {
     fn encode_node(&self, node: usize, value: &Value, out: &mut Vec<u8>) -> Result<(), AvroError> {
         let kind = self.kind(node);
         match (kind, value) {
-            (Kind::Array(inner), Value::Array(items)) => {
+            (AvroTypeKind::Array(inner), Value::Array(items)) => {
                 block_start(items.len(), out);
                 for item in items {
                     self.encode_node(*inner, item, out)?;
                 }
                 out.push(0);
             }
-            (Kind::Map(inner), Value::Object(entries)) => {
+            (AvroTypeKind::Map(inner), Value::Object(entries)) => {
                 block_start(entries.len(), out);
                 for (key, item) in entries {
                     sized(key.as_bytes(), out);
@@ -34,8 +34,8 @@ impl Avro {
                 }
                 out.push(0);
             }
-            (Kind::Record { fields, .. }, Value::Object(given)) => {
-                for Field { name, schema, .. } in fields {
+            (AvroTypeKind::Record { fields, .. }, Value::Object(given)) => {
+                for AvroField { name, schema, .. } in fields {
                     let item = given.get(name);
                     let item =
                         item.ok_or_else(|| AvroError(format!("the field {name} is missing")))?;
@@ -43,7 +43,7 @@ impl Avro {
                         .map_err(|error| AvroError(format!("{name}: {error}")))?;
                 }
             }
-            (Kind::Union(branches), _) => self.encode_union(branches, value, out)?,
+            (AvroTypeKind::Union(branches), _) => self.encode_union(branches, value, out)?,
             _ => simple(kind, value, out).ok_or_else(|| {
                 AvroError(format!("expected a value of the type {}", label(kind)))
             })?,
@@ -84,32 +84,37 @@ impl Avro {
 }
 
 /// The name of a type as a branch of a union.
-pub(super) fn label(kind: &Kind) -> &str {
+pub(super) fn label(kind: &AvroTypeKind) -> &str {
     match kind {
-        Kind::Record { name, .. } | Kind::Enum { name, .. } | Kind::Fixed { name, .. } => name,
+        AvroTypeKind::Record { name, .. }
+        | AvroTypeKind::Enum { name, .. }
+        | AvroTypeKind::Fixed { name, .. } => name,
         _ => kind.name(),
     }
 }
 
 /// Encodes a value that contains no others; `None` if it does not fit the type.
-fn simple(kind: &Kind, value: &Value, out: &mut Vec<u8>) -> Option<()> {
+fn simple(kind: &AvroTypeKind, value: &Value, out: &mut Vec<u8>) -> Option<()> {
     match kind {
-        Kind::Null => value.as_null()?,
-        Kind::Boolean => out.push(value.as_bool()?.into()),
-        Kind::Int => long(i32::try_from(value.as_i64()?).ok()?.into(), out),
-        Kind::Long => long(value.as_i64()?, out),
-        Kind::Float => out.extend((value.as_f64()? as f32).to_le_bytes()),
-        Kind::Double => out.extend(value.as_f64()?.to_le_bytes()),
-        Kind::String => sized(value.as_str()?.as_bytes(), out),
-        Kind::Bytes => sized(&latin1(value)?, out),
-        Kind::Fixed { size, .. } => {
+        AvroTypeKind::Null => value.as_null()?,
+        AvroTypeKind::Boolean => out.push(value.as_bool()?.into()),
+        AvroTypeKind::Int => long(i32::try_from(value.as_i64()?).ok()?.into(), out),
+        AvroTypeKind::Long => long(value.as_i64()?, out),
+        AvroTypeKind::Float => out.extend((value.as_f64()? as f32).to_le_bytes()),
+        AvroTypeKind::Double => out.extend(value.as_f64()?.to_le_bytes()),
+        AvroTypeKind::String => sized(value.as_str()?.as_bytes(), out),
+        AvroTypeKind::Bytes => sized(&latin1(value)?, out),
+        AvroTypeKind::Fixed { size, .. } => {
             out.extend(latin1(value).filter(|bytes| bytes.len() as u64 == *size)?)
         }
-        Kind::Enum { symbols, .. } => {
+        AvroTypeKind::Enum { symbols, .. } => {
             let symbol = value.as_str()?;
             long(symbols.iter().position(|each| each == symbol)? as i64, out);
         }
-        Kind::Array(_) | Kind::Map(_) | Kind::Union(_) | Kind::Record { .. } => return None,
+        AvroTypeKind::Array(_)
+        | AvroTypeKind::Map(_)
+        | AvroTypeKind::Union(_)
+        | AvroTypeKind::Record { .. } => return None,
     }
     Some(())
 }

@@ -16,7 +16,7 @@ use serde_json::{Map, Value, json};
 
 #[cfg(test)]
 pub use self::resolve::can_read;
-pub use self::resolve::{Comparison, can_read_within};
+pub use self::resolve::{SchemaComparisonBudget, can_read_within};
 
 /// Maximum number of types in one schema, counting named types and each use of an unnamed type.
 pub(super) const MAX_NODES: usize = 20_000;
@@ -32,22 +32,22 @@ pub struct AvroError(pub(super) String);
 
 /// An Avro schema. Types are numbered, so that a type may contain itself.
 #[derive(Debug, Clone)]
-pub struct Avro {
-    nodes: Vec<Node>,
+pub struct ParsedAvroSchema {
+    nodes: Vec<AvroTypeNode>,
     root: usize,
     /// The first reason for which Avro's Java parser refuses the definition.
     violation: Option<AvroError>,
 }
 
 #[derive(Debug, Clone)]
-struct Node {
-    kind: Kind,
+struct AvroTypeNode {
+    kind: AvroTypeKind,
     /// Attributes that have no meaning in Avro itself, and logical types.
     properties: Map<String, Value>,
 }
 
 #[derive(Debug, Clone, Eq, PartialEq)]
-enum Kind {
+enum AvroTypeKind {
     Null,
     Boolean,
     Int,
@@ -62,7 +62,7 @@ enum Kind {
     Record {
         name: String,
         aliases: Vec<String>,
-        fields: Vec<Field>,
+        fields: Vec<AvroField>,
     },
     Enum {
         name: String,
@@ -77,7 +77,7 @@ enum Kind {
 }
 
 #[derive(Debug, Clone, Eq, PartialEq)]
-struct Field {
+struct AvroField {
     name: String,
     aliases: Vec<String>,
     schema: usize,
@@ -86,14 +86,14 @@ struct Field {
     properties: Map<String, Value>,
 }
 
-impl Avro {
-    /// Parses a schema definition. Accepts definitions with a [violation](Avro::violation), which
+impl ParsedAvroSchema {
+    /// Parses a schema definition. Accepts definitions with a [violation](ParsedAvroSchema::violation), which
     /// stored schemas may have.
     ///
     /// # Errors
     /// The text is not JSON or not an Avro definition: unknown types, missing attributes, names
     /// with two different definitions or none, a union in a union, or more than 20,000 types.
-    pub fn parse(text: &[u8]) -> Result<Avro, AvroError> {
+    pub fn parse(text: &[u8]) -> Result<ParsedAvroSchema, AvroError> {
         parse::parse(text)
     }
 
@@ -105,12 +105,14 @@ impl Avro {
 
     /// Whether the root type is a union, which a topic's messages must not be.
     pub fn is_union(&self) -> bool {
-        matches!(self.kind(self.root), Kind::Union(_))
+        matches!(self.kind(self.root), AvroTypeKind::Union(_))
     }
 
-    fn kind(&self, node: usize) -> &Kind {
+    fn kind(&self, node: usize) -> &AvroTypeKind {
         // The indexes come from the parser, and are in range.
-        self.nodes.get(node).map_or(&Kind::Null, |node| &node.kind)
+        self.nodes
+            .get(node)
+            .map_or(&AvroTypeKind::Null, |node| &node.kind)
     }
 
     /// The canonical form: equal for schemas that Avro considers equal. Documentation and aliases are left out.
@@ -120,31 +122,32 @@ impl Avro {
     pub fn canonical(&self) -> String {
         let mut text = String::new();
         let mut defined = BTreeSet::new();
-        let mut left = vec![Part::Node(self.root)];
+        let mut left = vec![CanonicalFormPart::Node(self.root)];
         while let Some(part) = left.pop() {
             let (node, properties) = match part {
-                Part::Text(part) => {
+                CanonicalFormPart::Text(part) => {
                     text.push_str(part);
                     continue;
                 }
-                Part::Field(field) => {
+                CanonicalFormPart::Field(field) => {
                     let default = field.default.as_ref().map(|default| json!([default]));
                     let about = json!([field.name, default, field.order, field.properties]);
                     text.push_str(&about.to_string());
                     continue;
                 }
-                Part::Properties(properties) => {
+                CanonicalFormPart::Properties(properties) => {
                     text.push_str(&json!(properties).to_string());
                     continue;
                 }
-                Part::Node(node) => match self.nodes.get(node) {
-                    Some(Node { kind, properties }) => ((node, kind), properties),
+                CanonicalFormPart::Node(node) => match self.nodes.get(node) {
+                    Some(AvroTypeNode { kind, properties }) => ((node, kind), properties),
                     None => continue,
                 },
             };
             let (node, kind) = node;
-            if let Kind::Record { name, .. } | Kind::Enum { name, .. } | Kind::Fixed { name, .. } =
-                kind
+            if let AvroTypeKind::Record { name, .. }
+            | AvroTypeKind::Enum { name, .. }
+            | AvroTypeKind::Fixed { name, .. } = kind
                 && !defined.insert(node)
             {
                 text.push_str(&json!(name).to_string());
@@ -161,64 +164,70 @@ impl Avro {
 }
 
 /// A part of a canonical form that is yet to be written.
-enum Part<'a> {
+enum CanonicalFormPart<'a> {
     Text(&'static str),
-    Field(&'a Field),
+    Field(&'a AvroField),
     Properties(&'a Map<String, Value>),
     Node(usize),
 }
 
-impl Kind {
+impl AvroTypeKind {
     /// Begins the canonical form of a type in `text`, and adds its other parts to `left` in the order of writing.
     fn write<'a>(
         &'a self,
         properties: &'a Map<String, Value>,
         text: &mut String,
-        left: &mut Vec<Part<'a>>,
+        left: &mut Vec<CanonicalFormPart<'a>>,
     ) {
         match self {
-            Kind::Union(branches) => {
-                left.push(Part::Text("["));
+            AvroTypeKind::Union(branches) => {
+                left.push(CanonicalFormPart::Text("["));
                 for branch in branches {
-                    left.extend([Part::Node(*branch), Part::Text(",")]);
-                }
-                left.push(Part::Text("]"));
-            }
-            Kind::Array(inner) | Kind::Map(inner) => {
-                left.extend([
-                    Part::Text("{"),
-                    Part::Text(self.name()),
-                    Part::Text(" "),
-                    Part::Node(*inner),
-                    Part::Properties(properties),
-                    Part::Text("}"),
-                ]);
-            }
-            Kind::Record { name, fields, .. } => {
-                text.push_str(&json!({"record": name}).to_string());
-                left.push(Part::Text("{"));
-                for field in fields {
                     left.extend([
-                        Part::Field(field),
-                        Part::Text(":"),
-                        Part::Node(field.schema),
+                        CanonicalFormPart::Node(*branch),
+                        CanonicalFormPart::Text(","),
                     ]);
                 }
-                left.extend([Part::Properties(properties), Part::Text("}")]);
+                left.push(CanonicalFormPart::Text("]"));
             }
-            Kind::Enum { name, symbols, .. } => {
+            AvroTypeKind::Array(inner) | AvroTypeKind::Map(inner) => {
+                left.extend([
+                    CanonicalFormPart::Text("{"),
+                    CanonicalFormPart::Text(self.name()),
+                    CanonicalFormPart::Text(" "),
+                    CanonicalFormPart::Node(*inner),
+                    CanonicalFormPart::Properties(properties),
+                    CanonicalFormPart::Text("}"),
+                ]);
+            }
+            AvroTypeKind::Record { name, fields, .. } => {
+                text.push_str(&json!({"record": name}).to_string());
+                left.push(CanonicalFormPart::Text("{"));
+                for field in fields {
+                    left.extend([
+                        CanonicalFormPart::Field(field),
+                        CanonicalFormPart::Text(":"),
+                        CanonicalFormPart::Node(field.schema),
+                    ]);
+                }
+                left.extend([
+                    CanonicalFormPart::Properties(properties),
+                    CanonicalFormPart::Text("}"),
+                ]);
+            }
+            AvroTypeKind::Enum { name, symbols, .. } => {
                 text.push_str(&json!({"enum": name, "symbols": symbols}).to_string());
-                left.push(Part::Properties(properties));
+                left.push(CanonicalFormPart::Properties(properties));
             }
-            Kind::Fixed { name, size, .. } => {
+            AvroTypeKind::Fixed { name, size, .. } => {
                 text.push_str(&json!({"fixed": name, "size": size}).to_string());
-                left.push(Part::Properties(properties));
+                left.push(CanonicalFormPart::Properties(properties));
             }
             primitive => left.extend([
-                Part::Text("{"),
-                Part::Text(primitive.name()),
-                Part::Properties(properties),
-                Part::Text("}"),
+                CanonicalFormPart::Text("{"),
+                CanonicalFormPart::Text(primitive.name()),
+                CanonicalFormPart::Properties(properties),
+                CanonicalFormPart::Text("}"),
             ]),
         }
     }
@@ -226,43 +235,43 @@ impl Kind {
     /// The type's name in a definition.
     fn name(&self) -> &'static str {
         match self {
-            Kind::Null => "null",
-            Kind::Boolean => "boolean",
-            Kind::Int => "int",
-            Kind::Long => "long",
-            Kind::Float => "float",
-            Kind::Double => "double",
-            Kind::Bytes => "bytes",
-            Kind::String => "string",
-            Kind::Array(_) => "array",
-            Kind::Map(_) => "map",
-            Kind::Union(_) => "union",
-            Kind::Record { .. } => "record",
-            Kind::Enum { .. } => "enum",
-            Kind::Fixed { .. } => "fixed",
+            AvroTypeKind::Null => "null",
+            AvroTypeKind::Boolean => "boolean",
+            AvroTypeKind::Int => "int",
+            AvroTypeKind::Long => "long",
+            AvroTypeKind::Float => "float",
+            AvroTypeKind::Double => "double",
+            AvroTypeKind::Bytes => "bytes",
+            AvroTypeKind::String => "string",
+            AvroTypeKind::Array(_) => "array",
+            AvroTypeKind::Map(_) => "map",
+            AvroTypeKind::Union(_) => "union",
+            AvroTypeKind::Record { .. } => "record",
+            AvroTypeKind::Enum { .. } => "enum",
+            AvroTypeKind::Fixed { .. } => "fixed",
         }
     }
 
     /// The name of a record, an enum or a fixed, with its namespace.
     fn full_name(&self) -> Option<&str> {
         match self {
-            Kind::Record { name, .. } | Kind::Enum { name, .. } | Kind::Fixed { name, .. } => {
-                Some(name)
-            }
+            AvroTypeKind::Record { name, .. }
+            | AvroTypeKind::Enum { name, .. }
+            | AvroTypeKind::Fixed { name, .. } => Some(name),
             _ => None,
         }
     }
 
-    fn primitive(name: &str) -> Option<Kind> {
+    fn primitive(name: &str) -> Option<AvroTypeKind> {
         Some(match name {
-            "null" => Kind::Null,
-            "boolean" => Kind::Boolean,
-            "int" => Kind::Int,
-            "long" => Kind::Long,
-            "float" => Kind::Float,
-            "double" => Kind::Double,
-            "bytes" => Kind::Bytes,
-            "string" => Kind::String,
+            "null" => AvroTypeKind::Null,
+            "boolean" => AvroTypeKind::Boolean,
+            "int" => AvroTypeKind::Int,
+            "long" => AvroTypeKind::Long,
+            "float" => AvroTypeKind::Float,
+            "double" => AvroTypeKind::Double,
+            "bytes" => AvroTypeKind::Bytes,
+            "string" => AvroTypeKind::String,
             _ => return None,
         })
     }

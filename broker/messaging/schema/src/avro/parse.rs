@@ -4,7 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::{Map, Value};
 
-use super::{Avro, AvroError, Field, Kind, MAX_NAME, MAX_NAMES, MAX_NODES, Node, strict};
+use super::{
+    AvroError, AvroField, AvroTypeKind, AvroTypeNode, MAX_NAME, MAX_NAMES, MAX_NODES,
+    ParsedAvroSchema, strict,
+};
 use crate::json;
 
 /// The reserved attribute names of an Avro type.
@@ -24,8 +27,8 @@ const TYPE_WORDS: [&str; 11] = [
 /// The reserved attribute names of an Avro field.
 const FIELD_WORDS: [&str; 6] = ["name", "type", "doc", "aliases", "default", "order"];
 
-struct Parser {
-    nodes: Vec<Node>,
+struct AvroSchemaParser {
+    nodes: Vec<AvroTypeNode>,
     names: BTreeMap<String, usize>,
     /// Forward references: their node, the name, and the enclosing namespace.
     open: Vec<(usize, String, String)>,
@@ -45,9 +48,9 @@ pub(super) fn short(value: &Value) -> String {
     value.to_string().chars().take(120).collect()
 }
 
-pub(super) fn parse(text: &[u8]) -> Result<Avro, AvroError> {
+pub(super) fn parse(text: &[u8]) -> Result<ParsedAvroSchema, AvroError> {
     let value = json::parse(text).map_err(|e| AvroError(format!("no JSON: {e}")))?;
-    let mut parser = Parser {
+    let mut parser = AvroSchemaParser {
         nodes: Vec::new(),
         names: BTreeMap::new(),
         open: Vec::new(),
@@ -60,15 +63,17 @@ pub(super) fn parse(text: &[u8]) -> Result<Avro, AvroError> {
     let follow = |node: usize| forwards.get(&node).copied().unwrap_or(node);
     for node in &mut parser.nodes {
         match &mut node.kind {
-            Kind::Array(node) | Kind::Map(node) => *node = follow(*node),
-            Kind::Union(branches) => branches.iter_mut().for_each(|node| *node = follow(*node)),
-            Kind::Record { fields, .. } => fields
+            AvroTypeKind::Array(node) | AvroTypeKind::Map(node) => *node = follow(*node),
+            AvroTypeKind::Union(branches) => {
+                branches.iter_mut().for_each(|node| *node = follow(*node))
+            }
+            AvroTypeKind::Record { fields, .. } => fields
                 .iter_mut()
                 .for_each(|field| field.schema = follow(field.schema)),
             _ => {}
         }
     }
-    let avro = Avro {
+    let avro = ParsedAvroSchema {
         nodes: parser.nodes,
         root: follow(root),
         violation: parser.violation,
@@ -86,11 +91,11 @@ pub(super) fn parse(text: &[u8]) -> Result<Avro, AvroError> {
 
 /// Are two definitions equal, documentation and aliases aside? Named types within them are compared by name, so the
 /// recursion is no deeper than the text.
-fn same_definition(avro: &Avro, a: usize, b: usize) -> bool {
+fn same_definition(avro: &ParsedAvroSchema, a: usize, b: usize) -> bool {
     let same_type = |a: usize, b: usize| {
         a == b || (avro.kind(a).full_name().is_none() && same_definition(avro, a, b))
     };
-    let same_field = |(a, b): (&Field, &Field)| {
+    let same_field = |(a, b): (&AvroField, &AvroField)| {
         (&a.name, &a.default, &a.order, &a.properties)
             == (&b.name, &b.default, &b.order, &b.properties)
             && same_type(a.schema, b.schema)
@@ -100,33 +105,36 @@ fn same_definition(avro: &Avro, a: usize, b: usize) -> bool {
     };
     a.properties == b.properties
         && match (&a.kind, &b.kind) {
-            (Kind::Record { fields: a, .. }, Kind::Record { fields: b, .. }) => {
+            (AvroTypeKind::Record { fields: a, .. }, AvroTypeKind::Record { fields: b, .. }) => {
                 a.len() == b.len() && a.iter().zip(b).all(same_field)
             }
-            (Kind::Union(a), Kind::Union(b)) => {
+            (AvroTypeKind::Union(a), AvroTypeKind::Union(b)) => {
                 a.len() == b.len() && a.iter().zip(b).all(|(a, b)| same_type(*a, *b))
             }
-            (Kind::Array(a), Kind::Array(b)) | (Kind::Map(a), Kind::Map(b)) => same_type(*a, *b),
-            (Kind::Enum { symbols: a, .. }, Kind::Enum { symbols: b, .. }) => a == b,
-            (Kind::Fixed { size: a, .. }, Kind::Fixed { size: b, .. }) => a == b,
+            (AvroTypeKind::Array(a), AvroTypeKind::Array(b))
+            | (AvroTypeKind::Map(a), AvroTypeKind::Map(b)) => same_type(*a, *b),
+            (AvroTypeKind::Enum { symbols: a, .. }, AvroTypeKind::Enum { symbols: b, .. }) => {
+                a == b
+            }
+            (AvroTypeKind::Fixed { size: a, .. }, AvroTypeKind::Fixed { size: b, .. }) => a == b,
             (a, b) => a == b,
         }
 }
 
 /// A union holds each type once, named types once by name, and no union.
-fn check_unions(avro: &Avro) -> Result<(), AvroError> {
+fn check_unions(avro: &ParsedAvroSchema) -> Result<(), AvroError> {
     for node in &avro.nodes {
-        let Kind::Union(branches) = &node.kind else {
+        let AvroTypeKind::Union(branches) = &node.kind else {
             continue;
         };
         let mut seen = BTreeSet::new();
         for branch in branches {
             let kind = avro.kind(*branch);
             let name = match kind {
-                Kind::Union(_) => return bad("a union directly in a union"),
-                Kind::Record { name, .. } | Kind::Enum { name, .. } | Kind::Fixed { name, .. } => {
-                    name.as_str()
-                }
+                AvroTypeKind::Union(_) => return bad("a union directly in a union"),
+                AvroTypeKind::Record { name, .. }
+                | AvroTypeKind::Enum { name, .. }
+                | AvroTypeKind::Fixed { name, .. } => name.as_str(),
                 other => other.name(),
             };
             if !seen.insert(name) {
@@ -137,12 +145,16 @@ fn check_unions(avro: &Avro) -> Result<(), AvroError> {
     Ok(())
 }
 
-impl Parser {
-    fn push(&mut self, kind: Kind, properties: Map<String, Value>) -> Result<usize, AvroError> {
+impl AvroSchemaParser {
+    fn push(
+        &mut self,
+        kind: AvroTypeKind,
+        properties: Map<String, Value>,
+    ) -> Result<usize, AvroError> {
         if self.nodes.len() >= MAX_NODES {
             return bad(format!("more than {MAX_NODES} types"));
         }
-        self.nodes.push(Node { kind, properties });
+        self.nodes.push(AvroTypeNode { kind, properties });
         Ok(self.nodes.len() - 1)
     }
 
@@ -207,7 +219,7 @@ impl Parser {
         let full = full_name(name, own.unwrap_or(namespace));
         let (space, local) = full.rsplit_once('.').unwrap_or(("", &full));
         check_name(local)?;
-        if Kind::primitive(&full).is_some() {
+        if AvroTypeKind::primitive(&full).is_some() {
             return bad(format!("{full} is a built-in Avro type"));
         }
         self.note(|| strict::named_type(object, &full));
@@ -232,7 +244,7 @@ impl Parser {
                     .iter()
                     .map(|branch| self.schema(branch, namespace))
                     .collect::<Result<Vec<_>, _>>()?;
-                self.push(Kind::Union(branches), Map::new())
+                self.push(AvroTypeKind::Union(branches), Map::new())
             }
             Value::Object(object) => self.object(object, namespace),
             other => bad(format!("{} is not a schema", short(other))),
@@ -240,14 +252,14 @@ impl Parser {
     }
 
     fn mention(&mut self, name: &str, namespace: &str) -> Result<usize, AvroError> {
-        if let Some(kind) = Kind::primitive(name) {
+        if let Some(kind) = AvroTypeKind::primitive(name) {
             return self.push(kind, Map::new());
         }
         self.take_name(name.len() + namespace.len())?;
         if let Some(node) = self.find(name, namespace) {
             return Ok(node);
         }
-        let node = self.push(Kind::Null, Map::new())?;
+        let node = self.push(AvroTypeKind::Null, Map::new())?;
         self.open
             .push((node, name.to_owned(), namespace.to_owned()));
         Ok(node)
@@ -280,7 +292,7 @@ impl Parser {
                     return bad(format!("fixed {name} has no size"));
                 };
                 self.note(|| strict::size(&name, size));
-                let kind = Kind::Fixed {
+                let kind = AvroTypeKind::Fixed {
                     name: name.clone(),
                     aliases,
                     size,
@@ -290,18 +302,18 @@ impl Parser {
             "array" => match object.get("items") {
                 Some(items) => {
                     let items = self.schema(items, namespace)?;
-                    self.push(Kind::Array(items), properties)
+                    self.push(AvroTypeKind::Array(items), properties)
                 }
                 None => bad("an array has no items"),
             },
             "map" => match object.get("values") {
                 Some(values) => {
                     let values = self.schema(values, namespace)?;
-                    self.push(Kind::Map(values), properties)
+                    self.push(AvroTypeKind::Map(values), properties)
                 }
                 None => bad("a map has no values"),
             },
-            name => match Kind::primitive(name) {
+            name => match AvroTypeKind::primitive(name) {
                 Some(kind) => self.push(kind, properties),
                 None => self.mention(name, namespace),
             },
@@ -327,7 +339,7 @@ impl Parser {
             }
         }
         self.note(|| strict::symbols(object, &name, &symbols));
-        let kind = Kind::Enum {
+        let kind = AvroTypeKind::Enum {
             name: name.clone(),
             aliases,
             symbols,
@@ -338,7 +350,7 @@ impl Parser {
     fn define(
         &mut self,
         name: String,
-        kind: Kind,
+        kind: AvroTypeKind,
         properties: Map<String, Value>,
     ) -> Result<usize, AvroError> {
         let node = self.push(kind, properties)?;
@@ -356,7 +368,7 @@ impl Parser {
         namespace: &str,
     ) -> Result<usize, AvroError> {
         let (name, inner, aliases) = self.names(object, namespace)?;
-        let kind = Kind::Record {
+        let kind = AvroTypeKind::Record {
             name: name.clone(),
             aliases,
             fields: Vec::new(),
@@ -379,7 +391,7 @@ impl Parser {
                 return bad(format!("field {field_name} of {name} has no type"));
             };
             self.note(|| strict::field(field, field_name));
-            fields.push(Field {
+            fields.push(AvroField {
                 name: field_name.to_owned(),
                 aliases: texts(field.get("aliases")),
                 schema: self.schema(schema, &inner)?,
@@ -392,7 +404,7 @@ impl Parser {
                 properties: others(field, &FIELD_WORDS),
             });
         }
-        if let Some(Kind::Record { fields: slot, .. }) =
+        if let Some(AvroTypeKind::Record { fields: slot, .. }) =
             self.nodes.get_mut(node).map(|node| &mut node.kind)
         {
             *slot = fields;

@@ -3,7 +3,7 @@
 use serde_json::{Map, Value, json};
 
 use super::encode::label;
-use super::{Avro, AvroError, Kind};
+use super::{AvroError, AvroTypeKind, ParsedAvroSchema};
 
 /// Maximum estimated memory of a decoded value, in bytes. A limit is needed because a few input
 /// bytes can encode any number of empty items.
@@ -17,7 +17,7 @@ const OBJECT_BYTES: usize = 640;
 /// the decoder is recursive.
 const DEPTH: usize = 32;
 
-impl Avro {
+impl ParsedAvroSchema {
     /// Encodes a plain JSON value in Avro's binary encoding. A union uses its first branch that is
     /// not `null`, and an out-of-range `int` is clamped.
     ///
@@ -30,26 +30,28 @@ impl Avro {
     fn labelled(&self, node: usize, value: &Value) -> Value {
         match (self.kind(node), value) {
             (_, Value::Null) => Value::Null,
-            (Kind::Union(branches), _) => {
-                let branch = branches.iter().find(|it| *self.kind(**it) != Kind::Null);
+            (AvroTypeKind::Union(branches), _) => {
+                let branch = branches
+                    .iter()
+                    .find(|it| *self.kind(**it) != AvroTypeKind::Null);
                 let named = branch.map(|it| (label(self.kind(*it)), self.labelled(*it, value)));
                 named.into_iter().collect()
             }
-            (Kind::Array(inner), Value::Array(items)) => {
+            (AvroTypeKind::Array(inner), Value::Array(items)) => {
                 items.iter().map(|it| self.labelled(*inner, it)).collect()
             }
-            (Kind::Map(inner), Value::Object(entries)) => entries
+            (AvroTypeKind::Map(inner), Value::Object(entries)) => entries
                 .iter()
                 .map(|(key, item)| (key.as_str(), self.labelled(*inner, item)))
                 .collect(),
-            (Kind::Record { fields, .. }, Value::Object(given)) => fields
+            (AvroTypeKind::Record { fields, .. }, Value::Object(given)) => fields
                 .iter()
                 .map(|field| {
                     let item = given.get(&field.name).unwrap_or(&Value::Null);
                     (field.name.as_str(), self.labelled(field.schema, item))
                 })
                 .collect(),
-            (Kind::Int, _) => json!(
+            (AvroTypeKind::Int, _) => json!(
                 value
                     .as_i64()
                     .map(|it| it.clamp(i32::MIN.into(), i32::MAX.into()))
@@ -64,7 +66,7 @@ impl Avro {
     /// The bytes do not fit the schema, or the value is deeper than 32 types or takes more than 4
     /// MiB.
     pub fn decode_plain(&self, bytes: &[u8]) -> Result<Value, AvroError> {
-        let mut decoder = Decoder {
+        let mut decoder = AvroBinaryDecoder {
             schema: self,
             rest: bytes,
             room: DECODED_MAX,
@@ -78,45 +80,45 @@ impl Avro {
     }
 }
 
-struct Decoder<'a> {
-    schema: &'a Avro,
+struct AvroBinaryDecoder<'a> {
+    schema: &'a ParsedAvroSchema,
     rest: &'a [u8],
     /// The remaining memory budget in bytes, out of [`DECODED_MAX`].
     room: usize,
 }
 
-impl<'a> Decoder<'a> {
+impl<'a> AvroBinaryDecoder<'a> {
     fn value(&mut self, node: usize, depth: usize) -> Option<Value> {
         let (schema, depth) = (self.schema, depth.checked_sub(1)?);
         self.charge(VALUE_BYTES)?;
         Some(match schema.kind(node) {
-            Kind::Null => Value::Null,
-            Kind::Boolean => (self.take(1)? != [0]).into(),
-            Kind::Int | Kind::Long => self.long()?.into(),
-            Kind::Float => f32::from_le_bytes(self.take(4)?.try_into().ok()?).into(),
-            Kind::Double => f64::from_le_bytes(self.take(8)?.try_into().ok()?).into(),
-            Kind::String => self.text()?.into(),
-            Kind::Bytes => self.index().and_then(|length| self.latin1(length))?,
-            Kind::Fixed { size, .. } => self.latin1(usize::try_from(*size).ok()?)?,
-            Kind::Enum { symbols, .. } => {
+            AvroTypeKind::Null => Value::Null,
+            AvroTypeKind::Boolean => (self.take(1)? != [0]).into(),
+            AvroTypeKind::Int | AvroTypeKind::Long => self.long()?.into(),
+            AvroTypeKind::Float => f32::from_le_bytes(self.take(4)?.try_into().ok()?).into(),
+            AvroTypeKind::Double => f64::from_le_bytes(self.take(8)?.try_into().ok()?).into(),
+            AvroTypeKind::String => self.text()?.into(),
+            AvroTypeKind::Bytes => self.index().and_then(|length| self.latin1(length))?,
+            AvroTypeKind::Fixed { size, .. } => self.latin1(usize::try_from(*size).ok()?)?,
+            AvroTypeKind::Enum { symbols, .. } => {
                 let symbol = symbols.get(self.index()?)?;
                 self.charge(symbol.len())?;
                 symbol.as_str().into()
             }
-            Kind::Union(branches) => {
+            AvroTypeKind::Union(branches) => {
                 let branch = *branches.get(self.index()?)?;
                 self.value(branch, depth)?
             }
-            Kind::Array(inner) => {
+            AvroTypeKind::Array(inner) => {
                 self.charge(ARRAY_BYTES)?;
                 self.items(|it| it.value(*inner, depth))?.into()
             }
-            Kind::Map(inner) => {
+            AvroTypeKind::Map(inner) => {
                 self.charge(OBJECT_BYTES)?;
                 let entries = self.items(|it| Some((it.text()?, it.value(*inner, depth)?)))?;
                 entries.into_iter().collect()
             }
-            Kind::Record { fields, .. } => {
+            AvroTypeKind::Record { fields, .. } => {
                 self.charge(OBJECT_BYTES)?;
                 let mut record = Map::new();
                 for field in fields {
@@ -186,8 +188,8 @@ impl<'a> Decoder<'a> {
 mod tests {
     use super::*;
 
-    fn schema(definition: Value) -> Avro {
-        Avro::parse(definition.to_string().as_bytes()).unwrap()
+    fn schema(definition: Value) -> ParsedAvroSchema {
+        ParsedAvroSchema::parse(definition.to_string().as_bytes()).unwrap()
     }
 
     #[test]

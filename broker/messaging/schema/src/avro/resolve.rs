@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{Avro, AvroError, Field, Kind, defaults};
+use super::{AvroError, AvroField, AvroTypeKind, ParsedAvroSchema, defaults};
 
 /// Pairs of types, fields and branches that the comparison of one new schema with all earlier versions may visit.
 /// Beyond this the schemas are too complex to compare.
@@ -16,30 +16,30 @@ pub(super) const MAX_DEPTH: usize = 400;
 
 /// The work budget and options shared by all comparisons of one schema with other schemas.
 #[derive(Copy, Clone, Debug)]
-pub struct Comparison {
+pub struct SchemaComparisonBudget {
     /// Number of type pairs that may still be visited.
     left: usize,
     /// Whether the default of a field that the writer lacks must be a value of the field's type.
     check_defaults: bool,
 }
 
-impl Comparison {
+impl SchemaComparisonBudget {
     /// The comparison for a new schema, which also validates field defaults.
-    pub const STRICT: Comparison = Comparison {
+    pub const STRICT: SchemaComparisonBudget = SchemaComparisonBudget {
         left: MAX_PAIRS,
         check_defaults: true,
     };
     /// The comparison for a stored schema, which skips validating field defaults because it may
     /// have been accepted with invalid ones.
-    pub const ANY_DEFAULTS: Comparison = Comparison {
+    pub const ANY_DEFAULTS: SchemaComparisonBudget = SchemaComparisonBudget {
         check_defaults: false,
         ..Self::STRICT
     };
 }
 
-struct Resolver<'a> {
-    writer: &'a Avro,
-    reader: &'a Avro,
+struct AvroSchemaResolver<'a> {
+    writer: &'a ParsedAvroSchema,
+    reader: &'a ParsedAvroSchema,
     /// Pairs of records that were visited.
     seen: BTreeSet<(usize, usize)>,
     /// Whether pairs of records match shallowly. Pairs in progress count as matching.
@@ -56,8 +56,8 @@ struct Resolver<'a> {
 /// # Errors
 /// The first mismatch.
 #[cfg(test)]
-pub fn can_read(writer: &Avro, reader: &Avro) -> Result<(), AvroError> {
-    can_read_within(writer, reader, &mut { Comparison::STRICT })
+pub fn can_read(writer: &ParsedAvroSchema, reader: &ParsedAvroSchema) -> Result<(), AvroError> {
+    can_read_within(writer, reader, &mut { SchemaComparisonBudget::STRICT })
 }
 
 /// Like [`can_read`], but uses the budget and options of a shared `comparison`.
@@ -65,19 +65,19 @@ pub fn can_read(writer: &Avro, reader: &Avro) -> Result<(), AvroError> {
 /// # Errors
 /// Returns the reason why `reader` cannot read data written with `writer`.
 pub fn can_read_within(
-    writer: &Avro,
-    reader: &Avro,
-    comparison: &mut Comparison,
+    writer: &ParsedAvroSchema,
+    reader: &ParsedAvroSchema,
+    comparison: &mut SchemaComparisonBudget,
 ) -> Result<(), AvroError> {
     let renamed;
-    let writer = match Aliases::of(reader) {
+    let writer = match AvroReaderAliases::of(reader) {
         Some(aliases) => {
             renamed = aliases.apply(writer);
             &renamed
         }
         None => writer,
     };
-    let mut resolver = Resolver {
+    let mut resolver = AvroSchemaResolver {
         writer,
         reader,
         seen: BTreeSet::new(),
@@ -102,7 +102,7 @@ pub fn can_read_within(
     ))
 }
 
-impl Resolver<'_> {
+impl AvroSchemaResolver<'_> {
     fn no(&mut self, problem: impl FnOnce() -> String) -> bool {
         if self.problem.is_none() {
             self.problem = Some(problem());
@@ -138,12 +138,15 @@ impl Resolver<'_> {
         let (wk, rk) = (writer.kind(w), reader.kind(r));
         match (wk, rk) {
             // The unions are equal except perhaps for namespaces, so their branches correspond.
-            (Kind::Union(_), Kind::Union(_)) if self.equivalent(w, r, 0) => true,
-            (Kind::Union(branches), _) => {
+            (AvroTypeKind::Union(_), AvroTypeKind::Union(_)) if self.equivalent(w, r, 0) => true,
+            (AvroTypeKind::Union(branches), _) => {
                 open.extend(branches.iter().map(|branch| (*branch, r)));
                 true
             }
-            (Kind::Record { name, fields, .. }, Kind::Record { fields: own, .. }) => {
+            (
+                AvroTypeKind::Record { name, fields, .. },
+                AvroTypeKind::Record { fields: own, .. },
+            ) => {
                 if !self.seen.insert((w, r)) {
                     return true;
                 }
@@ -156,11 +159,12 @@ impl Resolver<'_> {
                 open.extend(common(fields, own));
                 !self.check_defaults || self.has_valid_defaults(name, fields, own)
             }
-            (Kind::Array(w), Kind::Array(r)) | (Kind::Map(w), Kind::Map(r)) => {
+            (AvroTypeKind::Array(w), AvroTypeKind::Array(r))
+            | (AvroTypeKind::Map(w), AvroTypeKind::Map(r)) => {
                 open.push((*w, *r));
                 true
             }
-            (_, Kind::Union(branches)) => match self.branch(w, branches, 0) {
+            (_, AvroTypeKind::Union(branches)) => match self.branch(w, branches, 0) {
                 Some(branch) => {
                     open.push((w, branch));
                     true
@@ -176,7 +180,12 @@ impl Resolver<'_> {
 
     /// Checks the defaults of the reader's fields that the writer lacks. Those fields take their
     /// defaults, so each default must be valid for its type.
-    fn has_valid_defaults(&mut self, record: &str, fields: &[Field], own: &[Field]) -> bool {
+    fn has_valid_defaults(
+        &mut self,
+        record: &str,
+        fields: &[AvroField],
+        own: &[AvroField],
+    ) -> bool {
         let written: BTreeSet<&str> = fields.iter().map(|f| f.name.as_str()).collect();
         for field in own.iter().filter(|f| !written.contains(f.name.as_str())) {
             if !defaults::is_valid(self.reader, field, &mut self.left) {
@@ -203,14 +212,19 @@ impl Resolver<'_> {
             w.iter().copied().zip(r.iter().copied()).collect()
         };
         let inner = match (writer.kind(w), reader.kind(r)) {
-            (Kind::Array(w), Kind::Array(r)) | (Kind::Map(w), Kind::Map(r)) => vec![(*w, *r)],
-            (Kind::Union(w), Kind::Union(r)) if w.len() == r.len() => pairwise(w, r),
-            (Kind::Enum { symbols: a, .. }, Kind::Enum { symbols: b, .. }) if a != b => {
+            (AvroTypeKind::Array(w), AvroTypeKind::Array(r))
+            | (AvroTypeKind::Map(w), AvroTypeKind::Map(r)) => vec![(*w, *r)],
+            (AvroTypeKind::Union(w), AvroTypeKind::Union(r)) if w.len() == r.len() => {
+                pairwise(w, r)
+            }
+            (AvroTypeKind::Enum { symbols: a, .. }, AvroTypeKind::Enum { symbols: b, .. })
+                if a != b =>
+            {
                 return false;
             }
             (
-                Kind::Record { name, fields, .. },
-                Kind::Record {
+                AvroTypeKind::Record { name, fields, .. },
+                AvroTypeKind::Record {
                     name: own_name,
                     fields: own,
                     ..
@@ -219,12 +233,12 @@ impl Resolver<'_> {
                 if let Some(known) = self.equal.get(&(w, r)) {
                     return *known;
                 }
-                let names = |fields: &[Field]| -> Vec<String> {
+                let names = |fields: &[AvroField]| -> Vec<String> {
                     fields.iter().map(|field| field.name.clone()).collect()
                 };
                 let fits = local(name) == local(own_name) && names(fields) == names(own);
                 self.equal.insert((w, r), fits);
-                let types = |fields: &[Field]| -> Vec<usize> {
+                let types = |fields: &[AvroField]| -> Vec<usize> {
                     fields.iter().map(|field| field.schema).collect()
                 };
                 let inner = pairwise(&types(fields), &types(own));
@@ -250,7 +264,7 @@ impl Resolver<'_> {
         let mut structure: Option<usize> = None;
         for branch in branches {
             match (wk, reader.kind(*branch)) {
-                (Kind::Record { name: a, .. }, Kind::Record { name: b, .. }) => {
+                (AvroTypeKind::Record { name: a, .. }, AvroTypeKind::Record { name: b, .. }) => {
                     if a == b {
                         return Some(*branch);
                     }
@@ -260,13 +274,13 @@ impl Resolver<'_> {
                         structure = Some(*branch);
                     }
                 }
-                (Kind::Enum { name: a, .. }, Kind::Enum { name: b, .. })
-                | (Kind::Fixed { name: a, .. }, Kind::Fixed { name: b, .. })
+                (AvroTypeKind::Enum { name: a, .. }, AvroTypeKind::Enum { name: b, .. })
+                | (AvroTypeKind::Fixed { name: a, .. }, AvroTypeKind::Fixed { name: b, .. })
                     if a == b =>
                 {
                     return Some(*branch);
                 }
-                (Kind::Enum { .. } | Kind::Fixed { .. }, _) => {}
+                (AvroTypeKind::Enum { .. } | AvroTypeKind::Fixed { .. }, _) => {}
                 (wk, rk) if wk.name() == rk.name() => return Some(*branch),
                 _ => {}
             }
@@ -289,7 +303,9 @@ impl Resolver<'_> {
         }
         let (writer, reader) = (self.writer, self.reader);
         let (wk, rk) = (writer.kind(w), reader.kind(r));
-        let (Kind::Record { fields, .. }, Kind::Record { fields: own, .. }) = (wk, rk) else {
+        let (AvroTypeKind::Record { fields, .. }, AvroTypeKind::Record { fields: own, .. }) =
+            (wk, rk)
+        else {
             return false;
         };
         self.spend(fields.len() + own.len());
@@ -306,18 +322,20 @@ impl Resolver<'_> {
     fn matches_shallowly(&mut self, w: usize, r: usize, depth: usize) -> bool {
         let (wk, rk) = (self.writer.kind(w), self.reader.kind(r));
         match (wk, rk) {
-            (Kind::Union(_), _)
-            | (Kind::Array(_), Kind::Array(_))
-            | (Kind::Map(_), Kind::Map(_)) => true,
-            (Kind::Record { .. }, Kind::Record { .. }) => missing_field(wk, rk).is_none(),
-            (_, Kind::Union(branches)) => self.branch(w, branches, depth).is_some(),
+            (AvroTypeKind::Union(_), _)
+            | (AvroTypeKind::Array(_), AvroTypeKind::Array(_))
+            | (AvroTypeKind::Map(_), AvroTypeKind::Map(_)) => true,
+            (AvroTypeKind::Record { .. }, AvroTypeKind::Record { .. }) => {
+                missing_field(wk, rk).is_none()
+            }
+            (_, AvroTypeKind::Union(branches)) => self.branch(w, branches, depth).is_some(),
             _ => simple(wk, rk),
         }
     }
 }
 
 /// Returns the writer's and the reader's type of each field that both records have.
-fn common(fields: &[Field], own: &[Field]) -> Vec<(usize, usize)> {
+fn common(fields: &[AvroField], own: &[AvroField]) -> Vec<(usize, usize)> {
     let own: BTreeMap<&str, usize> = own.iter().map(|f| (f.name.as_str(), f.schema)).collect();
     let fields = fields.iter();
     fields
@@ -327,8 +345,9 @@ fn common(fields: &[Field], own: &[Field]) -> Vec<(usize, usize)> {
 
 /// Returns a field of the reader's record that has no default and is missing from the writer's
 /// record.
-fn missing_field<'a>(w: &Kind, r: &'a Kind) -> Option<&'a str> {
-    let (Kind::Record { fields, .. }, Kind::Record { fields: own, .. }) = (w, r) else {
+fn missing_field<'a>(w: &AvroTypeKind, r: &'a AvroTypeKind) -> Option<&'a str> {
+    let (AvroTypeKind::Record { fields, .. }, AvroTypeKind::Record { fields: own, .. }) = (w, r)
+    else {
         return None;
     };
     let names: BTreeSet<&str> = fields.iter().map(|f| f.name.as_str()).collect();
@@ -338,29 +357,37 @@ fn missing_field<'a>(w: &Kind, r: &'a Kind) -> Option<&'a str> {
 }
 
 /// Whether two types without nested types match.
-fn simple(w: &Kind, r: &Kind) -> bool {
+fn simple(w: &AvroTypeKind, r: &AvroTypeKind) -> bool {
     match (w, r) {
-        (Kind::Enum { name: a, .. }, Kind::Enum { name: b, .. }) => local(a) == local(b),
+        (AvroTypeKind::Enum { name: a, .. }, AvroTypeKind::Enum { name: b, .. }) => {
+            local(a) == local(b)
+        }
         (
-            Kind::Fixed {
+            AvroTypeKind::Fixed {
                 name: a, size: n, ..
             },
-            Kind::Fixed {
+            AvroTypeKind::Fixed {
                 name: b, size: m, ..
             },
         ) => local(a) == local(b) && n == m,
-        _ => (w.name() == r.name() && Kind::primitive(w.name()).is_some()) || promotes(w, r),
+        _ => {
+            (w.name() == r.name() && AvroTypeKind::primitive(w.name()).is_some()) || promotes(w, r)
+        }
     }
 }
 
-fn promotes(w: &Kind, r: &Kind) -> bool {
+fn promotes(w: &AvroTypeKind, r: &AvroTypeKind) -> bool {
     matches!(
         (w, r),
-        (Kind::Int, Kind::Long | Kind::Float | Kind::Double)
-            | (Kind::Long, Kind::Float | Kind::Double)
-            | (Kind::Float, Kind::Double)
-            | (Kind::String, Kind::Bytes)
-            | (Kind::Bytes, Kind::String)
+        (
+            AvroTypeKind::Int,
+            AvroTypeKind::Long | AvroTypeKind::Float | AvroTypeKind::Double
+        ) | (
+            AvroTypeKind::Long,
+            AvroTypeKind::Float | AvroTypeKind::Double
+        ) | (AvroTypeKind::Float, AvroTypeKind::Double)
+            | (AvroTypeKind::String, AvroTypeKind::Bytes)
+            | (AvroTypeKind::Bytes, AvroTypeKind::String)
     )
 }
 
@@ -369,37 +396,39 @@ fn local(name: &str) -> &str {
 }
 
 /// Formats a type for an error message.
-fn describe(kind: &Kind) -> String {
+fn describe(kind: &AvroTypeKind) -> String {
     match kind {
-        Kind::Record { name, .. } | Kind::Enum { name, .. } => format!("{} {name}", kind.name()),
-        Kind::Fixed { name, size, .. } => format!("fixed {name} of {size} bytes"),
+        AvroTypeKind::Record { name, .. } | AvroTypeKind::Enum { name, .. } => {
+            format!("{} {name}", kind.name())
+        }
+        AvroTypeKind::Fixed { name, size, .. } => format!("fixed {name} of {size} bytes"),
         other => other.name().to_owned(),
     }
 }
 
 /// The reader's aliases of types and fields.
-struct Aliases<'a> {
+struct AvroReaderAliases<'a> {
     types: BTreeMap<&'a str, &'a str>,
     fields: BTreeMap<(&'a str, &'a str), &'a str>,
 }
 
-impl<'a> Aliases<'a> {
-    fn of(reader: &'a Avro) -> Option<Self> {
-        let mut found = Aliases {
+impl<'a> AvroReaderAliases<'a> {
+    fn of(reader: &'a ParsedAvroSchema) -> Option<Self> {
+        let mut found = AvroReaderAliases {
             types: BTreeMap::new(),
             fields: BTreeMap::new(),
         };
         for node in &reader.nodes {
-            if let Kind::Record { name, fields, .. } = &node.kind {
+            if let AvroTypeKind::Record { name, fields, .. } = &node.kind {
                 for field in fields {
                     for alias in &field.aliases {
                         found.fields.insert((name, alias), &field.name);
                     }
                 }
             }
-            if let Kind::Record { name, aliases, .. }
-            | Kind::Enum { name, aliases, .. }
-            | Kind::Fixed { name, aliases, .. } = &node.kind
+            if let AvroTypeKind::Record { name, aliases, .. }
+            | AvroTypeKind::Enum { name, aliases, .. }
+            | AvroTypeKind::Fixed { name, aliases, .. } = &node.kind
             {
                 let pairs = aliases.iter().map(|alias| (alias.as_str(), name.as_str()));
                 found.types.extend(pairs);
@@ -410,16 +439,17 @@ impl<'a> Aliases<'a> {
 
     /// Returns a copy of the writer's schema, with types and fields renamed according to the
     /// reader's aliases.
-    fn apply(&self, writer: &Avro) -> Avro {
+    fn apply(&self, writer: &ParsedAvroSchema) -> ParsedAvroSchema {
         let mut renamed = writer.clone();
         for node in &mut renamed.nodes {
-            if let Kind::Record { name, .. } | Kind::Enum { name, .. } | Kind::Fixed { name, .. } =
-                &mut node.kind
+            if let AvroTypeKind::Record { name, .. }
+            | AvroTypeKind::Enum { name, .. }
+            | AvroTypeKind::Fixed { name, .. } = &mut node.kind
                 && let Some(new) = self.types.get(name.as_str())
             {
                 *name = (*new).to_owned();
             }
-            if let Kind::Record { name, fields, .. } = &mut node.kind {
+            if let AvroTypeKind::Record { name, fields, .. } = &mut node.kind {
                 for field in fields {
                     if let Some(new) = self.fields.get(&(name.as_str(), field.name.as_str())) {
                         field.name = (*new).to_owned();

@@ -1,5 +1,5 @@
 //! The rules of Avro's Java parser that a definition can break while still being unambiguous. The
-//! first broken rule is reported as the schema's [violation](super::Avro::violation).
+//! first broken rule is reported as the schema's [violation](super::ParsedAvroSchema::violation).
 
 use serde_json::{Map, Value};
 

@@ -4,8 +4,8 @@ use serde_json::{Value, json};
 
 use super::*;
 
-fn avro(value: &Value) -> Avro {
-    Avro::parse(value.to_string().as_bytes()).unwrap()
+fn avro(value: &Value) -> ParsedAvroSchema {
+    ParsedAvroSchema::parse(value.to_string().as_bytes()).unwrap()
 }
 
 /// Compares the compatibility results for 621 schema pairs with the results of Apache Pulsar 5.0.1.
@@ -63,10 +63,10 @@ fn a_name_may_be_used_before_it_is_defined() {
         {"name": "b", "type": {"type": "record", "name": "I", "fields": [{"name": "x", "type": "int"}]}}]});
     let parsed = avro(&forward);
     assert!(can_read(&parsed, &parsed).is_ok());
-    let Kind::Record { fields, .. } = parsed.kind(parsed.root) else {
+    let AvroTypeKind::Record { fields, .. } = parsed.kind(parsed.root) else {
         panic!("a record");
     };
-    let Kind::Union(branches) = parsed.kind(fields[0].schema) else {
+    let AvroTypeKind::Union(branches) = parsed.kind(fields[0].schema) else {
         panic!("a union");
     };
     assert_eq!(branches[1], fields[1].schema);
@@ -113,7 +113,7 @@ fn what_is_no_definition_is_refused_with_the_reason() {
         (r#"["int","int"]"#, "holds int twice"),
         (r#"["int",["null"]]"#, "a union directly in a union"),
     ] {
-        let error = Avro::parse(text.as_bytes()).unwrap_err();
+        let error = ParsedAvroSchema::parse(text.as_bytes()).unwrap_err();
         assert!(error.to_string().contains(reason), "{text}: {error}");
     }
 }
@@ -124,12 +124,12 @@ fn depth_and_size_are_bounded() {
     for _ in 0..2000 {
         deep = format!("{{\"type\":\"array\",\"items\":{deep}}}");
     }
-    assert!(Avro::parse(deep.as_bytes()).is_err());
+    assert!(ParsedAvroSchema::parse(deep.as_bytes()).is_err());
     let many: Vec<Value> = (0..MAX_NODES)
         .map(|n| json!({"name": format!("f{n}"), "type": "int"}))
         .collect();
     let many = json!({"type": "record", "name": "R", "fields": many});
-    let error = Avro::parse(many.to_string().as_bytes()).unwrap_err();
+    let error = ParsedAvroSchema::parse(many.to_string().as_bytes()).unwrap_err();
     assert!(error.to_string().contains("more than"), "{error}");
 }
 
@@ -178,7 +178,7 @@ fn long_namespaces_are_refused() {
             .map(|i| json!({"name": format!("f{i}"), "type": {"type": "fixed", "name": format!("x{i}"), "size": 1}}))
             .collect();
         let schema = json!({"type": "record", "name": "R", "namespace": "n".repeat(namespace), "fields": fields});
-        Avro::parse(schema.to_string().as_bytes())
+        ParsedAvroSchema::parse(schema.to_string().as_bytes())
     };
     assert!(schema(4000, 100).is_ok());
     assert!(schema(5000, 1).unwrap_err().to_string().contains("4096"));
@@ -193,7 +193,7 @@ fn long_namespaces_are_refused() {
 #[test]
 fn a_symbol_twice_is_refused() {
     let schema = json!({"type": "enum", "name": "E", "symbols": ["a", "b", "a"]});
-    let error = Avro::parse(schema.to_string().as_bytes()).unwrap_err();
+    let error = ParsedAvroSchema::parse(schema.to_string().as_bytes()).unwrap_err();
     assert!(error.to_string().contains("twice"), "{error}");
 }
 
@@ -227,7 +227,7 @@ fn records_nest_up_to_the_depth_limit() {
         let text = (0..records).fold(String::from("\"int\""), |inner, n| {
             format!(r#"{{"type":"record","name":"R{n}","fields":[{{"name":"a","type":{inner}}}]}}"#)
         });
-        Avro::parse(text.as_bytes())
+        ParsedAvroSchema::parse(text.as_bytes())
     };
     let deepest = nested(MAX_JSON_DEPTH / 3).unwrap();
     assert!(can_read(&deepest, &deepest).is_ok());
@@ -238,15 +238,15 @@ fn records_nest_up_to_the_depth_limit() {
     let levels = MAX_JSON_DEPTH - 1;
     for (open, valid) in [(r#"{"type":"map","values":"#, true), (r#"{"a":"#, false)] {
         let inner = format!("{}\"int\"{}", open.repeat(levels), "}".repeat(levels));
-        assert_eq!(Avro::parse(inner.as_bytes()).is_ok(), valid);
+        assert_eq!(ParsedAvroSchema::parse(inner.as_bytes()).is_ok(), valid);
         let property = format!(r#"{{"type":"int","p":{inner}}}"#);
-        let parsed = Avro::parse(property.as_bytes()).unwrap();
+        let parsed = ParsedAvroSchema::parse(property.as_bytes()).unwrap();
         assert_eq!(parsed.clone().canonical(), parsed.canonical());
     }
     // Brackets in strings and comments do not hide the depth.
     for hiding in [r#""]","#, "/*]*/", "//]\n"] {
         let text = format!("[{hiding}").repeat(100_000);
-        let error = Avro::parse(text.as_bytes()).unwrap_err();
+        let error = ParsedAvroSchema::parse(text.as_bytes()).unwrap_err();
         assert!(error.to_string().contains("deeper than"), "{error}");
     }
 }

@@ -2,20 +2,20 @@
 
 use regex_syntax::hir::{Class, ClassUnicode, ClassUnicodeRange, HirKind};
 
-use super::{InlineFlags, Invalid, Parsed, PatternParser, Unsupported, number};
+use super::{InlineFlags, Invalid, PatternParseResult, PatternParser, Unsupported, number};
 
 /// Maximum number of characters in a range under the flags `iu`, because each is case-folded
 /// individually. Wider ranges are unsupported.
 const MAX_FOLDED: usize = 1024;
 
 /// A part of a class. Only a character can begin or end a range.
-pub(super) enum ClassItem {
+pub(super) enum CharacterClassItem {
     Character(char),
     Set(ClassUnicode),
 }
 
-impl ClassItem {
-    pub(super) fn into_class(self, flags: InlineFlags) -> Parsed<ClassUnicode> {
+impl CharacterClassItem {
+    pub(super) fn into_class(self, flags: InlineFlags) -> PatternParseResult<ClassUnicode> {
         match self {
             Self::Character(c) => range(c, c, flags),
             Self::Set(class) => Ok(class),
@@ -41,7 +41,11 @@ pub(super) fn dot(flags: InlineFlags) -> ClassUnicode {
 
 /// Returns the class of characters from `first` to `last`. Without the flag `u`, case-insensitive
 /// matching applies only to ASCII.
-pub(super) fn range(first: char, last: char, flags: InlineFlags) -> Parsed<ClassUnicode> {
+pub(super) fn range(
+    first: char,
+    last: char,
+    flags: InlineFlags,
+) -> PatternParseResult<ClassUnicode> {
     let mut class = class_of(&[(first, last)]);
     if flags.ignores_case && flags.unicode_case {
         if ClassUnicodeRange::new(first, last).len() > MAX_FOLDED {
@@ -61,7 +65,7 @@ pub(super) fn range(first: char, last: char, flags: InlineFlags) -> Parsed<Class
 }
 
 /// Parses a character class in the dialect of `regex-syntax`, which provides the Unicode tables.
-fn look_up(class: &str) -> Parsed<ClassUnicode> {
+fn look_up(class: &str) -> PatternParseResult<ClassUnicode> {
     match regex_syntax::parse(class).map(|hir| hir.into_kind()) {
         Ok(HirKind::Class(Class::Unicode(class))) => Ok(class),
         _ => Err(Unsupported(
@@ -71,7 +75,7 @@ fn look_up(class: &str) -> Parsed<ClassUnicode> {
 }
 
 /// The class `\p{name}`.
-fn property(name: &str, flags: InlineFlags) -> Parsed<ClassUnicode> {
+fn property(name: &str, flags: InlineFlags) -> PatternParseResult<ClassUnicode> {
     let prefixes = ["Is", "gc=", "general_category=", "sc=", "script="];
     let value = prefixes.iter().find_map(|it| name.strip_prefix(it));
     look_up(&match (name, value.unwrap_or(name)) {
@@ -90,7 +94,7 @@ fn property(name: &str, flags: InlineFlags) -> Parsed<ClassUnicode> {
 
 impl PatternParser<'_> {
     /// Parses a character class, starting after its opening `[`.
-    pub(super) fn class(&mut self) -> Parsed<ClassUnicode> {
+    pub(super) fn class(&mut self) -> PatternParseResult<ClassUnicode> {
         let is_negated = self.eat("^");
         // Java releases disagree about a `&&` with a missing operand or with three operands, so
         // those are unsupported.
@@ -118,7 +122,7 @@ impl PatternParser<'_> {
     }
 
     /// Parses one member of a character class: a nested class, a range, or a single item.
-    fn class_member(&mut self) -> Parsed<ClassUnicode> {
+    fn class_member(&mut self) -> PatternParseResult<ClassUnicode> {
         if self.eat("[:") {
             return Err(Unsupported(
                 "[[:name:]], which Java and RE2 read differently",
@@ -130,9 +134,11 @@ impl PatternParser<'_> {
         let item = self.class_item()?;
         let may_be_range = !self.rest.starts_with("-]") && !self.rest.starts_with("-[");
         match item {
-            ClassItem::Character(first) if may_be_range && self.eat("-") => {
+            CharacterClassItem::Character(first) if may_be_range && self.eat("-") => {
                 match self.class_item()? {
-                    ClassItem::Character(last) if first <= last => range(first, last, self.flags),
+                    CharacterClassItem::Character(last) if first <= last => {
+                        range(first, last, self.flags)
+                    }
                     _ => Err(Invalid("a range does not end with a later character")),
                 }
             }
@@ -140,18 +146,18 @@ impl PatternParser<'_> {
         }
     }
 
-    fn class_item(&mut self) -> Parsed<ClassItem> {
+    fn class_item(&mut self) -> PatternParseResult<CharacterClassItem> {
         match (self.eat("\\"), self.next_char()?) {
             // Java treats `\v` as a single character next to a `-`, and as a set of characters
             // elsewhere.
             (true, 'v') => Err(Unsupported(r"\v within a class")),
             (true, sign) => self.escape(sign),
-            (false, literal) => Ok(ClassItem::Character(literal)),
+            (false, literal) => Ok(CharacterClassItem::Character(literal)),
         }
     }
 
     /// Parses an escape sequence. `sign` is the character after the backslash.
-    pub(super) fn escape(&mut self, sign: char) -> Parsed<ClassItem> {
+    pub(super) fn escape(&mut self, sign: char) -> PatternParseResult<CharacterClassItem> {
         let mut class = match sign.to_ascii_lowercase() {
             'd' => look_up("[0-9]"),
             'w' => look_up("[[:word:]]"),
@@ -160,15 +166,19 @@ impl PatternParser<'_> {
             'v' => look_up(r"[\n-\r\x85\u2028\u2029]"),
             'p' if self.eat("{") => property(self.until('}')?, self.flags),
             'p' => property(&self.next_char()?.to_string(), self.flags),
-            _ => return self.escaped_character(sign).map(ClassItem::Character),
+            _ => {
+                return self
+                    .escaped_character(sign)
+                    .map(CharacterClassItem::Character);
+            }
         }?;
         if sign.is_ascii_uppercase() {
             class.negate();
         }
-        Ok(ClassItem::Set(class))
+        Ok(CharacterClassItem::Set(class))
     }
 
-    fn escaped_character(&mut self, sign: char) -> Parsed<char> {
+    fn escaped_character(&mut self, sign: char) -> PatternParseResult<char> {
         let code = match sign {
             'a' => Some(0x07),
             't' => Some(0x09),

@@ -27,11 +27,11 @@ const LAST_LINE_END: &str = r"(?=(?:\r\n|[\n\r\x85\u2028\u2029])?\z)(?!(?<=\r)\n
 const WORD_BOUNDARY: &str = r"(?<=\w)(?!\w)|(?<!\w)(?=\w)";
 const NO_WORD_BOUNDARY: &str = r"(?<=\w)(?=\w)|(?<!\w)(?!\w)";
 
-type Parsed<T> = Result<T, PatternError>;
+type PatternParseResult<T> = Result<T, PatternError>;
 
 /// Translates a Java regex into an expression that matches the same texts as `Pattern.matches`. The
 /// result contains [`STEP`] markers.
-pub(super) fn translate(pattern: &str) -> Parsed<String> {
+pub(super) fn translate(pattern: &str) -> PatternParseResult<String> {
     let pattern = without_quotes(pattern);
     let mut parser = PatternParser {
         rest: &pattern,
@@ -109,7 +109,7 @@ impl<'a> PatternParser<'a> {
         rest.is_some()
     }
 
-    fn next_char(&mut self) -> Parsed<char> {
+    fn next_char(&mut self) -> PatternParseResult<char> {
         let mut chars = self.rest.chars();
         let next = chars.next();
         self.rest = chars.as_str();
@@ -117,7 +117,7 @@ impl<'a> PatternParser<'a> {
     }
 
     /// Consumes and returns the text before `end`, and also consumes `end`.
-    fn until(&mut self, end: char) -> Parsed<&'a str> {
+    fn until(&mut self, end: char) -> PatternParseResult<&'a str> {
         let (text, rest) = (self.rest.split_once(end)).ok_or(Invalid("a { or < is not closed"))?;
         self.rest = rest;
         Ok(text)
@@ -130,7 +130,10 @@ impl<'a> PatternParser<'a> {
         self.next_char().ok().and(Some(longer))
     }
 
-    fn nested<T>(&mut self, parse: impl FnOnce(&mut Self) -> Parsed<T>) -> Parsed<T> {
+    fn nested<T>(
+        &mut self,
+        parse: impl FnOnce(&mut Self) -> PatternParseResult<T>,
+    ) -> PatternParseResult<T> {
         if self.depth == MAX_DEPTH {
             return Err(Unsupported("groups or classes nested this deeply"));
         }
@@ -144,7 +147,7 @@ impl<'a> PatternParser<'a> {
         self.rest.is_empty() || self.rest.starts_with(['|', ')'])
     }
 
-    fn alternatives(&mut self) -> Parsed<bool> {
+    fn alternatives(&mut self) -> PatternParseResult<bool> {
         let mut any_is_empty = false;
         loop {
             let (start, mut is_empty) = (self.out.len(), true);
@@ -168,7 +171,7 @@ impl<'a> PatternParser<'a> {
     }
 
     /// Translates an atom and its quantifier.
-    fn piece(&mut self) -> Parsed<bool> {
+    fn piece(&mut self) -> PatternParseResult<bool> {
         let (start, first_group) = (self.out.len(), self.groups.len());
         self.out.push(STEP);
         let is_empty = match self.next_char()? {
@@ -206,7 +209,7 @@ impl<'a> PatternParser<'a> {
     }
 
     /// Parses an optional quantifier, and returns its minimum and maximum repetition count.
-    fn quantifier(&mut self) -> Parsed<Option<(u32, Option<u32>)>> {
+    fn quantifier(&mut self) -> PatternParseResult<Option<(u32, Option<u32>)>> {
         for (sign, least, most) in [("?", 0, Some(1)), ("*", 0, None), ("+", 1, None)] {
             if self.eat(sign) {
                 return Ok(Some((least, most)));
@@ -224,7 +227,7 @@ impl<'a> PatternParser<'a> {
         }
     }
 
-    fn atom(&mut self, first: char) -> Parsed<bool> {
+    fn atom(&mut self, first: char) -> PatternParseResult<bool> {
         let class = match first {
             '*' | '+' | '?' => return Err(Invalid("a *, + or ? has nothing to repeat")),
             '{' => return Err(Unsupported("a { that has nothing to repeat")),
@@ -252,13 +255,13 @@ impl<'a> PatternParser<'a> {
         Ok(false)
     }
 
-    fn anchor(&mut self, translation: &str) -> Parsed<bool> {
+    fn anchor(&mut self, translation: &str) -> PatternParseResult<bool> {
         self.out.push_str(translation);
         Ok(true)
     }
 
     /// Translates the definition of an anchor.
-    fn expand(&mut self, definition: &str) -> Parsed<bool> {
+    fn expand(&mut self, definition: &str) -> PatternParseResult<bool> {
         let mut inner = PatternParser {
             rest: definition,
             ..PatternParser::default()
@@ -269,7 +272,7 @@ impl<'a> PatternParser<'a> {
 
     /// Translates a group, starting after its `(`. Returns `None` if the group only sets flags,
     /// which last until the enclosing group ends.
-    fn group(&mut self) -> Parsed<Option<bool>> {
+    fn group(&mut self) -> PatternParseResult<Option<bool>> {
         let (outer_flags, first_group) = (self.flags, self.groups.len());
         let special = ["?=", "?!", "?<=", "?<!", "?>"]
             .into_iter()
@@ -320,7 +323,7 @@ impl<'a> PatternParser<'a> {
     }
 
     /// Parses inline flags, and returns the `:` or `)` that ends them.
-    fn set_flags(&mut self) -> Parsed<char> {
+    fn set_flags(&mut self) -> PatternParseResult<char> {
         let mut is_on = true;
         loop {
             match self.next_char()? {
@@ -337,7 +340,7 @@ impl<'a> PatternParser<'a> {
     }
 
     /// Translates a back-reference. `sign` is the `k` or the first digit after the backslash.
-    fn back_reference(&mut self, sign: char) -> Parsed<bool> {
+    fn back_reference(&mut self, sign: char) -> PatternParseResult<bool> {
         let index = match sign.to_digit(10) {
             Some(mut number) => {
                 while let Some(longer) = self.append_digit(number, 10, self.groups.len() as u32) {

@@ -8,11 +8,11 @@ use object_store::client::{
     HttpClient, HttpConnector, HttpError, HttpRequest, HttpResponse, HttpService,
 };
 use object_store::{ClientOptions, ObjectStore};
-use vela_object_store::{Bucket, Status};
+use vela_object_store::{Bucket, BucketStatus};
 
 use super::*;
-use crate::transport::Connector;
-use crate::{Objects, Report};
+use crate::transport::StoreHttpConnector;
+use crate::{BucketStatusHandle, ObjectStoreBucket};
 
 const EXPRESS: &str = "fast--euw1-az1--x-s3";
 const STORAGE: &str =
@@ -57,16 +57,19 @@ impl HttpService for Server {
 }
 
 impl Server {
-    fn store(&self, options: Options, bucket: &str) -> Box<dyn ObjectStore> {
+    fn store(&self, options: S3ClientOptions, bucket: &str) -> Box<dyn ObjectStore> {
         let builder = options.builder(bucket).unwrap();
         Box::new(builder.with_http_connector(self.clone()).build().unwrap())
     }
 
-    fn objects(&self, options: Options, bucket: &str) -> Objects {
-        let (url, report) = (format!("s3://{bucket}"), Report::new(Status::default()));
-        Objects::new(
+    fn objects(&self, options: S3ClientOptions, bucket: &str) -> ObjectStoreBucket {
+        let (url, report) = (
+            format!("s3://{bucket}"),
+            BucketStatusHandle::new(BucketStatus::default()),
+        );
+        ObjectStoreBucket::new(
             self.store(options, bucket),
-            Connector::default(),
+            StoreHttpConnector::default(),
             url.parse().unwrap(),
             report,
         )
@@ -75,17 +78,17 @@ impl Server {
 
 /// Returns the options for the storage bucket and the journal bucket, with the additional variables
 /// in `more`.
-fn options(more: &str) -> (Options, Options) {
+fn options(more: &str) -> (S3ClientOptions, S3ClientOptions) {
     let pairs = STORAGE
         .split(' ')
         .chain(more.split(' '))
         .filter_map(|it| it.split_once('='));
     let variables = Vec::from_iter(pairs.map(|(name, value)| (name.into(), value.into())));
-    let storage = || Options::new(&variables, &Settings::default());
+    let storage = || S3ClientOptions::new(&variables, &Settings::default());
     (storage(), storage().for_journal(&variables))
 }
 
-async fn assert_put_has(options: Options, bucket: &str, parts: &[&str]) -> String {
+async fn assert_put_has(options: S3ClientOptions, bucket: &str, parts: &[&str]) -> String {
     let server = Server::default();
     let objects = server.objects(options, bucket);
     objects.put("a", "x".into(), true).await.unwrap();

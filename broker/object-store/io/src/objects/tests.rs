@@ -5,7 +5,7 @@ use std::net::TcpListener;
 
 use object_store::aws::AmazonS3Builder;
 use object_store::memory::InMemory;
-use vela_object_store::Client;
+use vela_object_store::BucketClient;
 
 use super::*;
 use crate::transport::POOL_AGE_MIN;
@@ -21,7 +21,7 @@ type Seen = Arc<Mutex<Vec<(usize, String, Vec<u8>)>>>;
 
 /// Returns a client connected to a test server that sends `answers` in order, and the server's log
 /// of requests.
-fn serve(answers: &[(u16, &'static str)]) -> (Objects, Seen) {
+fn serve(answers: &[(u16, &'static str)]) -> (ObjectStoreBucket, Seen) {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let endpoint = format!("http://{}", listener.local_addr().unwrap());
     let (seen, answers) = (Seen::default(), answers.to_vec());
@@ -58,7 +58,7 @@ fn serve(answers: &[(u16, &'static str)]) -> (Objects, Seen) {
     // Ignore the error, which only means that another test has already installed the crypto
     // provider.
     let _ = tokio_rustls::rustls::crypto::ring::default_provider().install_default();
-    let connector = Connector::default();
+    let connector = StoreHttpConnector::default();
     let store = AmazonS3Builder::new()
         .with_endpoint(endpoint)
         .with_allow_http(true)
@@ -68,7 +68,12 @@ fn serve(answers: &[(u16, &'static str)]) -> (Objects, Seen) {
         .with_http_connector(connector.clone());
     let (store, url) = (Box::new(store.build().unwrap()), "s3://b".parse().unwrap());
     (
-        Objects::new(store, connector, url, Report::new(Status::default())),
+        ObjectStoreBucket::new(
+            store,
+            connector,
+            url,
+            BucketStatusHandle::new(BucketStatus::default()),
+        ),
         seen,
     )
 }
@@ -81,8 +86,15 @@ async fn a_404_means_absent_only_if_a_list_agrees() {
         ((200, NO_NAMES), true),
     ] {
         let (objects, seen) = serve(&[(404, "no route"), list]);
-        let error = Client(objects).get("data/17", None).await.unwrap_err();
-        assert_eq!(matches!(error, Error::Absent(_)), is_absent, "{error}");
+        let error = BucketClient(objects)
+            .get("data/17", None)
+            .await
+            .unwrap_err();
+        assert_eq!(
+            matches!(error, ObjectStoreError::Absent(_)),
+            is_absent,
+            "{error}"
+        );
         let (_, line, _) = seen.lock().unwrap().pop().unwrap();
         assert!(line.contains("start-after=data%2F1"), "{line}");
     }
@@ -91,8 +103,13 @@ async fn a_404_means_absent_only_if_a_list_agrees() {
 #[tokio::test]
 async fn a_sealed_message_of_any_size_is_read_back() {
     let (store, url) = (Box::new(InMemory::new()), "s3://b".parse().unwrap());
-    let report = Report::new(Status::default());
-    let client = Client(Objects::new(store, Connector::default(), url, report));
+    let report = BucketStatusHandle::new(BucketStatus::default());
+    let client = BucketClient(ObjectStoreBucket::new(
+        store,
+        StoreHttpConnector::default(),
+        url,
+        report,
+    ));
     for len in (WHOLE_MAX - 16..WHOLE_MAX + 2).chain([0, 40 * WHOLE_MAX]) {
         let message = Vec::from_iter((0..len).map(|n| (n % 251) as u8));
         client.put_sealed("a/b", &message, false).await.unwrap();
@@ -113,7 +130,11 @@ async fn a_409_means_exists_only_if_a_list_agrees() {
             .put("data/17", "x".into(), true)
             .await
             .unwrap_err();
-        assert_eq!(matches!(error, Error::Exists(_)), exists, "{error}");
+        assert_eq!(
+            matches!(error, ObjectStoreError::Exists(_)),
+            exists,
+            "{error}"
+        );
     }
 }
 
@@ -121,7 +142,7 @@ async fn a_409_means_exists_only_if_a_list_agrees() {
 async fn after_a_silence_no_idle_connection_is_used() {
     let (objects, seen) = serve(&[(200, ""); 2]);
     objects.put("a", "x".into(), false).await.unwrap();
-    let silent = std::future::pending::<Result<(), Error>>();
+    let silent = std::future::pending::<Result<(), ObjectStoreError>>();
     objects
         .within(|| POOL_AGE_MIN.as_secs(), silent)
         .await
@@ -139,7 +160,8 @@ async fn a_client_reconnects_once_when_another_of_the_same_store_has() {
     objects.put("a", "x".into(), false).await.unwrap();
     for url in ["s3://journal", "s3://b", "s3://journal"] {
         let (store, url) = (Box::new(InMemory::new()), url.parse().unwrap());
-        Objects::new(store, Connector::default(), url, objects.report()).reconnect();
+        ObjectStoreBucket::new(store, StoreHttpConnector::default(), url, objects.report())
+            .reconnect();
         tokio::time::sleep(POOL_AGE_MIN).await;
         objects.put("a", "x".into(), false).await.unwrap();
     }

@@ -19,7 +19,7 @@ const NEAR: u64 = 2 * CHUNK_BYTES;
 const ACTIVE_READS: u64 = 256;
 
 #[derive(Debug)]
-struct Stream {
+struct SequentialReader {
     shard: u32,
     file: u64,
     /// The file that the reader will probably read next.
@@ -29,12 +29,12 @@ struct Stream {
     passed: u64,
     /// The sequence number of the reader's last read.
     last_read: u64,
-    credit: Credit,
+    credit: ReadAheadCredit,
 }
 
 /// A stream's read-ahead allowance in bytes, which it earns by using the data fetched for it.
 #[derive(Copy, Clone, Debug, Default)]
-struct Credit {
+struct ReadAheadCredit {
     bytes: u64,
     /// The file offset up to which fetching has been charged to the allowance, and (`rest`) the
     /// bytes of the file after that offset.
@@ -42,7 +42,7 @@ struct Credit {
     rest: u64,
 }
 
-impl Credit {
+impl ReadAheadCredit {
     fn at(paid: u64) -> Self {
         Self {
             paid,
@@ -69,16 +69,16 @@ impl Credit {
 
 /// Detects readers that read files sequentially, and computes their read-ahead.
 #[derive(Debug)]
-pub struct ReadAhead {
+pub struct ReadAheadTracker {
     /// The tracked sequential readers, most recently active last.
-    streams: VecDeque<Stream>,
+    streams: VecDeque<SequentialReader>,
     reads: u64,
     /// Total read-ahead budget of all streams, in bytes.
     budget: u64,
     near: u64,
 }
 
-impl ReadAhead {
+impl ReadAheadTracker {
     /// Creates a detector for a cache of `cache_bytes` bytes.
     pub fn new(cache_bytes: u64) -> Self {
         Self {
@@ -106,7 +106,7 @@ impl ReadAhead {
         range: Range<u64>,
     ) -> u64 {
         self.reads += 1;
-        let continues = |it: &Stream| match it.file == file {
+        let continues = |it: &SequentialReader| match it.file == file {
             true => it.shard == shard && it.end.abs_diff(range.start) <= self.near,
             false => it.shard == shard && it.next_file == Some(file) && range.start <= self.near,
         };
@@ -116,7 +116,7 @@ impl ReadAhead {
                 (it.passed + range.end.saturating_sub(it.end), it.credit)
             }
             Some(it) => (it.passed, it.credit.in_next_file()),
-            None => (0, Credit::at(range.start)),
+            None => (0, ReadAheadCredit::at(range.start)),
         };
         if self.streams.len() >= STREAMS_MAX {
             self.streams.pop_front();
@@ -124,7 +124,7 @@ impl ReadAhead {
         let others = self.streams.iter().rev();
         let others = others.take_while(|it| it.last_read + ACTIVE_READS > self.reads);
         let share = self.budget / (1 + others.filter(|it| it.passed > 0).count() as u64);
-        self.streams.push_back(Stream {
+        self.streams.push_back(SequentialReader {
             shard,
             file,
             next_file,
@@ -164,7 +164,7 @@ mod tests {
 
     #[test]
     fn a_reader_in_order_is_read_ahead_into_the_next_file_and_a_seek_is_not() {
-        let mut ahead = ReadAhead::new(1 << 30);
+        let mut ahead = ReadAheadTracker::new(1 << 30);
         let mut read = |file: u64, at: u64| ahead.note(0, file, Some(file + 1), at..at + STEP);
         let depths: Vec<_> = (0..128).map(|step| read(1, step * STEP)).collect();
         assert_eq!(depths[..3], [0, 4 * STEP, 8 * STEP]);
@@ -175,7 +175,7 @@ mod tests {
     #[test]
     fn a_selective_reader_is_read_ahead_only_if_it_uses_much_of_each_file() {
         let farthest = |steps: u64, stride: u64| {
-            let mut ahead = ReadAhead::new(1 << 30);
+            let mut ahead = ReadAheadTracker::new(1 << 30);
             let reads = (0..20).flat_map(|file| (0..steps).map(move |n| (file, n * stride * STEP)));
             let note = |(file, at): (u64, u64)| {
                 ahead.note_selective(0, (file, 16 * STEP), Some(file + 1), at..at + STEP)
@@ -188,7 +188,7 @@ mod tests {
 
     #[test]
     fn readers_share_half_of_the_cache() {
-        let mut ahead = ReadAhead::new(64 << 20);
+        let mut ahead = ReadAheadTracker::new(64 << 20);
         let mut last = 0;
         for (step, file) in (0..20).flat_map(|step| (0..16).map(move |file| (step, file))) {
             last = ahead.note(0, file, None, step * STEP..(step + 1) * STEP);

@@ -5,13 +5,13 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
-use super::Medium;
+use super::ChunkCacheStorage;
 
 /// Memory overhead per cached chunk, in bytes.
 const OVERHEAD: usize = 256;
 
 #[derive(Debug)]
-struct Chunks<K> {
+struct ChunkLruState<K> {
     /// The cached chunks, each with the logical time of its last use.
     cached: BTreeMap<K, (u64, Bytes)>,
     by_use: BTreeMap<u64, K>,
@@ -19,7 +19,7 @@ struct Chunks<K> {
     clock: u64,
 }
 
-impl<K: Ord> Chunks<K> {
+impl<K: Ord> ChunkLruState<K> {
     fn remove(&mut self, key: &K) {
         if let Some((used, bytes)) = self.cached.remove(key) {
             self.by_use.remove(&used);
@@ -30,15 +30,15 @@ impl<K: Ord> Chunks<K> {
 
 /// An in-memory cache of chunks with least-recently-used eviction.
 #[derive(Debug)]
-pub struct Memory<K> {
-    chunks: RefCell<Chunks<K>>,
+pub struct MemoryChunkCache<K> {
+    chunks: RefCell<ChunkLruState<K>>,
     bytes_max: usize,
 }
 
-impl<K: Clone + Ord> Memory<K> {
+impl<K: Clone + Ord> MemoryChunkCache<K> {
     /// Creates a cache with a capacity of `bytes_max` bytes.
     pub fn new(bytes_max: usize) -> Self {
-        let chunks = RefCell::new(Chunks {
+        let chunks = RefCell::new(ChunkLruState {
             cached: BTreeMap::new(),
             by_use: BTreeMap::new(),
             bytes: 0,
@@ -78,7 +78,7 @@ impl<K: Clone + Ord> Memory<K> {
     }
 }
 
-impl<K: Clone + Ord + 'static> Medium<K> for Memory<K> {
+impl<K: Clone + Ord + 'static> ChunkCacheStorage<K> for MemoryChunkCache<K> {
     fn contains(&self, key: &K) -> bool {
         self.has(key)
     }

@@ -2,18 +2,18 @@
 
 use rustc_hash::FxHashMap;
 
-use crate::object::Chunk;
+use crate::object::ObjectChunk;
 
 /// Maps chunks to the equal-sized slots of a cache file. Slots are reused in FIFO order.
 #[derive(Debug)]
-pub struct Slots {
-    chunks: Vec<Option<Chunk>>,
-    slots: FxHashMap<Chunk, usize>,
+pub struct CacheFileSlots {
+    chunks: Vec<Option<ObjectChunk>>,
+    slots: FxHashMap<ObjectChunk, usize>,
     capacity: usize,
     next: usize,
 }
 
-impl Slots {
+impl CacheFileSlots {
     /// Creates an empty map for a file with `capacity` slots (at least one).
     pub fn new(capacity: usize) -> Self {
         Self {
@@ -25,7 +25,7 @@ impl Slots {
     }
 
     /// Returns the slot that holds `chunk`, if any.
-    pub fn find(&self, chunk: &Chunk) -> Option<usize> {
+    pub fn find(&self, chunk: &ObjectChunk) -> Option<usize> {
         self.slots.get(chunk).copied()
     }
 
@@ -55,7 +55,7 @@ impl Slots {
     }
 
     /// Records which chunk `slot` now holds.
-    pub fn set(&mut self, slot: usize, chunk: Option<Chunk>) {
+    pub fn set(&mut self, slot: usize, chunk: Option<ObjectChunk>) {
         if slot >= self.chunks.len() {
             self.chunks.resize(slot + 1, None);
         }
@@ -74,7 +74,7 @@ mod tests {
 
     #[test]
     fn a_cache_that_must_not_grow_reuses_its_slots() {
-        let mut slots = Slots::new(4);
+        let mut slots = CacheFileSlots::new(4);
         assert_eq!(slots.take_used(), None);
         assert_eq!([slots.take(), slots.take()], [0, 1]);
         assert_eq!([(); 3].map(|()| slots.take_used()), [0, 1, 0].map(Some));
@@ -84,7 +84,7 @@ mod tests {
 
     #[test]
     fn the_oldest_chunk_makes_room() {
-        let chunk = |serial| Chunk {
+        let chunk = |serial| ObjectChunk {
             object: ObjectId {
                 generation: 1,
                 serial,
@@ -92,7 +92,7 @@ mod tests {
             start: 0,
             len: 1,
         };
-        let mut slots = Slots::new(2);
+        let mut slots = CacheFileSlots::new(2);
         for serial in 0..3 {
             let slot = slots.take();
             slots.set(slot, Some(chunk(serial)));

@@ -12,9 +12,9 @@ use std::ops::Range;
 use bytes::Bytes;
 use rustc_hash::FxBuildHasher;
 
-use super::{Frame, Part, State, fetch, frames};
+use super::{FilePartObject, FrameIntegrity, ObjectFrame, fetch, frames};
 use crate::object::{FRAME_BYTES, stored_len};
-use crate::{Bucket, Client, Error};
+use crate::{Bucket, BucketClient, ObjectStoreError};
 
 /// Maximum number of objects whose damage is remembered. A full list is cleared, and the next read
 /// confirms the damage again.
@@ -23,9 +23,9 @@ const LOSSES_MAX: usize = 1024;
 /// The damaged chunks found by reads. Maps each object name and chunk offset to a hash of the
 /// remaining content.
 #[derive(Debug, Default)]
-pub struct Losses(RefCell<BTreeMap<String, BTreeMap<u64, u64>>>);
+pub struct DamagedObjectTracker(RefCell<BTreeMap<String, BTreeMap<u64, u64>>>);
 
-impl Losses {
+impl DamagedObjectTracker {
     /// Returns whether an object was last found damaged or missing, so that a normal read would
     /// fail.
     pub fn has(&self, name: &str) -> bool {
@@ -44,12 +44,12 @@ impl Losses {
     /// Fails if a request fails.
     pub async fn read(
         &self,
-        client: &Client<impl Bucket>,
+        client: &BucketClient<impl Bucket>,
         name: &str,
         chunk: Range<u64>,
-    ) -> Result<(Bytes, Option<Error>), Error> {
+    ) -> Result<(Bytes, Option<ObjectStoreError>), ObjectStoreError> {
         let (start, len) = (chunk.start, chunk.end);
-        let part = Part {
+        let part = FilePartObject {
             name: name.to_owned(),
             len,
         };
@@ -82,15 +82,17 @@ impl Losses {
 }
 
 async fn ask_once(
-    client: &Client<impl Bucket>,
+    client: &BucketClient<impl Bucket>,
     name: &str,
-    frames: &[Frame<'_>],
+    frames: &[ObjectFrame<'_>],
     chunk: Range<u64>,
-) -> Result<Vec<(State, Bytes)>, Error> {
+) -> Result<Vec<(FrameIntegrity, Bytes)>, ObjectStoreError> {
     let range = stored_len(chunk.start)..stored_len(chunk.end);
     let stored = match client.get(name, Some(range)).await {
-        Err(Error::Absent(_)) => return Ok(vec![(State::Absent, Bytes::new()); frames.len()]),
-        Err(Error::Damaged(_)) => Bytes::new(),
+        Err(ObjectStoreError::Absent(_)) => {
+            return Ok(vec![(FrameIntegrity::Absent, Bytes::new()); frames.len()]);
+        }
+        Err(ObjectStoreError::Damaged(_)) => Bytes::new(),
         stored => stored?,
     };
     let mut stored = stored.chunks(stored_len(FRAME_BYTES) as usize);
@@ -100,7 +102,10 @@ async fn ask_once(
         .collect())
 }
 
-fn join(frames: &[Frame<'_>], found: Vec<(State, Bytes)>) -> (Bytes, Option<Error>) {
+fn join(
+    frames: &[ObjectFrame<'_>],
+    found: Vec<(FrameIntegrity, Bytes)>,
+) -> (Bytes, Option<ObjectStoreError>) {
     let (mut content, mut loss) = (Vec::new(), None);
     for (frame, (state, bytes)) in frames.iter().zip(found) {
         let end = content.len() + (frame.content().end - frame.content().start) as usize;

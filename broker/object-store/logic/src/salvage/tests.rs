@@ -32,19 +32,19 @@ impl Clock for Store {
 }
 
 impl Bucket for Store {
-    async fn put(&self, _: &str, _: Bytes, _: bool) -> Result<(), Error> {
+    async fn put(&self, _: &str, _: Bytes, _: bool) -> Result<(), ObjectStoreError> {
         unreachable!()
     }
 
-    async fn get(&self, name: &str, range: Option<Range<u64>>) -> Result<Bytes, Error> {
+    async fn get(&self, name: &str, range: Option<Range<u64>>) -> Result<Bytes, ObjectStoreError> {
         self.gets.update(|gets| gets + 1);
         let stored = self.objects.get(name).filter(|_| !self.is_away);
-        let stored = stored.ok_or(Error::Absent(name.into()))?;
+        let stored = stored.ok_or(ObjectStoreError::Absent(name.into()))?;
         let mut answer = match range.map(|it| it.start as usize..stored.len().min(it.end as usize))
         {
-            None if stored.len() > FRAME => return Err(Error::Damaged(name.into())),
+            None if stored.len() > FRAME => return Err(ObjectStoreError::Damaged(name.into())),
             None => stored.clone(),
-            Some(range) if range.is_empty() => return Err(Error::Failed("416".into())),
+            Some(range) if range.is_empty() => return Err(ObjectStoreError::Failed("416".into())),
             Some(range) => stored[range].to_vec(),
         };
         if self.garbles {
@@ -53,34 +53,34 @@ impl Bucket for Store {
         Ok(answer.into())
     }
 
-    async fn list(&self, _: &str, found: &mut dyn FnMut(&str)) -> Result<(), Error> {
+    async fn list(&self, _: &str, found: &mut dyn FnMut(&str)) -> Result<(), ObjectStoreError> {
         if self.is_away {
-            return Err(Error::Failed("404".into()));
+            return Err(ObjectStoreError::Failed("404".into()));
         }
         self.objects.keys().for_each(|name| found(name));
         Ok(())
     }
 
-    async fn delete(&self, _: &[String]) -> Result<(), Error> {
+    async fn delete(&self, _: &[String]) -> Result<(), ObjectStoreError> {
         unreachable!()
     }
 }
 
 /// Stores a sample file as the objects `a`, `b` and `c`, and returns the client, those parts and
 /// the file's content.
-fn sample() -> (Client<Store>, [Part; 3], Vec<u8>) {
+fn sample() -> (BucketClient<Store>, [FilePartObject; 3], Vec<u8>) {
     let content: Vec<_> = (0..3 * LEN).map(|n| (n % 251) as u8 + 1).collect();
-    let parts = ["a", "b", "c"].map(|name| Part {
+    let parts = ["a", "b", "c"].map(|name| FilePartObject {
         name: name.into(),
         len: LEN,
     });
     let mut store = Store::default();
-    for (Part { name, .. }, content) in parts.iter().zip(content.chunks(LEN as usize)) {
+    for (FilePartObject { name, .. }, content) in parts.iter().zip(content.chunks(LEN as usize)) {
         store
             .objects
             .insert(name.clone(), object::encode(name, content).into());
     }
-    (Client(store), parts, content)
+    (BucketClient(store), parts, content)
 }
 
 fn now<T>(work: impl Future<Output = T>) -> T {
@@ -89,11 +89,15 @@ fn now<T>(work: impl Future<Output = T>) -> T {
 
 /// Reads the file in steps, and then verifies it.
 fn read_all(
-    client: &Client<Store>,
-    parts: &[Part],
+    client: &BucketClient<Store>,
+    parts: &[FilePartObject],
     cache_bytes: usize,
-) -> Result<(Vec<u8>, Vec<Error>), Error> {
-    let (reader, mut content, mut losses) = (Reader::new(cache_bytes), Vec::new(), Vec::new());
+) -> Result<(Vec<u8>, Vec<ObjectStoreError>), ObjectStoreError> {
+    let (reader, mut content, mut losses) = (
+        SalvagingObjectReader::new(cache_bytes),
+        Vec::new(),
+        Vec::new(),
+    );
     for at in (0..4 * LEN).step_by(50_000) {
         let (bytes, loss) = now(reader.read(client, parts, &[], at..at + 50_000))?;
         content.extend_from_slice(&bytes);
@@ -124,7 +128,9 @@ fn a_lost_or_cut_object_is_named_and_costs_only_its_lost_bytes() {
         let cut = |left| ("b".to_owned(), stored[..left + left / FRAME * 4].to_vec());
         client.0.objects.extend(left.map(cut));
         content[LEN as usize + left.unwrap_or(0)..2 * LEN as usize].fill(0);
-        let loss = left.map_or(Error::Absent("b".into()), |_| Error::Damaged("b".into()));
+        let loss = left.map_or(ObjectStoreError::Absent("b".into()), |_| {
+            ObjectStoreError::Damaged("b".into())
+        });
         assert!(
             read_all(&client, &parts, cache_bytes) == Ok((content, vec![loss])),
             "{left:?}"
@@ -136,8 +142,8 @@ fn a_lost_or_cut_object_is_named_and_costs_only_its_lost_bytes() {
 fn a_wrong_checksum_is_found_without_a_read_and_costs_no_byte() {
     let (mut client, parts, content) = sample();
     client.0.objects.get_mut("c").unwrap()[FRAME] ^= 1;
-    let losses = now(Reader::new(0).verify(&client, &parts)).unwrap();
-    assert_eq!(losses, [Error::Damaged("c".into())]);
+    let losses = now(SalvagingObjectReader::new(0).verify(&client, &parts)).unwrap();
+    assert_eq!(losses, [ObjectStoreError::Damaged("c".into())]);
     assert!(read_all(&client, &parts, 0) == Ok((content, losses)));
 }
 
@@ -148,7 +154,7 @@ fn a_store_that_is_away_or_garbles_its_answers_has_lost_nothing() {
         (client.0.is_away, client.0.garbles) = (is_away, !is_away);
         assert!(matches!(
             read_all(&client, &parts, 0),
-            Err(Error::Failed(_))
+            Err(ObjectStoreError::Failed(_))
         ));
     }
 }

@@ -1,15 +1,15 @@
 //! Requests from the replication thread to the cores: asking which replicators have work, and
 //! reporting each replicator's state.
 
-use super::driver::Driver;
-use super::{Host, MAILBOX_PAUSE};
+use super::driver::ReplicationDriver;
+use super::{GeoReplicationHost, MAILBOX_PAUSE};
 use std::cell::RefCell;
 use std::collections::HashMap;
 use std::rc::Rc;
 use std::sync::Arc;
 use tokio::sync::{Notify, oneshot};
-use vela_engine::admin::replication::Report;
-use vela_engine::admin::{Answer, Request, Responder};
+use vela_engine::admin::replication::ReplicatorReport;
+use vela_engine::admin::{AdminRequest, AdminResponder, AdminResponse};
 use vela_engine::message::CoreId;
 use vela_engine::name::TopicName;
 
@@ -18,10 +18,14 @@ const REPORTS: usize = 16;
 
 /// Sends a request to a core, waiting while its mailbox is full. The returned receiver fails if the
 /// core stops.
-async fn send(host: &dyn Host, core: CoreId, request: Request) -> oneshot::Receiver<Answer> {
+async fn send(
+    host: &dyn GeoReplicationHost,
+    core: CoreId,
+    request: AdminRequest,
+) -> oneshot::Receiver<AdminResponse> {
     let (sender, answer) = oneshot::channel();
     // Ignore a send error, because the replication thread may have exited in the meantime.
-    let responder = Responder::new(move |answer| drop(sender.send(answer)));
+    let responder = AdminResponder::new(move |answer| drop(sender.send(answer)));
     let mut mail = (responder, Box::new(request));
     while let Err(back) = host.ask(core, mail.0, mail.1) {
         mail = back;
@@ -32,11 +36,11 @@ async fn send(host: &dyn Host, core: CoreId, request: Request) -> oneshot::Recei
 
 /// Repeatedly asks a core for replicators with work and passes them to the pump, until the core
 /// stops.
-pub(super) async fn feed(driver: Rc<Driver>, core: CoreId) {
+pub(super) async fn feed(driver: Rc<ReplicationDriver>, core: CoreId) {
     loop {
-        let answer = send(driver.host(), core, Request::NextWanted).await;
+        let answer = send(driver.host(), core, AdminRequest::NextWanted).await;
         match answer.await {
-            Ok(Answer::Wanted(wanted)) => driver.want(wanted),
+            Ok(AdminResponse::Wanted(wanted)) => driver.want(wanted),
             Ok(_) => vela_base::broken!(
                 "core {core} has answered the request for work with something else"
             ),
@@ -48,13 +52,13 @@ pub(super) async fn feed(driver: Rc<Driver>, core: CoreId) {
 /// The replicator states that have not been reported to the engine yet. Only the latest state of
 /// each replicator is kept.
 #[derive(Default)]
-pub(super) struct Reports {
-    latest: RefCell<HashMap<(TopicName, Arc<str>), Report>>,
+pub(super) struct PendingStateReports {
+    latest: RefCell<HashMap<(TopicName, Arc<str>), ReplicatorReport>>,
     added: Notify,
 }
 
-impl Reports {
-    pub(super) fn add(&self, mut report: Report) {
+impl PendingStateReports {
+    pub(super) fn add(&self, mut report: ReplicatorReport) {
         let mut latest = self.latest.borrow_mut();
         let key = (report.topic.clone(), report.cluster.clone());
         report.dropped += latest.get(&key).map_or(0, |earlier| earlier.dropped);
@@ -64,7 +68,7 @@ impl Reports {
 
     /// Delivers the state reports to the cores, forever. Each batch completes before the next
     /// starts, so no report overtakes an older one.
-    pub(super) async fn deliver(&self, host: &dyn Host) {
+    pub(super) async fn deliver(&self, host: &dyn GeoReplicationHost) {
         loop {
             self.added.notified().await;
             let mut round = self.latest.take().into_values();
@@ -72,7 +76,7 @@ impl Reports {
                 let mut answers = Vec::new();
                 for report in round.by_ref().take(REPORTS) {
                     let core = host.routing().route(&report.topic).core;
-                    answers.push(send(host, core, Request::ReplicatorState(report)).await);
+                    answers.push(send(host, core, AdminRequest::ReplicatorState(report)).await);
                 }
                 for answer in answers {
                     // Ignore the result, because a topic that has moved or was deleted needs no

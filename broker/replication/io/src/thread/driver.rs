@@ -1,10 +1,10 @@
 //! The event loop that drives the replication pump. Tasks pass I/O events to the pump, and each of
 //! the pump's actions starts a task or is forwarded to a task.
 
-use super::cores::{self, Reports};
-use super::link::{self, Link};
-use super::metadata::{self, Records};
-use super::{FAILURE_PAUSE, Host, Shared};
+use super::cores::{self, PendingStateReports};
+use super::link::{self, ReplicationConnection};
+use super::metadata::{self, ClusterRecordCache};
+use super::{FAILURE_PAUSE, GeoReplicationHost, ReplicationShared};
 use bytes::Bytes;
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -16,55 +16,57 @@ use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
 use tokio::task::{JoinHandle, spawn_local};
 use tokio::time::{sleep, timeout};
 use vela_engine::Now;
-use vela_engine::admin::replication::Wanted;
+use vela_engine::admin::replication::PendingReplicator;
 use vela_engine::name::TopicName;
-use vela_replication::{Action, Config, LinkId, Pump};
+use vela_replication::{
+    ReplicationConnId, ReplicationIoAction, ReplicationPump, ReplicationPumpConfig,
+};
 
 /// How long a shutdown waits for outstanding receipts. Entries without a receipt by then are sent
 /// again after the next startup.
 const DRAIN: Duration = Duration::from_secs(2);
 
 /// A task that is aborted when this handle is dropped.
-struct Task(JoinHandle<()>);
+struct AbortOnDropTask(JoinHandle<()>);
 
-impl Drop for Task {
+impl Drop for AbortOnDropTask {
     fn drop(&mut self) {
         self.0.abort();
     }
 }
 
-/// The driver's handle to an open connection ([`Link`]).
-struct OpenLink {
+/// The driver's handle to an open connection ([`ReplicationConnection`]).
+struct OpenConnectionHandle {
     output: UnboundedSender<Bytes>,
-    _socket: Task,
+    _socket: AbortOnDropTask,
     /// The task that fetches credentials for the latest authentication challenge.
-    login: Option<Task>,
+    login: Option<AbortOnDropTask>,
 }
 
-pub(super) struct Driver {
-    shared: Arc<Shared>,
-    pump: RefCell<Pump>,
+pub(super) struct ReplicationDriver {
+    shared: Arc<ReplicationShared>,
+    pump: RefCell<ReplicationPump>,
     /// Notified when the pump has received an event.
     told: Notify,
-    links: RefCell<BTreeMap<LinkId, OpenLink>>,
-    records: Records,
-    reports: Reports,
+    links: RefCell<BTreeMap<ReplicationConnId, OpenConnectionHandle>>,
+    records: ClusterRecordCache,
+    reports: PendingStateReports,
 }
 
-impl Driver {
+impl ReplicationDriver {
     /// Runs the replication event loop until the broker stops.
-    pub(super) async fn run(shared: Arc<Shared>) {
-        let config = Config {
+    pub(super) async fn run(shared: Arc<ReplicationShared>) {
+        let config = ReplicationPumpConfig {
             cluster: shared.host.settings().cluster_name.clone(),
             account: shared.host.account(),
         };
         let driver = Rc::new(Self {
             shared,
-            pump: RefCell::new(Pump::new(config)),
+            pump: RefCell::new(ReplicationPump::new(config)),
             told: Notify::new(),
             links: RefCell::default(),
-            records: Records::default(),
-            reports: Reports::default(),
+            records: ClusterRecordCache::default(),
+            reports: PendingStateReports::default(),
         });
         let knows_records = driver.read_records().await;
         driver.spawn(async move |driver| driver.follow_records(knows_records).await);
@@ -72,7 +74,8 @@ impl Driver {
         for core in 0..driver.host().routing().cores() {
             spawn_local(cores::feed(Rc::clone(&driver), core));
         }
-        let turns = Task(driver.spawn(async |driver| driver.turn_until(|_| false).await));
+        let turns =
+            AbortOnDropTask(driver.spawn(async |driver| driver.turn_until(|_| false).await));
         while !driver.shared.state().is_stopping {
             driver.shared.changed.notified().await;
             let wanted = std::mem::take(&mut driver.shared.state().first_wanted);
@@ -80,7 +83,7 @@ impl Driver {
         }
         drop(turns);
         driver.tell(|pump, _| pump.drain());
-        if timeout(DRAIN, driver.turn_until(Pump::is_drained))
+        if timeout(DRAIN, driver.turn_until(ReplicationPump::is_drained))
             .await
             .is_err()
         {
@@ -90,22 +93,22 @@ impl Driver {
         }
     }
 
-    pub(super) fn host(&self) -> &dyn Host {
+    pub(super) fn host(&self) -> &dyn GeoReplicationHost {
         &*self.shared.host
     }
 
     /// Passes an event to the pump. The resulting actions are executed after the other ready tasks
     /// have run.
-    pub(super) fn tell(&self, event: impl FnOnce(&mut Pump, Now)) {
+    pub(super) fn tell(&self, event: impl FnOnce(&mut ReplicationPump, Now)) {
         event(&mut self.pump.borrow_mut(), self.host().now());
         self.told.notify_one();
     }
 
-    pub(super) fn want(&self, wanted: Vec<Wanted>) {
+    pub(super) fn want(&self, wanted: Vec<PendingReplicator>) {
         self.tell(|pump, now| {
             wanted
                 .into_iter()
-                .for_each(|it| pump.want(it.topic, &it.cluster, now))
+                .for_each(|it| pump.start_replicator(it.topic, &it.cluster, now))
         });
     }
 
@@ -114,7 +117,7 @@ impl Driver {
         spawn_local(async move { task(driver).await })
     }
 
-    async fn turn_until(self: &Rc<Self>, is_done: fn(&Pump) -> bool) {
+    async fn turn_until(self: &Rc<Self>, is_done: fn(&ReplicationPump) -> bool) {
         loop {
             let now = self.host().now();
             let actions = self.pump.borrow_mut().poll(now);
@@ -135,21 +138,23 @@ impl Driver {
         }
     }
 
-    fn carry_out(self: &Rc<Self>, action: Action) {
+    fn carry_out(self: &Rc<Self>, action: ReplicationIoAction) {
         match action {
-            Action::OpenLocal { link } => self.open(link, Link::run_local),
-            Action::Dial { link, cluster, url } => {
+            ReplicationIoAction::OpenLocal { link } => {
+                self.open(link, ReplicationConnection::run_local)
+            }
+            ReplicationIoAction::Dial { link, cluster, url } => {
                 let destination = self.records.get(&cluster);
                 self.open(link, async move |link| {
                     link.run_remote(&*destination?, &url).await
                 });
             }
-            Action::Authenticate {
+            ReplicationIoAction::Authenticate {
                 link,
                 cluster,
                 challenge,
             } => {
-                let task = Task(self.spawn(async move |driver| {
+                let task = AbortOnDropTask(self.spawn(async move |driver| {
                     if let Err(why) = driver.authenticate(link, &cluster, challenge).await {
                         driver.lose(link, &why);
                     }
@@ -158,22 +163,22 @@ impl Driver {
                     open.login.replace(task);
                 }
             }
-            Action::Refused { cluster } => {
+            ReplicationIoAction::Refused { cluster } => {
                 if let Ok(destination) = self.records.get(&cluster)
                     && let Some(login) = &destination.cluster.login
                 {
                     login.refused();
                 }
             }
-            Action::Write { link, bytes } => {
+            ReplicationIoAction::Write { link, bytes } => {
                 // If the connection has closed in the meantime, the pump has already been notified,
                 // so drop the bytes.
                 if let Some(open) = self.links.borrow().get(&link) {
                     drop(open.output.send(bytes));
                 }
             }
-            Action::Close { link } => drop(self.links.borrow_mut().remove(&link)),
-            Action::CheckTopic {
+            ReplicationIoAction::Close { link } => drop(self.links.borrow_mut().remove(&link)),
+            ReplicationIoAction::CheckTopic {
                 check,
                 cluster,
                 topic,
@@ -183,17 +188,17 @@ impl Driver {
                     driver.tell(|pump, now| pump.checked(check, result, now));
                 });
             }
-            Action::Report(report) => self.reports.add(report),
+            ReplicationIoAction::Report(report) => self.reports.add(report),
         }
     }
 
     fn open(
         self: &Rc<Self>,
-        id: LinkId,
-        run: impl AsyncFnOnce(Link) -> Result<(), String> + 'static,
+        id: ReplicationConnId,
+        run: impl AsyncFnOnce(ReplicationConnection) -> Result<(), String> + 'static,
     ) {
         let (sender, output) = unbounded_channel();
-        let link = Link {
+        let link = ReplicationConnection {
             id,
             driver: Rc::clone(self),
             output,
@@ -202,22 +207,22 @@ impl Driver {
             Ok(()) => driver.lose(id, "the other side has closed the connection"),
             Err(why) => driver.lose(id, &why),
         });
-        let open = OpenLink {
+        let open = OpenConnectionHandle {
             output: sender,
-            _socket: Task(task),
+            _socket: AbortOnDropTask(task),
             login: None,
         };
         self.links.borrow_mut().insert(id, open);
     }
 
-    fn lose(&self, link: LinkId, why: &str) {
+    fn lose(&self, link: ReplicationConnId, why: &str) {
         self.links.borrow_mut().remove(&link);
         self.tell(|pump, now| pump.closed(link, why, now));
     }
 
     async fn authenticate(
         &self,
-        link: LinkId,
+        link: ReplicationConnId,
         cluster: &str,
         challenge: Bytes,
     ) -> Result<(), String> {

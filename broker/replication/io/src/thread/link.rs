@@ -1,7 +1,7 @@
 //! One binary protocol connection, to a core of this broker or to a broker of a remote cluster.
 
-use super::driver::Driver;
-use super::metadata::Destination;
+use super::driver::ReplicationDriver;
+use super::metadata::ReplicationDestination;
 use crate::RemoteCluster;
 use crate::service::{BINARY, is_address};
 use bytes::{Buf, Bytes, BytesMut};
@@ -12,8 +12,8 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::sync::mpsc::UnboundedReceiver;
 use vela_limiter::{Kind, Owner};
-use vela_net::Dialer;
-use vela_replication::{Credentials, LinkId};
+use vela_net::TcpDialer;
+use vela_replication::{ConnectCredentials, ReplicationConnId};
 
 /// Read buffer size in bytes for the local connection, which receives entries.
 const LOCAL_READ: usize = 256 << 10;
@@ -24,14 +24,14 @@ const TLS_BYTES: u64 = 96 << 10;
 
 /// A connection that the replication pump has requested. Its `run_*` methods return when the
 /// connection has closed.
-pub(super) struct Link {
-    pub(super) id: LinkId,
-    pub(super) driver: Rc<Driver>,
+pub(super) struct ReplicationConnection {
+    pub(super) id: ReplicationConnId,
+    pub(super) driver: Rc<ReplicationDriver>,
     /// The bytes to write. The pump limits this queue and accounts for its memory.
     pub(super) output: UnboundedReceiver<Bytes>,
 }
 
-impl Link {
+impl ReplicationConnection {
     pub(super) async fn run_local(self) -> Result<(), String> {
         let socket = self
             .driver
@@ -41,11 +41,15 @@ impl Link {
         self.carry(socket.map_err(text)?, None, LOCAL_READ).await
     }
 
-    pub(super) async fn run_remote(self, to: &Destination, url: &str) -> Result<(), String> {
+    pub(super) async fn run_remote(
+        self,
+        to: &ReplicationDestination,
+        url: &str,
+    ) -> Result<(), String> {
         let (host, port, has_tls) = address(url, to.binary.has_tls)?;
         let tls = has_tls.then(|| to.cluster.tls.connector()).transpose()?;
         let credentials = credentials(&to.cluster, None).await?;
-        let socket = Dialer::new(&host, port).connect().await.map_err(text)?;
+        let socket = TcpDialer::new(&host, port).connect().await.map_err(text)?;
         let Some(tls) = tls else {
             return self.carry(socket, credentials, REMOTE_READ).await;
         };
@@ -58,7 +62,7 @@ impl Link {
     async fn carry(
         self,
         stream: impl AsyncRead + AsyncWrite,
-        credentials: Option<Credentials>,
+        credentials: Option<ConnectCredentials>,
         read_size: usize,
     ) -> Result<(), String> {
         let Self { id, driver, output } = self;
@@ -101,19 +105,19 @@ fn address(url: &str, requires_tls: bool) -> Result<(String, u16, bool), &'stati
 pub(super) async fn credentials(
     cluster: &RemoteCluster,
     challenge: Option<Bytes>,
-) -> Result<Option<Credentials>, String> {
+) -> Result<Option<ConnectCredentials>, String> {
     let Some(login) = &cluster.login else {
         return Ok(None);
     };
-    Ok(Some(Credentials {
+    Ok(Some(ConnectCredentials {
         method: login.method().to_owned(),
         data: login.data(challenge).await?,
     }))
 }
 
 async fn read(
-    driver: &Driver,
-    id: LinkId,
+    driver: &ReplicationDriver,
+    id: ReplicationConnId,
     mut reader: impl AsyncRead + Unpin,
     size: usize,
 ) -> io::Result<()> {
@@ -133,8 +137,8 @@ async fn read(
 }
 
 async fn write(
-    driver: &Driver,
-    id: LinkId,
+    driver: &ReplicationDriver,
+    id: ReplicationConnId,
     mut writer: impl AsyncWrite + Unpin,
     mut output: UnboundedReceiver<Bytes>,
 ) -> io::Result<()> {

@@ -1,10 +1,10 @@
 //! The metadata that the replication thread reads: cluster records and the partition counts of
 //! topics.
 
-use super::{Done, Host};
+use super::{GeoReplicationHost, MetadataReadCallback};
 use crate::RemoteCluster;
-use crate::fields::{Fields, text};
-use crate::service::{BINARY, Service};
+use crate::fields::{JsonFields, text};
+use crate::service::{BINARY, RemoteServiceUrls};
 use bytes::Bytes;
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -14,9 +14,11 @@ use vela_config::Settings;
 use vela_engine::metadata::PartitionedTopic;
 use vela_engine::name::TopicName;
 use vela_metadata::Table;
-use vela_replication::Target;
+use vela_replication::TargetClusterConfig;
 
-async fn read<T: Send + 'static>(request: impl FnOnce(Done<T>)) -> Result<T, String> {
+async fn read<T: Send + 'static>(
+    request: impl FnOnce(MetadataReadCallback<T>),
+) -> Result<T, String> {
     let (sender, result) = oneshot::channel();
     // Ignore a send error, because the replication thread may have exited in the meantime.
     request(Box::new(move |result| drop(sender.send(result))));
@@ -25,7 +27,7 @@ async fn read<T: Send + 'static>(request: impl FnOnce(Done<T>)) -> Result<T, Str
 
 /// Ensures that `cluster` has the topic, partitioned or non-partitioned like the local topic.
 pub(super) async fn check_topic(
-    host: &dyn Host,
+    host: &dyn GeoReplicationHost,
     cluster: &RemoteCluster,
     topic: &TopicName,
 ) -> Result<(), String> {
@@ -54,20 +56,20 @@ pub(super) async fn check_topic(
 }
 
 /// A target cluster whose record is valid for replication.
-pub(super) struct Destination {
+pub(super) struct ReplicationDestination {
     pub(super) cluster: RemoteCluster,
-    pub(super) binary: Service,
+    pub(super) binary: RemoteServiceUrls,
     listener: Option<String>,
 }
 
-impl Destination {
+impl ReplicationDestination {
     fn parse(name: &str, stored: &[u8], settings: &Settings) -> Result<Self, String> {
         let named = |why: &str| format!("cluster {name}: {why}");
-        let record: Fields = serde_json::from_slice(stored)
+        let record: JsonFields = serde_json::from_slice(stored)
             .map_err(|_| named("the cluster's configuration is not valid JSON"))?;
         let cluster = RemoteCluster::new(name, &record, settings)?;
         Ok(Self {
-            binary: Service::of(&record, &BINARY, cluster.tls.is_required)
+            binary: RemoteServiceUrls::of(&record, &BINARY, cluster.tls.is_required)
                 .map_err(|why| named(&why))?,
             listener: text(&record, "listenerName").map(str::to_owned),
             cluster,
@@ -75,21 +77,21 @@ impl Destination {
     }
 }
 
-struct Record {
+struct CachedClusterRecord {
     stored: Bytes,
-    parsed: Result<Rc<Destination>, String>,
+    parsed: Result<Rc<ReplicationDestination>, String>,
 }
 
-impl Record {
-    fn target(&self) -> Result<Target, &str> {
-        let Destination {
+impl CachedClusterRecord {
+    fn target(&self) -> Result<TargetClusterConfig, &str> {
+        let ReplicationDestination {
             binary, listener, ..
         } = self.parsed.as_deref().map_err(String::as_str)?;
         let urls = binary
             .urls
             .iter()
             .map(|url| url.as_str().trim_end_matches('/').to_owned());
-        Ok(Target {
+        Ok(TargetClusterConfig {
             urls: urls.collect(),
             listener: listener.clone(),
         })
@@ -98,10 +100,10 @@ impl Record {
 
 /// The cluster records as last read, keyed by cluster name.
 #[derive(Default)]
-pub(super) struct Records(RefCell<BTreeMap<String, Record>>);
+pub(super) struct ClusterRecordCache(RefCell<BTreeMap<String, CachedClusterRecord>>);
 
-impl Records {
-    pub(super) fn get(&self, name: &str) -> Result<Rc<Destination>, String> {
+impl ClusterRecordCache {
+    pub(super) fn get(&self, name: &str) -> Result<Rc<ReplicationDestination>, String> {
         match self.0.borrow().get(name) {
             Some(record) => record.parsed.clone(),
             None => Err(format!("cluster {name} does not exist")),
@@ -112,8 +114,8 @@ impl Records {
     /// deleted.
     pub(super) async fn refresh(
         &self,
-        host: &dyn Host,
-        changed: impl Fn(&str, Result<Option<Target>, &str>),
+        host: &dyn GeoReplicationHost,
+        changed: impl Fn(&str, Result<Option<TargetClusterConfig>, &str>),
     ) -> Result<(), String> {
         let current = read(|done| host.clusters(done)).await?;
         let (mut before, settings) = (self.0.take(), host.settings());
@@ -125,8 +127,8 @@ impl Records {
                 .remove(&name)
                 .filter(|record| record.stored == stored);
             let record = same.unwrap_or_else(|| {
-                let parsed = Destination::parse(&name, &stored, &settings).map(Rc::new);
-                let record = Record { stored, parsed };
+                let parsed = ReplicationDestination::parse(&name, &stored, &settings).map(Rc::new);
+                let record = CachedClusterRecord { stored, parsed };
                 changed(&name, record.target().map(Some));
                 record
             });

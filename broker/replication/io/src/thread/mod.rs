@@ -6,7 +6,7 @@ mod driver;
 mod link;
 mod metadata;
 
-use self::driver::Driver;
+use self::driver::ReplicationDriver;
 use bytes::Bytes;
 use std::io;
 use std::net::TcpStream;
@@ -16,8 +16,8 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::task::LocalSet;
 use vela_config::Settings;
-use vela_engine::admin::replication::Wanted;
-use vela_engine::admin::{Answer, Request, Responder};
+use vela_engine::admin::replication::PendingReplicator;
+use vela_engine::admin::{AdminRequest, AdminResponder, AdminResponse};
 use vela_engine::message::CoreId;
 use vela_engine::{Now, RoutingTable};
 use vela_limiter::Account;
@@ -28,10 +28,10 @@ const MAILBOX_PAUSE: Duration = Duration::from_millis(5);
 const FAILURE_PAUSE: Duration = Duration::from_secs(1);
 
 /// A callback that receives the result of a metadata read. It may be called on any thread.
-pub type Done<T> = Box<dyn FnOnce(Result<T, String>) + Send>;
+pub type MetadataReadCallback<T> = Box<dyn FnOnce(Result<T, String>) + Send>;
 
 /// The broker services that geo-replication needs. No method may block.
-pub trait Host: Send + Sync + 'static {
+pub trait GeoReplicationHost: Send + Sync + 'static {
     /// Returns the current settings.
     fn settings(&self) -> Arc<Settings>;
     /// Returns the broker's memory account.
@@ -50,48 +50,48 @@ pub trait Host: Send + Sync + 'static {
     fn ask(
         &self,
         core: CoreId,
-        responder: Responder,
-        request: Box<Request>,
-    ) -> Result<(), (Responder, Box<Request>)>;
+        responder: AdminResponder,
+        request: Box<AdminRequest>,
+    ) -> Result<(), (AdminResponder, Box<AdminRequest>)>;
     /// Opens a non-blocking socket to a core, which serves it as the session for replicators.
     ///
     /// # Errors
     /// Fails if the broker is stopping or the system is out of resources.
     fn open_session(&self) -> io::Result<TcpStream>;
     /// Reads one metadata key.
-    fn metadata(&self, key: String, done: Done<Option<Bytes>>);
+    fn metadata(&self, key: String, done: MetadataReadCallback<Option<Bytes>>);
     /// Reads the names and records of all clusters.
-    fn clusters(&self, done: Done<Vec<(String, Bytes)>>);
+    fn clusters(&self, done: MetadataReadCallback<Vec<(String, Bytes)>>);
     /// Returns a `Notify` that is signaled after each change of a cluster record.
     fn clusters_changed(&self) -> &Notify;
 }
 
 /// The handle to a broker's geo-replication, which starts its thread on demand.
-pub struct Replication(Arc<Shared>);
+pub struct GeoReplicationService(Arc<ReplicationShared>);
 
-/// State shared by the thread, the cores and [`Replication::stop`].
-struct Shared {
-    host: Box<dyn Host>,
-    state: Mutex<State>,
+/// State shared by the thread, the cores and [`GeoReplicationService::stop`].
+struct ReplicationShared {
+    host: Box<dyn GeoReplicationHost>,
+    state: Mutex<ReplicationThreadState>,
     /// Notified when the state has changed.
     changed: Notify,
 }
 
 #[derive(Default)]
-struct State {
+struct ReplicationThreadState {
     thread: Option<JoinHandle<()>>,
     /// The work reported by each core's first response. The replication thread requests all later
     /// work itself.
-    first_wanted: Vec<Wanted>,
+    first_wanted: Vec<PendingReplicator>,
     is_stopping: bool,
 }
 
-impl Replication {
+impl GeoReplicationService {
     /// Sends each core a standing request for replication work. No thread is started until a core
     /// responds.
     #[must_use]
-    pub fn start(host: impl Host) -> Self {
-        let shared = Arc::new(Shared {
+    pub fn start(host: impl GeoReplicationHost) -> Self {
+        let shared = Arc::new(ReplicationShared {
             host: Box::new(host),
             state: Mutex::default(),
             changed: Notify::new(),
@@ -118,16 +118,16 @@ impl Replication {
     }
 }
 
-impl Shared {
-    fn state(&self) -> MutexGuard<'_, State> {
+impl ReplicationShared {
+    fn state(&self) -> MutexGuard<'_, ReplicationThreadState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Sends `core` a request for replication work. Returns false if the core's mailbox is full.
     fn await_work(self: &Arc<Self>, core: CoreId) -> bool {
         let shared = Arc::downgrade(self);
-        let responder = Responder::new(move |answer| {
-            let (Some(shared), Answer::Wanted(wanted)) = (shared.upgrade(), answer) else {
+        let responder = AdminResponder::new(move |answer| {
+            let (Some(shared), AdminResponse::Wanted(wanted)) = (shared.upgrade(), answer) else {
                 return;
             };
             if let Err(error) = shared.hand_over(wanted) {
@@ -140,13 +140,13 @@ impl Shared {
             }
         });
         self.host
-            .ask(core, responder, Box::new(Request::NextWanted))
+            .ask(core, responder, Box::new(AdminRequest::NextWanted))
             .is_ok()
     }
 
     /// Queues work for the replication thread, and starts the thread if needed. Runs on a core's
     /// thread.
-    fn hand_over(self: &Arc<Self>, wanted: Vec<Wanted>) -> io::Result<()> {
+    fn hand_over(self: &Arc<Self>, wanted: Vec<PendingReplicator>) -> io::Result<()> {
         let mut state = self.state();
         if state.thread.is_none() && !state.is_stopping {
             let shared = Arc::clone(self);
@@ -166,7 +166,7 @@ impl Shared {
             match builder.build() {
                 Ok(runtime) => {
                     runtime.spawn(vela_system::stalls::heartbeat());
-                    LocalSet::new().block_on(&runtime, Driver::run(Arc::clone(&self)));
+                    LocalSet::new().block_on(&runtime, ReplicationDriver::run(Arc::clone(&self)));
                     // Do not wait for blocking tasks, because a pending token request must not
                     // delay the shutdown.
                     runtime.shutdown_background();

@@ -6,20 +6,23 @@ use std::mem;
 use bytes::{Bytes, BytesMut};
 use vela_codec::{FRAME_PADDING, FrameDecoder, decode_command, encode, entry};
 use vela_engine::Now;
-use vela_engine::admin::replication::{ReplicatorState, WaitCause};
+use vela_engine::admin::replication::{ReplicationFailureStep, ReplicatorState};
 use vela_engine::name::TopicName;
 use vela_limiter::Account;
 use vela_proto::{BaseCommand, MessageMetadata};
 
 use super::pulsar::{MAX_MESSAGE_SIZE, Pulsar};
 use super::source::Source;
-use crate::{Action, Config, Credentials, LinkId, Pump, Target};
+use crate::{
+    ConnectCredentials, ReplicationConnId, ReplicationIoAction, ReplicationPump,
+    ReplicationPumpConfig, TargetClusterConfig,
+};
 
 pub(super) const SERVICE: &str = "pulsar://service:6650";
 pub(super) const TOPIC: &str = "persistent://t/n/topic";
 
 pub(super) struct Rig {
-    pub(super) pump: Pump,
+    pub(super) pump: ReplicationPump,
     pub(super) source: Source,
     pub(super) pulsar: Pulsar,
     pub(super) account: Account,
@@ -32,16 +35,16 @@ pub(super) struct Rig {
     pub(super) check: Option<Result<(), String>>,
     pub(super) checks: usize,
     pub(super) dialed: Vec<String>,
-    pub(super) links: BTreeMap<LinkId, String>,
+    pub(super) links: BTreeMap<ReplicationConnId, String>,
     pub(super) peak_bytes: u64,
     pub(super) states: BTreeMap<String, ReplicatorState>,
     pub(super) dropped: u64,
-    local: LinkId,
-    answers: BTreeMap<u64, Vec<(LinkId, Bytes)>>,
+    local: ReplicationConnId,
+    answers: BTreeMap<u64, Vec<(ReplicationConnId, Bytes)>>,
 }
 
-fn credentials(data: &'static str) -> Option<Credentials> {
-    Some(Credentials {
+fn credentials(data: &'static str) -> Option<ConnectCredentials> {
+    Some(ConnectCredentials {
         method: "token".to_owned(),
         data: data.into(),
     })
@@ -50,12 +53,12 @@ fn credentials(data: &'static str) -> Option<Credentials> {
 impl Rig {
     pub(super) fn new() -> Self {
         let account = Account::default();
-        let config = Config {
+        let config = ReplicationPumpConfig {
             cluster: "a".to_owned(),
             account: account.clone(),
         };
         let mut rig = Self {
-            pump: Pump::new(config),
+            pump: ReplicationPump::new(config),
             source: Source::default(),
             pulsar: Pulsar::default(),
             account,
@@ -70,7 +73,7 @@ impl Rig {
             peak_bytes: 0,
             states: BTreeMap::new(),
             dropped: 0,
-            local: LinkId(0),
+            local: ReplicationConnId(0),
             answers: BTreeMap::new(),
         };
         rig.set_urls(&[SERVICE]);
@@ -81,7 +84,7 @@ impl Rig {
         let urls = urls.iter().map(|url| (*url).to_owned()).collect();
         self.pump.set_target(
             "b",
-            Some(Target {
+            Some(TargetClusterConfig {
                 urls,
                 listener: None,
             }),
@@ -109,7 +112,7 @@ impl Rig {
         log.entries.push(data.freeze());
         log.unacknowledged.insert(number);
         self.pump
-            .want(TopicName::parse(topic).unwrap(), "b", self.now);
+            .start_replicator(TopicName::parse(topic).unwrap(), "b", self.now);
     }
 
     /// Publishes entries of these sizes to [`TOPIC`], and advances the clock by `ms` milliseconds.
@@ -136,7 +139,7 @@ impl Rig {
 
     /// Returns why the replicator of [`TOPIC`] is waiting, and at which entry. Returns `None` if it
     /// is connected.
-    pub(super) fn wait(&self) -> Option<(WaitCause, Option<i64>)> {
+    pub(super) fn wait(&self) -> Option<(ReplicationFailureStep, Option<i64>)> {
         match &self.states[TOPIC] {
             ReplicatorState::Connected { .. } => None,
             ReplicatorState::Waiting { cause, entry, .. } => {
@@ -183,13 +186,13 @@ impl Rig {
         }
     }
 
-    fn act(&mut self, action: Action) {
+    fn act(&mut self, action: ReplicationIoAction) {
         match action {
-            Action::OpenLocal { link } => {
+            ReplicationIoAction::OpenLocal { link } => {
                 self.local = link;
                 self.pump.opened(link, None, self.now);
             }
-            Action::Dial { link, url, .. } => {
+            ReplicationIoAction::Dial { link, url, .. } => {
                 self.dialed.push(url.clone());
                 if self.down.contains(url.as_str()) {
                     return self.pump.closed(link, "refused", self.now);
@@ -197,19 +200,19 @@ impl Rig {
                 self.links.insert(link, url);
                 self.pump.opened(link, credentials("first"), self.now);
             }
-            Action::Refused { .. } => {}
-            Action::Authenticate { link, .. } => {
+            ReplicationIoAction::Refused { .. } => {}
+            ReplicationIoAction::Authenticate { link, .. } => {
                 self.pump.authenticated(link, credentials("second"))
             }
-            Action::Write { link, bytes } => self.write(link, bytes),
-            Action::Close { link } => drop(self.links.remove(&link)),
-            Action::CheckTopic { check, .. } => {
+            ReplicationIoAction::Write { link, bytes } => self.write(link, bytes),
+            ReplicationIoAction::Close { link } => drop(self.links.remove(&link)),
+            ReplicationIoAction::CheckTopic { check, .. } => {
                 self.checks += 1;
                 if let Some(result) = self.check.clone() {
                     self.pump.checked(check, result, self.now);
                 }
             }
-            Action::Report(report) => {
+            ReplicationIoAction::Report(report) => {
                 self.dropped += report.dropped;
                 self.states
                     .insert(report.topic.as_str().to_owned(), report.state);
@@ -217,7 +220,7 @@ impl Rig {
         }
     }
 
-    fn write(&mut self, link: LinkId, bytes: Bytes) {
+    fn write(&mut self, link: ReplicationConnId, bytes: Bytes) {
         if self
             .links
             .get(&link)

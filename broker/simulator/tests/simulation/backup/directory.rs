@@ -6,16 +6,21 @@ use std::ops::Range;
 use std::rc::Rc;
 
 use bytes::Bytes;
-use vela_backup::format::{Binding, Entry, File, Metadata, Run, Shard};
-use vela_backup::{Clock, Directory, Error, Restore, Snapshot, Source, Status};
+use vela_backup::format::{
+    BackupFile, BackupMetadata, BackupMetadataEntry, BackupShard, BucketBinding, ObjectRun,
+};
+use vela_backup::{
+    BackupDataDir, BackupSource, BucketStatus, ChosenRestorePoint, Clock, DataDirSnapshot,
+    ObjectStoreError,
+};
 use vela_log::Format;
-use vela_simulator::bucket::{Link, Store};
+use vela_simulator::bucket::{SimulatedBucketClient, SimulatedObjectStore};
 
 pub(super) const SHARDS: u32 = 2;
 
 /// Returns a range of a file's bytes, derived from its identity. The identity is a random number
 /// and the file's kind; its version is its size.
-pub(super) fn content(file: &File, range: Range<u64>) -> Bytes {
+pub(super) fn content(file: &BackupFile, range: Range<u64>) -> Bytes {
     let word = |at: u64| (file.identity[0] ^ at).wrapping_mul(0x9e37_79b9_7f4a_7c15);
     let words = range.step_by(8).map(|at| word(at).to_le_bytes());
     words.collect::<Vec<_>>().into_flattened().into()
@@ -23,15 +28,15 @@ pub(super) fn content(file: &File, range: Range<u64>) -> Bytes {
 
 #[derive(Clone, Default)]
 pub(super) struct Dir {
-    binding: RefCell<Binding>,
+    binding: RefCell<BucketBinding>,
     pub(super) format: Cell<Format>,
     /// The files by shard and id. A file with `runs` (ranges of bucket objects) is offloaded.
-    pub(super) files: RefCell<BTreeMap<(u32, u64), File>>,
+    pub(super) files: RefCell<BTreeMap<(u32, u64), BackupFile>>,
     /// The file that grows in each shard.
     open: RefCell<BTreeMap<u32, u64>>,
     /// Whole files that the running broker has uploaded.
-    pub(super) uploaded: RefCell<BTreeMap<(u32, u64), File>>,
-    snapshot: RefCell<BTreeMap<(u32, u64), File>>,
+    pub(super) uploaded: RefCell<BTreeMap<(u32, u64), BackupFile>>,
+    snapshot: RefCell<BTreeMap<(u32, u64), BackupFile>>,
     /// The files whose uploaded copy failed verification when they were to be removed from disk.
     pub(super) unverified: RefCell<Vec<(u32, u64)>>,
     pub(super) epoch: Cell<u64>,
@@ -43,12 +48,12 @@ pub(super) struct Dir {
     /// The files of this shard cannot be read from this offset on.
     pub(super) unreadable: Cell<Option<(u32, u64)>>,
     pub(super) has_stopped: Cell<bool>,
-    pub(super) status: RefCell<Status>,
+    pub(super) status: RefCell<BucketStatus>,
 }
 
 impl Dir {
     /// Builds the directory that a restore creates, in which all files remain in the bucket.
-    pub(super) fn restored(restore: &Restore, binding: Binding) -> Self {
+    pub(super) fn restored(restore: &ChosenRestorePoint, binding: BucketBinding) -> Self {
         let shards = (0..).zip(&restore.catalog.shards);
         let files = shards.flat_map(|(number, it)| {
             it.files
@@ -81,7 +86,7 @@ impl Dir {
         dir
     }
 
-    pub(super) fn offloaded(&self) -> Vec<Run> {
+    pub(super) fn offloaded(&self) -> Vec<ObjectRun> {
         let files = self.files.borrow();
         files.values().flat_map(|it| it.runs.clone()).collect()
     }
@@ -97,7 +102,7 @@ impl Dir {
     }
 
     /// Simulates the broker writing, deleting or offloading a random file.
-    pub(super) fn work(&self, store: &Store) {
+    pub(super) fn work(&self, store: &SimulatedObjectStore) {
         let (shard, mut files) = (store.below(SHARDS.into()) as u32, self.files.borrow_mut());
         let (mut open, mut uploaded) = (self.open.borrow_mut(), self.uploaded.borrow_mut());
         let bytes = 8 + 8 * match store.below(200) {
@@ -110,7 +115,7 @@ impl Dir {
             .keys()
             .rfind(|it| it.0 == shard)
             .map_or(1, |it| it.1 + 1);
-        let new = File {
+        let new = BackupFile {
             id,
             identity: vec![store.rng.borrow_mut().next_u64()],
             version: bytes,
@@ -139,24 +144,27 @@ impl Dir {
 /// A broker on a directory.
 pub(super) struct Broker {
     pub(super) dir: Rc<Dir>,
-    pub(super) link: Link,
+    pub(super) link: SimulatedBucketClient,
 }
 
 /// Lists the ids, identities and sizes of files. A snapshot uses this as its manifest, so that
 /// checks need no history.
-pub(super) fn summary<'a>(files: impl Iterator<Item = &'a File>) -> Bytes {
+pub(super) fn summary<'a>(files: impl Iterator<Item = &'a BackupFile>) -> Bytes {
     let each = files.map(|it| format!("{} {:?} {};", it.id, it.identity, it.version));
     each.collect::<String>().into()
 }
 
-impl Source for Broker {
-    async fn snapshot(&self, known_metadata: Option<u64>) -> Result<Snapshot, Error> {
+impl BackupSource for Broker {
+    async fn snapshot(
+        &self,
+        known_metadata: Option<u64>,
+    ) -> Result<DataDirSnapshot, ObjectStoreError> {
         let dir = &self.dir;
         dir.snapshot.replace(dir.files.borrow().clone());
         let shard = |number| {
             let files = dir.files.borrow();
             let files = files.range((number, 0)..(number + 1, 0)).map(|it| it.1);
-            Ok(Shard {
+            Ok(BackupShard {
                 epoch: dir.epoch.get(),
                 last_block: dir.blocks.get(),
                 manifest: summary(files.clone()),
@@ -164,36 +172,42 @@ impl Source for Broker {
             })
         };
         let end = dir.ledger_end.get();
-        let entries = vec![Entry {
+        let entries = vec![BackupMetadataEntry {
             key: "ledgers".into(),
             value: end.to_string().into(),
             version: 1,
         }];
-        Ok(Snapshot {
+        Ok(DataDirSnapshot {
             shards: (0..SHARDS).map(shard).collect(),
             metadata_version: end,
             format: dir.format.get(),
-            metadata: (known_metadata != Some(end)).then_some((Metadata { entries }, end)),
+            metadata: (known_metadata != Some(end)).then_some((BackupMetadata { entries }, end)),
         })
     }
 
-    async fn length(&self, _: u32, file: &File) -> Result<u64, Error> {
+    async fn length(&self, _: u32, file: &BackupFile) -> Result<u64, ObjectStoreError> {
         Ok(file.version)
     }
 
-    async fn read(&self, shard: u32, file: u64, range: Range<u64>) -> Result<Bytes, Error> {
+    async fn read(
+        &self,
+        shard: u32,
+        file: u64,
+        range: Range<u64>,
+    ) -> Result<Bytes, ObjectStoreError> {
         self.link.sleep(1).await;
         if (self.dir.unreadable.get()).is_some_and(|(of, from)| of == shard && range.end > from) {
-            return Err(Error::Local("an error of the disk".into()));
+            return Err(ObjectStoreError::Local("an error of the disk".into()));
         }
         let file = &self.dir.snapshot.borrow()[&(shard, file)];
         assert!(file.runs.is_empty() && range.end <= file.version);
         Ok(content(file, range))
     }
 
-    fn uploaded(&self, shard: u32, file: &File) {
+    fn uploaded(&self, shard: u32, file: &BackupFile) {
         let (dir, key) = (&self.dir, (shard, file.id));
-        let is_whole = |it: &File| (&it.identity, it.version) == (&file.identity, file.version);
+        let is_whole =
+            |it: &BackupFile| (&it.identity, it.version) == (&file.identity, file.version);
         if dir.files.borrow().get(&key).is_some_and(is_whole)
             && dir.open.borrow().get(&shard) != Some(&file.id)
         {
@@ -221,21 +235,21 @@ impl Source for Broker {
         self.dir.has_stopped.get()
     }
 
-    fn report(&self, change: impl FnOnce(&mut Status)) {
+    fn report(&self, change: impl FnOnce(&mut BucketStatus)) {
         change(&mut self.dir.status.borrow_mut());
     }
 }
 
-impl Directory for Broker {
+impl BackupDataDir for Broker {
     fn format(&self) -> Format {
         self.dir.format.get()
     }
 
-    fn binding(&self) -> Binding {
+    fn binding(&self) -> BucketBinding {
         self.dir.binding.borrow().clone()
     }
 
-    async fn bind(&self, binding: Binding) -> Result<(), Error> {
+    async fn bind(&self, binding: BucketBinding) -> Result<(), ObjectStoreError> {
         self.link.sleep(3).await;
         self.dir.binding.replace(binding);
         Ok(())
@@ -249,7 +263,7 @@ impl Directory for Broker {
             .any(|it| !it.runs.is_empty())
     }
 
-    fn offloaded(&self) -> Vec<Run> {
+    fn offloaded(&self) -> Vec<ObjectRun> {
         self.dir.offloaded()
     }
 

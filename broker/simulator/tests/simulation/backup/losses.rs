@@ -5,8 +5,8 @@ use vela_simulator::rng::seeds_with_fresh;
 
 use super::*;
 
-pub(super) fn names(runs: impl IntoIterator<Item = Run>) -> Vec<String> {
-    let objects = runs.into_iter().flat_map(Run::objects);
+pub(super) fn names(runs: impl IntoIterator<Item = ObjectRun>) -> Vec<String> {
+    let objects = runs.into_iter().flat_map(ObjectRun::objects);
     objects.map(|it| it.object.to_string()).collect()
 }
 
@@ -21,7 +21,7 @@ impl World {
         self.pass(LATE_MS + 5000);
     }
 
-    fn until(&mut self, what: &str, holds: impl Fn(&Store) -> bool) {
+    fn until(&mut self, what: &str, holds: impl Fn(&SimulatedObjectStore) -> bool) {
         let end = self.store.now() + 600_000;
         while !holds(&self.store) {
             assert!(self.store.now() < end, "never: {what}");
@@ -72,7 +72,7 @@ fn each_lost_object_is_counted_once_and_is_uploaded_again_or_named() {
             world.settle(&dir);
             assert_eq!((status().lost_objects, status().loss), (before, None));
             let (newest, offloaded) = (
-                complete(choose(&world.client(true), None)).unwrap(),
+                run_to_completion(choose_restore_point(&world.client(true), None)).unwrap(),
                 dir.offloaded(),
             );
             let kind = (seed % 6 + before) % 6;

@@ -1,6 +1,6 @@
 //! A directory with offloaded files moves to another prefix.
 
-use vela_backup::{Relocated, Relocation};
+use vela_backup::{PrefixRelocation, RelocationSummary};
 
 use super::losses::names;
 use super::*;
@@ -31,22 +31,27 @@ impl World {
         dir: &Rc<Dir>,
         from: &Self,
         salvages: bool,
-    ) -> (u64, Outcome<Relocated>) {
+    ) -> (u64, Outcome<RelocationSummary>) {
         let (to, url, writer) = (self.client(false), self.url.into(), self.writer(dir));
         let (dir, link, from) = (Rc::clone(dir), to.0.clone(), (from.client(true), from.url));
         self.spawn(async move {
-            let relocation = Relocation {
+            let relocation = PrefixRelocation {
                 directory: &Broker { dir, link },
                 from: (&from.0, from.1),
                 to: &to,
-                applicant: &Applicant { url, writer },
+                applicant: &BucketClaimRequest { url, writer },
                 salvages,
             };
             relocation.run(|_, _| {}).await
         })
     }
 
-    fn relocate(&mut self, dir: &Rc<Dir>, from: &Self, salvages: bool) -> Result<Relocated, Error> {
+    fn relocate(
+        &mut self,
+        dir: &Rc<Dir>,
+        from: &Self,
+        salvages: bool,
+    ) -> Result<RelocationSummary, ObjectStoreError> {
         let (_, outcome) = self.begin_move(dir, from, salvages);
         self.await_end(&outcome)
     }
@@ -92,7 +97,7 @@ fn a_move_survives_interruptions_whoever_has_the_old_prefix() {
             new.kill(id);
             match outcome.take() {
                 Some(Ok(_)) => break,
-                Some(Err(Error::Refused(why))) => panic!("{why}"),
+                Some(Err(ObjectStoreError::Refused(why))) => panic!("{why}"),
                 _ => {}
             }
         }

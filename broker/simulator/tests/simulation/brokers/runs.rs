@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 
 use vela_proto::{BaseCommand, ServerError, base_command::Type};
 
-use vela_simulator::brokers::Brokers;
-use vela_simulator::client::{Client, say};
+use vela_simulator::brokers::MultiBrokerWorld;
+use vela_simulator::client::{ScriptedClient, say};
 use vela_simulator::rng::{Rng, seeds};
 
 use super::{Visitor, cluster, lists, lookup};
@@ -18,7 +18,7 @@ const STEPS: usize = 6000;
 struct Producer {
     topic: String,
     /// The producer's connection to each broker.
-    links: Vec<Client>,
+    links: Vec<ScriptedClient>,
     /// The broker on which the producer is open.
     open_at: Option<usize>,
     sent: u64,
@@ -28,9 +28,11 @@ struct Producer {
 }
 
 impl Producer {
-    fn new(cluster: &mut Brokers, topic: String, core: u16) -> Producer {
+    fn new(cluster: &mut MultiBrokerWorld, topic: String, core: u16) -> Producer {
         let worlds = cluster.worlds.iter_mut();
-        let links: Vec<Client> = worlds.map(|world| Client::connect(world, core)).collect();
+        let links: Vec<ScriptedClient> = worlds
+            .map(|world| ScriptedClient::connect(world, core))
+            .collect();
         links[0].say(&mut cluster.worlds[0], &lookup(&topic, None));
         Producer {
             topic,
@@ -42,11 +44,11 @@ impl Producer {
         }
     }
 
-    fn send(&self, cluster: &mut Brokers, at: usize, number: u64) {
+    fn send(&self, cluster: &mut MultiBrokerWorld, at: usize, number: u64) {
         self.links[at].send(&mut cluster.worlds[at], 1, number, &number.to_string());
     }
 
-    fn open(&self, cluster: &mut Brokers, url: &str) {
+    fn open(&self, cluster: &mut MultiBrokerWorld, url: &str) {
         let at = (0..3).find(|at| super::url(*at) == url).unwrap();
         self.links[at].say(
             &mut cluster.worlds[at],
@@ -55,7 +57,7 @@ impl Producer {
     }
 
     /// Processes the frames received from all brokers. Returns `true` if there were any.
-    fn listen(&mut self, cluster: &mut Brokers, rng: &mut Rng) -> bool {
+    fn listen(&mut self, cluster: &mut MultiBrokerWorld, rng: &mut Rng) -> bool {
         let mut any = false;
         for at in 0..3 {
             assert!(cluster.worlds[at].is_open(self.links[at].peer));
@@ -67,7 +69,13 @@ impl Producer {
         any
     }
 
-    fn handle(&mut self, cluster: &mut Brokers, at: usize, command: BaseCommand, rng: &mut Rng) {
+    fn handle(
+        &mut self,
+        cluster: &mut MultiBrokerWorld,
+        at: usize,
+        command: BaseCommand,
+        rng: &mut Rng,
+    ) {
         match Type::try_from(command.r#type).unwrap() {
             Type::LookupResponse => {
                 let url = command.lookup_topic_response.unwrap().broker_service_url;
@@ -103,7 +111,7 @@ impl Producer {
         }
     }
 
-    fn check_stored(&self, cluster: &mut Brokers) {
+    fn check_stored(&self, cluster: &mut MultiBrokerWorld) {
         assert_eq!(self.receipts, self.sent);
         let at = self.open_at.unwrap();
         let mut reader = Visitor::new(cluster, at).client;
@@ -116,7 +124,7 @@ impl Producer {
 
 /// Returns the topics reported to a watcher, each of which must be reported once. No topic is ever
 /// deleted.
-fn watched(cluster: &mut Brokers, watcher: &Visitor) -> BTreeSet<String> {
+fn watched(cluster: &mut MultiBrokerWorld, watcher: &Visitor) -> BTreeSet<String> {
     let mut names = BTreeSet::new();
     for incoming in cluster.worlds[watcher.at].take(watcher.client.peer) {
         let new = match (

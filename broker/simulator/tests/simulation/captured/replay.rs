@@ -12,15 +12,15 @@ use vela_codec::proto::{
     BaseCommand, CommandConnect, CommandProducer, CommandSend, MessageMetadata,
 };
 use vela_engine::name::TopicName;
-use vela_engine::{CoreId, Metadata, ServiceAddress};
+use vela_engine::{CoreId, CoreMetadataCache, ServiceAddress};
 use vela_log::Position;
-use vela_test_support::memory::Kept;
+use vela_test_support::memory::TornWrite;
 
 use super::compare::{Names, set_fields};
 use super::party::{Class, Party, named, request_id};
 use super::recording::{self, Content, Line, Side, What, Wire, position};
-use vela_simulator::client::Client;
-use vela_simulator::{Peer, Step, World, WorldConfig};
+use vela_simulator::client::ScriptedClient;
+use vela_simulator::{ConnectionHandle, SimulationStep, World, WorldConfig};
 
 /// The preconditions of a recording.
 #[derive(Clone, Default)]
@@ -59,7 +59,7 @@ struct Arrival {
 }
 
 struct Conn {
-    peer: Peer,
+    peer: ConnectionHandle,
     open: bool,
     arrived: BTreeMap<Party, Vec<Arrival>>,
     /// The frames already compared, per party: their class and time of arrival.
@@ -72,7 +72,7 @@ struct Conn {
 
 /// The client that was not recorded.
 struct Elsewhere {
-    peer: Peer,
+    peer: ConnectionHandle,
     /// Producers by topic: id, name, last sequence id.
     producers: BTreeMap<String, (u64, String, u64)>,
     requests: u64,
@@ -181,7 +181,7 @@ impl Replay {
     fn run(&mut self) {
         loop {
             let mut steps = self.world.steps();
-            steps.retain(|step| !matches!(step, Step::WriteYounger(_)));
+            steps.retain(|step| !matches!(step, SimulationStep::WriteYounger(_)));
             let next = if self.setting.last_first {
                 steps.last()
             } else {
@@ -206,7 +206,7 @@ impl Replay {
     fn prepare(&mut self, lines: &[Line]) {
         for (topic, partitions) in self.needs.partitioned {
             let name = TopicName::parse(topic).expect("a topic name");
-            let (key, value) = Metadata::partitioned_entry(&name, *partitions);
+            let (key, value) = CoreMetadataCache::partitioned_entry(&name, *partitions);
             self.world.put_metadata(&key, &value);
         }
         for topic in self.needs.topics {
@@ -513,9 +513,9 @@ impl Replay {
             }
         }
         self.run();
-        self.world.crash(|_, _| Kept::Nothing);
+        self.world.crash(|_, _| TornWrite::Nothing);
         let core = self.core(usize::MAX);
-        let mut client = Client::connect(&mut self.world, core);
+        let mut client = ScriptedClient::connect(&mut self.world, core);
         let mut left = 0;
         for (id, ((topic, name), shared)) in (0..).zip(subscriptions) {
             client.subscribe(&mut self.world, &topic, &name, shared, id);
@@ -537,7 +537,7 @@ fn command(kind: Type) -> BaseCommand {
 }
 
 /// Waits for an answer on a connection of our own.
-fn wait_for(world: &mut World, peer: Peer, kind: Type) -> Wire {
+fn wait_for(world: &mut World, peer: ConnectionHandle, kind: Type) -> Wire {
     world.run_until_idle();
     let mut answers = world.take(peer);
     let last = answers.pop().expect("an answer");

@@ -9,14 +9,14 @@ use std::task::Poll;
 
 use bytes::Bytes;
 use vela_cluster::{MetadataError, MetadataReply, MetadataRequest};
-use vela_simulator::cluster::{Cluster, Process, Servers};
+use vela_simulator::cluster::{SimulatedCluster, SimulatedProcess, SimulatedServers};
 
 /// Keys whose values count their changes.
 const COMPARED: &str = "compared";
 const LOCKED: &str = "locked";
 
 pub struct Admins {
-    cluster: Rc<Cluster>,
+    cluster: Rc<SimulatedCluster>,
     /// The metadata changes that were confirmed to a client, each a key and its value.
     answered: RefCell<BTreeSet<(&'static str, u64)>>,
     pub is_ending: Cell<bool>,
@@ -27,7 +27,7 @@ fn number(value: &[u8]) -> u64 {
 }
 
 pub async fn ask(
-    process: &Process,
+    process: &SimulatedProcess,
     request: MetadataRequest,
 ) -> Result<MetadataReply, MetadataError> {
     let (sender, receiver) = channel();
@@ -47,7 +47,7 @@ pub async fn ask(
 }
 
 /// Returns the lowest value of a key that any core of the broker has applied.
-fn in_force(process: &Process, key: &str) -> u64 {
+fn in_force(process: &SimulatedProcess, key: &str) -> u64 {
     let values = process
         .cores
         .iter()
@@ -59,7 +59,7 @@ fn in_force(process: &Process, key: &str) -> u64 {
 }
 
 impl Admins {
-    pub fn start(cluster: &Rc<Cluster>) -> Rc<Self> {
+    pub fn start(cluster: &Rc<SimulatedCluster>) -> Rc<Self> {
         let admins = Rc::new(Self {
             cluster: Rc::clone(cluster),
             answered: RefCell::default(),
@@ -84,7 +84,7 @@ impl Admins {
 
     /// Increments a counter key through a broker. Each change must build on the previous value in
     /// etcd, whatever response its client gets.
-    async fn increment(&self, process: &Process, key: &'static str) -> Option<()> {
+    async fn increment(&self, process: &SimulatedProcess, key: &'static str) -> Option<()> {
         let servers = &self.cluster.servers;
         let lock = match key {
             LOCKED => Some(process.handle().lock().await.ok()?),
@@ -135,7 +135,7 @@ impl Admins {
 
     /// Checks that a restored etcd has every confirmed change, and continues its version counts
     /// from there.
-    pub fn check_restored(&self, servers: &Servers) {
+    pub fn check_restored(&self, servers: &SimulatedServers) {
         let (mut etcd, answered) = (servers.etcd.borrow_mut(), self.answered.borrow());
         for key in [COMPARED, LOCKED] {
             let stored = etcd.keys.get_mut(&format!("meta/{key}"));

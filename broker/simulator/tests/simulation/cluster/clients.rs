@@ -6,8 +6,8 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::rc::Rc;
 
 use vela_backup::Clock;
-use vela_simulator::client::{Got, say};
-use vela_simulator::cluster::{Cluster, Connection, Nothing, Servers};
+use vela_simulator::client::{DeliveredTestMessage, say};
+use vela_simulator::cluster::{ClientSocketEnd, NoFrameReason, SimulatedCluster, SimulatedServers};
 
 use super::opening::open;
 
@@ -68,7 +68,7 @@ impl Model {
 }
 
 pub struct Topic {
-    cluster: Rc<Cluster>,
+    cluster: Rc<SimulatedCluster>,
     name: String,
     model: RefCell<Model>,
     /// Only planned moves happen, so that no send may fail.
@@ -78,7 +78,7 @@ pub struct Topic {
 }
 
 impl Topic {
-    pub fn start(cluster: &Rc<Cluster>, number: u64, is_calm: bool) -> Rc<Self> {
+    pub fn start(cluster: &Rc<SimulatedCluster>, number: u64, is_calm: bool) -> Rc<Self> {
         let topic = Rc::new(Self {
             cluster: Rc::clone(cluster),
             name: format!("persistent://public/default/t{number}"),
@@ -91,7 +91,7 @@ impl Topic {
         topic
     }
 
-    fn servers(&self) -> &Servers {
+    fn servers(&self) -> &SimulatedServers {
         &self.cluster.servers
     }
 
@@ -131,7 +131,7 @@ impl Topic {
         payload[..8].copy_from_slice(&model.sent.to_le_bytes());
         model.sent += 1;
         let (store, is_direct) = (Rc::clone(&servers.store), true);
-        let time = vela_simulator::bucket::Link { store, is_direct }.wall_ms();
+        let time = vela_simulator::bucket::SimulatedBucketClient { store, is_direct }.wall_ms();
         say::send(1, model.sent - 1, None, time, &payload)
     }
 
@@ -139,7 +139,7 @@ impl Topic {
     /// next broker, if the old one named it.
     async fn publish(
         &self,
-        connection: &Connection,
+        connection: &ClientSocketEnd,
         pending: &mut VecDeque<bytes::BytesMut>,
         pace: u64,
     ) -> Option<String> {
@@ -164,8 +164,8 @@ impl Topic {
                 .await
             {
                 Ok(incoming) => incoming.command,
-                Err(Nothing::Silent) if has_room => continue,
-                Err(Nothing::Silent) if self.is_calm && servers.now() < heard + 10_000 => {
+                Err(NoFrameReason::Silent) if has_room => continue,
+                Err(NoFrameReason::Silent) if self.is_calm && servers.now() < heard + 10_000 => {
                     servers.sleep(10).await;
                     continue;
                 }
@@ -216,7 +216,12 @@ impl Topic {
     }
 
     /// Receives up to `most` messages, and acknowledges most of them.
-    async fn receive(&self, connection: Connection, which: usize, mut most: u64) -> Option<String> {
+    async fn receive(
+        &self,
+        connection: ClientSocketEnd,
+        which: usize,
+        mut most: u64,
+    ) -> Option<String> {
         let (servers, patience) = (self.servers(), self.patience());
         let (mut acks, mut last) = (BTreeMap::<u64, Vec<Id>>::new(), None);
         connection.say(&say::flow(1, 1 + servers.below(30) as u32));
@@ -234,7 +239,7 @@ impl Topic {
                 confirmed.extend(ids.into_iter().filter(|_| response.error.is_none()));
                 servers.count("answered acks");
             }
-            let Some(got) = Got::from(&incoming) else {
+            let Some(got) = DeliveredTestMessage::from(&incoming) else {
                 continue;
             };
             let id = (got.ledger, got.entry);
@@ -253,7 +258,7 @@ impl Topic {
         None
     }
 
-    fn delivered(&self, which: usize, got: &Got, broker: u64) {
+    fn delivered(&self, which: usize, got: &DeliveredTestMessage, broker: u64) {
         let (id, mut model) = ((got.ledger, got.entry), self.model.borrow_mut());
         let number = u64::from_le_bytes(got.payload[..8].try_into().unwrap());
         model.note(id, number);

@@ -21,7 +21,9 @@ use vela_engine::name::TopicName;
 use vela_engine::scalable::ScalableTopic;
 use vela_log::Format;
 use vela_metadata::Table;
-use vela_simulator::cluster::{Cluster, ClusterConfig, Planted, Servers};
+use vela_simulator::cluster::{
+    PlantedClusterFault, SimClusterConfig, SimulatedCluster, SimulatedServers,
+};
 
 use super::features::finish;
 use super::{Counts, MINUTE, Run, STEPS, assert_is_found, run_all};
@@ -51,7 +53,7 @@ const DELETIONS: [&[u8]; 2] = [br#"{"call":{"Delete"#, br#"{"call":{"Scalable":{
 
 /// The state shared by the simulated admins and clients. It reads etcd directly.
 struct Scene {
-    cluster: Rc<Cluster>,
+    cluster: Rc<SimulatedCluster>,
     names: Vec<TopicName>,
     /// By base topic name: how many deletions that may not store an intent have started, and how
     /// many are known to have finished.
@@ -72,7 +74,7 @@ fn kind_of(intent: &[u8]) -> &'static str {
 }
 
 impl Scene {
-    fn servers(&self) -> &Servers {
+    fn servers(&self) -> &SimulatedServers {
         &self.cluster.servers
     }
 
@@ -152,7 +154,7 @@ impl Scene {
 
 /// Returns the configuration for a seed. For half of the seeds the autoscaler changes the topic
 /// layouts; for the others the admins do.
-fn config(seed: u64, planted: Planted) -> ClusterConfig {
+fn config(seed: u64, planted: PlantedClusterFault) -> SimClusterConfig {
     let jobs = vela_config::Settings {
         force_delete_namespace_allowed: true,
         force_delete_tenant_allowed: true,
@@ -181,8 +183,8 @@ fn config(seed: u64, planted: Planted) -> ClusterConfig {
     config
 }
 
-fn run(seed: u64, planted: Planted) -> Counts {
-    let (cluster, is_calm) = (Cluster::new(seed, config(seed, planted)), false);
+fn run(seed: u64, planted: PlantedClusterFault) -> Counts {
+    let (cluster, is_calm) = (SimulatedCluster::new(seed, config(seed, planted)), false);
     let run = Run { cluster, is_calm };
     let (cluster, servers) = (&run.cluster, &run.cluster.servers);
     let name = |number| TopicName::parse(&format!("{NAMESPACE}/x{number}")).unwrap();
@@ -243,25 +245,25 @@ fn admin_calls_among_faults_lose_no_receipt_and_leave_nothing_half_done() {
     ];
     run_all(
         12,
-        |seed| run(seed, Planted::None),
+        |seed| run(seed, PlantedClusterFault::None),
         &[&INTENTS[..], &besides].concat(),
     );
 }
 
 #[test]
 fn a_migration_that_loses_its_topic_to_a_deletion_leaves_no_subscription() {
-    run(920_000_045, Planted::None);
+    run(920_000_045, PlantedClusterFault::None);
 }
 
 #[test]
 fn the_planted_faults_of_the_control_plane_are_found() {
     for (planted, signs) in [
         (
-            Planted::NoLock,
+            PlantedClusterFault::NoLock,
             &["is lost", "has no owner", "two kinds"][..],
         ),
-        (Planted::RecordBeforeSeal, &["after its seal"]),
-        (Planted::KeyLeftByDeletion, &["has no owner"]),
+        (PlantedClusterFault::RecordBeforeSeal, &["after its seal"]),
+        (PlantedClusterFault::KeyLeftByDeletion, &["has no owner"]),
     ] {
         assert_is_found(planted, |seed, it| drop(run(seed, it)), signs);
     }

@@ -6,10 +6,10 @@ use std::collections::BTreeSet;
 use std::rc::Rc;
 
 use prost::Message;
-use vela_cluster::Status;
-use vela_simulator::bucket::Route;
+use vela_cluster::ClusterNodeStatus;
+use vela_simulator::bucket::BucketNetworkPath;
 use vela_simulator::client::say;
-use vela_simulator::cluster::{Cluster, ClusterConfig, Planted};
+use vela_simulator::cluster::{PlantedClusterFault, SimClusterConfig, SimulatedCluster};
 
 use super::membership::status;
 use super::opening::open;
@@ -28,14 +28,14 @@ struct Steady {
 }
 
 impl Steady {
-    fn start(change: impl FnOnce(&mut vela_cluster::Config)) -> Self {
-        let mut config = ClusterConfig {
+    fn start(change: impl FnOnce(&mut vela_cluster::ClusterNodeConfig)) -> Self {
+        let mut config = SimClusterConfig {
             brokers: 1,
             latency_ms: 20,
             points: Default::default(),
             shard: Default::default(),
             settings: Default::default(),
-            ..config(0, Planted::None)
+            ..config(0, PlantedClusterFault::None)
         };
         config.settings.keep_alive_interval_seconds = 0;
         (config.shard.beat_ms, config.shard.in_flight) = (BEAT_MS, 32);
@@ -43,7 +43,7 @@ impl Steady {
         (node.shards, node.beat_ms, node.round_ms) = (1, BEAT_MS, 30_000);
         (node.held_bytes, node.segment_bytes) = (256 << 20, 4 << 20);
         change(node);
-        let (cluster, waits, is_calm) = (Cluster::new(0, config), Rc::default(), false);
+        let (cluster, waits, is_calm) = (SimulatedCluster::new(0, config), Rc::default(), false);
         cluster.spawn(produce(Rc::clone(&cluster), Rc::clone(&waits)));
         cluster.pass(5000);
         assert!(!waits.take().is_empty());
@@ -51,11 +51,11 @@ impl Steady {
         Self { run, waits }
     }
 
-    fn route(&self) -> &Route {
+    fn route(&self) -> &BucketNetworkPath {
         &self.run.cluster.machines[0].cuts.route
     }
 
-    fn status(&self) -> Status {
+    fn status(&self) -> ClusterNodeStatus {
         let cluster = &self.run.cluster;
         status(cluster, &cluster.processes().next().unwrap())
     }
@@ -78,7 +78,7 @@ impl Steady {
     }
 }
 
-async fn produce(cluster: Rc<Cluster>, waits: Rc<RefCell<Vec<u64>>>) {
+async fn produce(cluster: Rc<SimulatedCluster>, waits: Rc<RefCell<Vec<u64>>>) {
     let (topic, servers) = ("persistent://public/default/t", &cluster.servers);
     let subscribe = say::subscribe_command(say::subscribe(topic, "s", false, 1, 1));
     open(&cluster, topic, None, &subscribe).await;

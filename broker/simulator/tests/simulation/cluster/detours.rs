@@ -3,9 +3,12 @@
 use std::rc::Rc;
 
 use vela_cluster::format::{CLUSTER, ClusterRecord, journal_name, parse_journal_name};
-use vela_cluster::{BrokerId, DetourConfig, Reason};
+use vela_cluster::{BrokerId, FastStoreConfig, JournalFallbackReason};
 use vela_simulator::client::say;
-use vela_simulator::cluster::{Cluster, ClusterConfig, DATABASE, Machine, Planted, Process};
+use vela_simulator::cluster::{
+    DATABASE, PlantedClusterFault, SimClusterConfig, SimulatedCluster, SimulatedMachine,
+    SimulatedProcess,
+};
 use vela_simulator::rng::{Rng, seeds};
 
 use super::journals::{assert_all_delivered, kill_busiest, load, outcome};
@@ -15,8 +18,8 @@ use super::{MINUTE, Run, assert_is_found, run_all, run_with};
 
 const RETURN_MS: u64 = 3000;
 
-pub fn database() -> DetourConfig {
-    DetourConfig {
+pub fn database() -> FastStoreConfig {
+    FastStoreConfig {
         url: DATABASE.into(),
         beat_ms: 0,
         bytes_per_second_max: 0,
@@ -27,9 +30,9 @@ pub fn database() -> DetourConfig {
 
 /// Returns the configuration of a cluster whose journals constantly switch between the database and
 /// the bucket.
-pub fn config(seed: u64, planted: Planted) -> ClusterConfig {
+pub fn config(seed: u64, planted: PlantedClusterFault) -> SimClusterConfig {
     let (mut config, mut rng) = (super::config(seed, planted), Rng::new(seed));
-    config.detour = Some(DetourConfig {
+    config.detour = Some(FastStoreConfig {
         beat_ms: [0, 0, 0, 10][rng.below(4) as usize],
         bytes_per_second_max: [0, 0, 20_000][rng.below(3) as usize],
         return_ms: 1000 * rng.below(3),
@@ -39,8 +42,8 @@ pub fn config(seed: u64, planted: Planted) -> ClusterConfig {
     config
 }
 
-pub fn steady(seed: u64) -> ClusterConfig {
-    let mut config = super::config(seed, Planted::None);
+pub fn steady(seed: u64) -> SimClusterConfig {
+    let mut config = super::config(seed, PlantedClusterFault::None);
     (config.detour, config.shard.beat_ms) = (Some(database()), 0);
     (
         config.latency_ms,
@@ -51,17 +54,20 @@ pub fn steady(seed: u64) -> ClusterConfig {
 }
 
 /// Starts three brokers and waits until their journals are in the database.
-pub fn start(seed: u64) -> (Run, Vec<Rc<Process>>) {
+pub fn start(seed: u64) -> (Run, Vec<Rc<SimulatedProcess>>) {
     let (run, brokers) = start_with(seed, steady(seed));
     await_database(&run.cluster);
     (run, brokers)
 }
 
-pub fn avoided(cluster: &Cluster, broker: &Process) -> Option<Reason> {
+pub fn avoided(
+    cluster: &SimulatedCluster,
+    broker: &SimulatedProcess,
+) -> Option<JournalFallbackReason> {
     status(cluster, broker).detour.unwrap().avoided
 }
 
-pub fn await_database(cluster: &Cluster) {
+pub fn await_database(cluster: &SimulatedCluster) {
     let is_used = || {
         cluster
             .processes()
@@ -73,12 +79,12 @@ pub fn await_database(cluster: &Cluster) {
     );
 }
 
-fn take_database_away(cluster: &Cluster, until: u64) {
+fn take_database_away(cluster: &SimulatedCluster, until: u64) {
     cluster.servers.store.open(DATABASE).away_until.set(until);
 }
 
 /// Occasionally makes the database unavailable shortly before another fault hits the machine.
-pub fn strike(run: &Run, machine: &Machine) {
+pub fn strike(run: &Run, machine: &SimulatedMachine) {
     let (cluster, servers) = (&run.cluster, &run.cluster.servers);
     match cluster.config.detour.as_ref().map(|_| servers.below(6)) {
         Some(0) => take_database_away(cluster, servers.now() + run.duration()),
@@ -91,7 +97,7 @@ pub fn strike(run: &Run, machine: &Machine) {
     cluster.pass(servers.below(700));
 }
 
-fn rows(cluster: &Cluster, broker: BrokerId) -> Vec<u64> {
+fn rows(cluster: &SimulatedCluster, broker: BrokerId) -> Vec<u64> {
     let store = cluster.servers.store.open(DATABASE);
     let objects = store.objects.borrow();
     let places = objects.keys().filter_map(|it| parse_journal_name(it));
@@ -99,13 +105,13 @@ fn rows(cluster: &Cluster, broker: BrokerId) -> Vec<u64> {
 }
 
 /// Sends messages one at a time for `ms`. Returns their latencies in ascending order.
-pub fn send_for(cluster: &Rc<Cluster>, ms: u64) -> Vec<u64> {
+pub fn send_for(cluster: &Rc<SimulatedCluster>, ms: u64) -> Vec<u64> {
     let mut times = try_sending(cluster, ms).expect("a send has failed");
     times.sort_unstable();
     times
 }
 
-pub fn try_sending(cluster: &Rc<Cluster>, ms: u64) -> Option<Vec<u64>> {
+pub fn try_sending(cluster: &Rc<SimulatedCluster>, ms: u64) -> Option<Vec<u64>> {
     let own = Rc::clone(cluster);
     outcome(cluster, async move {
         let (servers, topic) = (&own.servers, "persistent://public/default/timed");
@@ -122,8 +128,8 @@ pub fn try_sending(cluster: &Rc<Cluster>, ms: u64) -> Option<Vec<u64>> {
     })
 }
 
-pub fn busiest(cluster: &Cluster) -> Rc<Process> {
-    let objects = |it: &Rc<Process>| status(cluster, it).journal_objects;
+pub fn busiest(cluster: &SimulatedCluster) -> Rc<SimulatedProcess> {
+    let objects = |it: &Rc<SimulatedProcess>| status(cluster, it).journal_objects;
     cluster.processes().max_by_key(objects).unwrap()
 }
 
@@ -137,7 +143,7 @@ fn no_order_of_faults_and_switches_loses_a_message_or_leaves_a_row() {
     ];
     run_all(
         12,
-        |seed| run_with(seed, false, config(seed, Planted::None)),
+        |seed| run_with(seed, false, config(seed, PlantedClusterFault::None)),
         &expected,
     );
 }
@@ -146,17 +152,17 @@ fn no_order_of_faults_and_switches_loses_a_message_or_leaves_a_row() {
 fn planned_moves_and_stops_fail_no_send_during_detours() {
     run_all(
         3,
-        |seed| run_with(seed, true, config(seed, Planted::None)),
+        |seed| run_with(seed, true, config(seed, PlantedClusterFault::None)),
         &["stops", "deleted rows"],
     );
 }
 
 /// While a producer is sending, its broker's journal leaves the database and returns, and the
 /// broker is then taken over without noticing.
-fn switch_and_fence(seed: u64, planted: Planted) {
+fn switch_and_fence(seed: u64, planted: PlantedClusterFault) {
     let (run, _) = start_with(
         seed,
-        ClusterConfig {
+        SimClusterConfig {
             planted,
             ..steady(seed)
         },
@@ -174,11 +180,11 @@ fn switch_and_fence(seed: u64, planted: Planted) {
 
 #[test]
 fn the_planted_faults_of_the_switch_are_found() {
-    switch_and_fence(0, Planted::None);
+    switch_and_fence(0, PlantedClusterFault::None);
     for planted in [
-        Planted::UnguardedSwitch,
-        Planted::SwitchWithoutUpload,
-        Planted::ReceiptBeforeSwitch,
+        PlantedClusterFault::UnguardedSwitch,
+        PlantedClusterFault::SwitchWithoutUpload,
+        PlantedClusterFault::ReceiptBeforeSwitch,
     ] {
         assert_is_found(planted, switch_and_fence, &["is lost", "two contents"]);
     }
@@ -201,7 +207,7 @@ fn a_send_waits_under_a_second_when_the_database_goes_away_even_without_etcd() {
         take_database_away(cluster, 0);
         assert!(matches!(
             avoided(cluster, &broker),
-            Some(Reason::Failed(_) | Reason::Slow)
+            Some(JournalFallbackReason::Failed(_) | JournalFallbackReason::Slow)
         ));
         await_database(cluster);
         assert_eq!(status(cluster, &broker).detour.unwrap().switches, 3);
@@ -256,7 +262,10 @@ fn a_high_rate_keeps_the_journal_in_the_bucket_for_as_long_as_it_lasts() {
     let cluster = &run.cluster;
     send_for(cluster, 3 * RETURN_MS);
     let detour = status(cluster, &busiest(cluster)).detour.unwrap();
-    assert_eq!((detour.avoided, detour.switches), (Some(Reason::Rate), 2));
+    assert_eq!(
+        (detour.avoided, detour.switches),
+        (Some(JournalFallbackReason::Rate), 2)
+    );
     await_database(cluster);
 }
 
@@ -280,7 +289,7 @@ fn an_idle_broker_writes_nothing_to_the_bucket_and_leaves_a_database_that_is_awa
 
 #[test]
 fn brokers_start_and_take_over_without_the_database() {
-    let (cluster, is_calm) = (Cluster::new(1, steady(1)), false);
+    let (cluster, is_calm) = (SimulatedCluster::new(1, steady(1)), false);
     take_database_away(&cluster, u64::MAX);
     let run = Run { cluster, is_calm };
     let (cluster, topics) = (&run.cluster, load(&run.cluster));
@@ -341,7 +350,7 @@ fn journal_url_is_added_changed_and_removed_by_rolling_restarts() {
         urls.rotate_left(seed as usize % 3);
         let mut config = steady(seed);
         config.detour.as_mut().unwrap().url = "bucket".into();
-        let (cluster, is_calm) = (Cluster::new(seed, config), false);
+        let (cluster, is_calm) = (SimulatedCluster::new(seed, config), false);
         // The store checks support only journals that begin in the main bucket, so disable them and
         // rely on the clients' checks.
         cluster.servers.books.borrow_mut().is_closed = true;
@@ -379,7 +388,7 @@ fn journal_url_is_added_changed_and_removed_by_rolling_restarts() {
 fn a_broker_registers_after_an_error_of_etcd_though_the_former_journal_bucket_is_gone() {
     let mut config = steady(0);
     config.detour.as_mut().unwrap().url = "bucket".into();
-    let (cluster, is_calm) = (Cluster::new(0, config), false);
+    let (cluster, is_calm) = (SimulatedCluster::new(0, config), false);
     cluster.servers.books.borrow_mut().is_closed = true;
     let run = Run { cluster, is_calm };
     let (cluster, servers) = (&run.cluster, &run.cluster.servers);

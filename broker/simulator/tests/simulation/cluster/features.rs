@@ -13,14 +13,14 @@ use std::sync::mpsc::channel;
 
 use vela_backup::Clock;
 use vela_engine::admin::transactions::{
-    Decision, TransactionAnswer, TransactionRequest, coordinator_topic,
+    TransactionRequest, TransactionResponse, TxnDecision, coordinator_topic,
 };
-use vela_engine::admin::{Answer, TopicRequest};
+use vela_engine::admin::{AdminResponse, TopicRequest};
 use vela_engine::name::TopicName;
 use vela_proto::command_subscribe::SubType;
-use vela_simulator::client::transactions::Txn;
-use vela_simulator::client::{Got, say};
-use vela_simulator::cluster::{Cluster, Planted, Process};
+use vela_simulator::client::transactions::ClientTxnId;
+use vela_simulator::client::{DeliveredTestMessage, say};
+use vela_simulator::cluster::{PlantedClusterFault, SimulatedCluster, SimulatedProcess};
 
 use super::opening::open;
 use super::{Counts, MINUTE, Run, STEPS, config, run_all};
@@ -39,7 +39,7 @@ type Id = (u64, u64);
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
 struct Output {
     input: u64,
-    txn: Txn,
+    txn: ClientTxnId,
     due_ms: u64,
 }
 
@@ -54,7 +54,7 @@ impl Output {
         format!("{input} {} {} {due_ms:300}", txn.0, txn.1)
     }
 
-    fn of(got: &Got) -> Self {
+    fn of(got: &DeliveredTestMessage) -> Self {
         let parts: Vec<u64> = got
             .text()
             .split_whitespace()
@@ -71,9 +71,9 @@ type Outputs = BTreeMap<Id, Output>;
 #[derive(Default)]
 struct Model {
     inputs: u64,
-    opened: BTreeSet<Txn>,
+    opened: BTreeSet<ClientTxnId>,
     /// The transactions whose commit was sent and not refused.
-    committing: BTreeSet<Txn>,
+    committing: BTreeSet<ClientTxnId>,
     /// The output messages whose transaction commit was confirmed, by input number.
     committed: BTreeMap<u64, Output>,
     /// The messages delivered to the subscription of each output topic.
@@ -83,7 +83,7 @@ struct Model {
 }
 
 struct Pipeline {
-    cluster: Rc<Cluster>,
+    cluster: Rc<SimulatedCluster>,
     model: RefCell<Model>,
     /// Whether the run has only planned shard moves and no faults.
     is_calm: bool,
@@ -99,7 +99,7 @@ fn latest<'a>(outputs: impl Iterator<Item = (&'a Id, &'a Output)>) -> BTreeMap<u
 
 /// Lets time pass until a client's work is done.
 pub(super) fn finish<T: 'static>(
-    cluster: &Cluster,
+    cluster: &SimulatedCluster,
     work: impl Future<Output = T> + 'static,
 ) -> Option<T> {
     let ((sender, receiver), mut outcome) = (channel(), None);
@@ -114,11 +114,16 @@ pub(super) fn finish<T: 'static>(
 impl Pipeline {
     fn wall_ms(&self) -> u64 {
         let (store, is_direct) = (Rc::clone(&self.cluster.servers.store), true);
-        vela_simulator::bucket::Link { store, is_direct }.wall_ms()
+        vela_simulator::bucket::SimulatedBucketClient { store, is_direct }.wall_ms()
     }
 
     /// Repeats a request until its answer is the wanted one.
-    async fn ask_until(&self, topic: &str, request: TopicRequest, is_wanted: fn(Answer) -> bool) {
+    async fn ask_until(
+        &self,
+        topic: &str,
+        request: TopicRequest,
+        is_wanted: fn(AdminResponse) -> bool,
+    ) {
         let (cluster, name) = (&self.cluster, TopicName::parse(topic).unwrap());
         while !cluster
             .ask(&name, request.clone())
@@ -165,12 +170,12 @@ impl Pipeline {
         for topic in [INPUT, COMPACTED, DELAYED] {
             let describe = TopicRequest::Transaction(TransactionRequest::DescribeTopic);
             let has_none_open = |answer| match answer {
-                Answer::Transaction(TransactionAnswer::Topic(it)) => it.open.is_empty(),
+                AdminResponse::Transaction(TransactionResponse::Topic(it)) => it.open.is_empty(),
                 _ => false,
             };
             self.ask_until(topic, describe, has_none_open).await;
             let is_consumed = |answer| match answer {
-                Answer::Stats(it) => it.subscriptions["s"].backlog == 0,
+                AdminResponse::Stats(it) => it.subscriptions["s"].backlog == 0,
                 _ => false,
             };
             self.ask_until(topic, TopicRequest::Stats { oldest: false }, is_consumed)
@@ -207,11 +212,11 @@ impl Pipeline {
 }
 
 fn run(seed: u64, is_calm: bool, step: fn(&Run)) -> Counts {
-    let mut config = config(seed, Planted::None);
+    let mut config = config(seed, PlantedClusterFault::None);
     config.settings.policies.deduplication = true;
     config.settings.is_delayed_delivery_deliver_at_time_strict = true;
     config.settings.delayed_delivery_max_entries_in_memory = [4, 16, 65_536][seed as usize % 3];
-    let cluster = Cluster::new(seed, config);
+    let cluster = SimulatedCluster::new(seed, config);
     let run = Run { cluster, is_calm };
     let (cluster, servers) = (&run.cluster, &run.cluster.servers);
     let pipeline = Rc::new(Pipeline {
@@ -281,9 +286,9 @@ fn each_input_gives_one_compacted_and_one_delayed_output_through_restores() {
 #[test]
 fn a_coordinator_that_was_taken_over_denies_no_later_transaction() {
     for (is_used, is_topic) in [(true, true), (true, false), (false, true), (false, false)] {
-        let mut config = config(0, Planted::None);
+        let mut config = config(0, PlantedClusterFault::None);
         (config.brokers, config.node.shards) = (2, 1);
-        let (cluster, is_calm) = (Cluster::new(0, config), false);
+        let (cluster, is_calm) = (SimulatedCluster::new(0, config), false);
         let run = Run { cluster, is_calm };
         let (cluster, servers) = (&run.cluster, &run.cluster.servers);
         let owner = || {
@@ -292,7 +297,7 @@ fn a_coordinator_that_was_taken_over_denies_no_later_transaction() {
             let id = servers.shard_record(0).owner;
             cluster.processes().find(|it| it.id.get() == id).unwrap()
         };
-        let ask = |process: Rc<Process>, request| {
+        let ask = |process: Rc<SimulatedProcess>, request| {
             let (name, request) = (
                 coordinator_topic(0).unwrap(),
                 TopicRequest::Transaction(request),
@@ -302,7 +307,7 @@ fn a_coordinator_that_was_taken_over_denies_no_later_transaction() {
         let begin = || {
             let (role, timeout_ms) = (String::new(), 10 * MINUTE);
             match ask(owner(), TransactionRequest::Open { role, timeout_ms }) {
-                Some(Answer::Transaction(TransactionAnswer::Opened(txn))) => txn,
+                Some(AdminResponse::Transaction(TransactionResponse::Opened(txn))) => txn,
                 other => panic!("{other:?}"),
             }
         };
@@ -313,7 +318,7 @@ fn a_coordinator_that_was_taken_over_denies_no_later_transaction() {
             .threads
             .iter()
             .for_each(|it| it.pause(servers, 10 * MINUTE));
-        let (txn, role, decision) = (begin(), None, Decision::Committed);
+        let (txn, role, decision) = (begin(), None, TxnDecision::Committed);
         former.threads.iter().for_each(|it| it.pause(servers, 0));
         let request = match is_topic {
             true => TransactionRequest::Outcome(txn),
@@ -325,7 +330,7 @@ fn a_coordinator_that_was_taken_over_denies_no_later_transaction() {
         };
         let answer = ask(former, request);
         assert!(
-            matches!(answer, None | Some(Answer::Failed(_))),
+            matches!(answer, None | Some(AdminResponse::Failed(_))),
             "{answer:?}"
         );
     }

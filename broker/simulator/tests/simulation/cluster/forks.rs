@@ -4,8 +4,8 @@ use std::rc::Rc;
 use std::sync::mpsc::channel;
 
 use bytes::Bytes;
-use vela_cluster::restore::Restored;
-use vela_simulator::cluster::{Cluster, DATABASE, Process, Spare};
+use vela_cluster::restore::ClusterRestoreOutcome;
+use vela_simulator::cluster::{DATABASE, SimulatedCluster, SimulatedProcess, SpareEtcd};
 use vela_simulator::rng::seeds;
 
 use super::detours::{await_database, busiest, send_for, steady, try_sending};
@@ -28,7 +28,7 @@ fn start(seed: u64) -> Run {
     ) = (10 * MINUTE, 64 << 20, 5000);
     (config.points.interval_ms, config.points.retention_ms) = (60 * MINUTE, 600 * MINUTE);
     let run = Run {
-        cluster: Cluster::new(seed, config),
+        cluster: SimulatedCluster::new(seed, config),
         is_calm: false,
     };
     run.cluster.servers.books.borrow_mut().is_closed = true;
@@ -93,7 +93,7 @@ fn a_broker_notices_lost_rows_with_its_next_one_and_uploads_their_blocks() {
 
 /// Rolls the database back, so that metadata and journal rows lose their last seconds. Returns a
 /// broker that confirmed messages in that time.
-fn set_back(cluster: &Rc<Cluster>) -> Rc<Process> {
+fn set_back(cluster: &Rc<SimulatedCluster>) -> Rc<SimulatedProcess> {
     let (servers, rows) = (
         &cluster.servers,
         &cluster.servers.store.open(DATABASE).objects,
@@ -109,8 +109,8 @@ fn set_back(cluster: &Rc<Cluster>) -> Rc<Process> {
     broker
 }
 
-pub fn restore(cluster: &Cluster) -> Restored {
-    let spare = Spare::new(&cluster.servers);
+pub fn restore(cluster: &SimulatedCluster) -> ClusterRestoreOutcome {
+    let spare = SpareEtcd::new(&cluster.servers);
     let restored = outcome(cluster, spare.clone().restore(true)).unwrap();
     spare.install(&restored);
     restored

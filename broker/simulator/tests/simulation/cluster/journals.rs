@@ -6,12 +6,12 @@ use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
 
 use bytes::Bytes;
-use vela_backup::Client;
+use vela_backup::BucketClient;
 use vela_cluster::format::{JournalObject, JournalRecord, META, journal_name, parse_journal_name};
-use vela_cluster::reader::{MetadataLog, Reader};
+use vela_cluster::reader::{JournalReader, MetadataLog};
 use vela_cluster::{BrokerId, MetadataRequest};
-use vela_simulator::bucket::{Link, Store};
-use vela_simulator::cluster::{Cluster, Process};
+use vela_simulator::bucket::{SimulatedBucketClient, SimulatedObjectStore};
+use vela_simulator::cluster::{SimulatedCluster, SimulatedProcess};
 use vela_simulator::rng::seeds;
 
 use super::admins::ask;
@@ -22,12 +22,15 @@ use super::{MINUTE, Run};
 type Objects = BTreeMap<String, Bytes>;
 
 /// Lets time pass until `work` has ended.
-pub fn outcome<T: 'static>(cluster: &Cluster, work: impl Future<Output = T> + 'static) -> T {
+pub fn outcome<T: 'static>(
+    cluster: &SimulatedCluster,
+    work: impl Future<Output = T> + 'static,
+) -> T {
     watched(cluster, work, || ())
 }
 
 fn watched<T: 'static>(
-    cluster: &Cluster,
+    cluster: &SimulatedCluster,
     work: impl Future<Output = T> + 'static,
     mut look: impl FnMut(),
 ) -> T {
@@ -42,12 +45,17 @@ fn watched<T: 'static>(
 }
 
 /// Changes a metadata key through a broker, and returns whether the change was confirmed.
-pub fn change(cluster: &Cluster, broker: &Rc<Process>, key: &str, value: Option<Bytes>) -> bool {
+pub fn change(
+    cluster: &SimulatedCluster,
+    broker: &Rc<SimulatedProcess>,
+    key: &str,
+    value: Option<Bytes>,
+) -> bool {
     outcome(cluster, request(broker, key, value))
 }
 
 fn request(
-    broker: &Rc<Process>,
+    broker: &Rc<SimulatedProcess>,
     key: &str,
     value: Option<Bytes>,
 ) -> impl Future<Output = bool> + use<> {
@@ -60,14 +68,14 @@ fn request(
     async move { ask(&broker, request).await.is_ok() }
 }
 
-pub fn journal(cluster: &Cluster, broker: BrokerId, first: u64) -> Objects {
+pub fn journal(cluster: &SimulatedCluster, broker: BrokerId, first: u64) -> Objects {
     let objects = cluster.servers.store.objects.borrow();
     let own = objects.range(journal_name(broker, first)..journal_name(broker + 1, 0));
     let own = own.filter(|(name, _)| parse_journal_name(name).is_some());
     own.map(|(name, it)| (name.clone(), it.clone())).collect()
 }
 
-pub fn load(cluster: &Rc<Cluster>) -> Vec<Rc<Topic>> {
+pub fn load(cluster: &Rc<SimulatedCluster>) -> Vec<Rc<Topic>> {
     Vec::from_iter((0..6).map(|number| Topic::start(cluster, number, false)))
 }
 
@@ -81,11 +89,16 @@ pub fn assert_all_delivered(run: &Run, topics: &[Rc<Topic>]) {
 }
 
 /// Reads or fences a journal in a bucket that has only these objects.
-fn read(objects: &mut Objects, broker: BrokerId, record: &JournalRecord, fences: bool) -> Reader {
-    let (store, is_direct) = (Store::new(0), true);
+fn read(
+    objects: &mut Objects,
+    broker: BrokerId,
+    record: &JournalRecord,
+    fences: bool,
+) -> JournalReader {
+    let (store, is_direct) = (SimulatedObjectStore::new(0), true);
     store.objects.replace(std::mem::take(objects));
-    let bucket = Client(Link { store, is_direct });
-    let mut reader = Reader::new(broker, record, 1 << 20).with_metadata();
+    let bucket = BucketClient(SimulatedBucketClient { store, is_direct });
+    let mut reader = JournalReader::new(broker, record, 1 << 20).with_metadata();
     let mut work = pin!(async {
         match fences {
             true => reader.fence(&bucket).await.unwrap(),
@@ -103,7 +116,7 @@ fn read(objects: &mut Objects, broker: BrokerId, record: &JournalRecord, fences:
     }
 }
 
-fn last_blocks(reader: &Reader) -> Vec<(u32, u64)> {
+fn last_blocks(reader: &JournalReader) -> Vec<(u32, u64)> {
     let shards = reader.contents().shards.iter();
     shards.map(|(shard, it)| (*shard, it.last())).collect()
 }
@@ -118,7 +131,7 @@ fn spoil(objects: &mut Objects, name: &str, is_damaged: bool) -> Bytes {
 
 /// Deletes and corrupts each journal object in turn. Returns the objects whose loss drops blocks
 /// without being detected.
-fn unnoticed(cluster: &Cluster, broker: BrokerId) -> Vec<String> {
+fn unnoticed(cluster: &SimulatedCluster, broker: BrokerId) -> Vec<String> {
     let record = cluster.servers.journal_record(broker).unwrap();
     let mut all = journal(cluster, broker, record.first);
     let (whole, mut unnoticed) = (read(&mut all, broker, &record, false), Vec::new());
@@ -167,7 +180,7 @@ fn the_loss_of_any_object_is_noticed_from_a_second_after_it_was_written() {
 
 /// Deletes or corrupts a journal object of a dead broker, asserts that the takeover waits for it,
 /// and then restores it.
-pub fn assert_waits_for(cluster: &Cluster, dead: BrokerId, number: u64, is_damaged: bool) {
+pub fn assert_waits_for(cluster: &SimulatedCluster, dead: BrokerId, number: u64, is_damaged: bool) {
     let (servers, name) = (&cluster.servers, journal_name(dead, number));
     let first = servers.journal_record(dead).unwrap().first;
     let whole = spoil(&mut servers.store.objects.borrow_mut(), &name, is_damaged);
@@ -187,8 +200,9 @@ pub fn assert_waits_for(cluster: &Cluster, dead: BrokerId, number: u64, is_damag
 }
 
 /// Kills the broker with the longest journal, and returns when its requests have ended.
-pub fn kill_busiest(cluster: &Cluster) -> BrokerId {
-    let first = |it: &Rc<Process>| cluster.servers.journal_record(it.id.get()).unwrap().first;
+pub fn kill_busiest(cluster: &SimulatedCluster) -> BrokerId {
+    let first =
+        |it: &Rc<SimulatedProcess>| cluster.servers.journal_record(it.id.get()).unwrap().first;
     let dead = cluster.processes().max_by_key(first).unwrap();
     machine(cluster, &dead).down_until.set(u64::MAX);
     dead.kill();
@@ -218,7 +232,7 @@ fn the_shards_of_a_journal_with_a_gap_wait_until_the_object_is_back() {
     }
 }
 
-pub fn metadata_in_etcd(cluster: &Cluster) -> Vec<(String, Bytes)> {
+pub fn metadata_in_etcd(cluster: &SimulatedCluster) -> Vec<(String, Bytes)> {
     let etcd = cluster.servers.etcd.borrow();
     let keys = etcd.keys.iter();
     Vec::from_iter(
@@ -233,7 +247,7 @@ struct Archive {
 }
 
 impl Archive {
-    fn new(cluster: &Cluster) -> Self {
+    fn new(cluster: &SimulatedCluster) -> Self {
         let revision = cluster.servers.etcd.borrow().revision;
         Self {
             base: MetadataLog::at(revision, metadata_in_etcd(cluster)),
@@ -243,19 +257,25 @@ impl Archive {
 
     /// Changes a metadata key and archives journal objects meanwhile, because the leader may delete
     /// the object with the change before the call returns.
-    fn change(&mut self, cluster: &Cluster, broker: &Rc<Process>, key: &str, value: Option<Bytes>) {
+    fn change(
+        &mut self,
+        cluster: &SimulatedCluster,
+        broker: &Rc<SimulatedProcess>,
+        key: &str,
+        value: Option<Bytes>,
+    ) {
         let call = request(broker, key, value);
         assert!(watched(cluster, call, || self.update(cluster)));
     }
 
-    fn pass(&mut self, cluster: &Cluster, ms: u64) {
+    fn pass(&mut self, cluster: &SimulatedCluster, ms: u64) {
         for _ in 0..ms / 100 {
             cluster.pass(100);
             self.update(cluster);
         }
     }
 
-    fn update(&mut self, cluster: &Cluster) {
+    fn update(&mut self, cluster: &SimulatedCluster) {
         let ids = cluster.processes().map(|it| it.id.get());
         self.objects
             .extend(ids.flat_map(|id| journal(cluster, id, 0)));
@@ -366,8 +386,9 @@ fn a_full_journal_takes_changes_of_metadata() {
     for broker in &brokers {
         broker.threads[2].pause(&cluster.servers, 10 * MINUTE);
     }
-    let is_full =
-        |it: &&Rc<Process>| status(cluster, it).held_bytes >= cluster.config.node.held_bytes;
+    let is_full = |it: &&Rc<SimulatedProcess>| {
+        status(cluster, it).held_bytes >= cluster.config.node.held_bytes
+    };
     assert!(cluster.pass_until(5 * MINUTE, || brokers.iter().any(|it| is_full(&it))));
     let full = brokers.iter().find(is_full).unwrap();
     assert!(change(cluster, full, "key", Some(Bytes::new())) && is_full(&full));

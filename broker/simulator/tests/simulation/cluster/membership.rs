@@ -3,8 +3,11 @@
 
 use std::rc::Rc;
 
-use vela_cluster::Status;
-use vela_simulator::cluster::{Cluster, ClusterConfig, Link, Machine, Planted, Process};
+use vela_cluster::ClusterNodeStatus;
+use vela_simulator::cluster::{
+    PlantedClusterFault, ServerLink, SimClusterConfig, SimulatedCluster, SimulatedMachine,
+    SimulatedProcess,
+};
 use vela_simulator::rng::seeds;
 use vela_test_support::coordination_contract::violations;
 
@@ -13,15 +16,15 @@ use super::journals::outcome;
 use super::{MINUTE, Run, config};
 
 /// Starts three brokers with one shard each, and returns their processes, oldest first.
-pub fn start(seed: u64) -> (Run, Vec<Rc<Process>>) {
-    start_with(seed, config(seed, Planted::None))
+pub fn start(seed: u64) -> (Run, Vec<Rc<SimulatedProcess>>) {
+    start_with(seed, config(seed, PlantedClusterFault::None))
 }
 
-pub fn start_with(seed: u64, mut config: ClusterConfig) -> (Run, Vec<Rc<Process>>) {
+pub fn start_with(seed: u64, mut config: SimClusterConfig) -> (Run, Vec<Rc<SimulatedProcess>>) {
     println!("VELA_SIM_SEED={seed}");
     (config.brokers, config.node.shards, config.node.balances) = (3, 3, true);
     (config.node.lease_ms, config.node.round_ms) = (5000, 2000);
-    let (cluster, is_calm) = (Cluster::new(seed, config), false);
+    let (cluster, is_calm) = (SimulatedCluster::new(seed, config), false);
     let run = Run { cluster, is_calm };
     run.cluster.pass(10_000);
     run.await_owners();
@@ -30,16 +33,19 @@ pub fn start_with(seed: u64, mut config: ClusterConfig) -> (Run, Vec<Rc<Process>
     (run, brokers)
 }
 
-pub fn machine<'a>(cluster: &'a Cluster, broker: &Process) -> &'a Machine {
+pub fn machine<'a>(
+    cluster: &'a SimulatedCluster,
+    broker: &SimulatedProcess,
+) -> &'a SimulatedMachine {
     let mut machines = cluster.machines.iter();
     machines.find(|it| it.name == broker.name).unwrap()
 }
 
-fn shard_of(broker: &Process) -> Option<u32> {
+fn shard_of(broker: &SimulatedProcess) -> Option<u32> {
     (0..3).find(|shard| broker.routing.is_here(*shard))
 }
 
-pub fn status(cluster: &Cluster, broker: &Process) -> Status {
+pub fn status(cluster: &SimulatedCluster, broker: &SimulatedProcess) -> ClusterNodeStatus {
     let (handle, (sender, answer)) = (broker.handle(), std::sync::mpsc::channel());
     cluster.spawn(async move { sender.send(handle.status().await).unwrap() });
     cluster.pass(10);
@@ -149,7 +155,7 @@ fn a_take_over_keeps_the_journal_of_a_shard_whose_record_is_missing() {
 }
 
 /// Makes all other brokers observe that `broker`'s port refuses connections.
-pub fn refuse(cluster: &Cluster, broker: &Process) {
+pub fn refuse(cluster: &SimulatedCluster, broker: &SimulatedProcess) {
     for other in cluster.processes().filter(|it| it.name != broker.name) {
         other.handle().note_refusal(broker.id.get(), true);
     }
@@ -160,9 +166,9 @@ fn a_broker_whose_port_refuses_is_taken_over_at_once_but_not_twice_in_a_minute()
     for seed in seeds(4) {
         let (run, brokers) = start_with(
             seed,
-            ClusterConfig {
+            SimClusterConfig {
                 latency_ms: 25,
-                ..config(seed, Planted::None)
+                ..config(seed, PlantedClusterFault::None)
             },
         );
         let (cluster, machine) = (
@@ -197,14 +203,14 @@ fn a_broker_that_all_others_refuse_ends_no_lease() {
 #[test]
 fn the_simulated_stores_keep_the_contract_of_a_metadata_store() {
     for seed in seeds(4) {
-        let cluster = Cluster::new(
+        let cluster = SimulatedCluster::new(
             seed,
-            ClusterConfig {
+            SimClusterConfig {
                 brokers: 0,
-                ..config(seed, Planted::None)
+                ..config(seed, PlantedClusterFault::None)
             },
         );
-        let link = Link::new(&cluster.servers);
+        let link = ServerLink::new(&cluster.servers);
         assert_eq!(
             outcome(&cluster, async move { violations(&link).await }),
             Ok(vec![])

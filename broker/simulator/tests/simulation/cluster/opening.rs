@@ -2,7 +2,7 @@
 
 use vela_proto::{self as proto, BaseCommand, base_command::Type};
 use vela_simulator::client::say;
-use vela_simulator::cluster::{Cluster, Connection};
+use vela_simulator::cluster::{ClientSocketEnd, SimulatedCluster};
 
 /// How long a client waits for the answer to CONNECT, LOOKUP, PRODUCER or SUBSCRIBE.
 const OPENING_MS: u64 = 3000;
@@ -20,8 +20,8 @@ pub fn lookup(topic: &str) -> BaseCommand {
 }
 
 pub async fn ask(
-    cluster: &Cluster,
-    connection: &Connection,
+    cluster: &SimulatedCluster,
+    connection: &ClientSocketEnd,
     command: &BaseCommand,
 ) -> Option<BaseCommand> {
     connection.say(command);
@@ -29,7 +29,7 @@ pub async fn ask(
     Some(answer.ok()?.command)
 }
 
-pub async fn connect(cluster: &Cluster, url: &str) -> Option<Connection> {
+pub async fn connect(cluster: &SimulatedCluster, url: &str) -> Option<ClientSocketEnd> {
     let is_it = |name: &str| url.starts_with(&format!("pulsar://{name}:"));
     let machine = cluster.machines.iter().find(|it| is_it(&it.name));
     let connection = machine.unwrap().process()?.connect()?;
@@ -39,7 +39,7 @@ pub async fn connect(cluster: &Cluster, url: &str) -> Option<Connection> {
     Some(connection)
 }
 
-pub async fn connect_any(cluster: &Cluster) -> Option<Connection> {
+pub async fn connect_any(cluster: &SimulatedCluster) -> Option<ClientSocketEnd> {
     connect(
         cluster,
         &format!("pulsar://{}:", cluster.any_machine().name),
@@ -50,11 +50,11 @@ pub async fn connect_any(cluster: &Cluster) -> Option<Connection> {
 /// Opens a producer or a consumer, on the `assigned` broker if there is one, or else on the broker
 /// that a lookup returns.
 pub async fn open(
-    cluster: &Cluster,
+    cluster: &SimulatedCluster,
     topic: &str,
     mut assigned: Option<String>,
     command: &BaseCommand,
-) -> Connection {
+) -> ClientSocketEnd {
     loop {
         if let Some(connection) = try_open(cluster, topic, assigned.take(), command).await {
             return connection;
@@ -65,11 +65,11 @@ pub async fn open(
 
 /// Makes one attempt to open a producer or a consumer.
 pub async fn try_open(
-    cluster: &Cluster,
+    cluster: &SimulatedCluster,
     topic: &str,
     mut url: Option<String>,
     command: &BaseCommand,
-) -> Option<Connection> {
+) -> Option<ClientSocketEnd> {
     if url.is_none() {
         let any = connect_any(cluster).await?;
         let answer = ask(cluster, &any, &lookup(topic)).await?;

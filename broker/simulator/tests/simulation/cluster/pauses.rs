@@ -5,14 +5,14 @@ use std::future::poll_fn;
 use std::rc::Rc;
 use std::task::Poll;
 
-use vela_simulator::cluster::Cluster;
+use vela_simulator::cluster::SimulatedCluster;
 
 use super::MINUTE;
 
 /// Runs `work`, and pauses it at its `waits`-th await while `meanwhile` runs. Returns the results
 /// of both, or `None` if `work` finishes sooner.
 pub fn with_pause<T: 'static, U>(
-    cluster: &Cluster,
+    cluster: &SimulatedCluster,
     work: impl Future<Output = T> + 'static,
     waits: u64,
     meanwhile: impl FnOnce() -> U,

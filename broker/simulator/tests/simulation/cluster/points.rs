@@ -5,13 +5,16 @@ use std::collections::BTreeSet;
 use std::rc::Rc;
 
 use prost::Message;
-use vela_backup::{Error, PointId, Status};
+use vela_backup::{BucketStatus, ObjectStoreError, RestorePointId};
 use vela_cluster::MetadataRequest;
-use vela_cluster::format::{File, journal_name};
-use vela_cluster::points::{Counter, Hold, Key, Point, Schedule, choose};
-use vela_cluster::store::{CoordinationStore, Op};
-use vela_log::sorted::complete;
-use vela_simulator::cluster::{Cluster, Planted};
+use vela_cluster::format::{BucketFileId, journal_name};
+use vela_cluster::points::{
+    ClusterRestorePoint, RestorePointCounter, RestorePointHold, RestorePointSchedule,
+    VersionedMetadataEntry, choose,
+};
+use vela_cluster::store::{CoordinationStore, MetadataTxnOp};
+use vela_log::sorted::run_to_completion;
+use vela_simulator::cluster::{PlantedClusterFault, SimulatedCluster};
 use vela_simulator::rng::{seeds, seeds_with_fresh};
 
 use super::clients::Topic;
@@ -22,22 +25,22 @@ const RETENTION_MS: u64 = 12_000;
 /// Two brokers with a shard each.
 fn start(seed: u64) -> Run {
     println!("VELA_SIM_SEED={seed}");
-    let mut config = config(seed, Planted::None);
+    let mut config = config(seed, PlantedClusterFault::None);
     (config.brokers, config.node.shards, config.node.balances) = (2, 2, true);
     (config.node.round_ms, config.latency_ms) = (1000, 10);
     config.settings.managed_ledger_max_entries_per_ledger = 4;
-    config.points = Schedule {
+    config.points = RestorePointSchedule {
         interval_ms: 1000,
         retention_ms: RETENTION_MS,
     };
-    let (cluster, is_calm) = (Cluster::new(seed, config), false);
+    let (cluster, is_calm) = (SimulatedCluster::new(seed, config), false);
     let run = Run { cluster, is_calm };
     run.await_owners();
     run
 }
 
 /// Publishes to a new topic for a while, and consumes it all.
-fn load(cluster: &Rc<Cluster>, number: u64, meanwhile: impl FnOnce()) {
+fn load(cluster: &Rc<SimulatedCluster>, number: u64, meanwhile: impl FnOnce()) {
     let topic = Topic::start(cluster, number, false);
     cluster.pass(RETENTION_MS / 2);
     meanwhile();
@@ -46,7 +49,7 @@ fn load(cluster: &Rc<Cluster>, number: u64, meanwhile: impl FnOnce()) {
     assert!(cluster.pass_until(5 * MINUTE, || topic.has_ended()));
 }
 
-fn names(cluster: &Cluster, prefix: &str) -> BTreeSet<String> {
+fn names(cluster: &SimulatedCluster, prefix: &str) -> BTreeSet<String> {
     let objects = cluster.servers.store.objects.borrow();
     objects
         .keys()
@@ -55,13 +58,16 @@ fn names(cluster: &Cluster, prefix: &str) -> BTreeSet<String> {
         .collect()
 }
 
-fn newest(cluster: &Cluster) -> (PointId, Point) {
+fn newest(cluster: &SimulatedCluster) -> (RestorePointId, ClusterRestorePoint) {
     let bucket = cluster.servers.direct();
-    let id = complete(choose(&bucket, None)).unwrap();
-    (id, complete(Point::load(&bucket, id)).unwrap())
+    let id = run_to_completion(choose(&bucket, None)).unwrap();
+    (
+        id,
+        run_to_completion(ClusterRestorePoint::load(&bucket, id)).unwrap(),
+    )
 }
 
-fn total(cluster: &Cluster, figure: fn(&Status) -> u64) -> u64 {
+fn total(cluster: &SimulatedCluster, figure: fn(&BucketStatus) -> u64) -> u64 {
     cluster
         .machines
         .iter()
@@ -69,7 +75,7 @@ fn total(cluster: &Cluster, figure: fn(&Status) -> u64) -> u64 {
         .sum()
 }
 
-fn set(cluster: &Cluster, key: &str, bytes: Option<usize>) {
+fn set(cluster: &SimulatedCluster, key: &str, bytes: Option<usize>) {
     let (key, value, expected) = (key.to_owned(), bytes.map(|it| vec![7; it].into()), None);
     let process = cluster.processes().next().unwrap();
     let change = MetadataRequest::Change {
@@ -81,9 +87,11 @@ fn set(cluster: &Cluster, key: &str, bytes: Option<usize>) {
     cluster.pass(4000);
 }
 
-fn assert_has_metadata(cluster: &Cluster) {
-    let stored = complete(newest(cluster).1.metadata(&cluster.servers.direct())).unwrap();
-    let stored = stored.iter().map(|Key { key, value, .. }| (&**key, value));
+fn assert_has_metadata(cluster: &SimulatedCluster) {
+    let stored = run_to_completion(newest(cluster).1.metadata(&cluster.servers.direct())).unwrap();
+    let stored = stored
+        .iter()
+        .map(|VersionedMetadataEntry { key, value, .. }| (&**key, value));
     let etcd = cluster.servers.etcd.borrow();
     let keys = etcd.keys.iter();
     assert!(stored.eq(keys.filter_map(|(key, it)| Some((key.strip_prefix("meta/")?, &it.bytes)))));
@@ -146,7 +154,10 @@ fn an_idle_cluster_keeps_two_points_and_writes_nothing() {
 #[test]
 fn a_point_precedes_the_first_client_and_follows_the_last_broker() {
     for seed in seeds_with_fresh(3, &[11_278_001_485_920], 0) {
-        let (cluster, is_calm) = (Cluster::new(seed, config(seed, Planted::None)), true);
+        let (cluster, is_calm) = (
+            SimulatedCluster::new(seed, config(seed, PlantedClusterFault::None)),
+            true,
+        );
         let run = Run { cluster, is_calm };
         let cluster = &run.cluster;
         while names(cluster, "points/").is_empty() {
@@ -205,7 +216,9 @@ fn a_hold_keeps_its_point_until_it_is_released_or_lapses() {
         let (id, _) = newest(cluster);
         (
             id.to_string(),
-            complete(Hold::take(&bucket, id, number)).unwrap().0,
+            run_to_completion(RestorePointHold::take(&bucket, id, number))
+                .unwrap()
+                .0,
         )
     };
     let ((first, killed), (second, mut renewed)) = (take(0), take(1));
@@ -213,14 +226,14 @@ fn a_hold_keeps_its_point_until_it_is_released_or_lapses() {
     for minute in 1..=16 {
         assert!(minute > 8 || names(cluster, "points/").contains(&first));
         cluster.pass(MINUTE);
-        complete(renewed.renew(&bucket));
+        run_to_completion(renewed.renew(&bucket));
     }
     assert_eq!(names(cluster, "points/").first(), Some(&second));
     assert!(matches!(
-        complete(killed.release(&bucket)),
-        Err(Error::Refused(_))
+        run_to_completion(killed.release(&bucket)),
+        Err(ObjectStoreError::Refused(_))
     ));
-    assert_eq!(complete(renewed.release(&bucket)), Ok(()));
+    assert_eq!(run_to_completion(renewed.release(&bucket)), Ok(()));
     cluster.pass(RETENTION_MS);
     assert_eq!(
         ["points/", "holds/"].map(|it| names(cluster, it).len()),
@@ -232,13 +245,13 @@ fn a_hold_keeps_its_point_until_it_is_released_or_lapses() {
 fn no_file_is_deleted_during_a_repair_or_by_an_inventory_from_before_it() {
     let run = start(3);
     let (cluster, bucket) = (&run.cluster, run.cluster.servers.direct());
-    let hold = complete(Hold::all(&bucket, 1)).unwrap();
+    let hold = run_to_completion(RestorePointHold::all(&bucket, 1)).unwrap();
     load(cluster, 0, || cluster.pass(2 * RETENTION_MS));
     assert!(!names(cluster, "inventories/").is_empty());
     let marks = [0, 1].map(|shard| {
         let mut record = cluster.servers.shard_record(shard);
         record.repaired = record.manifest.epoch + 1;
-        Op::Put(
+        MetadataTxnOp::Put(
             format!("shards/{shard}"),
             record.encode_to_vec().into(),
             None,
@@ -247,7 +260,7 @@ fn no_file_is_deleted_during_a_repair_or_by_an_inventory_from_before_it() {
     let link = cluster.processes().next().unwrap().link.clone();
     cluster.spawn(async move { assert!(link.commit(&[], &marks).await.is_ok()) });
     cluster.pass(1000);
-    complete(hold.release(&bucket)).unwrap();
+    run_to_completion(hold.release(&bucket)).unwrap();
     let has_deleted = || {
         cluster
             .servers
@@ -299,7 +312,7 @@ fn a_lost_object_that_has_a_copy_is_stored_again() {
                 servers.journal_record(busy().owner).unwrap().first,
             )
         },
-        &|| File::from(busy().manifest.checkpoint.unwrap()).name(busy().manifest.shard, 0),
+        &|| BucketFileId::from(busy().manifest.checkpoint.unwrap()).name(busy().manifest.shard, 0),
     ];
     cluster.pass(2 * MINUTE);
     for victim in victims {
@@ -329,9 +342,9 @@ fn a_leader_that_finds_a_later_generation_deletes_no_file_and_ends() {
         .iter()
         .for_each(|it| it.down_until.set(u64::MAX));
     let ((id, point), (generation, number)) = (newest(cluster), (1, 1));
-    complete(point.store(
+    run_to_completion(point.store(
         &bucket,
-        Counter { generation, number }.at(id.wall_ms),
+        RestorePointCounter { generation, number }.at(id.wall_ms),
         Vec::new(),
     ))
     .unwrap();

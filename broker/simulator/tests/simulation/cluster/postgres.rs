@@ -5,10 +5,10 @@ use std::rc::Rc;
 
 use bytes::Bytes;
 use futures_util::future::join_all;
-use vela_cluster::{End, MetadataError, MetadataReply, MetadataRequest};
+use vela_cluster::{MetadataError, MetadataReply, MetadataRequest, NodeExitReason};
 use vela_simulator::client::say;
 use vela_simulator::cluster::postgres::LAG;
-use vela_simulator::cluster::{Cluster, Planted, Process};
+use vela_simulator::cluster::{PlantedClusterFault, SimulatedCluster, SimulatedProcess};
 use vela_simulator::rng::seeds;
 
 use super::admins::ask;
@@ -20,7 +20,7 @@ use super::{MINUTE, Run};
 
 const LEASE_MS: u64 = 5000;
 
-pub(super) fn start(seed: u64, planted: Planted, latency_ms: u64) -> Run {
+pub(super) fn start(seed: u64, planted: PlantedClusterFault, latency_ms: u64) -> Run {
     println!("VELA_SIM_SEED={seed}");
     let mut config = steady(seed);
     (config.brokers, config.planted, config.latency_ms) = (3, planted, latency_ms);
@@ -35,7 +35,7 @@ pub(super) fn start(seed: u64, planted: Planted, latency_ms: u64) -> Run {
     config.shard.extents = 1 << 16;
     config.settings.policies.auto_creation.partitions = 4;
     let run = Run {
-        cluster: Cluster::new(seed, config),
+        cluster: SimulatedCluster::new(seed, config),
         is_calm: false,
     };
     run.cluster.servers.use_postgres(5);
@@ -86,11 +86,11 @@ fn fail_over(run: &Run, lost: u64) {
     }
 }
 
-fn has_noticed(broker: &Process) -> bool {
-    matches!(&*broker.end.borrow(), Some(End::Fenced(text) | End::Refused(text)) if text.contains("older than the bucket"))
+fn has_noticed(broker: &SimulatedProcess) -> bool {
+    matches!(&*broker.end.borrow(), Some(NodeExitReason::Fenced(text) | NodeExitReason::Refused(text)) if text.contains("older than the bucket"))
 }
 
-fn assert_brokers_agree(cluster: &Cluster) {
+fn assert_brokers_agree(cluster: &SimulatedCluster) {
     assert!(change(
         cluster,
         &cluster.processes().next().unwrap(),
@@ -110,7 +110,7 @@ fn assert_brokers_agree(cluster: &Cluster) {
     }
 }
 
-fn run_with_failover(seed: u64, planted: Planted) {
+fn run_with_failover(seed: u64, planted: PlantedClusterFault) {
     let run = start(seed, planted, [3, 20][seed as usize % 2]);
     let (cluster, topics) = (&run.cluster, load(&run.cluster));
     let lost = cluster.servers.below(LAG + 1);
@@ -139,14 +139,14 @@ fn run_with_failover(seed: u64, planted: Planted) {
 
 #[test]
 fn a_failover_loses_no_message_and_stops_all_brokers_or_none() {
-    seeds(24).for_each(|seed| run_with_failover(seed, Planted::None));
+    seeds(24).for_each(|seed| run_with_failover(seed, PlantedClusterFault::None));
 }
 
 #[test]
 fn revision_numbers_alone_do_not_show_every_fork() {
     assert!((0..100).any(|seed| {
         catch_unwind(AssertUnwindSafe(|| {
-            run_with_failover(seed, Planted::UnverifiedServer)
+            run_with_failover(seed, PlantedClusterFault::UnverifiedServer)
         }))
         .is_err()
     }));
@@ -156,7 +156,7 @@ fn revision_numbers_alone_do_not_show_every_fork() {
 fn a_wave_of_changes_does_not_delay_a_takeover() {
     for seed in seeds(2) {
         let [at_rest, in_wave] = [0, 1000].map(|clients| {
-            let run = start(seed, Planted::None, 3);
+            let run = start(seed, PlantedClusterFault::None, 3);
             let (cluster, mut brokers) = (&run.cluster, Vec::from_iter(run.cluster.processes()));
             let dead = brokers.pop().unwrap();
             keep_down(cluster);
@@ -187,7 +187,7 @@ fn a_wave_of_changes_does_not_delay_a_takeover() {
 #[test]
 fn of_changes_that_share_a_transaction_only_the_conflicting_ones_fail() {
     for seed in seeds(4) {
-        let run = start(seed, Planted::None, 3);
+        let run = start(seed, PlantedClusterFault::None, 3);
         let cluster = &run.cluster;
         let keys = Vec::from_iter((0..300).map(|_| cluster.servers.below(400)));
         let requests = keys.iter().map(|key| {
@@ -217,7 +217,7 @@ fn of_changes_that_share_a_transaction_only_the_conflicting_ones_fail() {
 
 #[test]
 fn no_broker_denies_a_partition_that_another_has_named() {
-    let run = start(0, Planted::None, 3);
+    let run = start(0, PlantedClusterFault::None, 3);
     let clients = (0..120).map(|number| {
         let cluster = Rc::clone(&run.cluster);
         async move {

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use vela_cluster::MetadataRequest;
 use vela_proto::{BaseCommand, ServerError};
 use vela_simulator::client::say;
-use vela_simulator::cluster::{Cluster, Connection, Planted};
+use vela_simulator::cluster::{ClientSocketEnd, PlantedClusterFault, SimulatedCluster};
 use vela_simulator::rng::seeds;
 
 use super::admins::ask;
@@ -26,7 +26,7 @@ struct Case {
     request: BaseCommand,
 }
 
-fn draw_case(cluster: &Cluster, number: u64) -> Case {
+fn draw_case(cluster: &SimulatedCluster, number: u64) -> Case {
     let (namespace, inside) = (
         format!("namespace/public/n{number}"),
         format!("persistent://public/n{number}/t"),
@@ -64,7 +64,7 @@ fn draw_case(cluster: &Cluster, number: u64) -> Case {
     }
 }
 
-async fn response(cluster: &Cluster, connection: &Connection) -> BaseCommand {
+async fn response(cluster: &SimulatedCluster, connection: &ClientSocketEnd) -> BaseCommand {
     let next = connection.next(cluster.servers.now() + 10_000).await;
     next.ok().map(|it| it.command).expect("no response")
 }
@@ -77,7 +77,7 @@ fn error_of(response: BaseCommand) -> Option<ServerError> {
 }
 
 /// Connects to the topic's owner for a producer or consumer, and otherwise to any broker.
-async fn connect_for(cluster: &Cluster, request: &BaseCommand) -> Connection {
+async fn connect_for(cluster: &SimulatedCluster, request: &BaseCommand) -> ClientSocketEnd {
     let any = connect_any(cluster).await.unwrap();
     let of_producer = request.producer.as_ref().map(|it| &it.topic);
     let Some(topic) = of_producer.or(request.subscribe.as_ref().map(|it| &it.topic)) else {
@@ -90,7 +90,7 @@ async fn connect_for(cluster: &Cluster, request: &BaseCommand) -> Connection {
 
 /// Writes a metadata key and returns as soon as the store has the change, before the brokers have
 /// polled for it.
-async fn store(cluster: &Cluster, key: &str, value: &'static str) {
+async fn store(cluster: &SimulatedCluster, key: &str, value: &'static str) {
     let (broker, stored) = (
         cluster.any_machine().process().unwrap(),
         format!("{}{key}", vela_cluster::format::META),
@@ -116,13 +116,13 @@ async fn store(cluster: &Cluster, key: &str, value: &'static str) {
     }
 }
 
-fn cut_all_from_the_store(cluster: &Cluster, ms: u64) {
+fn cut_all_from_the_store(cluster: &SimulatedCluster, ms: u64) {
     for machine in &cluster.machines {
         machine.cuts.etcd_until.set(cluster.servers.now() + ms);
     }
 }
 
-async fn check(cluster: Rc<Cluster>, case: Case, is_cut: bool) {
+async fn check(cluster: Rc<SimulatedCluster>, case: Case, is_cut: bool) {
     let connection = connect_for(&cluster, &case.request).await;
     connection.say(&case.request);
     let error = error_of(response(&cluster, &connection).await);
@@ -152,7 +152,7 @@ async fn check(cluster: Rc<Cluster>, case: Case, is_cut: bool) {
 #[test]
 fn no_broker_denies_what_the_store_allows() {
     for seed in seeds(8) {
-        let run = start(seed, Planted::None, 3);
+        let run = start(seed, PlantedClusterFault::None, 3);
         let cluster = &run.cluster;
         for number in 0..=20 {
             let (case, broker) = (
@@ -174,7 +174,7 @@ fn no_broker_denies_what_the_store_allows() {
 
 #[test]
 fn a_flood_of_refusals_is_answered_completely() {
-    let run = start(0, Planted::None, 3);
+    let run = start(0, PlantedClusterFault::None, 3);
     let cluster = Rc::clone(&run.cluster);
     outcome(&run.cluster, async move {
         let (connection, began) = (connect_any(&cluster).await.unwrap(), cluster.servers.now());
@@ -197,7 +197,7 @@ fn a_flood_of_refusals_is_answered_completely() {
 
 #[test]
 fn without_the_store_a_refusal_is_retriable_and_delays_no_other_command() {
-    let run = start(0, Planted::None, 3);
+    let run = start(0, PlantedClusterFault::None, 3);
     let cluster = Rc::clone(&run.cluster);
     outcome(&run.cluster, async move {
         let connection = connect_any(&cluster).await.unwrap();
@@ -231,7 +231,7 @@ fn without_the_store_a_refusal_is_retriable_and_delays_no_other_command() {
 
 #[test]
 fn a_producer_that_is_closed_during_the_recheck_is_not_opened() {
-    let run = start(0, Planted::None, 3);
+    let run = start(0, PlantedClusterFault::None, 3);
     let cluster = Rc::clone(&run.cluster);
     outcome(&run.cluster, async move {
         for number in 0..10 {

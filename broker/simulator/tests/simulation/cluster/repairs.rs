@@ -10,15 +10,15 @@ use std::future::poll_fn;
 use std::rc::Rc;
 
 use bytes::Bytes;
-use vela_backup::Error;
-use vela_cluster::files::Files;
+use vela_backup::ObjectStoreError;
+use vela_cluster::files::BucketShardFiles;
 use vela_cluster::format::{journal_name, parse_journal_name};
-use vela_cluster::repair::{ClusterShard, Finding, Findings};
-use vela_cluster::store::Op;
-use vela_cluster::{CoordinationStore, DetourConfig};
+use vela_cluster::repair::{ClusterCheckResult, ShardCheckResult, StoredClusterShard};
+use vela_cluster::store::MetadataTxnOp;
+use vela_cluster::{CoordinationStore, FastStoreConfig};
 use vela_log::Position;
-use vela_simulator::client::{Got, say};
-use vela_simulator::cluster::{Cluster, DATABASE, Planted};
+use vela_simulator::client::{DeliveredTestMessage, say};
+use vela_simulator::cluster::{DATABASE, PlantedClusterFault, SimulatedCluster};
 use vela_simulator::rng::seeds;
 use vela_test_support::stored_shard_contract::violations;
 
@@ -47,7 +47,7 @@ fn finish<T: 'static>(run: &Run, work: impl Future<Output = T> + 'static) -> T {
     outcome.take().unwrap()
 }
 
-fn check(run: &Run) -> Findings {
+fn check(run: &Run) -> ClusterCheckResult {
     finish(run, Operator::new(run).check()).unwrap()
 }
 
@@ -60,7 +60,7 @@ fn assert_sound(run: &Run) {
     }
 }
 
-fn mend(run: &Run, findings: Findings) {
+fn mend(run: &Run, findings: ClusterCheckResult) {
     finish(run, Operator::new(run).repair(findings)).unwrap();
     assert_sound(run);
 }
@@ -76,7 +76,11 @@ fn payload(shard: u32, number: u64) -> Vec<u8> {
     format!("<{shard} {number:04}>").repeat(25).into_bytes()
 }
 
-async fn publish(cluster: Rc<Cluster>, shard: u32, numbers: std::ops::Range<u64>) -> Messages {
+async fn publish(
+    cluster: Rc<SimulatedCluster>,
+    shard: u32,
+    numbers: std::ops::Range<u64>,
+) -> Messages {
     let (name, mut sent) = (topic(shard), Messages::new());
     let connection = open(&cluster, &name, None, &say::producer(&name, 1, 1, None)).await;
     for number in numbers {
@@ -94,13 +98,13 @@ async fn publish(cluster: Rc<Cluster>, shard: u32, numbers: std::ops::Range<u64>
     sent
 }
 
-async fn consume(cluster: Rc<Cluster>, shard: u32) -> Messages {
+async fn consume(cluster: Rc<SimulatedCluster>, shard: u32) -> Messages {
     let (name, mut messages) = (topic(shard), Messages::new());
     let subscribe = say::subscribe_command(say::subscribe(&name, "s", false, 1, 1));
     let connection = open(&cluster, &name, None, &subscribe).await;
     connection.say(&say::flow(1, 1000));
     while let Ok(incoming) = connection.next(cluster.servers.now() + 1000).await {
-        if let Some(got) = Got::from(&incoming) {
+        if let Some(got) = DeliveredTestMessage::from(&incoming) {
             let number = str::from_utf8(&got.payload[3..7]).unwrap().parse().unwrap();
             assert_eq!(got.payload[..], payload(shard, number));
             messages.insert(Position::new(got.ledger as i64, got.entry as i64), number);
@@ -109,8 +113,8 @@ async fn consume(cluster: Rc<Cluster>, shard: u32) -> Messages {
     messages
 }
 
-fn stopped(seed: u64, detour: Option<DetourConfig>, unloads: bool) -> Run {
-    let mut config = config(seed, Planted::None);
+fn stopped(seed: u64, detour: Option<FastStoreConfig>, unloads: bool) -> Run {
+    let mut config = config(seed, PlantedClusterFault::None);
     config.settings.unload_at_once(unloads);
     (config.brokers, config.cores, config.latency_ms) = (2, 1, 3);
     let node = &mut config.node;
@@ -119,7 +123,7 @@ fn stopped(seed: u64, detour: Option<DetourConfig>, unloads: bool) -> Run {
     (config.shard.beat_ms, config.shard.extents) = (20, 48);
     config.detour = detour;
     config.points.retention_ms = if unloads { 3 } else { 60 } * MINUTE;
-    let (cluster, is_calm) = (Cluster::new(seed, config), false);
+    let (cluster, is_calm) = (SimulatedCluster::new(seed, config), false);
     cluster
         .machines
         .iter()
@@ -154,7 +158,7 @@ impl Original {
         Self::with(seed, None)
     }
 
-    fn with(seed: u64, detour: Option<DetourConfig>) -> Self {
+    fn with(seed: u64, detour: Option<FastStoreConfig>) -> Self {
         Self::on(seed, stopped(seed, detour, false))
     }
 
@@ -285,7 +289,7 @@ fn try_object(original: &Original, (name, bytes): (&str, &[u8]), how: Harm, mome
     let is_damaged = !findings.is_sound();
     if is_damaged {
         assert!(format!("{findings:?}").contains(name), "{findings:#?}");
-        let lines = |shard: &Finding| {
+        let lines = |shard: &ShardCheckResult| {
             shard
                 .report
                 .damage
@@ -372,10 +376,15 @@ fn each_lost_or_damaged_object_is_harmless_or_is_named_and_costs_only_its_messag
 #[test]
 fn a_shard_of_a_cluster_keeps_the_contract_of_stored_shards() {
     let run = &Original::new(0).run;
-    let files = Files::new(Operator::new(run).link, 1 << 20);
+    let files = BucketShardFiles::new(Operator::new(run).link, 1 << 20);
     let record = run.cluster.servers.shard_record(0);
     let broken = finish(run, async move {
-        violations(&ClusterShard::open(files, &record.manifest).await.unwrap()).await
+        violations(
+            &StoredClusterShard::open(files, &record.manifest)
+                .await
+                .unwrap(),
+        )
+        .await
     });
     assert_eq!(broken.unwrap(), [""; 0]);
 }
@@ -383,7 +392,10 @@ fn a_shard_of_a_cluster_keeps_the_contract_of_stored_shards() {
 #[test]
 fn a_check_beside_busy_and_dying_brokers_finds_nothing() {
     for (seed, config) in seeds(3).flat_map(|seed| [config, detours::config].map(|it| (seed, it))) {
-        let (cluster, is_calm) = (Cluster::new(seed, config(seed, Planted::None)), false);
+        let (cluster, is_calm) = (
+            SimulatedCluster::new(seed, config(seed, PlantedClusterFault::None)),
+            false,
+        );
         let run = &Run { cluster, is_calm };
         run.await_owners();
         (0..3).for_each(|it| drop(Topic::start(&run.cluster, it, false)));
@@ -437,11 +449,11 @@ fn overtake_at_each_step(original: &Original, harm: impl Fn(&Run), lost: &[u8]) 
 #[test]
 fn an_unreadable_record_of_a_shard_is_replaced_with_nothing_lost() {
     let (original, key) = (Original::new(0), || "shards/1".to_owned());
-    let garbage = Op::Put(key(), vec![0xff; 9].into(), None);
+    let garbage = MetadataTxnOp::Put(key(), vec![0xff; 9].into(), None);
     for (op, runs) in [
         (garbage.clone(), true),
         (garbage, false),
-        (Op::Delete(key()), false),
+        (MetadataTxnOp::Delete(key()), false),
     ] {
         let (run, mut later) = (&original.copy(), Messages::new());
         if runs {
@@ -514,7 +526,7 @@ fn a_loss_after_the_question_is_not_given_up_unasked() {
     };
     assert!(matches!(
         finish(run, operator.repair(findings)),
-        Err(Error::Refused(_))
+        Err(ObjectStoreError::Refused(_))
     ));
     assert_eq!(run.cluster.servers.shard_record(0), before);
 }
@@ -526,13 +538,13 @@ fn an_empty_or_silent_bucket_is_not_taken_for_damage() {
     store.away_until.set(u64::MAX);
     assert!(matches!(
         finish(run, Operator::new(run).check()),
-        Err(Error::Failed(_))
+        Err(ObjectStoreError::Failed(_))
     ));
     store.away_until.set(0);
     store.objects.take();
     assert!(matches!(
         finish(run, Operator::new(run).check()),
-        Err(Error::Refused(_))
+        Err(ObjectStoreError::Refused(_))
     ));
 }
 
@@ -551,6 +563,9 @@ fn a_bucket_that_vanishes_during_a_repair_costs_no_shard() {
         }
         repair.as_mut().poll(cx)
     });
-    assert!(matches!(finish(run, unmounting), Err(Error::Refused(_))));
+    assert!(matches!(
+        finish(run, unmounting),
+        Err(ObjectStoreError::Refused(_))
+    ));
     assert_eq!(run.cluster.servers.shard_record(0), before);
 }

@@ -7,10 +7,13 @@ use std::rc::Rc;
 use std::task::Poll;
 
 use prost::Message;
-use vela_backup::Error;
+use vela_backup::ObjectStoreError;
 use vela_cluster::format::{ClusterRecord, JournalObject, parse_journal_name};
-use vela_cluster::restore::Restored;
-use vela_simulator::cluster::{Cluster, ClusterConfig, DATABASE, Planted, Remains, Servers, Spare};
+use vela_cluster::restore::ClusterRestoreOutcome;
+use vela_simulator::cluster::{
+    BucketOnlyCopy, DATABASE, PlantedClusterFault, SimClusterConfig, SimulatedCluster,
+    SimulatedServers, SpareEtcd,
+};
 use vela_simulator::rng::seeds;
 
 use super::admins::Admins;
@@ -19,9 +22,9 @@ use super::journals::assert_all_delivered;
 use super::pauses::with_pause;
 use super::{Counts, MINUTE, Run, config, detours, run_all};
 
-type Outcome = Result<Restored, Error>;
+type Outcome = Result<ClusterRestoreOutcome, ObjectStoreError>;
 
-fn names(servers: &Servers, prefix: &str) -> Vec<String> {
+fn names(servers: &SimulatedServers, prefix: &str) -> Vec<String> {
     let objects = servers.store.objects.borrow();
     objects
         .keys()
@@ -30,7 +33,7 @@ fn names(servers: &Servers, prefix: &str) -> Vec<String> {
         .collect()
 }
 
-fn assert_whole(restored: &Restored) {
+fn assert_whole(restored: &ClusterRestoreOutcome) {
     assert!(
         restored.losses.is_empty()
             && restored.waiting.is_empty()
@@ -40,10 +43,13 @@ fn assert_whole(restored: &Restored) {
 }
 
 /// Checks that a restore from the bucket's current contents recovers everything that was confirmed.
-pub(super) fn check_remains(cluster: &Cluster, admins: &Admins) {
-    let (servers, remains) = (&cluster.servers, Remains::of(&cluster.servers));
+pub(super) fn check_remains(cluster: &SimulatedCluster, admins: &Admins) {
+    let (servers, remains) = (&cluster.servers, BucketOnlyCopy::of(&cluster.servers));
     if names(servers, "points/").is_empty() {
-        assert!(matches!(remains.restore(), Err(Error::Refused(_))));
+        assert!(matches!(
+            remains.restore(),
+            Err(ObjectStoreError::Refused(_))
+        ));
         assert!(!servers.books.borrow().counts.contains_key("receipts"));
     } else {
         assert_whole(&remains.restore().unwrap());
@@ -54,7 +60,12 @@ pub(super) fn check_remains(cluster: &Cluster, admins: &Admins) {
 
 /// Runs `vela restore` into all `spares` concurrently. Each run is killed after `waits` awaits, and
 /// then has no outcome.
-fn command(cluster: &Cluster, spares: &[Spare], force: bool, waits: u64) -> Vec<Option<Outcome>> {
+fn command(
+    cluster: &SimulatedCluster,
+    spares: &[SpareEtcd],
+    force: bool,
+    waits: u64,
+) -> Vec<Option<Outcome>> {
     let outcomes = Rc::new(RefCell::new(vec![None; spares.len()]));
     for (place, spare) in spares.iter().cloned().enumerate() {
         let (outcomes, mut left) = (Rc::clone(&outcomes), waits);
@@ -77,8 +88,8 @@ fn command(cluster: &Cluster, spares: &[Spare], force: bool, waits: u64) -> Vec<
 }
 
 /// An empty etcd, or one with the keys that the cluster has now.
-fn spare(servers: &Rc<Servers>, is_stale: bool) -> Spare {
-    let spare = Spare::new(servers);
+fn spare(servers: &Rc<SimulatedServers>, is_stale: bool) -> SpareEtcd {
+    let spare = SpareEtcd::new(servers);
     if is_stale {
         let (mut state, etcd) = (spare.state.borrow_mut(), servers.etcd.borrow());
         (state.keys, state.revision) = (etcd.keys.clone(), etcd.revision);
@@ -87,7 +98,7 @@ fn spare(servers: &Rc<Servers>, is_stale: bool) -> Spare {
 }
 
 /// Whether brokers can start on an etcd.
-fn is_current(servers: &Servers, spare: &Spare) -> bool {
+fn is_current(servers: &SimulatedServers, spare: &SpareEtcd) -> bool {
     let record = spare.state.borrow().record::<ClusterRecord>("cluster");
     record.is_some_and(|it| it.generation == names(servers, "generations/").len() as u64)
 }
@@ -125,7 +136,7 @@ pub(super) fn lose_etcd(run: &Run) {
             match outcome {
                 None => servers.count("interrupted restores"),
                 Some(Ok(restored)) => done = Some((restored, spare)),
-                Some(Err(Error::Refused(text))) => {
+                Some(Err(ObjectStoreError::Refused(text))) => {
                     assert!(text.contains("another `vela restore`"), "{text}");
                     servers.count("overtaken restores");
                 }
@@ -145,17 +156,17 @@ pub(super) fn lose_etcd(run: &Run) {
 }
 
 fn start(seed: u64) -> (Run, Vec<Rc<Topic>>, Rc<Admins>) {
-    start_with(seed, config(seed, Planted::None))
+    start_with(seed, config(seed, PlantedClusterFault::None))
 }
 
-fn start_with(seed: u64, config: ClusterConfig) -> (Run, Vec<Rc<Topic>>, Rc<Admins>) {
-    let (cluster, is_calm) = (Cluster::new(seed, config), false);
+fn start_with(seed: u64, config: SimClusterConfig) -> (Run, Vec<Rc<Topic>>, Rc<Admins>) {
+    let (cluster, is_calm) = (SimulatedCluster::new(seed, config), false);
     let topics = Vec::from_iter((0..3).map(|it| Topic::start(&cluster, it, is_calm)));
     let admins = Admins::start(&cluster);
     (Run { cluster, is_calm }, topics, admins)
 }
 
-fn run(seed: u64, config: ClusterConfig) -> Counts {
+fn run(seed: u64, config: SimClusterConfig) -> Counts {
     let (run, topics, admins) = start_with(seed, config);
     let (cluster, servers) = (&run.cluster, &run.cluster.servers);
     servers
@@ -197,7 +208,11 @@ fn a_cluster_goes_on_after_restores_whatever_its_former_brokers_do() {
         "overtaken restores",
         "receipts",
     ];
-    run_all(8, |seed| run(seed, config(seed, Planted::None)), &expected);
+    run_all(
+        8,
+        |seed| run(seed, config(seed, PlantedClusterFault::None)),
+        &expected,
+    );
 }
 
 #[test]
@@ -205,7 +220,7 @@ fn no_former_broker_escapes_a_restore_by_a_switch() {
     let expected = ["brokers that run during a restore", "ranges of rows"];
     run_all(
         4,
-        |seed| run(seed, detours::config(seed, Planted::None)),
+        |seed| run(seed, detours::config(seed, PlantedClusterFault::None)),
         &expected,
     );
 }
@@ -213,7 +228,8 @@ fn no_former_broker_escapes_a_restore_by_a_switch() {
 #[test]
 fn the_stores_have_everything_at_each_moment_of_a_switch_and_back() {
     for seed in seeds(1) {
-        let (run, _topics, admins) = start_with(seed, detours::config(seed, Planted::None));
+        let (run, _topics, admins) =
+            start_with(seed, detours::config(seed, PlantedClusterFault::None));
         let (cluster, servers) = (&run.cluster, &run.cluster.servers);
         run.await_owners();
         cluster.pass(2000);
@@ -231,7 +247,7 @@ fn the_stores_have_everything_at_each_moment_of_a_switch_and_back() {
 
 #[test]
 fn a_restore_finds_the_journals_at_each_step_from_a_journal_bucket_to_a_database() {
-    let mut config = detours::config(0, Planted::None);
+    let mut config = detours::config(0, PlantedClusterFault::None);
     config.detour.as_mut().unwrap().url = "express".into();
     let (run, topics, admins) = start_with(0, config);
     let cluster = &run.cluster;
@@ -274,7 +290,7 @@ fn the_bucket_has_everything_at_each_moment_of_the_first_start_and_of_a_clean_st
 }
 
 /// Returns whether a later journal object records that this object was committed.
-fn is_attested(servers: &Servers, name: &str) -> bool {
+fn is_attested(servers: &SimulatedServers, name: &str) -> bool {
     let (_, number) = parse_journal_name(name).unwrap();
     let read =
         |name: &String| JournalObject::read(name, &servers.store.objects.borrow()[name]).unwrap();
@@ -302,7 +318,7 @@ fn one_bad_object_costs_nothing_or_is_named_and_its_shards_wait() {
         let others =
             ["cluster", "points/", "metadata/"].map(|it| names(servers, it).pop().unwrap());
         for name in some.chain(others) {
-            let remains = Remains::of(servers);
+            let remains = BucketOnlyCopy::of(servers);
             let stored = remains.0.store.objects.borrow_mut().remove(&name).unwrap();
             if servers.below(2) == 0 {
                 remains
@@ -353,7 +369,7 @@ fn a_refused_restore_fences_no_broker() {
     ] {
         let outcome = command(cluster, &[spare], force, u64::MAX);
         assert!(
-            matches!(&outcome[0], Some(Err(Error::Refused(it))) if it.contains(reason)),
+            matches!(&outcome[0], Some(Err(ObjectStoreError::Refused(it))) if it.contains(reason)),
             "{outcome:?}"
         );
     }
@@ -365,9 +381,9 @@ fn a_refused_restore_fences_no_broker() {
 #[test]
 fn a_broker_that_starts_on_the_old_etcd_during_a_restore_confirms_nothing() {
     for moment in 0..20 {
-        let mut config = config(moment, Planted::None);
+        let mut config = config(moment, PlantedClusterFault::None);
         (config.brokers, config.latency_ms) = (1, 3);
-        let (cluster, is_calm) = (Cluster::new(moment, config), false);
+        let (cluster, is_calm) = (SimulatedCluster::new(moment, config), false);
         let run = Run { cluster, is_calm };
         let (cluster, servers) = (&run.cluster, &run.cluster.servers);
         let _topic = Topic::start(cluster, 0, is_calm);
@@ -400,7 +416,7 @@ fn errors_after_pauses(meanwhile: fn(&Run)) -> Vec<(u64, String)> {
         run.await_owners();
         detours::await_database(&run.cluster);
         run.cluster.pass(2000);
-        let (servers, spare) = (&run.cluster.servers, Spare::new(&run.cluster.servers));
+        let (servers, spare) = (&run.cluster.servers, SpareEtcd::new(&run.cluster.servers));
         let restore = spare.clone().restore(true);
         match with_pause(&run.cluster, restore, waits, || meanwhile(&run)).map(|(it, ())| it) {
             None => break,
@@ -428,7 +444,7 @@ fn a_slow_restore_reports_no_loss_when_a_leader_deletes_old_points_and_journals(
 #[test]
 fn a_slow_restore_reports_no_loss_when_another_has_brought_the_cluster_back() {
     let mut errors = errors_after_pauses(|run| {
-        let spares = [Spare::new(&run.cluster.servers)];
+        let spares = [SpareEtcd::new(&run.cluster.servers)];
         let outcome = command(&run.cluster, &spares, true, u64::MAX).remove(0);
         spares[0].install(&outcome.unwrap().unwrap());
         run.cluster.processes().for_each(|it| it.kill());

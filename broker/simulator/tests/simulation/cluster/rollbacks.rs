@@ -3,11 +3,11 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use vela_backup::{Client, Error};
+use vela_backup::{BucketClient, ObjectStoreError};
 use vela_cluster::format::{CLUSTER, ClusterRecord};
-use vela_cluster::{Founding, found_or_read};
-use vela_simulator::cluster::etcd::Value;
-use vela_simulator::cluster::{Cluster, Planted, Process};
+use vela_cluster::{NewClusterParams, create_or_read_cluster};
+use vela_simulator::cluster::etcd::EtcdValue;
+use vela_simulator::cluster::{PlantedClusterFault, SimulatedCluster, SimulatedProcess};
 use vela_simulator::rng::seeds;
 
 use super::journals::{assert_all_delivered, change, load, metadata_in_etcd, outcome};
@@ -16,12 +16,12 @@ use super::{MINUTE, config};
 
 #[derive(Default)]
 pub struct Snapshot {
-    keys: BTreeMap<String, Value>,
+    keys: BTreeMap<String, EtcdValue>,
     revision: u64,
 }
 
 impl Snapshot {
-    pub fn of(cluster: &Cluster) -> Self {
+    pub fn of(cluster: &SimulatedCluster) -> Self {
         let etcd = cluster.servers.etcd.borrow();
         let (keys, revision) = (etcd.keys.clone(), etcd.revision);
         Self { keys, revision }
@@ -29,7 +29,7 @@ impl Snapshot {
 
     /// Rolls etcd back to this snapshot. With `bumps`, the revision keeps increasing, as with
     /// `--bump-revision` or in an etcd that others write to.
-    pub fn restore(&self, cluster: &Cluster, bumps: bool) {
+    pub fn restore(&self, cluster: &SimulatedCluster, bumps: bool) {
         let mut etcd = cluster.servers.etcd.borrow_mut();
         etcd.keys.clone_from(&self.keys);
         etcd.history
@@ -45,20 +45,26 @@ impl Snapshot {
 
 /// Returns whether starting a broker on this broker's machine fails with an error that names the
 /// command to fix it.
-fn is_refused(cluster: &Cluster, broker: &Process) -> bool {
+fn is_refused(cluster: &SimulatedCluster, broker: &SimulatedProcess) -> bool {
     let (link, record, metadata) = (broker.link.clone(), ClusterRecord::default(), Vec::new());
     let found = outcome(cluster, async move {
-        let bucket = Client(link.clone());
-        found_or_read(&link, &bucket, &bucket, &Founding { record, metadata }).await
+        let bucket = BucketClient(link.clone());
+        create_or_read_cluster(
+            &link,
+            &bucket,
+            &bucket,
+            &NewClusterParams { record, metadata },
+        )
+        .await
     });
     match found {
         Ok(_) => false,
-        Err(Error::Refused(text)) if text.contains("`vela restore`") => true,
+        Err(ObjectStoreError::Refused(text)) if text.contains("`vela restore`") => true,
         Err(error) => panic!("{error}"),
     }
 }
 
-pub fn keep_down(cluster: &Cluster) {
+pub fn keep_down(cluster: &SimulatedCluster) {
     (cluster.machines.iter()).for_each(|it| it.down_until.set(u64::MAX));
 }
 
@@ -109,7 +115,7 @@ fn a_start_refuses_each_earlier_revision_of_etcd_that_would_lose_anything() {
 fn running_brokers_end_before_they_change_an_etcd_that_has_gone_back() {
     for seed in seeds(8) {
         // Ensure that no restore point is written after the snapshot, and that none expires.
-        let mut config = config(seed, Planted::None);
+        let mut config = config(seed, PlantedClusterFault::None);
         (config.points.interval_ms, config.points.retention_ms) = (60 * MINUTE, 600 * MINUTE);
         let (run, brokers) = start_with(seed, config);
         let (cluster, servers, topics) = (&run.cluster, &run.cluster.servers, load(&run.cluster));

@@ -4,8 +4,10 @@
 use std::rc::Rc;
 
 use vela_cluster::format::journal_name;
-use vela_simulator::bucket::Route;
-use vela_simulator::cluster::{Cluster, Cuts, Planted, Servers};
+use vela_simulator::bucket::BucketNetworkPath;
+use vela_simulator::cluster::{
+    NetworkFaults, PlantedClusterFault, SimulatedCluster, SimulatedServers,
+};
 use vela_simulator::rng::seeds;
 
 use super::clients::Topic;
@@ -14,7 +16,7 @@ use super::{MINUTE, Run, config};
 
 /// Occasionally adds bucket slowness or errors to another fault on a machine. Slowness and
 /// throttling last until the machine's next fault.
-pub(super) fn strike(servers: &Servers, cuts: &Cuts, until: u64) {
+pub(super) fn strike(servers: &SimulatedServers, cuts: &NetworkFaults, until: u64) {
     let route = &cuts.route;
     route.heal();
     cuts.throttled_percent.set(0);
@@ -30,12 +32,12 @@ pub(super) fn strike(servers: &Servers, cuts: &Cuts, until: u64) {
 
 /// Applies `trouble` to the owner of a busy shard, and checks that every message is delivered
 /// afterwards.
-fn with_traffic(trouble: impl Fn(&Cluster, &Route)) {
+fn with_traffic(trouble: impl Fn(&SimulatedCluster, &BucketNetworkPath)) {
     for seed in seeds(3) {
         println!("VELA_SIM_SEED={seed}");
-        let mut config = config(seed, Planted::None);
+        let mut config = config(seed, PlantedClusterFault::None);
         (config.brokers, config.node.shards, config.node.balances) = (2, 1, false);
-        let (cluster, is_calm) = (Cluster::new(seed, config), false);
+        let (cluster, is_calm) = (SimulatedCluster::new(seed, config), false);
         let run = Run { cluster, is_calm };
         let cluster = &run.cluster;
         let topics = Vec::from_iter((0..3).map(|it| Topic::start(cluster, it, false)));
@@ -51,11 +53,11 @@ fn with_traffic(trouble: impl Fn(&Cluster, &Route)) {
     }
 }
 
-fn owner(cluster: &Cluster) -> u64 {
+fn owner(cluster: &SimulatedCluster) -> u64 {
     cluster.servers.shard_record(0).owner
 }
 
-fn assert_owner_stays(cluster: &Cluster, ms: u64) {
+fn assert_owner_stays(cluster: &SimulatedCluster, ms: u64) {
     let before = owner(cluster);
     assert!(!cluster.pass_until(ms, || cluster.servers.is_replaced(before)));
 }
@@ -130,7 +132,7 @@ fn passing_404s_damage_nothing_in_reads_jobs_and_a_take_over() {
 fn a_takeover_of_a_long_journal_ends_while_the_bucket_throttles() {
     for seed in seeds(3) {
         println!("VELA_SIM_SEED={seed}");
-        let mut config = config(seed, Planted::None);
+        let mut config = config(seed, PlantedClusterFault::None);
         (config.brokers, config.latency_ms) = (2, 3);
         (config.node.shards, config.node.balances) = (4, true);
         (config.node.beat_ms, config.shard.beat_ms) = (25, 25);
@@ -140,7 +142,7 @@ fn a_takeover_of_a_long_journal_ends_while_the_bucket_throttles() {
         config.settings.checkpoint_interval_bytes = 1 << 30;
         config.settings.segment_cleaning_interval_ms = 600_000;
         (config.points.interval_ms, config.points.retention_ms) = (60 * MINUTE, 600 * MINUTE);
-        let (cluster, is_calm) = (Cluster::new(seed, config), false);
+        let (cluster, is_calm) = (SimulatedCluster::new(seed, config), false);
         let run = Run { cluster, is_calm };
         let (cluster, servers) = (&run.cluster, &run.cluster.servers);
         cluster.pass(10_000);

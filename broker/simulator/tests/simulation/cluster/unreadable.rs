@@ -4,10 +4,10 @@
 use std::rc::Rc;
 
 use bytes::Bytes;
-use vela_engine::admin::{Answer, TopicRequest};
+use vela_engine::admin::{AdminResponse, TopicRequest};
 use vela_engine::name::TopicName;
-use vela_simulator::client::{Got, say};
-use vela_simulator::cluster::{Cluster, Planted};
+use vela_simulator::client::{DeliveredTestMessage, say};
+use vela_simulator::cluster::{PlantedClusterFault, SimulatedCluster};
 use vela_simulator::rng::seeds;
 
 use super::opening::{ask, connect_any, lookup, open};
@@ -23,7 +23,7 @@ struct Site(Run);
 impl Site {
     fn new(seed: u64) -> Self {
         println!("VELA_SIM_SEED={seed}");
-        let mut config = config(seed, Planted::None);
+        let mut config = config(seed, PlantedClusterFault::None);
         (config.brokers, config.node.shards, config.node.balances) = (2, 1, false);
         (
             config.node.round_ms,
@@ -33,14 +33,14 @@ impl Site {
         (config.shard.extents, config.shard.segment_bytes) = (64, 1 << 20);
         config.settings.managed_ledger_max_entries_per_ledger = 1000;
         config.settings.checkpoint_interval_bytes = 1 << 30;
-        let (cluster, is_calm) = (Cluster::new(seed, config), false);
+        let (cluster, is_calm) = (SimulatedCluster::new(seed, config), false);
         let site = Self(Run { cluster, is_calm });
         site.0.cluster.pass(30_000);
         site.publish(TOPIC, 0..MESSAGES);
         site
     }
 
-    fn run<T: 'static>(&self, work: impl AsyncFnOnce(&Cluster) -> T + 'static) -> T {
+    fn run<T: 'static>(&self, work: impl AsyncFnOnce(&SimulatedCluster) -> T + 'static) -> T {
         let (cluster, (sender, outcome)) = (Rc::clone(&self.0.cluster), std::sync::mpsc::channel());
         self.0
             .cluster
@@ -82,7 +82,7 @@ impl Site {
             );
             reader.say(&say::flow(1, 100));
             while let Ok(incoming) = reader.next(cluster.servers.now() + 30_000).await {
-                got.extend(Got::from(&incoming));
+                got.extend(DeliveredTestMessage::from(&incoming));
             }
             got.iter()
                 .for_each(|it| assert_eq!(it.text(), text(it.entry)));
@@ -95,7 +95,7 @@ impl Site {
             let (name, mut next, mut all) =
                 (TopicName::parse(TOPIC).unwrap(), Some(ALL), Vec::new());
             while let Some(search) = next {
-                let Some(Answer::Unreadable(found)) =
+                let Some(AdminResponse::Unreadable(found)) =
                     cluster.ask(&name, TopicRequest::Unreadable(search)).await
                 else {
                     panic!("no answer");
@@ -208,11 +208,13 @@ fn a_shard_that_lacks_other_records_waits_for_its_object_and_every_broker_says_s
                 .unwrap()
                 .handle();
             assert_eq!(
-                owner.stuck_without("public/default".into()).await,
+                owner
+                    .unloadable_shards_without("public/default".into())
+                    .await,
                 Ok(vec![])
             );
             assert_eq!(
-                owner.stuck_without("public/other".into()).await,
+                owner.unloadable_shards_without("public/other".into()).await,
                 Ok(vec![0])
             );
         });

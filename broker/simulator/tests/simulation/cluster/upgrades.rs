@@ -7,14 +7,14 @@ use prost::Message;
 use vela_cluster::format::{
     CLUSTER, ClusterRecord, JOURNALS, JournalObject, JournalRecord, key, parse_starts,
 };
-use vela_cluster::points::Point;
-use vela_cluster::store::{Check, Op};
-use vela_cluster::{BrokerId, CoordinationStore, Reason};
-use vela_log::sorted::Tables;
+use vela_cluster::points::ClusterRestorePoint;
+use vela_cluster::store::{MetadataTxnCheck, MetadataTxnOp};
+use vela_cluster::{BrokerId, CoordinationStore, JournalFallbackReason};
+use vela_log::sorted::SortedTableList;
 use vela_log::{Format, checkpoint};
 use vela_simulator::client::say;
-use vela_simulator::cluster::etcd::Value;
-use vela_simulator::cluster::{Cluster, DATABASE, Link, Planted};
+use vela_simulator::cluster::etcd::EtcdValue;
+use vela_simulator::cluster::{DATABASE, PlantedClusterFault, ServerLink, SimulatedCluster};
 use vela_simulator::rng::seeds;
 
 use super::journals::{
@@ -25,12 +25,12 @@ use super::{MINUTE, Run, config, detours};
 
 fn start(seed: u64, format: u32) -> Run {
     println!("VELA_SIM_SEED={seed}");
-    let mut config = config(seed, Planted::None);
+    let mut config = config(seed, PlantedClusterFault::None);
     (config.brokers, config.node.shards, config.node.balances) = (3, 3, true);
     (config.node.lease_ms, config.node.round_ms) = (5000, 2000);
     config.settings.unload_at_once(format >= 3);
     config.detour = (format == 2).then(detours::database);
-    let (cluster, is_calm) = (Cluster::new(seed, config), false);
+    let (cluster, is_calm) = (SimulatedCluster::new(seed, config), false);
     let record = ClusterRecord {
         format,
         shards: 3,
@@ -40,7 +40,7 @@ fn start(seed: u64, format: u32) -> Run {
         (CLUSTER, record.encode_to_vec().into()),
         ("meta/namespace/public/default", "{}".into()),
     ] {
-        let value = Value {
+        let value = EtcdValue {
             bytes,
             created: 1,
             changed: 1,
@@ -63,23 +63,23 @@ fn start(seed: u64, format: u32) -> Run {
     run
 }
 
-fn record(cluster: &Cluster) -> Option<ClusterRecord> {
+fn record(cluster: &SimulatedCluster) -> Option<ClusterRecord> {
     cluster.servers.etcd.borrow().record(CLUSTER)
 }
 
-fn format(cluster: &Cluster) -> u32 {
+fn format(cluster: &SimulatedCluster) -> u32 {
     record(cluster).unwrap().format
 }
 
 /// Checks that neither of the restore points that a restore may start from has an older format than
 /// the brokers write.
-fn check_points(cluster: &Cluster) {
+fn check_points(cluster: &SimulatedCluster) {
     let objects = cluster.servers.store.objects.borrow();
     let points = objects
         .iter()
         .filter(|(name, _)| name.starts_with("points/"));
     for (name, stored) in points.rev().take(2) {
-        let point: Point = vela_backup::format::unseal(name, stored).unwrap();
+        let point: ClusterRestorePoint = vela_backup::format::unseal(name, stored).unwrap();
         assert!(
             point.cluster.format() >= record(cluster).unwrap().written_format(),
             "{name}"
@@ -89,7 +89,7 @@ fn check_points(cluster: &Cluster) {
 
 /// Performs one upgrade step of a randomized run. `wants` says whether the operator has asked for
 /// the newest format.
-pub(super) fn step(cluster: &Rc<Cluster>, wants: bool) {
+pub(super) fn step(cluster: &Rc<SimulatedCluster>, wants: bool) {
     let Some(record) = record(cluster) else {
         return;
     };
@@ -107,7 +107,7 @@ pub(super) fn step(cluster: &Rc<Cluster>, wants: bool) {
     }
 }
 
-fn upgrade(cluster: &Cluster) -> Result<(), String> {
+fn upgrade(cluster: &SimulatedCluster) -> Result<(), String> {
     let handle = cluster.processes().last().unwrap().handle();
     outcome(cluster, async move { handle.upgrade().await })
 }
@@ -151,7 +151,7 @@ fn an_upgrade_without_the_bucket_is_completed_by_a_later_leader() {
 }
 
 /// Rewrites a journal's etcd record to contain only the fields of the cluster's current format.
-fn outdate_record(cluster: &Cluster, broker: BrokerId) {
+fn outdate_record(cluster: &SimulatedCluster, broker: BrokerId) {
     let (servers, key) = (Rc::clone(&cluster.servers), key(JOURNALS, broker));
     let whole = servers.journal_record(broker).unwrap();
     let record = match format(cluster) {
@@ -167,15 +167,15 @@ fn outdate_record(cluster: &Cluster, broker: BrokerId) {
             ..whole
         },
     };
-    let check = Check::Revision(key.clone(), servers.etcd.borrow().keys[&key].changed);
-    let put = Op::Put(key, record.encode_to_vec().into(), None);
-    let link = Link::new(&servers);
+    let check = MetadataTxnCheck::Revision(key.clone(), servers.etcd.borrow().keys[&key].changed);
+    let put = MetadataTxnOp::Put(key, record.encode_to_vec().into(), None);
+    let link = ServerLink::new(&servers);
     let commit = async move { link.commit(&[check], &[put]).await };
     assert!(outcome(cluster, commit).unwrap().is_some());
 }
 
 /// Rewrites a journal's objects to contain only the fields of the cluster's current format.
-fn outdate_objects(cluster: &Cluster, broker: BrokerId) {
+fn outdate_objects(cluster: &SimulatedCluster, broker: BrokerId) {
     for (name, stored) in journal(cluster, broker, 0) {
         let JournalObject {
             manifests,
@@ -199,7 +199,7 @@ fn outdate_objects(cluster: &Cluster, broker: BrokerId) {
     }
 }
 
-fn await_automatic_format(cluster: &Cluster) {
+fn await_automatic_format(cluster: &SimulatedCluster) {
     let keeps_files = |id| (cluster.servers.journal_record(id)).is_some_and(|it| it.keeps_files);
     let is_done = || {
         format(cluster) == Format::AUTOMATIC.in_cluster()
@@ -285,7 +285,7 @@ fn no_journal_takes_a_detour_beside_a_broker_of_format_2() {
         assert!(
             cluster
                 .processes()
-                .all(|it| detours::avoided(cluster, &it) == Some(Reason::Upgrade))
+                .all(|it| detours::avoided(cluster, &it) == Some(JournalFallbackReason::Upgrade))
         );
         assert!(servers.store.open(DATABASE).objects.borrow().is_empty());
         earlier.kill();
@@ -308,7 +308,7 @@ fn running_shards_write_the_new_format_when_the_last_broker_of_format_3_has_gone
     let objects = || cluster.servers.store.objects.borrow();
     let has_catalog = || objects().keys().any(|it| it.contains(".catalog"));
     let has_checkpoint = |format| {
-        let empty = checkpoint::encode_as(format, 0, 0, &Tables::default(), []);
+        let empty = checkpoint::encode_as(format, 0, 0, &SortedTableList::default(), []);
         objects()
             .values()
             .any(|it| it.windows(8).any(|it| *it == empty[..8]))
@@ -335,7 +335,7 @@ const JOBS: &str = "persistent://public/default/jobs";
 
 /// Receives the first message of [`JOBS`] with a new consumer, and negatively acknowledges it.
 /// Returns its redelivery count.
-async fn reject(cluster: Rc<Cluster>) -> u32 {
+async fn reject(cluster: Rc<SimulatedCluster>) -> u32 {
     let subscribe = say::subscribe_command(say::subscribe(JOBS, "s", true, 1, 1));
     let consumer = open(&cluster, JOBS, None, &subscribe).await;
     let producer = open(&cluster, JOBS, None, &say::producer(JOBS, 1, 1, None)).await;

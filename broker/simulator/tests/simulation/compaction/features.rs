@@ -53,7 +53,7 @@ impl Table {
     fn ask_subscription(&mut self, request: SubscriptionRequest) {
         let name = "s".into();
         let answer = self.ask(TopicRequest::Subscription { name, request });
-        assert!(matches!(answer, Answer::Done), "{answer:?}");
+        assert!(matches!(answer, AdminResponse::Done), "{answer:?}");
     }
 
     fn backlog(&mut self) -> (u64, u64) {
@@ -80,8 +80,8 @@ impl Table {
 
     /// Crashes the broker, and returns the messages that a `readCompacted` consumer of `s` then
     /// receives.
-    fn after_crash(&mut self) -> Vec<Got> {
-        self.crash(|_, _| Kept::Nothing);
+    fn after_crash(&mut self) -> Vec<DeliveredTestMessage> {
+        self.crash(|_, _| TornWrite::Nothing);
         self.subscribe(true, None);
         self.receive(1000)
     }
@@ -109,8 +109,8 @@ fn position(id: &MessageIdData) -> Position {
     Position::new(id.ledger_id as i64, id.entry_id as i64)
 }
 
-fn texts(got: &[Got]) -> Vec<String> {
-    got.iter().map(Got::text).collect()
+fn texts(got: &[DeliveredTestMessage]) -> Vec<String> {
+    got.iter().map(DeliveredTestMessage::text).collect()
 }
 
 #[test]
@@ -219,9 +219,12 @@ fn clearing_the_backlog_and_truncating_take_the_view_too() {
             0 => table.ask_subscription(SubscriptionRequest::SkipAll),
             1 => assert!(matches!(
                 table.ask(TopicRequest::ClearBacklog),
-                Answer::Done
+                AdminResponse::Done
             )),
-            _ => assert!(matches!(table.ask(TopicRequest::Truncate), Answer::Done)),
+            _ => assert!(matches!(
+                table.ask(TopicRequest::Truncate),
+                AdminResponse::Done
+            )),
         }
         assert!(table.after_crash().is_empty(), "{case} {drains}");
         table.close();
@@ -235,7 +238,7 @@ fn ids_and_times_find_entries_that_only_the_view_holds() {
     table.drain(Drain::Ttl);
     let first = table.position_of("a=1");
     let answer = table.ask(TopicRequest::MessageIdByTime(1));
-    assert!(matches!(answer, Answer::Id { position, .. } if position == first));
+    assert!(matches!(answer, AdminResponse::Id { position, .. } if position == first));
     for (excluded, first) in [(false, "c=1"), (true, "d=1")] {
         table.ask_subscription(SubscriptionRequest::ResetTo(CursorTarget {
             position: table.position_of("c=1"),

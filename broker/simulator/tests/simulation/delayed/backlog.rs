@@ -4,8 +4,8 @@ use vela_engine::admin::{SubscriptionRequest, TopicRequest};
 use vela_log::state::BOOKMARKS;
 use vela_proto::command_subscribe::SubType;
 use vela_simulator::World;
-use vela_simulator::client::{Client, say};
-use vela_test_support::memory::Kept;
+use vela_simulator::client::{ScriptedClient, say};
+use vela_test_support::memory::TornWrite;
 
 use super::{BOTH, join, look_ahead, metadata, send, strict};
 use crate::merging::{self, wait};
@@ -19,7 +19,7 @@ const STEP_MS: u64 = 10;
 /// than the log's. Consumer 7's subscription has read them all.
 struct Jobs {
     world: World,
-    client: Client,
+    client: ScriptedClient,
     kind: SubType,
     first_ms: u64,
 }
@@ -34,7 +34,7 @@ impl Jobs {
         (config.shard.segment_bytes, config.wal.segment_bytes) = (128 << 10, 128 << 10);
         config.shard.cold_bytes = 16 << 10;
         let mut world = World::new(config);
-        let client = Client::producing(&mut world, 0, TOPIC);
+        let client = ScriptedClient::producing(&mut world, 0, TOPIC);
         let first_ms = world.now.wall_ms + HOUR;
         let mut jobs = Jobs {
             world,
@@ -59,8 +59,8 @@ impl Jobs {
     }
 
     fn crash(&mut self) {
-        self.world.crash(|_, _| Kept::Nothing);
-        self.client = Client::producing(&mut self.world, 0, TOPIC);
+        self.world.crash(|_, _| TornWrite::Nothing);
+        self.client = ScriptedClient::producing(&mut self.world, 0, TOPIC);
     }
 
     fn wait_until_rank(&mut self, rank: u64) {

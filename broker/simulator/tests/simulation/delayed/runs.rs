@@ -6,10 +6,10 @@ use vela_proto::MessageIdData;
 use vela_proto::base_command::Type;
 use vela_proto::command_subscribe::SubType;
 use vela_simulator::World;
-use vela_simulator::client::transactions::{self as txn, Txn};
-use vela_simulator::client::{Client, Got, say};
+use vela_simulator::client::transactions::{self as txn, ClientTxnId};
+use vela_simulator::client::{DeliveredTestMessage, ScriptedClient, say};
 use vela_simulator::rng::{Rng, seeds};
-use vela_test_support::memory::Kept;
+use vela_test_support::memory::TornWrite;
 
 use super::{BOTH, LISTED, join, look_ahead, metadata};
 use crate::merging;
@@ -20,17 +20,17 @@ struct Model {
     world: World,
     topic: String,
     kind: SubType,
-    producer: Client,
-    consumers: BTreeMap<u64, Client>,
+    producer: ScriptedClient,
+    consumers: BTreeMap<u64, ScriptedClient>,
     next_consumer: u64,
     /// When each message is due; 0 = at once.
     due: Vec<u64>,
     ids: Vec<MessageIdData>,
-    txn: Option<Txn>,
+    txn: Option<ClientTxnId>,
     /// The messages in `acked` that were acknowledged by the open transaction.
     reserved: BTreeSet<u64>,
     acked: BTreeSet<u64>,
-    held: BTreeMap<u64, (u64, Got)>,
+    held: BTreeMap<u64, (u64, DeliveredTestMessage)>,
 }
 
 impl Model {
@@ -76,7 +76,7 @@ impl Model {
     }
 
     fn join(&mut self) {
-        let mut client = Client::connect(&mut self.world, self.rng.below(2) as u16);
+        let mut client = ScriptedClient::connect(&mut self.world, self.rng.below(2) as u16);
         self.next_consumer += 1;
         let id = self.next_consumer;
         join(&mut client, &mut self.world, &self.topic, id, self.kind);
@@ -286,7 +286,7 @@ impl Model {
 
     fn crash(&mut self) {
         self.listen();
-        self.world.crash(|_, _| Kept::Nothing);
+        self.world.crash(|_, _| TornWrite::Nothing);
         self.reconnect();
     }
 
@@ -294,7 +294,7 @@ impl Model {
     fn reconnect(&mut self) {
         self.consumers.clear();
         self.held.clear();
-        self.producer = Client::producing(&mut self.world, 0, &self.topic);
+        self.producer = ScriptedClient::producing(&mut self.world, 0, &self.topic);
     }
 
     fn finish(&mut self) {

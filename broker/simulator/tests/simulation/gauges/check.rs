@@ -1,9 +1,9 @@
 //! Computes the expected value of each gauge, and compares it with the reported one.
 
 use vela_engine::admin::{
-    Answer, CompactionStats, ConsumerStats, CursorStats, InternalStats, LedgerStats, MetricValues,
-    ProducerStats, QuotaStats, RateLevel, ReplicatorStats, SubscriptionStats, ThrottleStats,
-    Throttled, TopicMetrics, TopicStats,
+    AdminResponse, CompactionStats, ConsumerStats, CursorStats, DispatchRateScope,
+    ExceededDispatchRate, InternalStats, LedgerStats, MetricValues, ProducerStats, QuotaStats,
+    ReplicatorStats, SubscriptionStats, ThrottleStats, TopicMetrics, TopicStats,
 };
 use vela_log::TopicState;
 
@@ -59,7 +59,7 @@ fn metrics_and_statistics(run: &mut Run, when: &str) -> (TopicMetrics, TopicStat
     scrape(run);
     let before = scrape(run);
     let request = TopicRequest::Stats { oldest: true };
-    let Some(Answer::Stats(stats)) = run.world.ask(&run.topic, request) else {
+    let Some(AdminResponse::Stats(stats)) = run.world.ask(&run.topic, request) else {
         panic!("{when}: no statistics");
     };
     let mut metrics = before.unwrap();
@@ -221,8 +221,8 @@ impl Check<'_> {
             return assert!(!is_starved, "{}: waits for no rate", self.when);
         };
         assert!(self.run.has_rate, "{}: {held}", self.when);
-        fields! { self, Throttled = held;
-            gauges: level = RateLevel::Subscription, bytes = false, limit = DISPATCH_RATE, period_seconds = 1;
+        fields! { self, ExceededDispatchRate = held;
+            gauges: level = DispatchRateScope::Subscription, bytes = false, limit = DISPATCH_RATE, period_seconds = 1;
             rates: ; below: ; others: since_ms
         }
     }

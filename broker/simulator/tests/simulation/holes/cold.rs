@@ -2,13 +2,13 @@
 //! and are reloaded intact.
 
 use vela_engine::CoreEngine as _;
-use vela_engine::admin::{Answer, TopicRequest};
+use vela_engine::admin::{AdminResponse, TopicRequest};
 use vela_limiter::Kind;
 use vela_proto::MessageMetadata;
 use vela_simulator::World;
-use vela_simulator::client::Client;
+use vela_simulator::client::ScriptedClient;
 use vela_simulator::rng::{Rng, seeds};
-use vela_test_support::memory::Kept;
+use vela_test_support::memory::TornWrite;
 
 use super::{backlog, exhaust, plain};
 use crate::merging::wait;
@@ -46,8 +46,8 @@ fn store(world: &mut World) {
 fn assert_whole(world: &mut World, topic: &str, sets: u64) {
     let answer = world.request_topic(topic, TopicRequest::Stats { oldest: false });
     world.pass(100, 1);
-    assert!(matches!(answer.try_recv(), Ok(Answer::Stats(_))));
-    let mut client = Client::connect(world, 0);
+    assert!(matches!(answer.try_recv(), Ok(AdminResponse::Stats(_))));
+    let mut client = ScriptedClient::connect(world, 0);
     client.consume(world, topic, "s", false, 7, 1 << 30);
     let open = |n| Some(ack_set(n).iter().map(|it| it.count_ones()).sum::<u32>());
     assert!(
@@ -68,10 +68,13 @@ fn megabytes_of_ack_sets_leave_tight_memory_and_return_when_there_is_room() {
     store(&mut world);
     exhaust(&mut world);
     let answer = world.ask(&topic, TopicRequest::Stats { oldest: false });
-    assert!(matches!(answer, Some(Answer::Crowded(_))), "{answer:?}");
+    assert!(
+        matches!(answer, Some(AdminResponse::Crowded(_))),
+        "{answer:?}"
+    );
     world.account().set_other(100 << 20);
     assert_whole(&mut world, &topic, 300);
-    world.crash(|_, _| Kept::Nothing);
+    world.crash(|_, _| TornWrite::Nothing);
     assert_whole(&mut world, &topic, 300);
 }
 

@@ -2,12 +2,12 @@
 
 use vela_engine::admin::{SubscriptionRequest, TopicRequest};
 use vela_limiter::Kind;
-use vela_log::wal::Space;
+use vela_log::wal::DiskSpaceState;
 use vela_proto::MessageIdData;
 use vela_proto::command_subscribe::SubType;
 use vela_simulator::World;
-use vela_simulator::client::{Client, say};
-use vela_test_support::memory::Kept;
+use vela_simulator::client::{ScriptedClient, say};
+use vela_test_support::memory::TornWrite;
 
 use super::{backlog, exhaust, plain};
 use crate::catalogs::set_space;
@@ -15,21 +15,21 @@ use crate::merging::wait;
 use crate::retention::MINUTE;
 
 /// Returns the redelivery counts of the received messages, in entry order.
-fn counts(world: &mut World, client: &mut Client) -> Vec<u32> {
+fn counts(world: &mut World, client: &mut ScriptedClient) -> Vec<u32> {
     let mut messages = client.messages(world);
     messages.sort_by_key(|it| it.entry);
     messages.iter().map(|it| it.redelivery_count).collect()
 }
 
-fn reject(world: &mut World, client: &mut Client, ids: &[MessageIdData]) -> Vec<u32> {
+fn reject(world: &mut World, client: &mut ScriptedClient, ids: &[MessageIdData]) -> Vec<u32> {
     client.say(world, &say::redeliver(7, ids.to_vec(), None));
     counts(world, client)
 }
 
 /// Connects a new consumer, and returns it with the redelivery counts of all messages that it
 /// receives.
-fn attach(world: &mut World, topic: &str, kind: SubType) -> (Client, Vec<u32>) {
-    let mut client = Client::connect(world, 0);
+fn attach(world: &mut World, topic: &str, kind: SubType) -> (ScriptedClient, Vec<u32>) {
+    let mut client = ScriptedClient::connect(world, 0);
     client.join(world, topic, kind, 7, "a");
     client.flow(world, 7, 1 << 20);
     let found = counts(world, &mut client);
@@ -42,7 +42,7 @@ fn counts_survive_the_last_consumer_an_unload_a_restart_and_a_crash() {
         |_, _| {},
         |world, topic| world.expect_done(topic, TopicRequest::Unload),
         |world, _| world.restart(),
-        |world, _| world.crash(|_, _| Kept::Nothing),
+        |world, _| world.crash(|_, _| TornWrite::Nothing),
     ];
     for kind in [SubType::Shared, SubType::KeyShared] {
         let (mut world, topic, _, ids) = backlog(3, plain);
@@ -76,7 +76,7 @@ fn many_counts_are_charged_leave_memory_with_their_topic_and_end_with_their_entr
     world.account().set_other(60 << 20);
     wait(&mut world, 3 * MINUTE);
     assert_eq!(held(&world), 0);
-    world.crash(|_, _| Kept::Nothing);
+    world.crash(|_, _| TornWrite::Nothing);
     assert_eq!(attach(&mut world, &topic, SubType::Shared).1, vec![2; 5000]);
 
     let (name, request) = ("s".into(), SubscriptionRequest::Skip(4999));
@@ -101,7 +101,11 @@ fn without_memory_some_entries_are_counted_and_the_others_after_them() {
 fn no_count_rises_while_the_disk_is_short_of_room() {
     let (mut world, topic, _, ids) = backlog(1, plain);
     let (mut client, _) = attach(&mut world, &topic, SubType::Shared);
-    for (space, count) in [(Space::Ok, 1), (Space::Scarce, 1), (Space::Ok, 2)] {
+    for (space, count) in [
+        (DiskSpaceState::Ok, 1),
+        (DiskSpaceState::Scarce, 1),
+        (DiskSpaceState::Ok, 2),
+    ] {
         set_space(&mut world, space);
         assert_eq!(reject(&mut world, &mut client, &ids), [count]);
     }

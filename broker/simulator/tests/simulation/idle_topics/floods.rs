@@ -17,7 +17,7 @@ fn world(stores: bool) -> World {
 
 /// Creates the topics for millisecond `ms`, each with a subscription and a message.
 fn flood(world: &mut World, ms: u64) {
-    let mut client = Client::connect(world, 0);
+    let mut client = ScriptedClient::connect(world, 0);
     for id in ms * PER_MS..(ms + 1) * PER_MS {
         client.subscribe(world, &name(id), "s", true, id);
         client.producer(world, &name(id), id);

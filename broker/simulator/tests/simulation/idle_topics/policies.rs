@@ -3,7 +3,7 @@
 use vela_engine::admin::QuotaKind;
 use vela_proto::ServerError;
 use vela_simulator::World;
-use vela_simulator::client::{Client, say};
+use vela_simulator::client::{ScriptedClient, say};
 use vela_simulator::scenario::{NAMESPACE, policies_key};
 
 use super::{HOUR, MINUTE, config, loads, name, scrape, stored, visit};
@@ -26,7 +26,7 @@ fn history(unloads: bool, key: &str, policy: &str) -> Vec<[u64; 4]> {
     ] {
         visit(&mut world, &name(local), messages, acked);
     }
-    let mut client = Client::producing(&mut world, 0, &name("unread"));
+    let mut client = ScriptedClient::producing(&mut world, 0, &name("unread"));
     client.publish_many(&mut world, 0..6, "nobody subscribes");
     world.cut(client.peer);
     world.pass(STEP, STEP);
@@ -34,7 +34,7 @@ fn history(unloads: bool, key: &str, policy: &str) -> Vec<[u64; 4]> {
     let hours = (0..6).map(|hour| {
         // Neither the clients of another subscription nor statistics keep `s` alive.
         if hour < 3 {
-            let mut client = Client::connect(&mut world, 0);
+            let mut client = ScriptedClient::connect(&mut world, 0);
             client.subscribe(&mut world, &name("empty"), "other", true, 1);
             world.cut(client.peer);
             world.stats(&name("half"));
@@ -108,7 +108,7 @@ fn a_quota_by_age_refuses_the_first_producer_of_an_idle_topic() {
     world.pass(HOUR, STEP);
     assert_eq!((loads(&world), scrape(&mut world).0), (before + 1, 0));
     vela_engine::CoreEngine::shrink_cache(world.engine_mut(0), 1 << 30);
-    let mut client = Client::connect(&mut world, 0);
+    let mut client = ScriptedClient::connect(&mut world, 0);
     client.say(&mut world, &say::producer(&topic, 1, 1, None));
     client.expect_error(
         &mut world,
@@ -127,7 +127,7 @@ fn deduplication_forgets_each_producer_after_its_own_absence() {
             .broker_deduplication_producer_inactivity_timeout_ms = 150 * MINUTE;
         let mut world = World::new(config);
         let known = ["a", "b", "a", "a", "a", "b"].map(|producer| {
-            let mut client = Client::connect(&mut world, 0);
+            let mut client = ScriptedClient::connect(&mut world, 0);
             client.say(&mut world, &say::producer(&name("t"), 1, 1, Some(producer)));
             let opened = client.next(&mut world).command.producer_success.unwrap();
             client.publish(&mut world, 1, 7, "once");

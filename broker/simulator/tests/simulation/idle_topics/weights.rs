@@ -2,7 +2,7 @@
 //! weight.
 
 use vela_limiter::{Kind, Level};
-use vela_log::idle::Packing;
+use vela_log::idle::TopicPackingLimits;
 
 use super::*;
 
@@ -14,12 +14,12 @@ const EACH: u64 = 120;
 fn world() -> World {
     let mut world = World::new(WorldConfig {
         audits: false,
-        packing: Packing::within(LIMIT, 1),
+        packing: TopicPackingLimits::within(LIMIT, 1),
         ..config(false)
     });
     world.account().set_limit(LIMIT);
     for topic in (0..TOPICS).map(name) {
-        let mut client = Client::connect(&mut world, 0);
+        let mut client = ScriptedClient::connect(&mut world, 0);
         for id in 0..EACH {
             client.subscribe(&mut world, &topic, &format!("subscription-{id}"), true, id);
         }
@@ -55,19 +55,27 @@ fn requests_for_all_heavy_topics_at_once_are_answered_within_the_limit() {
         assert!(world.account().level() < Level::Full);
     }
     for answer in answers {
-        assert!(matches!(answer.try_recv(), Ok(Answer::Names(it)) if it.len() as u64 == EACH));
+        assert!(
+            matches!(answer.try_recv(), Ok(AdminResponse::Names(it)) if it.len() as u64 == EACH)
+        );
     }
 }
 
 #[test]
 fn producers_load_heavy_topics_only_while_there_is_room_and_a_consumer_still_can() {
     let mut world = world();
-    let client = Client::connect(&mut world, 0);
+    let client = ScriptedClient::connect(&mut world, 0);
     for id in 1..TOPICS {
         client.say(&mut world, &say::producer(&name(id), id, id, None));
     }
     world.pass(2000, 10);
     assert!((30..TOPICS - 1).contains(&world.totals().producers));
     assert!(world.account().needed() <= world.account().full_mark());
-    Client::connect(&mut world, 0).subscribe(&mut world, &name(0), "subscription-0", true, 1);
+    ScriptedClient::connect(&mut world, 0).subscribe(
+        &mut world,
+        &name(0),
+        "subscription-0",
+        true,
+        1,
+    );
 }

@@ -4,10 +4,10 @@
 use vela_engine::admin::{CursorTarget, SubscriptionRequest, TopicRequest};
 use vela_log::{Format, Position};
 use vela_simulator::WorldConfig;
-use vela_simulator::client::{Client, Got, say, transactions as txn};
-use vela_simulator::regions::Regions;
+use vela_simulator::client::{DeliveredTestMessage, ScriptedClient, say, transactions as txn};
+use vela_simulator::regions::SimulatedRegions;
 use vela_simulator::scenario::policies_key;
-use vela_test_support::memory::Kept;
+use vela_test_support::memory::TornWrite;
 
 use super::{PATIENCE, TOPIC, TOPICS, publish, stored, subscribed};
 use crate::topic_model::coordinate;
@@ -18,7 +18,7 @@ const FIRST: CursorTarget = CursorTarget {
     excluded: false,
 };
 
-fn two_regions() -> Regions {
+fn two_regions() -> SimulatedRegions {
     let mut config = WorldConfig::sized(1, 1);
     (config.format, config.audits) = (Some(Format::NEWEST), false);
     config.settings.keep_alive_interval_seconds = 0;
@@ -26,7 +26,7 @@ fn two_regions() -> Regions {
     subscribed(2, &config)
 }
 
-fn admin(regions: &mut Regions, region: usize, name: &str, request: SubscriptionRequest) {
+fn admin(regions: &mut SimulatedRegions, region: usize, name: &str, request: SubscriptionRequest) {
     regions.world(region).expect_done(
         TOPIC,
         TopicRequest::Subscription {
@@ -37,7 +37,7 @@ fn admin(regions: &mut Regions, region: usize, name: &str, request: Subscription
     regions.pass(10_000, 500);
 }
 
-fn create(regions: &mut Regions, region: usize, position: Position) {
+fn create(regions: &mut SimulatedRegions, region: usize, position: Position) {
     let at = CursorTarget { position, ..FIRST };
     admin(
         regions,
@@ -51,7 +51,7 @@ fn create(regions: &mut Regions, region: usize, position: Position) {
     );
 }
 
-fn replicate(regions: &mut Regions, region: usize) {
+fn replicate(regions: &mut SimulatedRegions, region: usize) {
     admin(
         regions,
         region,
@@ -62,18 +62,25 @@ fn replicate(regions: &mut Regions, region: usize) {
 
 /// Consumes a region's backlog, acknowledges the messages for which `finishes` is true, and returns
 /// all received payloads.
-fn work(regions: &mut Regions, region: usize, finishes: impl Fn(&str) -> bool) -> Vec<String> {
+fn work(
+    regions: &mut SimulatedRegions,
+    region: usize,
+    finishes: impl Fn(&str) -> bool,
+) -> Vec<String> {
     let world = regions.world(region);
-    let mut client = Client::connect(world, 0);
+    let mut client = ScriptedClient::connect(world, 0);
     client.consume(world, TOPIC, "r", true, 1, 1_000_000);
     let got = client.messages(world);
-    let done = got.iter().filter(|it| finishes(&it.text())).map(Got::id);
+    let done = got
+        .iter()
+        .filter(|it| finishes(&it.text()))
+        .map(DeliveredTestMessage::id);
     client.say(world, &say::ack(1, done.collect(), false, None));
     client.close_consumer(world, 1);
-    got.iter().map(Got::text).collect()
+    got.iter().map(DeliveredTestMessage::text).collect()
 }
 
-fn backlog(regions: &mut Regions, region: usize) -> Vec<String> {
+fn backlog(regions: &mut SimulatedRegions, region: usize) -> Vec<String> {
     regions.pass(10_000, 500);
     work(regions, region, |_| false)
 }
@@ -144,7 +151,7 @@ fn an_upgrade_passes_on_what_was_consumed_before_it_and_not_what_has_expired() {
     work(regions, 0, |it| it == "3");
     for region in 0..2 {
         regions.world(region).config.format = Some(Format::NEWEST);
-        regions.crash(region, |_, _| Kept::All);
+        regions.crash(region, |_, _| TornWrite::All);
         assert_eq!(backlog(regions, 0), ["1", "2"]);
     }
     assert_eq!(backlog(regions, 1), ["2"]);
@@ -159,7 +166,7 @@ fn an_open_transaction_does_not_hold_the_backlog_before_it() {
     let world = regions.world(0);
     let open = txn::opened(&coordinate(world, &txn::begin(0, 600_000)));
     coordinate(world, &txn::add_topics(open, &[TOPIC.into()]));
-    let mut producer = Client::producing(world, 0, TOPIC);
+    let mut producer = ScriptedClient::producing(world, 0, TOPIC);
     world.feed(producer.peer, &txn::send(open, 1, 1, "open"));
     producer.receipt(world);
     work(regions, 0, |it| it == "1");
@@ -186,7 +193,7 @@ fn thousands_of_holes_among_the_messages_of_two_regions_travel_despite_crashes()
     let regions = &mut two_regions();
     create(regions, 0, Position::EARLIEST);
     replicate(regions, 0);
-    let producers = [0, 1].map(|region| Client::producing(regions.world(region), 0, TOPIC));
+    let producers = [0, 1].map(|region| ScriptedClient::producing(regions.world(region), 0, TOPIC));
     for n in 0..20_000 {
         let region = n as usize / 20 % 2;
         producers[region].send(regions.world(region), 1, n, &n.to_string());
@@ -198,7 +205,7 @@ fn thousands_of_holes_among_the_messages_of_two_regions_travel_despite_crashes()
         regions.pass(10_000, 500);
         let mut left = work(regions, region, |it| it.ends_with(digits));
         left.retain(|it| !it.ends_with(digits));
-        (0..2).for_each(|each| regions.crash(each, |_, _| Kept::Nothing));
+        (0..2).for_each(|each| regions.crash(each, |_, _| TornWrite::Nothing));
         let mut found = backlog(regions, 1 - region);
         [&mut left, &mut found].into_iter().for_each(|it| it.sort());
         assert!(
@@ -255,7 +262,7 @@ fn a_topic_that_is_deleted_on_the_target_returns_only_for_a_message() {
     regions.pass(PATIENCE, 1000);
     assert!(matches!(
         regions.world(1).ask(TOPIC, TopicRequest::Clients),
-        Some(vela_engine::admin::Answer::NoTopic)
+        Some(vela_engine::admin::AdminResponse::NoTopic)
     ));
     publish(regions, TOPIC, &["2"]);
     assert_eq!(stored(regions, 1, TOPIC), ["2"]);
@@ -273,10 +280,12 @@ fn replicators_and_markers_do_not_keep_a_consumer_with_a_schema_out() {
         );
         assert!(world.stats(TOPIC).storage_size > 0);
         command.schema.get_or_insert_default().r#type = vela_proto::schema::Type::String as i32;
-        Client::connect(world, 0).subscribe_with(world, command);
+        ScriptedClient::connect(world, 0).subscribe_with(world, command);
         // The consumer has registered nothing, and the replicator does not stand in the way of exclusive access.
-        let (mut client, mut command) =
-            (Client::connect(world, 0), say::producer(TOPIC, 1, 1, None));
+        let (mut client, mut command) = (
+            ScriptedClient::connect(world, 0),
+            say::producer(TOPIC, 1, 1, None),
+        );
         let producer = command.producer.as_mut().unwrap();
         producer.schema.get_or_insert_default().r#type = vela_proto::schema::Type::Int32 as i32;
         producer.producer_access_mode = Some(vela_proto::ProducerAccessMode::Exclusive as i32);
@@ -290,13 +299,13 @@ fn an_id_of_another_cluster_passes_no_message() {
     let regions = &mut two_regions();
     create(regions, 0, Position::EARLIEST);
     publish(regions, TOPIC, &["1"]);
-    regions.crash(0, |_, _| Kept::All);
+    regions.crash(0, |_, _| TornWrite::All);
     let world = regions.world(0);
-    let mut producer = Client::producing(world, 0, TOPIC);
+    let mut producer = ScriptedClient::producing(world, 0, TOPIC);
     producer.send(world, 1, 0, "2");
     let (_, last, _) = producer.receipt(world);
     for foreign in [say::id(last - 1, 7), say::id(last + 1, 7)] {
-        let mut client = Client::connect(world, 0);
+        let mut client = ScriptedClient::connect(world, 0);
         client.consume(world, TOPIC, "r", false, 1, 10);
         assert_eq!(client.texts(world), ["1", "2"]);
         client.say(world, &say::seek_id(1, 8, foreign.clone()));
@@ -323,7 +332,7 @@ fn a_subscription_that_is_created_again_inherits_no_acknowledgment() {
         assert_eq!(work(regions, 0, |_| true), ["1", "2"]);
         assert!(backlog(regions, 1).is_empty());
         admin(regions, 0, "r", DELETE);
-        regions.crash(0, |_, _| Kept::Nothing);
+        regions.crash(0, |_, _| TornWrite::Nothing);
     }
 }
 
@@ -346,7 +355,7 @@ fn a_subscription_that_was_paused_while_its_peer_was_recreated_is_followed_again
 #[test]
 fn a_deleted_subscription_returns_only_for_a_successor_or_for_later_use() {
     let regions = &mut two_regions();
-    let exists = |regions: &mut Regions| {
+    let exists = |regions: &mut SimulatedRegions| {
         regions.pass(70_000, 1000);
         regions
             .world(1)
@@ -383,9 +392,9 @@ fn a_chunked_message_that_is_given_up_while_incomplete_stays_in_its_source() {
                 ..Default::default()
             };
             let world = regions.world(0);
-            Client::producing(world, 0, TOPIC).send_metadata(world, chunk, b"chunk");
+            ScriptedClient::producing(world, 0, TOPIC).send_metadata(world, chunk, b"chunk");
             publish(regions, TOPIC, &["other"]);
-            regions.crash(1, |_, _| Kept::All);
+            regions.crash(1, |_, _| TornWrite::All);
             work(regions, 1, |_| is_given_up || n == 2);
         }
         assert_eq!(
@@ -403,7 +412,7 @@ fn chunks_that_another_subscription_takes_early_do_not_hold_acknowledgments_back
         replicate(regions, 0);
         let mut clients = [0, 1].map(|region| {
             let world = regions.world(region);
-            let mut client = Client::connect(world, 0);
+            let mut client = ScriptedClient::connect(world, 0);
             let mut subscribe = say::subscribe(TOPIC, "audit", true, 1, 1);
             subscribe.replicate_subscription_state = Some(true);
             if has_selector {
@@ -423,7 +432,7 @@ fn chunks_that_another_subscription_takes_early_do_not_hold_acknowledgments_back
                 ..Default::default()
             };
             let world = regions.world(0);
-            Client::producing(world, 0, TOPIC).send_metadata(world, chunk, b"chunk");
+            ScriptedClient::producing(world, 0, TOPIC).send_metadata(world, chunk, b"chunk");
             regions.pass(10_000, 500);
             let got = clients[1].messages(regions.world(1));
             clients[1].ack_all(regions.world(1), 1, &got);

@@ -3,9 +3,9 @@
 use vela_engine::admin::TopicRequest;
 use vela_limiter::{Kind, Owner};
 use vela_simulator::WorldConfig;
-use vela_simulator::client::Client;
-use vela_simulator::regions::Regions;
-use vela_test_support::memory::Kept;
+use vela_simulator::client::ScriptedClient;
+use vela_simulator::regions::SimulatedRegions;
+use vela_test_support::memory::TornWrite;
 
 use super::{PATIENCE, TOPIC, outbound, publish, stored, subscribed};
 use crate::retention::{MINUTE, read_all};
@@ -13,7 +13,10 @@ use crate::{merging, purging, unreadable};
 
 #[test]
 fn a_purge_removes_only_what_the_target_has() {
-    let (regions, topic) = (&mut Regions::new(2, &purging::config()), &merging::topic(0));
+    let (regions, topic) = (
+        &mut SimulatedRegions::new(2, &purging::config()),
+        &merging::topic(0),
+    );
     stored(regions, 1, topic);
     regions.set_reachable(0, 1, false);
     let (mut client, got) = purging::fill(regions.world(0));
@@ -34,7 +37,7 @@ fn a_damaged_entry_stops_a_replicator_until_it_is_given_up() {
     let texts = texts.each_ref().map(String::as_str);
     publish(regions, TOPIC, &texts);
     regions.world(0).restart();
-    regions.crash(0, |_, _| Kept::All);
+    regions.crash(0, |_, _| TornWrite::All);
     unreadable::damage(regions.world(0), 1, 1);
     regions.set_reachable(0, 1, true);
     regions.pass(PATIENCE, 1000);
@@ -63,7 +66,7 @@ fn a_source_whose_memory_is_full_sends_its_backlog() {
         // The replication sender has not run yet, so it still needs memory for its session, its
         // readers and its connection.
         let world = regions.world(0);
-        let mut client = Client::producing(world, 0, TOPIC);
+        let mut client = ScriptedClient::producing(world, 0, TOPIC);
         client.publish_many(world, 0..100, &"x".repeat(20_000));
         world.cut(client.peer);
         world.pass(3000, 1000);

@@ -2,19 +2,19 @@
 
 use serde_json::json;
 use vela_simulator::WorldConfig;
-use vela_simulator::client::{Client, say};
-use vela_simulator::regions::Regions;
+use vela_simulator::client::{ScriptedClient, say};
+use vela_simulator::regions::SimulatedRegions;
 use vela_simulator::scenario::policies_key;
 
 use super::{PATIENCE, TOPIC, outbound};
 
-fn two_regions() -> Regions {
+fn two_regions() -> SimulatedRegions {
     let mut config = WorldConfig::sized(1, 1);
     config.settings.keep_alive_interval_seconds = 0;
-    Regions::new(2, &config)
+    SimulatedRegions::new(2, &config)
 }
 
-fn limit(regions: &mut Regions, region: usize) {
+fn limit(regions: &mut SimulatedRegions, region: usize) {
     let quota = json!({ "limitSize": 5000, "policy": "producer_request_hold" });
     let policies = json!({ "backLogQuotaMap": { "destination_storage": quota } });
     regions
@@ -22,14 +22,14 @@ fn limit(regions: &mut Regions, region: usize) {
         .apply_metadata(&policies_key(TOPIC), policies.to_string());
 }
 
-fn fill(regions: &mut Regions, region: usize) {
+fn fill(regions: &mut SimulatedRegions, region: usize) {
     let world = regions.world(region);
-    let mut client = Client::producing(world, 0, TOPIC);
+    let mut client = ScriptedClient::producing(world, 0, TOPIC);
     client.publish_many(world, 0..70, &"x".repeat(200));
     world.cut(client.peer);
 }
 
-fn is_exceeded(regions: &mut Regions, region: usize) -> bool {
+fn is_exceeded(regions: &mut SimulatedRegions, region: usize) -> bool {
     regions.world(region).stats(TOPIC).quota.exceeded.is_some()
 }
 
@@ -55,7 +55,7 @@ fn two_regions_that_an_outage_has_filled_take_each_others_backlogs() {
 fn a_full_standby_takes_the_update_that_empties_it() {
     let regions = &mut two_regions();
     limit(regions, 1);
-    let mut consumer = Client::connect(regions.world(0), 0);
+    let mut consumer = ScriptedClient::connect(regions.world(0), 0);
     let mut subscribe = say::subscribe(TOPIC, "r", true, 1, consumer.request());
     subscribe.replicate_subscription_state = Some(true);
     consumer.subscribe_with(regions.world(0), subscribe);

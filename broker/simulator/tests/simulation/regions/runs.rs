@@ -5,10 +5,10 @@ use std::collections::BTreeSet;
 use vela_engine::admin::TopicRequest;
 use vela_proto::MessageMetadata;
 use vela_simulator::WorldConfig;
-use vela_simulator::client::{Client, say};
-use vela_simulator::regions::{NAMES, Regions};
+use vela_simulator::client::{ScriptedClient, say};
+use vela_simulator::regions::{NAMES, SimulatedRegions};
 use vela_simulator::rng::{Rng, seeds};
-use vela_test_support::memory::Kept;
+use vela_test_support::memory::TornWrite;
 
 use super::{PATIENCE, TOPICS, outbound, stored, subscribed};
 
@@ -20,13 +20,13 @@ struct Message {
 
 #[derive(Default)]
 struct Producer {
-    client: Option<Client>,
+    client: Option<ScriptedClient>,
     is_ready: bool,
 }
 
 struct Run {
     rng: Rng,
-    regions: Regions,
+    regions: SimulatedRegions,
     /// The producers, by region and topic.
     producers: Vec<[Producer; 2]>,
     /// The messages, indexed by their number, which is also the sequence id and the payload.
@@ -74,7 +74,7 @@ impl Run {
             &mut self.producers[region][topic],
         );
         let client = producer.client.get_or_insert_with(|| {
-            let client = Client::open(world, self.rng.below(2) as u16);
+            let client = ScriptedClient::open(world, self.rng.below(2) as u16);
             client.say(world, &say::connect());
             client.say(world, &say::producer(TOPICS[topic], 1, 1, None));
             client
@@ -122,7 +122,7 @@ impl Run {
         let (regions, rng) = (&mut self.regions, &mut self.rng);
         match rng.below(100) {
             0 => regions.crash(region, |_, _| {
-                let kept = [Kept::Nothing, Kept::All, Kept::Prefix(40)];
+                let kept = [TornWrite::Nothing, TornWrite::All, TornWrite::Prefix(40)];
                 rng.pick(&kept).unwrap()
             }),
             1..=3 => regions.cut(region, other),

@@ -6,7 +6,7 @@ use vela_engine::admin::SubscriptionRequest;
 use vela_proto::{self as proto, MessageMetadata};
 
 use super::{Id, REQUEST, RESPONSE, Scene, UPDATE, at};
-use vela_simulator::client::{Client, Got};
+use vela_simulator::client::{DeliveredTestMessage, ScriptedClient};
 use vela_simulator::scenario::policies_key;
 
 fn update(name: &str, position: Id) -> Vec<u8> {
@@ -48,7 +48,7 @@ impl Scene {
     fn left(&mut self) -> Vec<String> {
         let (client, got) = self.consume(1000);
         self.leave(&client);
-        got.iter().map(Got::text).collect()
+        got.iter().map(DeliveredTestMessage::text).collect()
     }
 }
 
@@ -118,12 +118,12 @@ fn a_message_that_the_replicator_has_skipped_stays_unacknowledged() {
 #[test]
 fn a_long_update_is_read_from_disk_and_goes_on_after_a_crash() {
     let mut scene = Scene::new(&["a", "b"]);
-    let client = Client::producing(&mut scene.world, 0, &scene.topic);
+    let client = ScriptedClient::producing(&mut scene.world, 0, &scene.topic);
     client.send_many(&mut scene.world, 0..1500, "m");
     scene.world.run_until_idle();
     scene.seen = 1500;
     let position = scene.position("uuid");
-    let mut b = Client::connect(&mut scene.world, 0);
+    let mut b = ScriptedClient::connect(&mut scene.world, 0);
     crate::dedup::open(
         &mut scene.world,
         &mut b,

@@ -5,23 +5,23 @@ use std::collections::BTreeSet;
 
 use vela_engine::admin::TopicRequest;
 use vela_proto::MessageMetadata;
-use vela_test_support::memory::Kept;
+use vela_test_support::memory::TornWrite;
 
 use super::{config, consume};
 use vela_simulator::World;
-use vela_simulator::client::{Client, Got, say, transactions as txn};
-use vela_simulator::regions::{NAMES, Regions};
+use vela_simulator::client::{DeliveredTestMessage, ScriptedClient, say, transactions as txn};
+use vela_simulator::regions::{NAMES, SimulatedRegions};
 use vela_simulator::rng::{Rng, seeds};
 
 const TOPIC: &str = "persistent://public/default/t";
 
 struct Run {
-    regions: Regions,
+    regions: SimulatedRegions,
     count: usize,
     rng: Rng,
     acknowledged: BTreeSet<String>,
     /// Open transactions, and their regions.
-    open: Vec<(usize, txn::Txn)>,
+    open: Vec<(usize, txn::ClientTxnId)>,
 }
 
 impl Run {
@@ -31,7 +31,10 @@ impl Run {
 
     fn publish(&mut self, region: usize, text: &str) {
         let (only, world) = (NAMES[self.region()], self.regions.world(region));
-        let (mut client, now) = (Client::producing(world, 0, TOPIC), world.now.wall_ms);
+        let (mut client, now) = (
+            ScriptedClient::producing(world, 0, TOPIC),
+            world.now.wall_ms,
+        );
         if self.rng.one_in(12) {
             client.say(world, &txn::begin(0, 5000));
             let id = txn::opened(&client.next(world).command);
@@ -56,7 +59,7 @@ impl Run {
     fn end_transaction(&mut self) {
         if let Some((region, id)) = self.open.pop() {
             let world = self.regions.world(region);
-            let mut client = Client::connect(world, 0);
+            let mut client = ScriptedClient::connect(world, 0);
             client.say(world, &txn::end(id, !self.rng.one_in(3)));
             client.next(world);
             world.cut(client.peer);
@@ -67,7 +70,8 @@ impl Run {
         let world = self.regions.world(region);
         let (mut client, mut got) = consume(world, TOPIC, permits);
         got.retain(|_| !(leaves_holes && self.rng.one_in(8)));
-        self.acknowledged.extend(got.iter().map(Got::text));
+        self.acknowledged
+            .extend(got.iter().map(DeliveredTestMessage::text));
         if !got.is_empty() {
             client.ack_all(world, 1, &got);
         }
@@ -77,7 +81,7 @@ impl Run {
     /// Checks a region's cursor against its messages, and returns those that it has not passed.
     fn check(&mut self, region: usize, seed: u64) -> Vec<String> {
         let world = self.regions.world(region);
-        let mut client = Client::connect(world, 0);
+        let mut client = ScriptedClient::connect(world, 0);
         client.subscribe_with(world, say::subscribe(TOPIC, "keep", false, 1, 9));
         let (stored, logged) = (client.receive(world, 1, 10_000), world.logged(TOPIC));
         client.close_consumer(world, 1);
@@ -87,13 +91,13 @@ impl Run {
             let at = vela_log::Position::new(it.ledger as i64, it.entry as i64);
             cursor.is_some_and(|cursor| cursor.acks.is_acked(at))
         });
-        for text in passed.iter().map(Got::text) {
+        for text in passed.iter().map(DeliveredTestMessage::text) {
             assert!(
                 self.acknowledged.contains(&text),
                 "seed {seed}: region {region} has passed {text}"
             );
         }
-        left.iter().map(Got::text).collect()
+        left.iter().map(DeliveredTestMessage::text).collect()
     }
 }
 
@@ -108,7 +112,7 @@ fn move_shard(world: &mut World) {
 fn run(seed: u64, count: usize) {
     let mut config = config();
     config.settings.managed_ledger_max_entries_per_ledger = 20;
-    let (regions, rng) = (Regions::new(count, &config), Rng::new(seed));
+    let (regions, rng) = (SimulatedRegions::new(count, &config), Rng::new(seed));
     let mut run = Run {
         regions,
         count,
@@ -124,7 +128,7 @@ fn run(seed: u64, count: usize) {
         let (region, other) = (run.region(), run.region());
         match run.rng.below(40) {
             0 => active = region,
-            1 => run.regions.crash(region, |_, _| Kept::Nothing),
+            1 => run.regions.crash(region, |_, _| TornWrite::Nothing),
             2 => run.regions.cut(region, other),
             3..=5 => run.end_transaction(),
             6..=9 => run.work(active, 6, true),
@@ -164,10 +168,10 @@ fn regions_follow_a_moving_consumer_and_never_overtake_it() {
 
 #[test]
 fn a_message_that_reaches_the_third_region_late_is_acknowledged_there_too() {
-    let mut regions = Regions::new(3, &config());
+    let mut regions = SimulatedRegions::new(3, &config());
     let (mut consumer, _) = consume(regions.world(0), TOPIC, 1);
     regions.set_reachable(1, 2, false);
-    Client::producing(regions.world(1), 0, TOPIC).publish(regions.world(1), 1, 0, "m");
+    ScriptedClient::producing(regions.world(1), 0, TOPIC).publish(regions.world(1), 1, 0, "m");
     regions.pass(3000, 1000);
     let got = consumer.messages(regions.world(0));
     consumer.ack_all(regions.world(0), 1, &got);
@@ -178,8 +182,9 @@ fn a_message_that_reaches_the_third_region_late_is_acknowledged_there_too() {
     assert_eq!(stats.replicators["b"].messages_in, 1);
     assert_eq!(stats.subscriptions["r"].backlog, 0);
 
-    let ends =
-        |regions: &mut Regions| [0, 1, 2].map(|it| regions.world(it).logged(TOPIC).ledgers.end());
+    let ends = |regions: &mut SimulatedRegions| {
+        [0, 1, 2].map(|it| regions.world(it).logged(TOPIC).ledgers.end())
+    };
     let before = ends(&mut regions);
     regions.pass(40_000, 2000);
     assert_eq!(ends(&mut regions), before);
@@ -191,8 +196,8 @@ fn a_subscription_is_carried_over_across_moves_and_compactions_and_ends_without_
         world.expect_done(TOPIC, TopicRequest::Compact)
     }];
     for event in events {
-        let mut regions = Regions::new(2, &config());
-        let pass = |regions: &mut Regions| {
+        let mut regions = SimulatedRegions::new(2, &config());
+        let pass = |regions: &mut SimulatedRegions| {
             for region in 0..2 {
                 event(regions.world(region));
             }
@@ -204,7 +209,7 @@ fn a_subscription_is_carried_over_across_moves_and_compactions_and_ends_without_
         }
         for text in ["old", "new"] {
             let world = regions.world(0);
-            Client::producing(world, 0, TOPIC).publish_keyed(world, 0, "key", text);
+            ScriptedClient::producing(world, 0, TOPIC).publish_keyed(world, 0, "key", text);
             // The request for a snapshot is written, and not answered.
             world.elapse(1000);
             pass(&mut regions);
@@ -230,9 +235,9 @@ fn a_subscription_is_carried_over_across_moves_and_compactions_and_ends_without_
 fn an_update_leaves_the_compacted_view_unacknowledged() {
     let mut config = config();
     config.settings.managed_ledger_max_entries_per_ledger = 1;
-    let mut regions = Regions::new(2, &config);
+    let mut regions = SimulatedRegions::new(2, &config);
     let work = |world: &mut World, permits| {
-        let mut client = Client::connect(world, 0);
+        let mut client = ScriptedClient::connect(world, 0);
         let mut subscribe = say::subscribe(TOPIC, "r", false, 1, client.request());
         (
             subscribe.replicate_subscription_state,
@@ -244,10 +249,10 @@ fn an_update_leaves_the_compacted_view_unacknowledged() {
             client.ack(world, 1, vec![last.id()], true);
         }
         client.close_consumer(world, 1);
-        Vec::from_iter(got.iter().map(Got::text))
+        Vec::from_iter(got.iter().map(DeliveredTestMessage::text))
     };
     (0..2).for_each(|region| _ = work(regions.world(region), 1));
-    let mut producer = Client::producing(regions.world(0), 0, TOPIC);
+    let mut producer = ScriptedClient::producing(regions.world(0), 0, TOPIC);
     for (id, text) in (0..).zip(["x1", "x2", "y1", "y2"]) {
         producer.publish_keyed(regions.world(0), id, &text[..1], text);
         regions.pass(3000, 1000);

@@ -3,14 +3,16 @@
 use serde_json::json;
 use vela_config::ReplicationStart;
 use vela_engine::CoreEngine as _;
-use vela_engine::admin::{Answer, CursorTarget, Request, SubscriptionRequest, TopicRequest};
+use vela_engine::admin::{
+    AdminRequest, AdminResponse, CursorTarget, SubscriptionRequest, TopicRequest,
+};
 use vela_engine::name::TopicName;
 use vela_log::Position;
 use vela_log::replicators::TARGET_PROPERTY;
 use vela_proto::{ServerError, base_command::Type};
-use vela_simulator::client::{Client, say};
+use vela_simulator::client::{ScriptedClient, say};
 use vela_simulator::scenario::{NAMESPACE, policies_key};
-use vela_simulator::{Step, World, WorldConfig};
+use vela_simulator::{SimulationStep, World, WorldConfig};
 
 use super::{
     Feed, PLENTY, REPEAT_MS, TOPIC, about, attach, config, confirm, cursors, foreign, list,
@@ -33,14 +35,14 @@ fn loads(world: &World) -> u64 {
 fn create_topics(world: &mut World, count: usize) {
     let names = (0..count).map(|it| TopicName::parse(&it.to_string()).unwrap());
     let (names, properties) = (names.collect(), Vec::new());
-    world.request(0, Request::Create { names, properties });
+    world.request(0, AdminRequest::Create { names, properties });
     world.run_until_idle();
 }
 
 #[test]
 fn a_replicator_starts_at_the_end_and_goes_with_its_cluster() {
     let mut world = World::new(config());
-    let mut producer = Client::producing(&mut world, 0, TOPIC);
+    let mut producer = ScriptedClient::producing(&mut world, 0, TOPIC);
     publish(&mut world, &mut producer, "before", local);
     list(&mut world, &["a", "b", "c"]);
     publish(&mut world, &mut producer, "after", local);
@@ -62,16 +64,16 @@ fn a_list_applies_to_the_next_entry_before_the_shard_has_come_to_its_topic() {
         ..config()
     });
     create_topics(&mut world, 4200);
-    let mut producer = Client::producing(&mut world, 0, TOPIC);
+    let mut producer = ScriptedClient::producing(&mut world, 0, TOPIC);
     publish(&mut world, &mut producer, "before", local);
     world.put_metadata(NAMESPACE, listing(&["a", "b"], json!({})).as_bytes());
-    world.run_except(|step| matches!(step, Step::Turn(_)));
+    world.run_except(|step| matches!(step, SimulationStep::Turn(_)));
     producer.send(&mut world, 1, 1, "after");
     // The entry is committed after one event loop iteration, in which only 1,000 topics get their
     // policies.
-    world.run_except(|step| matches!(step, Step::Turn(_)));
-    world.apply(Step::Turn(0), usize::MAX);
-    world.run_except(|step| matches!(step, Step::Turn(_)));
+    world.run_except(|step| matches!(step, SimulationStep::Turn(_)));
+    world.apply(SimulationStep::Turn(0), usize::MAX);
+    world.run_except(|step| matches!(step, SimulationStep::Turn(_)));
     assert_eq!(unsent(&mut world), ["after"]);
 
     // There are more replicators than the core's queue of reader requests can hold.
@@ -95,12 +97,12 @@ fn the_list_of_a_topic_replaces_that_of_its_namespace() {
 fn lists_of_earlier_versions_and_most_system_topics_get_no_replicator() {
     let mut world = World::new(config());
     world.apply_metadata(NAMESPACE, r#"{"replication_clusters":["a","b"]}"#);
-    Client::producing(&mut world, 0, TOPIC);
+    ScriptedClient::producing(&mut world, 0, TOPIC);
     assert!(cursors(&world, TOPIC).is_empty());
     list(&mut world, &["a", "b"]);
     for (name, count) in [("__change_events", 1), ("__transaction_buffer_snapshot", 0)] {
         let topic = format!("persistent://public/default/{name}");
-        Client::producing(&mut world, 0, &topic);
+        ScriptedClient::producing(&mut world, 0, &topic);
         assert_eq!(cursors(&world, &topic).len(), count, "{name}");
     }
 }
@@ -128,8 +130,8 @@ fn a_backlog_outlasts_missing_or_unreadable_metadata_and_a_wrong_cluster_name() 
 #[test]
 fn a_shard_that_arrives_before_the_list_keeps_its_backlog() {
     let mut world = World::new(config());
-    let mut producer = Client::producing(&mut world, 0, TOPIC);
-    let is_late = |step: &Step| *step == Step::Notice(1);
+    let mut producer = ScriptedClient::producing(&mut world, 0, TOPIC);
+    let is_late = |step: &SimulationStep| *step == SimulationStep::Notice(1);
     world.put_metadata(NAMESPACE, listing(&["a", "b"], json!({})).as_bytes());
     world.run_except(is_late);
     producer.send(&mut world, 1, 0, "kept");
@@ -145,7 +147,7 @@ fn a_shard_that_arrives_before_the_list_keeps_its_backlog() {
     // cursor a minute later.
     world.move_shard(0, 0).unwrap();
     world.put_metadata(NAMESPACE, b"{}");
-    world.run_except(|step| *step == Step::Arrive(0));
+    world.run_except(|step| *step == SimulationStep::Arrive(0));
     world.pass(MINUTE + REPEAT_MS, REPEAT_MS);
     assert!(cursors(&world, TOPIC).is_empty());
 }
@@ -153,7 +155,7 @@ fn a_shard_that_arrives_before_the_list_keeps_its_backlog() {
 #[test]
 fn a_subscription_with_the_name_of_a_replicator_is_left_alone() {
     let mut world = World::new(config());
-    let mut producer = Client::producing(&mut world, 0, TOPIC);
+    let mut producer = ScriptedClient::producing(&mut world, 0, TOPIC);
     let create = |properties| {
         let at = CursorTarget {
             position: Position::EARLIEST,
@@ -170,7 +172,10 @@ fn a_subscription_with_the_name_of_a_replicator_is_left_alone() {
         )
     };
     let forged = world.ask(TOPIC, create(vec![(TARGET_PROPERTY.into(), "b".into())]));
-    assert!(matches!(forged, Some(Answer::NotAllowed(_))), "{forged:?}");
+    assert!(
+        matches!(forged, Some(AdminResponse::NotAllowed(_))),
+        "{forged:?}"
+    );
     world.expect_done(TOPIC, create(Vec::new()));
     publish(&mut world, &mut producer, "before", local);
     list(&mut world, &["a", "b"]);
@@ -191,7 +196,7 @@ fn a_replicator_is_no_subscription_and_the_pump_no_client() {
     client.expect_error(&mut world, 99, ServerError::ProducerBusy);
     client.subscribe(&mut world, TOPIC, "s", false, 1);
     let names = world.ask(TOPIC, TopicRequest::Subscriptions);
-    assert!(matches!(names, Some(Answer::Names(names)) if names == ["s"]));
+    assert!(matches!(names, Some(AdminResponse::Names(names)) if names == ["s"]));
     assert_eq!(world.stats(TOPIC).subscriptions.len(), 1);
     assert_eq!(
         (world.totals().subscriptions, world.totals().consumers),
@@ -203,7 +208,10 @@ fn a_replicator_is_no_subscription_and_the_pump_no_client() {
         SubscriptionRequest::ResetToTime(0),
     ] {
         let answer = world.ask(TOPIC, about(CURSOR, request));
-        assert!(matches!(answer, Some(Answer::NotAllowed(_))), "{answer:?}");
+        assert!(
+            matches!(answer, Some(AdminResponse::NotAllowed(_))),
+            "{answer:?}"
+        );
     }
 
     world.cut(client.peer);
@@ -310,7 +318,7 @@ fn an_idle_topic_follows_its_list() {
         let mut config = unloading();
         config.settings.replication_start_at = start;
         let mut world = World::new(config);
-        let mut producer = Client::producing(&mut world, 0, TOPIC);
+        let mut producer = ScriptedClient::producing(&mut world, 0, TOPIC);
         publish(&mut world, &mut producer, "before", local);
         producer.close_producer(&mut world, 1);
         world.pass(2000, 500);

@@ -5,13 +5,13 @@ use std::collections::BTreeSet;
 
 use serde_json::json;
 use vela_codec::replication::stamp;
-use vela_engine::admin::replication::{ReplicatorState, WaitCause};
-use vela_engine::admin::{SkippedId, SubscriptionRequest};
+use vela_engine::admin::replication::{ReplicationFailureStep, ReplicatorState};
+use vela_engine::admin::{SkippedMessageId, SubscriptionRequest};
 use vela_engine::authorization::Authorizer;
-use vela_engine::metadata::{DispatchRate, Rate};
+use vela_engine::metadata::{DispatchRate, MessageAndByteRate};
 use vela_log::Position;
 use vela_proto::{BaseCommand, CommandGetSchema, MessageMetadata, ServerError, base_command::Type};
-use vela_simulator::client::{Client, Got, say, transactions as txn};
+use vela_simulator::client::{DeliveredTestMessage, ScriptedClient, say, transactions as txn};
 use vela_simulator::rng::Rng;
 use vela_simulator::scenario::{NAMESPACE, policies_key};
 
@@ -38,7 +38,10 @@ fn entries_that_stay_leave_neither_holes_nor_a_backlog() {
     }
     let mut pump = attach(&mut world);
     let got = pump.receive(&mut world, 1, PLENTY);
-    assert_eq!(Vec::from_iter(got.iter().map(Got::text)), ["delayed", "b"]);
+    assert_eq!(
+        Vec::from_iter(got.iter().map(DeliveredTestMessage::text)),
+        ["delayed", "b"]
+    );
     let state = world.logged(TOPIC);
     let opened_ms = state.ledgers.current().unwrap().opened_ms;
     assert_eq!(got[0].epoch, Some(stamp(state.created_ms, opened_ms)));
@@ -143,7 +146,7 @@ fn a_refused_entry_is_named_until_it_is_skipped() {
     let got = pump.receive(&mut world, 1, PLENTY);
     let position = Position::new(got[0].ledger.cast_signed(), 0);
     let waiting = |length| ReplicatorState::Waiting {
-        cause: WaitCause::Entry,
+        cause: ReplicationFailureStep::Entry,
         text: "€".repeat(length),
         entry: Some(position),
     };
@@ -158,7 +161,7 @@ fn a_refused_entry_is_named_until_it_is_skipped() {
     );
     assert_eq!(stats.state, Some(waiting(170)));
 
-    let id = SkippedId {
+    let id = SkippedMessageId {
         position,
         batch_index: None,
         first_chunk: None,
@@ -181,7 +184,7 @@ fn the_narrowest_rate_of_replicators_counts_entries_and_no_other_rate_applies() 
     let rate = |messages: u64| json!({ "dispatchThrottlingRateInMsg": messages });
     for expected in [30, 20, 10] {
         let mut config = config();
-        let limit = Rate {
+        let limit = MessageAndByteRate {
             messages: 30,
             bytes: 0,
         };
@@ -261,7 +264,7 @@ fn a_non_persistent_topic_sends_what_the_pump_can_take_now() {
     report_connected(&mut world);
     let mut feed = Feed::open(&mut world);
     feed.take(&mut world);
-    let mut producer = Client::producing(&mut world, 0, topic);
+    let mut producer = ScriptedClient::producing(&mut world, 0, topic);
     let mut pump = connect_pump(&mut world);
     for _ in 0..2 {
         assert_eq!(feed.take(&mut world), ["n>b"]);
@@ -287,7 +290,7 @@ fn the_cursor_passes_no_unconfirmed_entry_through_crashes_moves_and_unloads() {
         world.cut(first.peer);
         let mut owed = BTreeSet::new();
         for round in 0..8 {
-            let mut producer = Client::producing(&mut world, 0, TOPIC);
+            let mut producer = ScriptedClient::producing(&mut world, 0, TOPIC);
             let mut pump = attach(&mut world);
             for step in 0..20 {
                 let text = format!("{round} {step:02} {:500}", "");

@@ -2,7 +2,7 @@
 //! key outlives its topic.
 
 use vela_codec::entry::Entry;
-use vela_engine::WriteError;
+use vela_engine::MetadataWriteError;
 use vela_engine::admin::TopicRequest;
 use vela_engine::name::TopicName;
 use vela_log::Format;
@@ -42,9 +42,9 @@ fn with_versions(count: u64, format: Format) -> Scene {
 }
 
 fn crash(scene: &mut Scene, format: Format) {
-    scene.world.crash(|_, _| Kept::Nothing);
+    scene.world.crash(|_, _| TornWrite::Nothing);
     set_format(&mut scene.world, format);
-    scene.client = Client::connect(&mut scene.world, 0);
+    scene.client = ScriptedClient::connect(&mut scene.world, 0);
 }
 
 fn keys(world: &World) -> Vec<String> {
@@ -96,7 +96,7 @@ fn publish(scene: &mut Scene, schema: proto::Schema) {
 
 /// Checks that each readable entry names the schema that it was written with. Returns their number.
 fn check_entries(scene: &mut Scene) -> usize {
-    let mut reader = Client::connect(&mut scene.world, 1);
+    let mut reader = ScriptedClient::connect(&mut scene.world, 1);
     reader.subscribe_with(&mut scene.world, say::subscribe(TOPIC, "s", true, 1, 1));
     reader.flow(&mut scene.world, 1, 1000);
     reader.settle(&mut scene.world);
@@ -123,7 +123,7 @@ fn each_entry_keeps_its_schema_through_an_upgrade_deletions_and_crashes() {
                 format = Format::NEWEST;
                 set_format(&mut scene.world, format);
             }
-            let rival = Client::connect(&mut scene.world, 1);
+            let rival = ScriptedClient::connect(&mut scene.world, 1);
             let schema = Some(numbered(rng.below(20)));
             rival.say(&mut scene.world, &producer(TOPIC, 1, 1, schema));
             let deletes = format == Format::NEWEST && rng.one_in(3);
@@ -156,8 +156,10 @@ fn a_crash_after_any_write_of_a_conversion_keeps_all_numbers() {
             .client
             .say(&mut scene.world, &producer(TOPIC, 4, 50, Some(numbered(4))));
         for _ in 0..requests {
-            scene.world.run_except(|step| *step == Step::Metadata);
-            scene.world.apply(Step::Metadata, usize::MAX);
+            scene
+                .world
+                .run_except(|step| *step == SimulationStep::Metadata);
+            scene.world.apply(SimulationStep::Metadata, usize::MAX);
         }
         crash(&mut scene, Format::NEWEST);
         for n in (0..5).rev() {
@@ -201,9 +203,13 @@ fn a_writer_deletes_its_copy_of_a_schema_that_was_erased_meanwhile() {
 fn a_client_retries_a_failed_write_and_not_a_refused_one() {
     let retried = ServerError::MetadataError;
     for (error, of_schema, of_partitions) in [
-        (WriteError::Failed("no leader".into()), retried, retried),
         (
-            WriteError::Refused("too large".into()),
+            MetadataWriteError::Failed("no leader".into()),
+            retried,
+            retried,
+        ),
+        (
+            MetadataWriteError::Refused("too large".into()),
             REFUSED,
             ServerError::NotAllowedError,
         ),
@@ -237,7 +243,7 @@ fn a_consumer_that_fits_a_deleted_schema_may_read_its_backlog() {
     delete_schema(world, |_| true);
     for (schema, fits) in [(numbered(1), true), (of(SchemaType::String), false)] {
         let (mut client, mut command) = (
-            Client::connect(world, 0),
+            ScriptedClient::connect(world, 0),
             say::subscribe(TOPIC, "s", true, 1, 1),
         );
         command.schema = Some(schema);
@@ -249,13 +255,13 @@ fn a_consumer_that_fits_a_deleted_schema_may_read_its_backlog() {
 #[test]
 fn a_stored_version_is_answered_while_a_new_one_waits_for_the_store() {
     let world = &mut with_versions(1, Format::NEWEST).world;
-    let [mut writer, mut reader] = [0, 0].map(|core| Client::connect(world, core));
+    let [mut writer, mut reader] = [0, 0].map(|core| ScriptedClient::connect(world, core));
     let request = |n| say::get_or_create_schema(TOPIC, n, numbered(n), None);
     writer.say(world, &request(1));
     reader.say(world, &request(0));
     while writer.inbox.is_empty() && reader.inbox.is_empty() {
-        world.apply(vela_simulator::Step::Metadata, usize::MAX);
-        world.run_except(|step| *step == vela_simulator::Step::Metadata);
+        world.apply(vela_simulator::SimulationStep::Metadata, usize::MAX);
+        world.run_except(|step| *step == vela_simulator::SimulationStep::Metadata);
         writer.listen(world);
         reader.listen(world);
     }

@@ -7,8 +7,8 @@ use super::*;
 fn producers_that_come_together_get_one_version() {
     let mut world = world();
     let topic = world.topic_on(0, "t");
-    let mut clients: Vec<Client> = (0..2)
-        .map(|core| Client::connect(&mut world, core))
+    let mut clients: Vec<ScriptedClient> = (0..2)
+        .map(|core| ScriptedClient::connect(&mut world, core))
         .collect();
     for client in &clients {
         for id in 0..5 {
@@ -42,7 +42,7 @@ fn a_deletion_from_outside_counts_at_once() {
     let topic = scene.world.topic_on(1, "t");
     scene.open(&topic, 1, Some(avro(&["a:int"]))).unwrap();
     let id = SchemaId::of(&vela_engine::name::TopicName::parse(&topic).unwrap());
-    let mut versions = Versions::read(scene.world.metadata(&id.key()).unwrap()).unwrap();
+    let mut versions = SchemaVersions::read(scene.world.metadata(&id.key()).unwrap()).unwrap();
     assert_eq!(versions.all().len(), 1);
     assert_eq!(versions.delete(), 1);
     scene.world.apply_metadata(&id.key(), versions.write());
@@ -61,7 +61,7 @@ fn a_change_in_between_is_not_overwritten() {
     let topic = scene.world.topic_on(0, "t");
     scene.open(&topic, 1, None).unwrap();
     let id = SchemaId::of(&vela_engine::name::TopicName::parse(&topic).unwrap());
-    let mut theirs = Versions::default();
+    let mut theirs = SchemaVersions::default();
     let schema = vela_schema::Schema::from_wire(&avro(&["z:int"])).unwrap();
     theirs.put(schema, Default::default(), 0).unwrap();
     scene.client.say(
@@ -168,7 +168,9 @@ fn questions_that_wait_for_the_store_are_bounded_in_number_and_in_bytes() {
                 &mut scene.world,
                 &producer(&format!("t{n}"), n, n, Some(schema)),
             );
-            scene.world.run_except(|step| *step == Step::Metadata);
+            scene
+                .world
+                .run_except(|step| *step == SimulationStep::Metadata);
         }
         scene.client.listen(&mut scene.world);
         let refused = scene.client.inbox.len() as u64;

@@ -7,7 +7,7 @@ fn versions_count_from_0_and_the_same_schema_has_the_same() {
     let mut scene = Scene::new(world(), 0);
     for core in 0..2 {
         let topic = scene.world.topic_on(core, "t");
-        scene.client = Client::connect(&mut scene.world, 0);
+        scene.client = ScriptedClient::connect(&mut scene.world, 0);
         let (a, b) = (avro(&["a:int"]), avro(&["a:int", "b:int?"]));
         assert_eq!(scene.open(&topic, 1, Some(a.clone())), Ok(version(0)));
         assert_eq!(scene.open(&topic, 2, Some(b.clone())), Ok(version(1)));
@@ -102,8 +102,8 @@ fn what_was_answered_survives_a_crash() {
         scene.open(&topic, 2, Some(avro(&["a:int", "b:int?"]))),
         Ok(version(1))
     );
-    scene.world.crash(|_, _| Kept::Nothing);
-    scene.client = Client::connect(&mut scene.world, 1);
+    scene.world.crash(|_, _| TornWrite::Nothing);
+    scene.client = ScriptedClient::connect(&mut scene.world, 1);
     assert_eq!(scene.get(&topic, None).schema_version, Some(version(1)));
     assert_eq!(
         scene.open(&topic, 1, Some(avro(&["a:int"]))),

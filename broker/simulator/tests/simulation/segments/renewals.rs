@@ -1,16 +1,17 @@
 //! Tests when the broker briefly unassigns a stream consumer group's sealed segments, to make its
 //! members resubscribe.
 
-use vela_engine::scalable::{Change, ScalableTopic};
+use vela_engine::scalable::{LayoutChange, ScalableTopic};
 use vela_simulator::World;
-use vela_simulator::client::{Client, say};
+use vela_simulator::client::{ScriptedClient, say};
 
 use super::{MARK, RECORD, TOPIC, assigned, unloading_world};
 
 /// Returns the metadata of a scalable topic after splitting `segments`. It has one bucket, so
 /// members never share a segment.
 fn record_after_splits(segments: &[u64]) -> String {
-    let split = |topic: ScalableTopic, id: &u64| topic.changed(Change::Split(*id), 0).unwrap();
+    let split =
+        |topic: ScalableTopic, id: &u64| topic.changed(LayoutChange::Split(*id), 0).unwrap();
     segments
         .iter()
         .fold(ScalableTopic::new(1, 1, 0), split)
@@ -18,9 +19,9 @@ fn record_after_splits(segments: &[u64]) -> String {
 }
 
 /// The only member of a group, which has just got the sealed segment 0.
-fn member_after_splits(segments: &[u64]) -> (World, Client) {
+fn member_after_splits(segments: &[u64]) -> (World, ScriptedClient) {
     let mut world = unloading_world();
-    let mut member = Client::connect(&mut world, 0);
+    let mut member = ScriptedClient::connect(&mut world, 0);
     world.apply_metadata(RECORD, record_after_splits(segments));
     member.say(&mut world, &say::join_group(1, 1, TOPIC, "s", "a"));
     assert_eq!(assigned(&mut world, &mut member), [0]);
@@ -28,7 +29,7 @@ fn member_after_splits(segments: &[u64]) -> (World, Client) {
 }
 
 /// Asserts that the member gets a new assignment after exactly `ms`, and returns its segments.
-fn assigned_after(world: &mut World, member: &mut Client, ms: u64) -> Vec<u64> {
+fn assigned_after(world: &mut World, member: &mut ScriptedClient, ms: u64) -> Vec<u64> {
     world.elapse(ms - 1);
     member.expect_silence(world);
     world.elapse(1);
@@ -61,7 +62,7 @@ fn changes_around_a_stuck_group_neither_postpone_its_renewal_nor_shorten_the_gap
             world.apply_metadata(RECORD, record_after_splits(&Vec::from_iter(0..=n)));
         },
         |world, n| {
-            let mut visitor = Client::connect(world, 1);
+            let mut visitor = ScriptedClient::connect(world, 1);
             visitor.say(world, &say::join_group(1, 1, TOPIC, "s", &format!("b{n}")));
             visitor.settle(world);
         },

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use vela_proto::MessageIdData;
 use vela_simulator::client::transactions as txn;
 use vela_simulator::rng::{Rng, seeds};
-use vela_test_support::memory::Kept;
+use vela_test_support::memory::TornWrite;
 
 use super::*;
 use crate::topic_model::coordinate;
@@ -22,8 +22,8 @@ const CONDITIONS: [Condition; 5] = [
 
 struct Worker {
     condition: Condition,
-    client: Option<Client>,
-    held: Vec<Got>,
+    client: Option<ScriptedClient>,
+    held: Vec<DeliveredTestMessage>,
 }
 
 struct Run {
@@ -101,7 +101,7 @@ impl Run {
             self.drops
                 .then(|| pair("jms.selector.reject.action", "drop")),
         );
-        let mut client = Client::connect(&mut self.world, 0);
+        let mut client = ScriptedClient::connect(&mut self.world, 0);
         client.subscribe_with(&mut self.world, command);
         if let Some(old) = worker.client.replace(client) {
             self.world.cut(old.peer);
@@ -140,7 +140,13 @@ impl Run {
     }
 
     /// Acknowledges a delivery or one of its messages, perhaps in a transaction that has the given outcome.
-    fn acknowledge(&mut self, index: usize, got: &Got, is_whole: bool, commits: Option<bool>) {
+    fn acknowledge(
+        &mut self,
+        index: usize,
+        got: &DeliveredTestMessage,
+        is_whole: bool,
+        commits: Option<bool>,
+    ) {
         let (world, mut id, mut done) = (&mut self.world, got.id(), numbers(got));
         let Some(client) = &mut self.workers[index].client else {
             return;
@@ -194,14 +200,14 @@ impl Run {
             }
             (6, ..) => world.pass(3000, 500),
             (7, ..) if self.is_durable && rng.one_in(2) => {
-                world.crash(|_, _| Kept::Nothing);
+                world.crash(|_, _| TornWrite::Nothing);
                 self.workers.iter_mut().for_each(|it| it.client = None);
             }
             (8, ..) if self.is_durable || index > 0 => self.disconnect(index),
             (9, ..) | (_, None, _) => self.connect(index),
             (10, Some(client), got) => client.say(
                 world,
-                &say::redeliver(1, got.iter().map(Got::id).collect(), None),
+                &say::redeliver(1, got.iter().map(DeliveredTestMessage::id).collect(), None),
             ),
             (11..=19, _, Some(got)) => {
                 let (is_whole, commits) = (

@@ -5,11 +5,11 @@ use std::collections::BTreeMap;
 
 use vela_codec::batch::BatchReader;
 use vela_codec::entry::Entry;
-use vela_engine::admin::{Answer, SkippedId, SubscriptionRequest, TopicRequest};
+use vela_engine::admin::{AdminResponse, SkippedMessageId, SubscriptionRequest, TopicRequest};
 use vela_proto::base_command::Type;
 use vela_proto::command_subscribe::SubType;
 use vela_proto::{CommandSubscribe, MessageIdData};
-use vela_simulator::client::{Client, say, transactions as txn};
+use vela_simulator::client::{ScriptedClient, say, transactions as txn};
 
 use super::Run;
 use super::producers::{ask, coordinate};
@@ -18,7 +18,7 @@ use super::site::SUBSCRIPTION;
 
 /// A consumer of one topic or segment, and everything that it has received.
 struct Visit {
-    client: Client,
+    client: ScriptedClient,
     /// The complete messages received, in order.
     got: Vec<Id>,
     entries: BTreeMap<Id, Vec<MessageIdData>>,
@@ -33,7 +33,7 @@ impl Run {
         let is_seek = subscribe.initial_position.is_none() && subscribe.start_message_id.is_some();
         let mut batches = BTreeMap::new();
         let world = self.site.world(region);
-        let mut client = Client::connect(world, self.rng.below(2) as _);
+        let mut client = ScriptedClient::connect(world, self.rng.below(2) as _);
         client.subscribe_with(world, subscribe);
         client.flow(world, 1, 1_000_000);
         client.settle(world);
@@ -203,7 +203,7 @@ impl Run {
                 ..say::subscribe(&log.name, SUBSCRIPTION, true, 1, 1)
             };
             let world = self.site.world(region);
-            let mut client = Client::connect(world, 0);
+            let mut client = ScriptedClient::connect(world, 0);
             client.subscribe_with(world, subscribe.clone());
             client.call(world, |request| say::unsubscribe(1, request, false));
             client.subscribe_with(world, subscribe);
@@ -223,7 +223,7 @@ impl Run {
         else {
             return;
         };
-        let request = SubscriptionRequest::SkipIds(vec![SkippedId {
+        let request = SubscriptionRequest::SkipIds(vec![SkippedMessageId {
             position,
             batch_index: None,
             first_chunk: None,
@@ -279,7 +279,7 @@ impl Run {
             else {
                 continue;
             };
-            let Some(Answer::Id { position, .. }) = self
+            let Some(AdminResponse::Id { position, .. }) = self
                 .site
                 .world(region)
                 .ask(&log.name, TopicRequest::MessageIdByTime(time))

@@ -10,8 +10,8 @@ use vela_log::Position;
 use vela_proto::base_command::Type;
 use vela_proto::{self as proto, BaseCommand, ProducerAccessMode};
 use vela_simulator::World;
-use vela_simulator::client::transactions::{self as txn, Txn};
-use vela_simulator::client::{Client, say};
+use vela_simulator::client::transactions::{self as txn, ClientTxnId};
+use vela_simulator::client::{ScriptedClient, say};
 
 use super::Run;
 use super::promises::{Id, Message, Model, Outcome};
@@ -52,14 +52,18 @@ fn payload(id: Id, message: &Message) -> Vec<u8> {
 }
 
 /// Sends a command, and returns its answer.
-pub(super) fn ask(client: &mut Client, world: &mut World, command: &BaseCommand) -> BaseCommand {
+pub(super) fn ask(
+    client: &mut ScriptedClient,
+    world: &mut World,
+    command: &BaseCommand,
+) -> BaseCommand {
     client.say(world, command);
     client.next(world).command
 }
 
 /// Runs a command of a transaction on a connection of its own.
 pub(crate) fn coordinate(world: &mut World, command: &BaseCommand) -> BaseCommand {
-    let mut client = Client::connect(world, 0);
+    let mut client = ScriptedClient::connect(world, 0);
     let answer = ask(&mut client, world, command);
     assert_eq!(txn::error(&answer), None, "{answer:?}");
     world.cut(client.peer);
@@ -73,7 +77,7 @@ pub(super) struct Producer {
     generation: u32,
     /// The producer's connection to each topic or segment, and (`epochs`) the topic epoch that it
     /// was granted there.
-    clients: BTreeMap<String, Client>,
+    clients: BTreeMap<String, ScriptedClient>,
     epochs: BTreeMap<String, u64>,
     /// The version that each schema has in the producer's region.
     versions: BTreeMap<String, Bytes>,
@@ -117,7 +121,7 @@ impl Producer {
             .is_exclusive
             .then_some(ProducerAccessMode::ExclusiveWithFencing as i32);
         open.topic_epoch = self.epochs.get(&log.name).copied();
-        let mut client = Client::connect(world, 0);
+        let mut client = ScriptedClient::connect(world, 0);
         let Some(opened) = ask(&mut client, world, &command).producer_success else {
             world.cut(client.peer);
             return false;
@@ -153,7 +157,7 @@ impl Producer {
         site: &mut Site,
         id: Id,
         it: &Message,
-        txn: Option<Txn>,
+        txn: Option<ClientTxnId>,
         chunks: Range<i32>,
     ) -> Option<String> {
         let takes = |log: &Log| {
@@ -207,7 +211,13 @@ impl Producer {
     }
 
     /// Sends a message, and waits for its outcome.
-    fn publish(&mut self, site: &mut Site, id: Id, it: &Message, txn: Option<Txn>) -> Outcome {
+    fn publish(
+        &mut self,
+        site: &mut Site,
+        id: Id,
+        it: &Message,
+        txn: Option<ClientTxnId>,
+    ) -> Outcome {
         let chunks = std::mem::take(&mut self.confirmed_chunks)..it.chunks;
         let Some(log) = self.send(site, id, it, txn, chunks.clone()) else {
             return Outcome::Failed;
@@ -269,7 +279,7 @@ impl Run {
         it
     }
 
-    fn publish(&mut self, id: Id, txn: Option<Txn>) -> Outcome {
+    fn publish(&mut self, id: Id, txn: Option<ClientTxnId>) -> Outcome {
         let it = &self.model.messages[id];
         let outcome = self.producers[it.region].publish(&mut self.site, id, it, txn);
         let may_fail = self.site.plan.limits_size && it.bytes > MESSAGE_MAX - 100;

@@ -3,16 +3,18 @@
 
 use serde_json::json;
 use vela_control::{intents, scalable};
-use vela_engine::admin::{Answer, CursorTarget, SubscriptionRequest, TopicRequest, TopicStats};
+use vela_engine::admin::{
+    AdminResponse, CursorTarget, SubscriptionRequest, TopicRequest, TopicStats,
+};
 use vela_engine::metadata::scalable::record_key;
 use vela_engine::name::TopicName;
-use vela_engine::scalable::{Change, ScalableTopic};
+use vela_engine::scalable::{LayoutChange, ScalableTopic};
 use vela_log::{Format, Position};
-use vela_simulator::regions::{NAMES, Regions};
+use vela_simulator::regions::{NAMES, SimulatedRegions};
 use vela_simulator::rng::Rng;
 use vela_simulator::scenario::{NAMESPACE, policies_key};
 use vela_simulator::{World, control};
-use vela_test_support::memory::Kept;
+use vela_test_support::memory::TornWrite;
 
 const TOPIC: &str = "persistent://public/default/t";
 pub(super) const SUBSCRIPTION: &str = "jobs";
@@ -42,7 +44,7 @@ pub(super) struct Site {
     pub(super) plan: Plan,
     /// The number of regions that have joined replication so far.
     pub(super) listed: usize,
-    regions: Regions,
+    regions: SimulatedRegions,
 }
 
 /// The topic, or one of its segments.
@@ -93,7 +95,7 @@ impl Site {
         let mut site = Site {
             plan,
             listed,
-            regions: Regions::new(regions, &config),
+            regions: SimulatedRegions::new(regions, &config),
         };
         (0..listed).for_each(|region| site.configure(region));
         if plan.is_scalable {
@@ -159,8 +161,8 @@ impl Site {
         let (logs, world) = (self.logs(), self.world(region));
         Vec::from_iter(logs.iter().filter_map(|log| {
             match world.ask(&log.name, TopicRequest::Stats { oldest: false }) {
-                Some(Answer::Stats(stats)) => Some(*stats),
-                Some(Answer::NoTopic) => None,
+                Some(AdminResponse::Stats(stats)) => Some(*stats),
+                Some(AdminResponse::NoTopic) => None,
                 other => panic!("{other:?}"),
             }
         }))
@@ -208,7 +210,7 @@ impl Site {
 
     pub(super) fn crash(&mut self, rng: &mut Rng, region: usize) {
         self.regions.crash(region, |_, _| {
-            rng.pick(&[Kept::Nothing, Kept::Prefix(30), Kept::All])
+            rng.pick(&[TornWrite::Nothing, TornWrite::Prefix(30), TornWrite::All])
                 .unwrap()
         });
     }
@@ -277,8 +279,8 @@ impl Site {
         let layout = self.layout().unwrap();
         let active = layout.active();
         let change = match active[rng.below(active.len() as u64) as usize..] {
-            [one, next, ..] if rng.one_in(2) => Change::Merge(one.id, next.id),
-            ref rest => Change::Split(rest[0].id),
+            [one, next, ..] if rng.one_in(2) => LayoutChange::Merge(one.id, next.id),
+            ref rest => LayoutChange::Split(rest[0].id),
         };
         self.world(0).run_until_idle();
         let outcome = control::call(

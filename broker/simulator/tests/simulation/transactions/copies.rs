@@ -4,8 +4,8 @@ use vela_proto::command_ack::AckType;
 use vela_proto::command_subscribe::SubType;
 use vela_proto::{BaseCommand, MessageIdData, ServerError};
 use vela_simulator::World;
-use vela_simulator::client::transactions::{self as txn, Txn};
-use vela_simulator::client::{Client, Got, say};
+use vela_simulator::client::transactions::{self as txn, ClientTxnId};
+use vela_simulator::client::{DeliveredTestMessage, ScriptedClient, say};
 
 use super::{TIMEOUT_MS, config};
 
@@ -19,7 +19,7 @@ const KINDS: [SubType; 4] = [
 /// A consumer that has received the only entry of its topic.
 struct Consumer {
     world: World,
-    client: Client,
+    client: ScriptedClient,
     topic: String,
     kind: SubType,
     entry: MessageIdData,
@@ -42,11 +42,15 @@ impl Consumer {
         consumer
     }
 
-    fn receive(&mut self) -> Got {
+    fn receive(&mut self) -> DeliveredTestMessage {
         self.client.flow(&mut self.world, 1, 100);
         self.world.pass(2000, 1000);
         self.client.listen(&mut self.world);
-        let got = self.client.inbox.drain(..).find_map(|it| Got::from(&it));
+        let got = self
+            .client
+            .inbox
+            .drain(..)
+            .find_map(|it| DeliveredTestMessage::from(&it));
         got.unwrap()
     }
 
@@ -58,20 +62,26 @@ impl Consumer {
         inbox.remove(at.unwrap()).command
     }
 
-    fn begin(&mut self, timeout_ms: u64) -> Txn {
+    fn begin(&mut self, timeout_ms: u64) -> ClientTxnId {
         let id = txn::opened(&self.call(&txn::begin(0, timeout_ms)));
         let add = txn::add_subscription(id, &self.topic, "s");
         assert_eq!(txn::error(&self.call(&add)), None);
         id
     }
 
-    fn end(&mut self, id: Txn, commit: bool) {
+    fn end(&mut self, id: ClientTxnId, commit: bool) {
         assert_eq!(txn::error(&self.call(&txn::end(id, commit))), None);
     }
 
     /// Sends one transactional ACK with an id for each ack set in `sets`, where 0 means the whole
     /// entry. Returns `false` on a conflict.
-    fn ack_as(&mut self, kind: AckType, id: Txn, sets: &[i64], batch_size: Option<i32>) -> bool {
+    fn ack_as(
+        &mut self,
+        kind: AckType,
+        id: ClientTxnId,
+        sets: &[i64],
+        batch_size: Option<i32>,
+    ) -> bool {
         let mut command = txn::ack(id, 1, self.entry.clone());
         let ack = command.ack.as_mut().unwrap();
         let named = sets.iter().map(|set| MessageIdData {
@@ -88,13 +98,13 @@ impl Consumer {
         error.is_none()
     }
 
-    fn ack(&mut self, id: Txn, sets: &[i64], batch_size: Option<i32>) -> bool {
+    fn ack(&mut self, id: ClientTxnId, sets: &[i64], batch_size: Option<i32>) -> bool {
         self.ack_as(AckType::Individual, id, sets, batch_size)
     }
 
     fn reconnect(&mut self) {
         self.world.cut(self.client.peer);
-        self.client = Client::connect(&mut self.world, 0);
+        self.client = ScriptedClient::connect(&mut self.world, 0);
         self.client
             .join(&mut self.world, &self.topic, self.kind, 1, "c");
     }

@@ -1,23 +1,25 @@
 //! The memory that transactions use, and a coordinator's limits.
 
-use vela_engine::admin::transactions::{TransactionAnswer, TransactionRequest, coordinator_topic};
-use vela_engine::admin::{Answer, TopicRequest};
+use vela_engine::admin::transactions::{
+    TransactionRequest, TransactionResponse, coordinator_topic,
+};
+use vela_engine::admin::{AdminResponse, TopicRequest};
 use vela_limiter::{Kind, Owner};
 use vela_log::Position;
-use vela_log::transactions::Change;
+use vela_log::transactions::TxnStateChange;
 use vela_proto::ServerError;
 use vela_simulator::World;
-use vela_simulator::client::Client;
+use vela_simulator::client::ScriptedClient;
 use vela_simulator::client::transactions as txn;
-use vela_test_support::memory::Kept;
+use vela_test_support::memory::TornWrite;
 
 use super::{Scene, TIMEOUT_MS, config};
 
-fn ask(world: &mut World, request: TransactionRequest) -> Option<TransactionAnswer> {
+fn ask(world: &mut World, request: TransactionRequest) -> Option<TransactionResponse> {
     let coordinator = coordinator_topic(0).unwrap();
     match world.ask(coordinator.as_str(), TopicRequest::Transaction(request)) {
-        Some(Answer::Transaction(answer)) => Some(answer),
-        Some(Answer::NotAllowed(_) | Answer::Crowded(_)) => None,
+        Some(AdminResponse::Transaction(answer)) => Some(answer),
+        Some(AdminResponse::NotAllowed(_) | AdminResponse::Crowded(_)) => None,
         other => panic!("{other:?}"),
     }
 }
@@ -25,7 +27,7 @@ fn ask(world: &mut World, request: TransactionRequest) -> Option<TransactionAnsw
 /// Returns whether the role can open a transaction and add `names` topics with 4 KB names to it.
 fn begin(world: &mut World, role: &str, names: usize) -> bool {
     let (role, timeout_ms) = (role.into(), TIMEOUT_MS);
-    let Some(TransactionAnswer::Opened(txn)) =
+    let Some(TransactionResponse::Opened(txn)) =
         ask(world, TransactionRequest::Open { role, timeout_ms })
     else {
         return false;
@@ -89,18 +91,18 @@ fn a_million_aborted_ranges_take_little_memory_and_refuse_nothing() {
     let mut scene = Scene::new();
     let output = scene.outputs[0].clone();
     scene.world.crash_and_alter(
-        |_, _| Kept::Nothing,
+        |_, _| TornWrite::Nothing,
         |shard| {
             for topic in shard.topics.values_mut().filter(|it| *it.name == *output) {
                 let ledger = topic.ledgers.first().unwrap().ledger;
                 for last in (10..).step_by(2).take(1 << 20) {
                     let first = Position::new(ledger, last);
-                    topic.change_transactions(&Change::AbortedEntries { first, last });
+                    topic.change_transactions(&TxnStateChange::AbortedEntries { first, last });
                 }
             }
         },
     );
-    scene.client = Client::connect(&mut scene.world, 0);
+    scene.client = ScriptedClient::connect(&mut scene.world, 0);
     scene.client.producer(&mut scene.world, &output, 2);
     assert_eq!(scene.send(2, "more"), None);
     let held = scene.world.account().held(Kind::Transactions);

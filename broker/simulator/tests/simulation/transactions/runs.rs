@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 
 use super::site::{Site, describe};
 use super::worker::{INPUT, OUTPUTS, TIMEOUT_MS, Worker};
-use vela_simulator::brokers::Brokers;
-use vela_simulator::client::{Client, Got, say};
+use vela_simulator::brokers::MultiBrokerWorld;
+use vela_simulator::client::{DeliveredTestMessage, ScriptedClient, say};
 use vela_simulator::rng::{Rng, seeds};
 use vela_simulator::{World, WorldConfig};
 
@@ -19,7 +19,7 @@ struct Run {
     now: u64,
     workers: [Worker; 3],
     /// A consumer of an output, with its broker.
-    observer: Option<(usize, Client)>,
+    observer: Option<(usize, ScriptedClient)>,
     observed: BTreeSet<String>,
     crashes: u64,
     moves: u64,
@@ -29,7 +29,7 @@ impl Run {
     fn new(mut site: Site, seed: u64) -> Run {
         for topic in [INPUT, OUTPUTS[0], OUTPUTS[1]] {
             let world = site.world(site.owner(topic));
-            let mut client = Client::producing(world, 0, topic);
+            let mut client = ScriptedClient::producing(world, 0, topic);
             client.subscribe(world, topic, "s", true, 1);
             for number in (0..INPUTS).filter(|_| topic == INPUT) {
                 client.send(world, 1, number, &number.to_string());
@@ -64,8 +64,11 @@ impl Run {
     fn observe(&mut self) {
         if let Some((at, client)) = self.observer.take() {
             let got = self.site.world(at).take(client.peer);
-            self.observed
-                .extend(got.iter().filter_map(Got::from).map(|it| it.text()));
+            self.observed.extend(
+                got.iter()
+                    .filter_map(DeliveredTestMessage::from)
+                    .map(|it| it.text()),
+            );
             if self.site.alive().contains(&at) {
                 self.site.world(at).cut(client.peer);
             }
@@ -73,7 +76,7 @@ impl Run {
         let topic = self.rng.pick(&OUTPUTS).unwrap();
         let at = self.site.owner(topic);
         let world = self.site.world(at);
-        let client = Client::open(world, 0);
+        let client = ScriptedClient::open(world, 0);
         let subscribe = say::subscribe_command(say::subscribe(topic, "s", true, 1, 1));
         for command in [say::connect(), subscribe, say::flow(1, 1000)] {
             client.say(world, &command);
@@ -150,7 +153,7 @@ impl Run {
         assert_eq!(opened.iter().collect::<BTreeSet<_>>().len(), opened.len());
         for topic in OUTPUTS {
             let world = self.site.world(self.site.owner(topic));
-            let mut client = Client::connect(world, 0);
+            let mut client = ScriptedClient::connect(world, 0);
             client.consume(world, topic, "new", false, 1, 1000);
             let mut texts = client.texts(world);
             texts.sort();
@@ -196,6 +199,6 @@ fn each_input_gives_one_output_through_crashes_and_moves_between_cores() {
 #[test]
 fn each_input_gives_one_output_through_deaths_and_moves_between_brokers() {
     runs(12, |config| {
-        Site::Many(Box::new(Brokers::new(3, &config)), vec![0, 1, 2])
+        Site::Many(Box::new(MultiBrokerWorld::new(3, &config)), vec![0, 1, 2])
     });
 }

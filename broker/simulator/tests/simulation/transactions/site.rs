@@ -1,11 +1,13 @@
 //! One broker or several behind one interface, and what goes wrong with them.
 
-use vela_engine::admin::transactions::{TopicTransactions, TransactionAnswer, TransactionRequest};
-use vela_engine::admin::{Answer, TopicRequest};
-use vela_test_support::memory::Kept;
+use vela_engine::admin::transactions::{
+    TopicTransactions, TransactionRequest, TransactionResponse,
+};
+use vela_engine::admin::{AdminResponse, TopicRequest};
+use vela_test_support::memory::TornWrite;
 
 use vela_simulator::World;
-use vela_simulator::brokers::Brokers;
+use vela_simulator::brokers::MultiBrokerWorld;
 use vela_simulator::rng::Rng;
 
 /// Maximum number of brokers started in one run.
@@ -14,13 +16,13 @@ const BROKERS_MAX: usize = 7;
 pub(super) enum Site {
     One(Box<World>),
     /// A cluster, with the indexes of the brokers that are alive.
-    Many(Box<Brokers>, Vec<usize>),
+    Many(Box<MultiBrokerWorld>, Vec<usize>),
 }
 
 pub(super) fn describe(world: &mut World, topic: &str) -> TopicTransactions {
     let request = TopicRequest::Transaction(TransactionRequest::DescribeTopic);
     match world.ask(topic, request) {
-        Some(Answer::Transaction(TransactionAnswer::Topic(found))) => *found,
+        Some(AdminResponse::Transaction(TransactionResponse::Topic(found))) => *found,
         other => panic!("{other:?}"),
     }
 }
@@ -94,7 +96,7 @@ impl Site {
     pub(super) fn crash(&mut self, rng: &mut Rng) -> bool {
         match self {
             Site::One(world) => world.crash(|_, _| {
-                rng.pick(&[Kept::Nothing, Kept::Prefix(30), Kept::All])
+                rng.pick(&[TornWrite::Nothing, TornWrite::Prefix(30), TornWrite::All])
                     .unwrap()
             }),
             Site::Many(cluster, alive) => {

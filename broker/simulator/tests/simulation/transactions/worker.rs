@@ -6,8 +6,8 @@ use std::collections::{BTreeMap, VecDeque};
 use vela_proto::{BaseCommand, ServerError, base_command::Type};
 
 use super::site::Site;
-use vela_simulator::client::transactions::{self as txn, Txn};
-use vela_simulator::client::{Client, Got, say};
+use vela_simulator::client::transactions::{self as txn, ClientTxnId};
+use vela_simulator::client::{DeliveredTestMessage, ScriptedClient, say};
 use vela_simulator::rng::Rng;
 
 pub(super) const INPUT: &str = "persistent://public/default/in";
@@ -34,23 +34,23 @@ enum Step {
 }
 
 /// The text of an output.
-pub(super) fn output(input: &str, txn: Txn) -> String {
+pub(super) fn output(input: &str, txn: ClientTxnId) -> String {
     format!("{input} {txn:?}")
 }
 
 #[derive(Default)]
 pub(super) struct Worker {
     /// The worker's connections, by broker.
-    links: BTreeMap<usize, Client>,
+    links: BTreeMap<usize, ScriptedClient>,
     steps: VecDeque<Step>,
     /// The broker from which the response to the current step is awaited, and since when.
     awaited: Option<(usize, u64)>,
-    input: Option<Got>,
-    txn: Txn,
+    input: Option<DeliveredTestMessage>,
+    txn: ClientTxnId,
     /// The outputs of the transactions whose commit was confirmed to the worker.
     pub(super) committed: Vec<String>,
     /// Every transaction that the worker has opened.
-    pub(super) opened: Vec<Txn>,
+    pub(super) opened: Vec<ClientTxnId>,
 }
 
 impl Worker {
@@ -70,7 +70,7 @@ impl Worker {
         };
         let peer = self.links[&at].peer;
         for incoming in site.world(at).take(peer) {
-            self.input = Got::from(&incoming).or(self.input.take());
+            self.input = DeliveredTestMessage::from(&incoming).or(self.input.take());
             if self.awaited.is_some() && incoming.command.connected.is_none() {
                 self.hear(site, &incoming.command);
             }
@@ -105,7 +105,7 @@ impl Worker {
         };
         let world = site.world(at);
         let link = self.links.entry(at).or_insert_with(|| {
-            let link = Client::open(world, rng.below(2) as u16);
+            let link = ScriptedClient::open(world, rng.below(2) as u16);
             link.say(world, &say::connect());
             link
         });

@@ -2,7 +2,7 @@
 
 use serde_json::{Map, Value};
 use vela_metadata::policy::{
-    AGE_QUOTA, DELAYED, EXPIRATION, OFFLOAD, Policy, PolicyLevel, REPLICATION, RETENTION,
+    AGE_QUOTA, DELAYED, EXPIRATION, OFFLOAD, PolicyDefinition, PolicyLevel, REPLICATION, RETENTION,
     SCHEMA_ENFORCED, SIZE_QUOTA, TTL,
 };
 
@@ -11,14 +11,14 @@ use crate::cli::manage::units;
 /// A policy's values at the topic, namespace and broker levels. `null` means inherited from the
 /// next level.
 #[derive(Clone)]
-pub(super) struct Levels {
-    policy: &'static Policy,
+pub(super) struct PolicyValuesByLevel {
+    policy: &'static PolicyDefinition,
     values: [(PolicyLevel, Value); 3],
 }
 
-impl Levels {
+impl PolicyValuesByLevel {
     /// Reads the values from one policy's entry in the `policyLevels` response.
-    pub(super) fn new(policy: &'static Policy, by_level: &Value) -> Self {
+    pub(super) fn new(policy: &'static PolicyDefinition, by_level: &Value) -> Self {
         let values = PolicyLevel::ALL.map(|it| (it, by_level.get(it.name()).cloned().into()));
         Self { policy, values }
     }
@@ -74,7 +74,7 @@ impl Levels {
 
 /// Returns the field that determines which messages a policy discards, with its limit. Returns
 /// `None` if the policy discards nothing.
-fn discarding_limit(policy: &Policy, value: &Value) -> Option<(&'static str, u64)> {
+fn discarding_limit(policy: &PolicyDefinition, value: &Value) -> Option<(&'static str, u64)> {
     if policy.is(&TTL) || policy.is(&EXPIRATION) {
         let limit = value.as_u64().filter(|it| *it > 0)?;
         return Some((policy.name(PolicyLevel::Topic), limit));
@@ -93,7 +93,7 @@ fn discarding_limit(policy: &Policy, value: &Value) -> Option<(&'static str, u64
 
 /// Describes the messages that the broker keeps under the effective value `before` but would
 /// discard under `after`, if any.
-pub(super) fn loss(policy: &Policy, before: &Value, after: &Value) -> Option<String> {
+pub(super) fn loss(policy: &PolicyDefinition, before: &Value, after: &Value) -> Option<String> {
     if policy.is(&REPLICATION) {
         return replication_loss(before, after);
     }

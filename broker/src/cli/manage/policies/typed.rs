@@ -5,10 +5,10 @@ use serde_json::{Map, Value};
 use vela_config::Strategy;
 use vela_metadata::policy::{OFFLOAD, REPLICATION, SIZE_QUOTA, SUBSCRIPTION_TYPES};
 
-use super::Row;
+use super::TargetPolicy;
 use crate::cli::manage::change::report;
 use crate::cli::manage::names::{distinct, pair};
-use crate::cli::manage::{Outcome, units};
+use crate::cli::manage::{ManageResult, units};
 
 /// The members of `offloadPolicies` that have an effect.
 const OFFLOAD_MEMBERS: [&str; 3] = [
@@ -17,14 +17,14 @@ const OFFLOAD_MEMBERS: [&str; 3] = [
     "managedLedgerOffloadDeletionLagInMillis",
 ];
 
-pub(super) enum Typed {
+pub(super) enum PolicyValueInput {
     /// A complete value, which replaces the policy.
     Whole(Value),
     /// Changes to some members. The other members keep their effective values.
     Members(Map<String, Value>),
 }
 
-pub(super) fn read(row: &Row<'_>, words: &[String]) -> Outcome<Typed> {
+pub(super) fn read(row: &TargetPolicy<'_>, words: &[String]) -> ManageResult<PolicyValueInput> {
     let known = match row.policy.is(&OFFLOAD) {
         true => Some(OFFLOAD_MEMBERS.to_vec()),
         false => row.policy.members().map(Vec::from_iter),
@@ -38,11 +38,11 @@ pub(super) fn read(row: &Row<'_>, words: &[String]) -> Outcome<Typed> {
                 (Value::Object(members), Some(known)) => object(row, &known, members),
                 (value, _) => Ok(value),
             }
-            .map(Typed::Whole)
+            .map(PolicyValueInput::Whole)
         }
-        (_, Some(known)) => changes(row, &known, words).map(Typed::Members),
-        _ if is_list => list(row, words).map(Typed::Whole),
-        ([word], None) => units::read(row.place.name, word).map(Typed::Whole),
+        (_, Some(known)) => changes(row, &known, words).map(PolicyValueInput::Members),
+        _ if is_list => list(row, words).map(PolicyValueInput::Whole),
+        ([word], None) => units::read(row.place.name, word).map(PolicyValueInput::Whole),
         _ => Err(format!(
             "{} takes one value, not `{}`",
             row.name(),
@@ -51,7 +51,7 @@ pub(super) fn read(row: &Row<'_>, words: &[String]) -> Outcome<Typed> {
     }
 }
 
-fn list(row: &Row<'_>, words: &[String]) -> Outcome<Value> {
+fn list(row: &TargetPolicy<'_>, words: &[String]) -> ManageResult<Value> {
     let items = words.iter().flat_map(|it| it.split(',')).map(str::trim);
     let items = Vec::from_iter(items.filter(|it| !it.is_empty()));
     match items.is_empty() {
@@ -60,12 +60,16 @@ fn list(row: &Row<'_>, words: &[String]) -> Outcome<Value> {
     }
 }
 
-fn unknown_member(row: &Row<'_>, known: &[&str], name: &str) -> String {
+fn unknown_member(row: &TargetPolicy<'_>, known: &[&str], name: &str) -> String {
     let (policy, known) = (row.name(), known.join(", "));
     format!("{policy} has no member `{name}`; it has {known}")
 }
 
-fn object(row: &Row<'_>, known: &[&str], mut members: Map<String, Value>) -> Outcome<Value> {
+fn object(
+    row: &TargetPolicy<'_>,
+    known: &[&str],
+    mut members: Map<String, Value>,
+) -> ManageResult<Value> {
     members.retain(|_, value| !value.is_null());
     for (name, value) in &mut members {
         if !known.contains(&name.as_str()) {
@@ -89,7 +93,11 @@ fn object(row: &Row<'_>, known: &[&str], mut members: Map<String, Value>) -> Out
     Ok(members.into())
 }
 
-fn changes(row: &Row<'_>, known: &[&str], words: &[String]) -> Outcome<Map<String, Value>> {
+fn changes(
+    row: &TargetPolicy<'_>,
+    known: &[&str],
+    words: &[String],
+) -> ManageResult<Map<String, Value>> {
     let member = |word: &String| {
         let (name, text) = pair(word).map_err(|_| {
             let (policy, known) = (row.name(), known.join(", "));
@@ -111,7 +119,7 @@ fn changes(row: &Row<'_>, known: &[&str], words: &[String]) -> Outcome<Map<Strin
             _ => (name, value),
         })
     };
-    let members: Vec<_> = words.iter().map(member).collect::<Outcome<_>>()?;
+    let members: Vec<_> = words.iter().map(member).collect::<ManageResult<_>>()?;
     distinct(&members)?;
     Ok(Map::from_iter(members))
 }
@@ -146,7 +154,7 @@ fn refusal(field: &str, value: &Value, reason: &str) -> String {
 }
 
 /// Fails if `typed` contains a word that the field does not accept.
-pub(super) fn check_words(field: &str, typed: &Value) -> Outcome<()> {
+pub(super) fn check_words(field: &str, typed: &Value) -> ManageResult<()> {
     match (typed, choices(field)) {
         (Value::Object(members), _) => members
             .iter()
@@ -161,7 +169,7 @@ pub(super) fn check_words(field: &str, typed: &Value) -> Outcome<()> {
 }
 
 /// Fails if the admin API's parser would silently change the value that the user typed.
-pub(super) fn check_kept(field: &str, typed: &Value, parsed: Option<&Value>) -> Outcome<()> {
+pub(super) fn check_kept(field: &str, typed: &Value, parsed: Option<&Value>) -> ManageResult<()> {
     let reason = match (typed, parsed) {
         // The parser removes credentials from `offloadPolicies`, where they have no effect.
         _ if field.contains("Credential") => return Ok(()),

@@ -332,11 +332,11 @@ fn what_had_come_of_a_message_stays_known_while_it_comes_again() {
 
 #[test]
 fn chunks_left_out_of_an_earlier_ledger() {
-    let mut acks = super::acks::Acks::new(7, false);
+    let mut acks = super::acks::AckGroupingTracker::new(7, false);
     let mut wire = TestWire::default();
     let at = |ledger, entry| EntryId { ledger, entry };
     let mut through = |id: MessageId, to: Option<EntryId>, left_out: &[EntryId]| {
-        let cumulative = to.map(|entry| super::acks::Cumulative { entry, left: None });
+        let cumulative = to.map(|entry| super::acks::PendingCumulativeAck { entry, left: None });
         acks.add_cumulative(id, cumulative, left_out.iter().copied().collect());
         acks.flush(&mut wire);
         let sent = wire.sent.drain(..).filter_map(|command| command.ack);

@@ -3,19 +3,19 @@
 //! created it that way.
 
 use crate::geo::{lists, remote_topics};
-use crate::intents::Turn;
-use crate::partition_steps::Partitioning;
+use crate::intents::ScopedMetadataLock;
+use crate::partition_steps::PartitionCountChange;
 use crate::partitioned::PARTITIONS_MAX;
 use crate::subscriptions::cursor_at;
-use crate::{Control, Result, error};
+use crate::{ControlPlane, Result, error};
 use serde_json::json;
 use vela_base::format::Feature;
-use vela_engine::admin::{Answer, SubscriptionRequest, TopicRequest};
+use vela_engine::admin::{AdminResponse, SubscriptionRequest, TopicRequest};
 use vela_engine::metadata::global::{EVENTS, TOPIC_QUOTAS, is_events_topic};
 use vela_engine::metadata::topic_policies_key;
-use vela_engine::name::{Domain, TopicName};
+use vela_engine::name::{TopicDomain, TopicName};
 use vela_log::Position;
-use vela_metadata::Document;
+use vela_metadata::JsonDocument;
 
 const SUBSCRIPTION: &str = "__global_policies";
 /// Field in the topic's policy document that marks the topic as consumed by the broker. The
@@ -27,7 +27,7 @@ const GUARDED: &str = "is_guarded";
 
 /// Returns whether `document` holds the policies of a `__change_events` topic that the broker
 /// consumes, or will consume once it exists.
-pub(crate) fn is_followed(document: &Document) -> bool {
+pub(crate) fn is_followed(document: &JsonDocument) -> bool {
     document.contains_key(FOLLOWED)
 }
 
@@ -37,7 +37,7 @@ pub(crate) fn name(namespace: &str) -> Result<TopicName> {
 }
 
 /// Returns the partitions of the events topic, or the topic itself if it is not partitioned.
-pub(crate) async fn parts(control: &Control, events: &TopicName) -> Result<Vec<TopicName>> {
+pub(crate) async fn parts(control: &ControlPlane, events: &TopicName) -> Result<Vec<TopicName>> {
     let stored = control.store.partitions(events).await?;
     Ok(stored.map_or_else(|| vec![events.clone()], |it| it.names(events)))
 }
@@ -48,12 +48,12 @@ pub(crate) fn about(request: SubscriptionRequest) -> TopicRequest {
     TopicRequest::Subscription { name, request }
 }
 
-async fn exists(control: &Control, events: &TopicName) -> Result<bool> {
+async fn exists(control: &ControlPlane, events: &TopicName) -> Result<bool> {
     if control.store.partitions(events).await?.is_some() {
         return Ok(true);
     }
     let answer = control.cores.ask(events, TopicRequest::Clients).await?;
-    Ok(!matches!(answer, Answer::NoTopic))
+    Ok(!matches!(answer, AdminResponse::NoTopic))
 }
 
 /// Creates the events topic if it is missing, with as many partitions as it has on a target
@@ -61,7 +61,7 @@ async fn exists(control: &Control, events: &TopicName) -> Result<bool> {
 ///
 /// Fails if no target cluster responds, because a topic with the wrong partitioning would never be
 /// replicated.
-pub(crate) async fn create(control: &Control, events: &TopicName) -> Result<()> {
+pub(crate) async fn create(control: &ControlPlane, events: &TopicName) -> Result<()> {
     if exists(control, events).await? {
         return Ok(());
     }
@@ -77,10 +77,10 @@ pub(crate) async fn create(control: &Control, events: &TopicName) -> Result<()> 
     }
     let count = count.unwrap_or(0).min(PARTITIONS_MAX);
     {
-        let turn = Turn::of_topic(control, events).await?;
+        let turn = ScopedMetadataLock::of_topic(control, events).await?;
         if count > 0 {
-            error::unless_refused(
-                Partitioning::grow(events, 0, count)
+            error::ignore_rejection(
+                PartitionCountChange::grow(events, 0, count)
                     .run(control, turn)
                     .await,
             )?;
@@ -95,7 +95,7 @@ pub(crate) async fn create(control: &Control, events: &TopicName) -> Result<()> 
 }
 
 /// Whether the tenant has several clusters, or the namespace is replicated.
-async fn is_shared(control: &Control, events: &TopicName) -> Result<bool> {
+async fn is_shared(control: &ControlPlane, events: &TopicName) -> Result<bool> {
     let Some(namespace) = control.store.namespace(events.namespace()).await? else {
         return Ok(false);
     };
@@ -105,7 +105,7 @@ async fn is_shared(control: &Control, events: &TopicName) -> Result<bool> {
 
 /// Records that a new namespace has no policy events yet, so that the first event is applied
 /// regardless of who creates the events topic.
-pub(crate) async fn expect_first(control: &Control, namespace: &str) -> Result<()> {
+pub(crate) async fn expect_first(control: &ControlPlane, namespace: &str) -> Result<()> {
     // A namespace with a very long name cannot have an events topic.
     if let Ok(events) = name(namespace)
         && is_shared(control, &events).await?
@@ -117,8 +117,8 @@ pub(crate) async fn expect_first(control: &Control, namespace: &str) -> Result<(
 
 /// Subscribes to a newly created topic if it is a `__change_events` topic and its tenant is allowed
 /// to use another cluster.
-pub(crate) async fn follow_created(control: &Control, topic: &TopicName) -> Result<()> {
-    if is_events_topic(topic) && topic.domain() == Domain::Persistent {
+pub(crate) async fn follow_created(control: &ControlPlane, topic: &TopicName) -> Result<()> {
+    if is_events_topic(topic) && topic.domain() == TopicDomain::Persistent {
         let clusters = lists::of_tenant(control, topic.tenant()).await?;
         if clusters.iter().any(|it| it.as_str() != &*control.cluster) {
             follow(control, &name(topic.namespace())?, true).await?;
@@ -129,7 +129,7 @@ pub(crate) async fn follow_created(control: &Control, topic: &TopicName) -> Resu
 
 /// Subscribes to the events topic of a namespace whose replication clusters were just set. If the
 /// topic is missing, marks it for a later subscription.
-pub(crate) async fn follow_listed(control: &Control, namespace: &str) -> Result<()> {
+pub(crate) async fn follow_listed(control: &ControlPlane, namespace: &str) -> Result<()> {
     if let Ok(events) = name(namespace)
         && is_shared(control, &events).await?
     {
@@ -140,7 +140,7 @@ pub(crate) async fn follow_listed(control: &Control, namespace: &str) -> Result<
 
 /// Marks a missing events topic for a later subscription. Deleting the topic also deletes these
 /// marks.
-pub(crate) async fn follow_missing(control: &Control, events: &TopicName) -> Result<()> {
+pub(crate) async fn follow_missing(control: &ControlPlane, events: &TopicName) -> Result<()> {
     let document = control.store.document(topic_policies_key(events)).await?;
     match document.is_some_and(|it| it.contains_key(GUARDED)) {
         true => Ok(()),
@@ -151,7 +151,7 @@ pub(crate) async fn follow_missing(control: &Control, events: &TopicName) -> Res
 /// Marks the events topic as consumed by the broker, and returns the position to start reading
 /// from. Earlier versions let any producer write to the topic, so existing messages are applied
 /// only if the topic is known to be newer than those versions.
-async fn mark(control: &Control, events: &TopicName, is_new: bool) -> Result<Position> {
+async fn mark(control: &ControlPlane, events: &TopicName, is_new: bool) -> Result<Position> {
     let key = topic_policies_key(events);
     let before = control
         .store
@@ -171,14 +171,18 @@ async fn mark(control: &Control, events: &TopicName, is_new: bool) -> Result<Pos
     };
     if document != before {
         // Skip the memory check: a namespace has at most one such document.
-        control.store.admitted().set(key, document).await?;
+        control
+            .store
+            .without_memory_check()
+            .set(key, document)
+            .await?;
     }
     Ok(from)
 }
 
 /// Subscribes to the events topic, if it exists. `is_new` says that the topic was just created.
-pub(crate) async fn follow(control: &Control, events: &TopicName, is_new: bool) -> Result<()> {
-    let _turn = Turn::of_topic(control, events).await?;
+pub(crate) async fn follow(control: &ControlPlane, events: &TopicName, is_new: bool) -> Result<()> {
+    let _turn = ScopedMetadataLock::of_topic(control, events).await?;
     if control.store.namespace(events.namespace()).await?.is_none() {
         return Ok(());
     }
@@ -194,8 +198,8 @@ pub(crate) async fn follow(control: &Control, events: &TopicName, is_new: bool) 
             create_topic: true,
         });
         match control.cores.ask(&part, request).await? {
-            Answer::Done | Answer::Exists => {}
-            other => return Err(error::of_answer(&part, SUBSCRIPTION, other)),
+            AdminResponse::Done | AdminResponse::Exists => {}
+            other => return Err(error::from_topic_answer(&part, SUBSCRIPTION, other)),
         }
     }
     Ok(())
@@ -203,7 +207,7 @@ pub(crate) async fn follow(control: &Control, events: &TopicName, is_new: bool) 
 
 /// Returns topic policies for the events topic that override the namespace's policies, so that no
 /// event is dropped or rejected.
-fn exemptions() -> Document {
+fn exemptions() -> JsonDocument {
     let none =
         json!({ "limit": -1, "limitSize": -1, "limitTime": -1, "policy": "producer_exception" });
     let policies = [
@@ -221,5 +225,5 @@ fn exemptions() -> Document {
             json!({ "destination_storage": none, "message_age": none }),
         ),
     ];
-    Document::from_iter(policies.map(|(field, value)| (field.to_owned(), value)))
+    JsonDocument::from_iter(policies.map(|(field, value)| (field.to_owned(), value)))
 }

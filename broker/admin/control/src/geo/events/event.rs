@@ -4,9 +4,9 @@
 use crate::Result;
 use serde_json::{Value, json};
 use vela_engine::name::TopicName;
-use vela_metadata::Document;
+use vela_metadata::JsonDocument;
 use vela_metadata::policy::events;
-use vela_schema::avro::{Avro, AvroError};
+use vela_schema::avro::{AvroError, ParsedAvroSchema};
 
 /// The schema that Pulsar 5.0 registers for `__change_events`.
 pub(super) const DEFINITION: &[u8] = include_bytes!("pulsar_event.avsc");
@@ -19,8 +19,8 @@ pub(crate) fn key(topic: &TopicName) -> String {
 
 /// Encodes the event that sets a topic's global policies. Fails if the receiving cluster could not
 /// decode the event.
-pub(crate) fn encode(topic: &TopicName, policies: &Document) -> Result<Vec<u8>, AvroError> {
-    let avro = Avro::parse(DEFINITION)?;
+pub(crate) fn encode(topic: &TopicName, policies: &JsonDocument) -> Result<Vec<u8>, AvroError> {
+    let avro = ParsedAvroSchema::parse(DEFINITION)?;
     let bytes = avro.encode_plain(&json!({
         "actionType": "UPDATE",
         "eventType": "TOPIC_POLICY",
@@ -36,18 +36,18 @@ pub(crate) fn encode(topic: &TopicName, policies: &Document) -> Result<Vec<u8>, 
 }
 
 /// A decoded policy event, which holds all global policies of one topic.
-pub(crate) struct Event {
+pub(crate) struct TopicPolicyEvent {
     pub(crate) topic: TopicName,
-    pub(crate) policies: Document,
+    pub(crate) policies: JsonDocument,
 }
 
-impl Event {
+impl TopicPolicyEvent {
     /// Builds the event for a message without a value, which removes the policies of the topic
     /// named by `key`. Returns `None` if the key refers to local policies.
     pub(crate) fn of_key(key: &str) -> Option<Self> {
         Some(Self {
             topic: TopicName::parse(key.strip_prefix(KEY_PREFIX)?).ok()?,
-            policies: Document::new(),
+            policies: JsonDocument::new(),
         })
     }
 
@@ -66,7 +66,7 @@ impl Event {
         };
         let policies = match value.get("actionType")?.as_str()? {
             "INSERT" | "UPDATE" => events::import(topic.as_str(), given, refused),
-            "DELETE" => Document::new(),
+            "DELETE" => JsonDocument::new(),
             _ => return None,
         };
         Some(Self { topic, policies })

@@ -15,17 +15,17 @@ pub(crate) use self::channel::is_followed;
 pub(crate) use self::channel::{expect_first, follow_created, follow_listed};
 pub(crate) use self::send::{mark_unsent, send_again};
 
-use crate::jobs::{Failures, JobReport};
-use crate::{Control, Result};
+use crate::jobs::{BackgroundJobReport, NamespaceFailures};
+use crate::{ControlPlane, Result};
 use futures_util::{StreamExt, stream};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use std::collections::{BTreeMap, BTreeSet};
 use vela_engine::cost::owner_of;
 use vela_engine::name::TopicName;
-use vela_metadata::Document;
+use vela_metadata::JsonDocument;
 
-/// The field of a topic's document that holds the [`Version`] of its global policies.
+/// The field of a topic's document that holds the [`GlobalPolicyVersion`] of its global policies.
 pub(crate) const VERSION: &str = "global_version";
 /// Maximum number of policy events that a namespace sends, and that it applies, in one pass.
 /// Remaining events wait for the next pass.
@@ -35,7 +35,7 @@ const AT_ONCE: usize = 8;
 
 /// When and where a topic's global policies were last changed.
 #[derive(Default, PartialEq, Serialize, Deserialize)]
-struct Version {
+struct GlobalPolicyVersion {
     /// Milliseconds since the Unix epoch.
     at_ms: u64,
     cluster: String,
@@ -43,15 +43,15 @@ struct Version {
     is_unsent: bool,
 }
 
-impl Version {
-    fn of(document: &Document) -> Self {
+impl GlobalPolicyVersion {
+    fn of(document: &JsonDocument) -> Self {
         let stored = document
             .get(VERSION)
             .and_then(|it| Self::deserialize(it).ok());
         stored.unwrap_or_default()
     }
 
-    fn store(&self, document: &mut Document) {
+    fn store(&self, document: &mut JsonDocument) {
         document.insert(VERSION.to_owned(), json!(self));
     }
 
@@ -62,28 +62,28 @@ impl Version {
 
 /// Returns whether a topic's global policies have a change that is not yet published to other
 /// clusters.
-pub(crate) fn is_unsent(document: &Document) -> bool {
-    Version::of(document).is_unsent
+pub(crate) fn is_unsent(document: &JsonDocument) -> bool {
+    GlobalPolicyVersion::of(document).is_unsent
 }
 
 /// Periodically publishes local changes of global topic policies, and applies the changes from
 /// other clusters.
 #[derive(Default)]
-pub(crate) struct Exchange {
+pub(crate) struct GlobalPolicyReplicator {
     /// Namespaces whose last pass failed. Their failures are already logged.
     failing: BTreeSet<String>,
 }
 
-impl Exchange {
+impl GlobalPolicyReplicator {
     /// Sends and applies the policy events of each namespace once. `namespaces` maps each namespace
     /// to its topics with unsent policies.
     pub(crate) async fn round(
         &mut self,
-        control: &Control,
+        control: &ControlPlane,
         namespaces: BTreeMap<String, Vec<TopicName>>,
     ) {
         let told = std::mem::take(&mut self.failing);
-        let mut failures = Failures::default();
+        let mut failures = NamespaceFailures::default();
         let mut outcomes = stream::iter(namespaces)
             .map(|(namespace, unsent)| serve(control.clone(), namespace, unsent))
             .buffer_unordered(AT_ONCE);
@@ -100,14 +100,14 @@ impl Exchange {
                 self.failing.insert(namespace);
             }
         }
-        control.host.report(JobReport::Exchange(failures));
+        control.host.report(BackgroundJobReport::Exchange(failures));
     }
 }
 
 /// Applies and publishes one namespace's pending policy events. An error holds the namespace and
 /// the cause.
 async fn serve(
-    mut control: Control,
+    mut control: ControlPlane,
     namespace: String,
     unsent: Vec<TopicName>,
 ) -> Result<(), (String, String)> {

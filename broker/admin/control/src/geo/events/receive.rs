@@ -1,28 +1,28 @@
 //! Applies policy events from other clusters. A rejected event is logged and skipped. After any
 //! other failure, the event is read again.
 
-use super::Version;
-use crate::geo::events::event::Event;
+use super::GlobalPolicyVersion;
+use crate::geo::events::event::TopicPolicyEvent;
 use crate::geo::events::{ROUND, channel};
 use crate::geo::lists;
-use crate::intents::Turn;
-use crate::{Control, ControlError, Result, error, schemas};
+use crate::intents::ScopedMetadataLock;
+use crate::{ControlError, ControlPlane, Result, error, schemas};
 use serde_json::{Value, json};
 use std::fmt::Display;
 use vela_codec::entry::Entry;
 use vela_codec::weight;
-use vela_engine::admin::{Answer, SkippedId, SubscriptionRequest};
+use vela_engine::admin::{AdminResponse, SkippedMessageId, SubscriptionRequest};
 use vela_engine::cost::json_tree;
 use vela_engine::metadata::cluster_list::{CONFIRMED, OF_TOPIC};
 use vela_engine::metadata::topic_policies_key;
 use vela_engine::name::TopicName;
-use vela_metadata::Document;
+use vela_metadata::JsonDocument;
 use vela_metadata::policy::topic::GLOBAL;
-use vela_schema::avro::Avro;
+use vela_schema::avro::ParsedAvroSchema;
 use vela_schema::{SchemaId, read_version};
 
 /// Applies the next batch of a namespace's pending policy events.
-pub(crate) async fn apply_waiting(control: &Control, namespace: &str) -> Result<()> {
+pub(crate) async fn apply_waiting(control: &ControlPlane, namespace: &str) -> Result<()> {
     let events = channel::name(namespace)?;
     let mut left = ROUND;
     for part in channel::parts(control, &events).await? {
@@ -30,14 +30,14 @@ pub(crate) async fn apply_waiting(control: &Control, namespace: &str) -> Result<
         // earliest message.
         let probe = channel::about(SubscriptionRequest::Properties);
         match control.cores.ask(&part, probe).await? {
-            Answer::Properties(_) => {}
-            Answer::NoTopic if part.partition() < 0 => {
+            AdminResponse::Properties(_) => {}
+            AdminResponse::NoTopic if part.partition() < 0 => {
                 return channel::follow_missing(control, &events).await;
             }
-            Answer::NoTopic | Answer::NoSubscription => {
+            AdminResponse::NoTopic | AdminResponse::NoSubscription => {
                 return channel::follow(control, &events, false).await;
             }
-            other => return Err(error::of_answer(&part, "", other)),
+            other => return Err(error::from_topic_answer(&part, "", other)),
         }
         while left > 0 && apply_next(control, &part).await? {
             left -= 1;
@@ -47,26 +47,26 @@ pub(crate) async fn apply_waiting(control: &Control, namespace: &str) -> Result<
 }
 
 /// Applies and acknowledges the next policy event. Returns false if no event was pending.
-async fn apply_next(control: &Control, events: &TopicName) -> Result<bool> {
+async fn apply_next(control: &ControlPlane, events: &TopicName) -> Result<bool> {
     let peek = channel::about(SubscriptionRequest::Peek(1));
     let (position, data) = match control.cores.ask(events, peek).await? {
-        Answer::Entry { position, data } => (position, data),
-        Answer::NoMessage => return Ok(false),
-        other => return Err(error::of_answer(events, "", other)),
+        AdminResponse::Entry { position, data } => (position, data),
+        AdminResponse::NoMessage => return Ok(false),
+        other => return Err(error::from_topic_answer(events, "", other)),
     };
     if let Err(error) = apply_entry(control, events, &data).await {
         let error = refusal(error)?;
         tracing::warn!(topic = %events, %position, error, "an event of global topic policies is skipped");
     }
-    let id = SkippedId {
+    let id = SkippedMessageId {
         position,
         batch_index: None,
         first_chunk: None,
     };
     let skip = channel::about(SubscriptionRequest::SkipIds(vec![id]));
     match control.cores.ask(events, skip).await? {
-        Answer::Done => Ok(true),
-        other => Err(error::of_answer(events, "", other)),
+        AdminResponse::Done => Ok(true),
+        other => Err(error::from_topic_answer(events, "", other)),
     }
 }
 
@@ -83,7 +83,7 @@ fn unreadable(cause: impl Display) -> ControlError {
     error::invalid(&format!("It cannot be read: {cause}"))
 }
 
-async fn apply_entry(control: &Control, events: &TopicName, data: &[u8]) -> Result<()> {
+async fn apply_entry(control: &ControlPlane, events: &TopicName, data: &[u8]) -> Result<()> {
     let entry = Entry::parse(data).map_err(unreadable)?;
     let mut lease = control.empty_lease().await;
     lease.grow_to((data.len() + entry.metadata.map_or(0, weight::of_metadata)) as u64)?;
@@ -101,13 +101,16 @@ async fn apply_entry(control: &Control, events: &TopicName, data: &[u8]) -> Resu
         ));
     }
     let event = if entry.payload.is_empty() {
-        metadata.partition_key.as_deref().and_then(Event::of_key)
+        metadata
+            .partition_key
+            .as_deref()
+            .and_then(TopicPolicyEvent::of_key)
     } else {
         let schema = metadata.schema_version.as_deref().and_then(read_version);
         let value = decode(control, events, schema, entry.payload).await?;
-        Event::of_value(&value)
+        TopicPolicyEvent::of_value(&value)
     };
-    let version = Version {
+    let version = GlobalPolicyVersion {
         // Pulsar publishes a change when it is made, and gives it no event time.
         at_ms: metadata
             .event_time
@@ -131,7 +134,7 @@ async fn apply_entry(control: &Control, events: &TopicName, data: &[u8]) -> Resu
 /// Decodes an event payload with the schema version that it was written with, because each Pulsar
 /// release has its own event schema.
 async fn decode(
-    control: &Control,
+    control: &ControlPlane,
     events: &TopicName,
     version: Option<u64>,
     payload: &[u8],
@@ -150,17 +153,21 @@ async fn decode(
         .schema;
     let mut lease = control.empty_lease().await;
     lease.grow_to(schema.parsed_size())?;
-    let avro = Avro::parse(&schema.data).map_err(unreadable)?;
+    let avro = ParsedAvroSchema::parse(&schema.data).map_err(unreadable)?;
     avro.decode_plain(payload).map_err(unreadable)
 }
 
 /// Stores the event's policies, even if the topic has not been replicated to this cluster yet.
-async fn apply(control: &Control, mut event: Event, version: Version) -> Result<()> {
+async fn apply(
+    control: &ControlPlane,
+    mut event: TopicPolicyEvent,
+    version: GlobalPolicyVersion,
+) -> Result<()> {
     let mut lease = control.empty_lease().await;
     lease.grow_to(json_tree(
         &serde_json::to_vec(&event.policies).map_err(unreadable)?,
     ))?;
-    let _turn = Turn::of_topic(control, &event.topic).await?;
+    let _turn = ScopedMetadataLock::of_topic(control, &event.topic).await?;
     // Policies stored for a deleted namespace would never be removed.
     if control
         .store
@@ -176,7 +183,7 @@ async fn apply(control: &Control, mut event: Event, version: Version) -> Result<
         .document(key.clone())
         .await?
         .unwrap_or_default();
-    if version.is_before(&Version::of(&document)) {
+    if version.is_before(&GlobalPolicyVersion::of(&document)) {
         tracing::info!(topic = %event.topic, cluster, "global topic policies are older than the stored ones, which stay");
         return Ok(());
     }
@@ -191,7 +198,7 @@ async fn apply(control: &Control, mut event: Event, version: Version) -> Result<
 /// Activates the event's replication cluster list if an admin request could set that list here.
 /// Otherwise activates only the usable clusters, so that one unknown cluster does not discard the
 /// replication backlogs of the others.
-async fn judge_list(control: &Control, event: &mut Event) -> Result<()> {
+async fn judge_list(control: &ControlPlane, event: &mut TopicPolicyEvent) -> Result<()> {
     let (topic, clusters) = (&event.topic, lists::names(event.policies.get(OF_TOPIC)));
     if clusters.is_empty() {
         return Ok(());
@@ -212,9 +219,9 @@ async fn judge_list(control: &Control, event: &mut Event) -> Result<()> {
 /// Returns the subset of `clusters` that an admin request could set here. The result is empty if
 /// `clusters` omits the local cluster.
 async fn usable(
-    control: &Control,
+    control: &ControlPlane,
     topic: &TopicName,
-    namespace: &Document,
+    namespace: &JsonDocument,
     clusters: &[String],
 ) -> Result<Vec<String>> {
     let own = control.cluster.to_string();

@@ -1,19 +1,19 @@
 //! Publishes the changes of global policies that were made on this cluster.
 
-use super::Version;
+use super::GlobalPolicyVersion;
 use crate::geo::events::{channel, event};
 use crate::geo::lists;
-use crate::{Control, Result, error};
+use crate::{ControlPlane, Result, error};
 use bytes::Bytes;
 use serde_json::Value;
 use vela_engine::metadata::topic_policies_key;
 use vela_engine::name::TopicName;
-use vela_metadata::Document;
+use vela_metadata::JsonDocument;
 use vela_metadata::policy::topic::GLOBAL;
 
-fn payload(topic: &TopicName, document: &Document) -> Result<Bytes> {
+fn payload(topic: &TopicName, document: &JsonDocument) -> Result<Bytes> {
     let global = document.get(GLOBAL).and_then(Value::as_object);
-    let encoded = event::encode(topic, global.unwrap_or(&Document::new()));
+    let encoded = event::encode(topic, global.unwrap_or(&JsonDocument::new()));
     encoded.map(Bytes::from).map_err(|error| {
         error::invalid(&format!(
             "The global policies of {topic} cannot be sent to other clusters: {error}"
@@ -25,15 +25,15 @@ fn payload(topic: &TopicName, document: &Document) -> Result<Bytes> {
 ///
 /// Fails if the policies cannot be encoded as an event.
 pub(crate) async fn mark_unsent(
-    control: &Control,
+    control: &ControlPlane,
     topic: &TopicName,
-    document: &mut Document,
+    document: &mut JsonDocument,
 ) -> Result<()> {
     let namespace = control.store.namespace_of(topic).await?;
-    let before = Version::of(document);
+    let before = GlobalPolicyVersion::of(document);
     if before.is_unsent || !lists::targets_of_namespace(control, &namespace).is_empty() {
         payload(topic, document)?;
-        let version = Version {
+        let version = GlobalPolicyVersion {
             // The new timestamp must exceed that of the replaced change, even if the other
             // cluster's clock is ahead.
             at_ms: control.wall_ms().max(before.at_ms.saturating_add(1)),
@@ -47,21 +47,25 @@ pub(crate) async fn mark_unsent(
 
 /// Flags all previously sent or received global policies of a namespace for resending. The policies
 /// keep their timestamps, so newer changes still win.
-pub(crate) async fn send_again(control: &Control, namespace: &str) -> Result<()> {
+pub(crate) async fn send_again(control: &ControlPlane, namespace: &str) -> Result<()> {
     for domain in vela_metadata::keys::DOMAINS {
         let prefix = vela_metadata::Table::TopicPolicies.below(format!("{domain}/{namespace}"));
         let mut all = control.store.list(prefix).await?;
-        all.retain(|(_, it)| Version::of(&crate::store::document(it)).at_ms > 0);
+        all.retain(|(_, it)| GlobalPolicyVersion::of(&crate::store::document(it)).at_ms > 0);
         for (key, _) in all {
             let _changing = control.lock().await?;
             if let Some(mut document) = control.store.document(key.clone()).await? {
-                let version = Version::of(&document);
-                Version {
+                let version = GlobalPolicyVersion::of(&document);
+                GlobalPolicyVersion {
                     is_unsent: version.at_ms > 0,
                     ..version
                 }
                 .store(&mut document);
-                control.store.admitted().set(key, document).await?;
+                control
+                    .store
+                    .without_memory_check()
+                    .set(key, document)
+                    .await?;
             }
         }
     }
@@ -71,7 +75,7 @@ pub(crate) async fn send_again(control: &Control, namespace: &str) -> Result<()>
 /// Publishes the global policies of `topics` to the namespace's events topic, and clears their
 /// "unsent" flags.
 pub(crate) async fn publish(
-    control: &Control,
+    control: &ControlPlane,
     namespace: &str,
     topics: &[TopicName],
 ) -> Result<()> {
@@ -88,7 +92,7 @@ pub(crate) async fn publish(
             .document(key.clone())
             .await?
             .unwrap_or_default();
-        let version = Version::of(&document);
+        let version = GlobalPolicyVersion::of(&document);
         // Since the policy scan, the topic may have been deleted or a newer event applied.
         if version.is_unsent {
             producer
@@ -100,17 +104,25 @@ pub(crate) async fn publish(
     Ok(())
 }
 
-async fn mark_sent(control: &Control, key: String, mut sent: Version) -> Result<()> {
+async fn mark_sent(
+    control: &ControlPlane,
+    key: String,
+    mut sent: GlobalPolicyVersion,
+) -> Result<()> {
     let _changing = control.lock().await?;
     let mut document = control
         .store
         .document(key.clone())
         .await?
         .unwrap_or_default();
-    if Version::of(&document) == sent {
+    if GlobalPolicyVersion::of(&document) == sent {
         sent.is_unsent = false;
         sent.store(&mut document);
-        control.store.admitted().set(key, document).await?;
+        control
+            .store
+            .without_memory_check()
+            .set(key, document)
+            .await?;
     }
     Ok(())
 }

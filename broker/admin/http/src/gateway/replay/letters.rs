@@ -4,8 +4,8 @@
 //! blocked by flow control until an earlier message is done. Dead letters are therefore released
 //! from the gateway's pools immediately, and charged to the broker's memory account instead.
 
-use crate::gateway::Link;
-use crate::gateway::memory::{Charge, SEND_OVERHEAD};
+use crate::gateway::GatewayClient;
+use crate::gateway::memory::{GatewayMemoryCharge, SEND_OVERHEAD};
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 use vela_limiter::OutOfMemory;
@@ -18,12 +18,12 @@ const MEASURE_EVERY: usize = 256;
 ///
 /// The client holds one window of prefetched entries, one window being sent, and the batch between
 /// them. Which entries those are is unknown here, so the largest entries seen so far are charged.
-pub(super) async fn admit(link: &Link, window: usize) -> OutOfMemory {
+pub(super) async fn admit(link: &GatewayClient, window: usize) -> OutOfMemory {
     let (mut largest, mut held) = (BinaryHeap::new(), None);
     let (mut entries, mut letters, mut bookkeeping) = (0_usize, 0, 0);
     loop {
         let passed = link.gate.next().await;
-        let bytes = passed.charge.as_ref().map_or(0, Charge::bytes) + SEND_OVERHEAD;
+        let bytes = passed.charge.as_ref().map_or(0, GatewayMemoryCharge::bytes) + SEND_OVERHEAD;
         largest.push(Reverse(bytes));
         letters += bytes;
         if largest.len() > 2 * window + 1 {

@@ -8,14 +8,14 @@
 mod letters;
 mod recipients;
 
-use self::recipients::{Recipient, subscriptions_of};
-use super::{Caller, Link, reason_of, refusal, status_of};
+use self::recipients::{ReplayTargetTopic, subscriptions_of};
+use super::{GatewayCaller, GatewayClient, reason_of, refusal, status_of};
 use crate::body::{self, RequestBody};
-use crate::given::Object;
-use crate::pool::{Lease, Permit};
+use crate::given::RawJsonObject;
+use crate::pool::{FairPoolPermit, HttpMemoryLease};
 use crate::response::{self, ApiError};
 use crate::routes::Operation::UseSubscription;
-use crate::routes::{Routes, post};
+use crate::routes::{AuthorizedRoutes, post};
 use crate::target::TopicTarget;
 use crate::{ApiResult, ApiState};
 use serde_json::json;
@@ -23,7 +23,7 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
 use vela_client::replay::{Plan, Replay, Selection};
 use vela_client::{Error, MessageId};
-use vela_engine::admin::Answer;
+use vela_engine::admin::AdminResponse;
 
 /// Maximum number of concurrent replay and plan requests. Further requests wait, and get 503 on
 /// timeout.
@@ -44,19 +44,21 @@ const SENDING_SECONDS: u64 = 5;
 /// slightly longer.
 const REQUEST_SECONDS: u64 = 25;
 
-pub(super) fn routes() -> Routes {
-    Routes::under("/admin/v2/persistent/{tenant}/{namespace}/{topic}/subscription/{subscription}")
-        .route("/replayPlan", post(UseSubscription, show_plan).read_only())
-        .route("/replay", post(UseSubscription, replay))
+pub(super) fn routes() -> AuthorizedRoutes {
+    AuthorizedRoutes::under(
+        "/admin/v2/persistent/{tenant}/{namespace}/{topic}/subscription/{subscription}",
+    )
+    .route("/replayPlan", post(UseSubscription, show_plan).read_only())
+    .route("/replay", post(UseSubscription, replay))
 }
 
 async fn show_plan(
     api: ApiState,
-    caller: Caller,
+    caller: GatewayCaller,
     target: TopicTarget,
     body: RequestBody,
 ) -> ApiResult {
-    let job = Job::open(api, caller, &target, &body).await?;
+    let job = DeadLetterReplayJob::open(api, caller, &target, &body).await?;
     let planned = job.run(job.plan()).await?;
     let unsent = Replay::new(planned.plan);
     Ok(response::value(&json!({
@@ -69,7 +71,7 @@ async fn show_plan(
 
 async fn replay(
     api: ApiState,
-    caller: Caller,
+    caller: GatewayCaller,
     target: TopicTarget,
     body: RequestBody,
 ) -> ApiResult {
@@ -80,9 +82,9 @@ async fn replay(
         ));
     }
     confirmed.sort_unstable();
-    let job = Job::open(api, caller, &target, &body).await?;
+    let job = DeadLetterReplayJob::open(api, caller, &target, &body).await?;
     let work = async {
-        let Planned {
+        let PreparedReplayPlan {
             mut plan, _lease, ..
         } = job.plan().await?;
         for topic in Vec::from_iter(plan.targets().keys().cloned()) {
@@ -118,41 +120,41 @@ async fn send(mut replay: Replay) -> ApiResult {
     Ok(response::value(&outcome))
 }
 
-struct Planned {
+struct PreparedReplayPlan {
     plan: Plan,
-    recipients: Vec<Recipient>,
+    recipients: Vec<ReplayTargetTopic>,
     /// The `limit` that makes a replay stop where this plan stops. Includes the dead letters for
     /// excluded topics.
     limit: u64,
-    _lease: Lease,
+    _lease: HttpMemoryLease,
 }
 
 /// The state of one replay request: its internal client and the selected dead letters.
-struct Job {
+struct DeadLetterReplayJob {
     api: ApiState,
-    caller: Caller,
-    link: Link,
+    caller: GatewayCaller,
+    link: GatewayClient,
     selection: Selection,
     window: u64,
-    _permit: Permit,
+    _permit: FairPoolPermit,
 }
 
-impl Job {
+impl DeadLetterReplayJob {
     async fn open(
         api: ApiState,
-        caller: Caller,
+        caller: GatewayCaller,
         target: &TopicTarget,
         body: &RequestBody,
     ) -> Result<Self, ApiError> {
         let fields = body::object(body.json()?, "the body")?;
-        let (ids, subscription) = (chosen_ids(&fields)?, target.part("subscription"));
+        let (ids, subscription) = (chosen_ids(&fields)?, target.path_param("subscription"));
         let limit = u64::try_from(body::number(&fields, "limit", i64::MAX)?)
             .map_err(|_| response::invalid("limit must not be negative"))?;
         // Check that the subscription exists. Otherwise the consumer would create it, and replay
         // all retained messages.
         let (existing, _) = subscriptions_of(&api, &target.topics()).await?;
         if !existing.iter().flatten().any(|name| name == subscription) {
-            return Err(target.error(Answer::NoSubscription));
+            return Err(target.error(AdminResponse::NoSubscription));
         }
         drop(existing);
         let permit = timeout(api.cores.timeout, api.gateway.replays.take(api.owner())).await;
@@ -176,13 +178,13 @@ impl Job {
         })
     }
 
-    async fn plan(&self) -> Result<Planned, ApiError> {
+    async fn plan(&self) -> Result<PreparedReplayPlan, ApiError> {
         let plan = Plan::read(&self.link.client, self.selection.clone()).await;
         let mut plan = plan.map_err(|error| refusal(&error))?;
         let limit = plan.targets().values().sum();
         let principal = self.caller.principal.as_ref();
         let (recipients, lease) = recipients::find(&self.api, principal, &mut plan).await?;
-        Ok(Planned {
+        Ok(PreparedReplayPlan {
             plan,
             recipients,
             limit,
@@ -209,7 +211,7 @@ impl Job {
 
 /// Parses the `ids` field, a list of `ledger:entry:partition:index`. Only an absent field selects
 /// all dead letters; an empty list is an error.
-fn chosen_ids(fields: &Object<'_>) -> Result<Vec<MessageId>, ApiError> {
+fn chosen_ids(fields: &RawJsonObject<'_>) -> Result<Vec<MessageId>, ApiError> {
     let Some(list) = fields.member("ids") else {
         return Ok(Vec::new());
     };

@@ -1,15 +1,15 @@
 //! Finds the subscriptions that would receive the dead letters of a replay plan.
 
 use crate::authorization::authorize;
-use crate::pool::Lease;
+use crate::pool::HttpMemoryLease;
 use crate::response::ApiError;
 use crate::routes::Operation::Produce;
 use crate::{ApiState, reports, target};
 use serde::Serialize;
 use std::collections::BTreeSet;
 use vela_client::replay::Plan;
-use vela_engine::admin::{Answer, TopicRequest};
-use vela_engine::authorization::Resource;
+use vela_engine::admin::{AdminResponse, TopicRequest};
+use vela_engine::authorization::ProtectedResource;
 use vela_engine::name::TopicName;
 use vela_engine::principal::Principal;
 use vela_log::summary::COMPACTION_CURSOR;
@@ -26,7 +26,7 @@ const PRODUCER_BYTES: usize = 4 << 10;
 /// A topic or partition to which dead letters would be replayed.
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
-pub(super) struct Recipient {
+pub(super) struct ReplayTargetTopic {
     topic: TopicName,
     letters: u64,
     subscriptions: Vec<String>,
@@ -39,7 +39,7 @@ pub(super) async fn find(
     api: &ApiState,
     principal: Option<&Principal>,
     plan: &mut Plan,
-) -> Result<(Vec<Recipient>, Lease), ApiError> {
+) -> Result<(Vec<ReplayTargetTopic>, HttpMemoryLease), ApiError> {
     let (mut all, mut lease, mut bytes) = (Vec::new(), api.answers.empty(api.owner()), 0);
     for (target, letters) in plan.targets().clone() {
         match examine(api, principal, target.as_str(), letters).await? {
@@ -63,11 +63,18 @@ async fn examine(
     principal: Option<&Principal>,
     topic: &str,
     letters: u64,
-) -> Result<Result<Recipient, &'static str>, ApiError> {
+) -> Result<Result<ReplayTargetTopic, &'static str>, ApiError> {
     let Ok(topic) = TopicName::parse(topic) else {
         return Ok(Err("the name is not valid"));
     };
-    match authorize(api, principal, Produce, Resource::topic(&topic, None)).await {
+    match authorize(
+        api,
+        principal,
+        Produce,
+        ProtectedResource::topic(&topic, None),
+    )
+    .await
+    {
         Err(refusal) if refusal.status().is_client_error() => {
             return Ok(Err("the role may not publish there"));
         }
@@ -80,7 +87,7 @@ async fn examine(
         return Ok(Err("no subscription would receive the dead letters"));
     }
     let subscriptions: BTreeSet<_> = lists.into_iter().flatten().collect();
-    Ok(Ok(Recipient {
+    Ok(Ok(ReplayTargetTopic {
         topic,
         letters,
         other_subscriptions: subscriptions.len().saturating_sub(NAMES_MAX),
@@ -93,16 +100,16 @@ async fn examine(
 pub(super) async fn subscriptions_of(
     api: &ApiState,
     topics: &[TopicName],
-) -> Result<(Vec<Vec<String>>, Lease), ApiError> {
+) -> Result<(Vec<Vec<String>>, HttpMemoryLease), ApiError> {
     let (answers, lease) = reports::ask(api, topics, &[TopicRequest::Subscriptions]).await?;
     let lists = topics
         .iter()
         .zip(answers)
         .map(|(topic, answer)| match answer {
-            Answer::Names(names) => Ok(Vec::from_iter(
+            AdminResponse::Names(names) => Ok(Vec::from_iter(
                 names.into_iter().filter(|it| it != COMPACTION_CURSOR),
             )),
-            Answer::NoTopic => Ok(Vec::new()),
+            AdminResponse::NoTopic => Ok(Vec::new()),
             other => Err(target::error(topic, "", other)),
         });
     Ok((lists.collect::<Result<_, _>>()?, lease))

@@ -5,18 +5,20 @@ mod names;
 mod request;
 mod schema;
 
-pub(crate) use self::names::{NAME_LOCK, ProducerNames};
+pub(crate) use self::names::{NAME_LOCK, ProducerNameLocker};
 
-use self::names::Claim;
-use self::request::{Message, Request, failed};
-pub(super) use self::schema::Declared;
-use self::schema::Encoder;
-use super::memory::Account;
-use super::{CLOSE_TIMEOUT, Caller, OPEN_TIMEOUT, REOPEN_FIRST, reason_of, refusal, status_of};
+use self::names::ProducerNameClaim;
+use self::request::{RestProduceMessage, RestProduceRequest, failed};
+pub(super) use self::schema::PassThroughSchema;
+use self::schema::RestPayloadEncoder;
+use super::memory::SocketMemoryAccount;
+use super::{
+    CLOSE_TIMEOUT, GatewayCaller, OPEN_TIMEOUT, REOPEN_FIRST, reason_of, refusal, status_of,
+};
 use crate::body::RequestBody;
 use crate::response::{self, ApiError};
 use crate::routes::Operation::Produce;
-use crate::routes::{Routes, post};
+use crate::routes::{AuthorizedRoutes, post};
 use crate::target::TopicTarget;
 use crate::{ApiResult, ApiState};
 use axum::http::StatusCode;
@@ -29,7 +31,7 @@ use tokio::time::{Instant, sleep_until, timeout};
 use vela_base::backoff::Backoff;
 use vela_client::{Client, Error, MessageId, Producer, SchemaInfo, SendFuture};
 use vela_control::partitioned::partition;
-use vela_engine::admin::{Answer, TopicRequest};
+use vela_engine::admin::{AdminResponse, TopicRequest};
 use vela_engine::name::TopicName;
 use vela_proto::ServerError;
 
@@ -40,9 +42,9 @@ const FAILED: u8 = 2;
 /// Time that a request waits for the topic to release the producer name.
 const NAME_GRACE: Duration = Duration::from_secs(2);
 
-pub(super) fn routes() -> Routes {
+pub(super) fn routes() -> AuthorizedRoutes {
     let of = |domain| {
-        Routes::under(&format!(
+        AuthorizedRoutes::under(&format!(
             "/topics/{domain}/{{tenant}}/{{namespace}}/{{topic}}"
         ))
         .route("", post(Produce, produce))
@@ -54,15 +56,15 @@ pub(super) fn routes() -> Routes {
 /// The response body of a REST produce request.
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
-struct Results {
-    message_publish_results: Vec<Published>,
+struct RestProduceResponse {
+    message_publish_results: Vec<RestPublishResult>,
     schema_version: i64,
 }
 
 /// The publish result of one message.
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
-struct Published {
+struct RestPublishResult {
     error_code: u8,
     #[serde(skip_serializing_if = "Option::is_none")]
     error_msg: Option<String>,
@@ -71,37 +73,37 @@ struct Published {
 }
 
 /// A topic or partition to which the request publishes, with its producer.
-struct Destination {
+struct RestPartitionProducer {
     partition: i64,
     producer: Result<Producer<Bytes>, Error>,
 }
 
 async fn produce(
     api: ApiState,
-    caller: Caller,
+    caller: GatewayCaller,
     mut target: TopicTarget,
     body: RequestBody,
 ) -> ApiResult {
     let gateway = &api.gateway;
-    let account = Account::new(&gateway.inbound, caller.owner);
+    let account = SocketMemoryAccount::new(&gateway.inbound, caller.owner);
     // Parse only to measure the size. Parsed messages take far more memory than their text, so they
     // are not kept while the request waits for memory.
-    let size = Request::read(&body)?.size();
+    let size = RestProduceRequest::read(&body)?.size();
     let admitted = timeout(OPEN_TIMEOUT, account.admit(size)).await;
     let _charge = admitted.map_err(|_| crowded(&account))?;
-    let request = Request::read(&body)?;
+    let request = RestProduceRequest::read(&body)?;
     let topics = confirmed_topics(&api, &mut target, request.messages.len()).await?;
     let name = claim_name(&gateway.producer_names, target.name.base(), &request).await?;
     let link = gateway
         .link(&caller, "REST")
         .map_err(|error| refusal(&error))?;
     let schema = schema_of(&link.client, &target.name, &request).await?;
-    let encoder = Encoder::of(&schema).map_err(|text| failed(&text))?;
+    let encoder = RestPayloadEncoder::of(&schema).map_err(|text| failed(&text))?;
     let destinations = open(
         &link.client,
         topics,
         Some(&schema).filter(|_| !request.schemaless),
-        name.as_ref().map(Claim::name),
+        name.as_ref().map(ProducerNameClaim::name),
     )
     .await;
     let results = match check_opened(&destinations) {
@@ -131,14 +133,14 @@ async fn produce(
     {
         tracing::debug!(topic = %target.name, ?closed, "a REST producer is closed with its connection");
     }
-    response::json(&Results {
+    response::json(&RestProduceResponse {
         message_publish_results: results?,
         schema_version: version.unwrap_or(-1),
     })
 }
 
 /// Returns the error for a request that timed out waiting for memory.
-fn crowded(account: &Account) -> ApiError {
+fn crowded(account: &SocketMemoryAccount) -> ApiError {
     if !account.is_over_share() {
         return response::unavailable("Other messages are using the available memory; try again");
     }
@@ -196,9 +198,10 @@ async fn topics_of(
         None if chosen => Err(failed(&format!("Topic {name} is not partitioned"))),
         None => {
             let exists = match api.cores.ask(name, TopicRequest::Clients).await? {
-                Answer::Clients { .. } => true,
-                Answer::NoTopic => {
-                    api.store.parent(name).await?.is_some() && !api.store.is_beyond(name).await?
+                AdminResponse::Clients { .. } => true,
+                AdminResponse::NoTopic => {
+                    api.store.parent(name).await?.is_some()
+                        && !api.store.is_partition_out_of_range(name).await?
                 }
                 other => return Err(target.error(other)),
             };
@@ -216,10 +219,10 @@ async fn topics_of(
 /// name: when a request has sequence ids but no producer name, its ids must not collide with those
 /// of other requests, or deduplication would drop its messages.
 async fn claim_name(
-    names: &ProducerNames,
+    names: &ProducerNameLocker,
     topic: &str,
-    request: &Request,
-) -> Result<Option<Claim>, ApiError> {
+    request: &RestProduceRequest,
+) -> Result<Option<ProducerNameClaim>, ApiError> {
     Ok(match &request.producer_name {
         Some(name) => Some(names.claim(topic, name).await?),
         None if request
@@ -236,7 +239,7 @@ async fn claim_name(
 async fn schema_of(
     client: &Client,
     topic: &TopicName,
-    request: &Request,
+    request: &RestProduceRequest,
 ) -> Result<SchemaInfo, ApiError> {
     let Some(version) = request.schema_version else {
         let declared = schema::declared(
@@ -261,7 +264,7 @@ async fn open(
     topics: Vec<(i64, Option<TopicName>)>,
     schema: Option<&SchemaInfo>,
     name: Option<&str>,
-) -> Vec<Destination> {
+) -> Vec<RestPartitionProducer> {
     let (schema, name) = (schema.cloned().map(Arc::new), name.map(Arc::<str>::from));
     let opening = topics.into_iter().map(|(partition, topic)| {
         let (client, schema, name) = (client.clone(), schema.clone(), name.clone());
@@ -273,7 +276,7 @@ async fn open(
                     message: format!("The topic has no partition {partition}"),
                 }),
             };
-            Destination {
+            RestPartitionProducer {
                 partition,
                 producer,
             }
@@ -285,7 +288,7 @@ async fn open(
 }
 
 /// Opens a producer, and retries for up to [`NAME_GRACE`] while its name is in use. An abandoned
-/// request releases its [`Claim`] immediately, but the topic releases the name only when that
+/// request releases its [`ProducerNameClaim`] immediately, but the topic releases the name only when that
 /// request's connection closes.
 async fn open_one(
     client: &Client,
@@ -297,7 +300,7 @@ async fn open_one(
     let mut backoff = Backoff::new(REOPEN_FIRST, NAME_GRACE);
     loop {
         let builder = client.producer(topic.as_str()).batching(false);
-        let mut builder = builder.schema(Declared(schema.cloned()));
+        let mut builder = builder.schema(PassThroughSchema(schema.cloned()));
         if let Some(name) = name {
             builder = builder.name(name);
         }
@@ -317,7 +320,7 @@ async fn open_one(
 
 /// Fails the whole request if a producer was rejected for its schema, role or name. Any other error
 /// fails only the messages for that topic.
-fn check_opened(destinations: &[Destination]) -> Result<(), ApiError> {
+fn check_opened(destinations: &[RestPartitionProducer]) -> Result<(), ApiError> {
     for error in destinations
         .iter()
         .filter_map(|each| each.producer.as_ref().err())
@@ -344,10 +347,10 @@ fn check_opened(destinations: &[Destination]) -> Result<(), ApiError> {
 
 /// Publishes the messages round-robin to the destinations, and returns each message's result.
 async fn publish(
-    messages: Vec<Message>,
-    encoder: &Encoder,
-    destinations: &[Destination],
-) -> Vec<Published> {
+    messages: Vec<RestProduceMessage>,
+    encoder: &RestPayloadEncoder,
+    destinations: &[RestPartitionProducer],
+) -> Vec<RestPublishResult> {
     let mut sends = Vec::with_capacity(messages.len());
     for (message, to) in messages.into_iter().zip(destinations.iter().cycle()) {
         sends.push((to, send(message, encoder, to)));
@@ -367,7 +370,7 @@ async fn publish(
             ),
             Err((code, text)) => (to.partition.to_string(), code, Some(text)),
         };
-        results.push(Published {
+        results.push(RestPublishResult {
             error_code,
             error_msg,
             message_id,
@@ -377,7 +380,11 @@ async fn publish(
     results
 }
 
-fn send(message: Message, encoder: &Encoder, to: &Destination) -> Result<SendFuture, (u8, String)> {
+fn send(
+    message: RestProduceMessage,
+    encoder: &RestPayloadEncoder,
+    to: &RestPartitionProducer,
+) -> Result<SendFuture, (u8, String)> {
     let producer = to.producer.as_ref().map_err(|error| failure(to, error))?;
     let message = message.encode(encoder).map_err(|text| (FAILED, text))?;
     producer
@@ -386,7 +393,7 @@ fn send(message: Message, encoder: &Encoder, to: &Destination) -> Result<SendFut
 }
 
 /// Returns the `errorCode` and `errorMsg` for a message that was not stored.
-fn failure(to: &Destination, error: &Error) -> (u8, String) {
+fn failure(to: &RestPartitionProducer, error: &Error) -> (u8, String) {
     // A producer retries rejected sends until they time out. Report the last rejection, which is
     // more informative than the timeout.
     let refused = to.producer.as_ref().ok().and_then(Producer::last_refusal);

@@ -5,7 +5,7 @@
 //! this broker and on the oldest brokers, in order of broker id. Locking on the topic's owner would
 //! not be enough, because a request can outlive a move of the topic's shard.
 
-use crate::cluster::peers::{PeerStream, Peers};
+use crate::cluster::peers::{PeerBrokerClient, PeerStream};
 use crate::gateway::OPEN_TIMEOUT;
 use crate::gateway::fields::BASE64;
 use crate::response::{self, ApiError};
@@ -29,28 +29,28 @@ const DEFAULT_NAME: &str = "RestProducer";
 /// the loss of either broker.
 const ARBITERS: usize = 2;
 
-pub(crate) struct ProducerNames {
-    locks: Arc<Locks>,
-    peers: Option<Arc<Peers>>,
+pub(crate) struct ProducerNameLocker {
+    locks: Arc<LocalNameLocks>,
+    peers: Option<Arc<PeerBrokerClient>>,
 }
 
 /// A lock on a producer name, released when this value is dropped.
-pub(super) struct Claim {
+pub(super) struct ProducerNameClaim {
     name: String,
-    _own: Lock,
+    _own: LocalNameLockGuard,
     _at_peers: Vec<PeerStream>,
 }
 
 /// The producer name keys that are locked on this broker: at most one per HTTP connection and one
 /// per peer stream.
 #[derive(Default)]
-struct Locks {
+struct LocalNameLocks {
     taken: Mutex<BTreeSet<String>>,
     freed: Notify,
 }
 
-struct Lock {
-    locks: Arc<Locks>,
+struct LocalNameLockGuard {
+    locks: Arc<LocalNameLocks>,
     key: String,
 }
 
@@ -68,8 +68,8 @@ fn busy() -> ApiError {
     response::unavailable("Other requests hold this producerName; try again")
 }
 
-impl ProducerNames {
-    pub(in crate::gateway) fn new(peers: Option<Arc<Peers>>) -> Self {
+impl ProducerNameLocker {
+    pub(in crate::gateway) fn new(peers: Option<Arc<PeerBrokerClient>>) -> Self {
         Self {
             locks: Arc::default(),
             peers,
@@ -78,11 +78,15 @@ impl ProducerNames {
 
     /// Locks a producer name, waiting for other requests that use it. Fails with 503 after
     /// [`OPEN_TIMEOUT`].
-    pub(super) async fn claim(&self, topic: &str, name: &str) -> Result<Claim, ApiError> {
+    pub(super) async fn claim(
+        &self,
+        topic: &str,
+        name: &str,
+    ) -> Result<ProducerNameClaim, ApiError> {
         let (key, deadline) = (key_of(topic, name), Instant::now() + OPEN_TIMEOUT);
         let (mut older, mut younger) = (Vec::new(), Vec::new());
         if let Some(peers) = &self.peers {
-            let map = peers.cluster.now();
+            let map = peers.cluster.current_map();
             let arbiters = map.brokers.iter().take(ARBITERS).map(|each| each.id);
             let others: BTreeSet<_> = arbiters.filter(|id| *id != map.me).collect();
             let locks = others.into_iter().map(|id| (id, &**peers));
@@ -96,7 +100,7 @@ impl ProducerNames {
         for (id, peers) in younger {
             at_peers.extend(lock_at(peers, id, &key, deadline).await?);
         }
-        Ok(Claim {
+        Ok(ProducerNameClaim {
             name: name.to_owned(),
             _own: own,
             _at_peers: at_peers,
@@ -105,8 +109,11 @@ impl ProducerNames {
 
     /// Locks a default producer name with the lowest free number. Names are reused, because
     /// deduplication keeps state for every name.
-    pub(super) fn claim_default(&self, topic: &str) -> Claim {
-        let broker = self.peers.as_ref().map(|peers| peers.cluster.now().me);
+    pub(super) fn claim_default(&self, topic: &str) -> ProducerNameClaim {
+        let broker = self
+            .peers
+            .as_ref()
+            .map(|peers| peers.cluster.current_map().me);
         let mut number = 0;
         loop {
             let name = match (broker, number) {
@@ -115,7 +122,7 @@ impl ProducerNames {
                 (Some(id), _) => format!("{DEFAULT_NAME}-{id}-{number}"),
             };
             if let Some(own) = self.locks.try_lock(&key_of(topic, &name)) {
-                return Claim {
+                return ProducerNameClaim {
                     name,
                     _own: own,
                     _at_peers: Vec::new(),
@@ -147,7 +154,7 @@ impl ProducerNames {
 /// Locks a name on a peer. Returns `None` if the peer is unavailable or too old to support these
 /// locks. The topic still rejects a second producer with the same name.
 async fn lock_at(
-    peers: &Peers,
+    peers: &PeerBrokerClient,
     peer: BrokerId,
     key: &str,
     deadline: Instant,
@@ -162,26 +169,30 @@ async fn lock_at(
     }
 }
 
-impl Claim {
+impl ProducerNameClaim {
     pub(super) fn name(&self) -> &str {
         &self.name
     }
 }
 
-impl Locks {
+impl LocalNameLocks {
     fn taken(&self) -> MutexGuard<'_, BTreeSet<String>> {
         self.taken.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn try_lock(self: &Arc<Self>, key: &str) -> Option<Lock> {
+    fn try_lock(self: &Arc<Self>, key: &str) -> Option<LocalNameLockGuard> {
         let is_free = self.taken().insert(key.to_owned());
-        is_free.then(|| Lock {
+        is_free.then(|| LocalNameLockGuard {
             locks: Arc::clone(self),
             key: key.to_owned(),
         })
     }
 
-    async fn lock(self: &Arc<Self>, key: &str, deadline: Instant) -> Result<Lock, ApiError> {
+    async fn lock(
+        self: &Arc<Self>,
+        key: &str,
+        deadline: Instant,
+    ) -> Result<LocalNameLockGuard, ApiError> {
         while Instant::now() < deadline {
             let freed = self.freed.notified();
             match self.try_lock(key) {
@@ -193,7 +204,7 @@ impl Locks {
     }
 }
 
-impl Drop for Lock {
+impl Drop for LocalNameLockGuard {
     fn drop(&mut self) {
         self.locks.taken().remove(&self.key);
         self.locks.freed.notify_waiters();

@@ -2,10 +2,10 @@
 //! 400, and other errors give 500.
 
 use crate::body::RequestBody;
-use crate::gateway::fields::{Envelope, Fields, time_at};
+use crate::gateway::fields::{ClientJsonFields, ProduceMessageFields, time_at};
 use crate::gateway::memory::SEND_OVERHEAD;
-use crate::gateway::rest::schema::Encoder;
-use crate::given::Given;
+use crate::gateway::rest::schema::RestPayloadEncoder;
+use crate::given::RawJson;
 use crate::response::{self, ApiError};
 use crate::wall_ms;
 use axum::http::StatusCode;
@@ -15,7 +15,7 @@ use vela_client::Outgoing;
 /// Maximum number of messages per request. Larger requests are rejected with 413.
 const MESSAGES_MAX: usize = 10_000;
 
-pub(super) struct Request {
+pub(super) struct RestProduceRequest {
     pub(super) producer_name: Option<String>,
     pub(super) schema_version: Option<u64>,
     /// A Vela extension for the web UI: the producer declares no schema, so no schema is registered
@@ -23,12 +23,12 @@ pub(super) struct Request {
     pub(super) schemaless: bool,
     pub(super) key_schema: Option<String>,
     pub(super) value_schema: Option<String>,
-    pub(super) messages: Vec<Message>,
+    pub(super) messages: Vec<RestProduceMessage>,
 }
 
-pub(super) struct Message {
+pub(super) struct RestProduceMessage {
     payload: String,
-    envelope: Envelope,
+    envelope: ProduceMessageFields,
     event_time: Option<u64>,
     pub(super) sequence_id: Option<u64>,
     local: bool,
@@ -42,11 +42,11 @@ pub(super) fn failed(text: &str) -> ApiError {
     response::reason(StatusCode::INTERNAL_SERVER_ERROR, text).into()
 }
 
-impl Request {
+impl RestProduceRequest {
     pub(super) fn read(body: &RequestBody) -> Result<Self, ApiError> {
         let mut fields = match body.json()? {
             body if body.is_null() => return Err(failed("The request has no body")),
-            body => Fields::of(body).map_err(malformed)?,
+            body => ClientJsonFields::of(body).map_err(malformed)?,
         };
         let messages = fields.list("messages").map_err(malformed)?;
         let messages = messages.ok_or_else(|| failed("The body has no list \"messages\""))?;
@@ -72,28 +72,31 @@ impl Request {
             key_schema: text("keySchema")?,
             value_schema: text("valueSchema")?,
             schema_version: version.and_then(|version| u64::try_from(version).ok()),
-            messages: messages.map(Message::read).collect::<Result<_, _>>()?,
+            messages: messages
+                .map(RestProduceMessage::read)
+                .collect::<Result<_, _>>()?,
         })
     }
 
     /// Returns the memory in bytes that the messages use until they are stored, excluding the
     /// request body itself.
     pub(super) fn size(&self) -> usize {
-        let each =
-            |message: &Message| message.payload.len() + message.envelope.overhead() + SEND_OVERHEAD;
+        let each = |message: &RestProduceMessage| {
+            message.payload.len() + message.envelope.overhead() + SEND_OVERHEAD
+        };
         self.messages.iter().map(each).sum()
     }
 }
 
-impl Message {
-    fn read(message: Given<'_>) -> Result<Self, ApiError> {
-        let mut fields = Fields::of(message).map_err(malformed)?;
+impl RestProduceMessage {
+    fn read(message: RawJson<'_>) -> Result<Self, ApiError> {
+        let mut fields = ClientJsonFields::of(message).map_err(malformed)?;
         let payload = fields.text("payload").map_err(malformed)?;
         let event_time = fields.positive("eventTime");
         let sequence_id = fields.integer("sequenceId").map_err(malformed)?;
         Ok(Self {
             payload: payload.ok_or_else(|| failed("A message has no payload"))?,
-            envelope: Envelope::take(&mut fields).map_err(malformed)?,
+            envelope: ProduceMessageFields::take(&mut fields).map_err(malformed)?,
             event_time: event_time
                 .map_err(|text| failed(&format!("{text} of milliseconds since 1970")))?,
             sequence_id: sequence_id.and_then(|id| u64::try_from(id).ok()),
@@ -101,7 +104,10 @@ impl Message {
         })
     }
 
-    pub(super) fn encode(mut self, encoder: &Encoder) -> Result<Outgoing<Bytes>, String> {
+    pub(super) fn encode(
+        mut self,
+        encoder: &RestPayloadEncoder,
+    ) -> Result<Outgoing<Bytes>, String> {
         let encoded = encoder.encode(&mut self.envelope.key, &self.payload)?;
         let mut message = self
             .envelope

@@ -1,7 +1,7 @@
 //! The schema of a REST produce request, and the encoding of payload text to bytes according to
 //! that schema.
 
-use crate::gateway::fields::Fields;
+use crate::gateway::fields::ClientJsonFields;
 use bytes::{Buf, BufMut, Bytes};
 use jiff::{Timestamp, civil};
 use serde_json::value::RawValue;
@@ -9,13 +9,13 @@ use std::fmt::Display;
 use std::str::FromStr;
 use vela_client::schema::{KeyValue, SchemaType};
 use vela_client::{Schema, SchemaInfo};
-use vela_schema::{self as stored, avro::Avro};
+use vela_schema::{self as stored, avro::ParsedAvroSchema};
 
 /// A producer schema that only declares its schema info. Values are passed through, because they
 /// are already encoded.
-pub(crate) struct Declared(pub(crate) Option<SchemaInfo>);
+pub(crate) struct PassThroughSchema(pub(crate) Option<SchemaInfo>);
 
-impl Schema for Declared {
+impl Schema for PassThroughSchema {
     type Value = Bytes;
 
     fn info(&self) -> Option<SchemaInfo> {
@@ -50,13 +50,13 @@ pub(super) fn declared(key: Option<&str>, value: Option<&str>) -> Result<SchemaI
         return Ok(value);
     };
     let key = parse(key).map_err(|error| format!("keySchema: {error}"))?;
-    let pair = KeyValue::separated(Declared(Some(key)), Declared(Some(value)));
+    let pair = KeyValue::separated(PassThroughSchema(Some(key)), PassThroughSchema(Some(value)));
     pair.info()
         .ok_or_else(|| "The schemas are too large".to_owned())
 }
 
 fn parse(text: &str) -> Result<SchemaInfo, String> {
-    let mut fields = Fields::parse(text)?;
+    let mut fields = ClientJsonFields::parse(text)?;
     Ok(SchemaInfo {
         name: fields.text("name")?.unwrap_or_default(),
         kind: kind_of(&fields.text("type")?.ok_or("type is missing")?)?,
@@ -66,34 +66,34 @@ fn parse(text: &str) -> Result<SchemaInfo, String> {
 }
 
 /// Encodes message payloads according to one schema.
-pub(super) enum Encoder {
-    Plain(Part),
+pub(super) enum RestPayloadEncoder {
+    Plain(SchemaValueEncoder),
     /// A KeyValue schema. If `separated` is set, the key is stored as the message key rather than
     /// in the payload before the value.
     Pair {
-        key: Part,
-        value: Part,
+        key: SchemaValueEncoder,
+        value: SchemaValueEncoder,
         separated: bool,
     },
 }
 
 /// Encodes a single value: a whole payload, or one side of a KeyValue pair.
-pub(super) enum Part {
-    Avro(Avro),
+pub(super) enum SchemaValueEncoder {
+    Avro(ParsedAvroSchema),
     Other(fn(&str) -> Result<Vec<u8>, String>),
 }
 
 /// An encoded message.
-pub(super) struct Encoded {
+pub(super) struct EncodedRestPayload {
     pub(super) payload: Bytes,
     /// The encoded key, for a KeyValue schema with SEPARATED encoding.
     pub(super) key: Option<Vec<u8>>,
 }
 
-impl Encoder {
+impl RestPayloadEncoder {
     pub(super) fn of(schema: &SchemaInfo) -> Result<Self, String> {
         if schema.kind != SchemaType::KeyValue {
-            return Part::of(schema.kind, &schema.data).map(Self::Plain);
+            return SchemaValueEncoder::of(schema.kind, &schema.data).map(Self::Plain);
         }
         let property = |name: &str| {
             let found = schema.properties.iter().find(|(key, _)| key == name);
@@ -104,7 +104,7 @@ impl Encoder {
             let cut = || format!("The definition of the schema's {side} is cut off");
             let length = usize::try_from(rest.try_get_i32().map_err(|_| cut())?).unwrap_or(0);
             let kind = kind_of(property(&format!("{side}.schema.type")).unwrap_or("BYTES"))?;
-            let part = Part::of(kind, rest.get(..length).ok_or_else(cut)?);
+            let part = SchemaValueEncoder::of(kind, rest.get(..length).ok_or_else(cut)?);
             rest.advance(length);
             part
         };
@@ -121,14 +121,14 @@ impl Encoder {
         &self,
         text: &mut Option<String>,
         payload: &str,
-    ) -> Result<Encoded, String> {
+    ) -> Result<EncodedRestPayload, String> {
         let unfit = |what: &str, error| format!("The {what} does not fit the schema: {error}");
         let (Self::Plain(value) | Self::Pair { value, .. }) = self;
         let value = value
             .encode(payload)
             .map_err(|error| unfit("payload", error))?;
         let Self::Pair { key, separated, .. } = self else {
-            return Ok(Encoded {
+            return Ok(EncodedRestPayload {
                 payload: value.into(),
                 key: None,
             });
@@ -136,7 +136,7 @@ impl Encoder {
         let key = text.take().map(|text| key.encode(&text)).transpose();
         let key = key.map_err(|error| unfit("key", error))?;
         if *separated {
-            return Ok(Encoded {
+            return Ok(EncodedRestPayload {
                 payload: value.into(),
                 key,
             });
@@ -146,18 +146,18 @@ impl Encoder {
             both.put_i32(half.as_ref().map_or(-1, |bytes| bytes.len() as i32));
             both.extend(half.unwrap_or_default());
         }
-        Ok(Encoded {
+        Ok(EncodedRestPayload {
             payload: both.into(),
             key: None,
         })
     }
 }
 
-impl Part {
+impl SchemaValueEncoder {
     fn of(kind: SchemaType, definition: &[u8]) -> Result<Self, String> {
         Ok(Self::Other(match kind {
             SchemaType::Avro => {
-                let avro = Avro::parse(definition).map(Self::Avro);
+                let avro = ParsedAvroSchema::parse(definition).map(Self::Avro);
                 return avro.map_err(|error| format!("Invalid Avro schema: {error}"));
             }
             SchemaType::None | SchemaType::String => |text| Ok(text.into()),

@@ -1,15 +1,15 @@
 //! The WebSocket consumer and reader: delivers messages within the flow control credit, and handles
 //! the client's commands.
 
-use super::End;
-use super::credit::Credit;
-use super::dead_letters::DeadLetters;
-use super::socket::{Endpoint, Socket};
-use super::wire::{self, DELIVERY_END, GivenId};
-use crate::gateway::Link;
-use crate::gateway::fields::Fields;
-use crate::gateway::intake::{Gate, Passed};
-use crate::gateway::memory::Charge;
+use super::WebSocketCloseReason;
+use super::credit::DeliveryCredit;
+use super::dead_letters::DeadLetterForwarder;
+use super::socket::{WebSocketConnection, WebSocketEndpoint};
+use super::wire::{self, DELIVERY_END, WebSocketMessageId};
+use crate::gateway::GatewayClient;
+use crate::gateway::fields::ClientJsonFields;
+use crate::gateway::intake::{AdmittedEntryGuard, EntryFlowGate};
+use crate::gateway::memory::GatewayMemoryCharge;
 use bytes::Bytes;
 use serde_json::json;
 use std::convert::Infallible;
@@ -34,11 +34,11 @@ const BOOKKEEPING_EACH: usize = 256;
 /// message.
 const INCOMPLETE_CHECK: Duration = Duration::from_secs(1);
 
-pub(super) struct Subscriber {
+pub(super) struct WebSocketConsumer {
     consumer: Consumer<Bytes>,
-    gate: Arc<Gate>,
+    gate: Arc<EntryFlowGate>,
     is_reader: bool,
-    credit: Mutex<Credit>,
+    credit: Mutex<DeliveryCredit>,
     /// Notified after each command, which may have returned credit.
     commanded: Notify,
     /// The possible growth of the bookkeeping memory since the last measurement, and the charge for
@@ -46,12 +46,12 @@ pub(super) struct Subscriber {
     bookkeeping: Mutex<(usize, Option<vela_limiter::Charge>)>,
     /// True if the socket consumes several topics, so that message ids must include their topic.
     pub(super) several_topics: bool,
-    pub(super) dead_letters: Option<DeadLetters>,
+    pub(super) dead_letters: Option<DeadLetterForwarder>,
 }
 
-enum Command {
-    Ack(GivenId),
-    NegativeAck(GivenId),
+enum WebSocketConsumerCommand {
+    Ack(WebSocketMessageId),
+    NegativeAck(WebSocketMessageId),
     /// Grants permits. For a reader, every client message except `isEndOfTopic` counts as one
     /// permit.
     Permit(u64),
@@ -59,11 +59,11 @@ enum Command {
     Unsubscribe,
 }
 
-impl Command {
+impl WebSocketConsumerCommand {
     fn parse(text: &str, is_reader: bool) -> Result<Self, String> {
-        let mut fields = Fields::parse(text)?;
-        let id = |fields: &mut Fields| {
-            GivenId::parse(&fields.text("messageId")?.ok_or("messageId is missing")?)
+        let mut fields = ClientJsonFields::parse(text)?;
+        let id = |fields: &mut ClientJsonFields| {
+            WebSocketMessageId::parse(&fields.text("messageId")?.ok_or("messageId is missing")?)
         };
         Ok(match fields.text("type")?.as_deref() {
             Some("isEndOfTopic") => Self::IsEndOfTopic,
@@ -85,8 +85,8 @@ fn ack_set_bytes(id: MessageId) -> usize {
     usize::try_from(id.batch_size).unwrap_or(0) / 8
 }
 
-impl Endpoint for Subscriber {
-    async fn run(&self, socket: &Socket) -> End {
+impl WebSocketEndpoint for WebSocketConsumer {
+    async fn run(&self, socket: &WebSocketConnection) -> WebSocketCloseReason {
         let Err(end) = tokio::select! {
             end = self.deliver(socket) => end,
             end = self.listen(socket) => end,
@@ -105,12 +105,16 @@ impl Endpoint for Subscriber {
     }
 }
 
-impl Subscriber {
-    pub(super) fn new(consumer: Consumer<Bytes>, link: &Link, credit: Credit) -> Self {
+impl WebSocketConsumer {
+    pub(super) fn new(
+        consumer: Consumer<Bytes>,
+        link: &GatewayClient,
+        credit: DeliveryCredit,
+    ) -> Self {
         Self {
             consumer,
             gate: Arc::clone(&link.gate),
-            is_reader: matches!(credit, Credit::Reader { .. }),
+            is_reader: matches!(credit, DeliveryCredit::Reader { .. }),
             credit: Mutex::new(credit),
             commanded: Notify::new(),
             bookkeeping: Mutex::default(),
@@ -119,7 +123,7 @@ impl Subscriber {
         }
     }
 
-    fn credit(&self) -> MutexGuard<'_, Credit> {
+    fn credit(&self) -> MutexGuard<'_, DeliveryCredit> {
         self.credit.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -133,7 +137,10 @@ impl Subscriber {
         }
     }
 
-    async fn deliver(&self, socket: &Socket) -> Result<Infallible, End> {
+    async fn deliver(
+        &self,
+        socket: &WebSocketConnection,
+    ) -> Result<Infallible, WebSocketCloseReason> {
         let (mut entry, mut incomplete) = (None, Vec::new());
         loop {
             tokio::select! {
@@ -171,9 +178,9 @@ impl Subscriber {
     /// `incomplete` holds the memory charges for chunked messages being reassembled.
     async fn next(
         &self,
-        entry: &mut Option<Passed>,
-        incomplete: &mut Vec<Charge>,
-    ) -> Result<Message<Bytes>, End> {
+        entry: &mut Option<AdmittedEntryGuard>,
+        incomplete: &mut Vec<GatewayMemoryCharge>,
+    ) -> Result<Message<Bytes>, WebSocketCloseReason> {
         loop {
             if let Some(message) = self.consumer.try_receive()? {
                 return Ok(message);
@@ -197,18 +204,22 @@ impl Subscriber {
     }
 
     /// Releases the memory of chunked messages that the client has completed or discarded.
-    fn release_incomplete(&self, charges: &mut Vec<Charge>) {
+    fn release_incomplete(&self, charges: &mut Vec<GatewayMemoryCharge>) {
         if charges.is_empty() {
             return;
         }
         let needed = self.consumer.client().incomplete_message_bytes();
-        if needed < charges.iter().map(Charge::bytes).sum() {
+        if needed < charges.iter().map(GatewayMemoryCharge::bytes).sum() {
             let rest = (needed > 0).then(|| self.gate.incomplete.force(needed));
             *charges = rest.into_iter().collect();
         }
     }
 
-    async fn pass_on(&self, socket: &Socket, message: &Message<Bytes>) -> Result<(), End> {
+    async fn pass_on(
+        &self,
+        socket: &WebSocketConnection,
+        message: &Message<Bytes>,
+    ) -> Result<(), WebSocketCloseReason> {
         if let Some(letters) = self
             .dead_letters
             .as_ref()
@@ -235,25 +246,32 @@ impl Subscriber {
         Ok(())
     }
 
-    async fn listen(&self, socket: &Socket) -> Result<Infallible, End> {
+    async fn listen(
+        &self,
+        socket: &WebSocketConnection,
+    ) -> Result<Infallible, WebSocketCloseReason> {
         loop {
             let (text, _) = socket.receive().await?;
             // Close with 1011, Pulsar's code for an unparsable command.
-            let command = Command::parse(&text, self.is_reader)
-                .map_err(|text| End::Close(CloseCode::Error, text))?;
+            let command = WebSocketConsumerCommand::parse(&text, self.is_reader)
+                .map_err(|text| WebSocketCloseReason::Close(CloseCode::Error, text))?;
             drop(text);
             match command {
-                Command::IsEndOfTopic => {
+                WebSocketConsumerCommand::IsEndOfTopic => {
                     let answer = json!({ "endOfTopic": self.consumer.has_reached_end_of_topic() });
                     socket.send(&answer.to_string()).await?;
                 }
                 // Ignore all other commands after `unsubscribe`, because the subscription no longer
                 // exists.
                 _ if self.gate.is_discarding() => {}
-                Command::Ack(id) => self.settle(&id, self.consumer.ack(&id).await)?,
-                Command::NegativeAck(id) => self.settle(&id, self.consumer.nack_id(&id, 0))?,
-                Command::Permit(count) => self.credit().grant(count),
-                Command::Unsubscribe => {
+                WebSocketConsumerCommand::Ack(id) => {
+                    self.settle(&id, self.consumer.ack(&id).await)?
+                }
+                WebSocketConsumerCommand::NegativeAck(id) => {
+                    self.settle(&id, self.consumer.nack_id(&id, 0))?
+                }
+                WebSocketConsumerCommand::Permit(count) => self.credit().grant(count),
+                WebSocketConsumerCommand::Unsubscribe => {
                     self.gate.discard();
                     self.consumer.unsubscribe().await?;
                 }
@@ -263,7 +281,11 @@ impl Subscriber {
     }
 
     /// Handles the result of an ack or a negative ack, and returns the message's credit.
-    fn settle(&self, given: &GivenId, outcome: Result<(), Error>) -> Result<(), End> {
+    fn settle(
+        &self,
+        given: &WebSocketMessageId,
+        outcome: Result<(), Error>,
+    ) -> Result<(), WebSocketCloseReason> {
         match outcome {
             // With a pattern subscription, the message's topic may have been removed from the
             // consumer since the delivery.
@@ -278,7 +300,7 @@ impl Subscriber {
 
     /// Accounts for a message, chunk or acknowledgment that may add [`BOOKKEEPING_EACH`] plus
     /// `more` bytes of bookkeeping. Closes the socket if the limit is exceeded.
-    fn check_bookkeeping(&self, more: usize) -> Result<(), End> {
+    fn check_bookkeeping(&self, more: usize) -> Result<(), WebSocketCloseReason> {
         let mut state = self
             .bookkeeping
             .lock()
@@ -296,7 +318,7 @@ impl Subscriber {
             *measured = Some(self.gate.account.reserve(more)?);
         }
         match bytes > BOOKKEEPING_MAX {
-            true => Err(End::Close(
+            true => Err(WebSocketCloseReason::Close(
                 CloseCode::Policy,
                 "Too many messages are not acknowledged".to_owned(),
             )),

@@ -5,10 +5,10 @@ use std::time::Duration;
 use tokio::time::Instant;
 use vela_client::MessageId;
 
-pub(super) enum Credit {
+pub(super) enum DeliveryCredit {
     /// Push mode: each message occupies a slot in the window until it is acknowledged, negatively
     /// acknowledged or timed out.
-    Push(Window),
+    Push(UnackedMessageWindow),
     /// Pull mode: messages are delivered only against `permit` commands.
     Pull { permits: u64 },
     /// Reader: each text message from the client confirms one delivery. The gateway sends the
@@ -18,21 +18,21 @@ pub(super) enum Credit {
 
 /// A consumer's unacknowledged messages. They are tracked by id rather than counted, because a
 /// message may be delivered twice and acknowledged once, or be acknowledged after its timeout.
-pub(super) struct Window {
+pub(super) struct UnackedMessageWindow {
     /// The message ids with the time of their last delivery, oldest first.
-    unanswered: VecDeque<(Key, Instant)>,
+    unanswered: VecDeque<(UnackedMessageKey, Instant)>,
     most: usize,
     ack_timeout: Option<Duration>,
 }
 
 /// A message's ledger id, entry id and batch index. Ledger ids are unique across topics.
-type Key = (u64, u64, i32);
+type UnackedMessageKey = (u64, u64, i32);
 
-fn key_of(id: MessageId) -> Key {
+fn key_of(id: MessageId) -> UnackedMessageKey {
     (id.ledger, id.entry, id.batch_index)
 }
 
-impl Window {
+impl UnackedMessageWindow {
     /// Creates a window of `most` messages. An `ack_timeout` of zero disables the timeout.
     pub(super) fn new(most: u32, ack_timeout: Option<Duration>) -> Self {
         Self {
@@ -54,7 +54,7 @@ impl Window {
     }
 }
 
-impl Credit {
+impl DeliveryCredit {
     /// Returns whether another message may be delivered. First removes the deliveries that have
     /// timed out.
     pub(super) fn is_left(&mut self, now: Instant) -> bool {
@@ -112,7 +112,9 @@ impl Credit {
     /// Returns the heap memory in use, in bytes.
     pub(super) fn bytes(&self) -> usize {
         match self {
-            Self::Push(window) => window.unanswered.capacity() * size_of::<(Key, Instant)>(),
+            Self::Push(window) => {
+                window.unanswered.capacity() * size_of::<(UnackedMessageKey, Instant)>()
+            }
             Self::Pull { .. } | Self::Reader { .. } => 0,
         }
     }

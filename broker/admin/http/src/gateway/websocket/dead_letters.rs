@@ -4,12 +4,12 @@
 //! memory while their receipts are blocked by flow control. Instead, one message at a time is moved
 //! over a second connection.
 
-use super::{End, options};
+use super::{WebSocketCloseReason, options};
 use crate::ApiState;
 use crate::authorization::authorize;
-use crate::gateway::memory::Account;
-use crate::gateway::{Caller, Gateway, Link};
-use crate::params::Params;
+use crate::gateway::memory::SocketMemoryAccount;
+use crate::gateway::{GatewayCaller, GatewayClient, MessagingGateway};
+use crate::params::QueryParams;
 use crate::response::{self, ApiError};
 use crate::routes::Operation::OpenProducerSocket;
 use bytes::Bytes;
@@ -19,35 +19,35 @@ use std::sync::Arc;
 use tokio::sync::Mutex;
 use vela_client::core::consumer::origin_properties;
 use vela_client::{Encryption, Error, Message, Outgoing, Producer};
-use vela_engine::authorization::Resource;
+use vela_engine::authorization::ProtectedResource;
 use vela_engine::name::TopicName;
 
-pub(super) struct DeadLetters {
+pub(super) struct DeadLetterForwarder {
     /// The `maxRedeliverCount` query parameter.
     pub(super) redeliveries: u32,
     /// The `deadLetterTopic` query parameter.
     topic: Option<String>,
     subscription: String,
-    gateway: Arc<Gateway>,
-    caller: Caller,
+    gateway: Arc<MessagingGateway>,
+    caller: GatewayCaller,
     /// The connection and producers for dead letters, opened on first use.
-    outlet: Mutex<Option<Outlet>>,
+    outlet: Mutex<Option<DeadLetterProducers>>,
 }
 
-struct Outlet {
-    link: Link,
+struct DeadLetterProducers {
+    link: GatewayClient,
     /// Producers by dead letter topic: at most one for each topic that the socket consumes.
     producers: HashMap<String, Producer<Bytes>>,
 }
 
-impl DeadLetters {
+impl DeadLetterForwarder {
     /// Builds the dead letter policy from the query parameters, if they specify one. The caller
     /// must be allowed to produce to the dead letter topics of `topics`. The topics of a pattern
     /// are not yet known, and are not checked here.
     pub(super) async fn of(
         api: &ApiState,
-        caller: &Caller,
-        params: &Params,
+        caller: &GatewayCaller,
+        params: &QueryParams,
         topics: &[&str],
         subscription: &str,
     ) -> Result<Option<Self>, ApiError> {
@@ -83,7 +83,7 @@ impl DeadLetters {
                 api,
                 caller.principal.as_ref(),
                 OpenProducerSocket,
-                Resource::topic(&name, None),
+                ProtectedResource::topic(&name, None),
             )
             .await?;
         }
@@ -105,12 +105,12 @@ impl DeadLetters {
     pub(super) async fn store(
         &self,
         message: &Message<Bytes>,
-        account: &Account,
-    ) -> Result<(), End> {
+        account: &SocketMemoryAccount,
+    ) -> Result<(), WebSocketCloseReason> {
         let mut outlet = self.outlet.lock().await;
-        let Outlet { link, producers } = match &mut *outlet {
+        let DeadLetterProducers { link, producers } = match &mut *outlet {
             Some(outlet) => outlet,
-            None => outlet.insert(Outlet {
+            None => outlet.insert(DeadLetterProducers {
                 link: self.gateway.link(&self.caller, "WebSocket")?,
                 producers: HashMap::new(),
             }),

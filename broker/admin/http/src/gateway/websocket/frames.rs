@@ -4,9 +4,9 @@
 //! buffer of the largest message for the socket's lifetime. This module reserves memory for a
 //! message first, and keeps no buffer afterwards.
 
-use super::End;
+use super::WebSocketCloseReason;
 use crate::gateway::fields::BASE64;
-use crate::gateway::memory::{Account, Charge, SEND_OVERHEAD};
+use crate::gateway::memory::{GatewayMemoryCharge, SEND_OVERHEAD, SocketMemoryAccount};
 use base64::Engine as _;
 use std::io::{self, Cursor, Read};
 use std::sync::Arc;
@@ -26,34 +26,34 @@ const BASE64_PIECE: usize = 24 << 10;
 /// An empty `raw` argument, for a frame without a base64 part.
 pub(super) const NOTHING: (&[u8], usize) = (&[], 0);
 
-pub(super) enum Incoming {
-    Text(String, Charge),
+pub(super) enum IncomingWebSocketFrame {
+    Text(String, GatewayMemoryCharge),
     Ping(Vec<u8>),
     /// A pong, a binary message, or a fragment that is not the last.
     Other,
 }
 
 /// A fragmented message whose last fragment has not arrived yet.
-struct Unfinished {
+struct FragmentedMessage {
     is_text: bool,
     bytes: Vec<u8>,
-    charge: Charge,
+    charge: GatewayMemoryCharge,
 }
 
-pub(super) struct Reader<R> {
+pub(super) struct WebSocketFrameReader<R> {
     stream: BufReader<R>,
-    account: Arc<Account>,
+    account: Arc<SocketMemoryAccount>,
     /// Maximum message size in bytes (`webSocketMaxTextFrameSize`).
     most: usize,
-    unfinished: Option<Unfinished>,
+    unfinished: Option<FragmentedMessage>,
 }
 
-fn violation(text: &str) -> End {
-    End::Close(CloseCode::Protocol, text.to_owned())
+fn violation(text: &str) -> WebSocketCloseReason {
+    WebSocketCloseReason::Close(CloseCode::Protocol, text.to_owned())
 }
 
-impl<R: AsyncRead + Unpin> Reader<R> {
-    pub(super) fn new(stream: R, account: Arc<Account>, most: usize) -> Self {
+impl<R: AsyncRead + Unpin> WebSocketFrameReader<R> {
+    pub(super) fn new(stream: R, account: Arc<SocketMemoryAccount>, most: usize) -> Self {
         let stream = BufReader::new(stream);
         Self {
             stream,
@@ -65,7 +65,7 @@ impl<R: AsyncRead + Unpin> Reader<R> {
 
     /// Reads one frame. Not cancel-safe: if the future is dropped, only [`drain`](Self::drain) may
     /// be called afterwards.
-    pub(super) async fn next(&mut self) -> Result<Incoming, End> {
+    pub(super) async fn next(&mut self) -> Result<IncomingWebSocketFrame, WebSocketCloseReason> {
         let (header, len) = self.header().await?;
         let Some(mask) = header.mask else {
             return Err(violation("A client must mask its frames"));
@@ -82,15 +82,15 @@ impl<R: AsyncRead + Unpin> Reader<R> {
                 let mut payload = Vec::new();
                 self.payload(len, mask, &mut payload).await?;
                 match kind {
-                    Control::Ping => Ok(Incoming::Ping(payload)),
+                    Control::Ping => Ok(IncomingWebSocketFrame::Ping(payload)),
                     Control::Close => Err(answer_to_close(&payload)),
-                    Control::Pong | Control::Reserved(_) => Ok(Incoming::Other),
+                    Control::Pong | Control::Reserved(_) => Ok(IncomingWebSocketFrame::Other),
                 }
             }
         }
     }
 
-    async fn header(&mut self) -> Result<(FrameHeader, usize), End> {
+    async fn header(&mut self) -> Result<(FrameHeader, usize), WebSocketCloseReason> {
         // Accumulates a header that is split across buffer refills.
         let mut bytes = Vec::new();
         loop {
@@ -128,7 +128,7 @@ impl<R: AsyncRead + Unpin> Reader<R> {
         is_final: bool,
         len: usize,
         mask: [u8; 4],
-    ) -> Result<Incoming, End> {
+    ) -> Result<IncomingWebSocketFrame, WebSocketCloseReason> {
         let before = self
             .unfinished
             .as_ref()
@@ -138,7 +138,7 @@ impl<R: AsyncRead + Unpin> Reader<R> {
                 "A message may have at most {} bytes (webSocketMaxTextFrameSize)",
                 self.most
             );
-            return Err(End::Close(CloseCode::Size, text));
+            return Err(WebSocketCloseReason::Close(CloseCode::Size, text));
         }
         let mut message = match (kind, self.unfinished.take()) {
             (Data::Continue, Some(message)) => message,
@@ -146,7 +146,7 @@ impl<R: AsyncRead + Unpin> Reader<R> {
                 // The size of a fragmented message is not yet known, so reserve the maximum size.
                 // Sockets that held a partial reservation while waiting for more could deadlock.
                 let size = if is_final { len } else { self.most };
-                Unfinished {
+                FragmentedMessage {
                     is_text: kind == Data::Text,
                     charge: self.account.admit(size + SEND_OVERHEAD).await,
                     bytes: Vec::with_capacity(size),
@@ -157,18 +157,18 @@ impl<R: AsyncRead + Unpin> Reader<R> {
         self.payload(len, mask, &mut message.bytes).await?;
         if !is_final {
             self.unfinished = Some(message);
-            return Ok(Incoming::Other);
+            return Ok(IncomingWebSocketFrame::Other);
         }
         if kind == Data::Continue {
             message.charge = self.account.force(message.bytes.len() + SEND_OVERHEAD);
         }
         match message.is_text.then(|| String::from_utf8(message.bytes)) {
-            Some(Ok(text)) => Ok(Incoming::Text(text, message.charge)),
-            Some(Err(_)) => Err(End::Close(
+            Some(Ok(text)) => Ok(IncomingWebSocketFrame::Text(text, message.charge)),
+            Some(Err(_)) => Err(WebSocketCloseReason::Close(
                 CloseCode::Invalid,
                 "A text message must be UTF-8".to_owned(),
             )),
-            None => Ok(Incoming::Other),
+            None => Ok(IncomingWebSocketFrame::Other),
         }
     }
 
@@ -195,13 +195,13 @@ fn unmask(payload: &mut [u8], mask: [u8; 4]) {
 }
 
 /// Builds the reply to a close frame, which echoes the peer's close code.
-fn answer_to_close(payload: &[u8]) -> End {
+fn answer_to_close(payload: &[u8]) -> WebSocketCloseReason {
     let parts = payload.split_first_chunk();
     match parts.map(|(code, reason)| (CloseCode::from(u16::from_be_bytes(*code)), reason)) {
-        None if payload.is_empty() => End::Close(CloseCode::Normal, String::new()),
+        None if payload.is_empty() => WebSocketCloseReason::Close(CloseCode::Normal, String::new()),
         Some((code, reason)) if code.is_allowed() => match std::str::from_utf8(reason) {
-            Ok(_) => End::Close(code, String::new()),
-            Err(_) => End::Close(
+            Ok(_) => WebSocketCloseReason::Close(code, String::new()),
+            Err(_) => WebSocketCloseReason::Close(
                 CloseCode::Invalid,
                 "The reason of a close frame must be UTF-8".to_owned(),
             ),
@@ -210,13 +210,13 @@ fn answer_to_close(payload: &[u8]) -> End {
     }
 }
 
-pub(super) struct Writer<W> {
+pub(super) struct WebSocketFrameWriter<W> {
     stream: BufWriter<W>,
     /// True if a frame was only partly written, so that no further frame can be sent.
     torn: bool,
 }
 
-impl<W: AsyncWrite + Unpin> Writer<W> {
+impl<W: AsyncWrite + Unpin> WebSocketFrameWriter<W> {
     pub(super) fn new(stream: W) -> Self {
         Self {
             stream: BufWriter::new(stream),

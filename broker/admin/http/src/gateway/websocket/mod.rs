@@ -18,7 +18,7 @@ use super::{reason_of, status_of};
 use crate::ApiState;
 use crate::response::{self, ApiError};
 use crate::routes::Operation::{OpenConsumerSocket, OpenMultiTopicSocket, OpenProducerSocket};
-use crate::routes::{Routes, get};
+use crate::routes::{AuthorizedRoutes, get};
 use crate::target::TopicTarget;
 use axum::extract::{FromRequestParts, Path};
 use axum::http::StatusCode;
@@ -31,8 +31,8 @@ use vela_limiter::OutOfMemory;
 
 const TOPIC: &str = "{domain}/{tenant}/{namespace}/{topic}";
 
-pub(super) fn routes() -> Routes {
-    Routes::under("/ws")
+pub(super) fn routes() -> AuthorizedRoutes {
+    AuthorizedRoutes::under("/ws")
         .route(
             &format!("/v2/producer/{TOPIC}"),
             get(OpenProducerSocket, producer::open),
@@ -65,9 +65,9 @@ pub(crate) fn misspelled_path(api: &ApiState, path: &str) -> Option<Response> {
 }
 
 /// The topic named in a WebSocket request's path.
-struct SocketTarget(TopicTarget);
+struct WebSocketTopic(TopicTarget);
 
-impl FromRequestParts<ApiState> for SocketTarget {
+impl FromRequestParts<ApiState> for WebSocketTopic {
     type Rejection = ApiError;
 
     async fn from_request_parts(parts: &mut Parts, api: &ApiState) -> Result<Self, ApiError> {
@@ -82,26 +82,26 @@ impl FromRequestParts<ApiState> for SocketTarget {
 }
 
 /// The reason why a WebSocket is closed.
-enum End {
+enum WebSocketCloseReason {
     /// The connection has failed.
     Lost(io::Error),
     /// The broker sends a close frame with this code and reason.
     Close(CloseCode, String),
 }
 
-impl From<io::Error> for End {
+impl From<io::Error> for WebSocketCloseReason {
     fn from(error: io::Error) -> Self {
         Self::Lost(error)
     }
 }
 
-impl From<OutOfMemory> for End {
+impl From<OutOfMemory> for WebSocketCloseReason {
     fn from(shortage: OutOfMemory) -> Self {
         Self::Close(CloseCode::Again, shortage.to_string())
     }
 }
 
-impl From<vela_client::Error> for End {
+impl From<vela_client::Error> for WebSocketCloseReason {
     fn from(error: vela_client::Error) -> Self {
         let code = match status_of(&error) {
             StatusCode::FORBIDDEN => CloseCode::Policy,
@@ -111,7 +111,7 @@ impl From<vela_client::Error> for End {
     }
 }
 
-impl fmt::Display for End {
+impl fmt::Display for WebSocketCloseReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Lost(error) => error.fmt(f),

@@ -1,11 +1,11 @@
 //! Parses the query parameters of a WebSocket request. An invalid value is rejected with 400.
 
-use crate::params::Params;
+use crate::params::QueryParams;
 use crate::response::{self, ApiError};
 use std::str::FromStr;
 use std::time::Duration;
 
-pub(super) fn number<T: FromStr>(params: &Params, name: &str) -> Result<Option<T>, ApiError> {
+pub(super) fn number<T: FromStr>(params: &QueryParams, name: &str) -> Result<Option<T>, ApiError> {
     let parse = |text: &str| {
         let wrong = |_| {
             response::invalid(&format!(
@@ -17,14 +17,14 @@ pub(super) fn number<T: FromStr>(params: &Params, name: &str) -> Result<Option<T
     params.get(name).map(parse).transpose()
 }
 
-pub(super) fn millis(params: &Params, name: &str) -> Result<Option<Duration>, ApiError> {
+pub(super) fn millis(params: &QueryParams, name: &str) -> Result<Option<Duration>, ApiError> {
     Ok(number::<u32>(params, name)?.map(|millis| Duration::from_millis(millis.into())))
 }
 
 /// Returns the entry of `values` that the parameter selects, or the first entry if the parameter is
 /// absent.
 pub(super) fn choice<T: Clone>(
-    params: &Params,
+    params: &QueryParams,
     name: &str,
     values: &[(&str, T)],
 ) -> Result<T, ApiError> {

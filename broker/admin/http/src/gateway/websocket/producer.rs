@@ -1,12 +1,12 @@
 //! The WebSocket producer. Each message gets one response, and responses are sent in message order.
 
-use super::socket::{Endpoint, Socket, Upgrade};
+use super::socket::{WebSocketConnection, WebSocketEndpoint, WebSocketUpgradeRequest};
 use super::wire::{self, COMPRESSIONS};
-use super::{End, SocketTarget, options};
-use crate::gateway::fields::{Envelope, Fields, time_at};
-use crate::gateway::memory::Charge;
+use super::{WebSocketCloseReason, WebSocketTopic, options};
+use crate::gateway::fields::{ClientJsonFields, ProduceMessageFields, time_at};
+use crate::gateway::memory::GatewayMemoryCharge;
 use crate::gateway::{reason_of, refusal, status_of};
-use crate::params::Params;
+use crate::params::QueryParams;
 use crate::response::{self, ApiError};
 use crate::{ApiResult, ApiState, wall_ms};
 use axum::http::StatusCode;
@@ -36,9 +36,9 @@ const SEND_FAILED: u8 = 8;
 
 pub(super) async fn open(
     api: ApiState,
-    upgrade: Upgrade,
-    SocketTarget(target): SocketTarget,
-    params: Params,
+    upgrade: WebSocketUpgradeRequest,
+    WebSocketTopic(target): WebSocketTopic,
+    params: QueryParams,
 ) -> ApiResult {
     let keys = params
         .get("encryptionKeys")
@@ -51,7 +51,7 @@ pub(super) async fn open(
         .link(&upgrade.caller, "WebSocket")
         .map_err(|error| refusal(&error))?;
     let builder = configure(link.client.producer(target.name.as_str()), &params)?;
-    let endpoint = Publisher {
+    let endpoint = WebSocketProducer {
         producer: builder.build().await.map_err(|error| refusal(&error))?,
         keys,
         pending_max: pending.unwrap_or(PENDING_MAX).min(PENDING_MAX),
@@ -61,7 +61,7 @@ pub(super) async fn open(
 
 fn configure(
     mut builder: ProducerBuilder<Bytes>,
-    params: &Params,
+    params: &QueryParams,
 ) -> Result<ProducerBuilder<Bytes>, ApiError> {
     let routing = [
         ("SinglePartition", RoutingMode::SinglePartition),
@@ -95,7 +95,7 @@ fn configure(
         .compression(options::choice(params, "compressionType", &COMPRESSIONS)?))
 }
 
-struct Publisher {
+struct WebSocketProducer {
     producer: Producer<Bytes>,
     /// The encryption keys, if the client encrypts its payloads.
     keys: Option<Vec<EncryptionKeys>>,
@@ -103,22 +103,26 @@ struct Publisher {
 }
 
 /// A published message whose response has not been sent yet.
-struct Pending {
+struct PendingWebSocketSend {
     context: Option<String>,
-    outcome: Result<Receipt, Failure>,
-    _memory: (Charge, Option<Charge>, Reservation),
+    outcome: Result<DetachOnDropSend, WebSocketSendError>,
+    _memory: (
+        GatewayMemoryCharge,
+        Option<GatewayMemoryCharge>,
+        Reservation,
+    ),
 }
 
-enum Failure {
+enum WebSocketSendError {
     Input(u8, String),
     Send(Error),
 }
 
 /// A pending send, which continues in the background if the socket closes before the receipt
 /// arrives.
-struct Receipt(Option<SendFuture>);
+struct DetachOnDropSend(Option<SendFuture>);
 
-impl Drop for Receipt {
+impl Drop for DetachOnDropSend {
     fn drop(&mut self) {
         if let Some(send) = self.0.take() {
             send.detach();
@@ -126,22 +130,22 @@ impl Drop for Receipt {
     }
 }
 
-impl Receipt {
+impl DetachOnDropSend {
     async fn stored(mut self) -> Result<MessageId, Error> {
         self.0.as_mut().ok_or(Error::Closed("the send"))?.await
     }
 }
 
 /// A message parsed from the client's JSON.
-struct Parsed {
+struct ParsedProducerMessage {
     message: Outgoing<Bytes>,
     encryption: Option<Encryption>,
     /// Memory overhead in bytes, beyond the size of the JSON text.
     overhead: usize,
 }
 
-impl Endpoint for Publisher {
-    async fn run(&self, socket: &Socket) -> End {
+impl WebSocketEndpoint for WebSocketProducer {
+    async fn run(&self, socket: &WebSocketConnection) -> WebSocketCloseReason {
         let (queue, answers) = mpsc::channel(self.pending_max);
         let Err(end) = tokio::select! {
             end = self.publish(socket, queue) => end,
@@ -155,12 +159,12 @@ impl Endpoint for Publisher {
     }
 }
 
-impl Publisher {
+impl WebSocketProducer {
     async fn publish(
         &self,
-        socket: &Socket,
-        queue: mpsc::Sender<Pending>,
-    ) -> Result<Infallible, End> {
+        socket: &WebSocketConnection,
+        queue: mpsc::Sender<PendingWebSocketSend>,
+    ) -> Result<Infallible, WebSocketCloseReason> {
         let bytes = MemoryLimit::new(PENDING_BYTES);
         loop {
             let place = queue
@@ -173,10 +177,10 @@ impl Publisher {
             let overhead = parsed.as_ref().ok().filter(|parsed| parsed.overhead > 0);
             let overhead = overhead.map(|parsed| socket.account.force(parsed.overhead));
             let outcome = match parsed {
-                Ok(parsed) => self.send(parsed).await.map_err(Failure::Send),
+                Ok(parsed) => self.send(parsed).await.map_err(WebSocketSendError::Send),
                 Err(failure) => Err(failure),
             };
-            place.send(Pending {
+            place.send(PendingWebSocketSend {
                 context,
                 outcome,
                 _memory: (charge, overhead, share),
@@ -184,7 +188,7 @@ impl Publisher {
         }
     }
 
-    async fn send(&self, parsed: Parsed) -> Result<Receipt, Error> {
+    async fn send(&self, parsed: ParsedProducerMessage) -> Result<DetachOnDropSend, Error> {
         let send = match parsed.encryption {
             Some(encryption) => {
                 self.producer
@@ -193,26 +197,32 @@ impl Publisher {
             }
             None => self.producer.send(parsed.message).await?,
         };
-        Ok(Receipt(Some(send)))
+        Ok(DetachOnDropSend(Some(send)))
     }
 
     /// Parses a client message, and returns its `context` field along with the result.
-    fn parse(&self, text: String) -> (Option<String>, Result<Parsed, Failure>) {
-        let fields =
-            Fields::parse(&text).and_then(|mut fields| Ok((fields.text("context")?, fields)));
+    fn parse(
+        &self,
+        text: String,
+    ) -> (
+        Option<String>,
+        Result<ParsedProducerMessage, WebSocketSendError>,
+    ) {
+        let fields = ClientJsonFields::parse(&text)
+            .and_then(|mut fields| Ok((fields.text("context")?, fields)));
         match fields {
             Ok((context, fields)) => (
                 context,
                 self.message(fields)
-                    .map_err(|text| Failure::Input(BAD_FIELD, text)),
+                    .map_err(|text| WebSocketSendError::Input(BAD_FIELD, text)),
             ),
-            Err(text) => (None, Err(Failure::Input(NOT_JSON, text))),
+            Err(text) => (None, Err(WebSocketSendError::Input(NOT_JSON, text))),
         }
     }
 
-    fn message(&self, mut fields: Fields) -> Result<Parsed, String> {
+    fn message(&self, mut fields: ClientJsonFields) -> Result<ParsedProducerMessage, String> {
         let payload = fields.base64("payload")?.ok_or("payload is missing")?;
-        let envelope = Envelope::take(&mut fields)?;
+        let envelope = ProduceMessageFields::take(&mut fields)?;
         let keys = self.keys.iter().flatten().map(prost::Message::encoded_len);
         let overhead = envelope.overhead() + keys.sum::<usize>();
         let mut message = envelope.wrap(payload, wall_ms());
@@ -231,7 +241,7 @@ impl Publisher {
             .as_ref()
             .map(|keys| encryption(keys, &mut fields))
             .transpose()?;
-        Ok(Parsed {
+        Ok(ParsedProducerMessage {
             message,
             encryption,
             overhead,
@@ -240,11 +250,11 @@ impl Publisher {
 
     async fn answer(
         &self,
-        socket: &Socket,
-        mut answers: mpsc::Receiver<Pending>,
-    ) -> Result<Infallible, End> {
+        socket: &WebSocketConnection,
+        mut answers: mpsc::Receiver<PendingWebSocketSend>,
+    ) -> Result<Infallible, WebSocketCloseReason> {
         loop {
-            let Pending {
+            let PendingWebSocketSend {
                 context,
                 outcome,
                 _memory,
@@ -256,13 +266,13 @@ impl Publisher {
                 Ok(receipt) => socket
                     .flush_unless_ready(receipt.stored())
                     .await?
-                    .map_err(|error| Failure::Send(self.cause(error))),
+                    .map_err(|error| WebSocketSendError::Send(self.cause(error))),
                 Err(failure) => Err(failure),
             };
             socket.send_buffered(&answer_text(context, &stored)).await?;
             // Close the socket: a producer that has lost its permission or its topic can never send
             // again.
-            if let Err(Failure::Send(error)) = stored
+            if let Err(WebSocketSendError::Send(error)) = stored
                 && matches!(
                     status_of(&error),
                     StatusCode::FORBIDDEN | StatusCode::NOT_FOUND
@@ -283,7 +293,10 @@ impl Publisher {
     }
 }
 
-fn encryption(keys: &[EncryptionKeys], fields: &mut Fields) -> Result<Encryption, String> {
+fn encryption(
+    keys: &[EncryptionKeys],
+    fields: &mut ClientJsonFields,
+) -> Result<Encryption, String> {
     let mut encryption = Encryption::default();
     encryption.keys = keys.to_vec();
     encryption.param = fields
@@ -309,7 +322,7 @@ fn encryption(keys: &[EncryptionKeys], fields: &mut Fields) -> Result<Encryption
     Ok(encryption)
 }
 
-fn answer_text(context: Option<String>, stored: &Result<MessageId, Failure>) -> String {
+fn answer_text(context: Option<String>, stored: &Result<MessageId, WebSocketSendError>) -> String {
     let context = context
         .map(|text| format!(r#""context":{},"#, Value::from(text)))
         .unwrap_or_default();
@@ -327,8 +340,8 @@ fn answer_text(context: Option<String>, stored: &Result<MessageId, Failure>) -> 
             );
             format!(r#""messageId":"{id}","result":"ok""#)
         }
-        Err(Failure::Input(code, text)) => error(*code, text.as_str().into()),
-        Err(Failure::Send(cause)) => error(SEND_FAILED, reason_of(cause).into()),
+        Err(WebSocketSendError::Input(code, text)) => error(*code, text.as_str().into()),
+        Err(WebSocketSendError::Send(cause)) => error(SEND_FAILED, reason_of(cause).into()),
     };
     format!(r#"{{{context}"errorCode":0,{outcome},"schemaVersion":0}}"#)
 }

@@ -1,12 +1,12 @@
 //! The lifecycle of one WebSocket from upgrade to close, shared by producers, consumers and
 //! readers.
 
-use super::End;
-use super::frames::{Incoming, NOTHING, Reader, Writer};
-use crate::authentication::Expiry;
-use crate::gateway::memory::{Account, Charge};
-use crate::gateway::{CLOSE_TIMEOUT, Caller, Link};
-use crate::pool::Permit;
+use super::WebSocketCloseReason;
+use super::frames::{IncomingWebSocketFrame, NOTHING, WebSocketFrameReader, WebSocketFrameWriter};
+use crate::authentication::CredentialExpiry;
+use crate::gateway::memory::{GatewayMemoryCharge, SocketMemoryAccount};
+use crate::gateway::{CLOSE_TIMEOUT, GatewayCaller, GatewayClient};
+use crate::pool::FairPoolPermit;
 use crate::response::{self, ApiError};
 use crate::server::ConnectionPermit;
 use crate::{ApiState, wall_ms};
@@ -40,9 +40,12 @@ const LINGER: Duration = Duration::from_secs(2);
 const SOCKET_BYTES: u64 = 96 << 10;
 
 /// The producer, consumer or reader that a WebSocket is connected to.
-pub(super) trait Endpoint: Send + Sync + 'static {
+pub(super) trait WebSocketEndpoint: Send + Sync + 'static {
     /// Relays messages until the socket has to be closed, and returns the reason.
-    fn run(&self, socket: &Socket) -> impl Future<Output = End> + Send;
+    fn run(
+        &self,
+        socket: &WebSocketConnection,
+    ) -> impl Future<Output = WebSocketCloseReason> + Send;
     /// Completes pending sends and acknowledgments, and closes the producer or consumer.
     fn close(&self) -> impl Future<Output = vela_client::Result<()>> + Send;
     /// Called instead of `close` when the WebSocket connection has failed.
@@ -52,14 +55,18 @@ pub(super) trait Endpoint: Send + Sync + 'static {
 }
 
 /// A validated WebSocket upgrade request, with its connection permits and memory charge.
-pub(super) struct Upgrade {
-    pub(super) caller: Caller,
+pub(super) struct WebSocketUpgradeRequest {
+    pub(super) caller: GatewayCaller,
     accept: String,
     upgraded: OnUpgrade,
-    permits: (Permit, vela_limiter::Charge, Option<ConnectionPermit>),
+    permits: (
+        FairPoolPermit,
+        vela_limiter::Charge,
+        Option<ConnectionPermit>,
+    ),
 }
 
-impl FromRequestParts<ApiState> for Upgrade {
+impl FromRequestParts<ApiState> for WebSocketUpgradeRequest {
     type Rejection = ApiError;
 
     async fn from_request_parts(parts: &mut Parts, api: &ApiState) -> Result<Self, ApiError> {
@@ -68,7 +75,7 @@ impl FromRequestParts<ApiState> for Upgrade {
                 "The WebSocket API is disabled: webSocketServiceEnabled is false",
             ));
         }
-        let caller = Caller::from_request_parts(parts, api).await?;
+        let caller = GatewayCaller::from_request_parts(parts, api).await?;
         let upgraded = parts
             .extensions
             .remove::<OnUpgrade>()
@@ -122,9 +129,14 @@ impl FromRequestParts<ApiState> for Upgrade {
     }
 }
 
-impl Upgrade {
+impl WebSocketUpgradeRequest {
     /// Accepts the request, and serves the socket in a task of its own.
-    pub(super) fn accept(self, api: &ApiState, link: Link, endpoint: impl Endpoint) -> Response {
+    pub(super) fn accept(
+        self,
+        api: &ApiState,
+        link: GatewayClient,
+        endpoint: impl WebSocketEndpoint,
+    ) -> Response {
         let Self {
             caller,
             accept,
@@ -133,13 +145,13 @@ impl Upgrade {
         } = self;
         let (settings, account) = (
             api.settings(),
-            Account::new(&api.gateway.inbound, caller.owner),
+            SocketMemoryAccount::new(&api.gateway.inbound, caller.owner),
         );
         tokio::spawn(async move {
             let _permits = permits;
             match upgraded.await {
                 Ok(stream) => {
-                    Socket::new(stream, account, &settings)
+                    WebSocketConnection::new(stream, account, &settings)
                         .serve(endpoint, link, &caller, &settings)
                         .await
                 }
@@ -157,25 +169,29 @@ impl Upgrade {
     }
 }
 
-pub(super) struct Socket {
-    reader: Mutex<Reader<ReadHalf<TokioIo<Upgraded>>>>,
-    writer: Mutex<Writer<WriteHalf<TokioIo<Upgraded>>>>,
+pub(super) struct WebSocketConnection {
+    reader: Mutex<WebSocketFrameReader<ReadHalf<TokioIo<Upgraded>>>>,
+    writer: Mutex<WebSocketFrameWriter<WriteHalf<TokioIo<Upgraded>>>>,
     /// The last ping received during a write. Earlier pings need no pong (RFC 6455, 5.5.3).
     deferred_ping: watch::Sender<Vec<u8>>,
     /// The memory account for messages that the client sends.
-    pub(super) account: Arc<Account>,
+    pub(super) account: Arc<SocketMemoryAccount>,
     opened: Instant,
     /// Milliseconds from `opened` to the last frame in either direction.
     active_ms: AtomicU64,
 }
 
-impl Socket {
-    fn new(stream: Upgraded, account: Arc<Account>, settings: &Settings) -> Self {
+impl WebSocketConnection {
+    fn new(stream: Upgraded, account: Arc<SocketMemoryAccount>, settings: &Settings) -> Self {
         let (reader, writer) = tokio::io::split(TokioIo::new(stream));
         let most = settings.web_socket_max_text_frame_size as usize;
         Self {
-            reader: Mutex::new(Reader::new(reader, Arc::clone(&account), most)),
-            writer: Mutex::new(Writer::new(writer)),
+            reader: Mutex::new(WebSocketFrameReader::new(
+                reader,
+                Arc::clone(&account),
+                most,
+            )),
+            writer: Mutex::new(WebSocketFrameWriter::new(writer)),
             deferred_ping: watch::Sender::default(),
             account,
             opened: Instant::now(),
@@ -184,33 +200,35 @@ impl Socket {
     }
 
     /// Returns the next text message, responding to pings in the meantime.
-    pub(super) async fn receive(&self) -> Result<(String, Charge), End> {
+    pub(super) async fn receive(
+        &self,
+    ) -> Result<(String, GatewayMemoryCharge), WebSocketCloseReason> {
         let mut reader = self.reader.lock().await;
         loop {
             let incoming = reader.next().await?;
             self.touch();
             match incoming {
-                Incoming::Text(text, charge) => return Ok((text, charge)),
+                IncomingWebSocketFrame::Text(text, charge) => return Ok((text, charge)),
                 // Defer the pong: a write may block for minutes, and acknowledgments that follow
                 // the ping must not wait for it.
-                Incoming::Ping(data) if self.writer.try_lock().is_err() => {
+                IncomingWebSocketFrame::Ping(data) if self.writer.try_lock().is_err() => {
                     self.deferred_ping.send_replace(data);
                     tokio::task::coop::consume_budget().await;
                 }
-                Incoming::Ping(data) => self.pong(&data).await?,
+                IncomingWebSocketFrame::Ping(data) => self.pong(&data).await?,
                 // Reading buffered frames never yields to the runtime, so yield explicitly to avoid
                 // starving other tasks.
-                Incoming::Other => tokio::task::coop::consume_budget().await,
+                IncomingWebSocketFrame::Other => tokio::task::coop::consume_budget().await,
             }
         }
     }
 
-    async fn pong(&self, data: &[u8]) -> Result<(), End> {
+    async fn pong(&self, data: &[u8]) -> Result<(), WebSocketCloseReason> {
         self.write(OpCode::Control(Control::Pong), data, NOTHING, &[])
             .await
     }
 
-    async fn answer_deferred_pings(&self) -> Result<(), End> {
+    async fn answer_deferred_pings(&self) -> Result<(), WebSocketCloseReason> {
         let mut pings = self.deferred_ping.subscribe();
         while pings.changed().await.is_ok() {
             let data = pings.borrow_and_update().clone();
@@ -219,13 +237,13 @@ impl Socket {
         Ok(())
     }
 
-    pub(super) async fn send(&self, text: &str) -> Result<(), End> {
+    pub(super) async fn send(&self, text: &str) -> Result<(), WebSocketCloseReason> {
         self.send_with_base64(text, NOTHING, "").await
     }
 
     /// Like [`send`](Self::send), but buffered, so that several messages share one write. The
     /// caller must do all further waiting through [`flush_unless_ready`](Self::flush_unless_ready).
-    pub(super) async fn send_buffered(&self, text: &str) -> Result<(), End> {
+    pub(super) async fn send_buffered(&self, text: &str) -> Result<(), WebSocketCloseReason> {
         let mut writer = self.writer.lock().await;
         writer
             .buffer_frame(OpCode::Data(Data::Text), text.as_bytes(), NOTHING, &[])
@@ -238,7 +256,7 @@ impl Socket {
     pub(super) async fn flush_unless_ready<T>(
         &self,
         next: impl Future<Output = T>,
-    ) -> Result<T, End> {
+    ) -> Result<T, WebSocketCloseReason> {
         let mut next = pin!(next);
         if let Some(ready) = poll_immediate(&mut next).await {
             return Ok(ready);
@@ -254,7 +272,7 @@ impl Socket {
         before: &str,
         raw: (impl Read, usize),
         after: &str,
-    ) -> Result<(), End> {
+    ) -> Result<(), WebSocketCloseReason> {
         self.write(
             OpCode::Data(Data::Text),
             before.as_bytes(),
@@ -270,7 +288,7 @@ impl Socket {
         before: &[u8],
         raw: (impl Read, usize),
         after: &[u8],
-    ) -> Result<(), End> {
+    ) -> Result<(), WebSocketCloseReason> {
         self.writer
             .lock()
             .await
@@ -287,12 +305,12 @@ impl Socket {
 
     async fn serve(
         self,
-        endpoint: impl Endpoint,
-        link: Link,
-        caller: &Caller,
+        endpoint: impl WebSocketEndpoint,
+        link: GatewayClient,
+        caller: &GatewayCaller,
         settings: &Settings,
     ) {
-        let close = |code, text: &str| End::Close(code, text.to_owned());
+        let close = |code, text: &str| WebSocketCloseReason::Close(code, text.to_owned());
         let crowded =
             "The socket is too slow, and other clients need the memory that its messages use";
         let end = tokio::select! {
@@ -313,13 +331,15 @@ impl Socket {
         // reconnects immediately finds its name and subscription free.
         link.gate.discard();
         let closed = match end {
-            End::Close(..) => timeout(CLOSE_TIMEOUT, endpoint.close()).await,
-            End::Lost(_) => timeout(CLOSE_TIMEOUT, endpoint.abandon()).await,
+            WebSocketCloseReason::Close(..) => timeout(CLOSE_TIMEOUT, endpoint.close()).await,
+            WebSocketCloseReason::Lost(_) => timeout(CLOSE_TIMEOUT, endpoint.abandon()).await,
         };
         drop((endpoint, link));
         let lingered = match &end {
-            End::Close(code, reason) => Some(timeout(LINGER, self.close(*code, reason)).await),
-            End::Lost(_) => None,
+            WebSocketCloseReason::Close(code, reason) => {
+                Some(timeout(LINGER, self.close(*code, reason)).await)
+            }
+            WebSocketCloseReason::Lost(_) => None,
         };
         tracing::debug!(peer = %caller.peer, %end, ?closed, ?lingered, "WebSocket closed");
     }
@@ -341,7 +361,7 @@ impl Socket {
         }
     }
 
-    async fn ping(&self, settings: &Settings) -> End {
+    async fn ping(&self, settings: &Settings) -> WebSocketCloseReason {
         let Ok(seconds @ 1..) = u64::try_from(settings.web_socket_ping_duration_seconds) else {
             return pending().await;
         };
@@ -362,9 +382,9 @@ impl Socket {
 
 /// Waits until the client's credentials have expired. A WebSocket has no way to present new
 /// credentials.
-async fn expired(expiry: Option<Expiry>, settings: &Settings) {
+async fn expired(expiry: Option<CredentialExpiry>, settings: &Settings) {
     let interval = settings.authentication_refresh_check_seconds * 1000;
-    let Some(Expiry(at)) = expiry.filter(|_| interval > 0) else {
+    let Some(CredentialExpiry(at)) = expiry.filter(|_| interval > 0) else {
         return pending().await;
     };
     // Sleep in steps, because the wall clock may jump.
@@ -374,7 +394,7 @@ async fn expired(expiry: Option<Expiry>, settings: &Settings) {
 }
 
 /// Sends keep-alives to the core while flow control blocks the connection's input.
-async fn keep_alive(link: &Link) -> Infallible {
+async fn keep_alive(link: &GatewayClient) -> Infallible {
     loop {
         link.gate.stalled.notified().await;
         link.client.keep_alive();

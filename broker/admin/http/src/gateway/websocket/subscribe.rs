@@ -1,14 +1,14 @@
 //! Opens the consumer or reader described by a WebSocket request's path and query parameters.
 
-use super::consumer::Subscriber;
-use super::credit::{Credit, Window};
-use super::dead_letters::DeadLetters;
-use super::socket::Upgrade;
-use super::wire::GivenId;
-use super::{SocketTarget, options};
+use super::consumer::WebSocketConsumer;
+use super::credit::{DeliveryCredit, UnackedMessageWindow};
+use super::dead_letters::DeadLetterForwarder;
+use super::socket::WebSocketUpgradeRequest;
+use super::wire::WebSocketMessageId;
+use super::{WebSocketTopic, options};
 use crate::gateway::unpacking::UNCOMPRESSED_MAX;
-use crate::gateway::{Link, refusal};
-use crate::params::Params;
+use crate::gateway::{GatewayClient, refusal};
+use crate::params::QueryParams;
 use crate::response::{self, ApiError};
 use crate::{ApiResult, ApiState};
 use axum::extract::Path;
@@ -29,7 +29,7 @@ const PERMITS_WAIT: Duration = Duration::from_millis(500);
 const ACK_TIMEOUT: &str = "ackTimeoutMillis";
 
 /// The topics that a WebSocket consumes: one topic, a list or a pattern.
-enum Source<'a> {
+enum ConsumedTopics<'a> {
     Topic(&'a str),
     Topics(Vec<&'a str>),
     Pattern(&'a str),
@@ -37,15 +37,15 @@ enum Source<'a> {
 
 pub(super) async fn consumer(
     api: ApiState,
-    upgrade: Upgrade,
-    SocketTarget(target): SocketTarget,
-    params: Params,
+    upgrade: WebSocketUpgradeRequest,
+    WebSocketTopic(target): WebSocketTopic,
+    params: QueryParams,
 ) -> ApiResult {
     subscribe(
         &api,
         upgrade,
-        Source::Topic(target.name.as_str()),
-        target.part("subscription"),
+        ConsumedTopics::Topic(target.name.as_str()),
+        target.path_param("subscription"),
         &params,
     )
     .await
@@ -53,14 +53,14 @@ pub(super) async fn consumer(
 
 pub(super) async fn several_topics(
     api: ApiState,
-    upgrade: Upgrade,
+    upgrade: WebSocketUpgradeRequest,
     Path(subscription): Path<String>,
-    params: Params,
+    params: QueryParams,
 ) -> ApiResult {
     let given = |name| params.get(name).filter(|text| !text.is_empty());
     let source = match (given("topics"), given("topicsPattern")) {
-        (Some(topics), None) => Source::Topics(topics.split(',').map(str::trim).collect()),
-        (None, Some(pattern)) => Source::Pattern(pattern),
+        (Some(topics), None) => ConsumedTopics::Topics(topics.split(',').map(str::trim).collect()),
+        (None, Some(pattern)) => ConsumedTopics::Pattern(pattern),
         _ => {
             return Err(response::invalid(
                 "Exactly one of topics and topicsPattern must be given",
@@ -72,17 +72,17 @@ pub(super) async fn several_topics(
 
 pub(super) async fn reader(
     api: ApiState,
-    upgrade: Upgrade,
-    SocketTarget(target): SocketTarget,
-    params: Params,
+    upgrade: WebSocketUpgradeRequest,
+    WebSocketTopic(target): WebSocketTopic,
+    params: QueryParams,
 ) -> ApiResult {
     let start = match params.get("messageId").unwrap_or_default() {
         "" | "latest" => StartPosition::Latest,
         "earliest" => StartPosition::Earliest,
         // A base64 id contains no spaces, so any space is a `+` that was not URL-encoded.
         text => {
-            let given =
-                GivenId::parse(&text.replace(' ', "+")).map_err(|text| response::invalid(&text))?;
+            let given = WebSocketMessageId::parse(&text.replace(' ', "+"))
+                .map_err(|text| response::invalid(&text))?;
             StartPosition::Message {
                 id: given.id,
                 inclusive: false,
@@ -99,11 +99,11 @@ pub(super) async fn reader(
         .subscription(subscription)
         .non_durable(start);
     let consumer = open(builder).await?;
-    let credit = Credit::Reader {
+    let credit = DeliveryCredit::Reader {
         unanswered: 0,
         most: window.into(),
     };
-    let endpoint = Subscriber::new(consumer, &link, credit);
+    let endpoint = WebSocketConsumer::new(consumer, &link, credit);
     Ok(upgrade.accept(&api, link, endpoint))
 }
 
@@ -111,10 +111,10 @@ pub(super) async fn reader(
 /// readers, and the window size.
 fn connect(
     api: &ApiState,
-    upgrade: &Upgrade,
-    params: &Params,
+    upgrade: &WebSocketUpgradeRequest,
+    params: &QueryParams,
     name: &str,
-) -> Result<(Link, ConsumerBuilder<Bytes>, u32), ApiError> {
+) -> Result<(GatewayClient, ConsumerBuilder<Bytes>, u32), ApiError> {
     let window = options::number::<u32>(params, "receiverQueueSize")?
         .unwrap_or(WINDOW_MAX)
         .clamp(1, WINDOW_MAX);
@@ -164,10 +164,10 @@ async fn open(builder: ConsumerBuilder<Bytes>) -> Result<Consumer<Bytes>, ApiErr
 
 async fn subscribe(
     api: &ApiState,
-    upgrade: Upgrade,
-    source: Source<'_>,
+    upgrade: WebSocketUpgradeRequest,
+    source: ConsumedTopics<'_>,
     subscription: &str,
-    params: &Params,
+    params: &QueryParams,
 ) -> ApiResult {
     let kinds = [
         ("Exclusive", SubscriptionType::Exclusive),
@@ -177,13 +177,13 @@ async fn subscribe(
     ];
     let kind = options::choice(params, "subscriptionType", &kinds)?;
     let named = match &source {
-        Source::Topic(topic) => std::slice::from_ref(topic),
-        Source::Topics(topics) => topics,
-        Source::Pattern(_) => &[],
+        ConsumedTopics::Topic(topic) => std::slice::from_ref(topic),
+        ConsumedTopics::Topics(topics) => topics,
+        ConsumedTopics::Pattern(_) => &[],
     };
     // Only Shared and Key_Shared subscriptions count redeliveries.
     let dead_letters = match kind.is_shared() {
-        true => DeadLetters::of(api, &upgrade.caller, params, named, subscription).await?,
+        true => DeadLetterForwarder::of(api, &upgrade.caller, params, named, subscription).await?,
         false => None,
     };
     let (link, builder, window) = connect(api, &upgrade, params, "consumerName")?;
@@ -192,26 +192,31 @@ async fn subscribe(
         params,
     )?;
     let builder = match &source {
-        Source::Pattern(pattern) if pattern.starts_with("non-persistent://") => builder
+        ConsumedTopics::Pattern(pattern) if pattern.starts_with("non-persistent://") => builder
             .pattern(*pattern)
             .regex_subscription_mode(RegexSubscriptionMode::NonPersistentOnly),
-        Source::Pattern(pattern) => builder.pattern(*pattern),
-        Source::Topic(_) | Source::Topics(_) => builder.topics(named.iter().copied()),
+        ConsumedTopics::Pattern(pattern) => builder.pattern(*pattern),
+        ConsumedTopics::Topic(_) | ConsumedTopics::Topics(_) => {
+            builder.topics(named.iter().copied())
+        }
     };
     let consumer = open(builder).await?;
     let credit = match params.flag("pullMode") {
-        true => Credit::Pull { permits: 0 },
-        false => Credit::Push(Window::new(window, options::millis(params, ACK_TIMEOUT)?)),
+        true => DeliveryCredit::Pull { permits: 0 },
+        false => DeliveryCredit::Push(UnackedMessageWindow::new(
+            window,
+            options::millis(params, ACK_TIMEOUT)?,
+        )),
     };
-    let mut endpoint = Subscriber::new(consumer, &link, credit);
-    endpoint.several_topics = !matches!(source, Source::Topic(_));
+    let mut endpoint = WebSocketConsumer::new(consumer, &link, credit);
+    endpoint.several_topics = !matches!(source, ConsumedTopics::Topic(_));
     endpoint.dead_letters = dead_letters;
     Ok(upgrade.accept(api, link, endpoint))
 }
 
 fn configure(
     mut builder: ConsumerBuilder<Bytes>,
-    params: &Params,
+    params: &QueryParams,
 ) -> Result<ConsumerBuilder<Bytes>, ApiError> {
     let positions = [
         ("Latest", (InitialPosition::Latest, StartPosition::Latest)),

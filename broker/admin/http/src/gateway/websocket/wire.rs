@@ -1,7 +1,7 @@
 //! Message ids, deliveries and encryption keys in the JSON of the WebSocket API.
 
-use crate::gateway::fields::{BASE64, Fields};
-use crate::given::Given;
+use crate::gateway::fields::{BASE64, ClientJsonFields};
+use crate::given::RawJson;
 use base64::Engine as _;
 use jiff::Timestamp;
 use prost::Message as _;
@@ -24,18 +24,18 @@ pub(super) const COMPRESSIONS: [(&str, CompressionType); 5] = [
 /// Extra protobuf field after `MessageIdData` that carries the topic name, for sockets that consume
 /// several topics. Other parsers skip this field.
 #[derive(prost::Message)]
-struct IdExtension {
+struct MessageIdTopicExtension {
     #[prost(string, optional, tag = "1000")]
     topic: Option<String>,
 }
 
 /// A message id that a client has sent.
-pub(super) struct GivenId {
+pub(super) struct WebSocketMessageId {
     pub(super) id: MessageId,
     topic: Option<String>,
 }
 
-impl AsMessageId for &GivenId {
+impl AsMessageId for &WebSocketMessageId {
     fn message_id(&self) -> MessageId {
         self.id
     }
@@ -45,14 +45,16 @@ impl AsMessageId for &GivenId {
     }
 }
 
-impl GivenId {
+impl WebSocketMessageId {
     pub(super) fn parse(text: &str) -> Result<Self, String> {
         let read = || {
             let bytes = BASE64.decode(text).ok()?;
             let id = MessageId::from_bytes(&bytes)
                 .ok()
                 .filter(|id| id.batch_size <= BATCH_MAX)?;
-            let topic = IdExtension::decode(bytes.as_slice()).ok()?.topic;
+            let topic = MessageIdTopicExtension::decode(bytes.as_slice())
+                .ok()?
+                .topic;
             Some(Self { id, topic })
         };
         read().ok_or_else(|| "messageId is not the id of a message".to_owned())
@@ -67,7 +69,7 @@ pub(super) fn id_text(id: MessageId, topic: Option<&str>) -> String {
     }
     .encode_to_vec();
     bytes.extend(
-        IdExtension {
+        MessageIdTopicExtension {
             topic: topic.map(str::to_owned),
         }
         .encode_to_vec(),
@@ -148,14 +150,14 @@ pub(super) fn encryption_keys(text: &str) -> Result<Vec<EncryptionKeys>, String>
     let json = BASE64.decode(text.replace(' ', "+")).ok();
     let keys = json
         .as_deref()
-        .and_then(|json| Given::parse(str::from_utf8(json).ok()?).ok()?.members());
+        .and_then(|json| RawJson::parse(str::from_utf8(json).ok()?).ok()?.members());
     let keys =
         keys.map(|keys| BTreeMap::from_iter(keys.map(|(name, key)| (name.into_owned(), key))));
     let keys = keys.filter(|keys| !keys.is_empty()).ok_or(
         "expected base64 of a JSON object of keys. The client has to encrypt: the broker has no keys of its own",
     )?;
     let key = |(key, fields)| {
-        let mut fields = Fields::of(fields)?;
+        let mut fields = ClientJsonFields::of(fields)?;
         let metadata = fields
             .pairs("metadata")?
             .into_iter()

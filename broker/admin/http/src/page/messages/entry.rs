@@ -2,8 +2,8 @@
 //! validating it, so any part may be malformed. A malformed part is listed with a description of
 //! the problem.
 
-use super::query::Query;
-use crate::pool::Lease;
+use super::query::MessageSearchQuery;
+use crate::pool::HttpMemoryLease;
 use crate::response::ApiError;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -19,7 +19,7 @@ use vela_engine::name::TopicName;
 use vela_log::Position;
 use vela_proto::{CompressionType, MessageMetadata, SingleMessageMetadata};
 use vela_schema::read_version;
-use vela_selector::{Budget, Selector};
+use vela_selector::{EvaluationBudget, Selector};
 
 /// Maximum payload size that is decompressed. A larger payload is listed as stored.
 const UNPACKED_MAX: usize = 16 << 20;
@@ -29,11 +29,11 @@ const FIELD_BYTES: usize = 512 << 10;
 const ABRIDGED: &str = "the properties or the key are too large, and are not shown in full";
 
 /// The bytes of an entry, or the reason why the entry cannot be read.
-pub(super) type Stored = Result<Bytes, String>;
+pub(super) type SearchedEntryBytes = Result<Bytes, String>;
 
 /// A parsed entry, with its payload decompressed where possible.
 #[derive(Default)]
-pub(super) struct Unpacked<'a> {
+pub(super) struct UnpackedSearchEntry<'a> {
     metadata: MessageMetadata,
     payload: Cow<'a, [u8]>,
     /// The timestamp that a seek by time uses for the entry, in milliseconds since the Unix epoch.
@@ -41,19 +41,22 @@ pub(super) struct Unpacked<'a> {
     /// The reason why the payload cannot be split into whole messages, if any.
     problem: Option<String>,
     is_abridged: bool,
-    _lease: Option<Lease>,
+    _lease: Option<HttpMemoryLease>,
 }
 
 /// One message of an entry.
 #[derive(Default)]
-pub(super) struct Message<'a> {
+pub(super) struct UnpackedMessage<'a> {
     metadata: SingleMessageMetadata,
     payload: &'a [u8],
     problem: Option<String>,
 }
 
-impl<'a> Unpacked<'a> {
-    pub(super) fn of(stored: &'a Stored, mut lease: Lease) -> Result<Self, ApiError> {
+impl<'a> UnpackedSearchEntry<'a> {
+    pub(super) fn of(
+        stored: &'a SearchedEntryBytes,
+        mut lease: HttpMemoryLease,
+    ) -> Result<Self, ApiError> {
         let parsed = stored.as_ref().map_err(String::clone).and_then(|data| {
             let entry = Entry::parse(data).map_err(|error| error.to_string())?;
             let metadata = decode_abridged(entry.metadata.unwrap_or_default(), FIELD_BYTES);
@@ -89,7 +92,7 @@ impl<'a> Unpacked<'a> {
         count.filter(|count| *count > 0 && self.problem.is_none())
     }
 
-    fn whole(&self) -> Message<'_> {
+    fn whole(&self) -> UnpackedMessage<'_> {
         let entry = &self.metadata;
         let metadata = SingleMessageMetadata {
             properties: entry.properties.clone(),
@@ -100,7 +103,7 @@ impl<'a> Unpacked<'a> {
             null_value: entry.null_value,
             ..SingleMessageMetadata::default()
         };
-        Message {
+        UnpackedMessage {
             metadata,
             payload: &self.payload,
             problem: self
@@ -111,23 +114,26 @@ impl<'a> Unpacked<'a> {
     }
 
     /// Returns the messages that match `query`, each with its batch index.
-    pub(super) fn matching(&self, query: &Query) -> impl Iterator<Item = (usize, Message<'_>)> {
+    pub(super) fn matching(
+        &self,
+        query: &MessageSearchQuery,
+    ) -> impl Iterator<Item = (usize, UnpackedMessage<'_>)> {
         let batch = BatchReader::new(&self.payload, self.batch().unwrap_or(0));
         let batch = batch.abridged(FIELD_BYTES).map(|read| match read {
-            Ok((message, is_abridged)) => Message {
+            Ok((message, is_abridged)) => UnpackedMessage {
                 metadata: message.metadata,
                 payload: message.payload,
                 problem: is_abridged.then(|| ABRIDGED.into()),
             },
-            Err(error) => Message {
+            Err(error) => UnpackedMessage {
                 problem: Some(error.to_string()),
-                ..Message::default()
+                ..UnpackedMessage::default()
             },
         });
         let all = batch.chain(self.batch().is_none().then(|| self.whole()));
         let in_time = self.time_ms.is_none_or(|time| query.includes_time(time));
         let only = query.id.and_then(|(_, index)| index);
-        let mut budget = Budget::default();
+        let mut budget = EvaluationBudget::default();
         all.enumerate().filter(move |(index, message)| {
             in_time
                 && only.is_none_or(|only| only == *index)
@@ -144,8 +150,8 @@ impl<'a> Unpacked<'a> {
         topic: &TopicName,
         position: Position,
         index: usize,
-        message: &Message<'_>,
-        query: &Query,
+        message: &UnpackedMessage<'_>,
+        query: &MessageSearchQuery,
     ) -> Value {
         let (entry, own, payload) = (&self.metadata, &message.metadata, message.payload);
         let properties = own.properties.iter();
@@ -192,8 +198,8 @@ fn payload<'a>(metadata: &MessageMetadata, stored: &'a [u8]) -> Result<Cow<'a, [
     }
 }
 
-impl Message<'_> {
-    fn matches(&self, query: &Query) -> bool {
+impl UnpackedMessage<'_> {
+    fn matches(&self, query: &MessageSearchQuery) -> bool {
         let has_property = |(name, value): &(String, Option<String>)| {
             let mut all = self.metadata.properties.iter();
             all.any(|each| each.key == *name && value.as_ref().is_none_or(|v| each.value == *v))
@@ -206,7 +212,7 @@ impl Message<'_> {
 
     /// Returns whether the message matches `selector`. As in dispatch, a message counts as selected
     /// if its entry exceeds the evaluation budget.
-    fn is_selected(&self, selector: &Selector, budget: &mut Budget) -> bool {
+    fn is_selected(&self, selector: &Selector, budget: &mut EvaluationBudget) -> bool {
         let (own, mut headers) = (&self.metadata, Headers::default());
         headers.properties.extend(
             own.properties

@@ -14,9 +14,9 @@ mod query;
 mod scan;
 mod text;
 
-use self::entry::Unpacked;
-use self::query::{Place, Query};
-use self::scan::{Candidate, Scan};
+use self::entry::UnpackedSearchEntry;
+use self::query::{MessageSearchQuery, SearchResumePosition};
+use self::scan::{ExaminedEntry, PartitionSearchScan};
 use crate::body::RequestBody;
 use crate::response::{self, ApiError};
 use crate::target::TopicTarget;
@@ -43,14 +43,14 @@ const RESPONSE_BYTES: usize = 1 << 20;
 const SEARCH_MS: u64 = 500;
 
 pub(super) async fn search(api: ApiState, target: TopicTarget, body: RequestBody) -> ApiResult {
-    let query = Query::read(body.json()?)?;
+    let query = MessageSearchQuery::read(body.json()?)?;
     let names = target.topics();
     if !target.is_persistent() {
         let text = "A non-persistent topic stores no messages";
         return Err(response::not_allowed(text));
     }
     if names.len() > PARTITIONS_MAX {
-        return Err(response::failed(&format!(
+        return Err(response::precondition_failed(&format!(
             "At most {PARTITIONS_MAX} partitions are searched together, and this topic has {}; choose one of them",
             names.len()
         )));
@@ -60,17 +60,24 @@ pub(super) async fn search(api: ApiState, target: TopicTarget, body: RequestBody
         response::unavailable("Other searches for messages are still running; try again")
     })?;
     let mut scans = scan::open(&api, &target, &names, &query).await?;
-    let entries: u64 = scans.iter().map(Scan::entries_left).sum();
+    let entries: u64 = scans.iter().map(PartitionSearchScan::entries_left).sum();
     let messages = merge(&mut scans, &query).await?;
-    let places: Vec<Value> = scans.iter().map(|scan| Place::json(scan.place())).collect();
-    let ends = Value::from_iter(scans.iter().map(|scan| Place::json(Some(scan.end()))));
-    let left: u64 = scans.iter().map(Scan::entries_left).sum();
+    let places: Vec<Value> = scans
+        .iter()
+        .map(|scan| SearchResumePosition::json(scan.place()))
+        .collect();
+    let ends = Value::from_iter(
+        scans
+            .iter()
+            .map(|scan| SearchResumePosition::json(Some(scan.end()))),
+    );
+    let left: u64 = scans.iter().map(PartitionSearchScan::entries_left).sum();
     let body = json!({
         "entriesSearched": entries.saturating_sub(left),
         "entriesLeft": left,
         "next": (left > 0).then_some(places),
         "end": ends,
-        "mayBeAcknowledged": scans.iter().any(Scan::misses_acks),
+        "mayBeAcknowledged": scans.iter().any(PartitionSearchScan::misses_acks),
     });
     let mut body = body.to_string();
     body.pop();
@@ -80,8 +87,11 @@ pub(super) async fn search(api: ApiState, target: TopicTarget, body: RequestBody
 
 /// Merges the entries of the partition scans by time, until the response is full or the time limit
 /// is reached.
-async fn merge(scans: &mut [Scan<'_>], query: &Query) -> Result<Vec<String>, ApiError> {
-    let rank = |candidate: &Candidate| match query.oldest_first {
+async fn merge(
+    scans: &mut [PartitionSearchScan<'_>],
+    query: &MessageSearchQuery,
+) -> Result<Vec<String>, ApiError> {
+    let rank = |candidate: &ExaminedEntry| match query.oldest_first {
         true => u64::MAX - candidate.time_ms,
         false => candidate.time_ms,
     };
@@ -92,9 +102,9 @@ async fn merge(scans: &mut [Scan<'_>], query: &Query) -> Result<Vec<String>, Api
     // Start the time limit only now, so that every request makes progress beyond the previous
     // request.
     let deadline = Instant::now() + Duration::from_millis(SEARCH_MS);
-    let mut page = Page {
+    let mut page = SearchResultPage {
         most: if query.bulk { BULK_MESSAGES } else { MESSAGES },
-        ..Page::default()
+        ..SearchResultPage::default()
     };
     while let Some((_, index)) = heads.pop()
         && let Some(scan) = scans.get_mut(index)
@@ -114,14 +124,14 @@ async fn merge(scans: &mut [Scan<'_>], query: &Query) -> Result<Vec<String>, Api
 
 /// The messages collected for one response.
 #[derive(Default)]
-struct Page {
+struct SearchResultPage {
     /// The messages, each serialized as JSON.
     messages: Vec<String>,
     most: usize,
     bytes: usize,
 }
 
-impl Page {
+impl SearchResultPage {
     fn is_full(&self) -> bool {
         self.messages.len() >= self.most || self.bytes >= RESPONSE_BYTES
     }
@@ -130,15 +140,15 @@ impl Page {
     /// for the next request.
     async fn take(
         &mut self,
-        scan: &mut Scan<'_>,
-        head: Candidate,
-        query: &Query,
+        scan: &mut PartitionSearchScan<'_>,
+        head: ExaminedEntry,
+        query: &MessageSearchQuery,
     ) -> Result<bool, ApiError> {
         // Retention may have removed the entry since it was examined.
         let Some(stored) = scan.read(head.position).await? else {
             return Ok(true);
         };
-        let entry = Unpacked::of(&stored, scan.lease())?;
+        let entry = UnpackedSearchEntry::of(&stored, scan.lease())?;
         let left = entry.matching(query).count().saturating_sub(scan.taken);
         let wanted = left.min(self.most - self.messages.len());
         let first = if query.oldest_first {

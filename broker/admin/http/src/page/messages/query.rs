@@ -1,6 +1,6 @@
 //! Parses the request body of a message search.
 
-use crate::given::Given;
+use crate::given::RawJson;
 use crate::response::{self, ApiError};
 use serde_json::{Value, json};
 use vela_log::Position;
@@ -13,13 +13,13 @@ const PAYLOAD_BYTES: usize = 1 << 20;
 
 /// The position at which the search of one partition resumes.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Place {
+pub(super) struct SearchResumePosition {
     pub(super) position: Position,
     /// Number of messages of that entry that earlier responses have already returned.
     pub(super) taken: usize,
 }
 
-impl Place {
+impl SearchResumePosition {
     /// Formats a resume position as `ledger:entry:taken`, or `null` for a partition that was
     /// searched to its end. A string is used because a ledger id may be too large for a JavaScript
     /// number.
@@ -27,7 +27,7 @@ impl Place {
         json!(place.map(|Self { position, taken }| format!("{position}:{taken}")))
     }
 
-    fn read(value: Given<'_>) -> Result<Option<Self>, ApiError> {
+    fn read(value: RawJson<'_>) -> Result<Option<Self>, ApiError> {
         match value.text().as_deref().and_then(parse_id) {
             Some((position, Some(taken))) => Ok(Some(Self { position, taken })),
             _ if value.is_null() => Ok(None),
@@ -50,7 +50,7 @@ fn wrong(field: &str, expected: &str) -> ApiError {
 
 /// The criteria of a message search. A message must match every criterion that is given.
 #[derive(Debug)]
-pub(super) struct Query {
+pub(super) struct MessageSearchQuery {
     pub(super) key: Option<String>,
     /// A property name, and optionally the value that the property must have.
     pub(super) property: Option<(String, Option<String>)>,
@@ -68,17 +68,17 @@ pub(super) struct Query {
     /// values.
     pub(super) bulk: bool,
     /// The resume position of each partition. `None` starts a new search.
-    pub(super) next: Option<Vec<Option<Place>>>,
+    pub(super) next: Option<Vec<Option<SearchResumePosition>>>,
 }
 
-impl Query {
-    pub(super) fn read(body: Given<'_>) -> Result<Self, ApiError> {
+impl MessageSearchQuery {
+    pub(super) fn read(body: RawJson<'_>) -> Result<Self, ApiError> {
         let body = body
             .object()
             .ok_or_else(|| wrong("The body", "a JSON object"))?;
         let given = |name| body.get(name);
         let text = |name| {
-            let text = |value: Given<'_>| value.text().map(String::from);
+            let text = |value: RawJson<'_>| value.text().map(String::from);
             let text = given(name).map(|value| text(value).ok_or_else(|| wrong(name, "a string")));
             text.transpose()
         };
@@ -96,7 +96,7 @@ impl Query {
             parse_id(&id).ok_or_else(|| wrong("id", "ledger:entry or ledger:entry:index"))
         });
         let next = given("next").map(|next| match next.items() {
-            Some(places) => places.map(Place::read).collect(),
+            Some(places) => places.map(SearchResumePosition::read).collect(),
             _ => Err(wrong("next", "what the previous response had")),
         });
         let value = text("propertyValue")?;

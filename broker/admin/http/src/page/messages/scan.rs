@@ -1,14 +1,14 @@
 //! Scans the entries of one partition for a message search, forwards or backwards.
 
-use super::entry::{Stored, Unpacked};
-use super::query::{Place, Query};
+use super::entry::{SearchedEntryBytes, UnpackedSearchEntry};
+use super::query::{MessageSearchQuery, SearchResumePosition};
 use crate::ApiState;
-use crate::pool::Lease;
+use crate::pool::HttpMemoryLease;
 use crate::response::{self, ApiError};
 use crate::target::{self, TopicTarget};
 use std::collections::VecDeque;
 use std::ops::Range;
-use vela_engine::admin::{Answer, InternalStats, Request, TopicRequest};
+use vela_engine::admin::{AdminRequest, AdminResponse, InternalStats, TopicRequest};
 use vela_engine::name::TopicName;
 use vela_log::Position;
 
@@ -20,7 +20,7 @@ const READ_AHEAD: usize = 16;
 /// The result of examining an entry. The entry's bytes are not kept, so searching many partitions
 /// needs little memory.
 #[derive(Clone, Copy)]
-pub(super) struct Candidate {
+pub(super) struct ExaminedEntry {
     pub(super) position: Position,
     /// The entry's timestamp, in milliseconds since the Unix epoch.
     pub(super) time_ms: u64,
@@ -30,9 +30,9 @@ pub(super) struct Candidate {
 
 /// The entries still to be read, as non-empty entry ranges per ledger, in ascending order.
 #[derive(Debug, Default, PartialEq)]
-struct Spans(VecDeque<(i64, Range<i64>)>);
+struct UnreadEntryRanges(VecDeque<(i64, Range<i64>)>);
 
-impl Spans {
+impl UnreadEntryRanges {
     /// Returns the ranges of all committed entries of a topic.
     fn of(stats: &InternalStats) -> Self {
         let ledgers = stats.ledgers.iter();
@@ -107,12 +107,12 @@ fn after(position: Position) -> Position {
 }
 
 /// The state of a message search in one partition.
-pub(super) struct Scan<'a> {
+pub(super) struct PartitionSearchScan<'a> {
     api: &'a ApiState,
-    query: &'a Query,
+    query: &'a MessageSearchQuery,
     pub(super) name: &'a TopicName,
-    unread: Spans,
-    examined: VecDeque<Candidate>,
+    unread: UnreadEntryRanges,
+    examined: VecDeque<ExaminedEntry>,
     /// Number of entries in the next read. Starts small and doubles, because most searches need
     /// only a few entries per partition.
     window: usize,
@@ -131,8 +131,8 @@ pub(super) async fn open<'a>(
     api: &'a ApiState,
     target: &TopicTarget,
     names: &'a [TopicName],
-    query: &'a Query,
-) -> Result<Vec<Scan<'a>>, ApiError> {
+    query: &'a MessageSearchQuery,
+) -> Result<Vec<PartitionSearchScan<'a>>, ApiError> {
     if (query.next.as_ref()).is_some_and(|next| next.len() != names.len()) {
         let text = "The number of partitions has changed; begin the search again";
         return Err(response::conflict(text));
@@ -141,10 +141,10 @@ pub(super) async fn open<'a>(
     let mut is_subscribed = false;
     let mut scans = Vec::new();
     for (index, name) in names.iter().enumerate() {
-        let mut scan = Scan::new(api, query, name);
+        let mut scan = PartitionSearchScan::new(api, query, name);
         match api.cores.ask(name, TopicRequest::InternalStats).await? {
-            Answer::Internal(stats) => is_subscribed |= scan.cover(&stats, subscription),
-            Answer::NoTopic if target.partitions.is_some() => {}
+            AdminResponse::Internal(stats) => is_subscribed |= scan.cover(&stats, subscription),
+            AdminResponse::NoTopic if target.partitions.is_some() => {}
             other => return Err(target::error(name, "", other)),
         }
         if let Some(place) = query.next.as_ref().and_then(|next| next.get(index)) {
@@ -154,13 +154,13 @@ pub(super) async fn open<'a>(
         scans.push(scan);
     }
     match subscription.is_some() && !is_subscribed {
-        true => Err(target.error(Answer::NoSubscription)),
+        true => Err(target.error(AdminResponse::NoSubscription)),
         false => Ok(scans),
     }
 }
 
-impl<'a> Scan<'a> {
-    fn new(api: &'a ApiState, query: &'a Query, name: &'a TopicName) -> Self {
+impl<'a> PartitionSearchScan<'a> {
+    fn new(api: &'a ApiState, query: &'a MessageSearchQuery, name: &'a TopicName) -> Self {
         let fitting = api.account.working_size() as usize
             / 8
             / (api.settings().max_message_size as usize).max(1);
@@ -168,7 +168,7 @@ impl<'a> Scan<'a> {
             api,
             query,
             name,
-            unread: Spans::default(),
+            unread: UnreadEntryRanges::default(),
             examined: VecDeque::new(),
             window: 1,
             window_max: fitting.clamp(1, READ_AHEAD),
@@ -182,7 +182,7 @@ impl<'a> Scan<'a> {
     /// Sets the scan range to all entries of the partition, or to a subscription's backlog. Returns
     /// whether that subscription exists.
     fn cover(&mut self, stats: &InternalStats, subscription: Option<&String>) -> bool {
-        let all = Spans::of(stats);
+        let all = UnreadEntryRanges::of(stats);
         self.end = all.peek(false).map_or(self.end, after);
         let cursor = subscription.and_then(|name| stats.cursors.get(name));
         if subscription.is_none() || cursor.is_some() {
@@ -196,8 +196,8 @@ impl<'a> Scan<'a> {
         cursor.is_some()
     }
 
-    fn resume(&mut self, place: Option<Place>) {
-        let Some(Place { position, taken }) = place else {
+    fn resume(&mut self, place: Option<SearchResumePosition>) {
+        let Some(SearchResumePosition { position, taken }) = place else {
             return self.unread.0.clear();
         };
         match self.query.oldest_first {
@@ -232,13 +232,13 @@ impl<'a> Scan<'a> {
         };
         let request = TopicRequest::MessageIdByTime(time_ms);
         match self.api.cores.ask(self.name, request).await? {
-            Answer::Id { position, .. } => Ok(Some(position)),
+            AdminResponse::Id { position, .. } => Ok(Some(position)),
             other => Err(target::error(self.name, "", other)),
         }
     }
 
     /// Returns the next entry without advancing, or `None` at the end.
-    pub(super) async fn peek(&mut self) -> Result<Option<Candidate>, ApiError> {
+    pub(super) async fn peek(&mut self) -> Result<Option<ExaminedEntry>, ApiError> {
         if self.examined.is_empty() {
             self.examine().await?;
         }
@@ -253,17 +253,19 @@ impl<'a> Scan<'a> {
             let (name, request) = (self.name.clone(), TopicRequest::Entry(*position));
             (
                 self.api.cores.core_of(&name),
-                Request::Topic { name, request },
+                AdminRequest::Topic { name, request },
             )
         });
         let answers = self.api.cores.ask_all(requests.collect()).await?;
         for (position, answer) in positions.into_iter().zip(answers) {
             let stored = self.stored(answer)?;
-            let entry = stored.as_ref().map(|it| Unpacked::of(it, self.lease()));
+            let entry = stored
+                .as_ref()
+                .map(|it| UnpackedSearchEntry::of(it, self.lease()));
             let entry = entry.transpose()?;
             let time_ms = entry.as_ref().and_then(|entry| entry.time_ms);
             self.time_ms = time_ms.unwrap_or(self.time_ms);
-            self.examined.push_back(Candidate {
+            self.examined.push_back(ExaminedEntry {
                 position,
                 time_ms: self.time_ms,
                 matches: entry.is_some_and(|entry| entry.matching(self.query).next().is_some()),
@@ -275,21 +277,24 @@ impl<'a> Scan<'a> {
     }
 
     /// Returns an empty memory reservation, to be grown when an entry is unpacked.
-    pub(super) fn lease(&self) -> Lease {
+    pub(super) fn lease(&self) -> HttpMemoryLease {
         self.api.answers.empty(self.api.owner())
     }
 
     /// Reads the entry at `position`. Returns `None` if the entry has been deleted.
-    pub(super) async fn read(&self, position: Position) -> Result<Option<Stored>, ApiError> {
+    pub(super) async fn read(
+        &self,
+        position: Position,
+    ) -> Result<Option<SearchedEntryBytes>, ApiError> {
         let request = TopicRequest::Entry(position);
         self.stored(self.api.cores.ask(self.name, request).await?)
     }
 
-    fn stored(&self, answer: Answer) -> Result<Option<Stored>, ApiError> {
+    fn stored(&self, answer: AdminResponse) -> Result<Option<SearchedEntryBytes>, ApiError> {
         match answer {
-            Answer::Entry { data, .. } => Ok(Some(Ok(data))),
-            Answer::Failed(reason) => Ok(Some(Err(reason))),
-            Answer::NoMessage => Ok(None),
+            AdminResponse::Entry { data, .. } => Ok(Some(Ok(data))),
+            AdminResponse::Failed(reason) => Ok(Some(Err(reason))),
+            AdminResponse::NoMessage => Ok(None),
             other => Err(target::error(self.name, "", other)),
         }
     }
@@ -301,16 +306,16 @@ impl<'a> Scan<'a> {
     }
 
     /// Returns the position at which the next request resumes, or `None` at the end.
-    pub(super) fn place(&self) -> Option<Place> {
+    pub(super) fn place(&self) -> Option<SearchResumePosition> {
         let examined = self.examined.front().map(|next| next.position);
         let position = examined.or_else(|| self.unread.peek(self.query.oldest_first))?;
         let taken = self.taken;
-        Some(Place { position, taken })
+        Some(SearchResumePosition { position, taken })
     }
 
     /// Returns the position from which to search for entries that are published later.
-    pub(super) fn end(&self) -> Place {
-        Place {
+    pub(super) fn end(&self) -> SearchResumePosition {
+        SearchResumePosition {
             position: self.end,
             taken: 0,
         }
@@ -342,7 +347,7 @@ mod tests {
             (at(4, 1), at(7, 0)),
         ];
         for forwards in [true, false] {
-            let mut spans = Spans([(1, 0..4), (4, 0..3), (7, 0..2)].into());
+            let mut spans = UnreadEntryRanges([(1, 0..4), (4, 0..3), (7, 0..2)].into());
             spans.remove(&acknowledged);
             let mut left: Vec<_> = std::iter::from_fn(|| spans.pop(forwards)).collect();
             if !forwards {

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use vela_proto::command_subscribe::SubType;
 use vela_proto::{self as proto, BaseCommand, SegmentState, base_command::Type};
 use vela_simulator::World;
-use vela_simulator::client::{Client, Got, say};
+use vela_simulator::client::{DeliveredTestMessage, ScriptedClient, say};
 use vela_simulator::rng::Rng;
 
 pub(super) const TOPIC: &str = "topic://t/n/s";
@@ -19,7 +19,7 @@ fn hashes(key: usize) -> (u32, u32) {
 }
 
 /// Returns a message's key and its sequence number within that key.
-fn read(message: &Got) -> (usize, u64) {
+fn read(message: &DeliveredTestMessage) -> (usize, u64) {
     let text = message.text();
     let (key, number) = text.split_once(' ').unwrap();
     (key.parse().unwrap(), number.parse().unwrap())
@@ -41,7 +41,7 @@ enum Opened {
 }
 
 pub(super) struct Producer {
-    client: Client,
+    client: ScriptedClient,
     pub(super) keys: [Key; KEYS],
     pub(super) active: Vec<proto::SegmentInfoProto>,
     /// The state of each segment's producer. The segment id doubles as the producer id.
@@ -51,7 +51,7 @@ pub(super) struct Producer {
 impl Producer {
     /// Connects a new producer. Messages without a receipt will be resent.
     pub(super) fn connect(world: &mut World, mut keys: [Key; KEYS]) -> Self {
-        let client = Client::connect(world, 0);
+        let client = ScriptedClient::connect(world, 0);
         client.say(world, &say::layout(1, TOPIC));
         keys.iter_mut().for_each(|key| key.sent = key.receipted);
         let (active, opened) = Default::default();
@@ -179,7 +179,7 @@ pub(super) struct Processed {
 }
 
 impl Processed {
-    pub(super) fn add(&mut self, message: &Got) {
+    pub(super) fn add(&mut self, message: &DeliveredTestMessage) {
         let (key, number) = read(message);
         assert!(
             number <= self.next[key],
@@ -195,19 +195,19 @@ impl Processed {
 
 /// A stream consumer that processes its messages some time after they arrive.
 pub(super) struct Member {
-    client: Client,
+    client: ScriptedClient,
     assigned: Vec<proto::ScalableAssignedSegment>,
     /// The assigned segment of each consumer, by consumer id. That id is also the request id of the
     /// consumer's SUBSCRIBE.
     consumers: BTreeMap<u64, proto::ScalableAssignedSegment>,
     open: BTreeSet<u64>,
-    queue: VecDeque<Got>,
+    queue: VecDeque<DeliveredTestMessage>,
     pub(super) has_shared: bool,
 }
 
 impl Member {
     pub(super) fn join(world: &mut World, number: u16) -> Self {
-        let client = Client::connect(world, number % 2);
+        let client = ScriptedClient::connect(world, number % 2);
         client.say(
             world,
             &say::join_group(1, 0, TOPIC, "stream", &format!("m{number}")),
@@ -225,8 +225,9 @@ impl Member {
 
     pub(super) fn react(&mut self, world: &mut World, rng: &mut Rng, processed: &mut Processed) {
         for incoming in world.take(self.client.peer) {
-            self.queue
-                .extend(Got::from(&incoming).filter(|it| self.open.contains(&it.consumer)));
+            self.queue.extend(
+                DeliveredTestMessage::from(&incoming).filter(|it| self.open.contains(&it.consumer)),
+            );
             let command = incoming.command;
             let joined = command
                 .scalable_topic_subscribe_response

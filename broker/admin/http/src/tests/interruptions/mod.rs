@@ -7,9 +7,9 @@ mod scalable;
 use self::rig::{Call, Rig};
 use serde_json::Value;
 use std::collections::BTreeSet;
-use vela_engine::admin::{Answer, Request};
+use vela_engine::admin::{AdminRequest, AdminResponse};
 use vela_proto::base_command::Type;
-use vela_simulator::client::{Client, say};
+use vela_simulator::client::{ScriptedClient, say};
 use vela_simulator::rng::seeds;
 
 const SCHEMA: &str = r#"{"type":"STRING","schema":""}"#;
@@ -130,9 +130,9 @@ fn prepare(rig: &mut Rig, seed: u64) {
 
 /// Connects a producer and publishes a message. Returns the client once it has a receipt, or `None`
 /// if it was rejected.
-fn publish(rig: &mut Rig, topic: &str) -> Option<Client> {
+fn publish(rig: &mut Rig, topic: &str) -> Option<ScriptedClient> {
     let world = &mut rig.world;
-    let mut client = Client::connect(world, 0);
+    let mut client = ScriptedClient::connect(world, 0);
     let request = client.request();
     client.say(world, &say::producer(topic, 1, request, None));
     if client.settled_kinds(world).is_empty() {
@@ -160,9 +160,9 @@ fn state(rig: &mut Rig) -> BTreeSet<String> {
     }
     for core in 0..world.config.cores {
         let namespace = "t/n".to_owned();
-        let answer = world.request(core, Request::Topics { namespace });
+        let answer = world.request(core, AdminRequest::Topics { namespace });
         world.run_until_idle();
-        let Ok(Answer::Names(topics)) = answer.try_recv() else {
+        let Ok(AdminResponse::Names(topics)) = answer.try_recv() else {
             unreachable!("a core lists its topics");
         };
         for topic in topics {

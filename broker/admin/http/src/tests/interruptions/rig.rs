@@ -1,7 +1,10 @@
 //! A test harness that runs the real HTTP router against a simulated broker, one step at a time.
 
 use super::super::NoDialer;
-use crate::{ApiState, Broker, Configuration, Dialer, Sample, Topology, router};
+use crate::{
+    ApiState, BrokerStateSample, BrokerTopology, GatewayCoreDialer, HttpBrokerAccess,
+    SettingsSnapshot, router,
+};
 use axum::Router;
 use axum::body::Body;
 use hyper::service::Service;
@@ -13,13 +16,13 @@ use std::time::Duration;
 use tokio::runtime::{Builder, Runtime};
 use tokio::task::JoinHandle;
 use vela_config::Settings;
-use vela_engine::admin::{Answer, Request, Responder};
+use vela_engine::admin::{AdminRequest, AdminResponder, AdminResponse};
 use vela_engine::{CoreId, RoutingTable};
 use vela_limiter::{BufferMemory, MemoryLimiter, Mode};
-use vela_log_io::meta::{MetaError, MetaReply, MetaRequest, MetaResult, Versioned};
+use vela_log_io::meta::{MetaError, MetaReply, MetaRequest, MetaResult, VersionedValue};
 use vela_simulator::rng::Rng;
-use vela_simulator::{Step, World, WorldConfig};
-use vela_test_support::memory::Kept;
+use vela_simulator::{SimulationStep, World, WorldConfig};
+use vela_test_support::memory::TornWrite;
 
 const CORES: CoreId = 2;
 const SHARDS: u32 = 4;
@@ -29,7 +32,7 @@ pub(super) type Call<'a> = (&'a str, &'a str, &'a str);
 
 enum Sent {
     Store(MetaRequest, Box<dyn FnOnce(MetaResult) + Send>),
-    Core(CoreId, Responder, Box<Request>),
+    Core(CoreId, AdminResponder, Box<AdminRequest>),
 }
 
 /// A fake broker that only queues the requests that it receives.
@@ -38,13 +41,13 @@ struct Mailbox {
     sent: Mutex<VecDeque<Sent>>,
 }
 
-impl Broker for Mailbox {
-    fn sample(&self) -> Sample {
-        Sample::default()
+impl HttpBrokerAccess for Mailbox {
+    fn sample(&self) -> BrokerStateSample {
+        BrokerStateSample::default()
     }
 
-    fn configuration(&self) -> Configuration {
-        Configuration {
+    fn configuration(&self) -> SettingsSnapshot {
+        SettingsSnapshot {
             settings: Arc::clone(&self.settings),
             overrides: Default::default(),
         }
@@ -61,10 +64,10 @@ impl Broker for Mailbox {
             .push_back(Sent::Store(request, done));
     }
 
-    fn topology(&self) -> Topology {
-        Topology {
+    fn topology(&self) -> BrokerTopology {
+        BrokerTopology {
             routing: Arc::new(RoutingTable::new(SHARDS, CORES)),
-            ..Topology::default()
+            ..BrokerTopology::default()
         }
     }
 
@@ -76,16 +79,16 @@ impl Broker for Mailbox {
         ))
     }
 
-    fn dialer(&self) -> Box<dyn Dialer> {
+    fn dialer(&self) -> Box<dyn GatewayCoreDialer> {
         Box::new(NoDialer)
     }
 
     fn ask(
         &self,
         core: CoreId,
-        responder: Responder,
-        request: Box<Request>,
-    ) -> Result<(), (Responder, Box<Request>)> {
+        responder: AdminResponder,
+        request: Box<AdminRequest>,
+    ) -> Result<(), (AdminResponder, Box<AdminRequest>)> {
         self.sent
             .lock()
             .unwrap()
@@ -101,7 +104,7 @@ pub(super) struct Rig {
     pub(super) changes: usize,
     runtime: Runtime,
     mailbox: Arc<Mailbox>,
-    asked: Vec<(Receiver<Answer>, Responder)>,
+    asked: Vec<(Receiver<AdminResponse>, AdminResponder)>,
     api: ApiState,
     router: Router,
     rng: Rng,
@@ -230,7 +233,7 @@ impl Rig {
     pub(super) fn crash(&mut self) {
         self.kill_server();
         self.world.disk_paused = false;
-        self.world.crash(|_, _| Kept::Nothing);
+        self.world.crash(|_, _| TornWrite::Nothing);
     }
 
     /// Runs at most `steps` steps. Returns whether that many steps were available.
@@ -245,7 +248,9 @@ impl Rig {
             self.world.run_except(|step| {
                 matches!(
                     step,
-                    Step::Write(_) | Step::WriteYounger(_) | Step::Metadata
+                    SimulationStep::Write(_)
+                        | SimulationStep::WriteYounger(_)
+                        | SimulationStep::Metadata
                 )
             });
             for (answer, responder) in std::mem::take(&mut self.asked) {
@@ -260,8 +265,8 @@ impl Rig {
                 Some(Sent::Store(request, done)) => done(self.store(request)),
                 Some(Sent::Core(core, responder, request)) => {
                     self.changes += usize::from(match &*request {
-                        Request::Topic { request, .. } => !request.only_reads(),
-                        other => matches!(other, Request::Create { .. }),
+                        AdminRequest::Topic { request, .. } => !request.only_reads(),
+                        other => matches!(other, AdminRequest::Create { .. }),
                     });
                     self.asked
                         .push((self.world.request(core, *request), responder));
@@ -293,7 +298,7 @@ impl Rig {
         let get = |key: &String| {
             all.get(key)
                 .cloned()
-                .map(|(value, version)| Versioned { value, version })
+                .map(|(value, version)| VersionedValue { value, version })
         };
         let (key, value, expected) = match request {
             MetaRequest::Get { key } => return Ok(MetaReply::Value(get(&key))),
@@ -326,7 +331,7 @@ impl Rig {
         }
         self.changes += 1;
         self.world
-            .run_except(|step| !matches!(step, Step::Notice(_)));
+            .run_except(|step| !matches!(step, SimulationStep::Notice(_)));
         let stored = self.world.versioned_metadata().get(&key);
         Ok(stored.map_or(MetaReply::Deleted, |(_, version)| {
             MetaReply::Version(*version)

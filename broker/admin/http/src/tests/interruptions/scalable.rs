@@ -4,11 +4,11 @@ use super::application::{KEYS, Member, Processed, Producer};
 use super::rig::{Call, Rig};
 use super::{SCHEMA, prepare as prepare_ordinary, publish, state as ordinary_state};
 use std::collections::BTreeSet;
-use vela_engine::admin::{Answer, NameRange, Request};
+use vela_engine::admin::{AdminRequest, AdminResponse, TopicNameRange};
 use vela_engine::name::TopicName;
 use vela_engine::scalable::ScalableTopic;
 use vela_proto::command_subscribe::InitialPosition;
-use vela_simulator::client::{Client, say};
+use vela_simulator::client::{ScriptedClient, say};
 use vela_simulator::rng::{Rng, seeds};
 
 const RECORD: &str = "scalable/t/n/s";
@@ -56,7 +56,7 @@ fn record(rig: &Rig) -> ScalableTopic {
 }
 
 fn segments(rig: &mut Rig) -> Vec<String> {
-    let range = NameRange {
+    let range = TopicNameRange {
         prefix: "segment://".into(),
         after: String::new(),
         bytes: usize::MAX,
@@ -66,9 +66,9 @@ fn segments(rig: &mut Rig) -> Vec<String> {
         let (shards, range) = ((0..rig.world.config.shards).collect(), range.clone());
         let answer = rig
             .world
-            .request(core, Request::InventoryPage { shards, range });
+            .request(core, AdminRequest::InventoryPage { shards, range });
         rig.world.run_until_idle();
-        let Ok(Answer::Inventory(shards)) = answer.try_recv() else {
+        let Ok(AdminResponse::Inventory(shards)) = answer.try_recv() else {
             unreachable!("a core lists its topics");
         };
         names.extend(shards.into_iter().flat_map(|shard| shard.topics));
@@ -87,7 +87,7 @@ fn state(rig: &mut Rig) -> BTreeSet<String> {
         .iter()
         .filter(|(key, _)| key.starts_with("scalable/"));
     for (key, (value, _)) in records {
-        let shown = |it: &vela_engine::scalable::Segment| {
+        let shown = |it: &vela_engine::scalable::TopicSegment| {
             format!(
                 "{key} {:?}",
                 (it.id, it.hashes, &it.parents, it.buckets, it.is_active())
@@ -222,7 +222,7 @@ impl Run {
         rig.expect_done(("PUT", "scalable/t/n/s", ""));
         rig.expect_done(("PUT", "scalable/t/n/s/subscriptions/stream", ""));
         if has_absent_subscription {
-            let mut client = Client::connect(&mut rig.world, 1);
+            let mut client = ScriptedClient::connect(&mut rig.world, 1);
             let mut subscribe = say::subscribe("segment://t/n/s/0000-ffff-0", "absent", true, 1, 1);
             subscribe.initial_position = Some(InitialPosition::Latest as i32);
             client.subscribe_with(&mut rig.world, subscribe);
@@ -314,7 +314,7 @@ impl Run {
     fn read_absent(&mut self) -> Processed {
         let (name, mut processed) = (TopicName::parse("t/n/s").unwrap(), Processed::default());
         let (topics, world) = (record(&self.rig).topics(&name), &mut self.rig.world);
-        let mut client = Client::connect(world, 0);
+        let mut client = ScriptedClient::connect(world, 0);
         for (id, topic) in (1..).zip(topics) {
             let mut subscribe =
                 say::subscribe(topic.as_str(), "absent", true, id, client.request());

@@ -27,7 +27,7 @@ fn crash_child() {
         .parse()
         .unwrap();
     let dropping = std::env::var_os("VELA_TEST_CRASH_DROP").is_some();
-    let options = FileOptions {
+    let options = FileWalOptions {
         spares_bytes_max: 0,
         remove_step: 16 << 10,
         remove_pause: Duration::ZERO,

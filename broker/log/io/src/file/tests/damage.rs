@@ -259,7 +259,7 @@ fn a_log_that_ends_before_its_checkpoint_is_refused() {
                 // for any earlier block.
                 continue;
             }
-            let options = FileOptions { sync, ..small() };
+            let options = FileWalOptions { sync, ..small() };
             let (data, mut wal) = fresh(options.clone());
             let mut seq = put(&mut wal, &[vec![1; 10]]);
             // Fill until the last segment has exactly one block, which the checkpoint will cover.

@@ -11,13 +11,13 @@ pub(super) type Make = fn() -> io::Error;
 pub(super) struct Broken {
     pub(super) on: AtomicBool,
     error: Make,
-    hits: fn(Operation) -> bool,
+    hits: fn(DiskOperation) -> bool,
     /// Number of errors injected so far.
     count: AtomicU64,
 }
 
-impl Faults for Broken {
-    fn before(&self, operation: Operation) -> io::Result<()> {
+impl DiskFaultInjector for Broken {
+    fn before(&self, operation: DiskOperation) -> io::Result<()> {
         match self.on.load(Ordering::SeqCst) && (self.hits)(operation) {
             true => {
                 self.count.fetch_add(1, Ordering::SeqCst);
@@ -28,7 +28,10 @@ impl Faults for Broken {
     }
 }
 
-pub(super) fn broken(error: Make, hits: fn(Operation) -> bool) -> (Arc<Broken>, FileOptions) {
+pub(super) fn broken(
+    error: Make,
+    hits: fn(DiskOperation) -> bool,
+) -> (Arc<Broken>, FileWalOptions) {
     let broken = Arc::new(Broken {
         on: AtomicBool::new(true),
         error,
@@ -36,7 +39,7 @@ pub(super) fn broken(error: Make, hits: fn(Operation) -> bool) -> (Arc<Broken>, 
         count: AtomicU64::new(0),
     });
     let faults = Some(broken.clone() as _);
-    (broken, FileOptions { faults, ..small() })
+    (broken, FileWalOptions { faults, ..small() })
 }
 
 pub(super) fn full() -> io::Error {
@@ -45,23 +48,27 @@ pub(super) fn full() -> io::Error {
 
 #[test]
 fn a_full_disk_keeps_blocks_and_goes_on_when_there_is_room() {
-    let (faults, options) = broken(full, |o| matches!(o, Operation::Write { seq: 2 }));
+    let (faults, options) = broken(full, |o| matches!(o, DiskOperation::Write { seq: 2 }));
     let (data, mut wal) = fresh(options);
     for i in 0..5 {
         submit(&mut wal, &[vec![i; 10]]);
     }
     assert!(matches!(failure(&mut wal), WalError::Full(_)));
-    until(&mut wal, |w| w.committed() == 1 && w.space() == Space::Full);
+    until(&mut wal, |w| {
+        w.committed() == 1 && w.space() == DiskSpaceState::Full
+    });
     assert!(read(&mut wal, 1).is_ok());
     faults.on.store(false, Ordering::SeqCst);
-    until(&mut wal, |w| w.committed() == 5 && w.space() == Space::Ok);
+    until(&mut wal, |w| {
+        w.committed() == 5 && w.space() == DiskSpaceState::Ok
+    });
     drop(wal);
     assert_eq!(recover(data.path(), 2).unwrap().0.len(), 5);
 }
 
 #[test]
 fn no_room_for_segments_is_said_early_and_ends_by_itself() {
-    let (faults, options) = broken(full, |o| o == Operation::NewSegment);
+    let (faults, options) = broken(full, |o| o == DiskOperation::NewSegment);
     faults.on.store(false, Ordering::SeqCst);
     let (data, mut wal) = fresh(options);
     put(&mut wal, &[vec![0; 10]]);
@@ -73,17 +80,19 @@ fn no_room_for_segments_is_said_early_and_ends_by_itself() {
     }
     let mut low = false;
     event(&mut wal, |e| {
-        low |= matches!(e, WalEvent::Space(space) if space.is_short());
+        low |= matches!(e, WalEvent::Space(space) if space.is_low());
         matches!(e, WalEvent::Failed { error } if matches!(error, WalError::Full(_)))
     });
     assert!(
         low,
         "there was room for acks, and a warning, before there was none"
     );
-    assert_eq!(wal.space(), Space::Full);
+    assert_eq!(wal.space(), DiskSpaceState::Full);
     assert!(wal.committed() < 21);
     faults.on.store(false, Ordering::SeqCst);
-    until(&mut wal, |w| w.committed() == 21 && w.space() == Space::Ok);
+    until(&mut wal, |w| {
+        w.committed() == 21 && w.space() == DiskSpaceState::Ok
+    });
 }
 
 /// Errors for exhausted system resources on a healthy disk, each with text expected in the advice.
@@ -96,11 +105,11 @@ const EXHAUSTED: [(Make, &str); 4] = [
 
 #[test]
 fn a_shard_out_of_open_files_keeps_blocks_and_goes_on_by_itself() {
-    for operation in [Operation::NewSegment, Operation::UseSegment] {
+    for operation in [DiskOperation::NewSegment, DiskOperation::UseSegment] {
         for (error, advice) in EXHAUSTED {
             let (faults, options) = match operation {
-                Operation::NewSegment => broken(error, |o| o == Operation::NewSegment),
-                _ => broken(error, |o| o == Operation::UseSegment),
+                DiskOperation::NewSegment => broken(error, |o| o == DiskOperation::NewSegment),
+                _ => broken(error, |o| o == DiskOperation::UseSegment),
             };
             let (data, mut wal) = fresh(options);
             for i in 0..5 {
@@ -110,9 +119,11 @@ fn a_shard_out_of_open_files_keeps_blocks_and_goes_on_by_itself() {
             assert!(matches!(error, WalError::Exhausted(_)), "{error:?}");
             let text = error.to_string();
             assert!(text.contains(advice) && !text.contains("full"), "{text}");
-            until(&mut wal, |w| w.space() == Space::Full);
+            until(&mut wal, |w| w.space() == DiskSpaceState::Full);
             faults.on.store(false, Ordering::SeqCst);
-            let events = until(&mut wal, |w| w.committed() == 5 && w.space() == Space::Ok);
+            let events = until(&mut wal, |w| {
+                w.committed() == 5 && w.space() == DiskSpaceState::Ok
+            });
             let again = |e: &WalEvent| matches!(e, WalEvent::Failed { .. });
             assert!(!events.iter().any(again), "{events:?}");
             drop(wal);
@@ -123,7 +134,7 @@ fn a_shard_out_of_open_files_keeps_blocks_and_goes_on_by_itself() {
 
 #[test]
 fn a_spare_that_could_not_be_opened_is_not_lost() {
-    let (faults, options) = broken(|| Errno::MFILE.into(), |o| o == Operation::UseSegment);
+    let (faults, options) = broken(|| Errno::MFILE.into(), |o| o == DiskOperation::UseSegment);
     faults.on.store(false, Ordering::SeqCst);
     let (data, mut wal) = fresh(options);
     put(&mut wal, &[vec![0; 10]]);
@@ -133,20 +144,22 @@ fn a_spare_that_could_not_be_opened_is_not_lost() {
     for _ in 0..15 {
         submit(&mut wal, &[vec![0; 5000]]);
     }
-    until(&mut wal, |w| w.space() == Space::Full);
+    until(&mut wal, |w| w.space() == DiskSpaceState::Full);
     let hits = faults.count.load(Ordering::SeqCst);
     // The log keeps retrying the failed operation.
     until(&mut wal, |_| faults.count.load(Ordering::SeqCst) > hits + 1);
     assert_eq!(spares(), 1);
     faults.on.store(false, Ordering::SeqCst);
-    until(&mut wal, |w| w.committed() == 16 && w.space() == Space::Ok);
+    until(&mut wal, |w| {
+        w.committed() == 16 && w.space() == DiskSpaceState::Ok
+    });
 }
 
 #[test]
 fn checkpoints_and_dropped_segments_wait_for_open_files_too() {
     let (faults, options) = broken(
         || Errno::MFILE.into(),
-        |o| matches!(o, Operation::Checkpoint | Operation::Manifest),
+        |o| matches!(o, DiskOperation::Checkpoint | DiskOperation::Manifest),
     );
     let (data, mut wal) = fresh(options);
     for _ in 0..30 {
@@ -172,7 +185,7 @@ fn the_reserve_lets_a_full_disk_drop_segments() {
     // Simulate a disk that has space for checkpoints and the manifest only after the reserve file
     // is deleted.
     let options = before_each(move |operation| match operation {
-        Operation::Checkpoint | Operation::Manifest if file.exists() => Err(full()),
+        DiskOperation::Checkpoint | DiskOperation::Manifest if file.exists() => Err(full()),
         _ => Ok(()),
     });
     let (mut wal, _) = open(data.path(), 1, options);
@@ -193,7 +206,7 @@ fn the_reserve_lets_a_full_disk_drop_segments() {
 fn an_io_error_stops_the_shard_for_good() {
     let (_, options) = broken(
         || io::ErrorKind::Other.into(),
-        |o| matches!(o, Operation::Write { seq: 2 }),
+        |o| matches!(o, DiskOperation::Write { seq: 2 }),
     );
     let (_data, mut wal) = fresh(options);
     put(&mut wal, &[vec![9]]);
@@ -217,7 +230,7 @@ fn a_really_full_disk_recovers_by_itself_once_segments_are_dropped() {
     let disk = std::env::var_os("VELA_TEST_SMALL_DISK").expect("run `scripts/test small-disk`");
     let data = tempfile::tempdir_in(disk).unwrap();
     let (mut wal, _) = open(data.path(), 1, small());
-    while !wal.space().is_short() {
+    while !wal.space().is_low() {
         put(&mut wal, &[vec![1; 5000]]);
     }
     removal::fill(&mut wal, 1);
@@ -226,7 +239,7 @@ fn a_really_full_disk_recovers_by_itself_once_segments_are_dropped() {
     checkpoint(&mut wal, last, &[1; 20_000]).unwrap();
     let below = wal.segments()[2].first_seq;
     drop_below(&mut wal, below);
-    until(&mut wal, |w| w.space() == Space::Ok);
+    until(&mut wal, |w| w.space() == DiskSpaceState::Ok);
     drop(wal);
     let (got, torn, wal) = recover(data.path(), 2).unwrap();
     assert_eq!((got[0].0, got.last().unwrap().0, torn), (below, last, None));
@@ -235,11 +248,11 @@ fn a_really_full_disk_recovers_by_itself_once_segments_are_dropped() {
 
 #[test]
 fn a_disk_failure_in_any_file_of_the_shard_stops_the_log() {
-    let operations: [fn(Operation) -> bool; 4] = [
-        |o| o == Operation::Checkpoint,
-        |o| o == Operation::Manifest,
-        |o| o == Operation::Zero,
-        |o| o == Operation::NewSegment,
+    let operations: [fn(DiskOperation) -> bool; 4] = [
+        |o| o == DiskOperation::Checkpoint,
+        |o| o == DiskOperation::Manifest,
+        |o| o == DiskOperation::Zero,
+        |o| o == DiskOperation::NewSegment,
     ];
     for hits in operations {
         let (faults, mut options) = broken(|| Errno::IO.into(), hits);
@@ -261,7 +274,7 @@ fn a_disk_failure_in_any_file_of_the_shard_stops_the_log() {
             assert!(wal.submit(block(&wal, &[vec![1; 40_000]])).is_ok() || is_hit());
             events.extend(until(&mut wal, |w| w.committed() >= seq || is_hit()));
         }
-        let stops = |e: &WalEvent| matches!(e, WalEvent::Failed { error } if !error.heals());
+        let stops = |e: &WalEvent| matches!(e, WalEvent::Failed { error } if !error.is_transient());
         if !events.iter().any(stops) {
             event(&mut wal, stops);
         }

@@ -5,8 +5,8 @@ use super::*;
 /// Returns a log that hands its writes to the caller. Block 1 is already committed, so the segment
 /// is open.
 fn with_ring(sync: SyncMode) -> (TempDir, FileWal) {
-    let (data, mut wal) = fresh(FileOptions {
-        neighbours: Arc::new(Neighbours::new(2)),
+    let (data, mut wal) = fresh(FileWalOptions {
+        neighbours: Arc::new(ShortWriteTracker::new(2)),
         segment_bytes: 2 << 20,
         sync,
         ..small()
@@ -68,7 +68,7 @@ fn a_failed_flush_of_the_ring_stops_the_log_and_is_named() {
         wal.write_failed(3, &cause);
         wal.wrote(2, true);
         let error = failure(&mut wal);
-        assert!(!error.heals() && error.to_string().contains(&cause.to_string()));
+        assert!(!error.is_transient() && error.to_string().contains(&cause.to_string()));
         assert_eq!(wal.committed(), 1);
         assert_eq!(wal.close(), Err(error));
         // No block was written again after the failure, not even when closing the log.

@@ -4,11 +4,13 @@
 use std::collections::BTreeMap;
 use std::sync::Mutex;
 
-use vela_backup::Pressure;
-use vela_backup::format::{File, Run, Shard};
-use vela_log::sorted::{Disk, FileId, JobLimits, Tables, complete};
-use vela_log::stored::{Blocks, StoredShard};
-use vela_log::wal::Offloadable;
+use vela_backup::DiskPressure;
+use vela_backup::format::{BackupFile, BackupShard, ObjectRun};
+use vela_log::sorted::{
+    ShardFileAccess, ShardFileId, SortedTableList, TableJobLimits, run_to_completion,
+};
+use vela_log::stored::{StoredShard, VerifiedBlockReader};
+use vela_log::wal::OffloadCandidates;
 use vela_test_support::stored_shard_contract::violations;
 
 use super::*;
@@ -19,27 +21,27 @@ type Objects = Arc<Mutex<Vec<Bytes>>>;
 struct Backed {
     data: TempDir,
     wal: FileWal,
-    mirror: Arc<Mirror>,
+    mirror: Arc<LogBackupTracker>,
     objects: Objects,
     /// The record body of each block that has not been dropped, by block number.
     blocks: BTreeMap<u64, Vec<u8>>,
     covered: u64,
 }
 
-fn attach(data: &Path, epoch: u64, objects: &Objects) -> (FileWal, Arc<Mirror>) {
+fn attach(data: &Path, epoch: u64, objects: &Objects) -> (FileWal, Arc<LogBackupTracker>) {
     let objects = Arc::clone(objects);
-    let remote = move |read: RemoteRead| {
+    let remote = move |read: OffloadedReadRequest| {
         let all = objects.lock().unwrap()[read.file.runs[0].first as usize].clone();
         let range = read.range.start as usize..all.len().min(read.range.end as usize);
         read.done.send(Ok(all.slice(range))).unwrap();
     };
-    let mirror = Mirror::new(data, 0, Arc::new(remote));
-    let options = FileOptions {
+    let mirror = LogBackupTracker::new(data, 0, Arc::new(remote));
+    let options = FileWalOptions {
         mirror: Some(Arc::clone(&mirror)),
         ..small()
     };
     let (mut wal, _) = open(data, epoch, options);
-    wal.keep_only(&Tables::default()).unwrap();
+    wal.keep_only(&SortedTableList::default()).unwrap();
     (wal, mirror)
 }
 
@@ -69,7 +71,7 @@ impl Backed {
         checkpoint(&mut self.wal, self.covered, b"state").unwrap();
     }
 
-    fn closed(&self) -> Vec<Segment> {
+    fn closed(&self) -> Vec<WalSegment> {
         let mut segments = self.wal.segments();
         segments.retain(|it| !it.open && it.last_seq <= self.covered);
         segments
@@ -95,20 +97,22 @@ impl Backed {
         (self.wal, self.mirror) = attach(self.data.path(), self.wal.epoch() + 1, &self.objects);
     }
 
-    fn upload(&self, snapshot: &mut Shard) {
-        let stored = StoredSnapshot::new(Arc::clone(&self.mirror), snapshot.clone());
+    fn upload(&self, snapshot: &mut BackupShard) {
+        let stored = ShardSnapshotReader::new(Arc::clone(&self.mirror), snapshot.clone());
         for file in snapshot.files.iter_mut().filter(|it| it.runs.is_empty()) {
             let (bytes, mut objects) = (
-                complete(stored.size(FileId(file.id))).unwrap().unwrap(),
+                run_to_completion(stored.size(ShardFileId(file.id)))
+                    .unwrap()
+                    .unwrap(),
                 self.objects.lock().unwrap(),
             );
-            file.runs = vec![Run {
+            file.runs = vec![ObjectRun {
                 generation: 1,
                 first: objects.len() as u64,
                 bytes,
             }];
             objects.push(
-                complete(stored.read(FileId(file.id), 0, usize::MAX))
+                run_to_completion(stored.read(ShardFileId(file.id), 0, usize::MAX))
                     .unwrap()
                     .bytes,
             );
@@ -119,11 +123,11 @@ impl Backed {
 
     /// Offloads all closed segments that have been uploaded.
     fn offload(&mut self) {
-        self.wal.offloadable(Offloadable {
+        self.wal.offloadable(OffloadCandidates {
             sorted_through: self.closed().last().map_or(0, |it| it.id),
-            ..Offloadable::default()
+            ..OffloadCandidates::default()
         });
-        let step = self.mirror.offload(Pressure::Offload, true, true);
+        let step = self.mirror.offload(DiskPressure::Offload, true, true);
         step.leaving
             .iter()
             .for_each(|file| self.mirror.remove(file));
@@ -131,10 +135,11 @@ impl Backed {
     }
 
     /// Restores `snapshot` into a new directory and returns the blocks recovered from it.
-    fn restore(&self, snapshot: &Shard) -> BTreeMap<u64, Vec<u8>> {
+    fn restore(&self, snapshot: &BackupShard) -> BTreeMap<u64, Vec<u8>> {
         let data = tempfile::tempdir().unwrap();
-        let restored = RestoredShard::create(data.path(), 0, snapshot).unwrap();
-        let bytes = |file: &File| self.objects.lock().unwrap()[file.runs[0].first as usize].clone();
+        let restored = RestoredShardDir::create(data.path(), 0, snapshot).unwrap();
+        let bytes =
+            |file: &BackupFile| self.objects.lock().unwrap()[file.runs[0].first as usize].clone();
         (snapshot.files.iter())
             .for_each(|file| fs::write(restored.path(file), bytes(file)).unwrap());
         let (wal, mut recovery) = open(data.path(), snapshot.epoch + 1, small());
@@ -158,16 +163,16 @@ impl Backed {
         let mut snapshot = self.wal.snapshot(&self.mirror);
         let mut wanted = self.blocks.clone();
         wanted.retain(|seq, _| *seq <= snapshot.last_block);
-        let stored = StoredSnapshot::new(Arc::clone(&self.mirror), snapshot.clone());
-        let mut blocks = Blocks::new(&stored);
+        let stored = ShardSnapshotReader::new(Arc::clone(&self.mirror), snapshot.clone());
+        let mut blocks = VerifiedBlockReader::new(&stored);
         for (seq, record) in &wanted {
-            let block = complete(blocks.get(*seq)).unwrap();
+            let block = run_to_completion(blocks.get(*seq)).unwrap();
             assert!(block.bytes()[block.records().next().unwrap().1] == record[..]);
         }
         meanwhile(self);
         // Unlike the real backup, this test uploads files again in each round.
         for file in snapshot.files.iter_mut() {
-            let known = self.mirror.stub_of(FileId(file.id));
+            let known = self.mirror.stub_of(ShardFileId(file.id));
             file.runs = known.map_or(std::mem::take(&mut file.runs), |it| it.runs);
         }
         self.upload(&mut snapshot);
@@ -213,7 +218,7 @@ fn a_segment_that_is_dropped_during_its_upload_is_not_recycled() {
 fn an_offloaded_segment_is_read_from_the_bucket_also_after_a_crash_and_goes_when_dropped() {
     let mut log = Backed::new();
     (0..8).for_each(|_| log.write(20_000, true));
-    let (dir, file) = (shard_dir(log.data.path(), 0), FileId::segment(1));
+    let (dir, file) = (shard_dir(log.data.path(), 0), ShardFileId::segment(1));
     let before = fs::read(dir.join("00000001.seg")).unwrap();
     log.checkpoint();
     log.offload();
@@ -224,10 +229,10 @@ fn an_offloaded_segment_is_read_from_the_bucket_also_after_a_crash_and_goes_when
     // A crash may leave the offloaded file on disk, overwritten by its reuse as another segment.
     fs::write(dir.join("00000001.seg"), b"recycled").unwrap();
     log.reopen(false);
-    let worker = Worker::new(PlainIo);
-    let files = worker.online(Arc::clone(&log.wal.shared), JobLimits::default());
+    let worker = TableIoWorker::new(BlockingFileIo);
+    let files = worker.online(Arc::clone(&log.wal.shared), TableJobLimits::default());
     assert_eq!(
-        complete(files.read(file, 5000, 30_000)).unwrap(),
+        run_to_completion(files.read(file, 5000, 30_000)).unwrap(),
         before[5000..35_000]
     );
     drop(files);
@@ -259,11 +264,19 @@ fn a_log_whose_closed_segments_are_dropped_has_nothing_to_offload() {
     (0..8).for_each(|_| log.write(20_000, true));
     log.checkpoint();
     assert!(
-        log.mirror.has_movable() && log.mirror.offload(Pressure::Hurry, true, true).wants_round
+        log.mirror.has_movable()
+            && log
+                .mirror
+                .offload(DiskPressure::Hurry, true, true)
+                .wants_round
     );
     (0..log.closed().len()).for_each(|_| log.drop_segment(0));
     assert!(
-        !log.mirror.has_movable() && !log.mirror.offload(Pressure::Hurry, true, true).wants_round
+        !log.mirror.has_movable()
+            && !log
+                .mirror
+                .offload(DiskPressure::Hurry, true, true)
+                .wants_round
     );
 }
 
@@ -273,13 +286,13 @@ fn a_snapshot_keeps_the_contract_of_a_stored_shard() {
     let mut shard = crate::testing::Writer::with_tables(data.path());
     shard.commit();
     shard.wal.close().unwrap();
-    let mirror = Mirror::new(data.path(), 0, Arc::new(drop));
-    let options = FileOptions {
+    let mirror = LogBackupTracker::new(data.path(), 0, Arc::new(drop));
+    let options = FileWalOptions {
         mirror: Some(Arc::clone(&mirror)),
         ..small()
     };
     let (mut wal, _) = open(data.path(), shard.wal.epoch() + 1, options);
     wal.keep_only(&shard.state.tables).unwrap();
-    let stored = StoredSnapshot::new(Arc::clone(&mirror), wal.snapshot(&mirror));
-    assert_eq!(complete(violations(&stored)), Ok(vec![]));
+    let stored = ShardSnapshotReader::new(Arc::clone(&mirror), wal.snapshot(&mirror));
+    assert_eq!(run_to_completion(violations(&stored)), Ok(vec![]));
 }

@@ -1,13 +1,13 @@
 //! Tests that a block commits only after all writes and flushes that overlapped its write have
 //! succeeded.
 
-use super::super::pending::Flushes;
+use super::super::pending::FlushCounter;
 use super::handing::two_in_flight;
 use super::*;
 
 /// Returns a queue of blocks 1 to `count`, none of whose writes has started.
-fn pending(count: u64, synced_writes: bool) -> Pending {
-    let mut pending = Pending::new(0, synced_writes);
+fn pending(count: u64, synced_writes: bool) -> UncommittedBlocks {
+    let mut pending = UncommittedBlocks::new(0, synced_writes);
     for seq in 1..=count {
         pending.push(BlockBuilder::new(&BufferPool::new(1, 0), PAGE).seal(1, 0, seq, 0));
     }
@@ -18,12 +18,12 @@ fn pending(count: u64, synced_writes: bool) -> Pending {
 /// write of block N, `N` completes it, and `-N` fails it temporarily. `(` starts a flush, `)`
 /// completes it, and `!` ends it with a disk failure.
 fn committed_after(steps: &str, synced_writes: bool) -> String {
-    let (mut pending, flushes) = (pending(9, synced_writes), Flushes::default());
+    let (mut pending, flushes) = (pending(9, synced_writes), FlushCounter::default());
     let (mut flush, mut committed) = (0, Vec::new());
     for step in steps.split(' ') {
         let seq = step.trim_start_matches(['+', '-']).parse().unwrap_or(0);
         match &step[..1] {
-            "+" => drop(pending.begin_write(seq, Writer::Thread)),
+            "+" => drop(pending.begin_write(seq, WriteExecutor::Thread)),
             "-" => assert!(pending.refused(seq)),
             "(" => flush = flushes.begin(),
             ")" => _ = flushes.end(flush),
@@ -84,7 +84,7 @@ fn the_end_of_a_flush_commits_the_block_that_waited_unless_the_disk_has_failed()
         put(&mut wal, &[vec![1]]);
         // Wait for the housekeeper to become idle: the manifest is its last write for a new
         // segment, and the checkpoint is queued after that.
-        let manifest = || manifest::Manifest::load(&shard_dir(data.path(), 0)).unwrap();
+        let manifest = || manifest::LogManifest::load(&shard_dir(data.path(), 0)).unwrap();
         until(&mut wal, |_| manifest().unwrap().opened.is_some());
         checkpoint(&mut wal, 1, b"").unwrap();
         let shared = Arc::clone(&wal.shared);

@@ -1,12 +1,12 @@
 //! Tests the messages for violated invariants. A release build counts a violation instead of
 //! panicking, and commits no block because of it.
 
-use super::super::manifest::{Hole, Manifest};
+use super::super::manifest::{DroppedSegmentRange, LogManifest};
 use super::*;
 
 /// Returns a log that hands its short writes to the test, with two block writes in flight.
 fn handing() -> (TempDir, FileWal) {
-    let (data, mut wal) = fresh(FileOptions {
+    let (data, mut wal) = fresh(FileWalOptions {
         hand_out: true,
         ..small()
     });
@@ -38,13 +38,13 @@ fn a_write_fails_that_was_never_requested() {
 #[test]
 #[should_panic(expected = "is dropped from Manifest")]
 fn a_segment_is_dropped_twice() {
-    let run = Hole {
+    let run = DroppedSegmentRange {
         first_id: 3,
         last_id: 3,
         first_seq: 30,
         last_seq: 39,
     };
-    let mut manifest = Manifest::new(0);
+    let mut manifest = LogManifest::new(0);
     manifest.drop_segments(run);
     manifest.drop_segments(run);
 }

@@ -13,8 +13,8 @@ struct Countdown {
     errno: i32,
 }
 
-impl Faults for Countdown {
-    fn before(&self, _: Operation) -> io::Result<()> {
+impl DiskFaultInjector for Countdown {
+    fn before(&self, _: DiskOperation) -> io::Result<()> {
         match self.left.fetch_sub(1, Ordering::SeqCst) {
             0 => Err(io::Error::from_raw_os_error(self.errno)),
             _ => Ok(()),
@@ -33,7 +33,7 @@ fn play_ring(wal: &mut FileWal, faults: &Countdown) {
     wal.take_writes(&mut writes);
     for write in writes.into_iter().rev() {
         let file = fs::File::from(write.file.as_fd().try_clone_to_owned().unwrap());
-        let outcome = faults.before(Operation::Write { seq: write.seq });
+        let outcome = faults.before(DiskOperation::Write { seq: write.seq });
         let len = if outcome.is_ok() {
             write.bytes.len()
         } else {
@@ -80,7 +80,7 @@ fn load(wal: &mut FileWal, faults: &Countdown) -> (u64, bool) {
                 } => {
                     assert_eq!(block.record(HEADER_LEN as u32).unwrap(), body(seq));
                 }
-                WalEvent::Failed { error } if error.heals() => {}
+                WalEvent::Failed { error } if error.is_transient() => {}
                 WalEvent::Failed { .. } => return (committed, true),
                 _ => {}
             }
@@ -100,7 +100,7 @@ proptest! {
         errno in prop::sample::select(&[libc::EIO, libc::ENOSPC, libc::EMFILE, libc::EINTR]),
     ) {
         let faults = Arc::new(Countdown { left: step.into(), errno });
-        let (data, mut wal) = fresh(FileOptions {
+        let (data, mut wal) = fresh(FileWalOptions {
             hand_out: ring,
             faults: (!ring).then(|| faults.clone() as _),
             ..small()

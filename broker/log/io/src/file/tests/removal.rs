@@ -9,8 +9,8 @@ const LEN: u64 = 64 << 10;
 
 /// Returns options for 64 KiB segments that are deleted in four steps, with the minimum number of
 /// spares.
-fn few_spares() -> FileOptions {
-    FileOptions {
+fn few_spares() -> FileWalOptions {
+    FileWalOptions {
         spares_bytes_max: 0,
         spares_half_life: NEVER,
         remove_step: LEN / 4,
@@ -96,7 +96,7 @@ fn segments_that_are_not_kept_as_spares_are_removed_step_by_step() {
 
 #[test]
 fn a_busy_shard_uses_what_it_drops_again_and_an_idle_one_gives_it_back() {
-    let (count, options) = Count::options(FileOptions {
+    let (count, options) = Count::options(FileWalOptions {
         spares_bytes_max: 64 * LEN,
         ..few_spares()
     });
@@ -117,7 +117,7 @@ fn a_busy_shard_uses_what_it_drops_again_and_an_idle_one_gives_it_back() {
     let (mut wal, _) = open(data.path(), 3, options.clone());
     fill(&mut wal, 1);
     drop_old(&mut wal);
-    let idle = FileOptions {
+    let idle = FileWalOptions {
         spares_half_life: Duration::from_millis(1),
         ..options
     };
@@ -133,11 +133,11 @@ struct Count {
 }
 
 impl Count {
-    fn options(options: FileOptions) -> (Arc<Self>, FileOptions) {
+    fn options(options: FileWalOptions) -> (Arc<Self>, FileWalOptions) {
         let (made, free) = (AtomicU64::new(0), AtomicU64::new(u64::MAX));
         let count = Arc::new(Self { made, free });
         let faults = Some(count.clone() as _);
-        (count, FileOptions { faults, ..options })
+        (count, FileWalOptions { faults, ..options })
     }
 
     fn made(&self) -> u64 {
@@ -145,9 +145,9 @@ impl Count {
     }
 }
 
-impl Faults for Count {
-    fn before(&self, operation: Operation) -> io::Result<()> {
-        if operation == Operation::NewSegment {
+impl DiskFaultInjector for Count {
+    fn before(&self, operation: DiskOperation) -> io::Result<()> {
+        if operation == DiskOperation::NewSegment {
             self.made.fetch_add(1, Ordering::SeqCst);
         }
         Ok(())
@@ -160,7 +160,7 @@ impl Faults for Count {
 
 #[test]
 fn spares_give_way_when_the_disk_gets_full() {
-    let (faults, options) = Count::options(FileOptions {
+    let (faults, options) = Count::options(FileWalOptions {
         spares_bytes_max: 64 * LEN,
         // Pause removals indefinitely, so that files are deleted only when free space is low.
         remove_pause: NEVER,
@@ -181,10 +181,10 @@ fn spares_give_way_when_the_disk_gets_full() {
 #[test]
 fn a_full_disk_gets_everything_at_once() {
     let (faults, options) = broken(full, |o| {
-        matches!(o, Operation::Checkpoint | Operation::NewSegment)
+        matches!(o, DiskOperation::Checkpoint | DiskOperation::NewSegment)
     });
     faults.on.store(false, Ordering::SeqCst);
-    let (data, mut wal) = fresh(FileOptions {
+    let (data, mut wal) = fresh(FileWalOptions {
         remove_pause: NEVER,
         remove_step: LEN / 4,
         spares_bytes_max: 0,
@@ -209,7 +209,7 @@ fn a_full_disk_gets_everything_at_once() {
 
 #[test]
 fn requests_are_answered_while_files_are_still_to_be_removed() {
-    let (count, options) = Count::options(FileOptions {
+    let (count, options) = Count::options(FileWalOptions {
         remove_pause: NEVER,
         ..few_spares()
     });
@@ -240,11 +240,11 @@ fn requests_are_answered_while_files_are_still_to_be_removed() {
 struct Killed {
     from: PathBuf,
     on: AtomicBool,
-    left: Mutex<Vec<(Operation, TempDir)>>,
+    left: Mutex<Vec<(DiskOperation, TempDir)>>,
 }
 
-impl Faults for Killed {
-    fn before(&self, operation: Operation) -> io::Result<()> {
+impl DiskFaultInjector for Killed {
+    fn before(&self, operation: DiskOperation) -> io::Result<()> {
         if self.on.load(Ordering::SeqCst) {
             let left = (operation, copy(&self.from));
             self.left.lock().unwrap().push(left);
@@ -259,7 +259,7 @@ impl Faults for Killed {
 fn segments_go_only_when_all_that_is_acknowledged_is_synced() {
     for sync_fails in [false, true] {
         let (faults, mut options) =
-            broken(|| io::ErrorKind::Other.into(), |o| o == Operation::Sync);
+            broken(|| io::ErrorKind::Other.into(), |o| o == DiskOperation::Sync);
         faults.on.store(false, Ordering::SeqCst);
         options.sync = SyncMode::Interval(NEVER);
         let (data, mut wal) = fresh(options);
@@ -289,7 +289,7 @@ fn a_kill_at_any_step_is_harmless() {
         on: AtomicBool::new(false),
         left: Mutex::default(),
     });
-    let options = FileOptions {
+    let options = FileWalOptions {
         faults: Some(faults.clone()),
         spares_bytes_max: 3 * LEN,
         ..few_spares()
@@ -304,10 +304,10 @@ fn a_kill_at_any_step_is_harmless() {
     drop(wal);
     let left = std::mem::take(&mut *faults.left.lock().unwrap());
     let steps = |wanted| left.iter().filter(|(step, _)| *step == wanted).count();
-    assert!(steps(Operation::Manifest) >= 1);
-    assert!(steps(Operation::Recycle) >= 1);
+    assert!(steps(DiskOperation::Manifest) >= 1);
+    assert!(steps(DiskOperation::Recycle) >= 1);
     // Each file takes five removal operations: the rename and four truncation steps.
-    assert!(steps(Operation::Remove) >= 2 * 5);
+    assert!(steps(DiskOperation::Remove) >= 2 * 5);
     let mut halves = 0;
     for (step, left) in &left {
         halves += named(left.path(), ".removing")
@@ -337,8 +337,11 @@ fn a_kill_at_any_step_is_harmless() {
 
 #[test]
 fn a_file_that_cannot_be_shortened_is_removed_at_once() {
-    let (_, options) = broken(|| io::ErrorKind::Other.into(), |o| o == Operation::Remove);
-    let (data, mut wal) = fresh(FileOptions {
+    let (_, options) = broken(
+        || io::ErrorKind::Other.into(),
+        |o| o == DiskOperation::Remove,
+    );
+    let (data, mut wal) = fresh(FileWalOptions {
         faults: options.faults,
         ..few_spares()
     });

@@ -9,9 +9,9 @@ const LEN: u64 = 64 << 10;
 /// checkpoints.
 struct Disk(PathBuf);
 
-impl Faults for Disk {
-    fn before(&self, operation: Operation) -> io::Result<()> {
-        match operation == Operation::Checkpoint && named(&self.0, ".checkpoint").len() >= 2 {
+impl DiskFaultInjector for Disk {
+    fn before(&self, operation: DiskOperation) -> io::Result<()> {
+        match operation == DiskOperation::Checkpoint && named(&self.0, ".checkpoint").len() >= 2 {
             true => Err(io::ErrorKind::StorageFull.into()),
             false => Ok(()),
         }
@@ -25,7 +25,7 @@ impl Faults for Disk {
 }
 
 fn open_on_disk(data: &Path, epoch: u64) -> FileWal {
-    let options = FileOptions {
+    let options = FileWalOptions {
         headroom: LEN,
         faults: Some(Arc::new(Disk(data.to_path_buf()))),
         ..small()
@@ -38,17 +38,17 @@ fn the_log_goes_on_in_short_segments_and_over_a_restart_until_whole_ones_go() {
     let data = tempfile::tempdir().unwrap();
     let mut wal = open_on_disk(data.path(), 1);
     fill(&mut wal, 5);
-    until(&mut wal, |w| w.space() == Space::Low);
+    until(&mut wal, |w| w.space() == DiskSpaceState::Low);
     fill(&mut wal, 2);
-    assert_eq!(wal.space(), Space::Low);
+    assert_eq!(wal.space(), DiskSpaceState::Low);
     drop(wal);
     let mut wal = open_on_disk(data.path(), 2);
     fill(&mut wal, 3);
-    until(&mut wal, |w| w.space() == Space::Scarce);
+    until(&mut wal, |w| w.space() == DiskSpaceState::Scarce);
     assert!(fs::metadata(segment(data.path(), 10)).unwrap().len() < LEN / 2);
     drop(holds(copy(data.path()).path(), 3, 1, wal.committed()));
     let first = drop_old(&mut wal);
-    until(&mut wal, |w| w.space() == Space::Ok);
+    until(&mut wal, |w| w.space() == DiskSpaceState::Ok);
     fill(&mut wal, 1);
     assert_eq!(fs::metadata(segment(data.path(), 11)).unwrap().len(), LEN);
     let last = wal.committed();

@@ -19,14 +19,14 @@ fn sizes(data: &Path, suffix: &str) -> Vec<u64> {
         .collect()
 }
 
-fn waker() -> (Wake, Receiver<()>) {
+fn waker() -> (WalWaker, Receiver<()>) {
     let (woken, wakes) = unbounded();
     (Arc::new(move || _ = woken.send(())), wakes)
 }
 
 #[test]
 fn a_log_takes_disk_space_as_it_is_used() {
-    let options = FileOptions {
+    let options = FileWalOptions {
         segment_bytes: 16 << 20,
         ..small()
     };
@@ -66,8 +66,8 @@ struct Watched {
     full: AtomicBool,
 }
 
-impl Faults for Watched {
-    fn before(&self, _: Operation) -> io::Result<()> {
+impl DiskFaultInjector for Watched {
+    fn before(&self, _: DiskOperation) -> io::Result<()> {
         Ok(())
     }
 
@@ -82,16 +82,16 @@ impl Faults for Watched {
 fn an_unwritten_log_reports_a_full_disk_and_sleeps_once_there_is_room() {
     let disk = Arc::new(Watched::default());
     disk.full.store(true, Ordering::SeqCst);
-    let (data, mut wal) = fresh(FileOptions {
+    let (data, mut wal) = fresh(FileWalOptions {
         headroom: MIB,
         sync: SyncMode::Interval(Duration::from_millis(1)),
         faults: Some(disk.clone()),
         ..small()
     });
-    until(&mut wal, |wal| wal.space() == Space::Scarce);
+    until(&mut wal, |wal| wal.space() == DiskSpaceState::Scarce);
     disk.full.store(false, Ordering::SeqCst);
     until(&mut wal, |wal| {
-        wal.space() == Space::Ok && !sizes(data.path(), "reserve").is_empty()
+        wal.space() == DiskSpaceState::Ok && !sizes(data.path(), "reserve").is_empty()
     });
     std::thread::sleep(spares::RETRY / 4);
     let calls = disk.calls.load(Ordering::SeqCst);
@@ -103,14 +103,14 @@ fn an_unwritten_log_reports_a_full_disk_and_sleeps_once_there_is_room() {
 #[test]
 fn the_housekeeping_of_one_log_delays_no_write_or_read_of_another() {
     let data = tempfile::tempdir().unwrap();
-    let options = FileOptions {
+    let options = FileWalOptions {
         threads: Some(threads()),
         ..small()
     };
     let (held, rendezvous) = bounded(0);
     // Block each checkpoint write until the test has received twice from the channel.
     let mut slow = before_each(move |operation| {
-        if operation == Operation::Checkpoint {
+        if operation == DiskOperation::Checkpoint {
             (0..2).for_each(|_| held.send(()).unwrap());
         }
         Ok(())
@@ -132,7 +132,7 @@ fn the_housekeeping_of_one_log_delays_no_write_or_read_of_another() {
 fn a_sync_wakes_the_core() {
     let (wake, wakes) = waker();
     let sync = SyncMode::Interval(Duration::from_millis(50));
-    let (_data, mut wal) = fresh(FileOptions {
+    let (_data, mut wal) = fresh(FileWalOptions {
         sync,
         wake: Some(wake),
         ..small()
@@ -149,7 +149,7 @@ fn a_sync_wakes_the_core() {
 #[test]
 fn a_log_moves_to_another_core_with_its_timers() {
     let sync = SyncMode::Interval(10 * LIMIT);
-    let (_data, mut wal) = fresh(FileOptions { sync, ..small() });
+    let (_data, mut wal) = fresh(FileWalOptions { sync, ..small() });
     put(&mut wal, &[vec![1]]);
     let moved = std::thread::spawn(move || {
         let (wake, wakes) = waker();

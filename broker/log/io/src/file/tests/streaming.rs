@@ -9,7 +9,10 @@ fn counting(streaming_within: Duration) -> (TempDir, FileWal, impl Fn() -> usize
     let zeroed = Arc::new(AtomicUsize::new(0));
     let counter = Arc::clone(&zeroed);
     let mut options = before_each(move |operation| {
-        counter.fetch_add(usize::from(operation == Operation::Zero), Ordering::SeqCst);
+        counter.fetch_add(
+            usize::from(operation == DiskOperation::Zero),
+            Ordering::SeqCst,
+        );
         Ok(())
     });
     options.streaming_within = streaming_within;
@@ -75,7 +78,7 @@ fn the_allocated_spare_is_zeroed_when_the_log_calms_down_and_no_segment_is() {
 #[test]
 fn unsynced_blocks_stay_within_two_segments() {
     let sync = SyncMode::Interval(Duration::from_secs(3600));
-    let (_data, mut wal) = fresh(FileOptions { sync, ..small() });
+    let (_data, mut wal) = fresh(FileWalOptions { sync, ..small() });
     for _ in 0..8 {
         put(&mut wal, &[vec![0; 40_000]]);
         let unsynced = wal

@@ -2,7 +2,10 @@
 
 use std::sync::atomic::AtomicU64;
 
-use vela_log::sorted::{Change, Disk, FileId, JobLimits, Source, Table, Tables, complete};
+use vela_log::sorted::{
+    ShardFileAccess, ShardFileId, SortedTable, SortedTableList, TableDataFile, TableJobLimits,
+    TableListChange, run_to_completion,
+};
 
 use super::*;
 
@@ -10,14 +13,14 @@ use super::*;
 fn a_job_reads_no_faster_than_its_rate() {
     let (_data, mut wal) = fresh(small());
     put(&mut wal, &[vec![1; 100]]);
-    let limits = JobLimits {
+    let limits = TableJobLimits {
         rate: Arc::new(AtomicU64::new(20 * PAGE as u64)),
-        ..JobLimits::default()
+        ..TableJobLimits::default()
     };
-    let (worker, began) = (Worker::new(PlainIo), Instant::now());
+    let (worker, began) = (TableIoWorker::new(BlockingFileIo), Instant::now());
     let files = worker.online(Arc::clone(&wal.shared), limits);
     for _ in 0..5 {
-        complete(files.read(FileId::segment(1), 0, PAGE)).unwrap();
+        run_to_completion(files.read(ShardFileId::segment(1), 0, PAGE)).unwrap();
     }
     assert!(began.elapsed() >= Duration::from_millis(200));
 }
@@ -25,27 +28,28 @@ fn a_job_reads_no_faster_than_its_rate() {
 #[test]
 fn only_a_job_that_frees_room_takes_the_headroom() {
     struct Free;
-    impl Faults for Free {
-        fn before(&self, _: Operation) -> io::Result<()> {
+    impl DiskFaultInjector for Free {
+        fn before(&self, _: DiskOperation) -> io::Result<()> {
             Ok(())
         }
         fn free_bytes(&self) -> Option<u64> {
             Some(64 << 10)
         }
     }
-    let (data, wal) = fresh(FileOptions {
+    let (data, wal) = fresh(FileWalOptions {
         headroom: 64 << 10,
         faults: Some(Arc::new(Free)),
         ..small()
     });
-    let worker = Worker::new(PlainIo);
+    let worker = TableIoWorker::new(BlockingFileIo);
     for (frees_room, pages, fits) in [(false, 1, false), (true, 14, true), (true, 15, false)] {
-        let limits = JobLimits {
+        let limits = TableJobLimits {
             frees_room,
-            ..JobLimits::default()
+            ..TableJobLimits::default()
         };
         let files = worker.online(Arc::clone(&wal.shared), limits);
-        let written = complete(files.append(FileId::index(1), 0, &vec![0; pages * PAGE]));
+        let written =
+            run_to_completion(files.append(ShardFileId::index(1), 0, &vec![0; pages * PAGE]));
         assert_eq!(
             matches!(written, Err(WalError::Full(_))),
             !fits,
@@ -60,23 +64,23 @@ fn only_a_job_that_frees_room_takes_the_headroom() {
 fn a_start_removes_the_files_of_no_table_unless_one_is_missing() {
     let (data, mut wal) = fresh(small());
     let dir = shard_dir(data.path(), wal.shard());
-    let (file, bytes, live) = (FileId::part(1, 1), 0, 0);
-    let table = Table {
+    let (file, bytes, live) = (ShardFileId::part(1, 1), 0, 0);
+    let table = SortedTable {
         id: 1,
         sorts: (1, 1),
         level: 0,
         pages: 1,
         schedule: Default::default(),
-        sources: vec![Source { file, bytes, live }],
+        sources: vec![TableDataFile { file, bytes, live }],
     };
-    let mut tables = Tables::default();
-    let change = Change {
+    let mut tables = SortedTableList::default();
+    let change = TableListChange {
         added: Some(Arc::new(table)),
-        ..Change::default()
+        ..TableListChange::default()
     };
     tables.apply(&change).unwrap();
-    let create = |file: FileId| fs::write(dir.join(file.to_string()), b"x").unwrap();
-    [FileId::index(1), FileId::part(7, 1)]
+    let create = |file: ShardFileId| fs::write(dir.join(file.to_string()), b"x").unwrap();
+    [ShardFileId::index(1), ShardFileId::part(7, 1)]
         .into_iter()
         .for_each(create);
     let error = wal.keep_only(&tables).unwrap_err().to_string();
@@ -89,7 +93,7 @@ fn a_start_removes_the_files_of_no_table_unless_one_is_missing() {
     create(file);
     wal.keep_only(&tables).unwrap();
     until(&mut wal, |_| {
-        table_files(&dir).unwrap() == [FileId::index(1), file]
+        table_files(&dir).unwrap() == [ShardFileId::index(1), file]
     });
     assert_eq!(
         wal.last_table, 7,

@@ -13,7 +13,7 @@ fn sample(then: impl FnOnce(&mut Writer)) -> Sample {
     let data = tempfile::tempdir().unwrap();
     let mut shard = Writer::with_tables(data.path());
     let (topic, cursor, ids) = (7, 0, vela_log::state::whole_ids([Position::new(2, 1)]));
-    shard.append(Record::Acked { topic, cursor, ids });
+    shard.append(LogRecord::Acked { topic, cursor, ids });
     assert_eq!(shard.store().to_string(), FIRST);
     let mut shard = shard.reopen(data.path());
     then(&mut shard);
@@ -85,7 +85,7 @@ fn a_lost_catalog_costs_no_entry_and_no_topic_that_was_loaded_or_deleted() {
         shard.store();
         shard.clean();
         shard.load(7);
-        shard.append(Record::TopicDeleted { topic: 8 });
+        shard.append(LogRecord::TopicDeleted { topic: 8 });
     });
     let data = without(&sample, ".catalog");
     let (report, served) = (repaired(data.path()), served(data.path()));

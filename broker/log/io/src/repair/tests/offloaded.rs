@@ -4,20 +4,20 @@ use std::ops::Range;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use bytes::Bytes;
-use vela_backup::format::{CHECKPOINT, File, Run, Shard};
-use vela_log::sorted::FileId;
-use vela_log::stored::{Framing, Salvaged};
+use vela_backup::format::{BackupFile, BackupShard, CHECKPOINT, ObjectRun};
+use vela_log::sorted::ShardFileId;
+use vela_log::stored::{SalvagedBytes, SegmentBlockLayout};
 use vela_log::wal::WalError;
 use vela_test_support::stored_shard_contract::violations;
 
 use super::tables::sample;
 use super::*;
-use crate::file::{RestoredShard, has_offloaded};
+use crate::file::{RestoredShardDir, has_offloaded};
 
 /// A mock bucket that holds one restore point of the sample shard.
 #[derive(Debug, Default)]
 struct Backup {
-    shard: Shard,
+    shard: BackupShard,
     contents: BTreeMap<u64, Vec<u8>>,
     /// The id of a file, and the byte range of it that fails the bucket's checksums.
     damage: (u64, Range<usize>),
@@ -27,8 +27,8 @@ struct Backup {
     fails_at: Option<usize>,
 }
 
-impl Offloaded for Backup {
-    fn read(&self, file: &File, range: Range<u64>) -> Result<Salvaged, WalError> {
+impl OffloadedFileReader for Backup {
+    fn read(&self, file: &BackupFile, range: Range<u64>) -> Result<SalvagedBytes, WalError> {
         if Some(self.reads.fetch_add(1, Ordering::Relaxed)) == self.fails_at {
             return Err(WalError::Bucket("an answer".into()));
         }
@@ -36,17 +36,17 @@ impl Offloaded for Backup {
         let len = if self.is_lost { 0 } else { content.len() };
         let [from, to] = [range.start, range.end].map(|at| len.min(at as usize));
         let is_hit = self.is_lost || (*id == file.id && from < bad.end && bad.start < to);
-        Ok(Salvaged {
+        Ok(SalvagedBytes {
             bytes: Bytes::copy_from_slice(&content[from..to]),
             damage: is_hit.then(|| "an object is lost".into()),
         })
     }
 
-    fn verify(&self, file: &File) -> Result<Vec<String>, WalError> {
+    fn verify(&self, file: &BackupFile) -> Result<Vec<String>, WalError> {
         Ok(Vec::from_iter(self.read(file, 0..file.bytes())?.damage))
     }
 
-    fn find(&self, _: u32, id: FileId) -> Result<Option<File>, WalError> {
+    fn find(&self, _: u32, id: ShardFileId) -> Result<Option<BackupFile>, WalError> {
         Ok(self.shard.files.iter().find(|it| it.id == id.0).cloned())
     }
 
@@ -57,16 +57,16 @@ impl Offloaded for Backup {
 
 /// Returns a backup of the sample, a directory restored from it, and the files that remain
 /// offloaded.
-fn restored() -> (Backup, TempDir, Vec<FileId>) {
+fn restored() -> (Backup, TempDir, Vec<ShardFileId>) {
     let (whole, files, mut backup) = (sample().damaged(|_| {}), &sample().files, Backup::default());
-    let stored = StoredFiles::open(whole.path(), 0, None).unwrap();
+    let stored = StoredShardFiles::open(whole.path(), 0, None).unwrap();
     let mut add = |id, name: &Path, identity, version| {
-        let runs = vec![Run {
+        let runs = vec![ObjectRun {
             bytes: files[name].len() as u64,
-            ..Run::default()
+            ..ObjectRun::default()
         }];
         backup.contents.insert(id, files[name].clone());
-        backup.shard.files.push(File {
+        backup.shard.files.push(BackupFile {
             id,
             identity,
             version,
@@ -80,7 +80,7 @@ fn restored() -> (Backup, TempDir, Vec<FileId>) {
         0,
     );
     for span in &stored.inventory().spans {
-        let Framing::Padded { epoch, nonce, .. } = span.framing else {
+        let SegmentBlockLayout::Padded { epoch, nonce, .. } = span.framing else {
             unreachable!();
         };
         add(
@@ -90,29 +90,29 @@ fn restored() -> (Backup, TempDir, Vec<FileId>) {
             span.last_seq,
         );
     }
-    for file in complete(stored.table_files()).unwrap() {
+    for file in run_to_completion(stored.table_files()).unwrap() {
         add(file.0, file.to_string().as_ref(), vec![], 0);
     }
     backup.shard.manifest = files[Path::new("manifest")].clone().into();
     let (data, mut offloaded) = (tempfile::tempdir().unwrap(), Vec::new());
-    let shard = RestoredShard::create(data.path(), 0, &backup.shard).unwrap();
+    let shard = RestoredShardDir::create(data.path(), 0, &backup.shard).unwrap();
     for file in &backup.shard.files {
         if file.id == CHECKPOINT || shard.unsorted_segments().unwrap().contains(&file.id) {
             fs::write(shard.path(file), &backup.contents[&file.id]).unwrap();
         } else {
             shard.leave_offloaded(file).unwrap();
-            offloaded.push(FileId(file.id));
+            offloaded.push(ShardFileId(file.id));
         }
     }
     assert!(offloaded[0].as_segment().is_some());
     (backup, data, offloaded)
 }
 
-fn stub(dir: &Path, file: FileId) -> PathBuf {
+fn stub(dir: &Path, file: ShardFileId) -> PathBuf {
     dir.join(format!("{file}.offloaded"))
 }
 
-fn try_repair(data: &Path, backup: &Arc<Backup>) -> io::Result<Report> {
+fn try_repair(data: &Path, backup: &Arc<Backup>) -> io::Result<ShardCheckReport> {
     let mut checked = check_with(data, 0, Some(backup.clone()), &CX)?;
     let (report, epoch) = (std::mem::take(&mut checked.report), checked.epoch() + 1);
     checked.repair(epoch, &data.join("aside"), &CX)?;
@@ -121,17 +121,17 @@ fn try_repair(data: &Path, backup: &Arc<Backup>) -> io::Result<Report> {
 
 /// Repairs the shard, downloads the files that are still offloaded, and asserts that all entries
 /// are served except those reported as lost.
-fn repaired_exactly(data: &Path, backup: &Arc<Backup>) -> Report {
+fn repaired_exactly(data: &Path, backup: &Arc<Backup>) -> ShardCheckReport {
     let (report, dir) = (try_repair(data, backup).unwrap(), shard_dir(data, 0));
     let again = check_with(data, 0, Some(backup.clone()), &CX)
         .unwrap()
         .report;
     assert!(again.is_sound(), "{again:?} after {report:?}");
     for file in &backup.shard.files {
-        if fs::remove_file(stub(&dir, FileId(file.id))).is_ok() {
+        if fs::remove_file(stub(&dir, ShardFileId(file.id))).is_ok() {
             assert_eq!(backup.verify(file), Ok(vec![]));
             fs::write(
-                dir.join(FileId(file.id).to_string()),
+                dir.join(ShardFileId(file.id).to_string()),
                 &backup.contents[&file.id],
             )
             .unwrap();
@@ -146,11 +146,11 @@ fn each_layout_of_a_single_broker_keeps_the_contract() {
     let ((backup, data, _), whole) = (restored(), sample().damaged(|_| {}));
     let backup = Arc::new(backup);
     for stored in [
-        StoredFiles::open(whole.path(), 0, None),
-        StoredFiles::open(data.path(), 0, Some(backup.clone())),
-        StoredFiles::of_point(0, &backup.shard, backup.clone()),
+        StoredShardFiles::open(whole.path(), 0, None),
+        StoredShardFiles::open(data.path(), 0, Some(backup.clone())),
+        StoredShardFiles::of_point(0, &backup.shard, backup.clone()),
     ] {
-        assert_eq!(complete(violations(&stored.unwrap())), Ok(vec![]));
+        assert_eq!(run_to_completion(violations(&stored.unwrap())), Ok(vec![]));
     }
     assert!(check(data.path(), 0, &CX).is_err(), "without its bucket");
 }
@@ -160,7 +160,7 @@ fn a_lost_bucket_costs_only_the_offloaded_entries_and_leaves_the_stubs_aside() {
     let (mut backup, data, offloaded) = restored();
     backup.is_lost = true;
     let backup = Arc::new(backup);
-    assert!(StoredFiles::open(data.path(), 0, Some(backup.clone())).is_err());
+    assert!(StoredShardFiles::open(data.path(), 0, Some(backup.clone())).is_err());
     let report = repaired_exactly(data.path(), &backup);
     assert_eq!(report.entries, u64::from(crate::testing::TOPICS - 1) * 4);
     assert!(!has_offloaded(data.path(), 1).unwrap());
@@ -195,8 +195,8 @@ fn no_unsorted_entry_stays_offloaded_after_the_checkpoint_is_lost() {
     let (backup, dir) = (Arc::new(backup), shard_dir(data.path(), 0));
     fs::remove_file(files_in(&dir).find(|it| is_checkpoint(it)).unwrap()).unwrap();
     try_repair(data.path(), &backup).unwrap();
-    let stored = StoredFiles::open(data.path(), 0, Some(backup)).unwrap();
-    let (state, _) = complete(vela_log::stored::recover(&stored)).unwrap();
+    let stored = StoredShardFiles::open(data.path(), 0, Some(backup)).unwrap();
+    let (state, _) = run_to_completion(vela_log::stored::recover(&stored)).unwrap();
     let ledgers = state.topics.values().flat_map(|it| it.ledgers.ledgers());
     for seq in ledgers.flat_map(|it| it.extents.iter()).map(|it| it.seq) {
         let mut spans = stored.inventory().spans.iter();
@@ -229,7 +229,7 @@ proptest! {
         prop_assert!(report.damage.iter().any(|it| it.contains(&file.to_string())), "{report:?}");
         prop_assert!(report.lost_entries() <= check(on_disk.path(), 0, &CX).unwrap().report.lost_entries());
         prop_assert!(stub(&data.path().join("aside"), file).exists());
-        let point = StoredFiles::of_point(0, &backup.shard, backup.clone()).unwrap();
-        prop_assert_eq!(complete(repair::check(&point, &CX)).unwrap().report.lost, report.lost);
+        let point = StoredShardFiles::of_point(0, &backup.shard, backup.clone()).unwrap();
+        prop_assert_eq!(run_to_completion(repair::check(&point, &CX)).unwrap().report.lost, report.lost);
     }
 }

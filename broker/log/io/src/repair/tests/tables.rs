@@ -6,7 +6,7 @@ use super::*;
 use crate::file::table_files;
 use crate::testing::TOPICS;
 use vela_log::block::HEADER_LEN;
-use vela_log::sorted::FileId;
+use vela_log::sorted::ShardFileId;
 
 type Files = BTreeMap<PathBuf, Vec<u8>>;
 
@@ -14,12 +14,12 @@ type Files = BTreeMap<PathBuf, Vec<u8>>;
 const MERGED: u64 = 3;
 const NEWER: u64 = 4;
 
-fn name(file: FileId) -> PathBuf {
+fn name(file: ShardFileId) -> PathBuf {
     file.to_string().into()
 }
 
 fn is_of_table(name: &Path) -> bool {
-    FileId::parse(name.to_str().unwrap()).is_some()
+    ShardFileId::parse(name.to_str().unwrap()).is_some()
 }
 
 pub(super) fn sample_of(data: &Path, mut shard: Writer) -> Sample {
@@ -85,18 +85,18 @@ fn spoil(files: &mut Files, text: &str, from: usize, with: impl Fn(&mut [u8])) -
     names
 }
 
-fn lost_of(report: &Report) -> Vec<String> {
-    let describe = |it: &Lost| format!("{} {} {}", &it.topic[17..], it.first, it.last);
+fn lost_of(report: &ShardCheckReport) -> Vec<String> {
+    let describe = |it: &LostEntryRange| format!("{} {} {}", &it.topic[17..], it.first, it.last);
     report.lost.iter().map(describe).collect()
 }
 
-fn assert_names(report: &Report, file: &Path) {
+fn assert_names(report: &ShardCheckReport, file: &Path) {
     let names = |line: &String| line.contains(file.to_str().unwrap());
     assert!(report.damage.iter().any(names), "{file:?} {report:?}");
 }
 
 /// Repairs the shard, and asserts that all entries are served except those reported as lost.
-fn repaired_exactly(sample: &Sample, data: &Path) -> Report {
+fn repaired_exactly(sample: &Sample, data: &Path) -> ShardCheckReport {
     let report = repaired(data);
     assert!(served(data) == sample.without(&report.lost), "{report:?}");
     report
@@ -156,8 +156,11 @@ fn a_flipped_bit_in_the_frame_of_a_sorted_entry_costs_nothing() {
 
 #[test]
 fn a_damaged_index_or_header_costs_nothing() {
-    let (merged, newer) = (name(FileId::index(MERGED)), name(FileId::index(NEWER)));
-    let short = name(FileId::part(MERGED, 1));
+    let (merged, newer) = (
+        name(ShardFileId::index(MERGED)),
+        name(ShardFileId::index(NEWER)),
+    );
+    let short = name(ShardFileId::part(MERGED, 1));
     // Corrupt a leaf page's checksum, row and padding, the other leaf, the root page, a single-page
     // table, and the salt in a file header.
     let places = [0, 30, PAGE - 1, PAGE + 20, 2 * PAGE + 70].map(|at| (&merged, at));
@@ -185,8 +188,8 @@ fn a_damaged_index_or_header_costs_nothing() {
 #[test]
 fn entries_after_a_wiped_stretch_are_found_without_an_index() {
     let data = sample().damaged(|files| {
-        files.remove(&name(FileId::index(MERGED)));
-        files.get_mut(&name(FileId::part(MERGED, 1))).unwrap()[0] ^= 1;
+        files.remove(&name(ShardFileId::index(MERGED)));
+        files.get_mut(&name(ShardFileId::part(MERGED, 1))).unwrap()[0] ^= 1;
         spoil(files, "<7:3:1>", 40, |raw| raw[..100].fill(0xee));
     });
     let report = repaired_exactly(sample(), data.path());
@@ -205,7 +208,7 @@ fn a_missing_data_file_costs_the_entries_that_no_other_file_has() {
     assert_eq!(lost_of(&report), ["2 3:4 3:7"]);
     // All of ledger 2 survives in the segment that is kept because a table references a long entry
     // in it.
-    let data = sample().damaged(|files| drop(files.remove(&name(FileId::part(MERGED, 1)))));
+    let data = sample().damaged(|files| drop(files.remove(&name(ShardFileId::part(MERGED, 1)))));
     let report = repaired_exactly(sample(), data.path());
     assert!(!report.lost.is_empty() && report.lost.iter().all(|it| it.first.ledger != 2));
 }
@@ -215,7 +218,7 @@ fn damage_among_dead_entries_does_not_matter_and_a_missing_file_of_them_does() {
     let data = sample().damaged(|files| drop(spoil(files, "<5:3:5>", 0, |raw| raw[0] ^= 1)));
     assert!(repaired(data.path()).is_sound());
     let mut shard = Writer::open(data.path());
-    shard.append(Record::TopicDeleted { topic: 2 });
+    shard.append(LogRecord::TopicDeleted { topic: 2 });
     let sample = sample_of(data.path(), shard);
     let data = sample.damaged(|files| {
         let names = spoil(files, "<2:3:5>", 0, |_| {});
@@ -270,14 +273,15 @@ fn lost_changes_of_the_tables_cost_no_entry() {
             }
             // Simulate that a newer checkpoint, which is also lost, had allowed the replaced files
             // to be deleted.
-            let file = |name: &Path| FileId::parse(name.to_str().unwrap());
+            let file = |name: &Path| ShardFileId::parse(name.to_str().unwrap());
             files.retain(|name, _| wiped % 3 == 0 || file(name).is_none_or(|it| needed.needs(it)));
         });
         let (dir, before) = (shard_dir(data.path(), 0), data.path().join("aside-5"));
         let old = table_files(&dir).unwrap();
         assert_eq!(repaired_exactly(sample, data.path()).lost, [], "{wiped}");
-        let is_kept =
-            |file: &FileId| dir.join(name(*file)).exists() || before.join(name(*file)).exists();
+        let is_kept = |file: &ShardFileId| {
+            dir.join(name(*file)).exists() || before.join(name(*file)).exists()
+        };
         assert!(old.iter().all(is_kept), "{wiped}");
     }
 }
@@ -328,7 +332,7 @@ fn a_repair_of_tables_that_was_cut_short_is_finished_by_the_next() {
     for step in 0..4 {
         let data = sample().damaged(|files| {
             spoil(files, "<7:3:1>", 0, |raw| raw[0] ^= 1);
-            files.get_mut(&name(FileId::index(NEWER))).unwrap()[50] ^= 1;
+            files.get_mut(&name(ShardFileId::index(NEWER))).unwrap()[50] ^= 1;
         });
         let (lost, dir) = (repaired(data.path()).lost, shard_dir(data.path(), 0));
         for path in files_in(&dir) {

@@ -1,13 +1,13 @@
 //! Resharding of shards that have tables.
 
 use super::*;
-use crate::file::{PlainIo, Worker, table_files};
+use crate::file::{BlockingFileIo, TableIoWorker, table_files};
 use crate::testing::{Served, TOPICS, Writer};
-use vela_log::sorted::FileId;
-use vela_log::stored::rows::MergedRows;
+use vela_log::sorted::ShardFileId;
+use vela_log::stored::rows::MergedIndexRows;
 
 fn with_tables() -> Directory {
-    let (dir, meta) = (tempfile::tempdir().unwrap(), MemoryMeta::default());
+    let (dir, meta) = (tempfile::tempdir().unwrap(), MemoryMetadataStore::default());
     DataDir::open(dir.path(), None, 1).unwrap();
     let mut shard = Writer::with_tables(dir.path());
     shard.round(3);
@@ -23,10 +23,10 @@ fn contents(directory: &mut Directory) -> (Served, Times) {
     for number in 0..data.shards() {
         let mut shard = Writer::open_shard(data.path(), number, options().segment_bytes);
         shard.read_all(&mut served);
-        let (worker, state) = (Worker::new(PlainIo), &shard.state);
+        let (worker, state) = (TableIoWorker::new(BlockingFileIo), &shard.state);
         let disk = worker.offline(&shard_dir(data.path(), number), number);
-        let mut rows = MergedRows::new(state.tables.all());
-        while let Some(row) = complete(rows.next(&disk)).unwrap() {
+        let mut rows = MergedIndexRows::new(state.tables.all());
+        while let Some(row) = run_to_completion(rows.next(&disk)).unwrap() {
             if let Some(topic) = state.topics.get(&row.topic) {
                 times.insert((topic.name.clone(), row.end()), row.stored_ms);
             }
@@ -119,10 +119,10 @@ fn a_resharded_shard_goes_on_sorting_and_merging() {
 fn an_unfinished_table_is_written_again_and_a_finished_one_is_kept() {
     /// Fails the third checkpoint, which is the first of the second shard.
     struct SecondShard(std::sync::atomic::AtomicU32);
-    impl Faults for SecondShard {
-        fn before(&self, operation: Operation) -> io::Result<()> {
+    impl DiskFaultInjector for SecondShard {
+        fn before(&self, operation: DiskOperation) -> io::Result<()> {
             let count = || self.0.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
-            match operation == Operation::Checkpoint && count() >= 2 {
+            match operation == DiskOperation::Checkpoint && count() >= 2 {
                 true => Err(rustix::io::Errno::NOSPC.into()),
                 false => Ok(()),
             }
@@ -146,8 +146,8 @@ fn an_unfinished_table_is_written_again_and_a_finished_one_is_kept() {
 #[test]
 fn damage_in_a_table_stops_the_run_and_changes_nothing() {
     for (file, named) in [
-        (FileId::part(3, 1), "of persistent://t/n/0 "),
-        (FileId::index(3), "00000003.index"),
+        (ShardFileId::part(3, 1), "of persistent://t/n/0 "),
+        (ShardFileId::index(3), "00000003.index"),
     ] {
         let mut directory = with_tables();
         let (before, _) = contents(&mut directory);

@@ -5,7 +5,9 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::sorted::schedule::tests::{ALL, Model, data, empty_all, position};
-use crate::sorted::{CountJob, DATA_HEADER_LEN, Found, Target, complete};
+use crate::sorted::{
+    DATA_HEADER_LEN, LiveBytesCountJob, TableQueryResult, TableQueryTarget, run_to_completion,
+};
 
 const ENTRIES: u64 = 2000;
 
@@ -17,9 +19,9 @@ fn cursor(mark: u64, is_acked: impl Fn(&u64) -> bool) -> (Position, PositionSet)
     (position(mark).before(), acked)
 }
 
-fn all_but_every(step: u64) -> Acknowledged {
+fn all_but_every(step: u64) -> PurgeableEntries {
     let cursors = vec![cursor(0, |it| !it.is_multiple_of(step))];
-    Acknowledged {
+    PurgeableEntries {
         through: Position::LATEST,
         cursors,
     }
@@ -29,7 +31,9 @@ fn all_but_every(step: u64) -> Acknowledged {
 fn present(model: &Model, topic: u32) -> Vec<bool> {
     let (mut present, mut before) = (Vec::new(), 0);
     while let first @ ..ENTRIES = present.len() as u64 {
-        let Found::Entries(entries) = model.find(topic, Target::Entry(position(first))) else {
+        let TableQueryResult::Entries(entries) =
+            model.find(topic, TableQueryTarget::Entry(position(first)))
+        else {
             panic!("entry {first} is lost");
         };
         assert!(entries.start.entry == 0 || before < entries.before);
@@ -59,11 +63,11 @@ proptest! {
         (0..2).for_each(|_| model.add(ENTRIES / 2));
         for (through, cursors, copies_all) in rounds {
             let is_needed = |it: u64| it > through || cursors.iter().any(|(mark, step)| it >= *mark && it.is_multiple_of(*step));
-            let acknowledged = Acknowledged {
+            let acknowledged = PurgeableEntries {
                 through: position(through),
                 cursors: cursors.iter().map(|&(mark, step)| cursor(mark, |it| !it.is_multiple_of(step))).collect(),
             };
-            let row = Row { ledger: 1, first: 500, count: 300, ..Row::default() };
+            let row = TableIndexRow { ledger: 1, first: 500, count: 300, ..TableIndexRow::default() };
             prop_assert_eq!(acknowledged.count(&row), (500..800).filter(|it| !is_needed(*it)).count() as u64);
             let report = model.merge(|job| {
                 empty_all(job);
@@ -92,7 +96,7 @@ fn a_count_finds_the_room_that_a_purge_frees_and_none_afterwards() {
     (0..3).for_each(|topic| floors.allow_purge(topic, all_but_every(10)));
     let count = |model: &Model| {
         let (tables, floors) = (model.tables.all().to_vec(), floors.clone());
-        complete(CountJob { tables, floors }.run(&model.files))
+        run_to_completion(LiveBytesCountJob { tables, floors }.run(&model.files))
             .unwrap()
             .changes
     };
@@ -114,14 +118,14 @@ fn a_count_finds_a_few_large_entries_among_many_small_ones() {
     model.add(ENTRIES);
     model.merge(empty_all);
     let is_large = |it: &u64| data(0, *it).len() > 2500;
-    let acknowledged = Acknowledged {
+    let acknowledged = PurgeableEntries {
         through: Position::LATEST,
         cursors: vec![cursor(0, is_large)],
     };
     let (tables, mut floors) = (model.tables.all().to_vec(), model.floors());
     floors.allow_purge(0, acknowledged);
     let live = tables[0].live();
-    let report = complete(CountJob { tables, floors }.run(&model.files)).unwrap();
+    let report = run_to_completion(LiveBytesCountJob { tables, floors }.run(&model.files)).unwrap();
     model.apply(&report.changes[0]);
     let large = (0..ENTRIES).filter(is_large).count() as u64;
     assert!(live - model.tables.all()[0].live() >= large * 2500);
@@ -139,11 +143,11 @@ fn a_damaged_entry_never_passes_for_a_removed_one() {
     model.flip(file, DATA_HEADER_LEN + 200);
     assert_eq!(model.merge(empty_all).damaged, [file]);
     for number in (0..90).step_by(10) {
-        match model.find(0, Target::Entry(position(number))) {
-            Found::Entries(entries) => {
+        match model.find(0, TableQueryTarget::Entry(position(number))) {
+            TableQueryResult::Entries(entries) => {
                 assert_eq!(entries.get(position(number)).unwrap(), data(0, number))
             }
-            other => assert!(number == 10 && matches!(other, Found::Lost(..))),
+            other => assert!(number == 10 && matches!(other, TableQueryResult::Lost(..))),
         }
     }
 }

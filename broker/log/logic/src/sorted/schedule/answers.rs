@@ -3,9 +3,9 @@
 
 use std::collections::{BTreeSet, VecDeque};
 
-use super::Reply;
+use super::DelayIndexReply;
 use crate::TopicId;
-use crate::sorted::Target;
+use crate::sorted::TableQueryTarget;
 
 /// Maximum number of unfetched replies. The oldest is dropped, and its topic queries again if it
 /// still needs the reply.
@@ -13,21 +13,26 @@ const UNFETCHED_MAX: usize = 256;
 
 /// The unfetched replies to delayed-entry schedule queries, and the set of damaged schedules.
 #[derive(Debug, Default)]
-pub(crate) struct Answers {
+pub(crate) struct DelayIndexReplies {
     /// The unfetched replies, oldest first.
-    replies: VecDeque<(TopicId, Target, Reply)>,
+    replies: VecDeque<(TopicId, TableQueryTarget, DelayIndexReply)>,
     bytes: usize,
     /// The ids of the existing tables whose schedule was found damaged.
     pub(crate) damaged: BTreeSet<u64>,
 }
 
-impl Answers {
+impl DelayIndexReplies {
     /// Returns the memory use in bytes.
     pub(crate) fn bytes(&self) -> usize {
         self.bytes
     }
 
-    pub(crate) fn insert(&mut self, topic: TopicId, target: Target, reply: Reply) {
+    pub(crate) fn insert(
+        &mut self,
+        topic: TopicId,
+        target: TableQueryTarget,
+        reply: DelayIndexReply,
+    ) {
         if self.replies.len() >= UNFETCHED_MAX {
             self.remove(0);
         }
@@ -35,7 +40,11 @@ impl Answers {
         self.replies.push_back((topic, target, reply));
     }
 
-    pub(crate) fn take(&mut self, topic: TopicId, target: Target) -> Option<Reply> {
+    pub(crate) fn take(
+        &mut self,
+        topic: TopicId,
+        target: TableQueryTarget,
+    ) -> Option<DelayIndexReply> {
         let index = self
             .replies
             .iter()
@@ -50,7 +59,7 @@ impl Answers {
         }
     }
 
-    fn remove(&mut self, index: usize) -> Option<Reply> {
+    fn remove(&mut self, index: usize) -> Option<DelayIndexReply> {
         let (.., reply) = self.replies.remove(index)?;
         self.bytes -= reply.memory();
         Some(reply)

@@ -16,15 +16,15 @@ use std::ops::{Range, RangeInclusive};
 use bytes::Bytes;
 use vela_codec::entry::Entry;
 
-pub(super) use self::answers::Answers;
-pub use self::query::{Question, Reply};
-pub(super) use self::writer::{ScheduleWriter, Unsorted};
-use super::{Disk, Table};
+pub(super) use self::answers::DelayIndexReplies;
+pub use self::query::{DelayIndexQuery, DelayIndexReply};
+pub(super) use self::writer::{DelayIndexWriter, UnsortedDelayedRows};
+use super::{ShardFileAccess, SortedTable};
 use crate::block::PAGE;
-use crate::fields::{Reader, put_len, put_u32, put_u64};
+use crate::fields::{FieldReader, put_len, put_u32, put_u64};
 use crate::idle::TopicIds;
 use crate::wal::WalError;
-use crate::{Malformed, Position, TopicId};
+use crate::{Position, RecordDecodeError, TopicId};
 
 /// Maximum size in bytes of an entry that a schedule stores inline. Two such entries fit into a
 /// page.
@@ -38,11 +38,11 @@ const QUERY_TREES_MAX: usize = 16;
 
 /// The sort key of a delayed entry: its delivery time in milliseconds since the Unix epoch, and its
 /// position as a tie-breaker.
-pub type DueKey = (u64, Position);
+pub type DeliveryTimeKey = (u64, Position);
 
 /// A delayed entry returned from a table's schedule.
 #[derive(Clone, Debug, Eq, PartialEq)]
-pub struct DueRow {
+pub struct DelayedEntryRow {
     /// The entry's delivery time, in milliseconds since the Unix epoch.
     pub at_ms: u64,
     /// The entry's position.
@@ -54,16 +54,16 @@ pub struct DueRow {
 
 /// One page of delayed entries, ordered by delivery time and position.
 #[derive(Clone, Debug, Default)]
-pub struct DueRows {
+pub struct DelayedEntryRows {
     /// The delayed entries. The list may be empty even if more entries follow.
-    pub rows: Vec<DueRow>,
+    pub rows: Vec<DelayedEntryRow>,
     /// The key at which the next query should continue, or `None` at the end.
-    pub next: Option<DueKey>,
+    pub next: Option<DeliveryTimeKey>,
 }
 
 /// The result of querying the tables' schedules of delayed entries.
 #[derive(Clone, Debug)]
-pub enum Lookup<T> {
+pub enum DelayIndexLookup<T> {
     /// The query's result, which is returned only once.
     Ready(T),
     /// The result is being read from disk. The topic is woken when it is ready, and must repeat the
@@ -75,26 +75,26 @@ pub enum Lookup<T> {
 
 /// One B-tree of a table's delayed-entry schedule. The root is its last page.
 #[derive(Clone, Debug, Eq, PartialEq)]
-struct Tree {
+struct DelayIndexTree {
     pages: Range<u32>,
     /// The topic ids of the tree's first and last rows.
     topics: RangeInclusive<TopicId>,
 }
 
-/// The descriptor of a [`Table`]'s schedule, which is its index of delayed entries by delivery
+/// The descriptor of a [`SortedTable`]'s schedule, which is its index of delayed entries by delivery
 /// time.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Schedule {
+pub struct DelayedEntryIndex {
     /// The topics whose delayed entries are all indexed. Rows of other topics are ignored.
     topics: TopicIds,
-    trees: Vec<Tree>,
-    /// The value of [`Table::live`] when the trees were written.
+    trees: Vec<DelayIndexTree>,
+    /// The value of [`SortedTable::live`] when the trees were written.
     live: u64,
 }
 
-impl Eq for Schedule {}
+impl Eq for DelayedEntryIndex {}
 
-impl Schedule {
+impl DelayedEntryIndex {
     /// Returns the topics whose delayed entries this schedule indexes.
     pub fn topics(&self) -> &TopicIds {
         &self.topics
@@ -124,7 +124,7 @@ impl Schedule {
         live < self.live / 2
     }
 
-    fn trees_of(&self, topic: TopicId) -> impl Iterator<Item = &Tree> {
+    fn trees_of(&self, topic: TopicId) -> impl Iterator<Item = &DelayIndexTree> {
         self.trees
             .iter()
             .filter(move |it| it.topics.contains(&topic))
@@ -144,8 +144,11 @@ impl Schedule {
     }
 
     /// Decodes the descriptor of a schedule whose first page in the index file is `start`.
-    pub(super) fn decode(r: &mut Reader<'_>, mut start: u32) -> Result<Self, Malformed> {
-        let malformed = Malformed::Inconsistent("a schedule");
+    pub(super) fn decode(
+        r: &mut FieldReader<'_>,
+        mut start: u32,
+    ) -> Result<Self, RecordDecodeError> {
+        let malformed = RecordDecodeError::Inconsistent("a schedule");
         let mut schedule = Self {
             live: r.u64()?,
             topics: TopicIds::deserialize_from(r.blob()?).map_err(|_| malformed)?,
@@ -157,16 +160,19 @@ impl Schedule {
                 return Err(malformed);
             }
             start = pages.end;
-            schedule.trees.push(Tree { pages, topics });
+            schedule.trees.push(DelayIndexTree { pages, topics });
         }
         (!schedule.is_empty()).then_some(schedule).ok_or(malformed)
     }
 }
 
 /// Reads and verifies a table's entire schedule. Returns the error for the first damaged page.
-pub(crate) async fn verify_schedule(table: &Table, disk: &impl Disk) -> Result<(), WalError> {
+pub(crate) async fn verify_schedule(
+    table: &SortedTable,
+    disk: &impl ShardFileAccess,
+) -> Result<(), WalError> {
     for tree in &table.schedule.trees {
-        let mut items = tree::Items::new(table.id, tree);
+        let mut items = tree::DelayIndexCursor::new(table.id, tree);
         while items.next(disk).await?.is_some() {}
     }
     Ok(())

@@ -2,10 +2,10 @@
 
 use bytes::Bytes;
 
-use super::tree::{Items, Key, MergedItems};
-use super::{DueKey, DueRow, DueRows};
+use super::tree::{DelayIndexCursor, DelayIndexKey, MergedDelayIndexRows};
+use super::{DelayedEntryRow, DelayedEntryRows, DeliveryTimeKey};
 use crate::Position;
-use crate::sorted::{Disk, PageCache, Query};
+use crate::sorted::{IndexPageCache, ShardFileAccess, TableQuery};
 use crate::wal::WalError;
 
 /// Maximum number of rows in one reply. The next query continues after them.
@@ -18,19 +18,19 @@ const SEEN_MAX: usize = 8192;
 
 /// A query about the delayed entries in a range of positions.
 #[derive(Copy, Clone, Debug, Eq, Hash, PartialEq)]
-pub enum Question {
+pub enum DelayIndexQuery {
     /// List the delayed entries, starting at this delivery time and position.
-    Rows(DueKey),
+    Rows(DeliveryTimeKey),
     /// Count the entries that are due at this time or later, in all tables that overlap the range.
     Count(u64),
 }
 
-/// The reply to a [`Question`].
+/// The reply to a [`DelayIndexQuery`].
 #[derive(Clone, Debug)]
-pub enum Reply {
-    /// The delayed entries requested by [`Question::Rows`].
-    Rows(DueRows),
-    /// The number of entries requested by [`Question::Count`].
+pub enum DelayIndexReply {
+    /// The delayed entries requested by [`DelayIndexQuery::Rows`].
+    Rows(DelayedEntryRows),
+    /// The number of entries requested by [`DelayIndexQuery::Count`].
     Count(u64),
     /// One of the tables has no schedule for the topic.
     Unindexed,
@@ -38,78 +38,79 @@ pub enum Reply {
     Damaged(u64, WalError),
 }
 
-impl Reply {
+impl DelayIndexReply {
     /// Returns the approximate heap usage in bytes.
     pub(super) fn memory(&self) -> usize {
         match self {
-            Self::Rows(DueRows { rows, .. }) => {
+            Self::Rows(DelayedEntryRows { rows, .. }) => {
                 let entries = rows.iter().filter_map(|row| row.data.as_ref());
-                rows.capacity() * size_of::<DueRow>() + entries.map(Bytes::len).sum::<usize>()
+                rows.capacity() * size_of::<DelayedEntryRow>()
+                    + entries.map(Bytes::len).sum::<usize>()
             }
             Self::Count(_) | Self::Unindexed | Self::Damaged(..) => 0,
         }
     }
 }
 
-impl Question {
+impl DelayIndexQuery {
     /// Executes this schedule query for the positions from `first` to `last` of the query's topic.
     pub(in crate::sorted) async fn answer(
         self,
-        query: &Query,
+        query: &TableQuery,
         (first, last): (Position, Position),
-        disk: &impl Disk,
-        cache: &PageCache,
-    ) -> Result<Reply, WalError> {
+        disk: &impl ShardFileAccess,
+        cache: &IndexPageCache,
+    ) -> Result<DelayIndexReply, WalError> {
         if !query
             .tables
             .iter()
             .all(|it| it.schedule.serves(query.topic))
         {
-            return Ok(Reply::Unindexed);
+            return Ok(DelayIndexReply::Unindexed);
         }
-        let mut search = Search {
+        let mut search = DelayIndexSearch {
             query,
             first: first.max(query.floor),
             last,
             disk,
             cache,
-            items: MergedItems::default(),
+            items: MergedDelayIndexRows::default(),
         };
         let reply = match self {
-            Self::Rows(from) => search.rows(from).await.map(Reply::Rows),
-            Self::Count(ms) => search.count(ms).await.map(Reply::Count),
+            Self::Rows(from) => search.rows(from).await.map(DelayIndexReply::Rows),
+            Self::Count(ms) => search.count(ms).await.map(DelayIndexReply::Count),
         };
         match reply {
             // Treat a disk read error as a damaged schedule, so that a bad sector does not hold
             // back readable entries. An unavailable bucket yields a different error.
             Err(error @ (WalError::Corrupt { .. } | WalError::Unavailable(_))) => {
-                Ok(Reply::Damaged(search.items.table, error))
+                Ok(DelayIndexReply::Damaged(search.items.table, error))
             }
             reply => reply,
         }
     }
 }
 
-struct Search<'a, D> {
-    query: &'a Query,
+struct DelayIndexSearch<'a, D> {
+    query: &'a TableQuery,
     first: Position,
     last: Position,
     disk: &'a D,
-    cache: &'a PageCache,
-    items: MergedItems,
+    cache: &'a IndexPageCache,
+    items: MergedDelayIndexRows,
 }
 
-impl<D: Disk> Search<'_, D> {
+impl<D: ShardFileAccess> DelayIndexSearch<'_, D> {
     /// Seeks to a key in all schedule trees of the tables. Returns the total number of rows before
     /// the key.
-    async fn seek(&mut self, (at_ms, position): DueKey) -> Result<u64, WalError> {
-        let key = Key::new(self.query.topic, at_ms, position);
+    async fn seek(&mut self, (at_ms, position): DeliveryTimeKey) -> Result<u64, WalError> {
+        let key = DelayIndexKey::new(self.query.topic, at_ms, position);
         let mut before = 0_u64;
-        self.items = MergedItems::default();
+        self.items = MergedDelayIndexRows::default();
         for table in &self.query.tables {
             self.items.table = table.id;
             for tree in table.schedule.trees_of(key.topic) {
-                let mut items = Items::new(table.id, tree);
+                let mut items = DelayIndexCursor::new(table.id, tree);
                 before = before.saturating_add(items.seek(key, self.disk, self.cache).await?);
                 self.items.add(items);
             }
@@ -117,9 +118,9 @@ impl<D: Disk> Search<'_, D> {
         Ok(before)
     }
 
-    async fn rows(&mut self, from: DueKey) -> Result<DueRows, WalError> {
+    async fn rows(&mut self, from: DeliveryTimeKey) -> Result<DelayedEntryRows, WalError> {
         self.seek(from).await?;
-        let (mut found, mut bytes, mut seen) = (DueRows::default(), 0, 0);
+        let (mut found, mut bytes, mut seen) = (DelayedEntryRows::default(), 0, 0);
         while let Some((item, _)) = self.items.next(self.disk).await?
             && item.key.topic == self.query.topic
         {
@@ -132,7 +133,7 @@ impl<D: Disk> Search<'_, D> {
             if (self.first..=self.last).contains(&position) {
                 bytes += item.data.len();
                 let data = (!item.data.is_empty()).then(|| Bytes::copy_from_slice(&item.data));
-                found.rows.push(DueRow {
+                found.rows.push(DelayedEntryRow {
                     at_ms,
                     position,
                     data,

@@ -10,8 +10,9 @@ use super::*;
 use crate::fields::put_varint;
 use crate::sorted::tests::Files;
 use crate::sorted::{
-    Change, FileId, Floors, Found, MergeJob, Output, PageCache, Query, Report, StoredEntry,
-    TableWriter, Tables, Target, complete,
+    FirstRetainedEntries, IndexPageCache, ShardFileId, SortedTableList, StoredEntry,
+    TableJobReport, TableListChange, TableMergeJob, TableOutputParams, TableQuery,
+    TableQueryResult, TableQueryTarget, TableWriter, run_to_completion,
 };
 
 const TOPICS: TopicId = 3;
@@ -52,15 +53,15 @@ pub(crate) fn data(topic: TopicId, number: u64) -> Vec<u8> {
 #[derive(Default)]
 pub(crate) struct Model {
     pub(crate) files: Files,
-    pub(crate) tables: Tables,
+    pub(crate) tables: SortedTableList,
     pub(crate) numbers: Range<u64>,
     last_table: u64,
 }
 
 impl Model {
-    fn output(&mut self) -> Output {
+    fn output(&mut self) -> TableOutputParams {
         self.last_table += 1;
-        Output {
+        TableOutputParams {
             table: self.last_table,
             salt: 7,
             file_bytes: 100_000,
@@ -77,25 +78,32 @@ impl Model {
                 let (at, data) = (position(number), &data(topic, number));
                 let before = before.entry(at.ledger).or_default();
                 if number >= start {
-                    complete(writer.copy(&StoredEntry { topic, at, data }, *before, number))
-                        .unwrap();
+                    run_to_completion(writer.copy(
+                        &StoredEntry { topic, at, data },
+                        *before,
+                        number,
+                    ))
+                    .unwrap();
                 }
                 *before += data.len() as u64;
             }
         }
         self.numbers.end += count;
         let sort = self.tables.next_sort();
-        let added = complete(writer.finish((sort, sort), 0))
+        let added = run_to_completion(writer.finish((sort, sort), 0))
             .unwrap()
             .map(Arc::new);
-        self.apply(&Change {
+        self.apply(&TableListChange {
             added,
-            ..Change::default()
+            ..TableListChange::default()
         });
     }
 
-    pub(crate) fn apply(&mut self, change: &Change) {
-        assert_eq!(Change::decode(&change.encode()).as_ref(), Ok(change));
+    pub(crate) fn apply(&mut self, change: &TableListChange) {
+        assert_eq!(
+            TableListChange::decode(&change.encode()).as_ref(),
+            Ok(change)
+        );
         self.tables.apply(change).unwrap();
         let mut files = self.files.files.borrow_mut();
         files.retain(|file, _| self.tables.needs(*file));
@@ -104,15 +112,15 @@ impl Model {
         }
     }
 
-    pub(crate) fn floors(&self) -> Floors {
+    pub(crate) fn floors(&self) -> FirstRetainedEntries {
         let firsts = (0..TOPICS).map(|topic| (topic, position(self.numbers.start)));
-        Floors::new(Default::default(), firsts.collect())
+        FirstRetainedEntries::new(Default::default(), firsts.collect())
     }
 
     /// Merges all tables. By default the merge builds a schedule for all topics and copies no data;
     /// `change` can alter the job.
-    pub(crate) fn merge(&mut self, change: impl FnOnce(&mut MergeJob)) -> Report {
-        let mut job = MergeJob {
+    pub(crate) fn merge(&mut self, change: impl FnOnce(&mut TableMergeJob)) -> TableJobReport {
+        let mut job = TableMergeJob {
             tables: self.tables.all().to_vec(),
             empty: Default::default(),
             level: 1,
@@ -123,13 +131,13 @@ impl Model {
         };
         change(&mut job);
         let output = self.output();
-        let report = complete(job.run(&self.files, output)).unwrap();
+        let report = run_to_completion(job.run(&self.files, output)).unwrap();
         report.changes.iter().for_each(|change| self.apply(change));
         report
     }
 
-    pub(crate) fn find(&self, topic: TopicId, target: Target) -> Found {
-        let query = Query {
+    pub(crate) fn find(&self, topic: TopicId, target: TableQueryTarget) -> TableQueryResult {
+        let query = TableQuery {
             topic,
             target,
             floor: position(self.numbers.start),
@@ -137,17 +145,17 @@ impl Model {
             guess: 0,
             ahead: 0,
         };
-        complete(query.run_salvaging(&self.files, &PageCache::new(0))).unwrap()
+        run_to_completion(query.run_salvaging(&self.files, &IndexPageCache::new(0))).unwrap()
     }
 
     fn ask(
         &self,
         topic: TopicId,
-        question: Question,
+        question: DelayIndexQuery,
         (first, last): (Position, Position),
-    ) -> Reply {
-        match self.find(topic, Target::Schedule(question, first, last)) {
-            Found::Schedule(reply) => reply,
+    ) -> DelayIndexReply {
+        match self.find(topic, TableQueryTarget::Schedule(question, first, last)) {
+            TableQueryResult::Schedule(reply) => reply,
             other => panic!("{other:?}"),
         }
     }
@@ -159,9 +167,9 @@ impl Model {
         topic: TopicId,
         range: (Position, Position),
         exists: impl Fn(u64) -> bool,
-    ) -> Vec<DueRow> {
+    ) -> Vec<DelayedEntryRow> {
         let row = |number: u64| {
-            Some(DueRow {
+            Some(DelayedEntryRow {
                 at_ms: time(topic, number).filter(|_| exists(number))?,
                 position: Some(position(number)).filter(|at| (range.0..=range.1).contains(at))?,
                 data: Some(Bytes::from(data(topic, number))).filter(|it| it.len() <= INLINE_MAX),
@@ -171,7 +179,8 @@ impl Model {
         expected.sort_by_key(|it| (it.at_ms, it.position));
         let (mut next, mut found) = (Some((0, Position::EARLIEST)), Vec::new());
         while let Some(from) = next {
-            let Reply::Rows(rows) = self.ask(topic, Question::Rows(from), range) else {
+            let DelayIndexReply::Rows(rows) = self.ask(topic, DelayIndexQuery::Rows(from), range)
+            else {
                 panic!("no answer");
             };
             next = rows.next;
@@ -186,12 +195,12 @@ impl Model {
         found
     }
 
-    pub(crate) fn flip(&self, file: FileId, offset: usize) {
+    pub(crate) fn flip(&self, file: ShardFileId, offset: usize) {
         self.files.files.borrow_mut().get_mut(&file).unwrap()[offset] ^= 1;
     }
 }
 
-pub(crate) fn empty_all(job: &mut MergeJob) {
+pub(crate) fn empty_all(job: &mut TableMergeJob) {
     job.empty = job.tables.iter().flat_map(|it| it.files()).collect();
 }
 
@@ -221,8 +230,8 @@ proptest! {
         for topic in 0..TOPICS {
             model.check(topic, (position(first), position(first + len)), |_| true);
             let later = model.check(topic, ALL, |_| true).iter().filter(|it| it.at_ms >= ms).count();
-            let reply = model.ask(topic, Question::Count(ms), ALL);
-            prop_assert!(matches!(reply, Reply::Count(count) if count == later as u64));
+            let reply = model.ask(topic, DelayIndexQuery::Count(ms), ALL);
+            prop_assert!(matches!(reply, DelayIndexReply::Count(count) if count == later as u64));
         }
     }
 }
@@ -233,8 +242,8 @@ fn a_table_larger_than_the_memory_gets_its_schedule_in_several_merges() {
     (0..150).for_each(|_| model.add(20));
     model.merge(|job| job.gather_bytes = 1);
     assert!(matches!(
-        model.ask(1, Question::Count(0), ALL),
-        Reply::Unindexed
+        model.ask(1, DelayIndexQuery::Count(0), ALL),
+        DelayIndexReply::Unindexed
     ));
     for trees in [8, 1] {
         model.merge(|_| {});
@@ -242,7 +251,7 @@ fn a_table_larger_than_the_memory_gets_its_schedule_in_several_merges() {
         model.check(1, ALL, |_| true);
     }
     model.files.reads.set(0);
-    model.ask(1, Question::Count(250), ALL);
+    model.ask(1, DelayIndexQuery::Count(250), ALL);
     assert_eq!(model.files.reads.get(), 6, "two descents of three levels");
 }
 
@@ -253,8 +262,10 @@ fn a_large_delayed_entry_is_read_without_its_neighbours() {
     model.merge(empty_all);
     let rows = model.check(0, ALL, |_| true);
     let at = rows.iter().find(|it| it.data.is_none()).unwrap().position;
-    let found = model.find(0, Target::Entry(at));
-    assert!(matches!(found, Found::Entries(it) if (it.start, it.end().before()) == (at, at)));
+    let found = model.find(0, TableQueryTarget::Entry(at));
+    assert!(
+        matches!(found, TableQueryResult::Entries(it) if (it.start, it.end().before()) == (at, at))
+    );
 }
 
 #[test]
@@ -263,18 +274,18 @@ fn a_damaged_schedule_is_reported_and_made_anew() {
     model.add(300);
     model.merge(|_| {});
     let table = Arc::clone(&model.tables.all()[0]);
-    complete(verify_schedule(&table, &model.files)).unwrap();
+    run_to_completion(verify_schedule(&table, &model.files)).unwrap();
     model.flip(
-        FileId::index(table.id),
+        ShardFileId::index(table.id),
         (table.pages as usize + 2) * PAGE + 99,
     );
-    complete(verify_schedule(&table, &model.files)).unwrap_err();
-    let reply = model.ask(0, Question::Rows((0, Position::EARLIEST)), ALL);
-    assert!(matches!(reply, Reply::Damaged(id, _) if id == table.id));
+    run_to_completion(verify_schedule(&table, &model.files)).unwrap_err();
+    let reply = model.ask(0, DelayIndexQuery::Rows((0, Position::EARLIEST)), ALL);
+    assert!(matches!(reply, DelayIndexReply::Damaged(id, _) if id == table.id));
     assert!(model.merge(|_| {}).lost_schedule.is_some());
     assert!(matches!(
-        model.ask(0, Question::Count(0), ALL),
-        Reply::Unindexed
+        model.ask(0, DelayIndexQuery::Count(0), ALL),
+        DelayIndexReply::Unindexed
     ));
     model.merge(|_| {});
     model.check(0, ALL, |_| true);
@@ -282,13 +293,13 @@ fn a_damaged_schedule_is_reported_and_made_anew() {
 
 #[test]
 fn a_topic_gets_no_schedule_while_one_of_its_entries_is_damaged() {
-    let (mut model, file) = (Model::default(), FileId::part(2, 1));
+    let (mut model, file) = (Model::default(), ShardFileId::part(2, 1));
     (0..2).for_each(|_| model.add(50));
     model.flip(file, 99);
     assert_eq!(model.merge(|_| {}).damaged, [file]);
     assert!(matches!(
-        model.ask(0, Question::Count(0), ALL),
-        Reply::Unindexed
+        model.ask(0, DelayIndexQuery::Count(0), ALL),
+        DelayIndexReply::Unindexed
     ));
     model.check(1, ALL, |_| true);
     model.flip(file, 99);
@@ -303,7 +314,7 @@ fn a_schedule_that_the_disk_cannot_read_counts_as_damaged() {
     model.merge(|_| {});
     model.files.read_error = Some(WalError::Unavailable("a bad sector".into()));
     assert!(matches!(
-        model.ask(0, Question::Count(0), ALL),
-        Reply::Damaged(2, _)
+        model.ask(0, DelayIndexQuery::Count(0), ALL),
+        DelayIndexReply::Damaged(2, _)
     ));
 }

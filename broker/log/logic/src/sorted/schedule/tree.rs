@@ -15,12 +15,12 @@ use std::ops::{Range, RangeInclusive};
 
 use bytes::{Buf, Bytes};
 
-use super::Tree;
+use super::DelayIndexTree;
 use crate::block::{PAGE, u32_at, u64_at};
 use crate::fields::{put_i64, put_u32, put_u64};
-use crate::sorted::disk::Window;
-use crate::sorted::index::{BODY_LEN, Page, SCAN_BYTES, put_page};
-use crate::sorted::{Disk, FileId, PageCache};
+use crate::sorted::disk::ReadAheadBuffer;
+use crate::sorted::index::{BODY_LEN, SCAN_BYTES, TableIndexPage, put_page};
+use crate::sorted::{IndexPageCache, ShardFileAccess, ShardFileId};
 use crate::wal::WalError;
 use crate::{Position, TopicId};
 
@@ -28,13 +28,13 @@ const HEAD_LEN: usize = 26;
 
 /// The sort key of a schedule row: topic, delivery time and position.
 #[derive(Copy, Clone, Debug, Eq, Ord, PartialEq, PartialOrd)]
-pub(super) struct Key {
+pub(super) struct DelayIndexKey {
     pub(super) topic: TopicId,
     pub(super) at_ms: u64,
     pub(super) position: Position,
 }
 
-impl Key {
+impl DelayIndexKey {
     pub(super) fn new(topic: TopicId, at_ms: u64, position: Position) -> Self {
         Self {
             topic,
@@ -46,30 +46,30 @@ impl Key {
 
 /// A row of a schedule tree.
 #[derive(Clone, Debug)]
-pub(super) struct Item {
-    pub(super) key: Key,
+pub(super) struct DelayIndexRow {
+    pub(super) key: DelayIndexKey,
     pub(super) data: Bytes,
 }
 
 /// The unread rows of one page of a schedule tree.
 #[derive(Debug, Default)]
-struct PageRows {
+struct DelayIndexPageRows {
     rest: Bytes,
     count: usize,
 }
 
-impl PageRows {
-    fn of(page: &Page) -> Self {
+impl DelayIndexPageRows {
+    fn of(page: &TableIndexPage) -> Self {
         Self {
             rest: page.body(),
             count: page.count(),
         }
     }
 
-    fn next_if(&mut self, wanted: impl Fn(&Key) -> bool) -> Option<Item> {
+    fn next_if(&mut self, wanted: impl Fn(&DelayIndexKey) -> bool) -> Option<DelayIndexRow> {
         let head = self.rest.get(..HEAD_LEN).filter(|_| self.count > 0)?;
         let position = Position::new(u64_at(head, 12).cast_signed(), u32_at(head, 20).into());
-        let key = Key::new(u32_at(head, 0), u64_at(head, 4), position);
+        let key = DelayIndexKey::new(u32_at(head, 0), u64_at(head, 4), position);
         let len = (u32_at(head, 22) >> 16) as usize;
         if HEAD_LEN + len > self.rest.len() || !wanted(&key) {
             return None;
@@ -77,41 +77,41 @@ impl PageRows {
         self.count -= 1;
         self.rest.advance(HEAD_LEN);
         let data = self.rest.split_to(len);
-        Some(Item { key, data })
+        Some(DelayIndexRow { key, data })
     }
 }
 
 /// A cursor over the leaf rows of one schedule tree, in key order.
 #[derive(Debug)]
-pub(super) struct Items {
+pub(super) struct DelayIndexCursor {
     table: u64,
     pages: Range<u32>,
-    leaf: PageRows,
-    window: Window,
+    leaf: DelayIndexPageRows,
+    window: ReadAheadBuffer,
 }
 
-impl Items {
+impl DelayIndexCursor {
     /// Creates a cursor positioned before the tree's first row.
-    pub(super) fn new(table: u64, tree: &Tree) -> Self {
+    pub(super) fn new(table: u64, tree: &DelayIndexTree) -> Self {
         Self {
             table,
             pages: tree.pages.clone(),
-            leaf: PageRows::default(),
-            window: Window::default(),
+            leaf: DelayIndexPageRows::default(),
+            window: ReadAheadBuffer::default(),
         }
     }
 
     /// Seeks to the first row at or after `key`. Returns the number of rows before it.
     pub(super) async fn seek(
         &mut self,
-        key: Key,
-        disk: &impl Disk,
-        cache: &PageCache,
+        key: DelayIndexKey,
+        disk: &impl ShardFileAccess,
+        cache: &IndexPageCache,
     ) -> Result<u64, WalError> {
         let (mut number, mut before) = (self.pages.end - 1, 0_u64);
         loop {
             let page = cache.get(disk, self.table, number).await?;
-            let mut rows = PageRows::of(&page);
+            let mut rows = DelayIndexPageRows::of(&page);
             let first = rows.next_if(|_| page.level() > 0);
             let passed = std::iter::from_fn(|| rows.next_if(|it| *it < key));
             let Some(first) = first else {
@@ -130,7 +130,10 @@ impl Items {
         }
     }
 
-    pub(super) async fn next(&mut self, disk: &impl Disk) -> Result<Option<Item>, WalError> {
+    pub(super) async fn next(
+        &mut self,
+        disk: &impl ShardFileAccess,
+    ) -> Result<Option<DelayIndexRow>, WalError> {
         loop {
             if let Some(item) = self.leaf.next_if(|_| true) {
                 return Ok(Some(item));
@@ -143,32 +146,35 @@ impl Items {
             let ahead = (self.window.read_bytes as usize / 2 / PAGE * PAGE).min(SCAN_BYTES);
             let at = self.place(number);
             let raw = self.window.get(disk, at, PAGE, ahead).await?;
-            let page = Page::verify(disk, self.table, number, raw)?;
+            let page = TableIndexPage::verify(disk, self.table, number, raw)?;
             if page.level() == 0 {
-                self.leaf = PageRows::of(&page);
+                self.leaf = DelayIndexPageRows::of(&page);
             }
         }
     }
 
-    fn place(&self, page: u32) -> (FileId, u64) {
-        (FileId::index(self.table), u64::from(page) * PAGE as u64)
+    fn place(&self, page: u32) -> (ShardFileId, u64) {
+        (
+            ShardFileId::index(self.table),
+            u64::from(page) * PAGE as u64,
+        )
     }
 }
 
 /// Merges the rows of several schedule trees in key order.
 #[derive(Debug, Default)]
-pub(super) struct MergedItems {
+pub(super) struct MergedDelayIndexRows {
     /// The cursor of each tree, with the data of its current row in `heads`.
-    inputs: Vec<(Items, Bytes)>,
-    heads: BinaryHeap<Reverse<(Key, usize)>>,
+    inputs: Vec<(DelayIndexCursor, Bytes)>,
+    heads: BinaryHeap<Reverse<(DelayIndexKey, usize)>>,
     /// The indexes of the inputs whose next row must be read.
     due: Vec<usize>,
     /// The id of the most recently read table, to which any error applies.
     pub(super) table: u64,
 }
 
-impl MergedItems {
-    pub(super) fn add(&mut self, items: Items) {
+impl MergedDelayIndexRows {
+    pub(super) fn add(&mut self, items: DelayIndexCursor) {
         self.due.push(self.inputs.len());
         self.inputs.push((items, Bytes::new()));
     }
@@ -176,8 +182,8 @@ impl MergedItems {
     /// Returns the next row in key order, and the index of the tree that it came from.
     pub(super) async fn next(
         &mut self,
-        disk: &impl Disk,
-    ) -> Result<Option<(Item, usize)>, WalError> {
+        disk: &impl ShardFileAccess,
+    ) -> Result<Option<(DelayIndexRow, usize)>, WalError> {
         while let Some(index) = self.due.pop()
             && let Some((items, data)) = self.inputs.get_mut(index)
         {
@@ -190,7 +196,7 @@ impl MergedItems {
         Ok(self.heads.pop().and_then(|Reverse((key, index))| {
             self.due.push(index);
             let data = std::mem::take(&mut self.inputs.get_mut(index)?.1);
-            Some((Item { key, data }, index))
+            Some((DelayIndexRow { key, data }, index))
         }))
     }
 
@@ -201,24 +207,24 @@ impl MergedItems {
 
 /// The unfinished page at one level of a tree being built.
 #[derive(Debug, Default)]
-struct OpenPage {
+struct UnfinishedTreePage {
     /// The page's first key, and the number of leaf rows before that key.
-    first: Option<(Key, u64)>,
+    first: Option<(DelayIndexKey, u64)>,
     count: usize,
     body: Vec<u8>,
 }
 
 /// Builds schedule trees one after another, each from rows in ascending order.
 #[derive(Debug)]
-pub(super) struct TreeBuilder {
+pub(super) struct DelayIndexTreeBuilder {
     table: u64,
     pages: Range<u32>,
     topics: Option<RangeInclusive<TopicId>>,
-    levels: Vec<OpenPage>,
+    levels: Vec<UnfinishedTreePage>,
     rows: u64,
 }
 
-impl TreeBuilder {
+impl DelayIndexTreeBuilder {
     pub(super) fn new(table: u64, first_page: u32) -> Self {
         Self {
             table,
@@ -230,7 +236,7 @@ impl TreeBuilder {
     }
 
     /// Adds a row, and appends the pages that this completes to `out`.
-    pub(super) fn push(&mut self, key: Key, data: &[u8], out: &mut Vec<u8>) {
+    pub(super) fn push(&mut self, key: DelayIndexKey, data: &[u8], out: &mut Vec<u8>) {
         let first = self.topics.as_ref().map_or(key.topic, |it| *it.start());
         self.topics = Some(first..=key.topic);
         self.push_at(0, (key, self.rows), data, out);
@@ -239,7 +245,7 @@ impl TreeBuilder {
 
     /// Appends the remaining pages to `out`. Returns the finished tree, or `None` if it has no
     /// rows.
-    pub(super) fn finish(&mut self, out: &mut Vec<u8>) -> Option<Tree> {
+    pub(super) fn finish(&mut self, out: &mut Vec<u8>) -> Option<DelayIndexTree> {
         let mut level = 0;
         while level < self.levels.len() {
             self.write_page(level, level + 1 == self.levels.len(), out);
@@ -247,18 +253,24 @@ impl TreeBuilder {
         }
         let next = Self::new(self.table, self.pages.end);
         let Self { pages, topics, .. } = std::mem::replace(self, next);
-        topics.map(|topics| Tree { pages, topics })
+        topics.map(|topics| DelayIndexTree { pages, topics })
     }
 
-    fn push_at(&mut self, level: usize, (key, before): (Key, u64), data: &[u8], out: &mut Vec<u8>) {
+    fn push_at(
+        &mut self,
+        level: usize,
+        (key, before): (DelayIndexKey, u64),
+        data: &[u8],
+        out: &mut Vec<u8>,
+    ) {
         match self.levels.get(level).map(|page| page.body.len()) {
             Some(len) if len + HEAD_LEN + data.len() > BODY_LEN => {
                 self.write_page(level, false, out)
             }
             Some(_) => {}
-            None => self.levels.push(OpenPage::default()),
+            None => self.levels.push(UnfinishedTreePage::default()),
         }
-        if let Some(OpenPage { first, count, body }) = self.levels.get_mut(level) {
+        if let Some(UnfinishedTreePage { first, count, body }) = self.levels.get_mut(level) {
             first.get_or_insert((key, before));
             *count += 1;
             put_u32(body, key.topic);

@@ -6,12 +6,12 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::tree::{Items, Key, MergedItems, TreeBuilder};
+use super::tree::{DelayIndexCursor, DelayIndexKey, DelayIndexTreeBuilder, MergedDelayIndexRows};
 use super::{INLINE_MAX, due_time};
 use crate::idle::TopicIds;
-use crate::sorted::disk::Window;
-use crate::sorted::writer::{Appender, WRITE_BYTES};
-use crate::sorted::{Disk, Report, Row, Table};
+use crate::sorted::disk::ReadAheadBuffer;
+use crate::sorted::writer::{BufferedFileAppender, WRITE_BYTES};
+use crate::sorted::{ShardFileAccess, SortedTable, TableIndexRow, TableJobReport};
 use crate::stored::rows::whole_piece;
 use crate::wal::WalError;
 use crate::{Position, TopicId};
@@ -24,13 +24,13 @@ const TREES_STEP: usize = 4096;
 
 /// A buffer of unsorted delayed entries for the next schedule tree.
 #[derive(Debug, Default)]
-pub(in crate::sorted) struct Unsorted {
+pub(in crate::sorted) struct UnsortedDelayedRows {
     data: Vec<u8>,
     /// The key of each row, and the range of its inline entry in `data`.
-    rows: Vec<(Key, Range<u32>)>,
+    rows: Vec<(DelayIndexKey, Range<u32>)>,
 }
 
-impl Unsorted {
+impl UnsortedDelayedRows {
     /// Collects the delayed entries among `entries`, each of which is given as a range of `data`.
     pub(in crate::sorted) fn of(
         data: Vec<u8>,
@@ -39,7 +39,10 @@ impl Unsorted {
         let rows = entries.filter_map(|(topic, at, range)| {
             let at_ms = due_time(data.get(range.start as usize..range.end as usize)?)?;
             let inline = Some(range).filter(|it| it.len() <= INLINE_MAX);
-            Some((Key::new(topic, at_ms, at), inline.unwrap_or_default()))
+            Some((
+                DelayIndexKey::new(topic, at_ms, at),
+                inline.unwrap_or_default(),
+            ))
         });
         Self {
             rows: rows.collect(),
@@ -47,7 +50,7 @@ impl Unsorted {
         }
     }
 
-    fn push(&mut self, key: Key, data: &[u8]) {
+    fn push(&mut self, key: DelayIndexKey, data: &[u8]) {
         let start = self.data.len() as u32;
         if data.len() <= INLINE_MAX {
             self.data.extend_from_slice(data);
@@ -62,36 +65,36 @@ impl Unsorted {
 
 /// Writes a table's schedule, which is its index of delayed entries by delivery time.
 #[derive(Debug)]
-pub(in crate::sorted) struct ScheduleWriter<'a, D> {
+pub(in crate::sorted) struct DelayIndexWriter<'a, D> {
     disk: &'a D,
-    table: Table,
-    file: Appender,
-    builder: TreeBuilder,
-    unsorted: Unsorted,
-    window: Window,
+    table: SortedTable,
+    file: BufferedFileAppender,
+    builder: DelayIndexTreeBuilder,
+    unsorted: UnsortedDelayedRows,
+    window: ReadAheadBuffer,
     /// Memory in bytes for buffering delayed entries before they are written as one tree.
     pub(in crate::sorted) gather_bytes: usize,
     /// Whether disk read errors are treated as damage instead of failing the job.
     pub(in crate::sorted) gives_up: bool,
 }
 
-impl<'a, D: Disk> ScheduleWriter<'a, D> {
+impl<'a, D: ShardFileAccess> DelayIndexWriter<'a, D> {
     /// Starts a schedule at the end of a table's index `file`. The caller must add all delayed
     /// entries of `topics`.
     pub(in crate::sorted) fn new(
         disk: &'a D,
-        mut table: Table,
-        file: Appender,
+        mut table: SortedTable,
+        file: BufferedFileAppender,
         topics: TopicIds,
     ) -> Self {
         table.schedule.topics = topics;
         Self {
             disk,
-            builder: TreeBuilder::new(table.id, table.pages),
+            builder: DelayIndexTreeBuilder::new(table.id, table.pages),
             table,
             file,
-            unsorted: Unsorted::default(),
-            window: Window::default(),
+            unsorted: UnsortedDelayedRows::default(),
+            window: ReadAheadBuffer::default(),
             gather_bytes: 0,
             gives_up: false,
         }
@@ -112,9 +115,9 @@ impl<'a, D: Disk> ScheduleWriter<'a, D> {
     /// is damaged, the new schedule covers no topic.
     pub(in crate::sorted) async fn add_tables(
         &mut self,
-        tables: &[Arc<Table>],
+        tables: &[Arc<SortedTable>],
         stays: impl Fn(TopicId, Position) -> bool,
-        report: &mut Report,
+        report: &mut TableJobReport,
     ) -> Result<(), WalError> {
         let useful = tables
             .iter()
@@ -122,9 +125,9 @@ impl<'a, D: Disk> ScheduleWriter<'a, D> {
         let trees = useful.flat_map(|table| table.schedule.trees.iter().map(move |it| (table, it)));
         let trees: Vec<_> = trees.collect();
         for trees in trees.chunks(MERGED_TREES_MAX) {
-            let mut items = MergedItems::default();
+            let mut items = MergedDelayIndexRows::default();
             for (table, tree) in trees {
-                items.add(Items::new(table.id, tree));
+                items.add(DelayIndexCursor::new(table.id, tree));
             }
             while !self.topics().is_empty() {
                 let (item, index) = match items.next(self.disk).await {
@@ -155,9 +158,9 @@ impl<'a, D: Disk> ScheduleWriter<'a, D> {
     /// that `stays` accepts.
     pub(in crate::sorted) async fn add_piece(
         &mut self,
-        row: &Row,
+        row: &TableIndexRow,
         stays: impl Fn(TopicId, Position) -> bool,
-        report: &mut Report,
+        report: &mut TableJobReport,
     ) -> Result<(), WalError> {
         if !self.topics().contains(row.topic) {
             return Ok(());
@@ -182,7 +185,7 @@ impl<'a, D: Disk> ScheduleWriter<'a, D> {
         for entry in entries.iter().filter(|it| stays(it.topic, it.at)) {
             if let Some(at_ms) = due_time(entry.data) {
                 self.unsorted
-                    .push(Key::new(entry.topic, at_ms, entry.at), entry.data);
+                    .push(DelayIndexKey::new(entry.topic, at_ms, entry.at), entry.data);
             }
         }
         let steps = 1 + self.table.schedule.trees.len() / TREES_STEP;
@@ -194,8 +197,11 @@ impl<'a, D: Disk> ScheduleWriter<'a, D> {
     }
 
     /// Sorts the buffered rows and writes them as a separate tree.
-    pub(in crate::sorted) async fn add_tree(&mut self, unsorted: Unsorted) -> Result<(), WalError> {
-        let Unsorted { data, mut rows } = unsorted;
+    pub(in crate::sorted) async fn add_tree(
+        &mut self,
+        unsorted: UnsortedDelayedRows,
+    ) -> Result<(), WalError> {
+        let UnsortedDelayedRows { data, mut rows } = unsorted;
         rows.sort_unstable_by_key(|(key, _)| *key);
         for (key, range) in rows {
             let entry = data.get(range.start as usize..range.end as usize);
@@ -205,7 +211,7 @@ impl<'a, D: Disk> ScheduleWriter<'a, D> {
         Ok(())
     }
 
-    async fn push(&mut self, key: Key, data: &[u8]) -> Result<(), WalError> {
+    async fn push(&mut self, key: DelayIndexKey, data: &[u8]) -> Result<(), WalError> {
         self.builder.push(key, data, &mut self.file.buffer);
         self.file.write(self.disk, WRITE_BYTES).await
     }
@@ -218,7 +224,7 @@ impl<'a, D: Disk> ScheduleWriter<'a, D> {
     }
 
     /// Completes and syncs the index file, and returns the finished table.
-    pub(in crate::sorted) async fn finish(mut self) -> Result<Table, WalError> {
+    pub(in crate::sorted) async fn finish(mut self) -> Result<SortedTable, WalError> {
         let rest = std::mem::take(&mut self.unsorted);
         self.add_tree(rest).await?;
         self.file.finish(self.disk).await?;

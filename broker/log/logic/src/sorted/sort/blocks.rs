@@ -2,14 +2,14 @@
 
 use bytes::Bytes;
 
-use super::{BlockPlace, Gathered, PlannedExtent, SegmentMap, SortJob, segment_of};
-use crate::Extent;
+use super::{BlockFilePosition, ExtentToSort, LogSortJob, SegmentBlockMap, SortBuffer, segment_of};
+use crate::EntryExtent;
 use crate::block::{BlockHeader, FRAME_LEN, HEADER_LEN, PAGE, u32_at};
 use crate::record::{entry_data, entry_head};
-use crate::sorted::disk::Window;
+use crate::sorted::disk::ReadAheadBuffer;
 use crate::sorted::writer::publish_time;
-use crate::sorted::{Disk, FileId, LONG_BYTES, Row, entries_of};
-use crate::stored::{LiveSegment, Scanned};
+use crate::sorted::{LONG_BYTES, ShardFileAccess, ShardFileId, TableIndexRow, entries_of};
+use crate::stored::{RunningShardSegment, SegmentScanItem};
 use crate::wal::WalError;
 
 /// Read-ahead size in bytes when blocks are small.
@@ -21,30 +21,30 @@ const UNREADABLE_MAX: usize = 16;
 const SAMPLES: usize = 4;
 
 /// Locates and reads log blocks for a sort job, mostly in ascending order.
-pub(super) struct Blocks<'a, D> {
+pub(super) struct SortBlockReader<'a, D> {
     disk: &'a D,
-    segments: &'a [SegmentMap],
+    segments: &'a [SegmentBlockMap],
     dense: &'a [u64],
-    pub(super) window: Window,
+    pub(super) window: ReadAheadBuffer,
     /// The location of the most recently found block.
-    pub(super) last: BlockPlace,
+    pub(super) last: BlockFilePosition,
     /// Number of further unreadable ranges that may be treated as damage.
     may_give_up: usize,
     /// Number of bytes to read together with the next block header.
     ahead: usize,
     long_request: usize,
     /// The result of the most recent scan, which is needed when a block header is damaged.
-    scanned: Option<Scanned>,
+    scanned: Option<SegmentScanItem>,
     gives_up: bool,
 }
 
-impl<'a, D: Disk> Blocks<'a, D> {
-    pub(super) fn new(disk: &'a D, segments: &'a [SegmentMap], job: &'a SortJob) -> Self {
+impl<'a, D: ShardFileAccess> SortBlockReader<'a, D> {
+    pub(super) fn new(disk: &'a D, segments: &'a [SegmentBlockMap], job: &'a LogSortJob) -> Self {
         Self {
             disk,
             segments,
             dense: &job.dense,
-            window: Window::default(),
+            window: ReadAheadBuffer::default(),
             last: job.resume,
             may_give_up: usize::from(job.gives_up) * UNREADABLE_MAX,
             ahead: PAGE,
@@ -54,7 +54,7 @@ impl<'a, D: Disk> Blocks<'a, D> {
         }
     }
 
-    async fn get(&mut self, at: (FileId, u64), len: usize) -> Result<Bytes, WalError> {
+    async fn get(&mut self, at: (ShardFileId, u64), len: usize) -> Result<Bytes, WalError> {
         let mut read = self.window.get(self.disk, at, len, self.ahead).await;
         if self.may_give_up > 0 && matches!(read, Err(WalError::Unavailable(_))) {
             // Retry without read-ahead, because the bad sector may be outside the requested range.
@@ -76,14 +76,17 @@ impl<'a, D: Disk> Blocks<'a, D> {
     async fn search(
         &mut self,
         seq: u64,
-        gathered: &mut Gathered,
-    ) -> Result<Option<(FileId, u64, BlockHeader)>, WalError> {
+        gathered: &mut SortBuffer,
+    ) -> Result<Option<(ShardFileId, u64, BlockHeader)>, WalError> {
         let span = segment_of(self.segments, seq)
             .ok_or(WalError::Trimmed)?
             .span();
         if !self.has_scanned(seq) {
-            let segment =
-                LiveSegment::new(self.disk, span, self.segments.iter().map(SegmentMap::span));
+            let segment = RunningShardSegment::new(
+                self.disk,
+                span,
+                self.segments.iter().map(SegmentBlockMap::span),
+            );
             self.scanned = match segment.scan(seq).next().await {
                 Err(WalError::Unavailable(_)) if self.gives_up => None,
                 scanned => scanned?,
@@ -94,7 +97,7 @@ impl<'a, D: Disk> Blocks<'a, D> {
         };
         let (segment, offset) = (span.id, scanned.offset);
         if let Ok(block) = &scanned.block {
-            self.last = BlockPlace {
+            self.last = BlockFilePosition {
                 segment,
                 seq,
                 offset,
@@ -132,9 +135,12 @@ impl<'a, D: Disk> Blocks<'a, D> {
 
     /// Returns the location and header of a block, or `None` if its header is damaged. Scans from
     /// header to header, and page by page past damage.
-    async fn find(&mut self, seq: u64) -> Result<Option<(FileId, u64, BlockHeader)>, WalError> {
+    async fn find(
+        &mut self,
+        seq: u64,
+    ) -> Result<Option<(ShardFileId, u64, BlockHeader)>, WalError> {
         let map = segment_of(self.segments, seq).ok_or(WalError::Trimmed)?;
-        let (id, file) = (map.segment.id, FileId::segment(map.segment.id));
+        let (id, file) = (map.segment.id, ShardFileId::segment(map.segment.id));
         let known = map.offset_of(seq);
         let mut offset = match (known, self.last) {
             (Some(offset), _) => offset,
@@ -157,7 +163,7 @@ impl<'a, D: Disk> Blocks<'a, D> {
             };
             let is_small = header.padded_len() < LONG_BYTES as usize;
             self.ahead = if is_small { AHEAD_BYTES } else { PAGE };
-            self.last = BlockPlace {
+            self.last = BlockFilePosition {
                 segment: id,
                 seq: header.seq,
                 offset,
@@ -176,8 +182,8 @@ impl<'a, D: Disk> Blocks<'a, D> {
     /// Damaged entries are skipped.
     pub(super) async fn gather(
         &mut self,
-        group: &[(u32, &PlannedExtent)],
-        gathered: &mut Gathered,
+        group: &[(u32, &ExtentToSort)],
+        gathered: &mut SortBuffer,
     ) -> Result<(), WalError> {
         let seq = group.first().map_or(0, |(_, planned)| planned.extent.seq);
         let mut found = None;
@@ -232,13 +238,13 @@ impl<'a, D: Disk> Blocks<'a, D> {
     /// must read anyway, so that they are copied.
     async fn in_place(
         &mut self,
-        planned: &PlannedExtent,
-        (file, block): (FileId, u64),
+        planned: &ExtentToSort,
+        (file, block): (ShardFileId, u64),
         header: &BlockHeader,
         is_dense: bool,
-        gathered: &mut Gathered,
-    ) -> Result<Option<Row>, WalError> {
-        let Extent { offset, bytes, .. } = planned.extent;
+        gathered: &mut SortBuffer,
+    ) -> Result<Option<TableIndexRow>, WalError> {
+        let EntryExtent { offset, bytes, .. } = planned.extent;
         let rest = (HEADER_LEN as u32 + header.payload_len).saturating_sub(offset);
         if !is_dense && (bytes < LONG_BYTES || (planned.count > 1 && bytes < rest / 2)) {
             return Ok(None);
@@ -250,7 +256,7 @@ impl<'a, D: Disk> Blocks<'a, D> {
         let body = body.unwrap_or_default();
         let begin = entry_data(body, &entry_head(row.topic, row.ledger, row.first.into()));
         let first = begin.and_then(|at| body.get(at..)).unwrap_or_default();
-        let salted = Row {
+        let salted = TableIndexRow {
             salt: header.salt,
             ..row
         };
@@ -262,12 +268,14 @@ impl<'a, D: Disk> Blocks<'a, D> {
             return Ok(None);
         }
         let published_ms = publish_time(first);
-        Ok((published_ms > 0 && record_len <= rest).then_some(Row {
-            published_ms,
-            file,
-            offset: offset as u32,
-            len: if row.count == 1 { record_len } else { rest },
-            ..salted
-        }))
+        Ok(
+            (published_ms > 0 && record_len <= rest).then_some(TableIndexRow {
+                published_ms,
+                file,
+                offset: offset as u32,
+                len: if row.count == 1 { record_len } else { rest },
+                ..salted
+            }),
+        )
     }
 }

@@ -6,14 +6,14 @@
 
 use vela_base::invariant::broken;
 use vela_limiter::{Charge, Kind, Owner};
-use vela_log::catalog::{CatalogChange, Written};
-use vela_log::sorted::Job;
-use vela_log::{Feature, Record};
+use vela_log::catalog::{CatalogChange, CatalogJobResult};
+use vela_log::sorted::TableJob;
+use vela_log::{Feature, LogRecord};
 
-use super::Merger;
+use super::SortMergeScheduler;
 use super::decisions::begin;
-use crate::commit::{CommitLog, Survey};
-use crate::context::Context;
+use crate::commit::{CommitLog, IndexSurvey};
+use crate::context::EngineContext;
 use crate::settings::Settings;
 use crate::time::Now;
 
@@ -33,7 +33,7 @@ const REPLAYED_MAX: u64 = 32_768;
 const UNREAD_MS: u64 = 60_000;
 
 #[derive(Debug, Default)]
-pub(super) struct Catalogs {
+pub(super) struct CatalogJobState {
     /// Number of topics unloaded since an index scan last checked whether to sort their entries
     /// early.
     packed: usize,
@@ -53,7 +53,7 @@ pub(super) struct Catalogs {
     pub(super) job: Option<Charge>,
 }
 
-impl Merger {
+impl SortMergeScheduler {
     /// Records that `count` topics were unloaded, and schedules a check.
     pub(crate) fn note_packed(&mut self, count: usize, settings: &Settings, now: Now) {
         self.catalogs.packed += count;
@@ -66,7 +66,7 @@ impl Merger {
 
     /// Records that `bytes` of unloaded topic state were added, by unloading topics or by the
     /// shard's arrival on this core.
-    pub(crate) fn note_packed_bytes(&mut self, bytes: usize, cx: &Context, now: Now) {
+    pub(crate) fn note_packed_bytes(&mut self, bytes: usize, cx: &EngineContext, now: Now) {
         let share = cx.account.working_size() / BURST_PARTS / u64::from(cx.routing.shards().max(1));
         let burst = share.min(BURST_BYTES) as usize;
         self.catalogs.enough_bytes = burst / 2;
@@ -81,7 +81,7 @@ impl Merger {
     /// entries, and drops catalogs that have no live topic.
     pub(super) fn tend_catalogs(
         &mut self,
-        survey: &Survey,
+        survey: &IndexSurvey,
         commits: &mut CommitLog,
         settings: &Settings,
     ) {
@@ -113,7 +113,7 @@ impl Merger {
 
     /// Starts a catalog job if one is due. On a full disk, the state of unloaded topics stays in
     /// memory.
-    pub(super) fn begin_catalog(&mut self, commits: &mut CommitLog, cx: &mut Context) {
+    pub(super) fn begin_catalog(&mut self, commits: &mut CommitLog, cx: &mut EngineContext) {
         let all = commits.log.tables().catalog_list().iter();
         let readable = all.filter(|it| !self.stuck.contains_key(&it.file()));
         let is_due = commits.idle().storable() >= cx.settings.catalog_topics_min.max(1)
@@ -145,15 +145,15 @@ impl Merger {
                 Owner::BROKER,
                 job.memory().max(copies),
             ));
-            begin(&mut self.merge, Job::Catalog(job), false, commits, cx);
+            begin(&mut self.merge, TableJob::Catalog(job), false, commits, cx);
         }
     }
 
     pub(super) fn put_off_unread(
         &mut self,
-        written: &Written,
+        written: &CatalogJobResult,
         shard: u32,
-        cx: &mut Context,
+        cx: &mut EngineContext,
         now: Now,
     ) {
         for (file, error) in &written.unread {
@@ -163,7 +163,7 @@ impl Merger {
         }
     }
 
-    pub(super) fn adopt(&mut self, written: Written, commits: &mut CommitLog) {
+    pub(super) fn adopt(&mut self, written: CatalogJobResult, commits: &mut CommitLog) {
         let before = commits.log.tables().stored();
         let change = commits.idle.topics.adopt(written);
         self.change_catalogs(&change, commits);
@@ -187,7 +187,7 @@ impl Merger {
                 return broken!("shard {}: {damage}", commits.number);
             }
         };
-        commits.append(&Record::Catalogs {
+        commits.append(&LogRecord::Catalogs {
             change: &change.encode(),
         });
         for catalog in removed {

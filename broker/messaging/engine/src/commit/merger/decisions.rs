@@ -5,15 +5,18 @@ use rustc_hash::FxHashMap;
 use vela_limiter::Kind;
 use vela_log::block::PAGE;
 use vela_log::idle::TopicIds;
-use vela_log::sorted::policy::{self, Choice, DENSE_PERCENT, Reclaim};
-use vela_log::sorted::{CountJob, FileId, Floors, Job, MergeJob, SortJob, Work};
-use vela_log::wal::{Offloadable, Segment, Space};
+use vela_log::sorted::policy::{self, DENSE_PERCENT, MergeChoice, SpaceReclaimParams};
+use vela_log::sorted::{
+    BackgroundWork, FirstRetainedEntries, LiveBytesCountJob, LogSortJob, ShardFileId, TableJob,
+    TableMergeJob,
+};
+use vela_log::wal::{DiskSpaceState, OffloadCandidates, WalSegment};
 
-use super::{ERRORS_MAX, Merger, Slot, claimed, is_pressed};
+use super::{BackgroundJobSlot, ERRORS_MAX, SortMergeScheduler, claimed, is_pressed};
 use crate::commit::retired::overlaps;
-use crate::commit::survey::{Amount, Plan, Survey};
-use crate::commit::{CommitLog, Pending};
-use crate::context::Context;
+use crate::commit::survey::{ExtentTotals, IndexSurvey, SortPlan};
+use crate::commit::{AfterCommitAction, CommitLog};
+use crate::context::EngineContext;
 use crate::time::Now;
 
 /// While disk space is scarce, only files with less than this percentage of live data are
@@ -21,7 +24,7 @@ use crate::time::Now;
 const SCARCE_PERCENT: u64 = 5;
 /// Old entries that are still needed are sorted once they reach this number of index items
 /// (extents) or bytes.
-const WORTH_SORTING: Amount = Amount {
+const WORTH_SORTING: ExtentTotals = ExtentTotals {
     extents: 64,
     bytes: 1 << 20,
 };
@@ -39,15 +42,15 @@ const HEADROOM_DIVISOR: u64 = 16;
 /// Minimum size of a sort's buffer, in bytes, even when memory is short.
 const GATHER_MIN: u64 = 64 << 10;
 
-fn is_worth_sorting(amount: Amount) -> bool {
+fn is_worth_sorting(amount: ExtentTotals) -> bool {
     amount.extents >= WORTH_SORTING.extents || amount.bytes >= WORTH_SORTING.bytes
 }
 
 /// Returns the percentage of live data below which a file may be rewritten to reclaim space.
-fn percent(space: Space) -> u64 {
+fn percent(space: DiskSpaceState) -> u64 {
     match space {
-        Space::Ok | Space::Low => DENSE_PERCENT,
-        Space::Scarce | Space::Full => SCARCE_PERCENT,
+        DiskSpaceState::Ok | DiskSpaceState::Low => DENSE_PERCENT,
+        DiskSpaceState::Scarce | DiskSpaceState::Full => SCARCE_PERCENT,
     }
 }
 
@@ -57,13 +60,13 @@ fn scheduled(commits: &CommitLog) -> Option<TopicIds> {
     commits
         .log
         .scheduled()
-        .filter(|_| !commits.is_short_of_room())
+        .filter(|_| !commits.is_disk_space_low())
         .cloned()
 }
 
 /// Returns the bytes of entries that the next sort may buffer. Sorting frees memory, so the buffer
 /// shrinks under memory pressure but the sort never waits.
-fn gather_bytes(commits: &CommitLog, cx: &Context) -> usize {
+fn gather_bytes(commits: &CommitLog, cx: &EngineContext) -> usize {
     let account = &cx.account;
     let state = account.needed().saturating_sub(account.held(Kind::Buffers));
     let spare = account.full_mark().saturating_sub(state);
@@ -73,20 +76,20 @@ fn gather_bytes(commits: &CommitLog, cx: &Context) -> usize {
 }
 
 pub(super) fn begin(
-    slot: &mut Slot,
-    job: Job,
+    slot: &mut BackgroundJobSlot,
+    job: TableJob,
     frees_room: bool,
     commits: &CommitLog,
-    cx: &mut Context,
+    cx: &mut EngineContext,
 ) {
     (slot.is_running, slot.limits.frees_room) = (true, frees_room);
-    let work = Work::Job(job, slot.limits.clone());
+    let work = BackgroundWork::Job(job, slot.limits.clone());
     cx.effects.work.push((commits.number, work));
 }
 
-impl Merger {
+impl SortMergeScheduler {
     /// Acts on the results of the index scan (survey) after it has visited all topics.
-    pub(crate) fn end_survey(&mut self, commits: &mut CommitLog, cx: &mut Context, now: Now) {
+    pub(crate) fn end_survey(&mut self, commits: &mut CommitLog, cx: &mut EngineContext, now: Now) {
         let Some(mut survey) = self.survey.take() else {
             return;
         };
@@ -108,7 +111,7 @@ impl Merger {
         self.pending.0 = u64::from(is_worth_sorting(survey.needed)) * survey.needed.bytes;
         self.has_much_consumed = survey.consumed_aged.bytes > commits.log.segment_bytes();
         // On a full disk one file is deleted before the next is copied.
-        let is_short = commits.is_short_of_room();
+        let is_short = commits.is_disk_space_low();
         let may_write = !(commits.is_stuck() || (is_short && waiting > 0));
         // Offloading frees more disk space than a merge, which may even copy files that were
         // already offloaded.
@@ -159,18 +162,23 @@ impl Merger {
     }
 
     /// Returns whether the running sort reads from `segment`.
-    fn is_read(&self, segment: &Segment) -> bool {
+    fn is_read(&self, segment: &WalSegment) -> bool {
         let sorting = self.sorting.as_ref();
         sorting.is_some_and(|(blocks, _)| overlaps(blocks, segment))
     }
 
     /// Reports to the log which segments are referenced only by tables, and which tables the
     /// offload policies select.
-    fn report_offloadable(&self, survey: &Survey, commits: &mut CommitLog, cx: &mut Context) {
+    fn report_offloadable(
+        &self,
+        survey: &IndexSurvey,
+        commits: &mut CommitLog,
+        cx: &mut EngineContext,
+    ) {
         let sorted = survey.segments.iter().take_while(|(segment, live)| {
             live.extents == 0 && !self.is_read(segment) && !self.retired.keeps(segment)
         });
-        let files = Offloadable {
+        let files = OffloadCandidates {
             sorted_through: sorted.last().map_or(0, |(segment, _)| segment.id),
             tables: commits.log.tables().all().to_vec(),
             wanted: commits.offload.wanted,
@@ -178,7 +186,7 @@ impl Merger {
         match commits.is_committed() {
             true => cx.effects.offloadable.push((commits.number, files)),
             false if commits.is_stuck() => {}
-            false => commits.push_after(Pending::Offloadable(Box::new(files))),
+            false => commits.push_after(AfterCommitAction::Offloadable(Box::new(files))),
         }
     }
 
@@ -186,10 +194,10 @@ impl Merger {
     /// or offloading waits only for a checkpoint.
     fn drop_segments(
         &mut self,
-        survey: &Survey,
+        survey: &IndexSurvey,
         in_tables: &FxHashMap<u64, u64>,
         commits: &mut CommitLog,
-        cx: &mut Context,
+        cx: &mut EngineContext,
     ) -> u64 {
         let (mut dead, mut waiting) = (Vec::new(), 0);
         for (segment, live) in &survey.segments {
@@ -214,7 +222,7 @@ impl Merger {
             false if commits.is_committed() => {
                 cx.effects.drop_segments.push((commits.number, dead))
             }
-            false => commits.push_after(Pending::Drop { segments: dead }),
+            false => commits.push_after(AfterCommitAction::Drop { segments: dead }),
         }
         waiting
     }
@@ -223,7 +231,7 @@ impl Merger {
     /// old entries that are still needed. Returns `true` if there is something to sort.
     fn set_goal(
         &mut self,
-        survey: &Survey,
+        survey: &IndexSurvey,
         in_tables: &FxHashMap<u64, u64>,
         commits: &CommitLog,
     ) -> bool {
@@ -232,7 +240,7 @@ impl Merger {
             .iter()
             .filter(|(segment, live)| live.extents > 0 && segment.last_seq <= survey.aged);
         let (mut live, mut wasted, mut thin) = (0, 0, None);
-        let is_short = commits.is_short_of_room();
+        let is_short = commits.is_disk_space_low();
         self.dense.clear();
         for (segment, own) in aged {
             let own = own.bytes + in_tables.get(&segment.id).unwrap_or(&0);
@@ -270,9 +278,9 @@ impl Merger {
 
     /// Extends the sort goal to the blocks that offloading waits for. On a full disk there is no
     /// space for copies, so the entries stay in their segments.
-    fn raise_goal(&mut self, survey: &Survey, commits: &CommitLog) {
+    fn raise_goal(&mut self, survey: &IndexSurvey, commits: &CommitLog) {
         let hurried = commits.offload.hurried;
-        if !commits.is_short_of_room() {
+        if !commits.is_disk_space_low() {
             self.goal = (self.goal.0.max(hurried), true);
         } else if self.goal.0 == 0 {
             let mut due = (survey.segments.iter())
@@ -285,7 +293,13 @@ impl Merger {
         }
     }
 
-    fn begin_sort(&mut self, plan: Plan, commits: &CommitLog, cx: &mut Context, now: Now) {
+    fn begin_sort(
+        &mut self,
+        plan: SortPlan,
+        commits: &CommitLog,
+        cx: &mut EngineContext,
+        now: Now,
+    ) {
         let blocks = || plan.extents.iter().map(|planned| planned.extent.seq);
         let (Some(first), Some(last)) = (blocks().min(), blocks().max()) else {
             // There is nothing to sort: the scan has only now located the oldest index item, or
@@ -298,7 +312,7 @@ impl Merger {
             self.wants_survey |= plan.upto < goal && self.oldest <= goal;
             return;
         };
-        if commits.is_short_of_room() && plan.upto > self.goal.0 {
+        if commits.is_disk_space_low() && plan.upto > self.goal.0 {
             // The plan was made for an earlier sort goal, so scan again.
             self.wants_survey |= self.goal.0 >= self.oldest;
             return;
@@ -315,7 +329,7 @@ impl Merger {
         let fitting = blocks * (plan.most - plan.most / 8) as u64 / plan.due.max(1) as u64;
         self.window = fitting.clamp(1, WINDOW_MAX).min(4 * self.window);
         self.sorting = Some((first..=last, plan.rest));
-        let job = SortJob {
+        let job = LogSortJob {
             sort: commits.log.tables().next_sort(),
             extents: plan.extents,
             blocks: first..=last,
@@ -327,19 +341,19 @@ impl Merger {
             gather_bytes: gather_bytes(commits, cx),
         };
         let frees_room = self.goal.1 && plan.upto <= self.goal.0;
-        begin(&mut self.sort, Job::Sort(job), frees_room, commits, cx);
+        begin(&mut self.sort, TableJob::Sort(job), frees_room, commits, cx);
     }
 
     /// Starts a recount of the tables' live bytes if enough data was deleted since the last
     /// recount. Otherwise starts the merge that is due.
     fn begin_merge(
         &mut self,
-        survey: &Survey,
-        floors: Floors,
+        survey: &IndexSurvey,
+        floors: FirstRetainedEntries,
         commits: &mut CommitLog,
-        cx: &mut Context,
+        cx: &mut EngineContext,
     ) {
-        let (tables, is_short) = (commits.log.tables().all(), commits.is_short_of_room());
+        let (tables, is_short) = (commits.log.tables().all(), commits.is_disk_space_low());
         let seeks_waste = std::mem::take(&mut self.seeks_waste) || is_short;
         let live = survey.sorted_bytes.saturating_sub(survey.purgeable_bytes);
         let gap = claimed(commits) - live.cast_signed();
@@ -362,7 +376,7 @@ impl Merger {
             let tables = tables.to_vec();
             return begin(
                 &mut self.merge,
-                Job::Count(CountJob { tables, floors }),
+                TableJob::Count(LiveBytesCountJob { tables, floors }),
                 true,
                 commits,
                 cx,
@@ -371,18 +385,18 @@ impl Merger {
         if cx.settings.segment_cleaning_bytes_per_second == 0 {
             return;
         }
-        let is_stuck = |file: FileId| self.stuck.contains_key(&file);
+        let is_stuck = |file: ShardFileId| self.stuck.contains_key(&file);
         let lacking = commits
             .next_to_schedule(&floors, is_stuck)
             .filter(|_| !is_short);
-        let lacking = lacking.map(|table| (Choice::index_of(&table), false));
+        let lacking = lacking.map(|table| (MergeChoice::index_of(&table), false));
         let Some((choice, frees_room)) = self.choose(survey, seeks_waste, commits).or(lacking)
         else {
             return;
         };
         self.pending.1 = choice.bytes();
         self.frees_first &= frees_room;
-        let job = MergeJob {
+        let job = TableMergeJob {
             tables: choice.tables,
             empty: choice.empty,
             level: choice.level,
@@ -391,26 +405,32 @@ impl Merger {
             gather_bytes: gather_bytes(commits, cx) / 2,
             gives_up: self.merge.errors >= ERRORS_MAX,
         };
-        begin(&mut self.merge, Job::Merge(job), frees_room, commits, cx);
+        begin(
+            &mut self.merge,
+            TableJob::Merge(job),
+            frees_room,
+            commits,
+            cx,
+        );
     }
 
     /// Chooses a merge based on the number of tables or their wasted space. The returned flag is
     /// set if the merge's purpose is to free disk space.
     fn choose(
         &self,
-        survey: &Survey,
+        survey: &IndexSurvey,
         seeks_waste: bool,
         commits: &CommitLog,
-    ) -> Option<(Choice, bool)> {
-        let (tables, is_short) = (commits.log.tables().all(), commits.is_short_of_room());
-        let is_stuck = |file: FileId| self.stuck.contains_key(&file);
+    ) -> Option<(MergeChoice, bool)> {
+        let (tables, is_short) = (commits.log.tables().all(), commits.is_disk_space_low());
+        let is_stuck = |file: ShardFileId| self.stuck.contains_key(&file);
         let segment_bytes = commits.log.segment_bytes();
         let segment = |id: u64| {
             let index = survey.segments.binary_search_by_key(&id, |(it, _)| it.id);
             let (segment, live) = survey.segments.get(index.ok()?)?;
             (live.extents == 0).then_some(segment.bytes)
         };
-        let reclaim = Reclaim {
+        let reclaim = SpaceReclaimParams {
             segment_bytes,
             percent: percent(commits.space),
             // A failed merge may have run out of disk space, so rewrite only one file at a time.

@@ -4,13 +4,13 @@
 const PERIOD_MS: u64 = 5000;
 
 #[derive(Debug, Default)]
-pub(super) struct Intake {
+pub(super) struct LogGrowthRate {
     /// The start time of the measurement period, and the log's total bytes at that time.
     since: Option<(u64, u64)>,
     bytes_per_second: u64,
 }
 
-impl Intake {
+impl LogGrowthRate {
     /// Returns a job's rate limit in bytes per second: `configured`, or more if that is too slow to
     /// keep up with the log's growth.
     pub(super) fn job_rate(&mut self, configured: u64, log_bytes: u64, now_ms: u64) -> u64 {
@@ -34,7 +34,7 @@ mod tests {
 
     #[test]
     fn jobs_get_faster_only_while_the_log_grows_fast() {
-        let mut intake = Intake::default();
+        let mut intake = LogGrowthRate::default();
         let rates = [(0, 0), (10, 10), (1010, 20), (1010, 21), (1010, 30)];
         let rates = rates.map(|(bytes, second)| intake.job_rate(64, bytes, second * 1000));
         assert_eq!(rates, [64, 64, 400, 400, 64]);

@@ -2,7 +2,7 @@
 //! regardless of its size.
 
 use crate::commit::CommitLog;
-use crate::context::Context;
+use crate::context::EngineContext;
 use crate::time::Now;
 
 /// Maximum time to postpone sorting old entries that amount to less than one segment, in
@@ -14,13 +14,19 @@ const AGE_MS_MIN: u64 = 30_000;
 
 /// The deadline until which a small sort is postponed to save object store requests.
 #[derive(Debug, Default)]
-pub(super) struct SmallSorts {
+pub(super) struct SmallSortDelay {
     due_ms: Option<u64>,
 }
 
-impl SmallSorts {
+impl SmallSortDelay {
     /// Updates the deadline, given the bytes of old entries that an index scan found worth sorting.
-    pub(super) fn note(&mut self, bytes: Option<u64>, commits: &CommitLog, cx: &Context, now: Now) {
+    pub(super) fn note(
+        &mut self,
+        bytes: Option<u64>,
+        commits: &CommitLog,
+        cx: &EngineContext,
+        now: Now,
+    ) {
         let has_journal = commits.log.config().beat_ms > 0 || cx.sealing.follows_commits();
         let waits = has_journal
             && cx.settings.segment_cleaning_interval_ms >= AGE_MS_MIN

@@ -4,20 +4,20 @@ use std::sync::Arc;
 
 use vela_limiter::{Charge, Kind, OutOfMemory, Owner};
 
-use super::Watchers;
-use crate::context::Context;
+use super::SessionWatchers;
+use crate::context::EngineContext;
 use crate::cost;
-use crate::message::{CoreId, ListScope, ToCore};
+use crate::message::{CoreId, CoreMessage, TopicListScope};
 use crate::name::shard_of_stored;
-use crate::session::Connection;
-use crate::watch::{PatternError, TopicPattern, Watcher};
+use crate::session::SessionConnection;
+use crate::watch::{PatternError, TopicListWatcher, TopicPattern};
 
 /// The protobuf overhead (tag and length) of one topic name in a response, in bytes.
 const NAME_HEAD: usize = 3;
 
 /// A list of topics that is being collected.
 #[derive(Debug)]
-pub(super) struct Listing {
+pub(super) struct PendingTopicListing {
     pub(super) request_id: u64,
     /// Cores that have not answered.
     pub(super) missing: CoreId,
@@ -29,8 +29,8 @@ pub(super) struct Listing {
     pub(super) matched: Vec<Arc<str>>,
     /// The hash of the topic list that the client already has.
     pub(super) hash: Option<String>,
-    pub(super) answer: ListingFor,
-    pub(super) scope: ListScope,
+    pub(super) answer: TopicListingPurpose,
+    pub(super) scope: TopicListScope,
     /// The version of the routing table when the cores were asked.
     pub(super) routing: Option<u64>,
     /// Whether the list is collected from the whole cluster. That may take long, so frames are
@@ -46,21 +46,21 @@ pub(super) struct Listing {
 }
 
 #[derive(Debug)]
-pub(super) enum ListingFor {
+pub(super) enum TopicListingPurpose {
     /// GET_TOPICS_OF_NAMESPACE, filtered by the pattern.
     List(Option<TopicPattern>),
     /// WATCH_TOPIC_LIST, filtered by the pattern of this watcher.
     Watcher(u64),
 }
 
-impl Listing {
+impl PendingTopicListing {
     pub(super) fn new(
         request_id: u64,
         hash: Option<String>,
-        answer: ListingFor,
-        scope: ListScope,
+        answer: TopicListingPurpose,
+        scope: TopicListScope,
     ) -> Box<Self> {
-        Box::new(Listing {
+        Box::new(PendingTopicListing {
             request_id,
             missing: 0,
             names: Vec::new(),
@@ -78,13 +78,13 @@ impl Listing {
         })
     }
 
-    pub(super) fn ask_for_more(&mut self, conn: &Connection, cx: &mut Context) {
+    pub(super) fn ask_for_more(&mut self, conn: &SessionConnection, cx: &mut EngineContext) {
         for after in self.unfinished.drain(..) {
             let core = cx
                 .routing
                 .owner(shard_of_stored(&after, cx.routing.shards()));
             let more = Box::new((self.scope.clone(), after));
-            cx.post(core, ToCore::ListMoreTopics(conn.me, more));
+            cx.post(core, CoreMessage::ListMoreTopics(conn.me, more));
             self.missing += 1;
         }
     }
@@ -92,7 +92,7 @@ impl Listing {
     /// Reserves memory for the names matched since the last call. Each name is copied into the
     /// response, and again when that is encoded. The tenant's consumer share is charged, because
     /// pattern consumers need topic lists.
-    pub(super) fn reserve(&mut self, cx: &Context) -> Result<(), OutOfMemory> {
+    pub(super) fn reserve(&mut self, cx: &EngineContext) -> Result<(), OutOfMemory> {
         if self.charged == 0 {
             let owner = Owner::consumers_of(cost::tenant_of(&self.scope.namespace));
             self.charge = cx.account.charge(Kind::Consumers, owner, 0);
@@ -109,7 +109,7 @@ impl Listing {
 
     /// Switches to the overlong pattern if the unfiltered list has outgrown a frame. Returns `true`
     /// if the listing must restart.
-    pub(super) fn adopt_long_pattern(&mut self, cx: &Context) -> bool {
+    pub(super) fn adopt_long_pattern(&mut self, cx: &EngineContext) -> bool {
         let text = self
             .long_pattern
             .take_if(|_| self.bytes > cx.settings.max_message_size as usize);
@@ -117,19 +117,19 @@ impl Listing {
         let Some(Ok(pattern)) = text.as_deref().map(TopicPattern::parse) else {
             return false;
         };
-        self.answer = ListingFor::List(Some(pattern));
+        self.answer = TopicListingPurpose::List(Some(pattern));
         true
     }
 
     /// Matches names while the budget `left` lasts. True when none are left.
     pub(super) fn filter(
         &mut self,
-        watchers: &Watchers,
+        watchers: &SessionWatchers,
         left: &mut usize,
     ) -> Result<bool, PatternError> {
         let pattern = match &self.answer {
-            ListingFor::List(pattern) => pattern.as_ref(),
-            ListingFor::Watcher(id) => watchers.get(id).map(Watcher::pattern),
+            TopicListingPurpose::List(pattern) => pattern.as_ref(),
+            TopicListingPurpose::Watcher(id) => watchers.get(id).map(TopicListWatcher::pattern),
         };
         let Some(pattern) = pattern else {
             self.matched.append(&mut self.names);

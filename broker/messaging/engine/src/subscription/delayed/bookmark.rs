@@ -6,14 +6,14 @@
 //! acknowledgments that the bookmark relies on.
 
 use bytes::{Buf, BufMut};
-use vela_log::sorted::DueKey;
+use vela_log::sorted::DeliveryTimeKey;
 use vela_log::state::BOOKMARKS;
 use vela_log::{CursorId, Feature, Position, TopicState};
 
 use super::super::Subscription;
-use super::Rule;
-use super::queue::Queue;
-use super::stretches::Stretch;
+use super::DelayedDeliveryRule;
+use super::queue::DelayedQueue;
+use super::stretches::DelayedLogRange;
 use crate::commit::CommitLog;
 
 /// Maximum number of unacknowledged entries listed in a bookmark. The bookmark ends before the
@@ -28,16 +28,16 @@ const RENEW_ENTRIES: usize = 16_384;
 /// A resume point for delayed delivery. Every unacknowledged entry up to `read` is either listed in
 /// `open`, or is delayed with a (delivery time, position) key of `from` or later.
 #[derive(Eq, PartialEq, Debug)]
-pub(super) struct Bookmark {
+pub(super) struct DelayedBookmark {
     read: Position,
-    from: DueKey,
+    from: DeliveryTimeKey,
     open: Box<[Position]>,
 }
 
-impl Bookmark {
+impl DelayedBookmark {
     /// Builds a bookmark from the current state. Returns `None` while an entry whose delivery time
     /// was lost is due.
-    fn of(sub: &Subscription, queue: &Queue, state: &TopicState) -> Option<Self> {
+    fn of(sub: &Subscription, queue: &DelayedQueue, state: &TopicState) -> Option<Self> {
         let acks = sub.acks(state);
         let from = queue
             .least_key(|at| acks.is_acked(at))
@@ -62,7 +62,7 @@ impl Bookmark {
         open.dedup();
         let read = open.get(OPEN_MAX).map_or(sub.read, |at| at.before());
         open.truncate(OPEN_MAX);
-        Some(Bookmark {
+        Some(DelayedBookmark {
             read,
             from,
             open: open.into(),
@@ -87,7 +87,7 @@ impl Bookmark {
         let at_ms = value.try_get_u64_le().ok()?;
         let mut number = || value.try_get_i64_le().ok();
         let mut positions = std::iter::from_fn(|| Some(Position::new(number()?, number()?)));
-        Some(Bookmark {
+        Some(DelayedBookmark {
             from: (at_ms, positions.next()?),
             read: positions.next()?,
             open: positions.collect(),
@@ -98,20 +98,20 @@ impl Bookmark {
 /// Tracks the activity since the bookmark was last updated. After a crash, about that many entries
 /// are read again.
 #[derive(Default)]
-pub(super) struct Renewal {
+pub(super) struct BookmarkRenewal {
     entries: usize,
     /// The time of the last update, in monotonic milliseconds.
     at_ms: u64,
 }
 
-impl Renewal {
+impl BookmarkRenewal {
     /// Counts an entry that was delayed or dispatched.
     pub(super) fn note(&mut self) {
         self.entries += 1;
     }
 
     /// Returns whether the bookmark should be updated now, and resets the count if so.
-    pub(super) fn is_due(&mut self, rule: &Rule, now_ms: u64) -> bool {
+    pub(super) fn is_due(&mut self, rule: &DelayedDeliveryRule, now_ms: u64) -> bool {
         let is_old = self.entries > 0 && now_ms >= self.at_ms + RENEW_MS;
         let is_due = is_old || self.entries > rule.limit.min(RENEW_ENTRIES);
         if is_due {
@@ -129,7 +129,9 @@ fn property(cursor: CursorId) -> String {
 pub(crate) fn load(sub: &mut Subscription, state: &TopicState) {
     let cursor = sub.cursor.filter(|_| !state.properties.is_empty());
     let value = cursor.and_then(|cursor| state.properties.get(&property(cursor)));
-    sub.delayed.bookmark = value.and_then(|it| Bookmark::decode(it)).map(Box::new);
+    sub.delayed.bookmark = value
+        .and_then(|it| DelayedBookmark::decode(it))
+        .map(Box::new);
 }
 
 /// Brings the bookmark up to date. A subscription with few delayed entries has none.
@@ -138,8 +140,9 @@ pub(crate) fn renew(sub: &mut Subscription, commits: &mut CommitLog, state: &mut
         return forget(sub, commits, state);
     };
     let old = sub.delayed.bookmark.as_deref();
-    let is_better = |new: &Bookmark| old.is_none_or(|old| old.read <= new.read && old != new);
-    let Some(new) = Bookmark::of(sub, queue, state).filter(is_better) else {
+    let is_better =
+        |new: &DelayedBookmark| old.is_none_or(|old| old.read <= new.read && old != new);
+    let Some(new) = DelayedBookmark::of(sub, queue, state).filter(is_better) else {
         return;
     };
     // A broker that supports only older storage formats would not delete the property on a seek.
@@ -179,6 +182,6 @@ pub(crate) fn resume(sub: &mut Subscription, state: &TopicState) {
         sub.read = last;
         sub.replay.extend(open);
         let queue = &mut sub.delayed.active.get_or_insert_default().queue;
-        queue.far.insert(Stretch { first, last, from });
+        queue.far.insert(DelayedLogRange { first, last, from });
     }
 }

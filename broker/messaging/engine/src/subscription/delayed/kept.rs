@@ -10,7 +10,7 @@ use bytes::Bytes;
 pub(super) const ENTRY_BYTES: usize = 144;
 
 /// A delayed entry held in memory.
-pub(super) struct Kept {
+pub(super) struct DelayedEntry {
     /// The delivery time, or 0 if the entry was lost to damage and its time is unknown.
     pub(super) at_ms: u64,
     /// A copy of the stored bytes, for small entries. Due entries are scattered over the log, so
@@ -18,58 +18,58 @@ pub(super) struct Kept {
     pub(super) copy: Option<Bytes>,
 }
 
-impl Kept {
+impl DelayedEntry {
     pub(super) fn bytes(&self) -> usize {
         ENTRY_BYTES + self.copy.as_ref().map_or(0, Bytes::len)
     }
 }
 
-/// The capacity of a [`KeptMap`].
+/// The capacity of a [`DelayedEntryMap`].
 #[derive(Copy, Clone)]
-pub(super) struct Room {
+pub(super) struct DelayedMapCapacity {
     pub(super) entries: usize,
     pub(super) bytes: usize,
 }
 
 /// An ordered map of delayed entries that tracks its memory usage.
-pub(super) struct KeptMap<K> {
-    entries: BTreeMap<K, Kept>,
+pub(super) struct DelayedEntryMap<K> {
+    entries: BTreeMap<K, DelayedEntry>,
     bytes: usize,
 }
 
-impl<K> Default for KeptMap<K> {
+impl<K> Default for DelayedEntryMap<K> {
     fn default() -> Self {
-        KeptMap {
+        DelayedEntryMap {
             entries: BTreeMap::new(),
             bytes: 0,
         }
     }
 }
 
-impl<K> Deref for KeptMap<K> {
-    type Target = BTreeMap<K, Kept>;
+impl<K> Deref for DelayedEntryMap<K> {
+    type Target = BTreeMap<K, DelayedEntry>;
 
     fn deref(&self) -> &Self::Target {
         &self.entries
     }
 }
 
-impl<K: Ord> KeptMap<K> {
+impl<K: Ord> DelayedEntryMap<K> {
     pub(super) fn bytes(&self) -> usize {
         self.bytes
     }
 
     /// Returns whether the map is full. The last inserted entry may exceed the byte limit.
-    pub(super) fn fills(&self, room: Room) -> bool {
+    pub(super) fn fills(&self, room: DelayedMapCapacity) -> bool {
         self.entries.len() >= room.entries || self.bytes >= room.bytes
     }
 
-    pub(super) fn insert(&mut self, key: K, entry: Kept) {
+    pub(super) fn insert(&mut self, key: K, entry: DelayedEntry) {
         self.bytes += entry.bytes();
         self.bytes -= self.entries.insert(key, entry).map_or(0, |old| old.bytes());
     }
 
-    pub(super) fn remove(&mut self, key: &K) -> Option<Kept> {
+    pub(super) fn remove(&mut self, key: &K) -> Option<DelayedEntry> {
         self.entries
             .remove(key)
             .inspect(|old| self.bytes -= old.bytes())
@@ -92,7 +92,7 @@ impl<K: Ord> KeptMap<K> {
         self.bytes -= removed.map(|(_, old)| old.bytes()).sum::<usize>();
     }
 
-    pub(super) fn into_entries(self) -> BTreeMap<K, Kept> {
+    pub(super) fn into_entries(self) -> BTreeMap<K, DelayedEntry> {
         self.entries
     }
 }

@@ -1,6 +1,6 @@
 //! Delayed delivery: entries whose `deliver_at_time` is in the future, on Shared and Key_Shared subscriptions.
 //!
-//! Dispatch puts such an entry aside when it first reads it ([`Delayed::put_aside`]); it costs no permits and stays in
+//! Dispatch puts such an entry aside when it first reads it ([`DelayedTracker::put_aside`]); it costs no permits and stays in
 //! the backlog. At its time it is *due* and is dispatched like any other entry.
 //!
 //! Every unacknowledged entry up to the read position is in flight, reserved by a transaction, in the [`queue`], or in
@@ -17,17 +17,17 @@ mod timing;
 
 use bytes::Bytes;
 use vela_log::Position;
-use vela_log::sorted::DueKey;
+use vela_log::sorted::DeliveryTimeKey;
 
-use self::bookmark::Bookmark;
-use self::queue::Queue;
+use self::bookmark::DelayedBookmark;
+use self::queue::DelayedQueue;
 pub(super) use self::reading::{end_pass, read_ahead, read_on};
 pub(crate) use self::timing::{is_short, limit};
-use super::leftovers::Leftovers;
+use super::leftovers::DeferredDrops;
 
 /// The policy for delayed delivery.
 #[derive(Copy, Clone, Eq, PartialEq, Debug)]
-pub(crate) struct Rule {
+pub(crate) struct DelayedDeliveryRule {
     /// If false, all entries are delivered at once.
     pub(crate) enabled: bool,
     /// `delayedDeliveryTickTimeMillis`, at least 1.
@@ -42,7 +42,7 @@ pub(crate) struct Rule {
     pub(crate) is_short: bool,
 }
 
-impl Rule {
+impl DelayedDeliveryRule {
     /// Whether an entry with the delivery time `at_ms` is delayed at `now_ms`, both since the Unix epoch.
     pub(crate) fn delays(&self, at_ms: u64, now_ms: u64) -> bool {
         let early = if self.strict { 0 } else { self.tick_ms };
@@ -69,10 +69,10 @@ impl Rule {
 
 /// The state of a subscription that currently has delayed entries.
 #[derive(Default)]
-struct Active {
-    queue: Queue,
-    reader: reading::Reader,
-    renewal: bookmark::Renewal,
+struct ActiveDelayedState {
+    queue: DelayedQueue,
+    reader: reading::RefillState,
+    renewal: bookmark::BookmarkRenewal,
     /// Whether new entries must wait because some overdue entries are not yet loaded or marked as
     /// due. New entries with the same keys must not overtake those.
     holds_new: bool,
@@ -80,16 +80,16 @@ struct Active {
 
 /// The delayed entries of one subscription. All times are milliseconds since the Unix epoch.
 #[derive(Default)]
-pub(crate) struct Delayed {
-    active: Option<Box<Active>>,
-    bookmark: Option<Box<Bookmark>>,
+pub(crate) struct DelayedTracker {
+    active: Option<Box<ActiveDelayedState>>,
+    bookmark: Option<Box<DelayedBookmark>>,
     /// When the subscription's timer fires, in monotonic milliseconds.
     timer: Option<u64>,
 }
 
-impl Delayed {
+impl DelayedTracker {
     #[inline]
-    fn queue(&self) -> Option<&Queue> {
+    fn queue(&self) -> Option<&DelayedQueue> {
         self.active.as_ref().map(|active| &active.queue)
     }
 
@@ -127,7 +127,7 @@ impl Delayed {
 
     /// Returns the number of due, undispatched entries at or after `first`.
     pub(crate) fn due_from(&self, first: Position) -> usize {
-        let count = |queue: &Queue| queue.due().len() - queue.due().range(..first).count();
+        let count = |queue: &DelayedQueue| queue.due().len() - queue.due().range(..first).count();
         self.queue().map_or(0, count)
     }
 
@@ -142,7 +142,7 @@ impl Delayed {
     }
 
     /// Returns whether the entry is waiting in memory for its delivery time.
-    pub(super) fn has(&self, key: DueKey) -> bool {
+    pub(super) fn has(&self, key: DeliveryTimeKey) -> bool {
         self.queue().is_some_and(|it| it.has(key))
     }
 
@@ -155,7 +155,7 @@ impl Delayed {
     /// track the rest, in bytes.
     pub(crate) fn memory(&self) -> usize {
         self.queue()
-            .map_or(0, |it| size_of::<Active>() + it.memory())
+            .map_or(0, |it| size_of::<ActiveDelayedState>() + it.memory())
     }
 
     /// Returns the approximate memory in bytes, including the bookmark.
@@ -165,20 +165,26 @@ impl Delayed {
 
     /// Whether a new entry with the delivery time `at_ms` must wait. One that is due within a tick may be delivered
     /// early, but must not overtake an entry that waits for the same or an earlier time.
-    pub(super) fn holds_back(&self, rule: &Rule, at_ms: u64, now_ms: u64) -> bool {
+    pub(super) fn holds_back(&self, rule: &DelayedDeliveryRule, at_ms: u64, now_ms: u64) -> bool {
         rule.delays(at_ms, now_ms)
             || (rule.enabled && self.next_time().is_some_and(|at| at <= at_ms))
     }
 
     /// Holds an entry back until its delivery time.
-    pub(super) fn put_aside(&mut self, key: DueKey, data: &[u8], rule: &Rule, now_ms: u64) {
+    pub(super) fn put_aside(
+        &mut self,
+        key: DeliveryTimeKey,
+        data: &[u8],
+        rule: &DelayedDeliveryRule,
+        now_ms: u64,
+    ) {
         let active = self.active.get_or_insert_default();
         active.renewal.note();
         active.queue.put(key, data, rule, now_ms);
     }
 
     /// Records that an entry with a delivery time was dispatched.
-    pub(super) fn let_go(&mut self, key: DueKey, rule: &Rule, now_ms: u64) {
+    pub(super) fn let_go(&mut self, key: DeliveryTimeKey, rule: &DelayedDeliveryRule, now_ms: u64) {
         if let Some(active) = &mut self.active {
             active.renewal.note();
             active.queue.let_go(key, rule, now_ms);
@@ -208,7 +214,7 @@ impl Delayed {
     }
 
     /// Clears everything but the bookmark and the timer, which then fires without effect.
-    pub(super) fn clear(&mut self, leftovers: &mut Leftovers) {
+    pub(super) fn clear(&mut self, leftovers: &mut DeferredDrops) {
         if let Some(active) = self.active.take() {
             active.queue.discard(leftovers);
         }

@@ -7,13 +7,13 @@
 
 use bytes::Bytes;
 use vela_log::Position;
-use vela_log::sorted::DueKey;
+use vela_log::sorted::DeliveryTimeKey;
 
-use super::Rule;
-use super::kept::{ENTRY_BYTES, Kept, KeptMap, Room};
-use super::sent::Sent;
-use super::stretches::Stretches;
-use crate::subscription::leftovers::Leftovers;
+use super::DelayedDeliveryRule;
+use super::kept::{DelayedEntry, DelayedEntryMap, DelayedMapCapacity, ENTRY_BYTES};
+use super::sent::RecentlySentDelayed;
+use super::stretches::DelayedLogRanges;
+use crate::subscription::leftovers::DeferredDrops;
 
 /// How long before its earliest delivery time a log range of delayed entries (stretch) is read, in
 /// milliseconds.
@@ -28,7 +28,7 @@ pub(super) const DISTANT_MAX: usize = 1024;
 const MANY: usize = 256;
 /// The largest entry of which a copy is kept, in bytes.
 const COPY_MAX: usize = 2000;
-/// The byte budget of each queue stage, per entry allowed by [`Rule::limit`].
+/// The byte budget of each queue stage, per entry allowed by [`DelayedDeliveryRule::limit`].
 const SOON_BYTES: usize = 128;
 const DUE_BYTES: usize = 32;
 const SENT_BYTES: usize = 96;
@@ -39,29 +39,29 @@ const LEAST_BYTES: usize = 16 << 10;
 /// `1 / REFILL_PARTS` of the capacity.
 const REFILL_PARTS: usize = 3;
 
-fn room(rule: &Rule, bytes_each: usize) -> Room {
-    Room {
+fn room(rule: &DelayedDeliveryRule, bytes_each: usize) -> DelayedMapCapacity {
+    DelayedMapCapacity {
         entries: rule.limit.max(1),
         bytes: (rule.limit * bytes_each).max(LEAST_BYTES),
     }
 }
 
 #[derive(Default)]
-pub(super) struct Queue {
+pub(super) struct DelayedQueue {
     /// The log ranges that contain the delayed entries that are not in memory.
-    pub(super) far: Stretches,
-    soon: KeptMap<DueKey>,
+    pub(super) far: DelayedLogRanges,
+    soon: DelayedEntryMap<DeliveryTimeKey>,
     /// No further log range is read until this entry is due, because enough entries follow it in
     /// `soon`.
-    refill_after: Option<DueKey>,
-    due: KeptMap<Position>,
+    refill_after: Option<DeliveryTimeKey>,
+    due: DelayedEntryMap<Position>,
     /// Whether `due` was full and accepts no entries until it is empty. Otherwise newly due entries
     /// at earlier positions would starve its last entries.
     is_draining: bool,
-    pub(super) sent: Sent,
+    pub(super) sent: RecentlySentDelayed,
 }
 
-impl Queue {
+impl DelayedQueue {
     /// Returns whether no entry is waiting or due.
     pub(super) fn is_empty(&self) -> bool {
         self.soon.is_empty() && self.due.is_empty() && self.far.earliest().is_none()
@@ -75,16 +75,16 @@ impl Queue {
         self.soon.bytes() + self.due.bytes() + self.sent.memory() + self.far.memory()
     }
 
-    /// Returns the smallest [`Rule::limit`] that would hold the waiting entries.
+    /// Returns the smallest [`DelayedDeliveryRule::limit`] that would hold the waiting entries.
     pub(super) fn used(&self) -> usize {
         self.soon.bytes() / SOON_BYTES
     }
 
-    pub(super) fn due(&self) -> &KeptMap<Position> {
+    pub(super) fn due(&self) -> &DelayedEntryMap<Position> {
         &self.due
     }
 
-    pub(super) fn has(&self, key: DueKey) -> bool {
+    pub(super) fn has(&self, key: DeliveryTimeKey) -> bool {
         self.soon.contains_key(&key)
     }
 
@@ -101,7 +101,7 @@ impl Queue {
         (self.soon.keys().map(|key| key.1)).chain(self.due.keys().copied())
     }
 
-    fn next_key(&self) -> Option<DueKey> {
+    fn next_key(&self) -> Option<DeliveryTimeKey> {
         let soon = self.soon.keys().next().copied();
         soon.into_iter().chain(self.far.earliest()).min()
     }
@@ -112,7 +112,7 @@ impl Queue {
 
     /// Returns a lower bound on the (delivery time, position) keys of the unacknowledged entries in
     /// all stages.
-    pub(super) fn least_key(&self, is_acked: impl Fn(Position) -> bool) -> Option<DueKey> {
+    pub(super) fn least_key(&self, is_acked: impl Fn(Position) -> bool) -> Option<DeliveryTimeKey> {
         let entries = self.due.iter().chain(self.sent.entries().iter());
         let keys = entries.map(|(position, entry)| (entry.at_ms, *position));
         keys.fold(self.next_key(), |least, key| {
@@ -123,7 +123,13 @@ impl Queue {
 
     /// Adds an entry that was read from the log: to memory if it fits, otherwise to the tracked log
     /// ranges.
-    pub(super) fn put(&mut self, key: DueKey, data: &[u8], rule: &Rule, now_ms: u64) {
+    pub(super) fn put(
+        &mut self,
+        key: DeliveryTimeKey,
+        data: &[u8],
+        rule: &DelayedDeliveryRule,
+        now_ms: u64,
+    ) {
         // A slice would keep its whole block alive.
         let copy = || (data.len() <= COPY_MAX).then(|| Bytes::copy_from_slice(data));
         if !self.offer(key, copy, rule, now_ms) {
@@ -135,9 +141,9 @@ impl Queue {
     /// entries fill the capacity.
     pub(super) fn offer(
         &mut self,
-        key: DueKey,
+        key: DeliveryTimeKey,
         copy: impl FnOnce() -> Option<Bytes>,
-        rule: &Rule,
+        rule: &DelayedDeliveryRule,
         now_ms: u64,
     ) -> bool {
         let is_distant = key.0 > rule.due(now_ms).saturating_add(NEAR_MS);
@@ -151,20 +157,20 @@ impl Queue {
                 self.evict_last();
             }
             let (at_ms, copy) = (key.0, if rule.is_short { None } else { copy() });
-            self.soon.insert(key, Kept { at_ms, copy });
+            self.soon.insert(key, DelayedEntry { at_ms, copy });
             self.shrink(rule, COPY_MAX.div_ceil(ENTRY_BYTES));
         }
         true
     }
 
-    fn has_too_many(&self, rule: &Rule) -> bool {
+    fn has_too_many(&self, rule: &DelayedDeliveryRule) -> bool {
         let room = room(rule, SOON_BYTES);
         self.soon.len() > room.entries || self.soon.bytes() > room.bytes + 2 * COPY_MAX
     }
 
     /// Evicts up to `most` of the latest entries while the queue is over capacity. If memory is
     /// low, then also drops the copies of entry data.
-    pub(super) fn shrink(&mut self, rule: &Rule, most: usize) {
+    pub(super) fn shrink(&mut self, rule: &DelayedDeliveryRule, most: usize) {
         for _ in 0..most {
             if !self.has_too_many(rule) {
                 break;
@@ -189,7 +195,7 @@ impl Queue {
     pub(super) fn put_lost(&mut self, position: Position) {
         self.due.insert(
             position,
-            Kept {
+            DelayedEntry {
                 at_ms: 0,
                 copy: None,
             },
@@ -198,7 +204,7 @@ impl Queue {
 
     /// Returns the entry that becomes due next, or `None` if `due` is draining or an earlier log
     /// range must be read first.
-    fn next_soon(&self) -> Option<DueKey> {
+    fn next_soon(&self) -> Option<DeliveryTimeKey> {
         let first = *self.soon.keys().next().filter(|_| !self.is_draining)?;
         self.far
             .earliest()
@@ -208,7 +214,12 @@ impl Queue {
 
     /// Marks a bounded number of entries whose delivery time has passed as due. Entries for which
     /// `waits` is false are dropped instead.
-    pub(super) fn promote(&mut self, rule: &Rule, now_ms: u64, waits: impl Fn(Position) -> bool) {
+    pub(super) fn promote(
+        &mut self,
+        rule: &DelayedDeliveryRule,
+        now_ms: u64,
+        waits: impl Fn(Position) -> bool,
+    ) {
         let room = room(rule, DUE_BYTES);
         for _ in 0..rule.step() {
             let Some(key) = self.next_soon().filter(|key| key.0 <= rule.due(now_ms)) else {
@@ -232,21 +243,24 @@ impl Queue {
 
     /// Records an entry as sent. An entry that was never delayed and is long overdue is omitted,
     /// because it would move the bookmark far back.
-    pub(super) fn let_go(&mut self, key: DueKey, rule: &Rule, now_ms: u64) {
+    pub(super) fn let_go(&mut self, key: DeliveryTimeKey, rule: &DelayedDeliveryRule, now_ms: u64) {
         let (at_ms, position) = key;
         let (due, oldest) = (self.due.get(&position), self.sent.oldest());
         let is_recent = at_ms.saturating_add(NEAR_MS) > now_ms || oldest.is_some_and(|it| it < key);
         let is_wanted = (due.is_some() || is_recent) && (oldest.is_some() || self.is_large());
         if is_wanted {
             let copy = due.and_then(|entry| entry.copy.clone());
-            self.sent
-                .push(position, Kept { at_ms, copy }, room(rule, SENT_BYTES));
+            self.sent.push(
+                position,
+                DelayedEntry { at_ms, copy },
+                room(rule, SENT_BYTES),
+            );
         }
     }
 
     /// Returns when to read the earliest log range, or `None` if there is none or enough entries
     /// are in memory for now.
-    fn refill_time(&self, rule: &Rule) -> Option<u64> {
+    fn refill_time(&self, rule: &DelayedDeliveryRule) -> Option<u64> {
         let far = self.far.earliest()?;
         let first = self.soon.keys().next().copied();
         let has_enough = first
@@ -258,14 +272,14 @@ impl Queue {
     }
 
     /// Returns whether the earliest log range of delayed entries should be read now.
-    pub(super) fn wants_refill(&self, rule: &Rule, now_ms: u64) -> bool {
+    pub(super) fn wants_refill(&self, rule: &DelayedDeliveryRule, now_ms: u64) -> bool {
         self.refill_time(rule)
             .is_some_and(|at| at <= rule.due(now_ms))
     }
 
     /// Postpones the next refill if enough in-memory entries are due before the earliest log range.
     /// Takes linear time in the number of those entries.
-    pub(super) fn plan_refill(&mut self, rule: &Rule) {
+    pub(super) fn plan_refill(&mut self, rule: &DelayedDeliveryRule) {
         let room = room(rule, SOON_BYTES);
         let (mut entries, mut bytes) = (0, 0);
         self.refill_after = self.far.earliest().and_then(|far| {
@@ -279,7 +293,7 @@ impl Queue {
 
     /// Returns the next time at which an entry becomes due or a log range must be read. A pending
     /// read is ignored, because its completion wakes the topic.
-    pub(super) fn next_work(&self, rule: &Rule, is_reading: bool) -> Option<u64> {
+    pub(super) fn next_work(&self, rule: &DelayedDeliveryRule, is_reading: bool) -> Option<u64> {
         if self.has_too_many(rule) {
             return Some(0);
         }
@@ -298,7 +312,7 @@ impl Queue {
     }
 
     /// Hands the entries to `leftovers`, which frees them over several event loop iterations.
-    pub(super) fn discard(self, leftovers: &mut Leftovers) {
+    pub(super) fn discard(self, leftovers: &mut DeferredDrops) {
         leftovers.take(&mut self.soon.into_entries());
         leftovers.take(&mut self.due.into_entries());
         leftovers.take(&mut self.sent.into_entries());

@@ -1,14 +1,14 @@
 //! Refills the delayed queue from its earliest log range (stretch), using the tables' delivery-time
 //! indexes (schedules) or else a scan of the log.
 
-use vela_log::sorted::{DueRows, Lookup};
-use vela_log::{Position, Read, ReadHint, TopicState};
+use vela_log::sorted::{DelayIndexLookup, DelayedEntryRows};
+use vela_log::{LogEntryRead, Position, SequentialReadHint, TopicState};
 
 use super::super::content::delivery_time;
-use super::super::{Log, Subscription};
-use super::queue::Queue;
-use super::stretches::Stretch;
-use super::{Active, Rule, bookmark};
+use super::super::{Subscription, TopicLogView};
+use super::queue::DelayedQueue;
+use super::stretches::DelayedLogRange;
+use super::{ActiveDelayedState, DelayedDeliveryRule, bookmark};
 use crate::keys::TopicKey;
 use crate::time::Now;
 
@@ -22,8 +22,8 @@ const REQUEST_MS: u64 = 1000;
 
 /// The state for refilling the delayed queue from the log. Times are monotonic milliseconds.
 #[derive(Default)]
-pub(super) struct Reader {
-    hint: ReadHint,
+pub(super) struct RefillState {
+    hint: SequentialReadHint,
     /// Whether the last dispatch pass started a read that is still pending.
     is_waiting: bool,
     /// Whether rows of a delivery-time index were requested. Their log range must not change
@@ -33,9 +33,9 @@ pub(super) struct Reader {
     request_at: u64,
 }
 
-impl Active {
+impl ActiveDelayedState {
     /// Returns when the next dispatch pass has work to do, in milliseconds since the Unix epoch.
-    pub(super) fn next_work(&self, rule: &Rule) -> Option<u64> {
+    pub(super) fn next_work(&self, rule: &DelayedDeliveryRule) -> Option<u64> {
         self.queue.next_work(rule, self.reader.is_waiting)
     }
 }
@@ -49,16 +49,16 @@ fn waits(sub: &Subscription, state: &TopicState, at: Position) -> bool {
 /// Begins a dispatch pass: reads part of a log range whose entries are due soon, and marks entries
 /// as due. Returns the approximate number of entries processed.
 pub(crate) fn read_on(
-    log: &mut Log<'_>,
+    log: &mut TopicLogView<'_>,
     sub: &mut Subscription,
     topic: TopicKey,
-    rule: &Rule,
+    rule: &DelayedDeliveryRule,
     now: Now,
 ) -> usize {
     let Some(mut active) = sub.delayed.active.take() else {
         return 0;
     };
-    let Active { queue, reader, .. } = &mut *active;
+    let ActiveDelayedState { queue, reader, .. } = &mut *active;
     queue
         .sent
         .forget_acked(|at| sub.acks(log.state).is_acked(at));
@@ -69,7 +69,7 @@ pub(crate) fn read_on(
     }
     let (refills, due) = (queue.wants_refill(rule, now.wall_ms), queue.due().len());
     if refills {
-        Refill {
+        DelayedRefill {
             log,
             sub,
             queue,
@@ -93,7 +93,12 @@ pub(crate) fn read_on(
 }
 
 /// Ends a dispatch pass. Returns `true` if another pass should run immediately.
-pub(crate) fn end_pass(log: &mut Log<'_>, sub: &mut Subscription, rule: &Rule, now: Now) -> bool {
+pub(crate) fn end_pass(
+    log: &mut TopicLogView<'_>,
+    sub: &mut Subscription,
+    rule: &DelayedDeliveryRule,
+    now: Now,
+) -> bool {
     sub.memory.note(usize::MAX);
     let Some(active) = sub
         .delayed
@@ -124,7 +129,7 @@ pub(crate) fn end_pass(log: &mut Log<'_>, sub: &mut Subscription, rule: &Rule, n
 
 /// Prefetches the next due entries while dispatch waits for a read. Due entries are scattered, so
 /// each needs its own read.
-pub(crate) fn read_ahead(log: &mut Log<'_>, sub: &Subscription) {
+pub(crate) fn read_ahead(log: &mut TopicLogView<'_>, sub: &Subscription) {
     let due = sub
         .delayed
         .queue()
@@ -136,22 +141,22 @@ pub(crate) fn read_ahead(log: &mut Log<'_>, sub: &Subscription) {
         if entry.copy.is_none() && Some(*at) <= log.state.ledgers.last_sorted() {
             log.commits
                 .log
-                .read_kept(log.state, *at, &mut ReadHint::default());
+                .read_skipping_lost(log.state, *at, &mut SequentialReadHint::default());
         }
     }
 }
 
 /// One event loop iteration's work on the earliest log range of delayed entries.
-struct Refill<'a, 'l> {
-    log: &'a mut Log<'l>,
+struct DelayedRefill<'a, 'l> {
+    log: &'a mut TopicLogView<'l>,
     sub: &'a mut Subscription,
-    queue: &'a mut Queue,
-    reader: &'a mut Reader,
-    rule: &'a Rule,
+    queue: &'a mut DelayedQueue,
+    reader: &'a mut RefillState,
+    rule: &'a DelayedDeliveryRule,
     now: Now,
 }
 
-impl Refill<'_, '_> {
+impl DelayedRefill<'_, '_> {
     fn step(&mut self) {
         let (state, log) = (&*self.log.state, &mut self.log.commits.log);
         let through = log.indexed_through(&state.ledgers, state.id);
@@ -165,23 +170,25 @@ impl Refill<'_, '_> {
             }
         }
         // The entries may have expired since their index rows were requested.
-        let Some(Stretch { first, last, from }) = far.scheduled() else {
+        let Some(DelayedLogRange { first, last, from }) = far.scheduled() else {
             return;
         };
         if Some(last) > through {
             return far.unschedule();
         }
         match log.due_rows(&state.ledgers, state.id, from, first, last) {
-            Lookup::Ready(rows) => self.take_rows(rows),
-            Lookup::Miss => (self.reader.is_waiting, self.reader.wants_rows) = (true, true),
-            Lookup::Unindexed => {
+            DelayIndexLookup::Ready(rows) => self.take_rows(rows),
+            DelayIndexLookup::Miss => {
+                (self.reader.is_waiting, self.reader.wants_rows) = (true, true)
+            }
+            DelayIndexLookup::Unindexed => {
                 self.reader.retry_at = self.now.ms + RETRY_MS;
                 far.unschedule();
             }
         }
     }
 
-    fn take_rows(&mut self, DueRows { rows, next }: DueRows) {
+    fn take_rows(&mut self, DelayedEntryRows { rows, next }: DelayedEntryRows) {
         let refused = rows.into_iter().find_map(|row| {
             let key = (row.at_ms, row.position);
             let is_done = !waits(self.sub, self.log.state, row.position)
@@ -195,7 +202,7 @@ impl Refill<'_, '_> {
 
     /// Scans the start of a log range (stretch). Entries that do not fit in memory form new ranges,
     /// keyed by their actual delivery times.
-    fn scan(&mut self, stretch: Stretch) {
+    fn scan(&mut self, stretch: DelayedLogRange) {
         let state = &*self.log.state;
         let following = |sub: &Subscription, after: Position| {
             let next = sub.acks(state).next_unacked(&state.ledgers, after);
@@ -209,12 +216,12 @@ impl Refill<'_, '_> {
                     .log
                     .commits
                     .log
-                    .read_kept(state, at, &mut self.reader.hint)
+                    .read_skipping_lost(state, at, &mut self.reader.hint)
                 {
-                    Read::Entry(data) => found.push((at, data)),
-                    Read::Gone => {}
-                    unread @ (Read::Miss | Read::Corrupt) => {
-                        if unread == Read::Corrupt {
+                    LogEntryRead::Entry(data) => found.push((at, data)),
+                    LogEntryRead::Gone => {}
+                    unread @ (LogEntryRead::Miss | LogEntryRead::Corrupt) => {
+                        if unread == LogEntryRead::Corrupt {
                             self.sub.stop_at(state, at);
                         }
                         self.reader.is_waiting = true;
@@ -226,7 +233,7 @@ impl Refill<'_, '_> {
         }
         // Reinsert the unscanned remainder first, so that no new range overlaps it.
         if let Some(first) = next {
-            self.queue.far.insert(Stretch { first, ..stretch });
+            self.queue.far.insert(DelayedLogRange { first, ..stretch });
         }
         for (at, data) in found {
             match delivery_time(&data) {

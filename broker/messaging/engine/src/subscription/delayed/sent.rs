@@ -4,35 +4,40 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use vela_log::Position;
-use vela_log::sorted::DueKey;
+use vela_log::sorted::DeliveryTimeKey;
 
-use super::kept::{ENTRY_BYTES, Kept, KeptMap, Room};
+use super::kept::{DelayedEntry, DelayedEntryMap, DelayedMapCapacity, ENTRY_BYTES};
 
 #[derive(Default)]
-pub(super) struct Sent {
-    entries: KeptMap<Position>,
+pub(super) struct RecentlySentDelayed {
+    entries: DelayedEntryMap<Position>,
     /// The entries' keys in dispatch order, oldest first.
-    order: VecDeque<DueKey>,
+    order: VecDeque<DeliveryTimeKey>,
     /// The number of oldest entries whose cached data has been dropped.
     bare: usize,
 }
 
-impl Sent {
-    pub(super) fn entries(&self) -> &KeptMap<Position> {
+impl RecentlySentDelayed {
+    pub(super) fn entries(&self) -> &DelayedEntryMap<Position> {
         &self.entries
     }
 
-    pub(super) fn oldest(&self) -> Option<DueKey> {
+    pub(super) fn oldest(&self) -> Option<DeliveryTimeKey> {
         self.order.front().copied()
     }
 
     pub(super) fn memory(&self) -> usize {
-        self.entries.bytes() + self.order.capacity() * size_of::<DueKey>()
+        self.entries.bytes() + self.order.capacity() * size_of::<DeliveryTimeKey>()
     }
 
     /// Adds an entry. Cached data may use only a third of the capacity, so that large entries do
     /// not displace the delivery times.
-    pub(super) fn push(&mut self, position: Position, entry: Kept, room: Room) {
+    pub(super) fn push(
+        &mut self,
+        position: Position,
+        entry: DelayedEntry,
+        room: DelayedMapCapacity,
+    ) {
         if self.entries.contains_key(&position) {
             return;
         }
@@ -75,7 +80,7 @@ impl Sent {
         }
     }
 
-    pub(super) fn into_entries(self) -> BTreeMap<Position, Kept> {
+    pub(super) fn into_entries(self) -> BTreeMap<Position, DelayedEntry> {
         self.entries.into_entries()
     }
 }

@@ -1,7 +1,7 @@
 //! Ranges of the log (stretches) that contain the delayed entries that are not in memory.
 
 use vela_log::Position;
-use vela_log::sorted::DueKey;
+use vela_log::sorted::DeliveryTimeKey;
 
 /// Maximum number of log ranges not covered by a delivery-time index. Beyond this limit, adjacent
 /// ranges are merged.
@@ -13,15 +13,15 @@ const DISORDER_MS: u64 = 1000;
 
 /// The delayed entries in `first..=last` whose (delivery time, position) keys are `from` or later.
 #[derive(Copy, Clone, Eq, PartialEq, Debug)]
-pub(super) struct Stretch {
+pub(super) struct DelayedLogRange {
     pub(super) first: Position,
     pub(super) last: Position,
-    pub(super) from: DueKey,
+    pub(super) from: DeliveryTimeKey,
 }
 
-impl Stretch {
-    fn join(self, other: Stretch) -> Stretch {
-        Stretch {
+impl DelayedLogRange {
+    fn join(self, other: DelayedLogRange) -> DelayedLogRange {
+        DelayedLogRange {
             first: self.first.min(other.first),
             last: self.last.max(other.last),
             from: self.from.min(other.from),
@@ -30,13 +30,13 @@ impl Stretch {
 }
 
 #[derive(Default)]
-pub(super) struct Stretches {
+pub(super) struct DelayedLogRanges {
     /// The range that is read through the tables' delivery-time indexes (schedules). It may overlap
     /// the scanned ranges.
-    scheduled: Option<Stretch>,
+    scheduled: Option<DelayedLogRange>,
     /// The ranges that must be scanned, sorted and non-overlapping.
-    scanned: Vec<Stretch>,
-    earliest: Option<DueKey>,
+    scanned: Vec<DelayedLogRange>,
+    earliest: Option<DeliveryTimeKey>,
     /// The number of times [`SPAN`] has been doubled.
     doublings: u32,
     previous_ms: u64,
@@ -45,15 +45,15 @@ pub(super) struct Stretches {
     pub(super) disorder: usize,
 }
 
-impl Stretches {
+impl DelayedLogRanges {
     /// Returns a lower bound on the keys of the entries in all ranges, or `None` if there is no
     /// range.
-    pub(super) fn earliest(&self) -> Option<DueKey> {
+    pub(super) fn earliest(&self) -> Option<DeliveryTimeKey> {
         self.earliest
     }
 
     pub(super) fn memory(&self) -> usize {
-        self.scanned.capacity() * size_of::<Stretch>()
+        self.scanned.capacity() * size_of::<DelayedLogRange>()
     }
 
     fn changed(&mut self) {
@@ -61,17 +61,17 @@ impl Stretches {
         self.earliest = all.map(|stretch| stretch.from).min();
     }
 
-    pub(super) fn add(&mut self, from: DueKey) {
+    pub(super) fn add(&mut self, from: DeliveryTimeKey) {
         let (at_ms, position) = from;
         let previous_ms = std::mem::replace(&mut self.previous_ms, at_ms);
         self.disorder += usize::from(at_ms.saturating_add(DISORDER_MS) < previous_ms);
-        let new = Stretch {
+        let new = DelayedLogRange {
             first: position,
             last: position,
             from,
         };
         let after = self.scanned.partition_point(|it| it.first <= position);
-        let is_close = |it: &&mut Stretch| {
+        let is_close = |it: &&mut DelayedLogRange| {
             position <= it.last
                 || (it.first.ledger == position.ledger
                     && position.entry - it.first.entry < SPAN << self.doublings)
@@ -90,16 +90,19 @@ impl Stretches {
                 // they do not each create a range.
                 let start = Position::new(position.ledger, position.entry / SPAN * SPAN);
                 let first = free.map_or(start, |free| start.max(free));
-                self.insert(Stretch { first, ..new });
+                self.insert(DelayedLogRange { first, ..new });
             }
         }
     }
 
     /// Adds a range that must be scanned, merging it with overlapping ranges.
-    pub(super) fn insert(&mut self, new: Stretch) {
+    pub(super) fn insert(&mut self, new: DelayedLogRange) {
         let start = self.scanned.partition_point(|it| it.last < new.first);
         let end = self.scanned.partition_point(|it| it.first <= new.last);
-        let joined = self.scanned.drain(start..end).fold(new, Stretch::join);
+        let joined = self
+            .scanned
+            .drain(start..end)
+            .fold(new, DelayedLogRange::join);
         self.scanned.insert(start, joined);
         self.earliest = Some(self.earliest.map_or(new.from, |it| it.min(new.from)));
         if self.scanned.len() > MAX {
@@ -128,7 +131,7 @@ impl Stretches {
         self.scanned.retain_mut(|stretch| {
             if stretch.first <= through {
                 let last = stretch.last.min(through);
-                let part = Stretch { last, ..*stretch };
+                let part = DelayedLogRange { last, ..*stretch };
                 self.scheduled = Some(self.scheduled.map_or(part, |it| it.join(part)));
                 stretch.first = Position::new(last.ledger, last.entry + 1);
             }
@@ -139,17 +142,17 @@ impl Stretches {
         }
     }
 
-    pub(super) fn scheduled(&self) -> Option<Stretch> {
+    pub(super) fn scheduled(&self) -> Option<DelayedLogRange> {
         self.scheduled
     }
 
     /// Records that the delivery-time indexes have been read up to `next`, or to their end if
     /// `next` is `None`.
-    pub(super) fn advance_scheduled(&mut self, next: Option<DueKey>) {
+    pub(super) fn advance_scheduled(&mut self, next: Option<DeliveryTimeKey>) {
         self.scheduled = self
             .scheduled
             .zip(next)
-            .map(|(it, from)| Stretch { from, ..it });
+            .map(|(it, from)| DelayedLogRange { from, ..it });
         self.changed();
     }
 
@@ -161,7 +164,7 @@ impl Stretches {
     }
 
     /// Removes and returns the earliest range, if it is one that must be scanned.
-    pub(super) fn take_scanned(&mut self) -> Option<Stretch> {
+    pub(super) fn take_scanned(&mut self) -> Option<DelayedLogRange> {
         let at = self
             .scanned
             .iter()

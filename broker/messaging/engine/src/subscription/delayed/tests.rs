@@ -5,10 +5,10 @@ use std::collections::BTreeSet;
 use proptest::prelude::*;
 
 use super::queue::DISTANT_MAX;
-use super::stretches::{MAX, Stretch, Stretches};
+use super::stretches::{DelayedLogRange, DelayedLogRanges, MAX};
 use super::*;
 
-const RULE: Rule = Rule {
+const RULE: DelayedDeliveryRule = DelayedDeliveryRule {
     is_short: false,
     enabled: true,
     tick_ms: 1000,
@@ -20,13 +20,13 @@ fn at(entry: u64) -> Position {
     Position::new(1 + (entry / 50_000) as i64, (entry % 50_000) as i64)
 }
 
-fn covers(stretch: &Stretch, key: DueKey) -> bool {
+fn covers(stretch: &DelayedLogRange, key: DeliveryTimeKey) -> bool {
     (stretch.first..=stretch.last).contains(&key.1) && stretch.from <= key
 }
 
 #[test]
 fn memory_has_few_distant_entries_and_a_bounded_size_of_near_ones() {
-    let mut queue = Queue::default();
+    let mut queue = DelayedQueue::default();
     let spread = |n: u64| 1 + n.wrapping_mul(2_654_435_761) % 59_999;
     for n in 0..100_000 {
         queue.put((1_000_000 + spread(n), at(n)), &[0; 64], &RULE, 0);
@@ -40,7 +40,7 @@ fn memory_has_few_distant_entries_and_a_bounded_size_of_near_ones() {
 
 #[test]
 fn joined_stretches_still_cover_every_entry() {
-    let mut stretches = Stretches::default();
+    let mut stretches = DelayedLogRanges::default();
     let keys = (0..5000).map(|n| (1 + n * 31 % 977, at(n * 7919 % 5000 * 13_000)));
     keys.clone().for_each(|key| stretches.add(key));
     let all: Vec<_> = std::iter::from_fn(|| stretches.take_scanned()).collect();
@@ -52,7 +52,10 @@ fn joined_stretches_still_cover_every_entry() {
 
 #[test]
 fn a_due_entry_is_not_overtaken_for_ever_by_earlier_positions() {
-    let (mut queue, rule) = (Queue::default(), Rule { limit: 2, ..RULE });
+    let (mut queue, rule) = (
+        DelayedQueue::default(),
+        DelayedDeliveryRule { limit: 2, ..RULE },
+    );
     let mut taken = Vec::new();
     for time in 1..=4 {
         queue.put((time, at(100 - time)), b"job", &rule, time);
@@ -68,7 +71,7 @@ fn a_due_entry_is_not_overtaken_for_ever_by_earlier_positions() {
 
 #[test]
 fn large_sent_entries_lose_their_copies_before_their_times() {
-    let mut queue = Queue::default();
+    let mut queue = DelayedQueue::default();
     queue.far.add((u64::MAX, at(0)));
     for n in 1..=20_000 {
         queue.put((n, at(n)), &[0; 1000], &RULE, n);
@@ -83,7 +86,10 @@ fn large_sent_entries_lose_their_copies_before_their_times() {
 
 #[test]
 fn a_queue_asks_for_passes_until_it_fits_a_lower_limit() {
-    let (mut queue, lower) = (Queue::default(), Rule { limit: 256, ..RULE });
+    let (mut queue, lower) = (
+        DelayedQueue::default(),
+        DelayedDeliveryRule { limit: 256, ..RULE },
+    );
     (0..1000).for_each(|n| queue.put((50_000, at(n)), &[0; 1900], &RULE, 0));
     while queue.next_work(&lower, false) == Some(0) {
         queue.shrink(&lower, lower.step());
@@ -100,7 +106,7 @@ proptest! {
         times in prop::collection::btree_map(0_u64..9_000, 1_u64..60, 1..100),
         sorted_each_step in 0_u64..200,
     ) {
-        let (mut queue, rule) = (Queue::default(), Rule { limit, ..RULE });
+        let (mut queue, rule) = (DelayedQueue::default(), DelayedDeliveryRule { limit, ..RULE });
         let keys = times.iter().map(|(entry, time)| (time * 3000, at(*entry)));
         keys.clone().for_each(|key| queue.put(key, b"job", &rule, 0));
         let (mut log, mut now, mut steps) = (BTreeSet::from_iter(keys), 0, 0);

@@ -4,8 +4,8 @@
 use vela_limiter::{Account, Kind};
 
 use super::queue::LIMIT_BYTES;
-use super::{Delayed, Queue, Rule};
-use crate::context::Context;
+use super::{DelayedDeliveryRule, DelayedQueue, DelayedTracker};
+use crate::context::EngineContext;
 use crate::settings::Settings;
 use crate::time::Now;
 
@@ -46,11 +46,16 @@ pub(crate) fn limit(subscriptions: usize, settings: &Settings) -> usize {
         .min(settings.delayed_delivery_max_entries_in_memory as usize)
 }
 
-impl Delayed {
+impl DelayedTracker {
     /// Returns `rule` with its entry limit adjusted to the available memory. `subscriptions` is the
     /// number of subscriptions with delayed messages.
     #[inline]
-    pub(crate) fn within_memory(&self, rule: Rule, cx: &Context, subscriptions: usize) -> Rule {
+    pub(crate) fn within_memory(
+        &self,
+        rule: DelayedDeliveryRule,
+        cx: &EngineContext,
+        subscriptions: usize,
+    ) -> DelayedDeliveryRule {
         match holds_little(&cx.account) {
             true => rule,
             false => self.within_share(rule, cx, subscriptions),
@@ -59,7 +64,12 @@ impl Delayed {
 
     /// Lowers the entry limit while delivery state exceeds its share of memory. Queues halve with
     /// each pass until they have equal shares.
-    fn within_share(&self, rule: Rule, cx: &Context, subscriptions: usize) -> Rule {
+    fn within_share(
+        &self,
+        rule: DelayedDeliveryRule,
+        cx: &EngineContext,
+        subscriptions: usize,
+    ) -> DelayedDeliveryRule {
         let (account, is_short) = (&cx.account, is_short(&cx.account));
         let share = |parts: u64| {
             let of_core = account.working_size() / parts / u64::from(cx.cores.max(1));
@@ -68,12 +78,12 @@ impl Delayed {
         let most = if is_short {
             share(SHORT_PARTS)
         } else if account.held(Kind::Deliveries) > account.working_size() / MEMORY_PARTS {
-            share(MEMORY_PARTS).max(self.queue().map_or(0, Queue::used) / 2)
+            share(MEMORY_PARTS).max(self.queue().map_or(0, DelayedQueue::used) / 2)
         } else {
             rule.limit
         };
         let limit = rule.limit.min(most);
-        Rule {
+        DelayedDeliveryRule {
             limit,
             is_short,
             ..rule
@@ -83,13 +93,13 @@ impl Delayed {
     /// Returns whether, after a pass with `rule`, another pass could free memory if memory [becomes
     /// short](is_short).
     #[inline]
-    pub(crate) fn could_give_way(&self, rule: &Rule) -> bool {
+    pub(crate) fn could_give_way(&self, rule: &DelayedDeliveryRule) -> bool {
         !self.is_empty() && !rule.is_short
     }
 
     /// Returns when the next messages may be due, in monotonic milliseconds.
     #[inline]
-    pub(crate) fn deadline(&self, rule: &Rule, now: Now) -> Option<u64> {
+    pub(crate) fn deadline(&self, rule: &DelayedDeliveryRule, now: Now) -> Option<u64> {
         let at = rule.check_time(self.active.as_ref()?.next_work(rule)?);
         let ahead = at.saturating_sub(now.wall_ms).clamp(1, RECHECK_MS);
         Some(now.ms.saturating_add(ahead))

@@ -1,8 +1,8 @@
 //! Blocks a consumer or subscription that has reached its limit of unacknowledged messages.
 
-use crate::context::Context;
+use crate::context::EngineContext;
 use crate::keys::ConsumerKey;
-use crate::subscription::dispatcher::Candidate;
+use crate::subscription::dispatcher::DispatchCandidate;
 use crate::subscription::held_chunks::acknowledgeable;
 use crate::subscription::{Subscription, losses};
 
@@ -11,9 +11,9 @@ use crate::subscription::{Subscription, losses};
 #[inline(always)]
 pub(super) fn block_if_reached(
     sub: &mut Subscription,
-    cx: &Context,
+    cx: &EngineContext,
     index: ConsumerKey,
-    candidate: &Candidate,
+    candidate: &DispatchCandidate,
     unacked: u64,
 ) {
     let limit = sub.max_unacked_per_consumer(cx);

@@ -2,19 +2,19 @@
 
 use vela_log::Position;
 
-use super::{DispatchPass, Source};
-use crate::compaction::View;
+use super::{DispatchPass, DispatchSource};
+use crate::compaction::CompactedView;
 use crate::subscription::selection;
 
 impl DispatchPass<'_, '_> {
     /// Returns the next entry to dispatch: first parked entries that can be delivered now; then
     /// redelivered, due and selector-queued entries, in log order; then new entries.
     #[inline(always)]
-    pub(super) fn next<const SELECTS: bool>(&mut self) -> Option<(Position, Source)> {
+    pub(super) fn next<const SELECTS: bool>(&mut self) -> Option<(Position, DispatchSource)> {
         if let Some(position) = self.aside() {
-            return Some((position, Source::Aside));
+            return Some((position, DispatchSource::Aside));
         }
-        let unblocks = !self.sub.blocked && !self.sub.stopped && self.sub.dispatcher.reads_on();
+        let unblocks = !self.sub.blocked && !self.sub.stopped && self.sub.dispatcher.may_read_new();
         let due = if unblocks { self.due() } else { None };
         let queued = if SELECTS && unblocks {
             self.queued()
@@ -27,22 +27,22 @@ impl DispatchPass<'_, '_> {
                 .chain(self.sub.replay.first())
                 .all(|it| queued < *it)
         {
-            return Some((queued, Source::Queued));
+            return Some((queued, DispatchSource::Queued));
         }
         while let Some(position) = self.sub.replay.first().copied() {
             if due.is_some_and(|due| due < position) {
                 break;
             }
             if !self.sub.acks(self.log.state).is_acked(position) {
-                return Some((position, Source::Replay));
+                return Some((position, DispatchSource::Replay));
             }
             self.sub.replay.pop_first();
         }
         if let Some(due) = due {
-            return Some((due, Source::Due));
+            return Some((due, DispatchSource::Due));
         }
         if let Some(queued) = queued {
-            return Some((queued, Source::Queued));
+            return Some((queued, DispatchSource::Queued));
         }
         if !unblocks || self.sub.delayed.holds_new() {
             return None;
@@ -55,7 +55,7 @@ impl DispatchPass<'_, '_> {
             }
             self.sub.pass_deferred(self.log.state);
         }
-        Some((self.next_new()?, Source::New))
+        Some((self.next_new()?, DispatchSource::New))
     }
 
     /// Returns the next entry that has never been read. The cursor is consulted only once per range
@@ -78,14 +78,14 @@ impl DispatchPass<'_, '_> {
 
     /// The next entry of the compacted view. After the last one, the horizon is passed as if it were acknowledged.
     #[cold]
-    fn next_compacted(&mut self, view: &View) -> Option<(Position, Source)> {
+    fn next_compacted(&mut self, view: &CompactedView) -> Option<(Position, DispatchSource)> {
         let position;
         (position, self.compacted) = match self.sub.next_compacted(self.log, view) {
             Ok(Some((entry, open))) => (entry.position, open.then_some(entry)),
             Ok(None) => (view.horizon, None),
             Err(why) => return self.wait(why),
         };
-        Some((position, Source::Compacted))
+        Some((position, DispatchSource::Compacted))
     }
 
     #[inline(always)]
@@ -105,7 +105,7 @@ impl DispatchPass<'_, '_> {
             if !self.sub.acks(self.log.state).is_acked(position) {
                 return Some(position);
             }
-            self.taken(position, Source::Queued);
+            self.taken(position, DispatchSource::Queued);
         }
     }
 
@@ -113,30 +113,30 @@ impl DispatchPass<'_, '_> {
     #[inline(always)]
     fn aside(&mut self) -> Option<Position> {
         loop {
-            let position = self.sub.dispatcher.aside(&self.sub.consumers)?;
+            let position = self.sub.dispatcher.next_parked(&self.sub.consumers)?;
             if !self.sub.acks(self.log.state).is_acked(position) {
                 return Some(position);
             }
-            self.sub.dispatcher.forget(position);
+            self.sub.dispatcher.remove_parked(position);
         }
     }
 
     #[inline(always)]
-    pub(super) fn taken(&mut self, position: Position, source: Source) {
+    pub(super) fn taken(&mut self, position: Position, source: DispatchSource) {
         match source {
-            Source::Aside => {
-                self.sub.dispatcher.forget(position);
+            DispatchSource::Aside => {
+                self.sub.dispatcher.remove_parked(position);
             }
-            Source::Replay => {
+            DispatchSource::Replay => {
                 self.sub.replay.remove(&position);
             }
-            Source::Queued => self
+            DispatchSource::Queued => self
                 .sub
                 .selection
                 .iter_mut()
                 .for_each(|it| it.unqueue(position)),
-            Source::Due => _ = self.sub.delayed.take(position),
-            Source::New | Source::Compacted => self.sub.read = position,
+            DispatchSource::Due => _ = self.sub.delayed.take(position),
+            DispatchSource::New | DispatchSource::Compacted => self.sub.read = position,
         }
     }
 }

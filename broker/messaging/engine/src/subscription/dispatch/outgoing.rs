@@ -12,7 +12,7 @@ use crate::subscription::permits::Permits;
 const CHECKSUM_VERSION: i32 = 11;
 
 /// An entry that goes to a consumer.
-pub(crate) struct Chosen {
+pub(crate) struct OutgoingEntry {
     pub(crate) data: Bytes,
     /// The number of messages in the stored entry, and (`sent_count`) in `data`.
     pub(crate) count: u32,
@@ -25,16 +25,16 @@ pub(crate) struct Chosen {
 
 /// The message id and extra redelivery count of a MESSAGE. They distinguish an excerpt (a batch
 /// filtered by a selector) from other parts of the same entry.
-pub(crate) struct Label {
+pub(crate) struct DeliveryLabel {
     pub(crate) id: Position,
     /// Added to the redelivery count of the entry.
     pub(crate) retries: u32,
 }
 
-impl Label {
+impl DeliveryLabel {
     #[inline]
     pub(crate) fn whole(id: Position) -> Self {
-        Label { id, retries: 0 }
+        DeliveryLabel { id, retries: 0 }
     }
 }
 

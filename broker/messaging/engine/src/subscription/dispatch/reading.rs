@@ -2,27 +2,32 @@
 
 use bytes::Bytes;
 use vela_log::shard::probable_len;
-use vela_log::{Position, Read, given_up};
+use vela_log::{LogEntryRead, Position, given_up};
 
-use super::{DispatchPass, ENTRY_COST, Source};
-use crate::compaction::Unread;
+use super::{DispatchPass, DispatchSource, ENTRY_COST};
+use crate::compaction::CompactedReadError;
 use crate::subscription::delayed;
 
 impl DispatchPass<'_, '_> {
     /// Reads an entry. `None`: it must be read from disk first, or is damaged. `Some(None)`: it has been trimmed.
     #[inline(always)]
-    pub(super) fn read(&mut self, position: Position, source: Source) -> Option<Option<Bytes>> {
+    pub(super) fn read(
+        &mut self,
+        position: Position,
+        source: DispatchSource,
+    ) -> Option<Option<Bytes>> {
         let hint = match source {
-            Source::New => &mut self.sub.hint,
-            Source::Aside | Source::Replay | Source::Due | Source::Queued => {
-                match self.sub.delayed.copy_of(position) {
-                    Some(copy) if self.log.state.ledgers.contains(position) => {
-                        return Some(Some(copy));
-                    }
-                    _ => &mut self.sub.replay_hint,
+            DispatchSource::New => &mut self.sub.hint,
+            DispatchSource::Aside
+            | DispatchSource::Replay
+            | DispatchSource::Due
+            | DispatchSource::Queued => match self.sub.delayed.copy_of(position) {
+                Some(copy) if self.log.state.ledgers.contains(position) => {
+                    return Some(Some(copy));
                 }
-            }
-            Source::Compacted => {
+                _ => &mut self.sub.replay_hint,
+            },
+            DispatchSource::Compacted => {
                 return Some(self.compacted.as_ref().map(|entry| entry.data.clone()));
             }
         };
@@ -33,11 +38,13 @@ impl DispatchPass<'_, '_> {
             .log
             .read_entry(&state.ledgers, state.id, position, hint)
         {
-            Read::Entry(data) => Some(Some(data)),
-            Read::Gone => Some(None),
-            Read::Miss => self.await_read(position),
-            Read::Corrupt if given_up::contains(state, position) => Some(Some(Bytes::new())),
-            Read::Corrupt => self.wait(Unread::Damaged(position)),
+            LogEntryRead::Entry(data) => Some(Some(data)),
+            LogEntryRead::Gone => Some(None),
+            LogEntryRead::Miss => self.await_read(position),
+            LogEntryRead::Corrupt if given_up::contains(state, position) => {
+                Some(Some(Bytes::new()))
+            }
+            LogEntryRead::Corrupt => self.wait(CompactedReadError::Damaged(position)),
         }
     }
 
@@ -45,7 +52,7 @@ impl DispatchPass<'_, '_> {
     /// block, so that topics sharing the block can read it together.
     #[cold]
     fn await_read<T>(&mut self, position: Position) -> Option<T> {
-        let (nothing, ledgers) = (self.wait(Unread::Miss), &self.log.state.ledgers);
+        let (nothing, ledgers) = (self.wait(CompactedReadError::Miss), &self.log.state.ledgers);
         if let Some(place) = ledgers.locate(position) {
             let each = probable_len(ledgers, position) + ENTRY_COST;
             self.kept = each * (place.end - place.first) as usize;
@@ -55,13 +62,13 @@ impl DispatchPass<'_, '_> {
 
     /// Stops delivery at an entry that is not in memory or is damaged. The topic is polled again after the next read.
     #[cold]
-    pub(super) fn wait<T>(&mut self, why: Unread) -> Option<T> {
+    pub(super) fn wait<T>(&mut self, why: CompactedReadError) -> Option<T> {
         self.log.commits.readers.insert(self.key.0);
-        if matches!(why, Unread::Miss) {
+        if matches!(why, CompactedReadError::Miss) {
             self.kept = usize::MAX;
         }
         delayed::read_ahead(self.log, self.sub);
-        if let Unread::Damaged(position) = why {
+        if let CompactedReadError::Damaged(position) = why {
             self.sub.stop_at(self.log.state, position);
         }
         None

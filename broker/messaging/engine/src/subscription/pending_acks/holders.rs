@@ -6,17 +6,17 @@ use std::collections::btree_map::Entry;
 
 use vela_log::Position;
 
-use super::{Held, Mask, PendingAcks, locate, positions_of};
+use super::{PendingAcks, PendingEntry, PendingPageMask, locate, positions_of};
 use crate::keys::ConsumerKey;
 
 impl PendingAcks {
-    pub(crate) fn holders(&self, at: Position) -> impl Iterator<Item = &Held> {
+    pub(crate) fn holders(&self, at: Position) -> impl Iterator<Item = &PendingEntry> {
         self.get(at)
             .into_iter()
             .chain(self.further.get(&at).into_iter().flatten())
     }
 
-    pub(crate) fn held_by(&self, at: Position, owner: ConsumerKey) -> Option<&Held> {
+    pub(crate) fn held_by(&self, at: Position, owner: ConsumerKey) -> Option<&PendingEntry> {
         self.holders(at).find(|held| held.owner == owner)
     }
 
@@ -28,7 +28,7 @@ impl PendingAcks {
         owner: ConsumerKey,
         open: u32,
     ) -> Option<u64> {
-        let held = Held {
+        let held = PendingEntry {
             owner,
             open,
             ..*self.get(at)?
@@ -44,7 +44,7 @@ impl PendingAcks {
         at: Position,
         owner: ConsumerKey,
         open: u32,
-    ) -> Option<(Held, u32)> {
+    ) -> Option<(PendingEntry, u32)> {
         self.move_to_page(at, owner);
         self.get(at).filter(|held| held.owner == owner)?;
         self.shrink(at, open)
@@ -70,7 +70,7 @@ impl PendingAcks {
     /// For each entry `removed` from a page, moves one of its additional holders, if any, into the
     /// page.
     #[cold]
-    pub(super) fn refill_page(&mut self, first: Position, removed: Mask) {
+    pub(super) fn refill_page(&mut self, first: Position, removed: PendingPageMask) {
         for at in positions_of(first, removed) {
             if let Entry::Occupied(mut further) = self.further.entry(at)
                 && let Some(held) = further.get_mut().pop()
@@ -86,7 +86,7 @@ impl PendingAcks {
         }
     }
 
-    pub(super) fn take_further_through(&mut self, last: Position) -> Vec<Held> {
+    pub(super) fn take_further_through(&mut self, last: Position) -> Vec<PendingEntry> {
         let mut taken = Vec::new();
         while let Some(further) = self.further.first_entry().filter(|it| *it.key() <= last) {
             let (first, bit) = locate(*further.key());

@@ -4,7 +4,7 @@ use proptest::collection::vec;
 use proptest::prelude::*;
 
 use super::*;
-use crate::keys::Key;
+use crate::keys::SlotKey;
 
 fn c(place: u32) -> ConsumerKey {
     ConsumerKey::new(place)
@@ -81,26 +81,26 @@ fn op() -> impl Strategy<Value = (Position, Op)> {
 }
 
 fn extract(
-    model: &mut BTreeMap<Position, Held>,
-    which: impl Fn(Position, &Held) -> bool,
-) -> Vec<(Position, Held)> {
+    model: &mut BTreeMap<Position, PendingEntry>,
+    which: impl Fn(Position, &PendingEntry) -> bool,
+) -> Vec<(Position, PendingEntry)> {
     model.extract_if(.., |at, held| which(*at, held)).collect()
 }
 
 proptest! {
     #[test]
     fn pages_are_like_a_map_of_entries(ops in vec(op(), 1..60)) {
-        let (mut pending, mut model) = (PendingAcks::default(), BTreeMap::<Position, Held>::new());
-        let unacked_of = |model: &BTreeMap<Position, Held>, owner| {
+        let (mut pending, mut model) = (PendingAcks::default(), BTreeMap::<Position, PendingEntry>::new());
+        let unacked_of = |model: &BTreeMap<Position, PendingEntry>, owner| {
             model.values().filter(|held| held.owner == owner).map(|held| u64::from(held.open)).sum::<u64>()
         };
         for (at, op) in ops {
             match op {
                 Op::Admit { entries, owner, batch } => {
                     for entry in at.entry..at.entry + entries {
-                        let (at, owner, slot) = (Position::new(at.ledger, entry), c(owner), entry as Slot);
+                        let (at, owner, slot) = (Position::new(at.ledger, entry), c(owner), entry as HashSlot);
                         let new = !model.contains_key(&at);
-                        model.entry(at).or_insert(Held { owner, open: batch, batch, slot });
+                        model.entry(at).or_insert(PendingEntry { owner, open: batch, batch, slot });
                         let expected = new.then(|| unacked_of(&model, owner));
                         prop_assert_eq!(pending.admit(at, owner, permits(batch), batch, slot), expected);
                     }
@@ -133,7 +133,7 @@ proptest! {
             }
             prop_assert_eq!(pending.audit(), Ok(()));
             prop_assert_eq!(pending.get(at), model.get(&at));
-            prop_assert!(pending.held().eq(model.values()));
+            prop_assert!(pending.pending_entries().eq(model.values()));
             prop_assert_eq!(pending.unacked_of(c(0)), unacked_of(&model, c(0)));
         }
     }

@@ -11,24 +11,24 @@ use std::ops::RangeInclusive;
 use bytes::Bytes;
 use vela_codec::entry::Entry;
 use vela_codec::replication::stamp;
-use vela_log::{Position, Read, given_up};
+use vela_log::{LogEntryRead, Position, given_up};
 
-use super::{Ahead, Replicator};
+use super::{NextToReplicate, Replicator};
 use crate::commit::catch_up::{RECENT_BLOCKS, STRIDE};
-use crate::context::Context;
+use crate::context::EngineContext;
 use crate::keys::{ConsumerKey, TopicKey};
-use crate::message::Delivery;
-use crate::subscription::content::{Content, Hashed, content};
-use crate::subscription::dispatch::{Dispatched, TURN_ENTRIES, prepare};
+use crate::message::EntryDelivery;
+use crate::subscription::content::{DispatchHashKind, EntryContent, content};
+use crate::subscription::dispatch::{DispatchOutcome, TURN_ENTRIES, prepare};
 use crate::subscription::permits::Permits;
-use crate::subscription::{Log, Subscription};
+use crate::subscription::{Subscription, TopicLogView};
 use crate::time::Now;
 
 /// The marker types that are replicated: those of replicated subscriptions (PIP-33).
 const SUBSCRIPTION_MARKERS: RangeInclusive<i32> = 10..=13;
 
 /// Whether an entry is replicated to a given cluster, according to its metadata.
-pub(crate) enum Verdict {
+pub(crate) enum ReplicationVerdict {
     Travels {
         messages: u32,
         published_ms: u64,
@@ -41,30 +41,30 @@ pub(crate) enum Verdict {
 
 /// Decides whether an entry is replicated to `cluster`. An entry that came from another cluster is
 /// never forwarded; this rule alone prevents replication loops.
-pub(crate) fn judge(data: &[u8], cluster: &str) -> Verdict {
+pub(crate) fn judge(data: &[u8], cluster: &str) -> ReplicationVerdict {
     let parsed = Entry::parse(data).ok();
     let Some((metadata, entry)) = parsed.and_then(|it| Some((it.metadata_view()?, it))) else {
-        return Verdict::Unreadable;
+        return ReplicationVerdict::Unreadable;
     };
     let travels = metadata.replicated_from.is_none()
         && (metadata.marker_type).is_none_or(|kind| SUBSCRIPTION_MARKERS.contains(&kind))
         && entry.is_for_cluster(cluster);
     let count = metadata.num_messages_in_batch.unwrap_or(1).max(1);
     match travels {
-        true => Verdict::Travels {
+        true => ReplicationVerdict::Travels {
             messages: count.unsigned_abs(),
             published_ms: metadata.publish_time,
             due_ms: metadata.deliver_at_time.unwrap_or(0).max(0).cast_unsigned(),
             is_marker: metadata.marker_type.is_some(),
         },
-        false => Verdict::Stays,
+        false => ReplicationVerdict::Stays,
     }
 }
 
 /// One dispatch pass of a replicator of a persistent topic.
-pub(crate) struct Pass<'a> {
-    pub(crate) cx: &'a mut Context,
-    pub(crate) log: Log<'a>,
+pub(crate) struct ReplicatorPass<'a> {
+    pub(crate) cx: &'a mut EngineContext,
+    pub(crate) log: TopicLogView<'a>,
     pub(crate) sub: &'a mut Subscription,
     pub(crate) topic: TopicKey,
     /// Entries that were published before this time have outlived their TTL; milliseconds since the Unix epoch.
@@ -74,23 +74,23 @@ pub(crate) struct Pass<'a> {
     pub(crate) unreadable: u32,
 }
 
-impl Pass<'_> {
+impl ReplicatorPass<'_> {
     /// Delivers the entries that the replication sender has permits for, and reads ahead to the
     /// next entry to replicate.
-    pub(crate) fn run(mut self) -> Option<Dispatched> {
+    pub(crate) fn run(mut self) -> Option<DispatchOutcome> {
         let mut replicator = self.sub.replicator.take()?;
         let before = self.sub.mark_delete(self.log.state);
         self.sub.read = self.sub.read.max(before);
         replicator.in_flight.retain(|span| span.last > before);
         let again = self.hand_out(&mut replicator);
-        self.sub.consumers.settle();
+        self.sub.consumers.finish_pass();
         self.follow(&replicator);
         if !self.log.commits.readers.contains(&self.topic) {
             self.sub.unreadable = None;
         }
         self.sub.replicator = Some(replicator);
         let trims = before.ledger != self.sub.mark_delete(self.log.state).ledger;
-        Some(Dispatched {
+        Some(DispatchOutcome {
             again,
             trims,
             unreadable: self.unreadable,
@@ -102,7 +102,7 @@ impl Pass<'_> {
         let reader = self.sub.consumers.iter().next().map(|(key, _)| key);
         for done in 1..=TURN_ENTRIES {
             let Some(position) = self.next() else {
-                replicator.ahead = Ahead::Nothing;
+                replicator.ahead = NextToReplicate::Nothing;
                 return false;
             };
             if let Some((after, through)) = replicator.target.intact
@@ -114,12 +114,13 @@ impl Pass<'_> {
             }
             // Without this check, every publish would reread the same old entry while the target
             // cluster is unavailable.
-            let is_known = matches!(replicator.ahead, Ahead::Entry(at, _) if at == position);
+            let is_known =
+                matches!(replicator.ahead, NextToReplicate::Entry(at, _) if at == position);
             if is_known && self.taker(reader).is_none() {
                 return false;
             }
             if !is_known {
-                replicator.ahead = Ahead::Unknown;
+                replicator.ahead = NextToReplicate::Unknown;
             }
             if done % STRIDE == 0 && !self.may_catch_up() {
                 return false;
@@ -132,7 +133,7 @@ impl Pass<'_> {
                     self.select(position, &data, &replicator.cluster)
             {
                 let Some(reader) = self.taker(reader) else {
-                    replicator.ahead = Ahead::Entry(position, published_ms);
+                    replicator.ahead = NextToReplicate::Entry(position, published_ms);
                     return false;
                 };
                 self.follow(replicator);
@@ -183,13 +184,13 @@ impl Pass<'_> {
             return Some(None);
         }
         match (commits.log).read_entry(&state.ledgers, state.id, position, &mut self.sub.hint) {
-            Read::Entry(data) => return Some(Some(data)),
-            Read::Gone => return Some(None),
-            Read::Corrupt if given_up::contains(state, position) => {
+            LogEntryRead::Entry(data) => return Some(Some(data)),
+            LogEntryRead::Gone => return Some(None),
+            LogEntryRead::Corrupt if given_up::contains(state, position) => {
                 return Some(Some(Bytes::new()));
             }
-            Read::Corrupt => self.sub.stop_at(state, position),
-            Read::Miss => {}
+            LogEntryRead::Corrupt => self.sub.stop_at(state, position),
+            LogEntryRead::Miss => {}
         }
         commits.readers.insert(self.topic);
         None
@@ -199,7 +200,7 @@ impl Pass<'_> {
     /// the entry is not to be replicated.
     fn select(&mut self, at: Position, data: &[u8], cluster: &str) -> Option<(u32, u64, bool)> {
         match judge(data, cluster) {
-            Verdict::Travels {
+            ReplicationVerdict::Travels {
                 published_ms,
                 due_ms,
                 is_marker,
@@ -211,15 +212,15 @@ impl Pass<'_> {
             {
                 self.sub.expired.add(1, self.now.ms);
             }
-            Verdict::Travels {
+            ReplicationVerdict::Travels {
                 messages,
                 published_ms,
                 is_marker,
                 ..
             } => return Some((messages, published_ms, is_marker)),
-            Verdict::Stays => {}
-            Verdict::Unreadable => {
-                if let Content::Hidden(why) = content(data, Hashed::Nothing) {
+            ReplicationVerdict::Stays => {}
+            ReplicationVerdict::Unreadable => {
+                if let EntryContent::Hidden(why) = content(data, DispatchHashKind::Nothing) {
                     // Do not warn about an entry that `vela repair` or an admin call has discarded:
                     // both already report it.
                     why.report(self.cx, &self.log.state.name, &self.sub.name, at, true);
@@ -237,7 +238,7 @@ impl Pass<'_> {
         self.cx.output.add(pump.outlet, prepare(pump, &mut data));
         let (state, permits) = (&*self.log.state, Permits::of_bytes(&data));
         let ledger = state.ledgers.starting_at(position.ledger).next();
-        let delivery = Delivery {
+        let delivery = EntryDelivery {
             position,
             partition: self.log.partition,
             redelivery_count: 0,

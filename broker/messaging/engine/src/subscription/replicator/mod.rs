@@ -10,8 +10,8 @@ use vela_log::summary::backlog_size;
 use vela_log::{AckState, Position, TopicState};
 
 use super::Subscription;
-use crate::admin::replication::{OutboundStats, ReplicatorState};
-use crate::meter::Meter;
+use crate::admin::replication::{OutboundReplicationStats, ReplicatorState};
+use crate::meter::EventRateMeter;
 use crate::time::Now;
 
 /// Maximum length in bytes of the text in a replicator's status report. Longer text is truncated.
@@ -23,7 +23,7 @@ const SPANS_MAX: usize = 16;
 const SPAN_MS: u64 = 500;
 
 /// Consecutive entries that were handed to the replication sender and are not confirmed yet.
-struct Span {
+struct InFlightSpan {
     /// The publish time of the first entry.
     published_ms: u64,
     last: Position,
@@ -31,7 +31,7 @@ struct Span {
 
 /// The replicator's knowledge of the entries after its read position.
 #[derive(Copy, Clone, PartialEq, Eq)]
-enum Ahead {
+enum NextToReplicate {
     /// There may be further entries, but they have not been read yet.
     Unknown,
     Nothing,
@@ -45,17 +45,17 @@ pub(crate) struct Replicator {
     /// and the replicator is about to be deleted.
     pub(crate) is_listed: bool,
     pub(crate) has_timer: bool,
-    pub(crate) target: target::Target,
+    pub(crate) target: target::ReplicationTarget,
     /// Whether the replicator was just created and the replication sender has not reported its
     /// status yet.
     is_new: bool,
     /// The last status reported by the replication sender, and the wall-clock time since which it
     /// has been connected or waiting.
     state: Option<(ReplicatorState, u64)>,
-    ahead: Ahead,
-    in_flight: VecDeque<Span>,
-    messages: Meter,
-    bytes: Meter,
+    ahead: NextToReplicate,
+    in_flight: VecDeque<InFlightSpan>,
+    messages: EventRateMeter,
+    bytes: EventRateMeter,
 }
 
 impl Replicator {
@@ -65,13 +65,13 @@ impl Replicator {
             cluster: cluster.into(),
             is_listed: false,
             has_timer: false,
-            target: target::Target::default(),
+            target: target::ReplicationTarget::default(),
             is_new: false,
             state: None,
-            ahead: Ahead::Unknown,
+            ahead: NextToReplicate::Unknown,
             in_flight: VecDeque::new(),
-            messages: Meter::default(),
-            bytes: Meter::default(),
+            messages: EventRateMeter::default(),
+            bytes: EventRateMeter::default(),
         })
     }
 
@@ -121,7 +121,7 @@ impl Replicator {
         ended.is_some()
     }
 
-    /// See [`OutboundStats::connected`].
+    /// See [`OutboundReplicationStats::connected`].
     pub(crate) fn is_connected(&self) -> bool {
         match self.state() {
             Some((state, _)) => matches!(state, ReplicatorState::Connected { .. }),
@@ -141,14 +141,14 @@ impl Replicator {
     /// immediately. A waiting replicator keeps retrying, or its error status would never clear.
     pub(crate) fn has_work(&self) -> bool {
         self.is_new
-            || matches!(self.ahead, Ahead::Entry(..))
+            || matches!(self.ahead, NextToReplicate::Entry(..))
             || matches!(self.state, Some((ReplicatorState::Waiting { .. }, _)))
     }
 
     /// Returns whether the replicator must still read the log to find out if it has entries to
     /// send.
     pub(crate) fn is_searching(&self) -> bool {
-        self.is_listed && self.ahead == Ahead::Unknown
+        self.is_listed && self.ahead == NextToReplicate::Unknown
     }
 
     /// Counts messages and bytes handed to the replication sender.
@@ -159,7 +159,7 @@ impl Replicator {
 
     /// Resets the state so that reading restarts at the cursor.
     pub(super) fn rewind(&mut self) {
-        (self.ahead, self.in_flight) = (Ahead::Unknown, VecDeque::new());
+        (self.ahead, self.in_flight) = (NextToReplicate::Unknown, VecDeque::new());
     }
 
     fn note_in_flight(&mut self, last: Position, published_ms: u64) {
@@ -168,7 +168,9 @@ impl Replicator {
             Some(span) if is_full || published_ms.saturating_sub(span.published_ms) < SPAN_MS => {
                 span.last = last
             }
-            _ => self.in_flight.push_back(Span { published_ms, last }),
+            _ => self
+                .in_flight
+                .push_back(InFlightSpan { published_ms, last }),
         }
     }
 
@@ -176,8 +178,8 @@ impl Replicator {
     pub(super) fn oldest_ms(&self) -> Option<u64> {
         match (self.in_flight.front(), self.ahead) {
             (Some(span), _) => Some(span.published_ms),
-            (None, Ahead::Entry(_, published_ms)) => Some(published_ms),
-            (None, Ahead::Unknown | Ahead::Nothing) => None,
+            (None, NextToReplicate::Entry(_, published_ms)) => Some(published_ms),
+            (None, NextToReplicate::Unknown | NextToReplicate::Nothing) => None,
         }
     }
 }
@@ -188,10 +190,10 @@ pub(crate) fn stats(
     state: &TopicState,
     confirmed: Position,
     now: Now,
-) -> Option<(String, OutboundStats)> {
+) -> Option<(String, OutboundReplicationStats)> {
     let mut replicator = sub.replicator.take()?;
     let (report, since_ms) = replicator.state.clone().unzip();
-    let stats = OutboundStats {
+    let stats = OutboundReplicationStats {
         connected: replicator.is_connected(),
         state: report,
         since_ms: since_ms.unwrap_or(0),

@@ -3,11 +3,11 @@
 use serde::{Deserialize, Serialize};
 use vela_log::Position;
 
-use crate::admin::replication::Greeting;
+use crate::admin::replication::TargetTopicState;
 
 /// A range of entries that the target cluster had confirmed but has since lost.
 #[derive(Copy, Clone, PartialEq, Debug, Serialize, Deserialize)]
-pub(crate) struct Gap {
+pub(crate) struct ReplicationGap {
     pub(crate) after: Position,
     pub(crate) through: Position,
     /// The wall-clock time at which the gap was detected.
@@ -18,7 +18,7 @@ pub(crate) struct Gap {
 /// format.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct Target {
+pub(crate) struct ReplicationTarget {
     /// Whether the target accepts acknowledgments addressed by the entries' origin cluster and
     /// position; `None` until the target has reported that.
     pub(crate) takes_acks: Option<bool>,
@@ -26,7 +26,7 @@ pub(crate) struct Target {
     /// The latest message known to be confirmed by the target, which may have confirmed later ones
     /// too.
     confirmed: Option<Position>,
-    pub(crate) gap: Option<Gap>,
+    pub(crate) gap: Option<ReplicationGap>,
     /// The range (exclusive start, inclusive end) that the target has confirmed since it last lost
     /// data. These entries are skipped when the gap is resent.
     pub(crate) intact: Option<(Position, Position)>,
@@ -46,7 +46,7 @@ pub(crate) struct Target {
     pub(crate) unstored_since: Option<u64>,
 }
 
-impl Target {
+impl ReplicationTarget {
     pub(crate) fn reader_begins(&mut self) {
         (self.confirmed_before, self.in_flight) = (self.confirmed, [None; 2]);
     }
@@ -73,14 +73,14 @@ impl Target {
 
     /// Returns whether the target's handshake (greeting) shows that its topic was recreated since
     /// the last handshake.
-    pub(crate) fn is_replaced(&self, greeting: Greeting) -> bool {
+    pub(crate) fn is_replaced(&self, greeting: TargetTopicState) -> bool {
         self.created_ms
             .is_some_and(|it| Some(it) != greeting.created_ms)
     }
 
     /// Compares the state in the target's handshake with what the target had confirmed. Returns
     /// `true` if the target may have lost replicated subscription state.
-    pub(crate) fn greet(&mut self, greeting: Greeting, wall_ms: u64) -> bool {
+    pub(crate) fn greet(&mut self, greeting: TargetTopicState, wall_ms: u64) -> bool {
         let is_vela = greeting.created_ms.is_some();
         let lost = self
             .confirmed_before
@@ -92,7 +92,7 @@ impl Target {
                 (it.after.min(after), it.through.max(through))
             });
             (self.gap, self.confirmed) = (
-                Some(Gap {
+                Some(ReplicationGap {
                     after,
                     through,
                     since_ms: wall_ms,

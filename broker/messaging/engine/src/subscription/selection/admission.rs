@@ -1,9 +1,9 @@
 //! Validates and applies the message filters set by a SUBSCRIBE command or an admin call.
 
 use vela_log::TopicState;
-use vela_selector::Filter;
+use vela_selector::JmsMessageFilter;
 
-use super::Selection;
+use super::SelectorState;
 use crate::client::SubType;
 use crate::keys::ConsumerKey;
 use crate::message::OpenConsumer;
@@ -17,17 +17,17 @@ const GROUPS_MAX: usize = 256;
 const COMPACTED: &str = "readCompacted cannot be combined with a selector, which would hide the updates and deletions of keys";
 
 /// The checked filters of a new consumer and its subscription.
-pub(crate) struct Filters {
-    own: Filter,
-    consumer: Filter,
+pub(crate) struct SubscribeFilters {
+    own: JmsMessageFilter,
+    consumer: JmsMessageFilter,
     is_ignored: bool,
 }
 
-fn read(properties: &[(String, String)], settings: &Settings) -> Result<Filter, String> {
-    Filter::read(properties, settings.selectors_enabled).map_err(|it| it.to_string())
+fn read(properties: &[(String, String)], settings: &Settings) -> Result<JmsMessageFilter, String> {
+    JmsMessageFilter::read(properties, settings.selectors_enabled).map_err(|it| it.to_string())
 }
 
-impl Filters {
+impl SubscribeFilters {
     /// Parses and validates the filters of a SUBSCRIBE. `sub` is `None` if the consumer creates the
     /// subscription.
     pub(crate) fn check(
@@ -66,8 +66,8 @@ impl Filters {
         }
         let is_ignored = [properties, &open.metadata]
             .iter()
-            .any(|it| Filter::is_ignored(it, settings.selectors_enabled));
-        Ok(Filters {
+            .any(|it| JmsMessageFilter::is_ignored(it, settings.selectors_enabled));
+        Ok(SubscribeFilters {
             own,
             consumer,
             is_ignored,
@@ -105,8 +105,8 @@ fn note_ignored(sub: &mut Subscription, state: &TopicState) {
 }
 
 /// Sets up the selector state when the subscription gets its first message selector.
-fn begin(sub: &mut Subscription, own: Filter, settings: &Settings) {
-    let selection = sub.selection.insert(Box::new(Selection::new(own)));
+fn begin(sub: &mut Subscription, own: JmsMessageFilter, settings: &Settings) {
+    let selection = sub.selection.insert(Box::new(SelectorState::new(own)));
     for key in Vec::from_iter(sub.consumers.iter().map(|it| it.0)) {
         let consumer = &mut sub.consumers[key];
         // Parsing cannot fail: the same parser accepted this consumer's SUBSCRIBE.
@@ -125,7 +125,7 @@ pub(crate) fn change(
     if own.selects() && sub.consumers.iter().any(|it| it.1.read_compacted) {
         return Err(COMPACTED.into());
     }
-    if Filter::is_ignored(properties, settings.selectors_enabled) {
+    if JmsMessageFilter::is_ignored(properties, settings.selectors_enabled) {
         note_ignored(sub, state);
     }
     match &mut sub.selection {

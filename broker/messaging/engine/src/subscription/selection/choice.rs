@@ -4,35 +4,35 @@
 use vela_codec::headers::excerpt;
 use vela_log::{Position, TopicState};
 
-use super::excerpts::Excerpt;
-use super::mask::Mask;
-use super::{Selection, active, sole};
-use crate::context::Context;
+use super::excerpts::BatchExcerpt;
+use super::mask::MessageMask;
+use super::{SelectorState, active, sole};
+use crate::context::EngineContext;
 use crate::keys::{ConsumerKey, FilterKey};
 use crate::subscription::Subscription;
 use crate::subscription::ack::MAX_WORDS;
-use crate::subscription::chunks::Chunks;
-use crate::subscription::consumers::{Consumer, Consumers};
-use crate::subscription::dispatch::{Chosen, Label};
-use crate::subscription::dispatcher::{Candidate, Choice, Dispatcher};
+use crate::subscription::chunks::ChunkRouter;
+use crate::subscription::consumers::{Consumer, ConsumerSet};
+use crate::subscription::dispatch::{DeliveryLabel, OutgoingEntry};
+use crate::subscription::dispatcher::{DispatchCandidate, DispatchChoice, Dispatcher};
 use crate::subscription::permits::Permits;
 
 /// The consumers and transactions that already hold part of a batch. Always empty except on Shared
 /// subscriptions.
 #[derive(Default)]
-pub(crate) struct Claims {
+pub(crate) struct BatchClaims {
     /// The consumers that hold part of the batch. This list and `groups` are sorted.
     holders: Vec<ConsumerKey>,
     /// The selector groups of the holders. These groups get no second part of the batch.
     groups: Vec<FilterKey>,
     /// The messages that are already claimed. Later excerpts of the batch omit them, so that
     /// acknowledging such an excerpt cannot acknowledge them.
-    messages: Mask,
+    messages: MessageMask,
 }
 
-impl Claims {
-    fn of(sub: &Subscription, state: &TopicState, at: Position, entry: &Chosen) -> Self {
-        let mut claims = Claims::default();
+impl BatchClaims {
+    fn of(sub: &Subscription, state: &TopicState, at: Position, entry: &OutgoingEntry) -> Self {
+        let mut claims = BatchClaims::default();
         let (Some(selection), Dispatcher::Shared(_)) = (&sub.selection, &sub.dispatcher) else {
             return claims;
         };
@@ -53,10 +53,10 @@ impl Claims {
         claims.messages.clear(entry.count);
         if let Some(unreserved) = unreserved {
             claims.messages =
-                Mask::left_by(entry.count, sub.acks(state).ack_set(at).unwrap_or_default());
+                MessageMask::left_by(entry.count, sub.acks(state).ack_set(at).unwrap_or_default());
             claims
                 .messages
-                .remove(&Mask::left_by(entry.count, &unreserved));
+                .remove(&MessageMask::left_by(entry.count, &unreserved));
         }
         for holder in &claims.holders {
             match selection.excerpts.get(at, *holder) {
@@ -76,16 +76,16 @@ impl Claims {
     }
 }
 
-/// Calls [`Selection::choose`] for an entry of a persistent topic.
+/// Calls [`SelectorState::choose`] for an entry of a persistent topic.
 #[inline(never)]
 pub(crate) fn choose(
     sub: &mut Subscription,
-    cx: &mut Context,
+    cx: &mut EngineContext,
     state: &TopicState,
-    candidate: &Candidate,
-    chosen: &mut Chosen,
-) -> Option<Choice> {
-    let claims = Claims::of(sub, state, candidate.position, chosen);
+    candidate: &DispatchCandidate,
+    chosen: &mut OutgoingEntry,
+) -> Option<DispatchChoice> {
+    let claims = BatchClaims::of(sub, state, candidate.position, chosen);
     sub.selection.as_mut()?.choose(
         cx,
         &mut sub.dispatcher,
@@ -96,19 +96,19 @@ pub(crate) fn choose(
     )
 }
 
-impl Selection {
+impl SelectorState {
     /// Chooses a consumer and reduces the entry to the messages that it gets. Returns `None` if no
     /// ready consumer's selector matches any message.
     #[inline(never)]
     pub(crate) fn choose(
         &mut self,
-        cx: &mut Context,
+        cx: &mut EngineContext,
         dispatcher: &mut Dispatcher,
-        consumers: &mut Consumers,
-        candidate: &Candidate,
-        chosen: &mut Chosen,
-        claims: Claims,
-    ) -> Option<Choice> {
+        consumers: &mut ConsumerSet,
+        candidate: &DispatchCandidate,
+        chosen: &mut OutgoingEntry,
+        claims: BatchClaims,
+    ) -> Option<DispatchChoice> {
         self.claims = claims;
         self.cut = None;
         let (judge, claims, settings) = (&mut self.judge, &self.claims, &cx.settings);
@@ -127,13 +127,13 @@ impl Selection {
         let selects = |it: &Consumer| {
             self.open.common(judge.matches(it.group).words()) > 0 && claims.admits(it.group)
         };
-        let owner = |chunks: &Chunks| chunks.owner(candidate.chunk?, candidate.position);
+        let owner = |chunks: &ChunkRouter| chunks.owner(candidate.chunk?, candidate.position);
         let choice = match dispatcher {
             Dispatcher::Shared(chunks)
                 if claims.is_held() || (judge.groups() > 1 && owner(chunks).is_none()) =>
             {
                 cx.work += consumers.len() / 32;
-                Choice::Send(consumers.pick_among(selects)?)
+                DispatchChoice::Send(consumers.pick_among(selects)?)
             }
             // Earlier chunks of the message may be queued, and a parked one would overtake them.
             Dispatcher::Shared(_)
@@ -143,7 +143,7 @@ impl Selection {
             }
             _ => dispatcher.choose(consumers, candidate, settings),
         };
-        if let Choice::Send(key) = choice
+        if let DispatchChoice::Send(key) = choice
             && chosen.batch
             && let Some(mask) = self.excerpt_for(&consumers[key])
         {
@@ -159,7 +159,7 @@ impl Selection {
             let Some((permits, data)) = made else {
                 return (!self.claims.is_held()).then_some(choice);
             };
-            *chosen = Chosen {
+            *chosen = OutgoingEntry {
                 data: data.freeze(),
                 sent_count: mask.len(),
                 permits,
@@ -173,7 +173,7 @@ impl Selection {
 
     /// Returns the messages of the last evaluated entry that this consumer gets, or `None` if it
     /// gets all or none of them.
-    fn excerpt_for(&self, consumer: &Consumer) -> Option<Mask> {
+    fn excerpt_for(&self, consumer: &Consumer) -> Option<MessageMask> {
         let mut mask = self.judge.matches(consumer.group).clone();
         if !self.cuts_for(consumer) {
             mask.open(mask.size(), &[]);
@@ -192,12 +192,12 @@ impl Selection {
         key: ConsumerKey,
         consumer: &Consumer,
         permits: Permits,
-    ) -> Label {
+    ) -> DeliveryLabel {
         self.count_sent(permits);
         self.excerpts
             .retain(at, |it| self.claims.holders.binary_search(&it).is_ok());
         let Some(mask) = self.cut.take() else {
-            return Label::whole(at);
+            return DeliveryLabel::whole(at);
         };
         let divides = matches!(dispatcher, Dispatcher::Shared(_))
             && (self.judge.has_selector(consumer.group) || self.claims.messages.len() > 0);
@@ -215,7 +215,7 @@ impl Selection {
         if has_rest {
             self.enqueue(at);
         }
-        Label { id, retries }
+        DeliveryLabel { id, retries }
     }
 
     fn keep_excerpt(
@@ -223,12 +223,12 @@ impl Selection {
         id: Position,
         key: ConsumerKey,
         consumer: &Consumer,
-        mask: Mask,
+        mask: MessageMask,
         rejection: Option<(Vec<i64>, u32)>,
     ) {
         let kept = self.judge.kept();
         let is_shared = kept.len() > kept.common(mask.words());
-        let excerpt = Excerpt {
+        let excerpt = BatchExcerpt {
             consumer: key,
             arrival: consumer.arrival(),
             id,
@@ -266,7 +266,7 @@ impl Selection {
         at: Position,
         is_reserved: bool,
         dispatcher: &Dispatcher,
-        consumers: &Consumers,
+        consumers: &ConsumerSet,
     ) {
         if !self.is_judged {
             return;

@@ -5,13 +5,13 @@ use std::collections::BTreeMap;
 
 use vela_log::Position;
 
-use crate::subscription::leftovers::Leftovers;
+use crate::subscription::leftovers::DeferredDrops;
 
 /// Approximate bytes for one page in a half-full B-tree.
 const PAGE_BYTES: usize = 56;
 
 #[derive(Default, Debug)]
-pub(super) struct Entries {
+pub(super) struct PagedPositionSet {
     /// One bit for each of 64 entries. No page is empty.
     pages: BTreeMap<Position, u64>,
     len: usize,
@@ -24,7 +24,7 @@ fn locate(at: Position) -> (Position, u64) {
     )
 }
 
-impl Entries {
+impl PagedPositionSet {
     pub(super) fn bytes(&self) -> usize {
         self.pages.len() * PAGE_BYTES
     }
@@ -107,7 +107,7 @@ impl Entries {
         })
     }
 
-    pub(super) fn clear(&mut self, leftovers: &mut Leftovers) {
+    pub(super) fn clear(&mut self, leftovers: &mut DeferredDrops) {
         leftovers.take(&mut self.pages);
         self.len = 0;
     }

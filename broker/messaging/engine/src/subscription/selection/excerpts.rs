@@ -9,16 +9,16 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use vela_log::{Position, Read, ReadHint};
+use vela_log::{LogEntryRead, Position, SequentialReadHint};
 use vela_proto::ServerError;
 
-use super::mask::Mask;
-use crate::context::{Context, POLL_WORK};
+use super::mask::MessageMask;
+use crate::context::{EngineContext, POLL_WORK};
 use crate::keys::ConsumerKey;
-use crate::message::{AckedId, Refusal};
-use crate::subscription::content::{Content, Hashed, content};
-use crate::subscription::leftovers::Leftovers;
-use crate::subscription::{Log, Subscription};
+use crate::message::{AckedId, StaticServerError};
+use crate::subscription::content::{DispatchHashKind, EntryContent, content};
+use crate::subscription::leftovers::DeferredDrops;
+use crate::subscription::{Subscription, TopicLogView};
 
 /// Approximate bytes for one batch excerpt and its pending ack, excluding their bit sets.
 const EXCERPT_BYTES: usize = 320;
@@ -26,19 +26,19 @@ const EXCERPT_BYTES: usize = 320;
 /// re-evaluation are rejected.
 const ACK_WORK: usize = 16 * POLL_WORK;
 
-const UNKNOWN: Refusal = (
+const UNKNOWN: StaticServerError = (
     ServerError::UnknownError,
     "a consumer with a selector has acknowledged a message that it does not hold: the message is delivered again",
 );
 
-pub(super) struct Excerpt {
+pub(super) struct BatchExcerpt {
     pub(super) consumer: ConsumerKey,
     /// The consumer's arrival number, which distinguishes it from a later consumer that reuses its
     /// handle.
     pub(super) arrival: u64,
     /// The message id under which the excerpt was delivered.
     pub(super) id: Position,
-    pub(super) mask: Mask,
+    pub(super) mask: MessageMask,
     /// Whether the entry has further messages that are retained for other consumers.
     pub(super) is_shared: bool,
     /// The ack set that acknowledges the entry's filtered-out messages, and their number. It is
@@ -51,19 +51,19 @@ pub(super) struct Excerpt {
 /// The batch excerpts that are pending at consumers, or were requeued since their entry was last
 /// delivered.
 #[derive(Default)]
-pub(super) struct Excerpts {
-    all: BTreeMap<Position, Vec<Excerpt>>,
+pub(super) struct BatchExcerpts {
+    all: BTreeMap<Position, Vec<BatchExcerpt>>,
     bytes: usize,
 }
 
-impl Excerpt {
+impl BatchExcerpt {
     fn bytes(&self) -> usize {
         EXCERPT_BYTES + 16 * self.mask.words().len()
     }
 }
 
-impl Excerpts {
-    pub(super) fn insert(&mut self, at: Position, excerpt: Excerpt) {
+impl BatchExcerpts {
+    pub(super) fn insert(&mut self, at: Position, excerpt: BatchExcerpt) {
         self.bytes += excerpt.bytes();
         self.all
             .entry(at)
@@ -71,11 +71,11 @@ impl Excerpts {
             .push(excerpt);
     }
 
-    pub(super) fn of_entry(&self, at: Position) -> &[Excerpt] {
+    pub(super) fn of_entry(&self, at: Position) -> &[BatchExcerpt] {
         self.all.get(&at).map_or(&[], Vec::as_slice)
     }
 
-    pub(super) fn get(&self, at: Position, consumer: ConsumerKey) -> Option<&Excerpt> {
+    pub(super) fn get(&self, at: Position, consumer: ConsumerKey) -> Option<&BatchExcerpt> {
         self.of_entry(at).iter().find(|it| it.consumer == consumer)
     }
 
@@ -84,9 +84,9 @@ impl Excerpts {
     }
 
     /// Removes the excerpts of an entry.
-    pub(super) fn remove(&mut self, at: Position) -> Vec<Excerpt> {
+    pub(super) fn remove(&mut self, at: Position) -> Vec<BatchExcerpt> {
         let gone = self.all.remove(&at).unwrap_or_default();
-        self.bytes -= gone.iter().map(Excerpt::bytes).sum::<usize>();
+        self.bytes -= gone.iter().map(BatchExcerpt::bytes).sum::<usize>();
         gone
     }
 
@@ -95,7 +95,7 @@ impl Excerpts {
         kept.retain(|it| keeps(it.consumer));
         if !kept.is_empty() {
             kept.shrink_to(2 * kept.len());
-            self.bytes += kept.iter().map(Excerpt::bytes).sum::<usize>();
+            self.bytes += kept.iter().map(BatchExcerpt::bytes).sum::<usize>();
             self.all.insert(at, kept);
         }
     }
@@ -106,7 +106,7 @@ impl Excerpts {
         }
     }
 
-    pub(super) fn clear(&mut self, leftovers: &mut Leftovers) {
+    pub(super) fn clear(&mut self, leftovers: &mut DeferredDrops) {
         leftovers.take(&mut self.all);
         self.bytes = 0;
     }
@@ -117,22 +117,22 @@ impl Excerpts {
 }
 
 /// Translates the message ids of one ACK from batch excerpts to the stored entries.
-pub(crate) struct Mapping<'a, 'l> {
+pub(crate) struct ExcerptAckMapper<'a, 'l> {
     sub: &'a mut Subscription,
-    cx: &'a Context,
-    log: &'a mut Log<'l>,
+    cx: &'a EngineContext,
+    log: &'a mut TopicLogView<'l>,
     consumer: ConsumerKey,
     work: usize,
 }
 
-impl<'a, 'l> Mapping<'a, 'l> {
+impl<'a, 'l> ExcerptAckMapper<'a, 'l> {
     pub(crate) fn new(
         sub: &'a mut Subscription,
-        cx: &'a Context,
-        log: &'a mut Log<'l>,
+        cx: &'a EngineContext,
+        log: &'a mut TopicLogView<'l>,
         consumer: ConsumerKey,
     ) -> Self {
-        Mapping {
+        ExcerptAckMapper {
             sub,
             cx,
             log,
@@ -143,7 +143,7 @@ impl<'a, 'l> Mapping<'a, 'l> {
 
     /// Translates the ids of a non-transactional ACK, and removes those that cannot be translated.
     #[inline(never)]
-    pub(crate) fn plain(mut self, ids: &mut Vec<AckedId>) -> Option<Refusal> {
+    pub(crate) fn plain(mut self, ids: &mut Vec<AckedId>) -> Option<StaticServerError> {
         let count = ids.len();
         ids.retain_mut(|id| self.map(id, &mut 0).is_some());
         (ids.len() < count).then_some(UNKNOWN)
@@ -151,7 +151,10 @@ impl<'a, 'l> Mapping<'a, 'l> {
 
     /// Translates the ids of a transactional ACK. Each id comes with its batch size, or 0 if
     /// unknown.
-    pub(crate) fn transactional(mut self, ids: &mut [(AckedId, u32)]) -> Result<(), Refusal> {
+    pub(crate) fn transactional(
+        mut self,
+        ids: &mut [(AckedId, u32)],
+    ) -> Result<(), StaticServerError> {
         let mapped = ids.iter_mut().try_for_each(|(id, size)| self.map(id, size));
         mapped.ok_or((ServerError::TransactionConflict, UNKNOWN.1))
     }
@@ -196,7 +199,7 @@ impl<'a, 'l> Mapping<'a, 'l> {
                 let data = read_cached(self.log, at)?;
                 self.work += 1 + (data.len() >> 10);
                 let judge = &mut selection.judge;
-                let is_cut = matches!(content(&data, Hashed::Nothing), Content::Messages(it) if it.batch
+                let is_cut = matches!(content(&data, DispatchHashKind::Nothing), EntryContent::Messages(it) if it.batch
                     && judge.examine(&data, Some(it.count), Some(consumer.group), &self.cx.settings, &mut self.work).is_some());
                 if !is_cut {
                     return (named == at).then_some(());
@@ -216,11 +219,16 @@ impl<'a, 'l> Mapping<'a, 'l> {
     }
 }
 
-fn read_cached(log: &mut Log<'_>, at: Position) -> Option<Bytes> {
+fn read_cached(log: &mut TopicLogView<'_>, at: Position) -> Option<Bytes> {
     let (state, log) = (&*log.state, &mut log.commits.log);
     log.has_cached(&state.ledgers, state.id, at).then_some(())?;
-    match log.read_entry(&state.ledgers, state.id, at, &mut ReadHint::default()) {
-        Read::Entry(data) => Some(data),
+    match log.read_entry(
+        &state.ledgers,
+        state.id,
+        at,
+        &mut SequentialReadHint::default(),
+    ) {
+        LogEntryRead::Entry(data) => Some(data),
         _ => None,
     }
 }

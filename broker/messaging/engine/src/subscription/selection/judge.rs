@@ -4,10 +4,10 @@ use std::borrow::Cow;
 
 use vela_codec::entry::Entry;
 use vela_codec::headers::Headers;
-use vela_selector::{Budget, Filter};
+use vela_selector::{EvaluationBudget, JmsMessageFilter};
 
-use super::mask::Mask;
-use crate::keys::{FilterKey, Table};
+use super::mask::MessageMask;
+use crate::keys::{FilterKey, SlotTable};
 use crate::settings::Settings;
 use crate::subscription::ack::MAX_WORDS;
 
@@ -16,32 +16,32 @@ const STEPS_OF_AN_ENTRY: usize = 32;
 
 /// A group of consumers that have the same filter.
 #[derive(Default)]
-struct Group {
-    filter: Filter,
+struct FilterGroup {
+    filter: JmsMessageFilter,
     consumers: usize,
-    matches: Mask,
+    matches: MessageMask,
 }
 
 /// The message filters of a subscription and its consumers, and their results for the last
 /// evaluated entry.
 #[derive(Default)]
-pub(super) struct Judge {
-    own: Filter,
-    groups: Table<FilterKey, Group>,
+pub(super) struct FilterEvaluator {
+    own: JmsMessageFilter,
+    groups: SlotTable<FilterKey, FilterGroup>,
     /// The messages that a consumer group matches, or that are retained for a future consumer.
-    kept: Mask,
+    kept: MessageMask,
 }
 
-impl Judge {
-    pub(super) fn set_own(&mut self, own: Filter) {
+impl FilterEvaluator {
+    pub(super) fn set_own(&mut self, own: JmsMessageFilter) {
         self.own = own;
     }
 
-    pub(super) fn own(&self) -> &Filter {
+    pub(super) fn own(&self) -> &JmsMessageFilter {
         &self.own
     }
 
-    pub(super) fn find(&self, filter: &Filter) -> Option<FilterKey> {
+    pub(super) fn find(&self, filter: &JmsMessageFilter) -> Option<FilterKey> {
         self.groups
             .iter()
             .find(|it| it.1.filter == *filter)
@@ -53,11 +53,11 @@ impl Judge {
     }
 
     /// Adds a consumer, and returns its group.
-    pub(super) fn join(&mut self, filter: Filter) -> FilterKey {
+    pub(super) fn join(&mut self, filter: JmsMessageFilter) -> FilterKey {
         let group = self.find(&filter).unwrap_or_else(|| {
-            self.groups.insert(Group {
+            self.groups.insert(FilterGroup {
                 filter,
-                ..Group::default()
+                ..FilterGroup::default()
             })
         });
         self.groups[group].consumers += 1;
@@ -89,16 +89,16 @@ impl Judge {
         self.own.selects() || self.divides()
     }
 
-    pub(super) fn matches(&self, group: FilterKey) -> &Mask {
+    pub(super) fn matches(&self, group: FilterKey) -> &MessageMask {
         &self.groups[group].matches
     }
 
-    pub(super) fn kept(&self) -> &Mask {
+    pub(super) fn kept(&self) -> &MessageMask {
         &self.kept
     }
 
     /// The number of `open` messages that some group matches.
-    pub(super) fn wanted(&self, open: &Mask) -> u32 {
+    pub(super) fn wanted(&self, open: &MessageMask) -> u32 {
         let of_word = |(index, open): (usize, &i64)| {
             let words = self
                 .groups
@@ -114,7 +114,7 @@ impl Judge {
             .groups
             .iter()
             .map(|it| it.1.filter.bytes() + 8 * MAX_WORDS);
-        self.own.bytes() + groups.sum::<usize>() + self.groups.len() * size_of::<Group>()
+        self.own.bytes() + groups.sum::<usize>() + self.groups.len() * size_of::<FilterGroup>()
     }
 
     /// Evaluates the filters of all groups, or of `only` one, on an entry, and adds the cost to
@@ -141,7 +141,7 @@ impl Judge {
             None => Cow::default(),
         };
         let (mut message, mut budget, mut rest) =
-            (Headers::default(), Budget::default(), &*payload);
+            (Headers::default(), EvaluationBudget::default(), &*payload);
         let is_judged = (0..size).try_for_each(|index| {
             match batch {
                 Some(_) => rest = message.read_batched(rest)?,
@@ -158,7 +158,7 @@ impl Judge {
         message: &Headers<'_>,
         index: u32,
         only: Option<FilterKey>,
-        budget: &mut Budget,
+        budget: &mut EvaluationBudget,
     ) -> Option<()> {
         if !self.own.matches(message, budget)? {
             return Some(());

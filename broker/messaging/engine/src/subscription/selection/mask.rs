@@ -5,7 +5,7 @@ use vela_log::Position;
 use crate::murmur::murmur3;
 
 #[derive(Clone, Default, Debug)]
-pub(super) struct Mask {
+pub(super) struct MessageMask {
     words: Vec<i64>,
     /// The number of messages in the entry. No bit at or above this index is set.
     size: u32,
@@ -17,7 +17,7 @@ fn has(words: &[i64], index: u32) -> bool {
         .is_some_and(|word| word >> (index % 64) & 1 == 1)
 }
 
-impl Mask {
+impl MessageMask {
     /// Resets the mask to the empty set for an entry of `size` messages.
     pub(super) fn clear(&mut self, size: u32) {
         self.words.clear();
@@ -36,14 +36,14 @@ impl Mask {
 
     /// Like [`Self::open`], but returns a new mask.
     pub(super) fn left_by(size: u32, ack_set: &[i64]) -> Self {
-        let mut mask = Mask::default();
+        let mut mask = MessageMask::default();
         mask.open(size, ack_set);
         mask
     }
 
     /// Returns the messages that an ACK with this ack set acknowledges.
     pub(super) fn taken_by(size: u32, ack_set: &[i64]) -> Self {
-        Mask::of(size, (0..size).map(|it| !has(ack_set, it)))
+        MessageMask::of(size, (0..size).map(|it| !has(ack_set, it)))
     }
 
     pub(super) fn insert(&mut self, index: u32) {
@@ -77,7 +77,7 @@ impl Mask {
             .sum()
     }
 
-    pub(super) fn without(&self, other: &Mask) -> Vec<i64> {
+    pub(super) fn without(&self, other: &MessageMask) -> Vec<i64> {
         self.words
             .iter()
             .zip(&other.words)
@@ -85,14 +85,14 @@ impl Mask {
             .collect()
     }
 
-    pub(super) fn remove(&mut self, other: &Mask) {
+    pub(super) fn remove(&mut self, other: &MessageMask) {
         self.words
             .iter_mut()
             .zip(&other.words)
             .for_each(|(a, b)| *a &= !b);
     }
 
-    pub(super) fn add(&mut self, other: &Mask) {
+    pub(super) fn add(&mut self, other: &MessageMask) {
         self.words
             .iter_mut()
             .zip(&other.words)
@@ -115,7 +115,7 @@ impl Mask {
     }
 
     fn of(size: u32, bits: impl Iterator<Item = bool>) -> Self {
-        let mut mask = Mask::default();
+        let mut mask = MessageMask::default();
         mask.clear(size);
         (0..)
             .zip(bits)
@@ -126,8 +126,8 @@ impl Mask {
 
     /// Converts the entry's unacknowledged messages, `open`, into the ack set of a batch that
     /// contains only this mask's messages.
-    pub(super) fn narrow(&self, open: &Mask) -> Vec<i64> {
-        let set = Mask::of(
+    pub(super) fn narrow(&self, open: &MessageMask) -> Vec<i64> {
+        let set = MessageMask::of(
             self.len(),
             self.bits()
                 .zip(open.bits())
@@ -141,7 +141,7 @@ impl Mask {
     /// stored entry.
     pub(super) fn widen(&self, ack_set: &[i64]) -> Vec<i64> {
         let mut left = (0..).map(|it| has(ack_set, it));
-        Mask::of(
+        MessageMask::of(
             self.size,
             self.bits()
                 .map(|is_own| !is_own || left.next() == Some(true)),
@@ -150,11 +150,11 @@ impl Mask {
     }
 
     /// Returns the ack set that acknowledges this mask's messages that are not in `kept`.
-    pub(super) fn rejecting(&self, kept: &Mask) -> Vec<i64> {
+    pub(super) fn rejecting(&self, kept: &MessageMask) -> Vec<i64> {
         if self.is_all() && kept.len() == 0 {
             return Vec::new();
         }
-        Mask::of(
+        MessageMask::of(
             self.size,
             self.bits()
                 .zip(kept.bits())

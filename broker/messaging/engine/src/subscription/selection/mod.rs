@@ -19,44 +19,44 @@ mod retries;
 use std::collections::BTreeSet;
 
 use vela_base::invariant::broken;
-use vela_log::transactions::Reservation;
+use vela_log::transactions::PendingTxnAck;
 use vela_log::{Position, TopicState};
-use vela_selector::Filter;
+use vela_selector::JmsMessageFilter;
 
-use self::choice::Claims;
-use self::entries::Entries;
-use self::excerpts::Excerpts;
-use self::judge::Judge;
-use self::mask::Mask;
-use self::queue::Queue;
-use self::retries::Retries;
+use self::choice::BatchClaims;
+use self::entries::PagedPositionSet;
+use self::excerpts::BatchExcerpts;
+use self::judge::FilterEvaluator;
+use self::mask::MessageMask;
+use self::queue::UnselectedQueue;
+use self::retries::MessageRetryCounts;
 use super::Subscription;
-use super::ack::{Released, messages_left};
-use super::consumers::{Consumer, Consumers};
-use super::content::Messages;
-use super::content::{Content, Hashed, content};
+use super::ack::{ReleasedPendingAcks, messages_left};
+use super::consumers::{Consumer, ConsumerSet};
+use super::content::EntryMessageInfo;
+use super::content::{DispatchHashKind, EntryContent, content};
 use super::dispatcher::Dispatcher;
-use super::leftovers::Leftovers;
+use super::leftovers::DeferredDrops;
 use crate::admin::FilterCounts;
-use crate::admin::diagnosis::{Cause, JobCause, Severity, Wait};
-use crate::context::Context;
+use crate::admin::diagnosis::{DiagnosedWait, WaitReason, WaitSeverity, WorkQueueProblem};
+use crate::context::EngineContext;
 use crate::keys::{ConsumerKey, FilterKey};
 use crate::message::AckedId;
 
 /// Number of unacknowledged messages from which the selector queue also stops while the
 /// subscription is paused for lack of memory.
 const PAUSED_PENDING: u64 = 1024;
-/// Bytes of [`Retries`] that a subscription may use even when it gets no more memory.
+/// Bytes of [`MessageRetryCounts`] that a subscription may use even when it gets no more memory.
 const ASSURED_RETRY_BYTES: usize = 32 << 10;
 
 /// The message ids that acknowledge filtered-out messages, and the number of those messages.
 #[derive(Default)]
-pub(crate) struct Rejected {
+pub(crate) struct FilteredOutAcks {
     pub(crate) ids: Vec<AckedId>,
     pub(crate) count: u64,
 }
 
-impl Rejected {
+impl FilteredOutAcks {
     fn add(&mut self, position: Position, rejection: Option<(Vec<i64>, u32)>) {
         if let Some((ack_set, count)) = rejection {
             self.ids.push(AckedId { position, ack_set });
@@ -67,25 +67,25 @@ impl Rejected {
 
 /// The state of a subscription that has, or has had, a selector.
 #[derive(Default)]
-pub(crate) struct Selection {
-    judge: Judge,
+pub(crate) struct SelectorState {
+    judge: FilterEvaluator,
     /// The messages of the entry being dispatched that are neither acknowledged nor pending at a
     /// consumer.
-    open: Mask,
+    open: MessageMask,
     /// The messages of the current entry that the chosen consumer gets, if it gets only part of the
     /// batch.
-    cut: Option<Mask>,
-    claims: Claims,
+    cut: Option<MessageMask>,
+    claims: BatchClaims,
     /// Whether the filter results in `judge` refer to the entry being dispatched.
     is_judged: bool,
-    queue: Queue,
-    excerpts: Excerpts,
+    queue: UnselectedQueue,
+    excerpts: BatchExcerpts,
     /// On Exclusive and Failover subscriptions: the entries that have no more messages for the
     /// active consumer.
-    passed: Entries,
-    retries: Retries,
+    passed: PagedPositionSet,
+    retries: MessageRetryCounts,
     /// Filtered-out messages, which the topic acknowledges after the current dispatch pass or ACK.
-    rejected: Rejected,
+    rejected: FilteredOutAcks,
     counts: FilterCounts,
     /// The number of entries delivered unfiltered because the filters could not be evaluated on
     /// them.
@@ -100,24 +100,24 @@ fn active(dispatcher: &Dispatcher) -> Option<ConsumerKey> {
     }
 }
 
-fn sole<'a>(dispatcher: &Dispatcher, consumers: &'a Consumers) -> Option<&'a Consumer> {
+fn sole<'a>(dispatcher: &Dispatcher, consumers: &'a ConsumerSet) -> Option<&'a Consumer> {
     active(dispatcher).map(|it| &consumers[it])
 }
 
-impl Selection {
-    pub(crate) fn new(own: Filter) -> Self {
-        let mut it = Selection::default();
+impl SelectorState {
+    pub(crate) fn new(own: JmsMessageFilter) -> Self {
+        let mut it = SelectorState::default();
         it.judge.set_own(own);
         it
     }
 
-    fn join(&mut self, filter: Filter) -> FilterKey {
+    fn join(&mut self, filter: JmsMessageFilter) -> FilterKey {
         let group = self.judge.join(filter);
         self.queue.add_group(group);
         group
     }
 
-    pub(super) fn leave(&mut self, consumer: &Consumer, leftovers: &mut Leftovers) {
+    pub(super) fn leave(&mut self, consumer: &Consumer, leftovers: &mut DeferredDrops) {
         if self.judge.leave(consumer.group) {
             self.queue.remove_group(consumer.group, leftovers);
         }
@@ -133,13 +133,13 @@ impl Selection {
     /// if `id` is not the id under which this consumer receives the entry.
     pub(crate) fn widen(
         &mut self,
-        cx: &mut Context,
+        cx: &mut EngineContext,
         consumer: &Consumer,
         data: &[u8],
         (id, ack_set): (Position, &[i64]),
         is_shared: bool,
     ) -> Option<Vec<i64>> {
-        let Content::Messages(it) = content(data, Hashed::Nothing) else {
+        let EntryContent::Messages(it) = content(data, DispatchHashKind::Nothing) else {
             return None;
         };
         let is_cut = it.batch
@@ -174,9 +174,9 @@ impl Selection {
     /// Counts how dispatch would filter the messages of an entry, without delivering anything.
     pub(crate) fn preview(
         &mut self,
-        cx: &mut Context,
+        cx: &mut EngineContext,
         data: &[u8],
-        messages: &Messages,
+        messages: &EntryMessageInfo,
     ) -> FilterCounts {
         let (all, size) = (messages.count, messages.batch.then_some(messages.count));
         let (mut accepted, mut kept) = (all, all);
@@ -200,7 +200,7 @@ impl Selection {
         }
     }
 
-    pub(crate) fn take_rejected(&mut self) -> Rejected {
+    pub(crate) fn take_rejected(&mut self) -> FilteredOutAcks {
         self.counts.rejected += self.rejected.count;
         std::mem::take(&mut self.rejected)
     }
@@ -259,21 +259,21 @@ impl Selection {
     pub(super) fn count_abort(
         &mut self,
         at: Position,
-        taken: &Reservation,
+        taken: &PendingTxnAck,
         may_grow: bool,
     ) -> bool {
         let is_part = self.judge.divides() && taken.ack_set.iter().any(|it| *it != 0);
         if is_part && taken.batch_size > 0 {
             self.raise_retries(
                 at,
-                &Mask::taken_by(taken.batch_size, &taken.ack_set),
+                &MessageMask::taken_by(taken.batch_size, &taken.ack_set),
                 may_grow,
             );
         }
         is_part
     }
 
-    fn raise_retries(&mut self, at: Position, messages: &Mask, may_grow: bool) -> bool {
+    fn raise_retries(&mut self, at: Position, messages: &MessageMask, may_grow: bool) -> bool {
         let fits =
             may_grow || self.retries.contains(at) || self.retries.bytes() < ASSURED_RETRY_BYTES;
         if fits {
@@ -284,7 +284,7 @@ impl Selection {
 
     /// Drops the per-message redelivery counts when the cursor is reset.
     pub(super) fn forget_retries(&mut self) {
-        self.retries = Retries::default();
+        self.retries = MessageRetryCounts::default();
     }
 
     pub(super) fn unqueue(&mut self, at: Position) {
@@ -315,7 +315,7 @@ impl Selection {
         self.retries.remove_through(last);
     }
 
-    pub(super) fn rewind(&mut self, leftovers: &mut Leftovers) {
+    pub(super) fn rewind(&mut self, leftovers: &mut DeferredDrops) {
         self.queue.clear(leftovers);
         self.excerpts.clear(leftovers);
         self.passed.clear(leftovers);
@@ -343,7 +343,7 @@ pub(super) fn release(
     at: Position,
     whole: bool,
     open: Option<&[i64]>,
-    released: &mut Released,
+    released: &mut ReleasedPendingAcks,
 ) -> bool {
     let Some(selection) = &mut sub.selection else {
         return false;
@@ -435,14 +435,24 @@ pub(super) fn next(sub: &Subscription, state: &TopicState) -> Option<Position> {
 }
 
 /// Returns a diagnosis if consumers receive messages that their selectors did not select.
-pub(super) fn wait(sub: &Subscription, cx: &Context, state: &TopicState) -> Option<Wait> {
-    let is_ignored = |it: &[_]| Filter::is_ignored(it, cx.settings.selectors_enabled);
+pub(super) fn wait(
+    sub: &Subscription,
+    cx: &EngineContext,
+    state: &TopicState,
+) -> Option<DiagnosedWait> {
+    let is_ignored = |it: &[_]| JmsMessageFilter::is_ignored(it, cx.settings.selectors_enabled);
     let mut metadata = sub.consumers.iter().map(|it| &*it.1.metadata);
     let cause = match sub.has_ignored_selector
         && (metadata.any(is_ignored) || is_ignored(&sub.properties(state)))
     {
-        true => JobCause::SelectorIgnored,
-        false => JobCause::Unfiltered(Some(sub.selection.as_ref()?.unopened).filter(|it| *it > 0)?),
+        true => WorkQueueProblem::SelectorIgnored,
+        false => WorkQueueProblem::Unfiltered(
+            Some(sub.selection.as_ref()?.unopened).filter(|it| *it > 0)?,
+        ),
     };
-    Some(Wait::new(Cause::Job(cause), Severity::Slowed, 0))
+    Some(DiagnosedWait::new(
+        WaitReason::Job(cause),
+        WaitSeverity::Slowed,
+        0,
+    ))
 }

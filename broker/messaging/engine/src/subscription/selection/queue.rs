@@ -8,26 +8,26 @@ use std::collections::BTreeMap;
 
 use vela_log::Position;
 
-use super::entries::Entries;
+use super::entries::PagedPositionSet;
 use crate::keys::FilterKey;
-use crate::subscription::leftovers::Leftovers;
+use crate::subscription::leftovers::DeferredDrops;
 
-struct Line {
-    matches: Entries,
+struct FilterGroupQueue {
+    matches: PagedPositionSet,
     /// The range of queued entries (exclusive start, inclusive end) on which the group's filter has
     /// not been evaluated yet.
     unseen: (Position, Position),
 }
 
 #[derive(Default)]
-pub(super) struct Queue {
-    all: Entries,
+pub(super) struct UnselectedQueue {
+    all: PagedPositionSet,
     last: Option<Position>,
-    lines: BTreeMap<FilterKey, Line>,
+    lines: BTreeMap<FilterKey, FilterGroupQueue>,
 }
 
-impl Queue {
-    pub(super) fn entries(&self) -> &Entries {
+impl UnselectedQueue {
+    pub(super) fn entries(&self) -> &PagedPositionSet {
         &self.all
     }
 
@@ -40,11 +40,13 @@ impl Queue {
     }
 
     pub(super) fn add_group(&mut self, group: FilterKey) {
-        let (matches, unseen) = (Entries::default(), self.everything());
-        self.lines.entry(group).or_insert(Line { matches, unseen });
+        let (matches, unseen) = (PagedPositionSet::default(), self.everything());
+        self.lines
+            .entry(group)
+            .or_insert(FilterGroupQueue { matches, unseen });
     }
 
-    pub(super) fn remove_group(&mut self, group: FilterKey, leftovers: &mut Leftovers) {
+    pub(super) fn remove_group(&mut self, group: FilterKey, leftovers: &mut DeferredDrops) {
         if let Some(mut line) = self.lines.remove(&group) {
             line.matches.clear(leftovers);
         }
@@ -92,7 +94,7 @@ impl Queue {
         passed: Position,
         is_ready: impl Fn(FilterKey) -> bool,
     ) -> Option<Position> {
-        let of_line = |(group, line): (&FilterKey, &Line)| {
+        let of_line = |(group, line): (&FilterKey, &FilterGroupQueue)| {
             let unseen = self
                 .all
                 .next_after(line.unseen.0.max(passed))
@@ -106,7 +108,7 @@ impl Queue {
         self.lines.iter().filter_map(of_line).min()
     }
 
-    pub(super) fn clear(&mut self, leftovers: &mut Leftovers) {
+    pub(super) fn clear(&mut self, leftovers: &mut DeferredDrops) {
         self.all.clear(leftovers);
         self.lines
             .values_mut()

@@ -6,23 +6,23 @@ use std::collections::BTreeMap;
 
 use vela_log::Position;
 
-use super::mask::Mask;
+use super::mask::MessageMask;
 
 /// Memory overhead per entry in bytes, excluding its counts.
 const ENTRY_BYTES: usize = 96;
 
 #[derive(Default)]
-pub(super) struct Retries {
+pub(super) struct MessageRetryCounts {
     counts: BTreeMap<Position, Vec<u16>>,
     messages: usize,
 }
 
-impl Retries {
+impl MessageRetryCounts {
     pub(super) fn contains(&self, at: Position) -> bool {
         self.counts.contains_key(&at)
     }
 
-    pub(super) fn raise(&mut self, at: Position, messages: &Mask) {
+    pub(super) fn raise(&mut self, at: Position, messages: &MessageMask) {
         let counts = self.counts.entry(at).or_insert_with(|| {
             self.messages += messages.size() as usize;
             vec![0; messages.size() as usize]

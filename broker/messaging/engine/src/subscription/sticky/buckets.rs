@@ -5,74 +5,81 @@
 //! contains, and it moves to another consumer only when its current consumer has acknowledged all
 //! of its entries.
 
-use super::{Fixed, LAST_SLOT, Member, Refused, Slot, Slots};
+use super::{
+    ConsumerIndex, FixedRangeSelector, HashSlot, HashSlotRange, LAST_SLOT, SlotAssignError,
+};
 
 /// Assigns equally long ranges of consecutive buckets to the consumers, in the order of their
 /// names.
 #[derive(Default, Debug)]
-pub(crate) struct Buckets {
+pub(crate) struct EntryBucketSelector {
     /// The first hash of each bucket, sorted. The first consumer defines the buckets.
-    starts: Vec<Slot>,
+    starts: Vec<HashSlot>,
     /// The consumers, sorted by name.
-    members: Vec<(String, Member)>,
+    members: Vec<(String, ConsumerIndex)>,
 }
 
 /// Returns the sorted first hashes of the buckets. Hash 0 is not a valid slot and is treated as 1.
-fn starts(ranges: &[(i32, i32)]) -> Vec<Slot> {
-    let start = |range: &(i32, i32)| range.0.clamp(1, LAST_SLOT.into()) as Slot;
+fn starts(ranges: &[(i32, i32)]) -> Vec<HashSlot> {
+    let start = |range: &(i32, i32)| range.0.clamp(1, LAST_SLOT.into()) as HashSlot;
     let mut starts = Vec::from_iter(ranges.iter().map(start));
     starts.sort_unstable();
     starts.dedup();
     starts
 }
 
-impl Buckets {
+impl EntryBucketSelector {
     /// The index of the bucket of a hash. A hash between two ranges belongs to the lower one.
-    fn index(&self, hash: Slot) -> usize {
+    fn index(&self, hash: HashSlot) -> usize {
         let after = self.starts.partition_point(|start| *start <= hash);
         after.saturating_sub(1)
     }
 
     /// Returns the slot of the bucket that contains the low 16 bits of a hash.
-    pub(super) fn slot(&self, hash: u32) -> Slot {
-        let start = self.starts.get(self.index(hash as Slot));
+    pub(super) fn slot(&self, hash: u32) -> HashSlot {
+        let start = self.starts.get(self.index(hash as HashSlot));
         start.copied().unwrap_or(LAST_SLOT)
     }
 
-    pub(super) fn owner(&self, slot: Slot) -> Option<Member> {
+    pub(super) fn owner(&self, slot: HashSlot) -> Option<ConsumerIndex> {
         let rank = (self.index(slot) * self.members.len()).checked_div(self.starts.len())?;
         self.members.get(rank).map(|(_, member)| *member)
     }
 
-    pub(super) fn check(&self, ranges: &[(i32, i32)]) -> Result<(), Refused> {
-        Fixed::default().check(ranges)?;
+    pub(super) fn check(&self, ranges: &[(i32, i32)]) -> Result<(), SlotAssignError> {
+        FixedRangeSelector::default().check(ranges)?;
         match self.members.is_empty() || self.starts == starts(ranges) {
             true => Ok(()),
-            false => Err(Refused::OtherBuckets),
+            false => Err(SlotAssignError::OtherBuckets),
         }
     }
 
     /// Adds a consumer. Returns all slots, because any bucket may have moved.
-    pub(super) fn join(&mut self, member: Member, name: &str, ranges: &[(i32, i32)]) -> Vec<Slots> {
+    pub(super) fn join(
+        &mut self,
+        member: ConsumerIndex,
+        name: &str,
+        ranges: &[(i32, i32)],
+    ) -> Vec<HashSlotRange> {
         self.starts = starts(ranges);
         self.members.push((name.to_owned(), member));
         self.members.sort_unstable();
-        vec![Slots::ALL]
+        vec![HashSlotRange::ALL]
     }
 
-    pub(super) fn leave(&mut self, member: Member) -> Vec<Slots> {
+    pub(super) fn leave(&mut self, member: ConsumerIndex) -> Vec<HashSlotRange> {
         self.members.retain(|(_, each)| *each != member);
-        vec![Slots::ALL]
+        vec![HashSlotRange::ALL]
     }
 
-    pub(super) fn shares(&self) -> Vec<(Slots, Member)> {
+    pub(super) fn shares(&self) -> Vec<(HashSlotRange, ConsumerIndex)> {
         let lasts = self
             .starts
             .iter()
             .skip(1)
             .map(|next| next - 1)
             .chain([LAST_SLOT]);
-        let share = |(&first, last)| Some((Slots { first, last }, self.owner(first)?));
+        let share = |(&first, last)| Some((HashSlotRange { first, last }, self.owner(first)?));
         self.starts.iter().zip(lasts).filter_map(share).collect()
     }
 }

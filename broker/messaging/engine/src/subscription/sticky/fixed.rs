@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use super::{LAST_SLOT, Member, Refused, Slot, Slots};
+use super::{ConsumerIndex, HashSlot, HashSlotRange, LAST_SLOT, SlotAssignError};
 
 /// Maximum number of hash ranges per consumer: far more than anyone configures by hand, yet cheap
 /// to store.
@@ -11,15 +11,15 @@ pub(super) const MAX_RANGES: usize = 4096;
 /// Non-overlapping hash ranges and their consumers. A join or leave takes logarithmic time per
 /// range.
 #[derive(Default, Debug)]
-pub(crate) struct Fixed {
+pub(crate) struct FixedRangeSelector {
     /// The last hash and the consumer of each range, keyed by its first hash.
-    ranges: BTreeMap<i32, (i32, Member)>,
-    of: BTreeMap<Member, Vec<i32>>,
+    ranges: BTreeMap<i32, (i32, ConsumerIndex)>,
+    of: BTreeMap<ConsumerIndex, Vec<i32>>,
 }
 
-impl Fixed {
+impl FixedRangeSelector {
     /// The owner of a slot; `None` if no consumer asked for it.
-    pub(crate) fn owner(&self, slot: Slot) -> Option<Member> {
+    pub(crate) fn owner(&self, slot: HashSlot) -> Option<ConsumerIndex> {
         let slot = i32::from(slot);
         let (_, (last, member)) = self.ranges.range(..=slot).next_back()?;
         (slot <= *last).then_some(*member)
@@ -29,12 +29,12 @@ impl Fixed {
     ///
     /// # Errors
     /// There are no ranges or too many, a range ends before it begins, or a range overlaps another.
-    pub(crate) fn check(&self, ranges: &[(i32, i32)]) -> Result<(), Refused> {
+    pub(crate) fn check(&self, ranges: &[(i32, i32)]) -> Result<(), SlotAssignError> {
         if ranges.is_empty() {
-            return Err(Refused::NoRanges);
+            return Err(SlotAssignError::NoRanges);
         }
         if ranges.len() > MAX_RANGES {
-            return Err(Refused::TooMany {
+            return Err(SlotAssignError::TooMany {
                 ranges: ranges.len(),
             });
         }
@@ -42,7 +42,7 @@ impl Fixed {
         own.sort_unstable();
         for (first, last) in &own {
             if first > last {
-                return Err(Refused::Backwards {
+                return Err(SlotAssignError::Backwards {
                     first: *first,
                     last: *last,
                 });
@@ -50,7 +50,7 @@ impl Fixed {
         }
         for (left, right) in own.iter().zip(own.iter().skip(1)) {
             if right.0 <= left.1 {
-                return Err(Refused::Overlapping {
+                return Err(SlotAssignError::Overlapping {
                     left: *left,
                     right: *right,
                 });
@@ -61,7 +61,7 @@ impl Fixed {
             if let Some((start, (end, holder))) = self.ranges.range(..=last).next_back()
                 && *end >= first
             {
-                return Err(Refused::Taken {
+                return Err(SlotAssignError::Taken {
                     asked: (first, last),
                     held: (*start, *end),
                     holder: *holder,
@@ -71,8 +71,12 @@ impl Fixed {
         Ok(())
     }
 
-    /// Adds a consumer whose ranges were [checked](Fixed::check). Returns the slots that it now owns.
-    pub(crate) fn join(&mut self, member: Member, ranges: &[(i32, i32)]) -> Vec<Slots> {
+    /// Adds a consumer whose ranges were [checked](FixedRangeSelector::check). Returns the slots that it now owns.
+    pub(crate) fn join(
+        &mut self,
+        member: ConsumerIndex,
+        ranges: &[(i32, i32)],
+    ) -> Vec<HashSlotRange> {
         self.leave(member);
         for (first, last) in ranges {
             self.ranges.insert(*first, (*last, member));
@@ -83,7 +87,7 @@ impl Fixed {
     }
 
     /// Removes a consumer. Returns the slots that it owned.
-    pub(super) fn leave(&mut self, member: Member) -> Vec<Slots> {
+    pub(super) fn leave(&mut self, member: ConsumerIndex) -> Vec<HashSlotRange> {
         let mut moved = Vec::new();
         for first in self.of.remove(&member).unwrap_or_default() {
             if let Some((last, _)) = self.ranges.remove(&first) {
@@ -94,20 +98,20 @@ impl Fixed {
     }
 
     /// The slots that have an owner, in order. Ranges are reported as they were requested, cut to the range of hashes.
-    pub(super) fn shares(&self) -> Vec<(Slots, Member)> {
+    pub(super) fn shares(&self) -> Vec<(HashSlotRange, ConsumerIndex)> {
         self.ranges
             .iter()
             .filter_map(|(first, (last, member))| {
-                let last = Slot::try_from((*last).min(i32::from(LAST_SLOT))).ok()?;
-                let first = Slot::try_from((*first).max(0)).ok()?;
-                Some((Slots { first, last }, *member))
+                let last = HashSlot::try_from((*last).min(i32::from(LAST_SLOT))).ok()?;
+                let first = HashSlot::try_from((*first).max(0)).ok()?;
+                Some((HashSlotRange { first, last }, *member))
             })
             .collect()
     }
 }
 
 /// The slots of a range of hashes. Parts outside the range of hashes are accepted and ignored.
-fn slots((first, last): (i32, i32)) -> Option<Slots> {
-    let last = Slot::try_from(last.min(i32::from(LAST_SLOT))).ok()?;
-    Slots::new(Slot::try_from(first.max(0)).ok()?, last)
+fn slots((first, last): (i32, i32)) -> Option<HashSlotRange> {
+    let last = HashSlot::try_from(last.min(i32::from(LAST_SLOT))).ok()?;
+    HashSlotRange::new(HashSlot::try_from(first.max(0)).ok()?, last)
 }

@@ -3,24 +3,24 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{LAST_SLOT, Member, Refused, Slot, Slots};
+use super::{ConsumerIndex, HashSlot, HashSlotRange, LAST_SLOT, SlotAssignError};
 
 /// The end of the last range: one more than the largest slot, so that halves come out even.
 const END: u32 = LAST_SLOT as u32 + 1;
 
 /// Assigns hash ranges by splitting the largest in half. A join or leave takes logarithmic time.
 #[derive(Default, Debug)]
-pub(crate) struct Halves {
+pub(crate) struct HalvingSelector {
     /// The consumer of each range, keyed by the range's end. Each range begins after the previous
     /// one.
-    ends: BTreeMap<u32, Member>,
-    of: BTreeMap<Member, u32>,
+    ends: BTreeMap<u32, ConsumerIndex>,
+    of: BTreeMap<ConsumerIndex, u32>,
     /// The (size, end) of each range, largest first, then lowest first.
     sizes: BTreeSet<(Reverse<u32>, u32)>,
 }
 
-impl Halves {
-    pub(super) fn owner(&self, slot: Slot) -> Option<Member> {
+impl HalvingSelector {
+    pub(super) fn owner(&self, slot: HashSlot) -> Option<ConsumerIndex> {
         self.ends
             .range(u32::from(slot)..)
             .next()
@@ -39,9 +39,9 @@ impl Halves {
     ///
     /// # Errors
     /// All ranges have one slot.
-    pub(super) fn check(&self) -> Result<(), Refused> {
+    pub(super) fn check(&self) -> Result<(), SlotAssignError> {
         match self.sizes.first() {
-            Some((Reverse(0..=1), _)) => Err(Refused::Full {
+            Some((Reverse(0..=1), _)) => Err(SlotAssignError::Full {
                 consumers: self.of.len(),
             }),
             _ => Ok(()),
@@ -49,11 +49,11 @@ impl Halves {
     }
 
     /// Adds a consumer. Returns the slots that it now owns: none if there is nothing left to halve.
-    pub(super) fn join(&mut self, member: Member) -> Vec<Slots> {
+    pub(super) fn join(&mut self, member: ConsumerIndex) -> Vec<HashSlotRange> {
         self.leave(member);
         let Some((Reverse(size), end)) = self.sizes.first().copied() else {
             self.insert(0, END, member);
-            return vec![Slots::ALL];
+            return vec![HashSlotRange::ALL];
         };
         if size <= 1 {
             return Vec::new();
@@ -67,7 +67,7 @@ impl Halves {
     }
 
     /// Removes a consumer. Returns the slots that it owned.
-    pub(super) fn leave(&mut self, member: Member) -> Vec<Slots> {
+    pub(super) fn leave(&mut self, member: ConsumerIndex) -> Vec<HashSlotRange> {
         let Some(end) = self.of.remove(&member) else {
             return Vec::new();
         };
@@ -87,14 +87,14 @@ impl Halves {
         between(start, end)
     }
 
-    fn insert(&mut self, start: u32, end: u32, member: Member) {
+    fn insert(&mut self, start: u32, end: u32, member: ConsumerIndex) {
         self.ends.insert(end, member);
         self.of.insert(member, end);
         self.sizes.insert((Reverse(end - start), end));
     }
 
     /// Every slot with its owner, in order.
-    pub(super) fn shares(&self) -> Vec<(Slots, Member)> {
+    pub(super) fn shares(&self) -> Vec<(HashSlotRange, ConsumerIndex)> {
         let mut start = 0;
         let mut shares = Vec::new();
         for (end, member) in &self.ends {
@@ -110,10 +110,12 @@ impl Halves {
 }
 
 /// The slots after `start`, up to and including `end`.
-fn between(start: u32, end: u32) -> Vec<Slots> {
-    let slot = |at: u32| Slot::try_from(at).unwrap_or(LAST_SLOT);
+fn between(start: u32, end: u32) -> Vec<HashSlotRange> {
+    let slot = |at: u32| HashSlot::try_from(at).unwrap_or(LAST_SLOT);
     if start >= u32::from(LAST_SLOT) {
         return Vec::new();
     }
-    Slots::new(slot(start + 1), slot(end)).into_iter().collect()
+    HashSlotRange::new(slot(start + 1), slot(end))
+        .into_iter()
+        .collect()
 }

@@ -1,16 +1,16 @@
 //! Maps key hashes to Key_Shared hash slots.
 
-use super::{LAST_SLOT, Slot};
+use super::{HashSlot, LAST_SLOT};
 
 /// Returns the slot of a hash for consistent hashing: the hash modulo 65,535, plus 1.
-pub(super) fn ring_slot(hash: u32) -> Slot {
-    (hash % u32::from(LAST_SLOT)) as Slot + 1
+pub(super) fn ring_slot(hash: u32) -> HashSlot {
+    (hash % u32::from(LAST_SLOT)) as HashSlot + 1
 }
 
 /// Returns the slot of a hash for range-based selectors: the hash modulo 65,536, with 0 mapped to
 /// 1.
-pub(crate) fn range_slot(hash: u32) -> Slot {
-    ((hash % (u32::from(LAST_SLOT) + 1)) as Slot).max(1)
+pub(crate) fn range_slot(hash: u32) -> HashSlot {
+    ((hash % (u32::from(LAST_SLOT) + 1)) as HashSlot).max(1)
 }
 
 #[cfg(test)]

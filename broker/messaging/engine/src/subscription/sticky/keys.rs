@@ -15,15 +15,15 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use rustc_hash::FxHashMap;
 
-use super::{Member, Refused, Selector, Slot, Slots};
-use crate::subscription::chunks::{Chunk, Unfinished};
-use crate::subscription::leftovers::Leftovers;
+use super::{ConsumerIndex, HashSlot, HashSlotRange, SlotAssignError, StickyKeySelector};
+use crate::subscription::chunks::{Chunk, UnfinishedChunkCount};
+use crate::subscription::leftovers::DeferredDrops;
 use vela_base::invariant::subtract;
 use vela_log::Position;
 
 const FIRST: Position = Position::new(i64::MIN, i64::MIN);
 /// Number of per-slot queues that a consumer's join or leave updates immediately. The rest are
-/// updated [incrementally](Keys::settle).
+/// updated [incrementally](KeyRouter::settle).
 const SETTLED_AT_ONCE: usize = 256;
 /// Maximum number of reassigned slot ranges awaiting an incremental update. Beyond this, all
 /// per-slot queues are updated.
@@ -31,35 +31,35 @@ const UNSETTLED_MAX: usize = 1024;
 
 /// A hash slot that has unacknowledged entries at a consumer.
 #[derive(Debug)]
-struct Pending {
+struct PendingSlot {
     /// The consumer at which the slot's entries are pending.
-    holder: Member,
+    holder: ConsumerIndex,
     /// The number of pending entries, at least 1.
     count: u32,
     /// The number of chunked messages whose last chunk is not delivered yet. Only the holder can
     /// complete them, so it keeps the slot.
-    unfinished: Unfinished,
+    unfinished: UnfinishedChunkCount,
     /// The number of entries that had to wait because the slot was draining.
     blocked: u32,
-    /// The value of [`Keys::changes`] when the holder acquired the slot, which it owned at that
+    /// The value of [`KeyRouter::changes`] when the holder acquired the slot, which it owned at that
     /// time.
     held_since: u64,
 }
 
 /// The queue state of a hash slot that has undelivered entries.
 #[derive(Default, Debug)]
-struct Line {
+struct SlotQueue {
     /// The number of waiting entries, at least 1.
     waiting: u32,
-    /// The slot's item in `Keys::ready`, if its first entry may be delivered.
-    ready: Option<(Member, Position)>,
+    /// The slot's item in `KeyRouter::ready`, if its first entry may be delivered.
+    ready: Option<(ConsumerIndex, Position)>,
 }
 
 /// The routing decision for an entry that was just read.
 #[derive(Copy, Clone, Eq, PartialEq, Debug)]
-pub(crate) enum Destination {
+pub(crate) enum KeyDestination {
     /// The entry may go to this consumer.
-    To(Member),
+    To(ConsumerIndex),
     /// The entry must wait in its hash slot's queue.
     Wait,
 }
@@ -67,9 +67,9 @@ pub(crate) enum Destination {
 /// Statistics on a hash slot that is draining: its new owner waits for the previous consumer's
 /// acknowledgments.
 #[derive(Copy, Clone, Eq, PartialEq, Debug)]
-pub(crate) struct Draining {
-    pub(crate) slot: Slot,
-    pub(crate) holder: Member,
+pub(crate) struct DrainingSlot {
+    pub(crate) slot: HashSlot,
+    pub(crate) holder: ConsumerIndex,
     /// The number of the slot's entries that are pending at the holder.
     pub(crate) unacked: u32,
     /// Entries that had to wait for the slot to drain.
@@ -79,28 +79,28 @@ pub(crate) struct Draining {
 /// Routes the keys of a Key_Shared subscription to consumers while preserving per-key order.
 ///
 /// There are at most 65,535 hash slots. The caller bounds the number of waiting entries
-/// ([`Keys::waiting`]).
+/// ([`KeyRouter::waiting`]).
 #[derive(Debug)]
-pub(crate) struct Keys {
-    selector: Selector,
+pub(crate) struct KeyRouter {
+    selector: StickyKeySelector,
     /// Whether a reassigned slot must drain before its new owner receives entries.
     ordered: bool,
-    pending: FxHashMap<Slot, Pending>,
+    pending: FxHashMap<HashSlot, PendingSlot>,
     /// With out-of-order delivery: the slots in which a consumer has an incomplete chunked message.
     /// The consumer keeps the slot until the last chunk.
-    chunking: FxHashMap<Slot, (Member, Unfinished)>,
-    lined: FxHashMap<Slot, Line>,
-    waiting: BTreeMap<Position, Slot>,
-    lines: BTreeSet<(Slot, Position)>,
+    chunking: FxHashMap<HashSlot, (ConsumerIndex, UnfinishedChunkCount)>,
+    lined: FxHashMap<HashSlot, SlotQueue>,
+    waiting: BTreeMap<Position, HashSlot>,
+    lines: BTreeSet<(HashSlot, Position)>,
     /// The per-slot queues whose first entry may be delivered, ordered by consumer and then
     /// position.
-    ready: BTreeSet<(Member, Position, Slot)>,
+    ready: BTreeSet<(ConsumerIndex, Position, HashSlot)>,
     /// A superset of the consumers that can take an entry from `ready`.
-    woken: BTreeSet<Member>,
+    woken: BTreeSet<ConsumerIndex>,
     /// The round robin continues at this consumer.
-    turn: Member,
+    turn: ConsumerIndex,
     /// The number of drained slots, by their former holder.
-    drained: BTreeMap<Member, u64>,
+    drained: BTreeMap<ConsumerIndex, u64>,
     /// The number of joins and leaves so far. While it is unchanged, a slot's holder is still its
     /// owner, which saves a lookup.
     changes: u64,
@@ -109,13 +109,13 @@ pub(crate) struct Keys {
     older: usize,
     /// Reassigned slots whose queues are not updated yet. Nothing may be dispatched until this list
     /// is empty.
-    unsettled: Vec<Slots>,
+    unsettled: Vec<HashSlotRange>,
 }
 
-impl Keys {
+impl KeyRouter {
     /// Creates a router without consumers. If `ordered` is set, reassigned slots must drain first.
-    pub(crate) fn new(selector: Selector, ordered: bool) -> Self {
-        Keys {
+    pub(crate) fn new(selector: StickyKeySelector, ordered: bool) -> Self {
+        KeyRouter {
             selector,
             ordered,
             pending: FxHashMap::default(),
@@ -134,7 +134,7 @@ impl Keys {
     }
 
     /// The slot that a key's hash falls into.
-    pub(crate) fn slot(&self, hash: u32) -> Slot {
+    pub(crate) fn slot(&self, hash: u32) -> HashSlot {
         self.selector.slot(hash)
     }
 
@@ -142,19 +142,19 @@ impl Keys {
     ///
     /// # Errors
     /// The selector cannot assign any slots to the consumer.
-    pub(crate) fn check(&self, ranges: &[(i32, i32)]) -> Result<(), Refused> {
+    pub(crate) fn check(&self, ranges: &[(i32, i32)]) -> Result<(), SlotAssignError> {
         self.selector.check(ranges)
     }
 
-    /// Adds a consumer that was [checked](Keys::check).
-    pub(crate) fn join(&mut self, member: Member, name: &str, ranges: &[(i32, i32)]) {
+    /// Adds a consumer that was [checked](KeyRouter::check).
+    pub(crate) fn join(&mut self, member: ConsumerIndex, name: &str, ranges: &[(i32, i32)]) {
         let moved = self.selector.join(member, name, ranges);
         self.note_change();
         self.moved(&moved);
     }
 
-    /// Removes a consumer. Its slots drain until the caller has [released](Keys::released) its entries.
-    pub(crate) fn leave(&mut self, member: Member) {
+    /// Removes a consumer. Its slots drain until the caller has [released](KeyRouter::released) its entries.
+    pub(crate) fn leave(&mut self, member: ConsumerIndex) {
         let moved = self.selector.leave(member);
         self.note_change();
         self.moved(&moved);
@@ -167,15 +167,16 @@ impl Keys {
     }
 
     /// Drops the count of drained slots of a consumer that has left.
-    pub(crate) fn forget_drained(&mut self, member: Member) {
+    pub(crate) fn forget_drained(&mut self, member: ConsumerIndex) {
         self.drained.remove(&member);
     }
 
     /// The memory of the tables of slots.
     pub(crate) fn table_bytes(&self) -> usize {
-        self.pending.capacity() * size_of::<(Slot, Pending)>()
-            + self.chunking.capacity() * size_of::<(Slot, (Member, Unfinished))>()
-            + self.lined.capacity() * size_of::<(Slot, Line)>()
+        self.pending.capacity() * size_of::<(HashSlot, PendingSlot)>()
+            + self.chunking.capacity()
+                * size_of::<(HashSlot, (ConsumerIndex, UnfinishedChunkCount))>()
+            + self.lined.capacity() * size_of::<(HashSlot, SlotQueue)>()
     }
 
     /// Shrinks the tables of slots if they are mostly empty.
@@ -186,16 +187,16 @@ impl Keys {
     }
 
     /// Decides where an entry of this slot goes when it is read for the first time.
-    pub(crate) fn route(&self, slot: Slot) -> Destination {
+    pub(crate) fn route(&self, slot: HashSlot) -> KeyDestination {
         if self.lined.contains_key(&slot) {
-            return Destination::Wait;
+            return KeyDestination::Wait;
         }
         self.receiver(slot)
-            .map_or(Destination::Wait, Destination::To)
+            .map_or(KeyDestination::Wait, KeyDestination::To)
     }
 
     /// The consumer that may receive the next entry of a slot, if any.
-    fn receiver(&self, slot: Slot) -> Option<Member> {
+    fn receiver(&self, slot: HashSlot) -> Option<ConsumerIndex> {
         let owner = self.selector.owner(slot);
         match self.older {
             0 if self.chunking.is_empty() => owner,
@@ -204,7 +205,7 @@ impl Keys {
     }
 
     /// The consumer that may receive the next entry of a slot with this owner, if any.
-    fn holder_or(&self, slot: Slot, owner: Option<Member>) -> Option<Member> {
+    fn holder_or(&self, slot: HashSlot, owner: Option<ConsumerIndex>) -> Option<ConsumerIndex> {
         let Some(pending) = self.pending.get(&slot) else {
             return self.chunking.get(&slot).map(|it| it.0).or(owner);
         };
@@ -213,7 +214,7 @@ impl Keys {
     }
 
     /// Queues an entry that cannot be delivered now, or is to be redelivered.
-    pub(crate) fn wait(&mut self, position: Position, slot: Slot) {
+    pub(crate) fn wait(&mut self, position: Position, slot: HashSlot) {
         if self.waiting.insert(position, slot).is_some() {
             return;
         }
@@ -243,7 +244,7 @@ impl Keys {
 
     /// Searches the oldest waiting entries for one that permits would not unblock. Returns the holder of its draining
     /// slot, or `Some(None)` if the slot has no owner.
-    pub(crate) fn blocker(&self) -> Option<Option<Member>> {
+    pub(crate) fn blocker(&self) -> Option<Option<ConsumerIndex>> {
         const SCANNED: usize = 64;
         let mut slots = self.waiting.values().take(SCANNED);
         let slot = slots.find(|slot| {
@@ -260,7 +261,7 @@ impl Keys {
 
     /// Returns the consumer that may receive an entry, if the entry is first in its slot's queue
     /// and the slot is not blocked.
-    pub(crate) fn first_of_line(&self, position: Position) -> Option<Member> {
+    pub(crate) fn first_of_line(&self, position: Position) -> Option<ConsumerIndex> {
         let slot = self.waiting.get(&position)?;
         let (member, first) = self.lined.get(slot)?.ready?;
         (first == position).then_some(member)
@@ -292,8 +293,8 @@ impl Keys {
     /// The next waiting entry for an available consumer: round robin over consumers, each from its lowest position on.
     pub(crate) fn next(
         &mut self,
-        available: impl Fn(Member) -> bool,
-    ) -> Option<(Position, Slot, Member)> {
+        available: impl Fn(ConsumerIndex) -> bool,
+    ) -> Option<(Position, HashSlot, ConsumerIndex)> {
         loop {
             let first = self.woken.first()?;
             let member = *self.woken.range(self.turn..).next().unwrap_or(first);
@@ -311,18 +312,18 @@ impl Keys {
         }
     }
 
-    /// Advances the round robin past the consumer that received the last entry from [`Keys::next`].
+    /// Advances the round robin past the consumer that received the last entry from [`KeyRouter::next`].
     pub(crate) fn pass_turn(&mut self) {
         self.turn = self.turn.saturating_add(1);
     }
 
     /// Returns the receiving consumer of each per-slot queue whose first entry may be delivered.
-    pub(crate) fn ready(&self) -> impl Iterator<Item = Member> + '_ {
+    pub(crate) fn ready(&self) -> impl Iterator<Item = ConsumerIndex> + '_ {
         self.ready.iter().map(|(member, _, _)| *member)
     }
 
     /// Records that a consumer can receive entries again.
-    pub(crate) fn wake(&mut self, member: Member) {
+    pub(crate) fn wake(&mut self, member: ConsumerIndex) {
         let first = self.ready.range((member, FIRST, 0)..).next();
         if first.is_some_and(|(owner, _, _)| *owner == member) {
             self.woken.insert(member);
@@ -333,12 +334,17 @@ impl Keys {
     ///
     /// False if another consumer holds entries of the slot: the entry must not be delivered, and nothing changed.
     #[inline(always)]
-    pub(crate) fn admit(&mut self, member: Member, slot: Slot, chunk: Option<Chunk>) -> bool {
+    pub(crate) fn admit(
+        &mut self,
+        member: ConsumerIndex,
+        slot: HashSlot,
+        chunk: Option<Chunk>,
+    ) -> bool {
         if self.ordered {
-            let pending = self.pending.entry(slot).or_insert(Pending {
+            let pending = self.pending.entry(slot).or_insert(PendingSlot {
                 holder: member,
                 count: 0,
-                unfinished: Unfinished::default(),
+                unfinished: UnfinishedChunkCount::default(),
                 blocked: 0,
                 held_since: self.changes,
             });
@@ -356,7 +362,7 @@ impl Keys {
     /// Keeps a slot assigned to its consumer until the consumer has received the last chunk of
     /// every chunked message it has started.
     #[cold]
-    fn note_chunk(&mut self, member: Member, slot: Slot, chunk: Chunk) {
+    fn note_chunk(&mut self, member: ConsumerIndex, slot: HashSlot, chunk: Chunk) {
         if let Some(pending) = self.pending.get_mut(&slot) {
             pending.unfinished.note_sent(chunk);
         } else {
@@ -370,8 +376,8 @@ impl Keys {
     }
 
     /// Records that an entry is no longer pending at a consumer: it was acknowledged, or is about
-    /// to be [requeued](Keys::wait). Returns `true` if a waiting entry can now be delivered.
-    pub(crate) fn released(&mut self, member: Member, slot: Slot) -> bool {
+    /// to be [requeued](KeyRouter::wait). Returns `true` if a waiting entry can now be delivered.
+    pub(crate) fn released(&mut self, member: ConsumerIndex, slot: HashSlot) -> bool {
         if !self.ordered {
             return false;
         }
@@ -395,7 +401,7 @@ impl Keys {
     }
 
     /// Drops all pending and waiting entries; consumers stay.
-    pub(crate) fn clear(&mut self, leftovers: &mut Leftovers) {
+    pub(crate) fn clear(&mut self, leftovers: &mut DeferredDrops) {
         self.pending = FxHashMap::default();
         self.chunking = FxHashMap::default();
         self.older = 0;
@@ -408,12 +414,12 @@ impl Keys {
     }
 
     /// The draining slots, in order. For statistics: it scans every slot with pending entries.
-    pub(crate) fn draining(&self) -> Vec<Draining> {
-        let mut draining: Vec<Draining> = self
+    pub(crate) fn draining(&self) -> Vec<DrainingSlot> {
+        let mut draining: Vec<DrainingSlot> = self
             .pending
             .iter()
             .filter(|(slot, pending)| self.selector.owner(**slot) != Some(pending.holder))
-            .map(|(slot, pending)| Draining {
+            .map(|(slot, pending)| DrainingSlot {
                 slot: *slot,
                 holder: pending.holder,
                 unacked: pending.count,
@@ -425,7 +431,7 @@ impl Keys {
     }
 
     /// The number of slots that each consumer has drained.
-    pub(crate) fn drained(&self) -> impl Iterator<Item = (Member, u64)> + '_ {
+    pub(crate) fn drained(&self) -> impl Iterator<Item = (ConsumerIndex, u64)> + '_ {
         self.drained
             .iter()
             .map(|(member, drained)| (*member, *drained))
@@ -435,9 +441,9 @@ impl Keys {
     /// consumer of each pending entry.
     pub(crate) fn audit(
         &self,
-        held: impl IntoIterator<Item = (Slot, Member)>,
+        held: impl IntoIterator<Item = (HashSlot, ConsumerIndex)>,
     ) -> Result<(), String> {
-        let mut out: BTreeMap<Slot, (Member, u32)> = BTreeMap::new();
+        let mut out: BTreeMap<HashSlot, (ConsumerIndex, u32)> = BTreeMap::new();
         for (slot, member) in held.into_iter().filter(|_| self.ordered) {
             let (holder, count) = out.entry(slot).or_insert((member, 0));
             if *holder != member {
@@ -445,7 +451,7 @@ impl Keys {
             }
             *count += 1;
         }
-        let mut lines: BTreeMap<Slot, (u32, Position)> = BTreeMap::new();
+        let mut lines: BTreeMap<HashSlot, (u32, Position)> = BTreeMap::new();
         for (position, slot) in &self.waiting {
             lines.entry(*slot).or_insert((0, *position)).0 += 1;
         }
@@ -476,7 +482,7 @@ impl Keys {
             };
             let receiver = self.holder_or(*slot, self.selector.owner(*slot));
             let goes = receiver.map(|member| (member, first));
-            let has_moved = |it: &Slots| (it.first..=it.last).contains(slot);
+            let has_moved = |it: &HashSlotRange| (it.first..=it.last).contains(slot);
             if line.ready != goes && !self.unsettled.iter().any(has_moved) {
                 return Err(format!("slot {slot}: {line:?}, but {goes:?} is ready"));
             }
@@ -496,7 +502,7 @@ impl Keys {
         Ok(())
     }
 
-    pub(crate) fn shares(&self) -> Vec<(Slots, Member)> {
+    pub(crate) fn shares(&self) -> Vec<(HashSlotRange, ConsumerIndex)> {
         self.selector.shares()
     }
 
@@ -508,15 +514,15 @@ impl Keys {
     }
 
     /// Starts updating the queues of slots that have new owners.
-    fn moved(&mut self, moved: &[Slots]) {
+    fn moved(&mut self, moved: &[HashSlotRange]) {
         if self.waiting.is_empty() {
             return;
         }
         self.unsettled.extend_from_slice(moved);
         if self.unsettled.len() > UNSETTLED_MAX {
-            self.unsettled = vec![Slots {
+            self.unsettled = vec![HashSlotRange {
                 first: 0,
-                last: Slot::MAX,
+                last: HashSlot::MAX,
             }];
         }
         self.settle(SETTLED_AT_ONCE);
@@ -531,14 +537,14 @@ impl Keys {
     /// Updates the queues of at most `lines` reassigned slots.
     pub(crate) fn settle(&mut self, mut lines: usize) {
         while lines > 0
-            && let Some(Slots { first, last }) = self.unsettled.pop()
+            && let Some(HashSlotRange { first, last }) = self.unsettled.pop()
         {
             let next = self.lines.range((first, FIRST)..).next();
             if let Some(&(slot, _)) = next.filter(|(slot, _)| *slot <= last) {
                 self.refresh(slot);
                 lines -= 1;
                 if slot < last {
-                    self.unsettled.push(Slots {
+                    self.unsettled.push(HashSlotRange {
                         first: slot + 1,
                         last,
                     });
@@ -548,7 +554,7 @@ impl Keys {
     }
 
     /// Updates a slot's entry in `ready`. True if that unblocks an entry.
-    fn refresh(&mut self, slot: Slot) -> bool {
+    fn refresh(&mut self, slot: HashSlot) -> bool {
         let first = self.lines.range((slot, FIRST)..).next();
         let ready = first
             .filter(|(of, _)| *of == slot)
@@ -575,9 +581,9 @@ impl Keys {
 }
 
 #[cfg(test)]
-impl Keys {
+impl KeyRouter {
     /// The owner of a slot, draining or not.
-    pub(super) fn selector_owner(&self, slot: Slot) -> Option<Member> {
+    pub(super) fn selector_owner(&self, slot: HashSlot) -> Option<ConsumerIndex> {
         self.selector.owner(slot)
     }
 

@@ -3,14 +3,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::hash::ring_slot;
-use super::{LAST_SLOT, Member, Slot, Slots};
+use super::{ConsumerIndex, HashSlot, HashSlotRange, LAST_SLOT};
 use crate::murmur::murmur3;
 
 /// A point on the hash ring. If several points share a slot, the consumer that joined first wins.
-type Point = (Slot, u64, Member);
+type HashRingPoint = (HashSlot, u64, ConsumerIndex);
 
 #[derive(Debug)]
-struct Identity {
+struct RingMemberIdentity {
     name: String,
     /// Distinguishes consumers with the same name: the smallest index that was unused when this
     /// consumer joined.
@@ -23,18 +23,18 @@ struct Identity {
 ///
 /// A join or leave moves slots only to or from that consumer, and takes logarithmic time per point.
 #[derive(Debug)]
-pub(crate) struct Ring {
+pub(crate) struct ConsistentHashRing {
     points_each: u32,
-    points: BTreeSet<Point>,
-    members: BTreeMap<Member, Identity>,
+    points: BTreeSet<HashRingPoint>,
+    members: BTreeMap<ConsumerIndex, RingMemberIdentity>,
     indexes: BTreeMap<String, BTreeSet<u32>>,
     arrivals: u64,
 }
 
-impl Ring {
+impl ConsistentHashRing {
     /// A ring with this many points per consumer, at least 1.
     pub(super) fn new(points_each: u32) -> Self {
-        Ring {
+        ConsistentHashRing {
             points_each: points_each.max(1),
             points: BTreeSet::new(),
             members: BTreeMap::new(),
@@ -44,20 +44,20 @@ impl Ring {
     }
 
     /// The owner of a slot; `None` only if the ring is empty.
-    pub(super) fn owner(&self, slot: Slot) -> Option<Member> {
+    pub(super) fn owner(&self, slot: HashSlot) -> Option<ConsumerIndex> {
         let next = self.points.range((slot, 0, 0)..).next();
         next.or_else(|| self.points.first())
             .map(|(_, _, member)| *member)
     }
 
     /// The consumer, if there is just one: it has all slots.
-    pub(super) fn sole_member(&self) -> Option<Member> {
+    pub(super) fn sole_member(&self) -> Option<ConsumerIndex> {
         let (member, _) = self.members.first_key_value()?;
         (self.members.len() == 1).then_some(*member)
     }
 
     /// Adds a consumer. Returns the slots that it now owns.
-    pub(super) fn join(&mut self, member: Member, name: &str) -> Vec<Slots> {
+    pub(super) fn join(&mut self, member: ConsumerIndex, name: &str) -> Vec<HashSlotRange> {
         self.leave(member);
         let used = self.indexes.entry(name.to_owned()).or_default();
         // The set is ordered, so the first element that differs from its position marks the gap.
@@ -68,7 +68,7 @@ impl Ring {
             .map_or(used.len() as u32, |(_, free)| free);
         used.insert(index);
         self.arrivals += 1;
-        let identity = Identity {
+        let identity = RingMemberIdentity {
             name: name.to_owned(),
             index,
             arrival: self.arrivals,
@@ -91,7 +91,7 @@ impl Ring {
     }
 
     /// Removes a consumer. Returns the slots that it owned.
-    pub(super) fn leave(&mut self, member: Member) -> Vec<Slots> {
+    pub(super) fn leave(&mut self, member: ConsumerIndex) -> Vec<HashSlotRange> {
         let Some(identity) = self.members.remove(&member) else {
             return Vec::new();
         };
@@ -113,31 +113,31 @@ impl Ring {
     }
 
     /// The earliest consumer with a point at exactly this slot.
-    fn holder(&self, slot: Slot) -> Option<Member> {
+    fn holder(&self, slot: HashSlot) -> Option<ConsumerIndex> {
         let (at, _, member) = self.points.range((slot, 0, 0)..).next()?;
         (*at == slot).then_some(*member)
     }
 
     /// Appends to `out` the slots after the previous point up to `slot`, wrapping around the end of
     /// the ring if necessary.
-    fn before(&self, slot: Slot, out: &mut Vec<Slots>) {
+    fn before(&self, slot: HashSlot, out: &mut Vec<HashSlotRange>) {
         if let Some((previous, _, _)) = self.points.range(..(slot, 0, 0)).next_back() {
-            out.extend(Slots::new(previous.saturating_add(1), slot));
+            out.extend(HashSlotRange::new(previous.saturating_add(1), slot));
             return;
         }
-        out.extend(Slots::new(1, slot));
+        out.extend(HashSlotRange::new(1, slot));
         let last = self.points.last().map_or(0, |(last, _, _)| *last).max(slot);
         if last < LAST_SLOT {
-            out.extend(Slots::new(last + 1, LAST_SLOT));
+            out.extend(HashSlotRange::new(last + 1, LAST_SLOT));
         }
     }
 
     /// Returns all slot ranges with their owners, in order. Adjacent ranges with the same owner are
     /// merged.
-    pub(super) fn shares(&self) -> Vec<(Slots, Member)> {
-        let mut shares: Vec<(Slots, Member)> = Vec::new();
+    pub(super) fn shares(&self) -> Vec<(HashSlotRange, ConsumerIndex)> {
+        let mut shares: Vec<(HashSlotRange, ConsumerIndex)> = Vec::new();
         let mut from = 1;
-        let mut push = |slots: Option<Slots>, member: Member| {
+        let mut push = |slots: Option<HashSlotRange>, member: ConsumerIndex| {
             let Some(slots) = slots else { return };
             match shares.last_mut() {
                 Some((last, owner)) if *owner == member => last.last = slots.last,
@@ -146,14 +146,14 @@ impl Ring {
         };
         for (slot, _, member) in &self.points {
             // A later point at the same slot gets an empty range.
-            push(Slots::new(from, *slot), *member);
+            push(HashSlotRange::new(from, *slot), *member);
             from = slot.saturating_add(1).max(from);
             if *slot == LAST_SLOT {
                 return shares;
             }
         }
         if let Some((_, _, first)) = self.points.first() {
-            push(Slots::new(from, LAST_SLOT), *first);
+            push(HashSlotRange::new(from, LAST_SLOT), *first);
         }
         shares
     }
@@ -161,7 +161,7 @@ impl Ring {
 
 /// The points of a consumer: the hashes of `name NUL index NUL number`, as in Pulsar, so that both give a key to the
 /// same consumer.
-fn points(identity: &Identity, count: u32) -> impl Iterator<Item = Slot> + use<> {
+fn points(identity: &RingMemberIdentity, count: u32) -> impl Iterator<Item = HashSlot> + use<> {
     let prefix = format!("{}\0{}\0", identity.name, identity.index);
     (0..count).map(move |number| ring_slot(murmur3(format!("{prefix}{number}").as_bytes())))
 }

@@ -2,16 +2,16 @@
 
 use std::fmt;
 
-use super::buckets::Buckets;
-use super::fixed::{Fixed, MAX_RANGES};
-use super::halves::Halves;
+use super::buckets::EntryBucketSelector;
+use super::fixed::{FixedRangeSelector, MAX_RANGES};
+use super::halves::HalvingSelector;
 use super::hash::{range_slot, ring_slot};
-use super::ring::Ring;
-use super::{Member, Slot, Slots};
+use super::ring::ConsistentHashRing;
+use super::{ConsumerIndex, HashSlot, HashSlotRange};
 
 /// How slots are assigned to consumers.
 #[derive(Copy, Clone, Eq, PartialEq, Debug, Default)]
-pub(crate) enum Mode {
+pub(crate) enum SlotAssignMode {
     /// The broker divides the hash slots among the consumers.
     #[default]
     AutoSplit,
@@ -22,29 +22,29 @@ pub(crate) enum Mode {
     Buckets,
 }
 
-impl Mode {
+impl SlotAssignMode {
     /// Returns the mode's name in the Pulsar protocol.
     pub(crate) fn name(self) -> &'static str {
         match self {
-            Mode::AutoSplit => "AUTO_SPLIT",
-            Mode::Sticky | Mode::Buckets => "STICKY",
+            SlotAssignMode::AutoSplit => "AUTO_SPLIT",
+            SlotAssignMode::Sticky | SlotAssignMode::Buckets => "STICKY",
         }
     }
 }
 
 /// The settings on which all consumers of a Key_Shared subscription must agree.
 #[derive(Copy, Clone, Eq, PartialEq, Debug, Default)]
-pub(crate) struct Policy {
-    pub(crate) mode: Mode,
+pub(crate) struct SlotAssignPolicy {
+    pub(crate) mode: SlotAssignMode,
     /// Whether a reassigned key is delivered to its new consumer before the previous consumer has
     /// acknowledged its pending messages.
     pub(crate) allow_out_of_order: bool,
 }
 
-impl fmt::Display for Policy {
+impl fmt::Display for SlotAssignPolicy {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(self.mode.name())?;
-        if self.mode == Mode::Buckets {
+        if self.mode == SlotAssignMode::Buckets {
             f.write_str(" by entry bucket")?;
         }
         f.write_str(if self.allow_out_of_order {
@@ -58,7 +58,7 @@ impl fmt::Display for Policy {
 /// The reason why a consumer cannot be assigned hash slots. Every variant is reported as Pulsar's
 /// `ConsumerAssignError`.
 #[derive(Clone, Eq, PartialEq, Debug, thiserror::Error)]
-pub(crate) enum Refused {
+pub(crate) enum SlotAssignError {
     #[error("a STICKY consumer must name its hash ranges; it named none")]
     NoRanges,
     #[error("a consumer may name at most {MAX_RANGES} hash ranges; it named {ranges}")]
@@ -72,7 +72,7 @@ pub(crate) enum Refused {
     Taken {
         asked: (i32, i32),
         held: (i32, i32),
-        holder: Member,
+        holder: ConsumerIndex,
     },
     #[error("the hash ranges of {consumers} consumers cannot be halved any further")]
     Full { consumers: usize },
@@ -82,45 +82,51 @@ pub(crate) enum Refused {
 
 /// Gives every slot to at most one consumer.
 #[derive(Debug)]
-pub(crate) enum Selector {
+pub(crate) enum StickyKeySelector {
     /// AUTO_SPLIT with `subscriptionKeySharedUseConsistentHashing` enabled.
-    Ring(Ring),
+    Ring(ConsistentHashRing),
     /// AUTO_SPLIT with `subscriptionKeySharedUseConsistentHashing` disabled.
-    Halves(Halves),
+    Halves(HalvingSelector),
     /// STICKY: consumers specify their own hash ranges.
-    Fixed(Fixed),
+    Fixed(FixedRangeSelector),
     /// STICKY with `entryBucketDispatch`.
-    Buckets(Buckets),
+    Buckets(EntryBucketSelector),
 }
 
-impl Selector {
+impl StickyKeySelector {
     /// Creates a selector without consumers. For AUTO_SPLIT, `ring_points` is the number of hash
     /// ring points per consumer, or `None` to split ranges in half instead.
-    pub(crate) fn new(mode: Mode, ring_points: Option<u32>) -> Self {
+    pub(crate) fn new(mode: SlotAssignMode, ring_points: Option<u32>) -> Self {
         match (mode, ring_points) {
-            (Mode::Sticky, _) => Selector::Fixed(Fixed::default()),
-            (Mode::Buckets, _) => Selector::Buckets(Buckets::default()),
-            (Mode::AutoSplit, Some(points)) => Selector::Ring(Ring::new(points)),
-            (Mode::AutoSplit, None) => Selector::Halves(Halves::default()),
+            (SlotAssignMode::Sticky, _) => StickyKeySelector::Fixed(FixedRangeSelector::default()),
+            (SlotAssignMode::Buckets, _) => {
+                StickyKeySelector::Buckets(EntryBucketSelector::default())
+            }
+            (SlotAssignMode::AutoSplit, Some(points)) => {
+                StickyKeySelector::Ring(ConsistentHashRing::new(points))
+            }
+            (SlotAssignMode::AutoSplit, None) => {
+                StickyKeySelector::Halves(HalvingSelector::default())
+            }
         }
     }
 
     /// The slot that a hash falls into.
-    pub(crate) fn slot(&self, hash: u32) -> Slot {
+    pub(crate) fn slot(&self, hash: u32) -> HashSlot {
         match self {
-            Selector::Ring(_) => ring_slot(hash),
-            Selector::Halves(_) | Selector::Fixed(_) => range_slot(hash),
-            Selector::Buckets(buckets) => buckets.slot(hash),
+            StickyKeySelector::Ring(_) => ring_slot(hash),
+            StickyKeySelector::Halves(_) | StickyKeySelector::Fixed(_) => range_slot(hash),
+            StickyKeySelector::Buckets(buckets) => buckets.slot(hash),
         }
     }
 
     /// Returns the owner of a slot, in logarithmic time.
-    pub(crate) fn owner(&self, slot: Slot) -> Option<Member> {
+    pub(crate) fn owner(&self, slot: HashSlot) -> Option<ConsumerIndex> {
         match self {
-            Selector::Ring(ring) => ring.sole_member().or_else(|| ring.owner(slot)),
-            Selector::Halves(halves) => halves.owner(slot),
-            Selector::Fixed(fixed) => fixed.owner(slot),
-            Selector::Buckets(buckets) => buckets.owner(slot),
+            StickyKeySelector::Ring(ring) => ring.sole_member().or_else(|| ring.owner(slot)),
+            StickyKeySelector::Halves(halves) => halves.owner(slot),
+            StickyKeySelector::Fixed(fixed) => fixed.owner(slot),
+            StickyKeySelector::Buckets(buckets) => buckets.owner(slot),
         }
     }
 
@@ -128,43 +134,48 @@ impl Selector {
     ///
     /// # Errors
     /// No hash slots can be assigned to the consumer.
-    pub(crate) fn check(&self, ranges: &[(i32, i32)]) -> Result<(), Refused> {
+    pub(crate) fn check(&self, ranges: &[(i32, i32)]) -> Result<(), SlotAssignError> {
         match self {
-            Selector::Ring(_) => Ok(()),
-            Selector::Halves(halves) => halves.check(),
-            Selector::Fixed(fixed) => fixed.check(ranges),
-            Selector::Buckets(buckets) => buckets.check(ranges),
+            StickyKeySelector::Ring(_) => Ok(()),
+            StickyKeySelector::Halves(halves) => halves.check(),
+            StickyKeySelector::Fixed(fixed) => fixed.check(ranges),
+            StickyKeySelector::Buckets(buckets) => buckets.check(ranges),
         }
     }
 
-    /// Adds a consumer that was [checked](Selector::check), and returns the slots that moved to it.
-    pub(crate) fn join(&mut self, member: Member, name: &str, ranges: &[(i32, i32)]) -> Vec<Slots> {
+    /// Adds a consumer that was [checked](StickyKeySelector::check), and returns the slots that moved to it.
+    pub(crate) fn join(
+        &mut self,
+        member: ConsumerIndex,
+        name: &str,
+        ranges: &[(i32, i32)],
+    ) -> Vec<HashSlotRange> {
         match self {
-            Selector::Ring(ring) => ring.join(member, name),
-            Selector::Halves(halves) => halves.join(member),
-            Selector::Fixed(fixed) => fixed.join(member, ranges),
-            Selector::Buckets(buckets) => buckets.join(member, name, ranges),
+            StickyKeySelector::Ring(ring) => ring.join(member, name),
+            StickyKeySelector::Halves(halves) => halves.join(member),
+            StickyKeySelector::Fixed(fixed) => fixed.join(member, ranges),
+            StickyKeySelector::Buckets(buckets) => buckets.join(member, name, ranges),
         }
     }
 
     /// Takes a consumer out and returns the slots that moved away from it.
-    pub(crate) fn leave(&mut self, member: Member) -> Vec<Slots> {
+    pub(crate) fn leave(&mut self, member: ConsumerIndex) -> Vec<HashSlotRange> {
         match self {
-            Selector::Ring(ring) => ring.leave(member),
-            Selector::Halves(halves) => halves.leave(member),
-            Selector::Fixed(fixed) => fixed.leave(member),
-            Selector::Buckets(buckets) => buckets.leave(member),
+            StickyKeySelector::Ring(ring) => ring.leave(member),
+            StickyKeySelector::Halves(halves) => halves.leave(member),
+            StickyKeySelector::Fixed(fixed) => fixed.leave(member),
+            StickyKeySelector::Buckets(buckets) => buckets.leave(member),
         }
     }
 
     /// Returns all slot ranges with their owners, in order, for `keyHashRanges` in the statistics.
     /// One scan covers all consumers.
-    pub(crate) fn shares(&self) -> Vec<(Slots, Member)> {
+    pub(crate) fn shares(&self) -> Vec<(HashSlotRange, ConsumerIndex)> {
         match self {
-            Selector::Ring(ring) => ring.shares(),
-            Selector::Halves(halves) => halves.shares(),
-            Selector::Fixed(fixed) => fixed.shares(),
-            Selector::Buckets(buckets) => buckets.shares(),
+            StickyKeySelector::Ring(ring) => ring.shares(),
+            StickyKeySelector::Halves(halves) => halves.shares(),
+            StickyKeySelector::Fixed(fixed) => fixed.shares(),
+            StickyKeySelector::Buckets(buckets) => buckets.shares(),
         }
     }
 }

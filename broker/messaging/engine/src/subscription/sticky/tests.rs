@@ -1,36 +1,36 @@
-//! Property tests of the hash range selectors and of `Keys`.
+//! Property tests of the hash range selectors and of `KeyRouter`.
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, clippy::panic)]
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use proptest::prelude::*;
 
-use super::keys::Draining;
+use super::keys::DrainingSlot;
 use super::*;
 use crate::murmur::murmur3;
 use crate::subscription::chunks::Chunk;
 use vela_log::Position;
 
-fn selector(kind: u8) -> Selector {
+fn selector(kind: u8) -> StickyKeySelector {
     match kind {
-        0 => Selector::new(Mode::AutoSplit, Some(100)),
-        1 => Selector::new(Mode::AutoSplit, None),
-        _ => Selector::new(Mode::Sticky, None),
+        0 => StickyKeySelector::new(SlotAssignMode::AutoSplit, Some(100)),
+        1 => StickyKeySelector::new(SlotAssignMode::AutoSplit, None),
+        _ => StickyKeySelector::new(SlotAssignMode::Sticky, None),
     }
 }
 
-fn owners(selector: &Selector) -> Vec<Option<Member>> {
+fn owners(selector: &StickyKeySelector) -> Vec<Option<ConsumerIndex>> {
     (0..=LAST_SLOT).map(|slot| selector.owner(slot)).collect()
 }
 
-fn covers(moved: &[Slots], slot: usize) -> bool {
+fn covers(moved: &[HashSlotRange], slot: usize) -> bool {
     moved
         .iter()
         .any(|slots| (usize::from(slots.first)..=usize::from(slots.last)).contains(&slot))
 }
 
 /// Checks that the hash ranges reported in statistics match those that dispatch uses.
-fn check_shares(selector: &Selector, owners: &[Option<Member>]) {
+fn check_shares(selector: &StickyKeySelector, owners: &[Option<ConsumerIndex>]) {
     let mut told = vec![None; owners.len()];
     for (slots, member) in selector.shares() {
         for slot in slots.first..=slots.last {
@@ -42,17 +42,17 @@ fn check_shares(selector: &Selector, owners: &[Option<Member>]) {
 }
 
 fn join(
-    selector: &mut Selector,
-    member: Member,
+    selector: &mut StickyKeySelector,
+    member: ConsumerIndex,
     name: &str,
     ranges: &[(i32, i32)],
-) -> Result<Vec<Slots>, Refused> {
+) -> Result<Vec<HashSlotRange>, SlotAssignError> {
     selector.check(ranges)?;
     Ok(selector.join(member, name, ranges))
 }
 
 /// Returns distinct hash ranges for each consumer of a STICKY subscription.
-fn range_of(member: Member) -> Vec<(i32, i32)> {
+fn range_of(member: ConsumerIndex) -> Vec<(i32, i32)> {
     let first = member as i32 * 3000;
     vec![(first, first + 999), (first + 2000, first + 2999)]
 }
@@ -139,7 +139,7 @@ fn halves_are_balanced_and_run_out() {
         join(&mut selector, member, "", &[]).unwrap();
     }
     let refused = join(&mut selector, 65_536, "", &[]);
-    assert_eq!(refused, Err(Refused::Full { consumers: 65_536 }));
+    assert_eq!(refused, Err(SlotAssignError::Full { consumers: 65_536 }));
     selector.leave(7);
     join(&mut selector, 65_536, "", &[]).unwrap();
 }
@@ -166,15 +166,15 @@ fn a_thousand_consumers_share_a_ring_and_leave_nothing_behind() {
 fn a_ring_is_divided_as_pulsar_does() {
     let mut selector = selector(0);
     for (member, name) in ["alpha", "beta", "beta"].into_iter().enumerate() {
-        join(&mut selector, member as Member, name, &[]).unwrap();
+        join(&mut selector, member as ConsumerIndex, name, &[]).unwrap();
     }
-    let mut told: BTreeMap<Member, Vec<(Slot, Slot)>> = BTreeMap::new();
+    let mut told: BTreeMap<ConsumerIndex, Vec<(HashSlot, HashSlot)>> = BTreeMap::new();
     for (slots, member) in selector.shares() {
         told.entry(member)
             .or_default()
             .push((slots.first, slots.last));
     }
-    let sum = |member: Member| -> u32 {
+    let sum = |member: ConsumerIndex| -> u32 {
         let ranges = told[&member].iter();
         ranges
             .map(|(first, last)| u32::from(last - first) + 1)
@@ -208,14 +208,17 @@ fn equal_names_are_told_apart_and_their_numbers_used_again() {
 #[test]
 fn ranges_that_cannot_be_had_are_refused_and_change_nothing() {
     let mut selector = selector(2);
-    assert_eq!(join(&mut selector, 1, "", &[]), Err(Refused::NoRanges));
+    assert_eq!(
+        join(&mut selector, 1, "", &[]),
+        Err(SlotAssignError::NoRanges)
+    );
     assert_eq!(
         join(&mut selector, 1, "", &[(5, 4)]),
-        Err(Refused::Backwards { first: 5, last: 4 })
+        Err(SlotAssignError::Backwards { first: 5, last: 4 })
     );
     assert_eq!(
         join(&mut selector, 1, "", &[(0, 9), (20, 30), (9, 12)]),
-        Err(Refused::Overlapping {
+        Err(SlotAssignError::Overlapping {
             left: (0, 9),
             right: (9, 12)
         })
@@ -223,13 +226,13 @@ fn ranges_that_cannot_be_had_are_refused_and_change_nothing() {
     let many: Vec<_> = (0..5000).map(|at| (at * 2, at * 2)).collect();
     assert_eq!(
         join(&mut selector, 1, "", &many),
-        Err(Refused::TooMany { ranges: 5000 })
+        Err(SlotAssignError::TooMany { ranges: 5000 })
     );
     join(&mut selector, 1, "", &[(0, 99), (70_000, 80_000)]).unwrap();
     for asked in [(50, 150), (0, 0), (99, 99), (-5, 20_000), (75_000, 75_001)] {
         let refused = join(&mut selector, 2, "", &[(30_000, 30_001), asked]);
         assert!(
-            matches!(refused, Err(Refused::Taken { holder: 1, .. })),
+            matches!(refused, Err(SlotAssignError::Taken { holder: 1, .. })),
             "{asked:?}: {refused:?}"
         );
         assert_eq!(selector.owner(30_000), None);
@@ -251,20 +254,20 @@ fn ranges_that_cannot_be_had_are_refused_and_change_nothing() {
 #[derive(Default)]
 struct Model {
     /// The hash slot of every entry that was ever published.
-    slots: BTreeMap<i64, Slot>,
+    slots: BTreeMap<i64, HashSlot>,
     read: i64,
     acked: BTreeSet<i64>,
     /// The consumer at which each delivered entry is pending.
-    out: BTreeMap<i64, Member>,
-    credit: BTreeMap<Member, u32>,
+    out: BTreeMap<i64, ConsumerIndex>,
+    credit: BTreeMap<ConsumerIndex, u32>,
     /// Entries that were delivered before.
     sent: BTreeSet<i64>,
     /// For each slot, the last entry that was delivered for the first time.
-    last: BTreeMap<Slot, i64>,
+    last: BTreeMap<HashSlot, i64>,
 }
 
 struct World {
-    keys: Keys,
+    keys: KeyRouter,
     model: Model,
     ordered: bool,
 }
@@ -274,7 +277,7 @@ impl World {
         Position::new(1, entry)
     }
 
-    fn send(&mut self, entry: i64, slot: Slot, member: Member) {
+    fn send(&mut self, entry: i64, slot: HashSlot, member: ConsumerIndex) {
         assert!(self.keys.admit(member, slot, None), "{entry} to {member}");
         let model = &mut self.model;
         *model.credit.get_mut(&member).unwrap() -= 1;
@@ -301,7 +304,7 @@ impl World {
     fn dispatch(&mut self, bound: usize) {
         loop {
             let credit = self.model.credit.clone();
-            let available = |member: Member| credit.get(&member).is_some_and(|n| *n > 0);
+            let available = |member: ConsumerIndex| credit.get(&member).is_some_and(|n| *n > 0);
             if let Some((position, slot, member)) = self.keys.next(available) {
                 assert_eq!(self.model.slots[&position.entry], slot);
                 assert!(self.keys.take(position));
@@ -317,7 +320,7 @@ impl World {
             };
             self.model.read = entry;
             match self.keys.route(slot) {
-                Destination::To(member) if available(member) => self.send(entry, slot, member),
+                KeyDestination::To(member) if available(member) => self.send(entry, slot, member),
                 _ => self.keys.wait(World::position(entry), slot),
             }
         }
@@ -347,8 +350,8 @@ impl World {
                 line.entry(*slot).or_insert(*entry);
             }
         }
-        let has_credit = |member: Member| model.credit.get(&member).is_some_and(|n| *n > 0);
-        let owner = |slot: Slot| self.keys.selector_owner(slot);
+        let has_credit = |member: ConsumerIndex| model.credit.get(&member).is_some_and(|n| *n > 0);
+        let owner = |slot: HashSlot| self.keys.selector_owner(slot);
         for (slot, entry) in &line {
             let Some(owner) = owner(*slot) else { continue };
             let elsewhere = self.ordered
@@ -373,9 +376,9 @@ impl World {
 #[derive(Clone, Debug)]
 enum Step {
     Publish(Vec<u8>),
-    Join(Member),
-    Leave(Member),
-    Flow(Member, u32),
+    Join(ConsumerIndex),
+    Leave(ConsumerIndex),
+    Flow(ConsumerIndex, u32),
     /// Acknowledges the n-th pending entry.
     Ack(usize),
     Nack(usize),
@@ -409,7 +412,7 @@ proptest! {
         steps in prop::collection::vec(step(), 1..120),
     ) {
         let mut world = World {
-            keys: Keys::new(selector(kind), ordered),
+            keys: KeyRouter::new(selector(kind), ordered),
             model: Model { read: -1, ..Model::default() },
             ordered,
         };
@@ -467,10 +470,10 @@ proptest! {
     }
 }
 
-fn two_keys(keys: &mut Keys) -> (Slot, Slot) {
+fn two_keys(keys: &mut KeyRouter) -> (HashSlot, HashSlot) {
     // Find one slot that moves when consumer 1 joins, and one that stays with consumer 0.
     keys.join(0, "first", &[]);
-    let slots: Vec<Slot> = (0..50).map(|n| keys.slot(murmur3(&[n]))).collect();
+    let slots: Vec<HashSlot> = (0..50).map(|n| keys.slot(murmur3(&[n]))).collect();
     keys.join(1, "second", &[]);
     let moves = *slots
         .iter()
@@ -486,13 +489,13 @@ fn two_keys(keys: &mut Keys) -> (Slot, Slot) {
 
 #[test]
 fn a_slot_that_moves_drains_first_and_is_told_in_statistics() {
-    let mut keys = Keys::new(selector(0), true);
+    let mut keys = KeyRouter::new(selector(0), true);
     let (moves, stays) = two_keys(&mut keys);
     let at = World::position;
     assert!(keys.admit(0, moves, None) && keys.admit(0, moves, None) && keys.admit(0, stays, None));
     keys.join(1, "second", &[]);
-    assert_eq!(keys.route(moves), Destination::Wait);
-    assert_eq!(keys.route(stays), Destination::To(0));
+    assert_eq!(keys.route(moves), KeyDestination::Wait);
+    assert_eq!(keys.route(stays), KeyDestination::To(0));
     assert!(
         !keys.admit(1, moves, None),
         "refused at the last moment too"
@@ -500,7 +503,7 @@ fn a_slot_that_moves_drains_first_and_is_told_in_statistics() {
     keys.wait(at(3), moves);
     keys.wait(at(4), moves);
     assert_eq!(keys.next(|_| true), None);
-    let draining = Draining {
+    let draining = DrainingSlot {
         slot: moves,
         holder: 0,
         unacked: 2,
@@ -518,7 +521,7 @@ fn a_slot_that_moves_drains_first_and_is_told_in_statistics() {
 
 #[test]
 fn a_slot_that_comes_back_to_its_holder_just_goes_on() {
-    let mut keys = Keys::new(selector(0), true);
+    let mut keys = KeyRouter::new(selector(0), true);
     let (moves, _) = two_keys(&mut keys);
     assert!(keys.admit(0, moves, None));
     keys.join(1, "second", &[]);
@@ -531,39 +534,39 @@ fn a_slot_that_comes_back_to_its_holder_just_goes_on() {
 
 #[test]
 fn out_of_order_delivery_waits_for_nobody() {
-    let mut keys = Keys::new(selector(0), false);
+    let mut keys = KeyRouter::new(selector(0), false);
     let (moves, _) = two_keys(&mut keys);
     assert!(keys.admit(0, moves, None));
     keys.join(1, "second", &[]);
-    assert_eq!(keys.route(moves), Destination::To(1));
+    assert_eq!(keys.route(moves), KeyDestination::To(1));
     assert!(keys.admit(1, moves, None));
     assert_eq!(keys.draining(), vec![]);
 }
 
 #[test]
 fn a_chunked_message_keeps_its_slot_until_its_last_chunk_is_out() {
-    let mut keys = Keys::new(selector(0), true);
+    let mut keys = KeyRouter::new(selector(0), true);
     let (moves, _) = two_keys(&mut keys);
     assert!(keys.admit(0, moves, Some(Chunk::half(true))));
     keys.join(1, "second", &[]);
     assert_eq!(
         keys.route(moves),
-        Destination::To(0),
+        KeyDestination::To(0),
         "only 0 can put it together"
     );
     keys.wait(World::position(2), moves);
     assert_eq!(keys.next(|_| true), Some((World::position(2), moves, 0)));
     keys.take(World::position(2));
     assert!(keys.admit(0, moves, Some(Chunk::half(false))));
-    assert_eq!(keys.route(moves), Destination::Wait);
+    assert_eq!(keys.route(moves), KeyDestination::Wait);
     keys.released(0, moves);
     keys.released(0, moves);
-    assert_eq!(keys.route(moves), Destination::To(1));
+    assert_eq!(keys.route(moves), KeyDestination::To(1));
 }
 
 #[test]
 fn what_lies_behind_the_mark_delete_position_waits_no_longer() {
-    let mut keys = Keys::new(selector(2), true);
+    let mut keys = KeyRouter::new(selector(2), true);
     keys.join(0, "", &[(0, 99)]);
     for entry in 0..6 {
         // Entries wait in two slots, one of which has no owner.
@@ -577,13 +580,13 @@ fn what_lies_behind_the_mark_delete_position_waits_no_longer() {
 
 #[test]
 fn consumers_take_turns() {
-    let mut keys = Keys::new(selector(2), true);
+    let mut keys = KeyRouter::new(selector(2), true);
     for member in 0..3 {
         keys.join(member, "", &range_of(member));
     }
-    let slot = |member: Member| member as Slot * 3000 + 1;
+    let slot = |member: ConsumerIndex| member as HashSlot * 3000 + 1;
     for entry in 0..9 {
-        keys.wait(World::position(entry), slot((entry / 3) as Member));
+        keys.wait(World::position(entry), slot((entry / 3) as ConsumerIndex));
     }
     let mut got = Vec::new();
     while let Some((position, slot, member)) = keys.next(|member| member != 1) {
@@ -605,7 +608,7 @@ fn consumers_take_turns() {
 #[test]
 fn without_order_a_slot_stays_until_the_last_chunk_or_until_its_holder_leaves() {
     for leaves in [false, true] {
-        let mut keys = Keys::new(selector(0), false);
+        let mut keys = KeyRouter::new(selector(0), false);
         let (moves, _) = two_keys(&mut keys);
         assert!(keys.admit(0, moves, Some(Chunk::half(true))));
         keys.join(1, "second", &[]);

@@ -9,12 +9,13 @@ use vela_log::idle::IdleTopic;
 use super::keepers;
 use crate::admin::QuotaKind;
 use crate::admin::diagnosis::{
-    Cause, Finding, JobCause, Origin, Query, ReplicatorCause, STOPPED_MS, ScalableCause, Severity,
-    Subject, Unit, Usage, Wait, without_segment,
+    DiagnosedWait, DiagnosisFinding, DiagnosisQuery, DiagnosisSubject, LimitSource, LimitUnit,
+    LimitUsage, ReplicatorWaitReason, STOPPED_MS, ScalableTopicWaitReason, WaitReason,
+    WaitSeverity, WorkQueueProblem, without_segment,
 };
 use crate::authorization::Operation;
 use crate::commit::CommitLog;
-use crate::context::Context;
+use crate::context::EngineContext;
 use crate::limits::{CoreLimits, nanos};
 use crate::message::ClientRef;
 use crate::name::TopicName;
@@ -34,13 +35,13 @@ const PAGE_ITEMS: usize = 500;
 const EXPIRED_EARLY_MS: u64 = 86_400_000;
 
 /// Collects one page of diagnostic findings.
-pub(crate) struct Diagnosis<'a> {
-    pub(crate) cx: &'a Context,
+pub(crate) struct DiagnosisPage<'a> {
+    pub(crate) cx: &'a EngineContext,
     pub(crate) limits: &'a CoreLimits,
-    pub(crate) query: &'a Query,
+    pub(crate) query: &'a DiagnosisQuery,
     pub(crate) now: Now,
     pub(crate) examined: usize,
-    pub(crate) findings: Vec<Finding>,
+    pub(crate) findings: Vec<DiagnosisFinding>,
 }
 
 fn selects(wanted: &Option<String>, name: &str) -> bool {
@@ -53,34 +54,40 @@ fn selects_client(wanted: &Option<String>, name: &str, segment: Option<u64>) -> 
     selects(wanted, name) || segment.is_some_and(|id| selects(wanted, without_segment(name, id)))
 }
 
-fn subject(topic: &Topic) -> Subject {
-    Subject {
+fn subject(topic: &Topic) -> DiagnosisSubject {
+    DiagnosisSubject {
         topic: Some(topic.name.clone()),
-        ..Subject::default()
+        ..DiagnosisSubject::default()
     }
 }
 
 /// Returns a finding if an exceeded backlog quota rejects producers. A quota with the eviction
 /// policy blocks no client.
-fn quota_wait(topic: &Topic, now: Now) -> Option<Wait> {
+fn quota_wait(topic: &Topic, now: Now) -> Option<DiagnosedWait> {
     let quota = quota::stats(topic, now)
         .exceeded
         .filter(|quota| quota.policy != QuotaPolicy::Evict)?;
     let unit = match quota.kind {
-        QuotaKind::Size => Unit::Bytes,
-        QuotaKind::Age => Unit::Seconds,
+        QuotaKind::Size => LimitUnit::Bytes,
+        QuotaKind::Age => LimitUnit::Seconds,
     };
     let (value, limit) = (quota.actual, quota.limit);
-    let cause = Cause::BacklogQuota(quota.subscription);
-    Some(Wait::new(cause, Severity::Stopped, quota.since_ms).with(Usage { value, limit, unit }))
+    let cause = WaitReason::BacklogQuota(quota.subscription);
+    Some(
+        DiagnosedWait::new(cause, WaitSeverity::Stopped, quota.since_ms).with(LimitUsage {
+            value,
+            limit,
+            unit,
+        }),
+    )
 }
 
-fn discards(topic: &Topic) -> impl Iterator<Item = Wait> {
+fn discards(topic: &Topic) -> impl Iterator<Item = DiagnosedWait> {
     let counts = topic.counters.discards.iter().flat_map(|it| it.iter());
     counts.map(|(reason, count)| {
-        Wait::new(
-            Cause::Job(JobCause::Discarded(reason, count)),
-            Severity::Ok,
+        DiagnosedWait::new(
+            WaitReason::Job(WorkQueueProblem::Discarded(reason, count)),
+            WaitSeverity::Ok,
             0,
         )
     })
@@ -88,15 +95,15 @@ fn discards(topic: &Topic) -> impl Iterator<Item = Wait> {
 
 /// Restates the reason why a connection is paused from a consumer's point of view: a publish rate
 /// limit is always caused by another client on the connection.
-fn for_consumer(hold: &Wait) -> Wait {
+fn for_consumer(hold: &DiagnosedWait) -> DiagnosedWait {
     let mut wait = hold.clone();
-    if let Cause::TopicRate(_) | Cause::GroupRate(_) = wait.cause {
-        wait.cause = Cause::SharedConnection(None);
+    if let WaitReason::TopicRate(_) | WaitReason::GroupRate(_) = wait.cause {
+        wait.cause = WaitReason::SharedConnection(None);
     }
     wait
 }
 
-impl<'a> Diagnosis<'a> {
+impl<'a> DiagnosisPage<'a> {
     pub(crate) fn is_full(&self) -> bool {
         self.examined >= PAGE_ITEMS
     }
@@ -126,7 +133,7 @@ impl<'a> Diagnosis<'a> {
         if from.is_none() && !filter.is_below_topic() {
             // Most transactions end within moments, so young ones are reported only if the query
             // has a filter.
-            let is_old = |wait: &Wait| wait.since_ms + STOPPED_MS <= self.now.wall_ms;
+            let is_old = |wait: &DiagnosedWait| wait.since_ms + STOPPED_MS <= self.now.wall_ms;
             let held = report::topic_wait(topic, self.now);
             let held = held.filter(|wait| !filter.is_empty() || is_old(wait));
             let expired = topic
@@ -136,7 +143,13 @@ impl<'a> Diagnosis<'a> {
                     ms + EXPIRED_EARLY_MS > self.now.wall_ms
                         && !self.cx.settings.ttl_from_delivery_time
                 })
-                .map(|ms| Wait::new(Cause::Job(JobCause::ExpiredEarly), Severity::Slowed, ms));
+                .map(|ms| {
+                    DiagnosedWait::new(
+                        WaitReason::Job(WorkQueueProblem::ExpiredEarly),
+                        WaitSeverity::Slowed,
+                        ms,
+                    )
+                });
             let discarded = discards(topic).filter(|_| !filter.is_empty());
             let waits = held.into_iter().chain(expired).chain(discarded);
             self.report(waits.collect(), false, || subject(topic));
@@ -180,18 +193,18 @@ impl<'a> Diagnosis<'a> {
         }
         if summary.is_held && filter.producer.is_none() {
             let cause = match summary.is_behind {
-                true => Cause::Replicator(ReplicatorCause::Unloaded),
-                false => Cause::NoConsumer(summary.backlog),
+                true => WaitReason::Replicator(ReplicatorWaitReason::Unloaded),
+                false => WaitReason::NoConsumer(summary.backlog),
             };
             let since = self.now.wall_ms_of(since_ms);
-            waits.push(Wait::new(cause, Severity::Waiting, since));
+            waits.push(DiagnosedWait::new(cause, WaitSeverity::Waiting, since));
         }
         self.report(
             waits,
             !filter.is_empty() && filter.producer.is_none(),
-            || Subject {
+            || DiagnosisSubject {
                 topic: Some(name.clone()),
-                ..Subject::default()
+                ..DiagnosisSubject::default()
             },
         );
     }
@@ -216,14 +229,14 @@ impl<'a> Diagnosis<'a> {
         }
     }
 
-    fn add_keeper(&mut self, name: TopicName, cause: Cause) {
+    fn add_keeper(&mut self, name: TopicName, cause: WaitReason) {
         let wanted = self.query.filter.topic.as_ref();
         if wanted.is_none_or(|it| [name.as_str(), name.base()].contains(&it.as_str())) {
-            let subject = Subject {
+            let subject = DiagnosisSubject {
                 topic: Some(name),
-                ..Subject::default()
+                ..DiagnosisSubject::default()
             };
-            self.add(subject, Wait::new(cause, Severity::Waiting, 0));
+            self.add(subject, DiagnosedWait::new(cause, WaitSeverity::Waiting, 0));
         }
     }
 
@@ -254,17 +267,17 @@ impl<'a> Diagnosis<'a> {
                     authorizer.check(permissions, principal, each.operation, each.resource())
             {
                 let (peer, times) = (each.peer, each.times);
-                let cause = Cause::Unauthorized {
+                let cause = WaitReason::Unauthorized {
                     peer,
                     times,
                     reason,
                 };
-                let subject = Subject {
+                let subject = DiagnosisSubject {
                     topic: Some(each.topic.clone()),
                     subscription: each.subscription.as_deref().map(str::to_owned),
-                    ..Subject::default()
+                    ..DiagnosisSubject::default()
                 };
-                let wait = Wait::new(cause, Severity::Stopped, each.since_ms);
+                let wait = DiagnosedWait::new(cause, WaitSeverity::Stopped, each.since_ms);
                 self.add(subject, wait);
             }
         }
@@ -272,7 +285,11 @@ impl<'a> Diagnosis<'a> {
 
     /// Adds a finding about a damaged shard, unless it names a topic that has no data on that
     /// shard.
-    pub(crate) fn damage(&mut self, shard: u32, Finding { subject, wait }: Finding) {
+    pub(crate) fn damage(
+        &mut self,
+        shard: u32,
+        DiagnosisFinding { subject, wait }: DiagnosisFinding,
+    ) {
         let is_here = |topic: &TopicName| self.cx.routing.route(topic).shard == shard;
         let has_part = |topic: &TopicName| match self.cx.metadata.scalable(topic) {
             Some(it) if topic.as_str() == topic.base() => {
@@ -285,7 +302,7 @@ impl<'a> Diagnosis<'a> {
         }
     }
 
-    fn add(&mut self, mut subject: Subject, wait: Wait) {
+    fn add(&mut self, mut subject: DiagnosisSubject, wait: DiagnosedWait) {
         if let Some(topic) = &subject.topic {
             subject.is_scalable = self.cx.metadata.is_scalable(topic);
             subject.segment = self.cx.metadata.segment_id(topic);
@@ -298,33 +315,38 @@ impl<'a> Diagnosis<'a> {
                 name.truncate(without_segment(name, id).len());
             }
         }
-        self.findings.push(Finding { subject, wait });
+        self.findings.push(DiagnosisFinding { subject, wait });
     }
 
     /// Returns the finding for a terminated topic. A sealed segment of a scalable topic has none,
     /// because its producers move to its child segments.
-    fn termination(&self, name: &TopicName) -> Option<Wait> {
+    fn termination(&self, name: &TopicName) -> Option<DiagnosedWait> {
         let cause = match self.cx.metadata.segment(name) {
-            None => name.segment().is_none().then_some(Cause::Terminated),
+            None => name.segment().is_none().then_some(WaitReason::Terminated),
             Some((_, it)) => it
                 .is_active()
-                .then_some(Cause::Scalable(ScalableCause::Sealing)),
+                .then_some(WaitReason::Scalable(ScalableTopicWaitReason::Sealing)),
         };
-        Some(Wait::new(cause?, Severity::Waiting, 0))
+        Some(DiagnosedWait::new(cause?, WaitSeverity::Waiting, 0))
     }
 
     /// Adds a finding for each reason in `waits`. If `waits` is empty and `always` is set, adds a
     /// finding that the subject is not blocked.
-    fn report(&mut self, mut waits: Vec<Wait>, always: bool, subject: impl Fn() -> Subject) {
+    fn report(
+        &mut self,
+        mut waits: Vec<DiagnosedWait>,
+        always: bool,
+        subject: impl Fn() -> DiagnosisSubject,
+    ) {
         if waits.is_empty() && always {
-            waits.push(Wait::none());
+            waits.push(DiagnosedWait::none());
         }
         for wait in waits {
             self.add(subject(), wait);
         }
     }
 
-    fn holds(&self, client: ClientRef) -> &'a [Wait] {
+    fn holds(&self, client: ClientRef) -> &'a [DiagnosedWait] {
         self.query
             .held
             .get(&client.session)
@@ -343,7 +365,7 @@ impl<'a> Diagnosis<'a> {
                 && report::topic_wait(topic, self.now).is_none();
             let waits = refusal
                 .iter()
-                .filter(|wait| wait.cause != Cause::Terminated || !filter.is_empty());
+                .filter(|wait| wait.cause != WaitReason::Terminated || !filter.is_empty());
             self.report(
                 waits.cloned().collect(),
                 unused && !filter.is_empty(),
@@ -351,7 +373,7 @@ impl<'a> Diagnosis<'a> {
             );
         }
         self.examined += topic.producers.len() + topic.access.queue.len();
-        let named = |name: &str, client: ClientRef, address: &str| Subject {
+        let named = |name: &str, client: ClientRef, address: &str| DiagnosisSubject {
             producer: Some(name.to_owned()),
             connection: Some((client.session, address.to_owned())),
             ..subject(topic)
@@ -363,8 +385,8 @@ impl<'a> Diagnosis<'a> {
                     None => self.producer_waits(topic, commits, each),
                 };
                 if each.repeated_ids > 0 {
-                    let cause = Cause::Job(JobCause::RepeatedIds(each.repeated_ids));
-                    waits.push(Wait::new(cause, Severity::Waiting, 0));
+                    let cause = WaitReason::Job(WorkQueueProblem::RepeatedIds(each.repeated_ids));
+                    waits.push(DiagnosedWait::new(cause, WaitSeverity::Waiting, 0));
                 }
                 self.report(waits, !filter.is_empty(), || {
                     named(&each.name, each.client, &each.open.address)
@@ -375,15 +397,15 @@ impl<'a> Diagnosis<'a> {
             let name = open.name.as_deref().unwrap_or_default();
             if selects_client(&filter.producer, name, segment) {
                 let holder = topic.producers.values().next();
-                let cause = Cause::ExclusiveAccess(holder.map(|each| each.name.clone()));
-                let wait = Wait::new(cause, Severity::Waiting, open.asked_ms);
+                let cause = WaitReason::ExclusiveAccess(holder.map(|each| each.name.clone()));
+                let wait = DiagnosedWait::new(cause, WaitSeverity::Waiting, open.asked_ms);
                 self.report(vec![wait], true, || named(name, *client, &open.address));
             }
         }
     }
 
     /// Returns the reason why the topic rejects all producers, if any.
-    fn refusal(&self, topic: &Topic, commits: &CommitLog) -> Option<Wait> {
+    fn refusal(&self, topic: &Topic, commits: &CommitLog) -> Option<DiagnosedWait> {
         if !topic.is_persistent() {
             return None;
         }
@@ -391,17 +413,26 @@ impl<'a> Diagnosis<'a> {
             return self.termination(&topic.name);
         }
         if migration::holds_producers(topic, self.cx) {
-            return Some(Wait::new(Cause::Migrating, Severity::Stopped, 0));
+            return Some(DiagnosedWait::new(
+                WaitReason::Migrating,
+                WaitSeverity::Stopped,
+                0,
+            ));
         }
         let failure = commits.failure_wait(self.now);
         failure.or_else(|| quota_wait(topic, self.now))
     }
 
-    fn producer_waits(&self, topic: &Topic, commits: &CommitLog, producer: &Producer) -> Vec<Wait> {
+    fn producer_waits(
+        &self,
+        topic: &Topic,
+        commits: &CommitLog,
+        producer: &Producer,
+    ) -> Vec<DiagnosedWait> {
         let mut waits = self.holds(producer.client).to_vec();
         for wait in &mut waits {
             self.explain_rate(topic, wait);
-            if wait.cause == Cause::LogBuffer {
+            if wait.cause == WaitReason::LogBuffer {
                 // The shard whose log buffer is full may not be this topic's shard.
                 wait.usage = Some(commits.usage()).filter(|usage| usage.value > usage.limit / 2);
             }
@@ -414,38 +445,38 @@ impl<'a> Diagnosis<'a> {
 
     /// Adds the exhausted publish rate limit to the finding for a paused connection. If none of
     /// this topic's limits is exhausted, another topic on the connection caused the pause.
-    fn explain_rate(&self, topic: &Topic, wait: &mut Wait) {
+    fn explain_rate(&self, topic: &Topic, wait: &mut DiagnosedWait) {
         let shared = &self.limits.publish;
         let exhausted = match wait.cause {
-            Cause::TopicRate(_) => topic.rate.as_ref().and_then(|rate| {
+            WaitReason::TopicRate(_) => topic.rate.as_ref().and_then(|rate| {
                 let level = |bucket: &TokenBucket| (bucket.rate(), bucket.balance(nanos(self.now)));
-                let usage = Usage::of_rate(
+                let usage = LimitUsage::of_rate(
                     rate.pace().messages.as_ref().map(level),
                     rate.pace().bytes.as_ref().map(level),
                 );
-                Some((Cause::TopicRate(Some(self.rate_origin(topic))), usage?))
+                Some((WaitReason::TopicRate(Some(self.rate_origin(topic))), usage?))
             }),
-            Cause::GroupRate(_) => topic.group.and_then(|group| {
-                let cause = Cause::GroupRate(Some(shared.group_name(group).to_owned()));
+            WaitReason::GroupRate(_) => topic.group.and_then(|group| {
+                let cause = WaitReason::GroupRate(Some(shared.group_name(group).to_owned()));
                 Some((cause, shared.usage(Some(group), self.now)?))
             }),
-            Cause::BrokerRate => return wait.usage = shared.usage(None, self.now),
+            WaitReason::BrokerRate => return wait.usage = shared.usage(None, self.now),
             _ => return,
         };
         let (cause, usage) = exhausted.unzip();
-        wait.cause = cause.unwrap_or(Cause::SharedConnection(None));
+        wait.cause = cause.unwrap_or(WaitReason::SharedConnection(None));
         wait.usage = usage;
     }
 
-    fn rate_origin(&self, topic: &Topic) -> Origin {
+    fn rate_origin(&self, topic: &Topic) -> LimitSource {
         let own = self.cx.metadata.topic_policy(&topic.name);
         let namespace = self.cx.metadata.namespace(topic.name.namespace());
         if own.is_some_and(|policy| policy.set.publish_rate.is_some()) {
-            Origin::Topic
+            LimitSource::Topic
         } else if namespace.is_some_and(|policy| policy.set.publish_rate.is_some()) {
-            Origin::Namespace
+            LimitSource::Namespace
         } else {
-            Origin::Setting
+            LimitSource::Setting
         }
     }
 
@@ -455,7 +486,7 @@ impl<'a> Diagnosis<'a> {
         if filter.consumer.is_some() {
             return;
         }
-        let wait = sub.replicator_wait(sub.survey(&topic.state, topic.readable(), now), now);
+        let wait = sub.replicator_wait(sub.survey(&topic.state, topic.last_readable(), now), now);
         let open = || report::topic_wait(topic, now).filter(|_| !filter.is_empty());
         self.report(
             wait.or_else(open)
@@ -464,7 +495,7 @@ impl<'a> Diagnosis<'a> {
                 .chain(target::unreturned_wait(topic, sub))
                 .collect(),
             !filter.is_empty(),
-            || Subject {
+            || DiagnosisSubject {
                 replicator: Some(cluster.to_owned()),
                 subscription: Some(sub.name.clone()),
                 ..subject(topic)
@@ -476,10 +507,10 @@ impl<'a> Diagnosis<'a> {
     fn subscription(&mut self, topic: &Topic, sub: &Subscription, commits: &CommitLog) {
         let (filter, now) = (&self.query.filter, self.now);
         self.examined += sub.consumers.len();
-        let backlog = sub.survey(&topic.state, topic.readable(), now);
+        let backlog = sub.survey(&topic.state, topic.last_readable(), now);
         let common = sub.wait(self.cx, &self.limits.unacked, backlog, now);
         let common = common.map(|wait| match wait.cause {
-            Cause::AwaitingAcks(_) => report::ack_wait(topic, sub, now).unwrap_or(wait),
+            WaitReason::AwaitingAcks(_) => report::ack_wait(topic, sub, now).unwrap_or(wait),
             _ => wait,
         });
         let is_reading = commits.readers.contains(&topic.key);
@@ -488,7 +519,7 @@ impl<'a> Diagnosis<'a> {
         let open = report::topic_wait(topic, now).filter(|_| !backlog.deliverable);
         let is_topic_held = open.is_some();
         let open = open.filter(|_| filter.is_below_topic());
-        let named = || Subject {
+        let named = || DiagnosisSubject {
             subscription: Some(sub.name.clone()),
             ..subject(topic)
         };
@@ -498,8 +529,11 @@ impl<'a> Diagnosis<'a> {
                 continue;
             }
             let mut waits = Vec::from_iter(sub.consumer_wait(self.cx, key, backlog, now));
-            let is_held =
-                |waits: &[Wait]| waits.iter().any(|wait| wait.severity < Severity::Waiting);
+            let is_held = |waits: &[DiagnosedWait]| {
+                waits
+                    .iter()
+                    .any(|wait| wait.severity < WaitSeverity::Waiting)
+            };
             if is_held(&waits) || backlog.misses_acks_of(consumer, now) {
                 // The consumer's missing FLOWs and ACKs may be stuck in a connection that the
                 // broker has stopped reading.
@@ -514,7 +548,7 @@ impl<'a> Diagnosis<'a> {
                 waits.extend(common.iter().chain(&open).cloned());
                 waits.extend(sub.job_waits(self.cx, &topic.state));
             }
-            self.report(waits, filter.consumer.is_some(), || Subject {
+            self.report(waits, filter.consumer.is_some(), || DiagnosisSubject {
                 consumer: Some(consumer.name.clone()),
                 connection: Some((consumer.client.session, consumer.address.clone())),
                 ..named()

@@ -1,11 +1,11 @@
 //! Finds what prevents most of a topic's entries from being deleted (the topic's *keeper*).
 
-use vela_log::summary::{Summary, backlog_size};
+use vela_log::summary::{IdleTopicSummary, backlog_size};
 use vela_log::{CursorRole, Position};
 
-use crate::admin::diagnosis::{Cause, Keeper};
+use crate::admin::diagnosis::{RetentionReason, WaitReason};
 use crate::commit::CommitLog;
-use crate::context::Context;
+use crate::context::EngineContext;
 use crate::name::TopicName;
 use crate::subscription::{Subscription, roles};
 use crate::time::Now;
@@ -16,7 +16,12 @@ use crate::topic::transactions::report;
 
 /// Returns what retains most of a loaded topic's data, or `None` if the topic is too small to
 /// matter.
-pub(super) fn of(topic: &Topic, commits: &CommitLog, cx: &Context, now: Now) -> Option<Cause> {
+pub(super) fn of(
+    topic: &Topic,
+    commits: &CommitLog,
+    cx: &EngineContext,
+    now: Now,
+) -> Option<WaitReason> {
     let (state, ledgers) = (&topic.state, &topic.state.ledgers);
     let view = topic.view().map_or(0, |view| view.bytes);
     if ledgers.bytes() + view < WORTH_FREEING {
@@ -42,40 +47,41 @@ pub(super) fn of(topic: &Topic, commits: &CommitLog, cx: &Context, now: Now) -> 
         None => !retention::is_subscribed(topic),
     };
     let keeper = if view > bytes {
-        Keeper::View
-    } else if is_most(after(topic.readable()))
-        && let Some(Cause::OpenTransaction(txn)) = report::topic_wait(topic, now).map(|it| it.cause)
+        RetentionReason::View
+    } else if is_most(after(topic.last_readable()))
+        && let Some(WaitReason::OpenTransaction(txn)) =
+            report::topic_wait(topic, now).map(|it| it.cause)
     {
-        Keeper::Transaction(txn)
+        RetentionReason::Transaction(txn)
     } else if let Some(sub) = reader.filter(|_| reader_counts && !is_retained).or(holder) {
         of_subscription(sub)
     } else {
         let open = ledgers.current().map_or(0, |it| it.kept_bytes());
-        of_unneeded(Unneeded {
+        of_unneeded(UnneededEntryReasons {
             is_retained,
             in_grace: topic.in_grace && cx.metadata.in_grace(),
             is_unclaimed: !retention::is_subscribed(topic) && !is_most(open),
             is_terminated: topic.terminated,
         })
     };
-    (bytes + view >= WORTH_FREEING).then_some(Cause::Kept(keeper, bytes + view))
+    (bytes + view >= WORTH_FREEING).then_some(WaitReason::Kept(keeper, bytes + view))
 }
 
 /// Returns what retains most of an unloaded topic's data, based on its summary.
-pub(super) fn of_idle(name: &TopicName, it: &Summary, cx: &Context) -> Cause {
+pub(super) fn of_idle(name: &TopicName, it: &IdleTopicSummary, cx: &EngineContext) -> WaitReason {
     let is_most = |part: u64| part > it.bytes / 2;
     let keeper = match is_most(it.held_bytes) {
-        _ if is_most(it.uncompacted_bytes) => Keeper::Compaction,
-        true if it.is_behind => Keeper::Replicator(None),
-        true => Keeper::Subscription(None),
-        false => of_unneeded(Unneeded {
+        _ if is_most(it.uncompacted_bytes) => RetentionReason::Compaction,
+        true if it.is_behind => RetentionReason::Replicator(None),
+        true => RetentionReason::Subscription(None),
+        false => of_unneeded(UnneededEntryReasons {
             is_retained: retention::applied(cx, name).keeps(0, 0),
             in_grace: cx.metadata.in_grace(),
             is_unclaimed: it.cursors == 0 && !is_most(it.newest_bytes),
             is_terminated: it.is_terminated,
         }),
     };
-    Cause::Kept(keeper, it.bytes)
+    WaitReason::Kept(keeper, it.bytes)
 }
 
 /// Estimates the bytes that the ledgers still count although storage merges purge them as
@@ -84,7 +90,7 @@ fn purged_bytes(
     topic: &Topic,
     slowest: &Subscription,
     commits: &CommitLog,
-    cx: &Context,
+    cx: &EngineContext,
     now: Now,
 ) -> u64 {
     let (ledgers, acks) = (&topic.state.ledgers, slowest.acks(&topic.state));
@@ -102,20 +108,22 @@ fn purged_bytes(
     })
 }
 
-fn of_subscription(sub: &Subscription) -> Keeper {
+fn of_subscription(sub: &Subscription) -> RetentionReason {
     let name = sub.name.clone();
     match sub.role {
-        CursorRole::Replicator => Keeper::Replicator(sub.replicates_to().map(str::to_owned)),
-        CursorRole::Reader => Keeper::Reader(name),
-        CursorRole::Compaction => Keeper::Compaction,
-        CursorRole::Durable if sub.delayed.next_time().is_some() => Keeper::Delayed(name),
-        CursorRole::Durable => Keeper::Subscription(Some(name)),
+        CursorRole::Replicator => {
+            RetentionReason::Replicator(sub.replicates_to().map(str::to_owned))
+        }
+        CursorRole::Reader => RetentionReason::Reader(name),
+        CursorRole::Compaction => RetentionReason::Compaction,
+        CursorRole::Durable if sub.delayed.next_time().is_some() => RetentionReason::Delayed(name),
+        CursorRole::Durable => RetentionReason::Subscription(Some(name)),
     }
 }
 
 /// The possible reasons why entries that no client needs are still stored.
 #[derive(Copy, Clone)]
-struct Unneeded {
+struct UnneededEntryReasons {
     is_retained: bool,
     in_grace: bool,
     /// Whether most entries are in closed ledgers and the topic has no durable subscription.
@@ -123,12 +131,12 @@ struct Unneeded {
     is_terminated: bool,
 }
 
-fn of_unneeded(it: Unneeded) -> Keeper {
+fn of_unneeded(it: UnneededEntryReasons) -> RetentionReason {
     match () {
-        () if it.is_retained => Keeper::Retention,
-        () if it.in_grace => Keeper::Grace,
-        () if it.is_unclaimed => Keeper::FirstSubscriber,
-        () if it.is_terminated => Keeper::Termination,
-        () => Keeper::Ledger,
+        () if it.is_retained => RetentionReason::Retention,
+        () if it.in_grace => RetentionReason::Grace,
+        () if it.is_unclaimed => RetentionReason::FirstSubscriber,
+        () if it.is_terminated => RetentionReason::Termination,
+        () => RetentionReason::Ledger,
     }
 }

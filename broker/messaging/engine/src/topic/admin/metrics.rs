@@ -3,31 +3,31 @@
 use std::collections::BTreeMap;
 use std::ops::Bound;
 
-use vela_log::{Position, Read, ReadHint, TopicState};
+use vela_log::{LogEntryRead, Position, SequentialReadHint, TopicState};
 
 use crate::admin::{
-    ClientMetrics, MetricValues, ReplicatorStats, SubscriptionMetrics, TopicMetrics, Totals,
+    ClientMetrics, MetricValues, ReplicatorStats, SubscriptionMetrics, TopicMetrics, TrafficTotals,
 };
 use crate::commit::CommitLog;
 use crate::keys::{SubscriptionKey, TopicKey};
 use crate::subscription::consumers::Consumer;
-use crate::subscription::waiting::Waiting;
+use crate::subscription::waiting::UndeliveredCounts;
 use crate::subscription::{Subscription, roles};
 use crate::time::Now;
 use crate::topic::lifetime::backlog_size::backlog_size;
 use crate::topic::lifetime::quota;
 use crate::topic::reads::publish_time;
 use crate::topic::transactions::report;
-use crate::topic::{Counters, Topic, compaction, replication};
+use crate::topic::{Topic, TopicCounters, compaction, replication};
 
-/// Cost of locating an entry, in the units of a [`PageBudget`].
+/// Cost of locating an entry, in the units of a [`MetricsPageBudget`].
 const FINDING: usize = 8;
 /// Number of a backlog's ledgers that cost one unit of the page budget.
 const LEDGERS: usize = 8;
 
 /// The remaining work budget for one page of metrics. A topic, a subscription and a client each
 /// cost one unit.
-pub(crate) struct PageBudget {
+pub(crate) struct MetricsPageBudget {
     pub(crate) left: usize,
     /// The number of storage blocks that may still be read to determine backlog ages.
     pub(crate) reads: usize,
@@ -38,7 +38,7 @@ pub(crate) struct PageBudget {
     pub(crate) now: Now,
 }
 
-impl PageBudget {
+impl MetricsPageBudget {
     fn take(&mut self, units: usize) {
         self.left = self.left.saturating_sub(units);
     }
@@ -53,9 +53,9 @@ pub(super) fn delivered(topic: &Topic) -> (u64, u64) {
 }
 
 /// Returns the topic's traffic since the last call, for its namespace's totals.
-pub(crate) fn take_traffic(topic: &mut Topic, now: Now) -> Totals {
+pub(crate) fn take_traffic(topic: &mut Topic, now: Now) -> TrafficTotals {
     let (messages_out, bytes_out) = delivered(topic);
-    let totals = Totals {
+    let totals = TrafficTotals {
         messages_in: topic.counters.inbound.messages.total(),
         bytes_in: topic.counters.inbound.bytes.total(),
         messages_out,
@@ -68,7 +68,7 @@ pub(crate) fn take_traffic(topic: &mut Topic, now: Now) -> Totals {
 /// Resets the topic's counters, as an unload does. The topic must have no clients, and its traffic
 /// must have just been collected.
 pub(crate) fn reset(topic: &mut Topic, now: Now) {
-    topic.counters = Counters::default();
+    topic.counters = TopicCounters::default();
     report::reset(topic);
     for sub in topic.subs.values_mut(roles::any) {
         sub.sent_to_departed = (0, 0);
@@ -107,7 +107,7 @@ pub(crate) fn of_topic(
     topic: &mut Topic,
     commits: &mut CommitLog,
     from: Option<&str>,
-    budget: &mut PageBudget,
+    budget: &mut MetricsPageBudget,
 ) -> (TopicMetrics, Option<String>) {
     let now = budget.now;
     let mut metrics = TopicMetrics {
@@ -226,7 +226,7 @@ fn of_subscription(
     sub: &mut Subscription,
     state: &TopicState,
     confirmed: Position,
-    budget: &mut PageBudget,
+    budget: &mut MetricsPageBudget,
 ) -> SubscriptionMetrics {
     let now = budget.now;
     let ledgers = &state.ledgers;
@@ -241,7 +241,7 @@ fn of_subscription(
     let backlog_size = sub
         .cursor
         .map_or(0, |_| backlog_size(acks, ledgers, confirmed));
-    let waiting = Waiting::of(sub, state);
+    let waiting = UndeliveredCounts::of(sub, state);
     let mut metrics = MetricValues {
         subscriptions: 1,
         consumers: sub.consumers.len() as u64,
@@ -296,7 +296,7 @@ fn published_ms(
     (topic, key): (TopicKey, SubscriptionKey),
     state: &TopicState,
     commits: &mut CommitLog,
-    budget: &mut PageBudget,
+    budget: &mut MetricsPageBudget,
 ) -> u64 {
     let Some(first) = first_of_backlog(sub, state) else {
         return 0;
@@ -329,14 +329,14 @@ fn read_oldest(
     state: &TopicState,
     commits: &mut CommitLog,
 ) -> u64 {
-    let hint = &mut ReadHint::default();
+    let hint = &mut SequentialReadHint::default();
     let published = match commits
         .log
         .read_entry(&state.ledgers, state.id, first, hint)
     {
-        Read::Entry(data) => publish_time(&data).unwrap_or(0),
-        Read::Miss => return 0,
-        Read::Gone | Read::Corrupt => 0,
+        LogEntryRead::Entry(data) => publish_time(&data).unwrap_or(0),
+        LogEntryRead::Miss => return 0,
+        LogEntryRead::Gone | LogEntryRead::Corrupt => 0,
     };
     sub.oldest = (first, published);
     published

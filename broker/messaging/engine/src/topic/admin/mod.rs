@@ -14,15 +14,17 @@ use super::consume::cursor;
 use super::ledgers::roll_policy;
 use super::lifetime::{offload, retention};
 use super::produce::{heritage, package, terminate};
-use super::reads::{self, AdminRead, AfterSearch, PendingRead, unreadable};
+use super::reads::{self, AdminRead, PendingRead, TimeSearchPurpose, unreadable};
 use super::replication::target;
 use super::{Topic, TopicContext, compaction, segment, transactions};
-use crate::admin::{Answer, CompactionStatus, Responder, SubscriptionRequest, TopicRequest};
+use crate::admin::{
+    AdminResponder, AdminResponse, CompactionStatus, SubscriptionRequest, TopicRequest,
+};
 use crate::commit::BROKEN;
 use crate::subscription::roles;
 
 /// Returns the error response if the topic rejects the request.
-pub(crate) fn refusal(topic: &Topic, request: &TopicRequest) -> Option<Answer> {
+pub(crate) fn refusal(topic: &Topic, request: &TopicRequest) -> Option<AdminResponse> {
     // Whether the request is about entries or cursors, and whether it changes the topic.
     let (needs_log, changes) = match request {
         TopicRequest::Clients
@@ -75,13 +77,13 @@ pub(crate) fn refusal(topic: &Topic, request: &TopicRequest) -> Option<Answer> {
         },
     };
     if matches!(request, TopicRequest::Delete { .. }) && transactions::is_coordinator(topic) {
-        return Some(Answer::NotAllowed(format!(
+        return Some(AdminResponse::NotAllowed(format!(
             "topic {} stores transaction outcomes",
             topic.name
         )));
     }
     if needs_log && !topic.is_persistent() {
-        return Some(Answer::NotAllowed(format!(
+        return Some(AdminResponse::NotAllowed(format!(
             "topic {} is non-persistent: it keeps nothing",
             topic.name
         )));
@@ -89,20 +91,20 @@ pub(crate) fn refusal(topic: &Topic, request: &TopicRequest) -> Option<Answer> {
     topic
         .deletion_refusal()
         .filter(|_| changes)
-        .map(Answer::Conflict)
+        .map(AdminResponse::Conflict)
 }
 
 /// Handles a request that has no [`refusal`].
 pub(crate) fn handle(
     topic: &mut Topic,
     cx: &mut TopicContext<'_>,
-    responder: Responder,
+    responder: AdminResponder,
     request: TopicRequest,
 ) {
     let answer = match request {
         TopicRequest::Clients => {
             let (producers, consumers) = topic.client_counts();
-            Answer::Clients {
+            AdminResponse::Clients {
                 producers,
                 consumers,
             }
@@ -110,25 +112,29 @@ pub(crate) fn handle(
         TopicRequest::Stats { oldest: true } if topic.is_persistent() => {
             return read(topic, cx, responder, stats::oldest_entries(topic));
         }
-        TopicRequest::Stats { .. } => Answer::Stats(Box::new(stats::of_topic(topic, cx))),
-        TopicRequest::InternalStats => Answer::Internal(Box::new(stats::internal(topic, cx))),
-        TopicRequest::Usage => Answer::Usage(segment::usage(topic, cx)),
+        TopicRequest::Stats { .. } => AdminResponse::Stats(Box::new(stats::of_topic(topic, cx))),
+        TopicRequest::InternalStats => {
+            AdminResponse::Internal(Box::new(stats::internal(topic, cx)))
+        }
+        TopicRequest::Usage => AdminResponse::Usage(segment::usage(topic, cx)),
         TopicRequest::Heritage(from) => return heritage::report(topic, cx, responder, from),
         TopicRequest::Inherit(it) => return heritage::inherit(topic, cx, responder, *it),
         TopicRequest::StorePart { number, data } => {
             return package::store_part(topic, cx, responder, number, &data);
         }
         TopicRequest::CompareTargets => return target::compare(topic, cx, responder),
-        TopicRequest::Subscriptions => Answer::Names(subscriptions::names(topic)),
-        TopicRequest::Properties => Answer::Properties(properties::of(&topic.state)),
+        TopicRequest::Subscriptions => AdminResponse::Names(subscriptions::names(topic)),
+        TopicRequest::Properties => AdminResponse::Properties(properties::of(&topic.state)),
         TopicRequest::BacklogSize(after) => {
-            Answer::Size(topic.state.ledgers.bytes_between(after, topic.confirmed))
+            AdminResponse::Size(topic.state.ledgers.bytes_between(after, topic.confirmed))
         }
         TopicRequest::CompactionStatus => return compaction_status(topic, cx, responder),
         TopicRequest::Offload(before) => {
             offload::request(topic, cx.commits, cx.engine, cx.now, before)
         }
-        TopicRequest::OffloadStatus => Answer::Offload(offload::status(topic, &cx.commits.offload)),
+        TopicRequest::OffloadStatus => {
+            AdminResponse::Offload(offload::status(topic, &cx.commits.offload))
+        }
         TopicRequest::Compact => return compact(topic, cx, responder),
         TopicRequest::Transaction(request) => {
             return transactions::handle(topic, cx, responder, request);
@@ -148,7 +154,7 @@ pub(crate) fn handle(
         }
         TopicRequest::LastMessageId => return read(topic, cx, responder, AdminRead::LastMessageId),
         TopicRequest::MessageIdByTime(time) => {
-            return reads::find_time(topic, cx, time, AfterSearch::MessageId(responder));
+            return reads::find_time(topic, cx, time, TimeSearchPurpose::MessageId(responder));
         }
         TopicRequest::Examine { earliest, number } => {
             return read_entry(topic, cx, responder, nth_entry(topic, earliest, number));
@@ -158,29 +164,29 @@ pub(crate) fn handle(
         TopicRequest::Define(_) | TopicRequest::Delete { .. } | TopicRequest::Unload => {
             broken!("{request:?} of {} is its shard's to handle", topic.name);
             let why = "the request was not handled; the broker's own log names the cause";
-            Answer::Failed(why.into())
+            AdminResponse::Failed(why.into())
         }
     };
     cx.engine.answer(responder, answer);
 }
 
-fn read(topic: &mut Topic, cx: &mut TopicContext<'_>, responder: Responder, what: AdminRead) {
+fn read(topic: &mut Topic, cx: &mut TopicContext<'_>, responder: AdminResponder, what: AdminRead) {
     reads::push(topic, cx, PendingRead::Admin(responder, what));
 }
 
 fn read_entry(
     topic: &mut Topic,
     cx: &mut TopicContext<'_>,
-    responder: Responder,
+    responder: AdminResponder,
     position: Option<Position>,
 ) {
     match position {
         Some(position) => read(topic, cx, responder, AdminRead::Entry(position)),
-        None => cx.engine.answer(responder, Answer::NoMessage),
+        None => cx.engine.answer(responder, AdminResponse::NoMessage),
     }
 }
 
-fn entry_at(topic: &mut Topic, cx: &mut TopicContext<'_>, responder: Responder, at: Position) {
+fn entry_at(topic: &mut Topic, cx: &mut TopicContext<'_>, responder: AdminResponder, at: Position) {
     let (ledgers, last) = (&topic.state.ledgers, topic.confirmed);
     let exists = at <= last && ledgers.contains(at);
     if !exists
@@ -192,23 +198,25 @@ fn entry_at(topic: &mut Topic, cx: &mut TopicContext<'_>, responder: Responder, 
             "LastConfirmedEntry is {last} when reading entry {}",
             at.entry
         );
-        return cx.engine.answer(responder, Answer::Failed(text));
+        return cx.engine.answer(responder, AdminResponse::Failed(text));
     }
     read_entry(topic, cx, responder, exists.then_some(at));
 }
 
-fn compact(topic: &mut Topic, cx: &mut TopicContext<'_>, responder: Responder) {
+fn compact(topic: &mut Topic, cx: &mut TopicContext<'_>, responder: AdminResponder) {
     let answer = compaction::start(topic, cx);
     topic.answer_after_commit(cx, responder, answer);
 }
 
 /// Responds with the compaction status. Success is reported only after the switch to the new
 /// compacted view is committed; any other status is reported immediately, even if the log is stuck.
-fn compaction_status(topic: &mut Topic, cx: &mut TopicContext<'_>, responder: Responder) {
+fn compaction_status(topic: &mut Topic, cx: &mut TopicContext<'_>, responder: AdminResponder) {
     let status = compaction::status(topic);
     match status == CompactionStatus::Succeeded {
-        true => topic.answer_after_commit(cx, responder, Answer::Compaction(status)),
-        false => cx.engine.answer(responder, Answer::Compaction(status)),
+        true => topic.answer_after_commit(cx, responder, AdminResponse::Compaction(status)),
+        false => cx
+            .engine
+            .answer(responder, AdminResponse::Compaction(status)),
     }
 }
 
@@ -225,7 +233,7 @@ fn nth_entry(topic: &Topic, earliest: bool, number: u64) -> Option<Position> {
 }
 
 /// Applies retention now.
-fn trim(topic: &mut Topic, cx: &mut TopicContext<'_>, responder: Responder) {
+fn trim(topic: &mut Topic, cx: &mut TopicContext<'_>, responder: AdminResponder) {
     topic.apply_limits(cx);
     retention::roll_and_trim(topic, cx);
     let is_due = topic
@@ -233,29 +241,31 @@ fn trim(topic: &mut Topic, cx: &mut TopicContext<'_>, responder: Responder) {
         .ledgers
         .should_roll(&roll_policy(cx.engine), cx.now.wall_ms);
     let answer = match is_due && topic.state.terminated.is_none() {
-        true => Answer::Crowded(format!(
+        true => AdminResponse::Crowded(format!(
             "the newest ledger of topic {} is due to be closed and could not be; try again",
             topic.name
         )),
-        false => Answer::Done,
+        false => AdminResponse::Done,
     };
     topic.answer_after_commit(cx, responder, answer);
 }
 
 /// Deletes all entries. The current ledger is closed now, and deleted when all its entries are committed.
-fn truncate(topic: &mut Topic, cx: &mut TopicContext<'_>, responder: Responder) {
+fn truncate(topic: &mut Topic, cx: &mut TopicContext<'_>, responder: AdminResponder) {
     if !topic.is_persistent() {
-        return cx.engine.answer(responder, Answer::Done);
+        return cx.engine.answer(responder, AdminResponse::Done);
     }
     if cx.commits.is_broken() {
-        return cx.engine.answer(responder, Answer::Failed(BROKEN.into()));
+        return cx
+            .engine
+            .answer(responder, AdminResponse::Failed(BROKEN.into()));
     }
     if transactions::participant::has_open_entries(topic) {
         let text = format!(
             "topic {} has messages of an open transaction: abort it first",
             topic.name
         );
-        return cx.engine.answer(responder, Answer::Conflict(text));
+        return cx.engine.answer(responder, AdminResponse::Conflict(text));
     }
     let last = topic.state.ledgers.last().unwrap_or(topic.confirmed);
     if topic
@@ -266,7 +276,7 @@ fn truncate(topic: &mut Topic, cx: &mut TopicContext<'_>, responder: Responder) 
         && let Err((_, why)) = topic.roll(cx.commits, cx.now)
     {
         let text = format!("topic {} was not truncated: {why}", topic.name);
-        return cx.engine.answer(responder, Answer::Crowded(text));
+        return cx.engine.answer(responder, AdminResponse::Crowded(text));
     }
     read(topic, cx, responder, AdminRead::Truncate(last));
 }
@@ -275,7 +285,7 @@ fn truncate(topic: &mut Topic, cx: &mut TopicContext<'_>, responder: Responder) 
 pub(super) fn finish_truncation(
     topic: &mut Topic,
     cx: &mut TopicContext<'_>,
-    responder: Responder,
+    responder: AdminResponder,
     last: Position,
 ) {
     compaction::discard_view(topic, cx);
@@ -284,8 +294,8 @@ pub(super) fn finish_truncation(
     for sub in topic.subs.keys(roles::any) {
         cursor::advance(topic, cx, sub, last);
     }
-    if let Some(through_ledger) = topic.state.ledgers.trimmable(last) {
+    if let Some(through_ledger) = topic.state.ledgers.last_trimmable_ledger(last) {
         topic.delete_ledgers(cx.commits, through_ledger);
     }
-    topic.answer_after_commit(cx, responder, Answer::Done);
+    topic.answer_after_commit(cx, responder, AdminResponse::Done);
 }

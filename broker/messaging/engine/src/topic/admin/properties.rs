@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 
 use vela_log::TopicState;
 
-use crate::admin::{Answer, Responder};
+use crate::admin::{AdminResponder, AdminResponse};
 use crate::commit::CommitLog;
 use crate::cost;
-use crate::topic::footprint::Size;
+use crate::topic::footprint::FootprintSize;
 use crate::topic::{Topic, TopicContext};
 
 /// Key prefix of user-defined topic properties in the log, which separates them from the broker's
@@ -38,7 +38,7 @@ pub(crate) fn bytes(state: &TopicState) -> u64 {
 pub(super) fn set(
     topic: &mut Topic,
     cx: &mut TopicContext<'_>,
-    responder: Responder,
+    responder: AdminResponder,
     changes: &[(String, Option<String>)],
 ) {
     let memory = |all: &BTreeMap<String, String>| -> u64 {
@@ -64,19 +64,19 @@ pub(super) fn set(
             "topic {} would have {after} bytes of properties; the limit is {PROPERTIES_MAX}",
             topic.name
         );
-        return cx.engine.answer(responder, Answer::TooLarge(text));
+        return cx.engine.answer(responder, AdminResponse::TooLarge(text));
     }
     if growth > 0
-        && let Err(cause) = Size::properties(growth).admit(&cx.engine.account, &topic.name)
+        && let Err(cause) = FootprintSize::properties(growth).admit(&cx.engine.account, &topic.name)
     {
         return cx
             .engine
-            .answer(responder, Answer::Crowded(cause.to_string()));
+            .answer(responder, AdminResponse::Crowded(cause.to_string()));
     }
     for (key, value) in changes {
         store(topic, cx.commits, key, value.as_deref());
     }
-    topic.answer_after_commit(cx, responder, Answer::Done);
+    topic.answer_after_commit(cx, responder, AdminResponse::Done);
 }
 
 /// Sets one property, or removes it.
@@ -88,7 +88,7 @@ pub(crate) fn store(topic: &mut Topic, commits: &mut CommitLog, key: &str, value
     );
     let size = |state: &TopicState| {
         let value = state.properties.get(&key);
-        Size::properties(value.map_or(0, |value| cost::pair(&key, value.len())))
+        FootprintSize::properties(value.map_or(0, |value| cost::pair(&key, value.len())))
     };
     let before = size(&topic.state);
     let is_persistent = topic.is_persistent();

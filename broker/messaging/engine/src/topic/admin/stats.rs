@@ -2,16 +2,16 @@
 
 use std::collections::BTreeMap;
 
-use vela_log::{Position, Read};
+use vela_log::{LogEntryRead, Position};
 
 use crate::admin::{
-    Answer, ConsumerStats, CursorStats, InternalStats, LedgerStats, ProducerStats,
+    AdminResponse, ConsumerStats, CursorStats, InternalStats, LedgerStats, ProducerStats,
     SubscriptionStats, TopicStats,
 };
 use crate::message::AccessMode;
 use crate::subscription::consumers::Consumer;
-use crate::subscription::sticky::Mode;
-use crate::subscription::waiting::Waiting;
+use crate::subscription::sticky::SlotAssignMode;
+use crate::subscription::waiting::UndeliveredCounts;
 use crate::subscription::{Subscription, roles};
 use crate::time::Now;
 use crate::topic::lifetime::backlog_size::backlog_size;
@@ -60,7 +60,7 @@ pub(super) fn of_topic(topic: &mut Topic, cx: &mut TopicContext<'_>) -> TopicSta
     for sub in topic.subs.values_mut(roles::visible) {
         let acks = sub.acks(&topic.state);
         let ledgers = &topic.state.ledgers;
-        let waiting = Waiting::of(sub, &topic.state);
+        let waiting = UndeliveredCounts::of(sub, &topic.state);
         let mut stats = SubscriptionStats {
             backlog: acks.backlog(ledgers, topic.confirmed),
             backlog_size: backlog_size(acks, ledgers, topic.confirmed),
@@ -135,8 +135,8 @@ pub(super) fn internal(topic: &Topic, cx: &TopicContext<'_>) -> InternalStats {
             mark_delete,
             read: ledgers.next(at).unwrap_or(after),
             active: !sub.consumers.is_empty(),
-            waiting: sub.waits_for_entries(&topic.state, topic.readable()),
-            replay: Waiting::of(sub, &topic.state).queued > 0,
+            waiting: sub.waits_for_entries(&topic.state, topic.last_readable()),
+            replay: UndeliveredCounts::of(sub, &topic.state).queued > 0,
             consumed: topic
                 .visible_entries()
                 .saturating_sub(acks.backlog(ledgers, topic.confirmed)),
@@ -210,7 +210,7 @@ fn of_subscription(
             let own = keys.consumers.remove(&index).unwrap_or_default();
             each.key_ranges = Some(own.ranges);
             // Hashes never drain with STICKY ranges or with out-of-order delivery.
-            each.drains = keys.mode == Mode::AutoSplit.name() && !keys.allow_out_of_order;
+            each.drains = keys.mode == SlotAssignMode::AutoSplit.name() && !keys.allow_out_of_order;
             let drains = own.draining.iter();
             each.draining = drains
                 .map(|each| (u32::from(each.slot), each.unacked, each.blocked))
@@ -283,15 +283,15 @@ pub(crate) fn with_oldest(
     topic: &mut Topic,
     cx: &mut TopicContext<'_>,
     oldest: &mut BTreeMap<String, (Position, Option<u64>)>,
-) -> Option<Answer> {
+) -> Option<AdminResponse> {
     for (position, published) in oldest
         .values_mut()
         .filter(|(_, published)| published.is_none())
     {
         *published = Some(match topic.read(cx.commits, *position) {
-            Read::Entry(data) => publish_time(&data).unwrap_or(0),
-            Read::Miss => return None,
-            Read::Gone | Read::Corrupt => 0,
+            LogEntryRead::Entry(data) => publish_time(&data).unwrap_or(0),
+            LogEntryRead::Miss => return None,
+            LogEntryRead::Gone | LogEntryRead::Corrupt => 0,
         });
     }
     let mut stats = of_topic(topic, cx);
@@ -299,5 +299,5 @@ pub(crate) fn with_oldest(
         let published = oldest.get(name).and_then(|(_, published)| *published);
         subscription.oldest_ms = published.map_or(-1, |at| i64::try_from(at).unwrap_or(i64::MAX));
     }
-    Some(Answer::Stats(Box::new(stats)))
+    Some(AdminResponse::Stats(Box::new(stats)))
 }

@@ -1,17 +1,19 @@
 //! Requests of the admin API about subscriptions: create, delete, skip, reset, expire, peek.
 
-use vela_log::{Position, Read};
+use vela_log::{LogEntryRead, Position};
 
 use super::{read, read_entry};
-use crate::admin::{Answer, CursorTarget, Responder, SubscriptionRequest};
+use crate::admin::{AdminResponder, AdminResponse, CursorTarget, SubscriptionRequest};
 use crate::cost;
 use crate::keys::SubscriptionKey;
 use crate::subscription::content::stored_messages;
 use crate::subscription::{Subscription, roles};
-use crate::topic::consume::cursor::{self, Disconnect};
+use crate::topic::consume::cursor::{self, DisconnectReason};
 use crate::topic::consume::selectors;
-use crate::topic::footprint::Size;
-use crate::topic::reads::{self, AdminRead, AfterSearch, AgeSearch, BacklogScan, LookAhead, Skip};
+use crate::topic::footprint::FootprintSize;
+use crate::topic::reads::{
+    self, AdminRead, AgeSearch, BacklogScan, DelayedLookAhead, SkipByIdRequest, TimeSearchPurpose,
+};
 use crate::topic::replication::{FOREIGN_ID, cursors, is_foreign};
 use crate::topic::{Topic, TopicContext, replicated_subscriptions, segment};
 
@@ -30,12 +32,12 @@ pub(super) fn names(topic: &Topic) -> Vec<String> {
 pub(super) fn handle(
     topic: &mut Topic,
     cx: &mut TopicContext<'_>,
-    responder: Responder,
+    responder: AdminResponder,
     name: String,
     request: SubscriptionRequest,
 ) {
     if let Some(text) = cursors::refusal(topic, &name, &request) {
-        return cx.engine.answer(responder, Answer::NotAllowed(text));
+        return cx.engine.answer(responder, AdminResponse::NotAllowed(text));
     }
     segment::configure(topic, cx);
     let refusal = match request {
@@ -53,12 +55,12 @@ pub(super) fn handle(
         _ => None,
     };
     if let Some(text) = refusal {
-        return cx.engine.answer(responder, Answer::Conflict(text));
+        return cx.engine.answer(responder, AdminResponse::Conflict(text));
     }
     if let Some(size) = growth(topic, &name, &request)
         && let Err(cause) = size.admit(&cx.engine.account, &topic.name)
     {
-        let refusal = Answer::Crowded(cause.to_string());
+        let refusal = AdminResponse::Crowded(cause.to_string());
         return cx.engine.answer(responder, refusal);
     }
     let key = match (topic.sub_names.get(&name), &request) {
@@ -73,9 +75,9 @@ pub(super) fn handle(
         // The deletion record of an earlier attempt may not be committed yet, so wait for the
         // commit.
         (None, SubscriptionRequest::Delete { .. }) => {
-            return topic.answer_after_commit(cx, responder, Answer::NoSubscription);
+            return topic.answer_after_commit(cx, responder, AdminResponse::NoSubscription);
         }
-        (None, _) => return cx.engine.answer(responder, Answer::NoSubscription),
+        (None, _) => return cx.engine.answer(responder, AdminResponse::NoSubscription),
     };
     handle_existing(topic, cx, responder, (key, name), request);
 }
@@ -83,20 +85,20 @@ pub(super) fn handle(
 fn handle_existing(
     topic: &mut Topic,
     cx: &mut TopicContext<'_>,
-    responder: Responder,
+    responder: AdminResponder,
     (key, name): (SubscriptionKey, String),
     request: SubscriptionRequest,
 ) {
     match request {
         SubscriptionRequest::Create { .. } => {
-            return topic.answer_after_commit(cx, responder, Answer::Exists);
+            return topic.answer_after_commit(cx, responder, AdminResponse::Exists);
         }
         SubscriptionRequest::Properties => {
             return cx.engine.answer(responder, properties_of(topic, key));
         }
         SubscriptionRequest::IsReplicated => {
             let on = replicated_subscriptions::is_replicated(&topic.state, &topic.subs[key]);
-            return cx.engine.answer(responder, Answer::Replicated(on));
+            return cx.engine.answer(responder, AdminResponse::Replicated(on));
         }
         SubscriptionRequest::SetReplicated(on) => {
             let answer = replicated_subscriptions::set_replicated(topic, cx, key, on);
@@ -113,7 +115,7 @@ fn handle_existing(
             return look_ahead(topic, cx, responder, key, bounds_ms, next);
         }
         SubscriptionRequest::ResetToTime(time) => {
-            return reads::find_time(topic, cx, time, AfterSearch::Reset(responder, name));
+            return reads::find_time(topic, cx, time, TimeSearchPurpose::Reset(responder, name));
         }
         SubscriptionRequest::ResetTo(target) => {
             return read(topic, cx, responder, AdminRead::Reset(name, target));
@@ -127,9 +129,9 @@ fn handle_existing(
         }
         _ if topic.subs[key].resetting => return cx.engine.answer(responder, busy(&name)),
         SubscriptionRequest::SkipIds(ids) => {
-            return match Skip::new(topic, cx, key, ids) {
+            return match SkipByIdRequest::new(topic, cx, key, ids) {
                 Ok(skip) => read(topic, cx, responder, AdminRead::Skip(skip)),
-                Err(text) => cx.engine.answer(responder, Answer::Conflict(text)),
+                Err(text) => cx.engine.answer(responder, AdminResponse::Conflict(text)),
             };
         }
         SubscriptionRequest::Skip(0) => {
@@ -142,7 +144,7 @@ fn handle_existing(
         SubscriptionRequest::SkipAll => skip_all(topic, cx, key),
         SubscriptionRequest::ExpireTo(target) => expire_to(topic, cx, key, target),
     }
-    topic.answer_after_commit(cx, responder, Answer::Done);
+    topic.answer_after_commit(cx, responder, AdminResponse::Done);
 }
 
 fn skip_all(topic: &mut Topic, cx: &mut TopicContext<'_>, key: SubscriptionKey) {
@@ -153,18 +155,18 @@ fn skip_all(topic: &mut Topic, cx: &mut TopicContext<'_>, key: SubscriptionKey) 
 
 /// Returns the memory that the request would add to the topic, or `None` if the request needs no
 /// admission check.
-fn growth(topic: &Topic, name: &str, request: &SubscriptionRequest) -> Option<Size> {
+fn growth(topic: &Topic, name: &str, request: &SubscriptionRequest) -> Option<FootprintSize> {
     use SubscriptionRequest::{Create, Peek, SetProperties};
     match (topic.sub_names.get(name), request) {
         // This request is one step of adding partitions, which was admitted as a whole and must not
         // stop halfway.
         (None, Create { create_topic, .. }) if !create_topic && topic.name.partition() >= 0 => None,
-        (None, Create { properties, .. }) => Some(Size::subscription(name, properties)),
-        (None, Peek(_)) => Some(Size::subscription(name, &[])),
+        (None, Create { properties, .. }) => Some(FootprintSize::subscription(name, properties)),
+        (None, Peek(_)) => Some(FootprintSize::subscription(name, &[])),
         (Some(_), SetProperties(new)) => {
             let before = crate::subscription::properties::replaced_bytes(&topic.state, name);
             let growth = cost::pairs(new).saturating_sub(before);
-            (growth > 0).then(|| Size::properties(growth))
+            (growth > 0).then(|| FootprintSize::properties(growth))
         }
         _ => None,
     }
@@ -173,62 +175,64 @@ fn growth(topic: &Topic, name: &str, request: &SubscriptionRequest) -> Option<Si
 fn look_ahead(
     topic: &mut Topic,
     cx: &mut TopicContext<'_>,
-    responder: Responder,
+    responder: AdminResponder,
     key: SubscriptionKey,
     bounds_ms: Vec<u64>,
     next: u32,
 ) {
-    match LookAhead::new(topic, cx, key, bounds_ms, next as usize) {
+    match DelayedLookAhead::new(topic, cx, key, bounds_ms, next as usize) {
         Ok(count) => read(topic, cx, responder, AdminRead::LookAhead(count)),
-        Err(text) => cx.engine.answer(responder, Answer::TooLarge(text)),
+        Err(text) => cx.engine.answer(responder, AdminResponse::TooLarge(text)),
     }
 }
 
-fn properties_of(topic: &Topic, key: SubscriptionKey) -> Answer {
+fn properties_of(topic: &Topic, key: SubscriptionKey) -> AdminResponse {
     let properties = topic.subs[key].properties(&topic.state);
-    Answer::Properties(properties.into_iter().collect())
+    AdminResponse::Properties(properties.into_iter().collect())
 }
 
 fn set_properties(
     topic: &mut Topic,
     cx: &mut TopicContext<'_>,
-    responder: Responder,
+    responder: AdminResponder,
     key: SubscriptionKey,
     properties: &[(String, String)],
 ) {
     if topic.subs[key].cursor.is_none() {
         let text = "a non-durable subscription has no properties";
-        return cx.engine.answer(responder, Answer::NotAllowed(text.into()));
+        return cx
+            .engine
+            .answer(responder, AdminResponse::NotAllowed(text.into()));
     }
     match selectors::set_properties(topic, cx, key, properties) {
-        Ok(()) => topic.answer_after_commit(cx, responder, Answer::Done),
-        Err(text) => cx.engine.answer(responder, Answer::Conflict(text)),
+        Ok(()) => topic.answer_after_commit(cx, responder, AdminResponse::Done),
+        Err(text) => cx.engine.answer(responder, AdminResponse::Conflict(text)),
     }
 }
 
-fn busy(name: &str) -> Answer {
+fn busy(name: &str) -> AdminResponse {
     let subscription = name.to_owned();
-    Answer::Busy { subscription }
+    AdminResponse::Busy { subscription }
 }
 
 fn delete(
     topic: &mut Topic,
     cx: &mut TopicContext<'_>,
-    responder: Responder,
+    responder: AdminResponder,
     key: SubscriptionKey,
     force: bool,
 ) {
     let consumers = topic.subs[key].consumers.len();
     if consumers > 0 && !force {
-        let answer = Answer::Clients {
+        let answer = AdminResponse::Clients {
             producers: 0,
             consumers,
         };
         return cx.engine.answer(responder, answer);
     }
-    topic.disconnect_consumers(cx, key, None, Disconnect::End);
+    topic.disconnect_consumers(cx, key, None, DisconnectReason::End);
     topic.delete_subscription(cx, key);
-    topic.answer_after_commit(cx, responder, Answer::Done);
+    topic.answer_after_commit(cx, responder, AdminResponse::Done);
 }
 
 fn expire_to(
@@ -251,29 +255,33 @@ fn expire_to(
 fn create(
     topic: &mut Topic,
     cx: &mut TopicContext<'_>,
-    responder: Responder,
+    responder: AdminResponder,
     name: String,
     at: CursorTarget,
     properties: &[(String, String)],
 ) {
     topic.apply_limits(cx);
     if let Err(text) = topic.check_subscription_limit() {
-        return cx.engine.answer(responder, Answer::Conflict(text));
+        return cx.engine.answer(responder, AdminResponse::Conflict(text));
     }
     // A policy that was just applied may have created the compaction subscription.
     if topic.sub_names.contains_key(&name) {
-        return topic.answer_after_commit(cx, responder, Answer::Exists);
+        return topic.answer_after_commit(cx, responder, AdminResponse::Exists);
     }
     topic.create_durable(cx, &name, cursor::start_of(topic, at), properties);
     match at.batch_index >= 0 {
         true => read(topic, cx, responder, AdminRead::Reset(name, at)),
-        false => topic.answer_after_commit(cx, responder, Answer::Done),
+        false => topic.answer_after_commit(cx, responder, AdminResponse::Done),
     }
 }
 
 /// Clears the backlog of every application subscription.
-pub(super) fn clear_backlogs(topic: &mut Topic, cx: &mut TopicContext<'_>, responder: Responder) {
-    let mut answer = Answer::Done;
+pub(super) fn clear_backlogs(
+    topic: &mut Topic,
+    cx: &mut TopicContext<'_>,
+    responder: AdminResponder,
+) {
+    let mut answer = AdminResponse::Done;
     for key in topic.subs.keys(roles::of_applications) {
         let sub = &topic.subs[key];
         if sub.resetting {
@@ -296,7 +304,7 @@ fn is_selected(sub: &Subscription, only: Option<&str>) -> bool {
 pub(super) fn expire_before(
     topic: &mut Topic,
     cx: &mut TopicContext<'_>,
-    responder: Responder,
+    responder: AdminResponder,
     only: Option<String>,
     before_ms: u64,
 ) {
@@ -313,7 +321,7 @@ pub(super) fn expire_before(
 pub(crate) fn expire(
     topic: &mut Topic,
     cx: &mut TopicContext<'_>,
-    responder: Responder,
+    responder: AdminResponder,
     only: Option<&str>,
     to: Position,
 ) {
@@ -322,13 +330,13 @@ pub(crate) fn expire(
         .filter(|key| is_selected(&topic.subs[*key], only))
         .collect();
     if keys.is_empty() && only.is_some() {
-        return cx.engine.answer(responder, Answer::NoSubscription);
+        return cx.engine.answer(responder, AdminResponse::NoSubscription);
     }
-    let mut answer = Answer::Done;
+    let mut answer = AdminResponse::Done;
     for key in keys {
         let moved = !topic.subs[key].resetting && cursor::expire(topic, cx, key, to);
-        if !moved && matches!(answer, Answer::Done) {
-            answer = Answer::NothingToExpire {
+        if !moved && matches!(answer, AdminResponse::Done) {
+            answer = AdminResponse::NothingToExpire {
                 subscription: topic.subs[key].name.clone(),
             };
         }
@@ -340,21 +348,21 @@ pub(crate) fn expire(
 pub(crate) fn reset(
     topic: &mut Topic,
     cx: &mut TopicContext<'_>,
-    responder: Responder,
+    responder: AdminResponder,
     name: &str,
     to: Position,
     ack_set: &[i64],
 ) {
     let Some(&key) = topic.sub_names.get(name) else {
-        return cx.engine.answer(responder, Answer::NoSubscription);
+        return cx.engine.answer(responder, AdminResponse::NoSubscription);
     };
     if std::mem::replace(&mut topic.subs[key].resetting, true) {
         return cx.engine.answer(responder, busy(name));
     }
-    topic.disconnect_consumers(cx, key, None, Disconnect::Seek);
+    topic.disconnect_consumers(cx, key, None, DisconnectReason::Seek);
     crate::topic::replication::target::reset(topic, cx, key, to);
     cursor::finish_seek(topic, cx, key, to, ack_set);
-    topic.answer_after_commit(cx, responder, Answer::Done);
+    topic.answer_after_commit(cx, responder, AdminResponse::Done);
 }
 
 /// Returns the mark-delete position and ack set that make `target` the next message, which may be
@@ -370,9 +378,9 @@ pub(crate) fn locate(
         return Some(Ok((cursor::start_of(topic, target), Vec::new())));
     }
     let count = match topic.read(cx.commits, at) {
-        Read::Entry(data) => stored_messages(&data),
-        Read::Miss => return None,
-        Read::Gone | Read::Corrupt => 1,
+        LogEntryRead::Entry(data) => stored_messages(&data),
+        LogEntryRead::Miss => return None,
+        LogEntryRead::Gone | LogEntryRead::Corrupt => 1,
     };
     let next = i64::from(target.batch_index) + i64::from(target.excluded);
     Some(if next >= i64::from(count) {

@@ -4,25 +4,28 @@
 use vela_base::invariant::broken;
 use vela_log::Position;
 
-use super::Compaction;
-use crate::admin::{Answer, CompactionStatus};
+use super::TopicCompaction;
+use crate::admin::{AdminResponse, CompactionStatus};
 use crate::commit::CommitLog;
-use crate::compaction::{Pass, PassContext, Pause, SUBSCRIPTION, View, delete_companion};
-use crate::context::Context;
-use crate::lapses::Lapse;
+use crate::compaction::{
+    CompactedView, CompactionContext, CompactionPass, CompactionPause, SUBSCRIPTION,
+    delete_companion,
+};
+use crate::context::EngineContext;
+use crate::lapses::DroppedGuarantee;
 use crate::time::Now;
 use crate::topic::consume::cursor;
 use crate::topic::{Topic, TopicContext};
 
-pub(super) struct Job {
+pub(super) struct CompactionJob {
     /// The end of the topic when the compaction was requested.
     target: Position,
     started_ms: Option<u64>,
     removed: u64,
-    pass: Option<Box<Pass>>,
+    pass: Option<Box<CompactionPass>>,
 }
 
-impl Job {
+impl CompactionJob {
     /// Abandons the compaction and deletes its unfinished compacted view.
     pub(super) fn abandon(self, commits: &mut CommitLog) {
         if let Some(pass) = self.pass {
@@ -32,19 +35,19 @@ impl Job {
 }
 
 /// Queues a compaction of a topic up to its present end.
-pub(crate) fn start(topic: &mut Topic, cx: &mut TopicContext<'_>) -> Answer {
+pub(crate) fn start(topic: &mut Topic, cx: &mut TopicContext<'_>) -> AdminResponse {
     if super::ensure_subscription(topic, cx).is_none() {
-        return Answer::Conflict(format!(
+        return AdminResponse::Conflict(format!(
             "A reader has the subscription name {SUBSCRIPTION}: close it"
         ));
     }
-    let target = topic.readable();
+    let target = topic.last_readable();
     let compaction = topic.compaction.get_or_insert_default();
     if compaction.job.is_some() {
-        return Answer::Conflict("Compaction already in progress".into());
+        return AdminResponse::Conflict("Compaction already in progress".into());
     }
     compaction.status = CompactionStatus::Running;
-    compaction.job = Some(Job {
+    compaction.job = Some(CompactionJob {
         target,
         started_ms: None,
         removed: 0,
@@ -52,7 +55,7 @@ pub(crate) fn start(topic: &mut Topic, cx: &mut TopicContext<'_>) -> Answer {
     });
     cx.limits.compactor.enqueue(topic.key);
     topic.mark_dirty(cx.dirty);
-    Answer::Done
+    AdminResponse::Done
 }
 
 /// Ends the topic's compaction as failed, if it has one.
@@ -74,10 +77,10 @@ pub(super) fn poll(topic: &mut Topic, cx: &mut TopicContext<'_>) {
         return;
     };
     match run_pass(topic, cx.engine, cx.commits, budget, cx.now) {
-        Err(Pause::Budget) => cx.limits.compactor.pause(),
-        Err(Pause::Write) => cx.limits.compactor.await_write(),
-        Err(Pause::Read) => _ = cx.commits.readers.insert(topic.key),
-        Err(Pause::Failed(error)) => cancel(topic, cx, &error),
+        Err(CompactionPause::Budget) => cx.limits.compactor.pause(),
+        Err(CompactionPause::Write) => cx.limits.compactor.await_write(),
+        Err(CompactionPause::Read) => _ = cx.commits.readers.insert(topic.key),
+        Err(CompactionPause::Failed(error)) => cancel(topic, cx, &error),
         Ok(target) => {
             cx.limits.compactor.remove(topic.key);
             match topic.has_uncompacted(target) {
@@ -98,14 +101,14 @@ pub(super) fn poll(topic: &mut Topic, cx: &mut TopicContext<'_>) {
 /// its compacted view and returns the job's target position.
 fn run_pass(
     topic: &mut Topic,
-    cx: &mut Context,
+    cx: &mut EngineContext,
     commits: &mut CommitLog,
     budget: &mut i64,
     now: Now,
-) -> Result<Position, Pause> {
+) -> Result<Position, CompactionPause> {
     let repaired = topic.view().is_some_and(|view| view.is_repaired(commits));
-    let has_news = repaired || topic.has_uncompacted(topic.readable());
-    let Some(Compaction {
+    let has_news = repaired || topic.has_uncompacted(topic.last_readable());
+    let Some(TopicCompaction {
         view,
         job: Some(job),
         meters,
@@ -113,13 +116,13 @@ fn run_pass(
     }) = topic.compaction.as_deref_mut()
     else {
         broken!("{} is queued for compaction without a job", topic.name);
-        return Err(Pause::Budget);
+        return Err(CompactionPause::Budget);
     };
     job.started_ms.get_or_insert(now.ms);
     if let Some((_, text)) = commits.compaction_refusal() {
-        return Err(Pause::Failed(text.into()));
+        return Err(CompactionPause::Failed(text.into()));
     }
-    let mut step = PassContext {
+    let mut step = CompactionContext {
         commits,
         topic: &topic.state,
         meters,
@@ -130,8 +133,8 @@ fn run_pass(
         None if !has_news => return Ok(job.target),
         none => {
             let keeps_deletions = crate::topic::segment::has_parents(cx, &topic.name);
-            let pass = Pass::begin(&mut step, *view, job.target, keeps_deletions, cx);
-            none.insert(Box::new(pass.map_err(Pause::Failed)?))
+            let pass = CompactionPass::begin(&mut step, *view, job.target, keeps_deletions, cx);
+            none.insert(Box::new(pass.map_err(CompactionPause::Failed)?))
         }
     };
     pass.advance(&mut step, budget)?;
@@ -140,11 +143,11 @@ fn run_pass(
         let subject = format_args!("{batches} batches of {}", topic.name);
         cx.counters
             .lapses
-            .report(Lapse::CompactionBatches, subject, now);
+            .report(DroppedGuarantee::CompactionBatches, subject, now);
     }
     // A crash may cut the log after any record, so the new view is stored before the old one or any ledger is deleted.
     let state = topic.state.change(&mut commits.checkpoint);
-    View::store(Some(&pass.new), commits, state);
+    CompactedView::store(Some(&pass.new), commits, state);
     if let Some(old) = view.replace(pass.new) {
         delete_companion(commits, old.companion);
     }

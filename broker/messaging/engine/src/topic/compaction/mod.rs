@@ -7,32 +7,34 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use vela_log::{Position, TopicId, TopicState};
 
-use self::job::Job;
+use self::job::CompactionJob;
 pub(crate) use self::job::{cancel, start};
 use super::lifetime::backlog_size::backlog_size;
 use super::{Topic, TopicContext};
 use crate::admin::{CompactionStats, CompactionStatus};
 use crate::commit::CommitLog;
-use crate::compaction::{Meters, SUBSCRIPTION, View, delete_companion, is_companion};
+use crate::compaction::{
+    CompactedView, CompactionMeters, SUBSCRIPTION, delete_companion, is_companion,
+};
 use crate::keys::SubscriptionKey;
 use crate::subscription::roles;
 use crate::time::Now;
 
 /// The compaction state of a topic that has a compacted view or was asked to build one.
 #[derive(Default)]
-pub(super) struct Compaction {
-    view: Option<View>,
+pub(super) struct TopicCompaction {
+    view: Option<CompactedView>,
     /// The compaction that is running or queued.
-    job: Option<Job>,
+    job: Option<CompactionJob>,
     status: CompactionStatus,
     stats: CompactionStats,
-    meters: Meters,
+    meters: CompactionMeters,
 }
 
 /// Returns the topic's compacted view. Takes only the field, for callers that also borrow other
 /// fields of the topic.
 #[inline]
-pub(super) fn view_of(compaction: &Option<Box<Compaction>>) -> Option<&View> {
+pub(super) fn view_of(compaction: &Option<Box<TopicCompaction>>) -> Option<&CompactedView> {
     compaction.as_ref()?.view.as_ref()
 }
 
@@ -63,7 +65,7 @@ pub(super) fn status(topic: &Topic) -> CompactionStatus {
 }
 
 pub(super) fn stats(topic: &mut Topic, now: Now) -> Option<Box<CompactionStats>> {
-    let Compaction {
+    let TopicCompaction {
         view,
         stats,
         meters,
@@ -89,7 +91,7 @@ pub(crate) fn companion(topic: &Topic) -> Option<TopicId> {
 }
 
 fn load_view<'a>(topic: &mut Topic, find: impl FnOnce(&str) -> Option<&'a TopicState>) {
-    if let Some(view) = subscription(topic).and_then(|_| View::load(&topic.state, find)) {
+    if let Some(view) = subscription(topic).and_then(|_| CompactedView::load(&topic.state, find)) {
         topic.compaction.get_or_insert_default().view = Some(view);
         for sub in topic.subs.values_mut(roles::any) {
             sub.load_view_position(&topic.state);
@@ -162,7 +164,7 @@ pub(super) fn check_threshold(topic: &mut Topic, cx: &mut TopicContext<'_>) {
         && backlog_size(
             topic.subs[sub].acks(&topic.state),
             &topic.state.ledgers,
-            topic.readable(),
+            topic.last_readable(),
         ) > threshold
     {
         // Ignore the result: the start fails only if a compaction is already running.
@@ -178,7 +180,7 @@ pub(crate) fn discard_view(topic: &mut Topic, cx: &mut TopicContext<'_>) {
     let state = topic.state.change(&mut cx.commits.checkpoint);
     if let Some(view) = compaction.view {
         if !topic.deleted {
-            View::store(None, cx.commits, state);
+            CompactedView::store(None, cx.commits, state);
         }
         delete_companion(cx.commits, view.companion);
     }

@@ -11,13 +11,13 @@ use crate::subscription::ack::MAX_WORDS;
 use crate::subscription::selection::ordered_ids;
 use crate::subscription::{Subscription, roles};
 use crate::topic::commands::ConsumerRequest;
-use crate::topic::reads::{self, AfterSearch};
+use crate::topic::reads::{self, TimeSearchPurpose};
 use crate::topic::replication::{FOREIGN_ID, is_foreign};
 use crate::topic::{Topic, TopicContext, discards, replicated_subscriptions};
 
 /// Why the broker closes consumers.
 #[derive(Copy, Clone, Eq, PartialEq, Debug)]
-pub(crate) enum Disconnect {
+pub(crate) enum DisconnectReason {
     /// The cursor is moved, and the consumers reconnect. Inactive consumers of a Failover
     /// subscription stay connected.
     Seek,
@@ -120,7 +120,7 @@ pub(crate) fn seek_stored(
         return request.fail(cx.engine, ServerError::UnknownError, text);
     }
     topic.subs[request.sub].begin_seek(request.client);
-    topic.disconnect_consumers(cx, request.sub, None, Disconnect::Seek);
+    topic.disconnect_consumers(cx, request.sub, None, DisconnectReason::Seek);
     match target {
         SeekTarget::Position(position, ack_set) => {
             let to = before(topic, position);
@@ -131,7 +131,7 @@ pub(crate) fn seek_stored(
             topic.respond_after_commit(cx, request.done());
         }
         SeekTarget::PublishTime(time) => {
-            reads::find_time(topic, cx, time, AfterSearch::Seek(request))
+            reads::find_time(topic, cx, time, TimeSearchPurpose::Seek(request))
         }
     }
 }
@@ -155,7 +155,7 @@ pub(crate) fn finish_seek(
             subs[key].seek(&mut log, to, ack_set);
         });
     });
-    topic.count_unacked(cx, key);
+    topic.update_unacked_state(cx, key);
     end_seek(topic, cx, key);
 }
 
@@ -167,7 +167,7 @@ pub(crate) fn consuming(
     key: SubscriptionKey,
     change: impl FnOnce(&mut Topic, &mut TopicContext<'_>),
 ) {
-    let consumption = replicated_subscriptions::Consumption::begin(topic, cx, key, true);
+    let consumption = replicated_subscriptions::ConsumptionRecorder::begin(topic, cx, key, true);
     change(topic, cx);
     if let Some(it) = consumption {
         it.end(topic, cx, []);
@@ -186,7 +186,7 @@ fn before(topic: &Topic, target: Position) -> Position {
     let ledgers = &topic.state.ledgers;
     if target >= Position::new(0, 0) {
         return if target > topic.confirmed {
-            topic.readable()
+            topic.last_readable()
         } else {
             ledgers.prev(target)
         };
@@ -203,7 +203,7 @@ fn before(topic: &Topic, target: Position) -> Position {
 /// The mark-delete position of a cursor that the admin API starts at `target`.
 pub(crate) fn start_of(topic: &Topic, target: CursorTarget) -> Position {
     match target.position {
-        Position::LATEST => topic.readable(),
+        Position::LATEST => topic.last_readable(),
         at if at < Position::new(0, 0) => before(topic, at),
         // An entry whose ledger is deleted may still be in the compacted view.
         at if target.excluded && (target.batch_index < 0 || topic.state.ledgers.contains(at)) => {
@@ -242,7 +242,7 @@ pub(crate) fn skip(
     key: SubscriptionKey,
     to: Position,
 ) {
-    let to = to.min(topic.readable());
+    let to = to.min(topic.last_readable());
     let (subs, mut log) = topic.subscriptions(cx.commits);
     match subs[key].skip_in_view(&mut log, to) {
         true => move_forward(topic, cx, key, to),
@@ -257,7 +257,7 @@ pub(crate) fn expire(
     key: SubscriptionKey,
     to: Position,
 ) -> bool {
-    let to = to.min(topic.readable());
+    let to = to.min(topic.last_readable());
     if to <= topic.subs[key].mark_delete(&topic.state) {
         return false;
     }
@@ -285,7 +285,7 @@ pub(crate) fn counting_expired(
 
 /// Moves a cursor forward. Its consumers are closed and reconnect, since messages that they hold may be acknowledged.
 fn move_forward(topic: &mut Topic, cx: &mut TopicContext<'_>, key: SubscriptionKey, to: Position) {
-    topic.disconnect_consumers(cx, key, None, Disconnect::Seek);
+    topic.disconnect_consumers(cx, key, None, DisconnectReason::Seek);
     replicated_subscriptions::skipping(topic, cx, key, to);
     discards::from_backlog(topic, cx, key, Discard::Skipped, |topic, cx| {
         let (subs, mut log) = topic.subscriptions(cx.commits);
@@ -296,7 +296,7 @@ fn move_forward(topic: &mut Topic, cx: &mut TopicContext<'_>, key: SubscriptionK
     });
     topic.trim(cx.commits, cx.now);
     topic.mark_dirty(cx.dirty);
-    topic.count_unacked(cx, key);
+    topic.update_unacked_state(cx, key);
 }
 
 /// Acknowledges everything up to `to` on every durable subscription, for a TTL or a quota. Consumers stay connected.
@@ -324,6 +324,6 @@ pub(crate) fn discard_backlogs(
     }
     for (key, entries) in moved {
         discards::count(topic, cx.engine, reason, entries);
-        topic.count_unacked(cx, key);
+        topic.update_unacked_state(cx, key);
     }
 }

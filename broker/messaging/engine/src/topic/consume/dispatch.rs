@@ -4,21 +4,21 @@ use vela_base::invariant::subtract;
 use vela_log::Position;
 use vela_proto::ServerError;
 
-use super::cursor::Disconnect;
+use super::cursor::DisconnectReason;
 use crate::discards::Discard;
 use crate::keys::{ConsumerKey, SubscriptionKey, TopicKey};
 use crate::limits::CoreLimits;
-use crate::message::{AckedId, Refusal};
-use crate::metadata::Rate;
-use crate::output_pool::Recipient;
+use crate::message::{AckedId, StaticServerError};
+use crate::metadata::MessageAndByteRate;
+use crate::output_pool::OutputConsumerKey;
 use crate::subscription::content::stored_batch_size;
-use crate::subscription::delayed::{self, Rule};
-use crate::subscription::{Log, Subscription, memory, recall, redeliveries, roles};
+use crate::subscription::delayed::{self, DelayedDeliveryRule};
+use crate::subscription::{Subscription, TopicLogView, memory, recall, redeliveries, roles};
 use crate::time::Now;
-use crate::timers::{Timer, Timers, TopicTimer};
+use crate::timers::{ShardTimer, ShardTimers, TopicTimer};
 use crate::topic::compaction::view_of;
 use crate::topic::produce::terminate;
-use crate::topic::replicated_subscriptions::Consumption;
+use crate::topic::replicated_subscriptions::ConsumptionRecorder;
 use crate::topic::replication::{FOREIGN_ID, is_foreign, reading};
 use crate::topic::{Topic, TopicContext, discards, non_persistent};
 
@@ -28,14 +28,14 @@ fn set_delay_timer(
     sub: &mut Subscription,
     (topic, key): (TopicKey, SubscriptionKey),
     at: Option<u64>,
-    timers: &mut Timers,
+    timers: &mut ShardTimers,
     limits: &mut CoreLimits,
 ) {
     let before = sub.delayed.replace_timer(at);
     if before == at {
         return;
     }
-    let timer = Timer::Topic(topic, TopicTimer::Delayed(key));
+    let timer = ShardTimer::Topic(topic, TopicTimer::Delayed(key));
     if let Some(before) = before {
         timers.cancel(before, timer);
         subtract!(
@@ -56,9 +56,9 @@ fn set_delay_timer(
 fn plan_delayed(
     sub: &mut Subscription,
     key: (TopicKey, SubscriptionKey),
-    rule: &Rule,
+    rule: &DelayedDeliveryRule,
     now: Now,
-    timers: &mut Timers,
+    timers: &mut ShardTimers,
     limits: &mut CoreLimits,
 ) {
     let deadline = sub.delayed.deadline(rule, now);
@@ -73,14 +73,17 @@ fn plan_delayed(
 fn set_memory_timer(
     sub: &mut Subscription,
     (topic, key): (TopicKey, SubscriptionKey),
-    timers: &mut Timers,
+    timers: &mut ShardTimers,
     now_ms: u64,
 ) {
     if let Some(at) = sub.losses.as_mut().and_then(|it| it.start_timer(now_ms)) {
-        timers.set(at, Timer::Topic(topic, TopicTimer::Trials(key)));
+        timers.set(at, ShardTimer::Topic(topic, TopicTimer::Trials(key)));
     }
     if let Some(at) = sub.memory.start_timer(!sub.consumers.is_empty(), now_ms) {
-        timers.set(at, Timer::Topic(topic, TopicTimer::SubscriptionMemory(key)));
+        timers.set(
+            at,
+            ShardTimer::Topic(topic, TopicTimer::SubscriptionMemory(key)),
+        );
     }
 }
 
@@ -114,7 +117,7 @@ impl Topic {
     ) {
         let (rule, now) = (self.delay_rule(cx), cx.now);
         let [mut again, mut trims, mut releases, mut selects] = [false; 4];
-        let (readable, mut unreadable) = (self.readable(), 0);
+        let (readable, mut unreadable) = (self.last_readable(), 0);
         let state = self.state.change(&mut cx.commits.checkpoint);
         for (key, sub) in self.subs.iter_mut(roles::any) {
             let waits = sub.resetting || sub.awaits_acks || sub.consumers.is_empty();
@@ -122,16 +125,16 @@ impl Topic {
                 continue;
             }
             let key = (self.key, key);
-            let mut log = Log {
+            let mut log = TopicLogView {
                 state,
                 commits: cx.commits,
                 confirmed: readable,
                 partition: self.name.partition(),
                 view: view_of(&self.compaction),
             };
-            let recalls = recall::is_under_way(sub)
+            let recalls = recall::is_in_progress(sub)
                 && !recall::finish(sub, cx.engine, &mut log, self.key, now);
-            releases |= cx.limits.unacked.settle(cx.engine, key, sub);
+            releases |= cx.limits.unacked.update_unacked(cx.engine, key, sub);
             if recalls {
                 continue;
             }
@@ -176,9 +179,9 @@ impl Topic {
     }
 
     #[inline]
-    fn delay_rule(&self, cx: &TopicContext<'_>) -> Rule {
+    fn delay_rule(&self, cx: &TopicContext<'_>) -> DelayedDeliveryRule {
         let (limits, settings) = (self.limits.unwrap_or_default(), &cx.engine.settings);
-        Rule {
+        DelayedDeliveryRule {
             enabled: limits.delayed,
             tick_ms: limits.delay_tick_ms.max(1),
             strict: settings.is_delayed_delivery_deliver_at_time_strict,
@@ -197,7 +200,7 @@ impl Topic {
             true => self.counters.entries_added,
             false => inbound.messages.total(),
         };
-        let totals = Rate {
+        let totals = MessageAndByteRate {
             messages,
             bytes: inbound.bytes.total(),
         };
@@ -235,7 +238,7 @@ impl Topic {
 
     /// Resumes dispatch to a consumer for which output pool memory has become available. The
     /// consumer may have left meanwhile. Only its subscription is dispatched.
-    pub(crate) fn resume_consumer(&mut self, cx: &mut TopicContext<'_>, who: Recipient) {
+    pub(crate) fn resume_consumer(&mut self, cx: &mut TopicContext<'_>, who: OutputConsumerKey) {
         let (_, key, consumer) = who;
         if let Some(sub) = self.subs.find_mut(key)
             && sub.consumers.find(consumer).is_some()
@@ -296,7 +299,7 @@ impl Topic {
         consumer: ConsumerKey,
         ids: &mut Vec<AckedId>,
         cumulative: bool,
-    ) -> Option<Refusal> {
+    ) -> Option<StaticServerError> {
         cx.engine.counters.acks += ids.len() as u64;
         if !self.is_persistent() {
             self.subs[key].consumers[consumer]
@@ -307,11 +310,11 @@ impl Topic {
         if cumulative && ids.iter().any(|id| is_foreign(self, id.position)) {
             crate::topic::replication::report_foreign(self, cx, &self.subs[key].name);
             // Until it reconnects, the client would drop all messages with lower ids as duplicates.
-            self.disconnect_consumers(cx, key, None, Disconnect::Seek);
+            self.disconnect_consumers(cx, key, None, DisconnectReason::Seek);
             return Some((ServerError::UnknownError, FOREIGN_ID));
         }
         let consumption = match self.replicated_subscriptions {
-            Some(_) => Consumption::begin(self, cx, key, cumulative).map(Box::new),
+            Some(_) => ConsumptionRecorder::begin(self, cx, key, cumulative).map(Box::new),
             None => None,
         };
         let (subs, mut log) = self.subscriptions(cx.commits);
@@ -352,13 +355,13 @@ impl Topic {
         let from = self.subs[key].mark_delete(&self.state);
         if self.is_persistent() && self.subs[key].redeliver(cx.engine, from, consumer, ids, epoch) {
             self.mark_dirty(cx.dirty);
-            self.count_unacked(cx, key);
+            self.update_unacked_state(cx, key);
         }
     }
 
     /// After a change to a subscription, updates its redelivery counts, its share of the core's
     /// unacked-message total, and its memory charge.
-    pub(crate) fn count_unacked(&mut self, cx: &mut TopicContext<'_>, key: SubscriptionKey) {
+    pub(crate) fn update_unacked_state(&mut self, cx: &mut TopicContext<'_>, key: SubscriptionKey) {
         if !self.subs[key].uncounted.is_empty() {
             let (subs, mut log) = self.subscriptions(cx.commits);
             redeliveries::count(&mut subs[key], cx.engine, &mut log, cx.now);
@@ -402,7 +405,11 @@ impl Topic {
     fn settle_unacked(&mut self, cx: &mut TopicContext<'_>, key: SubscriptionKey) {
         let sub = &mut self.subs[key];
         let was_stopped = sub.stopped;
-        if cx.limits.unacked.settle(cx.engine, (self.key, key), sub) {
+        if cx
+            .limits
+            .unacked
+            .update_unacked(cx.engine, (self.key, key), sub)
+        {
             cx.limits.release_unacked();
         }
         if was_stopped && !sub.stopped {

@@ -6,7 +6,7 @@
 
 use crate::keys::SubscriptionKey;
 use crate::message::{ClientEvent, ClientRef};
-use crate::subscription::single::Elected;
+use crate::subscription::single::ElectionOutcome;
 use crate::timers::TopicTimer;
 use crate::topic::{Topic, TopicContext};
 
@@ -28,11 +28,11 @@ pub(super) fn elect(
     };
     let pending = single.takeover_at();
     match (single.elect(topic.name.partition(), settings), newcomer) {
-        (Elected::Same, Some(client)) => cx
+        (ElectionOutcome::Same, Some(client)) => cx
             .engine
             .notify_client(client, ClientEvent::ActiveConsumerChange { active: false }),
-        (Elected::Same, None) => {}
-        (Elected::Changed, _) => {
+        (ElectionOutcome::Same, None) => {}
+        (ElectionOutcome::Changed, _) => {
             let at = pending.unwrap_or_else(|| cx.now.ms.saturating_add(delay));
             single.set_takeover(Some(at));
             match delay == 0 && at <= cx.now.ms {

@@ -7,31 +7,34 @@ pub(super) mod selectors;
 pub(super) mod stats;
 
 use vela_base::invariant::{broken, subtract};
-use vela_log::{CursorId, CursorRole, Position, Record};
+use vela_log::{CursorId, CursorRole, LogRecord, Position};
 use vela_proto::ServerError;
 
-use self::cursor::Disconnect;
-use super::clients::{OpenError, Opening, Role, host};
+use self::cursor::DisconnectReason;
+use super::clients::{ClientOpenError, OpenRequest, TopicClientRole, host};
 use super::commands::ConsumerRequest;
-use super::footprint::Size;
+use super::footprint::FootprintSize;
 use super::produce::terminate;
 use super::replication::{is_foreign, reading};
 use super::{Topic, TopicContext, compaction, discards, reads, replicated_subscriptions, segment};
-use crate::context::Context;
+use crate::context::EngineContext;
 use crate::cost;
 use crate::discards::Discard;
 use crate::keys::{ConsumerKey, SubscriptionKey};
-use crate::message::{ClientEvent, ClientRef, OpenConsumer, OpenSchema, SubType};
+use crate::message::{ClientEvent, ClientRef, ClientSchemaState, OpenConsumer, SubType};
 use crate::schema::request::SchemaQuery;
 use crate::subscription::delayed::bookmark;
 use crate::subscription::dispatcher::Dispatcher;
-use crate::subscription::joining::Admission;
-use crate::subscription::selection::admission::Filters;
+use crate::subscription::joining::ConsumerAdmission;
+use crate::subscription::selection::admission::SubscribeFilters;
 use crate::subscription::{ORPHAN_MS, Subscription, properties, reservations, roles};
 use crate::timers::TopicTimer;
 
 /// The dispatcher that a subscription gets if this is its first consumer.
-pub(crate) fn new_dispatcher(cx: &Context, open: &OpenConsumer) -> Result<Dispatcher, OpenError> {
+pub(crate) fn new_dispatcher(
+    cx: &EngineContext,
+    open: &OpenConsumer,
+) -> Result<Dispatcher, ClientOpenError> {
     if open.sub_type == SubType::KeyShared && !cx.settings.subscription_key_shared_enable {
         let text = "Key_Shared subscriptions are disabled: subscriptionKeySharedEnable is false";
         return Err((ServerError::NotAllowedError, text.into()));
@@ -50,7 +53,7 @@ fn parts_of(
     topic: &Topic,
     cx: &TopicContext<'_>,
     open: &OpenConsumer,
-) -> Result<(Dispatcher, Filters), OpenError> {
+) -> Result<(Dispatcher, SubscribeFilters), ClientOpenError> {
     let dispatcher = new_dispatcher(cx.engine, open)?;
 
     Ok((dispatcher, selectors::admit(topic, cx, open)?))
@@ -58,7 +61,7 @@ fn parts_of(
 
 /// Notifies a consumer's session that the consumer was closed without a CLOSE_CONSUMER from the
 /// client.
-fn notify_closed(cx: &mut Context, client: ClientRef, by_broker: bool) {
+fn notify_closed(cx: &mut EngineContext, client: ClientRef, by_broker: bool) {
     let closed = ClientEvent::ConsumerClosed {
         request_id: None,
         by_broker,
@@ -79,7 +82,7 @@ impl Topic {
         mut open: Box<OpenConsumer>,
     ) {
         let refuse = |cx: &mut TopicContext<'_>, open, error| {
-            let opening = Opening::Consumer(open);
+            let opening = OpenRequest::Consumer(open);
             cx.clients.refuse(cx.engine, client, &opening, error);
         };
         let checked = match open.is_pump {
@@ -91,7 +94,7 @@ impl Topic {
             Err(error) => return refuse(cx, open, error),
         };
         if let Some(query) = self.schema_query(&mut open) {
-            let opening = Opening::Consumer(open);
+            let opening = OpenRequest::Consumer(open);
             return cx.clients.await_schema(
                 cx.engine,
                 client,
@@ -100,7 +103,7 @@ impl Topic {
                 query,
             );
         }
-        let wanted = segment::Wanted {
+        let wanted = segment::RequestedSubscription {
             name: &open.subscription,
             earliest: open.earliest,
             queue: open.sub_type == SubType::Shared,
@@ -113,7 +116,7 @@ impl Topic {
                     cx.timers,
                     cx.now,
                     client,
-                    Opening::Consumer(open),
+                    OpenRequest::Consumer(open),
                     error,
                 );
             }
@@ -126,17 +129,17 @@ impl Topic {
         let persistent = self.is_persistent();
         let sub = &mut self.subs[key];
         match sub.admission(client, &open, &parts.0, !persistent) {
-            Admission::Granted => match selectors::adopt(self, cx, key, &open, parts.1) {
+            ConsumerAdmission::Granted => match selectors::adopt(self, cx, key, &open, parts.1) {
                 Ok(filters) => self.join(cx, client, key, &open, (parts.0, filters)),
                 Err(error) => refuse(cx, open, error),
             },
-            Admission::Refused(error, text) => refuse(cx, open, (error, text)),
-            Admission::Unless(holder, error, text) => {
-                let (opening, error) = (Opening::Consumer(open), (error, text));
+            ConsumerAdmission::Refused(error, text) => refuse(cx, open, (error, text)),
+            ConsumerAdmission::Unless(holder, error, text) => {
+                let (opening, error) = (OpenRequest::Consumer(open), (error, text));
                 cx.clients
                     .await_probe(cx.engine, client, opening, holder, error);
             }
-            Admission::Later => {
+            ConsumerAdmission::Later => {
                 sub.waiting.push((client, open));
                 cx.clients.suspend(client, None);
             }
@@ -150,7 +153,7 @@ impl Topic {
         client: ClientRef,
         key: SubscriptionKey,
         open: &OpenConsumer,
-        (dispatcher, filters): (Dispatcher, Filters),
+        (dispatcher, filters): (Dispatcher, SubscribeFilters),
     ) {
         let persistent = self.is_persistent();
         let sub = &mut self.subs[key];
@@ -161,11 +164,11 @@ impl Topic {
         if sub.consumers.len() == 1 {
             bookmark::resume(sub, &self.state);
         }
-        if crate::subscription::recall::is_under_way(sub) || !sub.delayed.is_empty() {
+        if crate::subscription::recall::is_in_progress(sub) || !sub.delayed.is_empty() {
             self.mark_dirty(cx.dirty);
         }
         cx.clients
-            .insert(client, self.key, Role::Consumer(key, consumer));
+            .insert(client, self.key, TopicClientRole::Consumer(key, consumer));
         cx.clients.pumps += usize::from(open.is_pump);
         if self.subs[key].selection.is_some() {
             self.charge_subscription(cx, key);
@@ -186,7 +189,7 @@ impl Topic {
                 sub: key,
                 id: request_id,
             };
-            reads::find_time(self, cx, since, reads::AfterSearch::Rollback(request));
+            reads::find_time(self, cx, since, reads::TimeSearchPurpose::Rollback(request));
         } else {
             self.notify_after_commit(cx, client, ClientEvent::ConsumerOpened { request_id });
         }
@@ -197,7 +200,7 @@ impl Topic {
         &mut self,
         cx: &mut TopicContext<'_>,
         open: &OpenConsumer,
-    ) -> Result<(), OpenError> {
+    ) -> Result<(), ClientOpenError> {
         if let Some(text) = self.deletion_refusal() {
             return Err((ServerError::ServiceNotReady, text));
         }
@@ -251,7 +254,7 @@ impl Topic {
             return Err((ServerError::SubscriptionNotFound, text));
         }
         if sub.is_none() {
-            let size = Size::subscription(subscription, &open.properties);
+            let size = FootprintSize::subscription(subscription, &open.properties);
             size.admit(&cx.engine.account, name)
                 .map_err(cost::refusal)?;
         }
@@ -274,8 +277,8 @@ impl Topic {
 
     /// Returns the schema registry query needed to admit a consumer, if any.
     fn schema_query(&self, open: &mut OpenConsumer) -> Option<SchemaQuery> {
-        let schema = match std::mem::replace(&mut open.schema, OpenSchema::Absent) {
-            OpenSchema::Given(schema) => schema,
+        let schema = match std::mem::replace(&mut open.schema, ClientSchemaState::Absent) {
+            ClientSchemaState::Given(schema) => schema,
             decided => {
                 open.schema = decided;
                 return None;
@@ -328,7 +331,7 @@ impl Topic {
             _ if open.earliest => Position::EARLIEST,
             // Start at the last readable position, so as not to begin in the middle of an open
             // transaction.
-            _ => self.readable(),
+            _ => self.last_readable(),
         };
         if open.durable && self.is_persistent() {
             return self.create_durable(cx, &open.subscription, mark_delete, &open.properties);
@@ -372,7 +375,7 @@ impl Topic {
         // A crash may have left the properties of an earlier subscription of this name.
         properties::forget(cx.commits, state, name);
         let (topic, cursor) = (state.id, state.next_cursor);
-        cx.commits.append(&Record::CursorCreated {
+        cx.commits.append(&LogRecord::CursorCreated {
             topic,
             cursor,
             name,
@@ -394,7 +397,7 @@ impl Topic {
         mut sub: Subscription,
     ) -> SubscriptionKey {
         sub.idle_since = Some(cx.now.ms);
-        self.footprint.add(Size::of(self, &sub));
+        self.footprint.add(FootprintSize::of(self, &sub));
         let name = sub.name.clone();
         let key = self.subs.insert(sub);
         self.sub_names.insert(name, key);
@@ -445,7 +448,7 @@ impl Topic {
             self.mark_dirty(cx.dirty);
             failover::elect(self, cx, key, None);
         }
-        self.count_unacked(cx, key);
+        self.update_unacked_state(cx, key);
     }
 
     fn await_reconnect(&mut self, cx: &mut TopicContext<'_>, key: SubscriptionKey, until: u64) {
@@ -471,7 +474,7 @@ impl Topic {
         cx: &mut TopicContext<'_>,
         key: SubscriptionKey,
         except: Option<ClientRef>,
-        why: Disconnect,
+        why: DisconnectReason,
     ) {
         let Some(sub) = self.subs.find(key) else {
             return;
@@ -479,13 +482,15 @@ impl Topic {
         let closed: Vec<(ConsumerKey, ClientRef)> = sub
             .consumers
             .iter()
-            .filter(|(consumer, _)| why != Disconnect::Seek || sub.dispatcher.is_active(*consumer))
+            .filter(|(consumer, _)| {
+                why != DisconnectReason::Seek || sub.dispatcher.is_active(*consumer)
+            })
             .map(|(key, consumer)| (key, consumer.client))
             .filter(|(_, client)| except.is_none_or(|kept| kept.key() != client.key()))
             .collect();
         for (consumer, client) in closed {
             notify_closed(cx.engine, client, true);
-            self.remove_consumer(cx, key, consumer, why != Disconnect::End);
+            self.remove_consumer(cx, key, consumer, why != DisconnectReason::End);
         }
     }
 
@@ -509,7 +514,7 @@ impl Topic {
         if let Some(text) = segment::deletion_refusal(self, cx.engine, name) {
             return request.fail(cx.engine, ServerError::NotAllowedError, text);
         }
-        self.disconnect_consumers(cx, key, Some(client), Disconnect::End);
+        self.disconnect_consumers(cx, key, Some(client), DisconnectReason::End);
         self.remove_consumer(cx, key, consumer, false);
         self.delete_subscription(cx, key);
         notify_closed(cx.engine, client, false);
@@ -526,17 +531,17 @@ impl Topic {
                 discards::owed(self, key),
             );
             replicated_subscriptions::deleting(self, cx, key);
-            let before = Size::of(self, &self.subs[key]);
+            let before = FootprintSize::of(self, &self.subs[key]);
             let state = self.state.change(&mut cx.commits.checkpoint);
             bookmark::forget(&mut self.subs[key], cx.commits, state);
-            cx.commits.append(&Record::CursorDeleted {
+            cx.commits.append(&LogRecord::CursorDeleted {
                 topic: state.id,
                 cursor,
             });
             state.delete_cursor(cursor);
             replicated_subscriptions::unconsumed::forget(self, cx, cursor);
             self.footprint
-                .replace(before, Size::of(self, &self.subs[key]));
+                .replace(before, FootprintSize::of(self, &self.subs[key]));
         }
         self.remove_subscription(cx, key);
     }
@@ -550,7 +555,7 @@ impl Topic {
         let Some(mut sub) = self.subs.remove(key) else {
             return;
         };
-        self.footprint.remove(Size::of(self, &sub));
+        self.footprint.remove(FootprintSize::of(self, &sub));
         let (messages, bytes) = sub.delivered();
         self.counters.delivered_to_deleted.0 += messages;
         self.counters.delivered_to_deleted.1 += bytes;

@@ -3,7 +3,7 @@
 
 use vela_base::invariant::invariant;
 use vela_proto::ServerError;
-use vela_selector::Filter;
+use vela_selector::JmsMessageFilter;
 
 use crate::cost;
 use crate::discards::Discard;
@@ -11,34 +11,35 @@ use crate::keys::SubscriptionKey;
 use crate::layout::scalable::MANAGED;
 use crate::message::OpenConsumer;
 use crate::subscription::consumers::Consumer;
-use crate::subscription::selection::admission::{self, Filters};
-use crate::subscription::selection::{Rejected, finished_consumer};
+use crate::subscription::selection::admission::{self, SubscribeFilters};
+use crate::subscription::selection::{FilteredOutAcks, finished_consumer};
 use crate::subscription::{properties, roles};
-use crate::topic::clients::OpenError;
-use crate::topic::footprint::Size;
-use crate::topic::replicated_subscriptions::{Consumption, is_replicated};
+use crate::topic::clients::ClientOpenError;
+use crate::topic::footprint::FootprintSize;
+use crate::topic::replicated_subscriptions::{ConsumptionRecorder, is_replicated};
 use crate::topic::{Topic, TopicContext, discards};
 
 pub(super) fn admit(
     topic: &Topic,
     cx: &TopicContext<'_>,
     open: &OpenConsumer,
-) -> Result<Filters, OpenError> {
+) -> Result<SubscribeFilters, ClientOpenError> {
     let sub = topic
         .sub_names
         .get(&open.subscription)
         .map(|key| &topic.subs[*key]);
-    let filters = Filters::check(sub, &topic.state, open, &cx.engine.settings).map_err(|why| {
-        (
-            ServerError::NotAllowedError,
-            format!(
-                "Subscription '{}' of {}: {why}",
-                open.subscription, open.topic
-            ),
-        )
-    })?;
+    let filters =
+        SubscribeFilters::check(sub, &topic.state, open, &cx.engine.settings).map_err(|why| {
+            (
+                ServerError::NotAllowedError,
+                format!(
+                    "Subscription '{}' of {}: {why}",
+                    open.subscription, open.topic
+                ),
+            )
+        })?;
     if filters.bytes() > 0 {
-        Size::properties(filters.bytes() as u64)
+        FootprintSize::properties(filters.bytes() as u64)
             .admit(&cx.engine.account, &topic.name)
             .map_err(cost::refusal)?;
     }
@@ -53,9 +54,9 @@ pub(super) fn adopt(
     cx: &mut TopicContext<'_>,
     key: SubscriptionKey,
     open: &OpenConsumer,
-    filters: Filters,
-) -> Result<Filters, OpenError> {
-    if Filter::read(&open.properties, cx.engine.settings.selectors_enabled)
+    filters: SubscribeFilters,
+) -> Result<SubscribeFilters, ClientOpenError> {
+    if JmsMessageFilter::read(&open.properties, cx.engine.settings.selectors_enabled)
         .is_ok_and(|it| it.selects())
         && !open.read_compacted
         && topic.subs[key].consumers.is_empty()
@@ -63,7 +64,7 @@ pub(super) fn adopt(
         && topic.subs[key].properties(&topic.state).is_empty()
         && properties::replaced_bytes(&topic.state, &open.subscription) == 0
     {
-        Size::properties(cost::pairs(&open.properties))
+        FootprintSize::properties(cost::pairs(&open.properties))
             .admit(&cx.engine.account, &topic.name)
             .map_err(cost::refusal)?;
         set_properties(topic, cx, key, &open.properties)
@@ -80,13 +81,13 @@ pub(crate) fn set_properties(
     key: SubscriptionKey,
     new: &[(String, String)],
 ) -> Result<(), String> {
-    let before = Size::of(topic, &topic.subs[key]);
+    let before = FootprintSize::of(topic, &topic.subs[key]);
     let (subs, log) = topic.subscriptions(cx.commits);
     admission::change(&mut subs[key], log.state, new, &cx.engine.settings)?;
     properties::replace(log.commits, log.state, &subs[key].name, new);
     topic
         .footprint
-        .replace(before, Size::of(topic, &topic.subs[key]));
+        .replace(before, FootprintSize::of(topic, &topic.subs[key]));
     topic.charge_subscription(cx, key);
     topic.mark_dirty(cx.dirty);
     Ok(())
@@ -104,11 +105,11 @@ pub(crate) fn acknowledge_rejected(
         .selection
         .as_mut()
         .map(|it| it.take_rejected());
-    let Some(Rejected { ids, count }) = rejected.filter(|it| !it.ids.is_empty()) else {
+    let Some(FilteredOutAcks { ids, count }) = rejected.filter(|it| !it.ids.is_empty()) else {
         return;
     };
     discards::count(topic, cx.engine, Discard::Selector, count);
-    let consumption = Consumption::begin(topic, cx, key, false);
+    let consumption = ConsumptionRecorder::begin(topic, cx, key, false);
     let (subs, mut log) = topic.subscriptions(cx.commits);
     let done = subs[key].ack_rejected(cx.engine, &mut log, &ids, cx.now);
     invariant!(
@@ -116,7 +117,7 @@ pub(crate) fn acknowledge_rejected(
         "rejected messages are not acknowledged: {:?}",
         done.refusal
     );
-    topic.count_unacked(cx, key);
+    topic.update_unacked_state(cx, key);
     if let Some(it) = consumption {
         it.end(topic, cx, ids.iter().map(|id| id.position));
     }
@@ -147,7 +148,7 @@ pub(crate) fn finish_segment(topic: &mut Topic, cx: &mut TopicContext<'_>, key: 
         let end = log.confirmed;
         if let Some(entries) = subs[key].expire(cx.engine, &mut log, end, cx.now) {
             discards::count(topic, cx.engine, Discard::Selector, entries);
-            topic.count_unacked(cx, key);
+            topic.update_unacked_state(cx, key);
             topic.mark_dirty(cx.dirty);
         }
     }

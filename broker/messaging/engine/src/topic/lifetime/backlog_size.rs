@@ -8,12 +8,12 @@
 use crate::commit::CommitLog;
 use crate::topic::Topic;
 pub(crate) use vela_log::summary::backlog_size;
-use vela_log::{Position, Read, ReadHint};
+use vela_log::{LogEntryRead, Position, SequentialReadHint};
 
 /// The first entries of a backlog, whose size the index knows only as a total together with
 /// acknowledged entries.
 #[derive(Copy, Clone)]
-pub(super) struct Head {
+pub(super) struct BacklogHead {
     /// The mark-delete position.
     from: Position,
     /// The position of the last entry of the head.
@@ -22,7 +22,7 @@ pub(super) struct Head {
     bytes: Option<u64>,
 }
 
-impl Head {
+impl BacklogHead {
     /// Returns whether the block with these entries still has to be read.
     pub(super) fn is_unread(&self) -> bool {
         self.bytes.is_none()
@@ -48,13 +48,15 @@ fn sizes(
     from: Position,
     last: Position,
 ) -> Option<Vec<u64>> {
-    let (ledgers, hint) = (&topic.state.ledgers, &mut ReadHint::default());
+    let (ledgers, hint) = (&topic.state.ledgers, &mut SequentialReadHint::default());
     let size = |entry| {
         let at = Position::new(last.ledger, entry);
         match commits.log.read_entry(ledgers, topic.state.id, at, hint) {
-            Read::Entry(data) => Some(data.len() as u64),
-            Read::Gone | Read::Corrupt => Some(ledgers.bytes_between(at.before(), at)),
-            Read::Miss => None,
+            LogEntryRead::Entry(data) => Some(data.len() as u64),
+            LogEntryRead::Gone | LogEntryRead::Corrupt => {
+                Some(ledgers.bytes_between(at.before(), at))
+            }
+            LogEntryRead::Miss => None,
         }
     };
     (from.entry + 1..=last.entry).map(size).collect()
@@ -69,7 +71,7 @@ pub(super) fn may_reach(topic: &Topic, from: Position, limit: u64) -> bool {
 
 /// Returns the bytes of the entries after `from`. A backlog head that is not read yet counts as
 /// empty, so it causes no producer to be rejected.
-pub(super) fn bytes_after(topic: &Topic, from: Position, head: Option<Head>) -> u64 {
+pub(super) fn bytes_after(topic: &Topic, from: Position, head: Option<BacklogHead>) -> u64 {
     let ledgers = &topic.state.ledgers;
     match head.filter(|head| head.from == from) {
         Some(head) => head.bytes.unwrap_or(0) + ledgers.bytes_between(head.last, topic.confirmed),
@@ -84,12 +86,12 @@ pub(super) fn measure_head(
     commits: &mut CommitLog,
     from: Position,
     limit: u64,
-    known: Option<Head>,
-) -> Option<Head> {
+    known: Option<BacklogHead>,
+) -> Option<BacklogHead> {
     let ledgers = &topic.state.ledgers;
     // Once the entries are sorted into a table, the index may total later entries together with
     // those of the head.
-    let is_valid = |head: &Head| {
+    let is_valid = |head: &BacklogHead| {
         let ledger = ledgers.sorted_ledger(head.last);
         head.from == from && ledger.is_none_or(|it| it.sorted.entries == head.last.entry + 1)
     };
@@ -112,7 +114,7 @@ pub(super) fn measure_head(
             }
             None => sizes(topic, commits, first.before(), last).map(|sizes| sizes.iter().sum()),
         };
-        Head { from, last, bytes }
+        BacklogHead { from, last, bytes }
     })
 }
 

@@ -3,9 +3,9 @@
 
 use super::quota::slowest_subscription;
 use crate::discards::Discard;
-use crate::timers::{Check, Timer};
+use crate::timers::{PeriodicCheck, ShardTimer};
 use crate::topic::consume::cursor;
-use crate::topic::reads::{self, AgeSearch, PendingRead, Progress};
+use crate::topic::reads::{self, AgeSearch, PendingRead, PendingReadProgress};
 use crate::topic::{Topic, TopicContext};
 
 fn is_search(read: &PendingRead) -> bool {
@@ -15,11 +15,12 @@ fn is_search(read: &PendingRead) -> bool {
 /// Restarts the expiry check immediately after the TTL has changed, as Pulsar does.
 pub(crate) fn restart(topic: &mut Topic, cx: &mut TopicContext<'_>) {
     topic.reads.retain(|read| !is_search(read));
-    match super::pause(Check::MessageExpiry, cx.limits) {
+    match super::pause(PeriodicCheck::MessageExpiry, cx.limits) {
         None => begin(topic, cx),
-        Some(_) => cx
-            .timers
-            .set(cx.now.ms, Timer::RestartSweep(Check::MessageExpiry)),
+        Some(_) => cx.timers.set(
+            cx.now.ms,
+            ShardTimer::RestartSweep(PeriodicCheck::MessageExpiry),
+        ),
     }
 }
 
@@ -41,14 +42,14 @@ pub(crate) fn poll(
     topic: &mut Topic,
     cx: &mut TopicContext<'_>,
     search: &mut AgeSearch,
-) -> Progress {
+) -> PendingReadProgress {
     // Abandon the search if a cursor was moved back meanwhile: its backlog now has entries that the
     // search has not seen.
     if topic.deleting || slowest_subscription(topic).is_none_or(|(_, from)| from < search.from) {
-        return Progress::Done;
+        return PendingReadProgress::Done;
     }
     let progress = search.poll(topic, cx);
-    if let (Progress::Done, Some(to)) = (progress, search.old) {
+    if let (PendingReadProgress::Done, Some(to)) = (progress, search.old) {
         search.note_early_expiry(topic, cx);
         let now_ms = cx.now.ms;
         cursor::discard_backlogs(topic, cx, to, Discard::Ttl, |sub, entries| {

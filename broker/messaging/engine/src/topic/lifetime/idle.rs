@@ -5,49 +5,53 @@
 //! or the topic would be loaded again and again.
 
 use vela_config::{OffloadPolicy, QuotaPolicy, ReplicationStart};
-use vela_log::summary::Summary;
-use vela_log::wal::LedgerMark;
+use vela_log::summary::IdleTopicSummary;
+use vela_log::wal::LedgerOffloadMark;
 
 use super::retention::{self, WORTH_FREEING};
 use super::{inactive, offload};
 use crate::admin::QuotaKind;
-use crate::commit::{CommitLog, Offload};
-use crate::context::Context;
-use crate::metadata::{Quotas, Retention};
+use crate::commit::{CommitLog, ShardOffloadState};
+use crate::context::EngineContext;
+use crate::metadata::{BacklogQuotaLimits, Retention};
 use crate::name::TopicName;
 use crate::time::Now;
-use crate::timers::Check;
+use crate::timers::PeriodicCheck;
 use crate::topic::ledgers::roll_policy;
-use crate::topic::policies::Limits;
+use crate::topic::policies::TopicLimits;
 use crate::topic::replication::cursors;
-use crate::topic::residence::Notes;
+use crate::topic::residence::IdleTopicNotes;
 
 /// Whether a periodic check has work for an idle topic.
 #[derive(Copy, Clone, Eq, PartialEq, Debug)]
-pub(crate) enum Due {
+pub(crate) enum IdleCheckVerdict {
     No,
     /// Only the topic's full state can tell. The summary may give the same answer after the check.
     Perhaps,
     Yes,
 }
 
-impl From<bool> for Due {
+impl From<bool> for IdleCheckVerdict {
     fn from(is_due: bool) -> Self {
-        if is_due { Due::Yes } else { Due::No }
+        if is_due {
+            IdleCheckVerdict::Yes
+        } else {
+            IdleCheckVerdict::No
+        }
     }
 }
 
 /// The information available about a topic that is not loaded.
-pub(crate) struct Idle<'a> {
-    pub(crate) summary: Summary,
+pub(crate) struct IdleTopicInfo<'a> {
+    pub(crate) summary: IdleTopicSummary,
     /// The timestamp of the topic's idle record, in monotonic seconds.
     pub(crate) since: u32,
-    pub(crate) notes: &'a Notes,
+    pub(crate) notes: &'a IdleTopicNotes,
     /// Whether the topic has a non-empty compacted view.
     pub(crate) has_view: bool,
 }
 
-impl Idle<'_> {
+impl IdleTopicInfo<'_> {
     /// Returns the number of subscriptions, excluding the compaction subscription.
     fn subscriptions(&self) -> usize {
         (self.summary.cursors as usize).saturating_sub(self.summary.is_compacted.into())
@@ -76,11 +80,11 @@ impl Idle<'_> {
 
 /// The policies that periodic checks apply to an idle topic. Topics without their own policies
 /// share their namespace's rules.
-pub(crate) struct Rules {
-    limits: Limits,
+pub(crate) struct IdleTopicRules {
+    limits: TopicLimits,
     retention: Retention,
     offload: OffloadPolicy,
-    quotas: Quotas,
+    quotas: BacklogQuotaLimits,
     expiration_minutes: u32,
     /// Whether new replicators start at the earliest entry, so that other clusters also get the
     /// existing entries.
@@ -89,13 +93,13 @@ pub(crate) struct Rules {
     inactive: [Option<(u64, bool)>; 2],
 }
 
-impl Rules {
-    pub(crate) fn of(cx: &Context, name: &TopicName) -> Self {
-        Rules {
-            limits: Limits::of(cx, name),
+impl IdleTopicRules {
+    pub(crate) fn of(cx: &EngineContext, name: &TopicName) -> Self {
+        IdleTopicRules {
+            limits: TopicLimits::of(cx, name),
             retention: retention::applied(cx, name),
             offload: offload::applied(cx, name),
-            quotas: Quotas::of(&cx.policies(name)),
+            quotas: BacklogQuotaLimits::of(&cx.policies(name)),
             expiration_minutes: match cx.metadata.is_scalable(name) {
                 true => 0,
                 false => inactive::expiration_minutes(cx, name),
@@ -108,7 +112,7 @@ impl Rules {
 
     /// Returns how many milliseconds the topic may stay unused before it is deleted, or `None` if
     /// it is never deleted in its current state.
-    pub(crate) fn unused_for_at_most(&self, topic: &Idle<'_>) -> Option<u64> {
+    pub(crate) fn unused_for_at_most(&self, topic: &IdleTopicInfo<'_>) -> Option<u64> {
         let [empty, other] = self.inactive;
         let (after, caught_up) = if topic.summary.ever_had_entries {
             other?
@@ -123,46 +127,50 @@ impl Rules {
     /// added to `offload` directly if the summary identifies them.
     pub(crate) fn due(
         &self,
-        check: Check,
-        topic: &Idle<'_>,
-        (cx, commits): (&Context, &CommitLog),
-        offload: &mut Offload,
+        check: PeriodicCheck,
+        topic: &IdleTopicInfo<'_>,
+        (cx, commits): (&EngineContext, &CommitLog),
+        offload: &mut ShardOffloadState,
         now: Now,
-    ) -> Due {
+    ) -> IdleCheckVerdict {
         let it = &topic.summary;
-        Due::from(match check {
-            Check::CompactionThreshold => {
+        IdleCheckVerdict::from(match check {
+            PeriodicCheck::CompactionThreshold => {
                 let threshold = self.limits.compaction_threshold;
                 threshold > 0 && (!it.is_compacted || it.uncompacted_bytes > threshold)
             }
-            Check::InactiveTopics => self.unused_for_at_most(topic).is_some_and(|after| {
+            PeriodicCheck::InactiveTopics => self.unused_for_at_most(topic).is_some_and(|after| {
                 now.ms
                     .saturating_sub(topic.notes.unused_since.unwrap_or(now.ms))
                     >= after
             }),
-            Check::Retention if self.forgets_producers(topic, cx, now) => true,
-            Check::Retention if cx.metadata.in_grace() => false,
-            Check::Retention if self.rolls(it, cx, commits, now) => true,
-            Check::Retention if self.trims(it, commits, now) => true,
-            Check::Retention => {
+            PeriodicCheck::Retention if self.forgets_producers(topic, cx, now) => true,
+            PeriodicCheck::Retention if cx.metadata.in_grace() => false,
+            PeriodicCheck::Retention if self.rolls(it, cx, commits, now) => true,
+            PeriodicCheck::Retention if self.trims(it, commits, now) => true,
+            PeriodicCheck::Retention => {
                 let offloads = self.offloads(it, offload, now);
                 // The summary does not say which replicators the topic has.
                 let may_lack = it.bytes > 0 && self.replicates_earliest;
-                return if may_lack { Due::Perhaps } else { offloads };
+                return if may_lack {
+                    IdleCheckVerdict::Perhaps
+                } else {
+                    offloads
+                };
             }
-            Check::MessageExpiry => {
+            PeriodicCheck::MessageExpiry => {
                 let ttl = self.limits.ttl_seconds;
                 ttl > 0 && topic.is_older_than(ttl.into(), now)
             }
-            Check::BacklogQuota => return self.exceeds_quota(topic, now),
-            Check::SubscriptionExpiry => {
+            PeriodicCheck::BacklogQuota => return self.exceeds_quota(topic, now),
+            PeriodicCheck::SubscriptionExpiry => {
                 let (most, [absent, _]) = (self.expiration_minutes, topic.absences(now));
                 most > 0 && topic.subscriptions() > 0 && absent > u64::from(most) * 60_000
             }
         })
     }
 
-    fn forgets_producers(&self, topic: &Idle<'_>, cx: &Context, now: Now) -> bool {
+    fn forgets_producers(&self, topic: &IdleTopicInfo<'_>, cx: &EngineContext, now: Now) -> bool {
         let timeout = cx
             .settings
             .broker_deduplication_producer_inactivity_timeout_ms;
@@ -172,7 +180,13 @@ impl Rules {
     /// Returns whether the newest ledger should be closed. Its age counts only if closing it frees
     /// it or starts the retention or offload period; a ledger with a backlog can stay open until
     /// the topic is used again.
-    fn rolls(&self, it: &Summary, cx: &Context, commits: &CommitLog, now: Now) -> bool {
+    fn rolls(
+        &self,
+        it: &IdleTopicSummary,
+        cx: &EngineContext,
+        commits: &CommitLog,
+        now: Now,
+    ) -> bool {
         let mut policy = roll_policy(cx);
         if let Some(bytes @ 1..) = self.retention.bytes {
             policy.bytes = policy.bytes.min(bytes);
@@ -187,7 +201,7 @@ impl Rules {
         }
         let frees_room = commits.disk.is_full()
             && it.backlog == 0
-            && ((it.cursors > 0 && commits.is_short_of_room()) || it.bytes >= WORTH_FREEING);
+            && ((it.cursors > 0 && commits.is_disk_space_low()) || it.bytes >= WORTH_FREEING);
         let age_ms = now.wall_ms.saturating_sub(it.newest_opened_ms);
         let is_due = policy.is_reached(
             it.ledgers as usize,
@@ -199,7 +213,7 @@ impl Rules {
     }
 
     /// Whether [`retention::last_expendable`] would find the oldest ledger.
-    fn trims(&self, it: &Summary, commits: &CommitLog, now: Now) -> bool {
+    fn trims(&self, it: &IdleTopicSummary, commits: &CommitLog, now: Now) -> bool {
         let urgent = commits.disk.is_full() && it.bytes >= WORTH_FREEING;
         let newer =
             it.bytes.saturating_sub(it.oldest_bytes) + u64::from(urgent) * it.oldest_bytes / 2;
@@ -210,26 +224,31 @@ impl Rules {
         it.is_oldest_passed && !unclaimed && !self.retention.keeps(age_ms, newer)
     }
 
-    fn offloads(&self, it: &Summary, offload: &mut Offload, now: Now) -> Due {
+    fn offloads(
+        &self,
+        it: &IdleTopicSummary,
+        offload: &mut ShardOffloadState,
+        now: Now,
+    ) -> IdleCheckVerdict {
         let is_due = |closed_ms, bytes| {
             (self.offload).offloads(now.wall_ms.saturating_sub(closed_ms), bytes)
         };
         if offload.state.is_none() || it.ledgers < 2 || !is_due(it.oldest_closed_ms, it.bytes) {
-            return Due::No;
+            return IdleCheckVerdict::No;
         }
         let closed_ms = match it.ledgers {
             2 => it.oldest_closed_ms,
             _ if is_due(it.newest_opened_ms, it.newest_bytes + 1) => it.newest_opened_ms,
-            _ => return Due::Perhaps,
+            _ => return IdleCheckVerdict::Perhaps,
         };
         let (sort, unsorted) = (it.closed_sort, Some(it.closed_block).filter(|seq| *seq > 0));
-        offload.want_through(LedgerMark { sort, closed_ms }, unsorted);
-        Due::No
+        offload.want_through(LedgerOffloadMark { sort, closed_ms }, unsorted);
+        IdleCheckVerdict::No
     }
 
     /// Returns whether the backlog quota check has work. A quota that rejects producers is enforced
     /// when a producer opens, but the backlog's age must be known by then.
-    fn exceeds_quota(&self, topic: &Idle<'_>, now: Now) -> Due {
+    fn exceeds_quota(&self, topic: &IdleTopicInfo<'_>, now: Now) -> IdleCheckVerdict {
         let evicts = |kind| {
             self.quotas
                 .get(kind)
@@ -239,15 +258,15 @@ impl Rules {
         if age.is_some_and(|seconds| topic.is_older_than(seconds, now))
             && (evicts(QuotaKind::Age) || topic.notes.oldest_ms == 0)
         {
-            return Due::Yes;
+            return IdleCheckVerdict::Yes;
         }
         let it = &topic.summary;
         match it.is_held
             && evicts(QuotaKind::Size)
             && size.is_some_and(|most| it.held_bytes >= most)
         {
-            true => Due::Perhaps,
-            false => Due::No,
+            true => IdleCheckVerdict::Perhaps,
+            false => IdleCheckVerdict::No,
         }
     }
 }

@@ -11,9 +11,9 @@
 //! **Durable subscriptions** (`subscriptionExpirationTimeMinutes`, the policy `subscriptionExpirationTime`) are deleted
 //! whatever their backlog. Their time counts from when the last consumer left, or from their creation.
 
-use super::{Fate, retention};
-use crate::context::Context;
-use crate::name::{Domain, TopicName};
+use super::{TopicCheckOutcome, retention};
+use crate::context::EngineContext;
+use crate::name::{TopicDomain, TopicName};
 use crate::subscription::{Subscription, roles};
 use crate::time::Now;
 use crate::topic::reads::PendingRead;
@@ -23,18 +23,18 @@ use vela_log::CursorRole;
 
 /// For how many milliseconds a topic may be unused, and whether subscriptions without a backlog count as unused.
 /// `None` if the topic is never deleted.
-pub(super) fn rule(cx: &Context, name: &TopicName, had_entries: bool) -> Option<(u64, bool)> {
+pub(super) fn rule(cx: &EngineContext, name: &TopicName, had_entries: bool) -> Option<(u64, bool)> {
     if cx.metadata.is_scalable(name) {
         return None;
     }
     let own = cx.metadata.topic_policy(name);
     let policy = cx.policies(name).inactive;
     if cx.settings.broker_close_inactive_topics_enabled {
-        return (name.domain() == Domain::NonPersistent).then_some((policy.after_ms, false));
+        return (name.domain() == TopicDomain::NonPersistent).then_some((policy.after_ms, false));
     }
     // A standby cluster has no clients, but must keep its replicated topics and their
     // subscriptions.
-    if name.domain() == Domain::Persistent && cursors::wanted(cx, name).next().is_some() {
+    if name.domain() == TopicDomain::Persistent && cursors::wanted(cx, name).next().is_some() {
         return None;
     }
     // Retention has nothing to keep in a topic that never had a message. But a topic's own policy would be lost with it.
@@ -83,7 +83,7 @@ fn is_unused(topic: &Topic, caught_up: bool) -> bool {
 }
 
 /// Decides whether a topic has been unused for long enough.
-pub(super) fn check_topic(topic: &mut Topic, cx: &mut TopicContext<'_>) -> Fate {
+pub(super) fn check_topic(topic: &mut Topic, cx: &mut TopicContext<'_>) -> TopicCheckOutcome {
     let rule = rule(
         cx.engine,
         &topic.name,
@@ -91,18 +91,18 @@ pub(super) fn check_topic(topic: &mut Topic, cx: &mut TopicContext<'_>) -> Fate 
     );
     let Some((after, _)) = rule.filter(|(_, caught_up)| is_unused(topic, *caught_up)) else {
         topic.unused_since = None;
-        return Fate::Keep;
+        return TopicCheckOutcome::Keep;
     };
     let since = *topic.unused_since.get_or_insert(cx.now.ms);
     match cx.engine.settings.broker_close_inactive_topics_enabled {
-        _ if cx.now.ms.saturating_sub(since) < after => Fate::Keep,
-        true => Fate::Close,
-        false => Fate::Delete,
+        _ if cx.now.ms.saturating_sub(since) < after => TopicCheckOutcome::Keep,
+        true => TopicCheckOutcome::Close,
+        false => TopicCheckOutcome::Delete,
     }
 }
 
 /// Returns how many minutes a subscription of the topic may be without consumers; 0 means forever.
-pub(crate) fn expiration_minutes(cx: &Context, name: &TopicName) -> u32 {
+pub(crate) fn expiration_minutes(cx: &EngineContext, name: &TopicName) -> u32 {
     cx.policies(name).expiration_minutes
 }
 

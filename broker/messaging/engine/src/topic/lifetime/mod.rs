@@ -10,9 +10,9 @@ pub(super) mod readers;
 pub(crate) mod retention;
 
 use super::{Topic, TopicContext, compaction};
-use crate::context::Context;
+use crate::context::EngineContext;
 use crate::limits::CoreLimits;
-use crate::timers::Check;
+use crate::timers::PeriodicCheck;
 
 /// Maximum number of concurrent searches for old entries per core, for each of TTL and backlog
 /// quota. These searches read from disk.
@@ -22,7 +22,7 @@ const MAX_DELETIONS: usize = 64;
 
 /// The action that the shard must take on a topic after a periodic check.
 #[derive(Copy, Clone, Eq, PartialEq, Debug)]
-pub(crate) enum Fate {
+pub(crate) enum TopicCheckOutcome {
     Keep,
     Delete,
     /// The topic is removed from memory, but its policies are kept.
@@ -30,29 +30,29 @@ pub(crate) enum Fate {
 }
 
 /// The milliseconds between two checks; `None` if no setting or policy needs it.
-pub(crate) fn interval(check: Check, cx: &Context) -> Option<u64> {
+pub(crate) fn interval(check: PeriodicCheck, cx: &EngineContext) -> Option<u64> {
     let (settings, metadata) = (&cx.settings, &cx.metadata);
     match check {
-        Check::CompactionThreshold => {
+        PeriodicCheck::CompactionThreshold => {
             let wanted = settings.policies.compaction_threshold > 0
                 || metadata.any_policy(|it| it.compaction_threshold > Some(0));
             Some(settings.compaction_monitor_interval_ms).filter(|interval| wanted && *interval > 0)
         }
-        Check::InactiveTopics => {
+        PeriodicCheck::InactiveTopics => {
             let wanted = settings.policies.inactive.delete
                 || settings.broker_close_inactive_topics_enabled
                 || metadata.any_policy(|it| it.inactive.is_some_and(|it| it.delete));
             wanted.then(|| settings.broker_delete_inactive_topics_frequency_ms.max(1))
         }
-        Check::Retention => Some(settings.retention_check_interval_ms),
-        Check::MessageExpiry => {
+        PeriodicCheck::Retention => Some(settings.retention_check_interval_ms),
+        PeriodicCheck::MessageExpiry => {
             let wanted = settings.policies.ttl_seconds > 0
                 || metadata.any_policy(|it| it.ttl_seconds > Some(0));
             wanted.then_some(settings.message_expiry_check_interval_ms)
         }
         // As in Pulsar, this check runs and is counted even if no quotas are set.
-        Check::BacklogQuota => settings.backlog_quota_check_interval_ms,
-        Check::SubscriptionExpiry => {
+        PeriodicCheck::BacklogQuota => settings.backlog_quota_check_interval_ms,
+        PeriodicCheck::SubscriptionExpiry => {
             let wanted = settings.policies.expiration_minutes > 0
                 || metadata.any_policy(|it| it.expiration_minutes > Some(0));
             wanted.then_some(settings.subscription_expiry_check_interval_ms)
@@ -62,35 +62,47 @@ pub(crate) fn interval(check: Check, cx: &Context) -> Option<u64> {
 
 /// Returns how many milliseconds a periodic check must pause because the core is running the
 /// maximum number of its jobs, if at all.
-pub(crate) fn pause(check: Check, limits: &CoreLimits) -> Option<u64> {
+pub(crate) fn pause(check: PeriodicCheck, limits: &CoreLimits) -> Option<u64> {
     match check {
-        Check::MessageExpiry => (limits.expiry_searches.running() >= MAX_SEARCHES).then_some(10),
-        Check::BacklogQuota => (limits.quota_searches.running() >= MAX_SEARCHES).then_some(10),
-        Check::InactiveTopics => (limits.deletions.running() >= MAX_DELETIONS).then_some(100),
-        Check::CompactionThreshold | Check::Retention | Check::SubscriptionExpiry => None,
+        PeriodicCheck::MessageExpiry => {
+            (limits.expiry_searches.running() >= MAX_SEARCHES).then_some(10)
+        }
+        PeriodicCheck::BacklogQuota => {
+            (limits.quota_searches.running() >= MAX_SEARCHES).then_some(10)
+        }
+        PeriodicCheck::InactiveTopics => {
+            (limits.deletions.running() >= MAX_DELETIONS).then_some(100)
+        }
+        PeriodicCheck::CompactionThreshold
+        | PeriodicCheck::Retention
+        | PeriodicCheck::SubscriptionExpiry => None,
     }
 }
 
 /// Applies a check to a topic.
-pub(crate) fn check(topic: &mut Topic, cx: &mut TopicContext<'_>, check: Check) -> Fate {
+pub(crate) fn check(
+    topic: &mut Topic,
+    cx: &mut TopicContext<'_>,
+    check: PeriodicCheck,
+) -> TopicCheckOutcome {
     if topic.deleting {
-        return Fate::Keep;
+        return TopicCheckOutcome::Keep;
     }
     topic.ensure_policies(cx);
     // Apply the current policies first, so that an outdated policy deletes nothing while a change
     // is still propagating through the shard.
     topic.apply_limits(cx);
     match check {
-        Check::CompactionThreshold => compaction::check_threshold(topic, cx),
-        Check::InactiveTopics => return inactive::check_topic(topic, cx),
-        Check::Retention if topic.in_grace && cx.engine.metadata.in_grace() => {}
-        Check::Retention => {
+        PeriodicCheck::CompactionThreshold => compaction::check_threshold(topic, cx),
+        PeriodicCheck::InactiveTopics => return inactive::check_topic(topic, cx),
+        PeriodicCheck::Retention if topic.in_grace && cx.engine.metadata.in_grace() => {}
+        PeriodicCheck::Retention => {
             retention::roll_and_trim(topic, cx);
             offload::check(topic, cx.commits, cx.engine, cx.now);
         }
-        Check::MessageExpiry => expiry::begin(topic, cx),
-        Check::BacklogQuota => quota::begin_check(topic, cx),
-        Check::SubscriptionExpiry => inactive::expire_subscriptions(topic, cx),
+        PeriodicCheck::MessageExpiry => expiry::begin(topic, cx),
+        PeriodicCheck::BacklogQuota => quota::begin_check(topic, cx),
+        PeriodicCheck::SubscriptionExpiry => inactive::expire_subscriptions(topic, cx),
     }
-    Fate::Keep
+    TopicCheckOutcome::Keep
 }

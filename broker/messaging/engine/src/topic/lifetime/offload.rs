@@ -4,15 +4,15 @@
 use vela_config::OffloadPolicy;
 use vela_log::{LedgerInfo, Position};
 
-use crate::admin::{Answer, OffloadStatus};
-use crate::commit::{CommitLog, Offload};
-use crate::context::Context;
+use crate::admin::{AdminResponse, OffloadStatus};
+use crate::commit::{CommitLog, ShardOffloadState};
+use crate::context::EngineContext;
 use crate::name::TopicName;
 use crate::time::Now;
 use crate::topic::Topic;
 
 /// Returns the topic's effective offload thresholds.
-pub(super) fn applied(cx: &Context, name: &TopicName) -> OffloadPolicy {
+pub(super) fn applied(cx: &EngineContext, name: &TopicName) -> OffloadPolicy {
     cx.policies(name).offload
 }
 
@@ -23,7 +23,7 @@ fn closed(topic: &Topic) -> impl Iterator<Item = &LedgerInfo> {
 }
 
 /// Asks the shard to offload the topic's ledgers up to the newest one that is due.
-pub(crate) fn check(topic: &Topic, commits: &mut CommitLog, cx: &Context, now: Now) {
+pub(crate) fn check(topic: &Topic, commits: &mut CommitLog, cx: &EngineContext, now: Now) {
     if commits.offload.state.is_none() || closed(topic).next().is_none() {
         return;
     }
@@ -43,26 +43,26 @@ pub(crate) fn check(topic: &Topic, commits: &mut CommitLog, cx: &Context, now: N
 pub(crate) fn request(
     topic: &mut Topic,
     commits: &mut CommitLog,
-    cx: &Context,
+    cx: &EngineContext,
     now: Now,
     before: Position,
-) -> Answer {
+) -> AdminResponse {
     if commits.offload.state.is_none() {
-        return Answer::NotAllowed(
+        return AdminResponse::NotAllowed(
             "offloading needs a bucket: start the broker with --storage-url".into(),
         );
     }
     if matches!(status(topic, &commits.offload), OffloadStatus::Running) {
-        return Answer::Conflict("Offload already in progress".into());
+        return AdminResponse::Conflict("Offload already in progress".into());
     }
     let current = topic.state.ledgers.current().map_or(0, |ledger| ledger.id);
     topic.offload_before = Some(before.ledger.min(current));
     check(topic, commits, cx, now);
-    Answer::Done
+    AdminResponse::Done
 }
 
 /// Returns the status of the last offload request.
-pub(crate) fn status(topic: &Topic, offload: &Offload) -> OffloadStatus {
+pub(crate) fn status(topic: &Topic, offload: &ShardOffloadState) -> OffloadStatus {
     let Some(before) = topic.offload_before else {
         return OffloadStatus::NotRun;
     };
@@ -73,7 +73,7 @@ pub(crate) fn status(topic: &Topic, offload: &Offload) -> OffloadStatus {
 }
 
 /// Returns the total bytes of the topic's offloaded ledgers.
-pub(crate) fn offloaded_bytes(topic: &Topic, offload: &Offload) -> u64 {
+pub(crate) fn offloaded_bytes(topic: &Topic, offload: &ShardOffloadState) -> u64 {
     let ledgers = closed(topic).take_while(|ledger| offload.has_left(ledger));
     ledgers.map(LedgerInfo::kept_bytes).sum()
 }

@@ -9,30 +9,30 @@ use vela_config::QuotaPolicy;
 use vela_log::Position;
 use vela_proto::ServerError;
 
-use super::backlog_size::{Head, bytes_after, keeping, may_reach, measure_head};
+use super::backlog_size::{BacklogHead, bytes_after, keeping, may_reach, measure_head};
 use crate::admin::{QuotaExceeded, QuotaKind, QuotaStats};
 use crate::commit::CommitLog;
-use crate::context::Context;
+use crate::context::EngineContext;
 use crate::discards::Discard;
 use crate::limits::JobGuard;
-use crate::message::Replicator;
-use crate::metadata::Quotas;
+use crate::message::ReplicatorDedupMode;
+use crate::metadata::BacklogQuotaLimits;
 use crate::subscription::{Subscription, roles};
 use crate::time::Now;
-use crate::topic::clients::OpenError;
+use crate::topic::clients::ClientOpenError;
 use crate::topic::consume::cursor;
 use crate::topic::produce::access;
-use crate::topic::produce::closing::{self, CloseReason};
-use crate::topic::reads::{self, AgeSearch, PendingRead, Progress};
+use crate::topic::produce::closing::{self, ProducerCloseReason};
+use crate::topic::reads::{self, AgeSearch, PendingRead, PendingReadProgress};
 use crate::topic::{Topic, TopicContext, replicated_subscriptions, replication};
 
 /// The backlog quota state of a topic that has or had a quota.
 #[derive(Default)]
 pub(crate) struct TopicQuota {
-    quotas: Quotas,
+    quotas: BacklogQuotaLimits,
     /// The exact size of the backlog's first entries, if the index is too coarse for the size
     /// quota.
-    head: Option<Head>,
+    head: Option<BacklogHead>,
     /// The last entry that the latest age search found too old. The quota is exceeded until this
     /// entry is acknowledged.
     overdue: Option<Position>,
@@ -49,7 +49,7 @@ pub(crate) struct TopicQuota {
 }
 
 /// Builds the error that a producer gets for an exceeded backlog quota.
-fn refusal(topic: &Topic, exceeded: &QuotaExceeded) -> OpenError {
+fn refusal(topic: &Topic, exceeded: &QuotaExceeded) -> ClientOpenError {
     let error = match exceeded.policy {
         QuotaPolicy::Exception => ServerError::ProducerBlockedQuotaExceededException,
         QuotaPolicy::Hold | QuotaPolicy::Evict => ServerError::ProducerBlockedQuotaExceededError,
@@ -62,8 +62,8 @@ fn refusal(topic: &Topic, exceeded: &QuotaExceeded) -> OpenError {
 }
 
 /// Applies the quotas that settings and policies give the topic.
-pub(crate) fn configure(topic: &mut Topic, cx: &Context) {
-    let quotas = Quotas::of(&cx.policies(&topic.name));
+pub(crate) fn configure(topic: &mut Topic, cx: &EngineContext) {
+    let quotas = BacklogQuotaLimits::of(&cx.policies(&topic.name));
     if !topic.is_persistent() || topic.quota.is_none() && !quotas.is_limited() {
         return;
     }
@@ -131,7 +131,7 @@ fn exceeded_quota(topic: &Topic, now: Now) -> Option<QuotaExceeded> {
 
 /// Returns the error with which the backlog quota rejects producers, if it does. Logs when
 /// rejection starts and stops.
-fn quota_refusal(topic: &mut Topic, now: Now) -> Option<OpenError> {
+fn quota_refusal(topic: &mut Topic, now: Now) -> Option<ClientOpenError> {
     let exceeded = exceeded_quota(topic, now).filter(|found| found.policy != QuotaPolicy::Evict);
     let since = &mut topic.quota.as_mut()?.since_ms;
     match (&exceeded, *since) {
@@ -163,7 +163,8 @@ fn awaited_clusters(topic: &Topic) -> Vec<String> {
 }
 
 fn replicates_from(clusters: &[String], producer: &str) -> bool {
-    Replicator::source(producer).is_some_and(|source| clusters.iter().any(|it| it == source))
+    ReplicatorDedupMode::source(producer)
+        .is_some_and(|source| clusters.iter().any(|it| it == source))
 }
 
 /// Finds the size of the backlog as exactly as the quota needs it. False if a block has to be read first.
@@ -255,10 +256,10 @@ pub(crate) fn admit_producer(
     topic: &mut Topic,
     cx: &mut TopicContext<'_>,
     name: &str,
-) -> Result<(), OpenError> {
+) -> Result<(), ClientOpenError> {
     if exceeded(topic, QuotaKind::Age, cx.now).is_none()
         && let Some(mut search) = age_search(topic, cx)
-        && (search.poll(topic, cx) == Progress::Done || search.old.is_some())
+        && (search.poll(topic, cx) == PendingReadProgress::Done || search.old.is_some())
     {
         note_age(topic, Some(&search));
     }
@@ -293,13 +294,13 @@ pub(crate) fn poll(
     topic: &mut Topic,
     cx: &mut TopicContext<'_>,
     search: &mut Option<(AgeSearch, JobGuard)>,
-) -> Progress {
+) -> PendingReadProgress {
     if topic.deleting {
-        return Progress::Done;
+        return PendingReadProgress::Done;
     }
     if let Some((running, _)) = search {
-        if running.poll(topic, cx) == Progress::Waiting {
-            return Progress::Waiting;
+        if running.poll(topic, cx) == PendingReadProgress::Waiting {
+            return PendingReadProgress::Waiting;
         }
         note_age(topic, Some(running));
         if evicts_at(topic, QuotaKind::Age).is_some() {
@@ -307,27 +308,29 @@ pub(crate) fn poll(
         }
         *search = None;
     }
-    if !measure(topic, cx.commits) || evict(topic, cx, QuotaKind::Size) == Progress::Waiting {
-        return Progress::Waiting;
+    if !measure(topic, cx.commits)
+        || evict(topic, cx, QuotaKind::Size) == PendingReadProgress::Waiting
+    {
+        return PendingReadProgress::Waiting;
     }
     evict(topic, cx, QuotaKind::Age);
     if let Some((error, text)) = quota_refusal(topic, cx.now) {
         access::refuse_queued(topic, cx, error, &text);
         let awaited = awaited_clusters(topic);
         // The clients reconnect, and get the error then.
-        closing::close(topic, cx, CloseReason::Policy, |it| {
+        closing::close(topic, cx, ProducerCloseReason::Policy, |it| {
             !replicates_from(&awaited, &it.name)
         });
     }
-    Progress::Done
+    PendingReadProgress::Done
 }
 
 /// Acknowledges the oldest entries of every durable subscription, if the quota of this kind demands it.
-fn evict(topic: &mut Topic, cx: &mut TopicContext<'_>, kind: QuotaKind) -> Progress {
+fn evict(topic: &mut Topic, cx: &mut TopicContext<'_>, kind: QuotaKind) -> PendingReadProgress {
     let Some(exceeded) =
         exceeded(topic, kind, cx.now).filter(|found| found.policy == QuotaPolicy::Evict)
     else {
-        return Progress::Done;
+        return PendingReadProgress::Done;
     };
     let to = match kind {
         // Evict down to 90% of the limit, as Pulsar does.
@@ -342,7 +345,7 @@ fn evict(topic: &mut Topic, cx: &mut TopicContext<'_>, kind: QuotaKind) -> Progr
         }
     };
     let Some(to) = to else {
-        return Progress::Waiting;
+        return PendingReadProgress::Waiting;
     };
     let (mut entries, now_ms) = (0, cx.now.ms);
     cursor::discard_backlogs(topic, cx, to, Discard::BacklogQuota, |sub, discarded| {
@@ -361,5 +364,5 @@ fn evict(topic: &mut Topic, cx: &mut TopicContext<'_>, kind: QuotaKind) -> Progr
         let why = exceeded.to_string();
         tracing::info!(topic = %topic.name, entries, why, "the backlog quota has evicted entries");
     }
-    Progress::Done
+    PendingReadProgress::Done
 }

@@ -48,7 +48,7 @@ fn claim(topic: &Topic, reader: &Subscription, lacks_room: bool, now: Now) -> Op
     if !lacks_room || ledgers.bytes() < WORTH_FREEING {
         return Some(reader.own.mark_delete());
     }
-    let is_near = |at: &Position| ledgers.bytes_between(*at, topic.readable()) < WORTH_FREEING;
+    let is_near = |at: &Position| ledgers.bytes_between(*at, topic.last_readable()) < WORTH_FREEING;
     let has_moved = now.wall_ms < reader.advanced.last_wall_ms(now) + PATIENCE_MS;
     let reads = has_moved || reader.dispatcher.is_ready(&reader.consumers);
     reads.then_some(reader.read).filter(is_near)

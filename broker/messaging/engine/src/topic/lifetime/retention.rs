@@ -3,11 +3,11 @@
 //! A busy topic is trimmed when a cursor leaves a ledger and when a ledger is opened. A periodic check finds what has
 //! become due by time alone, and closes the ledgers of topics that get no more entries.
 
-use vela_log::{LedgerInfo, Ledgers, Position, Record};
+use vela_log::{LedgerInfo, LogRecord, Position, TopicLedgers};
 
 use super::readers;
 use crate::commit::CommitLog;
-use crate::context::Context;
+use crate::context::EngineContext;
 use crate::metadata::Retention;
 use crate::name::TopicName;
 use crate::subscription::roles;
@@ -24,12 +24,12 @@ pub(crate) const UNCLAIMED_MS: u64 = 10 * 60_000;
 pub(crate) const WORTH_FREEING: u64 = 1 << 20;
 
 /// The topic's own retention, else its namespace's, else the broker's.
-pub(crate) fn applied(cx: &Context, name: &TopicName) -> Retention {
+pub(crate) fn applied(cx: &EngineContext, name: &TopicName) -> Retention {
     cx.policies(name).retention
 }
 
 /// Applies the current retention policy. A change is an operator's decision, so it ends the topic's grace period.
-pub(crate) fn configure(topic: &mut Topic, cx: &Context) {
+pub(crate) fn configure(topic: &mut Topic, cx: &EngineContext) {
     let retention = applied(cx, &topic.name);
     if topic
         .retention
@@ -63,7 +63,7 @@ pub(super) fn awaits_subscriber(
 pub(crate) fn last_expendable(topic: &Topic, commits: &CommitLog, now: Now) -> Option<Position> {
     let ledgers = &topic.state.ledgers;
     let retention = topic.retention.filter(|_| ledgers.ledgers().len() > 1)?;
-    let passed = ledgers.trimmable(passed(topic, commits, now));
+    let passed = ledgers.last_trimmable_ledger(passed(topic, commits, now));
     let (mut newer, urgent) = (ledgers.bytes(), must_free_room(topic, commits));
     let is_expendable = |ledger: &&LedgerInfo| {
         newer -= ledger.kept_bytes();
@@ -85,7 +85,7 @@ pub(crate) fn last_expendable(topic: &Topic, commits: &CommitLog, now: Now) -> O
 /// The position up to which no subscription needs the entries.
 fn passed(topic: &Topic, commits: &CommitLog, now: Now) -> Position {
     // An entry that waits for its receipt, or for the end of a transaction, stays.
-    let passed = topic.state.slowest().min(topic.readable());
+    let passed = topic.state.slowest_mark_delete().min(topic.last_readable());
     // Readers do not keep what every durable subscription has passed: they continue after it, as in Apache Pulsar.
     match is_subscribed(topic) {
         true => passed,
@@ -99,20 +99,25 @@ fn passed(topic: &Topic, commits: &CommitLog, now: Now) -> Position {
 
 /// The position up to which every subscription has consumed the entries, if no retention keeps them and the topic has a
 /// durable subscription. They stay readable until their ledger goes, unless [`trim_consumed`] is called.
-pub(crate) fn consumed(topic: &Topic, cx: &Context) -> Position {
+pub(crate) fn consumed(topic: &Topic, cx: &EngineContext) -> Position {
     match topic.retention.is_none_or(|it| it.keeps(0, 0)) {
         true => Position::EARLIEST,
         false => readers::of(topic)
             .map(|reader| reader.own.mark_delete())
             .fold(
-                left_to_cursors(topic, cx).min(topic.state.slowest()),
+                left_to_cursors(topic, cx).min(topic.state.slowest_mark_delete()),
                 Position::min,
             ),
     }
 }
 
 /// The position up to which a merge may remove the entries that all durable subscriptions have acknowledged.
-pub(crate) fn purgeable(topic: &Topic, commits: &CommitLog, cx: &Context, now: Now) -> Position {
+pub(crate) fn purgeable(
+    topic: &Topic,
+    commits: &CommitLog,
+    cx: &EngineContext,
+    now: Now,
+) -> Position {
     let (retention, ledgers) = (applied(cx, &topic.name), &topic.state.ledgers);
     // Purge nothing while a retention change or a seek may still be in progress.
     if topic.retention != Some(retention) || topic.subs.values(roles::any).any(|sub| sub.resetting)
@@ -130,7 +135,7 @@ pub(crate) fn purgeable(topic: &Topic, commits: &CommitLog, cx: &Context, now: N
 }
 
 /// The end of the closed ledgers that a retention does not keep.
-pub(super) fn last_beyond(ledgers: &Ledgers, retention: Retention, now: Now) -> Position {
+pub(super) fn last_beyond(ledgers: &TopicLedgers, retention: Retention, now: Now) -> Position {
     let mut newer = ledgers.bytes();
     let expired = ledgers.ledgers().take_while(|ledger| {
         newer -= ledger.kept_bytes();
@@ -141,19 +146,19 @@ pub(super) fn last_beyond(ledgers: &Ledgers, retention: Retention, now: Now) -> 
 }
 
 /// Returns the position up to which only subscriptions and the retention policy can retain entries.
-fn left_to_cursors(topic: &Topic, cx: &Context) -> Position {
+fn left_to_cursors(topic: &Topic, cx: &EngineContext) -> Position {
     let in_grace = topic.in_grace && cx.metadata.in_grace();
     if in_grace || topic.deleting || !is_subscribed(topic) || topic.compaction.is_some() {
         return Position::EARLIEST;
     }
-    topic.readable()
+    topic.last_readable()
 }
 
 /// Deletes [`consumed`] entries before their ledger is closed, so that they need not be sorted.
 pub(crate) fn trim_consumed(
     topic: &mut Topic,
     commits: &mut CommitLog,
-    cx: &Context,
+    cx: &EngineContext,
     through: Position,
 ) {
     // Check the current policy too: a retention change may not have been applied to this topic yet.
@@ -161,7 +166,7 @@ pub(crate) fn trim_consumed(
         let state = topic.state.change(&mut commits.checkpoint);
         state.trim_entries(through);
         let topic = state.id;
-        commits.append(&Record::EntriesTrimmed { topic, through });
+        commits.append(&LogRecord::EntriesTrimmed { topic, through });
     }
 }
 
@@ -171,7 +176,7 @@ fn must_free_room(topic: &Topic, commits: &CommitLog) -> bool {
 }
 
 /// Whether the newest ledger is due to be closed. That of a terminated topic never is.
-fn is_due_to_roll(topic: &Topic, cx: &Context, wall_ms: u64) -> bool {
+fn is_due_to_roll(topic: &Topic, cx: &EngineContext, wall_ms: u64) -> bool {
     let mut policy = roll_policy(cx);
     // Only whole ledgers are deleted: larger ones would keep a multiple of what the retention asks for.
     if let Some(bytes @ 1..) = topic.retention.and_then(|retention| retention.bytes) {
@@ -186,7 +191,7 @@ fn is_consumed(topic: &Topic, commits: &CommitLog, now: Now) -> bool {
         |ledger: &LedgerInfo| ledger.entries > 0 && ledger.last() <= passed(topic, commits, now);
     topic.state.terminated.is_none()
         // In a shard that still takes publishes, a small topic would get a new ledger at every check.
-        && ((is_subscribed(topic) && commits.is_short_of_room()) || must_free_room(topic, commits))
+        && ((is_subscribed(topic) && commits.is_disk_space_low()) || must_free_room(topic, commits))
         && topic.state.ledgers.current().is_some_and(done)
 }
 

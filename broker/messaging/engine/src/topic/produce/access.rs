@@ -8,10 +8,10 @@ use std::collections::VecDeque;
 use vela_log::TopicState;
 use vela_proto::ServerError;
 
-use super::closing::{self, CloseReason};
+use super::closing::{self, ProducerCloseReason};
 use crate::commit::CommitLog;
 use crate::message::{AccessMode, ClientEvent, ClientRef, OpenProducer};
-use crate::topic::clients::Role;
+use crate::topic::clients::TopicClientRole;
 use crate::topic::{Topic, TopicContext};
 
 /// The topic property that holds the epoch, in decimal, as Pulsar names it.
@@ -25,7 +25,7 @@ const FENCED_MAX: usize = 16;
 
 /// A topic's producer access state: its epoch, exclusivity and queue of waiting producers.
 #[derive(Default)]
-pub(crate) struct Access {
+pub(crate) struct ProducerAccess {
     /// The last epoch granted; `None` if no producer has ever had exclusive access.
     pub(crate) epoch: Option<u64>,
     /// The connected producer has exclusive access.
@@ -42,7 +42,7 @@ pub(crate) struct Access {
 
 /// The access that a producer gets.
 #[derive(Debug, PartialEq)]
-pub(super) enum Verdict {
+pub(super) enum AccessDecision {
     /// The producer may produce, together with others.
     Share,
     /// The producer gets exclusive access with this epoch, after the connected producers are
@@ -52,14 +52,14 @@ pub(super) enum Verdict {
     Queue,
 }
 
-impl Access {
+impl ProducerAccess {
     pub(crate) fn new(state: &TopicState) -> Self {
         let epoch = state.properties.get(EPOCH);
-        Access {
+        ProducerAccess {
             epoch: epoch
                 .and_then(|value| std::str::from_utf8(value).ok())
                 .and_then(|value| value.parse().ok()),
-            ..Access::default()
+            ..ProducerAccess::default()
         }
     }
 
@@ -73,7 +73,7 @@ impl Access {
         mode: AccessMode,
         topic_epoch: Option<u64>,
         connected: usize,
-    ) -> Result<Verdict, (ServerError, String)> {
+    ) -> Result<AccessDecision, (ServerError, String)> {
         let owned = self.exclusive || !self.queue.is_empty();
         let refuse = |error, text: &str| Err((error, text.to_owned()));
         match mode {
@@ -81,7 +81,7 @@ impl Access {
                 ServerError::ProducerBusy,
                 "has, or waits for, an exclusive producer",
             ),
-            AccessMode::Shared => Ok(Verdict::Share),
+            AccessMode::Shared => Ok(AccessDecision::Share),
             AccessMode::Exclusive if owned => refuse(
                 ServerError::ProducerFenced,
                 "has, or waits for, an exclusive producer",
@@ -91,7 +91,7 @@ impl Access {
                 "has producers that are not exclusive",
             ),
             AccessMode::WaitForExclusive if owned || connected > 0 => match self.queue.len() {
-                0..MAX_QUEUED => Ok(Verdict::Queue),
+                0..MAX_QUEUED => Ok(AccessDecision::Queue),
                 _ => Err((
                     ServerError::ProducerBusy,
                     format!(
@@ -99,7 +99,7 @@ impl Access {
                     ),
                 )),
             },
-            _ => self.next_epoch(topic_epoch).map(Verdict::Own),
+            _ => self.next_epoch(topic_epoch).map(AccessDecision::Own),
         }
     }
 
@@ -136,9 +136,12 @@ impl Access {
 
 /// Decides a new producer's access. Exclusive access applies only among one region's applications:
 /// replicators neither prevent it nor are locked out by it.
-pub(super) fn decide(topic: &Topic, open: &OpenProducer) -> Result<Verdict, (ServerError, String)> {
+pub(super) fn decide(
+    topic: &Topic,
+    open: &OpenProducer,
+) -> Result<AccessDecision, (ServerError, String)> {
     if open.replicator.is_some() {
-        return Ok(Verdict::Share);
+        return Ok(AccessDecision::Share);
     }
     topic
         .access
@@ -190,7 +193,8 @@ pub(super) fn enqueue(
 ) {
     let (request_id, name) = (open.request_id, open.name.clone().unwrap_or_default());
     topic.access.queue.push_back((client, open));
-    cx.clients.insert(client, topic.key, Role::QueuedProducer);
+    cx.clients
+        .insert(client, topic.key, TopicClientRole::QueuedProducer);
     topic.notify_after_commit(cx, client, ClientEvent::ProducerQueued { request_id, name });
 }
 
@@ -234,7 +238,7 @@ pub(super) fn fence_producers(topic: &mut Topic, cx: &mut TopicContext<'_>) {
         .producers
         .values()
         .for_each(|it| topic.access.note_fenced(&it.open));
-    closing::close(topic, cx, CloseReason::Fenced, |it| {
+    closing::close(topic, cx, ProducerCloseReason::Fenced, |it| {
         it.open.replicator.is_none()
     });
 }
@@ -271,7 +275,7 @@ pub(super) fn promote(topic: &mut Topic, cx: &mut TopicContext<'_>) {
 mod tests {
     use super::*;
 
-    type Decided = Result<Verdict, (ServerError, String)>;
+    type Decided = Result<AccessDecision, (ServerError, String)>;
 
     fn refused(decided: &Decided) -> Option<ServerError> {
         decided.as_ref().err().map(|(error, _)| *error)
@@ -280,19 +284,26 @@ mod tests {
     /// The table of `PIP-68`, with the codes that Pulsar 5.0.1 gives.
     #[test]
     fn modes_against_who_is_there() {
-        let free = Access::default();
-        let owned = Access {
+        let free = ProducerAccess::default();
+        let owned = ProducerAccess {
             exclusive: true,
             epoch: Some(3),
-            ..Access::default()
+            ..ProducerAccess::default()
         };
-        let decide = |access: &Access, mode, connected| access.decide(mode, None, connected);
-        assert_eq!(decide(&free, AccessMode::Shared, 2), Ok(Verdict::Share));
+        let decide =
+            |access: &ProducerAccess, mode, connected| access.decide(mode, None, connected);
+        assert_eq!(
+            decide(&free, AccessMode::Shared, 2),
+            Ok(AccessDecision::Share)
+        );
         assert_eq!(
             refused(&decide(&owned, AccessMode::Shared, 1)),
             Some(ServerError::ProducerBusy)
         );
-        assert_eq!(decide(&free, AccessMode::Exclusive, 0), Ok(Verdict::Own(0)));
+        assert_eq!(
+            decide(&free, AccessMode::Exclusive, 0),
+            Ok(AccessDecision::Own(0))
+        );
         for (access, connected) in [(&free, 1), (&owned, 1)] {
             assert_eq!(
                 refused(&decide(access, AccessMode::Exclusive, connected)),
@@ -300,24 +311,24 @@ mod tests {
             );
             assert_eq!(
                 decide(access, AccessMode::WaitForExclusive, connected),
-                Ok(Verdict::Queue)
+                Ok(AccessDecision::Queue)
             );
         }
         assert_eq!(
             decide(&free, AccessMode::WaitForExclusive, 0),
-            Ok(Verdict::Own(0))
+            Ok(AccessDecision::Own(0))
         );
         assert_eq!(
             decide(&owned, AccessMode::ExclusiveWithFencing, 1),
-            Ok(Verdict::Own(4))
+            Ok(AccessDecision::Own(4))
         );
     }
 
     #[test]
     fn an_epoch_that_is_over_is_fenced_and_a_higher_one_is_adopted() {
-        let access = Access {
+        let access = ProducerAccess {
             epoch: Some(3),
-            ..Access::default()
+            ..ProducerAccess::default()
         };
         for mode in [
             AccessMode::Exclusive,
@@ -328,12 +339,12 @@ mod tests {
             assert_eq!(refused(&decide(2)), Some(ServerError::ProducerFenced));
             assert_eq!(
                 (decide(3), decide(9)),
-                (Ok(Verdict::Own(3)), Ok(Verdict::Own(9)))
+                (Ok(AccessDecision::Own(3)), Ok(AccessDecision::Own(9)))
             );
         }
         assert_eq!(
             access.decide(AccessMode::Shared, Some(0), 0),
-            Ok(Verdict::Share)
+            Ok(AccessDecision::Share)
         );
     }
 }

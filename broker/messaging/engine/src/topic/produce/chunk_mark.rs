@@ -7,7 +7,7 @@
 
 use serde::{Deserialize, Serialize};
 use vela_codec::entry::Entry;
-use vela_log::{Position, SequenceId};
+use vela_log::{DedupProducerId, Position};
 
 use crate::commit::CommitLog;
 use crate::murmur::murmur3;
@@ -15,7 +15,7 @@ use crate::topic::Topic;
 
 /// Identifies a producer's latest non-final chunk. The field names are part of the stored format.
 #[derive(Serialize, Deserialize)]
-struct Mark {
+struct LastChunkMark {
     /// The hash of the message's uuid, and its publish time, because a restarted application may
     /// reuse a uuid.
     message: (u32, u64),
@@ -23,14 +23,14 @@ struct Mark {
     at: Position,
 }
 
-fn property(id: SequenceId) -> String {
+fn property(id: DedupProducerId) -> String {
     format!("chunk/{id}")
 }
 
 /// Builds the deduplication record for a chunk that is about to be stored.
-fn mark_of(topic: &Topic, data: &[u8]) -> Option<Mark> {
+fn mark_of(topic: &Topic, data: &[u8]) -> Option<LastChunkMark> {
     let metadata = Entry::parse(data).ok()?.metadata_view()?;
-    Some(Mark {
+    Some(LastChunkMark {
         message: (murmur3(metadata.uuid?), metadata.publish_time),
         chunk: metadata.chunk_id?,
         at: topic.state.ledgers.next_position()?,
@@ -43,7 +43,7 @@ fn mark_of(topic: &Topic, data: &[u8]) -> Option<Mark> {
 pub(super) fn admit(
     topic: &mut Topic,
     commits: &mut CommitLog,
-    id: SequenceId,
+    id: DedupProducerId,
     data: &[u8],
 ) -> bool {
     let Some(new) = mark_of(topic, data) else {
@@ -54,7 +54,7 @@ pub(super) fn admit(
         .state
         .properties
         .get(&property(id))
-        .and_then(|it| serde_json::from_slice::<Mark>(it).ok());
+        .and_then(|it| serde_json::from_slice::<LastChunkMark>(it).ok());
     let stored = last.filter(|it| it.message == new.message).map_or(0, |it| {
         it.chunk
             .saturating_add(topic.state.ledgers.contains(it.at).into())
@@ -71,7 +71,7 @@ pub(super) fn admit(
 }
 
 #[cold]
-pub(super) fn forget(topic: &mut Topic, commits: &mut CommitLog, id: SequenceId) {
+pub(super) fn forget(topic: &mut Topic, commits: &mut CommitLog, id: DedupProducerId) {
     if topic.state.properties.contains_key(&property(id)) {
         let state = topic.state.change(&mut commits.checkpoint);
         commits.set_property(state, &property(id), &[]);

@@ -7,7 +7,7 @@ use crate::message::ClientEvent;
 use crate::topic::{Topic, TopicContext};
 
 #[derive(Copy, Clone, Eq, PartialEq, Debug)]
-pub(crate) enum CloseReason {
+pub(crate) enum ProducerCloseReason {
     Unloaded,
     ShardMoves,
     Migrated,
@@ -25,7 +25,7 @@ pub(crate) enum CloseReason {
     TopicDeleted,
 }
 
-impl CloseReason {
+impl ProducerCloseReason {
     /// Returns whether the producer is closed immediately, without waiting for its pending SENDs.
     /// In these cases nothing that it resends can be stored twice.
     fn is_immediate(self) -> bool {
@@ -36,7 +36,7 @@ impl CloseReason {
 pub(in crate::topic) fn close(
     topic: &mut Topic,
     cx: &mut TopicContext<'_>,
-    reason: CloseReason,
+    reason: ProducerCloseReason,
     which: impl Fn(&Producer) -> bool,
 ) {
     for key in topic.producers.keys() {
@@ -48,11 +48,16 @@ pub(in crate::topic) fn close(
 }
 
 pub(in crate::topic) fn revoke(topic: &mut Topic, cx: &mut TopicContext<'_>, key: ProducerKey) {
-    begin(topic, cx, key, CloseReason::Revoked);
+    begin(topic, cx, key, ProducerCloseReason::Revoked);
     access::promote(topic, cx);
 }
 
-fn begin(topic: &mut Topic, cx: &mut TopicContext<'_>, key: ProducerKey, reason: CloseReason) {
+fn begin(
+    topic: &mut Topic,
+    cx: &mut TopicContext<'_>,
+    key: ProducerKey,
+    reason: ProducerCloseReason,
+) {
     let producer = &mut topic.producers[key];
     producer.draining = Some(reason);
     if producer.pending == 0 || reason.is_immediate() {
@@ -65,7 +70,7 @@ pub(super) fn finish(
     topic: &mut Topic,
     cx: &mut TopicContext<'_>,
     key: ProducerKey,
-    reason: CloseReason,
+    reason: ProducerCloseReason,
 ) {
     if let Some(producer) = topic.remove_producer(cx, key) {
         tracing::debug!(topic = %topic.name, producer = producer.name, ?reason, "the broker closes a producer");
@@ -73,7 +78,7 @@ pub(super) fn finish(
             request_id: producer.closing,
             // If the client is already closing the producer, it only gets the response to its own
             // request.
-            by_broker: reason != CloseReason::Fenced && producer.closing.is_none(),
+            by_broker: reason != ProducerCloseReason::Fenced && producer.closing.is_none(),
         };
         cx.engine.notify_client(producer.client, closed);
     }

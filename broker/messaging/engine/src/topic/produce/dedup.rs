@@ -18,17 +18,17 @@ use std::ops::RangeInclusive;
 
 use vela_base::invariant::broken;
 use vela_codec::entry::Entry;
-use vela_log::{Position, Record, Sequence, SequenceId};
+use vela_log::{DedupProducerId, LogRecord, Position, ProducerDedupState};
 
-use super::closing::{self, CloseReason};
+use super::closing::{self, ProducerCloseReason};
 use super::{chunk_mark, heritage, overlap, overtaking, seen_ids};
 use crate::commit::CommitLog;
 use crate::discards::Discard;
 use crate::keys::ProducerKey;
-use crate::lapses::Lapse;
-use crate::message::{OpenProducer, Publish, SendId, SendKind};
+use crate::lapses::DroppedGuarantee;
+use crate::message::{OpenProducer, PublishRequest, SendId, SendKind};
 use crate::timers::TopicTimer;
-use crate::topic::footprint::Size;
+use crate::topic::footprint::FootprintSize;
 use crate::topic::{Topic, TopicContext, discards};
 
 /// The position in the receipt of a duplicate.
@@ -40,17 +40,17 @@ pub(super) const PENDING_IDS: i64 = 1 << 32;
 
 /// The deduplication decision for a SEND.
 #[derive(Copy, Clone, Eq, PartialEq, Debug)]
-pub(super) enum Judgment {
+pub(super) enum DedupDecision {
     /// Store the entry without updating the sequence id: it is a marker or a non-final chunk.
     Plain,
     /// Store the entry, and record this as the producer's highest sequence id.
-    New(SequenceId, i64),
+    New(DedupProducerId, i64),
     /// The entry is already stored.
     Duplicate,
     /// Part of the batch is already stored: the messages with sequence ids up to `known`. `highest`
     /// is the id of its last message.
     Overlap {
-        id: SequenceId,
+        id: DedupProducerId,
         known: i64,
         highest: i64,
     },
@@ -85,24 +85,29 @@ fn ids(send: &SendId, messages: u32, data: &[u8], limit: usize) -> RangeInclusiv
 }
 
 /// Compares the ids of a SEND with the highest that is `known`.
-pub(super) fn judge(known: i64, ids: &RangeInclusive<i64>, id: SequenceId) -> Judgment {
+pub(super) fn judge(known: i64, ids: &RangeInclusive<i64>, id: DedupProducerId) -> DedupDecision {
     if *ids.start() > known {
-        Judgment::New(id, *ids.end())
+        DedupDecision::New(id, *ids.end())
     } else if *ids.end() <= known {
-        Judgment::Duplicate
+        DedupDecision::Duplicate
     } else {
         let highest = *ids.end();
-        Judgment::Overlap { id, known, highest }
+        DedupDecision::Overlap { id, known, highest }
     }
 }
 
 /// Decides whether a SEND is a duplicate, given the producer's highest stored sequence id, `known`.
 /// `limit` is `maxMessageSize`.
-pub(super) fn judge_send(id: SequenceId, known: i64, publish: &Publish, limit: u32) -> Judgment {
+pub(super) fn judge_send(
+    id: DedupProducerId,
+    known: i64,
+    publish: &PublishRequest,
+    limit: u32,
+) -> DedupDecision {
     let (send, data) = (&publish.send, publish.frame.rest());
     let is_inner = is_inner_chunk(publish);
     if send.kind == SendKind::Marker || (is_inner && send.sequence_id as i64 > known) {
-        return Judgment::Plain;
+        return DedupDecision::Plain;
     }
     let ids = ids(send, publish.num_messages, data, limit as usize);
     judge(known, &ids, id)
@@ -113,9 +118,9 @@ pub(super) fn judge_send(id: SequenceId, known: i64, publish: &Publish, limit: u
 pub(super) fn judge_own(
     topic: &mut Topic,
     cx: &mut TopicContext<'_>,
-    (key, id): (ProducerKey, SequenceId),
-    publish: &Publish,
-) -> (Judgment, Option<i64>) {
+    (key, id): (ProducerKey, DedupProducerId),
+    publish: &PublishRequest,
+) -> (DedupDecision, Option<i64>) {
     let (known, floor) = (heritage::highest(topic, id), topic.producers[key].floor);
     let (send, limit) = (&publish.send, cx.engine.settings.max_message_size);
     let named = send.sequence_id as i64;
@@ -131,13 +136,13 @@ pub(super) fn judge_own(
         ),
         false => (judge_send(id, known, publish, limit), None),
     };
-    if judgment == Judgment::Duplicate
+    if judgment == DedupDecision::Duplicate
         && topic.producers[key].open.delays_late
         // Older formats do not store the last delayed id.
         && cx.commits.log.format().allows(vela_log::Feature::RegionState)
         && overtaking::is_late(&topic.state, id, known, publish)
     {
-        return (Judgment::New(id, known), floor);
+        return (DedupDecision::New(id, known), floor);
     }
     let judgment = seen_ids::review(
         &mut topic.producers[key],
@@ -151,9 +156,9 @@ pub(super) fn judge_own(
     if floor.is_none() {
         move_floor(topic, cx.commits, (key, id), new_floor);
     }
-    let is_inner = send.kind == SendKind::Chunk && judgment == Judgment::Plain;
+    let is_inner = send.kind == SendKind::Chunk && judgment == DedupDecision::Plain;
     match is_inner && !chunk_mark::admit(topic, cx.commits, id, publish.frame.rest()) {
-        true => (Judgment::Duplicate, floor),
+        true => (DedupDecision::Duplicate, floor),
         false => (judgment, new_floor),
     }
 }
@@ -162,7 +167,7 @@ pub(super) fn judge_own(
 pub(super) fn move_floor(
     topic: &mut Topic,
     commits: &mut CommitLog,
-    (key, id): (ProducerKey, SequenceId),
+    (key, id): (ProducerKey, DedupProducerId),
     to: Option<i64>,
 ) {
     if std::mem::replace(&mut topic.producers[key].floor, to) != to {
@@ -173,11 +178,11 @@ pub(super) fn move_floor(
 /// Returns the `last_sequence_id` for PRODUCER_SUCCESS. A client that
 /// [renumbers](OpenProducer::renumbers) its messages gets a value beyond the ids of its pending
 /// messages.
-pub(super) fn last_sequence_id(topic: &Topic, id: SequenceId, open: &OpenProducer) -> i64 {
+pub(super) fn last_sequence_id(topic: &Topic, id: DedupProducerId, open: &OpenProducer) -> i64 {
     heritage::highest(topic, id).saturating_add(i64::from(open.renumbers) * PENDING_IDS)
 }
 
-pub(super) fn is_inner_chunk(publish: &Publish) -> bool {
+pub(super) fn is_inner_chunk(publish: &PublishRequest) -> bool {
     publish.send.kind == SendKind::Chunk && !is_last_chunk(publish.frame.rest())
 }
 
@@ -210,7 +215,7 @@ pub(super) fn register(
     topic: &mut Topic,
     cx: &mut TopicContext<'_>,
     name: &str,
-) -> Option<SequenceId> {
+) -> Option<DedupProducerId> {
     let (settings, commits) = (&cx.engine.settings, &mut *cx.commits);
     if let Some(id) = topic.state.sequences.find(name) {
         topic.inactive_producers.take(commits, &mut topic.state, id);
@@ -223,12 +228,12 @@ pub(super) fn register(
         if let Some(gone) = forget(topic, commits, longest) {
             let subject = format_args!("{} of {}", gone.name, topic.name);
             let lapses = &mut cx.engine.counters.lapses;
-            lapses.report(Lapse::DeduplicationProducers, subject, cx.now);
+            lapses.report(DroppedGuarantee::DeduplicationProducers, subject, cx.now);
         }
     }
     topic.inactive_producers.store(commits, &mut topic.state);
     let (id, producer) = (topic.state.id, topic.state.sequences.next());
-    commits.append(&Record::SequenceOpened {
+    commits.append(&LogRecord::SequenceOpened {
         topic: id,
         producer,
         name,
@@ -241,11 +246,15 @@ pub(super) fn register(
         );
         return None;
     }
-    topic.footprint.add(Size::producer_name(name));
+    topic.footprint.add(FootprintSize::producer_name(name));
     Some(producer)
 }
 
-fn forget(topic: &mut Topic, commits: &mut CommitLog, producer: SequenceId) -> Option<Sequence> {
+fn forget(
+    topic: &mut Topic,
+    commits: &mut CommitLog,
+    producer: DedupProducerId,
+) -> Option<ProducerDedupState> {
     topic
         .inactive_producers
         .take(commits, &mut topic.state, producer);
@@ -255,17 +264,19 @@ fn forget(topic: &mut Topic, commits: &mut CommitLog, producer: SequenceId) -> O
     seen_ids::take(topic, commits, producer);
     let state = topic.state.change(&mut commits.checkpoint);
     let gone = state.sequences.close(producer)?;
-    commits.append(&Record::SequenceClosed {
+    commits.append(&LogRecord::SequenceClosed {
         topic: state.id,
         producer,
     });
-    topic.footprint.remove(Size::producer_name(&gone.name));
+    topic
+        .footprint
+        .remove(FootprintSize::producer_name(&gone.name));
     Some(gone)
 }
 
 /// Marks a producer as disconnected, so that its deduplication state may be evicted, or dropped
 /// after the inactivity timeout.
-pub(super) fn mark_inactive(topic: &mut Topic, cx: &mut TopicContext<'_>, id: SequenceId) {
+pub(super) fn mark_inactive(topic: &mut Topic, cx: &mut TopicContext<'_>, id: DedupProducerId) {
     let is_generated =
         super::inactive::is_generated(&topic.state, id, &cx.engine.settings.cluster_name);
     topic.inactive_producers.put(id, is_generated, cx.now.ms);
@@ -309,7 +320,7 @@ pub(crate) fn forget_inactive(topic: &mut Topic, cx: &mut TopicContext<'_>) {
 /// restart before it is enabled again.
 pub(crate) fn switch(topic: &mut Topic, cx: &mut TopicContext<'_>, on: bool) {
     if !on {
-        let known: Vec<SequenceId> = topic.state.sequences.expiring().collect();
+        let known: Vec<DedupProducerId> = topic.state.sequences.expiring().collect();
         for id in known {
             forget(topic, cx.commits, id);
         }
@@ -339,7 +350,7 @@ pub(crate) fn switch(topic: &mut Topic, cx: &mut TopicContext<'_>, on: bool) {
     if on {
         // Close the producers that exceed the deduplication limit. They reconnect and are then
         // rejected.
-        closing::close(topic, cx, CloseReason::Policy, |producer| {
+        closing::close(topic, cx, ProducerCloseReason::Policy, |producer| {
             producer.sequence.is_none()
         });
     }
@@ -352,18 +363,18 @@ mod tests {
     #[test]
     fn a_batch_is_compared_by_its_lowest_and_remembered_by_its_highest_id() {
         let judge = |known, lowest, highest| judge(known, &(lowest..=highest), 4);
-        assert_eq!(judge(-1, 0, 0), Judgment::New(4, 0));
-        assert_eq!(judge(-1, 0, 9), Judgment::New(4, 9));
-        assert_eq!(judge(9, 9, 9), Judgment::Duplicate);
-        assert_eq!(judge(9, 0, 9), Judgment::Duplicate);
-        assert_eq!(judge(9, 10, 12), Judgment::New(4, 12));
-        let overlap = Judgment::Overlap {
+        assert_eq!(judge(-1, 0, 0), DedupDecision::New(4, 0));
+        assert_eq!(judge(-1, 0, 9), DedupDecision::New(4, 9));
+        assert_eq!(judge(9, 9, 9), DedupDecision::Duplicate);
+        assert_eq!(judge(9, 0, 9), DedupDecision::Duplicate);
+        assert_eq!(judge(9, 10, 12), DedupDecision::New(4, 12));
+        let overlap = DedupDecision::Overlap {
             id: 4,
             known: 9,
             highest: 12,
         };
         assert_eq!(judge(9, 8, 12), overlap);
         // A sequence id of -1, Java's value for "none", or lower is never new.
-        assert_eq!(judge(-1, -1, -1), Judgment::Duplicate);
+        assert_eq!(judge(-1, -1, -1), DedupDecision::Duplicate);
     }
 }

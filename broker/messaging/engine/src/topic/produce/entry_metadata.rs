@@ -8,14 +8,14 @@ use vela_codec::FRAME_PADDING;
 use vela_codec::entry::{self, Entry};
 use vela_proto::BrokerEntryMetadata;
 
-use super::publish::{Stored, TOO_LARGE};
+use super::publish::{StoreOutcome, TOO_LARGE};
 use crate::commit::CommitLog;
-use crate::compaction::ViewEntry;
-use crate::context::Context;
-use crate::message::Refusal;
+use crate::compaction::CompactedEntry;
+use crate::context::EngineContext;
+use crate::message::StaticServerError;
 use crate::time::Now;
 use crate::topic::Topic;
-use vela_log::SequenceId;
+use vela_log::DedupProducerId;
 
 /// Maximum size of broker entry metadata in bytes: magic number, length and two numeric fields.
 const METADATA_MAX: usize = 2 + 4 + 2 * 11;
@@ -33,14 +33,14 @@ fn messages(data: &[u8]) -> Option<u64> {
 pub(super) fn append(
     topic: &mut Topic,
     commits: &mut CommitLog,
-    cx: &Context,
+    cx: &EngineContext,
     data: &[u8],
-    sequence: Option<(SequenceId, i64)>,
+    sequence: Option<(DedupProducerId, i64)>,
     now: Now,
-) -> Result<Stored, Refusal> {
+) -> Result<StoreOutcome, StaticServerError> {
     // The entry must leave enough space that compaction's larger copy of it also fits in the log.
     let room = cx.settings.max_message_size as usize + FRAME_PADDING;
-    if ViewEntry::header_len(0) + METADATA_MAX + data.len() > room {
+    if CompactedEntry::header_len(0) + METADATA_MAX + data.len() > room {
         return Err(TOO_LARGE);
     }
     let interceptors = cx.settings.broker_entry_metadata;

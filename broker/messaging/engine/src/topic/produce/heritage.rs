@@ -5,18 +5,18 @@
 //! passed on only for producers that have *ended* with CLOSE_PRODUCER.
 
 use vela_base::format::Feature;
-use vela_log::sequences::SequenceId;
+use vela_log::sequences::DedupProducerId;
 
 use super::{access, dedup};
 use crate::admin::diagnosis::without_segment;
-use crate::admin::{Answer, Heritage, Responder};
+use crate::admin::{AdminResponder, AdminResponse, InheritedSegmentState};
 use crate::commit::CommitLog;
 use crate::topic::{Topic, TopicContext};
 
 /// Maximum bytes of producer names in one response. The remaining names follow on further pages.
 const PAGE_BYTES: usize = 32 << 10;
 
-fn ended_key(id: SequenceId) -> String {
+fn ended_key(id: DedupProducerId) -> String {
     format!("ended/{id}")
 }
 
@@ -26,13 +26,13 @@ fn own_name<'a>(topic: &Topic, name: &'a str) -> Option<&'a str> {
     Some(without_segment(name, topic.name.segment()?.id)).filter(|it| *it != name)
 }
 
-fn has_ended(topic: &Topic, id: SequenceId) -> bool {
+fn has_ended(topic: &Topic, id: DedupProducerId) -> bool {
     topic.state.properties.contains_key(&ended_key(id))
 }
 
 /// Records that a client has closed its producer. Ignored on a sealed segment, where clients close
 /// producers only to continue on the child segments.
-pub(super) fn note_end(topic: &mut Topic, cx: &mut TopicContext<'_>, id: SequenceId) {
+pub(super) fn note_end(topic: &mut Topic, cx: &mut TopicContext<'_>, id: DedupProducerId) {
     let is_allowed = cx
         .engine
         .format
@@ -45,7 +45,7 @@ pub(super) fn note_end(topic: &mut Topic, cx: &mut TopicContext<'_>, id: Sequenc
 }
 
 /// Clears the record that a producer has ended, because it has reconnected or its state is dropped.
-pub(super) fn forget_end(topic: &mut Topic, commits: &mut CommitLog, id: SequenceId) {
+pub(super) fn forget_end(topic: &mut Topic, commits: &mut CommitLog, id: DedupProducerId) {
     if topic.name.segment().is_some() && has_ended(topic, id) {
         let state = topic.state.change(&mut commits.checkpoint);
         commits.set_property(state, &ended_key(id), &[]);
@@ -55,17 +55,17 @@ pub(super) fn forget_end(topic: &mut Topic, commits: &mut CommitLog, id: Sequenc
 pub(crate) fn report(
     topic: &mut Topic,
     cx: &mut TopicContext<'_>,
-    responder: Responder,
-    from: SequenceId,
+    responder: AdminResponder,
+    from: DedupProducerId,
 ) {
     let owners = Vec::from_iter(topic.producers.values().map(|it| &it.open.address));
     let fenced = topic.access.fenced.iter().filter(|it| !owners.contains(it));
-    let mut heritage = Heritage {
+    let mut heritage = InheritedSegmentState {
         epoch: topic.access.epoch,
         fenced: fenced.cloned().collect(),
         is_terminated: topic.terminated,
         is_compacted: topic.view().is_some(),
-        ..Heritage::default()
+        ..InheritedSegmentState::default()
     };
     let mut bytes = 0;
     for (id, sequence) in topic.state.sequences.iter().filter(|(id, _)| *id >= from) {
@@ -83,15 +83,15 @@ pub(crate) fn report(
             }
         }
     }
-    topic.answer_after_commit(cx, responder, Answer::Heritage(Box::new(heritage)));
+    topic.answer_after_commit(cx, responder, AdminResponse::Heritage(Box::new(heritage)));
 }
 
 /// Applies the producer state inherited from a parent segment. Idempotent.
 pub(crate) fn inherit(
     topic: &mut Topic,
     cx: &mut TopicContext<'_>,
-    responder: Responder,
-    heritage: Heritage,
+    responder: AdminResponder,
+    heritage: InheritedSegmentState,
 ) {
     access::inherit(topic, cx.commits, heritage.epoch, heritage.fenced);
     let segment = topic
@@ -110,23 +110,23 @@ pub(crate) fn inherit(
             note_end(topic, cx, id);
         }
     }
-    topic.answer_after_commit(cx, responder, Answer::Done);
+    topic.answer_after_commit(cx, responder, AdminResponse::Done);
 }
 
-fn inherited_key(id: SequenceId) -> String {
+fn inherited_key(id: DedupProducerId) -> String {
     format!("inherited/{id}")
 }
 
 /// Returns a producer's highest sequence id in this segment, or else the one inherited from
 /// ancestor segments, or -1 if there is none.
 #[inline]
-pub(super) fn highest(topic: &Topic, id: SequenceId) -> i64 {
+pub(super) fn highest(topic: &Topic, id: DedupProducerId) -> i64 {
     let own = topic.state.sequences.highest(id).filter(|it| *it >= 0);
     own.unwrap_or_else(|| inherited(topic, id).unwrap_or(-1))
 }
 
 #[cold]
-fn inherited(topic: &Topic, id: SequenceId) -> Option<i64> {
+fn inherited(topic: &Topic, id: DedupProducerId) -> Option<i64> {
     topic.name.segment()?;
     Some(i64::from_le_bytes(
         *topic
@@ -138,7 +138,7 @@ fn inherited(topic: &Topic, id: SequenceId) -> Option<i64> {
 }
 
 /// Drops a producer's inherited state when deduplication evicts the producer.
-pub(super) fn forget(topic: &mut Topic, commits: &mut CommitLog, id: SequenceId) {
+pub(super) fn forget(topic: &mut Topic, commits: &mut CommitLog, id: DedupProducerId) {
     forget_end(topic, commits, id);
     if inherited(topic, id).is_some() {
         let state = topic.state.change(&mut commits.checkpoint);

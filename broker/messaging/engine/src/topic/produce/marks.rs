@@ -1,7 +1,7 @@
 //! Replication marks: which entries a topic has stored from each Vela cluster that replicates to
 //! it.
 //!
-//! A mark is a list of ranges of source entries ([`Run`]s), stored in a topic property. The end of
+//! A mark is a list of ranges of source entries ([`SourceEntryRange`]s), stored in a topic property. The end of
 //! the last range is stored like a producer's sequence id, so it is committed together with its
 //! entry. Unlike deduplication state, a mark is kept regardless of policies, for the lifetime of
 //! the topic.
@@ -9,18 +9,18 @@
 use bytes::{Buf, BufMut};
 use vela_base::format::Feature;
 use vela_codec::replication::{is_same_topic, opened_ms};
-use vela_log::{MARK_PREFIX, Position, SequenceId, TopicState};
+use vela_log::{DedupProducerId, MARK_PREFIX, Position, TopicState};
 use vela_proto::ServerError;
 
-use super::dedup::{self, Judgment};
+use super::dedup::{self, DedupDecision};
 use super::replicator;
 use crate::commit::CommitLog;
 use crate::cost;
 use crate::keys::ProducerKey;
-use crate::lapses::Lapse;
-use crate::message::{Refusal, Replicator};
-use crate::topic::clients::OpenError;
-use crate::topic::footprint::Size;
+use crate::lapses::DroppedGuarantee;
+use crate::message::{ReplicatorDedupMode, StaticServerError};
+use crate::topic::clients::ClientOpenError;
+use crate::topic::footprint::FootprintSize;
 use crate::topic::{Topic, TopicContext};
 
 /// Maximum number of source entry ranges in a replication mark. Beyond this the oldest range is
@@ -32,7 +32,7 @@ pub(crate) const COST: u64 = cost::ITEM + (RUNS_MAX * RUN_BYTES) as u64;
 
 /// A range of one source ledger from which all entries that are to be replicated have been stored.
 #[derive(Copy, Clone)]
-struct Run {
+struct SourceEntryRange {
     /// The source ledger's [stamp](vela_codec::replication) (topic creation and ledger opening
     /// times), which distinguishes it from other ledgers with the same id.
     stamp: u64,
@@ -41,7 +41,7 @@ struct Run {
     last: i64,
 }
 
-impl Run {
+impl SourceEntryRange {
     fn is_of(&self, source: Position, stamp: u64) -> bool {
         (self.first.ledger, self.stamp) == (source.ledger, stamp)
     }
@@ -66,20 +66,20 @@ impl Run {
 
 /// The ranges of source entries that are stored from one cluster. The last range is the one being
 /// extended.
-struct Mark(Vec<Run>);
+struct ReplicationMark(Vec<SourceEntryRange>);
 
-fn property(id: SequenceId) -> String {
+fn property(id: DedupProducerId) -> String {
     format!("runs/{id}")
 }
 
-impl Mark {
-    fn of(state: &TopicState, id: SequenceId) -> Self {
+impl ReplicationMark {
+    fn of(state: &TopicState, id: DedupProducerId) -> Self {
         let stored = state.properties.get(&property(id));
         let stored = stored.map(Vec::as_slice).unwrap_or_default();
         let (runs, _) = stored.as_chunks::<RUN_BYTES>();
         let mut runs = Vec::from_iter(runs.iter().map(|run| {
             let mut run = run.as_slice();
-            Run {
+            SourceEntryRange {
                 stamp: run.get_u64_le(),
                 first: Position::new(run.get_i64_le(), run.get_i64_le()),
                 last: run.get_i64_le(),
@@ -91,7 +91,7 @@ impl Mark {
         Self(runs)
     }
 
-    fn save(&self, topic: &mut Topic, commits: &mut CommitLog, id: SequenceId) {
+    fn save(&self, topic: &mut Topic, commits: &mut CommitLog, id: DedupProducerId) {
         let mut value = Vec::new();
         for run in &self.0 {
             value.put_u64_le(run.stamp);
@@ -103,7 +103,7 @@ impl Mark {
         commits.set_property(state, &property(id), &value);
     }
 
-    fn oldest_if_full(&self) -> Option<(usize, &Run)> {
+    fn oldest_if_full(&self) -> Option<(usize, &SourceEntryRange)> {
         let runs = (self.0.len() >= RUNS_MAX).then(|| self.0.iter().enumerate())?;
         runs.min_by_key(|(_, run)| (opened_ms(run.stamp), run.first))
     }
@@ -123,14 +123,14 @@ impl Mark {
             self.0.remove(index);
         }
         let last = first.entry - 1;
-        self.0.push(Run { stamp, first, last });
+        self.0.push(SourceEntryRange { stamp, first, last });
     }
 }
 
 /// Returns the last stored entry from the current incarnation of the source topic, and its ledger's
 /// stamp.
-pub(super) fn end(state: &TopicState, id: SequenceId) -> Option<(Position, u64)> {
-    let Mark(runs) = Mark::of(state, id);
+pub(super) fn end(state: &TopicState, id: DedupProducerId) -> Option<(Position, u64)> {
+    let ReplicationMark(runs) = ReplicationMark::of(state, id);
     let topic = runs.last()?.stamp;
     let stored = runs
         .iter()
@@ -140,11 +140,13 @@ pub(super) fn end(state: &TopicState, id: SequenceId) -> Option<(Position, u64)>
         .max()
 }
 
-fn all(state: &TopicState) -> impl Iterator<Item = (&str, SequenceId)> {
-    state
-        .sequences
-        .iter()
-        .filter_map(|(id, it)| Some((Replicator::source(it.name.strip_prefix(MARK_PREFIX)?)?, id)))
+fn all(state: &TopicState) -> impl Iterator<Item = (&str, DedupProducerId)> {
+    state.sequences.iter().filter_map(|(id, it)| {
+        Some((
+            ReplicatorDedupMode::source(it.name.strip_prefix(MARK_PREFIX)?)?,
+            id,
+        ))
+    })
 }
 
 /// Returns the result of [`end`] for each source cluster that has a replication mark.
@@ -158,7 +160,7 @@ pub(crate) fn is_in_order(state: &TopicState, cluster: &str) -> bool {
     !all(state).any(|(name, id)| name == cluster && state.properties.contains_key(&refilled(id)))
 }
 
-fn refilled(id: SequenceId) -> String {
+fn refilled(id: DedupProducerId) -> String {
     format!("refilled/{id}")
 }
 
@@ -168,14 +170,14 @@ pub(super) fn register(
     topic: &mut Topic,
     cx: &mut TopicContext<'_>,
     replicator: &str,
-) -> Result<Option<SequenceId>, OpenError> {
+) -> Result<Option<DedupProducerId>, ClientOpenError> {
     let format = cx.engine.format.unwrap_or_default();
     if let Err(too_old) = format.require(Feature::Replication) {
         let text = format!("Replication from Vela {too_old}");
         return Err((ServerError::ServiceNotReady, text));
     }
     let own: &str = &cx.engine.settings.cluster_name;
-    if Replicator::source(replicator) == Some(own) {
+    if ReplicatorDedupMode::source(replicator) == Some(own) {
         let text = format!(
             "The target is cluster {own} itself: correct the URLs in its cluster configuration, or give it another clusterName"
         );
@@ -183,7 +185,7 @@ pub(super) fn register(
     }
     let name = format!("{MARK_PREFIX}{replicator}");
     if topic.state.sequences.find(&name).is_none() {
-        let admitted = Size::producer_name(&name).admit(&cx.engine.account, &topic.name);
+        let admitted = FootprintSize::producer_name(&name).admit(&cx.engine.account, &topic.name);
         admitted.map_err(cost::refusal)?;
     }
     Ok(dedup::register(topic, cx, &name))
@@ -194,12 +196,15 @@ pub(super) fn register(
 pub(super) fn judge(
     topic: &mut Topic,
     cx: &mut TopicContext<'_>,
-    (producer, id): (ProducerKey, SequenceId),
+    (producer, id): (ProducerKey, DedupProducerId),
     (source, stamp): (Position, u64),
-) -> Result<Judgment, Refusal> {
-    let (mut mark, producer) = (Mark::of(&topic.state, id), &mut topic.producers[producer]);
+) -> Result<DedupDecision, StaticServerError> {
+    let (mut mark, producer) = (
+        ReplicationMark::of(&topic.state, id),
+        &mut topic.producers[producer],
+    );
     if mark.0.iter().any(|run| run.contains(source, stamp)) {
-        return Ok(Judgment::Duplicate);
+        return Ok(DedupDecision::Duplicate);
     }
     // Replication may have been disabled between two producer sessions, so a new producer continues
     // a range only without a gap.
@@ -214,7 +219,7 @@ pub(super) fn judge(
     {
         let subject = format_args!("{source} from {} to {}", producer.name, topic.name);
         let lapses = &mut cx.engine.counters.lapses;
-        lapses.report(Lapse::ReplicationHistory, subject, cx.now);
+        lapses.report(DroppedGuarantee::ReplicationHistory, subject, cx.now);
     }
     producer.has_run = true;
     if !continues {
@@ -229,5 +234,5 @@ pub(super) fn judge(
         mark.turn_to(source, stamp);
         mark.save(topic, cx.commits, id);
     }
-    Ok(Judgment::New(id, source.entry))
+    Ok(DedupDecision::New(id, source.entry))
 }

@@ -21,20 +21,20 @@ pub(super) mod terminate;
 
 use vela_base::invariant::subtract;
 use vela_codec::replication::STAMPS_ACCEPTED;
-use vela_log::{Position, SequenceId};
+use vela_log::{DedupProducerId, Position};
 use vela_proto::ServerError;
 
-use self::access::Verdict;
-use self::closing::CloseReason;
-use super::clients::{OpenError, Opening, Role, host};
+use self::access::AccessDecision;
+use self::closing::ProducerCloseReason;
+use super::clients::{ClientOpenError, OpenRequest, TopicClientRole, host};
 use super::lifetime::quota;
 use super::{Topic, TopicContext, segment};
-use crate::context::Context;
+use crate::context::EngineContext;
 use crate::keys::ProducerKey;
 use crate::message::{
-    ClientEvent, ClientRef, OpenProducer, OpenSchema, SendId, SessionRef, ToSession,
+    ClientEvent, ClientRef, ClientSchemaState, OpenProducer, SendId, SessionMessage, SessionRef,
 };
-use crate::meter::{Meter, Traffic};
+use crate::meter::{EventRateMeter, TrafficMeters};
 use crate::schema::SchemaId;
 use crate::schema::registry::policy;
 use crate::schema::request::SchemaQuery;
@@ -50,9 +50,9 @@ pub(super) struct Producer {
     pub(super) pending: u32,
     /// The request id of the producer's CLOSE_PRODUCER, which is answered once `pending` is 0.
     closing: Option<u64>,
-    pub(super) inbound: Traffic,
+    pub(super) inbound: TrafficMeters,
     /// Messages that were dropped because its connection had too many unanswered SENDs to non-persistent topics.
-    pub(super) dropped: Meter,
+    pub(super) dropped: EventRateMeter,
     /// The number of duplicates received after the producer's first new message. Genuine resends
     /// come only before that message.
     pub(super) repeated_ids: u64,
@@ -61,7 +61,7 @@ pub(super) struct Producer {
     failed: bool,
     /// Set while the broker is closing the producer. New SENDs are ignored, and the producer is
     /// closed once `pending` is 0.
-    draining: Option<CloseReason>,
+    draining: Option<ProducerCloseReason>,
     /// Whether this replicator's producer has started or extended the last range of its
     /// [replication mark](marks).
     has_run: bool,
@@ -70,26 +70,26 @@ pub(super) struct Producer {
     withheld: Vec<SendId>,
     /// The producer's id in the topic's table of sequence ids, if it uses deduplication or a
     /// replication mark.
-    sequence: Option<SequenceId>,
+    sequence: Option<DedupProducerId>,
     /// A cached copy of the producer's [floor](overtaking), its highest non-delayed sequence id.
     floor: Option<i64>,
-    seen: seen_ids::SeenIds,
-    pub(super) transaction: Option<Box<super::transactions::participant::LastTransaction>>,
+    seen: seen_ids::SeenSequenceIds,
+    pub(super) transaction: Option<Box<super::transactions::participant::ProducerLastTransaction>>,
     /// The PRODUCER command that opened this producer.
     pub(super) open: Box<OpenProducer>,
 }
 
 /// Returns the schema registry query needed to admit a producer, if any.
-fn schema_query(cx: &Context, open: &mut OpenProducer) -> Option<SchemaQuery> {
-    match std::mem::replace(&mut open.schema, OpenSchema::Absent) {
+fn schema_query(cx: &EngineContext, open: &mut OpenProducer) -> Option<SchemaQuery> {
+    match std::mem::replace(&mut open.schema, ClientSchemaState::Absent) {
         // Vela's replicator sends the target's own schema, which only Pulsar needs. Storing it could undo a deletion.
-        OpenSchema::Given(_) if open.has_stamps() => None,
-        OpenSchema::Given(schema) if open.replicator.is_some() => {
+        ClientSchemaState::Given(_) if open.has_stamps() => None,
+        ClientSchemaState::Given(schema) if open.replicator.is_some() => {
             Some(SchemaQuery::Replicate(schema))
         }
-        OpenSchema::Given(schema) => Some(SchemaQuery::Bring(schema)),
+        ClientSchemaState::Given(schema) => Some(SchemaQuery::Bring(schema)),
         // A replicator registers the schema of each message before it sends the message.
-        OpenSchema::Absent
+        ClientSchemaState::Absent
             if open.replicator.is_none() && policy(cx, &SchemaId::of(&open.topic)).enforced =>
         {
             Some(SchemaQuery::Plain)
@@ -101,8 +101,13 @@ fn schema_query(cx: &Context, open: &mut OpenProducer) -> Option<SchemaQuery> {
     }
 }
 
-fn refuse(cx: &mut TopicContext<'_>, client: ClientRef, open: Box<OpenProducer>, error: OpenError) {
-    let opening = Opening::Producer(open);
+fn refuse(
+    cx: &mut TopicContext<'_>,
+    client: ClientRef,
+    open: Box<OpenProducer>,
+    error: ClientOpenError,
+) {
+    let opening = OpenRequest::Producer(open);
     cx.clients.refuse(cx.engine, client, &opening, error);
 }
 
@@ -122,7 +127,7 @@ impl Topic {
                 cx.timers,
                 cx.now,
                 client,
-                Opening::Producer(open),
+                OpenRequest::Producer(open),
                 error,
             );
         }
@@ -133,7 +138,7 @@ impl Topic {
             return refuse(cx, client, open, error);
         }
         if let Some(query) = schema_query(cx.engine, &mut open) {
-            let opening = Opening::Producer(open);
+            let opening = OpenRequest::Producer(open);
             return cx.clients.await_schema(
                 cx.engine,
                 client,
@@ -145,7 +150,7 @@ impl Topic {
         if open.has_stamps() && self.name_holder(&open).is_some() {
             // The source cluster has abandoned its old producer, so replace it. Each new attempt
             // starts at or before the last stored entry, so no gap arises.
-            closing::close(self, cx, CloseReason::Replaced, |old| {
+            closing::close(self, cx, ProducerCloseReason::Replaced, |old| {
                 Some(&old.name) == open.name.as_ref()
             });
         }
@@ -154,7 +159,7 @@ impl Topic {
             // The name may be held by a dead earlier connection of the same client, so probe that
             // connection first.
             (Err(error), Some(holder)) if holder != client.session => {
-                let opening = Opening::Producer(open);
+                let opening = OpenRequest::Producer(open);
                 return cx
                     .clients
                     .await_probe(cx.engine, client, opening, holder, error);
@@ -172,7 +177,7 @@ impl Topic {
                     cx.timers,
                     cx.now,
                     client,
-                    Opening::Producer(open),
+                    OpenRequest::Producer(open),
                     error,
                 );
             }
@@ -187,19 +192,19 @@ impl Topic {
         cx: &mut TopicContext<'_>,
         client: ClientRef,
         mut open: Box<OpenProducer>,
-        verdict: Verdict,
+        verdict: AccessDecision,
     ) {
         if open.name.is_none() {
             open.user_named = false;
             open.name = Some(self.generate_name(cx));
         }
         match verdict {
-            Verdict::Queue => access::enqueue(self, cx, client, open),
-            Verdict::Own(epoch) => {
+            AccessDecision::Queue => access::enqueue(self, cx, client, open),
+            AccessDecision::Own(epoch) => {
                 access::fence_producers(self, cx);
                 self.admit(cx, client, open, Some(epoch));
             }
-            Verdict::Share => self.admit(cx, client, open, None),
+            AccessDecision::Share => self.admit(cx, client, open, None),
         }
         self.resume_commands(cx, client);
     }
@@ -209,7 +214,7 @@ impl Topic {
         &mut self,
         cx: &mut TopicContext<'_>,
         open: &OpenProducer,
-    ) -> Result<Option<OpenError>, OpenError> {
+    ) -> Result<Option<ClientOpenError>, ClientOpenError> {
         let Some(name) = open
             .initial_subscription
             .as_deref()
@@ -218,7 +223,7 @@ impl Topic {
             return Ok(None);
         };
         segment::configure(self, cx);
-        let wanted = segment::Wanted {
+        let wanted = segment::RequestedSubscription {
             name,
             earliest: true,
             queue: true,
@@ -235,7 +240,7 @@ impl Topic {
         &mut self,
         cx: &mut TopicContext<'_>,
         open: &OpenProducer,
-    ) -> Result<(), OpenError> {
+    ) -> Result<(), ClientOpenError> {
         self.apply_limits(cx);
         if let Some(text) = self.deletion_refusal() {
             return Err((ServerError::ServiceNotReady, text));
@@ -294,7 +299,11 @@ impl Topic {
     }
 
     /// Decides whether the producer gets shared or exclusive access, is queued, or is rejected.
-    fn check_access(&self, open: &OpenProducer, name_taken: bool) -> Result<Verdict, OpenError> {
+    fn check_access(
+        &self,
+        open: &OpenProducer,
+        name_taken: bool,
+    ) -> Result<AccessDecision, ClientOpenError> {
         if self.state.terminated.is_some() {
             return Err((
                 ServerError::TopicTerminatedError,
@@ -311,7 +320,7 @@ impl Topic {
         let verdict = access::decide(self, open);
         let verdict =
             verdict.map_err(|(error, text)| (error, format!("Topic {} {text}", self.name)))?;
-        if verdict == Verdict::Share && name_taken {
+        if verdict == AccessDecision::Share && name_taken {
             let name = open.name.as_deref().unwrap_or_default();
             let text = format!(
                 "Producer with name '{name}' is already connected to topic '{}'",
@@ -322,7 +331,11 @@ impl Topic {
         Ok(verdict)
     }
 
-    fn check_address(&self, cx: &Context, open: &OpenProducer) -> Result<(), OpenError> {
+    fn check_address(
+        &self,
+        cx: &EngineContext,
+        open: &OpenProducer,
+    ) -> Result<(), ClientOpenError> {
         let limit = cx.settings.max_same_address_producers_per_topic;
         let from = host(&open.address);
         let producers = self.producers.values();
@@ -359,7 +372,7 @@ impl Topic {
         cx: &mut TopicContext<'_>,
         open: &OpenProducer,
         name: &str,
-    ) -> Result<Option<SequenceId>, OpenError> {
+    ) -> Result<Option<DedupProducerId>, ClientOpenError> {
         let sequence = if open.has_stamps() {
             marks::register(self, cx, name)?
         } else if self.limits.is_some_and(|limits| limits.dedup) {
@@ -407,8 +420,8 @@ impl Topic {
                 .or(open.has_stamps().then_some(STAMPS_ACCEPTED))
                 .unwrap_or(-1),
             schema_version: match open.schema {
-                OpenSchema::Decided(version) => version,
-                OpenSchema::Absent | OpenSchema::Given(_) => None,
+                ClientSchemaState::Decided(version) => version,
+                ClientSchemaState::Absent | ClientSchemaState::Given(_) => None,
             },
             topic_epoch: self.access.epoch,
         };
@@ -421,8 +434,8 @@ impl Topic {
             name: name.clone(),
             pending: 0,
             closing: None,
-            inbound: Traffic::default(),
-            dropped: Meter::default(),
+            inbound: TrafficMeters::default(),
+            dropped: EventRateMeter::default(),
             repeated_ids: 0,
             failed: false,
             draining: None,
@@ -434,7 +447,8 @@ impl Topic {
             open,
         });
         self.producer_names.insert(name, key);
-        cx.clients.insert(client, self.key, Role::Producer(key));
+        cx.clients
+            .insert(client, self.key, TopicClientRole::Producer(key));
         self.notify_after_commit(cx, client, opened);
     }
 
@@ -447,7 +461,7 @@ impl Topic {
         cx.clients.remove(producer.client);
         for &send in &producer.withheld {
             cx.engine
-                .post_to_session(send.client.session, ToSession::SendIgnored { send });
+                .post_to_session(send.client.session, SessionMessage::SendIgnored { send });
         }
         if let Some(id) = producer.sequence.filter(|_| !producer.open.has_stamps()) {
             seen_ids::store(self, cx.commits, id, &producer);

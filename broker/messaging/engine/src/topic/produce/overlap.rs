@@ -17,8 +17,8 @@ use vela_proto::{
     CompressionType, Exact, MessageMetadata, ServerError, SingleMessageMetadata, Strings,
 };
 
-use crate::context::Context;
-use crate::message::Refusal;
+use crate::context::EngineContext;
+use crate::message::StaticServerError;
 
 /// Bytes of an unpacked batch that count as one unit of the per-iteration budget for expensive
 /// commands.
@@ -48,7 +48,11 @@ pub(super) fn look_inside<T>(
 
 /// Returns a batch of only the messages with sequence ids above `known`, or the error for the
 /// producer. Unpacking is expensive, so it is limited per event loop iteration.
-pub(super) fn take_new(cx: &mut Context, data: &[u8], known: i64) -> Result<BytesMut, Refusal> {
+pub(super) fn take_new(
+    cx: &mut EngineContext,
+    data: &[u8],
+    known: i64,
+) -> Result<BytesMut, StaticServerError> {
     if cx.turn_units == 0 {
         // Clients open the producer again on this error, and send from there on.
         let text = "too many batches were already stored in part: send this one again";

@@ -7,23 +7,29 @@
 //! delayed messages are compared with the highest delayed one.
 
 use vela_codec::entry::Entry;
-use vela_log::{SequenceId, TopicState};
+use vela_log::{DedupProducerId, TopicState};
 
-use super::dedup::{self, Judgment, PENDING_IDS};
+use super::dedup::{self, DedupDecision, PENDING_IDS};
 use crate::commit::CommitLog;
-use crate::message::{Publish, SendKind};
+use crate::message::{PublishRequest, SendKind};
 use crate::subscription::content::delivery_time;
 use crate::topic::Topic;
 
 const FLOOR: &str = "overtaken";
 const DELAYED: &str = "last-delayed";
 
-fn get(state: &TopicState, kind: &str, id: SequenceId) -> Option<i64> {
+fn get(state: &TopicState, kind: &str, id: DedupProducerId) -> Option<i64> {
     let value = state.properties.get(&format!("{kind}/{id}"))?;
     Some(i64::from_le_bytes(*value.first_chunk()?))
 }
 
-fn set(topic: &mut Topic, commits: &mut CommitLog, kind: &str, id: SequenceId, to: Option<i64>) {
+fn set(
+    topic: &mut Topic,
+    commits: &mut CommitLog,
+    kind: &str,
+    id: DedupProducerId,
+    to: Option<i64>,
+) {
     if get(&topic.state, kind, id) != to {
         let value = to.map(|it| it.to_le_bytes().to_vec()).unwrap_or_default();
         let state = topic.state.change(&mut commits.checkpoint);
@@ -31,26 +37,26 @@ fn set(topic: &mut Topic, commits: &mut CommitLog, kind: &str, id: SequenceId, t
     }
 }
 
-pub(super) fn floor(state: &TopicState, id: SequenceId) -> Option<i64> {
+pub(super) fn floor(state: &TopicState, id: DedupProducerId) -> Option<i64> {
     get(state, FLOOR, id)
 }
 
 pub(super) fn set_floor(
     topic: &mut Topic,
     commits: &mut CommitLog,
-    id: SequenceId,
+    id: DedupProducerId,
     to: Option<i64>,
 ) {
     set(topic, commits, FLOOR, id, to);
 }
 
-pub(super) fn forget(topic: &mut Topic, commits: &mut CommitLog, id: SequenceId) {
+pub(super) fn forget(topic: &mut Topic, commits: &mut CommitLog, id: DedupProducerId) {
     set(topic, commits, FLOOR, id, None);
     set(topic, commits, DELAYED, id, None);
 }
 
 /// Whether a message is delayed, or names its clusters, which the Go client treats alike. The C++ client batches the latter.
-fn bypasses_batch(publish: &Publish) -> bool {
+fn bypasses_batch(publish: &PublishRequest) -> bool {
     let data = publish.frame.rest();
     let is_batch = |it: &Entry<'_>| {
         it.metadata_view()
@@ -62,14 +68,19 @@ fn bypasses_batch(publish: &Publish) -> bool {
 }
 
 /// Returns the sequence id of a SEND if it is a single, unchunked delayed message.
-fn delayed_id(publish: &Publish) -> Option<i64> {
+fn delayed_id(publish: &PublishRequest) -> Option<i64> {
     let is_single = publish.num_messages == 1 && publish.send.kind == SendKind::Message;
     (is_single && bypasses_batch(publish)).then_some(publish.send.sequence_id as i64)
 }
 
 /// Returns whether a delayed message from the Go client is new although a higher sequence id is
 /// already `known`.
-pub(super) fn is_late(state: &TopicState, id: SequenceId, known: i64, publish: &Publish) -> bool {
+pub(super) fn is_late(
+    state: &TopicState,
+    id: DedupProducerId,
+    known: i64,
+    publish: &PublishRequest,
+) -> bool {
     delayed_id(publish).filter(|it| *it < known) > get(state, DELAYED, id)
 }
 
@@ -77,8 +88,8 @@ pub(super) fn is_late(state: &TopicState, id: SequenceId, known: i64, publish: &
 pub(super) fn note_delayed(
     topic: &mut Topic,
     commits: &mut CommitLog,
-    id: SequenceId,
-    publish: &Publish,
+    id: DedupProducerId,
+    publish: &PublishRequest,
 ) {
     if let Some(delayed) = delayed_id(publish) {
         let highest = get(&topic.state, DELAYED, id).max(Some(delayed));
@@ -90,12 +101,12 @@ pub(super) fn note_delayed(
 /// sequence id) once the SEND is stored. `known` is the producer's highest sequence id.
 #[inline(never)]
 pub(super) fn judge(
-    id: SequenceId,
+    id: DedupProducerId,
     (known, floor): (i64, Option<i64>),
-    publish: &Publish,
+    publish: &PublishRequest,
     limit: u32,
     renumbers: bool,
-) -> (Judgment, Option<i64>) {
+) -> (DedupDecision, Option<i64>) {
     let (named, is_delayed) = (publish.send.sequence_id as i64, bypasses_batch(publish));
     // Python replaces an application's id 0 with the library's counter, and the application's other ids follow far below that.
     let is_far_below = renumbers && known == PENDING_IDS && named < known;
@@ -105,10 +116,10 @@ pub(super) fn judge(
         .unwrap_or(known);
     let mut judgment = dedup::judge_send(id, compared, publish, limit);
     let floor = match &mut judgment {
-        Judgment::Plain | Judgment::Duplicate => floor,
-        Judgment::New(_, PENDING_IDS) if renumbers => floor.or(Some(known)),
+        DedupDecision::Plain | DedupDecision::Duplicate => floor,
+        DedupDecision::New(_, PENDING_IDS) if renumbers => floor.or(Some(known)),
         _ if is_delayed => floor.or(Some(known)),
-        Judgment::New(_, highest) | Judgment::Overlap { highest, .. } => {
+        DedupDecision::New(_, highest) | DedupDecision::Overlap { highest, .. } => {
             let own = std::mem::replace(highest, known.max(*highest));
             (own < known).then_some(own)
         }

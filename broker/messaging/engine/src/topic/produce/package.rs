@@ -5,15 +5,15 @@ use vela_codec::entry;
 use vela_log::Position;
 use vela_proto::MessageMetadata;
 
-use crate::admin::{Answer, Responder};
-use crate::message::Refusal;
+use crate::admin::{AdminResponder, AdminResponse};
+use crate::message::StaticServerError;
 use crate::topic::{Topic, TopicContext};
 
 /// Handles [`TopicRequest::StorePart`](crate::admin::TopicRequest::StorePart).
 pub(crate) fn store_part(
     topic: &mut Topic,
     cx: &mut TopicContext<'_>,
-    responder: Responder,
+    responder: AdminResponder,
     number: u64,
     data: &[u8],
 ) {
@@ -25,14 +25,16 @@ pub(crate) fn store_part(
             "part {number} does not follow the {stored} entries of {}",
             topic.name
         );
-        return cx.engine.answer(responder, Answer::Failed(text));
+        return cx.engine.answer(responder, AdminResponse::Failed(text));
     }
     if number == stored
         && let Err((_, why)) = append(topic, cx, number, data)
     {
-        return cx.engine.answer(responder, Answer::Crowded(why.into()));
+        return cx
+            .engine
+            .answer(responder, AdminResponse::Crowded(why.into()));
     }
-    topic.answer_after_commit(cx, responder, Answer::Done);
+    topic.answer_after_commit(cx, responder, AdminResponse::Done);
 }
 
 fn append(
@@ -40,7 +42,7 @@ fn append(
     cx: &mut TopicContext<'_>,
     number: u64,
     data: &[u8],
-) -> Result<(), Refusal> {
+) -> Result<(), StaticServerError> {
     cx.commits.refusal().map_or(Ok(()), Err)?;
     topic.roll_if_due(cx.commits, cx.engine, cx.now)?;
     let metadata = MessageMetadata {

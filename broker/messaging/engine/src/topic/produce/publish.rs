@@ -5,41 +5,48 @@ use vela_codec::entry::{self, Entry};
 use vela_codec::hot::MetadataView;
 use vela_limiter::Reason;
 use vela_log::transactions::TxnId;
-use vela_log::{Position, SequenceId};
+use vela_log::{DedupProducerId, Position};
 use vela_proto::ServerError;
 
-use super::dedup::{self, DUPLICATE, Judgment};
+use super::dedup::{self, DUPLICATE, DedupDecision};
 use super::{chunk_mark, entry_metadata, overlap, overtaking, rate, replicator};
-use crate::commit::{CommitLog, Pending};
+use crate::commit::{AfterCommitAction, CommitLog};
 use crate::keys::ProducerKey;
-use crate::message::{ClientRef, Publish, Receipt, Refusal, SendId, SendKind, ToSession};
-use crate::metadata::Rate;
-use crate::meter::Sizes;
+use crate::message::{
+    ClientRef, PublishReceipt, PublishRequest, SendId, SendKind, SessionMessage, StaticServerError,
+};
+use crate::metadata::MessageAndByteRate;
+use crate::meter::EntrySizeHistogram;
 use crate::subscription::content::stored_messages;
 use crate::topic::ledgers::NOT_INDEXED;
-use crate::topic::policies::Limits;
+use crate::topic::policies::TopicLimits;
 use crate::topic::transactions::participant;
 use crate::topic::{Topic, TopicContext, non_persistent, replicated_subscriptions};
 
 /// The error of SENDs that follow one that could not be stored. On this error clients reconnect and resend in order.
-const AFTER_FAILED: Refusal = (
+const AFTER_FAILED: StaticServerError = (
     ServerError::PersistenceError,
     "a message before this one could not be stored: open the producer again and send from that message onward",
 );
 
-pub(super) const TOO_LARGE: Refusal = (
+pub(super) const TOO_LARGE: StaticServerError = (
     ServerError::NotAllowedError,
     "the message is larger than the log accepts: it exceeds maxMessageSize",
 );
-pub(super) const TERMINATED: Refusal = (
+pub(super) const TERMINATED: StaticServerError = (
     ServerError::TopicTerminatedError,
     "the topic was terminated",
 );
 
-impl Limits {
+impl TopicLimits {
     /// Returns the error if the topic's policies reject an entry.
     #[inline]
-    pub(crate) fn refusal(&self, kind: SendKind, data: &[u8], is_copy: bool) -> Option<Refusal> {
+    pub(crate) fn refusal(
+        &self,
+        kind: SendKind,
+        data: &[u8],
+        is_copy: bool,
+    ) -> Option<StaticServerError> {
         if !self.encryption && self.delay_ms == 0 && self.message_size == 0 {
             return None;
         }
@@ -79,20 +86,20 @@ impl Limits {
 
 /// Totals for the accepted SENDs among a group of consecutive SENDs from one producer.
 #[derive(Default)]
-struct Accepted {
+struct AcceptedSends {
     /// The number of stored entries, followed by their message, byte and chunk counts.
     entries: u32,
     messages: u64,
     bytes: u64,
     chunks: u64,
-    sizes: Sizes,
+    sizes: EntrySizeHistogram,
     /// The messages and bytes to charge to the publish rate limits, including duplicates.
-    charged: Rate,
+    charged: MessageAndByteRate,
 }
 
-impl Accepted {
+impl AcceptedSends {
     #[inline]
-    fn add(&mut self, publish: &Publish) {
+    fn add(&mut self, publish: &PublishRequest) {
         self.entries += 1;
         self.messages += u64::from(publish.num_messages);
         self.bytes += u64::from(publish.send.bytes);
@@ -102,14 +109,14 @@ impl Accepted {
     }
 
     #[inline]
-    fn charge(&mut self, publish: &Publish) {
+    fn charge(&mut self, publish: &PublishRequest) {
         self.charged.messages += u64::from(publish.num_messages);
         self.charged.bytes += u64::from(publish.send.bytes);
     }
 }
 
 /// The outcome of a SEND that is not refused.
-pub(super) enum Stored {
+pub(super) enum StoreOutcome {
     /// The entry is in block `seq` of the log.
     New { seq: u64, position: Position },
     /// The entry is a duplicate, or a marker that needs no storing.
@@ -124,7 +131,7 @@ impl Topic {
         cx: &mut TopicContext<'_>,
         producer: ProducerKey,
         client: ClientRef,
-        run: &[Publish],
+        run: &[PublishRequest],
     ) {
         if !self.is_persistent() {
             return run
@@ -135,11 +142,11 @@ impl Topic {
             return run.iter().for_each(|publish| {
                 cx.engine.post_to_session(
                     client.session,
-                    ToSession::SendIgnored { send: publish.send },
+                    SessionMessage::SendIgnored { send: publish.send },
                 )
             });
         }
-        let (mut accepted, mut refused) = (Accepted::default(), false);
+        let (mut accepted, mut refused) = (AcceptedSends::default(), false);
         let replicator = self.producers[producer].open.replicator;
         if replicator.is_some()
             && let Some(refusal) = replicator::rate_refusal(self, cx, producer, run)
@@ -155,14 +162,16 @@ impl Topic {
                 None => (publish.send, stored),
             };
             match stored {
-                Ok(Stored::New { seq, position }) => {
-                    let (receipt, pool) =
-                        (Receipt { send, position }, &mut cx.engine.runs.receipts);
+                Ok(StoreOutcome::New { seq, position }) => {
+                    let (receipt, pool) = (
+                        PublishReceipt { send, position },
+                        &mut cx.engine.runs.receipts,
+                    );
                     cx.commits
                         .push_receipt(seq, self.key, producer, receipt, pool, cx.now.ms);
                     accepted.add(publish);
                 }
-                Ok(Stored::Before) => {
+                Ok(StoreOutcome::Before) => {
                     self.answer_duplicate(cx, producer, send);
                     accepted.charge(publish);
                 }
@@ -173,8 +182,9 @@ impl Topic {
             }
         }
         self.count(cx, producer, &accepted);
-        if cx.commits.holds(client.session) {
-            cx.engine.hold(client.session, Reason::PendingBytes);
+        if cx.commits.throttle_if_full(client.session) {
+            cx.engine
+                .throttle_connection(client.session, Reason::PendingBytes);
         }
         if accepted.charged.messages > 0 {
             rate::charge(self, cx, client.session, accepted.charged);
@@ -187,8 +197,13 @@ impl Topic {
     /// Handles the commit of the entries in `run`: advances the topic's last confirmed position,
     /// which makes them visible to consumers.
     #[inline]
-    pub(crate) fn confirm(&mut self, cx: &mut TopicContext<'_>, run: &[Receipt], arrived_ms: u64) {
-        let Some(&Receipt { position, .. }) =
+    pub(crate) fn confirm(
+        &mut self,
+        cx: &mut TopicContext<'_>,
+        run: &[PublishReceipt],
+        arrived_ms: u64,
+    ) {
+        let Some(&PublishReceipt { position, .. }) =
             run.iter().rfind(|receipt| receipt.position != DUPLICATE)
         else {
             return;
@@ -210,7 +225,7 @@ impl Topic {
     fn answer_duplicate(&mut self, cx: &mut TopicContext<'_>, producer: ProducerKey, send: SendId) {
         let (client, run) = (
             send.client,
-            vec![Receipt {
+            vec![PublishReceipt {
                 send,
                 position: DUPLICATE,
             }],
@@ -218,11 +233,11 @@ impl Topic {
         if cx.commits.is_committed() {
             return cx
                 .engine
-                .post_to_session(client.session, ToSession::Receipts { client, run });
+                .post_to_session(client.session, SessionMessage::Receipts { client, run });
         }
         self.producers[producer].pending += 1;
         let (topic, arrived_ms) = (self.key, cx.now.ms);
-        cx.commits.push_after(Pending::Receipts {
+        cx.commits.push_after(AfterCommitAction::Receipts {
             topic,
             producer,
             client,
@@ -238,7 +253,7 @@ impl Topic {
         cx: &mut TopicContext<'_>,
         key: ProducerKey,
         send: SendId,
-        refusal: Refusal,
+        refusal: StaticServerError,
     ) {
         cx.engine.counters.publish_errors += 1;
         if refusal == TERMINATED
@@ -255,7 +270,7 @@ impl Topic {
             return cx.engine.refuse_send(send, refusal);
         }
         producer.pending += 1;
-        cx.commits.push_after(Pending::Refused {
+        cx.commits.push_after(AfterCommitAction::Refused {
             send,
             topic: self.key,
             producer: key,
@@ -269,8 +284,8 @@ impl Topic {
         &mut self,
         cx: &mut TopicContext<'_>,
         key: ProducerKey,
-        publish: &Publish,
-    ) -> Result<Stored, Refusal> {
+        publish: &PublishRequest,
+    ) -> Result<StoreOutcome, StaticServerError> {
         let (sent, producer) = (publish.frame.rest(), &self.producers[key]);
         let (sequence, replicated) = (producer.sequence, producer.open.replicator.is_some());
         let refusal = publish
@@ -294,27 +309,27 @@ impl Topic {
         };
         self.roll_if_due(cx.commits, cx.engine, cx.now)?;
         if replicated && replicated_subscriptions::receive(self, cx, key, sent) {
-            return Ok(Stored::Before);
+            return Ok(StoreOutcome::Before);
         }
         // Only the broker writes broker entry metadata.
         let data = sent.get(entry::broker_metadata_len(sent)..).unwrap_or(sent);
         match sequence {
             None => self.append_within(cx, txn, data, None),
-            Some(id) => self.store_once(cx, (key, id), publish, txn, data),
+            Some(id) => self.store_deduplicated(cx, (key, id), publish, txn, data),
         }
     }
 
     /// Stores an entry with deduplication: only the messages that are not already stored are
     /// appended.
     #[inline(never)]
-    fn store_once(
+    fn store_deduplicated(
         &mut self,
         cx: &mut TopicContext<'_>,
-        (key, id): (ProducerKey, SequenceId),
-        publish: &Publish,
+        (key, id): (ProducerKey, DedupProducerId),
+        publish: &PublishRequest,
         txn: Option<TxnId>,
         data: &[u8],
-    ) -> Result<Stored, Refusal> {
+    ) -> Result<StoreOutcome, StaticServerError> {
         let (judgment, floor) = match self.producers[key].open.replicator {
             Some(_) => (replicator::judge(self, cx, key, publish)?, None),
             None => dedup::judge_own(self, cx, (key, id), publish),
@@ -322,13 +337,13 @@ impl Topic {
         let new_part;
         let mut data = data;
         let sequence = match judgment {
-            Judgment::Plain => None,
-            Judgment::New(sequence, highest) => Some((sequence, highest)),
-            Judgment::Duplicate => {
+            DedupDecision::Plain => None,
+            DedupDecision::New(sequence, highest) => Some((sequence, highest)),
+            DedupDecision::Duplicate => {
                 dedup::count_duplicates(self, cx, key, publish.num_messages);
-                return Ok(Stored::Before);
+                return Ok(StoreOutcome::Before);
             }
-            Judgment::Overlap { id, known, highest } => {
+            DedupDecision::Overlap { id, known, highest } => {
                 new_part = overlap::take_new(cx.engine, data, known)?;
                 data = &new_part;
                 let old = publish.num_messages.saturating_sub(stored_messages(data));
@@ -359,8 +374,8 @@ impl Topic {
         cx: &mut TopicContext<'_>,
         txn: Option<TxnId>,
         data: &[u8],
-        sequence: Option<(SequenceId, i64)>,
-    ) -> Result<Stored, Refusal> {
+        sequence: Option<(DedupProducerId, i64)>,
+    ) -> Result<StoreOutcome, StaticServerError> {
         match txn {
             None => self.append_as_configured(cx, data, sequence),
             Some(txn) => participant::with_entry(self, cx, txn, |topic, cx| {
@@ -375,8 +390,8 @@ impl Topic {
         &mut self,
         cx: &mut TopicContext<'_>,
         data: &[u8],
-    ) -> Result<(), Refusal> {
-        if let Stored::New { seq, position } = self.append_as_configured(cx, data, None)? {
+    ) -> Result<(), StaticServerError> {
+        if let StoreOutcome::New { seq, position } = self.append_as_configured(cx, data, None)? {
             cx.commits.push_marker(seq, self.key, position);
         }
         Ok(())
@@ -387,8 +402,8 @@ impl Topic {
         &mut self,
         cx: &mut TopicContext<'_>,
         data: &[u8],
-        sequence: Option<(SequenceId, i64)>,
-    ) -> Result<Stored, Refusal> {
+        sequence: Option<(DedupProducerId, i64)>,
+    ) -> Result<StoreOutcome, StaticServerError> {
         if cx.engine.settings.broker_entry_metadata.any() {
             return entry_metadata::append(self, cx.commits, cx.engine, data, sequence, cx.now);
         }
@@ -402,8 +417,8 @@ impl Topic {
         &mut self,
         commits: &mut CommitLog,
         data: &[u8],
-        sequence: Option<(SequenceId, i64)>,
-    ) -> Result<Stored, Refusal> {
+        sequence: Option<(DedupProducerId, i64)>,
+    ) -> Result<StoreOutcome, StaticServerError> {
         let state = self.state.change(&mut commits.checkpoint);
         let (id, ledgers) = (state.id, &mut state.ledgers);
         let Some(ledger) = ledgers.current() else {
@@ -431,7 +446,7 @@ impl Topic {
             broken!("a sequence id of {} is of nobody: {damage}", self.name);
             return Err(NOT_INDEXED);
         }
-        Ok(Stored::New {
+        Ok(StoreOutcome::New {
             seq: appended.seq,
             position,
         })
@@ -440,8 +455,13 @@ impl Topic {
     /// Updates the traffic counters for the stored entries, and the producer's number of pending
     /// SENDs.
     #[inline]
-    fn count(&mut self, cx: &mut TopicContext<'_>, producer: ProducerKey, accepted: &Accepted) {
-        let &Accepted {
+    fn count(
+        &mut self,
+        cx: &mut TopicContext<'_>,
+        producer: ProducerKey,
+        accepted: &AcceptedSends,
+    ) {
+        let &AcceptedSends {
             entries,
             messages,
             bytes,

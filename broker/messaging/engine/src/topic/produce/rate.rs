@@ -5,7 +5,7 @@ use vela_limiter::{PublishRate, RateLimiter, Reason};
 
 use crate::limits::{self, RELEASES_PER_TICK, nanos};
 use crate::message::SessionRef;
-use crate::metadata::Rate;
+use crate::metadata::MessageAndByteRate;
 use crate::timers::TopicTimer;
 use crate::topic::{Topic, TopicContext};
 
@@ -17,7 +17,7 @@ pub(crate) fn charge(
     topic: &mut Topic,
     cx: &mut TopicContext<'_>,
     session: SessionRef,
-    published: Rate,
+    published: MessageAndByteRate,
 ) {
     if let Some(rate) = &mut topic.rate
         && let Some(at) = limits::charge(
@@ -51,11 +51,11 @@ fn release(topic: &mut Topic, cx: &mut TopicContext<'_>, most: usize) {
 }
 
 /// Sets the publish rate limit, and immediately resumes the connections that no longer exceed it.
-fn set(topic: &mut Topic, cx: &mut TopicContext<'_>, rate: Rate) {
+fn set(topic: &mut Topic, cx: &mut TopicContext<'_>, rate: MessageAndByteRate) {
     let time = nanos(cx.now);
     match &mut topic.rate {
         Some(limiter) => limiter.set(time, rate.messages, rate.bytes),
-        None if rate == Rate::default() => {}
+        None if rate == MessageAndByteRate::default() => {}
         None => {
             topic.rate = Some(Box::new(RateLimiter::new(PublishRate::new(
                 time,
@@ -70,7 +70,7 @@ fn set(topic: &mut Topic, cx: &mut TopicContext<'_>, rate: Rate) {
 /// Removes the publish rate limit and resumes all paused connections, before the topic is deleted
 /// or leaves the core.
 pub(crate) fn remove(topic: &mut Topic, cx: &mut TopicContext<'_>) {
-    set(topic, cx, Rate::default());
+    set(topic, cx, MessageAndByteRate::default());
 }
 
 /// Applies the topic's rate and resource group from policies and settings.

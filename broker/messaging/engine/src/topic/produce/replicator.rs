@@ -2,7 +2,7 @@
 //!
 //! A replicator forwards the entries of many producers with their own sequence ids, so
 //! deduplication cannot combine those ids with the replicator's name. It uses the entry's position
-//! in the source cluster or, with an older source, the original producer's name ([`Replicator`]).
+//! in the source cluster or, with an older source, the original producer's name ([`ReplicatorDedupMode`]).
 //! Entries from another Vela cluster are checked against its [replication mark](marks), even if
 //! deduplication is disabled.
 //!
@@ -15,23 +15,23 @@ use vela_codec::replication::{MARKER_RECEIPT, stamp_of};
 use vela_limiter::TokenBucket;
 use vela_proto::ServerError;
 
-use super::closing::{self, CloseReason};
-use super::dedup::{self, Judgment};
+use super::closing::{self, ProducerCloseReason};
+use super::dedup::{self, DedupDecision};
 use super::marks;
-use super::publish::Stored;
-use crate::admin::replication::{GREETING_WANTED, Greeting, SHARES_LINK, SLOWED};
+use super::publish::StoreOutcome;
+use crate::admin::replication::{GREETING_WANTED, SHARES_LINK, SLOWED, TargetTopicState};
 use crate::commit::CommitLog;
 use crate::keys::ProducerKey;
-use crate::lapses::Lapse;
+use crate::lapses::DroppedGuarantee;
 use crate::limits::nanos;
 use crate::message::OpenProducer;
-use crate::message::{Publish, Refusal, Replicator, SendId, SendKind};
-use crate::topic::footprint::Size;
+use crate::message::{PublishRequest, ReplicatorDedupMode, SendId, SendKind, StaticServerError};
+use crate::topic::footprint::FootprintSize;
 use crate::topic::ledgers::NOT_INDEXED;
 use crate::topic::replication::target;
 use crate::topic::{Topic, TopicContext};
 use vela_base::invariant::broken;
-use vela_log::{Position, Record, SequenceId};
+use vela_log::{DedupProducerId, LogRecord, Position};
 
 /// Maximum length in bytes of an original producer's name for deduplication. Entries with a longer
 /// name are not deduplicated.
@@ -39,19 +39,19 @@ const ORIGIN_NAME_MAX: usize = 4096;
 
 /// The only SEND error that does not fail later entries too: an entry without a source position has
 /// no place in their order.
-pub(super) const NO_POSITION: Refusal = (
+pub(super) const NO_POSITION: StaticServerError = (
     ServerError::PersistenceError,
     "the replicated message has no valid property __MSG_PROP_REPL_SOURCE_POSITION, which deduplication needs",
 );
-const NO_STAMP: Refusal = (
+const NO_STAMP: StaticServerError = (
     ServerError::PersistenceError,
     "the replicated message lacks its source position, or the stamp that its replicator has offered",
 );
-const TOO_MANY_ORIGINS: Refusal = (
+const TOO_MANY_ORIGINS: StaticServerError = (
     ServerError::PersistenceError,
     "deduplication cannot remember the original producer of the message: raise brokerDeduplicationMaxNumberOfProducers",
 );
-const NO_MEMORY: Refusal = (
+const NO_MEMORY: StaticServerError = (
     ServerError::PersistenceError,
     "The broker is short of memory for the name of the message's original producer: see memoryLimit",
 );
@@ -73,14 +73,14 @@ pub(super) fn answered_name(
     topic: &Topic,
     cx: &TopicContext<'_>,
     (name, open): (&str, &OpenProducer),
-    mark: Option<SequenceId>,
+    mark: Option<DedupProducerId>,
 ) -> String {
     let is_wanted = open.offers(GREETING_WANTED) && target::is_allowed(cx.engine);
     let Some(mark) = mark.filter(|_| is_wanted) else {
         return name.to_owned();
     };
     let last = marks::end(&topic.state, mark).map(|it| it.0);
-    Greeting {
+    TargetTopicState {
         created_ms: Some(topic.state.created_ms),
         last,
     }
@@ -94,9 +94,9 @@ pub(super) fn rate_refusal(
     topic: &Topic,
     cx: &TopicContext<'_>,
     key: ProducerKey,
-    run: &[Publish],
-) -> Option<Refusal> {
-    let exceeds = |bucket: &Option<TokenBucket>, cost: fn(&Publish) -> u32| {
+    run: &[PublishRequest],
+) -> Option<StaticServerError> {
+    let exceeds = |bucket: &Option<TokenBucket>, cost: fn(&PublishRequest) -> u32| {
         bucket.as_ref().is_some_and(|it| {
             it.balance(nanos(cx.now)) <= run.iter().map(|each| i64::from(cost(each))).sum::<i64>()
         })
@@ -115,13 +115,13 @@ pub(super) fn rate_refusal(
 pub(super) fn answer(
     topic: &mut Topic,
     cx: &mut TopicContext<'_>,
-    replicator: Replicator,
-    publish: &Publish,
-    stored: Result<Stored, Refusal>,
-) -> (SendId, Result<Stored, Refusal>) {
+    replicator: ReplicatorDedupMode,
+    publish: &PublishRequest,
+    stored: Result<StoreOutcome, StaticServerError>,
+) -> (SendId, Result<StoreOutcome, StaticServerError>) {
     let mut send = publish.send;
     let position = match stored {
-        Ok(Stored::New { position, .. }) => Some(position),
+        Ok(StoreOutcome::New { position, .. }) => Some(position),
         _ => None,
     };
     crate::topic::replicated_subscriptions::received(topic, cx, publish.frame.rest(), position);
@@ -129,7 +129,7 @@ pub(super) fn answer(
         // After NotAllowedError the source's client would give up this entry and send the next ones.
         return (send, Err((ServerError::PersistenceError, text)));
     }
-    if replicator != Replicator::BySequenceId
+    if replicator != ReplicatorDedupMode::BySequenceId
         && let Ok(entry) = Entry::parse(publish.frame.rest())
     {
         // The source matches a receipt by the first of several positions, and closes the connection if it gets another.
@@ -150,11 +150,11 @@ pub(super) fn judge(
     topic: &mut Topic,
     cx: &mut TopicContext<'_>,
     key: ProducerKey,
-    publish: &Publish,
-) -> Result<Judgment, Refusal> {
+    publish: &PublishRequest,
+) -> Result<DedupDecision, StaticServerError> {
     let producer = &topic.producers[key];
     let (Some(id), Ok(entry)) = (producer.sequence, Entry::parse(publish.frame.rest())) else {
-        return Ok(Judgment::Plain);
+        return Ok(DedupDecision::Plain);
     };
     // Use the last source position: an application that republishes a replicated message keeps the
     // old one, and the replicator appends its own.
@@ -166,9 +166,9 @@ pub(super) fn judge(
         return marks::judge(topic, cx, (key, id), source().zip(stamp).ok_or(NO_STAMP)?);
     }
     if is_marker(&publish.send, &entry) {
-        return Ok(Judgment::Plain);
+        return Ok(DedupDecision::Plain);
     }
-    if producer.open.replicator == Some(Replicator::ByPosition) {
+    if producer.open.replicator == Some(ReplicatorDedupMode::ByPosition) {
         return judge_by_position(topic, cx.commits, id, source().ok_or(NO_POSITION)?);
     }
     let origin = entry.metadata_view().map(|view| view.producer_name);
@@ -176,13 +176,13 @@ pub(super) fn judge(
     let Some(origin) = origin.and_then(|name| std::str::from_utf8(name).ok()) else {
         let subject = format_args!("{} of {}", producer.name, topic.name);
         let lapses = &mut cx.engine.counters.lapses;
-        lapses.report(Lapse::DeduplicationOrigin, subject, cx.now);
-        return Ok(Judgment::Plain);
+        lapses.report(DroppedGuarantee::DeduplicationOrigin, subject, cx.now);
+        return Ok(DedupDecision::Plain);
     };
     // A producer of the same name may have moved to this broker while its older messages are still being replicated.
     let name = format!("{}/{origin}", producer.name);
     if topic.state.sequences.find(&name).is_none() {
-        let admitted = Size::producer_name(&name).admit(&cx.engine.account, &topic.name);
+        let admitted = FootprintSize::producer_name(&name).admit(&cx.engine.account, &topic.name);
         admitted.map_err(|_| NO_MEMORY)?;
     }
     let id = dedup::register(topic, cx, &name).ok_or(TOO_MANY_ORIGINS)?;
@@ -196,17 +196,17 @@ pub(super) fn judge(
 fn judge_by_position(
     topic: &mut Topic,
     commits: &mut CommitLog,
-    producer: SequenceId,
+    producer: DedupProducerId,
     source: Position,
-) -> Result<Judgment, Refusal> {
+) -> Result<DedupDecision, StaticServerError> {
     let known = topic.state.sequences.source_position(producer);
     if Some(source) <= known {
-        return Ok(Judgment::Duplicate);
+        return Ok(DedupDecision::Duplicate);
     }
     if known.is_none_or(|known| known.ledger != source.ledger) {
         begin_source_ledger(topic, commits, producer, source.ledger)?;
     }
-    Ok(Judgment::New(producer, source.entry))
+    Ok(DedupDecision::New(producer, source.entry))
 }
 
 /// Logs that a replicator continues with a new source ledger. A crash between this record and the
@@ -214,10 +214,10 @@ fn judge_by_position(
 pub(super) fn begin_source_ledger(
     topic: &mut Topic,
     commits: &mut CommitLog,
-    producer: SequenceId,
+    producer: DedupProducerId,
     ledger: i64,
-) -> Result<(), Refusal> {
-    commits.append(&Record::SourceLedger {
+) -> Result<(), StaticServerError> {
+    commits.append(&LogRecord::SourceLedger {
         topic: topic.state.id,
         producer,
         ledger,
@@ -236,7 +236,7 @@ pub(super) fn close_if_failed(topic: &mut Topic, cx: &mut TopicContext<'_>, prod
     let producer = &topic.producers[producer];
     if producer.failed && producer.pending == 0 && producer.open.replicator.is_some() {
         let client = producer.client.key();
-        closing::close(topic, cx, CloseReason::Restarted, |each| {
+        closing::close(topic, cx, ProducerCloseReason::Restarted, |each| {
             each.client.key() == client
         });
     }

@@ -6,12 +6,12 @@
 use std::ops::Range;
 
 use vela_codec::batch::all_sequence_ids;
-use vela_log::SequenceId;
+use vela_log::DedupProducerId;
 
-use super::dedup::Judgment;
+use super::dedup::DedupDecision;
 use super::{Producer, heritage, overlap};
 use crate::commit::CommitLog;
-use crate::message::{Publish, SendKind};
+use crate::message::{PublishRequest, SendKind};
 use crate::topic::Topic;
 
 /// Maximum number of ranges of skipped sequence ids per producer. Beyond this the lowest range is
@@ -20,7 +20,7 @@ use crate::topic::Topic;
 const GAPS_MAX: usize = 32;
 
 #[derive(Debug, Default)]
-pub(super) struct SeenIds {
+pub(super) struct SeenSequenceIds {
     /// The highest stored sequence id. The value recorded in the log is lower after a batch whose
     /// ids have gaps.
     highest: i64,
@@ -32,11 +32,11 @@ pub(super) struct SeenIds {
     sends_late: bool,
 }
 
-fn property(id: SequenceId) -> String {
+fn property(id: DedupProducerId) -> String {
     format!("seen/{id}")
 }
 
-impl SeenIds {
+impl SeenSequenceIds {
     fn is_new(&self, id: i64) -> bool {
         id > self.highest || self.gaps.iter().any(|it| it.contains(&id))
     }
@@ -69,7 +69,7 @@ impl SeenIds {
 
     /// Records the sequence ids of a stored SEND. `known` is the highest id recorded in the log
     /// after it.
-    pub(super) fn note(&mut self, publish: &Publish, known: i64, limit: u32) {
+    pub(super) fn note(&mut self, publish: &PublishRequest, known: i64, limit: u32) {
         let is_consecutive = known == self.highest.saturating_add(publish.num_messages.into())
             && publish.send.sequence_id as i64 == self.highest.saturating_add(1);
         if !is_consecutive {
@@ -81,7 +81,7 @@ impl SeenIds {
     }
 }
 
-fn ids_of(publish: &Publish, limit: u32) -> Vec<i64> {
+fn ids_of(publish: &PublishRequest, limit: u32) -> Vec<i64> {
     let inside = (publish.num_messages > 1)
         .then(|| overlap::look_inside(publish.frame.rest(), limit as usize, all_sequence_ids));
     let named = publish.send.sequence_id as i64;
@@ -101,32 +101,32 @@ fn may_reorder(producer: &Producer) -> bool {
 /// messages that were never stored.
 pub(super) fn review(
     producer: &mut Producer,
-    (id, known): (SequenceId, i64),
-    judgment: Judgment,
-    publish: &Publish,
+    (id, known): (DedupProducerId, i64),
+    judgment: DedupDecision,
+    publish: &PublishRequest,
     limit: u32,
-) -> Judgment {
+) -> DedupDecision {
     producer.seen.reorders |= publish.send.kind == SendKind::Chunk;
     let highest = match judgment {
-        Judgment::Plain | Judgment::New(..) => return judgment,
-        Judgment::Duplicate => known,
-        Judgment::Overlap { highest, .. } => highest,
+        DedupDecision::Plain | DedupDecision::New(..) => return judgment,
+        DedupDecision::Duplicate => known,
+        DedupDecision::Overlap { highest, .. } => highest,
     };
     let (ids, seen) = (ids_of(publish, limit), &producer.seen);
     if may_reorder(producer) && ids.iter().all(|it| seen.is_new(*it)) {
         return if super::dedup::is_inner_chunk(publish) {
-            Judgment::Plain
+            DedupDecision::Plain
         } else {
-            Judgment::New(id, highest)
+            DedupDecision::New(id, highest)
         };
     }
     // A client resends only after a reconnect, so on a first connection this batch comes from an
     // application's replay and has gaps in its ids.
-    if judgment == Judgment::Duplicate
+    if judgment == DedupDecision::Duplicate
         && producer.open.epoch == 0
         && ids.iter().any(|it| *it > seen.highest)
     {
-        return Judgment::Overlap {
+        return DedupDecision::Overlap {
             id,
             known: producer.floor.unwrap_or(seen.highest),
             highest,
@@ -137,7 +137,11 @@ pub(super) fn review(
 
 /// Loads a producer's skipped sequence ids and removes them from the topic's properties, where they
 /// would become outdated.
-pub(super) fn take(topic: &mut Topic, commits: &mut CommitLog, id: SequenceId) -> SeenIds {
+pub(super) fn take(
+    topic: &mut Topic,
+    commits: &mut CommitLog,
+    id: DedupProducerId,
+) -> SeenSequenceIds {
     let stored = topic
         .state
         .properties
@@ -159,7 +163,7 @@ pub(super) fn take(topic: &mut Topic, commits: &mut CommitLog, id: SequenceId) -
         let state = topic.state.change(&mut commits.checkpoint);
         commits.set_property(state, &property(id), &[]);
     }
-    SeenIds {
+    SeenSequenceIds {
         highest,
         reorders: !gaps.is_empty(),
         sends_late: false,
@@ -172,7 +176,7 @@ pub(super) fn take(topic: &mut Topic, commits: &mut CommitLog, id: SequenceId) -
 pub(super) fn store(
     topic: &mut Topic,
     commits: &mut CommitLog,
-    id: SequenceId,
+    id: DedupProducerId,
     producer: &Producer,
 ) {
     let gaps = producer

@@ -7,13 +7,13 @@
 //! Consumers with nothing left get REACHED_END_OF_TOPIC: at the termination, on each FLOW, and when the last
 //! message is acknowledged.
 
-use vela_log::Record;
+use vela_log::LogRecord;
 use vela_proto::ServerError;
 
 use super::access;
-use super::closing::{self, CloseReason};
-use crate::admin::{Answer, Responder};
-use crate::commit::{BROKEN, Response};
+use super::closing::{self, ProducerCloseReason};
+use crate::admin::{AdminResponder, AdminResponse};
+use crate::commit::{AfterCommitResponse, BROKEN};
 use crate::keys::{ProducerKey, SubscriptionKey};
 use crate::layout::scalable::MANAGED;
 use crate::message::{ClientEvent, ClientRef};
@@ -27,20 +27,24 @@ use crate::topic::{Topic, TopicContext, migration, segment};
 const REVIEW_MS: u64 = 250;
 
 /// Terminates a topic, and answers with its last position once that is committed. A repeat gets the same answer.
-pub(crate) fn terminate(topic: &mut Topic, cx: &mut TopicContext<'_>, responder: Responder) {
+pub(crate) fn terminate(topic: &mut Topic, cx: &mut TopicContext<'_>, responder: AdminResponder) {
     if !topic.is_persistent() {
         let text = "the topic was not terminated: it is not persistent";
-        return cx.engine.answer(responder, Answer::Failed(text.into()));
+        return cx
+            .engine
+            .answer(responder, AdminResponse::Failed(text.into()));
     }
     let at = match topic.state.terminated {
         Some(at) => at,
         None if cx.commits.is_broken() => {
-            return cx.engine.answer(responder, Answer::Failed(BROKEN.into()));
+            return cx
+                .engine
+                .answer(responder, AdminResponse::Failed(BROKEN.into()));
         }
         None => {
             let ledgers = &topic.state.ledgers;
             let at = ledgers.last().unwrap_or(ledgers.end());
-            cx.commits.append(&Record::Terminated {
+            cx.commits.append(&LogRecord::Terminated {
                 topic: topic.state.id,
                 at,
             });
@@ -48,7 +52,7 @@ pub(crate) fn terminate(topic: &mut Topic, cx: &mut TopicContext<'_>, responder:
             at
         }
     };
-    topic.respond_after_commit(cx, Response::Terminated { at, responder });
+    topic.respond_after_commit(cx, AfterCommitResponse::Terminated { at, responder });
 }
 
 /// Handles the commit of the topic's termination: closes the producers, and lets the next poll
@@ -65,7 +69,7 @@ pub(crate) fn committed(topic: &mut Topic, cx: &mut TopicContext<'_>) {
     // A V5 producer closes itself when it gets the next layout. If it were reconnecting just then, the Java client would
     // drop the whole connection, and all topics on it would get messages twice.
     if topic.name.segment().is_none() {
-        closing::close(topic, cx, CloseReason::Terminated, |it| {
+        closing::close(topic, cx, ProducerCloseReason::Terminated, |it| {
             it.open.metadata.iter().all(|(key, _)| key != MANAGED)
         });
     }
@@ -74,7 +78,7 @@ pub(crate) fn committed(topic: &mut Topic, cx: &mut TopicContext<'_>) {
 /// Returns whether a segment is sealed but clients cannot discover that yet, because the layout
 /// does not show it or the broker that serves the layout is down. Clients give up 4 s after their
 /// first error and a takeover can last longer, so errors are withheld until then.
-pub(crate) fn awaits_children(topic: &Topic, cx: &crate::Context) -> bool {
+pub(crate) fn awaits_children(topic: &Topic, cx: &crate::EngineContext) -> bool {
     let is_unserved = || {
         let shard = shard_of_stored(topic.name.base(), cx.routing.shards());
         (cx.cluster.as_ref()).is_some_and(|map| map.serving(shard).is_none())

@@ -1,13 +1,13 @@
 //! Counting the messages in a subscription's backlog, entry by entry.
 
-use vela_log::{Position, Read, ReadHint};
-use vela_selector::Filter;
+use vela_log::{LogEntryRead, Position, SequentialReadHint};
+use vela_selector::JmsMessageFilter;
 
-use crate::admin::{Answer, BacklogAnalysis};
+use crate::admin::{AdminResponse, BacklogAnalysis};
 use crate::context::POLL_WORK;
 use crate::keys::SubscriptionKey;
-use crate::subscription::content::{Content, Hashed, NoMessage, content};
-use crate::subscription::selection::Selection;
+use crate::subscription::content::{DispatchHashKind, EntryContent, HiddenEntryKind, content};
+use crate::subscription::selection::SelectorState;
 use crate::topic::{Topic, TopicContext};
 
 /// Number of entries that a backlog scan reads before yielding to other topics.
@@ -22,7 +22,7 @@ pub(crate) struct BacklogScan {
     after: Position,
     entries_max: u64,
     deadline_ms: u64,
-    hint: ReadHint,
+    hint: SequentialReadHint,
     found: BacklogAnalysis,
 }
 
@@ -37,25 +37,29 @@ impl BacklogScan {
             after: from.before(),
             entries_max: cx.engine.settings.subscription_backlog_scan_max_entries,
             deadline_ms: cx.now.ms + SCAN_MS,
-            hint: ReadHint::default(),
+            hint: SequentialReadHint::default(),
             found: BacklogAnalysis::default(),
         })
     }
 
     /// Continues the scan. Returns `None` while it waits for a block, or has yielded and scheduled
     /// the topic to be polled again.
-    pub(crate) fn poll(&mut self, topic: &mut Topic, cx: &mut TopicContext<'_>) -> Option<Answer> {
+    pub(crate) fn poll(
+        &mut self,
+        topic: &mut Topic,
+        cx: &mut TopicContext<'_>,
+    ) -> Option<AdminResponse> {
         let Some(sub) = topic.subs.find_mut(self.subscription) else {
-            return Some(Answer::NoSubscription);
+            return Some(AdminResponse::NoSubscription);
         };
         // A subscription has selector state only once it has had a consumer, so build a fallback
         // from its properties.
-        let mut idle = match Filter::read(
+        let mut idle = match JmsMessageFilter::read(
             &sub.properties(&topic.state),
             cx.engine.settings.selectors_enabled,
         ) {
-            Ok(filter) => Selection::new(filter),
-            Err(error) => return Some(Answer::Conflict(error.to_string())),
+            Ok(filter) => SelectorState::new(filter),
+            Err(error) => return Some(AdminResponse::Conflict(error.to_string())),
         };
         let (found, work_end) = (&mut self.found, cx.engine.work + POLL_WORK);
         for _ in 0..SCAN_PER_ROUND {
@@ -67,17 +71,21 @@ impl BacklogScan {
                 next.filter(|_| found.entries < self.entries_max && cx.now.ms < self.deadline_ms)
             else {
                 found.aborted = next.is_some();
-                return Some(Answer::Backlog(*found));
+                return Some(AdminResponse::Backlog(*found));
             };
-            let data = match cx.commits.log.read_kept(&topic.state, at, &mut self.hint) {
-                Read::Entry(data) => data,
-                Read::Miss => return None,
-                Read::Gone | Read::Corrupt => {
-                    return Some(Answer::Failed(format!("entry {at} cannot be read")));
+            let data = match cx
+                .commits
+                .log
+                .read_skipping_lost(&topic.state, at, &mut self.hint)
+            {
+                LogEntryRead::Entry(data) => data,
+                LogEntryRead::Miss => return None,
+                LogEntryRead::Gone | LogEntryRead::Corrupt => {
+                    return Some(AdminResponse::Failed(format!("entry {at} cannot be read")));
                 }
             };
-            match content(&data, Hashed::Nothing) {
-                Content::Messages(messages) => {
+            match content(&data, DispatchHashKind::Nothing) {
+                EntryContent::Messages(messages) => {
                     let each = sub
                         .selection
                         .as_deref_mut()
@@ -91,7 +99,9 @@ impl BacklogScan {
                         _ => &mut found.filtered_entries.accepted,
                     } += 1;
                 }
-                Content::Hidden(why) => found.markers += u64::from(why == NoMessage::Marker),
+                EntryContent::Hidden(why) => {
+                    found.markers += u64::from(why == HiddenEntryKind::Marker)
+                }
             }
             found.entries += 1;
             found.range = Some((found.range.map_or(at, |(first, _)| first), at));

@@ -6,10 +6,10 @@
 //! reading: they are old whatever their publish time, so a producer clock that runs ahead cannot
 //! retain them. With `ttlFromDeliveryTime` those entries must be read too.
 
-use vela_log::sorted::Target;
-use vela_log::{Position, Read, ReadHint};
+use vela_log::sorted::TableQueryTarget;
+use vela_log::{LogEntryRead, Position, SequentialReadHint};
 
-use super::{Progress, READS_PER_ROUND, publish_time};
+use super::{PendingReadProgress, READS_PER_ROUND, publish_time};
 use crate::subscription::content::delivery_time;
 use crate::subscription::roles;
 use crate::topic::{Topic, TopicContext};
@@ -57,7 +57,7 @@ pub(crate) struct AgeSearch {
     asks_index: bool,
     /// The last entry that was checked.
     at: Position,
-    hint: ReadHint,
+    hint: SequentialReadHint,
     /// The backlog is old up to and including this entry.
     pub(crate) old: Option<Position>,
     /// When the first entry of the backlog was published, once it was read.
@@ -83,7 +83,7 @@ impl AgeSearch {
             asks_index: ledgers.last_sorted() > Some(known.max(from)),
             at: from,
             resumed: from,
-            hint: ReadHint::default(),
+            hint: SequentialReadHint::default(),
             old: None,
             first_ms: None,
             has_delayed: false,
@@ -113,12 +113,16 @@ impl AgeSearch {
     }
 
     /// Continues the search.
-    pub(crate) fn poll(&mut self, topic: &mut Topic, cx: &mut TopicContext<'_>) -> Progress {
+    pub(crate) fn poll(
+        &mut self,
+        topic: &mut Topic,
+        cx: &mut TopicContext<'_>,
+    ) -> PendingReadProgress {
         let (id, ledgers) = (topic.state.id, &topic.state.ledgers);
         if self.asks_index {
-            let stored = Target::Stored(self.before_ms);
+            let stored = TableQueryTarget::Stored(self.before_ms);
             let Some(piece) = cx.commits.log.find_piece(ledgers, id, stored) else {
-                return Progress::Waiting;
+                return PendingReadProgress::Waiting;
             };
             self.known = piece.map_or(self.known, |piece| self.known.max(piece.end.before()));
             self.asks_index = false;
@@ -126,13 +130,13 @@ impl AgeSearch {
         for _ in 0..READS_PER_ROUND {
             let from_delivery = cx.engine.settings.ttl_from_delivery_time;
             let Some(at) = ledgers.next(self.at).filter(|at| *at <= topic.confirmed) else {
-                return Progress::Done;
+                return PendingReadProgress::Done;
             };
             let (published, due) = match cx.commits.log.read_entry(ledgers, id, at, &mut self.hint)
             {
-                Read::Entry(data) => (publish_time(&data), delivery_time(&data)),
-                Read::Gone | Read::Corrupt => (None, None),
-                Read::Miss => return Progress::Waiting,
+                LogEntryRead::Entry(data) => (publish_time(&data), delivery_time(&data)),
+                LogEntryRead::Gone | LogEntryRead::Corrupt => (None, None),
+                LogEntryRead::Miss => return PendingReadProgress::Waiting,
             };
             let is_known = at <= self.known;
             let published = match is_known {
@@ -162,14 +166,16 @@ impl AgeSearch {
                 self.known
             });
             match published {
-                _ if is_delayed && from_delivery => return Progress::Done,
-                Some(time) if !is_known && time >= self.before_ms => return Progress::Done,
+                _ if is_delayed && from_delivery => return PendingReadProgress::Done,
+                Some(time) if !is_known && time >= self.before_ms => {
+                    return PendingReadProgress::Done;
+                }
                 // An entry whose time cannot be read is as old as the next one.
                 None if !is_known => {}
                 _ => (self.old, self.has_delayed) = (Some(self.at), self.has_delayed || is_delayed),
             }
         }
         topic.mark_dirty(cx.dirty);
-        Progress::Waiting
+        PendingReadProgress::Waiting
     }
 }

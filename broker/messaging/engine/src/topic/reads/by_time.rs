@@ -10,12 +10,12 @@ use vela_codec::entry::Entry;
 
 use super::READS_PER_ROUND;
 use crate::commit::CommitLog;
-use crate::compaction::{Search, Unread, ViewEntry};
-use crate::subscription::content::{Content, Hashed, content};
+use crate::compaction::{CompactedEntry, CompactedReadError, CompactedViewSearch};
+use crate::subscription::content::{DispatchHashKind, EntryContent, content};
 use crate::topic::produce::marks;
 use crate::topic::{Topic, TopicContext};
-use vela_log::sorted::{REMOVED, Target};
-use vela_log::{Position, Read, ReadHint};
+use vela_log::sorted::{REMOVED, TableQueryTarget};
+use vela_log::{LogEntryRead, Position, SequentialReadHint};
 
 /// The state of a search by publish time. After a cache miss it continues where it stopped.
 pub(crate) struct TimeSearch {
@@ -36,7 +36,7 @@ pub(crate) struct TimeSearch {
     /// An entry index to try before the binary search.
     probe: Option<u64>,
     /// The search in the compacted view, which may begin before the first ledger that is left.
-    compacted: Search,
+    compacted: CompactedViewSearch,
     /// The position reached, and the work done, by the sequential scan of the entries before the
     /// binary search's result.
     scan: Option<(Position, u64)>,
@@ -71,7 +71,7 @@ impl TimeSearch {
             removed: 0,
             is_narrowed: false,
             probe: None,
-            compacted: Search::default(),
+            compacted: CompactedViewSearch::default(),
             scan: None,
         }
     }
@@ -82,7 +82,7 @@ impl TimeSearch {
         let (id, ledgers) = (topic.state.id, &topic.state.ledgers);
         let piece = commits
             .log
-            .find_piece(ledgers, id, Target::Published(self.time))?;
+            .find_piece(ledgers, id, TableQueryTarget::Published(self.time))?;
         self.is_narrowed = true;
         let rank = |at: Position| ledgers.entries_between(Position::EARLIEST, at.before());
         // The index lookup may predate newer tables, so probe the entry after the range to verify
@@ -99,7 +99,7 @@ impl TimeSearch {
     /// Lowers the result to an earlier entry that is also at or after the target time. Returns
     /// `None` while it waits for a read or has yielded.
     fn scan(&mut self, topic: &mut Topic, cx: &mut TopicContext<'_>) -> Option<()> {
-        let (ledgers, mut hint) = (&topic.state.ledgers, ReadHint::default());
+        let (ledgers, mut hint) = (&topic.state.ledgers, SequentialReadHint::default());
         let (after, work) = match &mut self.scan {
             Some(scan) => scan,
             none => {
@@ -109,7 +109,7 @@ impl TimeSearch {
                     let piece = cx.commits.log.find_piece(
                         ledgers,
                         topic.state.id,
-                        Target::Stored(self.time),
+                        TableQueryTarget::Stored(self.time),
                     )?;
                     known = piece.map_or(known, |it| known.max(it.end.before()));
                 }
@@ -127,18 +127,25 @@ impl TimeSearch {
             let Some(at) = next.filter(|_| is_replicated || *work < SCAN_MAX) else {
                 return Some(());
             };
-            match cx.commits.log.read_kept(&topic.state, at, &mut hint) {
-                Read::Entry(data)
+            match cx
+                .commits
+                .log
+                .read_skipping_lost(&topic.state, at, &mut hint)
+            {
+                LogEntryRead::Entry(data)
                     if publish_time(&data) >= Some(self.time)
-                        && matches!(content(&data, Hashed::Nothing), Content::Messages(_)) =>
+                        && matches!(
+                            content(&data, DispatchHashKind::Nothing),
+                            EntryContent::Messages(_)
+                        ) =>
                 {
                     self.low = ledgers.entries_between(Position::EARLIEST, at.before());
                     self.high = self.low;
                     return Some(());
                 }
-                Read::Entry(data) => *work += 1 + (data.len() as u64 >> 12),
-                Read::Gone | Read::Corrupt => {}
-                Read::Miss => return None,
+                LogEntryRead::Entry(data) => *work += 1 + (data.len() as u64 >> 12),
+                LogEntryRead::Gone | LogEntryRead::Corrupt => {}
+                LogEntryRead::Miss => return None,
             }
             *after = at;
         }
@@ -183,12 +190,12 @@ impl TimeSearch {
             };
             let published = match position.map(|position| topic.read(commits, position)) {
                 None => Some(u64::MAX),
-                Some(Read::Entry(data)) => {
+                Some(LogEntryRead::Entry(data)) => {
                     self.removed += u64::from(data == REMOVED);
                     publish_time(&data)
                 }
-                Some(Read::Gone | Read::Corrupt) => None,
-                Some(Read::Miss) => return None,
+                Some(LogEntryRead::Gone | LogEntryRead::Corrupt) => None,
+                Some(LogEntryRead::Miss) => return None,
             };
             let Some(published) = published else {
                 self.timeless += 1;
@@ -205,16 +212,16 @@ impl TimeSearch {
         self.scan(topic, cx)?;
         let found = match topic.position_at(self.low) {
             Some(position) if position <= topic.confirmed => topic.state.ledgers.prev(position),
-            _ => topic.readable(),
+            _ => topic.last_readable(),
         };
         let Some(view) = topic.view().filter(|_| self.low == 0) else {
             return Some(found);
         };
-        let young = |entry: &ViewEntry| publish_time(&entry.data) >= Some(self.time);
+        let young = |entry: &CompactedEntry| publish_time(&entry.data) >= Some(self.time);
         match self.compacted.first(view, cx.commits, young) {
             Ok(Some(entry)) => Some(found.min(entry.position.before())),
-            Ok(None) | Err(Unread::Damaged(_)) => Some(found),
-            Err(Unread::Miss) => None,
+            Ok(None) | Err(CompactedReadError::Damaged(_)) => Some(found),
+            Err(CompactedReadError::Miss) => None,
         }
     }
 }

@@ -2,18 +2,18 @@
 //! application receives such a message, so nobody would acknowledge its chunks, and ordered
 //! consumers would never continue to the child segments.
 
-use vela_log::{Position, Read, ReadHint};
+use vela_log::{LogEntryRead, Position, SequentialReadHint};
 
-use super::{PendingRead, Progress, READS_PER_ROUND};
+use super::{PendingRead, PendingReadProgress, READS_PER_ROUND};
 use crate::discards::Discard;
 use crate::keys::SubscriptionKey;
-use crate::subscription::content::{Content, Hashed, content};
+use crate::subscription::content::{DispatchHashKind, EntryContent, content};
 use crate::subscription::roles;
 use crate::topic::{Topic, TopicContext, discards};
 
 /// Whether an entry is a chunk, and not the last of its message.
 pub(super) fn is_inner_chunk(data: &[u8]) -> bool {
-    matches!(content(data, Hashed::Nothing), Content::Messages(it) if it.chunk.is_some_and(|it| !it.is_last()))
+    matches!(content(data, DispatchHashKind::Nothing), EntryContent::Messages(it) if it.chunk.is_some_and(|it| !it.is_last()))
 }
 
 pub(super) fn is_sealed(topic: &Topic, cx: &TopicContext<'_>) -> bool {
@@ -25,7 +25,7 @@ pub(super) fn is_sealed(topic: &Topic, cx: &TopicContext<'_>) -> bool {
 #[cold]
 pub(crate) fn review(topic: &mut Topic, cx: &mut TopicContext<'_>, key: SubscriptionKey) {
     if is_sealed(topic, cx)
-        && topic.readable() == topic.confirmed
+        && topic.last_readable() == topic.confirmed
         && let Some(sub) = topic.subs.find_mut(key)
         && roles::durable(sub.role)
         && !sub.consumers.is_empty()
@@ -43,16 +43,16 @@ pub(super) fn poll(
     cx: &mut TopicContext<'_>,
     key: SubscriptionKey,
     after: &mut Position,
-) -> Progress {
+) -> PendingReadProgress {
     let (subs, mut log) = topic.subscriptions(cx.commits);
     // A deletion or a seek ends the search.
     let Some(sub) = subs
         .find_mut(key)
         .filter(|it| it.whole_message == Position::LATEST)
     else {
-        return Progress::Done;
+        return PendingReadProgress::Done;
     };
-    let (mut hint, mut progress) = (ReadHint::default(), Progress::Waiting);
+    let (mut hint, mut progress) = (SequentialReadHint::default(), PendingReadProgress::Waiting);
     for _ in 0..READS_PER_ROUND {
         let Some(at) = sub.acks(log.state).next_unacked(&log.state.ledgers, *after) else {
             let chunks = sub.expire(cx.engine, &mut log, *after, cx.now);
@@ -62,19 +62,19 @@ pub(super) fn poll(
                 Discard::IncompleteChunks,
                 chunks.unwrap_or(0),
             );
-            progress = Progress::Done;
+            progress = PendingReadProgress::Done;
             break;
         };
-        match log.commits.log.read_kept(log.state, at, &mut hint) {
-            Read::Miss => return Progress::Waiting,
-            Read::Entry(data) if is_inner_chunk(&data) => *after = at,
-            Read::Entry(_) | Read::Gone | Read::Corrupt => {
+        match log.commits.log.read_skipping_lost(log.state, at, &mut hint) {
+            LogEntryRead::Miss => return PendingReadProgress::Waiting,
+            LogEntryRead::Entry(data) if is_inner_chunk(&data) => *after = at,
+            LogEntryRead::Entry(_) | LogEntryRead::Gone | LogEntryRead::Corrupt => {
                 sub.whole_message = at;
-                return Progress::Done;
+                return PendingReadProgress::Done;
             }
         }
     }
-    topic.count_unacked(cx, key);
+    topic.update_unacked_state(cx, key);
     topic.mark_dirty(cx.dirty);
     progress
 }

@@ -2,12 +2,12 @@
 //! selector. The SEEK's ack set indexes those messages, so the entry is read to translate it. The
 //! client skips the earlier messages without acknowledging them.
 
-use vela_log::{Position, Read};
+use vela_log::{LogEntryRead, Position};
 use vela_proto::ServerError;
 
-use super::Progress;
+use super::PendingReadProgress;
 use crate::message::SeekTarget;
-use crate::topic::clients::Role;
+use crate::topic::clients::TopicClientRole;
 use crate::topic::commands::ConsumerRequest;
 use crate::topic::consume::cursor;
 use crate::topic::{Topic, TopicContext};
@@ -18,22 +18,23 @@ pub(super) fn poll(
     request: ConsumerRequest,
     at: Position,
     ack_set: &[i64],
-) -> Progress {
-    let Some(Role::Consumer(key, consumer)) = cx.clients.get(request.client).map(|it| it.role)
+) -> PendingReadProgress {
+    let Some(TopicClientRole::Consumer(key, consumer)) =
+        cx.clients.get(request.client).map(|it| it.role)
     else {
         request.fail(
             cx.engine,
             ServerError::ConsumerNotFound,
             "The consumer was closed during its seek",
         );
-        return Progress::Done;
+        return PendingReadProgress::Done;
     };
     let read = topic.read(cx.commits, at.stored());
     let sub = &mut topic.subs[key];
     let is_shared = sub.sub_type() == crate::client::SubType::Shared;
     let ack_set = match (read, &mut sub.selection) {
-        (Read::Miss, _) => return Progress::Waiting,
-        (Read::Entry(data), Some(it)) => it.widen(
+        (LogEntryRead::Miss, _) => return PendingReadProgress::Waiting,
+        (LogEntryRead::Entry(data), Some(it)) => it.widen(
             cx.engine,
             &sub.consumers[consumer],
             &data,
@@ -51,5 +52,5 @@ pub(super) fn poll(
         ),
         None => cursor::seek_unmapped(topic, cx, request, consumer, at),
     }
-    Progress::Done
+    PendingReadProgress::Done
 }

@@ -2,18 +2,18 @@
 
 use vela_codec::entry::Entry;
 use vela_log::sorted::REMOVED;
-use vela_log::{Ledgers, Position, Read};
+use vela_log::{LogEntryRead, Position, TopicLedgers};
 use vela_proto::ServerError;
 
-use super::{CORRUPT, Progress, READS_PER_ROUND};
-use crate::admin::Answer;
+use super::{CORRUPT, PendingReadProgress, READS_PER_ROUND};
+use crate::admin::AdminResponse;
 use crate::reply;
 use crate::topic::commands::ConsumerRequest;
 use crate::topic::{Topic, TopicContext};
 
 /// The entries at the end of the log that were found to be markers, so that they are not read again.
 #[derive(Copy, Clone, Debug)]
-pub(crate) struct Markers {
+pub(crate) struct TrailingMarkers {
     /// The entry before the first marker; [`Position::EARLIEST`] if there is none.
     after: Position,
     /// The last marker.
@@ -21,7 +21,7 @@ pub(crate) struct Markers {
 }
 
 /// The result of a search for the last message.
-enum LastMessage {
+enum LastMessageResult {
     /// The position of the last message's entry, and its batch size if it is a batch.
     At(Position, Option<i32>),
     /// The log has no message.
@@ -31,7 +31,7 @@ enum LastMessage {
     Corrupt,
 }
 
-pub(super) fn entry_before(ledgers: &Ledgers, at: Position) -> Position {
+pub(super) fn entry_before(ledgers: &TopicLedgers, at: Position) -> Position {
     if at.entry > 0 {
         return at.before();
     }
@@ -42,16 +42,16 @@ pub(super) fn entry_before(ledgers: &Ledgers, at: Position) -> Position {
 }
 
 /// Searches backwards from the last readable entry. After a wait, the next call continues where this one stopped.
-fn find(topic: &mut Topic, cx: &mut TopicContext<'_>) -> LastMessage {
+fn find(topic: &mut Topic, cx: &mut TopicContext<'_>) -> LastMessageResult {
     let known = topic.markers.as_deref().copied();
-    let mut at = topic.readable();
+    let mut at = topic.last_readable();
     let mut reads = 0..READS_PER_ROUND;
     let found = loop {
         if reads.next().is_none() {
             topic.mark_dirty(cx.dirty);
-            break LastMessage::Waiting;
+            break LastMessageResult::Waiting;
         }
-        if let Some(Markers { after, through }) = known
+        if let Some(TrailingMarkers { after, through }) = known
             && after < at
             && at <= through
         {
@@ -68,13 +68,13 @@ fn find(topic: &mut Topic, cx: &mut TopicContext<'_>) -> LastMessage {
             continue;
         }
         if !topic.state.ledgers.contains(at) {
-            break LastMessage::None;
+            break LastMessageResult::None;
         }
         let data = match topic.read(cx.commits, at) {
-            Read::Entry(data) => data,
-            Read::Miss => break LastMessage::Waiting,
-            Read::Gone => break LastMessage::At(at, None),
-            Read::Corrupt => break LastMessage::Corrupt,
+            LogEntryRead::Entry(data) => data,
+            LogEntryRead::Miss => break LastMessageResult::Waiting,
+            LogEntryRead::Gone => break LastMessageResult::At(at, None),
+            LogEntryRead::Corrupt => break LastMessageResult::Corrupt,
         };
         let metadata = Entry::parse(&data)
             .ok()
@@ -84,30 +84,30 @@ fn find(topic: &mut Topic, cx: &mut TopicContext<'_>) -> LastMessage {
             super::cut_chunks::is_sealed(topic, cx) && super::cut_chunks::is_inner_chunk(&data);
         // An empty entry is a damaged one that `vela repair` has discarded.
         if !is_cut && metadata.marker_type.is_none() && !data.is_empty() && data != REMOVED {
-            break LastMessage::At(at, metadata.num_messages_in_batch);
+            break LastMessageResult::At(at, metadata.num_messages_in_batch);
         }
         at = entry_before(&topic.state.ledgers, at);
     };
-    let (after, through) = (at, topic.readable());
-    topic.markers = (after < through).then(|| Box::new(Markers { after, through }));
+    let (after, through) = (at, topic.last_readable());
+    topic.markers = (after < through).then(|| Box::new(TrailingMarkers { after, through }));
     found
 }
 
 /// Returns the last message id for the admin API, or `None` while the search waits for a read.
-pub(super) fn for_admin(topic: &mut Topic, cx: &mut TopicContext<'_>) -> Option<Answer> {
+pub(super) fn for_admin(topic: &mut Topic, cx: &mut TopicContext<'_>) -> Option<AdminResponse> {
     let (position, batch) = match find(topic, cx) {
-        LastMessage::At(position, batch) => (position, batch),
-        LastMessage::None => {
+        LastMessageResult::At(position, batch) => (position, batch),
+        LastMessageResult::None => {
             let current = topic.state.ledgers.current();
             (
                 current.map_or(topic.confirmed, |ledger| Position::new(ledger.id, -1)),
                 None,
             )
         }
-        LastMessage::Waiting => return None,
-        LastMessage::Corrupt => return Some(Answer::Failed(CORRUPT.into())),
+        LastMessageResult::Waiting => return None,
+        LastMessageResult::Corrupt => return Some(AdminResponse::Failed(CORRUPT.into())),
     };
-    Some(Answer::Id { position, batch })
+    Some(AdminResponse::Id { position, batch })
 }
 
 /// Answers GET_LAST_MESSAGE_ID. The subscription may have been deleted meanwhile.
@@ -116,34 +116,37 @@ pub(super) fn answer_client(
     cx: &mut TopicContext<'_>,
     request: ConsumerRequest,
     reads_compacted: bool,
-) -> Progress {
+) -> PendingReadProgress {
     // A reader leaves a sealed segment once it has read this message, so wait until open
     // transactions can no longer change the answer.
     let is_reader = topic
         .subs
         .find(request.sub)
         .is_some_and(|it| it.cursor.is_none());
-    if is_reader && topic.readable() < topic.confirmed && super::cut_chunks::is_sealed(topic, cx) {
-        return Progress::Waiting;
+    if is_reader
+        && topic.last_readable() < topic.confirmed
+        && super::cut_chunks::is_sealed(topic, cx)
+    {
+        return PendingReadProgress::Waiting;
     }
     let view = topic.view().copied().filter(|_| reads_compacted);
     // A view that covers the whole log answers without a read.
-    let found = match view.is_some() && !topic.has_uncompacted(topic.readable()) {
-        true => LastMessage::None,
+    let found = match view.is_some() && !topic.has_uncompacted(topic.last_readable()) {
+        true => LastMessageResult::None,
         false => find(topic, cx),
     };
     let (last, batch) = match found {
-        LastMessage::At(position, batch) => (position, batch),
+        LastMessageResult::At(position, batch) => (position, batch),
         // Clients recognize from the entry id that the topic has no message.
-        LastMessage::None => (Position::EARLIEST, None),
-        LastMessage::Waiting => return Progress::Waiting,
-        LastMessage::Corrupt => {
+        LastMessageResult::None => (Position::EARLIEST, None),
+        LastMessageResult::Waiting => return PendingReadProgress::Waiting,
+        LastMessageResult::Corrupt => {
             request.fail(
                 cx.engine,
                 ServerError::MetadataError,
                 "the last entry cannot be read",
             );
-            return Progress::Done;
+            return PendingReadProgress::Done;
         }
     };
     let (last, batch_index) = match view {
@@ -171,5 +174,5 @@ pub(super) fn answer_client(
         mark_delete,
     );
     cx.engine.reply(request.client.session, command);
-    Progress::Done
+    PendingReadProgress::Done
 }

@@ -4,11 +4,11 @@
 //! The first rows of the tables' delivery-time indexes (schedules) are checked against the cursor,
 //! and the remaining rows are only counted. Entries that no such index covers are read.
 
-use vela_log::sorted::{DueKey, Lookup};
-use vela_log::{AckState, Position, Read, ReadHint, ShardLog, TopicState};
+use vela_log::sorted::{DelayIndexLookup, DeliveryTimeKey};
+use vela_log::{AckState, LogEntryRead, Position, SequentialReadHint, ShardLog, TopicState};
 
 use super::READS_PER_ROUND;
-use crate::admin::{Answer, Scheduled, ScheduledEntry};
+use crate::admin::{AdminResponse, DelayedEntrySummary, ScheduledEntry};
 use crate::keys::SubscriptionKey;
 use crate::subscription::content::delivery_time;
 use crate::topic::{Topic, TopicContext};
@@ -21,15 +21,15 @@ const BATCHES_MAX: usize = 32;
 const READ_MS: u64 = 3000;
 
 /// The partial result of counting delayed entries.
-struct Tally {
+struct DelayedEntryTally {
     /// Entries with an earlier delivery time are already due and are not counted.
     from_ms: u64,
     bounds_ms: Vec<u64>,
     listed: usize,
-    found: Scheduled,
+    found: DelayedEntrySummary,
 }
 
-impl Tally {
+impl DelayedEntryTally {
     /// Counts an unacknowledged entry, unless it is due or aborted.
     fn add(&mut self, state: &TopicState, deliver_at_ms: u64, position: Position) {
         let transactions = state.transactions.as_ref();
@@ -57,9 +57,9 @@ impl Tally {
 }
 
 #[derive(Copy, Clone)]
-enum Stage {
+enum LookAheadStage {
     /// Reading index rows from this key on, in at most this many more batches.
-    Rows(DueKey, usize),
+    Rows(DeliveryTimeKey, usize),
     /// Counting index rows from this time on. Also holds the previous time boundary and its count,
     /// if any.
     Counts(u64, Option<(u64, u64)>),
@@ -68,10 +68,10 @@ enum Stage {
 }
 
 /// The state of a request that counts a subscription's delayed entries.
-pub(crate) struct LookAhead {
+pub(crate) struct DelayedLookAhead {
     subscription: SubscriptionKey,
-    tally: Tally,
-    stage: Stage,
+    tally: DelayedEntryTally,
+    stage: LookAheadStage,
     /// The delivery time of the last index row read, and the number of rows read with that time.
     ties: (u64, u64),
     /// The entries after this position must still be scanned. Before the scan starts, this is the
@@ -79,10 +79,10 @@ pub(crate) struct LookAhead {
     after: Position,
     last: Position,
     deadline_ms: u64,
-    hint: ReadHint,
+    hint: SequentialReadHint,
 }
 
-impl LookAhead {
+impl DelayedLookAhead {
     pub(crate) fn new(
         topic: &Topic,
         cx: &TopicContext<'_>,
@@ -95,7 +95,7 @@ impl LookAhead {
                 "at most {LISTED_MAX} times in increasing order and {LISTED_MAX} entries can be asked for"
             ));
         }
-        let found = Scheduled {
+        let found = DelayedEntrySummary {
             counts: vec![0; bounds_ms.len() + 1],
             next: Vec::new(),
             exact: true,
@@ -105,45 +105,61 @@ impl LookAhead {
             .commits
             .log
             .indexed_through(&topic.state.ledgers, topic.state.id);
-        let rows = Stage::Rows((from_ms, Position::EARLIEST), BATCHES_MAX);
-        Ok(Box::new(LookAhead {
+        let rows = LookAheadStage::Rows((from_ms, Position::EARLIEST), BATCHES_MAX);
+        Ok(Box::new(DelayedLookAhead {
             subscription,
-            tally: Tally {
+            tally: DelayedEntryTally {
                 from_ms,
                 bounds_ms,
                 listed,
                 found,
             },
-            stage: through.map_or(Stage::Scan, |_| rows),
+            stage: through.map_or(LookAheadStage::Scan, |_| rows),
             ties: (0, 0),
-            after: through.unwrap_or(Position::EARLIEST).min(topic.readable()),
-            last: topic.readable(),
+            after: through
+                .unwrap_or(Position::EARLIEST)
+                .min(topic.last_readable()),
+            last: topic.last_readable(),
             deadline_ms: cx.now.ms + READ_MS,
-            hint: ReadHint::default(),
+            hint: SequentialReadHint::default(),
         }))
     }
 
     /// Continues the count. Returns `None` while it waits for a read, or has yielded and scheduled
     /// the topic to be polled again.
-    pub(crate) fn poll(&mut self, topic: &mut Topic, cx: &mut TopicContext<'_>) -> Option<Answer> {
+    pub(crate) fn poll(
+        &mut self,
+        topic: &mut Topic,
+        cx: &mut TopicContext<'_>,
+    ) -> Option<AdminResponse> {
         let Some(sub) = topic.subs.find(self.subscription) else {
-            return Some(Answer::NoSubscription);
+            return Some(AdminResponse::NoSubscription);
         };
         let (state, acks) = (&*topic.state, sub.acks(&topic.state));
         let log = &mut cx.commits.log;
         self.stage = match self.stage {
-            Stage::Done => return Some(Answer::Scheduled(std::mem::take(&mut self.tally.found))),
+            LookAheadStage::Done => {
+                return Some(AdminResponse::Scheduled(std::mem::take(
+                    &mut self.tally.found,
+                )));
+            }
             _ if cx.now.ms >= self.deadline_ms => {
                 self.tally.found.exact = false;
-                Stage::Done
+                LookAheadStage::Done
             }
             // Half of the time is kept for counting the other rows.
-            Stage::Rows((from_ms, _), _) if cx.now.ms + READ_MS / 2 >= self.deadline_ms => {
-                Stage::Counts(from_ms, None)
+            LookAheadStage::Rows((from_ms, _), _)
+                if cx.now.ms + READ_MS / 2 >= self.deadline_ms =>
+            {
+                LookAheadStage::Counts(from_ms, None)
             }
-            Stage::Rows(from, batches) => self.read_rows(log, state, acks, from, batches)?,
-            Stage::Counts(from_ms, previous) => self.count_rows(log, state, from_ms, previous)?,
-            Stage::Scan => self.scan(log, state, acks)?,
+            LookAheadStage::Rows(from, batches) => {
+                self.read_rows(log, state, acks, from, batches)?
+            }
+            LookAheadStage::Counts(from_ms, previous) => {
+                self.count_rows(log, state, from_ms, previous)?
+            }
+            LookAheadStage::Scan => self.scan(log, state, acks)?,
         };
         topic.mark_dirty(cx.dirty);
         None
@@ -154,11 +170,11 @@ impl LookAhead {
         log: &mut ShardLog,
         state: &TopicState,
         acks: &AckState,
-        from: DueKey,
+        from: DeliveryTimeKey,
         batches: usize,
-    ) -> Option<Stage> {
+    ) -> Option<LookAheadStage> {
         if acks.mark_delete() >= self.after {
-            return Some(Stage::Scan);
+            return Some(LookAheadStage::Scan);
         }
         let batch = match log.due_rows(
             &state.ledgers,
@@ -167,9 +183,9 @@ impl LookAhead {
             Position::EARLIEST,
             self.after,
         ) {
-            Lookup::Ready(batch) => batch,
-            Lookup::Miss => return None,
-            Lookup::Unindexed => return Some(self.start_over()),
+            DelayIndexLookup::Ready(batch) => batch,
+            DelayIndexLookup::Miss => return None,
+            DelayIndexLookup::Unindexed => return Some(self.start_over()),
         };
         for row in batch.rows {
             self.ties = (row.at_ms, self.ties_at(row.at_ms) + 1);
@@ -178,9 +194,9 @@ impl LookAhead {
             }
         }
         Some(match batch.next {
-            None => Stage::Scan,
-            Some(next) if batches > 1 => Stage::Rows(next, batches - 1),
-            Some((next_ms, _)) => Stage::Counts(next_ms, None),
+            None => LookAheadStage::Scan,
+            Some(next) if batches > 1 => LookAheadStage::Rows(next, batches - 1),
+            Some((next_ms, _)) => LookAheadStage::Counts(next_ms, None),
         })
     }
 
@@ -194,45 +210,52 @@ impl LookAhead {
         state: &TopicState,
         from_ms: u64,
         previous: Option<(u64, u64)>,
-    ) -> Option<Stage> {
+    ) -> Option<LookAheadStage> {
         self.tally.found.exact = false;
         let rows = match log.due_from(&state.ledgers, state.id, from_ms, self.after) {
-            Lookup::Ready(rows) => rows.saturating_sub(self.ties_at(from_ms)),
-            Lookup::Miss => return None,
-            Lookup::Unindexed => return Some(self.start_over()),
+            DelayIndexLookup::Ready(rows) => rows.saturating_sub(self.ties_at(from_ms)),
+            DelayIndexLookup::Miss => return None,
+            DelayIndexLookup::Unindexed => return Some(self.start_over()),
         };
         if let Some((at_ms, more)) = previous {
             self.tally.count(at_ms, more.saturating_sub(rows));
         }
         if let Some(next_ms) = self.tally.bounds_ms.iter().find(|it| **it > from_ms) {
-            return Some(Stage::Counts(*next_ms, Some((from_ms, rows))));
+            return Some(LookAheadStage::Counts(*next_ms, Some((from_ms, rows))));
         }
         self.tally.count(from_ms, rows);
-        Some(Stage::Scan)
+        Some(LookAheadStage::Scan)
     }
 
     /// Restarts the count as a full scan, because the delivery-time indexes cannot be read.
-    fn start_over(&mut self) -> Stage {
+    fn start_over(&mut self) -> LookAheadStage {
         let found = &mut self.tally.found;
         found.counts.fill(0);
         found.next.clear();
         (found.exact, self.after) = (true, Position::EARLIEST);
-        Stage::Scan
+        LookAheadStage::Scan
     }
 
-    fn scan(&mut self, log: &mut ShardLog, state: &TopicState, acks: &AckState) -> Option<Stage> {
+    fn scan(
+        &mut self,
+        log: &mut ShardLog,
+        state: &TopicState,
+        acks: &AckState,
+    ) -> Option<LookAheadStage> {
         for _ in 0..READS_PER_ROUND {
             let next = acks.next_unacked(&state.ledgers, self.after);
             let Some(at) = next.filter(|at| *at <= self.last) else {
-                return Some(Stage::Done);
+                return Some(LookAheadStage::Done);
             };
-            match log.read_kept(state, at, &mut self.hint) {
-                Read::Entry(data) => self.tally.add(state, delivery_time(&data).unwrap_or(0), at),
-                Read::Miss => return None,
-                Read::Gone | Read::Corrupt => self.tally.found.exact = false,
+            match log.read_skipping_lost(state, at, &mut self.hint) {
+                LogEntryRead::Entry(data) => {
+                    self.tally.add(state, delivery_time(&data).unwrap_or(0), at)
+                }
+                LogEntryRead::Miss => return None,
+                LogEntryRead::Gone | LogEntryRead::Corrupt => self.tally.found.exact = false,
             }
             self.after = at;
         }
-        Some(Stage::Scan)
+        Some(LookAheadStage::Scan)
     }
 }

@@ -17,22 +17,22 @@ pub(super) mod unreadable;
 use std::collections::BTreeMap;
 
 use vela_log::sorted::REMOVED;
-use vela_log::{Position, Read};
+use vela_log::{LogEntryRead, Position};
 use vela_proto::ServerError;
 
 pub(super) use self::backlog::BacklogScan;
 pub(super) use self::by_age::AgeSearch;
 use self::by_time::TimeSearch;
 pub(super) use self::by_time::publish_time;
-pub(super) use self::last_message::Markers;
-pub(super) use self::look_ahead::LookAhead;
-pub(super) use self::skip::Skip;
+pub(super) use self::last_message::TrailingMarkers;
+pub(super) use self::look_ahead::DelayedLookAhead;
+pub(super) use self::skip::SkipByIdRequest;
 use super::admin::{self, subscriptions};
 use super::commands::ConsumerRequest;
 use super::consume::cursor;
 use super::lifetime::{expiry, quota};
 use super::{Topic, TopicContext, replicated_subscriptions};
-use crate::admin::{Answer, CursorTarget, Responder};
+use crate::admin::{AdminResponder, AdminResponse, CursorTarget};
 use crate::commit::BROKEN;
 use crate::keys::SubscriptionKey;
 use crate::limits::JobGuard;
@@ -53,9 +53,9 @@ pub(super) enum PendingRead {
     /// A SEEK whose ack set refers to a batch filtered by a selector.
     SeekInExcerpt(ConsumerRequest, Position, Vec<i64>),
     /// A search for the first entry of a publish time.
-    FindTime(TimeSearch, AfterSearch),
+    FindTime(TimeSearch, TimeSearchPurpose),
     /// A request of the admin API.
-    Admin(Responder, AdminRead),
+    Admin(AdminResponder, AdminRead),
     /// The search for messages that the TTL has expired.
     Ttl(
         AgeSearch,
@@ -70,15 +70,15 @@ pub(super) enum PendingRead {
 }
 
 /// The operation that continues when a search by publish time completes.
-pub(super) enum AfterSearch {
+pub(super) enum TimeSearchPurpose {
     /// A consumer's SEEK to a publish time.
     Seek(ConsumerRequest),
     /// A SUBSCRIBE that starts a given number of seconds in the past.
     Rollback(ConsumerRequest),
     /// An admin API request for the message id at a time.
-    MessageId(Responder),
+    MessageId(AdminResponder),
     /// An admin API request to reset the named subscription to a time.
-    Reset(Responder, String),
+    Reset(AdminResponder, String),
 }
 
 /// An admin API request that needs to read entries.
@@ -86,9 +86,9 @@ pub(super) enum AdminRead {
     LastMessageId,
     Entry(Position),
     Backlog(Box<BacklogScan>),
-    LookAhead(Box<LookAhead>),
-    Skip(Box<Skip>),
-    Unreadable(Box<unreadable::Step>),
+    LookAhead(Box<DelayedLookAhead>),
+    Skip(Box<SkipByIdRequest>),
+    Unreadable(Box<unreadable::UnreadableScanStep>),
     /// The statistics, with the publish time of the first entry of each backlog: its position, and the time once read.
     Stats(BTreeMap<String, (Position, Option<u64>)>),
     /// Expires the old entries at the start of one subscription's backlog, or of all backlogs.
@@ -101,7 +101,7 @@ pub(super) enum AdminRead {
 
 /// Whether a pending read has finished.
 #[derive(Copy, Clone, Eq, PartialEq, Debug)]
-pub(super) enum Progress {
+pub(super) enum PendingReadProgress {
     Done,
     /// The read waits for a block, or has yielded and scheduled the topic to be polled again.
     Waiting,
@@ -109,7 +109,7 @@ pub(super) enum Progress {
 
 /// Why pending reads are cancelled.
 #[derive(Copy, Clone, Eq, PartialEq, Debug)]
-pub(super) enum Cancelled {
+pub(super) enum ReadCancelReason {
     Deleted,
     Moving,
 }
@@ -119,8 +119,10 @@ impl PendingRead {
         match self {
             Self::LastMessageId(..)
             | Self::SeekInExcerpt(..)
-            | Self::FindTime(_, AfterSearch::Seek(_) | AfterSearch::Rollback(_)) => true,
-            Self::FindTime(_, AfterSearch::MessageId(_) | AfterSearch::Reset(..))
+            | Self::FindTime(_, TimeSearchPurpose::Seek(_) | TimeSearchPurpose::Rollback(_)) => {
+                true
+            }
+            Self::FindTime(_, TimeSearchPurpose::MessageId(_) | TimeSearchPurpose::Reset(..))
             | Self::Admin(..)
             | Self::Ttl(..)
             | Self::Quota(_)
@@ -154,13 +156,13 @@ pub(super) fn push(topic: &mut Topic, cx: &mut TopicContext<'_>, read: PendingRe
         PendingRead::Admin(responder, _)
         | PendingRead::FindTime(
             _,
-            AfterSearch::MessageId(responder) | AfterSearch::Reset(responder, _),
+            TimeSearchPurpose::MessageId(responder) | TimeSearchPurpose::Reset(responder, _),
         ) if topic.reads.iter().filter(is_admin).count() >= MAX_ADMIN_READS => {
             let text = format!(
                 "{MAX_ADMIN_READS} requests of topic {} wait for reads; try again",
                 topic.name
             );
-            cx.engine.answer(responder, Answer::Crowded(text));
+            cx.engine.answer(responder, AdminResponse::Crowded(text));
         }
         read => {
             topic.reads.push(read);
@@ -174,7 +176,7 @@ pub(super) fn find_time(
     topic: &mut Topic,
     cx: &mut TopicContext<'_>,
     time: u64,
-    then: AfterSearch,
+    then: TimeSearchPurpose,
 ) {
     let search = TimeSearch::new(topic, time);
     push(topic, cx, PendingRead::FindTime(search, then));
@@ -238,35 +240,36 @@ fn poll_one(
         PendingRead::CutChunks(key, ref mut after) => cut_chunks::poll(topic, cx, key, after),
         PendingRead::Updates => replicated_subscriptions::read_on(topic, cx),
     };
-    (progress == Progress::Waiting).then_some(read)
+    (progress == PendingReadProgress::Waiting).then_some(read)
 }
 
 /// Completes a search by publish time. All entries up to `to` were published before the target
 /// time.
-fn found(topic: &mut Topic, cx: &mut TopicContext<'_>, to: Position, then: AfterSearch) {
+fn found(topic: &mut Topic, cx: &mut TopicContext<'_>, to: Position, then: TimeSearchPurpose) {
     match then {
-        AfterSearch::Seek(request) | AfterSearch::Rollback(request)
+        TimeSearchPurpose::Seek(request) | TimeSearchPurpose::Rollback(request)
             if topic.subs.find(request.sub).is_none() =>
         {
             let text = "The subscription was deleted during the search for its position";
             let refusal = (ServerError::MetadataError, text);
             fail_search(topic, cx, &then, request, refusal);
         }
-        AfterSearch::Seek(request) => {
+        TimeSearchPurpose::Seek(request) => {
             cursor::finish_seek(topic, cx, request.sub, to, &[]);
             topic.respond_after_commit(cx, request.done());
         }
-        AfterSearch::Rollback(request) => {
+        TimeSearchPurpose::Rollback(request) => {
             cursor::finish_seek(topic, cx, request.sub, to, &[]);
             let (client, request_id) = (request.client, request.id);
             topic.notify_after_commit(cx, client, ClientEvent::ConsumerOpened { request_id });
         }
-        AfterSearch::MessageId(responder) => {
+        TimeSearchPurpose::MessageId(responder) => {
             // `to` is just before the entry that was found, in the log or in the compacted view.
             let (position, batch) = (Position::new(to.ledger, to.entry + 1), None);
-            cx.engine.answer(responder, Answer::Id { position, batch });
+            cx.engine
+                .answer(responder, AdminResponse::Id { position, batch });
         }
-        AfterSearch::Reset(responder, name) => {
+        TimeSearchPurpose::Reset(responder, name) => {
             subscriptions::reset(topic, cx, responder, &name, to, &[])
         }
     }
@@ -276,14 +279,14 @@ fn found(topic: &mut Topic, cx: &mut TopicContext<'_>, to: Position, then: After
 fn fail_search(
     topic: &mut Topic,
     cx: &mut TopicContext<'_>,
-    then: &AfterSearch,
+    then: &TimeSearchPurpose,
     request: ConsumerRequest,
     (error, text): (ServerError, &str),
 ) {
     if topic.subs.find(request.sub).is_some() {
         cursor::end_seek(topic, cx, request.sub);
     }
-    if !matches!(then, AfterSearch::Rollback(_)) {
+    if !matches!(then, TimeSearchPurpose::Rollback(_)) {
         return request.fail(cx.engine, error, text);
     }
     let refused = ClientEvent::ConsumerRefused {
@@ -297,20 +300,20 @@ fn fail_search(
 fn poll_admin(
     topic: &mut Topic,
     cx: &mut TopicContext<'_>,
-    responder: Responder,
+    responder: AdminResponder,
     mut what: AdminRead,
 ) -> Option<PendingRead> {
     let answer = match &mut what {
         AdminRead::LastMessageId => last_message::for_admin(topic, cx),
         AdminRead::Entry(position) => match topic.read(cx.commits, *position) {
-            Read::Entry(data) if data == REMOVED => Some(Answer::NoMessage),
-            Read::Entry(data) => Some(Answer::Entry {
+            LogEntryRead::Entry(data) if data == REMOVED => Some(AdminResponse::NoMessage),
+            LogEntryRead::Entry(data) => Some(AdminResponse::Entry {
                 position: *position,
                 data,
             }),
-            Read::Miss => None,
-            Read::Gone => Some(Answer::NoMessage),
-            Read::Corrupt => Some(Answer::Failed(CORRUPT.into())),
+            LogEntryRead::Miss => None,
+            LogEntryRead::Gone => Some(AdminResponse::NoMessage),
+            LogEntryRead::Corrupt => Some(AdminResponse::Failed(CORRUPT.into())),
         },
         AdminRead::Backlog(scan) => scan.poll(topic, cx),
         AdminRead::LookAhead(count) => count.poll(topic, cx),
@@ -322,16 +325,16 @@ fn poll_admin(
             }
         },
         AdminRead::Unreadable(step) => match step.poll(topic, cx) {
-            Progress::Waiting => None,
-            Progress::Done => {
+            PendingReadProgress::Waiting => None,
+            PendingReadProgress::Done => {
                 step.finish(topic, cx, responder);
                 return None;
             }
         },
         AdminRead::Stats(oldest) => admin::stats::with_oldest(topic, cx, oldest),
         AdminRead::Expire(search, only) => match search.poll(topic, cx) {
-            Progress::Waiting => None,
-            Progress::Done => {
+            PendingReadProgress::Waiting => None,
+            PendingReadProgress::Done => {
                 let to = search.old.unwrap_or(Position::EARLIEST);
                 subscriptions::expire(topic, cx, responder, only.as_deref(), to);
                 return None;
@@ -339,7 +342,7 @@ fn poll_admin(
         },
         AdminRead::Reset(name, target) => match subscriptions::locate(topic, cx, *target) {
             None => None,
-            Some(Err(too_large)) => Some(Answer::TooLarge(too_large)),
+            Some(Err(too_large)) => Some(AdminResponse::TooLarge(too_large)),
             Some(Ok((to, ack_set))) => {
                 subscriptions::reset(topic, cx, responder, name, to, &ack_set);
                 return None;
@@ -352,7 +355,7 @@ fn poll_admin(
         AdminRead::Truncate(_) => cx
             .commits
             .is_broken()
-            .then(|| Answer::Failed(BROKEN.into())),
+            .then(|| AdminResponse::Failed(BROKEN.into())),
     };
     let Some(answer) = answer else {
         return Some(PendingRead::Admin(responder, what));
@@ -366,15 +369,15 @@ fn poll_admin(
 pub(super) fn begin_drain(topic: &mut Topic, cx: &mut TopicContext<'_>) {
     let goes_on = |read: &mut PendingRead| matches!(read, PendingRead::LastMessageId(..));
     let kept: Vec<_> = topic.reads.extract_if(.., goes_on).collect();
-    cancel(topic, cx, Cancelled::Moving);
+    cancel(topic, cx, ReadCancelReason::Moving);
     topic.reads.extend(kept);
 }
 
 /// Fails all pending reads.
-pub(super) fn cancel(topic: &mut Topic, cx: &mut TopicContext<'_>, why: Cancelled) {
+pub(super) fn cancel(topic: &mut Topic, cx: &mut TopicContext<'_>, why: ReadCancelReason) {
     let (error, text) = match why {
-        Cancelled::Deleted => (ServerError::TopicNotFound, "The topic was deleted"),
-        Cancelled::Moving => (
+        ReadCancelReason::Deleted => (ServerError::TopicNotFound, "The topic was deleted"),
+        ReadCancelReason::Moving => (
             ServerError::ServiceNotReady,
             "The topic is moving; try again",
         ),
@@ -386,18 +389,18 @@ pub(super) fn cancel(topic: &mut Topic, cx: &mut TopicContext<'_>, why: Cancelle
             }
             PendingRead::FindTime(
                 _,
-                then @ (AfterSearch::Seek(request) | AfterSearch::Rollback(request)),
+                then @ (TimeSearchPurpose::Seek(request) | TimeSearchPurpose::Rollback(request)),
             ) => {
                 fail_search(topic, cx, &then, request, (error, text));
             }
             PendingRead::Admin(responder, _)
             | PendingRead::FindTime(
                 _,
-                AfterSearch::MessageId(responder) | AfterSearch::Reset(responder, _),
+                TimeSearchPurpose::MessageId(responder) | TimeSearchPurpose::Reset(responder, _),
             ) => {
                 let answer = match why {
-                    Cancelled::Deleted => Answer::NoTopic,
-                    Cancelled::Moving => Answer::Crowded(text.into()),
+                    ReadCancelReason::Deleted => AdminResponse::NoTopic,
+                    ReadCancelReason::Moving => AdminResponse::Crowded(text.into()),
                 };
                 cx.engine.answer(responder, answer);
             }

@@ -7,16 +7,16 @@
 use std::task::{Poll, ready};
 
 use vela_limiter::{Charge, Kind, Owner};
-use vela_log::{AckState, Position, Read, ReadHint};
+use vela_log::{AckState, LogEntryRead, Position, SequentialReadHint};
 
-use crate::admin::{Answer, SkippedId};
+use crate::admin::{AdminResponse, SkippedMessageId};
 use crate::commit::CommitLog;
 use crate::discards::Discard;
 use crate::keys::SubscriptionKey;
 use crate::message::AckedId;
 use crate::subscription::ack::MAX_WORDS;
 use crate::subscription::chunks::Chunk;
-use crate::subscription::content::{Content, Hashed, Messages, content};
+use crate::subscription::content::{DispatchHashKind, EntryContent, EntryMessageInfo, content};
 use crate::subscription::skip::acknowledge;
 use crate::topic::{Topic, TopicContext, discards, replicated_subscriptions};
 
@@ -32,15 +32,15 @@ const CHUNK_DISTANCE_MAX: u64 = 50_000;
 const SKIP_MS: u64 = 8000;
 
 /// The state of a request to skip messages by id.
-pub(crate) struct Skip {
+pub(crate) struct SkipByIdRequest {
     subscription: SubscriptionKey,
-    left: Vec<Wanted>,
+    left: Vec<SkipTarget>,
     deadline_ms: u64,
     _charge: Charge,
 }
 
-struct Wanted {
-    id: SkippedId,
+struct SkipTarget {
+    id: SkippedMessageId,
     /// The message's last chunk once it is read, and the position up to which its other chunks were
     /// searched for.
     search: Option<(Chunk, Position)>,
@@ -49,7 +49,7 @@ struct Wanted {
     around: Option<(Chunk, Position, bool)>,
 }
 
-impl Skip {
+impl SkipByIdRequest {
     /// Validates the ids and creates the request.
     ///
     /// # Errors
@@ -58,7 +58,7 @@ impl Skip {
         topic: &Topic,
         cx: &TopicContext<'_>,
         subscription: SubscriptionKey,
-        mut ids: Vec<SkippedId>,
+        mut ids: Vec<SkippedMessageId>,
     ) -> Result<Box<Self>, String> {
         let (name, acks) = (&topic.name, topic.subs[subscription].acks(&topic.state));
         for at in ids.iter().map(|id| id.position) {
@@ -68,20 +68,20 @@ impl Skip {
             if at > topic.confirmed || !topic.state.ledgers.contains(at) {
                 return Err(format!("Topic {name} has no message {at}"));
             }
-            if at > topic.readable() {
+            if at > topic.last_readable() {
                 return Err(format!(
                     "Message {at} of topic {name} waits for an open transaction; try again"
                 ));
             }
         }
         ids.sort_unstable_by_key(|id| id.position);
-        let bytes = (ids.len() * size_of::<Wanted>()) as u64;
+        let bytes = (ids.len() * size_of::<SkipTarget>()) as u64;
         let owner = Owner::tenant(name.tenant());
         Ok(Box::new(Self {
             subscription,
             left: ids
                 .into_iter()
-                .map(|id| Wanted {
+                .map(|id| SkipTarget {
                     id,
                     search: None,
                     around: None,
@@ -94,19 +94,23 @@ impl Skip {
 
     /// Continues the request. Returns the response, which must be sent only after the commit, or
     /// `None` while waiting for a block or after yielding.
-    pub(crate) fn poll(&mut self, topic: &mut Topic, cx: &mut TopicContext<'_>) -> Option<Answer> {
+    pub(crate) fn poll(
+        &mut self,
+        topic: &mut Topic,
+        cx: &mut TopicContext<'_>,
+    ) -> Option<AdminResponse> {
         let Some(sub) = topic.subs.find(self.subscription) else {
-            return Some(Answer::NoSubscription);
+            return Some(AdminResponse::NoSubscription);
         };
         if sub.resetting {
             let subscription = sub.name.clone();
-            return Some(Answer::Busy { subscription });
+            return Some(AdminResponse::Busy { subscription });
         }
-        let mut round = Round {
+        let mut round = SkipReadBatch {
             topic,
             acks: sub.acks(&topic.state),
             commits: cx.commits,
-            hint: ReadHint::default(),
+            hint: SequentialReadHint::default(),
             reads: 0,
             misses: 0,
             is_late: cx.now.ms >= self.deadline_ms,
@@ -120,14 +124,18 @@ impl Skip {
                 false
             }
         });
-        let Round { found, reads, .. } = round;
+        let SkipReadBatch { found, reads, .. } = round;
         if reads >= READS_PER_ROUND || !found.is_empty() {
             topic.mark_dirty(cx.dirty);
         }
         if let Some(last) = found.iter().map(|id| id.position).max() {
             replicated_subscriptions::skipping(topic, cx, self.subscription, last);
-            let consumption =
-                replicated_subscriptions::Consumption::begin(topic, cx, self.subscription, false);
+            let consumption = replicated_subscriptions::ConsumptionRecorder::begin(
+                topic,
+                cx,
+                self.subscription,
+                false,
+            );
             let named = Vec::from_iter(found.iter().map(|id| id.position));
             let key = self.subscription;
             let refusal = discards::from_backlog(topic, cx, key, Discard::Skipped, |topic, cx| {
@@ -138,15 +146,15 @@ impl Skip {
                 it.end(topic, cx, named);
             }
             topic.trim(cx.commits, cx.now);
-            topic.count_unacked(cx, self.subscription);
+            topic.update_unacked_state(cx, self.subscription);
             if let Some((_, text)) = refusal {
-                return Some(Answer::Crowded(text.to_owned()));
+                return Some(AdminResponse::Crowded(text.to_owned()));
             }
         }
         match (failure, self.left.len()) {
-            (Some(text), _) => Some(Answer::Conflict(text)),
-            (None, 0) => Some(Answer::Done),
-            (None, left) if cx.now.ms >= self.deadline_ms => Some(Answer::Crowded(format!(
+            (Some(text), _) => Some(AdminResponse::Conflict(text)),
+            (None, 0) => Some(AdminResponse::Done),
+            (None, left) if cx.now.ms >= self.deadline_ms => Some(AdminResponse::Crowded(format!(
                 "{left} of the messages were not read within {SKIP_MS} ms; repeat the request"
             ))),
             (None, _) => None,
@@ -155,19 +163,19 @@ impl Skip {
 }
 
 /// The reads of one poll, and the acknowledgments that follow from them.
-struct Round<'a> {
+struct SkipReadBatch<'a> {
     topic: &'a Topic,
     acks: &'a AckState,
     commits: &'a mut CommitLog,
-    hint: ReadHint,
+    hint: SequentialReadHint,
     reads: usize,
     misses: usize,
     is_late: bool,
     found: Vec<AckedId>,
 }
 
-impl Round<'_> {
-    fn resolve(&mut self, wanted: &mut Wanted) -> Poll<Result<(), String>> {
+impl SkipReadBatch<'_> {
+    fn resolve(&mut self, wanted: &mut SkipTarget) -> Poll<Result<(), String>> {
         let (position, mut ack_set) = (wanted.id.position, Vec::new());
         if self.acks.is_acked(position) {
             return Poll::Ready(Ok(()));
@@ -199,7 +207,11 @@ impl Round<'_> {
     }
 
     /// Finds the chunks before the last one. Entries of other producers may lie between them.
-    fn find_chunks(&mut self, first: Position, wanted: &mut Wanted) -> Poll<Result<(), String>> {
+    fn find_chunks(
+        &mut self,
+        first: Position,
+        wanted: &mut SkipTarget,
+    ) -> Poll<Result<(), String>> {
         let end = wanted.id.position;
         if wanted.search.is_none() {
             let last = ready!(self.read(end))?.and_then(|it| it.chunk);
@@ -227,7 +239,7 @@ impl Round<'_> {
     ) -> Poll<()> {
         let (ledgers, backlog) = (
             &self.topic.state.ledgers,
-            self.acks.mark_delete()..=self.topic.readable(),
+            self.acks.mark_delete()..=self.topic.last_readable(),
         );
         while *goes_back || !chunk.is_last() {
             let next = if *goes_back {
@@ -276,7 +288,7 @@ impl Round<'_> {
     }
 
     /// `None` if the entry has no messages.
-    fn read(&mut self, at: Position) -> Poll<Result<Option<Messages>, String>> {
+    fn read(&mut self, at: Position) -> Poll<Result<Option<EntryMessageInfo>, String>> {
         if self.reads >= READS_PER_ROUND || self.misses >= MISSES_MAX {
             return Poll::Pending;
         }
@@ -285,17 +297,17 @@ impl Round<'_> {
             match self
                 .commits
                 .log
-                .read_kept(&self.topic.state, at, &mut self.hint)
+                .read_skipping_lost(&self.topic.state, at, &mut self.hint)
             {
-                Read::Entry(data) => match content(&data, Hashed::Nothing) {
-                    Content::Messages(messages) => Ok(Some(messages)),
-                    Content::Hidden(_) => Ok(None),
+                LogEntryRead::Entry(data) => match content(&data, DispatchHashKind::Nothing) {
+                    EntryContent::Messages(messages) => Ok(Some(messages)),
+                    EntryContent::Hidden(_) => Ok(None),
                 },
-                Read::Gone => Ok(None),
-                Read::Corrupt => Err(format!(
+                LogEntryRead::Gone => Ok(None),
+                LogEntryRead::Corrupt => Err(format!(
                     "Entry {at} cannot be read, so it can be skipped only as a whole"
                 )),
-                Read::Miss => {
+                LogEntryRead::Miss => {
                     self.misses += 1;
                     return Poll::Pending;
                 }

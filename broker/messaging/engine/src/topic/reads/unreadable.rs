@@ -4,10 +4,10 @@
 
 use vela_log::given_up::{self, GIVEN_UP_MAX};
 use vela_log::state::REPAIRED;
-use vela_log::{Read, ReadHint, Record};
+use vela_log::{LogEntryRead, LogRecord, SequentialReadHint};
 
-use super::{AdminRead, PendingRead, Progress, READS_PER_ROUND};
-use crate::admin::{Answer, Responder, Unreadable, UnreadableSearch};
+use super::{AdminRead, PendingRead, PendingReadProgress, READS_PER_ROUND};
+use crate::admin::{AdminResponder, AdminResponse, UnreadableSearch, UnreadableSearchResult};
 use crate::topic::{Topic, TopicContext, compaction};
 
 /// Maximum duration of one step of the search, in milliseconds.
@@ -16,18 +16,18 @@ const STEP_MS: u64 = 2000;
 const STEP_RUNS: usize = 1024;
 
 /// One bounded step of a search for unreadable entries.
-pub(crate) struct Step {
+pub(crate) struct UnreadableScanStep {
     /// The range that remains to be searched, and the search's options.
     search: UnreadableSearch,
     deadline_ms: u64,
-    hint: ReadHint,
-    found: Unreadable,
+    hint: SequentialReadHint,
+    found: UnreadableSearchResult,
 }
 
 pub(crate) fn begin(
     topic: &mut Topic,
     cx: &mut TopicContext<'_>,
-    responder: Responder,
+    responder: AdminResponder,
     mut search: UnreadableSearch,
 ) {
     if !search.in_view {
@@ -35,11 +35,11 @@ pub(crate) fn begin(
     }
     // Forget earlier read errors, so that only damage found from now on is reported.
     cx.commits.log.forget_damage();
-    let step = Box::new(Step {
+    let step = Box::new(UnreadableScanStep {
         search,
         deadline_ms: cx.now.ms + STEP_MS,
-        hint: ReadHint::default(),
-        found: Unreadable::default(),
+        hint: SequentialReadHint::default(),
+        found: UnreadableSearchResult::default(),
     });
     super::push(
         topic,
@@ -48,8 +48,12 @@ pub(crate) fn begin(
     );
 }
 
-impl Step {
-    pub(super) fn poll(&mut self, topic: &mut Topic, cx: &mut TopicContext<'_>) -> Progress {
+impl UnreadableScanStep {
+    pub(super) fn poll(
+        &mut self,
+        topic: &mut Topic,
+        cx: &mut TopicContext<'_>,
+    ) -> PendingReadProgress {
         let (log, search) = (&mut cx.commits.log, &mut self.search);
         let state = match search.in_view {
             true => topic
@@ -58,7 +62,7 @@ impl Step {
             false => Some(&topic.state),
         };
         let Some(state) = state else {
-            return Progress::Done;
+            return PendingReadProgress::Done;
         };
         let mut reads = 0..READS_PER_ROUND;
         while reads.next().is_some() {
@@ -67,39 +71,39 @@ impl Step {
                 .next(search.after)
                 .filter(|at| *at <= search.through)
             else {
-                return Progress::Done;
+                return PendingReadProgress::Done;
             };
             match log.read_entry(&state.ledgers, state.id, at, &mut self.hint) {
-                Read::Entry(_) | Read::Gone => {}
-                Read::Miss => break,
-                Read::Corrupt if log.is_lost(state, at) => {
+                LogEntryRead::Entry(_) | LogEntryRead::Gone => {}
+                LogEntryRead::Miss => break,
+                LogEntryRead::Corrupt if log.is_lost(state, at) => {
                     given_up::push(&mut self.found.runs, at..=at)
                 }
-                Read::Corrupt => {
+                LogEntryRead::Corrupt => {
                     let remedy = cx.engine.remedy();
                     self.found.obstacle = Some(format!(
                         "the index is damaged at entry {at}, which may be intact. {remedy}"
                     ));
-                    return Progress::Done;
+                    return PendingReadProgress::Done;
                 }
             }
             search.after = at;
         }
         if cx.now.ms >= self.deadline_ms || self.found.runs.len() >= STEP_RUNS {
             self.found.next = Some(*search);
-            return Progress::Done;
+            return PendingReadProgress::Done;
         }
         if reads.is_empty() {
             topic.mark_dirty(cx.dirty);
         }
-        Progress::Waiting
+        PendingReadProgress::Waiting
     }
 
     pub(super) fn finish(
         &mut self,
         topic: &mut Topic,
         cx: &mut TopicContext<'_>,
-        responder: Responder,
+        responder: AdminResponder,
     ) {
         if self.search.gives_up && !self.found.runs.is_empty() {
             self.give_up(topic, cx);
@@ -114,7 +118,7 @@ impl Step {
             // same effect.
             compaction::start(topic, cx);
         }
-        let answer = Answer::Unreadable(Box::new(std::mem::take(&mut self.found)));
+        let answer = AdminResponse::Unreadable(Box::new(std::mem::take(&mut self.found)));
         topic.answer_after_commit(cx, responder, answer);
     }
 
@@ -133,9 +137,9 @@ impl Step {
                 "more than {GIVEN_UP_MAX} ranges of entries are unreadable. {}",
                 cx.engine.remedy()
             );
-            self.found = Unreadable {
+            self.found = UnreadableSearchResult {
                 obstacle: Some(text),
-                ..Unreadable::default()
+                ..UnreadableSearchResult::default()
             };
             return;
         };
@@ -145,7 +149,7 @@ impl Step {
             .iter()
             .for_each(|(key, value)| state.set_property(key, value));
         for (key, value) in properties {
-            commits.append(&Record::TopicProperty {
+            commits.append(&LogRecord::TopicProperty {
                 topic: id,
                 key,
                 value,

@@ -6,8 +6,8 @@ use std::task::{Poll, ready};
 use vela_log::Position;
 use vela_log::replicators::{UNSETTLED_PROPERTY, position_property};
 
-use super::controller::{Controller, next_marker};
-use super::marker::Marker;
+use super::controller::{ReplicatedSubsController, next_marker};
+use super::marker::ReplicatedSubMarker;
 use super::{export, follow, import, with};
 use crate::keys::SubscriptionKey;
 use crate::topic::{Topic, TopicContext, replication};
@@ -21,7 +21,7 @@ const SHARED_MAX: usize = 512;
 
 /// Schedules a resend of the acknowledgments that had not been replicated when the topic was
 /// unloaded.
-pub(super) fn recover(this: &mut Controller, topic: &Topic) {
+pub(super) fn recover(this: &mut ReplicatedSubsController, topic: &Topic) {
     if let Some(after) = position_property(&topic.state, UNSETTLED_PROPERTY) {
         let members = this.members.iter().filter(|it| it.1.replicated);
         members.for_each(|(key, _)| this.outbox.repeat(*key, after));
@@ -31,7 +31,7 @@ pub(super) fn recover(this: &mut Controller, topic: &Topic) {
 /// Ends a timer period: announces the subscriptions that other clusters may not know, and marks all
 /// collected acknowledgments as due for sending. Returns `false` if work remains.
 pub(super) fn end_period(
-    this: &mut Controller,
+    this: &mut ReplicatedSubsController,
     topic: &mut Topic,
     cx: &mut TopicContext<'_>,
 ) -> bool {
@@ -55,7 +55,7 @@ pub(super) fn end_period(
             topic,
             cx,
             at,
-            Marker::Request {
+            ReplicatedSubMarker::Request {
                 id: ASKS_FOR_ALL.into(),
             },
         );
@@ -76,7 +76,7 @@ pub(super) fn end_period(
 /// Stores and returns the position after which entries must be retained for acknowledgments that
 /// are not yet sent or applied.
 fn release(
-    this: &mut Controller,
+    this: &mut ReplicatedSubsController,
     topic: &mut Topic,
     cx: &mut TopicContext<'_>,
 ) -> Option<Position> {
@@ -94,18 +94,18 @@ fn release(
     after
 }
 
-pub(super) fn has_work(this: &Controller, topic: &Topic) -> bool {
+pub(super) fn has_work(this: &ReplicatedSubsController, topic: &Topic) -> bool {
     !this.is_stalled && (import::has_work(this, topic) || this.outbox.next_due().is_some())
 }
 
 pub(super) fn poll(
-    this: &mut Controller,
+    this: &mut ReplicatedSubsController,
     topic: &mut Topic,
     cx: &mut TopicContext<'_>,
 ) -> Poll<()> {
     let imported = import::poll(this, topic, cx);
     let is_behind_transaction =
-        topic.readable() < topic.confirmed && !import::has_work(this, topic);
+        topic.last_readable() < topic.confirmed && !import::has_work(this, topic);
     let applied = this
         .stored
         .inbox
@@ -130,7 +130,7 @@ pub(super) fn poll(
 /// Holds back dispatch to a subscription's first consumer until the readable acknowledgments
 /// received from other clusters are applied.
 pub(super) fn hold_dispatch(
-    this: &mut Controller,
+    this: &mut ReplicatedSubsController,
     topic: &mut Topic,
     cx: &mut TopicContext<'_>,
     key: SubscriptionKey,
@@ -147,7 +147,11 @@ pub(super) fn hold_dispatch(
 }
 
 /// Announces all replicated subscriptions to the other clusters again, with their acknowledgments.
-pub(super) fn forget_told(this: &mut Controller, topic: &mut Topic, cx: &mut TopicContext<'_>) {
+pub(super) fn forget_told(
+    this: &mut ReplicatedSubsController,
+    topic: &mut Topic,
+    cx: &mut TopicContext<'_>,
+) {
     for key in Vec::from_iter(this.cursors(topic).map(|it| it.0)) {
         this.change(topic, cx, key, |member| {
             (member.is_shared, member.sent) = (false, None)
@@ -176,7 +180,7 @@ pub(crate) fn has_unsent(topic: &Topic) -> bool {
 
 /// The position up to which acknowledged entries need not be read any more.
 pub(crate) fn purgeable(topic: &Topic) -> Position {
-    let needed = |it: &Controller| {
+    let needed = |it: &ReplicatedSubsController| {
         it.outbox
             .reads_after(&it.origins)
             .into_iter()

@@ -6,15 +6,15 @@ use serde::{Deserialize, Serialize};
 use vela_log::replicators::{UNSETTLED_PROPERTY, position_property};
 use vela_log::{CursorId, Position};
 
-use super::export::Outbox;
-use super::follow::Goal;
-use super::import::Applying;
+use super::export::ReplicatedAckOutbox;
+use super::follow::SnapshotUpdateGoal;
+use super::import::AckMarkerImport;
 use super::interrupted;
-use super::marker::Marker;
-use super::origins::Origins;
-use super::round::{RequestId, Round};
-use super::snapshots::Snapshots;
-use super::store::{self, Store};
+use super::marker::ReplicatedSubMarker;
+use super::origins::OriginCache;
+use super::round::{SnapshotRequestId, SnapshotRound};
+use super::snapshots::ReplicatedSubSnapshots;
+use super::store::{self, ReplicatedSubsStore};
 use crate::keys::SubscriptionKey;
 use crate::limits::JobGuard;
 use crate::subscription::roles;
@@ -24,7 +24,7 @@ use crate::topic::{Topic, TopicContext, replication};
 /// The persisted topic-level state of replicated subscriptions.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
-pub(super) struct Stored {
+pub(super) struct ReplicatedSubsRecord {
     /// The last entry that is not known to be a marker.
     pub(super) message: Option<Position>,
     /// The last entry that is known to be a marker.
@@ -34,14 +34,14 @@ pub(super) struct Stored {
     /// Whether another cluster has had new messages since the latest snapshot round, so that
     /// another request is needed.
     pub(super) owes_echo: bool,
-    pub(super) request: RequestId,
+    pub(super) request: SnapshotRequestId,
     pub(super) request_at: Option<Position>,
     /// The last message that a replicated subscription had acknowledged when the latest snapshot
     /// request was sent.
     pub(super) consumed: Option<Position>,
-    pub(super) round: Option<Round>,
+    pub(super) round: Option<SnapshotRound>,
     /// The latest snapshot request received from each other Vela cluster.
-    pub(super) heard: Vec<(String, RequestId)>,
+    pub(super) heard: Vec<(String, SnapshotRequestId)>,
     /// Set if another cluster has lost entries, which may be any up to this position.
     pub(super) lost_through: Option<Position>,
     /// The last entry that an operator made a replicator skip.
@@ -61,7 +61,7 @@ pub(super) struct Stored {
 /// may move.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
-pub(super) struct Member {
+pub(super) struct ReplicatedSubState {
     pub(super) cursor: CursorId,
     pub(super) replicated: bool,
     /// Whether the subscription's consumers are, or last were, in this cluster. Otherwise no
@@ -72,7 +72,7 @@ pub(super) struct Member {
     /// know that it exists.
     pub(super) sent: Option<u64>,
     /// The last update from another cluster.
-    pub(super) goal: Option<Goal>,
+    pub(super) goal: Option<SnapshotUpdateGoal>,
     /// The end of the topic when the subscription last did a seek, or when it replaced a deleted
     /// subscription.
     pub(super) reset_at: Option<Position>,
@@ -92,11 +92,11 @@ pub(super) struct Member {
     pub(super) first_generation: u64,
 }
 
-pub(crate) struct Controller {
-    pub(super) store: Store,
-    pub(super) stored: Stored,
-    pub(super) members: BTreeMap<SubscriptionKey, Member>,
-    pub(super) snapshots: Snapshots,
+pub(crate) struct ReplicatedSubsController {
+    pub(super) store: ReplicatedSubsStore,
+    pub(super) stored: ReplicatedSubsRecord,
+    pub(super) members: BTreeMap<SubscriptionKey, ReplicatedSubState>,
+    pub(super) snapshots: ReplicatedSubSnapshots,
     /// The subscriptions with an update from another cluster still to apply, served round robin.
     pub(super) following: VecDeque<SubscriptionKey>,
     /// The time since which the snapshot round has been waiting for responses, in monotonic
@@ -108,10 +108,10 @@ pub(crate) struct Controller {
     /// milliseconds.
     pub(super) announce_at: Option<u64>,
     pub(super) has_timer: bool,
-    pub(super) origins: Origins,
-    pub(super) outbox: Outbox,
-    pub(super) interrupted: interrupted::Messages,
-    pub(super) applying: Option<Applying>,
+    pub(super) origins: OriginCache,
+    pub(super) outbox: ReplicatedAckOutbox,
+    pub(super) interrupted: interrupted::InterruptedMessages,
+    pub(super) applying: Option<AckMarkerImport>,
     /// Whether sending or applying acknowledgments is blocked until the next timer period.
     pub(super) is_stalled: bool,
     /// The subscriptions whose dispatch is held back until the markers up to the given position are
@@ -146,28 +146,31 @@ pub(super) fn next_marker(
     topic.state.ledgers.next_position()
 }
 
-impl Controller {
+impl ReplicatedSubsController {
     pub(super) fn load(topic: &mut Topic, cx: &mut TopicContext<'_>) -> Self {
-        let (mut store, mut members) = (Store::new(topic, &cx.engine.account), BTreeMap::new());
-        for member in store::all::<Member>(&topic.state, store::MEMBERS) {
+        let (mut store, mut members) = (
+            ReplicatedSubsStore::new(topic, &cx.engine.account),
+            BTreeMap::new(),
+        );
+        for member in store::all::<ReplicatedSubState>(&topic.state, store::MEMBERS) {
             let cursor = topic.state.cursors.get(&member.cursor);
             match cursor.and_then(|it| topic.sub_names.get(&it.name)).copied() {
                 Some(key) => _ = members.insert(key, member),
                 None => store.remove(topic, cx.commits, &store::member_key(member.cursor)),
             }
         }
-        Controller {
+        ReplicatedSubsController {
             store,
             stored: store::get(&topic.state, store::TOPIC).unwrap_or_default(),
             following: members.keys().copied().collect(),
             members,
-            snapshots: Snapshots::new(store::all(&topic.state, store::SNAPSHOTS)),
+            snapshots: ReplicatedSubSnapshots::new(store::all(&topic.state, store::SNAPSHOTS)),
             waiting: None,
             has_unannounced: true,
             announce_at: None,
             has_timer: false,
-            origins: Origins::load(topic, &cx.engine.account),
-            outbox: Outbox::new(topic, &cx.engine.account),
+            origins: OriginCache::load(topic, &cx.engine.account),
+            outbox: ReplicatedAckOutbox::new(topic, &cx.engine.account),
             interrupted: interrupted::load(topic),
             applying: None,
             is_stalled: false,
@@ -203,7 +206,7 @@ impl Controller {
         topic: &mut Topic,
         cx: &mut TopicContext<'_>,
         key: SubscriptionKey,
-        change: impl FnOnce(&mut Member),
+        change: impl FnOnce(&mut ReplicatedSubState),
     ) {
         if let Some(cursor) = topic.subs[key].cursor {
             let member = self.members.entry(key).or_default();
@@ -243,7 +246,7 @@ impl Controller {
     pub(super) fn cursors<'a>(
         &'a self,
         topic: &'a Topic,
-    ) -> impl Iterator<Item = (SubscriptionKey, &'a Member, Position)> {
+    ) -> impl Iterator<Item = (SubscriptionKey, &'a ReplicatedSubState, Position)> {
         self.members.iter().filter_map(move |(key, member)| {
             let sub = topic.subs.find(*key).filter(|_| member.replicated)?;
             let cursor = match member.leads {
@@ -285,7 +288,7 @@ impl Controller {
         topic: &mut Topic,
         cx: &mut TopicContext<'_>,
         at: Position,
-        marker: Marker,
+        marker: ReplicatedSubMarker,
     ) {
         let before = self.stored.marker.replace(at);
         self.save(topic, cx);
@@ -306,7 +309,7 @@ impl Controller {
         };
         let (message, to) = (
             self.stored.message.unwrap_or(Position::EARLIEST),
-            marker.min(topic.readable()),
+            marker.min(topic.last_readable()),
         );
         let (subs, mut log) = topic.subscriptions(cx.commits);
         let (mut is_consumed, mut moved) = (false, false);

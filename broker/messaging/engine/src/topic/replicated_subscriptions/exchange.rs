@@ -2,10 +2,10 @@
 
 use vela_log::Position;
 
-use super::controller::{Controller, next_marker, sends_markers};
-use super::marker::{Marker, Positions};
-use super::round::{RequestId, Round, Step};
-use super::snapshots::Snapshot;
+use super::controller::{ReplicatedSubsController, next_marker, sends_markers};
+use super::marker::{ClusterPositions, ReplicatedSubMarker};
+use super::round::{SnapshotRequestId, SnapshotRound, SnapshotRoundStep};
+use super::snapshots::ReplicatedSubSnapshot;
 use super::store;
 use crate::subscription::roles;
 use crate::topic::{Topic, TopicContext, replication};
@@ -13,7 +13,7 @@ use crate::topic::{Topic, TopicContext, replication};
 /// Starts a snapshot round if there are new messages, or continues the current round. Returns
 /// `true` if the timer is needed again.
 pub(super) fn on_timer(
-    this: &mut Controller,
+    this: &mut ReplicatedSubsController,
     topic: &mut Topic,
     cx: &mut TopicContext<'_>,
 ) -> bool {
@@ -30,7 +30,7 @@ pub(super) fn on_timer(
     if this.stored.round.is_none() && (has_messages || this.stored.owes_echo) {
         this.stored.owes_echo = false;
         (this.stored.round, this.stored.covered) =
-            (Some(Round::new(!has_messages)), this.stored.message);
+            (Some(SnapshotRound::new(!has_messages)), this.stored.message);
     }
     let timeout = cx
         .engine
@@ -50,7 +50,7 @@ pub(super) fn on_timer(
 }
 
 /// Returns the last message that any replicated subscription has acknowledged cumulatively.
-fn consumed(this: &Controller, topic: &Topic) -> Option<Position> {
+fn consumed(this: &ReplicatedSubsController, topic: &Topic) -> Option<Position> {
     this.cursors(topic)
         .map(|it| it.2)
         .max()
@@ -58,7 +58,7 @@ fn consumed(this: &Controller, topic: &Topic) -> Option<Position> {
 }
 
 /// Returns whether all replicators have sent the latest snapshot request.
-fn is_delivered(this: &Controller, topic: &Topic) -> bool {
+fn is_delivered(this: &ReplicatedSubsController, topic: &Topic) -> bool {
     let mut replicators = topic.subs.values(roles::replicators);
     // A crash may have lost the request marker.
     let at = this
@@ -70,7 +70,7 @@ fn is_delivered(this: &Controller, topic: &Topic) -> bool {
 
 /// Takes the next step of the current snapshot round. Returns `false` if there was nothing to do.
 fn advance(
-    this: &mut Controller,
+    this: &mut ReplicatedSubsController,
     topic: &mut Topic,
     cx: &mut TopicContext<'_>,
     repeats: bool,
@@ -80,9 +80,9 @@ fn advance(
     };
     let step = round.step(&Vec::from_iter(replication::targets(topic)));
     match step {
-        Step::Wait if !repeats => return false,
-        Step::Done(positions) => complete(this, topic, cx, positions),
-        Step::Ask | Step::Wait => {
+        SnapshotRoundStep::Wait if !repeats => return false,
+        SnapshotRoundStep::Done(positions) => complete(this, topic, cx, positions),
+        SnapshotRoundStep::Ask | SnapshotRoundStep::Wait => {
             if let Some(at) = next_marker(topic, cx, false) {
                 let id = this.stored.request.next(cx.now.wall_ms, round.is_echo);
                 round.asked(id);
@@ -90,7 +90,12 @@ fn advance(
                 (this.stored.request, this.stored.request_at) = (id, Some(at));
                 this.waiting
                     .get_or_insert_with(|| (cx.now.ms, cx.limits.snapshots.begin()));
-                this.write(topic, cx, at, Marker::Request { id: id.to_string() });
+                this.write(
+                    topic,
+                    cx,
+                    at,
+                    ReplicatedSubMarker::Request { id: id.to_string() },
+                );
             }
         }
     }
@@ -98,17 +103,17 @@ fn advance(
 }
 
 fn complete(
-    this: &mut Controller,
+    this: &mut ReplicatedSubsController,
     topic: &mut Topic,
     cx: &mut TopicContext<'_>,
-    positions: Positions,
+    positions: ClusterPositions,
 ) {
     if let Some((since, _)) = this.waiting.take() {
         cx.engine.counters.snapshots += 1;
         cx.engine.counters.snapshot_ms += cx.now.ms.saturating_sub(since);
     }
     let local = this.stored.message.unwrap_or(topic.state.ledgers.end());
-    let snapshot = Snapshot {
+    let snapshot = ReplicatedSubSnapshot {
         local,
         positions,
         asked_ms: this.stored.request.wall_ms,
@@ -135,14 +140,14 @@ fn complete(
 }
 
 pub(super) fn on_response(
-    this: &mut Controller,
+    this: &mut ReplicatedSubsController,
     topic: &mut Topic,
     cx: &mut TopicContext<'_>,
     source: &str,
     id: &str,
     position: Position,
 ) {
-    let id = RequestId::parse(id).filter(|id| id.wall_ms <= this.stored.request.wall_ms);
+    let id = SnapshotRequestId::parse(id).filter(|id| id.wall_ms <= this.stored.request.wall_ms);
     if let (Some(round), Some(id)) = (&mut this.stored.round, id)
         && round.answered(id, source, position)
     {
@@ -157,13 +162,13 @@ pub(super) fn on_response(
 /// Responds to a snapshot request with the position of the response marker itself, which later lets
 /// this cluster verify an update.
 pub(super) fn on_request(
-    this: &mut Controller,
+    this: &mut ReplicatedSubsController,
     topic: &mut Topic,
     cx: &mut TopicContext<'_>,
     source: String,
     id: String,
 ) {
-    if let Some(id) = RequestId::parse(&id) {
+    if let Some(id) = SnapshotRequestId::parse(&id) {
         note_request(this, topic, &source, id);
         // A third cluster's messages may have reached the source only after its last answer.
         this.stored.owes_echo |= !id.is_echo && replication::targets(topic).count() > 1;
@@ -173,7 +178,7 @@ pub(super) fn on_request(
             topic,
             cx,
             position,
-            Marker::Response {
+            ReplicatedSubMarker::Response {
                 id,
                 to: source,
                 position,
@@ -184,7 +189,12 @@ pub(super) fn on_request(
 
 /// Records a snapshot request, and detects whether its source cluster has lost entries. That
 /// cluster's consumers never receive those entries, so its updates must not acknowledge them.
-fn note_request(this: &mut Controller, topic: &Topic, source: &str, id: RequestId) {
+fn note_request(
+    this: &mut ReplicatedSubsController,
+    topic: &Topic,
+    source: &str,
+    id: SnapshotRequestId,
+) {
     let heard = &mut this.stored.heard;
     heard.retain(|it| replication::targets(topic).any(|target| target == it.0));
     let Some((_, last)) = heard.iter_mut().find(|it| it.0 == source) else {

@@ -8,13 +8,13 @@ use std::collections::BTreeMap;
 use std::task::{Poll, ready};
 
 use vela_limiter::{Account, Charge, Kind, Owner};
-use vela_log::{AckState, Ledgers, Position, PositionSet};
+use vela_log::{AckState, Position, PositionSet, TopicLedgers};
 
-use super::controller::{Controller, next_marker, sends_markers};
-use super::marker::{Marker, Update};
-use super::origins::{Origins, last_of_page};
-use super::ranges::{AckKind, Acks};
-use super::start::StartSearch;
+use super::controller::{ReplicatedSubsController, next_marker, sends_markers};
+use super::marker::{ReplicatedSubMarker, SubscriptionUpdate};
+use super::origins::{OriginCache, last_of_page};
+use super::ranges::{ReplicatedAckKind, ReplicatedAcks};
+use super::start::BacklogStartSearch;
 use super::{interrupted, unconsumed};
 use crate::keys::SubscriptionKey;
 use crate::topic::replication::target;
@@ -26,19 +26,19 @@ const STEP_RANGES: usize = 64;
 
 /// The acknowledgments of one subscription that still have to be sent to other clusters.
 #[derive(Default)]
-struct Unsent {
+struct UnsentAcks {
     /// The entries acknowledged in the current timer period.
     fresh: PositionSet,
     /// The entries acknowledged in earlier periods, which are due for sending.
     due: PositionSet,
     /// If set, all of the cursor's acknowledgments after this position must be resent too.
     repeat_after: Option<Position>,
-    start: Option<StartSearch>,
+    start: Option<BacklogStartSearch>,
     /// The marker that is being filled, and the position before its entries.
-    open: Option<(Position, Acks)>,
+    open: Option<(Position, ReplicatedAcks)>,
 }
 
-impl Unsent {
+impl UnsentAcks {
     fn sets(&self) -> impl Iterator<Item = &PositionSet> {
         [&self.fresh, &self.due].into_iter()
     }
@@ -56,17 +56,17 @@ impl Unsent {
     }
 }
 
-pub(super) struct Outbox {
-    unsent: BTreeMap<SubscriptionKey, Unsent>,
+pub(super) struct ReplicatedAckOutbox {
+    unsent: BTreeMap<SubscriptionKey, UnsentAcks>,
     /// The subscription whose acknowledgments are sent next, in round-robin order.
     turn: Option<SubscriptionKey>,
     charge: Charge,
 }
 
-impl Outbox {
+impl ReplicatedAckOutbox {
     pub(super) fn new(topic: &Topic, account: &Account) -> Self {
         let charge = account.charge(Kind::Acknowledgments, Owner::tenant(topic.name.tenant()), 0);
-        Outbox {
+        ReplicatedAckOutbox {
             unsent: BTreeMap::new(),
             turn: None,
             charge,
@@ -75,11 +75,11 @@ impl Outbox {
 
     /// Returns a position up to which no entry has an unsent acknowledgment.
     pub(super) fn after(&self) -> Option<Position> {
-        self.unsent.values().filter_map(Unsent::after).min()
+        self.unsent.values().filter_map(UnsentAcks::after).min()
     }
 
     /// Returns a position up to which no entry must be read to send the unsent acknowledgments.
-    pub(super) fn reads_after(&self, origins: &Origins) -> Option<Position> {
+    pub(super) fn reads_after(&self, origins: &OriginCache) -> Option<Position> {
         let unknown = |set: &PositionSet| {
             let mut at = set.first()?;
             while origins.known_until(at) > at {
@@ -117,7 +117,7 @@ impl Outbox {
         for it in self.unsent.values_mut().filter(|it| it.due.is_empty()) {
             it.due = std::mem::take(&mut it.fresh);
         }
-        let sets = self.unsent.values().flat_map(Unsent::sets);
+        let sets = self.unsent.values().flat_map(UnsentAcks::sets);
         self.charge
             .set(sets.map(PositionSet::bytes).sum::<usize>() as u64);
     }
@@ -145,7 +145,7 @@ pub(super) fn is_on(topic: &Topic, cx: &TopicContext<'_>) -> bool {
 /// The first range of existing entries after a position that a cursor has acknowledged.
 fn acked_range(
     acks: &AckState,
-    ledgers: &Ledgers,
+    ledgers: &TopicLedgers,
     after: Position,
 ) -> Option<(Position, Position)> {
     let first = ledgers.next(after)?;
@@ -161,14 +161,14 @@ fn acked_range(
 /// Appends an acknowledgment marker for a subscription. Returns `None` if the log cannot accept one
 /// now.
 pub(super) fn write(
-    this: &mut Controller,
+    this: &mut ReplicatedSubsController,
     topic: &mut Topic,
     cx: &mut TopicContext<'_>,
     key: SubscriptionKey,
-    acks: Acks,
+    acks: ReplicatedAcks,
 ) -> Option<()> {
     let at = next_marker(topic, cx, true)?;
-    let update = Update {
+    let update = SubscriptionUpdate {
         subscription: topic.subs[key].name.clone(),
         positions: Vec::new(),
         asked_ms: None,
@@ -177,21 +177,21 @@ pub(super) fn write(
         published_ms: cx.now.wall_ms,
     };
     super::import::expect(this, topic, cx, at);
-    this.write(topic, cx, at, Marker::Update(update));
+    this.write(topic, cx, at, ReplicatedSubMarker::Update(update));
     Some(())
 }
 
 /// Sends a subscription's full state to the other clusters. With `asks`, also requests their state
 /// for it.
 pub(super) fn share(
-    this: &mut Controller,
+    this: &mut ReplicatedSubsController,
     topic: &mut Topic,
     cx: &mut TopicContext<'_>,
     key: SubscriptionKey,
     asks: bool,
 ) -> Option<()> {
     if asks {
-        let mut acks = Acks::new(AckKind::Repeated);
+        let mut acks = ReplicatedAcks::new(ReplicatedAckKind::Repeated);
         acks.asks = true;
         write(this, topic, cx, key, acks)?;
     }
@@ -210,7 +210,7 @@ pub(super) fn share(
 /// Writes the acknowledgment markers that are due. If the log cannot accept them, the next timer
 /// period retries.
 pub(super) fn poll(
-    this: &mut Controller,
+    this: &mut ReplicatedSubsController,
     topic: &mut Topic,
     cx: &mut TopicContext<'_>,
 ) -> Poll<()> {
@@ -220,7 +220,7 @@ pub(super) fn poll(
         if topic.subs.find(key).is_none() {
             continue;
         }
-        let progress = Sender {
+        let progress = AckMarkerSender {
             this,
             topic,
             cx,
@@ -242,15 +242,15 @@ pub(super) fn poll(
     Poll::Ready(())
 }
 
-struct Sender<'a, 'c> {
-    this: &'a mut Controller,
+struct AckMarkerSender<'a, 'c> {
+    this: &'a mut ReplicatedSubsController,
     topic: &'a mut Topic,
     cx: &'a mut TopicContext<'c>,
     key: SubscriptionKey,
-    unsent: &'a mut Unsent,
+    unsent: &'a mut UnsentAcks,
 }
 
-impl Sender<'_, '_> {
+impl AckMarkerSender<'_, '_> {
     fn take_turn(&mut self) -> Poll<()> {
         match self.cx.commits.catch_up.admits(self.topic.key) {
             true => Poll::Ready(()),
@@ -274,10 +274,10 @@ impl Sender<'_, '_> {
             }
             None => (
                 self.unsent.after().unwrap_or(Position::LATEST),
-                Acks::new(if is_fresh {
-                    AckKind::Fresh
+                ReplicatedAcks::new(if is_fresh {
+                    ReplicatedAckKind::Fresh
                 } else {
-                    AckKind::Repeated
+                    ReplicatedAckKind::Repeated
                 }),
             ),
         };
@@ -286,15 +286,15 @@ impl Sender<'_, '_> {
         progress
     }
 
-    fn write(&mut self, acks: &Acks) -> Option<()> {
+    fn write(&mut self, acks: &ReplicatedAcks) -> Option<()> {
         match acks.sources.is_empty() {
             true => Some(()),
             false => write(self.this, self.topic, self.cx, self.key, acks.clone()),
         }
     }
 
-    fn next_range(&mut self, kind: AckKind) -> Option<(Position, Position)> {
-        if kind == AckKind::Fresh {
+    fn next_range(&mut self, kind: ReplicatedAckKind) -> Option<(Position, Position)> {
+        if kind == ReplicatedAckKind::Fresh {
             return self.unsent.due.range_from(self.unsent.due.first()?);
         }
         let (state, floor) = (&self.topic.state, unconsumed::through(self.topic, self.key));
@@ -308,7 +308,7 @@ impl Sender<'_, '_> {
         range
     }
 
-    fn fill(&mut self, acks: &mut Acks) -> Poll<()> {
+    fn fill(&mut self, acks: &mut ReplicatedAcks) -> Poll<()> {
         for step in 0_usize.. {
             let Some((first, last)) = self.next_range(acks.kind()).filter(|_| !acks.is_full())
             else {
@@ -336,11 +336,13 @@ impl Sender<'_, '_> {
                 .filter(|_| travels)
                 .for_each(|(source, entries)| acks.push(source, entries));
             match acks.kind() {
-                AckKind::Fresh => self
+                ReplicatedAckKind::Fresh => self
                     .unsent
                     .due
                     .remove_before(Position::new(last.ledger, last.entry + 1)),
-                AckKind::Repeated | AckKind::Start => self.unsent.repeat_after = Some(last),
+                ReplicatedAckKind::Repeated | ReplicatedAckKind::Start => {
+                    self.unsent.repeat_after = Some(last)
+                }
             }
         }
         Poll::Ready(())
@@ -351,7 +353,7 @@ impl Sender<'_, '_> {
         let search = self
             .unsent
             .start
-            .get_or_insert_with(|| StartSearch::new(self.topic, self.cx, self.key));
+            .get_or_insert_with(|| BacklogStartSearch::new(self.topic, self.cx, self.key));
         ready!(search.poll(self.this, self.topic, self.cx));
         let start = search.finish();
         self.unsent.start = None;

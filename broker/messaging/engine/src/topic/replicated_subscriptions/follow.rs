@@ -8,11 +8,11 @@ use std::task::Poll;
 
 use serde::{Deserialize, Serialize};
 use vela_codec::entry::Entry;
-use vela_log::{Position, Read, ReadHint};
+use vela_log::{LogEntryRead, Position, SequentialReadHint};
 
-use super::controller::{Controller, Member};
-use super::marker::{Marker, Update, position_of};
-use super::round::RequestId;
+use super::controller::{ReplicatedSubState, ReplicatedSubsController};
+use super::marker::{ReplicatedSubMarker, SubscriptionUpdate, position_of};
+use super::round::SnapshotRequestId;
 use super::{generations, is_eligible};
 use crate::commit::CommitLog;
 use crate::commit::catch_up::STRIDE;
@@ -20,13 +20,13 @@ use crate::discards::Discard;
 use crate::keys::SubscriptionKey;
 use crate::message::{AckedId, MAX_NAME, is_reserved_subscription};
 use crate::subscription::skip;
-use crate::topic::footprint::Size;
-use crate::topic::reads::{self, PendingRead, Progress};
+use crate::topic::footprint::FootprintSize;
+use crate::topic::reads::{self, PendingRead, PendingReadProgress};
 use crate::topic::{Topic, TopicContext, discards, replication};
 
 /// A subscription update from another cluster, and the progress of applying it.
 #[derive(Serialize, Deserialize)]
-pub(super) struct Goal {
+pub(super) struct SnapshotUpdateGoal {
     source: String,
     /// The other clusters that have responded to the source's snapshot request, and so replicate to
     /// the source.
@@ -44,11 +44,11 @@ pub(super) struct Goal {
 }
 
 pub(super) fn on_update(
-    this: &mut Controller,
+    this: &mut ReplicatedSubsController,
     topic: &mut Topic,
     cx: &mut TopicContext<'_>,
     source: String,
-    update: Update,
+    update: SubscriptionUpdate,
 ) {
     let name = &update.subscription;
     let is_new = !topic.sub_names.contains_key(name);
@@ -74,8 +74,9 @@ pub(super) fn on_update(
     }
     let is_by_origin = update.acks.is_some();
     let to = position_of(&update.positions, &cx.engine.settings.cluster_name);
-    let to = to
-        .filter(|to| *to > cursor && *to <= topic.readable() && topic.state.ledgers.contains(*to));
+    let to = to.filter(|to| {
+        *to > cursor && *to <= topic.last_readable() && topic.state.ledgers.contains(*to)
+    });
     let answered = |it: &&str| *it != source && position_of(&update.positions, it).is_some();
     let others = replication::targets(topic)
         .filter(answered)
@@ -95,7 +96,7 @@ pub(super) fn on_update(
             before.map_or(Position::EARLIEST, |it| it.read),
             update.asked_ms,
         );
-        member.goal = Some(Goal {
+        member.goal = Some(SnapshotUpdateGoal {
             source,
             others,
             asked_ms,
@@ -113,7 +114,7 @@ pub(super) fn on_update(
 }
 
 fn find_or_create(
-    this: &mut Controller,
+    this: &mut ReplicatedSubsController,
     topic: &mut Topic,
     cx: &mut TopicContext<'_>,
     name: &str,
@@ -129,14 +130,14 @@ fn find_or_create(
         return Err("its name is too long, blank or reserved".into());
     }
     topic.check_subscription_limit()?;
-    let admitted = Size::subscription(name, &[]).admit(&cx.engine.account, &topic.name);
+    let admitted = FootprintSize::subscription(name, &[]).admit(&cx.engine.account, &topic.name);
     admitted.map_err(|cause| cause.to_string())?;
     // Store the replication state before creating the cursor. After a crash, a cursor without that
     // state would ignore updates.
-    let member = Member {
+    let member = ReplicatedSubState {
         cursor: topic.state.next_cursor,
         replicated: true,
-        ..Member::default()
+        ..ReplicatedSubState::default()
     };
     this.store.put(
         topic,
@@ -148,7 +149,11 @@ fn find_or_create(
 }
 
 /// Has [`poll`] called if there is something to apply or to send.
-pub(super) fn resume(this: &Controller, topic: &mut Topic, cx: &mut TopicContext<'_>) {
+pub(super) fn resume(
+    this: &ReplicatedSubsController,
+    topic: &mut Topic,
+    cx: &mut TopicContext<'_>,
+) {
     let has_work = !this.following.is_empty()
         || !this.awaiting.is_empty()
         || super::by_origin::has_work(this, topic);
@@ -163,10 +168,10 @@ pub(super) fn resume(this: &Controller, topic: &mut Topic, cx: &mut TopicContext
 }
 
 pub(super) fn poll(
-    this: &mut Controller,
+    this: &mut ReplicatedSubsController,
     topic: &mut Topic,
     cx: &mut TopicContext<'_>,
-) -> Progress {
+) -> PendingReadProgress {
     let mut reads = 0;
     while let Some(key) = this.following.pop_front() {
         // The subscription may have been deleted, and a seek cancels its pending update.
@@ -178,7 +183,7 @@ pub(super) fn poll(
         match goal.check(topic, cx.commits) {
             Poll::Pending => {
                 this.following.push_front(key);
-                return Progress::Waiting;
+                return PendingReadProgress::Waiting;
             }
             Poll::Ready(false) => {
                 goal.to = goal.read;
@@ -198,7 +203,7 @@ pub(super) fn poll(
                 if !discard(topic, cx, key, &found) {
                     // The next update tries again.
                     (goal.read, goal.to) = (from, from);
-                } else if progress == Progress::Waiting {
+                } else if progress == PendingReadProgress::Waiting {
                     // A subscription that has read nothing stays at the front of the queue, or its
                     // block could be evicted before its next turn.
                     let place = if goal.read == from {
@@ -207,28 +212,29 @@ pub(super) fn poll(
                         this.following.len()
                     };
                     this.following.insert(place, key);
-                    return Progress::Waiting;
+                    return PendingReadProgress::Waiting;
                 }
             }
         }
         this.change(topic, cx, key, |_| {});
     }
-    Progress::Done
+    PendingReadProgress::Done
 }
 
-impl Goal {
+impl SnapshotUpdateGoal {
     /// Returns whether the entry at the update's position is the snapshot response that reported
     /// that position. After a restore, or in a recreated topic, another entry may be there.
     fn check(&mut self, topic: &Topic, commits: &mut CommitLog) -> Poll<bool> {
         if !self.is_checked {
             let marker = match topic.read(commits, self.to) {
-                Read::Entry(data) => Marker::parse(&data),
-                Read::Miss => return Poll::Pending,
-                Read::Gone => return Poll::Ready(false),
-                Read::Corrupt => None,
+                LogEntryRead::Entry(data) => ReplicatedSubMarker::parse(&data),
+                LogEntryRead::Miss => return Poll::Pending,
+                LogEntryRead::Gone => return Poll::Ready(false),
+                LogEntryRead::Corrupt => None,
             };
-            let was_asked = |id: &str| RequestId::parse(id).map(|id| id.wall_ms) <= self.asked_ms;
-            self.is_checked = matches!(marker, Some(Marker::Response { id, to, .. }) if to == self.source && was_asked(&id));
+            let was_asked =
+                |id: &str| SnapshotRequestId::parse(id).map(|id| id.wall_ms) <= self.asked_ms;
+            self.is_checked = matches!(marker, Some(ReplicatedSubMarker::Response { id, to, .. }) if to == self.source && was_asked(&id));
         }
         if !self.is_checked {
             tracing::warn!(topic = %topic.name, cluster = self.source, position = %self.to, "an update of a replicated subscription is ignored: its snapshot is not in this topic");
@@ -245,29 +251,31 @@ impl Goal {
         key: SubscriptionKey,
         unsent: Option<Position>,
         reads: &mut usize,
-    ) -> (Vec<Position>, Progress) {
+    ) -> (Vec<Position>, PendingReadProgress) {
         let (acks, ledgers) = (topic.subs[key].acks(&topic.state), &topic.state.ledgers);
         let start = replication::cursors::start(topic, &self.source).unwrap_or(Position::LATEST);
-        let (mut found, mut hint) = (Vec::new(), ReadHint::default());
+        let (mut found, mut hint) = (Vec::new(), SequentialReadHint::default());
         while let Some(at) = acks
             .next_unacked(ledgers, self.read)
             .filter(|at| *at <= self.to)
         {
             *reads += 1;
             if reads.is_multiple_of(STRIDE) && !commits.catch_up.admits(topic.key) {
-                return (found, Progress::Waiting);
+                return (found, PendingReadProgress::Waiting);
             }
             let is_covered = topic.state.aborted(at).is_some()
-                || match commits.log.read_kept(&topic.state, at, &mut hint) {
-                    Read::Entry(data) => self.covers(&data, at > start && Some(at) > unsent),
-                    Read::Miss => return (found, Progress::Waiting),
-                    Read::Gone | Read::Corrupt => false,
+                || match commits.log.read_skipping_lost(&topic.state, at, &mut hint) {
+                    LogEntryRead::Entry(data) => {
+                        self.covers(&data, at > start && Some(at) > unsent)
+                    }
+                    LogEntryRead::Miss => return (found, PendingReadProgress::Waiting),
+                    LogEntryRead::Gone | LogEntryRead::Corrupt => false,
                 };
             found.extend(is_covered.then_some(at));
             self.read = at;
         }
         self.read = self.read.max(self.to);
-        (found, Progress::Done)
+        (found, PendingReadProgress::Done)
     }
 
     /// Returns whether the update covers an entry: the source cluster has received it, or no
@@ -340,6 +348,6 @@ pub(super) fn acknowledge(
     if sub.mark_delete(log.state).ledger != before.ledger {
         topic.trim(cx.commits, cx.now);
     }
-    topic.count_unacked(cx, key);
+    topic.update_unacked_state(cx, key);
     refusal.is_none()
 }

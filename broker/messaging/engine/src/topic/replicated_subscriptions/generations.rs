@@ -6,9 +6,9 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::controller::{Controller, Member};
-use super::marker::Update;
-use super::ranges::AckKind;
+use super::controller::{ReplicatedSubState, ReplicatedSubsController};
+use super::marker::SubscriptionUpdate;
+use super::ranges::ReplicatedAckKind;
 use super::store::{self, TOMBSTONES};
 use crate::keys::SubscriptionKey;
 use crate::topic::{Topic, TopicContext};
@@ -22,7 +22,7 @@ const IN_USE_MS: u64 = 60_000;
 
 /// Records a deleted replicated subscription. The field names are part of the stored format.
 #[derive(Serialize, Deserialize)]
-struct Tombstone {
+struct SubscriptionTombstone {
     name: String,
     generation: u64,
     deleted_ms: u64,
@@ -34,7 +34,7 @@ fn property(name: &str) -> String {
 
 /// Writes the tombstone for a subscription that is about to be deleted.
 pub(super) fn bury(
-    this: &mut Controller,
+    this: &mut ReplicatedSubsController,
     topic: &mut Topic,
     cx: &mut TopicContext<'_>,
     key: SubscriptionKey,
@@ -46,14 +46,14 @@ pub(super) fn bury(
     else {
         return;
     };
-    let new = Tombstone {
+    let new = SubscriptionTombstone {
         name: topic.subs[key].name.clone(),
         generation: member.generation,
         deleted_ms: cx.now.wall_ms,
     };
     this.store
         .put(topic, cx.commits, &property(&new.name), &new);
-    let all = store::all::<Tombstone>(&topic.state, TOMBSTONES);
+    let all = store::all::<SubscriptionTombstone>(&topic.state, TOMBSTONES);
     if all.len() > TOMBSTONES_MAX
         && let Some(oldest) = all.iter().min_by_key(|it| it.deleted_ms)
     {
@@ -67,12 +67,13 @@ pub(super) fn bury(
 /// Assigns a generation to a subscription that is about to become replicated, so that a deleted
 /// predecessor's acknowledgments from other clusters are not applied to it.
 pub(super) fn begin(
-    this: &mut Controller,
+    this: &mut ReplicatedSubsController,
     topic: &mut Topic,
     cx: &mut TopicContext<'_>,
     key: SubscriptionKey,
 ) {
-    let before = store::get::<Tombstone>(&topic.state, &property(&topic.subs[key].name));
+    let before =
+        store::get::<SubscriptionTombstone>(&topic.state, &property(&topic.subs[key].name));
     let is_successor = before.is_some() || this.stored.lacks_tombstones;
     let first = before.map_or(0, |it| it.generation.saturating_add(1));
     let (end, wall_ms) = (topic.state.ledgers.end(), cx.now.wall_ms);
@@ -86,7 +87,7 @@ pub(super) fn begin(
 
 /// A subscription whose replication is turned off still adopts a newer generation. Otherwise the sender would ignore its later updates.
 pub(super) fn follow_while_paused(
-    this: &mut Controller,
+    this: &mut ReplicatedSubsController,
     topic: &mut Topic,
     cx: &mut TopicContext<'_>,
     key: SubscriptionKey,
@@ -99,29 +100,33 @@ pub(super) fn follow_while_paused(
 }
 
 /// Whether an update is about a subscription that was deleted here.
-pub(super) fn is_buried(topic: &Topic, update: &Update) -> bool {
+pub(super) fn is_buried(topic: &Topic, update: &SubscriptionUpdate) -> bool {
     let is_consumed = update
         .acks
         .as_ref()
-        .is_some_and(|it| it.kind() == AckKind::Fresh);
-    store::get::<Tombstone>(&topic.state, &property(&update.subscription)).is_some_and(|it| {
-        match update.generation {
+        .is_some_and(|it| it.kind() == ReplicatedAckKind::Fresh);
+    store::get::<SubscriptionTombstone>(&topic.state, &property(&update.subscription)).is_some_and(
+        |it| match update.generation {
             None => update.published_ms < it.deleted_ms,
             Some(generation) => {
                 (generation <= it.generation || generation < it.deleted_ms)
                     && !(is_consumed && update.published_ms > it.deleted_ms + IN_USE_MS)
             }
-        }
-    })
+        },
+    )
 }
 
 /// Returns whether an update refers to a deleted predecessor of the subscription.
-pub(super) fn is_outdated(member: &Member, generation: Option<u64>) -> bool {
+pub(super) fn is_outdated(member: &ReplicatedSubState, generation: Option<u64>) -> bool {
     generation.is_some_and(|it| it < member.first_generation)
 }
 
 /// Returns the generation to put in a subscription's updates.
-pub(super) fn of(this: &Controller, cx: &TopicContext<'_>, key: SubscriptionKey) -> Option<u64> {
+pub(super) fn of(
+    this: &ReplicatedSubsController,
+    cx: &TopicContext<'_>,
+    key: SubscriptionKey,
+) -> Option<u64> {
     let member = this.members.get(&key);
     member
         .filter(|_| crate::topic::replication::target::is_allowed(cx.engine))

@@ -6,23 +6,23 @@
 use std::task::{Poll, ready};
 
 use vela_codec::entry::Entry;
-use vela_log::{Position, Read, ReadHint};
+use vela_log::{LogEntryRead, Position, SequentialReadHint};
 
-use super::controller::Controller;
+use super::controller::ReplicatedSubsController;
 use super::follow::{acknowledge, discard};
-use super::marker::{Marker, Update};
+use super::marker::{ReplicatedSubMarker, SubscriptionUpdate};
 use super::origins::{last_of_page, own_source};
-use super::ranges::{AckKind, Acks};
+use super::ranges::{ReplicatedAckKind, ReplicatedAcks};
 use super::{export, generations, unconsumed};
 use crate::commit::catch_up::STRIDE;
 use crate::keys::SubscriptionKey;
 use crate::topic::{Topic, TopicContext, replication};
 
 /// The progress of applying one acknowledgment marker from another cluster.
-pub(super) struct Applying {
+pub(super) struct AckMarkerImport {
     at: Position,
     key: SubscriptionKey,
-    acks: Acks,
+    acks: ReplicatedAcks,
     /// The position up to which the backlog has been processed.
     after: Position,
     /// The number of entries that the marker acknowledges and that have not been found yet.
@@ -32,7 +32,7 @@ pub(super) struct Applying {
 /// Registers an acknowledgment marker that is about to be stored at `at`, so that it is applied
 /// later.
 pub(super) fn expect(
-    this: &mut Controller,
+    this: &mut ReplicatedSubsController,
     topic: &mut Topic,
     cx: &mut TopicContext<'_>,
     at: Position,
@@ -42,21 +42,21 @@ pub(super) fn expect(
 }
 
 /// Returns whether an unapplied acknowledgment marker may be readable.
-pub(super) fn has_work(this: &Controller, topic: &Topic) -> bool {
+pub(super) fn has_work(this: &ReplicatedSubsController, topic: &Topic) -> bool {
     let next = |(after, last)| topic.state.ledgers.next(after).filter(|at| *at <= last);
     this.stored
         .inbox
-        .is_some_and(|it| next(it) <= Some(topic.readable()))
+        .is_some_and(|it| next(it) <= Some(topic.last_readable()))
 }
 
 /// Applies the readable acknowledgment markers. During a seek, or if the log is full, the next
 /// timer period retries.
 pub(super) fn poll(
-    this: &mut Controller,
+    this: &mut ReplicatedSubsController,
     topic: &mut Topic,
     cx: &mut TopicContext<'_>,
 ) -> Poll<()> {
-    let (mut hint, mut steps) = (ReadHint::default(), 0_usize);
+    let (mut hint, mut steps) = (SequentialReadHint::default(), 0_usize);
     while let Some((after, last)) = this.stored.inbox.filter(|_| has_work(this, topic)) {
         steps += 1;
         if steps.is_multiple_of(STRIDE) && !cx.commits.catch_up.admits(topic.key) {
@@ -68,10 +68,14 @@ pub(super) fn poll(
         };
         let applying = match this.applying.take().filter(|it| it.at == at) {
             Some(applying) => Some(applying),
-            None => match cx.commits.log.read_kept(&topic.state, at, &mut hint) {
-                Read::Entry(data) => Applying::begin(this, topic, cx, at, &data),
-                Read::Miss => return Poll::Pending,
-                Read::Gone | Read::Corrupt => None,
+            None => match cx
+                .commits
+                .log
+                .read_skipping_lost(&topic.state, at, &mut hint)
+            {
+                LogEntryRead::Entry(data) => AckMarkerImport::begin(this, topic, cx, at, &data),
+                LogEntryRead::Miss => return Poll::Pending,
+                LogEntryRead::Gone | LogEntryRead::Corrupt => None,
             },
         };
         if let Some(mut applying) = applying {
@@ -86,22 +90,22 @@ pub(super) fn poll(
     Poll::Ready(())
 }
 
-impl Applying {
+impl AckMarkerImport {
     /// Starts applying an entry. Returns `None` if it is not an acknowledgment marker, or its
     /// subscription is not replicated here.
     fn begin(
-        this: &mut Controller,
+        this: &mut ReplicatedSubsController,
         topic: &mut Topic,
         cx: &mut TopicContext<'_>,
         at: Position,
         data: &[u8],
     ) -> Option<Self> {
-        let Marker::Update(Update {
+        let ReplicatedSubMarker::Update(SubscriptionUpdate {
             subscription,
             acks: Some(mut acks),
             generation,
             ..
-        }) = Marker::parse(data)?
+        }) = ReplicatedSubMarker::parse(data)?
         else {
             return None;
         };
@@ -111,16 +115,16 @@ impl Applying {
         let is_original = member.copied_from.as_ref().map(String::as_bytes) == sender;
         if sender.is_none()
             || generations::is_outdated(member, generation)
-            || (acks.kind() == AckKind::Start && !is_original)
+            || (acks.kind() == ReplicatedAckKind::Start && !is_original)
         {
-            acks = Acks::new(AckKind::Repeated);
+            acks = ReplicatedAcks::new(ReplicatedAckKind::Repeated);
         }
         if acks.asks && export::is_on(topic, cx) {
             export::share(this, topic, cx, key, false);
         }
         acks.remove_inferred();
         let missing = acks.entries();
-        Some(Applying {
+        Some(AckMarkerImport {
             at,
             key,
             acks,
@@ -132,7 +136,7 @@ impl Applying {
     /// Continues applying the marker. Returns `false` if it cannot continue for now.
     fn advance(
         &mut self,
-        this: &mut Controller,
+        this: &mut ReplicatedSubsController,
         topic: &mut Topic,
         cx: &mut TopicContext<'_>,
     ) -> Poll<bool> {
@@ -143,7 +147,8 @@ impl Applying {
         if sub.resetting {
             return Poll::Ready(false);
         }
-        let is_news = |reset: &Position| self.acks.kind() == AckKind::Fresh && self.at > *reset;
+        let is_news =
+            |reset: &Position| self.acks.kind() == ReplicatedAckKind::Fresh && self.at > *reset;
         self.after = self.after.max(
             member
                 .reset_at
@@ -163,7 +168,7 @@ impl Applying {
         }
         // Acknowledge the marker itself. This affects only the backlog count.
         acknowledge(topic, cx, self.key, &[self.at]);
-        if self.acks.kind() == AckKind::Start {
+        if self.acks.kind() == ReplicatedAckKind::Start {
             this.change(topic, cx, self.key, |member| member.copied_from = None);
             return Poll::Ready(true);
         }
@@ -175,7 +180,7 @@ impl Applying {
     /// them.
     fn apply_page(
         &mut self,
-        this: &mut Controller,
+        this: &mut ReplicatedSubsController,
         topic: &mut Topic,
         cx: &mut TopicContext<'_>,
         first: Position,
@@ -199,7 +204,9 @@ impl Applying {
         let sub = &topic.subs[self.key];
         found.retain(|at| *at >= first && !sub.acks(&topic.state).is_acked(*at));
         found.sort_unstable();
-        if let (AckKind::Start, Some(cursor), Some(end)) = (self.acks.kind(), sub.cursor, end) {
+        if let (ReplicatedAckKind::Start, Some(cursor), Some(end)) =
+            (self.acks.kind(), sub.cursor, end)
+        {
             unconsumed::starting(topic, cx, cursor, end);
         }
         // Charge the work to this event loop iteration's catch-up budget, so the next page may have
@@ -218,10 +225,15 @@ impl Applying {
 
     /// Resends the marker's acknowledgments of this cluster's messages, because the marker may have
     /// reached a third cluster before those messages did.
-    fn relay(&self, this: &mut Controller, topic: &mut Topic, cx: &mut TopicContext<'_>) -> bool {
+    fn relay(
+        &self,
+        this: &mut ReplicatedSubsController,
+        topic: &mut Topic,
+        cx: &mut TopicContext<'_>,
+    ) -> bool {
         let (own, mut acks) = (
             own_source(topic, cx, 0).cluster,
-            Acks::new(AckKind::Repeated),
+            ReplicatedAcks::new(ReplicatedAckKind::Repeated),
         );
         acks.sources.extend(
             self.acks

@@ -10,13 +10,13 @@ use serde::{Deserialize, Serialize};
 use vela_codec::entry::Entry;
 use vela_log::Position;
 
-use super::controller::Controller;
+use super::controller::ReplicatedSubsController;
 use super::store::{self, INTERRUPTED};
-use crate::lapses::Lapse;
+use crate::lapses::DroppedGuarantee;
 use crate::murmur::murmur3;
 use crate::subscription::Subscription;
 use crate::subscription::chunks::Chunk;
-use crate::subscription::content::{Content, Hashed, content};
+use crate::subscription::content::{DispatchHashKind, EntryContent, content};
 use crate::topic::{Topic, TopicContext};
 
 /// Maximum number of incomplete replicated messages that a topic tracks. Acknowledgments of further
@@ -29,7 +29,7 @@ const STRETCHES_MAX: usize = 64;
 /// A replicated chunked message that is incomplete, or was acknowledged while incomplete. The field
 /// names are part of the stored format.
 #[derive(Serialize, Deserialize)]
-pub(super) struct Message {
+pub(super) struct InterruptedMessage {
     /// The hash of the message's uuid.
     id: u32,
     /// The first and last position of each range of the message's chunks.
@@ -42,7 +42,7 @@ pub(super) struct Message {
     given_up_by: Vec<u32>,
 }
 
-impl Message {
+impl InterruptedMessage {
     fn is_withheld_from(&self, subscription: u32) -> bool {
         if self.given_up_by.is_empty() {
             !self.rejected_by.contains(&subscription)
@@ -58,12 +58,12 @@ fn subscription_id(sub: &Subscription) -> u32 {
 
 /// The replicated subscriptions whose selectors reject an entry.
 fn rejecting(
-    this: &Controller,
+    this: &ReplicatedSubsController,
     topic: &mut Topic,
     cx: &mut TopicContext<'_>,
     data: &[u8],
 ) -> Vec<u32> {
-    let Content::Messages(messages) = content(data, Hashed::Nothing) else {
+    let EntryContent::Messages(messages) = content(data, DispatchHashKind::Nothing) else {
         return Vec::new();
     };
     let keys = Vec::from_iter(this.cursors(topic).map(|it| it.0));
@@ -75,14 +75,14 @@ fn rejecting(
     keys.into_iter().filter_map(id_if_rejecting).collect()
 }
 
-pub(super) type Messages = BTreeMap<u32, Message>;
+pub(super) type InterruptedMessages = BTreeMap<u32, InterruptedMessage>;
 
 fn property(id: u32) -> String {
     format!("{INTERRUPTED}{id}")
 }
 
-pub(super) fn load(topic: &Topic) -> Messages {
-    let all = store::all::<Message>(&topic.state, INTERRUPTED);
+pub(super) fn load(topic: &Topic) -> InterruptedMessages {
+    let all = store::all::<InterruptedMessage>(&topic.state, INTERRUPTED);
     all.into_iter().map(|it| (it.id, it)).collect()
 }
 
@@ -95,7 +95,7 @@ pub(super) fn chunk_of(data: &[u8]) -> Option<(u32, Chunk)> {
 
 /// Records that a chunk from a remote replicator was stored at `at`.
 pub(super) fn arrived(
-    this: &mut Controller,
+    this: &mut ReplicatedSubsController,
     topic: &mut Topic,
     cx: &mut TopicContext<'_>,
     (id, chunk): (u32, Chunk),
@@ -107,7 +107,7 @@ pub(super) fn arrived(
         None if this.interrupted.len() < MESSAGES_MAX
             && this.store.may_grow(&cx.engine.account) =>
         {
-            Message {
+            InterruptedMessage {
                 id,
                 stretches: Vec::new(),
                 rejected_by: Vec::new(),
@@ -116,7 +116,7 @@ pub(super) fn arrived(
         }
         None => {
             return cx.engine.counters.lapses.report(
-                Lapse::ReplicatedChunks,
+                DroppedGuarantee::ReplicatedChunks,
                 format_args!("{at} of {}", topic.name),
                 cx.now,
             );
@@ -147,9 +147,14 @@ pub(super) fn arrived(
 }
 
 /// Forgets the messages whose chunks are trimmed.
-pub(super) fn forget_trimmed(this: &mut Controller, topic: &mut Topic, cx: &mut TopicContext<'_>) {
+pub(super) fn forget_trimmed(
+    this: &mut ReplicatedSubsController,
+    topic: &mut Topic,
+    cx: &mut TopicContext<'_>,
+) {
     let trimmed = topic.state.ledgers.trimmed_through();
-    let is_gone = |_: &u32, it: &mut Message| it.stretches.last().map(|it| it.1) <= trimmed;
+    let is_gone =
+        |_: &u32, it: &mut InterruptedMessage| it.stretches.last().map(|it| it.1) <= trimmed;
     for (id, _) in this.interrupted.extract_if(.., is_gone) {
         this.store.remove(topic, cx.commits, &property(id));
     }
@@ -158,7 +163,7 @@ pub(super) fn forget_trimmed(this: &mut Controller, topic: &mut Topic, cx: &mut 
 /// Splits a range of one ledger at the first boundary of an interrupted message. Returns the end of
 /// the first part, and whether the subscription's acknowledgments of that part are replicated.
 pub(super) fn split(
-    all: &Messages,
+    all: &InterruptedMessages,
     sub: &Subscription,
     first: Position,
     last: Position,

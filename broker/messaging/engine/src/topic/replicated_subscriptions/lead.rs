@@ -2,8 +2,8 @@
 
 use vela_log::Position;
 
-use super::controller::{Controller, next_marker, sends_markers};
-use super::marker::{Marker, Update};
+use super::controller::{ReplicatedSubsController, next_marker, sends_markers};
+use super::marker::{ReplicatedSubMarker, SubscriptionUpdate};
 use crate::topic::{Topic, TopicContext};
 
 /// Number of entries in the topic at which a subscription is announced even before its first
@@ -17,7 +17,7 @@ const ANNOUNCE_AFTER_MS: u64 = 60_000;
 /// timer period; those unsent the longest go first.
 const UPDATES_MAX: usize = 512;
 
-pub(super) fn must_announce(this: &Controller, topic: &Topic, now_ms: u64) -> bool {
+pub(super) fn must_announce(this: &ReplicatedSubsController, topic: &Topic, now_ms: u64) -> bool {
     this.has_unannounced
         && sends_markers(topic)
         && (topic.state.ledgers.entries() >= ANNOUNCE_AT_ENTRIES
@@ -26,7 +26,11 @@ pub(super) fn must_announce(this: &Controller, topic: &Topic, now_ms: u64) -> bo
 
 /// Sets the deadline for announcing new subscriptions. Returns `true` if a subscription is waiting
 /// for that deadline.
-pub(super) fn plan_announcement(this: &mut Controller, topic: &Topic, now_ms: u64) -> bool {
+pub(super) fn plan_announcement(
+    this: &mut ReplicatedSubsController,
+    topic: &Topic,
+    now_ms: u64,
+) -> bool {
     let waits = this.has_unannounced
         && sends_markers(topic)
         && topic.state.ledgers.entries() > 0
@@ -40,7 +44,7 @@ pub(super) fn plan_announcement(this: &mut Controller, topic: &Topic, now_ms: u6
 /// Writes the subscription updates that are due, and drops the snapshots that all subscriptions
 /// have passed. Returns `false` if updates remain.
 pub(super) fn send_updates(
-    this: &mut Controller,
+    this: &mut ReplicatedSubsController,
     topic: &mut Topic,
     cx: &mut TopicContext<'_>,
 ) -> bool {
@@ -67,7 +71,7 @@ pub(super) fn send_updates(
             return false;
         };
         let snapshot = this.snapshots.newest_passed(local);
-        let update = Update {
+        let update = SubscriptionUpdate {
             subscription: topic.subs[key].name.clone(),
             positions: snapshot.map(|it| it.positions.clone()).unwrap_or_default(),
             asked_ms: snapshot.map(|it| it.asked_ms),
@@ -75,7 +79,7 @@ pub(super) fn send_updates(
             generation: super::generations::of(this, cx, key),
             published_ms: cx.now.wall_ms,
         };
-        this.write(topic, cx, at, Marker::Update(update));
+        this.write(topic, cx, at, ReplicatedSubMarker::Update(update));
         this.change(topic, cx, key, |member| member.sent = Some(asked_ms));
     }
     this.has_unannounced &= !announces;

@@ -6,25 +6,25 @@ use vela_codec::entry::{self, Entry};
 use vela_log::Position;
 use vela_proto::{self as proto, MarkerType};
 
-use super::ranges::{Acks, Extension};
+use super::ranges::{ReplicatedAcks, UpdateMarkerExtension};
 
 /// Maximum size of a marker's payload in bytes. A larger marker is ignored.
 const PAYLOAD_MAX: usize = 16 << 10;
-/// The message property that carries [`Update::asked_ms`] in an update marker. Pulsar ignores it.
+/// The message property that carries [`SubscriptionUpdate::asked_ms`] in an update marker. Pulsar ignores it.
 const ASKED: &str = "vela.snapshot";
 const REQUEST: i32 = MarkerType::ReplicatedSubscriptionSnapshotRequest as i32;
 const RESPONSE: i32 = MarkerType::ReplicatedSubscriptionSnapshotResponse as i32;
 const UPDATE: i32 = MarkerType::ReplicatedSubscriptionUpdate as i32;
 
 /// Names of clusters, each with a position in its own log.
-pub(super) type Positions = Vec<(String, Position)>;
+pub(super) type ClusterPositions = Vec<(String, Position)>;
 
-pub(super) fn position_of(positions: &Positions, cluster: &str) -> Option<Position> {
+pub(super) fn position_of(positions: &ClusterPositions, cluster: &str) -> Option<Position> {
     positions.iter().find(|it| it.0 == cluster).map(|it| it.1)
 }
 
 #[derive(Eq, PartialEq, Debug)]
-pub(super) enum Marker {
+pub(super) enum ReplicatedSubMarker {
     /// Asks all other clusters for their positions.
     Request {
         id: String,
@@ -35,20 +35,20 @@ pub(super) enum Marker {
         to: String,
         position: Position,
     },
-    Update(Update),
+    Update(SubscriptionUpdate),
 }
 
 /// Announces that a subscription has acknowledged past a snapshot. Without positions, it only
 /// announces that the subscription exists.
 #[derive(Eq, PartialEq, Debug)]
-pub(super) struct Update {
+pub(super) struct SubscriptionUpdate {
     pub(super) subscription: String,
-    pub(super) positions: Positions,
+    pub(super) positions: ClusterPositions,
     /// The time of the latest snapshot request that the positions respond to, by the sender's
     /// clock. Only Vela sets this.
     pub(super) asked_ms: Option<u64>,
     /// Set if the sender also sends acknowledgments by their origins.
-    pub(super) acks: Option<Acks>,
+    pub(super) acks: Option<ReplicatedAcks>,
     /// The subscription's [generation](super::generations). Pulsar and Vela 0.3.0 send none.
     pub(super) generation: Option<u64>,
     /// The marker's publish time, by the sender's clock.
@@ -74,10 +74,10 @@ fn to_wire((cluster, at): (String, Position)) -> proto::ClusterMessageId {
     }
 }
 
-impl Marker {
+impl ReplicatedSubMarker {
     /// Parses a marker entry. Returns `None` for a message, and for a marker that is malformed or
     /// of another type.
-    pub(super) fn parse(data: &[u8]) -> Option<Marker> {
+    pub(super) fn parse(data: &[u8]) -> Option<ReplicatedSubMarker> {
         let entry = Entry::parse(data).ok()?;
         let payload = Some(entry.payload).filter(|it| (1..=PAYLOAD_MAX).contains(&it.len()))?;
         Some(match entry.metadata_view()?.marker_type? {
@@ -85,12 +85,12 @@ impl Marker {
                 let request =
                     proto::ReplicatedSubscriptionsSnapshotRequest::decode(payload).ok()?;
                 let id = Some(request.snapshot_id).filter(|id| !id.is_empty())?;
-                Marker::Request { id }
+                ReplicatedSubMarker::Request { id }
             }
             RESPONSE => {
                 let response =
                     proto::ReplicatedSubscriptionsSnapshotResponse::decode(payload).ok()?;
-                Marker::Response {
+                ReplicatedSubMarker::Response {
                     id: response.snapshot_id,
                     to: entry
                         .decode_metadata()
@@ -104,10 +104,10 @@ impl Marker {
             UPDATE => {
                 let update = proto::ReplicatedSubscriptionsUpdate::decode(payload).ok()?;
                 let asked = entry.property_values(ASKED).next();
-                let extension = Extension::decode(payload).ok()?;
-                Marker::Update(Update {
+                let extension = UpdateMarkerExtension::decode(payload).ok()?;
+                ReplicatedSubMarker::Update(SubscriptionUpdate {
                     subscription: update.subscription_name,
-                    acks: extension.acks.filter(Acks::is_valid),
+                    acks: extension.acks.filter(ReplicatedAcks::is_valid),
                     generation: extension.generation,
                     published_ms: entry.metadata_view()?.publish_time,
                     positions: update.clusters.into_iter().map(from_wire).collect(),
@@ -126,14 +126,14 @@ impl Marker {
             ..Default::default()
         };
         let (kind, payload) = match self {
-            Marker::Request { id } => {
+            ReplicatedSubMarker::Request { id } => {
                 let request = proto::ReplicatedSubscriptionsSnapshotRequest {
                     snapshot_id: id,
                     source_cluster: Some(own.to_owned()),
                 };
                 (REQUEST, request.encode_to_vec())
             }
-            Marker::Response { id, to, position } => {
+            ReplicatedSubMarker::Response { id, to, position } => {
                 metadata.replicate_to.push(to);
                 let response = proto::ReplicatedSubscriptionsSnapshotResponse {
                     snapshot_id: id,
@@ -141,14 +141,14 @@ impl Marker {
                 };
                 (RESPONSE, response.encode_to_vec())
             }
-            Marker::Update(update) => {
+            ReplicatedSubMarker::Update(update) => {
                 metadata
                     .properties
                     .extend(update.asked_ms.map(|ms| proto::KeyValue {
                         key: ASKED.into(),
                         value: ms.to_string(),
                     }));
-                let extension = Extension {
+                let extension = UpdateMarkerExtension {
                     acks: update.acks,
                     generation: update.generation,
                 };
@@ -175,13 +175,13 @@ mod tests {
 
     #[test]
     fn a_response_has_the_payload_that_pulsar_sends() {
-        let response = || Marker::Response {
+        let response = || ReplicatedSubMarker::Response {
             id: "c1bd438e-a94b-4968-a041-b25768512aeb".into(),
             to: "a".into(),
             position: Position::new(105, 2),
         };
         let entry = response().into_entry("b", 1);
         assert!(entry.ends_with(b"\x0a\x24c1bd438e-a94b-4968-a041-b25768512aeb\x12\x09\x0a\x01b\x12\x04\x08\x69\x10\x02"));
-        assert_eq!(Marker::parse(&entry), Some(response()));
+        assert_eq!(ReplicatedSubMarker::parse(&entry), Some(response()));
     }
 }

@@ -33,25 +33,25 @@ pub(super) mod unconsumed;
 
 use vela_log::{Position, TopicState};
 
-pub(super) use self::consumption::Consumption;
-pub(super) use self::controller::Controller;
-use self::controller::Member;
-use self::marker::Marker;
-use super::reads::Progress;
+pub(super) use self::consumption::ConsumptionRecorder;
+use self::controller::ReplicatedSubState;
+pub(super) use self::controller::ReplicatedSubsController;
+use self::marker::ReplicatedSubMarker;
+use super::reads::PendingReadProgress;
 use super::{Topic, TopicContext, replication};
-use crate::admin::Answer;
+use crate::admin::AdminResponse;
 use crate::keys::{ProducerKey, SubscriptionKey};
-use crate::message::Replicator;
+use crate::message::ReplicatorDedupMode;
 use crate::subscription::{Subscription, roles};
 
 /// Runs `work` with the topic's controller, which is loaded or created if need be.
 fn with<T>(
     topic: &mut Topic,
     cx: &mut TopicContext<'_>,
-    work: impl FnOnce(&mut Controller, &mut Topic, &mut TopicContext<'_>) -> T,
+    work: impl FnOnce(&mut ReplicatedSubsController, &mut Topic, &mut TopicContext<'_>) -> T,
 ) -> T {
     let loaded = topic.replicated_subscriptions.take();
-    let mut this = loaded.unwrap_or_else(|| Box::new(Controller::load(topic, cx)));
+    let mut this = loaded.unwrap_or_else(|| Box::new(ReplicatedSubsController::load(topic, cx)));
     this.note_messages(topic);
     let result = work(&mut this, topic, cx);
     topic.replicated_subscriptions = Some(this);
@@ -67,7 +67,8 @@ pub(super) fn resume(topic: &mut Topic, cx: &mut TopicContext<'_>) {
             this.wake(topic, cx);
         });
     } else if store::is_used(&topic.state) {
-        store::Store::new(topic, &cx.engine.account).set_unsettled(topic, cx.commits, None);
+        store::ReplicatedSubsStore::new(topic, &cx.engine.account)
+            .set_unsettled(topic, cx.commits, None);
     }
 }
 
@@ -112,14 +113,14 @@ pub(super) fn is_busy(topic: &Topic) -> bool {
 }
 
 /// Continues to apply and to send updates.
-pub(super) fn read_on(topic: &mut Topic, cx: &mut TopicContext<'_>) -> Progress {
+pub(super) fn read_on(topic: &mut Topic, cx: &mut TopicContext<'_>) -> PendingReadProgress {
     with(topic, cx, |this, topic, cx| {
         match (
             by_origin::poll(this, topic, cx).is_ready(),
             follow::poll(this, topic, cx),
         ) {
             (true, progress) => progress,
-            (false, _) => Progress::Waiting,
+            (false, _) => PendingReadProgress::Waiting,
         }
     })
 }
@@ -139,17 +140,17 @@ pub(super) fn receive(
     producer: ProducerKey,
     data: &[u8],
 ) -> bool {
-    let Some(mut marker) = Marker::parse(data) else {
+    let Some(mut marker) = ReplicatedSubMarker::parse(data) else {
         return false;
     };
-    let source = Replicator::source(&topic.producers[producer].name)
+    let source = ReplicatorDedupMode::source(&topic.producers[producer].name)
         .unwrap_or_default()
         .to_owned();
     if !cx.engine.settings.enable_replicated_subscriptions {
         return true;
     }
     let mut has_acks = false;
-    if let Marker::Update(update) = &mut marker {
+    if let ReplicatedSubMarker::Update(update) = &mut marker {
         update
             .acks
             .take_if(|_| !replication::target::is_allowed(cx.engine));
@@ -176,14 +177,18 @@ pub(super) fn receive(
     }
     with(topic, cx, |this, topic, cx| {
         match marker {
-            Marker::Request { id } if id == by_origin::ASKS_FOR_ALL => {
+            ReplicatedSubMarker::Request { id } if id == by_origin::ASKS_FOR_ALL => {
                 by_origin::forget_told(this, topic, cx)
             }
-            Marker::Request { id } => exchange::on_request(this, topic, cx, source, id),
-            Marker::Response { id, position, .. } => {
+            ReplicatedSubMarker::Request { id } => {
+                exchange::on_request(this, topic, cx, source, id)
+            }
+            ReplicatedSubMarker::Response { id, position, .. } => {
                 exchange::on_response(this, topic, cx, &source, &id, position)
             }
-            Marker::Update(update) => follow::on_update(this, topic, cx, source, update),
+            ReplicatedSubMarker::Update(update) => {
+                follow::on_update(this, topic, cx, source, update)
+            }
         }
         this.arriving = topic.state.ledgers.next_position().filter(|_| has_acks);
         if let Some(at) = this.arriving {
@@ -225,7 +230,8 @@ pub(super) fn may_have_messages(topic: &Topic) -> bool {
 
 pub(super) fn is_replicated(state: &TopicState, sub: &Subscription) -> bool {
     let cursor = sub.cursor.filter(|_| !state.properties.is_empty());
-    let member = cursor.and_then(|cursor| store::get::<Member>(state, &store::member_key(cursor)));
+    let member = cursor
+        .and_then(|cursor| store::get::<ReplicatedSubState>(state, &store::member_key(cursor)));
     member.is_some_and(|it| it.replicated)
 }
 
@@ -247,14 +253,14 @@ pub(super) fn set_replicated(
     cx: &mut TopicContext<'_>,
     key: SubscriptionKey,
     on: bool,
-) -> Answer {
+) -> AdminResponse {
     if !cx.engine.settings.enable_replicated_subscriptions {
-        return Answer::NotAllowed(
+        return AdminResponse::NotAllowed(
             "replicated subscriptions are disabled: enableReplicatedSubscriptions is false".into(),
         );
     }
     if !is_eligible(&topic.subs[key]) {
-        return Answer::NotAllowed(
+        return AdminResponse::NotAllowed(
             "only a durable subscription of an application can be replicated".into(),
         );
     }
@@ -282,7 +288,7 @@ pub(super) fn set_replicated(
             this.wake(topic, cx);
         });
     }
-    Answer::Done
+    AdminResponse::Done
 }
 
 /// Handles a consumer that has joined. As in Pulsar, a consumer can enable subscription replication

@@ -1,7 +1,7 @@
 //! Translates between the local positions of a topic's entries and their *origins*: their positions
 //! in the clusters where they were published.
 //!
-//! Each entry records its origin, so this is only a cache. A [`Page`] is read from the log when it
+//! Each entry records its origin, so this is only a cache. A [`OriginPage`] is read from the log when it
 //! is first needed.
 
 use std::collections::BTreeMap;
@@ -12,10 +12,10 @@ use serde::{Deserialize, Serialize};
 use vela_codec::entry::{Entry, SOURCE_POSITION, source_stamp};
 use vela_codec::replication::stamp;
 use vela_limiter::{Account, Charge, Kind, Owner};
-use vela_log::{Position, Read, ReadHint};
+use vela_log::{LogEntryRead, Position, SequentialReadHint};
 
-use super::ranges::{Acks, Source};
-use super::store::{self, Store};
+use super::ranges::{OriginLedger, ReplicatedAcks};
+use super::store::{self, ReplicatedSubsStore};
 use crate::commit::catch_up::STRIDE;
 use crate::topic::produce::parse_position;
 use crate::topic::{Topic, TopicContext};
@@ -35,9 +35,9 @@ const OPEN_RUNS: usize = 8;
 /// Entries that are consecutive both locally and in their source ledger: the first index in the
 /// page, the count, and the first entry id in the source.
 #[derive(Copy, Clone, Serialize, Deserialize)]
-struct Span(u16, u16, u32);
+struct OriginSpan(u16, u16, u32);
 
-impl Span {
+impl OriginSpan {
     fn here(self) -> Range<u32> {
         self.0.into()..u32::from(self.0) + u32::from(self.1)
     }
@@ -49,20 +49,20 @@ impl Span {
 
 /// A page's entries from one source ledger, in source order.
 #[derive(Clone, Serialize, Deserialize)]
-struct Run {
-    source: Source,
+struct OriginRun {
+    source: OriginLedger,
     bounds: Range<u32>,
-    spans: Vec<Span>,
+    spans: Vec<OriginSpan>,
 }
 
-impl Run {
+impl OriginRun {
     /// Translates the parts of `range` that this run covers from local to source entry ids or back,
     /// as selected by `from` and `to`.
     fn translate(
         &self,
         range: Range<u32>,
-        from: fn(Span) -> Range<u32>,
-        to: fn(Span) -> Range<u32>,
+        from: fn(OriginSpan) -> Range<u32>,
+        to: fn(OriginSpan) -> Range<u32>,
     ) -> impl Iterator<Item = Range<u32>> {
         let rest = self.spans.iter().skip(
             self.spans
@@ -77,7 +77,7 @@ impl Run {
     }
 
     /// Returns the ranges of source entries that a marker acknowledges within this run's bounds.
-    fn named_by(&self, acks: &Acks) -> impl Iterator<Item = Range<u32>> {
+    fn named_by(&self, acks: &ReplicatedAcks) -> impl Iterator<Item = Range<u32>> {
         acks.sources
             .iter()
             .flat_map(|it| it.among(&self.source, self.bounds.clone()))
@@ -86,11 +86,11 @@ impl Run {
 
 /// The origins of [`PAGE_ENTRIES`] consecutive entries of a ledger.
 #[derive(Clone, Serialize, Deserialize)]
-pub(super) struct Page {
+pub(super) struct OriginPage {
     first: Position,
     /// The number of entries that have been read into the page.
     len: u16,
-    runs: Vec<Run>,
+    runs: Vec<OriginRun>,
     /// Markers and aborted entries, which no consumer gets.
     hidden: Vec<Range<u16>>,
     /// Whether the page is only an outline: its runs have bounds but no spans.
@@ -109,10 +109,10 @@ pub(super) fn last_of_page(at: Position) -> Position {
 
 /// Returns the source ledger and entry id of a replicated entry, or `None` if it has none, as with
 /// Pulsar before 4.0.4.
-pub(super) fn origin_of_copy(entry: &Entry<'_>, cluster: &[u8]) -> Option<(Source, i64)> {
+pub(super) fn origin_of_copy(entry: &Entry<'_>, cluster: &[u8]) -> Option<(OriginLedger, i64)> {
     let at = parse_position(entry.property_values(SOURCE_POSITION).last()?)?;
     Some((
-        Source::new(
+        OriginLedger::new(
             cluster,
             at.ledger,
             source_stamp(entry.metadata?).unwrap_or(0),
@@ -122,23 +122,23 @@ pub(super) fn origin_of_copy(entry: &Entry<'_>, cluster: &[u8]) -> Option<(Sourc
 }
 
 /// Returns the identity of a local ledger as other clusters know it.
-pub(super) fn own_source(topic: &Topic, cx: &TopicContext<'_>, ledger: i64) -> Source {
+pub(super) fn own_source(topic: &Topic, cx: &TopicContext<'_>, ledger: i64) -> OriginLedger {
     let opened_ms = topic
         .state
         .ledgers
         .starting_at(ledger)
         .next()
         .map_or(0, |it| it.opened_ms);
-    Source::new(
+    OriginLedger::new(
         cx.engine.settings.cluster_name.as_bytes(),
         ledger,
         stamp(topic.state.created_ms, opened_ms),
     )
 }
 
-impl Page {
+impl OriginPage {
     fn new(first: Position) -> Self {
-        Page {
+        OriginPage {
             first,
             len: 0,
             runs: Vec::new(),
@@ -158,9 +158,9 @@ impl Page {
 
     fn bytes(&self) -> usize {
         let spans: usize = self.runs.iter().map(|it| it.spans.capacity()).sum();
-        2 * size_of::<Page>()
-            + self.runs.capacity() * size_of::<Run>()
-            + spans * size_of::<Span>()
+        2 * size_of::<OriginPage>()
+            + self.runs.capacity() * size_of::<OriginRun>()
+            + spans * size_of::<OriginSpan>()
             + self.hidden.capacity() * size_of::<Range<u16>>()
     }
 
@@ -174,7 +174,7 @@ impl Page {
     fn read(&mut self, topic: &Topic, cx: &mut TopicContext<'_>, through: Position) -> Poll<()> {
         let (own, mut hint) = (
             own_source(topic, cx, self.first.ledger),
-            ReadHint::default(),
+            SequentialReadHint::default(),
         );
         for count in 1_usize.. {
             let next = topic.state.ledgers.next(self.at(self.len).before());
@@ -185,11 +185,15 @@ impl Page {
                 return Poll::Pending;
             }
             self.len = self.index(at) as u16;
-            match cx.commits.log.read_kept(&topic.state, at, &mut hint) {
-                Read::Miss => return Poll::Pending,
+            match cx
+                .commits
+                .log
+                .read_skipping_lost(&topic.state, at, &mut hint)
+            {
+                LogEntryRead::Miss => return Poll::Pending,
                 _ if topic.state.aborted(at).is_some() => self.add_hidden(),
-                Read::Entry(data) => _ = self.add(&data, own),
-                Read::Gone | Read::Corrupt => {}
+                LogEntryRead::Entry(data) => _ = self.add(&data, own),
+                LogEntryRead::Gone | LogEntryRead::Corrupt => {}
             }
             self.len += 1;
         }
@@ -205,7 +209,7 @@ impl Page {
 
     /// Adds an entry's origin to the page. Returns `None` if the entry has no origin that other
     /// clusters would know.
-    fn add(&mut self, data: &[u8], own: Source) -> Option<()> {
+    fn add(&mut self, data: &[u8], own: OriginLedger) -> Option<()> {
         self.unstored += 1 + (data.len() >> 12);
         let entry = Entry::parse(data).ok()?;
         let metadata = entry.metadata_view()?;
@@ -218,7 +222,7 @@ impl Page {
             None => (own, self.at(self.len).entry),
         };
         (source.earliest_ms, source.latest_ms) = (metadata.publish_time, metadata.publish_time);
-        let span = Span(
+        let span = OriginSpan(
             self.len,
             1,
             number.try_into().ok().filter(|it| *it < u32::MAX)?,
@@ -226,7 +230,7 @@ impl Page {
         let mut open = self.runs.iter_mut().rev().take(OPEN_RUNS);
         let Some(run) = open.find(|it| it.source.key() == source.key() && it.bounds.end <= span.2)
         else {
-            self.runs.push(Run {
+            self.runs.push(OriginRun {
                 source,
                 bounds: span.there(),
                 spans: vec![span],
@@ -250,27 +254,28 @@ impl Page {
         &self,
         first: Position,
         last: Position,
-    ) -> impl Iterator<Item = (Source, Range<u32>)> {
+    ) -> impl Iterator<Item = (OriginLedger, Range<u32>)> {
         let range = self.index(first)..self.index(last) + 1;
         self.runs.iter().flat_map(move |run| {
-            run.translate(range.clone(), Span::here, Span::there)
+            run.translate(range.clone(), OriginSpan::here, OriginSpan::there)
                 .map(|it| (run.source, it))
         })
     }
 
     /// Returns whether the page may contain entries that `acks` names. Also works on a page reduced
     /// to its outline.
-    pub(super) fn may_have(&self, acks: &Acks) -> bool {
+    pub(super) fn may_have(&self, acks: &ReplicatedAcks) -> bool {
         self.runs
             .iter()
             .any(|run| run.named_by(acks).next().is_some())
     }
 
     /// Returns the local positions of the page's entries that a marker acknowledges, in order.
-    pub(super) fn find(&self, acks: &Acks) -> Vec<Position> {
+    pub(super) fn find(&self, acks: &ReplicatedAcks) -> Vec<Position> {
         let of_run = |run| {
-            Run::named_by(run, acks)
-                .flat_map(move |it| Run::translate(run, it, Span::there, Span::here))
+            OriginRun::named_by(run, acks).flat_map(move |it| {
+                OriginRun::translate(run, it, OriginSpan::there, OriginSpan::here)
+            })
         };
         let mut found = vela_log::PositionSet::new();
         for range in self.runs.iter().flat_map(of_run) {
@@ -297,21 +302,21 @@ impl Page {
 }
 
 /// A topic's cache of entry origins: pages keyed by their first position.
-pub(super) struct Origins {
-    pages: BTreeMap<Position, Page>,
+pub(super) struct OriginCache {
+    pages: BTreeMap<Position, OriginPage>,
     /// The page that was read last. It is never reduced to an outline.
     current: Position,
     charge: Charge,
 }
 
-impl Origins {
+impl OriginCache {
     pub(super) fn load(topic: &Topic, account: &Account) -> Self {
-        let pages: Vec<Page> = store::all(&topic.state, store::PAGES);
+        let pages: Vec<OriginPage> = store::all(&topic.state, store::PAGES);
         let (owner, bytes) = (
             Owner::tenant(topic.name.tenant()),
-            pages.iter().map(Page::bytes).sum::<usize>(),
+            pages.iter().map(OriginPage::bytes).sum::<usize>(),
         );
-        Origins {
+        OriginCache {
             pages: pages.into_iter().map(|it| (it.first, it)).collect(),
             current: Position::EARLIEST,
             charge: account.charge(Kind::Acknowledgments, owner, bytes as u64),
@@ -327,13 +332,13 @@ impl Origins {
         page.map_or(at, |it| it.at(it.len).max(at))
     }
 
-    fn take(&mut self, first: Position) -> Option<Page> {
+    fn take(&mut self, first: Position) -> Option<OriginPage> {
         let page = self.pages.remove(&first)?;
         self.charge.set(self.charge.bytes() - page.bytes() as u64);
         Some(page)
     }
 
-    fn put(&mut self, page: Page) -> &Page {
+    fn put(&mut self, page: OriginPage) -> &OriginPage {
         self.charge.set(self.charge.bytes() + page.bytes() as u64);
         self.pages.entry(page.first).or_insert(page)
     }
@@ -342,14 +347,14 @@ impl Origins {
     /// position.
     pub(super) fn page(
         &mut self,
-        (topic, store): (&mut Topic, &mut Store),
+        (topic, store): (&mut Topic, &mut ReplicatedSubsStore),
         cx: &mut TopicContext<'_>,
         through: Position,
         with_spans: bool,
-    ) -> Poll<&Page> {
+    ) -> Poll<&OriginPage> {
         let first = first_of_page(through);
         let known = self.take(first).filter(|it| !(with_spans && it.is_outline));
-        let mut page = known.unwrap_or_else(|| Page::new(first));
+        let mut page = known.unwrap_or_else(|| OriginPage::new(first));
         let before = page.len;
         let progress = page.read(topic, cx, through);
         let has_room = store.may_grow(&cx.engine.account);
@@ -381,7 +386,7 @@ impl Origins {
     /// Drops the pages before that of a position.
     pub(super) fn forget_before(
         &mut self,
-        (topic, store): (&mut Topic, &mut Store),
+        (topic, store): (&mut Topic, &mut ReplicatedSubsStore),
         cx: &mut TopicContext<'_>,
         at: Position,
     ) {

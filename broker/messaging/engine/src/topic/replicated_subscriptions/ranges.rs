@@ -15,7 +15,7 @@ const SOURCE_WEIGHT: usize = 8;
 
 /// A ledger of the cluster in which entries were published.
 #[derive(Copy, Clone, Eq, PartialEq, Message, Serialize, Deserialize)]
-pub(super) struct Source {
+pub(super) struct OriginLedger {
     /// The hash of the cluster's name.
     #[prost(fixed32, tag = "1")]
     pub(super) cluster: u32,
@@ -33,10 +33,10 @@ pub(super) struct Source {
     pub(super) latest_ms: u64,
 }
 
-impl Source {
+impl OriginLedger {
     /// Creates a source ledger identity that matches entries of any publish time.
     pub(super) fn new(cluster: &[u8], ledger: i64, stamp: u64) -> Self {
-        Source {
+        OriginLedger {
             cluster: crate::murmur::murmur3(cluster),
             ledger,
             stamp,
@@ -49,12 +49,12 @@ impl Source {
         (self.cluster, self.ledger, self.stamp)
     }
 
-    pub(super) fn widen(&mut self, other: &Source) {
+    pub(super) fn widen(&mut self, other: &OriginLedger) {
         self.earliest_ms = self.earliest_ms.min(other.earliest_ms);
         self.latest_ms = self.latest_ms.max(other.latest_ms);
     }
 
-    fn is_same(&self, other: &Source) -> bool {
+    fn is_same(&self, other: &OriginLedger) -> bool {
         (self.cluster, self.ledger) == (other.cluster, other.ledger)
             && match self.stamp.min(other.stamp) {
                 0 => self.earliest_ms <= other.latest_ms && other.earliest_ms <= self.latest_ms,
@@ -63,7 +63,7 @@ impl Source {
     }
 
     /// Returns whether this is an earlier ledger of the same source topic as `other`.
-    fn precedes(&self, other: &Source) -> bool {
+    fn precedes(&self, other: &OriginLedger) -> bool {
         self.cluster == other.cluster
             && self.ledger < other.ledger
             && match self.stamp.min(other.stamp) {
@@ -75,9 +75,9 @@ impl Source {
 
 /// Ranges of entries of one source ledger, in ascending order.
 #[derive(Clone, Eq, PartialEq, Message)]
-pub(super) struct SourceRanges {
+pub(super) struct OriginRanges {
     #[prost(message, required, tag = "1")]
-    pub(super) source: Source,
+    pub(super) source: OriginLedger,
     /// The first entry of each range, and the one after its last.
     #[prost(uint32, repeated, tag = "2")]
     bounds: Vec<u32>,
@@ -89,17 +89,17 @@ pub(super) struct SourceRanges {
     since_entry: u32,
 }
 
-impl SourceRanges {
+impl OriginRanges {
     /// Creates the ranges for a source topic's entries after `after` and before entry `end` of the
     /// ledger `source`.
-    pub(super) fn between(after: Position, source: Source, end: u32) -> Self {
+    pub(super) fn between(after: Position, source: OriginLedger, end: u32) -> Self {
         let since_entry = (after.entry + 1) as u32;
         let start = if after.ledger == source.ledger {
             since_entry.min(end)
         } else {
             0
         };
-        SourceRanges {
+        OriginRanges {
             source,
             bounds: vec![start, end],
             since_ledger: Some(after.ledger),
@@ -110,7 +110,7 @@ impl SourceRanges {
     /// Returns the parts of `entries`, in the ledger `source`, that these ranges include.
     pub(super) fn among(
         &self,
-        source: &Source,
+        source: &OriginLedger,
         entries: Range<u32>,
     ) -> impl Iterator<Item = Range<u32>> {
         let since = self
@@ -144,7 +144,7 @@ impl SourceRanges {
 /// The meaning of the entry ranges in an acknowledgment marker.
 #[derive(Copy, Clone, Eq, PartialEq, Debug, Enumeration)]
 #[repr(i32)]
-pub(super) enum AckKind {
+pub(super) enum ReplicatedAckKind {
     /// The entries were acknowledged at some earlier time. This does not undo a seek in the
     /// receiving cluster.
     Repeated = 0,
@@ -157,28 +157,29 @@ pub(super) enum AckKind {
 
 /// The acknowledgments that an update marker carries for its subscription.
 #[derive(Clone, Eq, PartialEq, Message)]
-pub(super) struct Acks {
-    #[prost(enumeration = "AckKind", tag = "1")]
+pub(super) struct ReplicatedAcks {
+    #[prost(enumeration = "ReplicatedAckKind", tag = "1")]
     kind: i32,
     /// Whether the receiver is asked to send all of its acknowledgments.
     #[prost(bool, tag = "2")]
     pub(super) asks: bool,
     #[prost(message, repeated, tag = "3")]
-    pub(super) sources: Vec<SourceRanges>,
+    pub(super) sources: Vec<OriginRanges>,
 }
 
-impl Acks {
-    pub(super) fn new(kind: AckKind) -> Self {
-        Acks {
+impl ReplicatedAcks {
+    pub(super) fn new(kind: ReplicatedAckKind) -> Self {
+        ReplicatedAcks {
             kind: kind.into(),
-            ..Acks::default()
+            ..ReplicatedAcks::default()
         }
     }
 
     /// Returns whether the acknowledgments are well-formed and of a known kind. Others are ignored,
     /// since they may come from a later release.
     pub(super) fn is_valid(&self) -> bool {
-        AckKind::is_valid(self.kind) && self.sources.iter().all(|it| it.bounds.is_sorted())
+        ReplicatedAckKind::is_valid(self.kind)
+            && self.sources.iter().all(|it| it.bounds.is_sorted())
     }
 
     pub(super) fn is_full(&self) -> bool {
@@ -192,7 +193,7 @@ impl Acks {
     /// Removes the acknowledgments that Vela 0.3.0 inferred for entries that it had trimmed. A
     /// restore may have lost some of those entries unread.
     pub(super) fn remove_inferred(&mut self) {
-        let is_start = self.kind() == AckKind::Start;
+        let is_start = self.kind() == ReplicatedAckKind::Start;
         self.sources
             .retain(|it| is_start || it.since_ledger.is_none());
     }
@@ -209,16 +210,16 @@ impl Acks {
             .sum()
     }
 
-    pub(super) fn push(&mut self, source: Source, entries: Range<u32>) {
-        let continues = |it: &&mut SourceRanges| {
+    pub(super) fn push(&mut self, source: OriginLedger, entries: Range<u32>) {
+        let continues = |it: &&mut OriginRanges| {
             it.source.key() == source.key() && it.bounds.last() <= Some(&entries.start)
         };
         let Some(known) = self.sources.iter_mut().rfind(continues) else {
             let bounds = vec![entries.start, entries.end];
-            return self.sources.push(SourceRanges {
+            return self.sources.push(OriginRanges {
                 source,
                 bounds,
-                ..SourceRanges::default()
+                ..OriginRanges::default()
             });
         };
         known.source.widen(&source);
@@ -232,9 +233,9 @@ impl Acks {
 /// Extra fields in Pulsar's `ReplicatedSubscriptionsUpdate`, which Pulsar and older Vela releases
 /// ignore.
 #[derive(Message)]
-pub(super) struct Extension {
+pub(super) struct UpdateMarkerExtension {
     #[prost(message, optional, tag = "100")]
-    pub(super) acks: Option<Acks>,
+    pub(super) acks: Option<ReplicatedAcks>,
     #[prost(uint64, optional, tag = "101")]
     pub(super) generation: Option<u64>,
 }

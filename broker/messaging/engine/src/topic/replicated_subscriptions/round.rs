@@ -6,13 +6,13 @@
 use serde::{Deserialize, Serialize};
 use vela_log::Position;
 
-use super::marker::{Positions, position_of};
+use super::marker::{ClusterPositions, position_of};
 
 const ECHO: &str = "-echo";
 
 /// Identifies a snapshot request. Its number and time increase with each request of a topic.
 #[derive(Copy, Clone, Default, Serialize, Deserialize)]
-pub(super) struct RequestId {
+pub(super) struct SnapshotRequestId {
     number: u64,
     pub(super) wall_ms: u64,
     /// Whether the request was triggered only by another cluster's new messages. Such a request
@@ -20,9 +20,9 @@ pub(super) struct RequestId {
     pub(super) is_echo: bool,
 }
 
-impl RequestId {
+impl SnapshotRequestId {
     pub(super) fn next(self, wall_ms: u64, is_echo: bool) -> Self {
-        RequestId {
+        SnapshotRequestId {
             number: self.number + 1,
             wall_ms: wall_ms.max(self.wall_ms + 1),
             is_echo,
@@ -35,7 +35,7 @@ impl RequestId {
             .trim_end_matches(ECHO)
             .strip_prefix("vela-")?
             .split_once('-')?;
-        Some(RequestId {
+        Some(SnapshotRequestId {
             number: number.parse().ok()?,
             wall_ms: wall_ms.parse().ok()?,
             is_echo: id.ends_with(ECHO),
@@ -49,7 +49,7 @@ impl RequestId {
     }
 }
 
-impl std::fmt::Display for RequestId {
+impl std::fmt::Display for SnapshotRequestId {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let echo = if self.is_echo { ECHO } else { "" };
         write!(f, "vela-{}-{}{echo}", self.number, self.wall_ms)
@@ -57,26 +57,26 @@ impl std::fmt::Display for RequestId {
 }
 
 #[derive(Serialize, Deserialize)]
-pub(super) struct Round {
+pub(super) struct SnapshotRound {
     pub(super) is_echo: bool,
     /// Responses to requests from this time on are accepted. Repeating a request does not change
     /// the time, so late responses still count.
     asked_ms: Option<u64>,
-    answers: Positions,
+    answers: ClusterPositions,
     /// The answers to the first request, once the second is due.
-    first: Option<Positions>,
+    first: Option<ClusterPositions>,
 }
 
 /// The next action of a snapshot round.
-pub(super) enum Step {
+pub(super) enum SnapshotRoundStep {
     Ask,
     Wait,
-    Done(Positions),
+    Done(ClusterPositions),
 }
 
-impl Round {
+impl SnapshotRound {
     pub(super) fn new(is_echo: bool) -> Self {
-        Round {
+        SnapshotRound {
             is_echo,
             asked_ms: None,
             answers: Vec::new(),
@@ -84,13 +84,18 @@ impl Round {
         }
     }
 
-    pub(super) fn asked(&mut self, id: RequestId) {
+    pub(super) fn asked(&mut self, id: SnapshotRequestId) {
         self.asked_ms.get_or_insert(id.wall_ms);
     }
 
     /// Records a cluster's response. Returns `false` if it is stale or a duplicate; a replicator
     /// may send a marker twice.
-    pub(super) fn answered(&mut self, id: RequestId, cluster: &str, position: Position) -> bool {
+    pub(super) fn answered(
+        &mut self,
+        id: SnapshotRequestId,
+        cluster: &str,
+        position: Position,
+    ) -> bool {
         let counts = self.asked_ms.is_some_and(|ms| id.wall_ms >= ms)
             && position_of(&self.answers, cluster).is_none();
         if counts {
@@ -99,24 +104,24 @@ impl Round {
         counts
     }
 
-    pub(super) fn step(&mut self, targets: &[&str]) -> Step {
+    pub(super) fn step(&mut self, targets: &[&str]) -> SnapshotRoundStep {
         self.answers.retain(|it| targets.contains(&it.0.as_str()));
         if self.asked_ms.is_none() {
-            return Step::Ask;
+            return SnapshotRoundStep::Ask;
         }
         if self.answers.len() < targets.len() {
-            return Step::Wait;
+            return SnapshotRoundStep::Wait;
         }
         let answers = std::mem::take(&mut self.answers);
         match self.first.take() {
             Some(mut first) => {
                 first.retain(|it| targets.contains(&it.0.as_str()));
-                Step::Done(first)
+                SnapshotRoundStep::Done(first)
             }
-            None if targets.len() == 1 => Step::Done(answers),
+            None if targets.len() == 1 => SnapshotRoundStep::Done(answers),
             None => {
                 (self.first, self.asked_ms) = (Some(answers), None);
-                Step::Ask
+                SnapshotRoundStep::Ask
             }
         }
     }

@@ -1,9 +1,9 @@
 //! The snapshots that a topic's replicated subscriptions have yet to pass.
 
 use serde::{Deserialize, Serialize};
-use vela_log::{Ledgers, Position};
+use vela_log::{Position, TopicLedgers};
 
-use super::marker::{Positions, position_of};
+use super::marker::{ClusterPositions, position_of};
 
 /// Snapshots that a topic keeps for each replicated subscription. Beyond that they are thinned out.
 const PER_SUBSCRIPTION_MAX: usize = 30;
@@ -13,27 +13,27 @@ const PER_TOPIC_MAX: usize = 1024;
 /// A mapping between cluster positions: all messages that the other clusters had up to `positions`,
 /// and replicated here, lie at or before `local`.
 #[derive(Serialize, Deserialize)]
-pub(super) struct Snapshot {
+pub(super) struct ReplicatedSubSnapshot {
     pub(super) local: Position,
-    pub(super) positions: Positions,
+    pub(super) positions: ClusterPositions,
     /// The time of the last request sent for this snapshot.
     pub(super) asked_ms: u64,
 }
 
 /// A topic's snapshots in log order. Methods that remove snapshots return their local positions.
-pub(super) struct Snapshots(Vec<Snapshot>);
+pub(super) struct ReplicatedSubSnapshots(Vec<ReplicatedSubSnapshot>);
 
-impl Snapshots {
-    pub(super) fn new(mut all: Vec<Snapshot>) -> Self {
+impl ReplicatedSubSnapshots {
+    pub(super) fn new(mut all: Vec<ReplicatedSubSnapshot>) -> Self {
         all.sort_unstable_by_key(|it| it.local);
-        Snapshots(all)
+        ReplicatedSubSnapshots(all)
     }
 
     fn passed(&self, cursor: Position) -> usize {
         self.0.partition_point(|it| it.local <= cursor)
     }
 
-    pub(super) fn newest_passed(&self, cursor: Position) -> Option<&Snapshot> {
+    pub(super) fn newest_passed(&self, cursor: Position) -> Option<&ReplicatedSubSnapshot> {
         self.0.get(self.passed(cursor).checked_sub(1)?)
     }
 
@@ -51,7 +51,7 @@ impl Snapshots {
             > Some(position)
     }
 
-    pub(super) fn push(&mut self, snapshot: Snapshot) {
+    pub(super) fn push(&mut self, snapshot: ReplicatedSubSnapshot) {
         self.0.pop_if(|last| last.local == snapshot.local);
         self.0.push(snapshot);
     }
@@ -65,13 +65,14 @@ impl Snapshots {
     pub(super) fn thin(
         &mut self,
         cursors: &[Position],
-        ledgers: &Ledgers,
+        ledgers: &TopicLedgers,
         has_memory: bool,
     ) -> Option<Position> {
         if has_memory && self.0.len() <= PER_TOPIC_MAX.min(PER_SUBSCRIPTION_MAX * cursors.len()) {
             return None;
         }
-        let behind = |it: &Snapshot| cursors.partition_point(|cursor| *cursor < it.local);
+        let behind =
+            |it: &ReplicatedSubSnapshot| cursors.partition_point(|cursor| *cursor < it.local);
         let run = self
             .0
             .chunk_by(|a, b| behind(a) == behind(b))

@@ -5,9 +5,9 @@ use std::task::{Poll, ready};
 
 use vela_log::Position;
 
-use super::controller::Controller;
+use super::controller::ReplicatedSubsController;
 use super::origins::{last_of_page, own_source};
-use super::ranges::{AckKind, Acks, Source, SourceRanges};
+use super::ranges::{OriginLedger, OriginRanges, ReplicatedAckKind, ReplicatedAcks};
 use super::unconsumed;
 use crate::keys::SubscriptionKey;
 use crate::topic::produce::marks;
@@ -19,22 +19,22 @@ const SEARCHED_MAX: u64 = 32_768;
 /// Maximum number of origin clusters for which a start is reported.
 const ORIGINS_MAX: usize = 16;
 
-pub(super) struct StartSearch {
+pub(super) struct BacklogStartSearch {
     /// The mark-delete position, the last entry that was searched, and the end of the log when the search began.
     passed: Position,
     after: Position,
     end: Position,
     /// For each origin not yet found in the backlog: all of its entries that the topic had when the
     /// search began.
-    missing: Vec<SourceRanges>,
+    missing: Vec<OriginRanges>,
     /// For each origin that was found: all of its entries before the first one in the backlog.
-    found: Vec<SourceRanges>,
+    found: Vec<OriginRanges>,
 }
 
-fn before(source: Source, entry: i64) -> SourceRanges {
-    SourceRanges::between(
+fn before(source: OriginLedger, entry: i64) -> OriginRanges {
+    OriginRanges::between(
         Position::EARLIEST,
-        Source {
+        OriginLedger {
             earliest_ms: 0,
             ..source
         },
@@ -42,13 +42,13 @@ fn before(source: Source, entry: i64) -> SourceRanges {
     )
 }
 
-impl StartSearch {
+impl BacklogStartSearch {
     pub(super) fn new(topic: &Topic, cx: &TopicContext<'_>, key: SubscriptionKey) -> Self {
         let (passed, ledgers) = (
             topic.subs[key].mark_delete(&topic.state),
             &topic.state.ledgers,
         );
-        let mut this = StartSearch {
+        let mut this = BacklogStartSearch {
             passed,
             after: passed,
             end: ledgers.last().unwrap_or(passed),
@@ -64,7 +64,7 @@ impl StartSearch {
                 .filter(|it| marks::is_in_order(&topic.state, it.0));
             this.missing.extend(ends.map(|(cluster, at, stamp)| {
                 before(
-                    Source::new(cluster.as_bytes(), at.ledger, stamp),
+                    OriginLedger::new(cluster.as_bytes(), at.ledger, stamp),
                     at.entry + 1,
                 )
             }));
@@ -74,7 +74,7 @@ impl StartSearch {
 
     pub(super) fn poll(
         &mut self,
-        this: &mut Controller,
+        this: &mut ReplicatedSubsController,
         topic: &mut Topic,
         cx: &mut TopicContext<'_>,
     ) -> Poll<()> {
@@ -94,7 +94,7 @@ impl StartSearch {
             if first > topic.confirmed {
                 return Poll::Pending;
             }
-            let last = last_of_page(first).min(topic.readable()).min(self.end);
+            let last = last_of_page(first).min(topic.last_readable()).min(self.end);
             if last < first {
                 break;
             }
@@ -113,8 +113,8 @@ impl StartSearch {
 
     /// Returns the acknowledgments that tell another cluster where its copy of the subscription
     /// starts.
-    pub(super) fn finish(&self) -> Acks {
-        let mut start = Acks::new(AckKind::Start);
+    pub(super) fn finish(&self) -> ReplicatedAcks {
+        let mut start = ReplicatedAcks::new(ReplicatedAckKind::Start);
         start.sources.clone_from(&self.found);
         start
     }

@@ -62,13 +62,13 @@ fn bytes(state: &TopicState, key: &str) -> u64 {
     value.map_or(0, |value| 2 * cost::pair(key, value.len()))
 }
 
-pub(super) struct Store(Charge);
+pub(super) struct ReplicatedSubsStore(Charge);
 
-impl Store {
+impl ReplicatedSubsStore {
     pub(super) fn new(topic: &Topic, account: &Account) -> Self {
         let stored = keys(&topic.state, PREFIX).map(|key| bytes(&topic.state, key));
         let owner = Owner::tenant(topic.name.tenant());
-        Store(account.charge(Kind::Acknowledgments, owner, stored.sum()))
+        ReplicatedSubsStore(account.charge(Kind::Acknowledgments, owner, stored.sum()))
     }
 
     pub(super) fn may_grow(&self, account: &Account) -> bool {

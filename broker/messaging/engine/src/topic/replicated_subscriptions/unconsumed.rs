@@ -5,7 +5,7 @@
 use vela_log::replicators::{position_property, position_value};
 use vela_log::{CursorId, Position, TopicState, given_up};
 
-use super::controller::Member;
+use super::controller::ReplicatedSubState;
 use super::store;
 use crate::keys::SubscriptionKey;
 use crate::subscription::roles;
@@ -45,7 +45,7 @@ pub(crate) fn begin(topic: &mut Topic, cx: &mut TopicContext<'_>) -> bool {
         return false;
     }
     let has_led = |cursor| {
-        store::get::<Member>(&topic.state, &store::member_key(cursor))
+        store::get::<ReplicatedSubState>(&topic.state, &store::member_key(cursor))
             .is_some_and(|it| it.leads && it.sent > Some(0))
     };
     let cursors = topic
@@ -66,7 +66,7 @@ pub(crate) fn begin(topic: &mut Topic, cx: &mut TopicContext<'_>) -> bool {
 
 /// Records that backlogs are about to be discarded up to `to`.
 pub(crate) fn discarding(topic: &mut Topic, cx: &mut TopicContext<'_>, to: Position) {
-    raise(topic, cx, DISCARDED, to.min(topic.readable()));
+    raise(topic, cx, DISCARDED, to.min(topic.last_readable()));
 }
 
 /// Records that a cursor starts after `at`, so that earlier entries do not count as consumed.

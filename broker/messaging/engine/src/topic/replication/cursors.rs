@@ -7,13 +7,13 @@ use vela_log::{CursorRole, Position};
 use super::{find, reading};
 use crate::admin::SubscriptionRequest;
 use crate::admin::replication::cursor_name;
-use crate::context::Context;
+use crate::context::EngineContext;
 use crate::keys::SubscriptionKey;
 use crate::metadata::replication;
 use crate::name::TopicName;
 use crate::subscription::Subscription;
 use crate::subscription::replicator::Replicator;
-use crate::topic::consume::cursor::{self, Disconnect};
+use crate::topic::consume::cursor::{self, DisconnectReason};
 use crate::topic::{Topic, TopicContext};
 
 /// The property of a replicator's cursor that records its initial mark-delete position.
@@ -32,7 +32,7 @@ pub(crate) fn start(topic: &Topic, cluster: &str) -> Option<Position> {
 
 /// The clusters for which a topic of this name gets replicators.
 pub(crate) fn wanted<'a>(
-    cx: &'a Context,
+    cx: &'a EngineContext,
     name: &TopicName,
 ) -> impl Iterator<Item = &'a str> + use<'a> {
     replication::of_topic(&cx.metadata, name).targets(&cx.settings.cluster_name)
@@ -80,7 +80,7 @@ fn create(topic: &mut Topic, cx: &mut TopicContext<'_>, cluster: &str) {
     }
     let start = match cx.engine.settings.replication_start_at {
         ReplicationStart::Earliest => Position::EARLIEST,
-        ReplicationStart::Latest => topic.readable(),
+        ReplicationStart::Latest => topic.last_readable(),
     };
     let properties = [
         (TARGET_PROPERTY.to_owned(), cluster.to_owned()),
@@ -100,7 +100,7 @@ fn delete(topic: &mut Topic, cx: &mut TopicContext<'_>, key: SubscriptionKey) {
     if entries > 0 {
         tracing::warn!(topic = %topic.name, cluster, entries, "the cluster was removed from the replication list: its backlog will not be replicated");
     }
-    topic.disconnect_consumers(cx, key, None, Disconnect::End);
+    topic.disconnect_consumers(cx, key, None, DisconnectReason::End);
     super::target::forget(topic, cx, key);
     topic.delete_subscription(cx, key);
 }

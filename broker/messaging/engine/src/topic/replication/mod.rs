@@ -62,7 +62,7 @@ pub(crate) fn stats(topic: &mut Topic, now: Now) -> BTreeMap<String, ReplicatorS
             outbound: None,
         };
         Some((
-            message::Replicator::source(&producer.name)?.to_owned(),
+            message::ReplicatorDedupMode::source(&producer.name)?.to_owned(),
             stats,
         ))
     });
@@ -102,7 +102,7 @@ pub(super) fn report_foreign(topic: &Topic, cx: &mut super::TopicContext<'_>, su
     cx.engine
         .counters
         .lapses
-        .report(crate::lapses::Lapse::ForeignIds, subject, cx.now);
+        .report(crate::lapses::DroppedGuarantee::ForeignIds, subject, cx.now);
 }
 
 #[inline(never)]

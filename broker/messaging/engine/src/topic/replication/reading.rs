@@ -9,15 +9,15 @@ use std::sync::Arc;
 use vela_proto::ServerError;
 
 use super::{cursors, find};
-use crate::admin::replication::{CURSOR_PREFIX, Report, Wanted};
+use crate::admin::replication::{CURSOR_PREFIX, PendingReplicator, ReplicatorReport};
 use crate::discards::Discard;
 use crate::keys::SubscriptionKey;
 use crate::message::OpenConsumer;
-use crate::subscription::dispatch::Dispatched;
-use crate::subscription::replicator::dispatch::Pass;
+use crate::subscription::dispatch::DispatchOutcome;
+use crate::subscription::replicator::dispatch::ReplicatorPass;
 use crate::timers::TopicTimer;
-use crate::topic::clients::OpenError;
-use crate::topic::consume::cursor::Disconnect;
+use crate::topic::clients::ClientOpenError;
+use crate::topic::consume::cursor::DisconnectReason;
 use crate::topic::{Topic, TopicContext, discards};
 
 /// Interval at which a replicator repeats its request for a reader, in milliseconds.
@@ -32,7 +32,7 @@ pub(crate) fn admit(
     topic: &mut Topic,
     cx: &mut TopicContext<'_>,
     open: &mut OpenConsumer,
-) -> Result<(), OpenError> {
+) -> Result<(), ClientOpenError> {
     if let Some(text) = topic.deletion_refusal() {
         return Err((ServerError::ServiceNotReady, text));
     }
@@ -58,7 +58,7 @@ pub(crate) fn admit(
 
 /// Handles a status report from the replication sender. The replicator may have been deleted
 /// meanwhile.
-pub(crate) fn report(topic: &mut Topic, cx: &mut TopicContext<'_>, report: Report) {
+pub(crate) fn report(topic: &mut Topic, cx: &mut TopicContext<'_>, report: ReplicatorReport) {
     cx.engine.counters.messages_dropped += report.dropped;
     if let Some(key) = find(topic, &report.cluster)
         && let Some(replicator) = &mut topic.subs[key].replicator
@@ -103,7 +103,7 @@ pub(crate) fn dispatch(
         if end_needless_wait(topic, key) {
             // Disconnect the replication sender, so that it does not wait out its backoff for an
             // entry that is gone.
-            topic.disconnect_consumers(cx, key, None, Disconnect::Seek);
+            topic.disconnect_consumers(cx, key, None, DisconnectReason::Seek);
         }
         if topic.is_persistent() {
             read_on(topic, cx, key);
@@ -123,7 +123,7 @@ fn read_on(topic: &mut Topic, cx: &mut TopicContext<'_>, key: SubscriptionKey) {
     let sub = &mut subs[key];
     cx.limits.dispatch.begin_pass(cx.engine, sub, &log, now);
     let expired_before = sub.expired.total();
-    let pass = Pass {
+    let pass = ReplicatorPass {
         cx: cx.engine,
         log,
         sub,
@@ -132,7 +132,7 @@ fn read_on(topic: &mut Topic, cx: &mut TopicContext<'_>, key: SubscriptionKey) {
         now,
         unreadable: 0,
     };
-    let Dispatched {
+    let DispatchOutcome {
         mut again,
         trims,
         unreadable,
@@ -160,7 +160,7 @@ fn ask_for_reader(topic: &mut Topic, cx: &mut TopicContext<'_>, key: Subscriptio
         && !replicator.has_timer
         && (replicator.has_work() || !topic.is_persistent())
     {
-        let wanted = Wanted {
+        let wanted = PendingReplicator {
             topic: topic.name.clone(),
             cluster: Arc::clone(&replicator.cluster),
         };

@@ -5,14 +5,14 @@ use vela_base::format::Feature;
 use vela_log::{CursorId, Position, TopicState};
 
 use super::{find, listed};
-use crate::Context;
-use crate::admin::diagnosis::{Cause, ReplicatorCause, Severity, Wait};
-use crate::admin::replication::Greeting;
-use crate::admin::{Answer, Responder};
+use crate::EngineContext;
+use crate::admin::diagnosis::{DiagnosedWait, ReplicatorWaitReason, WaitReason, WaitSeverity};
+use crate::admin::replication::TargetTopicState;
+use crate::admin::{AdminResponder, AdminResponse};
 use crate::keys::SubscriptionKey;
-use crate::subscription::replicator::target::Target;
+use crate::subscription::replicator::target::ReplicationTarget;
 use crate::subscription::{Subscription, roles};
-use crate::topic::produce::closing::{self, CloseReason};
+use crate::topic::produce::closing::{self, ProducerCloseReason};
 use crate::topic::produce::marks;
 use crate::topic::replicated_subscriptions::{self, by_origin};
 use crate::topic::{Topic, TopicContext};
@@ -21,7 +21,7 @@ use crate::topic::{Topic, TopicContext};
 const STORE_MS: u64 = 1000;
 
 /// Whether the stored format lets regions compare their state.
-pub(crate) fn is_allowed(cx: &Context) -> bool {
+pub(crate) fn is_allowed(cx: &EngineContext) -> bool {
     cx.format.unwrap_or_default().allows(Feature::RegionState)
 }
 
@@ -62,7 +62,7 @@ fn change<T>(
     topic: &mut Topic,
     cx: &mut TopicContext<'_>,
     key: SubscriptionKey,
-    change: impl FnOnce(&mut Target) -> T,
+    change: impl FnOnce(&mut ReplicationTarget) -> T,
 ) -> Option<T> {
     let sub = &mut topic.subs[key];
     let (cursor, target) = (
@@ -117,7 +117,7 @@ pub(super) fn greeted(
     topic: &mut Topic,
     cx: &mut TopicContext<'_>,
     key: SubscriptionKey,
-    greeting: Greeting,
+    greeting: TargetTopicState,
 ) {
     let (wall_ms, cursor) = (cx.now.wall_ms, topic.subs[key].mark_delete(&topic.state));
     let Some((before, is_replaced, true, gap)) = change(topic, cx, key, |it| {
@@ -155,7 +155,7 @@ fn note_unreturned(topic: &mut Topic, cx: &mut TopicContext<'_>, key: Subscripti
 
 /// Returns a diagnosis that the target has lost messages published there, while a replicated
 /// subscription still has a backlog from that time.
-pub(crate) fn unreturned_wait(topic: &Topic, sub: &Subscription) -> Option<Wait> {
+pub(crate) fn unreturned_wait(topic: &Topic, sub: &Subscription) -> Option<DiagnosedWait> {
     let (through, since_ms) = sub.replicator.as_ref()?.target.unreturned?;
     let state = &*topic.state;
     let replicated = topic
@@ -163,17 +163,17 @@ pub(crate) fn unreturned_wait(topic: &Topic, sub: &Subscription) -> Option<Wait>
         .values(roles::durable)
         .filter(|it| replicated_subscriptions::is_replicated(state, it));
     let backlogs = replicated.map(|it| it.acks(state).backlog(&state.ledgers, through));
-    let cause = ReplicatorCause::Unreturned(backlogs.max().filter(|it| *it > 0)?);
-    Some(Wait::new(
-        Cause::Replicator(cause),
-        Severity::Waiting,
+    let cause = ReplicatorWaitReason::Unreturned(backlogs.max().filter(|it| *it > 0)?);
+    Some(DiagnosedWait::new(
+        WaitReason::Replicator(cause),
+        WaitSeverity::Waiting,
         since_ms,
     ))
 }
 
 /// Handles a target cluster that was restored or rebuilt: the replicators reconnect, and
 /// subscriptions are announced again.
-pub(crate) fn compare(topic: &mut Topic, cx: &mut TopicContext<'_>, responder: Responder) {
+pub(crate) fn compare(topic: &mut Topic, cx: &mut TopicContext<'_>, responder: AdminResponder) {
     for key in topic.replicators.clone() {
         note_unreturned(topic, cx, key);
         topic.subs[key]
@@ -183,7 +183,7 @@ pub(crate) fn compare(topic: &mut Topic, cx: &mut TopicContext<'_>, responder: R
     }
     topic.mark_dirty(cx.dirty);
     by_origin::tell_again(topic, cx);
-    topic.answer_after_commit(cx, responder, Answer::Done);
+    topic.answer_after_commit(cx, responder, AdminResponse::Done);
 }
 
 /// Called before a cursor is reset. For a replicator, the reset resends the entries that the target
@@ -218,16 +218,16 @@ pub(crate) fn dismiss_gap(topic: &mut Topic, cx: &mut TopicContext<'_>, key: Sub
 }
 
 /// Returns a diagnosis of entries that the target has lost, while the topic still has some of them.
-pub(crate) fn gap_wait(topic: &Topic, sub: &Subscription) -> Option<Wait> {
+pub(crate) fn gap_wait(topic: &Topic, sub: &Subscription) -> Option<DiagnosedWait> {
     let (gap, ledgers) = (sub.replicator.as_ref()?.target.gap?, &topic.state.ledgers);
     let after = gap
         .after
         .max(super::cursors::start(topic, sub.replicates_to()?)?);
     let first = ledgers.next(after).filter(|it| *it <= gap.through)?;
-    let cause = ReplicatorCause::Gap(first, ledgers.entries_between(after, gap.through));
-    Some(Wait::new(
-        Cause::Replicator(cause),
-        Severity::Slowed,
+    let cause = ReplicatorWaitReason::Gap(first, ledgers.entries_between(after, gap.through));
+    Some(DiagnosedWait::new(
+        WaitReason::Replicator(cause),
+        WaitSeverity::Slowed,
         gap.since_ms,
     ))
 }
@@ -240,8 +240,10 @@ pub(crate) fn schema_erased(topic: &mut Topic, cx: &mut TopicContext<'_>) {
             cx,
             key,
             None,
-            crate::topic::consume::cursor::Disconnect::Seek,
+            crate::topic::consume::cursor::DisconnectReason::Seek,
         );
     }
-    closing::close(topic, cx, CloseReason::Restarted, |it| it.open.has_stamps());
+    closing::close(topic, cx, ProducerCloseReason::Restarted, |it| {
+        it.open.has_stamps()
+    });
 }

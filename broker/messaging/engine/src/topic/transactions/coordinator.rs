@@ -4,14 +4,14 @@
 use std::collections::BTreeMap;
 
 use vela_base::invariant::broken;
-use vela_log::transactions::{Change, Coordinated, Decision, TxnId};
+use vela_log::transactions::{CoordinatedTxn, TxnDecision, TxnId, TxnStateChange};
 
-use super::shares::{Holding, Roles, Topics};
+use super::shares::{CoordinatorRoleQuotas, TransactionTopicCost, TransactionUsage};
 use super::{ask, change, live, report, stored};
-use crate::admin::transactions::{CoordinatorStats, TransactionAnswer, TransactionRequest};
-use crate::admin::{Answer, Responder};
-use crate::commit::{BROKEN, Response};
-use crate::lapses::Lapse;
+use crate::admin::transactions::{CoordinatorStats, TransactionRequest, TransactionResponse};
+use crate::admin::{AdminResponder, AdminResponse};
+use crate::commit::{AfterCommitResponse, BROKEN};
+use crate::lapses::DroppedGuarantee;
 use crate::name::TopicName;
 use crate::timers::TopicTimer;
 use crate::topic::{Topic, TopicContext};
@@ -33,28 +33,28 @@ const SILENCE_MS: u64 = 30_000;
 
 /// The in-memory state of a transaction that is not completed yet.
 #[derive(Default)]
-pub(super) struct Running {
+pub(super) struct RunningTransaction {
     /// The deadline of the transaction's timer.
     timer_at: Option<u64>,
-    holding: Holding,
+    holding: TransactionUsage,
     /// Once the decision is committed: the topics that have not confirmed it, each with the time at
     /// which to notify it again.
     untold: Option<BTreeMap<String, u64>>,
     /// The number of times the coordinator has checked for topics to notify.
     rounds: u64,
     /// The pending END_TXN requests. Each session bounds its own number.
-    waiting: Vec<Responder>,
+    waiting: Vec<AdminResponder>,
 }
 
-fn active(topic: &Topic, txn: TxnId) -> Option<&Coordinated> {
+fn active(topic: &Topic, txn: TxnId) -> Option<&CoordinatedTxn> {
     stored(topic)?.coordinator.active().get(&txn)
 }
 
-fn running(topic: &mut Topic, txn: TxnId) -> &mut Running {
+fn running(topic: &mut Topic, txn: TxnId) -> &mut RunningTransaction {
     live(topic).running.entry(txn).or_default()
 }
 
-fn roles(topic: &mut Topic) -> &mut Roles {
+fn roles(topic: &mut Topic) -> &mut CoordinatorRoleQuotas {
     live(topic).roles.get_or_insert_default()
 }
 
@@ -66,35 +66,39 @@ fn set_timer(topic: &mut Topic, cx: &mut TopicContext<'_>, txn: TxnId, at: Optio
     at.into_iter().for_each(|at| cx.timers.set(at, timer));
 }
 
-fn not_found(txn: TxnId) -> Answer {
-    Answer::Transaction(TransactionAnswer::NotFound(format!(
+fn not_found(txn: TxnId) -> AdminResponse {
+    AdminResponse::Transaction(TransactionResponse::NotFound(format!(
         "Transaction {txn} is not known"
     )))
 }
 
 /// Returns the response for a transaction that was never opened or whose outcome is no longer
 /// remembered.
-fn unknown(topic: &Topic, cx: &mut TopicContext<'_>, txn: TxnId) -> Answer {
+fn unknown(topic: &Topic, cx: &mut TopicContext<'_>, txn: TxnId) -> AdminResponse {
     if stored(topic).is_none_or(|it| txn.number() > it.coordinator.forgotten()) {
         return not_found(txn);
     }
     let lapses = &mut cx.engine.counters.lapses;
-    lapses.report(Lapse::TransactionOutcomes, format_args!("{txn}"), cx.now);
-    Answer::Transaction(TransactionAnswer::NotFound(format!(
+    lapses.report(
+        DroppedGuarantee::TransactionOutcomes,
+        format_args!("{txn}"),
+        cx.now,
+    );
+    AdminResponse::Transaction(TransactionResponse::NotFound(format!(
         "The outcome of transaction {txn} is forgotten: it may have been committed"
     )))
 }
 
 /// Returns the error for a request on a finished transaction. Flink interprets InvalidTxnStatus as
 /// "already committed", so an aborted transaction is reported as not found.
-fn has_ended(txn: TxnId, decision: Decision) -> Answer {
-    Answer::Transaction(match decision {
-        Decision::Committed => {
-            TransactionAnswer::WrongState(format!("Transaction {txn} is committed"))
+fn has_ended(txn: TxnId, decision: TxnDecision) -> AdminResponse {
+    AdminResponse::Transaction(match decision {
+        TxnDecision::Committed => {
+            TransactionResponse::WrongState(format!("Transaction {txn} is committed"))
         }
-        Decision::Aborted | Decision::Cancelled => {
-            TransactionAnswer::NotFound(format!("Transaction {txn} was aborted, or has timed out"))
-        }
+        TxnDecision::Aborted | TxnDecision::Cancelled => TransactionResponse::NotFound(format!(
+            "Transaction {txn} was aborted, or has timed out"
+        )),
     })
 }
 
@@ -103,10 +107,10 @@ pub(super) fn open(
     cx: &mut TopicContext<'_>,
     role: String,
     timeout_ms: u64,
-) -> Answer {
+) -> AdminResponse {
     let most = cx.engine.settings.max_active_transactions_per_coordinator;
     if timeout_ms > TIMEOUT_MAX_MS {
-        return Answer::NotAllowed(format!(
+        return AdminResponse::NotAllowed(format!(
             "The timeout of a transaction may be at most {TIMEOUT_MAX_MS} ms, not {timeout_ms}"
         ));
     }
@@ -119,14 +123,14 @@ pub(super) fn open(
     );
     if live.next.trailing_zeros() >= COUNTER_BITS {
         let Ok(ledger) = cx.commits.log.ids.assign() else {
-            return Answer::Crowded(
+            return AdminResponse::Crowded(
                 "The metadata store has not reserved ids yet; try again".into(),
             );
         };
         live.next = (ledger.unsigned_abs() + 1).saturating_mul(1 << COUNTER_BITS);
     }
     let Some(txn) = TxnId::new(coordinator, live.next) else {
-        return Answer::NotAllowed("The ids of transactions are used up".into());
+        return AdminResponse::NotAllowed("The ids of transactions are used up".into());
     };
     live.next += 1;
     live.coordinated.created += 1;
@@ -135,7 +139,7 @@ pub(super) fn open(
     change(
         topic,
         cx,
-        &Change::Opened {
+        &TxnStateChange::Opened {
             txn,
             role,
             opened_ms,
@@ -143,7 +147,7 @@ pub(super) fn open(
         },
     );
     set_timer(topic, cx, txn, Some(cx.now.ms + timeout_ms));
-    Answer::Transaction(TransactionAnswer::Opened(txn))
+    AdminResponse::Transaction(TransactionResponse::Opened(txn))
 }
 
 /// Returns the decision recorded in the log, or `None` if the transaction is open or unknown.
@@ -151,10 +155,14 @@ pub(super) fn open(
 /// A broker whose shard was taken over does not know the transactions that the new owner has
 /// opened, and "unknown" is interpreted as "aborted". So in a cluster, that response waits for the
 /// commit of a no-op record, which only the current owner can commit.
-fn logged_decision(topic: &mut Topic, cx: &mut TopicContext<'_>, txn: TxnId) -> Option<Decision> {
+fn logged_decision(
+    topic: &mut Topic,
+    cx: &mut TopicContext<'_>,
+    txn: TxnId,
+) -> Option<TxnDecision> {
     let last = stored(topic).map_or(0, |it| it.coordinator.last());
     if txn.number() > last && cx.engine.cluster.is_some() {
-        change(topic, cx, &Change::Done { txn });
+        change(topic, cx, &TxnStateChange::Done { txn });
     }
     stored(topic)?.coordinator.decision(txn)
 }
@@ -166,7 +174,7 @@ fn decision_of(
     cx: &mut TopicContext<'_>,
     txn: TxnId,
     role: Option<&str>,
-) -> Result<Option<Decision>, Answer> {
+) -> Result<Option<TxnDecision>, AdminResponse> {
     let Some(found) = active(topic, txn) else {
         let decision = logged_decision(topic, cx, txn);
         return decision.map(Some).ok_or_else(|| unknown(topic, cx, txn));
@@ -176,7 +184,7 @@ fn decision_of(
     }
     if found.decision.is_none() && cx.now.wall_ms >= found.deadline_ms {
         time_out(topic, cx, txn);
-        return Ok(Some(Decision::Cancelled));
+        return Ok(Some(TxnDecision::Cancelled));
     }
     Ok(found.decision)
 }
@@ -187,22 +195,22 @@ pub(super) fn add(
     txn: TxnId,
     role: Option<&str>,
     mut topics: Vec<String>,
-) -> Answer {
+) -> AdminResponse {
     let found = match (decision_of(topic, cx, txn, role), active(topic, txn)) {
         (Ok(None), Some(found)) => found,
-        (Ok(decision), _) => return has_ended(txn, decision.unwrap_or(Decision::Cancelled)),
+        (Ok(decision), _) => return has_ended(txn, decision.unwrap_or(TxnDecision::Cancelled)),
         (Err(answer), _) => return answer,
     };
-    let added = TransactionAnswer::Added {
+    let added = TransactionResponse::Added {
         role: found.role.clone(),
         deadline_ms: found.deadline_ms,
     };
     topics.retain(|name| !found.topics.contains(name));
     if topics.is_empty() {
-        return Answer::Transaction(added);
+        return AdminResponse::Transaction(added);
     }
     if found.topics.len() + topics.len() > TOPICS_MAX {
-        return Answer::NotAllowed(format!(
+        return AdminResponse::NotAllowed(format!(
             "A transaction may have at most {TOPICS_MAX} topics and partitions"
         ));
     }
@@ -210,42 +218,42 @@ pub(super) fn add(
     let holding = &mut live.running.entry(txn).or_default().holding;
     let (roles, wanted) = (
         live.roles.get_or_insert_default(),
-        Topics::of(account, &topics),
+        TransactionTopicCost::of(account, &topics),
     );
     if let Err(refusal) = roles.may_add(account, holding, wanted) {
         return refusal;
     }
     roles.add(holding, wanted);
     for name in topics {
-        change(topic, cx, &Change::Added { txn, topic: name });
+        change(topic, cx, &TxnStateChange::Added { txn, topic: name });
     }
-    Answer::Transaction(added)
+    AdminResponse::Transaction(added)
 }
 
 pub(super) fn end(
     topic: &mut Topic,
     cx: &mut TopicContext<'_>,
-    responder: Responder,
+    responder: AdminResponder,
     (txn, role): (TxnId, Option<&str>),
-    wanted: Decision,
+    wanted: TxnDecision,
 ) {
-    let commits = |decision| decision == Decision::Committed;
+    let commits = |decision| decision == TxnDecision::Committed;
     let answer = match decision_of(topic, cx, txn, role) {
         Ok(None) => {
             running(topic, txn).waiting.push(responder);
             return decide(topic, cx, txn, wanted);
         }
-        Ok(Some(decision)) if commits(decision) == commits(wanted) => Answer::Done,
+        Ok(Some(decision)) if commits(decision) == commits(wanted) => AdminResponse::Done,
         Ok(Some(decision)) => has_ended(txn, decision),
         Err(answer) => answer,
     };
     topic.answer_after_commit(cx, responder, answer);
 }
 
-pub(super) fn outcome(topic: &mut Topic, cx: &mut TopicContext<'_>, txn: TxnId) -> Answer {
-    Answer::Transaction(match logged_decision(topic, cx, txn) {
-        None if active(topic, txn).is_some() => TransactionAnswer::Open,
-        decision => TransactionAnswer::Outcome(decision.unwrap_or(Decision::Cancelled)),
+pub(super) fn outcome(topic: &mut Topic, cx: &mut TopicContext<'_>, txn: TxnId) -> AdminResponse {
+    AdminResponse::Transaction(match logged_decision(topic, cx, txn) {
+        None if active(topic, txn).is_some() => TransactionResponse::Open,
+        decision => TransactionResponse::Outcome(decision.unwrap_or(TxnDecision::Cancelled)),
     })
 }
 
@@ -253,21 +261,21 @@ fn time_out(topic: &mut Topic, cx: &mut TopicContext<'_>, txn: TxnId) {
     let role = active(topic, txn).map_or("", |found| &found.role);
     tracing::debug!(%txn, role, "a transaction has timed out, and is aborted");
     live(topic).coordinated.timed_out += 1;
-    decide(topic, cx, txn, Decision::Cancelled);
+    decide(topic, cx, txn, TxnDecision::Cancelled);
 }
 
-fn decide(topic: &mut Topic, cx: &mut TopicContext<'_>, txn: TxnId, decision: Decision) {
+fn decide(topic: &mut Topic, cx: &mut TopicContext<'_>, txn: TxnId, decision: TxnDecision) {
     let counts = &mut live(topic).coordinated;
     *match decision {
-        Decision::Committed => &mut counts.committed,
-        Decision::Aborted | Decision::Cancelled => &mut counts.aborted,
+        TxnDecision::Committed => &mut counts.committed,
+        TxnDecision::Aborted | TxnDecision::Cancelled => &mut counts.aborted,
     } += 1;
     if let Some(opened_ms) = active(topic, txn).map(|found| found.opened_ms) {
         live(topic).measures.decided(opened_ms, cx.now);
     }
-    change(topic, cx, &Change::Decided { txn, decision });
+    change(topic, cx, &TxnStateChange::Decided { txn, decision });
     set_timer(topic, cx, txn, None);
-    topic.respond_after_commit(cx, Response::Decided(txn));
+    topic.respond_after_commit(cx, AfterCommitResponse::Decided(txn));
 }
 
 /// Starts notifying the transaction's topics, now that its decision is committed to the log.
@@ -283,13 +291,14 @@ pub(crate) fn decided(topic: &mut Topic, cx: &mut TopicContext<'_>, txn: TxnId) 
 /// be lost, so it must not be reported before the next restart.
 pub(crate) fn decision_failed(topic: &mut Topic, cx: &mut TopicContext<'_>, txn: TxnId) {
     for responder in std::mem::take(&mut running(topic, txn).waiting) {
-        cx.engine.answer(responder, Answer::Failed(BROKEN.into()));
+        cx.engine
+            .answer(responder, AdminResponse::Failed(BROKEN.into()));
     }
 }
 
 fn answer_waiting(topic: &mut Topic, cx: &mut TopicContext<'_>, txn: TxnId) {
     for responder in std::mem::take(&mut running(topic, txn).waiting) {
-        cx.engine.answer(responder, Answer::Done);
+        cx.engine.answer(responder, AdminResponse::Done);
     }
 }
 
@@ -342,7 +351,7 @@ pub(super) fn told(
     cx: &mut TopicContext<'_>,
     txn: TxnId,
     name: &str,
-    answer: &Answer,
+    answer: &AdminResponse,
 ) {
     // A response to a repeated request, or to a request from the shard's previous owner, may find
     // nothing to do.
@@ -353,7 +362,7 @@ pub(super) fn told(
     else {
         return;
     };
-    if !matches!(answer, Answer::Done | Answer::NoTopic) {
+    if !matches!(answer, AdminResponse::Done | AdminResponse::NoTopic) {
         tracing::debug!(%txn, topic = name, ?answer, "the outcome of a transaction is sent to a topic again");
         return untold.get_mut(name).into_iter().for_each(|at| *at = 0);
     }
@@ -368,7 +377,7 @@ fn complete(topic: &mut Topic, cx: &mut TopicContext<'_>, txn: TxnId) {
     if let Some(done) = live(topic).running.remove(&txn) {
         roles(topic).release(done.holding);
     }
-    change(topic, cx, &Change::Done { txn });
+    change(topic, cx, &TxnStateChange::Done { txn });
 }
 
 /// Handles a transaction's timer: times out an open transaction, or retries the notifications of a
@@ -395,7 +404,7 @@ pub(crate) fn begin_drain(topic: &mut Topic, cx: &mut TopicContext<'_>) {
         .flat_map(|it| std::mem::take(&mut it.waiting))
         .collect();
     for responder in waiting {
-        topic.answer_after_commit(cx, responder, Answer::Done);
+        topic.answer_after_commit(cx, responder, AdminResponse::Done);
     }
 }
 
@@ -403,11 +412,15 @@ pub(super) fn resume(topic: &mut Topic, cx: &mut TopicContext<'_>) {
     let all = stored(topic)
         .into_iter()
         .flat_map(|it| it.coordinator.active());
-    let (account, mut roles, mut loaded) = (&cx.engine.account, None::<Box<Roles>>, Vec::new());
+    let (account, mut roles, mut loaded) = (
+        &cx.engine.account,
+        None::<Box<CoordinatorRoleQuotas>>,
+        Vec::new(),
+    );
     for (txn, it) in all {
         let roles = roles.get_or_insert_default();
         let mut holding = roles.open(account, &it.role);
-        roles.add(&mut holding, Topics::of(account, &it.topics));
+        roles.add(&mut holding, TransactionTopicCost::of(account, &it.topics));
         loaded.push((*txn, holding, it.deadline_ms, it.decision));
     }
     live(topic).roles = roles;
@@ -424,7 +437,7 @@ pub(super) fn resume(topic: &mut Topic, cx: &mut TopicContext<'_>) {
     }
 }
 
-pub(super) fn describe(topic: &Topic) -> Answer {
+pub(super) fn describe(topic: &Topic) -> AdminResponse {
     let mut stats = CoordinatorStats::default();
     if let Some(coordinator) = stored(topic).map(|it| &it.coordinator) {
         (stats.last, stats.forgotten) = (coordinator.last(), coordinator.forgotten());
@@ -435,5 +448,5 @@ pub(super) fn describe(topic: &Topic) -> Answer {
         .as_ref()
         .map(|live| live.coordinated)
         .unwrap_or_default();
-    Answer::Transaction(TransactionAnswer::Coordinator(Box::new(stats)))
+    AdminResponse::Transaction(TransactionResponse::Coordinator(Box::new(stats)))
 }

@@ -17,17 +17,17 @@ mod shares;
 use std::collections::{BTreeMap, BTreeSet};
 
 use vela_limiter::{Account, Charge, Kind, Owner};
-use vela_log::transactions::{Change, Transactions, TxnId};
+use vela_log::transactions::{TopicTxnState, TxnId, TxnStateChange};
 
 use super::{Topic, TopicContext};
 use crate::admin::transactions::{TransactionCounts, TransactionRequest};
-use crate::admin::{Answer, Caller, Responder};
+use crate::admin::{AdminResponder, AdminResponse, InternalAdminCaller};
 use crate::name::TopicName;
 
 /// A topic's in-memory transaction state, which is not in the log and is reset when the shard is
 /// loaded.
 #[derive(Default)]
-pub(crate) struct Live {
+pub(crate) struct LiveTransactionState {
     /// The counts of transactions in which the topic was a participant.
     pub(crate) counts: TransactionCounts,
     /// The transactions that were open at the last check; `None` if no check is planned.
@@ -36,26 +36,26 @@ pub(crate) struct Live {
     pub(crate) coordinated: TransactionCounts,
     /// The number of the next transaction, or 0 if a new block of numbers must be reserved.
     next: u64,
-    running: BTreeMap<TxnId, coordinator::Running>,
+    running: BTreeMap<TxnId, coordinator::RunningTransaction>,
     /// The resource usage of each role. Only a coordinator has this.
-    roles: Option<Box<shares::Roles>>,
+    roles: Option<Box<shares::CoordinatorRoleQuotas>>,
     /// Memory charge for stored transaction state. A coordinator's running transactions are charged
     /// to their roles instead.
     charge: Option<Charge>,
     /// Measurements for metrics and diagnosis.
-    measures: report::Measures,
+    measures: report::TransactionMeasures,
 }
 
-fn live(topic: &mut Topic) -> &mut Live {
+fn live(topic: &mut Topic) -> &mut LiveTransactionState {
     topic.transactions.get_or_insert_default()
 }
 
-fn stored(topic: &Topic) -> Option<&Transactions> {
+fn stored(topic: &Topic) -> Option<&TopicTxnState> {
     topic.state.transactions.as_deref()
 }
 
 /// Appends a change to the log, and applies it.
-fn change(topic: &mut Topic, cx: &mut TopicContext<'_>, change: &Change) {
+fn change(topic: &mut Topic, cx: &mut TopicContext<'_>, change: &TxnStateChange) {
     let state = topic.state.change(&mut cx.commits.checkpoint);
     cx.commits.change_transactions(state, change);
     live(topic).measures.logged();
@@ -79,7 +79,7 @@ pub(crate) fn recharge(topic: &mut Topic, account: &Account) {
     let Some(stored) = stored(topic) else {
         return;
     };
-    let fixed = size_of::<Live>() + size_of::<Transactions>();
+    let fixed = size_of::<LiveTransactionState>() + size_of::<TopicTxnState>();
     let bytes = (fixed + stored.participant.bytes() + stored.coordinator.outcome_bytes()) as u64;
     match &mut live(topic).charge {
         Some(charge) => charge.set_roughly(bytes),
@@ -96,7 +96,7 @@ fn ask(
     request: TransactionRequest,
 ) {
     let is_coordinator = matches!(request, TransactionRequest::Finish { .. });
-    let caller = Caller::Topic {
+    let caller = InternalAdminCaller::Topic {
         topic: topic.name.clone(),
         txn,
         participant: is_coordinator.then(|| to.to_string()),
@@ -108,7 +108,7 @@ fn ask(
 pub(crate) fn handle(
     topic: &mut Topic,
     cx: &mut TopicContext<'_>,
-    responder: Responder,
+    responder: AdminResponder,
     request: TransactionRequest,
 ) {
     let answer = match request {
@@ -133,7 +133,7 @@ pub(crate) fn handle(
         } => participant::join(topic, cx, txn, role, deadline_ms),
         TransactionRequest::Finish { txn, decision } => {
             participant::finish(topic, cx, txn, decision);
-            Answer::Done
+            AdminResponse::Done
         }
         TransactionRequest::DescribeCoordinator => {
             return cx.engine.answer(responder, coordinator::describe(topic));
@@ -165,7 +165,7 @@ pub(crate) fn answered(
     cx: &mut TopicContext<'_>,
     txn: TxnId,
     participant: Option<&str>,
-    answer: &Answer,
+    answer: &AdminResponse,
 ) {
     match participant {
         Some(name) => coordinator::told(topic, cx, txn, name, answer),

@@ -5,23 +5,24 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use vela_codec::entry::Entry;
 use vela_limiter::Kind;
-use vela_log::transactions::{Change, Decision, Participant, TxnId};
+use vela_log::transactions::{TxnDecision, TxnId, TxnParticipantState, TxnStateChange};
 use vela_log::{CursorId, Feature};
 use vela_proto::ServerError;
 
 use super::{ask, change, live, payer, recharge, report, shares, stored};
-use crate::admin::Answer;
+use crate::admin::AdminResponse;
 use crate::admin::transactions::{
-    JoinedTransaction, TopicTransactions, TransactionAnswer, TransactionRequest, coordinator_topic,
+    JoinedTransaction, TopicTransactions, TransactionRequest, TransactionResponse,
+    coordinator_topic,
 };
 use crate::keys::{ConsumerKey, ProducerKey, SubscriptionKey};
-use crate::message::{NamedTransaction, Refusal, TransactionalAck};
-use crate::subscription::selection::excerpts::Mapping;
+use crate::message::{SendTransaction, StaticServerError, TransactionalAck};
+use crate::subscription::selection::excerpts::ExcerptAckMapper;
 use crate::subscription::{reservations, roles};
 use crate::timers::TopicTimer;
 use crate::topic::ledgers::NOT_INDEXED;
 use crate::topic::produce::terminate;
-use crate::topic::replicated_subscriptions::Consumption;
+use crate::topic::replicated_subscriptions::ConsumptionRecorder;
 use crate::topic::{Topic, TopicContext};
 
 /// Transactions that may be open on a topic.
@@ -35,24 +36,24 @@ const CHECK_MS: u64 = 30_000;
 /// Maximum error in the difference of two clocks that are rounded to milliseconds.
 const ROUNDING_MS: u64 = 2;
 
-const NOT_OPEN: Refusal = (
+const NOT_OPEN: StaticServerError = (
     ServerError::NotAllowedError,
     "the transaction is not open on this topic: it has ended or timed out, or the topic was not added to it",
 );
-const TOO_MANY_RANGES: Refusal = (
+const TOO_MANY_RANGES: StaticServerError = (
     ServerError::NotAllowedError,
     "the topic has too many ranges of messages in transactions: end transactions sooner, and complete any upgrade of the cluster",
 );
-const FOREIGN: Refusal = (
+const FOREIGN: StaticServerError = (
     ServerError::NotAllowedError,
     "the transaction belongs to another role",
 );
-const NO_MEMORY: Refusal = (
+const NO_MEMORY: StaticServerError = (
     ServerError::NotAllowedError,
     "the broker is short of memory for transactions (memoryLimit): end transactions sooner",
 );
 
-fn part(topic: &Topic) -> Option<&Participant> {
+fn part(topic: &Topic) -> Option<&TxnParticipantState> {
     stored(topic).map(|it| &it.participant)
 }
 
@@ -71,7 +72,7 @@ fn is_foreign(topic: &Topic, txn: TxnId, role: Option<&str>) -> bool {
     joined.zip(role).is_some_and(|(it, role)| it.role != role)
 }
 
-fn admit(topic: &Topic, cx: &TopicContext<'_>, bytes: usize) -> Result<(), Refusal> {
+fn admit(topic: &Topic, cx: &TopicContext<'_>, bytes: usize) -> Result<(), StaticServerError> {
     let admitted = cx
         .engine
         .account
@@ -80,15 +81,15 @@ fn admit(topic: &Topic, cx: &TopicContext<'_>, bytes: usize) -> Result<(), Refus
 }
 
 /// Checks that the topic may have one more range of transactional entries.
-fn admit_range(topic: &Topic, cx: &TopicContext<'_>) -> Result<(), Refusal> {
+fn admit_range(topic: &Topic, cx: &TopicContext<'_>) -> Result<(), StaticServerError> {
     let counted = match cx.commits.log.format().allows(Feature::Bitmaps) {
-        false => Participant::ranges,
-        true => Participant::open_ranges,
+        false => TxnParticipantState::ranges,
+        true => TxnParticipantState::open_ranges,
     };
     if part(topic).map_or(0, counted) >= RANGES_MAX {
         return Err(TOO_MANY_RANGES);
     }
-    admit(topic, cx, Participant::RANGE_BYTES)
+    admit(topic, cx, TxnParticipantState::RANGE_BYTES)
 }
 
 pub(super) fn join(
@@ -97,25 +98,25 @@ pub(super) fn join(
     txn: TxnId,
     role: String,
     deadline_ms: u64,
-) -> Answer {
+) -> AdminResponse {
     // A non-persistent topic refuses the SENDs and ACKs themselves.
     if is_open(topic, txn) || !topic.is_persistent() {
-        return Answer::Done;
+        return AdminResponse::Done;
     }
     if part(topic).is_some_and(|part| part.open().len() >= OPEN_MAX) {
-        return Answer::NotAllowed(format!(
+        return AdminResponse::NotAllowed(format!(
             "Topic {} has {OPEN_MAX} open transactions",
             topic.name
         ));
     }
-    let bytes = (Participant::JOINED_BYTES + role.len()) as u64;
+    let bytes = (TxnParticipantState::JOINED_BYTES + role.len()) as u64;
     if let Err(refusal) = shares::admit(&cx.engine.account, payer(topic), bytes) {
         return refusal;
     }
     change(
         topic,
         cx,
-        &Change::Joined {
+        &TxnStateChange::Joined {
             txn,
             role,
             deadline_ms,
@@ -124,7 +125,7 @@ pub(super) fn join(
     live(topic).counts.created += 1;
     live(topic).measures.joined(txn, cx.now);
     plan_check(topic, cx);
-    Answer::Done
+    AdminResponse::Done
 }
 
 /// The last transaction in which a producer has sent messages.
@@ -133,7 +134,7 @@ pub(super) fn join(
 /// into the message metadata. Only the batch's time distinguishes such a non-transactional batch
 /// from a late batch of an aborted transaction.
 #[derive(Copy, Clone, Debug)]
-pub(crate) struct LastTransaction {
+pub(crate) struct ProducerLastTransaction {
     txn: TxnId,
     /// The broker's clock minus the producer's clock, plus the smallest observed delay of a SEND,
     /// in milliseconds.
@@ -143,12 +144,12 @@ pub(crate) struct LastTransaction {
     plain_from_ms: u64,
 }
 
-impl LastTransaction {
-    fn end(&mut self, decision: Decision, wall_ms: u64) {
+impl ProducerLastTransaction {
+    fn end(&mut self, decision: TxnDecision, wall_ms: u64) {
         self.plain_from_ms = match decision {
             // A client commits only when it has all receipts.
-            Decision::Committed => 0,
-            Decision::Aborted | Decision::Cancelled => wall_ms
+            TxnDecision::Committed => 0,
+            TxnDecision::Aborted | TxnDecision::Cancelled => wall_ms
                 .saturating_sub_signed(self.ahead_ms)
                 .saturating_sub(ROUNDING_MS),
         };
@@ -162,9 +163,9 @@ pub(crate) fn of_send(
     topic: &mut Topic,
     cx: &TopicContext<'_>,
     key: ProducerKey,
-    named: &NamedTransaction,
+    named: &SendTransaction,
     data: &[u8],
-) -> Result<Option<TxnId>, Refusal> {
+) -> Result<Option<TxnId>, StaticServerError> {
     let (txn, wall_ms) = (named.txn, cx.now.wall_ms);
     if is_foreign(topic, txn, named.role.as_deref()) {
         return Err(FOREIGN);
@@ -186,7 +187,7 @@ pub(crate) fn of_send(
             let ahead_ms = wall_ms.wrapping_sub(begun_ms).cast_signed();
             let ahead_ms = last.map_or(ahead_ms, |last| last.ahead_ms.min(ahead_ms));
             let plain_from_ms = u64::MAX;
-            topic.producers[key].transaction = Some(Box::new(LastTransaction {
+            topic.producers[key].transaction = Some(Box::new(ProducerLastTransaction {
                 txn,
                 ahead_ms,
                 plain_from_ms,
@@ -202,7 +203,7 @@ pub(crate) fn of_send(
     }
     if last.is_none() {
         let (ahead_ms, plain_from_ms) = (0, 0);
-        topic.producers[key].transaction = Some(Box::new(LastTransaction {
+        topic.producers[key].transaction = Some(Box::new(ProducerLastTransaction {
             txn,
             ahead_ms,
             plain_from_ms,
@@ -217,19 +218,19 @@ pub(crate) fn with_entry<T>(
     topic: &mut Topic,
     cx: &mut TopicContext<'_>,
     txn: TxnId,
-    append: impl FnOnce(&mut Topic, &mut TopicContext<'_>) -> Result<T, Refusal>,
-) -> Result<T, Refusal> {
+    append: impl FnOnce(&mut Topic, &mut TopicContext<'_>) -> Result<T, StaticServerError>,
+) -> Result<T, StaticServerError> {
     let first = topic.state.ledgers.next_position().ok_or(NOT_INDEXED)?;
     change(
         topic,
         cx,
-        &Change::Sent {
+        &TxnStateChange::Sent {
             txn,
             first,
             last: first.entry,
         },
     );
-    append(topic, cx).inspect_err(|_| change(topic, cx, &Change::Unsent { txn }))
+    append(topic, cx).inspect_err(|_| change(topic, cx, &TxnStateChange::Unsent { txn }))
 }
 
 /// Handles a transactional ACK. Either all of its message ids are reserved, or none.
@@ -239,7 +240,7 @@ pub(crate) fn ack(
     key: SubscriptionKey,
     consumer: ConsumerKey,
     mut ack: TransactionalAck,
-) -> Option<Refusal> {
+) -> Option<StaticServerError> {
     cx.engine.counters.acks += ack.ids.len() as u64;
     if !is_open(topic, ack.txn) {
         return Some(NOT_OPEN);
@@ -248,13 +249,13 @@ pub(crate) fn ack(
         return Some(FOREIGN);
     }
     let (subs, mut log) = topic.subscriptions(cx.commits);
-    if let Err(refusal) =
-        Mapping::new(&mut subs[key], cx.engine, &mut log, consumer).transactional(&mut ack.ids)
+    if let Err(refusal) = ExcerptAckMapper::new(&mut subs[key], cx.engine, &mut log, consumer)
+        .transactional(&mut ack.ids)
     {
         return Some(refusal);
     }
     let sets = ack.ids.iter().map(|(id, _)| size_of_val(&*id.ack_set));
-    let bytes = ack.ids.len() * Participant::RESERVATION_BYTES + sets.sum::<usize>();
+    let bytes = ack.ids.len() * TxnParticipantState::RESERVATION_BYTES + sets.sum::<usize>();
     if let Err(refusal) = admit(topic, cx, bytes) {
         return Some(refusal);
     }
@@ -262,12 +263,17 @@ pub(crate) fn ack(
     let refusal = reservations::reserve(&mut subs[key], key, cx.engine, &mut log, &ack).err();
     recharge(topic, &cx.engine.account);
     topic.mark_dirty(cx.dirty);
-    topic.count_unacked(cx, key);
+    topic.update_unacked_state(cx, key);
     refusal
 }
 
 /// Applies the outcome of a transaction, unless that was done before.
-pub(super) fn finish(topic: &mut Topic, cx: &mut TopicContext<'_>, txn: TxnId, decision: Decision) {
+pub(super) fn finish(
+    topic: &mut Topic,
+    cx: &mut TopicContext<'_>,
+    txn: TxnId,
+    decision: TxnDecision,
+) {
     let Some(part) = part(topic).filter(|_| is_open(topic, txn)) else {
         return;
     };
@@ -279,22 +285,22 @@ pub(super) fn finish(topic: &mut Topic, cx: &mut TopicContext<'_>, txn: TxnId, d
     let held: Vec<_> = subs.collect();
     // Apply the acks before logging the end: a crash in between leaves the transaction open, and
     // the coordinator sends the outcome again.
-    for (key, held) in held.iter().filter(|_| decision == Decision::Committed) {
-        let consumption = Consumption::begin(topic, cx, *key, held.is_cumulative());
+    for (key, held) in held.iter().filter(|_| decision == TxnDecision::Committed) {
+        let consumption = ConsumptionRecorder::begin(topic, cx, *key, held.is_cumulative());
         let (subs, mut log) = topic.subscriptions(cx.commits);
         reservations::commit(&mut subs[*key], cx.engine, &mut log, held, cx.now);
         if let Some(it) = consumption {
             it.end(topic, cx, held.positions());
         }
     }
-    change(topic, cx, &Change::Ended { txn, decision });
+    change(topic, cx, &TxnStateChange::Ended { txn, decision });
     for (key, held) in &held {
-        if decision == Decision::Committed {
+        if decision == TxnDecision::Committed {
             reservations::pass_on(&mut topic.subs[*key], &topic.state, held);
         } else {
             reservations::give_back(&mut topic.subs[*key], cx.engine, &topic.state, held);
         }
-        topic.count_unacked(cx, *key);
+        topic.update_unacked_state(cx, *key);
         terminate::announce_end(topic, cx, *key);
     }
     let producers = topic.producers.values_mut();
@@ -305,8 +311,8 @@ pub(super) fn finish(topic: &mut Topic, cx: &mut TopicContext<'_>, txn: TxnId, d
     report::finished(topic, txn, decision, held.iter().map(|(key, _)| *key));
     let counts = &mut live(topic).counts;
     *match decision {
-        Decision::Committed => &mut counts.committed,
-        Decision::Aborted | Decision::Cancelled => &mut counts.aborted,
+        TxnDecision::Committed => &mut counts.committed,
+        TxnDecision::Aborted | TxnDecision::Cancelled => &mut counts.aborted,
     } += 1;
     topic.trim(cx.commits, cx.now);
     topic.mark_dirty(cx.dirty);
@@ -349,17 +355,22 @@ pub(crate) fn check(topic: &mut Topic, cx: &mut TopicContext<'_>) {
 
 /// Handles the coordinator's response to a query for a transaction's outcome. After a failure, the
 /// next check asks again.
-pub(super) fn learn(topic: &mut Topic, cx: &mut TopicContext<'_>, txn: TxnId, answer: &Answer) {
+pub(super) fn learn(
+    topic: &mut Topic,
+    cx: &mut TopicContext<'_>,
+    txn: TxnId,
+    answer: &AdminResponse,
+) {
     match answer {
-        Answer::Transaction(TransactionAnswer::Outcome(decision)) => {
+        AdminResponse::Transaction(TransactionResponse::Outcome(decision)) => {
             finish(topic, cx, txn, *decision)
         }
-        Answer::NoTopic => finish(topic, cx, txn, Decision::Cancelled),
+        AdminResponse::NoTopic => finish(topic, cx, txn, TxnDecision::Cancelled),
         _ => {}
     }
 }
 
-pub(super) fn describe(topic: &Topic) -> Answer {
+pub(super) fn describe(topic: &Topic) -> AdminResponse {
     let name = |cursor: CursorId| Some(topic.state.cursors.get(&cursor)?.name.clone());
     let joined = part(topic)
         .into_iter()
@@ -385,10 +396,10 @@ pub(super) fn describe(topic: &Topic) -> Answer {
                 .collect(),
         }
     });
-    Answer::Transaction(TransactionAnswer::Topic(Box::new(TopicTransactions {
-        readable: topic.readable(),
+    AdminResponse::Transaction(TransactionResponse::Topic(Box::new(TopicTransactions {
+        readable: topic.last_readable(),
         open: open.collect(),
-        ranges: part(topic).map_or(0, Participant::ranges) as u64,
+        ranges: part(topic).map_or(0, TxnParticipantState::ranges) as u64,
         counts: topic
             .transactions
             .as_ref()

@@ -3,18 +3,18 @@
 
 use std::collections::BTreeMap;
 
-use vela_log::transactions::{Coordinated, Decision, Participant, TxnId};
+use vela_log::transactions::{CoordinatedTxn, TxnDecision, TxnId, TxnParticipantState};
 use vela_log::{CursorId, Position};
 
 use super::{live, stored};
-use crate::admin::Answer;
-use crate::admin::diagnosis::{Cause, Holder, Severity, Wait};
+use crate::admin::AdminResponse;
+use crate::admin::diagnosis::{BlockingTransaction, DiagnosedWait, WaitReason, WaitSeverity};
 use crate::admin::transactions::{
-    ActiveTransaction, CoordinatorMetrics, DURATIONS_MS, EntryState, TransactionAnswer,
-    TransactionCounts, TransactionTally,
+    ActiveTransaction, CoordinatorMetrics, DURATIONS_MS, EntryTransactionState,
+    TopicTransactionCounts, TransactionCounts, TransactionResponse,
 };
 use crate::keys::SubscriptionKey;
-use crate::meter::ClassMeter;
+use crate::meter::WindowedHistogram;
 use crate::subscription::Subscription;
 use crate::time::Now;
 use crate::topic::Topic;
@@ -25,17 +25,17 @@ const STOPS_MS: u64 = 60_000;
 
 /// Measurements of a topic's transactions since its shard was loaded.
 #[derive(Default)]
-pub(super) struct Measures {
+pub(super) struct TransactionMeasures {
     records: u64,
     /// A histogram of transaction durations. Only a coordinator has one.
-    durations: Option<Box<ClassMeter<{ DURATIONS_MS.len() + 1 }>>>,
+    durations: Option<Box<WindowedHistogram<{ DURATIONS_MS.len() + 1 }>>>,
     /// The time at which each open transaction joined the topic, in milliseconds since the Unix
     /// epoch.
     joined_ms: BTreeMap<TxnId, u64>,
-    subscriptions: BTreeMap<CursorId, TransactionTally>,
+    subscriptions: BTreeMap<CursorId, TopicTransactionCounts>,
 }
 
-impl Measures {
+impl TransactionMeasures {
     pub(super) fn logged(&mut self) {
         self.records += 1;
     }
@@ -55,7 +55,7 @@ impl Measures {
 pub(super) fn finished(
     topic: &mut Topic,
     txn: TxnId,
-    decision: Decision,
+    decision: TxnDecision,
     subs: impl Iterator<Item = SubscriptionKey>,
 ) {
     live(topic).measures.joined_ms.remove(&txn);
@@ -66,8 +66,8 @@ pub(super) fn finished(
     for cursor in subs.filter_map(|key| topic.subs[key].cursor) {
         let tally = tallies.entry(cursor).or_default();
         match decision {
-            Decision::Committed => tally.committed += 1,
-            Decision::Aborted | Decision::Cancelled => tally.aborted += 1,
+            TxnDecision::Committed => tally.committed += 1,
+            TxnDecision::Aborted | TxnDecision::Cancelled => tally.aborted += 1,
         }
     }
     if tallies.len() > 2 * cursors.len() {
@@ -85,11 +85,11 @@ pub(crate) fn reset(topic: &mut Topic) {
 
 /// Returns the counts of transactions in which the topic takes part, or `None` if it never took
 /// part in one.
-pub(crate) fn of_topic(topic: &Topic) -> Option<TransactionTally> {
+pub(crate) fn of_topic(topic: &Topic) -> Option<TopicTransactionCounts> {
     let open = stored(topic)?.participant.open().len() as u64;
     let counts = topic.transactions.as_ref().map(|live| live.counts);
     let counts = counts.unwrap_or_default();
-    (!super::is_coordinator(topic)).then_some(TransactionTally {
+    (!super::is_coordinator(topic)).then_some(TopicTransactionCounts {
         open,
         committed: counts.committed,
         aborted: counts.aborted,
@@ -98,7 +98,10 @@ pub(crate) fn of_topic(topic: &Topic) -> Option<TransactionTally> {
 
 /// Returns the counts of finished transactions that acknowledged messages on a subscription, or
 /// `None` if there are none.
-pub(crate) fn of_subscription(topic: &Topic, key: SubscriptionKey) -> Option<TransactionTally> {
+pub(crate) fn of_subscription(
+    topic: &Topic,
+    key: SubscriptionKey,
+) -> Option<TopicTransactionCounts> {
     let tallies = &topic.transactions.as_ref()?.measures.subscriptions;
     tallies.get(&topic.subs[key].cursor?).copied()
 }
@@ -122,12 +125,12 @@ pub(crate) fn of_coordinator(topic: &mut Topic, now: Now) -> Option<Box<Coordina
 fn wait(
     topic: &Topic,
     txn: TxnId,
-    cause: fn(Holder) -> Cause,
+    cause: fn(BlockingTransaction) -> WaitReason,
     at: Position,
     now: Now,
-) -> Option<Wait> {
+) -> Option<DiagnosedWait> {
     let joined = stored(topic)?.participant.open().get(&txn)?;
-    let cause = cause(Holder {
+    let cause = cause(BlockingTransaction {
         txn,
         role: joined.role.clone(),
         deadline_ms: joined.deadline_ms,
@@ -140,31 +143,31 @@ fn wait(
         .and_then(|live| live.measures.joined_ms.get(&txn));
     let since_ms = since.copied().unwrap_or(0);
     let severity = match now.wall_ms.saturating_sub(since_ms) {
-        ..STOPS_MS => Severity::Waiting,
-        _ => Severity::Stopped,
+        ..STOPS_MS => WaitSeverity::Waiting,
+        _ => WaitSeverity::Stopped,
     };
-    Some(Wait::new(cause, severity, since_ms))
+    Some(DiagnosedWait::new(cause, severity, since_ms))
 }
 
 /// Returns a diagnosis for the open transaction that blocks all consumers of the topic, if any.
-pub(crate) fn topic_wait(topic: &Topic, now: Now) -> Option<Wait> {
+pub(crate) fn topic_wait(topic: &Topic, now: Now) -> Option<DiagnosedWait> {
     let (first, txn) = stored(topic)?.participant.first_open()?;
-    wait(topic, txn, Cause::OpenTransaction, first, now)
+    wait(topic, txn, WaitReason::OpenTransaction, first, now)
 }
 
 /// Returns a diagnosis for the open transaction that has acknowledged the first entry of a
 /// subscription's backlog, if any.
-pub(crate) fn ack_wait(topic: &Topic, sub: &Subscription, now: Now) -> Option<Wait> {
+pub(crate) fn ack_wait(topic: &Topic, sub: &Subscription, now: Now) -> Option<DiagnosedWait> {
     let part = &stored(topic)?.participant;
     let acks = sub.acks(&topic.state);
     let first = acks.next_unacked(&topic.state.ledgers, acks.mark_delete())?;
     let txn = reserver(part, sub.cursor?, first, None)?;
-    wait(topic, txn, Cause::TransactionAcks, first, now)
+    wait(topic, txn, WaitReason::TransactionAcks, first, now)
 }
 
 /// A transaction that has acknowledged an entry or a part of it; with an `index`, that message of the batch.
 fn reserver(
-    part: &Participant,
+    part: &TxnParticipantState,
     cursor: CursorId,
     at: Position,
     index: Option<u32>,
@@ -192,40 +195,42 @@ pub(super) fn entry(
     at: Position,
     subscription: Option<&str>,
     batch_index: Option<u32>,
-) -> Answer {
+) -> AdminResponse {
     let sub = match subscription.map(|name| topic.sub_names.get(name)) {
-        Some(None) => return Answer::NoSubscription,
+        Some(None) => return AdminResponse::NoSubscription,
         key => key.flatten().map(|key| &topic.subs[*key]),
     };
     let part = stored(topic).map(|it| &it.participant);
     let reserved = part.zip(sub.and_then(|sub| sub.cursor));
-    Answer::Transaction(TransactionAnswer::Entry(EntryState {
+    AdminResponse::Transaction(TransactionResponse::Entry(EntryTransactionState {
         is_aborted: part.is_some_and(|part| part.is_aborted(at)),
         is_open: part.is_some_and(|part| part.sender_of(at).is_some()),
-        is_readable: at <= topic.readable(),
+        is_readable: at <= topic.last_readable(),
         is_reserved: reserved
             .is_some_and(|(part, cursor)| reserver(part, cursor, at, batch_index).is_some()),
         is_passed: sub.is_some_and(|sub| at <= sub.mark_delete(&topic.state)),
     }))
 }
 
-pub(super) fn active((txn, it): (&TxnId, &Coordinated)) -> ActiveTransaction {
+pub(super) fn active((txn, it): (&TxnId, &CoordinatedTxn)) -> ActiveTransaction {
     ActiveTransaction {
         txn: *txn,
         role: it.role.clone(),
         opened_ms: it.opened_ms,
         deadline_ms: it.deadline_ms,
-        is_committed: it.decision.map(|decision| decision == Decision::Committed),
+        is_committed: it
+            .decision
+            .map(|decision| decision == TxnDecision::Committed),
         topics: it.topics.iter().cloned().collect(),
     }
 }
 
-pub(super) fn transaction(topic: &Topic, txn: TxnId) -> Answer {
+pub(super) fn transaction(topic: &Topic, txn: TxnId) -> AdminResponse {
     let coordinator = stored(topic).map(|it| &it.coordinator);
     let found = coordinator.and_then(|it| it.active().get_key_value(&txn));
     let decision = coordinator.and_then(|it| it.decision(txn));
-    Answer::Transaction(TransactionAnswer::Transaction {
+    AdminResponse::Transaction(TransactionResponse::Transaction {
         active: found.map(|found| Box::new(active(found))),
-        is_committed: decision.map(|decision| decision == Decision::Committed),
+        is_committed: decision.map(|decision| decision == TxnDecision::Committed),
     })
 }

@@ -3,7 +3,7 @@
 
 use vela_limiter::{Account, Charge, Kind, Owner, Shares};
 
-use crate::admin::Answer;
+use crate::admin::AdminResponse;
 
 /// Limit on the total number of topics in a coordinator's unfinished transactions. Beyond it, only
 /// roles that use few topics may add more.
@@ -21,19 +21,19 @@ const TOPIC_BYTES: u64 = 320;
 
 /// The memory and the number of topics that one transaction uses.
 #[derive(Default)]
-pub(super) struct Holding {
+pub(super) struct TransactionUsage {
     charge: Charge,
     topics: u64,
 }
 
 /// The resources that a transaction needs for a set of topics.
 #[derive(Clone, Copy, Default)]
-pub(super) struct Topics {
+pub(super) struct TransactionTopicCost {
     count: u64,
     bytes: u64,
 }
 
-impl Topics {
+impl TransactionTopicCost {
     pub(super) fn of<'a>(account: &Account, names: impl IntoIterator<Item = &'a String>) -> Self {
         let unit = NAME_UNIT.max(account.working_size() / 8 / ALL_TOPICS_MAX);
         let lengths = names.into_iter().map(|name| name.len() as u64);
@@ -44,12 +44,12 @@ impl Topics {
     }
 }
 
-pub(super) struct Roles {
+pub(super) struct CoordinatorRoleQuotas {
     transactions: Shares<Owner>,
     topics: Shares<Owner>,
 }
 
-impl Default for Roles {
+impl Default for CoordinatorRoleQuotas {
     fn default() -> Self {
         Self {
             transactions: Shares::new(0, 0),
@@ -59,59 +59,59 @@ impl Default for Roles {
 }
 
 /// Checks that `owner` may use `bytes` more for transactions. The error is one that clients retry.
-pub(super) fn admit(account: &Account, owner: Owner, bytes: u64) -> Result<(), Answer> {
+pub(super) fn admit(account: &Account, owner: Owner, bytes: u64) -> Result<(), AdminResponse> {
     let admitted = account.admit(Kind::Transactions, owner, bytes);
-    admitted.map_err(|shortage| Answer::Crowded(shortage.to_string()))
+    admitted.map_err(|shortage| AdminResponse::Crowded(shortage.to_string()))
 }
 
-impl Roles {
+impl CoordinatorRoleQuotas {
     pub(super) fn may_open(
         &mut self,
         account: &Account,
         role: &str,
         most: u64,
-    ) -> Result<(), Answer> {
+    ) -> Result<(), AdminResponse> {
         let (owner, pool) = (Owner::role(role), &mut self.transactions);
         pool.set_size(most, most / RESERVE_DIVISOR);
         if !pool.allows(&owner, 1) {
             let (all, own) = (pool.total(), pool.held_by(&owner));
-            return Err(Answer::NotAllowed(format!(
+            return Err(AdminResponse::NotAllowed(format!(
                 "The coordinator has {all} open transactions, {own} of them of this role: see maxActiveTransactionsPerCoordinator"
             )));
         }
         admit(account, owner, TRANSACTION_BYTES + role.len() as u64)
     }
 
-    pub(super) fn open(&mut self, account: &Account, role: &str) -> Holding {
+    pub(super) fn open(&mut self, account: &Account, role: &str) -> TransactionUsage {
         let (owner, bytes) = (Owner::role(role), TRANSACTION_BYTES + role.len() as u64);
         self.transactions.take(&owner, 1);
         let charge = account.charge(Kind::Transactions, owner, bytes);
-        Holding { charge, topics: 0 }
+        TransactionUsage { charge, topics: 0 }
     }
 
     pub(super) fn may_add(
         &self,
         account: &Account,
-        holding: &Holding,
-        topics: Topics,
-    ) -> Result<(), Answer> {
+        holding: &TransactionUsage,
+        topics: TransactionTopicCost,
+    ) -> Result<(), AdminResponse> {
         let owner = holding.charge.owner();
         if !self.topics.allows(&owner, topics.count) {
             let own = self.topics.held_by(&owner);
-            return Err(Answer::NotAllowed(format!(
+            return Err(AdminResponse::NotAllowed(format!(
                 "The open transactions of a coordinator have {ALL_TOPICS_MAX} topics at most, and this role has {own}; a long name counts as several"
             )));
         }
         admit(account, owner, topics.bytes)
     }
 
-    pub(super) fn add(&mut self, holding: &mut Holding, topics: Topics) {
+    pub(super) fn add(&mut self, holding: &mut TransactionUsage, topics: TransactionTopicCost) {
         self.topics.take(&holding.charge.owner(), topics.count);
         holding.topics += topics.count;
         holding.charge.set(holding.charge.bytes() + topics.bytes);
     }
 
-    pub(super) fn release(&mut self, holding: Holding) {
+    pub(super) fn release(&mut self, holding: TransactionUsage) {
         let owner = holding.charge.owner();
         self.transactions.give_back(&owner, 1);
         self.topics.give_back(&owner, holding.topics);

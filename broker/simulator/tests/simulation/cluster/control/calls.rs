@@ -1,17 +1,17 @@
 //! Random admin calls. Most suit the current kind of their topic, so that they pass validation.
 
 use serde_json::{Value, json};
-use vela_control::audit::Actor;
-use vela_control::intents::{Scope, complete_first};
+use vela_control::audit::AdminCaller;
+use vela_control::intents::{AdminOperationScope, complete_first};
 use vela_control::subscriptions::{NewSubscription, cursor_at};
 use vela_control::{
-    Control, Result, clusters, namespaces, partitioned, permissions, scalable, tenants, topics,
+    ControlPlane, Result, clusters, namespaces, partitioned, permissions, scalable, tenants, topics,
 };
 use vela_engine::metadata::PartitionedTopic;
 use vela_engine::name::TopicName;
-use vela_engine::scalable::Change;
+use vela_engine::scalable::LayoutChange;
 use vela_log::Position;
-use vela_metadata::{Document, Table};
+use vela_metadata::{JsonDocument, Table};
 
 use self::AdminCall::*;
 use super::{NAMESPACE, Scene, TENANT};
@@ -33,13 +33,13 @@ enum AdminCall {
     DeletePartitioned,
     CreateScalable,
     Migrate,
-    ChangeLayout(Change),
+    ChangeLayout(LayoutChange),
     Register,
     Unsubscribe,
     DeleteScalable,
 }
 
-fn document(value: Value) -> Document {
+fn document(value: Value) -> JsonDocument {
     serde_json::from_value(value).unwrap()
 }
 
@@ -70,9 +70,9 @@ fn draw(scene: &Scene, name: &TopicName) -> AdminCall {
         (Some(layout), _) if !scales && below(2) == 0 => {
             let [a, b] = [(); 2].map(|()| scene.any(&layout.active()).id);
             ChangeLayout(scene.any(&[
-                Change::Split(a),
-                Change::Merge(a, b),
-                Change::Rebucket(a, 3),
+                LayoutChange::Split(a),
+                LayoutChange::Merge(a, b),
+                LayoutChange::Rebucket(a, 3),
             ]))
         }
         // Never delete this topic, so that some topics live until their empty segments are retired.
@@ -101,15 +101,15 @@ fn draw(scene: &Scene, name: &TopicName) -> AdminCall {
 
 /// Creates the cluster, tenant and namespace. Errors are ignored, since each call is rejected if it
 /// has succeeded earlier or if the previous step failed.
-async fn create_namespace(control: &Control, grant: Document) -> Result<()> {
-    drop(clusters::create(control, &control.cluster, Document::new()).await);
+async fn create_namespace(control: &ControlPlane, grant: JsonDocument) -> Result<()> {
+    drop(clusters::create(control, &control.cluster, JsonDocument::new()).await);
     let tenant = document(json!({ "allowedClusters": [*control.cluster] }));
-    drop(tenants::create(control, &Actor::default(), TENANT, tenant).await);
+    drop(tenants::create(control, &AdminCaller::default(), TENANT, tenant).await);
     let policies =
         json!({ "auth_policies": { "destination_auth": { "persistent://t/n/granted": grant } } });
     namespaces::create(
         control,
-        Actor::default(),
+        AdminCaller::default(),
         NAMESPACE,
         document(policies),
         &[],
@@ -117,22 +117,27 @@ async fn create_namespace(control: &Control, grant: Document) -> Result<()> {
     .await
 }
 
-async fn make(control: &Control, call: AdminCall, name: &TopicName, force: bool) -> Result<()> {
-    complete_first(control, Scope::topic(name)).await?;
+async fn make(
+    control: &ControlPlane,
+    call: AdminCall,
+    name: &TopicName,
+    force: bool,
+) -> Result<()> {
+    complete_first(control, AdminOperationScope::topic(name)).await?;
     let grant = document(json!({ "r": ["produce"] }));
     match call {
         CreateNamespace => create_namespace(control, grant).await,
         DeleteNamespace => namespaces::delete(control, NAMESPACE.into(), force).await,
         DeleteTenant => tenants::delete(control, TENANT.into(), force).await,
         CreateCluster => {
-            clusters::create(control, "other", Document::new()).await?;
+            clusters::create(control, "other", JsonDocument::new()).await?;
             clusters::set_domain(control, "other", "d", &[]).await
         }
         DeleteCluster => clusters::delete(control, "other".into()).await,
         Grant => {
             permissions::set_on_topics(
                 control,
-                Actor::default(),
+                AdminCaller::default(),
                 [(name.clone(), grant)].into(),
                 force,
             )
@@ -192,7 +197,7 @@ pub(super) async fn make_one(scene: &Scene) {
     match outcome {
         // Without a stored intent, a call with an unknown outcome may take effect at any later
         // time.
-        Err(error) if error.kind() == vela_control::ErrorKind::OutcomeUnknown => {
+        Err(error) if error.kind() == vela_control::ControlErrorKind::OutcomeUnknown => {
             servers.count("unknown outcomes")
         }
         _ => note_deletion(1),

@@ -3,10 +3,10 @@
 
 use std::rc::Rc;
 
-use vela_control::audit::Actor;
+use vela_control::audit::AdminCaller;
 use vela_control::{permissions, topics};
 use vela_engine::name::TopicName;
-use vela_simulator::cluster::{Cluster, Planted};
+use vela_simulator::cluster::{PlantedClusterFault, SimulatedCluster};
 
 use super::{MINUTE, Run, config, finish};
 
@@ -16,11 +16,11 @@ fn name() -> TopicName {
 
 /// Returns whether a recreated topic survives if the deleting broker stalls `stall_after_ms` after
 /// storing its intent to delete the topic.
-fn survives(stall_after_ms: u64, planted: Planted) -> bool {
+fn survives(stall_after_ms: u64, planted: PlantedClusterFault) -> bool {
     let mut config = config(1, planted);
     (config.brokers, config.node.shards) = (2, 1);
     (config.latency_ms, config.node.beat_ms) = (3, 5);
-    let (cluster, is_calm) = (Cluster::new(0, config), false);
+    let (cluster, is_calm) = (SimulatedCluster::new(0, config), false);
     let run = Run { cluster, is_calm };
     let (cluster, servers) = (&run.cluster, &run.cluster.servers);
     cluster.pass(5000);
@@ -34,7 +34,7 @@ fn survives(stall_after_ms: u64, planted: Planted) -> bool {
             topics::create(it, &name(), &[]).await?;
             permissions::set_on_topic(
                 it,
-                &Actor::default(),
+                &AdminCaller::default(),
                 &name(),
                 "r",
                 Some(["produce"].into()),
@@ -70,6 +70,9 @@ fn survives(stall_after_ms: u64, planted: Planted) -> bool {
 #[test]
 fn a_late_step_of_a_deletion_spares_the_topic_that_was_made_anew() {
     let always_survives = |planted| (0..50).step_by(2).all(|ms| survives(ms, planted));
-    assert!(always_survives(Planted::None));
-    assert!(!always_survives(Planted::UnfencedStep), "no step was late");
+    assert!(always_survives(PlantedClusterFault::None));
+    assert!(
+        !always_survives(PlantedClusterFault::UnfencedStep),
+        "no step was late"
+    );
 }

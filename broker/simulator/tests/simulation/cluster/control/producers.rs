@@ -1,7 +1,7 @@
 //! Clients that create topics of any kind by using them, and what their receipts promise.
 
 use vela_control::partitioned::partition_names;
-use vela_engine::admin::{Answer, TopicRequest};
+use vela_engine::admin::{AdminResponse, TopicRequest};
 use vela_engine::name::TopicName;
 use vela_log::Position;
 use vela_simulator::client::say;
@@ -71,7 +71,11 @@ pub(super) async fn publish(scene: &Scene) {
 
 /// Sends a request to a topic's owner. Returns the response only if that broker owned the topic
 /// throughout.
-async fn ask_owner(scene: &Scene, topic: &TopicName, request: TopicRequest) -> Option<Answer> {
+async fn ask_owner(
+    scene: &Scene,
+    topic: &TopicName,
+    request: TopicRequest,
+) -> Option<AdminResponse> {
     let shard = topic.shard(scene.cluster.config.node.shards);
     let owner = || {
         scene
@@ -104,8 +108,10 @@ pub(super) async fn verify(scene: &Scene, most: usize) -> bool {
     for receipt in chosen {
         let is_kept =
             match ask_owner(scene, &receipt.topic, TopicRequest::Entry(receipt.position)).await {
-                Some(Answer::Entry { data, .. }) => data.ends_with(&receipt.sent_ms.to_le_bytes()),
-                Some(Answer::NoTopic | Answer::NoMessage) => false,
+                Some(AdminResponse::Entry { data, .. }) => {
+                    data.ends_with(&receipt.sent_ms.to_le_bytes())
+                }
+                Some(AdminResponse::NoTopic | AdminResponse::NoMessage) => false,
                 _ => return false,
             };
         if scene.deletions(&receipt.name) == Some(receipt.deletions) {

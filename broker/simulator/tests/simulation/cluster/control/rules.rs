@@ -5,7 +5,7 @@ use std::rc::Rc;
 use vela_control::topic_list::{TopicList, WITH_SEGMENTS, parsed};
 use vela_engine::name::TopicName;
 use vela_metadata::Table;
-use vela_metadata::keys::KeyOwner;
+use vela_metadata::keys::MetadataKeyOwner;
 
 use super::{NAMESPACE, Scene, producers};
 
@@ -14,14 +14,18 @@ fn owner_of(key: &str) -> Option<String> {
     let (table, name) = Table::of(key).unwrap();
     let parts = Vec::from_iter(name.split('/'));
     Some(match table.owner() {
-        KeyOwner::Broker | KeyOwner::Call | KeyOwner::Tenant => return None,
-        KeyOwner::Cluster | KeyOwner::BelowCluster => Table::Cluster.key(parts[0]),
+        MetadataKeyOwner::Broker | MetadataKeyOwner::Call | MetadataKeyOwner::Tenant => {
+            return None;
+        }
+        MetadataKeyOwner::Cluster | MetadataKeyOwner::BelowCluster => Table::Cluster.key(parts[0]),
         // The simulated cluster is founded without a tenant.
-        KeyOwner::Namespace if name == "public/default" => return None,
-        KeyOwner::Namespace => Table::Tenant.key(parts[0]),
-        KeyOwner::Topic => Table::Namespace.key(parts[1..3].join("/")),
-        KeyOwner::BelowNamespace | KeyOwner::Path => Table::Namespace.key(parts[..2].join("/")),
-        KeyOwner::BelowPath => Table::Scalable.key(parts[..3].join("/")),
+        MetadataKeyOwner::Namespace if name == "public/default" => return None,
+        MetadataKeyOwner::Namespace => Table::Tenant.key(parts[0]),
+        MetadataKeyOwner::Topic => Table::Namespace.key(parts[1..3].join("/")),
+        MetadataKeyOwner::BelowNamespace | MetadataKeyOwner::Path => {
+            Table::Namespace.key(parts[..2].join("/"))
+        }
+        MetadataKeyOwner::BelowPath => Table::Scalable.key(parts[..3].join("/")),
     })
 }
 

@@ -4,10 +4,10 @@ use std::collections::BTreeSet;
 use std::rc::Rc;
 
 use vela_backup::Clock;
-use vela_engine::admin::{Answer, CompactionStatus, TopicRequest};
+use vela_engine::admin::{AdminResponse, CompactionStatus, TopicRequest};
 use vela_engine::name::TopicName;
 use vela_proto::ServerError;
-use vela_simulator::client::{Got, say, transactions as txn};
+use vela_simulator::client::{DeliveredTestMessage, say, transactions as txn};
 
 use super::super::opening::open;
 use super::{COMPACTED, DELAYED, Output, Outputs, PATIENCE_MS, Pipeline};
@@ -26,7 +26,7 @@ pub(super) async fn consume(pipeline: Rc<Pipeline>, topic: &'static str) {
         while let Ok(incoming) = connection.next(servers.now() + patience()).await
             && incoming.command.close_consumer.is_none()
         {
-            if let Some(got) = Got::from(&incoming) {
+            if let Some(got) = DeliveredTestMessage::from(&incoming) {
                 let id = (got.ledger, got.entry);
                 // A broker that was taken over does not know of later acks.
                 let is_due = !confirmed.contains(&id) || servers.is_replaced(connection.broker);
@@ -47,7 +47,7 @@ pub(super) async fn consume(pipeline: Rc<Pipeline>, topic: &'static str) {
     }
 }
 
-fn note(pipeline: &Pipeline, topic: &'static str, got: &Got, broker: u64) {
+fn note(pipeline: &Pipeline, topic: &'static str, got: &DeliveredTestMessage, broker: u64) {
     let (id, output) = ((got.ledger, got.entry), Output::of(got));
     let mut model = pipeline.model.borrow_mut();
     assert!(
@@ -78,18 +78,18 @@ fn note(pipeline: &Pipeline, topic: &'static str, got: &Got, broker: u64) {
 /// Runs one compaction. Returns `false` if a shard move or a takeover interrupted it.
 pub(super) async fn compact(pipeline: &Pipeline) -> bool {
     let (cluster, name) = (&pipeline.cluster, TopicName::parse(COMPACTED).unwrap());
-    let has_begun = |answer| matches!(answer, Answer::Done);
+    let has_begun = |answer| matches!(answer, AdminResponse::Done);
     pipeline
         .ask_until(COMPACTED, TopicRequest::Compact, has_begun)
         .await;
     loop {
         cluster.servers.sleep(300).await;
         match cluster.ask(&name, TopicRequest::CompactionStatus).await {
-            Some(Answer::Compaction(CompactionStatus::Running)) => {}
+            Some(AdminResponse::Compaction(CompactionStatus::Running)) => {}
             status => {
                 return matches!(
                     status,
-                    Some(Answer::Compaction(CompactionStatus::Succeeded))
+                    Some(AdminResponse::Compaction(CompactionStatus::Succeeded))
                 );
             }
         }
@@ -140,7 +140,7 @@ pub(super) async fn read_table(pipeline: &Pipeline) -> Option<Outputs> {
                 "a move fails a read"
             );
             return None;
-        } else if let Some(got) = Got::from(&incoming) {
+        } else if let Some(got) = DeliveredTestMessage::from(&incoming) {
             assert!(
                 end < Some((got.ledger, got.entry)),
                 "{got:?} is out of order"

@@ -5,9 +5,9 @@ use std::rc::Rc;
 
 use vela_proto::command_subscribe::SubType;
 use vela_proto::{BaseCommand, CommandSend, MessageIdData, MessageMetadata, ServerError};
-use vela_simulator::client::transactions::{self as txn, Txn};
-use vela_simulator::client::{Got, say};
-use vela_simulator::cluster::Connection;
+use vela_simulator::client::transactions::{self as txn, ClientTxnId};
+use vela_simulator::client::{DeliveredTestMessage, say};
+use vela_simulator::cluster::ClientSocketEnd;
 
 use super::super::opening::{ask, connect_any, open};
 use super::{COMPACTED, DELAYED, INPUT, KEYS, Output, PATIENCE_MS, Pipeline};
@@ -18,7 +18,7 @@ struct Producer<'a> {
     topic: &'static str,
     name: String,
     sequence_id: u64,
-    connection: Option<Connection>,
+    connection: Option<ClientSocketEnd>,
 }
 
 impl<'a> Producer<'a> {
@@ -103,7 +103,7 @@ pub(super) async fn feed(pipeline: Rc<Pipeline>) {
 struct Worker<'a> {
     pipeline: &'a Pipeline,
     subscribe: BaseCommand,
-    consumer: Option<Connection>,
+    consumer: Option<ClientSocketEnd>,
     /// The received inputs with their message ids. The queue survives aborts and reconnects, so it
     /// also collects duplicates.
     queue: VecDeque<(u64, MessageIdData)>,
@@ -144,7 +144,7 @@ impl Worker<'_> {
     async fn listen(&mut self) -> Option<BaseCommand> {
         let (connection, now) = (self.consumer.take()?, self.pipeline.cluster.servers.now());
         let incoming = connection.next(now + PATIENCE_MS).await.ok()?;
-        if let Some(got) = Got::from(&incoming) {
+        if let Some(got) = DeliveredTestMessage::from(&incoming) {
             let (first, size) = (got.text().parse::<u64>().unwrap(), got.batch.unwrap_or(1));
             let left = got.ack_set.first().copied().unwrap_or(-1);
             for index in (0..size).filter(|index| (left >> index) & 1 == 1) {
@@ -207,7 +207,7 @@ impl Worker<'_> {
     }
 
     /// Within a transaction, publishes the outputs for some inputs and acknowledges those inputs.
-    async fn copy(&mut self, txn: Txn) -> Option<Vec<Output>> {
+    async fn copy(&mut self, txn: ClientTxnId) -> Option<Vec<Output>> {
         let (pipeline, servers) = (self.pipeline, &self.pipeline.cluster.servers);
         self.call(&txn::add_topics(
             txn,
@@ -240,7 +240,7 @@ impl Worker<'_> {
         Some(outputs)
     }
 
-    async fn ack(&mut self, txn: Txn, id: MessageIdData) -> Option<()> {
+    async fn ack(&mut self, txn: ClientTxnId, id: MessageIdData) -> Option<()> {
         self.subscribe().await;
         self.consumer.as_ref()?.say(&txn::ack(txn, 1, id));
         loop {
@@ -254,7 +254,7 @@ impl Worker<'_> {
     }
 
     /// Repeats END_TXN until the outcome is known. False if the transaction is not found: it has timed out.
-    async fn end(&self, id: Txn, commit: bool) -> bool {
+    async fn end(&self, id: ClientTxnId, commit: bool) -> bool {
         let servers = &self.pipeline.cluster.servers;
         loop {
             match self.call(&txn::end(id, commit)).await {
@@ -269,7 +269,7 @@ impl Worker<'_> {
         }
     }
 
-    async fn commit(&self, id: Txn, outputs: Vec<Output>) {
+    async fn commit(&self, id: ClientTxnId, outputs: Vec<Output>) {
         let (model, servers) = (&self.pipeline.model, &self.pipeline.cluster.servers);
         model.borrow_mut().committing.insert(id);
         let is_committed = self.end(id, true).await;

@@ -4,15 +4,17 @@ use std::rc::Rc;
 
 use bytes::Bytes;
 use prost::Message;
-use vela_backup::{Client, Error, object};
+use vela_backup::{BucketClient, ObjectStoreError, object};
 use vela_cluster::CoordinationStore;
-use vela_cluster::format::{Detour, JournalObject, JournalRecord, Kind, Manifest, journal_name};
-use vela_cluster::reader::Reader;
-use vela_cluster::repair::Findings;
-use vela_cluster::restore::Restored;
-use vela_cluster::store::Op;
-use vela_simulator::bucket::Store;
-use vela_simulator::cluster::{DATABASE, Link, Spare};
+use vela_cluster::format::{
+    FastStoreRange, JournalObject, JournalObjectKind, JournalRecord, ShardManifest, journal_name,
+};
+use vela_cluster::reader::JournalReader;
+use vela_cluster::repair::ClusterCheckResult;
+use vela_cluster::restore::ClusterRestoreOutcome;
+use vela_cluster::store::MetadataTxnOp;
+use vela_simulator::bucket::SimulatedObjectStore;
+use vela_simulator::cluster::{DATABASE, ServerLink, SpareEtcd};
 
 use super::super::{Run, detours};
 use super::{
@@ -24,7 +26,7 @@ fn original() -> Original {
     Original::with(0, Some(detours::database()))
 }
 
-fn table(run: &Run) -> Rc<Store> {
+fn table(run: &Run) -> Rc<SimulatedObjectStore> {
     run.cluster.servers.store.open(DATABASE)
 }
 
@@ -54,13 +56,13 @@ fn give_up_database(run: &Run) {
     assert_sound(run);
 }
 
-fn restore(run: &Run, salvages: bool) -> Result<Restored, Error> {
-    let mut spare = Spare::new(&run.cluster.servers);
+fn restore(run: &Run, salvages: bool) -> Result<ClusterRestoreOutcome, ObjectStoreError> {
+    let mut spare = SpareEtcd::new(&run.cluster.servers);
     spare.salvages = salvages;
     finish(run, spare.clone().restore(false)).inspect(|it| spare.install(it))
 }
 
-fn has_empty_detour(findings: &Findings) -> bool {
+fn has_empty_detour(findings: &ClusterCheckResult) -> bool {
     findings.damaged().any(|(_, it)| it.empty_detour.is_some())
 }
 
@@ -145,11 +147,11 @@ fn a_journal_whose_record_is_deleted_or_damaged_loses_nothing() {
             )
         };
         for op in [
-            Op::Delete(key()),
-            Op::Put(key(), vec![0xff; 9].into(), None),
+            MetadataTxnOp::Delete(key()),
+            MetadataTxnOp::Put(key(), vec![0xff; 9].into(), None),
         ] {
             let run = &original.copy();
-            let link = Link::new(&run.cluster.servers);
+            let link = ServerLink::new(&run.cluster.servers);
             finish(run, async move { link.commit(&[], &[op]).await }).unwrap();
             assert_eq!(check(run).shards[&0].report.entries, MESSAGES);
             run.heal();
@@ -166,13 +168,13 @@ fn journal_of_rows(rows: u64, is_open: bool) -> Run {
     run.cluster.servers.books.borrow_mut().is_closed = true;
     let stored = |number, detour| -> (String, Bytes) {
         let content = JournalObject {
-            manifests: vec![Manifest {
+            manifests: vec![ShardManifest {
                 last_table: number,
-                ..Manifest::default()
+                ..ShardManifest::default()
             }],
             committed: number,
             detour,
-            kind: Kind::Data.into(),
+            kind: JournalObjectKind::Data.into(),
             ..JournalObject::default()
         };
         (
@@ -180,7 +182,7 @@ fn journal_of_rows(rows: u64, is_open: bool) -> Run {
             object::encode(&journal_name(1, number), &content.encode_to_vec()),
         )
     };
-    let detour = Detour {
+    let detour = FastStoreRange {
         url,
         first: 0,
         committed: 1,
@@ -199,9 +201,9 @@ fn journal_of_rows(rows: u64, is_open: bool) -> Run {
 
 /// Reads the journal. Returns whether it counts as fenced, and the number of its last valid row.
 fn read(run: &Run, fences: bool) -> (bool, u64) {
-    let bucket = Client(Link::new(&run.cluster.servers));
+    let bucket = BucketClient(ServerLink::new(&run.cluster.servers));
     finish(run, async move {
-        let mut reader = Reader::new(1, &JournalRecord::default(), 1 << 20);
+        let mut reader = JournalReader::new(1, &JournalRecord::default(), 1 << 20);
         match fences {
             true => reader.fence(&bucket).await.unwrap(),
             false => reader.read(&bucket).await.unwrap(),

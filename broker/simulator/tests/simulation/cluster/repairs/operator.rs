@@ -3,25 +3,25 @@
 use std::rc::Rc;
 
 use bytes::Bytes;
-use vela_backup::{Client, Error};
-use vela_cluster::repair::{self, Access, Command, Findings};
-use vela_log::repair::{Checked, Report};
-use vela_simulator::cluster::Link;
+use vela_backup::{BucketClient, ObjectStoreError};
+use vela_cluster::repair::{self, ClusterCheckResult, ClusterStores, RepairCommandHooks};
+use vela_log::repair::{CheckedShard, ShardCheckReport};
+use vela_simulator::cluster::ServerLink;
 
 use super::Run;
 
 pub(super) struct Operator {
-    pub(super) link: Link,
+    pub(super) link: ServerLink,
     pub(super) says_yes: bool,
     pub(super) is_journal_lost: bool,
 }
 
-impl Command for Operator {
+impl RepairCommandHooks for Operator {
     fn shard_of(&self, topic: &str, shards: u32) -> u32 {
         vela_engine::name::shard_of_stored(topic, shards)
     }
 
-    fn review(&self, shard: &mut Checked) -> usize {
+    fn review(&self, shard: &mut CheckedShard) -> usize {
         shard.topics().count()
     }
 
@@ -29,7 +29,7 @@ impl Command for Operator {
         vec![("namespace/pulsar/lost-found".into(), "{}".into())]
     }
 
-    fn accepts(&self, _: u32, _: &Report) -> bool {
+    fn accepts(&self, _: u32, _: &ShardCheckReport) -> bool {
         self.says_yes
     }
 
@@ -46,7 +46,7 @@ impl Command for Operator {
 
 impl Operator {
     pub(super) fn new(run: &Run) -> Self {
-        let link = Link::new(&run.cluster.servers);
+        let link = ServerLink::new(&run.cluster.servers);
         Self {
             link,
             says_yes: true,
@@ -54,24 +54,27 @@ impl Operator {
         }
     }
 
-    fn access(&self) -> Access<Link, Link> {
-        let bucket = || Client(self.link.clone());
-        Access {
+    fn access(&self) -> ClusterStores<ServerLink, ServerLink> {
+        let bucket = || BucketClient(self.link.clone());
+        ClusterStores {
             etcd: self.link.clone(),
             storage: Rc::new(bucket()),
             journal: bucket(),
         }
     }
 
-    pub(super) async fn check(self) -> Result<Findings, Error> {
+    pub(super) async fn check(self) -> Result<ClusterCheckResult, ObjectStoreError> {
         repair::check(&self.access(), &self).await
     }
 
-    pub(super) async fn check_point(self) -> Result<Findings, Error> {
+    pub(super) async fn check_point(self) -> Result<ClusterCheckResult, ObjectStoreError> {
         repair::check_point(&self.access().storage, None, &self).await
     }
 
-    pub(super) async fn repair(self, mut findings: Findings) -> Result<(), Error> {
+    pub(super) async fn repair(
+        self,
+        mut findings: ClusterCheckResult,
+    ) -> Result<(), ObjectStoreError> {
         repair::save(&self.access(), &self, &mut findings).await?;
         repair::repair(&self.access(), &self, &findings).await
     }

@@ -2,7 +2,7 @@
 
 use vela_engine::admin::transactions::{
     ActiveTransaction, CoordinatorMetrics, CoordinatorStats, JoinedTransaction, TopicTransactions,
-    TransactionAnswer, TransactionRequest, coordinator_topic,
+    TransactionRequest, TransactionResponse, coordinator_topic,
 };
 
 use super::*;
@@ -25,7 +25,7 @@ pub(super) fn coordinator(run: &mut Run, when: &str, at_rest: bool) {
     }
     let request = TopicRequest::Transaction(TransactionRequest::DescribeCoordinator);
     let answer = run.world.ask(name.as_str(), request);
-    let Some(Answer::Transaction(TransactionAnswer::Coordinator(stats))) = answer else {
+    let Some(AdminResponse::Transaction(TransactionResponse::Coordinator(stats))) = answer else {
         panic!("{when}: {answer:?}");
     };
     fields! { moment, CoordinatorStats = &*stats;
@@ -44,7 +44,7 @@ pub(super) fn coordinator(run: &mut Run, when: &str, at_rest: bool) {
 pub(super) fn describe(run: &mut Run) -> TopicTransactions {
     let request = TopicRequest::Transaction(TransactionRequest::DescribeTopic);
     match run.world.ask(&run.topic, request) {
-        Some(Answer::Transaction(TransactionAnswer::Topic(stats))) => *stats,
+        Some(AdminResponse::Transaction(TransactionResponse::Topic(stats))) => *stats,
         other => panic!("{other:?}"),
     }
 }
