@@ -5,6 +5,7 @@ mod consumers;
 mod coordinators;
 mod incoming;
 mod layouts;
+mod producer_commands;
 mod producer_slot;
 mod producers;
 mod scalable;

@@ -36,7 +36,7 @@ const LONG_FUNCTIONS: &[(&str, usize)] = &[
     ("client/src/driver.rs collect", 76),
 ];
 /// Files that exceed the length limit, with their allowed length.
-const LONG_FILES: &[(&str, usize)] = &[("client/src/message.rs", 647)];
+const LONG_FILES: &[(&str, usize)] = &[];
 /// Types whose `impl` blocks are spread over more files than the limit, with their allowed number.
 const SPREAD_TYPES: &[(&str, usize)] = &[("broker/simulator World", 10)];
 

@@ -1,5 +1,7 @@
 //! The backup loop. Each round takes a snapshot, uploads the new data in it, and writes a restore point.
 
+mod source;
+
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
@@ -11,21 +13,19 @@ use futures_util::future::{Either, select};
 use futures_util::{StreamExt, stream};
 use prost::Message;
 use vela_base::backoff::Backoff;
-use vela_base::format::{Feature, Format};
+use vela_base::format::Feature;
 
+pub use self::source::{BackupSource, DataDirSnapshot};
 use crate::buffers::UploadBufferPool;
 use crate::claim::IF_GONE;
 use crate::format::{
-    BackupCatalog, BackupFile, BackupMetadata, BackupShard, BackupWriterRecord, ObjectRun,
-    RestorePointRecord,
+    BackupCatalog, BackupFile, BackupShard, BackupWriterRecord, ObjectRun, RestorePointRecord,
 };
 use crate::losses::{self, LostObjectTracker};
 use crate::object::{OBJECT_BYTES, ObjectId};
 use crate::object_set::ObjectIdSet;
 use crate::sweep::{SWEEP_MAX, sweep};
-use crate::{
-    BackupWriterFence, Bucket, BucketClient, BucketStatus, ObjectStoreError, RestorePointId,
-};
+use crate::{BackupWriterFence, Bucket, BucketClient, ObjectStoreError, RestorePointId};
 
 /// If a file's most recent upload (its last run of objects) is smaller than this many bytes, it is uploaded again
 /// together with the new data, so that a slowly growing log has few objects.
@@ -46,21 +46,6 @@ pub struct BackupConfig {
     pub uploads: usize,
 }
 
-/// A point-in-time snapshot of a data directory.
-#[derive(Debug)]
-pub struct DataDirSnapshot {
-    /// The files of each shard, or the error that made the shard unreadable. Only offloaded files have their `runs`
-    /// filled in.
-    pub shards: Vec<Result<BackupShard, ObjectStoreError>>,
-    /// A counter that changes whenever the metadata changes.
-    pub metadata_version: u64,
-    /// The metadata, read after the shards, and the upper bound of its reserved ledger ids. `None` if the caller
-    /// already has this metadata version.
-    pub metadata: Option<(BackupMetadata, u64)>,
-    /// The storage format version of the data directory, read after everything else.
-    pub format: Format,
-}
-
 /// The reason why the backup loop has ended.
 #[derive(Copy, Clone, Debug, Eq, PartialEq)]
 pub enum BackupEndReason {
@@ -69,50 +54,6 @@ pub enum BackupEndReason {
     /// The data directory was upgraded to a newer format than the writer declared in its claim. The bucket must be
     /// claimed again with a new token.
     Upgraded,
-}
-
-/// The interface through which the backup reads a running broker's data.
-#[allow(async_fn_in_trait)] // The futures stay on the thread that runs them.
-pub trait BackupSource {
-    /// Takes a snapshot of all synced data. The snapshot's files stay readable until they are uploaded or the snapshot
-    /// is released.
-    async fn snapshot(
-        &self,
-        known_metadata: Option<u64>,
-    ) -> Result<DataDirSnapshot, ObjectStoreError>;
-
-    /// Returns the size in bytes of a file in the snapshot.
-    async fn length(&self, shard: u32, file: &BackupFile) -> Result<u64, ObjectStoreError>;
-
-    /// Reads exactly the bytes in `range` from a file in the snapshot.
-    async fn read(
-        &self,
-        shard: u32,
-        file: u64,
-        range: Range<u64>,
-    ) -> Result<Bytes, ObjectStoreError>;
-
-    /// Notifies the broker that a file has been uploaded. The file's objects stay in the bucket as long as every new
-    /// snapshot includes the file.
-    fn uploaded(&self, shard: u32, file: &BackupFile);
-
-    /// Returns the files (shard, file id) that have failed [`BackupWriterFence::verify`] since the last call.
-    fn take_unverified(&self) -> Vec<(u32, u64)>;
-
-    /// Notifies the broker that the bucket has lost part of a file. The file is uploaded again if it is still on disk.
-    fn lost(&self, shard: u32, file: u64);
-
-    /// Releases the current snapshot.
-    fn release(&self);
-
-    /// Sleeps for `ms` milliseconds. Returns early if a backup round is requested or the broker has stopped.
-    async fn wait(&self, ms: u64);
-
-    /// Returns whether the logs are closed, in which case the next snapshot is the final one.
-    fn has_stopped(&self) -> bool;
-
-    /// Applies `change` to the backup status that the broker reports.
-    fn report(&self, change: impl FnOnce(&mut BucketStatus));
 }
 
 /// The pending upload of one file's new or lost objects.

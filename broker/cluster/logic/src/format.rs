@@ -34,13 +34,15 @@
 //!
 //! [`Feature`] has what the later formats allow.
 
+mod file_id;
+
 use bytes::Bytes;
 use prost::Message;
 use vela_base::format::{Feature, Format};
-use vela_log::sorted::ShardFileId;
 use vela_log::wal::WalSegment;
 use vela_object_store::{ObjectStoreError, object};
 
+pub use self::file_id::BucketFileId;
 use crate::BrokerId;
 pub use crate::namespaces::NamespaceBloomFilter;
 
@@ -500,56 +502,6 @@ pub fn parse_journal_name(name: &str) -> Option<(BrokerId, u64)> {
     (journal_name(broker, number) == name).then_some((broker, number))
 }
 
-/// Identifies a file of a shard in the bucket. A file is stored as one or more objects, called parts.
-#[derive(Clone, Copy, Debug, Eq, Hash, Ord, PartialEq, PartialOrd)]
-pub enum BucketFileId {
-    /// A log segment, identified by its first and last block.
-    Segment(u64, u64),
-    /// A checkpoint, identified by its epoch and its number within the epoch.
-    Checkpoint(u64, u64),
-    /// A table index, a sorted data file or a catalog.
-    Table(ShardFileId),
-}
-
-impl BucketFileId {
-    /// Returns the object name of one part of this file.
-    pub fn name(self, shard: u32, part: u64) -> String {
-        let folder = shard_folder(shard);
-        match self {
-            Self::Segment(first, last) => format!("{folder}/{first:012}-{last:012}.segment.{part}"),
-            Self::Checkpoint(epoch, n) => format!("{folder}/{epoch:08}-{n:08}.checkpoint.{part}"),
-            Self::Table(file) => format!("{folder}/{file}.{part}"),
-        }
-    }
-
-    /// Returns the file of `shard` that the object `name` is a part of, or `None` for any other name.
-    pub fn parse(shard: u32, name: &str) -> Option<Self> {
-        let (whole, part) = name.rsplit('/').next()?.rsplit_once('.')?;
-        let pair = |text: &str| {
-            let (a, b) = text.split_once('-')?;
-            Some((a.parse().ok()?, b.parse().ok()?))
-        };
-        let file = match whole.rsplit_once('.')? {
-            (numbers, "segment") => pair(numbers).map(|(a, b)| Self::Segment(a, b)),
-            (numbers, "checkpoint") => pair(numbers).map(|(a, b)| Self::Checkpoint(a, b)),
-            _ => ShardFileId::parse(whole).map(Self::Table),
-        }?;
-        (file.name(shard, part.parse().ok()?) == name).then_some(file)
-    }
-}
-
-impl From<SegmentRef> for BucketFileId {
-    fn from(segment: SegmentRef) -> Self {
-        Self::Segment(segment.first, segment.last)
-    }
-}
-
-impl From<CheckpointRef> for BucketFileId {
-    fn from(checkpoint: CheckpointRef) -> Self {
-        Self::Checkpoint(checkpoint.epoch, checkpoint.number)
-    }
-}
-
 pub(crate) fn shard_folder(shard: u32) -> String {
     format!("{SHARD_FOLDERS}/{shard:04}")
 }
@@ -557,6 +509,7 @@ pub(crate) fn shard_folder(shard: u32) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use vela_log::sorted::ShardFileId;
 
     #[test]
     fn only_our_own_names_are_files() {

@@ -14,6 +14,7 @@ use self::config::RECORD_MAX;
 pub use self::config::ShardConfig;
 use self::loading::BlockReadQueue;
 pub use self::loading::READS_MAX;
+pub use self::read_hint::SequentialReadHint;
 pub use self::room::{ReadMemoryBudget, probable_len};
 pub use self::turns::{WORTH_A_WRITE, WRITE_WINDOW_MAX};
 use super::cache::BlockCache;
@@ -72,49 +73,6 @@ pub enum LogEntryRead {
     Gone,
     /// The block is damaged, or the entry is not where it should be.
     Corrupt,
-}
-
-/// The location at which a reader's last read ended, which makes sequential reads cheap. Each
-/// reader keeps one, starting from [`Default`].
-#[derive(Copy, Clone, Debug, Default, Eq, PartialEq)]
-pub struct SequentialReadHint {
-    topic: TopicId,
-    ledger: i64,
-    seq: u64,
-    /// Offset in the block of the record after the last one read.
-    offset: u32,
-    /// The id of the entry after the last one read.
-    entry: i64,
-    /// Exclusive end of the entry ids that are in the same block.
-    end: i64,
-}
-
-impl SequentialReadHint {
-    /// Returns the block of the last entry read. Returns `None` if nothing was read yet, or if the
-    /// entry did not come from a cached block.
-    #[inline]
-    pub fn block(&self) -> Option<u64> {
-        (self.seq > 0).then_some(self.seq)
-    }
-
-    /// Returns the hint for a reader that has just read the entry at `at` from somewhere other than
-    /// a cached block.
-    fn after(topic: TopicId, at: Position) -> Self {
-        Self {
-            topic,
-            ledger: at.ledger,
-            entry: at.entry + 1,
-            ..Self::default()
-        }
-    }
-
-    /// Returns whether reading `at` next would be sequential, allowing up to `skipped_max` skipped
-    /// entries.
-    fn leads_to(&self, topic: TopicId, at: Position, skipped_max: i64) -> bool {
-        let is_near = (self.entry..=self.entry + skipped_max).contains(&at.entry);
-        let is_next = (self.ledger == at.ledger && is_near) || at.entry == 0;
-        self.topic == topic && self.entry > 0 && is_next
-    }
 }
 
 /// The write path of one shard's log, together with its cached blocks.
@@ -595,6 +553,7 @@ mod config;
 mod faults;
 mod lagging;
 mod loading;
+mod read_hint;
 mod room;
 mod schedules;
 #[cfg(test)]

@@ -4,6 +4,7 @@
 //! messages whether that is one core or two. Messages from one core to another arrive in order, so the commands of
 //! a connection take effect in order: a SEND after a PRODUCER, or a FLOW after a SUBSCRIBE, needs no answer in between.
 
+mod client_event;
 mod moves;
 mod open;
 mod peers;
@@ -17,6 +18,7 @@ use vela_codec::Frame;
 use vela_limiter::Reason;
 use vela_proto::{BaseCommand, ServerError};
 
+pub use self::client_event::ClientEvent;
 pub use self::moves::{SessionMovePayload, SessionMoveStep};
 pub use self::open::{
     ClientSchemaState, KeySharedMeta, OpenConsumer, OpenProducer, ReplicatorDedupMode,
@@ -32,7 +34,6 @@ pub use super::client::{
     SubType,
 };
 use super::layout::{ConsumerGroupMember, MemberAssignment};
-use super::metadata::migration::MigrationTargetCluster;
 use super::name::{TopicDomain, TopicName};
 use super::schema::request::{SchemaCheckResult, SchemaRequest};
 use super::watch::{TopicSetDigest, is_system_topic};
@@ -421,63 +422,6 @@ pub enum SessionMessage {
         session: SessionRef,
         outcome: Box<Result<VerifiedIdentity, AuthError>>,
     },
-}
-
-/// An event of a producer or consumer.
-#[derive(Debug)]
-#[allow(missing_docs)] // Each variant says what it is; its fields are the protocol's.
-pub enum ClientEvent {
-    /// The producer is open.
-    ProducerOpened {
-        request_id: u64,
-        name: String,
-        last_sequence_id: i64,
-        schema_version: Option<u64>,
-        topic_epoch: Option<u64>,
-    },
-    /// The producer is queued for exclusive access. [`ClientEvent::ProducerOpened`] or a rejection follows.
-    ProducerQueued { request_id: u64, name: String },
-    /// The producer was refused.
-    ProducerRefused {
-        request_id: u64,
-        error: ServerError,
-        message: String,
-    },
-    /// The producer is closed, and all its SENDs are answered. `request_id` is the request to answer, if any;
-    /// `by_broker` means that the client must be notified.
-    ProducerClosed {
-        request_id: Option<u64>,
-        by_broker: bool,
-    },
-    /// The consumer is registered.
-    ConsumerOpened { request_id: u64 },
-    /// The consumer was refused.
-    ConsumerRefused {
-        request_id: u64,
-        error: ServerError,
-        message: String,
-    },
-    /// The consumer is closed. `request_id` is the request to answer, if any; `by_broker` means that the client must be
-    /// notified.
-    ConsumerClosed {
-        request_id: Option<u64>,
-        by_broker: bool,
-    },
-    /// The consumer has reached the end of a terminated topic.
-    EndOfTopic,
-    /// The producer was not opened, because its topic has migrated to another cluster.
-    ProducerMigrated {
-        request_id: u64,
-        to: Arc<MigrationTargetCluster>,
-    },
-    /// The consumer's topic has migrated to another cluster. Without `request_id`, the consumer is already open and has
-    /// no backlog left here.
-    ConsumerMigrated {
-        request_id: Option<u64>,
-        to: Arc<MigrationTargetCluster>,
-    },
-    /// The consumer became active or inactive, to be sent as ACTIVE_CONSUMER_CHANGE.
-    ActiveConsumerChange { active: bool },
 }
 
 /// Requests and answers for a shard, other than the commands of its clients.

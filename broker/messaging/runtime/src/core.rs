@@ -5,8 +5,11 @@
 //! messages to other cores, and closes. Every step is bounded and non-blocking. The core then sleeps until an event arrives or a deadline
 //! is due.
 
+mod shutdown;
+
+use self::shutdown::advance_stage;
 use super::clock::MonotonicClock;
-use super::conn::{Conn, ConnectionPhase, NextReadTrigger};
+use super::conn::{Conn, NextReadTrigger};
 use super::contract::{
     BlockFileWrite, ConnId, CoreEngine, CoreId, CoreMetrics, CoreStorageIo, NetworkEffects, Now,
 };
@@ -296,7 +299,7 @@ impl<E: CoreEngine, S: CoreStorageIo<E>> CoreEventLoop<E, S> {
         self.drop_closing(now);
         self.watch_memory(now);
         self.end_lingering(now);
-        self.advance_stage(now);
+        advance_stage(self, now);
     }
 
     /// Sleeps until an event arrives or a deadline is due.
@@ -512,79 +515,6 @@ impl<E: CoreEngine, S: CoreStorageIo<E>> CoreEventLoop<E, S> {
             self.post.connection_closed(self.id);
             self.more = true;
         }
-    }
-
-    fn advance_stage(&mut self, now: Now) {
-        match self.stage {
-            CoreLifecycleStage::Running if self.post.is_stopping() => {
-                self.memory.intake.sockets.stop();
-                self.engine.shutdown();
-                self.stage = CoreLifecycleStage::Finishing(now.ms);
-                self.more = true;
-            }
-            CoreLifecycleStage::Finishing(since) => {
-                let quiet =
-                    self.is_quiet() && !self.reads_held() && self.queues.unflushed.is_empty();
-                self.post.set_quiet(self.id, quiet);
-                if self.is_late(since, now) {
-                    self.leave(now);
-                } else if self.post.all_quiet() {
-                    self.engine.checkpoint();
-                    self.stage = CoreLifecycleStage::Checkpointing(since);
-                    self.more = true;
-                }
-            }
-            CoreLifecycleStage::Checkpointing(since)
-                if self.is_quiet() || self.is_late(since, now) =>
-            {
-                self.leave(now);
-            }
-            CoreLifecycleStage::Leaving if self.conns.is_empty() => {
-                self.stage = CoreLifecycleStage::Ended;
-                self.more = true;
-            }
-            CoreLifecycleStage::Running
-            | CoreLifecycleStage::Checkpointing(_)
-            | CoreLifecycleStage::Leaving
-            | CoreLifecycleStage::Ended => {}
-        }
-    }
-
-    fn is_quiet(&self) -> bool {
-        self.engine.is_quiet() && self.storage.is_idle()
-    }
-
-    fn is_late(&self, since: u64, now: Now) -> bool {
-        let late = now.ms.saturating_sub(since) > STOP_MS;
-        if late {
-            tracing::warn!(
-                core = self.id,
-                "pending work did not finish within {STOP_MS} ms of the shutdown; committed data is on disk"
-            );
-        }
-        late
-    }
-
-    fn leave(&mut self, now: Now) {
-        self.storage.close();
-        let until = now.ms + GOODBYE_MS;
-        // The shutdown deadline replaces the individual deadlines of the lingering connections.
-        self.queues.lingering.clear();
-        let keys: Vec<usize> = self.conns.iter().map(|(key, _)| key).collect();
-        for key in keys {
-            let Some(conn) = self.conns.get_mut(key) else {
-                continue;
-            };
-            if conn.state == ConnectionPhase::Lingering {
-                self.queues.lingering.push_back((until, conn.token));
-            } else if let Some(id) = conn.id {
-                self.engine.closed(id, now);
-                self.unlink(key);
-                self.linger(key, until);
-            }
-        }
-        self.stage = CoreLifecycleStage::Leaving;
-        self.more = true;
     }
 
     /// Frees idle receive buffers, publishes the metrics, and adapts the read tick to the disk's write latency.

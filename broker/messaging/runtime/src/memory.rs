@@ -14,6 +14,7 @@
 
 mod intake;
 mod paced;
+mod per_conn;
 mod small_limit;
 #[cfg(test)]
 mod tests;
@@ -21,6 +22,7 @@ mod watch;
 
 pub(super) use self::intake::SharedInboundMemory;
 use self::paced::RateLimitedFrames;
+pub(super) use self::per_conn::ConnInboundMemory;
 pub(super) use self::small_limit::small_limit;
 use self::watch::StalledFrameScan;
 use super::conn::Conn;
@@ -80,45 +82,6 @@ impl ReadDestination {
             Self::Frame => Self::Frame,
             Self::Buffer(limit) => Self::Buffer(limit.min(bytes)),
         }
-    }
-}
-
-/// The inbound memory state of one connection.
-#[derive(Debug, Default)]
-pub(super) struct ConnInboundMemory {
-    /// The pool reservation for the connection's incomplete frame.
-    claim: Option<FramePoolClaim>,
-    /// Whether the connection is listed in `CoreInboundMemory::waiting`.
-    listed: bool,
-    /// Whether the connection is counted among the connections that retain inbound bytes.
-    counts: bool,
-    /// Whether the connection is counted as paused for lack of memory.
-    held: bool,
-    /// The bytes of the incomplete frame that had arrived at the last check.
-    arrived: usize,
-    /// The time in milliseconds at which a byte last arrived, or the broker was last unable to read the connection.
-    moved_ms: u64,
-    /// Whether, at the last check, the connection was paused and its peer had closed its side.
-    pub(super) left: bool,
-    /// Whether the connection is queued to be dropped.
-    pub(super) closing: bool,
-    /// The start time of the current measurement of the frame's arrival rate, and the frame's bytes at that time.
-    pace: Option<Box<(u64, usize)>>,
-    /// Whether the connection is listed in the periodic scan for stalled frames.
-    pub(super) watched: bool,
-    paced: RateLimitedFrames,
-}
-
-impl ConnInboundMemory {
-    /// Returns whether the connection may move to another core: it holds no pool memory, waits for no memory, and is not about to be
-    /// dropped.
-    pub(super) fn may_move(&self) -> bool {
-        self.claim.is_none() && !self.listed && !self.held && !self.closing && self.paced.is_empty()
-    }
-
-    /// Records that bytes have arrived. Every byte restarts the frame timeout, including the first byte of a new frame.
-    pub(super) fn moved(&mut self, now: Now) {
-        self.moved_ms = now.ms;
     }
 }
 
@@ -339,19 +302,6 @@ impl CoreInboundMemory {
             }
         }
         self.intake.limiter.reconsider();
-    }
-}
-
-impl Conn {
-    /// Returns the bytes of inbound memory that this connection keeps alive.
-    fn retained(&self) -> usize {
-        self.decoder.retained() + self.queued_roots
-    }
-
-    /// Restarts the frame timeout, because the broker is not reading and the peer is not to blame for the delay.
-    fn excuse(&mut self, now: Now) {
-        self.inbound.moved_ms = now.ms;
-        self.inbound.pace = None;
     }
 }
 

@@ -1,19 +1,16 @@
 //! The state machine's producer operations: opening, sending and closing.
 
-use vela_proto::base_command::Type;
-use vela_proto::{BaseCommand, CommandCloseProducer, CommandProducer, CommandProducerSuccess};
+use vela_proto::CommandProducerSuccess;
 
-use super::super::connection::base;
 use super::super::event::Event;
 use super::super::lookup::{BrokerAttachStage, BrokerAttachState, ConnectionUser};
-use super::super::producer::fields::key_values;
 use super::super::producer::{ProducerStateMachine, Refused, SendResponseAction};
 use super::super::requests::PendingRequestKind;
 use super::super::{AccessMode, ConnKey, MILLIS, Nanos, ProducerConfig, ProducerKey, Ticket};
 use super::layouts::sorted;
 use super::producer_slot::ProducerSlot;
 use super::scalable::ScalableProducer;
-use super::{ClientTimerTarget, Machine, arm};
+use super::{ClientTimerTarget, Machine, arm, producer_commands};
 use crate::error::{Error, Result};
 use crate::message::OutgoingMessage;
 use crate::topic::SCALABLE;
@@ -329,32 +326,12 @@ impl<S: Ticket> Machine<S> {
         let Some(slot) = self.producers.get(&key) else {
             return;
         };
-        let (producer, config) = (&slot.producer, &slot.producer.config);
         let owner = ConnectionUser::Producer(key);
-        let name = Some(producer.name.clone()).filter(|name| !name.is_empty());
-        let command = CommandProducer {
-            topic: config.topic.clone(),
-            producer_id: key.0,
-            request_id: self
-                .requests
-                .add(now, conn, PendingRequestKind::Open(owner)),
-            user_provided_producer_name: Some(!producer.name_from_broker),
-            producer_name: name,
-            metadata: key_values(config.properties.clone()),
-            schema: config.schema.clone(),
-            epoch: Some(producer.epoch),
-            producer_access_mode: Some(config.access_mode.wire() as i32),
-            topic_epoch: producer.topic_epoch,
-            initial_subscription_name: config.initial_subscription.clone(),
-            ..Default::default()
-        };
-        self.send_command(
-            conn,
-            &BaseCommand {
-                producer: Some(command),
-                ..base(Type::Producer)
-            },
-        );
+        let request_id = self
+            .requests
+            .add(now, conn, PendingRequestKind::Open(owner));
+        let command = producer_commands::open(&slot.producer, key, request_id);
+        self.send_command(conn, &command);
         self.place(owner, BrokerAttachStage::Opening { conn });
     }
 
@@ -443,18 +420,8 @@ impl<S: Ticket> Machine<S> {
         if !self.conns.contains_key(&conn) {
             return;
         }
-        let close = CommandCloseProducer {
-            producer_id: key.0,
-            request_id: self.requests.add(now, conn, request),
-            ..Default::default()
-        };
-        self.send_command(
-            conn,
-            &BaseCommand {
-                close_producer: Some(close),
-                ..base(Type::CloseProducer)
-            },
-        );
+        let request_id = self.requests.add(now, conn, request);
+        self.send_command(conn, &producer_commands::close(key, request_id));
         self.notify_output(conn);
     }
 

@@ -4,26 +4,29 @@
 //! number of topics. All viewers share one snapshot, so a hundred viewers cost the cores no more
 //! than one. In a cluster, the snapshot is merged from the snapshots of all brokers.
 
+mod broker_state;
+
+use self::broker_state::{cores, held, memory};
 use super::cluster::{self, PEER_TIMEOUT, set};
 use super::events::{self, BrokerHistoryEvent};
 use super::idle_names;
 use super::rows::{self, COLUMNS, CompositeTopics, OverviewColumn, OverviewRow};
 use super::scalable::SCHEME;
 use super::survey::OverviewRowSet;
-use super::{busy, collect_held, diagnose, sentences, vitals};
+use super::{busy, collect_held, diagnose, vitals};
 use crate::cluster::peers::PeerBrokerClient;
 use crate::cluster::{own_name, placement};
 use crate::params::QueryParams;
 use crate::response::{self, ApiError};
 use crate::target::TopicTarget;
-use crate::{ApiResult, ApiState, BrokerStateSample, wall_ms};
+use crate::{ApiResult, ApiState, wall_ms};
 use axum::extract::Path;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use vela_control::forward::owner;
-use vela_engine::admin::diagnosis::{DiagnosisFilter, DiagnosisQuery, WaitSeverity};
+use vela_engine::admin::diagnosis::{DiagnosisFilter, WaitSeverity};
 use vela_engine::metadata::PartitionedTopic;
 use vela_engine::name::{SEGMENT_SCHEME, TopicName};
 use vela_engine::scalable::ScalableTopic;
@@ -552,43 +555,4 @@ async fn composites(api: &ApiState) -> Result<CompositeTopics, ApiError> {
         partitioned: topics.collect(),
         scalable: scalable.collect(),
     })
-}
-
-fn memory(BrokerStateSample { memory, .. }: &BrokerStateSample) -> Value {
-    json!({
-        "budget": memory.budget,
-        "holders": Value::from_iter(memory.holders),
-        "inboundLimit": memory.limit,
-        "throttled": memory.throttled,
-    })
-}
-
-fn cores(sample: &BrokerStateSample) -> Value {
-    let cores = sample.cores.iter().map(|core| {
-        json!({
-            "connections": core.connections,
-            "topics": core.engine.topics,
-            "busyMicros": core.turn_sample.micros.sum(),
-            "msgInCounter": core.engine.counters.messages_in,
-            "msgOutCounter": core.engine.counters.messages_out,
-        })
-    });
-    cores.collect()
-}
-
-/// Returns the connections that have been throttled longest, with their causes, as JSON.
-fn held(query: &DiagnosisQuery, now_ms: u64) -> Value {
-    let connections = query.held.values();
-    let holds = connections.flat_map(|each| each.waits.iter().map(move |wait| (each, wait)));
-    let mut holds: Vec<_> = holds.collect();
-    holds.sort_by_key(|(_, wait)| wait.since_ms / 1000);
-    let holds = holds.into_iter().take(ROWS).map(|(connection, wait)| {
-        json!({
-            "address": connection.peer.to_string(),
-            "clientVersion": connection.client_version,
-            "cause": sentences::cause(wait),
-            "durationMs": now_ms.saturating_sub(wait.since_ms),
-        })
-    });
-    holds.collect()
 }

@@ -1,6 +1,7 @@
 //! Topic stats as JSON, with Pulsar's field names.
 
 mod broker;
+mod client_info;
 pub(super) mod internal;
 mod ledger_info;
 mod policies;
@@ -8,6 +9,8 @@ mod replication;
 mod sum;
 
 pub(super) use self::broker::all_topics;
+use self::client_info::find_peers;
+pub(super) use self::client_info::{name_peers, prepare_for_peer};
 
 use self::internal::{internal_stats, partitioned_internal_stats};
 use self::sum::sum;
@@ -23,15 +26,15 @@ use crate::target::TopicTarget;
 use crate::{ApiResult, ApiState, compaction, reports, wall_ms};
 use axum::http::HeaderMap;
 use serde_json::{Map, Value, json};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use tokio::time::Instant;
 use vela_control::cores::CoreClient;
 use vela_engine::admin::{
-    AdminRequest, AdminResponse, ConsumerStats, ProducerStats, SessionInfo, SubscriptionStats,
-    TopicRequest, TopicStats,
+    AdminResponse, ConsumerStats, ProducerStats, SessionInfo, SubscriptionStats, TopicRequest,
+    TopicStats,
 };
-use vela_engine::message::{CoreId, SessionRef};
+use vela_engine::message::SessionRef;
 use vela_engine::name::TopicName;
 use vela_log::RANGE_BYTES;
 
@@ -89,70 +92,6 @@ async fn find_last_publish(
         );
         stats.last_publish_ms = last.await.unwrap_or(0);
     }
-}
-
-/// Returns the address and client version of each connection that appears in the stats.
-async fn find_peers(
-    cores: &CoreClient,
-    stats: &[&TopicStats],
-) -> Result<ClientInfoBySession, ApiError> {
-    let mut sessions: BTreeMap<CoreId, BTreeSet<SessionRef>> = BTreeMap::new();
-    for stats in stats.iter().filter(|stats| stats.owner.is_none()) {
-        let producers = stats.publishers.iter().map(|each| each.session);
-        let subscriptions = stats.subscriptions.values();
-        let consumers = subscriptions.flat_map(|sub| sub.consumers.iter().map(|c| c.session));
-        for session in producers.chain(consumers) {
-            sessions.entry(session.core).or_default().insert(session);
-        }
-    }
-    let lists: Vec<(CoreId, Vec<SessionRef>)> = sessions
-        .into_iter()
-        .map(|(core, sessions)| (core, sessions.into_iter().collect()))
-        .collect();
-    let requests = lists
-        .iter()
-        .map(|(core, sessions)| (*core, AdminRequest::Sessions(sessions.clone())));
-    let answers = cores.ask_all(requests.collect()).await?;
-    let mut peers = ClientInfoBySession::new();
-    for ((_, sessions), answer) in lists.into_iter().zip(answers) {
-        if let AdminResponse::Sessions(infos) = answer {
-            let known = sessions.into_iter().zip(infos);
-            peers.extend(known.filter_map(|(session, info)| Some((session, info?))));
-        }
-    }
-    Ok(peers)
-}
-
-/// Completes stats before they are sent to another broker, by adding the owner broker's name and
-/// the addresses and versions of local clients.
-pub(super) async fn prepare_for_peer(
-    cores: &CoreClient,
-    stats: &mut TopicStats,
-    owner: String,
-) -> Result<(), ApiError> {
-    name_peers(cores, std::slice::from_mut(stats)).await?;
-    stats.owner = Some(owner);
-    Ok(())
-}
-
-/// Fills in the address and version of each local client. Stats from another broker already have
-/// them.
-pub(super) async fn name_peers(cores: &CoreClient, all: &mut [TopicStats]) -> Result<(), ApiError> {
-    let peers = find_peers(cores, &Vec::from_iter(&*all)).await?;
-    let peer = |session| Some(peers.get(&session).cloned().unwrap_or_default());
-    for stats in all.iter_mut().filter(|it| it.owner.is_none()) {
-        for producer in &mut stats.publishers {
-            producer.peer = peer(producer.session);
-        }
-        for consumer in stats
-            .subscriptions
-            .values_mut()
-            .flat_map(|it| &mut it.consumers)
-        {
-            consumer.peer = peer(consumer.session);
-        }
-    }
-    Ok(())
 }
 
 async fn stats(

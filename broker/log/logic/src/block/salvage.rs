@@ -7,9 +7,10 @@
 
 use bytes::Bytes;
 
+use super::header::header_crc;
 use super::{
     BLOCK_LEN_MAX, Block, BlockBuilder, BlockHeader, BufferPool, FRAME_LEN, HEADER_LEN,
-    check_record, header_crc, put_at, u32_at,
+    check_record, put_at, u32_at,
 };
 use crate::record::entry_of;
 

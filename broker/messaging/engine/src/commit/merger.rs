@@ -7,6 +7,7 @@
 mod catalogs;
 mod decisions;
 mod intake;
+mod job_slot;
 mod small_sorts;
 
 use std::collections::{BTreeMap, VecDeque};
@@ -17,12 +18,12 @@ use vela_base::invariant::{broken, invariant};
 use vela_log::block::PAGE;
 use vela_log::sorted::policy::FAN_IN;
 use vela_log::sorted::{
-    BlockFilePosition, FirstRetainedEntries, ShardFileId, TableJobLimits, TableJobReport,
-    TableListChange,
+    BlockFilePosition, FirstRetainedEntries, ShardFileId, TableJobReport, TableListChange,
 };
 use vela_log::wal::{WalError, WalSegment};
 use vela_log::{LogRecord, Position, TopicId};
 
+use self::job_slot::BackgroundJobSlot;
 use super::CommitLog;
 use super::health::TableStats;
 use super::retired::RetiredFiles;
@@ -42,46 +43,6 @@ const FIRST_WINDOW: u64 = 4096;
 const ERRORS_MAX: u32 = 12;
 /// Number of tables at which new sorts wait for the running merge to finish.
 const TABLES_MAX: usize = 1024;
-
-/// The state of one background job. A shard has one slot for sorts, and one for all other jobs.
-#[derive(Debug, Default)]
-struct BackgroundJobSlot {
-    limits: TableJobLimits,
-    is_running: bool,
-    /// The result of a finished job, kept until the running index scan (survey) ends.
-    outcome: Option<Result<TableJobReport, WalError>>,
-    /// After a failure, the earliest time at which the next job may start.
-    retry_at: Option<u64>,
-    /// The last job has failed, and that was logged.
-    has_failed: bool,
-    /// Number of consecutive jobs that failed with a disk error.
-    errors: u32,
-}
-
-impl BackgroundJobSlot {
-    fn is_free(&self) -> bool {
-        !self.is_running && self.retry_at.is_none()
-    }
-
-    /// Takes the report of a successful job. A failure is logged instead, and delays the next job.
-    fn take(&mut self, shard: u32, cx: &mut EngineContext, now: Now) -> Option<TableJobReport> {
-        let outcome = self.outcome.take()?;
-        self.is_running = false;
-        let is_disk_error = matches!(outcome, Err(WalError::Unavailable(_)));
-        self.errors = u32::from(is_disk_error) * self.errors.saturating_add(1);
-        let is_new = !std::mem::replace(&mut self.has_failed, outcome.is_err());
-        outcome
-            .inspect_err(|error| {
-                self.retry_at = Some(now.ms + RETRY_MS);
-                cx.counters.merge_errors += 1;
-                if is_new {
-                    let error = error.to_string().replace(vela_log::REMEDY, cx.remedy());
-                    tracing::warn!(shard, %error, "old entries cannot be sorted or merged; will retry");
-                }
-            })
-            .ok()
-    }
-}
 
 /// Schedules the sort and merge jobs of one shard. Moves between cores with the shard, including
 /// running jobs. Times are monotonic.

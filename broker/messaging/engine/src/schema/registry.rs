@@ -4,6 +4,8 @@
 //! a time, so that two producers with the same new schema get one version. Requests that the stored versions can answer do not
 //! wait for that. A new version is returned only when the store has it.
 
+mod pending;
+
 use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
@@ -11,11 +13,14 @@ use vela_base::format::Feature;
 use vela_limiter::{Charge, FixedShares, Kind, Owner};
 use vela_proto::ServerError;
 
+use self::pending::{
+    NewSchemaVersion, PendingSchemaRead, PendingSchemaWrite, SchemaReadState, SchemaRequestQueue,
+};
 pub(crate) use super::answers::{asked_version, got, got_or_created};
 use super::cache::SchemaCache;
 use super::decision::{SchemaRequestAction, check_deleted, decide};
 use super::request::{SchemaCheckResult, SchemaQuery, SchemaRequest, SchemaRequester};
-use super::{SchemaChange, SchemaId, SchemaPolicy, SchemaRecord, StoredSchema};
+use super::{SchemaId, SchemaPolicy, SchemaRecord, StoredSchema};
 use crate::context::{EngineContext, MetadataRequest, MetadataToken, MetadataWriteError};
 use crate::cost;
 use crate::message::{SessionMessage, ShardMessage};
@@ -33,62 +38,6 @@ const MAX_TRIES: u32 = 8;
 
 /// Maximum number of version numbers searched backward for the last version of a deleted schema.
 const REPEATED_DELETIONS: u64 = 16;
-
-/// The metadata read that a schema's pending requests are waiting for.
-#[derive(Debug)]
-enum SchemaReadState {
-    /// The record is being read.
-    Reading {
-        /// Whether the record has changed since the read started.
-        stale: bool,
-        /// The version keys written by a change that then lost its compare-and-set.
-        copied: Vec<String>,
-    },
-    /// An earlier version is being read: its number and its key.
-    Fetching(u64, String),
-}
-
-/// A version that is being stored, one write after another.
-#[derive(Debug)]
-struct NewSchemaVersion {
-    version: u64,
-    change: SchemaChange,
-    /// Number of version copies that have been stored so far.
-    copied: usize,
-    /// The old record's version in the store.
-    expected: u64,
-}
-
-/// The pending requests for one schema id, in order, each with its memory charge.
-type SchemaRequestQueue = VecDeque<(SchemaRequest, Charge)>;
-
-/// A metadata read in flight for one schema id, and the requests that wait for it.
-#[derive(Debug)]
-struct PendingSchemaRead {
-    state: SchemaReadState,
-    tries: u32,
-    waiting: SchemaRequestQueue,
-}
-
-/// A write of a new schema version in flight. The first waiting request caused it, and the other
-/// requests also need a write.
-#[derive(Debug)]
-struct PendingSchemaWrite {
-    new: NewSchemaVersion,
-    tries: u32,
-    waiting: SchemaRequestQueue,
-}
-
-impl PendingSchemaWrite {
-    /// Returns whether a decision must wait for this write. No producer gets the new version before
-    /// all brokers have it, because a consumer may request it from any broker.
-    fn delays(&self, decision: &SchemaRequestAction) -> bool {
-        match decision {
-            SchemaRequestAction::Answer(Ok(Some(version))) => *version >= self.new.version,
-            other => matches!(other, SchemaRequestAction::Store(..)),
-        }
-    }
-}
 
 /// The schema registry of one core, which serves the schema ids that the core coordinates.
 #[derive(Debug, Default)]

@@ -3,6 +3,8 @@
 //! After a lookup the client follows the layout until it closes the id, and is sent changes unrequested. Only the
 //! newest state is sent, and only while the peer reads, so that changes to a topic take no memory here.
 
+mod members;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
@@ -10,7 +12,7 @@ use vela_base::format::Feature;
 use vela_limiter::{Charge, Kind};
 use vela_proto::{self as proto, BaseCommand, ServerError, base_command::Type};
 
-use super::clients::check_name;
+pub(super) use self::members::{join_group, leave_group};
 use super::scalable_lists::{self, ScalableTopicsWatch};
 use super::{
     ConnectionStage, RequestError, Session, SessionConnection, SessionTable, WRITTEN_BELOW, lookup,
@@ -22,10 +24,9 @@ use crate::context::EngineContext;
 use crate::cost;
 use crate::layout::scalable::{ScalableCreationBlocker, ScalableTopic, name_refusal};
 use crate::layout::{
-    ConsumerGroupMember, ConsumerGroupName, MemberAssignment, OrdinaryTopicLayout, means_scalable,
-    ordinary,
+    ConsumerGroupMember, MemberAssignment, OrdinaryTopicLayout, means_scalable, ordinary,
 };
-use crate::message::{ClientRef, CoreMessage, PendingLookup, SessionRef};
+use crate::message::{ClientRef, PendingLookup, SessionRef};
 use crate::metadata::replication;
 use crate::name::TopicName;
 use crate::reply;
@@ -323,74 +324,6 @@ pub(super) fn unfollow(session: &mut Session, cx: &mut EngineContext, id: u64) {
     if let Some(FollowedLayout { topic, .. }) = followed {
         cx.followers.remove(topic.as_str(), session.conn.me, id);
         session.lookups.remove(&PendingLookup::Layout(id));
-    }
-}
-
-/// Handles SCALABLE_TOPIC_SUBSCRIBE, which joins a consumer group.
-pub(super) fn join_group(
-    session: &mut Session,
-    cx: &mut EngineContext,
-    join: proto::CommandScalableTopicSubscribe,
-) {
-    let (id, request_id) = (join.consumer_id, join.request_id);
-    leave_group(session, cx, id);
-    match check_member(session, cx, join) {
-        Ok((member, charge)) => {
-            let member = Arc::new(member);
-            let (client, shards) = (session.next_client(id), cx.routing.shards());
-            let joined = (client, Arc::clone(&member), charge);
-            session
-                .layouts
-                .change(|layouts| layouts.members.insert(id, joined));
-            let core = cx.routing.coordinator(member.topic.shard(shards));
-            let message = CoreMessage::Join {
-                client,
-                request_id,
-                member,
-            };
-            cx.post(core, message);
-        }
-        Err(refusal) => answer_member(&mut session.conn, cx, request_id, Err(refusal)),
-    }
-}
-
-fn check_member(
-    session: &Session,
-    cx: &EngineContext,
-    join: proto::CommandScalableTopicSubscribe,
-) -> Result<(ConsumerGroupMember, Charge), RequestError> {
-    let topic = ordinary(&join.topic)?;
-    OrdinaryTopicLayout::check(&topic)?;
-    lookup::check_namespace(cx, &topic)?;
-    check_name("Subscription", Some(&join.subscription))?;
-    check_name("Consumer", Some(&join.consumer_name))?;
-    let names = join.topic.len() + join.subscription.len() + join.consumer_name.len();
-    let charge = admit(session, cx, 2 * names as u64)?;
-    OrdinaryTopicLayout::new(topic.clone(), cx.metadata.partitions(topic.base()))
-        .fits(cx.settings.max_message_size)?;
-    let member = ConsumerGroupMember {
-        group: ConsumerGroupName {
-            topic: topic.shared(),
-            subscription: join.subscription,
-            checkpoint: join.consumer_type == proto::ScalableConsumerType::Checkpoint as i32,
-        },
-        topic,
-        name: join.consumer_name,
-        is_scalable: means_scalable(&join.topic),
-    };
-    Ok((member, charge))
-}
-
-/// A consumer leaves its group, if it is in one.
-pub(super) fn leave_group(session: &mut Session, cx: &mut EngineContext, id: u64) {
-    let joined = session.layouts.change(|layouts| {
-        layouts.shares.remove(&id);
-        layouts.members.remove(&id)
-    });
-    if let Some((client, member, _)) = joined {
-        let shard = member.topic.shard(cx.routing.shards());
-        let core = cx.routing.coordinator(shard);
-        cx.post(core, CoreMessage::Leave { client, member });
     }
 }
 

@@ -8,12 +8,13 @@ mod limits;
 mod order;
 mod outgoing;
 mod reading;
+mod skipping;
 
 use bytes::Bytes;
 
 pub(crate) use self::outgoing::{DeliveryLabel, OutgoingEntry, prepare};
 use super::chunks::Chunk;
-use super::content::{DispatchHashKind, EntryContent, content};
+use super::content::{EntryContent, content};
 use super::delayed::{self, DelayedDeliveryRule};
 use super::dispatcher::{DispatchCandidate, DispatchChoice};
 use super::permits::Permits;
@@ -411,38 +412,6 @@ impl DispatchPass<'_, '_> {
         }
     }
 
-    /// Holds an entry back if its delivery time has not been reached. Returns `true` if the entry was delayed.
-    #[inline(never)]
-    fn delay(
-        &mut self,
-        key: (u64, Position),
-        source: DispatchSource,
-        data: &[u8],
-        now_ms: u64,
-    ) -> bool {
-        let (delayed, rule) = (&mut self.sub.delayed, &self.rule);
-        let is_early = match source {
-            _ if key.0 == 0 || !self.sub.dispatcher.tracks_pending() => return false,
-            // Stream subscriptions of scalable topics ignore delivery times, whether the consumer group has one member
-            // or shares the segment.
-            _ if self.sub.dispatcher.hash_kind() == DispatchHashKind::Bucket => return false,
-            DispatchSource::New => delayed.holds_back(rule, key.0, now_ms),
-            DispatchSource::Replay if self.sub.pending_acks.get(key.1).is_some() => return false,
-            // A transaction abort also requeues entries that were acknowledged by id before their delivery time.
-            DispatchSource::Replay if rule.delays(key.0, now_ms) || delayed.has(key) => true,
-            DispatchSource::Replay
-            | DispatchSource::Aside
-            | DispatchSource::Queued
-            | DispatchSource::Compacted => return false,
-            DispatchSource::Due => false,
-        };
-        match is_early {
-            true => delayed.put_aside(key, data, rule, now_ms),
-            false => delayed.let_go(key, rule, now_ms),
-        }
-        is_early
-    }
-
     /// Returns the ack set of an entry's remaining messages, if the entry is partly acknowledged or partly compacted.
     #[inline(always)]
     fn ack_set(&self, position: Position, source: DispatchSource) -> Option<&[i64]> {
@@ -451,48 +420,6 @@ impl DispatchPass<'_, '_> {
             DispatchSource::New if Some(position) <= self.untouched => None,
             _ => self.sub.acks(self.log.state).ack_set(position),
         }
-    }
-
-    /// Skips an entry that was aborted or is fully reserved by transactional acks. For a partly reserved entry, stores
-    /// the remaining messages in `unreserved`.
-    #[cold]
-    fn inspect_transactions(
-        &mut self,
-        position: Position,
-        source: DispatchSource,
-        unreserved: &mut Option<Vec<i64>>,
-    ) -> Option<InspectOutcome> {
-        if source == DispatchSource::Compacted {
-            return None;
-        }
-        let transactions = self.log.state.transactions.as_ref()?;
-        if transactions.participant.is_aborted(position) {
-            return Some(self.ack_hidden_entry(position, source));
-        }
-        *unreserved = self.sub.unreserved(self.log.state, position);
-        unreserved.as_ref().filter(|left| left.is_empty())?;
-        Some(self.skip_entry(position, source))
-    }
-
-    /// Skips an entry that is not to be delivered now.
-    fn skip_entry(&mut self, position: Position, source: DispatchSource) -> InspectOutcome {
-        self.taken(position, source);
-        InspectOutcome::Passed
-    }
-
-    fn pass_unselected(&mut self, position: Position, source: DispatchSource) {
-        self.taken(position, source);
-        let sub = &mut *self.sub;
-        let is_reserved = sub.unreserved(self.log.state, position).is_some();
-        if let Some(selection) = &mut sub.selection {
-            selection.pass(position, is_reserved, &sub.dispatcher, &sub.consumers);
-        }
-    }
-
-    /// Skips an entry that must never be delivered, and marks it for acknowledgment.
-    fn ack_hidden_entry(&mut self, position: Position, source: DispatchSource) -> InspectOutcome {
-        self.hidden.push(position);
-        self.skip_entry(position, source)
     }
 
     /// Adds an entry to the pending acks, deducts its permits and sends it. Returns `false`, without deducting permits,

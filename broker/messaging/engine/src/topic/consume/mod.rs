@@ -3,6 +3,7 @@
 pub(super) mod cursor;
 mod dispatch;
 pub(super) mod failover;
+mod policies;
 pub(super) mod selectors;
 pub(super) mod stats;
 
@@ -11,14 +12,14 @@ use vela_log::{CursorId, CursorRole, LogRecord, Position};
 use vela_proto::ServerError;
 
 use self::cursor::DisconnectReason;
-use super::clients::{ClientOpenError, OpenRequest, TopicClientRole, host};
+use self::policies::check_consumer_policies;
+use super::clients::{ClientOpenError, OpenRequest, TopicClientRole};
 use super::commands::ConsumerRequest;
 use super::footprint::FootprintSize;
 use super::produce::terminate;
 use super::replication::{is_foreign, reading};
 use super::{Topic, TopicContext, compaction, discards, reads, replicated_subscriptions, segment};
 use crate::context::EngineContext;
-use crate::cost;
 use crate::discards::Discard;
 use crate::keys::{ConsumerKey, SubscriptionKey};
 use crate::message::{ClientEvent, ClientRef, ClientSchemaState, OpenConsumer, SubType};
@@ -87,7 +88,7 @@ impl Topic {
         };
         let checked = match open.is_pump {
             true => reading::admit(self, cx, &mut open),
-            false => self.check_consumer_policies(cx, &open),
+            false => check_consumer_policies(self, cx, &open),
         };
         let parts = match checked.and_then(|()| parts_of(self, cx, &open)) {
             Ok(parts) => parts,
@@ -194,71 +195,6 @@ impl Topic {
             self.notify_after_commit(cx, client, ClientEvent::ConsumerOpened { request_id });
         }
         self.resume_commands(cx, client);
-    }
-
-    fn check_consumer_policies(
-        &mut self,
-        cx: &mut TopicContext<'_>,
-        open: &OpenConsumer,
-    ) -> Result<(), ClientOpenError> {
-        if let Some(text) = self.deletion_refusal() {
-            return Err((ServerError::ServiceNotReady, text));
-        }
-        self.apply_limits(cx);
-        segment::configure(self, cx);
-        let limits = self.limits.unwrap_or_default();
-        let (name, subscription) = (&self.name, &open.subscription);
-        let busy = |text: String| Err((ServerError::ConsumerBusy, text));
-        if limits.consumers > 0 && is_reached(self.client_counts().1, limits.consumers) {
-            return busy(format!(
-                "Topic {name} has reached its limit of consumers: maxConsumersPerTopic is {}",
-                limits.consumers
-            ));
-        }
-        let limit = cx.engine.settings.max_same_address_consumers_per_topic;
-        let from = host(&open.address);
-        let subs = self.subs.values(roles::visible);
-        let consumers = subs.flat_map(|sub| sub.consumers.iter());
-        let same = consumers.filter(|(_, each)| host(&each.address) == from);
-        if limit > 0 && is_reached(same.count(), limit) {
-            return busy(format!(
-                "Topic {name} has reached its limit of consumers of the address {from}: maxSameAddressConsumersPerTopic is {limit}"
-            ));
-        }
-        let sub = self.sub_names.get(subscription).map(|key| &self.subs[*key]);
-        match sub {
-            Some(sub) if is_reached(sub.consumers.len(), limits.consumers_per_subscription) => {
-                return busy(format!(
-                    "Subscription '{subscription}' of {name} has reached its limit of consumers: maxConsumersPerSubscription is {}",
-                    limits.consumers_per_subscription
-                ));
-            }
-            Some(_) => {}
-            None => self
-                .check_subscription_limit()
-                .map_err(|text| (ServerError::NotAllowedError, text))?,
-        }
-        if !limits.subscription_types.allow(open.sub_type) {
-            let text = format!(
-                "Topic {name} does not allow {} subscriptions: see subscriptionTypesEnabled",
-                open.sub_type.name()
-            );
-            return Err((ServerError::NotAllowedError, text));
-        }
-        // Check this before the schema is registered, so that a rejected consumer leaves no schema
-        // behind.
-        if sub.is_none() && open.durable && !open.create_subscription && self.is_persistent() {
-            let text = format!(
-                "Subscription '{subscription}' of {name} does not exist and allowAutoSubscriptionCreation is false"
-            );
-            return Err((ServerError::SubscriptionNotFound, text));
-        }
-        if sub.is_none() {
-            let size = FootprintSize::subscription(subscription, &open.properties);
-            size.admit(&cx.engine.account, name)
-                .map_err(cost::refusal)?;
-        }
-        Ok(())
     }
 
     /// Checks that the topic may have one more subscription. The compaction subscription does not

@@ -1,0 +1,79 @@
+//! Checks a new consumer against the policies of its topic.
+
+use vela_proto::ServerError;
+
+use super::super::clients::{ClientOpenError, host};
+use super::super::footprint::FootprintSize;
+use super::super::{Topic, TopicContext, segment};
+use super::is_reached;
+use crate::cost;
+use crate::message::OpenConsumer;
+use crate::subscription::roles;
+
+pub(super) fn check_consumer_policies(
+    topic: &mut Topic,
+    cx: &mut TopicContext<'_>,
+    open: &OpenConsumer,
+) -> Result<(), ClientOpenError> {
+    if let Some(text) = topic.deletion_refusal() {
+        return Err((ServerError::ServiceNotReady, text));
+    }
+    topic.apply_limits(cx);
+    segment::configure(topic, cx);
+    let limits = topic.limits.unwrap_or_default();
+    let (name, subscription) = (&topic.name, &open.subscription);
+    let busy = |text: String| Err((ServerError::ConsumerBusy, text));
+    if limits.consumers > 0 && is_reached(topic.client_counts().1, limits.consumers) {
+        return busy(format!(
+            "Topic {name} has reached its limit of consumers: maxConsumersPerTopic is {}",
+            limits.consumers
+        ));
+    }
+    let limit = cx.engine.settings.max_same_address_consumers_per_topic;
+    let from = host(&open.address);
+    let subs = topic.subs.values(roles::visible);
+    let consumers = subs.flat_map(|sub| sub.consumers.iter());
+    let same = consumers.filter(|(_, each)| host(&each.address) == from);
+    if limit > 0 && is_reached(same.count(), limit) {
+        return busy(format!(
+            "Topic {name} has reached its limit of consumers of the address {from}: maxSameAddressConsumersPerTopic is {limit}"
+        ));
+    }
+    let sub = topic
+        .sub_names
+        .get(subscription)
+        .map(|key| &topic.subs[*key]);
+    match sub {
+        Some(sub) if is_reached(sub.consumers.len(), limits.consumers_per_subscription) => {
+            return busy(format!(
+                "Subscription '{subscription}' of {name} has reached its limit of consumers: maxConsumersPerSubscription is {}",
+                limits.consumers_per_subscription
+            ));
+        }
+        Some(_) => {}
+        None => topic
+            .check_subscription_limit()
+            .map_err(|text| (ServerError::NotAllowedError, text))?,
+    }
+    if !limits.subscription_types.allow(open.sub_type) {
+        let text = format!(
+            "Topic {name} does not allow {} subscriptions: see subscriptionTypesEnabled",
+            open.sub_type.name()
+        );
+        return Err((ServerError::NotAllowedError, text));
+    }
+    // Check this before the schema is registered, so that a rejected consumer leaves no schema
+    // behind.
+    if sub.is_none() && open.durable && !open.create_subscription && topic.is_persistent() {
+        let text = format!(
+            "Subscription '{subscription}' of {name} does not exist and allowAutoSubscriptionCreation is false"
+        );
+        return Err((ServerError::SubscriptionNotFound, text));
+    }
+    if sub.is_none() {
+        let size = FootprintSize::subscription(subscription, &open.properties);
+        size.admit(&cx.engine.account, name)
+            .map_err(cost::refusal)?;
+    }
+    Ok(())
+}

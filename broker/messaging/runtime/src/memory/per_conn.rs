@@ -1,0 +1,59 @@
+//! The inbound memory state of one connection.
+
+use super::super::conn::Conn;
+use super::super::contract::Now;
+use super::{FramePoolClaim, RateLimitedFrames};
+
+/// The inbound memory state of one connection.
+#[derive(Debug, Default)]
+pub(crate) struct ConnInboundMemory {
+    /// The pool reservation for the connection's incomplete frame.
+    pub(super) claim: Option<FramePoolClaim>,
+    /// Whether the connection is listed in `CoreInboundMemory::waiting`.
+    pub(super) listed: bool,
+    /// Whether the connection is counted among the connections that retain inbound bytes.
+    pub(super) counts: bool,
+    /// Whether the connection is counted as paused for lack of memory.
+    pub(super) held: bool,
+    /// The bytes of the incomplete frame that had arrived at the last check.
+    pub(super) arrived: usize,
+    /// The time in milliseconds at which a byte last arrived, or the broker was last unable to read the connection.
+    pub(super) moved_ms: u64,
+    /// Whether, at the last check, the connection was paused and its peer had closed its side.
+    pub(crate) left: bool,
+    /// Whether the connection is queued to be dropped.
+    pub(crate) closing: bool,
+    /// The start time of the current measurement of the frame's arrival rate, and the frame's bytes at that time.
+    pub(super) pace: Option<Box<(u64, usize)>>,
+    /// Whether the connection is listed in the periodic scan for stalled frames.
+    pub(crate) watched: bool,
+    pub(super) paced: RateLimitedFrames,
+}
+
+impl ConnInboundMemory {
+    /// Returns whether the connection may move to another core: it holds no pool memory, waits for no memory, and is not about to be
+    /// dropped.
+    pub(crate) fn may_move(&self) -> bool {
+        self.claim.is_none() && !self.listed && !self.held && !self.closing && self.paced.is_empty()
+    }
+
+    /// Records that bytes have arrived. Every byte restarts the frame timeout, including the first byte of a new frame.
+    pub(crate) fn moved(&mut self, now: Now) {
+        self.moved_ms = now.ms;
+    }
+}
+
+impl Conn {
+    /// Returns the bytes of inbound memory that this connection keeps alive.
+    #[inline]
+    pub(super) fn retained(&self) -> usize {
+        self.decoder.retained() + self.queued_roots
+    }
+
+    /// Restarts the frame timeout, because the broker is not reading and the peer is not to blame for the delay.
+    #[inline]
+    pub(super) fn excuse(&mut self, now: Now) {
+        self.inbound.moved_ms = now.ms;
+        self.inbound.pace = None;
+    }
+}
