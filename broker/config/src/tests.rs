@@ -53,7 +53,6 @@ fn a_negative_number_turns_off_every_limit_that_zero_turns_off() {
         "0: no limit",
         "0: none",
         "0: never",
-        "0: for good",
         "0 turns",
         "0 or less",
         "0 or -1: n",

@@ -235,5 +235,8 @@ mod tests {
             let error = TopicPattern::parse(pattern).unwrap_err();
             assert!(matches!(error, PatternError::Unsupported(_)), "{pattern}");
         }
+        let error = TopicPattern::parse(&large).unwrap_err().to_string();
+        let limit = format!("{} KiB", java::MAX_TRANSLATION >> 10);
+        assert!(error.contains(&limit), "{error}");
     }
 }

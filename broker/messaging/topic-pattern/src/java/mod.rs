@@ -14,7 +14,7 @@ use super::PatternError::{self, Invalid, Unsupported};
 const MAX_DEPTH: usize = 20;
 /// Maximum size of a translated pattern in bytes, with all character classes expanded. Larger
 /// patterns are unsupported.
-const MAX_TRANSLATION: usize = 64 << 10;
+pub(super) const MAX_TRANSLATION: usize = 64 << 10;
 /// A placeholder in the translated pattern that marks each matcher step: before each atom, and in
 /// each iteration of a repetition.
 pub(super) const STEP: char = '\0';
@@ -155,7 +155,7 @@ impl<'a> PatternParser<'a> {
                 is_empty &= self.piece()?;
                 if self.out.len() > MAX_TRANSLATION {
                     return Err(Unsupported(
-                        "character classes that expand beyond the size limit",
+                        "character classes that expand to more than 64 KiB",
                     ));
                 }
             }
