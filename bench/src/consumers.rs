@@ -459,7 +459,29 @@ impl LoadConsumers {
         let seen = subscribed
             .book
             .enter((header.run, header.device), header.device_sequence);
-        let offence = match seen {
+        self.check_order(book, &header, &seen, redelivered, delivery);
+        if matches!(seen, DeliveryOrderStatus::Again(_)) {
+            return;
+        }
+        self.counts.received += 1;
+        if slow {
+            return;
+        }
+        self.counts.timely += 1;
+        self.counts.payload_bytes += payload.len() as u64;
+        self.latencies.record(header.time, now, 1);
+    }
+
+    /// Records a violation if a message is out of order, a duplicate or a redelivery.
+    fn check_order(
+        &mut self,
+        book: usize,
+        header: &BenchPayloadHeader,
+        seen: &DeliveryOrderStatus,
+        redelivered: bool,
+        delivery: &ParsedMessageCommand,
+    ) {
+        let offence = match *seen {
             DeliveryOrderStatus::Next => None,
             // A gap in the sequence. Whether the skipped messages are lost or only late is decided
             // later.
@@ -495,16 +517,6 @@ impl LoadConsumers {
             );
             self.verification.name(|| offence);
         }
-        if matches!(seen, DeliveryOrderStatus::Again(_)) {
-            return;
-        }
-        self.counts.received += 1;
-        if slow {
-            return;
-        }
-        self.counts.timely += 1;
-        self.counts.payload_bytes += payload.len() as u64;
-        self.latencies.record(header.time, now, 1);
     }
 
     /// Counts a corrupt message. If its header is plausible, the message counts as delivered, so

@@ -2,6 +2,7 @@
 //! the executors and the broker, and aggregates the results.
 
 mod ending;
+mod phase;
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering::Relaxed;
@@ -10,6 +11,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, SystemTime};
 
 use self::ending::StopSignalFlags;
+pub(crate) use self::phase::BenchRunPhase;
 use crate::consumers::{DeliveredMessageCounts, LoadConsumerSettings};
 use crate::error::{BenchError, Result, fail};
 use crate::links::ReadyConnectionQueue;
@@ -64,15 +66,6 @@ pub(crate) struct BenchRunSpec {
     /// the results so far are reported. SIGUSR1 ends the measurement window, and the run stays
     /// valid.
     pub(crate) interruptible: bool,
-}
-
-/// The phase of a benchmark run.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize)]
-#[serde(rename_all = "snake_case")]
-pub(crate) enum BenchRunPhase {
-    Warmup,
-    Measured,
-    Drain,
 }
 
 /// A snapshot of the run's counters.
@@ -275,13 +268,7 @@ impl BenchRunCoordinator<'_> {
         plan: &PreparedWorkload,
         progress: &mut RunProgressDisplay,
     ) -> Result<BenchRunOutcome> {
-        for executor in &self.executors {
-            worker::spawn(
-                Arc::clone(&executor.parcel),
-                executor.order.clone(),
-                executor.ties.clone(),
-            )?;
-        }
+        self.spawn_workers()?;
         self.await_ready(progress)?;
         let settings = &self.spec.settings;
         let start = monotonic_ns() + LEAD;
@@ -328,12 +315,7 @@ impl BenchRunCoordinator<'_> {
             }
             if now >= next_second {
                 let mark = self.mark(true);
-                let phase = match now {
-                    // Classify the second that has just ended by its midpoint.
-                    now if now - SECOND / 2 < from => BenchRunPhase::Warmup,
-                    now if now - SECOND / 2 < to => BenchRunPhase::Measured,
-                    _ => BenchRunPhase::Drain,
-                };
+                let phase = BenchRunPhase::of_last_second(now, from, to);
                 self.sample(start, phase, &last, &mark);
                 last = mark;
                 next_second += SECOND * ((now - next_second) / SECOND + 1);
@@ -361,6 +343,18 @@ impl BenchRunCoordinator<'_> {
         let to = ended.unwrap_or(end);
         let drain = self.drained(start, settings);
         self.outcome(plan, (started, start), (from, to, end), drain, interrupted)
+    }
+
+    /// Starts the worker thread of each executor.
+    fn spawn_workers(&self) -> Result<()> {
+        for executor in &self.executors {
+            worker::spawn(
+                Arc::clone(&executor.parcel),
+                executor.order.clone(),
+                executor.ties.clone(),
+            )?;
+        }
+        Ok(())
     }
 
     /// Waits until every executor has started and the initial backlog, if any, has been published.

@@ -60,6 +60,24 @@ pub(crate) enum LoadPacingMode {
     Rate(FixedRateSchedule),
 }
 
+impl LoadPacingMode {
+    /// Takes the allowance for one send of `batch` messages, and returns the time from which its
+    /// latency is measured. Returns `None` if nothing may be sent now.
+    #[inline]
+    fn take_send_time(&mut self, batch: u64, last_due: u64, now: u64) -> Option<u64> {
+        match self {
+            Self::Stopped | Self::Backlog(0) => None,
+            Self::Window => Some(now),
+            Self::Backlog(left) => {
+                *left = left.saturating_sub(batch);
+                Some(now)
+            }
+            Self::Rate(schedule) if schedule.group_due(batch) >= last_due => None,
+            Self::Rate(schedule) => schedule.take_group(batch, now),
+        }
+    }
+}
+
 /// All producers of an executor. A producer's id is its index in `producers`.
 pub(crate) struct LoadPublisher {
     producers: Vec<LoadProducer>,
@@ -168,22 +186,8 @@ impl LoadPublisher {
                     LAST_SEQUENCE - FIRST_SEQUENCE + 1
                 ));
             }
-            let time = match &mut self.pace {
-                LoadPacingMode::Stopped | LoadPacingMode::Backlog(0) => break,
-                LoadPacingMode::Window => now,
-                LoadPacingMode::Backlog(left) => {
-                    *left = left.saturating_sub(self.batch);
-                    now
-                }
-                LoadPacingMode::Rate(schedule)
-                    if schedule.group_due(self.batch) >= self.last_due =>
-                {
-                    break;
-                }
-                LoadPacingMode::Rate(schedule) => match schedule.take_group(self.batch, now) {
-                    Some(due) => due,
-                    None => break,
-                },
+            let Some(time) = self.pace.take_send_time(self.batch, self.last_due, now) else {
+                break;
             };
             let Some(out) = links.output(producer.link) else {
                 return fail("a publishing connection is gone");

@@ -209,15 +209,6 @@ impl RunResult {
         // CPU cost is per published message, or per delivered message if nothing was published.
         let messages = if published > 0 { published } else { delivered };
         let million = |seconds: f64| (messages > 0).then(|| seconds * 1e6 / messages as f64);
-        let measured = || {
-            outcome
-                .samples
-                .iter()
-                .filter(|sample| sample.phase == BenchRunPhase::Measured)
-        };
-        let throttled: Vec<_> = measured()
-            .filter_map(|sample| sample.metrics.throttled)
-            .collect();
         let reached =
             (settings.rate > 0).then(|| publish.messages_per_second / settings.rate as f64);
         let late = outcome.late_max > LATE || outcome.unsent > 0;
@@ -246,29 +237,7 @@ impl RunResult {
             delivery: (settings.subscriptions > 0).then_some(delivery),
             drain: outcome.drain,
             verification: outcome.verification.clone(),
-            broker: BrokerResourceUsage {
-                pid: spec.sources.pid,
-                cgroup: spec
-                    .sources
-                    .cgroup
-                    .as_ref()
-                    .map(|path| path.display().to_string()),
-                cpu_seconds: cost.broker_cpu_seconds,
-                cpu_seconds_per_million: cost.broker_cpu_seconds.and_then(million),
-                cpu_cores: cost
-                    .broker_cpu_seconds
-                    .map(|cpu| cpu / cost.seconds.max(1e-9)),
-                rss: cost.broker_rss.clone(),
-                retained: GaugeSummary::of(
-                    measured()
-                        .filter_map(|sample| sample.metrics.retained)
-                        .collect(),
-                ),
-                throttled: (!throttled.is_empty()).then(|| ThrottleSampleStats {
-                    samples: throttled.len(),
-                    nonzero: throttled.iter().filter(|value| **value > 0.0).count(),
-                }),
-            },
+            broker: broker_usage(spec, outcome, million),
             own: LoadGeneratorUsage {
                 cpu_seconds: cost.own_cpu_seconds,
                 cpu_seconds_per_million: million(cost.own_cpu_seconds),
@@ -280,6 +249,48 @@ impl RunResult {
             },
             series: series(outcome),
         })
+    }
+}
+
+/// Summarizes the broker's resource usage in the measurement window. `million` converts CPU seconds
+/// to CPU seconds per million messages.
+fn broker_usage(
+    spec: &BenchRunSpec,
+    outcome: &BenchRunOutcome,
+    million: impl Fn(f64) -> Option<f64>,
+) -> BrokerResourceUsage {
+    let cost = &outcome.cost;
+    let measured = || {
+        outcome
+            .samples
+            .iter()
+            .filter(|sample| sample.phase == BenchRunPhase::Measured)
+    };
+    let throttled: Vec<_> = measured()
+        .filter_map(|sample| sample.metrics.throttled)
+        .collect();
+    BrokerResourceUsage {
+        pid: spec.sources.pid,
+        cgroup: spec
+            .sources
+            .cgroup
+            .as_ref()
+            .map(|path| path.display().to_string()),
+        cpu_seconds: cost.broker_cpu_seconds,
+        cpu_seconds_per_million: cost.broker_cpu_seconds.and_then(million),
+        cpu_cores: cost
+            .broker_cpu_seconds
+            .map(|cpu| cpu / cost.seconds.max(1e-9)),
+        rss: cost.broker_rss.clone(),
+        retained: GaugeSummary::of(
+            measured()
+                .filter_map(|sample| sample.metrics.retained)
+                .collect(),
+        ),
+        throttled: (!throttled.is_empty()).then(|| ThrottleSampleStats {
+            samples: throttled.len(),
+            nonzero: throttled.iter().filter(|value| **value > 0.0).count(),
+        }),
     }
 }
 

@@ -247,14 +247,7 @@ pub(crate) fn open(
     executors: usize,
 ) -> Result<PreparedWorkload> {
     let topics = settings.topics as usize;
-    let sockets = u64::from(settings.clients.max(1)) * executors as u64
-        + u64::from(settings.stalled_connections)
-        + match settings.applications {
-            0 => {
-                u64::from(settings.topics) * u64::from(settings.subscriptions * settings.consumers)
-            }
-            applications => u64::from(applications) * executors as u64,
-        };
+    let sockets = sockets_needed(settings, executors);
     // Each load connection uses two file descriptors, because glommio gets a duplicate.
     measure::raise_open_files(2 * sockets + 128)?;
 
@@ -311,6 +304,18 @@ pub(crate) fn open(
         subscriptions: subscriptions.into(),
         _stalled: stalled,
     })
+}
+
+/// Returns the maximum number of connections that a run opens.
+fn sockets_needed(settings: &Settings, executors: usize) -> u64 {
+    u64::from(settings.clients.max(1)) * executors as u64
+        + u64::from(settings.stalled_connections)
+        + match settings.applications {
+            0 => {
+                u64::from(settings.topics) * u64::from(settings.subscriptions * settings.consumers)
+            }
+            applications => u64::from(applications) * executors as u64,
+        }
 }
 
 /// Opens a connection with a producer, sends the first `bytes` bytes of a SEND frame, and never

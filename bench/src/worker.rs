@@ -235,12 +235,7 @@ async fn work(
     ties: &ExecutorChannels,
 ) -> Result<ExecutorResults> {
     let mut links = LoadConnections::new(Arc::clone(&ties.woken));
-    let mut consuming = vec![false; part.connections.len()];
-    for consumer in &part.consumers {
-        if let Some(consuming) = consuming.get_mut(consumer.link) {
-            *consuming = true;
-        }
-    }
+    let consuming = consuming_links(&part);
     for connection in part.connections {
         links.add(connection)?;
     }
@@ -293,6 +288,22 @@ async fn work(
         }
     }
     worker.send_interval()?;
+    results(worker)
+}
+
+/// Returns, for each connection of an executor, whether it has a consumer.
+fn consuming_links(part: &ExecutorAssignment) -> Vec<bool> {
+    let mut consuming = vec![false; part.connections.len()];
+    for consumer in &part.consumers {
+        if let Some(consuming) = consuming.get_mut(consumer.link) {
+            *consuming = true;
+        }
+    }
+    consuming
+}
+
+/// Combines the results of a finished worker's publisher and consumers.
+fn results(worker: LoadWorker<'_>) -> Result<ExecutorResults> {
     let mut verification = worker.publisher.verification;
     verification.add(worker.consumers.verification);
     Ok(ExecutorResults {

@@ -340,11 +340,7 @@ impl LockedClientState {
                     .get(&conn)
                     .cloned()
                     .map(ClientDriverAction::Transmit),
-                Event::Connect { conn, url } => {
-                    let wakers = Arc::new(net::ConnectionTaskSignals::default());
-                    self.conns.insert(conn, Arc::clone(&wakers));
-                    Some(ClientDriverAction::Connect(conn, url, wakers))
-                }
+                Event::Connect { conn, url } => Some(self.connect(conn, url)),
                 Event::Disconnect { conn, why } => self
                     .conns
                     .remove(&conn)
@@ -368,16 +364,11 @@ impl LockedClientState {
                     None
                 }
                 Event::ProducerFailed { producer, error } => {
-                    if let Some(state) = self.producers.remove(&producer) {
-                        state.send_replace(ProducerState::Ended(error));
-                    }
+                    self.end_producer(producer, error);
                     None
                 }
                 Event::ProducerClosed { producer } => {
-                    if let Some(state) = self.producers.remove(&producer) {
-                        let error = Error::Closed("the producer");
-                        state.send_replace(ProducerState::Ended(error));
-                    }
+                    self.end_producer(producer, Error::Closed("the producer"));
                     None
                 }
                 Event::Flushed { producer, flush } => (self.flushes.remove(&(producer, flush)))
@@ -386,14 +377,7 @@ impl LockedClientState {
                     .calls
                     .remove(&call)
                     .map(|sender| ClientDriverAction::Answer(sender, result)),
-                Event::Consumer { consumer, event } => {
-                    let sink = if matches!(event, ConsumerEvent::Closed) {
-                        self.consumers.remove(&consumer)
-                    } else {
-                        self.consumers.get(&consumer).cloned()
-                    };
-                    sink.map(|sink| ClientDriverAction::Consumer(sink, event))
-                }
+                Event::Consumer { consumer, event } => self.consumer_action(consumer, event),
                 Event::ConsumerFailed { consumer, error } => self
                     .consumers
                     .remove(&consumer)
@@ -410,6 +394,35 @@ impl LockedClientState {
             };
             actions.extend(action);
         }
+    }
+
+    /// Registers a new connection, and returns the action that opens it.
+    fn connect(&mut self, conn: ConnKey, url: String) -> ClientDriverAction {
+        let wakers = Arc::new(net::ConnectionTaskSignals::default());
+        self.conns.insert(conn, Arc::clone(&wakers));
+        ClientDriverAction::Connect(conn, url, wakers)
+    }
+
+    /// Removes a producer, and tells its handles why it has ended.
+    fn end_producer(&mut self, producer: ProducerKey, error: Error) {
+        if let Some(state) = self.producers.remove(&producer) {
+            state.send_replace(ProducerState::Ended(error));
+        }
+    }
+
+    /// Returns the action that passes an event to its consumer. Removes the consumer if it has closed.
+    #[inline]
+    fn consumer_action(
+        &mut self,
+        consumer: ConsumerKey,
+        event: ConsumerEvent,
+    ) -> Option<ClientDriverAction> {
+        let sink = if matches!(event, ConsumerEvent::Closed) {
+            self.consumers.remove(&consumer)
+        } else {
+            self.consumers.get(&consumer).cloned()
+        };
+        sink.map(|sink| ClientDriverAction::Consumer(sink, event))
     }
 
     /// Queues a completion for the callback task, or returns the action to perform after the lock

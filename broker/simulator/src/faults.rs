@@ -68,35 +68,7 @@ impl World {
                 }
             }
             PlantedFault::DoubleFlow | PlantedFault::DropFlow | PlantedFault::StaleFlow => {
-                let mail = std::mem::take(batch);
-                for message in mail {
-                    let EngineMessage::Topic(
-                        shard,
-                        TopicCommand::Flow {
-                            mut client,
-                            permits,
-                        },
-                    ) = message
-                    else {
-                        batch.push(message);
-                        continue;
-                    };
-                    self.chances += 1;
-                    let hit = self.chances.is_multiple_of(3);
-                    self.struck += u64::from(hit);
-                    let copies = match self.config.fault {
-                        PlantedFault::DoubleFlow if hit => 2,
-                        PlantedFault::DropFlow if hit => 0,
-                        _ => 1,
-                    };
-                    if self.config.fault == PlantedFault::StaleFlow && hit {
-                        client.incarnation += 1;
-                    }
-                    let flows = (0..copies).map(|_| {
-                        EngineMessage::Topic(shard, TopicCommand::Flow { client, permits })
-                    });
-                    batch.extend(flows);
-                }
+                self.spoil_flows(batch);
             }
             PlantedFault::ReorderMail if batch.len() > 1 => {
                 self.chances += 1;
@@ -107,6 +79,38 @@ impl World {
                 }
             }
             _ => {}
+        }
+    }
+
+    /// Duplicates, drops or misdirects every third `Flow` message, depending on the planted fault.
+    fn spoil_flows(&mut self, batch: &mut Vec<EngineMessage>) {
+        let mail = std::mem::take(batch);
+        for message in mail {
+            let EngineMessage::Topic(
+                shard,
+                TopicCommand::Flow {
+                    mut client,
+                    permits,
+                },
+            ) = message
+            else {
+                batch.push(message);
+                continue;
+            };
+            self.chances += 1;
+            let hit = self.chances.is_multiple_of(3);
+            self.struck += u64::from(hit);
+            let copies = match self.config.fault {
+                PlantedFault::DoubleFlow if hit => 2,
+                PlantedFault::DropFlow if hit => 0,
+                _ => 1,
+            };
+            if self.config.fault == PlantedFault::StaleFlow && hit {
+                client.incarnation += 1;
+            }
+            let flows = (0..copies)
+                .map(|_| EngineMessage::Topic(shard, TopicCommand::Flow { client, permits }));
+            batch.extend(flows);
         }
     }
 }

@@ -16,24 +16,19 @@ const FILES_OF_A_TYPE: usize = 8;
 /// Functions that exceed the length limit, with their allowed length. They may only get shorter;
 /// remove a function from this list once it fits.
 const LONG_FUNCTIONS: &[(&str, usize)] = &[
-    ("bench/src/consumers.rs message", 82),
-    ("bench/src/engine.rs carry_out", 87),
-    ("bench/src/message.rs new", 126),
+    ("bench/src/engine.rs carry_out", 86),
+    ("bench/src/message.rs new", 124),
     ("bench/src/report_page/page.rs latency_plot", 117),
-    ("bench/src/result.rs new", 84),
     ("bench/src/result.rs rows", 113),
-    ("broker/admin/http/src/stats/mod.rs subscription", 105),
-    ("broker/admin/http/src/stats/mod.rs topic", 116),
+    ("broker/admin/http/src/stats/mod.rs subscription", 89),
+    ("broker/admin/http/src/stats/mod.rs topic", 100),
     ("broker/log/io/src/file/recover.rs open", 105),
     ("broker/log/logic/src/record/encoding.rs decode", 84),
-    ("broker/log/logic/src/record/encoding.rs encode_head", 125),
-    ("broker/log/logic/src/state.rs apply", 83),
+    ("broker/log/logic/src/record/encoding.rs encode_head", 124),
     ("client/src/builder.rs build", 71),
     ("client/src/cli/produce.rs send_all", 72),
-    ("client/src/core/consumer/chunks.rs add", 86),
     ("client/src/core/machine/calls.rs on_answer", 101),
-    ("client/src/core/machine/incoming.rs on_command", 148),
-    ("client/src/driver.rs collect", 76),
+    ("client/src/core/machine/incoming.rs on_command", 143),
 ];
 /// Files that exceed the length limit, with their allowed length.
 const LONG_FILES: &[(&str, usize)] = &[];

@@ -9,7 +9,7 @@ use crate::urls::BrokerUrls;
 use crate::{ApiResult, ApiState, LocalPort};
 use axum::Extension;
 use axum::http::{HeaderMap, header};
-use serde_json::json;
+use serde_json::{Value, json};
 use std::sync::Once;
 use vela_config::endpoints::{HTTP, HTTPS, PULSAR, PULSAR_TLS};
 use vela_control::bundles::{boundaries, bundle_of};
@@ -76,13 +76,6 @@ async fn lookup(
             MAPPED.call_once(|| warn_of_mapping(host, advertised));
         }
     }
-    let mut found = json!({
-        "brokerId": urls.broker_id,
-        // The Python client (built on the C++ client) crashes if this field is missing, even when
-        // it uses the TLS URL.
-        "brokerUrl": "",
-        "brokerUrlSsl": "",
-    });
     let others = [
         ("brokerUrl", broker.clone()),
         (
@@ -93,11 +86,23 @@ async fn lookup(
         ("httpUrlTls", url(HTTPS).or(urls.https)),
         ("nativeUrl", broker),
     ];
+    Ok(response::value(&lookup_json(&urls.broker_id, others)))
+}
+
+/// Builds the body of a lookup response from the broker's URLs, by field name.
+fn lookup_json(broker_id: &str, others: [(&str, Option<String>); 5]) -> Value {
+    let mut found = json!({
+        "brokerId": broker_id,
+        // The Python client (built on the C++ client) crashes if this field is missing, even when
+        // it uses the TLS URL.
+        "brokerUrl": "",
+        "brokerUrlSsl": "",
+    });
     if let Some(found) = found.as_object_mut() {
         let others = others.into_iter();
         found.extend(others.filter_map(|(name, url)| Some((name.to_owned(), url?.into()))));
     }
-    Ok(response::value(&found))
+    found
 }
 
 /// Fails with 404 if the topic does not exist and would not be auto-created by its first client.

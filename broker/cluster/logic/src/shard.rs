@@ -264,25 +264,8 @@ pub(crate) fn call<H: ClusterNodeHost>(
                 .map_err(bucket_error);
             shard.report(WalEvent::Checkpoint { token, result });
         }),
-        BucketWalRequest::DropSegment(id) => {
-            let mut state = shard.state.borrow_mut();
-            if let Ok(index) = state
-                .segments
-                .binary_search_by_key(&id, |segment| segment.first)
-            {
-                let segment = Arc::make_mut(&mut state.segments).remove(index);
-                delete(node, &state, vec![(segment.into(), segment.bytes)]);
-            }
-        }
-        BucketWalRequest::DropFiles(files) => {
-            let mut state = shard.state.borrow_mut();
-            let sizes = Arc::make_mut(&mut state.sizes);
-            let sized = files
-                .into_iter()
-                .filter_map(|file| Some((BucketFileId::Table(file), sizes.remove(&file)?)));
-            let doomed = sized.collect();
-            delete(node, &state, doomed);
-        }
+        BucketWalRequest::DropSegment(id) => drop_segment(node, &shard, id),
+        BucketWalRequest::DropFiles(files) => drop_files(node, &shard, files),
         BucketWalRequest::ReserveLedgers(mark) => {
             shard.state.borrow_mut().manifest.ledger_mark = mark;
             node.journal.note_manifests([number]);
@@ -296,6 +279,33 @@ pub(crate) fn call<H: ClusterNodeHost>(
             node.changed.notify();
         }
     }
+}
+
+/// Removes the log segment that begins with block `id` from a shard, and deletes its objects.
+fn drop_segment<H: ClusterNodeHost>(node: &Rc<ClusterNode<H>>, shard: &OwnedShard, id: u64) {
+    let mut state = shard.state.borrow_mut();
+    if let Ok(index) = state
+        .segments
+        .binary_search_by_key(&id, |segment| segment.first)
+    {
+        let segment = Arc::make_mut(&mut state.segments).remove(index);
+        delete(node, &state, vec![(segment.into(), segment.bytes)]);
+    }
+}
+
+/// Removes table files from a shard, and deletes their objects.
+fn drop_files<H: ClusterNodeHost>(
+    node: &Rc<ClusterNode<H>>,
+    shard: &OwnedShard,
+    files: Vec<ShardFileId>,
+) {
+    let mut state = shard.state.borrow_mut();
+    let sizes = Arc::make_mut(&mut state.sizes);
+    let sized = files
+        .into_iter()
+        .filter_map(|file| Some((BucketFileId::Table(file), sizes.remove(&file)?)));
+    let doomed = sized.collect();
+    delete(node, &state, doomed);
 }
 
 /// Appends a block to the journal. The block must be the shard's next block, because commits are

@@ -4,6 +4,8 @@
 //! Recovery calls [`ShardState::apply`], which calls the same methods. Making the calls in record
 //! order produces the same state.
 
+mod cursor_records;
+
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 
@@ -427,42 +429,12 @@ impl TopicState {
                 self.sequences.given(self.id, *producer)?;
                 self.sequences.close(*producer);
             }
-            LogRecord::CursorCreated {
-                cursor,
-                name,
-                mark_delete,
-                properties,
-                ..
-            } => self.create_cursor(*cursor, name, *mark_delete, properties)?,
-            LogRecord::CursorDeleted { cursor, .. } => {
-                self.known(*cursor)?;
-                self.delete_cursor(*cursor);
-            }
-            LogRecord::Acked { cursor, ids, .. } => {
-                self.known(*cursor)?;
-                ids.iter().for_each(|id| _ = self.ack(*cursor, id));
-            }
-            LogRecord::MarkDeleted {
-                cursor,
-                to,
-                ack_set,
-                ..
-            } => {
-                self.known(*cursor)?;
-                // Ignore the error for a position before the mark-delete position. The original
-                // acknowledgment had no effect either.
-                let _ = self.ack_cumulative(*cursor, *to, ack_set);
-            }
-            LogRecord::CursorReset {
-                cursor,
-                to,
-                ack_set_of_next,
-                ..
-            } => {
-                self.known(*cursor)?;
-                self.reset_cursor(*cursor, *to, ack_set_of_next);
-            }
-            LogRecord::Redelivered { cursor, counts, .. } => self.set_counts(*cursor, counts)?,
+            LogRecord::CursorCreated { .. }
+            | LogRecord::CursorDeleted { .. }
+            | LogRecord::Acked { .. }
+            | LogRecord::MarkDeleted { .. }
+            | LogRecord::CursorReset { .. }
+            | LogRecord::Redelivered { .. } => cursor_records::apply(self, record)?,
             LogRecord::Trimmed { through_ledger, .. } => _ = self.trim(*through_ledger),
             LogRecord::EntriesTrimmed { through, .. } => self.trim_entries(*through),
             LogRecord::Terminated { at, .. } => self.terminated = Some(*at),

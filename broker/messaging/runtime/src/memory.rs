@@ -26,7 +26,9 @@ pub(super) use self::per_conn::ConnInboundMemory;
 pub(super) use self::small_limit::small_limit;
 use self::watch::StalledFrameScan;
 use super::conn::Conn;
-use super::contract::{CoreEngine, CoreId, CoreStorageIo, EngineBufferMemory, Now, SocketReadMode};
+use super::contract::{
+    ConnId, CoreEngine, CoreId, CoreStorageIo, EngineBufferMemory, Now, SocketReadMode,
+};
 use super::core::CoreEventLoop;
 use super::post::CoreMailboxes;
 use std::sync::Arc;
@@ -337,11 +339,7 @@ impl<E: CoreEngine, S: CoreStorageIo<E>> CoreEventLoop<E, S> {
             SocketReadMode::Read => (conn.queue.is_empty() && self.engine.wants_frames(id), false),
             SocketReadMode::Ahead if self.memory.reads_ahead(conn) => (true, false),
             // Finish reading a frame that holds pool memory, so that a rate limit cannot tie up that memory indefinitely.
-            SocketReadMode::Ahead => (
-                conn.decoder.missing().is_some()
-                    && (conn.inbound.claim.is_some() || conn.decoder.retained() > free),
-                true,
-            ),
+            SocketReadMode::Ahead => (conn.frame_holds_pool_memory(free), true),
             SocketReadMode::Stop => (false, false),
         };
         if !wanted {
@@ -388,12 +386,20 @@ impl<E: CoreEngine, S: CoreStorageIo<E>> CoreEventLoop<E, S> {
         } else {
             return Some(ReadDestination::Buffer(limit));
         }
-        let conn = self.conns.get_mut(key)?;
+        self.hold_for_memory(key, id, now);
+        None
+    }
+
+    /// Counts a connection as paused for lack of memory and tells the engine, unless it is paused already.
+    #[inline]
+    fn hold_for_memory(&mut self, key: usize, id: ConnId, now: Now) {
+        let Some(conn) = self.conns.get_mut(key) else {
+            return;
+        };
         if !std::mem::replace(&mut conn.inbound.held, true) {
             self.memory.intake.hold();
             self.engine.held_by_memory(id, true, now);
         }
-        None
     }
 
     /// Updates the accounting of the inbound memory that a connection still holds after its frames were passed to the engine.

@@ -28,7 +28,7 @@ use std::time::Instant;
 use vela_backup_io::BackupService;
 use vela_config::Settings;
 use vela_config::record::Profile;
-use vela_engine::{EngineConfig, EngineMessage, SharedRates};
+use vela_engine::{EngineConfig, EngineMessage, ServiceAddress, SharedRates};
 use vela_http as admin;
 use vela_log_io::lock::DataDir;
 use vela_log_io::reshard::staging;
@@ -61,15 +61,8 @@ pub fn serve(
     let post = Arc::new(CoreMailboxes::new(cores));
     let verifier = CredentialVerifier::start(settings, &post)?;
     let startup = source.startup(settings, commit, verifier.as_ref());
-    let mut backend = match &source {
-        BrokerDataLocation::Directory(data) => {
-            BrokerStorageBackend::of_directory(settings, &startup.profile, data, &post, reactor)?
-        }
-        BrokerDataLocation::Cluster(found) => {
-            cluster::admit(settings, &startup.profile, &stop)?;
-            BrokerStorageBackend::of_cluster(settings, found, &post, &ports)?
-        }
-    };
+    let profile = &startup.profile;
+    let mut backend = open_backend(settings, profile, &source, &post, &ports, reactor, &stop)?;
     let (threads, acceptor, web) =
         start_cores(&mut backend, post, &ports, cpus, reactor, verifier, startup)?;
     let BrokerStorageBackend {
@@ -204,22 +197,55 @@ fn start_cores(
     ),
     StartError,
 > {
-    let (dynamic, hosts, routing) = (&backend.dynamic, &backend.hosts, &backend.routing);
-    let (settings, cores) = (dynamic.settings(), routing.cores());
+    let (settings, cores) = (backend.dynamic.settings(), backend.routing.cores());
     let intake = Arc::clone(&backend.intake);
-    let (service, topology) = ports.lookups(routing);
+    let (service, topology) = ports.lookups(&backend.routing);
     let handshakes = handshakes(ports, &intake, cores)?;
     let acceptor = ConnectionAcceptor::new(Arc::clone(&post), &settings, handshakes);
-    let rates: Arc<dyn SharedRates> = Arc::new(RateTable::default());
     let cluster = backend.member.as_ref().map(|member| member.http.clone());
+    let parts = core_inputs(backend, &settings, &service, verifier.as_ref());
+    let parts = parts.into_iter().map(|parts| move || parts.build());
+    let config = CoresConfig::new(cpus, reactor, settings.tick_us, &intake);
+    let threads = CoreThreads::start(&config, Arc::clone(&post), parts.collect())?;
+    let web = HttpBrokerHandle {
+        ready: Arc::default(),
+        post,
+        metrics: threads.metrics.clone(),
+        authenticator: verifier.map(|verifier| verifier.authenticator),
+        intake,
+        dynamic: Arc::clone(&backend.dynamic),
+        startup: Arc::new(startup),
+        meta: Arc::downgrade(&backend.store),
+        bucket: backend.report.clone(),
+        format: backend.format.as_ref().map(Arc::downgrade),
+        cluster,
+        topology,
+        tls: ports.tls.clone(),
+        unauthenticated: Arc::clone(&acceptor.unauthenticated),
+        connection_limits: Arc::clone(&acceptor.connection_limits),
+    };
+    Ok((threads, acceptor, web))
+}
+
+/// Divides the backend's shards and channels among the cores, and returns what each core is built
+/// from.
+fn core_inputs(
+    backend: &mut BrokerStorageBackend,
+    settings: &Settings,
+    service: &ServiceAddress,
+    verifier: Option<&CredentialVerifier>,
+) -> Vec<CoreBuildInputs> {
+    let (dynamic, hosts, routing) = (&backend.dynamic, &backend.hosts, &backend.routing);
+    let (cores, is_cluster) = (routing.cores(), backend.member.is_some());
+    let rates: Arc<dyn SharedRates> = Arc::new(RateTable::default());
     let metadata = std::mem::take(&mut backend.metadata);
-    let budget = super::disk::write_budget(&settings);
-    let parts = hosts
+    let budget = super::disk::write_budget(settings);
+    hosts
         .iter()
         .zip(backend.channels.drain(..))
         .map(|(host, channel)| {
             let is_hosted = |shard: &mut OpenShard| routing.owner(shard.number) == host.core;
-            let parts = CoreBuildInputs {
+            CoreBuildInputs {
                 config: EngineConfig {
                     core: host.core,
                     routing: Arc::clone(routing),
@@ -232,36 +258,35 @@ fn start_cores(
                 metadata: metadata.clone(),
                 shards: backend.shards.extract_if(.., is_hosted).collect(),
                 channel,
-                verifier: verifier.clone(),
+                verifier: verifier.cloned(),
                 host: Arc::clone(host),
                 hosts: hosts.clone(),
                 budget: budget.clone(),
-                cache_max: cluster
-                    .as_ref()
-                    .map(|_| cluster::cache_max(&settings, cores)),
-            };
-            move || parts.build()
-        });
-    let config = CoresConfig::new(cpus, reactor, settings.tick_us, &intake);
-    let threads = CoreThreads::start(&config, Arc::clone(&post), parts.collect())?;
-    let web = HttpBrokerHandle {
-        ready: Arc::default(),
-        post,
-        metrics: threads.metrics.clone(),
-        authenticator: verifier.map(|verifier| verifier.authenticator),
-        intake,
-        dynamic: Arc::clone(dynamic),
-        startup: Arc::new(startup),
-        meta: Arc::downgrade(&backend.store),
-        bucket: backend.report.clone(),
-        format: backend.format.as_ref().map(Arc::downgrade),
-        cluster,
-        topology,
-        tls: ports.tls.clone(),
-        unauthenticated: Arc::clone(&acceptor.unauthenticated),
-        connection_limits: Arc::clone(&acceptor.connection_limits),
-    };
-    Ok((threads, acceptor, web))
+                cache_max: is_cluster.then(|| cluster::cache_max(settings, cores)),
+            }
+        })
+        .collect()
+}
+
+/// Opens the storage of a data directory or of a cluster.
+fn open_backend(
+    settings: &Settings,
+    profile: &Profile,
+    source: &BrokerDataLocation,
+    post: &Arc<CoreMailboxes<EngineMessage>>,
+    ports: &BoundPorts,
+    reactor: ReactorKind,
+    stop: &UnixStream,
+) -> Result<BrokerStorageBackend, StartError> {
+    match source {
+        BrokerDataLocation::Directory(data) => {
+            BrokerStorageBackend::of_directory(settings, profile, data, post, reactor)
+        }
+        BrokerDataLocation::Cluster(found) => {
+            cluster::admit(settings, profile, stop)?;
+            BrokerStorageBackend::of_cluster(settings, found, post, ports)
+        }
+    }
 }
 
 /// Starts the threads for TLS handshakes, if any port uses TLS.

@@ -76,15 +76,7 @@ pub fn apply(effective: &mut Effective) -> Result<(), String> {
         true => require_key(settings)?,
         false => provide_key(&folder, settings)?,
     }
-    let defaults = [
-        ("authenticationEnabled", "true"),
-        ("authenticationProviders", "token"),
-        ("authorizationEnabled", "true"),
-    ];
-    // Make `admin` a super user only with the token provider. Otherwise any client with that name
-    // at an OpenID issuer or in a certificate would get the role.
-    let super_user = has_tokens(settings).then_some(("superUserRoles", ADMIN));
-    for (name, value) in defaults.into_iter().chain(super_user) {
+    for (name, value) in secure_defaults(settings) {
         if unset(name).is_some_and(|definition| !definition.set(settings, value)) {
             return Err(format!(
                 "authenticationBootstrap cannot set {name} to {value}"
@@ -98,6 +90,19 @@ pub fn apply(effective: &mut Effective) -> Result<(), String> {
         }
     }
     Ok(())
+}
+
+/// Returns the names and values of the settings that secure a bootstrapped broker.
+fn secure_defaults(settings: &Settings) -> Vec<(&'static str, &'static str)> {
+    let defaults = [
+        ("authenticationEnabled", "true"),
+        ("authenticationProviders", "token"),
+        ("authorizationEnabled", "true"),
+    ];
+    // Make `admin` a super user only with the token provider. Otherwise any client with that name
+    // at an OpenID issuer or in a certificate would get the role.
+    let super_user = has_tokens(settings).then_some(("superUserRoles", ADMIN));
+    defaults.into_iter().chain(super_user).collect()
 }
 
 /// Fails unless a token key is configured or not needed. All brokers of a cluster need the same

@@ -150,13 +150,7 @@ impl ChunkReassembler {
     ) -> ChunkAssemblyResult {
         let uuid = self.identity(entry, metadata);
         let (index, chunks) = (metadata.chunk_id(), metadata.num_chunks_from_msg());
-        let total = usize::try_from(metadata.total_chunk_msg_size());
-        let Some(total) = total
-            .ok()
-            .filter(|&total| total <= self.max_size && chunks <= MAX_CHUNKS)
-            .filter(|_| (1..=MAX_UUID).contains(&metadata.uuid().len()))
-            .filter(|_| index >= 0 && index < chunks)
-        else {
+        let Some(total) = self.checked_size(metadata) else {
             return ChunkAssemblyResult::Invalid(Vec::new());
         };
         if index == 0 {
@@ -169,25 +163,7 @@ impl ChunkReassembler {
                 // The message is being redelivered from its first chunk, so restart the reassembly.
                 _ => {}
             }
-            let before = self.pending.get(&uuid).map(IncompleteChunkedMessage::known);
-            let same = before.filter(|before| before.first() == Some(&entry));
-            let before = same.map(<[_]>::to_vec).unwrap_or_default();
-            self.forget(&uuid);
-            if self.pending.len() >= self.max_pending {
-                self.give_up_oldest(given_up);
-            }
-            self.unabandon(&uuid);
-            self.order.push_back(uuid.clone());
-            let partial = IncompleteChunkedMessage {
-                chunks,
-                total,
-                whole: Vec::new(),
-                ids: Vec::new(),
-                since: now,
-                again: false,
-                before,
-            };
-            self.pending.insert(uuid.clone(), partial);
+            self.begin_message(now, entry, &uuid, (chunks, total), given_up);
         }
         let partial = self.pending.get_mut(&uuid);
         let Some(partial) = partial.filter(|partial| !partial.again) else {
@@ -223,10 +199,60 @@ impl ChunkReassembler {
         if index + 1 < chunks {
             return ChunkAssemblyResult::Kept;
         }
-        let Some(partial) = self.pending.remove(&uuid) else {
+        self.finish_message(&uuid)
+    }
+
+    /// Returns the declared size of a chunk's whole message, or `None` if the chunk's metadata is
+    /// invalid or exceeds a limit.
+    #[inline]
+    fn checked_size(&self, metadata: &MessageMetadata) -> Option<usize> {
+        let (index, chunks) = (metadata.chunk_id(), metadata.num_chunks_from_msg());
+        usize::try_from(metadata.total_chunk_msg_size())
+            .ok()
+            .filter(|&total| total <= self.max_size && chunks <= MAX_CHUNKS)
+            .filter(|_| (1..=MAX_UUID).contains(&metadata.uuid().len()))
+            .filter(|_| index >= 0 && index < chunks)
+    }
+
+    /// Starts or restarts the reassembly of a message of `chunks` chunks and `total` bytes, whose first
+    /// chunk is `entry`.
+    #[inline]
+    fn begin_message(
+        &mut self,
+        now: Nanos,
+        entry: EntryId,
+        uuid: &str,
+        (chunks, total): (i32, usize),
+        given_up: &mut Vec<EntryId>,
+    ) {
+        let before = self.pending.get(uuid).map(IncompleteChunkedMessage::known);
+        let same = before.filter(|before| before.first() == Some(&entry));
+        let before = same.map(<[_]>::to_vec).unwrap_or_default();
+        self.forget(uuid);
+        if self.pending.len() >= self.max_pending {
+            self.give_up_oldest(given_up);
+        }
+        self.unabandon(uuid);
+        self.order.push_back(uuid.to_owned());
+        let partial = IncompleteChunkedMessage {
+            chunks,
+            total,
+            whole: Vec::new(),
+            ids: Vec::new(),
+            since: now,
+            again: false,
+            before,
+        };
+        self.pending.insert(uuid.to_owned(), partial);
+    }
+
+    /// Removes a message whose last chunk has arrived, and checks its size.
+    #[inline]
+    fn finish_message(&mut self, uuid: &str) -> ChunkAssemblyResult {
+        let Some(partial) = self.pending.remove(uuid) else {
             return ChunkAssemblyResult::Kept;
         };
-        self.order.retain(|known| *known != uuid);
+        self.order.retain(|known| known != uuid);
         if partial.whole.len() != partial.total {
             return ChunkAssemblyResult::Invalid(partial.ids);
         }

@@ -3,7 +3,7 @@
 use vela_codec::{Frame, decode_command, hot};
 use vela_proto::base_command::Type;
 use vela_proto::command_topic_migrated::ResourceType;
-use vela_proto::{BaseCommand, CommandConnected, CommandSendReceipt};
+use vela_proto::{BaseCommand, CommandConnected, CommandError, CommandSendReceipt};
 
 use super::super::connection::ClientConnectionState;
 use super::super::event::Event;
@@ -180,25 +180,7 @@ impl<S: Ticket> Machine<S> {
             }
             Type::Error => {
                 if let Some(error) = command.error {
-                    let code = error.error();
-                    let message = error.message;
-                    let failure = Error::Broker { code, message };
-                    let state = self.conns.get(&conn).map(|c| c.state);
-                    match self.requests.take(conn, error.request_id) {
-                        Some(PendingRequestKind::Open(ConnectionUser::Producer(key))) => {
-                            self.producer_refused(now, key, failure);
-                        }
-                        Some(PendingRequestKind::Consumer(key)) => {
-                            self.consumer_answered(now, key, error.request_id, Err(failure));
-                        }
-                        Some(request) => self.request_failed(now, conn, request, failure, false),
-                        // An ERROR that matches no request during the handshake is a rejection of
-                        // CONNECT.
-                        None if state == Some(ClientConnectionState::Handshake) => {
-                            return Err(failure);
-                        }
-                        None => {}
-                    }
+                    return self.on_error(now, conn, error);
                 }
             }
             Type::LookupResponse => {
@@ -238,6 +220,33 @@ impl<S: Ticket> Machine<S> {
                 }
             }
             _ => self.on_answer(now, conn, kind, command),
+        }
+        Ok(())
+    }
+
+    /// Handles an ERROR command by failing the request that it answers.
+    ///
+    /// # Errors
+    /// If the broker rejects the connection.
+    fn on_error(&mut self, now: Nanos, conn: ConnKey, error: CommandError) -> Result<()> {
+        let code = error.error();
+        let message = error.message;
+        let failure = Error::Broker { code, message };
+        let state = self.conns.get(&conn).map(|c| c.state);
+        match self.requests.take(conn, error.request_id) {
+            Some(PendingRequestKind::Open(ConnectionUser::Producer(key))) => {
+                self.producer_refused(now, key, failure);
+            }
+            Some(PendingRequestKind::Consumer(key)) => {
+                self.consumer_answered(now, key, error.request_id, Err(failure));
+            }
+            Some(request) => self.request_failed(now, conn, request, failure, false),
+            // An ERROR that matches no request during the handshake is a rejection of
+            // CONNECT.
+            None if state == Some(ClientConnectionState::Handshake) => {
+                return Err(failure);
+            }
+            None => {}
         }
         Ok(())
     }

@@ -11,6 +11,7 @@ mod jobs;
 mod journal;
 mod keepers;
 mod overview;
+mod remedies;
 mod replication;
 mod rows;
 mod scalable;

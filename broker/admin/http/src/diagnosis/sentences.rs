@@ -4,6 +4,7 @@
 //! Names come from clients and end up in terminals, so they are quoted and their control characters
 //! are escaped.
 
+use super::remedies::remedy;
 use super::{bucket, keepers, replication, scalable, transactions};
 use crate::clock::time;
 use crate::params::encode;
@@ -11,8 +12,8 @@ use serde_json::{Value, json};
 use std::net::SocketAddr;
 use vela_engine::admin::DispatchRateScope;
 use vela_engine::admin::diagnosis::{
-    DiagnosedWait, DiagnosisFilter, DiagnosisFinding, DiagnosisSubject, LimitSource, LimitUnit,
-    LimitUsage, WaitReason, WaitSeverity, WorkQueueProblem,
+    DiagnosedWait, DiagnosisFilter, DiagnosisFinding, DiagnosisSubject, LimitUnit, LimitUsage,
+    WaitReason, WaitSeverity, WorkQueueProblem,
 };
 use vela_engine::name::TopicName;
 use vela_log::Position;
@@ -203,12 +204,8 @@ pub(super) fn cause(wait: &DiagnosedWait) -> String {
     match &wait.cause {
         WaitReason::None => "nothing in the broker blocks it".into(),
         WaitReason::Memory => format!("the broker is short of memory for incoming messages{used}"),
-        WaitReason::PendingRequests => {
-            format!("the connection has too many unanswered sends{used}")
-        }
-        WaitReason::FairShare => {
-            format!("the connection has used its share of pending bytes{used}")
-        }
+        WaitReason::PendingRequests => pending_requests(&used),
+        WaitReason::FairShare => fair_share(&used),
         WaitReason::PublishBuffer => format!("the publish buffer of its core is full{used}"),
         WaitReason::LogBuffer => format!("the disk is behind and the log buffer is full{used}"),
         WaitReason::SlowDisk => "a write to the log has not finished".into(),
@@ -225,25 +222,18 @@ pub(super) fn cause(wait: &DiagnosedWait) -> String {
         WaitReason::ExclusiveAccess(holder) => exclusive_access(holder.as_deref()),
         WaitReason::BacklogQuota(name) => format!("{} is over the backlog quota{used}", sub(name)),
         WaitReason::Terminated => "the topic is terminated".into(),
-        WaitReason::Migrating => {
-            "its producers migrate only when its replicators have caught up".into()
-        }
+        WaitReason::Migrating => MIGRATING.into(),
         WaitReason::NoConsumer(n) => format!("it has a backlog of {} and no consumer", entries(*n)),
         WaitReason::DispatchRate(level, period) => dispatch_rate(*level, *period, wait.usage),
         WaitReason::NoPermits(balance) => format!("it has no permits left (balance {balance})"),
         WaitReason::DeliveryWindow => format!("its socket has not yet accepted its messages{used}"),
         WaitReason::OutputPool => format!("other connections use up the output memory{used}"),
         WaitReason::ConsumerUnacked => format!("it holds too many unacknowledged messages{used}"),
-        WaitReason::SubscriptionUnacked => {
-            format!("the subscription has too many unacknowledged messages{used}")
-        }
+        WaitReason::SubscriptionUnacked => subscription_unacked(&used),
         WaitReason::BrokerUnacked => format!("its core has too many unacknowledged messages{used}"),
         WaitReason::SubscriptionMemory(bytes) => subscription_memory(*bytes, &used),
         WaitReason::AwaitingAcks(n) => awaiting_acks(*n),
-        WaitReason::KeysDraining(name) => format!(
-            "keys have moved to another consumer while {} still holds messages with them",
-            quoted(name)
-        ),
+        WaitReason::KeysDraining(name) => keys_draining(name),
         WaitReason::KeysUnassigned => "some keys hash to ranges that no consumer has".into(),
         WaitReason::Delayed { entries, until_ms } => delayed(*entries, *until_ms),
         WaitReason::Redelivered {
@@ -262,9 +252,7 @@ pub(super) fn cause(wait: &DiagnosedWait) -> String {
         WaitReason::Standby => "another consumer of the Failover subscription is active".into(),
         WaitReason::FailoverDelay => "it has only just become the active consumer".into(),
         WaitReason::Seeking => "the cursor is being moved".into(),
-        WaitReason::Reading => {
-            "its next message is still being read from the disk or the bucket".into()
-        }
+        WaitReason::Reading => READING.into(),
         WaitReason::Unreadable(position) => format!("entry {position} is damaged or missing"),
         WaitReason::DamagedShard(shard) => format!("the log of shard {shard} is damaged"),
         WaitReason::Bucket(cause) => bucket::cause(cause),
@@ -272,6 +260,28 @@ pub(super) fn cause(wait: &DiagnosedWait) -> String {
         WaitReason::Scalable(cause) => scalable::cause(cause),
         WaitReason::Kept(keeper, _) => keepers::cause(keeper),
     }
+}
+
+const MIGRATING: &str = "its producers migrate only when its replicators have caught up";
+const READING: &str = "its next message is still being read from the disk or the bucket";
+
+fn pending_requests(used: &str) -> String {
+    format!("the connection has too many unanswered sends{used}")
+}
+
+fn fair_share(used: &str) -> String {
+    format!("the connection has used its share of pending bytes{used}")
+}
+
+fn subscription_unacked(used: &str) -> String {
+    format!("the subscription has too many unacknowledged messages{used}")
+}
+
+fn keys_draining(name: &str) -> String {
+    format!(
+        "keys have moved to another consumer while {} still holds messages with them",
+        quoted(name)
+    )
 }
 
 fn shared_connection(topic: &TopicName, rate: &str) -> String {
@@ -336,101 +346,6 @@ fn unauthorized(peer: SocketAddr, times: u64, reason: &str) -> String {
     match times {
         1 => format!("the client at {peer} was refused ({reason})"),
         _ => format!("clients were refused {times} times, last the one at {peer} ({reason})"),
-    }
-}
-
-fn remedy(wait: &DiagnosedWait) -> &'static str {
-    let bytes = wait
-        .usage
-        .is_some_and(|usage| usage.unit == LimitUnit::Bytes);
-    match wait.cause {
-        WaitReason::None => "if it is slow, look at the client and the network",
-        WaitReason::Memory | WaitReason::PublishBuffer => {
-            "send less at once, or raise `maxMessagePublishBufferSizeInMB`"
-        }
-        WaitReason::PendingRequests => {
-            "batch messages, or raise `maxPendingPublishRequestsPerConnection`"
-        }
-        WaitReason::FairShare => "send less at once, or turn `memoryFairness` off",
-        WaitReason::LogBuffer => {
-            "publish less or use a faster disk, or raise `logBufferMb` for bursts"
-        }
-        WaitReason::SlowDisk | WaitReason::Reading => "check the load and the health of the disk",
-        WaitReason::LogFailed(text) => text,
-        WaitReason::TopicRate(Some(origin)) => match origin {
-            LimitSource::Topic => "raise it with `vela policies set TOPIC publishRate`",
-            LimitSource::Namespace => "raise it with `vela policies set NAMESPACE publishRate`",
-            LimitSource::Setting if bytes => "raise `maxPublishRatePerTopicInBytes`",
-            LimitSource::Setting => "raise `maxPublishRatePerTopicInMessages`",
-        },
-        WaitReason::TopicRate(None) => "publish less on this connection, or raise that limit",
-        WaitReason::GroupRate(_) => "raise it with `vela api PUT resourcegroups/GROUP`",
-        WaitReason::BrokerRate if bytes => "raise `brokerPublisherThrottlingMaxByteRate`",
-        WaitReason::BrokerRate => "raise `brokerPublisherThrottlingMaxMessageRate`",
-        WaitReason::SharedConnection(_) => "give it a client of its own, or raise that limit",
-        WaitReason::OutboundFull | WaitReason::DeliveryWindow => {
-            "check the client's process and the network"
-        }
-        WaitReason::OutputPool => {
-            "look for consumers on slow links, or give the broker more memory"
-        }
-        WaitReason::OutboundCooldown => "this ends after `pulsarChannelPauseReceivingCooldownMs`",
-        WaitReason::ExclusiveAccess(_) => {
-            "it gets access when the producers ahead of it have closed"
-        }
-        WaitReason::BacklogQuota(_) => {
-            "producers are refused until that backlog is consumed or skipped, or the quota is raised"
-        }
-        WaitReason::Terminated => "publish to another topic",
-        WaitReason::Migrating => {
-            "see why the replicators wait, or stop replicating to their targets"
-        }
-        WaitReason::NoConsumer(_) => {
-            "start a consumer, or delete the subscription if it is not needed"
-        }
-        WaitReason::DispatchRate(level, _) => match level {
-            DispatchRateScope::Subscription => {
-                "raise it with `vela policies set TOPIC subscriptionDispatchRate`"
-            }
-            DispatchRateScope::Topic => "raise it with `vela policies set TOPIC dispatchRate`",
-            DispatchRateScope::ResourceGroup => "raise it with `vela api PUT resourcegroups/GROUP`",
-            DispatchRateScope::Broker if bytes => "raise `dispatchThrottlingRateInByte`",
-            DispatchRateScope::Broker => "raise `dispatchThrottlingRateInMsg`",
-        },
-        WaitReason::NoPermits(_) => "the application must take messages from its receiver queue",
-        WaitReason::ConsumerUnacked => {
-            "acknowledge or skip down to half the limit, or raise `maxUnackedMessagesPerConsumer` or its policy"
-        }
-        WaitReason::SubscriptionUnacked => {
-            "acknowledge or skip below half the limit, or raise `maxUnackedMessagesPerSubscription` or its policy"
-        }
-        WaitReason::BrokerUnacked => {
-            "acknowledge or skip them, or raise `maxUnackedMessagesPerBroker`"
-        }
-        WaitReason::SubscriptionMemory(_) => {
-            "acknowledge or skip them, or give the broker more memory"
-        }
-        WaitReason::AwaitingAcks(_) => {
-            "acknowledge or skip it, or unload the topic to redeliver it"
-        }
-        WaitReason::KeysDraining(_) => "that consumer must acknowledge them or disconnect",
-        WaitReason::KeysUnassigned => "start a consumer whose sticky hash ranges cover them",
-        WaitReason::Delayed { .. } | WaitReason::Seeking | WaitReason::Scalable(_) => {
-            "it continues automatically"
-        }
-        WaitReason::Standby => "a standby takes over when that consumer disconnects",
-        WaitReason::FailoverDelay => "it starts after `activeConsumerFailoverDelayTimeMillis`",
-        WaitReason::Redelivered { .. } => {
-            "give the consumers a dead letter policy, or skip the entry"
-        }
-        WaitReason::OpenTransaction(_) | WaitReason::TransactionAcks(_) => transactions::REMEDY,
-        WaitReason::Unauthorized { .. } => "grant the role that permission, or stop the client",
-        WaitReason::Unreadable(_) => "put its file back, or give up only what is unreadable with ",
-        WaitReason::DamagedShard(_) => "stop the broker, and run `vela check` and `vela repair`",
-        WaitReason::Job(cause) => super::jobs::remedy(cause),
-        WaitReason::Bucket(ref cause) => bucket::remedy(cause),
-        WaitReason::Replicator(ref cause) => replication::remedy(cause),
-        WaitReason::Kept(ref keeper, _) => keepers::remedy(keeper),
     }
 }
 

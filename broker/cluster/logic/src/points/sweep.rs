@@ -18,7 +18,7 @@ use super::{
     losses,
 };
 use crate::files::{BucketShardFiles, NeededShardFiles, may_delete};
-use crate::format::{CLUSTER, SHARDS, ShardRecord};
+use crate::format::{BucketFileId, CLUSTER, SHARDS, ShardRecord};
 use crate::host::ClusterNodeHost;
 use crate::join::{etcd_error, restore_cluster_marker};
 use crate::node::ClusterNode;
@@ -247,19 +247,7 @@ impl RestorePointCleanup {
                     needed.is_orphan(file) && may_delete(&kept.manifest, file)
                 })
             };
-            let mut users = BTreeMap::new();
-            for (id, point) in self.samples.iter().rev() {
-                let named = point
-                    .shards
-                    .get(shard as usize)
-                    .map(|it| it.manifest.files());
-                users.extend(
-                    named
-                        .into_iter()
-                        .flatten()
-                        .map(|(file, bytes)| (file, (bytes, *id))),
-                );
-            }
+            let users = self.file_users(shard);
             let expected = users.iter().map(|(file, (bytes, _))| (*file, *bytes));
             let listing = files.compare(shard, expected, is_orphan).await?;
             let listing = listing.spare_a_checkpoint(shard);
@@ -275,6 +263,25 @@ impl RestorePointCleanup {
             self.lack = None;
         }
         delete(bucket, due).await.map(drop)
+    }
+
+    /// Returns the files of a shard that the sampled restore points name, each with its size and the
+    /// newest of those restore points.
+    fn file_users(&self, shard: u32) -> BTreeMap<BucketFileId, (u64, RestorePointId)> {
+        let mut users = BTreeMap::new();
+        for (id, point) in self.samples.iter().rev() {
+            let named = point
+                .shards
+                .get(shard as usize)
+                .map(|it| it.manifest.files());
+            users.extend(
+                named
+                    .into_iter()
+                    .flatten()
+                    .map(|(file, bytes)| (file, (bytes, *id))),
+            );
+        }
+        users
     }
 }
 

@@ -187,11 +187,7 @@ impl ShardHost {
             AdminRequest::Fenced { intent, request } => {
                 return self.admin(engine, responder.fenced(intent), *request, now);
             }
-            AdminRequest::Topics { namespace } => {
-                let prefixes = TopicDomain::ALL.map(|domain| domain.prefix(&namespace));
-                let names = prefixes.iter().flat_map(|prefix| self.names(prefix));
-                AdminResponse::Names(names.map(|name| name.to_string()).collect())
-            }
+            AdminRequest::Topics { namespace } => self.namespace_topics(&namespace),
             AdminRequest::Inventory { shards, namespace } => self.inventory(&shards, namespace),
             AdminRequest::InventoryPage { shards, range } => self.inventory_page(&shards, &range),
             AdminRequest::Metrics {
@@ -203,10 +199,7 @@ impl ShardHost {
                 AdminResponse::Findings(self.diagnose(engine, &query, from.as_ref(), now))
             }
             AdminRequest::NextWanted => return self.common.limits.wanted.fetch(engine, responder),
-            AdminRequest::CheckShards => {
-                let damage = self.attached().find_map(|(_, it)| it.out_of_service());
-                damage.map_or(AdminResponse::Done, AdminResponse::Failed)
-            }
+            AdminRequest::CheckShards => self.check_shards(),
             AdminRequest::CheckQuotas => {
                 self.notify_all(engine, Some(now), |shard, cx| {
                     shard.check_now(cx, PeriodicCheck::BacklogQuota)
@@ -230,14 +223,30 @@ impl ShardHost {
             | AdminRequest::Tallies { .. }
             | AdminRequest::Sessions(_)
             | AdminRequest::GroupSizes(_)
-            | AdminRequest::Held { .. } => {
-                vela_base::broken!("{request:?} has reached the wrong part of the engine");
-                AdminResponse::Failed(
-                    "the request was not handled; the broker's own log names the cause".into(),
-                )
-            }
+            | AdminRequest::Held { .. } => Self::misrouted(&request),
         };
         engine.answer(responder, answer);
+    }
+
+    /// Lists the topics of a namespace in the shards of this core.
+    fn namespace_topics(&self, namespace: &str) -> AdminResponse {
+        let prefixes = TopicDomain::ALL.map(|domain| domain.prefix(namespace));
+        let names = prefixes.iter().flat_map(|prefix| self.names(prefix));
+        AdminResponse::Names(names.map(|name| name.to_string()).collect())
+    }
+
+    /// Returns a failure if a shard of this core is out of service.
+    fn check_shards(&self) -> AdminResponse {
+        let damage = self.attached().find_map(|(_, it)| it.out_of_service());
+        damage.map_or(AdminResponse::Done, AdminResponse::Failed)
+    }
+
+    /// Reports a request that another part of the engine should have handled.
+    fn misrouted(request: &AdminRequest) -> AdminResponse {
+        vela_base::broken!("{request:?} has reached the wrong part of the engine");
+        AdminResponse::Failed(
+            "the request was not handled; the broker's own log names the cause".into(),
+        )
     }
 
     fn inventory_page(&self, shards: &[ShardId], range: &TopicNameRange) -> AdminResponse {

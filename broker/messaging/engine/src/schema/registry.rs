@@ -94,13 +94,8 @@ impl CoreSchemaRegistry {
             let Some(known) = self.cache.get(&id) else {
                 return self.read(cx, id, Vec::new(), waiting, tries);
             };
-            match decide(
-                &cx.account,
-                policy_for(cx, request),
-                request,
-                &known.record,
-                now,
-            ) {
+            let policy = policy_for(cx, request);
+            match decide(&cx.account, policy, request, &known.record, now) {
                 decision
                     if let Some(write) =
                         self.writes.get_mut(&id).filter(|it| it.delays(&decision)) =>
@@ -135,13 +130,7 @@ impl CoreSchemaRegistry {
                     answer(cx, request, Err((ServerError::ServiceNotReady, text)));
                 }
                 SchemaRequestAction::Fetch(version, key) => {
-                    let token = self.wait(
-                        id,
-                        SchemaReadState::Fetching(version, key.clone()),
-                        waiting,
-                        tries,
-                    );
-                    cx.effects.metadata_reads.push((token, key));
+                    self.fetch(cx, id, (version, key), waiting, tries);
                     break;
                 }
                 SchemaRequestAction::Schema(found) => answer_schema(cx, request, found),
@@ -151,6 +140,20 @@ impl CoreSchemaRegistry {
             tries = 0;
         }
         self.shrink(cx);
+    }
+
+    /// Starts the read of an earlier version, and makes an id's requests wait for it.
+    fn fetch(
+        &mut self,
+        cx: &mut EngineContext,
+        id: SchemaId,
+        (version, key): (u64, String),
+        waiting: SchemaRequestQueue,
+        tries: u32,
+    ) {
+        let state = SchemaReadState::Fetching(version, key.clone());
+        let token = self.wait(id, state, waiting, tries);
+        cx.effects.metadata_reads.push((token, key));
     }
 
     fn done(&mut self, request: Option<(SchemaRequest, Charge)>) {

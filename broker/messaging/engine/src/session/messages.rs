@@ -10,7 +10,8 @@ use super::{Session, SessionTable, liveness, transactions};
 use crate::admin::AdminResponse;
 use crate::context::EngineContext;
 use crate::message::{
-    ClientRef, LivenessProbeRequester, PublishReceipt, SendId, SessionMessage, SessionRef,
+    ClientEvent, ClientRef, LivenessProbeRequester, PublishReceipt, SendId, SessionMessage,
+    SessionRef,
 };
 use crate::time::Now;
 
@@ -32,11 +33,7 @@ impl SessionTable {
             } => self.send_answered(cx, send, now, |session, cx| {
                 session.refuse_send(cx, &send, error, message, now);
             }),
-            SessionMessage::NoSuchProducer { send } => {
-                self.send_answered(cx, send, now, |session, cx| {
-                    session.no_such_producer(cx, send.client);
-                });
-            }
+            SessionMessage::NoSuchProducer { send } => self.send_without_producer(cx, send, now),
             SessionMessage::SendIgnored { send } => self.send_answered(cx, send, now, |_, _| {}),
             SessionMessage::Hold { session, reason } => {
                 self.throttle(cx, session, reason, true, now)
@@ -65,10 +62,7 @@ impl SessionTable {
             } => self.with(client.session, |session| {
                 session.ack_response(cx, client, request_id, error)
             }),
-            SessionMessage::Client { client, event } => self.with(client.session, |session| {
-                session.client_event(cx, client, event, now);
-                session.resume_if_unblocked(cx, now);
-            }),
+            SessionMessage::Client { client, event } => self.notify_client(cx, client, event, now),
             SessionMessage::Disconnect { session } => {
                 self.with(session, |it| it.conn.protocol_error(cx))
             }
@@ -86,6 +80,29 @@ impl SessionTable {
                 self.authenticated(cx, session, *outcome, now)
             }
         }
+    }
+
+    /// Handles a SEND whose producer the topic does not know.
+    #[inline]
+    fn send_without_producer(&mut self, cx: &mut EngineContext, send: SendId, now: Now) {
+        self.send_answered(cx, send, now, |session, cx| {
+            session.no_such_producer(cx, send.client);
+        });
+    }
+
+    /// Passes a topic's event to the session of a producer or consumer.
+    #[inline]
+    fn notify_client(
+        &mut self,
+        cx: &mut EngineContext,
+        client: ClientRef,
+        event: ClientEvent,
+        now: Now,
+    ) {
+        self.with(client.session, |session| {
+            session.client_event(cx, client, event, now);
+            session.resume_if_unblocked(cx, now);
+        });
     }
 
     /// Applies `action` to a session, unless its connection has been closed.

@@ -158,24 +158,40 @@ impl Shard {
             (None, None) if cx.common.namespaces.is_full(cx.engine, name, 1) => {
                 Err((ServerError::NotAllowedError, TOO_MANY.into()))
             }
-            (None, None) => {
-                match segment::initial_size(cx.engine, name).admit(&cx.engine.account, name) {
-                    Ok(()) => Ok(self.create_topic(cx, name)),
-                    Err(cause) => Err(cost::refusal(cause)),
-                }
-            }
+            (None, None) => self.create_within_memory(cx, name),
         };
         match found {
-            Ok(key) => {
-                self.with_topic(cx, key, |topic, cx| {
-                    topic.unused_since = None;
-                    topic.ensure_policies(cx);
-                    topic.open(cx, client, opening);
-                });
-                unloading::note_use(self, key, cx.now.ms);
-            }
+            Ok(key) => self.open_on_topic(cx, key, client, opening),
             Err(error) => self.clients.refuse(cx.engine, client, &opening, error),
         }
+    }
+
+    /// Creates a topic if the memory account admits it.
+    fn create_within_memory(
+        &mut self,
+        cx: &mut ShardContext<'_>,
+        name: &TopicName,
+    ) -> Result<TopicKey, ClientOpenError> {
+        match segment::initial_size(cx.engine, name).admit(&cx.engine.account, name) {
+            Ok(()) => Ok(self.create_topic(cx, name)),
+            Err(cause) => Err(cost::refusal(cause)),
+        }
+    }
+
+    /// Passes an opening to its loaded topic, and marks the topic as used.
+    fn open_on_topic(
+        &mut self,
+        cx: &mut ShardContext<'_>,
+        key: TopicKey,
+        client: ClientRef,
+        opening: OpenRequest,
+    ) {
+        self.with_topic(cx, key, |topic, cx| {
+            topic.unused_since = None;
+            topic.ensure_policies(cx);
+            topic.open(cx, client, opening);
+        });
+        unloading::note_use(self, key, cx.now.ms);
     }
 
     /// Rejects a producer or consumer whose topic cannot be created, or suspends it until the

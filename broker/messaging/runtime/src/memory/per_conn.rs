@@ -44,6 +44,13 @@ impl ConnInboundMemory {
 }
 
 impl Conn {
+    /// Returns whether the connection has an incomplete frame that has a pool reservation or retains more than `free` bytes.
+    #[inline]
+    pub(super) fn frame_holds_pool_memory(&self, free: usize) -> bool {
+        self.decoder.missing().is_some()
+            && (self.inbound.claim.is_some() || self.decoder.retained() > free)
+    }
+
     /// Returns the bytes of inbound memory that this connection keeps alive.
     #[inline]
     pub(super) fn retained(&self) -> usize {

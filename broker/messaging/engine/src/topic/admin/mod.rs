@@ -102,13 +102,7 @@ pub(crate) fn handle(
     request: TopicRequest,
 ) {
     let answer = match request {
-        TopicRequest::Clients => {
-            let (producers, consumers) = topic.client_counts();
-            AdminResponse::Clients {
-                producers,
-                consumers,
-            }
-        }
+        TopicRequest::Clients => client_counts(topic),
         TopicRequest::Stats { oldest: true } if topic.is_persistent() => {
             return read(topic, cx, responder, stats::oldest_entries(topic));
         }
@@ -162,12 +156,25 @@ pub(crate) fn handle(
         TopicRequest::Unreadable(it) => return unreadable::begin(topic, cx, responder, it),
         TopicRequest::Entry(at) => return entry_at(topic, cx, responder, at),
         TopicRequest::Define(_) | TopicRequest::Delete { .. } | TopicRequest::Unload => {
-            broken!("{request:?} of {} is its shard's to handle", topic.name);
-            let why = "the request was not handled; the broker's own log names the cause";
-            AdminResponse::Failed(why.into())
+            misrouted(topic, &request)
         }
     };
     cx.engine.answer(responder, answer);
+}
+
+fn client_counts(topic: &Topic) -> AdminResponse {
+    let (producers, consumers) = topic.client_counts();
+    AdminResponse::Clients {
+        producers,
+        consumers,
+    }
+}
+
+/// Reports a request that the topic's shard should have handled.
+fn misrouted(topic: &Topic, request: &TopicRequest) -> AdminResponse {
+    broken!("{request:?} of {} is its shard's to handle", topic.name);
+    let why = "the request was not handled; the broker's own log names the cause";
+    AdminResponse::Failed(why.into())
 }
 
 fn read(topic: &mut Topic, cx: &mut TopicContext<'_>, responder: AdminResponder, what: AdminRead) {

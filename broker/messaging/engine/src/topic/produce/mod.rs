@@ -111,6 +111,18 @@ fn refuse(
     cx.clients.refuse(cx.engine, client, &opening, error);
 }
 
+/// Suspends a PRODUCER command until the metadata changes. `error` is the answer after a timeout.
+fn await_metadata(
+    cx: &mut TopicContext<'_>,
+    client: ClientRef,
+    open: Box<OpenProducer>,
+    error: ClientOpenError,
+) {
+    let opening = OpenRequest::Producer(open);
+    cx.clients
+        .await_metadata(cx.timers, cx.now, client, opening, error);
+}
+
 impl Topic {
     /// Handles a PRODUCER command. The checks run in Pulsar 5.0.1's order: limit, quota,
     /// encryption, schema, access mode, termination, address, name.
@@ -123,13 +135,7 @@ impl Topic {
         if let Some(error) =
             terminate::awaits_children(self, cx.engine).then(|| terminate::no_children(self))
         {
-            return (cx.clients).await_metadata(
-                cx.timers,
-                cx.now,
-                client,
-                OpenRequest::Producer(open),
-                error,
-            );
+            return await_metadata(cx, client, open, error);
         }
         if open.topic_epoch.is_some() && open.topic_epoch < self.access.epoch {
             self.access.note_fenced(&open);
@@ -172,15 +178,7 @@ impl Topic {
             .and_then(|()| self.subscribe_initially(cx, &open))
         {
             Ok(None) => {}
-            Ok(Some(error)) => {
-                return (cx.clients).await_metadata(
-                    cx.timers,
-                    cx.now,
-                    client,
-                    OpenRequest::Producer(open),
-                    error,
-                );
-            }
+            Ok(Some(error)) => return await_metadata(cx, client, open, error),
             Err(error) => return refuse(cx, client, open, error),
         }
         self.grant(cx, client, open, verdict);
