@@ -130,7 +130,7 @@ impl Cumulation {
         self.root = None;
     }
 
-    /// Returns whether future allocations are counted in a memory accounting.
+    /// Returns whether future receive buffer allocations are reported to a memory [`Accounting`].
     #[must_use]
     pub fn is_counted(&self) -> bool {
         self.accounting.is_some()

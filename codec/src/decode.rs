@@ -288,8 +288,8 @@ impl FrameDecoder {
         self.missing_space(IN_PLACE_MIN)
     }
 
-    /// Like [`space`](Self::space), but with the threshold `min`. If the frame's buffer is full, it first grows to
-    /// [`next_capacity`](Self::next_capacity).
+    /// Like [`space`](Self::space), but returns a buffer only if at least `min` bytes of the frame are missing. If the
+    /// frame's buffer is full, it first grows to [`next_capacity`](Self::next_capacity).
     pub fn missing_space(&mut self, min: usize) -> Option<&mut [u8]> {
         let partial = self.partial.as_mut()?;
         if partial.missing() < min.max(1) {

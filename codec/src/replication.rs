@@ -6,9 +6,11 @@
 
 use crate::hot::SendView;
 
-/// The PRODUCER metadata key with which a replicator offers to send source ledger stamps.
+/// The PRODUCER metadata key with which a replicator offers to send each entry's source ledger
+/// [`stamp`], which tells the ledger from others with the same id.
 pub const STAMPS_OFFERED: &str = "vela.replication.stamps";
-/// The `last_sequence_id` in PRODUCER_SUCCESS with which the target accepts source ledger stamps.
+/// The `last_sequence_id` in PRODUCER_SUCCESS with which the target cluster accepts a replicator's
+/// offer to identify each entry's source ledger by a [`stamp`].
 pub const STAMPS_ACCEPTED: i64 = -2;
 /// The `highest_sequence_id` in the receipt of a marker, as in Pulsar.
 pub const MARKER_RECEIPT: u64 = 1 << 63;
@@ -16,15 +18,16 @@ pub const MARKER_RECEIPT: u64 = 1 << 63;
 /// Number of bits for a ledger's opening time, enough for Unix milliseconds until the year 2527.
 const TIME_BITS: u32 = 44;
 
-/// Builds the stamp that identifies a ledger. The low 44 bits are the ledger's opening time, and
-/// the next 19 bits are the low bits of its topic's creation time. Both are Unix times in
-/// milliseconds.
+/// Builds a ledger's stamp, a number that tells it from other ledgers with the same id. The low 44
+/// bits are the ledger's opening time, and the next 19 bits are the low bits of its topic's
+/// creation time. Both are Unix times in milliseconds.
 #[must_use]
 pub const fn stamp(topic_created_ms: u64, ledger_opened_ms: u64) -> u64 {
     ((topic_created_ms << TIME_BITS) & (u64::MAX >> 1)) | opened_ms(ledger_opened_ms)
 }
 
-/// Returns the source ledger stamp of an encoded SEND command.
+/// Returns the [`stamp`] (the number that identifies the source ledger) in a replicator's encoded
+/// SEND command.
 // Never inlined: a second call site of the SEND parser in the engine would keep the compiler from
 // inlining the one on every message's path.
 #[inline(never)]
@@ -33,14 +36,15 @@ pub fn stamp_of(send: &[u8]) -> Option<u64> {
     SendView::parse(send).ok()?.highest_sequence_id
 }
 
-/// Returns the time at which a stamp's ledger was opened, as Unix time in milliseconds.
+/// Returns the time at which a ledger was opened, as Unix time in milliseconds, given the stamp
+/// that identifies the ledger.
 #[must_use]
 pub const fn opened_ms(stamp: u64) -> u64 {
     stamp & ((1 << TIME_BITS) - 1)
 }
 
-/// Returns whether two ledger stamps belong to the same topic. A recreated topic is mistaken for
-/// the same with probability 2^-19.
+/// Returns whether the ledgers that two [`stamp`]s identify belong to the same topic. A recreated
+/// topic is mistaken for the same with probability 2^-19.
 #[must_use]
 pub const fn is_same_topic(a: u64, b: u64) -> bool {
     a >> TIME_BITS == b >> TIME_BITS

@@ -133,7 +133,7 @@ fn check_message(message: &'static Message, bytes: &[u8], nesting: u32) -> Resul
     check_seen(message, seen)
 }
 
-/// Checks that `seen` has the bits of all the message's required fields.
+/// Checks that the bitmask `seen` has the bit of each required field of the protobuf message.
 #[inline]
 pub(crate) fn check_seen(message: &'static Message, seen: u64) -> Result<(), Malformed> {
     if seen & message.required == message.required {

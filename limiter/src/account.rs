@@ -33,7 +33,8 @@ pub enum Level {
     Roomy,
     /// Caches and idle state are evicted.
     Tight,
-    /// Only owners that hold little memory are granted more.
+    /// Memory is exhausted. Only owners (tenants, roles or client addresses) that hold little
+    /// memory are granted more.
     Full,
 }
 
@@ -100,9 +101,10 @@ fn signed(bytes: u64) -> i64 {
 struct MemoryAccountCounters {
     limit: SignedByteCounter,
     buffer_budget: SignedByteCounter,
-    /// The sum of `kinds`.
+    /// The total bytes charged, over all categories of memory (`kinds`).
     used: SignedByteCounter,
-    /// The sum of the kinds that are persisted, and that a checkpoint therefore copies.
+    /// The bytes charged for the categories of memory that are persisted, and that a shard's
+    /// checkpoint therefore copies.
     stored: SignedByteCounter,
     promised: SignedByteCounter,
     output: SignedByteCounter,
@@ -143,7 +145,7 @@ impl Account {
     }
 
     /// Returns the memory limit, or `u64::MAX` if there is none. Rejections depend only on this
-    /// limit, not on the working size.
+    /// limit, not on the lower target for normal operation ([`working_size`](Self::working_size)).
     #[must_use]
     pub fn limit(&self) -> u64 {
         match self.0.limit.get() {
@@ -162,13 +164,14 @@ impl Account {
         }
     }
 
-    /// Returns the size for a pool that gets `1 / parts` of the working size, capped at `at_most`.
+    /// Returns the size for a memory pool that gets `1 / parts` of the broker's target memory use
+    /// ([`working_size`](Self::working_size)), capped at `at_most`.
     #[must_use]
     pub fn part(&self, parts: u64, at_most: u64) -> u64 {
         (self.working_size() / parts.max(1)).min(at_most)
     }
 
-    /// Returns the total bytes charged for all kinds.
+    /// Returns the total bytes charged for all categories of memory.
     #[must_use]
     pub fn used(&self) -> u64 {
         self.0.used.get()
@@ -214,21 +217,23 @@ impl Account {
             .map_or(0, SignedByteCounter::get)
     }
 
-    /// Returns the headroom, the distance between the full mark and the limit. It is a quarter of a
-    /// small limit, and about a sixteenth of a large one.
+    /// Returns the headroom: the bytes between the usage at which memory counts as full
+    /// ([`full_mark`](Self::full_mark)) and the memory limit. It is a quarter of a small limit, and
+    /// about a sixteenth of a large one.
     #[must_use]
     pub fn headroom(&self) -> u64 {
         let limit = self.limit();
         (limit / 4).min(SMALLEST_MACHINE / 4 + limit / 16)
     }
 
-    /// Returns the [needed](Self::needed) bytes at which the level becomes `Full`.
+    /// Returns the [needed](Self::needed) bytes at which the memory pressure level becomes `Full`.
     #[must_use]
     pub fn full_mark(&self) -> u64 {
         self.limit() - self.headroom()
     }
 
-    /// Returns the needed bytes at which the level becomes `Tight`, regardless of the working size.
+    /// Returns the [needed](Self::needed) bytes at which the memory pressure level becomes `Tight`,
+    /// regardless of the [working size](Self::working_size).
     #[must_use]
     pub fn tight_mark(&self) -> u64 {
         self.full_mark().saturating_sub(self.headroom() / 4)
@@ -257,7 +262,7 @@ impl Account {
 
     /// Scales `configured`, the buffer memory budget or a part of it, to the memory that other
     /// state leaves. The budget shrinks to no less than an eighth of its size or a quarter of the
-    /// headroom, whichever is smaller.
+    /// [headroom](Self::headroom) below the memory limit, whichever is smaller.
     #[must_use]
     pub fn left_for_buffers(&self, configured: u64) -> u64 {
         let budget = self.0.buffer_budget.get();
@@ -273,11 +278,12 @@ impl Account {
         u64::try_from(left).unwrap_or(configured)
     }
 
-    /// Returns whether `owner` may be granted `bytes` more of `kind`.
+    /// Returns whether `owner` (a tenant, role or client address) may be granted `bytes` more
+    /// memory of `kind`.
     ///
-    /// Up to the full mark, every request is granted. The first half of the headroom is reserved
-    /// for owners that hold little memory, and a further quarter for what these owners need in
-    /// order to free memory.
+    /// Until memory counts as [full](Self::full_mark), every request is granted. The first half of
+    /// the headroom between that point and the limit is reserved for owners that hold little
+    /// memory, and a further quarter for what these owners need in order to free memory.
     #[must_use]
     pub fn has_room(&self, kind: Kind, owner: Owner, bytes: u64) -> bool {
         let bytes = bytes.saturating_mul(1 + u64::from(kind.is_stored()));

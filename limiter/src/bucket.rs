@@ -33,20 +33,21 @@ fn step(rate: u64) -> u64 {
     }
 }
 
-/// Converts `now` from nanoseconds to ticks, rounded down to the refill interval. Times beyond 2^59
-/// ns (18 years) saturate.
+/// Converts `now` from nanoseconds to ticks (1/16 ns), rounded down to the token refill interval.
+/// Times beyond 2^59 ns (18 years) saturate.
 pub(crate) fn ticks(rate: u64, now: u64) -> i64 {
     let nanos = now - now % step(rate);
     i64::try_from(nanos.saturating_mul(TICKS_PER_NANO)).unwrap_or(i64::MAX)
 }
 
-/// Returns the zero-balance time of a bucket that is full at `now`. Both are in ticks.
+/// Returns the time at which the balance was zero for a token bucket that is full at `now`. Both
+/// times are in ticks (1/16 ns).
 pub(crate) fn full(now: i64) -> i64 {
     now.saturating_sub(TICKS_PER_SECOND)
 }
 
-/// Converts `tokens` to the time that they take to accumulate at `rate`. Returns whole ticks and
-/// the remainder of the division.
+/// Converts `tokens` to the time that they take to accumulate at `rate`. Returns whole ticks (1/16
+/// ns) and the remainder of the division.
 pub(crate) fn cost(rate: u64, tokens: u64, carried: u64) -> (i64, u64) {
     let rate = u128::from(rate.max(1));
     let sum =
@@ -63,8 +64,8 @@ pub(crate) fn balance(rate: u64, zero: i64, now: i64) -> i64 {
     i64::try_from(tokens.min(capacity)).unwrap_or(if tokens < 0 { i64::MIN } else { i64::MAX })
 }
 
-/// Returns the ticks that an empty bucket needs to reach the balance at which waiters are released:
-/// max(1, 1 % of the capacity) tokens.
+/// Returns the time in ticks (1/16 ns) that an empty token bucket needs to reach the balance at
+/// which waiters are released: max(1, 1 % of the capacity) tokens.
 pub(crate) fn release_mark(rate: u64) -> i64 {
     let rate = rate.max(1);
     let target = u128::from((rate / 100).max(1));
@@ -90,7 +91,8 @@ pub(crate) fn wait(rate: u64, zero: i64, now: u64) -> u64 {
 #[derive(Clone, Debug)]
 pub struct TokenBucket {
     rate: NonZeroU64,
-    /// The time in ticks at which the balance is zero. A time in the future means debt.
+    /// The time, in ticks of 1/16 ns, at which the token balance is zero. A time in the future
+    /// means debt.
     zero: i64,
     /// The remainder of the last division by the rate, which is carried over so that every rate
     /// stays exact.
@@ -209,7 +211,7 @@ impl Pace for PublishRate {
                 .as_mut()
                 .is_some_and(|bucket| bucket.consume(now, tokens))
         };
-        // Charge both buckets, even if the first is already exhausted.
+        // Charge both token buckets (messages and bytes), even if the first is already exhausted.
         let by_messages = consume(&mut self.messages, messages);
         let by_bytes = consume(&mut self.bytes, bytes);
         by_messages || by_bytes

@@ -11,7 +11,8 @@ use crate::Owner;
 pub enum Admission {
     /// The bytes are reserved.
     Granted,
-    /// The request is queued. [`Budget::next_granted`] returns its owner once it is granted.
+    /// The request is queued. [`Budget::next_granted`] returns the requesting connection once the
+    /// memory is granted.
     Waits,
 }
 
@@ -19,18 +20,18 @@ pub enum Admission {
 struct BudgetReservation {
     granted: u64,
     wanted: u64,
-    /// Whether the owner holds, or waits for, memory for only the first part of a frame.
+    /// Whether the connection holds, or waits for, memory for only the first part of a frame.
     is_partial: bool,
 }
 
-/// A queue of waiting owners with their tenants. It is round-robin between tenants and FIFO within
-/// a tenant.
+/// A queue of connections that wait for frame memory, each with its tenant. It is round-robin
+/// between tenants and FIFO within a tenant.
 #[derive(Debug)]
 struct TenantFairQueue<O>(VecDeque<(O, Owner)>);
 
 impl<O: Copy + Ord> TenantFairQueue<O> {
-    /// Queues an owner fairly. A tenant's n-th request goes before the first request that comes
-    /// after the n-th of its own tenant.
+    /// Queues a connection (`owner`) fairly. A tenant's n-th request goes before the first request
+    /// that comes after the n-th of its own tenant.
     fn insert(&mut self, owner: O, tenant: Owner) {
         let own = self.count(tenant);
         let mut seen = BTreeMap::<Owner, usize>::new();
@@ -78,14 +79,15 @@ impl<O: Copy + Ord> TenantFairQueue<O> {
 pub struct Budget<O> {
     limit: u64,
     used: u64,
-    /// The part of `used` held by owners that have reserved only the first part of a frame.
+    /// The part of `used` held by connections that have reserved memory for only the first part of
+    /// a frame.
     partial: u64,
     accounts: BTreeMap<O, BudgetReservation>,
-    /// Owners with a reservation that wait for more.
+    /// Connections that have a memory reservation and wait for more.
     growing: TenantFairQueue<O>,
-    /// Waiting owners that have no reservation yet.
+    /// Waiting connections that have no memory reservation yet.
     fresh: TenantFairQueue<O>,
-    /// The owner that is allowed to exceed the limit until it releases its reservation.
+    /// The connection that is allowed to exceed the byte limit until it releases its reservation.
     favourite: Option<O>,
 }
 
@@ -104,24 +106,24 @@ impl<O: Copy + Ord> Budget<O> {
         }
     }
 
-    /// Reserves `bytes` for `owner`. If `owner` already has a reservation, this is the same as
-    /// [`grow`](Self::grow).
+    /// Reserves `bytes` for the connection `owner`. If `owner` already has a reservation, this is
+    /// the same as [`grow`](Self::grow).
     pub fn admit(&mut self, owner: O, bytes: u64) -> Admission {
         self.grow(owner, bytes)
     }
 
-    /// Reserves `more` bytes in addition to what `owner` holds or waits for.
+    /// Reserves `more` bytes in addition to what the connection `owner` holds or waits for.
     pub fn grow(&mut self, owner: O, more: u64) -> Admission {
         self.grow_for(Owner::BROKER, owner, more)
     }
 
-    /// Like [`grow`](Self::grow), for an owner that belongs to `tenant`.
+    /// Like [`grow`](Self::grow), for a connection (`owner`) that belongs to `tenant`.
     pub fn grow_for(&mut self, tenant: Owner, owner: O, more: u64) -> Admission {
         self.request(tenant, owner, more, false)
     }
 
-    /// Reserves memory for the first part of a frame. The owner later reserves the rest with
-    /// [`grow_for`](Self::grow_for).
+    /// Reserves memory for the first part of a frame. The connection `owner` later reserves the
+    /// rest with [`grow_for`](Self::grow_for).
     pub fn begin_for(&mut self, tenant: Owner, owner: O, bytes: u64) -> Admission {
         self.request(tenant, owner, bytes, true)
     }
@@ -176,8 +178,8 @@ impl<O: Copy + Ord> Budget<O> {
         account.granted
     }
 
-    /// Grants the next waiting request, if possible, and returns its owner. Call this until it
-    /// returns `None` after a release or a change of the limit.
+    /// Grants the next waiting request for memory, if possible, and returns the connection that
+    /// made it. Call this until it returns `None` after a release or a change of the limit.
     pub fn next_granted(&mut self) -> Option<O> {
         let owner = self.next_in_turn()?;
         self.grant(owner);
@@ -202,7 +204,7 @@ impl<O: Copy + Ord> Budget<O> {
         self.used
     }
 
-    /// Returns the bytes reserved for `owner`.
+    /// Returns the bytes reserved for the connection `owner`.
     #[must_use]
     pub fn held_by(&self, owner: O) -> u64 {
         self.accounts
@@ -210,26 +212,27 @@ impl<O: Copy + Ord> Budget<O> {
             .map_or(0, |account| account.granted)
     }
 
-    /// Returns whether `owner` holds or waits for any memory.
+    /// Returns whether the connection `owner` holds or waits for any memory.
     #[must_use]
     pub fn knows(&self, owner: O) -> bool {
         self.accounts.contains_key(&owner)
     }
 
-    /// Returns the number of waiting owners.
+    /// Returns the number of connections that wait for memory.
     #[must_use]
     pub fn waiting(&self) -> usize {
         self.growing.0.len() + self.fresh.0.len()
     }
 
-    /// Returns the number of waiting owners that belong to `tenant`.
+    /// Returns the number of `tenant`'s connections that wait for memory.
     #[must_use]
     pub fn waiting_of(&self, tenant: Owner) -> usize {
         self.growing.count(tenant) + self.fresh.count(tenant)
     }
 
-    /// Returns the owner to serve next. Owners that extend a reservation go first. But if their
-    /// tenant has several such owners, a tenant with none may start one frame before them.
+    /// Returns the waiting connection to serve next. Connections that extend a reservation go
+    /// first. But if their tenant has several of them, a tenant with none may start one frame
+    /// before them.
     fn first_waiting(&self) -> Option<O> {
         let Some(&(grower, tenant)) = self.growing.0.front() else {
             let (first, _) = *self.fresh.0.front()?;
@@ -242,15 +245,15 @@ impl<O: Copy + Ord> Budget<O> {
         Some(passing.map_or(grower, |it| it.0))
     }
 
-    /// Returns the next owner to serve, if its request can be granted now.
+    /// Returns the next waiting connection to serve, if its request for memory can be granted now.
     fn next_in_turn(&self) -> Option<O> {
         let first = self.first_waiting()?;
         if self.fits(first) {
             return Some(first);
         }
         let holders = self.accounts.len().saturating_sub(self.fresh.0.len());
-        // Deadlock: every owner that holds memory waits for more. If there are no holders, `first`
-        // exceeds the whole limit.
+        // Deadlock: every connection that holds memory waits for more. If there are no holders, the
+        // request of `first` exceeds the whole limit.
         let stuck = holders == self.growing.0.len();
         stuck.then(|| self.favourite.unwrap_or(first))
     }
@@ -276,7 +279,8 @@ impl<O: Copy + Ord> Budget<O> {
         } else {
             &mut self.fresh
         };
-        // The owner is at the front of the queue, unless it is the one allowed past the limit.
+        // The connection is at the front of the queue, unless it is the one allowed past the byte
+        // limit.
         queue.remove(owner);
         if account.is_partial && account.granted == 0 {
             self.partial = self.partial.saturating_add(account.wanted);

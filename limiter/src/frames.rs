@@ -6,8 +6,8 @@ use crate::budget::{Admission, Budget};
 /// Small frames get `1 / SMALL_PARTS` of the limit for their exclusive use.
 const SMALL_PARTS: u64 = 4;
 
-/// One [`Budget`] for small frames and one for large frames. An owner's first request determines
-/// its class, which it keeps until it releases.
+/// One memory [`Budget`] for small frames and one for large frames. A connection's first request
+/// determines its size class, which it keeps until it releases its memory.
 ///
 /// Large frames may use three quarters of the limit, and small frames the remaining quarter. Each
 /// class follows the rules of [`Budget`], so the total exceeds the limit by at most one reservation
@@ -32,7 +32,8 @@ impl<O: Copy + Ord> FrameBudget<O> {
         }
     }
 
-    /// Reserves `bytes` for `owner`, in addition to anything that it already holds or waits for.
+    /// Reserves `bytes` for the connection `owner`, in addition to anything that it already holds
+    /// or waits for.
     pub fn admit(&mut self, owner: O, bytes: u64) -> Admission {
         let known = self.small.knows(owner);
         if known || bytes <= self.small_frame && !self.large.knows(owner) {
@@ -42,25 +43,28 @@ impl<O: Copy + Ord> FrameBudget<O> {
         }
     }
 
-    /// Reserves `more` bytes for `owner` in its size class, in addition to what it holds or waits
-    /// for.
+    /// Reserves `more` bytes for the connection `owner` in its size class (small or large frames),
+    /// in addition to what it holds or waits for.
     pub fn grow(&mut self, owner: O, more: u64) -> Admission {
         self.admit(owner, more)
     }
 
-    /// See [`Budget::release`].
+    /// Releases all frame memory that the connection `owner` holds or waits for, and returns the
+    /// bytes released. See [`Budget::release`].
     pub fn release(&mut self, owner: O) -> u64 {
-        // An owner is in one class only.
+        // A connection is in only one size class (small or large frames).
         self.small.release(owner) + self.large.release(owner)
     }
 
-    /// See [`Budget::next_granted`].
+    /// Grants the next waiting request for frame memory, if possible, and returns the connection
+    /// that made it. See [`Budget::next_granted`].
     pub fn next_granted(&mut self) -> Option<O> {
         self.small
             .next_granted()
             .or_else(|| self.large.next_granted())
     }
 
+    /// Changes the byte limit for small and large frames together, keeping existing reservations.
     /// See [`Budget::set_limit`].
     pub fn set_limit(&mut self, bytes: u64) {
         let small = bytes / SMALL_PARTS;
@@ -68,7 +72,7 @@ impl<O: Copy + Ord> FrameBudget<O> {
         self.large.set_limit(bytes - small);
     }
 
-    /// Returns the limit in bytes for both classes together.
+    /// Returns the limit in bytes for small and large frames together.
     #[must_use]
     pub fn limit(&self) -> u64 {
         self.small.limit() + self.large.limit()
@@ -80,13 +84,13 @@ impl<O: Copy + Ord> FrameBudget<O> {
         self.small.used() + self.large.used()
     }
 
-    /// Returns the bytes reserved for `owner`.
+    /// Returns the bytes reserved for the connection `owner`.
     #[must_use]
     pub fn held_by(&self, owner: O) -> u64 {
         self.small.held_by(owner) + self.large.held_by(owner)
     }
 
-    /// Returns the number of waiting owners.
+    /// Returns the number of connections that wait for frame memory.
     #[must_use]
     pub fn waiting(&self) -> usize {
         self.small.waiting() + self.large.waiting()

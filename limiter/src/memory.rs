@@ -11,7 +11,7 @@ pub enum Holder {
     /// Log blocks that are being written to disk.
     Log,
     /// Memory kept only for speed: committed log blocks cached for reads, and idle blocks kept for
-    /// reuse. It is evicted under memory pressure. A slice of a receive buffer counts as `ConnInboundMemory`
+    /// reuse. It is evicted under memory pressure. A slice of a receive buffer counts as `Inbound`
     /// instead, so that it is not counted twice.
     Cache,
     /// Bytes queued for sockets, if they are separate copies and not slices of other buffers.

@@ -1,6 +1,6 @@
-//! Notifies cores that the limiter's state has changed. A notification carries no data, and the
-//! core reads the latest state when it runs. So consecutive changes are coalesced, and a stale
-//! notification cannot restore an old state.
+//! Notifies cores (engine threads) that the inbound memory limiter's state has changed. A
+//! notification carries no data, and the core reads the latest state when it runs. So consecutive
+//! changes are coalesced, and a stale notification cannot restore an old state.
 
 use crate::pending::Pending;
 use crate::sync::Mutex;
@@ -12,7 +12,8 @@ struct LimiterListenerEntry {
     wake: Box<dyn Fn() + Send + Sync>,
 }
 
-/// A core's registration for notifications. Dropping it unregisters the core.
+/// The registration of a core (engine thread) for notifications of the memory limiter's state
+/// changes. Dropping it unregisters the core.
 pub struct Listener(Arc<LimiterListenerEntry>);
 
 impl Listener {

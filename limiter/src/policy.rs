@@ -128,10 +128,11 @@ pub struct State {
     pub limit: i64,
     /// Whether mode `auto` is currently limiting because of memory pressure.
     pub active: bool,
-    /// Set at 75 % of the limit and cleared at half of it. While set, connections above their fair
-    /// share stop reading.
+    /// Set when inbound frames retain 75 % of the limit, and cleared at half of the limit. While
+    /// set, connections above their fair share stop reading.
     pub crowded: bool,
-    /// Set above the limit and cleared at half of it. While set, no connection is read.
+    /// Set when inbound frames retain more than the limit, and cleared at half of the limit. While
+    /// set, no connection is read.
     pub throttled: bool,
     /// Set at 85 % of the buffer memory budget and cleared below 65 %, in every mode. While set,
     /// caches are evicted. It is always set when `active` is, so a cache alone never keeps `auto`
@@ -312,7 +313,7 @@ impl MemoryLimiter {
     }
 
     /// Records the release of a counted receive buffer with a capacity of `bytes`, on any core. The
-    /// release that reaches the low mark ends throttling.
+    /// release that brings the retained bytes down to half of the limit ends throttling.
     #[inline]
     pub fn released(&self, bytes: usize) {
         let retained = self.memory.inbound_released(bytes);
@@ -380,8 +381,9 @@ impl MemoryLimiter {
         self.change(|state| state);
     }
 
-    /// Re-evaluates the pressure on the buffer memory budget. Call this after any holder other than
-    /// `ConnInboundMemory` has allocated or released memory. It usually costs only a few loads.
+    /// Re-evaluates the pressure on the buffer memory budget. Call this after buffer memory other
+    /// than inbound frames (`Holder::Inbound`) has been allocated or released. It usually costs
+    /// only a few loads.
     #[inline]
     pub fn reconsider(&self) {
         let word = self.word.load(Ordering::Relaxed);
@@ -403,7 +405,8 @@ impl MemoryLimiter {
         if self.word.load(Ordering::Relaxed) & PRESSED == 0 {
             return 0;
         }
-        // Usage must fall strictly below the mark, hence the additional byte.
+        // Usage must fall strictly below `STAND_DOWN_PERCENT` of the budget, hence the additional
+        // byte.
         match self.memory.at_least(STAND_DOWN_PERCENT) {
             true => self.memory.above(STAND_DOWN_PERCENT) + 1,
             false => 0,
@@ -454,8 +457,8 @@ impl MemoryLimiter {
         if mode == Mode::Enabled || word & ACTIVE != 0 {
             return retained >= crowded_mark(limit);
         }
-        // Mode `auto` can activate only above the activation mark, so the more expensive budget
-        // check comes second.
+        // Mode `auto` can activate only above 1.5 times the limit, so the more expensive check of
+        // the buffer memory budget comes second.
         retained > activation_mark(limit) && self.memory.at_least(ACTIVATE_PERCENT)
     }
 

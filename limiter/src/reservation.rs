@@ -44,9 +44,10 @@ struct ReservationWaiter {
 #[derive(Default)]
 struct ReservationWaitQueue {
     next_ticket: u64,
-    /// The waiters in arrival order, and so in ascending ticket order.
+    /// The callers that wait for memory, in arrival order, and so in ascending order of their ids
+    /// (tickets).
     waiting: VecDeque<ReservationWaiter>,
-    /// The tickets of waiters that have been granted memory but not polled since.
+    /// The ids (tickets) of waiting callers that have been granted memory but not polled since.
     granted: BTreeSet<u64>,
 }
 

@@ -12,7 +12,7 @@ use crate::sync::{AtomicI64, AtomicU64, Ordering};
 pub struct SharedBucket {
     /// Tokens per second; 0 means no limit.
     rate: AtomicU64,
-    /// The time in ticks at which the balance is zero.
+    /// The time, in ticks of 1/16 ns, at which the token balance is zero.
     zero: AtomicI64,
 }
 
@@ -109,8 +109,8 @@ impl SharedRate {
         }
     }
 
-    /// Changes the limits per second; 0 means no limit. The caller must then have every core
-    /// release its waiters.
+    /// Changes the limits per second; 0 means no limit. The caller must then have every core resume
+    /// the connections that wait for this rate.
     pub fn set(&self, now: u64, messages: u64, bytes: u64) {
         self.messages.set_rate(now, messages);
         self.bytes.set_rate(now, bytes);
@@ -119,7 +119,7 @@ impl SharedRate {
     /// Charges a publish in full. Returns `true` if either balance is now zero or less, so that the
     /// publisher must wait.
     pub fn consume(&self, now: u64, messages: u64, bytes: u64) -> bool {
-        // Charge both buckets, even if the first is already exhausted.
+        // Charge both token buckets (messages and bytes), even if the first is already exhausted.
         let by_messages = self.messages.consume(now, messages);
         let by_bytes = self.bytes.consume(now, bytes);
         by_messages || by_bytes

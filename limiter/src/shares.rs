@@ -1,11 +1,12 @@
-//! Fair shares of a common pool. One owner may take most of the pool, but not the reserve that the
-//! other owners need.
+//! Fair shares of a common resource pool. One owner, such as a tenant, may take most of the pool,
+//! but not the reserve that the other owners need.
 
 use std::collections::BTreeMap;
 
 use crate::account::Owner;
 
-/// An owner counts as small if it would hold at most `1 / SMALL_PARTS` of the free amount.
+/// An owner, such as a tenant, counts as small and may use a pool's reserve if it would hold at
+/// most `1 / SMALL_PARTS` of the free amount.
 const SMALL_PARTS: u64 = 4;
 
 /// Returns whether an owner that holds `held` may take `amount` from a reserve of which `free`
@@ -126,18 +127,18 @@ impl<const COMMON: usize> Default for FixedShares<COMMON> {
 }
 
 impl<const COMMON: usize> FixedShares<COMMON> {
-    /// See [`Shares::allows`].
+    /// Returns whether `owner` may take `amount` more from the pool. See [`Shares::allows`].
     #[must_use]
     pub fn allows(&self, owner: Owner, amount: usize) -> bool {
         self.0.allows(&owner, amount as u64)
     }
 
-    /// See [`Shares::take`].
+    /// Takes `amount` for `owner`, even beyond the pool's size. See [`Shares::take`].
     pub fn take(&mut self, owner: Owner, amount: usize) {
         self.0.take(&owner, amount as u64);
     }
 
-    /// See [`Shares::give_back`].
+    /// Releases `amount` of what `owner` has taken. See [`Shares::give_back`].
     pub fn give_back(&mut self, owner: Owner, amount: usize) {
         self.0.give_back(&owner, amount as u64);
     }

@@ -1,48 +1,50 @@
-//! Tracks why one connection is paused. Each reason has a *count* of holds, and each hold is undone
-//! only by its own release. So the late release of an old hold can never clear a newer one.
+//! Tracks why one connection is paused. Each cause that pauses it adds a *hold*. Each reason has a
+//! count of holds, and each hold is undone only by its own release. So the late release of an old
+//! hold can never clear a newer one.
 
 /// A reason for which a connection is paused (held).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 #[repr(u8)]
 pub enum Reason {
-    /// Inbound frames retain too much memory. Several holds are possible: for the limit, for the
-    /// fair share, and for the admission of a partial frame. The connection's core sets and clears
-    /// them when it reads the memory limiter's state. Settings: `maxMessagePublishBufferSizeInMB`,
-    /// `inProgressRequestFrameMemoryLimitEnabled`, `--memory-fairness`.
+    /// Inbound frames retain too much memory. Several pauses (holds) can apply at once: for the
+    /// memory limit, for the connection's fair share, and for the admission of a partial frame. The
+    /// connection's core sets and clears them when it reads the memory limiter's state. Settings:
+    /// `maxMessagePublishBufferSizeInMB`, `inProgressRequestFrameMemoryLimitEnabled`,
+    /// `--memory-fairness`.
     Memory,
-    /// The connection has reached its limit of publishes without a receipt. This single hold is
-    /// cleared when receipts bring the number down to half. Setting:
+    /// The connection has reached its limit of publishes without a receipt. This pause applies at
+    /// most once, and ends when receipts bring the number down to half. Setting:
     /// `maxPendingPublishRequestsPerConnection`.
     PendingRequests,
-    /// The core's publishes without a receipt exceed the core's share of bytes. This single hold is
-    /// set on all connections of the core, and is cleared at half of the share. Setting:
-    /// `maxMessagePublishBufferSizeInMB`.
+    /// The publishes without a receipt on one core (engine thread) exceed that core's share of
+    /// bytes. This pause applies once to every connection of the core, and ends at half of the
+    /// share. Setting: `maxMessagePublishBufferSizeInMB`.
     PendingBytes,
-    /// A topic's publish rate limit is exceeded. Several topics may hold one connection. A publish
-    /// sets the hold, and the ticket from that topic's [`RateLimiter`](crate::RateLimiter) clears
-    /// it. Settings: the publish rate policies of the topic and its namespace,
+    /// A topic's publish rate limit is exceeded. Several topics may pause one connection. A publish
+    /// starts the pause, and that topic's [`RateLimiter`](crate::RateLimiter) ends it. Settings:
+    /// the publish rate policies of the topic and its namespace,
     /// `maxPublishRatePerTopicInMessages`, `maxPublishRatePerTopicInBytes`.
     TopicRate,
-    /// The broker's publish rate limit is exceeded. As with `TopicRate`, several holds are
-    /// possible, each cleared by its own ticket. Settings:
+    /// The broker's publish rate limit is exceeded. As with `TopicRate`, several pauses can apply
+    /// at once, and the rate limiter ends each separately. Settings:
     /// `brokerPublisherThrottlingMaxMessageRate`, `brokerPublisherThrottlingMaxByteRate`.
     BrokerRate,
-    /// A resource group's publish rate limit is exceeded. Several groups may hold one connection. A
-    /// publish sets the hold, and its ticket clears it. Settings: the group's `publishRateInMsgs`
-    /// and `publishRateInBytes`.
+    /// A resource group's publish rate limit is exceeded. Several resource groups may pause one
+    /// connection. A publish starts the pause, and the group's rate limiter ends it. Settings: the
+    /// group's `publishRateInMsgs` and `publishRateInBytes`.
     ResourceGroupRate,
-    /// The client is not reading its output. This single hold is set when the outbound bytes exceed
-    /// the high watermark, and cleared at the low watermark. Settings:
+    /// The client is not reading its output. This pause applies at most once. It starts when the
+    /// outbound bytes exceed the high watermark, and ends at the low watermark. Settings:
     /// `pulsarChannelPauseReceivingRequestsIfUnwritable`, `pulsarChannelWriteBufferHighWaterMark`.
     OutboundFull,
     /// The client has recently resumed reading, and its requests are rate-limited during a
-    /// cooldown. Several holds are possible. A hold is set when `OutboundFull` clears or the
-    /// cooldown rate is exceeded, and a timer clears it. Setting:
+    /// cooldown. Several pauses can apply at once. A pause starts when `OutboundFull` clears or the
+    /// cooldown rate is exceeded, and a timer ends it. Setting:
     /// `pulsarChannelPauseReceivingCooldownMs`.
     OutboundCooldown,
-    /// A publish to a topic on another core has not yet been charged to that topic's rate limits.
-    /// Several holds are possible. The publish sets the hold, and it is cleared after one round
-    /// trip to the other core. There is no setting.
+    /// A publish to a topic on another core (engine thread) has not yet been charged to that
+    /// topic's rate limits. Several pauses can apply at once. The publish starts the pause, which
+    /// ends after one round trip to the other core. There is no setting.
     PublishCharge,
 }
 
@@ -92,27 +94,27 @@ const RATES: u16 =
 pub struct HoldCounts {
     holds: [u64; Reason::ALL.len()],
     releases: [u64; Reason::ALL.len()],
-    /// Number of times that an unpaused connection was paused. A [`Reason::PublishCharge`] hold
-    /// alone does not count as a pause.
+    /// Number of times that an unpaused connection was paused. Waiting only for another core to
+    /// charge a publish to its rate limits ([`Reason::PublishCharge`]) does not count.
     pub paused: u64,
     /// Number of times that a paused connection was resumed or closed.
     pub resumed: u64,
 }
 
 impl HoldCounts {
-    /// Returns how often a connection started being held for `reason`.
+    /// Returns how often a connection started being paused for `reason`.
     #[must_use]
     pub fn holds(&self, reason: Reason) -> u64 {
         self.holds.get(reason as usize).copied().unwrap_or(0)
     }
 
-    /// Returns how often a connection stopped being held for `reason`, including by being closed.
+    /// Returns how often a connection stopped being paused for `reason`, including by being closed.
     #[must_use]
     pub fn releases(&self, reason: Reason) -> u64 {
         self.releases.get(reason as usize).copied().unwrap_or(0)
     }
 
-    /// Returns the number of connections currently held for `reason`.
+    /// Returns the number of connections currently paused for `reason`.
     #[must_use]
     pub fn held(&self, reason: Reason) -> u64 {
         self.holds(reason) - self.releases(reason)
@@ -134,7 +136,8 @@ impl HoldCounts {
     }
 }
 
-/// The operations that releasing a hold has newly allowed on a connection.
+/// The operations that are newly allowed on a connection after one cause of its pause (a hold) has
+/// ended.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[must_use]
 pub struct Released {
@@ -143,27 +146,29 @@ pub struct Released {
     /// Whether queued decoded frames may be processed again. Memory pressure may still block socket
     /// reads.
     pub delivery_free: bool,
-    /// Whether the connection is no longer held for the released reason.
+    /// Whether the connection is no longer paused for the released reason.
     pub reason_free: bool,
 }
 
-/// The holds that pause one connection. Only the core that owns the connection accesses it.
+/// The holds (counted causes) that pause one connection. Only the core that owns the connection
+/// accesses this state.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Throttle {
-    /// A bitmask of the reasons whose hold count is not zero.
+    /// A bitmask of the reasons for which the connection is currently paused, that is, whose count
+    /// is not zero.
     held: u16,
     counts: [u32; Reason::ALL.len()],
 }
 
 impl Throttle {
-    /// Creates the state of a connection without holds.
+    /// Creates the state of a connection that is not paused.
     #[must_use]
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Adds a hold for `reason`. Returns `true`, and updates `counts`, if it is the first hold for
-    /// that reason.
+    /// Adds a hold (one counted cause to pause the connection) for `reason`. Returns `true`, and
+    /// updates `counts`, if it is the first hold for that reason.
     pub fn hold(&mut self, reason: Reason, counts: &mut HoldCounts) -> bool {
         let (before, first) = (self.held, !self.is_held(reason));
         if let Some(count) = self.counts.get_mut(reason as usize) {
@@ -179,8 +184,9 @@ impl Throttle {
         first
     }
 
-    /// Removes one hold for `reason`, and updates `counts` if it was the last. A release without a
-    /// hold changes nothing, and is a caller bug that debug builds report.
+    /// Removes one hold (counted cause to pause the connection) for `reason`, and updates `counts`
+    /// if it was the last. A release without a hold changes nothing, and is a caller bug that debug
+    /// builds report.
     pub fn release(&mut self, reason: Reason, counts: &mut HoldCounts) -> Released {
         debug_assert!(
             self.is_held(reason),
@@ -209,13 +215,13 @@ impl Throttle {
         }
     }
 
-    /// Removes all holds of a closed connection.
+    /// Ends all pauses of a closed connection.
     pub fn end(&mut self, counts: &mut HoldCounts) {
         self.count_out(counts);
         *self = Self::default();
     }
 
-    /// Adds the connection's holds to the `counts` of a core that it moves to.
+    /// Adds the connection's current pauses to the `counts` of a core that it moves to.
     pub fn count_in(&self, counts: &mut HoldCounts) {
         for reason in self.reasons() {
             if let Some(holds) = counts.holds.get_mut(reason as usize) {
@@ -225,7 +231,7 @@ impl Throttle {
         counts.note(0, self.held);
     }
 
-    /// Counts the connection's holds as released in the `counts` of a core that it leaves.
+    /// Counts the connection's current pauses as ended in the `counts` of a core that it leaves.
     pub fn count_out(&self, counts: &mut HoldCounts) {
         for reason in self.reasons() {
             if let Some(releases) = counts.releases.get_mut(reason as usize) {
@@ -235,14 +241,15 @@ impl Throttle {
         counts.note(self.held, 0);
     }
 
-    /// Returns whether the socket may be read, which requires that there are no holds.
+    /// Returns whether the socket may be read, which requires that the connection is not paused for
+    /// any reason.
     #[must_use]
     pub fn may_read(&self) -> bool {
         self.held == 0
     }
 
-    /// Returns whether a decoded frame may be processed, which requires that there are no holds
-    /// except for memory. Check again after every frame.
+    /// Returns whether a decoded frame may be processed, which requires that the connection is
+    /// paused for no reason other than memory. Check again after every frame.
     #[must_use]
     pub fn may_deliver(&self) -> bool {
         self.held & !MEMORY == 0
@@ -255,32 +262,32 @@ impl Throttle {
         self.held == MEMORY
     }
 
-    /// Returns whether the connection is held by rate limits and by nothing else.
+    /// Returns whether the connection is paused by rate limits and by nothing else.
     #[must_use]
     pub fn only_rate(&self) -> bool {
         self.held & RATES != 0 && self.held & !RATES == 0
     }
 
     /// Returns whether a decoded PING, PONG, FLOW, ACK or CLOSE may overtake the waiting publishes.
-    /// This requires that there are no holds except for rate limits and memory.
+    /// This requires that the connection is paused for no reason other than rate limits and memory.
     #[must_use]
     pub fn may_serve_control(&self) -> bool {
         self.held & !(RATES | MEMORY) == 0
     }
 
-    /// Returns whether the connection is held for `reason`.
+    /// Returns whether the connection is paused for `reason`.
     #[must_use]
     pub fn is_held(&self, reason: Reason) -> bool {
         self.held & reason.bit() != 0
     }
 
-    /// Returns the number of holds for `reason`.
+    /// Returns the number of holds (counted causes to pause the connection) for `reason`.
     #[must_use]
     pub fn holds(&self, reason: Reason) -> u32 {
         self.counts.get(reason as usize).copied().unwrap_or(0)
     }
 
-    /// Iterates over the reasons for which the connection is currently held.
+    /// Iterates over the reasons for which the connection is currently paused.
     pub fn reasons(&self) -> impl Iterator<Item = Reason> + '_ {
         Reason::ALL
             .into_iter()
@@ -288,22 +295,22 @@ impl Throttle {
     }
 }
 
-/// Maps an on/off state, such as the memory limiter's, to a single hold on a connection. However
-/// often the state is applied, the latch has at most one hold.
+/// Maps an on/off state, such as the memory limiter's, to a single hold (a counted cause to pause a
+/// connection). However often the state is applied, the latch has at most one hold.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Latch {
     on: bool,
 }
 
 impl Latch {
-    /// Returns whether the latch currently has its hold.
+    /// Returns whether this latch currently pauses the connection.
     #[must_use]
     pub fn is_on(self) -> bool {
         self.on
     }
 
-    /// Adds or releases this latch's hold according to `on`. Returns the operations that a release
-    /// has allowed.
+    /// Starts or ends this latch's pause of the connection according to `on`. Returns the
+    /// operations that ending the pause has allowed.
     pub fn set(
         &mut self,
         throttle: &mut Throttle,

@@ -9,15 +9,16 @@ use std::collections::BTreeMap;
 use std::panic::{RefUnwindSafe, UnwindSafe};
 use std::sync::Arc;
 
-/// Pairs one hold of a connection with its release. It cannot be cloned, and exists at most twice:
-/// as the instruction to hold and as the instruction to release.
+/// A token that pairs one pause (hold) of a connection by a rate limit with the end of that pause
+/// (release). It cannot be cloned, and exists at most twice: as the instruction to hold and as the
+/// instruction to release.
 #[derive(Debug, PartialEq, Eq, Hash)]
 #[must_use = "a hold without its release never ends"]
 pub struct HoldTicket(u64);
 
 impl HoldTicket {
-    /// Returns the ticket's number, which the hold and its release share. It is unique within its
-    /// queue.
+    /// Returns the ticket's number, which is the same when the connection is paused and when it is
+    /// resumed. It is unique within its queue of waiting connections.
     #[must_use]
     pub fn number(&self) -> u64 {
         self.0
@@ -27,10 +28,11 @@ impl HoldTicket {
 /// A FIFO queue of waiting connections, with at most one entry per connection.
 #[derive(Debug)]
 pub struct Waiters<C> {
-    /// Each waiting connection with its ticket number, keyed by queue position.
+    /// Each waiting connection with the number that identifies its pause ([`HoldTicket`]), keyed by
+    /// queue position.
     by_ticket: BTreeMap<u64, (C, u64)>,
-    /// The queue position of each connection. It equals the ticket number, unless the connection
-    /// was moved to the end.
+    /// The queue position of each waiting connection. It equals the number of its [`HoldTicket`],
+    /// unless the connection was moved to the end.
     by_connection: BTreeMap<C, u64>,
     next: u64,
 }
@@ -52,8 +54,8 @@ impl<C: Copy + Ord> Waiters<C> {
         Self::default()
     }
 
-    /// Appends `connection` and returns a ticket, for which the caller must add one hold. Returns
-    /// `None` if the connection is already waiting.
+    /// Appends `connection` to the queue and returns a ticket, for which the caller must pause the
+    /// connection by adding one hold. Returns `None` if the connection is already waiting.
     pub fn hold(&mut self, connection: C) -> Option<HoldTicket> {
         if self.is_waiting(connection) {
             return None;
@@ -65,23 +67,24 @@ impl<C: Copy + Ord> Waiters<C> {
         Some(HoldTicket(number))
     }
 
-    /// Removes the first connection and returns it with its ticket, for which the caller must
-    /// release one hold.
+    /// Removes the first waiting connection and returns it with its ticket, for which the caller
+    /// must end one pause (hold) of the connection.
     pub fn release(&mut self) -> Option<(C, HoldTicket)> {
         let (_, (connection, number)) = self.by_ticket.pop_first()?;
         self.by_connection.remove(&connection);
         Some((connection, HoldTicket(number)))
     }
 
-    /// Removes a connection that was closed, or whose last producer under this limit was closed. If
-    /// it was waiting, returns the ticket that releases its hold.
+    /// Removes a connection that was closed, or whose last producer under this rate limit was
+    /// closed. If it was waiting, returns the ticket with which the caller ends its pause.
     pub fn remove(&mut self, connection: C) -> Option<HoldTicket> {
         let position = self.by_connection.remove(&connection)?;
         let (_, number) = self.by_ticket.remove(&position)?;
         Some(HoldTicket(number))
     }
 
-    /// Moves `connection` to the end of the queue, if it is waiting. It keeps its ticket.
+    /// Moves `connection` to the end of the queue, if it is waiting. It keeps its [`HoldTicket`]
+    /// number.
     fn move_to_end(&mut self, connection: C) {
         if let Some(HoldTicket(number)) = self.remove(connection) {
             self.by_ticket.insert(self.next, (connection, number));
@@ -115,7 +118,7 @@ impl<C: Copy + Ord> Waiters<C> {
 pub struct RateLimiter<P, C> {
     pace: P,
     waiters: Waiters<C>,
-    /// Number of connections released since the last hold.
+    /// Number of connections resumed since this rate limit last paused a connection.
     released: usize,
     /// The connection that exhausted the token balance after several connections were released
     /// together.
@@ -140,7 +143,7 @@ impl<P: Pace, C: Copy + Ord> RateLimiter<P, C> {
     }
 
     /// Charges a publish of `connection` in full. The publish always proceeds. If a ticket is
-    /// returned, the caller must add one hold to the connection, and call
+    /// returned, the caller must pause the connection by adding one hold, and call
     /// [`release`](Self::release) after [`wait`](Self::wait) nanoseconds.
     pub fn charge(
         &mut self,
@@ -184,8 +187,8 @@ impl<P: Pace, C: Copy + Ord> RateLimiter<P, C> {
         (!self.waiters.is_empty()).then(|| self.pace.wait(now))
     }
 
-    /// Removes a connection that was closed, or whose last producer under this limit was closed. If
-    /// it was waiting, returns the ticket that releases its hold.
+    /// Removes a connection that was closed, or whose last producer under this rate limit was
+    /// closed. If it was waiting, returns the ticket with which the caller ends its pause.
     pub fn remove(&mut self, connection: C) -> Option<HoldTicket> {
         self.waiters.remove(connection)
     }

@@ -10,7 +10,8 @@ pub(crate) const LEASE_MS: u64 = 5000;
 /// The default `loadBalancerSheddingGracePeriodMinutes`.
 pub(crate) const GRACE_MINUTES: u64 = 30;
 
-/// The default `journalIntervalMillis` with a bucket.
+/// The default `journalIntervalMillis` when the journal (write-ahead log) is in an object store
+/// bucket.
 pub(crate) const BUCKET_INTERVAL_MS: u64 = 25;
 
 /// The port on which etcd serves clients by default.
@@ -88,11 +89,13 @@ pub struct ClusterSettings {
     pub prefix: String,
     /// The address at which clients and other brokers reach this broker.
     pub advertised_address: String,
-    /// The duration of the broker's lease in milliseconds, a multiple of 1000.
+    /// The duration of the broker's membership lease in the metadata store, in milliseconds. A
+    /// multiple of 1000.
     pub lease_ms: u64,
-    /// The store for the journals, if that is not `storageUrl`. Any password is hidden.
+    /// The store for the brokers' journals (write-ahead logs), if that is not `storageUrl`. Any
+    /// password is hidden.
     pub journal_url: Option<String>,
-    /// The interval between journal writes, in milliseconds.
+    /// The interval between writes of the broker's journal (write-ahead log), in milliseconds.
     pub journal_interval_ms: u64,
     /// Whether the leader moves shards to balance the load.
     pub balancing: bool,
@@ -102,8 +105,8 @@ pub struct ClusterSettings {
 }
 
 impl Settings {
-    /// Returns whether the settings configure a cluster, that is, both a bucket and a metadata
-    /// store.
+    /// Returns whether the settings configure a cluster, that is, both an object store bucket and a
+    /// metadata store.
     #[must_use]
     pub fn is_cluster(&self) -> bool {
         self.storage_url.is_some() && self.metadata_store_url.names_store()
@@ -115,8 +118,8 @@ impl Settings {
         self.journal_url.as_deref().is_some_and(is_database_url)
     }
 
-    /// Returns the interval between journal writes while the journal is in a bucket, where each
-    /// write is billed.
+    /// Returns the interval between journal (write-ahead log) writes while the journal is in an
+    /// object store bucket, where each write is billed.
     #[must_use]
     pub fn bucket_interval_ms(&self) -> u64 {
         match self.journal_is_database() {

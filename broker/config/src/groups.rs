@@ -27,8 +27,8 @@ impl Group {
         };
         let mut settings: Vec<_> = DEFINITIONS
             .iter()
-            // Filter cheaply first: most settings fail this test, which avoids searching all groups
-            // for them.
+            // Filter cheaply first: most settings match none of this group's names, which avoids
+            // searching all groups for them.
             .filter(|definition| self.position(definition).is_some())
             .filter(|definition| first(definition).is_some_and(|(title, _)| title == self.title))
             .collect();

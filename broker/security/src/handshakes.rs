@@ -43,8 +43,8 @@ pub struct TlsHandshaker {
     runtime: Handle,
     tls: Arc<ServerTlsContext>,
     limiter: Arc<MemoryLimiter>,
-    /// Each queue has a permit per thread, so that clients that share one address can use all
-    /// threads.
+    /// The queues to which client addresses are hashed. Each has a permit per handshake thread, so
+    /// that clients that share one address can use all threads.
     queues: [Semaphore; QUEUES],
     hasher: RandomState,
 }

@@ -14,16 +14,19 @@ const SCHEMA_VERSION: u32 = key(16, LEN);
 const TXN_LEAST: u32 = key(22, VARINT);
 const TXN_MOST: u32 = key(23, VARINT);
 
-/// The number of a Vela-specific metadata field that holds the [stamp](crate::replication)
-/// identifying the source ledger.
+/// The number of a Vela-specific metadata field that holds the source ledger's
+/// [stamp](crate::replication): a number, made of creation times, that tells the ledger from others
+/// with the same id.
 const STAMP_FIELD: u32 = 2047;
 
-/// Appends the source ledger's identifying stamp to the encoded metadata of a replicated entry.
+/// Appends the source ledger's stamp (a number that tells it from other ledgers with the same id)
+/// to the encoded metadata of a replicated entry.
 pub fn write_source_stamp(stamp: u64, metadata: &mut Vec<u8>) {
     write_field(key(STAMP_FIELD, LEN), &stamp.to_le_bytes(), metadata);
 }
 
-/// Reads the source ledger's stamp written by [`write_source_stamp`], if present.
+/// Reads the source ledger's stamp (a number that tells it from other ledgers with the same id)
+/// that [`write_source_stamp`] wrote, if present.
 #[must_use]
 pub fn source_stamp(metadata: &[u8]) -> Option<u64> {
     Some(u64::from_le_bytes(
@@ -32,7 +35,8 @@ pub fn source_stamp(metadata: &[u8]) -> Option<u64> {
 }
 
 /// Returns the maximum number of bytes that replication from the cluster `source` adds to an entry:
-/// a checksum, the source position, the cluster name and the ledger stamp.
+/// a checksum, the source position, the cluster name and the number (stamp) that identifies the
+/// source ledger.
 #[must_use]
 pub const fn replica_growth(source: &[u8]) -> usize {
     6 + (6 + SOURCE_POSITION.len() + 41) + (4 + source.len()) + 11
@@ -45,7 +49,7 @@ pub struct Replica<'a> {
     pub source: &'a str,
     /// The entry's ledger and entry ids in the source cluster. `None` for a non-persistent topic.
     pub position: Option<(u64, u64)>,
-    /// The version of the entry's schema in the target.
+    /// The version of the entry's schema in the target cluster.
     pub schema_version: Option<&'a [u8]>,
 }
 

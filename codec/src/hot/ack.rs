@@ -234,16 +234,16 @@ pub struct AckIds<'a> {
 /// A saved position of an [`AckIds`] iterator that does not borrow the command.
 #[derive(Debug, Clone, Copy)]
 pub struct AckMark {
-    /// Number of bytes after the ACK body being read. `body` is the number of unread bytes in that
-    /// body.
+    /// Number of bytes of the encoded command that follow the ACK body being read. `body` is the
+    /// number of unread bytes in that body.
     command: usize,
     body: usize,
     left: usize,
 }
 
 impl AckMark {
-    /// Returns an iterator over the remaining message ids. `command` must be the command that the
-    /// mark was taken from.
+    /// Returns an iterator over the remaining message ids. `command` must be the command that this
+    /// saved position was taken from.
     #[must_use]
     pub fn resume(self, command: &[u8]) -> AckIds<'_> {
         let (read, rest) = command.split_at(command.len().saturating_sub(self.command));

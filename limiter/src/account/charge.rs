@@ -37,7 +37,7 @@ impl Charge {
         self.bytes
     }
 
-    /// Returns the owner that the bytes are charged to.
+    /// Returns the tenant, role or client address that the bytes are charged to.
     #[must_use]
     pub fn owner(&self) -> Owner {
         self.owner

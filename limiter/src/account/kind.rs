@@ -24,7 +24,8 @@ macro_rules! kinds {
 }
 
 kinds! {
-    /// Everything that [`BufferMemory`](crate::BufferMemory) counts.
+    /// All buffers that [`BufferMemory`](crate::BufferMemory) counts: inbound frames, log blocks,
+    /// the read cache, socket output and TLS.
     Buffers = "buffers",
     /// Connections and their pending requests.
     Connections = "connections",
@@ -69,8 +70,8 @@ kinds! {
 }
 
 impl Kind {
-    /// Returns whether this kind is persisted, so that a checkpoint or a startup holds a second
-    /// copy of it.
+    /// Returns whether memory of this category holds persisted state, so that writing a shard's
+    /// checkpoint, or a startup, needs a second copy of it.
     pub(super) const fn is_stored(self) -> bool {
         matches!(
             self,

@@ -1,4 +1,5 @@
-//! The owners that memory is charged to, and the bytes that each holds.
+//! The owners (tenants, roles and client addresses) that memory is charged to, and the bytes that
+//! each holds.
 
 use super::SignedByteCounter;
 
@@ -41,8 +42,9 @@ impl Owner {
     }
 }
 
-/// The bytes charged to each owner, as a fixed-size, lock-free count-min sketch. An owner's total
-/// is overestimated only if it shares both of its counters with other owners.
+/// The bytes charged to each owner (tenant, role or client address), as a fixed-size, lock-free
+/// count-min sketch. An owner's total is overestimated only if it shares both of its counters with
+/// other owners.
 pub(super) struct OwnerUsageSketch(Box<[SignedByteCounter]>);
 
 impl Default for OwnerUsageSketch {

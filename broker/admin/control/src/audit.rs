@@ -24,8 +24,8 @@ impl AdminCaller {
         (original.or(role), original.and(role))
     }
 
-    /// Logs a stored permission change: `entry` in `table` of the resource `on` was set to `to`, or
-    /// removed if `to` is `None`.
+    /// Logs a stored permission change: `entry` in the permission table `table` of the resource
+    /// `on` was set to `to`, or removed if `to` is `None`.
     pub fn log(&self, table: &str, on: &str, entry: &str, to: Option<&Value>) {
         let (by, proxy) = self.roles();
         tracing::info!(

@@ -30,12 +30,12 @@ pub struct ControlPlane {
     /// Signaled when an admin call has failed and may have left an unfinished operation (intent) in
     /// the metadata store.
     pub(crate) interrupted: Arc<JobWakeupSignal>,
-    /// Signaled when an admin call has requested or canceled a migration.
+    /// Signaled when an admin call has requested or canceled a migration to another cluster.
     pub(crate) migration_changed: Arc<JobWakeupSignal>,
 }
 
 impl ControlPlane {
-    /// Creates the handle. `timeout` limits each request to a shard.
+    /// Creates the control plane handle. `timeout` limits each request to a shard.
     pub fn new(
         host: Arc<dyn ControlPlaneHost>,
         routing: Arc<RoutingTable>,
@@ -53,8 +53,8 @@ impl ControlPlane {
         }
     }
 
-    /// Returns the owner whose share of the common resource pools is charged for calls through this
-    /// handle.
+    /// Returns the tenant or role whose share of the broker's resource pools is charged for calls
+    /// through this handle.
     pub fn owner(&self) -> Owner {
         self.cores.owner
     }

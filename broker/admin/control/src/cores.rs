@@ -22,8 +22,8 @@ use vela_limiter::Owner;
 /// single broker. A queued request's timeout starts when it is sent.
 const WINDOW: usize = 256;
 const LOCAL_WINDOW: usize = 64;
-/// Concurrency limit at the start of a call and while responses are slow. Requests may queue for
-/// the same disk, and the last request must still meet its timeout.
+/// Maximum number of concurrent requests at the start of an admin call and while responses are
+/// slow. Requests may queue for the same disk, and the last request must still meet its timeout.
 const FIRST_WINDOW: usize = 16;
 /// Delay before retrying a request that was invalidated by a shard move, in milliseconds.
 const RETRY_MS: u64 = 5;
@@ -38,7 +38,7 @@ pub struct CoreClient {
     pub(crate) host: Arc<dyn ControlPlaneHost>,
     /// Maps each shard to a core of this broker.
     pub routing: Arc<RoutingTable>,
-    /// The owner whose share of the common resource pools is charged for the requests.
+    /// The tenant or role whose share of the broker's resource pools is charged for the requests.
     pub owner: Owner,
     /// Timeout of each request, including time spent waiting.
     pub timeout: Duration,
@@ -62,7 +62,8 @@ impl CoreClient {
         }
     }
 
-    /// Returns the deadline and resource owner for a request that starts now.
+    /// Returns the deadline for a request that starts now, and the tenant or role that is charged
+    /// for it.
     pub(crate) fn limits(&self) -> CallLimits {
         let deadline_ms = self.host.now_ms() + self.timeout.as_millis() as u64;
         CallLimits {
@@ -71,7 +72,7 @@ impl CoreClient {
         }
     }
 
-    /// Returns the ids of all cores.
+    /// Returns the ids of all cores (engine threads) of this broker.
     pub fn ids(&self) -> Range<CoreId> {
         0..self.routing.cores()
     }
@@ -169,10 +170,11 @@ impl CoreClient {
         Err(error::shards_moving())
     }
 
-    /// Begins a paged scan of all cores.
+    /// Begins a paged scan of the topics on all cores (engine threads).
     pub fn scan(&self) -> ShardScan {
         let routing = Arc::clone(&self.routing);
-        // Read the version before the owners, so that a shard move in between is detected.
+        // Read the routing table's version before the shard owners, so that a shard move in between
+        // is detected.
         let version = routing.version();
         let owners = (0..routing.shards())
             .map(|shard| routing.owner(shard))

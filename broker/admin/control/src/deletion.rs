@@ -189,8 +189,8 @@ pub(crate) async fn namespace(
     force: bool,
     is_resumed: bool,
 ) -> Result<()> {
-    // When this call returns, every core has seen the deletion mark, so no new topics can be
-    // created.
+    // When this call returns, every core has seen the namespace's "being deleted" flag, so no new
+    // topics can be created.
     if !control.store.mark_deleted(name, true).await? {
         return Ok(());
     }

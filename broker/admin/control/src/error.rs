@@ -46,7 +46,7 @@ pub enum ControlErrorKind {
     Unsupported,
     /// Another broker cannot parse the request, or this broker cannot parse the response.
     Incompatible,
-    /// A store has failed or has returned unusable data.
+    /// A backing store, such as the metadata store, has failed or has returned unusable data.
     Internal,
 }
 

@@ -24,11 +24,11 @@ const RETRY_MS: u64 = 50;
 /// The variants of [`AdminRequest`] that concern one shard.
 #[derive(Clone, Serialize, Deserialize)]
 pub enum ShardRequest {
-    /// See [`AdminRequest::Topic`].
+    /// An admin request about one topic. See [`AdminRequest::Topic`].
     Topic(TopicName, TopicRequest),
-    /// See [`AdminRequest::Create`].
+    /// Creates topics with the given properties. See [`AdminRequest::Create`].
     Create(Vec<TopicName>, Vec<(String, String)>),
-    /// See [`AdminRequest::MoveShard`].
+    /// Moves a shard to another core (engine thread). See [`AdminRequest::MoveShard`].
     MoveToCore(u32, CoreId),
 }
 
@@ -75,8 +75,8 @@ pub struct IntentFence {
 }
 
 impl IntentFence {
-    /// Returns the id by which cores identify the stored operation (intent), or `None` if this
-    /// broker's metadata replica does not have the intent, or not yet.
+    /// Returns the id by which cores identify the stored multi-step operation (intent), or `None`
+    /// if this broker's copy of the cluster metadata does not have the operation, or not yet.
     async fn current_id(&self, cores: &CoreClient) -> Result<Option<String>> {
         let stored = cores
             .host
@@ -224,8 +224,9 @@ async fn ask_here(
         let Some(intent) = fence.current_id(cores).await? else {
             return Ok(AdminResponse::NotOwner);
         };
-        // The core checks the intent again, because this thread may stall. Cores do not know key
-        // versions, so the intent is identified by id.
+        // The core checks again that the multi-step operation (intent) is still stored, because
+        // this thread may stall. Cores do not know metadata key versions, so the operation is
+        // identified by id.
         request = AdminRequest::Fenced {
             intent,
             request: Box::new(request),

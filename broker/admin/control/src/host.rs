@@ -115,21 +115,24 @@ pub trait ShardRequestTransport {
     /// Sends a request to a core without a deadline or resource limits. Returns `None` if the core
     /// has stopped.
     async fn tell_core(&self, core: CoreId, request: AdminRequest) -> Option<AdminResponse>;
-    /// Asks broker `to` to run [`answer`](crate::forward::answer).
+    /// Asks broker `to` to execute a request on one of its shards, with
+    /// [`answer`](crate::forward::answer).
     async fn call_shard(
         &self,
         to: BrokerId,
         call: &ForwardedShardRequest,
         limits: CallLimits,
     ) -> Result<AdminResponse, BrokerCallError>;
-    /// Asks broker `to` to run [`own_inventory`](crate::forward::own_inventory).
+    /// Asks broker `to` to list a namespace's topics in its shards, with
+    /// [`own_inventory`](crate::forward::own_inventory).
     async fn call_inventory(
         &self,
         to: BrokerId,
         wanted: &ListShardTopicsRequest,
         limits: CallLimits,
     ) -> Result<Vec<ShardInventory>, BrokerCallError>;
-    /// Asks broker `to` to run [`own_tallies`](crate::engine_calls::own_tallies).
+    /// Asks broker `to` for the topic count and checksum of namespaces, with
+    /// [`own_tallies`](crate::engine_calls::own_tallies).
     async fn call_tallies(
         &self,
         to: BrokerId,
@@ -153,8 +156,9 @@ pub trait RemoteClusterAccess {
         cluster: &str,
         topic: &TopicName,
     ) -> Result<Option<u32>>;
-    /// Returns a namespace's [incarnation id](crate::geo::incarnations) on a remote cluster, or
-    /// `None` if the namespace is missing or has no such id.
+    /// Returns a namespace's [incarnation id](crate::geo::incarnations) on a remote cluster, which
+    /// changes when the namespace is restored or recreated. Returns `None` if the namespace is
+    /// missing or has no id.
     async fn incarnation(
         &self,
         control: &ControlPlane,

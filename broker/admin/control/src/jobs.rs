@@ -15,7 +15,7 @@ pub enum BackgroundJobReport {
     Unconfirmed(UnconfirmedClusterLists),
     /// The namespaces that could not exchange their global policies.
     Exchange(NamespaceFailures),
-    /// The namespaces that could not be migrated.
+    /// The namespaces that could not be migrated to another cluster.
     Migration(NamespaceFailures),
 }
 
@@ -39,7 +39,7 @@ impl NamespaceFailures {
 
 /// Starts all background jobs. Before each run, a job checks whether this broker is the leader, and
 /// no job keeps state that a new leader would need. Each job is a separate task, so that an
-/// unavailable remote cluster does not delay a segment split.
+/// unavailable remote cluster does not delay the split of a scalable topic's segment.
 pub fn start(control: &ControlPlane) {
     engine_calls::serve_cores(control);
     let jobs: [BoxFuture<'static, ()>; 7] = [

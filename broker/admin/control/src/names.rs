@@ -59,8 +59,8 @@ pub(crate) async fn ask_owner(
         .ask(name, TopicRequest::Define(definition.clone()))
         .await
     {
-        // The shard's broker runs an earlier version that cannot reserve names, so write the
-        // definition directly.
+        // The shard's broker runs an earlier release that cannot reserve topic names, so write the
+        // topic definition directly to the metadata store.
         Err(error) if error.kind() == ControlErrorKind::Incompatible => {
             let (key, value) = definition.entry(name);
             let is_stored = matches!(resolve(control, name).await?, TopicNameKind::Absent)

@@ -46,8 +46,8 @@ pub async fn create(
     if !clusters.is_empty() {
         stored.insert(OF_NAMESPACE.into(), json!(clusters));
     }
-    // A Pulsar cluster that migrates its clients here sends a list without the local cluster. Such
-    // a list is stored but stays inactive.
+    // A Pulsar cluster that migrates its clients here sends a replication cluster list without the
+    // local cluster. That list is stored but stays inactive.
     if lists::has_own(control, clusters) {
         lists::check(control, tenant, &stored, clusters).await?;
         lists::confirm(control, &mut stored, OF_NAMESPACE);

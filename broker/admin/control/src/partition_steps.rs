@@ -108,7 +108,8 @@ impl PartitionCountChange {
     }
 
     fn admit_bytes(&self, control: &ControlPlane, bytes: u64) -> Result<()> {
-        // Double the estimate, to cover the copy in a checkpoint and unaccounted overhead.
+        // Double the memory estimate, to cover the copy in a shard's checkpoint and unaccounted
+        // overhead.
         let admitted =
             control
                 .account
@@ -214,8 +215,8 @@ async fn copy_subscriptions(
     Ok(())
 }
 
-/// Completes the creation of partitioned topics that an older release (without stored intents)
-/// marked as `unfinished`.
+/// Completes the creation of partitioned topics that an older release, which did not store
+/// operations for resumption, marked as `unfinished`.
 pub(crate) async fn adopt_unfinished(control: &ControlPlane) -> Result<()> {
     for (key, stored) in control.store.list(Table::Partitioned.all().into()).await? {
         let full = Table::Partitioned.topic(&key).unwrap_or_default();

@@ -80,7 +80,7 @@ pub async fn partitions_on_first_use(
     }
     let _turn = ScopedMetadataLock::take(control, AdminOperationScope::topic(name)).await?;
     if let TopicNameKind::Absent = names::resolve(control, name).await? {
-        // The namespace may have been deleted while this request waited for the lock.
+        // The namespace may have been deleted while this request waited for the metadata lock.
         if control.store.namespace(name.namespace()).await?.is_none() {
             return Err(error::missing(name.as_str()));
         }

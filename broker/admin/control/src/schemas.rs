@@ -9,7 +9,8 @@ fn unreadable(error: SchemaError) -> ControlError {
     error::internal(&error.to_string())
 }
 
-/// Returns a schema's record and the version of its key in the metadata store.
+/// Returns a schema's record (its list of versions) and the version of its key in the metadata
+/// store.
 pub async fn read_record(store: &MetadataStoreClient, id: SchemaId) -> Result<(SchemaRecord, u64)> {
     let found = store.get(id.key()).await?;
     let (value, stored) = found.map(|it| (it.value, it.version)).unwrap_or_default();
@@ -55,8 +56,8 @@ pub async fn save(
     Ok(is_stored)
 }
 
-/// Deletes the schema version keys left over from erased records. Keys of a new record, which a
-/// producer may have started in the meantime, are kept.
+/// Deletes the schema version keys left over from erased schema records. Keys of a new schema
+/// record, which a producer may have started in the meantime, are kept.
 pub async fn delete_leftovers(store: &MetadataStoreClient, id: &SchemaId) -> Result<()> {
     let prefix = id.version_prefix();
     let names = store.names(&prefix).await?;

@@ -152,7 +152,8 @@ fn size(names: &[String]) -> usize {
 /// may have more. Also returns that cutoff name, if there is one.
 fn merge(mut shards: Vec<ShardInventory>, range: &TopicNameRange) -> (Vec<String>, Option<String>) {
     for shard in &mut shards {
-        // A broker of an earlier version sends the whole namespace.
+        // A broker of an earlier release ignores the name range and sends all topics of the
+        // namespace.
         shard
             .topics
             .retain(|name| name.starts_with(&range.prefix) && *name > range.after);

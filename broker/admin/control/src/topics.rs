@@ -187,7 +187,8 @@ pub async fn check_change(
         TopicRequest::Subscription { request, .. } => match request {
             SkipIds(ids) => return check_ids(control, name, ids).await,
             SkipAll | Skip(_) | ResetTo(_) | ResetToTime(_) | ExpireBefore(_) | ExpireTo(_) => true,
-            // A message selector in the properties would change on the original segments only.
+            // A message selector in the subscription properties would change only on the segments
+            // that the scalable topic was migrated from.
             SetProperties(_) => true,
             Create { .. }
             | Delete { .. }

@@ -129,15 +129,15 @@ async fn next_data(body: &mut Body) -> Result<Option<Bytes>, ApiError> {
     Ok(frame.map(|frame| frame.into_data().unwrap_or_default()))
 }
 
-/// Returns the owner that is charged for a client's resources. Clients behind a proxy are charged
+/// Returns the role that is charged for a client's resource use. Clients behind a proxy are charged
 /// under their original roles.
 pub(super) fn role_of(principal: &Principal) -> Owner {
     Owner::role(principal.original.as_deref().unwrap_or(&principal.role))
 }
 
-/// Returns the owner that is charged for a request. Produce requests are charged to the tenant,
-/// because publish rate limits are per tenant. Other requests are charged to the role, or to the
-/// tenant if authentication is disabled.
+/// Returns the tenant or role that is charged for a request's resource use. Produce requests are
+/// charged to the tenant, because publish rate limits are per tenant. Other requests are charged to
+/// the role, or to the tenant if authentication is disabled.
 async fn owner_of(parts: &mut Parts, operation: Operation) -> Owner {
     // Ignore an unparsable path here, because the handler rejects it.
     let path = Path::<HashMap<String, String>>::from_request_parts(parts, &()).await;

@@ -203,7 +203,7 @@ where
         needs_comma: false,
     });
     // Write in a separate task, so that a slow client blocks the writer only between chunks, when
-    // it holds no request slot on a core.
+    // it has no request in flight to a core (engine thread).
     let mut task = JoinSet::new();
     task.spawn(async { Ok(writing.await?.part) });
     let body = match written.recv().await {

@@ -60,8 +60,8 @@ pub(super) async fn guard(
         topic: topic.as_ref(),
         subscription: path.get("subscription").map(String::as_str),
     };
-    // Every client that uses transactions looks up the coordinators, so that lookup requires only
-    // authentication.
+    // Every client that uses transactions looks up the transaction coordinators, so that lookup
+    // requires only authentication.
     let is_open = |topic| operation == Operation::Lookup && is_coordinator(&api, topic);
     let operation = match topic.as_ref().is_some_and(is_open) {
         true => Operation::ReadVersion,

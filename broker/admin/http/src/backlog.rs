@@ -151,7 +151,7 @@ async fn change_all(
                 AdminResponse::Clients { .. } => {
                     outcome = Err(response::precondition_failed(CONNECTED))
                 }
-                // The deletion from a scalable topic was already rejected above.
+                // Deleting the subscription from a scalable topic was already rejected above.
                 AdminResponse::Conflict(_) if outcome.is_err() => {}
                 other => outcome = Err(target::error(name, part("subscription"), other)),
             }

@@ -19,8 +19,9 @@ use vela_metadata::policy::{self, PolicyDefinition, PolicyError, PolicyLevel};
 /// [`document`] that needs more than that plus [`DOCUMENT_BYTES`] is rejected with 413.
 pub(super) const PARSED_FACTOR: u64 = 24;
 const DOCUMENT_BYTES: u64 = 64 << 10;
-/// [`documents`] may additionally use `memoryLimit` divided by this number. Larger documents are
-/// rejected with 413, because every later load would rebuild the same JSON tree.
+/// Parsing a body with [`documents`] may additionally use `memoryLimit` divided by this number.
+/// Larger JSON documents are rejected with 413, because every later load would rebuild the same
+/// JSON tree.
 const EXCESS_DIVISOR: u64 = 32;
 
 /// An unparsed request body. The handler parses the body itself, because the order of the handler's

@@ -81,8 +81,8 @@ async fn leader(api: ApiState, headers: HeaderMap) -> ApiResult {
     })))
 }
 
-/// Reports where metadata and messages are stored: the metadata store and the bucket in a cluster,
-/// or the data directory on a single broker.
+/// Reports where metadata and messages are stored: the metadata store and the object store bucket
+/// in a cluster, or the data directory on a single broker.
 async fn internal_configuration(api: ApiState) -> ApiResult {
     let settings = api.settings();
     let (store, directory) = match settings.storage_url.clone().filter(|_| api.peers.is_some()) {

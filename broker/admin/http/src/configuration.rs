@@ -74,8 +74,8 @@ async fn set(
             definition.get(&settings)
         )));
     }
-    // Reject an empty list: the override survives restarts and takes precedence over the flag, so
-    // no role could ever undo it.
+    // Reject an empty list of super users: the dynamic override survives restarts and takes
+    // precedence over the command-line flag, so no role could ever undo it.
     if name == SUPER_USERS && value.split(',').all(|role| role.trim().is_empty()) {
         return Err(response::precondition_failed(
             "superUserRoles must name at least one role",

@@ -122,7 +122,7 @@ fn normalize(request: &mut Request) -> Result<(), StatusCode> {
     Ok(())
 }
 
-/// The `AcceptHeader` header. Quality values are ignored.
+/// The value of a request's `Accept` header. Quality values are ignored.
 struct AcceptHeader(Option<String>);
 
 fn accepted(headers: &HeaderMap) -> AcceptHeader {

@@ -30,8 +30,8 @@ pub struct DiskCapacitySample {
 #[derive(Clone, Copy, PartialEq)]
 enum HealthCheckScope {
     All,
-    /// All failures except those of the bucket and damaged data. A restart would fix neither, and
-    /// would interrupt the other shards.
+    /// All storage failures except object store failures and damaged data. A restart would fix
+    /// neither, and would interrupt the other shards.
     Restartable,
     None,
 }
@@ -84,8 +84,8 @@ async fn storage_failure(
     }
     for core in &sample.cores {
         for shard in &core.engine.shards {
-            // In a cluster, only the journal can tell whether a write to the bucket is hung or just
-            // slow.
+            // In a cluster, only the journal (the broker's write-ahead log) can tell whether a
+            // write to the object store is hung or just slow.
             let is_for_journal = api.peers.is_some() && shard.state == ShardHealth::Writable;
             if let Some(why) = shard_failure(core, shard).filter(|_| !is_for_journal)
                 && (scope == HealthCheckScope::All || shard.state != ShardHealth::Damaged)
@@ -112,8 +112,8 @@ async fn storage_failure(
     }
 }
 
-/// Returns a failure of the journal or of loading a shard. Bucket failures are no reason to
-/// restart, because they affect all brokers and each write is retried until it succeeds.
+/// Returns a failure to write the broker's journal or to load a shard. Object store failures are no
+/// reason to restart, because they affect all brokers and each write is retried until it succeeds.
 fn node_failure(status: &ClusterNodeStatus, scope: HealthCheckScope) -> Option<String> {
     if scope != HealthCheckScope::All {
         return None;

@@ -204,7 +204,7 @@ pub trait HttpBrokerAccess: Send + Sync + 'static {
 /// The routing table and the addresses advertised to clients.
 #[derive(Debug, Clone, Default)]
 pub struct BrokerTopology {
-    /// Which core owns which shard.
+    /// The routing table, which says which core (engine thread) owns which shard.
     pub routing: Arc<vela_engine::RoutingTable>,
     /// Host name or address advertised to clients. `None` means the address that the client already
     /// uses.

@@ -25,7 +25,8 @@ pub(super) fn routes() -> AuthorizedRoutes {
         .route("/bundle", get(ListTopics, bundle))
 }
 
-/// Limits the warning about mapped ports to one log line.
+/// Ensures that the warning about a client that reaches the broker through a remapped port is
+/// logged only once.
 static MAPPED: Once = Once::new();
 
 async fn lookup(

@@ -48,11 +48,13 @@ async fn probe(
         };
         let (position, data) = match api.cores.ask(&target.name, request).await? {
             AdminResponse::Entry { position, data } => (position, data),
-            // A table merge may have removed the entry from storage.
+            // Background merging of storage files may have removed the entry, if all subscriptions
+            // had acknowledged it.
             AdminResponse::NoMessage => continue,
             other => return Err(target.error(other)),
         };
-        // Skip an entry without metadata: a repair replaces a lost entry with an empty one.
+        // Skip an entry without metadata: repairing damaged storage replaces a lost entry with an
+        // empty one.
         let Some((entry, metadata)) = Entry::parse(&data)
             .ok()
             .and_then(|entry| Some((entry, entry.metadata_view()?)))

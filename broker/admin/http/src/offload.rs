@@ -1,8 +1,8 @@
 //! `.../{topic}/offload`: triggers offloading of a topic's closed ledgers, and reports the offload
 //! status.
 //!
-//! In a cluster, every message is in the bucket from the time of its receipt. Offloading therefore
-//! has nothing to do, and always reports success.
+//! In a cluster, every message is in the object store from the time of its receipt. Offloading
+//! therefore has nothing to do, and always reports success.
 
 use crate::body::{self, RequestBody};
 use crate::routes::Operation::MaintainTopic;

@@ -9,25 +9,25 @@ use vela_control::ControlError;
 use vela_control::host::MemoryLease;
 use vela_limiter::{Account, Charge, Kind, Owner, Shares};
 
-/// A memory pool's size is the account's working size divided by this number, plus a quarter
-/// reserved for owners that use little.
+/// The size of an HTTP memory pool is the broker's working memory size divided by this number, plus
+/// a quarter reserved for tenants or roles that use little.
 const MEMORY_DIVISOR: u64 = 8;
 /// Maximum size of a memory pool, in bytes.
 const MEMORY_MAX: u64 = 256 << 20;
 /// Seconds that a request waits for a memory pool. After that, only the broker's memory account
 /// decides whether the request continues or gets 503.
 const PATIENCE_SECONDS: u64 = 5;
-/// A request that needs at most this many bytes never waits and is never rejected. The connection
-/// limit bounds the total.
+/// A request that needs at most this many bytes never waits for memory and is never rejected. The
+/// connection limit bounds the total.
 const SMALL_BYTES: u64 = 16 << 10;
 /// Bytes that a pool grants even when broker memory is full, so that diagnoses and deletions keep
 /// working.
 const FLOOR_BYTES: u64 = 2 << 20;
 
-/// One owner's wait queue. The task that holds the mutex is at the head of the queue.
+/// The wait queue of one tenant or role. The task that holds the mutex is at the head of the queue.
 type OwnerWaitQueue = tokio::sync::Mutex<()>;
 
-/// A handle to a pool of permits that is shared fairly between owners.
+/// A handle to a pool of permits that is shared fairly between owners (tenants or roles).
 #[derive(Clone)]
 pub(super) struct FairPermitPool(Arc<PermitPoolInner>);
 
@@ -50,14 +50,14 @@ pub(super) struct FairPoolPermit {
 }
 
 impl FairPermitPool {
-    /// Creates a pool with `common` permits for any owner, plus a quarter reserved for owners that
-    /// hold few permits.
+    /// Creates a pool with `common` permits for any owner (tenant or role), plus a quarter reserved
+    /// for owners that hold few permits.
     pub(super) fn new(common: u64) -> Self {
         Self::of(common, common.div_ceil(4))
     }
 
-    /// Creates a pool with `total` permits, of which an eighth is reserved for owners that hold few
-    /// permits.
+    /// Creates a pool with `total` permits, of which an eighth is reserved for owners (tenants or
+    /// roles) that hold few permits.
     pub(super) fn within(total: u64) -> Self {
         Self::of(total - total / 8, total / 8)
     }
@@ -83,7 +83,7 @@ impl FairPermitPool {
         }
     }
 
-    /// Takes a permit if the owner can get one without waiting.
+    /// Takes a permit if `owner` (a tenant or role) can get one without waiting.
     pub(super) fn try_take(&self, owner: Owner) -> Option<FairPoolPermit> {
         let mut permit = self.empty(owner);
         permit.try_grow_to(1).then_some(permit)
@@ -125,8 +125,8 @@ impl FairPermitPool {
 }
 
 impl FairPoolPermit {
-    /// Tries to grow to `amount` permits. An empty permit does not jump ahead of the same owner's
-    /// waiting requests.
+    /// Tries to grow to `amount` permits. While it holds no permits yet, it does not jump ahead of
+    /// waiting requests of the same tenant or role.
     fn try_grow_to(&mut self, amount: u64) -> bool {
         let waiting = self
             .pool
@@ -174,11 +174,11 @@ pub(super) struct MemoryPool {
     account: Account,
 }
 
-/// A memory reservation, released when this value is dropped. Bytes beyond the pool's capacity are
-/// charged only to the account.
+/// A memory reservation, released when this value is dropped. Bytes beyond the memory pool's
+/// capacity are charged only to the broker's memory account.
 pub(super) struct HttpMemoryLease {
     // Declared first so that it is dropped first: a task woken by the released permit must also
-    // find the memory free in the account.
+    // find the memory free in the broker's memory account.
     charge: Charge,
     permit: FairPoolPermit,
     account: Account,
@@ -192,7 +192,7 @@ impl MemoryPool {
         }
     }
 
-    /// Returns the number of bytes that one owner can reserve without waiting.
+    /// Returns the number of bytes that one tenant or role can reserve without waiting.
     pub(super) fn size(&self) -> u64 {
         self.pool.0.common
     }
@@ -220,7 +220,8 @@ impl MemoryPool {
         Ok(lease)
     }
 
-    /// Waits up to [`PATIENCE_SECONDS`] for pool capacity. Nothing is charged to the account yet.
+    /// Waits up to [`PATIENCE_SECONDS`] for pool capacity. Nothing is charged to the broker's
+    /// memory account yet.
     pub(super) async fn wait(&self, owner: Owner, bytes: u64) -> HttpMemoryLease {
         let mut lease = self.empty(owner);
         let patience = Duration::from_secs(PATIENCE_SECONDS);
@@ -235,7 +236,8 @@ impl MemoryPool {
 }
 
 impl HttpMemoryLease {
-    /// Grows the reservation only if both the pool and the account have capacity now.
+    /// Grows the reservation only if both the memory pool and the broker's memory account have
+    /// capacity now.
     pub(super) fn try_grow_to(&mut self, bytes: u64) -> bool {
         (bytes <= SMALL_BYTES || self.permit.try_grow_to(bytes)) && self.grow_to(bytes).is_ok()
     }

@@ -7,7 +7,8 @@ use vela_control::cores::CoreClient;
 use vela_engine::admin::{AdminResponse, TopicRequest};
 use vela_engine::name::TopicName;
 
-/// Time that a response waits for entries that are optional.
+/// Time that a stats or diagnosis response waits for entry reads whose results it can do without,
+/// such as publish times.
 pub(super) const OPTIONAL_READ: Duration = Duration::from_secs(2);
 
 /// Returns the publish time of the entry that `request` selects, in milliseconds since the Unix

@@ -19,7 +19,7 @@ pub struct CoreSample {
     pub turn_sample: EventLoopHistograms,
     /// Log write statistics for each of the core's shards.
     pub writes: Vec<(u32, LogWriteHistograms)>,
-    /// Number of message batches queued in the core's mailbox.
+    /// Number of batches of inter-core messages that are queued for the core.
     pub mailbox_depth: u64,
     /// Number of open connections.
     pub connections: u64,
@@ -36,21 +36,21 @@ pub struct MemorySample {
     pub throttled: bool,
     /// Whether reading is paused for connections that exceed their fair share of memory.
     pub crowded: bool,
-    /// Whether the limiter's `auto` mode is currently enforcing a limit.
+    /// Whether the memory limiter's `auto` mode is currently enforcing a limit.
     pub active: bool,
-    /// The limit on retained bytes. 0 means unlimited.
+    /// The limit on the bytes of receive buffers that inbound frames keep alive. 0 means unlimited.
     pub limit: u64,
     /// The memory budget for all buffers, in bytes. 0 means unknown.
     pub budget: u64,
     /// Bytes in use by each category of buffer holder.
     pub holders: [(&'static str, u64); 5],
-    /// Number of times that reading was paused, since startup.
+    /// Number of times that the memory limiter paused reading from connections, since startup.
     pub throttles: u64,
-    /// Number of times that reading was resumed.
+    /// Number of times that the memory limiter resumed reading from connections.
     pub clears: u64,
-    /// Number of times that `auto` mode started limiting.
+    /// Number of times that the memory limiter's `auto` mode started limiting.
     pub activations: u64,
-    /// Number of times that `auto` mode stopped limiting.
+    /// Number of times that the memory limiter's `auto` mode stopped limiting.
     pub stand_downs: u64,
     /// Number of connections that are currently paused because of memory.
     pub held_connections: u64,
@@ -86,7 +86,7 @@ pub struct BrokerStateSample {
     pub metadata: MetaStatus,
     /// The capacity of the data directory's volume, if the volume reports it.
     pub disk: Option<DiskCapacitySample>,
-    /// The status of backup and offloading, if the broker has a bucket.
+    /// The status of backup and offloading, if the broker has an object store bucket.
     pub bucket: Option<vela_object_store::BucketStatus>,
     /// The reads, writes, jobs and threads that have made no progress for a minute.
     pub stalls: Vec<vela_system::stalls::DetectedStall>,

@@ -36,21 +36,22 @@ use vela_security::unauthenticated::{
 };
 use vela_system::sockets::SocketBufferBudget;
 
-/// Memory charged per connection for its buffers and task, and (`TLS_BYTES`) in addition for TLS.
+/// Memory charged per HTTP connection for its buffers and task. `TLS_BYTES` is charged in addition
+/// for TLS.
 const CONNECTION_BYTES: u64 = 32 << 10;
 const TLS_BYTES: u64 = 48 << 10;
 /// Maximum number of connections accepted while broker memory is full. Each serves one request.
 /// Further connections wait to be accepted.
 const SCARCE_CONNECTIONS: usize = 96;
-/// Maximum number of the `SCARCE_CONNECTIONS` that have not authenticated or, if authentication is
-/// disabled, have not sent a request. A new connection evicts an older one, so silent connections
-/// cannot block a real client.
+/// Maximum number of the connections accepted while memory is full (`SCARCE_CONNECTIONS`) that have
+/// not authenticated or, if authentication is disabled, have not sent a request. A new connection
+/// evicts an older one, so silent connections cannot block a real client.
 const SCARCE_UNAUTHENTICATED: usize = 64;
-/// Seconds after which a connection accepted under memory pressure, or beyond its role's share, is
-/// closed if it blocks new connections.
+/// Seconds after which a connection accepted under memory pressure, or beyond its role's share of
+/// the connection limit, is closed if it blocks new connections.
 const OVER_SHARE_SECONDS: u64 = 5;
-/// Number of file descriptors reserved for the log that health probes may borrow briefly. At the
-/// limit, a new connection evicts a silent one.
+/// Number of file descriptors reserved for message log files that health probe connections may
+/// borrow briefly. At the limit, a new connection evicts one that has sent no request.
 const BORROWED_DESCRIPTORS: usize = 4;
 /// Delay after a failed accept, which most likely means that file descriptors have run out.
 const ACCEPT_RETRY: Duration = Duration::from_millis(100);
@@ -76,8 +77,8 @@ pub(super) struct HttpLimits {
     /// first request.
     roles: FairPermitPool,
     account: Account,
-    /// Unauthenticated connections get at most half of the permits, so that a permit is left for
-    /// the next client.
+    /// Unauthenticated connections get at most half of the connection permits, so that a permit is
+    /// left for the next client.
     unauthenticated: Arc<UnauthenticatedRegistry>,
     scarce_unauthenticated: Arc<UnauthenticatedRegistry>,
     authentication: bool,
@@ -139,8 +140,8 @@ impl HttpLimits {
         BudgetedSocket::new(socket, &self.sockets).lingering(&self.lingering, self.idle)
     }
 
-    /// Returns the group in which a new connection can be evicted until it sends its first request,
-    /// if any.
+    /// Returns the registry of waiting connections, if any, from which a new connection can be
+    /// evicted until it sends its first request.
     fn silent(
         &self,
         spare: Option<&SpareConnection>,
@@ -160,8 +161,8 @@ impl HttpLimits {
         }
     }
 
-    /// Accepts the next connection. Returns the socket, the peer address, the permit, and whether
-    /// the connection is a spare one.
+    /// Accepts the next connection. Returns the socket, the peer address, the connection permit,
+    /// and whether the connection is a spare one (beyond `maxHttpServerConnections`).
     async fn accept(
         &self,
         listener: &TcpListener,
@@ -182,7 +183,8 @@ impl HttpLimits {
         let take = |permits: &Arc<Semaphore>| Arc::clone(permits).try_acquire_owned().ok();
         let (permit, is_spare) = match is_borrowed {
             true => (Arc::clone(&self.borrowed).acquire_owned().await.ok()?, true),
-            // A regular permit may have become free in the meantime.
+            // A permit for a regular connection (within `maxHttpServerConnections`) may have become
+            // free in the meantime.
             false if is_spare => take(&self.permits).map_or((permit, true), |it| (it, false)),
             false => (permit, false),
         };
@@ -276,8 +278,8 @@ struct HttpConnectionSlot {
     permit: Mutex<Arc<OwnedSemaphorePermit>>,
     _charge: Charge,
     roles: FairPermitPool,
-    /// The connection's permit within its role's share. Set by the first authenticated request, to
-    /// `None` if the role's share is used up.
+    /// The connection's permit within its role's share of the connection limit. Set by the first
+    /// authenticated request, to `None` if the role's share is used up.
     share: OnceLock<Option<FairPoolPermit>>,
     exceeded: Notify,
 }
@@ -298,13 +300,14 @@ impl ConnectionPermit {
         Arc::clone(&self.0.permit.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
-    /// Replaces a spare connection's permit with a regular permit.
+    /// Replaces the permit of a spare connection (beyond `maxHttpServerConnections`) with a regular
+    /// permit.
     pub(super) fn replace(&self, permit: OwnedSemaphorePermit) {
         *self.0.permit.lock().unwrap_or_else(PoisonError::into_inner) = Arc::new(permit);
     }
 
-    /// Counts the connection toward a role's share. If the share is used up, the connection serves
-    /// only the current request.
+    /// Counts the connection toward a role's share of the connection limit. If the share is used
+    /// up, the connection serves only the current request.
     pub(super) fn assign(&self, role: Owner) {
         if self
             .0

@@ -12,25 +12,27 @@ use tokio::sync::Semaphore;
 use crate::response;
 use crate::server::ConnectionPermit;
 
-/// Maximum number of spare connections. Each serves one request, so further connections wait only
-/// briefly to be accepted.
+/// Maximum number of spare connections (beyond `maxHttpServerConnections`). Each serves one
+/// request, so further connections wait only briefly to be accepted.
 pub(super) const SPARE_CONNECTIONS: usize = 128;
-/// Maximum number of spare connections that have not sent a request. At the limit, a new connection
-/// evicts an older one.
+/// Maximum number of spare connections (beyond `maxHttpServerConnections`) that have not sent a
+/// request. At the limit, a new connection evicts an older one.
 pub(super) const SILENT_SPARES: usize = 48;
-/// Maximum number of spare connections whose request is waiting for a regular connection to close.
-/// Further requests get 503. In a cluster, all such requests get 503, because another broker can
-/// serve them.
+/// Maximum number of spare connections (beyond `maxHttpServerConnections`) whose request is waiting
+/// for a regular connection to close. Further requests get 503. In a cluster, every request that
+/// would have to wait gets 503, because another broker can serve it.
 pub(super) const WAITING_SPARES: usize = 64;
 
-/// Request extension that marks a request on a spare connection.
+/// Request extension that marks a request on a spare connection, that is, one beyond
+/// `maxHttpServerConnections`.
 #[derive(Clone)]
 pub(super) struct SpareConnection {
-    /// The permits of the regular connections, and of the [`WAITING_SPARES`].
+    /// The permits for connections within `maxHttpServerConnections`. `waiting` has the permits for
+    /// spare connections that wait for one of them ([`WAITING_SPARES`]).
     pub(super) regular: Arc<Semaphore>,
     pub(super) waiting: Arc<Semaphore>,
-    /// True if the connection uses a file descriptor reserved for the log, so that it must close
-    /// quickly.
+    /// True if the connection uses a file descriptor reserved for message log files, so that it
+    /// must close quickly.
     pub(super) is_borrowed: bool,
 }
 

@@ -108,8 +108,8 @@ pub(super) fn cursor_target(body: RawJson<'_>) -> Result<Option<CursorRequestBod
             target.excluded =
                 fields.get("excluded").and_then(RawJson::scalar) == Some(Value::Bool(true));
             if target.position.is_excerpt() {
-                // The id refers to a batch filtered by a selector, so its batch index counts only
-                // one consumer's matches. Skip no message of that batch.
+                // The message id refers to a batch filtered by a message selector, so its batch
+                // index counts only one consumer's matches. Skip no message of that batch.
                 target = cursor_at(target.position.stored());
             }
             let properties = fields.get("properties").filter(|it| it.members().is_some());

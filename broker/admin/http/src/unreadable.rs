@@ -26,9 +26,9 @@ const TOPICS_AT_ONCE: usize = 8;
 /// Maximum number of entry ranges listed in a response. Further entries are only counted, and are
 /// logged by the broker that owns the topic.
 const LISTED_MAX: usize = 10_000;
-/// A topic's scan fails if it makes no progress for this long.
+/// The search for a topic's unreadable entries fails if it makes no progress for this long.
 const PATIENCE: Duration = Duration::from_secs(15);
-/// Delay before retrying a scan step.
+/// Delay before retrying a step of the search for unreadable entries.
 const RETRY: Duration = Duration::from_millis(100);
 
 pub(super) fn routes() -> AuthorizedRoutes {

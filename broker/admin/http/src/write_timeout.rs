@@ -9,7 +9,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::Sleep;
 
 /// A socket whose writes fail if the peer reads nothing for `idle`. The timeout is disabled once
-/// the owner drops its `Arc` of the duration.
+/// the code that created the socket drops its `Arc` of the duration.
 pub(super) struct WriteTimeout<S> {
     socket: S,
     idle: Weak<Duration>,

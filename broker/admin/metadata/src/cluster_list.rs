@@ -19,7 +19,8 @@ pub const CONFIRMED: &str = "confirmed_clusters";
 pub struct ReplicationClusterList {
     /// The cluster names, sorted and without duplicates.
     names: Vec<String>,
-    /// The subset of `names` that is also in the validated copy.
+    /// The subset of `names` that is also in the list's validated copy (the [`CONFIRMED`] policy
+    /// field).
     confirmed: Vec<String>,
 }
 
@@ -62,7 +63,8 @@ impl ReplicationClusterList {
         self.names.len() > 1 && !(self.confirms(own) && self.confirmed == self.names)
     }
 
-    /// Returns whether `cluster` is in both the list and its validated copy.
+    /// Returns whether `cluster` is in both the replication cluster list and its validated copy
+    /// (the [`CONFIRMED`] policy field).
     pub fn confirms(&self, cluster: &str) -> bool {
         self.confirmed.iter().any(|name| name == cluster)
     }

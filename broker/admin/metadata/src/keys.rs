@@ -6,13 +6,14 @@ use std::fmt::Display;
 /// The topic domains, as they appear in metadata keys and topic names.
 pub const DOMAINS: [&str; 2] = ["persistent", "non-persistent"];
 
-/// The kind of resource that a table's keys belong to, which determines how their names start.
+/// The kind of resource that the metadata keys of one kind ([`Table`]) belong to, which determines
+/// how their names start.
 #[derive(Copy, Clone, Eq, PartialEq, Debug)]
 pub enum MetadataKeyOwner {
-    /// The keys belong to the installation as a whole.
+    /// The metadata keys belong to the installation as a whole.
     Broker,
-    /// The key belongs to an admin operation. Its name starts with the operation's tenant, if there
-    /// is one.
+    /// The metadata key belongs to an admin operation. Its name starts with the operation's tenant,
+    /// if there is one.
     Call,
     /// One key per cluster, named after the cluster.
     Cluster,
@@ -32,24 +33,26 @@ pub enum MetadataKeyOwner {
     BelowPath,
 }
 
-/// Where a table's keys are held in memory, which determines whether they are charged to the memory
-/// account.
+/// Where the metadata keys of one kind ([`Table`]) are held in memory, which determines whether
+/// they are charged to the broker's memory account.
 #[derive(Copy, Clone, Eq, PartialEq, Debug)]
 pub enum KeyMemoryResidence {
-    /// The keys are loaded into each core's metadata replica at startup. They are charged.
+    /// The keys are loaded at startup into the copy of the metadata that each core (engine thread)
+    /// keeps. They are charged to the broker's memory account.
     Cores,
-    /// The keys are read on demand, but all at once. They are charged.
+    /// The keys are read on demand, but all at once. They are charged to the broker's memory
+    /// account.
     Listed,
-    /// The keys are read one at a time. They are charged only in a cluster, which keeps all keys in
-    /// memory, and with a backup, which reads them all at once.
+    /// The keys are read one at a time. They are charged to the broker's memory account only in a
+    /// cluster, which keeps all keys in memory, and with a backup, which reads them all at once.
     Disk,
 }
 
-/// Whether `vela migrate` and `vela copy` copy a table's keys.
+/// Whether `vela migrate` and `vela copy` copy the metadata keys of one kind ([`Table`]).
 #[derive(Eq, PartialEq)]
 enum KeyCopyBehavior {
     Copied,
-    /// The keys are not copied, because they are valid only for the source.
+    /// The keys are not copied, because they are valid only for the source installation.
     LeftBehind,
 }
 
@@ -63,24 +66,24 @@ macro_rules! tables {
         }
 
         impl Table {
-            /// All tables, in the order in which one resource's keys are deleted.
+            /// All kinds of metadata keys, in the order in which one resource's keys are deleted.
             pub const ALL: &[Table] = &[$(Self::$name),*];
 
-            /// Returns the key prefix of this table, for listing all its keys.
+            /// Returns the prefix of all metadata keys of this kind, for listing them.
             pub const fn all(self) -> &'static str {
                 match self {
                     $(Self::$name => $prefix,)*
                 }
             }
 
-            /// Returns the kind of resource that this table's keys belong to.
+            /// Returns the kind of resource that the metadata keys of this kind belong to.
             pub const fn owner(self) -> MetadataKeyOwner {
                 match self {
                     $(Self::$name => MetadataKeyOwner::$owner,)*
                 }
             }
 
-            /// Returns where this table's keys are held in memory.
+            /// Returns where the metadata keys of this kind are held in memory.
             pub const fn residence(self) -> KeyMemoryResidence {
                 match self {
                     $(Self::$name => KeyMemoryResidence::$residence,)*
@@ -151,26 +154,28 @@ tables! {
 }
 
 impl Table {
-    /// Returns a key's table and its name within that table, or `None` for a key from a later
-    /// release.
+    /// Returns a metadata key's kind and its name after that kind's prefix, or `None` for a key
+    /// from a later release.
     pub fn of(key: &str) -> Option<(Table, &str)> {
         Self::ALL
             .iter()
             .find_map(|table| Some((*table, table.name(key)?)))
     }
 
-    /// Returns the tables that are loaded into each core's metadata replica at startup.
+    /// Returns the kinds of metadata keys that each core (engine thread) loads into its own copy of
+    /// the metadata at startup.
     pub fn loaded() -> impl Iterator<Item = Table> {
         let all = Self::ALL.iter().copied();
         all.filter(|table| table.residence() == KeyMemoryResidence::Cores)
     }
 
-    /// Returns the full key for `name` in this table.
+    /// Returns the full metadata key of this kind for `name`.
     pub fn key(self, name: impl Display) -> String {
         format!("{}{name}", self.all())
     }
 
-    /// Returns the key for a full topic name, in a table whose owner is [`MetadataKeyOwner::Topic`].
+    /// Returns the metadata key for a full topic name. Only for kinds of keys whose owner is
+    /// [`MetadataKeyOwner::Topic`].
     pub fn topic_key(self, topic: &str) -> String {
         self.key(topic.replacen("://", "/", 1))
     }
@@ -185,19 +190,19 @@ impl Table {
         format!("{}{parent}/", self.all())
     }
 
-    /// Returns a key's name without the table prefix, or `None` if the key is not in this table.
+    /// Returns a metadata key's name without its prefix, or `None` if the key is not of this kind.
     pub fn name(self, key: &str) -> Option<&str> {
         key.strip_prefix(self.all())
     }
 
-    /// Returns whether a key belongs to this table.
+    /// Returns whether a metadata key is of this kind.
     pub fn has(self, key: &str) -> bool {
         self.name(key).is_some()
     }
 }
 
-/// A key of [`Table::Ledgers`]. All ledger ids assigned before the last resharding are below its
-/// value.
+/// A metadata key of the kind [`Table::Ledgers`]. All ledger ids assigned before the number of
+/// shards was last changed are below its value.
 pub const LEDGER_FLOOR: &str = "ledgers/floor";
 
 /// Returns whether `key` is included in a copy of the installation. Unknown keys from a later
@@ -225,7 +230,7 @@ pub fn charged_tenant(key: &str) -> Option<&str> {
     }
 }
 
-/// A set of metadata keys within one table.
+/// A set of metadata keys of one kind ([`Table`]).
 #[derive(Clone, Eq, PartialEq, Debug)]
 pub enum MetadataKeySet {
     /// A single key.
@@ -251,7 +256,8 @@ pub fn of_topic(topic: &str) -> Vec<MetadataKeySet> {
     })
 }
 
-/// Returns the keys in `table` that belong to the topics and packages of `tenant/namespace`.
+/// Returns the metadata keys of the kind `table` that belong to the topics and packages of
+/// `tenant/namespace`.
 pub fn in_namespace(table: Table, namespace: &str) -> Vec<MetadataKeySet> {
     let of_domain =
         |domain| MetadataKeySet::Below(table.below(format_args!("{domain}/{namespace}")));

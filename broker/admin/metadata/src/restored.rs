@@ -8,8 +8,9 @@ use crate::{JsonDocument, Table};
 /// The namespace field by which other clusters detect that the namespace was restored or recreated.
 pub const INCARNATION: &str = "incarnation";
 
-/// Returns a key's new value after a restore, or `None` if the key is unchanged. `floor` is greater
-/// than any epoch or segment id that the lost state may have used.
+/// Returns a metadata key's new value after a restore from backup, or `None` if the key is
+/// unchanged. `floor` is greater than any layout epoch or segment id that scalable topics may have
+/// used before the restore.
 pub fn value(key: &str, stored: &[u8], floor: u64) -> Option<String> {
     let (table @ (Table::Namespace | Table::Scalable), _) = Table::of(key)? else {
         return None;
@@ -19,8 +20,9 @@ pub fn value(key: &str, stored: &[u8], floor: u64) -> Option<String> {
     if table == Table::Namespace {
         document.remove(INCARNATION)?;
     } else {
-        // Raise the epoch and the next segment id: stream consumers ignore an epoch lower than one
-        // they have seen, and clients remember the segments that they have finished.
+        // Raise the scalable topic's layout epoch and next segment id: stream consumers ignore an
+        // epoch lower than one they have seen, and clients remember the segments that they have
+        // finished.
         for field in ["epoch", "next_id"] {
             let number = document.get_mut(field)?;
             *number = json!(number.as_u64()?.max(floor));

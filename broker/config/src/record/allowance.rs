@@ -1,5 +1,5 @@
-//! `vela allow-settings`: permits starting with weaker guarded settings when the configuration
-//! cannot be edited, for example after a rollback.
+//! `vela allow-settings`: permits starting with weaker guarded settings (those that protect stored
+//! data) when the configuration cannot be edited, for example after a rollback.
 
 use serde::{Deserialize, Serialize};
 
@@ -13,15 +13,17 @@ use crate::{Settings, definition};
 #[derive(Clone, Debug, Default, Deserialize, Eq, PartialEq, Serialize)]
 pub struct Allowance {
     values: Values,
-    /// The time at which the allowance was stored, in milliseconds since the Unix epoch.
+    /// The time at which `vela allow-settings` stored this allowance, in milliseconds since the
+    /// Unix epoch.
     at: u64,
-    /// The settings record's original values for the allowed settings. Set only in the stored form.
+    /// The values that the stored settings record had for the allowed settings before this
+    /// allowance overwrote them. Set only in the allowance's stored form.
     recorded: Values,
 }
 
 impl Allowance {
-    /// Minutes for which a cluster's leader keeps an allowance. Kubernetes retries a failing pod
-    /// every 5 minutes.
+    /// Minutes for which a cluster's leader keeps an allowance (a permission to start with weaker
+    /// settings). Kubernetes retries a failing pod every 5 minutes.
     pub const MINUTES: u64 = 15;
 
     /// Parses arguments of the form `NAME=VALUE`.
@@ -86,7 +88,8 @@ impl Allowance {
         stored
     }
 
-    /// Undoes [`Self::fold_into`].
+    /// Restores the settings record's original `values`, which [`Self::fold_into`] overwrote with
+    /// the allowed values.
     pub(super) fn unfold_from(&mut self, values: &mut Values) {
         values.append(&mut self.recorded);
     }
@@ -106,7 +109,8 @@ pub(super) fn command<'a>(
     format!("vela allow-settings{arguments}")
 }
 
-/// Normalizes a value to the form used in a [`Profile`](super::Profile).
+/// Normalizes a setting's value to the form in which settings are compared, as in a
+/// [`Profile`](super::Profile).
 fn recorded_value(name: &str, text: &str) -> Result<String, String> {
     let is_fingerprint = |key: &&str| key.starts_with("fingerprint:");
     match (name, text) {

@@ -91,7 +91,8 @@ pub(super) static GUARDS: &[GuardedSetting] = &[
     guard("backlogQuotaDefaultLimitGB", LowerAboveZero, evicts),
     guard("backlogQuotaDefaultLimitSecond", LowerAboveZero, evicts),
     guard("topicCompactionRetainNullKey", OFF, always),
-    // Without the filter, consumers would acknowledge messages that are meant for other consumers.
+    // Without the `jms` entry filter, consumers would acknowledge messages that are meant for other
+    // consumers.
     guard("entryFilterNames", Without("jms"), always),
     // With a lower limit, consumers would stop at a larger stored message, or discard it.
     guard("maxMessageSize", Lower, always),
@@ -130,8 +131,8 @@ impl GuardedSetting {
         }
     }
 
-    /// Returns the strictest value that admits both `a` and `b`, so that neither counts as a
-    /// weakening.
+    /// Returns the strictest value of this setting compared to which neither `a` nor `b` counts as
+    /// a weakening.
     pub(super) fn weakest(&self, a: &str, b: &str) -> String {
         match (self.is_weaker(a, b), self.is_weaker(b, a)) {
             // Only lists can each be weaker than the other. Their union admits both.

@@ -19,8 +19,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// The key of the [`Record`] in the metadata store.
 pub const KEY: &str = "settings";
-/// The name under which a record keeps the last `tokenSecretKey` that came from the data
-/// directory's `auth` folder.
+/// The name under which the stored settings record keeps the last `tokenSecretKey` that came from
+/// the data directory's `auth` folder.
 const BOOTSTRAP_KEY: &str = "bootstrapKey";
 
 /// Setting values as text, by setting name.
@@ -33,10 +33,11 @@ pub type Values = BTreeMap<String, String>;
 pub struct Record {
     /// The highest `settingsRevision` seen so far.
     revision: u64,
-    /// Whether brokers of a cluster wrote the record. Right after a migration, the record is still
-    /// the single broker's.
+    /// Whether brokers of a cluster wrote this settings record. Right after a migration from a
+    /// single broker to a cluster, the record is still the single broker's.
     cluster: bool,
-    /// The recorded values. A setting that is missing here is not guarded.
+    /// The recorded setting values. A setting that is missing here is not protected against
+    /// weakening.
     values: Values,
     /// The settings that a single broker got from a flag or an environment variable.
     flags: BTreeSet<String>,
@@ -52,8 +53,8 @@ impl Definition {
 }
 
 impl Record {
-    /// Returns the record implied by the `auth` folder, for a data directory that has no stored
-    /// record.
+    /// Returns the settings record implied by the `auth` folder that `authenticationBootstrap`
+    /// creates, for a data directory that has no stored record.
     #[must_use]
     pub fn of_bootstrap() -> Self {
         let on = |name: &str| (name.to_owned(), true.to_string());
@@ -65,7 +66,7 @@ impl Record {
         }
     }
 
-    /// Returns the record for a cluster that consists of exactly these brokers.
+    /// Returns the settings record for a cluster that consists of exactly the brokers in `members`.
     pub fn of_members<'a>(members: impl IntoIterator<Item = &'a Profile>) -> Self {
         let mut record = Self {
             cluster: true,
@@ -77,15 +78,16 @@ impl Record {
         record
     }
 
-    /// Adapts a stored record for a copy of the data. The copy is a cluster if `is_cluster` is set,
-    /// or else a single broker's directory.
+    /// Adapts a stored settings record for a copy of the data. The copy is a cluster if
+    /// `is_cluster` is set, or else a single broker's directory.
     #[must_use]
     pub fn for_copy(stored: &[u8], is_cluster: bool) -> Vec<u8> {
         // Copy an unreadable record unchanged. Startup will reject it.
         let Ok(mut record) = Self::decode(stored) else {
             return stored.to_vec();
         };
-        // The copy has none of the source's restore points.
+        // The copy of the data has none of the source's backup restore points, so the backup
+        // settings need no protection.
         record.values.remove("storageUrl");
         record.values.remove("backupRetentionSeconds");
         record.allowance = None;
@@ -118,8 +120,8 @@ impl Record {
         Ok(record)
     }
 
-    /// Returns this record with the allowance from the `stored` record, unless that allowance has
-    /// expired.
+    /// Returns this settings record with the `vela allow-settings` allowance from the `stored`
+    /// record, unless that allowance has expired.
     #[must_use]
     pub fn with_allowance_of(self, stored: Option<&[u8]>, wall_ms: u64) -> Self {
         let allowance = stored.and_then(|it| Self::decode(it).ok()?.allowance);
@@ -228,8 +230,8 @@ impl Record {
             // Pulsar's files list every setting, so a file's value may take effect only because a
             // flag was forgotten.
             (Source::File, _) => !self.flags.contains(name),
-            // A new key in the `auth` folder is a deliberate renewal. Falling back to the bootstrap
-            // key that a configured key replaced is not.
+            // A new token key in the `auth` folder is a deliberate renewal. Falling back to the key
+            // that `authenticationBootstrap` generated, after a configured key replaced it, is not.
             (Source::Default, "tokenSecretKey") => {
                 has_alternate || !items(text(&self.values, BOOTSTRAP_KEY)).contains(value)
             }
@@ -248,7 +250,7 @@ impl Record {
         }
     }
 
-    /// Weakens the record just enough to admit a broker with the profile `member`.
+    /// Weakens the settings record just enough to let a broker with the settings `member` start.
     fn include(&mut self, member: &Profile) {
         self.revision = self.revision.max(member.revision);
         for guard in GUARDS {

@@ -33,7 +33,8 @@ pub struct Trust {
     pub public_keys: Vec<String>,
 }
 
-/// The cluster-wide and guarded settings with which a broker was started. Contains no secrets.
+/// The settings with which a broker was started that are cluster-wide or that protect stored data.
+/// Contains no secrets.
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]
 pub struct Profile {
     pub(super) revision: u64,
@@ -50,7 +51,8 @@ pub struct Difference {
 }
 
 impl Profile {
-    /// Builds the profile of a broker with these settings.
+    /// Builds the normalized form of a broker's settings, for comparison with other brokers and
+    /// with the stored settings record.
     #[must_use]
     pub fn new(settings: &Settings, trust: &Trust) -> Self {
         let mut values = Values::new();

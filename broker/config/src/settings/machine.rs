@@ -42,14 +42,14 @@ macro_rules! machine { ($($before:tt)*) => { settings! { $($before)*
     segment_size_mb: u64 = 64,
     "segmentSizeMb" in 8..=4096 as "MiB";
 
-    /// Data that a shard may read per second for sorting its log into tables, and likewise for
-    /// merging tables, unless it is falling behind. 0: nothing is sorted or merged, and the
-    /// in-memory index grows without bound.
+    /// Data that a shard may read per second for rewriting its log into files sorted by topic, and
+    /// likewise for merging those files, unless it is falling behind. 0: nothing is sorted or
+    /// merged, and the in-memory index of entries grows without bound.
     segment_cleaning_rate_mb: u64 = 64,
     "segmentCleaningRateMb" in 0..=65536 as "MiB", dynamic;
 
-    /// Age at which messages that are still needed are sorted from the log into tables. A shard
-    /// checks for such messages, and for files to delete, twice per interval.
+    /// Age at which messages that are still needed are rewritten from the log into files sorted by
+    /// topic. A shard checks for these messages, and for files to delete, twice per interval.
     segment_cleaning_interval_seconds: u64 = 30,
     "segmentCleaningIntervalSeconds" in 1..=86400 as "seconds", dynamic;
 

@@ -21,9 +21,9 @@ const ADMIN: &str = "admin";
 /// that disable security.
 const FILE_REMEDY: &str = "Remove that setting from the file, along with authenticationProviders, authorizationEnabled and superUserRoles";
 
-/// Creates the key and the token if needed, and fills in the authentication settings that the
-/// operator has left at their defaults. A cluster broker that has a key is always secured,
-/// regardless of the history of its unused data directory.
+/// Creates the token signing key and the super user's token if needed, and fills in the
+/// authentication settings that the operator has left at their defaults. A cluster broker that has
+/// a key is always secured, regardless of the history of its unused data directory.
 ///
 /// # Errors
 /// Returns a message for the operator if the files cannot be created.
@@ -33,8 +33,8 @@ pub fn apply(effective: &mut Effective) -> Result<(), String> {
         let mut all = DEFINITIONS.iter().zip(sources.iter());
         all.find_map(|(each, source)| (each.name == name && *source == wanted).then_some(each))
     };
-    // The flag overrides a file that disables authentication. The environment variable does not,
-    // because packages and images always set it.
+    // The `--authentication-bootstrap` flag overrides a configuration file that disables
+    // authentication. The environment variable does not, because packages and images always set it.
     let by_flag = settings.authentication_bootstrap
         && set_by("authenticationBootstrap", Source::Flag).is_some();
     let switches = [
@@ -90,8 +90,9 @@ pub fn apply(effective: &mut Effective) -> Result<(), String> {
                 "authenticationBootstrap cannot set {name} to {value}"
             ));
         }
-        // Record the source as a file, so that a later configuration file may override values from
-        // the `auth` folder. If a file was overridden, the source is the flag.
+        // Record the setting's source as a configuration file, so that a later configuration file
+        // may override values from the `auth` folder. If a file's value was overridden, the source
+        // is the command-line flag.
         if unset(name).is_some() && switches.iter().any(|(switch, _)| *switch == name) {
             let source = set_by(name, Source::File).map_or(Source::File, |_| Source::Flag);
             settings.sources.set(name, source);

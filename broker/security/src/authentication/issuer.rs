@@ -26,8 +26,9 @@ pub(super) struct OpenIdIssuer {
     /// The configured key set URL. `None` means that the URL is discovered.
     key_set_url: Option<String>,
     agent: ureq::Agent,
-    /// The key ages at which the cache is refreshed, is refreshed for an unknown key id, and
-    /// expires (this and the next two fields).
+    /// The age at which the cached keys are refreshed. `miss_refresh_after` is the age from which
+    /// an unknown key id triggers a refresh, and the third duration is the age at which the keys
+    /// expire.
     refresh_after: Duration,
     miss_refresh_after: Duration,
     expire_after: Duration,

@@ -213,8 +213,8 @@ impl Authenticator {
         &self.proxy_roles
     }
 
-    /// Counts a client that was rejected because too many verifications are in flight. Takes no
-    /// lock, because the cores call this method.
+    /// Counts a client that was rejected because too many credential verifications are in flight.
+    /// Takes no lock, because the cores (engine threads) call this method.
     pub fn count_overload(&self) {
         self.outcomes.overload();
     }

@@ -68,7 +68,7 @@ impl AuthOutcomeCounters {
         self.overloads.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Counts and logs one attempt that has failed with each of these providers.
+    /// Counts and logs one authentication attempt that has failed with each of the given providers.
     pub(super) fn failure(
         &self,
         failures: &[(AuthProviderLabels, AuthFailureReason)],
@@ -89,7 +89,7 @@ impl AuthOutcomeCounters {
         }
     }
 
-    /// Records the counts in the current recorder.
+    /// Records the counts of authentication successes and failures in the current metrics recorder.
     pub(super) fn record(&self) {
         const SUCCESSES: &str = "pulsar_authentication_success_total";
         const FAILURES: &str = "pulsar_authentication_failures_total";

@@ -1,4 +1,5 @@
-//! The common set-up of the blocking HTTP clients: that of OpenID issuers, and that of the subcommands.
+//! The common set-up of the blocking HTTP clients: the client that fetches keys from OpenID
+//! issuers, and the client of the `vela` subcommands.
 
 use std::sync::Arc;
 

@@ -67,7 +67,8 @@ pub struct TlsSession {
     /// and must not be called again.
     failed: bool,
     limiter: Arc<MemoryLimiter>,
-    /// The size of the three buffers, as last reported to the memory limiter.
+    /// The total size of the buffers `incomplete`, `unread` and `unsent`, as last reported to the
+    /// memory limiter.
     charged: usize,
 }
 

@@ -74,7 +74,8 @@ static ALGORITHMS: LazyLock<WebPkiSupportedAlgorithms> = LazyLock::new(|| {
     }
 });
 
-/// Returns ring's crypto provider, extended with the added algorithms.
+/// Returns ring's crypto provider, extended with the signature algorithms that ring lacks (P-521,
+/// and ECDSA with SHA-512).
 pub fn provider() -> CryptoProvider {
     CryptoProvider {
         signature_verification_algorithms: *ALGORITHMS,

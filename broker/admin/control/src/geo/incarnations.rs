@@ -17,7 +17,8 @@ use crate::topic_list::{TopicList, parsed};
 use crate::{ControlPlane, Result};
 
 /// Namespace field that records, for each target cluster, the incarnation id of the remote
-/// namespace that was last fully synchronized.
+/// namespace that was last fully synchronized. The id changes when that namespace is restored or
+/// recreated.
 const TOLD: &str = "told_incarnations";
 /// Delay between two checks of the remote clusters, and the extra delay per namespace.
 const PAUSE: Duration = Duration::from_secs(5);

@@ -85,8 +85,8 @@ pub async fn set_of_topic(
         .await?
         .or(parent)
         .map_or(0, |it| it.topic.count);
-    // Remote clusters are queried only if they are allowed, and without holding the lock. The list
-    // is therefore validated both before and after.
+    // Remote clusters are queried only if they are allowed, and without holding the metadata lock.
+    // The cluster list is therefore validated both before and after the query.
     check_of_topic(control, topic, list).await?;
     remote_topics::check_alike(control, topic, partitions, lists::names(list)).await?;
     let changing = control.lock().await?;

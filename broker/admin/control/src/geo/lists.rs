@@ -142,8 +142,9 @@ pub(crate) async fn check(
     Ok(())
 }
 
-/// Activates the replication cluster list in `field` by copying it to the confirmed list. Clears
-/// the confirmed list if `field` is absent or omits the local cluster.
+/// Activates the replication cluster list in `field` by copying it to the confirmed list, which is
+/// the one that replication uses. Clears the confirmed list if `field` is absent or omits the local
+/// cluster.
 pub(crate) fn confirm(control: &ControlPlane, policies: &mut JsonDocument, field: &str) {
     let list = policies.get(field).cloned();
     match list.filter(|it| has_own(control, &names(Some(it)))) {

@@ -14,8 +14,8 @@ use vela_metadata::{JsonDocument, Table};
 
 /// Minimum delay between two policy scans.
 pub(crate) const PAUSE: Duration = Duration::from_secs(1);
-/// The delay grows with the number of scanned documents, which caps the share of the thread's time
-/// spent on scans.
+/// The delay between policy scans grows with the number of scanned policy documents, which caps the
+/// share of the thread's time spent on scans.
 const PAUSE_PER_DOCUMENT: Duration = Duration::from_millis(1);
 const PAUSE_PER_NAMESPACE: Duration = Duration::from_millis(10);
 /// Maximum number of inactive cluster lists that are reported by name. Further lists are only
@@ -74,9 +74,9 @@ pub(crate) async fn walk(
 /// again.
 #[derive(Clone, Default, PartialEq)]
 pub struct UnconfirmedClusterLists {
-    /// Number of inactive lists.
+    /// Number of replication cluster lists that are stored but inactive.
     pub count: usize,
-    /// Names of the first few namespaces and topics with an inactive list.
+    /// Names of the first few namespaces and topics with an inactive replication cluster list.
     pub first: Vec<String>,
 }
 

@@ -25,12 +25,13 @@ use vela_metadata::Table;
 /// Maximum number of unfinished multi-step operations. Further operations are rejected, and the
 /// client must retry.
 const INTENTS_MAX: usize = 256;
-/// Initial and maximum backoff between attempts. The backoff leaves the metadata lock free for
-/// other changes.
+/// Initial and maximum backoff between attempts to resume an interrupted admin operation. The
+/// backoff leaves the metadata lock free for other changes.
 const PAUSE: Duration = Duration::from_secs(1);
 const PAUSE_MAX: Duration = Duration::from_secs(16);
 
-/// The JSON value stored under a key of [`Table::Intent`].
+/// The stored record of an unfinished multi-step admin operation: the JSON value under a key of
+/// [`Table::Intent`].
 #[derive(Serialize, Deserialize)]
 struct StoredIntent {
     call: AdminOperationIntent,
@@ -134,8 +135,8 @@ impl ScopedMetadataLock {
         let stored = StoredIntent { call, closed };
         let value =
             serde_json::to_vec(&stored).map_err(|error| error::internal(&error.to_string()))?;
-        // The intent contains everything that the operation will store, so this memory check covers
-        // the whole operation.
+        // The operation's record (intent) contains everything that the operation will store, so
+        // this memory check covers the whole operation.
         if stored.call.adds_metadata() {
             store.admit(key, &value).await?;
         }
@@ -152,8 +153,9 @@ impl ScopedMetadataLock {
             .await
     }
 
-    /// Executes the operation's steps and then deletes the stored intent. After an error, the
-    /// intent stays stored. The future is boxed because every acquisition of a `ScopedMetadataLock` may need it.
+    /// Executes the operation's steps and then deletes its stored record (intent). After an error,
+    /// the record stays stored. The future is boxed because every acquisition of a
+    /// `ScopedMetadataLock` may need it.
     fn finish<'a>(
         &self,
         fence: IntentFence,
@@ -186,10 +188,10 @@ pub async fn complete_first(control: &ControlPlane, scope: AdminOperationScope) 
     Ok(())
 }
 
-/// Resumes interrupted operations: at startup, after an operation has failed, and when cluster
-/// membership changes.
+/// Resumes interrupted multi-step admin operations: at startup, after an operation has failed, and
+/// when cluster membership changes.
 ///
-/// Every broker tries once, because the leader may run a release that does not support intents.
+/// Every broker tries once, because the leader may run a release that cannot resume operations.
 /// Only the leader and the broker whose operation failed keep retrying, because each attempt holds
 /// the metadata lock.
 pub(crate) async fn watch(control: ControlPlane) {
@@ -265,8 +267,8 @@ pub async fn complete_all(control: &ControlPlane, has_failed: bool) -> bool {
 
 async fn pending(control: &ControlPlane, has_failed: bool) -> Result<Vec<AdminOperationScope>> {
     if has_failed {
-        // The write of the intent may have had an unknown outcome. Taking the lock brings the local
-        // metadata replica up to date.
+        // The write of the operation's record (intent) may have had an unknown outcome. Taking the
+        // metadata lock brings this broker's copy of the cluster metadata up to date.
         control.lock().await?;
     }
     let found = control.store.list(Table::Intent.all().into()).await?;

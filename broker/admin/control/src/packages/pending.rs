@@ -36,8 +36,8 @@ pub(super) async fn settle(control: &ControlPlane, path: &str, topic: &TopicName
         .await?
         .filter(|it| it.topic == *topic);
     if topic_in(control, Table::Package, path).await?.as_ref() != Some(topic) {
-        // The lock fences only metadata writes. After this write the upload can no longer finish,
-        // however late the topic deletion is executed.
+        // The metadata lock fences only metadata writes. After this write the upload can no longer
+        // finish, however late the topic deletion is executed.
         if pending.as_ref().is_some_and(|it| it.bytes > 0) {
             mark_for_deletion(control, path, topic).await?;
         }

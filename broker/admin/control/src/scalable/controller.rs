@@ -137,8 +137,9 @@ async fn scale(
         )
     };
     scaler.sample(&policy, active.iter().map(traffic), now_ms);
-    // After a restore, the stored layout may be older than the log and list a terminated segment as
-    // active. Such a segment accepts no messages, and needs a successor.
+    // After a restore from backup, the stored segment layout may be older than the message log and
+    // list a terminated segment as active. A terminated segment accepts no messages, and needs a
+    // successor.
     let stuck = active
         .iter()
         .find(|it| usages.get(&it.id).is_some_and(|it| it.is_terminated));

@@ -69,8 +69,8 @@ pub(super) async fn check(
             continue;
         }
         if let Some(loss) = loss(&heritage, parents.len() > 1).filter(|_| is_automatic) {
-            // The controller does not log conflict errors. Use one for a merge, because a skipped
-            // merge is harmless.
+            // The scaling controller does not log conflict errors. Return a conflict for a segment
+            // merge, because a skipped merge is harmless.
             let refuse = if parents.len() > 1 {
                 error::conflict
             } else {
@@ -101,7 +101,7 @@ pub(super) async fn check(
             let Some(next) = heritage.next else { break };
             heritage = page(control, parent, next).await?;
         }
-        // Each of the two child segments holds two copies of the state.
+        // Each of the two child segments holds two copies of the inherited producer state.
         let admitted = control.account.admit(
             Kind::ProducerNames,
             Owner::tenant(parent.tenant()),
@@ -112,8 +112,8 @@ pub(super) async fn check(
     Ok(())
 }
 
-/// Copies the parents' producer state to the child segments. Runs after the parents are sealed and
-/// before the new layout is stored.
+/// Copies the parent segments' producer state to the child segments. Runs after the parents are
+/// sealed and before the new layout is stored.
 pub(super) async fn pass_on(
     control: &ControlPlane,
     parents: &[TopicName],
@@ -123,8 +123,8 @@ pub(super) async fn pass_on(
         let mut next = Some(0);
         while let Some(from) = next {
             let mut heritage = page(control, parent, from).await?;
-            // Drop the sequence ids in a merge: a sequence id from one parent says nothing about
-            // the other parent's keys.
+            // Drop the sequence ids when segments merge: a sequence id from one parent segment says
+            // nothing about the other parent's message keys.
             if parents.len() > 1 {
                 (heritage.sequences, heritage.next) = (Vec::new(), None);
             }

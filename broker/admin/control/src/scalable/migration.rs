@@ -154,7 +154,7 @@ pub(crate) async fn carry_out(
     }
     register(control, name, &topics).await?;
     seal(control, &topics).await?;
-    // Ignore a conflict: an earlier attempt may have stored the record.
+    // Ignore a conflict: an earlier attempt may have stored the scalable topic's metadata record.
     control
         .store
         .put(record_key(name), record.write(), Some(0))

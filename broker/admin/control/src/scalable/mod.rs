@@ -176,7 +176,8 @@ async fn admit(
         .iter()
         .map(|(key, it)| cost::SUBSCRIPTION + 2 * (key.len() + it.value.len()) as u64);
     let each = cost::TOPIC + 2 * name.as_str().len() as u64 + cursors.sum::<u64>();
-    // Double the estimate, to cover the copy in a checkpoint and unaccounted overhead.
+    // Double the memory estimate, to cover the copy in a shard's checkpoint and unaccounted
+    // overhead.
     let admitted = control.account.admit(
         Kind::Topics,
         Owner::tenant(name.tenant()),

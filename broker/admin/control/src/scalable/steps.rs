@@ -111,8 +111,8 @@ async fn change_layout(
     change: LayoutChange,
 ) -> Result<()> {
     let stored = StoredScalableTopic::load(control, name).await?;
-    // A different epoch does not prove that the change was made, because a restore also raises the
-    // epoch.
+    // A different layout epoch does not prove that the change was made, because a restore from
+    // backup also raises the epoch.
     let is_active = |id: &u64| stored.record.segment(*id).is_some_and(|it| it.is_active());
     if stored.record.epoch() != epoch && !change.parents().iter().all(is_active) {
         // An earlier attempt already stored the layout. Write it again, because some cores may not
@@ -181,7 +181,8 @@ async fn delete(control: &ControlPlane, name: &TopicName, when: DeletionConditio
     let Some(stored) = control.store.get(record_key(name)).await? else {
         return Ok(());
     };
-    // An unreadable record lists no segments. In that case, the segments are found by name below.
+    // An unreadable metadata record of the topic lists no segments. In that case, the segments are
+    // found by name below.
     let listed =
         ScalableTopic::read(&stored.value).map_or_else(|_| Vec::new(), |it| it.topics(name));
     // The topic is now closed to clients, so the result of this check stays valid.

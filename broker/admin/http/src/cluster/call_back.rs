@@ -18,8 +18,8 @@ use vela_engine::cluster::BrokerId;
 
 use super::peers::PeerBrokerClient;
 
-/// Name of the inter-broker call that asks a peer to call back. The request holds the caller's id.
-/// The response is the error, if the caller is unreachable.
+/// Name of the inter-broker call that asks a peer broker to call back, as a reachability check. The
+/// request holds the calling broker's id. The response is the error, if that broker is unreachable.
 pub(super) const CALL_BACK: &str = "call-back";
 /// Name of the inter-broker call that does nothing but test reachability.
 pub(super) const PING: &str = "ping";
@@ -29,7 +29,8 @@ const LIMIT: Duration = Duration::from_secs(4);
 /// Delay between calls to a new cluster member that does not respond.
 const PAUSE: Duration = Duration::from_millis(100);
 const LONG_PAUSE: Duration = Duration::from_secs(1);
-/// Time after which an unresponsive new member is logged, and then called less often.
+/// Time after which a new cluster member that does not respond is logged, and then called less
+/// often.
 const WARN_AFTER: Duration = Duration::from_secs(10);
 
 /// Records whether another broker has successfully called this broker.

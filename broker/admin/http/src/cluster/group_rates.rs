@@ -17,8 +17,8 @@ use vela_engine::cluster::BrokerId;
 
 /// Name of the inter-broker call that returns a peer's resource group [`UsageByResourceGroup`].
 pub(super) const GROUP_USAGE: &str = "group-usage";
-/// Interval between usage exchanges, and the timeout for a peer's response. The usage of a peer
-/// that times out is not charged.
+/// Interval at which brokers exchange their resource group usage, and the timeout for a peer
+/// broker's response. The usage of a peer that times out is not charged.
 const INTERVAL: Duration = Duration::from_millis(250);
 /// Polling interval while this broker has not used any rate-limited resource group.
 const IDLE: Duration = Duration::from_secs(1);
@@ -74,8 +74,8 @@ async fn usage_of(peers: &PeerBrokerClient) -> BTreeMap<BrokerId, UsageByResourc
         .collect()
 }
 
-/// Returns the increase of each group's usage counters, summed over the brokers that responded to
-/// both queries.
+/// Returns the increase of each resource group's usage counters between two queries, summed over
+/// the brokers that responded to both.
 fn charges(
     before: &BTreeMap<BrokerId, UsageByResourceGroup>,
     now: &BTreeMap<BrokerId, UsageByResourceGroup>,

@@ -20,7 +20,8 @@ use tokio::sync::watch;
 use vela_cluster::ClusterNodeStatus;
 use vela_engine::cluster::{BrokerId, ClusterMap};
 
-/// Time that a health check, metrics scrape or diagnosis waits for the local cluster node's status.
+/// Time that a health check, metrics scrape or diagnosis waits for the status of this broker's
+/// cluster node (the component that manages its membership and shards).
 const STATUS_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The HTTP server's view of the cluster.
@@ -28,7 +29,8 @@ const STATUS_TIMEOUT: Duration = Duration::from_secs(3);
 pub struct ClusterContext {
     /// The live brokers and the owner of each shard.
     pub map: watch::Receiver<Arc<ClusterMap>>,
-    /// Handle to this broker's cluster node, which manages its lease, journal and shards.
+    /// Handle to this broker's cluster node, which manages the broker's etcd lease, its journal
+    /// (write-ahead log in the object store) and its shards.
     pub node: vela_cluster::ClusterNodeHandle,
     /// A random secret that all brokers share and use to authenticate each other.
     pub secret: Arc<[u8]>,
@@ -75,11 +77,11 @@ impl ClusterContext {
     }
 }
 
-/// Brings the broker's metadata replica up to date. Returns whether retrying a rejected request may
-/// now give a different result.
+/// Brings this broker's local copy of the cluster metadata up to date. Returns whether retrying a
+/// rejected request may now give a different result.
 ///
 /// Returns false on a single broker, and when the metadata store is unavailable. Reads and
-/// diagnoses must then keep working from the replica.
+/// diagnoses must then keep working from the local copy.
 pub(crate) async fn sync_metadata(api: &ApiState) -> bool {
     match &api.peers {
         Some(peers) => peers.cluster.node.sync_metadata().await,

@@ -44,10 +44,11 @@ pub(crate) const TALLIES: &str = "tallies";
 
 /// Maximum number of concurrent calls to one peer. Further calls wait until their own deadline.
 pub(super) const CALLS: u32 = 256;
-/// Maximum number of tunnels to one peer, for WebSocket and REST connections and their locks.
-/// Further tunnels are rejected.
+/// Maximum number of tunnels (HTTP/2 CONNECT streams) to one peer broker, for WebSocket and REST
+/// connections and for REST producer name locks. Further tunnels are rejected.
 pub(super) const TUNNELS: u32 = 8192;
-/// Maximum size of a request or response in bytes. A larger message fails the call.
+/// Maximum size in bytes of the request or response of an inter-broker call. A larger one fails the
+/// call.
 pub(super) const MESSAGE_MAX: usize = 128 << 20;
 /// HTTP/2 flow control window of one call or tunnel. The sender waits once this many bytes are
 /// unread.

@@ -14,8 +14,8 @@ use vela_config::record::{self, Profile, Record};
 pub(super) const PROFILE: &str = "settings";
 /// Timeout for a peer to return its settings.
 const TIMEOUT: Duration = Duration::from_secs(5);
-/// Delay before a comparison, which gives a new broker time to open its ports. Doubles after each
-/// failure.
+/// Delay before comparing the brokers' settings, which gives a new broker time to open its ports.
+/// Doubles after each failure.
 const FIRST_PAUSE: Duration = Duration::from_millis(250);
 const LONGEST_PAUSE: Duration = Duration::from_secs(30);
 
@@ -41,8 +41,8 @@ async fn lead(api: &ApiState, peers: &PeerBrokerClient) {
     while peers.cluster.is_leader() {
         tokio::time::sleep(backoff.delay()).await;
         match compare(api, peers).await {
-            // Repeat even after a success, because a broker may change the settings record and then
-            // fail to join.
+            // Repeat the comparison even after a success, because a broker may change the cluster's
+            // stored settings record and then fail to join.
             Ok(()) => backoff.saturate(),
             Err(error) => {
                 tracing::debug!(error, "the brokers' settings are compared again later");
@@ -83,8 +83,8 @@ async fn compare(api: &ApiState, peers: &PeerBrokerClient) -> Result<(), String>
         }
     }
     *api.diagnostics.differences.lock().await = Profile::differences(&members);
-    // Update the record only if all brokers responded. A broker that is silent, or too old for this
-    // call, may have weaker settings and must still be able to restart.
+    // Update the cluster's stored settings record only if all brokers responded. A broker that is
+    // silent, or too old for this call, may have weaker settings and must still be able to restart.
     all_answered?;
     let record = Record::of_members(members.iter().map(|(_, profile)| profile))
         .with_allowance_of(stored.as_ref().map(|it| &*it.value), crate::wall_ms())

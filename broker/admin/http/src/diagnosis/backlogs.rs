@@ -17,8 +17,8 @@ use vela_engine::name::TopicName;
 /// Maximum number of entries sampled from one backlog. The size of the other entries is
 /// extrapolated.
 const SAMPLE_ENTRIES: u64 = 32;
-/// Maximum number of entries read after one overview snapshot, one at a time. Smaller backlogs wait
-/// for a later snapshot.
+/// Maximum number of backlog entries sampled after one snapshot of the web UI's overview, read one
+/// at a time. Smaller backlogs wait for a later snapshot.
 const ROUND_ENTRIES: u64 = 256;
 /// A changed backlog is sampled again after this time, or earlier if it has doubled or halved.
 const SAMPLE_LIFE: Duration = Duration::from_secs(300);
@@ -130,7 +130,8 @@ impl BacklogCounters {
     }
 }
 
-/// Cache of backlog samples, with at most one sample per backlog of the last overview snapshot.
+/// Cache of backlog samples (entries read to estimate a backlog's message count), with at most one
+/// sample per backlog in the web UI's last overview snapshot.
 #[derive(Default)]
 pub(super) struct BacklogSampleCache {
     known: Mutex<HashMap<BacklogSampleKey, BacklogSample>>,
@@ -143,10 +144,12 @@ impl BacklogSampleCache {
     }
 }
 
-/// Counts the messages in the backlogs of one overview snapshot, and schedules new samples.
+/// Counts the messages in the backlogs of one snapshot of the web UI's overview, and schedules the
+/// sampling of further backlog entries.
 pub(super) struct BacklogEstimator {
     api: ApiState,
-    /// Cached samples whose backlogs have not been seen in this snapshot yet.
+    /// Cached backlog samples whose backlogs have not been seen in the current overview snapshot
+    /// yet.
     unused: HashMap<BacklogSampleKey, BacklogSample>,
     wanted: Vec<(BacklogSampleKey, BacklogCounters)>,
     /// Small backlogs that have changed. They are sampled again with any remaining read budget.

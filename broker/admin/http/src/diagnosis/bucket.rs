@@ -1,5 +1,5 @@
-//! Diagnostic findings about the object storage bucket, which the engines cannot see, and the texts
-//! of those findings.
+//! Diagnostic findings about the object store bucket, whose state the cores (engine threads) cannot
+//! see, and the texts of those findings.
 
 use super::sentences::amount;
 use crate::wall_ms;
@@ -14,8 +14,8 @@ use vela_object_store::BucketStatus;
 
 /// A backup is reported as behind when its lag exceeds this many backup intervals.
 const LAG_INTERVALS: u64 = 3;
-/// Time for which a failed read is reported, in milliseconds. A consumer that is still waiting
-/// retries the read within that time.
+/// Time for which a failed read from the object store is reported, in milliseconds. A consumer that
+/// is still waiting retries the read within that time.
 const READ_FAILURE_MS: u64 = 10_000;
 
 pub(super) fn findings(status: &BucketStatus) -> impl Iterator<Item = DiagnosisFinding> {

@@ -22,7 +22,8 @@ use vela_engine::cluster::{ClusterMap, ShardOwnerInfo};
 /// Time that a diagnosis or overview waits for a peer. After the timeout, the response omits that
 /// peer's data.
 pub(super) const PEER_TIMEOUT: Duration = Duration::from_secs(8);
-/// Duration in milliseconds above which a journal write is reported as slow.
+/// Duration in milliseconds above which a write to the broker's journal (its write-ahead log in a
+/// cluster) is reported as slow.
 const SLOW_MS: u64 = 1000;
 /// Maximum number of shards named in one finding. Further shards are only counted.
 const SHARDS_NAMED: usize = 16;
@@ -219,7 +220,7 @@ pub(super) fn unreachable(broker: &str, why: &str) -> Value {
 }
 
 /// Adds this broker's name to its own diagnosis. If `sample` is given, which is the case only for a
-/// super user, also adds the state of the cluster node.
+/// super user, also adds the state of the broker's cluster membership, journal and shards.
 pub(super) async fn of_member(
     cluster: &ClusterContext,
     own: Value,
@@ -302,8 +303,8 @@ pub(super) fn join(mut findings: Vec<Value>, parts: Vec<Value>, most: usize) -> 
 }
 
 /// Collects and merges the diagnoses of all brokers. While a broker is unresponsive or a shard is
-/// moving, the filter's subject may exist without being found. The response then consists of the
-/// findings about that broker or shard.
+/// moving, the requested topic, subscription or client may exist without being found. The response
+/// then consists of the findings about that broker or shard.
 pub(super) async fn report(
     api: &ApiState,
     peers: &PeerBrokerClient,

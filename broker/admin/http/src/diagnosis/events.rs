@@ -14,8 +14,8 @@ use vela_engine::cluster::{BrokerId, ClusterBroker, ClusterMap};
 
 /// Maximum number of events that a broker keeps and the web UI shows. Older events are dropped.
 const EVENTS: usize = 50;
-/// Interval at which the health of the metadata store and the bucket is recorded. Recording sends
-/// no request to either.
+/// Interval at which the health of the metadata store and the object store is recorded. Recording
+/// sends no request to either.
 const INTERVAL: Duration = Duration::from_secs(2);
 /// Shards that move to a broker within this many milliseconds of the first are combined into one
 /// event.
@@ -177,8 +177,8 @@ async fn watch_conditions(api: &ApiState) {
         let mut broker = String::new();
         if let Some(peers) = &api.peers {
             broker.push_str(own_name(&peers.cluster.current_map()));
-            // An unresponsive cluster node is reported by a finding. Its recorded health stays
-            // unchanged.
+            // If this broker's cluster node does not respond, a diagnostic finding reports that.
+            // The recorded health stays unchanged.
             if let Ok(node) = peers.cluster.status().await {
                 conditions.push(("etcd", node.etcd_error));
                 conditions.push(("bucket", node.journal_error.or(node.upload_error)));

@@ -13,7 +13,8 @@ use crate::response::ApiError;
 
 const FOUND_MAX: usize = 100;
 
-/// Builds the response to `group=idle`.
+/// Builds the web UI's list of idle (unloaded) topics that match a search: the response to
+/// `group=idle`.
 pub(super) async fn page(
     api: &ApiState,
     idle: &[&OverviewRow],

@@ -1,5 +1,5 @@
-//! Reports whether a broker with a `journalUrl` currently writes its journal to that store or to
-//! the bucket, and why.
+//! Reports whether a broker with a `journalUrl` currently writes its journal (write-ahead log) to
+//! that faster store or to the object store bucket, and why.
 
 use super::cluster::finding;
 use crate::BrokerStateSample;
@@ -23,8 +23,8 @@ pub(super) fn json(detour: &FastStoreStatus, sample: &BrokerStateSample) -> Valu
     })
 }
 
-/// Returns the reason why the journal has fallen back to the bucket, with a remedy. Returns `None`
-/// during startup and shutdown, which need no remedy.
+/// Returns the reason why journal writes have fallen back from the `journalUrl` store to the object
+/// store bucket, with a remedy. Returns `None` during startup and shutdown, which need no remedy.
 fn trouble(detour: &FastStoreStatus) -> Option<(&JournalFallbackReason, &'static str)> {
     let reason = detour.avoided.as_ref()?;
     let remedy = match reason {
@@ -46,8 +46,8 @@ fn trouble(detour: &FastStoreStatus) -> Option<(&JournalFallbackReason, &'static
     Some((reason, remedy))
 }
 
-/// Returns the event text for a journal that has fallen back to the bucket, or `None` if it has
-/// not.
+/// Returns the web UI's event text if journal writes have fallen back from the `journalUrl` store
+/// to the object store bucket, and `None` otherwise.
 pub(super) fn condition(detour: &FastStoreStatus) -> Option<String> {
     trouble(detour).map(|(reason, _)| reason.to_string())
 }

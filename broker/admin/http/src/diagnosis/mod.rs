@@ -60,12 +60,12 @@ const FINDINGS: usize = 200;
 /// Maximum number of concurrent diagnoses. Further requests wait, and get 503 on timeout.
 const DIAGNOSES: u64 = 2;
 
-/// The state that diagnoses and overviews share.
+/// The state shared by all diagnosis requests and by the web UI's overview requests.
 pub(super) struct DiagnosticsState {
     running: FairPermitPool,
     snapshot: Mutex<Option<Arc<OverviewSnapshot>>>,
-    /// The merged snapshot of all brokers. Requests from peers wait only for the `snapshot` lock,
-    /// never for this lock.
+    /// The web UI's overview snapshot, merged from all brokers. Requests from peer brokers wait
+    /// only for the `snapshot` lock, never for this lock.
     joined: Mutex<Option<Arc<OverviewSnapshot>>>,
     samples: backlogs::BacklogSampleCache,
     pub(crate) tally: tally::FindingsMetric,
@@ -147,7 +147,8 @@ pub(crate) struct DiagnosisRequest {
 /// The diagnosis result of one broker.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct BrokerDiagnosisReport {
-    /// Whether the broker has the topic, subscription or client that the filter names.
+    /// Whether the broker has the topic, subscription or client that the diagnosis request asks
+    /// about.
     matches: bool,
     /// False if a shard moved during the diagnosis.
     complete: bool,
@@ -167,8 +168,8 @@ async fn explain(api: &ApiState, params: &QueryParams, tenant: Option<&str>) -> 
         None => own_report(api, question.clone()).await?,
     };
     scalable::say_once(&mut report.json);
-    // Ignore a failure to read the format: an unresponsive cluster node is already among the
-    // findings.
+    // Ignore a failure to read the storage format version: if this broker's cluster node is
+    // unresponsive, a finding already says so.
     if tenant.is_none()
         && question.filter.is_empty()
         && let Ok(format) = StorageFormatStatus::read(api).await
@@ -300,9 +301,9 @@ impl FindingsCollector {
         }
     }
 
-    /// Converts the diagnosis to the admin API's JSON. Findings about the bucket and the cluster
-    /// concern the whole broker, and their errors reveal its infrastructure. They are included only
-    /// if `sample` is given, which is the case only for a super user.
+    /// Converts the diagnosis to the admin API's JSON. Findings about the object store and the
+    /// cluster concern the whole broker, and their errors reveal its infrastructure. They are
+    /// included only if `sample` is given, which is the case only for a super user.
     async fn finish(
         mut self,
         api: &ApiState,
@@ -414,7 +415,8 @@ async fn collect_held(
             next = page.next;
         }
     }
-    // The engines know neither inbound memory usage nor free disk space, so add those details here.
+    // The cores' engines know neither inbound memory usage nor free disk space, so add those
+    // details to the findings here.
     let BrokerStateSample { memory, bucket, .. } = api.broker.sample();
     let is_offloading = bucket.is_some_and(|bucket| bucket.holds_publishes);
     let waits = held
@@ -569,7 +571,8 @@ async fn name_limited_topics(
                 finding.wait.cause = WaitReason::SharedConnection(other.subject.topic.clone());
                 finding.wait.usage = other.wait.usage;
             }
-            // The limit was lifted a moment ago, or the producer that exceeded it has left.
+            // The topic's rate limit was lifted a moment ago, or the producer that exceeded it has
+            // left.
             None => finding.wait.cause = WaitReason::TopicRate(None),
         }
     }

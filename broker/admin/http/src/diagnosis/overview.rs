@@ -30,7 +30,8 @@ use vela_engine::scalable::ScalableTopic;
 use vela_limiter::{Charge, Kind, Owner};
 use vela_metadata::Table;
 
-/// Name of the inter-broker call that returns a peer's [`BrokerOverview`] of the overview.
+/// Name of the inter-broker call that returns a peer broker's part of the web UI's overview
+/// ([`BrokerOverview`]).
 pub(crate) const OVERVIEW: &str = "overview";
 /// Maximum number of topics, of findings and of throttled connections in one response.
 const ROWS: usize = 50;
@@ -40,13 +41,13 @@ const BACKLOGS: usize = 1000;
 /// Maximum number of per-partition subscription rows that a broker sends to a peer. The
 /// subscriptions with the smallest backlogs are only counted.
 const PEER_SUBSCRIPTIONS: usize = 50_000;
-/// A snapshot is reused for this multiple of the time that it took to build, clamped to the two
-/// bounds below.
+/// An overview snapshot is reused for this multiple of the time that it took to build, clamped
+/// between `REUSE_LEAST` and `REUSE_MOST`.
 const REUSE_FACTOR: u32 = 10;
 const REUSE_LEAST: Duration = Duration::from_secs(1);
 const REUSE_MOST: Duration = Duration::from_secs(10);
-/// Maximum interval between two snapshots from which rates are computed. With a longer interval,
-/// the rates of the last minute are used instead.
+/// Maximum interval between two overview snapshots from which message rates are computed. With a
+/// longer interval, the rates of the last minute are used instead.
 const RATE_SPAN: Duration = Duration::from_secs(30);
 
 /// A snapshot of the broker's topics and status, shared by all web UI viewers.
@@ -450,8 +451,8 @@ async fn joined_snapshot(
     Ok(Arc::clone(last.insert(Arc::new(snapshot))))
 }
 
-/// Charges a snapshot's memory to the broker's account. Partition rows count twice, because most of
-/// them also appear as topic rows.
+/// Charges an overview snapshot to the broker's memory account. Partition rows count twice, because
+/// most of them also appear as topic rows.
 fn charge(api: &ApiState, survey: &OverviewRowSet) -> Charge {
     let lists = [
         &survey.partitions,
@@ -463,7 +464,7 @@ fn charge(api: &ApiState, survey: &OverviewRowSet) -> Charge {
     api.account.charge(Kind::Web, Owner::BROKER, bytes as u64)
 }
 
-/// Periodically drops snapshots that are too old to compute rates from.
+/// Periodically drops overview snapshots that are too old to compute message rates from.
 pub(crate) async fn forget_old(api: ApiState) {
     loop {
         tokio::time::sleep(RATE_SPAN).await;
@@ -537,7 +538,8 @@ async fn composites(api: &ApiState) -> Result<CompositeTopics, ApiError> {
     });
     let records = api.store.list(Table::Scalable.all().into()).await?;
     let scalable = records.iter().map(|(key, stored)| {
-        // A topic with an unreadable record is listed without segments, so that it can be deleted.
+        // A scalable topic with an unreadable metadata record is listed without segments, so that
+        // it can be deleted.
         let record = ScalableTopic::read(&stored.value).unwrap_or_default();
         let name = [SCHEME, Table::Scalable.name(key).unwrap_or_default()]
             .concat()

@@ -148,7 +148,7 @@ impl OverviewRow {
         Some((self.name.get(..length)?, index))
     }
 
-    /// If the row belongs to a segment, returns the name of the segment's scalable topic.
+    /// If the row belongs to a segment of a scalable topic, returns that topic's name.
     pub(super) fn scalable(&self) -> Option<String> {
         let name = self.is_segment.then(|| TopicName::parse(&self.name))?;
         Some(name.ok()?.scalable())

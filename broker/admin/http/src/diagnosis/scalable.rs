@@ -21,7 +21,7 @@ use vela_engine::name::TopicName;
 use vela_engine::scalable::{MAX_SEGMENTS, ScalableTopic};
 use vela_metadata::Table;
 
-/// Number of segments at which a layout is reported as near its limit.
+/// Number of segments at which a scalable topic is reported as near its segment limit.
 const CROWDED: usize = MAX_SEGMENTS / 10 * 9;
 /// The URL scheme of scalable topic names.
 pub(super) const SCHEME: &str = "topic://";
@@ -228,7 +228,7 @@ async fn name_ancestors(api: &ApiState, findings: &mut [DiagnosisFinding]) {
     }
 }
 
-/// Returns the cause to report if a layout is near its segment limit.
+/// Returns the cause to report if a scalable topic is near its segment limit.
 async fn crowding(
     api: &ApiState,
     name: &TopicName,
@@ -272,7 +272,8 @@ async fn add_layouts(
         .list(Table::Scalable.key(within.unwrap_or_default()))
         .await?
     {
-        // Skip an unreadable key or record, which the engine reports.
+        // Skip a scalable topic with an unreadable metadata key or record, which the engine
+        // reports.
         let Ok(name) = TopicName::parse(Table::Scalable.name(&key).unwrap_or_default()) else {
             continue;
         };
@@ -306,8 +307,9 @@ async fn add_layouts(
     Ok(())
 }
 
-/// Adds details about scalable topics to a trimmed diagnosis, as far as the metadata store and the
-/// segments respond in time. The diagnosis must be served even when they do not respond.
+/// Adds details about scalable topics to a diagnosis that is already cut down to its most severe
+/// findings, as far as the metadata store and the segments respond in time. The diagnosis must be
+/// served even when they do not respond.
 pub(super) async fn complete(
     api: &ApiState,
     filter: &DiagnosisFilter,

@@ -106,7 +106,7 @@ pub(super) fn state(severity: WaitSeverity) -> &'static str {
     }
 }
 
-/// Returns the machine-readable name of a cause.
+/// Returns the machine-readable name of the reason why a client or subscription is waiting.
 pub(super) fn reason(cause: &WaitReason) -> &'static str {
     match cause {
         WaitReason::None => "none",
@@ -434,7 +434,8 @@ fn remedy(wait: &DiagnosedWait) -> &'static str {
     }
 }
 
-/// Returns the error message for a filter that matches nothing.
+/// Returns the error message for a diagnosis request whose filter matches no topic, subscription or
+/// client.
 pub(super) fn not_found(filter: &DiagnosisFilter, is_scalable: bool) -> String {
     let topic = topic_name(&DiagnosisSubject {
         topic: filter.topic.clone(),

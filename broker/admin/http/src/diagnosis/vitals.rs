@@ -1,5 +1,5 @@
 //! The web UI's data about a broker's process, and about its use of the metadata store and the
-//! bucket.
+//! object store.
 
 use super::journal;
 use crate::{ApiState, BrokerStateSample};
@@ -11,7 +11,8 @@ pub(super) async fn of_broker(api: &ApiState, sample: &BrokerStateSample) -> Val
     let [(_, cpu, cpu_limit), (_, memory, memory_limit), ..] =
         process.usage(sample, &api.settings());
     let node = match &api.peers {
-        // An unresponsive cluster node is reported by a separate finding.
+        // If this broker's cluster node does not respond, a separate diagnostic finding reports
+        // that.
         Some(peers) => peers.cluster.status().await.ok(),
         None => None,
     };

@@ -1,4 +1,5 @@
-//! Flow control for the data that a gateway client reads from its core.
+//! Flow control for the data that the internal Pulsar client of a WebSocket or REST request reads
+//! from its core (engine thread).
 //!
 //! Permits limit a consumer's queue in messages, not in bytes. The client therefore receives one
 //! entry at a time, and gets the next entry once the WebSocket has taken the previous entry's
@@ -19,25 +20,26 @@ use vela_limiter::OutOfMemory;
 /// Length of a frame's header: the size of the rest of the frame, followed by the size of the
 /// command.
 const HEAD: usize = 8;
-/// Maximum number of bytes per read by the client. The client's receive buffer adapts to the read
-/// size, so this keeps the buffer small.
+/// Maximum number of bytes per read by the gateway's internal client. That client's receive buffer
+/// adapts to the read size, so this keeps the buffer small.
 const READ_MAX: usize = 8 << 10;
-/// Interval at which a client that is blocked by flow control signals to its core that it is still
-/// alive.
+/// Interval at which the gateway's internal client, while blocked by flow control, signals to its
+/// core (engine thread) that it is still alive.
 const STALL_SIGNAL: Duration = Duration::from_secs(1);
 
-/// Flow control gate that passes entries to a gateway client one at a time.
+/// Flow control gate that passes entries one at a time to the internal Pulsar client of a WebSocket
+/// or REST request.
 pub(super) struct EntryFlowGate {
     pub(super) account: Arc<SocketMemoryAccount>,
-    /// The WebSocket's share of the memory pool for incomplete messages.
+    /// The WebSocket's share of the memory pool for chunked messages that are being reassembled.
     pub(super) incomplete: Arc<SocketMemoryAccount>,
     turn: Arc<Semaphore>,
     passed: Mutex<Option<AdmittedEntryGuard>>,
     has_passed: Notify,
     discarding: watch::Sender<bool>,
     shortage: watch::Sender<Option<OutOfMemory>>,
-    /// Notified while an entry is blocked at the gate. The core's PINGs are queued behind that
-    /// entry, so the client has to send keep-alives unprompted.
+    /// Notified while flow control blocks an entry. The broker's PINGs are queued behind that
+    /// entry, so the internal client has to send keep-alives unprompted.
     pub(super) stalled: Notify,
     /// Notified when the connection to the core has closed.
     pub(super) lost: Notify,
@@ -115,8 +117,8 @@ impl EntryFlowGate {
         self.has_passed.notify_one();
     }
 
-    /// Waits for the future `room`, and signals a stall periodically. Returns `None` once the gate
-    /// discards entries.
+    /// Waits for the future `room`, and signals a stall periodically. Returns `None` once the flow
+    /// control gate has been told to discard all further entries.
     async fn wait<T>(&self, room: impl Future<Output = T>) -> Option<T> {
         let (mut room, mut discarding) = (pin!(room), self.discarding.subscribe());
         loop {
@@ -143,8 +145,9 @@ impl EntryFlowGate {
         })
     }
 
-    /// Reserves the extra memory that the client will allocate to unpack an entry of `bytes` bytes.
-    /// Returns `None` once the gate discards entries.
+    /// Reserves the extra memory that the internal client will allocate to unpack an entry of
+    /// `bytes` bytes. Returns `None` once the flow control gate has been told to discard all
+    /// further entries.
     async fn admit_content(
         &self,
         mut passed: AdmittedEntryGuard,
@@ -154,8 +157,8 @@ impl EntryFlowGate {
         passed.uuid_bytes = entry.uuid_bytes();
         let (begun, completed, expanded) = (entry.begun(), entry.completed(), entry.expanded());
         if begun + completed + expanded > 0 {
-            // Release the entry's pool reservation first. Sockets that held part of the pool while
-            // waiting for more could deadlock.
+            // Release the entry's reservation in the gateway's memory pool first. WebSockets that
+            // held part of the pool while waiting for more could deadlock.
             passed.charge = Some(self.account.count(bytes));
             if begun > 0 {
                 self.afford(&self.incomplete, begun).await?;
@@ -203,8 +206,8 @@ pub(super) struct GatedCoreStream {
     /// current frame.
     reading: FrameReadFuture,
     current: AdmittedFrame,
-    /// The permit of a tunnel to another broker. Held here because the WebSocket outlives the
-    /// tunnel's stream.
+    /// For a connection tunneled to another broker, its permit from the limit on tunnels. Held here
+    /// because the WebSocket outlives the tunnel's HTTP/2 stream.
     tunnel: Option<OwnedSemaphorePermit>,
 }
 
@@ -280,7 +283,7 @@ async fn next_frame(
             ((head >> 32) as usize).saturating_sub(4),
             head as u32 as usize,
         );
-        // Only a MESSAGE frame has data after its command. Other frames bypass the gate.
+        // Only a MESSAGE frame has data after its command. Other frames bypass flow control.
         if rest <= command {
             return Ok((read_rest(source, head, rest).await?, None));
         }

@@ -11,18 +11,18 @@ use vela_limiter::{
     Holder, Kind, MemoryLimit, MemoryLimiter, OutOfMemory, Owner, Reservation, Shares,
 };
 
-/// Each pool's size is `bufferMemory` at startup divided by this number. Messages wait for space in
-/// arrival order. A message larger than the pool is admitted alone. Tenants that use little memory
-/// can bypass the queue through a reserve of half the pool's size.
+/// The size of each gateway memory pool is `bufferMemory` at startup divided by this number.
+/// Messages wait for space in arrival order. A message larger than the pool is admitted alone.
+/// Tenants that use little memory can bypass the queue through a reserve of half the pool's size.
 const POOL_DIVISOR: u64 = 8;
-/// Per-socket allowance in bytes outside the pool, so that small messages keep flowing while large
-/// messages wait.
+/// Bytes that each WebSocket or REST request may use outside the shared memory pool, so that small
+/// messages keep flowing while large messages wait.
 const OWN_BYTES: usize = 64 << 10;
-/// Seconds that a socket may keep one message in the pool while other messages wait for space.
-/// After that, the socket is closed.
+/// Seconds that a WebSocket may keep one message in the shared memory pool while other messages
+/// wait for space. After that, the WebSocket is closed.
 const HOLD_SECONDS: u64 = 5;
-/// Seconds that a message larger than its pool waits for free broker memory. After that, its socket
-/// is closed.
+/// Seconds that a message larger than the gateway's memory pool waits for free broker memory. After
+/// that, its WebSocket is closed.
 const ROOM_SECONDS: u64 = 5;
 /// Interval at which a waiting message polls the reserve pool or the broker's memory account.
 const RETRY: Duration = Duration::from_millis(100);
@@ -39,7 +39,8 @@ pub(super) struct GatewayMemoryPool {
     shares: Arc<Mutex<Shares<Owner>>>,
     broker: vela_limiter::Account,
     limiter: Arc<MemoryLimiter>,
-    /// Ensures that only one account at a time overdraws the pool. See [`SocketMemoryAccount::admit_more`].
+    /// Ensures that only one WebSocket at a time exceeds this memory pool's capacity. See
+    /// [`SocketMemoryAccount::admit_more`].
     overdraft: Arc<Semaphore>,
 }
 
@@ -68,8 +69,9 @@ impl GatewayMemoryPool {
         self.shares.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Returns the amount that `bytes` counts toward a tenant's share. Capped at the pool size, so
-    /// that an account that overdraws the pool does not block the reserve.
+    /// Returns the amount that `bytes` counts toward a tenant's share of the memory pool. Capped at
+    /// the pool size, so that a WebSocket that exceeds the pool's capacity does not block the
+    /// reserve for other tenants.
     fn weight(&self, bytes: usize) -> u64 {
         self.limit.limit().min(bytes as u64)
     }
@@ -96,14 +98,16 @@ pub(super) struct SocketMemoryAccount {
     first_pooled: Notify,
 }
 
-/// Tracks when each of an account's live charges was taken from the pool, in order.
+/// Tracks when each outstanding memory charge of one WebSocket or REST request was taken from the
+/// shared pool, in order.
 #[derive(Default)]
 struct PooledCharges {
     since: BTreeMap<u64, Instant>,
     next: u64,
     /// Total size of the tracked charges, in bytes.
     bytes: usize,
-    /// The permit to overdraw the pool, kept until all tracked charges are dropped.
+    /// The exclusive permit to exceed the memory pool's capacity, kept until all tracked charges
+    /// are dropped.
     overdraft: Option<OwnedSemaphorePermit>,
 }
 
@@ -112,7 +116,7 @@ pub(super) struct GatewayMemoryCharge {
     account: Arc<SocketMemoryAccount>,
     bytes: usize,
     _reservation: Option<Reservation>,
-    /// The key in [`PooledCharges::since`], if the bytes are from the pool.
+    /// The key in [`PooledCharges::since`], if the bytes are from the shared memory pool.
     pooled: Option<u64>,
 }
 
@@ -139,14 +143,15 @@ impl SocketMemoryAccount {
         }
     }
 
-    /// Returns whether the account's own tenant holds more than half of the pool's used memory.
+    /// Returns whether the tenant of this WebSocket or REST request holds more than half of the
+    /// memory pool's used bytes.
     pub(super) fn is_over_share(&self) -> bool {
         let shares = self.pool.shares();
         shares.held_by(&self.owner) > shares.total() / 2
     }
 
-    /// If `bytes` more would take the account beyond the pool size, waits until the broker has that
-    /// much memory free.
+    /// If `bytes` more would take this WebSocket's usage beyond the memory pool's size, waits until
+    /// the broker has that much memory free.
     pub(super) async fn afford(&self, bytes: usize) -> Result<(), OutOfMemory> {
         let (broker, began) = (&self.pool.broker, Instant::now());
         loop {
@@ -163,16 +168,16 @@ impl SocketMemoryAccount {
         }
     }
 
-    /// Reserves memory directly from the broker's account, outside the pool.
+    /// Reserves memory directly from the broker-wide memory account, outside the gateway's pool.
     pub(super) fn reserve(&self, bytes: usize) -> Result<vela_limiter::Charge, OutOfMemory> {
         self.pool
             .broker
             .reserve(Kind::Web, self.owner, bytes as u64)
     }
 
-    /// Waits for pool space on behalf of an account that cannot release its current charges first.
-    /// To keep such accounts from deadlocking on themselves or each other, one account at a time
-    /// may overdraw the pool, up to `most` bytes in total.
+    /// Waits for space in the memory pool on behalf of a WebSocket that cannot release the memory
+    /// it already holds. To keep these WebSockets from deadlocking on themselves or each other, one
+    /// at a time may exceed the pool's capacity, up to `most` bytes in total.
     pub(super) async fn admit_more(
         self: &Arc<Self>,
         bytes: usize,
@@ -199,7 +204,7 @@ impl SocketMemoryAccount {
         }
     }
 
-    /// Charges bytes that are already allocated, even if that overdraws the pool.
+    /// Charges bytes that are already allocated, even if that exceeds the memory pool's capacity.
     pub(super) fn force(self: &Arc<Self>, bytes: usize) -> GatewayMemoryCharge {
         match (bytes <= OWN_BYTES).then(|| self.own.try_reserve(bytes as u64)) {
             Some(Ok(own)) => self.charge(bytes, Some(own), None),
@@ -212,8 +217,8 @@ impl SocketMemoryAccount {
         self.charge(bytes, None, None)
     }
 
-    /// Waits until the account has held a charge for [`HOLD_SECONDS`] while other messages are
-    /// waiting for the pool.
+    /// Waits until this WebSocket has held pool memory for [`HOLD_SECONDS`] while other messages
+    /// are waiting for the pool.
     pub(super) async fn overstayed(&self) {
         let most = Duration::from_secs(HOLD_SECONDS);
         loop {
@@ -223,7 +228,8 @@ impl SocketMemoryAccount {
                 Some(since) if since.elapsed() < most => {
                     tokio::time::sleep_until(since + most).await
                 }
-                // The waiting messages may include the account's own next message.
+                // The messages that wait for the memory pool may include this socket's own next
+                // message.
                 Some(_) if self.pool.limit.waiting() > 0 => return,
                 Some(_) => tokio::time::sleep(most / 10).await,
             }

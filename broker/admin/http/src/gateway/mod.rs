@@ -59,11 +59,11 @@ const REOPEN_LAST: Duration = Duration::from_millis(500);
 
 /// Opens binary protocol connections from the HTTP server to the cores.
 pub trait GatewayCoreDialer: Send + Sync {
-    /// Returns a non-blocking socket connected to a core. The core sees a connection from `peer`,
-    /// with the local address [`web_login::LOCAL_ADDRESS`].
+    /// Returns a non-blocking socket connected to a core (engine thread). The core sees a
+    /// connection from `peer`, with the local address [`web_login::LOCAL_ADDRESS`].
     ///
     /// # Errors
-    /// [`io::ControlErrorKind::QuotaExceeded`] if a connection limit is reached. Any other error means
+    /// [`io::ErrorKind::QuotaExceeded`] if a connection limit is reached. Any other error means
     /// that the system is out of resources.
     fn dial(&self, peer: SocketAddr) -> io::Result<TcpStream>;
 }
@@ -217,11 +217,11 @@ struct GatewayCaller {
     /// The authenticated identity, or `None` if authentication is disabled.
     principal: Option<Principal>,
     expiry: Option<CredentialExpiry>,
-    /// The owner whose share of the gateway's pools is used: the tenant in the path, or else the
-    /// role.
+    /// Whose share of the gateway's memory and connection pools is used: the tenant in the request
+    /// path, or else the client's role.
     owner: Owner,
-    /// The owner charged in the broker's memory account. Consumers are counted separately from
-    /// their tenant, because consuming frees memory.
+    /// Who is charged in the broker's memory account. A tenant's consumers are counted separately
+    /// from the tenant, because consuming frees memory.
     payer: Owner,
 }
 

@@ -11,15 +11,17 @@ use vela_proto::CompressionType;
 /// as corrupt, so this limit must not depend on the available memory.
 pub(super) const UNCOMPRESSED_MAX: usize = 256 << 20;
 /// Maximum size of a reassembled chunked message. Slightly above `UNCOMPRESSED_MAX`, because
-/// compression can enlarge a message. Also the total that a socket may hold when it overdraws the
-/// pool for incomplete messages, if the broker has that much memory.
+/// compression can enlarge a message. Also the most memory that one WebSocket may use for
+/// reassembling chunked messages when the shared memory pool for them is full, provided that the
+/// broker has that much memory.
 pub(super) const JOINED_MAX: usize = UNCOMPRESSED_MAX + UNCOMPRESSED_MAX / 4 + 1024;
 /// Number of simultaneous copies of message metadata: decoded, as a JSON tree, as text, and for the
 /// batch's next message.
 const COPIES: usize = 4;
-/// Decoded metadata up to this many bytes is covered by each socket's fixed memory charge.
+/// Decoded message metadata up to this many bytes is not charged separately, because each
+/// WebSocket's fixed memory charge covers it.
 const SLIGHT: usize = 4 << 10;
-/// Bytes that the client keeps for each message of a batch.
+/// Bytes of bookkeeping that the WebSocket's internal client keeps for each message of a batch.
 const PLACE: usize = 8;
 
 pub(super) struct EntryMemoryEstimator<'a> {

@@ -16,7 +16,7 @@ const IN_FLIGHT: u64 = 64;
 /// One stats request may be in flight per core for each this many bytes of the broker's working
 /// memory, because stats responses are charged only after they are built. Further requests wait.
 const MEMORY_PER_REPORT: u64 = 64 << 20;
-/// Delay before retrying a full mailbox.
+/// Delay before retrying when a core's request queue (mailbox) is full.
 const RETRY: Duration = Duration::from_millis(5);
 
 /// Sends requests to the local cores, and limits the number in flight.

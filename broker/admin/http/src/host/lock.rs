@@ -44,8 +44,8 @@ impl MetadataChangeLock {
         };
         let both = async {
             let local = local.await;
-            // A separate task keeps the local lock even if the request is canceled, because the
-            // cluster node must not get two lock requests at once.
+            // A separate task keeps the local mutex even if the request is canceled, because this
+            // broker must not request the cluster-wide lock twice at once.
             let task = tokio::spawn(async move {
                 Ok(MetadataChangeGuard {
                     _cluster: Some(node.lock().await?),

@@ -1,4 +1,5 @@
-//! Metrics of backup and offloading. A broker that never had a bucket does not export them.
+//! Metrics of backup and offloading. A broker that never had an object store bucket does not export
+//! them.
 
 use super::float;
 use metrics::{counter, describe_counter, describe_gauge, gauge};
@@ -108,7 +109,7 @@ pub(super) fn record_backup_off(since: Instant, interval_seconds: u64) {
     });
 }
 
-/// Records the metrics of bucket requests, errors and missing objects.
+/// Records the metrics of object store requests, errors and missing objects.
 pub(super) fn record_requests(status: &BucketStatus) {
     for (name, help, value) in COUNTERS {
         describe_counter!(name, help);

@@ -22,8 +22,8 @@ impl MetricRowLabels {
     }
 }
 
-/// The metric values of one level: a row per topic, subscription or client, and a column per metric
-/// family.
+/// The metric values of one kind of entity: a row per topic, subscription or client, and a column
+/// per metric family.
 pub(super) struct MetricValueTable {
     labels: MetricRowLabels,
     columns: Vec<MetricFamilyColumn>,
@@ -45,8 +45,8 @@ pub(super) struct MetricFamilyColumn {
     ranges: VecDeque<Range<u32>>,
     /// The value of the last row.
     last: MetricNumber,
-    /// The formatted value of each range, one per line, and (next field) the number of these bytes
-    /// already written.
+    /// The formatted value of each range of equal rows, one per line. `written` is the number of
+    /// these bytes already written.
     values: Vec<u8>,
     written: usize,
 }

@@ -42,7 +42,8 @@ pub(super) struct MetricFamily {
     pub(super) name: &'static str,
     /// The help text, including the unit.
     pub(super) help: &'static str,
-    /// The levels at which the family has series, each with its extra labels.
+    /// The kinds of entity (levels) for which the metric family has series, each with its extra
+    /// labels.
     pub(super) series: &'static [(MetricLevel, &'static str)],
     /// Reads the value from an entity's metrics, given the wall-clock time in milliseconds.
     pub(super) value: fn(&MetricValues, u64) -> MetricNumber,

@@ -26,13 +26,13 @@ pub struct EventLoopHistograms {
 /// Statistics of one shard's log writes (blocks) since startup.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct LogWriteHistograms {
-    /// The time from submitting each block to the log until it was committed, in microseconds.
+    /// The time from submitting each block (one log write) until it was committed, in microseconds.
     pub micros: Histogram,
-    /// Number of records per block.
+    /// Number of records (entries, acknowledgments and other changes) per log write.
     pub records: Histogram,
-    /// Size of each block in bytes, including padding.
+    /// Size of each log write in bytes, including padding.
     pub bytes: Histogram,
-    /// The time since which blocks have been pending without any being committed.
+    /// The time since which log writes have been pending without any being committed.
     pub waiting_since: Option<std::time::Instant>,
 }
 

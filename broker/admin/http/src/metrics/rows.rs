@@ -19,9 +19,10 @@ use vela_engine::name::TopicName;
 /// Minimum page size requested from a core, in items (topics, subscriptions and clients). Pages are
 /// kept small because publishes wait while a core builds a page.
 const PAGE_LEAST: usize = 64;
-/// Adapts the page size to a core's load. A busy core has few, long event loop iterations, and
-/// builds one page in each. A page therefore gets one item for every this many microseconds that
-/// the previous page took to arrive, which is several times the cost of an item.
+/// Adapts the size of a page of metrics to the load of the core that builds it. A busy core has
+/// few, long event loop iterations, and builds one page in each. A page therefore gets one item
+/// (topic, subscription or client) for every this many microseconds that the previous page took to
+/// arrive, which is several times the cost of an item.
 const WAIT_PER_ITEM_US: u128 = 6;
 
 /// The groups of metric series that the settings enable.
@@ -51,7 +52,7 @@ struct CoreMetricRows {
     /// The part of the namespace totals that comes from idle (unloaded) topics, and from topics
     /// whose rows were omitted for lack of memory.
     idle: BTreeMap<String, MetricValues>,
-    /// The core's own counters.
+    /// The core's own traffic counters, which cover all its topics.
     totals: TrafficTotals,
     topics: MetricValueTable,
     subscriptions: MetricValueTable,

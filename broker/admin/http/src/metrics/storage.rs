@@ -13,8 +13,8 @@ const SHARD_FULL: &str = "vela_shard_disk_full";
 const METADATA_FAILED: &str = "vela_metadata_failed";
 const METADATA_ERRORS: &str = "vela_metadata_errors_total";
 
-/// A gauge's name, its help text, and the function that reads its value from a shard's table
-/// statistics.
+/// A gauge's name, its help text, and the function that reads its value from the statistics of a
+/// shard's sorted tables (the files that hold older entries).
 type TableGauge = (&'static str, &'static str, fn(&TableStats) -> u64);
 
 const TABLES: [TableGauge; 4] = [

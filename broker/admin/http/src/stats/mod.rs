@@ -123,8 +123,8 @@ async fn find_peers(
     Ok(peers)
 }
 
-/// Completes stats before they are sent to another broker, by adding the owner broker's name and
-/// the addresses and versions of local clients.
+/// Completes topic stats before they are sent to another broker, by adding the owner broker's name
+/// and the addresses and versions of local clients.
 pub(super) async fn prepare_for_peer(
     cores: &CoreClient,
     stats: &mut TopicStats,

@@ -29,7 +29,8 @@ use vela_engine::name::TopicName;
 /// Maximum number of items in a list of slow transactions, counting each transaction and each of
 /// its topics. The oldest transactions are listed.
 const SLOW_ITEMS: usize = 10_000;
-/// A name counts as one extra item for every this many bytes.
+/// In the limit on a list of slow transactions (`SLOW_ITEMS`), a name counts as one extra item for
+/// every this many bytes.
 const ITEM_BYTES: usize = 256;
 /// Maximum number of a role's transactions that are aborted concurrently.
 const ABORTS: usize = 128;
@@ -182,8 +183,8 @@ async fn internal_stats(api: ApiState, Path(path): Path<PathParams>) -> ApiResul
 /// The topic-side state of open transactions, by topic and transaction id.
 type TransactionsByTopic = BTreeMap<String, BTreeMap<TxnId, JoinedTransaction>>;
 
-/// Fetches the state of these transactions from the topics that they involve. Each topic is queried
-/// once.
+/// Fetches the state of the given transactions from the topics that they involve. Each topic is
+/// queried once.
 async fn parts_of(
     api: &ApiState,
     all: &[ActiveTransaction],

@@ -63,8 +63,8 @@ pub fn export(stored: &JsonDocument) -> JsonDocument {
     }
     all.entry(TOPIC_QUOTAS).or_insert(json!({}));
     all.entry("subscriptionTypesEnabled").or_insert(json!([]));
-    // Omit an unconfirmed cluster list stored by an earlier version, so that it does not take
-    // effect on other clusters either.
+    // Omit a replication cluster list that an earlier release stored without validating it, so that
+    // it does not take effect on other clusters either.
     if !stored.contains_key(CONFIRMED) {
         all.remove(OF_TOPIC);
     }

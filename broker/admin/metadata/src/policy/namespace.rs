@@ -14,8 +14,8 @@ use super::{
 use super::{OFFLOAD, OFFLOAD_BYTES, OFFLOAD_LAG, OFFLOAD_SECONDS, OLD_STRATEGY};
 use crate::JsonDocument;
 
-/// A field hidden from clients that lists the policies that are not enforced until the grace period
-/// ends.
+/// A namespace field, hidden from clients, that lists the policies that are not enforced until the
+/// grace period after an upgrade (`policyGraceMinutes`) ends.
 pub const SUSPENDED: &str = "suspended_policies";
 
 /// The fields of Pulsar's namespace policies that have no row in the policy table.

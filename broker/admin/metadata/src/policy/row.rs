@@ -169,7 +169,7 @@ pub struct PolicyDefinition {
     setting: fn(&Settings) -> Value,
     /// Whether an enabled broker setting overrides the namespace and topic values.
     pub(super) setting_wins: bool,
-    /// Returns whether a normalized value actually sets anything.
+    /// Returns whether a normalized policy value has any effect, rather than meaning "not set".
     pub(super) acts: fn(&Value) -> bool,
 }
 

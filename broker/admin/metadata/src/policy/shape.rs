@@ -39,7 +39,7 @@ pub(super) enum PolicyJsonType {
     /// An object that has more members in Pulsar than those listed. Any credentials among them are
     /// not stored.
     Open(&'static [PolicyJsonMember]),
-    /// A backlog quota, whose limits are treated like `ImportGuardedDisk` values.
+    /// A backlog quota. Its limits can delete data, so they are treated like `Guarded` values.
     Quota,
     /// A value that causes data to be deleted unless it is 0 or false. Earlier versions stored
     /// spellings like `"60"` without enforcing them, so such values have no effect until the policy
@@ -158,8 +158,8 @@ impl PolicyJsonType {
         }))
     }
 
-    /// Returns whether a stored value contains a data-deleting (`ImportGuardedDisk`) part that is not
-    /// enforced because of its non-canonical spelling.
+    /// Returns whether a stored policy value contains a data-deleting (`Guarded`) part that is not
+    /// enforced because of its non-canonical spelling, such as `"60"` for 60.
     pub(super) fn is_dormant(self, value: &Value) -> bool {
         let is_loose = |it: &Value, least| !it.is_i64() && integer(it) >= Some(least);
         match self {

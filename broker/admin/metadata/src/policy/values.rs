@@ -377,16 +377,16 @@ impl PolicyValue for DelayedDelivery {
 pub(super) const BYTES_MEMBER: &str = "managedLedgerOffloadThresholdInBytes";
 pub(super) const SECONDS_MEMBER: &str = "managedLedgerOffloadThresholdInSeconds";
 pub(super) const LAG_MEMBER: &str = "managedLedgerOffloadDeletionLagInMillis";
-/// The JSON shape of the offload policy. Pulsar's other members, which configure a bucket, are
-/// ignored.
+/// The JSON shape of the offload policy. Pulsar's other members, which configure an object store
+/// bucket, are ignored.
 pub(super) const OFFLOAD_SHAPE: PolicyJsonType = Open(&[
     (BYTES_MEMBER, Whole, None),
     (SECONDS_MEMBER, Whole, None),
     (LAG_MEMBER, Whole, None),
 ]);
 
-/// Returns the broker-level offload policy. Errors can be ignored here, because a broker with a
-/// bucket has already validated these settings.
+/// Returns the broker-level offload policy. Errors can be ignored here, because a broker with an
+/// object store has already validated the offload settings.
 pub(super) fn offload_setting(settings: &Settings) -> Value {
     let policy = OffloadPolicy::of(settings).unwrap_or_default();
     json!({ BYTES_MEMBER: policy.bytes, SECONDS_MEMBER: policy.seconds, LAG_MEMBER: policy.lag_ms })

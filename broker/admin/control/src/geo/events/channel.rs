@@ -18,11 +18,12 @@ use vela_log::Position;
 use vela_metadata::JsonDocument;
 
 const SUBSCRIPTION: &str = "__global_policies";
-/// Field in the topic's policy document that marks the topic as consumed by the broker. The
-/// periodic policy scan (survey) uses this field to find namespaces that only receive events.
+/// Field in the `__change_events` topic's policy document that marks the topic as consumed by the
+/// broker. The periodic policy scan uses this field to find namespaces that only receive policy
+/// events.
 const FOLLOWED: &str = "is_followed";
-/// Field in the topic's policy document that says that the topic was created by a version that lets
-/// only admins write to it.
+/// Field in the `__change_events` topic's policy document that says that the topic was created by a
+/// Vela release that lets only admins write to it.
 const GUARDED: &str = "is_guarded";
 
 /// Returns whether `document` holds the policies of a `__change_events` topic that the broker
@@ -36,13 +37,15 @@ pub(crate) fn name(namespace: &str) -> Result<TopicName> {
         .map_err(|_| error::precondition("Namespace name is not valid"))
 }
 
-/// Returns the partitions of the events topic, or the topic itself if it is not partitioned.
+/// Returns the partitions of the `__change_events` topic, or the topic itself if it is not
+/// partitioned.
 pub(crate) async fn parts(control: &ControlPlane, events: &TopicName) -> Result<Vec<TopicName>> {
     let stored = control.store.partitions(events).await?;
     Ok(stored.map_or_else(|| vec![events.clone()], |it| it.names(events)))
 }
 
-/// Wraps `request` so that it addresses the broker's own subscription to the events topic.
+/// Wraps `request` so that it addresses the broker's own subscription to the `__change_events`
+/// topic.
 pub(crate) fn about(request: SubscriptionRequest) -> TopicRequest {
     let name = SUBSCRIPTION.to_owned();
     TopicRequest::Subscription { name, request }
@@ -56,8 +59,8 @@ async fn exists(control: &ControlPlane, events: &TopicName) -> Result<bool> {
     Ok(!matches!(answer, AdminResponse::NoTopic))
 }
 
-/// Creates the events topic if it is missing, with as many partitions as it has on a target
-/// cluster.
+/// Creates the `__change_events` topic if it is missing, with as many partitions as it has on a
+/// target cluster.
 ///
 /// Fails if no target cluster responds, because a topic with the wrong partitioning would never be
 /// replicated.
@@ -138,8 +141,8 @@ pub(crate) async fn follow_listed(control: &ControlPlane, namespace: &str) -> Re
     Ok(())
 }
 
-/// Marks a missing events topic for a later subscription. Deleting the topic also deletes these
-/// marks.
+/// Flags a missing `__change_events` topic in its policy document, so that the broker subscribes
+/// once the topic exists. Deleting the topic also deletes these flags.
 pub(crate) async fn follow_missing(control: &ControlPlane, events: &TopicName) -> Result<()> {
     let document = control.store.document(topic_policies_key(events)).await?;
     match document.is_some_and(|it| it.contains_key(GUARDED)) {
@@ -148,9 +151,9 @@ pub(crate) async fn follow_missing(control: &ControlPlane, events: &TopicName) -
     }
 }
 
-/// Marks the events topic as consumed by the broker, and returns the position to start reading
-/// from. Earlier versions let any producer write to the topic, so existing messages are applied
-/// only if the topic is known to be newer than those versions.
+/// Marks the `__change_events` topic as consumed by the broker, and returns the position to start
+/// reading from. Earlier Vela releases let any producer write to the topic, so existing messages
+/// are applied only if the topic is known to be newer than those releases.
 async fn mark(control: &ControlPlane, events: &TopicName, is_new: bool) -> Result<Position> {
     let key = topic_policies_key(events);
     let before = control
@@ -170,7 +173,7 @@ async fn mark(control: &ControlPlane, events: &TopicName, is_new: bool) -> Resul
         false => Position::LATEST,
     };
     if document != before {
-        // Skip the memory check: a namespace has at most one such document.
+        // Skip the memory check: a namespace has at most one policy document for `__change_events`.
         control
             .store
             .without_memory_check()
@@ -180,7 +183,8 @@ async fn mark(control: &ControlPlane, events: &TopicName, is_new: bool) -> Resul
     Ok(from)
 }
 
-/// Subscribes to the events topic, if it exists. `is_new` says that the topic was just created.
+/// Subscribes to the `__change_events` topic, if it exists. `is_new` says that the topic was just
+/// created.
 pub(crate) async fn follow(control: &ControlPlane, events: &TopicName, is_new: bool) -> Result<()> {
     let _turn = ScopedMetadataLock::of_topic(control, events).await?;
     if control.store.namespace(events.namespace()).await?.is_none() {

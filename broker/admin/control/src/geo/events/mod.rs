@@ -25,18 +25,19 @@ use vela_engine::cost::owner_of;
 use vela_engine::name::TopicName;
 use vela_metadata::JsonDocument;
 
-/// The field of a topic's document that holds the [`GlobalPolicyVersion`] of its global policies.
+/// The field of a topic's policy document that holds the [`GlobalPolicyVersion`] of its global
+/// policies.
 pub(crate) const VERSION: &str = "global_version";
 /// Maximum number of policy events that a namespace sends, and that it applies, in one pass.
 /// Remaining events wait for the next pass.
 pub(crate) const ROUND: usize = 256;
-/// Number of namespaces that are processed concurrently.
+/// Number of namespaces whose policy events are processed concurrently.
 const AT_ONCE: usize = 8;
 
 /// When and where a topic's global policies were last changed.
 #[derive(Default, PartialEq, Serialize, Deserialize)]
 struct GlobalPolicyVersion {
-    /// Milliseconds since the Unix epoch.
+    /// The time of the policy change, in milliseconds since the Unix epoch.
     at_ms: u64,
     cluster: String,
     /// True if the change was made on this cluster and is not yet published to `__change_events`.
@@ -70,7 +71,7 @@ pub(crate) fn is_unsent(document: &JsonDocument) -> bool {
 /// other clusters.
 #[derive(Default)]
 pub(crate) struct GlobalPolicyReplicator {
-    /// Namespaces whose last pass failed. Their failures are already logged.
+    /// Namespaces whose last exchange of policy events failed. Their failures are already logged.
     failing: BTreeSet<String>,
 }
 

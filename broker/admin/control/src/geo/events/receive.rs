@@ -140,7 +140,8 @@ async fn decode(
     payload: &[u8],
 ) -> Result<Value> {
     let (record, _) = {
-        // The schema may be new. Taking the lock brings this broker's metadata replica up to date.
+        // The schema may be new. Taking the metadata lock brings this broker's copy of the cluster
+        // metadata up to date.
         let _changing = control.lock().await?;
         schemas::read_record(&control.store, SchemaId::of(events)).await?
     };

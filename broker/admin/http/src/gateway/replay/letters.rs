@@ -16,8 +16,9 @@ const MEASURE_EVERY: usize = 256;
 /// Lets entries through the flow control gate until the broker runs out of memory, and returns that
 /// error.
 ///
-/// The client holds one window of prefetched entries, one window being sent, and the batch between
-/// them. Which entries those are is unknown here, so the largest entries seen so far are charged.
+/// The replay's internal client holds `window` prefetched entries, `window` entries being sent, and
+/// the batch between them. Which entries those are is unknown here, so the largest entries seen so
+/// far are charged.
 pub(super) async fn admit(link: &GatewayClient, window: usize) -> OutOfMemory {
     let (mut largest, mut held) = (BinaryHeap::new(), None);
     let (mut entries, mut letters, mut bookkeeping) = (0_usize, 0, 0);

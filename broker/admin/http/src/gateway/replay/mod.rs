@@ -30,15 +30,17 @@ use vela_engine::admin::AdminResponse;
 pub(super) const REPLAYS: u64 = 2;
 /// Maximum number of dead letters per request. The next request handles the rest.
 const LETTERS_MAX: u64 = 10_000;
-/// Maximum number of windows per request. Each window takes a round trip, so a request with a small
-/// window handles fewer messages.
+/// Maximum number of windows (groups of dead letters in flight together) per replay request. Each
+/// window takes a round trip, so a request with a small window handles fewer messages.
 const WINDOWS_MAX: u64 = 1000;
 /// Maximum window size: the number of dead letters that are prefetched, and the number that are
 /// sent without a receipt.
 const WINDOW_MAX: u64 = 64;
-/// A window of maximum-size messages may use at most `memoryLimit` divided by this number.
+/// The dead letters that a replay has in flight together (one window) may use at most `memoryLimit`
+/// divided by this number, if each has the maximum message size.
 const WINDOW_DIVISOR: u64 = 16;
-/// A request starts no new window after this many seconds of sending.
+/// After this many seconds of sending, a replay request starts no further group (window) of dead
+/// letters.
 const SENDING_SECONDS: u64 = 5;
 /// Request timeout in seconds, after which the response is 503. The web UI's own timeout is
 /// slightly longer.

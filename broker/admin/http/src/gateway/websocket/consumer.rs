@@ -25,10 +25,11 @@ use vela_client::{Consumer, Error, Message, MessageId};
 /// chunk ids. The socket is closed if it exceeds this limit, or if the broker has no memory for the
 /// bookkeeping.
 const BOOKKEEPING_MAX: usize = 16 << 20;
-/// The bookkeeping memory is measured whenever it may have grown by this many bytes.
+/// The memory for tracking a WebSocket's unacknowledged messages is measured whenever it may have
+/// grown by this many bytes.
 const BOOKKEEPING_STEP: usize = 128 << 10;
-/// Maximum growth of the bookkeeping memory per message, excluding one bit for each message in its
-/// batch.
+/// Maximum growth per message of the memory for tracking unacknowledged messages, excluding one bit
+/// for each message in its batch.
 const BOOKKEEPING_EACH: usize = 256;
 /// Interval at which an idle socket checks whether its client has discarded an incomplete chunked
 /// message.
@@ -39,10 +40,11 @@ pub(super) struct WebSocketConsumer {
     gate: Arc<EntryFlowGate>,
     is_reader: bool,
     credit: Mutex<DeliveryCredit>,
-    /// Notified after each command, which may have returned credit.
+    /// Notified after each command from the WebSocket client, because the command may allow further
+    /// deliveries.
     commanded: Notify,
-    /// The possible growth of the bookkeeping memory since the last measurement, and the charge for
-    /// the measured size.
+    /// For the memory that tracks unacknowledged messages: its possible growth in bytes since the
+    /// last measurement, and the charge for the measured size.
     bookkeeping: Mutex<(usize, Option<vela_limiter::Charge>)>,
     /// True if the socket consumes several topics, so that message ids must include their topic.
     pub(super) several_topics: bool,

@@ -34,7 +34,8 @@ pub(crate) const SEARCHES: usize = 2;
 const PARTITIONS_MAX: usize = 1024;
 /// Maximum number of messages per response. The next request returns the rest.
 const MESSAGES: usize = 50;
-/// Maximum number of messages per response for a bulk query.
+/// Maximum number of messages per response when the web UI reads in bulk, to tail a topic or to
+/// search decoded values.
 const BULK_MESSAGES: usize = 1000;
 /// No further message is added to a response once it has reached this many bytes.
 const RESPONSE_BYTES: usize = 1 << 20;

@@ -15,7 +15,7 @@ const PAYLOAD_BYTES: usize = 1 << 20;
 #[derive(Clone, Copy, Debug)]
 pub(super) struct SearchResumePosition {
     pub(super) position: Position,
-    /// Number of messages of that entry that earlier responses have already returned.
+    /// Number of messages of the entry at `position` that earlier responses have already returned.
     pub(super) taken: usize,
 }
 
