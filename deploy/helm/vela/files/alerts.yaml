@@ -9,7 +9,7 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: "{{ $labels.instance }} does not answer"
+          summary: "{{ $labels.instance }} is not responding"
           description: The broker has not answered Prometheus for a minute. See whether it runs, and what it last logged.
 
       - alert: VelaAbsent
@@ -28,16 +28,16 @@ groups:
           severity: critical
         annotations:
           summary: "{{ $labels.instance }} has started {{ $value }} times in 15 minutes"
-          description: It ends again and again. Its log says why; a control group's memory limit ends it without a word.
+          description: The broker keeps exiting. Its log has the cause, unless it was killed at its cgroup memory limit.
 
       - alert: VelaInvariantBroken
         expr: vela_invariant_broken_total > 0
         labels:
           severity: critical
         annotations:
-          summary: "{{ $labels.instance }} found its own state contradicting itself"
+          summary: "{{ $labels.instance }} has detected a broken internal invariant"
           description: >-
-            This is a fault of Vela. It refuses the request, or stops the part of the log, that is concerned. Report what the
+            This is a bug in Vela. The broker rejects the affected request, or stops the affected part of the log. Report what the
             log says after `broken invariant`. The alert ends when the broker is started again.
 
       - alert: VelaCoreStalled
@@ -46,7 +46,7 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: "Core {{ $labels.core }} of {{ $labels.instance }} stands still"
+          summary: "Core {{ $labels.core }} of {{ $labels.instance }} is stalled"
           description: The clients of this core are not served. The log says what its thread does.
 
       - alert: VelaOperationStalled
@@ -63,7 +63,7 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: "Shard {{ $labels.shard }} of {{ $labels.instance }} takes no writes"
+          summary: "Shard {{ $labels.shard }} of {{ $labels.instance }} rejects writes"
           description: Its topics refuse messages. The broker's log and /admin/v2/brokers/health say why, and what to do.
 
       - alert: VelaMetadataFailed
@@ -72,7 +72,7 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: "The metadata store of {{ $labels.instance }} takes no writes"
+          summary: "The metadata store of {{ $labels.instance }} rejects writes"
           description: Namespaces, policies and schemas cannot be changed, and publishes will stop. The log names the error.
 
       - alert: VelaDiskErrors
@@ -82,7 +82,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "{{ $labels.instance }} had errors in reading its log or in using its metadata"
+          summary: "{{ $labels.instance }} had log read errors or metadata store errors"
           description: The broker tries again by itself. Check the device; the broker's log names the file and the error.
 
       - alert: VelaDamagedEntries
@@ -90,7 +90,7 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: "{{ $labels.instance }} has found stored entries that are damaged"
+          summary: "{{ $labels.instance }} has found damaged entries in storage"
           description: >-
             A subscription stops at a damaged entry; the log names topic and position. Give it up with the call that
             `vela why` names, or run `vela check` and `vela repair`. The alert ends when the broker is restarted.
@@ -110,7 +110,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "{{ $labels.instance }} has {{ $value | humanize1024 }}B left for messages"
+          summary: "{{ $labels.instance }} has {{ $value | humanize1024 }}B of disk space left for messages"
           description: Less than a tenth of the volume is left before publishes are refused.
 
       - alert: VelaPublishesRefused
@@ -121,7 +121,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "{{ $labels.instance }} refuses {{ $value | humanize }} publishes or producers a second"
+          summary: "{{ $labels.instance }} rejects {{ $value | humanize }} publishes or producers per second"
           description: Producers are told the cause, such as a full disk, which the log names too.
 
       - alert: VelaMemoryFull
@@ -132,7 +132,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "{{ $labels.instance }} refuses requests for lack of memory"
+          summary: "{{ $labels.instance }} rejects requests because its memory is full"
           description: Run `vela why --memory`. Delete what is unused, or give the broker more memory.
 
       - alert: VelaBufferMemoryShort
@@ -152,9 +152,9 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "{{ $labels.instance }} does not read {{ $value }} connections, for want of memory"
+          summary: "{{ $labels.instance }} throttles {{ $value }} connections because memory is low"
           description: >-
-            Producers send more than is stored. Raise maxMessagePublishBufferSizeInMB, or see whether the disk is slow.
+            Producers send faster than the broker stores. Raise maxMessagePublishBufferSizeInMB, or see whether the disk is slow.
 
       - alert: VelaCertificateExpiresSoon
         # Shorten the time if your certificates are renewed later than 7 days before they expire.
@@ -179,7 +179,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "{{ $labels.instance }} reports settings that are probably a mistake"
+          summary: "{{ $labels.instance }} is probably misconfigured"
           description: It has joined no cluster, its backup is off, or the brokers of its cluster disagree. `vela why` says which.
 
       - alert: VelaBackupBehind
@@ -196,7 +196,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "The bucket of {{ $labels.instance }} has given wrong bytes"
+          summary: "The bucket of {{ $labels.instance }} has returned corrupt data"
           description: None reached a consumer. Run `vela check --storage-url` to see whether the backup is damaged.
 
       - alert: VelaBucketLosesObjects
@@ -235,7 +235,7 @@ groups:
           severity: critical
         annotations:
           summary: "{{ $labels.instance }} sees {{ $value }} shards that no broker serves"
-          description: Their topics are stopped. A take-over needs the metadata store and the bucket; `vela why` gives the cause.
+          description: Their topics are stopped. A takeover needs the metadata store and the bucket; `vela why` gives the cause.
 
       - alert: VelaClusterJournalFailing
         expr: vela_cluster_journal_failing == 1 or vela_cluster_journal_wait_seconds > 10
@@ -246,14 +246,14 @@ groups:
           summary: "{{ $labels.instance }} cannot write its journal"
           description: Its producers get no receipts. Check the bucket; `vela why` has the error.
 
-      # A fail-over is shorter, and a high rate is no fault.
+      # A failover is shorter, and a high rate is no fault.
       - alert: VelaJournalStoreAvoided
         expr: max without (reason) (vela_journal_store_avoided{reason!="rate"}) == 1
         for: 5m
         labels:
           severity: warning
         annotations:
-          summary: "{{ $labels.instance }} writes its journal to the bucket, not to the store of journalUrl"
+          summary: "{{ $labels.instance }} writes its journal to the bucket instead of journalUrl"
           description: Nothing is lost, but publishes take longer and cost more. `vela why` gives the cause.
 
       - alert: VelaJournalStoreFlapping
@@ -262,7 +262,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "{{ $labels.instance }} keeps switching its journal between its stores"
+          summary: "{{ $labels.instance }} keeps switching its journal between journalUrl and the bucket"
           description: The database stalls, or the rate is near journalDatabaseMaxByteRate. The log has the causes.
 
       # Remove this alert if your service replicates the disk instead.
@@ -273,7 +273,7 @@ groups:
           severity: warning
         annotations:
           summary: "The database of {{ $labels.instance }} has no synchronous standby"
-          description: A fail-over can lose messages that had a receipt. Set synchronous_standby_names.
+          description: A failover can lose messages that had a receipt. Set synchronous_standby_names.
 
       - alert: VelaJournalTableGrowing
         expr: vela_journal_database_table_bytes > 2^30 and delta(vela_journal_database_table_bytes[10m]) > 2^24
@@ -281,8 +281,8 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "The table of the journals of {{ $labels.instance }} keeps growing"
-          description: An open transaction, as of a dump, keeps its deleted rows, or uploads to the bucket fail.
+          summary: "The PostgreSQL journal table of {{ $labels.instance }} keeps growing"
+          description: An open transaction, such as a dump, blocks vacuuming, or uploads to the bucket fail.
 
       - alert: VelaClusterUploadsFailing
         expr: vela_cluster_upload_failing == 1
@@ -309,7 +309,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "Clients have been stopped for 15 minutes: {{ $labels.reason }}"
+          summary: "Clients have been blocked for 15 minutes: {{ $labels.reason }}"
           description: Run `vela why`, which names them and the remedy.
 
       - alert: VelaSubscriptionBlocked
@@ -318,7 +318,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "{{ $labels.subscription }} of {{ $labels.topic }} gets no more messages"
+          summary: "{{ $labels.subscription }} of {{ $labels.topic }} is blocked by unacknowledged messages"
           description: It has too many unacknowledged messages. Run `vela why`, and see why its consumers do not acknowledge.
 
       # Raise the age if your transactions are meant to last longer, as Flink's do with rare checkpoints.
@@ -328,7 +328,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "{{ $labels.instance }} has a transaction that is open for {{ $value | humanizeDuration }}"
+          summary: "{{ $labels.instance }} has a transaction that has been open for {{ $value | humanizeDuration }}"
           description: The consumers of its topics get nothing until it ends. `vela why` names it, and says how to abort it.
 
       - alert: VelaReplicationStopped
@@ -338,9 +338,9 @@ groups:
           severity: critical
         annotations:
           summary: "{{ $labels.instance }} cannot replicate {{ $value }} topics to {{ $labels.remote_cluster }}"
-          description: Their backlog grows, and a fail-over would miss it. `vela why` has the cause, and names a refused entry.
+          description: Their backlog grows, and a failover would miss it. `vela why` has the cause, and names a refused entry.
 
-      # Set the age to what a fail-over may lose.
+      # Set the age to what a failover may lose.
       - alert: VelaReplicationBehind
         expr: max by (job, instance, remote_cluster) (pulsar_replication_delay_in_seconds) > 60
         for: 10m
@@ -348,7 +348,7 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $labels.remote_cluster }} is {{ $value | humanizeDuration }} behind {{ $labels.instance }}"
-          description: A fail-over would miss the messages of that time. Run `vela why` on both sides, and check the bandwidth.
+          description: A failover would miss the messages of that time. Run `vela why` on both sides, and check the bandwidth.
 
       - alert: VelaReplicationUnconfirmed
         expr: max by (job) (vela_replication_unconfirmed_lists) > 0
@@ -356,7 +356,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "{{ $value }} namespaces or topics name other clusters, and are not replicated"
+          summary: "{{ $value }} namespaces or topics list replication clusters, but are not replicated"
           description: Their stored lists have no effect. `vela why` names them; set each again, with or without the other clusters.
 
       - alert: VelaProtocolErrors
@@ -365,5 +365,5 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "{{ $labels.instance }} closes connections because of what they send"
-          description: Something that is no Pulsar client uses the binary port. The log names its address.
+          summary: "{{ $labels.instance }} closes connections because of protocol errors"
+          description: A program that is not a Pulsar client uses the binary port. The log names its address.
