@@ -25,7 +25,7 @@ use crate::{World, WorldConfig};
 struct CoreClusterLink {
     broker: usize,
     core: CoreId,
-    /// The cluster maps that have not been delivered to the core yet.
+    /// The cluster maps (members and shard owners) that have not been delivered to the core yet.
     maps: VecDeque<Arc<ClusterMap>>,
     fetch: Receiver<AdminResponse>,
     calls: Vec<PeerCall>,

@@ -70,7 +70,7 @@ impl SimulatedObjectStore {
         })
     }
 
-    /// See [`Bucket::open`].
+    /// Opens the simulated store at `url`. See [`Bucket::open`].
     pub fn open(self: &Rc<Self>, url: &str) -> Rc<Self> {
         let storage = self
             .storage
@@ -200,7 +200,7 @@ pub struct BucketNetworkPath {
     pub loses_uploads: Cell<bool>,
     /// The number of uploads that have started.
     pub uploads: Cell<u64>,
-    /// The time at which the link will have sent all queued bytes.
+    /// The time at which the simulated network link will have sent all queued bytes.
     free_ms: Cell<u64>,
 }
 

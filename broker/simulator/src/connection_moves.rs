@@ -1,4 +1,4 @@
-//! Connections that move between cores: when a test says so, or at random.
+//! Moves simulated client connections between cores, on a test's request or at random.
 
 use vela_engine::{ConnId, CoreEngine as _, CoreId, SessionMovePayload};
 

@@ -1,4 +1,5 @@
-//! The real control plane on a single [`World`].
+//! Runs the real control plane, which executes admin calls, on a single simulated broker
+//! ([`World`]).
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex};

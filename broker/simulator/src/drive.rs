@@ -91,8 +91,8 @@ impl World {
             SimulationStep::Metadata => self.answer_metadata(),
             SimulationStep::Notice(core) => self.deliver_changes(core, 1),
         }
-        // Moving a connection triggers neither of these steps, so the simulation still becomes
-        // idle.
+        // Move connections only after socket reads and log writes. A move triggers neither kind of
+        // step, so the simulation still becomes idle.
         if matches!(step, SimulationStep::Read(_) | SimulationStep::Write(_)) {
             self.move_at_random();
         }
@@ -117,7 +117,8 @@ impl World {
     /// Lets time pass if a block may be waiting for the interval of [`WorldConfig::write_pace`](crate::WorldConfig::write_pace).
     fn outwait_write_interval(&mut self) -> bool {
         let interval = self.config.write_pace.1;
-        // Include the current time, because another timer that is due now hides the block's timer.
+        // Include the current time, because another timer that is due now hides the timer of the
+        // log block that is waiting to be written.
         let soon = self.now.ms..=self.now.ms + interval;
         let writing = self.cores.iter().filter(|it| !it.engine.is_quiet());
         let wakeups = writing.filter_map(|it| it.engine.next_wakeup());
@@ -174,7 +175,8 @@ impl World {
         }
     }
 
-    /// Hands decoded frames to the session while it takes them. The remaining frames are compacted.
+    /// Hands decoded frames to the connection's session in the engine for as long as it accepts
+    /// them. The remaining frames are compacted.
     fn hand_frames(&mut self, peer: ConnectionHandle) {
         let accounting: Arc<dyn Accounting> = self.retained.clone();
         let now = self.now;

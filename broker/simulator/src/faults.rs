@@ -1,4 +1,4 @@
-//! Faults that are planted to check that the tests find them.
+//! Deliberate bugs that the simulator injects to check that the tests detect them.
 
 use vela_engine::{EngineMessage, SessionMessage, TopicCommand};
 
@@ -9,7 +9,7 @@ use super::World;
 pub enum PlantedFault {
     #[default]
     None,
-    /// Blocks are reported as committed when they are submitted, not when they are written.
+    /// Log blocks are reported as committed when they are submitted, not when they are written.
     ReceiptBeforeSync,
     /// Every second `Release` message between cores is lost.
     DropRelease,
@@ -27,7 +27,7 @@ pub enum PlantedFault {
     DoubleWritten,
     /// Every third `Release` message between cores is delivered twice.
     DoubleRelease,
-    /// One frame in sixty-four is never freed.
+    /// One received frame in sixty-four is never freed.
     LeakRoot,
     /// Occasionally two adjacent messages from one core to another are swapped.
     ReorderMail,

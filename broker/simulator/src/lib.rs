@@ -102,7 +102,8 @@ pub struct WorldConfig {
     /// The configuration of each shard's log. Its `budget_bytes` is also used as the engine's
     /// `log_budget`.
     pub shard: ShardConfig,
-    /// The window and the interval of [`Engine::pace_writes`].
+    /// The bytes of log writes that may be in flight, and the write interval in milliseconds, as
+    /// passed to [`Engine::pace_writes`].
     pub write_pace: (usize, u64),
     pub wal: MemoryWalOptions,
     /// Selects which topics are packed (kept in compact idle form) when the broker starts.
@@ -173,7 +174,8 @@ pub struct SimulatedConnection {
     /// Bytes that the client has sent and the broker has not read.
     to_broker: BytesMut,
     decoder: FrameDecoder,
-    /// Decoded frames that are queued because the session was not accepting any.
+    /// Decoded frames that are queued because the engine was not accepting any from this
+    /// connection.
     frames: VecDeque<Frame>,
     from_broker: FrameDecoder,
     /// Frames that the client has received and the test has not taken.
@@ -184,9 +186,9 @@ pub struct SimulatedConnection {
     dirty: bool,
     close_asked: bool,
     /// Whether reading from the socket is paused. As in the real runtime, this is checked again
-    /// when the session resumes.
+    /// when the engine resumes the connection.
     asleep: bool,
-    /// Decoded frames are queued until the session resumes.
+    /// Whether decoded frames stay queued until the engine resumes the connection.
     left_over: bool,
     /// Whether the connection is registered with the engine.
     pub open: bool,
@@ -207,7 +209,7 @@ struct SimulatedCore {
 pub enum SimulationStep {
     /// The broker reads a socket.
     Read(ConnectionHandle),
-    /// Queued frames are handed to their session.
+    /// A connection's queued frames are handed to the engine.
     Frames(ConnectionHandle),
     /// A core finishes an event loop iteration.
     Turn(CoreId),
@@ -217,15 +219,17 @@ pub enum SimulationStep {
     Output(ConnectionHandle),
     /// A connection is closed at the engine's request.
     Close(ConnectionHandle),
-    /// The oldest pending write of a shard completes.
+    /// The oldest pending log write of a shard completes.
     Write(u32),
-    /// A later write of a shard completes before the oldest one.
+    /// A later log write of a shard completes before the oldest one.
     WriteYounger(u32),
-    /// The oldest pending read of a shard completes.
+    /// The oldest pending log read of a shard completes.
     ReadBack(u32),
-    /// A shard's sort job, which builds a table from the log, performs one I/O call or completes.
+    /// A shard's background sort job, which builds a sorted table from the log, performs one I/O
+    /// call or completes.
     Sort(u32),
-    /// A shard's merge or count job performs one I/O call or completes.
+    /// A shard's background job that merges sorted tables or counts their live bytes performs one
+    /// I/O call or completes.
     Merge(u32),
     /// A shard's checkpoint becomes durable.
     Checkpoint(u32),
@@ -403,7 +407,7 @@ impl World {
         self.conns[peer.0].to_broker.len()
     }
 
-    /// Decoded frames that wait for a session.
+    /// Returns the number of a connection's decoded frames that the engine has not accepted yet.
     pub fn waiting_frames(&self, peer: ConnectionHandle) -> usize {
         self.conns[peer.0].frames.len()
     }
@@ -535,7 +539,7 @@ impl World {
         self.retained.bytes()
     }
 
-    /// Blocks of a shard that are submitted and not written.
+    /// Returns the number of a shard's log blocks that are submitted and not written.
     pub fn log_queue(&self, shard: u32) -> usize {
         self.wal(shard).pending_writes().len()
     }
@@ -552,7 +556,7 @@ impl World {
         (route.core, route.shard)
     }
 
-    /// The first of `base-0`, `base-1`, … that lives on `core`.
+    /// Returns the first of the topics `base-0`, `base-1`, … that `core` serves.
     pub fn topic_on(&self, core: CoreId, base: &str) -> String {
         (0..)
             .map(|i| format!("persistent://public/default/{base}-{i}"))

@@ -44,10 +44,10 @@ impl MetadataTransport for WorldMetadataChannel {
 pub(super) struct SimulatedMetadataStore {
     /// The value and version of each key.
     entries: BTreeMap<String, (Bytes, u64)>,
-    /// The newest version. No version is used twice.
+    /// The newest version of any metadata key. No version is used twice.
     revision: u64,
     pub(super) requests: VecDeque<(CoreId, MetadataStoreRequest)>,
-    /// Changes in transit, by core.
+    /// The metadata changes in transit to each core.
     changes: Vec<VecDeque<MetadataNotification>>,
 }
 

@@ -47,15 +47,15 @@ impl Default for World {
 }
 
 impl World {
-    /// A world whose settings differ from the defaults by `change`.
+    /// Creates a simulated broker whose settings differ from the defaults by `change`.
     pub fn with_settings(change: impl FnOnce(&mut Settings)) -> World {
         let mut config = WorldConfig::default();
         change(&mut config.settings);
         World::new(config)
     }
 
-    /// Returns the world together with the name of a topic on core `home` and a client connected to
-    /// core 0.
+    /// Returns the simulated broker together with the name of a topic on core `home` and a client
+    /// connected to core 0.
     pub fn with_client(mut self, home: CoreId) -> (World, String, ScriptedClient) {
         let topic = self.topic_on(home, "t");
         let client = ScriptedClient::connect(&mut self, 0);
@@ -101,7 +101,7 @@ impl World {
         panic!("the world does not become idle");
     }
 
-    /// Applies the first possible step, `count` times at most.
+    /// Applies the first possible simulation step, `count` times at most.
     pub fn run_steps(&mut self, count: u64) {
         for _ in 0..count {
             if let Some(step) = self.steps().first() {
@@ -110,7 +110,8 @@ impl World {
         }
     }
 
-    /// Applies one of the possible steps in full, if there is one.
+    /// Applies one of the possible simulation steps at random, without a limit on its bytes, if
+    /// there is one.
     pub fn random_step(&mut self, rng: &mut Rng) {
         if let Some(step) = rng.pick(&self.steps()) {
             self.apply(step, usize::MAX);

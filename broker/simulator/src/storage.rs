@@ -18,7 +18,7 @@ use vela_test_support::memory::{BackgroundWorkKind, MemoryWal, MemoryWalOptions}
 use super::replay::LogReplayChecker;
 use super::{PlantedFault, SimulationStep, World, WorldConfig};
 
-/// The simulator's side of a shard's log.
+/// A shard's in-memory log as the simulator controls it.
 pub(super) struct SimulatedShardLog {
     pub(super) wal: MemoryWal,
     state: Rc<ObservedWalState>,
@@ -27,7 +27,7 @@ pub(super) struct SimulatedShardLog {
     moving: Option<(CoreId, MovingShard<SimulatedWal>)>,
 }
 
-/// The state that the simulator observes from the driver's calls on a log.
+/// The state that the simulator observes from the storage driver's calls on a shard's log.
 #[derive(Default)]
 struct ObservedWalState {
     reads: Cell<usize>,
@@ -63,7 +63,7 @@ pub(super) fn wal_options(config: &WorldConfig) -> MemoryWalOptions {
     }
 }
 
-/// The driver's side of a shard's log.
+/// A shard's in-memory log as the storage driver uses it.
 pub(super) struct SimulatedWal {
     wal: MemoryWal,
     state: Rc<ObservedWalState>,

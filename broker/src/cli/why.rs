@@ -179,8 +179,8 @@ fn broker(broker: &Value) -> Option<String> {
     Some(printable(&format!("{name} (shards: {shards}{states})")))
 }
 
-/// Formats the current location of the journal of a broker with a `journalUrl`. If the journal is
-/// in the bucket, a separate finding gives the reason.
+/// Formats where a broker with a `journalUrl` currently writes its journal (write-ahead log). If
+/// the journal is in the bucket, a separate finding gives the reason.
 fn journal(journal: &Value) -> Option<String> {
     let (broker, url) = (
         journal.get("broker")?.as_str()?,

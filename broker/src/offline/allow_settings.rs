@@ -12,8 +12,8 @@ use vela_system::wall_ms;
 use super::migrate::of_command;
 use super::reshard::{inspect_directory, inspect_metadata, open_directory, open_metadata};
 
-/// Adds the allowance to the settings record of the cluster or data directory that a broker with
-/// these settings would use.
+/// Stores the operator's confirmation of weaker settings in the settings record of the cluster or
+/// data directory that a broker with these settings would use.
 pub(crate) fn allow_settings(
     settings: &Settings,
     allowance: &Allowance,

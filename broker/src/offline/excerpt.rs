@@ -19,8 +19,8 @@ use vela_security::authentication::bootstrap;
 
 type ExcerptResult<T> = Result<T, Box<dyn Error>>;
 
-/// The private broker's settings: only this process can authenticate, nothing is replicated, and no
-/// message expires.
+/// The settings of the temporary in-process broker that serves the restored topics: only this
+/// process can authenticate, nothing is replicated, and no message expires.
 const PRIVATE: [(&str, &str); 18] = [
     ("bindAddress", "127.0.0.1"),
     ("brokerServicePort", "0"),
@@ -41,7 +41,8 @@ const PRIVATE: [(&str, &str); 18] = [
     ("subscriptionExpiryCheckIntervalInMinutes", "365d"),
     ("allowAutoTopicCreation", "false"),
 ];
-/// The settings that the private broker inherits from the operator's configuration.
+/// The settings that the temporary in-process broker of `vela undelete` inherits from the
+/// operator's configuration.
 const INHERITED: [&str; 4] = ["clusterName", "maxMessageSize", "memoryLimit", "ioUring"];
 
 /// The topics selected from one restore point.
@@ -92,8 +93,8 @@ impl RestorePointExcerpt {
         let filling = CopyTargetDir::lock(Path::new(&settings.data_dir))?;
         let mut source = open_point(operator, selection.wall_ms)?;
         let cluster = Table::Cluster.key(&settings.cluster_name);
-        // Keep only the system keys. In particular, drop the settings and any unfinished operations
-        // (intents), which would resume the deletion.
+        // Keep only the system's metadata keys. In particular, drop the settings and the records of
+        // unfinished admin operations, which would resume the topic's deletion.
         let system = [
             Table::Tenant.key("pulsar"),
             Table::Namespace.key("pulsar/system"),

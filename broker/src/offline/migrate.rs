@@ -133,8 +133,8 @@ fn split_schemas(
     for (key, mut value) in keys {
         let record =
             SchemaId::from_key(&key).and_then(|id| SchemaRecord::read(id, value.clone()).ok());
-        // No record in the new cluster has key version 1, so version keys derived from 1 cannot
-        // collide.
+        // No schema record in the new cluster has metadata version 1, so the per-schema-version
+        // keys that are derived from 1 cannot collide with later ones.
         let change = record.map(|it| it.change(it.versions(), 1, format));
         if let Some(change) = change.filter(|it| !it.copies.is_empty()) {
             all.extend(change.copies);

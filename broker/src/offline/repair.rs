@@ -126,7 +126,7 @@ pub(crate) fn examine_with(
         }
     }
     // A later shard may have revealed that the metadata store is older than the logs, so read the
-    // earlier shards again for their keys.
+    // earlier shards again for the metadata keys that their topics imply.
     if examined.metadata.is_incomplete() {
         for shard in without_keys {
             examined.metadata.learn_keys(&check(shard)?)?;
@@ -226,8 +226,8 @@ impl Examined {
             preserve_in_folder(&path.join("format"), &aside)?;
         }
         self.data.store_format()?;
-        // Repair the metadata store first, so that no log ever has an epoch that the store has not
-        // assigned.
+        // Repair the metadata store first, so that no shard's log ever has a writer epoch that the
+        // metadata store has not assigned.
         let epoch = self.metadata.repair(shards, &aside)?;
         for (shard, checked) in self.damaged {
             let aside = shard_dir(&aside, shard);

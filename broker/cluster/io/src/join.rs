@@ -23,7 +23,7 @@ const PAUSE: Duration = Duration::from_millis(500);
 pub(crate) struct ClusterBuckets {
     /// The bucket that stores the shards' files.
     pub(crate) storage: BucketClient<BucketOrDatabase>,
-    /// The bucket that stores the journals.
+    /// The bucket that stores the brokers' journals (write-ahead logs).
     pub(crate) journal: BucketClient<BucketOrDatabase>,
     /// The URL of the journal bucket, or empty if the journals are in the storage bucket.
     pub(crate) journal_url: String,

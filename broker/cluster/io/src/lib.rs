@@ -1,8 +1,9 @@
 //! The I/O layer for `vela-cluster`: the broker threads that access the metadata store and the
 //! buckets.
 //!
-//! One thread runs only the cluster node, so journal writes and lease renewals never wait for
-//! CPU-heavy work. Separate threads read the shards' files, and upload, sort and merge them.
+//! One thread runs only the cluster node (the broker's cluster membership), so journal writes and
+//! lease renewals never wait for CPU-heavy work. Separate threads read the shards' files, and
+//! upload, sort and merge them.
 //!
 //! This crate is internal: any release may change its API.
 

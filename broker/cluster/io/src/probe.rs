@@ -22,7 +22,8 @@ const PAUSE: Duration = Duration::from_millis(200);
 const RECONNECT: Duration = Duration::from_millis(5);
 /// Delay before the second attempt, after the first refused connection.
 const SECOND_TRY: Duration = Duration::from_millis(50);
-/// Connections that repeatedly close sooner than this are followed by the longer delay, `PAUSE`.
+/// If probe connections repeatedly close sooner than this, the reconnect waits for `PAUSE` instead
+/// of `RECONNECT`.
 const SHORT: Duration = Duration::from_secs(1);
 /// Timeout after which a connection attempt restarts, because the host name may resolve to another
 /// address by then.
@@ -47,7 +48,8 @@ type ReachabilityCallback = Arc<dyn Fn(BrokerId, PeerReachability) + Send + Sync
 /// exits.
 pub struct PeerProbes {
     report: ReachabilityCallback,
-    /// The probe task of each broker, and whether that broker has ever responded to a call.
+    /// The probe task of each broker, and whether that broker has ever responded to a
+    /// broker-to-broker call.
     tasks: RefCell<BTreeMap<BrokerId, (AbortHandle, bool)>>,
 }
 
@@ -77,7 +79,8 @@ impl PeerProbes {
         }
     }
 
-    /// Records that a broker has responded to a call. The broker may have left the cluster since.
+    /// Records that a broker has responded to a broker-to-broker call. The broker may have left the
+    /// cluster since.
     pub fn note_called(&self, id: BrokerId) {
         if let Some((_, has_answered)) = self.tasks.borrow_mut().get_mut(&id) {
             *has_answered = true;

@@ -59,7 +59,8 @@ pub fn check_restore(
         let fresh = founding(settings, &buckets, Vec::new())?.record;
         let request = completed(request, settings, fresh);
         let files = BucketShardFiles::new(buckets.storage.0, 0);
-        // A restore initializes the metadata store before it writes to a bucket, and the snapshot stops it there.
+        // A restore initializes the metadata store before it writes to a bucket, so the read-only
+        // snapshot of the metadata store stops the dry run before any write.
         snapshot.until_first_change(
             restore::restore(&snapshot, &files, &buckets.journal, &request).await,
         )?;

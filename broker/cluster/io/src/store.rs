@@ -24,13 +24,14 @@ enum StoreBackend {
     Database(Rc<JournalDatabase>),
 }
 
-/// State shared by a store and all stores that were opened through it.
+/// State shared by a bucket or database handle and all handles that were opened through it.
 struct SharedStoreClients {
     settings: Settings,
     /// The databases of `journalUrl` and `metadataStoreUrl`, with their passwords.
     own: Option<PostgresConnectOptions>,
     of_metadata: Option<PostgresConnectOptions>,
-    /// See [`JournalDatabase::for_inspection`].
+    /// Whether databases are opened for reading even if they cannot commit writes. See
+    /// [`JournalDatabase::for_inspection`].
     only_inspects: Cell<bool>,
     creates_tables: Cell<bool>,
     report: BucketStatusHandle,
@@ -46,8 +47,8 @@ pub(crate) fn locate(setting: &str, url: &str) -> Result<PostgresConnectOptions,
         .map_err(|cause| ObjectStoreError::Refused(format!("{setting} cannot be used: {cause}")))
 }
 
-/// Returns `journalUrl` in its recorded form if it is a bucket other than `storageUrl`, and an
-/// empty string otherwise.
+/// Returns `journalUrl` in the form that the cluster record stores if it is a bucket other than
+/// `storageUrl`, and an empty string otherwise.
 pub(crate) fn journal_bucket_url(settings: &Settings) -> Result<String, ObjectStoreError> {
     let url = |text| {
         vela_object_store_io::connect_journal(settings, text).map(|it| it.0.report().status().url)
@@ -114,7 +115,8 @@ impl BucketOrDatabase {
         self.shared.only_inspects.set(true);
     }
 
-    /// Lets the databases that are opened from now on create a missing table. A restore and a repair need the table for their fences.
+    /// Lets the databases that are opened from now on create the journal's SQL table if it is
+    /// missing. A restore and a repair need that table to fence journals.
     pub(crate) fn create_missing_tables(&self) {
         self.shared.creates_tables.set(true);
     }
@@ -155,10 +157,11 @@ impl BucketOrDatabase {
 }
 
 impl SharedStoreClients {
+    /// Returns the configured address of a journal database that was recorded under another `url`.
     /// See [`Bucket::relocated`].
     fn relocated(&self, url: &str) -> Option<String> {
         let own = self.own.as_ref().or(self.of_metadata.as_ref())?;
-        // Opening a URL that cannot be parsed reports the error.
+        // A parse error can be ignored here, because it is reported when the URL is opened.
         let recorded =
             PostgresConnectOptions::recorded(url, |name| std::env::var(name).ok()).ok()?;
         let moved = recorded.moved_to(own).to_string();

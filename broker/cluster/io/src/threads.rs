@@ -25,9 +25,9 @@ const DETOUR_TIMEOUT_MS: u64 = 500;
 pub struct ReadCacheSizes {
     /// Cache size in bytes of each thread that reads for consumers.
     pub reads: usize,
-    /// Cache size in bytes of each thread that runs sorts and merges.
+    /// Cache size in bytes of each thread that runs background sort jobs and table merges.
     pub jobs: usize,
-    /// The number of threads of each of the two kinds.
+    /// The number of threads that read for consumers, and also the number that run background jobs.
     pub threads: usize,
 }
 
@@ -98,8 +98,8 @@ fn detour(settings: &Settings, url: String) -> FastStoreConfig {
     }
 }
 
-/// Returns the URL of the journal's bucket, and the configuration of its fast store (detour), if
-/// any.
+/// Returns the URL of the journal's bucket, and the configuration of the faster store (such as
+/// PostgreSQL) that the journal prefers, if any.
 fn route(
     settings: &Settings,
     storage: &BucketOrDatabase,
@@ -107,7 +107,7 @@ fn route(
 ) -> Result<(String, Option<FastStoreConfig>), ObjectStoreError> {
     match storage.journal_url(record.id)? {
         // Only the journal bucket that the cluster was created with stores complete journals. Any
-        // other store is used as a fast store (detour).
+        // other store is used as a fast store, with the storage bucket as the fallback.
         url if url.is_empty() || url == record.journal_url => Ok((url, None)),
         url => {
             tokio::task::spawn_local(storage.open(&url)?.keep_tending());
@@ -148,8 +148,8 @@ pub fn start(
         Ok::<_, String>(all)
     };
     let reads = lanes("vela-reads", caches.reads, true)?;
-    // Publishes can wait for upload rounds, so the upload threads keep the same priority as the
-    // core threads.
+    // Publishes can wait for the periodic upload of log segments, so the upload threads keep the
+    // same priority as the core threads.
     let writes = lanes("vela-uploads", caches.jobs, false)?;
     let (settings, record, report) = (settings.clone(), record.clone(), report.clone());
     spawn("vela-journal", move || {

@@ -121,11 +121,11 @@ pub struct ClusterRecord {
     /// a database URL.
     #[prost(string, tag = 6)]
     pub journal_url: String,
-    /// The restore generation, which increases with each in-place restore.
+    /// The restore generation: a counter that increases with each in-place `vela restore`.
     #[prost(uint64, tag = 7)]
     pub generation: u64,
-    /// The format before `vela upgrade`, which brokers keep writing until two restore points have the new format. 0 if
-    /// no upgrade is in progress.
+    /// The storage format before `vela upgrade`, which brokers keep writing until two restore points have the new format. 0 if no upgrade
+    /// is in progress.
     #[prost(uint32, tag = 8)]
     pub earlier_format: u32,
 }
@@ -186,30 +186,30 @@ pub struct JournalRecord {
     /// The broker's name.
     #[prost(string, tag = 1)]
     pub name: String,
-    /// The number of the first journal object that a takeover needs. Only earlier objects are deleted.
+    /// The number of the first journal object that is needed to take over this broker's shards. Only earlier objects are deleted.
     #[prost(uint64, tag = 2)]
     pub first: u64,
-    /// Whether a takeover has begun. The broker can then no longer register or change `first`.
+    /// Whether another broker has begun to take over this journal. The journal's broker can then no longer register or change `first`.
     #[prost(bool, tag = 3)]
     pub taken: bool,
-    /// The highest format that the broker supports. 0 means format 1.
+    /// The highest storage format that the broker supports. 0 means format 1.
     #[prost(uint32, tag = 4)]
     pub format: u32,
-    /// All journal objects below this number were committed at the end of the last upload round.
+    /// All journal objects below this number were committed at the end of the broker's last upload of log segments (upload round).
     #[prost(uint64, tag = 5)]
     pub committed: u64,
     /// The manifests of the broker's shards as of journal object `committed`, sorted by shard.
     #[prost(message, repeated, tag = 6)]
     pub manifests: Vec<ShardManifest>,
-    /// Whether the broker keeps all files that its manifests in the metadata store need. True if the broker knew that
-    /// the cluster has format 2 when it registered, or when its last upload round began.
+    /// Whether the broker keeps all files that its shard manifests in the metadata store need. True if the broker knew that the cluster has
+    /// storage format 2 when it registered, or when it last began to upload log segments.
     #[prost(bool, tag = 7)]
     pub keeps_files: bool,
     /// Whether the journal is in `storageUrl`, regardless of [`ClusterRecord::journal_url`].
     #[prost(bool, tag = 8)]
     pub in_storage: bool,
-    /// The URL of the fast store (detour) that the broker is configured to write its journal to. Only the journal
-    /// itself records whether the broker has used that store.
+    /// The URL of the faster store, such as PostgreSQL, that the broker is configured to write its journal to. Only the journal itself
+    /// records whether the broker has used that store.
     #[prost(string, tag = 9)]
     pub detour_url: String,
     /// Whether a restore kept this journal for a later repair. The revisions and metadata in such a journal refer to
@@ -244,15 +244,15 @@ pub struct ShardRecord {
     /// The broker that the shard is being moved to, or 0 if no move is pending.
     #[prost(uint64, tag = 2)]
     pub next: BrokerId,
-    /// The shard's manifest at the time when the owner acquired it. Later manifests are in the owner's journal and its
-    /// `JournalRecord`.
+    /// The shard's manifest (its checkpoint and later log segments) at the time when the owner acquired the shard. Later manifests are in
+    /// the owner's journal and its `JournalRecord`.
     #[prost(message, required, tag = 3)]
     pub manifest: ShardManifest,
     /// Load balancing does not move the shard before this time, in milliseconds since the Unix epoch.
     #[prost(uint64, tag = 4)]
     pub pinned_until_ms: u64,
-    /// The epoch of the shard's last repair. A repair may revert to older files, so file inventories of earlier epochs
-    /// are invalid.
+    /// The shard's ownership epoch at its last `vela repair`. A repair may revert to older files, so the lists of needed files
+    /// (inventories) from earlier epochs are invalid.
     #[prost(uint64, tag = 9)]
     pub repaired: u64,
 }
@@ -283,19 +283,19 @@ pub struct ShardManifest {
     /// The ownership epoch, which increases with each new owner.
     #[prost(uint64, tag = 2)]
     pub epoch: u64,
-    /// The sequence number of the last uploaded block.
+    /// The sequence number of the shard's last log block that was uploaded in a log segment.
     #[prost(uint64, tag = 3)]
     pub last: u64,
-    /// The newest checkpoint, which lists the older segments.
+    /// The shard's newest checkpoint, which lists the older log segments.
     #[prost(message, optional, tag = 4)]
     pub checkpoint: Option<CheckpointRef>,
-    /// The segments written since the checkpoint, oldest first.
+    /// The log segments written since the shard's newest checkpoint, oldest first.
     #[prost(message, repeated, tag = 5)]
     pub segments: Vec<SegmentRef>,
     /// The encoded range of ledger ids that [`LedgerIdAllocator`](vela_log::LedgerIdAllocator) has reserved.
     #[prost(bytes = "bytes", tag = 6)]
     pub ledger_mark: Bytes,
-    /// An upper bound on the table ids of the shard's files.
+    /// An upper bound on the ids of the shard's sorted tables, which name their files.
     #[prost(uint64, tag = 7)]
     pub last_table: u64,
     /// A Bloom filter of the namespaces of the shard's topics, if known.
@@ -317,13 +317,13 @@ impl ShardManifest {
 /// A reference to a log segment in the bucket. The segment's id is the sequence number of its first block.
 #[derive(Clone, Copy, Eq, Message, PartialEq)]
 pub struct SegmentRef {
-    /// The sequence number of the first block.
+    /// The sequence number of the log segment's first block.
     #[prost(uint64, tag = 1)]
     pub first: u64,
-    /// The sequence number of the last block.
+    /// The sequence number of the log segment's last block.
     #[prost(uint64, tag = 2)]
     pub last: u64,
-    /// The total size of the blocks in bytes.
+    /// The total size of the log segment's blocks in bytes.
     #[prost(uint64, tag = 3)]
     pub bytes: u64,
 }
@@ -343,7 +343,7 @@ impl SegmentRef {
 /// A reference to a shard's checkpoint in the bucket.
 #[derive(Clone, Copy, Eq, Message, PartialEq)]
 pub struct CheckpointRef {
-    /// The ownership epoch in which the checkpoint was written.
+    /// The shard's ownership epoch in which the checkpoint was written.
     #[prost(uint64, tag = 1)]
     pub epoch: u64,
     /// The checkpoint's sequence number within its epoch.
@@ -354,14 +354,14 @@ pub struct CheckpointRef {
     pub bytes: u64,
 }
 
-/// The content of a checkpoint.
+/// The content of a shard's checkpoint file in the bucket.
 #[derive(Clone, Eq, Message, PartialEq)]
 pub struct StoredCheckpoint {
     /// The shard's segments when the checkpoint was written. Segments without any needed entry may have been deleted
     /// since.
     #[prost(message, repeated, tag = 1)]
     pub segments: Vec<SegmentRef>,
-    /// The engine's checkpoint.
+    /// The encoded state of the shard's topics and cursors, as the engine wrote it.
     #[prost(bytes = "bytes", tag = 2)]
     pub data: Bytes,
 }
@@ -369,11 +369,11 @@ pub struct StoredCheckpoint {
 /// The type of a journal object. The field is encoded last and is never 0, so a truncated object decodes as `Unknown`.
 #[derive(Clone, Copy, Debug, Eq, PartialEq, prost::Enumeration)]
 pub enum JournalObjectKind {
-    /// The object is truncated.
+    /// The journal object is truncated.
     Unknown = 0,
     /// A regular object, written by the broker that owns the journal.
     Data = 1,
-    /// A fence. The journal ends before its first fence.
+    /// A fence, which stops the journal's broker from committing further writes. The journal ends before its first fence.
     Fence = 2,
 }
 
@@ -386,7 +386,7 @@ pub struct MetadataChange {
     /// The new value, or `None` if the key was deleted.
     #[prost(bytes = "bytes", optional, tag = 2)]
     pub value: Option<Bytes>,
-    /// The revision of the change.
+    /// The metadata store revision of the change.
     #[prost(uint64, tag = 3)]
     pub revision: u64,
 }
@@ -395,19 +395,19 @@ pub struct MetadataChange {
 /// batch spans several journal objects.
 #[derive(Clone, Eq, Message, PartialEq)]
 pub struct MetadataBatchPart {
-    /// The batch contains the changes after this revision. 0 means that the batch is a full snapshot of all keys.
+    /// The batch contains the metadata changes after this metadata store revision. 0 means that the batch is a full snapshot of all keys.
     #[prost(uint64, tag = 1)]
     pub after: u64,
-    /// The revision that the batch brings the metadata up to.
+    /// The metadata store revision that the batch of changes brings the metadata up to.
     #[prost(uint64, tag = 2)]
     pub upto: u64,
-    /// The number of changes in the earlier parts of the batch.
+    /// The number of metadata changes in the earlier parts of the batch.
     #[prost(uint64, tag = 3)]
     pub offset: u64,
-    /// The changes in this part.
+    /// The metadata changes in this part of the batch.
     #[prost(message, repeated, tag = 4)]
     pub changes: Vec<MetadataChange>,
-    /// Whether this is the last part of the batch.
+    /// Whether this is the last part of the batch of metadata changes.
     #[prost(bool, tag = 5)]
     pub is_last: bool,
 }
@@ -416,18 +416,17 @@ pub struct MetadataBatchPart {
 /// in that store are called *rows*.
 #[derive(Clone, Eq, Message, PartialEq)]
 pub struct FastStoreRange {
-    /// The URL of the fast store, without a password.
+    /// The URL of the fast journal store, such as PostgreSQL, without a password.
     #[prost(string, tag = 1)]
     pub url: String,
-    /// Rows below this number are no longer needed and may be deleted.
+    /// Journal rows in the fast store below this number are no longer needed and may be deleted.
     #[prost(uint64, tag = 2)]
     pub first: u64,
-    /// Rows below this number are committed, and their manifests are in the bucket. Always greater than `first`, so an
-    /// empty store is detected as a gap.
+    /// Journal rows in the fast store below this number are committed, and their shard manifests are in the bucket. Always greater than
+    /// `first`, so an emptied fast store is detected as a gap.
     #[prost(uint64, tag = 3)]
     pub committed: u64,
-    /// If true, rows from `committed` on are also part of the journal, up to a fence. If false, those rows were
-    /// abandoned.
+    /// If true, the fast store's rows from `committed` on are also part of the journal, up to a fence. If false, those rows were abandoned.
     #[prost(bool, tag = 4)]
     pub is_open: bool,
 }
@@ -447,15 +446,15 @@ pub struct JournalObject {
     /// No shard needed the journal objects below this number when this object was built.
     #[prost(uint64, tag = 4)]
     pub first: u64,
-    /// The highest revision of the `stamp` key that the broker had seen. Used to detect a rollback of the metadata
-    /// store.
+    /// The highest metadata store revision of the `stamp` key, which is set with each durable change, that the broker had seen. Used to
+    /// detect a rollback of the metadata store.
     #[prost(uint64, tag = 5)]
     pub stamp: u64,
-    /// The metadata changes that the broker has observed. A block never appears in an earlier object than a change that
-    /// was observed before the block.
+    /// The metadata changes that the broker has observed. A log block never appears in an earlier journal object than a change that was
+    /// observed before the block.
     #[prost(message, repeated, tag = 6)]
     pub metadata: Vec<MetadataBatchPart>,
-    /// The rows in the fast store that belong to the journal, if this is the journal's last object in the bucket.
+    /// The rows in the fast store (such as PostgreSQL) that belong to the journal, if this is the journal's last object in the bucket.
     #[prost(message, optional, tag = 7)]
     pub detour: Option<FastStoreRange>,
     /// The object's [`JournalObjectKind`].
@@ -505,9 +504,9 @@ pub fn parse_journal_name(name: &str) -> Option<(BrokerId, u64)> {
 pub enum BucketFileId {
     /// A log segment, identified by its first and last block.
     Segment(u64, u64),
-    /// A checkpoint, identified by its epoch and its number within the epoch.
+    /// A shard checkpoint, identified by its ownership epoch and its number within the epoch.
     Checkpoint(u64, u64),
-    /// A table index, a sorted data file or a catalog.
+    /// An index file or data file of a sorted table, or a catalog file of idle topics.
     Table(ShardFileId),
 }
 

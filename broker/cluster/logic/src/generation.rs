@@ -19,14 +19,15 @@ fn name(generation: u64) -> String {
     format!("{GENERATIONS}/{generation:08}")
 }
 
-/// Returns the key whose existence fails all transactions of a generation's brokers. The key is
-/// needed because those brokers compare revisions of the previous metadata store, which may match
-/// by chance.
+/// Returns the key whose existence fails all metadata store transactions of the brokers of a
+/// restore generation. The key is needed because those brokers compare revisions of the metadata
+/// store from before the restore, which may match by chance.
 pub(crate) fn ended_key(generation: u64) -> String {
     key("ended/", generation)
 }
 
-/// Returns the last generation that a restore has claimed, or 0 if the cluster was never restored.
+/// Returns the last restore generation that a `vela restore` has claimed, or 0 if the cluster was
+/// never restored.
 pub(crate) async fn last(storage: &BucketClient<impl Bucket>) -> Result<u64, ObjectStoreError> {
     let mut last = None;
     let mut found = |object: &str| {
@@ -37,8 +38,8 @@ pub(crate) async fn last(storage: &BucketClient<impl Bucket>) -> Result<u64, Obj
     Ok(last.unwrap_or(0))
 }
 
-/// Claims a generation for the process identified by the random `nonce`. Returns false if another
-/// process has claimed it.
+/// Claims a restore generation for the process identified by the random `nonce`. Returns false if
+/// another process has claimed it.
 pub(crate) async fn claim(
     storage: &BucketClient<impl Bucket>,
     generation: u64,
@@ -53,7 +54,8 @@ pub(crate) async fn claim(
     storage.retry(create).await
 }
 
-/// Fails with `Refused` if a restore has claimed a later generation than `generation`.
+/// Fails with `Refused` if a `vela restore` has claimed a later restore generation than
+/// `generation`.
 pub(crate) async fn check(
     storage: &BucketClient<impl Bucket>,
     generation: u64,
@@ -87,8 +89,8 @@ pub(crate) async fn confirm<H: ClusterNodeHost>(node: &Rc<ClusterNode<H>>) -> bo
                 record_retry_outcome(&mut failure, "list the bucket", Some(error.to_string()))
             }
         }
-        // If the bucket is unavailable, this write stalls and the broker gives up its lease, so
-        // that metadata changes stop waiting for it.
+        // If the bucket is unavailable, this journal write stalls and the broker gives up its
+        // lease, so that metadata changes stop waiting for this broker.
         node.journal.probe(node.now());
         node.sleep(RETRY_MS).await;
     }

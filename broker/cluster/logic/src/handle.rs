@@ -59,7 +59,7 @@ impl ClusterNodeHandle {
         ));
     }
 
-    /// Waits until this broker has applied every metadata change that is currently in the store.
+    /// Waits until this broker has applied every change that is currently in the metadata store.
     /// Returns false on failure or timeout.
     pub async fn sync_metadata(&self) -> bool {
         let (reply, answer) = oneshot::channel();
@@ -129,7 +129,7 @@ impl ClusterNodeHandle {
     }
 
     /// Moves a shard to broker `to`, or to the least loaded other broker. Returns once that broker
-    /// owns the shard. Load balancing then leaves the shard there for the grace period.
+    /// owns the shard. Load balancing then leaves the shard there for a configured grace period.
     pub async fn move_shard(&self, shard: u32, to: Option<BrokerId>) -> Result<(), String> {
         self.ask(|reply| ClusterNodeCommand::Move(shard, to, reply))
             .await

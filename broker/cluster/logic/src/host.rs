@@ -18,8 +18,8 @@ pub trait ClusterNodeHost: 'static {
     /// they are.
     fn is_healthy(&self) -> bool;
 
-    /// Called when the journal has switched stores and now has this write interval. See
-    /// [`ClusterNodeConfig::beat_ms`].
+    /// Called when the journal has switched between the bucket and its fast store, with the new
+    /// write interval in milliseconds. See [`ClusterNodeConfig::beat_ms`].
     fn beat_changed(&self, _beat_ms: u64) {}
 
     /// Called after a successful call to another broker. See
@@ -49,17 +49,18 @@ pub trait ClusterNodeHost: 'static {
     /// `applied` once all cores have applied the change.
     fn metadata_changed(&self, key: &str, value: Option<&Bytes>, applied: MetadataApplyToken);
 
-    /// Called once, when the broker has the cluster view and all metadata, and may start serving.
+    /// Called once, when the broker knows the cluster's members, the shard owners and all metadata,
+    /// and may start serving.
     fn joined(&self);
 
-    /// Assigns a loaded shard to a core.
+    /// Assigns a shard that was recovered from the bucket to a core thread.
     fn attach(&self, shard: LoadedClusterShard);
 
     /// Asks the host to drain a shard and close its log. Called repeatedly until the log is closed.
     fn release(&self, shard: u32, to: Option<BrokerId>);
 
-    /// Called when the journal's memory becomes full, so that only its reserve is left until the
-    /// next upload round, and when it has capacity again.
+    /// Called when the journal reaches its memory limit, so that only a small reserve is left until
+    /// its blocks are uploaded as log segments, and again when it has capacity.
     fn journal_filled(&self, _is_full: bool) {}
 
     /// Reports the number of bytes that the journal currently holds in memory.

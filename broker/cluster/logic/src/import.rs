@@ -32,10 +32,10 @@ pub const EXISTS: &str = "the cluster exists already in this metadata store. If 
 /// An import in progress, which fills a new cluster from a data directory or a restore point.
 pub struct ClusterImport<'a, E> {
     etcd: &'a E,
-    /// Transaction checks that fail once another run has started a different copy, or any run has
-    /// finished.
+    /// Metadata store transaction checks that fail once another process has started a different
+    /// copy into this cluster, or any process has finished the import.
     guard: [MetadataTxnCheck; 2],
-    /// The shards that an earlier run has stored and verified.
+    /// The shards that an earlier, interrupted attempt at this import has stored and verified.
     pub done: BTreeSet<u32>,
 }
 
@@ -152,8 +152,8 @@ impl<'a, E: CoordinationStore> ClusterImport<'a, E> {
                 "brokers have used this cluster, so it is not emptied".into(),
             ));
         }
-        // Invalidate the token first, so that the other copy stops writing and is not resumed with
-        // some of its files deleted.
+        // Invalidate the other copy's resume token first, so that the other copy stops writing and
+        // is not resumed with some of its files deleted.
         import.set_token(Bytes::from_static(b"none")).await?;
         import.empty(storage).await?;
         import.set_token(token).await?;
@@ -194,12 +194,12 @@ impl<'a, E: CoordinationStore> ClusterImport<'a, E> {
         Ok(())
     }
 
-    /// Verifies that this run still owns the import. Must be called before an upload, because
-    /// another copy writes different content under the same names.
+    /// Verifies that this process still owns the import. Must be called before an upload, because
+    /// another copy writes different content under the same object names.
     ///
     /// # Errors
-    /// Returns `Refused` if another run has taken over or finished the import, or the error of a
-    /// failed request.
+    /// Returns `Refused` if another process has taken over or finished the import, or the error of
+    /// a failed request.
     pub async fn check(&self) -> Result<(), ObjectStoreError> {
         self.commit(&[]).await.map(drop)
     }
@@ -217,7 +217,7 @@ impl<'a, E: CoordinationStore> ClusterImport<'a, E> {
         })
     }
 
-    /// Commits `ops`, split into as many transactions as needed.
+    /// Commits `ops`, split into as many metadata store transactions as needed.
     async fn commit_all(
         &self,
         ops: impl Iterator<Item = MetadataTxnOp>,
@@ -280,8 +280,8 @@ impl<'a, E: CoordinationStore> ClusterImport<'a, E> {
                 "not every shard was uploaded".into(),
             ));
         }
-        // Format 1 has no restore points. A copy has that format only if an earlier build started
-        // it.
+        // Storage format 1 has no restore points. An import has that format only if an earlier
+        // build started it.
         if record.allows(Feature::RestorePoints) {
             point.cluster.format = record.format;
             point.cluster.migrating = false;

@@ -15,7 +15,8 @@ use crate::{generation, points, rollback};
 /// writers per name.
 const RACES: u64 = 4;
 const RACERS: u8 = 4;
-/// The bucket folder in which a single broker's backup records its writers.
+/// The bucket folder in which a single broker's backup records the processes that have written to
+/// it.
 const BACKUP_WRITERS: &str = "writers";
 const MARK_REMEDY: &str =
     "`vela repair --storage-url URL --metadata-store-url ETCD` stores it again";
@@ -211,7 +212,7 @@ async fn found<B: Bucket>(
 /// buckets are new.
 ///
 /// # Errors
-/// Returns `Refused` if the stores belong to different clusters, `LocalGroupMember` if the metadata store is
+/// Returns `Refused` if the stores belong to different clusters, `Local` if the metadata store is
 /// unavailable, or the error of a bucket request.
 pub async fn create_or_read_cluster<B: Bucket>(
     etcd: &impl CoordinationStore,
@@ -219,8 +220,8 @@ pub async fn create_or_read_cluster<B: Bucket>(
     journal: &BucketClient<B>,
     founding: &NewClusterParams,
 ) -> Result<ClusterRecord, ObjectStoreError> {
-    // Read the buckets first: a cluster is recorded in the metadata store before its buckets are
-    // marked.
+    // Read the buckets first: a cluster is recorded in the metadata store before its marker object
+    // is written to the buckets.
     let read = async |bucket| match read_id(bucket).await {
         Err(error @ ObjectStoreError::Damaged(_)) => {
             Err(ObjectStoreError::Refused(format!("{error}: {MARK_REMEDY}")))
@@ -238,8 +239,8 @@ pub async fn create_or_read_cluster<B: Bucket>(
     let is_changed = record.journal_url != founding.record.journal_url;
     let may_change = is_changed && record.allows(Feature::Detours);
     for (id, bucket) in ids.iter_mut().zip([storage, journal]) {
-        // A broker registers only after seeing both bucket markers, so a marker is missing
-        // legitimately only before the first registration.
+        // A broker registers only after seeing the cluster's marker object in both buckets, so a
+        // marker is missing legitimately only before the first registration.
         if id.is_none() && starts == 0 {
             mark(bucket, &record).await?;
         }

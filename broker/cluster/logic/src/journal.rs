@@ -46,22 +46,23 @@ use crate::rounds::UploadRoundState;
 use crate::shard::OwnedShard;
 use crate::tasks::{LocalNotify, LocalSemaphore};
 
-/// Maximum number of in-flight objects beyond the committed ones. Fencing relies on this value, so
-/// it is part of the storage format.
+/// Maximum number of in-flight journal objects beyond the committed ones. Fencing relies on this
+/// value, so it is part of the storage format.
 pub(crate) const WINDOW: u64 = 8;
-/// Approximate size in bytes of the blocks in one object. Also limited to an eighth of the
-/// journal's memory limit.
+/// Approximate size in bytes of the log blocks in one journal object. Also limited to an eighth of
+/// the journal's memory limit.
 const OBJECT_BYTES: u64 = 8 << 20;
 /// A full journal accepts an extra `1 / RESERVE_PART` of its memory limit. The cores then stop
 /// reading from high-volume producers, so the reserve goes to low-volume producers.
 const RESERVE_PART: u64 = 8;
 /// Hard upper bound on the size of a journal object in bytes, however large its last block is.
 pub(crate) const OBJECT_BYTES_MAX: u64 = 1 << 30;
-/// Interval in milliseconds between the empty objects that are written to detect a fence.
+/// Interval in milliseconds between the empty journal objects that are written to detect whether
+/// another broker has fenced the journal.
 pub(crate) const PROBE_MS: u64 = 1000;
-/// Maximum delay in milliseconds until another object follows a metadata change or a commit of
-/// blocks. Only a later object proves that an object was committed. Until then, losing the object
-/// would look like the end of the journal.
+/// Maximum delay in milliseconds until another journal object follows a metadata change or a commit
+/// of log blocks. Only a later object proves that an object was committed. Until then, losing the
+/// object would look like the end of the journal.
 const FOLLOW_MS: u64 = 1000;
 
 /// An in-flight journal object that is not committed yet.
@@ -70,14 +71,15 @@ struct PendingJournalWrite {
     attempts: JournalWriteAttempts,
     is_stored: bool,
     load: JournalPayload,
-    /// The ticket of the last [`JournalWriter::flush`] that this object completes.
+    /// The sequence number (ticket) of the last [`JournalWriter::flush`] call that this journal
+    /// object completes.
     flush: u64,
     detour: Option<FastStoreRange>,
-    /// The send time of the oldest row with blocks that this object is the first to record as
-    /// committed.
+    /// The send time of the oldest fast-store row with log blocks that this bucket object is the
+    /// first to record as committed.
     counts_since_ms: Option<u64>,
-    /// The metadata revision up to which the journal is complete with this object, or 0 if the
-    /// object completes no batch of changes.
+    /// The metadata store revision up to which the journal has all changes once this object is
+    /// committed, or 0 if the object completes no batch of changes.
     revision: u64,
 }
 
@@ -86,42 +88,44 @@ struct JournalWriterState {
     backlog: JournalWriteQueue,
     rows: JournalRowTracker,
     flushes: CommitTickets,
-    /// Whether the next object must be written even if it is empty.
+    /// Whether the next journal object must be written even if it is empty.
     is_wanted: bool,
-    /// Whether the next object must be written without waiting for the write interval.
+    /// Whether the next journal object must be written without waiting for the write interval.
     is_urgent: bool,
-    /// The time at which another object must be written, even if it is empty.
+    /// The time at which another journal object must be written, even if it is empty.
     due_ms: Option<u64>,
     /// Whether the journal is closed, so that no further object is written.
     is_closed: bool,
     metadata: UnjournaledMetadata,
-    /// The metadata revision up to which the committed objects are complete.
+    /// The metadata store revision up to which the committed journal objects contain all metadata
+    /// changes.
     revision: u64,
-    /// The latest manifest of each shard in the committed objects.
+    /// The latest manifest of each shard in the committed journal objects.
     manifests: BTreeMap<u32, ShardManifest>,
     probed_ms: u64,
-    /// All objects below this number are committed.
+    /// All journal objects below this number are committed.
     committed: u64,
-    /// The in-flight objects, starting with number `committed`.
+    /// The in-flight journal objects, starting with number `committed`.
     writes: VecDeque<PendingJournalWrite>,
-    /// Objects below this number are no longer needed.
+    /// Journal objects below this number are no longer needed.
     first: u64,
-    /// Bytes of blocks that are held in memory, in objects and rows that no upload round has
-    /// released yet.
+    /// Bytes of journaled log blocks that are kept in memory until an upload round has stored them
+    /// as log segments.
     held: u64,
-    /// The part of `held` that belongs to committed objects, in bytes.
+    /// Bytes of the log blocks kept in memory (`held`) that belong to committed journal objects.
     held_committed: u64,
-    /// The start time of the oldest committed write whose blocks are still held in memory.
+    /// The start time of the oldest committed journal write whose log blocks are still kept in
+    /// memory.
     held_since_ms: Option<u64>,
-    /// Whether the journal was last reported to the host as full.
+    /// Whether the journal's memory was last reported to the rest of the broker as full.
     is_full: bool,
-    /// The time since which the journal has been full, so that high-volume producers wait for an
-    /// upload round.
+    /// The time since which the journal's memory has been full, so that high-volume producers wait
+    /// for its blocks to be uploaded as log segments.
     full_since_ms: Option<u64>,
-    /// Milliseconds spent on failed upload rounds while the journal was full.
+    /// Milliseconds spent on failed uploads of log segments while the journal's memory was full.
     wasted_ms: u64,
-    /// The time of the last progress: an object was committed, or a ping showed that the bucket is
-    /// reachable and only slow.
+    /// The time of the last progress: a journal object was committed, or a small test read showed
+    /// that the bucket is reachable and only slow.
     progress_ms: u64,
     times: RecentWriteLatencies,
 }
@@ -142,15 +146,15 @@ impl JournalWriterState {
         self.committed + self.writes.len() as u64
     }
 
-    /// Returns the send time of the oldest committed row with blocks that no committed bucket
-    /// object records yet.
+    /// Returns the send time of the oldest committed fast-store row with log blocks that no
+    /// committed journal object in the bucket records yet.
     fn uncounted_since_ms(&self) -> Option<u64> {
         let under_way = self.writes.iter().find_map(|it| it.counts_since_ms);
         under_way.or(self.rows.uncounted_since_ms)
     }
 
-    /// Returns the bytes of queued blocks, or 0 if the journal's memory is exhausted and the blocks
-    /// must wait for an upload round.
+    /// Returns the bytes of queued log blocks, or 0 if the journal's memory is exhausted and the
+    /// blocks must wait until earlier blocks are uploaded as log segments.
     fn admitted_bytes(&self, config: &ClusterNodeConfig) -> u64 {
         match self.held < config.held_bytes + config.held_bytes / RESERVE_PART {
             true => self.backlog.bytes(),
@@ -163,8 +167,8 @@ impl JournalWriterState {
         is_full || self.held_committed >= config.held_bytes / 2
     }
 
-    /// Takes the payload of the next object or row from the backlog, with about `most` bytes of
-    /// blocks if the journal has capacity.
+    /// Takes the payload of the next journal object or fast-store row from the write queue, with
+    /// about `most` bytes of log blocks if the journal has capacity.
     fn take_load<H: ClusterNodeHost>(
         &mut self,
         node: &ClusterNode<H>,
@@ -198,7 +202,8 @@ impl JournalWriterState {
     }
 }
 
-/// The committed position of the journal at the start of an upload round.
+/// The committed position of the journal at the start of an upload round, which stores the
+/// journaled blocks as log segments.
 #[derive(Clone, Copy)]
 pub(crate) struct JournalCutPoint {
     pub(crate) number: u64,
@@ -209,15 +214,15 @@ pub(crate) struct JournalCutPoint {
 #[derive(Default)]
 pub(crate) struct JournalWriter {
     state: RefCell<JournalWriterState>,
-    /// Notified when there may be an object to write to the bucket.
+    /// Notified when there may be a journal object to write to the bucket.
     work: LocalNotify,
-    /// Notified when there may be a row to write to the fast store.
+    /// Notified when there may be a journal row to write to the fast store, such as PostgreSQL.
     row_work: LocalNotify,
-    /// Held by the task that switches stores, for as long as the journal may have rows in the fast
-    /// store.
+    /// Held by the task that switches the journal between the bucket and the fast store, for as
+    /// long as the journal may have rows in the fast store.
     switch: LocalSemaphore,
-    /// Notified when objects are committed or released, or when an upload round is requested or
-    /// published.
+    /// Notified when journal objects are committed or released, or when an upload of log segments
+    /// is requested or its result is published in the metadata store.
     pub(crate) progress: LocalNotify,
     pub(crate) rounds: UploadRoundState,
 }
@@ -229,8 +234,8 @@ impl JournalWriter {
         self.notify_writer(&state);
     }
 
-    /// Notifies the host when the journal's memory becomes full, including queued blocks, or has
-    /// capacity again.
+    /// Notifies the rest of the broker when the journal's memory becomes full, including queued log
+    /// blocks, or has capacity again.
     pub(crate) fn report_journal_full<H: ClusterNodeHost>(&self, node: &ClusterNode<H>) {
         let mut state = self.state.borrow_mut();
         let is_full = state.held + state.backlog.bytes() >= node.config.held_bytes;
@@ -242,8 +247,8 @@ impl JournalWriter {
         }
     }
 
-    /// Wakes the writer task that currently consumes the backlog: that of the fast store or that of
-    /// the bucket.
+    /// Wakes the writer task that currently consumes the journal's write queue: the fast store's
+    /// writer or the bucket's writer.
     fn notify_writer(&self, state: &JournalWriterState) {
         match state.rows.is_open() {
             true => self.row_work.notify(),
@@ -267,14 +272,14 @@ impl JournalWriter {
         self.progress.until(is_served).await;
     }
 
-    /// Requests that an object be written to the bucket, even if it is empty.
+    /// Requests that a journal object be written to the bucket, even if it is empty.
     pub(crate) fn want_object(&self) {
         self.state.borrow_mut().is_wanted = true;
         self.work.notify();
     }
 
-    /// Waits until the bucket has the current metadata and the current state of the fast store
-    /// (detour).
+    /// Waits until the journal in the bucket has the current metadata, and records the current
+    /// range of rows in the fast store.
     pub(crate) async fn flush(&self) {
         let ticket = self.state.borrow_mut().flushes.issue();
         self.state.borrow_mut().is_urgent = true;
@@ -294,8 +299,8 @@ impl JournalWriter {
         (state.committed, state.manifests.values().cloned().collect())
     }
 
-    /// Records that these metadata keys changed at these revisions. If `is_whole` is set, any other
-    /// key may have changed too.
+    /// Queues metadata keys, each with the revision of its change, to be written to the journal. If
+    /// `is_whole` is set, any other key may have changed too.
     pub(crate) fn note_metadata<'a>(
         &self,
         keys: impl Iterator<Item = (&'a str, u64)> + Clone,
@@ -326,8 +331,8 @@ impl JournalWriter {
         self.progress.until(is_committed).await;
     }
 
-    /// Requests an object, possibly empty, to detect a fence or a bucket outage. Rate-limited to
-    /// one per `PROBE_MS`.
+    /// Requests a journal write, possibly empty, to detect that the journal was fenced or that the
+    /// bucket is down. Rate-limited to one per `PROBE_MS`.
     pub(crate) fn probe(&self, now_ms: u64) {
         let mut state = self.state.borrow_mut();
         if now_ms >= state.probed_ms + PROBE_MS && state.writes.is_empty() {
@@ -344,8 +349,8 @@ impl JournalWriter {
         self.state.borrow().first
     }
 
-    /// Returns the state of the fast store (detour) as recorded by the last committed object in the
-    /// bucket.
+    /// Returns the range of journal rows in the fast store, as recorded by the last committed
+    /// journal object in the bucket.
     pub(crate) fn stated_detour(&self) -> Option<FastStoreRange> {
         self.state.borrow().rows.stated()
     }
@@ -358,15 +363,15 @@ impl JournalWriter {
             .map_or(0, |write| now_ms - write.began_ms)
     }
 
-    /// Returns for how many milliseconds the journal writes, or the upload rounds that block
+    /// Returns for how many milliseconds the journal writes, or the log segment uploads that block
     /// publishes, have made no progress. Slow writes count as progress.
     pub(crate) fn stalled_ms(&self, now_ms: u64) -> u64 {
         let state = self.state.borrow();
         let writes = self
             .wait_ms(now_ms)
             .min(now_ms.saturating_sub(state.progress_ms));
-        // Discount failed upload rounds, because a round has far more requests that can fail than a
-        // write.
+        // Give less weight to time lost in failed log segment uploads, because an upload round has
+        // far more requests that can fail than a journal write.
         writes.max(state.wasted_ms / WINDOW)
     }
 
@@ -386,14 +391,15 @@ impl JournalWriter {
         }
     }
 
-    /// Returns whether enough blocks are held in memory to start an upload round.
+    /// Returns whether enough journaled blocks are kept in memory to start uploading them as log
+    /// segments.
     pub(crate) fn needs_upload_round(&self, config: &ClusterNodeConfig) -> bool {
         self.state.borrow().is_large(config)
     }
 
-    /// Releases the rows before `cut`, and waits until the bucket has the manifests and no longer
-    /// refers to those rows. Requires that all blocks before `cut` are in segments and the
-    /// manifests are committed.
+    /// Releases the fast store's journal rows before `cut`, and waits until the bucket has the
+    /// shard manifests and no longer refers to those rows. Requires that all blocks before `cut`
+    /// are in log segments and the manifests are committed.
     pub(crate) async fn release_rows(&self, cut: JournalCutPoint) {
         if self.state.borrow().rows.is_needed() {
             self.state.borrow_mut().rows.note_uploaded(cut.row);
@@ -468,7 +474,7 @@ pub(crate) async fn write<H: ClusterNodeHost>(node: Rc<ClusterNode<H>>) {
     }
 }
 
-/// Requests a follow-up object at `due_ms`, unless another object has been written by then.
+/// Requests a follow-up journal object at `due_ms`, unless another object has been written by then.
 async fn follow_up<H: ClusterNodeHost>(node: Rc<ClusterNode<H>>) {
     let journal = &node.journal;
     let due = || journal.state.borrow().due_ms;
@@ -500,8 +506,8 @@ pub(crate) async fn close<H: ClusterNodeHost>(
     Ok(end)
 }
 
-/// Builds the next object with about `most` bytes of metadata, and as many bytes of blocks if the
-/// journal has capacity. Returns the object's number and content.
+/// Builds the next journal object with about `most` bytes of metadata, and as many bytes of log
+/// blocks if the journal has capacity. Returns the object's number and content.
 fn build<H: ClusterNodeHost>(node: &ClusterNode<H>, most: u64) -> (u64, Bytes) {
     let mut state = node.journal.state.borrow_mut();
     let (number, began_ms) = (state.next(), node.now());
@@ -538,8 +544,8 @@ fn build<H: ClusterNodeHost>(node: &ClusterNode<H>, most: u64) -> (u64, Bytes) {
     (number, content)
 }
 
-/// Stops the node after a violated invariant, so that no further write is confirmed. The takeover
-/// then relies only on the bucket's content.
+/// Stops the cluster node after a violated invariant, so that no further write is confirmed. The
+/// broker that takes over its shards then relies only on the bucket's content.
 pub(crate) fn give_up<H: ClusterNodeHost>(node: &ClusterNode<H>) {
     node.end(NodeExitReason::Fenced(
         "its journal has broken an invariant".into(),

@@ -27,11 +27,11 @@ const BALANCE_MS: u64 = 60_000;
 const REACH_MS: u64 = 100;
 /// Interval between cleanups of the journals of terminated brokers, in milliseconds.
 const SWEEP_MS: u64 = 600_000;
-/// Number of lease periods after which one more broker attempts a takeover that needs a store other
-/// than the storage bucket.
+/// Number of lease periods after which one more broker attempts to take over a dead broker whose
+/// journal is in a store other than the storage bucket.
 const STAND_IN_LEASES: u64 = 2;
-/// Maximum number of shard records per transaction. A manifest has at most a few KiB, and etcd
-/// accepts requests of 1.5 MiB.
+/// Maximum number of shard records per metadata store transaction. A shard's manifest has at most a
+/// few KiB, and etcd accepts requests of 1.5 MiB.
 const RECORDS_MAX: usize = TRANSACTION_OPS_MAX / 2;
 
 /// Returns the shards as input for load balancing. The shards of a dead broker are omitted until
@@ -65,8 +65,8 @@ pub(crate) fn items(
     replica.records().filter_map(item).collect()
 }
 
-/// Replaces shard records by compare-and-set on their revisions. Returns the outcome of the last
-/// transaction.
+/// Replaces shard records in the metadata store by compare-and-set on their revisions. Returns the
+/// outcome of the last transaction.
 pub(crate) async fn commit_records(
     etcd: &impl CoordinationStore,
     records: &[WithRevision<ShardRecord>],

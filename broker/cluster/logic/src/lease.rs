@@ -43,8 +43,8 @@ pub(crate) struct BrokerLeaseState {
     renewals: LocalSemaphore,
     /// Held while the lease or the broker's keys are being recreated.
     repairs: LocalSemaphore,
-    /// After its own connectivity problems, a broker starts no takeover until this time, because
-    /// other brokers may have had the same problems.
+    /// After its own connectivity problems, a broker takes over no other broker's shards until this
+    /// time, because other brokers may have had the same problems.
     cautious_until_ms: Cell<u64>,
     pub(crate) leaving: Cell<bool>,
     /// Whether the broker has given up all shards and no longer needs its journal.
@@ -112,7 +112,8 @@ async fn take_id<H: ClusterNodeHost>(
     let last = value.and_then(parse_starts).zip(found.first());
     let (id, revision) = last.map_or((1, 0), |(last, it)| (last + 1, it.revision));
     let suffix = value.map(starts_suffix).unwrap_or_default();
-    // Checked after reading `starts`: a leader that drops the journal bucket later changes that key, which fails this commit.
+    // Checked after reading the `starts` key: a leader that stops the use of the journal bucket
+    // later changes that key, which fails this registration.
     if is_bucket_given_up(node).await? {
         let text = "the cluster has given up its journal bucket during this start";
         node.end(NodeExitReason::Fenced(text.into()));
@@ -140,8 +141,8 @@ pub(crate) async fn register<H: ClusterNodeHost>(node: &ClusterNode<H>) -> Resul
     let attempt = async |was_away: bool| {
         let cluster = Box::pin(rollback::connect(node)).await?;
         node.etcd.guard().generation.set(cluster.generation);
-        // After an outage, check again: the metadata store may have been restored from a backup
-        // since the startup check.
+        // After an outage, repeat the startup check of the metadata store, which may have been
+        // restored from a backup in the meantime.
         if was_away {
             let own_url = node.journal_url.get().unwrap_or(&cluster.journal_url);
             rollback::check_start(&node.etcd, &node.bucket, &cluster, own_url).await?;
@@ -215,7 +216,8 @@ pub(crate) async fn publish<H: ClusterNodeHost>(node: &ClusterNode<H>) -> Result
     let Some(revision) = journal else {
         return Ok(());
     };
-    // Delete the broker's `applied` key, so that it is written again under the new lease.
+    // Delete the key with the metadata revision that this broker has applied, so that the key is
+    // written again under the new lease.
     let ops = [
         put_record(node, me),
         MetadataTxnOp::Delete(key(APPLIED, me)),
@@ -288,8 +290,8 @@ async fn ask<H: ClusterNodeHost>(node: Rc<ClusterNode<H>>, renews: bool) {
         match renews {
             true => renew(&node).await,
             false => match is_member(&node).await {
-                // Verifying a new server needs the bucket. No lease has the id 0, so this renewal
-                // only checks that the store responds.
+                // Verifying a new PostgreSQL server of the metadata store needs the bucket. No
+                // lease has the id 0, so this renewal only checks that the metadata store responds.
                 Err(StoreError::ServerChanged) => node.etcd.renew(0).await.map(drop),
                 outcome => outcome.map(drop),
             },
@@ -344,17 +346,17 @@ pub(crate) async fn keep<H: ClusterNodeHost>(node: Rc<ClusterNode<H>>) {
             node.spawn(|node| ask(node, found.is_none()));
         }
         if now > lease.confirmed_ms.get() + lease_ms {
-            // An idle broker would never run into a fence, so write an empty object to detect a
-            // takeover.
+            // An idle broker would never notice that its journal was fenced, so write an empty
+            // journal object to detect a takeover.
             node.journal.probe(now);
         }
         let pause = match lease.is_cautious(now) {
             true => RETRY_MS.min(lease_ms / RENEWALS),
             false => lease_ms / RENEWALS,
         };
-        // A broker that reaches neither store would never detect a takeover, and would keep its
-        // clients away from the new owner. Sum the sleep times, so that time during which the
-        // process was suspended does not count.
+        // A broker that reaches neither the bucket nor the metadata store would never detect a
+        // takeover, and would keep its clients away from the new owner. Sum the sleep times, so
+        // that time during which the process was suspended does not count.
         isolated_ms = if stalled.min(unanswered) > stall_ms {
             isolated_ms + pause
         } else {

@@ -1,6 +1,6 @@
-//! Cluster metadata. Reads use the local replica, and changes use compare-and-set in the metadata
-//! store. A change is acknowledged only after all brokers have applied it and it is in this
-//! broker's journal.
+//! Cluster metadata. Reads use the broker's local copy, and changes use compare-and-set in the
+//! metadata store. A change is acknowledged only after all brokers have applied it and it is in
+//! this broker's journal.
 
 mod sync;
 mod writer;
@@ -35,11 +35,12 @@ pub(crate) const BYTES_MAX: u64 = 256 << 20;
 const CHANGES_MAX: usize = 1024;
 /// Milliseconds that a change waits for live brokers to report that they have applied it.
 const SPREAD_MS: u64 = 15_000;
-/// Timeouts in milliseconds for the local replica to catch up after a conflict, and for acquiring
-/// the cluster lock.
+/// Timeouts in milliseconds for the local copy of the metadata to catch up after a conflict, and
+/// for acquiring the cluster lock.
 const CATCH_UP_MS: u64 = 2000;
 const LOCK_MS: u64 = 20_000;
-/// How long a report of the applied revision waits to share a transaction with queued changes, milliseconds.
+/// How long the broker's report of its applied metadata revision waits to share a metadata store
+/// transaction with queued changes, in milliseconds.
 const SHARE_MS: u64 = 100;
 
 /// A request to read or change metadata. A key's version is the revision of its last change, or 0
@@ -50,8 +51,8 @@ pub enum MetadataRequest {
     Get(String),
     /// Lists the keys that start with a prefix. The reply is [`MetadataReply::Found`].
     List(String),
-    /// Waits until this broker has applied every change that is currently in the store. The reply
-    /// is an empty [`MetadataReply::Found`].
+    /// Waits until this broker has applied every change that is currently in the metadata store.
+    /// The reply is an empty [`MetadataReply::Found`].
     Sync,
     /// Sets or deletes a key if it has the expected version. The reply is
     /// [`MetadataReply::Changed`].
@@ -70,7 +71,7 @@ pub enum MetadataRequest {
 pub enum MetadataReply {
     /// The matching keys in sorted order, with their values and versions.
     Found(Vec<(String, Bytes, u64)>),
-    /// The version of the change.
+    /// The change succeeded, with this metadata store revision as its version.
     Changed(u64),
 }
 
@@ -123,8 +124,8 @@ pub struct MetadataApplyToken {
     _pending: Arc<oneshot::Sender<()>>,
 }
 
-/// The cluster lock while this broker holds it. The lock is released only after all changes that
-/// began under it have dropped their references.
+/// The cluster-wide metadata lock while this broker holds it. The lock is released only after all
+/// changes that began under it have dropped their references.
 struct HeldClusterLock {
     revision: u64,
     _in_use: oneshot::Sender<()>,
@@ -132,8 +133,8 @@ struct HeldClusterLock {
 
 #[derive(Default)]
 pub(crate) struct NodeMetadataState {
-    /// The revisions that were announced to the cores and are not applied yet, oldest first. The
-    /// host bounds how far the cores may lag.
+    /// The metadata revisions that were announced to the core threads and are not applied yet,
+    /// oldest first. The rest of the broker bounds how far the core threads may lag.
     announced: RefCell<VecDeque<(u64, oneshot::Receiver<()>)>>,
     has_announced: LocalNotify,
     last_announced: Cell<u64>,
@@ -142,15 +143,16 @@ pub(crate) struct NodeMetadataState {
     changes: Cell<usize>,
     queue: writer::MetadataWriteQueue,
     syncs: sync::MetadataSyncQueue,
-    /// The latest revision of the broker's record that guarded a change with an unknown outcome.
+    /// The latest revision of this broker's registration on which a metadata change with an unknown
+    /// outcome was conditional.
     doubted: Cell<u64>,
     /// Whether this broker is holding or acquiring the cluster lock.
     wants_lock: Cell<bool>,
     held: RefCell<Option<Rc<HeldClusterLock>>>,
 }
 
-/// Passes the metadata changes among `entries` to the journal and then to the host. `is_whole`
-/// means that the entries result from a full read of the store.
+/// Passes the metadata changes among `entries` to the journal and then to the rest of the broker.
+/// `is_whole` means that the entries result from a full read of the metadata store.
 pub(crate) fn announce<H: ClusterNodeHost>(
     node: &ClusterNode<H>,
     entries: &[KeyValueEntry],
@@ -202,7 +204,8 @@ pub(crate) async fn report_applied<H: ClusterNodeHost>(node: Rc<ClusterNode<H>>)
     });
     loop {
         node.until(|replica| is_report_due(&node, replica)).await;
-        // PostgreSQL commits one transaction at a time, so separate reports would take half of its capacity during a wave of changes.
+        // PostgreSQL commits one metadata transaction at a time, so reporting the applied revision
+        // in separate transactions would take half of its capacity during a burst of changes.
         let applied = node.metadata.applied.get();
         let is_reported = |replica: &MetadataReplica| reported(&node, replica) >= applied;
         if !node.metadata.queue.is_empty() && node.until_within(SHARE_MS, is_reported).await {
@@ -216,7 +219,7 @@ pub(crate) async fn report_applied<H: ClusterNodeHost>(node: Rc<ClusterNode<H>>)
     }
 }
 
-/// Returns the applied revision of this broker that the other brokers can see.
+/// Returns the metadata revision that this broker has reported to the other brokers as applied.
 fn reported<H: ClusterNodeHost>(node: &ClusterNode<H>, replica: &MetadataReplica) -> u64 {
     replica.applied.get(&node.me.get()).copied().unwrap_or(0)
 }
@@ -227,7 +230,8 @@ fn is_report_due<H: ClusterNodeHost>(node: &ClusterNode<H>, replica: &MetadataRe
         && reported(node, replica) < node.metadata.applied.get()
 }
 
-/// Returns the change that reports this broker's applied revision, or `None` if the store has that revision.
+/// Returns the operation that reports this broker's applied metadata revision, or `None` if the
+/// metadata store already has that report.
 fn applied_report<H: ClusterNodeHost>(node: &ClusterNode<H>) -> Option<MetadataTxnOp> {
     is_report_due(node, &node.replica.borrow()).then(|| {
         MetadataTxnOp::Put(
@@ -287,7 +291,8 @@ fn check_room(replica: &MetadataReplica, key: &str, value: &[u8]) -> Result<(), 
     if key.len() + value.len() > ENTRY_BYTES_MAX {
         Err(MetadataError::TooLarge(ENTRY_BYTES_MAX))
     } else if is_full
-        // Intent records are exempt because deletions need them. The admin API limits their number.
+        // Intent records, which track multi-step admin calls, are exempt from the size limits
+        // because deletions need them. The admin API limits their number.
         && !Table::Intent.has(key)
         && before.is_none_or(|before| value.len() > before)
     {
@@ -317,7 +322,8 @@ async fn change<H: ClusterNodeHost>(
         MetadataTxnOp::Put(key, value, None)
     });
     let Some(revision) = writer::commit(node, checks, op, held).await? else {
-        // Wait for the replica, so that the caller sees the conflicting change when it reads again.
+        // Wait for the local copy of the metadata, so that the caller sees the conflicting change
+        // when it reads again.
         let version = |replica: &MetadataReplica| {
             replica
                 .metadata
@@ -329,8 +335,8 @@ async fn change<H: ClusterNodeHost>(
         };
         return Err(match node.until_within(CATCH_UP_MS, conflicts).await {
             true => MetadataError::Conflict(version(&node.replica.borrow())),
-            // The replica is lagging, or the lease was briefly lost. Reporting a conflict would
-            // wrongly imply that the key is already deleted.
+            // The local copy of the metadata is lagging, or the lease was briefly lost. Reporting a
+            // conflict would wrongly imply that the key is already deleted.
             false => lagging(),
         });
     };
@@ -388,8 +394,8 @@ pub(crate) async fn lock<H: ClusterNodeHost>(
                 Some(node.lease.id.get()),
             );
             let outcome = node.etcd.commit(&[check], &[put]).await;
-            // Once the replica has this revision, it also has all changes of the previous lock
-            // holder.
+            // Once the local copy of the metadata has the revision of the lock's acquisition, it
+            // also has all changes of the previous lock holder.
             node.wait_after_commit(seen, &outcome).await;
             if let Some(revision) = outcome.map_err(|error| error.to_string())? {
                 return Ok(revision);

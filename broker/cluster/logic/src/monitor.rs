@@ -94,8 +94,8 @@ impl<E: CoordinationStore> MonitoredMetadataStore<E> {
     }
 }
 
-/// Returns a label for the kind of transaction. Only the key's first path segment is used, so the
-/// number of labels stays small.
+/// Returns a label for the kind of metadata store transaction. Only the key's first path segment is
+/// used, so the number of labels stays small.
 fn kind_of(ops: &[MetadataTxnOp]) -> String {
     let (verb, key) = match ops.first() {
         Some(MetadataTxnOp::Put(key, ..)) => ("write", key.as_str()),

@@ -155,7 +155,8 @@ pub(crate) async fn leave<H: ClusterNodeHost>(node: &ClusterNode<H>) -> Result<(
 }
 
 /// Deletes this broker's journal record. Returns false if another broker has taken over the
-/// journal. Retries on conflicts, because the last upload round may still be updating the record.
+/// journal. Retries on conflicts, because the last upload of log segments may still be updating the
+/// record.
 async fn delete_journal_record<H: ClusterNodeHost>(node: &ClusterNode<H>) -> Result<bool, String> {
     let me = node.me.get();
     loop {

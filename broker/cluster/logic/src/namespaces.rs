@@ -8,15 +8,15 @@ use vela_log::ShardState;
 use vela_log::block::{FRAME_LEN, HEADER_LEN, u32_at};
 use vela_log::record::created_topic;
 
-/// The filter has 256 bits and sets two per namespace. With 20 namespaces, the false positive rate
-/// is 2 %.
+/// The Bloom filter has 256 bits and sets two per namespace. With 20 namespaces, the false positive
+/// rate is 2 %.
 const FILTER_BYTES: usize = 32;
 
 /// A Bloom filter of a shard's namespaces. An earlier release drops the filter, and a repair
 /// invalidates it. The shard may then contain any namespace until it is next loaded.
 #[derive(Clone, Eq, Message, PartialEq)]
 pub struct NamespaceBloomFilter {
-    /// The filter covers the topics created up to this block.
+    /// The Bloom filter covers the topics created up to the log block with this sequence number.
     #[prost(uint64, tag = 1)]
     last: u64,
     #[prost(bytes = "vec", tag = 2)]

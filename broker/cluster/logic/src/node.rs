@@ -49,12 +49,13 @@ pub struct ClusterNodeConfig {
     /// the wall clock, just after the cores have sealed their blocks. With 0, the next object is
     /// written as soon as the previous write completes.
     pub beat_ms: u64,
-    /// The upload round interval: committed blocks are uploaded as segments within this time.
+    /// The upload round interval: log blocks that are committed in the journal are uploaded as
+    /// per-shard log segments within this time.
     pub round_ms: u64,
-    /// The journal's memory limit in bytes, at which further blocks wait. An upload round starts at
-    /// half this limit.
+    /// The journal's memory limit in bytes, at which further log blocks wait. An upload of the
+    /// blocks as log segments starts at half this limit.
     pub held_bytes: u64,
-    /// The approximate size in bytes of a segment and of a sorted file.
+    /// The approximate size in bytes of a log segment and of a sorted table's data file.
     pub segment_bytes: u64,
     /// Whether this node, when it is the leader, moves shards to even out their number and load.
     pub balances: bool,
@@ -68,7 +69,7 @@ pub struct ClusterNodeConfig {
 
 /// A shard that has been recovered from the bucket and is ready to be assigned to a core.
 pub struct LoadedClusterShard {
-    /// The shard's topics and tables.
+    /// The shard's topics and sorted tables.
     pub state: ShardState,
     /// The shard's ledger id allocator.
     pub ids: LedgerIdAllocator,
@@ -103,7 +104,8 @@ pub enum NodeExitReason {
     Refused(String),
 }
 
-/// One broker's membership in a cluster: its lease, journal, metadata replica and owned shards.
+/// One broker's membership in a cluster: its lease, journal, local copy of the metadata and owned
+/// shards.
 pub struct ClusterNode<H: ClusterNodeHost> {
     pub(crate) config: ClusterNodeConfig,
     pub(crate) host: H,
@@ -122,8 +124,8 @@ pub struct ClusterNode<H: ClusterNodeHost> {
     pub(crate) me: Cell<BrokerId>,
     pub(crate) lease: BrokerLeaseState,
     pub(crate) replica: RefCell<MetadataReplica>,
-    /// Notified when the metadata replica changes, the node releases a shard, or the node begins to
-    /// leave the cluster.
+    /// Notified when the local copy of the metadata changes, the node releases a shard, or the node
+    /// begins to leave the cluster.
     pub(crate) changed: LocalNotify,
     pub(crate) metadata: NodeMetadataState,
     pub(crate) journal: JournalWriter,
@@ -376,13 +378,13 @@ impl<H: ClusterNodeHost> ClusterNode<H> {
         self.clock().sleep(ms).await;
     }
 
-    /// Waits until the predicate `holds` is true for the metadata replica.
+    /// Waits until the predicate `holds` is true for the local copy of the cluster metadata.
     pub(crate) async fn until(&self, mut holds: impl FnMut(&MetadataReplica) -> bool) {
         self.changed.until(|| holds(&self.replica.borrow())).await;
     }
 
-    /// Waits at most `ms` milliseconds until `holds` is true for the metadata replica. Returns
-    /// false on timeout.
+    /// Waits at most `ms` milliseconds until `holds` is true for the local copy of the cluster
+    /// metadata. Returns false on timeout.
     pub(crate) async fn until_within(
         &self,
         ms: u64,
@@ -393,9 +395,10 @@ impl<H: ClusterNodeHost> ClusterNode<H> {
             .is_some()
     }
 
-    /// Waits after a transaction that was based on replica revision `seen`. After a success, waits
-    /// until the replica contains the result. After a conflict, waits for newer data to retry with.
-    /// After an error, which [`MonitoredMetadataStore`] has already reported, waits for the retry delay.
+    /// Waits after a metadata store transaction that was based on revision `seen` of the local
+    /// metadata copy. After a success, waits until the local copy contains the result. After a
+    /// conflict, waits for newer data to retry with. After an error, which
+    /// [`MonitoredMetadataStore`] has already reported, waits for the retry delay.
     pub(crate) async fn wait_after_commit<E>(&self, seen: u64, outcome: &Result<Option<u64>, E>) {
         match outcome {
             Ok(Some(revision)) => self.until(|replica| replica.revision >= *revision).await,

@@ -45,8 +45,8 @@ const SWEEP_MS: u64 = 60_000;
 const RATE_MS: u64 = 10_000;
 /// A shard's write rate is averaged over about this many measurements.
 const RATE_SAMPLES: u64 = 6;
-/// Rates are rounded to multiples of this many bytes per second, so that a quiet cluster writes
-/// nothing to the metadata store.
+/// Shard write rates are rounded to multiples of this many bytes per second, so that a quiet
+/// cluster writes nothing to the metadata store.
 const RATE_UNIT: u64 = 4096;
 
 /// Starts a task for each shard that the metadata store assigns to this broker.
@@ -115,17 +115,18 @@ async fn own<H: ClusterNodeHost>(node: &Rc<ClusterNode<H>>, mut manifest: ShardM
         node.status.borrow_mut().shards_released += 1;
     }
     hand_over(node, manifest).await;
-    // The final manifest lets a reader of the journal skip the shard's blocks. The journal object
-    // also records the metadata revision (stamp) of the handover.
+    // The shard's final manifest lets a reader of the journal skip the shard's blocks. The journal
+    // object also records the metadata store revision of the handover.
     if node.shards.borrow().contains_key(&number) {
         node.journal.commit_manifests([number]).await;
     }
-    // Remove the shard only now: until the metadata store has the manifest, a takeover must find it
-    // in the journal.
+    // Remove the shard only now: until the metadata store has the shard's final manifest, a broker
+    // that takes over must find it in the journal.
     node.shards.borrow_mut().remove(&number);
 }
 
-/// Runs [`BucketShardFiles::load`], retrying for as long as `is_wanted` returns true.
+/// Loads a shard from the bucket with [`BucketShardFiles::load`], retrying for as long as
+/// `is_wanted` returns true.
 async fn load<H: ClusterNodeHost>(
     node: &ClusterNode<H>,
     manifest: &ShardManifest,
@@ -268,8 +269,8 @@ async fn sweep<H: ClusterNodeHost>(
     }
 }
 
-/// Transfers the shard to its next owner, or leaves it unassigned. Returns once the replica shows
-/// that this ownership epoch has ended.
+/// Transfers the shard to its next owner, or leaves it unassigned. Returns once the local copy of
+/// the metadata shows that this ownership epoch has ended.
 async fn hand_over<H: ClusterNodeHost>(node: &ClusterNode<H>, manifest: ShardManifest) {
     let (number, me) = (manifest.shard, node.me.get());
     loop {

@@ -78,7 +78,7 @@ pub async fn get(
     bucket.retry(get).await
 }
 
-/// Returns the first object among `numbers` that is readable and satisfies `is_wanted`.
+/// Returns the first journal object among `numbers` that is readable and satisfies `is_wanted`.
 pub(crate) async fn find(
     bucket: &BucketClient<impl Bucket>,
     broker: BrokerId,
@@ -97,8 +97,8 @@ pub(crate) async fn find(
     Ok(None)
 }
 
-/// Creates a fence object at `number`. Returns false if that number is already taken, possibly by
-/// an earlier attempt.
+/// Creates a fence object, which ends the journal, at `number`. Returns false if that number is
+/// already taken, possibly by an earlier attempt.
 pub(crate) async fn create_fence(
     bucket: &BucketClient<impl Bucket>,
     broker: BrokerId,
@@ -118,11 +118,12 @@ pub(crate) async fn create_fence(
 pub struct LostJournalRange {
     /// The broker that wrote the journal.
     pub broker: BrokerId,
-    /// The numbers of the unreadable objects.
+    /// The numbers of the unreadable journal objects.
     pub numbers: Range<u64>,
     /// Whether the objects exist but fail their checksums, as opposed to being missing.
     pub is_damaged: bool,
-    /// The URL of the fast store, if the objects are rows in that store.
+    /// The URL of the journal's fast store (such as PostgreSQL), if the lost objects are rows in
+    /// that store.
     pub detour: Option<String>,
 }
 
@@ -157,14 +158,15 @@ impl fmt::Display for LostJournalRange {
 /// The data that was read from a journal and its `JournalRecord`.
 #[derive(Clone, Debug, Default)]
 pub struct JournalContents {
-    /// The data of each shard's newest epoch.
+    /// The journaled data of each shard's newest ownership epoch.
     pub shards: BTreeMap<u32, JournaledShardData>,
     /// The metadata changes. Empty unless [`JournalReader::with_metadata`] was used.
     pub metadata: MetadataLog,
 }
 
 impl JournalContents {
-    /// Returns the entry for this epoch of the shard, or `None` if a later epoch was already found.
+    /// Returns the journaled data of this ownership epoch of the shard, or `None` if a later epoch
+    /// was already found.
     fn shard(&mut self, shard: u32, epoch: u64) -> Option<&mut JournaledShardData> {
         let found = self.shards.entry(shard).or_default();
         if found.epoch < epoch {
@@ -190,14 +192,15 @@ impl JournalContents {
     }
 }
 
-/// Reads one broker's journal. However long the journal is, the reader keeps only the blocks that
-/// no manifest covers yet, which that broker also held in memory.
+/// Reads one broker's journal. However long the journal is, the reader keeps only the log blocks
+/// that are not yet in uploaded log segments, which that broker also held in memory.
 pub struct JournalReader {
     objects: JournalChainReader,
-    /// The fast store state that the last bucket object records, and the reader for its rows.
+    /// The range of rows in the fast store (such as PostgreSQL) that the journal's last object in
+    /// the bucket records, and the reader for those rows.
     rows: Option<(FastStoreRange, JournalChainReader)>,
-    /// The new address of the fast store's database, if the rows were found there instead of at the
-    /// recorded address.
+    /// The new address of the fast store's database, if the journal's rows were found there instead
+    /// of at the recorded address.
     relocated: Option<String>,
     /// The merged contents of the bucket objects and the rows, if the journal uses a fast store.
     merged: Option<JournalContents>,
@@ -208,8 +211,8 @@ pub struct JournalReader {
 }
 
 impl JournalReader {
-    /// Creates a reader that starts at the record's first object, and reads ahead about half of
-    /// `memory_bytes`.
+    /// Creates a reader that starts at the first journal object that `record` needs, and reads
+    /// ahead about half of `memory_bytes`.
     pub fn new(broker: BrokerId, record: &JournalRecord, memory_bytes: u64) -> Self {
         Self {
             objects: JournalChainReader::new(broker, record, memory_bytes),
@@ -256,8 +259,8 @@ impl JournalReader {
         &self.losses
     }
 
-    /// Returns the losses that no later upload round has made irrelevant. Each may have contained
-    /// blocks or a manifest of any shard of the broker.
+    /// Returns the lost journal objects that no later upload of log segments has made irrelevant.
+    /// Each may have contained log blocks or a manifest of any shard of the broker.
     pub fn gaps(&self) -> impl Iterator<Item = &LostJournalRange> {
         self.chains().flat_map(JournalChainReader::gaps)
     }
@@ -287,8 +290,9 @@ impl JournalReader {
         &mut self,
         bucket: &BucketClient<impl Bucket>,
     ) -> Result<(), ObjectStoreError> {
-        // A running broker deletes rows after a bucket object has advanced `first`. A gap therefore
-        // counts only if a second read of the bucket finds the same `first`.
+        // A running broker deletes its fast-store rows after a journal object in the bucket has
+        // advanced `first`, the oldest needed row. A gap in the rows therefore counts only if a
+        // second read of the bucket finds the same `first`.
         let mut suspected = None;
         loop {
             self.objects.read(bucket).await?;
@@ -334,8 +338,8 @@ impl JournalReader {
         bucket: &BucketClient<impl Bucket>,
         fences: bool,
     ) -> Result<(), ObjectStoreError> {
-        // Start over if the recorded state has changed, because rows that were read for an earlier
-        // object may have been abandoned since.
+        // Start over if the recorded range of fast-store rows has changed, because rows that were
+        // read for an earlier journal object may have been abandoned since.
         let stated = self.objects.detour.as_ref();
         if stated != self.rows.as_ref().map(|(detour, _)| detour) {
             self.rows = stated.map(|it| (it.clone(), self.objects.of_rows(it)));
@@ -358,7 +362,8 @@ impl JournalReader {
                         });
                         Some(usable.ok_or(error)?)
                     }
-                    // An older copy of the database may now be running at the recorded address.
+                    // An older copy of the journal database may now be running at the address that
+                    // the journal records.
                     Ok(()) if self.relocated.is_none() && rows.gaps().next().is_some() => {
                         let found = read_relocated(bucket, &self.objects, detour).await;
                         found.filter(|(.., moved)| moved.has_more_than(rows))
@@ -397,10 +402,10 @@ impl JournalReader {
     }
 }
 
-/// Reads the rows from this process's own configured database, after the recorded address failed or
-/// lacked rows. This is safe because only a replica or copy of the right database has rows of this
-/// cluster and journal. A lagging copy is used only if the operator has declared the recorded
-/// address lost.
+/// Reads the journal's rows from this process's own configured database, after the address that the
+/// journal records failed or lacked rows. This is safe because only a replica or copy of the right
+/// database has rows of this cluster and journal. A lagging copy is used only if the operator has
+/// declared the recorded address lost.
 async fn read_relocated<B: Bucket>(
     bucket: &BucketClient<B>,
     objects: &JournalChainReader,

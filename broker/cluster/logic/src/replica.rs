@@ -1,5 +1,5 @@
-//! A broker's in-memory replica of all its cluster's keys in the metadata store, kept current by a
-//! watch. The replica may lag, so every change based on it is a compare-and-set.
+//! A broker's local, in-memory copy (replica) of all its cluster's keys in the metadata store, kept
+//! current by a watch. The copy may lag, so every change based on it is a compare-and-set.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
@@ -23,7 +23,8 @@ pub(crate) type WithRevision<T> = (T, u64);
 
 #[derive(Default)]
 pub(crate) struct MetadataReplica {
-    /// The revision up to which the replica has all changes, or 0 before the first read.
+    /// The metadata store revision up to which this local copy has all changes, or 0 before the
+    /// first read.
     pub(crate) revision: u64,
     pub(crate) cluster: WithRevision<ClusterRecord>,
     pub(crate) counter: WithRevision<RestorePointCounter>,
@@ -148,8 +149,8 @@ impl MetadataReplica {
         };
     }
 
-    /// Clears all state except the metadata. Returns the entries to apply so that the replica
-    /// matches the full snapshot `entries`.
+    /// Clears all state except the `meta/` keys (policies, schemas and the like). Returns the
+    /// entries to apply so that this local copy matches the full snapshot `entries`.
     fn reset(&mut self, mut entries: Vec<KeyValueEntry>, revision: u64) -> Vec<KeyValueEntry> {
         let keys: BTreeSet<_> = entries
             .iter()
@@ -267,22 +268,24 @@ impl MetadataReplica {
 }
 
 /// Returns whether a broken watch may resume at its last revision. If etcd was restored from a
-/// backup in the meantime, resuming would skip changes. Reading the `stamp` key fails in that case,
-/// unless a newly started broker has rewritten the key, which the `starts` check detects.
+/// backup in the meantime, resuming would skip changes. Reading the rollback-detection key `stamp`
+/// fails in that case, unless a newly started broker has rewritten the key, which the check of the
+/// broker id counter `starts` detects.
 async fn can_resume<H: ClusterNodeHost>(node: &ClusterNode<H>) -> Result<bool, StoreError> {
     node.etcd.read(format::STAMP).await?;
     let (starts, _) = node.etcd.read(format::STARTS).await?;
     Ok(starts.first().map(starts_in) == Some(node.replica.borrow().starts))
 }
 
-/// Keeps the replica current, and notifies the host of changes.
+/// Keeps the local copy of the cluster metadata current, and notifies the rest of the broker of
+/// changes.
 pub(crate) async fn follow<H: ClusterNodeHost>(node: Rc<ClusterNode<H>>) {
     let (mut view, mut is_current) = (ClusterMembershipView::default(), false);
     let mut term = 0;
     loop {
         let attempt = async {
-            // Reload everything after a database failover: the new server may lack changes of
-            // leased keys, which the `stamp` key does not cover.
+            // Reload everything after a database failover: the new PostgreSQL server may lack
+            // changes of leased keys, which the rollback-detection key `stamp` does not cover.
             is_current &= std::mem::replace(&mut term, node.etcd.guard().term()) == term;
             if !is_current || !can_resume(&node).await? {
                 let (entries, revision) = node.etcd.read("").await?;

@@ -45,11 +45,12 @@ const TRIES: usize = 3;
 /// How long the startup check waits for a journal's fast store, in milliseconds. Brokers must be
 /// able to start without that store.
 const DETOUR_MS: u64 = 1000;
-/// How long a broker that must stop tries to upload the blocks that it has written to the fast
-/// store, in milliseconds.
+/// How long a broker that must stop tries to upload to the bucket the log blocks that it has
+/// written to the journal's fast store, in milliseconds.
 const UPLOAD_MS: u64 = 60_000;
 
-/// How long a broker tries to notify the other brokers of a rollback, in milliseconds.
+/// How long a broker tries to notify the other brokers that the metadata store was rolled back, in
+/// milliseconds.
 const MARK_MS: u64 = 30_000;
 
 /// Returns the operator-facing error message for a metadata store that was rolled back.
@@ -183,11 +184,12 @@ pub(crate) async fn check_start(
 /// and commits are rejected.
 pub(crate) struct StoreRollbackGuard<E> {
     etcd: E,
-    /// The highest global revision and the highest revision of the `stamp` key that the store has
-    /// returned.
+    /// The highest global revision, and the highest revision of the rollback-detection key `stamp`,
+    /// that the metadata store has returned.
     revision: Cell<u64>,
     stamp: Cell<u64>,
-    /// The cluster's restore generation at the time when the broker registered.
+    /// The cluster's restore generation (a counter of in-place restores) at the time when the
+    /// broker registered.
     pub(crate) generation: Cell<u64>,
     binding: MetadataServerBinding,
     refusal: OnceCell<String>,
@@ -220,7 +222,8 @@ impl<E: CoordinationStore> StoreRollbackGuard<E> {
         self.stop(stale_store_message(evidence));
     }
 
-    /// Stops using the store if `entries` show that another broker has detected lost changes.
+    /// Stops using the metadata store if `entries` show that another broker has detected lost
+    /// changes.
     fn obey(&self, entries: &[KeyValueEntry]) {
         let key = ended_key(self.generation.get());
         let reason = entries
@@ -293,8 +296,9 @@ impl<E: CoordinationStore> CoordinationStore for StoreRollbackGuard<E> {
             let outcome = self.binding.request(self.etcd.commit(checks, ops)).await?;
             return Ok(outcome.inspect(|revision| self.note(*revision, 0)));
         }
-        // Check the stamp first, because rewriting it in a rolled-back etcd would hide the rollback
-        // from all brokers. A verified PostgreSQL server rejects the commit itself.
+        // Check the revision of the rollback-detection key `stamp` first, because rewriting the key
+        // in a rolled-back etcd would hide the rollback from all brokers. A verified PostgreSQL
+        // server rejects the commit itself.
         if self.stamp.get() > 0 && !self.binding.has_server() {
             self.read(STAMP).await?;
         }

@@ -20,17 +20,19 @@ use crate::shard;
 use crate::store::{CoordinationStore, MetadataTxnCheck, MetadataTxnOp};
 use crate::tasks::with_timeout_ms;
 
-/// Number of journal objects that triggers an upload round regardless of their size, because a
-/// takeover must read them all. A round costs one request per busy shard, so this limit exceeds the
-/// number of objects that the default write interval produces between rounds. Rows are not counted.
-/// Nor are the objects of a journal without a write interval while it holds blocks, because the age
-/// of those blocks triggers the round.
+/// Number of journal objects that triggers an upload round (the upload of journaled blocks as log
+/// segments) regardless of their size, because a takeover must read them all. A round costs one
+/// request per busy shard, so this limit exceeds the number of objects that the default write
+/// interval produces between rounds. Rows in the fast store are not counted. Nor are the objects of
+/// a journal without a write interval while it holds blocks, because the age of those blocks
+/// triggers the round.
 const OBJECTS_MAX: u64 = 2048;
-/// Maximum rate in bytes per second at which a broker's upload rounds add to etcd's history. Above
-/// this rate, only some rounds are published.
+/// Maximum rate in bytes per second at which a broker adds to etcd's history by publishing its
+/// shard manifests after each upload round. Above this rate, only some rounds are published.
 const RECORD_RATE: u64 = 8000;
-/// Minimum number of upload rounds published per `round_ms` despite `RECORD_RATE`, because a
-/// takeover must read everything after the last published round.
+/// Minimum number of upload rounds per `round_ms` whose shard manifests are published in the
+/// metadata store despite `RECORD_RATE`, because a takeover must read all of the journal after the
+/// last published round.
 const RECORDS_MIN: u64 = 6;
 /// Maximum number of objects per delete request.
 const DELETIONS_MAX: u64 = 1000;
@@ -47,27 +49,29 @@ struct CompletedUploadRound {
 
 #[derive(Default)]
 pub(crate) struct UploadRoundState {
-    /// The number of the last upload round that has started.
+    /// The number of the last started upload round (upload of journaled blocks as log segments).
     begun: Cell<u64>,
     /// The deadline by which the next upload round was requested to start.
     asked_ms: Cell<Option<u64>>,
     /// The number of the last upload round that some task is waiting for.
     awaited: Cell<u64>,
     last: RefCell<CompletedUploadRound>,
-    /// The number of the last upload round that is visible in the metadata replica, and its
-    /// revision.
+    /// The number of the last upload round whose result is visible in the local copy of the cluster
+    /// metadata, and the revision of that result.
     published: Cell<(u64, u64)>,
 }
 
-/// Requests an upload round within `within_ms` milliseconds, even if there is nothing to upload.
+/// Requests an upload round, which stores journaled blocks as log segments, within `within_ms`
+/// milliseconds, even if there is nothing to upload.
 pub(crate) fn request_upload_round<H: ClusterNodeHost>(node: &ClusterNode<H>, within_ms: u64) {
     let due = node.now().saturating_add(within_ms);
     (node.journal.rounds.asked_ms).update(|asked| Some(asked.map_or(due, |it| it.min(due))));
     node.journal.progress.notify();
 }
 
-/// Requests an upload round, waits until it is visible in the metadata replica, and returns its
-/// revision. Afterwards, no takeover needs any journal object that was committed before this call.
+/// Requests an upload of the journaled blocks as log segments, waits until its result is visible in
+/// the local copy of the cluster metadata, and returns the revision of that result. Afterwards, no
+/// takeover needs any journal object that was committed before this call.
 pub(crate) async fn wait_for_published_round<H: ClusterNodeHost>(
     node: &ClusterNode<H>,
     within_ms: u64,
@@ -165,9 +169,10 @@ pub(crate) async fn upload<H: ClusterNodeHost>(node: Rc<ClusterNode<H>>) {
     }
 }
 
-/// Publishes the last upload round in the journal's record in the metadata store. The update is
-/// rejected once a takeover has begun, so the objects that the takeover reads are not deleted.
-/// While the store is unavailable, the only effect is that the journal grows.
+/// Publishes the shard manifests of the last upload round in the journal's record in the metadata
+/// store. The update is rejected once a takeover has begun, so the journal objects that the
+/// takeover reads are not deleted. While the metadata store is unavailable, the only effect is that
+/// the journal grows.
 pub(crate) async fn publish<H: ClusterNodeHost>(node: Rc<ClusterNode<H>>) {
     let (me, rounds, progress) = (node.me.get(), &node.journal.rounds, &node.journal.progress);
     let stored = || node.replica.borrow().journals.get(&me).cloned();
@@ -198,8 +203,8 @@ pub(crate) async fn publish<H: ClusterNodeHost>(node: Rc<ClusterNode<H>>) {
     }
 }
 
-/// Rate-limits publishing: sleeps in proportion to the `bytes` of the last record, unless a task is
-/// waiting for the next round.
+/// Rate-limits updates of the journal's record in the metadata store: sleeps in proportion to the
+/// `bytes` of the last record, unless a task is waiting for the next upload round.
 async fn pace<H: ClusterNodeHost>(node: &ClusterNode<H>, bytes: u64) {
     let (rounds, progress) = (&node.journal.rounds, &node.journal.progress);
     let pause_ms = (1000 * bytes / RECORD_RATE).min(node.config.round_ms / RECORDS_MIN);
@@ -207,8 +212,8 @@ async fn pace<H: ClusterNodeHost>(node: &ClusterNode<H>, bytes: u64) {
     with_timeout_ms(node.clock(), pause_ms, progress.until(is_awaited)).await;
 }
 
-/// In format 1, deletes the journal objects that are obsolete according to the metadata store. From
-/// format 2 on, the leader deletes them.
+/// In storage format 1, deletes the journal objects that are obsolete according to the metadata
+/// store. From format 2 on, the leader deletes them.
 pub(crate) async fn trim<H: ClusterNodeHost>(node: Rc<ClusterNode<H>>) {
     let (me, mut deleted) = (node.me.get(), 0);
     let recorded =

@@ -31,26 +31,27 @@ use crate::wal::{BucketWalNotification, BucketWalRequest};
 /// segments.
 const SEGMENTS_MIN: usize = 8;
 const SEGMENTS_MAX: usize = 64;
-/// The cost of one segment request for a new owner, expressed as the equivalent number of bytes
-/// read.
+/// The cost for a shard's new owner of requesting one log segment from the bucket, expressed as the
+/// equivalent number of bytes read.
 const REQUEST_BYTES: u64 = 128 << 10;
-/// Maximum number of concurrent sorts and merges per broker, unless the broker has more worker
-/// threads than that. Jobs of further shards wait.
+/// Maximum number of concurrent background sort jobs and table merges per broker, unless the broker
+/// has more worker threads than that. Jobs of further shards wait.
 const SORTS_MAX: usize = 4;
 const MERGES_MAX: usize = 2;
-/// The size of a sorted file, as a multiple of the segment size.
+/// The size of a sorted table's data file, as a multiple of the log segment size.
 const SORTED_SEGMENTS: u64 = 4;
 
 struct OwnedShardState {
     manifest: ShardManifest,
-    /// All segments that have not been dropped, oldest first.
+    /// All log segments of the shard that have not been dropped, oldest first.
     segments: Arc<Vec<SegmentRef>>,
-    /// The sizes of the table files and catalog files, in bytes.
+    /// The sizes in bytes of the files of sorted tables, and of the catalog files that store idle
+    /// topics.
     sizes: Arc<BTreeMap<ShardFileId, u64>>,
-    /// The segments that were unreferenced when the shard was loaded. A previous owner may already
-    /// have deleted them.
+    /// The log segments that were unreferenced when the shard was loaded. A previous owner may
+    /// already have deleted them.
     unused: BTreeSet<u64>,
-    /// The ids of the tables that running jobs are writing.
+    /// The ids of the sorted tables that running sort and merge jobs are writing.
     jobs: Vec<u64>,
     /// The committed blocks that are not yet uploaded as segments. The journal accounts for and
     /// limits their memory.
@@ -459,8 +460,9 @@ async fn put_checkpoint<H: ClusterNodeHost>(
     Ok(())
 }
 
-/// Runs a sort or merge job. The job starts only after the journal has committed its table id, so
-/// that no later owner reuses the id, and the segments that its table may reference.
+/// Runs a background job that sorts entries into a table or merges sorted tables. The job starts
+/// only after the journal has committed its table id, so that no later owner reuses the id, and the
+/// log segments that its table may reference.
 async fn run_job<H: ClusterNodeHost>(
     node: &ClusterNode<H>,
     shard: &OwnedShard,
@@ -481,7 +483,8 @@ async fn run_job<H: ClusterNodeHost>(
     if !shard.is_closed() {
         node.journal.commit_manifests([shard.number]).await;
     }
-    // Skip the job, because the manifest that was handed over may lack the table id.
+    // Skip the sort or merge job, because the manifest that was handed to the shard's next owner
+    // may lack the id of the job's sorted table.
     if shard.is_closed() {
         return;
     }

@@ -49,19 +49,19 @@ pub struct ClusterMembershipView {
 /// The reason why a journal is written to the bucket instead of the fast store at `journalUrl`.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub enum JournalFallbackReason {
-    /// The broker has not tried the fast store yet.
+    /// The broker has not tried the journal's fast store (such as PostgreSQL) yet.
     Starting,
-    /// The cluster's storage format is too old to allow a fast store.
+    /// The cluster's storage format is too old to allow a fast store for the journal.
     Upgrade,
-    /// A write to the fast store failed with this error.
+    /// A journal write to the fast store failed with this error.
     Failed(String),
     /// The database rejected the login with this error.
     LoginRefused(String),
-    /// The fast store works but is unsafe to rely on, for this reason.
+    /// The journal's fast store works but is unsafe to rely on, for this reason.
     Unfit(String),
-    /// A write to the fast store timed out.
+    /// A journal write to the fast store timed out.
     Slow,
-    /// The broker's write rate exceeds the limit for the fast store.
+    /// The broker's write rate exceeds the limit for the journal's fast store.
     Rate,
     /// The broker is stopping.
     Stopping,
@@ -101,16 +101,17 @@ impl fmt::Display for JournalFallbackReason {
 /// The status of a broker's use of its journal's [fast store](crate::format::FastStoreRange).
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub struct FastStoreStatus {
-    /// The URL of the fast store, without a password.
+    /// The URL of the journal's fast store (such as PostgreSQL), without a password.
     pub url: String,
     /// The reason why the journal is written to the bucket, or `None` while it is written to the
     /// fast store.
     pub avoided: Option<JournalFallbackReason>,
-    /// The number of switches between the bucket and the fast store, in either direction.
+    /// The number of times that the journal has switched between the bucket and the fast store, in
+    /// either direction.
     pub switches: u64,
-    /// The number of rows written to the fast store, excluding test writes.
+    /// The number of journal rows written to the fast store, excluding test writes.
     pub objects: u64,
-    /// The total size in bytes of the rows written.
+    /// The total size in bytes of the journal rows written to the fast store.
     pub bytes: u64,
 }
 
@@ -127,7 +128,8 @@ pub struct ClusterNodeStatus {
     pub etcd_error: Option<String>,
     /// The error of the last failed journal write. Cleared when a write succeeds.
     pub journal_error: Option<String>,
-    /// The error of the last failed upload round. Cleared when a round succeeds.
+    /// The error of the last failed upload of journaled blocks as log segments. Cleared when an
+    /// upload round succeeds.
     pub upload_error: Option<String>,
     /// The shards that this broker owns and cannot load, each with the reason.
     pub load_errors: Vec<(u32, String)>,
@@ -147,7 +149,8 @@ pub struct ClusterNodeStatus {
     pub held_bytes: u64,
     /// The limit for `held_bytes`, at which publishes wait.
     pub held_bytes_max: u64,
-    /// The number of successful upload rounds.
+    /// The number of successful upload rounds, each of which stores the journaled blocks as log
+    /// segments.
     pub rounds: u64,
     /// The number of dead brokers whose shards this broker has taken over and freed for
     /// reassignment.

@@ -3,10 +3,11 @@
 
 use bytes::Bytes;
 
-/// Maximum number of operations, and of checks, in one transaction. This is etcd's default
-/// `--max-txn-ops`.
+/// Maximum number of operations, and of checks, in one metadata store transaction. This is etcd's
+/// default `--max-txn-ops`.
 pub const TRANSACTION_OPS_MAX: usize = 128;
-/// The same limit for a store that commits one transaction at a time, such as PostgreSQL. Only larger transactions raise its throughput.
+/// Maximum number of operations, and of checks, per transaction for a metadata store that commits
+/// one transaction at a time, such as PostgreSQL. Only larger transactions raise its throughput.
 pub const SERIAL_TRANSACTION_OPS_MAX: usize = 1024;
 
 /// The id of a lease.
@@ -25,7 +26,8 @@ pub enum StoreError {
     /// The store has compacted the revision at which a watch was to begin.
     #[error("the metadata store has compacted its history")]
     Compacted,
-    /// The request had no effect, because the server is not the one that the client is [bound](CoordinationStore::bind) to.
+    /// The request had no effect, because the database server is not the one that the client is
+    /// [bound](CoordinationStore::bind) to.
     #[error(
         "the metadata store has restarted or failed over, and is being checked for lost changes"
     )]
@@ -46,7 +48,7 @@ pub struct KeyValueEntry {
     pub revision: u64,
 }
 
-/// A condition of a transaction.
+/// A condition of a metadata store transaction.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub enum MetadataTxnCheck {
     /// The key was last changed at this revision; 0: it does not exist.
@@ -55,7 +57,8 @@ pub enum MetadataTxnCheck {
     Exists(String),
 }
 
-/// An operation in a transaction. No two operations of a transaction may have the same key.
+/// An operation in a metadata store transaction. No two operations of a transaction may have the
+/// same key.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub enum MetadataTxnOp {
     /// Sets a key. With a lease, the key is deleted when the lease ends.
@@ -68,7 +71,8 @@ pub enum MetadataTxnOp {
 /// [`CoordinationStore::watch`] return within a bounded time.
 #[allow(async_fn_in_trait)] // The futures stay on the thread that runs them.
 pub trait CoordinationStore {
-    /// Returns the largest number of operations, and of checks, that one transaction may have.
+    /// Returns the largest number of operations, and of checks, that one metadata store transaction
+    /// may have.
     fn transaction_ops_max(&self) -> usize {
         TRANSACTION_OPS_MAX
     }

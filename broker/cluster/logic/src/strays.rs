@@ -55,8 +55,8 @@ async fn collect_of_first_owner<H: ClusterNodeHost>(
     let (storage, founding) = (node.open("")?, node.open(&cluster.journal_url)?);
     let buckets = JournalBuckets::new(&cluster, &storage, &founding);
     let rebuilt = buckets.rebuild_record(&cluster, first.owner).await?;
-    // Read the record after reading the bucket, because a fence may belong to a takeover that
-    // another leader has started in the meantime.
+    // Read the journal's record after reading the bucket, because a fence in the journal may belong
+    // to a takeover that another leader has started in the meantime.
     let name = key(JOURNALS, first.owner);
     let (entries, _) = node.etcd.read(&name).await.map_err(etcd_error)?;
     let entry = entries.iter().find(|it| it.key == name);

@@ -18,7 +18,8 @@ use crate::node::ClusterNode;
 use crate::replica::MetadataReplica;
 use crate::store::{CoordinationStore, MetadataTxnOp};
 
-/// The prefix of the keys in which brokers list their stuck shards.
+/// The prefix of the keys in which brokers list the shards that they cannot serve because of
+/// damage.
 pub(crate) const STUCK: &str = "stuck/";
 
 /// The shards that a broker cannot serve because of damage, each with the affected epoch.
@@ -101,7 +102,7 @@ pub(crate) fn note_take_over<H: ClusterNodeHost>(
     }
 }
 
-/// Keeps this broker's list of stuck shards in the metadata store up to date.
+/// Keeps this broker's list of damaged, unservable shards in the metadata store up to date.
 pub(crate) async fn report<H: ClusterNodeHost>(node: Rc<ClusterNode<H>>) {
     let (me, none) = (node.me.get(), StuckShardsRecord::default());
     loop {
@@ -123,7 +124,8 @@ pub(crate) async fn report<H: ClusterNodeHost>(node: Rc<ClusterNode<H>>) {
     }
 }
 
-/// Notifies the host whenever the set of stuck shards reported by all brokers changes.
+/// Notifies the rest of the broker whenever the set of damaged, unservable shards reported by all
+/// brokers changes.
 pub(crate) async fn follow<H: ClusterNodeHost>(node: Rc<ClusterNode<H>>) {
     let all = |replica: &MetadataReplica| {
         let named = replica.stuck.values().flat_map(|it| &it.epochs);

@@ -63,7 +63,8 @@ enum TakeoverError {
     Unrecorded(u32),
     #[error("an invariant is broken; see the broker's log")]
     Broken,
-    /// Another broker changed the records first, or the local replica is lagging.
+    /// Another broker changed the records first, or the local copy of the cluster metadata is
+    /// lagging.
     #[error("the metadata store has changed meanwhile")]
     Conflict,
 }
@@ -168,7 +169,7 @@ fn report<H: ClusterNodeHost>(
     }
 }
 
-/// Reads the first object of a lost range, to check whether it has reappeared.
+/// Reads the first object of a range of lost journal objects, to check whether it has reappeared.
 async fn get_lost<H: ClusterNodeHost>(
     node: &ClusterNode<H>,
     loss: &LostJournalRange,
@@ -296,8 +297,9 @@ async fn check<H: ClusterNodeHost>(
             missing = missing.or(block.map(|it| TakeoverError::MissingBlock(*shard, it)));
         } else if manifest.epoch < found.epoch || manifest.last < found.last() {
             if manifest.epoch < found.epoch && node.etcd.guard().term() > 0 {
-                // Treat this as a rollback of the store now. Otherwise another owner would
-                // eventually reach that epoch, and the check would pass.
+                // The journal has a later ownership epoch of the shard than the metadata store, so
+                // treat the store as rolled back now. Otherwise another owner would eventually
+                // reach that epoch, and the check would pass.
                 node.etcd.guard().refuse(&format!(
                     "journal {dead} has a later epoch of shard {shard}"
                 ));
@@ -353,7 +355,8 @@ async fn take_over<H: ClusterNodeHost>(
     if !node.replica.borrow().has_points() {
         match list(&node.bucket, dead, journal.first).await {
             Ok(mut objects) => {
-                // Keep the final fence forever, because the old broker may resume at any time.
+                // Keep the fence object that ends the journal forever, because the old broker may
+                // resume at any time.
                 objects.remove(&end);
                 delete_objects(&node.bucket, dead, objects).await;
             }

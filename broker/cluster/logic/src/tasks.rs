@@ -42,8 +42,8 @@ impl LocalTaskSpawner {
 /// Wakes the tasks that wait for some state to change.
 #[derive(Default)]
 pub struct LocalNotify {
-    /// The waker of each waiting task, keyed by a ticket. Wakers cannot be compared instead,
-    /// because in an optimized build a clone may differ from its original.
+    /// The waker of each waiting task, keyed by a unique number per waiter. Wakers cannot be
+    /// compared instead, because in an optimized build a clone may differ from its original.
     wakers: RefCell<BTreeMap<u64, Waker>>,
     last_ticket: Cell<u64>,
 }

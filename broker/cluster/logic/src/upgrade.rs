@@ -61,8 +61,8 @@ fn due<H: ClusterNodeHost>(
     (new != *old).then_some(new)
 }
 
-/// Stores the cluster record that `wanted` returns, provided that the replica knows all registered
-/// brokers. Then waits until the replica reflects the outcome.
+/// Stores the cluster record that `wanted` returns, provided that the local copy of the metadata
+/// knows all registered brokers. Then waits until that copy reflects the outcome.
 async fn change<H: ClusterNodeHost>(
     node: &ClusterNode<H>,
     wanted: impl Fn(&MetadataReplica) -> Option<ClusterRecord>,
@@ -79,7 +79,8 @@ async fn store<H: ClusterNodeHost>(
     let (found, _) = node.etcd.read(STARTS).await?;
     let (checks, ops) = {
         let replica = node.replica.borrow();
-        // If the replica has the current `starts` value, it knows every broker that has registered.
+        // If the local copy of the metadata has the current value of the broker id counter
+        // `starts`, it knows every broker that has registered.
         let starts = found
             .first()
             .filter(|it| it.value.as_deref().and_then(parse_starts) == Some(replica.starts));
@@ -204,8 +205,8 @@ pub(crate) async fn complete<H: ClusterNodeHost>(node: Rc<ClusterNode<H>>) {
     }
 }
 
-/// Logs changes of the cluster's record. Once the format supports restore points, requests an
-/// upload round, so that the metadata store gets manifests whose files this broker keeps.
+/// Logs changes of the cluster's record. Once the storage format supports restore points, requests
+/// an upload round, so that the metadata store gets shard manifests whose files this broker keeps.
 pub(crate) async fn follow<H: ClusterNodeHost>(node: Rc<ClusterNode<H>>) {
     let me = node.me.get();
     loop {
@@ -238,7 +239,8 @@ pub(crate) async fn until_detours<H: ClusterNodeHost>(node: &ClusterNode<H>) {
     node.until(|it| it.cluster.0.allows(Feature::Detours)).await;
     let has_point = async || {
         let (counter, _) = node.replica.borrow().counter;
-        // Also consider the previous restore point, because the latest may still be uploading.
+        // The restore point before the latest may be the newest one in the bucket, because the
+        // latest may still be uploading. So start the search there.
         let number = counter.number.saturating_sub(2);
         if let Some(id) =
             newest_after(&node.bucket, RestorePointCounter { number, ..counter }).await?

@@ -1,5 +1,5 @@
-//! The core-side handle of a shard's log in a cluster. It forwards all operations to the cluster
-//! node.
+//! The handle through which a core thread uses a shard's log in a cluster. It forwards all
+//! operations to the cluster node.
 
 use bytes::Bytes;
 use futures_channel::mpsc;
@@ -37,7 +37,8 @@ pub(crate) enum BucketWalNotification {
 /// were sent individually, the first would wake the node, and a journal without a write interval
 /// would write it alone.
 pub struct BlockOutbox {
-    /// The handle of the cluster node, or `None` until the first log is adopted.
+    /// The handle of the cluster node, or `None` until the first shard log is passed to
+    /// [`Self::adopt`].
     node: Option<ClusterNodeHandle>,
     sender: mpsc::UnboundedSender<Block>,
     blocks: mpsc::UnboundedReceiver<Block>,

@@ -9,7 +9,7 @@ use crate::health::PostgresHealth;
 use crate::session::PostgresError;
 use crate::table::{self, CHORE_SILENCE};
 
-/// Bytes by which the table may exceed twice the size of its live rows.
+/// Bytes by which the journal table may exceed twice the size of its live rows.
 const SPARE_BYTES: u64 = 32 << 20;
 /// Number of dead rows that test writes and idle brokers can normally leave between a vacuum and
 /// the next check.

@@ -21,8 +21,8 @@ use crate::pool::{PoolConnectTarget, PostgresPool};
 use crate::session::PostgresError;
 use crate::table::{self, CHORE_SILENCE, NewJournalRow, RedactedBytea, SCHEMA};
 
-/// Maximum number of connections for inserts: enough for a journal's in-flight window plus fences.
-/// Further inserts wait.
+/// Maximum number of connections for inserts: enough for all in-flight writes of a journal, plus
+/// the writes that fence other journals. Further inserts wait.
 const WRITERS_MAX: usize = 10;
 /// Maximum number of connections for reads. Further reads wait.
 const READERS_MAX: usize = 4;
@@ -48,7 +48,8 @@ pub struct JournalDatabase {
     /// The read-only connections that are used while no server can commit. See
     /// [`Self::for_inspection`].
     fallback: Option<(PoolConnectTarget, PostgresPool)>,
-    /// Whether only a journal's record still names this address. See [`Self::at_former_address`].
+    /// Whether this database address appears only in a journal's record, and no longer in the
+    /// settings. See [`Self::at_former_address`].
     is_former: bool,
     needs_vacuum: Cell<bool>,
     /// Whether the server has ever been seen using synchronous replication. If so, it is required
@@ -97,9 +98,9 @@ impl JournalDatabase {
         }
     }
 
-    /// Marks the address as one that only a journal's record still names. A server without the
-    /// table has merely taken over that address, so the table is not created and the database
-    /// counts as unreachable.
+    /// Marks this database address as one that appears only in a journal's record, and no longer in
+    /// the settings. A server without the journal table has merely taken over that address, so the
+    /// table is not created and the database counts as unreachable.
     #[must_use]
     pub fn at_former_address(mut self) -> Self {
         self.is_former = true;
@@ -439,7 +440,7 @@ impl Bucket for JournalDatabase {
     }
 
     async fn initialize(&self) -> Result<(), ObjectStoreError> {
-        // Connecting creates the table. The connection then serves the first write.
+        // Connecting creates the journal table. The connection then serves the first write.
         let target = self.creating_target();
         let connected = self.writers.run(&target, async |_| Ok(())).await;
         connected.map_err(failed)

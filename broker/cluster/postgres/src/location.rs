@@ -137,9 +137,9 @@ impl PostgresConnectOptions {
         Self { cluster, ..self }
     }
 
-    /// Adapts a recorded location for a process that is configured with `own`. If both name the
-    /// same database, all connection parameters of `own` are used, because hosts and files may have
-    /// changed.
+    /// Adapts connection options that were read from a journal for a process that is configured
+    /// with `own`. If both name the same database, all connection parameters of `own` are used,
+    /// because hosts and files may have changed.
     #[must_use]
     pub fn with_access_of(self, own: &Self) -> Self {
         let shares_server = self.servers.iter().any(|it| own.servers.contains(it));

@@ -23,8 +23,8 @@ const QUEUE_MAX: Duration = Duration::from_secs(5);
 pub(crate) struct PoolConnectTarget {
     pub(crate) location: Arc<PostgresConnectOptions>,
     schema: &'static PostgresSchema,
-    /// The required access. Tables are created only before the first successful request. If they
-    /// disappear later, the database is being restored.
+    /// The capability that a connection requires of the server. Tables are created only before the
+    /// first successful request. If they disappear later, the database is being restored.
     access: Cell<RequiredServerAccess>,
     /// The address of the server on which the last request succeeded.
     primary: RefCell<Option<PostgresSocketAddr>>,

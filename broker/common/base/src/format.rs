@@ -21,12 +21,13 @@ pub enum Feature {
     Catalogs,
     /// Acknowledged and aborted entries stored as bitmaps.
     Bitmaps,
-    /// The index of delivery times for delayed messages, and the subscriptions' resume positions
-    /// (bookmarks) in it.
+    /// The index of delivery times for delayed messages, and the position in that index at which
+    /// each subscription resumes.
     Schedules,
     /// Persisted redelivery counts.
     RedeliveryCounts,
-    /// Geo-replication cursors, their deduplication marks, and migrations to other clusters.
+    /// Geo-replication cursors, the positions by which replicated entries are deduplicated, and
+    /// migrations to other clusters.
     Replication,
     /// Scalable topics.
     ScalableTopics,
@@ -70,7 +71,8 @@ const AUTOMATIC_IN_CLUSTER: u32 = 7;
 const AUTOMATIC_IN_BACKUP: u32 = 5;
 
 impl Format {
-    /// Older data is upgraded to this format automatically. Later formats require `vela upgrade`.
+    /// Data in an older storage format is upgraded to this format automatically. Later formats
+    /// require `vela upgrade`.
     pub const AUTOMATIC: Self = Self(9);
     /// The format of new installations, and the newest format that this release reads.
     pub const NEWEST: Self = Self(11);

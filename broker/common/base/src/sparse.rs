@@ -44,17 +44,17 @@ impl<T: EmptyCollection> BoxedIfNonEmpty<T> {
 }
 
 impl<K: Ord + 'static, V: 'static> BoxedIfNonEmpty<BTreeMap<K, V>> {
-    /// See [`BTreeMap::get_mut`].
+    /// Returns a mutable reference to the value of `key`, like [`BTreeMap::get_mut`].
     pub fn get_mut(&mut self, key: &K) -> Option<&mut V> {
         self.items_mut()?.get_mut(key)
     }
 
-    /// See [`BTreeMap::insert`].
+    /// Inserts a value and returns the previous one, like [`BTreeMap::insert`].
     pub fn insert(&mut self, key: K, value: V) -> Option<V> {
         self.change(|map| map.insert(key, value))
     }
 
-    /// See [`BTreeMap::remove`].
+    /// Removes `key` and returns its value, like [`BTreeMap::remove`].
     pub fn remove(&mut self, key: &K) -> Option<V> {
         self.change(|map| map.remove(key))
     }

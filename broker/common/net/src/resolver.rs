@@ -53,7 +53,7 @@ struct CachingDnsResolver {
 #[derive(Default)]
 struct DnsCacheEntry {
     addresses: Vec<IpAddr>,
-    /// When the last lookup began.
+    /// When the last DNS lookup of this name began.
     asked: Option<Instant>,
     is_pending: bool,
     /// The error of the last completed lookup, if it returned no address.

@@ -4,9 +4,9 @@ use rustix::process::{Resource, getrlimit};
 
 /// Number of file descriptors reserved for the broker itself, in addition to those open at startup.
 const FILES: u64 = 32;
-/// Number of file descriptors reserved per shard: for the current and the next segment, the
-/// checkpoint, the manifest, and a share of the files that its core reads, sorts and merges. A
-/// shard without writes has no open files.
+/// Number of file descriptors reserved per shard: for the current and the next log segment, the
+/// checkpoint, the manifest, and a share of the files that its core thread reads, sorts and merges.
+/// A shard without writes has no open files.
 const FILES_OF_SHARD: u64 = 64;
 
 /// Returns the lowest file descriptor number that a connection may not use. Higher numbers are

@@ -3,7 +3,8 @@
 /// The nice value of a helper thread, relative to the core threads.
 #[derive(Debug, Clone, Copy)]
 pub enum ThreadNiceness {
-    /// For cold reads, sorts and merges. Gets about a third of a CPU that a core thread saturates.
+    /// For reads of uncached entries, background sort jobs and table merges. Gets about a third of
+    /// a CPU that a core thread saturates.
     Background = 3,
     /// For HTTP. Gets about a sixth of a saturated CPU, so that metrics of a busy broker are still
     /// scraped in time.

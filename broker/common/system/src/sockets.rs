@@ -27,8 +27,8 @@ use self::sending::SendQueue;
 const MINIMUM_PART: u64 = 32 << 10;
 const MINIMUM_LOW: u64 = 8 << 10;
 const MINIMUM_HIGH: u64 = 128 << 10;
-/// The size of each socket buffer pool is the memory not used by the broker's state, divided by
-/// this number.
+/// The memory budget (pool) for socket buffers in each direction is the memory not used by the
+/// broker's state, divided by this number.
 const POOL_PART: u64 = 6;
 /// The largest TCP window whose window scale has a granularity of 128 bytes. The kernel rounds the
 /// remaining window up to that granularity in each ACK, so with a coarser scale, small packets
@@ -67,7 +67,8 @@ pub struct SocketBufferBudget {
     busy: AtomicUsize,
     receiving: ChargedSocketBytes,
     sending: ChargedSocketBytes,
-    /// Whether a socket was granted less buffer than it needed since the last [`Self::rebalance`].
+    /// Whether a socket was granted a smaller buffer than it needed since the last
+    /// [`Self::rebalance`].
     is_short: AtomicBool,
     is_stopping: AtomicBool,
     receive_min: usize,
@@ -158,7 +159,8 @@ impl SocketBufferBudget {
         self.receive_min / 2
     }
 
-    /// Returns the size in bytes of each of the two pools (receive and send).
+    /// Returns the size in bytes of each of the two memory pools for socket buffers (receive and
+    /// send).
     fn pool(&self) -> usize {
         let account = &self.account;
         let buffers = account.held(Kind::Buffers) + account.held(Kind::Kernel);
@@ -184,9 +186,9 @@ impl SocketBufferBudget {
         }
     }
 
-    /// Resets the connections with the fullest buffers, until `bytes` are freed or the remaining
-    /// buffers fit in one pool. This is the last resort when the minimum buffers alone exhaust
-    /// memory. Returns the number of reset connections.
+    /// Resets the connections with the fullest kernel buffers, until `bytes` are freed or the
+    /// remaining buffers fit in the memory budget of one direction. This is the last resort when
+    /// the minimum buffers alone exhaust memory. Returns the number of reset connections.
     pub fn reset_fullest(&self, bytes: usize) -> usize {
         let measure =
             |it: Arc<SharedSocketBuffers>| Some((log_failure(kernel::queued_memory(it.fd()))?, it));
@@ -195,8 +197,8 @@ impl SocketBufferBudget {
         let total: usize = sockets.iter().map(|(queued, _)| queued).sum();
         let (mut excess, mut resets) = (bytes.min(total.saturating_sub(self.pool())), 0);
         while let Some((queued, socket)) = sockets.pop_if(|_| excess > 0) {
-            // Unlike a shutdown, this disconnect frees both queues immediately. The owner's next
-            // call on the socket fails.
+            // Unlike a shutdown, this disconnect frees the send and receive queues immediately. The
+            // connection's next call on the socket fails.
             log_failure(rustix::net::connect_unspec(socket.fd()).map_err(Into::into));
             excess = excess.saturating_sub(queued);
             resets += 1;
@@ -212,7 +214,8 @@ fn log_failure<T>(result: io::Result<T>) -> Option<T> {
     result.inspect_err(log).ok()
 }
 
-/// The per-socket state that the socket's owner shares with the rebalancing thread.
+/// The per-socket state that the thread serving the connection shares with the thread that
+/// rebalances buffer memory among sockets.
 struct SharedSocketBuffers {
     budget: Arc<SocketBufferBudget>,
     key: usize,
@@ -296,8 +299,8 @@ impl SocketBudgetShare {
     /// attempt.
     #[inline]
     pub fn sent(&mut self, bytes: usize) {
-        // Cap the credit at the minimum, because any excess would remain usable after its charge to
-        // the pool has been released.
+        // Cap the bytes that may be written unchecked at the minimum send buffer size, because any
+        // excess would remain usable after the shared send memory budget has stopped counting it.
         self.credit = self
             .credit
             .saturating_sub(bytes as u32)

@@ -1,6 +1,6 @@
 //! Detects reads, writes, jobs and threads that make no progress.
 //!
-//! Running work holds an [`ProgressReporter`] and counts its steps there. A separate thread calls
+//! Running work holds a [`ProgressReporter`] and counts its steps there. A separate thread calls
 //! [`StallDetector::check`], so the work itself never reads a clock.
 
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};

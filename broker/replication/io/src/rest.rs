@@ -72,7 +72,7 @@ impl RemoteAdminResponse {
 pub(crate) struct AdminConnectionPool {
     pool: Mutex<Option<(Client, Instant)>>,
     calls: Semaphore,
-    /// The index of the cluster record's address that is tried first.
+    /// The index of the remote cluster's admin URL that is tried first.
     first: AtomicUsize,
 }
 
@@ -137,7 +137,8 @@ impl RemoteCluster {
             .skip(first.load(Ordering::Relaxed))
             .take(self.web.urls.len())
         {
-            // Until this address has responded, concurrent calls start with the next address.
+            // Until this admin URL has responded, concurrent calls start with the remote cluster's
+            // next URL.
             first.store(index + 1, Ordering::Relaxed);
             let mut response = match send(below(base, path)?).await {
                 Ok(response) => response,

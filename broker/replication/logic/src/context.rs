@@ -18,8 +18,8 @@ pub(crate) const REQUEST_MS: u64 = 30_000;
 /// The initial and the maximum backoff after a failure, in milliseconds.
 const PAUSE_MIN_MS: u64 = 100;
 const PAUSE_MAX_MS: u64 = 3_000;
-/// Number of low bits in each request id that hold the replicator's slot, so that responses are
-/// routed without a table of requests.
+/// Number of low bits in each request id that hold the replicator's slot (its index among the
+/// active replicators), so that responses are routed without a table of requests.
 pub(crate) const SLOT_BITS: u32 = 18;
 /// Maximum number of extra connections per target broker for rate-limited replicators. Further such
 /// replicators share these connections.
@@ -41,8 +41,8 @@ pub(crate) struct ReplicatorIdentity {
     pub(crate) topic: TopicName,
     pub(crate) cluster: Arc<str>,
     pub(crate) slot: usize,
-    /// Whether the target rate-limits this replicator, which then uses a connection shared only
-    /// with other rate-limited replicators.
+    /// Whether the target cluster rate-limits this replicator, which then uses a connection shared
+    /// only with other rate-limited replicators.
     pub(crate) is_slowed: bool,
 }
 
@@ -112,7 +112,7 @@ impl ReplicatorFault {
 /// The usage of the two memory pools that all replicators share, in bytes.
 #[derive(Default)]
 pub(crate) struct ReplicatorMemoryPools {
-    /// The capacity of each pool.
+    /// The capacity in bytes of each of the two memory pools that replicators share.
     pub(crate) size: usize,
     /// The bytes used by entries that were read but cannot be sent yet.
     pub(crate) held: usize,
@@ -132,7 +132,7 @@ pub(crate) struct ReplicatorContext {
     /// A scratch buffer for the metadata of the entry being sent.
     pub(crate) metadata: Vec<u8>,
     /// Set during shutdown: the ids of CLOSE_CONSUMER requests that have no response yet. Each
-    /// request follows its reader's last ACK.
+    /// request follows the last ACK of a replicator's consumer on the local broker.
     pub(crate) draining: Option<BTreeSet<u64>>,
     /// The number of warnings that replicators have logged in the current second.
     pub(crate) warnings: u32,

@@ -96,8 +96,9 @@ impl InFlightEntries {
         receipt: &ReceiptView,
     ) -> Option<&mut InFlightEntry> {
         self.unanswered = self.unanswered.checked_sub(1)?;
-        // Fall back to the other way of matching, because behind a proxy the target broker may have
-        // negotiated different feature flags.
+        // Fall back from matching the receipt by source position to matching by sequence id, or
+        // vice versa, because behind a proxy the target broker may have negotiated different
+        // feature flags.
         let index = match dialect {
             DeduplicationMethod::SequenceIds => {
                 (self.by_sequence_id(receipt)).or_else(|| self.by_position(receipt))
@@ -132,14 +133,15 @@ impl InFlightEntries {
         let fits =
             |sent: &InFlightEntry| sent.sequence_id == receipt.sequence_id && !sent.is_confirmed;
         match is_duplicate(receipt) {
-            // Match a duplicate receipt to the last entry with this id, because an earlier entry
-            // may not be stored yet. That entry is confirmed only when both receipts have arrived.
+            // Match a receipt that reports a duplicate to the last entry with this sequence id,
+            // because an earlier entry with that id may not be stored yet. That earlier entry is
+            // confirmed only when both receipts have arrived.
             true => self.entries.iter().rposition(fits),
             false => self.entries.iter().position(fits),
         }
     }
 
-    /// Counts a SEND_ERROR.
+    /// Records that the target cluster has rejected an in-flight entry with SEND_ERROR.
     pub(crate) fn refusal(&mut self, sequence_id: u64) {
         if let Some(unanswered) = self.unanswered.checked_sub(1) {
             self.unanswered = unanswered;

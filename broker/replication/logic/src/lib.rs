@@ -29,12 +29,12 @@ use vela_limiter::Account;
 
 pub use self::pump::ReplicationPump;
 
-/// The configuration of the replication pump.
+/// The configuration of the state machine (pump) that runs all replicators.
 #[derive(Clone)]
 pub struct ReplicationPumpConfig {
     /// The name of the local cluster.
     pub cluster: String,
-    /// The memory account to which the pump charges its buffers.
+    /// The memory account to which geo-replication charges its buffers.
     pub account: Account,
 }
 
@@ -58,20 +58,20 @@ pub struct ConnectCredentials {
     pub data: Bytes,
 }
 
-/// Identifies a connection (link) of the pump. Ids are never reused, and events for a closed
+/// Identifies a geo-replication connection. Ids are never reused, and events for a closed
 /// connection are ignored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ReplicationConnId(pub u64);
 
-/// Identifies an [`ReplicationIoAction::CheckTopic`] request.
+/// Identifies a [`ReplicationIoAction::CheckTopic`] request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct TopicCheckId(pub u64);
 
-/// An I/O action that the pump asks its driver to perform. The pump applies its own timeout to
-/// every action that needs a response.
+/// An I/O action that the replication state machine (pump) asks its driver to perform. The pump
+/// applies its own timeout to every action that needs a response.
 pub enum ReplicationIoAction {
-    /// Open the privileged session with the local broker. Respond with [`ReplicationPump::opened`] or
-    /// [`ReplicationPump::closed`].
+    /// Open the privileged connection to the local broker, on which replicators read their cursors.
+    /// Respond with [`ReplicationPump::opened`] or [`ReplicationPump::closed`].
     OpenLocal {
         /// The id of the new connection.
         link: ReplicationConnId,
@@ -101,8 +101,8 @@ pub enum ReplicationIoAction {
         /// The cluster that rejected the credentials.
         cluster: Arc<str>,
     },
-    /// Queue bytes for writing, and call [`ReplicationPump::written`] as the socket accepts them. The pump
-    /// limits the size of that queue.
+    /// Queue bytes for writing, and call [`ReplicationPump::written`] as the socket accepts them.
+    /// The [`ReplicationPump`] limits the size of that queue.
     Write {
         /// The connection to write to.
         link: ReplicationConnId,

@@ -60,7 +60,7 @@ impl BrokerCapabilities {
 }
 
 pub(crate) struct ReplicationConnState {
-    /// The remote broker's address, or `None` for the session with the local broker.
+    /// The remote broker's address, or `None` for the connection to the local broker.
     pub(crate) address: Option<RemoteBrokerAddress>,
     pub(crate) decoder: FrameDecoder,
     /// The last time that a replicator requested this connection or was seen using it.
@@ -69,10 +69,10 @@ pub(crate) struct ReplicationConnState {
     out: BytesMut,
     /// The commands that are buffered until the handshake completes.
     early: BytesMut,
-    /// The bytes passed to the driver that are not written yet.
+    /// The bytes passed to the I/O driver that are not written to the socket yet.
     queued: usize,
-    /// The slots of the replicators that are waiting for output capacity, and the slot that was
-    /// served last.
+    /// The indexes of the replicators that are waiting for output capacity on this connection, and
+    /// the index that was served last.
     blocked: BTreeSet<usize>,
     served: usize,
     began_at: u64,
@@ -191,8 +191,8 @@ impl ReplicationConnState {
         self.unwritten() >= 8 * UNWRITTEN_MAX
     }
 
-    /// Returns whether the output has capacity for an entry. If not, `slot` is queued and later
-    /// returned by [`Self::unblock`].
+    /// Returns whether the connection's output has capacity for an entry. If not, the replicator's
+    /// index `slot` is queued and later returned by [`Self::unblock`].
     pub(crate) fn admits(&mut self, slot: usize) -> bool {
         let has_room = self.unwritten() < UNWRITTEN_MAX;
         if !has_room {

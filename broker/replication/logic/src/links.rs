@@ -1,5 +1,5 @@
-//! The pump's connections (links): one to the local broker, and one to each broker of a remote
-//! cluster.
+//! The geo-replication connections (links): one to the local broker, and one to each broker of a
+//! remote cluster.
 
 use std::collections::BTreeMap;
 
@@ -115,7 +115,7 @@ impl ReplicationConnPool {
         Some(fault)
     }
 
-    /// Asks the driver to close a connection.
+    /// Asks the I/O driver to close a connection.
     pub(crate) fn hang_up(&mut self, link: ReplicationConnId) {
         self.actions.push(ReplicationIoAction::Close { link });
     }

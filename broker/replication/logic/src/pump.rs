@@ -1,5 +1,5 @@
-//! The replication pump, which routes each event to its replicator, and manages the timers and
-//! memory accounting.
+//! The replication pump: the I/O-free state machine that routes each event to its replicator, and
+//! manages the timers and memory accounting.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::error::Error;
@@ -32,17 +32,18 @@ use crate::{
 const REPLICATORS_MAX: usize = 262_144;
 const _: () = assert!(REPLICATORS_MAX <= 1 << SLOT_BITS);
 /// The fixed memory charge per replicator in bytes, in addition to its names and its use of the
-/// shared pools.
+/// memory pools that all replicators share.
 const REPLICATOR_COST: usize = 1536;
-/// Maximum size of each shared memory pool in bytes. Below this, a pool has a sixteenth of the
-/// broker's working memory.
+/// Maximum size in bytes of each memory pool that replicators share. Below this, a pool has a
+/// sixteenth of the broker's working memory.
 const POOL_MAX: u64 = 16 << 20;
 /// Interval between keep-alive checks of the connections, in milliseconds.
 const SWEEP_MS: u64 = 1_000;
 /// How long an unused connection stays open, in milliseconds.
 const UNUSED_MS: u64 = 60_000;
 
-/// A replicator, with its registrations in the pump's wake queue, timers and admission queue.
+/// A replicator, with its registrations in the queue of replicators to run, the timers, and its
+/// target cluster's queue for opening producers.
 struct ReplicatorSlot {
     replicator: Replicator,
     is_woken: bool,
@@ -96,13 +97,13 @@ pub struct ReplicationPump {
     timers: BTreeSet<(u64, usize)>,
     sweep_at: u64,
     account: Account,
-    /// The memory charge for the shared pools and the connections' buffers.
+    /// The memory charge for the replicators' shared memory pools and the connections' buffers.
     buffers: Charge,
 }
 
 impl ReplicationPump {
-    /// Creates a pump without target clusters. It opens no connection until a topic has entries to
-    /// replicate.
+    /// Creates the replication state machine without target clusters. It opens no connection until
+    /// a topic has entries to replicate.
     #[must_use]
     pub fn new(ReplicationPumpConfig { cluster, account }: ReplicationPumpConfig) -> Self {
         Self {
@@ -154,8 +155,9 @@ impl ReplicationPump {
         self.pairs.is_empty() && self.cx.draining.as_ref().is_some_and(BTreeSet::is_empty)
     }
 
-    /// Starts a replicator for a cursor that has a backlog and no reader. If the pump has no
-    /// capacity, it reports that, and the engine must request the replicator again.
+    /// Starts a replicator for a replication cursor that has a backlog and no consumer. If there is
+    /// no capacity for another replicator, that is reported, and the engine must request the
+    /// replicator again.
     pub fn start_replicator(&mut self, topic: TopicName, cluster: &str, now: Now) {
         self.cx.now = now.ms;
         let key = (topic.clone(), Arc::<str>::from(cluster));
@@ -197,7 +199,8 @@ impl ReplicationPump {
         }
     }
 
-    /// Reports that the connection of an [`ReplicationIoAction::OpenLocal`] or [`ReplicationIoAction::Dial`] is open.
+    /// Reports that the connection of a [`ReplicationIoAction::OpenLocal`] or
+    /// [`ReplicationIoAction::Dial`] is open.
     pub fn opened(
         &mut self,
         link: ReplicationConnId,
@@ -210,7 +213,7 @@ impl ReplicationPump {
         }
     }
 
-    /// Provides the credentials that an [`ClientDriverAction::Authenticate`] requested.
+    /// Provides the credentials that a [`ReplicationIoAction::Authenticate`] requested.
     pub fn authenticated(
         &mut self,
         link: ReplicationConnId,
@@ -221,7 +224,8 @@ impl ReplicationPump {
         }
     }
 
-    /// Provides the result of an [`ReplicationIoAction::CheckTopic`]. An error is a message for operators.
+    /// Provides the result of a [`ReplicationIoAction::CheckTopic`]. An error is a message for
+    /// operators.
     pub fn checked(&mut self, check: TopicCheckId, result: Result<(), String>, now: Now) {
         self.cx.now = now.ms;
         if let Some(replicator) = self.replicators.wake(slot_of(check.0)) {
@@ -229,7 +233,7 @@ impl ReplicationPump {
         }
     }
 
-    /// Reports that a socket has accepted `bytes` bytes of an [`ReplicationIoAction::Write`].
+    /// Reports that a socket has accepted `bytes` bytes of a [`ReplicationIoAction::Write`].
     pub fn written(&mut self, link: ReplicationConnId, bytes: usize) {
         if let Some(link) = self.cx.links.get(link) {
             link.written(bytes);
@@ -242,8 +246,8 @@ impl ReplicationPump {
         self.end_link(link, why);
     }
 
-    /// Processes bytes received on a connection. The driver must always keep reading every
-    /// connection. The pump keeps no slice of `bytes`.
+    /// Processes bytes received on a connection. The I/O driver must always keep reading every
+    /// connection. No slice of `bytes` is kept.
     pub fn received(&mut self, link: ReplicationConnId, bytes: Bytes, now: Now) {
         self.cx.now = now.ms;
         if let Some(state) = self.cx.links.get(link) {
@@ -321,8 +325,8 @@ impl ReplicationPump {
         }
     }
 
-    /// Advances a replicator, and updates its timer and admission queue entries to match its new
-    /// state.
+    /// Runs a replicator's state machine, and then updates its timer and its place in the target
+    /// cluster's queue for opening producers.
     fn advance(&mut self, index: usize) {
         // A connection may still list a replicator that has ended.
         let Some(slot) = self.replicators.slots.get_mut(index) else {

@@ -1,10 +1,10 @@
-//! The consumer that reads a replicator's cursor on the local broker. Its flow permits are counted
-//! in bytes.
+//! The consumer (*reader*) that reads a replicator's cursor on the local broker. Its flow permits
+//! are counted in bytes.
 //!
-//! All readers share one session, which is never paused. An entry that cannot be sent yet is held
-//! in a memory pool. If the pool is full, the reader drops the entry and accepts no more, which
-//! leaves a *gap*. The reader still sends acknowledgments, and its successor starts again at the
-//! cursor.
+//! All readers share one connection, which is never paused. An entry that cannot be sent yet is
+//! held in a memory pool. If the pool is full, the reader drops the entry and accepts no more,
+//! which leaves a *gap*. The reader still sends acknowledgments, and its successor starts again at
+//! the cursor.
 
 use std::collections::VecDeque;
 
@@ -21,11 +21,13 @@ use crate::context::{
 use crate::trust::SourceEntryId;
 use crate::wire::command;
 
-/// The bounds of a reader's flow permits, in bytes. The permits double with each refill while the
-/// pool has capacity, and halve while it is low.
+/// The bounds of the flow permits of a replicator's local consumer, in bytes. The permits double
+/// with each refill while the memory pool for buffered entries has capacity, and halve while it is
+/// low.
 const AHEAD_MIN: usize = 2 << 10;
 const AHEAD_MAX: usize = 2 << 20;
-/// How long receipts are batched into one ACK, in milliseconds.
+/// How long the target cluster's receipts are batched into one ACK on the replicator's cursor, in
+/// milliseconds.
 const ACK_MS: u64 = 10;
 /// Maximum number of entries in one individual ACK.
 const ACK_IDS: usize = 256;
@@ -48,9 +50,11 @@ pub(crate) struct ReplicatorCursorReader {
     consumer: RequestHandle,
     /// The deadline for the response to SUBSCRIBE, or `None` once the response has arrived.
     open_by: Option<u64>,
-    /// The target number of permits at the broker, or 0 before the first FLOW.
+    /// The target number of flow permits (in bytes) at the local broker, or 0 before the first
+    /// FLOW.
     ahead: usize,
-    /// The permits that the broker currently has. The last entry may overdraw them.
+    /// The flow permits (in bytes) that the local broker currently has. The last entry may make
+    /// them negative.
     permits: i64,
     held: VecDeque<(SourceEntryId, Box<[u8]>)>,
     has_gap: bool,
@@ -151,8 +155,8 @@ impl ReplicatorCursorReader {
         self.permits -= i64::from(permits);
     }
 
-    /// Buffers a copy of an entry if the pool has capacity. Returns the number of messages that are
-    /// lost otherwise.
+    /// Buffers a copy of an entry if the replicators' shared memory pool has capacity. Returns the
+    /// number of messages that are lost otherwise.
     pub(crate) fn hold(
         &mut self,
         cx: &mut ReplicatorContext,

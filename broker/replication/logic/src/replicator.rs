@@ -49,8 +49,8 @@ pub(crate) struct Replicator {
     stage: ReplicatorStage,
     reader: Option<ReplicatorCursorReader>,
     trust: DuplicateReceiptTrust,
-    /// The last entry that the target has confirmed. It is kept because its ACK is lost if the
-    /// local broker closes the reader.
+    /// The last entry that the target cluster has confirmed. It is kept because its ACK is lost if
+    /// the local broker closes the replicator's consumer.
     confirmed: Option<SourceEntryId>,
     /// The service URL from a TOPIC_MIGRATED command.
     migrated_to: Option<String>,
@@ -58,8 +58,8 @@ pub(crate) struct Replicator {
     state: Option<ReplicatorState>,
     /// The number of dropped messages that are not reported yet. See [`ReplicatorReport::dropped`].
     dropped: u64,
-    /// The target's state from its response to PRODUCER, until it is reported. See
-    /// [`ReplicatorReport::greeting`].
+    /// The topic state that the target cluster sent in its response to PRODUCER, until it is
+    /// reported to the engine. See [`ReplicatorReport::greeting`].
     greeting: Option<TargetTopicState>,
 }
 
@@ -87,8 +87,8 @@ impl Replicator {
         matches!(self.stage, ReplicatorStage::Ended)
     }
 
-    /// Returns the replicator's admission ticket while it is queued for admission or is opening its
-    /// producer.
+    /// Returns the replicator's position in its target cluster's queue for opening producers, while
+    /// it waits there or is opening its producer.
     pub(crate) fn ticket(&self) -> Option<AdmissionTicket> {
         match self.stage {
             ReplicatorStage::Queued(ticket) | ReplicatorStage::Opening(ticket, _) => Some(ticket),
@@ -193,8 +193,8 @@ impl Replicator {
             ReplicatorStage::Pausing(_) | ReplicatorStage::Ended => (false, false),
             ReplicatorStage::Sending(sender) => {
                 let has_room = sender.has_room(cx, &self.pair);
-                // A new reader starts at the cursor, so subscribe only after all sent entries are
-                // confirmed.
+                // A new local consumer starts at the replicator's cursor, so subscribe only after
+                // all sent entries are confirmed.
                 (has_room && sender.quiet_since().is_some(), has_room)
             }
             // While the producer is first being opened, a non-persistent topic's entries are
@@ -316,8 +316,8 @@ impl Replicator {
             let Some(last) = sender.receipt(cx, &mut self.trust, receipt) else {
                 return;
             };
-            // Do not remember the position for a Vela target, because its cursor may be reset to
-            // fill a gap.
+            // Do not remember the last confirmed position if the target cluster runs Vela, because
+            // the replicator's cursor may be reset to resend entries that the target lacks.
             self.confirmed = Some(last).filter(|_| !sender.is_idempotent());
             if let Some(reader) = &mut self.reader {
                 reader.confirm(last.position, cx.now);
@@ -357,8 +357,8 @@ impl Replicator {
         use ServerError::{ServiceNotReady, SubscriptionNotFound, TopicNotFound};
         if let (Type::Success, Some(reader)) = (command.r#type(), &mut self.reader) {
             reader.opened();
-            // Report the state again, because the engine loses it when the topic is moved or
-            // unloaded.
+            // Report the replicator's state again, because the engine loses it when the topic is
+            // moved or unloaded.
             self.report_again(cx);
             return Ok(());
         }
@@ -466,8 +466,8 @@ impl Replicator {
         self.restart(cx, Some(fault.clone()));
     }
 
-    /// Closes the reader and forgets the schema versions, because the next reader may find a new
-    /// topic of the same name.
+    /// Closes the replicator's local consumer and forgets the schema versions, because the next
+    /// consumer may find a new topic of the same name.
     fn lose_reader(&mut self, cx: &mut ReplicatorContext) {
         self.close_reader(cx);
         if let ReplicatorStage::Sending(sender) = &mut self.stage {

@@ -47,19 +47,19 @@ struct PendingSchemaLookup {
     /// the target.
     request: RequestHandle,
     deadline: u64,
-    /// Whether a new entry has arrived since the request.
+    /// Whether a new entry has arrived from the source topic since the schema was requested.
     is_overtaken: bool,
 }
 
 pub(crate) struct SchemaVersionMap {
-    /// All versions below this have been offered to the target. `None` if the target gets only the
-    /// versions that entries use.
+    /// All schema versions below this have been offered to the target cluster. `None` if the target
+    /// gets only the versions that entries use.
     offered: Option<u64>,
     /// The fingerprint of the target's newest schema when the producer was opened.
     latest: Option<SchemaFingerprint>,
     known: Vec<(SchemaVersionBytes, Option<SchemaVersionBytes>)>,
-    /// The versions that were deleted on the source. Their entries are sent without a version,
-    /// because those numbers may denote other schemas on the target.
+    /// The schema versions that were deleted on the source cluster. Their entries are sent without
+    /// a version, because those numbers may denote other schemas on the target.
     erased: Vec<SchemaVersionBytes>,
     question: Option<PendingSchemaLookup>,
     /// The position of the newest entry that has arrived from the source.
@@ -183,7 +183,7 @@ impl SchemaVersionMap {
         Ok(())
     }
 
-    /// Handles the response to [`Self::request`].
+    /// Handles the response to the pending schema request, [`Self::request`].
     pub(crate) fn answered(
         &mut self,
         cx: &mut ReplicatorContext,
@@ -202,7 +202,8 @@ impl SchemaVersionMap {
                     .is_none_or(|it| it.r#type() == schema::Type::None)
             });
         if let Some(earlier) = question.earlier.filter(|_| is_offered) {
-            // No entry is waiting for this earlier version, so a rejection is ignored.
+            // No entry is waiting for this earlier schema version, so a rejection by the target
+            // cluster is ignored.
             self.offered = Some(earlier + 1);
             return self.fetch_next(cx, pair, &question);
         }
@@ -212,9 +213,9 @@ impl SchemaVersionMap {
             return Ok(());
         }
         let Some(schema) = fetched(answer).map_err(|fault| fault.at(entry))? else {
-            // If a new entry has arrived since the request, the version may exist by now, so the
-            // entry asks again. That terminates, because the reader gets no permits in the
-            // meantime.
+            // If a new entry has arrived since the request, the schema version may exist by now, so
+            // the waiting entry requests it again. That terminates, because the local consumer
+            // grants no permits in the meantime.
             if !question.is_overtaken {
                 remember(&mut self.erased, question.version);
             }

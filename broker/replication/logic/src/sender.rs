@@ -27,7 +27,8 @@ const BEING_WRITTEN: &str = "Cannot determine whether the message is a duplicate
 enum ProducerStopReason {
     Fault(ReplicatorFault),
     Refusal(ServerError, ReplicatorFault),
-    /// The next producer uses a name derived from this entry, or the normal name for `None`.
+    /// The producer must be reopened under another name, to bypass the target's deduplication
+    /// state: a name derived from this entry, or the normal name for `None`.
     Rename(Option<SourceEntryId>),
     /// The target rate-limits the topic, so the next producer uses a separate connection.
     Slowed,
@@ -48,8 +49,8 @@ pub(crate) struct ReplicatorProducer {
     dialect: DeduplicationMethod,
     flight: InFlightEntries,
     schemas: SchemaVersionMap,
-    /// Whether the target requires each entry's metadata to include the stamp, which identifies the
-    /// entry's source ledger.
+    /// Whether the target cluster requires each entry's metadata to include the source ledger's
+    /// stamp, a value that distinguishes ledgers that had the same id at different times.
     stores_stamps: bool,
     stop: Option<ProducerStopReason>,
     /// The size in bytes of the largest entry that the target has accepted.
@@ -364,8 +365,8 @@ impl ReplicatorProducer {
                     let position = first.origin.position;
                     trust.refuse(position, refused.last().unwrap_or(first).origin.position);
                     fault.entry = Some(position);
-                    // Skip a marker that the target will never accept, because later markers
-                    // supersede it.
+                    // Skip a marker message that the target cluster will never accept, because
+                    // later markers supersede it.
                     if first.kind == ReplicatedEntryKind::Marker
                         && code != ServerError::PersistenceError
                     {

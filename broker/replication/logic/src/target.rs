@@ -17,7 +17,8 @@ use crate::{ReplicationConnId, TargetClusterConfig};
 /// failing replicators may use only half of this limit.
 pub(crate) const OPENINGS_MAX: usize = 256;
 
-/// A replicator's position in the admission queue of its target cluster.
+/// A replicator's position in the queue of replicators that wait to open a producer on its target
+/// cluster.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct AdmissionTicket {
     pub(crate) keeps_failing: bool,
@@ -41,8 +42,8 @@ pub(crate) struct TargetAdmissionQueue {
     link: Option<ReplicationConnId>,
     failures: u32,
     dial_at: Option<u64>,
-    /// The reason why no replicator is admitted, and whether the queued replicators still have to
-    /// be notified of it.
+    /// The reason why no replicator may open a producer on this cluster, and whether the queued
+    /// replicators still have to be notified of it.
     fault: Option<ReplicatorFault>,
     is_news: bool,
     queue: BTreeSet<AdmissionTicket>,
@@ -106,16 +107,16 @@ impl TargetAdmissionQueue {
         }
     }
 
-    /// Returns the reason why no replicator is admitted, and the slots of the queued replicators,
-    /// if the reason has changed since the last call.
+    /// Returns the reason why no replicator may open a producer on this cluster, and the indexes of
+    /// the queued replicators, if the reason has changed since the last call.
     pub(crate) fn take_news(&mut self) -> Option<(&ReplicatorFault, impl Iterator<Item = usize>)> {
         let is_news = std::mem::take(&mut self.is_news);
         let fault = self.fault.as_ref().filter(|_| is_news)?;
         Some((fault, self.queue.iter().map(|ticket| ticket.slot)))
     }
 
-    /// Admits the next queued replicator to open its producer, and returns its slot and the service
-    /// to use.
+    /// Admits the next queued replicator to open its producer, and returns its index and the
+    /// service URL to use.
     pub(crate) fn admit(
         &mut self,
         cx: &mut ReplicatorContext,

@@ -11,8 +11,9 @@ use vela_log::Position;
 /// The method by which a target cluster identifies and deduplicates replicated entries.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum DeduplicationMethod {
-    /// By source position and ledger stamp, as Vela does. Such a target lets no entry overtake a
-    /// rejected entry, and always detects duplicates correctly.
+    /// By source position and ledger stamp (a value that distinguishes ledgers with the same id),
+    /// as Vela does. A Vela target lets no entry overtake a rejected entry, and always detects
+    /// duplicates correctly.
     Stamps,
     /// By the entry's position in the source cluster.
     Positions,
@@ -39,12 +40,13 @@ impl SourceEntryId {
 /// duplicate receipts.
 #[derive(Default)]
 pub(crate) struct DuplicateReceiptTrust {
-    /// The last entry stored under the current producer name. Any deduplication mark beyond this
-    /// entry was set by this replicator.
+    /// The last entry that the target stored under the current producer name. If the target's
+    /// deduplication high-water mark is beyond this entry, this replicator has set it.
     stored: Option<SourceEntryId>,
     /// The entry for which the current producer name was chosen, or `None` for the normal name.
     renamed_for: Option<SourceEntryId>,
-    /// Entries up to this position may have been rejected and then overtaken by later entries.
+    /// Entries up to this position may have been rejected by the target cluster and then overtaken
+    /// by later entries.
     doubted: Option<Position>,
     /// The entry at which the last rejection stopped the replicator.
     refused: Option<Position>,

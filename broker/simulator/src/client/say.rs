@@ -319,8 +319,8 @@ pub fn join_group(
     }
 }
 
-/// Builds the Key_Shared metadata of a stream consumer that shares a segment with these entry
-/// buckets.
+/// Builds the Key_Shared metadata of a scalable topic's stream consumer that shares a segment with
+/// other consumers and reads the given hash ranges (entry buckets).
 pub fn buckets(hash_ranges: Vec<proto::IntRange>) -> proto::KeySharedMeta {
     proto::KeySharedMeta {
         key_shared_mode: proto::KeySharedMode::Sticky as i32,

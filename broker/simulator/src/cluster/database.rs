@@ -15,7 +15,7 @@ use crate::bucket::SimulatedObjectStore;
 /// The URL prefix of a simulated database. Any other URL names a bucket.
 pub const DATABASE: &str = "database";
 
-/// Sends a link's requests to a separate journal store instead of the main bucket.
+/// Sends a simulated broker's requests to a separate journal store instead of the main bucket.
 pub(super) struct JournalStoreLink<'a>(pub(super) &'a ServerLink);
 
 impl JournalStoreLink<'_> {
@@ -108,8 +108,8 @@ impl JournalStoreLink<'_> {
     }
 }
 
-/// Injects a planted fault into a bucket write that switches the journal's store. Returns `true` if
-/// the write must be reported as successful immediately.
+/// Injects the test's deliberate bug into a bucket write that switches the journal between the
+/// bucket and the database. Returns `true` if the write must be reported as successful immediately.
 pub(super) fn plant(servers: &Rc<SimulatedServers>, name: &str, data: &mut Bytes) -> bool {
     if servers.planted == PlantedClusterFault::None || parse_journal_name(name).is_none() {
         return false;

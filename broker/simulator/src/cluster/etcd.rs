@@ -266,7 +266,8 @@ impl ServerLink {
         answer.ok_or_else(no_answer)
     }
 
-    /// Sends a request that succeeds only on the metadata server to which this link is bound.
+    /// Sends a request that succeeds only on the metadata store server to which this client is
+    /// bound.
     async fn ask_bound<T: 'static>(
         &self,
         is_write: bool,

@@ -1,4 +1,5 @@
-//! A simulated process as the host of its control plane.
+//! Provides a simulated broker process's metadata store and shards to its control plane, which
+//! executes admin calls.
 
 use std::rc::{Rc, Weak};
 use std::sync::Arc;

@@ -61,9 +61,9 @@ fn chain(
 /// A journal object or database row that a takeover would read now.
 struct JournalChainItem<'a> {
     object: &'a CheckedJournalObject,
-    /// Whether the object's shard manifests are valid for recovery.
+    /// Whether the journal object's shard manifests are valid for recovery.
     is_newest: bool,
-    /// Whether the broker can no longer abandon the object.
+    /// Whether the broker can no longer abandon the journal object.
     is_final: bool,
 }
 
@@ -75,7 +75,7 @@ pub struct InvariantCheckState {
     /// Whether a test has rolled etcd back, so that its records need not lead to every committed
     /// block.
     pub is_etcd_behind: bool,
-    /// The committed blocks of each shard, from number 1 on.
+    /// The committed log blocks of each shard, from number 1 on.
     pub(super) blocks: BTreeMap<u32, Vec<Bytes>>,
     /// The objects of the journals that are in the bucket.
     journals: CheckedJournalObjects,
@@ -368,8 +368,8 @@ impl SimulatedServers {
             return;
         }
         let (MetadataTxnOp::Put(key, ..) | MetadataTxnOp::Delete(key)) = op;
-        // Record the blocks that the journal has so far; they must still be recoverable after the
-        // change.
+        // Record the log blocks that the journal has so far; they must still be recoverable after
+        // the etcd change.
         if let Some(shard) = number_in(key, SHARDS) {
             self.stored(shard as u32);
         }
@@ -454,8 +454,9 @@ impl SimulatedServers {
         }
     }
 
-    /// Returns the objects that nothing needs, excluding fences. Table files that the current owner
-    /// has used are excluded, since their deletion may be waiting for a checkpoint.
+    /// Returns the bucket objects that nothing needs, excluding journal fences. Files of sorted
+    /// tables that the shard's current owner has used are excluded, since their deletion may be
+    /// waiting for a checkpoint.
     pub fn orphans(&self, shards: u32) -> Vec<String> {
         let mut orphans = Vec::new();
         for shard in 0..shards {

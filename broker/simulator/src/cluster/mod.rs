@@ -45,7 +45,7 @@ pub enum PlantedClusterFault {
     DeletionBeforeExpiry,
     /// The fence at the end of a journal is deleted with the other objects.
     SweptFence,
-    /// A create-only write overwrites an existing object.
+    /// A create-only write to the bucket overwrites an existing object.
     UnguardedObject,
     /// A shard's record in etcd is replaced without checking its revision.
     UnguardedRecord,
@@ -56,8 +56,8 @@ pub enum PlantedClusterFault {
     /// The object that switches the journal from the database back to the bucket counts as stored
     /// although a fence is in its place.
     UnguardedSwitch,
-    /// The switch back to the bucket releases all database rows before their blocks are uploaded as
-    /// segments.
+    /// The journal's switch from the database back to the bucket releases all database rows before
+    /// their blocks are uploaded as log segments.
     SwitchWithoutUpload,
     /// Database rows are committed while the object that switches the journal to the database is
     /// still being uploaded.

@@ -115,7 +115,8 @@ impl SimulatedServers {
         match self.store.objects.borrow().get(&name) {
             Some(_) if only_new && self.planted == PlantedClusterFault::UnguardedObject => {}
             Some(_) if only_new => return Err(ObjectStoreError::Exists(name)),
-            // A repair replaces damaged marks, fences and copies of metadata.
+            // A repair replaces damaged cluster marker objects, journal fences and copies of
+            // restore point metadata.
             Some(_) if !self.is_judged() && !name.starts_with("shards/") => {}
             Some(old) => assert!(*old == data, "{name} is written again with other bytes"),
             None => {}
@@ -182,9 +183,9 @@ pub struct ServerLink {
     pub cuts: Rc<NetworkFaults>,
     /// How far the process's wall clock is ahead, in milliseconds.
     pub skew_ms: u64,
-    /// The URL of the object store that this link reaches; empty for the main bucket.
+    /// The URL of the object store that this client reaches; empty for the main bucket.
     pub url: String,
-    /// The id of the metadata store server to which this link is bound.
+    /// The id of the metadata store server to which this client is bound.
     pub server: Cell<Option<u64>>,
 }
 
@@ -213,7 +214,8 @@ impl ServerLink {
         let servers = &self.servers;
         let trip = || 1 + servers.below(self.other().map_or(servers.latency_ms, |_| 3));
         let late = || servers.below([3000, 3000, 15_000, LATE_MS][servers.below(4) as usize]);
-        // When the effect happens, and when the answer comes.
+        // The delays until the simulated request takes effect and until its response arrives;
+        // `None` means never.
         let (effect_ms, answer_ms) = match servers.is_unlucky().then(|| servers.below(4)) {
             _ if servers.now() < cut_until() => ((servers.below(8) == 0).then(late), None),
             None => (Some(trip()), Some(trip())),
@@ -232,7 +234,8 @@ impl ServerLink {
                 .update(|last| last.max(servers.now() + ms));
         }
         let Some((there, back)) = effect_ms.zip(answer_ms) else {
-            // A connection is reset, or stays silent.
+            // Without a response, the request fails either quickly (a connection reset) or after
+            // the timeout.
             let wait = [trip(), TIMEOUT_MS][servers.below(2) as usize];
             servers.sleep(wait).await;
             return None;

@@ -66,8 +66,8 @@ impl SimulatedServers {
     fn note_point(&self, name: &str, data: &[u8]) {
         let books = self.books.borrow();
         let before = books.points.last_key_value();
-        // Ignore a delayed upload. The restore point may have expired meanwhile, and the next
-        // cleanup deletes it.
+        // Ignore a restore point whose upload was delayed past a newer one. It may have expired
+        // meanwhile, and the next cleanup deletes it.
         if before.is_some_and(|(newest, _)| **newest >= *name) {
             return;
         }
@@ -120,8 +120,8 @@ impl SimulatedServers {
                     // A restore may have to start from either of the two newest restore points, so
                     // older ones need no journal objects.
                     (_, Some(_)) if age >= 2 => break,
-                    // Skip this check for the planted fault, which must be detected by the data
-                    // loss that it causes.
+                    // Skip this check when the test deliberately deletes journal fences, because
+                    // that bug must be detected by the data loss that it causes.
                     (_, Some(_)) if self.planted == PlantedClusterFault::SweptFence => break,
                     (_, Some((broker, number))) => (point.journals.get(&broker))
                         .map_or(broker > point.starts, |it| number >= it.first),

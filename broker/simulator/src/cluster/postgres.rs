@@ -9,13 +9,14 @@ use vela_cluster::store::StoreError;
 use super::etcd::{EtcdValue, no_answer};
 use super::{PlantedClusterFault, SimulatedServers};
 
-/// The most revisions that a standby lags.
+/// The maximum number of revisions by which a simulated PostgreSQL standby lags.
 pub const LAG: u64 = 3;
 const POLL_MS: u64 = 100;
 /// A request that has been queued for this many milliseconds fails without being sent.
 const QUEUE_MS: u64 = 10_000;
 
-/// The keys of a revision, with their earlier values.
+/// The keys that one revision changed, with their earlier values, so that a failover can undo the
+/// revision.
 type RevisionUndo = Vec<(String, Option<EtcdValue>)>;
 
 #[derive(Default)]

@@ -27,7 +27,7 @@ use super::{ClientSocketEnd, DATABASE, ServerLink, SimClusterConfig, SimulatedMa
 pub(super) const PORT: u16 = 6650;
 /// The possible sizes of each thread's file cache, in bytes.
 const CACHE_BYTES: [usize; 2] = [16 << 10, 4 << 20];
-/// A core that is paused for longer makes its broker unhealthy.
+/// A core thread that is paused for longer than this many milliseconds makes its broker unhealthy.
 const STALL_MS: u64 = 2000;
 
 pub(super) fn service(name: &str) -> ServiceAddress {

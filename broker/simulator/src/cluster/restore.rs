@@ -72,7 +72,7 @@ impl SpareEtcd {
     }
 
     /// Replaces the cluster's etcd with this one, at the same address. Asserts that every shard
-    /// that is not waiting can be recovered.
+    /// that is not waiting for a repair can be recovered.
     pub fn install(&self, restored: &ClusterRestoreOutcome) {
         let servers = &self.link.servers;
         servers.etcd.borrow_mut().replace(self.state.take());

@@ -46,14 +46,14 @@ pub enum NoFrameReason {
     Closed,
 }
 
-/// The client's end. Dropping it closes the connection.
+/// The client's end of a simulated connection. Dropping it closes the connection.
 pub struct ClientSocketEnd {
     pub broker: BrokerId,
     socket: Rc<SimulatedSocket>,
     servers: Rc<SimulatedServers>,
 }
 
-/// The broker's end. Dropping it closes the connection.
+/// The broker's end of a simulated connection. Dropping it closes the connection.
 pub(super) struct BrokerSocketEnd(Rc<SimulatedSocket>);
 
 impl ClientSocketEnd {

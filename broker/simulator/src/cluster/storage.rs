@@ -22,15 +22,15 @@ use super::SimulatedServers;
 pub(super) struct InvariantCheckedWal {
     pub(super) wal: BucketWal,
     pub(super) servers: Rc<SimulatedServers>,
-    /// The blocks that are submitted and not committed.
+    /// The log blocks that are submitted and not committed.
     pub(super) submitted: VecDeque<(u64, Bytes)>,
 }
 
 impl InvariantCheckedWal {
     fn watch(&mut self, event: &WalEvent) {
         let (servers, shard) = (&self.servers, self.wal.shard());
-        // Errors from table reads are ignored: such a read may race with a merge, which the engine
-        // handles.
+        // Errors from reads of sorted tables are ignored: a read may race with a table merge, which
+        // the engine handles.
         let damage = match event {
             WalEvent::Read {
                 result: Err(error @ WalError::Corrupt { .. }),
@@ -203,7 +203,7 @@ impl MetadataTransport for NodeMetadataChannel {
     fn send(&mut self, request: MetadataStoreRequest) -> Result<(), String> {
         let (replies, core) = (self.replies.0.clone(), self.core.clone());
         let answer = move |reply| {
-            // The core may have been killed.
+            // Ignore a send error, because the core may have been killed.
             drop(replies.send(reply));
             core.wake();
         };

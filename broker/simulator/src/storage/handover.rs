@@ -26,7 +26,8 @@ impl World {
         left.wal.crash(|_| TornWrite::Nothing)
     }
 
-    /// Recovers a shard from its disk and admits it. It reaches `core` with [`Step::Arrive`](crate::Step::Arrive).
+    /// Recovers a shard from its disk and admits it to this broker. It reaches `core` with
+    /// [`SimulationStep::Arrive`](crate::SimulationStep::Arrive).
     pub(crate) fn load(&mut self, disk: MemoryDisk, epoch: u64, core: CoreId) {
         let (wal, mut recovery) = disk.reopen(epoch, None).unwrap();
         let (mut state, _) = recover_shard_packing(&mut recovery, self.config.packing).unwrap();

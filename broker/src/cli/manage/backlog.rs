@@ -53,7 +53,7 @@ pub(super) fn time(text: &str) -> Result<Timestamp, String> {
     }
     match vela_input::duration(text) {
         Ok(ago) => Timestamp::now().checked_sub(ago).map_err(|_| FORMS.into()),
-        // The two parsers differ only on ambiguous units, and this error names the unit.
+        // The two duration parsers differ only on ambiguous units, and this error names the unit.
         Err(error) if humantime::parse_duration(text).is_ok() => Err(error),
         Err(_) => Err(FORMS.into()),
     }

@@ -1,4 +1,5 @@
-//! `vela policies`. Policy names, members and routes come from the policy table.
+//! `vela policies`. Policy names, members and admin API routes come from the shared table of policy
+//! definitions.
 
 mod levels;
 mod typed;
@@ -49,14 +50,14 @@ pub(super) enum PoliciesCommand {
     Delete(PolicyNameArgs),
 }
 
-/// One policy of one namespace or topic.
+/// One policy of one namespace or topic (the target of the command).
 struct TargetPolicy<'a> {
     target: &'a NamespaceOrTopicArg,
     policy: &'static PolicyDefinition,
     place: &'static PolicyRouteAndField,
 }
 
-/// Returns the target's policies that have an admin route and an effect in Vela.
+/// Returns the policies of a namespace or topic that have an admin route and an effect in Vela.
 fn rows(target: &NamespaceOrTopicArg) -> impl Iterator<Item = TargetPolicy<'_>> {
     let all = PolicyDefinition::all(target.level).map(move |(policy, place)| TargetPolicy {
         target,
@@ -147,7 +148,8 @@ impl TargetPolicy<'_> {
         format!("{}/{route}{}", self.target, self.place.name)
     }
 
-    /// Fetches the policy value that is set on the target itself.
+    /// Fetches the policy value that is set on the namespace or topic itself, not an inherited
+    /// value.
     fn get(&self, admin: &CliAdminClient, query: &str) -> ManageResult<Value> {
         if !self.is_quota() {
             return admin.get(&format!("{}{query}", self.path()));

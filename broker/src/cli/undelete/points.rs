@@ -33,8 +33,8 @@ pub(super) struct RestorePointTopic {
     name: String,
     /// The restore point's time, in milliseconds since the Unix epoch.
     wall_ms: u64,
-    /// All topics of this name that were created at or after this time have already been
-    /// considered.
+    /// The search for deleted topics has already considered all topics of this name that were
+    /// created at or after this time.
     pub(super) considered_from_ms: u64,
     pub(super) partitions: BTreeMap<String, RestorePointPartition>,
     /// The cursor names in this restore point, and in the earlier restore points considered so far.
@@ -218,7 +218,7 @@ pub(super) struct UndeletePointReader<'a> {
     name: &'a str,
     times: Vec<u64>,
     last_read: Option<(usize, RestorePointTopics)>,
-    /// Cached results of [`Self::live_since`].
+    /// The cached creation time of each topic on the running broker, from [`Self::live_since`].
     live: BTreeMap<String, Option<u64>>,
 }
 

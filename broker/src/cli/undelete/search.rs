@@ -18,8 +18,8 @@ use crate::offline::excerpt::RestorePointSelection;
 
 /// Maximum number of restore points that a search samples before it gives up and asks for `--at`.
 const SAMPLES_MAX: usize = 128;
-/// Deletions within this many milliseconds of each other count as one event. This also allows time
-/// for all shards of a cluster to reflect a deletion.
+/// Topic deletions within this many milliseconds of each other count as one event. This also allows
+/// time for all shards of a cluster to reflect a deletion.
 const SERIES_MS: u64 = 60_000;
 
 /// The operator's undelete request.
@@ -319,7 +319,8 @@ fn with_last_permissions(
     document: &Bytes,
 ) -> UndeleteResult<Bytes> {
     let mut newest = document.clone();
-    // Each match is newer than the previous match, so `newest` ends up with the latest value.
+    // Each matching restore point is newer than the previous match, so `newest` ends up with the
+    // latest value.
     last_match(points.count_until(u64::MAX) - first, |offset| {
         let Some(value) = points.value(first + offset, key)? else {
             return Ok(false);

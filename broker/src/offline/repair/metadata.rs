@@ -33,7 +33,7 @@ pub(super) struct MetadataStoreCheck {
     file: PathBuf,
     found: MetadataInspection,
     cluster: String,
-    /// The highest epoch, and (next field) the highest ledger id, found in any log.
+    /// The highest writer epoch, and (next field) the highest ledger id, found in any shard's log.
     epoch: u64,
     ledger: i64,
     namespaces: BTreeSet<String>,
@@ -77,7 +77,7 @@ impl MetadataStoreCheck {
     }
 
     /// Records a shard's partitioned and scalable topics. This uses memory, so it is done only if
-    /// the store is incomplete.
+    /// the metadata store is incomplete.
     pub(super) fn learn_keys(&mut self, shard: &CheckedShardDir) -> io::Result<()> {
         shard.read_topics(|topic| {
             let Some(name) = served_name(&topic) else {
@@ -108,8 +108,8 @@ impl MetadataStoreCheck {
     fn settings_record(&self) -> Option<Vec<u8>> {
         let copy = self.file.with_file_name(RECORD_COPY);
         if copy.is_file() {
-            // If the copy is unreadable, store an invalid record, which makes the next startup ask
-            // for confirmation of the settings.
+            // If the copy of the settings record is unreadable, store an invalid record, which
+            // makes the next startup ask for confirmation of the settings.
             return Some(std::fs::read(copy).unwrap_or_default());
         }
         let has_keys = self.file.with_file_name(AUTH_FOLDER).is_dir();
@@ -155,7 +155,8 @@ impl MetadataStoreCheck {
         lines
     }
 
-    /// Rewrites the metadata store, and returns the epoch to use for repairing the logs.
+    /// Rewrites the metadata store, and returns the writer epoch to use for repairing the shards'
+    /// logs.
     pub(super) fn repair(&self, shards: u32, aside: &Path) -> Result<u64, Box<dyn Error>> {
         let mut contents = self.found.contents.clone().unwrap_or_default();
         contents.epoch = contents.epoch.max(self.epoch) + 1;
@@ -225,7 +226,7 @@ pub(crate) fn namespace_keys(namespace: &str, cluster: &str) -> [(String, Bytes)
     ]
 }
 
-/// Adds a key to the store's contents, unless the key already exists.
+/// Adds a key to the metadata store's contents, unless the key already exists.
 pub(super) fn add(contents: &mut MetadataContents, key: String, value: impl Into<Bytes>) {
     contents.revision += 1;
     let (value, version) = (value.into(), contents.revision);

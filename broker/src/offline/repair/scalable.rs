@@ -13,13 +13,15 @@ use vela_metadata::Table;
 
 use super::metadata::add;
 
-/// The logs of all topics and segments that share one `tenant/namespace/topic` path.
+/// The stored ordinary topics and scalable topic segments that share one `tenant/namespace/topic`
+/// path.
 #[derive(Debug)]
 struct TopicPathLogs {
-    /// The name of any one of these logs.
+    /// The name of an arbitrary stored topic or segment with this `tenant/namespace/topic` path.
     name: TopicName,
     found: Vec<FoundSegmentLog>,
-    /// The cursors found in these logs, by name, with their properties.
+    /// The cursors found in the stored topics and segments with this topic path, by name, with
+    /// their properties.
     cursors: BTreeMap<String, Vec<(String, String)>>,
 }
 
@@ -27,10 +29,11 @@ struct TopicPathLogs {
 enum LayoutRepairAction {
     /// The path has only ordinary topics and no scalable topic record, so there is nothing to do.
     Ordinary,
-    /// Keep the record, which lists every log that was found.
+    /// Keep the scalable topic's metadata record, which lists every stored segment that was found.
     Keep,
     Rebuild(Box<ScalableTopic>),
-    /// Delete the record: the scalable topic was deleted, and an ordinary topic has taken its name.
+    /// Delete the scalable topic's metadata record: the scalable topic was deleted, and an ordinary
+    /// topic has taken its name.
     Delete,
 }
 
@@ -57,7 +60,8 @@ impl TopicPathLogs {
     /// subscription will deliver all its messages, so that none is skipped.
     fn register(&self, contents: &mut MetadataContents) {
         for (subscription, properties) in &self.cursors {
-            // Skip the broker's internal cursors, which belong to a single log.
+            // Skip the broker's internal cursors, which belong to a single segment rather than to
+            // the whole scalable topic.
             if subscription_refusal(&self.name, 0, subscription).is_none() {
                 let registration = ScalableSubscriptionRecord {
                     since: 0,
@@ -71,7 +75,8 @@ impl TopicPathLogs {
     }
 }
 
-/// The logs that may belong to scalable topics, by topic path.
+/// The stored topics and segments that may belong to scalable topics, by `tenant/namespace/topic`
+/// path.
 #[derive(Debug, Default)]
 pub(super) struct ScalableLogs(BTreeMap<String, TopicPathLogs>);
 
@@ -124,8 +129,8 @@ impl ScalableLogs {
 
     /// Updates the scalable topic keys of a lost or outdated metadata store to match the logs.
     pub(super) fn complete(&self, contents: &mut MetadataContents, now_ms: u64) {
-        // Remove all "drained" marks, because a cursor may have been moved back since. Sealed
-        // segments recreate their marks.
+        // Remove all metadata keys that mark a segment as fully consumed ("drained"), because a
+        // cursor may have been moved back since. Sealed segments recreate these keys.
         contents.entries.retain(|key, _| !Table::Drained.has(key));
         for logs in self.0.values() {
             let key = record_key(&logs.name);

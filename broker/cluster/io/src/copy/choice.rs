@@ -1,5 +1,5 @@
-//! Selects the restore point that a copy is made from. A rerun of an interrupted copy must select
-//! the same point.
+//! Selects the restore point that a command such as `vela restore` copies. A rerun of an
+//! interrupted copy must select the same restore point.
 
 use bytes::Bytes;
 use vela_object_store::{ObjectStoreError, RestorePointId};

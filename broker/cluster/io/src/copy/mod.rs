@@ -1,4 +1,5 @@
-//! Copies into and out of clusters: `vela migrate`, and `vela restore` to a new cluster or from a cluster's point.
+//! Copies data into and out of clusters: `vela migrate`, and `vela restore` to a new cluster or
+//! from a cluster's restore point.
 
 mod choice;
 mod source;

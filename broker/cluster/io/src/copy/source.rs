@@ -30,8 +30,8 @@ use super::choice::{RestorePointQuery, RestoreTimeArg};
 use super::target::{CACHE_BYTES, ClusterCopyOutcome, TargetCluster};
 use crate::store::journal_bucket_url;
 
-/// Number of epochs that a copy skips, because the source may have used further epochs since its
-/// newest restore point.
+/// Number of shard ownership epochs that a restored copy skips, because the source may have used
+/// further epochs since its newest restore point.
 const EPOCH_MARGIN: u64 = 256;
 
 /// The destination to which a copy writes its shards.
@@ -74,7 +74,8 @@ enum CopySourceKind {
 pub struct RestorePointSource {
     /// The id of the restore point.
     pub id: RestorePointId,
-    /// The resume token, which identifies the restore point and the arguments that selected it.
+    /// The token for resuming an interrupted copy. It identifies the restore point and the
+    /// arguments that selected it.
     pub token: Bytes,
     /// All metadata keys of the restore point, with their values.
     pub metadata: Vec<(String, Bytes)>,
@@ -116,8 +117,8 @@ impl RestorePointSource {
                     .unwrap_or(id),
             )
             .await?;
-            // If the source was shut down after the interrupted run, the operator expects all data,
-            // so keep the newest point.
+            // If the source was shut down after the interrupted copy, the operator expects all
+            // data, so keep the newest restore point.
             if source.id != id && !source.is_of_a_stop() {
                 source = load(id).await?;
             }
@@ -378,8 +379,8 @@ impl RestorePointSource {
                         .map_or_else(Vec::new, |(it, topics)| it.absent(topics))
                 }
                 Err(error) if losses.is_empty() || damage(&error).is_none() => return Err(error),
-                // The replay error is a consequence of the lost checkpoint, which is reported
-                // below.
+                // The log replay error is a consequence of the shard's lost checkpoint, which is
+                // reported below.
                 Err(_) => {}
             }
             if let Some(loss) = losses.into_iter().next() {
@@ -390,8 +391,8 @@ impl RestorePointSource {
         Ok(plan)
     }
 
-    /// Keeps the restore point from expiring while `work` runs. After a failure the hold is left to
-    /// time out, so that a rerun still finds the point.
+    /// Keeps the restore point from expiring while `work` runs. After a failure this protection is
+    /// left to time out, so that a rerun still finds the restore point.
     async fn held<T>(
         &self,
         work: impl Future<Output = Result<T, CopyError>>,

@@ -1,4 +1,4 @@
-//! A new cluster as the target of a copy.
+//! A new cluster as the target into which `vela migrate` or `vela restore` copies data.
 
 use std::rc::Rc;
 
@@ -108,7 +108,7 @@ async fn check_prefix(
     buckets: &ClusterBuckets,
 ) -> Result<(), ObjectStoreError> {
     // The shards that the metadata store records as already copied would be missing under this
-    // prefix.
+    // bucket prefix.
     if !is_marked(&buckets.storage).await? && !import::unfinished(etcd).await?.is_empty() {
         return Err(ObjectStoreError::Refused(format!(
             "the metadata store has an unfinished copy whose objects are not at this prefix: \
@@ -161,12 +161,12 @@ pub fn check_target(settings: &Settings) -> Result<ClusterRecord, CopyError> {
     Ok(run(check)?)
 }
 
-/// The result of a copy.
+/// The result of copying data into a new cluster.
 #[derive(Debug)]
 pub struct ClusterCopyOutcome {
     /// Statistics about the copied entries.
     pub summary: ReshardSummary,
-    /// The number of shards that this run has completed.
+    /// The number of shards that this invocation of the command has finished copying.
     pub shards: u32,
 }
 
@@ -177,17 +177,17 @@ pub struct TargetCluster<'a> {
     pub settings: &'a Settings,
     /// The cluster's record in the metadata store.
     pub record: ClusterRecord,
-    /// The resume token, which identifies the source of the copy. A run with the same token resumes
-    /// after the last complete shard. A run with another token starts over.
+    /// The resume token, which identifies the source of the copy. Running the command again with
+    /// the same token resumes after the last complete shard. With another token it starts over.
     pub token: Bytes,
-    /// The initial values of the cluster's epochs and ledger ids.
+    /// The initial values of the cluster's shard ownership epochs and ledger ids.
     pub floors: CopyIdFloors,
     /// The metadata to store, sorted by key.
     pub metadata: &'a [(String, Bytes)],
 }
 
 impl TargetCluster<'_> {
-    /// Stores the resume token before [`Self::fill`] is called.
+    /// Stores the token that lets an interrupted copy resume, before [`Self::fill`] is called.
     ///
     /// # Errors
     /// Fails like [`ClusterImport::begin`].

@@ -1,8 +1,8 @@
-//! Writes a shard of a new cluster directly to the bucket.
+//! Writes a shard of a new cluster directly to the bucket, for `vela migrate` and `vela restore`.
 //!
-//! All runs of the same copy write the same content to an object, so a delayed request from an
-//! earlier run is harmless. A run that another copy has superseded detects this before its next
-//! upload.
+//! All attempts at the same copy write the same content to an object, so a delayed request from an
+//! earlier attempt is harmless. An attempt that another copy has superseded detects this before its
+//! next upload.
 
 use std::io;
 use std::rc::Rc;
@@ -23,11 +23,11 @@ use vela_object_store_io::ObjectStoreBucket;
 use super::target::TargetCluster;
 use crate::MetadataStore;
 
-/// Maximum size of a segment in bytes, unless a single block is larger.
+/// Maximum size of a log segment in bytes, unless a single log block is larger.
 const SEGMENT_BYTES: usize = 4 << 20;
-/// Size in bytes at which a sorted file is closed.
+/// Size in bytes at which a data file of a sorted table is closed.
 const FILE_BYTES: u64 = 64 << 20;
-/// The epoch of the blocks and the checkpoint, and the id of the table.
+/// The ownership epoch of a new shard's log blocks and checkpoint, and the id of its sorted table.
 const FIRST: u64 = 1;
 
 pub(super) struct NewShardUploader<'a> {
@@ -36,7 +36,7 @@ pub(super) struct NewShardUploader<'a> {
     files: &'a Rc<BucketShardFiles<ObjectStoreBucket>>,
     shard: u32,
     segments: Vec<SegmentRef>,
-    /// The blocks of the next segment, and their bytes.
+    /// The log blocks buffered for the next log segment, and their total size in bytes.
     waiting: (Vec<Bytes>, usize),
 }
 

@@ -31,8 +31,8 @@ pub(super) struct EtcdTimeouts {
     /// Maximum time without receiving any byte. While etcd reads a long request, it sends HTTP/2
     /// window updates, which count as progress.
     pub(super) silence: Duration,
-    /// Maximum total duration. This limit is needed because the received bytes may belong to other
-    /// requests.
+    /// Maximum total duration of a request. The `silence` timeout is not enough, because bytes
+    /// received on the connection may belong to other requests.
     total: Duration,
     /// Whether the response may be large. A large response is not requested on a second connection
     /// while bytes are arriving.
@@ -107,7 +107,7 @@ pub(super) struct EtcdConnection {
 }
 
 impl EtcdConnection {
-    /// Connects, and logs in.
+    /// Connects to an etcd member, and logs in.
     pub(super) async fn connect(
         dialer: &mut TcpDialer,
         origin: &http::Uri,
@@ -286,7 +286,7 @@ async fn handshake(
         .await
         .map_err(|error| unavailable(&error))?;
     tokio::spawn(async {
-        // The in-flight calls fail with the same error.
+        // Logging is enough, because the in-flight calls fail with this connection error too.
         if let Err(error) = connection.await {
             tracing::debug!("a connection to etcd has ended: {}", causes(&error));
         }

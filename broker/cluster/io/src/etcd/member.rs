@@ -18,12 +18,12 @@ use tokio::time::{Instant, timeout};
 use vela_cluster::store::StoreError;
 use vela_net::TcpDialer;
 
-/// If no response has arrived after this time, the request is also sent to the next member and on a
-/// new connection.
+/// If no response has arrived after this time, the request is also sent to the next etcd member and
+/// on a new connection.
 const PATIENCE: Duration = Duration::from_millis(400);
 
-/// Upper bound for the hedging delay. A slow member gets twice its last response time before a new
-/// connection is opened.
+/// Upper bound for the delay before a duplicate request is sent. A slow etcd member gets twice its
+/// last response time before a new connection is opened.
 const PATIENCE_MAX: Duration = Duration::from_secs(2);
 
 /// A response, and the connection on which it arrived.

@@ -42,8 +42,8 @@ pub(super) struct KeyValue {
     pub key: Bytes,
     #[prost(uint64, tag = "3")]
     pub mod_revision: u64,
-    /// Decoded as a copy, because a slice would keep the whole response in memory for as long as
-    /// the value lives.
+    /// The key's value. Decoded as a copy, because a slice would keep the whole response in memory
+    /// for as long as the value lives.
     #[prost(bytes = "vec", tag = "5")]
     pub value: Vec<u8>,
 }

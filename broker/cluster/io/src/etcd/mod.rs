@@ -53,8 +53,8 @@ const PAGE_BYTES: u64 = 4 << 20;
 #[derive(Debug)]
 pub struct EtcdClient {
     members: EtcdMembers,
-    /// The same members with separate connections, so that a lease renewal never waits behind a
-    /// large request or response.
+    /// Separate connections to the etcd members for lease requests, so that a lease renewal never
+    /// waits behind a large request or response.
     for_leases: EtcdMembers,
     prefix: String,
 }
@@ -165,8 +165,8 @@ impl EtcdClient {
             }
             if response.canceled {
                 let reason = response.cancel_reason;
-                // etcd also gives this reason for an expired token, but the probe has just shown
-                // that the token is valid.
+                // etcd also reports "permission denied" for an expired auth token, but the health
+                // probe has just shown that the token is valid.
                 return match reason.ends_with("permission denied") {
                     true => Ok(StoreError::Refused(reason)),
                     false => Err(Status::unavailable(reason)),

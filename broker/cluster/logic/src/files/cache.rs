@@ -18,10 +18,11 @@ use crate::tasks::LocalSemaphore;
 
 /// Bytes of a file that are fetched and cached together.
 pub(super) const CHUNK_BYTES: u64 = 512 << 10;
-/// Maximum number of chunks that one thread fetches concurrently. Further reads wait.
+/// Maximum number of file chunks that one thread fetches from the bucket concurrently. Further
+/// reads wait.
 const FETCHES_MAX: usize = 32;
-/// Maximum number of chunks to read ahead for a sequential reader. Read-ahead is also limited to a
-/// quarter of the cache.
+/// Maximum number of file chunks to read ahead for a sequential reader. Read-ahead is also limited
+/// to a quarter of the cache.
 const AHEAD_MAX: usize = 24;
 
 /// Whether a reader needs the entries of all topics in a file or of only one topic.
@@ -31,8 +32,8 @@ pub(super) enum FileReadScope {
     OneTopic,
 }
 
-/// A cacheable byte range of a file: a whole chunk or some of its checksum frames. The range may
-/// extend past the end of the file.
+/// A cacheable byte range of a file: a whole chunk of `CHUNK_BYTES`, or some of its separately
+/// checksummed frames. The range may extend past the end of the file.
 #[derive(Copy, Clone, Debug, Eq, Hash, Ord, PartialEq, PartialOrd)]
 struct ShardFileChunk {
     shard: u32,
@@ -63,7 +64,7 @@ fn stream_id(file: BucketFileId) -> Option<u64> {
 
 pub(super) struct ShardFileCache {
     chunks: Rc<ChunkReadCache<ShardFileChunk, MemoryChunkCache<ShardFileChunk>>>,
-    /// Maximum number of chunks to prefetch.
+    /// Maximum number of file chunks to prefetch.
     ahead_max: usize,
     fetches: LocalSemaphore,
 }
@@ -93,14 +94,15 @@ impl ShardFileCache {
         let starts = first * CHUNK_BYTES..last * CHUNK_BYTES;
         let ahead = self.chunks.streams().note(shard, id, None, starts);
         match last - first + ahead.div_ceil(CHUNK_BYTES) {
-            // Most segments are too short to detect sequential reading, so assume it.
+            // Most log segments are too short to detect sequential reading, so assume that a read
+            // at the start of a segment is sequential.
             _ if first == 0 && has_following => self.ahead_max,
             0 => 0,
             further => self.ahead_max.min(1 + further as usize),
         }
     }
 
-    /// Like [`Self::note`], for a read of a single topic.
+    /// Records a read of a single topic's entries for read-ahead. Otherwise like [`Self::note`].
     fn note_selective(
         &self,
         (shard, file, size): (u32, BucketFileId, u64),
@@ -195,7 +197,7 @@ impl<B: Bucket + 'static> BucketShardFiles<B> {
             };
             self.chunk(chunk).await.map(|bytes| (chunk, bytes))
         };
-        // A short read may span two chunks.
+        // Even a short read may span two cached file chunks.
         let mut parts = stream::iter(chunks(file, first, end)).map(get).buffered(2);
         let mut content = Vec::new();
         while let Some((chunk, bytes)) = parts.try_next().await? {

@@ -1,5 +1,5 @@
-//! The `ShardFileAccess` implementation through which sorts, merges, queries and block reads access one
-//! shard's files in the bucket.
+//! The `ShardFileAccess` implementation through which background sort jobs, table merges, index
+//! queries and log block reads access one shard's files in the bucket.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -28,29 +28,31 @@ use crate::format::{BucketFileId, SegmentRef};
 /// Maximum number of bytes read at a time while searching for a block header.
 const SEARCH_BYTES: usize = 64 << 10;
 
-/// Gives sorts, merges, queries and block reads access to one shard's files in the bucket.
+/// Gives background sort jobs, table merges, index queries and log block reads access to one
+/// shard's files in the bucket.
 pub struct BucketShardDisk<B> {
     files: Rc<BucketShardFiles<B>>,
     shard: u32,
-    /// The shard's segments, oldest first.
+    /// The shard's log segments, oldest first.
     segments: Arc<Vec<SegmentRef>>,
-    /// The size in bytes of each readable table file.
+    /// The size in bytes of each readable file of the shard's sorted tables.
     sizes: Arc<BTreeMap<ShardFileId, u64>>,
     /// The files being written, each with the number of bytes already uploaded and the bytes still
     /// buffered.
     writing: RefCell<BTreeMap<ShardFileId, (u64, Vec<u8>)>>,
     limits: TableJobLimits,
     interest: FileReadScope,
-    /// Microseconds by which the job is ahead of its rate limit.
+    /// Microseconds by which the background sort or merge job is ahead of its I/O rate limit.
     ahead_us: Cell<u64>,
-    /// Set when the shard has left this broker, which makes a running job useless.
+    /// Set when the shard has left this broker, which makes a running sort or merge job useless.
     pub(crate) abandoned: Arc<AtomicBool>,
     /// The state for salvaging damaged objects, or `None` if damage makes a read fail.
     remains: Option<DamagedObjectReader>,
 }
 
 impl<B: Bucket + 'static> BucketShardDisk<B> {
-    /// Creates the accessor for a shard, given its segments and the sizes of its table files.
+    /// Creates the file accessor for a shard, given its log segments and the file sizes of its
+    /// sorted tables.
     pub fn new(
         files: Rc<BucketShardFiles<B>>,
         shard: u32,
@@ -86,15 +88,15 @@ impl<B: Bucket + 'static> BucketShardDisk<B> {
         RunningShardSegment::new(self, span(segment), around.map(span))
     }
 
-    /// Returns a table's files other than segments, each with its size.
+    /// Returns a sorted table's files other than log segments, each with its size.
     pub fn sizes_of(table: &SortedTable) -> impl Iterator<Item = (ShardFileId, u64)> {
         table.sizes()
     }
 
-    /// Reads a committed block from the shard's segments.
+    /// Reads a committed log block from the shard's log segments.
     ///
     /// # Errors
-    /// Returns `TrimmedAmounts` if no segment contains the block, `Corrupt` if the block is damaged, or
+    /// Returns `Trimmed` if no segment contains the block, `Corrupt` if the block is damaged, or
     /// the error of a bucket request.
     pub async fn block(&self, seq: u64) -> Result<Block, WalError> {
         let index = self.segments.partition_point(|it| it.last < seq);

@@ -19,12 +19,12 @@ use crate::format::{BucketFileId, SegmentRef, ShardManifest, StoredCheckpoint};
 /// Number of segments that one shard recovery downloads concurrently.
 const SEGMENTS_AHEAD: usize = 4;
 
-/// The recovered state of a shard, as of the last block in its manifest.
+/// The recovered state of a shard, as of its last log block that was uploaded to the bucket.
 #[derive(Debug)]
 pub struct RecoveredBucketShard {
-    /// The shard's topics and tables.
+    /// The shard's topics and sorted tables.
     pub state: ShardState,
-    /// All segments of the shard, oldest first.
+    /// All log segments of the shard, oldest first.
     pub segments: Vec<SegmentRef>,
 }
 
@@ -38,7 +38,7 @@ pub(crate) fn load_bytes(manifest: &ShardManifest) -> u64 {
         .max(manifest.checkpoint.map_or(0, |it| it.bytes))
 }
 
-/// Returns the bytes of a block without its padding.
+/// Returns the bytes of a log block without its padding.
 pub fn packed(block: &Block) -> Bytes {
     block.bytes().slice(..packed_len(block.header()))
 }
@@ -55,8 +55,8 @@ pub(crate) fn unpack(packed: &[u8]) -> Result<Block, BlockError> {
 }
 
 impl<B: Bucket + 'static> BucketShardFiles<B> {
-    /// Reads the checkpoint of a manifest, and replays the blocks after it. Does not read any
-    /// catalog file.
+    /// Recovers a shard: reads the checkpoint that its manifest names, and replays the log blocks
+    /// after it. Does not read any catalog file (stored idle topics).
     ///
     /// # Errors
     /// Fails if the bucket is unavailable, or if an object is damaged or missing.
@@ -72,8 +72,9 @@ impl<B: Bucket + 'static> BucketShardFiles<B> {
         .await
     }
 
-    /// Like [`Self::recover`], but for the shard's new owner: also packs idle topics, reads the
-    /// directories of the catalog files, and tolerates damage that affects only entry data.
+    /// Like [`Self::recover`], but for the shard's new owner: also encodes idle topics compactly in
+    /// memory, reads the directories of the catalog files (stored idle topics), and tolerates
+    /// damage that affects only entry data.
     pub(crate) async fn load(
         self: &Rc<Self>,
         manifest: &ShardManifest,

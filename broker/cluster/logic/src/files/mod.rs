@@ -153,8 +153,8 @@ impl<B: Bucket + 'static> BucketShardFiles<B> {
         self.bucket.retry(put).await
     }
 
-    /// Reads a range of one part (object) of a file. The range must start at a checksum frame, and
-    /// is truncated at the end of the part.
+    /// Reads a range of one part (object) of a file. The range must start at the boundary of a
+    /// checksummed frame, and is truncated at the end of the part.
     async fn get_range(&self, name: &str, range: Range<u64>) -> Result<Bytes, ObjectStoreError> {
         let stored = object::stored_len(range.start)..object::stored_len(range.end);
         let get = async || {
@@ -204,10 +204,11 @@ impl<B: Bucket + 'static> BucketShardFiles<B> {
         Ok(whole.into())
     }
 
-    /// Uploads consecutive committed blocks of a shard, which have no padding, as segments of about `segment_bytes`.
+    /// Uploads consecutive committed log blocks of a shard, which have no padding, as log segments
+    /// of about `segment_bytes`.
     ///
     /// # Errors
-    /// That of a request. Some of the segments may have been stored.
+    /// Returns the error of a failed bucket request. Some of the segments may have been stored.
     pub async fn put_segments(
         &self,
         shard: u32,
@@ -272,8 +273,8 @@ impl<B: Bucket + 'static> BucketShardFiles<B> {
         })
     }
 
-    /// Deletes files, each given with an upper bound on its size. Objects that cannot be deleted
-    /// are left for the next owner's cleanup (sweep).
+    /// Deletes a shard's files, each given with an upper bound on its size. Objects that cannot be
+    /// deleted are left for the next shard owner's cleanup of orphaned files.
     pub(crate) async fn delete(&self, shard: u32, files: &[(BucketFileId, u64)]) {
         let parts = |&(file, bytes): &(BucketFileId, u64)| {
             (0..bytes.div_ceil(PART_BYTES)).map(move |part| file.name(shard, part))

@@ -1,12 +1,12 @@
-//! A cache of the offsets of blocks within their segments. A segment has no index, and contains
-//! thousands of blocks if blocks are not batched on a timer.
+//! A cache of the offsets of log blocks within their log segments. A segment has no index, and
+//! contains thousands of blocks if writes are not batched on a timer.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 
 use crate::format::SegmentRef;
 
-/// The offset of every `STRIDE`-th block is cached.
+/// The byte offset of every `STRIDE`-th log block of a segment is cached.
 pub(super) const STRIDE: u64 = 32;
 /// Maximum number of offsets that one thread caches. At this limit the cache is cleared, and the
 /// block headers of a segment are scanned again.

@@ -1,7 +1,8 @@
-//! Salvages data from damaged and missing objects, for one read or job of a shard's owner.
+//! Salvages data from damaged and missing bucket objects, for one read or background job of the
+//! broker that owns the shard.
 //!
-//! Records have their own checksums, so the bytes of a damaged checksum frame are returned
-//! unchanged, and lost bytes are returned as zeros.
+//! Log records have their own checksums, so the bytes of an object frame that fails its checksum
+//! are returned unchanged, and lost bytes are returned as zeros.
 
 use std::cell::RefCell;
 use std::ops::Range;
@@ -14,7 +15,7 @@ use super::cache::CHUNK_BYTES;
 use super::{BucketShardFiles, PART_BYTES, log_error};
 use crate::format::BucketFileId;
 
-/// A chunk of an object, and the damage found while reading it, if any.
+/// A byte range of a bucket object, and the damage found while reading it, if any.
 struct SalvagedChunk {
     name: String,
     start: u64,

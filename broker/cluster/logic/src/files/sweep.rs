@@ -17,7 +17,7 @@ pub(crate) struct NeededShardFiles {
     pub(crate) manifest: ShardManifest,
     pub(crate) segments: Arc<Vec<SegmentRef>>,
     pub(crate) sizes: Arc<BTreeMap<ShardFileId, u64>>,
-    /// The ids of the tables that running jobs are writing.
+    /// The ids of the sorted tables that running sort and merge jobs are writing.
     pub(crate) jobs: Vec<u64>,
 }
 
@@ -28,8 +28,8 @@ pub(crate) struct ShardFolderDiff {
 }
 
 impl ShardFolderDiff {
-    /// Removes the newest checkpoint from the orphans to delete, because a repair falls back on it
-    /// if the current checkpoint is lost.
+    /// Removes the newest checkpoint from the orphaned files to delete, because `vela repair` falls
+    /// back on it if the current checkpoint is lost.
     pub(crate) fn spare_a_checkpoint(mut self, shard: u32) -> Self {
         let files = self
             .orphans

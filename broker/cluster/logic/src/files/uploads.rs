@@ -1,8 +1,8 @@
 //! Limits the number of concurrent uploads of one thread.
 //!
-//! An upload round has all its segments ready at the same time. If the network or the store is the
-//! bottleneck, more concurrency only slows down each upload, and also the journal writes that send
-//! receipts wait for.
+//! An upload round (the periodic upload of journaled blocks as log segments) has all its segments
+//! ready at the same time. If the network or the object store is the bottleneck, more concurrency
+//! only slows down each upload, and also the journal writes that send receipts wait for.
 
 use std::cell::Cell;
 
@@ -12,8 +12,8 @@ use crate::tasks::LocalSemaphore;
 
 /// Maximum number of segments and file parts that are uploaded concurrently. Further uploads wait.
 const UPLOADS_MAX: usize = 8;
-/// Uploads below this size in bytes are bound by latency, not bandwidth. They are typical of a
-/// takeover under light load.
+/// Uploads below this size in bytes are bound by latency, not bandwidth. They are typical when the
+/// shards of a lightly loaded dead broker are taken over.
 const TINY_BYTES: u64 = 128 << 10;
 /// This many uploads below `TINY_BYTES` count as one upload towards `UPLOADS_MAX`.
 const TINY_UPLOADS: usize = 4;
@@ -23,12 +23,12 @@ const LARGE_BYTES: u64 = 512 << 10;
 /// An upload that completes within this many milliseconds never counts as slow.
 const QUICK_MS: u64 = 200;
 
-/// The adaptive limit on concurrent large uploads: the number that the store handles without
+/// The adaptive limit on concurrent large uploads: the number that the object store handles without
 /// slowing down.
 #[derive(Copy, Clone, Debug)]
 struct UploadConcurrency {
     uploads: usize,
-    /// The highest upload speed observed since the limit was last 1.
+    /// The highest upload speed observed since the concurrency limit was last 1.
     bytes_per_ms: u64,
 }
 

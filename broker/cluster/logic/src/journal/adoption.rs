@@ -36,14 +36,16 @@ impl Adoption {
         Ok(())
     }
 
-    /// Records the URL once the store is initialized. The journal does not wait for this, so it needs no metadata store.
+    /// Records the journal store's URL in the metadata store once the journal store is initialized.
+    /// Journal writes do not wait for this, so they do not depend on the metadata store.
     pub(super) async fn record<H: ClusterNodeHost>(&self, node: &ClusterNode<H>, url: &str) {
         self.initialized.until(|| self.is_initialized.get()).await;
         set_record(node, Some(url)).await;
     }
 }
 
-/// Deletes the record for a broker without `journalUrl`, because the operator may then drop the table.
+/// Deletes the recorded URL of the initialized journal store if this broker has no `journalUrl`,
+/// because the operator may then drop the journal's SQL table.
 pub(super) async fn forget<H: ClusterNodeHost>(node: &ClusterNode<H>) {
     set_record(node, None).await;
 }
@@ -52,7 +54,8 @@ fn is_recorded<H: ClusterNodeHost>(node: &ClusterNode<H>, url: Option<&str>) -> 
     node.replica.borrow().journal_store.as_deref() == url.map(str::as_bytes)
 }
 
-/// Commits at most once, since brokers have different URLs during a rolling restart.
+/// Sets or deletes the recorded URL of the initialized journal store. Commits at most once, since
+/// brokers have different URLs during a rolling restart.
 async fn set_record<H: ClusterNodeHost>(node: &ClusterNode<H>, url: Option<&str>) {
     while !is_recorded(node, url) {
         let op = match url {

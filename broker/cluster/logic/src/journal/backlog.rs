@@ -10,12 +10,13 @@ use prost::Message;
 use crate::format::{JournalObject, ShardManifest};
 use crate::shard::OwnedShard;
 
-/// Issues tickets to tasks that wait for the commit of a future journal object. The object's number
-/// cannot serve as the ticket, because the object may be abandoned.
+/// Issues increasing numbers (tickets) to tasks that wait for the commit of a future journal
+/// object. The object's number cannot serve as the ticket, because the object may be abandoned.
 #[derive(Default)]
 pub(super) struct CommitTickets {
     issued: u64,
-    /// The highest ticket that is covered by an in-flight object.
+    /// The highest ticket (number of a wait for a commit) that an in-flight journal object will
+    /// satisfy.
     taken: u64,
     served: u64,
 }
@@ -30,14 +31,15 @@ impl CommitTickets {
         self.taken < self.issued
     }
 
-    /// Assigns all issued tickets to the object being built, and returns the highest ticket.
+    /// Assigns all waiting tasks' tickets to the journal object being built, and returns the
+    /// highest ticket.
     pub(super) fn take(&mut self) -> u64 {
         self.taken = self.issued;
         self.taken
     }
 
-    /// Marks the tickets up to `upto` as served after an object is committed. Returns whether any
-    /// ticket was newly served.
+    /// Marks the waiting tasks' tickets up to `upto` as served after a journal object is committed.
+    /// Returns whether any ticket was newly served.
     pub(super) fn serve(&mut self, upto: u64) -> bool {
         let is_new = upto > self.served;
         self.served = self.served.max(upto);
@@ -83,7 +85,7 @@ pub(super) struct JournalWriteQueue {
     bytes: u64,
     /// The total bytes of all blocks that were ever queued.
     total: u64,
-    /// The shards whose manifests go into the next object.
+    /// The shards whose manifests go into the next journal object.
     changed: BTreeSet<u32>,
     pub(super) tickets: CommitTickets,
 }
@@ -95,8 +97,8 @@ impl JournalWriteQueue {
         self.blocks.push_back((shard, block));
     }
 
-    /// Queues the manifests of `shards`, and returns the ticket of the object that will contain
-    /// them.
+    /// Queues the manifests of `shards`, and returns a ticket for awaiting the commit of the
+    /// journal object that will contain them.
     pub(super) fn note_manifests(&mut self, shards: impl IntoIterator<Item = u32>) -> u64 {
         self.changed.extend(shards);
         self.tickets.issue()

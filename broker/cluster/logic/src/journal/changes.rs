@@ -10,14 +10,17 @@ use crate::metadata::KEYS_MAX;
 use crate::replica::{MetadataReplica, WithRevision};
 
 /// The metadata changes that are not yet in the journal. Each key appears once, and the values are
-/// shared with the metadata replica.
+/// shared with the broker's local copy of the cluster metadata.
 #[derive(Default)]
 pub(super) struct UnjournaledMetadata {
-    /// The keys that have changed since the last batch began, each with the revision of its change.
+    /// The metadata keys that have changed since the last batch of changes began, each with the
+    /// revision of its change.
     changed: BTreeMap<String, u64>,
-    /// Whether the next batch is a full snapshot of all keys instead of only the changed keys.
+    /// Whether the next batch of metadata changes is a full snapshot of all keys instead of only
+    /// the changed keys.
     wants_all: bool,
-    /// The header for the next part of the current batch. Its list of changes is empty.
+    /// The header for the next part of the current batch of metadata changes. Its list of changes
+    /// is empty.
     batch: MetadataBatchPart,
     /// The changes of the current batch that are not yet in any journal object.
     rest: VecDeque<MetadataChange>,
@@ -63,7 +66,8 @@ impl UnjournaledMetadata {
         (self.batch.upto, self.batch.offset) = (replica.revision, 0);
     }
 
-    /// Takes the batch parts for the next journal object, up to about `most` bytes.
+    /// Takes the queued metadata changes for the next journal object, as batch parts of up to about
+    /// `most` bytes in total.
     pub(super) fn take(&mut self, replica: &MetadataReplica, most: u64) -> Vec<MetadataBatchPart> {
         let (mut parts, mut bytes) = (Vec::new(), 0);
         while bytes < most && !self.is_empty() {

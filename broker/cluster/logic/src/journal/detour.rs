@@ -1,11 +1,11 @@
 //! Switches the journal between the bucket and a faster store such as PostgreSQL, where journal
-//! objects are called *rows*.
+//! objects are called *rows*. A period in the faster store is a *detour*.
 //!
 //! The bucket is authoritative. Rows are part of the journal only after a committed bucket object
-//! has opened the [`FastStoreRange`](crate::format::FastStoreRange), and the object that closes the detour records
-//! how many rows are valid. Readers fence the bucket first, so a broker that is being taken over
-//! can neither open nor close a detour. A failed row write is never retried: whatever its outcome,
-//! its payload is written to the bucket.
+//! has opened the [`FastStoreRange`](crate::format::FastStoreRange), and the object that closes the
+//! detour records how many rows are valid. Readers fence the bucket first, so a broker that is
+//! being taken over can neither open nor close a detour. A failed row write is never retried:
+//! whatever its outcome, its payload is written to the bucket.
 
 use std::cell::RefCell;
 use std::ops::Range;
@@ -31,27 +31,32 @@ use crate::node::{ClusterNode, record_retry_outcome};
 use crate::tasks::with_timeout_ms;
 use crate::{JournalFallbackReason, rounds, upgrade};
 
-/// Approximate size in bytes of the blocks in one row. Small enough that a full window of in-flight
-/// rows completes before the timeout.
+/// Approximate size in bytes of the log blocks in one journal row of the fast store. Small enough
+/// that a full window of in-flight rows completes before the write timeout.
 const ROW_BYTES: u64 = 1 << 20;
-/// Interval between test writes to the fast store, in milliseconds.
+/// Interval between the test writes that check the health of the journal's fast store (such as
+/// PostgreSQL), in milliseconds.
 const TEST_MS: u64 = 1000;
-/// The timeout of a test write, as a multiple of the normal write timeout. It is longer because a
-/// test may have to connect first.
+/// The timeout of a test write to the journal's fast store, as a multiple of the normal write
+/// timeout. It is longer because a test may have to connect first.
 const TEST_TIMEOUTS: u64 = 10;
-/// Idle time in milliseconds after which an empty row is written. Even an idle broker must detect
-/// and leave an unavailable fast store, or a takeover of its journal would wait for that store.
+/// Idle time in milliseconds after which an empty journal row is written to the fast store. Even an
+/// idle broker must detect and leave an unavailable fast store, or a takeover of its journal would
+/// wait for that store.
 const IDLE_MS: u64 = 5000;
-/// Maximum delay in milliseconds until an upload round releases the empty rows of an idle broker.
+/// Maximum delay in milliseconds until an idle broker runs an upload round, so that its empty
+/// journal rows in the fast store can be deleted.
 const IDLE_ROUND_MS: u64 = 3_600_000;
-/// No new row is sent while a row older than this many milliseconds is not yet recorded in the
-/// bucket. This bounds what a broker can confirm while it is partitioned together with a former
-/// PostgreSQL primary, and ensures that the loss of any earlier row is detected.
+/// No new journal row is sent to the fast store while a row older than this many milliseconds is
+/// not yet recorded in the bucket. This bounds the writes that a broker can confirm while a network
+/// partition leaves it with a former PostgreSQL primary, and ensures that the loss of any earlier
+/// row is detected.
 const UNCOUNTED_MS: u64 = 2000;
-/// Minimum interval between row deletions, in milliseconds. A shorter upload round interval takes
-/// precedence.
+/// Minimum interval between deletions of obsolete journal rows in the fast store, in milliseconds.
+/// A shorter interval between log segment uploads takes precedence.
 const TRIM_MS: u64 = 5000;
-/// How long a stopping broker waits for the deletion of its rows, in milliseconds.
+/// How long a stopping broker waits for the deletion of its journal rows in the fast store, in
+/// milliseconds.
 const LAST_TRIM_MS: u64 = 2000;
 
 /// Configures a faster store for a node's journal, and when to use that store. All times are in
@@ -68,8 +73,8 @@ pub struct FastStoreConfig {
     pub bytes_per_second_max: u64,
     /// The journal falls back to the bucket when a write gets no response within this time.
     pub timeout_ms: u64,
-    /// The longest period for which test writes must succeed, with the rate below the limit, before
-    /// the journal returns to the fast store.
+    /// The maximum backoff before the journal returns from the bucket to the fast store. Throughout
+    /// the backoff, test writes must succeed and the write rate must stay below its limit.
     pub return_ms: u64,
 }
 
@@ -188,8 +193,8 @@ impl<H: ClusterNodeHost> JournalStoreSwitcher<'_, H> {
         (self.meter.borrow_mut()).exceeds(self.node.now(), total, self.config.bytes_per_second_max)
     }
 
-    /// Makes test writes until they have succeeded continuously for `ms` milliseconds. Returns
-    /// right after a successful test write.
+    /// Makes test writes to the journal's fast store until they have succeeded continuously for
+    /// `ms` milliseconds. Returns right after a successful test write.
     async fn until_fit(&self, ms: u64) {
         let (node, mut good_since_ms) = (self.node, None);
         loop {
@@ -241,8 +246,8 @@ impl<H: ClusterNodeHost> JournalStoreSwitcher<'_, H> {
             .ok_or(JournalFallbackReason::Slow)
     }
 
-    /// Stores a row, provided that the store still has the rows `earlier`. Returns the stored size
-    /// in bytes.
+    /// Writes a journal row to the fast store, provided that the store still has the rows
+    /// `earlier`. Returns the stored size in bytes.
     async fn put(
         &self,
         number: u64,
@@ -259,8 +264,8 @@ impl<H: ClusterNodeHost> JournalStoreSwitcher<'_, H> {
             .map(|()| bytes)
     }
 
-    /// Writes rows until a write fails, and returns the reason. If the cause is a fence, the
-    /// journal in the bucket is fenced too.
+    /// Writes journal rows to the fast store until a write fails, and returns the reason. If the
+    /// cause is a fence, the journal in the bucket is fenced too.
     async fn write(&self) -> JournalFallbackReason {
         let (node, journal) = (self.node, &self.node.journal);
         let most = ROW_BYTES.min(object_bytes(&node.config));
@@ -296,8 +301,8 @@ impl<H: ClusterNodeHost> JournalStoreSwitcher<'_, H> {
         }
     }
 
-    /// Returns when a row write times out or the write rate exceeds the limit. A single loop checks
-    /// this, to avoid a timer per row.
+    /// Returns when a journal write to the fast store times out or the write rate exceeds the
+    /// limit. A single loop checks this, to avoid a timer per write.
     async fn watch(&self) -> JournalFallbackReason {
         let (node, config) = (self.node, self.config);
         let (mut known, mut idle_since_ms) = (0, 0);
@@ -324,7 +329,7 @@ impl<H: ClusterNodeHost> JournalStoreSwitcher<'_, H> {
         JournalFallbackReason::Rate
     }
 
-    /// Builds the next row. Returns its number and its content.
+    /// Builds the next journal row for the fast store. Returns its number and its content.
     fn build(&self, most: u64) -> (u64, Bytes) {
         let (node, now) = (self.node, self.node.now());
         let state = &mut *node.journal.state.borrow_mut();
@@ -342,8 +347,8 @@ impl<H: ClusterNodeHost> JournalStoreSwitcher<'_, H> {
         (state.rows.send(load, now), content)
     }
 
-    /// Commits the oldest in-flight row. This runs thousands of times per second, so it wakes only
-    /// the tasks that have work to do.
+    /// Commits the oldest in-flight journal row of the fast store. This runs thousands of times per
+    /// second, so it wakes only the tasks that have work to do.
     fn commit(&self, stored_bytes: u64) {
         let (node, journal) = (self.node, &self.node.journal);
         let mut state = journal.state.borrow_mut();
@@ -368,8 +373,8 @@ impl<H: ClusterNodeHost> JournalStoreSwitcher<'_, H> {
         }
     }
 
-    /// Switches the journal back to the bucket immediately. Returns once an upload round has made
-    /// all rows obsolete.
+    /// Switches the journal from the fast store back to the bucket immediately. Returns once an
+    /// upload of log segments has made all rows in the fast store obsolete.
     async fn leave(&self, reason: JournalFallbackReason) {
         let (node, journal) = (self.node, &self.node.journal);
         report(node, Some(reason));
@@ -395,8 +400,8 @@ impl<H: ClusterNodeHost> JournalStoreSwitcher<'_, H> {
         self.node.journal.progress.notify();
     }
 
-    /// Deletes rows as they become obsolete. Restore points never need rows, so deletion waits for
-    /// neither restore points nor the metadata store.
+    /// Deletes journal rows from the fast store as they become obsolete. Restore points never need
+    /// rows, so deletion waits for neither restore points nor the metadata store.
     async fn trim(&self) {
         let (node, journal) = (self.node, &self.node.journal);
         let (mut deleted, mut failure) = (0, None);
@@ -410,8 +415,8 @@ impl<H: ClusterNodeHost> JournalStoreSwitcher<'_, H> {
         }
     }
 
-    /// Deletes all obsolete rows, including abandoned rows that were stored late. Returns the
-    /// number of the first row that is kept.
+    /// Deletes all obsolete journal rows from the fast store, including abandoned rows that were
+    /// stored late. Returns the number of the first row that is kept.
     async fn delete(&self) -> Result<u64, ObjectStoreError> {
         let (me, first) = (
             self.node.me.get(),

@@ -3,10 +3,11 @@
 
 /// The allowed burst size, in seconds of writing at the maximum rate.
 const BURST_SECONDS: u64 = 10;
-/// The initial backoff is the maximum backoff divided by this number.
+/// The initial backoff before the journal returns to its fast store is the maximum backoff divided
+/// by this number.
 const FIRST_WAIT_PART: u64 = 30;
 
-/// A leaky bucket that meters the bytes of written blocks.
+/// A leaky-bucket rate meter for the bytes of log blocks that are written to the journal.
 #[derive(Default)]
 pub(super) struct JournalRateMeter {
     at_ms: u64,

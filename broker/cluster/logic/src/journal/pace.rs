@@ -6,13 +6,14 @@ use vela_object_store::Clock;
 use super::WINDOW;
 use crate::tasks::{LocalNotify, with_timeout_ms};
 
-/// How long to wait for the cores' blocks after each write interval elapses, in milliseconds.
+/// How long to wait for the core threads' log blocks after each journal write interval elapses, in
+/// milliseconds.
 const GATHER_MS: u64 = 2;
 
-/// The pending and in-flight journal writes for one store.
+/// The pending and in-flight journal writes for either the bucket or the fast store.
 pub(super) struct JournalWriteDemand {
     pub(super) has_work: bool,
-    /// Whether the pending work fills a whole object or must not wait for another reason.
+    /// Whether the pending work fills a whole journal object or must not wait for another reason.
     pub(super) is_urgent: bool,
     pub(super) under_way: usize,
 }
@@ -29,7 +30,7 @@ impl JournalWritePacer {
         Self { beat_ms, due_ms: 0 }
     }
 
-    /// Waits until the next object should be written. This method is cancel safe.
+    /// Waits until the next journal object should be written. This method is cancel safe.
     pub(super) async fn next(
         &mut self,
         clock: &impl Clock,

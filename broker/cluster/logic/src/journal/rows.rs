@@ -8,47 +8,55 @@ use super::backlog::JournalPayload;
 use super::changes::UnjournaledMetadata;
 use crate::format::{FastStoreRange, ShardManifest};
 
-/// An in-flight row that is not committed yet.
+/// A journal write (row) that was sent to the fast store and is not committed yet.
 struct InFlightJournalRow {
     at_ms: u64,
-    /// All rows below this number were committed when this row was sent.
+    /// All journal rows below this number were committed when this row was sent to the fast store.
     committed: u64,
     load: JournalPayload,
 }
 
 #[derive(Default)]
 pub(super) struct JournalRowTracker {
-    /// The state of the fast store that the next bucket object will record.
+    /// The range of journal rows in the fast store that the next journal object in the bucket will
+    /// record.
     detour: Option<FastStoreRange>,
-    /// The state of the fast store that the last committed bucket object records.
+    /// The range of journal rows in the fast store that the last committed journal object in the
+    /// bucket records.
     stated: Option<FastStoreRange>,
-    /// The next row number. Numbers are never reused, because an abandoned write may still be
-    /// stored at any time.
+    /// The number of the next journal row in the fast store. Numbers are never reused, because an
+    /// abandoned write may still be stored at any time.
     next: u64,
-    /// The in-flight rows, at most `WINDOW`.
+    /// The in-flight journal writes to the fast store, at most `WINDOW`.
     under_way: VecDeque<InFlightJournalRow>,
-    /// If the store has the last committed row, it is known to have all rows below this number too.
+    /// If the fast store has the last committed journal row, it is known to have all rows below
+    /// this number too.
     proven: u64,
-    /// The send time of the oldest committed row with blocks that no bucket object records yet.
+    /// The send time of the oldest committed fast-store row with log blocks that no journal object
+    /// in the bucket records yet.
     pub(super) uncounted_since_ms: Option<u64>,
-    /// The manifests in committed rows that are not yet in any bucket object.
+    /// The shard manifests in committed fast-store rows that are not yet in any journal object in
+    /// the bucket.
     manifests: BTreeMap<u32, ShardManifest>,
-    /// The blocks of all rows below this number have been uploaded as segments.
+    /// The log blocks of all fast-store rows below this number have been uploaded to the bucket as
+    /// log segments.
     uploaded: u64,
-    /// Rows below this number will never be read again.
+    /// Journal rows in the fast store below this number will never be read again.
     needless: u64,
-    /// The metadata changes to write to rows. The bucket receives the same changes, but blocks do
-    /// not wait for that.
+    /// The metadata changes to write to the fast store. The bucket receives the same changes, but
+    /// log blocks do not wait for the bucket.
     pub(super) metadata: UnjournaledMetadata,
 }
 
 impl JournalRowTracker {
-    /// Returns whether blocks and manifests are currently written to rows instead of the bucket.
+    /// Returns whether log blocks and shard manifests are currently written to the fast store
+    /// instead of the bucket.
     pub(super) fn is_open(&self) -> bool {
         self.detour.as_ref().is_some_and(|it| it.is_open)
     }
 
-    /// Returns whether a takeover would read rows, now or after the next bucket object.
+    /// Returns whether a broker taking over this journal would read rows from the fast store, now
+    /// or after the next journal object in the bucket.
     pub(super) fn is_needed(&self) -> bool {
         self.detour.is_some() || self.stated.is_some()
     }
@@ -57,8 +65,8 @@ impl JournalRowTracker {
         self.detour.as_ref().map_or(0, |it| it.committed)
     }
 
-    /// Returns the rows whose presence proves that the store has lost no row. This is usually only
-    /// the last committed row.
+    /// Returns the journal rows whose presence proves that the fast store has lost no row. This is
+    /// usually only the last committed row.
     pub(super) fn unproven(&self) -> Range<u64> {
         (self.detour.as_ref()).map_or(0..0, |it| self.proven.max(it.first)..it.committed)
     }
@@ -79,7 +87,8 @@ impl JournalRowTracker {
         self.needless
     }
 
-    /// Marks all rows written so far as obsolete, unless a takeover could still need rows.
+    /// Marks all journal rows written to the fast store so far as obsolete, unless a takeover of
+    /// the journal could still need rows.
     pub(super) fn discard(&mut self) {
         if !self.is_needed() {
             self.needless = self.next;
@@ -102,7 +111,7 @@ impl JournalRowTracker {
         });
     }
 
-    /// Registers a new in-flight row, and returns its number.
+    /// Registers a new in-flight journal row of the fast store, and returns its number.
     pub(super) fn send(&mut self, load: JournalPayload, now_ms: u64) -> u64 {
         self.under_way.push_back(InFlightJournalRow {
             at_ms: now_ms,
@@ -112,7 +121,8 @@ impl JournalRowTracker {
         self.take_number()
     }
 
-    /// Commits the oldest in-flight row. Returns its send time and its payload.
+    /// Commits the oldest in-flight journal row of the fast store. Returns its send time and its
+    /// payload.
     pub(super) fn commit(&mut self) -> Option<(u64, JournalPayload)> {
         let InFlightJournalRow {
             at_ms: sent_ms,
@@ -138,15 +148,15 @@ impl JournalRowTracker {
         self.under_way.drain(..).rev().map(|it| it.load).collect()
     }
 
-    /// Records that an upload round has stored the blocks of all rows below `before`, and that the
-    /// updated manifests are committed.
+    /// Records that the blocks of all fast-store rows below `before` have been uploaded as log
+    /// segments, and that the updated shard manifests are committed.
     pub(super) fn note_uploaded(&mut self, before: u64) {
         self.uploaded = before;
     }
 
-    /// Adds the manifests of the committed rows to the next bucket object, and returns the fast
-    /// store state for that object to record. Rows are released only if `has_metadata` says that
-    /// the bucket then has all their metadata.
+    /// Adds the shard manifests of the committed fast-store rows to the next journal object in the
+    /// bucket, and returns the range of rows for that object to record. Rows are released only if
+    /// `has_metadata` says that the bucket then has all their metadata.
     pub(super) fn state_in(
         &mut self,
         load: &mut JournalPayload,
@@ -162,7 +172,8 @@ impl JournalRowTracker {
         Some(detour.clone())
     }
 
-    /// Records that a bucket object with this fast store state has been committed.
+    /// Records that the bucket has committed a journal object that names `detour` as the range of
+    /// rows in the fast store.
     pub(super) fn note_stated(&mut self, detour: Option<FastStoreRange>) {
         self.needless = self.needless.max(detour.as_ref().map_or(0, |it| it.first));
         self.stated = detour;

@@ -5,8 +5,8 @@ use std::collections::VecDeque;
 
 /// Number of recent writes that are remembered.
 const WRITES_MAX: usize = 64;
-/// No write is hedged while this many recent writes were hedged. Duplicates would only add load to
-/// a store that is slow in general.
+/// No journal write is hedged with a duplicate request while this many recent writes were hedged.
+/// Duplicates would only add load to an object store that is slow in general.
 const RACES_MAX: usize = 4;
 /// Minimum number of samples needed to estimate the normal latency.
 const WRITES_MIN: usize = 3;

@@ -26,13 +26,14 @@ use crate::format::{CLUSTER, JournalObject, journal_name};
 use crate::host::ClusterNodeHost;
 use crate::node::{ClusterNode, NodeExitReason, record_retry_outcome};
 
-/// Milliseconds after which a write attempt is overdue. Also the interval between pings of the
-/// bucket.
+/// Milliseconds after which a journal write attempt is overdue. Also the interval between the small
+/// reads (pings) that test whether the bucket is reachable.
 const OVERDUE_MS: u64 = 1000;
-/// Maximum number of in-flight pings. Further pings wait.
+/// Maximum number of in-flight pings (small reads that test whether the bucket is reachable).
+/// Further pings wait.
 const PINGS_MAX: usize = 16;
-/// After this many attempts to write one object have failed despite successful pings, pings no
-/// longer count as progress.
+/// After this many attempts to write one journal object have failed although the bucket answers
+/// small test reads (pings), pings no longer count as progress.
 const VAIN_ATTEMPTS: u32 = 2;
 /// The backoff after the first failed write in milliseconds, and the maximum number of times that
 /// it doubles.
@@ -43,9 +44,11 @@ const PAUSE_DOUBLINGS: u32 = 4;
 pub(super) struct JournalWriteAttempts {
     /// The start time of the current attempt, or of the next attempt during a backoff.
     began_ms: u64,
-    /// Whether a ping that was sent after the attempt began has already been answered.
+    /// Whether the bucket has already answered a test read (ping) that was sent after this write
+    /// attempt began.
     is_overtaken: bool,
-    /// The number of attempts that failed although a later ping succeeded.
+    /// The number of write attempts that failed although the bucket answered a later test read
+    /// (ping).
     vain: u32,
 }
 
@@ -59,7 +62,8 @@ impl JournalWriteAttempts {
     }
 }
 
-/// Pings the bucket for as long as the oldest write is overdue.
+/// Tests the bucket's reachability with small reads for as long as the oldest journal write is
+/// overdue.
 pub(super) async fn watch<H: ClusterNodeHost>(node: Rc<ClusterNode<H>>) {
     let (node, journal) = (&*node, &node.journal);
     let oldest = || Some(journal.state.borrow().writes.front()?.attempts.began_ms);
@@ -133,8 +137,9 @@ fn len(pieces: &[Bytes]) -> u64 {
 }
 
 /// Runs [`create`] with hedging: sends a duplicate if the write is slow, and another on a new
-/// connection if a later ping completes first. To spare a slow link, only the oldest write is
-/// duplicated, and after a ping only once it takes twice as long as the previous write.
+/// connection if a later test read (ping) of the bucket completes first. To spare a slow link, only
+/// the oldest write is duplicated, and after a ping only once it takes twice as long as the
+/// previous write.
 async fn attempt<H: ClusterNodeHost>(
     node: &ClusterNode<H>,
     number: u64,
@@ -178,8 +183,8 @@ async fn attempt<H: ClusterNodeHost>(
     race(race(Box::pin(send()), slow, send), overtaken, send).await
 }
 
-/// Stores an object, retrying indefinitely, and then commits all objects that have no gap before
-/// them.
+/// Stores a journal object, retrying indefinitely, and then commits all journal objects that have
+/// no gap before them.
 pub(super) async fn put<H: ClusterNodeHost>(node: Rc<ClusterNode<H>>, number: u64, content: Bytes) {
     let name = journal_name(node.me.get(), number);
     let stored = object::encode_pieces(&name, [content]);

@@ -1,8 +1,8 @@
-//! Brings this broker's metadata replica up to date on demand, so that a request is not rejected
-//! because of stale metadata.
+//! Brings this broker's local copy of the metadata up to date on demand, so that a request is not
+//! rejected because of stale metadata.
 //!
-//! Concurrent requests share one read of the store, so clients cannot overload the store with
-//! requests for names that do not exist.
+//! Concurrent requests share one read of the metadata store, so clients cannot overload the store
+//! with requests for names that do not exist.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -20,7 +20,8 @@ use crate::tasks::{LocalNotify, with_timeout_ms};
 /// Minimum interval between reads of the metadata store, in milliseconds.
 const INTERVAL_MS: u64 = 10;
 
-/// The pending sync requests. Each core and each HTTP request has at most one entry.
+/// The pending requests to bring the local copy of the metadata up to date. Each core thread and
+/// each HTTP request has at most one entry.
 #[derive(Default)]
 pub(super) struct MetadataSyncQueue {
     waiting: RefCell<Vec<MetadataCallback>>,
@@ -59,8 +60,8 @@ pub(crate) async fn synchronize<H: ClusterNodeHost>(node: Rc<ClusterNode<H>>) {
 }
 
 async fn catch_up<H: ClusterNodeHost>(node: &ClusterNode<H>) -> Result<(), String> {
-    // Fail fast while the lease cannot be renewed, because waiting for the store would only delay
-    // each rejection.
+    // Fail fast while the lease cannot be renewed, because waiting for the metadata store would
+    // only delay each rejection of a client's request.
     let outage = node.status.borrow().etcd_error.clone();
     outage.map_or(Ok(()), Err)?;
     // Every metadata change updates the `stamp` key. etcd's global revision is unsuitable, because

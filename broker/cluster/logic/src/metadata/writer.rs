@@ -1,6 +1,6 @@
-//! Commits the metadata changes of clients and admin calls. Only one transaction is in flight at a
-//! time, and waiting changes are batched into the next. Metadata changes therefore occupy only one
-//! slot in the store's queue, next to leases, takeovers and moves.
+//! Commits the metadata changes of clients and admin calls. Only one metadata store transaction is
+//! in flight at a time, and waiting changes are batched into the next. Metadata changes therefore
+//! occupy only one slot in the store's queue, next to leases, takeovers and shard moves.
 
 use std::cell::RefCell;
 use std::collections::{BTreeSet, VecDeque};
@@ -18,10 +18,11 @@ use crate::replica::MetadataReplica;
 use crate::store::{CoordinationStore, MetadataTxnCheck, MetadataTxnOp, StoreError};
 use crate::tasks::LocalNotify;
 
-/// When a transaction fails, the changes that have been queued for this many milliseconds also
-/// fail, without being sent.
+/// When a metadata store transaction fails, the changes that have been queued for this many
+/// milliseconds also fail, without being sent.
 const PATIENCE_MS: u64 = 4000;
-/// Maximum time in milliseconds that changes are delayed for one takeover.
+/// Maximum time in milliseconds that metadata changes are delayed while one dead broker's shards
+/// are taken over.
 const YIELD_MS: u64 = 1000;
 
 /// The revision at which a change was committed, or `None` if one of its checks failed.
@@ -50,8 +51,8 @@ impl QueuedMetadataChange {
         value + (1 + self.checks.len()) * self.key().len()
     }
 
-    /// Returns whether two changes may share a transaction. Deletions are batched separately,
-    /// because a full etcd rejects any transaction that sets a key.
+    /// Returns whether two changes may share a metadata store transaction. Deletions are batched
+    /// separately, because a full etcd rejects any transaction that sets a key.
     fn may_join(&self, other: &QueuedMetadataChange) -> bool {
         let kind = |it: &QueuedMetadataChange| {
             (
@@ -62,7 +63,8 @@ impl QueuedMetadataChange {
         self.key() != other.key() && kind(self) == kind(other)
     }
 
-    /// Returns whether the replica already has a later version of the key than the change expects.
+    /// Returns whether the local copy of the metadata already has a later version of the key than
+    /// the change expects.
     fn is_outdated(&self, replica: &MetadataReplica) -> bool {
         let version = self
             .key()
@@ -92,10 +94,10 @@ impl MetadataWriteQueue {
         self.changes.borrow().is_empty()
     }
 
-    /// Takes the oldest changes that fit into a transaction of `ops_max` operations.
+    /// Takes the oldest changes that fit into a metadata store transaction of `ops_max` operations.
     fn take_batch(&self, ops_max: usize) -> Vec<QueuedMetadataChange> {
-        // Maximum number of changes per transaction. Each change has up to two checks, and the transaction
-        // adds a few more.
+        // Maximum number of changes per metadata store transaction. Each change has up to two
+        // checks, and the transaction adds a few more.
         let changes_max = ops_max / 2 - 4;
         let (mut batch, mut bytes) = (Vec::new(), 0);
         let mut changes = self.changes.borrow_mut();
@@ -231,8 +233,8 @@ pub(super) fn lagging() -> MetadataError {
     )
 }
 
-/// Returns the revision of this broker's record, waiting until the replica has a revision later
-/// than `outdated`.
+/// Returns the revision of this broker's registration, waiting until the local copy of the metadata
+/// has a revision of it later than `outdated`.
 async fn registration<H: ClusterNodeHost>(
     node: &ClusterNode<H>,
     outdated: u64,
@@ -263,8 +265,8 @@ async fn commit_as_member<H: ClusterNodeHost>(
     // A broker that was taken over must not delete the schema of a topic that another broker now
     // serves.
     let mut is_live = vec![MetadataTxnCheck::Exists(own_key.clone())];
-    // The lock expires with the lease. Neither a change under a new lease nor a delayed request may
-    // modify data that the next lock holder has read.
+    // The cluster lock expires with the lease. Neither a change under a new lease nor a delayed
+    // request may modify data that the next lock holder has read.
     is_live.extend(held.map(|it| MetadataTxnCheck::Revision(LOCK.into(), it.revision)));
     let mut revision = 0;
     loop {
@@ -294,7 +296,8 @@ async fn commit_as_member<H: ClusterNodeHost>(
                 Err(error) => return Err(unavailable(error)),
             }
         }
-        // A full etcd would refuse deletions together with a report.
+        // Report the applied metadata revision only together with writes, because a full etcd would
+        // refuse deletions that are combined with the report.
         let report = applied_report(node).filter(|_| matches!(ops, [MetadataTxnOp::Put(..), ..]));
         let ops = [ops, report.as_slice()].concat();
         let outcome = node

@@ -18,12 +18,12 @@ use crate::replica::MetadataReplica;
 use crate::shard::OwnedShard;
 use crate::{reader, rounds};
 
-/// The audit state of one ownership epoch of a shard.
+/// The state of the check for lost and orphaned bucket objects, for one ownership epoch of a shard.
 #[derive(Default)]
 struct ShardAuditState {
     due_ms: u64,
     lost: BTreeMap<String, BucketFileId>,
-    /// The last inventory that was stored for the shard.
+    /// The last inventory (list of needed files) that was stored for the shard.
     stored: Option<(FileInventoryId, NeededShardFiles)>,
 }
 
@@ -34,8 +34,8 @@ struct BucketAuditor {
     journal_due_ms: u64,
 }
 
-/// Audits each shard soon after this broker acquires it, and then once per cleanup (sweep)
-/// interval.
+/// Checks each shard for lost and orphaned bucket objects soon after this broker acquires it, and
+/// then once per cleanup interval.
 pub(crate) async fn audit<H: ClusterNodeHost>(node: Rc<ClusterNode<H>>) {
     node.until(MetadataReplica::has_points).await;
     node.spawn(audit_rows);
@@ -52,8 +52,8 @@ pub(crate) async fn audit<H: ClusterNodeHost>(node: Rc<ClusterNode<H>>) {
     }
 }
 
-/// Triggers an upload round if the journal's fast store has lost rows. A busy broker runs upload
-/// rounds anyway, but an idle broker would keep the gap.
+/// Triggers an upload of the journaled blocks as log segments if the journal's fast store has lost
+/// rows. A busy broker uploads regularly anyway, but an idle broker would keep the gap.
 async fn audit_rows<H: ClusterNodeHost>(node: Rc<ClusterNode<H>>) {
     let mut error = None;
     loop {
@@ -72,7 +72,7 @@ async fn audit_rows<H: ClusterNodeHost>(node: Rc<ClusterNode<H>>) {
 }
 
 /// Returns the name of a needed journal row that the fast store has lost. Checking two rows
-/// suffices: an emptied table lacks the first row, and a rolled-back table lacks the last.
+/// suffices: an emptied SQL table lacks the first row, and a rolled-back one lacks the last.
 async fn lost_row<H: ClusterNodeHost>(
     node: &ClusterNode<H>,
 ) -> Result<Option<String>, ObjectStoreError> {
@@ -225,8 +225,8 @@ impl ShardAuditState {
         if !new.is_empty() || shard.manifest().files().any(is_lost) {
             shard.ask_for_checkpoint();
         }
-        // Restore points refer to a lost file until an upload round replaces it. Request a round,
-        // because an idle broker runs none.
+        // Restore points refer to a lost file until the next upload round (of log segments and
+        // manifests) replaces it. Request one, because an idle broker runs none.
         if self.lost.keys().any(|it| !listing.missing.contains_key(it)) {
             rounds::request_upload_round(node, 0);
         }

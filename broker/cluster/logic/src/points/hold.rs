@@ -16,9 +16,11 @@ use vela_object_store::{Bucket, BucketClient, ObjectStoreError, RestorePointId};
 use super::{ClusterRestorePoint, RestorePointCounter, delete, has, list, numbers};
 
 const HOLDS: &str = "holds";
-/// Lifetime of a hold on a restore point without renewal, in milliseconds.
+/// How long a hold, which protects a restore point from deletion, lasts without renewal, in
+/// milliseconds.
 const HOLD_MS: u64 = 900_000;
-/// Interval between renewals of a hold, in milliseconds.
+/// Interval between renewals of a hold, which protects a restore point from deletion, in
+/// milliseconds.
 const RENEW_MS: u64 = 60_000;
 
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
@@ -49,8 +51,8 @@ impl HoldObjectName {
     }
 }
 
-/// Returns the oldest restore point that is protected by a hold. Expired holds are deleted, but
-/// still count until they disappear from a listing.
+/// Returns the oldest restore point that a command's hold object protects from deletion. Expired
+/// holds are deleted, but still count until they disappear from a bucket listing.
 pub(super) async fn oldest(
     bucket: &BucketClient<impl Bucket>,
 ) -> Result<Option<RestorePointCounter>, ObjectStoreError> {
@@ -69,8 +71,9 @@ pub struct RestorePointHold {
     /// The oldest protected restore point, or `None` if the hold protects all points and files.
     point: Option<RestorePointId>,
     nonce: u64,
-    /// The object names of the latest renewals, oldest first. Two are kept, because a listing may
-    /// miss both an object being created and an object being deleted.
+    /// The names of the bucket objects written by the latest renewals of this protection, oldest
+    /// first. Two are kept, because a listing may miss both an object being created and an object
+    /// being deleted.
     stored: Vec<HoldObjectName>,
     tried_ms: u64,
     has_lapsed: bool,
@@ -143,7 +146,8 @@ impl RestorePointHold {
         delete(bucket, self.stored.drain(..surplus)).await.map(drop)
     }
 
-    /// Renews the hold if a renewal is due. Call this often: it makes requests only once a minute.
+    /// Renews the restore point's protection from deletion if a renewal is due. Call this often: it
+    /// makes requests only once a minute.
     pub async fn renew(&mut self, bucket: &BucketClient<impl Bucket>) {
         let is_due = !self.stored.is_empty() && bucket.0.now_ms() >= self.tried_ms + RENEW_MS;
         if is_due && let Err(error) = self.extend(bucket).await {
@@ -157,10 +161,10 @@ impl RestorePointHold {
         }
     }
 
-    /// Releases the hold.
+    /// Ends the restore point's protection from deletion.
     ///
     /// # Errors
-    /// Returns `Refused` if objects may have been deleted despite the hold, or the error of a
+    /// Returns `Refused` if objects may have been deleted despite the protection, or the error of a
     /// failed bucket request.
     pub async fn release(self, bucket: &BucketClient<impl Bucket>) -> Result<(), ObjectStoreError> {
         let own = self.stored.last().filter(|_| !self.has_lapsed);
@@ -178,7 +182,8 @@ impl RestorePointHold {
         (was_kept.then_some(())).ok_or_else(|| ObjectStoreError::Refused(lapsed.into()))
     }
 
-    /// Renews the hold while `work` runs, and then releases the hold.
+    /// Keeps renewing the restore point's protection from deletion while `work` runs, and then ends
+    /// it.
     ///
     /// # Errors
     /// Fails like [`Self::release`].
@@ -194,7 +199,7 @@ impl RestorePointHold {
         self.release(bucket).await.map(|()| output)
     }
 
-    /// Renews the hold until this future is dropped.
+    /// Keeps renewing the restore point's protection from deletion until this future is dropped.
     pub async fn keep(&mut self, bucket: &BucketClient<impl Bucket>) -> Infallible {
         loop {
             bucket.0.sleep(RENEW_MS).await;

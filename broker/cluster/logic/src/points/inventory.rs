@@ -20,7 +20,8 @@ pub(super) const INVENTORIES: &str = "inventories";
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
 pub(super) struct FileInventoryId {
     pub(super) generation: u64,
-    /// The metadata store revision at which the upload round was published.
+    /// The metadata store revision at which the broker published the shard manifests that this list
+    /// of needed files belongs to.
     pub(super) revision: u64,
     pub(super) broker: BrokerId,
 }

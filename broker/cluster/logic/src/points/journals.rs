@@ -1,5 +1,5 @@
-//! Deletes the journal objects that a stored restore point does not need. No later point and no
-//! takeover needs those objects, so deleting them is safe even for a stale leader.
+//! Deletes the journal objects that a stored restore point does not need. No later restore point
+//! and no takeover needs those objects, so deleting them is safe even for a stale leader.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
@@ -26,19 +26,19 @@ const COPIES_MAX: usize = 64;
 /// The position of a journal object: the broker id and the object number.
 type JournalObjectPosition = (BrokerId, u64);
 
-/// The kind of store that one trim task handles. The tasks are separate so that an unavailable
-/// database does not delay trimming the buckets.
+/// The kind of store from which one task deletes obsolete journal objects. The tasks are separate
+/// so that an unavailable database does not delay deletions in the buckets.
 #[derive(Clone, Copy, PartialEq)]
 pub(super) enum JournalStoreKind {
     Buckets,
-    /// The journals' fast stores. A running broker deletes its own rows, so only the rows of closed
-    /// journals remain to be deleted.
+    /// The journals' fast stores, such as PostgreSQL. A running broker deletes its own rows, so
+    /// only the rows of closed journals remain to be deleted.
     Detours,
 }
 
 pub(super) struct JournalTrimmer<B> {
     kind: JournalStoreKind,
-    /// The client and the trim progress of each store, keyed by URL.
+    /// The client and the deletion progress of each journal store, keyed by URL.
     stores: BTreeMap<String, (BucketClient<B>, JournalTrimProgress)>,
 }
 
@@ -87,14 +87,14 @@ impl<B: Bucket> JournalTrimmer<B> {
     }
 }
 
-/// Tracks how far the journals in one store have been trimmed.
+/// Tracks how far the obsolete journal objects in one bucket or database have been deleted.
 #[derive(Default)]
 struct JournalTrimProgress {
     /// The highest broker id of the last restore point, and the first needed object of each of its
     /// journals. All earlier objects are deleted.
     trimmed: (BrokerId, BTreeMap<BrokerId, u64>),
-    /// The number of fences left in each closed journal. A different count reveals an object that a
-    /// delayed request has added.
+    /// The number of fence objects (end markers) left in each closed journal. A different count
+    /// reveals an object that a delayed request has added.
     cleared: BTreeMap<BrokerId, usize>,
     fences: BTreeMap<JournalObjectPosition, Bytes>,
 }
@@ -130,8 +130,8 @@ impl JournalTrimProgress {
         Ok(())
     }
 
-    /// Deletes all objects of closed journals except the fences. Fences are kept forever, because a
-    /// suspended broker may resume at any time.
+    /// Deletes all objects of closed journals except the fences, which reject further writes.
+    /// Fences are kept forever, because a suspended broker may resume at any time.
     async fn clear(
         &mut self,
         bucket: &BucketClient<impl Bucket>,

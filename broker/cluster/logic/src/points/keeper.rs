@@ -119,8 +119,8 @@ async fn store_points<H: ClusterNodeHost>(node: &ClusterNode<H>) {
         let began = node.now();
         let outcome = writer::store(node).await;
         record_retry_outcome(&mut error, "store a restore point", failure(&outcome));
-        // While the metadata store is unavailable, the state only appears unchanged, because upload
-        // rounds cannot be published.
+        // While the metadata store is unavailable, the cluster's state only appears unchanged,
+        // because brokers cannot publish their new shard manifests there.
         let is_current = outcome.is_ok() && node.etcd_error().is_none();
         report(node, |status| {
             status.failure.clone_from(&error);
@@ -153,7 +153,7 @@ async fn trim_journals<H: ClusterNodeHost>(node: &ClusterNode<H>, stores: Journa
             JournalStoreKind::Buckets => report_failures(node, |it| {
                 record_retry_outcome(&mut it.journals, "trim the journals", failure(&outcome))
             }),
-            // Only log the error, because an unavailable database has its own alert.
+            // Only log the error, because an unavailable journal database has its own alert.
             JournalStoreKind::Detours => record_retry_outcome(
                 &mut error,
                 "delete the rows of ended journals",

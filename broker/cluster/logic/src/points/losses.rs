@@ -11,7 +11,7 @@ use crate::node::ClusterNode;
 /// The lost bucket objects that cannot be recreated from a copy.
 #[derive(Default)]
 pub(super) struct LostObjectStatus {
-    /// The first missing object of any shard of this broker.
+    /// The name of the first bucket object that any shard of this broker is missing.
     of_shards: RefCell<Option<String>>,
     /// The newest restore point that is known to lack an object, and the name of that object.
     of_points: RefCell<Option<(RestorePointId, String)>>,

@@ -1,12 +1,15 @@
-//! Restore points of a cluster, and the deletion of objects that no retained point needs.
+//! Restore points of a cluster, and the deletion of objects that no retained restore point needs.
 //!
 //! ```text
-//! bucket  points/G-N-TIME       a Point: a snapshot of the metadata store at one revision
+//! bucket  points/G-N-TIME       a ClusterRestorePoint: a snapshot of the metadata store at one revision
 //!         metadata/G-N-I.COPY   a range of metadata keys, in two copies. Later points share it while it is unchanged
 //!         inventories/G-R-B     the files that the shards of broker B still needed at revision R
 //!         holds/G-N-UNTIL-NONCE protects point N from deletion while a command reads it
-//! etcd    points                a Counter
+//! etcd    points                a RestorePointCounter
 //! ```
+//!
+//! G is the restore generation (a counter of in-place restores), and N is the restore point's
+//! number.
 
 mod audit;
 mod hold;

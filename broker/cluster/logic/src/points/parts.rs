@@ -13,9 +13,9 @@ use crate::replica::{MetadataReplica, WithRevision};
 
 /// The bucket folder that contains the metadata parts of all restore points.
 pub(crate) const PARTS: &str = "metadata";
-/// Approximate size of a metadata part in bytes.
+/// Approximate size in bytes of one stored range of a restore point's metadata keys (a part).
 const PART_BYTES: usize = 512 << 10;
-/// Number of metadata parts that are stored or read concurrently.
+/// Number of a restore point's metadata key ranges (parts) that are stored or read concurrently.
 pub(super) const PARTS_AT_ONCE: usize = 8;
 
 /// A metadata key with its value and version, as stored in a restore point.
@@ -51,7 +51,7 @@ struct MetadataRangeContent {
 /// Identifies a stored range of metadata keys.
 #[derive(Clone, Copy, Eq, Message, Ord, PartialEq, PartialOrd)]
 pub struct MetadataRangeId {
-    /// The first restore point that contained this part.
+    /// The first restore point that contained this range of metadata keys.
     #[prost(message, required, tag = 1)]
     pub(super) point: RestorePointCounter,
     #[prost(uint64, tag = 2)]
@@ -59,7 +59,7 @@ pub struct MetadataRangeId {
 }
 
 impl MetadataRangeId {
-    /// Returns the object names of the part's two copies.
+    /// Returns the object names of the two copies of this range of metadata keys.
     pub fn names(&self) -> [String; 2] {
         let (RestorePointCounter { generation, number }, index) = (self.point, self.index);
         [0, 1].map(|copy| format!("{PARTS}/{generation:08}-{number:010}-{index}.{copy}"))
@@ -98,7 +98,7 @@ impl MetadataRangeId {
     }
 }
 
-/// Splits keys into new parts of about equal size, numbered from `first`.
+/// Splits metadata keys into new key ranges (parts) of about equal size, numbered from `first`.
 pub(super) fn divide(
     point: RestorePointCounter,
     first: u64,
@@ -138,8 +138,8 @@ pub(super) struct MetadataKeyRanges {
 }
 
 impl MetadataKeyRanges {
-    /// Computes the key ranges for a restore point of `replica`. Also returns the parts that must
-    /// be stored because they changed since `known`.
+    /// Computes the key ranges for a restore point of `replica`, the local copy of the cluster
+    /// metadata. Also returns the ranges that must be stored because they changed since `known`.
     pub(super) fn of(
         replica: &MetadataReplica,
         point: RestorePointCounter,
@@ -169,8 +169,8 @@ impl MetadataKeyRanges {
             let keys = replica.metadata.range::<str, _>((Included(start), end));
             let is_same =
                 keys.clone().count() == range.keys && keys.clone().all(|(_, it)| it.1 <= revision);
-            // A range that has shrunk is merged with the next range, so that the number of ranges
-            // stays proportional to the total size.
+            // A key range that has shrunk is merged with the next range, so that the number of
+            // ranges stays proportional to the total size of the metadata.
             let is_small = || {
                 (1..PART_BYTES / 4).contains(
                     &changed

@@ -23,7 +23,7 @@ pub const COUNTER: &str = "points";
 /// points, and so does any metadata store whose counter has reached that number.
 #[derive(Clone, Copy, Eq, Message, Ord, PartialEq, PartialOrd)]
 pub struct RestorePointCounter {
-    /// The restore generation, which increases with each restore.
+    /// The restore generation: a counter that increases with each in-place `vela restore`.
     #[prost(uint64, tag = 1)]
     pub generation: u64,
     /// The sequence number, which increases with each attempt to store a restore point.
@@ -39,7 +39,8 @@ impl From<RestorePointId> for RestorePointCounter {
 }
 
 impl RestorePointCounter {
-    /// Reads the counter from the metadata store. Returns zero if the key does not exist.
+    /// Reads the restore point counter from the metadata store. Returns zero if the key does not
+    /// exist.
     ///
     /// # Errors
     /// Returns the error of a failed request.
@@ -71,7 +72,7 @@ impl RestorePointCounter {
 }
 
 /// A restore point: a snapshot of the metadata store at one revision. It can be restored without
-/// any journal, but then lacks the blocks since each broker's last upload round.
+/// any journal, but then lacks the log blocks since each broker last uploaded log segments.
 #[derive(Clone, Eq, Message, PartialEq)]
 pub struct ClusterRestorePoint {
     /// The cluster's record, without the secret.
@@ -86,11 +87,11 @@ pub struct ClusterRestorePoint {
     /// All shards, indexed by number, each with its newest manifest.
     #[prost(message, repeated, tag = 4)]
     pub shards: Vec<ShardRecord>,
-    /// The journals that continue this restore point, in addition to the journals of brokers that
-    /// started later. Empty if all brokers had stopped.
+    /// The broker journals that hold writes made after this restore point, in addition to the
+    /// journals of brokers that started later. Empty if all brokers had stopped.
     #[prost(btree_map = "uint64, message", tag = 5)]
     pub journals: BTreeMap<BrokerId, JournalRecord>,
-    /// The stored parts of the metadata, in key order.
+    /// The stored key ranges that make up the restore point's metadata, in key order.
     #[prost(message, repeated, tag = 6)]
     pub parts: Vec<MetadataRangeId>,
 }
@@ -109,7 +110,8 @@ async fn read_replica(etcd: &impl CoordinationStore) -> Result<MetadataReplica, 
 }
 
 impl ClusterRestorePoint {
-    /// Creates a restore point from a replica, without the metadata parts.
+    /// Creates a restore point from the local copy of the cluster metadata, without the stored
+    /// ranges of metadata keys (`parts`).
     pub(super) fn of(replica: &MetadataReplica) -> Result<Self, ObjectStoreError> {
         let journals = replica.journals.iter();
         let journals = BTreeMap::from_iter(journals.map(|(id, (it, _))| (*id, it.clone())));
@@ -220,7 +222,7 @@ impl ClusterRestorePoint {
         self.put(bucket, id, new).await
     }
 
-    /// Stores the `new` metadata parts, and then the restore point itself.
+    /// Stores the `new` ranges of metadata keys, and then the restore point itself.
     pub(super) async fn put(
         &self,
         bucket: &BucketClient<impl Bucket>,
@@ -259,8 +261,8 @@ impl ClusterRestorePoint {
     }
 }
 
-/// Returns whether a restore point can be stored, which requires that the files of all manifests in
-/// the metadata store are kept. In format 1, shard owners delete those files.
+/// Returns whether a restore point can be stored, which requires that the files of all shard
+/// manifests in the metadata store are kept. In storage format 1, shard owners delete those files.
 pub(super) fn is_possible(replica: &MetadataReplica) -> bool {
     replica.has_points()
         && replica

@@ -1,10 +1,10 @@
-//! The cleanup (sweep): deletes expired restore points, and then the objects that only those points
-//! needed. Also checks the retained points for lost objects.
+//! The bucket cleanup (sweep): deletes expired restore points, and then the objects that only those
+//! points needed. Also checks the retained points for lost objects.
 //!
-//! Deletions are derived from the oldest restore point in the bucket, not from the leader's
-//! replica. Neither a later point nor a metadata store that brokers accept can need a deleted
-//! object again, so a leader may be stale or paused at any step. Only a restore or a repair can
-//! revert to older files, and both invalidate the earlier inventories.
+//! Deletions are derived from the oldest restore point in the bucket, not from the leader's local
+//! copy of the metadata. Neither a later point nor a metadata store that brokers accept can need a
+//! deleted object again, so a leader may be stale or paused at any step. Only a restore or a repair
+//! can revert to older files, and both invalidate the earlier inventories (lists of needed files).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -25,21 +25,21 @@ use crate::node::ClusterNode;
 use crate::replica::record;
 use crate::store::CoordinationStore;
 
-/// Maximum number of retained restore points that one sweep checks for lost objects. The samples
-/// are evenly spaced.
+/// Maximum number of retained restore points that one bucket cleanup checks for lost objects. The
+/// samples are evenly spaced.
 const SAMPLES_MAX: usize = 32;
 /// A restore point dated more than this many milliseconds in the future was stored with a wrong
 /// clock.
 const AHEAD_MS: u64 = 86_400_000;
 
-/// Runs one cleanup as the leader, whose last two restore points are `own`. Returns false if the
-/// cleanup was postponed.
+/// Runs one cleanup of expired restore points and their objects as the leader, whose last two
+/// restore points are `own`. Returns false if the cleanup was postponed.
 pub(super) async fn sweep<H: ClusterNodeHost>(
     node: &ClusterNode<H>,
     own: [RestorePointId; 2],
 ) -> Result<bool, ObjectStoreError> {
-    // Postpone, and retry soon, while a command holds all restore points. Such a command may run on
-    // the same schedule as the sweeps.
+    // Postpone the cleanup, and retry soon, while a CLI command protects all restore points from
+    // deletion. Such a command may run on the same schedule as the cleanups.
     let held = (node.writes).run(async |files| hold::oldest(files.bucket()).await);
     if held.await? == Some(RestorePointCounter::default()) {
         return Ok(false);
@@ -56,8 +56,8 @@ pub(super) async fn sweep<H: ClusterNodeHost>(
             return Ok(false);
         }
     };
-    // Read the shard records after listing the holds, so that a repair is visible either as a hold
-    // or in a record.
+    // Read the shard records after listing the objects that protect restore points (holds), so that
+    // a `vela repair` is visible either as a hold or in a shard record.
     let (entries, _) = node.etcd.read(SHARDS).await.map_err(etcd_error)?;
     let records = entries.iter().filter_map(record::<ShardRecord>);
     let repaired = BTreeMap::from_iter(records.map(|it| (it.manifest.shard, it.repaired)));
@@ -108,17 +108,17 @@ struct RestorePointCleanup {
     /// The restore points to check for lost objects, newest first.
     samples: Vec<(RestorePointId, ClusterRestorePoint)>,
     deleted: u64,
-    /// The names of lost objects that this sweep has stored again.
+    /// The names of lost objects that this bucket cleanup has stored again.
     restored: Vec<String>,
     /// The newest sampled restore point that lacks an object, and the name of that object.
     lack: Option<(RestorePointId, String)>,
-    /// Whether the newest restore point has lost both copies of a metadata part.
+    /// Whether the newest restore point has lost both copies of one of its metadata key ranges.
     lacks_metadata: bool,
 }
 
 impl RestorePointCleanup {
-    /// Starts a sweep by deleting the expired restore points. If one of the two newest points is
-    /// lost or damaged, returns `Err` with its id instead.
+    /// Starts a bucket cleanup by deleting the expired restore points. If one of the two newest
+    /// points is lost or damaged, returns `Err` with its id instead.
     async fn begin(
         bucket: &BucketClient<impl Bucket>,
         [before, last]: [RestorePointId; 2],
@@ -143,8 +143,8 @@ impl RestorePointCleanup {
             .map_or(before, |it| it.at(0).min(before));
         let expired = expired(&points, since_ms, now_ms);
         if delete(bucket, expired.filter(|it| **it < kept)).await? > 0 {
-            // List again, because a delete request treats a 404 response as success and so proves
-            // nothing.
+            // List the restore points again, because a delete request treats a 404 response as
+            // success and so proves nothing.
             points = bucket.points().await?;
         }
         let held = hold::oldest(bucket).await?;
@@ -155,7 +155,7 @@ impl RestorePointCleanup {
             generation,
             ..Self::default()
         };
-        // A damaged oldest point only delays deletion until that point expires.
+        // A damaged oldest restore point only delays deletion until it expires.
         if let Some(&id) = points.first().filter(is_floor) {
             sweep.floor = intact(ClusterRestorePoint::load(bucket, id).await)?.map(|it| (id, it));
         }
@@ -169,8 +169,8 @@ impl RestorePointCleanup {
         Ok(Ok(sweep))
     }
 
-    /// Deletes the metadata parts that only expired restore points used, and restores a lost copy
-    /// of a part from the other copy.
+    /// Deletes the stored metadata key ranges that only expired restore points used, and restores a
+    /// lost copy of a range from the other copy.
     async fn metadata(
         &mut self,
         bucket: &BucketClient<impl Bucket>,
@@ -202,9 +202,9 @@ impl RestorePointCleanup {
         Ok(())
     }
 
-    /// Deletes the shard files that are obsolete according to the inventories up to the oldest
-    /// restore point, and then deletes those inventories. `repaired` maps each shard with a
-    /// readable record to the epoch of its last repair.
+    /// Deletes the shard files that are obsolete according to the inventories (lists of needed
+    /// files) up to the oldest restore point, and then deletes those inventories. `repaired` maps
+    /// each shard with a readable record to the ownership epoch of its last repair.
     async fn shards<B: Bucket + 'static>(
         &mut self,
         files: &BucketShardFiles<B>,
@@ -239,8 +239,8 @@ impl RestorePointCleanup {
                 .remove(&shard)
                 .filter(|it| it.manifest.epoch >= repaired);
             let rule = needed.as_ref().zip(floor.shards.get(shard as usize));
-            // Also compare epochs: revisions restart if the keys of a stopped cluster are copied to
-            // another etcd, but epochs do not.
+            // Also compare the shard's ownership epochs: revisions restart if the keys of a stopped
+            // cluster are copied to another etcd, but epochs do not.
             let rule = rule.filter(|(needed, kept)| needed.manifest.epoch <= kept.manifest.epoch);
             let is_orphan = |file| {
                 rule.is_some_and(|(needed, kept)| {

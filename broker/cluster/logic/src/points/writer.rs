@@ -1,4 +1,4 @@
-//! Stores a node's metadata replica as the next restore point.
+//! Stores a broker's local copy of the cluster metadata as the next restore point.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -14,8 +14,8 @@ use crate::node::{ClusterNode, NodeExitReason, RETRY_MS, record_retry_outcome};
 use crate::store::{CoordinationStore, MetadataTxnCheck};
 use crate::tasks::LocalSemaphore;
 
-/// A starting broker first looks for a restore point among this many recent numbers, before it
-/// lists all points.
+/// A starting broker first looks for a restore point among this many recent restore point numbers,
+/// before it lists all restore points.
 const RECENT: u64 = 16;
 
 /// A restore point that this node has stored.
@@ -23,7 +23,7 @@ pub(super) struct WrittenRestorePoint {
     pub(super) id: RestorePointId,
     pub(super) point: ClusterRestorePoint,
     ranges: MetadataKeyRanges,
-    /// Whether the previous restore point has the same state.
+    /// Whether the previous restore point has the same cluster state as this one.
     is_repeat: bool,
 }
 
@@ -60,15 +60,15 @@ pub(crate) async fn store<H: ClusterNodeHost>(
     Ok(())
 }
 
-/// Makes one attempt to store a restore point. Returns false if the replica is not ready for a
-/// point yet.
+/// Makes one attempt to store a restore point. Returns false if no restore point can be stored yet,
+/// for example because the broker's local copy of the cluster metadata is outdated.
 async fn attempt<H: ClusterNodeHost>(node: &ClusterNode<H>) -> Result<bool, ObjectStoreError> {
     let (writer, (counter, revision)) = (&node.points.writer, node.replica.borrow().counter);
     if !is_possible(&node.replica.borrow()) {
         return Ok(false);
     }
-    // Only consecutive restore points share metadata parts, so a part that one point omits is never
-    // used by a later point.
+    // Only consecutive restore points share stored ranges of metadata keys, so a range that one
+    // restore point omits is never used by a later one.
     let [_, last] = writer.last_two.borrow().clone();
     let last = last.filter(|it| counter == it.id.into());
     let id = counter.next().at(node.clock().wall_ms());
@@ -81,8 +81,8 @@ async fn attempt<H: ClusterNodeHost>(node: &ClusterNode<H>) -> Result<bool, Obje
         return Ok(true);
     }
 
-    // Check for a newer point before incrementing the counter. Otherwise the counter of a
-    // rolled-back metadata store would catch up and hide the rollback.
+    // Check for a newer restore point before incrementing the restore point counter. Otherwise the
+    // counter of a rolled-back metadata store would catch up and hide the rollback.
     if let Some(newer) = newer_point(node, counter).await? {
         if RestorePointCounter::read(&node.etcd).await? < newer.into() {
             node.end(NodeExitReason::Fenced(unknown_point(newer)));
@@ -119,8 +119,9 @@ async fn newer_point<H: ClusterNodeHost>(
     list.await
 }
 
-/// Waits until the bucket has a restore point that this broker's journal continues, and stores a
-/// point if needed. A cluster that is being upgraded gets its first point from the leader.
+/// Waits until the bucket has a restore point onto which this broker's journal can be replayed, and
+/// stores one if needed. A cluster that is being upgraded gets its first restore point from the
+/// leader.
 pub(crate) async fn store_first<H: ClusterNodeHost>(node: &ClusterNode<H>) {
     let ensure = async || {
         let (counter, _) = node.replica.borrow().counter;

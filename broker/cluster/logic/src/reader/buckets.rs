@@ -79,8 +79,8 @@ impl<'a, B: Bucket> JournalBuckets<'a, B> {
     ) -> Result<Option<JournalRecord>, ObjectStoreError> {
         for (bucket, in_storage) in self.all() {
             let numbers = list(bucket, broker, 0).await?;
-            // Fewer than `WINDOW` objects can follow a fence, so only the tail needs to be
-            // searched.
+            // Fewer than `WINDOW` journal objects can follow a fence, so only the journal's tail
+            // needs to be searched for one.
             let tail = || numbers.iter().rev().copied().take(WINDOW as usize);
             if find(bucket, broker, tail(), |it| {
                 it.kind() == JournalObjectKind::Fence
@@ -91,8 +91,8 @@ impl<'a, B: Bucket> JournalBuckets<'a, B> {
                 return Ok(None);
             }
             if let Some(last) = find(bucket, broker, tail(), |_| true).await? {
-                // The last upload round may not be recorded in any object yet, although its objects
-                // are already deleted.
+                // The last upload of log segments may not be recorded in any journal object yet,
+                // although the objects that it made obsolete are already deleted.
                 let listed = numbers.first().copied().unwrap_or(0);
                 return Ok(Some(JournalRecord {
                     first: last.first.max(listed),

@@ -22,12 +22,13 @@ use crate::journal::WINDOW;
 /// Maximum number of journal objects that are read concurrently. The actual number depends on the
 /// size of the objects read so far.
 const READS_MAX: u64 = 64;
-/// Maximum number of rows per range request to a database.
+/// Maximum number of journal rows per range request to a database.
 const RANGE_ROWS: usize = 1024;
-/// Size in bytes at which the response to a range request is cut off.
+/// Size in bytes at which a database's response to a request for a range of journal rows is cut
+/// off.
 const RANGE_BYTES: u64 = 8 << 20;
 
-/// The content that the store has under one object number.
+/// The content that the bucket or database has under one journal object number.
 enum JournalSlotContent {
     Data(JournalObject, Vec<BlockHeader>),
     Fence,
@@ -37,32 +38,33 @@ enum JournalSlotContent {
 /// A reader for the chain of journal objects in one store.
 pub(super) struct JournalChainReader {
     broker: BrokerId,
-    /// The URL of the fast store, or `None` if the chain is in the journal's bucket.
+    /// The URL of the journal's fast store, or `None` if this reader reads the journal's bucket.
     url: Option<String>,
-    /// Objects from this number on were abandoned by the writer or are declared lost.
+    /// Journal objects from this number on were abandoned by the writer or are declared lost.
     limit: Option<u64>,
-    /// For all rows below this number, the bucket has the same or newer manifests.
+    /// For all fast-store rows below this number, the journal in the bucket has the same or newer
+    /// shard manifests.
     restated: u64,
-    /// The number of a fence row that this reader has confirmed as durable, by a conflicting write
-    /// before reading it.
+    /// The number of the database row that fences (ends) the journal, once this reader has
+    /// confirmed it as durable by a conflicting write before reading it.
     confirmed: Option<u64>,
-    /// The fast store state that the last object in `contents` records.
+    /// The range of fast-store rows that the last journal object in `contents` records.
     pub(super) detour: Option<FastStoreRange>,
     memory_bytes: u64,
-    /// The size in bytes of the largest object read so far.
+    /// The size in bytes of the largest journal object read so far.
     largest: u64,
-    /// All objects below this number are accounted for in `contents` or in `losses`.
+    /// All journal objects below this number are accounted for in `contents` or in `losses`.
     end: u64,
-    /// The objects that were read from `end` on. These are fewer than `WINDOW` data objects,
-    /// because a later object would prove that `end` was committed.
+    /// The journal objects that were read from number `end` on. These are fewer than `WINDOW` data
+    /// objects, because a later object would prove that `end` was committed.
     ahead: BTreeMap<u64, JournalSlotContent>,
-    /// The highest `committed`, `first` and `stamp` values found in the journal record or in any
-    /// object.
+    /// The highest values of the `JournalObject` fields `committed`, `first` and `stamp` that were
+    /// found in the journal's record or in any of its objects.
     committed: u64,
     first: u64,
     stamp: u64,
-    /// The number of objects that the record's manifests cover, and the shard and epoch of each of
-    /// those manifests.
+    /// The number of journal objects that the shard manifests in the journal's record cover, and
+    /// the shard and ownership epoch of each of those manifests.
     published: (u64, BTreeSet<(u32, u64)>),
     pub(super) keeps_metadata: bool,
     pub(super) contents: JournalContents,
@@ -70,8 +72,8 @@ pub(super) struct JournalChainReader {
 }
 
 impl JournalChainReader {
-    /// Creates a reader that starts at the record's first object, and reads ahead about half of
-    /// `memory_bytes`.
+    /// Creates a reader that starts at the first journal object that `record` needs, and reads
+    /// ahead about half of `memory_bytes`.
     pub(super) fn new(broker: BrokerId, record: &JournalRecord, memory_bytes: u64) -> Self {
         let (mut contents, mut published) = (JournalContents::default(), BTreeSet::new());
         for manifest in &record.manifests {
@@ -91,8 +93,8 @@ impl JournalChainReader {
             largest: 0,
             end: record.first,
             ahead: BTreeMap::new(),
-            // Format 1 records no committed count, but each of its upload rounds committed at least
-            // one object after `first`.
+            // Storage format 1 records no count of committed journal objects, but each of its
+            // uploads of log segments committed at least one object after `first`.
             committed: (record.committed).max(record.first + u64::from(record.first > 0)),
             first: record.first,
             stamp: 0,
@@ -120,13 +122,14 @@ impl JournalChainReader {
         }
     }
 
-    /// Returns the number at which the chain ends, as far as it has been read.
+    /// Returns the object number at which the journal ends in this store, as far as it has been
+    /// read.
     pub(super) fn end(&self) -> u64 {
         self.end
     }
 
-    /// Returns whether the chain has been read to a final end: a durable fence or the recorded
-    /// limit.
+    /// Returns whether the journal in this store has been read to a final end: a durable fence or
+    /// the recorded limit.
     pub(super) fn has_ended(&self) -> bool {
         let is_durable = self.url.is_none() || self.confirmed == Some(self.end);
         self.limit
@@ -137,12 +140,12 @@ impl JournalChainReader {
         matches!(self.ahead.get(&self.end), Some(JournalSlotContent::Fence))
     }
 
-    /// Returns all unreadable objects before the end of the chain.
+    /// Returns all unreadable objects before the end of the journal in this store.
     pub(super) fn losses(&self) -> &[LostJournalRange] {
         &self.losses
     }
 
-    /// Returns the losses that no later upload round has made irrelevant.
+    /// Returns the lost journal objects that no later upload of log segments has made irrelevant.
     pub(super) fn gaps(&self) -> impl Iterator<Item = &LostJournalRange> {
         self.losses.iter().filter(|it| it.numbers.end > self.first)
     }
@@ -160,21 +163,22 @@ impl JournalChainReader {
         self.end - lost(self) > other.end - lost(other)
     }
 
-    /// Returns whether all objects from `number` to the end of the chain are missing.
+    /// Returns whether all objects from `number` to the end of the journal in this store are
+    /// missing.
     pub(super) fn lacks_all_from(&self, number: u64) -> bool {
         self.gaps()
             .any(|it| !it.is_damaged && it.numbers.start <= number && it.numbers.end == self.end)
     }
 
-    /// Declares all unread objects lost. An open chain may have had more objects than its recorded
-    /// count.
+    /// Declares all unread journal objects lost. A journal that was still being written may have
+    /// had more objects than its recorded count.
     pub(super) fn give_up(&mut self) {
         self.lose(self.committed.max(self.end + 1), false);
         self.limit = Some(self.end);
     }
 
-    /// Reads up to the chain's current end, skipping lost objects. After an error, the next call
-    /// resumes at the same position.
+    /// Reads up to the journal's current end in this store, skipping lost objects. After an error,
+    /// the next call resumes at the same position.
     pub(super) async fn read(
         &mut self,
         bucket: &BucketClient<impl Bucket>,
@@ -203,16 +207,17 @@ impl JournalChainReader {
         let bytes = RANGE_BYTES.min(self.memory_bytes / 4);
         let rows = store.retry(async || store.0.get_range(&first, &last, bytes).await);
         let intact = rows.await?.into_iter().map_while(|(_, stored)| {
-            // The checksums cover the name, so an unexpected row also ends the sequence.
+            // The checksums cover the journal object's name, so a row with an unexpected name fails
+            // to decode and also ends the sequence.
             let object = JournalObject::read(&name(listed.first()), &stored).ok()?;
             Some((listed.pop_first()?, object))
         });
         Ok(intact.collect())
     }
 
-    /// Lists the chain and reads the listed objects. A listing may miss an object that is stored
-    /// concurrently, so it proves a loss only for objects that were already known to be committed.
-    /// Returns early when another listing is needed.
+    /// Lists the journal's objects in this store and reads them. A listing may miss an object that
+    /// is stored concurrently, so it proves a loss only for objects that were already known to be
+    /// committed. Returns early when another listing is needed.
     async fn read_listed(
         &mut self,
         bucket: &BucketClient<impl Bucket>,
@@ -282,7 +287,8 @@ impl JournalChainReader {
             match self.ahead.remove(&self.end) {
                 Some(JournalSlotContent::Data(object, headers)) => self.take(object, headers),
                 Some(JournalSlotContent::Damaged) => self.lose(self.end + 1, true),
-                // A takeover in format 1 has put this fence in the place of a lost object.
+                // A takeover in storage format 1 has put this fence in the place of a lost journal
+                // object.
                 Some(JournalSlotContent::Fence) => self.lose(self.end + 1, false),
                 None if self.end < certain => {
                     let next = self.ahead.keys().next();
@@ -333,12 +339,12 @@ impl JournalChainReader {
         self.end += 1;
     }
 
-    /// Fences a chain that was just read, unless it is already fenced, and reads it up to the
-    /// fence.
+    /// Fences the journal that was just read from this store, unless it is already fenced, and
+    /// reads it up to the fence.
     ///
-    /// A writer that is still running takes numbers as fast as the reader tries them. The reader
-    /// therefore tries a whole window at once, and puts an extra fence increasingly far ahead,
-    /// where the writer must stop.
+    /// A writer that is still running takes object numbers as fast as the reader tries them. The
+    /// reader therefore tries a whole window of numbers at once, and puts an extra fence
+    /// increasingly far ahead, where the writer must stop.
     pub(super) async fn fence_at_end(
         &mut self,
         bucket: &BucketClient<impl Bucket>,

@@ -10,16 +10,16 @@ use vela_object_store::{Bucket, ObjectStoreError};
 use crate::files::BucketShardFiles;
 use crate::format::ShardManifest;
 
-/// The data of one shard epoch that was found in a journal. The methods use their `recorded`
-/// argument if the journal has no manifest.
+/// The data of one ownership epoch of a shard that was found in a journal. Methods that take a
+/// `recorded` manifest use it if the journal has no manifest of the shard.
 #[derive(Clone, Debug, Default)]
 pub struct JournaledShardData {
     /// The shard's ownership epoch.
     pub epoch: u64,
     /// The newest manifest found in the journal.
     pub manifest: Option<ShardManifest>,
-    /// The blocks after the manifest, with their sequence numbers, in order and without padding.
-    /// Some may be missing if journal objects were lost.
+    /// The log blocks that the shard's manifest does not cover yet, with their sequence numbers, in
+    /// order and without padding. Some may be missing if journal objects were lost.
     pub blocks: VecDeque<(u64, Bytes)>,
 }
 
@@ -43,8 +43,8 @@ impl JournaledShardData {
         blocks.sort_by_key(|(seq, _)| *seq);
         blocks.dedup_by_key(|(seq, _)| *seq);
         self.blocks = blocks.into();
-        // A manifest can be ahead of the rows only if it comes from the journal record that a
-        // restore left behind.
+        // The shard's manifest can be ahead of the fast store's rows only if it comes from the
+        // journal record that a restore left behind.
         if let Some(manifest) = rows.manifest.as_ref().filter(|it| it.last >= uploaded) {
             self.set_manifest(manifest);
         }

@@ -34,7 +34,8 @@ impl MetadataLog {
         }
     }
 
-    /// Adds the next batch part from a journal. A batch takes effect only once it is complete.
+    /// Adds the next part of a batch of metadata changes from a journal. A batch takes effect only
+    /// once it is complete.
     pub(crate) fn add(&mut self, mut part: MetadataBatchPart) {
         // Copy the values, because a slice would keep the whole journal object in memory.
         for value in part.changes.iter_mut().filter_map(|it| it.value.as_mut()) {

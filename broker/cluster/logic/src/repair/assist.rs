@@ -34,7 +34,8 @@ pub(crate) async fn assist<H: ClusterNodeHost>(node: Rc<ClusterNode<H>>) {
             }
             std::future::pending::<()>().await;
         };
-        // The acknowledgment key is deleted with its lease, so start over when the lease changes.
+        // The broker's key that acknowledges the repair request is deleted with its lease, so start
+        // over when the lease changes.
         let is_over =
             |replica: &MetadataReplica| replica.repair != asked || node.lease.id.get() != lease;
         select(pin!(node.until(is_over)), pin!(work)).await;

@@ -26,7 +26,7 @@ pub(super) enum ClusterObjectDamage {
     /// These restore points cannot be restored. An empty list means that the cluster has no restore
     /// point.
     Points(Vec<RestorePointId>),
-    /// One of the two copies of a restore point's metadata part.
+    /// One of the two copies of a stored range of a restore point's metadata keys.
     Copy(MetadataRangeId),
     /// An object of a closed journal, which may be the journal's fence.
     Ended {
@@ -285,8 +285,8 @@ async fn check_ended_in(
     Ok(flaws)
 }
 
-/// Fixes a flaw by replacing or deleting the affected object. The restore points that a restore
-/// would use must be newer than the check.
+/// Replaces or deletes a damaged object that belongs to no shard. The restore points that a restore
+/// would use must be newer than the check that found the damage.
 pub(super) async fn fix_damaged_object(
     access: &ClusterStores<impl Bucket, impl CoordinationStore>,
     flaw: &ClusterObjectDamage,

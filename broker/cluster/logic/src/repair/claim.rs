@@ -17,8 +17,8 @@ use crate::store::{CoordinationStore, KeyValueEntry, LeaseId, MetadataTxnCheck, 
 pub(crate) const REPAIR: &str = "repair";
 /// The key prefix under which brokers acknowledge a repair request.
 pub(super) const ASSISTED: &str = "assisted/";
-/// Duration of the repair command's lease in milliseconds. If the command is killed, its shard
-/// stays out of service for this long.
+/// Duration of the repair command's lease in milliseconds. If the command is killed, the shard that
+/// it was repairing stays out of service for this long.
 const LEASE_MS: u64 = 10_000;
 /// Timeout for the brokers to execute a repair request, in milliseconds.
 const ANSWER_MS: u64 = 120_000;
@@ -28,7 +28,8 @@ const POLL_MS: u64 = 100;
 /// A request from the repair command to the brokers.
 #[derive(Clone, Eq, Message, PartialEq)]
 pub(crate) struct BrokerRepairRequest {
-    /// The shards whose owners must store a checkpoint from memory and run an upload round.
+    /// The shards whose owners must store a checkpoint from memory and upload their journaled
+    /// blocks as log segments.
     #[prost(uint32, repeated, tag = 1)]
     pub(crate) save: Vec<u32>,
     /// The shard to take out of service: its owner releases it, and the leader does not reassign

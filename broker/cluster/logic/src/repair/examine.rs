@@ -1,5 +1,5 @@
-//! Checks a cluster's current state or a restore point for damage. The only write is the hold that
-//! keeps restore points from expiring.
+//! Checks a cluster's current state or a restore point for damage. The only write is a bucket
+//! object that keeps restore points from expiring during the check.
 
 use std::rc::Rc;
 
@@ -119,8 +119,9 @@ impl<'a, B: Bucket + 'static> ClusterShardChecker<'a, B> {
 
 /// Checks `shards` and replaces their entries in `findings`.
 ///
-/// A hold protects neither journals nor the files of a format 1 cluster. While brokers are running,
-/// damage therefore counts only if a later state of the shard has the same damage.
+/// A `RestorePointHold` protects neither journals nor the files of a cluster in storage format 1
+/// from deletion. While brokers are running, damage therefore counts only if a later state of the
+/// shard has the same damage.
 pub(super) async fn check_shards<B: Bucket + 'static>(
     access: &ClusterStores<B, impl CoordinationStore>,
     command: &dyn RepairCommandHooks,

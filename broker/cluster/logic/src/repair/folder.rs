@@ -15,20 +15,21 @@ use super::frames;
 use crate::files::{BucketShardFiles, PART_BYTES};
 use crate::format::{BucketFileId, SegmentRef, StoredCheckpoint, shard_folder};
 
-/// Number of block sequence numbers that a repair skips, so that no owner ever reaches the repair's
-/// segments by counting up. The repair's checkpoint is numbered after its first block.
+/// Number of log block sequence numbers that a repair skips, so that no earlier owner of the shard
+/// ever reaches the repair's log segments by counting up. The repair's checkpoint takes its number
+/// from the repair's first block.
 pub(super) const BLOCKS_SKIPPED: u64 = 1 << 32;
 /// Number of objects that are read concurrently.
 pub(super) const READS_AT_ONCE: usize = 8;
 
-/// A checkpoint, and the segments that it lists.
+/// A shard's checkpoint, and the log segments that it lists.
 pub(super) type CheckpointWithSegments = (Checkpoint, Vec<SegmentRef>);
 
 /// A listing of a shard's folder in the bucket.
 pub(super) struct ShardFolderListing<B> {
     pub(super) files: Rc<BucketShardFiles<B>>,
     pub(super) shard: u32,
-    /// Each file with the number of its last part.
+    /// Each listed file, with the number of the last object (part) in which it is stored.
     listed: BTreeMap<BucketFileId, u64>,
 }
 

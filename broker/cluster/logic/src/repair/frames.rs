@@ -9,8 +9,8 @@ use vela_object_store::{Bucket, BucketClient, ObjectStoreError};
 /// The salvaged content of a damaged object.
 pub(super) struct CorrectedObject {
     pub(super) content: Bytes,
-    /// Whether every damaged frame was fixed by correcting one byte. Other damage is mistaken for a
-    /// single-byte error in at most 1 of 1,000 cases.
+    /// Whether every damaged checksummed frame of the object was fixed by correcting one byte.
+    /// Other damage is mistaken for a single-byte error in at most 1 of 1,000 cases.
     pub(super) is_whole: bool,
 }
 

@@ -31,8 +31,8 @@ pub(super) struct CurrentShardState {
     pub(super) damage: Vec<String>,
     /// One message for each gap in the journal of the shard's owner.
     pub(super) gaps: Vec<String>,
-    /// The URL of the owner's fast store, if that store has none of the journal's rows. See
-    /// [`JournalReader::empty_detour`].
+    /// The URL of the fast store (such as PostgreSQL) of the shard owner's journal, if that store
+    /// has none of the journal's rows. See [`JournalReader::empty_detour`].
     pub(super) empty_detour: Option<String>,
     /// Whether the shard's owner is alive, that is, has a lease.
     pub(super) has_owner: bool,
@@ -197,8 +197,8 @@ impl<'a, B: Bucket, E: CoordinationStore> ShardStateReader<'a, B, E> {
             false => reader.read(bucket).await?,
         }
         let mut gaps = Vec::from_iter(reader.gaps().map(ToString::to_string));
-        // Before the first upload round, only the bucket's cluster marker distinguishes an emptied
-        // store from a journal that was never written.
+        // Before the broker's first upload of log segments, only the bucket's cluster marker object
+        // distinguishes an emptied bucket from a journal that was never written.
         if reader.end() == 0 && !bucket.retry(async || bucket.0.has(CLUSTER).await).await? {
             gaps.push(format!(
                 "all objects of {} are lost",
@@ -211,8 +211,8 @@ impl<'a, B: Bucket, E: CoordinationStore> ShardStateReader<'a, B, E> {
             for name in loss.numbers.clone().map(|it| journal_name(broker, it)) {
                 let left = frames::read(detour.as_ref().unwrap_or(bucket), &name, OBJECT_BYTES_MAX)
                     .await?;
-                // Keep the blocks that decode before the first error. Blocks have their own
-                // checksums, unlike manifests.
+                // Keep the log blocks that decode before the first error. Log blocks have their own
+                // checksums, unlike shard manifests.
                 let mut object = JournalObject::default();
                 drop(object.merge(left.content));
                 for block in object.blocks {
@@ -356,11 +356,11 @@ impl<'a, B: Bucket, E: CoordinationStore> ShardStateReader<'a, B, E> {
         for (broker, (record, revision)) in self.replica.journals.clone() {
             if record.taken && !is_needed(&self.replica, broker) {
                 self.journal(broker, true).await?;
-                // Reload after fencing: only then does the metadata store list every shard for
-                // which the broker has committed data.
+                // Reload the metadata store after fencing the journal: only then does it list every
+                // shard for which the broker has committed data.
                 self.refresh().await?;
                 if !is_needed(&self.replica, broker) {
-                    // A conflict means that the leader has already deleted the record.
+                    // A conflict means that the leader has already deleted the journal's record.
                     let unchanged = MetadataTxnCheck::Revision(key(JOURNALS, broker), revision);
                     claim
                         .commit(&[unchanged], MetadataTxnOp::Delete(key(JOURNALS, broker)))

@@ -107,8 +107,8 @@ pub async fn repair<B: Bucket + 'static>(
         for _ in 0..POINTS {
             ClusterRestorePoint::store_now(etcd, storage).await?;
         }
-        // Fix the flaws last: while a bucket's cluster marker is missing, no broker mistakes an
-        // emptied store for empty journals.
+        // Fix the damaged objects that belong to no shard last: while a bucket's cluster marker is
+        // missing, no broker mistakes an emptied bucket for empty journals.
         for (flaw, _) in ended.iter().chain(&findings.flaws) {
             catalog::fix_damaged_object(access, flaw).await?;
         }

@@ -1,7 +1,7 @@
 //! `vela check` and `vela repair` for a running or stopped cluster.
 //!
 //! ```text
-//! etcd    repair       a Request, attached to the command's lease
+//! etcd    repair       a BrokerRepairRequest, attached to the command's lease
 //!         assisted/B   the revision of the last request that broker B has executed, attached to B's lease
 //! ```
 //!
@@ -43,8 +43,8 @@ pub trait RepairCommandHooks {
     /// Returns the shard of a topic, given the topic's name as stored in the log.
     fn shard_of(&self, topic: &str, shards: u32) -> u32;
 
-    /// Adds the findings that require the engine to a shard's report. Returns the number of topics
-    /// in the shard.
+    /// Adds to a shard's report the findings that only the broker's topic engine can detect.
+    /// Returns the number of topics in the shard.
     fn review(&self, shard: &mut CheckedShard) -> usize;
 
     /// Returns the metadata keys that create the lost-and-found namespace, which receives topics
@@ -58,8 +58,8 @@ pub trait RepairCommandHooks {
     /// Reports progress: a description of the work, the bytes done and the total bytes.
     fn progress(&self, work: &str, done: u64, all: u64);
 
-    /// Returns whether the operator has declared that an unreachable journal fast store is to be
-    /// treated as lost.
+    /// Returns whether the operator has declared that a journal's unreachable fast store (such as
+    /// PostgreSQL) is to be treated as lost.
     fn is_journal_lost(&self) -> bool {
         false
     }
@@ -100,7 +100,8 @@ pub struct ShardCheckResult {
     /// Whether the shard's owner is running, and so may still have in memory the data that the
     /// bucket has lost.
     pub has_owner: bool,
-    /// The URL of the owner's journal fast store, if that store has none of the journal's rows.
+    /// The URL of the fast store (such as PostgreSQL) of the shard owner's journal, if that store
+    /// has none of the journal's rows.
     pub empty_detour: Option<String>,
 }
 

@@ -1,4 +1,5 @@
-//! Writes the objects of a repaired shard, using higher numbers than any that may be in use.
+//! Writes the objects of a repaired shard, using higher ids and sequence numbers than any that may
+//! be in use.
 
 use std::io;
 use std::rc::Rc;
@@ -18,13 +19,16 @@ use super::{KnownShardLog, local};
 use crate::files::{BucketShardDisk, BucketShardFiles, packed};
 use crate::format::{BucketFileId, SegmentRef, ShardManifest, StoredCheckpoint};
 
-/// Number of table ids to skip, because a job of an earlier owner may still be writing.
+/// Number of sorted table ids that a repair skips, because a sort or merge job of the shard's
+/// earlier owner may still be writing.
 const TABLES_SKIPPED: u64 = 1 << 20;
-/// Number of epochs to skip if a newer manifest may have been lost.
+/// Number of ownership epochs that a repair skips if a newer manifest of the shard may have been
+/// lost.
 const EPOCHS_SKIPPED: u64 = 1 << 10;
-/// Number of ledger ids to skip, across all shards, if a newer manifest may have been lost.
+/// Number of ledger ids that a repair skips, across all shards, if a newer shard manifest may have
+/// been lost.
 const LEDGERS_SKIPPED: u64 = 1 << 24;
-/// Approximate size of a segment in bytes.
+/// Approximate size in bytes of a log segment that a repair writes.
 const SEGMENT_BYTES: u64 = 4 << 20;
 
 /// Returns the initial manifest of the repaired shard, before any file is written.

@@ -35,13 +35,14 @@ pub struct StoredClusterShard<B> {
     folder: ShardFolderListing<B>,
     inventory: StoredLogInventory,
     checkpoint: Option<Checkpoint>,
-    /// All known segments, keyed by id.
+    /// All known log segments of the shard, keyed by id.
     segments: BTreeMap<u64, SegmentRef>,
     /// Sequences of consecutive blocks that exist only in a journal, treated as virtual segments.
     in_journal: BTreeMap<u64, Bytes>,
-    /// The sizes of the table files, where known.
+    /// The file sizes of the shard's sorted tables, where known.
     sizes: RefCell<BTreeMap<ShardFileId, u64>>,
-    /// The highest table id of this state of the shard. Tables with higher ids were written later.
+    /// The highest sorted table id of this state of the shard. Sorted tables with higher ids were
+    /// written later.
     last_table: u64,
 }
 
@@ -204,8 +205,8 @@ impl<B: Bucket + 'static> StoredClusterShard<B> {
         (seq <= segment.last).then_some(*segment)
     }
 
-    /// Adds the dropped segments that are still kept for restore points, so that they are searched
-    /// too. Returns false if there are no such segments.
+    /// Adds the log segments that the shard has dropped but that are still kept for restore points,
+    /// so that a repair searches them too. Returns false if there are no such segments.
     ///
     /// # Errors
     /// Returns the error of a failed bucket request.

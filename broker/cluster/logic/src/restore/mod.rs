@@ -1,9 +1,9 @@
 //! In-place `vela restore`: rebuilds the metadata store from the newest restore point and the
 //! journals written after it.
 //!
-//! A restore claims the next generation, fences and replays the journals, stores the result as a
-//! restore point, and only then writes to the metadata store. It deletes no object, and each run
-//! uses a new generation, so it can be interrupted at any step.
+//! A restore claims the next restore generation (a counter of restores), fences and replays the
+//! journals, stores the result as a restore point, and only then writes to the metadata store. It
+//! deletes no object, and each attempt uses a new generation, so it can be interrupted at any step.
 
 mod replay;
 mod source;
@@ -29,7 +29,7 @@ use crate::store::CoordinationStore;
 /// Number of broker ids that a restore skips. The lost metadata store may have assigned ids to
 /// brokers that have written nothing yet.
 const STARTS_MARGIN: u64 = 10_000;
-/// Number of identical restore points that a new generation starts with, so that one may be lost.
+/// Number of identical restore points that a restored cluster starts with, so that one may be lost.
 const FIRST_POINTS: u64 = 2;
 /// Number of journals that are replayed concurrently. Each needs about as much memory as it used in
 /// its broker.
@@ -44,7 +44,8 @@ const SALVAGE: &str = "--salvage";
 pub struct ClusterRestoreRequest {
     /// The new secret of the cluster.
     pub secret: Bytes,
-    /// A random number that identifies this run when it claims a generation.
+    /// A random number that identifies this restore attempt when it claims the next restore
+    /// generation.
     pub nonce: u64,
     /// The URL of the journal bucket, in the form of [`ClusterRecord::journal_url`].
     pub journal_url: String,
@@ -142,8 +143,8 @@ pub async fn restore<B: Bucket + 'static>(
     point.cluster = ClusterRecord {
         generation,
         migrating: false,
-        // The journals may already contain data in the new format, so any pending upgrade counts as
-        // complete.
+        // The journals may already contain data in the new storage format, so any pending format
+        // upgrade counts as complete.
         earlier_format: 0,
         journal_url: request.journal_url.clone(),
         secret: request.secret.clone(),

@@ -1,5 +1,5 @@
 //! Replays the journals on top of a restore point, up to their fences. For each shard, the highest
-//! epoch wins.
+//! ownership epoch wins.
 
 use std::collections::BTreeMap;
 
@@ -19,9 +19,9 @@ use crate::points::{ClusterRestorePoint, VersionedMetadataEntry};
 use crate::reader::{JournalReader, JournaledShardData, MetadataLog};
 use crate::replica::number;
 
-/// Target size of a segment in bytes.
+/// Target size in bytes of the log segments that a restore uploads.
 const SEGMENT_BYTES: u64 = 4 << 20;
-/// Number of epochs and table ids that each shard skips after data was lost.
+/// Number of ownership epochs and sorted table ids that each shard skips after data was lost.
 const NUMBER_MARGIN: u64 = 1024;
 
 /// The cluster's state after replaying all confirmed writes. Only shards that need a repair have an
@@ -146,8 +146,8 @@ async fn segment_beyond(
     Ok(beyond)
 }
 
-/// Advances a manifest's ledger ids, epoch and table ids past any values that an owner may have
-/// used in lost journal objects.
+/// Advances a shard manifest's ledger ids, ownership epoch and sorted table ids past any values
+/// that an owner may have used in lost journal objects.
 fn skip_ids(manifest: &mut ShardManifest, shards: u32) {
     let mark = number(&manifest.ledger_mark).unwrap_or(0) + LEDGER_MARGIN / u64::from(shards);
     manifest.ledger_mark = mark.to_string().into();
@@ -155,9 +155,9 @@ fn skip_ids(manifest: &mut ShardManifest, shards: u32) {
     manifest.last_table += NUMBER_MARGIN;
 }
 
-/// Gives each shard its last manifest. A shard that may lack blocks keeps its owner, as after a
+/// Gives each shard its last manifest. A shard that may lack log blocks keeps its owner, as after a
 /// failed takeover, if the restore point has that broker's journal. Otherwise its owner becomes the
-/// id `starts`, which no broker has had.
+/// restore point's `starts`, a broker id that no broker has had.
 fn settle(point: &mut ClusterRestorePoint, mut tenures: Vec<ReplayedShardEpoch>) {
     for record in &mut point.shards {
         (record.owner, record.next) = (0, 0);

@@ -198,8 +198,8 @@ impl BaseRestorePoint {
         checks.buffered(JOURNALS_AT_ONCE).try_collect().await
     }
 
-    /// Rejects replaying journals of a later restore generation onto this point, because their
-    /// revisions refer to a different metadata store.
+    /// Rejects replaying journals that were written after a later `vela restore` onto this restore
+    /// point, because their revisions refer to a different metadata store.
     pub(super) async fn check_lineage<B: Bucket>(
         &self,
         storage: &BucketClient<B>,
@@ -219,7 +219,7 @@ impl BaseRestorePoint {
         Ok(())
     }
 
-    /// Returns whether this point was stored by a restore and no broker has run since.
+    /// Returns whether this restore point was stored by a restore and no broker has run since.
     pub(super) async fn is_unused(
         &self,
         buckets: &JournalBuckets<'_, impl Bucket>,
@@ -228,7 +228,7 @@ impl BaseRestorePoint {
         Ok(is_restored && buckets.after(self.point.starts).await?.is_empty())
     }
 
-    /// Returns the records of the journals that continue this restore point.
+    /// Returns the records of the journals that hold writes made after this restore point.
     pub(super) async fn journals(
         &self,
         buckets: &JournalBuckets<'_, impl Bucket>,

@@ -15,7 +15,7 @@ use crate::store::{CoordinationStore, KeyValueEntry, MetadataTxnCheck, MetadataT
 
 /// The key that holds the [`ClusterRecord`] while a restore is in progress.
 const RESTORE: &str = "restore";
-/// Number of transactions between progress log lines.
+/// Number of metadata store transactions between progress log lines.
 const PROGRESS_EVERY: usize = 256;
 
 fn put(key: impl Into<String>, record: &impl Message) -> MetadataTxnOp {
@@ -28,7 +28,7 @@ pub(super) struct PreRestoreStoreState {
     pub(super) is_initialized: bool,
     is_vacant: bool,
     generation: u64,
-    /// Transaction checks that hold until a restore begins or ends.
+    /// Metadata store transaction checks that hold until a restore begins or ends.
     unchanged: [MetadataTxnCheck; 2],
 }
 
@@ -60,7 +60,8 @@ impl PreRestoreStoreState {
         })
     }
 
-    /// Returns whether the store is empty or contains only the remains of an interrupted restore.
+    /// Returns whether the metadata store is empty or contains only the remains of an interrupted
+    /// restore.
     pub(super) fn is_vacant(&self) -> bool {
         self.is_vacant
     }
@@ -69,19 +70,19 @@ impl PreRestoreStoreState {
 /// A metadata store to which one restore has exclusive access.
 pub(super) struct RestoreTargetStore<'a, E> {
     etcd: &'a E,
-    /// A transaction check that fails once a later restore has taken over the store.
+    /// A transaction check that fails once a later restore has taken over the metadata store.
     guard: [MetadataTxnCheck; 1],
 }
 
 impl<'a, E: CoordinationStore> RestoreTargetStore<'a, E> {
-    /// Takes exclusive access to the store: locks out earlier restores and brokers, and deletes
-    /// their keys.
+    /// Takes exclusive access to the metadata store: locks out earlier restores and brokers, and
+    /// deletes their keys.
     pub(super) async fn seize(
         etcd: &'a E,
         cluster: &ClusterRecord,
     ) -> Result<Self, ObjectStoreError> {
         let ops = [put(RESTORE, cluster), MetadataTxnOp::Delete(CLUSTER.into())];
-        // The loop repeats only if an earlier restore has changed the store concurrently.
+        // The loop repeats only if an earlier restore has changed the metadata store concurrently.
         let seized = loop {
             let occupant = PreRestoreStoreState::read(etcd, cluster.id).await?;
             if occupant.generation > cluster.generation {

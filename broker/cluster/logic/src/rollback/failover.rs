@@ -29,25 +29,29 @@ use crate::store::{CoordinationStore, KeyValueEntry, MetadataTxnCheck, MetadataT
 use crate::tasks::{LocalNotify, LocalSemaphore};
 
 const SERVERS: &str = "servers/";
-/// Maximum number of server records in the metadata store. Beyond that, the oldest record is
-/// deleted.
+/// Maximum number of records of PostgreSQL server starts and failovers in the metadata store.
+/// Beyond that, the oldest record is deleted.
 const SERVERS_MAX: usize = 64;
 
-/// Tracks which metadata server a broker has verified and is using.
+/// Tracks which PostgreSQL server of the metadata store a broker has checked for lost changes and
+/// is using.
 #[derive(Default)]
 pub(super) struct MetadataServerBinding {
-    /// The record of the last verified server; `None` for etcd.
+    /// The record of the last PostgreSQL server that was verified to have lost no changes; `None`
+    /// for etcd.
     record: RefCell<Option<KeyValueEntry>>,
-    /// The id of the server that was last examined, whether or not it passed verification.
+    /// The id of the PostgreSQL server that was last checked for lost changes, whether or not it
+    /// passed.
     examined: Cell<Option<u64>>,
     is_verified: Cell<bool>,
-    /// Whether server verification has been attempted during startup.
+    /// Whether the metadata store's server has been checked for lost changes during startup,
+    /// successfully or not.
     has_tried: Cell<bool>,
-    /// A counter that increases whenever the server changes.
+    /// A counter that increases whenever the metadata store's PostgreSQL server changes.
     term: Cell<u64>,
     changed: LocalNotify,
-    /// The highest metadata revision (stamp) whose loss on any later server is certain to be
-    /// detected.
+    /// The highest revision of the rollback-detection key `stamp` whose loss in any later
+    /// PostgreSQL failover is certain to be detected.
     anchored: Cell<u64>,
     anchoring: LocalSemaphore,
 }
@@ -61,8 +65,8 @@ impl MetadataServerBinding {
         self.term.get()
     }
 
-    /// Runs `request` if the current server is verified. A response that arrives after a server
-    /// change is discarded.
+    /// Runs `request` if the current PostgreSQL server is verified to have lost no changes. A
+    /// response that arrives after a server change is discarded.
     pub(super) async fn request<T>(
         &self,
         request: impl Future<Output = Result<T, StoreError>>,
@@ -87,7 +91,8 @@ impl MetadataServerBinding {
     }
 }
 
-/// Parses a server's record into the revision and the stamp at which that server became active.
+/// Parses a PostgreSQL server's record into the global revision and the revision of the `stamp` key
+/// at which that server became active.
 fn beginning(record: &KeyValueEntry) -> Option<(u64, u64)> {
     let (revision, stamp) = std::str::from_utf8(record.value.as_ref()?)
         .ok()?
@@ -95,14 +100,15 @@ fn beginning(record: &KeyValueEntry) -> Option<(u64, u64)> {
     revision.parse().ok().zip(stamp.parse().ok())
 }
 
-/// Converts any store error into a retriable error. A running broker waits even for a store that
-/// rejects it or whose tables are being restored.
+/// Converts any metadata store error into a retriable error. A running broker waits even for a
+/// store that rejects it or whose SQL tables are being restored.
 fn unavailable(error: StoreError) -> ObjectStoreError {
     ObjectStoreError::Local(error.to_string())
 }
 
-/// Fails with `Refused` if the store is behind the revision and stamp that this broker has seen,
-/// either `now` or when any later server in `servers` became active.
+/// Fails with `Refused` if the metadata store is behind the global revision and the `stamp` key's
+/// revision that this broker has seen, either `now` or when any later PostgreSQL server in
+/// `servers` became active.
 fn compare<H: ClusterNodeHost>(
     node: &ClusterNode<H>,
     servers: &[KeyValueEntry],
@@ -127,7 +133,8 @@ fn compare<H: ClusterNodeHost>(
     Ok(())
 }
 
-/// Verifies the server that currently responds, and allows the broker to use it.
+/// Checks the PostgreSQL server that currently responds for lost changes, and allows the broker to
+/// use it.
 ///
 /// # Errors
 /// Returns `Refused` if the server has lost changes, or the error of a failed request.
@@ -140,8 +147,8 @@ async fn verify<H: ClusterNodeHost>(node: &ClusterNode<H>) -> Result<(), ObjectS
         let Some(name) = server.map(|id| key(SERVERS, id)) else {
             break;
         };
-        // Read the stamp before the server records: as long as a server has no record, no broker
-        // changes the stamp there.
+        // Read the rollback-detection key `stamp` before the PostgreSQL server records: as long as
+        // a server has no record, no broker changes that key there.
         let (stamps, revision) = store.read(STAMP).await.map_err(unavailable)?;
         let (servers, _) = store.read(SERVERS).await.map_err(unavailable)?;
         compare(node, &servers, (revision, stamp_in(&stamps)))?;
@@ -174,8 +181,8 @@ async fn verify<H: ClusterNodeHost>(node: &ClusterNode<H>) -> Result<(), ObjectS
     Ok(())
 }
 
-/// Reads the cluster's record at startup, and verifies the server. Formats before 11 have no server
-/// records.
+/// Reads the cluster's record at startup, and checks the metadata store's PostgreSQL server for
+/// lost changes. Storage formats before 11 have no records of such servers.
 pub(crate) async fn connect<H: ClusterNodeHost>(
     node: &ClusterNode<H>,
 ) -> Result<ClusterRecord, ObjectStoreError> {
@@ -210,14 +217,15 @@ async fn compare_with_bucket<H: ClusterNodeHost>(
     };
     let outcome = Box::pin(compare).await;
     if matches!(outcome, Err(ObjectStoreError::Refused(_))) {
-        // Confirm that the store is accessible, because a rejected login is no evidence of lost
-        // changes.
+        // Confirm that the metadata store is accessible, because a rejected login is no evidence of
+        // lost changes.
         store.read(STAMP).await.map_err(unavailable)?;
     }
     outcome
 }
 
-/// Runs the task that verifies each new metadata server after a restart or failover.
+/// Runs the task that checks the metadata store's PostgreSQL server for lost changes after each
+/// restart or failover.
 pub(super) async fn follow<H: ClusterNodeHost>(node: Rc<ClusterNode<H>>) {
     let (guard, mut failure) = (node.etcd.guard(), None);
     loop {
@@ -261,16 +269,16 @@ pub(crate) async fn anchor<H: ClusterNodeHost>(node: &ClusterNode<H>) {
     binding.anchoring.run(1, anchor).await;
 }
 
-/// Marks a metadata store that has lost changes. The mark fails all transactions, stops the other
-/// brokers, and blocks startups until a restore. The bucket is not modified, so an operator can
-/// still switch back to a server that has all changes.
+/// Writes a key that marks the metadata store as having lost changes. That key fails all metadata
+/// store transactions, stops the other brokers, and blocks startups until a restore. The bucket is
+/// not modified, so an operator can still switch back to a PostgreSQL server that has all changes.
 pub(super) async fn stop_all<H: ClusterNodeHost>(node: &ClusterNode<H>) {
     let (guard, mut failure) = (node.etcd.guard(), None);
     let (store, own) = (&guard.etcd, node.replica.borrow().cluster.0.id);
     let stale = guard.binding.examined.get();
     let mark = async || {
-        // A former primary and the real primary may respond alternately. Mark a different server
-        // only if it has lost changes too.
+        // A former PostgreSQL primary and the real primary may respond alternately. Mark a
+        // different server as rolled back only if it has lost changes too.
         if store.bind().await.map_err(etcd_error)? != stale {
             guard.binding.is_verified.set(false);
             match Box::pin(verify(node)).await {

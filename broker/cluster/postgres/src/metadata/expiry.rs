@@ -15,7 +15,7 @@ const GAP: Duration = Duration::from_secs(3);
 type LeaseRenewal = (LeaseId, SystemTime);
 
 pub(super) struct LeaseExpiryTracker {
-    /// The time at which this client first saw each renewal.
+    /// The time at which this client first saw each lease renewal.
     renewals: BTreeMap<LeaseRenewal, Instant>,
     /// The extra time that other clients may need to reconnect after an outage.
     grace: Duration,

@@ -410,8 +410,9 @@ impl CoordinationStore for PostgresMetadataStore {
     }
 
     async fn initialize(&self) -> Result<(), StoreError> {
-        // Raise the head revision to that of the newest key. A failed `pg_restore` can leave keys
-        // above the head revision, which every watch would then return repeatedly.
+        // Raise the cluster's current revision in `vela_head` to that of the newest key. A failed
+        // `pg_restore` can leave keys above that revision, which every watch would then return
+        // repeatedly.
         let text = "insert into vela_head select $1, coalesce(max(revision), 1) from vela_keys where cluster = $1 and revision > 0 \
             on conflict (cluster) do update set revision = greatest(vela_head.revision, excluded.revision)";
         let target = PoolConnectTarget::new(

@@ -107,8 +107,8 @@ pub(super) fn set_receive_buffer(socket: BorrowedFd<'_>, bytes: usize) -> io::Re
 pub(super) fn enlarge_receive_buffer(socket: BorrowedFd<'_>, bytes: usize) -> io::Result<()> {
     let [mark] = get(socket, SOL_SOCKET, libc::SO_RCVLOWAT)?;
     unlock_both(socket)?;
-    // The kernel sizes the buffer at one to four times the mark, depending on packet overhead, so
-    // approach the target from below.
+    // The kernel sizes the receive buffer at one to four times the low-water mark, depending on
+    // packet overhead, so approach the target size from below.
     let mut trial = bytes / 4;
     let enlarged = (0..4).try_for_each(|_| {
         set(socket, SOL_SOCKET, libc::SO_RCVLOWAT, trial)?;

@@ -16,8 +16,8 @@ use super::{SocketBufferBudget, kernel};
 const USUAL: usize = 256 << 10;
 /// A socket is busy if it receives a quarter of its buffer within this time.
 const BUSY_TIME: Duration = Duration::from_secs(2);
-/// Idle time after which a socket's buffer is cut to its share if other sockets need the memory.
-/// This is needed because an idle peer never uses up its window.
+/// Idle time after which a socket's receive buffer is cut to its fair share of the memory budget if
+/// other sockets need the memory. This is needed because an idle peer never uses up its TCP window.
 const ABANDONED_TIME: Duration = Duration::from_secs(60);
 /// The round-trip time from which a link counts as high-latency. Data on a faster link still waits
 /// about this long for the next event loop iteration.
@@ -55,7 +55,7 @@ impl ReceiveBuffer {
         socket: BorrowedFd<'_>,
     ) -> io::Result<()> {
         // An old kernel cannot exceed `net.core.rmem_max` once a size is set. So leave the buffer
-        // to auto-tuning if its maximum size fits in the pool.
+        // to auto-tuning if its maximum size fits in the memory budget for receive buffers.
         if !budget.can_unlock && budget.receiving.get() + budget.receive_max <= budget.pool() / 3 {
             self.set_size(budget, budget.receive_max);
             self.target = self.size;
@@ -64,8 +64,8 @@ impl ReceiveBuffer {
         self.enlarge(budget, socket, USUAL.min(equal_share(budget)), false)
     }
 
-    /// Returns this socket's fair share in bytes. A third of the pool is divided among all sockets,
-    /// and another third among the busy sockets.
+    /// Returns this socket's fair share of the memory budget for receive buffers, in bytes. A third
+    /// of the budget is divided among all sockets, and another third among the busy sockets.
     fn share(&self, budget: &SocketBufferBudget) -> usize {
         equal_share(budget)
             + usize::from(self.is_busy) * (budget.pool() / 3 / budget.busy.load(Relaxed).max(1))
@@ -119,8 +119,9 @@ impl ReceiveBuffer {
         self.enlarge(budget, socket, wanted.max(USUAL), round_trip >= LONG_LINK)
     }
 
-    /// Grows the buffer towards `wanted`. Low-latency links may use only half of the pool. The rest
-    /// is reserved for high-latency links, whose throughput depends on the buffer size.
+    /// Grows the receive buffer towards `wanted`. Low-latency links may use only half of the memory
+    /// budget for receive buffers. The rest is reserved for high-latency links, whose throughput
+    /// depends on the buffer size.
     fn enlarge(
         &mut self,
         budget: &SocketBufferBudget,
@@ -159,7 +160,8 @@ impl ReceiveBuffer {
         Ok(())
     }
 
-    /// Shrinks the buffer towards its target, as far as the queue and the offered window allow.
+    /// Shrinks the receive buffer towards its target size, as far as the queued data and the
+    /// advertised TCP window allow.
     fn follow_window(
         &mut self,
         budget: &SocketBufferBudget,
@@ -184,7 +186,8 @@ impl ReceiveBuffer {
         Ok(())
     }
 
-    /// Starts shrinking a buffer that is well above its share, unless most of the pool is free.
+    /// Starts shrinking a receive buffer that is well above its fair share, unless most of the
+    /// memory budget for receive buffers is free.
     pub(super) fn rebalance(
         &mut self,
         budget: &SocketBufferBudget,
@@ -204,7 +207,8 @@ impl ReceiveBuffer {
             self.follow_window(budget, socket)?;
         }
         let is_abandoned = now >= self.since + ABANDONED_TIME && charged > pool / 3;
-        // The pool has shrunk so far that the advertised windows could exceed the memory limit.
+        // The memory budget for receive buffers has shrunk so far that the advertised TCP windows
+        // could exceed the process's memory limit.
         let is_dangerous = charged.saturating_sub(pool) as u64 > budget.account.headroom() / 2;
         if self.size > self.target
             && (is_abandoned || is_dangerous)

@@ -3,7 +3,8 @@
 //! Socket options alone cannot bound that queue, because the kernel fills its last packet with up
 //! to 64 KiB regardless of the options. The writer therefore limits itself, and the options only
 //! determine when it is woken. Bytes that cannot be transmitted yet get little more than a quarter
-//! of the pool, so that peers that do not read leave the rest to peers on high-latency links.
+//! of the memory budget for all send queues, so that peers that do not read leave the rest to peers
+//! on high-latency links.
 
 use std::io;
 use std::os::fd::BorrowedFd;
@@ -11,7 +12,7 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use super::{SocketBufferBudget, kernel};
 
-/// The event that the socket's options are currently set to wake a poll for.
+/// The condition on which the socket's current options make it poll as writable.
 #[derive(Clone, Copy, Default)]
 enum SendWakeupEvent {
     #[default]
@@ -22,9 +23,11 @@ enum SendWakeupEvent {
 
 #[derive(Default)]
 pub(super) struct SendQueue {
-    /// The bytes beyond the minimum that the queue may hold, as of the last check of its length.
+    /// The bytes beyond the per-socket minimum that the kernel's send queue may hold, as of the
+    /// last check of its length. They count against the shared memory budget.
     charge: usize,
-    /// The queue's length when the last write was rejected, or 0 if the last write was admitted.
+    /// The length of the kernel's send queue when the last write was rejected, or 0 if the last
+    /// write was admitted.
     refused_at: usize,
     awaited: SendWakeupEvent,
 }
@@ -51,8 +54,8 @@ impl SendQueue {
             .max(credit)
             .min(wanted);
         self.set_charge(budget, queued + room);
-        // The queue is unchanged, so keep the socket options. Restoring them would cause a spurious
-        // wakeup.
+        // The kernel's send queue is unchanged since the last rejected write, so keep the socket's
+        // wakeup options. Restoring them would cause a spurious wakeup.
         if room == 0 && self.refused_at == queued && !kernel::is_writable(socket)? {
             return Err(io::ErrorKind::WouldBlock.into());
         }
@@ -63,8 +66,8 @@ impl SendQueue {
         }
         self.await_shorter_queue(socket, queued)?;
         if kernel::is_writable(socket)? {
-            // The queue has shrunk in the meantime, so no writable event will follow. Admit a small
-            // write now.
+            // The kernel's send queue has shrunk in the meantime, so no writable event will follow.
+            // Admit a small write now.
             self.restore_options(budget, socket)?;
             return Ok(budget.send_min() / 4);
         }

@@ -13,7 +13,8 @@ use vela_engine::admin::{AdminRequest, AdminResponder, AdminResponse};
 use vela_engine::message::CoreId;
 use vela_engine::name::TopicName;
 
-/// Maximum number of state reports queued in the cores' mailboxes. Further reports wait.
+/// Maximum number of replicator state reports queued in the core threads' request queues. Further
+/// reports wait.
 const REPORTS: usize = 16;
 
 /// Sends a request to a core, waiting while its mailbox is full. The returned receiver fails if the
@@ -34,8 +35,8 @@ async fn send(
     answer
 }
 
-/// Repeatedly asks a core for replicators with work and passes them to the pump, until the core
-/// stops.
+/// Repeatedly asks a core thread for replicators with work and passes them to the replication state
+/// machine (pump), until the core stops.
 pub(super) async fn feed(driver: Rc<ReplicationDriver>, core: CoreId) {
     loop {
         let answer = send(driver.host(), core, AdminRequest::NextWanted).await;

@@ -1,5 +1,6 @@
-//! The event loop that drives the replication pump. Tasks pass I/O events to the pump, and each of
-//! the pump's actions starts a task or is forwarded to a task.
+//! The event loop that drives the pump, the I/O-free state machine that runs all replicators. Tasks
+//! pass I/O events to the pump, and each of the pump's actions starts a task or is forwarded to a
+//! task.
 
 use super::cores::{self, PendingStateReports};
 use super::link::{self, ReplicationConnection};
@@ -46,7 +47,7 @@ struct OpenConnectionHandle {
 pub(super) struct ReplicationDriver {
     shared: Arc<ReplicationShared>,
     pump: RefCell<ReplicationPump>,
-    /// Notified when the pump has received an event.
+    /// Notified when the replication state machine (pump) has received an event.
     told: Notify,
     links: RefCell<BTreeMap<ReplicationConnId, OpenConnectionHandle>>,
     records: ClusterRecordCache,
@@ -97,8 +98,8 @@ impl ReplicationDriver {
         &*self.shared.host
     }
 
-    /// Passes an event to the pump. The resulting actions are executed after the other ready tasks
-    /// have run.
+    /// Passes an event to the replication state machine (pump). The resulting actions are executed
+    /// after the other ready tasks have run.
     pub(super) fn tell(&self, event: impl FnOnce(&mut ReplicationPump, Now)) {
         event(&mut self.pump.borrow_mut(), self.host().now());
         self.told.notify_one();
@@ -171,8 +172,8 @@ impl ReplicationDriver {
                 }
             }
             ReplicationIoAction::Write { link, bytes } => {
-                // If the connection has closed in the meantime, the pump has already been notified,
-                // so drop the bytes.
+                // If the connection has closed in the meantime, the replication state machine has
+                // already been notified, so drop the bytes.
                 if let Some(open) = self.links.borrow().get(&link) {
                     drop(open.output.send(bytes));
                 }

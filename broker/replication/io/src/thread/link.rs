@@ -15,19 +15,21 @@ use vela_limiter::{Kind, Owner};
 use vela_net::TcpDialer;
 use vela_replication::{ConnectCredentials, ReplicationConnId};
 
-/// Read buffer size in bytes for the local connection, which receives entries.
+/// Read buffer size in bytes for the connection to the local broker, which receives the entries to
+/// replicate.
 const LOCAL_READ: usize = 256 << 10;
 /// Read buffer size in bytes for a connection to a target cluster, which receives only receipts.
 const REMOTE_READ: usize = 32 << 10;
 /// The memory in bytes that the buffers of a TLS session can hold.
 const TLS_BYTES: u64 = 96 << 10;
 
-/// A connection that the replication pump has requested. Its `run_*` methods return when the
-/// connection has closed.
+/// A connection that the replication state machine (pump) has requested. Its `run_*` methods return
+/// when the connection has closed.
 pub(super) struct ReplicationConnection {
     pub(super) id: ReplicationConnId,
     pub(super) driver: Rc<ReplicationDriver>,
-    /// The bytes to write. The pump limits this queue and accounts for its memory.
+    /// The bytes to write. The replication state machine limits this queue and accounts for its
+    /// memory.
     pub(super) output: UnboundedReceiver<Bytes>,
 }
 
@@ -123,7 +125,8 @@ async fn read(
 ) -> io::Result<()> {
     let mut buffer = BytesMut::new();
     loop {
-        // The pump keeps no slice of the buffer, so `reserve` reuses the same allocation.
+        // The replication state machine keeps no slice of the buffer, so `reserve` reuses the same
+        // allocation.
         buffer.reserve(size);
         let count = reader.read_buf(&mut buffer).await?;
         if count == 0 {

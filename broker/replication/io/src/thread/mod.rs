@@ -1,5 +1,5 @@
-//! The thread `vela-replicate`, which performs the I/O for the replication pump. It is started by
-//! the first core that has entries to replicate.
+//! The thread `vela-replicate`, which performs the I/O for the geo-replication state machine
+//! (pump). It is started by the first core thread that has entries to replicate.
 
 mod cores;
 mod driver;
@@ -53,7 +53,8 @@ pub trait GeoReplicationHost: Send + Sync + 'static {
         responder: AdminResponder,
         request: Box<AdminRequest>,
     ) -> Result<(), (AdminResponder, Box<AdminRequest>)>;
-    /// Opens a non-blocking socket to a core, which serves it as the session for replicators.
+    /// Opens a non-blocking socket to a core thread of this broker. The core serves it as the
+    /// privileged connection on which replicators read their cursors.
     ///
     /// # Errors
     /// Fails if the broker is stopping or the system is out of resources.
@@ -69,7 +70,7 @@ pub trait GeoReplicationHost: Send + Sync + 'static {
 /// The handle to a broker's geo-replication, which starts its thread on demand.
 pub struct GeoReplicationService(Arc<ReplicationShared>);
 
-/// State shared by the thread, the cores and [`GeoReplicationService::stop`].
+/// State shared by the replication thread, the core threads and [`GeoReplicationService::stop`].
 struct ReplicationShared {
     host: Box<dyn GeoReplicationHost>,
     state: Mutex<ReplicationThreadState>,
@@ -80,8 +81,8 @@ struct ReplicationShared {
 #[derive(Default)]
 struct ReplicationThreadState {
     thread: Option<JoinHandle<()>>,
-    /// The work reported by each core's first response. The replication thread requests all later
-    /// work itself.
+    /// The replicators with a backlog that each core thread reported in its first response. The
+    /// replication thread requests all later work itself.
     first_wanted: Vec<PendingReplicator>,
     is_stopping: bool,
 }
@@ -131,7 +132,8 @@ impl ReplicationShared {
                 return;
             };
             if let Err(error) = shared.hand_over(wanted) {
-                // Request work again. The core offers the same work again after a few seconds.
+                // Ask the core thread for replication work again. It offers the same replicators
+                // again after a few seconds.
                 let will_retry = shared.await_work(core);
                 tracing::error!(
                     will_retry,

@@ -50,7 +50,7 @@ impl PolicyValuesByLevel {
         forced.or_else(|| self.values.iter().find(|it| !it.1.is_null()))
     }
 
-    /// Returns the level that determines the effective value.
+    /// Returns the level (topic, namespace or broker) that determines the policy's effective value.
     pub(super) fn source(&self) -> Option<PolicyLevel> {
         self.deciding().map(|it| it.0)
     }
