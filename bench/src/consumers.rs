@@ -45,7 +45,7 @@ struct VerifiedSubscription {
 /// Message counts, summed over all consumers of an executor.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize)]
 pub(crate) struct DeliveredMessageCounts {
-    /// Number of distinct messages of this run that were delivered.
+    /// Number of distinct messages of this benchmark run that were delivered.
     pub(crate) received: u64,
     /// Number of messages delivered to subscriptions that are not deliberately slow.
     /// `payload_bytes` is their total payload size.
@@ -56,7 +56,7 @@ pub(crate) struct DeliveredMessageCounts {
 /// Settings shared by all consumers of a run.
 #[derive(Debug, Clone)]
 pub(crate) struct LoadConsumerSettings {
-    /// If set, only messages that carry this run id are counted.
+    /// If set, only messages that carry this benchmark run's id are counted.
     pub(crate) run: Option<u32>,
     pub(crate) ordered: bool,
     pub(crate) queue: u64,
@@ -255,7 +255,8 @@ impl LoadConsumers {
     }
 
     /// Returns the number of messages missing between the first and the last received message of
-    /// each device. Without knowing what was published, these gaps are the only detectable losses.
+    /// each simulated device (message key). Without knowing what was published, these gaps are the
+    /// only detectable losses.
     pub(crate) fn missing_inside(&self) -> u64 {
         self.subscribed
             .iter()
@@ -369,7 +370,8 @@ impl LoadConsumers {
             }
         };
         if let Err(error) = entry.verify_checksum() {
-            // The payload header may still be intact and identify the device that sent the message.
+            // The payload header may still be intact and identify the simulated device (message
+            // key) that sent the message.
             let header = match ParsedBenchPayload::read(entry.payload) {
                 ParsedBenchPayload::Whole(header) | ParsedBenchPayload::Altered(header) => {
                     Some(header)
@@ -409,8 +411,8 @@ impl LoadConsumers {
         messages.max(1)
     }
 
-    /// Verifies that a message belongs to this run, is intact, and is the next in its device's
-    /// sequence.
+    /// Verifies that a message belongs to this benchmark run, is intact, and is the next in the
+    /// sequence of its simulated device (message key).
     fn message(
         &mut self,
         book: usize,

@@ -163,8 +163,8 @@ impl BenchRunSpec {
             } else {
                 0
             },
-            // With less than one message per tick, periodic polling would cost more than waiting
-            // for readiness.
+            // With less than one message per polling interval (`--tick-us`), periodic polling would
+            // cost more than waiting for readiness.
             patient: if per_tick > 0 { PATIENT } else { 1 },
             patience: ns(settings.patience),
             unsubscribe: self.unsubscribe,
@@ -252,7 +252,8 @@ pub(crate) fn run(
     }
     let run = BenchRunCoordinator {
         spec,
-        // Signals are handled only from here on, because there were no results to report earlier.
+        // Unix signals are handled only from here on, because there were no results to report
+        // earlier.
         signals: StopSignalFlags::new(spec.interruptible)?,
         control,
         executors,

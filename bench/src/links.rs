@@ -108,8 +108,9 @@ impl Wake for LoadConnectionWaker {
 pub(crate) struct ReadPassResult {
     /// Bytes read.
     pub(crate) read: usize,
-    /// Number of connections that are still polled (hot). If nonzero, the caller must schedule the
-    /// next pass, because no wakeup will arrive for them.
+    /// Number of connections that are still read in every event loop iteration (hot). If nonzero,
+    /// the caller must schedule the next pass over the connections, because no wakeup will arrive
+    /// for them.
     pub(crate) hot: usize,
 }
 

@@ -45,7 +45,8 @@ pub(crate) struct BenchPayloadHeader {
     pub(crate) run: u32,
     pub(crate) producer: u32,
     pub(crate) device: u32,
-    /// Sequence number of the message within its device, starting at 0.
+    /// Sequence number of the message among those of its simulated device (message key), starting
+    /// at 0.
     pub(crate) device_sequence: u64,
 }
 
@@ -128,7 +129,8 @@ pub(crate) struct PayloadFiller {
 }
 
 impl PayloadFiller {
-    /// Creates the body for payloads of `size` bytes. `size` must be at least [`HEADER_LEN`].
+    /// Creates the filler bytes for payloads of `size` bytes. `size` must be at least
+    /// [`HEADER_LEN`].
     pub(crate) fn new(size: usize) -> Self {
         let bytes = pattern(size.saturating_sub(HEADER_LEN));
         Self {
@@ -174,8 +176,8 @@ pub(crate) struct SendFrameTemplate {
     metadata_key: Option<usize>,
     checksum: usize,
     slots: Vec<MessagePatchOffsets>,
-    /// Offset of the last message's body, if the body is long enough to use its precomputed
-    /// checksum.
+    /// Offset in the frame of the filler bytes that follow the last message's payload header, if
+    /// they are long enough to use their precomputed checksum.
     tail: Option<usize>,
     body: Arc<PayloadFiller>,
     run: u32,
@@ -418,8 +420,8 @@ impl std::fmt::Debug for CrcShiftTable {
 }
 
 impl CrcShiftTable {
-    /// Builds the tables for `len` appended bytes. This takes tens of milliseconds, so all
-    /// producers share the tables of their [`PayloadFiller`].
+    /// Builds the CRC lookup tables for `len` appended bytes. This takes tens of milliseconds, so
+    /// all producers share the tables of their [`PayloadFiller`].
     fn new(len: usize) -> Self {
         let mut tables = [[0; 256]; 4];
         for (position, table) in tables.iter_mut().enumerate() {

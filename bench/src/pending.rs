@@ -34,7 +34,8 @@ pub(crate) struct OutstandingSend {
     pub(crate) time: u64,
     /// Index of the simulated device that sent the message.
     pub(crate) device: u32,
-    /// The device's sequence number of the first message in the send.
+    /// The sequence number of the send's first message among the messages of its simulated device
+    /// (message key).
     pub(crate) device_sequence: u64,
 }
 

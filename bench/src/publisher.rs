@@ -23,14 +23,15 @@ use crate::wire::RawFrame;
 /// Bytes of unwritten output above which a connection accepts no more sends, because the broker is
 /// applying backpressure.
 const MAX_BACKLOG: usize = 512 * 1024;
-/// Number of sends between two reads of the clock while the window is being filled.
+/// Number of sends between two reads of the clock, while sending as fast as the limit on
+/// outstanding sends allows.
 const SENDS_PER_LOOK: u32 = 32;
-/// Number of consecutive devices that may be skipped because their connections are full before
-/// sending pauses.
+/// Number of consecutive simulated devices (message keys) that may be skipped because their
+/// connections are full before sending pauses.
 const MAX_SKIPPED: usize = 256;
 
 struct LoadProducer {
-    /// Index of the connection.
+    /// Index of the producer's connection among the connections of its executor thread.
     link: usize,
     template: SendFrameTemplate,
     pending: OutstandingSendQueue,
@@ -54,7 +55,7 @@ pub(crate) enum LoadPacingMode {
     Stopped,
     /// Send as fast as the window of outstanding sends allows.
     Window,
-    /// Send this many more messages, as fast as the window allows.
+    /// Send this many more messages, as fast as the limit on outstanding sends allows.
     Backlog(u64),
     /// Send messages at the fixed rate of the schedule.
     Rate(FixedRateSchedule),
@@ -65,7 +66,7 @@ pub(crate) struct LoadPublisher {
     producers: Vec<LoadProducer>,
     devices: Vec<SimulatedDevice>,
     topics: Arc<[String]>,
-    /// Index of the device that sends next.
+    /// Index of the simulated device (message key) that sends next.
     turn: usize,
     window: usize,
     batch: u64,
@@ -135,8 +136,8 @@ impl LoadPublisher {
         })
     }
 
-    /// Sends as much as the rate, the window and the sockets allow, and returns the number of
-    /// SENDs.
+    /// Sends as much as the rate, the limit on outstanding sends and the sockets allow, and returns
+    /// the number of SENDs.
     ///
     /// # Errors
     /// If a producer has used up its sequence ids, or a connection is closed.
@@ -261,8 +262,8 @@ impl LoadPublisher {
         Ok(())
     }
 
-    /// Returns the time of the next scheduled send, if the rate is fixed and the window is not
-    /// full.
+    /// Returns the time of the next scheduled send, if the rate is fixed and the limit on
+    /// outstanding sends is not reached.
     pub(crate) fn next_due(&self) -> Option<u64> {
         match &self.pace {
             LoadPacingMode::Rate(schedule) if self.outstanding < self.window => {
@@ -297,7 +298,8 @@ impl LoadPublisher {
         self.pace = LoadPacingMode::Stopped;
     }
 
-    /// Returns each device's id, its number of messages with a receipt, and its topic.
+    /// Returns the id of each simulated device (message key), its number of messages with a
+    /// receipt, and its topic.
     pub(crate) fn settled_devices(&self) -> impl Iterator<Item = (u32, u64, u32)> + Clone {
         self.devices.iter().map(|device| {
             let topic = self

@@ -288,7 +288,8 @@ fn series(outcome: &BenchRunOutcome) -> Vec<PerSecondResult> {
         .samples
         .iter()
         .map(|sample| {
-            // A sample is timed at the end of its second, whereas intervals are keyed by the start.
+            // A per-second sample is timed at the end of its second, whereas the per-second latency
+            // histograms (`intervals`) are keyed by the start.
             let interval = outcome
                 .intervals
                 .get(&((sample.t.round() as u64).saturating_sub(1)));

@@ -93,7 +93,7 @@ settings! {
     devices: u32 = 10_000, "N";
     /// Payload size of a message in bytes
     size: u32 = 128, "BYTES" by bytes::<u32>;
-    /// Total messages per second; 0 sends as fast as the window allows
+    /// Total messages per second; 0 sends as fast as the limit on outstanding SENDs (window) allows
     rate: u64 = 20_000, "N";
     /// With rate 0: end the run early once this many messages are published; 0 means no limit
     messages: u64 = 0, "N";
@@ -239,7 +239,8 @@ impl Settings {
         Ok(())
     }
 
-    /// Returns whether each subscription is expected to receive a device's messages in order.
+    /// Returns whether each subscription is expected to receive the messages of a simulated device
+    /// (message key) in order.
     pub(crate) fn ordered(&self) -> bool {
         match self.subscription_type {
             SubscriptionType::Exclusive => true,

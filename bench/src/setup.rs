@@ -22,7 +22,8 @@ use crate::scenario::{Settings, SubscriptionType};
 
 /// Initial size of a socket read in bytes.
 const READ_SIZE: usize = 16 * 1024;
-/// Read size in bytes for a stalled connection, which receives only two responses.
+/// Read size in bytes for a connection that deliberately stalls in the middle of a frame, and
+/// receives only two responses.
 const STALLED_INPUT: usize = 256;
 
 /// The broker URL, run id and subscription options of a run.
@@ -89,11 +90,13 @@ pub(crate) struct PreparedWorkload {
     pub(crate) consumers: usize,
     pub(crate) topics: Arc<[String]>,
     pub(crate) subscriptions: Arc<[String]>,
-    /// The stalled connections, kept open until the end of the run.
+    /// The connections that deliberately stall in the middle of a frame, kept open until the end of
+    /// the benchmark run.
     _stalled: Vec<TcpStream>,
 }
 
-/// Returns the (client, topic) indexes of each device, or of each producer if messages have no key.
+/// Returns the (client, topic) indexes of each simulated device (message key), or of each producer
+/// if messages have no key.
 fn devices(settings: &Settings) -> Vec<(u32, u32)> {
     let (clients, topics) = (settings.clients.max(1), settings.topics.max(1));
     match (settings.clients, settings.devices) {
@@ -101,7 +104,8 @@ fn devices(settings: &Settings) -> Vec<(u32, u32)> {
         (_, 0) => (0..clients.max(topics))
             .map(|i| (i % clients, i % topics))
             .collect(),
-        // Consecutive devices are assigned to different clients and topics.
+        // Consecutive simulated devices (message keys) are assigned to different clients and
+        // topics.
         (_, devices) => (0..devices)
             .map(|d| ((d / topics + d % topics) % clients, d % topics))
             .collect(),
@@ -128,8 +132,8 @@ impl WorkloadBuilder<'_> {
         topic as usize % self.parts.len().max(1)
     }
 
-    /// Finds or opens the owner's connection to `address`. Returns the executor's assignment and
-    /// the connection's index in it.
+    /// Finds or opens the connection of a simulated client or application (`owner`) to `address`.
+    /// Returns the executor's assignment and the connection's index in it.
     fn connection(
         &mut self,
         topic: u32,

@@ -1,5 +1,5 @@
-//! Verifies deliveries: each subscription must receive every device's messages exactly once and in
-//! order.
+//! Verifies deliveries: each subscription must receive the messages of every simulated device
+//! (message key) exactly once and in order.
 //!
 //! Delivery is at least once, so a duplicate with a redelivery count above 0 is counted separately
 //! from an unmarked duplicate.
@@ -14,8 +14,8 @@ use crate::report::ReportTable;
 /// Maximum number of violations that are reported with topic, device and sequence number. All
 /// violations are counted.
 pub(crate) const NAMED: usize = 20;
-/// Maximum number of missing sequence ranges tracked per device. Beyond it, the oldest range is
-/// dropped and counts as lost even if it arrives later.
+/// Maximum number of missing sequence ranges tracked per simulated device (message key). Beyond it,
+/// the oldest range is dropped and counts as lost even if it arrives later.
 const MAX_GAPS: usize = 4096;
 
 /// The kinds of violation that verification detects.
@@ -221,14 +221,15 @@ impl DeliveryViolation {
 /// Identifies a simulated device as (run id, device number).
 pub(crate) type DeviceKey = (u32, u32);
 
-/// The classification of a delivery relative to the earlier deliveries of its device.
+/// The classification of a delivery relative to the earlier deliveries from the same simulated
+/// device (message key).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum DeliveryOrderStatus {
-    /// The message has the device's next expected sequence number.
+    /// The message has the next expected sequence number of its simulated device (message key).
     Next,
     /// A new message that skips ahead. The value is the first missing sequence number.
     Ahead(u64),
-    /// A new message that arrives after a later message of its device.
+    /// A new message that arrives after a later message of the same simulated device (message key).
     Late(u64),
     /// A duplicate of a message that was already delivered.
     Again(u64),
@@ -243,17 +244,19 @@ struct DeviceSequenceState {
     gaps: Vec<(u64, u64)>,
 }
 
-/// Tracks the sequence numbers that one subscription has received from each device.
+/// Tracks the sequence numbers that one subscription has received from each simulated device
+/// (message key).
 #[derive(Debug, Default)]
 pub(crate) struct DeliverySequenceTracker {
     devices: FxHashMap<DeviceKey, DeviceSequenceState>,
-    /// Whether a device's sequence starts at its first received message instead of at 0.
+    /// Whether the sequence of a simulated device (message key) starts at its first received
+    /// message instead of at 0.
     begins_anywhere: bool,
 }
 
 impl DeliverySequenceTracker {
-    /// Creates a tracker that expects each device to start at sequence 0, or at any sequence if
-    /// `begins_anywhere` is set.
+    /// Creates a tracker that expects each simulated device (message key) to start at sequence 0,
+    /// or at any sequence if `begins_anywhere` is set.
     pub(crate) fn new(begins_anywhere: bool) -> Self {
         Self {
             devices: FxHashMap::default(),
@@ -305,8 +308,8 @@ impl DeliverySequenceTracker {
         DeliveryOrderStatus::Late(expected)
     }
 
-    /// Returns whether `sequence` is the device's next expected number. This decides whether the
-    /// header of a corrupt message is plausible.
+    /// Returns whether `sequence` is the next expected number of the simulated device `key`. This
+    /// decides whether the header of a corrupt message is plausible.
     pub(crate) fn is_next(&self, key: DeviceKey, sequence: u64) -> bool {
         match self.devices.get(&key) {
             Some(device) => device.next == sequence,
@@ -315,7 +318,7 @@ impl DeliverySequenceTracker {
     }
 
     /// Returns the number of messages missing between the first and the last received message of
-    /// each device.
+    /// each simulated device (message key).
     pub(crate) fn missing_inside(&self) -> u64 {
         self.devices
             .values()
@@ -323,8 +326,8 @@ impl DeliverySequenceTracker {
             .sum()
     }
 
-    /// Returns how many of a device's first `sent` messages are missing, and the first missing
-    /// sequence number.
+    /// Returns how many of the first `sent` messages of the simulated device `key` are missing, and
+    /// the first missing sequence number.
     pub(crate) fn missing(&self, key: DeviceKey, sent: u64) -> (u64, Option<u64>) {
         let Some(device) = self.devices.get(&key) else {
             return (sent, (sent > 0).then_some(0));

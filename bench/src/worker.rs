@@ -30,7 +30,8 @@ const NEVER: Duration = Duration::from_secs(30 * 24 * 3600);
 const IO_MEMORY: usize = 64 * 1024;
 /// Number of entries in each io_uring. Excess polls wait in glommio's own queue.
 const RING_DEPTH: usize = 1024;
-/// Maximum wait for events in nanoseconds, which bounds how late the end of a phase is noticed.
+/// Maximum wait for events in nanoseconds, which bounds how late the end of a benchmark phase is
+/// noticed.
 const MAX_WAIT: u64 = 10_000_000;
 /// An event loop iteration that reads this many bytes is followed by the next without waiting.
 const BUSY: usize = 64 * 1024;
@@ -135,8 +136,8 @@ pub(crate) struct ExecutorResults {
     pub(crate) verification: VerificationResults,
 }
 
-/// Holds an executor's assignment until its task takes it. If the executor parks before running its
-/// task, the assignment remains available for a replacement.
+/// Holds an executor's connections and workload until its task takes them. If the executor parks
+/// before running its task, they remain available for a replacement executor.
 pub(crate) type AssignmentHandoff = Arc<Mutex<Option<ExecutorAssignment>>>;
 
 /// The shared state and channels between an executor and the coordinating thread.

@@ -153,7 +153,8 @@ pub fn as_client_task<F: Future>(future: F) -> AsClientTask<F> {
     AsClientTask(Box::pin(future))
 }
 
-/// See [`as_client_task`].
+/// A future that is polled as one of the client's internal tasks, where sends never wait for
+/// memory. Returned by [`as_client_task`].
 #[derive(Debug)]
 #[must_use = "futures do nothing unless polled"]
 pub struct AsClientTask<F>(Pin<Box<F>>);

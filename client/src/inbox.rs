@@ -90,8 +90,8 @@ impl ConsumerInbox {
                 }
                 state.ready.pop_front()?
             };
-            // Clear the flag before taking, so that a message arriving from now on lists the part
-            // again.
+            // Clear the `listed` flag before taking a message, so that a message arriving from now
+            // on lists this per-partition consumer again.
             part.listed.store(false, Ordering::Release);
             if let Some(message) = part.take() {
                 self.ready(&part);

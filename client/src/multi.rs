@@ -183,8 +183,8 @@ impl PartitionConsumerSet {
         segments: &[&ScalableTopicSegment],
         later: bool,
     ) -> Result<Vec<Arc<PartitionConsumer>>> {
-        // Open them under the lock, so that a concurrent acknowledgment, pause or close sees every
-        // open part.
+        // Open the segment consumers under the lock, so that a concurrent acknowledgment, pause or
+        // close sees every open internal consumer.
         let mut parts = self.parts.write().unwrap_or_else(PoisonError::into_inner);
         if self.closed.load(Ordering::Acquire) {
             return Ok(Vec::new());
@@ -206,8 +206,8 @@ impl PartitionConsumerSet {
             opened.push(part);
         }
         drop(parts);
-        // Wake the receivers: with a receiver queue size of 0, a new part requests a message only
-        // when it is polled.
+        // Wake the receivers: with a receiver queue size of 0, a new segment consumer requests a
+        // message only when it is polled.
         self.inbox.wake_all();
         Ok(opened)
     }

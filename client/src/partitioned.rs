@@ -105,8 +105,8 @@ impl PartitionedProducer {
         self.inner.partition(partition)
     }
 
-    /// Sends a message that has already been admitted. On error the ticket is dropped, which
-    /// releases its reservation exactly once.
+    /// Sends a message whose memory has already been reserved. On error `ticket`, which holds the
+    /// reservation, is dropped, so the memory is released exactly once.
     pub(crate) fn send(&self, message: OutgoingMessage, ticket: SendTicket) -> Result<()> {
         let inner = &self.inner;
         let shared = inner.client.shared();

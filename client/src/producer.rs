@@ -474,7 +474,7 @@ impl<T: 'static> Producer<T> {
         }
     }
 
-    /// Returns a [`PartitionConsumerSink`](futures_sink::PartitionConsumerSink) of messages that allows up to `room` pending sends.
+    /// Returns a [`Sink`](futures_sink::Sink) of messages that allows up to `room` pending sends.
     /// Flushing it waits for all receipts.
     #[must_use]
     pub fn sink(&self, room: usize) -> ProducerSink<T> {

@@ -1,4 +1,5 @@
-//! The ticket that accompanies a send through the state machine, and the future for its receipt.
+//! The state that accompanies a send through the client's state machine (its ticket), and the
+//! future for its receipt.
 
 use std::fmt;
 use std::future::Future;
@@ -57,7 +58,8 @@ pub(crate) struct SendTicket {
 }
 
 impl SendTicket {
-    /// Creates the ticket of an admitted send, whose result is reported through `done`.
+    /// Creates the state attached to a send whose memory has been reserved. The send's result is
+    /// reported through `done`.
     pub(crate) fn new(
         admitted: AdmittedSendResources,
         done: SendResultReceiver,

@@ -1,4 +1,4 @@
-//! A producer as a [`PartitionConsumerSink`].
+//! A producer as a [`Sink`].
 
 use std::collections::VecDeque;
 use std::fmt;

@@ -8,7 +8,7 @@ use vela_proto::{BaseCommand, CommandAck, CommandCloseConsumer, CommandFlow, Com
 
 #[derive(Debug)]
 pub(super) struct LoadConsumer {
-    /// Index of the connection.
+    /// Index of the consumer's connection among the connections of its executor thread.
     pub(super) link: usize,
     /// Index of the subscription's verification state.
     pub(super) book: usize,
@@ -18,7 +18,7 @@ pub(super) struct LoadConsumer {
     pub(super) slow: u64,
     /// Total number of permits granted so far.
     pub(super) given: u64,
-    /// The ACK command that collects message ids. It is reused for every group.
+    /// The ACK command that collects message ids. It is reused for every group of acknowledgments.
     pub(super) ack: BaseCommand,
     pub(super) acked_at: u64,
     pub(super) closing: bool,

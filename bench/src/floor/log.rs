@@ -15,7 +15,7 @@ use crate::error::{BenchErrorContext as _, Result};
 const FILE: u64 = 256 << 20;
 /// Alignment of the buffer address, file offset and length of a direct write.
 const ALIGN: usize = 4096;
-/// A block is sealed once it has this many bytes.
+/// A block (the entries of one log write) accepts no more entries once it has this many bytes.
 const BLOCK: usize = 256 << 10;
 /// Size of an entry's header in the log: length, checksum, connection and kind.
 const HEAD: usize = 16;
@@ -30,7 +30,7 @@ pub(super) struct BaselineReceipt {
     pub(super) messages: u32,
 }
 
-/// Entries that are written together.
+/// Entries that are written to the baseline server's log in one write.
 #[derive(Debug, Default)]
 pub(super) struct BaselineLogBlock {
     /// Zero-initialized buffer, over-allocated so that the data can start at a multiple of

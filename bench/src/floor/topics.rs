@@ -169,8 +169,8 @@ impl BaselineTopics {
             );
         }
         for subscription in &mut topic.subscriptions {
-            // Choose the consumer by producer. A device publishes through one producer, so its
-            // messages stay in order.
+            // Choose the consumer by producer. A simulated device (message key) publishes through
+            // one producer, so its messages stay in order.
             let count = subscription.consumers.len().max(1);
             let turn = (record.connection + record.producer_id as usize) % count;
             let Some(consumer) = subscription.consumers.get_mut(turn) else {

@@ -1,5 +1,5 @@
-//! The event loop of the baseline server, which batches receives and sends and sleeps between
-//! ticks.
+//! The event loop of the baseline server, which batches receives and sends and sleeps between polls
+//! of its connections (ticks).
 
 use std::net::{TcpListener, TcpStream};
 use std::rc::Rc;
@@ -17,10 +17,11 @@ use crate::wire::FrameInputBuffer;
 
 /// Initial size of a socket read in bytes.
 const READ_SIZE: usize = 16 * 1024;
-/// Number of consecutive ticks without data after which a connection is no longer polled, and the
-/// kernel signals its next data instead.
+/// Number of consecutive polling intervals (ticks) without data after which a connection is no
+/// longer polled, and the kernel signals its next data instead.
 const QUIET: u32 = 8;
-/// Bytes per tick at which the loop stops waiting for ticks and wakes on every event.
+/// Bytes read per polling interval (tick) at which the event loop stops polling periodically and
+/// wakes on every event.
 const BUSY: usize = 64 * 1024;
 /// Maximum time that the event loop sleeps.
 const LONG: Duration = Duration::from_secs(3600);
@@ -42,12 +43,12 @@ pub(super) struct BaselineEventLoop {
     links: Vec<Option<BaselineConnection>>,
     /// Connections without an in-flight receive request, with their input buffers.
     resting: Vec<(usize, FrameInputBuffer)>,
-    /// The polling interval; zero disables ticks.
+    /// The interval at which connections are polled; zero means that every event wakes the loop.
     tick: Duration,
-    /// Number of queued sends, which complete immediately. The next [`BaselineUring::enter`] waits for one
-    /// completion beyond them.
+    /// Number of queued socket send requests, which complete immediately. The next
+    /// [`BaselineUring::enter`] waits for one completion beyond them.
     sends: usize,
-    /// Bytes read since the last tick.
+    /// Bytes read in the current polling interval (tick).
     read: usize,
 }
 
@@ -80,7 +81,8 @@ impl BaselineEventLoop {
     /// # Errors
     /// If a connection sends an unsupported command, or the log cannot be written.
     pub(super) fn serve(&mut self) -> Result<()> {
-        // `empty` counts consecutive ticks without data. The loop starts in the idle state.
+        // `empty` counts consecutive polling intervals (ticks) without data. The loop starts in the
+        // idle state.
         let (mut empty, mut busy, mut next_tick) = (QUIET, false, 0_u64);
         let tick = self.tick.as_nanos() as u64;
         loop {
@@ -129,8 +131,8 @@ impl BaselineEventLoop {
             .context(|| "the io_uring has failed".into())
     }
 
-    /// Queues a receive request for each connection that has none and whose number of empty ticks
-    /// satisfies `which`.
+    /// Queues a receive request for each connection that has none and whose number of consecutive
+    /// polls without data satisfies `which`.
     fn receive(&mut self, which: impl Fn(u32) -> bool, wait: bool) -> Result<()> {
         if self.log.as_ref().is_some_and(BaselineLog::is_crowded) {
             return Ok(());
@@ -272,7 +274,8 @@ impl BaselineEventLoop {
         for id in dirty.drain(..) {
             self.send_to(id)?;
         }
-        // No connection became dirty in the meantime, so put the vector back to keep its capacity.
+        // No connection got new output in the meantime, so put the vector back to keep its
+        // capacity.
         self.topics.outputs.dirty = dirty;
         Ok(())
     }

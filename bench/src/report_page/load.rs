@@ -226,8 +226,8 @@ struct SaturatedRunSummary {
 }
 
 impl ComparisonCell {
-    /// Returns which sides were saturated, with the number of affected runs unless all were. Empty
-    /// if neither side was saturated.
+    /// Returns which sides of the benchmark, such as the broker, were saturated, with the number of
+    /// affected runs unless all were. Empty if neither side was saturated.
     fn saturation(&self) -> String {
         let sides = self.saturated.sides.join(" and ");
         if self.saturated.runs == 0 || self.saturated.runs == self.valid {

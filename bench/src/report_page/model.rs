@@ -22,7 +22,7 @@ pub(crate) struct ReportedRun {
     pub(crate) variant: String,
     /// The offered rate in messages per second. `None` means as fast as the send window allows.
     pub(crate) rate: Option<f64>,
-    /// Values by name; see [`FIGURES`].
+    /// The run's summary figures, such as throughput, by their keys in [`FIGURES`].
     pub(crate) figures: Vec<(&'static str, f64)>,
     /// The publish latency curve as ascending (percentile from 0 to 100, milliseconds) points.
     pub(crate) publish: Vec<(f64, f64)>,
@@ -98,7 +98,8 @@ impl MedianAndRange {
 }
 
 impl HtmlReportData {
-    /// Returns the names of the compared variants, in the order of their first run.
+    /// Returns the names of the compared variants (brokers or configurations), in the order of
+    /// their first run.
     pub(crate) fn variants(&self) -> Vec<&str> {
         let mut names: Vec<&str> = Vec::new();
         for run in &self.runs {

@@ -6,7 +6,8 @@ use super::model::{
 };
 use super::svg::{AxisScale, PlotBand, PlotLine, SvgPlot, number};
 
-/// Number of line styles (colour and dash pattern) in the style sheet. Further variants reuse them.
+/// Number of line styles (colour and dash pattern) in the style sheet. If more brokers or
+/// configurations are compared, the styles are reused.
 const STYLES: usize = 6;
 /// The percentiles that are marked in plots and listed in tables.
 const MARKED: [f64; 5] = [50.0, 90.0, 99.0, 99.9, 99.99];
@@ -118,7 +119,8 @@ fn at(rate: Option<f64>) -> String {
     })
 }
 
-/// Renders the results table for one rate, with a row per figure and a column per variant.
+/// Renders the results table for one offered rate, with a row per figure and a column per compared
+/// broker or configuration (variant).
 fn figures(report: &HtmlReportData, rate: Option<f64>) -> String {
     let variants: Vec<_> = report
         .variants()
@@ -373,8 +375,8 @@ fn latency_plot(
     )
 }
 
-/// Renders a grid of time-series plots with a row per quantity and a column per variant. The plots
-/// of a row share their scales.
+/// Renders a grid of time-series plots with a row per quantity and a column per compared broker or
+/// configuration (variant). The plots of a row share their scales.
 fn over_time(report: &HtmlReportData, rate: Option<f64>, section: usize) -> String {
     let of_rate = || report.runs.iter().filter(move |run| run.rate == rate);
     let end = of_rate()

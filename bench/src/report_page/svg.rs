@@ -157,7 +157,8 @@ pub(crate) fn number(value: f64) -> String {
 #[derive(Debug, Clone)]
 pub(crate) struct PlotLine {
     pub(crate) style: usize,
-    /// Whether the line is drawn faintly, because it is one of several runs of the same variant.
+    /// Whether the line is drawn faintly, because it is one of several benchmark runs of the same
+    /// broker or configuration.
     pub(crate) light: bool,
     /// Marked points as (x, y, text that shows the value).
     pub(crate) marks: Vec<(f64, f64, String)>,

@@ -91,7 +91,7 @@ impl ScheduledRunConsumer {
             };
             let entry = Entry::parse(frame.rest).ok();
             let sound = entry.filter(|entry| entry.verify_checksum().is_ok());
-            // A corrupt entry yields an empty payload, which the tally counts as corrupt.
+            // A corrupt entry yields an empty payload, which the verification counts as corrupt.
             let payload = sound.map(|entry| entry.payload).unwrap_or_default();
             tally.record(payload, *read_ms.get_or_insert_with(unix_ms));
             self.unacknowledged.push(MessageIdData {

@@ -1,4 +1,4 @@
-//! Publishes all messages of a timetable, each in its own entry.
+//! Publishes all messages of the `scheduled` (delayed delivery) benchmark, each in its own entry.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;

@@ -1,4 +1,5 @@
-//! Verifies deliveries against the timetable.
+//! Verifies the deliveries of the `scheduled` benchmark against each message's expected delivery
+//! time and payload.
 
 use serde::Serialize;
 

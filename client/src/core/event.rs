@@ -8,8 +8,8 @@ use super::{CallKey, ConnKey, ConsumerKey, ProducerKey, WatchKey};
 use crate::error::{Error, Result};
 use crate::id::MessageId;
 
-/// A notification or an IO request from the state machine. `S` is the value attached to each send,
-/// see [`Ticket`](super::Ticket).
+/// A notification or an IO request from the client's state machine. `S` is the caller's value
+/// attached to each send, see [`Ticket`](super::Ticket).
 #[derive(Debug)]
 #[non_exhaustive]
 pub enum Event<S> {
@@ -123,12 +123,13 @@ pub struct SendsDone<S> {
     pub producer: ProducerKey,
     /// The position of the stored entry, or the error.
     pub result: Result<Receipt>,
-    /// The tickets attached to the sends, in send order.
+    /// The caller's values ([`Ticket`](super::Ticket)s) attached to the sends, in send order.
     pub sends: Vec<S>,
 }
 
 impl<S> SendsDone<S> {
-    /// Returns each send's ticket with its own message id or error.
+    /// Returns the caller's value ([`Ticket`](super::Ticket)) attached to each send, with that
+    /// send's message id or error.
     pub fn each(self) -> impl Iterator<Item = (S, Result<MessageId>)> {
         let Self { result, sends, .. } = self;
         (0..).zip(sends).map(move |(index, send)| {

@@ -6,7 +6,8 @@ use super::{CallKey, ConnKey, ConsumerKey, Nanos, ProducerKey, WatchKey};
 use crate::error::Error;
 use vela_proto::ServerError;
 
-/// A producer, consumer, watcher, request or layout session that needs a connection.
+/// A producer, consumer, topic list watcher, one-off request, or watcher of a scalable topic's
+/// segment layout, which needs a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub(crate) enum ConnectionUser {
     Producer(ProducerKey),
@@ -50,9 +51,11 @@ pub(crate) enum BrokerAttachStage {
 pub(crate) struct BrokerAttachState {
     pub(crate) place: BrokerAttachStage,
     pub(crate) backoff: Backoff,
-    /// Whether opening has succeeded before. If so, reconnection is retried without a time limit.
+    /// Whether the producer, consumer or watcher has been opened at a broker before. If so,
+    /// reconnection is retried without a time limit.
     pub(crate) established: bool,
-    /// The deadline for the first successful opening.
+    /// The deadline for opening the producer, consumer, watcher or request at a broker for the
+    /// first time.
     pub(crate) give_up_at: Nanos,
     /// The error of the last failed attempt.
     pub(crate) last_error: Option<Error>,
@@ -63,7 +66,7 @@ pub(crate) struct BrokerAttachState {
     pub(crate) moved_at: Option<Nanos>,
     /// The service URL of the cluster to which the topic has migrated, used for later lookups.
     pub(crate) service: Option<String>,
-    /// The deadline of the earliest timer set for this state.
+    /// The deadline of the earliest timer set for this producer, consumer, watcher or request.
     pub(crate) armed: Nanos,
 }
 
@@ -101,8 +104,8 @@ impl BrokerAttachState {
         }
     }
 
-    /// Returns whether the first opening is in progress, and so is subject to the operation
-    /// timeout.
+    /// Returns whether the first attempt to open at a broker is in progress, which is subject to
+    /// the operation timeout.
     fn is_limited(&self) -> bool {
         !self.established
             && !matches!(

@@ -50,11 +50,12 @@ enum ClientTimerTarget {
     Scalable(ProducerKey),
 }
 
-/// The heap of pending timers. Each owner remembers its earliest deadline, and stale timers are
-/// ignored when they fire.
+/// The heap of pending timers. Each connection, producer or other timer target remembers its
+/// earliest deadline, and stale timers are ignored when they fire.
 type ClientTimerHeap = BinaryHeap<Reverse<(Nanos, ClientTimerTarget)>>;
 
-/// The state machine of the whole client, without IO. `S` is the ticket attached to each send.
+/// The state machine of the whole client, without IO. `S` is the caller's value ([`Ticket`]) that
+/// is attached to each send and returned when the send completes.
 pub struct Machine<S> {
     config: MachineConfig,
     rng: Rng,
@@ -459,7 +460,8 @@ impl<S: Ticket> Machine<S> {
     }
 }
 
-/// Sets a timer for `due`, unless the owner already has an earlier timer (`armed`).
+/// Sets a timer for `due`, unless the timer's target, such as a connection or producer, already has
+/// an earlier timer (`armed`).
 fn arm(
     timers: &mut ClientTimerHeap,
     armed: &mut Nanos,

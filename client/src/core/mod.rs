@@ -66,7 +66,7 @@ pub struct WatchKey(pub u64);
 /// The state machine never drops a ticket. It returns each in exactly one [`Event::Sends`].
 pub trait Ticket {
     /// Returns whether the caller no longer waits for this send. If the send has not been written
-    /// yet, it is then skipped and its ticket is returned.
+    /// yet, it is then skipped and this value is returned to the caller.
     fn abandoned(&self) -> bool {
         false
     }

@@ -12,19 +12,21 @@ use crate::{
     Result, TopicName,
 };
 
-/// How long to wait for a message that may not exist. The protocol does not reveal whether the last
-/// entry was acknowledged out of order. In that case a pass ends after two such waits, each
-/// followed by a check with the broker.
+/// How long to wait for a dead letter that may not exist. The protocol does not reveal whether the
+/// last entry was acknowledged out of order. In that case, reading the backlog ends after two such
+/// waits, each followed by a check with the broker.
 const SILENCE: Duration = Duration::from_secs(2);
-/// How long to wait for a dead letter that is known to exist. After two such waits, the pass fails.
+/// How long to wait for a dead letter that is known to exist. After two such waits, reading the
+/// backlog fails.
 const PATIENCE: Duration = Duration::from_secs(30);
 
 pub(super) struct DeadLetterBacklogReader {
     consumer: Consumer<Bytes>,
     partition: i32,
-    /// The last message of the pass. Without a batch index, it refers to the whole entry.
+    /// The last dead letter to read. Without a batch index, it refers to the whole entry.
     end: MessageId,
-    /// Whether an earlier pass has seen the message `end`, so that it is known to exist.
+    /// Whether an earlier read of the backlog (for the replay plan) has seen the message `end`, so
+    /// that it is known to exist.
     is_end_certain: bool,
     taken: MessageId,
     has_ended: bool,
@@ -80,7 +82,8 @@ impl DeadLetterBacklogReader {
         self.end
     }
 
-    /// Makes the pass end at a dead letter that an earlier pass has seen.
+    /// Makes reading end at a dead letter that an earlier read of the backlog (for the replay plan)
+    /// has seen.
     pub(super) fn expect_through(&mut self, last: MessageId) {
         (self.end, self.is_end_certain) = (last, true);
     }

@@ -44,7 +44,8 @@ impl Replay {
         }
     }
 
-    /// Replays up to one window of dead letters. Returns `false` when the plan is complete.
+    /// Replays the next group of dead letters, at most [`Selection::window`] many. Returns `false`
+    /// when the plan is complete.
     ///
     /// # Errors
     /// If messages cannot be read, published or acknowledged. Messages without a receipt stay in
@@ -79,7 +80,8 @@ impl Replay {
         Ok(true)
     }
 
-    /// Publishes up to one window of dead letters. Returns `false` at the end of the partition.
+    /// Publishes the next group of dead letters, at most [`Selection::window`] many. Returns
+    /// `false` at the end of the partition.
     async fn send(
         &mut self,
         backlog: &mut DeadLetterBacklogReader,

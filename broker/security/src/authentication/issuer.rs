@@ -27,8 +27,7 @@ pub(super) struct OpenIdIssuer {
     key_set_url: Option<String>,
     agent: ureq::Agent,
     /// The age at which the cached keys are refreshed. `miss_refresh_after` is the age from which
-    /// an unknown key id triggers a refresh, and the third duration is the age at which the keys
-    /// expire.
+    /// an unknown key id triggers a refresh, and `expire_after` the age at which the keys expire.
     refresh_after: Duration,
     miss_refresh_after: Duration,
     expire_after: Duration,

@@ -67,8 +67,8 @@ impl CopyProgressJournal {
                 whole += line.len() as u64;
                 line.clear();
             }
-            // Drop a last line that a crash left incomplete. Its entries are still listed as
-            // pending.
+            // Drop a last line of the progress file that a crash left incomplete. Its entries are
+            // still listed in the `.pending` file.
             file.set_len(whole)?;
             if whole == 0 {
                 (&file).write_all(header.as_bytes())?;
@@ -84,7 +84,8 @@ impl CopyProgressJournal {
         })
     }
 
-    /// Returns the entries after the last confirmed entry that may have been sent.
+    /// Returns the entries that may have been sent to the target topic, but that the target has not
+    /// confirmed.
     pub(super) fn pending(&self) -> Result<Vec<UnconfirmedCopiedEntry>> {
         let path = self.path.with_extension("pending");
         let mut pending: Vec<UnconfirmedCopiedEntry> = on_disk(&path, || match fs::read(&path) {

@@ -75,8 +75,8 @@ fn limits(name: &str, value: &Value) -> [u64; 2] {
             [unless_zero(value.as_u64().unwrap_or(0)), UNLIMITED]
         }
         "inactiveTopicPolicies" if value.get("deleteWhileInactive") == Some(&Value::Bool(true)) => {
-            // The other delete mode also deletes topics that have subscriptions, so it counts as
-            // stricter.
+            // Any delete mode other than `delete_when_no_subscriptions` also deletes topics that
+            // have subscriptions, so it counts as stricter.
             let spares_subscriptions = value
                 .get("inactiveTopicDeleteMode")
                 .is_some_and(|it| it == "delete_when_no_subscriptions");

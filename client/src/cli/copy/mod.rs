@@ -64,7 +64,8 @@ struct TopicCopyJob {
     is_quiet: bool,
     /// Whether the target's policies exclude or discard some of the messages.
     has_omissions: AtomicBool,
-    /// The policies that a dry run would have set so far, by `OWNER/NAME`.
+    /// The policies that a dry run would have set so far, keyed by the admin API path of their
+    /// namespace or topic and the policy name.
     planned: Mutex<BTreeMap<String, Value>>,
     progress: Mutex<CliProgressReporter>,
 }

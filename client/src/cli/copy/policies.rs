@@ -52,7 +52,8 @@ struct PolicyCopyScope<'a> {
     from: String,
     to: String,
     is_topic: bool,
-    /// The target names of the copied topics to which these policies apply.
+    /// The names, in the target cluster, of the copied topics to which this namespace's or topic's
+    /// policies apply.
     topics: Vec<TopicName>,
     is_before_messages: bool,
     /// Whether the target topic already had messages before this run.

@@ -193,7 +193,7 @@ impl TargetBacklogQuotas {
     }
 
     /// Returns how many bytes may be sent before they are acknowledged. This amount fits into the
-    /// reserved tenth of the quota.
+    /// tenth of the backlog quota that the copy leaves free.
     pub(super) fn window_bytes(&self) -> u64 {
         self.size.map_or(u64::MAX, |limit| limit / 20)
     }
@@ -233,8 +233,8 @@ impl TargetBacklogQuotas {
         };
         let everything = source.internal.bytes_after(copied).saturating_mul(2);
         let room = self.room(job, pair, (target, start), everything).await?;
-        // If twice their size fits, the entries fit even with the metadata that the target adds,
-        // and need not be measured.
+        // If twice their size fits into the backlog quota, the source's entries fit even with the
+        // metadata that the target adds, and need not be measured.
         if everything <= room {
             return Ok(takes_history);
         }

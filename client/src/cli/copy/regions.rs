@@ -1,4 +1,5 @@
-//! Decides to which other regions the target replicates an appended entry.
+//! Decides to which other regions (geo-replicated clusters) the target cluster replicates an entry
+//! that `copy --append` adds.
 
 use super::TopicCopyJob;
 use super::plan::SourceTargetTopics;
@@ -12,14 +13,14 @@ use vela_codec::entry::{Entry, SOURCE_POSITION};
 const NOWHERE: &str = "__local__";
 
 pub(super) enum CopyReplicationScope {
-    /// No other region of the target has received the originals.
+    /// No other cluster that the target replicates to has received the original messages.
     Unrelated,
-    /// The other regions still have the entries that they received, so each needs only the entries
-    /// after its replicator's position.
+    /// The target's remote clusters still have the entries that they received, so each needs only
+    /// the entries after its replicator's position.
     Kept(Vec<(String, LedgerEntryPosition)>),
     /// The topic was never deleted. Clearing a replicated subscription's backlog cleared it in all
-    /// regions, so they need the entries after that subscription's position, if such a subscription
-    /// exists.
+    /// geo-replicated clusters, so they need the entries after that subscription's position, if a
+    /// replicated subscription exists.
     Cleared(Option<LedgerEntryPosition>),
 }
 
@@ -36,7 +37,8 @@ impl CopyReplicationScope {
         }
         let path = format!("{}/replication?applied=true", pair.to.base().rest_path());
         let listed: Vec<String> = job.target.get(&path).await?.unwrap_or_default();
-        // A topic that is not replicated now may get its earlier regions back.
+        // A topic that is not replicated now may be replicated to its earlier remote clusters
+        // again.
         let has_other_regions =
             listed.len() > 1 && !replicators.iter().any(|it| listed.contains(&it.0));
         Ok(if has_other_regions {
@@ -48,9 +50,9 @@ impl CopyReplicationScope {
         })
     }
 
-    /// Rewrites the entry as a message that originates in the target's region, and sets the regions
-    /// to replicate it to. If it kept the original's origin, acknowledging either message would
-    /// acknowledge both.
+    /// Rewrites the entry as a message that originates in the target cluster, and sets the clusters
+    /// to replicate it to. If it kept the original's source cluster and position, acknowledging
+    /// either message would acknowledge both.
     pub(super) fn address(&self, stored: &mut StoredEntry) -> Result<()> {
         let entry = Entry::parse(&stored.data).map_err(ClusterOperationError::permanent)?;
         let is_replica = entry

@@ -23,10 +23,11 @@ use vela_codec::checksum::crc32c;
 /// Maximum number of entries in a window, the group of entries that is read, recorded and sent
 /// together.
 const WINDOW_ENTRIES: usize = 10_000;
-/// Size in bytes at which a window of entries is complete.
+/// Size in bytes at which a window (a group of entries that is read, recorded and sent together) is
+/// complete.
 const WINDOW_BYTES: usize = 8 << 20;
-/// Maximum time spent reading one window of entries, so that the target's pings are answered even
-/// if the source is slow.
+/// Maximum time spent reading one group (window) of entries from the source, so that the target's
+/// pings are answered even if the source is slow.
 const WINDOW_TIME: Duration = Duration::from_secs(1);
 
 pub(super) struct TopicTransfer<'a> {
@@ -298,8 +299,8 @@ impl<'a> TopicTransfer<'a> {
             return Ok(());
         }
         let mut writer = EntryWriter::open(link, schemas.newest.clone(), self.job.appends).await?;
-        // Reconcile again. Only now that the producer is open can no more entries arrive, not even
-        // from an earlier attempt.
+        // Compare the recorded progress with the end of the target topic again. Only now that the
+        // producer is open can no more entries arrive, not even from an earlier attempt.
         let before = self.journal.positions.last_source();
         self.reconcile().await?;
         if self.journal.positions.last_source() != before {
@@ -396,8 +397,8 @@ impl<'a> TopicTransfer<'a> {
         Ok(vec![compacted, log])
     }
 
-    /// Updates the progress journal from the entries at the end of the target. Fails if the target
-    /// has an entry that the journal does not account for.
+    /// Updates the recorded copy progress from the entries at the end of the target topic. Fails if
+    /// the target has an entry that the record does not account for.
     async fn reconcile(&mut self) -> Result<()> {
         // With `--append`, consumers may already have consumed entries of an earlier attempt, so
         // the target's content is inconclusive.

@@ -21,8 +21,8 @@ pub(super) struct EntryWriter<'a> {
 }
 
 impl<'a> EntryWriter<'a> {
-    /// Creates the producer. Without `--append` it is exclusive, so that the target has exactly the
-    /// entries in the progress journal.
+    /// Creates the producer. Without `--append` it is exclusive, so that the target topic has
+    /// exactly the entries that the copy has recorded in `--state-dir`.
     pub(super) async fn open(
         mut link: RawTopicConnection<'a>,
         schema: Option<Schema>,

@@ -94,8 +94,8 @@ impl Consumer {
             .as_ref()
             .is_some_and(|c| c.entry == entry && c.left.is_none());
         self.batches.forget_before(entry, whole);
-        // None of this message's own chunks are excluded, even if a redelivered copy is being
-        // reassembled.
+        // None of this message's own chunks are excluded from the cumulative acknowledgment, even
+        // if a redelivered copy is being reassembled.
         let known = self.joined.get(entry).and_then(|chunks| chunks.first());
         let named = id
             .first_chunk
@@ -215,8 +215,8 @@ impl Consumer {
         self.flow(wire);
     }
 
-    /// Sends the pending acknowledgments if the group is full or grouping is disabled. Otherwise
-    /// starts the group's timer.
+    /// Sends the pending acknowledgments if the acknowledgment group is full or grouping is
+    /// disabled. Otherwise starts the timer for sending the group.
     pub(super) fn collect_acks(&mut self, now: Nanos, wire: &mut impl Wire) {
         if self.state != ConsumerSubscribeState::Ready || !self.acks.has_pending() {
             return;

@@ -205,7 +205,8 @@ impl AckGroupingTracker {
         !self.individual.is_empty() || self.cumulative.is_some() || !self.calls.is_empty()
     }
 
-    /// Sets the deadline for sending the current group, unless one is already set.
+    /// Sets the deadline for sending the currently grouped acknowledgments, unless one is already
+    /// set.
     pub(super) fn due_by(&mut self, deadline: Nanos) {
         self.deadline.get_or_insert(deadline);
     }

@@ -183,8 +183,8 @@ impl Consumer {
         Some(self.stats.incarnations)
     }
 
-    /// Returns whether a seek is pending, so that messages arriving on the current subscription
-    /// attempt (incarnation) are stale.
+    /// Returns whether a seek is pending, so that messages that arrive for the consumer's current
+    /// SUBSCRIBE are stale.
     pub(super) fn is_seeking(&self) -> bool {
         self.seeking.is_some() && self.seeking == self.current_incarnation()
     }

@@ -97,7 +97,8 @@ pub(super) struct ChunkReassembler {
     max_size: usize,
     expiry: Nanos,
     pending: HashMap<String, IncompleteChunkedMessage>,
-    /// The keys of `pending`, oldest first. May include messages that have since completed.
+    /// The keys of the incomplete chunked messages in `pending`, oldest first. May include messages
+    /// that have since completed.
     order: VecDeque<String>,
     abandoned: HashSet<String>,
     abandoned_order: VecDeque<String>,

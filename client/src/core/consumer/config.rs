@@ -21,7 +21,7 @@ pub enum SubscriptionType {
     Shared,
     /// One active consumer, the others stand by.
     Failover,
-    /// As [`ClientDriver`](Self::Shared), but all messages of a key go to the same consumer.
+    /// As [`Shared`](Self::Shared), but all messages of a key go to the same consumer.
     KeyShared,
 }
 

@@ -31,8 +31,9 @@ pub(super) struct ChunkedMessageTracker {
     /// Messages that were delivered and are not yet acknowledged.
     open: BTreeMap<EntryId, Vec<EntryId>>,
     max_open: usize,
-    /// Messages that are no longer outstanding. They are remembered because the application may
-    /// acknowledge a redelivered copy, after the first acknowledgment was lost with its connection.
+    /// Chunked messages that were acknowledged, or that a seek has superseded. They are remembered
+    /// because the application may acknowledge a redelivered copy, after the first acknowledgment
+    /// was lost with its connection.
     ended: BTreeMap<EntryId, SettledChunkedMessage>,
     by_age: BTreeMap<u64, EntryId>,
     next_age: u64,
@@ -140,7 +141,8 @@ impl ChunkedMessageTracker {
         self.ended_unknown.push_back(last);
     }
 
-    /// Removes a message recorded by `end_unknown`, and returns whether it was recorded.
+    /// Removes the record that a chunked message was acknowledged before its chunks were known
+    /// (`end_unknown`), and returns whether that record existed.
     pub(super) fn take_unknown(&mut self, last: EntryId) -> bool {
         let at = self.ended_unknown.iter().position(|&ended| ended == last);
         at.is_some_and(|at| self.ended_unknown.remove(at).is_some())

@@ -109,7 +109,7 @@ pub enum ConsumerAnswer {
     HasMessage(bool),
 }
 
-/// An event that the consumer reports to its owner.
+/// An event that the consumer's state machine reports to the code that drives it.
 #[derive(Debug)]
 pub enum ConsumerEvent {
     /// A SUBSCRIBE succeeded.
@@ -117,7 +117,8 @@ pub enum ConsumerEvent {
         /// Whether this is the consumer's first successful SUBSCRIBE.
         first: bool,
     },
-    /// The broker rejected the SUBSCRIBE. The owner decides whether to retry.
+    /// The broker rejected the SUBSCRIBE. The code that drives the consumer decides whether to
+    /// retry.
     SubscribeFailed(Error),
     /// An application call has completed.
     Answer {
@@ -132,8 +133,8 @@ pub enum ConsumerEvent {
     Active(bool),
     /// The topic is terminated and everything was delivered.
     EndOfTopic,
-    /// Messages that exceeded their redelivery limit. The owner must publish them to the
-    /// dead-letter topic and then acknowledge them, or return them with
+    /// Messages that exceeded their redelivery limit. The code that drives the consumer must
+    /// publish them to the dead-letter topic and then acknowledge them, or return them with
     /// [`Consumer::dead_letters_failed`].
     DeadLetters(Vec<ReceivedMessage>),
     /// The consumer is closed or unsubscribed. No further events follow.
@@ -162,8 +163,7 @@ pub struct ConsumerStats {
     pub granted: u64,
     /// Total number of permits used by the received MESSAGE commands.
     pub charged: u64,
-    /// Number of SUBSCRIBE commands sent. Each starts a new incarnation of the consumer at the
-    /// broker.
+    /// Number of SUBSCRIBE commands sent. Each registers the consumer at the broker anew.
     pub incarnations: u64,
 }
 
@@ -175,7 +175,8 @@ enum ConsumerSubscribeState {
     Closed,
 }
 
-/// The state machine of a consumer of one topic or partition. See the [module](self) documentation.
+/// The state machine of a consumer of one topic or partition. It performs no IO, and keeps its
+/// acknowledgments and position across reconnects. See the [module](self) documentation.
 #[derive(Debug)]
 pub struct Consumer {
     id: u64,
@@ -191,6 +192,7 @@ pub struct Consumer {
     /// of 0, this triggers a FLOW.
     wanted: bool,
     paused: bool,
+    /// Whether batches are decoded and large payloads decompressed only on demand, to save memory.
     /// See [`Client::unpack_lazily`](crate::Client::unpack_lazily).
     pub(crate) unpacks_lazily: bool,
     queue: VecDeque<ReceiverQueueItem>,
@@ -218,7 +220,7 @@ pub struct Consumer {
     /// The deadlines of calls that had to wait for a connection. Some of the calls may already have
     /// completed.
     overdue: VecDeque<(Nanos, Call)>,
-    /// The subscription attempt (incarnation) whose messages are dropped because a seek is in
+    /// The number of the SUBSCRIBE (incarnation) whose messages are dropped because a seek is in
     /// progress.
     seeking: Option<u64>,
     events: VecDeque<ConsumerEvent>,

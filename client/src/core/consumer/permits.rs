@@ -8,8 +8,8 @@
 
 use super::ackset::AckSet;
 
-/// Flow permits used since one SUBSCRIBE (incarnation) of the consumer. They must be passed on or
-/// returned to the [`Ledger`].
+/// Flow permits that messages have used under one SUBSCRIBE of the consumer. They must be passed on
+/// or returned to the consumer's permit accounting ([`Ledger`]).
 #[derive(Debug)]
 #[must_use = "permits that are dropped never go back to the broker"]
 pub struct Permits {
@@ -43,7 +43,7 @@ impl Permits {
 /// A snapshot of a consumer's permit accounting since its last SUBSCRIBE. See [`Ledger::audit`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Audit {
-    /// The number of the current subscription attempt (incarnation), from 1; 0 before the first.
+    /// The number of the consumer's current SUBSCRIBE, from 1; 0 before the first.
     pub incarnation: u64,
     /// Total permits granted with FLOW.
     pub granted: u64,

@@ -82,8 +82,8 @@ impl ConsumerReadPosition {
         };
         let at = EntryId::from(floor.id);
         if entry != at {
-            // An entry id with the top bits 010 denotes part of a batch extracted by a selector,
-            // and cannot be compared with ordinary entry ids.
+            // An entry id with the top bits 010 denotes the part of a batch that Vela extracted for
+            // a message selector, and cannot be compared with ordinary entry ids.
             return floor.whole && entry < at && floor.id.entry >> 61 != 0b010;
         }
         match (index, index_of(&floor.id)) {

@@ -31,7 +31,8 @@ pub(super) struct LayoutSession {
 }
 
 impl LayoutSession {
-    /// Returns the connection on which the session has been registered with a broker.
+    /// Returns the connection on which this watch of a scalable topic's segment layout is
+    /// registered with a broker.
     fn conn(&self) -> Option<ConnKey> {
         match self.way.place {
             BrokerAttachStage::Opening { conn } | BrokerAttachStage::Attached { conn } => {
@@ -68,13 +69,13 @@ impl<S: Ticket> Machine<S> {
         Ok(key)
     }
 
-    /// Returns the most recently received layout.
+    /// Returns the most recently received segment layout of the scalable topic that `key` watches.
     pub(crate) fn layout(&self, key: WatchKey) -> Option<Arc<ClientSegmentLayout>> {
         self.layouts.get(&key)?.layout.clone()
     }
 
-    /// Requests the layout again. This detects a deleted topic, which brokers do not report to
-    /// layout sessions.
+    /// Requests a scalable topic's segment layout again. This detects a deleted topic, which
+    /// brokers do not report to clients that watch its layout.
     pub(crate) fn refresh_layout(&mut self, now: Nanos, key: WatchKey) {
         if let Some(conn) = self.layouts.get(&key).and_then(|it| it.way.attached()) {
             self.say_close_layout(conn, key);

@@ -53,7 +53,7 @@ impl<S: Ticket> Machine<S> {
         key
     }
 
-    /// Sends a message. `ticket` is returned in exactly one [`Event::Sends`].
+    /// Sends a message. The caller's value `ticket` is returned in exactly one [`Event::Sends`].
     ///
     /// # Errors
     /// If the send is rejected because the producer is closed, its queue is full, or the message is

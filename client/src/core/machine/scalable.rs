@@ -42,13 +42,14 @@ pub(super) struct ScalableProducer<S> {
     stage: ScalableProducerStage,
     /// The deadline for the first opening. `None` once the producer has opened.
     open_by: Option<Nanos>,
-    /// The error that ended the layout session.
+    /// The error that ended the watch of the scalable topic's segment layout.
     pub(super) failure: Option<Error>,
     /// The current layout, which has no segments until the broker has responded.
     layout: Arc<ClientSegmentLayout>,
     /// The producer of each segment in `layout.active`, at the same index.
     active: Vec<Option<ProducerKey>>,
-    /// Producers of earlier layouts that are still waiting for receipts.
+    /// Segment producers from earlier layouts of the scalable topic that are still waiting for
+    /// receipts.
     draining: Vec<ProducerKey>,
     /// Messages whose segment has no producer yet, in send order. They have been admitted, so the
     /// memory limit bounds them.
@@ -362,8 +363,8 @@ impl<S: Ticket> ScalableProducer<S> {
         Ok(())
     }
 
-    /// Opens the missing segment producers that do not overlap a draining producer. Returns whether
-    /// any was opened.
+    /// Opens the missing segment producers whose hash range does not overlap that of an earlier
+    /// segment's producer that still waits for receipts. Returns whether any was opened.
     fn open_segments(&mut self, machine: &mut Machine<S>, now: Nanos) -> bool {
         let mut has_opened = false;
         for (segment, place) in self.layout.active.iter().zip(&mut self.active) {

@@ -20,7 +20,8 @@ use crate::client::service_urls;
 use crate::error::{Error, Result};
 
 impl<S: Ticket> Machine<S> {
-    /// Starts a new attempt to find the owner's broker and open the owner there.
+    /// Starts a new attempt to find the broker for `owner` (a producer, consumer, watcher or
+    /// request) and to open it there.
     pub(super) fn start_attach(&mut self, now: Nanos, owner: ConnectionUser) {
         let coordinator = self.coordinator_of(owner);
         if let Some(&conn) = coordinator.and_then(|number| self.coordinators.get(&number)) {
@@ -66,7 +67,8 @@ impl<S: Ticket> Machine<S> {
         url.cloned().unwrap_or_default()
     }
 
-    /// Returns the topic that must be looked up before `owner` can be opened, if any.
+    /// Returns the topic that must be looked up before `owner` (a producer, consumer, watcher or
+    /// request) can be opened, if any.
     fn topic_of(&self, owner: ConnectionUser) -> Option<&str> {
         match owner {
             ConnectionUser::Producer(key) => self
@@ -82,8 +84,8 @@ impl<S: Ticket> Machine<S> {
         }
     }
 
-    /// Performs `step` for `owner` at the broker `url`, using a pooled connection or opening a new
-    /// one.
+    /// Sends the lookup or open command (`step`) of a producer, consumer, watcher or request
+    /// (`owner`) to the broker `url`, using a pooled connection or opening a new one.
     fn go(
         &mut self,
         now: Nanos,
@@ -248,8 +250,8 @@ impl<S: Ticket> Machine<S> {
         }
     }
 
-    /// Handles a failed lookup, connection or open attempt: schedules a retry, or fails the owner
-    /// permanently.
+    /// Handles a failed lookup, connection or open attempt of a producer, consumer, watcher or
+    /// request (`owner`): schedules a retry, or fails it permanently.
     pub(super) fn attach_failed(&mut self, now: Nanos, owner: ConnectionUser, error: Error) {
         let mut rng = self.rng.clone();
         // In single-connection mode the authenticated role never changes, so an authorization error
@@ -411,7 +413,8 @@ impl<S: Ticket> Machine<S> {
         }
     }
 
-    /// Notifies `owner` that it has lost its connection.
+    /// Notifies a producer or other user of a connection (`owner`) that it has lost that
+    /// connection.
     fn detached(&mut self, owner: ConnectionUser) {
         match owner {
             ConnectionUser::Producer(producer) => self.producer_detached(producer),

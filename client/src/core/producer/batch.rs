@@ -8,7 +8,8 @@ use rustc_hash::FxHashMap;
 use super::{Batching, Nanos, SegmentRoute, Ticket, fields};
 use crate::message::OutgoingMessage;
 
-/// A message waiting to be encoded, with its ticket.
+/// A message waiting to be encoded, with the caller's value ([`Ticket`]) that is returned when the
+/// send completes.
 pub(crate) struct UnencodedMessage<S> {
     /// Boxed, because a layout change of a scalable topic moves all pending messages to other
     /// queues. The allocator keeps the old queues' memory, so large elements would push the process
@@ -29,7 +30,8 @@ pub(crate) struct OpenProducerBatches<S> {
     open: VecDeque<Vec<UnencodedMessage<S>>>,
     /// The index in `open` of each key's batch.
     keys: FxHashMap<Bytes, usize>,
-    /// The entry bucket of each batch in `open`. Unused with key-based batching.
+    /// For a scalable topic, the entry bucket (key hash range within the segment) of each batch in
+    /// `open`. Unused with key-based batching.
     buckets: Vec<u16>,
     messages: usize,
     bytes: usize,
@@ -139,7 +141,8 @@ impl<S: Ticket> OpenProducerBatches<S> {
         batch
     }
 
-    /// Removes the abandoned messages from the open batches, and moves their tickets to `gone`.
+    /// Removes from the open batches the messages whose senders no longer wait for them, and moves
+    /// the senders' attached values (tickets) to `gone`.
     pub(crate) fn sweep(&mut self, gone: &mut Vec<S>) {
         let before = gone.len();
         for batch in &mut self.open {
@@ -157,7 +160,8 @@ impl<S: Ticket> OpenProducerBatches<S> {
     }
 }
 
-/// Removes the abandoned messages from `messages`, and moves their tickets to `gone`.
+/// Removes from `messages` those whose senders no longer wait for them, and moves the senders'
+/// attached values (tickets) to `gone`.
 pub(crate) fn sweep<S: Ticket>(messages: &mut Vec<UnencodedMessage<S>>, gone: &mut Vec<S>) {
     if messages.iter().any(|queued| queued.ticket.abandoned()) {
         gone.extend(

@@ -26,7 +26,8 @@ pub(crate) struct EntryEncodingParams<'a> {
     pub(crate) chunk: Option<usize>,
     pub(crate) schema_version: &'a Bytes,
     pub(crate) max_message_size: usize,
-    /// The lowest and the highest bucket hash of the messages, for a scalable topic.
+    /// For a scalable topic, the lowest and the highest of the key hashes that select the messages'
+    /// entry buckets.
     pub(crate) entry_hashes: Option<(u32, u32)>,
 }
 
@@ -43,8 +44,8 @@ pub(crate) struct EncodedSendFrame<S> {
     pub(crate) batch_size: i32,
     pub(crate) is_chunk: bool,
     pub(crate) is_first_chunk: bool,
-    /// The tickets of the entry's messages. For a chunked message, only the last chunk has the
-    /// ticket.
+    /// The senders' values (tickets) attached to the entry's messages, which are returned on
+    /// completion. For a chunked message, only the last chunk has the value.
     pub(crate) sends: Vec<S>,
     /// The original messages of `sends`, kept if they may have to be rerouted to another segment.
     pub(super) originals: Vec<ReroutableMessage>,

@@ -38,7 +38,7 @@ pub use settings::{AccessMode, Batching};
 pub struct Refused<S> {
     /// The message that was rejected.
     pub message: OutgoingMessage,
-    /// The ticket that was attached to the send.
+    /// The caller's value ([`Ticket`]) that was attached to the send.
     pub ticket: S,
     /// The reason for the rejection.
     pub error: Error,
@@ -57,12 +57,14 @@ pub(crate) enum SendResponseAction {
     Terminal(Error),
 }
 
-/// A pending entry in the producer's queue, either sealed or already encoded.
+/// A pending entry in the producer's queue: either a closed batch that is not yet encoded, or an
+/// encoded SEND frame.
 struct PendingSendEntry<S> {
     serial: u64,
     /// The time at which the application sent the entry's first message.
     created: Nanos,
-    /// A lower bound of the [`SegmentRoute::number`] of all messages in this and later entries.
+    /// For a scalable topic, a lower bound of the send order position ([`SegmentRoute::number`]) of
+    /// all messages in this and later entries.
     first_number: u64,
     body: PendingEntryBody<S>,
 }
@@ -124,7 +126,8 @@ pub(crate) struct ProducerStateMachine<S> {
     ends: Vec<SendsDone<S>>,
     /// Set if the producer's topic is a segment of a scalable topic.
     pub(crate) segment: Option<SegmentState>,
-    /// The [`SegmentRoute::number`] of the first message in the open batches.
+    /// For a scalable topic, the send order position ([`SegmentRoute::number`]) of the first
+    /// message in the open batches.
     first_number: u64,
 }
 

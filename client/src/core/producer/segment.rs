@@ -24,8 +24,8 @@ pub(crate) struct SegmentRoute {
     pub(crate) bucket: u16,
 }
 
-/// The unencoded form of a message in an encoded entry, without its ticket. It is kept for
-/// rerouting.
+/// The unencoded form of a message in an encoded entry. It is kept for rerouting the message to
+/// another segment of the scalable topic.
 pub(super) struct ReroutableMessage {
     message: Box<OutgoingMessage>,
     at: Nanos,
@@ -69,8 +69,8 @@ impl<S: Ticket> ProducerStateMachine<S> {
         self.push(queued);
     }
 
-    /// Returns a lower bound of the `SegmentRoute::number` of all pending messages, or `None` if there are
-    /// none.
+    /// Returns a lower bound of the send order position (`SegmentRoute::number`) of all pending
+    /// messages, or `None` if there are none.
     pub(crate) fn oldest_number(&self) -> Option<u64> {
         let open = (self.pending > 0).then_some(self.first_number);
         self.ops.front().map(|op| op.first_number).or(open)
@@ -97,7 +97,8 @@ impl<S: Ticket> ProducerStateMachine<S> {
         })
     }
 
-    /// Moves all pending messages, with their tickets, into `messages` for rerouting.
+    /// Moves all pending messages, with their senders' attached values (tickets), into `messages`
+    /// for rerouting to other segments.
     pub(crate) fn take_back(&mut self, messages: &mut impl Extend<UnencodedMessage<S>>) {
         self.seal();
 
@@ -125,8 +126,8 @@ impl<S: Ticket> ProducerStateMachine<S> {
         (self.given, self.pending) = (0, 0);
     }
 
-    /// Returns the minimum and maximum bucket hash of an entry's messages, if the entry's metadata
-    /// must carry them.
+    /// Returns the minimum and maximum of the key hashes that select the entry buckets of an
+    /// entry's messages, if the entry's metadata must carry them.
     pub(super) fn entry_hashes(&self, messages: &[UnencodedMessage<S>]) -> Option<(u32, u32)> {
         self.segment.as_ref().and(self.config.batching)?;
         let hashes = messages.iter().map(|it| u32::from(it.route.bucket_hash));
@@ -156,9 +157,9 @@ impl<S: Ticket> ProducerStateMachine<S> {
         entry.batch_size > 0 && self.config.compression == CompressionType::None
     }
 
-    /// Stores the original messages in the entry that has their tickets. In an uncompressed batch,
-    /// their payloads become slices of the batch, because admission control charged each payload
-    /// only once.
+    /// Stores the unencoded messages, for later rerouting, in the entry whose receipt completes
+    /// their sends. In an uncompressed batch, their payloads become slices of the batch, because
+    /// admission control charged each payload only once.
     pub(super) fn keep(
         &self,
         entries: &mut [EncodedSendFrame<S>],
