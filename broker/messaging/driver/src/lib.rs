@@ -1,5 +1,5 @@
-//! The code between one core's engine and its storage. It turns the engine's effects into calls on the shards' logs and
-//! the metadata store, and hands the results back to the engine.
+//! The code between one core's engine and its storage. It turns the engine's effects (IO requests)
+//! into calls on the shards' logs and the metadata store, and hands the results back to the engine.
 //!
 //! It has no IO, clock or thread, so the runtime and the simulator both run it.
 //!
@@ -59,8 +59,8 @@ impl<W: Wal, T: MetadataTransport, M: LogIoMeter> StorageDriver<W, T, M> {
             responder.answer(answer);
         }
         if self.closed {
-            // Sessions that are disconnected after the logs were closed still produce effects,
-            // which are discarded here.
+            // Sessions that are disconnected after the logs were closed still make the engine
+            // request storage IO (effects), which is discarded here.
             effects.writes.clear();
             effects.reads.clear();
             effects.checkpoints.clear();
@@ -76,8 +76,9 @@ impl<W: Wal, T: MetadataTransport, M: LogIoMeter> StorageDriver<W, T, M> {
             return false;
         }
         let worked = self.logs.carry_out(engine, now) | self.metadata.carry_out(engine, now);
-        // Close a released shard's log only now, because the shard's last effects need the log.
-        // Closing the log lets the cluster hand the shard over to another broker.
+        // Close a released shard's log only now, because the shard's last storage requests
+        // (effects) need the log. Closing the log lets the cluster hand the shard over to another
+        // broker.
         while let Some(shard) = engine.effects().released.pop() {
             self.logs.remove(shard).iter_mut().for_each(ShardIo::close);
         }
@@ -99,7 +100,7 @@ impl<W: Wal, T: MetadataTransport, M: LogIoMeter> StorageDriver<W, T, M> {
     }
 
     /// Attaches a shard that has arrived from another core. The waker of the shard's log must
-    /// already point to this core's ready set.
+    /// already point to this core's set of logs to poll.
     pub fn attach(&mut self, shard: MovingShard<W, M>, engine: &mut Engine, now: Now) {
         if let Some(log) = shard.log {
             self.logs.insert(log);
@@ -127,7 +128,7 @@ impl<W: Wal, T: MetadataTransport, M: LogIoMeter> StorageDriver<W, T, M> {
         self.closed
     }
 
-    /// Closes all logs. Later effects of the engine are discarded.
+    /// Closes all logs. Storage IO that the engine requests afterwards is discarded.
     pub fn close(&mut self) {
         self.closed = true;
         self.logs.close();

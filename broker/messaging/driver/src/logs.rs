@@ -18,7 +18,8 @@ pub struct CoreShardLogs<W, M = ()> {
     slots: Vec<Option<Box<ShardIo<W, M>>>>,
     /// The shards whose logs need to be polled.
     ready: Arc<ShardSet>,
-    /// Logs whose meter may have changed since [`CoreShardLogs::changed_meters`].
+    /// The shards whose log IO meter may have changed since the last call of
+    /// [`CoreShardLogs::changed_meters`].
     measured: ShardSet,
     /// File writes waiting for [`CoreShardLogs::take_writes`]. Bounded by the number of writes that the
     /// shards have in flight.
@@ -29,8 +30,8 @@ pub struct CoreShardLogs<W, M = ()> {
 }
 
 impl<W: Wal, M: LogIoMeter> CoreShardLogs<W, M> {
-    /// Creates an empty table for a broker with `shards` shards. The waker of each log must add its
-    /// shard to `ready`.
+    /// Creates an empty table of logs for a broker with `shards` shards. The waker of each log must
+    /// add its shard to `ready`.
     pub fn new(shards: u32, ready: Arc<ShardSet>) -> Self {
         Self {
             slots: (0..shards).map(|_| None).collect(),
@@ -139,7 +140,8 @@ impl<W: Wal, M: LogIoMeter> CoreShardLogs<W, M> {
         any
     }
 
-    /// Moves the writes that the core performs itself into `writes`, each with its shard.
+    /// Moves the log file writes that the core submits itself, without a disk thread, into
+    /// `writes`, each with its shard.
     pub fn take_writes(&mut self, writes: &mut Vec<(u32, BlockFileWrite)>) {
         writes.append(&mut self.writes);
     }

@@ -1,5 +1,5 @@
-//! One core's client of the metadata store. It limits the number of requests in flight, and applies
-//! changes before replies.
+//! One core's client of the metadata store. It limits the number of requests in flight, and passes
+//! change notifications to the engine before the replies to requests.
 
 use std::mem::take;
 use std::sync::Arc;
@@ -37,11 +37,12 @@ pub enum MetadataStoreReply {
     Read(u64, Result<Option<(Bytes, u64)>, String>),
     /// The keys that match the requested prefix.
     List(ShardId, u64, Result<Vec<String>, String>),
-    /// Whether the cores have caught up. The store reports the cause of a failure.
+    /// Whether all cores have caught up with the metadata store's changes. The store itself reports
+    /// the cause of a failure.
     Sync(bool),
 }
 
-/// A change in the store. All cores receive all changes, in the same order.
+/// A change in the metadata store. All cores receive all changes, in the same order.
 pub enum MetadataStoreChange<'a> {
     /// A key and its new value; `None` if the key was deleted.
     Key(&'a str, Option<&'a Bytes>),
@@ -124,8 +125,8 @@ impl<T: MetadataTransport> CoreMetadataClient<T> {
     /// Passes metadata changes and then replies to the engine, so a write is always visible by the
     /// time its reply is handled.
     pub(crate) fn poll(&mut self, engine: &mut Engine, now: Now) -> bool {
-        // Take the replies first: this guarantees that the changes preceding them have also
-        // arrived.
+        // Take the replies first: this guarantees that the metadata change notifications preceding
+        // them have also arrived.
         let mut replies = Vec::new();
         if self.in_flight > 0 {
             self.transport.take_replies(&mut replies);
@@ -154,7 +155,8 @@ impl<T: MetadataTransport> CoreMetadataClient<T> {
         any
     }
 
-    /// Takes changes without applying them, so that the store does not wait for a core that is stopping.
+    /// Takes metadata change notifications without applying them, so that the metadata store does
+    /// not wait for a core that is stopping.
     pub(crate) fn discard_changes(&mut self) {
         self.transport.take_changes(|_| {});
     }

@@ -16,7 +16,8 @@ pub trait LogIoMeter {
     fn reading(&mut self, _seq: u64) {}
     /// Called when the log starts writing a checkpoint.
     fn checkpointing(&mut self) {}
-    /// Called just before the log starts background work.
+    /// Called just before the log starts background work, such as a table read, a sort job or a
+    /// table merge.
     fn beginning(&mut self, _work: &mut BackgroundWork) {}
     /// Called for each event that the log reports.
     fn event(&mut self, _event: &WalEvent) {}
@@ -50,8 +51,8 @@ pub struct ShardIo<W, M = ()> {
     pub wal: W,
     pub(crate) meter: M,
     space: DiskSpaceState,
-    /// The last block that the engine knows to be synced. Lags behind the last committed block
-    /// unless every write is synced.
+    /// The sequence number of the last log block that the engine knows to be synced to disk. Lags
+    /// behind the last committed block unless every write is synced.
     synced: u64,
     /// The log has failed permanently.
     failed: bool,

@@ -8,33 +8,35 @@
 
 use std::collections::BTreeMap;
 
-/// The budget: maximum number of small writes per second across all shards.
+/// The write budget: maximum number of small log writes per second across all shards.
 const WRITES_MAX: u64 = 2000;
-/// The range of the sealing interval, in milliseconds. A shorter interval would save no more writes
-/// than the default read tick already does.
+/// The range of the sealing interval (the minimum time between a shard's small log writes), in
+/// milliseconds. A shorter interval would save no more writes than the default batching of socket
+/// reads (`--tick-us`) already does.
 const INTERVAL_MIN_MS: u64 = 3;
 const INTERVAL_MAX_MS: u64 = 10;
 /// The length of one measurement period, in milliseconds.
 const PERIOD_MS: u64 = 100;
 /// A core that has not reported for this many milliseconds counts as idle.
 const IDLE_MS: u64 = 1000;
-/// Number of measurement periods with a sealing interval, after which the message rate is measured
-/// again without the interval.
+/// Number of measurement periods with a sealing interval (a minimum time between small log writes),
+/// after which the message rate is measured again without the interval.
 const PERIODS_MAX: u64 = 100;
-/// Maximum backoff, in milliseconds, before retrying a sealing interval that lowered the message
-/// rate.
+/// Maximum backoff, in milliseconds, before retrying a sealing interval (a minimum time between
+/// small log writes) that lowered the message rate.
 const RETRY_MAX_MS: u64 = 60_000;
 
-/// The sealing interval that is currently applied, and the measurements taken since it was turned
-/// on.
+/// The sealing interval (the minimum time between a shard's small log writes) that is currently
+/// applied, and the measurements taken since it was turned on.
 #[derive(Debug)]
 struct ActiveSealInterval {
     interval_ms: u64,
-    /// The message rate per second just before the sealing interval was turned on.
+    /// The message rate per second just before small log writes began to be delayed by the sealing
+    /// interval.
     free_rate: u64,
     periods: u64,
-    /// Number of consecutive periods with a much lower message rate. A single slow period may just
-    /// be a disk stall.
+    /// Number of consecutive measurement periods with a much lower message rate than before writes
+    /// were delayed. A single slow period may just be a disk stall.
     slow: u64,
 }
 
@@ -72,8 +74,9 @@ pub struct WriteBudget {
 }
 
 impl WriteBudget {
-    /// Records a core's small writes (by shard) and messages since its last call. Returns the
-    /// sealing interval in milliseconds, or 0 for none.
+    /// Records a core's small log writes (by shard) and messages since its last call. Returns the
+    /// minimum time between a shard's small writes (the sealing interval) in milliseconds, or 0 for
+    /// none.
     pub fn record(&mut self, core: u16, writes: &[(u32, u64)], messages: u64, now_ms: u64) -> u64 {
         for (shard, count) in writes {
             *self.writes.entry(*shard).or_default() += count;
@@ -111,8 +114,8 @@ impl WriteBudget {
         if spaced.slow < 2 && spaced.periods < PERIODS_MAX && took_ms < IDLE_MS {
             return;
         }
-        // Back off only if the message rate fell soon after the interval was turned on. A later
-        // drop has another cause.
+        // Back off only if the message rate fell soon after small writes began to be delayed. A
+        // later drop has another cause.
         self.retry_ms = match spaced.periods {
             2..=4 => (4 * self.retry_ms).clamp(2 * PERIOD_MS, RETRY_MAX_MS),
             _ => 0,
@@ -120,8 +123,8 @@ impl WriteBudget {
         (self.spaced, self.retry_at_ms) = (None, now_ms + self.retry_ms);
     }
 
-    /// Returns the shortest sealing interval, in milliseconds, that would have kept this period's
-    /// writes within the budget.
+    /// Returns the shortest time between a shard's small log writes, in milliseconds, that would
+    /// have kept this measurement period's writes within the budget.
     fn fitting_interval(&self, took_ms: u64) -> u64 {
         let fits = |interval_ms: &u64| {
             let rates = self.writes.values().map(|count| count * 1000 / took_ms);

@@ -8,8 +8,8 @@ use vela_log::shard::WRITE_WINDOW_MAX;
 
 use crate::LogWriteStats;
 
-/// The size of the window in multiples of the write latency. A commit takes up to two latencies,
-/// because it waits for overlapping writes.
+/// The limit on bytes in flight to the disk, as the throughput of this many write latencies. A
+/// commit takes up to two latencies, because it waits for overlapping writes.
 const LATENCIES: u64 = 4;
 /// Minimum length of a throughput measurement period, in microseconds.
 const PERIOD_US: u64 = 50_000;
@@ -33,8 +33,8 @@ impl WriteWindow {
         self.latency_us = match writes.fastest_us {
             None => self.latency_us,
             Some(us) if us < self.latency_us || self.latency_us == 0 => us,
-            // The latency of large blocks includes queueing caused by the window itself, so only
-            // small writes may raise the estimate.
+            // The latency of large blocks includes queueing behind this core's own writes in
+            // flight, so only small writes may raise the latency estimate.
             Some(us) if writes.long == 0 && self.bytes() < 1 << 20 => {
                 us.min(self.latency_us * 17 / 16 + 1)
             }
@@ -42,8 +42,8 @@ impl WriteWindow {
         };
     }
 
-    /// Returns the window size in bytes. Call this after recording the writes of all shards up to
-    /// `now_us`.
+    /// Returns how many bytes the core may have in flight to its disk. Call this after recording
+    /// the writes of all shards up to `now_us`.
     pub fn at(&mut self, now_us: u64) -> usize {
         if now_us >= self.since_us + PERIOD_US {
             let took_us = now_us - std::mem::replace(&mut self.since_us, now_us);

@@ -12,7 +12,7 @@ pub type ShardId = u32;
 /// of that client use this route, so they stay in order.
 #[derive(Copy, Clone, Eq, PartialEq, Debug)]
 pub struct ShardRoute {
-    /// The core that owned the shard when the route was chosen.
+    /// The core that owned the shard when the producer or consumer was opened.
     pub core: CoreId,
     /// The shard that stores the topic.
     pub shard: ShardId,
@@ -22,8 +22,8 @@ impl ShardRoute {
     /// Placeholder shard id for a client that is waiting for its shard to arrive at this broker.
     pub(crate) const WAITING: ShardId = ShardId::MAX;
 
-    /// Returns the placeholder route of a client that is waiting for its shard. `core` is the core
-    /// of the client's session.
+    /// Returns the placeholder route of a client that is waiting for its shard to arrive at this
+    /// broker. `core` is the core of the client's session.
     pub(crate) fn waiting(core: CoreId) -> ShardRoute {
         let shard = Self::WAITING;
         ShardRoute { core, shard }
@@ -38,9 +38,10 @@ impl ShardRoute {
 pub struct SessionRef {
     /// The core that accepted the session.
     pub core: CoreId,
-    /// The session's slot on the core that accepted it.
+    /// The session's index (slot) in the session table of the core that accepted it.
     pub slot: u32,
-    /// Distinguishes the sessions that have used the slot.
+    /// Distinguishes this session from earlier sessions that used the same slot of the session
+    /// table.
     pub generation: u32,
 }
 
@@ -58,12 +59,12 @@ pub struct ClientRef {
     pub id: u64,
 }
 
-/// The map key for a [`ClientRef`]: its session and incarnation. No part of the key is chosen by
-/// the remote client.
+/// The map key for a [`ClientRef`]: its session and its per-session sequence number
+/// (`incarnation`). No part of the key is chosen by the remote client.
 pub type ClientKey = (SessionRef, u32);
 
 impl ClientRef {
-    /// The client's identity.
+    /// Returns the map key that identifies this producer or consumer.
     #[inline]
     pub fn key(&self) -> ClientKey {
         (self.session, self.incarnation)
@@ -88,6 +89,6 @@ pub enum AccessMode {
 pub enum PendingLookup {
     /// PARTITIONED_METADATA, by its request id.
     Partitions(u64),
-    /// SCALABLE_TOPIC_LOOKUP, by its session id.
+    /// A SCALABLE_TOPIC_LOOKUP command, identified by its `session_id` field.
     Layout(u64),
 }

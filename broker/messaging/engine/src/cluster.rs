@@ -29,8 +29,8 @@ pub struct ClusterBroker {
     pub web_port_tls: u16,
     /// Whether the broker is handing over its shards in order to shut down.
     pub leaving: bool,
-    /// Whether the broker appears dead although its lease has not expired. No client is redirected
-    /// to a suspect broker.
+    /// Whether the broker appears dead although its membership lease has not expired. No client is
+    /// redirected to a suspect broker.
     pub suspect: bool,
 }
 
@@ -67,7 +67,7 @@ pub struct ClusterMap {
     pub me: BrokerId,
     /// The live brokers, oldest first. This broker is among them.
     pub brokers: Vec<ClusterBroker>,
-    /// The placement of each shard, by its number.
+    /// The owner of each shard, indexed by shard number.
     pub shards: Vec<ShardOwnerInfo>,
     /// The storage format version that the brokers may write.
     pub format: vela_log::Format,
@@ -79,12 +79,13 @@ impl ClusterMap {
         self.brokers.iter().find(|peer| peer.id == id)
     }
 
-    /// Returns the placement of a shard. An unknown shard has no owner.
+    /// Returns the ownership of a shard. An unknown shard has no owner.
     pub fn placement(&self, shard: ShardId) -> ShardOwnerInfo {
         self.shards.get(shard as usize).copied().unwrap_or_default()
     }
 
-    /// The broker to send a shard's clients to. `None` while the shard moves, or its owner is dead or suspect.
+    /// Returns the broker to send a shard's clients to. `None` while the shard moves, or its owner
+    /// is dead or appears dead.
     pub fn serving(&self, shard: ShardId) -> Option<&ClusterBroker> {
         let placement = self.placement(shard);
         let owner = placement.owner.filter(|_| placement.next.is_none())?;
@@ -92,7 +93,8 @@ impl ClusterMap {
             .filter(|peer| peer.id == self.me || !peer.suspect)
     }
 
-    /// Whether this broker is the owner of a shard or its next one, so that requests for the shard wait here.
+    /// Whether this broker is a shard's owner or next owner, so that requests for the shard wait
+    /// here.
     pub fn is_mine(&self, shard: ShardId) -> bool {
         let placement = self.placement(shard);
         placement.owner == Some(self.me) || placement.next == Some(self.me)

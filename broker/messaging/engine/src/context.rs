@@ -48,7 +48,7 @@ use vela_log::wal::OffloadCandidates;
 /// The dispatch work after which a core polls no more topics in one event loop iteration. Each
 /// entry costs one unit, plus one unit per KiB.
 pub(crate) const POLL_WORK: usize = 1024;
-/// The work units charged for visiting a topic or a subscription.
+/// The dispatch work charged for visiting a topic or a subscription, in the units of [`POLL_WORK`].
 pub(crate) const VISIT_WORK: usize = 4;
 
 /// The runtime's identifier for a connection on this core.
@@ -56,7 +56,8 @@ pub(crate) const VISIT_WORK: usize = 4;
 pub struct ConnId {
     /// The connection's slot in the core's session table.
     pub slot: u32,
-    /// Distinguishes this connection from others in the same slot.
+    /// Distinguishes this connection from earlier connections in the same slot of the session
+    /// table.
     pub generation: u32,
 }
 
@@ -96,17 +97,20 @@ pub struct EngineEffects {
     pub mail: Vec<Vec<EngineMessage>>,
     /// Blocks to write, by shard, in order.
     pub writes: Vec<(u32, Block)>,
-    /// Blocks to read back, by shard.
+    /// Log blocks to read back from storage: shard, block sequence number.
     pub reads: Vec<(u32, u64)>,
-    /// Index checkpoints: shard, the last block each covers, its bytes.
+    /// Checkpoints of shard state to write: the shard, the last log block that the checkpoint
+    /// covers, and its bytes.
     pub checkpoints: Vec<(u32, u64, Bytes)>,
-    /// Segments without live entries, to be deleted.
+    /// Log segment files without live entries, to be deleted, by shard.
     pub drop_segments: Vec<(u32, Vec<u64>)>,
-    /// Table files that are no longer needed and can be deleted, by shard.
+    /// Files of sorted tables (the on-disk storage of older entries) that are no longer needed and
+    /// can be deleted, by shard.
     pub drop_files: Vec<(u32, Vec<ShardFileId>)>,
     /// The files that each shard's log can offload to object storage.
     pub offloadable: Vec<(u32, OffloadCandidates)>,
-    /// Reads of sorted entries, sorts and merges, by shard.
+    /// Background work, by shard: reads of older entries from sorted tables, sort jobs that create
+    /// such tables, and table merges.
     pub work: Vec<(u32, BackgroundWork)>,
     /// Writes to the metadata store.
     pub metadata: Vec<MetadataRequest>,
@@ -120,14 +124,16 @@ pub struct EngineEffects {
     /// Requests that the broker's metadata cache catch up with the store. Answered by
     /// [`Engine::metadata_synced`](super::Engine::metadata_synced).
     pub metadata_sync: bool,
-    /// Shards that have left this core, and the core to attach each to.
+    /// Shards that have left this core, each with the core that it must be attached to.
     pub detached: Vec<(CoreId, ShardParts)>,
-    /// Shards that were drained for handover to another broker, and dropped. The results of their
-    /// running sorts or merges must not be delivered.
+    /// Shards that have finished their pending writes for a handover to another broker, and were
+    /// dropped. The results of their running background sort jobs or table merges must not be
+    /// delivered.
     pub released: Vec<ShardId>,
 }
 
-/// The shared part of one core's engine.
+/// The state that all parts of one core's engine share, such as settings, metadata and pending
+/// effects.
 pub struct EngineContext {
     /// The id of this core.
     pub core: CoreId,
@@ -135,7 +141,7 @@ pub struct EngineContext {
     pub cores: CoreId,
     /// The routing table, which maps each shard to its core.
     pub routing: Arc<RoutingTable>,
-    /// The cluster; `None` in the embedded broker.
+    /// The cluster's brokers and shard owners; `None` in a standalone (embedded) broker.
     pub(super) cluster: Option<Arc<ClusterMap>>,
     /// The storage format version; `None` until the runtime has reported it.
     pub(super) format: Option<vela_log::Format>,
@@ -159,19 +165,21 @@ pub struct EngineContext {
     pub service: ServiceAddress,
     /// This core's in-memory copy of the metadata, excluding large values.
     pub metadata: CoreMetadataCache,
-    /// The effects produced in the current event loop iteration.
+    /// The IO requests (effects) that the engine has produced for the runtime in the current event
+    /// loop iteration.
     pub effects: EngineEffects,
     /// The accounting for receive buffers, to which copies of received data are also charged.
     pub accounting: Option<Arc<dyn Accounting>>,
-    /// The broker's account of memory.
+    /// The broker-wide memory account, to which the engine charges its memory.
     pub account: Account,
     /// The engine's counters since startup, for metrics.
     pub counters: EngineCounters,
     /// Recent authorization failures, kept for diagnosis.
     pub(super) refusals: RecentDenials,
-    /// The remaining budget for expensive commands in this event loop iteration.
+    /// The remaining budget for expensive commands, such as SUBSCRIBE, in this event loop
+    /// iteration.
     pub(super) turn_units: u32,
-    /// The dispatch work done in this event loop iteration, in work units.
+    /// The dispatch work done in this event loop iteration, in the units of [`POLL_WORK`].
     pub(super) work: usize,
     /// The part of `work` that is charged for the size of dispatched entries. Entries are passed by
     /// reference, so this part costs no CPU time.
@@ -337,20 +345,21 @@ impl EngineContext {
             && !self.routing.is_stuck(shard)
     }
 
-    /// The route of a new producer or consumer.
+    /// Returns the shard and core to which a new producer or consumer sends its commands.
     pub(super) fn route_for_new_client(&self, topic: &TopicName) -> ShardRoute {
         let route = self.routing.route(topic);
         if self.cluster.is_none() {
             return route;
         }
         match self.routing.has_arrived(route.shard) {
-            // The shard may have been admitted to another core since the route was read.
+            // Read the route again, because the shard may have arrived at this broker, on another
+            // core, since the first read.
             true => self.routing.route(topic),
             false => ShardRoute::waiting(self.core),
         }
     }
 
-    /// Schedules the cluster timers to run no later than `at`.
+    /// Schedules the timers of work that waits for other brokers to run no later than `at`.
     pub(super) fn wake_for_peers(&mut self, at: u64) {
         self.peers_wakeup = Some(self.peers_wakeup.map_or(at, |due| due.min(at)));
     }
@@ -374,7 +383,7 @@ impl EngineContext {
         self.window.answered(bytes);
     }
 
-    /// Returns the unanswered bytes above which a connection is throttled, so that other
+    /// Returns the bytes of unanswered SENDs above which a connection is throttled, so that other
     /// connections' SENDs do not queue behind its SENDs.
     #[inline]
     pub(super) fn publish_share(&self) -> u64 {
@@ -384,14 +393,14 @@ impl EngineContext {
         }
     }
 
-    /// Returns whether several connections are publishing and must share the publish window
-    /// equally.
+    /// Returns whether several connections are publishing, and must share the core's limit on
+    /// unanswered SEND bytes (the publish window) equally.
     pub(super) fn has_competing_publishers(&self) -> bool {
         self.settings.memory_fairness && self.window.is_shared()
     }
 
-    /// Returns the state of the publish window, which exists only in a cluster with memory fairness
-    /// enabled.
+    /// Returns the state of the publish window, the adaptive limit on this core's unanswered SEND
+    /// bytes. It exists only in a cluster with `memoryFairness` enabled.
     #[inline]
     pub(super) fn publish_window(&self) -> Option<PublishWindowState> {
         (self.cluster.is_some() && self.settings.memory_fairness).then(|| PublishWindowState {
@@ -407,8 +416,8 @@ impl EngineContext {
         self.refresh_rate_limited();
     }
 
-    /// Returns this core's share of a buffer pool that gets `parts`/32 of the memory working size,
-    /// or less under memory pressure.
+    /// Returns this core's share of a buffer pool that gets `parts`/32 of the memory that the
+    /// broker aims to stay within (its working size), or less under memory pressure.
     pub(super) fn pool_size(&self, parts: u64) -> u64 {
         let all = self.account.working_size() / 32 * parts;
         self.account.left_for_buffers(all) / u64::from(self.cores.max(1))
@@ -492,8 +501,8 @@ impl EngineContext {
         self.post(route.core, EngineMessage::Shard(route.shard, message));
     }
 
-    /// Forwards a SEND to its topic, batching it with the previous message if that is a SEND of the
-    /// same producer.
+    /// Forwards a SEND to its topic, batching it with the previous internal message if that carries
+    /// SENDs of the same producer.
     pub(super) fn publish(&mut self, route: ShardRoute, publish: PublishRequest) {
         let client = publish.send.client;
         if let Some(EngineMessage::Topic(_, TopicCommand::Publish { client: last, run })) =
@@ -506,8 +515,8 @@ impl EngineContext {
         self.post_to_topic(route, TopicCommand::Publish { client, run });
     }
 
-    /// Sends an entry to a consumer, batching it with the previous message if that is a delivery to
-    /// the same consumer.
+    /// Sends an entry to a consumer, batching it with the previous internal message if that is a
+    /// delivery to the same consumer.
     pub(super) fn deliver(&mut self, client: ClientRef, delivery: EntryDelivery) {
         let last = match self.places.destination(client.session) {
             SessionDestination::Core(core) => self.last_to(core),
@@ -522,7 +531,7 @@ impl EngineContext {
         self.post_to_session(client.session, SessionMessage::Deliver { client, run });
     }
 
-    /// Returns the last message queued for `core` that has not been handed over yet.
+    /// Returns the last internal message queued for `core` that has not been handed over to it yet.
     fn last_to(&mut self, core: CoreId) -> Option<&mut EngineMessage> {
         match core == self.core {
             true => self.local.back_mut(),
@@ -530,7 +539,7 @@ impl EngineContext {
         }
     }
 
-    /// Sends a message to a session.
+    /// Sends an internal message to a session, on whichever core it is.
     pub(super) fn post_to_session(&mut self, session: SessionRef, message: SessionMessage) {
         match self.places.destination(session) {
             SessionDestination::Core(core) => self.post(core, message),

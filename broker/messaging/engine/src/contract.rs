@@ -30,7 +30,8 @@ pub trait ConnectionOutput {
     }
 }
 
-/// An engine's effects on sockets and mailboxes.
+/// The IO that an engine asks the runtime to perform on sockets and on the mailboxes of other
+/// cores.
 #[derive(Debug)]
 pub struct NetworkEffects<M> {
     /// Connections that have output, each at most once.
@@ -63,7 +64,7 @@ impl<M> Default for NetworkEffects<M> {
 }
 
 impl<M> NetworkEffects<M> {
-    /// Whether there are no effects.
+    /// Returns whether the engine has requested no socket or mailbox IO.
     pub fn is_empty(&self) -> bool {
         self.dirty.is_empty()
             && self.resumed.is_empty()
@@ -77,9 +78,10 @@ impl<M> NetworkEffects<M> {
 /// Memory of buffers that an engine keeps, bytes.
 #[derive(Default, Copy, Clone, Eq, PartialEq, Debug)]
 pub struct EngineBufferMemory {
-    /// Log blocks that are not committed, the open ones included.
+    /// Log blocks that are not committed yet, including those still being filled.
     pub log: usize,
-    /// Memory that only serves speed: committed blocks for reads, and idle blocks for reuse.
+    /// Memory that can be freed at the cost of speed: committed log blocks cached for reads, and
+    /// idle block buffers kept for reuse.
     pub cache: usize,
 }
 
@@ -128,7 +130,8 @@ pub struct EngineStats {
 /// connections share.
 #[derive(Copy, Clone, Eq, PartialEq, Debug)]
 pub struct PublishWindowState {
-    /// Whether the window is full, so that no high-volume connection should be read.
+    /// Whether the limit on unanswered SEND bytes is reached, so that no high-volume connection
+    /// should be read.
     pub is_full: bool,
     /// A connection counts as high-volume if it sends this many bytes at once.
     pub burst: usize,
@@ -143,7 +146,8 @@ pub trait CoreEngine: 'static {
 
     /// Sets the receive buffer accounting, to which copies of received data are charged.
     fn count_in(&mut self, _accounting: Option<&Arc<dyn Accounting>>) {}
-    /// The work since the last call: one unit for each internal message, and for each entry or KiB that was examined.
+    /// Returns the work units done since the last call: one for each internal message, and for each
+    /// entry or KiB that was examined.
     fn take_work(&mut self) -> usize {
         0
     }
@@ -157,7 +161,7 @@ pub trait CoreEngine: 'static {
     }
     /// Largest frame accepted, its size field included, in bytes.
     fn max_frame(&self) -> usize;
-    /// Whether the next frame of this connection may be handed over.
+    /// Returns whether the engine accepts the next frame of this connection.
     fn wants_frames(&mut self, conn: ConnId) -> bool;
     /// For a throttled connection, returns the index of a queued frame that may be handled anyway.
     fn passing(&mut self, _conn: ConnId, _frames: &VecDeque<Frame>) -> Option<usize> {
@@ -180,12 +184,14 @@ pub trait CoreEngine: 'static {
     fn publish_share(&self) -> usize {
         usize::MAX
     }
-    /// Returns the publish window shared by high-volume connections, if there is one.
+    /// Returns the state of the publish window, the limit on unanswered SEND bytes that high-volume
+    /// connections share, if there is one.
     fn window(&self) -> Option<PublishWindowState> {
         None
     }
-    /// Starts or ends a connection's wait for the publish window. Returns whether the connection
-    /// waits; a connection without producers never does.
+    /// Starts or ends a connection's wait for the publish window (the core's limit on unanswered
+    /// SEND bytes). Returns whether the connection waits; a connection without producers never
+    /// does.
     fn await_window(&mut self, _conn: ConnId, _waits: bool, _now: Now) -> bool {
         false
     }
@@ -242,8 +248,9 @@ pub trait CoreEngine: 'static {
     /// Finishes an event loop iteration: dispatches messages and seals the blocks to write. Returns
     /// `true` if work remains, in which case the next iteration must not wait for an event.
     fn end_of_turn(&mut self, now: Now) -> bool;
-    /// Returns whether blocks go to a cluster journal that has no fixed write interval, so that
-    /// every event loop iteration with messages may cost a database transaction.
+    /// Returns whether log blocks go to a cluster's journal (the write-ahead log that a broker's
+    /// shards share) that has no fixed write interval, so that every event loop iteration with
+    /// messages may cost a database transaction.
     fn follows_commits(&self) -> bool {
         false
     }
@@ -255,14 +262,15 @@ pub trait CoreEngine: 'static {
     /// up the next startup.
     fn checkpoint(&mut self);
 
-    /// Moves the effects on sockets and mailboxes into `into`, whose lists are empty.
+    /// Moves the engine's pending socket and mailbox IO requests into `into`, whose lists are
+    /// empty.
     fn take_network(&mut self, into: &mut NetworkEffects<Self::Message>);
     /// Returns the memory of the engine's buffers, excluding connection output, which the runtime
     /// counts itself. Called at the end of each event loop iteration.
     fn buffer_memory(&self) -> EngineBufferMemory {
         EngineBufferMemory::default()
     }
-    /// Memory is short: release this many bytes of the cache, or all of it.
+    /// Frees this many bytes of the log block cache, or all of it, because memory is short.
     fn shrink_cache(&mut self, _bytes: u64) {}
     /// Gauges and counters for `/metrics`.
     fn stats(&self) -> EngineStats;

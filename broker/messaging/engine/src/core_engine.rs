@@ -108,7 +108,7 @@ impl CoreEngine for Engine {
         self.sessions.frame(&mut self.cx, conn, frame, now);
         // Process the publish now, so that a rate limit can throttle the connection before its next
         // frame. If the topic is on another core, the session pauses itself until that core has
-        // charged the publish.
+        // charged the publish to the rate limiters.
         if self.cx.rate_limited {
             self.run_messages(now);
         }

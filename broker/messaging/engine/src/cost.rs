@@ -11,8 +11,8 @@ use vela_proto::ServerError;
 pub(crate) const CONNECTION: u64 = 1024;
 /// Estimated kernel memory of a connection, excluding socket buffers.
 pub(crate) const SOCKET: u64 = 4096;
-/// Estimated bytes of the skipped sequence ids and the chunk marker that deduplication may keep for
-/// a producer.
+/// Estimated bytes of the skipped sequence ids and the chunked message progress that deduplication
+/// may keep for a producer.
 pub(crate) const SEQUENCE_STATE: u64 = 768;
 /// Estimated bytes of a producer, excluding its strings.
 pub(crate) const PRODUCER: u64 = 1024;
@@ -26,8 +26,8 @@ pub const TOPIC: u64 = 2048;
 pub(crate) const FIRST_ENTRY: u64 = 768;
 /// Estimated bytes of a subscription of a loaded topic, excluding its strings.
 pub const SUBSCRIPTION: u64 = 1024;
-/// Estimated bytes of a connection's watch on a topic layout, or of its consumer group membership,
-/// excluding names.
+/// Estimated bytes of a connection's watch on a topic's segment layout (V5 API), or of its consumer
+/// group membership, excluding names.
 pub(crate) const FOLLOWER: u64 = 512;
 /// Estimated bytes of one item in a map or list, excluding its strings.
 pub const ITEM: u64 = 64;

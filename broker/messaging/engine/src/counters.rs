@@ -19,17 +19,20 @@ pub struct EngineCounters {
     /// Dropped messages of non-persistent topics: one for each subscription without a consumer to take it, and each
     /// that arrived while its connection had too many unanswered SENDs.
     pub messages_dropped: u64,
-    /// Markers and entries with unreadable metadata, once for each subscription that skipped them.
+    /// Marker messages and entries with unreadable metadata, counted once for each subscription
+    /// that skipped them.
     pub entries_hidden: u64,
-    /// Bytes read by background jobs: sorts, merges and recounts of live data.
+    /// Bytes read by background storage jobs: sorting log entries into tables, merging tables, and
+    /// recounting live data.
     pub cleaning_read_bytes: u64,
-    /// Bytes written by background sorts and merges.
+    /// Bytes written by the background jobs that sort log entries into tables and merge tables.
     pub cleaning_moved_bytes: u64,
-    /// Number of failed sorts, merges and recounts.
+    /// Number of failed background storage jobs: sorts of log entries into tables, table merges,
+    /// and recounts of live data.
     pub merge_errors: u64,
     /// Number of searches and reads in the on-disk tables of older entries.
     pub cold_reads: u64,
-    /// Idle topics that were loaded.
+    /// Number of times an unloaded (idle) topic was loaded.
     pub topic_loads: u64,
     /// Snapshots for replicated subscriptions that were completed in time.
     pub snapshots: u64,
@@ -43,11 +46,11 @@ pub struct EngineCounters {
     pub publish_errors: u64,
     /// Number of producers rejected because their shard cannot store entries.
     pub producers_refused: u64,
-    /// Times a log stopped writing.
+    /// Number of times a shard's log stopped writing after an error.
     pub log_write_errors: u64,
     /// Reads of a log that failed and are tried again.
     pub log_read_errors: u64,
-    /// Blocks that were found damaged when they were read.
+    /// Log blocks that were found damaged when they were read.
     pub damaged_blocks: u64,
     /// Number of times a topic's publish rate limit throttled a connection.
     pub topic_rate_holds: u64,

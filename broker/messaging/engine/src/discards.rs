@@ -61,7 +61,7 @@ impl DiscardCounts {
         }
     }
 
-    /// The reasons that have occurred.
+    /// Returns the discard reasons that have occurred, each with its count.
     pub(crate) fn iter(&self) -> impl Iterator<Item = (Discard, u64)> {
         let all = Discard::ALL.iter().copied().zip(self.0);
         all.filter(|(_, count)| *count > 0)

@@ -23,7 +23,8 @@ type IdleTopicSums<T = u64> = [T; 8];
 #[derive(Debug, Default)]
 struct NamespaceIdleTotals {
     /// Totals in this order: topics, subscriptions, stored bytes, backlog entries, backlog bytes,
-    /// topics with a replication backlog, memory of topic records, memory of packed states.
+    /// topics with a replication backlog, memory of the topics' names and summaries, memory of
+    /// their serialized states.
     sums: IdleTopicSums,
     /// The namespace's topic count, excluding system topics.
     tally: TopicSetDigest,
@@ -43,9 +44,9 @@ impl NamespaceIdleTotals {
 pub(crate) struct ShardIdleTotals {
     namespaces: BTreeMap<String, NamespaceIdleTotals>,
     notable: BTreeSet<(u64, TopicId)>,
-    /// The topics with a backlog smaller than `NOTABLE_BACKLOG`.
+    /// The unloaded topics with a backlog smaller than `NOTABLE_BACKLOG`.
     small: TopicIds,
-    /// The topics with a replicator that has a backlog.
+    /// The unloaded topics with a replication backlog.
     behind: TopicIds,
     pub(crate) scrapes: PausedScrapes,
     account: Option<Account>,
@@ -143,18 +144,19 @@ impl ShardIdleTotals {
         self.behind.remove(topic.id());
     }
 
-    /// The topics with a replicator that has a backlog.
+    /// Returns the unloaded topics with a replication backlog.
     pub(crate) fn behind(&self) -> &TopicIds {
         &self.behind
     }
 
-    /// The topics that count against `maxTopicsPerNamespace`.
+    /// Returns, for each namespace, the count of unloaded topics that count against
+    /// `maxTopicsPerNamespace`.
     pub(crate) fn tallies(&self) -> impl Iterator<Item = (&str, TopicSetDigest)> {
         (self.namespaces.iter()).map(|(name, it)| (name.as_str(), it.tally))
     }
 
-    /// Returns the per-namespace metrics of unloaded topics at the end of a scrape, adjusted by the
-    /// scrape's corrections.
+    /// Returns the per-namespace metrics of unloaded topics at the end of a metrics scrape,
+    /// corrected for topics that were loaded or unloaded during the scrape.
     pub(crate) fn metrics(
         &self,
         mut all: ScrapeCorrections,

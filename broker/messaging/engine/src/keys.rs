@@ -1,8 +1,10 @@
-//! Typed keys into tables, so that a topic's key cannot be used as a consumer's.
+//! Typed keys into slab tables, so that a topic's key cannot be used as a consumer's.
 //!
-//! Code that holds a key for as long as its item exists *indexes* the [`SlotTable`]: a missing item is then a bug, and ends
-//! in a panic rather than a receipt. A key that was stored, in a timer or a queue, may outlive its item and is looked
-//! up with [`find`](SlotTable::find). Such keys carry a generation, so they never find a later item in the same slot.
+//! Code that holds a key for as long as its item exists *indexes* the [`SlotTable`]: a missing item
+//! is then a bug, and ends in a panic rather than a receipt. A key that was stored, in a timer or a
+//! queue, may outlive its item and is looked up with [`find`](SlotTable::find). Such keys carry a
+//! generation (a counter that tells reuses of a slot apart), so they never find a later item in the
+//! same slot.
 
 use std::fmt::Debug;
 use std::marker::PhantomData;
@@ -14,13 +16,15 @@ use crate::client::ShardId;
 
 /// A typed key that identifies a slot of a [`SlotTable`].
 pub(crate) trait SlotKey: Copy + Eq + Ord + Debug {
-    /// Creates the key of a slot. A generational key matches no item until its generation is set.
+    /// Creates the key of a slot. A key type that includes a generation (a counter that tells
+    /// reuses of a slot apart) matches no item until its generation is set.
     fn new(slot: u32) -> Self;
 
-    /// The key's slot.
+    /// Returns the index of the key's slot in its [`SlotTable`].
     fn slot(self) -> usize;
 
-    /// The key of the item with this generation in the same slot.
+    /// Returns the key for the same slot with this generation, the counter that tells reuses of a
+    /// slot apart.
     #[inline]
     fn with_generation(self, _generation: u32) -> Self {
         self
@@ -77,12 +81,12 @@ macro_rules! generational_keys {
 
 slot_keys! {
     /// Identifies a session on a core. Code that may outlive the session uses a `SessionRef`
-    /// instead, which adds a generation.
+    /// instead, which also tells reuses of the session's slot apart.
     SessionKey;
     /// Identifies a consumer within its subscription. The key is kept small because it is stored
     /// once per pending ack.
     ConsumerKey;
-    /// A resource group that a core knows. Groups are never removed.
+    /// Identifies a resource group on a core. A core never removes a resource group's key.
     GroupKey;
     /// Identifies a connection in the output memory pool. Valid while the connection has consumers
     /// on the core.
@@ -113,7 +117,8 @@ pub(crate) struct TopicKey {
 /// A slab of items, indexed by typed keys that the table assigns. Slots are reused.
 #[derive(Clone, Debug)]
 pub(crate) struct SlotTable<K, T> {
-    /// The items, each with the generation of its slot.
+    /// The stored items, each with its generation, which tells it from earlier items in the same
+    /// slot.
     items: Slab<(u32, T)>,
     last_generation: u32,
     keys: PhantomData<K>,
@@ -157,7 +162,8 @@ impl<K: SlotKey, T> SlotTable<K, T> {
         self.items.try_remove(key.slot()).map(|(_, item)| item)
     }
 
-    /// Frees the unused slots after the last item. The generation counter is not reset.
+    /// Frees the unused slots after the last item. The generation counter is not reset, so stale
+    /// keys still find nothing.
     pub(crate) fn shrink(&mut self) {
         self.items.shrink_to_fit();
     }
@@ -176,7 +182,7 @@ impl<K: SlotKey, T> SlotTable<K, T> {
         (key.with_generation(*generation) == key).then_some(item)
     }
 
-    /// Returns the item in a slot regardless of generation, for scans that span several event loop
+    /// Returns whichever item occupies a slot now, for scans that span several event loop
     /// iterations.
     pub(crate) fn at_slot(&self, slot: usize) -> Option<&T> {
         self.items.get(slot).map(|(_, item)| item)

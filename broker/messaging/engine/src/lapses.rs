@@ -8,7 +8,7 @@ use std::fmt::Arguments;
 
 use crate::time::Now;
 
-/// The least time between two log lines about one cause, milliseconds.
+/// The least time between two log lines about the same kind of dropped guarantee, in milliseconds.
 const QUIET_MS: u64 = 60_000;
 
 /// The reason why the broker dropped a guarantee at a resource limit.
@@ -31,18 +31,20 @@ pub enum DroppedGuarantee {
     CompactionBatches,
     /// A consumer has acknowledged a message because it could not unpack it.
     DiscardedMessages,
-    /// A client has named a message id of another region as its position.
+    /// A client has given a message id from another geo-replicated cluster (region) as its
+    /// position.
     ForeignIds,
     /// A redelivery was not counted, for lack of memory or disk space.
     RedeliveryCounts,
-    /// A replicated entry is older than what the topic remembers of its source, and may be stored twice.
+    /// A replicated entry is older than the history that the topic keeps to deduplicate entries
+    /// from its source cluster, and may be stored twice.
     ReplicationHistory,
     /// A topic does not track whether a replicated chunked message arrives whole.
     ReplicatedChunks,
 }
 
 impl DroppedGuarantee {
-    /// All causes.
+    /// All causes of dropped guarantees.
     pub const ALL: &[DroppedGuarantee] = &[
         DroppedGuarantee::DeduplicationProducers,
         DroppedGuarantee::DeduplicationOrigin,

@@ -108,7 +108,8 @@ pub struct Engine {
     peers: Box<CoreClusterState>,
     /// Time of the next check of the memory account, in monotonic milliseconds.
     memory_check: u64,
-    /// The work units done since the last call of [`CoreEngine::take_work`].
+    /// The work units (internal messages handled, entries dispatched) done since the last call of
+    /// [`CoreEngine::take_work`].
     work: usize,
 }
 
@@ -124,7 +125,8 @@ impl Engine {
         self.host.begin_move(&mut self.cx, shard, to, now)
     }
 
-    /// Attaches a shard that another core has detached for this one, or that the routing table has admitted.
+    /// Attaches a shard to this core: one that another core has detached for it, or one that this
+    /// broker has just loaded in a cluster.
     pub fn attach(&mut self, parts: ShardParts, now: Now) {
         let shard = parts.number();
         self.host.attach(&mut self.cx, parts, now);
@@ -147,15 +149,15 @@ impl Engine {
         self.host.apply_policies(&mut self.cx, now);
     }
 
-    /// Handles a failed checkpoint write. The checkpoint is retried after the log has grown
-    /// further.
+    /// Handles a failed write of a shard's state checkpoint. The checkpoint is retried after the
+    /// log has grown further.
     pub fn checkpoint_failed(&mut self, shard: ShardId, now: Now) {
         self.host.notify(&mut self.cx, shard, now, |shard, cx| {
             shard.checkpoint_failed(cx)
         });
     }
 
-    /// Handles a request from a shard's log for a checkpoint.
+    /// Handles a request from a shard's log for a checkpoint of the shard's state.
     pub fn checkpoint_due(&mut self, shard: ShardId, now: Now) {
         self.host
             .notify(&mut self.cx, shard, now, |shard, _| shard.checkpoint_due());
@@ -220,14 +222,16 @@ impl Engine {
         });
     }
 
-    /// Background work of a shard has ended.
+    /// Handles the result of a shard's background storage work, such as a table read, a sort job or
+    /// a table merge.
     pub fn work_done(&mut self, shard: ShardId, done: BackgroundWorkResult, now: Now) {
         self.host.notify(&mut self.cx, shard, now, |shard, cx| {
             shard.work_done(cx, done)
         });
     }
 
-    /// The checkpoint that covers block `seq` is durable; `segments` are the shard's segments.
+    /// Reports that the shard's state checkpoint covering log block `seq` is durable. `segments`
+    /// are the shard's log segment files.
     pub fn checkpoint_done(&mut self, shard: ShardId, seq: u64, segments: &[WalSegment], now: Now) {
         self.host.notify(&mut self.cx, shard, now, |shard, cx| {
             shard.checkpoint_done(cx, seq, segments)
@@ -334,7 +338,7 @@ impl Engine {
         for name in growing.iter().flatten() {
             self.host.retry_openings(&mut self.cx, name, None);
         }
-        // Sessions that watch a deleted topic are not sent a new layout.
+        // Sessions that watch a deleted topic are not sent a new segment layout.
         let after = partitions(&self.cx);
         if let Some(topic) = &topic
             && after.is_some()
@@ -360,8 +364,8 @@ impl Engine {
     }
 
     fn run_messages(&mut self, now: Now) {
-        // This loop terminates: a message only produces responses and never itself, so the work is
-        // bounded by this iteration's events.
+        // This loop terminates: an internal message only produces responses and never itself, so
+        // the work is bounded by this event loop iteration's events.
         while let Some(message) = self.cx.local.pop_front() {
             self.work += 1;
             match message {
@@ -444,21 +448,23 @@ impl Engine {
     }
 
     /// Checks the engine's invariants, and returns the permit accounting of all consumers. An error
-    /// describes an inconsistency in balances, totals, pending acks, ready lists or timers of
-    /// closed sessions. This examines all state, so it is meant for tests.
+    /// describes an inconsistency in permit balances, totals, pending acks, lists of consumers
+    /// ready to receive, or timers of closed sessions. This examines all state, so it is meant for
+    /// tests.
     pub fn audit(&self) -> Result<Vec<ConsumerPermitStats>, String> {
         self.sessions.audit()?;
         self.host.audit(&self.cx)
     }
 
-    /// Returns the effects produced in the current event loop iteration.
+    /// Returns the IO requests (effects) that the engine has produced for the runtime in the
+    /// current event loop iteration.
     pub fn effects(&mut self) -> &mut EngineEffects {
         &mut self.cx.effects
     }
 }
 
-/// Returns the topics affected by a change of this policy key. A resource group or the grace period
-/// may affect any topic.
+/// Returns the topics affected by a change of this policy key. A resource group or the policy grace
+/// period may affect any topic.
 fn scope_of(key: &str) -> PolicyChangeScope {
     match (Table::Namespace.name(key), Table::TopicPolicies.topic(key)) {
         (Some(namespace), _) => PolicyChangeScope::namespace(namespace),

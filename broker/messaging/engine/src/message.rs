@@ -49,7 +49,7 @@ pub struct SendId {
     pub highest_sequence_id: Option<u64>,
     /// The entry's size in bytes, which counts against the session's limit until the SEND is answered.
     pub bytes: u32,
-    /// The kind that the SEND declares.
+    /// Whether the SEND declares itself a message, a chunk or a marker.
     pub kind: SendKind,
     /// The SEND counts among its connection's unanswered SENDs to non-persistent topics.
     pub non_persistent: bool,
@@ -88,17 +88,17 @@ pub struct AckedId {
 pub struct AckPart {
     /// The acknowledged message ids, in the order in which they were sent.
     pub ids: Vec<AckedId>,
-    /// Whether this is the last part. Otherwise the session has paused itself for [`Reason::PublishCharge`], and the
-    /// receiver must release it once.
+    /// Whether this is the last part of the ACK. Otherwise the session has paused itself for [`Reason::PublishCharge`], and the receiving
+    /// topic must resume it once.
     pub is_last: bool,
-    /// The ACK's request id, set only in the last part.
+    /// The ACK's request id, set only in the last part of a large ACK.
     pub request_id: Option<u64>,
 }
 
 /// The target of a SEEK command.
 #[derive(Debug, Clone)]
 pub enum SeekTarget {
-    /// The next message is this entry; the set says which of its messages are already acknowledged (bit 0).
+    /// The next message is in the entry at this position. The ack set says which of its batched messages are already acknowledged (bit 0).
     Position(Position, Vec<i64>),
     /// The next message is the first one published at this time or later, milliseconds since the Unix epoch.
     PublishTime(u64),
@@ -119,7 +119,7 @@ pub struct EntryDelivery {
     pub epoch: Option<u64>,
     /// Number of permits that the delivery consumes, computed once at dispatch (PIP-491).
     pub permits: u32,
-    /// The stored bytes.
+    /// The entry's bytes, as stored.
     pub data: Bytes,
 }
 
@@ -130,8 +130,8 @@ pub struct PublishRequest {
     pub send: SendId,
     /// Number of messages in the SEND, as counted by rate limits.
     pub num_messages: u32,
-    /// Whether the session has paused itself for [`Reason::PublishCharge`] until the publish is charged. The receiver
-    /// must release it once.
+    /// Whether the session has paused itself for [`Reason::PublishCharge`] until the publish is charged to the rate limiters. The receiving
+    /// shard must resume it once.
     pub awaits: bool,
     /// The SEND's topic is non-persistent, and too many such SENDs of the connection are unanswered: it is dropped, with a receipt.
     pub surplus: bool,
@@ -220,7 +220,7 @@ pub enum TopicCommand {
         client: ClientRef,
         part: Box<AckPart>,
     },
-    /// ACK in a transaction.
+    /// An ACK command that is part of a transaction.
     Reserve {
         client: ClientRef,
         ack: Box<TransactionalAck>,
@@ -255,7 +255,7 @@ pub enum TopicCommand {
     ConsumerStats { client: ClientRef, request_id: u64 },
     /// The next ACK is for an entry that the client could not read, and for which it returns a single permit.
     Discarded { client: ClientRef, at: Position },
-    /// Delivered bytes have left the session's buffer.
+    /// Delivered bytes were written from the session's output buffer to the socket, so the consumer may be sent more.
     Written { client: ClientRef, bytes: u32 },
 }
 
@@ -368,16 +368,16 @@ pub enum SessionMessage {
         client: ClientRef,
         event: ClientEvent,
     },
-    /// Any other answer, ready to be sent.
+    /// Any other protocol response, ready to be sent to the client.
     Reply {
         session: SessionRef,
         command: Box<BaseCommand>,
     },
-    /// The peer cannot be served: close its connection.
+    /// The client cannot be served: close its connection.
     Disconnect { session: SessionRef },
     /// Other connections are waiting for the memory that this session's pending output occupies.
     OutputWanted { session: SessionRef },
-    /// Send a PING, and report whether the peer shows a sign of life.
+    /// Send a PING, and report whether the client shows a sign of life.
     Probe {
         session: SessionRef,
         asker: LivenessProbeRequester,
@@ -390,7 +390,7 @@ pub enum SessionMessage {
     TopicExists(FindTopicResponse),
     /// The response to [`ShardMessage::FindTopic`] if the topic's owner cannot be reached, with the error message.
     TopicUnknown(Box<(FindTopicResponse, String)>),
-    /// A shard's answer to a lookup that creates its topic.
+    /// A shard's answer to a lookup that auto-creates its topic as a partitioned or scalable topic.
     Defined(Box<(AutoCreatingLookup, AdminResponse)>),
     /// A new segment assignment for a consumer group member. If `request_id` is set, this answers that request.
     Assigned {
@@ -416,7 +416,7 @@ pub enum SessionMessage {
         session: SessionRef,
         command: Box<BaseCommand>,
     },
-    /// [`CoreMessage::Authenticated`], passed on by the core that accepted the session.
+    /// The outcome of verifying credentials ([`CoreMessage::Authenticated`]), passed on by the core that accepted the session.
     Authenticated {
         session: SessionRef,
         outcome: Box<Result<VerifiedIdentity, AuthError>>,
@@ -484,7 +484,7 @@ pub enum ClientEvent {
 #[derive(Debug)]
 #[allow(missing_docs)] // Each variant says what it is.
 pub enum ShardMessage {
-    /// Answer to [`SessionMessage::Probe`].
+    /// The result of a client liveness probe, in answer to [`SessionMessage::Probe`].
     Probed { probe: u64, alive: bool },
     /// Is the topic there? Answered by [`SessionMessage::TopicExists`].
     FindTopic {
@@ -497,7 +497,7 @@ pub enum ShardMessage {
         topic: TopicName,
         request: Box<SchemaRequest>,
     },
-    /// The registry's decision about the schema of a producer or consumer.
+    /// The schema registry's decision about the schema of a producer or consumer.
     SchemaDecided {
         client: ClientRef,
         decided: SchemaCheckResult,
@@ -544,13 +544,13 @@ pub enum CoreMessage {
     },
     /// A request to the schema registry. Answered by [`ShardMessage::SchemaDecided`] or [`SessionMessage::SchemaAnswer`].
     Schema(Box<SchemaRequest>),
-    /// SCALABLE_TOPIC_SUBSCRIBE, to the core that coordinates the group. Answered by [`SessionMessage::Assigned`].
+    /// A SCALABLE_TOPIC_SUBSCRIBE command, sent to the core that coordinates the consumer group. Answered by [`SessionMessage::Assigned`].
     Join {
         client: ClientRef,
         request_id: u64,
         member: Arc<ConsumerGroupMember>,
     },
-    /// SCALABLE_TOPIC_UNSUBSCRIBE, or the connection is gone.
+    /// A member leaves its consumer group, by SCALABLE_TOPIC_UNSUBSCRIBE or because its connection has closed.
     Leave {
         client: ClientRef,
         member: Arc<ConsumerGroupMember>,
@@ -561,7 +561,7 @@ pub enum CoreMessage {
         name: Arc<str>,
         created: bool,
     },
-    /// The first page of the topics of a namespace on this core. Answered by [`SessionMessage::Topics`].
+    /// Requests the first page of a namespace's topics on this core. Answered by [`SessionMessage::Topics`].
     ListTopics {
         session: SessionRef,
         scope: TopicListScope,
@@ -574,7 +574,7 @@ pub enum CoreMessage {
         from: CoreId,
         /// The namespace whose topics are counted.
         namespace: String,
-        /// The namespace's persistent topics on that core.
+        /// The count and checksum of the namespace's persistent topics on the announcing core.
         tally: TopicSetDigest,
     },
     /// Adds or removes one watcher of a namespace's persistent topics. While `core` has watchers, it receives a
@@ -588,11 +588,11 @@ pub enum CoreMessage {
     ShardsChanged,
     /// A client has responded to the liveness probe of [`LivenessProbeRequester::OutputPool`].
     PeerAnswered(ConnectionOutputRef),
-    /// A step in the move of a session.
+    /// A step in moving a session to another core.
     Move(SessionMoveStep),
     /// A request to this core's cluster component, for work that involves other brokers.
     Peers(Box<ClusterTaskMessage>),
-    /// A request of the admin API. Answered by an effect.
+    /// A request of the admin API. The response is queued for the runtime to deliver.
     Admin {
         responder: AdminResponder,
         request: Box<AdminRequest>,

@@ -1,4 +1,5 @@
-//! This core's replica of the metadata that requests need: namespaces, partitioned topics, and policies.
+//! This core's in-memory copy of the metadata that requests need: namespaces, partitioned topics,
+//! and policies.
 
 mod closed;
 mod erasures;
@@ -30,7 +31,7 @@ pub use vela_metadata::policy::{DispatchRate, MessageAndByteRate, Retention, Sub
 use super::authorization::RolePermissions;
 use super::name::TopicName;
 
-/// The key of a topic's own policies.
+/// Returns the metadata key of a topic's own policies.
 pub fn topic_policies_key(name: &TopicName) -> String {
     Table::TopicPolicies.topic_key(name.base())
 }
@@ -60,12 +61,13 @@ impl ResourceGroupRates {
     }
 }
 
-/// A replica of the metadata store's small tables, kept up to date by change notifications.
+/// A core's in-memory copy of the metadata store's small tables, kept up to date by change
+/// notifications.
 #[derive(Default, Clone, Debug)]
 pub struct CoreMetadataCache {
     pub(crate) schema_erasures: erasures::SchemaErasures,
     namespaces: BTreeMap<String, NamespacePolicy>,
-    /// The rate limits of resource groups, by group name.
+    /// The rate limits of resource groups, by resource group name.
     groups: BTreeMap<String, ResourceGroupRates>,
     /// The partition counts of partitioned topics, keyed by their names in [`Table::Partitioned`].
     partitioned: BTreeMap<String, u32>,
@@ -76,8 +78,8 @@ pub struct CoreMetadataCache {
     /// The running multi-step admin operations (intents) by metadata key, each with the topic that
     /// it closes to clients.
     intents: BTreeMap<String, RunningAdminOperation>,
-    /// The consumer group member records of [`Table::Member`] by key, buffered until the core
-    /// receives its first cluster map.
+    /// The consumer group member records of [`Table::Member`] by key, buffered until the core first
+    /// learns the cluster's brokers and shard owners.
     pub(crate) members: BTreeMap<String, Bytes>,
     /// Whether the policy grace period is still running.
     in_grace: bool,
@@ -85,7 +87,7 @@ pub struct CoreMetadataCache {
     pub permissions: RolePermissions,
 }
 
-/// Sets or removes an entry.
+/// Sets `key` in a map, or removes it if `value` is `None`.
 fn set<T>(table: &mut BTreeMap<String, T>, key: &str, value: Option<T>) {
     match value {
         Some(value) => table.insert(key.to_owned(), value),
@@ -181,7 +183,7 @@ impl CoreMetadataCache {
         self.partitioned.get(&strip_scheme(base)).copied()
     }
 
-    /// The key and value that make `name` a topic of `count` partitions.
+    /// Returns the metadata key and value that make `name` a topic of `count` partitions.
     pub fn partitioned_entry(name: &TopicName, count: u32) -> (String, Bytes) {
         (
             Table::Partitioned.topic_key(name.base()),
@@ -198,7 +200,7 @@ fn document(value: &Bytes) -> Value {
     serde_json::from_slice(value).unwrap_or_default()
 }
 
-/// The full name of the partitioned topic that a key belongs to.
+/// Returns the full name of the partitioned topic that a metadata key belongs to.
 pub(super) fn partitioned_topic(key: &str) -> Option<String> {
     Table::Partitioned.topic(key)
 }

@@ -12,19 +12,19 @@ pub enum MetadataToken {
     Definition(ShardId, u64),
     /// The schema registry.
     Schema(u64),
-    /// The deletion of a topic of this shard.
+    /// A shard that is deleting a topic's metadata.
     Deletion(ShardId, u64),
     /// A shard that reserves ledger ids.
     LedgerIds(ShardId),
-    /// The record of a group's member in a cluster.
+    /// The write of a consumer group member's record, in a cluster.
     Member(u64),
     /// No requester waits: a scalable topic's key, whose writer watches for the key to change.
     Key(u64),
     /// No requester waits: the end of the policy grace period, which is written repeatedly until
     /// the change is observed.
     Grace,
-    /// No requester waits: the cleanup of a schema version's copy, whose schema was deleted while
-    /// the copy was being written.
+    /// No requester waits: the deletion of a schema version's metadata key, whose schema was
+    /// deleted while that key was being written.
     Leftover,
 }
 
@@ -37,7 +37,8 @@ pub struct MetadataRequest {
     pub key: String,
     /// The new value; `None` deletes.
     pub value: Option<Bytes>,
-    /// The version that must be there, 0 = the key must be absent, `None` = any.
+    /// The version that the metadata key must have for the write to succeed: 0 = the key must be
+    /// absent, `None` = any.
     pub expected: Option<u64>,
 }
 
@@ -55,8 +56,8 @@ impl MetadataRequest {
 /// The reason why a [`MetadataRequest`] failed.
 #[derive(Clone, Debug, Eq, PartialEq, thiserror::Error)]
 pub enum MetadataWriteError {
-    /// The change exceeds a limit of the store. The client must get an error code that it does not
-    /// retry.
+    /// The change exceeds a limit of the metadata store. The client must get an error code that it
+    /// does not retry.
     #[error("{0}")]
     Refused(String),
     /// The change is not stored, and another attempt may succeed.

@@ -15,15 +15,16 @@ pub(crate) struct MetadataSync {
     succeeded: u64,
     next: BTreeSet<SessionRef>,
     running: BTreeSet<SessionRef>,
-    /// The sessions whose synchronization has finished, waiting to resume in a later event loop
-    /// iteration. No duplicates.
+    /// The sessions whose wait for the metadata cache to catch up has finished, to be resumed in a
+    /// later event loop iteration. No duplicates.
     ready: VecDeque<SessionRef>,
     queued: BTreeSet<SessionRef>,
 }
 
 impl MetadataSync {
-    /// Adds a session to the next synchronization round, and returns that round's number. A round
-    /// that is already running may have read the store too early.
+    /// Makes a session wait for the next round of synchronizing the metadata cache with the store,
+    /// and returns that round's number. A round that is already running may have read the store too
+    /// early.
     pub(crate) fn join(&mut self, session: SessionRef) -> u64 {
         self.next.insert(session);
         self.started + 1
@@ -33,7 +34,8 @@ impl MetadataSync {
         !self.next.is_empty() && self.started == self.ended
     }
 
-    /// Starts the next synchronization round if one is due. Returns whether a round was started.
+    /// Starts the next round of synchronizing the metadata cache with the store, if one is due.
+    /// Returns whether a round was started.
     pub(crate) fn start(&mut self) -> bool {
         let is_due = self.can_start();
         if is_due {
@@ -57,7 +59,8 @@ impl MetadataSync {
         round <= self.ended
     }
 
-    /// Returns whether this synchronization round or a later one has succeeded.
+    /// Returns whether the metadata cache synchronization with this number, or a later one, has
+    /// succeeded.
     pub(crate) fn has_succeeded(&self, round: u64) -> bool {
         round <= self.succeeded
     }
@@ -73,8 +76,8 @@ impl MetadataSync {
         self.queued.take(&self.ready.pop_front()?)
     }
 
-    /// Returns whether the next event loop iteration must start a synchronization or resume
-    /// sessions.
+    /// Returns whether the next event loop iteration must start a metadata cache synchronization or
+    /// resume sessions.
     #[inline]
     pub(crate) fn has_work(&self) -> bool {
         self.can_start() || !self.ready.is_empty()

@@ -2,13 +2,13 @@
 
 use crate::time::Now;
 
-/// Length of a measuring window, milliseconds.
+/// Length of the window over which rates are measured, in milliseconds.
 const WINDOW_MS: u64 = 60_000;
 
-/// The window that is being measured.
+/// The current one-minute window over which a rate is measured.
 #[derive(Default, Debug, Clone, Copy)]
 struct MeasurementWindow {
-    /// The start, in monotonic milliseconds; 0 before the first use.
+    /// The start of the measurement window, in monotonic milliseconds; 0 before the first use.
     since_ms: u64,
 }
 
@@ -40,13 +40,13 @@ fn take_last<T: Default>(counts: &mut T, elapsed: u64) -> T {
     }
 }
 
-/// Counts events and knows the rate of the last whole window.
+/// Counts events, and computes their rate over the last complete one-minute window.
 #[derive(Default, Debug, Clone)]
 pub(crate) struct EventRateMeter {
     window: MeasurementWindow,
     count: u64,
     rate: f64,
-    /// Number of events in the last complete window.
+    /// Number of events in the last complete one-minute window.
     last: u64,
     /// Total number of events since the meter was created.
     total: u64,
@@ -56,7 +56,7 @@ pub(crate) struct EventRateMeter {
 /// When something happened for the first and for the last time.
 #[derive(Default, Debug, Clone, Copy)]
 pub(crate) struct FirstAndLastTime {
-    /// Monotonic milliseconds; 0: never.
+    /// Time of the first occurrence, in monotonic milliseconds; 0 if never.
     first_ms: u64,
     last_ms: u64,
 }
@@ -106,13 +106,14 @@ impl EventRateMeter {
         self.times.last_wall_ms(now)
     }
 
-    /// Events per second in the last whole window; 0 before there was one.
+    /// Returns the events per second in the last complete one-minute window; 0 before there was
+    /// one.
     pub(crate) fn rate(&mut self, now_ms: u64) -> f64 {
         self.turn(now_ms);
         self.rate
     }
 
-    /// Events in the last whole window; 0 before there was one.
+    /// Returns the number of events in the last complete one-minute window; 0 before there was one.
     pub(super) fn last_window(&mut self, now_ms: u64) -> u64 {
         self.turn(now_ms);
         self.last
@@ -134,7 +135,7 @@ pub(crate) struct EntryMeter {
     /// in the last complete window.
     counts: [u64; 2],
     rates: [f64; 2],
-    /// Total bytes of all earlier windows.
+    /// Total bytes of all measurement windows before the current one.
     before: u64,
 }
 
@@ -152,13 +153,13 @@ impl EntryMeter {
         self.before + self.counts[0]
     }
 
-    /// Bytes per second in the last whole window; 0 before there was one.
+    /// Returns the bytes per second in the last complete one-minute window; 0 before there was one.
     pub(crate) fn rate(&mut self, now_ms: u64) -> f64 {
         self.turn(now_ms);
         self.rates[0]
     }
 
-    /// Entries per second in the last whole window.
+    /// Returns the entries per second in the last complete one-minute window.
     pub(crate) fn entry_rate(&mut self, now_ms: u64) -> f64 {
         self.turn(now_ms);
         self.rates[1]
@@ -185,7 +186,8 @@ const SIZES: [u32; 8] = [
     100 << 10,
     1 << 20,
 ];
-/// Upper bounds of the latency buckets, in milliseconds. Pulsar's half millisecond is 0 on our clock.
+/// Upper bounds of the write latency histogram buckets, in milliseconds. Pulsar's bound of half a
+/// millisecond is 0 here, because the engine's clock counts whole milliseconds.
 const TIMES: [u64; 9] = [0, 1, 5, 10, 20, 50, 100, 200, 1000];
 
 /// Histograms of stored entries, by entry size and by write latency.
@@ -209,7 +211,7 @@ pub struct EntryWriteStats {
 pub(crate) struct EntrySizeHistogram([u32; SIZES.len() + 1]);
 
 impl EntrySizeHistogram {
-    /// An entry was appended to the log.
+    /// Counts an entry of this size that was appended to the log.
     #[inline]
     pub(crate) fn add(&mut self, bytes: u32) {
         let class = SIZES.iter().filter(|size| bytes > **size).count();
@@ -220,7 +222,7 @@ impl EntrySizeHistogram {
 }
 
 impl EntryWriteStats {
-    /// Adds other statistics.
+    /// Adds another set of write statistics to these statistics.
     #[inline]
     pub fn add(&mut self, other: &EntryWriteStats) {
         let sizes = self.sizes.iter_mut().zip(other.sizes);
@@ -234,7 +236,7 @@ impl EntryWriteStats {
     }
 }
 
-/// Measures the [`EntryWriteStats`] of the last whole window.
+/// Measures the [`EntryWriteStats`] of the last complete one-minute window.
 #[derive(Default, Debug)]
 pub(crate) struct WriteMeter {
     window: MeasurementWindow,
@@ -252,7 +254,7 @@ impl WriteMeter {
         self.current.bytes += bytes;
     }
 
-    /// Entries that arrived at `arrived_ms` are committed.
+    /// Records the write latency of entries that arrived at `arrived_ms` and are now committed.
     pub(crate) fn stored(&mut self, entries: usize, arrived_ms: u64, now_ms: u64) {
         self.turn(now_ms);
         let took = now_ms.saturating_sub(arrived_ms);
@@ -263,7 +265,7 @@ impl WriteMeter {
         self.current.ms += took * entries as u64;
     }
 
-    /// The writes of the last whole window.
+    /// Returns the write statistics of the last complete one-minute window.
     pub(crate) fn last(&mut self, now_ms: u64) -> EntryWriteStats {
         self.turn(now_ms);
         self.last
@@ -303,7 +305,7 @@ impl<const N: usize> WindowedHistogram<N> {
         }
     }
 
-    /// The events of the last whole window.
+    /// Returns the histogram's counts in the last complete one-minute window.
     pub(crate) fn last(&mut self, now_ms: u64) -> [u64; N] {
         if let Some(elapsed) = self.window.turn(now_ms) {
             let ended = std::mem::replace(&mut self.current, [0; N]);

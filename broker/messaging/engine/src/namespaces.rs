@@ -32,7 +32,8 @@ type PerNamespaceAndCore<T> = FxHashMap<String, BTreeMap<CoreId, T>>;
 pub(crate) struct NamespaceTracker {
     topics: PerNamespaceAndCore<TopicSetDigest>,
     watchers: PerNamespaceAndCore<u32>,
-    /// Traffic of the core. It outlives subscriptions, unloads and topics, so it never decreases.
+    /// The cumulative traffic of the core. It outlives subscriptions, unloads and topics, so it
+    /// never decreases.
     total: TrafficTotals,
     /// Cumulative traffic on this core, for each existing namespace that has had any.
     totals: BTreeMap<String, TrafficTotals>,
@@ -133,7 +134,7 @@ impl NamespaceTracker {
         update(&mut self.topics, namespace, core, |old| *old = tally);
     }
 
-    /// The topics of a namespace on all cores of this broker.
+    /// Returns the count and checksum of a namespace's topics on all cores of this broker.
     pub(crate) fn of_this_broker(&self, namespace: &str) -> TopicSetDigest {
         let cores = self.topics.get(namespace).into_iter().flatten();
         let own = cores.filter(|(core, _)| **core != OTHER_BROKERS);
@@ -142,8 +143,8 @@ impl NamespaceTracker {
         })
     }
 
-    /// Returns the count of a namespace's topics on all other brokers, as of the last poll
-    /// (census).
+    /// Returns the count of a namespace's topics on all other brokers, as of the last periodic poll
+    /// of those brokers.
     pub(crate) fn of_other_brokers(&self, namespace: &str) -> TopicSetDigest {
         let cores = self.topics.get(namespace);
         let others = cores.and_then(|cores| cores.get(&OTHER_BROKERS));

@@ -8,15 +8,16 @@ use vela_base::sparse::{BoxedIfNonEmpty, EmptyCollection};
 use bytes::{Buf, Bytes, BytesMut};
 use vela_codec::encode::SHORT_ROOM;
 
-/// A payload up to this size is copied into the gathering buffer; a larger one is sent in place.
+/// A payload up to this many bytes is copied into the buffer that gathers small frames; a larger
+/// one is sent without a copy.
 pub(super) const COPY_LIMIT: usize = 4096;
-/// The approximate size of a log block, as a power of two. Payloads in the same such range of addresses are assumed to
-/// keep the same block alive.
+/// The approximate size of a log block, as a power of two. Payloads in the same aligned address
+/// range of that size are assumed to keep the same block alive.
 const BLOCK_BITS: u32 = 20;
 /// An output buffer larger than this many bytes is freed once its content has been sent.
 const KEEP_LIMIT: usize = 64 * 1024;
-/// Number of queued parts that [`ConnectionOutput::memory`] checks for shared payloads. Later parts count in
-/// full.
+/// Number of queued output buffers that [`ConnectionOutput::memory`] checks for payloads shared
+/// with other connections. Later buffers count in full.
 const COMPARED_PARTS: usize = 128;
 /// The usual size of a MESSAGE or SEND_RECEIPT without its payload, and the initial size of a buffer, in bytes.
 const FRAME_ESTIMATE: usize = 48;
@@ -91,13 +92,15 @@ impl LargePayloadQueue {
     }
 
     fn own(&mut self, queued: usize) {
-        // The first and the last block may be used only in part.
+        // Leave out the first and the last log block that the payloads borrow from, because those
+        // may be used only in part.
         let is_dense = self.lent.blocks.saturating_sub(2) << BLOCK_BITS <= 2 * self.lent.bytes;
         if is_dense && queued.min(self.lent.bytes) >= 1 << (BLOCK_BITS - 1) {
             return;
         }
         let lent = std::mem::take(&mut self.lent);
-        // Parts before the last `lent.parts` borrowed payloads have already been copied.
+        // Only the last `lent.parts` payloads still borrow from log blocks; earlier ones have
+        // already been copied.
         let parts = self.parts.iter_mut().rev().filter(|part| part.lent);
         for part in parts.take(lent.parts) {
             part.bytes = Bytes::copy_from_slice(&part.bytes);
@@ -121,7 +124,7 @@ struct BorrowedPayloadStats {
 #[derive(Debug)]
 struct OutputPart {
     bytes: Bytes,
-    /// The part keeps a larger buffer alive, such as a log block.
+    /// Whether these bytes are a slice that keeps a larger buffer alive, such as a log block.
     lent: bool,
 }
 
@@ -171,12 +174,12 @@ impl ConnectionOutput for OutBuf {
 }
 
 impl OutBuf {
-    /// Bytes not yet consumed.
+    /// Returns the number of bytes waiting to be sent.
     pub fn len(&self) -> usize {
         self.len
     }
 
-    /// True when everything has been consumed.
+    /// Returns whether all output has been sent.
     pub fn is_empty(&self) -> bool {
         self.len == 0
     }
@@ -190,7 +193,7 @@ impl OutBuf {
         self.tail.reserve((bytes + SHORT_ROOM).max(least));
     }
 
-    /// Runs an encoder on the gathering buffer.
+    /// Lets `encoder` append frames to the buffer that gathers small frames.
     pub fn encode(&mut self, encoder: impl FnOnce(&mut BytesMut)) {
         let before = self.tail.len();
         encoder(&mut self.tail);

@@ -29,10 +29,12 @@ use crate::keys::{
 };
 use crate::name::{TopicDomain, TopicName};
 
-/// Maximum bytes of pending deliveries that one connection may hold (its window).
+/// Maximum bytes of deliveries that one connection may have dispatched but not yet written to its
+/// socket (its window).
 const SHARE_MAX: usize = 4 << 20;
-/// Bytes that a consumer may be sent at once after waiting, so that reading its entries is
-/// worthwhile. Per-connection windows fall below this only when very many connections hold output.
+/// Bytes that a consumer may be sent at once after waiting for output memory, so that reading its
+/// entries is worthwhile. The per-connection limit falls below this only when very many connections
+/// hold output.
 const PORTION: usize = 64 << 10;
 
 /// Identifies a consumer on this core by topic, subscription and consumer key.
@@ -47,8 +49,8 @@ struct OutputWaitTicket {
 }
 
 impl OutputWaitTicket {
-    /// Returns the key range of a connection's waiting consumers whose size class is at least
-    /// `class`.
+    /// Returns the key range of a connection's waiting consumers whose next entry is in size class
+    /// `class` or a larger one.
     fn from_class(outlet: OutletKey, class: u8) -> RangeInclusive<Self> {
         let ticket = |class| Self {
             outlet,
@@ -65,7 +67,8 @@ fn size_class(bytes: usize) -> u8 {
     ((bytes >> 8).max(1).ilog2() / 2) as u8
 }
 
-/// A waiting consumer's ticket, as a key that sorts by tenant, size class and arrival order.
+/// A consumer's place in the queue for output memory, as a key that sorts by tenant, entry size
+/// class and arrival order.
 type EligibleOutputWaiter = (TenantKey, u8, u64, OutletKey);
 
 /// The output memory state of one connection's consumers within one tenant and topic domain.
@@ -75,12 +78,13 @@ struct ConnectionOutputUsage {
     tenant: TenantKey,
     domain: TopicDomain,
     consumers: u32,
-    /// Number of the connection's consumers that are waiting for memory or hold a reservation
-    /// (grant).
+    /// Number of the connection's consumers that are waiting for output memory or hold a
+    /// reservation of it.
     queued: u32,
     /// Bytes that are reserved, or dispatched but not yet written to the socket.
     held: usize,
-    /// Whether the connection gets no memory until its client responds to a liveness probe.
+    /// Whether the connection gets no output memory until its client responds to a liveness probe
+    /// (a PING).
     is_silent: bool,
 }
 
@@ -96,10 +100,11 @@ struct TenantOutputUsage {
 struct OutputReservation {
     outlet: OutletKey,
     bytes: usize,
-    /// The consumer's queue position until the grant is used. The consumer keeps that position if
-    /// its entry is larger than expected.
+    /// The consumer's position in the queue for output memory, until the reservation is used. The
+    /// consumer keeps that position if its entry is larger than expected.
     number: Option<u64>,
-    /// Whether the grant already existed at the last periodic review.
+    /// Whether this reservation already existed at the last periodic review of the output memory
+    /// pool.
     is_old: bool,
 }
 
@@ -107,10 +112,11 @@ struct OutputReservation {
 #[derive(Debug, Default)]
 pub(crate) struct OutputPool {
     account: Account,
-    /// The size of the whole pool, and an equal part of it for this core.
+    /// The size of the whole output memory pool, and this core's equal part of it, in bytes.
     size: usize,
     part: usize,
-    /// The bytes that this core holds, and the amount last reported to the shared memory account.
+    /// The bytes of output memory that this core holds, and the amount last reported to the shared
+    /// memory account.
     used: usize,
     reported: usize,
     /// Number of connections that hold any output memory.
@@ -120,19 +126,21 @@ pub(crate) struct OutputPool {
     by_session: FxHashMap<(SessionRef, TenantKey, TopicDomain), OutletKey>,
     tenants: SlotTable<TenantKey, TenantOutputUsage>,
     by_owner: FxHashMap<Owner, TenantKey>,
-    /// The consumers that wait, each with the size of its next entry.
+    /// The consumers that wait for output memory, each with the size of its next entry.
     waiting: BTreeMap<OutputWaitTicket, (OutputConsumerKey, usize)>,
     tickets: BTreeMap<OutputConsumerKey, OutputWaitTicket>,
-    /// The first waiting consumer of each size class, for each connection whose window was open.
-    /// The window may have closed since.
+    /// The first waiting consumer of each entry size class, for each connection that was below its
+    /// output limit (window). The connection may have reached the limit since.
     candidates: BTreeSet<EligibleOutputWaiter>,
-    /// Whether the last search found no waiting consumer that fits, and nothing has changed since.
+    /// Whether the last search found no waiting consumer whose entry fits into the free output
+    /// memory, and nothing has changed since.
     is_settled: bool,
     /// A counter that orders both waiting consumers and the round-robin turns of tenants.
     serial: u64,
     grants: BTreeMap<OutputConsumerKey, OutputReservation>,
     review_at: u64,
-    /// The values of `serial` at the last two periodic reviews.
+    /// The values of the ordering counter `serial` at the last two periodic reviews of the pool,
+    /// which show how long a consumer has waited.
     reviewed_serials: [u64; 2],
 }
 
@@ -143,7 +151,8 @@ impl Drop for OutputPool {
 }
 
 impl OutputPool {
-    /// The size of the pool, in 32nds of the working size.
+    /// The size of the output memory pool, in 32nds of the memory that the broker aims to stay
+    /// within (its working size).
     pub(crate) const PARTS: u64 = 8;
 
     pub(crate) fn new(account: Account) -> Self {
@@ -152,16 +161,17 @@ impl OutputPool {
         pool
     }
 
-    /// Sets this core's part of the pool, and picks up the memory that other cores have freed.
+    /// Sets this core's part of the output memory pool, and picks up the memory that other cores
+    /// have freed.
     pub(crate) fn resize(&mut self, part: u64, cores: u16) {
         (self.part, self.is_settled) = (part as usize, false);
         self.size = self.part * usize::from(cores.max(1));
         self.report();
     }
 
-    /// Publishes this core's usage to the other cores, and returns the bytes free for this core. A
-    /// core may always use half of its own part, so that it never waits only for connections that
-    /// it cannot close.
+    /// Publishes this core's use of output memory to the other cores, and returns the bytes free
+    /// for this core. A core may always use half of its own part of the pool, so that it never
+    /// waits only for connections that it cannot close.
     fn report(&mut self) -> usize {
         let before = std::mem::replace(&mut self.reported, self.used);
         let all = self.account.replace_output(before as u64, self.used as u64) as usize;
@@ -178,13 +188,13 @@ impl OutputPool {
         ((self.used + overdrawn) as u64, self.part as u64)
     }
 
-    /// The number of consumers that wait.
+    /// Returns the number of consumers that wait for output memory.
     pub(crate) fn waiting(&self) -> usize {
         self.waiting.len()
     }
 
-    /// Returns a connection's held bytes and its limit (window), if the limit is reached or the
-    /// client is unresponsive.
+    /// Returns the output bytes that a connection holds and its limit, if the limit is reached or
+    /// the client is unresponsive.
     pub(crate) fn full_window(&self, key: OutletKey) -> Option<(usize, usize)> {
         let ConnectionOutputUsage {
             held, is_silent, ..
@@ -192,8 +202,8 @@ impl OutputPool {
         (is_silent || (held > 0 && !self.is_open(key))).then(|| (held, self.window()))
     }
 
-    /// Registers a consumer of this session, and returns the key of the connection's entry in the
-    /// pool.
+    /// Registers a consumer of this session with the output memory pool, and returns the key of the
+    /// connection's record in the pool.
     pub(crate) fn join(&mut self, session: SessionRef, topic: &TopicName) -> OutletKey {
         let (owner, domain) = (Owner::tenant(topic.tenant()), topic.domain());
         let tenant = *self.by_owner.entry(owner).or_insert_with(|| {
@@ -245,15 +255,15 @@ impl OutputPool {
         }
     }
 
-    /// Returns the per-connection limit (window) that applies while the core holds less than a
-    /// quarter of its part. An entry within this limit always fits.
+    /// Returns the per-connection limit on output bytes that applies while the core holds less than
+    /// a quarter of its part of the pool. An entry within this limit always fits.
     #[inline]
     fn wide_window(&self) -> usize {
         ((self.part / 4).saturating_sub(self.used) / 2).min(SHARE_MAX)
     }
 
-    /// Returns the bytes that a connection may hold even if the pool is full. The total grows
-    /// logarithmically with the number of connections.
+    /// Returns the output bytes that a connection may hold even if the output memory pool is full.
+    /// The total over all connections grows logarithmically with their number.
     fn minimum(&self) -> usize {
         (self.part / 16 / self.holders.max(1)).clamp(1, PORTION)
     }
@@ -269,14 +279,14 @@ impl OutputPool {
 
     fn has_room(&self, key: OutletKey, bytes: usize, free: usize) -> bool {
         let outlet = &self.outlets[key];
-        // Require less slack from a tenant that holds less than the entry's size, so that its first
-        // entry needs only its own size.
+        // Require less spare output memory from a tenant that holds less than the entry's size, so
+        // that its first entry needs only its own size to be free.
         let held = self.tenants[outlet.tenant].held;
         outlet.held + bytes <= self.window() || bytes + bytes.min(held) + held / 2 <= free
     }
 
-    /// Tries to admit a delivery, and charges it on success. Otherwise returns `false`, and the
-    /// consumer waits until it is [woken](Self::next_woken).
+    /// Tries to take output memory for a delivery of `bytes`. If there is none, returns `false`,
+    /// and the consumer waits until it is [woken](Self::next_woken).
     #[inline]
     pub(crate) fn admit(&mut self, key: OutletKey, who: OutputConsumerKey, bytes: usize) -> bool {
         let outlet = &self.outlets[key];
@@ -307,8 +317,8 @@ impl OutputPool {
         self.enter(key, number, who, bytes)
     }
 
-    /// Like [`Self::admit`], for an entry of about `bytes` that must be read first. On success, the
-    /// memory is reserved for the consumer as a grant.
+    /// Like [`Self::admit`], for an entry of about `bytes` that must first be read from storage. On
+    /// success, the output memory is reserved for the consumer.
     pub(crate) fn reserve(&mut self, key: OutletKey, who: OutputConsumerKey, bytes: usize) -> bool {
         if self.grants.contains_key(&who) {
             return true;
@@ -326,7 +336,8 @@ impl OutputPool {
         self.serial
     }
 
-    /// Counts the bytes if no consumer is ahead of this one and they fit. Otherwise queues the consumer.
+    /// Charges `bytes` to the output memory pool if they fit and no waiting consumer is ahead of
+    /// this one. Otherwise queues the consumer.
     fn enter(
         &mut self,
         outlet: OutletKey,
@@ -364,8 +375,8 @@ impl OutputPool {
         queue.next().map(|(ticket, _)| *ticket)
     }
 
-    /// Returns the first waiting candidate of this tenant and size class, or else the first
-    /// candidate of a later class or tenant.
+    /// Returns the first eligible waiting consumer of this tenant and entry size class, or else the
+    /// first of a later class or tenant.
     fn first_candidate(&self, tenant: TenantKey, class: u8) -> Option<EligibleOutputWaiter> {
         let from = (tenant, class, 0, OutletKey::new(0));
         self.candidates.range(from..).next().copied()
@@ -380,8 +391,8 @@ impl OutputPool {
         )
     }
 
-    /// Marks the first waiting consumer of each size class of a connection as eligible, if the
-    /// connection's window is open.
+    /// Marks a connection's first waiting consumer of each entry size class as eligible for output
+    /// memory, if the connection is below its output limit.
     fn nominate(&mut self, key: OutletKey) {
         let mut next = self.first_waiting(key, 0).filter(|_| self.is_open(key));
         while let Some(ticket) = next {
@@ -398,7 +409,8 @@ impl OutputPool {
         Some((who, bytes))
     }
 
-    /// Reserves `bytes` for a consumer. The bytes must already be charged to the pool.
+    /// Reserves `bytes` of output memory for a consumer. The bytes must already be charged to the
+    /// pool.
     fn grant(&mut self, outlet: OutletKey, number: u64, who: OutputConsumerKey, bytes: usize) {
         let (number, is_old) = (Some(number), false);
         self.grants.insert(
@@ -420,8 +432,8 @@ impl OutputPool {
         Some(grant)
     }
 
-    /// Shrinks each of a subscription's reservations (grants) to `kept` bytes at the end of its
-    /// dispatch pass.
+    /// Shrinks the output memory reservation of each of a subscription's consumers to `kept` bytes,
+    /// at the end of the subscription's dispatch pass.
     #[inline]
     pub(crate) fn end_pass(&mut self, sub: (TopicKey, SubscriptionKey), kept: usize) {
         if !self.grants.is_empty() {
@@ -443,8 +455,8 @@ impl OutputPool {
         }
     }
 
-    /// Admits a delivery that cannot wait. Returns `false` if its connection already holds the
-    /// maximum amount.
+    /// Takes output memory for a delivery that cannot wait. Returns `false` if its connection
+    /// already holds the maximum amount.
     pub(crate) fn admit_at_once(&mut self, key: OutletKey, bytes: usize) -> bool {
         let has_room = self.outlets[key].held < SHARE_MAX;
         if has_room {
@@ -453,8 +465,9 @@ impl OutputPool {
         has_room
     }
 
-    /// Charges bytes to a connection unconditionally. Overdrafts and non-persistent messages do not
-    /// reduce the memory available to others.
+    /// Charges output bytes to a connection unconditionally. Non-persistent messages, and the bytes
+    /// of a connection that is allowed to exceed the pool's size, do not reduce the memory
+    /// available to others.
     #[inline(always)]
     pub(crate) fn add(&mut self, key: OutletKey, bytes: usize) {
         let outlet = &mut self.outlets[key];
@@ -497,8 +510,9 @@ impl OutputPool {
         !self.candidates.is_empty() && !self.is_settled
     }
 
-    /// Returns whether a tenant may overdraw the pool. A slow link can keep an overdraft for
-    /// minutes, so a second tenant may also overdraw if memory allows. That tenant must hold less
+    /// Returns whether a tenant may overdraw the output memory pool, that is, take an entry's
+    /// memory although the pool is full. A slow network link can keep such memory for minutes, so a
+    /// second tenant may also overdraw if the broker's memory allows. That tenant must hold less
     /// than its entry's `bytes`, which shows that it has not filled the pool.
     fn may_overdraw(&self, tenant: TenantKey, bytes: usize) -> bool {
         let account = &self.account;
@@ -513,8 +527,8 @@ impl OutputPool {
         }
     }
 
-    /// Chooses the next waiting consumer to serve, and returns whether that consumer must overdraw
-    /// the pool.
+    /// Chooses the next consumer to get output memory, and returns whether its entry must exceed
+    /// the free memory of the pool (overdraw it).
     fn choose(&mut self, free: usize) -> Option<(OutputWaitTicket, bool)> {
         let (mut next, mut best) = (self.candidates.first().copied(), None);
         while let Some(candidate @ (tenant, class, number, outlet)) = next {
@@ -539,8 +553,8 @@ impl OutputPool {
         best.map(|(_, _, ticket, overdraws)| (ticket, overdraws))
     }
 
-    /// Dequeues and returns the next consumer that may deliver. The caller must serve it
-    /// immediately.
+    /// Dequeues and returns the next waiting consumer that gets output memory. The caller must
+    /// dispatch to it immediately.
     pub(crate) fn next_woken(&mut self) -> Option<OutputConsumerKey> {
         let free = self.has_work().then(|| self.report())?;
         let chosen = self.choose(free);

@@ -17,10 +17,11 @@ pub struct ShardParts {
     pub(crate) idle_totals: ShardIdleTotals,
     pub(crate) space: DiskSpaceState,
     pub(crate) offload: ShardOffloadState,
-    /// For a shard detached from another core: its sort and merge state, including running jobs.
+    /// For a shard detached from another core: the state of its background sort jobs and table
+    /// merges, including running jobs.
     pub(crate) merger: Option<Box<SortMergeScheduler>>,
-    /// Number of producer names generated in the log's current epoch. Names must stay unique, or
-    /// deduplication would confuse two producers.
+    /// Number of producer names generated in the log's current epoch (which changes when the log is
+    /// reopened). Names must stay unique, or deduplication would confuse two producers.
     pub(crate) names_generated: u64,
     /// The deadline until which readers disconnected by a shard move are expected to reconnect, in
     /// monotonic milliseconds.
@@ -28,7 +29,7 @@ pub struct ShardParts {
 }
 
 impl ShardParts {
-    /// Creates the parts of a shard from its recovered log and state.
+    /// Bundles a shard's recovered log and state, ready to be attached to a core.
     pub fn new(number: ShardId, log: ShardLog, state: ShardState) -> Self {
         ShardParts {
             number,

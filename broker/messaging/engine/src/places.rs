@@ -8,8 +8,8 @@ use crate::message::{CoreId, EngineMessage, SessionRef};
 enum SessionLocation {
     Core(CoreId),
     /// The session is moving between cores, and this core buffers its messages to the session. The
-    /// usual bounds apply: receipts are limited by the unanswered SENDs, and deliveries by the
-    /// consumers' delivery windows.
+    /// buffer is bounded: receipts by the limit on unanswered SENDs, and deliveries by the limit on
+    /// each consumer's unsent output.
     Moving(Vec<EngineMessage>),
 }
 

@@ -2,7 +2,8 @@
 
 use std::sync::Arc;
 
-/// An authenticated client. Authorization requires a permission of both roles.
+/// An authenticated client. Behind a proxy, authorization requires that both the proxy's role and
+/// the client's role have the permission.
 #[derive(Clone, Eq, PartialEq, Debug)]
 pub struct Principal {
     /// The role that the peer's own credentials prove. Never empty.

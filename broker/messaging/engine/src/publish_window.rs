@@ -7,19 +7,22 @@
 
 use crate::time::Now;
 
-/// Unanswered bytes that a core's publishing connections share if there are several: two blocks,
-/// one being written and one being filled. With three blocks, a small message next to a stream of 1
-/// MiB messages would wait twice as long, for only 20% more throughput.
+/// Bytes of unanswered SENDs that a core's publishing connections share if there are several: two
+/// log blocks, one being written and one being filled. With three blocks, a small message next to a
+/// stream of 1 MiB messages would wait twice as long, for only 20% more throughput.
 const SHARED_BYTES: u64 = 2 << 20;
-/// The unanswered bytes that publishing connections share in a cluster, where a receipt takes about
-/// 100 ms. This allows 300 MB/s.
+/// The bytes of unanswered SENDs that publishing connections share in a cluster, where a receipt
+/// takes about 100 ms. This allows 300 MB/s.
 const SHARED_BYTES_OF_CLUSTER: u64 = 32 << 20;
-/// The queueing delay that the publish window may add to the receipt latency, in milliseconds.
+/// The queueing delay that a full publish window (the limit on a core's unanswered SEND bytes) may
+/// add to the receipt latency, in milliseconds.
 const DELAY_MS: u64 = 200;
-/// The initial and minimum size of the publish window, in bytes.
+/// The initial and minimum size of the publish window (the limit on a core's unanswered SEND
+/// bytes), in bytes.
 const WINDOW_MIN: u64 = 1 << 20;
-/// Bounds for the bytes that a connection may send at once without waiting for the window. Within
-/// these bounds, the limit is its equal part of the window.
+/// Bounds for the bytes that a connection may send at once without waiting for the publish window
+/// (the limit on a core's unanswered SEND bytes). Within these bounds, a connection may send its
+/// equal part of the window.
 const BURST_MIN: u64 = 2 << 10;
 const BURST_MAX: u64 = 32 << 10;
 
@@ -52,14 +55,15 @@ impl ActivePublisherCount {
     }
 }
 
-/// A latency sample, which measures how long it takes to answer all bytes that were unanswered when
-/// the sample began.
+/// A sample of the receipt latency, which measures how long it takes to answer all SENDs that were
+/// unanswered when the sample began.
 #[derive(Debug)]
 struct ReceiptLatencySample {
     began_ms: u64,
     bytes: u64,
     left: u64,
-    /// Whether the window has been full at any time since the sample began.
+    /// Whether the limit on unanswered SEND bytes has been reached at any time since the latency
+    /// sample began.
     was_full: bool,
 }
 
@@ -73,10 +77,11 @@ pub(crate) struct PublishWindow {
     sample: Option<ReceiptLatencySample>,
     /// The receipt latency without queueing delay, in milliseconds.
     base_ms: u64,
-    /// The latency of the previous sample, kept because a single slow receipt does not prove that
-    /// the store is slow.
+    /// The receipt latency of the previous sample, kept because a single slow receipt does not
+    /// prove that the storage is slow.
     last_ms: u64,
     is_journal_full: bool,
+    /// The bytes of unanswered SENDs that publishing connections share on a local disk:
     /// [`SHARED_BYTES`], or more for a disk with a long latency.
     disk_window: u64,
 }
@@ -116,13 +121,14 @@ impl PublishWindow {
         }
     }
 
-    /// Returns the burst size in bytes. A connection that sends less than this at once does not
-    /// wait for the window.
+    /// Returns the burst size in bytes. A connection that sends less than this at once is exempt
+    /// from the limit on unanswered SEND bytes.
     pub(crate) fn burst(&self) -> u64 {
         (self.size.min(self.most) / self.publishers.count()).clamp(BURST_MIN, BURST_MAX)
     }
 
-    /// Returns the window size in bytes, which is 0 while the cluster journal is full.
+    /// Returns the current limit on unanswered SEND bytes, which is 0 while the broker's
+    /// write-ahead journal in a cluster is full.
     pub(crate) fn size(&self) -> u64 {
         if self.is_journal_full {
             0
@@ -146,8 +152,9 @@ impl PublishWindow {
         }
     }
 
-    /// Updates the window at the end of an event loop iteration, given the `unanswered` bytes. The
-    /// window stays below `limit`, at which all connections are throttled; 0 means no limit.
+    /// Updates the publish window at the end of an event loop iteration, given the bytes of
+    /// `unanswered` SENDs. The window stays below `limit`, at which all connections are throttled;
+    /// 0 means no limit.
     pub(crate) fn end_turn(&mut self, unanswered: u64, limit: u64, now_ms: u64) {
         if let Some(sample) = self.sample.take_if(|it| it.left == 0) {
             self.resize(&sample, (now_ms - sample.began_ms).max(1));
@@ -168,12 +175,13 @@ impl PublishWindow {
         }
     }
 
-    /// Adapts the window size to a latency sample. The size at most doubles or halves, because
-    /// object store latencies vary widely.
+    /// Adapts the limit on unanswered SEND bytes to a receipt latency sample. The limit at most
+    /// doubles or halves, because object store latencies vary widely.
     fn resize(&mut self, sample: &ReceiptLatencySample, took_ms: u64) {
         let before_ms = std::mem::replace(&mut self.last_ms, took_ms);
-        // At the minimum window size, the latency has almost no queueing delay. Other samples
-        // include queueing, which must be discounted if the store gets faster.
+        // At the minimum size of the publish window, the receipt latency has almost no queueing
+        // delay. Other samples include queueing, which must be discounted if the storage gets
+        // faster.
         if self.size == WINDOW_MIN {
             self.base_ms = took_ms.min(before_ms);
         } else if took_ms < self.base_ms {

@@ -54,7 +54,7 @@ pub(crate) fn producer_success(
             request_id,
             producer_name: name,
             last_sequence_id: Some(last_sequence_id),
-            // Present and empty when there is no schema.
+            // The schema version must be present, and is empty when there is no schema.
             schema_version: Some(schema_version.map(version_bytes).unwrap_or_default()),
             topic_epoch,
             producer_ready: Some(true),
@@ -63,7 +63,8 @@ pub(crate) fn producer_success(
     }
 }
 
-/// Returns `answer` with the name as the producer sent it, if that is not valid UTF-8.
+/// Returns the PRODUCER_SUCCESS `answer` with the producer name as the client sent it, if that is
+/// not valid UTF-8.
 pub(crate) fn with_sent_name(mut answer: BaseCommand, sent: Option<&Bytes>) -> BaseCommand {
     if let (Some(success), Some(sent)) = (&mut answer.producer_success, sent) {
         success.exact = Some(proto::Exact::ToSend(Box::new(proto::Strings {

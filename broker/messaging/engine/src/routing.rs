@@ -11,7 +11,7 @@ use crate::name::TopicName;
 /// Stands for no broker in [`RoutingTable::assigned`].
 const NOBODY: BrokerId = BrokerId::MAX;
 
-/// The owner of each shard.
+/// The core that owns each shard, and whether the shard is on this broker.
 #[derive(Debug)]
 pub struct RoutingTable {
     owners: Box<[AtomicU16]>,
@@ -19,7 +19,8 @@ pub struct RoutingTable {
     here: Box<[AtomicBool]>,
     /// For each shard, whether this broker has loaded it but not yet attached it to a core.
     arriving: Box<[AtomicBool]>,
-    /// For each shard, the broker that it is being released to, or that it was last released to.
+    /// For each shard, the broker that it is being handed over to, or that it was last handed over
+    /// to.
     assigned: Box<[AtomicU64]>,
     /// For each shard, whether damage keeps every broker of the cluster from serving it.
     stuck: Box<[AtomicBool]>,
@@ -28,8 +29,8 @@ pub struct RoutingTable {
     cores: CoreId,
     /// Number of times a shard has left a core since startup.
     departures: AtomicU64,
-    /// Number of those departures that have completed. Equals `departures` when no shard is in
-    /// transit.
+    /// Number of shard moves counted in `departures` that have completed. Equals `departures` when
+    /// no shard is in transit.
     arrivals: AtomicU64,
 }
 
@@ -45,8 +46,8 @@ impl RoutingTable {
         Self::dealt(shards.max(1), cores.max(1), true)
     }
 
-    /// Creates the routing table for a broker in a cluster, which has no shards until they are
-    /// admitted with `admit`.
+    /// Creates the routing table for a broker in a cluster, which has no shards until it loads them
+    /// and registers them with `admit`.
     pub fn of_cluster(shards: u32, cores: CoreId) -> Self {
         Self::dealt(shards.max(1), cores.max(1), false)
     }
@@ -88,8 +89,8 @@ impl RoutingTable {
         is_set(&self.here, shard)
     }
 
-    /// Sets the shards that no broker can serve until a lost object is restored or a repair has
-    /// run.
+    /// Sets the shards that no broker can serve until a lost object is restored to the object store
+    /// or `vela repair` has run.
     pub fn set_stuck(&self, shards: &[ShardId]) {
         (0..self.shards()).for_each(|shard| set(&self.stuck, shard, shards.contains(&shard)));
     }
@@ -146,13 +147,13 @@ impl RoutingTable {
         }
     }
 
-    /// The broker that [`Self::assign`] has named.
+    /// Returns the broker to which a shard's clients are redirected, as set by [`Self::assign`].
     pub(crate) fn assigned(&self, shard: ShardId) -> Option<BrokerId> {
         let assigned = self.assigned.get(shard as usize)?;
         Some(assigned.load(Ordering::SeqCst)).filter(|id| *id != NOBODY)
     }
 
-    /// The shard of a topic, and its owner.
+    /// Returns the shard of a topic, and the core that owns the shard.
     pub fn route(&self, topic: &TopicName) -> ShardRoute {
         let shard = topic.shard(self.shards());
         let core = self.owner(shard);

@@ -18,13 +18,13 @@ use crate::time::Now;
 /// Decides when the shards of a core seal their partly filled log blocks.
 #[derive(Debug, Default)]
 pub(crate) struct BlockSealScheduler {
-    /// The journal's write interval in milliseconds; with `None`, each log uses its own configured
-    /// interval.
+    /// The write interval of the cluster journal (the write-ahead log that a broker's shards
+    /// share), in milliseconds; with `None`, each log uses its own configured interval.
     beat_ms: Option<u64>,
-    /// The shard and number of the last of the blocks that were sealed together. The journal
-    /// commits in order, so only this block is awaited.
+    /// The shard and sequence number of the last of the log blocks that were sealed together. The
+    /// cluster journal commits blocks in order, so only this block is awaited.
     awaited: Option<(ShardId, u64)>,
-    /// The shards whose open blocks wait for the `awaited` block to commit.
+    /// The shards whose partly filled log blocks wait for the `awaited` block to commit.
     waiting: BTreeSet<ShardId>,
     window_bytes: usize,
     interval_ms: u64,
@@ -53,8 +53,8 @@ impl BlockSealScheduler {
         self.awaited
     }
 
-    /// Seals a shard's open block at the end of an event loop iteration, if allowed. Returns a
-    /// wakeup time if the block must wait for the write interval.
+    /// Seals a shard's partly filled log block for writing at the end of an event loop iteration,
+    /// if allowed. Returns a wakeup time if the block must wait for the write interval.
     pub(crate) fn end_turn(&mut self, shard: ShardId, log: &mut ShardLog, now: Now) -> Option<u64> {
         if let Some(beat_ms) = self.beat_ms {
             log.set_beat(beat_ms);
@@ -63,7 +63,8 @@ impl BlockSealScheduler {
             return log.end_turn_on_beat(log.config().beat_ms, now.ms, now.wall_ms);
         }
         if self.interval_ms > 0 && !log.is_worth_a_write() {
-            // Offset each shard's interval, so that the shards' writes do not queue on the disk.
+            // Offset each shard's write interval by its number, so that the shards' writes do not
+            // queue on the disk.
             return log.end_turn_on_beat(self.interval_ms, now.ms, now.ms + u64::from(shard));
         }
         if self.awaited.is_none() {
@@ -82,7 +83,8 @@ impl BlockSealScheduler {
         }
     }
 
-    /// Ends the wait for a commit, and returns the shards that can now seal their open blocks.
+    /// Ends the wait for the previous log blocks to commit, and returns the shards that can now
+    /// seal their partly filled blocks.
     pub(crate) fn release(&mut self) -> BTreeSet<ShardId> {
         self.awaited = None;
         std::mem::take(&mut self.waiting)

@@ -18,8 +18,8 @@ const ACTIVE_TRANSACTIONS_MAX: u64 = 10_000;
 pub enum PublishPacing {
     /// The frames wait in order; the throttle is checked again after each.
     Frame,
-    /// The frames all reach their topics; the throttle acts on the next read. One read may exceed a rate or a bound,
-    /// and the excess becomes debt.
+    /// All frames already read reach their topics, and throttling acts on the next socket read. One
+    /// read may exceed a rate or a bound, and the excess must be paid off before the next.
     Read,
 }
 
@@ -77,7 +77,8 @@ settings! {
     /// exceeds the high water mark (PIP-434).
     pause_receiving_if_unwritable: bool =
         settings.pulsar_channel_pause_receiving_requests_if_unwritable,
-    /// The high mark of a connection's output, in bytes.
+    /// The high water mark: the pending output, in bytes, at which a connection with an unwritable
+    /// socket is paused.
     write_buffer_high_water_mark: u32 =
         to_u32(settings.pulsar_channel_write_buffer_high_water_mark),
     /// The low water mark: the pending output, in bytes, at which a paused connection resumes.
@@ -85,10 +86,12 @@ settings! {
     /// How long a connection's requests are rate limited after it resumes, in milliseconds; 0
     /// disables this cooldown.
     pause_receiving_cooldown_ms: u32 = to_u32(settings.pulsar_channel_pause_receiving_cooldown_ms),
-    /// Number of requests allowed per rate limit period during the cooldown.
+    /// Number of requests allowed per rate limit period during the cooldown after a paused
+    /// connection resumes (PIP-434).
     pause_receiving_cooldown_permits: u32 =
         to_u32(settings.pulsar_channel_pause_receiving_cooldown_rate_limit_permits),
-    /// Length of the cooldown's rate limit period, in milliseconds.
+    /// Length of the rate limit period during the cooldown after a paused connection resumes
+    /// (PIP-434), in milliseconds.
     pause_receiving_cooldown_period_ms: u32 =
         to_u32(settings.pulsar_channel_pause_receiving_cooldown_rate_limit_period_ms),
     /// Bytes of unanswered SENDs at which connections wait, over all cores; 0 or less = no limit.
@@ -147,7 +150,7 @@ settings! {
     /// The time, in seconds, after which an unanswered snapshot request for replicated
     /// subscriptions may be repeated.
     replicated_subscriptions_snapshot_timeout_seconds: u64 = settings.replicated_subscriptions_snapshot_timeout_seconds,
-    /// Where a new replicator begins.
+    /// The position in a topic at which a new replicator begins.
     replication_start_at: config::ReplicationStart = settings.replication_start_at,
     /// Dispatch rate of the whole broker, per second.
     dispatch_throttling_rate: MessageAndByteRate = MessageAndByteRate {
@@ -170,7 +173,8 @@ settings! {
     max_partitions: u32 = u32::try_from(settings.max_num_partitions_per_partitioned_topic).unwrap_or(0),
     /// The limit of unacknowledged messages for the whole broker, each core having its part; 0 = off.
     max_unacked_messages_per_broker: u32 = to_u32(settings.max_unacked_messages_per_broker),
-    /// The fraction of that limit up to which a subscription keeps reading while the broker is at the limit.
+    /// The fraction of `maxUnackedMessagesPerBroker` up to which a subscription keeps receiving
+    /// messages while the broker is at that limit.
     max_unacked_messages_per_subscription_on_broker_blocked: f64 =
         settings.max_unacked_messages_per_subscription_on_broker_blocked,
     /// Parts of batches can be acknowledged.
@@ -178,10 +182,10 @@ settings! {
         settings.acknowledgment_at_batch_index_level_enabled,
     /// The interval of the check for ledgers to close or remove, milliseconds.
     retention_check_interval_ms: u64 = settings.retention_check_interval_in_seconds.max(1) * 1000,
-    /// The interval of a shard's check for segments to drop or clean, milliseconds.
+    /// The interval of a shard's check for log segment files to delete or clean, in milliseconds.
     segment_cleaning_interval_ms: u64 = settings.segment_cleaning_interval_seconds * 1000,
-    /// The read rate limit of a shard's sorts and merges, in bytes per second; 0 disables sorts and
-    /// merges.
+    /// The read rate limit of a shard's background jobs that sort log entries into tables and merge
+    /// tables, in bytes per second; 0 disables these jobs.
     segment_cleaning_bytes_per_second: u64 = settings.segment_cleaning_rate_mb << 20,
     /// Number of entries at which a ledger is closed.
     managed_ledger_max_entries_per_ledger: u32 =
@@ -200,7 +204,8 @@ settings! {
     /// Maximum number of concurrent consumers on a topic from one address; 0 means no limit.
     max_same_address_consumers_per_topic: u32 =
         to_u32(settings.max_same_address_consumers_per_topic),
-    /// Total number of key buckets divided among the segments of a new scalable topic.
+    /// Total number of key buckets (hash ranges that let consumers share a segment) divided among
+    /// the segments of a new scalable topic.
     scalable_topic_entry_bucket_budget: u32 = to_u32(settings.scalable_topic_entry_bucket_budget),
     /// Whether delayed messages that are due within the delayed delivery tick time are also held
     /// back, so that none is delivered early.
@@ -212,7 +217,7 @@ settings! {
     count_lost_deliveries: bool = settings.count_lost_deliveries,
     /// The policies of namespaces and topics are not applied.
     ignores_policies: bool = settings.ignores_policies,
-    /// The selectors of subscriptions and consumers are applied.
+    /// Whether the JMS message selectors of subscriptions and consumers are applied.
     selectors_enabled: bool = settings.entry_filter_names.0.iter().any(|it| it == "jms"),
     /// Maximum number of a subscription's delayed entries tracked in memory. Later entries are read
     /// again when their delivery time approaches.
@@ -272,18 +277,18 @@ settings! {
         to_u32(settings.key_shared_look_ahead_msg_in_replay_threshold_per_subscription),
     /// For tests: a topic is unloaded as soon as it can be.
     unload_topics_at_once: bool = settings.fault_unload_topics,
-    /// Log bytes between two index checkpoints of a shard.
+    /// Bytes written to a shard's log between two checkpoints of the shard's state.
     checkpoint_interval_bytes: u64 = 128 << 20,
-    /// Checkpoint bytes that a core encodes per millisecond. Encoding this much takes about a
-    /// seventh of a millisecond.
+    /// Bytes of a shard's state checkpoint that a core encodes per millisecond. Encoding this much
+    /// takes about a seventh of a millisecond.
     checkpoint_bytes_per_ms: usize = 64 << 10,
-    /// Minimum number of a shard's unloaded topics for which writing their state to a catalog file
-    /// is worthwhile.
+    /// Minimum number of a shard's unloaded topics for which moving their state from memory to a
+    /// file (a catalog) is worthwhile.
     catalog_topics_min: usize = if settings.fault_unload_topics { 1 } else { 1024 },
 }
 
 impl Settings {
-    /// For tests: if `on`, does what `faultUnloadTopics` does.
+    /// For tests: if `on`, unloads each topic as soon as possible, as `faultUnloadTopics` does.
     pub fn unload_at_once(&mut self, on: bool) {
         if on {
             (self.unload_topics_at_once, self.catalog_topics_min) = (true, 1);
@@ -297,7 +302,8 @@ impl Default for Settings {
     }
 }
 
-/// Converts the interval of a check; 0 minutes = every second.
+/// Converts the interval of a periodic check from minutes to milliseconds; 0 minutes means every
+/// second.
 fn interval_ms(minutes: u64) -> u64 {
     minutes.saturating_mul(60_000).max(1000)
 }
@@ -311,12 +317,12 @@ fn to_u32(value: u64) -> u32 {
 pub struct ServiceAddress {
     /// Host name or address given to clients; `None` = the address they already use.
     pub advertised: Option<String>,
-    /// The shared port; 0 = it is off.
+    /// The binary protocol port that all cores share; 0 if disabled.
     pub port: u16,
-    /// The port with TLS; 0 = it is off.
+    /// The binary protocol port with TLS; 0 if disabled.
     pub port_tls: u16,
     /// The dedicated port of each core, indexed by core. If empty, lookups return the shared port.
     pub core_ports: Vec<u16>,
-    /// Other addresses, by the listener that a client names.
+    /// The advertised listeners: further addresses, by the listener name that a client gives.
     pub listeners: Arc<Listeners>,
 }

@@ -24,7 +24,7 @@ pub struct EngineConfig {
     pub service: ServiceAddress,
     /// Uncommitted log bytes of a shard at which publishing sessions wait.
     pub log_budget: usize,
-    /// Rates shared with the other cores.
+    /// The broker's and resource groups' rate limits, which all cores share.
     pub rates: Arc<dyn SharedRates>,
 }
 

@@ -1,6 +1,6 @@
 //! Time enters the engine as an argument.
 
-/// The moment of an event, on two clocks.
+/// The time of an event, on the monotonic clock and on the wall clock.
 #[derive(Copy, Clone, Eq, PartialEq, Debug, Default)]
 pub struct Now {
     /// Milliseconds on a monotonic clock with an arbitrary origin.
@@ -16,13 +16,14 @@ impl Now {
     }
 }
 
-/// A change of the offset between the clocks that counts as a step of the wall clock, milliseconds.
+/// A change in the offset between the monotonic clock and the wall clock that counts as a jump of
+/// the wall clock, in milliseconds.
 const STEP_MS: u64 = 100;
 
-/// The offset between the two clocks, for statistics.
+/// The offset between the monotonic clock and the wall clock, for statistics.
 ///
-/// The clocks are read and rounded separately, so the offset varies from one reading to the next. A time stamp that is
-/// derived from the monotonic clock would vary with it.
+/// The clocks are read and rounded separately, so the offset varies from one reading to the next. A
+/// timestamp that is derived from the monotonic clock would vary with it.
 #[derive(Default, Debug)]
 pub(crate) struct WallClockOffset(u64);
 

@@ -13,19 +13,20 @@ use crate::keys::{SubscriptionKey, TopicKey};
 pub(crate) enum ShardTimer {
     /// A timer of one topic.
     Topic(TopicKey, TopicTimer),
-    /// Blocks that could not be read are requested again.
+    /// Retry reading the log blocks that could not be read.
     Reread,
     /// Reject the producers and consumers that have waited too long for metadata.
     Openings,
-    /// Retry the writes of partitioned or scalable topic definitions whose outcome is unknown.
+    /// Retry the metadata writes that create partitioned or scalable topics, if their outcome is
+    /// unknown.
     Definitions,
     /// Retry reading data that was found damaged.
     Recheck,
-    /// A periodic check begins or continues.
+    /// Begin or continue a periodic check of the loaded topics, such as retention or expiry.
     Sweep(PeriodicCheck),
     /// Begin or continue a periodic check of the unloaded (idle) topics.
     IdleSweep(PeriodicCheck),
-    /// A periodic check begins again with the first topic.
+    /// Restart a periodic check of the topics from the first topic.
     RestartSweep(PeriodicCheck),
     /// Load the unloaded topics that have a replication backlog, starting at this topic id.
     LoadBehind(TopicId),
@@ -46,15 +47,16 @@ pub(crate) enum TopicTimer {
     SubscriptionMemory(SubscriptionKey),
     /// A non-durable subscription is deleted unless its consumer has reconnected.
     Orphan(SubscriptionKey),
-    /// Resume the consumers that were paused while holding a suspect message, redelivered after
-    /// another consumer lost its connection.
+    /// Resume the consumers that were paused while holding a possible poison message: one
+    /// redelivered after another consumer lost its connection.
     Trials(SubscriptionKey),
     /// Announce a replicator to the replication sender again, or delete the replicator.
     Replicator(SubscriptionKey),
-    /// Check that the metadata correctly records whether a subscription has drained this sealed
-    /// segment.
+    /// Check that the metadata correctly records whether a subscription has fully consumed
+    /// (drained) this sealed segment of a scalable topic.
     Mark(SubscriptionKey),
-    /// Check whether a sealed segment must still withhold the errors for rejected SENDs.
+    /// Check whether a sealed segment of a scalable topic must still hold back the errors for the
+    /// SENDs that it has rejected.
     Withheld,
     /// Time out a transaction of this coordinator, or resend its outcome to the participating
     /// topics.

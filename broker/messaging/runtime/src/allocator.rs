@@ -1,8 +1,8 @@
 //! Makes glibc's allocator give freed memory back to the kernel. Other allocators are left as they are.
 #![allow(unsafe_code)]
 
-/// The working memory size in bytes above which huge pages waste too little to matter, and the
-/// malloc thresholds stop growing.
+/// The broker's target memory size (working size) in bytes above which huge pages waste too little
+/// to matter, and the malloc thresholds stop growing.
 const SMALL: u64 = 1 << 30;
 /// glibc's initial `mmap` and trim thresholds in bytes, before it raises them dynamically.
 const LOW_THRESHOLD: u64 = 128 << 10;

@@ -37,17 +37,19 @@ pub(super) struct BrokerStorageBackend {
     pub(super) intake: Arc<SharedInboundMemory>,
     pub(super) gauge: MemoryMonitorThread,
     pub(super) routing: Arc<RoutingTable>,
-    /// The storage host of each core. Like `channels`, this is indexed by core.
+    /// The resources that each core provides to its shards' logs. Like `channels`, this is indexed
+    /// by core.
     pub(super) hosts: Vec<Arc<CoreLogHost>>,
     pub(super) channels: Vec<CoreMetadataChannel>,
     pub(super) store: Arc<SharedMetadataStore>,
     /// The shards that the cores start with. Empty in a cluster, where shards are assigned later.
     pub(super) shards: Vec<OpenShard>,
     pub(super) metadata: CoreMetadataCache,
-    /// The first epoch that this startup has allocated in the data directory.
+    /// The first log epoch (a number that increases each time a shard's log is opened) that this
+    /// startup has allocated in the data directory.
     pub(super) epoch: Option<u64>,
     pub(super) format: Option<Arc<DirectoryFormat>>,
-    /// The service that backs up the data directory to a bucket.
+    /// The service that backs up the data directory to object storage.
     pub(super) bucket: Option<BackupService>,
     pub(super) report: Option<BucketStatusHandle>,
     pub(super) member: Option<ClusterMembership>,
@@ -114,7 +116,8 @@ impl BrokerStorageBackend {
         })
     }
 
-    /// Opens the backend of a cluster member, starting its cluster node.
+    /// Opens the storage backend of a cluster member, and starts its cluster node, which holds the
+    /// broker's lease, journal and shard ownership.
     pub(super) fn of_cluster(
         settings: &Settings,
         found: &DiscoveredCluster,

@@ -32,8 +32,8 @@ use super::raw;
 use super::reactor::ReactorKind;
 use super::read_window::{DiskReadWindow, PIECE, PublishCount};
 
-/// Maximum number of concurrent cold reads per core, separately for table reads and log range
-/// reads. Further reads wait.
+/// Maximum number of concurrent reads of older, uncached entries per core, separately for reads
+/// from sorted tables and reads of log ranges. Further reads wait.
 const READS_MAX: u64 = 8;
 /// The executor's preemption interval, set so high that it never fires. glommio 0.9 parks despite
 /// ready tasks if its preemption timer expires just before it runs them, which is common on a
@@ -148,8 +148,8 @@ fn serve_on(
     first: LogBackgroundTask,
     tasks: &mut UnboundedReceiver<LogBackgroundTask>,
 ) {
-    // Merges get a smaller share: publishes may wait for a sort and consumers for a read, but
-    // nothing waits for a merge.
+    // Table merges get a smaller share of the thread: publishes may wait for a sort job and
+    // consumers for a read, but nothing waits for a merge.
     let [reads, ranges, sorts, merges] = executor.run(async {
         start_heartbeats();
         [
@@ -204,17 +204,17 @@ fn serve_on(
                 }
             }
             worker.close_files();
-            // Sleep briefly, because the files are closed only in the ring's next iteration.
+            // Sleep briefly, because the files are closed only in the io_uring's next iteration.
             sleep(Duration::from_millis(1)).await;
         });
     }
 }
 
-/// Direct IO on the thread's executor.
+/// Direct IO on the background thread's glommio executor.
 #[derive(Default)]
 struct DirectIo {
     window: DiskReadWindow,
-    /// The task queues that read for consumers.
+    /// The executor's task queues that read for consumers, rather than for background jobs.
     of_consumers: Vec<glommio::TaskQueueHandle>,
 }
 

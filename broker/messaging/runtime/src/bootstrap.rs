@@ -20,7 +20,7 @@ use vela_metadata::Table;
 
 /// The namespaces of a new data directory, as in a Pulsar standalone.
 const NAMESPACES: [&str; 3] = ["public/default", "public/functions", "pulsar/system"];
-/// The tenants of those namespaces.
+/// The tenants of the namespaces that a new data directory gets.
 const TENANTS: [&str; 2] = ["public", "pulsar"];
 /// Maximum number of queued metadata requests from all cores.
 const META_REQUESTS: usize = 1024;
@@ -31,7 +31,7 @@ type StoredSettingOverrides = BTreeMap<String, String>;
 /// The opened metadata store of a data directory, and the shard state recorded in it.
 pub(super) struct OpenedMetadataStore {
     pub(super) meta: RedbMetadataStore,
-    /// The new epoch of each shard.
+    /// Each shard's new log epoch, a number that increases each time the shard's log is opened.
     pub(super) epochs: Vec<u64>,
     /// Whether an earlier startup has opened all shards, so that all shards must exist.
     used: bool,
@@ -70,8 +70,8 @@ impl OpenedMetadataStore {
     }
 }
 
-/// Opens the metadata store, checks the settings against the stored settings record, and allocates
-/// a new epoch for each shard.
+/// Opens the metadata store, checks the settings against those recorded by the previous startup,
+/// and allocates a new log epoch for each shard.
 pub(super) fn open_metadata(
     data: &DataDir,
     settings: &Settings,
@@ -122,8 +122,8 @@ pub(super) fn open_metadata(
 /// repair that must rebuild the metadata.
 pub const RECORD_COPY: &str = "settings-record";
 
-/// Writes the copy of the settings record. A failure does not abort the startup, because only a
-/// running broker can free disk space.
+/// Writes a copy of the recorded settings to a file, for a repair that must rebuild the metadata. A
+/// failure does not abort the startup, because only a running broker can free disk space.
 fn copy_record(dir: &Path, record: &[u8]) {
     let file = dir.join(RECORD_COPY);
     let is_current = file.is_file() && std::fs::read(&file).is_ok_and(|it| it == record);

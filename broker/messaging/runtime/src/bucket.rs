@@ -1,4 +1,5 @@
-//! Starts a standalone broker's backup and offload service, if the settings name a bucket.
+//! Starts a standalone broker's backup and offload service, if the settings name an object store
+//! bucket.
 
 use std::path::Path;
 
@@ -10,10 +11,11 @@ use super::error::StartError;
 use super::shards::{segment_bytes, shard_config, share};
 use super::volume::DataVolume;
 
-/// Maximum memory for uploads, in bytes. Read-ahead may use the same amount.
+/// Maximum memory for uploads to the object store, in bytes. Read-ahead of offloaded files may use
+/// the same amount.
 const MEMORY_MAX: u64 = 40 << 20;
-/// Number of segments that must fit on the disk in addition to one per shard. Otherwise publishes
-/// wait for offloading.
+/// Number of log segment files that must fit on the disk in addition to one per shard. Otherwise
+/// publishes wait for offloading.
 const MARGIN_SEGMENTS: u64 = 3;
 
 pub(super) fn refusal(error: impl ToString) -> StartError {

@@ -15,10 +15,10 @@ const CLOSING_PER_TURN_US: u64 = 100;
 const DISCARDS: usize = 16;
 
 impl<E: CoreEngine, S: CoreStorageIo<E>> CoreEventLoop<E, S> {
-    /// Closes the paused (held) connections whose peer has disconnected, because no read will
-    /// detect their end of stream. A half-closed connection is closed only on the second check,
-    /// because its pause may end soon. Unprocessed input is dropped, as after a normal end of
-    /// stream, since none of it was confirmed to the peer.
+    /// Closes the connections whose reads are paused and whose peer has disconnected, because no
+    /// read will detect their end of stream. A half-closed connection is closed only on the second
+    /// check, because its pause may end soon. Unprocessed input is dropped, as after a normal end
+    /// of stream, since none of it was confirmed to the peer.
     pub(super) fn find_closed_peers(&mut self, keys: &[usize]) {
         let held = keys
             .iter()
@@ -36,7 +36,7 @@ impl<E: CoreEngine, S: CoreStorageIo<E>> CoreEventLoop<E, S> {
             let Some(conn) = self.conns.get_mut(key) else {
                 continue;
             };
-            // Do not close a connection that is only waiting for its turn in the publish window, so
+            // Do not close a connection that is only queued behind other high-volume publishers, so
             // that its last ACKs are still read.
             let has_left = !end.is_empty() && !conn.awaits_turn();
             let again = std::mem::replace(&mut conn.inbound.left, has_left);
@@ -115,7 +115,8 @@ impl<E: CoreEngine, S: CoreStorageIo<E>> CoreEventLoop<E, S> {
         self.reactor.arm_read(conn.token, conn.socket());
     }
 
-    /// Drops the lingering connections whose timeout has expired.
+    /// Drops the connections that the broker has closed and whose peer has not closed its side in
+    /// time.
     pub(super) fn end_lingering(&mut self, now: Now) {
         while let Some((until, token)) = self.queues.lingering.front().copied()
             && until <= now.ms

@@ -42,12 +42,13 @@ pub(super) enum ConnectionPhase {
 pub(super) enum NextReadTrigger {
     /// The reactor reports that the socket is readable.
     Armed,
-    /// The next tick, at which the core reads all its low-traffic connections together.
+    /// The next read tick: the periodic timer at which the core reads all its low-traffic
+    /// connections together.
     Ticked,
     /// The next event loop iteration, for which the connection is already queued.
     Due,
-    /// The connection's turn among the high-volume publishers (floods), once the engine's publish
-    /// window has capacity.
+    /// The connection's turn among the high-volume publishers, once the core is below its limit on
+    /// unanswered SEND bytes (the publish window).
     Flooding,
     /// The end of the backpressure (hold) that paused the connection's reads.
     Held,
@@ -69,8 +70,9 @@ pub(super) struct Conn {
     pub(super) reading: NextReadTrigger,
     pub(super) cadence: ConnSendPattern,
     /// Number of bytes at the front of the socket that were already decoded with `MSG_PEEK`. If a
-    /// read empties a socket of several small segments, Linux sends a bare TCP ACK, which costs
-    /// about as much as a send. Leaving the bytes until the next tick lets our reply carry the ACK.
+    /// read empties a socket of several small TCP segments, Linux sends a bare TCP ACK, which costs
+    /// about as much as a send. Leaving the bytes until the next periodic read (tick) lets our
+    /// reply carry the ACK.
     pub(super) peeked: u16,
     pub(super) decoder: FrameDecoder,
     /// Limits how much is read from this connection before other connections are served.
@@ -284,8 +286,9 @@ impl Conn {
             return fed;
         };
         *received += self.portion.just_read();
-        // Skip the check for a paused connection. While its credentials are being verified it is
-        // not read, and a large frame may already have begun after the credentials.
+        // Skip the pre-authentication size limit for a paused connection. While its credentials are
+        // being verified it is not read, and a large frame may already have begun after the
+        // credentials.
         if fed == FrameFeedResult::All
             && *received + self.decoder.missing().unwrap_or(0) > MAX_UNAUTHENTICATED
         {
@@ -349,8 +352,8 @@ impl Conn {
                         true => frame.compact(accounting.cloned()),
                         false => frame,
                     };
-                    // This is an upper bound: each frame counts its whole shared receive buffer
-                    // (root), which is at most twice the frame's size.
+                    // This is an upper bound: each frame counts the whole receive buffer that it is
+                    // a slice of, which is at most twice the frame's size.
                     self.queued_roots += frame.root_capacity();
                     self.queue.change(|queue| queue.push_back(frame));
                 }
@@ -397,8 +400,8 @@ impl Conn {
         self.queue.iter().map(Frame::len).sum()
     }
 
-    /// Returns whether the connection is queued among the high-volume publishers (floods), or
-    /// queued to pass frames to the engine.
+    /// Returns whether the connection is queued among the high-volume publishers that wait to be
+    /// read, or queued to pass frames to the engine.
     pub(super) fn awaits_turn(&self) -> bool {
         self.reading == NextReadTrigger::Flooding || self.resumed
     }

@@ -29,7 +29,7 @@ pub(super) struct ConnectionLimits {
     counts: Mutex<ConnectionCounts>,
 }
 
-/// One connection's slot, which is freed on drop.
+/// Counts one connection against the broker's connection limits until it is dropped.
 #[derive(Debug)]
 pub(super) struct ConnectionLimitPermit {
     connection_limits: Arc<ConnectionLimits>,

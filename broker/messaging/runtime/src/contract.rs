@@ -47,6 +47,6 @@ pub(super) trait CoreStorageIo<E>: 'static {
     }
     /// Returns whether no storage operation is in flight.
     fn is_idle(&self) -> bool;
-    /// Closes the logs. Later effects of the engine are discarded.
+    /// Closes the logs. Storage IO that the engine requests afterwards is discarded.
     fn close(&mut self);
 }

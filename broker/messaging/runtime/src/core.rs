@@ -34,9 +34,9 @@ use vela_security::tls::TlsScratchBuffer;
 
 /// Maximum number of sockets accepted per event loop iteration (turn).
 const SOCKETS_PER_TURN: usize = 64;
-/// Maximum number of rounds per event loop iteration in which the engine reacts to the results of its own effects.
+/// Maximum number of rounds per event loop iteration in which the engine reacts to the results of the IO that it has just requested.
 const ROUNDS: usize = 4;
-/// An event loop iteration that has run for this many microseconds starts no further engine round.
+/// An event loop iteration that has run for this many microseconds starts no further round of running the engine and performing its IO.
 const ROUNDS_US: u64 = 1000;
 /// The minimum sleep before a deadline, in microseconds. The previous iteration has already handled everything that was due.
 const PAUSE_LEAST_US: u64 = 100;
@@ -60,7 +60,8 @@ enum CoreLifecycleStage {
     Running,
     /// The engine is finishing in-flight work. The value is the time at which the shutdown began, in milliseconds.
     Finishing(u64),
-    /// All cores have finished their work, and the engine is writing its checkpoints. The value is the time at which the shutdown began.
+    /// All cores have finished their work, and the engine is writing checkpoints of its shards' state. The value is the time at which the
+    /// shutdown began.
     Checkpointing(u64),
     /// The logs are closed, and the core is waiting for peers to disconnect.
     Leaving,
@@ -83,7 +84,7 @@ pub(super) struct CoreEventLoop<E: CoreEngine, S> {
     pub(super) clock: MonotonicClock,
     pub(super) engine: E,
     pub(super) storage: S,
-    /// A buffer for the log writes that are being passed from the storage to the reactor.
+    /// A buffer for the log writes that are being passed from the core's storage to its io_uring reactor.
     writes: Vec<(u32, BlockFileWrite)>,
     pub(super) memory: CoreInboundMemory,
     pub(super) cumulation: Cumulation,
@@ -92,7 +93,7 @@ pub(super) struct CoreEventLoop<E: CoreEngine, S> {
     pub(super) conns: Slab<Conn>,
     /// The number of connections accepted so far.
     incarnations: u32,
-    /// Maps the engine's connection slot to the key in `conns`.
+    /// Maps the slot number in the engine's connection id to the connection's key in `conns`.
     by_slot: Vec<Option<u32>>,
     network: NetworkEffects<E::Message>,
     /// Messages for other cores whose mailbox was full, indexed by target core.
@@ -255,7 +256,8 @@ impl<E: CoreEngine, S: CoreStorageIo<E>> CoreEventLoop<E, S> {
         self.stage != CoreLifecycleStage::Ended
     }
 
-    /// Lets the engine finish the loop iteration and executes its effects, in up to `ROUNDS` rounds. Returns whether there was any work.
+    /// Lets the engine finish the event loop iteration and performs the IO that it requests, in up to `ROUNDS` rounds. Returns whether
+    /// there was any work.
     fn run_rounds(&mut self, now: Now, began_us: u64) -> bool {
         for round in 0..ROUNDS {
             if !(self.engine.end_of_turn(now) | self.execute_effects(now)) {
@@ -407,7 +409,7 @@ impl<E: CoreEngine, S: CoreStorageIo<E>> CoreEventLoop<E, S> {
         (self.conns.get(key)?.id == Some(id)).then_some(key)
     }
 
-    /// Executes the engine's pending storage and network effects. Returns false if there were none.
+    /// Performs the storage and network IO that the engine has requested (its effects). Returns false if there was none.
     fn execute_effects(&mut self, now: Now) -> bool {
         let mut any = self.storage.carry_out(&mut self.engine, now);
         self.storage.take_writes(&mut self.writes);
@@ -424,7 +426,7 @@ impl<E: CoreEngine, S: CoreStorageIo<E>> CoreEventLoop<E, S> {
         any |= self.resume(&mut network.resumed, now);
         // Unflushed output is retried only once per loop iteration, so that a fast reader does not delay other connections.
         let unflushed = mem::take(&mut self.queues.unflushed);
-        // Sending frees up the consumers' output windows, so the engine needs another loop iteration to refill them.
+        // Sending output lets consumers receive more, so the engine needs another loop iteration to dispatch to them.
         self.more |= !unflushed.is_empty();
         self.flush_all(unflushed.into_iter().chain(network.dirty.drain(..)), now);
         for id in network.close.drain(..) {
@@ -504,7 +506,7 @@ impl<E: CoreEngine, S: CoreStorageIo<E>> CoreEventLoop<E, S> {
     pub(super) fn remove_conn(&mut self, key: usize) {
         self.release_inbound(key);
         if let Some(conn) = self.conns.try_remove(key) {
-            // Shut the socket down, because an armed poll keeps the socket alive until it has an event.
+            // Shut the socket down, because a pending readiness poll in the kernel keeps the socket alive until it has an event.
             let armed = conn.reading == NextReadTrigger::Armed || conn.write_blocked;
             if armed || conn.polled_elsewhere || conn.tls.is_some() {
                 conn.shutdown(Shutdown::Both);
@@ -568,7 +570,7 @@ impl<E: CoreEngine, S: CoreStorageIo<E>> CoreEventLoop<E, S> {
     fn leave(&mut self, now: Now) {
         self.storage.close();
         let until = now.ms + GOODBYE_MS;
-        // The shutdown deadline replaces the individual deadlines of the lingering connections.
+        // The shutdown deadline replaces the individual deadlines of closed connections that are waiting for their peers to close too.
         self.queues.lingering.clear();
         let keys: Vec<usize> = self.conns.iter().map(|(key, _)| key).collect();
         for key in keys {
@@ -587,7 +589,8 @@ impl<E: CoreEngine, S: CoreStorageIo<E>> CoreEventLoop<E, S> {
         self.more = true;
     }
 
-    /// Frees idle receive buffers, publishes the metrics, and adapts the read tick to the disk's write latency.
+    /// Frees idle receive buffers, publishes the metrics, and adapts the interval of batched socket reads (the tick) to the disk's write
+    /// latency.
     fn housekeeping(&mut self, began_us: u64) {
         self.cumulation.release_idle();
         let stats = self.engine.stats();

@@ -25,15 +25,16 @@ pub(super) struct CoreBuildInputs {
     pub(super) channel: CoreMetadataChannel,
     pub(super) verifier: Option<CredentialVerifier>,
     pub(super) host: Arc<CoreLogHost>,
-    /// The log hosts of all cores, indexed by core.
+    /// The resources that each core provides to its shards' logs, indexed by core.
     pub(super) hosts: Vec<Arc<CoreLogHost>>,
     /// In a cluster, the maximum bytes that the core's shards keep cached for reads.
     pub(super) cache_max: Option<u64>,
     pub(super) budget: Option<Arc<Mutex<WriteBudget>>>,
 }
 
-/// Returns the disk write budget that all cores share. There is no budget without synced writes, or
-/// with a short read tick, which trades more writes for lower latency.
+/// Returns the limit on disk writes per second that all cores share. There is none without synced
+/// writes, or with a short interval of batched socket reads (`--tick-us`), which trades more writes
+/// for lower latency.
 pub(super) fn write_budget(settings: &Settings) -> Option<Arc<Mutex<WriteBudget>>> {
     (settings.sync == Sync::Always && settings.tick_us >= STRETCHED_MAX_US).then(Arc::default)
 }
@@ -79,13 +80,14 @@ pub(super) struct BrokerCoreStorage {
     cache_max: Option<u64>,
     window: WriteWindow,
     budget: Option<Arc<Mutex<WriteBudget>>>,
-    /// The count of published messages that was last reported to the write budget.
+    /// The count of published messages that was last reported to the broker-wide limiter of disk
+    /// writes per second.
     messages: u64,
 }
 
 impl BrokerCoreStorage {
-    /// Applies the pending commands from the cluster node or `vela upgrade` to the engine. Returns
-    /// whether there were any.
+    /// Applies the pending commands from the broker's cluster component or `vela upgrade` to the
+    /// engine. Returns whether there were any.
     fn follow_orders(&self, engine: &mut Engine, now: Now) -> bool {
         let Some(orders) = self.host.take_orders() else {
             return false;
@@ -147,7 +149,8 @@ impl CoreStorageIo<Engine> for BrokerCoreStorage {
         };
         let cached = engine.buffer_memory().cache as u64;
         if cached > cache_max {
-            // Shrink to 7/8 of the limit, so that this pass over all shards runs only occasionally.
+            // Shrink the read cache to 7/8 of its limit, so that this pass over all shards runs
+            // only occasionally.
             engine.shrink_cache(cached - cache_max / 8 * 7);
         }
         ordered || polled || arrived
@@ -179,7 +182,8 @@ impl CoreStorageIo<Engine> for BrokerCoreStorage {
                 None => metrics.writes.remove(&shard),
             };
         });
-        // In a cluster, the journal paces the writes, so no disk pacing is needed.
+        // In a cluster, the broker's shared write-ahead journal paces the writes, so no disk pacing
+        // is needed.
         if self.cache_max.is_some() {
             return None;
         }

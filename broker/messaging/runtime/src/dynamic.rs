@@ -70,7 +70,8 @@ impl DynamicSettingsStore {
         }
     }
 
-    /// Registers the targets and applies the current settings to them. Called once, before any setting can change.
+    /// Registers the components that follow dynamic settings, and applies the current settings to
+    /// them. Called once, before any setting can change.
     pub(super) fn follow(&self, targets: Box<dyn SettingsListener>) {
         let targets = self.targets.get_or_init(|| targets);
         targets.configure(&self.settings());
@@ -154,7 +155,7 @@ pub(super) struct RuntimeSettingsListener {
 }
 
 impl RuntimeSettingsListener {
-    /// Creates the targets, and warns if the inbound memory limit at startup is too small. Later
+    /// Creates the listener, and warns if the inbound memory limit at startup is too small. Later
     /// limits are checked when they are set.
     pub(super) fn new(limits: Arc<BufferLimits>, cores: u16, start: &Settings) -> Self {
         let targets = Self { limits, cores };

@@ -53,7 +53,7 @@ pub enum StartError {
         /// Name and flag of the other setting.
         second: (&'static str, &'static str),
     },
-    /// The bucket cannot be used.
+    /// The object store bucket cannot be used.
     #[error("{0}")]
     Bucket(String),
     /// The broker cannot join its cluster.
@@ -119,7 +119,7 @@ pub enum StartError {
     Listener {
         /// The entry of `bindAddresses`.
         endpoint: String,
-        /// The name of that entry's listener.
+        /// The listener name in the `bindAddresses` entry.
         listener: String,
     },
     /// The range of per-core ports would exceed port 65535.

@@ -26,8 +26,8 @@ const GROWTH: u64 = 1 << 20;
 const NOISE: u64 = 64 << 10;
 /// The pause after a heap trim, as a multiple of the trim's duration.
 const TRIM_PAUSE: u32 = 50;
-/// The pause after a heap trim once a quarter of the memory headroom is in use, as a multiple of
-/// the trim's duration.
+/// The pause after a heap trim once a quarter of the headroom (the reserve between full and the
+/// memory limit) is in use, as a multiple of the trim's duration.
 const URGENT_TRIM_PAUSE: u32 = 4;
 /// While memory is plentiful: the minimum interval between heap trims, and the minimum freed bytes
 /// that justify a trim.
@@ -38,8 +38,8 @@ const REBALANCE_PAUSE: u32 = 20;
 /// Minimum interval between warnings that memory is full.
 const WARNING_PAUSE: Duration = Duration::from_secs(60);
 
-/// Keeps the buffer limiter's budget and limit within what the settings and the memory account
-/// allow.
+/// Keeps the total buffer budget and the inbound memory limit within what the settings and the
+/// broker's memory account allow.
 pub(super) struct BufferLimits {
     limiter: Arc<MemoryLimiter>,
     account: Account,
@@ -78,8 +78,8 @@ impl BufferLimits {
         is_new_mode || limit != before
     }
 
-    /// Adjusts the limiter to the memory that the account leaves for buffers. Only changed values
-    /// are set, because each setter immediately affects every connection.
+    /// Adjusts the memory limiter to the memory that the broker's account leaves for buffers. Only
+    /// changed values are set, because each setter immediately affects every connection.
     fn follow_account(&self) {
         let configured = self.configured();
         let budget = self.account.left_for_buffers(configured.0);
@@ -177,8 +177,8 @@ impl MemoryMonitor {
         self.next_pause(&account)
     }
 
-    /// Charges the kernel memory of the process to the account. Returns the bytes in socket
-    /// buffers.
+    /// Charges the kernel memory of the process to the broker's memory account. Returns the bytes
+    /// in socket buffers.
     fn measure_kernel(&mut self, account: &Account) -> u64 {
         let measured = self.usage.kernel();
         // Each connection is already charged an estimate for its kernel objects, so do not count
@@ -187,7 +187,7 @@ impl MemoryMonitor {
             .held(Kind::Kernel)
             .saturating_sub(self.kernel.bytes());
         // Cap the dirty pages: the kernel writes them back before it OOM-kills, so they alone must
-        // not fill the account.
+        // not fill the broker's memory account.
         let dirty = measured.dirty.min(account.headroom());
         self.kernel
             .set(measured.sockets + dirty + measured.objects.saturating_sub(estimated));
@@ -213,7 +213,8 @@ impl MemoryMonitor {
     }
 
     /// Makes the allocator return freed buffers immediately while memory is full. Otherwise the
-    /// freed buffers in all threads' heaps could together fill the headroom.
+    /// freed buffers in all threads' heaps could together use up the reserve below the memory
+    /// limit.
     fn tune_allocator(&mut self, account: &Account) {
         let needed = account.needed();
         if !self.returns_buffers && needed >= account.full_mark() {
@@ -258,14 +259,16 @@ fn warn(account: &Account) {
 
 /// Decides when the allocator's heaps are trimmed.
 struct HeapTrimSchedule {
-    /// The lowest amount of unaccounted memory since the last trim, in bytes.
+    /// The lowest amount of unaccounted memory (resident, but not charged to the memory account)
+    /// since the last heap trim, in bytes.
     least_other: u64,
     next: Instant,
     next_urgent: Instant,
 }
 
 impl HeapTrimSchedule {
-    /// Returns the state after a trim that left `other` bytes of unaccounted memory.
+    /// Returns the schedule after a heap trim that left `other` bytes of resident memory that the
+    /// memory account does not explain.
     fn after(began: Instant, took: Duration, other: u64) -> Self {
         Self {
             least_other: other,
@@ -280,8 +283,8 @@ impl HeapTrimSchedule {
         // memory.
         let is_worth_it = other - self.least_other >= account.part(64, 64 << 20);
         let level = account.level();
-        // Freeing memory that was never charged leaves no trace in the account, so a full broker
-        // trims periodically anyway.
+        // Freeing memory that was never charged leaves no trace in the memory account, so a broker
+        // whose memory is full trims its heaps periodically anyway.
         let is_overdue = level == Level::Full && now >= self.next + 2 * SLOW;
         let is_urgent = account.used() >= account.full_mark() + account.headroom() / 4;
         let has_paused = now >= self.next || is_urgent && now >= self.next_urgent;
@@ -298,13 +301,14 @@ impl HeapTrimSchedule {
 /// has not shrunk. Otherwise a broker could stay full forever.
 #[derive(Default)]
 struct UnaccountedMemory {
-    /// The peak bytes charged for long-lived state since the account came near its limit.
+    /// The peak bytes charged for long-lived state since the broker's memory account came near its
+    /// limit.
     peak: u64,
 }
 
 impl UnaccountedMemory {
-    /// Updates the account for a process with `resident` bytes. Returns the unaccounted bytes,
-    /// including reusable gaps.
+    /// Updates the broker's memory account for a process with `resident` bytes. Returns the bytes
+    /// that no charge explains, including reusable gaps in the heaps.
     fn settle(&mut self, account: &Account, resident: u64) -> u64 {
         let sum = |kinds: &[Kind]| kinds.iter().map(|it| account.held(*it)).sum::<u64>();
         let charged = account

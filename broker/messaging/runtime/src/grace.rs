@@ -30,7 +30,8 @@ const HARMLESS: [&str; 8] = [
 /// The stored data of a topic that a policy could delete.
 pub(super) struct TopicStorageUsage<'a> {
     name: &'a str,
-    /// The backlog in entries. For an idle topic, this is the sum over its subscriptions.
+    /// The backlog in entries. For an unloaded (idle) topic, this is the sum over its
+    /// subscriptions.
     backlog: u64,
     pub(super) bytes: u64,
 }
@@ -52,8 +53,8 @@ pub(super) fn holdings(shard: &ShardState) -> impl Iterator<Item = TopicStorageU
     }))
 }
 
-/// Starts the grace period, unless an earlier startup already did. Returns the namespaces whose
-/// retention policy now takes effect.
+/// Starts the grace period during which newly enforced policies are suspended, unless an earlier
+/// startup already did. Returns the namespaces whose retention policy now takes effect.
 pub(super) fn begin(
     meta: &mut impl LocalMetadataStore,
     has_messages: bool,
@@ -88,8 +89,8 @@ pub(super) fn begin(
             state = GRACE_RUNNING;
         }
     }
-    // Write the state last, so that the next startup repeats these steps if this startup is
-    // interrupted.
+    // Write the grace period's state last, so that the next startup suspends the policies again if
+    // this startup is interrupted.
     meta.put(Table::Grace.all(), Bytes::from_static(state), None)?;
     Ok(retaining)
 }

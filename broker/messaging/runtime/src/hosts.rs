@@ -20,18 +20,19 @@ use vela_log_io::file::DiskThreads;
 
 type MovingBrokerShard = MovingShard<AnyWal, WriteMeter>;
 
-/// The pending commands for a core from the cluster node or from `vela upgrade`.
+/// The pending commands for a core from the broker's cluster component or from `vela upgrade`.
 #[derive(Default)]
 pub(super) struct PendingCoreCommands {
     /// The new storage format of the data directory.
     pub(super) format: Option<Format>,
-    /// The newest cluster map.
+    /// The newest view of the cluster's brokers and shard owners.
     pub(super) map: Option<Arc<ClusterMap>>,
-    /// The journal's new write interval, in milliseconds.
+    /// The new write interval of the broker's journal (the write-ahead log that its shards share in
+    /// a cluster), in milliseconds.
     pub(super) beat_ms: Option<u64>,
-    /// Whether the journal is full, if that has changed.
+    /// Whether the broker's write-ahead journal in a cluster is full, if that has changed.
     pub(super) is_journal_full: Option<bool>,
-    /// Shards to release, each with its next owner.
+    /// Shards to hand over to other brokers, each with its next owner.
     pub(super) releases: BTreeMap<u32, Option<BrokerId>>,
 }
 
@@ -55,7 +56,7 @@ pub(super) struct CoreLogHost {
 }
 
 impl CoreLogHost {
-    /// Creates the host of every core, and returns the hosts indexed by core. Also starts disk
+    /// Creates the log resources of every core, and returns them indexed by core. Also starts disk
     /// threads if `disks` specifies their I/O backend.
     pub(super) fn start_all(
         post: &Arc<CoreMailboxes<EngineMessage>>,
@@ -107,7 +108,8 @@ impl CoreLogHost {
         CoreShardLogs::new(self.shards, Arc::clone(&self.ready))
     }
 
-    /// Hands a shard to this core. Called by the core that the shard has left, or by the node that has loaded it.
+    /// Hands a shard to this core. Called by the core that the shard has left, or by the cluster
+    /// component that has loaded it.
     pub(super) fn send(&self, shard: MovingBrokerShard) {
         if self.sender.try_send(Box::new(shard)).is_err() {
             broken!(
@@ -143,8 +145,8 @@ impl CoreLogHost {
         !self.arrivals.is_empty()
     }
 
-    /// Takes the next shard that has moved to this core, and attaches its log to this core's
-    /// threads, waker and outbox.
+    /// Takes the next shard that has moved to this core, and connects its log to this core's disk
+    /// threads, waker and queue of block writes (`outbox`).
     pub(super) fn receive(&self, outbox: &mut BlockOutbox) -> Option<MovingBrokerShard> {
         let mut shard = self.arrivals.try_recv().ok()?;
         if let Some(log) = &mut shard.log {
@@ -163,7 +165,8 @@ impl CoreLogHost {
 }
 
 /// Closes the logs of shards that arrived after their new core had stopped. Every core holds
-/// references to all hosts, so this runs only when no core can send any more.
+/// references to the `CoreLogHost` of all cores, so this runs only when no core can send a shard
+/// any more.
 impl Drop for CoreLogHost {
     fn drop(&mut self) {
         for mut log in self.arrivals.try_iter().filter_map(|shard| shard.log) {

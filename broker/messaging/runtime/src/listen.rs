@@ -284,7 +284,7 @@ impl<M: Send + 'static> ConnectionAcceptor<M> {
                 .set_nonblocking(true)
                 .and_then(|()| socket.set_nodelay(true))
                 .and_then(|()| socket.local_addr().map(canonical));
-            // These calls fail only if the connection has already been reset.
+            // Setting up the accepted socket fails only if the connection has already been reset.
             let Ok(local) = prepared else {
                 continue;
             };

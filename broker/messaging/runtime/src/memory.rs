@@ -36,19 +36,20 @@ use vela_limiter::{
     policy::State as Policy,
 };
 
-/// Bytes that an incomplete frame may use without admission, enough for a client that pipelines small messages. The allowance is reduced if
-/// all connections together would get more than a quarter of the pools.
+/// Bytes that an incomplete frame may use without a reservation from the inbound memory pools, enough for a client that
+/// pipelines small messages. The allowance is reduced if all connections together would get more than a quarter of the
+/// pools.
 const FREE: usize = 8 * 1024;
-/// Bytes granted to a frame in its first admission step, so that frames that have only begun do not take memory from frames that are
-/// actually arriving.
+/// Bytes of pool memory granted to a large incomplete frame at first, before its full size, so that frames that have
+/// only begun do not take memory from frames that are actually arriving.
 const FIRST_PART: usize = 128 * 1024;
 /// The size classes of frames, each with its own memory pool so that small frames never wait for larger ones. Each entry is the maximum
 /// frame size in bytes and the pool's share in eighths. Larger frames get the remaining share.
 const CLASSES: [(usize, u64); 2] = [(128 * 1024, 1), (1088 * 1024, 3)];
-/// The index of the separate pool for unauthenticated connections, so that no other connection waits for their frames. This pool has an
-/// extra eighth.
+/// The index of the separate inbound memory pool for unauthenticated connections, so that no other connection waits for
+/// their frames. This pool gets an additional eighth of the core's inbound memory share.
 const UNAUTHENTICATED_POOL: usize = CLASSES.len() + 1;
-/// The value of a core's pool share when the memory for incomplete frames is unlimited.
+/// The value of a core's share of inbound memory when the memory for incomplete frames is unlimited.
 const UNBOUNDED: u64 = u64::MAX;
 
 /// Reports the allocation and release of receive buffers (roots) to the memory limiter.
@@ -86,15 +87,15 @@ impl ReadDestination {
 /// The inbound memory state of one connection.
 #[derive(Debug, Default)]
 pub(super) struct ConnInboundMemory {
-    /// The pool reservation for the connection's incomplete frame.
+    /// The inbound memory reserved for the connection's incomplete frame.
     claim: Option<FramePoolClaim>,
-    /// Whether the connection is listed in `CoreInboundMemory::waiting`.
+    /// Whether the connection is listed among those waiting for the memory limiter (`CoreInboundMemory::waiting`).
     listed: bool,
     /// Whether the connection is counted among the connections that retain inbound bytes.
     counts: bool,
     /// Whether the connection is counted as paused for lack of memory.
     held: bool,
-    /// The bytes of the incomplete frame that had arrived at the last check.
+    /// The bytes of the incomplete frame that had arrived at the last check for stalled frames.
     arrived: usize,
     /// The time in milliseconds at which a byte last arrived, or the broker was last unable to read the connection.
     moved_ms: u64,
@@ -110,8 +111,8 @@ pub(super) struct ConnInboundMemory {
 }
 
 impl ConnInboundMemory {
-    /// Returns whether the connection may move to another core: it holds no pool memory, waits for no memory, and is not about to be
-    /// dropped.
+    /// Returns whether the connection may move to another core: it has no inbound memory reserved, waits for no memory,
+    /// and is not about to be dropped.
     pub(super) fn may_move(&self) -> bool {
         self.claim.is_none() && !self.listed && !self.held && !self.closing && self.paced.is_empty()
     }
@@ -122,7 +123,7 @@ impl ConnInboundMemory {
     }
 }
 
-/// A request for pool memory for one incomplete frame.
+/// A request for memory from an inbound memory pool, for one incomplete frame.
 #[derive(Debug, Clone, Copy)]
 struct FramePoolClaim {
     pool: u8,
@@ -144,15 +145,16 @@ pub(super) struct CoreInboundMemory {
     waiting: Vec<usize>,
     /// The memory pools for incomplete frames: one per size class (small, medium, large), and one for unauthenticated connections.
     pools: [Budget<usize>; UNAUTHENTICATED_POOL + 1],
-    /// Whether a frame has requested memory since the pools were last served. A new request can make another frame eligible.
+    /// Whether an incomplete frame has requested memory since the inbound memory pools were last served. A new request
+    /// can make another frame eligible.
     has_new_request: bool,
     /// This core's share of inbound memory: the total size of its pools in bytes.
     share: u64,
     /// The total bytes of frames that are waiting for publish rate limits.
     paced: u64,
-    /// The engine's buffer usage as last reported to the limiter.
+    /// The engine's buffer usage as last reported to the memory limiter.
     reported: EngineBufferMemory,
-    /// The bytes of queued output as last reported to the limiter.
+    /// The bytes of queued output as last reported to the memory limiter.
     outbound: usize,
     watch: StalledFrameScan,
 }
@@ -201,9 +203,9 @@ impl CoreInboundMemory {
         self.accounting.as_ref()
     }
 
-    /// Sizes this core's pools. The incomplete frames of all cores get half of the inbound memory limit, or a quarter of the buffer budget
-    /// if there is no limit. Each pool holds at least twice `FIRST_PART`. A frame larger than its pool is admitted alone and overdraws the
-    /// pool: see [`small_limit()`].
+    /// Sizes this core's memory pools for incomplete frames. The incomplete frames of all cores get half of the inbound
+    /// memory limit, or a quarter of the buffer budget if there is no limit. Each pool holds at least twice
+    /// `FIRST_PART`. A frame larger than its pool is admitted alone and exceeds the pool's size: see [`small_limit()`].
     fn size_pools(&mut self, policy: Policy) {
         let budget = self.intake.limiter.memory().budget();
         let all = match (policy.mode, u64::try_from(policy.limit).unwrap_or(0)) {
@@ -221,7 +223,8 @@ impl CoreInboundMemory {
         }
     }
 
-    /// Returns the bytes that each connection's incomplete frame may use without admission, given the number of connections.
+    /// Returns the bytes that each connection's incomplete frame may use without reserving pool memory, given the
+    /// number of connections.
     fn free(&self, connections: usize) -> usize {
         let each = self.share / 4 / (connections.max(1) as u64);
         usize::try_from(each)
@@ -229,14 +232,14 @@ impl CoreInboundMemory {
             .clamp(PARTIAL_MIN, FREE)
     }
 
-    /// Returns whether the retained memory plus `bytes` fits in the pools of all cores. Memory reserved for bytes that have not arrived
-    /// must not keep the limiter throttling.
+    /// Returns whether the inbound memory in use plus `bytes` fits in the frame pools of all cores. Memory reserved for
+    /// bytes that have not arrived must not keep the memory limiter throttling.
     fn has_room_for(&self, bytes: usize) -> bool {
         let after = self.intake.limiter.retained().saturating_add(bytes as u64);
         self.share != UNBOUNDED && after <= self.share.saturating_mul(self.cores.into())
     }
 
-    /// Returns whether a new frame of any size would be admitted immediately.
+    /// Returns whether the inbound memory pools would immediately grant memory to a new frame of any size.
     fn is_roomy(&self) -> bool {
         self.pools.iter().take(UNAUTHENTICATED_POOL).all(|pool| {
             pool.waiting() == 0 && pool.used().saturating_add(FIRST_PART as u64) <= pool.limit()
@@ -256,7 +259,7 @@ impl CoreInboundMemory {
             )
     }
 
-    /// Returns the waiting connections whose frames the pools can now admit.
+    /// Returns the waiting connections whose incomplete frames can now get memory from the inbound memory pools.
     fn granted(&mut self) -> Vec<usize> {
         self.has_new_request = false;
         let pools = self.pools.iter_mut();
@@ -399,7 +402,8 @@ impl<E: CoreEngine, S: CoreStorageIo<E>> CoreEventLoop<E, S> {
         }
         let throttled = self.memory.intake.limiter.is_throttled();
         let tight = ends_frame || throttled || self.memory.is_over_share(conn.retained());
-        // Read only a little if the connection just paid off a rate limit debt, because new frames will probably exceed the rate again.
+        // Read only a little if the connection has just recovered from exceeding its publish rate limit, because new
+        // frames will probably exceed the rate again.
         let limit = match rule == SocketReadMode::Read && conn.inbound.paced.release() {
             true => free / 2,
             false => self.memory.buffer_limit(conn, free),
@@ -418,8 +422,8 @@ impl<E: CoreEngine, S: CoreStorageIo<E>> CoreEventLoop<E, S> {
             };
             let engine = &mut self.engine;
             if capacity <= free || self.memory.admit(engine, key, conn, total, capacity) {
-                // The pool has reserved the whole frame, so allocate it at once. Growing in steps would copy megabytes in one loop
-                // iteration.
+                // Inbound memory is reserved for the whole frame, so allocate its buffer at once. Growing in steps
+                // would copy megabytes in one loop iteration.
                 if capacity > FIRST_PART
                     && rule == SocketReadMode::Read
                     && self.memory.has_room_for(total)
@@ -428,7 +432,8 @@ impl<E: CoreEngine, S: CoreStorageIo<E>> CoreEventLoop<E, S> {
                 }
                 return Some(source);
             }
-            // With this new waiter, all frames of a pool may now be waiting. The pool then admits the first frame to avoid a deadlock.
+            // With this new waiter, all frames that use this memory pool may now be waiting for more memory. The pool
+            // then admits the first frame to avoid a deadlock.
             self.serve_pools();
         } else if tight {
             if !std::mem::replace(&mut conn.inbound.listed, true) {
@@ -460,8 +465,8 @@ impl<E: CoreEngine, S: CoreStorageIo<E>> CoreEventLoop<E, S> {
             conn.inbound.pace = None;
             if let Some(claim) = claim {
                 self.memory.watch.note_completed(claim.pool);
-                // A new frame has begun, so release the previous frame's reservation. Otherwise a busy producer would keep the pool from
-                // other connections forever.
+                // A new frame has begun, so release the previous frame's memory reservation. Otherwise a busy producer
+                // would keep that pool memory from other connections forever.
                 self.release_claim(key);
                 return self.note_inbound(key, now);
             }
@@ -474,8 +479,8 @@ impl<E: CoreEngine, S: CoreStorageIo<E>> CoreEventLoop<E, S> {
         let capacity = conn.decoder.retained();
         match (conn.decoder.announced(), conn.decoder.next_capacity()) {
             (Some(total), Some(_)) if capacity > free => {
-                // These bytes have already arrived, so charge them anyway. If the pool is exhausted, no more are read until it has
-                // capacity.
+                // The frame's bytes have already arrived, so charge them to the inbound memory pool anyway. If the pool
+                // is exhausted, no more are read until it has capacity.
                 self.memory
                     .admit(&mut self.engine, key, conn, total, capacity);
                 if self.memory.has_new_request {
@@ -490,7 +495,7 @@ impl<E: CoreEngine, S: CoreStorageIo<E>> CoreEventLoop<E, S> {
         }
     }
 
-    /// Releases the pool memory of a frame that is complete or dropped.
+    /// Releases the inbound memory reserved for a frame that is complete or dropped.
     fn release_claim(&mut self, key: usize) {
         let Some(conn) = self.conns.get_mut(key) else {
             return;
@@ -503,7 +508,7 @@ impl<E: CoreEngine, S: CoreStorageIo<E>> CoreEventLoop<E, S> {
         }
     }
 
-    /// Wakes the connections whose frames were admitted.
+    /// Wakes the connections whose incomplete frames have been granted memory.
     fn serve_pools(&mut self) {
         for key in self.memory.granted() {
             let inbound = self.conns.get_mut(key).map(|conn| &mut conn.inbound);
@@ -534,9 +539,9 @@ impl<E: CoreEngine, S: CoreStorageIo<E>> CoreEventLoop<E, S> {
         self.release_claim(key);
     }
 
-    /// Reports the engine's buffer usage at the end of a loop iteration, and shrinks the engine's caches while memory is short. The core
-    /// that exceeds the budget wakes the other cores, which do the same. Memory is thus released without polling, and a cache alone never
-    /// keeps the limiter active.
+    /// Reports the engine's buffer usage at the end of a loop iteration, and shrinks the engine's caches while memory
+    /// is short. The core that exceeds the buffer budget wakes the other cores, which do the same. Memory is thus
+    /// released without polling, and a cache alone never keeps the memory limiter throttling.
     pub(super) fn settle_memory(&mut self) {
         let (held, outbound) = (self.engine.buffer_memory(), self.memory.watch.outbound);
         self.memory.report(held, outbound);
@@ -577,7 +582,8 @@ impl<E: CoreEngine, S: CoreStorageIo<E>> CoreEventLoop<E, S> {
 impl CoreInboundMemory {
     /// Returns the maximum number of bytes to read at once into the core's shared receive buffer.
     fn buffer_limit(&self, conn: &Conn, free: usize) -> usize {
-        // When memory is short, read half the allowance, because an incomplete frame's buffer can be twice the size of the received bytes.
+        // When memory is short, read only half of what a frame may use without a reservation, because an incomplete
+        // frame's buffer can be twice the size of the received bytes.
         if conn.unauthenticated.is_none() && self.is_roomy() {
             usize::MAX
         } else {

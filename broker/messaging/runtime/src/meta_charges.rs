@@ -13,8 +13,8 @@ use vela_metadata::keys::{KeyMemoryResidence, Table};
 /// Holds a charge in the broker's memory account for each metadata key that uses memory.
 pub(super) struct MetadataMemoryCharges {
     account: Account,
-    /// Whether all keys are charged. A cluster keeps all keys in memory, and a backup reads them
-    /// all at once.
+    /// Whether all metadata keys are charged for memory. A cluster keeps all keys in memory, and a
+    /// backup reads them all at once.
     has_all_keys: bool,
     hasher: RandomState,
     /// The charge of each key, indexed by the key's hash.

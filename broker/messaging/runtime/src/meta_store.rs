@@ -10,10 +10,10 @@ use vela_log_io::meta::{
 
 /// The broker's metadata backend: the data directory or a cluster's metadata store.
 pub(super) enum MetadataBackend {
-    /// The store in the data directory. The code that changes a key must notify the cores.
+    /// The metadata store in the data directory. The code that changes a key must notify the cores.
     Local(Arc<MetaService>),
-    /// The cluster's store. The cluster node notifies the cores of every change, and completes a
-    /// change once all brokers have applied it.
+    /// The cluster's metadata store. This broker's cluster component (node) notifies the cores of
+    /// every change, and completes a change once all brokers have applied it.
     Cluster(ClusterNodeHandle),
 }
 
@@ -86,8 +86,8 @@ impl MetadataBackend {
         }
     }
 
-    /// Returns the status of the local store. For a cluster this is the default, because the node's
-    /// status covers the metadata store.
+    /// Returns the status of the data directory's metadata store. In a cluster this is the default
+    /// value, because the cluster's own status covers the metadata store.
     pub(super) fn status(&self) -> MetaStatus {
         match self {
             Self::Local(service) => service.status(),

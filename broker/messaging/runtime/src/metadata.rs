@@ -31,7 +31,8 @@ struct MetaChangeNotification {
     _completion: Option<Arc<dyn Send + Sync>>,
 }
 
-/// Calls the requester's callback when the last core has dropped its notification.
+/// Calls the callback of a metadata write when the last core has dropped its notification of the
+/// change.
 struct CompletionGuard(Mutex<Option<(MetaResultCallback, MetaResult)>>);
 
 impl Drop for CompletionGuard {
@@ -140,7 +141,8 @@ impl SharedMetadataStore {
         (shared, channels)
     }
 
-    /// Returns a `Notify` that is signaled after each change of a cluster record, by any broker.
+    /// Returns a `Notify` that is signaled after any broker changes the metadata of a Pulsar
+    /// cluster (`clusters` in the admin API).
     pub(super) fn clusters_changed(&self) -> Arc<Notify> {
         Arc::clone(&self.subscribers.clusters_changed)
     }
@@ -215,8 +217,8 @@ impl CoreMetadataChannel {
 
     fn write(&self, request: MetadataRequest) -> Result<(), MetaError> {
         let announces = match (&self.shared.service, request.token, &request.value) {
-            // A cluster stores ledger id reservations in the shard's manifest, so that publishing
-            // does not depend on the metadata store.
+            // A cluster stores ledger id reservations in the shard's manifest in the object store,
+            // so that publishing does not depend on the metadata store.
             (MetadataBackend::Cluster(node), MetadataToken::LedgerIds(shard), Some(mark)) => {
                 let reply = MetadataStoreReply::Write(
                     request.token,
@@ -339,7 +341,8 @@ impl MetadataTransport for CoreMetadataChannel {
     }
 }
 
-/// Releases the completion guards, so that no requester waits for a core that has stopped.
+/// Drops the queued change notifications, so that no metadata writer waits for a core that has
+/// stopped to apply them.
 impl Drop for CoreMetadataChannel {
     fn drop(&mut self) {
         self.changes.try_iter().for_each(drop);

@@ -16,26 +16,27 @@
 
 use super::spacing::STRETCHED_MAX_US;
 
-/// The length of a frame rate measurement: `FRAMES` frames while ticks are off, and `TICKS` ticks
-/// while they are on.
+/// The length of a frame rate measurement: `FRAMES` frames while sockets are read as soon as they
+/// are ready, and `TICKS` timer ticks while reads are batched on the tick.
 const FRAMES: u64 = 32;
 const TICKS: u64 = 16;
-/// Number of ticks without data after which a connection goes back to being woken by socket
-/// readiness.
+/// Number of read ticks (periodic batched reads) without data after which a connection goes back to
+/// being woken by socket readiness.
 const SILENT_TICKS: u64 = 8;
-/// Number of bytes per tick that justify a separate event loop iteration, so that batching is not
-/// needed.
+/// Number of bytes per read tick (periodic batched read) that justify a separate event loop
+/// iteration, so that batching is not needed.
 const WORTH: u64 = 64 * 1024;
-/// How long ticks continue before the core measures the rate without them again, in microseconds.
+/// How long socket reads stay batched on the timer tick before the core measures the frame rate
+/// without batching again, in microseconds.
 const AGAIN_US: u64 = 1_000_000;
-/// The delay before ticks are tried again after they lowered the rate, in microseconds. It doubles from the first value
-/// up to the second.
+/// The delay before batching socket reads on the timer tick is tried again after it lowered the
+/// frame rate, in microseconds. It doubles from the first value up to the second.
 const RETRY_US: (u64, u64) = (100_000, 3_200_000);
-/// Number of consecutive bad measurements after which a stretched tick is suspended for the maximum
-/// retry delay.
+/// Number of consecutive measurements that show no benefit from batching reads on a tick longer
+/// than configured (stretched), after which that batching is suspended for the maximum retry delay.
 const STRIKES: u32 = 3;
-/// Number of frames per tick that a few synchronous clients may produce while writes go to a
-/// database.
+/// Number of frames per read tick (periodic batched read) that a few synchronous clients may
+/// produce while log writes go to a database.
 const DATABASE_FRAMES: u64 = 8;
 
 /// Decides whether a core batches its socket reads on a periodic timer (tick), and when the next
@@ -44,23 +45,27 @@ const DATABASE_FRAMES: u64 = 8;
 pub(super) struct ReadTickController {
     configured_us: u64,
     every_us: u64,
-    /// The time of the next tick, or `None` if sockets are read as soon as they are ready.
+    /// The time of the next read tick (periodic batched read) in microseconds, or `None` if sockets
+    /// are read as soon as they are ready.
     tick_us: Option<u64>,
-    /// Bytes read since the last tick.
+    /// Bytes read since the last read tick (periodic batched read).
     tick_bytes: u64,
     measurement: FrameRateMeasurement,
-    /// Frames per second in the last measurement without ticks.
+    /// Frames per second in the last measurement during which socket reads were not batched.
     free_rate: u64,
-    /// The earliest time to switch between ticks and no ticks.
+    /// The earliest time at which batching socket reads on the timer tick may be switched on or
+    /// off, in microseconds.
     change_at_us: u64,
     retry_us: u64,
-    /// The number of bad measurements of a stretched tick since the last good measurement.
+    /// The number of consecutive measurements that showed no benefit from batching reads on a tick
+    /// longer than configured (stretched).
     strikes: u32,
     writes_to_database: bool,
 }
 
 /// The sending pattern of one connection. A connection that sends a single frame and then goes idle
-/// is not polled, because it would cost an empty read at each tick.
+/// is not included in the periodic batched reads (ticks), because it would cost an empty read each
+/// time.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct ConnSendPattern {
     /// The time of the last read that returned data, in milliseconds.
@@ -93,7 +98,8 @@ impl FrameRateMeasurement {
 }
 
 impl ReadTickController {
-    /// Creates the state for a tick interval of `every_us` microseconds. 0 disables ticks.
+    /// Creates the controller for batching socket reads every `every_us` microseconds. 0 disables
+    /// batching.
     pub(super) fn new(every_us: u64) -> Self {
         Self {
             configured_us: every_us,
@@ -109,8 +115,8 @@ impl ReadTickController {
         }
     }
 
-    /// Sets the tick interval to `every_us`, which is at least the configured interval. Ticks pause
-    /// until the next measurement is complete.
+    /// Sets the interval of batched socket reads (the tick) to `every_us`, which is at least the
+    /// configured interval. Batching pauses until the next frame rate measurement is complete.
     pub(super) fn stretch_to(&mut self, every_us: u64) {
         let every_us = match self.writes_to_database {
             true => every_us.max(self.configured_us * 3 / 2),
@@ -126,7 +132,8 @@ impl ReadTickController {
         self.measurement = FrameRateMeasurement::default();
     }
 
-    /// Sets whether the core's writes go to a database, which lengthens the tick.
+    /// Sets whether the core's log writes go to a database, which lengthens the interval of batched
+    /// socket reads.
     #[inline]
     pub(super) fn suit_database(&mut self, writes_to_database: bool) {
         if std::mem::replace(&mut self.writes_to_database, writes_to_database) != writes_to_database
@@ -140,9 +147,10 @@ impl ReadTickController {
         self.every_us > self.configured_us
     }
 
-    /// Returns whether a stretched tick batches less than `percent` percent of the frames that one
-    /// synchronous client sends. Such a client sends a SEND and an ACK. For the longest tick only
-    /// the SEND counts, so that it batches wherever the default tick would.
+    /// Returns whether a read tick longer than configured (stretched) batches less than `percent`
+    /// percent of the frames that one synchronous client sends. Such a client sends a SEND and an
+    /// ACK. For the longest tick only the SEND counts, so that it batches wherever the default tick
+    /// would.
     fn gathers_less_than(&self, percent: u64, now_us: u64) -> bool {
         let lone = if self.writes_to_database {
             DATABASE_FRAMES
@@ -155,27 +163,27 @@ impl ReadTickController {
         self.is_stretched() && self.measurement.each(frames, self.every_us, now_us) < lone * percent
     }
 
-    /// Stops ticking after an idle period or a burst. A disk stall causes both, so stretched ticks
-    /// may resume immediately.
+    /// Stops batching socket reads on the tick after an idle period or a burst. A disk stall causes
+    /// both, so batching may resume immediately if the tick was lengthened to relieve the disk.
     fn interrupt(&mut self) {
         if self.tick_us.take().is_some() && self.is_stretched() {
             self.change_at_us = 0;
         }
     }
 
-    /// Returns whether reads are currently batched on the tick.
+    /// Returns whether socket reads are currently batched on the periodic timer (tick).
     pub(super) fn ticks(&self) -> bool {
         self.tick_us.is_some()
     }
 
-    /// Returns whether a connection that is about to be read had data at the last tick, and so
-    /// probably has data now.
+    /// Returns whether a connection that is about to be read had data at the last periodic batched
+    /// read (tick), and so probably has data now.
     pub(super) fn is_steady(&self, cadence: ConnSendPattern, now_ms: u64) -> bool {
         self.ticks() && cadence.silence(now_ms) <= self.ms(3) / 2
     }
 
-    /// Records a read, where `brought` says whether it returned data. Returns whether the
-    /// connection should be polled at the next tick.
+    /// Records a socket read, where `brought` says whether it returned data. Returns whether the
+    /// connection should be included in the next periodic batched read (tick).
     pub(super) fn awaits(&self, cadence: &mut ConnSendPattern, brought: bool, now_ms: u64) -> bool {
         let lately = cadence.silence(now_ms) <= self.ms(SILENT_TICKS);
         let mut worth = lately;
@@ -192,16 +200,17 @@ impl ReadTickController {
         (ticks * self.every_us).div_ceil(1000)
     }
 
-    /// Returns the time of the next tick in microseconds, or `None` if ticks are off.
+    /// Returns the time of the next periodic batched read (tick) in microseconds, or `None` if
+    /// reads are not batched.
     pub(super) fn next_us(&self) -> Option<u64> {
         self.tick_us
     }
 
-    /// Returns whether a tick is due, and if so schedules the next tick.
+    /// Returns whether a periodic batched read (tick) is due, and if so schedules the next one.
     pub(super) fn begin(&mut self, now_us: u64) -> bool {
         match self.tick_us {
             Some(at) if at <= now_us => {
-                // After a late tick, wait at least half an interval before the next tick.
+                // After a late read tick, wait at least half an interval before the next one.
                 self.tick_us = Some((at + self.every_us).max(now_us + self.every_us / 2));
                 self.tick_bytes = 0;
                 true
@@ -239,12 +248,13 @@ impl ReadTickController {
         }
     }
 
-    /// Evaluates the current measurement while ticks are on. Returns whether the measurement is
-    /// complete.
+    /// Evaluates the current frame rate measurement while socket reads are batched on the timer
+    /// tick. Returns whether the measurement is complete.
     fn judge_ticks(&mut self, bytes: u64, now_us: u64) -> bool {
         let measurement = &self.measurement;
-        // A high-volume connection is read between ticks, possibly in small portions. Stop ticking
-        // then, because quiet connections would wait for a tick that saves no loop iteration.
+        // A high-volume connection is read between the timer's ticks, possibly in small portions.
+        // Stop batching reads then, because quiet connections would wait for a tick that saves no
+        // loop iteration.
         self.tick_bytes += bytes;
         if self.tick_bytes >= WORTH {
             self.interrupt();
@@ -275,8 +285,8 @@ impl ReadTickController {
         true
     }
 
-    /// Evaluates the current measurement while ticks are off. Returns whether the measurement is
-    /// complete.
+    /// Evaluates the current frame rate measurement while sockets are read as soon as they are
+    /// ready. Returns whether the measurement is complete.
     fn judge_events(&mut self, now_us: u64) -> bool {
         let measurement = &self.measurement;
         if measurement.frames < FRAMES {
@@ -287,8 +297,8 @@ impl ReadTickController {
         if often && !flood && now_us >= self.change_at_us && !self.gathers_less_than(150, now_us) {
             let rate = measurement.each(measurement.frames, 1_000_000, now_us);
             self.free_rate = match self.strikes {
-                // If a disk stall caused the last bad measurement, this measurement includes the
-                // burst that followed, so keep the lower rate.
+                // If a disk stall made batching look bad in the last measurement, this measurement
+                // includes the burst that followed, so keep the lower frame rate.
                 1..STRIKES => rate.min(self.free_rate),
                 _ => rate,
             };

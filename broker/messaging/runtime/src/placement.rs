@@ -25,8 +25,8 @@ const IDLE: u64 = 50;
 #[derive(Debug)]
 pub(super) struct ConnectionBalancer {
     here: CoreId,
-    /// The start time of the period, and each core's total working time at that point, in
-    /// microseconds.
+    /// The start time of the load measurement period, and each core's total working time at that
+    /// point, in microseconds.
     since_us: u64,
     worked_us: Vec<u64>,
     /// Each core's load in the last period, in percent.

@@ -42,7 +42,7 @@ struct BoundPort {
 /// The clients that a port serves.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum PortPurpose {
-    /// Clients of the internal listener.
+    /// Clients of the internal listener, on the port that all cores share.
     Shared,
     /// Clients of the topics that this core owns.
     Core(CoreId),

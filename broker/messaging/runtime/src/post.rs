@@ -51,7 +51,8 @@ struct CoreMailbox<M> {
     sockets_in: Receiver<AcceptedSocket>,
     pending: Pending,
     waker: OnceLock<Waker>,
-    /// Whether a sender found the queue full and must be woken when it has capacity.
+    /// Whether another core found the message queue full, and must be woken when the queue has
+    /// capacity.
     starved: AtomicBool,
     /// The number of sockets assigned to this core that are not closed yet.
     connections: AtomicU64,

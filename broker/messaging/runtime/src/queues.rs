@@ -19,10 +19,10 @@ pub(super) struct ConnWorkQueues {
     pub(super) due_unauthenticated: VecDeque<SocketToken>,
     /// Readable connections in the middle of a large frame. Only a few are read per loop iteration.
     pub(super) due_bulk: VecDeque<SocketToken>,
-    /// High-volume publishers (floods), which are read round-robin while the engine's publish
-    /// window has capacity.
+    /// High-volume publishers, which are read round-robin while the core is below its limit on
+    /// unanswered SEND bytes (the publish window).
     pub(super) floods: VecDeque<SocketToken>,
-    /// The connections to read at the next tick, which batches small reads.
+    /// The connections to read at the next tick of the periodic timer that batches small reads.
     pub(super) ticked: Vec<usize>,
     /// The connections to read once the core's outbox of cross-core messages is empty.
     pub(super) mail_blocked: Vec<usize>,

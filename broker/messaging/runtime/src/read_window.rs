@@ -13,13 +13,14 @@ use tokio::sync::Semaphore;
 
 /// Maximum size of one read request, in bytes.
 pub(super) const PIECE: usize = 256 << 10;
-/// A shorter read request counts as this many bytes against the window.
+/// A shorter read request counts as this many bytes against the limit on disk reads in flight.
 const REQUEST_MIN: usize = 32 << 10;
-/// Maximum size of the read window, in bytes.
+/// The highest limit on the bytes of disk reads in flight (the read window).
 const WINDOW_MAX: usize = 4 << 20;
-/// The read throughput in bytes per microsecond that the window is sized for.
+/// The read throughput, in bytes per microsecond, that the limit on disk reads in flight is sized
+/// for.
 const BYTES_PER_US: usize = 1000;
-/// How long the read window stays small after a publish.
+/// How long the limit on disk reads in flight stays low after a publish.
 const QUIET: Duration = Duration::from_secs(1);
 
 /// Maximum pause after a read, so that a single disk stall is not doubled by an equally long pause.
@@ -40,8 +41,8 @@ impl PublishCount {
 /// Limits the bytes of disk reads that a background thread has in flight, to protect the latency of
 /// log writes.
 pub(super) struct DiskReadWindow {
-    /// [`WINDOW_MAX`] permits represent the whole window. glommio's semaphore is not used because
-    /// short reads could starve a long read.
+    /// Limits the disk reads in flight; [`WINDOW_MAX`] permits represent the whole current limit.
+    /// glommio's semaphore is not used because short reads could starve a long read.
     permits: Semaphore,
     quickest: Cell<Option<Duration>>,
     published: PublishCount,
@@ -77,15 +78,16 @@ impl DiskReadWindow {
         (latency_us * BYTES_PER_US).clamp(2 * PIECE, WINDOW_MAX)
     }
 
-    /// Returns how long a read keeps its permits after completing. Backlog reads that saturate the
-    /// disk delay receipts however small the window is. So while messages are published, a long
-    /// read pauses for as long as it took.
+    /// Returns how long a completed disk read keeps counting as in flight. Backlog reads that
+    /// saturate the disk delay send receipts however few are in flight. So while messages are
+    /// published, a long read pauses for as long as it took.
     fn rest(&self, bytes: usize, took: Duration, now: Instant) -> Option<Duration> {
         (bytes >= 2 * REQUEST_MIN && self.bytes(now) < WINDOW_MAX).then_some(took.min(REST_MAX))
     }
 
-    /// Runs a read of at most [`PIECE`] bytes once the window has capacity. Only reads for
-    /// consumers pause afterwards, because jobs have their own rate limit.
+    /// Runs a disk read of at most [`PIECE`] bytes once the limit on reads in flight allows it.
+    /// Only reads for consumers pause afterwards, because background jobs have their own rate
+    /// limit.
     pub(super) async fn run<T>(
         &self,
         bytes: usize,

@@ -10,8 +10,8 @@ use super::reactor::{
     ReactorEvent, SLOT, SocketCallBatch, SocketCallResult, SocketOperation, SocketToken,
 };
 
-/// A connection whose reads reach this many bytes is read immediately instead of waiting for the
-/// next tick.
+/// A connection whose reads reach this many bytes is read immediately, instead of waiting for the
+/// next periodic batched read (tick).
 const SMALL: usize = SLOT;
 /// The minimum size in bytes of one read, however many connections are publishing.
 const SHARE_MIN: usize = 2048;
@@ -46,7 +46,7 @@ impl<E: CoreEngine, S: CoreStorageIo<E>> CoreEventLoop<E, S> {
             };
             let key = token.key as usize;
             let Some(conn) = self.conns.get_mut(key).filter(|conn| conn.token == token) else {
-                // The connection has been closed since its socket was armed.
+                // The connection has been closed since this readiness event was requested.
                 continue;
             };
             match (ready, conn.state) {
@@ -69,7 +69,7 @@ impl<E: CoreEngine, S: CoreStorageIo<E>> CoreEventLoop<E, S> {
         self.ready = found;
     }
 
-    /// Queues the connections that were waiting for the tick for reading.
+    /// Queues for reading the connections that were waiting for the periodic batched read (tick).
     pub(super) fn take_ticked(&mut self) {
         for key in self.queues.ticked.drain(..) {
             if let Some(conn) = self.conns.get_mut(key)
@@ -81,8 +81,8 @@ impl<E: CoreEngine, S: CoreStorageIo<E>> CoreEventLoop<E, S> {
         }
     }
 
-    /// Reports the core's slowest recent disk write, and adopts the tick interval that is derived
-    /// from the writes of all cores.
+    /// Reports the core's slowest recent disk write, and adopts the interval of batched socket
+    /// reads (the tick) that is derived from the writes of all cores.
     pub(super) fn adapt_tick_to_disk(&mut self, slowest_us: Option<u64>, now_us: u64) {
         let (before_us, tick_us) = {
             let Some(Ok(mut spacing)) = self.spacing.as_ref().map(|shared| shared.lock()) else {
@@ -133,8 +133,9 @@ impl<E: CoreEngine, S: CoreStorageIo<E>> CoreEventLoop<E, S> {
             if let Some(conn) = self.conns.get_mut(key)
                 && (conn.token, conn.state) == (token, ConnectionPhase::Open)
             {
-                // Lifting a rate limit releases the frames of all its connections at once, so large
-                // backlogs must wait for the publish window.
+                // Lifting a rate limit releases the frames of all its connections at once, so a
+                // connection with many queued bytes must wait until the core is below its limit on
+                // unanswered SEND bytes.
                 let paced = conn.inbound.paced_bytes();
                 match paced > 0 && self.flood_size().is_some_and(|least| paced >= least) {
                     true => self.queue_flood(token, now),
@@ -197,8 +198,8 @@ impl<E: CoreEngine, S: CoreStorageIo<E>> CoreEventLoop<E, S> {
                 self.queues.due_bulk.push_back(conn.token);
                 continue;
             }
-            // Mark the connection as paused until the read decides otherwise, because `source` may
-            // wake it immediately.
+            // Mark the connection as paused until the read decides otherwise, because choosing its
+            // read buffer may wake it immediately.
             conn.reading = NextReadTrigger::Held;
             let is_alone = conn.large_reads || conn.tls.is_some();
             if has_window && self.queue_if_flooding(key, now) {
@@ -268,16 +269,16 @@ impl<E: CoreEngine, S: CoreStorageIo<E>> CoreEventLoop<E, S> {
         }
     }
 
-    /// Returns the number of pending bytes from which a connection counts as high-volume (a flood)
-    /// and must wait. Returns `None` unless the publish window is full or other connections are
-    /// waiting for it.
+    /// Returns the number of pending bytes from which a connection counts as a high-volume
+    /// publisher and must wait. Returns `None` unless the core's limit on unanswered SEND bytes
+    /// (the publish window) is reached, or other connections are already waiting.
     fn flood_size(&self) -> Option<usize> {
         let window = self.engine.window()?;
         (window.is_full || !self.queues.floods.is_empty()).then_some(window.burst)
     }
 
-    /// Queues a high-volume connection (flood) to wait for the publish window, leaving its bytes in
-    /// the socket. Returns whether it was queued.
+    /// Queues a high-volume publisher to wait until the core is below its limit on unanswered SEND
+    /// bytes, leaving its bytes in the socket. Returns whether it was queued.
     fn queue_if_flooding(&mut self, key: usize, now: Now) -> bool {
         let (Some(least), Some(conn)) = (self.flood_size(), self.conns.get_mut(key)) else {
             return false;
@@ -295,8 +296,8 @@ impl<E: CoreEngine, S: CoreStorageIo<E>> CoreEventLoop<E, S> {
     fn queue_flood(&mut self, token: SocketToken, now: Now) {
         let floods = &mut self.queues.floods;
         floods.push_back(token);
-        // Prune closed connections. During an outage, clients keep reconnecting and nothing else
-        // removes their entries.
+        // Prune closed connections from the queue of high-volume publishers. During an outage,
+        // clients keep reconnecting and nothing else removes their entries.
         if floods.len() > 4 * self.conns.len() {
             let token_at = |key| self.conns.get(key as usize).map(|conn| conn.token);
             floods.retain(|token| token_at(token.key) == Some(*token));
@@ -308,8 +309,8 @@ impl<E: CoreEngine, S: CoreStorageIo<E>> CoreEventLoop<E, S> {
         !self.queues.floods.is_empty() && !self.engine.window().is_some_and(|it| it.is_full)
     }
 
-    /// Reads the first few high-volume connections (floods) that are waiting for the publish
-    /// window.
+    /// Reads the first few high-volume publishers that are waiting for the core to get below its
+    /// limit on unanswered SEND bytes.
     pub(super) fn read_floods(&mut self, now: Now) {
         let mut until_us = None;
         while self.may_read_floods()
@@ -333,8 +334,9 @@ impl<E: CoreEngine, S: CoreStorageIo<E>> CoreEventLoop<E, S> {
         }
     }
 
-    /// Adds a read to the batch. The read only peeks if the next tick will probably read this
-    /// connection and discard the peeked bytes.
+    /// Adds a read to the batch of socket calls. The read only peeks (`MSG_PEEK`) if the next
+    /// periodic batched read (tick) will probably read this connection and discard the peeked
+    /// bytes.
     fn add_read(&mut self, calls: &mut SocketCallBatch, key: usize, len: usize, now: Now) {
         let Some(conn) = self.conns.get_mut(key) else {
             return;
@@ -358,8 +360,8 @@ impl<E: CoreEngine, S: CoreStorageIo<E>> CoreEventLoop<E, S> {
         self.reactor.execute_batch(calls);
         for done in calls.outcomes() {
             match done.operation {
-                // The discard failed, so the following read has returned some bytes twice. Drop the
-                // connection.
+                // Discarding the previously peeked bytes failed, so the following read has returned
+                // some bytes twice. Drop the connection.
                 SocketOperation::Discard if done.result != Ok(done.asked) => {
                     self.drop_conn(done.key, now)
                 }
@@ -405,7 +407,7 @@ impl<E: CoreEngine, S: CoreStorageIo<E>> CoreEventLoop<E, S> {
     }
 
     /// Returns the maximum bytes to read from a connection at once. Frames beyond the connection's
-    /// publish share would only wait in its queue.
+    /// fair share of unanswered SEND bytes would only wait in its queue.
     fn share(&self) -> usize {
         self.engine.publish_share().max(SHARE_MIN)
     }

@@ -38,7 +38,7 @@ impl ShardStallTracker {
         }
     }
 
-    /// Records the oldest uncommitted block, whose progress the watchdog monitors.
+    /// Records the oldest uncommitted log block, whose progress the stall watchdog monitors.
     pub(super) fn writing(&self, oldest: Option<u64>) {
         let oldest = oldest.filter(|_| !self.is_excused);
         self.writing.set(oldest.map_or(0, |seq| seq + 1));
@@ -76,8 +76,8 @@ impl ShardStallTracker {
                         LogRequestKey::Merge
                     }
                 };
-                // The step count stays 0, meaning idle, while the job is queued behind jobs of
-                // other shards.
+                // The background job's progress counter stays 0, which the watchdog treats as idle,
+                // while the job is queued behind jobs of other shards.
                 limits.steps = Arc::default();
                 let activity =
                     STALLS.watch_counter(self.subject(request), Arc::clone(&limits.steps));

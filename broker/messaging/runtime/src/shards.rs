@@ -30,13 +30,14 @@ use vela_log_io::meta::{LocalMetadataStore, MetaError, RedbMetadataStore};
 use vela_log_io::reshard::ledger_floor;
 use vela_metadata::Table;
 
-/// The space in bytes reserved in a block in addition to its records' payloads.
+/// The space in bytes reserved in a log block in addition to its records' payloads.
 const BLOCK_OVERHEAD: usize = 64 * 1024;
-/// Size at which a block is sealed, in bytes.
+/// Size in bytes at which a log block is sealed for writing.
 const BLOCK_BYTES: usize = 1 << 20;
-/// Maximum size of one shard's in-memory index, in bytes.
+/// Maximum size of one shard's in-memory index of entries, in bytes.
 const INDEX_MAX: u64 = 16 << 20;
-/// Maximum bytes of entries that a sort buffers in memory.
+/// Maximum bytes of entries that a background sort job, which rewrites log entries into a sorted
+/// table, buffers in memory.
 const SORT_MAX: u64 = 16 << 20;
 /// Minimum number of shards that are opened in parallel, because opening mostly waits for the disk.
 const OPENERS_MIN: usize = 4;
@@ -50,8 +51,9 @@ pub(super) struct OpenShard {
     pub(super) state: ShardState,
 }
 
-/// Rejects a metadata store that is older than a log. Must be called before any epoch is allocated.
-/// Otherwise each rejected startup would raise the store's epoch until the store appeared current.
+/// Rejects a metadata store that is older than a shard's log, judging by their epochs (which
+/// increase at each startup). Must be called before any epoch is allocated. Otherwise each rejected
+/// startup would raise the store's epoch until the store appeared current.
 pub fn check_epoch(meta: &RedbMetadataStore, data: &DataDir) -> Result<(), String> {
     let mut epochs = (0..data.shards()).filter_map(|shard| FileWal::last_epoch(data.path(), shard));
     match epochs.any(|epoch| epoch > meta.epoch()) {
@@ -126,15 +128,15 @@ pub(super) fn open_shards(
     }
     let mut wals = shards.iter().filter_map(|shard| shard.wal.as_ref().ok());
     wals.try_for_each(|wal| check_segment(settings, &config, wal))?;
-    // Store the format last, so that a failed startup leaves a directory that the previous build
-    // can still open.
+    // Store the data directory's storage format version last, so that a failed startup leaves a
+    // directory that the previous build can still open.
     data.store_format()?;
     (shards.iter_mut()).for_each(|shard| shard.log.set_format(data.format()));
     Ok(shards)
 }
 
-/// Calls `open` with the number and the epoch of each shard, on at most `threads` threads. Returns the numbers and the
-/// results, in order.
+/// Calls `open` with the number and the new log epoch of each shard, on at most `threads` threads.
+/// Returns the shard numbers and the results, in order.
 fn in_parallel<T: Send>(
     epochs: &[u64],
     threads: usize,
@@ -167,7 +169,8 @@ fn open_shard(
     config: ShardConfig,
     packing: TopicPackingLimits,
 ) -> Result<OpenShard, RecoverError> {
-    // A shard that has ever been opened always has a manifest, so a missing log means damage.
+    // A shard that has ever been opened always has a manifest (the list of its files), so a missing
+    // log means damage.
     if used && !FileWal::exists(data, number) {
         let what = "it holds no log, but did at an earlier start";
         return Err(damaged(data, number, what.to_owned()).into());
@@ -176,8 +179,8 @@ fn open_shard(
     let (mut state, blocks) = recover_shard_packing(&mut recovery, packing)?;
     // Free the recovery state, which holds the checkpoint's bytes.
     drop(recovery);
-    // Read the catalogs before removing any file. If a catalog is damaged, a repair can then use
-    // the older catalogs that it replaced.
+    // Read the catalogs (files with the state of unloaded topics) before removing any file. If a
+    // catalog is damaged, a repair can then use the older catalogs that it replaced.
     let worker = TableIoWorker::new(BlockingFileIo);
     run_to_completion(state.read_directories(&worker.offline(&shard_dir(data, number), number)))?;
     wal.keep_only(&state.tables)?;
@@ -257,7 +260,7 @@ fn with_caches(
     }
 }
 
-/// Returns the size of segment files in bytes: `segmentSizeMb`, or less on a small volume. The
+/// Returns the size of log segment files in bytes: `segmentSizeMb`, or less on a small volume. The
 /// default grows with `maxMessageSize`.
 pub fn segment_bytes(settings: &Settings, dir: &Path, shards: u32, config: &ShardConfig) -> usize {
     let mut wanted = mebibytes(settings.segment_size_mb) as u64;
@@ -283,8 +286,8 @@ pub fn wal_options(settings: &Settings, config: &ShardConfig) -> FileWalOptions 
             }
             Sync::Never => SyncMode::Never,
         },
-        // Without synced writes, wait longer on close, because up to two segments may still have to
-        // be flushed.
+        // Without synced writes, wait longer on close, because up to two log segment files may
+        // still have to be flushed.
         close_wait: Duration::from_secs(if settings.sync == Sync::Always { 1 } else { 5 }),
         nonce: random_nonce(),
         faults: SlowWrites::of(settings),
@@ -292,7 +295,7 @@ pub fn wal_options(settings: &Settings, config: &ShardConfig) -> FileWalOptions 
     }
 }
 
-/// Checks that the largest message fits in a segment.
+/// Checks that the largest message fits in a log segment file.
 fn check_segment(
     settings: &Settings,
     config: &ShardConfig,
@@ -396,20 +399,20 @@ pub(super) fn share(settings: &Settings, part: u64, among: u32, least: u64, most
     })
 }
 
-/// Returns the maximum number of index entries (extents) that a shard keeps in memory. All shards
-/// together use a sixteenth of the buffer budget.
+/// Returns the maximum number of extents (a topic's consecutive entries in one log block) in a
+/// shard's in-memory entry index. All shards together use a sixteenth of the buffer budget.
 fn index_extents(settings: &Settings, shards: u32) -> usize {
     share(settings, 16, shards, 256 << 10, INDEX_MAX) / size_of::<vela_log::EntryExtent>()
 }
 
-/// Returns the bytes of entries that a core's sort may buffer. All cores together use an eighth of
-/// the buffer budget.
+/// Returns the bytes of entries that a core's background sort job may buffer. All cores together
+/// use an eighth of the buffer budget.
 fn sort_bytes(settings: &Settings, cores: u16) -> usize {
     share(settings, 8, cores.into(), 1 << 20, SORT_MAX)
 }
 
-/// Returns the bytes of idle buffers that a core keeps for its next blocks. All cores together keep
-/// at most a sixteenth of the buffer budget.
+/// Returns the bytes of idle buffers that a core keeps for its next log blocks. All cores together
+/// keep at most a sixteenth of the buffer budget.
 pub(super) fn idle_blocks(settings: &Settings, cores: u16) -> usize {
     share(settings, 16, cores.into(), 0, 16 << 20)
 }

@@ -13,54 +13,64 @@
 #[cfg(test)]
 mod tests;
 
-/// The longest stretched tick in microseconds, which equals the default tick. If the disk stalls
-/// even then, the stalls are accepted, and blocks grow while their log waits.
+/// The longest interval to which the read tick (the period of batched socket reads) is lengthened,
+/// in microseconds, which equals the default tick. If the disk stalls even then, the stalls are
+/// accepted, and log blocks grow while their log waits.
 pub(super) const STRETCHED_MAX_US: u64 = 2000;
-/// The intervals to which a tick can be stretched, in microseconds.
+/// The intervals to which the read tick (the period of batched socket reads) can be lengthened, in
+/// microseconds.
 const STEPS_US: [u64; 9] = [300, 400, 500, 600, 750, 1000, 1250, 1600, STRETCHED_MAX_US];
 /// The length of a measurement period in microseconds. Each period is judged by its slowest write.
 const PERIOD_US: u64 = 100_000;
-/// The message latency that is always tolerated, in microseconds: the default tick plus one write.
+/// The message latency that is always tolerated, in microseconds: the default interval of batched
+/// socket reads (the tick) plus one disk write.
 const TOLERATED_US: u64 = STRETCHED_MAX_US + 1000;
-/// Number of periods after which a stall is forgotten. A disk with an IOPS limit stalls again
-/// within this time.
+/// Number of measurement periods after which a disk stall is forgotten. A disk with an IOPS limit
+/// stalls again within this time.
 const FORGOTTEN_AFTER: u64 = 12;
-/// The minimum and maximum number of periods before the next shorter tick is tried.
+/// The minimum and maximum number of measurement periods before the next shorter interval of
+/// batched socket reads (tick) is tried.
 const HOLD: (u64, u64) = (3, 600);
-/// Shorter ticks are tried so rarely that the resulting stalls take at most `1 / PROBES_PART` of
-/// the time.
+/// Shorter intervals of batched socket reads (ticks) are tried so rarely that the resulting disk
+/// stalls take at most `1 / PROBES_PART` of the time.
 const PROBES_PART: u64 = 1000;
-/// If a tick has been in use for this many periods, later stalls are not attributed to it.
+/// If an interval of batched socket reads (tick) has been in use for this many measurement periods,
+/// later disk stalls are not attributed to it.
 const PROVEN_AFTER: u64 = 50;
-/// Number of periods over which the baseline latency is measured.
+/// Number of measurement periods over which the disk's inherent (baseline) write latency is
+/// measured.
 const BASELINE_PERIODS: usize = 20;
-/// The minimum and maximum number of periods for which a baseline latency stays valid.
+/// The minimum and maximum number of measurement periods for which the disk's measured baseline
+/// write latency stays valid.
 const BASELINE_LIFE: (u64, u64) = (100, 3000);
 
-/// Adapts the read tick of all cores to the disk's write latency.
+/// Adapts the interval of all cores' batched socket reads (the tick) to the disk's write latency.
 #[derive(Debug)]
 pub(super) struct TickStretchController {
     configured_us: u64,
     tick_us: u64,
     period_ends_us: u64,
-    /// The duration of the slowest write in this period, in microseconds.
+    /// The duration of the slowest disk write in this measurement period, in microseconds.
     slowest_us: u64,
     /// The accumulated latency beyond the tolerated latency, in microseconds. Periods with lower
     /// latency reduce it.
     excess_us: u64,
-    /// The number of periods since the latency was last too high.
+    /// The number of measurement periods since the message latency was last too high.
     calm: u64,
-    /// The number of periods since the tick last changed.
+    /// The number of measurement periods since the interval of batched socket reads (the tick) last
+    /// changed.
     age: u64,
-    /// The value of `age` at which a shorter tick is tried.
+    /// The number of measurement periods without a change (`age`) after which a shorter interval of
+    /// batched socket reads is tried.
     hold: u64,
-    /// Whether the last change shortened the tick.
+    /// Whether the last change shortened the interval of batched socket reads (the tick).
     probing: bool,
     baseline: WriteLatencyBaseline,
 }
 
 impl TickStretchController {
-    /// Creates the controller. Returns `None` if the configured tick is too long to be stretched.
+    /// Creates the controller. Returns `None` if the configured interval of batched socket reads
+    /// (the tick) is too long to be lengthened further.
     pub(super) fn new(configured_us: u64) -> Option<Self> {
         (configured_us < STRETCHED_MAX_US).then(|| Self {
             configured_us,
@@ -76,7 +86,8 @@ impl TickStretchController {
         })
     }
 
-    /// Returns the current tick interval for all cores, in microseconds.
+    /// Returns the current interval of batched socket reads (the tick) for all cores, in
+    /// microseconds.
     pub(super) fn tick_us(&self) -> u64 {
         self.tick_us
     }
@@ -87,8 +98,8 @@ impl TickStretchController {
         if now_us >= self.period_ends_us {
             self.period_ends_us = now_us + PERIOD_US;
             let write_us = std::mem::take(&mut self.slowest_us);
-            // Estimate the message latency: before its own write, a message waits for the tick or
-            // for one of the log's two in-flight writes.
+            // Estimate the message latency: before its own write, a message waits for the next
+            // batched socket read (tick) or for one of the log's two in-flight writes.
             self.end_period(write_us + self.tick_us.max(write_us / 2));
         }
     }
@@ -97,8 +108,8 @@ impl TickStretchController {
         self.age += 1;
         self.baseline.age += 1;
         if self.age == 1 && !self.probing {
-            // Skip this period, because the disk is still processing the writes from the shorter
-            // tick.
+            // Skip this measurement period, because the disk is still processing the writes from
+            // the previous, shorter read interval.
             return;
         }
         let (tolerated_us, noise_us) = self.baseline.tolerance();
@@ -107,8 +118,8 @@ impl TickStretchController {
                 return;
             }
             if self.baseline.tolerance().0 > tolerated_us + tolerated_us / 4 {
-                // Shorter ticks were abandoned because of latency that the longest tick has too, so
-                // retry them soon.
+                // Shorter read intervals were abandoned because of latency that the longest
+                // interval has too, so retry them soon.
                 self.hold = HOLD.0;
             }
         } else {
@@ -119,8 +130,8 @@ impl TickStretchController {
                 true => (self.excess_us + wait_us).saturating_sub(tolerated_us),
                 false => 0,
             };
-            // A single stall, however long, is no evidence of a too high write rate, unless the
-            // tick was just shortened.
+            // A single disk stall, however long, is no evidence of a too high write rate, unless
+            // the interval of batched socket reads was just shortened.
             let evidence_us = match self.probing && self.age <= HOLD.0 {
                 true => self.excess_us,
                 false => before_us,
@@ -159,7 +170,8 @@ impl TickStretchController {
     }
 }
 
-/// The disk's inherent latency: statistics of each period's highest latency at the default tick.
+/// The disk's inherent latency: statistics of each measurement period's highest latency at the
+/// default interval of batched socket reads.
 #[derive(Debug, Default)]
 struct WriteLatencyBaseline {
     /// The latency samples of the measurement in progress.
@@ -167,8 +179,8 @@ struct WriteLatencyBaseline {
     mean_us: u64,
     /// The mean absolute deviation of the samples, in microseconds.
     deviation_us: u64,
-    /// The number of periods since the baseline was measured, and the number for which it stays
-    /// valid.
+    /// The number of measurement periods since the disk's baseline latency was measured, and the
+    /// number for which it stays valid.
     age: u64,
     life: u64,
 }
@@ -195,7 +207,8 @@ impl WriteLatencyBaseline {
         let deviations = self.waits_us.drain(..).map(|us| us.abs_diff(mean_us));
         self.deviation_us = deviations.sum::<u64>() / count;
         if mean_us > 2 * self.mean_us {
-            // A much higher baseline may be a temporary disturbance, so let it expire soon.
+            // A much higher baseline latency may be a temporary disturbance of the disk, so let it
+            // expire soon.
             self.life = BASELINE_LIFE.0;
         } else if self.age >= self.life {
             self.life = (self.life * 4).min(BASELINE_LIFE.1);

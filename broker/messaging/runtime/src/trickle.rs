@@ -13,14 +13,16 @@ use std::collections::VecDeque;
 
 /// A read of fewer than this many bytes in the middle of a frame counts as tiny.
 const TINY: usize = 512;
-/// Number of consecutive tiny reads after which a frame counts as trickling.
+/// Number of consecutive tiny reads after which a frame counts as trickling, that is, arriving a
+/// few bytes at a time.
 const SOME: u8 = 2;
-/// The maximum low-water mark in bytes, which is far below the size of any receive buffer.
+/// The maximum low-water mark (`SO_RCVLOWAT`) set on a socket, in bytes, which is far below the
+/// size of any receive buffer.
 const ENOUGH: u16 = 4096;
-/// Interval for checking the progress of a trickling frame, in milliseconds. A short `frameTimeout`
-/// reduces the interval.
+/// Interval for checking the progress of a frame that arrives a few bytes at a time, in
+/// milliseconds. A short `frameTimeout` reduces the interval.
 const CHECK_MS: u64 = 1000;
-/// Maximum number of trickling frames checked per event loop iteration.
+/// Maximum number of slowly arriving (trickling) frames checked per event loop iteration.
 const CHECKS_PER_TURN: usize = 64;
 
 /// Tracks whether a connection's incomplete frame is arriving only a few bytes at a time.
@@ -85,8 +87,8 @@ impl Conn {
         };
         let missing = match read {
             SocketReadResult::Short(n) if n < TINY => missing(),
-            // An empty read leaves the mark unchanged, unless the previous read has left fewer
-            // bytes missing than the mark.
+            // An empty read leaves the socket's low-water mark unchanged, unless the previous read
+            // has left fewer bytes of the frame missing than that mark.
             SocketReadResult::Empty
                 if !self.trickles() || missing() >= Some(self.trickle.low_water.into()) =>
             {
@@ -112,7 +114,7 @@ impl Conn {
 
 impl<E: CoreEngine, S: CoreStorageIo<E>> CoreEventLoop<E, S> {
     /// Records a read whose frames were passed to the engine. Returns true if the incomplete frame
-    /// is trickling, so that the core must wait for socket readiness.
+    /// is arriving a few bytes at a time, so that the core must wait for socket readiness.
     pub(super) fn note_trickle(&mut self, key: usize, read: SocketReadResult, now: Now) -> bool {
         let Some(conn) = self.conns.get_mut(key) else {
             return false;

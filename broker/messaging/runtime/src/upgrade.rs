@@ -1,5 +1,5 @@
-//! `vela upgrade` on a standalone broker: updates the `format` file first, and then notifies the
-//! cores. The backup gets the new format with its next round.
+//! `vela upgrade` on a standalone broker: updates the data directory's `format` file first, and
+//! then notifies the cores. The backup gets the new storage format with its next periodic upload.
 
 use std::sync::Arc;
 

@@ -7,10 +7,10 @@ use std::path::Path;
 use vela_engine::ShardStats;
 use vela_http::DiskCapacitySample;
 
-/// Number of segments that must fit in each shard's share of the volume. A busy shard uses at least
-/// two segments plus its reserve.
+/// Number of log segment files that must fit in each shard's share of the volume. A busy shard uses
+/// at least two segments plus its disk space reserve.
 const SEGMENTS_PER_SHARD: u64 = 16;
-/// The minimum segment size in bytes.
+/// The minimum size of a log segment file, in bytes.
 const SEGMENT_MIN: u64 = 8 << 20;
 /// The minimum share of the volume per shard, in bytes.
 const SHARD_MIN: u64 = 8 * SEGMENT_MIN;
@@ -38,8 +38,8 @@ impl DataVolume {
         fit.min(u32::from(cores)).max(1)
     }
 
-    /// Returns the bytes that publishes must leave free, because each shard may have to copy most
-    /// of a segment before it can drop a segment.
+    /// Returns the bytes of disk space that publishes must leave free, because each shard may have
+    /// to copy most of a log segment file before it can delete one.
     pub(super) fn headroom(self, segment_bytes: u64, shards: u32) -> u64 {
         match self.0 {
             // A volume that does not report its size does not report its free space either.
@@ -49,7 +49,7 @@ impl DataVolume {
     }
 
     /// Returns the bytes that can be published before a shard rejects publishes. The result is
-    /// approximate, because shards allocate whole segments.
+    /// approximate, because shards allocate whole log segment files.
     fn room(self, free: u64, shards: &[ShardStats]) -> u64 {
         if shards.iter().any(|shard| shard.state.lacks_room()) {
             return 0;
@@ -59,8 +59,8 @@ impl DataVolume {
         free.saturating_sub(self.headroom(segment_bytes, count))
     }
 
-    /// Returns the segment size in bytes: `wanted`, or less on a small volume, provided that a
-    /// block of `largest` bytes still fits.
+    /// Returns the size of a log segment file in bytes: `wanted`, or less on a small volume,
+    /// provided that a log block of `largest` bytes still fits.
     pub(super) fn segment_bytes(self, wanted: u64, shards: u32, largest: u64) -> u64 {
         let share = self.0 / SEGMENTS_PER_SHARD / u64::from(shards.max(1));
         // Round down to a power of two, so that spare segment files stay usable if the reported

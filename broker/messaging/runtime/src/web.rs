@@ -48,8 +48,8 @@ pub(super) struct HttpBrokerHandle {
     /// HTTP connection.
     pub(super) meta: Weak<SharedMetadataStore>,
     pub(super) bucket: Option<vela_object_store_io::BucketStatusHandle>,
-    /// A weak reference, because it keeps the cores' log hosts alive, which close logs when
-    /// dropped.
+    /// A weak reference to the data directory's format, because a strong one would keep the cores'
+    /// log resources (`CoreLogHost`) alive, which close logs when dropped.
     pub(super) format: Option<Weak<DirectoryFormat>>,
     pub(super) cluster: Option<vela_http::ClusterContext>,
     pub(super) topology: BrokerTopology,
@@ -74,8 +74,8 @@ impl HttpBrokerHandle {
             .lock()
             .map(|metrics| metrics.clone())
             .unwrap_or_default();
-        // Filter by the current owner, because a core's metrics lag, and a shard that has just
-        // moved must not be listed by two cores.
+        // Filter shards by the core that owns them now, because a core's metrics lag, and a shard
+        // that has just moved must not be listed by two cores.
         let is_here = |shard| self.topology.routing.owner(shard) == core;
         metrics.stats.shards.retain(|shard| is_here(shard.number));
         metrics.writes.retain(|shard, _| is_here(*shard));

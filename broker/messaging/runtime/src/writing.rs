@@ -233,8 +233,8 @@ impl<E: CoreEngine, S: CoreStorageIo<E>> CoreEventLoop<E, S> {
                 self.engine.sent(id, now);
             }
             match done.result {
-                // If the output did not fit in the slot or was sent only partly, an unbatched send
-                // handles the rest.
+                // If the output did not fit in the batched call's buffer or was sent only partly,
+                // an unbatched send handles the rest.
                 Ok(_) | Err(Errno::AGAIN | Errno::INTR) => {
                     if self.engine.output(id).is_some_and(|out| out.queued() > 0) {
                         self.flush(key, now);

@@ -28,7 +28,7 @@ impl LayoutChange {
     }
 }
 
-/// Why a layout cannot be changed.
+/// Why the segment layout of a scalable topic cannot be changed.
 #[derive(Clone, Eq, PartialEq, Debug, thiserror::Error)]
 #[allow(missing_docs)] // The texts say it.
 pub enum LayoutChangeError {
@@ -57,8 +57,8 @@ impl ScalableTopic {
         (segment.is_active().then_some(segment)).ok_or(LayoutChangeError::Sealed(id))
     }
 
-    /// Returns the times of the topic's last split, merge and rebucket, in milliseconds since the
-    /// Unix epoch; 0 if never.
+    /// Returns the times of the topic's last segment split, segment merge and change of a segment's
+    /// key buckets, in milliseconds since the Unix epoch; 0 if never.
     pub fn last_changes(&self) -> [u64; 3] {
         [
             self.changed.split,
@@ -137,7 +137,7 @@ impl ScalableTopic {
         ids
     }
 
-    /// The layout without these sealed segments.
+    /// Returns the topic's layout without the sealed segments that have these ids.
     pub fn without(&self, ids: &[u64]) -> Self {
         let mut next = self.clone();
         next.epoch += 1;

@@ -33,15 +33,15 @@ pub const MAX_SEGMENTS: usize = 1024;
 /// Maximum number of active segments in a layout. Splits beyond this are rejected, which leaves
 /// capacity to merge the segments again.
 pub const MAX_ACTIVE: usize = 256;
-/// Maximum number of key buckets per segment.
+/// Maximum number of key buckets (hash ranges that let consumers share a segment) per segment.
 pub const MAX_BUCKETS: u32 = 1024;
 /// Maximum length of `tenant/namespace/topic` in bytes, because the path is part of metadata store
 /// keys.
 pub const MAX_PATH: usize = 1024;
 /// Maximum number of partitions of a topic that can be migrated to a scalable topic.
 pub const MAX_MIGRATED: u32 = 512;
-/// Maximum number of active segments after a migration. Each of these segments has all former
-/// partitions as its parents.
+/// Maximum number of active segments after an ordinary topic is migrated to a scalable topic. Each
+/// of these segments has all former partitions as its parents.
 const SUCCESSORS: u32 = 64;
 
 /// The metadata key by which V5 producers and queue consumers of ordinary topics declare that they
@@ -51,7 +51,7 @@ pub const MANAGED: &str = "__pulsar.v5.managed";
 /// When a segment was created or sealed.
 #[derive(Copy, Clone, Eq, PartialEq, Debug, Default, Serialize, Deserialize)]
 pub struct LayoutTimestamp {
-    /// The epoch of the first layout that includes the event.
+    /// The epoch of the first layout that includes the segment's creation or sealing.
     pub epoch: u64,
     /// Milliseconds since the Unix epoch.
     pub ms: u64,
@@ -74,8 +74,8 @@ pub struct TopicSegment {
     /// When the segment was sealed and stopped accepting messages.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub sealed: Option<LayoutTimestamp>,
-    /// Whether this segment is the original topic from before a migration, or the original
-    /// partition with index `id`.
+    /// Whether this segment is the ordinary topic, or its partition with index `id`, from before
+    /// the topic was migrated to a scalable topic.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub legacy: bool,
 }
@@ -146,11 +146,11 @@ pub fn name_refusal(name: &TopicName) -> Option<String> {
 /// A condition that prevents any scalable topic from being created.
 #[derive(Copy, Clone, Debug)]
 pub enum ScalableCreationBlocker {
-    /// The cluster may have brokers that do not know scalable topics.
+    /// The cluster is not upgraded yet, and may have brokers that do not know scalable topics.
     Upgrade(vela_base::format::TooOld),
-    /// A topic of that name would be replicated to other clusters.
+    /// The new topic would be replicated to other clusters, which scalable topics do not support.
     Replication,
-    /// The clients of the namespace are sent to another cluster.
+    /// The clients of the namespace are being migrated to another cluster.
     Migration,
 }
 

@@ -9,7 +9,7 @@ use vela_topic_name::TopicName;
 use super::{HASHES, LayoutTimestamp, ScalableTopic, TopicSegment};
 
 /// Upper bound for valid segment ids. No broker generates ids this high, and they would overflow
-/// the epoch.
+/// the layout epoch that is derived from them.
 const ID_END: u64 = 1 << 60;
 
 /// A stored log found under a scalable topic's path: a segment, the original topic, or a partition
@@ -106,7 +106,8 @@ impl ScalableTopic {
         topic.segments.clear();
         let next_id = logs.keys().next_back().map_or(0, |id| id + 1);
         topic.next_id = topic.next_id.min(ID_END).max(next_id);
-        // Consumers ignore an assignment of a lower epoch than they have seen. Each epoch has added or deleted a segment.
+        // Choose a layout epoch above any earlier one, because consumers ignore an assignment of a
+        // lower epoch than they have seen. Each epoch has added or deleted a segment.
         topic.epoch = (2 * topic.next_id).max(topic.epoch.saturating_add(1));
         let now = LayoutTimestamp {
             epoch: topic.epoch,
@@ -123,7 +124,8 @@ impl ScalableTopic {
             for parent in (topic.segments.iter_mut()).filter(|it| parents.contains(&it.id)) {
                 parent.sealed = Some(now);
             }
-            // With more buckets than its producers had, the batches of one key could go to two consumers.
+            // Keep the segment's known number of key buckets: with more buckets than its producers
+            // had, the batches of one key could go to two consumers.
             let known = outdated.and_then(|it| it.segment_of(&log.name));
             topic.segments.push(TopicSegment {
                 id,

@@ -126,9 +126,10 @@ impl Policy {
 /// The member counts of a topic's largest consumer groups.
 #[derive(Copy, Clone, Eq, PartialEq, Debug, Default, Serialize, Deserialize)]
 pub struct ConsumerGroupSizes {
-    /// The size of the largest group of stream consumers, which can share a segment.
+    /// The size of the largest group of stream consumers (V5 API), which can share a segment.
     pub stream: usize,
-    /// The size of the largest group of checkpoint consumers, which cannot share a segment.
+    /// The size of the largest group of checkpoint consumers (V5 API), which cannot share a
+    /// segment.
     pub checkpoint: usize,
 }
 
@@ -298,8 +299,8 @@ impl TopicAutoScaler {
     }
 }
 
-/// Proposes more key buckets for stream consumers that have none, in the segment whose buckets
-/// cover the widest hash range.
+/// Proposes more key buckets when some stream consumers have no bucket to read, in the segment
+/// whose buckets cover the widest hash range.
 fn rebucket(active: &[&TopicSegment], groups: ConsumerGroupSizes) -> Option<LayoutChange> {
     let buckets: u32 = active.iter().map(|it| it.buckets).sum();
     let missing = (groups.stream as u32)

@@ -10,7 +10,7 @@ use vela_topic_name::TopicName;
 
 use super::{HASHES, ScalableTopic, TopicSegment};
 
-/// One segment in a group member's assignment.
+/// One segment in the assignment of a consumer group member.
 #[derive(Clone, Eq, PartialEq, Debug)]
 pub struct AssignedSegment {
     /// The segment's id.
@@ -20,8 +20,8 @@ pub struct AssignedSegment {
 }
 
 impl ScalableTopic {
-    /// Returns the segments that a stream subscription may read without breaking key order:
-    /// undrained segments whose ancestors are all drained.
+    /// Returns the segments that a stream subscription may read without breaking key order: those
+    /// not yet fully consumed (drained) whose ancestors all are.
     pub fn readable(&self, is_drained: impl Fn(u64) -> bool) -> Vec<&TopicSegment> {
         let (mut unread, mut readable) = (BTreeSet::new(), Vec::new());
         for segment in &self.segments {
@@ -73,8 +73,8 @@ fn bucket_ranges(segment: &TopicSegment) -> Vec<proto::IntRange> {
     starts.zip(ends).map(range).collect()
 }
 
-/// Distributes the segments over `members` group members in hash order. With `by_bucket`, surplus
-/// members share segments that have spare key buckets; any remaining members get nothing.
+/// Distributes the segments over `members` consumer group members in hash order. With `by_bucket`,
+/// surplus members share segments that have spare key buckets; any remaining members get nothing.
 pub fn deal(
     mut segments: Vec<&TopicSegment>,
     members: usize,

@@ -242,8 +242,8 @@ fn avro(
     let (was, is) = match (&was, parsed) {
         (Ok(was), Ok(is)) => (was, is),
         (Err(error), _) | (_, Err(error)) => {
-            // A JSON schema may change between the old and the new kind of definition. Two old ones must name the same
-            // class.
+            // A JSON schema may change between the old kind of definition (a JSON Schema document)
+            // and the new kind (Avro). Two old definitions must name the same class.
             let (was, is) = (old_json_id(&old.data), old_json_id(&new.data));
             return match (is_old_json(&old.data), is_old_json(&new.data)) {
                 _ if new.kind != SchemaType::Json => {

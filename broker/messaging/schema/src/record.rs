@@ -37,17 +37,19 @@ pub struct SchemaRecord {
     id: SchemaId,
     versions: SchemaVersions,
     series: u64,
-    /// The version numbers not yet read into `versions`. All versions below the range's end are
-    /// stored under their own keys.
+    /// The numbers of the schema versions not yet read into `versions`. All versions below the
+    /// range's end are stored under their own metadata keys.
     unread: Range<u64>,
 }
 
 /// The metadata writes that make up one schema change.
 #[derive(Clone, Debug)]
 pub struct SchemaChange {
-    /// Keys and values to store first, in any order and without a condition.
+    /// The metadata keys and values of earlier schema versions, to store first, in any order and
+    /// without a condition.
     pub copies: Vec<(String, Bytes)>,
-    /// The new record, to store last and only if the old one is unchanged.
+    /// The new value of the schema's main metadata key, to store last and only if the old value is
+    /// unchanged.
     pub record: Bytes,
 }
 
@@ -120,7 +122,8 @@ impl SchemaRecord {
             .zip(self.key_of(version))
     }
 
-    /// The next version that [`Self::versions`] lacks, and its key.
+    /// Returns the next schema version that has not been read into [`Self::versions`] yet, and its
+    /// metadata key.
     pub fn missing(&self) -> Option<(u64, String)> {
         Some((self.unread.start, self.key_of(self.unread.start)?))
     }
@@ -133,7 +136,8 @@ impl SchemaRecord {
         }
     }
 
-    /// Takes missing versions from an earlier state of the record.
+    /// Takes the schema versions that have not been read yet from `old`, an earlier state of this
+    /// schema record.
     pub fn inherit(&mut self, old: &Self) {
         while self.series == old.series
             && !self.unread.is_empty()
@@ -143,7 +147,8 @@ impl SchemaRecord {
         }
     }
 
-    /// The writes that make `to` the schema's versions. `stored` is the record's version in the store.
+    /// Returns the metadata writes that make `to` the schema's versions. `stored` is the version of
+    /// the schema's main key in the metadata store.
     pub fn change(&self, to: &SchemaVersions, stored: u64, format: Format) -> SchemaChange {
         let (series, end) = (
             self.series_at(stored),
@@ -155,8 +160,9 @@ impl SchemaRecord {
         };
         let leaves = |it: &&StoredSchema| (self.unread.end..end).contains(&it.version);
         let mut leaving = self.versions.all().iter().filter(leaves).peekable();
-        // A record with a series proves that the storage format allows version keys, even if this
-        // broker has not seen the format upgrade yet.
+        // A non-zero `series` means that earlier versions already have their own metadata keys,
+        // which proves that the storage format allows such keys, even if this broker has not seen
+        // the format upgrade yet.
         if self.series == 0 && (leaving.peek().is_none() || !format.allows(Feature::SchemaKeys)) {
             return SchemaChange {
                 copies: Vec::new(),
@@ -173,8 +179,8 @@ impl SchemaRecord {
         }
     }
 
-    /// Returns whether a version key is an orphan that no record will ever refer to. The key must
-    /// have existed before this record was read.
+    /// Returns whether a schema version's metadata key is an orphan that no schema record will ever
+    /// refer to. The key must have existed before this record was read.
     pub fn is_leftover(&self, key: &str, stored: u64) -> bool {
         !key.starts_with(&self.prefix(self.series_at(stored)))
     }

@@ -15,7 +15,7 @@ pub struct StoredSchema {
     pub version: u64,
     /// The schema of this version.
     pub schema: Schema,
-    /// When it was added, milliseconds since the Unix epoch.
+    /// When the schema version was added, in milliseconds since the Unix epoch.
     pub added_ms: u64,
     /// CRC-64-AVRO of the canonical form, for an Avro definition. Schemas with different fingerprints differ. `None` =
     /// unknown.
@@ -184,7 +184,8 @@ impl SchemaVersions {
         self.find_compared(&check::SchemaUnderComparison::new(schema), schema)
     }
 
-    /// Searches by bytes first, which usually suffices; then by canonical form, where the fingerprint allows a match.
+    /// Finds the version number of an equal schema. Searches by bytes first, which usually
+    /// suffices; then by Avro canonical form, where the fingerprint allows a match.
     fn find_compared(
         &self,
         compared: &check::SchemaUnderComparison<'_>,

@@ -314,7 +314,8 @@ fn shard_of(topic: &str, shards: u32) -> u32 {
     (hash % u64::from(shards.max(1))) as u32
 }
 
-/// The log has the compacted view of a topic under the name `compacted/LEDGER/TOPIC`.
+/// The prefix of the name under which the log stores a topic's compacted view (the last message of
+/// each key): `compacted/LEDGER/TOPIC`.
 pub const COMPANION_PREFIX: &str = "compacted/";
 
 /// Returns the shard for a name in the log, which is a topic or the storage of a compacted view. A
@@ -354,7 +355,8 @@ fn is_entity(text: &str) -> bool {
             .all(|c| c.is_alphanumeric() || matches!(c, '-' | '=' | ':' | '.' | '_'))
 }
 
-/// Splits `base-partition-N`: N is what follows the last marker, digits without leading zeros.
+/// Splits `base-partition-N` into the base name and N, which must follow the last `-partition-` and
+/// be digits without leading zeros.
 fn split_partition(name: &str) -> Option<(&str, i32)> {
     let head = name.trim_end_matches(|c: char| c.is_ascii_digit());
     let (base, digits) = (head.strip_suffix(PARTITION)?, name.get(head.len()..)?);
@@ -369,7 +371,8 @@ pub fn base_of(name: &str) -> &str {
     split_partition(name).map_or(name, |(base, _)| base)
 }
 
-/// [`TopicName::is_package`] for a local name.
+/// Returns whether a local name is that of a topic that stores a package's file, like
+/// [`TopicName::is_package`].
 pub fn is_package_topic(local: &str) -> bool {
     let id = local.strip_prefix(PACKAGE);
     id.is_some_and(|id| id.len() == 32 && id.bytes().all(|it| it.is_ascii_hexdigit()))

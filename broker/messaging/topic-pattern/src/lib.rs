@@ -19,7 +19,8 @@ const MAX_STEPS: usize = 2048;
 /// matching. `fancy-regex` limits only the number of backtracks, and nested look-aheads can run for
 /// hours without any.
 const COUNTED_STEP: &str = "(?:(*FAIL)|)";
-/// Bytes that one step may leave on the matcher's stacks, whose memory the matcher retains.
+/// Bytes that one step of the backtracking matcher may leave on its stacks, whose memory the
+/// matcher retains.
 const STACK_BYTES: usize = 96;
 /// Size of the compiled instructions for one matcher step in bytes, excluding the ranges of
 /// character classes.

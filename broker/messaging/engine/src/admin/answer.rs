@@ -38,7 +38,7 @@ pub enum AdminResponse {
         /// Number of connected consumers.
         consumers: usize,
     },
-    /// Topics were created; those listed existed before.
+    /// Topics were created, except those in `existed`.
     Created {
         /// Full names of the topics that already existed.
         existed: Vec<String>,
@@ -105,7 +105,8 @@ pub enum AdminResponse {
     /// Calls that the HTTP thread must make to other brokers on behalf of the core.
     #[serde(skip)]
     Calls(Vec<super::calls::PeerCall>),
-    /// Replicators that have entries to send, but whose cursor is not being read yet.
+    /// Geo-replicators that have entries to send, but whose cursor the replication sender is not
+    /// reading yet.
     #[serde(skip)]
     Wanted(Vec<super::replication::PendingReplicator>),
     /// The topic counts of the requested namespaces, in request order.
@@ -173,7 +174,7 @@ pub struct BacklogAnalysis {
     pub entries: u64,
     /// Number of messages in the unacknowledged entries.
     pub messages: u64,
-    /// The scanned entries that are markers.
+    /// Number of scanned entries that are marker messages.
     pub markers: u64,
     /// The results of selector filtering, counted by message.
     pub filtered_messages: FilterCounts,
@@ -196,7 +197,7 @@ pub struct SessionInfo {
     pub client_version: String,
 }
 
-/// Counters and rates of a topic. Rates are per second over the last whole window.
+/// Counters and rates of a topic. Rates are per second over the last complete one-minute window.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct TopicStats {
@@ -375,7 +376,7 @@ pub struct SubscriptionStats {
     /// Time when the mark-delete position last advanced, in milliseconds since the Unix epoch; 0 if
     /// never.
     pub last_advanced_ms: u64,
-    /// Keys may be delivered out of order.
+    /// Whether a Key_Shared subscription may deliver a key's messages out of order.
     pub allow_out_of_order: bool,
     /// `AUTO_SPLIT` or `STICKY` for Key_Shared.
     #[serde(deserialize_with = "wire::optional_word")]
@@ -434,12 +435,13 @@ pub struct ConsumerStats {
     pub last_flow_ms: u64,
     /// The consumer's hash ranges, for Key_Shared.
     pub key_ranges: Option<Vec<(u32, u32)>>,
-    /// Draining hashes, which have moved to another consumer: hash, unacknowledged messages, blocked attempts.
+    /// Key_Shared hashes that have moved to another consumer and are still draining (PIP-379):
+    /// hash, unacknowledged messages, blocked attempts.
     pub draining: Vec<(u32, u32, u32)>,
-    /// Whether hashes that move away from this consumer must drain before their new consumer
-    /// receives messages.
+    /// Whether Key_Shared hashes that move away from this consumer must drain (be fully
+    /// acknowledged) before their new consumer receives messages.
     pub drains: bool,
-    /// Hashes that have finished draining.
+    /// Number of Key_Shared hashes that have finished draining (PIP-379).
     pub drained: u64,
 }
 
@@ -461,7 +463,7 @@ pub struct InternalStats {
     pub terminated: bool,
     /// The topic's ledgers, oldest first. The last ledger is open.
     pub ledgers: Vec<LedgerStats>,
-    /// The ledger of the compacted view.
+    /// The ledger that stores the topic's compacted view (the last message of each key).
     pub compacted: Option<LedgerStats>,
     /// Durable subscriptions by name.
     pub cursors: BTreeMap<String, CursorStats>,
@@ -501,7 +503,7 @@ pub struct LedgerStats {
 /// The statistics of one cursor.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct CursorStats {
-    /// Everything up to here is acknowledged.
+    /// The mark-delete position: all entries up to here are acknowledged.
     pub mark_delete: Position,
     /// The next entry to be read.
     pub read: Position,

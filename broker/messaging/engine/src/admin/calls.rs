@@ -8,7 +8,7 @@ use crate::watch::TopicSetDigest;
 /// 30 s.
 pub const WAIT_MS: u64 = 20_000;
 
-/// A query to other brokers, with an id that correlates the result.
+/// A query to other brokers, with an id that correlates its result with it.
 #[derive(Debug)]
 pub struct PeerCall {
     /// The correlation id, which is returned in [`AdminRequest::CallDone`](super::AdminRequest::CallDone).

@@ -12,7 +12,7 @@ pub enum CompactionStatus {
     NotRun,
     /// The compaction is running, or is queued behind compactions of other topics.
     Running,
-    /// The new compacted view is committed.
+    /// The compaction has succeeded, and its result (the compacted view) is committed to the log.
     Succeeded,
     /// The compaction failed. Holds the error message.
     Failed(String),
@@ -24,7 +24,7 @@ pub enum CompactionStatus {
 pub struct CompactionStats {
     /// Number of entries in the compacted view.
     pub entries: u64,
-    /// The bytes of the view's entries.
+    /// Total size of the entries in the compacted view, in bytes.
     pub bytes: u64,
     /// Compactions that succeeded.
     pub succeeded: u64,
@@ -38,13 +38,13 @@ pub struct CompactionStats {
     pub last_removed: u64,
     /// Duration of the last compaction, in milliseconds.
     pub last_duration_ms: u64,
-    /// Wall clock of the last success, milliseconds; 0: never.
+    /// Time of the last successful compaction, in milliseconds since the Unix epoch; 0 if never.
     pub last_succeeded_ms: u64,
-    /// Wall clock of the last failure, milliseconds; 0: never.
+    /// Time of the last failed compaction, in milliseconds since the Unix epoch; 0 if never.
     pub last_failed_ms: u64,
-    /// Bytes read per second, over the last whole window.
+    /// Bytes that compaction read per second, over the last complete one-minute window.
     pub read_throughput: f64,
-    /// Bytes written per second, over the last whole window.
+    /// Bytes that compaction wrote per second, over the last complete one-minute window.
     pub write_throughput: f64,
     /// Write latencies of the compacted entries written in the last complete statistics window.
     pub writes: EntryWriteStats,

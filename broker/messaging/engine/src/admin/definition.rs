@@ -10,9 +10,9 @@ use crate::name::TopicName;
 /// The kind of topic to create under an unused name, with the metadata value to store.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub enum TopicDefinition {
-    /// A value of [`Table::Partitioned`].
+    /// A partitioned topic, with its value for the metadata table [`Table::Partitioned`].
     Partitioned(String),
-    /// A value of [`Table::Scalable`].
+    /// A scalable topic, with its value for the metadata table [`Table::Scalable`].
     Scalable(String),
 }
 

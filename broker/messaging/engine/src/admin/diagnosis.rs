@@ -16,7 +16,8 @@ use crate::time::Now;
 use vela_log::Position;
 use vela_log::transactions::TxnId;
 
-/// Time without progress after which something counts as stopped rather than slow, milliseconds.
+/// Time without progress after which diagnosis reports a client or subscription as stopped rather
+/// than slow, in milliseconds.
 pub(crate) const STOPPED_MS: u64 = 5000;
 
 /// Selects the clients and topics to diagnose. An empty filter selects everything that is waiting.
@@ -51,7 +52,7 @@ impl DiagnosisFilter {
 /// The input that a core needs to diagnose its topics.
 #[derive(Debug, Clone, Default)]
 pub struct DiagnosisQuery {
-    /// The subjects to diagnose.
+    /// The clients and topics to diagnose.
     pub filter: DiagnosisFilter,
     /// The throttled connections of all cores.
     pub held: BTreeMap<SessionRef, ThrottledConnection>,
@@ -73,7 +74,8 @@ pub struct ThrottledConnection {
 pub struct ThrottledConnectionPage {
     /// The throttled connections on this page.
     pub held: Vec<(SessionRef, ThrottledConnection)>,
-    /// The session slot at which the next page begins; `None` on the last page.
+    /// The index in the core's session table at which the next page begins; `None` on the last
+    /// page.
     pub next: Option<usize>,
 }
 
@@ -155,7 +157,7 @@ pub struct DiagnosedWait {
 }
 
 impl DiagnosedWait {
-    /// Creates a wait that has no associated limit.
+    /// Creates a diagnosed wait that is not caused by a known limit.
     pub fn new(cause: WaitReason, severity: WaitSeverity, since_ms: u64) -> Self {
         DiagnosedWait {
             cause,
@@ -169,8 +171,8 @@ impl DiagnosedWait {
         DiagnosedWait::new(WaitReason::None, WaitSeverity::Ok, 0)
     }
 
-    /// Creates a wait whose severity depends on the time elapsed since the last progress at
-    /// `since_ms`.
+    /// Creates a diagnosed wait whose severity depends on the time elapsed since the last progress
+    /// at `since_ms`.
     pub(crate) fn since(cause: WaitReason, since_ms: u64, now: Now) -> Self {
         let severity = match now.wall_ms.saturating_sub(since_ms) {
             ..STOPPED_MS => WaitSeverity::Slowed,
@@ -256,13 +258,14 @@ pub enum LimitSource {
 pub enum WaitReason {
     /// Nothing is waiting.
     None,
-    /// Inbound frames retain too much memory.
+    /// Frames received from clients occupy too much memory, so the connection is not read.
     Memory,
     /// The connection has too many unanswered publishes.
     PendingRequests,
-    /// The connection has more than its share of unanswered bytes while others publish.
+    /// The connection has more than its fair share of the bytes of unanswered SENDs, while other
+    /// connections also publish.
     FairShare,
-    /// All connections of the core together have too many unanswered bytes.
+    /// All connections of the core together have too many bytes of unanswered SENDs.
     PublishBuffer,
     /// The log buffer of a shard is full.
     LogBuffer,
@@ -273,9 +276,9 @@ pub enum WaitReason {
     /// The topic's publish rate limit is reached. Holds the level at which the limit is set, if the
     /// topic is known.
     TopicRate(Option<LimitSource>),
-    /// A resource group's publish rate limit is reached. Holds the group's name, if known.
+    /// A resource group's publish rate limit is reached. Holds the resource group's name, if known.
     GroupRate(Option<String>),
-    /// The publish rate of the broker.
+    /// The broker's publish rate limit is reached.
     BrokerRate,
     /// The connection is throttled by the limit of another topic that shares it. Holds that topic,
     /// if known.
@@ -335,7 +338,7 @@ pub enum WaitReason {
     FailoverDelay,
     /// The cursor is being moved.
     Seeking,
-    /// The next entry is being read from the disk or the bucket.
+    /// The next entry is being read from the disk or the object store.
     Reading,
     /// An entry is being redelivered repeatedly.
     Redelivered {
@@ -360,7 +363,7 @@ pub enum WaitReason {
     OpenTransaction(BlockingTransaction),
     /// An open transaction has acknowledged the first entry of the backlog.
     TransactionAcks(BlockingTransaction),
-    /// This entry is damaged.
+    /// The entry at this position is damaged and cannot be read.
     Unreadable(Position),
     /// The log of this shard could not be read at startup.
     DamagedShard(u32),
@@ -381,26 +384,28 @@ pub enum RetentionReason {
     /// The backlog of a durable subscription. The subscription's name is unknown for an unloaded
     /// (idle) topic.
     Subscription(Option<String>),
-    /// The backlog of this subscription, which has delayed messages.
+    /// The backlog of the named subscription, which has delayed messages.
     Delayed(String),
     /// The replication backlog for another cluster. The cluster's name is unknown for an unloaded
     /// (idle) topic.
     Replicator(Option<String>),
     /// A reader, identified by its subscription name, still needs the entries.
     Reader(String),
-    /// An open transaction.
+    /// An open transaction blocks the deletion of the entries.
     Transaction(BlockingTransaction),
     /// The entries are not compacted yet.
     Compaction,
-    /// The compacted view.
+    /// The entries belong to the topic's compacted view (the last message of each key).
     View,
-    /// The retention policy.
+    /// The retention policy keeps the entries.
     Retention,
-    /// The grace period after an upgrade.
+    /// Policies that delete messages are suspended during the grace period after an upgrade
+    /// (`policyGraceMinutes`).
     Grace,
     /// The topic has no subscription yet, and retains its entries for the first subscriber.
     FirstSubscriber,
-    /// The last ledger of a terminated topic or a sealed segment.
+    /// The entries are in the last ledger of a terminated topic, or of a sealed segment of a
+    /// scalable topic.
     Termination,
     /// The entries are not needed, but their ledger is still open or contains other entries that
     /// are needed.
@@ -410,19 +415,19 @@ pub enum RetentionReason {
 /// Why a scalable topic or one of its segments waits.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ScalableTopicWaitReason {
-    /// The stream consumers are assigned this segment only after they have drained an ancestor
-    /// segment.
+    /// Stream consumers (V5 API) are assigned this segment only after they have fully consumed an
+    /// ancestor segment.
     AwaitingParent {
-        /// The id of the sealed segment that they read now.
+        /// The id of the sealed ancestor segment that the consumers are still reading.
         ancestor: u64,
         /// Number of entries waiting in this segment.
         backlog: u64,
     },
-    /// The segment is terminated, but the layout still lists it as active.
+    /// The segment is terminated, but the scalable topic's layout still lists it as active.
     Sealing,
-    /// The layout is at or near its limit of segments.
+    /// The scalable topic's layout is at or near its limit of segments.
     Crowded {
-        /// Number of segments in the layout.
+        /// Number of segments in the scalable topic's layout.
         segments: usize,
         /// The id of the sealed segment that must be deleted first.
         oldest: u64,
@@ -430,7 +435,7 @@ pub enum ScalableTopicWaitReason {
         /// entries.
         holder: Option<(String, u64)>,
     },
-    /// The scaling controller's last check failed with this error.
+    /// The last auto-scaling check of the scalable topic failed with this error.
     Unscaled(String),
 }
 
@@ -439,7 +444,7 @@ pub enum ScalableTopicWaitReason {
 pub enum ReplicatorWaitReason {
     /// An attempt to send has failed.
     Failed {
-        /// The step that has failed.
+        /// The step of replication that has failed.
         step: ReplicationFailureStep,
         /// The error message, which may come from the target cluster.
         text: String,
@@ -470,14 +475,15 @@ pub enum WorkQueueProblem {
     /// Delayed messages expired because the time spent waiting for delivery counted toward their
     /// TTL.
     ExpiredEarly,
-    /// A subscription or a consumer has a selector without effect.
+    /// A subscription or a consumer has a JMS message selector that the broker does not apply.
     SelectorIgnored,
-    /// Number of entries delivered unfiltered because selectors could not be applied to them.
+    /// Number of entries delivered unfiltered because JMS message selectors could not be applied to
+    /// them.
     Unfiltered(u64),
     /// Number of entries waiting for a consumer whose selector matches them.
     Unselected(u64),
-    /// The consumer receives no more messages while it holds a suspect message, redelivered from a
-    /// consumer that lost its connection.
+    /// The consumer receives no more messages while it holds a possible poison message: one that
+    /// was redelivered because its previous consumer lost its connection.
     Trial,
     /// This entry is larger than `maxMessageSize` is now.
     Oversized(Position),
@@ -507,7 +513,8 @@ pub struct BlockingTransaction {
 pub enum ObjectStoreProblem {
     /// The disk is nearly full, and files are being offloaded to object storage.
     Offloading,
-    /// In a cluster: messages arrive faster than the broker's journal can be written.
+    /// In a cluster: messages arrive faster than the broker can write its journal, the write-ahead
+    /// log that its shards share.
     JournalBehind,
     /// The last backup upload failed with this error.
     BackupFails(String),
@@ -519,7 +526,7 @@ pub enum ObjectStoreProblem {
     ReadFails(String),
     /// Deleting old backups has failed with this error.
     SweepFails(String),
-    /// Objects are missing from the bucket, and there is no copy. The text names one of the objects
-    /// and the command for recovery.
+    /// Objects are missing from the object store, and there is no copy. The text names one of the
+    /// objects and the command for recovery.
     ObjectsLost(String),
 }

@@ -8,7 +8,7 @@ use super::transactions::{CoordinatorMetrics, TopicTransactionCounts};
 use crate::meter::EntryWriteStats;
 use crate::name::TopicName;
 
-/// The position at which a page of metrics or findings begins.
+/// The topic and subscription at which a page of metrics or diagnosis results begins.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TopicPageStart {
     /// The page's first topic. If that topic was deleted, the page begins with the next topic.
@@ -67,7 +67,7 @@ impl TrafficTotals {
         }
     }
 
-    /// Adds other counters.
+    /// Adds another set of traffic counters to these counters.
     pub fn add(&mut self, other: TrafficTotals) {
         *self = self.combine(other, u64::saturating_add);
     }
@@ -86,11 +86,12 @@ pub struct TopicMetrics {
     /// The topic's segment id, if it is a segment of a scalable topic. An ordinary topic that was
     /// migrated is a segment under its original name.
     pub segment: Option<u64>,
-    /// The topic's metrics apart from subscriptions; `None` if the previous page had them.
+    /// The topic's metrics apart from subscriptions; `None` if the previous page of metrics already
+    /// had them.
     pub own: Option<MetricValues>,
-    /// Entries published since the topic was loaded, as of this page.
+    /// Entries published since the topic was loaded, read when this page of metrics was collected.
     pub entries_in: u64,
-    /// Messages published since the topic was loaded, as of this page.
+    /// Messages published since the topic was loaded, read when this page of metrics was collected.
     pub messages_in: u64,
     /// The topic's producers, if they were requested.
     pub producers: Vec<ClientMetrics>,
@@ -122,8 +123,8 @@ pub struct ClientMetrics {
     pub values: MetricValues,
 }
 
-/// The metrics of a topic, a subscription, a client or a replicator; those that do not apply are 0. Rates are per second
-/// over the last whole window.
+/// The metrics of a topic, a subscription, a client or a replicator; those that do not apply are 0.
+/// Rates are per second over the last complete one-minute window.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct MetricValues {
     /// Number of topics.
@@ -201,8 +202,8 @@ pub struct MetricValues {
     /// Time when the mark-delete position last advanced, in milliseconds since the Unix epoch; 0 if
     /// never.
     pub last_advanced_ms: u64,
-    /// Write statistics of the last complete window; `None` if no entry was stored since the topic
-    /// was loaded.
+    /// Write statistics of the last complete one-minute window; `None` if no entry was stored since
+    /// the topic was loaded.
     pub writes: Option<Box<EntryWriteStats>>,
     /// Compaction statistics, if the topic is compacted.
     pub compaction: Option<Box<CompactionStats>>,

@@ -57,8 +57,9 @@ pub(crate) enum AdminRequester {
 
 pub(crate) struct ExternalAdminCaller {
     done: Box<dyn FnOnce(AdminResponse) + Send>,
-    /// The metadata key of the multi-step admin operation (intent) from [`AdminRequest::Fenced`]. The
-    /// key stays with the request while it is queued.
+    /// If the request is one step of a multi-step admin operation ([`AdminRequest::Fenced`]), the
+    /// metadata key of that operation's record (intent). The key stays with the request while it is
+    /// queued.
     intent: Option<String>,
 }
 
@@ -92,7 +93,8 @@ impl AdminResponder {
         })))
     }
 
-    /// Delivers the response. Only the runtime calls this; the engine emits responses as effects.
+    /// Delivers the response to the caller. Only the runtime calls this; the engine merely queues
+    /// responses for the runtime.
     pub fn answer(self, answer: AdminResponse) {
         match self.0 {
             AdminRequester::Outside(caller) => (caller.done)(answer),
@@ -166,12 +168,12 @@ pub enum AdminRequest {
     /// Requests one page of this core's throttled connections. Answered by [`AdminResponse::Held`], which
     /// names the next page.
     Held {
-        /// The session slot at which the page begins.
+        /// The index in the core's session table at which the page begins.
         from: usize,
     },
     /// One page of the diagnosis of this core's topics. Answered by [`AdminResponse::Findings`], which names the next page.
     Diagnose {
-        /// The subjects to diagnose.
+        /// The clients and topics to diagnose, and the throttled connections of all cores.
         query: Arc<diagnosis::DiagnosisQuery>,
         /// The start of the page; `None` begins with the first topic.
         from: Option<TopicPageStart>,
@@ -193,8 +195,8 @@ pub enum AdminRequest {
     /// Charges the usage of other brokers to this broker's resource group rate limiters. Answered
     /// by [`AdminResponse::Done`].
     ChargeGroups(Vec<RemoteResourceGroupUsage>),
-    /// Moves a shard to another core. Answered by [`AdminResponse::Done`] once the shard has begun to
-    /// drain, or by [`AdminResponse::Conflict`].
+    /// Moves a shard to another core. Answered by [`AdminResponse::Done`] once the shard has begun
+    /// to drain (finish its pending writes), or by [`AdminResponse::Conflict`].
     MoveShard {
         /// The number of the shard to move.
         shard: u32,
@@ -220,8 +222,8 @@ pub enum AdminRequest {
     /// Long-polls for this core's replicators that have entries to send but are not being read.
     /// Answered by [`AdminResponse::Wanted`] when there are any, or when the next such request arrives.
     NextWanted,
-    /// Reports a replicator's state from the replication sender (pump). Answered by
-    /// [`AdminResponse::Done`], even if the topic is unloaded or missing.
+    /// Reports a replicator's state from the replication sender, which sends entries to other
+    /// clusters. Answered by [`AdminResponse::Done`], even if the topic is unloaded or missing.
     ReplicatorState(replication::ReplicatorReport),
     /// Creates topics. Answered by [`AdminResponse::Created`]. A name that is taken by another kind of
     /// topic counts as existing. If the metadata has no capacity for one of the topics, none is
@@ -312,7 +314,8 @@ pub enum TopicRequest {
     OffloadStatus,
     /// Moves every subscription to the end, and removes the stored entries.
     Truncate,
-    /// Ledgers that are due are closed and removed now.
+    /// Closes the ledgers that are due for rollover, and removes those that are due for deletion,
+    /// without waiting for the periodic check.
     Trim,
     /// Requests the topic's properties. Answered by [`AdminResponse::Properties`].
     Properties,
@@ -331,7 +334,8 @@ pub enum TopicRequest {
     },
     /// One entry by its id: [`AdminResponse::Entry`].
     Entry(Position),
-    /// Bytes of the entries after this one: [`AdminResponse::Size`].
+    /// Requests the total size of the entries after this position. Answered by
+    /// [`AdminResponse::Size`].
     BacklogSize(Position),
     /// Every subscription acknowledges everything.
     ClearBacklog,
@@ -346,19 +350,21 @@ pub enum TopicRequest {
     /// Requests the data that decides whether a scalable topic's segment is split, merged or
     /// deleted: [`AdminResponse::Usage`]. Loads an unloaded segment only if necessary.
     Usage,
-    /// Requests the state that a segment passes on to its child segments, listing producers from
-    /// this offset: [`AdminResponse::Heritage`].
+    /// Requests the state that a segment of a scalable topic passes on to its child segments,
+    /// listing producers from this offset. Answered by [`AdminResponse::Heritage`].
     Heritage(u32),
     /// Applies a parent segment's state to a child segment that has not had a client yet.
     Inherit(Box<InheritedSegmentState>),
     /// Makes the topic's replicators connect to their target clusters, and announces its replicated
     /// subscriptions again.
     CompareTargets,
-    /// Appends a part of a package's file, unless the topic has it already.
+    /// Appends a part of a package's file (Pulsar's package management) as an entry, unless the
+    /// topic has that part already.
     StorePart {
-        /// The 0-based index of the part, which becomes its sequence id.
+        /// The 0-based index of the part of the package file, which becomes the entry's sequence
+        /// id.
         number: u64,
-        /// The content of the part.
+        /// The bytes of this part of the package file.
         #[serde(with = "wire::bytes")]
         data: bytes::Bytes,
     },
@@ -420,7 +426,7 @@ impl TopicRequest {
     }
 }
 
-/// The target of a cursor move.
+/// The message to which a subscription's cursor is moved.
 #[derive(Copy, Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CursorTarget {
     /// The next entry to deliver, which may be [`Position::EARLIEST`] or [`Position::LATEST`].

@@ -10,7 +10,7 @@ use vela_config::{QuotaPolicy, Value};
 pub enum QuotaKind {
     /// Bytes after the mark-delete position of the slowest subscription.
     Size,
-    /// Seconds since the first entry after that position was published.
+    /// Seconds since the oldest entry in the slowest subscription's backlog was published.
     Age,
 }
 
@@ -40,7 +40,7 @@ impl QuotaKind {
 pub struct QuotaExceeded {
     /// The kind of quota that was exceeded.
     pub kind: QuotaKind,
-    /// The action at the limit.
+    /// The action to take when the backlog reaches the quota.
     #[serde(with = "super::wire::setting")]
     pub policy: QuotaPolicy,
     /// The quota, bytes or seconds.
@@ -108,7 +108,7 @@ pub enum DispatchRateScope {
 }
 
 impl DispatchRateScope {
-    /// The level's name in diagnoses.
+    /// Returns the name of this dispatch rate scope, as shown in diagnosis results.
     pub fn name(self) -> &'static str {
         match self {
             DispatchRateScope::Subscription => "subscription",
@@ -170,7 +170,7 @@ impl ThrottleStats {
         *bytes += u64::from(in_bytes);
     }
 
-    /// Adds the statistics of another partition.
+    /// Adds the throttling statistics of the same subscription on another partition.
     pub fn add(&mut self, other: &ThrottleStats) {
         let sums = self.events.as_flattened_mut().iter_mut();
         for (sum, more) in sums.zip(other.events.as_flattened()) {
@@ -186,7 +186,7 @@ pub type ResourceGroupUsage = [u64; 4];
 /// The recent usage of a resource group's rate limits by the other brokers of the cluster.
 #[derive(Clone, Default, PartialEq, Eq, Debug)]
 pub struct RemoteResourceGroupUsage {
-    /// The group's name.
+    /// The resource group's name.
     pub group: String,
     /// The usage summed over the other brokers.
     pub used: ResourceGroupUsage,

@@ -48,15 +48,15 @@ pub struct ReplicatorReport {
     /// Number of messages of a non-persistent topic that the replication sender dropped since the
     /// last report.
     pub dropped: u64,
-    /// The target's handshake response, if the target has accepted a producer since the last
-    /// report.
+    /// The state of the topic on the target cluster, if the target has accepted a producer since
+    /// the last report.
     pub greeting: Option<TargetTopicState>,
 }
 
 /// The key in the metadata of PRODUCER by which a replicator asks for a [`TargetTopicState`].
 pub const GREETING_WANTED: &str = "vela.replication.greeting";
-/// The PRODUCER metadata key by which a replicator declares that it shares its connection, and can
-/// switch to another connection on [`SLOWED`].
+/// The PRODUCER metadata key by which a replicator declares that it shares its connection with
+/// other replicators, and can switch to another connection after the error [`SLOWED`].
 pub const SHARES_LINK: &str = "vela.replication.shared";
 /// The error that rejects a replicated entry when a publish rate limit would otherwise throttle a
 /// shared replication connection.
@@ -68,8 +68,9 @@ pub const SLOWED: &str =
 #[derive(Copy, Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct TargetTopicState {
-    /// The topic's creation time on the target; `None` if the target is Pulsar, or a Vela broker
-    /// that does not accept acknowledgments by origin position.
+    /// The topic's creation time on the target cluster; `None` if the target is Pulsar, or a Vela
+    /// broker that does not accept acknowledgments that name entries by their position in the
+    /// cluster where they were published.
     pub created_ms: Option<u64>,
     /// The last entry from the source cluster that the target has stored.
     pub last: Option<Position>,
@@ -95,12 +96,12 @@ impl TargetTopicState {
 pub enum ReplicatorState {
     /// The target cluster has accepted the replicator's producer.
     Connected {
-        /// The target's broker.
+        /// The address of the target cluster's broker.
         address: String,
     },
     /// The replicator cannot send, and will retry.
     Waiting {
-        /// The step that has failed.
+        /// The step of replication that has failed.
         cause: ReplicationFailureStep,
         /// The error message, which may come from the target cluster. The engine truncates it to
         /// 512 bytes.

@@ -15,7 +15,8 @@ pub struct SegmentUsage {
     /// Whether the segment still accepts messages, or has messages that a subscription, reader,
     /// transaction or retention policy needs.
     pub is_needed: bool,
-    /// The subscriptions that have had no consumer here for longer than their expiration time.
+    /// The subscriptions that have had no consumer on this segment for longer than their expiration
+    /// time.
     pub expired: Vec<String>,
     /// A cluster that replicated to this segment while it was an ordinary topic.
     pub source: Option<String>,
@@ -35,7 +36,8 @@ pub struct InheritedSegmentState {
     pub sequences: Vec<(String, i64)>,
     /// The offset at which the next page of `sequences` begins.
     pub next: Option<u32>,
-    /// A named producer that deduplication remembers, and that may still run.
+    /// A named producer that deduplication remembers and that may still be publishing, if there is
+    /// one.
     pub running: Option<String>,
     /// Whether the segment has a compacted view.
     pub is_compacted: bool,

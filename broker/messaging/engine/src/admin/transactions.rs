@@ -79,7 +79,7 @@ pub enum TransactionRequest {
     DescribeEntry {
         position: Position,
         subscription: Option<String>,
-        /// Only this message of a batch.
+        /// If set, the index of the one message of the batch to describe.
         batch_index: Option<u32>,
     },
 }
@@ -124,7 +124,7 @@ pub struct CoordinatorStats {
     pub last: u64,
     /// The outcomes of transactions up to this sequence number may have been discarded.
     pub forgotten: u64,
-    /// The transactions that are not done, oldest first.
+    /// The transactions that are not complete yet, oldest first.
     pub active: Vec<ActiveTransaction>,
     /// The coordinator's transaction counters.
     pub counts: TransactionCounts,
@@ -180,7 +180,8 @@ pub struct CoordinatorMetrics {
     pub counts: TransactionCounts,
     /// Number of log records that the coordinator has written since its shard was loaded.
     pub records: u64,
-    /// The transactions that were decided in the last whole window, by how long they were open.
+    /// A histogram of how long transactions were open, over those committed or aborted in the last
+    /// complete one-minute window.
     pub durations: [u64; DURATIONS_MS.len() + 1],
 }
 
@@ -256,7 +257,7 @@ enum TxnDecisionWire {
     Cancelled,
 }
 
-/// A [`TxnId`] as its two numbers.
+/// Serializes a [`TxnId`] as two numbers: its coordinator and its sequence number.
 pub mod id {
     use serde::de::Error;
     use serde::{Deserialize, Deserializer, Serialize, Serializer};

@@ -12,14 +12,15 @@ pub struct UnreadableSearch {
     pub after: Position,
     /// The inclusive end position of the search.
     pub through: Position,
-    /// Whether to search the compacted view, whose entries have their own positions.
+    /// Whether to search the topic's compacted view (the last message of each key), whose entries
+    /// have their own positions.
     pub in_view: bool,
     /// Whether to mark the unreadable entries as lost, so that subscriptions skip them.
     pub gives_up: bool,
 }
 
-/// The result of one search step. If the step marked entries as lost, that change is already
-/// committed.
+/// The result of one step of the search for unreadable entries. If the step marked entries as lost,
+/// that change is already committed.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct UnreadableSearchResult {
     /// The ranges of damaged or missing entries, including entries that were marked as lost
@@ -28,6 +29,6 @@ pub struct UnreadableSearchResult {
     /// The next search step, if any. The same step is returned while the disk or the object store
     /// keeps failing.
     pub next: Option<UnreadableSearch>,
-    /// Why the search has ended early.
+    /// The reason why the search for unreadable entries has ended early, if it has.
     pub obstacle: Option<String>,
 }

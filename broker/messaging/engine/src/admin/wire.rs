@@ -4,10 +4,11 @@
 use serde::de::Error;
 use serde::{Deserialize, Deserializer};
 
-/// One of Pulsar's names in [`WORDS`]. The alias keeps serde from borrowing it from the input.
+/// The Pulsar name of an access mode, subscription type or Key_Shared mode, from [`WORDS`]. The
+/// alias keeps serde from borrowing the string from the input.
 pub(super) type PulsarEnumName = &'static str;
 
-/// Access modes, subscription types and modes of Key_Shared.
+/// Pulsar's names of the access modes, subscription types and Key_Shared modes.
 const WORDS: [PulsarEnumName; 10] = [
     "",
     "None",

@@ -23,7 +23,7 @@ pub struct ProtectedResource<'a> {
     pub tenant: &'a str,
     /// `tenant/namespace`; empty if there is none.
     pub namespace: &'a str,
-    /// A topic of that namespace.
+    /// The topic, which belongs to `namespace`, if the operation is on a topic.
     pub topic: Option<&'a TopicName>,
     /// A subscription of the topic, or of all topics of the namespace.
     pub subscription: Option<&'a str>,
@@ -89,7 +89,8 @@ enum DenialReason {
     Missing,
     /// The subscription is reserved for other roles.
     Reserved,
-    /// The subscription's name does not begin with the role.
+    /// The subscription's name does not begin with the role, as `subscriptionAuthMode` `Prefix`
+    /// requires.
     Prefix,
 }
 

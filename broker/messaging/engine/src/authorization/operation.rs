@@ -77,9 +77,10 @@ operations! {
     // credentials.
     ReadMetrics             Nothing           401 "read metrics";
     ReadVersion             Login             401 "read the broker's version and readiness";
-    // The topics are in the body: the handler checks `ManageTopicPermissions` for each.
+    // The topics are in the request body, so the HTTP handler checks `ManageTopicPermissions` for
+    // each.
     SubmitTopicPermissions  Login             401 "submit permissions of several topics";
-    // The topics are in the query: a session checks `UseSubscription` for each.
+    // The topics are in the URL's query, so the session checks `UseSubscription` for each.
     OpenMultiTopicSocket    Login             401 "open a WebSocket on several topics";
     // The functions worker checks the permissions itself.
     CallFunctionsWorker     Login             401 "call the functions worker";

@@ -72,7 +72,8 @@ pub(super) struct NamespacePermissions {
     pub(super) packages: PermittedRoles,
     /// Subscriptions that are reserved for some roles. No set is empty.
     pub(super) reserved: BTreeMap<String, BTreeSet<String>>,
-    /// `subscriptionAuthMode` is `LedgerPrefix`.
+    /// Whether `subscriptionAuthMode` is `Prefix`, so that a subscription's name must begin with
+    /// the role.
     pub(super) prefix: bool,
 }
 
@@ -92,7 +93,8 @@ impl NamespacePermissions {
     }
 }
 
-/// A replica of the permissions in the metadata store. Documents without grants take no memory.
+/// An in-memory copy of the permissions in the metadata store. Policy documents without grants take
+/// no memory.
 #[derive(Clone, Debug, Default)]
 pub struct RolePermissions {
     /// The admin roles of each tenant.

@@ -15,7 +15,8 @@ const REFUSALS_MAX: usize = 64;
 /// Maximum length of a subscription name, in bytes. Failures with a longer name are not recorded,
 /// because no such subscription can exist.
 const SUBSCRIPTION_MAX: usize = 4096;
-/// How long a refusal counts as recent, milliseconds. Clients wait up to a minute between two attempts.
+/// How long an authorization failure counts as recent, in milliseconds. Clients wait up to a minute
+/// between two attempts.
 const RECENT_MS: u64 = 120_000;
 
 /// An authorization failure of one role for one operation, with the number of times it occurred.
@@ -49,7 +50,7 @@ impl DeniedRequest {
 pub(crate) struct RecentDenials(VecDeque<DeniedRequest>);
 
 impl RecentDenials {
-    /// Records a refusal that concerns a topic.
+    /// Records an authorization failure that concerns a topic.
     pub(crate) fn record(
         &mut self,
         principal: Option<&Principal>,

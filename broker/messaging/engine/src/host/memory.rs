@@ -9,8 +9,8 @@ use vela_log::block::BufferPool;
 
 /// Maximum number of consumers waiting for output memory that are resumed per dispatch round.
 const RESUMED_PER_ROUND: usize = 32;
-/// Maximum number of subscriptions that release the memory of delayed entries per event loop
-/// iteration.
+/// Maximum number of subscriptions per event loop iteration that are made to free the memory in
+/// which they track delayed entries.
 const RECLAIMED_PER_TURN: usize = 8;
 /// The time after which an idle buffer of the log is freed, in milliseconds.
 const UNUSED_BUFFER_MS: u64 = 10_000;
@@ -47,7 +47,8 @@ impl ShardHost {
             if let Some((shard, mut cx)) = self.enter(engine, who.0.shard, now) {
                 shard.with_topic(&mut cx, who.0, |topic, cx| topic.resume_consumer(cx, who));
             }
-            // Leave half of the dispatch budget for topics that were not waiting for memory.
+            // Leave half of this event loop iteration's dispatch budget for topics that were not
+            // waiting for memory.
             if engine.work >= POLL_WORK / 2 {
                 return;
             }
@@ -56,7 +57,7 @@ impl ShardHost {
 }
 
 /// Runs the periodic review of the output memory pool, which reclaims memory from slow connections
-/// and probes them.
+/// and checks with a PING that their clients are alive.
 pub(super) fn review_output(engine: &mut EngineContext, now: Now) {
     if engine.output.next_deadline().is_some_and(|at| at <= now.ms) {
         let shortage = engine.output.review(now.ms);

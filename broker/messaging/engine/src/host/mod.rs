@@ -50,8 +50,8 @@ const RELEASES_PER_TURN: usize = 256;
 /// A shard that is attached to this core, with its scheduling state.
 struct HostedShard {
     shard: Shard,
-    /// `None` while the shard is active. Otherwise its time in the wakeup queue, and its contribution to
-    /// `resting_load`.
+    /// `None` while the shard has work in this event loop iteration (is active). Otherwise its next
+    /// timer deadline in the wakeup queue, and its resource usage as counted in `resting_load`.
     resting: Option<(Option<u64>, ShardResourceUsage)>,
 }
 
@@ -62,19 +62,21 @@ pub(crate) struct ShardHost {
     /// The next timer deadline of each inactive (resting) shard, in monotonic milliseconds.
     wakeups: BTreeSet<(u64, ShardId)>,
     resting_load: ShardResourceUsage,
-    /// The pool of unused log buffers, shared by all shards. A buffer may be freed while its shard is inactive, so it
-    /// is not counted in any shard's load.
+    /// The pool of unused log buffers, shared by all shards. A buffer may be freed while its shard
+    /// is inactive, so it is not counted in any shard's resource usage.
     buffers: Option<BufferPool>,
     buffers_checked_ms: u64,
     pub(crate) common: SharedShardState,
     reads: ReadMemoryPools,
     /// Whether subscriptions may have to release memory.
     reclaims: bool,
-    /// Requests for shards that are draining, or on their way to this core.
+    /// Requests for shards that are finishing their writes before a move (draining), or on their
+    /// way to this core.
     parked: VecDeque<(ShardId, ShardMessage)>,
     /// Clients whose shards have not arrived at this broker of a cluster.
     pub(crate) waiting: ClientsAwaitingShards,
-    /// Settings or policies have changed since the shared limits and the intervals of checks were set.
+    /// Whether settings or policies have changed since the core's limits and the intervals of
+    /// periodic topic checks were set.
     stale: bool,
     grace: PolicyGraceTimer,
     /// Number of block reads that the running metrics scrape has requested to determine backlog ages.
@@ -123,8 +125,8 @@ impl ShardHost {
             .filter_map(|(number, hosted)| Some((number, &hosted.as_ref()?.shard)))
     }
 
-    /// Marks a shard as active, and returns it with its context. Returns `None` if the shard is not attached to this
-    /// core.
+    /// Marks a shard as active, so that this event loop iteration visits it, and returns it with
+    /// its context. Returns `None` if the shard is not attached to this core.
     #[inline]
     fn enter<'a>(
         &'a mut self,
@@ -173,7 +175,8 @@ impl ShardHost {
         }
     }
 
-    /// Hands an event to the shards that are active now.
+    /// Hands an event to the shards that have work in this event loop iteration (the active
+    /// shards).
     #[inline]
     fn notify_active(
         &mut self,
@@ -192,8 +195,8 @@ impl ShardHost {
         self.active.iter().filter_map(|number| self.get(*number))
     }
 
-    /// Builds a shard from its parts and attaches it. Its periodic checks are scheduled at the end of the event loop
-    /// iteration.
+    /// Builds a shard from its recovered or moved state, and attaches it to this core. Its periodic
+    /// checks are scheduled at the end of the event loop iteration.
     pub(crate) fn attach(&mut self, engine: &mut EngineContext, mut parts: ShardParts, now: Now) {
         let number = parts.number();
         let Some(slot @ None) = self.shards.get_mut(number as usize) else {
@@ -219,7 +222,8 @@ impl ShardHost {
         self.notify(engine, number, now, Shard::attach);
     }
 
-    /// Begins to drain a shard for a move to another core.
+    /// Begins to drain a shard (stop new work and commit its pending writes) for a move to another
+    /// core.
     pub(crate) fn begin_move(
         &mut self,
         engine: &mut EngineContext,
@@ -236,7 +240,8 @@ impl ShardHost {
         }
     }
 
-    /// Begins to drain a shard for another broker.
+    /// Begins to drain a shard (stop new work and commit its pending writes) for a handover to
+    /// another broker.
     pub(crate) fn begin_release(
         &mut self,
         engine: &mut EngineContext,
@@ -371,7 +376,8 @@ impl ShardHost {
         let mut active = std::mem::take(&mut self.active);
         active.retain(|number| self.stays_active(engine, *number, now));
         if engine.work >= POLL_WORK && !active.is_empty() {
-            // Rotate the shards for fairness, because the first shard may have used the whole dispatch budget.
+            // Rotate the shards for fairness, because the first shard may have used this event loop
+            // iteration's whole dispatch budget.
             active.rotate_left(1);
         }
         self.active = active;
@@ -379,7 +385,8 @@ impl ShardHost {
             self.unpark(engine, now);
         }
         if let Some(number) = self.reads.next() {
-            // Activate the shard, so that its waiting reads get memory in the next iteration.
+            // Activate the shard, so that its waiting storage reads get memory in the next event
+            // loop iteration.
             self.enter(engine, number, now);
         }
         !self.active.is_empty()
@@ -388,8 +395,8 @@ impl ShardHost {
             || self.reclaims
     }
 
-    /// Returns whether open blocks are waiting for an earlier block to commit. That block's shard may have left the
-    /// core since.
+    /// Returns whether partly filled log blocks are waiting for an earlier block to commit before
+    /// they are written. The earlier block's shard may have left the core since.
     fn awaits_commit(&self, engine: &EngineContext) -> bool {
         let is_writing = |(number, seq)| self.get(number).is_some_and(|it| it.is_writing(seq));
         engine.sealing.awaited().is_some_and(is_writing)
@@ -398,7 +405,8 @@ impl ShardHost {
     fn flush(&mut self, engine: &mut EngineContext, now: Now) {
         if engine.sealing.awaited().is_some() && !self.awaits_commit(engine) {
             for number in engine.sealing.release() {
-                // Activate the shard so that it seals its block. A shard that has left the core has already done so.
+                // Activate the shard so that it seals and writes its partly filled log block. A
+                // shard that has left the core has already done so.
                 self.enter(engine, number, now);
             }
         }
@@ -418,8 +426,8 @@ impl ShardHost {
         }
     }
 
-    /// Returns whether a shard has more work. If not, deactivates the shard, or detaches it if it has finished
-    /// draining.
+    /// Returns whether a shard has more work. If not, deactivates the shard, or detaches it from
+    /// the core if it is moving and has finished its writes.
     fn stays_active(&mut self, engine: &mut EngineContext, number: ShardId, now: Now) -> bool {
         let Some(slot) = self.shards.get_mut(number as usize) else {
             return false;
@@ -506,19 +514,19 @@ impl ShardHost {
             .fold(self.resting_load, ShardResourceUsage::plus)
     }
 
-    /// Bytes of the buffers that no block uses.
+    /// Returns the bytes of the pooled log buffers that no log block uses.
     pub(crate) fn idle_bytes(&self) -> usize {
         self.buffers.as_ref().map_or(0, BufferPool::idle_bytes)
     }
 
-    /// Frees `bytes` of memory: unused buffers first, then cached blocks from each shard in proportion to its cache
-    /// size.
+    /// Frees `bytes` of memory: unused log buffers first, then cached log blocks from each shard in
+    /// proportion to its cache size.
     pub(crate) fn shrink_caches(&mut self, bytes: usize) {
         let idle = self.buffers.as_ref().map_or(0, |pool| pool.shrink(bytes));
         let bytes = bytes.saturating_sub(idle);
         let all = self.load().cache.max(1) as u128;
         for hosted in self.shards.iter_mut().flatten() {
-            // Rounded up, so that the sum is never less than what was asked for.
+            // Round each shard's part up, so that the shards together free at least `bytes`.
             let part = (bytes as u128 * hosted.shard.resource_usage().cache as u128).div_ceil(all);
             hosted
                 .shard
@@ -530,7 +538,8 @@ impl ShardHost {
         }
     }
 
-    /// Whether everything appended is committed and answered, and no shard is about to leave.
+    /// Returns whether all records appended to the logs are committed and their requests answered,
+    /// and no shard is about to leave the core.
     pub(crate) fn is_quiet(&self) -> bool {
         self.attached()
             .all(|(_, shard)| shard.is_quiet() && !shard.is_draining())
@@ -569,7 +578,8 @@ impl ShardHost {
     }
 }
 
-/// Hands a drained shard to the runtime for its next core, or drops it.
+/// Hands a moving shard that has finished its writes to the runtime for its next core, or drops it
+/// if it goes to another broker.
 fn hand_out(engine: &mut EngineContext, parts: ShardParts, to: ShardDestination) {
     let number = parts.number();
     match to {

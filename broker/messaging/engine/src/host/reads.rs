@@ -7,13 +7,14 @@ use vela_log::ShardLog;
 use crate::context::EngineContext;
 use crate::message::ShardId;
 
-/// The size of each read pool, summed over all cores, in 32nds of the memory working size.
+/// The size of each memory pool for storage reads, summed over all cores, in 32nds of the memory
+/// that the broker aims to stay within (its working size).
 const PARTS: u64 = 1;
-/// A shard's only read is exempt from the pool limit up to this many bytes, so that another shard's
-/// hanging reads cannot block it.
+/// A shard's only storage read in flight is exempt from the read memory limit up to this many
+/// bytes, so that another shard's hanging reads cannot block it.
 const ALONE: usize = 2 << 20;
-/// The smaller exemption, in bytes, that replaces `ALONE` once a pool's usage reaches [`OVERDRAFT`]
-/// times its size.
+/// The bytes up to which a shard's only storage read is exempt from the read memory limit, instead
+/// of `ALONE`, once a read pool's usage reaches [`OVERDRAFT`] times its size.
 const SMALL: usize = 256 << 10;
 const OVERDRAFT: usize = 3;
 
@@ -24,8 +25,8 @@ struct ReadMemoryPool {
     waiting: VecDeque<ShardId>,
 }
 
-/// Separate memory budgets for reads of log blocks and reads from tables, so that recent entries
-/// never wait for object storage.
+/// Separate memory budgets for reads of recent entries from log blocks and of older entries from
+/// sorted tables, so that recent entries never wait for object storage.
 #[derive(Default)]
 pub(super) struct ReadMemoryPools {
     size: usize,
@@ -54,7 +55,8 @@ impl ReadMemoryPools {
         }
     }
 
-    /// Counts the reads that the shard has begun since [`Self::lend`].
+    /// Charges the read memory pools for the storage reads that the shard has begun since
+    /// [`Self::lend`].
     pub(super) fn settle(&mut self, shard: ShardId, log: &mut ShardLog) {
         for (pool, room) in self.pools.iter_mut().zip(log.read_budgets()) {
             let (begun, wants_more) = room.end_offer();

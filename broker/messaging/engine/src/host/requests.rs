@@ -1,4 +1,5 @@
-//! Requests other than clients' commands: routing those for one shard, and answering those about all shards of a core.
+//! Requests other than producer and consumer commands, such as admin requests: routes those for one
+//! shard, and answers those about all shards of a core.
 
 use std::sync::Arc;
 
@@ -24,13 +25,14 @@ use crate::watch::{is_full_page, is_system_topic};
 /// Maximum number of requests that may wait on a core for moving shards. Further admin requests are
 /// rejected; requests from sessions have their own limits.
 const MAX_PARKED: usize = 4096;
-/// Maximum work units per page of metrics, which take a core about half a millisecond.
+/// Maximum number of topics, subscriptions and clients visited per page of metrics, which takes a
+/// core about half a millisecond.
 const PAGE_UNITS: usize = 300;
-/// Maximum number of backlog ages that one metrics scrape reads from the log, for the next scrape
-/// to report. Further backlogs wait for a later scrape.
+/// Maximum number of log reads that one metrics scrape starts to find the age of backlogs, for the
+/// next scrape to report. Further backlogs wait for a later scrape.
 const SCRAPE_READS: usize = 256;
-/// Maximum number of backlog age reads per page of metrics. Kept low because consumers' reads queue
-/// behind these reads.
+/// Maximum number of log reads per page of metrics for finding the age of backlogs. Kept low
+/// because consumers' reads queue behind these reads.
 const PAGE_READS: usize = 8;
 
 /// The shards that a paged listing of topics has not visited yet, each with the topic name at which it resumes.
@@ -72,13 +74,14 @@ impl ShardHost {
             ShardMessage::FindTopic { .. }
             | ShardMessage::SchemaOfTopic { .. }
             | ShardMessage::Admin { .. } => true,
-            // These responses can be dropped: their producers and consumers were rejected when the
-            // shard began to drain.
+            // Liveness probe results and schema decisions can be dropped: their producers and
+            // consumers were rejected when the shard began to move.
             ShardMessage::Probed { .. } | ShardMessage::SchemaDecided { .. } => false,
             // This response can be dropped: the shard's next owner repeats the transaction request.
             ShardMessage::Transaction(_) => false,
         };
-        // A draining shard refuses a second move at once.
+        // Do not queue a move request for a shard that is already moving: the shard refuses it at
+        // once.
         let is_move = matches!(&message, ShardMessage::Admin { request, .. } if matches!(**request, AdminRequest::MoveShard { .. }));
         let Some((shard, mut cx)) = self
             .enter(engine, number, now)
@@ -153,7 +156,8 @@ impl ShardHost {
         }
     }
 
-    /// Delivers the parked requests whose shards have arrived, left, or stopped draining.
+    /// Delivers the requests that were queued for moving shards, if those shards have arrived,
+    /// left, or stopped moving.
     pub(crate) fn unpark(&mut self, engine: &mut EngineContext, now: Now) {
         for (shard, request) in std::mem::take(&mut self.parked) {
             match self.get(shard) {

@@ -23,7 +23,8 @@ struct ClientAwaitingShard {
     client: ClientRef,
     shard: ShardId,
     opening: OpenRequest,
-    /// The deadline at which the open request is rejected, in monotonic milliseconds.
+    /// The deadline at which the waiting PRODUCER or SUBSCRIBE request is rejected, in monotonic
+    /// milliseconds.
     until: u64,
 }
 
@@ -37,15 +38,17 @@ impl ClientAwaitingShard {
 /// broker.
 #[derive(Default)]
 pub(crate) struct ClientsAwaitingShards {
-    /// The pending open requests. Within a session, the keys sort in the order of the requests.
+    /// The pending PRODUCER and SUBSCRIBE requests. Within a session, the keys sort in the order of
+    /// the requests.
     openings: BTreeMap<ClientKey, ClientAwaitingShard>,
     shares: FixedShares<MAX_OPENINGS>,
-    /// The commands that the clients sent after their open requests.
+    /// The commands that the waiting clients sent after their PRODUCER or SUBSCRIBE.
     commands: ShardClients,
 }
 
 impl ClientsAwaitingShards {
-    /// Takes a command whose route is [`ShardRoute::waiting`].
+    /// Queues a command of a producer or consumer that waits for its shard to arrive at this
+    /// broker, and so has the route [`ShardRoute::waiting`].
     pub(super) fn add(&mut self, cx: &mut EngineContext, command: TopicCommand, now: Now) {
         let client = command.client();
         let opening = match command {
@@ -53,7 +56,7 @@ impl ClientsAwaitingShards {
             TopicCommand::OpenConsumer { open, .. } => OpenRequest::Consumer(open),
             command => {
                 self.commands.queue(cx, command);
-                // A close command has cancelled the pending open request.
+                // A close command has cancelled the pending PRODUCER or SUBSCRIBE.
                 if !self.commands.is_suspended(client)
                     && let Some(waiter) = self.openings.remove(&client.key())
                 {
@@ -87,7 +90,7 @@ impl ClientsAwaitingShards {
         mut reroute: impl FnMut(ClientRef, ShardRoute),
     ) {
         // First collect the commands still in the core's message queue, because none may be in
-        // transit when a route changes.
+        // transit when a client is routed to its shard.
         let mut late = Vec::new();
         for message in std::mem::take(&mut cx.local) {
             match message {

@@ -33,8 +33,8 @@ impl PausedScrapes {
         found.map_or_else(ScrapeCorrections::new, |index| self.0.remove(index).1)
     }
 
-    /// Records that the totals changed by `sign` times a topic's `share`. Scrapes that have already
-    /// passed the topic get a compensating correction.
+    /// Records that the totals of unloaded topics changed by `sign` times one topic's contribution,
+    /// `share`. Metrics scrapes that have already passed the topic get a compensating correction.
     pub(super) fn note(&mut self, topic: &str, share: IdleTopicSums, sign: i64) {
         for (_, corrections) in self.0.iter_mut().filter(|(next, _)| topic < next.as_str()) {
             let namespace = split_stored(topic).0;

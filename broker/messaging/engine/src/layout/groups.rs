@@ -40,9 +40,9 @@ pub(crate) fn too_many(group: &ConsumerGroupName) -> (ServerError, String) {
 #[derive(Debug)]
 struct GroupMembership {
     client: ClientRef,
-    /// Whether the member addressed the topic as a scalable topic.
+    /// Whether the consumer group member addressed the topic as a scalable topic.
     is_scalable: bool,
-    /// The id of the join request, until that request is answered.
+    /// The id of the member's request to join the consumer group, until that request is answered.
     request_id: Option<u64>,
     /// The segment assignment that was last sent to the member.
     assigned: Option<MemberAssignment>,
@@ -100,16 +100,16 @@ impl GroupMembership {
 #[derive(Debug, Default)]
 pub(crate) struct ConsumerGroups {
     groups: BTreeMap<ConsumerGroupName, BTreeMap<String, GroupMembership>>,
-    /// The names of the members at other brokers, sorted.
+    /// The sorted names of each consumer group's members that are connected to other brokers.
     others: BTreeMap<ConsumerGroupName, Vec<String>>,
-    /// The groups to rebalance at the end of the event loop iteration.
+    /// The consumer groups to rebalance at the end of the event loop iteration.
     changed: BTreeSet<ConsumerGroupName>,
     renewals: ResubscribeTimers,
 }
 
 impl ConsumerGroups {
-    /// Adds a member to its group. Answered by [`SessionMessage::Assigned`] no later than the end of the
-    /// event loop iteration.
+    /// Adds a member to its consumer group. Answered by [`SessionMessage::Assigned`] no later than
+    /// the end of the event loop iteration.
     pub(crate) fn join(
         &mut self,
         cx: &mut EngineContext,
@@ -133,7 +133,7 @@ impl ConsumerGroups {
         self.changed.insert(member.group.clone());
     }
 
-    /// Removes a member, unless it has rejoined from another connection.
+    /// Removes a member from its consumer group, unless it has rejoined from another connection.
     pub(crate) fn leave(
         &mut self,
         cx: &mut EngineContext,
@@ -154,7 +154,7 @@ impl ConsumerGroups {
         }
     }
 
-    /// Sets the sorted names of a group's members at other brokers.
+    /// Sets the sorted names of a consumer group's members at other brokers.
     pub(crate) fn set_others(&mut self, group: &ConsumerGroupName, names: Vec<String>) {
         match names.is_empty() {
             true => self.others.remove(group),
@@ -195,8 +195,8 @@ impl ConsumerGroups {
         sizes
     }
 
-    /// Schedules a rebalance because a subscription has drained a segment, or was reset back into a
-    /// drained segment.
+    /// Schedules a consumer group rebalance because a subscription has fully consumed (drained) a
+    /// segment, or was reset back into such a segment.
     pub(crate) fn drained_changed(&mut self, topic: &str, subscription: &str) {
         let group = ConsumerGroupName {
             topic: topic.into(),
@@ -208,7 +208,7 @@ impl ConsumerGroups {
         }
     }
 
-    /// Schedules a rebalance of all groups of a topic whose segment layout has changed.
+    /// Schedules a rebalance of all consumer groups of a topic whose segment layout has changed.
     pub(crate) fn layout_changed(&mut self, topic: &str) {
         let first = ConsumerGroupName::first_of(topic);
         let of_topic = self.groups.range(first..).map(|(name, _)| name);
@@ -228,13 +228,14 @@ impl ConsumerGroups {
         }
     }
 
-    /// Returns the time at which [`Self::share_out`] must next run even if no group has changed.
+    /// Returns the time at which [`Self::share_out`] must next run even if no consumer group has
+    /// changed.
     pub(crate) fn next_deadline(&self) -> Option<u64> {
         self.renewals.next_deadline()
     }
 
-    /// Rebalances one group. Returns the sealed segments that a local stream consumer reads
-    /// exclusively, even while they are temporarily withheld.
+    /// Rebalances one consumer group. Returns the sealed segments that a stream consumer on this
+    /// broker reads exclusively, even while they are briefly withheld to make it resubscribe.
     fn share_out_group(&mut self, cx: &mut EngineContext, name: &ConsumerGroupName) -> Vec<u64> {
         let Some(group) = self.groups.get_mut(name) else {
             broken!("{name:?} has changed and does not exist");
@@ -265,7 +266,8 @@ impl ConsumerGroups {
     }
 }
 
-/// Computes the segment assignment of each member of a group, in the order of member names.
+/// Computes the segment assignment of each member of a consumer group, in the order of member
+/// names.
 fn shares(cx: &EngineContext, group: &ConsumerGroupName, members: usize) -> Vec<MemberAssignment> {
     let path = group.topic.strip_prefix("persistent://");
     let Some(scalable) = path.and_then(|path| cx.metadata.scalable_at(path)) else {
@@ -284,7 +286,8 @@ fn shares(cx: &EngineContext, group: &ConsumerGroupName, members: usize) -> Vec<
         return (0..members).map(stride).collect();
     };
     let topic = scalable.record;
-    // Checkpoint consumers have no cursor, so the broker does not know what they have read.
+    // Checkpoint consumers (V5 API) track their positions themselves and have no cursor, so the
+    // broker does not know what they have read.
     let segments = match group.checkpoint {
         true => topic.segments().iter().collect(),
         false => topic.readable(|id| scalable.is_drained(&group.subscription, id)),

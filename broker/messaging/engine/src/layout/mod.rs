@@ -60,7 +60,8 @@ impl OrdinaryTopicLayout {
         self.partitions.unwrap_or(1)
     }
 
-    /// Checks that a topic has a layout: it must be persistent, and neither a partition nor a segment.
+    /// Checks that a topic can be presented to V5 clients as a segment layout: it must be
+    /// persistent, and neither a partition nor a segment.
     pub(super) fn check(topic: &TopicName) -> Result<(), (ServerError, String)> {
         if topic.domain() == TopicDomain::NonPersistent {
             let text = format!(
@@ -79,8 +80,8 @@ impl OrdinaryTopicLayout {
         Ok(())
     }
 
-    /// Checks that the layout fits into a frame of `frame` bytes. It grows with the segments and the length of the
-    /// name.
+    /// Checks that the segment layout fits into a protocol frame of `frame` bytes. Its size grows
+    /// with the number of segments and the length of the topic name.
     pub(super) fn fits(&self, frame: u32) -> Result<(), (ServerError, String)> {
         let segment = self.topic.as_str().len() + SEGMENT_BYTES;
         let bytes = segment.saturating_mul(self.len() as usize);
@@ -102,7 +103,8 @@ impl OrdinaryTopicLayout {
         }
     }
 
-    /// The layout for SCALABLE_TOPIC_UPDATE. An ordinary topic has no history: its epoch and times are 0.
+    /// Builds the segment layout for SCALABLE_TOPIC_UPDATE. An ordinary (non-scalable) topic has no
+    /// layout history, so its epoch and times are 0.
     pub(super) fn segments(&self) -> proto::ScalableTopicDag {
         let segment = |id: u32| {
             let (hash_start, hash_end) = equal_range(id, self.len());
@@ -127,7 +129,7 @@ impl OrdinaryTopicLayout {
 pub struct ConsumerGroupName {
     /// Full name of the topic.
     pub topic: Arc<str>,
-    /// The group's subscription name, or the group name chosen by consumers that have no
+    /// The consumer group's subscription name, or the group name chosen by consumers that have no
     /// subscription.
     pub subscription: String,
     /// Whether the members are checkpoint consumers, which track their positions themselves.
@@ -135,7 +137,7 @@ pub struct ConsumerGroupName {
 }
 
 impl ConsumerGroupName {
-    /// Returns a name that sorts before all groups of `topic`, for range scans.
+    /// Returns a name that sorts before all consumer groups of `topic`, for range scans.
     fn first_of(topic: &str) -> ConsumerGroupName {
         ConsumerGroupName {
             topic: Arc::from(topic),
@@ -145,14 +147,14 @@ impl ConsumerGroupName {
     }
 }
 
-/// A consumer in a group.
+/// A member of a consumer group (V5 API).
 #[derive(Debug)]
 pub struct ConsumerGroupMember {
     /// The consumer group that the consumer belongs to.
     pub group: ConsumerGroupName,
-    /// The topic that the group consumes.
+    /// The topic that the consumer group consumes.
     pub topic: TopicName,
-    /// The consumer's name, by which the group knows it.
+    /// The consumer's name, which identifies it within the consumer group.
     pub name: String,
     /// Whether the consumer addressed the topic as a scalable topic.
     pub is_scalable: bool,
@@ -167,7 +169,7 @@ pub enum MemberAssignment {
     Segments(Arc<AssignedSegments>),
 }
 
-/// The segments of a scalable topic that are assigned to one group member.
+/// The segments of a scalable topic that are assigned to one member of a consumer group.
 #[derive(Debug)]
 pub struct AssignedSegments {
     topic: Arc<ScalableTopic>,
@@ -175,7 +177,7 @@ pub struct AssignedSegments {
 }
 
 impl MemberAssignment {
-    /// The empty assignment, for a member that is on standby.
+    /// The empty segment assignment, for a consumer group member that is on standby.
     pub(crate) const NOTHING: MemberAssignment =
         MemberAssignment::Partitions(PartitionAssignment {
             index: 1,
@@ -226,13 +228,13 @@ impl MemberAssignment {
     }
 }
 
-/// A round-robin assignment of partitions to a group member: `index`, `index + members`,
+/// A round-robin assignment of partitions to a consumer group member: `index`, `index + members`,
 /// `index + 2 * members`, and so on.
 #[derive(Copy, Clone, Eq, PartialEq, Debug)]
 pub struct PartitionAssignment {
-    /// The member's index in the order of names.
+    /// The member's index among the consumer group's members, sorted by name.
     pub index: u32,
-    /// How many members there are, at least 1.
+    /// Number of members in the consumer group, at least 1.
     pub members: u32,
     /// Partitions of the topic; `None` = it is not partitioned.
     pub partitions: Option<u32>,

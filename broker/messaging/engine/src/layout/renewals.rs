@@ -12,12 +12,12 @@ use std::sync::Arc;
 
 use super::ConsumerGroupName;
 
-/// Time that a group may stay on one sealed segment before it is first forced to resubscribe, in
-/// milliseconds. The delay doubles each time.
+/// Time that a consumer group may stay on one sealed segment before it is first forced to
+/// resubscribe, in milliseconds. The delay doubles each time.
 const FIRST_PAUSE_MS: u64 = 10_000;
 const LONGEST_PAUSE_MS: u64 = 600_000;
-/// How long sealed segments are withheld, in milliseconds. Without this gap, members would be sent
-/// only the final, unchanged assignment.
+/// How long sealed segments are withheld from a consumer group to make its members resubscribe, in
+/// milliseconds. Without this gap, members would be sent only the final, unchanged assignment.
 const GAP_MS: u64 = 250;
 
 #[derive(Debug)]
@@ -25,7 +25,7 @@ struct ResubscribeTimer {
     at: u64,
     pause_ms: u64,
     is_withheld: bool,
-    /// The oldest sealed segment when the wait began.
+    /// The id of the consumer group's oldest sealed segment when the timer was started.
     watched: u64,
 }
 
@@ -37,9 +37,10 @@ pub(super) struct ResubscribeTimers {
 }
 
 impl ResubscribeTimers {
-    /// Updates a group's resubscribe timer after a rebalance, given its `sealed` segments. Only
-    /// finishing the watched segment postpones the timer, because members and other segments may
-    /// keep changing while the group is stuck there. A running withholding period keeps its length.
+    /// Updates a consumer group's resubscribe timer after a rebalance, given its `sealed` segments.
+    /// Only finishing the segment that was oldest when the timer started postpones the timer,
+    /// because members and other segments may keep changing while the group is stuck there. If
+    /// segments are being withheld, that period keeps its length.
     pub(super) fn reschedule(&mut self, group: ConsumerGroupName, sealed: &[u64], now_ms: u64) {
         let before = self.groups.remove_entry(&group).map(|(name, renewal)| {
             self.deadlines.remove(&(renewal.at, name));
@@ -64,7 +65,8 @@ impl ResubscribeTimers {
         self.groups.insert(name, renewal);
     }
 
-    /// Returns whether the group's sealed segments are currently withheld.
+    /// Returns whether a consumer group's sealed segments are currently withheld, to make its
+    /// members resubscribe.
     pub(super) fn withholds(&self, group: &ConsumerGroupName) -> bool {
         self.groups.get(group).is_some_and(|it| it.is_withheld)
     }
@@ -73,8 +75,8 @@ impl ResubscribeTimers {
         self.deadlines.first().map(|(at, _)| *at)
     }
 
-    /// Returns a group whose sealed segments must now be withheld or handed back, and toggles its
-    /// state.
+    /// Returns a consumer group whose sealed segments must now be withheld (to make its members
+    /// resubscribe) or handed back, and toggles that state.
     pub(super) fn pop_due(&mut self, now_ms: u64) -> Option<Arc<ConsumerGroupName>> {
         self.next_deadline().filter(|at| *at <= now_ms)?;
         let (_, name) = self.deadlines.pop_first()?;

@@ -21,7 +21,8 @@ pub(crate) struct CompactionScheduler {
     /// The time at which the running compaction resumes, unless it is waiting for the disk.
     resume_at: Option<u64>,
     awaits_write: bool,
-    /// The broker is stopping, and waits for the logs to become quiet.
+    /// Whether compaction is stopped because the broker is shutting down and waits for all log
+    /// writes to finish.
     stopped: bool,
 }
 
@@ -34,7 +35,7 @@ impl CompactionScheduler {
         self.queue.push_back(topic);
     }
 
-    /// Takes a topic out of the queue, and lets the next one run.
+    /// Removes a topic from the compaction queue, and lets the next topic's compaction run.
     pub(crate) fn remove(&mut self, topic: TopicKey) {
         if let Some(index) = self.queue.iter().position(|queued| *queued == topic) {
             self.queue.remove(index);

@@ -142,8 +142,8 @@ impl DispatchRateLimiters {
             })
         });
         throttle.limiters = limiters;
-        // The subscription leaves the wait queue but keeps its ticket (sequence number), and so its
-        // priority when it queues again.
+        // The subscription leaves the rate limiter's wait queue but keeps its ticket (the sequence
+        // number that orders the queue), and so its priority when it queues again.
         self.dequeue(throttle);
         true
     }
@@ -178,7 +178,8 @@ impl DispatchRateLimiters {
         Some(key)
     }
 
-    /// Gives a subscription its budget for a dispatch pass.
+    /// Gives a subscription the messages and bytes that its rate limiters allow it to deliver in
+    /// one dispatch pass.
     pub(crate) fn begin_pass(
         &mut self,
         cx: &EngineContext,
@@ -189,8 +190,8 @@ impl DispatchRateLimiters {
         let (settings, replicates) = (&cx.settings, sub.is_replicator());
         if !settings.dispatch_throttling_on_non_backlog_consumer_enabled && !replicates {
             let unread = log.state.ledgers.entries_between(sub.read, log.confirmed);
-            // The ledgers covered by the compacted view may be deleted, so count the whole view as
-            // unread until it has been read.
+            // The ledgers that the topic's compacted view replaces may be deleted, so count the
+            // whole compacted view as unread until it has been read.
             let view = log
                 .view
                 .filter(|view| sub.read < view.last && sub.reads_compacted());
@@ -207,7 +208,8 @@ impl DispatchRateLimiters {
             bytes: u64::MAX,
         };
         for key in &throttle.limiters {
-            // A rate that was just removed is missing until the policy change has reached the subscription.
+            // The limiter of a rate that was just removed is missing until the policy change has
+            // reached the subscription.
             if let Some(limiter) = self.limiters.get_mut(key) {
                 let available = limiter.available(throttle.ticket, now);
                 allowed.messages = allowed.messages.min(available.messages);

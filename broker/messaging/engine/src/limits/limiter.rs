@@ -11,13 +11,14 @@ use crate::keys::{SubscriptionKey, TopicKey};
 use crate::metadata::{DispatchRate, MessageAndByteRate};
 use crate::time::Now;
 
-/// Minimum wait for tokens, in milliseconds, so that a high rate is served in batches instead of
-/// waking up for each message.
+/// Minimum wait for rate limiter tokens, in milliseconds, so that a high rate is served in batches
+/// instead of waking up for each message.
 const MIN_WAIT_MS: u64 = 10;
 /// Maximum wait for tokens when the rate is relative to the publish rate, in milliseconds.
 const RELATIVE_WAIT_MS: u64 = 100;
-/// Cores take tokens from a shared rate in this many portions per second. A portion must last
-/// longer than one token refill step, or the rest of a step would go to whichever core wakes first.
+/// Cores take tokens from a dispatch rate that all cores share in this many portions per second. A
+/// portion must last longer than one token refill step, or the rest of a step would go to whichever
+/// core wakes first.
 const PORTIONS_PER_SECOND: u64 = 50;
 const _: () = assert!(PORTIONS_PER_SECOND * STEP < SECOND);
 
@@ -33,8 +34,8 @@ enum DispatchTokens {
     /// Token buckets of the broker or a resource group, shared by all cores.
     Shared {
         rate: Arc<SharedRate>,
-        /// Tokens that this core has prepaid and waited for, and may use regardless of the shared
-        /// balance.
+        /// Tokens that this core has prepaid and waited for, and may use regardless of the token
+        /// balance that all cores share.
         reserved: MessageAndByteRate,
     },
 }
@@ -42,14 +43,14 @@ enum DispatchTokens {
 pub(super) struct DispatchLimiter {
     pub(super) rate: DispatchRate,
     tokens: DispatchTokens,
-    /// The waiting subscriptions, ordered by ticket (least recently served first). A subscription
-    /// is in at most one queue.
+    /// The waiting subscriptions, ordered by ticket, a sequence number that puts the least recently
+    /// served first. A subscription is in at most one limiter's queue.
     pub(super) queue: BTreeMap<u64, (TopicKey, SubscriptionKey)>,
-    /// When the queue is served, monotonic milliseconds.
+    /// When the waiting subscriptions are next served, in monotonic milliseconds.
     pub(super) due_ms: Option<u64>,
     /// Whether the byte limit, rather than the message limit, was the last to be exhausted.
     pub(super) out_of_bytes: bool,
-    /// The shared tokens that this core has consumed.
+    /// The tokens that this core has consumed from a rate that all cores share.
     pub(super) charged: MessageAndByteRate,
 }
 
@@ -100,8 +101,8 @@ impl DispatchLimiter {
         }
     }
 
-    /// Returns the tokens available to the subscription with this `ticket`: none while a less
-    /// recently served subscription is waiting.
+    /// Returns the tokens available to the subscription with this `ticket` (its place in the
+    /// serving order): none while a less recently served subscription is waiting.
     pub(super) fn available(&mut self, ticket: u64, now: Now) -> MessageAndByteRate {
         let first = self.queue.keys().next();
         if first.is_some_and(|first| *first < ticket) {
@@ -131,7 +132,8 @@ impl DispatchLimiter {
         }
     }
 
-    /// Returns whether the subscription with this `ticket` must wait for tokens.
+    /// Returns whether the subscription with this `ticket` (its place in the serving order) must
+    /// wait for tokens.
     pub(super) fn holds(&mut self, ticket: u64, now: Now) -> bool {
         let available = self.available(ticket, now);
         available.messages == 0 || available.bytes == 0
@@ -156,7 +158,7 @@ impl DispatchLimiter {
         }
     }
 
-    /// Returns the tokens that a core takes from a shared rate after each wait.
+    /// Returns the tokens that a core takes, after each wait, from a rate that all cores share.
     fn portion(&self) -> MessageAndByteRate {
         MessageAndByteRate {
             messages: self.rate.limit.messages.div_ceil(PORTIONS_PER_SECOND),

@@ -32,7 +32,7 @@ pub(crate) fn nanos(now: Now) -> u64 {
     now.ms.saturating_mul(NANOS_PER_MS)
 }
 
-/// Counts the jobs of one kind that run on a core.
+/// Counts the background jobs of one kind, such as expiry searches, that run on a core.
 #[derive(Default, Debug)]
 pub(crate) struct RunningJobCounter(Arc<()>);
 
@@ -65,7 +65,8 @@ pub(crate) struct CoreLimits {
     /// Number of subscriptions that have a timer for delayed messages. These subscriptions share
     /// the memory for delivery times.
     pub(crate) delayed_subscriptions: usize,
-    /// Subscriptions whose next dispatch pass frees delayed entries, if memory is short by then.
+    /// Subscriptions whose next dispatch pass frees the memory that tracks their delayed entries,
+    /// if memory is short by then.
     pub(crate) dispensable: BTreeSet<(TopicKey, SubscriptionKey)>,
     /// Whether memory was [under pressure](crate::subscription::memory::is_pressed) at the last
     /// check.
@@ -165,8 +166,8 @@ impl CoreLimits {
             .collect()
     }
 
-    /// Deducts other brokers' usage from a resource group's tokens, but always leaves this broker
-    /// an equal share of the rate.
+    /// Deducts other brokers' usage from a resource group's rate limiter tokens, but always leaves
+    /// this broker an equal share of the rate.
     pub(crate) fn charge_group(&self, charge: &RemoteResourceGroupUsage, now: Now) {
         let (publish, dispatch) = (
             self.rates.group(&charge.group),

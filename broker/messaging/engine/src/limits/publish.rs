@@ -19,8 +19,8 @@ use crate::message::SessionRef;
 use crate::metadata::MessageAndByteRate;
 use crate::time::Now;
 
-/// Maximum number of connections that one limiter resumes per millisecond. Their publishes are
-/// charged on arrival, so any excess becomes debt.
+/// Maximum number of throttled connections that one rate limiter resumes per millisecond. Their
+/// publishes are charged on arrival, so any excess makes the token balance negative.
 pub(crate) const RELEASES_PER_TICK: usize = 64;
 
 type SharedLimiter = RateLimiter<Arc<SharedRate>, SessionRef>;

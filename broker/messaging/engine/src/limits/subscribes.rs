@@ -12,12 +12,13 @@ use crate::time::Now;
 /// whose period ends first is evicted.
 const MAX_COUNTED: usize = 65_536;
 
-/// The subscribe attempts of each consumer in its current period. Consumers are keyed by hash, so
-/// their names use no memory.
+/// The subscribe attempts of each consumer in its current subscribe rate period. Consumers are
+/// keyed by hash, so their names use no memory.
 #[derive(Default)]
 pub(crate) struct SubscribeRateLimiter {
     counts: BTreeMap<u64, u64>,
-    /// When each period ends, monotonic milliseconds.
+    /// When each consumer's subscribe rate period ends, in monotonic milliseconds, with the
+    /// consumer's hash.
     ends: BTreeSet<(u64, u64)>,
 }
 

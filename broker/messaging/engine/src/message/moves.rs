@@ -14,10 +14,11 @@ pub type SessionMovePayload = Box<dyn Any + Send>;
 pub enum SessionMoveStep {
     /// From the old core to every core: buffer all further messages to the session.
     Pause { session: SessionRef, from: CoreId },
-    /// The response to `CompactionPause`. The sending core has handled all of the session's commands, and its
-    /// earlier messages to the session precede this one.
+    /// The response to `Pause`. The sending core has handled all of the moving session's commands,
+    /// and its earlier messages to the session precede this one.
     Paused(SessionRef),
-    /// To the new core, after all cores have paused: the session itself.
+    /// To the session's new core, after all cores have paused their messages to the session: the
+    /// session itself.
     Arrive(SessionMovePayload),
     /// From the new core to every other core: send the session's messages to core `on` from now on.
     Arrived { session: SessionRef, on: CoreId },

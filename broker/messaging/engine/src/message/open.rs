@@ -28,7 +28,7 @@ pub struct OpenProducer {
     pub request_id: u64,
     /// The producer name chosen by the client; if `None`, the broker generates one.
     pub name: Option<String>,
-    /// Rises with every reconnect of the client.
+    /// The producer's epoch, which the client increases with every reconnect.
     pub epoch: u64,
     /// The producer's access mode.
     pub access: AccessMode,
@@ -81,8 +81,9 @@ pub enum ReplicatorDedupMode {
     /// Entries are identified by their position in the source cluster. The replicator's CONNECT
     /// sets `supports_repl_dedup_by_lid_and_eid`.
     ByPosition,
-    /// By the source position and the [stamp](vela_codec::replication) of its ledger. Only Vela
-    /// source clusters use this.
+    /// Entries are identified by their position in the source cluster and a
+    /// [stamp](vela_codec::replication) that tells their ledger from others with the same id. Only
+    /// Vela source clusters use this.
     ByStamp,
 }
 
@@ -99,9 +100,10 @@ impl ReplicatorDedupMode {
 pub enum ClientSchemaState {
     /// The client sent no schema, or a schema that accepts whatever the topic has.
     Absent,
-    /// The registry has yet to check this schema.
+    /// The schema registry has yet to check this schema.
     Given(Schema),
-    /// The registry has accepted the schema. Holds the schema version, if it is stored under one.
+    /// The schema registry has accepted the schema. Holds the schema version, if it is stored under
+    /// one.
     Decided(Option<u64>),
 }
 
@@ -109,12 +111,13 @@ pub enum ClientSchemaState {
 /// consumer wants to receive.
 #[derive(Clone, Eq, PartialEq, Debug)]
 pub struct KeySharedMeta {
-    /// The consumer names its own ranges; otherwise the broker divides the hashes.
+    /// Whether the consumer names its own hash ranges (`STICKY`); otherwise the broker divides the
+    /// hashes.
     pub sticky: bool,
     /// Messages of a key may be delivered out of order while its consumer changes.
     pub allow_out_of_order: bool,
-    /// Whether the ranges are all key buckets of a segment, which the broker distributes among
-    /// consumers (`entryBucketDispatch`).
+    /// Whether the hash ranges are all key buckets of a scalable topic's segment, which the broker
+    /// distributes among consumers (`entryBucketDispatch`).
     pub buckets: bool,
     /// Inclusive hash ranges. An Exclusive consumer that specifies ranges, in any mode, receives
     /// only messages within them.
@@ -142,7 +145,7 @@ pub struct OpenConsumer {
     pub durable: bool,
     /// Where a non-durable cursor starts: ledger, entry. `None` = latest.
     pub start: Option<Position>,
-    /// Start this many seconds back.
+    /// If not 0, the cursor starts at the messages published this many seconds ago.
     pub rollback_seconds: u64,
     /// A new durable cursor starts at the first message instead of after the last.
     pub earliest: bool,
@@ -176,7 +179,7 @@ pub struct OpenConsumer {
     pub expires_chunks: bool,
     /// The subscription is to be replicated to the other clusters of its topic.
     pub replicate: bool,
-    /// Whether the consumer is this broker's replication sender (pump), reading a replicator's
+    /// Whether the consumer is this broker's geo-replication sender (pump), reading a replicator's
     /// cursor.
     pub is_pump: bool,
 }

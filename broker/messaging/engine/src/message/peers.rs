@@ -22,7 +22,7 @@ pub struct OwnerLookup {
 pub enum ClusterTaskMessage {
     /// A lookup that must wait for its shard to have an owner.
     Lookup(OwnerLookup),
-    /// A question about a topic whose shard this broker does not have.
+    /// A request about a topic whose shard this broker does not have.
     Shard(ShardMessage),
     /// The topics of a namespace in the whole cluster. Answered by [`SessionMessage::Topics`](super::SessionMessage::Topics) or
     /// [`SessionMessage::NoTopics`](super::SessionMessage::NoTopics).
@@ -30,7 +30,8 @@ pub enum ClusterTaskMessage {
         session: SessionRef,
         scope: TopicListScope,
     },
-    /// Like `BorrowedOrOwnedList`, for a new topic list watcher, which then receives all changes after that list.
+    /// Like `List`, lists a namespace's topics in the whole cluster, but for a new topic list
+    /// watcher, which then receives all changes after that list.
     Watch {
         session: SessionRef,
         namespace: String,

@@ -1,4 +1,5 @@
-//! The senders of [`SessionMessage::Probe`](super::SessionMessage::Probe).
+//! The requesters of client liveness probes
+//! ([`SessionMessage::Probe`](super::SessionMessage::Probe)).
 
 use super::{CoreId, ShardRoute};
 use crate::keys::OutletKey;
@@ -9,7 +10,7 @@ pub enum LivenessProbeRequester {
     /// A topic, with the probe id and the route for the result. The connection is closed unless the
     /// client responds in time.
     Topic(u64, ShardRoute),
-    /// The output memory pool of this core. This probe has no timeout.
+    /// This core's memory pool for outgoing deliveries. Its liveness probe has no timeout.
     OutputPool(CoreId, ConnectionOutputRef),
 }
 

@@ -31,7 +31,7 @@ pub struct TransactionalAck {
 /// [`InternalAdminCaller::Topic`](crate::admin::InternalAdminCaller::Topic).
 #[derive(Debug)]
 pub struct TopicTransactionResponse {
-    /// The topic that has asked.
+    /// The topic that sent the transaction request.
     pub topic: TopicName,
     /// The id of the transaction that the request was about.
     pub txn: TxnId,

@@ -6,12 +6,14 @@ use serde::{Deserialize, Serialize};
 use super::CoreMetadataCache;
 use crate::name::TopicName;
 
-/// A topic that is being deleted, or its new partitions until they have their subscriptions.
+/// A topic that clients may not open: one that is being deleted, or its new partitions until they
+/// have their subscriptions.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct ClosedTopic {
     /// The topic's name, without a partition suffix.
     pub topic: TopicName,
-    /// The index of the first closed partition; -1 also closes the topic's base name.
+    /// The index of the first partition that clients may not open; -1 also covers the topic's name
+    /// without a partition suffix.
     pub from: i64,
 }
 
@@ -41,20 +43,22 @@ impl RunningAdminOperation {
     }
 }
 
-/// Returns the id by which a fenced request refers to its admin operation (intent). The id includes
-/// a checksum of the value, because all operations on a topic share one key.
+/// Returns the id by which each step of a multi-step admin operation refers to the operation's
+/// metadata record (intent). The id includes a checksum of the value, because all operations on a
+/// topic share one key.
 pub fn intent_id(key: &str, value: &[u8]) -> String {
     format!("{key}{:08x}", crc32c::crc32c(value))
 }
 
 impl CoreMetadataCache {
-    /// Returns whether a request must be rejected because its admin operation (intent) has ended,
-    /// or is not known to this core yet.
+    /// Returns whether a request must be rejected because the multi-step admin operation (intent)
+    /// that it is a step of has ended, or is not known to this core yet.
     pub(crate) fn fences(&self, intent: Option<&str>) -> bool {
         intent.is_some_and(|id| self.intents.values().all(|it| it.id != id))
     }
 
-    /// The first closed partition of the topic that a name belongs to.
+    /// Returns the first partition that a running admin operation keeps clients from opening, for
+    /// the topic that `name` belongs to.
     fn closed_from(&self, name: &TopicName) -> Option<i64> {
         let all = self.intents.values().flat_map(|it| &it.closed);
         let own = all.filter(|closed| closed.topic.as_str() == name.base());

@@ -22,7 +22,8 @@ impl SchemaErasures {
         *count = count.wrapping_add(1);
     }
 
-    /// A number that changes with each erasure of the schema of `tenant/namespace/topic`.
+    /// Returns a number that changes each time the schema of `tenant/namespace/topic` is erased
+    /// from the metadata store.
     pub(crate) fn count(&self, path: &str) -> u32 {
         self.0.get(&slot(path)).copied().unwrap_or(0)
     }

@@ -12,12 +12,13 @@ const ENTRY: u64 = 128;
 /// memory use, because setting a TTL or a quota frees memory.
 const PLAIN_POLICIES: usize = 2048;
 
-/// The tenant that a key belongs to. All keys that only super users write have one owner.
+/// Returns the tenant that is charged for a metadata key's memory. All keys that only super users
+/// write have one common owner.
 pub fn owner(key: &str) -> Owner {
     cost::owner_of(keys::charged_tenant(key).unwrap_or_default())
 }
 
-/// The charge of a key with a value of this length.
+/// Returns the bytes of memory charged for a metadata key with a value of this length.
 pub fn bytes(key: &str, length: usize) -> u64 {
     ENTRY + (key.len() + length) as u64
 }

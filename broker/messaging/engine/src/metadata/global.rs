@@ -7,7 +7,8 @@ use crate::name::TopicName;
 /// The local name of the topic through which a namespace's global policies travel between clusters.
 pub const EVENTS: &str = "__change_events";
 
-/// Whether this is the topic [`EVENTS`] or one of its partitions, in either domain: they share their schemas.
+/// Returns whether this is the topic [`EVENTS`] (`__change_events`) or one of its partitions,
+/// persistent or non-persistent, because those share their schemas.
 pub fn is_events_topic(topic: &TopicName) -> bool {
     is_events_path(topic.base())
 }

@@ -19,12 +19,13 @@ use super::{BacklogQuotaLimits, CoreMetadataCache, NamespacePolicy};
 use crate::admin::QuotaKind;
 use crate::name::TopicName;
 
-/// The grace key's value while policies are suspended.
+/// The value of the grace period's metadata key while policies are suspended.
 pub const GRACE_RUNNING: &[u8] = b"running";
-/// The grace key's value once the suspension is over.
+/// The value of the grace period's metadata key once policies are no longer suspended.
 pub const GRACE_OVER: &[u8] = b"over";
 
-/// The names of the suspended policies in a namespace's document.
+/// Returns the names of the policies that a namespace's policy document lists as suspended for the
+/// grace period.
 pub(super) fn read(policies: &JsonDocument) -> Vec<String> {
     let names = policies.get(SUSPENDED).and_then(Value::as_array);
     let names = names.into_iter().flatten().filter_map(Value::as_str);
@@ -102,7 +103,8 @@ impl CoreMetadataCache {
         })
     }
 
-    /// Describes for the operator what the suspended policies will do to a topic.
+    /// Describes for the operator what the policies suspended for the grace period will do to a
+    /// topic once it ends.
     pub fn suspended_effects(&self, topic: &TopicName) -> Vec<String> {
         let Some(namespace) = self.namespace(topic.namespace()) else {
             return Vec::new();

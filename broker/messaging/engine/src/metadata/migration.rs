@@ -5,7 +5,8 @@ use std::sync::Arc;
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::Value;
 
-/// The field of a namespace's document that holds its [`ClusterMigrationState`]. Clients do not see it.
+/// The field of a namespace's policy document that holds its [`ClusterMigrationState`]. Clients do
+/// not see it.
 pub const FIELD: &str = "migration";
 
 /// The service URLs of the cluster to which clients are migrated.
@@ -27,7 +28,7 @@ impl MigrationTargetCluster {
     }
 }
 
-/// The stored state of a migration.
+/// The stored state of migrating a namespace's clients to another cluster.
 #[derive(Clone, Debug, Eq, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum ClusterMigrationState {
@@ -49,7 +50,7 @@ fn shared<'de, D: Deserializer<'de>>(input: D) -> Result<Arc<MigrationTargetClus
 }
 
 impl ClusterMigrationState {
-    /// Reads the value of [`FIELD`].
+    /// Parses the migration state from the value of [`FIELD`] in a namespace's policy document.
     pub fn read(stored: Option<&Value>) -> Option<Self> {
         Self::deserialize(stored?).ok()
     }

@@ -21,7 +21,7 @@ pub struct PartitionedTopic {
 }
 
 impl PartitionedTopic {
-    /// Reads a stored value; `None` if it is invalid.
+    /// Parses a partitioned topic's value in the metadata store; `None` if it is invalid.
     pub fn read(value: &Bytes) -> Option<PartitionedTopic> {
         let text = std::str::from_utf8(value).ok()?;
         if let Ok(count) = text.parse() {
@@ -62,9 +62,10 @@ impl PartitionedTopic {
 /// How a name in PRODUCER or SUBSCRIBE relates to the partitioned topics.
 #[derive(Copy, Clone, Eq, PartialEq, Debug)]
 pub enum PartitionCheck {
-    /// A plain topic.
+    /// A non-partitioned topic.
     Plain,
-    /// A partition within the count: it may be created even if auto-creation is off.
+    /// A partition whose index is below the topic's partition count. It may be created even if
+    /// auto-creation is off.
     Partition,
     /// The base name of a partitioned topic.
     IsPartitioned,

@@ -105,8 +105,8 @@ impl CoreMetadataCache {
             namespace.as_deref(),
             self.topic_policy(topic).map(|it| &it.set),
         );
-        // Never delete a package's data. The other policies that remove entries act through
-        // subscriptions, and a package topic has none.
+        // Never delete the data of a topic that stores a package's file. The other policies that
+        // remove entries act through subscriptions, and a package topic has none.
         if topic.is_package() {
             applied.retention = Retention::new(-1, -1);
             applied.inactive.delete = false;
@@ -115,8 +115,8 @@ impl CoreMetadataCache {
         applied
     }
 
-    /// Returns the effective policies for a schema id, which are the policies of the persistent
-    /// topic with that name.
+    /// Returns the effective policies for a schema id (`tenant/namespace/topic`), which are the
+    /// policies of the persistent topic with that name.
     pub(crate) fn schema_policies(
         &self,
         id: &SchemaId,

@@ -41,7 +41,7 @@ impl BacklogQuotaLimits {
         BacklogQuotaLimits::new(set.size_quota, set.age_quota)
     }
 
-    /// The quota of a kind; `None` = it is inherited.
+    /// Returns the size quota or the age quota; `None` if it is inherited.
     pub fn get(&self, kind: QuotaKind) -> Option<BacklogQuotaLimit> {
         match kind {
             QuotaKind::Size => self.size,
@@ -49,7 +49,7 @@ impl BacklogQuotaLimits {
         }
     }
 
-    /// The limit of a kind, in bytes or seconds.
+    /// Returns the limit of the size quota in bytes, or of the age quota in seconds.
     pub fn limit(&self, kind: QuotaKind) -> Option<u64> {
         self.get(kind)?.limit
     }

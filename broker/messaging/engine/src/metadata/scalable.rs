@@ -31,8 +31,8 @@ pub fn subscription_key(topic: &TopicName, subscription: &str) -> String {
     Table::ScalableSubscription.key(format_args!("{}/{subscription}", topic.path()))
 }
 
-/// Returns the metadata key that marks a segment as drained by a subscription. An empty name yields
-/// the prefix of all such keys of the segment.
+/// Returns the metadata key that marks a segment as drained (fully consumed) by a subscription. An
+/// empty name yields the prefix of all such keys of the segment.
 pub fn drained_key(topic: &TopicName, segment: u64, subscription: &str) -> String {
     Table::Drained.key(format_args!("{}/{segment}/{subscription}", topic.path()))
 }
@@ -62,7 +62,7 @@ pub struct ScalableSubscriptionRecord {
     /// Cursors start at the earliest message in segments with at least this id, and at the latest
     /// message in older segments.
     pub since: u64,
-    /// Whether the subscription was created for queue consumers. Used only in statistics.
+    /// Whether the subscription was created for queue consumers (V5 API). Used only in statistics.
     pub queue: bool,
     /// The initial properties of the subscription's cursors.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -82,7 +82,8 @@ impl ScalableSubscriptionRecord {
 pub(super) struct ScalableTopicMetadata {
     record: Option<Arc<ScalableTopic>>,
     subscriptions: BTreeMap<String, ScalableSubscriptionRecord>,
-    /// The ids of the drained segments, by subscription name.
+    /// The ids of the segments that each subscription has drained (fully consumed), by subscription
+    /// name.
     drained: BTreeMap<String, BTreeSet<u64>>,
 }
 
@@ -213,7 +214,8 @@ impl CoreMetadataCache {
         name.segment().is_some() || self.scalable(name).is_some()
     }
 
-    /// The paths and the records of the scalable topics of a namespace.
+    /// Returns the scalable topics of a namespace, each with its `tenant/namespace/topic` path and
+    /// its stored metadata.
     pub(crate) fn scalable_topics(
         &self,
         namespace: &str,

@@ -8,19 +8,20 @@ use crate::client::SessionRef;
 use crate::keys::OutletKey;
 use crate::name::TopicDomain;
 
-/// The time between two reviews while consumers wait or have grants, in milliseconds.
+/// The time between two reviews of the output memory pool while consumers wait for memory or have
+/// reservations, in milliseconds.
 const REVIEW_MS: u64 = 1000;
 
 /// The result of a periodic review of the output memory pool. Both lists are empty while memory is
 /// available.
 #[derive(Default)]
 pub(crate) struct OutputMemoryShortage {
-    /// The sessions that cause the memory shortage. They are closed if their clients have stopped
-    /// reading.
+    /// The sessions whose unsent output causes the memory shortage. They are closed if their
+    /// clients have stopped reading.
     pub(crate) holders: Vec<SessionRef>,
-    /// The sessions that have waited since the last review, and get no memory until their clients
-    /// [respond](OutputPool::answered) to a probe. Otherwise each stalled client among them would
-    /// delay the others by seconds.
+    /// The sessions that have waited for output memory since the last review, and get none until
+    /// their clients [respond](OutputPool::answered) to a liveness probe. Otherwise each stalled
+    /// client among them would delay the others by seconds.
     pub(crate) to_probe: Vec<(SessionRef, OutletKey)>,
 }
 
@@ -97,8 +98,8 @@ impl OutputPool {
             .into_iter()
             .filter_map(|who| self.end_grant(who));
         for key in BTreeSet::from_iter(ended.filter(|it| it.bytes > 0).map(|it| it.outlet)) {
-            // The connection's next reads may hang too, so reserve no memory for them. Consumers
-            // whose entries are already cached queue again.
+            // The next storage reads for this connection may hang too, so reserve no output memory
+            // for them. Consumers whose entries are already cached queue again.
             for (_, (_, bytes)) in self.waiting.range_mut(OutputWaitTicket::from_class(key, 0)) {
                 *bytes = 0;
             }

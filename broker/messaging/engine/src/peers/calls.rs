@@ -39,7 +39,7 @@ pub(super) struct PendingPeerCalls {
     /// The pending calls by id, each with its deadline. Deadlines increase with ids.
     open: BTreeMap<u64, (u64, Owner, PeerCallPurpose)>,
     shares: FixedShares<MAX_CALLS>,
-    /// The calls that the HTTP thread has not fetched, oldest first.
+    /// The calls to other brokers that the HTTP thread has not fetched yet, oldest first.
     unfetched: VecDeque<PeerCall>,
     /// The HTTP thread's pending long-poll request for calls.
     fetcher: Option<AdminResponder>,
@@ -78,7 +78,7 @@ impl PendingPeerCalls {
         }
     }
 
-    /// Hands the new calls to the HTTP thread, as soon as there are any.
+    /// Hands the new calls to other brokers to the HTTP thread, as soon as there are any.
     pub(super) fn fetch(&mut self, cx: &mut EngineContext, fetcher: AdminResponder) {
         match self.unfetched.is_empty() {
             true => self.fetcher = Some(fetcher),
@@ -96,7 +96,7 @@ impl PendingPeerCalls {
         Some(purpose)
     }
 
-    /// Fails the calls whose time is up.
+    /// Fails the calls to other brokers whose deadline has passed.
     pub(super) fn expire(&mut self, cx: &mut EngineContext, now: Now) {
         for (id, (until, ..)) in &self.open {
             if *until > now.ms {

@@ -26,8 +26,8 @@ use crate::watch::{MAX_ALL_WATCHERS, TopicSetDigest};
 /// Interval between the end of one poll of other brokers' topic counts and the next, in
 /// milliseconds.
 const INTERVAL_MS: u64 = 500;
-/// After a listing, the next listing is delayed by one millisecond per this many names, so that a
-/// long list that keeps changing is fetched less often.
+/// After listing a namespace's topics across the cluster, the next listing is delayed by one
+/// millisecond per this many names, so that a long list that keeps changing is fetched less often.
 const NAMES_PER_MS: usize = 50;
 
 /// A namespace that has topic list watchers on this core. At most one listing is in flight, so
@@ -36,13 +36,14 @@ const NAMES_PER_MS: usize = 50;
 struct PolledNamespace {
     /// The last topic list, sorted, with its count and checksum.
     known: Option<(Vec<Arc<str>>, TopicSetDigest)>,
-    /// While a listing is in flight: the sessions whose new watchers start with its result.
+    /// While a listing of the namespace's topics is in flight: the sessions whose new topic list
+    /// watchers start with its result.
     listing: Option<Vec<SessionRef>>,
-    /// The sessions whose watchers arrived after the running listing was requested. They start with
-    /// the next listing.
+    /// The sessions whose topic list watchers arrived after the running topic listing was
+    /// requested. They start with the next listing.
     later: Vec<SessionRef>,
-    /// The earliest time at which the periodic poll may start another listing, in monotonic
-    /// milliseconds.
+    /// The earliest time at which the periodic poll may list the namespace's topics again, in
+    /// monotonic milliseconds.
     rests_until: u64,
 }
 
@@ -69,7 +70,7 @@ impl PolledNamespace {
 
 #[derive(Copy, Clone, Default)]
 enum TopicPollSchedule {
-    /// No namespace needs to be polled.
+    /// No namespace's topic count needs to be polled from other brokers.
     #[default]
     Idle,
     /// The next poll of topic counts is due at this time, in monotonic milliseconds.
@@ -113,7 +114,8 @@ impl ClusterTopicPoller {
         now: Now,
     ) {
         let watched = self.watched.entry(namespace.clone()).or_default();
-        // The queue may include sessions that have ended, so its length needs its own limit.
+        // The queue of sessions waiting for a topic list may include sessions that have ended, so
+        // its length needs its own limit.
         if watched.later.len() >= MAX_ALL_WATCHERS {
             let text = format!("{MAX_ALL_WATCHERS} watchers wait for this list; try again");
             return cx.post_to_session(session, SessionMessage::NoTopics { session, text });

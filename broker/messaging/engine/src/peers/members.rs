@@ -29,24 +29,26 @@ use crate::time::Now;
 /// Maximum number of locally connected consumer group members per core. Further members are
 /// rejected.
 const MAX_RECORDS: usize = 10_000;
-/// Maximum number of member record writes in flight per core. Further writes start as these
-/// complete.
+/// Maximum number of metadata writes of consumer group member records in flight per core. Further
+/// writes start as these complete.
 const MAX_WRITES: usize = 256;
-/// Time for which all member record writes pause after a failed write, in milliseconds.
+/// Time for which all metadata writes of consumer group member records pause after a failed write,
+/// in milliseconds.
 const RETRY_MS: u64 = 1000;
 
 /// The stored record of a consumer group member, apart from its group name.
 #[derive(Clone, Eq, PartialEq, Debug)]
 struct GroupMemberRecord {
     name: String,
-    /// A number higher than that of all earlier members with the same name, which this member
-    /// replaces.
+    /// A number higher than that of all earlier consumer group members with the same name, which
+    /// this member replaces.
     generation: u64,
     broker: BrokerId,
 }
 
-/// The serialized form of a member record: topic, subscription, whether the group has checkpoint
-/// consumers, member name, generation, broker.
+/// The serialized form of a consumer group member's record: topic, subscription, whether the group
+/// has checkpoint consumers, member name, generation (which orders members of the same name),
+/// broker.
 type StoredMemberRecord = (String, String, bool, String, u64, BrokerId);
 
 impl GroupMemberRecord {
@@ -81,13 +83,14 @@ impl GroupMemberRecord {
     }
 }
 
-/// A member that is connected to this broker.
+/// A consumer group member that is connected to this broker.
 struct LocalGroupMember {
     key: String,
     generation: u64,
     client: ClientRef,
     member: Arc<ConsumerGroupMember>,
-    /// The id of the member's join request, which is pending until the member's record is stored.
+    /// The id of the member's request to join the consumer group, which is pending until the
+    /// member's record is in the metadata store.
     request_id: Option<u64>,
 }
 
@@ -100,7 +103,7 @@ impl LocalGroupMember {
         }
     }
 
-    /// Ends the membership after the member left or was replaced.
+    /// Ends a consumer group membership after the member left or was replaced.
     fn end(&self, cx: &mut EngineContext, groups: &mut ConsumerGroups) {
         match self.request_id {
             Some(request_id) => answer(cx, self.client, request_id, Ok(MemberAssignment::NOTHING)),
@@ -125,15 +128,15 @@ fn answer(
 
 #[derive(Default)]
 struct ClusterConsumerGroup {
-    /// The member records in the metadata store, by key.
+    /// The records of the consumer group's members in the metadata store, by key.
     stored: BTreeMap<String, GroupMemberRecord>,
-    /// The members connected to this broker, by name.
+    /// The consumer group's members that are connected to this broker, by name.
     local: BTreeMap<String, LocalGroupMember>,
 }
 
 impl ClusterConsumerGroup {
-    /// Returns the members on other live brokers by name, each with the generation and broker of
-    /// its newest record.
+    /// Returns the consumer group's members on other live brokers by name, each with the generation
+    /// (which orders members of the same name) and broker of its newest record.
     fn others(&self, map: &ClusterMap) -> BTreeMap<String, (u64, BrokerId)> {
         let mut others = BTreeMap::<String, (u64, BrokerId)>::new();
         for record in self.stored.values() {
@@ -145,8 +148,8 @@ impl ClusterConsumerGroup {
         others
     }
 
-    /// Returns the writes needed to reconcile the metadata store: each key with its new record, or
-    /// `None` to delete it.
+    /// Returns the writes that bring the consumer group's member records in the metadata store up
+    /// to date: each key with its new record, or `None` to delete it.
     fn repairs(&self, map: &ClusterMap) -> Vec<(&String, Option<GroupMemberRecord>)> {
         let is_oldest = map.brokers.first().is_some_and(|peer| peer.id == map.me);
         let missing = self.local.values().filter_map(|local| {
@@ -164,25 +167,26 @@ impl ClusterConsumerGroup {
     }
 }
 
-/// The members of the groups that this core coordinates.
+/// The cluster-wide members of the consumer groups that this core coordinates.
 #[derive(Default)]
 pub(crate) struct ClusterGroupMembers {
     groups: BTreeMap<ConsumerGroupName, ClusterConsumerGroup>,
-    /// The group of each stored record.
+    /// The consumer group of each member record in the metadata store, by the record's key.
     keys: BTreeMap<String, ConsumerGroupName>,
-    /// The number of local members, by tenant.
+    /// The number of consumer group members connected to this broker, by tenant.
     locals: FixedShares<MAX_RECORDS>,
-    /// The member record writes in flight, by request token.
+    /// The metadata writes of consumer group member records in flight, by request token.
     writes: BTreeMap<u64, (String, ConsumerGroupName)>,
-    /// The groups that need writes which have not started yet.
+    /// The consumer groups whose member records need metadata writes that have not started yet.
     behind: BTreeSet<ConsumerGroupName>,
-    /// The time until which member record writes are paused after a failure, in monotonic
-    /// milliseconds.
+    /// The time until which metadata writes of consumer group member records are paused after a
+    /// failure, in monotonic milliseconds.
     paused_until: Option<u64>,
 }
 
 impl ClusterGroupMembers {
-    /// Adds a member. In a cluster, the member joins its group only after its record is stored.
+    /// Adds a member to a consumer group. In a cluster, the member joins only after its record is
+    /// in the metadata store.
     pub(crate) fn join(
         &mut self,
         cx: &mut EngineContext,
@@ -236,7 +240,7 @@ impl ClusterGroupMembers {
         self.settle(cx, groups, &name);
     }
 
-    /// Removes a member, unless it has rejoined from another connection.
+    /// Removes a member from its consumer group, unless it has rejoined from another connection.
     pub(crate) fn leave(
         &mut self,
         cx: &mut EngineContext,
@@ -258,8 +262,8 @@ impl ClusterGroupMembers {
         }
     }
 
-    /// Applies a change of a stored member record. Returns the member's group, if this core
-    /// coordinates that group.
+    /// Applies a change of a consumer group member's record in the metadata store. Returns the
+    /// member's group, if this core coordinates that group.
     pub(super) fn note(
         &mut self,
         cx: &EngineContext,
@@ -285,7 +289,8 @@ impl ClusterGroupMembers {
         Some(name)
     }
 
-    /// Reconciles a group's segment assignments and stored member records with its current members.
+    /// Reconciles a consumer group's segment assignments and stored member records with its current
+    /// members.
     pub(super) fn settle(
         &mut self,
         cx: &mut EngineContext,
@@ -335,14 +340,15 @@ impl ClusterGroupMembers {
         }
     }
 
-    /// Reconciles all groups after brokers have joined or left the cluster.
+    /// Reconciles the segment assignments and member records of all consumer groups after brokers
+    /// have joined or left the cluster.
     pub(super) fn settle_all(&mut self, cx: &mut EngineContext, groups: &mut ConsumerGroups) {
         for name in Vec::from_iter(self.groups.keys().cloned()) {
             self.settle(cx, groups, &name);
         }
     }
 
-    /// Handles the result of writing a member record to the metadata store.
+    /// Handles the result of writing a consumer group member's record to the metadata store.
     pub(crate) fn written(
         &mut self,
         cx: &mut EngineContext,
@@ -368,7 +374,8 @@ impl ClusterGroupMembers {
         self.retry_if_due(cx, groups, now);
     }
 
-    /// Starts the queued member record writes, unless writes are paused after a failure.
+    /// Starts the queued metadata writes of consumer group member records, unless writes are paused
+    /// after a failure.
     pub(super) fn retry_if_due(
         &mut self,
         cx: &mut EngineContext,

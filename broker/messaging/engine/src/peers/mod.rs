@@ -38,7 +38,8 @@ const MAX_LOOKUPS: usize = 50_000;
 /// group members.
 #[derive(Default)]
 pub(crate) struct CoreClusterState {
-    /// Lookups that wait for an owner, each with the time at which it fails. The oldest is first.
+    /// Topic lookups that wait for their shard to have an owner, each with the time at which it
+    /// fails. The oldest is first.
     lookups: VecDeque<(u64, OwnerLookup)>,
     calls: PendingPeerCalls,
     census: ClusterTopicPoller,
@@ -71,14 +72,16 @@ impl Engine {
         self.host.begin_release(&mut self.cx, shard, to, now)
     }
 
-    /// Sets the interval at which the broker's journal is written, in milliseconds. With 0, each
-    /// write starts when the previous write completes.
+    /// Sets the interval at which the broker's journal (the write-ahead log that its shards share
+    /// in a cluster) is written, in milliseconds. With 0, each write starts when the previous write
+    /// completes.
     pub fn set_journal_interval(&mut self, beat_ms: u64) {
         self.cx.sealing.set_beat(beat_ms);
     }
 
-    /// Reports whether the broker's journal is full: it has only its reserve left, and waits for
-    /// the next upload to object storage.
+    /// Reports whether the broker's journal (the write-ahead log that its shards share in a
+    /// cluster) is full: it has only its reserve left, and waits for the next upload to object
+    /// storage.
     pub fn set_journal_is_full(&mut self, is_full: bool) {
         self.cx.window.set_journal_full(is_full);
     }
@@ -141,7 +144,8 @@ impl Engine {
         members.retry_if_due(&mut self.cx, &mut self.groups, now);
     }
 
-    /// Handles a request from a session or the shard host that needs other brokers.
+    /// Handles a request that needs other brokers, from a session or from the code that hosts this
+    /// core's shards.
     pub(crate) fn for_peers(&mut self, message: ClusterTaskMessage, now: Now) {
         let (cx, peers) = (&mut self.cx, &mut *self.peers);
         match message {
@@ -218,7 +222,7 @@ impl Engine {
 
     fn call_done(&mut self, id: u64, outcome: PeerQueryResult, now: Now) {
         let (cx, CoreClusterState { calls, census, .. }) = (&mut self.cx, &mut *self.peers);
-        // The call may have timed out.
+        // The call to other brokers is missing if it has already timed out.
         let Some(purpose) = calls.finish(id) else {
             return;
         };

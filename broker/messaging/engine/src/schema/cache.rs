@@ -9,7 +9,8 @@ use super::{SchemaId, SchemaRecord, StoredSchema};
 #[derive(Debug)]
 pub(super) struct CachedSchemaRecord {
     pub(super) record: SchemaRecord,
-    /// The record's version in the store, 0 if it is absent; `None` after a change notification.
+    /// The version of the schema record's key in the metadata store, 0 if the key is absent; `None`
+    /// (unknown) after a change notification.
     pub(super) stored: Option<u64>,
     size: usize,
     used: u64,
@@ -53,8 +54,8 @@ impl SchemaCache {
         self.known.insert(id, cached);
     }
 
-    /// Adds the schema version that was read from `key`, unless the record has changed and now
-    /// needs a different key.
+    /// Adds the schema version that was read from metadata key `key` to the cached schema record,
+    /// unless the record has changed and now needs a different key.
     pub(super) fn fill(&mut self, id: &SchemaId, key: &str, found: Option<StoredSchema>) {
         if let Some(mut known) = self.remove(id) {
             if known.record.missing().is_some_and(|it| it.1 == key) {
@@ -70,7 +71,8 @@ impl SchemaCache {
         Some(gone)
     }
 
-    /// Above `limit`, evicts the least recently used ids, down to half of it.
+    /// If the cache exceeds `limit` bytes, evicts the least recently used schemas, down to half of
+    /// the limit.
     pub(super) fn evict(&mut self, limit: usize, stays: impl Fn(&SchemaId) -> bool) {
         if self.bytes <= limit {
             return;

@@ -12,7 +12,7 @@ use super::{
 use crate::cost;
 use crate::time::Now;
 
-/// The registry's next action for a request, given the cached schema versions.
+/// The schema registry's next action for a request, given the cached schema versions.
 pub(super) enum SchemaRequestAction {
     Answer(SchemaCheckResult),
     Schema(Option<StoredSchema>),
@@ -40,8 +40,8 @@ pub(super) fn decide(
         {
             return SchemaRequestAction::Answer(Ok(Some(latest.version)));
         }
-        // Check memory first, because the versions read so far cannot be evicted until all the
-        // others have been read.
+        // Check memory first, because the schema versions read so far cannot be evicted until all
+        // the other versions have been read.
         let bytes = versions.size() as u64;
         return match account.admit(Kind::Consumers, asker(&request.id), bytes) {
             Ok(()) => SchemaRequestAction::Fetch(version, key),
@@ -94,7 +94,7 @@ fn refused(error: SchemaError) -> SchemaRequestAction {
     SchemaRequestAction::Answer(Err((ServerError::IncompatibleSchema, error.to_string())))
 }
 
-/// Finds the version of a client's schema, or adds one.
+/// Finds the version number of a client's schema, or adds the schema as a new version.
 fn bring(
     account: &Account,
     id: &SchemaId,
@@ -103,7 +103,7 @@ fn bring(
     policy: SchemaPolicy,
     now: Now,
 ) -> SchemaRequestAction {
-    // Look for a known schema first, which avoids cloning all versions.
+    // Look for a known schema first, which avoids cloning all schema versions.
     if versions.validate(schema).is_ok()
         && let Some(version) = versions.find(schema)
     {

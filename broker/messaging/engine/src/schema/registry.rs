@@ -26,9 +26,10 @@ use vela_base::invariant::broken;
 const MAX_WAITING: usize = 4096;
 /// Maximum total size of the schemas in pending requests, in bytes.
 const MAX_WAITING_BYTES: usize = 64 << 20;
-/// Bytes of cached versions, per core. All cores together keep at most a sixteenth of the working size.
+/// Maximum bytes of cached schema versions per core. All cores together keep at most a sixteenth of the memory that the broker aims to stay
+/// within.
 const MAX_KEPT: usize = 32 << 20;
-/// Attempts at a compare-and-set that conflicts with other changes.
+/// Maximum attempts at a metadata compare-and-set that conflicts with other changes of the schema.
 const MAX_TRIES: u32 = 8;
 
 /// Maximum number of version numbers searched backward for the last version of a deleted schema.
@@ -37,25 +38,25 @@ const REPEATED_DELETIONS: u64 = 16;
 /// The metadata read that a schema's pending requests are waiting for.
 #[derive(Debug)]
 enum SchemaReadState {
-    /// The record is being read.
+    /// The schema's main metadata key (its record) is being read.
     Reading {
-        /// Whether the record has changed since the read started.
+        /// Whether the schema's record has changed in the metadata store since the read started.
         stale: bool,
-        /// The version keys written by a change that then lost its compare-and-set.
+        /// The metadata keys of schema versions that were written by a change that then lost its compare-and-set.
         copied: Vec<String>,
     },
-    /// An earlier version is being read: its number and its key.
+    /// An earlier schema version is being read: its number and its metadata key.
     Fetching(u64, String),
 }
 
-/// A version that is being stored, one write after another.
+/// A new schema version that is being stored, one metadata write after another.
 #[derive(Debug)]
 struct NewSchemaVersion {
     version: u64,
     change: SchemaChange,
-    /// Number of version copies that have been stored so far.
+    /// Number of earlier schema versions that have been copied to their own metadata keys so far.
     copied: usize,
-    /// The old record's version in the store.
+    /// The metadata store version of the schema's old record, which the final compare-and-set expects.
     expected: u64,
 }
 
@@ -80,8 +81,8 @@ struct PendingSchemaWrite {
 }
 
 impl PendingSchemaWrite {
-    /// Returns whether a decision must wait for this write. No producer gets the new version before
-    /// all brokers have it, because a consumer may request it from any broker.
+    /// Returns whether the registry's decision about a schema request must wait for this write. No producer gets the new schema version
+    /// before all brokers have it, because a consumer may request it from any broker.
     fn delays(&self, decision: &SchemaRequestAction) -> bool {
         match decision {
             SchemaRequestAction::Answer(Ok(Some(version))) => *version >= self.new.version,
@@ -129,7 +130,7 @@ impl CoreSchemaRegistry {
         self.work(cx, id, VecDeque::from([(request, charge)]), 0, now);
     }
 
-    /// Answers an id's requests in order, until one has to wait for the store.
+    /// Answers the requests for one schema in order, until one has to wait for the metadata store.
     fn work(
         &mut self,
         cx: &mut EngineContext,
@@ -161,7 +162,7 @@ impl CoreSchemaRegistry {
                 }
                 SchemaRequestAction::Store(versions, version) => {
                     let Some(expected) = known.stored else {
-                        // A compare-and-set needs the record's version in the store.
+                        // Read the schema's record first, because a compare-and-set needs its version in the metadata store.
                         return self.read(cx, id, Vec::new(), waiting, tries);
                     };
                     if tries < MAX_TRIES {
@@ -212,7 +213,7 @@ impl CoreSchemaRegistry {
         }
     }
 
-    /// Makes an id's requests wait for the store. Returns the token of the request to the store.
+    /// Makes the requests for one schema wait for the metadata store. Returns the token of the metadata request.
     fn wait(
         &mut self,
         id: SchemaId,
@@ -258,7 +259,7 @@ impl CoreSchemaRegistry {
         cx.effects.metadata_reads.push((token, key));
     }
 
-    /// Makes the next write of a new version.
+    /// Makes the next metadata write for storing a new schema version.
     fn store(
         &mut self,
         cx: &mut EngineContext,
@@ -319,16 +320,16 @@ impl CoreSchemaRegistry {
         }
     }
 
-    /// Returns the cached record if the schema is deleted, unless `key` is being read to fill in
-    /// the record's missing versions.
+    /// Returns the cached schema record if the schema is deleted, unless metadata key `key` is being read to fill in the record's missing
+    /// versions.
     fn deleted(&mut self, id: &SchemaId, key: &str) -> Option<&SchemaRecord> {
         let record = &self.cache.get(id)?.record;
         (record.last_deleted().is_some() && record.missing().is_none_or(|it| it.1 != key))
             .then_some(record)
     }
 
-    /// Returns the next earlier version, and its key, to search for a deleted schema. Each repeated
-    /// deletion has used up a version number.
+    /// Returns the next earlier version number, and its metadata key, at which to look for the last version of a deleted schema. Each
+    /// repeated deletion has used up a version number.
     fn before_deletion(&mut self, id: &SchemaId, version: u64, key: &str) -> Option<(u64, String)> {
         let record = self.deleted(id, key)?;
         let earlier = version
@@ -431,7 +432,8 @@ impl CoreSchemaRegistry {
                 return self.store(cx, id, new, waiting, tries);
             }
             Ok(true) => {
-                // If the change notification has arrived, the cache has this record or a newer one.
+                // If the metadata change notification has already arrived, the cache has the schema record that was just written, or a
+                // newer one.
                 if self.cache.get(&id).is_some_and(|it| it.stored.is_some()) {
                     self.cache.remove(&id);
                 }
@@ -473,10 +475,10 @@ impl CoreSchemaRegistry {
         }
     }
 
-    /// A key of the store was changed, by this core or any other writer.
+    /// Updates the schema cache after a key of the metadata store was changed, by this core or any other writer.
     pub(crate) fn changed(&mut self, key: &str, value: Option<&Bytes>) {
         if let (Some(id), None) = (SchemaId::from_version_key(key), value) {
-            // No producer may get a version that is erased.
+            // Drop the cached schema, because no producer may get a schema version that has been erased from the metadata store.
             self.cache.remove(&id);
         }
         let Some(id) = SchemaId::from_key(key) else {
@@ -513,7 +515,7 @@ impl CoreSchemaRegistry {
     }
 }
 
-/// Returns the owner charged for a schema request. This is the tenant's consumer share, because
+/// Returns the owner whose memory share is charged for a schema request. This is the share reserved for the tenant's consumers, because
 /// consumers need schemas even when the tenant is otherwise out of memory.
 pub(super) fn asker(id: &SchemaId) -> Owner {
     Owner::consumers_of(cost::tenant_of(id.as_str()))
@@ -530,7 +532,7 @@ fn policy_for(cx: &EngineContext, request: &SchemaRequest) -> SchemaPolicy {
     policy
 }
 
-/// The effective policy for the schemas of an id.
+/// Returns the effective schema policy for the topic with this schema id.
 pub(crate) fn policy(cx: &EngineContext, id: &SchemaId) -> SchemaPolicy {
     let policies = cx.metadata.schema_policies(id, &cx.settings.policies);
     SchemaPolicy {
@@ -548,7 +550,7 @@ pub(crate) fn post_request(cx: &mut EngineContext, request: Box<SchemaRequest>) 
     cx.post(core, crate::message::CoreMessage::Schema(request));
 }
 
-/// Refuses a request that has not reached the registry.
+/// Rejects a schema request that has not reached the schema registry.
 pub(crate) fn refuse_request(
     cx: &mut EngineContext,
     request: &SchemaRequest,
@@ -557,7 +559,7 @@ pub(crate) fn refuse_request(
     answer(cx, request, Err(error));
 }
 
-/// Sends the outcome to the requester.
+/// Sends the result of a schema request to the requester.
 fn answer(cx: &mut EngineContext, request: &SchemaRequest, decided: SchemaCheckResult) {
     match request.requester {
         SchemaRequester::Opening { route, client } => {

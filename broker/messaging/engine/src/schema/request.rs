@@ -29,7 +29,7 @@ pub enum SchemaRequester {
 pub enum SchemaQuery {
     /// GET_SCHEMA: a version, or the newest.
     Get(Option<u64>),
-    /// Like `Get`, but does not return a version that has been deleted.
+    /// Like `Get`, but does not return a schema version that has been deleted.
     GetLive(u64),
     /// The schema of a producer, or of GET_OR_CREATE_SCHEMA.
     Bring(Schema),
@@ -41,7 +41,8 @@ pub enum SchemaQuery {
         schema: Schema,
         /// The topic has no clients and no entries, so the schema may be added.
         idle: bool,
-        /// The schema is not added even then, because it could contradict that of another region.
+        /// Whether the topic is geo-replicated. The schema is then not added even if the topic is
+        /// `idle`, because it could contradict that of another cluster.
         is_replicated: bool,
     },
     /// A producer without a schema, if the namespace enforces schemas; or GET_OR_CREATE_SCHEMA for a message without
@@ -49,7 +50,7 @@ pub enum SchemaQuery {
     Plain,
 }
 
-/// A schema request on its way to the core that coordinates the id.
+/// A schema request on its way to the core that coordinates its schema.
 #[derive(Debug)]
 pub struct SchemaRequest {
     /// The schema that the request is about.

@@ -16,7 +16,8 @@ pub(super) fn listener<'a>(
     cx: &'a EngineContext,
     wanted: &'a str,
 ) -> Result<&'a str, RequestError> {
-    // Retrying does not help, and with Pulsar's ServiceNotReady clients would retry until they time out.
+    // Reject an unknown listener with `NotAllowedError`: retrying does not help, and with Pulsar's
+    // `ServiceNotReady` clients would retry until they time out.
     let found = cx.service.listeners.find(wanted, conn.local.port());
     found.map_err(|text| (ServerError::NotAllowedError, format!("The broker {text}")))
 }
@@ -118,7 +119,7 @@ fn configured(service: &ServiceAddress, listener: &str) -> BrokerServiceUrls {
     BrokerServiceUrls { plain, tls }
 }
 
-/// Adds the broker's own ports where its internal listener has no address.
+/// Fills in the URLs that the internal listener lacks from the broker's own ports.
 fn complete(urls: &mut BrokerServiceUrls, host: &str, port: u16, service: &ServiceAddress) {
     urls.plain = urls.plain.take().or_else(|| url(PULSAR, host, port));
     let tls = || url(PULSAR_TLS, host, service.port_tls);

@@ -26,8 +26,9 @@ const PINGS: u8 = 8;
 /// Maximum size of the credentials in one command, in bytes. Longer credentials are rejected
 /// without verification.
 const CREDENTIALS_MAX: usize = 32 << 10;
-/// Time from the expiry of a token to the challenge, in milliseconds. OAuth2 clients count a token's lifetime from
-/// when they received it, and would answer an immediate challenge with the same token.
+/// Time from the expiry of a token to sending AUTH_CHALLENGE, in milliseconds. OAuth2 clients count
+/// a token's lifetime from when they received it, and would answer an immediate challenge with the
+/// same token.
 const CHALLENGE_DELAY_MS: u64 = 2000;
 /// The placeholder original principal that Pulsar's WebSocket proxy sends. It means that the
 /// connection acts on its own behalf.
@@ -68,12 +69,14 @@ enum ProxiedClient {
 /// The authentication state of a session, which exists only if authentication is enabled.
 pub(super) struct SessionAuthentication {
     state: SessionAuthStage,
-    /// The deadline of the state, or the next check for expiry; monotonic milliseconds.
+    /// The deadline of the current authentication stage, or the time of the next check for
+    /// credential expiry, in monotonic milliseconds.
     due: Option<u64>,
     /// Whether the client supports refreshing its credentials through AUTH_CHALLENGE.
     can_refresh: bool,
     principal: Option<Principal>,
-    /// The identity that answers a challenge: the peer's, or that of the client whose credentials the peer forwards.
+    /// The identity whose credentials an AUTH_CHALLENGE refreshes: the peer's own, or that of the
+    /// client whose credentials a proxy forwards.
     refreshable: Option<VerifiedIdentity>,
     /// Expiry of a proxy's own credentials. Pulsar's proxy passes challenges on, so these cannot be refreshed.
     proxy_expires_ms: Option<u64>,
@@ -130,7 +133,8 @@ impl Session {
             return self.conn.close(cx);
         };
         if self.conn.local == web_login::LOCAL_ADDRESS {
-            // The HTTP server has verified the credentials, and ends the connection when they expire.
+            // On a connection from the broker's own HTTP server, that server has verified the
+            // credentials, and ends the connection when they expire.
             let Some(principal) = web_login::decode(connect.auth_data()) else {
                 broken!("the HTTP server connects without a principal");
                 return self.conn.close(cx);
@@ -380,7 +384,8 @@ impl SessionTable {
         })
     }
 
-    /// Handles the outcome of a verification. The peer may have left or timed out meanwhile.
+    /// Handles the outcome of verifying a session's credentials. The client may have disconnected
+    /// or timed out meanwhile.
     pub(super) fn authenticated(
         &mut self,
         cx: &mut EngineContext,

@@ -59,8 +59,8 @@ fn required(kind: Type, command: &BaseCommand) -> Option<(Operation, CommandReso
         Type::ScalableTopicSubscribe => command.scalable_topic_subscribe.as_ref()
             .map(|c| (UseSubscription, Subscription(&c.topic, &c.subscription), c.request_id)),
 
-        // These commands name something that the connection has opened with permission, and that is closed on
-        // revocation.
+        // These commands need no check: they refer to something that the connection has opened with
+        // permission, and that is closed when the permission is revoked.
         Type::Send | Type::Flow | Type::Ack | Type::RedeliverUnacknowledgedMessages | Type::Seek | Type::Unsubscribe
         | Type::GetLastMessageId | Type::ConsumerStats | Type::CloseProducer | Type::CloseConsumer
         | Type::WatchTopicListClose | Type::ScalableTopicClose | Type::ScalableTopicUnsubscribe
@@ -75,7 +75,7 @@ fn required(kind: Type, command: &BaseCommand) -> Option<(Operation, CommandReso
         | Type::EndTxn | Type::EndTxnOnPartition | Type::EndTxnOnSubscription | Type::WatchTcAssignments
         | Type::WatchTcAssignmentsClose => None,
 
-        // Only a broker sends these. From a client they end the connection.
+        // Only a broker sends the commands below. From a client they end the connection.
         Type::Connected | Type::AuthChallenge | Type::Success | Type::Error | Type::ProducerSuccess | Type::SendReceipt
         | Type::SendError | Type::Message | Type::AckResponse | Type::PartitionedMetadataResponse | Type::LookupResponse
         | Type::ConsumerStatsResponse | Type::ReachedEndOfTopic | Type::GetLastMessageIdResponse
@@ -89,7 +89,7 @@ fn required(kind: Type, command: &BaseCommand) -> Option<(Operation, CommandReso
     }
 }
 
-/// The id in the response to a command that needs a permission.
+/// Returns the request id that the response must carry, for a command that needs a permission.
 pub(super) fn response_id(kind: Type, command: &BaseCommand) -> Option<u64> {
     required(kind, command).map(|(_, _, id)| id)
 }
@@ -109,7 +109,8 @@ pub(super) fn authorize(
     let Some((operation, named, id)) = required(kind, command) else {
         return true;
     };
-    // Every client with transactions looks their coordinators up.
+    // Allow lookups of the transaction coordinators' topic, because every client with transactions
+    // makes them.
     if let (Operation::Lookup, CommandResource::Topic(topic)) = (operation, named)
         && ordinary(topic).is_ok_and(|name| cx.is_coordinator(&name))
     {
@@ -119,7 +120,7 @@ pub(super) fn authorize(
         check_and_record(session, cx, operation, resource, now)
             .map_err(|reason| (ServerError::AuthorizationError, reason))
     };
-    // A name that cannot be read is refused here, so that no command passes unchecked.
+    // A topic name that cannot be parsed is refused here, so that no command passes unchecked.
     let mut on_topic =
         |topic, subscription| check(ProtectedResource::topic(&ordinary(topic)?, subscription));
     let checked = match named {
@@ -153,7 +154,7 @@ pub(super) fn permits(
     authorizer.check(permissions, session.principal(), operation, resource)
 }
 
-/// Like [`permits`], and records a refusal for `vela why`.
+/// Checks a permission like [`permits`], and records a denial for the `vela why` diagnosis command.
 pub(super) fn check_and_record(
     session: &Session,
     cx: &mut EngineContext,

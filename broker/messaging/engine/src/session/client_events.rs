@@ -140,8 +140,8 @@ impl Session {
         request_id: Option<u64>,
         by_broker: bool,
     ) {
-        // While SUBSCRIBE is unanswered, its response reports the close. An earlier notice would seem to be about
-        // another consumer.
+        // While SUBSCRIBE is unanswered, its response reports the close. To the client, an earlier
+        // CLOSE_CONSUMER would seem to be about another consumer.
         if let Some(removed) = remove(&mut self.consumers, client)
             && by_broker
             && !matches!(removed.state, ClientLifecycle::Opening)
@@ -163,7 +163,7 @@ impl Session {
     ) {
         self.conn.send_error(cx, request_id, error, message);
         let is_cpp = self.conn.peer.is_cpp();
-        // A later SUBSCRIBE may have taken the id.
+        // A later SUBSCRIBE may have taken the consumer id, and must not be closed.
         if is_cpp && error == ServerError::ServiceNotReady && !self.consumers.contains_key(&id) {
             self.notify_closed(
                 cx,
@@ -219,8 +219,8 @@ impl Session {
             open_again: false,
         };
         self.closed_by_broker.insert(client.id, closed);
-        // While PRODUCER is unanswered, its response reports the close. An earlier notice would seem to be about
-        // another producer.
+        // While PRODUCER is unanswered, its response reports the close. To the client, an earlier
+        // CLOSE_PRODUCER would seem to be about another producer.
         let assigned = match removed {
             Some(removed) if matches!(removed.state, ClientLifecycle::Opening) => return,
             Some(removed) => addresses::assigned(&self.conn, cx, removed.route.shard),
@@ -293,8 +293,8 @@ impl Session {
     }
 }
 
-/// Evicts the oldest eighth of the closed producers, so that eviction is rare. Returns the latest
-/// expiry time among the evicted entries.
+/// Evicts the oldest eighth of the remembered broker-closed producers, so that eviction is rare.
+/// Returns the latest expiry time among the evicted producers.
 fn forget_oldest(closed: &mut BTreeMap<u64, BrokerClosedProducer>) -> u64 {
     let mut by_age: Vec<_> = closed.iter().map(|(id, it)| (it.until, *id)).collect();
     let (_, &mut last, _) = by_age.select_nth_unstable(closed.len() / 8);
@@ -312,7 +312,8 @@ fn opened(clients: &mut SessionClients, client: ClientRef, open: OpenedProducerI
     }
 }
 
-/// Whether the session has this incarnation of a producer or consumer.
+/// Returns whether the session still has this very producer or consumer, rather than none or a
+/// later one with the same id.
 pub(super) fn is_current(clients: &SessionClients, client: ClientRef) -> bool {
     let known = clients.get(&client.id);
     known.is_some_and(|known| known.incarnation == client.incarnation)

@@ -42,7 +42,8 @@ impl Session {
         if authorization::authorize(self, cx, kind, &command, now) {
             self.request(cx, kind, command, frame, now);
         }
-        // A deferred frame is handled again later, so drop the copy that was kept for rechecking.
+        // A deferred frame is handled again later, so drop the copy that was kept for retrying the
+        // request after a rejection based on stale metadata.
         if let Some(id) = kept.filter(|_| self.conn.held_frame.is_some()) {
             rechecks::forget(&mut self.conn, id);
         }

@@ -14,7 +14,7 @@ use crate::message::SessionRef;
 use crate::output::OutBuf;
 use crate::reply;
 
-/// The stage of the handshake.
+/// The stage of a connection's lifecycle, from the handshake to closing.
 #[derive(Copy, Clone, Eq, PartialEq, Debug)]
 pub(super) enum ConnectionStage {
     /// Accepted, waiting for CONNECT.
@@ -26,7 +26,7 @@ pub(super) enum ConnectionStage {
     /// The broker is shutting down. Frames are not read, and the connection is closed once its
     /// SENDs are answered.
     Draining,
-    /// Frames are ignored from now on.
+    /// The connection is being closed, and its frames are ignored.
     Closing,
 }
 
@@ -52,11 +52,11 @@ pub(super) struct SessionConnection {
     /// LOOKUPs that wait on this core until their shard has an owner.
     pub(super) owner_lookups: u32,
     pub(super) rechecks: BoxedIfNonEmpty<RequestRechecks>,
-    /// Whether the current command is being retried after a rejection that has already been
-    /// counted.
+    /// Whether the current command is being handled a second time, with fresher metadata, after a
+    /// rejection that has already been counted in metrics.
     pub(super) is_repeating: bool,
     pub(super) out: OutBuf,
-    /// The runtime has been notified of the output.
+    /// Whether the runtime has already been notified that the connection has output to send.
     pub(super) dirty: bool,
 }
 

@@ -55,7 +55,8 @@ impl Session {
         let (client_ref, route) = (self.client_ref(client, send.producer_id), client.route);
         let bytes = frame.rest().len() as u32;
         self.holds.send_begun(cx, bytes, now);
-        // Rates are charged by the client's count, capped at the messages that fit into the largest batch.
+        // Publish rate limits are charged the message count that the client states, capped at the
+        // messages that fit into the largest batch.
         let most = cx.settings.max_message_size / SMALLEST_IN_BATCH;
         let num_messages = (send.num_messages.max(1) as u32).min(most.max(1));
         let surplus = client.non_persistent && !self.holds.admit_non_persistent(cx);
@@ -266,7 +267,7 @@ impl Session {
             && cx.settings.exposing_broker_entry_metadata_to_client_enabled;
         for mut delivery in run.drain(..) {
             // Use the entry's stored size, before stripping broker metadata, because that is what
-            // the consumer's delivery window was charged.
+            // was charged against the limit on the consumer's unsent output.
             cost += delivery.data.len() + ENTRY_COST;
             let metadata = entry::broker_metadata_len(&delivery.data);
             if metadata > 0 && !exposed {
@@ -319,9 +320,9 @@ impl Session {
         admitted.sum::<u64>().min(self.conn.out.len() as u64)
     }
 
-    /// Reports the delivered bytes that were written to the socket to their topics, which reopens
-    /// the consumers' delivery windows. Bytes still in the output buffer are attributed to the
-    /// consumers that were served last.
+    /// Tells the consumers' topics which delivered bytes were written to the socket, so that those
+    /// consumers may be sent more. Bytes still in the output buffer are attributed to the consumers
+    /// that were served last.
     pub(super) fn report_written(&mut self, cx: &mut EngineContext) {
         let mut written = match self.conn.out.len() as u64 {
             0 => u64::MAX,

@@ -11,7 +11,8 @@ use crate::admin::diagnosis::{DiagnosedWait, LimitUsage, WaitReason};
 use crate::context::EngineContext;
 use crate::time::Now;
 
-/// An unthrottled gap of this many milliseconds ends a throttling episode.
+/// A throttling episode (a period of repeated throttling for one cause) ends after the connection
+/// is unthrottled for this many milliseconds.
 const GAP_MS: u64 = 1000;
 
 /// A predicate that tells whether a session is throttled for a particular cause.
@@ -47,7 +48,8 @@ static KINDS: [(WaitReason, ThrottlePredicate); 10] = [
 #[derive(Debug, Clone, Copy)]
 struct ThrottleEpisode {
     began_ms: u64,
-    /// When `held` last changed.
+    /// When throttling for this cause last started or stopped (`held` changed), in monotonic
+    /// milliseconds.
     changed_ms: u64,
     held: bool,
 }
@@ -58,7 +60,7 @@ impl ThrottleEpisode {
     }
 }
 
-/// The most recent throttling episode for each cause.
+/// A connection's most recent period of throttling (episode) for each cause.
 #[derive(Debug, Default)]
 pub(super) struct ThrottleHistory {
     episodes: [Option<ThrottleEpisode>; KINDS.len()],
@@ -104,8 +106,8 @@ impl SessionThrottling {
         }
     }
 
-    /// Returns the connection's current throttling episodes as diagnosis results. `output` is the
-    /// number of pending output bytes.
+    /// Returns the causes for which the connection is or was just throttled, as diagnosis results.
+    /// `output` is the number of pending output bytes.
     pub(super) fn waits(
         &mut self,
         cx: &EngineContext,
@@ -130,7 +132,8 @@ impl SessionThrottling {
         waits.collect()
     }
 
-    /// The limit that a cause refers to, if sessions enforce it.
+    /// Returns the limit behind a cause of throttling and its current usage, if sessions enforce
+    /// that limit.
     fn usage(&self, cx: &EngineContext, cause: &WaitReason, output: usize) -> Option<LimitUsage> {
         let requests = cx.settings.max_pending_publish_requests_per_connection;
         Some(match cause {

@@ -33,13 +33,13 @@ use crate::time::Now;
 use vela_base::invariant::broken;
 use vela_base::sparse::EmptyCollection;
 
-/// Maximum number of segments in the layout updates sent per event loop iteration. Remaining
-/// updates follow in later iterations.
+/// Maximum number of topic segments in the layout updates sent to V5 clients per event loop iteration. Remaining updates follow in later
+/// iterations.
 const SEGMENTS_PER_TURN: usize = 4096;
-/// Number of segments in a response that cost one unit of the per-iteration command budget.
+/// Number of topic segments in a response that cost one unit of an event loop iteration's budget for expensive commands.
 pub(super) const SEGMENTS_PER_UNIT: u32 = 256;
 
-/// A topic whose layout a client follows.
+/// A topic whose segment layout a V5 client watches for changes.
 #[derive(Debug)]
 struct FollowedLayout {
     topic: TopicName,
@@ -48,20 +48,20 @@ struct FollowedLayout {
     _charge: Charge,
 }
 
-/// The layouts, groups and lists of scalable topics that a connection follows, by the ids that its client chose.
+/// The segment layouts, consumer groups and lists of scalable topics that a connection watches, by the ids that its client chose.
 #[derive(Debug, Default)]
 pub(super) struct SessionLayoutWatches {
     followed: BTreeMap<u64, FollowedLayout>,
     pub(super) watches: BTreeMap<u64, ScalableTopicsWatch>,
-    /// Watches with changes that have not been sent.
+    /// The ids of the watches on a namespace's scalable topics that have unsent changes.
     pub(super) changed_lists: BTreeSet<u64>,
-    /// The connection's consumers in groups.
+    /// The connection's consumers that are members of consumer groups, by consumer id.
     members: BTreeMap<u64, (ClientRef, Arc<ConsumerGroupMember>, Charge)>,
-    /// Layouts whose change has not been sent.
+    /// The ids of the watched segment layouts that have an unsent change.
     changed: BTreeSet<u64>,
-    /// Assignments of members that have not been sent.
+    /// The unsent segment assignments of consumer group members, by consumer id.
     shares: BTreeMap<u64, MemberAssignment>,
-    /// Whether the session is queued to send updates in this event loop iteration or the next.
+    /// Whether the session is queued to send layout and assignment updates in this event loop iteration or the next.
     queued: bool,
 }
 
@@ -76,8 +76,7 @@ impl EmptyCollection for SessionLayoutWatches {
         queued: false,
     };
 
-    /// Ignores unsent changes, which only matter while their layout, watch or group is still
-    /// followed.
+    /// Ignores unsent changes, which only matter while the connection still watches their segment layout, topic list or consumer group.
     fn is_empty(&self) -> bool {
         self.followed.is_empty()
             && self.watches.is_empty()
@@ -115,7 +114,7 @@ pub(super) fn look_up(
     request: &proto::CommandScalableTopicLookup,
 ) {
     let id = request.session_id;
-    // A reused id refers to the new topic.
+    // If the client reuses a lookup id, the id now refers to the new topic, so stop watching the old topic's layout.
     unfollow(session, cx, id);
     let create = request.create_if_missing.unwrap_or(true);
     if let Err(refusal) = follow(session, cx, id, &request.topic, create) {
@@ -173,7 +172,7 @@ fn follow(
     Ok(())
 }
 
-/// The layout of the scalable topic with this name, or else that of the ordinary topic with these `partitions`.
+/// Returns the segment layout of the scalable topic with this name, or else that of the ordinary topic with these `partitions`.
 fn layout_of(
     cx: &EngineContext,
     topic: &TopicName,
@@ -195,7 +194,7 @@ fn layout_of(
     Ok(layout.segments())
 }
 
-/// The definition that makes a missing topic a scalable one, if the lookup `id` has named it as such.
+/// Returns the metadata with which a missing topic is auto-created as a scalable topic, if lookup `id` addressed it as one.
 pub(super) fn creation(
     session: &Session,
     cx: &EngineContext,
@@ -235,9 +234,8 @@ fn creation_refusal(cx: &EngineContext, topic: &TopicName) -> Option<String> {
     Some(obstacle.text(topic))
 }
 
-/// Checks the limits for following one more layout, group or topic list, and reserves its memory.
-/// `names` is the size of its names in bytes. The connection's owner is charged, because the topic
-/// may not exist.
+/// Checks the limits for watching one more segment layout, consumer group or topic list, and reserves its memory. `names` is the size of
+/// its names in bytes. The connection's client is charged rather than the topic's tenant, because the topic may not exist.
 pub(super) fn admit(
     session: &Session,
     cx: &EngineContext,
@@ -261,7 +259,7 @@ pub(super) fn admit(
     Err((ServerError::TooManyRequests, text))
 }
 
-/// Returns whether the client's layout id `id` still refers to `topic`.
+/// Returns whether the id of a client's SCALABLE_TOPIC_LOOKUP still refers to `topic`.
 pub(super) fn follows(session: &Session, id: u64, topic: &str) -> bool {
     let followed = session.layouts.followed.get(&id);
     followed.is_some_and(|followed| followed.topic.as_str() == topic)
@@ -307,14 +305,14 @@ fn send_layout(
     let update = proto::CommandScalableTopicUpdate {
         session_id: id,
         dag: Some(dag),
-        // The client shows this name, and derives those of segments from it.
+        // The client displays the resolved topic name, and derives the names of the segments from it.
         resolved_topic_name: Some(topic.scalable()),
         ..Default::default()
     };
     session.conn.send(cx, &layout_update(update));
 }
 
-/// Handles SCALABLE_TOPIC_CLOSE, which stops following a layout and has no response.
+/// Handles SCALABLE_TOPIC_CLOSE, which stops watching a topic's segment layout and has no response.
 pub(super) fn unfollow(session: &mut Session, cx: &mut EngineContext, id: u64) {
     let followed = session.layouts.change(|layouts| {
         layouts.changed.remove(&id);
@@ -381,7 +379,7 @@ fn check_member(
     Ok((member, charge))
 }
 
-/// A consumer leaves its group, if it is in one.
+/// Removes a consumer from its consumer group, if it is in one.
 pub(super) fn leave_group(session: &mut Session, cx: &mut EngineContext, id: u64) {
     let joined = session.layouts.change(|layouts| {
         layouts.shares.remove(&id);
@@ -394,7 +392,7 @@ pub(super) fn leave_group(session: &mut Session, cx: &mut EngineContext, id: u64
     }
 }
 
-/// Stops following all layouts and leaves all groups, when the session ends.
+/// Stops watching all segment layouts and leaves all consumer groups, when the session ends.
 pub(super) fn close_all(session: &mut Session, cx: &mut EngineContext) {
     while let Some((id, FollowedLayout { topic, .. })) = session
         .layouts
@@ -436,8 +434,8 @@ pub(super) fn send_updates(
                 continue;
             };
             let (topic, partitions) = (topic.clone(), cx.metadata.partitions(topic.base()));
-            // Send no error after the first layout, because the client would drop the topic.
-            // Without an update, it keeps its current partitions.
+            // Send no error once the client has a segment layout, because it would drop the topic. Without an update, it keeps its current
+            // partitions.
             if let Ok(dag) = layout_of(cx, &topic, *is_scalable, Ok(partitions)) {
                 *left = left.saturating_sub(dag.segments.len());
                 send_layout(session, cx, id, (&topic, dag));
@@ -544,7 +542,7 @@ impl SessionTable {
                 let assignment = share.assignment(&member.topic);
                 answer_member(&mut session.conn, cx, request_id, Ok(assignment));
             }
-            // The member has left meanwhile.
+            // The member has left its consumer group meanwhile, so answer its join request with an empty assignment.
             (Some(request_id), Ok(_), None) => {
                 answer_member(&mut session.conn, cx, request_id, Ok(Default::default()));
             }
@@ -585,7 +583,7 @@ impl SessionTable {
             && let Some(target) = self.turns.layouts.pop_front()
         {
             if let Some(session) = self.find(target) {
-                // A peer that does not read is sent the rest when its output is written.
+                // A client that does not read is sent the remaining layout updates once its pending output is written.
                 let more = send_updates(session, cx, &mut left);
                 session.layouts.change(|layouts| layouts.queued = more);
                 if more {

@@ -29,10 +29,12 @@ use vela_base::sparse::BoxedIfNonEmpty;
 /// to the keep-alive timeout again. By default that is five minutes, ten times the clients' default
 /// send timeout, so a live client that is dropped rarely has messages to resend.
 const RATE_EXCUSES: u64 = 10;
-/// The interval for [`RATE_EXCUSES`] if the keep-alive is off, in milliseconds.
+/// The keep-alive interval that [`RATE_EXCUSES`] is multiplied by if the keep-alive is off, in
+/// milliseconds.
 const NO_INTERVAL_MS: u64 = 30_000;
 /// Maximum interval, in milliseconds, at which the runtime reports that a connection is not being
-/// read. A client may be unable to answer a probe that starts this soon after such a report.
+/// read. A client may be unable to answer a liveness probe that starts this soon after such a
+/// report.
 const EXCUSES_MS: u64 = 500;
 
 /// The keep-alive and liveness probe state of one connection. Times are monotonic milliseconds.
@@ -42,9 +44,9 @@ pub(super) struct ConnectionLiveness {
     /// Whether a keep-alive PING is unanswered although the broker was reading the socket.
     pinged: bool,
     probes: BoxedIfNonEmpty<Vec<LivenessProbe>>,
-    /// The time of the last sign of life.
+    /// The last time that the client showed a sign of life, such as a frame.
     last_alive: u64,
-    /// The last time that the client's silence was excused because the broker was not reading the
+    /// The last time that the keep-alive timeout was waived because the broker was not reading the
     /// socket.
     excused: Option<u64>,
 }
@@ -75,8 +77,9 @@ pub(super) fn interval_ms(cx: &EngineContext) -> Option<u64> {
     Some(u64::from(cx.settings.keep_alive_interval_seconds) * 1000).filter(|ms| *ms > 0)
 }
 
-/// Starts a probe of a session, or answers it at once. Returns its deadline if a timer is needed. A probe is answered
-/// by the next sign of life, the end of the session, or after `connectionLivenessCheckTimeoutMillis`.
+/// Starts a liveness probe of a session, or answers it at once. Returns its deadline if a timer is
+/// needed. A probe is answered by the client's next sign of life, the end of the session, or after
+/// `connectionLivenessCheckTimeoutMillis`.
 pub(super) fn probe(
     session: Option<&mut Session>,
     cx: &mut EngineContext,
@@ -95,7 +98,8 @@ pub(super) fn probe(
         return None;
     };
     if conn.stage == ConnectionStage::Closing {
-        // The probe is answered when the session ends.
+        // The connection is already closing, so the liveness probe is answered when the session
+        // ends.
         liveness.probes.change(|probes| probes.push(probe));
         return None;
     }
@@ -149,8 +153,9 @@ impl ConnectionLiveness {
     }
 
     /// Handles the liveness probes whose deadline has passed. A topic's probe closes the
-    /// connection, unless the client's silence is excused or its socket is `unread`. In that case
-    /// the client counts as alive, and the next conflicting client probes again.
+    /// connection, unless the broker recently stopped reading the socket or still does not read it
+    /// (`unread`). In that case the client counts as alive, and the next conflicting client probes
+    /// again.
     pub(super) fn expire_probes(
         &mut self,
         conn: &mut SessionConnection,
@@ -159,7 +164,7 @@ impl ConnectionLiveness {
         now: Now,
     ) {
         if conn.stage == ConnectionStage::Closing {
-            // The probes are answered when the session ends.
+            // The pending liveness probes are answered when the session ends.
             return;
         }
         let excused_until = self.excused.map(|at| at.saturating_add(EXCUSES_MS));
@@ -209,7 +214,7 @@ impl ConnectionLiveness {
         Some(self.next_keep_alive)
     }
 
-    /// Answers all probes with "dead": the connection is closed.
+    /// Answers all pending liveness probes with "dead", because the connection is closed.
     pub(super) fn fail_probes(&mut self, cx: &mut EngineContext) {
         for probe in self.probes.take() {
             probe.answer(cx, false);

@@ -53,7 +53,8 @@ pub(super) fn partitioned_metadata(
         }),
         PartitionCheck::IsPartitioned => Ok(cx.metadata.partitions(name.base()).unwrap_or(0)),
         PartitionCheck::Partition => Ok(0),
-        // The partition is being added. Another broker may have the new count already, and have named it to the client.
+        // The partition is being added. Another broker may already have the new partition count,
+        // and have told the client.
         PartitionCheck::Beyond if let Some(text) = cx.metadata.closed(&name) => {
             Err((ServerError::MetadataError, text))
         }
@@ -113,8 +114,8 @@ fn answer_partitions(
     }
 }
 
-/// Returns the definition and partition count with which a lookup auto-creates its missing topic.
-/// Fails if there is no memory for the topic.
+/// Returns the metadata and partition count with which a lookup auto-creates its missing topic as a
+/// partitioned or scalable topic. Fails if there is no memory for the topic.
 fn definition(
     session: &Session,
     cx: &EngineContext,
@@ -133,8 +134,8 @@ fn definition(
     Ok((definition, partitions))
 }
 
-/// Returns whether a lookup is still wanted. The client may have closed a layout id, and reused it
-/// for another topic, while the lookup was in progress.
+/// Returns whether a lookup is still wanted. The client may have closed the id of a
+/// SCALABLE_TOPIC_LOOKUP, and reused it for another topic, while the lookup was in progress.
 fn is_current(session: &Session, lookup: PendingLookup, topic: &str) -> bool {
     match lookup {
         PendingLookup::Partitions(_) => true,

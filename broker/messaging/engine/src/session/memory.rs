@@ -48,8 +48,8 @@ fn may_decode_long(conn: &mut SessionConnection, cx: &mut EngineContext, length:
 pub(super) struct ConnectionCharge(Option<(Account, Owner)>);
 
 impl ConnectionCharge {
-    /// Reserves the memory of a connection for `owner`. Until the handshake ends, the owner is the
-    /// broker itself.
+    /// Reserves the memory of a connection, charged to `owner`. Until the handshake ends, the
+    /// broker itself is charged.
     pub(super) fn reserve(cx: &EngineContext, owner: Owner) -> Result<Self, OutOfMemory> {
         let account = &cx.account;
         account.admit(Kind::Connections, owner, cost::CONNECTION)?;
@@ -153,7 +153,8 @@ pub(crate) fn shed_output(sessions: &mut SessionTable, cx: &mut EngineContext, n
     let cores = u64::from(cx.cores.max(1));
     let excess = account.used().saturating_sub(account.full_mark());
     let unread = |session: &Session| match session.holds.outbound.blocked_for(now) {
-        // For a client that is still reading, do not count the output that the pool has admitted.
+        // For a client that is still reading, do not count the deliveries for which the output
+        // memory pool has granted memory.
         ..PATIENCE_MS => session.conn.out.len() as u64 - session.pooled_bytes(),
         _ => session.conn.out.len() as u64,
     };

@@ -15,7 +15,8 @@ use crate::message::{
 use crate::time::Now;
 
 impl SessionTable {
-    /// Handles a message. It is dropped if the connection has been closed meanwhile.
+    /// Handles an internal message to a session. It is dropped if the connection has been closed
+    /// meanwhile.
     pub(crate) fn message(&mut self, cx: &mut EngineContext, message: SessionMessage, now: Now) {
         let Some(message) = self.moves.intercept(message) else {
             return;
@@ -110,7 +111,7 @@ impl SessionTable {
         }
     }
 
-    /// Writes the receipts of a run of SENDs.
+    /// Writes the receipts for a batch of consecutive SENDs of one producer.
     fn receipts(
         &mut self,
         cx: &mut EngineContext,
@@ -163,7 +164,8 @@ impl SessionTable {
     ) {
         self.with(target, |session| {
             session.conn.send(cx, answer);
-            // Requests may be much shorter than their responses: take no more until these are read.
+            // Requests may be much shorter than their responses, so take no more requests while the
+            // client leaves too many responses unread.
             session.holds.check_answers(cx, session.conn.out.len(), now);
         });
     }

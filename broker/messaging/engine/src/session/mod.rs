@@ -60,7 +60,8 @@ use super::reply;
 use super::time::Now;
 use vela_base::sparse::BoxedIfNonEmpty;
 
-/// Pending output below which delivered bytes count as written, so that their consumers may be sent more.
+/// Pending output, in bytes, below which deliveries still in the buffer count as written to the
+/// socket, so that their consumers may be sent more.
 const WRITTEN_BELOW: usize = 128 << 10;
 
 /// Why a request is refused.
@@ -124,9 +125,9 @@ type SessionClients = BTreeMap<u64, Box<ProducerOrConsumer>>;
 #[derive(Copy, Clone, Debug)]
 struct BrokerClosedProducer {
     incarnation: u32,
-    /// SENDs are dropped until this time, monotonic milliseconds.
+    /// The closed producer's SENDs are dropped until this time, in monotonic milliseconds.
     until: u64,
-    /// The client has reopened the id, so SENDs belong to the new producer.
+    /// Whether the client has reopened the producer id, so that SENDs belong to the new producer.
     open_again: bool,
 }
 
@@ -146,7 +147,8 @@ impl ProducerOrConsumer {
         }
     }
 
-    /// Marks the client as closing, and returns its route and reference. `None` if it was closing already.
+    /// Marks the producer or consumer as closing, and returns the route to its shard and its
+    /// reference. `None` if it was closing already.
     fn begin_close(&mut self, session: SessionRef, id: u64) -> Option<(ShardRoute, ClientRef)> {
         let before = std::mem::replace(&mut self.state, ClientLifecycle::Closing);
         let client = ClientRef {

@@ -26,11 +26,13 @@ struct MovingSession {
     session: Box<Session>,
     socket: SessionMovePayload,
     to: CoreId,
-    /// Number of cores that have not yet confirmed the pause.
+    /// Number of cores that have not yet confirmed that they have paused their messages to the
+    /// session.
     awaited: CoreId,
     /// The deadlines of the session's timers, in monotonic milliseconds.
     timers: Vec<u64>,
-    /// The messages that reached the old core after the session had left its table.
+    /// The messages that reached the old core after the session had been removed from that core's
+    /// session table.
     missed: Vec<EngineMessage>,
 }
 
@@ -72,7 +74,7 @@ impl SessionMoves {
         Some(message)
     }
 
-    /// A session of this core has ended.
+    /// Records that a session on this core has ended, with `unanswered` bytes of SENDs.
     pub(super) fn end(&mut self, cx: &mut EngineContext, session: SessionRef, unanswered: u64) {
         if self.arrived.remove(&session).is_some() {
             self.ended.insert(session, unanswered);
@@ -98,8 +100,9 @@ impl SessionMoves {
 }
 
 /// Returns whether a session can move to another core now. It cannot while this core has pending
-/// state for it: a deferred frame, a lookup, a topic listing, a watch, a layout, a withheld error,
-/// or a producer or consumer waiting for its shard.
+/// state for it: a deferred frame, a lookup, a topic listing, a topic list or segment layout watch,
+/// an error response held back for a metadata recheck, or a producer or consumer waiting for its
+/// shard.
 pub(crate) fn is_possible(sessions: &mut SessionTable, conn: ConnId) -> bool {
     sessions.get(conn).is_some_and(|session| {
         let mut clients = session.producers.values().chain(session.consumers.values());
@@ -151,7 +154,7 @@ pub(crate) fn begin(
     }
 }
 
-/// Handles one step of a move.
+/// Handles one step of moving a session to another core.
 pub(crate) fn step(
     sessions: &mut SessionTable,
     cx: &mut EngineContext,
@@ -165,8 +168,9 @@ pub(crate) fn step(
         }
         SessionMoveStep::Paused(session) => {
             paused(&mut sessions.moves, cx, session);
-            // The session's unanswered bytes no longer count on this core, so re-evaluate
-            // throttling now: no later receipt may arrive to resume the other connections.
+            // The departed session's unanswered SEND bytes no longer count on this core, so
+            // re-evaluate throttling now: no later receipt may arrive to resume the other
+            // connections.
             sessions.check_pending_bytes(cx, now);
         }
         SessionMoveStep::Arrive(parcel) => match parcel.downcast() {
@@ -181,8 +185,8 @@ pub(crate) fn step(
     }
 }
 
-/// Counts one core's pause confirmation, and sends the session to its new core after the last
-/// confirmation.
+/// Counts one core's confirmation that it has paused its messages to a moving session, and sends
+/// the session to its new core after the last confirmation.
 fn paused(moves: &mut SessionMoves, cx: &mut EngineContext, session: SessionRef) {
     let Some(traveller) = moves.leaving.get_mut(&session) else {
         return broken!("a core has paused for {session:?}, which is not leaving");

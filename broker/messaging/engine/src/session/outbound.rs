@@ -15,7 +15,8 @@ use crate::time::Now;
 /// Pending output at which a session stops reading, in bytes. Far above one batch of responses, so that only a peer
 /// that does not read reaches it.
 const HIGH: usize = 8 << 20;
-/// Pending output at which the session resumes.
+/// Pending output, in bytes, at which a session that was throttled for unread output resumes
+/// reading.
 const LOW: usize = 1 << 20;
 
 /// Returns the pending output, in bytes, at which a session with an unwritable socket is throttled.
@@ -61,9 +62,9 @@ impl OutboundBackpressure {
 #[derive(Debug, Default)]
 struct RequestCooldown {
     until: u64,
-    /// The end of the current period.
+    /// The end of the cooldown's current rate limit period.
     period_end: u64,
-    /// Requests in the current period.
+    /// Number of requests in the cooldown's current rate limit period.
     requests: u32,
     pause: Latch,
 }
@@ -112,8 +113,8 @@ impl SessionThrottling {
         }
     }
 
-    /// Counts a request against the permits of the cooldown's period; PING and PONG do not count (PIP-434). If the
-    /// session must pause now, returns the end of the pause.
+    /// Counts a request against the rate limit of the PIP-434 cooldown; PING and PONG do not count.
+    /// If the session must pause now, returns the end of the pause.
     #[inline]
     pub(super) fn count_request(
         &mut self,
@@ -146,7 +147,8 @@ impl SessionThrottling {
         Some(until)
     }
 
-    /// Ends a cooldown pause whose period is over. Returns `true` if a pause was ended.
+    /// Ends a pause imposed by the PIP-434 cooldown once its rate limit period is over. Returns
+    /// `true` if a pause was ended.
     pub(super) fn end_pause(&mut self, cx: &mut EngineContext, now: Now) -> bool {
         let Some(cooldown) = &mut self.outbound.cooldown else {
             return false;

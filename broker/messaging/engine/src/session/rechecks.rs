@@ -20,11 +20,12 @@ use crate::context::EngineContext;
 use crate::reply;
 use crate::time::Now;
 
-/// Maximum number of error responses that one connection withholds for a recheck. Further errors
-/// are sent without a recheck, so that other commands never wait.
+/// Maximum number of error responses that one connection holds back until their requests are
+/// rechecked with fresh metadata. Further errors are sent without a recheck, so that other commands
+/// never wait.
 const MAX_WITHHELD: usize = 4096;
-/// Estimated memory of a request kept for a recheck, in bytes: without its frame, but with a
-/// typical error message.
+/// Estimated memory of a request that is kept so it can be rechecked with fresh metadata, in bytes:
+/// without its frame, but with a typical error message.
 const REQUEST_BYTES: u64 = 512;
 
 /// A client-chosen id. Each variant is a separate id space.
@@ -43,7 +44,8 @@ struct RecheckableRequest {
     kind: Type,
     /// The id that the request's response carries.
     number: u64,
-    /// The producer, consumer, layout or watcher that the request opens.
+    /// The id of the producer, consumer, segment layout watch or topic list watcher that the
+    /// request opens.
     subject: Option<ClientChosenId>,
     /// The transaction id that the request's response must include.
     transaction: Option<(u64, u64)>,
@@ -57,18 +59,20 @@ struct RecheckableRequest {
 struct WithheldRejection {
     request: RecheckableRequest,
     refusal: RequestError,
-    /// The number of the metadata synchronization that must finish before the recheck.
+    /// The number of the metadata cache synchronization that must finish before the rejected
+    /// request is handled again.
     round: u64,
 }
 
-/// The requests of one connection that may have to be handled again.
+/// The requests of one connection that are handled again with fresh metadata if they are rejected.
 #[derive(Default)]
 pub(super) struct RequestRechecks {
     /// The pending requests, keyed by the id of their response.
     unanswered: BTreeMap<ClientChosenId, RecheckableRequest>,
     /// Maps each producer, consumer or watcher being opened to its request's key in `unanswered`.
     by_subject: BTreeMap<ClientChosenId, ClientChosenId>,
-    /// The rejected requests that wait for a metadata synchronization, oldest first.
+    /// The rejected requests that wait for this broker's metadata cache to catch up with the store,
+    /// oldest first.
     withheld: VecDeque<WithheldRejection>,
 }
 
@@ -99,7 +103,8 @@ impl RequestRechecks {
     }
 }
 
-/// Returns the id of the producer, consumer, layout or watcher that a command opens or closes.
+/// Returns the id of the producer, consumer, segment layout watch or topic list watcher that a
+/// command opens or closes.
 fn subject_of(kind: Type, command: &BaseCommand) -> Option<ClientChosenId> {
     Some(match kind {
         Type::Producer => ClientChosenId::Producer(command.producer.as_ref()?.producer_id),
@@ -138,7 +143,8 @@ fn subject_of(kind: Type, command: &BaseCommand) -> Option<ClientChosenId> {
     })
 }
 
-/// The id and the transaction of a request that names a topic or a namespace.
+/// Returns the request id and the transaction id, if any, of a request that names a topic or a
+/// namespace.
 fn request_of(kind: Type, command: &BaseCommand) -> Option<(u64, Option<(u64, u64)>)> {
     Some(match kind {
         Type::AddPartitionToTxn => {
@@ -247,14 +253,16 @@ fn is_limit(error: ServerError) -> bool {
     )
 }
 
-/// Keeps a command that is about to be handled for the first time, if its response depends on metadata. Returns the id of that response.
+/// Keeps a command that is about to be handled for the first time, so that it can be retried with
+/// fresh metadata, if its response depends on metadata. Returns the id of that response.
 pub(super) fn keep(
     session: &mut Session,
     cx: &mut EngineContext,
     (kind, command): (Type, &BaseCommand),
     frame: &Frame,
 ) -> Option<ClientChosenId> {
-    // The replication sender (pump) retries after every error, so it needs no recheck.
+    // The geo-replication sender retries after every error, so its rejected requests need not be
+    // rechecked with fresh metadata.
     if cx.cluster.is_none() || session.conn.is_replication_sender() {
         return None;
     }
@@ -296,16 +304,17 @@ pub(super) fn keep(
     Some(id)
 }
 
-/// Forgets a request that gets no response through [`SessionConnection::send`].
+/// Forgets a request that was kept for a metadata recheck, but gets no response through
+/// [`SessionConnection::send`].
 pub(super) fn forget(conn: &mut SessionConnection, id: ClientChosenId) {
     if !conn.rechecks.is_empty() {
         conn.rechecks.change(|it| it.remove(id));
     }
 }
 
-/// Cancels the recheck of an open request, because the client has closed, reopened or used
-/// `subject` without waiting for the response. Repeating the request would make it take effect
-/// after the later command.
+/// Cancels the metadata recheck of the request that opens `subject`, such as a producer, because
+/// the client has closed, reopened or used `subject` without waiting for the response. Repeating
+/// the request would make it take effect after the later command.
 #[inline(never)]
 pub(super) fn cancel(session: &mut Session, cx: &mut EngineContext, subject: ClientChosenId) {
     let withheld = session.conn.rechecks.change(|it| {
@@ -320,8 +329,8 @@ pub(super) fn cancel(session: &mut Session, cx: &mut EngineContext, subject: Cli
     }
 }
 
-/// Intercepts an outgoing response. Returns `true` if it is an error that was withheld for a
-/// recheck, or replaced by another error.
+/// Intercepts an outgoing response. Returns `true` if it is an error that was held back until its
+/// request is rechecked with fresh metadata, or was replaced by another error.
 #[inline(never)]
 pub(super) fn withholds(
     conn: &mut SessionConnection,
@@ -350,8 +359,8 @@ pub(super) fn withholds(
     false
 }
 
-/// Resumes the sessions whose metadata synchronization has finished, and starts the next
-/// synchronization.
+/// Resumes the sessions that waited for the metadata cache to catch up with the store, and starts
+/// the next such synchronization.
 pub(super) fn advance(sessions: &mut SessionTable, cx: &mut EngineContext, now: Now) {
     while cx.turn_units > 0
         && let Some(target) = cx.metadata_sync.next_ready()
@@ -364,8 +373,8 @@ pub(super) fn advance(sessions: &mut SessionTable, cx: &mut EngineContext, now: 
     cx.effects.metadata_sync |= cx.metadata_sync.start();
 }
 
-/// Rechecks the rejected requests whose metadata synchronization has finished. A session that
-/// cannot handle a request now is retried later.
+/// Handles the rejected requests again for which the metadata cache has now caught up with the
+/// store. A session that cannot handle a request now is retried later.
 #[inline(never)]
 pub(super) fn answer_due(session: &mut Session, cx: &mut EngineContext, now: Now) {
     while session.conn.stage == ConnectionStage::Connected
@@ -398,9 +407,9 @@ fn answer(session: &mut Session, cx: &mut EngineContext, withheld: WithheldRejec
     }
 }
 
-/// Answers a rejected request that could not be rechecked. Sends a retriable error instead of the
-/// original, unless applications need the original error to keep working while the metadata store
-/// is unavailable.
+/// Answers a rejected request that could not be rechecked with fresh metadata. Sends a retriable
+/// error instead of the original, unless applications need the original error to keep working while
+/// the metadata store is unavailable.
 fn refuse_unconfirmed(
     conn: &mut SessionConnection,
     cx: &mut EngineContext,
@@ -452,7 +461,7 @@ fn refuse(
         ),
         None => authorization::refuse_command(conn, cx, kind, number, error, text),
     }
-    // After this error, the C++ client resubscribes only if it gets CLOSE_CONSUMER. See
+    // After `ServiceNotReady`, the C++ client resubscribes only if it gets CLOSE_CONSUMER. See
     // `Session::refuse_consumer`.
     if let Some(ClientChosenId::Consumer(id)) = request.subject
         && error == ServerError::ServiceNotReady

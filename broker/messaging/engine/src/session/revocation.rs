@@ -57,7 +57,8 @@ impl ClientAuthorization {
 #[derive(Debug, Default)]
 pub(super) struct ReauthorizationScan {
     slot: usize,
-    /// The size of the table at the last change. Sessions in later slots never had the earlier permissions.
+    /// The number of slots in the session table at the last permission change. Sessions in later
+    /// slots never had the earlier permissions.
     span: usize,
     /// Number of session slots not yet visited since the last permission change.
     left: usize,
@@ -125,7 +126,8 @@ pub(super) fn recheck(session: &mut Session, cx: &mut EngineContext, now: Now) -
         session.consumer_closed(cx, client, None, true);
         report_revoked(session, cx, revoked);
     }
-    // The protocol has no notice that ends a watch. A client that reconnects repeats the request and gets the reason.
+    // The protocol has no command that ends a topic list or layout watch, so the connection is
+    // closed. A client that reconnects repeats the request and gets the reason.
     let lost = watched(session)
         .find_map(|(operation, resource)| permits(session, cx, operation, resource).err());
     if let Some(reason) = lost {
@@ -136,7 +138,8 @@ pub(super) fn recheck(session: &mut Session, cx: &mut EngineContext, now: Now) -
     checks
 }
 
-/// The topic lists, layouts and groups whose changes are sent to the client.
+/// Returns the permissions needed for the topic lists, segment layouts and consumer groups whose
+/// changes are sent to the client.
 fn watched(session: &Session) -> impl Iterator<Item = (Operation, ProtectedResource<'_>)> {
     let namespaces = session
         .topic_lists

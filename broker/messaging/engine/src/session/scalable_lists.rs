@@ -21,7 +21,7 @@ const MAX_UNSENT: usize = 1024;
 #[derive(Debug)]
 pub(super) struct ScalableTopicsWatch {
     pub(super) namespace: String,
-    /// Properties that a topic must have.
+    /// The properties that a scalable topic must have to be reported by this watch.
     filters: Vec<(String, String)>,
     /// The topics that were created (true) or deleted since the last update.
     unsent: Vec<(Arc<str>, bool)>,
@@ -138,7 +138,8 @@ pub(super) fn close(session: &mut Session, cx: &mut EngineContext, id: u64) {
     }
 }
 
-/// Sends the changes of one watcher, in order. Returns how many they were; `None` if no watcher has any.
+/// Sends the unsent changes of one watch on scalable topics, in order. Returns their number; `None`
+/// if no watch has any.
 pub(super) fn send_next(session: &mut Session, cx: &mut EngineContext) -> Option<usize> {
     let (id, unsent) = session.layouts.change(|layouts| {
         let id = layouts.changed_lists.pop_first()?;

@@ -29,10 +29,11 @@ const SLOTS_PER_PAGE: usize = 1000;
 #[derive(Default)]
 pub(crate) struct SessionTable {
     pub(super) sessions: SlotTable<SessionKey, Box<Session>>,
-    /// The generation of the newest session.
+    /// The generation of the newest session: a counter that tells apart sessions that use the same
+    /// slot.
     generation: u32,
-    /// The sessions' timers for keep-alive, probes, pauses, watchers and authentication. An
-    /// obsolete timer fires without effect.
+    /// The sessions' timers for keep-alive, liveness probes, cooldown pauses, topic list watchers
+    /// and authentication. An obsolete timer fires without effect.
     pub(super) timers: SessionTimers,
     pub(super) turns: SessionWorkQueues,
     pub(super) moves: SessionMoves,
@@ -87,7 +88,8 @@ impl SessionTable {
         self.sessions[key].conn.id
     }
 
-    /// Updates the route of a producer or consumer whose shard has now arrived.
+    /// Sends a waiting producer's or consumer's further commands to `route`, because its shard has
+    /// now arrived at this broker.
     pub(crate) fn reroute(&mut self, client: ClientRef, route: ShardRoute) {
         let Some(session) = self.find_or_ending(client.session) else {
             return;
@@ -263,8 +265,8 @@ impl SessionTable {
         }
     }
 
-    /// Starts or ends a connection's wait for the publish window. See
-    /// [`CoreEngine::await_window`](crate::CoreEngine::await_window).
+    /// Starts or ends a connection's wait for the publish window (the core's limit on unanswered
+    /// SEND bytes). See [`CoreEngine::await_window`](crate::CoreEngine::await_window).
     pub(crate) fn await_window(&mut self, conn_id: ConnId, waits: bool, now: Now) -> bool {
         self.get(conn_id).is_some_and(|session| {
             let waits = waits && !session.producers.is_empty();

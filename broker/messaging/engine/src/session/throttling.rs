@@ -39,11 +39,12 @@ pub(super) struct SessionThrottling {
     pub(super) outbound: OutboundBackpressure,
     /// The runtime does not read the socket for lack of memory.
     pub(super) memory: bool,
-    /// Whether the runtime has paused reading because the core's publish window is full.
+    /// Whether the runtime has paused reading because the core's limit on unanswered SEND bytes
+    /// (the publish window) is reached.
     pub(super) window: bool,
     /// The throttling history for diagnosis; `None` if the session was never throttled.
     pub(super) history: Option<Box<ThrottleHistory>>,
-    /// Whether the deferred frame is waiting for the next event loop iteration.
+    /// Whether the connection's deferred frame is waiting for the next event loop iteration.
     pub(super) turn: bool,
     /// Number of frames counted since the session was last checked for yielding to other sessions.
     pub(super) frames: u8,
@@ -120,8 +121,8 @@ impl SessionThrottling {
         self.release_requests(cx) || share
     }
 
-    /// Ends fair-share throttling once the unanswered bytes drop to three quarters of the
-    /// connection's share. Returns `true` if nothing else throttles for pending bytes.
+    /// Ends fair-share throttling once the connection's unanswered SEND bytes drop to three
+    /// quarters of its share. Returns `true` if nothing else throttles for pending bytes.
     fn release_share(&mut self, cx: &mut EngineContext) -> bool {
         if !self.over_share.is_on() || self.unanswered > cx.publish_share() / 4 * 3 {
             return false;
@@ -258,8 +259,8 @@ impl Session {
         self.holds.record_releases(now);
         if self.conn.stage != ConnectionStage::Closing
             && !self.holds.turn
-            // A rate limit does not delay the deferred frame, or all later frames would wait in
-            // memory behind it.
+            // A rate limit does not delay the connection's deferred frame, or all later frames
+            // would wait in memory behind it.
             && self.holds.throttle.may_serve_control()
             && !self.awaits_answer()
             && let Some(frame) = self.conn.held_frame.take()
@@ -274,7 +275,7 @@ impl Session {
         let rule = self.read_rule();
         let wants = self.wants_frames(cx.settings.publish_pacing) && rule == SocketReadMode::Read;
         // If a rate limit is the only remaining reason for throttling, the runtime must start
-        // reading ahead.
+        // reading ahead, to find commands such as ACK and FLOW among the SENDs.
         if wants && !self.holds.reading || rule == SocketReadMode::Ahead {
             cx.effects.resumed.push(self.conn.id);
         }

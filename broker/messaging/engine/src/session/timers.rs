@@ -41,7 +41,8 @@ impl SessionTimers {
         times
     }
 
-    /// Checks that both indexes agree, and that every timer belongs to a session.
+    /// Checks that the timers by time and the timers by session agree, and that every timer belongs
+    /// to a live session.
     pub(super) fn audit(&self, lives: impl Fn(ConnId) -> bool) -> Result<(), String> {
         let (set, listed) = (self.by_time.len(), self.by_session.len());
         if set != listed {

@@ -24,7 +24,7 @@ use vela_base::sparse::BoxedIfNonEmpty;
 /// The highest value of `subscriptionPatternMaxLength`. A longer pattern is always left to the client.
 const LONGEST_PATTERN: usize = 1000;
 
-/// The watchers of a session, by the ids that its client chose.
+/// The topic list watchers of a session, by the ids that its client chose.
 type SessionWatchers = BTreeMap<u64, TopicListWatcher>;
 
 /// Whether the text has the form `tenant/namespace`. Watchers keep it, so it is bounded like the parts of a topic name.
@@ -40,7 +40,8 @@ pub(super) struct SessionTopicLists {
     /// large response. Further frames wait for it.
     listing: Option<Box<PendingTopicListing>>,
     watchers: BoxedIfNonEmpty<SessionWatchers>,
-    /// A watcher has changes to send, and the session is in the core's list of such sessions.
+    /// Whether a topic list watcher has changes to send, and the session is in the core's list of
+    /// such sessions.
     dirty: bool,
 }
 
@@ -85,7 +86,8 @@ impl SessionTopicLists {
         let pattern = match pattern.as_deref().map(TopicPattern::parse) {
             None => None,
             Some(Ok(pattern)) => Some(pattern),
-            // The response says that nothing was filtered, so the client filters.
+            // The broker cannot apply this pattern. The response says that nothing was filtered, so
+            // the client filters the topics itself.
             Some(Err(PatternError::Unsupported(_))) => None,
             Some(Err(error)) => {
                 // Use `NotAllowedError`, because clients would retry after any more specific error
@@ -108,7 +110,7 @@ impl SessionTopicLists {
         self.collect(conn, cx, listing);
     }
 
-    /// Asks every core for its part of the list, or the cluster for all of it.
+    /// Asks every core for its part of a namespace's topic list, or the cluster for all of it.
     fn collect(
         &mut self,
         conn: &SessionConnection,
@@ -140,7 +142,8 @@ impl SessionTopicLists {
         self.listing = Some(listing);
     }
 
-    /// Adds a core's part of the list. True if all that were asked have answered.
+    /// Adds a core's part of the topic list. Returns `true` if all cores that were asked have
+    /// answered.
     pub(super) fn add_names(
         &mut self,
         conn: &SessionConnection,
@@ -267,8 +270,8 @@ impl SessionTopicLists {
         match answer {
             TopicListingPurpose::List(pattern) => {
                 let filtered = pattern.is_some();
-                // The names consist of runs that each shard has already sorted, which this stable
-                // sort merges cheaply.
+                // The list consists of sequences that each shard has already sorted, which this
+                // stable sort merges cheaply.
                 names.sort();
                 let new_hash = topics_hash(names.iter());
                 let changed = hash.as_deref() != Some(new_hash.as_str());
@@ -317,7 +320,8 @@ impl SessionTopicLists {
             return conn.send_error(cx, request_id, ServerError::NotAllowedError, text);
         }
         if let Some(watcher) = self.watchers.get_mut(&id) {
-            // The client asks for a new snapshot (PIP-145, reconcile). The watcher keeps its pattern.
+            // The client asks for the full topic list again (PIP-145, reconcile). The watcher keeps
+            // its pattern.
             let snapshot = cx.watch.change(watcher, TopicListWatcher::snapshot);
             return send_snapshot(conn, cx, request_id, id, snapshot, watch.topics_hash);
         }
@@ -348,7 +352,8 @@ impl SessionTopicLists {
         self.collect(conn, cx, listing);
     }
 
-    /// The limit of the connection that a new watcher with this pattern would exceed, if any.
+    /// Returns the error message if a new topic list watcher with this pattern would exceed a limit
+    /// of the connection.
     fn watch_limit_error(&self, pattern: &TopicPattern) -> Option<String> {
         if self.watchers.len() >= MAX_WATCHERS {
             Some(format!(
@@ -434,8 +439,8 @@ impl SessionTopicLists {
 }
 
 fn notify_cores(cx: &mut EngineContext, namespace: &str, on: bool) {
-    // In a cluster, all topic changes are detected by the periodic poll (census), including the
-    // changes on this broker.
+    // In a cluster, all topic changes are detected by periodically polling the brokers' topic
+    // counts, including the changes on this broker.
     if cx.cluster.is_some() {
         return;
     }

@@ -4,7 +4,8 @@
 use crate::message::CoreId;
 use crate::time::Now;
 
-/// A period ends when it has lasted this many milliseconds and has seen this many entries.
+/// A period for measuring which core a session's traffic comes from ends when it has lasted this
+/// many milliseconds and has seen this many entries.
 const PERIOD_MS: u64 = 250;
 const PERIOD_ENTRIES: u32 = 64;
 
@@ -12,7 +13,7 @@ const PERIOD_ENTRIES: u32 = 64;
 /// which needs no counter per core.
 #[derive(Debug, Default)]
 pub(super) struct DominantCoreTracker {
-    /// When the period began, monotonic milliseconds.
+    /// When the measurement period began, in monotonic milliseconds.
     since: u64,
     entries: u32,
     candidate: CoreId,
@@ -22,9 +23,9 @@ pub(super) struct DominantCoreTracker {
 }
 
 impl DominantCoreTracker {
-    /// Counts `entries` of a topic on `core`. At the end of a period, returns the core whose lead
-    /// is at least half of all entries. A core with three quarters of the traffic always qualifies,
-    /// and a core with less than half never does.
+    /// Counts `entries` of a topic on `core`. At the end of a measurement period, returns the core
+    /// whose lead in the majority vote is at least half of all entries. A core with three quarters
+    /// of the traffic always qualifies, and a core with less than half never does.
     pub(super) fn count(&mut self, core: CoreId, entries: u32, now: Now) -> Option<CoreId> {
         if self.entries == 0 {
             self.since = now.ms;

@@ -51,13 +51,13 @@ struct PendingTxnCommand {
     topics: Vec<TopicName>,
     /// Whether the coordinator has answered, so that the command now waits for the topics to join.
     is_joining: bool,
-    /// Number of responses still outstanding.
+    /// Number of responses from the coordinator or the joining topics that are still outstanding.
     awaited: usize,
     failure: Option<RequestError>,
     _charge: Charge,
 }
 
-/// A connection's pending transaction commands, by call id.
+/// A connection's pending transaction commands, by the id of the internal request made for each.
 #[derive(Debug, Default)]
 pub(super) struct PendingTxnCommands {
     pending: BTreeMap<u64, PendingTxnCommand>,
@@ -139,7 +139,7 @@ pub(super) fn of_ack(
     }))
 }
 
-/// Whether [`command`] handles this type.
+/// Returns whether this is a transaction command type that [`command`] handles.
 pub(super) fn handles(cx: &EngineContext, kind: Type) -> bool {
     use Type::{
         AddPartitionToTxn, AddSubscriptionToTxn, EndTxn, NewTxn, TcClientConnectRequest,
@@ -156,7 +156,7 @@ pub(super) fn handles(cx: &EngineContext, kind: Type) -> bool {
     ) && cx.settings.transaction_coordinator_enabled
 }
 
-/// Handles a command. `None` if it lacks the body of its type.
+/// Handles a transaction command. Returns `None` if it lacks the body of its type.
 pub(super) fn command(
     session: &mut Session,
     cx: &mut EngineContext,
@@ -235,7 +235,7 @@ fn reserve(
     charge.map_err(|it| (ServerError::TransactionCoordinatorNotFound, it.to_string()))
 }
 
-/// Passes a command on to its coordinator.
+/// Passes a transaction command on to its transaction coordinator.
 fn ask(
     session: &mut Session,
     cx: &mut EngineContext,
@@ -247,8 +247,8 @@ fn ask(
         Ok(charge) => charge,
         Err(failure) => return session.conn.send(cx, &response(asked, Err(failure))),
     };
-    // Make the call id unique across cores, because the session may move to another core before the
-    // responses arrive.
+    // Make the internal request id unique across cores, because the session may move to another
+    // core before the responses arrive.
     let call = cx.next_id() * u64::from(cx.cores) + u64::from(cx.core);
     let requests = session.transactions.get_or_insert_default();
     requests.weight += 1 + topics.len();

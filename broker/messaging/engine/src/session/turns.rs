@@ -26,12 +26,13 @@ const NAME_BYTES: usize = 32 << 10;
 /// Number of frames after which a session yields until the next event loop iteration, if it has
 /// more than this many producers and consumers.
 const FRAMES: u8 = 128;
-/// A large command, such as an ACK with many ids, counts as one extra frame per this many bytes.
+/// When frames are counted to decide whether a session must yield to others, a large command, such
+/// as an ACK with many ids, counts as one extra frame per this many bytes.
 const COMMAND_BYTES: usize = 128;
-/// A large ACK also makes a session yield if it has more than this many producers and consumers.
-/// With fewer, queueing its frames would cost more than it saves.
+/// A large ACK also makes a session yield to other sessions if it has more than this many producers
+/// and consumers. With fewer, queueing its frames would cost more than it saves.
 const FEW_CLIENTS: usize = 8;
-/// Maximum number of yielded sessions that are resumed per event loop iteration.
+/// Maximum number of sessions that yielded to others and are resumed per event loop iteration.
 const RESUMED: usize = 2;
 
 /// Counts a cheap frame, and returns whether the session must yield to other sessions. Cheap frames
@@ -49,7 +50,8 @@ pub(super) fn must_yield(session: &mut Session, command_len: usize) -> bool {
     clients > FRAMES.into() || (clients > FEW_CLIENTS && command_len >= COMMAND_BYTES)
 }
 
-/// Returns the cost of a command, in units of the per-iteration budget.
+/// Returns the cost of a command, in units of an event loop iteration's budget for expensive
+/// commands.
 #[inline]
 pub(super) fn cost(kind: Type) -> u32 {
     match kind {
@@ -74,14 +76,15 @@ pub(super) fn cost(kind: Type) -> u32 {
 /// queue at most once, because its later frames wait too.
 #[derive(Default)]
 pub(super) struct SessionWorkQueues {
-    /// The sessions whose next command is waiting for budget.
+    /// The sessions whose next command is expensive, and waits for a later event loop iteration's
+    /// budget.
     pub(super) commands: VecDeque<SessionRef>,
     /// The sessions that [had to yield](must_yield) after many cheap frames. They need no
     /// budget to resume.
     pub(super) paused: VecDeque<SessionRef>,
     /// The sessions whose topic list is being filtered.
     pub(super) lists: VecDeque<SessionRef>,
-    /// The sessions that have layout updates to send.
+    /// The sessions that have segment layout updates to send to V5 clients.
     pub(super) layouts: VecDeque<SessionRef>,
     /// The scan that re-authorizes all sessions after a permission change.
     recheck: super::revocation::ReauthorizationScan,
@@ -112,8 +115,8 @@ impl SessionTable {
         }
     }
 
-    /// Renews the command budget and continues deferred session work. Returns `true` if work
-    /// remains for the next event loop iteration.
+    /// Renews the budget for expensive commands, and continues deferred session work. Returns
+    /// `true` if work remains for the next event loop iteration.
     pub(crate) fn next_turn(&mut self, cx: &mut EngineContext, now: Now) -> bool {
         cx.turn_units = UNITS;
         self.turns.ending.advance(cx);
@@ -145,7 +148,8 @@ impl SessionTable {
             if session.topic_lists.filter(&mut session.conn, cx, &mut left) {
                 session.resume_if_unblocked(cx, now);
             } else {
-                // Requeue at the back, so that other sessions' listings are served first.
+                // Requeue the session at the back, so that other sessions' topic listings are
+                // served first.
                 self.turns.lists.push_back(target);
             }
         }

@@ -10,7 +10,7 @@ use super::{
 use crate::client::SessionRef;
 use crate::cost;
 
-/// The watchers of this core.
+/// The topic list watchers of this core.
 #[derive(Debug, Default)]
 pub(crate) struct TopicListWatcherIndex {
     pub(crate) by_namespace: WatchingSessions,
@@ -19,7 +19,7 @@ pub(crate) struct TopicListWatcherIndex {
     names: FixedShares<MAX_NAMES>,
     /// Total memory of the watchers' compiled patterns, in bytes.
     patterns: FixedShares<MAX_ALL_PATTERNS>,
-    /// Sessions with changes to send before the event loop iteration ends.
+    /// Sessions with topic list changes to send before the event loop iteration ends.
     pub(crate) dirty: Vec<SessionRef>,
 }
 
@@ -34,7 +34,7 @@ impl TopicListWatcherIndex {
         self.count.total()
     }
 
-    /// Admits the watcher `id` of a session.
+    /// Registers a session's topic list watcher `id`, if the core's limits allow it.
     pub(crate) fn add(
         &mut self,
         account: &Account,
@@ -82,7 +82,8 @@ impl TopicListWatcherIndex {
         result
     }
 
-    /// Whether the tenant of a watcher has more than its share of the names.
+    /// Returns whether a watcher's tenant tracks more than its share of the core's limit on watched
+    /// topic names.
     pub(crate) fn is_over_share(&self, watcher: &TopicListWatcher) -> bool {
         !self.names.allows(watcher.charge.owner(), 0)
     }

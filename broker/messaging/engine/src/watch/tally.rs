@@ -6,9 +6,9 @@ use crate::murmur::murmur3;
 /// order, and of how they are spread over cores and brokers.
 #[derive(Copy, Clone, Eq, PartialEq, Debug, Default)]
 pub struct TopicSetDigest {
-    /// The number of names.
+    /// The number of topic names.
     pub count: u32,
-    /// The sum of their hashes, modulo 2^32.
+    /// The sum of the topic names' hashes, modulo 2^32.
     pub sum: u32,
 }
 

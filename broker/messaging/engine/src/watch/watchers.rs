@@ -1,4 +1,4 @@
-//! One topic list watcher: its names, and the changes that its client has not been sent.
+//! One topic list watcher: its topic names, and the changes that its client has not been sent.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -11,9 +11,9 @@ use crate::name::base_of;
 /// Maximum size of the topic names in one update, in bytes. Larger changes are split into several
 /// updates.
 const UPDATE_BYTES: usize = 1 << 20;
-/// After an update, a watcher pauses for one millisecond per this many names, multiplied by the
-/// number of watchers on the core. Each update hashes the whole list, so long lists that change
-/// often could otherwise monopolize the core.
+/// After sending an update, a topic list watcher pauses for one millisecond per this many topic
+/// names, multiplied by the number of watchers on the core. Each update hashes the whole list, so
+/// long lists that change often could otherwise monopolize the core.
 const NAMES_PER_MS: usize = 500;
 
 /// The content of a WATCH_TOPIC_UPDATE.
@@ -33,11 +33,13 @@ pub(crate) struct TopicListWatcher {
     /// topic's other partitions are likely to follow.
     last_tried: Option<(Arc<str>, bool)>,
     names: BTreeSet<Arc<str>>,
-    /// Changes that the client has not been sent: true = created.
+    /// The created (`true`) and deleted topics that the client has not been told about yet.
     unsent: BTreeMap<Arc<str>, bool>,
-    /// Changes that arrived before the initial list. `None` once that is complete.
+    /// Topic creations and deletions that arrived before the initial topic list. `None` once that
+    /// list is complete.
     early: Option<Vec<(Arc<str>, bool)>>,
-    /// No update before this time, monotonic milliseconds.
+    /// The earliest time at which the next topic list update may be sent, in monotonic
+    /// milliseconds.
     rests_until: u64,
     /// The number of names in the initial list, and their mean length.
     initial: (usize, usize),

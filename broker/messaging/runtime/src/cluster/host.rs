@@ -1,5 +1,5 @@
-//! The broker's implementation of the cluster node's callbacks. All code here runs on the node's
-//! thread.
+//! The broker's implementation of the callbacks of its cluster node, the component that manages its
+//! lease, journal and shard ownership. All code here runs on the node's thread.
 
 use std::cell::Cell;
 use std::sync::mpsc::SyncSender;
@@ -28,7 +28,8 @@ use crate::wal::AnyWal;
 pub(super) struct ClusterMapPublisher {
     current: watch::Sender<Arc<ClusterMap>>,
     hosts: Vec<Arc<CoreLogHost>>,
-    /// The cluster node, which is notified of brokers that refuse connections.
+    /// This broker's cluster membership component (node), which is notified of other brokers that
+    /// refuse connections.
     pub(super) node: OnceLock<ClusterNodeHandle>,
 }
 
@@ -86,7 +87,7 @@ pub(super) struct BrokerNodeHost {
     subscribers: Arc<MetaChangeSubscribers>,
     limiter: Arc<MemoryLimiter>,
     account: Account,
-    /// The bytes of journal memory last reported to the memory limiter.
+    /// The bytes held by the broker's write-ahead journal, as last reported to the memory limiter.
     held: Cell<u64>,
     joined: SyncSender<Result<(), String>>,
 }
@@ -117,7 +118,7 @@ impl BrokerNodeHost {
         }
     }
 
-    /// Returns the host of the core with the fewest shards.
+    /// Returns the log resources of the core with the fewest shards.
     fn emptiest(&self) -> Option<&Arc<CoreLogHost>> {
         let routing = &self.routing;
         let is_on =
@@ -171,7 +172,8 @@ impl vela_cluster::ClusterNodeHost for BrokerNodeHost {
 
     fn stuck_changed(&self, shards: &[u32]) {
         self.routing.set_stuck(shards);
-        // Republish the unchanged map to wake all requests that are waiting for a shard.
+        // Republish the unchanged cluster map (brokers and shard owners) to wake all requests that
+        // are waiting for a shard.
         self.maps.publish(ClusterMap::clone(&self.maps.now()));
     }
 

@@ -1,5 +1,5 @@
 //! Runs a broker as a cluster member. It has no data directory, and gets its shards and metadata
-//! from its cluster node.
+//! from its cluster node, the component that manages its lease, journal and shard ownership.
 
 mod address;
 mod exec;
@@ -37,25 +37,29 @@ use super::metadata::MetaChangeSubscribers;
 use super::shards::{idle_blocks, shard_config, share};
 use super::start::to_usize;
 
-/// The environment variable that is set when a fenced broker restarts itself. The new process waits
-/// indefinitely for the metadata store and the bucket.
+/// The environment variable that is set when a broker restarts itself after the cluster has fenced
+/// it. The new process waits indefinitely for the metadata store and the object store.
 const REJOINING: &str = "_VELA_REJOINING";
-/// How long a normal startup waits for the metadata store and the bucket.
+/// How long a normal startup waits for the metadata store and the object store.
 const PATIENCE: Duration = Duration::from_secs(20);
 /// How often a waiting startup checks for a stop signal.
 const SIGNAL_CHECK: Duration = Duration::from_millis(50);
-/// Maximum time in milliseconds until committed blocks are uploaded as segments.
+/// Maximum time in milliseconds until log blocks committed to the broker's journal are uploaded to
+/// the object store as log segments.
 const ROUND_MS: u64 = 30_000;
-/// Maximum journal memory in bytes. A takeover must read up to this amount.
+/// Maximum memory of the broker's journal (the write-ahead log that its shards share), in bytes. A
+/// broker that takes over the shards must read up to this amount.
 const HELD_MAX: u64 = 256 << 20;
-/// Maximum size of a segment in bytes.
+/// Maximum size of a log segment in the object store, in bytes.
 const SEGMENT_MAX: u64 = 4 << 20;
-/// Maximum size in bytes of the bucket read cache for consumers. The cache for sorts and merges has
-/// a quarter of this size.
+/// Maximum size in bytes of the cache for consumers' reads from the object store. The cache for
+/// background sort jobs and table merges has a quarter of this size.
 const FILE_CACHE_MAX: u64 = 64 << 20;
-/// Maximum size in bytes of a shard's in-memory index, which is stored in every checkpoint.
+/// Maximum size in bytes of a shard's in-memory index of entries, which is stored in every
+/// checkpoint of the shard.
 const INDEX_MAX: usize = 1 << 20;
-/// Maximum number of a shard's blocks that are submitted to the journal but not yet committed.
+/// Maximum number of a shard's log blocks that are submitted to the broker's write-ahead journal
+/// but not yet committed.
 const IN_FLIGHT: usize = 32;
 
 /// The configured cluster, as found or created at startup.
@@ -65,7 +69,7 @@ pub(super) struct DiscoveredCluster {
     pub(super) report: BucketStatusHandle,
 }
 
-/// This broker's running cluster node.
+/// This broker's running cluster node, which manages its lease, journal and shard ownership.
 pub(super) struct ClusterMembership {
     pub(super) http: vela_http::ClusterContext,
     joined: Receiver<Result<(), String>>,
@@ -95,7 +99,8 @@ pub(super) fn admit(
     vela_cluster_io::admit(settings, profile, &waits(stop)).map_err(StartError::Cluster)
 }
 
-/// Reads the cluster's record, and creates the cluster if it does not exist.
+/// Reads the cluster's record from the metadata store, and creates the cluster if it does not
+/// exist.
 pub(super) fn find(
     settings: &Settings,
     cluster: ClusterSettings,
@@ -146,8 +151,8 @@ pub(super) fn cache_max(settings: &Settings, cores: u16) -> u64 {
     read_cache(settings, cores) * 3 / 2 / u64::from(cores) + idle_blocks(settings, cores) as u64
 }
 
-/// Sizes the bucket read caches and worker threads: one thread of each kind per core, as long as
-/// the memory budget gives each thread a full cache.
+/// Sizes the caches and worker threads for reads from the object store: one thread of each kind per
+/// core, as long as the memory budget gives each thread a full cache.
 fn caches(settings: &Settings, cores: u16) -> ReadCacheSizes {
     let all = share(settings, 16, 1, 4 << 20, FILE_CACHE_MAX * u64::from(cores));
     let reads = all.min(to_usize(FILE_CACHE_MAX));
@@ -174,8 +179,8 @@ fn node_config(
         shards: found.record.shards,
         lease_ms: cluster.lease_ms,
         beat_ms: shard.beat_ms,
-        // A restore point lacks the blocks since the last upload round, so a short backup interval
-        // also shortens the round interval.
+        // A backup restore point lacks the log blocks written since the last upload of log
+        // segments, so a short backup interval also shortens the interval between those uploads.
         round_ms: ROUND_MS.min(3000 * settings.backup_interval_seconds),
         held_bytes: share(settings, 4, 1, 4 << 20, HELD_MAX) as u64,
         segment_bytes: shard.segment_bytes as u64,
@@ -187,7 +192,8 @@ fn node_config(
 }
 
 impl ClusterMembership {
-    /// Starts the cluster node, which finishes joining once the cores are running.
+    /// Starts this broker's cluster node (its lease, journal and shard ownership), which finishes
+    /// joining the cluster once the cores are running.
     pub(super) fn start(
         settings: &Settings,
         found: &DiscoveredCluster,

@@ -13,8 +13,8 @@ use crate::contract::{CoreEngine, Now, SocketReadMode};
 /// A rate-limited connection is read ahead until this many bytes are queued, so that its other
 /// commands, such as ACK and FLOW, are still seen.
 const READ_AHEAD: usize = 64 * 1024;
-/// Rate-limited frames may use `1 / PARTS` of a core's pool size. Reading ahead stops at half of
-/// that.
+/// Frames that wait for a publish rate limit may use `1 / PARTS` of a core's inbound memory share.
+/// Reading ahead on rate-limited connections stops at half of that.
 const PARTS: u64 = 4;
 /// The memory overhead of a queued frame in bytes: its slot in a half-full queue, and its buffer
 /// header.
@@ -24,8 +24,9 @@ const FRAME_COST: usize = 2 * size_of::<Frame>() + 64;
 #[derive(Debug, Default)]
 pub(super) struct RateLimitedFrames {
     bytes: u32,
-    /// Whether frames have bypassed the rate limit as debt. Reading ahead must then stop, or more
-    /// frames would follow and the limit would never take effect.
+    /// Whether frames were passed to the engine despite the publish rate limit, leaving its token
+    /// balance negative. Reading ahead must then stop, or more frames would follow and the limit
+    /// would never take effect.
     in_debt: bool,
 }
 
@@ -34,8 +35,8 @@ impl RateLimitedFrames {
         self.bytes == 0
     }
 
-    /// Records that the rate limit no longer throttles the connection. Returns whether the
-    /// connection was in debt.
+    /// Records that the rate limit no longer throttles the connection. Returns whether some of its
+    /// frames had bypassed the limit.
     pub(super) fn release(&mut self) -> bool {
         std::mem::take(&mut self.in_debt)
     }
@@ -79,8 +80,9 @@ impl CoreInboundMemory {
         let waits = engine.read_rule(id) == SocketReadMode::Ahead;
         self.count_paced(conn, waits);
         if waits && self.paced_exceeds(PARTS) {
-            // Bypass only rate limits. Any other pause ends through the broker's own progress,
-            // which then resumes the connection.
+            // Pass frames to the engine only while a rate limit is what pauses the connection. Any
+            // other pause ends through the broker's own progress, which then resumes the
+            // connection.
             while engine.read_rule(id) == SocketReadMode::Ahead
                 && let Some(frame) = conn.pop_queued()
             {

@@ -13,11 +13,11 @@ use crate::reactor::SocketToken;
 
 /// The period over which the rate of a frame is measured while other connections wait for its memory, in milliseconds.
 const PATIENCE_MS: u64 = 2000;
-/// Maximum number of times that evictions can halve the arrival rate that a pool requires of its
-/// frames.
+/// Maximum number of times that closing a connection for a slow frame (an eviction) can halve the
+/// arrival rate required of the other frames in the same memory pool.
 const HALVINGS: u8 = 4;
-/// The interval between scans in milliseconds, the number of steps that a scan is split into, and
-/// the minimum number of connections per step.
+/// The interval between scans for stalled frames in milliseconds, the number of steps that a scan
+/// is split into, and the minimum number of connections per step.
 const WATCH_MS: u64 = 250;
 const WATCH_PARTS: usize = 10;
 const WATCH_LEAST: usize = 64;
@@ -39,16 +39,17 @@ pub(super) struct StalledFrameScan {
     /// The bytes of incomplete frames and of unsent output that the last complete scan found.
     unfinished: u64,
     pub(super) outbound: usize,
-    /// The shared payloads that this scan has already counted. See [`ConnectionOutput::memory`].
+    /// The output payloads shared between connections that this scan has already counted. See
+    /// [`ConnectionOutput::memory`].
     payloads: BTreeSet<usize>,
-    /// For each pool of authenticated connections, the number of evictions since it last completed
-    /// a frame, capped at [`HALVINGS`].
+    /// For each inbound memory pool of authenticated connections, the number of connections closed
+    /// for a slow frame since a frame of that pool last arrived completely, capped at [`HALVINGS`].
     evictions: [u8; UNAUTHENTICATED_POOL],
 }
 
 impl StalledFrameScan {
-    /// Records that a frame of `pool` has arrived completely, which resets the pool's eviction
-    /// count.
+    /// Records that a frame in memory pool `pool` has arrived completely, which resets the pool's
+    /// count of connections closed for slow frames.
     pub(super) fn note_completed(&mut self, pool: u8) {
         if let Some(evictions) = self.evictions.get_mut(usize::from(pool)) {
             *evictions = 0;
@@ -66,8 +67,8 @@ enum FrameTimeoutReason {
 }
 
 impl<E: CoreEngine, S: CoreStorageIo<E>> CoreEventLoop<E, S> {
-    /// Adds a connection to the periodic scan, where it stays until it has no incomplete frame,
-    /// unsent output or pause.
+    /// Adds a connection to the periodic scan for stalled frames, where it stays until it has no
+    /// incomplete frame, unsent output or paused reads.
     pub(crate) fn watch(&mut self, key: usize, now: Now) {
         let watch = &mut self.memory.watch;
         if let Some(conn) = self.conns.get_mut(key)
@@ -205,8 +206,8 @@ impl<E: CoreEngine, S: CoreStorageIo<E>> CoreEventLoop<E, S> {
             if conn.decoder.is_between_frames() {
                 continue;
             }
-            // A peer that does not read its output causes its own pause. Keep checking its frame,
-            // or it could block a pool forever.
+            // A peer that does not read its output causes the pause of its own reads. Keep checking
+            // its incomplete frame for stalls, or it could block an inbound memory pool forever.
             let choked = stops && self.engine.is_choked(id);
             let is_read = !stops || rule == SocketReadMode::Ahead && claim.is_some();
             if mail_stuck || waits || !is_read && !choked {
@@ -277,9 +278,9 @@ impl<E: CoreEngine, S: CoreStorageIo<E>> CoreEventLoop<E, S> {
 }
 
 impl Conn {
-    /// Returns whether a keep-alive command may be hidden although the connection is read ahead. It
-    /// may be in or after the incomplete frame, behind a queued frame that cannot be overtaken, or
-    /// in the socket once reading ahead has stopped.
+    /// Returns whether a keep-alive command may be hidden although the rate-limited connection is
+    /// read ahead for such commands. It may be in or after the incomplete frame, behind a queued
+    /// frame that cannot be overtaken, or in the socket once reading ahead has stopped.
     fn may_hide_life<E: CoreEngine>(&self, engine: &E, memory: &CoreInboundMemory) -> bool {
         !self.decoder.is_between_frames()
             || engine.may_hide_life(&self.queue)
@@ -288,7 +289,8 @@ impl Conn {
 }
 
 impl CoreInboundMemory {
-    /// Returns the time in milliseconds at which the next step of the scan is due.
+    /// Returns the time in milliseconds at which the next step of the scan for stalled frames is
+    /// due.
     pub(crate) fn watch_due_ms(&self) -> Option<u64> {
         (!self.watch.list.is_empty()).then_some(self.watch.due_ms)
     }
@@ -324,8 +326,9 @@ impl CoreInboundMemory {
             .and_then(|claim| self.pools.get(usize::from(claim.pool)));
         let wanted = pressing || pool.is_some_and(|pool| pool.waiting() > 0);
         let (came, due) = self.shortfall(conn, wanted, now)?;
-        // Equally slow producers would evict each other forever. So while only their own tenant is
-        // waiting, each eviction halves the required rate.
+        // Equally slow producers would get each other's connections closed forever. So while only
+        // their own tenant is waiting for memory, each such close halves the arrival rate required
+        // of a frame.
         let is_internal = !pressing && pool.is_some_and(|it| it.waiting_of(tenant) == it.waiting());
         if let Some(claim) = conn.inbound.claim.filter(|_| is_internal)
             && let Some(evictions) = self.watch.evictions.get_mut(usize::from(claim.pool))

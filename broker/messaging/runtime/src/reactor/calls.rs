@@ -54,7 +54,7 @@ pub(super) struct BatchedSocketCall {
 /// The result of one batched socket call.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct SocketCallResult<'a> {
-    /// The connection's key.
+    /// The connection's key in the core's table of connections.
     pub(crate) key: usize,
     pub(crate) operation: SocketOperation,
     /// The number of bytes requested to be read or sent.

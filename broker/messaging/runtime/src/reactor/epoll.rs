@@ -17,7 +17,8 @@ const EVENTS: usize = 256;
 /// The epoll data value of the wakeup eventfd. No connection has this key.
 const BELL: u64 = u64::MAX;
 
-/// The armed directions of a socket. Closing the descriptor removes its registration.
+/// The directions (read, write) in which a socket is armed for a one-shot readiness event. Closing
+/// the descriptor removes its epoll registration.
 #[derive(Debug, Clone, Copy, Default)]
 struct EpollInterest {
     incarnation: u32,
@@ -30,7 +31,7 @@ struct EpollInterest {
 pub(crate) struct EpollReactor {
     epoll: OwnedFd,
     bell: Arc<WakeupEventFd>,
-    /// The armed directions of each socket, indexed by connection key.
+    /// The directions in which each socket awaits a readiness event, indexed by connection key.
     armed: Vec<EpollInterest>,
     events: Vec<Event>,
     /// Synthetic events for operations that failed, so that the caller retries and sees the error.

@@ -34,7 +34,8 @@ pub(super) enum ReactorKind {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct SocketToken {
     pub(super) key: u32,
-    /// The generation of the key, which increases modulo 2^28.
+    /// A counter that tells apart the connections that have used the same key. It increases modulo
+    /// 2^28.
     pub(super) incarnation: u32,
 }
 

@@ -95,8 +95,8 @@ impl IoUringReactor {
 
     fn poll(&mut self, file: BorrowedFd<'_>, events: libc::c_short, data: u64) {
         let poll = opcode::PollAdd::new(Fd(file.as_raw_fd()), events.cast_unsigned().into());
-        // SAFETY: a poll references no memory. If the descriptor is closed before the submission, the event has a stale
-        // token.
+        // SAFETY: a poll references no memory. If the descriptor is closed before the submission,
+        // the event carries the closed connection's token, which no longer matches a connection.
         unsafe { self.push(&poll.build().user_data(data)) };
     }
 
@@ -209,7 +209,8 @@ impl IoUringReactor {
     pub(super) fn execute_batch(&mut self, batch: &mut SocketCallBatch) {
         let (calls, memory) = batch.parts();
         for (index, call) in calls.iter().enumerate() {
-            // SAFETY: each call has its slot, see `SocketCallBatch::memory`.
+            // SAFETY: each call in the batch has its own buffer slot, see
+            // `SocketCallBatch::memory`.
             let slot = unsafe { memory.add(index * SLOT) };
             let (socket, len) = (Fd(call.socket), u32::try_from(call.len).unwrap_or(0));
             let flags = call.operation.flags();
@@ -219,7 +220,8 @@ impl IoUringReactor {
                 }
                 SocketOperation::Send => opcode::Send::new(socket, slot, len).flags(flags).build(),
             };
-            // SAFETY: the slots belong to the batch, which is borrowed until every call is done.
+            // SAFETY: the buffer slots belong to the batch of socket calls, which is borrowed until
+            // every call is done.
             unsafe { self.push(&entry.user_data(CALL | index as u64)) };
         }
         let mut left = calls.len();

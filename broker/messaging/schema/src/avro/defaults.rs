@@ -30,7 +30,8 @@ impl DefaultValueChecker<'_> {
     fn default(&mut self, field: &AvroField, depth: usize) -> bool {
         match (self.avro.kind(field.schema), &field.default) {
             (_, None) => false,
-            // "NaN" and the like; the parser has checked the text.
+            // A floating-point default may be a string such as "NaN"; the schema parser has already
+            // checked the text.
             (AvroTypeKind::Float | AvroTypeKind::Double, Some(Value::String(_))) => self.spend(1),
             (_, Some(default)) => self.value(field.schema, default, depth),
         }

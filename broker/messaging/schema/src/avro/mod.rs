@@ -109,7 +109,7 @@ impl ParsedAvroSchema {
     }
 
     fn kind(&self, node: usize) -> &AvroTypeKind {
-        // The indexes come from the parser, and are in range.
+        // The type indexes come from the parser, and are in range.
         self.nodes
             .get(node)
             .map_or(&AvroTypeKind::Null, |node| &node.kind)

@@ -30,7 +30,8 @@ const FIELD_WORDS: [&str; 6] = ["name", "type", "doc", "aliases", "default", "or
 struct AvroSchemaParser {
     nodes: Vec<AvroTypeNode>,
     names: BTreeMap<String, usize>,
-    /// Forward references: their node, the name, and the enclosing namespace.
+    /// References to named types that are not defined yet: the index of the referring type, the
+    /// name, and the enclosing namespace.
     open: Vec<(usize, String, String)>,
     /// Total length of the full names parsed so far, in bytes.
     name_bytes: usize,
@@ -158,7 +159,8 @@ impl AvroSchemaParser {
         Ok(self.nodes.len() - 1)
     }
 
-    /// Runs `check` and records its violation, unless an earlier violation was already recorded.
+    /// Runs `check` and records the rule of Avro's Java parser that it finds broken, unless an
+    /// earlier violation was already recorded.
     fn note(&mut self, check: impl FnOnce() -> Result<(), AvroError>) {
         if self.violation.is_none() {
             self.violation = check().err();
@@ -274,7 +276,7 @@ impl AvroSchemaParser {
             ));
         };
         let Value::String(kind) = kind else {
-            // A type nested in the `type` attribute: the inner one counts.
+            // If a type definition is nested in the `type` attribute, the inner type counts.
             self.note(|| {
                 bad(format!(
                     "the \"type\" of a type must be a name, not {}",

@@ -40,9 +40,10 @@ impl SchemaComparisonBudget {
 struct AvroSchemaResolver<'a> {
     writer: &'a ParsedAvroSchema,
     reader: &'a ParsedAvroSchema,
-    /// Pairs of records that were visited.
+    /// The pairs of writer's and reader's record types that were already visited.
     seen: BTreeSet<(usize, usize)>,
-    /// Whether pairs of records match shallowly. Pairs in progress count as matching.
+    /// Cached results of whether the fields of a writer's and a reader's record type match,
+    /// ignoring nested types. Pairs still being compared count as matching.
     alike: BTreeMap<(usize, usize), bool>,
     /// Cached results of whether pairs of records are equivalent.
     equal: BTreeMap<(usize, usize), bool>,
@@ -124,7 +125,8 @@ impl AvroSchemaResolver<'_> {
         true
     }
 
-    /// Charges work other than pairs: fields and branches that are scanned. The next step detects an exhausted budget.
+    /// Charges the comparison budget for work other than type pairs: fields and union branches that
+    /// are scanned. The next step detects an exhausted budget.
     fn spend(&mut self, work: usize) {
         self.left = self.left.saturating_sub(work);
     }
@@ -190,8 +192,8 @@ impl AvroSchemaResolver<'_> {
         for field in own.iter().filter(|f| !written.contains(f.name.as_str())) {
             if !defaults::is_valid(self.reader, field, &mut self.left) {
                 let name = &field.name;
-                // The default may have failed only because the budget ran out, in which case `step`
-                // reports that instead.
+                // The field's default may have failed validation only because the comparison budget
+                // ran out, in which case `step` reports that instead.
                 return self.step(0)
                     && self.no(|| {
                         format!("the default of the reader's field {name} of {record} is not a value of its type, and the writer does not have the field")
@@ -293,7 +295,8 @@ impl AvroSchemaResolver<'_> {
         })
     }
 
-    /// Whether all fields of two records match shallowly.
+    /// Returns whether all fields of two record types match, ignoring the types nested in the
+    /// fields' types.
     fn fields_match_shallowly(&mut self, w: usize, r: usize, depth: usize) -> bool {
         if let Some(known) = self.alike.get(&(w, r)) {
             return *known;

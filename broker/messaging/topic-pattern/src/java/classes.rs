@@ -8,7 +8,7 @@ use super::{InlineFlags, Invalid, PatternParseResult, PatternParser, Unsupported
 /// individually. Wider ranges are unsupported.
 const MAX_FOLDED: usize = 1024;
 
-/// A part of a class. Only a character can begin or end a range.
+/// A part of a regex character class. Only a single character can begin or end a range.
 pub(super) enum CharacterClassItem {
     Character(char),
     Set(ClassUnicode),

@@ -233,7 +233,8 @@ impl<'a> PatternParser<'a> {
             '{' => return Err(Unsupported("a { that has nothing to repeat")),
             '^' if self.flags.multiline => return self.expand(LINE_START),
             '^' => return self.anchor(r"\A"),
-            // The match ends here, so no line terminator can follow.
+            // This `$` ends a top-level alternative, so the match ends here and no line terminator
+            // can follow.
             '$' if self.depth == 0 && self.ends_alternative() => return self.anchor(r"\z"),
             '$' if self.flags.multiline => return self.expand(LINE_END),
             '$' => return self.expand(LAST_LINE_END),
@@ -260,7 +261,8 @@ impl<'a> PatternParser<'a> {
         Ok(true)
     }
 
-    /// Translates the definition of an anchor.
+    /// Translates an anchor by parsing its `definition`, an equivalent expression in Java's regex
+    /// dialect.
     fn expand(&mut self, definition: &str) -> PatternParseResult<bool> {
         let mut inner = PatternParser {
             rest: definition,

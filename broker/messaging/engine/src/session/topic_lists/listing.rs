@@ -19,7 +19,7 @@ const NAME_HEAD: usize = 3;
 #[derive(Debug)]
 pub(super) struct PendingTopicListing {
     pub(super) request_id: u64,
-    /// Cores that have not answered.
+    /// Number of cores that have not yet sent their part of the topic list.
     pub(super) missing: CoreId,
     /// The names received so far; once all have arrived, those that are not yet filtered.
     pub(super) names: Vec<Arc<str>>,
@@ -31,7 +31,8 @@ pub(super) struct PendingTopicListing {
     pub(super) hash: Option<String>,
     pub(super) answer: TopicListingPurpose,
     pub(super) scope: TopicListScope,
-    /// The version of the routing table when the cores were asked.
+    /// The version of the shard routing table when the cores were asked, which shows whether a
+    /// shard has moved since.
     pub(super) routing: Option<u64>,
     /// Whether the list is collected from the whole cluster. That may take long, so frames are
     /// blocked only from the next list request onward.
@@ -39,7 +40,7 @@ pub(super) struct PendingTopicListing {
     pub(super) charge: Charge,
     /// Number of matched names whose memory is already covered by `charge`.
     pub(super) charged: usize,
-    /// The size of the charged names in a response, in bytes.
+    /// The size that the topic names covered by `charge` take in the response, in bytes.
     pub(super) bytes: usize,
     /// A pattern beyond `subscriptionPatternMaxLength`. It is applied only if the whole list does not fit into a frame.
     pub(super) long_pattern: Option<String>,
@@ -107,8 +108,8 @@ impl PendingTopicListing {
             .try_grow(new.map(|name| cost::ITEM + 3 * name.len() as u64).sum())
     }
 
-    /// Switches to the overlong pattern if the unfiltered list has outgrown a frame. Returns `true`
-    /// if the listing must restart.
+    /// Switches to a pattern longer than `subscriptionPatternMaxLength` if the unfiltered topic
+    /// list has outgrown a frame. Returns `true` if the listing must restart.
     pub(super) fn adopt_long_pattern(&mut self, cx: &EngineContext) -> bool {
         let text = self
             .long_pattern
@@ -121,7 +122,8 @@ impl PendingTopicListing {
         true
     }
 
-    /// Matches names while the budget `left` lasts. True when none are left.
+    /// Matches topic names against the pattern while the work budget `left` lasts. Returns `true`
+    /// when no names are left.
     pub(super) fn filter(
         &mut self,
         watchers: &SessionWatchers,
