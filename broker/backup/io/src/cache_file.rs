@@ -63,8 +63,8 @@ impl OffloadCacheFile {
         read.await.inspect_err(warn).ok()
     }
 
-    /// Allocates a slot for a new chunk. When the disk is low on space, only an existing slot is
-    /// reused, if there is one.
+    /// Allocates a cache file slot for a new chunk of an offloaded file. When the disk is low on
+    /// space, only an existing slot is reused, if there is one.
     fn take_slot(&self) -> Option<usize> {
         let mut slots = self.slots.borrow_mut();
         // If the free space is unknown, the disk monitor in `offload.rs` reports that.

@@ -35,8 +35,8 @@ pub(crate) fn room(dir: &Path) -> Result<(u64, u64), ObjectStoreError> {
     })
 }
 
-/// Runs the disk monitor loop forever. Files are offloaded only after the broker has claimed the
-/// bucket and set `fence`.
+/// Runs the disk space monitor forever. Files are offloaded only after the broker has become the
+/// object store prefix's only writer and stored the proof of that in `fence`.
 pub(crate) async fn watch<T>(
     client: &Rc<BucketClient<ObjectStoreBucket>>,
     broker: &Rc<BrokerBackupSource>,

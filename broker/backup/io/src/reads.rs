@@ -21,8 +21,9 @@ use vela_system::RateLimitedWarning;
 
 use crate::cache_file::OffloadCacheFile;
 
-/// Timeout for reading an offloaded file. It is short because the read occupies a slot that reads
-/// of local files also need. The requests to the bucket continue after the timeout.
+/// Timeout for reading an offloaded file. It is short because the read counts against a concurrency
+/// limit that reads of local files share. The requests to the object store continue after the
+/// timeout.
 const READ_WAIT: Duration = Duration::from_secs(5);
 /// After a read fails, other reads that need the bucket fail immediately for this long.
 const FAIL_FOR: Duration = Duration::from_secs(1);
@@ -115,8 +116,8 @@ impl OffloadReadService {
         let (content, loss) = read.inspect_err(|error| self.note(Some(error)))?;
         self.note(loss.as_ref());
         let content = content.slice(range.start as usize..range.end as usize);
-        // Return zeros for a damaged index: a misplaced page from another shard's index would pass
-        // its own checksum.
+        // Return zeros for a sorted table's damaged index file: a misplaced page from another
+        // shard's index file would pass its own checksum.
         Ok(match loss.is_some() && file.is_index() {
             true => vec![0; content.len()].into(),
             false => content,

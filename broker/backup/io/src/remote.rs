@@ -25,10 +25,11 @@ type BucketThreadCall =
 /// The condition under which a missing or damaged object is accepted as really lost.
 #[derive(Debug)]
 pub(crate) enum LossConfirmation {
-    /// Losses are accepted while the witness object exists in the bucket. The string is the
-    /// explanation to report if it does not.
+    /// A missing or damaged object is accepted as lost as long as the probe object, which proves
+    /// that the bucket is reachable, exists. The string is the explanation to report if it does
+    /// not.
     While(ReachabilityProbe, String),
-    /// Losses are never accepted. The string gives the reason.
+    /// A missing or damaged object is never accepted as lost. The string gives the reason.
     Never(String),
 }
 
@@ -44,8 +45,8 @@ pub(crate) struct BucketReaderState {
 }
 
 impl BucketReaderState {
-    /// Loads the metadata snapshot stored in the objects of `run`. A lost object is confirmed in
-    /// the same way as for a file.
+    /// Loads the copy of the metadata store from the consecutive backup objects in `run`. A lost
+    /// object is checked with [`Self::confirm`], like one of a log file.
     pub(crate) async fn metadata(
         &mut self,
         run: ObjectRun,
@@ -88,7 +89,7 @@ pub(crate) struct BlockingBucketReader {
     /// Queue of calls to the thread. It is bounded in practice because each caller blocks until its
     /// call returns.
     calls: mpsc::UnboundedSender<BucketThreadCall>,
-    /// The bucket binding of the data directory that owns these files.
+    /// The data directory's stored record of the bucket prefix that holds its offloaded files.
     binding: BucketBinding,
 }
 

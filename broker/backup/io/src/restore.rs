@@ -25,8 +25,9 @@ use vela_object_store_io::local_error;
 use crate::source::writer;
 use crate::{OpenRestorePoint, ProgressCallback, connect, run};
 
-/// Number of restarts that the lost broker may have had after the restore point. Their epochs are
-/// skipped, because generated producer names contain the epoch.
+/// Number of restarts that the lost broker may have had after the restore point. Each start uses a
+/// new epoch number, and a restore skips this many because generated producer names contain the
+/// epoch.
 const LOST_STARTS: u64 = 16;
 /// Number of bytes of a file that are downloaded in one step.
 const STEP_BYTES: usize = 24 << 20;

@@ -40,7 +40,7 @@ const FAILING_STOP_WAIT: Duration = Duration::from_secs(1);
 const UPLOADS_MAX: usize = 8;
 /// Memory needed per upload, in bytes: the object plus the file read and connection buffers.
 const UPLOAD_BYTES: u64 = OBJECT_BYTES + (1 << 20);
-/// Maximum number of concurrent read-ahead requests for chunks.
+/// Maximum number of concurrent read-ahead requests for chunks of offloaded files.
 const LOADS_MAX: usize = 24;
 /// The on-disk read cache uses at most `1 / CACHE_SHARE` of the volume.
 const CACHE_SHARE: u64 = 16;
@@ -64,7 +64,8 @@ pub struct BackupService {
     signals: Arc<BackupSignals>,
     is_bound: bool,
     begin: Option<oneshot::Sender<MetadataStoreHandle>>,
-    /// Receives the result of the first attempt to claim the bucket.
+    /// Receives the result of the first attempt to claim the bucket prefix, that is, to become its
+    /// only writer.
     claimed: Receiver<Result<(), ObjectStoreError>>,
     /// Receives the result of the final backup round at shutdown.
     ended: Receiver<Result<(), ObjectStoreError>>,

@@ -51,7 +51,8 @@ pub(crate) struct BrokerBackupSource {
     pub(crate) binding: RefCell<BucketBinding>,
     /// The log snapshots of the current backup round, by shard.
     pub(crate) snapshots: RefCell<BTreeMap<u32, Arc<ShardSnapshotReader>>>,
-    /// Files (shard, file id) whose objects failed verification just before offloading.
+    /// Files (shard, file id) whose uploaded objects were found missing or damaged just before
+    /// offloading.
     pub(crate) unverified: RefCell<Vec<(u32, u64)>>,
     pub(crate) signals: Arc<BackupSignals>,
     pub(crate) report: BucketStatusHandle,
@@ -65,7 +66,8 @@ pub(crate) fn writer(dir: &Path) -> Result<BackupWriterRecord, ObjectStoreError>
         dir.metadata().map_err(fail)?,
         dir.canonicalize().map_err(fail)?,
     );
-    // If the boot id is unavailable, use a random value so that `place` matches no other process.
+    // If the boot id is unavailable, use a random value, so that the writer record's `place` (the
+    // identity of the locked directory) matches no other process.
     let boot = std::fs::read_to_string("/proc/sys/kernel/random/boot_id");
     let boot = boot.unwrap_or_else(|_| random_nonce().to_string());
     let host = rustix::system::uname()
@@ -165,8 +167,8 @@ impl BackupSource for BrokerBackupSource {
         known_metadata: Option<u64>,
     ) -> Result<DataDirSnapshot, ObjectStoreError> {
         let shards = join_all((0..self.mirrors.len() as u32).map(|it| self.shard(it))).await;
-        // Read the version before the keys, so that a concurrent change causes another read in the
-        // next backup.
+        // Read the metadata store's change counter before its keys, so that a concurrent change
+        // causes another read in the next backup.
         let metadata_version = self.meta.status().changes;
         let metadata = match known_metadata == Some(metadata_version) {
             true => None,

@@ -49,8 +49,8 @@ pub struct BackupConfig {
 /// A point-in-time snapshot of a data directory.
 #[derive(Debug)]
 pub struct DataDirSnapshot {
-    /// The files of each shard, or the error that made the shard unreadable. Only offloaded files have their `runs`
-    /// filled in.
+    /// The files of each shard, or the error that made the shard unreadable. Only offloaded files have their `runs` (the objects that store
+    /// them) filled in.
     pub shards: Vec<Result<BackupShard, ObjectStoreError>>,
     /// A counter that changes whenever the metadata changes.
     pub metadata_version: u64,
@@ -66,8 +66,8 @@ pub struct DataDirSnapshot {
 pub enum BackupEndReason {
     /// The broker has stopped, and the final restore point is stored.
     Stopped,
-    /// The data directory was upgraded to a newer format than the writer declared in its claim. The bucket must be
-    /// claimed again with a new token.
+    /// The data directory was upgraded to a newer storage format than the backup declared when it claimed the bucket prefix. The prefix
+    /// must be claimed again with a new claim token.
     Upgraded,
 }
 
@@ -119,7 +119,7 @@ pub trait BackupSource {
 #[derive(Debug)]
 struct PlannedFileUpload {
     shard: u32,
-    /// The file's catalog entry as it will be after the upload.
+    /// The file's entry in the backup's file list, as it will be after the upload.
     file: BackupFile,
     /// The new or lost objects to upload, each with the byte range of the file that it stores.
     objects: Vec<(ObjectId, Range<u64>)>,
@@ -135,7 +135,7 @@ struct UploadedMetadata {
     ledger_end: u64,
 }
 
-/// State of the backup loop for one claim of the bucket.
+/// State of the backup loop while this broker is the writer of the bucket prefix.
 #[derive(Debug)]
 pub struct BackupRunner<'a, B, S> {
     client: &'a BucketClient<B>,
@@ -159,14 +159,15 @@ pub struct BackupRunner<'a, B, S> {
     /// The catalog (file list) of the last restore point, and the objects that store it if this writer uploaded it.
     catalog: (BackupCatalog, Option<ObjectRun>),
     metadata: Option<UploadedMetadata>,
-    /// This writer's claim record, as last read from the bucket.
+    /// The record with which this broker claimed the bucket prefix, as last read from the bucket.
     writer: Option<BackupWriterRecord>,
     /// Objects that were known to be lost before the snapshot was taken. The snapshot keeps their files on disk.
     lost: ObjectIdSet,
 }
 
 impl<'a, B: Bucket, S: BackupSource> BackupRunner<'a, B, S> {
-    /// Creates the backup state from the fence and catalog returned by [`claim`](crate::claim).
+    /// Creates the backup state from the results of [`claim`](crate::claim): the proof of write access and the list of files already
+    /// uploaded.
     pub fn new(
         client: &'a BucketClient<B>,
         source: &'a S,
@@ -195,8 +196,8 @@ impl<'a, B: Bucket, S: BackupSource> BackupRunner<'a, B, S> {
         }
     }
 
-    /// Continues the backup under a new fence after [`BackupEndReason::Upgraded`]. Files keep their existing objects, because the
-    /// files may be in the middle of being offloaded.
+    /// Continues the backup under a new claim of the bucket prefix after [`BackupEndReason::Upgraded`]. Files keep their existing objects,
+    /// because the files may be in the middle of being offloaded.
     #[must_use]
     pub fn continued_as(self, fence: BackupWriterFence) -> Self {
         let new = Self::new(
@@ -310,7 +311,8 @@ impl<'a, B: Bucket, S: BackupSource> BackupRunner<'a, B, S> {
         is_last: bool,
         losses: &LostObjectTracker,
     ) -> Result<Option<BackupEndReason>, ObjectStoreError> {
-        // Check the fence before taking the snapshot, so that an unavailable bucket does not pin files on disk.
+        // Check that the bucket is reachable and still ours before taking the snapshot, so that an unavailable bucket does not pin files on
+        // disk.
         self.check_fence(losses).await?;
         self.find_lost(losses).await?;
         let first_serial = self.next_serial;
@@ -339,8 +341,7 @@ impl<'a, B: Bucket, S: BackupSource> BackupRunner<'a, B, S> {
             None => self.store(encode(&catalog), None, losses).await?,
         };
         if self.next_serial > first_serial {
-            // Check again: if the bucket's file system was unmounted meanwhile, the uploads went to the bare mount
-            // point.
+            // Check the bucket's ownership again: if its file system was unmounted meanwhile, the uploads went to the bare mount point.
             self.check_fence(losses).await?;
         }
         self.catalog = (catalog, Some(run));
@@ -404,7 +405,7 @@ impl<'a, B: Bucket, S: BackupSource> BackupRunner<'a, B, S> {
         run
     }
 
-    /// Uploads `content` as a new run of objects, or under the old object names if `lost` is given.
+    /// Uploads `content` as new, consecutively numbered objects, or under the old object names if `lost` is given.
     async fn store(
         &mut self,
         content: Bytes,
@@ -511,7 +512,8 @@ impl<'a, B: Bucket, S: BackupSource> BackupRunner<'a, B, S> {
         }))
     }
 
-    /// Appends a new run of objects to `file` for the bytes that are not uploaded yet, and returns the run.
+    /// Allocates consecutively numbered objects for the bytes of `file` that are not uploaded yet. Appends that run of objects to `file`
+    /// and returns it.
     async fn grow(
         &mut self,
         shard: u32,

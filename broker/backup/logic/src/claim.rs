@@ -13,12 +13,14 @@ use crate::object_set::summarize_names;
 use crate::records::{BackupRecordReader, writer_name};
 use crate::{Bucket, BucketClient, ObjectStoreError};
 
-/// A writer is considered stopped when it has made no restore point for this many backup intervals.
+/// The broker that writes a backup is considered stopped when it has made no restore point for this
+/// many backup intervals.
 const SILENT_INTERVALS: u64 = 3;
-/// Interval for polling a writer that may still be running, in milliseconds.
+/// Interval for polling the bucket for signs that the previous backup writer is still running, in
+/// milliseconds.
 const WATCH_MS: u64 = 1000;
-/// Maximum number of tokens that a data directory remembers from claim attempts with an unknown
-/// outcome.
+/// Maximum number of tokens (random ids of attempts to claim a bucket prefix) that a data directory
+/// remembers from attempts with an unknown outcome.
 pub(crate) const TOKENS_MAX: usize = 64;
 /// Suffix for error messages that explains how to move a data directory to its own prefix.
 pub(crate) const RELOCATE: &str =
@@ -51,7 +53,7 @@ pub trait BackupDataDir {
     /// Returns whether the data directory has offloaded files, which exist only in a bucket.
     fn has_offloaded(&self) -> bool;
 
-    /// Returns the object runs that store the offloaded files.
+    /// Returns the ranges of consecutive objects that store the offloaded files.
     fn offloaded(&self) -> Vec<ObjectRun> {
         Vec::new()
     }
@@ -61,12 +63,12 @@ pub trait BackupDataDir {
     fn lacks(&self, shard: u32, epoch: u64, block: u64) -> bool;
 }
 
-/// Claims the bucket prefix for a broker. Returns the broker's fence and the catalog of files that
-/// are already uploaded.
+/// Makes a broker the only writer of the bucket prefix. Returns the proof of that (the fence) and
+/// the list of files that are already uploaded.
 ///
 /// # Errors
 /// Returns `Refused` if the bucket belongs to another data directory, or to another copy of this
-/// one. After any other error the call may be retried with the same applicant.
+/// one. After any other error the call may be retried with the same `applicant`.
 pub async fn claim(
     client: &BucketClient<impl Bucket>,
     directory: &impl BackupDataDir,
@@ -104,8 +106,8 @@ pub async fn claim(
             }
             None => check_vacant(client, directory, url).await.map(|()| 1)?,
         };
-        // Persist the token before creating the writer object, so that after a crash the broker
-        // recognizes the object as its own.
+        // Persist this claim's random token before creating the writer record in the bucket, so
+        // that after a crash the broker recognizes the record as its own.
         if !binding.tokens.contains(&token) {
             if binding.tokens.len() >= TOKENS_MAX {
                 binding.tokens.remove(1);
@@ -198,10 +200,10 @@ pub(crate) async fn check_no_cluster(
     }
 }
 
-/// Returns the generation of the last writer, whose writer object is damaged or lost.
+/// Returns the generation number of the last backup writer, whose writer object is damaged or lost.
 ///
 /// # Errors
-/// Fails if a request fails. Returns `LocalGroupMember` if the previous generation does not exist, because
+/// Fails if a request fails. Returns `Local` if the previous generation does not exist, because
 /// claiming the next generation would then fence no writer.
 pub(crate) async fn damaged_generation(
     client: &BucketClient<impl Bucket>,
@@ -211,7 +213,8 @@ pub(crate) async fn damaged_generation(
     match client.writer(generation).await {
         Err(ObjectStoreError::Damaged(_)) => {}
         Err(error) => return Err(error),
-        // The writer object is missing, so the generation is known only from its restore points.
+        // The writer object is missing, so this backup writer's generation number is known only
+        // from its restore points.
         Ok(None) => return Ok(generation),
         Ok(_) => {
             return Err(ObjectStoreError::Failed(format!(
@@ -228,9 +231,9 @@ pub(crate) async fn damaged_generation(
     }
 }
 
-/// Returns a substitute for the last writer's damaged or lost record, provided that the writer was
-/// this data directory. Writer objects are never deleted, so if no other one holds the directory's
-/// last token, the damaged one must have held it.
+/// Returns a substitute for the last backup writer's damaged or lost record, provided that the
+/// writer was this data directory. Writer objects are never deleted, so if no other one holds the
+/// directory's last claim token, the damaged one must have held it.
 async fn own_damaged(
     client: &BucketClient<impl Bucket>,
     binding: &BucketBinding,
@@ -247,8 +250,8 @@ async fn own_damaged(
     };
     let token = (binding.tokens.first()).filter(|_| binding.url == applicant.url);
     let token = *token.ok_or_else(unknown)?;
-    // There is no earlier writer to identify the bucket. Require a complete restore point, to rule
-    // out a bare mount point that received a stray upload.
+    // There is no earlier backup writer record to identify the bucket. Require a complete restore
+    // point, to rule out a bare mount point that received a stray upload.
     if generation == 1
         && let Some(newest) = client.points().await?.last()
     {
@@ -265,7 +268,8 @@ async fn own_damaged(
     }
     let writer = BackupWriterRecord {
         token,
-        // Leave `place` empty: the writer may be a copy of this directory that is still running.
+        // Leave `place` (the identity of the locked directory) empty: the backup writer may be a
+        // copy of this directory that is still running.
         place: String::new(),
         description: "a copy of this data directory".into(),
         ..applicant.writer.clone()
@@ -273,8 +277,8 @@ async fn own_damaged(
     Ok((generation, writer))
 }
 
-/// Returns the bucket binding to store after a successful claim. The tokens of the previous prefix
-/// are kept, in case the new prefix was configured by mistake.
+/// Returns the data directory's record of its bucket prefix, updated for a successful claim. The
+/// claim tokens of the previous prefix are kept, in case the new prefix was configured by mistake.
 pub(crate) fn confirmed(mut binding: BucketBinding, url: &str, token: u64) -> BucketBinding {
     let tokens = std::mem::replace(&mut binding.tokens, vec![token]);
     if std::mem::replace(&mut binding.url, url.to_owned()) != url {
@@ -284,8 +288,8 @@ pub(crate) fn confirmed(mut binding: BucketBinding, url: &str, token: u64) -> Bu
     binding
 }
 
-/// Replaces a missing or damaged catalog with an empty one, so that an unreadable restore point
-/// does not block new backups.
+/// Replaces a restore point's missing or damaged file list with an empty one, so that an unreadable
+/// restore point does not block new backups.
 fn or_nothing(
     catalog: Result<BackupCatalog, ObjectStoreError>,
 ) -> Result<BackupCatalog, ObjectStoreError> {
@@ -297,8 +301,8 @@ fn or_nothing(
     }
 }
 
-/// Creates the writer object for `generation` and returns the format recorded in it. Returns `None`
-/// if another process has claimed that generation.
+/// Creates the writer object for backup writer number `generation` and returns the storage format
+/// recorded in it. Returns `None` if another process has claimed that generation.
 pub(crate) async fn create(
     client: &BucketClient<impl Bucket>,
     generation: u64,
@@ -322,8 +326,8 @@ pub(crate) async fn create(
     }
 }
 
-/// Waits until the given writer has stopped or has made no restore point for long enough. This
-/// protects a running broker from an operator's mistake; data safety does not depend on it.
+/// Waits until the previous backup writer has stopped or has made no restore point for long enough.
+/// This protects a running broker from an operator's mistake; data safety does not depend on it.
 pub(crate) async fn await_silence(
     client: &BucketClient<impl Bucket>,
     generation: u64,

@@ -17,8 +17,8 @@ pub(crate) const VERIFIED_MAX: usize = 16;
 pub struct BackupWriterFence {
     pub(crate) generation: u64,
     pub(crate) token: u64,
-    /// The storage format that the writer declared in its claim. It stores no restore point in a
-    /// newer format.
+    /// The storage format that the backup writer declared when it claimed the bucket prefix. It
+    /// stores no restore point in a newer format.
     pub(crate) format: Format,
 }
 
@@ -29,8 +29,8 @@ fn taken_over(by: &str) -> ObjectStoreError {
 }
 
 impl BackupWriterFence {
-    /// Verifies a file before offloading by reading the last frame of each of its objects. Returns
-    /// false if an object is missing or damaged.
+    /// Verifies a file before offloading by reading the last checksummed frame of each of its
+    /// objects. Returns false if an object is missing or damaged.
     ///
     /// # Errors
     /// Fails if a request fails, or if this writer no longer owns the bucket.
@@ -64,8 +64,8 @@ impl BackupWriterFence {
                 read => drop(read?),
             }
         }
-        // Check the fence last: if the bucket's folder was unmounted during an upload, that upload
-        // has recreated it on the wrong file system.
+        // Check the bucket's ownership last: if the bucket's folder was unmounted during an upload,
+        // that upload has recreated it on the wrong file system.
         self.check(client).await.map(|()| lost)
     }
 
@@ -79,8 +79,8 @@ impl BackupWriterFence {
         self.check_with(client, next).await.map(drop)
     }
 
-    /// A cheaper fence check for backup rounds, which delete nothing and may therefore miss a newer
-    /// writer once. Returns this writer's record.
+    /// A cheaper check that this process is still the bucket's writer, for backup rounds, which
+    /// delete nothing and may therefore miss a newer writer once. Returns this writer's record.
     pub(crate) async fn glance(
         self,
         client: &BucketClient<impl Bucket>,
@@ -124,7 +124,8 @@ impl BackupWriterFence {
     /// returns the object name.
     ///
     /// An empty mount point also lacks the object. To rule that out, the bucket must contain a
-    /// catalog that was stored before a successful fence check.
+    /// restore point's file list that was stored before a successful check of the bucket's
+    /// ownership.
     pub(crate) async fn put_back(
         self,
         client: &BucketClient<impl Bucket>,
@@ -148,7 +149,8 @@ impl BackupWriterFence {
             .put_sealed(&name, writer, matches!(error, ObjectStoreError::Absent(_)))
             .await
         {
-            // If the object already exists, the next fence check determines which writer owns it.
+            // If the writer object already exists, the next ownership check determines which backup
+            // writer created it.
             Ok(()) | Err(ObjectStoreError::Exists(_)) => Ok(name),
             Err(error) => Err(error),
         }

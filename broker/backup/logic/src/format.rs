@@ -9,10 +9,11 @@ pub use vela_object_store::format::{CLUSTER, ObjectRun, seal, unseal};
 
 use crate::object::{CHUNK_BYTES, OBJECT_BYTES, ObjectChunk, ObjectId};
 
-/// The file id reserved for a shard's checkpoint. No segment or table file uses this id.
+/// The file id reserved for a shard's checkpoint. No log segment or sorted table file uses this id.
 pub const CHECKPOINT: u64 = 0;
 
-/// The catalog entry for one file of a shard, covering the bytes written so far.
+/// The entry for one file of a shard in a restore point's file list, covering the bytes written so
+/// far.
 #[derive(Clone, Eq, PartialEq, Message)]
 pub struct BackupFile {
     /// The file's id within its shard.
@@ -37,7 +38,8 @@ impl BackupFile {
         self.runs.iter().map(|run| run.bytes).sum()
     }
 
-    /// Returns the chunks that overlap `range`, each with its offset in the file.
+    /// Returns the chunks (download units of the file's objects) that overlap `range`, each with
+    /// its offset in the file.
     pub fn chunks(&self, range: Range<u64>) -> Vec<(u64, ObjectChunk)> {
         let (mut chunks, mut run_start) = (Vec::new(), 0);
         for run in &self.runs {
@@ -62,7 +64,7 @@ impl BackupFile {
 /// disk.
 #[derive(Clone, Eq, PartialEq, Message)]
 pub struct BackupShard {
-    /// The epoch of the shard's log.
+    /// The epoch of the shard's log, which increases each time the log is opened.
     #[prost(uint64, tag = "1")]
     pub epoch: u64,
     /// The number of the last block in the shard's log.
@@ -85,7 +87,7 @@ pub struct BackupCatalog {
 }
 
 impl BackupCatalog {
-    /// Returns the object runs of all files.
+    /// Returns the ranges of consecutive objects that store all listed files.
     pub fn runs(&self) -> impl Iterator<Item = ObjectRun> {
         let files = self.shards.iter().flat_map(|shard| &shard.files);
         files.flat_map(|file| file.runs.iter().copied())
@@ -123,8 +125,8 @@ pub struct RestorePointRecord {
     /// The objects that store the [`BackupMetadata`], which is at least as new as the files.
     #[prost(message, required, tag = "2")]
     pub metadata: ObjectRun,
-    /// The writer's next object serial number. Its later restore points need only this point's
-    /// objects and objects with at least this serial.
+    /// The backup writer's next object serial number. Its later restore points need only this
+    /// restore point's objects and objects with at least this serial.
     #[prost(uint64, tag = "3")]
     pub next_serial: u64,
     /// Whether a shard was unreadable and was carried over from an earlier restore point. If so,
@@ -144,7 +146,7 @@ pub struct RestorePointRecord {
 }
 
 impl RestorePointRecord {
-    /// Returns the storage format of a data directory restored from this point.
+    /// Returns the storage format of a data directory restored from this restore point.
     pub fn format(&self) -> Format {
         Format::of_single_broker(self.format)
     }
@@ -158,7 +160,8 @@ pub struct BackupWriterRecord {
     /// files that they would treat as damaged.
     #[prost(uint32, tag = "1")]
     pub format: u32,
-    /// A random number that identifies the claim. The writer's data directory stores it too.
+    /// A random number that identifies this claim of the bucket prefix. The claiming broker's data
+    /// directory stores it too.
     #[prost(fixed64, tag = "2")]
     pub token: u64,
     /// Identifies the locked data directory. Two processes have the same value only if they lock
@@ -192,12 +195,12 @@ pub struct BucketBinding {
     /// URL of the bucket and prefix that the directory last claimed.
     #[prost(string, tag = "1")]
     pub url: String,
-    /// The token of the last successful claim, followed by the tokens of later attempts whose
-    /// outcome is unknown.
+    /// The token (random id) of the last successful claim of the prefix, followed by the tokens of
+    /// later attempts whose outcome is unknown.
     #[prost(fixed64, repeated, tag = "2")]
     pub tokens: Vec<u64>,
-    /// Tokens of claims at previous prefixes. The directory may return to such a prefix as long as
-    /// nothing is offloaded.
+    /// The tokens (random ids) with which the data directory claimed earlier bucket prefixes. It
+    /// may return to one of those prefixes as long as nothing is offloaded.
     #[prost(fixed64, repeated, tag = "3")]
     pub earlier: Vec<u64>,
 }

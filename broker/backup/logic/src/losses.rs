@@ -20,7 +20,8 @@ pub(crate) struct LostObjectTracker {
     named: RefCell<ObjectIdSet>,
     /// The numbers of this writer's restore points, until they expire.
     points: RefCell<ObjectIdSet>,
-    /// The object runs of the newest restore point's catalog and metadata.
+    /// The objects that store the newest restore point's file list and its copy of the metadata
+    /// store.
     heads: Cell<[ObjectRun; 2]>,
     lost: RefCell<ObjectIdSet>,
     /// The subset of `lost` that was detected by a failed read. These objects may exist but be
@@ -89,8 +90,8 @@ impl LostObjectTracker {
         self.heads.get()
     }
 
-    /// Awaits a listing of the restore points, and counts this writer's points that are missing
-    /// from it as lost.
+    /// Awaits a listing of the restore points, and counts this backup writer's restore points that
+    /// are missing from it as lost.
     pub(crate) async fn audit_points(
         &self,
         list: impl Future<Output = Result<Vec<RestorePointId>, ObjectStoreError>>,
@@ -128,8 +129,8 @@ impl LostObjectTracker {
         }
     }
 
-    /// Applies the result of an audit. Call this once the listing is complete and is known to come
-    /// from this writer's bucket.
+    /// Records the expected objects that a bucket listing lacked as lost. Call this once the
+    /// listing is complete and is known to come from this backup writer's bucket.
     pub(crate) fn end_audit(
         &self,
         audit: &BucketListingAudit,

@@ -12,7 +12,8 @@ use crate::object::ObjectId;
 pub(crate) struct ObjectIdSet(BTreeMap<ObjectId, u64>);
 
 impl ObjectIdSet {
-    /// Returns the last range of the same generation that starts at or before `id`.
+    /// Returns the last range of ids that starts at or before `id` and has the same backup writer
+    /// generation.
     fn before(&self, id: ObjectId) -> Option<(ObjectId, u64)> {
         let (first, end) = self.0.range(..=id).next_back()?;
         (first.generation == id.generation).then_some((*first, *end))
@@ -57,7 +58,7 @@ impl ObjectIdSet {
         self.before(id).is_some_and(|(_, end)| id.serial < end)
     }
 
-    /// Returns whether the set contains any object of `run`.
+    /// Returns whether the set contains any of the consecutively numbered objects in `run`.
     pub(crate) fn intersects(&self, run: ObjectRun) -> bool {
         let generation = run.generation;
         let last = run.serials().next_back();
@@ -65,7 +66,8 @@ impl ObjectIdSet {
         before.is_some_and(|(_, end)| end > run.first)
     }
 
-    /// Returns the intersection of this set with the objects of `runs`.
+    /// Returns the ids in this set that belong to any of `runs`, each of which is a range of
+    /// consecutively numbered objects.
     pub(crate) fn within<'a>(&self, runs: impl IntoIterator<Item = &'a ObjectRun>) -> Self {
         let runs = runs.into_iter().filter(|run| self.intersects(**run));
         let objects = runs.flat_map(|run| run.objects()).map(|it| it.object);

@@ -13,8 +13,8 @@ pub struct OffloadThresholds {
     pub size: u64,
     /// Disk usage in percent above which files are offloaded.
     pub percent: u64,
-    /// Free bytes that the logs and their sort jobs need to keep running briefly without rejecting
-    /// writes.
+    /// Free bytes that the logs and their background sort jobs need to keep running briefly without
+    /// rejecting writes.
     pub margin: u64,
 }
 
@@ -24,10 +24,11 @@ pub enum DiskPressure {
     /// No disk pressure: files are offloaded only by offload policies.
     #[default]
     None,
-    /// Files that are sorted and uploaded are removed from the disk.
+    /// Files whose entries are already indexed in a sorted table and uploaded are removed from the
+    /// disk.
     Offload,
-    /// Sort jobs and backup rounds run immediately instead of on schedule, and index files are
-    /// offloaded too.
+    /// Background sort jobs and backups run immediately instead of on schedule, and the index files
+    /// of sorted tables are offloaded too.
     Hurry,
     /// Publishes are paused until space is freed, to avoid rejecting them.
     Hold,

@@ -28,7 +28,7 @@ pub(crate) trait BackupRecordReader {
         id: RestorePointId,
     ) -> Result<(RestorePointRecord, BackupCatalog), ObjectStoreError>;
 
-    /// Returns the writer record of `generation`, if it exists.
+    /// Returns the record of the backup writer with number `generation`, if it exists.
     async fn writer(&self, generation: u64)
     -> Result<Option<BackupWriterRecord>, ObjectStoreError>;
 
@@ -39,11 +39,12 @@ pub(crate) trait BackupRecordReader {
         generation: u64,
     ) -> Result<Option<BackupWriterRecord>, ObjectStoreError>;
 
-    /// Returns the generation of the newest writer, if any. Restore points are consulted too, in
-    /// case the writer record is lost.
+    /// Returns the generation (sequence number) of the newest backup writer, if any. Restore points
+    /// are consulted too, in case the writer record is lost.
     async fn last_generation(&self) -> Result<Option<u64>, ObjectStoreError>;
 
-    /// Returns the newest writer's generation and record, if there has ever been a writer.
+    /// Returns the newest backup writer's generation (sequence number) and record, if there has
+    /// ever been a writer.
     async fn last_writer(&self) -> Result<Option<(u64, BackupWriterRecord)>, ObjectStoreError>;
 }
 
@@ -96,8 +97,9 @@ impl<B: Bucket> BackupRecordReader for BucketClient<B> {
         };
         self.retry(async || self.0.list(WRITERS, &mut found).await)
             .await?;
-        // Also consider restore points: reusing a generation would write different content under
-        // existing object names.
+        // A backup writer whose record is lost may still have restore points, so count their
+        // generation numbers as used. Reusing one would write different content under existing
+        // object names.
         Ok(last.max(self.points().await?.last().map(|it| it.generation)))
     }
 

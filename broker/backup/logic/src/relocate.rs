@@ -80,8 +80,8 @@ pub struct PrefixRelocation<'a, B, D> {
 
 /// The existing contents of the destination prefix.
 enum TargetPrefixState {
-    /// The prefix is empty, except for `writers` writer records with `token` and any objects copied
-    /// by an interrupted relocation.
+    /// The prefix is empty, except for what an interrupted relocation left: `writers` writer
+    /// records with its claim token `token`, and any objects that it copied.
     New { writers: u64, token: u64 },
     /// The prefix is a copy of the directory's prefix and contains its writer records.
     Copy,
@@ -247,8 +247,8 @@ impl<B: Bucket, D: BackupDataDir> PrefixRelocation<'_, B, D> {
         generations: impl Iterator<Item = u64>,
         token: u64,
     ) -> Result<(), ObjectStoreError> {
-        // Store the token in `earlier`, where it survives a broker start at the old prefix and does
-        // not permit a start at the new prefix.
+        // Store the claim token with those of earlier prefixes, where it survives a broker start at
+        // the old prefix and does not permit a start at the new prefix.
         let mut binding = self.directory.binding();
         if !binding.earlier.contains(&token) {
             binding.earlier.push(token);

@@ -26,8 +26,8 @@ pub struct ChosenRestorePoint {
     pub catalog: BackupCatalog,
     /// The first ledger id that is safe to use: neither it nor any higher id has been assigned.
     pub first_ledger: u64,
-    /// The storage format of the backup as a whole. It is newer than the point's own format if the
-    /// point predates `vela upgrade`.
+    /// The storage format of the backup as a whole. It is newer than the restore point's own format
+    /// if the restore point predates `vela upgrade`.
     pub backup_format: Format,
 }
 
@@ -90,10 +90,11 @@ impl ChosenRestorePoint {
         client.missing(runs).await
     }
 
-    /// Like [`choose`], but also verifies that all objects of the restore point exist.
+    /// Like [`choose_restore_point`], but also verifies that all objects of the restore point
+    /// exist.
     ///
     /// # Errors
-    /// Same as `choose`. Returns `Absent` if an object is missing.
+    /// Same as `choose_restore_point`. Returns `Absent` if an object is missing.
     pub async fn whole(
         client: &BucketClient<impl Bucket>,
         at: Option<u64>,
@@ -107,7 +108,7 @@ impl ChosenRestorePoint {
 }
 
 /// Runs the read-only checks of [`take_over`]. Returns the chosen restore point, and the last
-/// writer's generation and record.
+/// backup writer's generation number and record.
 ///
 /// # Errors
 /// Same as `take_over`.
@@ -171,8 +172,8 @@ pub async fn take_over(
         let text = "another process has just begun to write to this prefix. Stop it first";
         return Err(ObjectStoreError::Refused(text.into()));
     }
-    // Choose again, because the previous writer may have created or deleted restore points before
-    // the claim.
+    // Choose the restore point again, because the previous backup writer may have created or
+    // deleted restore points before this process claimed the bucket.
     let restore = ChosenRestorePoint::whole(client, at).await?;
     let point = RestorePointRecord {
         next_serial: 0,

@@ -29,8 +29,8 @@ const DELETE_BATCH: usize = 1000;
 struct RetainedObjects {
     /// The objects of each writer's oldest retained restore point.
     objects: ObjectIdSet,
-    /// For each generation, the serial number from which all objects are kept, because later
-    /// restore points may need them.
+    /// For each backup writer generation, the object serial number from which all objects are kept,
+    /// because later restore points may need them.
     from: BTreeMap<u64, u64>,
     /// Whether a writer's oldest restore point is partial or unreadable. Any object may then be
     /// needed until that point expires.
@@ -98,8 +98,8 @@ pub(crate) async fn sweep(
     fence.check(client).await?;
 
     let mut audit = losses.begin_audit();
-    // Verify the newest catalog and metadata: many restore points share them, and nothing else
-    // reads them before a restore.
+    // Verify the newest restore point's file list and metadata copy: many restore points share
+    // them, and nothing else reads them before a restore.
     if let Err(error) = client.download(&losses.heads(), |_| Ok(())).await {
         audit.absorb(error)?;
     }
@@ -138,7 +138,7 @@ fn refuse() -> ObjectStoreError {
 }
 
 /// Checks that `garbage` contains no object of the newest restore point. This is an independent
-/// check, because the garbage was computed from the oldest points.
+/// check, because the garbage was computed from the oldest restore points.
 async fn check_spared(
     client: &BucketClient<impl Bucket>,
     newest: RestorePointId,

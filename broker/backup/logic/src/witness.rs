@@ -11,14 +11,14 @@ use crate::{Bucket, BucketClient, ObjectStoreError, RestorePointId};
 pub struct ReachabilityProbe(String);
 
 impl ReachabilityProbe {
-    /// Uses a restore point's own object as the witness. That object is deleted before any object
-    /// that the point needs.
+    /// Uses a restore point's own object to prove that the prefix is reachable. That object is
+    /// deleted before any object that the restore point needs.
     pub fn of_point(id: RestorePointId) -> Self {
         Self(id.to_string())
     }
 
-    /// Finds a witness: an intact writer record (those are never deleted), or else a restore point.
-    /// Returns `None` if the prefix has neither.
+    /// Finds an object that proves the prefix reachable: an intact backup writer record (those are
+    /// never deleted), or else a restore point. Returns `None` if the prefix has neither.
     ///
     /// # Errors
     /// Fails if a request fails.
@@ -35,7 +35,7 @@ impl ReachabilityProbe {
         Ok(None)
     }
 
-    /// Returns whether the witness object can be read.
+    /// Returns whether the probe object can be read, which proves that the prefix is reachable.
     ///
     /// # Errors
     /// Fails if a request fails.
@@ -54,8 +54,8 @@ fn unless_lost<T>(outcome: Result<T, ObjectStoreError>) -> Result<Option<T>, Obj
     }
 }
 
-/// Returns the catalog of the newest restore point made since the data directory's last start, or
-/// an empty catalog if it cannot be read.
+/// Returns the file list of the newest restore point made since the data directory's last start, or
+/// an empty list if it cannot be read.
 ///
 /// # Errors
 /// Fails if a request fails.

@@ -134,16 +134,17 @@ pub struct FileWal {
     /// Scheduler of the log's file maintenance. `None` after the log has stopped.
     chores: Option<Arc<HousekeepingScheduler>>,
     done: Receiver<DiskCompletion>,
-    /// The last block of each earlier epoch.
+    /// The last block of each earlier epoch. A new epoch begins each time the log is opened.
     seals: Vec<EpochEnd>,
 
     pending: UncommittedBlocks,
     /// The last block whose commit was reported as an event.
     reported: u64,
-    /// Whether the log's caller performs the writes itself, through its io_uring, instead of the
-    /// disk threads.
+    /// Whether the thread that uses the log performs block writes itself, through its io_uring,
+    /// instead of leaving them to the disk threads.
     caller_writes: bool,
-    /// Writes that are ready for the caller to perform and have not been fetched yet.
+    /// Block writes that the thread using the log is to perform through its io_uring, and has not
+    /// fetched yet.
     handed: Vec<BlockFileWrite>,
     /// Blocks whose writes failed temporarily, to retry when disk space or other resources are
     /// available.
@@ -158,8 +159,8 @@ pub struct FileWal {
     /// Whether a checkpoint is being written. A second checkpoint is rejected meanwhile.
     checkpointing: bool,
     space: DiskSpaceState,
-    /// The disk space state last reported by the housekeeper. It applies whenever no block is
-    /// waiting for space.
+    /// The disk space state last reported by the log's background file maintenance. It applies
+    /// whenever no block is waiting for space.
     outlook: DiskSpaceState,
     sealed: bool,
     failed: Option<WalError>,
@@ -186,7 +187,7 @@ pub fn shard_dir(data: &Path, shard: u32) -> PathBuf {
 impl FileWal {
     /// Returns whether the shard has ever been opened in this data directory.
     pub fn exists(data: &Path, shard: u32) -> bool {
-        // Avoid `TcpPathInfo::exists`, which returns false for a dangling symlink. Opening the log should
+        // Avoid `Path::exists`, which returns false for a dangling symlink. Opening the log should
         // report that error.
         manifest::LogManifest::path(&shard_dir(data, shard))
             .symlink_metadata()
@@ -358,8 +359,8 @@ impl FileWal {
         }
     }
 
-    /// Chooses who performs a write. The log's caller gets only writes that need a single system
-    /// call; disk threads perform the rest.
+    /// Chooses who performs a block write. The thread that uses the log gets only writes that need
+    /// a single system call; disk threads perform the rest.
     fn writer_for(&self, job: &BlockWriteJob) -> WriteExecutor {
         let is_one_call = !self.shared.writes_in_pieces(&job.bytes);
         match self.caller_writes && job.file.takes_concurrent_writes() && is_one_call {
@@ -368,8 +369,8 @@ impl FileWal {
         }
     }
 
-    /// Stops handing writes to the log's caller, and repeats on disk threads all writes whose
-    /// results the caller will no longer report.
+    /// Stops handing block writes to the thread that uses the log, and repeats on disk threads all
+    /// writes whose results that thread will no longer report.
     fn reclaim_caller_writes(&mut self) {
         self.caller_writes = false;
         self.handed.clear();
@@ -494,8 +495,8 @@ impl FileWal {
         self.chores = None;
         self.shared
             .send(DiskThreadJob::Forget(self.shared.dir.clone()));
-        // Each job and the housekeeper hold a reference to the shared state, so wait until only
-        // this one remains.
+        // Each disk job and the file maintenance task hold a reference to the shared state, so wait
+        // until only the log's own reference remains.
         while Arc::strong_count(&self.shared) > 1 && Instant::now() < deadline {
             std::thread::sleep(Duration::from_micros(200));
         }

@@ -70,7 +70,7 @@ pub enum DataDirError {
     /// The `format` file is missing or cannot be parsed.
     #[error("{} is damaged or missing ({what}). {REMEDY}", file.display())]
     Format {
-        /// The file.
+        /// The path of the missing or unparsable `format` file.
         file: PathBuf,
         /// A description of the problem.
         what: String,
@@ -108,7 +108,7 @@ pub enum DataDirError {
         file.display()
     )]
     Binding {
-        /// The file.
+        /// The path of the damaged `bucket` file.
         file: PathBuf,
     },
     /// A restore into the directory is in progress or has failed.

@@ -120,8 +120,8 @@ pub trait LocalMetadataStore: Send {
     /// and `Absent` if the key does not exist.
     fn delete(&mut self, key: &str, expected: Option<u64>) -> Result<(), MetaError>;
 
-    /// Allocates a new epoch number, starting at 1 and higher than all earlier ones. The number is
-    /// synced before it is returned.
+    /// Allocates a new epoch number for opening a shard's log, starting at 1 and higher than all
+    /// earlier ones. The number is synced before it is returned.
     fn new_epoch(&mut self) -> Result<u64, MetaError>;
 
     /// Makes the store usable again after a storage failure, and rolls back the failed change.

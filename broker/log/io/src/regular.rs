@@ -8,7 +8,7 @@ use std::path::Path;
 /// Checks that `path` is a regular file or a symlink to one. A missing file is not an error.
 ///
 /// # Errors
-/// Returns [`io::ControlErrorKind::Other`] with a message that names the file type and the remedy (but not
+/// Returns [`io::ErrorKind::Other`] with a message that names the file type and the remedy (but not
 /// the path), or the underlying OS error.
 pub(super) fn check(path: &Path) -> io::Result<()> {
     let kind = match fs::metadata(path) {
@@ -31,7 +31,7 @@ pub(super) fn check(path: &Path) -> io::Result<()> {
 /// Opens a regular file for reading.
 ///
 /// # Errors
-/// Same as [`check`]. Also returns [`io::ControlErrorKind::NotFound`] if the file is missing, or any other
+/// Same as [`check`]. Also returns [`io::ErrorKind::NotFound`] if the file is missing, or any other
 /// error from opening it.
 pub(super) fn open(path: &Path) -> io::Result<File> {
     check(path)?;

@@ -279,7 +279,7 @@ impl Drop for BlockBuilder {
 pub struct BlockHeader {
     /// The shard that the block belongs to.
     pub shard: u32,
-    /// The epoch in which the block was written.
+    /// The log epoch in which the block was written. A new epoch begins each time the log is opened.
     pub epoch: u64,
     /// The block's number in the shard, from 1, contiguous over all epochs.
     pub seq: u64,
@@ -291,7 +291,7 @@ pub struct BlockHeader {
     pub records: u32,
     /// The seed for the records' checksums.
     pub salt: u32,
-    /// The random nonce of the block's epoch, which distinguishes real headers from message bytes that imitate one.
+    /// A random number chosen each time the log is opened, which distinguishes real headers from message bytes that imitate one.
     pub nonce: u64,
 }
 

@@ -13,9 +13,11 @@ use super::record::{TopicId, entry_data, entry_head, entry_of};
 use crate::block::{Block, FRAME_LEN, HEADER_LEN, u32_at};
 use vela_base::invariant::{broken, invariant, subtract};
 
-/// Number of records that a lookup scans linearly before it builds and uses the block's index.
+/// Number of records that an entry lookup scans linearly before it builds and uses an index of the
+/// cached block's entries.
 const SCAN_MAX: usize = 64;
-/// Number of records that a lookup scans linearly if the block already has an index.
+/// Number of records that an entry lookup scans linearly if the cached block already has an index
+/// of its entries.
 const SCAN_INDEXED: usize = 4;
 
 /// Memory overhead per cached block, in bytes: its slots in the hash table (which may be half
@@ -146,7 +148,8 @@ pub struct BlockCache {
     /// The numbers of the evictable blocks, with the next eviction candidate first.
     queue: VecDeque<u64>,
     bytes: usize,
-    /// The part of `bytes` that pinned blocks use. It does not count against `bytes_max`.
+    /// The part of `bytes` that pinned (uncommitted) blocks use. It does not count against
+    /// `bytes_max`.
     pinned_bytes: usize,
     bytes_max: usize,
     /// Extra capacity in bytes beyond `bytes_max`, granted when blocks are read from disk

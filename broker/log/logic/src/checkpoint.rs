@@ -19,18 +19,19 @@ const MAGIC: u32 = u32::from_le_bytes(*b"VCKP");
 pub(crate) const VERSION: u32 = 8;
 /// Checkpoint version without redelivery counts.
 pub(crate) const VERSION_7: u32 = 7;
-/// Checkpoint version without catalogs and bitmaps. Still readable, and written for a cluster that
-/// is not upgraded.
+/// Checkpoint version without catalog files for idle topics and without acknowledgment bitmaps.
+/// Still readable, and written for a cluster that is not upgraded.
 const VERSION_6: u32 = 6;
-/// Checkpoint version without transactions. Still readable.
+/// Checkpoint version without the state of Pulsar transactions. Still readable.
 const VERSION_5: u32 = 5;
-/// Checkpoint version without tables, and without the sorted and trimmed prefixes of ledgers. Still
-/// readable.
+/// Checkpoint version without sorted tables, and without each ledger's counts of trimmed entries
+/// and of entries in sorted tables. Still readable.
 pub(crate) const VERSION_4: u32 = 4;
 /// Checkpoint version without the source ledgers of replicators and the broker entry metadata
 /// index. Still readable.
 const VERSION_3: u32 = 3;
-/// Checkpoint version without extent sizes and ledger closing times. Still readable.
+/// Checkpoint version without ledger closing times and the sizes of extents (a topic's consecutive
+/// entries in one log block). Still readable.
 pub(crate) const VERSION_2: u32 = 2;
 /// The first checkpoint version, without deduplication sequence ids. Still readable.
 const VERSION_1: u32 = 1;
@@ -42,9 +43,9 @@ pub const RANGE_BYTES: u64 = 24;
 /// Encodes the checkpoint of a shard whose state reflects exactly the records in the blocks up to
 /// `seq`.
 ///
-/// [`super::ShardLog::seal_open_block`] returns such a block number. Store the checkpoint only after that block
-/// is committed, because a checkpoint must not be ahead of the log. `topics` must be all topics
-/// that are not live in a catalog of `tables`.
+/// [`super::ShardLog::seal_open_block`] returns such a block number. Store the checkpoint only
+/// after that block is committed, because a checkpoint must not be ahead of the log. `topics` must
+/// be all topics except the idle ones whose current state is in a catalog file listed in `tables`.
 pub fn encode<'a>(
     seq: u64,
     next_topic: TopicId,

@@ -42,17 +42,19 @@ pub struct NoLedgerIdReserved;
 pub struct LedgerIdAllocator {
     shard: u64,
     shards: u64,
-    /// The first counter value used since the broker started.
+    /// The value of the ledger id counter when the broker started.
     first: u64,
     next: u64,
-    /// Exclusive upper bound of the reserved counter values.
+    /// Exclusive upper bound of the ledger id counter values that are reserved in the metadata
+    /// store.
     end: u64,
     /// The number of ids to request in the next reservation.
     more: u64,
-    /// Whether a new reservation is due: half of the last one is used, and none was requested since
-    /// the last id was assigned.
+    /// Whether more ledger ids must be reserved: half of the last reservation is used, and none was
+    /// requested since the last id was assigned.
     short: bool,
-    /// The upper bound of the reservation in progress, if any.
+    /// The upper bound of the ledger id reservation that is being written to the metadata store, if
+    /// any.
     requested: Option<u64>,
 }
 
@@ -129,8 +131,8 @@ impl LedgerIdAllocator {
         Some(mark(end))
     }
 
-    /// Records the result of a reservation. After a failure, the next id assignment triggers a
-    /// retry.
+    /// Records whether the metadata store has stored a ledger id reservation. After a failure, the
+    /// next id assignment triggers a retry.
     pub fn reserved(&mut self, done: bool) {
         match self.requested.take() {
             Some(end) if done => self.end = end,

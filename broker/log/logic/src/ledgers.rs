@@ -1,4 +1,5 @@
-//! The index of a topic: its ledgers, and the locations of their entries in the log.
+//! The in-memory entry index of a topic: its ledgers, and the locations of their entries in the
+//! log.
 
 mod extents;
 mod moving;
@@ -29,7 +30,8 @@ pub const ENTRY_OVERHEAD: u32 = (FRAME_LEN + ENTRY_HEAD) as u32;
 /// location of the first. The others are found by scanning from there. An entry of at least
 /// [`LONG_BYTES`] gets its own extent, so that it can be read without the rest of its block.
 #[derive(Copy, Clone, Debug, Eq, PartialEq)]
-// Packed because extents make up most of the index, and padding would add 20%.
+// `repr(packed)` because these structs make up most of the in-memory entry index, and padding would
+// add 20%.
 #[repr(C, packed(4))]
 pub struct EntryExtent {
     /// The block's number.
@@ -59,13 +61,14 @@ pub struct LedgerInfo {
     pub closed_ms: u64,
     /// The leading entries that have been trimmed. Only a topic's oldest ledger can have any.
     pub trimmed: LedgerPrefix,
-    /// The leading entries that are not in `extents`: the trimmed entries, followed by those that
-    /// are read from sorted tables.
+    /// The leading entries that the in-memory entry index (`extents`) no longer lists: the trimmed
+    /// entries, followed by those that are read from sorted tables.
     pub sorted: LedgerPrefix,
-    /// The numbers of the first and last sort jobs that moved entries of this ledger into tables.
+    /// The sequence numbers of the first and last background sort jobs that moved entries of this
+    /// ledger from the in-memory index into sorted tables.
     pub sorts: (u64, u64),
-    /// The log locations of the unsorted entries, in entry order. This is also block order unless
-    /// entries were moved.
+    /// The log locations of the entries that are not yet in a sorted table, in entry order. This is
+    /// also block order unless entries were copied to later blocks.
     pub extents: LedgerExtentList,
     /// Number of entries that the topic ever had in earlier ledgers. It allows counting the entries
     /// between any two positions by subtraction.
@@ -128,7 +131,7 @@ pub struct EntryLogLocation {
     pub seq: u64,
     /// Byte offset in the block at which the record of entry `first` begins.
     pub offset: u32,
-    /// The id of the first entry of this run of the topic's entries in the block.
+    /// The id of the first of the topic's consecutive entries in the block.
     pub first: i64,
     /// Exclusive end of the entry ids, starting at `first`, that are in this block.
     pub end: i64,
@@ -219,11 +222,11 @@ impl TopicLedgers {
     }
 
     /// Records an entry of `len` bytes whose record begins at `offset` in block `seq`. Returns true
-    /// if a new extent was needed.
+    /// if the in-memory entry index needed a new item (extent) for it.
     ///
     /// # Errors
-    /// Returns [`LogInconsistency::EntryOrder`] and changes nothing if `at` is not the next entry of the
-    /// newest ledger.
+    /// Returns [`LogInconsistency::EntryOrder`] and changes nothing if `at` is not the next entry
+    /// of the newest ledger.
     #[inline(always)]
     pub fn push(
         &mut self,
@@ -392,7 +395,7 @@ impl TopicLedgers {
         if at.entry < ledger.sorted.entries || at.entry >= ledger.entries {
             return None;
         }
-        // Fast path: tailing readers need the last extent.
+        // Fast path: tailing readers need the last item of the ledger's entry index.
         let next = match ledger.extents.last() {
             Some(extent) if i64::from(extent.first) <= at.entry => ledger.extents.len(),
             _ => ledger.extents.up_to(at.entry),
@@ -486,7 +489,8 @@ impl TopicLedgers {
         self.ledgers.iter()
     }
 
-    /// Like [`Self::ledgers`], but mutable, so that a checkpoint can share the ledgers' extents.
+    /// Like [`Self::ledgers`], but mutable, so that a checkpoint can share each ledger's entry
+    /// index instead of copying it.
     pub(super) fn ledgers_mut(&mut self) -> impl Iterator<Item = &mut LedgerInfo> {
         self.ledgers.iter_mut()
     }

@@ -75,8 +75,8 @@ pub enum LogRecord<'a> {
         /// The entry's bytes as published.
         data: &'a [u8],
     },
-    /// A copy of an existing entry, written by a repair or by the segment cleaning of formats 2
-    /// and 3. The entry is read from this record from now on.
+    /// A copy of an existing entry, written by a repair or, in storage formats 2 and 3, to free a
+    /// mostly obsolete log segment. The entry is read from this record from now on.
     Moved {
         /// The id of the entry's topic.
         topic: TopicId,
@@ -189,11 +189,11 @@ pub enum LogRecord<'a> {
     /// The shard's list of sorted tables has changed. This record does not belong to a single
     /// topic.
     Tables {
-        /// An encoded [`Change`](crate::sorted::Change).
+        /// An encoded [`TableListChange`](crate::sorted::TableListChange).
         change: &'a [u8],
     },
-    /// The shard's list of catalog files has changed. This record does not belong to a single
-    /// topic.
+    /// The shard's list of catalog files, which store the states of idle topics, has changed. This
+    /// record does not belong to a single topic.
     Catalogs {
         /// An encoded [`CatalogChange`](crate::catalog::CatalogChange).
         change: &'a [u8],
@@ -218,7 +218,7 @@ pub enum LogRecord<'a> {
     Transaction {
         /// The id of the affected topic.
         topic: TopicId,
-        /// An encoded [`Change`](crate::transactions::Change).
+        /// An encoded [`TxnStateChange`](crate::transactions::TxnStateChange).
         change: &'a [u8],
     },
     /// Sets a property (a small named value) of the topic. An empty value removes the property.

@@ -53,8 +53,8 @@ pub fn recover(
     recover_packing(checkpoint, blocks, TopicPackingLimits::NONE)
 }
 
-/// Like [`recover`], but packs topics into their compact form to stay within `packing`, as the
-/// broker does at startup. Later calls of [`replay`] keep packing until
+/// Like [`recover`], but packs (compactly encodes) topics to stay within the memory limits in
+/// `packing`, as the broker does at startup. Later calls of [`replay`] keep packing until
 /// [`ShardState::read_directories`].
 ///
 /// # Errors

@@ -25,8 +25,8 @@ pub type LastEntryByLedger = BTreeMap<(TopicId, i64), i64>;
 /// An assumption that replay made in place of a lost record, other than for lost entries.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ReplayAssumption {
-    /// The topic's creation record or its state in a catalog is lost. The topic's name is empty
-    /// unless it was recovered from a catalog.
+    /// The topic's creation record, or its state in a catalog file of idle topics, is lost. The
+    /// topic's name is empty unless it was recovered from such a file.
     Topic(TopicId),
     /// The subscription's creation record is lost, and so is its original name.
     Cursor(TopicId, String),
@@ -38,10 +38,11 @@ pub enum ReplayAssumption {
 /// A log replay that tolerates missing records by inferring the state that they created.
 #[derive(Debug, Default)]
 pub struct DamagedLogReplay {
-    /// The replayed shard state. It lists no catalogs; their topics are in `stored`.
+    /// The replayed shard state. It lists no catalogs (files of idle topic states); their topics
+    /// are in `stored`.
     state: ShardState,
-    /// The topics that are stored in catalogs. Each is [loaded](Self::load) before a record
-    /// modifies it.
+    /// The idle topics whose state is in catalog files. Each is [loaded](Self::load) before a
+    /// record modifies it.
     stored: StoredTopicOutlines,
     /// The time that replaces lost timestamps, in milliseconds since 1970.
     now_ms: u64,
@@ -56,7 +57,7 @@ pub struct DamagedLogReplay {
     /// The topics that received entries after records of unknown content were lost. `None` as long
     /// as no such record is lost.
     written_since_loss: Option<TopicIds>,
-    /// The topics whose state in a catalog is lost, each with its name if known.
+    /// The idle topics whose state in a catalog file is lost, each with its name if known.
     lost_states: BTreeMap<TopicId, Option<String>>,
     /// The topics that were reconstructed from their records and entries, and whose names have not
     /// been [recovered](Self::recall).
@@ -113,8 +114,8 @@ impl DamagedLogReplay {
         Ok(())
     }
 
-    /// Loads from their catalogs the topics that [`Self::imply_rest`] and [`Self::finish`] will
-    /// modify.
+    /// Loads the idle topics that [`Self::imply_rest`] and [`Self::finish`] will modify from the
+    /// catalog files that store them.
     pub(crate) async fn load_for_end(
         &mut self,
         disk: &impl ShardFileAccess,
@@ -227,8 +228,8 @@ impl DamagedLogReplay {
         }
     }
 
-    /// Scans a catalog, whose states replace those of its live topics at this point of the log.
-    /// Returns whether the catalog is damaged.
+    /// Scans a catalog (file of idle topic states), whose current states replace those that the
+    /// replay has at this point of the log. Returns whether the file is damaged.
     pub(crate) async fn add_catalog(
         &mut self,
         catalog: &IdleTopicCatalog,
@@ -245,8 +246,8 @@ impl DamagedLogReplay {
         Ok(scan.is_damaged)
     }
 
-    /// Records that a catalog has lost a topic's state. Nothing is lost if the replay already has
-    /// the topic's state up to this point.
+    /// Records that an idle topic's state in a catalog file is lost. Nothing is lost if the replay
+    /// already has the topic's state up to this point.
     fn lose_state(&mut self, id: TopicId, name: Option<String>) {
         if !self.has(id) {
             let name = name.or_else(|| self.lost_states.remove(&id).flatten());
@@ -255,14 +256,14 @@ impl DamagedLogReplay {
         }
     }
 
-    /// Returns the topics whose state in a catalog is lost, with their names if known; see
-    /// [`Self::lose_state`].
+    /// Returns the idle topics whose state in a catalog file is lost, with their names if known;
+    /// see [`Self::lose_state`].
     pub(crate) fn lost_states(&self) -> &BTreeMap<TopicId, Option<String>> {
         &self.lost_states
     }
 
-    /// Returns the number of topics whose state in a catalog is lost and that could not be
-    /// reconstructed.
+    /// Returns the number of idle topics whose state in a catalog file is lost and that could not
+    /// be reconstructed.
     pub(crate) fn vanished(&self) -> usize {
         self.lost_states.keys().filter(|id| !self.has(**id)).count()
     }
@@ -295,9 +296,10 @@ impl DamagedLogReplay {
         self.state.weigh(id);
     }
 
-    /// Applies a change to the list of tables, first adding the entries that a sort implies. After
-    /// a loss, a new table replaces all tables that overlap its sort numbers, because the records
-    /// of intermediate merges may be missing.
+    /// Applies a change to the list of sorted tables, first adding any entries that a newly built
+    /// table implies. After log records were lost, a new table replaces all tables whose range of
+    /// sort job numbers overlaps its own, because the records of intermediate merges may be
+    /// missing.
     fn change_tables(
         &mut self,
         mut change: TableListChange,
@@ -334,8 +336,8 @@ impl DamagedLogReplay {
             || !self.lost_states.is_empty()
     }
 
-    /// Adds the topics and entries that are known only from copies. Call this after the last
-    /// record, which is in block `seq`.
+    /// Adds the topics and entries that are known only from entry copies found in the shard's
+    /// files. Call this after the last record, which is in block `seq`.
     ///
     /// # Errors
     /// Fails if those entries contradict the state.
@@ -396,7 +398,8 @@ impl DamagedLogReplay {
         }
     }
 
-    /// Adds the ledgers below `ledger` that are known from copies.
+    /// Adds the topic's ledgers below `ledger` that are known only from copies of their entries in
+    /// the shard's files.
     fn fill_before(
         &mut self,
         id: TopicId,
@@ -457,8 +460,8 @@ impl DamagedLogReplay {
         }));
         self.last_entries.clear();
         self.keep_newest_topics();
-        // A topic state from a catalog may reference sort numbers whose records are lost, so
-        // continue above the highest one.
+        // An idle topic's state from a catalog file may name sort jobs whose log records are lost,
+        // so continue the numbering of sort jobs above the highest one.
         let topics = (self.state.ids() | self.stored.ids()).into_iter();
         let sorts = topics.filter_map(|id| {
             self.outline(id)?

@@ -181,8 +181,8 @@ impl TopicDedupState {
         self.known.iter().map(|(id, sequence)| (*id, sequence))
     }
 
-    /// Iterates over the producers whose deduplication state may expire, which is all except
-    /// replication marks.
+    /// Iterates over the producers whose deduplication state may expire, which is all except the
+    /// replicators of other Vela clusters.
     pub fn expiring(&self) -> impl Iterator<Item = DedupProducerId> {
         self.iter().filter(|(_, it)| !it.is_mark()).map(|it| it.0)
     }

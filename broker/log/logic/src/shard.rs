@@ -148,7 +148,7 @@ pub struct ShardLog {
     cold: TableReadCache,
     ranges: RangeReadTracker,
     tables: SortedTableList,
-    /// The topics whose delayed entries are indexed in the tables; see [`Self::scheduled`].
+    /// The topics whose delayed entries the sorted tables index by delivery time; see [`Self::scheduled`].
     scheduled: TopicIds,
     loading: BlockReadQueue,
     head: Vec<u8>,
@@ -191,8 +191,8 @@ impl ShardLog {
         }
     }
 
-    /// Sets the nonce that the write-ahead log requires in every block. Call this before appending
-    /// the first record.
+    /// Sets the random number (nonce) that the write-ahead log requires in every block header. Call this before
+    /// appending the first record.
     #[must_use]
     pub fn with_nonce(mut self, nonce: u64) -> Self {
         self.pool =
@@ -512,7 +512,7 @@ impl ShardLog {
         &self.config
     }
 
-    /// Returns the epoch in which the log was opened.
+    /// Returns the log's epoch, a number that increases each time the log is opened.
     pub fn epoch(&self) -> u64 {
         self.epoch
     }

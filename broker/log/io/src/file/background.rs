@@ -1,5 +1,5 @@
-//! The background tasks of a log (reads of old entries, sorts and merges), and threads that run
-//! them with blocking file IO.
+//! The background tasks of a log (reading old entries, building sorted tables and merging them),
+//! and threads that run them with blocking file IO.
 
 use std::sync::{Arc, Weak};
 
@@ -25,11 +25,11 @@ pub enum LogTaskKind {
     /// A read of byte ranges from local log segments, which never waits for a bucket. Many may run
     /// concurrently.
     Ranges,
-    /// A sort job, which builds a table from the log. Each core runs one at a time to bound memory
-    /// use.
+    /// A sort job, which builds a sorted table (an index by ledger) from the oldest log entries.
+    /// Each core runs one at a time to bound memory use.
     Sort,
-    /// A job that merges tables, counts their live bytes or writes a catalog. Each core runs one at
-    /// a time.
+    /// A job that merges sorted tables, counts their live bytes or writes a catalog file (the
+    /// stored state of idle topics). Each core runs one at a time.
     Merge,
 }
 
@@ -193,8 +193,8 @@ impl FileWal {
         Ok(())
     }
 
-    /// Registers the log's existing table files and offloaded files with the backup. Both lists
-    /// must be sorted.
+    /// Registers the log's existing sorted table files and offloaded files with the backup. Both
+    /// lists must be sorted.
     fn fill_mirror(&self, needed: &[ShardFileId], stubs: &[ShardFileId]) -> Result<(), WalError> {
         let (dir, mirror) = (&self.shared.dir, &self.shared.options.mirror);
         let (Some(mirror), Some(chores)) = (mirror, &self.chores) else {

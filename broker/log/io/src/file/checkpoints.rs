@@ -28,7 +28,7 @@ const SUFFIX: &str = ".checkpoint";
 pub(super) struct CheckpointFiles {
     dir: PathBuf,
     shard: u32,
-    /// Number of the next file.
+    /// The number in the name of the next checkpoint file.
     next: u64,
     /// The path of the newest intact checkpoint, and the last block that it covers.
     newest: Option<(PathBuf, u64)>,

@@ -20,11 +20,11 @@ pub(super) enum HousekeepingPriority {
 
 #[derive(Default)]
 struct HousekeepingQueue {
-    /// The housekeeper, or `None` while a thread is running it.
+    /// The object that performs the log's file maintenance, or `None` while a thread is running it.
     keeper: Option<LogFileHousekeeper>,
     opening: Option<OpenSegmentRequest>,
-    /// Queued maintenance requests. The log bounds them to one drop per segment, one checkpoint,
-    /// and a few requests per filled segment.
+    /// Queued file maintenance requests. The log bounds them to one deletion per log segment, one
+    /// checkpoint, and a few requests per filled segment.
     chores: VecDeque<HousekeepingTask>,
     /// For each priority, whether a job is already queued on the disk threads.
     queued: [bool; 2],

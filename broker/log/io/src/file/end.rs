@@ -31,7 +31,8 @@ pub(super) struct RecoveredLogEnd {
     pub(super) torn: Option<TornTail>,
 }
 
-/// Finds the end of the last epoch, which was not closed cleanly and consists of `segments`.
+/// Finds the end of the log's last epoch (the period since it was last opened), which was not
+/// closed cleanly and consists of `segments`.
 ///
 /// Reads backwards only as far as needed: the newest readable header states how far the log was
 /// synced, and every later block is verified here. The earlier, synced blocks are verified when
@@ -252,8 +253,8 @@ impl ScannedLogTail<'_> {
         }
     }
 
-    /// Reports a torn tail if the block after `last` was partly written and not even its header is
-    /// readable.
+    /// Reports a torn tail (an incomplete final write) if the block after `last` was partly written
+    /// and not even its header is readable.
     fn unreadable_end(&self, last: u64, full_len: u64) -> Result<Option<TornTail>, WalError> {
         let (segment, offset) = self.expected_location(last + 1);
         let here = self.segments.get(segment).filter(|s| !s.is_offloaded);

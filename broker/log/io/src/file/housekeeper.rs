@@ -30,7 +30,7 @@ pub(super) struct OpenSegmentRequest {
 #[derive(Debug)]
 pub(super) enum HousekeepingTask {
     Drop(DroppedSegmentRange),
-    /// Remove indexes and sorted files.
+    /// Remove the index files and sorted data files of sorted tables that are no longer needed.
     DropFiles(Vec<ShardFileId>),
     /// Replace an uploaded file with a stub that points to its objects in the bucket.
     Offload(ShardFileId),
@@ -60,14 +60,15 @@ pub(super) struct LogFileHousekeeper {
     /// The number of the newest segment's first block.
     newest_seq: u64,
     retry_at: Option<Instant>,
-    /// Dropped segments that the manifest on disk does not list yet.
+    /// Dropped log segments that the shard's manifest file does not list as dropped yet.
     to_drop: Vec<DroppedSegmentRange>,
-    /// Dropped files that the backup has yet to read.
+    /// Files that the log no longer needs, but whose deletion waits until the backup has read them.
     pinned: Vec<ShardFileId>,
     /// Whether a failure to write the manifest, or the preceding checkpoint copy, has already been
     /// logged.
     manifest_failed: bool,
-    /// Whether a failure to write the stub of an offloaded file has already been logged.
+    /// Whether a failure to write the stub (the local placeholder) of an offloaded file has already
+    /// been logged.
     offload_failed: bool,
 }
 
@@ -171,8 +172,8 @@ impl LogFileHousekeeper {
             checkpoints.store(checkpoint, &|file| shared.flush(file))
         };
         match self.spares.with_reserve(|| write(&mut self.checkpoints)) {
-            // The disk is full, and a large checkpoint may exceed the reserve. Removing the older
-            // checkpoint frees about as much space as the new one needs.
+            // The disk is full, and a large checkpoint may exceed the space held by the reserve
+            // file. Removing the older checkpoint frees about as much space as the new one needs.
             Err(e) if is_full(&e) => match self.checkpoints.make_room() {
                 Ok(true) => write(&mut self.checkpoints),
                 Err(worse) if is_disk_failure(&worse) => Err(worse),
@@ -296,8 +297,8 @@ impl LogFileHousekeeper {
         self.open_waiting();
     }
 
-    /// Deletes files that are no longer needed. For an offloaded file this deletes the stub.
-    /// Deletion is deferred while the backup is reading the file.
+    /// Deletes files that are no longer needed. For an offloaded file this deletes its local
+    /// placeholder (stub). Deletion is deferred while the backup is reading the file.
     fn discard(&mut self, mut files: Vec<ShardFileId>) {
         if let Some(mirror) = &self.shared.options.mirror {
             (self.pinned).extend(files.extract_if(.., |file| mirror.is_pinned(*file)));
@@ -317,8 +318,8 @@ impl LogFileHousekeeper {
             return;
         };
         let flush = |open: &std::fs::File| shared.flush(open);
-        // As when dropping a segment, first sync the records that made its blocks obsolete, and
-        // ensure that no checkpoint needs those blocks.
+        // Before removing an offloaded segment's local file, sync the log records that made its
+        // blocks obsolete, and ensure that no checkpoint needs those blocks.
         let stored = shared.sync_dirty().and_then(|()| {
             let last_block = file.as_segment().map_or(0, |_| stub.version);
             let write = || stub::write(&shared.dir, &stub, &flush);

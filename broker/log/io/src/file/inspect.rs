@@ -45,8 +45,9 @@ fn read_small(path: &Path) -> io::Result<Option<Vec<u8>>> {
 }
 
 impl StoredShardFiles {
-    /// Reads the manifest, checkpoints, offload stubs, segment headers and the end of the log. Any
-    /// damage is recorded in the inventory.
+    /// Reads the shard's manifest, checkpoints, placeholders of offloaded files, segment headers
+    /// and the end of the log. Any damage is recorded in `inventory`, the description of the
+    /// shard's files.
     ///
     /// # Errors
     /// Fails if a file cannot be read for a reason other than damage.
@@ -113,8 +114,8 @@ impl StoredShardFiles {
             .push(format!("{} {what}", file.display()));
     }
 
-    /// Reads the stubs of offloaded files. If a stub is damaged, looks the file up in the backup
-    /// instead.
+    /// Reads the local placeholders (stubs) of offloaded files. If a stub is damaged, looks the
+    /// file up in the backup instead.
     fn read_stubs(&mut self) -> io::Result<()> {
         let stubs = match stub::list(&self.dir) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
@@ -325,8 +326,8 @@ impl StoredShardFiles {
         self.inventory.end_lost = true;
     }
 
-    /// Determines the end of an uncleanly closed epoch as recovery would. Leaves the epoch open if
-    /// that would truncate blocks that are damaged rather than partly written.
+    /// Determines where the log ends after an unclean shutdown, as recovery would. Leaves the end
+    /// undetermined if that would truncate blocks that are damaged rather than partly written.
     fn end_last_epoch(
         &mut self,
         live: &[LiveSegment],
@@ -420,7 +421,8 @@ pub(super) fn spans(live: &[LiveSegment], manifest: Option<&LogManifest>) -> Vec
 }
 
 impl SegmentHeader {
-    /// Returns the span of a segment file of `bytes` bytes, covering only its first block.
+    /// Returns the description of a segment file of `bytes` bytes, with a block range that covers
+    /// only its first block.
     pub(super) fn span(&self, bytes: u64, is_offloaded: bool) -> SegmentSpan {
         let (epoch, nonce) = (self.epoch, self.nonce);
         SegmentSpan {

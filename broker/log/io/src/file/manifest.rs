@@ -1,5 +1,5 @@
-//! The manifest of a shard records what the segments cannot: where earlier epochs ended, and which segments were
-//! dropped.
+//! The manifest file of a shard records what the log's segment files cannot: where earlier epochs
+//! ended, and which segments were dropped. A new epoch begins each time the log is opened.
 
 use std::fs::{self, File};
 use std::io::{self, Write};
@@ -18,10 +18,10 @@ const VERSION: u32 = 1;
 /// Number of bytes of a large file that are synced at a time. Commits wait for any sync in
 /// progress, so each sync must be short.
 pub(super) const SYNC_STEP: usize = 1 << 20;
-/// Sentinel value meaning that the epoch's last block was not truncated.
+/// Sentinel value meaning that recovery did not truncate the last block of a log epoch.
 const UNCUT: u64 = u64::MAX;
 
-/// The permanent end of a log epoch.
+/// The permanent end of a log epoch, which is the period from one opening of the log to the next.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct EpochEnd {
     pub(super) epoch: u64,
@@ -50,8 +50,8 @@ pub(super) struct LogManifest {
     pub(super) start_id: u64,
     /// All blocks with a lower number have been deleted.
     pub(super) start_seq: u64,
-    /// The ends of epochs in ascending order: one for each epoch that still has blocks, and always
-    /// one for the newest.
+    /// The ends of the log's epochs (one begins each time the log is opened) in ascending order:
+    /// one for each epoch that still has blocks, and always one for the newest.
     pub(super) seals: Vec<EpochEnd>,
     /// Ranges of dropped segments, in ascending order and never adjacent.
     pub(super) holes: Vec<DroppedSegmentRange>,
@@ -136,14 +136,14 @@ impl LogManifest {
                 .any(|h| (h.first_id..=h.last_id).contains(&id))
     }
 
-    /// Returns the id and size of a segment that must exist because the epoch that opened it was
-    /// not closed.
+    /// Returns the id and size of a segment that must exist because the log created it and was then
+    /// not closed cleanly.
     pub(super) fn required(&self) -> Option<(u64, u64)> {
         let open = self.seal_of(self.epoch).is_none();
         self.opened.filter(|(id, _)| open && !self.dropped(*id))
     }
 
-    /// Records the end of an epoch.
+    /// Records the last block of a log epoch (the period from one opening of the log to the next).
     pub(super) fn seal(&mut self, seal: EpochEnd) {
         if self.seal_of(seal.epoch).is_none() {
             self.seals.push(seal);

@@ -48,7 +48,8 @@ pub struct OffloadedReadRequest {
 /// reads.
 pub type OffloadedReadSender = Arc<dyn Fn(OffloadedReadRequest) + Send + Sync>;
 
-/// The work that one offload step hands to the backup thread.
+/// The files to offload next, and whether to start a backup now: the result of one
+/// [`LogBackupTracker::offload`] call.
 #[derive(Debug, Default)]
 pub struct OffloadStep {
     /// Files to verify and then remove from the disk. No further files are chosen until each of
@@ -65,7 +66,8 @@ struct UploadedFile {
     file: BackupFile,
     /// The file's sequence number in upload order.
     serial: u64,
-    /// Whether the file is being offloaded: it is being verified, or is queued for the housekeeper.
+    /// Whether the file is being offloaded: its objects are being verified, or its local copy is
+    /// queued for removal.
     is_leaving: bool,
 }
 
@@ -73,9 +75,11 @@ struct UploadedFile {
 pub(super) struct BackupTrackerState {
     log: Weak<FileWalShared>,
     chores: Weak<HousekeepingScheduler>,
-    /// The last block of each earlier epoch of the log.
+    /// The last block of each earlier epoch of the log. A new epoch begins each time the log is
+    /// opened.
     seals: Vec<EpochEnd>,
-    /// The completed catalog and table files on the local disk, each with its backup identity.
+    /// The completed local files of sorted tables and of catalogs (stored idle topics), each with
+    /// the values that identify its content to the backup.
     pub(super) tables: BTreeMap<ShardFileId, Vec<u64>>,
     pub(super) checkpoint: Option<OpenCheckpoint>,
     uploaded: BTreeMap<ShardFileId, UploadedFile>,
@@ -94,7 +98,8 @@ pub(super) struct BackupTrackerState {
     closed_block: u64,
     closed_ms: u64,
     offloadable: OffloadCandidates,
-    /// Whether files or tables have changed since [`OffloadState::gone_through`] was last computed.
+    /// Whether the log's files or sorted tables have changed since the offload progress
+    /// ([`OffloadState::gone_through`]) was last computed.
     has_changed: bool,
     told: Option<OffloadState>,
     /// Whether the log has not yet fetched the offload state in `told`.
@@ -110,8 +115,8 @@ impl BackupTrackerState {
         self.tables.keys().any(|file| !file.is_catalog())
     }
 
-    /// Returns whether a file may be offloaded. Catalogs never are, because startup reads them and
-    /// must not wait for the bucket.
+    /// Returns whether a file may be offloaded. Catalog files, which store the state of idle
+    /// topics, never are, because startup reads them and must not wait for the bucket.
     fn can_leave(&self, file: ShardFileId) -> bool {
         !file.is_catalog()
             && (file.as_segment()).is_none_or(|id| id <= self.offloadable.sorted_through)
@@ -234,7 +239,7 @@ impl LogBackupTracker {
         self.lock().offloaded_bytes
     }
 
-    /// Returns the object runs that store the offloaded files.
+    /// Returns the ranges of consecutive bucket objects that store the offloaded files.
     pub fn offloaded_runs(&self) -> Vec<ObjectRun> {
         let state = self.lock();
         let runs = state.offloaded.values().flat_map(|file| &file.runs);
@@ -260,13 +265,14 @@ impl LogBackupTracker {
         self.lock().pins = SnapshotPins::default();
     }
 
-    /// Returns whether any local file could be offloaded once it is sorted and uploaded.
+    /// Returns whether any local file could be offloaded once a sorted table indexes its entries
+    /// and it is uploaded.
     pub fn has_movable(&self) -> bool {
         let state = self.lock();
         !state.closed.is_empty() || state.has_tables()
     }
 
-    /// Returns whether any table files are on the local disk.
+    /// Returns whether any files of sorted tables are on the local disk.
     pub(super) fn has_tables(&self) -> bool {
         self.lock().has_tables()
     }
@@ -329,14 +335,15 @@ impl LogBackupTracker {
         }
     }
 
-    /// Schedules the local removal of a file from a [`OffloadStep`], after the file was verified in the
-    /// bucket.
+    /// Schedules the local removal of a file from an [`OffloadStep`], after the file was verified
+    /// in the bucket.
     pub fn remove(&self, file: &BackupFile) {
         let chores = self.lock().chores.upgrade();
         (chores.iter()).for_each(|it| it.push(HousekeepingTask::Offload(ShardFileId(file.id))));
     }
 
-    /// Cancels the offloading of a file from a [`OffloadStep`], so that the file stays on disk for now.
+    /// Cancels the offloading of a file from an [`OffloadStep`], so that the file stays on disk for
+    /// now.
     pub fn keep(&self, file: &BackupFile) {
         (self.lock().uploaded.entry(ShardFileId(file.id))).and_modify(|it| it.is_leaving = false);
     }
@@ -356,8 +363,8 @@ impl LogBackupTracker {
         state.told
     }
 
-    /// Returns whether files are being offloaded as fast as possible, so that a job may wait for
-    /// disk space instead of failing.
+    /// Returns whether files are being offloaded as fast as possible, so that a background job that
+    /// writes a sorted table may wait for disk space instead of failing.
     pub(super) fn is_making_room(&self) -> bool {
         self.is_making_room.load(Ordering::Relaxed)
     }
@@ -392,8 +399,8 @@ impl LogBackupTracker {
         state.offloaded_bytes -= state.offloaded.remove(&file).map_or(0, |it| it.bytes());
     }
 
-    /// Schedules the removal of a failed job's output file. If the log is closed, its final
-    /// snapshot may include the file, so the next start removes it instead.
+    /// Schedules the removal of a failed background job's output file. If the log is closed, its
+    /// final backup snapshot may include the file, so the next start removes it instead.
     pub(super) fn discard(&self, file: ShardFileId) {
         self.forget(file);
         let chores = self.lock().chores.upgrade();
@@ -405,14 +412,14 @@ impl LogBackupTracker {
         self.lock().pins.files.contains_key(&file)
     }
 
-    /// Returns the contents for a file's offload stub, or `None` if the file was dropped in the
-    /// meantime.
+    /// Returns the contents for the stub (local placeholder) that replaces an offloaded file, or
+    /// `None` if the file was dropped in the meantime.
     pub(super) fn stub_of(&self, file: ShardFileId) -> Option<BackupFile> {
         Some(self.lock().uploaded.get(&file)?.file.clone())
     }
 
-    /// Records that a file's stub is written, so that reads of the file go to the bucket. A file
-    /// dropped in the meantime is ignored.
+    /// Records that the stub (local placeholder) of an offloaded file is written, so that reads of
+    /// the file go to the bucket. A file dropped in the meantime is ignored.
     pub(super) fn has_stub(&self, file: BackupFile) {
         let (mut state, id) = (self.lock(), ShardFileId(file.id));
         state.uploaded.remove(&id);
@@ -421,7 +428,7 @@ impl LogBackupTracker {
         }
     }
 
-    /// Registers an offloaded file whose stub was found at startup.
+    /// Registers an offloaded file whose local placeholder (stub) was found at startup.
     pub(super) fn found_offloaded(&self, file: BackupFile) {
         add_offloaded(&mut self.lock(), file);
     }

@@ -34,9 +34,10 @@ pub enum DiskOperation {
         /// Number of the block.
         seq: u64,
     },
-    /// Read a range of a segment or table file, for a read of old entries, a sort or a merge.
+    /// Read a range of a log segment or sorted table file, to serve old entries or to build or
+    /// merge sorted tables.
     ReadRange,
-    /// Write a part of a table.
+    /// Write a part of a sorted table file.
     WriteSorted,
     /// Make a new segment file.
     NewSegment,
@@ -88,8 +89,8 @@ pub struct FileWalOptions {
     /// Maximum total size in bytes of dropped segments kept as spares. Within this limit a shard
     /// keeps as many as it has opened recently, and at least two.
     pub spares_bytes_max: u64,
-    /// Half-life of the count of recently opened segments, which determines how many spares are
-    /// kept.
+    /// Half-life of the count of recently opened segments, which determines how many spare segment
+    /// files are kept.
     pub spares_half_life: Duration,
     /// Disk space in bytes that full-size segments leave free, for the writes that are needed
     /// before segments can be dropped.
@@ -103,15 +104,16 @@ pub struct FileWalOptions {
     pub remove_pause: Duration,
     /// The durability that a block must reach to count as committed.
     pub sync: SyncMode,
-    /// The nonce in the headers of this epoch's segments and blocks. Use [`random_nonce`] wherever clients supply the
-    /// messages.
+    /// The random number in the headers of new segments and blocks, which keeps message bytes from
+    /// passing as a header. Use [`random_nonce`] wherever clients supply the messages.
     pub nonce: u64,
     /// How long closing the log waits for pending writes and other jobs on a slow disk.
     pub close_wait: Duration,
-    /// Whether the log's caller performs the writes itself; see
-    /// [`Wal::take_writes`](vela_log::wal::Wal::take_writes).
+    /// Whether the thread that uses the log performs block writes itself, instead of the disk
+    /// threads; see [`Wal::take_writes`](vela_log::wal::Wal::take_writes).
     pub hand_out: bool,
-    /// Tracks the short writes of all shards on the same disk.
+    /// Tracks which shards on the same disk make small writes, so that a large write can be split
+    /// instead of delaying them.
     pub neighbours: Arc<ShortWriteTracker>,
     /// The disk threads of the log's core. If `None`, the log starts its own threads.
     pub threads: Option<Arc<DiskThreads>>,

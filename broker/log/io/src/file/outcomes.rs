@@ -72,7 +72,7 @@ impl FileWal {
         self.place_and_write_blocks();
     }
 
-    /// Activates the new segment that the housekeeper has opened.
+    /// Starts appending to the new segment file that the log's file maintenance has opened.
     fn on_opened(&mut self, id: u64, file: Arc<SegmentFile>, len: u64) {
         let requested = std::mem::replace(&mut self.opening, false);
         let last = self.segments.last().map(|known| known.segment.id);
@@ -150,7 +150,8 @@ impl FileWal {
     pub(super) fn write_again(&mut self, seq: u64) {
         if self.failed.is_none() {
             self.write(seq, WriteExecutor::Thread);
-            // The earlier attempt has ended, which may allow blocks that overlapped it to commit.
+            // The earlier attempt to write this block has ended, which may allow blocks that were
+            // written at the same time to commit.
             self.commit();
         }
     }

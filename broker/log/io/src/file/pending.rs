@@ -54,7 +54,7 @@ impl FlushCounter {
 /// The component that performs a block write.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum WriteExecutor {
-    /// The log's caller, using the core's io_uring.
+    /// The thread that uses the log, through its core's io_uring.
     Caller,
     Thread,
 }
@@ -188,9 +188,9 @@ impl UncommittedBlocks {
         pending.map(|pending| pending.state = state).is_some()
     }
 
-    /// Returns the blocks to rewrite if the caller will never report the results of its writes: the
-    /// blocks that it was writing, and the written but uncommitted blocks that a failure of those
-    /// writes may have destroyed.
+    /// Returns the blocks to rewrite if the core's io_uring will never report the results of its
+    /// writes: the blocks that it was writing, and the written but uncommitted blocks that a
+    /// failure of those writes may have destroyed.
     pub(super) fn blocks_to_rewrite(&self) -> Vec<u64> {
         let with_caller = |state| matches!(state, BlockWriteState::Writing { by, .. } if by == WriteExecutor::Caller);
         if !self.blocks.iter().any(|pending| with_caller(pending.state)) {
@@ -205,8 +205,9 @@ impl UncommittedBlocks {
             .collect()
     }
 
-    /// Commits blocks in order, as far as the overlap rule in the module documentation allows. This
-    /// is the only place where blocks are committed. Returns whether any block was committed.
+    /// Commits written blocks in order, each once all writes and flushes that began before its
+    /// write ended have completed. This is the only place where blocks are committed. Returns
+    /// whether any block was committed.
     pub(super) fn commit(&mut self, housekeeper: &FlushCounter) -> bool {
         let before = self.committed;
         while let Some(first) = self.blocks.front()

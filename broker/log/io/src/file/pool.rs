@@ -32,7 +32,7 @@ struct BlockingQueueState {
 #[derive(Default)]
 struct ThreadPoolState {
     lanes: Vec<BlockingQueueState>,
-    /// Calls that are within their lane's concurrency limit and are ready to run.
+    /// Blocking calls that are within their queue's concurrency limit and are ready to run.
     ready: VecDeque<(BlockingQueueId, BlockingCall)>,
     /// Delayed calls, keyed by due time and a serial number.
     timed: BTreeMap<(Instant, u64), (BlockingQueueId, BlockingCall)>,
@@ -46,7 +46,7 @@ struct ThreadPoolState {
 }
 
 impl ThreadPoolState {
-    /// Queues `call` in a lane or, if `call` is `None`, releases one of the lane's concurrency
+    /// Adds `call` to queue `id` or, if `call` is `None`, releases one of that queue's concurrency
     /// slots. Returns true if a call became ready to run.
     fn advance(&mut self, id: BlockingQueueId, call: Option<BlockingCall>) -> bool {
         let Some(lane) = self.lanes.get_mut(id.0) else {
@@ -174,7 +174,7 @@ impl BlockingThreadPool {
         Ok(Arc::new(Self(threads)))
     }
 
-    /// Creates a queue (lane) that runs at most `free` calls concurrently.
+    /// Creates a queue on this thread pool that runs at most `free` calls concurrently.
     pub(super) fn lane(self: &Arc<Self>, free: usize) -> BlockingCallQueue {
         let (lanes, waiting) = (&mut self.0.lock().lanes, VecDeque::new());
         lanes.push(BlockingQueueState { free, waiting });
@@ -186,7 +186,7 @@ impl BlockingThreadPool {
 }
 
 /// A queue of blocking calls that start in order with bounded concurrency. Its calls never wait for
-/// those of another lane.
+/// those of another queue.
 pub(super) struct BlockingCallQueue {
     pool: Arc<BlockingThreadPool>,
     id: BlockingQueueId,

@@ -23,8 +23,8 @@ pub(super) struct LiveSegment {
     pub(super) last_seq: u64,
     /// Size of the segment file, in bytes.
     pub(super) len: u64,
-    /// Whether the segment is offloaded, leaving only a stub on disk. A checkpoint covers its
-    /// blocks, and they are never read by block number.
+    /// Whether the segment is offloaded, leaving only a placeholder file (stub) on disk. A
+    /// checkpoint covers its blocks, and they are never read by block number.
     pub(super) is_offloaded: bool,
 }
 
@@ -247,8 +247,8 @@ fn list(dir: &Path) -> Result<(Vec<u64>, Vec<PathBuf>), WalError> {
         }
     }
     for file in stub::list(dir).map_err(|e| fail(dir, e))? {
-        // If a file exists alongside its offload stub, it was being removed or recycled, so delete
-        // it.
+        // If an offloaded file still exists alongside its placeholder (stub), it was being removed
+        // or recycled, so delete it.
         let path = dir.join(file.to_string());
         match fs::remove_file(&path) {
             Err(e) if e.kind() != io::ErrorKind::NotFound => return Err(fail(&path, e)),
@@ -385,7 +385,7 @@ fn check_complete(
 }
 
 /// Fills in each segment's last block number. A segment ends before the next live or dropped
-/// segment, or at the end of its epoch.
+/// segment, or where the manifest says that its log epoch ended.
 fn set_ends(live: &mut [LiveSegment], manifest: &LogManifest) {
     let starts: Vec<u64> = live.iter().map(|s| s.first_seq).collect();
     for segment in live {

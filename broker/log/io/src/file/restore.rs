@@ -49,8 +49,8 @@ impl<'a> RestoredShardDir<'a> {
     }
 
     /// Returns the ids of the segments that must be on the local disk because the broker reads
-    /// their blocks by number: segments after the checkpoint, and segments with unsorted entries.
-    /// Call this after downloading the checkpoint.
+    /// their blocks by number: segments after the checkpoint, and segments with entries that no
+    /// sorted table indexes yet. Call this after downloading the checkpoint.
     ///
     /// # Errors
     /// Fails if the checkpoint cannot be read.
@@ -74,7 +74,7 @@ impl<'a> RestoredShardDir<'a> {
         Ok(files.map(|file| file.id).collect())
     }
 
-    /// Writes an offload stub for `file` instead of downloading it.
+    /// Writes a placeholder (stub) that marks `file` as offloaded, instead of downloading it.
     ///
     /// # Errors
     /// Returns any file system error.

@@ -55,7 +55,7 @@ impl<'a> ShardRepairWriter<'a> {
         }
     }
 
-    /// Returns the nonce that the appended blocks must carry.
+    /// Returns the random number (nonce) that the headers of the appended blocks must carry.
     pub(crate) fn nonce(&self) -> u64 {
         self.next.nonce
     }
@@ -97,8 +97,8 @@ impl<'a> ShardRepairWriter<'a> {
         self.open.take().map_or(Ok(()), |file| file.sync_all())
     }
 
-    /// Commits the repair. Moves the replaced files and stubs, the old manifest and the old
-    /// checkpoints into the folder `aside`.
+    /// Commits the repair. Moves the replaced files, the replaced placeholders of offloaded files,
+    /// the old manifest and the old checkpoints into the folder `aside`.
     pub(crate) fn finish(mut self, repaired: &RepairOutput, aside: &Path) -> io::Result<()> {
         let SegmentHeader {
             shard,
@@ -146,8 +146,9 @@ impl Drop for ShardRepairWriter<'_> {
     }
 }
 
-/// Returns the paths that a repair removes. Stubs come last, because a file that exists alongside
-/// its stub may have been recycled and must not outlive the stub.
+/// Returns the paths that a repair removes. Stubs (placeholders of offloaded files) come last,
+/// because a file that exists alongside its stub may have been recycled and must not outlive the
+/// stub.
 fn replaced_paths(dir: &Path, repaired: &RepairOutput) -> io::Result<Vec<PathBuf>> {
     let mut stubs = stub::list(dir)?;
     stubs.retain(|file| match file.as_segment() {
@@ -199,8 +200,8 @@ fn manifest_of<'a>(shard: u32, spans: impl Iterator<Item = &'a SegmentSpan>) -> 
             }),
             Some(_) => {}
         }
-        // Extend the previous epoch over its replaced blocks. Otherwise the directory would appear
-        // older than its backup.
+        // Keep the blocks that the repair replaced within the recorded end of the previous log
+        // epoch. Otherwise the data directory would appear older than its backup.
         if let Some(seal) = manifest.seals.last_mut().filter(|seal| seal.cut.is_none()) {
             seal.last_seq = first_seq - 1;
         }

@@ -278,8 +278,8 @@ pub(super) fn allocate(path: &Path, len: u64, stop: &AtomicBool) -> io::Result<F
     }
 }
 
-/// Writes zeros to whole pages of a file, so that later writes neither extend it nor convert extents. Does not sync it.
-/// Ends early, with an error, when `stop` is set.
+/// Writes zeros to whole pages of a file, so that later writes neither extend it nor convert
+/// unwritten file system extents. Does not sync it. Ends early, with an error, when `stop` is set.
 pub(super) fn write_zeros(path: &Path, range: Range<u64>, stop: &AtomicBool) -> io::Result<File> {
     write_zeros_by(SegmentSyscalls::SYSTEM, path, range, stop)
 }

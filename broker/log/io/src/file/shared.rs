@@ -25,7 +25,8 @@ use vela_log::wal::{DiskSpaceState, WalError, WalWaker};
 
 /// A result or notification that another thread sends to the log. The queue is bounded by the
 /// outstanding requests: block writes by the byte budget, reads by their limit, one segment
-/// opening, one checkpoint, one seal, two jobs, one snapshot, and one offload update.
+/// opening, one checkpoint, one record of a clean close, two background jobs, one backup snapshot,
+/// and one offload update.
 #[derive(Debug)]
 pub(super) enum DiskCompletion {
     Written {
@@ -48,7 +49,7 @@ pub(super) enum DiskCompletion {
         error: WalError,
     },
     Space(DiskSpaceState),
-    /// A background task (read, sort or merge) has finished.
+    /// A background task (reading old entries, or building or merging sorted tables) has finished.
     Done(Box<BackgroundWorkResult>),
     /// The backup thread requests a snapshot of the log's files.
     Snapshot(oneshot::Sender<vela_backup::format::BackupShard>),
@@ -56,7 +57,8 @@ pub(super) enum DiskCompletion {
     Offload,
     /// The retry delay has passed, so writes that failed temporarily should be retried.
     Retry,
-    /// A housekeeper flush that a commit was waiting for has completed.
+    /// A sync by the log's file maintenance or a background job has completed, and a block commit
+    /// was waiting for it.
     Flushed,
     Checkpoint {
         token: u64,
@@ -101,7 +103,7 @@ pub(super) struct FileWalShared {
     /// Held during each flush, so that flushes complete in the order of their numbers.
     flushing: Mutex<()>,
     committed: AtomicU64,
-    /// The number of blocks submitted in this epoch, and their total size in bytes.
+    /// The number of blocks submitted since the log was opened, and their total size in bytes.
     submitted: [AtomicU64; 2],
     /// The last synced block. Unused with [`SyncMode::Always`], where every committed block is synced.
     pub(super) synced: AtomicU64,
@@ -208,7 +210,8 @@ impl FileWalShared {
         self.wake();
     }
 
-    /// Classifies an error of the housekeeper, and stops the log if the disk has failed.
+    /// Classifies an IO error of the log's file maintenance, and stops the log if the disk has
+    /// failed.
     pub(super) fn classify(&self, what: &str, cause: &io::Error) -> WalError {
         let error = wal_error(what, &self.dir, cause);
         if is_disk_failure(cause) {
@@ -239,7 +242,7 @@ impl FileWalShared {
         result
     }
 
-    /// Syncs a file or a directory for the housekeeper or a job.
+    /// Syncs a file or a directory for the log's file maintenance or a background job.
     pub(super) fn flush(&self, file: &File) -> io::Result<()> {
         self.flushing(|| file.sync_all())
     }
@@ -258,7 +261,8 @@ impl FileWalShared {
         })
     }
 
-    /// Whether a new file of `len` bytes would leave the headroom free.
+    /// Whether a new file of `len` bytes would leave at least [`FileWalOptions::headroom`] bytes of
+    /// the disk free.
     pub(super) fn has_room_for(&self, len: u64) -> bool {
         let headroom = self.options.headroom;
         headroom == 0 || self.free_bytes() >= headroom.saturating_add(len)

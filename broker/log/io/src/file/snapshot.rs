@@ -32,8 +32,8 @@ use super::shared::DiskCompletion;
 #[derive(Clone, Debug)]
 pub(super) struct OpenCheckpoint {
     file: Arc<fs::File>,
-    /// The file's backup identity: its size and its header, which includes the last block and the
-    /// checksum.
+    /// The values by which the backup recognizes this checkpoint file: its size and its header,
+    /// which includes the last block and the checksum.
     identity: Vec<u64>,
 }
 
@@ -69,7 +69,7 @@ impl LogBackupTracker {
         Ok(())
     }
 
-    /// Registers a completed table file for future snapshots.
+    /// Registers a completed file of a sorted table for future backup snapshots.
     pub(super) fn add_table_file(&self, file: ShardFileId) -> io::Result<()> {
         let identity = identity_of(&self.dir.join(file.to_string()))?;
         self.lock().tables.insert(file, identity);
@@ -220,7 +220,8 @@ impl FileWal {
             let next = known.pages.get((last + 1 - segment.first_seq) as usize);
             let end = match next {
                 Some(page) => Some(u64::from(*page) * PAGE as u64),
-                // The end of a segment from an earlier start is found by a scan.
+                // The end of a segment that was written before the log was last opened is found by
+                // scanning its file.
                 None => (known.header.epoch == self.shared.epoch && last == segment.last_seq)
                     .then_some(SEGMENT_HEADER_LEN as u64 + segment.bytes),
             };

@@ -88,8 +88,8 @@ impl FileBlockSource {
     }
 }
 
-/// Returns the number of valid payload bytes of block `seq`, if that block was truncated at the end
-/// of its epoch.
+/// Returns the number of valid payload bytes of block `seq`, if recovery truncated that block as
+/// the last one written before a crash.
 pub(super) fn cut_of(seals: &[EpochEnd], epoch: u64, seq: u64) -> Option<u32> {
     seals
         .iter()

@@ -31,13 +31,14 @@ const RESERVE: u64 = 8 << 20;
 /// Size in bytes of the reserve file of a log without blocks: enough for the manifest, which every
 /// start writes.
 const RESERVE_UNWRITTEN: u64 = 16 << 10;
-/// On a full disk, a short segment is `1 / SHORT_SHARE` of the reserve. Dropping one needs space
-/// for the next segment and a checkpoint.
+/// On a full disk, the log continues in short segments, each `1 / SHORT_SHARE` of the reserve
+/// file's size. Dropping one needs space for the next segment and a checkpoint.
 const SHORT_SHARE: u64 = 4;
-/// Size in bytes of an epoch's first segment (the starter segment) if the log has no spare.
+/// Size in bytes of the first segment created after the log is opened (the starter segment), if no
+/// spare segment file exists.
 const STARTER: u64 = 4 << 20;
-/// The log counts as busy after writing this many bytes to a segment. The rest of the small starter
-/// segment leaves time to zero a spare.
+/// The log counts as busy, and prepares a full-size spare segment, after writing this many bytes to
+/// a segment. The rest of the small first segment leaves time to zero that spare.
 pub(super) const BUSY_AFTER: u64 = STARTER / 8;
 
 /// A log's usage level, which determines how much disk space it preallocates. The level never
@@ -46,7 +47,8 @@ pub(super) const BUSY_AFTER: u64 = STARTER / 8;
 pub(super) enum LogUsageLevel {
     /// No block was ever written. The log has only a minimal reserve file.
     Unwritten,
-    /// The log has a full reserve file, and begins each epoch with a small starter segment.
+    /// The log has a full-size reserve file, and begins with a small segment each time it is
+    /// opened.
     Light,
     /// The log also keeps a full-size spare segment ready.
     Busy,
@@ -80,8 +82,8 @@ impl SpareSegmentPool {
     ) -> Self {
         Self {
             demand,
-            // Initialize the demand from the existing spares, which the log chose to keep when it
-            // was last open.
+            // Initialize the estimated demand for spare segments from the existing ones, which the
+            // log chose to keep when it was last open.
             need: SpareSegmentDemand::new(
                 ready.len(),
                 Instant::now(),
@@ -132,7 +134,7 @@ impl SpareSegmentPool {
         }
     }
 
-    /// Queues table files for removal, and recycles segment files.
+    /// Queues the files of sorted tables for removal, and recycles segment files.
     pub(super) fn discard(&mut self, files: &[ShardFileId]) {
         for file in files.iter().filter(|file| file.as_part().is_some()) {
             self.removals.push(self.shared.dir.join(file.to_string()));
@@ -272,8 +274,8 @@ impl SpareSegmentPool {
         }
     }
 
-    /// Zeroes the next slice of the new spare when it is due, unless the log is writing large
-    /// blocks (streaming). Returns whether zeroing should continue.
+    /// Zeroes the next slice of the new spare segment file when it is due, unless the log is
+    /// writing large blocks. Returns whether zeroing should continue.
     fn zero_slice(&mut self) -> bool {
         self.unzeroed
             .take_if(|(path, _)| !self.ready.contains(path));
@@ -311,8 +313,8 @@ impl SpareSegmentPool {
     fn worth_keeping(&self) -> usize {
         let shared = &self.shared;
         if self.space != DiskSpaceState::Ok {
-            // When disk space is low, restoring the free headroom takes priority over keeping
-            // spares.
+            // When disk space is low, keeping the configured amount of disk space free takes
+            // priority over keeping spare segments.
             return if shared.has_room_for(0) {
                 SPARES_MIN
             } else {
@@ -352,8 +354,8 @@ impl SpareSegmentPool {
         Ok(path)
     }
 
-    /// Creates the file for a starter or short segment, under a temporary name that the next start
-    /// would remove.
+    /// Creates the file for a small segment (the first after opening the log, or one on a full
+    /// disk), under a temporary name that the next start would remove.
     fn make_small(&mut self, len: u64) -> io::Result<(PathBuf, u64)> {
         let (path, shared) = (
             self.free_name().with_extension("zeroing"),

@@ -55,7 +55,7 @@ pub(super) enum CheckpointLocation {
 }
 
 /// Read-only access to a shard in a data directory or in a single broker's restore point. Its async
-/// methods block and never return `UncommittedBlocks`.
+/// methods block and never return `Poll::Pending`.
 #[derive(Debug)]
 pub struct StoredShardFiles {
     /// The shard's directory, or an empty path for a restore point.
@@ -66,7 +66,7 @@ pub struct StoredShardFiles {
     /// The files that are only in the bucket. The value is `None` if the file's objects are
     /// unknown.
     pub(super) offloaded: BTreeMap<ShardFileId, Option<BackupFile>>,
-    /// The offloaded files whose stubs are damaged.
+    /// The offloaded files whose local placeholders (stubs) are damaged.
     pub(super) bad_stubs: BTreeSet<ShardFileId>,
     /// The first damage found that would prevent a broker from opening the shard.
     pub(super) refusal: Option<WalError>,
@@ -104,8 +104,8 @@ pub(super) fn read_around_errors(
     Ok(SalvagedBytes { bytes, damage })
 }
 
-/// Builds the inventory of a snapshot or restore point. `size` returns an upper bound for each
-/// segment's size.
+/// Describes a shard's log files in a backup snapshot or restore point. `size` returns an upper
+/// bound for each segment's size.
 pub(super) fn inventory_of(
     number: u32,
     shard: &BackupShard,
@@ -181,8 +181,8 @@ impl StoredShardFiles {
         files.refusal.take().map_or(Ok(files), Err)
     }
 
-    /// Opens shard `number` of a restore point. A lost checkpoint is recorded as damage in the
-    /// inventory. The checkpoint can also be read as the file [`CHECKPOINT`].
+    /// Opens shard `number` of a restore point. A lost checkpoint is recorded as damage in
+    /// [`StoredShard::inventory`]. The checkpoint can also be read as the file [`CHECKPOINT`].
     ///
     /// # Errors
     /// Fails if the bucket cannot be read, or the restore point has no manifest for the shard.

@@ -14,7 +14,7 @@ use super::mirror::LogBackupTracker;
 use super::stored::{inventory_of, nothing};
 
 /// The snapshot of a shard that a backup round reads. Its async methods block on disk IO, and
-/// return `UncommittedBlocks` only for offloaded files.
+/// return `Poll::Pending` only for offloaded files.
 ///
 /// A file is pinned until it is uploaded or the snapshot is released; later reads may fail. Disk
 /// errors are returned as errors, so that no zero-filled data gets into a backup. The checkpoint
@@ -23,8 +23,8 @@ use super::stored::{inventory_of, nothing};
 pub struct ShardSnapshotReader {
     mirror: Arc<LogBackupTracker>,
     shard: BackupShard,
-    /// File sizes, computed lazily because finding the end of a segment from an earlier epoch
-    /// requires a scan.
+    /// File sizes, computed lazily because finding the end of a segment written before the log was
+    /// last opened requires a scan.
     sizes: BTreeMap<ShardFileId, OnceLock<Result<u64, WalError>>>,
     inventory: OnceLock<StoredLogInventory>,
 }

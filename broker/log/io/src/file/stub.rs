@@ -24,8 +24,8 @@ fn name(file: ShardFileId) -> String {
     format!("{file}{SUFFIX}")
 }
 
-/// Returns the string that seeds a stub's checksum, so that a stub moved to another name or shard
-/// fails verification.
+/// Returns the string that seeds the checksum of an offloaded file's stub (local placeholder), so
+/// that a stub moved to another name or shard fails verification.
 fn place(dir: &Path, file: ShardFileId) -> String {
     format!(
         "{}/{}",
@@ -59,8 +59,8 @@ pub(super) fn write(dir: &Path, file: &BackupFile, flush: SyncFileFn<'_>) -> io:
     )
 }
 
-/// Deletes the stub of a file. Returns false if there is no stub. If deletion fails, the next start
-/// deletes the stub.
+/// Deletes the stub (local placeholder) of an offloaded file. Returns false if there is no stub. If
+/// deletion fails, the next start deletes the stub.
 pub(super) fn remove(dir: &Path, file: ShardFileId) -> bool {
     match fs::remove_file(path(dir, file)) {
         Err(e) if e.kind() == io::ErrorKind::NotFound => return false,

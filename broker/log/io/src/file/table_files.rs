@@ -1,4 +1,5 @@
-//! Implements the [`ShardFileAccess`] trait over a shard's files, for sorts, merges and reads of old entries.
+//! Implements the [`ShardFileAccess`] trait over a shard's files, for building and merging sorted
+//! tables and for reading old entries.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -34,23 +35,24 @@ const OPEN_MAX: usize = 32;
 /// How long a background thread keeps a file open. The space of a deleted file is freed only when
 /// the file is closed.
 pub const OPEN_FOR: Duration = Duration::from_secs(1);
-/// Size of each background thread's cache of index pages, in bytes.
+/// Size of each background thread's cache of pages from the index files of sorted tables, in bytes.
 const PAGES_BYTES: usize = 4 << 20;
 /// Number of bytes of a buffered file that are synced at a time. Kept small because log commits
 /// wait for any sync in progress.
 const SYNC_STEP: u64 = 1 << 20;
-/// How long a job waits for offloading to free space for one write, and (`ROOM_STEP`) how often it
-/// polls.
+/// How long a background job waits for offloading to free disk space for one write, and
+/// (`ROOM_STEP`) how often it polls.
 const ROOM_WAIT: Duration = Duration::from_secs(10);
 const ROOM_STEP: Duration = Duration::from_millis(20);
-/// Limits while offloading frees disk space, in bytes: the minimum size of a sort, and
-/// (`STUBS_ROOM`) the space that a sort leaves free for stubs.
+/// Limits while offloading frees disk space, in bytes: the minimum output size of a job that builds
+/// a sorted table, and (`STUBS_ROOM`) the space that it leaves free for the placeholders of
+/// offloaded files.
 const SORT_MIN: u64 = 1 << 20;
 const STUBS_ROOM: u64 = 256 << 10;
-/// Maximum unused time that a rate-limited job may catch up on in a burst.
+/// Maximum unused time that a rate-limited background job may catch up on in a burst of reads.
 const BURST: Duration = Duration::from_millis(20);
 /// A read rate in bytes per second that small, sequential requests cannot reach alongside a busy
-/// log. Jobs with at least this rate count as urgent.
+/// log. Background jobs with at least this rate count as urgent.
 const HURRIED_RATE: u64 = 128 << 20;
 
 /// The IO strategy of a background thread: blocking calls, or an async executor with direct IO.
@@ -82,7 +84,7 @@ pub trait BackgroundFileIo {
     async fn pause(&self, time: Duration);
 }
 
-/// Blocking file IO through the page cache. Its futures never return `UncommittedBlocks`.
+/// Blocking file IO through the page cache. Its futures never return `Poll::Pending`.
 #[derive(Copy, Clone, Debug, Default)]
 pub struct BlockingFileIo;
 
@@ -130,13 +132,14 @@ enum TableReadHandle<D> {
 type CachedOpenFile<D> = ((u32, ShardFileId), Instant, Rc<TableReadHandle<D>>);
 /// A newly created file, and whether it uses direct IO.
 type TableWriteHandle = (Arc<File>, bool);
-/// A file created by a job, with its handle, which becomes `None` once the file is finished.
+/// A file created by a background job, with its handle, which becomes `None` once the file is
+/// finished.
 type CreatedTableFile = (ShardFileId, Option<TableWriteHandle>);
 
 /// The caches that one background thread keeps between tasks.
 pub struct TableIoWorker<F: BackgroundFileIo> {
     io: F,
-    /// Cache of recently read index pages.
+    /// Cache of recently read pages from the index files of sorted tables.
     pub pages: IndexPageCache,
     /// Files kept open for reading, with the most recently read file last.
     open: RefCell<VecDeque<CachedOpenFile<F::Direct>>>,
@@ -220,15 +223,16 @@ impl<F: BackgroundFileIo> TableIoWorker<F> {
     }
 }
 
-/// Gives one sort, merge or read task access to a shard's files, as a [`ShardFileAccess`].
+/// Gives one background task (building, merging or reading sorted tables) access to a shard's
+/// files, as a [`ShardFileAccess`].
 pub struct TableFiles<'a, F: BackgroundFileIo> {
     worker: &'a TableIoWorker<F>,
     dir: PathBuf,
     shard: u32,
     log: Option<Arc<FileWalShared>>,
     limits: TableJobLimits,
-    /// Whether the job is a sort that was sized to fit the free disk space, and whose output will
-    /// soon be offloaded.
+    /// Whether the job builds a sorted table that was sized to fit the free disk space, and that
+    /// will soon be offloaded.
     is_fitted: Cell<bool>,
     /// The earliest time at which the job's rate limit allows the next read.
     read_at: Cell<Instant>,
@@ -278,7 +282,7 @@ impl<F: BackgroundFileIo> TableFiles<'_, F> {
         }
     }
 
-    /// Removes the files created by a failed job. The next start removes any leftovers.
+    /// Removes the files created by a failed background job. The next start removes any leftovers.
     pub fn remove_new(&self) {
         for (file, _) in self.new.take() {
             if let Some(mirror) = self.mirror() {
@@ -299,8 +303,9 @@ impl<F: BackgroundFileIo> TableFiles<'_, F> {
         }
     }
 
-    /// Checks that a job may write `len` more bytes. A job must leave space for the log's next
-    /// segment, except that a job that frees space may use most of the headroom.
+    /// Checks that the disk has room for a background job to write `len` more bytes. The job must
+    /// leave space for the log's next segment, except that a job that frees space may use most of
+    /// the space that is otherwise kept free.
     fn check_room(&self, len: usize) -> Result<(), WalError> {
         let Some(log) = self.log.as_ref().filter(|log| log.options.headroom > 0) else {
             return Ok(());
@@ -405,8 +410,8 @@ impl<F: BackgroundFileIo> TableFiles<'_, F> {
             *open = None;
         }
         self.mirror().map_or(Ok(()), |it| it.add_table_file(file))?;
-        // The index is the last file of a table to be written, so one directory sync here covers
-        // all its files.
+        // A sorted table's index file is written after its other files, so one directory sync here
+        // covers them all.
         match file.is_index() || file.is_catalog() {
             true => self.sync(Arc::new(File::open(&self.dir)?)).await,
             false => Ok(()),
@@ -476,9 +481,10 @@ impl<F: BackgroundFileIo> ShardFileAccess for TableFiles<'_, F> {
         synced.map_err(|e| wal_error("syncing", &self.path(file), &e))
     }
 
-    /// Returns the number of bytes that the next sort may write. A segment can be offloaded only
-    /// after it is sorted, and the whole table may not fit on a nearly full disk. So sorting
-    /// proceeds in steps, and offloading each step's output frees space for the next.
+    /// Returns the number of bytes that the next job that builds a sorted table may write. A
+    /// segment can be offloaded only after its entries are in a sorted table, and the whole table
+    /// may not fit on a nearly full disk. So sorting proceeds in steps, and offloading each step's
+    /// output frees space for the next.
     async fn room_for_sort(&self) -> u64 {
         let mirror = self.mirror().filter(|it| it.is_making_room());
         let log =
@@ -486,7 +492,8 @@ impl<F: BackgroundFileIo> ShardFileAccess for TableFiles<'_, F> {
         let Some((mirror, log)) = mirror.zip(log) else {
             return u64::MAX;
         };
-        // Allow twice the minimum, because the last block may double the size of a small sort.
+        // Require twice the minimum size of a sorted table, because the last log block may double
+        // the size of a small one.
         let is_cramped = || log.free_bytes() < 2 * SORT_MIN + STUBS_ROOM;
         let until = Instant::now() + ROOM_WAIT;
         while is_cramped() && mirror.has_tables() && !log.stopping() && Instant::now() < until {
@@ -519,7 +526,8 @@ impl<F: BackgroundFileIo> ShardFileAccess for TableFiles<'_, F> {
     }
 }
 
-/// Lists the index files, sorted files and catalogs in a shard's directory, sorted by id.
+/// Lists the index and data files of sorted tables, and the catalog files of idle topics, in a
+/// shard's directory, sorted by id.
 pub fn table_files(dir: &Path) -> io::Result<Vec<ShardFileId>> {
     let mut files = Vec::new();
     for entry in fs::read_dir(dir)? {

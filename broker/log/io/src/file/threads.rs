@@ -23,7 +23,8 @@ use vela_log::wal::WalError;
 
 /// Maximum number of a core's block writes that run concurrently on disk threads.
 const WRITERS: usize = 16;
-/// Maximum number of a core's concurrent table file writes: one for its sort and one for its merge.
+/// Maximum number of a core's concurrent writes to sorted table files: one for the job that builds
+/// a table and one for the job that merges tables.
 const APPENDERS: usize = 2;
 
 /// A blocking job for the disk threads. Timer jobs hold only a weak reference, so that closing the
@@ -36,16 +37,16 @@ pub(super) enum DiskThreadJob {
     Forget(PathBuf),
     /// The periodic sync of `--sync interval`.
     Sync(Weak<FileWalShared>),
-    /// Writes pages at this offset to a file of a sort or a merge.
+    /// Writes pages at this offset to an output file of a job that builds or merges sorted tables.
     Append(Arc<File>, u64, AlignedBuf, oneshot::Sender<io::Result<()>>),
-    /// Syncs a file of a sort or a merge.
+    /// Syncs an output file of a job that builds or merges sorted tables.
     Flush(
         Arc<FileWalShared>,
         Arc<File>,
         oneshot::Sender<io::Result<()>>,
     ),
     Housekeep(Arc<HousekeepingScheduler>, HousekeepingPriority),
-    /// Fires the housekeeper's timer that was scheduled for the given time.
+    /// Fires the timer of a log's file maintenance that was scheduled for the given time.
     Timer(Weak<HousekeepingScheduler>, Instant),
 }
 
@@ -93,7 +94,7 @@ impl std::fmt::Debug for DiskThreads {
 impl DiskThreads {
     /// Starts the disk thread pools. Each writer thread calls `prepare_writer` first. The threads
     /// inherit the caller's CPU affinity, so do not call this from a pinned core. Reads of old
-    /// entries, sorts and merges are sent to `background`.
+    /// entries and jobs that build or merge sorted tables are sent to `background`.
     ///
     /// # Errors
     /// Returns `Unavailable` if a thread cannot be spawned.

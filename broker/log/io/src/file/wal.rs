@@ -114,7 +114,7 @@ impl Wal for FileWal {
     fn write_failed(&mut self, seq: u64, error: &std::io::Error) {
         match wal_error("writing a block in", &self.shared.dir, error) {
             fatal if !fatal.is_transient() && !was_not_tried(error) => self.fail(fatal),
-            // Retry on a disk thread, which determines whether the error persists.
+            // Retry the block write on a disk thread, which determines whether the error persists.
             _ => self.write_again(seq),
         }
     }
@@ -221,7 +221,8 @@ impl Wal for FileWal {
             return Ok(());
         }
         let deadline = self.finish_writes();
-        // A log without blocks needs no closing block, so do not create a segment for one.
+        // A log without blocks needs no empty final block to mark a clean close, so do not create a
+        // segment for one.
         self.sealed = self.pending.next_seq() == 1;
         if self.failed.is_none() && self.pending.is_empty() && !self.sealed {
             let pool =

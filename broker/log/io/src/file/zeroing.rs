@@ -56,8 +56,9 @@ impl SegmentZeroingPacer {
         });
     }
 
-    /// Samples the log's total block and byte counts to detect sparse writes. Zeroing is not paced
-    /// if the current segment is smaller than the full size `whole`, because it fills too soon.
+    /// Samples the log's total block and byte counts to detect infrequent writes. Zeroing of the
+    /// spare segment is not paced if the current segment is smaller than the full size `whole`,
+    /// because it fills too soon.
     pub(super) fn observe(&mut self, [blocks, bytes]: [u64; 2], whole: u64, now: Instant) {
         let ([blocks_before, bytes_before], since) =
             *self.sample.get_or_insert(([blocks, bytes], now));

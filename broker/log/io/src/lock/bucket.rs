@@ -19,8 +19,8 @@ const BUCKET: &str = "bucket";
 /// The name of the staging folder into which a restore downloads files.
 pub(super) const STAGING: &str = "restoring";
 
-/// Stores the data directory's bucket binding in the `bucket` file. The caller must hold the
-/// directory's lock.
+/// Stores the data directory's record of its bucket prefix in the `bucket` file. The caller must
+/// hold the directory's lock.
 ///
 /// # Errors
 /// Returns any file system error.
@@ -30,8 +30,8 @@ pub fn bind(dir: &Path, binding: &BucketBinding) -> Result<(), DataDirError> {
 }
 
 impl DataDir {
-    /// Reads the directory's bucket binding. Returns an empty binding if the directory has never
-    /// used a bucket.
+    /// Reads the directory's record of the bucket prefix that it has claimed. Returns an empty
+    /// record if the directory has never used a bucket.
     ///
     /// # Errors
     /// Fails if the `bucket` file is damaged or cannot be read.
@@ -46,7 +46,7 @@ impl DataDir {
         }
     }
 
-    /// Replaces the directory's bucket binding.
+    /// Replaces the directory's record of the bucket prefix that it has claimed.
     ///
     /// # Errors
     /// Returns any file system error.
@@ -62,7 +62,7 @@ impl DataDir {
     /// Checks that the directory has no offloaded files, for operations that run without a bucket.
     ///
     /// # Errors
-    /// Returns `OffloadedFileReader` if some files exist only in a bucket.
+    /// Returns `Offloaded` if some files exist only in a bucket.
     pub fn check_nothing_offloaded(&self) -> Result<(), DataDirError> {
         let may_have = self.version >= OFFLOAD_SINCE || self.has_used_bucket();
         if !may_have || !has_offloaded(&self.path, self.shards).map_err(io_at(&self.path))? {

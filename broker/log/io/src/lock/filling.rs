@@ -47,8 +47,9 @@ impl CopyTargetDir {
         Ok(Self { path, token, _lock })
     }
 
-    /// Reads the token of an earlier, unfinished copy without creating or locking the directory.
-    /// Returns an empty token if there is none.
+    /// Reads the token that identifies the source of an earlier, unfinished copy into the
+    /// directory, without creating or locking the directory. Returns an empty token if there is
+    /// none.
     ///
     /// # Errors
     /// Returns `NotEmpty`, like [`Self::lock`].
@@ -60,7 +61,8 @@ impl CopyTargetDir {
         }
     }
 
-    /// Returns the token with which an earlier, unfinished copy was started.
+    /// Returns the token that identifies the source of an earlier, unfinished copy into this
+    /// directory.
     pub fn token(&self) -> Option<&[u8]> {
         self.token.as_deref()
     }
@@ -73,8 +75,8 @@ impl CopyTargetDir {
     pub fn begin(&self, token: &[u8]) -> Result<PathBuf, DataDirError> {
         let staging = self.path.join(STAGING);
         let begin = || {
-            // Clear the token first, so that after a crash no attempt resumes with partly deleted
-            // files.
+            // Clear the token that identifies the copy's source first, so that after a crash no
+            // attempt resumes with partly deleted files.
             write_atomically(&staging, TOKEN, &[])?;
             for path in data_in(&staging)? {
                 match path.is_dir() {
@@ -101,7 +103,8 @@ impl CopyTargetDir {
         let (staging, io) = (self.path.join(STAGING), io_at(&self.path));
         format::write(&staging, format, shards)?;
         move_data(&staging, &self.path).map_err(io)?;
-        // Renaming the staging folder atomically allows brokers to start and removes the token.
+        // Renaming the staging folder atomically allows brokers to start and removes the token that
+        // marks an unfinished copy.
         let ended = staging.with_extension("done");
         fs::rename(&staging, &ended).map_err(io)?;
         fs::remove_dir_all(ended).map_err(io)?;

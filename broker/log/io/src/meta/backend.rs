@@ -31,8 +31,8 @@ pub(super) type RedbFaultHook = Box<dyn FnMut(RedbFileCall) -> io::Result<()> + 
 /// Flags that the metadata store shares with the backends of its files.
 #[derive(Default)]
 pub(super) struct RedbBackendFlags {
-    /// Whether the current transaction adds a key, in which case it must leave half of the reserve
-    /// for deletions and updates.
+    /// Whether the current redb transaction adds a key, in which case it must leave half of the
+    /// preallocated disk space for deletions and updates.
     pub(super) adds_key: AtomicBool,
     #[cfg(test)]
     pub(super) fault: Mutex<Option<RedbFaultHook>>,
@@ -114,7 +114,8 @@ impl RedbFileBackend {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Preallocates the reserve after the end of the file, if the disk has enough space.
+    /// Preallocates [`RESERVE`] bytes of disk space after the end of the file, if the disk has
+    /// enough space.
     fn renew_reserve(&self, state: &mut RedbBackendState) -> io::Result<()> {
         let metadata = self.file.metadata()?;
         state.allocated = metadata.blocks() * 512;

@@ -14,7 +14,7 @@ use super::backend::{RedbBackendFlags, RedbFileBackend};
 use super::{MetaError, VersionedValue};
 
 type RedbStoredValue = (u64, &'static [u8]);
-/// The table of keys and values, open for writing.
+/// The redb table of metadata keys and values, open for writing.
 pub(super) type RedbEntriesTable<'a> = Table<'a, &'static str, RedbStoredValue>;
 
 const ENTRIES: TableDefinition<'_, &str, RedbStoredValue> = TableDefinition::new("entries");
@@ -30,10 +30,10 @@ pub(super) const CACHE_BYTES: usize = 2 << 20;
 pub(super) struct MetadataCounters {
     /// The highest version assigned to a value.
     pub(super) revision: u64,
-    /// The highest epoch assigned.
+    /// The highest epoch number assigned for opening a shard's log.
     pub(super) epoch: u64,
-    /// Number of committed transactions, used to determine which of the two files is newer. Formats
-    /// 1 and 2 do not store it.
+    /// Number of committed redb transactions, used to determine whether the metadata file or its
+    /// redundant copy is newer. Storage formats 1 and 2 do not store it.
     pub(super) commits: u64,
 }
 
@@ -213,7 +213,7 @@ impl MetaFile {
         list().map_err(|error| classify(&self.path, error))
     }
 
-    /// Changes entries and counters in one synced transaction.
+    /// Changes metadata entries and counters in one synced redb transaction.
     pub(super) fn commit(
         &mut self,
         counters: MetadataCounters,

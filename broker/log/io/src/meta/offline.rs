@@ -13,9 +13,9 @@ use super::{MetaError, VersionedValue};
 pub struct MetadataContents {
     /// All keys with their values.
     pub entries: BTreeMap<String, VersionedValue>,
-    /// The last epoch that was assigned.
+    /// The last epoch number that was assigned for opening a shard's log.
     pub epoch: u64,
-    /// The last version that was assigned.
+    /// The last version number that was assigned to a metadata value.
     pub revision: u64,
 }
 
@@ -31,8 +31,8 @@ pub struct MetadataFileDamage {
 /// The outcome of [`inspect`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MetadataInspection {
-    /// The complete, verified contents, or `None` if neither file is intact and no value can be
-    /// trusted.
+    /// The metadata store's complete, verified contents, or `None` if neither its file nor the
+    /// redundant copy is intact and no value can be trusted.
     pub contents: Option<MetadataContents>,
     /// The damaged files, if any. A missing copy does not count as damage, because the next start
     /// recreates it.
@@ -105,7 +105,8 @@ fn load(path: &Path) -> Result<([Option<MetaFile>; 2], Vec<MetadataFileDamage>),
         };
         damage.push(MetadataFileDamage { file, what });
     }
-    // The copy is always written second, so a newer copy indicates damage rather than a crash.
+    // The metadata store's redundant copy is always written second, so a newer copy indicates
+    // damage rather than a crash.
     if files[0].is_some() && copy_is_newer(&files) {
         damage.push(MetadataFileDamage {
             file: path.to_path_buf(),

@@ -33,13 +33,14 @@ pub fn files_of(path: &Path) -> [PathBuf; 2] {
 #[derive(Debug)]
 pub struct RedbMetadataStore {
     paths: [PathBuf; 2],
-    /// The two open files. A file is closed at its first error, until [`LocalMetadataStore::recover`] reopens it.
+    /// The open metadata file and its redundant copy. A file is closed at its first error, until
+    /// [`LocalMetadataStore::recover`] reopens it.
     files: RefCell<[Option<MetaFile>; 2]>,
-    /// Whether the store runs without a copy because the disk was full. The next start tries again
-    /// to create the copy.
+    /// Whether the metadata store runs without its redundant copy because the disk was full. The
+    /// next start tries again to create the copy.
     without_copy: bool,
     pub(super) control: Arc<RedbBackendFlags>,
-    /// The counters as of the last confirmed change.
+    /// The store's version, epoch and commit counters as of the last confirmed change.
     counters: MetadataCounters,
     /// The pending rollback of a failed change, which may or may not have reached either file.
     undo: Option<RedbTransactionChange>,
@@ -105,13 +106,13 @@ impl RedbMetadataStore {
         Ok(meta)
     }
 
-    /// The last epoch that was assigned.
+    /// The last epoch number that was assigned for opening a shard's log.
     pub fn epoch(&self) -> u64 {
         self.counters.epoch
     }
 
-    /// Allocates `count` epochs in one transaction. Equivalent to calling [`LocalMetadataStore::new_epoch`]
-    /// `count` times.
+    /// Allocates `count` log epoch numbers in one redb transaction. Equivalent to calling
+    /// [`LocalMetadataStore::new_epoch`] `count` times.
     ///
     /// # Errors
     /// Fails on a storage error.
@@ -167,8 +168,8 @@ impl RedbMetadataStore {
         self.undo.iter().flat_map(|undo| &undo.values)
     }
 
-    /// Commits a change to both files. `old` holds the current values of the keys in `values`, for
-    /// rollback.
+    /// Commits a change to the metadata file and its redundant copy. `old` holds the current values
+    /// of the keys in `values`, for rollback.
     fn write(
         &mut self,
         values: MetadataValueUpdates,

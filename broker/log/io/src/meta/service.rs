@@ -58,7 +58,7 @@ pub enum MetaReply {
     Version(u64),
     /// The key was deleted.
     Deleted,
-    /// The newly allocated epoch.
+    /// The newly allocated epoch number for opening a shard's log.
     Epoch(u64),
 }
 

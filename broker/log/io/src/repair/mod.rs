@@ -55,17 +55,17 @@ pub fn check_with(
 }
 
 impl CheckedShardDir {
-    /// The highest epoch in the shard's files.
+    /// The highest log epoch in the shard's files. A new epoch begins each time the log is opened.
     pub fn epoch(&self) -> u64 {
         self.files.inventory().epoch
     }
 
-    /// Returns the shard's topics; see [`repair::CheckedShardDir::topics`].
+    /// Returns the shard's topics; see [`repair::CheckedShard::topics`].
     pub fn topics(&self) -> impl Iterator<Item = Cow<'_, TopicState>> {
         self.checked.topics()
     }
 
-    /// Calls `visit` with the full state of each topic; see [`repair::CheckedShardDir::read_topics`].
+    /// Calls `visit` with the full state of each topic; see [`repair::CheckedShard::read_topics`].
     ///
     /// # Errors
     /// Fails if the state of a topic cannot be read.

@@ -13,8 +13,8 @@ use vela_log::{LogRecord, Position, RecordTooLarge, ShardConfig, ShardLog, Topic
 /// order.
 type SourceBlockRef = (usize, u64);
 
-/// Copies all unsorted entries from the old logs into the new logs. `writers` must be sorted by
-/// shard number.
+/// Copies all entries that are not yet in a sorted table from the old shards' logs into the new
+/// logs. `writers` must be sorted by shard number.
 pub(super) async fn copy_unsorted(
     sources: &[SourceShard<impl StoredShard>],
     writers: &mut [ReshardLogWriter<impl CopyTargetShard>],
@@ -135,8 +135,8 @@ impl<N: CopyTargetShard> ReshardLogWriter<N> {
             self.resume.take_if(|resume| *resume == (from, topic, at));
             return Ok(false);
         }
-        // Start a new block if the entry is out of order. Moved entries arrive after their
-        // successors, and readers scan a block only forwards.
+        // Start a new block if the entry is out of order. Entries that were rewritten later in the
+        // old log arrive after their successors, and readers scan a block only forwards.
         if last.0 == self.blocks.open_seq() && at < last.1 {
             self.blocks.seal_open_block();
         }

@@ -23,8 +23,8 @@ struct CopiedLedger {
 }
 
 impl CopiedLedger {
-    /// Returns the extents in entry order, or `None` unless they cover exactly the ledger's
-    /// unsorted entries.
+    /// Returns the extents (consecutive entries in one log block) in entry order, or `None` unless
+    /// they cover exactly the ledger's entries that are not in a sorted table.
     fn extents(&mut self, ledger: &LedgerInfo) -> Option<Vec<EntryExtent>> {
         let mut extents = std::mem::take(&mut self.extents);
         extents.sort_unstable_by_key(|(extent, _)| extent.first);
@@ -37,7 +37,8 @@ impl CopiedLedger {
 
 type CopiedLedgers = FxHashMap<(TopicId, i64), CopiedLedger>;
 
-/// Completes a new shard whose log is written, by writing its table, catalogs and checkpoint.
+/// Completes a new shard whose log is written, by writing its sorted table, the catalog files that
+/// store its idle topics, and its checkpoint.
 pub(super) async fn complete_shard(
     mut new: impl CopyTargetShard,
     mut topics: Vec<ReshardedTopic>,
@@ -52,8 +53,8 @@ pub(super) async fn complete_shard(
     };
     new.end_log(take).await?;
     let earlier = new.earlier_tables()?;
-    // Write catalogs if the old shards had any, so that starting the new shards needs no more
-    // memory than before.
+    // Store idle topics in catalog files if the old shards did, so that starting the new shards
+    // needs no more memory than before.
     let stores = earlier.is_none()
         && new.format().allows(Feature::Catalogs)
         && sources.iter().any(|it| it.has_stored);
@@ -88,8 +89,8 @@ pub(super) async fn complete_shard(
     new.commit(Checkpoint { upto, data }).await
 }
 
-/// Updates a topic's index to the locations of its entries in the new shard. Returns `None` if the
-/// copied entries do not match the topic.
+/// Updates a topic's in-memory entry index to the locations of its entries in the new shard.
+/// Returns `None` if the copied entries do not match the topic.
 fn relocate(
     state: &mut TopicState,
     sorted: &SortedLedgerSizes,
@@ -102,8 +103,8 @@ fn relocate(
         let in_log = log.get(&(id, ledger)).map_or(0, |copied| copied.bytes);
         (table(ledger).bytes, in_log)
     };
-    // For entries written in format 1, only the size of a whole ledger is exact, so skip trimmed
-    // and purged ledgers.
+    // For entries written in storage format 1, only the size of a whole ledger is exact, so skip
+    // ledgers that were trimmed or from which a table merge removed acknowledged entries.
     let matches = |ledger: &LedgerInfo| {
         let (in_table, in_log) = bytes(ledger.id);
         ledger.trimmed.entries > 0

@@ -1,14 +1,14 @@
 //! Resharding: copies shards into any number of new shards ([`ReshardPlan`]), which changes a data
 //! directory's shard count.
 //!
-//! 1. The retained unsorted entries are copied into new logs ([`copy`]).
-//! 2. The sorted entries of each new shard are written into one table ([`table`]). The table and
-//!    the log are read back, which verifies them and yields the log's index. The shard then gets a
-//!    checkpoint with the state of its topics.
+//! 1. The retained entries that are not in a sorted table are copied into new logs ([`copy`]).
+//! 2. The other entries of each new shard are written into one sorted table ([`table`]). The table
+//!    and the log are read back, which verifies them and yields the log's entry index. The shard
+//!    then gets a checkpoint with the state of its topics.
 //! 3. In a data directory, the new logs replace the old ones ([`staging`]).
 //!
 //! When an interrupted copy is resumed, a new log in a directory continues after its last entry. A
-//! table counts as finished once a checkpoint references it.
+//! sorted table counts as finished once a checkpoint references it.
 
 mod copy;
 mod index;
@@ -68,17 +68,17 @@ pub enum ReshardError {
     Damaged {
         /// The name of the affected topic.
         topic: String,
-        /// The topic's first entry in the damaged block or table range.
+        /// The topic's first entry in the damaged log block or range of a sorted table.
         at: Position,
         /// The underlying read error.
         cause: WalError,
     },
-    /// The entries read back from the copy do not match the index of the named topic.
+    /// The entries read back from a new shard do not match the entry index of the named topic.
     #[error("the copy of {0} does not match its index; the old logs stay in use")]
     Mismatch(String),
 }
 
-/// Entry counts of a completed copy.
+/// Entry counts of a completed copy into new shards.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct ReshardSummary {
     /// Total number of entries in the new shards.
@@ -93,10 +93,10 @@ pub struct ReshardSummary {
 pub struct StagedShards {
     /// Entry counts of the new shards.
     pub summary: ReshardSummary,
-    /// Identifies the copy, and stays the same when the copy is resumed. A broker discards the copy
-    /// before it changes the old shards.
+    /// Identifies this copy of the shards, and stays the same when copying is resumed. A broker
+    /// discards the copy before it changes the old shards.
     pub token: Bytes,
-    /// An epoch higher than any that the data directory has used.
+    /// A log epoch number higher than any that the data directory has used.
     pub epoch: u64,
     /// A ledger id higher than any that the data directory has assigned.
     pub ledger_floor: i64,
@@ -105,8 +105,8 @@ pub struct StagedShards {
 }
 
 impl StagedShards {
-    /// Opens a new shard, and returns its directory and its recovered log. The shard's tables
-    /// reference none of its segments.
+    /// Opens a new shard, and returns its directory and its recovered log. The shard's sorted
+    /// tables reference none of its log segments.
     ///
     /// # Errors
     /// Fails if the log cannot be read.
@@ -127,9 +127,11 @@ impl StagedShards {
 /// The lowest epoch and ledger id that a copy may use without reusing any from its source.
 #[derive(Clone, Copy, Debug)]
 pub struct CopyIdFloors {
-    /// Higher than every epoch of the source. Generated producer names contain the epoch.
+    /// A log epoch number higher than any that the source shards have used. Generated producer
+    /// names contain the epoch.
     pub epoch: u64,
-    /// Higher than every ledger id of the source. Transaction ids are derived from ledger ids.
+    /// A ledger id higher than any that the source shards have used. Pulsar transaction ids are
+    /// derived from ledger ids.
     pub ledger: i64,
 }
 
@@ -252,7 +254,8 @@ pub fn stage(
 }
 
 /// Replaces the per-shard ledger id reservations, whose meaning depends on the shard count, with a
-/// single floor above all of them. The floor is valid for both the old and the new shard count.
+/// single lowest usable ledger id above all of them. That id is valid for both the old and the new
+/// shard count.
 fn retire_ledger_ids(
     meta: &mut dyn LocalMetadataStore,
     shards: u32,

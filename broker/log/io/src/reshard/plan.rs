@@ -26,9 +26,9 @@ pub type CopyProgressCallback<'a> = &'a dyn Fn(&str, u64, u64);
 /// Parameters for writing the files of a new shard.
 #[derive(Clone, Copy, Debug)]
 pub struct NewShardParams {
-    /// The epoch of the blocks.
+    /// The log epoch to write into the new shard's block headers.
     pub epoch: u64,
-    /// The nonce of the blocks.
+    /// The random number (nonce) to write into the new shard's block headers.
     pub nonce: u64,
     /// The number of the next block.
     pub next_seq: u64,
@@ -57,29 +57,31 @@ pub trait CopyTargetShard {
     /// Closes the log, then reads all its blocks back and passes each to `take`.
     async fn end_log(&mut self, take: impl FnMut(&Block)) -> Result<(), ReshardError>;
 
-    /// Returns the table completed by an earlier, interrupted attempt. If there is none, a new
-    /// table can be written.
+    /// Returns the sorted table completed by an earlier, interrupted attempt. If there is none, a
+    /// new sorted table can be written.
     fn earlier_tables(&mut self) -> Result<Option<SortedTableList>, ReshardError>;
 
-    /// Returns a `ShardFileAccess` that writes new table files and reads the files of `tables`.
+    /// Returns a `ShardFileAccess` that writes the files of a new sorted table and reads the files
+    /// of `tables`.
     fn disk(&self, tables: &SortedTableList) -> impl ShardFileAccess;
 
     /// Stores `checkpoint`, which completes the shard.
     async fn commit(self, checkpoint: Checkpoint) -> Result<(), ReshardError>;
 }
 
-/// A source shard of a copy.
+/// An old shard from which resharding copies topics.
 pub(super) struct SourceShard<S> {
     pub(super) stored: S,
     pub(super) tables: SortedTableList,
-    /// Whether some of the shard's topics were stored in catalog files.
+    /// Whether the state of some of the shard's idle topics was stored in catalog files instead of
+    /// its checkpoint.
     pub(super) has_stored: bool,
     /// Maps each topic id in this shard to its new shard and new topic id.
     pub(super) destinations: FxHashMap<TopicId, (u32, TopicId)>,
 }
 
-/// A topic assigned to a new shard, where topic ids start at 0. Its index refers to blocks of the
-/// old log until the new log is read back.
+/// A topic assigned to a new shard, where topic ids start at 0. Its entry index refers to blocks of
+/// the old log until the new log is read back.
 pub(super) struct ReshardedTopic {
     pub(super) source: usize,
     /// The topic's id in the old shard.

@@ -52,8 +52,8 @@ pub(super) fn begin(data: &DataDir, shards: u32) -> io::Result<PathBuf> {
     if shards_in(&dir.join(COPYING))? != Some(shards) {
         discard(data)?;
         fs::create_dir(&dir)?;
-        // Builds of format 9 complete a committed switch before checking the format. Adding text
-        // that they cannot parse stops them.
+        // Builds with storage format 9 complete a committed switch to the new shards before
+        // checking the format. Adding text that they cannot parse to the marker file stops them.
         let text = match data.format().allows(Feature::FormatCopies) {
             true => format!("{shards} in format {}", data.format()),
             false => shards.to_string(),
@@ -64,7 +64,8 @@ pub(super) fn begin(data: &DataDir, shards: u32) -> io::Result<PathBuf> {
     Ok(dir)
 }
 
-/// Returns the random token that identifies the copy in `dir`, creating it if necessary.
+/// Returns the random token that identifies the resharded copy in the staging directory `dir`,
+/// creating it if necessary.
 pub(super) fn token(dir: &Path) -> io::Result<bytes::Bytes> {
     if !dir.join(TOKEN).try_exists()? {
         write_atomically(dir, TOKEN, &[format!("{:016x}", random_nonce()).as_bytes()])?;

@@ -1,7 +1,8 @@
-//! Copies the sorted entries of a new shard's topics into one table, and reads that table back.
+//! Copies the entries that a new shard's topics have in the old sorted tables into one new sorted
+//! table, and reads that table back.
 //!
-//! The topics of a new shard are numbered in the order of their old shards and old ids, so the rows
-//! of the old tables arrive in the order that the new table needs.
+//! The topics of a new shard are numbered in the order of their old shards and old ids, so the
+//! index rows of the old tables arrive in the order that the new table needs.
 
 use std::sync::Arc;
 
@@ -18,18 +19,19 @@ use vela_log::stored::{StoredShard, StrictReadOnlyDisk};
 use vela_log::wal::WalError;
 use vela_log::{Position, TopicId};
 
-/// Summary of one ledger's entries in the new table.
+/// Summary of one ledger's entries in a new shard's sorted table.
 #[derive(Copy, Clone, Default)]
 pub(super) struct SortedLedgerSize {
     /// Total size in bytes of the entries that are not trimmed.
     pub(super) bytes: u64,
-    /// Whether a merge has removed some acknowledged entries, whose sizes are no longer known.
+    /// Whether a merge of sorted tables has removed some acknowledged entries, whose sizes are no
+    /// longer known.
     pub(super) is_purged: bool,
 }
 
 pub(super) type SortedLedgerSizes = FxHashMap<(TopicId, i64), SortedLedgerSize>;
 
-/// Writes the table of a new shard.
+/// Writes the sorted table of a new shard.
 pub(super) async fn copy_sorted(
     sources: &[SourceShard<impl StoredShard>],
     topics: &[ReshardedTopic],
@@ -72,7 +74,8 @@ pub(super) fn written(error: WalError) -> ReshardError {
     }
 }
 
-/// Copies the untrimmed entries of one table row (a piece) into the new table.
+/// Copies the untrimmed entries of one index row of an old sorted table (consecutive entries of one
+/// ledger) into the new table.
 async fn copy_piece(
     old: &impl ShardFileAccess,
     row: &TableIndexRow,
@@ -115,8 +118,8 @@ async fn copy_piece(
     Ok(())
 }
 
-/// Reads a new shard's entire table back, and verifies that it contains exactly the sorted entries
-/// of its topics.
+/// Reads a new shard's entire sorted table back, and verifies that it contains exactly the entries
+/// that its topics expect there.
 pub(super) async fn read_back(
     disk: &impl ShardFileAccess,
     tables: &SortedTableList,

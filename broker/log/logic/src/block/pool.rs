@@ -69,7 +69,8 @@ pub fn salt_of(epoch: u64, nonce: u64, seq: u64) -> u32 {
     crc32c::crc32c(words.as_flattened())
 }
 
-/// Provides buffers and checksum salts for the blocks of one shard in one epoch.
+/// Provides buffers and checksum seeds (salts) for the blocks that one shard writes in one log
+/// epoch, that is, until its log is reopened.
 ///
 /// The buffers of finished blocks are reused, because returning pages to the kernel and taking
 /// fresh ones for every block costs more than half of a shard's throughput. Buffers come in a few
@@ -104,8 +105,8 @@ impl fmt::Debug for BufferPool {
 }
 
 impl BufferPool {
-    /// Creates a pool for one shard in one epoch. Each shard needs its own pool, because the pool
-    /// also generates the sequence of block salts.
+    /// Creates a buffer pool for one shard in one log epoch. Each shard needs its own pool, because
+    /// the pool also generates the sequence of checksum seeds (salts) for its blocks.
     pub fn new(epoch: u64, idle_bytes_max: usize) -> Self {
         Self::with_nonce(epoch, 0, 0, idle_bytes_max)
     }

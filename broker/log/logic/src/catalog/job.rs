@@ -1,5 +1,6 @@
-//! The job that writes a catalog file. Its input is idle topics packed in memory, and existing
-//! catalogs that are small, mostly obsolete or damaged.
+//! The job that writes a catalog: a file that stores the states of idle (unloaded) topics. Its
+//! input is idle topics whose encoded state is in memory, and existing catalogs that are small,
+//! mostly obsolete or damaged.
 
 use std::collections::BTreeSet;
 
@@ -14,10 +15,11 @@ use crate::sorted::{
 };
 use crate::wal::WalError;
 
-/// Maximum number of topics in one catalog. Further topics wait for the next job.
+/// Maximum number of idle topics whose states are stored in one catalog file. Further topics wait
+/// for the next job.
 pub const TOPICS_MAX: usize = 16_384;
-/// Maximum total size of the topic states in one catalog, in bytes. The job holds them all in
-/// memory.
+/// Maximum total size of the idle topic states in one catalog file, in bytes. The job that writes
+/// the file holds them all in memory.
 const STATES_MAX: usize = 2 << 20;
 /// Number of bytes written per write call. A send receipt may be delayed by one such write.
 const WRITE_BYTES: usize = 256 << 10;
@@ -27,28 +29,32 @@ const WRITE_BYTES: usize = 256 << 10;
 #[derive(Debug)]
 pub struct CatalogWriteJob {
     pub(crate) topics: IdleTopicsSnapshot,
-    /// The topics to store: those packed in memory that have no unsorted entries.
+    /// The idle topics to store: those whose encoded state is in memory and whose entries are all
+    /// in sorted tables.
     pub(crate) packed: TopicIds,
-    /// The existing catalogs that the job may merge into the new one.
+    /// The existing catalogs (files of idle topic states) that the job may merge into the new one.
     pub(crate) catalogs: Vec<IdleTopicCatalog>,
-    /// The ids of the catalogs in which damage was found.
+    /// The ids of the catalogs (files of idle topic states) in which damage was found.
     pub(crate) flawed: BTreeSet<u64>,
-    /// Average memory use of a packed topic, in bytes.
+    /// Average memory use of an idle topic whose encoded state is in memory, in bytes.
     pub(crate) topic_bytes: u64,
 }
 
 /// The result of a [`CatalogWriteJob`].
 #[derive(Clone, Debug, Default)]
 pub struct CatalogJobResult {
-    /// The change to the list of catalogs, assuming that no topic was used since the job started.
+    /// The change to the list of catalogs (files of idle topic states), assuming that no topic was
+    /// used since the job started.
     pub change: CatalogChange,
-    /// The catalogs that were left in place because a read failed, which does not prove damage.
+    /// The catalogs (files of idle topic states) that were not merged because a read failed, which
+    /// does not prove damage.
     pub unread: Vec<(ShardFileId, WalError)>,
-    /// The idle topic records that point into the new catalog, sorted by topic id.
+    /// The in-memory records of the idle topics whose state is in the new catalog file, sorted by
+    /// topic id.
     pub(crate) topics: Vec<IdleTopic>,
 }
 
-/// The topics collected for a new catalog, each with its encoded state.
+/// The idle topics collected for a new catalog file, each with its encoded state.
 #[derive(Default)]
 struct CatalogTopicBuffer {
     topics: Vec<(IdleTopic, Vec<u8>)>,
@@ -75,8 +81,8 @@ impl CatalogWriteJob {
             .iter()
             .filter(|it| it.is_sparse())
             .map(|it| it.live.len());
-        // Double the estimate, because most jobs merge about as many topics from existing catalogs
-        // as they add.
+        // Double the number of topics, because most jobs merge about as many idle topics from
+        // existing catalog files as they add.
         let topics = 2 * self.packed.len() + sparse.sum::<u64>();
         // Each topic name is held four times: in the collected states, in both file sections and in
         // the new records.
@@ -105,8 +111,8 @@ impl CatalogWriteJob {
         for catalog in smallest_first {
             let live = catalog.live.len() as usize;
             let bytes = catalog.states_len as usize * live / catalog.topics.max(1) as usize;
-            // Merge a catalog for its size only if the result is at least 1.5 times as large, which
-            // keeps both rewrites and files few.
+            // Merge a small catalog file into the new one only if the result is at least 1.5 times
+            // as large, which keeps both rewrites and files few.
             let is_due = catalog.is_sparse()
                 || self.flawed.contains(&catalog.id)
                 || live <= 2 * gathered.topics.len();
@@ -117,8 +123,8 @@ impl CatalogWriteJob {
             match self.gather(catalog, disk, &mut gathered).await {
                 Ok(()) => removed.push(catalog.id),
                 Err(WalError::Corrupt { .. }) => report.damaged.push(catalog.file()),
-                // Skip an unreadable catalog. Failing the job would let one bad sector prevent all
-                // topics from being stored.
+                // Skip an unreadable catalog file. Failing the job would let one bad sector prevent
+                // the states of all idle topics from being written to disk.
                 Err(error @ WalError::Unavailable(_)) => unread.push((catalog.file(), error)),
                 Err(error) => return Err(error),
             }
@@ -134,7 +140,8 @@ impl CatalogWriteJob {
         Ok(report)
     }
 
-    /// Adds all live topics of an existing catalog to `gathered`, or none of them on error.
+    /// Adds all topics whose current state is in an existing catalog file to `gathered`, or none of
+    /// them on error.
     async fn gather(
         &self,
         catalog: &IdleTopicCatalog,
@@ -157,8 +164,9 @@ impl CatalogWriteJob {
     }
 }
 
-/// Writes all eligible topics into catalogs numbered from `output.table`, and adds those catalogs
-/// to `tables`. Used by offline tools. The checkpoint must omit the stored topics.
+/// Writes the states of all eligible topics into catalog files numbered from `output.table`, and
+/// adds those catalogs to `tables`. Used by offline tools. The checkpoint must omit the topics that
+/// were written.
 ///
 /// # Errors
 /// Returns any disk error.
@@ -198,8 +206,8 @@ impl<'a, D: ShardFileAccess> CatalogWriter<'a, D> {
         }
     }
 
-    /// Buffers a topic for the next catalog, if it has no unsorted entries and its state can be
-    /// packed.
+    /// Buffers a topic for the next catalog file, if all its entries are in sorted tables and its
+    /// state can be encoded as that of an idle topic.
     pub(crate) async fn offer(&mut self, topic: &TopicState) -> Result<(), WalError> {
         if topic.ledgers.extents() == 0
             && let Some(packed) = IdleTopic::pack(topic, 0)
@@ -213,7 +221,7 @@ impl<'a, D: ShardFileAccess> CatalogWriter<'a, D> {
         Ok(())
     }
 
-    /// Writes the buffered topics into a catalog.
+    /// Writes the states of the buffered topics into a new catalog file.
     pub(crate) async fn flush(&mut self) -> Result<(), WalError> {
         let written = write(std::mem::take(&mut self.gathered), self.disk, self.output).await?;
         self.output.table += 1;

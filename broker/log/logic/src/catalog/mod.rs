@@ -34,8 +34,8 @@ use crate::sorted::ShardFileId;
 
 const FRAME_LEN: usize = 8;
 const SEED_LEN: usize = 4;
-/// Maximum length of a catalog section, in bytes. No job writes a longer one, so a greater length
-/// indicates damage.
+/// Maximum length of a section (topic states or directory) of a catalog file, in bytes. No job
+/// writes a longer one, so a greater length indicates damage.
 const SECTION_MAX: u32 = 64 << 20;
 
 /// The descriptor of a catalog file (a file of idle topic states), as stored in the log and in
@@ -67,8 +67,8 @@ impl IdleTopicCatalog {
         self.copy_at() + self.directory_at()
     }
 
-    /// Returns whether fewer than half of the catalog's topics are live, which makes it worth
-    /// rewriting.
+    /// Returns whether this file holds the current state of fewer than half of the topics written
+    /// into it, which makes it worth rewriting.
     pub fn is_sparse(&self) -> bool {
         2 * self.live.len() < self.topics.into()
     }
@@ -109,13 +109,14 @@ impl IdleTopicCatalog {
     }
 }
 
-/// The content of [`LogRecord::Catalogs`](crate::LogRecord::Catalogs): an atomic change to the list of
-/// catalog files.
+/// The content of [`LogRecord::Catalogs`](crate::LogRecord::Catalogs): an atomic change to the list
+/// of catalog files, which store the states of idle topics.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub struct CatalogChange {
-    /// The ids of the catalogs to remove. Their live topics move to the added catalog.
+    /// The ids of the catalog files to remove. The idle topic states in them that are still current
+    /// move to the added catalog.
     pub removed: Vec<u64>,
-    /// The new catalog, if any.
+    /// The new catalog (file of idle topic states), if any.
     pub added: Option<IdleTopicCatalog>,
 }
 

@@ -16,9 +16,10 @@ use crate::{TopicId, TopicState};
 #[derive(Debug)]
 struct OutlineLocation {
     id: TopicId,
-    /// Offset of the topic's full state in the catalog's states section.
+    /// Offset of the topic's full state in the states section of its catalog file.
     frame: u32,
-    /// Byte range (`start..end`) of the topic's encoded outline in [`CatalogOutlines::encoded`].
+    /// Byte range (`start..end`) of the topic's encoded outline (its name, ledgers and compaction
+    /// state) in [`CatalogOutlines::encoded`].
     start: u32,
     end: u32,
 }
@@ -26,9 +27,11 @@ struct OutlineLocation {
 /// The topic outlines (name and ledgers) read from one catalog.
 #[derive(Debug)]
 struct CatalogOutlines {
-    /// The catalog's descriptor. Only the outlines of its live topics are valid.
+    /// The descriptor of the catalog file. Only the summaries of topics whose current state is
+    /// still in that file are valid.
     catalog: IdleTopicCatalog,
-    /// The location of each topic's outline, sorted by topic id.
+    /// The location of each topic's outline (its name, ledgers and compaction state), sorted by
+    /// topic id.
     slots: Vec<OutlineLocation>,
     encoded: Vec<u8>,
 }
@@ -40,8 +43,8 @@ impl CatalogOutlines {
     }
 }
 
-/// The names and ledgers (outlines) of all topics stored in catalogs, kept in memory during a
-/// check.
+/// The names and ledgers (outlines) of all idle topics stored in catalog files, kept in memory
+/// during `vela check`.
 #[derive(Debug, Default)]
 pub(crate) struct StoredTopicOutlines {
     parts: Vec<CatalogOutlines>,
@@ -60,8 +63,9 @@ fn outline_of(mut state: TopicState) -> TopicState {
 }
 
 impl StoredTopicOutlines {
-    /// Scans a catalog and adds the outlines of its intact live topics, replacing any from earlier
-    /// catalogs. Returns the damage found and the ids of those topics.
+    /// Scans a catalog file and records the name and ledgers of each topic whose current state is
+    /// intact there, replacing any from earlier catalogs. Returns the damage found and the ids of
+    /// those topics.
     pub(crate) async fn add(
         &mut self,
         catalog: &IdleTopicCatalog,

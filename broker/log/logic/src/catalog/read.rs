@@ -13,7 +13,8 @@ use crate::sorted::{ShardFileAccess, ShardFileId, SortedTableList};
 use crate::wal::WalError;
 use crate::{TopicId, TopicState};
 
-/// If reading a whole section fails, it is read again in parts of this many bytes.
+/// If reading a whole section of a catalog file fails, it is read again in parts of this many
+/// bytes.
 const PART_BYTES: usize = 64 << 10;
 
 /// A request to read one idle topic's state from its catalog file.
@@ -29,11 +30,11 @@ pub struct TopicLoadRequest {
 /// The result of a [`TopicLoadRequest`].
 #[derive(Clone, Debug)]
 pub struct LoadedTopicState {
-    /// The topic's record, now with the state packed in memory.
+    /// The idle topic's in-memory record, which now contains the encoded state that was read.
     pub topic: IdleTopic,
     /// The topic's [encoded state](IdleTopic::encoded_state).
     pub state: Bytes,
-    /// The id of the catalog, if the first copy of the state was damaged.
+    /// The id of the catalog file, if the first of its two copies of the topic's state was damaged.
     pub flawed: Option<u64>,
 }
 
@@ -52,7 +53,8 @@ impl TopicLoadRequest {
         })
     }
 
-    /// Reads the topic's state. This needs a single read unless the first copy is damaged.
+    /// Reads the idle topic's state from its catalog file. This needs a single read unless the
+    /// first of the file's two copies is damaged.
     pub(crate) async fn run(
         &self,
         disk: &impl ShardFileAccess,
@@ -116,7 +118,8 @@ impl<'a, D: ShardFileAccess> CatalogStateReader<'a, D> {
         }
     }
 
-    /// Returns copy 0 or 1 of the states section, with zeros in place of unreadable parts.
+    /// Returns copy 0 or 1 of the catalog file's topic states, with zeros in place of unreadable
+    /// parts.
     async fn copy(&mut self, number: usize) -> Result<&[u8], WalError> {
         let (file, len) = (self.catalog.file(), self.catalog.states_len as usize);
         while self.copies.len() <= number {
@@ -153,7 +156,8 @@ impl<'a, D: ShardFileAccess> CatalogStateReader<'a, D> {
         Ok(None)
     }
 
-    /// Scans for the intact states of the live topics without using the directory.
+    /// Scans the catalog file for intact topic states that are still current, without using the
+    /// file's directory section.
     async fn search(
         &mut self,
         mut found: impl FnMut(TopicState, CatalogLocation),
@@ -163,8 +167,8 @@ impl<'a, D: ShardFileAccess> CatalogStateReader<'a, D> {
             let state = self.at(offset as usize).await?;
             let mut len = state.as_ref().map(Vec::len);
             if len.is_none() && at_frame {
-                // The frame may belong to a topic that is no longer live. If it is intact, skip it
-                // as a whole.
+                // This may be an obsolete state of a topic that has since been loaded or deleted.
+                // If it is intact, skip it as a whole.
                 len = frame_at(self.copy(0).await?, offset as usize, catalog.salt).map(<[u8]>::len);
             }
             at_frame = len.is_some();
@@ -192,7 +196,7 @@ impl<'a, D: ShardFileAccess> CatalogStateReader<'a, D> {
     }
 }
 
-/// Decodes the topic states of a catalog that the log has no descriptor for, stopping at the first
+/// Decodes the topic states in a catalog file that the log does not list, stopping at the first
 /// damaged state.
 pub(crate) fn states_in(
     bytes: &[u8],
@@ -212,7 +216,7 @@ pub(crate) fn states_in(
 pub struct LostCatalogTopic {
     /// The topic's id.
     pub id: TopicId,
-    /// The topic's name, if the catalog's directory is intact.
+    /// The topic's name, if the directory section of its catalog file is intact.
     pub name: Option<String>,
     /// The catalog file that stored the topic.
     pub file: ShardFileId,
@@ -221,15 +225,15 @@ pub struct LostCatalogTopic {
 /// The damage found by scanning a catalog.
 #[derive(Debug, Default)]
 pub struct CatalogScanResult {
-    /// The live topics whose state is lost.
+    /// The topics whose current state was in the catalog file and is lost.
     pub lost: Vec<LostCatalogTopic>,
     /// Whether any part of the file is damaged, even if no topic is lost.
     pub is_damaged: bool,
 }
 
 impl IdleTopicCatalog {
-    /// Reads the directory and returns the records of the live topics, sorted by name. Returns
-    /// `None` if the directory is damaged.
+    /// Reads the catalog file's directory section and returns the records of the idle topics whose
+    /// current state is in the file, sorted by name. Returns `None` if that section is damaged.
     pub(crate) async fn directory(
         &self,
         disk: &impl ShardFileAccess,
@@ -272,8 +276,8 @@ impl IdleTopicCatalog {
         self.scan_with(disk, |_, _| {}).await
     }
 
-    /// Like [`Self::scan`], but also calls `visit` with each intact live topic and the offset of
-    /// its frame.
+    /// Like [`Self::scan`], but also calls `visit` with each topic whose current state is intact in
+    /// the file, and the offset of that state.
     pub(crate) async fn scan_with(
         &self,
         disk: &impl ShardFileAccess,

@@ -13,20 +13,23 @@ use super::super::{CursorState, Feature, Format, TopicState};
 use super::MAGIC;
 use vela_base::invariant::invariant;
 
-/// A ledger with more extents than this shares them with the encoder, which copies them later. The
-/// limit is low because one event loop iteration may add thousands of topics.
+/// A ledger with more than this many extents (entry index items, one per log block) shares them
+/// with the encoder, which copies them later. The limit is low because one event loop iteration may
+/// add thousands of topics.
 const SHARED_FROM: usize = 16;
 /// Small topics are batched into parts of about this many bytes, each of which is written to the
 /// output in one step.
 const PART_BYTES: usize = 32 << 10;
-/// Encoded size of an extent in a checkpoint, in bytes.
+/// Encoded size in a checkpoint of an extent (the location of a topic's consecutive entries in one
+/// log block), in bytes.
 const EXTENT_BYTES: usize = 20;
 
 /// Checkpoint data that was added to the encoder but not yet written to the output.
 #[derive(Debug)]
 enum PendingCheckpointData {
     Bytes(Vec<u8>),
-    /// A ledger's shared extents, and the index of the next one to encode.
+    /// A snapshot of a ledger's extents (the locations of its entries in log blocks), and the index
+    /// of the next one to encode.
     Extents(Arc<VecDeque<EntryExtent>>, usize),
     Pieces(Box<dyn IncrementalEncode>),
 }
@@ -74,8 +77,8 @@ impl CheckpointEncoder {
             format.allows(Feature::Catalogs) || tables.catalog_list().is_empty(),
             "a shard of format {format} has catalogs"
         ) {
-            // Upgrade the format: a checkpoint that an older broker rejects is better than one that
-            // omits the topics in catalogs.
+            // Upgrade the storage format: a checkpoint that an older broker rejects is better than
+            // one that omits the idle topics stored in catalog files.
             format = Feature::Catalogs.format();
         }
         let mut tail = Vec::new();
@@ -102,8 +105,8 @@ impl CheckpointEncoder {
         self.seq
     }
 
-    /// Adds a topic without copying the extents of its long ledgers, so the cost does not grow with
-    /// them. The topic may be modified afterwards.
+    /// Adds a topic, sharing the entry index of its long ledgers instead of copying it, so the cost
+    /// does not grow with them. The topic may be modified afterwards.
     pub fn add_shared(&mut self, topic: &mut TopicState) {
         self.begin_topic(topic);
         for ledger in topic.ledgers.ledgers_mut() {

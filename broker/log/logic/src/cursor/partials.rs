@@ -13,8 +13,8 @@ const PAGE_WORDS: usize = 256;
 /// Memory overhead of a page in bytes, in addition to its slots and words.
 const OVERHEAD_BYTES: usize = 128;
 
-/// Returns the base position of the page for entry `at`, which is the entry id rounded down to a
-/// multiple of 65,536.
+/// Returns the base position of the page that holds the ack set of entry `at`: the entry id rounded
+/// down to a multiple of 65,536.
 fn base_of(at: Position) -> Position {
     Position::new(at.ledger, at.entry & !i64::from(u16::MAX))
 }
@@ -96,7 +96,7 @@ impl AckSetPage {
         }
     }
 
-    /// Removes the slots in the range `from..end`.
+    /// Removes the page's ack sets with indexes in the range `from..end`.
     fn remove(&mut self, from: usize, end: usize) {
         let words = self.words.drain(self.start(from)..self.start(end)).len();
         self.slots.drain(from..end);

@@ -6,8 +6,8 @@ use std::sync::Arc;
 use super::IdleTopic;
 use crate::TopicId;
 
-/// The topic ids within one leaf differ only in their lowest `LEAF_BITS` bits, and those within one
-/// branch in their lowest `BRANCH_BITS`.
+/// The topic ids within one leaf of the tree differ only in their lowest `LEAF_BITS` bits, and
+/// those within one branch in their lowest `BRANCH_BITS`.
 const LEAF_BITS: u32 = 5;
 const BRANCH_BITS: u32 = 12;
 

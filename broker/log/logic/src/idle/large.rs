@@ -16,15 +16,15 @@ pub(super) const BITMAPS_MAX: usize = 32 << 20;
 pub const LOAD_COPIES: u64 = 3;
 
 /// Returns the memory in bytes used by a topic's acknowledgment holes, ack sets, redelivery counts
-/// and aborted entries.
+/// and entries of aborted transactions.
 pub fn bitmap_bytes(state: &TopicState) -> usize {
     let acks = state.cursors.values().map(|it| it.acks.bytes());
     let aborted = state.transactions.iter().map(|it| it.participant.bytes());
     acks.chain(aborted).sum()
 }
 
-/// The encoded bytes of an idle topic's record. For a large topic that is still in memory, the
-/// unencoded state is held alongside.
+/// The encoded bytes of an idle topic's record. For a topic with large acknowledgment bitmaps that
+/// is not yet stored on disk, the unencoded state is held alongside.
 #[derive(Clone)]
 pub(super) enum IdleTopicContent {
     Encoded(Arc<[u8]>),

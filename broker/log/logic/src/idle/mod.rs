@@ -70,23 +70,27 @@ pub struct IdleTopics {
     by_id: IdleTopicsSnapshot,
     by_name: BTreeSet<IdleTopic>,
     sums: IdleTopicTotals,
-    /// The topics packed in memory that still have unsorted entries in the log.
+    /// The idle topics whose encoded state is in memory and that have entries not yet in a sorted
+    /// table.
     unsorted: TopicIds,
-    /// The topics packed in memory without unsorted entries, which can be stored in a catalog.
+    /// The idle topics whose encoded state is in memory and whose entries are all in sorted tables.
+    /// Their state can be moved to a catalog file on disk.
     storable: TopicIds,
-    /// The topics packed in memory that have large acknowledgment bitmaps.
+    /// The idle topics whose state is in memory and that have large acknowledgment bitmaps.
     large: TopicIds,
     /// The parts of a multi-record topic state that log replay has collected so far.
     pub(crate) parts: parts::TopicStateAssembler,
-    /// Set while a catalog is being written and adopted: the topics whose records have changed
-    /// since the job took its snapshot.
+    /// Set while a catalog (file of idle topic states) is being written and put into use: the
+    /// topics whose records have changed since the writing job took its snapshot.
     outdated: Option<TopicIds>,
-    /// Records that point into the newest catalog and have not yet replaced the packed records,
-    /// sorted by topic id.
+    /// Idle topic records that point into the newest catalog file and have not yet replaced the
+    /// records that hold the state in memory, sorted by topic id.
     arriving: Vec<IdleTopic>,
-    /// The ids of catalogs with damage that has not caused data loss yet.
+    /// The ids of catalogs (files of idle topic states) with damage that has not caused data loss
+    /// yet.
     flawed: BTreeSet<u64>,
-    /// Tracks the packing of topics during recovery. `None` once recovery has ended.
+    /// Tracks which topics log replay encodes compactly (packs) to save memory. `None` once
+    /// recovery has ended.
     start: Option<start::ReplayPackingState>,
 }
 
@@ -110,7 +114,7 @@ impl IdleTopics {
         self.len() == 0
     }
 
-    /// Returns the number of idle topics whose state is packed in memory.
+    /// Returns the number of idle topics whose state is held in memory in encoded (packed) form.
     pub fn packed(&self) -> usize {
         self.storable() + self.unsorted.len() as usize
     }
@@ -120,34 +124,36 @@ impl IdleTopics {
         self.len() - self.packed()
     }
 
-    /// Returns the number of packed topics that are eligible to be stored in a catalog.
+    /// Returns the number of idle topics whose state is in memory and eligible to be moved to a
+    /// catalog file on disk.
     pub fn storable(&self) -> usize {
         self.storable.len() as usize
     }
 
-    /// Returns the part of [`Self::state_bytes`] that belongs to topics eligible to be stored in a
-    /// catalog.
+    /// Returns the part of [`Self::state_bytes`] that belongs to idle topics whose state is
+    /// eligible to be moved to a catalog file on disk.
     pub fn storable_bytes(&self) -> usize {
         self.sums.storable_bytes
     }
 
-    /// Returns the packed topics that have unsorted entries in the log. Topics stored in catalogs
-    /// never have any.
+    /// Returns the idle topics that have entries not yet in a sorted table. The state of such a
+    /// topic is always in memory, never in a catalog file.
     pub fn unsorted(&self) -> &TopicIds {
         &self.unsorted
     }
 
-    /// Returns the packed topics that have large acknowledgment bitmaps.
+    /// Returns the idle topics whose state is in memory and that have large acknowledgment bitmaps.
     pub fn large(&self) -> &TopicIds {
         &self.large
     }
 
-    /// Returns whether any topic with large bitmaps is eligible to be stored in a catalog.
+    /// Returns whether the state of any idle topic with large acknowledgment bitmaps is eligible to
+    /// be moved to a catalog file on disk.
     pub fn has_large_storable(&self) -> bool {
         !self.large.is_disjoint(&self.storable)
     }
 
-    /// Returns the ids of all topics whose state is packed in memory.
+    /// Returns the ids of all idle topics whose state is held in memory in encoded (packed) form.
     pub fn packed_ids(&self) -> TopicIds {
         &self.storable | &self.unsorted
     }
@@ -157,20 +163,20 @@ impl IdleTopics {
         self.sums.record_bytes + self.sums.state_bytes
     }
 
-    /// Returns the average memory use of a packed topic, in bytes.
+    /// Returns the average memory use of an idle topic whose encoded state is in memory, in bytes.
     fn bytes_per_packed(&self) -> u64 {
         let record = self.sums.record_bytes / self.len().max(1);
         (record + self.sums.state_bytes / self.packed().max(1)) as u64
     }
 
-    /// Returns the part of [`Self::memory`] that a checkpoint copies: the states and names of
-    /// packed topics.
+    /// Returns the part of [`Self::memory`] that a checkpoint copies: the states and names of the
+    /// idle topics that are not stored in a catalog file.
     pub fn state_bytes(&self) -> usize {
         self.sums.state_bytes + self.sums.packed_name_bytes
     }
 
-    /// Returns the size in bytes of the packed topics in a checkpoint, which is about twice
-    /// `state_bytes`.
+    /// Returns the size in bytes that the idle topics with in-memory state take in a checkpoint,
+    /// which is about twice `state_bytes`.
     pub fn checkpoint_bytes(&self) -> usize {
         self.sums.checkpoint_bytes
     }
@@ -180,7 +186,8 @@ impl IdleTopics {
         self.sums.subscriptions
     }
 
-    /// Returns the total number of extents (index items for unsorted entries) of the idle topics.
+    /// Returns the total number of extents (entry index items for consecutive entries in one log
+    /// block) of the idle topics.
     pub fn extents(&self) -> usize {
         self.sums.extents
     }
@@ -272,8 +279,8 @@ impl IdleTopics {
         dropped
     }
 
-    /// Creates a job that writes packed topics into a new catalog, and may merge any of `catalogs`
-    /// into it. Finish it with [`Self::adopt`] or [`Self::abandon`].
+    /// Creates a job that writes the in-memory states of idle topics into a new catalog file, and
+    /// may merge any of `catalogs` into it. Finish it with [`Self::adopt`] or [`Self::abandon`].
     pub fn begin_catalog(&mut self, catalogs: Vec<IdleTopicCatalog>) -> CatalogWriteJob {
         self.outdated = Some(TopicIds::new());
         CatalogWriteJob {
@@ -285,31 +292,34 @@ impl IdleTopics {
         }
     }
 
-    /// Records that a read found part of a catalog damaged and used the redundant copy. The next
-    /// catalog job rewrites the catalog.
+    /// Records that a read found part of a catalog (file of idle topic states) damaged and used the
+    /// redundant copy. The next job that writes a catalog rewrites this one.
     pub fn note_flaw(&mut self, catalog: u64) {
         self.flawed.insert(catalog);
     }
 
-    /// Returns whether damage has been recorded for the catalog.
+    /// Returns whether damage has been recorded for the catalog (file of idle topic states) with
+    /// this id.
     pub fn is_flawed(&self, catalog: u64) -> bool {
         self.flawed.contains(&catalog)
     }
 
-    /// Clears the damage flag of a removed catalog. Returns true if damage had been recorded for
-    /// it.
+    /// Clears the damage flag of a removed catalog (file of idle topic states). Returns true if
+    /// damage had been recorded for it.
     pub fn take_flaw(&mut self, catalog: u64) -> bool {
         self.flawed.remove(&catalog)
     }
 
-    /// Discards the state of a catalog job that has written nothing.
+    /// Discards the state kept for a job that was to write a catalog (file of idle topic states)
+    /// but has written nothing.
     pub fn abandon(&mut self) {
         (self.outdated, self.arriving) = (None, Vec::new());
     }
 
-    /// Accepts the result of a catalog job and returns the change to append to the log, excluding
-    /// topics that were used while the job ran. The other topics count as stored from that log
-    /// record on, and [`Self::take_in_next`] replaces their in-memory records.
+    /// Accepts a newly written catalog (file of idle topic states) and returns the change to append
+    /// to the log, excluding topics that were used while it was written. The other topics count as
+    /// stored in the file from that log record on, and [`Self::take_in_next`] replaces their
+    /// in-memory records.
     pub fn adopt(&mut self, written: CatalogJobResult) -> CatalogChange {
         let mut change = written.change;
         if let Some((catalog, outdated)) = change.added.as_mut().zip(self.outdated.as_ref()) {
@@ -320,19 +330,21 @@ impl IdleTopics {
         change
     }
 
-    /// Returns whether in-memory records still need to be switched to the newest catalog. No
-    /// checkpoint or catalog job may start until they are.
+    /// Returns whether some idle topics still hold a state in memory that the newest catalog file
+    /// has replaced. No checkpoint or catalog may be written until their records point to that
+    /// file.
     pub fn is_adopting(&self) -> bool {
         !self.arriving.is_empty()
     }
 
-    /// Returns the next topic whose record will be switched to the newest catalog.
+    /// Returns the next idle topic whose in-memory record will be switched to point into the newest
+    /// catalog file.
     pub fn next_arriving(&self) -> Option<TopicId> {
         self.arriving.last().map(IdleTopic::id)
     }
 
-    /// Switches one topic's record to the newly adopted catalog. Returns false if no record was
-    /// left to switch.
+    /// Switches one idle topic's in-memory record to point to its state in the newest catalog file.
+    /// Returns false if no record was left to switch.
     pub fn take_in_next(&mut self) -> bool {
         let Some(topic) = self.arriving.pop() else {
             return false;
@@ -350,7 +362,8 @@ impl IdleTopics {
         true
     }
 
-    /// Switches the record of topic `id` to the newly adopted catalog immediately, out of order.
+    /// Switches the in-memory record of idle topic `id` to point to its state in the newest catalog
+    /// file immediately, out of order.
     pub fn take_in(&mut self, id: TopicId) {
         if let Ok(at) = self.arriving.binary_search_by_key(&id, IdleTopic::id)
             && let Some(topic) = self.arriving.get(at).cloned()
@@ -360,7 +373,8 @@ impl IdleTopics {
         }
     }
 
-    /// Returns the memory in bytes used by the bitmaps of the largest packed topic.
+    /// Returns the memory in bytes used by the acknowledgment bitmaps of the largest idle topic
+    /// whose state is in memory.
     pub fn largest_bytes(&self) -> usize {
         let large = self.large.iter().filter_map(|id| self.get(id));
         large.map(IdleTopic::large_bytes).max().unwrap_or(0)

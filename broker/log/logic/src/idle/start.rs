@@ -1,5 +1,6 @@
-//! Handles idle topics during recovery: packs topics to save memory while the log is replayed, and
-//! reads the catalogs afterwards.
+//! Handles idle topics during recovery: packs (compactly encodes) topics to save memory while the
+//! log is replayed, and afterwards reads the catalog files that store the states of other idle
+//! topics.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -14,33 +15,36 @@ use crate::sorted::ShardFileAccess;
 use crate::wal::WalError;
 use crate::{LogInconsistency, LogRecord, RecordDecodeError, ShardState, TopicId, TopicState};
 
-/// Maximum memory in bytes of the topics that recovery leaves unpacked, across all shards. A core
-/// loads a shard's unpacked topics in one event loop iteration.
+/// Maximum memory in bytes of the topics that recovery leaves in decoded (unpacked) form, across
+/// all shards. A core loads those topics of a shard in one event loop iteration.
 const UNPACKED_MAX: usize = 16 << 20;
-/// Maximum memory in bytes of one shard's unpacked topics if its core is already serving clients,
-/// who wait while those topics are loaded.
+/// Maximum memory in bytes of the topics that recovery leaves decoded in one shard if its core is
+/// already serving clients, who wait while those topics are loaded.
 const UNPACKED_PER_TURN: usize = 1 << 20;
 /// Estimated number of shards that are replayed concurrently.
 const REPLAYS: usize = 8;
 
-/// Memory limits for the topics that recovery leaves unpacked in one shard, by their estimated size
-/// ([weight](super::weight)) in bytes.
+/// Memory limits for the topics that recovery leaves in decoded form in one shard, by their
+/// [estimated size](super::weight) in bytes. Topics beyond the limits are packed: encoded
+/// compactly, as idle topics.
 #[derive(Copy, Clone, Debug)]
 pub struct TopicPackingLimits {
-    /// The limit at the end of recovery. The topics within it become loaded topics.
+    /// The memory limit in bytes for decoded topics at the end of recovery. The topics within it
+    /// become loaded topics.
     pub keep: usize,
-    /// The higher limit allowed during replay, if records keep arriving for topics that were
-    /// already packed.
+    /// The higher memory limit in bytes allowed during replay, if log records keep arriving for
+    /// topics that were already encoded to save memory.
     pub most: usize,
 }
 
 impl TopicPackingLimits {
-    /// No limit: recovery packs no topics.
+    /// No limit: recovery keeps all topics in decoded form.
     pub const NONE: Self = Self {
         keep: usize::MAX,
         most: usize::MAX,
     };
-    /// A limit of zero: each topic is packed as soon as a record for another topic is replayed.
+    /// A limit of zero: each topic is packed (encoded compactly, as an idle topic) as soon as a log
+    /// record for another topic is replayed.
     pub const ALL: Self = Self { keep: 0, most: 0 };
 
     /// Returns the limits for one of `shards` shards in a broker with a memory limit of
@@ -54,7 +58,8 @@ impl TopicPackingLimits {
         }
     }
 
-    /// Lowers the limits for a shard whose core is already serving other shards.
+    /// Lowers the memory limits for decoded topics, for a shard whose core is already serving other
+    /// shards.
     #[must_use]
     pub fn beside_clients(mut self) -> Self {
         self.keep = self.keep.min(UNPACKED_PER_TURN);
@@ -65,16 +70,17 @@ impl TopicPackingLimits {
 #[derive(Clone, Debug)]
 pub(super) struct ReplayPackingState {
     packing: TopicPackingLimits,
-    /// The estimated memory in bytes of each unpacked topic. Topics that could not be packed are
-    /// omitted.
+    /// The estimated memory in bytes of each topic that is in decoded form. Topics that could not
+    /// be packed (encoded as idle topics) are omitted.
     weights: BTreeMap<TopicId, usize>,
     /// The sum of `weights`, and (`limit`) its current maximum.
     bytes: usize,
     limit: usize,
-    /// The next topic id to pack. Topics are packed round-robin in id order.
+    /// The id of the next topic to pack (encode compactly, as an idle topic). Topics are packed
+    /// round-robin in id order.
     next: TopicId,
-    /// Whether a state is packed only after checking that it can be decoded; see
-    /// [`IdleTopics::verify_packing`].
+    /// Whether a topic's state is replaced by its compact encoding only after checking that the
+    /// encoding can be decoded; see [`IdleTopics::verify_packing`].
     verifies: bool,
 }
 
@@ -83,8 +89,8 @@ impl ReplayPackingState {
         self.bytes -= self.weights.remove(&id).unwrap_or(0);
     }
 
-    /// Returns the next topic to pack, other than `in_use`, if the unpacked topics exceed the
-    /// memory limit.
+    /// Returns the next topic to pack (encode compactly), other than `in_use`, if the decoded
+    /// topics exceed the memory limit.
     fn take_excess(&mut self, in_use: TopicId) -> Option<TopicId> {
         if self.bytes <= self.limit {
             return None;
@@ -113,8 +119,9 @@ impl IdleTopics {
         }
     }
 
-    /// Makes log replay pack a topic's state only if it can be decoded again. A state with entries
-    /// inferred from a damaged log may be invalid until a repair has recounted its bytes.
+    /// Makes log replay replace a topic's state by its compact encoding only if that can be decoded
+    /// again. A state with entries inferred from a damaged log may be invalid until a repair has
+    /// recounted its bytes.
     pub(crate) fn verify_packing(&mut self) {
         self.start.iter_mut().for_each(|it| it.verifies = true);
     }
@@ -127,25 +134,27 @@ fn is_decodable(state: &TopicState) -> bool {
 }
 
 impl ShardState {
-    /// Returns the total number of topics, whether unpacked, packed or stored in a catalog.
+    /// Returns the total number of topics, whether their state is decoded, encoded in memory or
+    /// stored in a catalog file.
     pub fn topic_count(&self) -> usize {
         self.topics.len() + self.idle.packed() + self.tables.stored()
     }
 
-    /// Returns whether the topic exists, whether unpacked, packed or stored in a catalog.
+    /// Returns whether the topic exists, whether its state is decoded, encoded in memory or stored
+    /// in a catalog file.
     pub fn has_topic(&self, id: TopicId) -> bool {
         self.topics.contains_key(&id) || self.idle.get(id).is_some() || self.tables.is_stored(id)
     }
 
-    /// Iterates over the names of all topics. Complete only after the catalog directories have been
-    /// read.
+    /// Iterates over the names of all topics. Complete only after [`Self::read_directories`] has
+    /// read the names of the idle topics stored on disk.
     pub fn names(&self) -> impl Iterator<Item = &str> {
         let names = self.topics.values().map(|it| it.name.as_str());
         names.chain(self.idle.names_from("").map(IdleTopic::name))
     }
 
-    /// Returns the highest ledger id of any topic, or -1 if there is none. Complete only after the
-    /// catalog directories have been read.
+    /// Returns the highest ledger id of any topic, or -1 if there is none. Complete only after
+    /// [`Self::read_directories`] has read the records of the idle topics stored on disk.
     pub fn last_ledger(&self) -> i64 {
         let ids = self
             .topics
@@ -155,8 +164,8 @@ impl ShardState {
             .fold(-1, i64::max)
     }
 
-    /// Iterates over the numbers of the blocks that hold unsorted entries, once per extent of each
-    /// topic.
+    /// Iterates over the numbers of the log blocks that hold entries not yet in a sorted table. A
+    /// block appears once per extent (a topic's consecutive entries in it).
     pub fn unsorted_blocks(&self) -> impl Iterator<Item = u64> {
         fn blocks(state: &TopicState) -> impl Iterator<Item = u64> {
             let extents = state.ledgers.unsorted().flat_map(|it| it.extents.iter());
@@ -171,8 +180,9 @@ impl ShardState {
         self.topics.values().flat_map(blocks).chain(packed)
     }
 
-    /// Finishes recovery: packs the remaining topics, and reads the catalog directories to create
-    /// the records of the stored topics.
+    /// Finishes recovery: encodes the topics beyond the memory limit as idle topics, and reads the
+    /// directory section of each catalog file to create the records of the idle topics stored
+    /// there.
     ///
     /// # Errors
     /// Returns any disk error. Returns `Corrupt` if a catalog has lost even a topic's name, because
@@ -198,14 +208,15 @@ impl ShardState {
                 stored.push(topic);
             }
         }
-        // Each directory is already sorted by name, so building the set only merges them.
+        // The topics of each catalog file are already sorted by name, so building the set only
+        // merges them.
         stored.extend(std::mem::take(&mut self.idle.by_name));
         self.idle.by_name = stored.into_iter().collect();
         Ok(())
     }
 
-    /// Loads all idle topics into [`Self::topics`] and drops the catalogs, for offline tools.
-    /// Returns the topics whose state is lost.
+    /// Loads all idle topics into [`Self::topics`] and forgets the catalog files that stored them,
+    /// for offline tools. Returns the topics whose state is lost.
     ///
     /// # Errors
     /// Returns disk errors that do not indicate damage.
@@ -225,7 +236,8 @@ impl ShardState {
         Ok(lost)
     }
 
-    /// Packs all topics except the newest ones that fit within [`TopicPackingLimits::keep`].
+    /// Encodes all topics compactly, as idle topics, except the newest ones that fit within
+    /// [`TopicPackingLimits::keep`].
     pub(crate) fn end_replay(&mut self) {
         if let Some(mut room) = self.idle.start.as_ref().map(|it| it.packing.keep) {
             let weights = self.topics.values().map(|it| (it.id, loaded_bytes(it)));
@@ -239,8 +251,9 @@ impl ShardState {
         (self.idle.start, self.idle.parts) = (None, TopicStateAssembler::default());
     }
 
-    /// Packs a topic if possible. A topic with large bitmaps is left to the engine, because packing
-    /// it saves nothing until it is stored in a catalog.
+    /// Replaces a topic's state by its compact encoding if possible. A topic with large
+    /// acknowledgment bitmaps is left to the engine, because unloading it saves nothing until it is
+    /// stored in a catalog file.
     fn pack(&mut self, id: TopicId) {
         let verifies = self.idle.start.as_ref().is_some_and(|it| it.verifies);
         let state = self
@@ -265,8 +278,8 @@ impl ShardState {
         }
     }
 
-    /// Updates the estimated memory of an unpacked topic, and packs other topics if the limit is
-    /// exceeded.
+    /// Updates the estimated memory of a decoded topic during replay, and encodes other topics
+    /// compactly if the memory limit is exceeded.
     pub(crate) fn weigh(&mut self, id: TopicId) {
         if let Some((start, state)) = self.idle.start.as_mut().zip(self.topics.get(&id)) {
             let bytes = unpacked_bytes(state);
@@ -297,7 +310,8 @@ impl ShardState {
         }
     }
 
-    /// Adds a new topic. The topic must not already exist, whether unpacked, packed or stored.
+    /// Adds a new topic. The topic must not already exist, whether decoded, encoded in memory or
+    /// stored in a catalog file.
     pub(crate) fn add(&mut self, state: TopicState) {
         let id = state.id;
         let before = self.topics.insert(id, state);
@@ -305,14 +319,15 @@ impl ShardState {
         self.weigh(id);
     }
 
-    /// Returns a topic's state, unpacking a copy if necessary. Returns `None` if the topic is
-    /// unknown or stored in a catalog.
+    /// Returns a topic's state, decoding a copy if the topic is idle. Returns `None` if the topic
+    /// is unknown or its state is in a catalog file on disk.
     pub(crate) fn topic(&self, id: TopicId) -> Option<Cow<'_, TopicState>> {
         let unpacked = self.topics.get(&id).map(Cow::Borrowed);
         unpacked.or_else(|| self.idle.get(id)?.state().map(Cow::Owned))
     }
 
-    /// Returns a topic's state for modification, first moving a packed topic into [`Self::topics`].
+    /// Returns a topic's state for modification. An idle topic whose encoded state is in memory is
+    /// first decoded into [`Self::topics`].
     pub(crate) fn topic_mut(&mut self, id: TopicId) -> Option<&mut TopicState> {
         if !self.topics.contains_key(&id) {
             let state = self.idle.get(id)?.state()?;
@@ -326,7 +341,7 @@ impl ShardState {
         self.topics.get_mut(&id)
     }
 
-    /// Returns the ids of all topics that are not stored in a catalog.
+    /// Returns the ids of all topics whose state is in memory rather than in a catalog file.
     pub(crate) fn ids(&self) -> TopicIds {
         self.idle.packed_ids() | TopicIds::from_iter(self.topics.keys())
     }
@@ -339,13 +354,15 @@ impl ShardState {
         }
     }
 
-    /// Removes a topic, whether it is unpacked, packed or stored in a catalog.
+    /// Removes a topic, whether its state is decoded, encoded in memory or stored in a catalog
+    /// file.
     pub(crate) fn forget(&mut self, id: TopicId) {
         self.drop_state(id);
         self.tables.supersede(id);
     }
 
-    /// Applies a [`LogRecord::Catalogs`](crate::LogRecord::Catalogs).
+    /// Applies a [`LogRecord::Catalogs`](crate::LogRecord::Catalogs), which adds or removes files
+    /// of idle topic states.
     pub(crate) fn change_catalogs(&mut self, change: &[u8]) -> Result<(), LogInconsistency> {
         let (change, next) = (CatalogChange::decode(change)?, self.next_topic);
         let live = change.added.as_ref().map(|it| &it.live);

@@ -25,11 +25,12 @@ use crate::fields::{FieldReader, put_u32, put_varint, take_varint};
 use crate::summary::{IdleTopicSummary, summed_ranges};
 use crate::{Position, RecordDecodeError, TopicId, TopicState};
 
-/// Maximum size in bytes of a topic state that can be packed, excluding its bitmaps. A larger topic
-/// stays loaded, because packing must finish within one event loop iteration.
+/// Maximum size in bytes of a topic's state, excluding its acknowledgment bitmaps, for the topic to
+/// be unloaded. A larger topic stays loaded, because encoding its state must finish within one
+/// event loop iteration.
 const STATE_MAX: usize = 256 << 10;
-/// Approximate memory overhead of an idle topic's record in bytes, including its allocation and
-/// both indexes but not its name and state.
+/// Approximate memory overhead of an idle topic's record in bytes, including its allocation and the
+/// indexes by id and by name, but not its name and state.
 const RECORD_BYTES: usize = 120;
 const NAME_AT: usize = 6;
 /// Number of bytes that precede a topic's name in a checkpoint: a marker, the id and the name's
@@ -97,7 +98,8 @@ impl IdleTopic {
         topic.filter(|it| it.weight() <= STATE_MAX)
     }
 
-    /// Like [`Self::pack`], but without the eligibility checks, for a state that was packed before.
+    /// Like [`Self::pack`], but without checking that the topic may be unloaded, for a state that
+    /// has passed those checks before.
     pub(crate) fn of(state: &TopicState, since: u32) -> Self {
         let (mut out, mut part) = (Vec::with_capacity(512), Vec::with_capacity(512));
         put_u32(&mut out, state.id);
@@ -134,7 +136,7 @@ impl IdleTopic {
         Self(out.into())
     }
 
-    /// Creates a record from its bytes in a catalog's directory.
+    /// Creates an idle topic's record from its bytes in the directory section of a catalog file.
     pub(crate) fn from_bytes(bytes: &[u8]) -> Self {
         Self(bytes.into())
     }
@@ -170,7 +172,8 @@ impl IdleTopic {
         std::str::from_utf8(split_key(&self.0).0).unwrap_or_default()
     }
 
-    /// Returns the record's encoded facts section, and the bytes that follow it.
+    /// Returns the record's encoded facts (the values that are readable without decoding the
+    /// topic's state), and the bytes that follow them.
     fn fields(&self) -> (&[u8], &[u8]) {
         split_short(split_key(&self.0).1)
     }
@@ -190,8 +193,8 @@ impl IdleTopic {
         })
     }
 
-    /// Returns the memory in bytes that the topic's bitmaps use when in memory, or 0 if the topic
-    /// does not count as large.
+    /// Returns the memory in bytes that the topic's acknowledgment and transaction bitmaps use when
+    /// in memory, or 0 if they are too small for the topic to count as large.
     pub fn large_bytes(&self) -> usize {
         let mut bytes = self.fields().0;
         IdleTopicLogInfo::take(&mut bytes);
@@ -199,14 +202,14 @@ impl IdleTopic {
         take_varint(&mut bytes).unwrap_or(0) as usize
     }
 
-    /// Returns whether the record holds its state unencoded, which is the case for a packed topic
-    /// with large bitmaps.
+    /// Returns whether the record holds the topic's state unencoded, which is the case for a topic
+    /// with large acknowledgment bitmaps until it is stored in a catalog file.
     pub fn shares_state(&self) -> bool {
         self.0.large().is_some()
     }
 
-    /// Returns the memory in bytes used by the packed state, or `None` if the state is stored in a
-    /// catalog.
+    /// Returns the memory in bytes used by the idle topic's state, or `None` if the state is in a
+    /// catalog file on disk.
     pub(crate) fn packed_bytes(&self) -> Option<usize> {
         match self.0.large() {
             Some(state) => Some(estimate(state) + self.large_bytes()),
@@ -245,7 +248,8 @@ impl IdleTopic {
         })
     }
 
-    /// Returns the record's size in bytes, as a measure of the time needed to unpack it.
+    /// Returns the record's size in bytes, as a measure of the time needed to decode the topic's
+    /// state from it.
     pub fn weight(&self) -> usize {
         self.0.len() + self.0.large().map_or(0, estimate)
     }
@@ -258,8 +262,8 @@ impl IdleTopic {
         TOPIC_BYTES + SUBSCRIPTION_BYTES * self.facts().subscriptions + 2 * encoded
     }
 
-    /// Returns the record's approximate memory in bytes, excluding any packed state. The result
-    /// depends only on the name.
+    /// Returns the record's approximate memory in bytes, excluding the topic's encoded state. The
+    /// result depends only on the topic's name.
     pub fn record_bytes(&self) -> usize {
         RECORD_BYTES + split_key(&self.0).0.len()
     }
@@ -270,8 +274,8 @@ impl IdleTopic {
         self.packed_bytes().map_or(0, |it| it + self.name().len())
     }
 
-    /// Returns the topic's size in a checkpoint, where runs of zeros are not compressed. Returns 0
-    /// if the topic is stored in a catalog, and an estimate for a large topic.
+    /// Returns the topic's size in a checkpoint, where zero bytes are not compressed. Returns 0 if
+    /// its state is in a catalog file, and an estimate if it has large acknowledgment bitmaps.
     pub(super) fn checkpoint_bytes(&self) -> usize {
         let Some((_version, squeezed)) = self.packed().and_then(<[u8]>::split_first) else {
             return 0;
@@ -292,9 +296,10 @@ impl IdleTopic {
             .ok()
     }
 
-    /// Returns the topic's state as encoded in a catalog or a
-    /// [`LogRecord::TopicLoaded`](crate::LogRecord::TopicLoaded), or `None` if it is stored in a catalog.
-    /// For a large topic this is too slow to run in the event loop.
+    /// Returns the topic's state as encoded in a catalog file or a
+    /// [`LogRecord::TopicLoaded`](crate::LogRecord::TopicLoaded), or `None` if the state is only on
+    /// disk. For a topic with large acknowledgment bitmaps this is too slow to run in the event
+    /// loop.
     pub fn encoded_state(&self) -> Option<Vec<u8>> {
         let key = self.0.get(..NAME_AT + split_key(&self.0).0.len())?;
         let mut out = [key, self.packed()?].concat();
@@ -335,8 +340,8 @@ impl fmt::Debug for IdleTopic {
     }
 }
 
-/// Estimates a topic's size in a checkpoint in bytes, excluding its bitmaps. Each acknowledged
-/// range that the summary must visit counts as four bytes.
+/// Estimates a topic's size in a checkpoint in bytes, excluding its acknowledgment bitmaps. Each
+/// acknowledged range that computing the [`IdleTopicSummary`] must visit counts as four bytes.
 fn estimate(state: &TopicState) -> usize {
     let cursors = state.cursors.values().map(|it| {
         let texts = it

@@ -1,8 +1,8 @@
-//! Estimates the memory (weight) of an unpacked topic, which is used to budget recovery and the
-//! loading and unloading of topics.
+//! Estimates the memory (weight) of a topic's decoded state, which is used to budget recovery and
+//! the loading and unloading of topics.
 //!
-//! Extents and [large](super::large) bitmaps are not counted, because packing does not shrink them
-//! and they have their own limits.
+//! The entry index and [large](super::large) acknowledgment bitmaps are not counted, because
+//! unloading a topic does not shrink them and they have their own limits.
 
 use super::large::{LARGE_BYTES, bitmap_bytes};
 use crate::{CursorState, LogRecord, TopicState};
@@ -22,7 +22,7 @@ pub fn loaded_bytes(state: &TopicState) -> usize {
     unpacked_bytes(state) + (SUBSCRIPTION_BYTES - CURSOR_BYTES) * state.cursors.len()
 }
 
-/// Returns the estimated memory in bytes of an unpacked topic during log replay.
+/// Returns the estimated memory in bytes of a topic's decoded state during log replay.
 pub(super) fn unpacked_bytes(state: &TopicState) -> usize {
     let TopicState {
         name,
@@ -58,7 +58,8 @@ pub(super) fn unpacked_bytes(state: &TopicState) -> usize {
     TOPIC_BYTES + 2 * name.len() + ITEM_BYTES * ledgers.ledgers().len() + parts
 }
 
-/// Returns how many bytes applying `record` may add to [`unpacked_bytes`], excluding bitmaps.
+/// Returns how many bytes applying `record` may add to [`unpacked_bytes`], excluding acknowledgment
+/// and transaction bitmaps.
 pub(super) fn growth(record: &LogRecord<'_>) -> usize {
     match record {
         LogRecord::CursorCreated {

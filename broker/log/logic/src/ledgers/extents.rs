@@ -1,33 +1,36 @@
-//! The copy-on-write list of a ledger's extents, which a checkpoint can reference without copying
-//! it.
+//! The copy-on-write list of a ledger's extents (consecutive entries in one log block), which a
+//! checkpoint can reference without copying it.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
 
 use super::EntryExtent;
 
-/// The extents of one ledger in entry order, of which a prefix may be shared with a checkpoint. New
-/// extents are appended after the shared prefix; any other change copies that prefix first.
+/// The extents (consecutive entries in one log block) of one ledger in entry order, of which a
+/// prefix may be shared with a checkpoint. New extents are appended after the shared prefix; any
+/// other change copies that prefix first.
 #[derive(Clone, Debug, Default)]
 pub struct LedgerExtentList {
     shared: Option<Arc<VecDeque<EntryExtent>>>,
-    /// The extents that follow the shared prefix.
+    /// The extents (consecutive entries in one log block) that follow the prefix shared with a
+    /// checkpoint.
     own: VecDeque<EntryExtent>,
 }
 
 impl LedgerExtentList {
     #[inline]
-    /// The number of extents.
+    /// The number of extents (consecutive entries in one log block) in the list.
     pub fn len(&self) -> usize {
         self.shared.as_ref().map_or(0, |shared| shared.len()) + self.own.len()
     }
 
-    /// Returns whether the ledger has no extents, and thus no unsorted entries.
+    /// Returns whether the list is empty, which means that every entry of the ledger is trimmed or
+    /// in a sorted table.
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
-    /// The extents, in entry order.
+    /// The extents (consecutive entries in one log block), in entry order.
     pub fn iter(&self) -> impl DoubleEndedIterator<Item = &EntryExtent> {
         self.shared
             .as_deref()
@@ -51,7 +54,8 @@ impl LedgerExtentList {
         }
     }
 
-    /// Returns the number of extents that start at or before entry id `entry`.
+    /// Returns the number of extents (consecutive entries in one log block) that start at or before
+    /// entry id `entry`.
     pub(crate) fn up_to(&self, entry: i64) -> usize {
         let begun = |extents: &VecDeque<EntryExtent>| {
             extents.partition_point(|extent| i64::from(extent.first) <= entry)
@@ -59,8 +63,8 @@ impl LedgerExtentList {
         self.shared.as_deref().map_or(0, begun) + begun(&self.own)
     }
 
-    /// Returns the index of an extent that is in block `seq` or earlier, and whose successor is in
-    /// a later block.
+    /// Returns the list index of an extent (consecutive entries in one log block) that is in block
+    /// `seq` or earlier, and whose successor is in a later block.
     pub(super) fn written_through(&self, seq: u64) -> Option<usize> {
         let (mut low, mut high) = (0, self.len());
         while low < high {
@@ -83,15 +87,15 @@ impl LedgerExtentList {
 
     #[inline]
     pub(super) fn push(&mut self, extent: EntryExtent) {
-        // If the checkpoint has released the shared prefix, join both parts now, while few extents
-        // have been appended, rather than at the next checkpoint.
+        // If the checkpoint has released the shared prefix of the list, join both parts now, while
+        // little has been appended, rather than at the next checkpoint.
         if self.shared.as_ref().map(Arc::strong_count) == Some(1) {
             self.to_mut();
         }
         self.own.push_back(extent);
     }
 
-    /// Returns all extents for modification, copying the prefix if it is still shared.
+    /// Returns the whole list for modification, copying its prefix if a checkpoint still shares it.
     pub(super) fn to_mut(&mut self) -> &mut VecDeque<EntryExtent> {
         if let Some(shared) = self.shared.take() {
             let appended = std::mem::replace(&mut self.own, Arc::unwrap_or_clone(shared));
@@ -100,7 +104,7 @@ impl LedgerExtentList {
         &mut self.own
     }
 
-    /// A snapshot of the extents, which later changes of the ledger do not affect.
+    /// A snapshot of the list for a checkpoint, which later changes of the ledger do not affect.
     pub(crate) fn share(&mut self) -> Arc<VecDeque<EntryExtent>> {
         if self.own.is_empty()
             && let Some(shared) = &self.shared

@@ -1,5 +1,5 @@
-//! Index updates that move entries to other log locations. Only recovery and the offline tools use
-//! them.
+//! Updates of a topic's in-memory entry index that move entries to other log locations. Only
+//! recovery and the offline tools use them.
 
 use super::{ENTRY_OVERHEAD, EntryExtent, LedgerInfo, TopicLedgers};
 use crate::{LogInconsistency, Position};
@@ -29,8 +29,8 @@ impl TopicLedgers {
         let bytes = len.saturating_add(ENTRY_OVERHEAD);
         old.bytes = old.bytes.saturating_sub(bytes);
         if old.first < first {
-            // Split the extent, leaving the earlier entries in place. Both halves are in the same
-            // block, so either may carry the byte count.
+            // Split the extent (consecutive entries in one log block), leaving the earlier entries
+            // in place. Both halves are in the same block, so either may carry the byte count.
             let rest = EntryExtent {
                 first,
                 bytes: 0,
@@ -68,7 +68,7 @@ impl TopicLedgers {
         Ok(())
     }
 
-    /// Replaces each ledger's extents with the locations of its entries in another log. Returns
+    /// Replaces each ledger's entry index with the locations of its entries in another log. Returns
     /// `None` if `extents` returns `None` for any ledger.
     pub fn replace_extents(
         &mut self,
@@ -85,8 +85,9 @@ impl TopicLedgers {
         self.find(id)
     }
 
-    /// Recomputes the size of each ledger. `bytes` maps a ledger id to its bytes in tables and in
-    /// the log. Needed after entries were replaced by empty ones, or if their sizes were estimates.
+    /// Recomputes the size of each ledger. `bytes` maps a ledger id to its bytes in sorted tables
+    /// and in the log. Needed after entries were replaced by empty ones, or if their sizes were
+    /// estimates.
     pub fn recount(&mut self, bytes: impl Fn(i64) -> (u64, u64)) {
         self.bytes = 0;
         for ledger in &mut self.ledgers {

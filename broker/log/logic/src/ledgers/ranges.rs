@@ -6,14 +6,16 @@ use std::ops::Range;
 use super::{LedgerInfo, Position, TopicLedgers};
 
 impl LedgerInfo {
-    /// Returns the id of the entry that follows the last entry of extent `index`.
+    /// Returns the id of the entry that follows the ledger's extent (consecutive entries in one log
+    /// block) number `index`.
     pub(crate) fn end_of_extent(&self, index: usize) -> i64 {
         let next = self.extents.get(index + 1);
         next.map_or(self.entries, |next| i64::from(next.first))
     }
 
-    /// Estimates the size of a range of entries in bytes. All entries of an extent are assumed to
-    /// be equally large, and so are all sorted entries.
+    /// Estimates the size of a range of entries in bytes. All entries of an extent (consecutive
+    /// entries in one log block) are assumed to be equally large, and so are all entries in sorted
+    /// tables.
     fn sum(&self, entries: Range<i64>) -> u64 {
         let (first, end) = (self.trimmed.entries, self.sorted.entries);
         let sorted_before = |entry: i64| {
@@ -40,7 +42,7 @@ impl LedgerInfo {
     }
 
     /// Returns the size in bytes of this ledger's entries after `from` up to and including `to`.
-    /// Sums at most half of the ledger's extents.
+    /// Visits at most half of the ledger's in-memory entry index.
     fn bytes_between(&self, from: Position, to: Position) -> u64 {
         let (start, kept) = (self.trimmed.entries, self.kept_bytes());
         let after = |at: Position| match at.ledger.cmp(&self.id) {
@@ -73,8 +75,8 @@ impl TopicLedgers {
         ledgers.map(|ledger| ledger.bytes_between(from, to)).sum()
     }
 
-    /// Finds an unsorted entry in block `seq` or earlier by binary search. The result is the last
-    /// such entry unless entries were moved.
+    /// Finds an entry in log block `seq` or earlier by binary search of the in-memory entry index.
+    /// The result is the last such entry unless entries were copied to later blocks.
     pub fn written_through(&self, seq: u64) -> Option<Position> {
         self.unsorted().rev().find_map(|ledger| {
             let index = ledger.extents.written_through(seq)?;

@@ -27,7 +27,8 @@ impl LedgerInfo {
         self.trimmed.entries < self.sorted.entries
     }
 
-    /// Returns the published size in bytes of the entries in extent `index`.
+    /// Returns the published size in bytes of the ledger's extent (consecutive entries in one log
+    /// block) number `index`.
     pub(super) fn extent_bytes(&self, index: usize) -> u64 {
         let overhead = |first: u32| {
             self.end_of_extent(index).abs_diff(first.into()) * u64::from(ENTRY_OVERHEAD)
@@ -38,7 +39,8 @@ impl LedgerInfo {
         })
     }
 
-    /// Returns the number of extents that end at or before `through`.
+    /// Returns the number of the ledger's extents (consecutive entries in one log block) that end
+    /// at or before `through`.
     fn extents_through(&self, through: Position) -> usize {
         match through >= self.last() {
             true => self.extents.len(),
@@ -47,14 +49,15 @@ impl LedgerInfo {
         }
     }
 
-    /// Removes the first `count` extents from the in-memory index, and adds their entries to the
-    /// sorted prefix.
+    /// Removes the first `count` items from the ledger's in-memory entry index, and counts their
+    /// entries as being in sorted tables.
     fn drop_extents(&mut self, count: usize) {
         let bytes: u64 = (0..count).map(|index| self.extent_bytes(index)).sum();
         let rest = self.extents.get(count);
         self.sorted = LedgerPrefix {
             entries: rest.map_or(self.entries, |extent| extent.first.into()),
-            // Cap at the ledger's size, because the sizes of extents from format 1 are estimates.
+            // Cap at the ledger's size, because the sizes in an entry index from storage format 1
+            // are estimates.
             bytes: rest.map_or(self.bytes, |_| self.bytes.min(self.sorted.bytes + bytes)),
         };
         let extents = self.extents.to_mut();
@@ -66,20 +69,20 @@ impl LedgerInfo {
 }
 
 impl TopicLedgers {
-    /// Returns the index of the first ledger with unsorted entries, or of the newest ledger if
-    /// there is none.
+    /// Returns the index of the first ledger with entries that are not yet in a sorted table, or of
+    /// the newest ledger if there is none.
     fn first_unsorted(&self) -> usize {
         let closed = self.ledgers.len().saturating_sub(1);
         let sorted = |ledger: &LedgerInfo| ledger.extents.is_empty() && ledger.entries > 0;
         self.ledgers.partition_point(sorted).min(closed)
     }
 
-    /// Iterates over the ledgers that may have unsorted entries, oldest first.
+    /// Iterates over the ledgers that may have entries not yet in a sorted table, oldest first.
     pub fn unsorted(&self) -> impl DoubleEndedIterator<Item = &LedgerInfo> {
         self.ledgers.range(self.first_unsorted()..)
     }
 
-    /// The number of extents in memory.
+    /// The number of items (extents) in the topic's in-memory entry index.
     pub fn extents(&self) -> usize {
         self.unsorted().map(|ledger| ledger.extents.len()).sum()
     }
@@ -110,13 +113,14 @@ impl TopicLedgers {
         self.bytes + self.entries * u64::from(ENTRY_OVERHEAD) - in_log.sum::<u64>()
     }
 
-    /// Returns the numbers of the first and last sort jobs whose tables hold entries of the topic.
+    /// Returns the sequence numbers of the first and last background sort jobs whose sorted tables
+    /// hold entries of the topic.
     pub fn sorts(&self) -> Option<(u64, u64)> {
         self.sorts_between(Position::EARLIEST, Position::LATEST)
     }
 
-    /// Returns the numbers of the first and last sort jobs whose tables hold entries of the ledgers
-    /// from `first` to `last`.
+    /// Returns the sequence numbers of the first and last background sort jobs whose sorted tables
+    /// hold entries of the ledgers from `first` to `last`.
     fn sorts_between(&self, first: Position, last: Position) -> Option<(u64, u64)> {
         let last = last.min(self.last_sorted()?);
         let end = self.ledgers.partition_point(|it| it.id <= last.ledger);
@@ -125,8 +129,8 @@ impl TopicLedgers {
         (first.id <= last.id).then_some((first.sorts.0, last.sorts.1))
     }
 
-    /// Returns the last sorted entry of the ledgers whose sorted entries all come from sort jobs
-    /// before number `sort`.
+    /// Returns the last entry that is in a sorted table, among the ledgers whose entries were moved
+    /// there only by background sort jobs before number `sort`.
     pub(crate) fn last_sorted_before(&self, sort: u64) -> Option<Position> {
         let end = self
             .ledgers
@@ -135,8 +139,8 @@ impl TopicLedgers {
         Some(Position::new(ledger.id, ledger.sorted.entries - 1))
     }
 
-    /// Returns the range of sort numbers whose tables may contain `target`, and the target's
-    /// estimated relative position in that range, in units of 1/65,536.
+    /// Returns the range of sort job numbers whose sorted tables may contain `target`, and the
+    /// target's estimated relative position in that range, in units of 1/65,536.
     pub(crate) fn sorts_with(&self, target: TableQueryTarget) -> Option<((u64, u64), u64)> {
         let share = |part: u64, all: u64| (u128::from(part) << 16) / (u128::from(all) + 1);
         let (sorts, share) = match target {
@@ -164,9 +168,9 @@ impl TopicLedgers {
         Some((sorts, share as u64))
     }
 
-    /// Appends the topic's oldest extents to the sort `plan`: at most `most`, and up to the last
-    /// extent in a block no later than `upto`. Returns the oldest block among the remaining
-    /// extents.
+    /// Appends the topic's oldest extents (consecutive entries in one log block) to the `plan` of a
+    /// job that builds a sorted table: at most `most`, and up to the last extent in a block no
+    /// later than `upto`. Returns the oldest block among the remaining extents.
     pub fn plan_sort(
         &self,
         topic: TopicId,
@@ -201,8 +205,9 @@ impl TopicLedgers {
         rest
     }
 
-    /// Records that sort job `sort` has moved the entries up to `through`, which must end an
-    /// extent, into a table. Returns the number of extents removed from memory.
+    /// Records that background sort job `sort` has moved the entries up to `through` into a sorted
+    /// table. `through` must end an extent (an item of the in-memory entry index). Returns the
+    /// number of extents removed from memory.
     pub fn sort_through(&mut self, through: Position, sort: u64) -> usize {
         let mut dropped = 0;
         for ledger in self.ledgers.range_mut(self.first_unsorted()..) {
@@ -234,8 +239,9 @@ impl TopicLedgers {
         })
     }
 
-    /// Trims the oldest ledger partially: removes its sorted entries and the extents that end at or
-    /// before `through`, but never its last extent.
+    /// Trims the oldest ledger partially: removes its entries in sorted tables and the extents
+    /// (consecutive entries in one log block) that end at or before `through`, but never its last
+    /// extent.
     pub fn trim_entries(&mut self, through: Position) -> TrimmedAmounts {
         let count = self.trimmable_extents(through);
         let Some(ledger) = self.ledgers.front_mut().filter(|_| count > 0) else {
@@ -254,8 +260,8 @@ impl TopicLedgers {
         trimmed
     }
 
-    /// Resets the sort numbers of all ledgers to 0, after `vela reshard` has written all sorted
-    /// entries into one table with that number.
+    /// Resets each ledger's sort job numbers to 0, after `vela reshard` has combined all sorted
+    /// tables into one with that number.
     pub fn reset_sorts(&mut self) {
         self.ledgers.iter_mut().for_each(|it| it.sorts = (0, 0));
     }

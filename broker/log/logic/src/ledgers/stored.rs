@@ -10,7 +10,7 @@ use crate::sorted::SORTS_MAX;
 /// damaged; the bound keeps sums of counts from overflowing.
 const BASE_MAX: u64 = 1 << 62;
 
-/// Encodes a ledger without its extents.
+/// Encodes a ledger without the log locations of its entries.
 pub(crate) fn put_ledger(out: &mut Vec<u8>, ledger: &LedgerInfo) {
     put_i64(out, ledger.id);
     put_u64(out, ledger.opened_ms);
@@ -83,8 +83,8 @@ fn ledger(
     })
 }
 
-/// Estimates extent sizes from the ledger's average entry size, for old checkpoints that do not
-/// store them.
+/// Estimates the size of each extent (consecutive entries in one log block) from the ledger's
+/// average entry size, for old checkpoints that do not store those sizes.
 fn estimate_sizes(extents: &mut [EntryExtent], entries: u64, bytes: u64) {
     let each = (bytes / entries.max(1)).saturating_add(u64::from(ENTRY_OVERHEAD));
     let mut end = entries;

@@ -9,7 +9,8 @@ use crate::fields::{FieldReader, put_len, put_position};
 use crate::pieces::{EncodeSink, IncrementalEncode};
 use crate::{Position, RecordDecodeError};
 
-/// Splits a position into the first position of its chunk and its offset in that chunk.
+/// Splits a position into the first position of its bitmap chunk (65,536 entries of a ledger) and
+/// its offset in that chunk.
 fn split(at: Position) -> (Position, u32) {
     let base = Position::new(at.ledger, at.entry & !i64::from(END));
     (base, at.entry as u32 & END)
@@ -21,9 +22,10 @@ fn join(base: Position, offset: u32) -> Position {
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct PositionBitmaps {
-    /// The non-empty chunks, keyed by their first position.
+    /// The non-empty chunks, each a bitmap for 65,536 entries of a ledger, keyed by their first
+    /// position.
     chunks: BTreeMap<Position, BitmapChunk>,
-    /// Number of ranges of consecutive entries. A range that continues into the next chunk counts
+    /// Number of ranges of consecutive entries. A range that continues into the next bitmap counts
     /// once.
     ranges: usize,
     bytes: usize,
@@ -53,8 +55,8 @@ impl PositionBitmaps {
         self.chunks.get(&base).is_some_and(|it| it.contains(offset))
     }
 
-    /// Iterates over the chunks from `from` on. Yields each chunk's base position, the chunk, and
-    /// its first offset that is not before `from`.
+    /// Iterates over the bitmap chunks from position `from` on. Yields each chunk's base position,
+    /// the chunk, and its first offset that is not before `from`.
     fn starting_at(&self, from: Position) -> impl Iterator<Item = (Position, &BitmapChunk, u32)> {
         let (start, offset) = split(from);
         let chunks = self.chunks.range(start..);
@@ -78,7 +80,8 @@ impl PositionBitmaps {
         Some((first, last))
     }
 
-    /// Returns whether `at` is the last position of a chunk and the set contains the next entry.
+    /// Returns whether `at` is the last position that its bitmap covers and the set contains the
+    /// next entry.
     #[inline]
     fn crosses(&self, at: Position) -> bool {
         split(at).1 == END && self.contains(following(at))

@@ -9,7 +9,7 @@ use vela_base::invariant::invariant;
 use crate::RecordDecodeError;
 use crate::fields::{FieldReader, put_len};
 
-/// The last offset in a chunk.
+/// The last entry offset in a bitmap chunk, which covers 65,536 entries of a ledger.
 pub(super) const END: u32 = u16::MAX as u32;
 /// Size in bytes of a dense container, which has one bit per offset.
 const DENSE_BYTES: u32 = 8192;

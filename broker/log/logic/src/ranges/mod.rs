@@ -1,9 +1,10 @@
-//! Range reads: reads only one topic's records from blocks that have left the cache and are not yet
-//! sorted.
+//! Range reads: reads only one topic's records from log blocks that have left the cache and are not
+//! yet indexed by a sorted table.
 //!
-//! An extent records only the offset of its first entry. The *outline* of a block adds the byte
-//! ranges of the other entries. Outlines exist only in memory, and if a range read fails for any
-//! reason the whole block is read instead. This module therefore never needs to diagnose damage.
+//! The in-memory entry index records only the offset of a topic's first entry in a block. The
+//! *outline* of a block adds the byte ranges of the other entries. Outlines exist only in memory,
+//! and if a range read fails for any reason the whole block is read instead. This module therefore
+//! never needs to diagnose damage.
 
 mod outlines;
 mod read;
@@ -21,12 +22,13 @@ use crate::ledgers::ENTRY_OVERHEAD;
 use crate::sorted::{EntryCache, ReadEntryBatch, TableIndexRow};
 use crate::{Position, TopicId, TopicLedgers};
 
-/// A range read that is queued or in flight.
+/// A queued or in-flight read of one topic's byte ranges from log blocks.
 #[derive(Debug)]
 struct PendingRangeRead {
     end: Position,
     bytes: usize,
-    /// The read's first block, and the id of the entry after its first extent.
+    /// The first log block to read, and the id of the entry after the topic's first consecutive
+    /// entries (extent) in it.
     first: (u64, i64),
 }
 
@@ -69,7 +71,7 @@ impl RangeReadTracker {
         self.under_way
     }
 
-    /// Returns the end of the cached or requested run of entries that contains `at`.
+    /// Returns the end of the cached or requested range of consecutive entries that contains `at`.
     pub(crate) fn end_of(&self, topic: TopicId, at: Position) -> Option<Position> {
         let mut asked = self.asked.range((topic, Position::EARLIEST)..=(topic, at));
         let asked = asked
@@ -79,9 +81,9 @@ impl RangeReadTracker {
         asked.or_else(|| self.entries.around(topic, at).map(ReadEntryBatch::end))
     }
 
-    /// Plans a read of the extent that contains `at`, and of further extents up to `ahead` bytes.
-    /// The read stops before any block for which `is_for_ranges` is false. The caller must then
-    /// [admit](Self::admit) it.
+    /// Plans a read of the extent (consecutive entries in one log block) that contains `at`, and of
+    /// further extents up to `ahead` bytes. The read stops before any block for which
+    /// `is_for_ranges` is false. The caller must then [admit](Self::admit) it.
     pub(crate) fn plan(
         &mut self,
         ledgers: &TopicLedgers,
@@ -138,8 +140,9 @@ impl RangeReadTracker {
         self.admitted.pop_front()
     }
 
-    /// Caches the entries of a completed read, and returns the read's [size](BlockRangeRead::bytes). If
-    /// not even its first extent was read, the next request reads the whole block.
+    /// Caches the entries of a completed read, and returns the read's
+    /// [size](BlockRangeRead::bytes). If not even the entries in its first log block were read, the
+    /// next request reads that whole block.
     pub(crate) fn ended(
         &mut self,
         from: (TopicId, Position),

@@ -19,9 +19,10 @@ struct BlockTopicLayout {
     salt: u32,
     /// Offset in the block at which its last record ends.
     len: u32,
-    /// The total number of per-topic runs of records in all earlier blocks, modulo 2^32.
+    /// The total number of runs (consecutive records of one topic) in all earlier blocks, modulo
+    /// 2^32.
     runs_before: u32,
-    /// The cumulative cost of range reads from this block, in bytes.
+    /// The cumulative cost of reading individual topics' byte ranges from this block, in bytes.
     spent: u32,
 }
 
@@ -106,15 +107,16 @@ impl BlockLayoutCache {
         usize::try_from(seq.checked_sub(self.first_seq)?).ok()
     }
 
-    /// Disables range reads for block `seq`, so that it is always read whole.
+    /// Disables reads of individual topics' byte ranges for block `seq`, so that it is always read
+    /// whole.
     pub(super) fn give_up(&mut self, seq: u64) {
         if let Some(outline) = self.index(seq).and_then(|it| self.blocks.get_mut(it)) {
             outline.spent = u32::MAX;
         }
     }
 
-    /// Returns a block's salt and the byte ranges in it that hold `extent`, which has `count`
-    /// entries. `next` is the topic's next extent.
+    /// Returns a block's checksum seed (salt) and the byte ranges in it that hold `extent`, which
+    /// is `count` consecutive entries of one topic. `next` is the topic's next extent.
     ///
     /// Returns `None` if the block should be read whole. That is the case once range reads have
     /// cost as much as a whole read, because the block then has many readers and one read serves
@@ -150,8 +152,9 @@ impl BlockLayoutCache {
         let costs = ranges.iter().map(|it| it.end - it.start + REQUEST_BYTES);
         let cost = costs.fold(0, u32::saturating_add);
         let is_long = extent.bytes >= LONG_BYTES && cost / 3 < extent.bytes;
-        // Range reads are faster for long extents, so charge only half, which lets two readers read
-        // all of them that way.
+        // For a topic with many bytes in the block, reading only its ranges is faster than reading
+        // the whole block. So charge only half, which lets two readers read all such topics that
+        // way.
         let cost = if is_long { extent.bytes / 2 } else { cost };
         let spent = outline.spent.checked_add(cost);
         outline.spent = spent.filter(|it| *it <= outline.len + REQUEST_BYTES)?;

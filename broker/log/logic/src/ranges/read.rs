@@ -25,7 +25,8 @@ pub(super) struct BlockByteRange {
 /// Reads consecutive entries of one ledger from committed blocks.
 #[derive(Clone, Debug)]
 pub struct BlockRangeRead {
-    /// Describes the entries to read and their size. The row's file location is unused.
+    /// Describes the entries to read and their size. It reuses the type of a sorted table's index
+    /// row, whose file location is unused here.
     pub(super) entries: TableIndexRow,
     pub(super) parts: Vec<BlockByteRange>,
 }

@@ -1,5 +1,6 @@
-//! Checks a shard's catalog files. Each catalog is read when the checkpoint or a record references
-//! it, so the replay knows all topics without relying on the records that load them.
+//! Checks a shard's catalog files, which store the states of idle topics. Each catalog is read when
+//! the checkpoint or a record references it, so the replay knows all topics without relying on the
+//! records that load them.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -11,7 +12,8 @@ use crate::sorted::{IndexRowReader, SortedTableList};
 use crate::stored::StoredShard;
 use crate::wal::WalError;
 
-/// The catalogs that a shard needs, by id, each with descriptions of its damage.
+/// The catalogs (files of idle topic states) that a shard needs, by id, each with descriptions of
+/// its damage.
 #[derive(Default)]
 pub(super) struct CatalogDamageMap(BTreeMap<u64, Vec<String>>);
 
@@ -38,7 +40,8 @@ impl CatalogDamageMap {
         }
     }
 
-    /// Scans a catalog, adds its live topics to the replay in `salvage`, and records any damage.
+    /// Scans a catalog file, adds the idle topics whose current state it holds to the replay in
+    /// `salvage`, and records any damage.
     pub(super) async fn add(
         &mut self,
         reader: &DamageTolerantReader<'_, impl StoredShard>,
@@ -72,8 +75,8 @@ impl CatalogDamageMap {
     }
 }
 
-/// Adds to `found` the ledgers of topics whose state is lost. The table indexes are read for this,
-/// because only they list the entries that a sort left in their segments.
+/// Adds to `found` the ledgers of topics whose state is lost. The index files of the sorted tables
+/// are read for this, because only they list the old entries that were left in their log segments.
 pub(super) async fn find_ledgers(
     reader: &DamageTolerantReader<'_, impl StoredShard>,
     salvage: &DamagedLogReplay,
@@ -89,7 +92,8 @@ pub(super) async fn find_ledgers(
                     let last = found.entry((row.topic, row.ledger)).or_default();
                     *last = (row.end().entry - 1).max(*last);
                 }
-                // Ignore damaged index pages here. The third pass of the check reports them.
+                // Ignore damaged pages of a sorted table's index here. The later check of the
+                // sorted tables reports them.
                 Ok(Some(_)) | Err(WalError::Corrupt { .. }) => {}
                 Err(error) => return Err(io::Error::other(error)),
             }

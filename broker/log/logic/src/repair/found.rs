@@ -11,8 +11,8 @@ use crate::{Position, TopicId};
 struct LedgerBitRange {
     topic: TopicId,
     id: i64,
-    /// The ids of the first untrimmed entry, the first unsorted entry, and the entry after the
-    /// last.
+    /// The ids of the first untrimmed entry, the first entry that is not in a sorted table, and the
+    /// entry after the last.
     first: u32,
     unsorted: u32,
     end: u32,
@@ -36,8 +36,8 @@ pub(super) struct IntactEntryBitmap {
     /// All ledgers of the shard, sorted by topic and ledger id.
     ledgers: Vec<LedgerBitRange>,
     bits: Vec<u64>,
-    /// Total size in bytes of the intact unsorted entries, keyed by the ledger's index in
-    /// `ledgers`.
+    /// Total size in bytes of the intact entries that are not in a sorted table, keyed by the
+    /// ledger's index in `ledgers`.
     log_bytes: BTreeMap<usize, u64>,
     /// Number of intact entries, not counting the empty placeholders for lost entries.
     pub(super) entries: u64,
@@ -112,7 +112,7 @@ impl IntactEntryBitmap {
         ledger.is_some_and(|it| self.is_set(it, at.entry))
     }
 
-    /// Returns the total size in bytes of a ledger's intact unsorted entries.
+    /// Returns the total size in bytes of a ledger's intact entries that are not in a sorted table.
     pub(super) fn log_bytes(&self, topic: TopicId, ledger: i64) -> u64 {
         let bytes = self
             .rank(topic, ledger)

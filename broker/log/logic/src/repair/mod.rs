@@ -1,17 +1,18 @@
-//! Finds the damage in a [stored shard](StoredShard), and produces the blocks, tables and
-//! checkpoint that repair it.
+//! Finds the damage in a [stored shard](StoredShard), and produces the log blocks, sorted tables
+//! and checkpoint that repair it.
 //!
 //! A check has four read-only passes:
-//! 1. [`replay`]: rebuilds the topics and their index from the newest intact checkpoint, the
-//!    [`catalogs`] and the later records.
+//! 1. [`replay`]: rebuilds the topics and their entry index from the newest intact checkpoint, the
+//!    [`catalogs`] (files of idle topic states) and the later records.
 //! 2. [`verify`]: reads every block.
 //! 3. [`tables`]: reads every index page and every live entry range (piece) of the sorted tables.
 //! 4. [`search`]: if some entries were not found intact, searches all files for copies. An entry
 //!    without a copy is lost.
 //!
-//! A repair ([`rescue`]) then copies the unsorted entries from the damaged segments to the end of
-//! the log, and replaces the damaged tables ([`rebuild`]). It writes an empty entry in place of
-//! each lost entry, so positions and cursors stay valid, and the dispatcher skips that entry.
+//! A repair ([`rescue`]) then copies the entries that are not in a sorted table from the damaged
+//! segments to the end of the log, and replaces the damaged tables ([`rebuild`]). It writes an
+//! empty entry in place of each lost entry, so positions and cursors stay valid, and the dispatcher
+//! skips that entry.
 
 mod catalogs;
 mod found;
@@ -109,8 +110,8 @@ pub struct CheckedShard {
     pub report: ShardCheckReport,
     /// The storage format that a repair writes. Defaults to the newest format.
     pub format: Format,
-    /// Whether the shard has catalogs. If so, a repair writes catalogs too, so that the next start
-    /// needs no more memory than the last.
+    /// Whether the shard stores idle topic states in catalog files. If so, a repair writes such
+    /// files too, so that the next start needs no more memory than the last.
     has_catalogs: bool,
     next_seq: u64,
     topics: ReplayedTopics,
@@ -196,7 +197,7 @@ impl CheckedShard {
     /// Calls `visit` with the whole state of each topic, in any order.
     ///
     /// # Errors
-    /// If a catalog cannot be read again.
+    /// Fails if a catalog file, which stores the states of idle topics, cannot be read again.
     pub async fn read_topics(
         &self,
         stored: &impl StoredShard,

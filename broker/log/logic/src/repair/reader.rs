@@ -1,4 +1,4 @@
-//! Reads table files while tolerating any damage in them.
+//! Reads the files of sorted tables while tolerating any damage in them.
 
 use std::cell::RefCell;
 use std::io;
@@ -18,11 +18,12 @@ use crate::stored::rows::whole_piece;
 use crate::stored::{StoredShard, StrictReadOnlyDisk};
 use crate::wal::WalError;
 
-/// A search reads `1 / WINDOW_PARTS` of the command's memory limit at a time.
+/// A search of a data file for intact entries reads `1 / WINDOW_PARTS` of the command's memory
+/// limit at a time.
 const WINDOW_PARTS: u64 = 128;
 
-/// The checksum salt of each table's data files by table id, for those learned so far from an index
-/// row or a file header.
+/// The checksum seed (salt) of each sorted table's data files by table id, for those learned so far
+/// from an index row or a file header.
 pub(super) type TableChecksumSalts = FxHashMap<u64, u32>;
 
 /// Damage-tolerant reader of a shard's files. A missing file reads as empty, and ranges lost by the
@@ -32,11 +33,11 @@ pub(super) struct DamageTolerantReader<'a, S> {
     pub(super) salts: RefCell<TableChecksumSalts>,
 }
 
-/// The intact entries recovered from one entry range (piece) of a table.
+/// The intact entries recovered from the byte range that one index row of a sorted table points to.
 pub(super) struct SalvagedEntries {
     /// The intact entries, in order.
     entries: Vec<(Position, Bytes)>,
-    /// Whether the piece is undamaged, so that a broker can read all its entries.
+    /// Whether the byte range is undamaged, so that a broker can read all its entries.
     pub(super) is_whole: bool,
 }
 
@@ -52,8 +53,8 @@ impl SalvagedEntries {
     }
 }
 
-/// Builds an index row for `record` if it is an intact entry. The record's offset is relative to
-/// byte `base` of `file`.
+/// Builds a sorted table index row for `record` if it is an intact entry. The record's offset is
+/// relative to byte `base` of `file`.
 pub(super) fn row_of(
     record: &SalvagedRecord,
     (file, base): (ShardFileId, i64),
@@ -114,7 +115,7 @@ impl<'a, S: StoredShard> DamageTolerantReader<'a, S> {
         self.read(file, offset, len).await.map_err(io::Error::other)
     }
 
-    /// Whether a data file has an intact header.
+    /// Whether a data file of a sorted table has an intact header.
     pub(super) async fn has_header(&self, file: ShardFileId) -> io::Result<bool> {
         let header = DataFileHeader::decode(&self.bytes(file, 0, DATA_HEADER_LEN).await?);
         let header = header.filter(|header| header.file == file);
@@ -178,7 +179,8 @@ impl<'a, S: StoredShard> DamageTolerantReader<'a, S> {
             done += size;
             let header = self.bytes(file, 0, DATA_HEADER_LEN).await?;
             let known = self.salts.borrow().get(&table).copied();
-            // If the salt is unknown, take it from the damaged header, where it may have survived.
+            // If the file's checksum seed (salt) is unknown, take it from the damaged header, where
+            // it may have survived.
             let salt = known.unwrap_or_else(|| u32_at(&header, 8));
             // Limit the search to 4 GiB, because an index row stores a 32-bit offset.
             let size = size.min(u32::MAX.into());

@@ -28,8 +28,8 @@ use crate::wal::WalError;
 /// A new data file is closed at this size, in bytes.
 const FILE_BYTES: u64 = 64 << 20;
 
-/// The size in bytes of each ledger's untrimmed sorted entries, indexed by the ledger's
-/// [rank](super::found::IntactEntryBitmap::rank).
+/// The size in bytes of each ledger's untrimmed entries in sorted tables, indexed by the ledger's
+/// [position among the shard's ledgers](super::found::IntactEntryBitmap::rank).
 pub(super) type SortedBytesPerLedger = Vec<u64>;
 
 fn bytes_of<'a>(
@@ -50,13 +50,13 @@ pub(super) struct TableRebuilder<'a, S, D> {
     pub(super) verified: &'a BlockCheckResult,
     pub(super) findings: &'a TableDamageFindings,
     pub(super) copies: &'a mut FoundEntryCopies,
-    /// The sorted bytes of each ledger in the tables processed so far.
+    /// The size in bytes of each ledger's entries in the sorted tables processed so far.
     pub(super) bytes: SortedBytesPerLedger,
 }
 
 impl<S: StoredShard, D: ShardFileAccess> TableRebuilder<'_, S, D> {
-    /// Writes the replacement tables. Returns the resulting list of tables and each ledger's sorted
-    /// bytes.
+    /// Writes the replacements for damaged sorted tables. Returns the resulting list of tables and
+    /// the size of each ledger's entries in them.
     pub(super) async fn run(
         mut self,
         cx: &RepairContext<'_>,
@@ -95,9 +95,10 @@ impl<S: StoredShard, D: ShardFileAccess> TableRebuilder<'_, S, D> {
         }
     }
 
-    /// Returns the range of adjacent tables to merge into one, and its range of sort numbers. That
-    /// table also receives the entries whose index rows are lost. Those entries were in the tables
-    /// with a damaged index or, if log records are lost, possibly in any table.
+    /// Returns the range of adjacent sorted tables to merge into one, and the range of sort job
+    /// numbers that it covers. That table also receives the entries whose index rows are lost.
+    /// Those entries were in the tables with a damaged index or, if log records are lost, possibly
+    /// in any table.
     fn joined(&self) -> Option<(Range<usize>, (u64, u64))> {
         let (tables, findings) = (self.topics.tables().all(), self.findings);
         if findings.contradict {
@@ -111,7 +112,8 @@ impl<S: StoredShard, D: ShardFileAccess> TableRebuilder<'_, S, D> {
         Some((first..last + 1, sorts))
     }
 
-    /// Returns whether a file is undamaged and will be kept, so that table entries may stay in it.
+    /// Returns whether a file is undamaged and will be kept, so that a rebuilt sorted table may
+    /// keep pointing into it.
     fn is_sound(&self, file: ShardFileId) -> bool {
         let goes = |id| self.verified.damaged.contains(&id);
         !self.findings.bad.contains_key(&file) && !file.as_segment().is_some_and(goes)
@@ -124,8 +126,8 @@ impl<S: StoredShard, D: ShardFileAccess> TableRebuilder<'_, S, D> {
         ledger.map_or(0, |ledger| ledger.trimmed.bytes)
     }
 
-    /// Returns whether `tables` can be kept unchanged. If so, adds their bytes to the per-ledger
-    /// totals.
+    /// Returns whether the sorted `tables` can be kept unchanged. If so, adds their bytes to the
+    /// per-ledger totals.
     async fn keeps(&mut self, tables: &[Arc<SortedTable>]) -> io::Result<bool> {
         let is_sound = |table: &Arc<SortedTable>| {
             !self.findings.inexact.contains(&table.id) && table.files().all(|it| self.is_sound(it))
@@ -148,8 +150,9 @@ impl<S: StoredShard, D: ShardFileAccess> TableRebuilder<'_, S, D> {
         Ok(true)
     }
 
-    /// Returns the next index row, skipping pages that the check found damaged. New damage is an
-    /// error, because no recorded gap would replace its rows.
+    /// Returns the next index row of the sorted tables, skipping pages that the check found
+    /// damaged. New damage is an error, because the check has recorded no placeholder rows to
+    /// replace it.
     async fn next_row(&self, rows: &mut MergedIndexRows) -> io::Result<Option<TableIndexRow>> {
         loop {
             match rows.next(self.reader).await {
@@ -203,8 +206,8 @@ impl<S: StoredShard, D: ShardFileAccess> TableRebuilder<'_, S, D> {
         writer.finish(sorts, level).await.map_err(io::Error::other)
     }
 
-    /// Adds the `wanted` entries of an index row to the new table. `file_bytes` is the size of the
-    /// row's file, or `None` if no table lists that file.
+    /// Adds the `wanted` entries of an index row to the new sorted table. `file_bytes` is the size
+    /// of the row's file, or `None` if no table lists that file.
     async fn write_piece(
         &mut self,
         row: &TableIndexRow,

@@ -19,7 +19,7 @@ use crate::wal::WalError;
 use crate::{LogInconsistency, LogRecord};
 
 /// Replays the shard's log, tolerating damage. Returns the recovered state, and whether the shard
-/// has catalogs.
+/// has catalogs (files of idle topic states).
 pub(super) async fn replay(
     reader: &DamageTolerantReader<'_, impl StoredShard>,
     cx: &RepairContext<'_>,
@@ -28,7 +28,8 @@ pub(super) async fn replay(
     let mut replay = once(reader, LastEntryByLedger::new(), cx).await?;
     let mut orphans = replay.salvage.take_orphans();
     if replay.salvage.has_lost() {
-        // Sorted files may hold ledgers, or even whole topics, for which no log record survives.
+        // The data files of sorted tables may hold ledgers, or even whole topics, for which no log
+        // record survives.
         reader
             .each_entry(cx, |row| {
                 let last = orphans.entry((row.topic, row.ledger)).or_default();
@@ -155,8 +156,8 @@ impl CheckReplayPass {
         Ok(())
     }
 
-    /// Loads the topics that a record modifies from their catalogs. This is needed only if the
-    /// record that originally loaded a topic is lost.
+    /// Loads the idle topics that a record modifies from the catalog files that store them. This is
+    /// needed only if the record that originally loaded a topic is lost.
     async fn load_for(
         &mut self,
         piece: &SalvagedRecord,
@@ -202,8 +203,8 @@ impl CheckReplayPass {
         }
     }
 
-    /// Adds a damaged entry to the index as an empty entry, if its header has the position that the
-    /// index expects.
+    /// Adds a damaged entry to its topic's entry index as an empty entry, if its header has the
+    /// position that the topic expects.
     fn keep_position(&mut self, piece: &SalvagedRecord, seq: u64) {
         let head = entry_of(&piece.body).filter(|(topic, at)| self.salvage.expects(*topic, *at));
         let Some((topic, at)) = head else {

@@ -24,18 +24,18 @@ use crate::stored::{SegmentSpan, StoredShard};
 use crate::wal::Checkpoint;
 use crate::{Feature, Format, LogRecord, Position, ShardConfig, ShardLog, TopicId, TopicState};
 
-/// The destination for a repair's new tables, and the epoch and numbers with which it continues the
-/// shard.
+/// The destination for a repair's new sorted tables, and the log epoch, block number and table id
+/// with which it continues the shard.
 pub struct RepairTarget<'a, D> {
-    /// The disk to which new table files are written. It is never read.
+    /// The disk to which the files of new sorted tables are written. It is never read.
     pub tables: &'a D,
-    /// The epoch of the new blocks.
+    /// The log epoch to write into the headers of the new blocks.
     pub epoch: u64,
     /// The random nonce for the new blocks, which also seeds the new tables' checksums.
     pub nonce: u64,
     /// The number of the first new block: at least [`CheckedShard::next_seq`].
     pub first_seq: u64,
-    /// The lowest id of a new table. The ids are also above those of all files that exist.
+    /// The lowest id of a new sorted table. The ids are also above those of all files that exist.
     pub first_table: u64,
 }
 
@@ -43,14 +43,14 @@ pub struct RepairTarget<'a, D> {
 /// this to commit the repair.
 #[derive(Debug)]
 pub struct RepairOutput {
-    /// The shard's tables and catalogs.
+    /// The shard's sorted tables and catalogs (files of idle topic states) after the repair.
     pub tables: SortedTableList,
     /// The shard's state as of the last new block or, if there is none, as of the block before
     /// [`RepairTarget::first_seq`].
     pub checkpoint: Checkpoint,
     /// The old segments that are kept, each with its block range.
     pub kept: Vec<SegmentSpan>,
-    /// The damaged segments, and the table files that no table needs.
+    /// The damaged log segments, and the index and data files that no sorted table needs.
     pub replaced: Vec<ShardFileId>,
 }
 
@@ -130,7 +130,8 @@ impl CheckedShard {
     }
 }
 
-/// Produces the repaired state of each topic as it is written into a catalog or the checkpoint.
+/// Produces the repaired state of each topic as it is written into the checkpoint or a catalog file
+/// of idle topics.
 struct RepairedTopicWriter<'a, S> {
     reader: &'a DamageTolerantReader<'a, S>,
     topics: &'a ReplayedTopics,
@@ -159,8 +160,8 @@ impl<S: StoredShard> RepairedTopicWriter<'_, S> {
         topic
     }
 
-    /// Writes all eligible topics into new catalogs, whose numbers are higher than those of the
-    /// `listed` files.
+    /// Writes the states of all topics that may be idle into new catalog files, whose numbers are
+    /// higher than those of the `listed` files.
     async fn store_idle(
         &self,
         tables: &mut SortedTableList,
@@ -182,7 +183,8 @@ impl<S: StoredShard> RepairedTopicWriter<'_, S> {
         storer.flush().await.map_err(io::Error::other)
     }
 
-    /// Encodes a checkpoint with all topics that are not stored in a catalog of `tables`.
+    /// Encodes a checkpoint with all topics whose state is not in one of the catalog files that
+    /// `tables` lists.
     async fn checkpoint(
         &self,
         format: Format,
@@ -205,7 +207,7 @@ impl<S: StoredShard> RepairedTopicWriter<'_, S> {
 
 /// Marks segments with guessed entry locations for replacement. Replay gives an entry whose record
 /// is lost a size of zero and the location of a later record. If such an entry has a copy,
-/// replacing that segment ensures that all extents end up with their true sizes.
+/// replacing that segment ensures that the entry index ends up with the true sizes.
 fn replace_guessed(
     verified: &mut BlockCheckResult,
     topics: &ReplayedTopics,
@@ -226,8 +228,8 @@ fn span_of(segments: &[SegmentSpan], seq: u64) -> Option<&SegmentSpan> {
     span.seqs().contains(&seq).then_some(span)
 }
 
-/// Checks that no extent points into a segment that the repair removes, which a new disk failure
-/// during the repair could cause.
+/// Checks that no topic's entry index points into a segment that the repair removes, which a new
+/// disk failure during the repair could cause.
 fn check_extents(topics: &ReplayedTopics, kept: &[SegmentSpan], first_seq: u64) -> io::Result<()> {
     for topic in topics.outlines() {
         let mut extents = topic.ledgers.ledgers().flat_map(|it| it.extents.iter());
@@ -242,7 +244,7 @@ fn check_extents(topics: &ReplayedTopics, kept: &[SegmentSpan], first_seq: u64) 
     Ok(())
 }
 
-/// Appends copies of entries to the log, and points the index at them.
+/// Appends copies of entries to the log, and points each topic's entry index at them.
 struct RepairEntryCopier<A> {
     log: ShardLog,
     append: A,
@@ -294,8 +296,8 @@ impl<A: AsyncFnMut(Block) -> io::Result<()>> RepairEntryCopier<A> {
         self.write().await
     }
 
-    /// Copies the intact entries that the index locates in the given segments to the end of the
-    /// log.
+    /// Copies the intact entries that the topics' entry indexes locate in the given segments to the
+    /// end of the log.
     async fn copy_live(
         &mut self,
         stored: &impl StoredShard,
@@ -313,8 +315,8 @@ impl<A: AsyncFnMut(Block) -> io::Result<()>> RepairEntryCopier<A> {
         Ok(())
     }
 
-    /// Appends a copy of each missing unsorted entry, or an empty entry if it is lost. Returns the
-    /// topics that have lost any entry.
+    /// Appends a copy of each missing entry that does not belong in a sorted table, or an empty
+    /// entry if it is lost. Returns the topics that have lost any entry.
     async fn replace_missing(
         &mut self,
         missing: &[TopicEntryRange],

@@ -91,7 +91,8 @@ impl<S: StoredShard> MissingEntrySearch<'_, S> {
 
 /// The locations of the intact copies that a search has found.
 pub(super) struct FoundEntryCopies {
-    /// Index rows for the copies, sorted by topic and position.
+    /// The locations of the entry copies, in the form of sorted table index rows, ordered by topic
+    /// and position.
     pub(super) rows: Vec<TableIndexRow>,
     /// Cache of the most recently read entries, with the index of their row in `rows`.
     last: Option<(usize, SalvagedEntries)>,

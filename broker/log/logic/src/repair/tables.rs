@@ -23,16 +23,16 @@ pub(super) struct TableDamageFindings {
     pub(super) bad: BTreeMap<ShardFileId, usize>,
     /// The damaged index pages, as file name and offset.
     pub(super) bad_pages: BTreeSet<(PathBuf, u64)>,
-    /// The ids of tables whose index rows must be rebuilt even if their files are intact.
+    /// The ids of sorted tables whose index rows must be rebuilt even if their files are intact.
     pub(super) inexact: BTreeSet<u64>,
-    /// Placeholder rows without a location, in order, for the sorted entries that no intact index
-    /// row covers.
+    /// Placeholder index rows without a file location, in order, for the entries that should be in
+    /// a sorted table but that no intact row covers.
     pub(super) gaps: Vec<TableIndexRow>,
-    /// Whether the tables contradict the topics' state because log records are lost.
+    /// Whether the sorted tables contradict the topics' state because log records are lost.
     pub(super) contradict: bool,
 }
 
-/// Whether all entries of a row are trimmed or deleted.
+/// Whether all entries that a sorted table's index row covers are trimmed or deleted.
 pub(super) fn is_dead(topics: &ReplayedTopics, row: &TableIndexRow) -> bool {
     let Some(ledgers) = topics.ledgers(row.topic) else {
         return row.topic < topics.next_topic();
@@ -128,7 +128,8 @@ impl<S: StoredShard> TableCheckPass<'_, S> {
     fn name(&mut self, file: ShardFileId, offset: u64, what: &str) {
         let named = self.findings.bad.entry(file).or_default();
         *named += 1;
-        // Do not report a segment's damage again if the second pass has already reported it.
+        // Do not report a segment's damage again if the earlier verification of the log blocks has
+        // already reported it.
         let is_known = |id| self.verified.damaged.contains(&id);
         if file.as_segment().is_some_and(is_known) {
             return;
@@ -198,8 +199,8 @@ impl<S: StoredShard> TableCheckPass<'_, S> {
                 let what = "a record of the piece that begins here does not match its checksum";
                 self.name(row.file, row.offset.into(), what);
             }
-            // A size mismatch is not damage: entry sizes from format 1 are estimates, and purged
-            // entries no longer have a size.
+            // A size mismatch is not damage: entry sizes from storage format 1 are estimates, and
+            // acknowledged entries that a table merge removed no longer have a size.
             true if piece.bytes() != u64::from(row.bytes) => {
                 self.findings.inexact.insert(table.id);
             }
@@ -214,8 +215,8 @@ impl<S: StoredShard> TableCheckPass<'_, S> {
         Ok(())
     }
 
-    /// Records the sorted entries between the topic's last index row and `next` as a gap in the
-    /// index. Those entries were stored no later than `stored_ms`.
+    /// Records the entries between the topic's last index row and `next` as missing from the
+    /// indexes of the sorted tables. Those entries were stored no later than `stored_ms`.
     fn skip_to(&mut self, topic: TopicId, ledgers: &TopicLedgers, next: Position, stored_ms: u64) {
         let last = self.end_of(topic).copied();
         let (end, last_ms) = last.unwrap_or((Position::EARLIEST, 0));

@@ -1,5 +1,5 @@
-//! The topics of a shard after a check has replayed its log. To save memory they stay packed or in
-//! their catalogs, and are decoded one at a time.
+//! The topics of a shard after `vela check` has replayed its log. To save memory their states stay
+//! encoded in memory or in catalog files on disk, and are decoded one at a time.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -16,8 +16,9 @@ use crate::{ShardState, TopicId, TopicLedgers, TopicState};
 pub(super) struct ReplayedTopics {
     state: ShardState,
     stored: StoredTopicOutlines,
-    /// Decoded ledgers of the packed topics with unsorted entries, because every log record is
-    /// looked up in them. A repair updates these copies, not the packed states.
+    /// Decoded ledgers of the compactly encoded topics that have entries outside the sorted tables,
+    /// because every log record is looked up in them. A repair updates these copies, not the
+    /// encoded states.
     unsorted: BTreeMap<TopicId, TopicLedgers>,
 }
 
@@ -33,7 +34,8 @@ impl ReplayedTopics {
         }
     }
 
-    /// Returns the shard's sorted tables. The list includes no catalogs.
+    /// Returns the shard's sorted tables. The list includes no catalogs (files of idle topic
+    /// states).
     pub(super) fn tables(&self) -> &SortedTableList {
         &self.state.tables
     }
@@ -46,8 +48,8 @@ impl ReplayedTopics {
         self.state.ids() | self.stored.ids()
     }
 
-    /// Returns a topic's ledgers without decoding its state. May return `None` if the topic has no
-    /// unsorted entries.
+    /// Returns a topic's ledgers without decoding its state. May return `None` if all of the
+    /// topic's entries are in sorted tables.
     pub(super) fn unsorted(&self, id: TopicId) -> Option<&TopicLedgers> {
         self.unsorted
             .get(&id)

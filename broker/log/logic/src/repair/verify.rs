@@ -1,4 +1,5 @@
-//! The second pass of a check: reads every block, and finds out which entries of the index are intact.
+//! The second pass of `vela check`: reads every log block, and finds out which of the entries that
+//! the topics expect there are intact.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -35,7 +36,7 @@ pub(super) fn intact_entry(piece: &SalvagedRecord) -> Option<(TopicId, Position,
     Some((topic, at, piece.body.get(begin..)?))
 }
 
-/// Returns whether the index locates the entry at `at` in block `seq`.
+/// Returns whether the topic's entry index locates the entry at `at` in block `seq`.
 pub(super) fn is_live(topics: &ReplayedTopics, topic: TopicId, at: Position, seq: u64) -> bool {
     let place = topics.unsorted(topic).and_then(|it| it.locate(at));
     place.is_some_and(|place| place.seq == seq)
@@ -71,8 +72,9 @@ pub(super) async fn verify(
         for (topic, at, data) in block.pieces.iter().filter_map(intact_entry) {
             if is_live(topics, topic, at, seq) {
                 verified.found.add(topic, at, data.len());
-                // An unsorted entry in an offloaded segment means that the record of its sort is
-                // lost, so the segment must be replaced.
+                // A broker reads an offloaded segment only through sorted tables. If an entry in it
+                // is in no table, the log record that added its table is lost, so the segment must
+                // be replaced.
                 if let SegmentBlockLayout::Padded {
                     is_offloaded: true, ..
                 } = span.framing

@@ -22,21 +22,24 @@ pub struct ShardConfig {
     pub cache_bytes: usize,
     /// Maximum extra size of the block cache while the same blocks are read from disk repeatedly.
     pub cache_growth: usize,
-    /// Size of the cache for entries that were read from tables or byte ranges rather than as whole
-    /// blocks.
+    /// Size of the cache for entries that were read from sorted tables or from parts of log blocks
+    /// rather than as whole blocks.
     pub cold_bytes: usize,
-    /// Memory for the per-topic byte ranges ([outlines](crate::ranges)) of blocks. With 0, only
-    /// whole blocks are read.
+    /// Memory for remembering each topic's [byte ranges](crate::ranges) in recent log blocks. With
+    /// 0, only whole blocks are read.
     pub outline_bytes: usize,
-    /// Number of extents in the in-memory index at which publishes wait for a sort job. Sorting
-    /// starts at half this number.
+    /// Number of items in the in-memory entry index (one per topic and log block) at which
+    /// publishes wait for a background job to move items into an on-disk sorted table. Such jobs
+    /// start at half this number.
     pub extents: usize,
-    /// Size of the buffer in which a sort job collects entries.
+    /// Size of the buffer in which a background job collects entries to write them into a sorted
+    /// table.
     pub sort_bytes: usize,
     /// Maximum total size of the idle block buffers kept for reuse, across all shards that share a
     /// buffer pool.
     pub pool_bytes: usize,
-    /// Number of block writes that may always be in flight, regardless of the write window.
+    /// Number of block writes that may always be in flight, regardless of the limit on their total
+    /// size.
     pub in_flight: usize,
     /// The write interval (beat) in milliseconds, or 0 for none. A block that is not full is sealed
     /// at most once per wall-clock multiple of this interval. The log is written only at that

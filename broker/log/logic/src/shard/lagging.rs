@@ -7,17 +7,18 @@ use crate::ranges::BlockRangeRead;
 use crate::sorted::ReadEntryBatch;
 use crate::{Position, TopicId, TopicLedgers};
 
-/// Maximum size in bytes of one range read for a sequential reader. A single extent may exceed it.
+/// Maximum size in bytes of one read of a topic's byte ranges for a sequential reader. The topic's
+/// entries in a single log block may exceed it.
 const AHEAD_MAX: usize = 512 << 10;
-/// Maximum number of range reads issued ahead of a sequential reader.
+/// Maximum number of reads of a topic's byte ranges that are issued ahead of a sequential reader.
 const READS_AHEAD: usize = 3;
 /// Number of entries that a reader may skip and still count as sequential, as happens during
 /// redelivery.
 const SKIPPED_MAX: i64 = 3;
 
 impl ShardLog {
-    /// Reads an unsorted entry whose block is not cached, using range reads. Returns `None` if the
-    /// whole block must be read instead.
+    /// Reads an entry whose log block is not cached and that is not in a sorted table, fetching
+    /// only its topic's byte ranges. Returns `None` if the whole block must be read instead.
     pub(super) fn read_in_ranges(
         &mut self,
         ledgers: &TopicLedgers,
@@ -48,8 +49,8 @@ impl ShardLog {
         Some(LogEntryRead::Entry(data))
     }
 
-    /// Requests a range read of an entry unless it is already cached or requested. Returns the end
-    /// of the run of entries that the read covers.
+    /// Requests a read of the topic's byte ranges around an entry, unless the entry is already
+    /// cached or requested. Returns the end of the consecutive entries that the read covers.
     fn want_ranges(
         &mut self,
         ledgers: &TopicLedgers,
@@ -75,22 +76,24 @@ impl ShardLog {
         self.ranges.end_of(topic, at)
     }
 
-    /// Returns the next range read that [`Self::take_reads`] has admitted. Pass its result to
-    /// [`Self::ranges_read`].
+    /// Returns the next read of one topic's byte ranges in log blocks that [`Self::take_reads`] has
+    /// admitted. Pass its result to [`Self::ranges_read`].
     #[inline]
     pub fn next_range_read(&mut self) -> Option<BlockRangeRead> {
         self.ranges.next_admitted()
     }
 
-    /// Handles the result of a range read. `entries` is `None` if the read failed.
+    /// Handles the result of reading one topic's byte ranges from log blocks. `entries` is `None`
+    /// if the read failed.
     pub fn ranges_read(&mut self, from: (TopicId, Position), entries: Option<ReadEntryBatch>) {
         let bytes = self.ranges.ended(from, entries);
         self.ranges.entries.abandon_after(self.config.cold_bytes);
         self.loading.ranges_read(from.0, bytes);
     }
 
-    /// Discards the range information (outlines) of blocks before `seq`, which no longer hold
-    /// unsorted entries. Returns the memory of the remaining outlines, in bytes.
+    /// Discards the remembered per-topic byte ranges of the blocks before `seq`, whose entries are
+    /// now all read through sorted tables. Returns the memory used for the remaining blocks, in
+    /// bytes.
     pub fn keep_outlines_from(&mut self, seq: u64) -> usize {
         self.ranges.outlines.forget_before(seq);
         if seq > self.committed {
@@ -99,9 +102,10 @@ impl ShardLog {
         self.ranges.outlines.bytes()
     }
 
-    /// Evicts cached entries until the sorted and unsorted caches together are within their limit;
-    /// each is guaranteed half. The most recently read entries are kept regardless of size, because
-    /// their reader may need several event loop iterations to consume them.
+    /// Evicts cached entries until those read from sorted tables and those read from log blocks
+    /// together are within their limit; each kind is guaranteed half. The most recently read
+    /// entries are kept regardless of size, because their reader may need several event loop
+    /// iterations to consume them.
     #[inline]
     pub(super) fn trim_entries_read(&mut self) {
         let (sorted, unsorted) = (&mut self.cold.entries, &mut self.ranges.entries);

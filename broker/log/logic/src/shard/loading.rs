@@ -30,7 +30,8 @@ pub(super) const NEW_BLOCKS: u64 = 16;
 /// Maximum number of blocks remembered as unreadable. The list is cleared when full, and the next
 /// read rediscovers the error.
 const BAD_MAX: usize = 1024;
-/// Memory factor of a range read, which holds both the disk pages and the entries copied from them.
+/// Memory use of a read of one topic's byte ranges, as a multiple of its size: it holds both the
+/// disk pages and the entries copied from them.
 const RANGE_COPIES: usize = 2;
 
 #[derive(Copy, Clone, Debug, Eq, PartialEq)]
@@ -141,8 +142,8 @@ impl ShardLog {
         }
     }
 
-    /// For an entry that reads as [`LogEntryRead::Corrupt`], returns whether the entry's own bytes are
-    /// damaged or missing, rather than only the index that leads to it.
+    /// For an entry that reads as [`LogEntryRead::Corrupt`], returns whether the entry's own bytes
+    /// are damaged or missing, rather than only the sorted table index that leads to it.
     pub fn is_lost(&self, topic: &TopicState, at: Position) -> bool {
         topic.ledgers.sorted_ledger(at).is_none() || self.cold.is_lost(topic.id, at)
     }
@@ -170,8 +171,8 @@ impl ShardLog {
         hint: &mut SequentialReadHint,
     ) -> LogEntryRead {
         if ledgers.sorted_ledger(at).is_none() {
-            // Look the entry up in the index. The hint is of no use here, because it can only name
-            // the same block.
+            // Look the entry up in the topic's in-memory entry index. The reader's hint is of no
+            // use here, because it can only name the same block.
             let Some(place) = ledgers.locate(at) else {
                 return LogEntryRead::Gone;
             };
@@ -233,7 +234,8 @@ impl ShardLog {
         idle + cached
     }
 
-    /// Returns the memory admission controls for block reads and for table queries, in that order.
+    /// Returns the memory budgets for reads of log blocks and for queries of sorted tables, in that
+    /// order.
     #[inline]
     pub fn read_budgets(&mut self) -> [&mut ReadMemoryBudget; 2] {
         [&mut self.loading.room, &mut self.cold.read_room]
@@ -249,15 +251,16 @@ impl ShardLog {
         }
     }
 
-    /// Evicts the cached run of entries that contains `at`. Use this when the run was read only for
-    /// that entry.
+    /// Evicts the cached consecutive entries that include `at`. Use this when they were read from
+    /// disk only for that entry.
     pub fn forget_piece(&mut self, topic: TopicId, at: Position) {
         self.cold.entries.forget(topic, at);
         self.ranges.entries.forget(topic, at);
     }
 
-    /// Searches a topic's sorted entries by time, and returns the positions of the matching entry
-    /// range (piece), if any. Returns the outer `None` if the index must be read from disk first.
+    /// Searches a topic's entries in sorted tables by time, and returns the positions of the
+    /// matching range of entries, if any. Returns the outer `None` if a table's index must be read
+    /// from disk first.
     pub fn find_piece(
         &mut self,
         ledgers: &TopicLedgers,
@@ -348,7 +351,8 @@ impl ShardLog {
         reads
     }
 
-    /// Returns the next table query to start. The caller passes its result to [`Self::on_query_result`].
+    /// Returns the next query of the sorted tables to start. The caller passes its result to
+    /// [`Self::on_query_result`].
     #[inline]
     pub fn next_query(&mut self) -> Option<TableQuery> {
         self.cold.next_query(&self.tables)
@@ -397,11 +401,11 @@ impl ShardLog {
         Ok(())
     }
 
-    /// Handles the result of a table query.
+    /// Handles the result of a query of the sorted tables.
     ///
     /// # Errors
-    /// Returns the query's error, unless a concurrent merge explains it. Damage is remembered; any
-    /// other error wakes no topic.
+    /// Returns the query's error, unless a concurrent table merge explains it. Damage is
+    /// remembered; any other error wakes no topic.
     pub fn on_query_result(
         &mut self,
         topic: TopicId,
@@ -431,8 +435,8 @@ impl ShardLog {
         std::mem::take(&mut loading.woken)
     }
 
-    /// Evicts the cached entries of topics from which a merge has purged acknowledged entries.
-    /// `topics` must be sorted.
+    /// Evicts the cached entries of topics from which a merge of sorted tables has removed
+    /// acknowledged entries. `topics` must be sorted.
     pub fn evict_purged_topics(&mut self, topics: &[TopicId]) {
         self.cold.purged(topics);
     }
@@ -442,7 +446,7 @@ impl ShardLog {
         &self.tables
     }
 
-    /// Sets the tables that recovery has found.
+    /// Sets the sorted tables that recovery has found.
     pub fn set_tables(&mut self, tables: SortedTableList) {
         for table in tables.all() {
             self.scheduled |= table.schedule.topics();
@@ -450,12 +454,14 @@ impl ShardLog {
         self.tables = tables;
     }
 
-    /// Marks a topic's state in its catalog as obsolete; see [`SortedTableList::supersede`].
+    /// Marks an idle topic's state in its catalog file as obsolete; see
+    /// [`SortedTableList::supersede`].
     pub fn supersede(&mut self, topic: TopicId) -> bool {
         self.tables.supersede(topic)
     }
 
-    /// Applies a change to the shard's catalogs; see [`SortedTableList::change_catalogs`].
+    /// Applies a change to the shard's catalogs (files of idle topic states); see
+    /// [`SortedTableList::change_catalogs`].
     ///
     /// # Errors
     /// Same as `SortedTableList::change_catalogs`.
@@ -466,7 +472,7 @@ impl ShardLog {
         self.tables.change_catalogs(change)
     }
 
-    /// Applies a change to the shard's tables, and returns the removed tables; see
+    /// Applies a change to the shard's sorted tables, and returns the removed tables; see
     /// [`SortedTableList::apply`].
     ///
     /// # Errors
@@ -479,15 +485,15 @@ impl ShardLog {
             self.cold.tables_changed();
         }
         let removed = self.tables.apply(change)?;
-        // A job that only counts live bytes replaces a table with one that has the same id and
-        // files, so keep that table's state.
+        // A job that only counts live bytes replaces a sorted table with one that has the same id
+        // and files, so keep that table's state.
         let kept = change.added.as_ref().map(|table| table.id);
         for table in removed.iter().filter(|it| Some(it.id) != kept) {
             self.cold.schedules.damaged.remove(&table.id);
             self.scheduled -= table.schedule.topics();
         }
-        // Recompute from the new table. A merge omits topics without entries, so later sorts do not
-        // keep scheduling them forever.
+        // Recompute which topics get a delayed-entry index from the new sorted table. A table merge
+        // omits topics without entries, so new tables do not keep indexing them forever.
         if let Some(table) = change.added.as_ref().or(self.tables.all().last()) {
             self.scheduled |= table.schedule.topics();
         }

@@ -33,8 +33,8 @@ pub struct ReadMemoryBudget {
     wants_more: bool,
     /// The expected size of each in-flight read, in ascending order.
     under_way: VecDeque<usize>,
-    /// A decaying maximum of recent result sizes. It is needed because the index does not know how
-    /// much other data a block or table range contains.
+    /// A decaying maximum of recent read result sizes. It is needed because the entry index does
+    /// not know how much other data a log block or a range of a sorted table contains.
     recent: usize,
 }
 

@@ -1,5 +1,4 @@
-//! Queries on schedules, which are the per-table indexes of a topic's delayed entries by delivery
-//! time.
+//! Queries on schedules: each sorted table's index of delayed entries by topic and delivery time.
 
 use super::ShardLog;
 use crate::idle::TopicIds;
@@ -10,14 +9,14 @@ use crate::sorted::{
 use crate::{Feature, Position, TopicId, TopicLedgers};
 
 impl ShardLog {
-    /// Returns the topics whose delayed entries new tables index by delivery time, or `None` if the
-    /// storage format has no such schedules.
+    /// Returns the topics whose delayed entries new sorted tables index by delivery time, or `None`
+    /// if the storage format has no such index.
     pub fn scheduled(&self) -> Option<&TopicIds> {
         (self.format.allows(Feature::Schedules)).then_some(&self.scheduled)
     }
 
-    /// Adds a topic to [`Self::scheduled`], so that new tables index its delayed entries. Returns
-    /// false if the storage format or the topic limit does not allow it.
+    /// Adds a topic to [`Self::scheduled`], so that new sorted tables index its delayed entries.
+    /// Returns false if the storage format or the topic limit does not allow it.
     pub fn schedule(&mut self, topic: TopicId) -> bool {
         if self.scheduled().is_some_and(|it| it.len() < SCHEDULED_MAX) {
             self.scheduled.insert(topic);
@@ -30,8 +29,8 @@ impl ShardLog {
         table.schedule.serves(topic) && !self.cold.schedules.damaged.contains(&table.id)
     }
 
-    /// Returns the last entry of the topic's prefix whose delayed entries are all indexed in table
-    /// schedules.
+    /// Returns the position up to which the sorted tables index all of the topic's delayed entries
+    /// by delivery time.
     pub fn indexed_through(&self, ledgers: &TopicLedgers, topic: TopicId) -> Option<Position> {
         let tables = self.tables.of_sorts(ledgers.sorts()?);
         match tables.iter().find(|it| !self.has_schedule(it, topic)) {
@@ -57,8 +56,9 @@ impl ShardLog {
         }
     }
 
-    /// Returns the number of entries up to `last` that are due at `ms` or later. Whole tables are
-    /// counted, so the result may include trimmed entries and entries after `last`.
+    /// Returns the number of delayed entries up to `last` that are due at `ms` or later. Whole
+    /// sorted tables are counted, so the result may include trimmed entries and entries after
+    /// `last`.
     pub fn due_from(
         &mut self,
         ledgers: &TopicLedgers,
@@ -78,7 +78,8 @@ impl ShardLog {
         }
     }
 
-    /// Returns the reply to a schedule query, or `None` if it must be read from disk first.
+    /// Returns the reply to a query of the sorted tables' delayed-entry indexes, or `None` if it
+    /// must be read from disk first.
     fn ask(
         &mut self,
         ledgers: &TopicLedgers,

@@ -7,7 +7,8 @@ use crate::block::Block;
 
 /// A block of at least this many bytes is written without waiting to batch more records.
 pub const WORTH_A_WRITE: usize = 64 << 10;
-/// Maximum write window of [`ShardLog::next_write_within`], in bytes.
+/// Maximum total size of the block writes in flight that [`ShardLog::next_write_within`] accepts as
+/// its `window`, in bytes.
 pub const WRITE_WINDOW_MAX: usize = 16 << 20;
 
 impl ShardLog {

@@ -19,26 +19,27 @@ use crate::shard::{ReadMemoryBudget, probable_len};
 use crate::wal::WalError;
 use crate::{LogEntryRead, Position, TopicId, TopicLedgers};
 
-/// Maximum number of in-flight table queries per shard.
+/// Maximum number of in-flight queries of sorted tables per shard.
 pub const COLD_READS_MAX: usize = 8;
-/// Maximum number of queued table queries. A topic whose query is rejected is woken when the queue
-/// has space.
+/// Maximum number of queued queries of sorted tables. A topic whose query is rejected is woken when
+/// the queue has space.
 const WANTED_MAX: usize = 4096;
 /// Maximum number of remembered search results and damaged locations. A full list is cleared, and
 /// the next request queries again.
 const ANSWERS_MAX: usize = 4096;
-/// Maximum bytes that one query reads for a sequential reader. A single entry range (piece) may
-/// exceed it.
+/// Maximum bytes that one sorted table query reads for a sequential reader. The entries of a single
+/// index row may exceed it.
 const AHEAD_MAX: usize = 512 << 10;
 
-/// A queued table query. The tables to search are chosen when it starts.
+/// A queued query of the sorted tables. The tables to search are chosen when it starts.
 #[derive(Debug)]
 struct QueuedTableQuery {
     topic: TopicId,
     target: TableQueryTarget,
     floor: Position,
     sorts: (u64, u64),
-    /// The target's estimated relative position within `sorts`, in units of 1/65,536.
+    /// The estimated relative position of the wanted entry within the range of sort jobs `sorts`,
+    /// in units of 1/65,536. It selects the sorted table to search first.
     share: u64,
     in_order: bool,
     /// The estimated size of the entry, in bytes.
@@ -64,12 +65,13 @@ pub struct TableReadCache {
     /// first position.
     lost: BTreeMap<(TopicId, Position), Position>,
     wanted: VecDeque<QueuedTableQuery>,
-    /// The queued and in-flight queries. The value is true if the tables have changed since the
-    /// query was made.
+    /// The queued and in-flight queries. The value is true if the list of sorted tables has changed
+    /// since the query was made.
     asked: FxHashMap<(TopicId, TableQueryTarget), bool>,
     under_way: usize,
     pub(crate) read_room: ReadMemoryBudget,
-    /// The pending queries that may return entries which a merge has purged in the meantime.
+    /// The pending queries that may return acknowledged entries which a table merge has removed in
+    /// the meantime.
     outdated: FxHashSet<(TopicId, TableQueryTarget)>,
     pub(crate) schedules: DelayIndexReplies,
 }
@@ -91,7 +93,8 @@ impl TableReadCache {
         }
     }
 
-    /// Returns the memory used by the cached entries and schedule replies, in bytes.
+    /// Returns the memory used by the cached entries and the replies to delayed-entry queries, in
+    /// bytes.
     pub fn bytes(&self) -> usize {
         self.entries.bytes() + self.schedules.bytes()
     }
@@ -114,7 +117,7 @@ impl TableReadCache {
     }
 
     /// Returns a cached entry. For a sequential reader (`in_order`), also requests the entries
-    /// after the cached run if no other query is queued.
+    /// after the cached ones if no other query is queued.
     #[inline]
     pub(crate) fn read(
         &mut self,
@@ -134,8 +137,8 @@ impl TableReadCache {
         Some(LogEntryRead::Entry(data))
     }
 
-    /// Returns the cached result of a search by time, if there is one. A damaged index counts as
-    /// having no match.
+    /// Returns the cached result of searching the sorted tables by time, if there is one. A damaged
+    /// table index counts as having no match.
     pub(crate) fn piece(
         &self,
         topic: TopicId,
@@ -170,14 +173,14 @@ impl TableReadCache {
         if self.lost.len() >= ANSWERS_MAX {
             self.lost.clear();
         }
-        // Remove the ranges that end inside the new range, because lookups would find them instead
-        // of it.
+        // Remove the ranges of lost entries that end inside the new range, because lookups would
+        // find them instead of it.
         let within = (topic, run.start)..(topic, run.end);
         (self.lost.extract_if(within, |(_, end), _| *end > run.start)).for_each(drop);
         self.lost.insert((topic, run.end), run.start);
     }
 
-    /// Queues a table query. Returns false if the queue is full.
+    /// Queues a query of the sorted tables. Returns false if the queue is full.
     pub(crate) fn want(
         &mut self,
         ledgers: &TopicLedgers,
@@ -240,15 +243,16 @@ impl TableReadCache {
         })
     }
 
-    /// Marks all pending queries as stale after a change of the tables. They may refer to rows or
-    /// files that no longer exist, so their errors are ignored.
+    /// Marks all pending queries as stale after the list of sorted tables has changed. They may
+    /// refer to index rows or files that no longer exist, so their errors are ignored.
     pub(crate) fn tables_changed(&mut self) {
         self.asked.values_mut().for_each(|stale| *stale = true);
     }
 
-    /// Evicts the entries of the given sorted topics after a merge has purged some of them. A
-    /// purged entry must not be read again: it has no row in the delayed-entry schedule, so a
-    /// subscription that deferred it would never return to it.
+    /// Evicts the cached entries of `topics`, which must be in order, after a table merge has
+    /// removed some of their acknowledged entries. A removed entry must not be read again: it has
+    /// no row in the delayed-entry index, so a subscription that deferred it would never return to
+    /// it.
     pub(crate) fn purged(&mut self, topics: &[TopicId]) {
         for &topic in topics {
             self.entries.forget_topic(topic);

@@ -1,4 +1,4 @@
-//! The abstraction over a shard's files that sorts, merges and reads of old entries use.
+//! The abstraction over a shard's files that is used to build, merge and read sorted tables.
 
 use std::fmt;
 use std::pin::pin;
@@ -12,12 +12,14 @@ use crate::wal::WalError;
 const SORTED: u64 = 1 << 63;
 const PART_BITS: u32 = 20;
 
-/// The id of a shard's file: a log segment, a table file or a catalog.
+/// The id of a shard's file: a log segment, a sorted table's index or data file, or a catalog (file
+/// of idle topic states).
 #[derive(Copy, Clone, Debug, Default, Eq, Hash, Ord, PartialEq, PartialOrd)]
 pub struct ShardFileId(pub u64);
 
 impl ShardFileId {
-    /// The part number reserved for catalogs. The data files of a table have lower part numbers.
+    /// The part number in a file id that marks a catalog (file of idle topic states). The data
+    /// files of a sorted table have lower part numbers.
     pub(super) const PART_MAX: u32 = (1 << PART_BITS) - 1;
 
     /// Returns the file id of log segment `id`.
@@ -25,24 +27,24 @@ impl ShardFileId {
         Self(id)
     }
 
-    /// Returns the file id of a table's index file.
+    /// Returns the file id of a sorted table's index file.
     pub const fn index(table: u64) -> Self {
         Self::part(table, 0)
     }
 
-    /// Returns the id of file number `part` of a table. Part 0 is the index; odd parts hold short
-    /// entry ranges (pieces), and even parts hold long ones.
+    /// Returns the id of file number `part` of a sorted table. Part 0 is the index; odd parts hold
+    /// short ranges of consecutive entries, and even parts hold long ones.
     pub const fn part(table: u64, part: u32) -> Self {
         Self(SORTED | table << PART_BITS | part as u64)
     }
 
-    /// Returns the file id of the catalog written by job number `job`. Tables and catalogs share
-    /// one number sequence.
+    /// Returns the id of the catalog (file of idle topic states) written by background job number
+    /// `job`. Sorted tables and catalogs share one number sequence.
     pub const fn catalog(job: u64) -> Self {
         Self::part(job, Self::PART_MAX)
     }
 
-    /// Whether the file is a catalog.
+    /// Whether the file is a catalog, which stores the states of idle topics.
     pub const fn is_catalog(self) -> bool {
         matches!(self.as_part(), Some((_, Self::PART_MAX)))
     }
@@ -55,7 +57,8 @@ impl ShardFileId {
         }
     }
 
-    /// Returns the table id and part number, or `None` if the file is a segment.
+    /// Returns the id of the file's sorted table and the file's number within it, or `None` if the
+    /// file is a log segment.
     pub const fn as_part(self) -> Option<(u64, u32)> {
         match self.0 & SORTED {
             0 => None,
@@ -66,18 +69,19 @@ impl ShardFileId {
         }
     }
 
-    /// Whether the file is the index of a table.
+    /// Whether the file is the index of a sorted table.
     pub const fn is_index(self) -> bool {
         matches!(self.as_part(), Some((_, 0)))
     }
 
-    /// Returns whether the file holds short entry ranges (pieces), which the next merge copies and
-    /// joins.
+    /// Returns whether the file holds short ranges of consecutive entries, which the next merge of
+    /// sorted tables copies and joins.
     pub fn has_short_pieces(self) -> bool {
         !self.is_catalog() && self.as_part().is_some_and(|(_, part)| part % 2 == 1)
     }
 
-    /// Parses the name of a catalog or table file. Returns `None` for any other name.
+    /// Parses the name of a sorted table's file or of a catalog (file of idle topic states).
+    /// Returns `None` for any other name.
     pub fn parse(name: &str) -> Option<Self> {
         let (table, part) = match name.rsplit_once('.')? {
             (table, "index") => (table, 0),
@@ -131,14 +135,14 @@ pub trait ShardFileAccess {
     /// Completes and syncs a new file, so that it survives a power loss.
     async fn finish(&self, file: ShardFileId) -> Result<(), WalError>;
 
-    /// Returns the approximate maximum number of bytes that a sort should write. Called once at the
-    /// start of the sort.
+    /// Returns the approximate maximum number of bytes that a job building a sorted table should
+    /// write. Called once at the start of that job.
     async fn room_for_sort(&self) -> u64 {
         u64::MAX
     }
 
-    /// Returns whether the job is urgent, because it must catch up with the log or other work is
-    /// waiting for it. An urgent sort uses larger requests.
+    /// Returns whether the background job is urgent, because it must catch up with the log or other
+    /// work is waiting for it. An urgent job that builds a sorted table uses larger requests.
     fn is_hurried(&self) -> bool {
         false
     }

@@ -17,7 +17,7 @@ pub struct ReadEntryBatch {
     /// The position of the first entry.
     pub start: Position,
     /// Total size in bytes of all earlier entries in the ledger. This field and `stored_ms` are
-    /// known only for sorted entries.
+    /// known only for entries read from a sorted table.
     pub before: u64,
     /// Upper bound on the time at which the broker stored these entries, in milliseconds since the
     /// Unix epoch.
@@ -28,8 +28,8 @@ pub struct ReadEntryBatch {
     retained: usize,
     /// The cumulative size in bytes up to and including each entry.
     ends: Vec<u32>,
-    /// The original size of purged entries in excess of their placeholders, in bytes. It is treated
-    /// as spread evenly over all entries.
+    /// The original size of the acknowledged entries that a table merge removed, minus the size of
+    /// their placeholders, in bytes. It is treated as spread evenly over all entries.
     missing: u64,
 }
 
@@ -72,7 +72,8 @@ impl ReadEntryBatch {
         self.ends.last().map_or(0, |end| *end as usize)
     }
 
-    /// Sets the original total size of the entries, from before some of them were purged.
+    /// Sets the original total size of the entries, from before a table merge removed acknowledged
+    /// ones.
     pub(super) fn set_published_bytes(&mut self, bytes: u64) {
         self.missing = bytes.saturating_sub(self.bytes() as u64);
     }

@@ -10,7 +10,8 @@ use crate::{Position, TopicId};
 
 /// Memory overhead in bytes of each cached batch of entries.
 const SLOT_COST: usize = 256;
-/// Flag in a batch's serial number, set while no reader has consumed the batch's last entry.
+/// Flag in the serial number of a cached group of entries, set while no reader has consumed the
+/// group's last entry.
 const UNREAD: u64 = 1 << 63;
 
 #[derive(Debug)]
@@ -30,7 +31,7 @@ pub(crate) struct EntryCache {
     slots: BTreeMap<(TopicId, Position), CachedEntryBatch>,
     /// The keys of the cached batches in eviction order.
     queue: BTreeMap<u64, (TopicId, Position)>,
-    /// Total bytes ever inserted, used as the serial number of the next batch.
+    /// Total bytes ever inserted, used as the serial number of the next cached group of entries.
     serial: u64,
     bytes: usize,
     unread_bytes: usize,

@@ -34,11 +34,11 @@ pub(super) const ROW_LEN: usize = 68;
 /// Number of bytes available for rows in an index page.
 pub(super) const BODY_LEN: usize = PAGE - HEADER_LEN;
 const ROWS_PER_PAGE: usize = BODY_LEN / ROW_LEN;
-/// Number of bytes that a sequential scan of an index reads at once.
+/// Number of bytes that a sequential scan of a sorted table's index file reads at once.
 pub(super) const SCAN_BYTES: usize = 16 * PAGE;
 
-/// A row of a table's index. It describes a *piece*: consecutive entries of one ledger, stored in
-/// one byte range of a file.
+/// A row of a sorted table's index. It describes a *piece*: consecutive entries of one ledger,
+/// stored in one byte range of a file.
 #[derive(Copy, Clone, Debug, Default, Eq, PartialEq)]
 pub struct TableIndexRow {
     /// The id of the entries' topic.
@@ -49,7 +49,8 @@ pub struct TableIndexRow {
     pub first: u32,
     /// The number of entries.
     pub count: u32,
-    /// Number of these entries that a merge has purged. They still count in `bytes`.
+    /// Number of the row's entries that a table merge has removed because all subscriptions had
+    /// acknowledged them. They still count in `bytes`.
     pub removed: u32,
     /// Total size of the entries as published, in bytes.
     pub bytes: u32,
@@ -65,9 +66,9 @@ pub struct TableIndexRow {
     pub file: ShardFileId,
     /// Offset of the first record in the file.
     pub offset: u32,
-    /// Length of the byte range that holds all the records. 0 means that the sort could not find
-    /// their block. In that case `offset` is where the damage begins and `salt` holds the low bits
-    /// of the block number, unless both are 0.
+    /// Length of the byte range that holds the records of the row's entries. 0 means that the job
+    /// that built the table could not find their log block. In that case `offset` is where the
+    /// damage begins and `salt` holds the low bits of the block number, unless both are 0.
     pub len: u32,
     /// The seed for the records' checksums.
     pub salt: u32,
@@ -138,7 +139,7 @@ impl TableIndexRow {
     }
 }
 
-/// A verified page of an index.
+/// A verified page of a sorted table's index file.
 #[derive(Clone, Debug)]
 pub(super) struct TableIndexPage(Bytes);
 
@@ -207,7 +208,7 @@ pub(super) fn put_page(
     put_at(out, start, &crc.to_le_bytes());
 }
 
-/// Builds a table's B-tree index from rows in ascending order.
+/// Builds a sorted table's B-tree index from rows in ascending order.
 #[derive(Debug)]
 pub(super) struct IndexBuilder {
     table: u64,
@@ -265,7 +266,7 @@ impl IndexBuilder {
     }
 }
 
-/// An iterator over all leaf rows of a table's index, in order.
+/// An iterator over all leaf rows of a sorted table's B-tree index, in order.
 #[derive(Debug)]
 pub struct IndexRowReader {
     table: u64,
@@ -317,8 +318,8 @@ impl IndexRowReader {
 /// The cache key of an index page: shard, table id and page number.
 type IndexPageKey = (u32, u64, u32);
 
-/// A cache of recently used index pages, shared by all shards of one thread. Uses second-chance
-/// eviction.
+/// A cache of recently used pages from the index files of sorted tables, shared by all shards of
+/// one thread. Uses second-chance eviction.
 #[derive(Debug)]
 pub struct IndexPageCache {
     pages_max: usize,

@@ -19,7 +19,7 @@ use crate::{Position, TopicId};
 /// afterwards.
 pub(crate) const RANGES_MAX: usize = 8;
 
-/// The target of a query on a topic's sorted entries.
+/// What a query looks for among a topic's entries in the sorted tables.
 #[derive(Copy, Clone, Debug, Eq, Hash, PartialEq)]
 pub enum TableQueryTarget {
     /// Read the entry at this position.
@@ -27,13 +27,14 @@ pub enum TableQueryTarget {
     /// Read the entry that contains the given byte offset (second field) of the given ledger (first
     /// field).
     Byte(i64, u64),
-    /// Find the last entry range (piece) whose first entry was published before this time, in
-    /// milliseconds since the Unix epoch.
+    /// Find the last index row (range of consecutive entries) whose first entry was published
+    /// before this time, in milliseconds since the Unix epoch.
     Published(u64),
-    /// Find the last entry range (piece) that the broker stored before this time, in milliseconds
-    /// since the Unix epoch.
+    /// Find the last index row (range of consecutive entries) that the broker stored before this
+    /// time, in milliseconds since the Unix epoch.
     Stored(u64),
-    /// Query the tables' schedules of delayed entries, for the entries between the two positions.
+    /// Query the sorted tables' indexes of delayed entries, for the entries between the two
+    /// positions.
     Schedule(DelayIndexQuery, Position, Position),
 }
 
@@ -52,19 +53,19 @@ impl TableQueryTarget {
     }
 }
 
-/// A search in the sorted entries of one topic.
+/// A search among one topic's entries in the sorted tables.
 #[derive(Clone, Debug)]
 pub struct TableQuery {
     /// The id of the topic to search.
     pub topic: TopicId,
-    /// The entry, time or schedule information to search for.
+    /// The entry, the time or the delayed entries to search for.
     pub target: TableQueryTarget,
     /// The topic's first untrimmed entry. Rows before it are obsolete, and their files may be
     /// deleted.
     pub floor: Position,
-    /// The tables that may contain the target, oldest first.
+    /// The sorted tables that may contain what the query looks for, oldest first.
     pub tables: Vec<Arc<SortedTable>>,
-    /// The index of the table to try first.
+    /// The position in `tables` of the sorted table to search first.
     pub guess: usize,
     /// Read-ahead size in bytes. Entry ranges that follow the target are read with it, up to this
     /// total.
@@ -85,12 +86,12 @@ pub enum TableQueryResult {
     Lost(Range<Position>, WalError),
 }
 
-/// The result of searching one table's index for the target.
+/// The result of searching one sorted table's index for a query's target.
 struct TableProbeResult {
-    /// The topic's last live row that is not after the target, with its leaf page and its index in
-    /// that page.
+    /// The topic's last untrimmed index row that is not after the query's target, with its leaf
+    /// page and its position in that page.
     last: Option<(TableIndexPage, usize, TableIndexRow)>,
-    /// Whether the table has a row of the topic after the target.
+    /// Whether the sorted table's index has a row of the topic after the query's target.
     has_later: bool,
 }
 
@@ -166,14 +167,16 @@ impl TableQuery {
         let mut tables: Vec<&SortedTable> = self.tables.iter().map(Arc::as_ref).collect();
         let (mut next, mut best) = (self.guess.min(tables.len().saturating_sub(1)), None);
         let mut damage = None;
-        // A wrong guess is usually off by one table, so try the neighboring table before bisecting.
+        // A wrong guess of the sorted table with the target is usually off by one, so try the
+        // neighboring table before bisecting.
         let mut is_guess = matches!(
             self.target,
             TableQueryTarget::Entry(_) | TableQueryTarget::Byte(..)
         );
         while let Some(table) = tables.get(next) {
             let probe = match self.probe(table, disk, pages).await {
-                // Continue despite the damaged index, because the entry may be in another table.
+                // Continue despite this sorted table's damaged index, because the entry may be in
+                // another table.
                 Err(error @ WalError::Corrupt { .. }) => {
                     damage = Some(error);
                     (None, false)
@@ -256,7 +259,8 @@ fn adjoin(a: &TableIndexRow, b: &TableIndexRow) -> bool {
     a.file == b.file && a.offset.checked_add(a.len) == Some(b.offset)
 }
 
-/// Returns one byte range for each run of rows that are adjacent in their file (see [`adjoin`]).
+/// Returns one byte range for each group of index rows whose entries are adjacent in their file
+/// (see [`adjoin`]).
 fn ranges_of(rows: &[TableIndexRow]) -> Vec<(ShardFileId, u64, usize)> {
     let range = |run: &[TableIndexRow]| {
         let len: usize = run.iter().map(|row| row.len as usize).sum();
@@ -271,8 +275,8 @@ fn memory(row: &TableIndexRow) -> usize {
     row.len as usize + row.removed as usize * (REMOVED.len() + size_of::<u32>())
 }
 
-/// Reads the entries of consecutive rows, and returns the run of intact entries around `wanted`,
-/// which must be in the first row.
+/// Reads the entries of consecutive index rows, and returns the consecutive intact entries around
+/// `wanted`, which must be in the first row.
 async fn read(
     disk: &impl ShardFileAccess,
     rows: &[TableIndexRow],
@@ -290,8 +294,8 @@ async fn read(
             let piece = rest.split_off(..rest.len().min(row.len as usize));
             for entry in entries_of(row, piece.unwrap_or_default()) {
                 if entry.at.entry != entries.end().entry + found.len() as i64 {
-                    // There is a gap, so an earlier entry is damaged. Keep only the run that
-                    // contains `wanted`.
+                    // There is a gap, so an earlier entry is damaged. Keep only the consecutive
+                    // entries that include `wanted`.
                     if entry.at > wanted {
                         break;
                     }
@@ -301,8 +305,8 @@ async fn read(
                 found.push(entry.data);
             }
         }
-        // Share the buffer only if no entry is purged, because the placeholder for a purged entry
-        // is not in it.
+        // Share the read buffer only if no table merge has removed any of the entries, because the
+        // placeholder for a removed entry is not in it.
         entries.extend(
             &found,
             run.iter().all(|it| it.removed == 0).then_some(&buffer),

@@ -15,7 +15,7 @@ use crate::idle::{IdleTopicsSnapshot, TopicIds};
 use crate::wal::WalError;
 use crate::{Position, PositionSet, TopicId};
 
-/// Read-ahead size for a table's data file, in bytes.
+/// Read-ahead size for a sorted table's data file, in bytes.
 const AHEAD_BYTES: usize = 128 << 10;
 /// Maximum number of data files with a read-ahead buffer. Beyond that, the least recently used
 /// buffer is evicted.
@@ -49,13 +49,14 @@ impl FirstRetainedEntries {
         self.others.push((topic, first));
     }
 
-    /// Allows a merge to remove the given acknowledged entries of a topic from the data that it
-    /// copies.
+    /// Allows a table merge to remove the given acknowledged entries of a topic from the data that
+    /// it copies.
     pub fn allow_purge(&mut self, topic: TopicId, entries: PurgeableEntries) {
         self.acknowledged.insert(topic, entries);
     }
 
-    /// Estimates the bytes that purging acknowledged entries would free in a live row.
+    /// Estimates the bytes that removing acknowledged entries would free in an index row whose
+    /// topic still retains it.
     fn waste(&self, row: &TableIndexRow) -> u64 {
         self.acknowledged
             .get(&row.topic)
@@ -97,18 +98,19 @@ pub struct TableMergeJob {
     /// The files whose live entries are copied out, so that the files can be deleted. Entries in
     /// other files stay in place.
     pub empty: BTreeSet<ShardFileId>,
-    /// The merge level of the new table.
+    /// The level of the new sorted table; see [`SortedTable::level`], which counts how often its
+    /// entries were merged.
     pub level: u8,
     /// The first retained entry of each topic, captured at a moment when all input tables existed.
     pub floors: FirstRetainedEntries,
-    /// Additional topics whose delayed entries the new table must index, besides those already
-    /// indexed in any input table.
+    /// Additional topics whose delayed entries the new sorted table must index, besides those
+    /// already indexed in any input table.
     pub scheduled: TopicIds,
-    /// Memory in bytes for sorting the delayed entries of a table that has no schedule for their
-    /// topic.
+    /// Memory in bytes for ordering by delivery time the delayed entries of an input table that has
+    /// no such index for their topic.
     pub gather_bytes: usize,
-    /// Whether to drop the schedule of delayed entries if a read fails. Set after reads have failed
-    /// for a long time.
+    /// Whether to drop the new table's index of delayed entries if a read fails. Set after reads
+    /// have failed for a long time.
     pub gives_up: bool,
 }
 
@@ -173,8 +175,8 @@ impl TableMergeJob {
             .collect()
     }
 
-    /// Merges the tables' schedules of delayed entries, adds missing topics by reading their
-    /// entries, and completes the new table.
+    /// Merges the input tables' indexes of delayed entries, adds missing topics by reading their
+    /// entries, and completes the new sorted table.
     async fn finish<D: ShardFileAccess>(
         &self,
         writer: TableWriter<'_, D>,
@@ -208,10 +210,11 @@ impl TableMergeJob {
     }
 }
 
-/// Tracks the acknowledged entries that a merge has purged so far.
+/// Tracks the acknowledged entries that a table merge has removed so far.
 struct PurgedEntryTracker<'a> {
     acknowledged: &'a BTreeMap<TopicId, PurgeableEntries>,
-    /// For each topic, the positions of the rows from which entries were purged.
+    /// For each topic, the positions covered by the index rows from which acknowledged entries were
+    /// removed.
     pieces: BTreeMap<TopicId, PositionSet>,
 }
 
@@ -239,8 +242,8 @@ impl<'a> PurgedEntryTracker<'a> {
         writer: &mut TableWriter<'_, impl ShardFileAccess>,
     ) -> Result<(), WalError> {
         let acknowledged = self.acknowledged.get(&row.topic);
-        // The sizes of previously purged entries are unknown, so divide the row's remaining bytes
-        // evenly among them.
+        // The sizes of entries that an earlier merge removed are unknown, so divide the index row's
+        // remaining bytes evenly among them.
         let kept = entries.iter().filter(|it| it.data != REMOVED);
         let mut left = row
             .bytes
@@ -322,11 +325,11 @@ async fn copy(
     Ok(true)
 }
 
-/// A job that reads table indexes to count the live bytes in each file. Files and tables without
-/// live entries are removed.
+/// A job that reads the indexes of sorted tables to count the live (still retained) bytes in each
+/// file. Files and tables without live entries are removed.
 #[derive(Debug)]
 pub struct LiveBytesCountJob {
-    /// The tables whose live bytes are counted.
+    /// The sorted tables whose live (still retained) bytes are counted.
     pub tables: Vec<Arc<SortedTable>>,
     /// The first retained entry of each topic, captured at a moment when all of the tables existed.
     pub floors: FirstRetainedEntries,

@@ -68,15 +68,15 @@ use crate::{Position, TopicId};
 /// copied to join it with others.
 pub const LONG_BYTES: u32 = 32 << 10;
 
-/// A background job that changes a shard's tables or catalogs. A shard runs at most one sort and
-/// one other job at a time.
+/// A background job that changes a shard's sorted tables or catalogs (files of idle topic states).
+/// A shard runs at most one sort job and one other job at a time.
 #[derive(Debug)]
 pub enum TableJob {
-    /// Builds a table from the oldest entries of the log; see [`LogSortJob`].
+    /// Builds a sorted table from the oldest entries of the log; see [`LogSortJob`].
     Sort(LogSortJob),
-    /// Merges adjacent tables into one; see [`TableMergeJob`].
+    /// Merges adjacent sorted tables into one; see [`TableMergeJob`].
     Merge(TableMergeJob),
-    /// Counts the live bytes of tables; see [`LiveBytesCountJob`].
+    /// Counts the bytes of sorted tables that topics still retain; see [`LiveBytesCountJob`].
     Count(LiveBytesCountJob),
     /// Writes the states of idle topics into a catalog; see [`CatalogWriteJob`].
     Catalog(CatalogWriteJob),
@@ -91,7 +91,8 @@ pub enum BackgroundWork {
     Ranges(BlockRangeRead),
     /// A read of an idle topic's state from its catalog.
     Load(TopicLoadRequest),
-    /// A sort, merge, count or catalog job, with its resource limits.
+    /// A job that builds, merges or counts sorted tables or writes idle topic states to a file,
+    /// with its resource limits.
     Job(TableJob, TableJobLimits),
 }
 
@@ -110,7 +111,7 @@ pub struct TableJobLimits {
 /// The result of a background job.
 #[derive(Clone, Debug, Default)]
 pub struct TableJobReport {
-    /// The table changes to append to the log.
+    /// The changes to the list of sorted tables, to be appended to the log.
     pub changes: Vec<TableListChange>,
     /// Number of bytes that the job read.
     pub read_bytes: u64,
@@ -118,14 +119,16 @@ pub struct TableJobReport {
     pub written_bytes: u64,
     /// Files in which the job found damage, and which are therefore kept.
     pub damaged: Vec<ShardFileId>,
-    /// For a merge, the topics from which acknowledged entries were purged.
+    /// For a table merge, the topics from which acknowledged entries were removed.
     pub purged: Vec<TopicId>,
-    /// For a merge, the error that prevented carrying over the input tables' schedules of delayed
-    /// entries.
+    /// For a table merge, the error that prevented carrying over the input tables' indexes of
+    /// delayed entries.
     pub lost_schedule: Option<WalError>,
-    /// For a sort, the oldest block with a planned extent that was left for the next sort.
+    /// For a job that builds a sorted table, the oldest log block with entries that it was given
+    /// but left for the next such job.
     pub rest: Option<u64>,
-    /// For a sort, the location of the last block found, from which the next sort can continue.
+    /// For a job that builds a sorted table, the location of the last log block found, from which
+    /// the next such job can continue.
     pub resume: BlockFilePosition,
     /// The result of a [`CatalogWriteJob`].
     pub catalog: Option<CatalogJobResult>,
@@ -171,9 +174,10 @@ pub enum BackgroundWorkResult {
         /// The loaded topic state, or the read error.
         result: Result<LoadedTopicState, WalError>,
     },
-    /// The result of a sort job.
+    /// The result of a job that builds a sorted table from the log.
     Sorted(Result<TableJobReport, WalError>),
-    /// The result of a merge, count or catalog job.
+    /// The result of a job that merges sorted tables, counts their live bytes or writes idle topic
+    /// states to a file.
     Merged(Result<TableJobReport, WalError>),
 }
 

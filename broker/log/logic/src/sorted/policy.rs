@@ -1,5 +1,5 @@
-//! The merge policy: chooses which tables to merge next, and which of their files to rewrite and
-//! delete.
+//! The merge policy: chooses which sorted tables to merge next, and which of their files to rewrite
+//! and delete.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -9,34 +9,36 @@ use crate::block::PAGE;
 
 /// A file with at least this percentage of live bytes is never rewritten to reclaim space.
 pub const DENSE_PERCENT: u64 = 80;
-/// Number of same-level tables merged at once if the merge copies much data. Each level then copies
-/// a short entry range once, and makes it this many times longer.
+/// Number of sorted tables of the same merge level that are merged at once if the merge copies much
+/// data. Each level then copies a short entry range once, and makes it this many times longer.
 pub const FAN_IN: usize = 16;
-/// Number of same-level tables merged at once if the merge rewrites little more than the indexes.
+/// Number of sorted tables of the same merge level that are merged at once if the merge rewrites
+/// little more than their index files.
 const INDEX_FAN_IN: usize = 4;
-/// Maximum number of tables in one merge. Each needs memory for read-ahead.
+/// Maximum number of sorted tables in one merge. Each needs memory for read-ahead.
 const TABLES_MAX: usize = 64;
-/// Maximum number of files that one table may reference, because their list must fit into a log
-/// record. A table at this limit is not merged further.
+/// Maximum number of files that one sorted table may reference, because their list must fit into a
+/// log record. A table at this limit is not merged further.
 const SOURCES_MAX: usize = 32_768;
-/// Every merge rewrites sorted files smaller than `1 / SMALL_SHARE` of a segment, so that small
-/// files do not accumulate.
+/// Every table merge rewrites data files smaller than `1 / SMALL_SHARE` of a log segment, so that
+/// small files do not accumulate.
 const SMALL_SHARE: u64 = 64;
-/// A merge that reclaims space copies up to one segment's size, or `1 / ROUND_SHARE` of all live
-/// bytes if that is more.
+/// A table merge that reclaims disk space copies up to one log segment's size, or `1 / ROUND_SHARE`
+/// of all retained bytes if that is more.
 const ROUND_SHARE: u64 = 64;
-/// A merge that reclaims space rewrites at most this many bytes of delayed-entry schedules per byte
-/// freed.
+/// A table merge that reclaims disk space rewrites at most this many bytes of delayed-entry indexes
+/// per byte freed.
 const SCHEDULE_FACTOR: u64 = 3;
 
-/// A merge chosen by the policy.
+/// A merge of sorted tables, as chosen by the merge policy.
 #[derive(Debug, Eq, PartialEq)]
 pub struct MergeChoice {
-    /// The adjacent tables to merge, oldest first.
+    /// The adjacent sorted tables to merge, oldest first.
     pub tables: Vec<Arc<SortedTable>>,
     /// The files whose live entries the merge copies out, so that the files can be deleted.
     pub empty: BTreeSet<ShardFileId>,
-    /// The merge level of the new table.
+    /// The level of the new sorted table; see [`SortedTable::level`], which counts how often its
+    /// entries were merged.
     pub level: u8,
 }
 
@@ -63,8 +65,8 @@ fn sources(tables: &[Arc<SortedTable>]) -> usize {
     tables.iter().map(|table| table.sources.len()).sum()
 }
 
-/// Chooses a merge that keeps the number of tables logarithmic: the oldest tables of the lowest
-/// level that has enough of them. `is_stuck` reports whether a file is damaged.
+/// Chooses a merge that keeps the number of sorted tables logarithmic: the oldest tables of the
+/// lowest merge level that has enough of them. `is_stuck` reports whether a file is damaged.
 pub fn by_number(
     tables: &[Arc<SortedTable>],
     segment_bytes: u64,
@@ -96,23 +98,24 @@ pub fn by_number(
     })
 }
 
-/// Parameters for choosing a merge that reclaims disk space.
+/// Parameters for choosing a merge of sorted tables that reclaims disk space.
 #[derive(Copy, Clone, Debug)]
 pub struct SpaceReclaimParams {
     /// The size of a log segment, in bytes.
     pub segment_bytes: u64,
     /// Only files with less than this percentage of live bytes are rewritten.
     pub percent: u64,
-    /// Set if disk space is low or the last merge failed. Only one file is then rewritten at a
-    /// time, and any sparse segment qualifies.
+    /// Set if disk space is low or the last table merge failed. Only one file is then rewritten at
+    /// a time, and any log segment with little retained data qualifies.
     pub one_file: bool,
 }
 
-/// The total and live bytes of a file, summed over all tables that reference it.
+/// The total and still retained (live) bytes of a file, summed over all sorted tables that
+/// reference it.
 struct FileLiveness {
     bytes: u64,
     live: u64,
-    /// The indexes of the first and last table that reference the file.
+    /// The list positions of the first and last sorted table that reference the file.
     tables: (usize, usize),
 }
 
@@ -132,8 +135,9 @@ pub fn is_wasteful(wasted: u64, live: u64, segment_bytes: u64) -> bool {
     wasted > live / 5 + segment_bytes / 2
 }
 
-/// Chooses a merge that rewrites the sparsest files, if too much space is wasted. `segment` returns
-/// the size of a log segment if only tables keep it from being deleted.
+/// Chooses a table merge that rewrites the files with the least retained data, if too much space is
+/// wasted. `segment` returns the size of a log segment if only sorted tables keep it from being
+/// deleted.
 pub fn by_waste(
     tables: &[Arc<SortedTable>],
     reclaim: SpaceReclaimParams,
@@ -178,7 +182,8 @@ pub fn by_waste(
     thin.sort_by_key(|(_, used)| used.percent_alive());
     let (_, sparsest) = thin.first()?;
     let ((first, last), tables) = (sparsest.tables, span(sparsest));
-    // Account for the indexes, which the merge rewrites however little data it copies.
+    // Account for the sorted tables' index files, which the merge rewrites however little data it
+    // copies.
     let indexes: u64 = tables.iter().map(|table| table.index_bytes()).sum();
     let mut room = match reclaim.one_file {
         true => 1,
@@ -208,8 +213,8 @@ fn schedule_bytes(tables: &[Arc<SortedTable>]) -> u64 {
     tables.iter().map(|table| table.schedule.bytes()).sum()
 }
 
-/// Keeps only the sparse files whose tables waste enough space to justify rewriting their
-/// delayed-entry schedules.
+/// Keeps only the files with little retained data whose sorted tables waste enough space to justify
+/// rewriting their delayed-entry indexes.
 fn keep_worthwhile(thin: &mut Vec<(ShardFileId, FileLiveness)>, tables: &[Arc<SortedTable>]) {
     let mut wasted = BTreeMap::<(usize, usize), u64>::new();
     for (_, used) in thin.iter() {
@@ -221,8 +226,8 @@ fn keep_worthwhile(thin: &mut Vec<(ShardFileId, FileLiveness)>, tables: &[Arc<So
     thin.retain(|(_, used)| wasted.contains_key(&used.tables));
 }
 
-/// Chooses a merge that drops the rows of trimmed entries from a large delayed-entry schedule.
-/// Their data files were deleted without a merge, which left the schedule unchanged.
+/// Chooses a table merge that drops the rows of trimmed entries from a large delayed-entry index.
+/// Their data files were deleted without a merge, which left that index unchanged.
 pub fn by_schedule(
     tables: &[Arc<SortedTable>],
     segment_bytes: u64,

@@ -12,12 +12,12 @@ use super::TableIndexRow;
 use crate::ledgers::ENTRY_OVERHEAD;
 use crate::{AckState, Position, PositionSet};
 
-/// The placeholder that readers get for a purged entry. No message has these bytes, and no part of
-/// them parses as message metadata.
+/// The placeholder that readers get for an acknowledged entry that a table merge has removed. No
+/// message has these bytes, and no part of them parses as message metadata.
 pub const REMOVED: &[u8] = b"\xffremoved";
 
-/// A snapshot of the entries of a topic that all cursors have acknowledged and that may be purged.
-/// It shares its bitmaps with the cursors.
+/// A snapshot of the entries of a topic that all cursors have acknowledged and that a table merge
+/// may remove. It shares its bitmaps with the cursors.
 #[derive(Clone, Debug)]
 pub struct PurgeableEntries {
     through: Position,
@@ -42,8 +42,8 @@ impl PurgeableEntries {
                 .all(|(mark, acked)| at <= *mark || acked.contains(at))
     }
 
-    /// Estimates the bytes that purging `row` would free, assuming that all its entries have the
-    /// same size.
+    /// Estimates the bytes freed by removing the acknowledged entries of a sorted table's index
+    /// `row`, assuming that all its entries have the same size.
     pub(super) fn waste(&self, row: &TableIndexRow) -> u64 {
         let stored = u64::from(row.count.saturating_sub(row.removed));
         let dead = self.count(row).saturating_sub(row.removed.into());

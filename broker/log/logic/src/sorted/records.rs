@@ -18,8 +18,8 @@ pub const DATA_HEADER_LEN: usize = 32;
 const MAGIC: u32 = u32::from_le_bytes(*b"VSRT");
 const VERSION: u32 = 1;
 
-/// The header of a table's data file. Only a repair needs it, because the index rows hold the same
-/// information.
+/// The header of a sorted table's data file. Only a repair needs it, because the table's index rows
+/// hold the same information.
 #[derive(Copy, Clone, Debug, Eq, PartialEq)]
 pub struct DataFileHeader {
     /// The id of the data file.
@@ -105,11 +105,11 @@ pub fn entry_at(bytes: &[u8], salt: u32) -> Option<(StoredEntry<'_>, usize)> {
     Some((StoredEntry { topic, at, data }, frame.len()))
 }
 
-/// Iterates over the intact entries of `row`, given the bytes of its range. In a log segment, other
-/// records may lie between them.
+/// Iterates over the intact entries of an index `row`, given the bytes of its range. In a log
+/// segment, other records may lie between them.
 ///
-/// Purged entries are returned as [`REMOVED`]. If any other entry is missing, purged and damaged
-/// entries cannot be distinguished, and both are omitted.
+/// Acknowledged entries that a table merge removed are returned as [`REMOVED`]. If any other entry
+/// is missing, removed and damaged entries cannot be distinguished, and both are omitted.
 pub fn entries_of<'a>(
     row: &TableIndexRow,
     bytes: &'a [u8],

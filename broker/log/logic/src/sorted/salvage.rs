@@ -16,8 +16,8 @@ use crate::wal::WalError;
 /// Read-ahead size in bytes when searching a segment for a block.
 const AHEAD_BYTES: usize = 256 << 10;
 
-/// Returns the run of intact entries that starts at `wanted` or, if that entry is lost, the run of
-/// lost entries around it.
+/// Returns the consecutive intact entries that start at `wanted` or, if that entry is lost, the
+/// range of lost entries around it.
 pub(super) async fn read(
     disk: &impl ShardFileAccess,
     row: &TableIndexRow,
@@ -72,8 +72,8 @@ async fn of_piece(
     Ok(salvage_records(&block, block.len(), row.salt))
 }
 
-/// Returns the records of a block that was missing when it was sorted, if its segment has since
-/// been restored.
+/// Returns the records of a log block that was missing when its sorted table was built, if its
+/// segment has since been restored.
 async fn of_block(
     disk: &impl ShardFileAccess,
     row: &TableIndexRow,

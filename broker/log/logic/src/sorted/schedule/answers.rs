@@ -1,5 +1,5 @@
-//! Holds the replies to delayed-entry schedule queries until their topics fetch them, and tracks
-//! damaged schedules.
+//! Holds the replies to queries of the sorted tables' delayed-entry indexes (schedules) until their
+//! topics fetch them, and tracks damaged indexes.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -7,17 +7,18 @@ use super::DelayIndexReply;
 use crate::TopicId;
 use crate::sorted::TableQueryTarget;
 
-/// Maximum number of unfetched replies. The oldest is dropped, and its topic queries again if it
-/// still needs the reply.
+/// Maximum number of replies to delayed-entry queries that no topic has fetched yet. The oldest is
+/// dropped, and its topic queries again if it still needs the reply.
 const UNFETCHED_MAX: usize = 256;
 
-/// The unfetched replies to delayed-entry schedule queries, and the set of damaged schedules.
+/// The unfetched replies to queries of the sorted tables' delayed-entry indexes, and the tables in
+/// which that index is damaged.
 #[derive(Debug, Default)]
 pub(crate) struct DelayIndexReplies {
-    /// The unfetched replies, oldest first.
+    /// The replies to delayed-entry queries that their topics have not fetched yet, oldest first.
     replies: VecDeque<(TopicId, TableQueryTarget, DelayIndexReply)>,
     bytes: usize,
-    /// The ids of the existing tables whose schedule was found damaged.
+    /// The ids of the existing sorted tables whose index of delayed entries was found damaged.
     pub(crate) damaged: BTreeSet<u64>,
 }
 

@@ -26,21 +26,21 @@ use crate::idle::TopicIds;
 use crate::wal::WalError;
 use crate::{Position, RecordDecodeError, TopicId};
 
-/// Maximum size in bytes of an entry that a schedule stores inline. Two such entries fit into a
-/// page.
+/// Maximum size in bytes of an entry that a sorted table's delayed-entry index stores inline. Two
+/// such entries fit into a page.
 pub(super) const INLINE_MAX: usize = 2000;
-/// Maximum number of topics per shard whose delayed entries are indexed in schedules. Subscriptions
-/// of further topics find due entries by reading the entries themselves.
+/// Maximum number of topics per shard whose delayed entries the sorted tables index by delivery
+/// time. Subscriptions of further topics find due entries by reading the entries themselves.
 pub(crate) const SCHEDULED_MAX: u64 = 65_536;
-/// Maximum number of a table's schedule trees that a query reads. A table with more must be merged
-/// first.
+/// Maximum number of B-trees in a sorted table's delayed-entry index that a query reads. A table
+/// with more must be merged first.
 const QUERY_TREES_MAX: usize = 16;
 
 /// The sort key of a delayed entry: its delivery time in milliseconds since the Unix epoch, and its
 /// position as a tie-breaker.
 pub type DeliveryTimeKey = (u64, Position);
 
-/// A delayed entry returned from a table's schedule.
+/// A delayed entry returned from a sorted table's index by delivery time.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct DelayedEntryRow {
     /// The entry's delivery time, in milliseconds since the Unix epoch.
@@ -61,7 +61,7 @@ pub struct DelayedEntryRows {
     pub next: Option<DeliveryTimeKey>,
 }
 
-/// The result of querying the tables' schedules of delayed entries.
+/// The result of querying the sorted tables' indexes of delayed entries.
 #[derive(Clone, Debug)]
 pub enum DelayIndexLookup<T> {
     /// The query's result, which is returned only once.
@@ -69,11 +69,11 @@ pub enum DelayIndexLookup<T> {
     /// The result is being read from disk. The topic is woken when it is ready, and must repeat the
     /// query.
     Miss,
-    /// A table has no schedule for the topic, or its schedule is damaged.
+    /// A sorted table has no index of the topic's delayed entries, or that index is damaged.
     Unindexed,
 }
 
-/// One B-tree of a table's delayed-entry schedule. The root is its last page.
+/// One B-tree of a sorted table's delayed-entry index. The root is its last page.
 #[derive(Clone, Debug, Eq, PartialEq)]
 struct DelayIndexTree {
     pages: Range<u32>,
@@ -88,38 +88,40 @@ pub struct DelayedEntryIndex {
     /// The topics whose delayed entries are all indexed. Rows of other topics are ignored.
     topics: TopicIds,
     trees: Vec<DelayIndexTree>,
-    /// The value of [`SortedTable::live`] when the trees were written.
+    /// The table's retained bytes ([`SortedTable::live`]) at the time this delayed-entry index was
+    /// written.
     live: u64,
 }
 
 impl Eq for DelayedEntryIndex {}
 
 impl DelayedEntryIndex {
-    /// Returns the topics whose delayed entries this schedule indexes.
+    /// Returns the topics whose delayed entries this index covers.
     pub fn topics(&self) -> &TopicIds {
         &self.topics
     }
 
-    /// Returns whether the schedule can be queried for `topic`: it indexes the topic, in no more
-    /// than `QUERY_TREES_MAX` trees.
+    /// Returns whether this delayed-entry index can be queried for `topic`: it covers the topic, in
+    /// no more than `QUERY_TREES_MAX` B-trees.
     pub fn serves(&self, topic: TopicId) -> bool {
         self.topics.contains(topic) && self.trees_of(topic).nth(QUERY_TREES_MAX).is_none()
     }
 
-    /// Returns the schedule's size in the index file, in bytes.
+    /// Returns the size of the delayed-entry index within the sorted table's index file, in bytes.
     pub fn bytes(&self) -> u64 {
         let ends = self.trees.first().zip(self.trees.last());
         let pages = ends.map_or(0, |(first, last)| last.pages.end - first.pages.start);
         u64::from(pages) * PAGE as u64
     }
 
-    /// Returns whether the table has no schedule, in which case it is encoded as before format 8.
+    /// Returns whether the sorted table has no delayed-entry index, in which case it is encoded as
+    /// before storage format 8.
     pub(super) fn is_empty(&self) -> bool {
         self.topics.is_empty() && self.trees.is_empty()
     }
 
-    /// Returns whether the table's `live` bytes have dropped below half of their value when the
-    /// schedule was written.
+    /// Returns whether the sorted table's retained bytes (`live`) have dropped below half of their
+    /// value when this delayed-entry index was written.
     pub(super) fn is_outdated(&self, live: u64) -> bool {
         live < self.live / 2
     }
@@ -143,7 +145,8 @@ impl DelayedEntryIndex {
         }
     }
 
-    /// Decodes the descriptor of a schedule whose first page in the index file is `start`.
+    /// Decodes the descriptor of a delayed-entry index whose first page in the sorted table's index
+    /// file is `start`.
     pub(super) fn decode(
         r: &mut FieldReader<'_>,
         mut start: u32,
@@ -166,7 +169,8 @@ impl DelayedEntryIndex {
     }
 }
 
-/// Reads and verifies a table's entire schedule. Returns the error for the first damaged page.
+/// Reads and verifies a sorted table's entire delayed-entry index. Returns the error for the first
+/// damaged page.
 pub(crate) async fn verify_schedule(
     table: &SortedTable,
     disk: &impl ShardFileAccess,

@@ -1,4 +1,4 @@
-//! Executes a query over the delayed-entry schedules of several tables.
+//! Executes a query over the delayed-entry indexes (schedules) of several sorted tables.
 
 use bytes::Bytes;
 
@@ -8,7 +8,7 @@ use crate::Position;
 use crate::sorted::{IndexPageCache, ShardFileAccess, TableQuery};
 use crate::wal::WalError;
 
-/// Maximum number of rows in one reply. The next query continues after them.
+/// Maximum number of delayed entries in one reply. The next query continues after them.
 const ROWS_MAX: usize = 1024;
 /// Maximum total size of the inline entries in one reply, in bytes. The last entry may exceed it.
 const ROWS_BYTES: usize = 256 << 10;
@@ -21,7 +21,8 @@ const SEEN_MAX: usize = 8192;
 pub enum DelayIndexQuery {
     /// List the delayed entries, starting at this delivery time and position.
     Rows(DeliveryTimeKey),
-    /// Count the entries that are due at this time or later, in all tables that overlap the range.
+    /// Count the delayed entries that are due at this time or later, in all sorted tables that
+    /// overlap the queried positions.
     Count(u64),
 }
 
@@ -32,9 +33,10 @@ pub enum DelayIndexReply {
     Rows(DelayedEntryRows),
     /// The number of entries requested by [`DelayIndexQuery::Count`].
     Count(u64),
-    /// One of the tables has no schedule for the topic.
+    /// One of the sorted tables has no index of the topic's delayed entries.
     Unindexed,
-    /// The schedule of the table with this id is damaged, or the disk cannot read it.
+    /// The delayed-entry index of the sorted table with this id is damaged, or the disk cannot read
+    /// it.
     Damaged(u64, WalError),
 }
 
@@ -53,7 +55,8 @@ impl DelayIndexReply {
 }
 
 impl DelayIndexQuery {
-    /// Executes this schedule query for the positions from `first` to `last` of the query's topic.
+    /// Executes this delayed-entry query for the positions from `first` to `last` of the query's
+    /// topic.
     pub(in crate::sorted) async fn answer(
         self,
         query: &TableQuery,
@@ -81,8 +84,8 @@ impl DelayIndexQuery {
             Self::Count(ms) => search.count(ms).await.map(DelayIndexReply::Count),
         };
         match reply {
-            // Treat a disk read error as a damaged schedule, so that a bad sector does not hold
-            // back readable entries. An unavailable bucket yields a different error.
+            // Treat a disk read error as a damaged delayed-entry index, so that a bad sector does
+            // not hold back readable entries. An unavailable bucket yields a different error.
             Err(error @ (WalError::Corrupt { .. } | WalError::Unavailable(_))) => {
                 Ok(DelayIndexReply::Damaged(search.items.table, error))
             }
@@ -101,8 +104,8 @@ struct DelayIndexSearch<'a, D> {
 }
 
 impl<D: ShardFileAccess> DelayIndexSearch<'_, D> {
-    /// Seeks to a key in all schedule trees of the tables. Returns the total number of rows before
-    /// the key.
+    /// Seeks to a delivery time and position in all B-trees of the tables' delayed-entry indexes.
+    /// Returns the total number of rows before that key.
     async fn seek(&mut self, (at_ms, position): DeliveryTimeKey) -> Result<u64, WalError> {
         let key = DelayIndexKey::new(self.query.topic, at_ms, position);
         let mut before = 0_u64;

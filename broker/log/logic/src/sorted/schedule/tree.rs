@@ -26,7 +26,7 @@ use crate::{Position, TopicId};
 
 const HEAD_LEN: usize = 26;
 
-/// The sort key of a schedule row: topic, delivery time and position.
+/// The sort key of a row in a delayed-entry index: topic, delivery time and position.
 #[derive(Copy, Clone, Debug, Eq, Ord, PartialEq, PartialOrd)]
 pub(super) struct DelayIndexKey {
     pub(super) topic: TopicId,
@@ -44,14 +44,14 @@ impl DelayIndexKey {
     }
 }
 
-/// A row of a schedule tree.
+/// A row in a B-tree of a sorted table's delayed-entry index.
 #[derive(Clone, Debug)]
 pub(super) struct DelayIndexRow {
     pub(super) key: DelayIndexKey,
     pub(super) data: Bytes,
 }
 
-/// The unread rows of one page of a schedule tree.
+/// The unread rows of one B-tree page of a delayed-entry index.
 #[derive(Debug, Default)]
 struct DelayIndexPageRows {
     rest: Bytes,
@@ -81,7 +81,7 @@ impl DelayIndexPageRows {
     }
 }
 
-/// A cursor over the leaf rows of one schedule tree, in key order.
+/// An iterator over the leaf rows of one B-tree of a delayed-entry index, in key order.
 #[derive(Debug)]
 pub(super) struct DelayIndexCursor {
     table: u64,
@@ -161,15 +161,15 @@ impl DelayIndexCursor {
     }
 }
 
-/// Merges the rows of several schedule trees in key order.
+/// Merges the rows of several delayed-entry index B-trees in key order.
 #[derive(Debug, Default)]
 pub(super) struct MergedDelayIndexRows {
-    /// The cursor of each tree, with the data of its current row in `heads`.
+    /// The iterator over each B-tree, with the data of its current row, whose key is in `heads`.
     inputs: Vec<(DelayIndexCursor, Bytes)>,
     heads: BinaryHeap<Reverse<(DelayIndexKey, usize)>>,
     /// The indexes of the inputs whose next row must be read.
     due: Vec<usize>,
-    /// The id of the most recently read table, to which any error applies.
+    /// The id of the most recently read sorted table, to which any error applies.
     pub(super) table: u64,
 }
 
@@ -214,7 +214,8 @@ struct UnfinishedTreePage {
     body: Vec<u8>,
 }
 
-/// Builds schedule trees one after another, each from rows in ascending order.
+/// Builds the B-trees of a delayed-entry index one after another, each from rows in ascending
+/// order.
 #[derive(Debug)]
 pub(super) struct DelayIndexTreeBuilder {
     table: u64,

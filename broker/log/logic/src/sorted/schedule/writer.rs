@@ -1,5 +1,5 @@
-//! Writes a table's delayed-entry schedule after its data is written. The input is unsorted entries
-//! and the schedules of other tables.
+//! Writes a sorted table's index of delayed entries (its schedule) after its data is written. The
+//! input is delayed entries in any order, and the schedules of other tables.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -16,13 +16,14 @@ use crate::stored::rows::whole_piece;
 use crate::wal::WalError;
 use crate::{Position, TopicId};
 
-/// Maximum number of schedule trees that are merged into one. Each needs memory for read-ahead.
+/// Maximum number of delayed-entry index B-trees that are merged into one. Each needs memory for
+/// read-ahead.
 const MERGED_TREES_MAX: usize = 64;
-/// After every `TREES_STEP` trees in a table, further trees are made larger, because the list of
-/// trees must fit into a log record.
+/// After every `TREES_STEP` B-trees in a sorted table's delayed-entry index, further trees are made
+/// larger, because the list of trees must fit into a log record.
 const TREES_STEP: usize = 4096;
 
-/// A buffer of unsorted delayed entries for the next schedule tree.
+/// A buffer of delayed entries, not yet in order, for the next B-tree of a delayed-entry index.
 #[derive(Debug, Default)]
 pub(in crate::sorted) struct UnsortedDelayedRows {
     data: Vec<u8>,
@@ -79,8 +80,8 @@ pub(in crate::sorted) struct DelayIndexWriter<'a, D> {
 }
 
 impl<'a, D: ShardFileAccess> DelayIndexWriter<'a, D> {
-    /// Starts a schedule at the end of a table's index `file`. The caller must add all delayed
-    /// entries of `topics`.
+    /// Starts a delayed-entry index at the end of a sorted table's index `file`. The caller must
+    /// add all delayed entries of `topics`.
     pub(in crate::sorted) fn new(
         disk: &'a D,
         mut table: SortedTable,
@@ -100,8 +101,8 @@ impl<'a, D: ShardFileAccess> DelayIndexWriter<'a, D> {
         }
     }
 
-    /// Returns the topics that the schedule covers. A topic is removed if any of its entries is
-    /// unreadable.
+    /// Returns the topics that the delayed-entry index covers. A topic is removed if any of its
+    /// entries is unreadable.
     pub(in crate::sorted) fn topics(&self) -> &TopicIds {
         &self.table.schedule.topics
     }
@@ -111,8 +112,8 @@ impl<'a, D: ShardFileAccess> DelayIndexWriter<'a, D> {
             || (self.gives_up && matches!(error, WalError::Unavailable(_)))
     }
 
-    /// Adds the schedule rows of other `tables` for the entries that `stays` accepts. If a schedule
-    /// is damaged, the new schedule covers no topic.
+    /// Adds the rows of the delayed-entry indexes of other `tables`, for the entries that `stays`
+    /// accepts. If one of those indexes is damaged, the new one covers no topic.
     pub(in crate::sorted) async fn add_tables(
         &mut self,
         tables: &[Arc<SortedTable>],
@@ -154,8 +155,8 @@ impl<'a, D: ShardFileAccess> DelayIndexWriter<'a, D> {
         Ok(())
     }
 
-    /// Reads the entries of `row` if the schedule covers its topic, and adds the delayed entries
-    /// that `stays` accepts.
+    /// Reads the entries of `row` if the delayed-entry index covers its topic, and adds the delayed
+    /// entries that `stays` accepts.
     pub(in crate::sorted) async fn add_piece(
         &mut self,
         row: &TableIndexRow,
@@ -176,8 +177,8 @@ impl<'a, D: ShardFileAccess> DelayIndexWriter<'a, D> {
         };
         report.read_bytes += std::mem::take(&mut self.window.read_bytes);
         let Some(entries) = whole_piece(row, &raw) else {
-            // Drop the topic from the schedule. An unreadable entry would get no row and never
-            // become due, even if its file were restored.
+            // Drop the topic from the delayed-entry index. An unreadable entry would get no row and
+            // never become due, even if its file were restored.
             self.table.schedule.topics.remove(row.topic);
             report.note_damage(row.file);
             return Ok(());
