@@ -84,16 +84,17 @@ pub enum LogInconsistency {
         /// The position the next entry must have; `None` if no ledger is open.
         expected: Option<Position>,
     },
-    /// A ledger's entries are inconsistent with their indexed locations (extents).
+    /// A ledger's entries are inconsistent with their log locations in the in-memory entry index.
     #[error("the places of ledger {ledger} contradict its entries")]
     LedgerExtents {
         /// The id of the affected ledger.
         ledger: i64,
     },
-    /// A change to the list of tables or catalogs is inconsistent with the existing ones.
+    /// A change to the list of sorted tables or catalogs (files of idle topic states) is
+    /// inconsistent with the existing ones.
     #[error("a change of the sorted files contradicts the ones before")]
     Tables,
-    /// A record modifies a topic that has not been loaded from its catalog.
+    /// A record modifies an idle topic whose state has not been loaded from its catalog file.
     #[error("topic number {topic} is changed without having been loaded from its catalog")]
     Stored {
         /// The id of the affected topic.
@@ -176,8 +177,9 @@ impl TopicState {
         }
     }
 
-    /// Returns the oldest checkpoint version in which a catalog can encode this state. Topics are
-    /// packed in that version, so that packing need not know whether the cluster has been upgraded.
+    /// Returns the oldest checkpoint version that can encode this state for an idle topic. Idle
+    /// topics use that version, so that unloading a topic need not know whether the cluster has
+    /// been upgraded.
     pub(crate) fn packed_version(&self) -> u32 {
         let has_counts = |it: &CursorState| !it.acks.redeliveries().is_empty();
         match self.cursors.values().any(|it| has_counts(it)) {
@@ -501,18 +503,20 @@ impl TopicState {
     }
 }
 
-/// The persistent state of one shard: its topics, tables and catalogs.
+/// The persistent state of one shard: its topics, sorted tables and catalogs (files of idle topic
+/// states).
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub struct ShardState {
-    /// The unpacked topics. A topic that is not in this map may still exist as an idle topic; use
-    /// [`Self::has_topic`].
+    /// The topics whose state is in decoded form. A topic that is not in this map may still exist
+    /// as an idle topic; use [`Self::has_topic`].
     pub topics: BTreeMap<TopicId, TopicState>,
     /// The id that the next topic will get.
     pub next_topic: TopicId,
-    /// The tables that hold the sorted entries, and the catalogs that hold the stored topics.
+    /// The sorted tables, which hold the older entries, and the catalog files, which hold the
+    /// states of idle topics.
     pub tables: SortedTableList,
-    /// The idle topics that are packed in memory and, after [`Self::read_directories`], those
-    /// stored in catalogs.
+    /// The idle topics whose encoded state is in memory and, after [`Self::read_directories`],
+    /// those stored in catalog files.
     pub idle: IdleTopics,
 }
 

@@ -62,10 +62,11 @@ pub struct IdleTopicSummary {
     pub oldest_bytes: u64,
     /// The closing time of the oldest closed ledger.
     pub oldest_closed_ms: u64,
-    /// The number of the last sort job that moved entries of the newest closed ledger into a table.
+    /// The sequence number of the last background sort job that moved entries of the newest closed
+    /// ledger into a sorted table.
     pub closed_sort: u64,
-    /// The last block with an unsorted entry of the newest closed ledger, or 0 if all its entries
-    /// are sorted.
+    /// The last log block with an entry of the newest closed ledger that is not yet in a sorted
+    /// table, or 0 if there is none.
     pub closed_block: u64,
     /// Whether any subscription other than compaction has a backlog.
     pub is_held: bool,

@@ -169,25 +169,26 @@ pub enum WalEvent {
 /// The requests that an offloading log makes of its shard, and the progress of offloading.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct OffloadState {
-    /// The shard should now sort all blocks up to this number, so that their segments can be
-    /// offloaded. 0 means none.
+    /// The shard should now move the entries of all blocks up to this number into sorted tables, so
+    /// that their segments can be offloaded. 0 means none.
     pub sort_through: u64,
     /// Whether publishes must wait, because the disk is nearly full and files are being offloaded.
     pub holds: bool,
-    /// Whether the disk is nearly full and the bucket is working, so that a sort's output will be
-    /// offloaded soon.
+    /// Whether the disk is nearly full and the bucket is working, so that a newly built sorted
+    /// table will be offloaded soon.
     pub makes_room: bool,
-    /// The ledgers up to this mark have been offloaded, except for their entries in the active
-    /// segment.
+    /// The closed ledgers within this bound (sort job number and closing time) have been offloaded,
+    /// except for their entries in the active segment.
     pub gone_through: Option<LedgerOffloadMark>,
 }
 
-/// An upper bound on closed ledgers, by sort number and closing time. For ledgers within both
-/// bounds, the copied entries are in tables up to that sort, and the other entries are in segments
-/// opened by that time.
+/// Selects closed ledgers for offloading, by upper bounds on their last sort job and their closing
+/// time. The entries of such a ledger are in the sorted tables built up to that job, or in log
+/// segments opened by that time.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct LedgerOffloadMark {
-    /// The number of the last sort job that moved entries of the ledger.
+    /// The sequence number of the last background sort job that moved entries of the ledger into a
+    /// sorted table.
     pub sort: u64,
     /// The ledger's closing time, in milliseconds since the Unix epoch.
     pub closed_ms: u64,
@@ -197,11 +198,12 @@ pub struct LedgerOffloadMark {
 /// offloaded.
 #[derive(Debug, Clone, Default)]
 pub struct OffloadCandidates {
-    /// The segments up to this id are read only through tables, according to committed records.
+    /// The segments up to this id are read only through sorted tables, according to committed log
+    /// records.
     pub sorted_through: u64,
-    /// The shard's tables, oldest first.
+    /// The shard's sorted tables, oldest first.
     pub tables: Vec<Arc<SortedTable>>,
-    /// The ledgers up to this mark should be offloaded.
+    /// The closed ledgers within this bound (sort job number and closing time) should be offloaded.
     pub wanted: Option<LedgerOffloadMark>,
 }
 
@@ -214,8 +216,8 @@ pub struct WalSegment {
     pub first_seq: u64,
     /// The number of the segment's last block, or `first_seq - 1` if it has no block yet.
     pub last_seq: u64,
-    /// Total size of the segment's blocks in bytes. For a segment of an earlier epoch, this is the
-    /// file's capacity.
+    /// Total size of the segment's blocks in bytes. For a segment written before the log was last
+    /// opened, this is the file's capacity.
     pub bytes: u64,
     /// Whether blocks are still being appended. An open segment cannot be dropped.
     pub open: bool,
@@ -236,7 +238,8 @@ pub struct Checkpoint {
 /// at a time. Each operation returns [`WalError::Backpressure`] at its limit. These limits also
 /// bound the number of events.
 pub trait Wal {
-    /// Returns the epoch in which the log is being written.
+    /// Returns the epoch in which the log is being written, a number that increases each time the
+    /// log is opened.
     fn epoch(&self) -> u64;
 
     /// Returns the number of the log's shard.
@@ -263,14 +266,14 @@ pub trait Wal {
 
     /// Submits the block numbered [`Wal::next_seq`]. Returns `Exists` or `Absent` for any other
     /// number, `Fenced` for another epoch or shard, `Backpressure` if the byte budget is exhausted,
-    /// and `RecordTooLarge` above [`Wal::block_len_max`].
+    /// and `TooLarge` above [`Wal::block_len_max`].
     fn submit(&mut self, block: Block) -> Result<(), WalError>;
 
     /// Appends the events since the last call to `events`. Never blocks.
     fn poll(&mut self, events: &mut Vec<WalEvent>);
 
-    /// Moves the writes that the log's caller must perform into `writes`. The caller must start
-    /// each immediately, in any order, and pass its result to [`Wal::wrote`] or
+    /// Moves into `writes` the block writes that the thread using the log must perform itself. It
+    /// must start each immediately, in any order, and pass its result to [`Wal::wrote`] or
     /// [`Wal::write_failed`].
     fn take_writes(&mut self, _writes: &mut Vec<BlockFileWrite>) {}
 
@@ -285,7 +288,7 @@ pub trait Wal {
 
     /// Requests a read of one committed block. The result arrives as [`WalEvent::Read`]. Returns
     /// `Backpressure` if too many reads are pending, `Absent` if the block is not committed, and
-    /// `TrimmedAmounts` if it was deleted.
+    /// `Trimmed` if it was deleted.
     fn read(&mut self, token: u64, seq: u64) -> Result<(), WalError>;
 
     /// Returns the state of the disk space available for new segments.
@@ -294,7 +297,7 @@ pub trait Wal {
     /// Returns the segments that have not been dropped, oldest first.
     fn segments(&self) -> Vec<WalSegment>;
 
-    /// Drops one closed segment, which need not be the oldest. Its blocks read as `TrimmedAmounts` from
+    /// Drops one closed segment, which need not be the oldest. Its blocks read as `Trimmed` from
     /// now on, and recovery skips them. Returns `Absent` for an unknown segment, and `Backpressure`
     /// for one that is still open or has blocks above [`Wal::synced`]. A crash soon afterwards may
     /// bring the segment back; dropping it again is harmless.
@@ -304,8 +307,8 @@ pub trait Wal {
     /// much work is in flight.
     fn begin(&mut self, work: BackgroundWork);
 
-    /// Deletes table files that are no longer needed according to a stored checkpoint. A crash soon
-    /// afterwards may bring them back, in which case the next start deletes them.
+    /// Deletes files of sorted tables that are no longer needed according to a stored checkpoint. A
+    /// crash soon afterwards may bring them back, in which case the next start deletes them.
     fn drop_files(&mut self, files: Vec<ShardFileId>);
 
     /// Tells a log that has reported [`WalEvent::Offload`] which files it can offload.
@@ -322,7 +325,7 @@ pub trait Wal {
     fn close(&mut self) -> Result<(), WalError>;
 }
 
-/// A block write that the log's caller performs with a single system call.
+/// A block write that the thread using the log performs itself, with a single system call.
 #[derive(Clone)]
 pub struct BlockFileWrite {
     /// The block's number.

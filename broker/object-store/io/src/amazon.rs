@@ -9,7 +9,7 @@ use vela_config::Settings;
 use crate::location::clean;
 
 /// The prefix of the environment variables that override the corresponding `AWS_` variables for the
-/// journal bucket.
+/// bucket of a cluster's journals (`journalUrl`), to which brokers write new log blocks.
 pub const JOURNAL_VARIABLES: &str = "VELA_JOURNAL_AWS_";
 const CA_BUNDLE: &str = "aws_ca_bundle";
 

@@ -21,7 +21,7 @@ thread_local! {
 /// is more than one. They exit with the calling thread.
 ///
 /// # Errors
-/// Returns `LocalGroupMember` if a thread or its runtime cannot be created.
+/// Returns `Local` if a thread or its runtime cannot be created.
 pub fn spread_connections(name: &str, threads: usize) -> Result<(), ObjectStoreError> {
     for number in (0..threads).filter(|_| threads > 1) {
         let ((sender, started), (end, ended)) = (sync_channel(1), oneshot::channel());

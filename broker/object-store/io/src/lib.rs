@@ -36,8 +36,8 @@ pub fn connect(settings: &Settings) -> Result<BucketClient<ObjectStoreBucket>, O
         .map_err(ObjectStoreError::Refused)
 }
 
-/// Creates a client for a bucket that holds the cluster's journals. An empty `url` means
-/// `storageUrl`.
+/// Creates a client for a bucket that holds the cluster's journals, the objects to which brokers
+/// write new log blocks. An empty `url` means `storageUrl`.
 ///
 /// # Errors
 /// Same as [`connect`].
@@ -54,7 +54,7 @@ pub fn connect_journal(
 /// Runs `work` to completion on a new single-threaded runtime on the calling thread.
 ///
 /// # Errors
-/// Returns any error of `work`, or `LocalGroupMember` if the runtime cannot be created.
+/// Returns any error of `work`, or `Local` if the runtime cannot be created.
 pub fn run<T>(
     work: impl Future<Output = Result<T, ObjectStoreError>>,
 ) -> Result<T, ObjectStoreError> {
@@ -78,7 +78,7 @@ pub fn local_error(error: impl Display) -> ObjectStoreError {
 /// Runs a blocking disk call on the runtime's blocking thread pool.
 ///
 /// # Errors
-/// Returns the call's error as `LocalGroupMember`.
+/// Returns the call's error as `Local`.
 pub async fn blocking<T: Send + 'static, E: Display + Send + 'static>(
     call: impl FnOnce() -> Result<T, E> + Send + 'static,
 ) -> Result<T, ObjectStoreError> {

@@ -238,7 +238,7 @@ pub(crate) fn open(
     let _ = tokio_rustls::rustls::crypto::ring::default_provider().install_default();
     let fail = |error: &dyn std::fmt::Display| format!("{url} cannot be used: {error}");
     let bucket = url.host_str().unwrap_or_default();
-    // Disable the library's retries. `vela_object_store::Client` retries instead, so that the
+    // Disable the library's retries. `vela_object_store::BucketClient` retries instead, so that the
     // simulator exercises the same logic.
     let once = RetryConfig {
         max_retries: 0,

@@ -26,7 +26,8 @@ const SILENCE_SECONDS: u64 = 10;
 /// Additional idle timeout in seconds per MiB whose progress cannot be observed, because it is in
 /// network buffers or in a file system call.
 const SECONDS_PER_MIB: u64 = 8;
-/// Maximum number of bytes for which the idle timeout is extended.
+/// Maximum number of bytes in network buffers or file system calls for which a request's idle
+/// timeout is extended.
 const UNSEEN_MAX: u64 = 16 << 20;
 /// Idle timeout in seconds for requests that process many object names: deletions, and a listing
 /// after the previous one timed out.
@@ -90,7 +91,8 @@ pub struct ObjectStoreBucket {
     connector: StoreHttpConnector,
     url: Url,
     report: BucketStatusHandle,
-    /// The shared reconnect count as of this client's last request.
+    /// The value of the counter of connection resets, which all clients of this object store share,
+    /// at this client's last request.
     reconnects_seen: AtomicU64,
     /// Counts the uploads in flight, each of which holds a clone.
     uploads: Arc<()>,

@@ -26,8 +26,9 @@ use crate::ObjectStoreError;
 const FETCHED_PER_WANTED: u64 = 3;
 /// A read of fewer bytes than this counts as this size, to account for the fixed cost of a request.
 const REQUEST_BYTES: u64 = 32 << 10;
-/// Maximum number of chunks whose demand is tracked. A full map is cleared, after which reads of
-/// those chunks fetch single frames again.
+/// Maximum number of object chunks for which the cache counts the bytes requested so far. A full
+/// map is cleared, after which reads of those chunks again fetch only the 64 KiB frames that they
+/// need.
 const DEMANDS_MAX: usize = 1024;
 
 type ChunkFetchFuture = LocalBoxFuture<'static, Result<Bytes, ObjectStoreError>>;

@@ -22,9 +22,10 @@ const POINTS: &str = "points";
 /// of the clocks.
 #[derive(Copy, Clone, Debug, Eq, Ord, PartialEq, PartialOrd)]
 pub struct RestorePointId {
-    /// The generation of the writer that made the restore point.
+    /// The generation of the backup writer that made the restore point: a number that increases
+    /// whenever a process claims the bucket prefix.
     pub generation: u64,
-    /// The restore point's sequence number within its writer's generation.
+    /// The restore point's sequence number among those of the same backup writer generation.
     pub number: u64,
     /// The restore point contains all data confirmed by this time, in milliseconds since the Unix
     /// epoch.
@@ -43,9 +44,9 @@ impl RestorePointId {
             .ok_or_else(|| ObjectStoreError::Refused(too_early.into()))
     }
 
-    /// Returns how many of the oldest `points` are expired for a retention period that starts at
-    /// `since_ms`. The last point before that time is kept, because it holds the state at the start
-    /// of the period.
+    /// Returns how many of the oldest restore `points` are expired for a retention period that
+    /// starts at `since_ms`. The last restore point before that time is kept, because it holds the
+    /// state at the start of the period.
     pub fn expired(points: &[Self], since_ms: u64) -> usize {
         let earlier = points.iter().take_while(|it| it.wall_ms <= since_ms);
         earlier.count().saturating_sub(1)
@@ -130,7 +131,8 @@ impl<B: Bucket> BucketClient<B> {
         }
     }
 
-    /// Reads and verifies a chunk. Returns its stored frames, including checksums, and its content.
+    /// Reads and verifies a chunk (a byte range of an object). Returns its bytes as stored,
+    /// including checksums, and its content.
     ///
     /// # Errors
     /// Returns the error of the last attempt, like all requests.
@@ -144,7 +146,8 @@ impl<B: Bucket> BucketClient<B> {
         .await
     }
 
-    /// Downloads the objects of `runs` and passes their content to `take`, in order.
+    /// Downloads the objects in `runs`, each a range of consecutively numbered objects, and passes
+    /// their content to `take` in order.
     ///
     /// # Errors
     /// Fails if a request or `take` fails.
@@ -161,7 +164,8 @@ impl<B: Bucket> BucketClient<B> {
         Ok(())
     }
 
-    /// Downloads the objects of `run` and decodes their content as a protobuf message.
+    /// Downloads the consecutively numbered objects in `run` and decodes their joined content as a
+    /// protobuf message.
     ///
     /// # Errors
     /// Fails if a request fails or the content is damaged.
@@ -196,7 +200,7 @@ impl<B: Bucket> BucketClient<B> {
             .await
     }
 
-    /// Splits `content` into the objects of `run` and stores them.
+    /// Splits `content` into the consecutively numbered objects that `run` names, and stores them.
     ///
     /// # Errors
     /// Fails if a request fails.
@@ -249,7 +253,8 @@ impl<B: Bucket> BucketClient<B> {
         }
         let first_frame = self.get(name, Some(0..stored_len(FRAME_BYTES))).await?;
         let len = format::sealed_len(name, &first_frame)?;
-        // The first frame is read again, so that all frames come from one version of the object.
+        // The object's first checksummed frame is read again, so that all frames come from one
+        // version of the object.
         self.get(name, Some(0..len)).await
     }
 
@@ -281,7 +286,8 @@ impl<B: Bucket> BucketClient<B> {
         Ok(points.into_iter().collect())
     }
 
-    /// Returns the objects of `runs` that are missing from the bucket's listing.
+    /// Returns the objects that are missing from the bucket's listing, among the ranges of
+    /// consecutively numbered objects in `runs`.
     ///
     /// # Errors
     /// Fails if a request fails.

@@ -14,13 +14,14 @@ pub const CLUSTER: &str = "cluster";
 /// A run of data objects with consecutive serial numbers, which together store one byte sequence.
 #[derive(Copy, Clone, Eq, PartialEq, Message)]
 pub struct ObjectRun {
-    /// The generation of the writer that stored the objects.
+    /// The generation of the writer that stored the objects: a number that increases whenever a
+    /// process claims the bucket prefix.
     #[prost(uint64, tag = "1")]
     pub generation: u64,
     /// The serial number of the first object.
     #[prost(uint64, tag = "2")]
     pub first: u64,
-    /// Total content size of all objects in the run, in bytes.
+    /// Total content size of all the consecutive objects, in bytes.
     #[prost(uint64, tag = "3")]
     pub bytes: u64,
 }
@@ -31,7 +32,8 @@ impl ObjectRun {
         self.first..self.first + self.bytes.div_ceil(OBJECT_BYTES)
     }
 
-    /// Iterates over the run's objects, each as a chunk that covers the whole object.
+    /// Iterates over the consecutive objects, each as an [`ObjectChunk`] (byte range) that covers
+    /// the whole object.
     pub fn objects(self) -> impl Iterator<Item = ObjectChunk> {
         self.serials().map(move |serial| ObjectChunk {
             object: ObjectId {

@@ -124,9 +124,10 @@ pub trait Bucket: Clock {
         self.put(name, data, only_new).await
     }
 
-    /// Creates a journal object on which send receipts depend. A store that can roll back or lose
-    /// durability checks for both in the same step: it returns `Refused` if any of the consecutive
-    /// objects `earlier` is missing, or if it is otherwise unsafe to use.
+    /// Creates the next object of a cluster broker's journal (its new log blocks), on which send
+    /// receipts depend. A store that can roll back or lose durability checks for both in the same
+    /// step: it returns `Refused` if any of the consecutive objects `earlier` is missing, or if it
+    /// is otherwise unsafe to use.
     async fn append(
         &self,
         name: &str,
@@ -189,8 +190,8 @@ pub trait Bucket: Clock {
         }
     }
 
-    /// Opens another store that holds a cluster's journals, given its URL without a password. An
-    /// empty URL means `storageUrl`. Sends no request.
+    /// Opens another store that holds a cluster's journals (the brokers' newest log blocks), given
+    /// its URL without a password. An empty URL means `storageUrl`. Sends no request.
     ///
     /// # Errors
     /// Returns `Refused` if this process cannot use such a store.

@@ -13,7 +13,8 @@ use crate::ObjectStoreError;
 
 /// Content size of a checksummed frame, in bytes.
 pub const FRAME_BYTES: u64 = 64 << 10;
-/// Content size of a data object, in bytes. The last object of a run may be smaller.
+/// Content size of a data object, in bytes. Longer data is split into consecutive objects, the last
+/// of which may be smaller.
 pub const OBJECT_BYTES: u64 = 4 << 20;
 /// Size in bytes of a chunk, which is the unit in which offloaded files are fetched and cached.
 pub const CHUNK_BYTES: u64 = 1 << 20;
@@ -26,9 +27,10 @@ pub const DATA: &str = "data";
 /// The id of a data object, which forms its name in the bucket.
 #[derive(Copy, Clone, Debug, Eq, Hash, Ord, PartialEq, PartialOrd)]
 pub struct ObjectId {
-    /// The generation of the writer that stored the object.
+    /// The generation of the writer that stored the object: a number that increases whenever a
+    /// process claims the bucket prefix.
     pub generation: u64,
-    /// The object's sequence number within its writer's generation.
+    /// The object's sequence number among those that the same writing process has stored.
     pub serial: u64,
 }
 
@@ -50,7 +52,8 @@ impl fmt::Display for ObjectId {
     }
 }
 
-/// A range of whole frames within a data object.
+/// A byte range of a data object that consists of whole frames (64 KiB of content, each with a
+/// checksum).
 #[derive(Copy, Clone, Debug, Eq, Hash, PartialEq)]
 pub struct ObjectChunk {
     /// The object that contains the chunk.

@@ -30,7 +30,7 @@ pub struct DatabaseStatus {
 pub struct BucketStatus {
     /// The URL of the bucket and prefix.
     pub url: String,
-    /// Interval between backup rounds, in milliseconds.
+    /// Interval between the starts of consecutive backups, in milliseconds.
     pub interval_ms: u64,
     /// The time at which this status was captured.
     pub now_ms: u64,
@@ -49,7 +49,7 @@ pub struct BucketStatus {
     /// offloaded while this is set.
     pub is_distrusted: bool,
     /// Whether this cluster broker stores no restore points, because it is not the leader or the
-    /// cluster has format 1.
+    /// cluster has storage format 1.
     pub is_passive: bool,
     /// The error of the last garbage collection (sweep), if it failed.
     pub sweep_failure: Option<String>,
@@ -84,7 +84,7 @@ pub struct BucketStatus {
     /// Set while an object is lost without a copy: a message with the object's name and the command
     /// to run.
     pub loss: Option<String>,
-    /// The status of the journal's database, if there is one.
+    /// The status of the database configured as `journalUrl`, if there is one.
     pub database: Option<DatabaseStatus>,
 }
 

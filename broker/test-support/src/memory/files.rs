@@ -1,4 +1,4 @@
-//! The table files and background jobs of the in-memory log.
+//! The sorted table files and background jobs of the in-memory log.
 //!
 //! A job runs to completion in its first step, and its writes then reach the simulated disk in
 //! further steps, one call per step. A crash can therefore leave any part of its files. Deleting a
@@ -21,7 +21,7 @@ use vela_log::wal::{WalError, WalEvent};
 
 use super::{MemoryDisk, MemoryWal, MemoryWalState};
 
-/// A simulated table file.
+/// A simulated index or data file of a sorted table, or a file of idle topic states.
 #[derive(Clone, Debug, Default)]
 pub(super) struct MemoryTableFile {
     pub(super) bytes: Vec<u8>,
@@ -46,9 +46,10 @@ pub(super) enum MemoryWalTask {
 pub enum BackgroundWorkKind {
     /// Reads of old entries and of idle topics' states.
     Read,
-    /// Sort jobs, which build tables from the log.
+    /// Sort jobs, which build sorted tables from the oldest log entries.
     Sort,
-    /// Jobs that merge tables, count their live bytes or write catalogs.
+    /// Jobs that merge sorted tables, count their retained bytes or write idle topic states to
+    /// catalog files.
     Merge,
 }
 
@@ -273,14 +274,15 @@ impl MemoryWal {
         self.lock().fail_work = Some(error);
     }
 
-    /// Returns the table files, each with its size in bytes.
+    /// Returns the simulated files other than log segments, such as those of sorted tables, each
+    /// with its size in bytes.
     pub fn files(&self) -> Vec<(ShardFileId, u64)> {
         let state = self.lock();
         let files = state.disk.files.iter();
         files.map(|(id, it)| (*id, it.bytes.len() as u64)).collect()
     }
 
-    /// Corrupts a table file by inverting one byte.
+    /// Corrupts a file of a sorted table by inverting one byte.
     pub fn damage_file(&self, file: ShardFileId, offset: usize) {
         let mut state = self.lock();
         let file = state.disk.files.get_mut(&file);
@@ -294,8 +296,8 @@ impl MemoryWal {
         self.lock().disk.bad_sector = Some((file, offset));
     }
 
-    /// Deletes the table files that are not `needed`, as recovery does. Returns a needed file that
-    /// is missing, if any.
+    /// Deletes the sorted table files that are not `needed`, as recovery does. Returns a needed
+    /// file that is missing, if any.
     pub fn keep_only(&self, needed: impl Iterator<Item = ShardFileId>) -> Option<ShardFileId> {
         let (needed, disk): (BTreeSet<_>, _) = (needed.collect(), &mut self.lock().disk);
         disk.files.retain(|file, _| needed.contains(file));

@@ -1,4 +1,5 @@
-//! The sort job, which builds a table from extents of the log.
+//! The sort job, which builds a sorted table from extents: the items of the in-memory entry index,
+//! each a topic's consecutive entries in one log block.
 //!
 //! The job reads the blocks in order. A long, dense extent stays in its segment and only gets an
 //! index row. The entries of all other extents are collected in memory and written in topic and
@@ -26,7 +27,8 @@ use crate::stored::{SegmentBlockLayout, SegmentSpan};
 use crate::wal::{WalError, WalSegment};
 use crate::{EntryExtent, Position, TopicId};
 
-/// A sort job stops after reading this multiple of its buffer size.
+/// A job that builds a sorted table stops after reading this multiple of its buffer size from the
+/// log.
 const READ_FACTOR: u64 = 8;
 /// Every `SAMPLE_STEP`th copied entry is checked for a delivery time. The value is prime, so that
 /// few periodic patterns escape the sampling.
@@ -37,9 +39,9 @@ const SAMPLE_STEP: i64 = 13;
 pub struct SegmentBlockMap {
     /// The segment's id, block range and size.
     pub segment: WalSegment,
-    /// The nonce that the segment's blocks carry.
+    /// The random number (nonce) that the headers of the segment's blocks carry.
     pub nonce: u64,
-    /// The epoch of the segment's blocks.
+    /// The log epoch that the headers of the segment's blocks carry.
     pub epoch: u64,
     /// The page number at which each block starts, as far as known. The first block is on page 1.
     pub pages: Vec<u32>,
@@ -103,26 +105,28 @@ pub struct BlockFilePosition {
     offset: u64,
 }
 
-/// An extent of the in-memory index that a sort job will move into a table.
+/// An extent (a topic's consecutive entries in one log block) that a sort job will move from the
+/// in-memory entry index into a sorted table.
 #[derive(Copy, Clone, Debug)]
 pub struct ExtentToSort {
-    /// The id of the extent's topic.
+    /// The id of the topic whose entries are to be sorted.
     pub topic: TopicId,
-    /// The id of the extent's ledger.
+    /// The id of the ledger whose entries are to be sorted.
     pub ledger: i64,
-    /// The extent's location and size in the log.
+    /// The location and size in the log of the consecutive entries to sort.
     pub extent: EntryExtent,
-    /// Number of entries in the extent.
+    /// Number of consecutive entries to sort.
     pub count: u32,
     /// Total size of all earlier entries in the ledger, in bytes.
     pub before: u64,
-    /// The oldest block among this and all later extents of the topic. This is the extent's own
-    /// block, unless the segment cleaning of an older version has moved entries.
+    /// The oldest log block that holds these or any later entries of the topic. This is the block
+    /// of these entries, unless an older Vela version has moved entries to free a segment.
     pub turn: u64,
 }
 
 impl ExtentToSort {
-    /// Returns an index row that covers the whole extent, without a file location.
+    /// Returns a sorted table index row that covers all of these consecutive entries, without a
+    /// file location.
     fn row(&self) -> TableIndexRow {
         let overhead = self.count.saturating_mul(ENTRY_OVERHEAD);
         TableIndexRow {
@@ -137,39 +141,40 @@ impl ExtentToSort {
     }
 }
 
-/// A job that sorts the oldest of the given extents into a new table, as many as fit in its memory
-/// and on disk.
+/// A job that writes the oldest of the given extents (a topic's consecutive entries in one log
+/// block) into a new sorted table, as many as fit in its memory and on disk.
 #[derive(Debug)]
 pub struct LogSortJob {
-    /// The sequence number of this sort within its shard.
+    /// The sequence number of this sort job within its shard.
     pub sort: u64,
-    /// The oldest unsorted extents of some topics, ordered by topic and position. All are in
-    /// committed blocks.
+    /// For some topics, the oldest extents (consecutive entries in one log block) that are not yet
+    /// in a sorted table, ordered by topic and position. All are in committed blocks.
     pub extents: Vec<ExtentToSort>,
-    /// The range of blocks that contain the extents.
+    /// The range of log blocks that contain the entries to sort.
     pub blocks: RangeInclusive<u64>,
     /// Ascending pairs of block number and wall-clock time: all blocks up to that number were
-    /// stored by that time. The last pair covers all extents.
+    /// stored by that time. The last pair covers all entries to sort.
     pub stored: Vec<(u64, u64)>,
     /// Size of the buffer for collected entries, in bytes. The last block may exceed it.
     pub gather_bytes: usize,
-    /// The ids of the segments that cannot be copied for lack of disk space, in ascending order.
-    /// All their extents stay in place.
+    /// The ids of the log segments that cannot be copied for lack of disk space, in ascending
+    /// order. The new table points to their entries in place.
     pub dense: Vec<u64>,
-    /// The block location at which the previous sort ended.
+    /// The location of the log block at which the previous sort job ended.
     pub resume: BlockFilePosition,
     /// Whether a few unreadable ranges are treated as damage. Set after reads have failed for a
     /// long time.
     pub gives_up: bool,
-    /// The topics whose delayed entries the table indexes. The job adds topics in which it finds
-    /// delayed entries. With `None`, no schedule is written.
+    /// The topics whose delayed entries the new sorted table indexes by delivery time. The job adds
+    /// topics in which it finds delayed entries. With `None`, no such index is written.
     pub scheduled: Option<TopicIds>,
 }
 
 /// The location of a copied entry in [`SortBuffer::data`].
 #[derive(Copy, Clone, Debug, Eq, Ord, PartialEq, PartialOrd)]
 struct CopiedEntryRef {
-    /// The index of the entry's extent in the job's list.
+    /// The position in [`LogSortJob::extents`] of the consecutive entries that this entry belongs
+    /// to.
     extent: u32,
     entry: u32,
     offset: u32,
@@ -181,18 +186,20 @@ struct CopiedEntryRef {
 struct SortBuffer {
     data: Vec<u8>,
     copied: Vec<CopiedEntryRef>,
-    /// The rows of the extents that stay in their segments, each with the index of the extent.
+    /// The index rows for entries that stay in their log segments, each with the position of those
+    /// entries in [`LogSortJob::extents`].
     kept: Vec<(u32, TableIndexRow)>,
     /// For each block whose records could not all be copied, the location of those records, as a
     /// row with no other fields set.
     damaged: FxHashMap<u64, TableIndexRow>,
-    /// The topics whose delayed entries the table indexes; see [`LogSortJob::scheduled`].
+    /// The topics whose delayed entries the new sorted table indexes by delivery time; see
+    /// [`LogSortJob::scheduled`].
     scheduled: Option<TopicIds>,
 }
 
 impl SortBuffer {
-    /// Estimates the size of the table in bytes, assuming one index row for each of `extents`
-    /// extents.
+    /// Estimates the size of the new sorted table in bytes, assuming that its index has `extents`
+    /// rows.
     fn table_bytes(&self, extents: usize) -> u64 {
         let entries = self.data.len() + self.copied.len() * ENTRY_OVERHEAD as usize;
         let copies = 1 + usize::from(self.scheduled.as_ref().is_some_and(|it| !it.is_empty()));
@@ -203,7 +210,8 @@ impl SortBuffer {
         self.scheduled.as_ref().is_some_and(|it| it.contains(topic))
     }
 
-    /// Adds `topic` to the schedule if the sampled entry `data` has a delivery time.
+    /// Adds `topic` to those whose delayed entries are indexed, if the sampled entry `data` has a
+    /// delivery time.
     fn sample(&mut self, topic: TopicId, data: &[u8]) {
         if let Some(topics) = &mut self.scheduled
             && !topics.contains(topic)
@@ -229,9 +237,10 @@ impl SortBuffer {
         );
     }
 
-    /// Copies the intact entries of the given extents from the `records` of their block.
+    /// Copies the intact entries of the given extents (a topic's consecutive entries in one log
+    /// block) from the `records` of their block.
     fn copy(&mut self, to_copy: &[(u32, &ExtentToSort)], records: &[u8], salt: u32) {
-        // For each topic, the index of the extent in which its next entry is expected.
+        // For each topic, the index in `to_copy` of the item in which its next entry is expected.
         let mut next = FxHashMap::with_capacity_and_hasher(to_copy.len(), FxBuildHasher);
         next.extend(
             to_copy
@@ -347,7 +356,7 @@ impl LogSortJob {
         Ok(report)
     }
 
-    /// Writes the schedule of delayed entries, and completes the table.
+    /// Writes the index of delayed entries, and completes the sorted table.
     async fn finish(
         &self,
         writer: TableWriter<'_, impl ShardFileAccess>,
@@ -396,8 +405,8 @@ impl LogSortJob {
             let count = copied.iter().take_while(|it| it.extent == index).count();
             let own = copied.split_off(..count).unwrap_or_default();
             if count != planned.count as usize {
-                // Some entries are damaged. Point the row into the segment, which keeps the segment
-                // alive so that reads can recover the intact entries.
+                // Some entries are damaged. Point the index row into the log segment, which keeps
+                // the segment alive so that reads can recover the intact entries.
                 let place = gathered.damaged.get(&{ planned.extent.seq });
                 let TableIndexRow {
                     offset, len, salt, ..

@@ -1,4 +1,5 @@
-//! The list of a shard's tables and catalogs, and the record that changes the tables.
+//! The list of a shard's sorted tables and catalogs (files of idle topic states), and the log
+//! record that changes the tables.
 
 use std::sync::Arc;
 
@@ -9,22 +10,23 @@ use crate::fields::{FieldReader, put_i64, put_len, put_u32, put_u64};
 use crate::idle::TopicIds;
 use crate::{LogInconsistency, Position, RecordDecodeError, TopicId};
 
-/// Upper bound on a shard's sort numbers. A higher number indicates damage; the bound keeps
-/// multiplications from overflowing.
+/// Upper bound on the sequence numbers of a shard's sort jobs. A higher number indicates damage;
+/// the bound keeps multiplications from overflowing.
 pub(crate) const SORTS_MAX: u64 = 1 << 46;
-/// Flag in a table's encoded page count, set if a schedule descriptor follows the list of data
-/// files. Used from format 8 on.
+/// Flag in a sorted table's encoded page count, set if the descriptor of a delayed-entry index
+/// follows the list of data files. Used from storage format 8 on.
 const HAS_SCHEDULE: u32 = 1 << 31;
 
-/// A data file or log segment that the rows of a table point into.
+/// A data file or log segment that the index rows of a sorted table point into.
 #[derive(Copy, Clone, Debug, Eq, PartialEq)]
 pub struct TableDataFile {
     /// The id of the data file or segment.
     pub file: ShardFileId,
     /// The file's size in bytes, or 0 for a log segment.
     pub bytes: u64,
-    /// The sum of [`TableIndexRow::stored_bytes`](super::TableIndexRow::stored_bytes) over the file's rows that were
-    /// live at the last count.
+    /// The sum of [`TableIndexRow::stored_bytes`](super::TableIndexRow::stored_bytes) over the
+    /// index rows that point into this file and whose entries were still retained at the last
+    /// count.
     pub live: u64,
 }
 
@@ -34,12 +36,13 @@ pub struct TableDataFile {
 pub struct SortedTable {
     /// The table's id, which is the number in its index file's name.
     pub id: u64,
-    /// The numbers of the first and last sort jobs whose entries the table holds. Sorts are
-    /// numbered from 1; `vela reshard` uses number 0.
+    /// The sequence numbers of the first and last background sort jobs whose entries the table
+    /// holds. Sort jobs are numbered from 1; `vela reshard` uses number 0.
     pub sorts: (u64, u64),
-    /// The table's merge level: how many rounds of count-triggered merges produced it.
+    /// The sorted table's merge level: how many successive merges to reduce the number of tables
+    /// have produced it.
     pub level: u8,
-    /// Number of pages in the index, excluding the schedule.
+    /// Number of pages in the sorted table's index file, excluding the index of delayed entries.
     pub pages: u32,
     /// The data files and segments that the table points into, sorted by id.
     pub sources: Vec<TableDataFile>,
@@ -68,12 +71,14 @@ impl SortedTable {
         self.sizes().filter(move |(file, _)| own.contains(file))
     }
 
-    /// Returns the size of the index file in bytes, including the schedule.
+    /// Returns the size of the sorted table's index file in bytes, including the index of delayed
+    /// entries.
     pub fn index_bytes(&self) -> u64 {
         u64::from(self.pages) * PAGE as u64 + self.schedule.bytes()
     }
 
-    /// Returns the table's live bytes as of the last count.
+    /// Returns the bytes of this sorted table that topics still retained when they were last
+    /// counted.
     pub fn live(&self) -> u64 {
         self.sources.iter().map(|source| source.live).sum()
     }
@@ -136,17 +141,18 @@ impl SortedTable {
 /// tables.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub struct TableListChange {
-    /// The ids of the tables to remove.
+    /// The ids of the sorted tables to remove.
     pub removed: Vec<u64>,
-    /// The table to add, if any.
+    /// The sorted table to add, if any.
     pub added: Option<Arc<SortedTable>>,
-    /// For a sort, the last entry of each topic that is now read from the new table, sorted by
-    /// topic id.
+    /// If the new table was built from the log rather than by a merge, the last entry of each topic
+    /// that is now read from it, sorted by topic id.
     pub sorted: Vec<(TopicId, Position)>,
 }
 
 impl TableListChange {
-    /// Returns the last sort number of the added table, or 0 if no table is added.
+    /// Returns the number of the last sort job whose entries the added table holds, or 0 if no
+    /// table is added.
     pub fn sort(&self) -> u64 {
         self.added.as_ref().map_or(0, |table| table.sorts.1)
     }
@@ -188,30 +194,31 @@ impl TableListChange {
     }
 }
 
-/// The sorted tables and catalogs of a shard. Tables are ordered oldest first, so each topic's
-/// entries appear in position order.
+/// The sorted tables and catalogs (files of idle topic states) of a shard. Tables are ordered
+/// oldest first, so each topic's entries appear in position order.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub struct SortedTableList {
     tables: Vec<Arc<SortedTable>>,
-    /// The number of the most recent sort job.
+    /// The sequence number of the most recent job that built a sorted table from the log.
     sorts: u64,
-    /// The shard's catalogs. They are listed here so that all code that keeps, copies or deletes
-    /// table files also handles them.
+    /// The shard's catalogs (files of idle topic states). They are listed here so that all code
+    /// that keeps, copies or deletes the files of sorted tables also handles them.
     catalogs: Vec<IdleTopicCatalog>,
 }
 
 impl SortedTableList {
-    /// The tables, oldest first.
+    /// The sorted tables, oldest first.
     pub fn all(&self) -> &[Arc<SortedTable>] {
         &self.tables
     }
 
-    /// Returns the number that the next sort job will get.
+    /// Returns the sequence number for the next job that builds a sorted table from the log.
     pub fn next_sort(&self) -> u64 {
         self.sorts.saturating_add(1)
     }
 
-    /// Records that sort number `sort` has been used, even though its log record may be lost.
+    /// Records that the sort job number `sort` has been used, even though the log record of that
+    /// job's table may be lost.
     pub(crate) fn imply_sort(&mut self, sort: u64) {
         self.sorts = self.sorts.max(sort);
     }
@@ -239,14 +246,16 @@ impl SortedTableList {
             .chain(self.catalogs())
     }
 
-    /// The highest id of a table or a catalog; 0 if there is none.
+    /// The highest id of a sorted table or a catalog (file of idle topic states); 0 if there is
+    /// none.
     pub fn last_id(&self) -> u64 {
         let ids = self.tables.iter().map(|it| it.id);
         ids.chain(self.catalogs.iter().map(|it| it.id))
             .fold(0, u64::max)
     }
 
-    /// Returns whether `file` is referenced by a table or is one of the catalogs.
+    /// Returns whether `file` is referenced by a sorted table or is one of the catalogs (files of
+    /// idle topic states).
     pub fn needs(&self, file: ShardFileId) -> bool {
         let has = |table: &Arc<SortedTable>| {
             file == ShardFileId::index(table.id) || table.source(file).is_some()
@@ -259,17 +268,19 @@ impl SortedTableList {
         &self.catalogs
     }
 
-    /// The file of each catalog, and its size.
+    /// The id and size in bytes of each catalog (file of idle topic states).
     pub fn catalogs(&self) -> impl Iterator<Item = (ShardFileId, u64)> {
         self.catalogs.iter().map(|it| (it.file(), it.bytes()))
     }
 
-    /// Returns the number of topics whose current state is in a catalog.
+    /// Returns the number of idle topics whose current state is in a catalog file rather than in
+    /// memory.
     pub fn stored(&self) -> usize {
         self.catalogs.iter().map(|it| it.live.len() as usize).sum()
     }
 
-    /// Returns whether a topic's current state is in a catalog.
+    /// Returns whether a topic is idle with its current state in a catalog file rather than in
+    /// memory.
     pub fn is_stored(&self, topic: TopicId) -> bool {
         self.catalogs.iter().any(|it| it.live.contains(topic))
     }
@@ -280,16 +291,18 @@ impl SortedTableList {
         self.catalogs.iter_mut().any(|it| it.live.remove(topic))
     }
 
-    /// Removes all catalogs from the list, and with them the topics stored in them.
+    /// Removes all catalogs (files of idle topic states) from the list, and with them the topics
+    /// stored in them.
     pub fn drop_catalogs(&mut self) {
         self.catalogs.clear();
     }
 
-    /// Applies a change to the list of catalogs, and returns the removed catalogs.
+    /// Applies a change to the list of catalogs (files of idle topic states), and returns the
+    /// removed catalogs.
     ///
     /// # Errors
-    /// Returns [`LogInconsistency::Tables`] and changes nothing if a catalog to remove is unknown, or if a
-    /// stored topic would end up in no catalog or in two.
+    /// Returns [`LogInconsistency::Tables`] and changes nothing if a catalog to remove is unknown,
+    /// or if a stored topic would end up in no catalog or in two.
     pub fn change_catalogs(
         &mut self,
         change: &CatalogChange,
@@ -332,11 +345,11 @@ impl SortedTableList {
         }
     }
 
-    /// Applies a change to the list of tables, and returns the removed tables.
+    /// Applies a change to the list of sorted tables, and returns the removed tables.
     ///
     /// # Errors
-    /// Returns [`LogInconsistency::Tables`] and changes nothing if a table to remove is unknown, or if the
-    /// new table overlaps a remaining one.
+    /// Returns [`LogInconsistency::Tables`] and changes nothing if a table to remove is unknown, or
+    /// if the new table overlaps a remaining one.
     pub fn apply(
         &mut self,
         change: &TableListChange,

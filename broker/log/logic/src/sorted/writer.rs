@@ -20,16 +20,16 @@ use crate::{Position, TopicId};
 /// Target size in bytes of a piece, which is the entry range of one index row. Reading one entry
 /// reads its whole piece.
 const PIECE_BYTES: usize = 128 << 10;
-/// Maximum number of entries in one index row. This limits rows with purged entries, each of which
-/// still costs a reader some memory.
+/// Maximum number of entries in one index row. This limits rows whose acknowledged entries a merge
+/// has removed, because each of those still costs a reader some memory.
 const PIECE_ENTRIES: u32 = 16_384;
-/// Maximum published size of the entries in one index row, in bytes. This limits rows with purged
-/// entries.
+/// Maximum published size of the entries in one index row, in bytes. This limits rows whose
+/// acknowledged entries a merge has removed.
 const PUBLISHED_BYTES: u32 = 1 << 30;
 /// Approximate number of bytes per write call. A send receipt may be delayed by one such write.
 pub(super) const WRITE_BYTES: usize = 256 << 10;
 
-/// The parameters that the storage layer assigns to a new table.
+/// The parameters that the storage layer assigns to a new sorted table.
 #[derive(Copy, Clone, Debug, Default)]
 pub struct TableOutputParams {
     /// The table's id, which no existing file of the shard uses.
@@ -89,8 +89,8 @@ impl BufferedFileAppender {
 #[derive(Copy, Clone, Eq, PartialEq, Debug)]
 enum RowEntryKind {
     Plain,
-    /// Large entries without a delay. They are kept apart because purging assumes that a row's
-    /// entries have similar sizes.
+    /// Large entries without a delay. They get their own index rows because the removal of
+    /// acknowledged entries assumes that a row's entries have similar sizes.
     Large,
     /// A single large delayed entry, so that it can be read on its own.
     Single,
@@ -114,7 +114,7 @@ pub struct TableWriter<'a, D> {
     kind: RowEntryKind,
     /// Number of bytes of entries to buffer before each write.
     write_bytes: usize,
-    /// The topics whose delayed entries the table's schedule will index.
+    /// The topics whose delayed entries the sorted table will index by delivery time.
     scheduled: TopicIds,
     /// The topic and end position of the last row written.
     end: (TopicId, Position),
@@ -142,8 +142,8 @@ impl<'a, D: ShardFileAccess> TableWriter<'a, D> {
         }
     }
 
-    /// Starts a table with a delayed-entry schedule for the `scheduled` topics. The schedule is
-    /// written after [`Self::end_pieces`].
+    /// Starts a sorted table that indexes the delayed entries of the `scheduled` topics by delivery
+    /// time. That index is written after [`Self::end_pieces`].
     pub(super) fn with_schedule(
         disk: &'a D,
         output: TableOutputParams,
@@ -159,7 +159,8 @@ impl<'a, D: ShardFileAccess> TableWriter<'a, D> {
         self.write_bytes = bytes.max(WRITE_BYTES);
     }
 
-    /// Removes a topic from the delayed-entry schedule, because some of its entries are unreadable.
+    /// Removes a topic from the table's delayed-entry index, because some of its entries are
+    /// unreadable.
     pub(super) fn unschedule(&mut self, topic: TopicId) {
         self.scheduled.remove(topic);
     }
@@ -200,8 +201,8 @@ impl<'a, D: ShardFileAccess> TableWriter<'a, D> {
         Ok(())
     }
 
-    /// Adds an entry as purged. `piece` holds the entry's sizes and times, as if it had an index
-    /// row of its own.
+    /// Adds an acknowledged entry as removed, without its data. `piece` holds the entry's sizes and
+    /// times, as if it had an index row of its own.
     pub(super) async fn remove(
         &mut self,
         entry: &StoredEntry<'_>,
@@ -346,8 +347,8 @@ impl<'a, D: ShardFileAccess> TableWriter<'a, D> {
         }
     }
 
-    /// Completes the table's data files and main index, and returns the writer for its schedule.
-    /// Returns `None` if the table has no rows.
+    /// Completes the sorted table's data files and main index, and returns the writer for its
+    /// delayed-entry index. Returns `None` if the table has no rows.
     pub(super) async fn end_pieces(
         mut self,
         sorts: (u64, u64),

@@ -18,8 +18,8 @@ fn corrupt(name: String, offset: u64, seq: u64, what: &str) -> WalError {
     }
 }
 
-/// Recovers a shard's state with all topics loaded and no catalogs, and returns it with the number
-/// of the last block.
+/// Recovers a shard's state with all topics loaded, including the idle ones stored in catalog
+/// files, and returns it with the number of the last block.
 ///
 /// # Errors
 /// Fails if any data that a broker start would replay is damaged, missing or unreadable.
@@ -28,7 +28,8 @@ pub async fn recover(stored: &impl StoredShard) -> Result<(ShardState, u64), Rec
     Ok((state, last))
 }
 
-/// Like [`recover`], but also returns the number of topics that were stored in catalogs.
+/// Like [`recover`], but also returns the number of idle topics whose state was stored in catalog
+/// files.
 ///
 /// # Errors
 /// Same as `recover`.

@@ -13,8 +13,8 @@ pub struct RunningShardSegment<'a, D> {
 }
 
 impl<'a, D: ShardFileAccess> RunningShardSegment<'a, D> {
-    /// Wraps the segment `span` of the disk's shard. For a packed (unpadded) segment, the nonce is
-    /// taken from the `others` if necessary.
+    /// Wraps the segment `span` of the disk's shard. An unpadded segment has no header, so the
+    /// random number (nonce) that identifies its blocks is taken from the `others` if necessary.
     pub fn new(
         disk: &'a D,
         span: SegmentSpan,

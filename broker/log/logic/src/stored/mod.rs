@@ -39,8 +39,8 @@ pub trait StoredShard {
     /// Returns the newest checkpoint that is intact and can be decoded.
     async fn checkpoint(&self) -> Result<Option<Checkpoint>, WalError>;
 
-    /// Lists all existing index files, data files and catalogs by ascending id, whether or not a
-    /// table references them.
+    /// Lists all existing index and data files of sorted tables and all catalogs (files of idle
+    /// topic states) by ascending id, whether or not the log references them.
     async fn table_files(&self) -> Result<Vec<ShardFileId>, WalError>;
 
     /// The size of a file in bytes; `None` if it is missing.
@@ -61,8 +61,8 @@ pub trait StoredShard {
         Ok(Vec::new())
     }
 
-    /// Passes the tables found by a replay to an implementation that has no other record of their
-    /// file sizes.
+    /// Passes the sorted tables found by a log replay to an implementation that has no other record
+    /// of their file sizes.
     fn learn_sizes(&self, _tables: &SortedTableList) {
         // Nothing to do by default: a data directory and a restore point already know their file
         // sizes.
@@ -89,7 +89,7 @@ pub struct StoredLogInventory {
     pub spans: Vec<SegmentSpan>,
     /// Dropped segments that still exist. They are only searched for copies of lost entries.
     pub retired: Vec<SegmentSpan>,
-    /// The highest epoch that any of the files mentions, or 0 if no log is left.
+    /// The highest log epoch that any of the shard's files mentions, or 0 if no log is left.
     pub epoch: u64,
     /// The highest block number that is known to have been written.
     pub proven: u64,
@@ -110,12 +110,12 @@ pub struct StoredLogInventory {
 pub enum SegmentBlockLayout {
     /// After a header of one page, each block takes whole pages. The file may have stale blocks of an earlier use.
     Padded {
-        /// The epoch of the blocks that belong to this segment.
+        /// The log epoch in the headers of the blocks that belong to this segment.
         epoch: u64,
-        /// The nonce of the blocks that belong to this segment.
+        /// The random number (nonce) in the headers of the blocks that belong to this segment.
         nonce: u64,
-        /// Whether the segment is offloaded. A broker then reads it only through tables, so it must
-        /// have no unsorted entries.
+        /// Whether the segment is offloaded. A broker then reads it only through sorted tables, so
+        /// those must cover all its retained entries.
         is_offloaded: bool,
     },
     /// The blocks follow each other from byte 0, without padding.

@@ -27,7 +27,8 @@ pub(super) async fn header_at(
     Ok(found.filter(|(it, _)| (it.shard, it.seq) == (stored.inventory().shard, seq)))
 }
 
-/// Returns the epoch and nonce of the first block in each of the segments before and after `span`.
+/// Returns the log epoch and the random number (nonce) from the first block header in each of the
+/// segments before and after `span`.
 pub(super) async fn neighbours(
     stored: &impl StoredShard,
     span: &SegmentSpan,

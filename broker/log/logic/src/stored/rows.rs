@@ -1,4 +1,4 @@
-//! Helpers for the offline tools to read the index rows of tables.
+//! Helpers for the offline tools to read the index rows of sorted tables.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
@@ -11,7 +11,7 @@ use crate::sorted::{
 use crate::wal::WalError;
 use crate::{Position, TopicId, TopicLedgers};
 
-/// Merges the index rows of several tables in topic and position order.
+/// Merges the index rows of several sorted tables in topic and position order.
 pub struct MergedIndexRows {
     /// The row iterator of each table, with its most recently read row.
     inputs: Vec<(IndexRowReader, TableIndexRow)>,
@@ -58,8 +58,8 @@ pub fn entry_id_range(row: &TableIndexRow) -> Range<i64> {
     row.start().entry..row.end().entry
 }
 
-/// Returns the entry ids in `row` that its topic still reads from tables, meaning those that are
-/// sorted and not trimmed.
+/// Returns the entry ids in an index `row` that its topic still reads from sorted tables: those
+/// that are neither trimmed nor in the in-memory entry index.
 pub fn sorted_part(row: &TableIndexRow, ledgers: &TopicLedgers) -> Range<i64> {
     ledgers.ledger(row.ledger).map_or(0..0, |ledger| {
         row.start().entry.max(ledger.trimmed.entries)..row.end().entry.min(ledger.sorted.entries)

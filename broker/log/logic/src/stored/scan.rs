@@ -54,7 +54,7 @@ pub struct SegmentScanner<'a, S> {
     /// The number of the next block, and (`offset`) the file offset at which it should begin.
     seq: u64,
     offset: u64,
-    /// The (epoch, nonce) pairs that the segment's blocks may have.
+    /// The pairs of log epoch and random number (nonce) that the segment's block headers may have.
     nonces: Vec<(u64, u64)>,
 }
 

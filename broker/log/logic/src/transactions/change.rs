@@ -25,8 +25,8 @@ pub enum TxnStateChange {
         first: Position,
         last: i64,
     },
-    /// The transaction's last announced entry could not be stored, and the next entry takes its
-    /// position.
+    /// The entry that the last [`Self::Sent`] announced for the transaction could not be stored,
+    /// and the next entry takes its position.
     Unsent { txn: TxnId },
     /// The transaction has acknowledged an entry or part of a batch, pending its commit.
     Reserved {
@@ -71,7 +71,8 @@ pub enum TxnStateChange {
 }
 
 /// Change kinds that exist only in checkpoints from version 7 on: a bitmap that replaces all
-/// [`TxnStateChange::AbortedEntries`], and a block that replaces many [`TxnStateChange::CommittedNumbers`].
+/// [`TxnStateChange::AbortedEntries`], and a list of encoded ranges that replaces many
+/// [`TxnStateChange::CommittedNumbers`].
 pub(super) const ABORTED_SET: u8 = 15;
 pub(super) const COMMITTED_BLOCK: u8 = 16;
 

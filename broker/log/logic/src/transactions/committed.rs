@@ -10,7 +10,8 @@ use std::collections::VecDeque;
 use crate::RecordDecodeError;
 use crate::fields::{FieldReader, put_blob, put_varint, take_varint};
 
-/// Maximum number of ranges per block. An update rewrites one block.
+/// Maximum number of ranges of committed transaction numbers per [`TxnRangeBlock`]. An update
+/// rewrites one such block.
 const BLOCK_RANGES: usize = 128;
 
 /// An inclusive range of transaction numbers.
@@ -156,7 +157,8 @@ impl CommittedTxnRanges {
         self.blocks.iter().flat_map(TxnRangeBlock::iter)
     }
 
-    /// Encodes each block into `out`, prefixed with the byte `kind`.
+    /// Encodes each [`TxnRangeBlock`] of committed transaction numbers into `out`, prefixed with
+    /// the byte `kind`.
     pub(super) fn encode(&self, kind: u8, out: &mut Vec<u8>) {
         for block in &self.blocks {
             out.push(kind);
@@ -164,7 +166,7 @@ impl CommittedTxnRanges {
         }
     }
 
-    /// Adds the ranges of one encoded block.
+    /// Adds the ranges of committed transaction numbers from one encoded [`TxnRangeBlock`].
     pub(super) fn decode_block(
         &mut self,
         r: &mut FieldReader<'_>,

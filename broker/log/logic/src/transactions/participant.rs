@@ -31,8 +31,8 @@ pub struct PendingTxnAck {
 }
 
 impl PendingTxnAck {
-    /// Returns how much a pending acknowledgment with `ack_set` counts against the limit: one per
-    /// word, and at least one.
+    /// Returns the weight of a pending acknowledgment with `ack_set`, which counts against the
+    /// limit on pending transactional acknowledgments: one per 64-bit word, and at least one.
     pub fn weight(ack_set: &[i64]) -> usize {
         ack_set.len().max(1)
     }

@@ -12,10 +12,10 @@ const STREAMS_MAX: usize = 128;
 /// Maximum read-ahead for one sequential reader, in bytes.
 const AHEAD_MAX: u64 = 24 << 20;
 /// By default, a read counts as sequential if it starts within this many bytes of the end of a
-/// stream's previous read.
+/// tracked reader's previous read.
 const NEAR: u64 = 2 * CHUNK_BYTES;
-/// A stream counts as active, and gets a share of the read-ahead budget, for this many cache reads
-/// after its own last read.
+/// A sequential reader counts as active, and gets a share of the read-ahead budget, for this many
+/// cache reads after its own last read.
 const ACTIVE_READS: u64 = 256;
 
 #[derive(Debug)]
@@ -32,7 +32,8 @@ struct SequentialReader {
     credit: ReadAheadCredit,
 }
 
-/// A stream's read-ahead allowance in bytes, which it earns by using the data fetched for it.
+/// A sequential reader's read-ahead allowance in bytes, which it earns by using the data fetched
+/// for it.
 #[derive(Copy, Clone, Debug, Default)]
 struct ReadAheadCredit {
     bytes: u64,
@@ -73,7 +74,7 @@ pub struct ReadAheadTracker {
     /// The tracked sequential readers, most recently active last.
     streams: VecDeque<SequentialReader>,
     reads: u64,
-    /// Total read-ahead budget of all streams, in bytes.
+    /// Total read-ahead budget of all sequential readers, in bytes.
     budget: u64,
     near: u64,
 }
@@ -89,8 +90,8 @@ impl ReadAheadTracker {
         }
     }
 
-    /// Makes a read count as sequential only if it starts within `near` bytes of the end of the
-    /// stream's previous read.
+    /// Makes a read count as sequential only if it starts within `near` bytes of the end of a
+    /// tracked reader's previous read.
     #[must_use]
     pub fn within(self, near: u64) -> Self {
         Self { near, ..self }

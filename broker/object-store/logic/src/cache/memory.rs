@@ -1,4 +1,4 @@
-//! An in-memory LRU cache of chunks.
+//! An in-memory LRU cache of chunks, which are byte ranges of objects in the object store.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;

@@ -1,4 +1,5 @@
-//! Locates the blocks of a sort job in their segments, and extracts the job's extents from them.
+//! Locates the log blocks that a sort job needs in their segments, and extracts the entries for the
+//! new sorted table from them.
 
 use bytes::Bytes;
 
@@ -17,7 +18,8 @@ const AHEAD_BYTES: usize = 256 << 10;
 /// Maximum number of unreadable ranges that a job treats as damage. More than that indicates a
 /// failed disk rather than bad sectors.
 const UNREADABLE_MAX: usize = 16;
-/// Number of entries at the start of a long extent that are checked for a delivery time.
+/// Number of entries that are checked for a delivery time at the start of a long extent (a topic's
+/// consecutive entries in one log block).
 const SAMPLES: usize = 4;
 
 /// Locates and reads log blocks for a sort job, mostly in ascending order.
@@ -178,8 +180,8 @@ impl<'a, D: ShardFileAccess> SortBlockReader<'a, D> {
         }
     }
 
-    /// Collects the extents in `group`, which are in one block and ordered by topic and position.
-    /// Damaged entries are skipped.
+    /// Collects the extents (a topic's consecutive entries) in `group`, which are in one log block
+    /// and ordered by topic and position. Damaged entries are skipped.
     pub(super) async fn gather(
         &mut self,
         group: &[(u32, &ExtentToSort)],
@@ -200,7 +202,8 @@ impl<'a, D: ShardFileAccess> SortBlockReader<'a, D> {
             .as_segment()
             .is_some_and(|id| self.dense.binary_search(&id).is_ok());
         if is_dense {
-            // Read the whole block once, rather than reading each extent's timestamps separately.
+            // Read the whole block once, rather than reading the timestamps of each topic's entries
+            // separately.
             self.get((file, offset), header.padded_len()).await?;
         }
         let mut to_copy = Vec::with_capacity(group.len());
@@ -232,10 +235,11 @@ impl<'a, D: ShardFileAccess> SortBlockReader<'a, D> {
         Ok(())
     }
 
-    /// Returns an index row for an extent that can stay in its segment: a single long entry, a long
-    /// extent that fills most of the rest of its block, or any extent of a dense segment. Only its
-    /// first page is read, for the timestamps. Returns `None` for short entries that the schedule
-    /// must read anyway, so that they are copied.
+    /// Returns an index row for an extent (a topic's consecutive entries in one log block) that can
+    /// stay in its segment: a single long entry, a long extent that fills most of the rest of its
+    /// block, or any extent of a segment that there is no space to copy. Only its first page is
+    /// read, for the timestamps. Returns `None` for short entries that the delayed-entry index must
+    /// read anyway, so that they are copied.
     async fn in_place(
         &mut self,
         planned: &ExtentToSort,
