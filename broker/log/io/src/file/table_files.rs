@@ -44,7 +44,7 @@ const SYNC_STEP: u64 = 1 << 20;
 /// (`ROOM_STEP`) how often it polls.
 const ROOM_WAIT: Duration = Duration::from_secs(10);
 const ROOM_STEP: Duration = Duration::from_millis(20);
-/// Limits while offloading frees disk space, in bytes: the minimum output size of a job that builds
+/// Limits while offloading frees disk space, in bytes: the least space granted to a job that builds
 /// a sorted table, and (`STUBS_ROOM`) the space that it leaves free for the placeholders of
 /// offloaded files.
 const SORT_MIN: u64 = 1 << 20;
@@ -492,8 +492,8 @@ impl<F: BackgroundFileIo> ShardFileAccess for TableFiles<'_, F> {
         let Some((mirror, log)) = mirror.zip(log) else {
             return u64::MAX;
         };
-        // Require twice the minimum size of a sorted table, because the last log block may double
-        // the size of a small one.
+        // Require twice `SORT_MIN` of free space, because the last log block may double the size of
+        // a small sorted table.
         let is_cramped = || log.free_bytes() < 2 * SORT_MIN + STUBS_ROOM;
         let until = Instant::now() + ROOM_WAIT;
         while is_cramped() && mirror.has_tables() && !log.stopping() && Instant::now() < until {

@@ -13,9 +13,9 @@ use super::super::{CursorState, Feature, Format, TopicState};
 use super::MAGIC;
 use vela_base::invariant::invariant;
 
-/// A ledger with more than this many extents (entry index items, one per log block) shares them
-/// with the encoder, which copies them later. The limit is low because one event loop iteration may
-/// add thousands of topics.
+/// A ledger with more than this many extents (entry index items, about one per log block) shares
+/// them with the encoder, which copies them later. The limit is low because one event loop
+/// iteration may add thousands of topics.
 const SHARED_FROM: usize = 16;
 /// Small topics are batched into parts of about this many bytes, each of which is written to the
 /// output in one step.

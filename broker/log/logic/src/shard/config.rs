@@ -28,7 +28,7 @@ pub struct ShardConfig {
     /// Memory for remembering each topic's [byte ranges](crate::ranges) in recent log blocks. With
     /// 0, only whole blocks are read.
     pub outline_bytes: usize,
-    /// Number of items in the in-memory entry index (one per topic and log block) at which
+    /// Number of items in the in-memory entry index (about one per topic and log block) at which
     /// publishes wait for a background job to move items into an on-disk sorted table. Such jobs
     /// start at half this number.
     pub extents: usize,
